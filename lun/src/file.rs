@@ -30,7 +30,7 @@ const BOUNCE: usize = 1 << 20;
 /// Bytes of zeroes written per call if the LUN cannot zero a range itself.
 const ZERO_PIECE: u64 = 1 << 20;
 /// Bytes discarded or zeroed per call, so that no call occupies the device for long.
-const DISCARD_PIECE: u64 = 256 << 20;
+pub(crate) const DISCARD_PIECE: u64 = 256 << 20;
 
 /// An open file or block device.
 pub struct FileDisk {
@@ -208,28 +208,16 @@ impl FileDisk {
     fn zero(&self, offset: u64, len: u64, clear: fn(&File, u64, u64) -> rustix::io::Result<()>) -> Result<()> {
         let _counted = InFlight::with(&self.in_flight);
         self.check(offset, len)?;
-        Self::for_each_piece(offset, len, DISCARD_PIECE, |at, count| match clear(&self.file, at, count) {
+        for_each_piece(offset, len, DISCARD_PIECE, |at, count| match clear(&self.file, at, count) {
             Err(error) if is_unsupported(error) => {
                 let zeroes = AlignedBuf::new(ZERO_PIECE.min(count) as usize);
-                Self::for_each_piece(at, count, ZERO_PIECE, |at, count| {
+                for_each_piece(at, count, ZERO_PIECE, |at, count| {
                     self.write_raw(&zeroes.bytes()[..count as usize], at, Durability::Plain)
                         .map_err(|source| LunError::io("write zeroes", at, source))
                 })
             }
             other => other.map_err(|source| LunError::io("write zeroes", at, source)),
         })
-    }
-
-    /// Calls `step(offset, len)` for each piece of a range.
-    fn for_each_piece(offset: u64, len: u64, piece: u64, mut step: impl FnMut(u64, u64) -> Result<()>) -> Result<()> {
-        let end = offset + len;
-        let mut at = offset;
-        while at < end {
-            let count = piece.min(end - at);
-            step(at, count)?;
-            at += count;
-        }
-        Ok(())
     }
 }
 
@@ -420,7 +408,7 @@ impl Disk for FileDisk {
     fn discard(&self, offset: u64, len: u64) -> Result<()> {
         let _counted = InFlight::with(&self.in_flight);
         self.check(offset, len)?;
-        Self::for_each_piece(offset, len, DISCARD_PIECE, |at, count| {
+        for_each_piece(offset, len, DISCARD_PIECE, |at, count| {
             let result =
                 if self.device { device_discard(&self.file, at, count) } else { punch(&self.file, at, count).map_err(io::Error::from) };
             match result {
@@ -439,6 +427,18 @@ impl Disk for FileDisk {
     fn allocate(&self, offset: u64, len: u64) -> Result<()> {
         self.zero(offset, len, |file, at, count| zero_range(file, at, count))
     }
+}
+
+/// Calls `step` with offset and length of each piece of a range, until it fails.
+pub(crate) fn for_each_piece(offset: u64, len: u64, piece: u64, mut step: impl FnMut(u64, u64) -> Result<()>) -> Result<()> {
+    let end = offset.saturating_add(len);
+    let mut at = offset;
+    while at < end {
+        let count = piece.min(end - at);
+        step(at, count)?;
+        at += count;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@ use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex};
 
+use crate::file::{DISCARD_PIECE, for_each_piece};
 use crate::latency::{Latency, LunTimes};
 use crate::{DataQueue, Disk, Durability, Geometry, LunError, ReadDone, Result, WriteDone, lane};
 
@@ -225,6 +226,12 @@ impl GuardedDisk {
         }
         Err(LunError::Gone("the lease or the slot claim of this host has expired".into()))
     }
+
+    /// Discards or zeroes a range. A disk needs several system calls for a long one, and each of them needs the lease.
+    fn clear(&self, offset: u64, len: u64, request: impl Fn(u64, u64) -> Result<()>) -> Result<()> {
+        let _counted = self.count_request();
+        for_each_piece(offset, len, DISCARD_PIECE, |at, count| self.check_gate().and_then(|()| request(at, count)))
+    }
 }
 
 impl Disk for GuardedDisk {
@@ -299,21 +306,15 @@ impl Disk for GuardedDisk {
     }
 
     fn discard(&self, offset: u64, len: u64) -> Result<()> {
-        let _counted = self.count_request();
-        self.check_gate()?;
-        self.inner.discard(offset, len)
+        self.clear(offset, len, |at, count| self.inner.discard(at, count))
     }
 
     fn write_zeroes(&self, offset: u64, len: u64) -> Result<()> {
-        let _counted = self.count_request();
-        self.check_gate()?;
-        self.inner.write_zeroes(offset, len)
+        self.clear(offset, len, |at, count| self.inner.write_zeroes(at, count))
     }
 
     fn allocate(&self, offset: u64, len: u64) -> Result<()> {
-        let _counted = self.count_request();
-        self.check_gate()?;
-        self.inner.allocate(offset, len)
+        self.clear(offset, len, |at, count| self.inner.allocate(at, count))
     }
 }
 
@@ -485,6 +486,22 @@ mod tests {
         };
         let disk = gate.guard_at_once(Arc::new(FaultyDisk::new(Arc::new(MemoryDisk::new(1 << 20)), Box::new(expire))));
         assert!(disk.write_and_flush(&[&[1; 4096]], 0).is_err(), "the lease expired while the flush was in flight");
+    }
+
+    #[test]
+    fn each_piece_of_a_long_range_needs_the_lease() {
+        for request in [Disk::discard, Disk::write_zeroes, Disk::allocate] {
+            let gate = LeaseGate::new();
+            gate.open_until(open());
+            let theirs = Arc::clone(&gate);
+            let expire = move |number, operation| {
+                assert_eq!((number, operation), (0, Operation::Clear { offset: 0, len: DISCARD_PIECE }));
+                theirs.open_until(0);
+                Verdict::Pass
+            };
+            let disk = gate.guard_at_once(Arc::new(FaultyDisk::new(Arc::new(MemoryDisk::new(1 << 30)), Box::new(expire))));
+            assert!(request(&*disk, 0, 1 << 30).is_err(), "the lease expired during the first piece");
+        }
     }
 
     #[test]
