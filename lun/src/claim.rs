@@ -100,11 +100,16 @@ pub fn san_disk_number(lun: &Path) -> Option<u64> {
     device::is_shared_disk(lun).then(|| lun.metadata().ok().map(|meta| meta.rdev())).flatten()
 }
 
+/// Whether devices that [`stop_left_devices`] would stop are over this LUN, as far as this can be known.
+pub fn has_left_devices(number: u64) -> bool {
+    !mapper::over(number).is_ok_and(|devices| devices.is_empty())
+}
+
 /// Stops the devices over a LUN that a killed process has left, and repeats this until there is none: while all paths are down, it fails.
 /// `is_alive`: whether something of that process still exists, and may have the claim. While another process has it, only waits: that one has
 /// stopped the old devices, or ends without success.
 pub fn stop_left_devices(number: u64, is_alive: impl Fn() -> bool) -> io::Result<()> {
-    while !mapper::over(number).is_ok_and(|devices| devices.is_empty()) {
+    while has_left_devices(number) {
         let claim = lock(number)?;
         if (claim.is_some() || is_alive()) && mapper::stop_devices(number).is_ok() {
             break;

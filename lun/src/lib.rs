@@ -61,7 +61,7 @@ mod watchdog;
 mod workers;
 
 pub use aligned::AlignedBuf;
-pub use claim::{Claim, san_disk_number, stop_left_devices};
+pub use claim::{Claim, has_left_devices, san_disk_number, stop_left_devices};
 pub use fair::FairQueue;
 pub use gate::{LeaseGate, boottime_ms};
 pub use nbd::queue::NbdQueue;

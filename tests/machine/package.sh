@@ -41,8 +41,7 @@ apt-get -q -y install luna=1-1
 
 echo "== unmount"
 umount /srv/vms
-# "ps" tells whether the process runs: this failed once, and the reason is not known
-! pidof luna || fail "umount has not waited until the host has left the cluster: $(ps -C luna -o pid,stat,wchan:20,args)"
+! pidof luna || fail "umount has not waited for all processes of the mount: $(ps -C luna -o pid,stat,args)"
 fsck -t luna /shared/lun -n
 
 echo "== purge"

@@ -366,7 +366,8 @@ impl Cluster {
     pub fn umount(&self, n: usize) -> Result {
         let dir = self.hosts[n].dir.display().to_string();
         luna(&["umount", &dir])?.ok("umount")?;
-        let _ = self.pids.lock().map(|mut p| p.remove(&n));
+        let daemon = self.pids.lock().ok().and_then(|mut p| p.remove(&n));
+        ensure!(!daemon.is_some_and(has_guard), "'luna umount {dir}' has left a process");
         Ok(())
     }
 
@@ -428,6 +429,16 @@ fn daemons(dir: &str) -> Vec<i32> {
     };
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(|e| of(e.file_name().to_string_lossy().parse().ok()?)).collect()
+}
+
+/// Whether the guard process of this daemon runs. Daemons of an earlier release, which some tests mount, end before their guards.
+fn has_guard(daemon: i32) -> bool {
+    let is_it = |process: fs::DirEntry| {
+        let line = fs::read(process.path().join("cmdline")).unwrap_or_default();
+        let is_guard = line.split(|b| *b == 0).skip(1).take(2).eq([&b"guard"[..], daemon.to_string().as_bytes()]);
+        is_guard && fs::read_link(process.path().join("exe")).is_ok_and(|exe| luna_bin().canonicalize().is_ok_and(|bin| bin == exe))
+    };
+    fs::read_dir("/proc").into_iter().flatten().flatten().any(is_it)
 }
 
 /// Kills the daemons below `dir` when the cluster exceeds its time limit. Then all calls that hang in a mount fail, and so does the

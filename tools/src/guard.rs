@@ -16,30 +16,57 @@ use std::{
     fs::File,
     io::Write,
     path::Path,
-    process::{Command, Stdio},
+    process::{Child, Command, Stdio},
 };
 
 /// Where fusectl is usually mounted.
 const CONNECTIONS: &str = "/sys/fs/fuse/connections";
 
+/// The guard of a mount, as its daemon sees it.
+#[derive(Debug)]
+pub struct Guard {
+    process: Child,
+    /// The control file that aborts the connection.
+    abort: File,
+    /// The LUN, if it is a disk of a SAN.
+    lun: Option<u64>,
+}
+
+impl Guard {
+    /// Ends the guard, so that no process of this mount is left when the daemon ends. Call it when the daemon serves nothing any more. The
+    /// guard stays while attached disks could not be stopped.
+    pub fn dismiss(mut self) {
+        if self.lun.is_some_and(luna_lun::has_left_devices) {
+            return;
+        }
+        // the guard would do this, too
+        let _ = self.abort.write_all(b"1");
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
 /// Starts the guard of the mount on `dir`. Call it from the main thread, because the guard waits for the end of the thread that started
 /// it, and before the mount is reported as ready.
-pub fn start(dir: &Path, lun: &luna_lun::LunSpec) {
-    if let Err(e) = try_start(dir, lun) {
+pub fn start(dir: &Path, lun: &luna_lun::LunSpec) -> Option<Guard> {
+    let started = try_start(dir, lun);
+    if let Err(e) = &started {
         tracing::warn!(
             error = format!("{e:#}"),
             "cannot start the guard process; if this daemon is killed, programs that use the mount may hang"
         );
     }
+    started.ok()
 }
 
-fn try_start(dir: &Path, lun: &luna_lun::LunSpec) -> Result<()> {
+fn try_start(dir: &Path, lun: &luna_lun::LunSpec) -> Result<Guard> {
     let mount = crate::mounts::at(dir)?.filter(crate::mounts::Mount::is_luna).context("the mount is gone")?;
     let abort = connection(&mount.device).context("cannot open the FUSE connection's control file")?;
     let mut command = Command::new(std::env::current_exe().context("cannot find this program")?);
     command.args(["guard", &std::process::id().to_string(), &lun.to_string()]);
-    command.stdin(abort).stdout(Stdio::null()).spawn().context("cannot start a process")?;
-    Ok(())
+    let process = command.stdin(abort.try_clone()?).stdout(Stdio::null()).spawn().context("cannot start a process")?;
+    let lun = luna_lun::san_disk_number(Path::new(&lun.to_string()));
+    Ok(Guard { process, abort, lun })
 }
 
 /// The file that aborts the connection of the file system with this `major:minor`.
@@ -62,11 +89,11 @@ pub fn run(daemon: u32, lun: &Path) -> Result<()> {
     let mut signals = signal_hook::iterator::Signals::new([libc::SIGUSR1, libc::SIGTERM, libc::SIGINT, libc::SIGHUP])?;
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::USR1))?;
     let (number, started) = (luna_lun::san_disk_number(lun), start_time(daemon));
+    // a guest may lose its disk below. The log needs a thread, and a daemon often ends when there is no memory for one
+    let _log = crate::log::start(None, ("LUNA_LUN", lun));
     while is_alive(daemon) {
         signals.wait();
     }
-    // a guest may lose its disk below
-    let _log = crate::log::start(None, ("LUNA_LUN", lun));
     // fails after a normal unmount, because the connection no longer exists
     let _ = File::from(rustix::io::dup(std::io::stdin())?).write_all(b"1");
     crate::earlier_sockets::remove_dead_links(Path::new(crate::earlier_sockets::DIR));

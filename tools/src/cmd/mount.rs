@@ -7,7 +7,7 @@
 //! Invariant: exit status 0 means that the directory is a usable mount. Otherwise nothing is mounted and no daemon is left.
 //! The work of the daemon is in the crate `node`.
 
-use crate::{cli::MountArgs, earlier_sockets, journal, log, mounts, systemd};
+use crate::{cli::MountArgs, earlier_sockets, guard::Guard, journal, log, mounts, systemd};
 use anyhow::{Context, Result, bail, ensure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::{
@@ -309,8 +309,8 @@ fn run_in_foreground(args: &MountArgs, settings: &Settings) -> Result<()> {
     ended
 }
 
-/// A mounted volume, and how commands of an earlier version find its control socket.
-type Mounted = (luna_node::MountedHost, Option<earlier_sockets::Link>);
+/// A mounted volume, how commands of an earlier version find its control socket, and its guard process.
+type Mounted = (luna_node::MountedHost, Option<earlier_sockets::Link>, Option<Guard>);
 
 /// Mounts the volume in this process. `report` gets the reason while mounting takes long.
 fn mount(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Result<Mounted> {
@@ -339,20 +339,22 @@ fn mount(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Result<Moun
     options.more_luns = settings.more_luns.iter().map(|lun| Ok(crate::find::lun(lun)?.parse()?)).collect::<Result<_>>()?;
     let metrics = settings.metrics.map(crate::metrics::listen).transpose()?;
     let host = luna_node::mount(options).with_context(|| format!("cannot mount {} on {}", args.lun, args.dir.display()))?;
-    crate::guard::start(&args.dir, host.lun());
+    let guard = crate::guard::start(&args.dir, host.lun());
     if let Some(Err(error)) = metrics.map(|listener| crate::metrics::start(listener, &args.dir)) {
         tracing::warn!(%error, "no metrics");
     }
     systemd::mark_as_network(&args.dir);
-    Ok((host, earlier_sockets::Link::new(&args.dir)))
+    Ok((host, earlier_sockets::Link::new(&args.dir), guard))
 }
 
 /// Serves the mount until it is unmounted: by umount(8), `luna umount` or a signal.
-fn wait_for_unmount(args: &MountArgs, (host, _link): Mounted) -> Result<()> {
+fn wait_for_unmount(args: &MountArgs, (host, _link, guard): Mounted) -> Result<()> {
     let mut signals = signal_hook::iterator::Signals::new([libc::SIGTERM, libc::SIGINT, libc::SIGHUP])?;
     let file_system = host.file_system();
     std::thread::Builder::new().name("signals".into()).spawn(move || signals.forever().for_each(|_| file_system.end()))?;
-    host.wait().with_context(|| format!("unmounting {}", args.dir.display()))
+    host.wait().with_context(|| format!("unmounting {}", args.dir.display()))?;
+    guard.into_iter().for_each(Guard::dismiss);
+    Ok(())
 }
 
 #[cfg(test)]
