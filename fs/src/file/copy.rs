@@ -68,8 +68,8 @@ impl FileIo {
         if bytes.is_empty() {
             return Ok(0);
         }
-        let access = hold(to, Mode::Ex)?;
-        match self.write_internal(&to.inode, &access, target, &bytes, WriteOptions::default())? {
+        // without the lock in between: the removal of this very file may be what makes space
+        match self.volume.until_space(|| self.write_internal(&to.inode, &hold(to, Mode::Ex)?, target, &bytes, WriteOptions::default()))? {
             SlowWriteResult::Done(n) => Ok(u64::from(n)),
             SlowWriteResult::NeedsEx | SlowWriteResult::WouldWait => Err(FsError::WouldBlock),
         }

@@ -421,7 +421,7 @@ impl FileIo {
         Ok(())
     }
 
-    /// A write by the daemon itself. May wait. The caller has the inode lock.
+    /// A write by the daemon itself. May wait, but not for space on the LUN. The caller has the inode lock.
     pub(super) fn write_internal(
         &self,
         inode: &Arc<OpenInode>,
@@ -434,7 +434,7 @@ impl FileIo {
             return Err(FsError::ended());
         }
         let request = WriteRequest { offset, append: false, sync: false, shared: false, page_use: PageUse::None, options, alone: true };
-        self.volume.until_space(|| self.write_slow(inode, access, request, data, Wait::Yes))
+        self.write_slow(inode, access, request, data, Wait::Yes)
     }
 
     /// Writes whole blocks to allocated runs, and waits for the LUN, but not for space on it.

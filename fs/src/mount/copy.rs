@@ -55,7 +55,8 @@ impl Fs {
         if at == target && at.is_multiple_of(BLOCK_U64) && from.inode.ino != to.inode.ino && len > 0 {
             let end = at.saturating_add(len);
             let part = Part { source: from.inode.ino, target: to.inode.ino, at, end, may_want_more };
-            match self.share(from, to, part) {
+            // a copy of the data would need much more of the space that is missing
+            match self.volume.until_space(|| self.share(from, to, part)) {
                 Ok(0) => {}
                 Ok(n) => return Ok(n),
                 Err(e @ FsError::Withdrawn(_)) => return Err(e),

@@ -297,3 +297,19 @@ fn a_forced_unmount_ends_writes_that_wait_for_space() -> Result {
     fs::remove_file(disk.0.join("filler"))?;
     c.finish()
 }
+
+/// `cp` lets the daemon copy. The source is open for writing, so the copy cannot share its blocks.
+#[test]
+fn a_copy_that_waits_for_space_can_be_removed() -> Result {
+    let (disk, c) = full_cluster("nscp", "")?;
+    let guest = io::direct(&c.path(0, "disk0"))?;
+    let mut copy = Command::new("cp").args([c.path(0, "disk0"), c.path(0, "new0")]).spawn()?;
+    wait_until_full(&c, 0)?;
+    ensure!(copy.try_wait()?.is_none(), "a copy without space has ended");
+    let mut removal = Command::new("rm").arg(c.path(1, "new0")).spawn()?;
+    wait_until("the removal ends", Duration::from_secs(20), || removal.try_wait().is_ok_and(|ended| ended.is_some()))?;
+    fs::remove_file(disk.0.join("filler"))?;
+    ensure!(removal.wait()?.success() && copy.wait()?.success(), "a program got an error");
+    drop(guest);
+    c.finish()
+}
