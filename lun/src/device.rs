@@ -197,6 +197,11 @@ pub(crate) fn is_read_only(number: u64) -> bool {
     std::fs::read_to_string(sysfs_link(Path::new(SYSFS), number).join("ro")).is_ok_and(|text| text.trim_end() == "1")
 }
 
+/// Whether the block device with this number takes discards.
+pub(crate) fn can_discard(number: u64) -> bool {
+    disk_dir(Path::new(SYSFS), number).is_none_or(|dir| read_text(dir.join("queue/discard_max_bytes")) != "0")
+}
+
 /// How many requests the kernel accepts for the block device at `path` before it makes the submitter wait. `None`: not known.
 pub(crate) fn queue_length(path: &Path) -> Option<usize> {
     let meta = path.metadata().ok().filter(|meta| meta.file_type().is_block_device())?;

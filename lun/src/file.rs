@@ -90,7 +90,8 @@ impl FileDisk {
         if read_only && options.need_multi_conn {
             return Err(LunError::Refused(format!("{}: read-only; a mount writes to it, also with -o ro", path.display())));
         }
-        let geometry = Geometry { block_bytes, read_only: read_only || options.read_only, ..Geometry::able(size_bytes) };
+        let can_trim = !device || crate::device::can_discard(meta.rdev());
+        let geometry = Geometry { block_bytes, can_trim, read_only: read_only || options.read_only, ..Geometry::able(size_bytes) };
         let (size_bytes, needed) = (AtomicU64::new(size_bytes), AtomicU64::new(size_bytes));
         let refused = (!device).then(|| refused_flushes(path)).map(|refused| {
             let before = refused.count.load(Ordering::SeqCst);

@@ -230,6 +230,7 @@ fn start_cluster(
         shape: AtomicU32::new(0),
         known_size: Mutex::default(),
         growing: Mutex::default(),
+        trimming: Mutex::default(),
         questions: Questions::default(),
         progress: Mutex::default(),
         copying: Mutex::default(),
@@ -513,12 +514,14 @@ fn leave(mount: &MountState, left: &Receiver<()>) -> Result<(), &'static str> {
     let stopped = mount.growing.try_lock_for(LEAVE);
     // a late write of a copy could replace newer data, so this host must be fenced then
     let has_copied = stopped.is_some() && mount.copies_are_over();
+    let has_trimmed = mount.trimming.try_lock_for(LEAVE).is_some();
     mount.host.post(RouterInput::Cluster(cluster::Input::LeaveRequested));
     let clean = match mount.running.get() {
         None => true,
         Some(r) => {
             r.reaper.stop();
             has_copied
+                && has_trimmed
                 && !r.fs.has_transfers()
                 && !mount.disks.may_write()
                 && r.volume.check_active().is_ok()

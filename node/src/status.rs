@@ -2,7 +2,7 @@
 //!
 //! `status`, `locks`, `contested`, `disks` and `manager` only read: they change nothing and wait for no other host. `confirm-dead` confirms that a failed host is
 //! off, `freeze` stops metadata changes for a check, `set` changes a setting of the volume, `label` its label, `forget` ends the note about a
-//! failed host, and `grow` grows the volume. `attach` and `detach` are for disks that the kernel serves (`disks`). `await-leave` is answered
+//! failed host, `trim` gives the space of free blocks back, and `grow` grows the volume. `attach` and `detach` are for disks that the kernel serves (`disks`). `await-leave` is answered
 //! after the unmount (`departure`).
 //!
 //! Invariant: a freeze ends by itself after its time limit.
@@ -60,12 +60,13 @@ pub(crate) fn answer(mount: &Arc<MountState>, line: &str, client: &UnixStream) -
             Some(("freeze", ms)) => freeze(mount, ms, client),
             Some(("set", words)) => set(mount, words),
             Some(("forget", host)) => forget(mount, host),
+            Some(("trim", place)) => trim(mount, place),
             Some(("label", label)) => crate::label::set(mount, label),
             Some(("attach", words)) => crate::disks::attach(mount, words),
             Some(("volume", words)) => crate::volume::answer(mount, words),
             Some(("detach", which)) => crate::disks::detach(mount, which),
             _ => {
-                let known = "status, locks, contested, disks, manager, grow, await-leave, confirm-dead SLOT, freeze MS, set KEY VALUE, label NAME, forget HOST, attach INODE PATH, detach INODE, volume COMMAND";
+                let known = "status, locks, contested, disks, manager, grow, await-leave, confirm-dead SLOT, freeze MS, set KEY VALUE, label NAME, forget HOST, trim GROUP SEGMENT, attach INODE PATH, detach INODE, volume COMMAND";
                 json!({ "error": format!("unknown command '{other}'; the commands are {known}") })
             }
         },
@@ -90,6 +91,29 @@ fn freeze(mount: &MountState, ms: &str, client: &UnixStream) -> Value {
     let ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
     tracing::info!(ms, expired, "metadata was frozen for a check");
     json!({ "frozen_ms": ms, "expired": expired })
+}
+
+/// Gives the space of free blocks back to the LUN, for a part of the volume. The reply has the place for the next request.
+fn trim(mount: &MountState, place: &str) -> Value {
+    let numbers: Vec<u64> = place.split(' ').filter_map(|word| word.parse().ok()).collect();
+    let [group, segment] = numbers[..] else { return json!({ "error": format!("'{place}' is not GROUP SEGMENT") }) };
+    let Some(volume) = mount.volume() else { return json!({ "error": "this host is not a member yet; try again" }) };
+    if mount.options.read_only {
+        return json!({ "error": "this host has mounted the volume read-only; use another one" });
+    }
+    if !volume.disk.geometry().can_trim {
+        return json!({ "error": "the LUN supports no discard, so it keeps its space" });
+    }
+    let _step = mount.trimming.lock();
+    if mount.is_leaving() {
+        return json!({ "error": "the volume is being unmounted; run the command on another host" });
+    }
+    match volume.trim((group, segment)) {
+        Ok(done) => {
+            json!({ "bytes": done.bytes, "next": done.next.map(|(group, segment)| [group, segment]), "groups": volume.sb().ag_count })
+        }
+        Err(e) => json!({ "error": format!("cannot give space back: {e}") }),
+    }
 }
 
 /// The operator confirms that an evicted host is off. The FENCED record then has the method Operator. Refused while a request of the host

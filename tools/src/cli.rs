@@ -110,6 +110,8 @@ pub enum Command {
     Detach(DetachArgs),
     /// Grow the volume to the size of its LUN, while all hosts use it
     Grow(GrowArgs),
+    /// Give the space of free blocks back to the LUN
+    Trim(crate::cmd::trim::TrimArgs),
     /// Show, add, replace and remove the LUNs of a volume, while all hosts use it
     Volume(crate::cmd::volume::VolumeArgs),
     /// Show or change the settings that apply to all hosts of a volume

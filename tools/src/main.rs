@@ -99,6 +99,7 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::Attach(a) => cmd::attach::attach(&a),
         Command::Detach(a) => cmd::attach::detach(&a),
         Command::Grow(a) => cmd::grow::run(&a),
+        Command::Trim(a) => cmd::trim::run(&a),
         Command::Volume(a) => cmd::volume::run(&a),
         Command::Tune(a) => cmd::tune::run(&a),
         Command::Udev { device } => cmd::udev::run(&device),

@@ -16,6 +16,7 @@ mod reclaim;
 mod run;
 mod runtime;
 mod survey;
+mod trim;
 mod unflushed;
 
 pub(crate) use free_space::SPACE_PAUSE;
@@ -26,6 +27,7 @@ pub(crate) use run::{PATIENCE, forget_groups};
 pub use runtime::Runtime;
 pub(crate) use runtime::{waiter, wall_ns};
 pub use survey::refresh_hints;
+pub use trim::Trimmed;
 
 use crate::error::{FsError, Step, Stop};
 use crate::metadata::alloc::remove_pending_free;
@@ -162,6 +164,8 @@ pub struct Volume {
     space_waits_end: OnceLock<Duration>,
     /// Number of operations that have found no free blocks.
     pub refusals: AtomicU64,
+    /// See [`Volume::trim_steps`].
+    trim_steps: AtomicU64,
     /// Number of times that an operation was started, restarts included.
     pub runs: AtomicU64,
     /// Number of restarts.
@@ -259,6 +263,7 @@ impl Volume {
             removed: Arc::default(),
             space_waits_end: OnceLock::new(),
             refusals: AtomicU64::new(0),
+            trim_steps: AtomicU64::new(0),
             runs: AtomicU64::new(0),
             restarts: AtomicU64::new(0),
             waits: WaitTimes::default(),

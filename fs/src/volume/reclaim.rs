@@ -31,7 +31,7 @@ impl Volume {
             let run = begin_discard(&mut self.meta.lock(), &self.sb(), from..to, durable);
             let Some(run) = run else { break };
             let (offset, len) = (run.start * BLOCK_U64, (run.end - run.start) * BLOCK_U64);
-            if let Err(e) = self.disk.discard(offset, len) {
+            if let Err(e) = self.discard_bytes(offset, len) {
                 tracing::warn!(offset, len, error = %e, "discard failed; the blocks are free anyway");
             }
             from = run.end;
@@ -41,6 +41,13 @@ impl Volume {
             self.check_active()?;
             self.sleep(PAUSE);
         }
+        Ok(())
+    }
+
+    /// Noted like a data write, so that a flush follows soon. Until then, a restart of an NBD server counts as a loss of writes.
+    pub(super) fn discard_bytes(&self, offset: u64, len: u64) -> Result<(), FsError> {
+        self.disk.discard(offset, len)?;
+        self.journal.note_data_write();
         Ok(())
     }
 

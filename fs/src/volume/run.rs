@@ -133,7 +133,7 @@ impl Volume {
 
     /// Not generic: there are hundreds of operations, and the compiler would translate this function for each.
     fn run_until_done(&self, given: &LockModes, needs: &mut Needs, wait: Wait, body: Body<'_>) -> Result<RunResult<()>, FsError> {
-        let (mut held, mut unneeded, mut surveyed, mut waited) = (Held::new(), Vec::new(), false, false);
+        let (mut held, mut unneeded, mut survey, mut waited) = (Held::new(), Vec::new(), None, false);
         let (mut ahead, mut quota_tries, mut shortage) = (Vec::new(), 0, None);
         for attempt in 0..MAX_RUNS {
             self.check_active()?;
@@ -155,11 +155,12 @@ impl Volume {
                 Ok(seq) => return Ok(RunResult::Done((), seq)),
                 Err(stop) => stop,
             };
+            let surveyed = survey == Some(self.trim_steps());
             match stop {
                 Stop::Full if wait == Wait::Yes && surveyed && !waited && self.should_wait_for_files(given, shortage.is_some()) => {
                     release_groups(&mut held, needs);
                     self.wait_for_removed_files()?;
-                    (surveyed, waited) = (false, true);
+                    (survey, waited) = (None, true);
                 }
                 Stop::Error(e) => return Err(e),
                 Stop::Full if surveyed => return Err(shortage.unwrap_or_else(|| self.refuse())),
@@ -189,9 +190,9 @@ impl Volume {
                 }
                 Stop::Full => {
                     release_groups(&mut held, needs);
+                    // what was freed may give the LUN space
+                    (survey, shortage) = (Some(self.trim_steps()), None);
                     self.refresh_free_space()?;
-                    // what was freed may have given the LUN space
-                    (surveyed, shortage) = (true, None);
                 }
                 Stop::Frozen => {
                     drop(std::mem::take(&mut held));

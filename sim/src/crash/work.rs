@@ -144,6 +144,10 @@ pub(super) const VERSION_OPS: &[Op] = &[
 /// More operations that create this volume: `foo` borrows some of its blocks from its snapshot, and has replaced others.
 pub(super) const VERSION_BASE: &[Op] = &[Op::Creat("snap"), Op::Snapshot("foo", "snap"), Op::Write("foo", 4096, 4096), Op::Creat("new")];
 
+/// Segments of the first group whose free blocks are discarded before [`Sync::Home`]. They have the files of the workloads. No more, because the
+/// tape has an entry for each discarded block.
+const TRIMMED: u64 = 2;
+
 /// All syncs after an operation.
 pub(super) const SYNCS: [Sync; 5] = [Sync::None, Sync::File, Sync::Dir, Sync::All, Sync::Home];
 
@@ -289,7 +293,11 @@ pub(super) fn sync(fs: &Arc<Fs>, o: Op, how: Sync) -> Result<bool, FsError> {
     let path = match how {
         Sync::None => return Ok(false),
         Sync::All => return fs.volume.sync_all().map(|()| true),
-        Sync::Home => return fs.volume.sync_all().and_then(|()| fs.volume.checkpoint()).map(|()| true),
+        Sync::Home => {
+            // what the operation has freed is still needed after a crash
+            fs.volume.trim_segments(0, 0..TRIMMED)?;
+            return fs.volume.sync_all().and_then(|()| fs.volume.checkpoint()).map(|()| true);
+        }
         Sync::File => o.about(),
         Sync::Dir => dir,
     };

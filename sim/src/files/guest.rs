@@ -201,6 +201,11 @@ impl GuestContext {
                 let id = self.id();
                 self.report(JobReport::SyncBegins(id));
                 let seq = self.fs.volume.journal.running();
+                if id.is_multiple_of(2)
+                    && let Err(e) = self.fs.volume.trim_all()
+                {
+                    self.errno(&"trim", &e);
+                }
                 match self.sync(|| self.fs.sync_all()) {
                     // The batch that was open when the sync began.
                     Ok(()) => self.report(JobReport::SyncedAll(id, seq.min(self.fs.volume.journal.durable()))),

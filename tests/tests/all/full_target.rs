@@ -187,6 +187,24 @@ fn deleted_disks_make_room_for_writes_that_wait() -> Result {
     c.finish()
 }
 
+/// The hosts have mounted without `discard`, so a deleted disk gives nothing back by itself.
+#[test]
+fn a_trim_makes_room_for_writes_that_wait() -> Result {
+    let (_disk, c) = full_cluster("nsgive", "")?;
+    let mut writer = write_new(&c.path(0, "new0"))?;
+    wait_until_full(&c, 0)?;
+    fs::remove_file(c.path(1, "disk1"))?;
+    File::open(&c.hosts[1].dir)?.sync_all()?;
+    std::thread::sleep(Duration::from_secs(1));
+    ensure!(writer.try_wait()?.is_none(), "a write without space has ended");
+    let said = c.luna(&["status", &c.hosts[0].dir.display().to_string()])?.out;
+    ensure!(said.contains("luna trim"), "the status does not say what to do: {said}");
+    c.luna(&["trim", &c.hosts[1].dir.display().to_string()])?.ok("luna trim")?;
+    wait_until("the write ends", Duration::from_secs(20), || writer.try_wait().is_ok_and(|ended| ended.is_some()))?;
+    ensure!(writer.wait()?.success(), "a write got an error");
+    c.finish()
+}
+
 /// A copy fills the storage, and its last data waits for space. When the file is removed, other writes get its space.
 #[test]
 fn a_file_that_has_filled_the_lun_can_be_removed() -> Result {

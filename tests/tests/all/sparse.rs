@@ -9,6 +9,8 @@ use std::{
 };
 use vmap::{Extent, MapMut};
 
+const GIB: u64 = 1 << 30;
+
 #[test]
 fn a_terabyte_of_nothing() -> Result {
     let c = Cluster::new("thin")?;
@@ -166,6 +168,39 @@ fn a_zeroed_range_has_its_space() -> Result {
         fallocate(&io::buffered(&c.path(0, name))?, FallocateFlags::ZERO_RANGE, 5, 64 << 20)?;
         let meta = std::fs::metadata(c.path(1, name))?;
         ensure!(meta.len() == 5 + (64 << 20) && meta.blocks() >= (64 << 20) / 512, "{name}: {} sectors", meta.blocks());
+    }
+    c.finish()
+}
+
+/// What was removed on a mount without `discard`, and what was on the LUN before the volume.
+#[test]
+fn free_space_is_given_back_on_request() -> Result {
+    let mut c = Cluster::without_volume("giveback", Setup { bytes: 4 * GIB, ..Setup::default() })?;
+    let old = std::fs::File::options().write(true).open(c.lun_file())?;
+    (0..64).try_for_each(|n| old.write_all_at(&[1; 1 << 20], 3 * GIB + (n << 20)))?;
+    c.mkfs()?;
+    for n in 0..2 {
+        c.add_host()?;
+        c.mount(n)?;
+        for name in ["kept", "gone"] {
+            let f = io::direct(&c.path(n, format!("{name}{n}")))?;
+            f.write_all_at(io::Aligned::pattern(32 << 20, n as u64).bytes(), 0)?;
+            f.sync_all()?;
+        }
+    }
+    let taken = || std::fs::metadata(c.lun_file()).map(|m| m.blocks() * 512);
+    (0..2).try_for_each(|n| std::fs::remove_file(c.path(n, format!("gone{n}"))))?;
+    let (before, dir) = (taken()?, c.hosts[0].dir.display().to_string());
+    let said: serde_json::Value = serde_json::from_str(&c.luna(&["trim", "--json", &dir])?.ok("luna trim")?.out)?;
+    let after = taken()?;
+    // half of the disks, and the data from before
+    ensure!(before - after >= 128 << 20, "{before} bytes became {after}");
+    ensure!(said["free_bytes"].as_u64().is_some_and(|n| (3 * GIB..4 * GIB).contains(&n)), "{said}");
+    for n in 0..2 {
+        io::expect(&io::direct(&c.path(1 - n, format!("kept{n}")))?, 0, 32 << 20, n as u64, "a disk that was kept")?;
+        let f = io::direct(&c.path(n, format!("new{n}")))?;
+        f.write_all_at(io::Aligned::pattern(32 << 20, 7).bytes(), 0)?;
+        f.sync_all()?;
     }
     c.finish()
 }

@@ -19,6 +19,7 @@ pub mod serve;
 pub mod sharing;
 pub mod status;
 pub mod top;
+pub mod trim;
 pub mod tune;
 pub mod udev;
 pub mod umount;

@@ -21,9 +21,11 @@ mod pending_free;
 mod search;
 #[cfg(test)]
 mod tests;
+mod unused;
 
 pub(crate) use group::{check_header, is_cached};
 pub(crate) use pending_free::{add_pending_free, remove_pending_free};
+pub(crate) use unused::unused;
 
 use crate::error::{FsError, Step, Stop};
 use crate::metadata::cache::MetadataCache;

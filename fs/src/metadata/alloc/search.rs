@@ -75,20 +75,20 @@ impl DataView {
         Ok(Self { types, kept })
     }
 
-    fn usable(&self, segment: u64) -> bool {
-        self.kept != Some(segment) && ag::segment(&self.types.0, segment) != SegmentType::Meta
+    pub(super) fn usable(&self, segment: u64) -> bool {
+        self.kept != Some(segment) && matches!(ag::segment(&self.types.0, segment), SegmentType::Free | SegmentType::Data)
     }
 }
 
 /// Reads bitmap words. Keeps a copy of the current bitmap block.
 #[derive(Default)]
-struct Bits {
+pub(super) struct Bits {
     block: Option<(u64, Box<Words>)>,
 }
 
 impl Bits {
     /// Returns the word that contains bit `rel`.
-    fn word(&mut self, tx: &mut Tx<'_>, g: &Group, rel: u64) -> Step<u64> {
+    pub(super) fn word(&mut self, tx: &mut Tx<'_>, g: &Group, rel: u64) -> Step<u64> {
         let n = rel / BITS_PER_BITMAP;
         if self.block.as_ref().is_none_or(|(have, _)| *have != n) {
             self.block = Some((n, g.words(tx, n)?));

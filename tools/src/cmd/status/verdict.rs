@@ -228,7 +228,7 @@ fn late_heartbeats(r: &Report, _: &str) -> Vec<Problem> {
 }
 
 /// The storage below a thin LUN is full. The volume itself may have free space.
-fn full(r: &Report, _: &str) -> Vec<Problem> {
+fn full(r: &Report, target: &str) -> Vec<Problem> {
     let Some(address) = r.full_luns.first().map(String::as_str) else { return Vec::new() };
     let lun = if r.volume.luns.len() > 1 { address } else { "the LUN" };
     let mut why = format!("the storage has no space left for {lun}; writes that need new space wait, and continue when there is some");
@@ -242,9 +242,10 @@ fn full(r: &Report, _: &str) -> Vec<Problem> {
         _ => "free space on the file system of this file, or enlarge it",
     };
     let deleting = match r.discard {
-        Some(true) => ". Deleting disks without snapshots gives space back, too, if the storage supports discard",
-        Some(false) => ". Deleting disks gives none back: this host has mounted without the option discard",
-        None => "",
+        Some(true) => ". Deleting disks without snapshots gives space back, too, if the storage supports discard".to_owned(),
+        // this host has mounted without the option discard
+        Some(false) => format!(". To give the space of deleted disks back: luna trim {}", word(target)),
+        None => String::new(),
     };
     problem(Kind::StorageFull, Health::Degraded, why, format!("{action}{deleting}"))
 }

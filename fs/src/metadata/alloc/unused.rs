@@ -1,0 +1,66 @@
+//! Finds the free data blocks of a group, so that their space can be given back to the LUN.
+
+use super::group::{Group, next_pending_free};
+use super::search::{Bits, DataView};
+use crate::error::Step;
+use crate::metadata::transaction::Tx;
+use luna_format::BlockNo;
+use luna_format::ag::AG_BITMAP_UNINIT;
+use std::ops::Range;
+
+/// Free runs: first block and length.
+type Runs = Vec<(BlockNo, u64)>;
+
+/// A search ends with the segment in which it has found this many runs. Each is a request, and other hosts may wait for the group.
+const ENOUGH: usize = 64;
+
+/// The free runs of at least `least` blocks in these segments of group `ag`, whose content is not needed. Without what this host has prepared for
+/// metadata, and what is kept for it. Also returns the first segment that was not searched.
+pub(crate) fn unused(tx: &mut Tx<'_>, ag: u64, mut segments: Range<u64>, least: u64) -> Step<(Runs, u64)> {
+    let g = Group::load(tx, ag)?;
+    let (view, mut bits) = (DataView::new(tx, &g)?, Bits::default());
+    let is_new = g.h.flags & AG_BITMAP_UNINIT != 0;
+    let (mut runs, mut run) = (Runs::new(), 0..0);
+    for n in segments.start..segments.end.min(g.segments()) {
+        if runs.len() >= ENOUGH {
+            segments.end = n;
+            break;
+        }
+        let (from, to) = g.segment_range(n);
+        // the first segment of a group begins with its bitmaps
+        let is_kept = !view.usable(n) || tx.meta.zeroed.contains_key(&(g.start + from)) || is_new && n == 0;
+        for at in (from..to).step_by(64).filter(|_| !is_kept) {
+            let mut used = if is_new { 0 } else { bits.word(tx, &g, at)? };
+            let stop = (at + 64).min(to);
+            let mut next = at;
+            while next < stop {
+                let free = u64::from(used.trailing_zeros()).min(stop - next);
+                if run.end != next {
+                    close(tx, g.start, run, least, &mut runs);
+                    run = next..next;
+                }
+                run.end += free;
+                next += free;
+                used = used.checked_shr(free as u32).unwrap_or(0);
+                let taken = u64::from(used.trailing_ones());
+                next += taken;
+                used = used.checked_shr(taken as u32).unwrap_or(0);
+            }
+        }
+    }
+    close(tx, g.start, run, least, &mut runs);
+    Ok((runs, segments.end))
+}
+
+/// Adds the usable parts of a free run. Blocks that were freed just now are given back by [`crate::volume::Volume::reclaim`].
+fn close(tx: &Tx<'_>, start: BlockNo, run: Range<u64>, least: u64, runs: &mut Runs) {
+    let (mut at, end) = (start + run.start, start + run.end);
+    while at < end {
+        let (from, to) = next_pending_free(tx, at, end).unwrap_or((end, end));
+        let stop = from.max(at);
+        if stop - at >= least {
+            runs.push((at, stop - at));
+        }
+        at = to.min(end);
+    }
+}

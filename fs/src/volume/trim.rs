@@ -1,0 +1,212 @@
+//! Gives the space of free blocks back to the LUN: that of files which were removed on mounts without `discard`, and that of the data which
+//! was on the LUN before the volume.
+//!
+//! A step searches a part of one group, so that no other host waits long for this group. The found blocks cannot be allocated before they are
+//! discarded: they count as freed blocks whose discard is in flight (`reclaim.rs`). So the release of the lock of their group waits for it.
+
+use crate::error::FsError;
+use crate::metadata::alloc::{add_pending_free, remove_pending_free, unused};
+use crate::metadata::cache::PendingFree;
+use crate::volume::Volume;
+use luna_format::BLOCK_U64;
+use luna_format::ag::SEGMENT_BLOCKS;
+use std::ops::Range;
+use std::sync::atomic::Ordering;
+
+/// Most segments of one step: 1 GiB.
+const STEP: u64 = 1024;
+/// Shorter runs of free blocks stay on the LUN: 64 KiB. Few arrays give space back in smaller pieces, and each run is a request.
+const LEAST: u64 = 16;
+
+/// The result of one step.
+#[derive(Clone, Copy, Debug)]
+pub struct Trimmed {
+    /// Bytes that the LUN need not keep any more.
+    pub bytes: u64,
+    /// The place of the next step; `None`: that was the last one.
+    pub next: Option<(u64, u64)>,
+}
+
+impl Volume {
+    /// Gives the free blocks of a part of group `ag` back, from segment `from` on. The first step is `(0, 0)`.
+    ///
+    /// # Errors
+    /// The LUN has failed or refuses discards, or this host has withdrawn.
+    pub fn trim(&self, (ag, from): (u64, u64)) -> Result<Trimmed, FsError> {
+        if (ag, from) == (0, 0) {
+            // what this host has removed just now
+            if self.may_gain_space() {
+                self.wait_for_removed_files()?;
+            }
+            self.reclaim_all()?;
+        }
+        if ag >= self.sb().ag_count {
+            return Ok(Trimmed { bytes: 0, next: None });
+        }
+        self.trim_segments(ag, from..from.saturating_add(STEP))
+    }
+
+    /// Gives the free blocks in these segments of group `ag` back, or in the first of them.
+    ///
+    /// # Errors
+    /// Like [`Volume::trim`].
+    pub fn trim_segments(&self, ag: u64, segments: Range<u64>) -> Result<Trimmed, FsError> {
+        let (runs, end) = self.run(|tx| {
+            let (runs, end) = unused(tx, ag, segments.clone(), LEAST)?;
+            // without changes, a transaction that has come this far is not repeated
+            let in_flight = |len| PendingFree { len, sequence: 0, trim: true, discarding: true };
+            runs.iter().for_each(|(start, len)| add_pending_free(tx.meta, tx.sb, *start, in_flight(*len)));
+            self.trim_steps.fetch_add(u64::from(!runs.is_empty()), Ordering::AcqRel);
+            Ok((runs, end))
+        })?;
+        let (sb, mut bytes, mut result) = (self.sb(), 0, Ok(()));
+        for (start, len) in runs {
+            result = result.and_then(|()| self.discard_bytes(start * BLOCK_U64, len * BLOCK_U64));
+            bytes += len * BLOCK_U64;
+            remove_pending_free(&mut self.meta.lock(), &sb, start);
+        }
+        let next = if end < sb.ag_region(ag).1.div_ceil(SEGMENT_BLOCKS) { (ag, end) } else { (ag + 1, 0) };
+        result.map(|()| Trimmed { bytes, next: (next.0 < sb.ag_count).then_some(next) })
+    }
+
+    /// Number of steps that have kept free blocks from being allocated. An operation that finds no space while it changes must look again.
+    pub(super) fn trim_steps(&self) -> u64 {
+        self.trim_steps.load(Ordering::Acquire)
+    }
+
+    /// All steps of [`Volume::trim`]. Returns the bytes that were given back.
+    ///
+    /// # Errors
+    /// Like a step.
+    pub fn trim_all(&self) -> Result<u64, FsError> {
+        let (mut bytes, mut place) = (0, Some((0, 0)));
+        while let Some(at) = place {
+            let done = self.trim(at)?;
+            (bytes, place) = (bytes + done.bytes, done.next);
+        }
+        Ok(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::metadata::alloc;
+    use crate::testkit::{Request, audit, kit_of_small_groups, kit_watched, mount};
+    use luna_lun::Disk;
+    use std::sync::Arc;
+
+    fn discards(log: Vec<Request>) -> Vec<(u64, u64)> {
+        let one = |r| if let Request::Discard(at, len) = r { Some((at / BLOCK_U64, len / BLOCK_U64)) } else { None };
+        log.into_iter().filter_map(one).collect()
+    }
+
+    #[test]
+    fn free_blocks_are_given_back_and_no_others() {
+        let (kit, watch) = kit_watched(1 << 30, 2);
+        let (start, len) = kit.vol.run(|tx| alloc::data(tx, None, 1000, 1000)).unwrap();
+        kit.vol.trim_all().unwrap();
+        let all = discards(watch.take());
+        let touches = |(at, n): &(u64, u64), from: u64, to: u64| *at < to && at + n > from;
+        assert!(!all.iter().any(|run| touches(run, start, start + len)), "{all:?}");
+        // most of the volume, and nothing that metadata uses
+        let free = kit.sb().ag_count * kit.sb().ag_region(0).1 - len;
+        let total: u64 = all.iter().map(|run| run.1).sum();
+        assert!(total <= free && total > free * 9 / 10, "{total} of {free}");
+        audit(&*kit.disk);
+
+        // a hole of 100 blocks and one of 10, which is too short
+        kit.vol.run(|tx| alloc::free_data(tx, start + 200, 100)).unwrap();
+        kit.vol.run(|tx| alloc::free_data(tx, start + 400, 10)).unwrap();
+        kit.vol.reclaim_all().unwrap();
+        watch.take();
+        kit.vol.trim_all().unwrap();
+        let all = discards(watch.take());
+        assert!(all.contains(&(start + 200, 100)), "{all:?}");
+        assert!(!all.iter().any(|run| touches(run, start + 300, start + len)), "{all:?}");
+        // all of it can be allocated again
+        assert!(kit.vol.meta.lock().pending_free.is_empty());
+        kit.vol.run(|tx| alloc::data(tx, Some(start + 200), 100, 100)).unwrap();
+        audit(&*kit.disk);
+    }
+
+    /// Data and metadata of a volume that has used all its groups.
+    #[test]
+    fn a_volume_lives_on_after_it() {
+        let kit = kit_of_small_groups(20);
+        let root = kit.sb().root_ino;
+        let cred = crate::op::Cred::default();
+        for n in 0..2000 {
+            kit.vol.run(|tx| crate::op::create(tx, root, format!("file {n}").as_bytes(), 0o644, 0, &cred)).unwrap();
+        }
+        for n in (0..2000).filter(|n| n % 3 > 0) {
+            kit.vol.run(|tx| crate::op::unlink(tx, root, format!("file {n}").as_bytes())).unwrap();
+        }
+        kit.vol.trim_all().unwrap();
+        kit.vol.checkpoint().unwrap();
+        kit.vol.journal.close().unwrap();
+        let again = mount(Arc::clone(&kit.disk), 0, kit.incarnation + 1);
+        audit(&*again.disk);
+        let names = again.vol.run(|tx| crate::op::readdir(tx, root, crate::op::COOKIE_DOT_DOT, 5000)).unwrap();
+        assert_eq!(names.len(), 667);
+    }
+
+    #[test]
+    fn what_is_being_given_back_cannot_be_allocated() {
+        let (kit, watch) = kit_watched(1 << 30, 2);
+        let (start, _) = kit.vol.run(|tx| alloc::data(tx, None, 1000, 1000)).unwrap();
+        for hole in [200, 400] {
+            kit.vol.run(|tx| alloc::free_data(tx, start + hole, 100)).unwrap();
+        }
+        kit.vol.reclaim_all().unwrap();
+        let (vol, (sender, found)) = (Arc::downgrade(&kit.vol), std::sync::mpsc::channel());
+        let first = (start + 200) * BLOCK_U64;
+        let write = move || {
+            let vol = vol.upgrade().unwrap();
+            let (at, _) = vol.run(|tx| alloc::data(tx, Some(start + 400), 100, 100)).unwrap();
+            vol.disk.write_at(&[7; 4096], at * BLOCK_U64, luna_lun::Durability::Plain).unwrap();
+            sender.send(at).unwrap();
+        };
+        watch.once(move |r| matches!(r, Request::Discard(at, _) if *at == first), write);
+        kit.vol.trim_all().unwrap();
+        let (at, mut bytes) = (found.try_recv().expect("a discard"), [0; 4096]);
+        kit.disk.read_at(&mut bytes, at * BLOCK_U64).unwrap();
+        assert_eq!(bytes, [7; 4096], "block {at}, hole at {}", start + 400);
+    }
+
+    #[test]
+    fn a_step_has_few_requests_and_a_flush_follows() {
+        let (kit, watch) = kit_watched(1 << 30, 2);
+        let (start, _) = kit.vol.run(|tx| alloc::data(tx, None, 12_800, 12_800)).unwrap();
+        let holes: Vec<_> = (0..400).map(|n| (start + 32 * n + 8, LEAST)).collect();
+        holes.iter().for_each(|(at, len)| kit.vol.run(|tx| alloc::free_data(tx, *at, *len)).unwrap());
+        kit.vol.reclaim_all().unwrap();
+        watch.take();
+        let (mut all, mut place, mark) = (Vec::new(), Some((0, 0)), kit.vol.journal.data_mark());
+        while let Some(at) = place {
+            place = kit.vol.trim(at).unwrap().next;
+            let step = discards(watch.take());
+            assert!(step.len() < 100, "{} requests at {at:?}", step.len());
+            all.extend(step);
+        }
+        let whole = holes.iter().filter(|hole| all.contains(hole)).count();
+        assert!(whole >= 390, "{whole} holes; only the end of a step may cut one");
+        assert!(kit.vol.journal.data_mark() > mark);
+    }
+
+    /// A step may have taken the last free blocks just when an operation had made sure that it knows all of them.
+    #[test]
+    fn the_volume_is_full_only_if_no_step_came_in_between() {
+        let (kit, _) = kit_watched(1 << 30, 2);
+        let (vol, mut runs) = (&kit.vol, 0);
+        let before = vol.trim_steps();
+        vol.trim((0, 0)).unwrap();
+        assert_eq!(vol.trim_steps(), before + 1);
+        let got = vol.run(|_| {
+            runs += 1;
+            vol.trim_steps.fetch_add(u64::from(runs < 5), Ordering::AcqRel);
+            Err::<(), _>(crate::error::Stop::Full)
+        });
+        assert!(matches!(got, Err(FsError::NoSpace)) && runs >= 5, "{got:?} after {runs} runs");
+    }
+}

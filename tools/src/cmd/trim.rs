@@ -1,0 +1,56 @@
+//! `luna trim`: gives the space of free blocks back to the LUN. The daemon does the work step by step (`fs/src/volume/trim.rs`), so this command
+//! can be ended at any time.
+
+use crate::{away::require_lun, control, mounts, size::human};
+use anyhow::{Result, bail};
+use clap::Args;
+use serde_json::{Value, json};
+use std::{path::PathBuf, time::Duration};
+
+/// Arguments of `luna trim`.
+#[derive(Debug, Args)]
+#[command(after_help = "A LUN that gets its space as it is used keeps the blocks of files that were removed on mounts without the option \
+discard, and of the data that was on it before the volume. This command gives them back. One host does it for all, and the guests keep \
+running.
+
+Examples:
+  luna trim /srv/vms")]
+pub struct TrimArgs {
+    /// Mount point of the volume [default: the only Luna mount of this host]
+    pub dir: Option<PathBuf>,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// Time limit for a step. It may wait for the recovery of a failed host.
+const STEP: Duration = Duration::from_secs(600);
+
+/// Runs the command.
+pub fn run(args: &TrimArgs) -> Result<()> {
+    let mount = mounts::chosen(args.dir.as_deref())?;
+    let _lun = require_lun(&mount, None)?;
+    let bar = indicatif::ProgressBar::new(1).with_style(super::bar_style("giving back"));
+    let (mut bytes, mut place) = (0, json!([0, 0]));
+    while !place.is_null() {
+        let step = control::ask_with_timeout(&mount.dir, &format!("trim {} {}", place[0], place[1]), STEP);
+        let done = match step {
+            Err(e) if e.to_string().contains("unknown command") => {
+                bail!("{} is served by an earlier version of luna; unmount and mount the volume, then try again", mount.dir.display())
+            }
+            done => done?,
+        };
+        let number = |value: &Value| value.as_u64().unwrap_or_default();
+        bytes += number(&done["bytes"]);
+        bar.set_length(number(&done["groups"]));
+        bar.set_position(number(&done["next"][0]));
+        place = done["next"].clone();
+    }
+    bar.finish_and_clear();
+    if args.json {
+        println!("{}", json!({ "free_bytes": bytes }));
+    } else {
+        println!("{}: the storage was told that it need not keep {} of free space", mount.dir.display(), human(bytes));
+    }
+    Ok(())
+}
