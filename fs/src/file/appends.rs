@@ -548,7 +548,8 @@ impl FileIo {
 
     /// How much of it the unmount could not write.
     pub(crate) fn lost_bytes(&self) -> u64 {
-        self.lost_at_end.load(Ordering::Acquire) + self.unwritten_bytes()
+        // in this order: what fails is counted as lost before it stops being counted as unwritten
+        self.unwritten_bytes() + self.lost_at_end.load(Ordering::Acquire)
     }
 
     /// Waits for shared access to the file, after writing its append buffer.

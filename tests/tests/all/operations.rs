@@ -1,9 +1,15 @@
 //! The work of an administrator: mount(8), status, recovery of a killed host, frequent mounts and unmounts.
 
 use anyhow::{Context, ensure};
-use luna_tests::{Cluster, Result, Setup, luna_bin, run, wait_until};
+use luna_tests::{Cluster, Result, Setup, io, luna_bin, run, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
-use std::{fs, os::unix::fs::symlink, time::Duration};
+use std::{
+    fs,
+    os::unix::fs::symlink,
+    process::{Command, Stdio},
+    time::Duration,
+};
+use vmap::{Extent, MapMut};
 
 #[test]
 fn the_helpers_of_mount_mkfs_and_fsck() -> Result {
@@ -147,5 +153,24 @@ fn all_killed_and_mounted_again() -> Result {
         let count = fs::read_dir(c.path(1, format!("d{n}")))?.count();
         ensure!(count == 10, "after the failure of all hosts, d{n} has {count} of 10 files");
     }
+    c.finish()
+}
+
+/// The kernel has not sent these pages to the daemon yet.
+#[test]
+fn a_forced_unmount_keeps_what_was_written_to_a_mapping() -> Result {
+    let c = Cluster::with("forcemap", Setup { hosts: 2, ..Setup::default() })?;
+    // started first, because a new process would close the file, and that sends the pages
+    let mut umount = Command::new("sh");
+    umount.args(["-c", r#"read -r _; exec "$0" umount --force --lazy "$1""#]).args([luna_bin(), c.hosts[0].dir.clone()]);
+    let mut umount = umount.stdin(Stdio::piped()).spawn()?;
+    let file = io::buffered(&c.path(0, "mapped"))?;
+    file.set_len(1 << 20)?;
+    let mut map: MapMut = MapMut::with_options().len(Extent::Exact(1 << 20)).map(&file).map_err(std::io::Error::other)?;
+    map[70_000..70_100].fill(5);
+    drop(umount.stdin.take());
+    ensure!(umount.wait()?.success(), "the unmount has failed");
+    ensure!(fs::read(c.path(1, "mapped"))?[70_000..70_100] == [5; 100], "the page is lost");
+    drop((map, file));
     c.finish()
 }

@@ -11,8 +11,10 @@ use rustix::{
     mount::{UnmountFlags, unmount},
 };
 use std::{
+    fs::File,
     path::Path,
     process::Command,
+    sync::mpsc,
     time::{Duration, Instant},
 };
 
@@ -40,12 +42,13 @@ pub fn run(args: &UmountArgs) -> Result<u8> {
     if !args.force {
         ensure_written(&mount.dir)?;
     } else if is_well {
-        // what the LUN can take is not lost
-        let _ = ensure_written(&mount.dir);
         if args.lazy {
             // the kernel would end the requests of their programs, too
             detach_disks(&mount.dir).with_context(|| format!("'umount -i -f -l {}' takes no care of this", path(&mount.dir)))?;
+            send_mapped_pages(&mount.dir);
         }
+        // what the LUN can take is not lost
+        let _ = ensure_written(&mount.dir);
     }
     // before unmounting: the daemon removes its control socket when it leaves
     let (daemon, farewell) = (control::daemon(&mount.dir), control::Farewell::ask(&mount.dir));
@@ -134,6 +137,14 @@ fn ensure_written(dir: &Path) -> Result<()> {
         }
         std::thread::sleep(Duration::from_millis(20));
     }
+}
+
+/// Makes the kernel send the pages that running programs have changed through a mapping. A forced unmount would drop them, and the daemon would
+/// not know. On a full LUN the call ends only with the mount, so it has a thread.
+fn send_mapped_pages(dir: &Path) {
+    let (dir, (done, is_done)) = (dir.to_owned(), mpsc::channel());
+    std::thread::spawn(move || done.send(File::open(dir).map(rustix::fs::syncfs)));
+    let _ = is_done.recv_timeout(GET_SPACE);
 }
 
 /// Whether this machine is being shut down.
