@@ -260,16 +260,24 @@ impl Reservation {
     fn register(&self, but: Option<&Path>) -> std::result::Result<Vec<PathBuf>, NoReservation> {
         let shown = self.device.display();
         let (mut done, mut error) = (Vec::new(), NoReservation::Refused(format!("cannot register at {shown}: no path to it answers")));
-        for path in self.paths.reachable().into_iter().filter(|path| Some(&**path) != but) {
-            match self.paths.run(&path, PrCommand::Register(self.key)) {
-                PrOutcome::Done => done.push(path),
-                PrOutcome::Unsupported(e) => error = NoReservation::Unable(format!("{shown} cannot be reserved: {e}")),
+        let tried: Vec<PathBuf> = self.paths.reachable().into_iter().filter(|path| Some(&**path) != but).collect();
+        for path in &tried {
+            match self.paths.run(path, PrCommand::Register(self.key)) {
+                PrOutcome::Done => done.push(path.clone()),
+                PrOutcome::Unsupported(e) => {
+                    let needed = "persistent reservations with \"persist through power loss\"";
+                    error =
+                        NoReservation::Unable(format!("{shown} cannot be reserved: {e} ('sg_persist -c' shows whether it has {needed})"));
+                }
                 PrOutcome::PathFailed(e) => error = NoReservation::Refused(format!("cannot register at {shown}: {e}")),
                 PrOutcome::Conflict | PrOutcome::KeyNotFound => error = NoReservation::Refused(format!("{shown} refused the registration")),
             }
         }
         if done.is_empty() {
             return Err(error);
+        }
+        for path in tried.iter().filter(|path| !done.contains(path)) {
+            tracing::warn!(path = %path.display(), %error, "this host is not registered on a path; writes that take it are refused and repeated");
         }
         self.has_registered.store(true, Ordering::Release);
         Ok(done)

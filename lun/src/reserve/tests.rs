@@ -276,7 +276,8 @@ fn a_lun_is_not_reserved_while_hosts_write_without_a_key() {
         );
         assert!(array.serves(0) && array.keys().is_empty(), "{kind:?}: {:?}", array.keys());
     }
-    assert!(matches!(Array::new(Kind::Simple).take(1, 2, &known), Err(NoReservation::Unable(_))), "another method is possible");
+    let Err(NoReservation::Unable(why)) = Array::new(Kind::Simple).take(1, 2, &known) else { panic!("another method is possible") };
+    assert!(why.contains("persist through power loss"), "an array without this refuses in the same way: {why}");
 }
 
 /// Hosts use another method there, so none of them may lock the others out.
