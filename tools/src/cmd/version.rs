@@ -3,6 +3,8 @@
 
 mod new_file;
 
+pub use new_file::is_locked_new_file;
+
 use crate::away::require_lun_of;
 use crate::cli::{CloneArgs, RollbackArgs, SnapshotArgs, SplitArgs};
 use crate::size::human;

@@ -166,7 +166,7 @@ pub(super) fn attached_disks(scene: &Scene) -> Vec<Finding> {
     vec![finding(State::Warn, &lun.name, "multipath does not queue requests without a path", why, advice)]
 }
 
-/// Files that a killed import has left. Looks at the top of the volume and one directory below.
+/// Files that a killed import, snapshot or clone has left. Looks at the top of the volume and one directory below.
 pub(super) fn leftovers(scene: &Scene) -> Vec<Finding> {
     let Some(mount) = scene.mount.as_ref().filter(|_| word(scene.status(), "state") == "member") else { return Vec::new() };
     let entries = |dir: &Path| dir.read_dir().into_iter().flatten().flatten().take(ENTRIES).collect::<Vec<_>>();
@@ -176,15 +176,21 @@ pub(super) fn leftovers(scene: &Scene) -> Vec<Finding> {
     let mut found = Vec::new();
     for entry in top.iter().chain(&below) {
         let (name, path) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
-        if !(name.starts_with('.') && name.contains(".import-")) {
+        if !(name.starts_with('.') && name.contains(".import-") || crate::cmd::version::is_locked_new_file(&name)) {
             continue;
         }
         let is_left = File::open(&path).is_ok_and(|file| flock(&file, FlockOperation::NonBlockingLockShared).is_ok());
         if is_left {
             let (shown, size) =
                 (path.display().to_string(), entry.metadata().map_or(0, |m| std::os::unix::fs::MetadataExt::blocks(&m) * 512));
-            let why = "no import writes it any more";
-            found.push(finding(State::Warn, &shown, format!("it uses {}", human(size)), why, format!("rm '{shown}'")));
+            let why = "no command writes it any more";
+            found.push(finding(
+                State::Warn,
+                &shown,
+                format!("it uses {}", human(size)),
+                why,
+                format!("rm {}", luna_node::paste::path(&path)),
+            ));
         }
     }
     found

@@ -103,6 +103,7 @@ fn files_of_the_kernel_lead_to_findings() {
         ("proc/77/status", "VmLck:\t       0 kB", "memory", State::Warn),
         ("proc/sys/fs/aio-nr", "65500", "async-io", State::Warn),
         ("mnt/vms/.web.raw.import-0a", "", "leftovers", State::Warn),
+        ("mnt/vms/.luna-new-0a.part", "", "leftovers", State::Warn),
         ("etc/fstab", "/dev/dm-3 /srv/vms luna discard,_netdev 0 0", "fstab", State::Warn),
     ] {
         let (_root, scene) = scene(&[(file, text)], status());

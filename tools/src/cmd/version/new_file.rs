@@ -91,6 +91,11 @@ impl<'a> NewFile<'a> {
     }
 }
 
+/// Whether this is the hidden name of a new file, and the file is locked while its command runs.
+pub fn is_locked_new_file(name: &str) -> bool {
+    name.starts_with(HIDDEN) && name.ends_with(LOCKED)
+}
+
 /// Removes the files that commands have left in these directories. What cannot be removed stays: it may belong to another user.
 pub(super) fn remove_left<'a>(dirs: impl Iterator<Item = &'a Path>) {
     for dir in dirs.collect::<BTreeSet<_>>() {
@@ -100,7 +105,7 @@ pub(super) fn remove_left<'a>(dirs: impl Iterator<Item = &'a Path>) {
                 continue;
             }
             let is_old = || entry.metadata().is_ok_and(|meta| is_over(meta.ctime(), SystemTime::now()));
-            if (name.ends_with(LOCKED) || is_old())
+            if (is_locked_new_file(&name) || is_old())
                 && let Some(_locked) = take_left(&entry.path())
             {
                 let _ = std::fs::remove_file(entry.path());
