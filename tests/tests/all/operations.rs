@@ -25,9 +25,12 @@ fn the_helpers_of_mount_mkfs_and_fsck() -> Result {
     run(&mkfs, &["-L", "helped", "-N", "4", &lun])?.ok("mkfs.luna")?;
     let n = c.add_host()?;
     let dir = c.hosts[n].dir.display().to_string();
-    run(&mount, &[&lun, &dir, "-o", "rw,noauto,_netdev,name=helped,listen=127.0.0.1:0", "-s", "-v"])?.ok("mount.luna")?;
+    run(&mount, &[&lun, &dir, "-o", "rw,noauto,_netdev,noexec,nosymfollow,name=helped,listen=127.0.0.1:0", "-s", "-v"])?
+        .ok("mount.luna")?;
     ensure!(c.is_mounted(n), "mount.luna returned 0, but nothing is mounted");
     fs::write(c.path(n, "f"), "x")?;
+    let options = run("findmnt", &["-no", "VFS-OPTIONS", &dir])?.out;
+    ensure!(options.contains("noexec") && options.contains("nosymfollow"), "the options are not applied: {options}");
     ensure!(run(&mount, &[&lun, &dir])?.code == 32, "mount(8)'s code for a failed mount is 32");
     ensure!(run(&mount, &[&lun])?.code == 1, "mount(8)'s code for wrong usage is 1");
     run("umount", &[&dir])?.ok("umount(8)")?;
@@ -54,10 +57,15 @@ fn status_for_people_and_programs() -> Result {
     // an agent with its own user can know nothing, and must not report a failure
     let (dir, bin) = (c.hosts[0].dir.display().to_string(), c.dir.join("luna").display().to_string());
     fs::copy(luna_bin(), &bin)?;
-    for command in ["status", "disks", "tune", "umount"] {
-        let out = run("runuser", &["-u", "daemon", "--", &bin, command, &dir])?;
-        ensure!(out.code == 1 && out.out.is_empty() && out.err.contains("run this as root"), "luna {command}: {out:?}");
+    let with_dir = ["status", "disks", "tune", "umount"].map(|command| vec![command, &dir]);
+    for words in with_dir.into_iter().chain([vec!["status"], vec!["status", "--json"], vec!["status", "--metrics"]]) {
+        let out = run("runuser", &[&["-u", "daemon", "--", &bin], &words[..]].concat())?;
+        // at most the name of the first of several mounts
+        let says_nothing = out.out.is_empty() || words == ["status"] && out.out.starts_with('/') && out.out.lines().count() == 1;
+        ensure!(out.code == 1 && says_nothing && out.err.contains("run this as root"), "luna {words:?}: {out:?}");
     }
+    let out = run("runuser", &["-u", "daemon", "--", &bin, "events", &dir])?;
+    ensure!(out.err.contains("may have left the volume") && out.err.contains("run this as root"), "luna events: {out:?}");
     c.umount(2)?;
     wait_until("a host that left is gone from the status", Duration::from_secs(20), || {
         c.status(0).is_ok_and(|s| s["members"].as_array().map_or(0, Vec::len) == 2)

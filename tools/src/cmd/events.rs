@@ -2,7 +2,7 @@
 //! failed, and shows the same on every host.
 
 use super::tune::in_words;
-use crate::{cli::EventsArgs, control, mounts, size::human, slots};
+use crate::{cli::EventsArgs, find, mounts, size::human, slots};
 use anyhow::Result;
 use jiff::{Timestamp, tz::TimeZone};
 use luna_format::cluster::*;
@@ -33,12 +33,7 @@ pub fn run(args: &EventsArgs) -> Result<()> {
     let is_lun = |t: &str| matches!(mounts::at(Path::new(t)), Ok(None)) && !Path::new(t).is_dir();
     let lun = match target.filter(|t| is_lun(t)) {
         Some(lun) => lun.to_owned(),
-        None => {
-            let mount = mounts::chosen(target.map(Path::new))?;
-            // the LUN that it was mounted from may have been replaced
-            let present = control::ask(&mount.dir, "status").ok().and_then(|s| control::luns(&s).into_iter().next());
-            present.unwrap_or(mount.source)
-        }
+        None => find::lun_of(mounts::chosen(target.map(Path::new))?),
     };
     let lun = super::open(&lun, true)?;
     let (id, sb) = luna_fsck::superblock::read_superblock(&*lun.disk)?;
