@@ -212,7 +212,9 @@ mod tests {
         let call = parse_mount(&words("mount.luna -fsv -oro /dev/x /mnt")).expect("parses");
         assert!(call.fake);
         assert_eq!(call.args.options, ["ro"]);
-        for bad in ["mount.luna", "mount.luna /x", "mount.luna /x /y /z", "mount.luna /x /y -Q", "mount.luna /x /y -o"] {
+        for bad in
+            ["mount.luna", "mount.luna /x", "mount.luna /x /y /z", "mount.luna /x /y -Q", "mount.luna /x /y -o", "mount.luna /x /y -N 1"]
+        {
             assert!(parse_mount(&words(bad)).is_err(), "{bad}");
         }
     }
@@ -222,7 +224,7 @@ mod tests {
         let call = parse_umount(&words("umount.fuse.luna /srv/vms -n -l -r")).expect("parses");
         assert!(call.lazy && !call.force && call.dir.as_os_str() == "/srv/vms");
         assert!(parse_umount(&words("umount.fuse.luna /srv/vms -f -t fuse.luna")).expect("parses").force);
-        for bad in ["umount.fuse.luna", "umount.fuse.luna /x /y", "umount.fuse.luna /x -Q"] {
+        for bad in ["umount.fuse.luna", "umount.fuse.luna /x /y", "umount.fuse.luna /x -Q", "umount.fuse.luna /x -N 1"] {
             assert!(parse_umount(&words(bad)).is_err(), "{bad}");
         }
     }

@@ -4,10 +4,10 @@
 //! device in sysfs is hidden from the command: a device counts as shared unless it is known to belong to this machine only.
 
 use anyhow::ensure;
-use luna_tests::{Cluster, Output, Result, Setup, luna_bin, run, tool};
+use luna_tests::{Cluster, Output, Result, Setup, io, luna_bin, run, tool};
 use std::{
     fs,
-    io::Read,
+    io::{Read, Write},
     os::unix::fs::{MetadataExt, OpenOptionsExt, symlink},
     path::PathBuf,
 };
@@ -178,5 +178,23 @@ fn a_file_on_a_network_file_system_is_not_mounted_on_the_lease_alone() -> Result
     ensure!(["network file system", "luna serve", "fence=lease"].iter().all(|word| refused.err.contains(word)), "{}", refused.err);
     c.luna(&["mount", &file, &mnt, "-o", "fence=lease"])?.ok("mount with an option")?;
     c.luna(&["umount", &mnt])?.ok("umount")?;
+    c.finish()
+}
+
+/// As for a raw device mapping. `stat` says that a block device has 0 bytes.
+#[test]
+fn a_vmdk_whose_extent_is_a_device_is_imported() -> Result {
+    let Some(l) = Loop::new("extent")? else { return Ok(()) };
+    let c = Cluster::with("extent", Setup { hosts: 1, ..Setup::default() })?;
+    let content = io::Aligned::pattern(1 << 20, 1);
+    fs::File::options().write(true).open(&l.device)?.write_all(content.bytes())?;
+    let text = format!(
+        "# Disk DescriptorFile\nversion=1\nCID=1\nparentCID=ffffffff\ncreateType=\"monolithicFlat\"\nRW 2048 FLAT \"{}\" 0\n",
+        l.device
+    );
+    let [source, disk] = [c.dir.join("web.vmdk"), c.path(0, "web.raw")].map(|path| path.display().to_string());
+    fs::write(&source, text)?;
+    l.luna(&format!("import {source} {disk} --allow DEV"))?.ok("import")?;
+    ensure!(fs::read(&disk)? == content.bytes(), "the disk has another content");
     c.finish()
 }

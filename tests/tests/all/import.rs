@@ -4,10 +4,14 @@ use anyhow::{Context, ensure};
 use luna_tests::{Cluster, Output, Result, Setup, io, luna_bin, tool, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use std::{
+    ffi::OsStr,
     fs,
     io::{BufRead, BufReader, Write},
     net::{TcpListener, TcpStream},
-    os::unix::fs::{FileExt, MetadataExt, PermissionsExt},
+    os::unix::{
+        ffi::OsStrExt,
+        fs::{FileExt, MetadataExt, PermissionsExt},
+    },
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     sync::{
@@ -295,6 +299,7 @@ fn an_existing_disk_is_replaced_only_if_asked_and_if_no_host_uses_it() -> Result
     fs::write(&disk, "old")?;
     fs::set_permissions(&disk, fs::Permissions::from_mode(0o640))?;
     c.luna(&["limit", &disk, "--iops", "500000"])?.ok("a limit")?;
+    tool("setfattr", &["-n", "user.luna.shared", "-v", "1", &disk])?;
     refused(&c, &[&source, &disk], "--force")?;
     // as QEMU does on another host
     let user = fs::File::open(c.path(1, "web.raw"))?;
@@ -306,6 +311,7 @@ fn an_existing_disk_is_replaced_only_if_asked_and_if_no_host_uses_it() -> Result
     check(&c, 0, &source, "web.raw")?;
     ensure!(fs::metadata(&disk)?.mode() & 0o777 == 0o640, "the permissions have changed");
     ensure!(c.luna(&["limit", &disk])?.out.contains("500000"), "the limit is lost");
+    tool("getfattr", &["-n", "user.luna.shared", &disk])?;
     c.finish()
 }
 
@@ -486,5 +492,21 @@ fn a_download_ends_and_has_one_version_of_the_file() -> Result {
     // always the same first half
     let url = scripted(vec![reply("200 OK", old.len(), &old[..9000])])?;
     refused(&c, &[&url, &c.path(0, "never.raw").display().to_string()], "cannot download")?;
+    c.finish()
+}
+
+#[test]
+fn names_that_mislead_or_are_not_utf8() -> Result {
+    let c = Cluster::with("names", Setup { hosts: 1, ..Setup::default() })?;
+    let (source, latin1) = (make_source(&c.dir)?, OsStr::from_bytes(b"caf\xe9.raw"));
+    fs::hard_link(&source, c.dir.join(latin1))?;
+    std::os::unix::fs::symlink(latin1, c.dir.join("link.raw"))?;
+    for (from, to) in [(c.dir.join("link.raw"), c.path(0, "disk.raw")), (PathBuf::from(&source), c.path(0, latin1))] {
+        let out = c.luna(&[Path::new("import"), &from, &to])?;
+        ensure!(out.code == 1 && out.err.lines().count() == 1 && out.err.contains("UTF-8"), "{out:?}");
+    }
+    ensure!(names(&c.hosts[0].dir)?.is_empty(), "a refused import has left a file");
+    let out = import(&c, &[&source, &c.path(0, "old.qcow2").display().to_string()])?.ok("import")?;
+    ensure!(out.err.contains("the new disk is raw"), "{out:?}");
     c.finish()
 }

@@ -95,6 +95,9 @@ fn a_limit_needs_a_disk_on_a_mount_and_is_not_copied_by_snapshots() -> Result {
     fs::write(c.path(0, "disk"), vec![1; 1 << 20])?;
     limit(&c, 0, "disk", &["--iops", "70000", "--mibs", "900"])?;
     let disk = c.path(0, "disk").display().to_string();
+    fs::write(c.path(0, "free"), "x")?;
+    let out = c.luna(&["limit", &format!("{dir}/free"), "--iops", "0"])?.ok("limit")?;
+    ensure!(out.err.contains("0 removes the limit"), "{out:?}");
     c.luna(&["snapshot", &disk, "--name", "s"])?.ok("snapshot")?;
     c.luna(&["clone", &disk, &format!("{dir}/clone")])?.ok("clone")?;
     for other in ["disk@s", "clone"] {
