@@ -8,10 +8,10 @@
 #   make bench    measures Luna, and for comparison the LUN alone and ext4 on it
 #   make lint     checks formatting and runs the linter of each language; make fix corrects what the tools for Rust can correct
 #
-# Longer tests, described in docs/testing.md: soak, linear, rounds, san, model-large, fuzz. make deny checks the dependencies.
+# Longer tests, described in docs/testing.md: soak, busy, linear, rounds, san, model-large, fuzz. make deny checks the dependencies.
 SHELL := /bin/bash
 export PATH := $(PATH):$(HOME)/.cargo/bin
-.PHONY: demo test test-all built packages tests rest doc bench soak linear san rounds model-large fuzz lint fix build deny setup-% install deb repo
+.PHONY: demo test test-all built packages tests rest doc bench soak busy linear san rounds model-large fuzz lint fix build deny setup-% install deb repo
 
 setup-%:
 	@tests/setup.sh $*
@@ -93,6 +93,11 @@ soak: setup-build
 	cargo build --release --locked -p luna -p luna-tests
 	LUNA_BIN=$(CURDIR)/target/release/luna ./target/release/luna-soak --hours $(HOURS) $(SOAK)
 
+# Three hosts on a slow LUN for MINUTES, on a machine that is overloaded and swaps. None may be evicted.
+busy: setup-bench
+	cargo build --release --locked -p luna
+	LUNA_BIN=$(CURDIR)/target/release/luna tests/busy.sh $(MINUTES)
+
 # Concurrent programs on several mounts; their histories are checked for linearizability (docs/testing.md). One run for each of SEEDS seeds.
 SEEDS ?= 20
 SECONDS_EACH ?= 5
@@ -114,6 +119,7 @@ san: setup-test-all
 		tests/san/san.sh run -n 2 -s 16G tests/san/cases/faults.sh || exit 1; done
 	for how in SAN_killed=1 SAN_attached=1 "SAN_killed=1 SAN_attached=1"; do env $$how SAN=$(CURDIR)/target/san SAN_luna=$(CURDIR)/target/release/luna \
 		tests/san/san.sh run -n 2 -s 16G tests/san/cases/late-write.sh || exit 1; done
+	SAN_rounds=20 SAN=$(CURDIR)/target/san SAN_luna=$(CURDIR)/target/release/luna tests/san/san.sh run -n 2 -s 16G tests/san/cases/power-loss.sh
 
 # The models of the protocol at larger sizes; `make test` runs the small sizes. Needs a minute and a few gigabytes of memory.
 model-large: setup-build

@@ -32,7 +32,7 @@ enum Command {
         #[arg(long, default_value_t = 11)]
         runs: usize,
         /// Fencing methods to measure
-        #[arg(long, value_enum, value_delimiter = ',', default_value = "target,storage-daemon,lease")]
+        #[arg(long, value_enum, value_delimiter = ',', default_value = "target,power,storage-daemon,lease")]
         rung: Vec<takeover::FencingMethod>,
     },
     /// Measures what snapshots and clones cost (needs root and fio)

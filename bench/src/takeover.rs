@@ -3,7 +3,7 @@
 //! Three real mounts use one LUN. The daemon of the third host is killed (`kill -9`) while it creates files in a directory; then the
 //! first host creates a file there. Measured are the time from the kill until that file exists, and the longest overwrite of an
 //! unrelated file by the first host, from the kill until one second after it. The duration of the replay comes from the log of the host
-//! that did it.
+//! that did it. A machine without power is a host in a network namespace that is cut off just before the kill.
 //!
 //! A full journal has as many images as fit into the log of a slot, none of them written back. It is measured with home blocks side by
 //! side, as for inodes that were created together, and with scattered home blocks.
@@ -16,7 +16,7 @@ use luna_format::{Block, Kind, Stamp, seal};
 use luna_journal::{Fenced, Image, InFlightWrites, Journal, ReplayProof};
 use luna_lun::OpenOptions;
 use luna_tests::load::{SyncedSteps, kill_while_writing};
-use luna_tests::{Cluster, Kind as Server, Setup, io};
+use luna_tests::{Cluster, Kind as Server, Setup, io, net::Net};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -36,6 +36,8 @@ struct Times {
 pub enum FencingMethod {
     /// `luna serve` rejects the writes of the failed host.
     Target,
+    /// The same, but the machine loses power: nothing tells the others that its process has ended.
+    Power,
     /// A `qemu-storage-daemon`, which deletes the export of the failed host.
     StorageDaemon,
     /// `nbdkit`, which cannot fence: the others wait until the lease has expired.
@@ -45,7 +47,7 @@ pub enum FencingMethod {
 impl FencingMethod {
     fn server(self) -> Server {
         match self {
-            Self::Target => Server::Luna,
+            Self::Target | Self::Power => Server::Luna,
             Self::StorageDaemon => Server::StorageDaemon,
             Self::Lease => Server::Nbdkit,
         }
@@ -54,14 +56,19 @@ impl FencingMethod {
     fn title(self) -> &'static str {
         match self {
             Self::Target => "target (`luna serve`)",
+            Self::Power => "target (`luna serve`), loss of power",
             Self::StorageDaemon => "target (`qemu-storage-daemon`)",
             Self::Lease => "lease (`nbdkit`)",
         }
     }
 
-    /// Limit for the first write, in ms: 1.5 s, or the wait for the lease plus 1 s.
+    /// Limit for the first write, in ms. Without an exact fence: the wait for the lease plus 1 s.
     fn bar(self) -> f64 {
-        if self == Self::Lease { 16_400.0 } else { 1500.0 }
+        match self {
+            Self::Target | Self::StorageDaemon => 500.0,
+            Self::Power => 5000.0,
+            Self::Lease => 16_400.0,
+        }
     }
 }
 
@@ -93,13 +100,19 @@ fn summary(mut v: Vec<f64>) -> String {
 }
 
 fn measure(method: FencingMethod, runs: usize) -> anyhow::Result<Vec<Times>> {
-    let c = Cluster::with("bench", Setup { kind: method.server(), time_limit: Duration::from_secs(3600), ..Setup::default() })?;
+    let net = (method == FencingMethod::Power).then(|| Net::new(3)).transpose()?;
+    let mut setup = Setup { kind: method.server(), time_limit: Duration::from_secs(3600), ..Setup::default() };
+    if let Some(net) = &net {
+        (setup.namespaces, setup.listen) = (net.namespaces.clone(), "10.77.0.{}:7700");
+    }
+    let c = Cluster::with("bench", setup)?;
     fs::create_dir(c.path(0, "d"))?;
     let other = io::direct(&c.path(0, "other"))?;
     other.write_all_at(io::Aligned::pattern(4096, 1).bytes(), 0)?;
     let mut all = Vec::new();
     for n in 0..runs {
-        all.push(measure_once(&c, &other, n).with_context(|| format!("run {n}"))?);
+        all.push(measure_once(&c, net.as_ref(), &other, n).with_context(|| format!("run {n}"))?);
+        net.iter().try_for_each(|net| net.heal(2))?;
         c.remount(2)?;
     }
     drop(other);
@@ -108,9 +121,9 @@ fn measure(method: FencingMethod, runs: usize) -> anyhow::Result<Vec<Times>> {
 }
 
 /// Kills the third host once.
-fn measure_once(c: &Cluster, other: &File, n: usize) -> anyhow::Result<Times> {
+fn measure_once(c: &Cluster, net: Option<&Net>, other: &File, n: usize) -> anyhow::Result<Times> {
     let (synced, who) = (SyncedSteps::new(), format!("v{n}"));
-    let delays = kill_while_writing(c, &who, &synced, other)?;
+    let delays = kill_while_writing(c, net, &who, &synced, other)?;
     synced.check(&c.path(1, "d"), &who)?;
     Ok(Times { first: ms(delays.first), stall: ms(delays.longest), replay: replay_ms(&c.dir)? })
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a step counts only after its fsync has returned. So every host must find all steps below [`SyncedSteps::count`] later.
 
-use crate::{Cluster, Result, io::Aligned, wait_until};
+use crate::{Cluster, Result, io::Aligned, net::Net, wait_until};
 use anyhow::{Context, anyhow, ensure};
 use rustix::process::Signal;
 use std::{
@@ -151,16 +151,18 @@ pub struct Delays {
 }
 
 /// Kills host 2 (`kill -9`) while its program `who` works in the directory `d`. Then host 0 creates a file there. Until one second later,
-/// host 0 overwrites `unrelated`.
-pub fn kill_while_writing(c: &Cluster, who: &str, synced: &SyncedSteps, unrelated: &File) -> Result<Delays> {
+/// host 0 overwrites `unrelated`. With `net`, the host loses this network too, as a machine without power does.
+pub fn kill_while_writing(c: &Cluster, net: Option<&Net>, who: &str, synced: &SyncedSteps, unrelated: &File) -> Result<Delays> {
     let (dir, stop) = (c.path(2, "d"), AtomicBool::new(false));
     std::thread::scope(|scope| {
         let rescue = c.rescue();
         scope.spawn(|| synced.work(&dir, who, &stop));
         wait_until("the victim writes", Duration::from_secs(20), || synced.count() > 30)?;
         let longest = scope.spawn(|| longest_pause(unrelated, &stop));
-        c.signal(2, Signal::KILL)?;
         let begun = Instant::now();
+        // the network first: otherwise the kernel tells the others that the process has ended
+        net.map_or(Ok(()), |net| net.cut(2))?;
+        c.signal(2, Signal::KILL)?;
         fs::write(c.path(0, format!("d/after-{who}")), "x")?;
         let first = begun.elapsed();
         std::thread::sleep(Duration::from_secs(1));

@@ -26,7 +26,7 @@ fn killed_while_writing(name: &str, kind: Kind) -> Result {
     fs::create_dir(c.path(0, "d"))?;
     let (synced, other) = (SyncedSteps::new(), io::direct(&c.path(0, "other"))?);
     other.write_all_at(io::Aligned::pattern(4096, 1).bytes(), 0)?;
-    let delays = kill_while_writing(&c, "c", &synced, &other)?;
+    let delays = kill_while_writing(&c, None, "c", &synced, &other)?;
     println!(
         "{name}: first write in the victim's directory after {} ms; longest unrelated write {} ms",
         delays.first.as_millis(),
