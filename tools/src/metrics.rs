@@ -77,6 +77,16 @@ pub fn text(status: Value, disks: Value, health: u8) -> String {
     out
 }
 
+/// Removes the label from replies to `status` if an earlier one has it for another volume. Their metrics then have the identity, and are not hidden.
+pub fn drop_shared_labels(replies: Vec<&mut Value>) {
+    let volumes: Vec<Value> = replies.iter().map(|status| status["volume"].clone()).collect();
+    for (status, own) in replies.into_iter().zip(&volumes) {
+        if volumes.iter().find(|first| first["label"] == own["label"]).is_some_and(|first| first["id"] != own["id"]) {
+            status["volume"]["label"] = "".into();
+        }
+    }
+}
+
 /// Joins the metrics of several mounts: the description of each metric must stand only once, before all of its values. Of a volume that is
 /// mounted more than once, the first mount counts.
 pub fn merge(texts: &[String]) -> String {
@@ -234,6 +244,16 @@ impl Reply {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn a_volume_does_not_hide_another_with_the_same_label() {
+        let volumes = [("1", "vms"), ("2", "vms"), ("3", "iso"), ("3", "iso")];
+        let mut replies = volumes.map(|(id, label)| json!({ "volume": { "id": id, "label": label } }));
+        drop_shared_labels(replies.iter_mut().collect());
+        let all = merge(&(0..).zip(replies).map(|(health, status)| text(status, Value::Null, health)).collect::<Vec<_>>());
+        let rows: Vec<&str> = all.lines().filter_map(|line| line.strip_prefix("luna_health")).collect();
+        assert_eq!(rows, ["{volume=\"vms\"} 0.0", "{volume=\"2\"} 1.0", "{volume=\"iso\"} 2.0"]);
+    }
 
     #[test]
     fn metrics_of_several_mounts_are_joined() {

@@ -209,7 +209,10 @@ pub fn run(args: &StatusArgs) -> Result<()> {
         return all_as_json(&all);
     }
     if args.metrics && !all.is_empty() {
-        let (texts, errors): (Vec<_>, Vec<_>) = all.iter().map(|mount| metrics_of(&mount.dir)).partition(Result::is_ok);
+        let mut replies: Vec<_> = all.iter().map(|mount| control::ask(&mount.dir, "status")).collect();
+        crate::metrics::drop_shared_labels(replies.iter_mut().flatten().collect());
+        let (texts, errors): (Vec<_>, Vec<_>) =
+            all.iter().zip(replies).map(|(mount, reply)| metrics_of(&mount.dir, reply)).partition(Result::is_ok);
         print!("{}", crate::metrics::merge(&texts.into_iter().flatten().collect::<Vec<_>>()));
         return errors.into_iter().find_map(Result::err).map_or(Ok(()), Err);
     }
@@ -269,11 +272,11 @@ fn show(args: &StatusArgs, target: &Path) -> Result<()> {
     let status = if mounts::at(target)?.is_some_and(|m| m.is_luna()) || target.is_dir() {
         let mount = mounts::luna_at(target).map_err(|e| anyhow!("{e}; or give the LUN"))?;
         name = mount.dir.display().to_string();
+        let reply = control::ask(&mount.dir, "status");
         if args.metrics {
-            print!("{}", metrics_of(&mount.dir)?);
+            print!("{}", metrics_of(&mount.dir, reply)?);
             return Ok(());
         }
-        let reply = control::ask(&mount.dir, "status");
         if let Err(e) = &reply
             && args.json
             && rustix::process::geteuid().is_root()
@@ -309,8 +312,8 @@ fn ensure_root(e: &Error) -> Result<()> {
 }
 
 /// The metrics of the mount on `dir`. If its daemon has ended, they say so, because missing metrics cause no alert.
-fn metrics_of(dir: &Path) -> Result<String> {
-    let text = control::ask(dir, "status").and_then(|status| metrics(dir, status));
+fn metrics_of(dir: &Path, reply: Result<Value>) -> Result<String> {
+    let text = reply.and_then(|status| metrics(dir, status));
     let Err(e) = &text else { return text };
     ensure_root(e)?;
     if control::daemon(dir).is_some() {
