@@ -117,6 +117,8 @@ pub struct Problem {
 
 /// A host without a connection for a shorter time may have failed or just joined.
 const LINK_DOWN_MS: u64 = 5000;
+/// A host without a connection counts as silent after this time without a heartbeat. Shorter than [`LINK_DOWN_MS`].
+const GONE_MS: u64 = 4000;
 
 /// The judgement of a report: the worst state, and all problems, the worst first.
 pub fn judge(r: &Report, target: &str) -> (Health, Vec<Problem>) {
@@ -352,7 +354,12 @@ fn silent_hosts(r: &Report, _: &str) -> Vec<Problem> {
     };
     // without a slot, the report was read from the LUN: unmounted hosts are not members there
     let can_know = r.slot.is_some() && r.state == "member" && r.silent_luns.is_empty();
-    r.members.iter().filter(|m| m.silent && can_know).map(one).collect()
+    r.members.iter().filter(|m| is_silent(m) && can_know).map(one).collect()
+}
+
+/// A host whose connection and heartbeats have both ended has no problem with its network.
+fn is_silent(m: &super::Member) -> bool {
+    m.silent || m.state == "member" && m.link == "lun" && m.beat_age_ms.is_some_and(|ms| ms > GONE_MS)
 }
 
 /// The target has not confirmed the test of the fence that each mount makes.
@@ -403,7 +410,7 @@ fn links(r: &Report) -> Vec<Problem> {
         Problem { kind: Kind::NoConnection, health: Health::Degraded, why, action }
     };
     let is_cut = |m: &&super::Member| m.link == "lun" && m.link_down_ms.is_none_or(|ms| ms > LINK_DOWN_MS);
-    r.members.iter().filter(|m| is_cut(m) && !m.silent && m.state == "member").map(one).collect()
+    r.members.iter().filter(|m| is_cut(m) && !is_silent(m) && m.state == "member").map(one).collect()
 }
 
 #[cfg(test)]
@@ -460,6 +467,8 @@ mod tests {
         // it may have failed a moment ago
         let cut = json!({ "members": [{ "slot": 1, "name": "b", "state": "member", "link": "lun", "link_down_ms": 300 }] });
         assert_eq!(judged(cut), (Health::Ok, Vec::new()));
+        let gone = json!({ "members": [{ "slot": 1, "name": "b", "state": "member", "link": "lun", "beat_age_ms": 6000 }] });
+        assert_eq!(judged(gone).1.iter().map(|p| p.kind).collect::<Vec<_>>(), [Kind::Silent], "its network is not the problem");
         let (health, all) = judged(json!({ "damage": true, "reason": "x" }));
         assert_eq!((health, all.len()), (Health::Stopped, 2), "the worst comes first");
     }
