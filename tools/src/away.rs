@@ -61,8 +61,13 @@ pub fn require_lun(mount: &Mount, patience: Option<Patience>) -> Result<Reminder
         eprintln!("luna: it answers again, after {} s", begun.elapsed().as_secs());
     }
     Ok(Reminder::new(move || {
-        if let Ok(Some((lun, _))) = silent_lun(&dir) {
-            eprintln!("luna: {lun} does not answer; waiting for it");
+        // the daemon needs some seconds to know it
+        while let Ok(silent) = silent_lun(&dir) {
+            let Some((lun, _)) = silent else {
+                std::thread::sleep(3 * TICK);
+                continue;
+            };
+            return eprintln!("luna: {lun} does not answer; waiting for it. What has begun may take effect even if you end this command");
         }
     }))
 }

@@ -260,3 +260,20 @@ fn commands_end_if_the_server_hangs() -> Result {
     stop(false)?;
     done.and_then(|()| c.finish())
 }
+
+/// The daemon does not know yet that the LUN is away, so the command begins.
+#[test]
+fn a_command_that_the_outage_meets_says_why_it_waits() -> Result {
+    let c = Cluster::with("meets", Setup { hosts: 1, ..Setup::default() })?;
+    fs::write(c.path(0, "disk"), vec![1; 8192])?;
+    let (server, log) = (Pid::from_raw(c.server.as_ref().context("a server")?.pid()).context("a process")?, c.dir.join("said"));
+    let mut snapshot = std::process::Command::new(luna_tests::luna_bin());
+    snapshot.args(["snapshot", "--wait"]).arg(c.path(0, "disk")).stderr(fs::File::create(&log)?);
+    kill_process(server, Signal::STOP)?;
+    let mut snapshot = snapshot.spawn()?;
+    let said =
+        wait_until("it says so", Duration::from_secs(25), || fs::read_to_string(&log).is_ok_and(|text| text.contains("waiting for it")));
+    kill_process(server, Signal::CONT)?;
+    ensure!(snapshot.wait()?.success(), "{}", fs::read_to_string(&log)?);
+    said.and_then(|()| c.finish())
+}
