@@ -40,6 +40,9 @@ fn snapshots_by_name_and_the_way_back() -> Result {
     for words in [["diff", disk.as_str(), "before"], ["diff", "before", disk.as_str()]] {
         ensure!(c.luna(&words)?.ok("diff by name")?.out == changed && !changed.is_empty(), "{words:?}");
     }
+    fs::create_dir(c.dir.join("before"))?;
+    let beside = luna_tests::run_in(&c.dir, &luna_tests::luna_bin().display().to_string(), &["diff", &disk, "before"])?;
+    ensure!(beside == changed, "a directory with the name of the snapshot matters");
     says(&c.luna(&["diff", &disk, &format!("{disk}@before")])?, &["the snapshot comes first"])?;
     says(&c.luna(&["rollback", &format!("{disk}@before"), &disk])?, &["the disk comes first"])?;
     says(&c.luna(&["rollback", &disk, "after"])?, &["web.raw@after", "it has before"])?;

@@ -127,7 +127,7 @@ pub(super) fn snapshot_of(disk: &Path, name: &Path) -> Option<PathBuf> {
     let mut beside = disk.to_owned().into_os_string();
     beside.push("@");
     beside.push(name);
-    (name.components().count() == 1 && !name.exists()).then(|| beside.into())
+    (name.components().count() == 1 && !name.is_file()).then(|| beside.into())
 }
 
 /// Whether `file` is called `DISK@NAME`, and `disk` is no snapshot itself.
