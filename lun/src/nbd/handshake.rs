@@ -227,8 +227,8 @@ impl<'a> Handshake<'a> {
             io::ErrorKind::UnexpectedEof => io::Error::new(source.kind(), "the server closed the connection during the handshake"),
             io::ErrorKind::WouldBlock => io::Error::new(
                 io::ErrorKind::TimedOut,
-                "the server did not answer the handshake in time; it may have too many clients: qemu-nbd serves only one without \
-                 --persistent --shared=0, and qemu-storage-daemon 100 connections without max-connections=0",
+                "the server did not answer the handshake in time; it may hang, or have too many clients: qemu-nbd serves only one \
+                 without --persistent --shared=0, and qemu-storage-daemon 100 connections without max-connections=0",
             ),
             _ => source,
         };

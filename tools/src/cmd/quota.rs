@@ -103,6 +103,11 @@ pub fn run(args: &QuotaArgs) -> Result<()> {
     }
     if args.size.is_some() || args.files.is_some() {
         ensure!(dir != mount.dir, "a quota for the whole volume would be its size; name a directory below {shown}");
+        if let Some(bytes @ 1..BLOCK_U64) = args.size {
+            eprintln!(
+                "luna: warning: {bytes} bytes are less than a block, so nothing can be written there; a size needs a unit, as in {bytes}G"
+            );
+        }
         set(&dir, own.as_ref(), [args.size.map(|bytes| if bytes == NONE { NONE } else { bytes / BLOCK_U64 }), args.files])?;
     }
     show(&dir, args.json)

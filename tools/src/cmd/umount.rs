@@ -107,8 +107,8 @@ fn judge(parting: &control::Parting, mount: &mounts::Mount) -> u8 {
 
 fn not_left(mount: &mounts::Mount, why: &str) {
     eprintln!(
-        "luna: {} is unmounted, but this host could not leave the cluster: {why}. The other hosts recover it within seconds, or else the next mount. \
-         Use the LUN for nothing else before 'luna status {}' shows that this is done",
+        "luna: {} is unmounted, but this host could not leave the cluster: {why}. If they have not yet, the other hosts recover it \
+         within seconds, or else the next mount. Use the LUN for nothing else before this shows that it is done: luna status {}",
         mount.dir.display(),
         word(&mount.source)
     );
