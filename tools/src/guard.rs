@@ -11,16 +11,13 @@
 //! The guard also removes the link to the control socket, and ends attached disks (`luna attach`). Otherwise one that was suspended at that moment would hang until the next mount.
 
 use anyhow::{Context, Result};
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::OFlags;
 use std::{
     fs::File,
     io::Write,
     path::Path,
     process::{Child, Command, Stdio},
 };
-
-/// Where fusectl is usually mounted.
-const CONNECTIONS: &str = "/sys/fs/fuse/connections";
 
 /// The guard of a mount, as its daemon sees it.
 #[derive(Debug)]
@@ -61,26 +58,12 @@ pub fn start(dir: &Path, lun: &luna_lun::LunSpec) -> Option<Guard> {
 
 fn try_start(dir: &Path, lun: &luna_lun::LunSpec) -> Result<Guard> {
     let mount = crate::mounts::at(dir)?.filter(crate::mounts::Mount::is_luna).context("the mount is gone")?;
-    let abort = connection(&mount.device).context("cannot open the FUSE connection's control file")?;
+    let abort = mount.control_file("abort", OFlags::WRONLY).context("cannot open the FUSE connection's control file")?;
     let mut command = Command::new(std::env::current_exe().context("cannot find this program")?);
     command.args(["guard", &std::process::id().to_string(), &lun.to_string()]);
     let process = command.stdin(abort.try_clone()?).stdout(Stdio::null()).spawn().context("cannot start a process")?;
     let lun = luna_lun::san_disk_number(Path::new(&lun.to_string()));
     Ok(Guard { process, abort, lun })
-}
-
-/// The file that aborts the connection of the file system with this `major:minor`.
-fn connection(device: &str) -> Result<File> {
-    let number = device.split_once(':').context("a device without ':'")?.1;
-    if let Ok(file) = File::options().write(true).open(format!("{CONNECTIONS}/{number}/abort")) {
-        return Ok(file);
-    }
-    // fusectl is not mounted here: open a detached instance of it
-    let context = rustix::mount::fsopen("fusectl", rustix::mount::FsOpenFlags::FSOPEN_CLOEXEC)?;
-    rustix::mount::fsconfig_create(&context)?;
-    let flags = rustix::mount::FsMountFlags::FSMOUNT_CLOEXEC;
-    let root = rustix::mount::fsmount(&context, flags, rustix::mount::MountAttrFlags::empty())?;
-    Ok(rustix::fs::openat(&root, format!("{number}/abort"), OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?.into())
 }
 
 /// Runs as the guard process; stdin is the control file that aborts the connection.

@@ -4,11 +4,16 @@
 //! `/proc/self/mountinfo`, and paths are compared as text.
 
 use anyhow::{Context, Result, bail};
+use rustix::fs::{Mode, OFlags};
 use std::{
     ffi::OsString,
+    fs::File,
     os::unix::ffi::OsStringExt,
     path::{Component, Path, PathBuf},
 };
+
+/// Where fusectl is usually mounted.
+const CONNECTIONS: &str = "/sys/fs/fuse/connections";
 
 /// Longest chain of symbolic links to a mount point.
 const MAX_LINKS: usize = 8;
@@ -35,6 +40,20 @@ impl Mount {
             path.exists() && !path.is_symlink()
         };
         self.kind == "fuse.luna" || (self.kind == "fuse" && has_socket())
+    }
+
+    /// Opens a file of the kernel about the FUSE connection of this mount, such as `abort`.
+    pub fn control_file(&self, name: &str, access: OFlags) -> Result<File> {
+        let path = format!("{}/{name}", self.device.split_once(':').context("a device without ':'")?.1);
+        let (flags, mode) = (access | OFlags::CLOEXEC, Mode::empty());
+        if let Ok(file) = rustix::fs::open(format!("{CONNECTIONS}/{path}"), flags, mode) {
+            return Ok(file.into());
+        }
+        // fusectl is not mounted here: open a detached instance of it
+        let context = rustix::mount::fsopen("fusectl", rustix::mount::FsOpenFlags::FSOPEN_CLOEXEC)?;
+        rustix::mount::fsconfig_create(&context)?;
+        let root = rustix::mount::fsmount(&context, rustix::mount::FsMountFlags::FSMOUNT_CLOEXEC, rustix::mount::MountAttrFlags::empty())?;
+        Ok(rustix::fs::openat(&root, path, flags, mode)?.into())
     }
 }
 

@@ -7,11 +7,13 @@ use crate::{cli::UmountArgs, control, mounts, size::human};
 use anyhow::{Context, Result, bail, ensure};
 use luna_node::paste::{path, word};
 use rustix::{
+    fs::OFlags,
     io::Errno,
     mount::{UnmountFlags, unmount},
 };
 use std::{
     fs::File,
+    os::unix::fs::FileExt,
     path::Path,
     process::Command,
     sync::mpsc,
@@ -45,7 +47,7 @@ pub fn run(args: &UmountArgs) -> Result<u8> {
         if args.lazy {
             // the kernel would end the requests of their programs, too
             detach_disks(&mount.dir).with_context(|| format!("'umount -i -f -l {}' takes no care of this", path(&mount.dir)))?;
-            send_mapped_pages(&mount.dir);
+            send_mapped_pages(&mount);
         }
         // what the LUN can take is not lost
         let _ = ensure_written(&mount.dir);
@@ -141,10 +143,16 @@ fn ensure_written(dir: &Path) -> Result<()> {
 
 /// Makes the kernel send the pages that running programs have changed through a mapping. A forced unmount would drop them, and the daemon would
 /// not know. On a full LUN the call ends only with the mount, so it has a thread.
-fn send_mapped_pages(dir: &Path) {
-    let (dir, (done, is_done)) = (dir.to_owned(), mpsc::channel());
+fn send_mapped_pages(mount: &mounts::Mount) {
+    let (dir, (done, is_done), begun) = (mount.dir.clone(), mpsc::channel(), Instant::now());
     std::thread::spawn(move || done.send(File::open(dir).map(rustix::fs::syncfs)));
     let _ = is_done.recv_timeout(GET_SPACE);
+    // the call need not wait until the daemon has read them
+    let Ok(waiting) = mount.control_file("waiting", OFlags::RDONLY) else { return };
+    let mut digit = [0];
+    while waiting.read_exact_at(&mut digit, 0).is_ok() && digit != *b"0" && begun.elapsed() < GET_SPACE {
+        std::thread::sleep(Duration::from_millis(5));
+    }
 }
 
 /// Whether this machine is being shut down.
