@@ -34,9 +34,11 @@ impl Volume {
     /// The LUN has failed or refuses discards, or this host has withdrawn.
     pub fn trim(&self, (ag, from): (u64, u64)) -> Result<Trimmed, FsError> {
         if (ag, from) == (0, 0) {
-            // what this host has removed just now
-            if self.may_gain_space() {
-                self.wait_for_removed_files()?;
+            // what was removed just now: on this host, then on the others
+            for _ in 0..2 {
+                if self.may_gain_space() {
+                    self.wait_for_removed_files()?;
+                }
             }
             self.reclaim_all()?;
         }

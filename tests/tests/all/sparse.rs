@@ -191,10 +191,13 @@ fn free_space_is_given_back_on_request() -> Result {
     let taken = || std::fs::metadata(c.lun_file()).map(|m| m.blocks() * 512);
     (0..2).try_for_each(|n| std::fs::remove_file(c.path(n, format!("gone{n}"))))?;
     let (before, dir) = (taken()?, c.hosts[0].dir.display().to_string());
-    let said: serde_json::Value = serde_json::from_str(&c.luna(&["trim", "--json", &dir])?.ok("luna trim")?.out)?;
-    let after = taken()?;
-    // half of the disks, and the data from before
-    ensure!(before - after >= 128 << 20, "{before} bytes became {after}");
+    let trim = || c.luna(&["trim", "--json", &dir])?.ok("luna trim");
+    let said: serde_json::Value = serde_json::from_str(&trim()?.out)?;
+    // Half of the disks, and the data from before, less some blocks that the hosts write meanwhile. The other host frees its file in the background.
+    let is_given_back = || taken().is_ok_and(|now| now + (127 << 20) <= before);
+    luna_tests::wait_until("the space is given back", std::time::Duration::from_secs(30), || {
+        is_given_back() || trim().is_ok() && is_given_back()
+    })?;
     ensure!(said["free_bytes"].as_u64().is_some_and(|n| (3 * GIB..4 * GIB).contains(&n)), "{said}");
     for n in 0..2 {
         io::expect(&io::direct(&c.path(1 - n, format!("kept{n}")))?, 0, 32 << 20, n as u64, "a disk that was kept")?;
