@@ -57,12 +57,14 @@ fn status_for_people_and_programs() -> Result {
     // an agent with its own user can know nothing, and must not report a failure
     let (dir, bin) = (c.hosts[0].dir.display().to_string(), c.dir.join("luna").display().to_string());
     fs::copy(luna_bin(), &bin)?;
-    let with_dir = ["status", "disks", "tune", "umount"].map(|command| vec![command, &dir]);
-    for words in with_dir.into_iter().chain([vec!["status"], vec!["status", "--json"], vec!["status", "--metrics"]]) {
-        let out = run("runuser", &[&["-u", "daemon", "--", &bin], &words[..]].concat())?;
-        // at most the name of the first of several mounts
-        let says_nothing = out.out.is_empty() || words == ["status"] && out.out.starts_with('/') && out.out.lines().count() == 1;
-        ensure!(out.code == 1 && says_nothing && out.err.contains("run this as root"), "luna {words:?}: {out:?}");
+    for command in ["status", "disks", "tune", "umount"] {
+        let out = run("runuser", &["-u", "daemon", "--", &bin, command, &dir])?;
+        ensure!(out.code == 1 && out.out.is_empty() && out.err.contains("run this as root"), "luna {command}: {out:?}");
+    }
+    // for all mounts of this machine; those of other tests come and go, so the error may be another one
+    for options in [&[][..], &["--json"], &["--metrics"]] {
+        let out = run("runuser", &[&["-u", "daemon", "--", &bin, "status"], options].concat())?;
+        ensure!(out.code == 1 && !out.out.contains("STOPPED") && !out.out.contains("luna_health"), "luna status {options:?}: {out:?}");
     }
     let out = run("runuser", &["-u", "daemon", "--", &bin, "events", &dir])?;
     ensure!(out.err.contains("may have left the volume") && out.err.contains("run this as root"), "luna events: {out:?}");

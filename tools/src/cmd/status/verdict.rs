@@ -117,7 +117,7 @@ pub struct Problem {
 
 /// A host without a connection for a shorter time may have failed or just joined.
 const LINK_DOWN_MS: u64 = 5000;
-/// A host without a connection counts as silent after this time without a heartbeat. Shorter than [`LINK_DOWN_MS`].
+/// A host without a connection counts as silent after this time without a heartbeat, and at least four of them. Shorter than [`LINK_DOWN_MS`].
 const GONE_MS: u64 = 4000;
 
 /// The judgement of a report: the worst state, and all problems, the worst first.
@@ -354,12 +354,13 @@ fn silent_hosts(r: &Report, _: &str) -> Vec<Problem> {
     };
     // without a slot, the report was read from the LUN: unmounted hosts are not members there
     let can_know = r.slot.is_some() && r.state == "member" && r.silent_luns.is_empty();
-    r.members.iter().filter(|m| is_silent(m) && can_know).map(one).collect()
+    r.members.iter().filter(|m| is_silent(r, m) && can_know).map(one).collect()
 }
 
 /// A host whose connection and heartbeats have both ended has no problem with its network.
-fn is_silent(m: &super::Member) -> bool {
-    m.silent || m.state == "member" && m.link == "lun" && m.beat_age_ms.is_some_and(|ms| ms > GONE_MS)
+fn is_silent(r: &Report, m: &super::Member) -> bool {
+    let limit = GONE_MS.max(r.lease.as_ref().map_or(0, |lease| 4 * lease.beat_ms));
+    m.silent || m.state == "member" && m.link == "lun" && m.beat_age_ms.is_some_and(|ms| ms > limit)
 }
 
 /// The target has not confirmed the test of the fence that each mount makes.
@@ -410,7 +411,7 @@ fn links(r: &Report) -> Vec<Problem> {
         Problem { kind: Kind::NoConnection, health: Health::Degraded, why, action }
     };
     let is_cut = |m: &&super::Member| m.link == "lun" && m.link_down_ms.is_none_or(|ms| ms > LINK_DOWN_MS);
-    r.members.iter().filter(|m| is_cut(m) && !is_silent(m) && m.state == "member").map(one).collect()
+    r.members.iter().filter(|m| is_cut(m) && !is_silent(r, m) && m.state == "member").map(one).collect()
 }
 
 #[cfg(test)]
@@ -467,8 +468,11 @@ mod tests {
         // it may have failed a moment ago
         let cut = json!({ "members": [{ "slot": 1, "name": "b", "state": "member", "link": "lun", "link_down_ms": 300 }] });
         assert_eq!(judged(cut), (Health::Ok, Vec::new()));
-        let gone = json!({ "members": [{ "slot": 1, "name": "b", "state": "member", "link": "lun", "beat_age_ms": 6000 }] });
-        assert_eq!(judged(gone).1.iter().map(|p| p.kind).collect::<Vec<_>>(), [Kind::Silent], "its network is not the problem");
+        for (beat_ms, kind) in [(400, Kind::Silent), (5000, Kind::NoConnection)] {
+            let members = json!([{ "slot": 1, "name": "b", "state": "member", "link": "lun", "beat_age_ms": 6000 }]);
+            let (_, all) = judged(json!({ "members": members, "lease": { "margin_ms": 40_000, "length_ms": 60_000, "beat_ms": beat_ms } }));
+            assert_eq!(all.iter().map(|p| p.kind).collect::<Vec<_>>(), [kind]);
+        }
         let (health, all) = judged(json!({ "damage": true, "reason": "x" }));
         assert_eq!((health, all.len()), (Health::Stopped, 2), "the worst comes first");
     }
