@@ -68,7 +68,7 @@ impl FileIo {
         if bytes.is_empty() {
             return Ok(0);
         }
-        // without the lock in between: the removal of this very file may be what makes space
+        // without the lock in between: other hosts would wait for it with the lock of the directory, in which they may have to make space
         match self.volume.until_space(|| self.write_internal(&to.inode, &hold(to, Mode::Ex)?, target, &bytes, WriteOptions::default()))? {
             SlowWriteResult::Done(n) => Ok(u64::from(n)),
             SlowWriteResult::NeedsEx | SlowWriteResult::WouldWait => Err(FsError::WouldBlock),
