@@ -14,11 +14,14 @@ use std::{
 
 /// A write that takes longer may have been sent twice, because its connection to the LUN was lost.
 const SENT_AGAIN: u64 = 10_000_000;
+/// A call without a result has left the kernel after this time.
+const FAILED_AFTER: u64 = 60_000_000_000;
 
 /// Checks the history of one object. Returns the error, or `None`. `content` is the final content of the file, for appends. `faults`:
 /// connections to the LUN were lost during the run.
 pub(super) fn judge(judge: Judge, events: &[&Event], content: &[u8], faults: bool) -> Option<String> {
     match judge {
+        Judge::Register if keeps_size_in_truncations() && events.iter().any(|e| is_truncation(e)) => registers(&without_kept_sizes(events)),
         Judge::Register if faults => registers(&without_repeats(events)),
         Judge::Register => registers(events),
         Judge::Append => appends(events, content),
@@ -49,6 +52,36 @@ fn without_repeats<'e>(events: &[&'e Event]) -> Vec<&'e Event> {
     let repeated: HashMap<u64, &Event> = events.iter().filter(is_repeated).map(|e| (e.value, *e)).collect();
     let says = |e: &&&Event| e.is_change() || repeated.get(&e.answer).is_none_or(|w| e.call > w.ret || e.ret < w.call);
     events.iter().filter(says).copied().collect()
+}
+
+fn is_truncation(e: &Event) -> bool {
+    e.verb.ends_with("truncate")
+}
+
+/// Whether this kernel ignores the size in replies of the daemon while one of its programs truncates the file (`docs/semantics.md`, "Caches").
+/// Linux 6.18 does not, 7.3 does.
+fn keeps_size_in_truncations() -> bool {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let numbers: Vec<u32> = release.split(|c: char| !c.is_ascii_digit()).take(2).filter_map(|n| n.parse().ok()).collect();
+    numbers[..] > [6, 18][..]
+}
+
+/// Removes reads of a size during a truncation on the same host. They say what its kernel knew last.
+fn without_kept_sizes<'e>(events: &[&'e Event]) -> Vec<&'e Event> {
+    // by host: the calls in order, each with the latest return so far
+    let mut truncations: HashMap<char, Vec<(u64, u64)>> = HashMap::new();
+    let mut sorted: Vec<&Event> = events.iter().copied().filter(|e| is_truncation(e)).collect();
+    sorted.sort_by_key(|e| e.call);
+    for e in sorted {
+        let all = truncations.entry(e.host).or_default();
+        let ret = if e.ret == OPEN { e.call + FAILED_AFTER } else { e.ret };
+        all.push((e.call, all.last().map_or(ret, |last| last.1.max(ret))));
+    }
+    let is_kept = |e: &Event| {
+        let all = truncations.get(&e.host).map_or(&[][..], Vec::as_slice);
+        all[..all.partition_point(|(call, _)| *call <= e.ret)].last().is_some_and(|(_, ret)| *ret >= e.call)
+    };
+    events.iter().copied().filter(|e| is_truncation(e) || !is_kept(e)).collect()
 }
 
 fn registers(events: &[&Event]) -> Option<String> {
@@ -280,6 +313,18 @@ mod tests {
             (BROKEN, (5, 9), false),
         ] {
             assert_eq!(verdict(Judge::Listing, &with(listed, times), "").is_none(), good, "{listed} {times:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_truncation_on_the_same_host_excuses_an_old_size() {
+        let on = |host, e: Event| Event { host, ..e };
+        let before = [on('a', event(1, "write-truncate", 5, 5, (1, 2))), on('b', event(2, "write-truncate", 6, 6, (3, 4)))];
+        let old = on('a', event(3, "read-fstat", 0, 5, (7, 8)));
+        for (host, times, is_excused) in [('a', (6, 9), true), ('b', (6, 9), false), ('a', (9, 10), false)] {
+            let truncation = on(host, event(4, "write-ftruncate", 7, 7, times));
+            let events = [&before[0], &before[1], &old, &truncation];
+            assert_eq!(registers(&without_kept_sizes(&events)).is_none(), is_excused, "{host} {times:?}");
         }
     }
 }
