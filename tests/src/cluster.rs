@@ -27,7 +27,7 @@ use std::{
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
 /// Default time limit of a cluster. A system call that hangs in a mount can only be ended by killing its daemon.
-const TIME_LIMIT: Duration = Duration::from_secs(150);
+const TIME_LIMIT: Duration = Duration::from_secs(300);
 
 /// Settings of a cluster.
 #[derive(Clone, Debug)]

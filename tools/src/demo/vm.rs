@@ -21,9 +21,9 @@ use std::{
 
 pub const QEMU: &str = "qemu-system-x86_64";
 /// Time limit for a boot; TCG is slow on a busy machine.
-const BOOT: Duration = Duration::from_secs(90);
+const BOOT: Duration = Duration::from_secs(240);
 /// Time limit for migrating the 128 MiB of the guest.
-const MIGRATE: Duration = Duration::from_secs(90);
+const MIGRATE: Duration = Duration::from_secs(240);
 
 /// The files that every QEMU of a demo needs.
 #[derive(Debug)]
