@@ -41,6 +41,7 @@ mod gate;
 mod join;
 pub mod lane;
 pub mod latency;
+mod lost_turns;
 pub mod mapper;
 pub mod memory;
 mod nbd;

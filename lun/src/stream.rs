@@ -11,13 +11,14 @@ use std::io::{self, IoSlice, Read, Write};
 use std::net::{Shutdown, TcpStream, ToSocketAddrs};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, sockopt};
 
+use crate::lost_turns::LostTurns;
 use crate::{LeaseGate, LunSpec};
 
 /// `TCP_USER_TIMEOUT`: a connection breaks when sent bytes are unacknowledged for so long. This is D of the lease arithmetic in
@@ -292,17 +293,22 @@ fn first_bytes<'a>(parts: &'a [IoSlice<'_>], mut len: usize) -> Vec<IoSlice<'a>>
 }
 
 /// Calls `attempt` until it returns a value, for up to `limit`. Yields the core between two calls (`sched_yield`), because the peer may
-/// need this core to send the data.
+/// need this core to send the data. Calls it only once while the machine has no core to spare.
 #[inline]
 pub(crate) fn busy_poll<T>(limit: Duration, mut attempt: impl FnMut() -> Option<T>) -> Option<T> {
-    let until = Instant::now() + limit;
+    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+    static LOST: LostTurns = LostTurns::new();
+    let mut now = START.elapsed();
+    let until = now + limit;
     loop {
         let found = attempt();
-        if found.is_some() {
+        if found.is_some() || LOST.are_too_many(now) {
             return found;
         }
         std::thread::yield_now();
-        if Instant::now() >= until {
+        let before = std::mem::replace(&mut now, START.elapsed());
+        LOST.note_yield(now - before, now);
+        if now >= until {
             return None;
         }
     }
