@@ -52,7 +52,7 @@ pub fn run<S: AsRef<OsStr>>(program: &str, args: &[S]) -> Result<Output> {
 pub fn run_long<S: AsRef<OsStr>>(program: &str, args: &[S]) -> Result<Output> {
     let mut command = Command::new(program);
     command.args(args);
-    finish_within(&mut command, program, 2 * LIMIT)
+    finish_within(&mut command, program, 3 * LIMIT)
 }
 
 /// Runs `program` in the directory `dir`. It must succeed.

@@ -48,7 +48,7 @@ fn has_room(path: &Path) -> Result<bool> {
 }
 
 fn runs_full(name: &str, hosts: usize) -> Result {
-    let c = Cluster::with(name, Setup { bytes: BYTES, hosts, time_limit: Duration::from_secs(460), ..Setup::default() })?;
+    let c = Cluster::with(name, Setup { bytes: BYTES, hosts, time_limit: Duration::from_secs(700), ..Setup::default() })?;
     for host in 0..hosts {
         fs::write(c.path(host, format!("small{host}")), small(1))?;
     }

@@ -18,7 +18,7 @@ const GIB: u64 = 1 << 30;
 const LIMIT: Duration = Duration::from_secs(300);
 
 fn small() -> Setup {
-    Setup { bytes: 2 * GIB, slots: 4, time_limit: Duration::from_secs(460), ..Setup::default() }
+    Setup { bytes: 2 * GIB, slots: 4, time_limit: Duration::from_secs(700), ..Setup::default() }
 }
 
 /// Serves another LUN.

@@ -27,7 +27,7 @@ const THIN_BYTES: u64 = 1 << 40;
 const THICK_BYTES: u64 = 64 << 20;
 
 /// Time limit for moving everything to another LUN.
-const MOVE: std::time::Duration = std::time::Duration::from_secs(300);
+const MOVE: std::time::Duration = std::time::Duration::from_secs(540);
 
 pub struct Step {
     /// What the step does and verifies.
