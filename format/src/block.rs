@@ -18,11 +18,16 @@ pub const HEADER_BYTES: usize = 64;
 #[repr(C, align(64))]
 pub struct Block(pub [u8; BLOCK_BYTES]);
 
+/// Whether all bytes are zero. One memory comparison for each block: a loop over bytes takes longer than reading them from a quick LUN.
+pub fn is_zero(bytes: &[u8]) -> bool {
+    static ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+    bytes.chunks(BLOCK_BYTES).all(|part| *part == ZEROES[..part.len()])
+}
+
 impl Block {
-    /// Whether all bytes are zero. One memory comparison, because callers test thousands of blocks in a row.
+    /// Whether all bytes are zero.
     pub fn is_zero(&self) -> bool {
-        static ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
-        self.0 == ZEROES
+        is_zero(&self.0)
     }
 
     /// A block with all bytes zero.

@@ -375,7 +375,7 @@ impl Exerciser {
                 Err(rustix::io::Errno::NXIO) => self.len,
                 Err(e) => return Err(e.into()),
             };
-            ensure!(self.model[at..data].iter().all(|b| *b == 0), "a hole is reported at {at}..{data}, but bytes were written there");
+            ensure!(luna_format::block::is_zero(&self.model[at..data]), "a hole is reported at {at}..{data}, but bytes were written there");
             if data == self.len {
                 break;
             }

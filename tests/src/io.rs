@@ -2,6 +2,7 @@
 
 use crate::Result;
 use anyhow::{Context, ensure};
+use luna_format::block::is_zero;
 use std::{
     fs::{File, OpenOptions},
     os::unix::fs::{FileExt, OpenOptionsExt},
@@ -45,7 +46,11 @@ impl Aligned {
 /// Fills `out` with pseudo-random bytes from `seed`.
 pub fn fill(out: &mut [u8], seed: u64) {
     let mut rng = fastrand::Rng::with_seed(seed);
-    out.chunks_mut(8).for_each(|c| c.copy_from_slice(&rng.u64(..).to_le_bytes()[..c.len()]));
+    let (words, rest) = out.as_chunks_mut();
+    for word in words {
+        *word = rng.u64(..).to_le_bytes();
+    }
+    rest.copy_from_slice(&rng.u64(..).to_le_bytes()[..rest.len()]);
 }
 
 /// Opens a file for reading and writing with O_DIRECT. Creates it if necessary.
@@ -65,8 +70,9 @@ pub fn expect(file: &File, offset: u64, len: usize, seed: u64, what: &str) -> Re
     let mut got = Aligned::new(len);
     file.read_exact_at(got.bytes_mut(), offset).with_context(|| format!("{what}: cannot read at {offset}"))?;
     let want = Aligned::pattern(len, seed);
-    if let Some(at) = got.bytes().iter().zip(want.bytes()).position(|(a, b)| a != b) {
-        let zero = got.bytes().iter().all(|b| *b == 0);
+    if got.bytes() != want.bytes() {
+        let at = got.bytes().iter().zip(want.bytes()).take_while(|(a, b)| a == b).count();
+        let zero = is_zero(got.bytes());
         ensure!(false, "{what}: first wrong byte at {}{}", offset + at as u64, if zero { " (all zero)" } else { "" });
     }
     Ok(())
@@ -76,6 +82,6 @@ pub fn expect(file: &File, offset: u64, len: usize, seed: u64, what: &str) -> Re
 pub fn expect_zero(file: &File, offset: u64, len: usize) -> Result {
     let mut got = Aligned::new(len);
     file.read_exact_at(got.bytes_mut(), offset)?;
-    ensure!(got.bytes().iter().all(|b| *b == 0), "bytes that are not zero between {offset} and {}", offset + len as u64);
+    ensure!(is_zero(got.bytes()), "bytes that are not zero between {offset} and {}", offset + len as u64);
     Ok(())
 }

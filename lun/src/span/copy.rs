@@ -16,6 +16,7 @@
 //! `model/src/pieces.rs` visits all orders of these steps.
 
 use crate::{BLOCK_BYTES, Disk, Durability, Result};
+use luna_format::block::is_zero;
 
 /// What [`copy`] has done.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,13 +47,16 @@ fn copy_by((from, from_at): (&dyn Disk, u64), (to, to_at): (&dyn Disk, u64), len
     let (mut copied, mut seen) = (vec![0; len], vec![0; len]);
     from.read_at(&mut copied, from_at)?;
     let mut done = Copied::default();
-    if copied.iter().all(|byte| *byte == 0) {
+    if is_zero(&copied) {
         zero(to, to_at, len as u64)?;
     } else {
         to.write_at(&copied, to_at, Durability::Plain)?;
         done.bytes += len as u64;
     }
     from.read_at(&mut seen, from_at)?;
+    if seen == copied {
+        return Ok(done);
+    }
     let size = from.geometry().block_bytes.max(to.geometry().block_bytes) as usize;
     let range = |blocks: &[usize]| blocks[0] * size..(blocks[blocks.len() - 1] + 1) * size;
     let is_equal = |a: &[u8], b: &[u8], n: usize| a[range(&[n])] == b[range(&[n])];

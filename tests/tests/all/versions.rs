@@ -543,7 +543,7 @@ fn cp_shares_the_blocks() -> Result {
             ensure!(found[..len] == content(n).bytes()[..len], "{name} has other data at {at}");
         }
         copy.read_exact_at(&mut found, 2 << 30)?;
-        ensure!(found.iter().all(|b| *b == 0), "{name} has data in a part that was never written");
+        ensure!(luna_format::block::is_zero(&found), "{name} has data in a part that was never written");
     }
     drop(disk);
     c.finish()
