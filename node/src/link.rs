@@ -188,6 +188,11 @@ impl<C> Link<C> {
         self.received
     }
 
+    /// Whether a connection or an acknowledgement is missing.
+    pub fn has_urgent_work(&self) -> bool {
+        self.connections.is_empty() || self.ack_due() > 0
+    }
+
     /// How many received messages were not acknowledged to the peer yet.
     pub fn ack_due(&self) -> u64 {
         self.received - self.acked_to_peer

@@ -22,9 +22,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Interval for checking which map is valid.
+/// Interval for checking which map is valid, while maps follow each other.
 const TICK: Duration = Duration::from_millis(10);
-/// The same for a volume without a map.
+/// The next map of a change comes within this time, unless data is copied for it.
+const CHANGING_MS: u64 = 2000;
+/// The interval at other times.
 const IDLE: Duration = Duration::from_millis(100);
 /// Delay before something that has failed is tried again.
 const RETRY: Duration = Duration::from_millis(500);
@@ -44,7 +46,11 @@ pub(crate) fn follow(mount: &MountState) {
     let (mut reported, mut announced) = (String::new(), Announced::default());
     while !mount.is_stopping() && !mount.host.gate().is_closed_forever() {
         match step(mount, data, &mut announced) {
-            Ok(()) => std::thread::sleep(if data.map().is_some() { TICK } else { IDLE }),
+            Ok(()) => {
+                let is_changing =
+                    data.map().is_some_and(|m| m.version != announced.version || now_ms() < announced.checked_ms + CHANGING_MS);
+                std::thread::sleep(if is_changing { TICK } else { IDLE });
+            }
             Err(error) => {
                 if reported != error {
                     tracing::warn!(error, "this host cannot use the new map of the volume yet; trying again");

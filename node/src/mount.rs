@@ -553,7 +553,7 @@ fn limit_unmount_time(mount: &MountState, fuse: &FuseMount, over: &AtomicBool) {
         } else if now_ms() >= *closed_since.get_or_insert_with(now_ms) + LEAVE.as_millis() as u64 {
             return mount.host.gate().close_forever("unmounted without a lease; the other hosts or the next mount will recover this host");
         }
-        std::thread::sleep(Duration::from_millis(50));
+        std::thread::sleep(LEAVE / 40);
     }
 }
 

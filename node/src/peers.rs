@@ -27,6 +27,8 @@ use tokio::task::yield_now;
 
 /// Frames of one connection that are handled before the others get their turn.
 const FRAMES_AT_ONCE: usize = 32;
+/// Interval of the periodic work while only keepalives and time limits of seconds are due.
+const IDLE_MS: u64 = 100;
 /// Stands for the slot of a host that has none yet.
 pub(crate) const NO_SLOT: Slot = Slot::MAX;
 
@@ -128,6 +130,7 @@ pub struct Peers {
     pub(crate) key_known: Notify,
     /// Notified by [`Self::tick`], and when this host stops.
     pub(crate) ticked: Notify,
+    ticked_at: AtomicU64,
     /// Held by the handshake that calculates next; see `admission`.
     pub(crate) handshake_turn: tokio::sync::Mutex<()>,
     pub(crate) events: Arc<dyn Events>,
@@ -147,6 +150,7 @@ impl Peers {
             table: Mutex::default(),
             key_known: Notify::new(),
             ticked: Notify::new(),
+            ticked_at: AtomicU64::new(0),
             handshake_turn: tokio::sync::Mutex::default(),
             events,
             stopping: AtomicBool::new(false),
@@ -316,8 +320,13 @@ impl Peers {
     }
 
     /// Asks the network thread for the periodic work of the links: acknowledgements, keepalives, new connections. Call it every 20 ms or so.
+    /// While no link has urgent work, the thread is woken only ten times a second.
     pub fn tick(&self) {
-        self.ticked.notify_one();
+        let now = self.now();
+        if now >= self.ticked_at.load(Ordering::Relaxed) + IDLE_MS || self.table.lock().values().any(|p| p.link.has_urgent_work()) {
+            self.ticked_at.store(now, Ordering::Relaxed);
+            self.ticked.notify_one();
+        }
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
