@@ -24,7 +24,7 @@ const LUN_BYTES: u64 = 64 << 30;
 /// Size of a thin disk; larger than the LUN.
 const THIN_BYTES: u64 = 1 << 40;
 /// Size of a preallocated disk.
-const THICK_BYTES: u64 = 64 << 20;
+const THICK_BYTES: u64 = 16 << 20;
 
 /// Time limit for moving everything to another LUN.
 const MOVE: std::time::Duration = std::time::Duration::from_secs(540);
@@ -213,7 +213,7 @@ fn compare_hosts(s: &mut DemoState) -> Result<String> {
 
 fn write_and_read(s: &mut DemoState) -> Result<String> {
     const PIECE: usize = 1 << 20;
-    const PIECES: u64 = 16;
+    const PIECES: u64 = 8;
     let disk = &s.disks[0].1;
     let hosts = s.world.hosts.len();
     let progress = bar("MiB", PIECES * hosts as u64);

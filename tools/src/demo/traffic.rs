@@ -44,12 +44,12 @@ impl Aligned {
 /// Fills `out` with a pattern that depends on all arguments.
 pub fn pattern(out: &mut [u8], disk: u64, place: u64, round: u64) {
     let mut x = disk.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ place.rotate_left(20) ^ round.rotate_left(40) ^ 0x1234_5678_9abc_def1;
-    for chunk in out.chunks_mut(8) {
-        // xorshift: fast, and different in each position
+    for sector in out.chunks_mut(512) {
+        // xorshift: fast, and different in each sector
         x ^= x << 13;
         x ^= x >> 7;
         x ^= x << 17;
-        chunk.copy_from_slice(&x.to_le_bytes()[..chunk.len()]);
+        sector.copy_from_slice(&[x.to_le_bytes(); 64].as_flattened()[..sector.len()]);
     }
 }
 
@@ -71,7 +71,7 @@ pub struct Summary {
 
 /// Bytes of one write.
 pub const UNIT: usize = 64 << 10;
-const PLACES: u64 = 64;
+const PLACES: u64 = 16;
 
 impl Traffic {
     /// Starts a thread for each pair of host name and disk file.
@@ -126,7 +126,7 @@ fn exercise(disk: u64, path: &std::path::Path, over: &AtomicBool, done: &AtomicU
             longest_us.fetch_max(begin.elapsed().as_micros() as u64, Ordering::Relaxed);
             done.fetch_add(1, Ordering::Relaxed);
             // leave CPU time to the virtual machine
-            std::thread::sleep(Duration::from_millis(5));
+            std::thread::sleep(Duration::from_millis(25));
         }
     }
     Ok(())
