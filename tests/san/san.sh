@@ -54,7 +54,7 @@ run() {
     # bash 5.2 can block SIGCHLD for ever in a timed read. Then it does not notice the end of the guest, which stays a zombie.
     while read -r _ _ state _ 2>/dev/null <"/proc/$pid/stat" && [ "$state" != Z ]; do
         kill -ALRM $pid 2>/dev/null || :
-        read -rt 0.01 -u 9 || :
+        read -rt 0.05 -u 9 || :
         [ $SECONDS -gt $((seen + 60)) ] || continue
         # The guest counts its seconds in this file.
         read -r now <"$out/alive" || :
