@@ -1,4 +1,4 @@
-//! A full volume of 16 TiB with thousands of allocation groups: allocations fail with ENOSPC, and freed space is found again.
+//! A full volume of 8 TiB with thousands of allocation groups: allocations fail with ENOSPC, and freed space is found again.
 //!
 //! No assertion depends on time. A search that never ends exceeds the time limit of the test.
 
@@ -14,8 +14,8 @@ use std::{
     time::Duration,
 };
 
-/// Maximum file size of ext4, in whole groups of 1 GiB.
-const BYTES: u64 = (16 << 40) - (1 << 30);
+/// More groups of 1 GiB than the metadata cache has blocks (6,144): a search must end although it cannot keep all headers.
+const BYTES: u64 = 8 << 40;
 
 /// Too large for an inode.
 fn small(byte: u8) -> Vec<u8> {
