@@ -2,7 +2,7 @@
 
 use super::tests::{Pair, fresh, make, mounted, mounted_slowly, open, power_cut, recorded, replayed, step, write};
 use crate::error::FsError;
-use crate::metadata::version::Rule;
+use crate::metadata::rule::Rule;
 use crate::metadata::{inode, quota};
 use crate::mount::versions::{File, Readers};
 use crate::mount::{Fs, Rounds};

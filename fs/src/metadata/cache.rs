@@ -11,7 +11,7 @@
 
 use crate::metadata::group_hints::Hints;
 use crate::metadata::lock_names::{self, Class};
-use crate::metadata::version::Rule;
+use crate::metadata::rule::Rule;
 use luna_dlm::Name;
 use luna_format::{Block, BlockNo, Kind};
 use luna_journal::Sequence;

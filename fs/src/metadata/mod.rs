@@ -17,6 +17,7 @@ pub mod inode;
 pub mod lock_names;
 pub(crate) mod orphan;
 pub mod quota;
+pub mod rule;
 pub mod transaction;
 pub mod version;
 pub mod xattr;

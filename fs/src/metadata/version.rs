@@ -14,33 +14,13 @@
 
 use crate::error::{Fetch, FsError, Step};
 use crate::metadata::change_time::stamp;
+use crate::metadata::rule::Rule;
 use crate::metadata::transaction::{ENOUGH_CHANGED, Effect, Tx};
 use crate::metadata::{alloc, inode, lock_names};
 use luna_dlm::Mode;
 use luna_format::dropped::{self, ENTRIES, Entry};
 use luna_format::inode::{BODY_BYTES, FLAG_COUNTED, FLAG_FROZEN, FLAG_REAPING, FLAG_SWEEP, Inode, Layout, MAX_BIRTH, S_IFMT, S_IFREG};
 use luna_format::{BlockNo, Ino, Kind};
-
-/// A rule that tests and the simulator leave out, to show that they notice it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rule {
-    /// Lent tree nodes are copied before a change.
-    CopyLentNodes,
-    /// Lent blocks that are mapped no longer are noted.
-    NoteDropped,
-    /// After a snapshot, the disk owns nothing of what it maps.
-    RaiseOwnFrom,
-    /// The list of a deleted version goes to its heir.
-    HandOverList,
-    /// Only own blocks are freed.
-    SweepOwnOnly,
-    /// No write to a disk is in flight when its snapshot is made.
-    KeepWritesAway,
-    /// The tree of a disk is on the LUN before its snapshot is made.
-    WriteTreeBefore,
-    /// A snapshot is durable when its command returns.
-    SyncAtEnd,
-}
 
 /// What the blocks of a file need to know about it.
 #[derive(Clone, Copy, Debug)]

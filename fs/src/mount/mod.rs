@@ -16,7 +16,7 @@ pub(crate) mod versions;
 mod writeback;
 mod writeback_thread;
 
-pub use crate::metadata::version::Rule as VersionRule;
+pub use crate::metadata::rule::Rule as VersionRule;
 pub use find_path::SMALLEST_DISK;
 pub use writeback::Rounds;
 

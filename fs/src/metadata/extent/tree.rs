@@ -12,8 +12,9 @@
 //! from the root.
 
 use crate::error::{FsError, Step, Stop};
+use crate::metadata::rule::Rule;
 use crate::metadata::transaction::Tx;
-use crate::metadata::version::{Rule, Version};
+use crate::metadata::version::Version;
 use crate::metadata::{alloc, inode, lock_names};
 use luna_format::inode::{BODY_AT, Extent, INLINE_EXTENTS, Inode, Layout, MAX_DEPTH, ROOT_ENTRIES};
 use luna_format::tree::{self, ENTRIES_AT, Entry, LEAF_EXTENTS, NODE_ENTRIES, NodeHeader};
