@@ -18,16 +18,33 @@
 //!
 //! Invariant: attributes are not cached without PR, nor from the first replies after the lock was granted. Names are never cached (`docs/decisions.md`, 5).
 
-use crate::metadata::transaction::Effect;
+use crate::metadata::lock_names;
+use crate::metadata::transaction::{Effect, Tx};
+use crate::op::Attr;
+use crate::volume::Needs;
+use luna_dlm::Mode;
 use luna_format::Ino;
 use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
+/// For attributes that the kernel must not cache.
+pub(super) const NO_TTL: Duration = Duration::ZERO;
 /// How long the kernel may cache attributes that are protected by a lock. Limits the effect of a gap that is not known yet.
 const TTL: Duration = Duration::from_secs(1);
 /// Minimum time since the first reply for the inode. A program needs far less to receive a reply.
 const MIN_AGE: Duration = Duration::from_millis(50);
+
+/// Whether the kernel may cache the attributes: the operation has the inode in PR or EX, so that no other host can change it. A program may
+/// write to a file without data through mapped pages, which sends no request.
+pub(super) fn may_cache(tx: &Tx<'_>, a: &Attr) -> bool {
+    tx.has(&lock_names::inode(a.ino), Mode::Pr) && !a.is_hole()
+}
+
+/// The lock for reading an inode. CR does not disturb a host that writes the file, so directory listings do not slow it down.
+pub(super) fn read_needs(ino: Ino) -> Needs {
+    Needs::from([(lock_names::inode(ino), Mode::Cr)])
+}
 
 /// What the kernel was told about inodes.
 #[derive(Debug, Default)]

@@ -2,16 +2,13 @@
 //!
 //! The FUSE thread that reads a request first tries it without waiting. If it would have to wait, it continues on a worker thread.
 //!
-//! Invariants: each request gets one reply. Every handler ends with `poll_completions`: the FUSE thread also receives the completions of
-//! the LUN. The handler drops its file before, because that call may last until the next request.
+//! Invariants: each request gets one reply. Every handler begins with a `FuseRequest` (`request.rs`).
 
-use super::attr_ttl::AttributeTtls;
+use super::attr_ttl::{NO_TTL, may_cache, read_needs};
 use super::convert::{self, attr, errno, new_time, reply_empty, reply_setxattr, reply_xattr, to_fuse, to_ino};
-use super::known::KnownInodes;
-use super::locks::{self, LockOwners, LockWaiters};
+use super::locks;
 use super::opening::{check_existing, fopen_flags, open_checked, open_in_pool};
-use super::root_attr::RootAttributes;
-use super::run::{RunOn, when_durable};
+use super::request::{FuseHandler, RunOn, when_durable};
 use super::signals::is_killed;
 use crate::error::{FsError, Stop};
 use crate::file::{OpenFile, OpenMode, SECTOR, Search, WriteOptions};
@@ -29,8 +26,7 @@ use fuser::{
     ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyWrite,
     ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
-use luna_dlm::Mode;
-use luna_format::{BLOCK_U64, Ino};
+use luna_format::BLOCK_U64;
 use luna_lun::Durability;
 use std::cell::Cell;
 use std::ffi::OsStr;
@@ -38,36 +34,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
-/// For attributes that the kernel must not cache.
-pub(super) const NO_TTL: Duration = Duration::ZERO;
 /// Directory entries read per transaction.
 const DIR_PAGE: usize = 256;
 /// Steps of a search for data or holes, after which it checks whether the program is still there.
 const MANY_STEPS: u32 = 64;
-
-/// Handles the requests of one mount.
-pub(super) struct FuseHandler {
-    pub(super) fs: Arc<Fs>,
-    pub(super) waiters: Arc<LockWaiters>,
-    pub(super) owners: LockOwners,
-    pub(super) ttls: Arc<AttributeTtls>,
-    pub(super) known: Arc<KnownInodes>,
-    pub(super) root_attributes: Arc<RootAttributes>,
-    pub(super) root: Ino,
-}
-
-/// Whether the kernel may cache the attributes: the operation has the inode in PR or EX, so that no other host can change it. A program may
-/// write to a file without data through mapped pages, which sends no request.
-pub(super) fn may_cache(tx: &Tx<'_>, a: &Attr) -> bool {
-    tx.has(&crate::metadata::lock_names::inode(a.ino), Mode::Pr) && !a.is_hole()
-}
-
-/// The lock for reading an inode. CR does not disturb a host that writes the file, so directory listings do not slow it down.
-pub(super) fn read_needs(ino: Ino) -> Needs {
-    Needs::from([(crate::metadata::lock_names::inode(ino), Mode::Cr)])
-}
 
 /// Whether a transfer with O_DIRECT is one of parts of sectors. A local file system refuses it, and QEMU relies on that: it finds out in this
 /// way what it may write. Otherwise it writes 4096 bytes for each sector of a guest, with old data of the sectors beside it.
@@ -111,26 +83,26 @@ impl Filesystem for FuseHandler {
     }
 
     fn lookup(&self, _req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let request = self.begin();
         let (parent, name) = (to_ino(parent, self.root), name.as_bytes().to_vec());
         let ttls = Arc::clone(&self.ttls);
         let body = move |tx: &mut Tx<'_>| {
             let a = op::lookup(tx, parent, &name)?;
             Ok(Attr { nlink: a.nlink + u32::from(ttls.has_lost_name(a.ino)), ..a })
         };
-        self.run_lookup(self.checked([parent], body), reply);
+        request.run_lookup(request.checked([parent], body), reply);
     }
 
     fn getattr(&self, _req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
-        self.fs.lanes.begin();
+        let request = self.begin();
         let (ino, root) = (to_ino(ino, self.root), self.root);
         if ino == root {
-            self.getattr_root(reply);
-            return self.fs.io.poll_completions();
+            return self.root_attributes.getattr(&self.fs, &self.ttls, reply);
         }
         let (fs, ttls, known) = (Arc::clone(&self.fs), Arc::clone(&self.ttls), Arc::clone(&self.known));
-        self.run_op_with(
+        request.run_op_with(
             read_needs(ino),
-            self.checked([ino], move |tx| {
+            request.checked([ino], move |tx| {
                 op::getattr(tx, ino).map(|a| (fs.with_pending_writes(a), ttls.attribute_ttl(ino, may_cache(tx, &a))))
             }),
             move |_, got| match got {
@@ -144,10 +116,9 @@ impl Filesystem for FuseHandler {
     }
 
     fn forget(&self, _req: &Request, ino: INodeNo, nlookup: u64) {
+        let _request = self.begin();
         self.known.forget(to_ino(ino, self.root), nlookup);
         self.ttls.forget(to_ino(ino, self.root));
-        // no reply, but every handler must poll
-        self.fs.io.poll_completions();
     }
 
     fn setattr(
@@ -168,7 +139,7 @@ impl Filesystem for FuseHandler {
         _flags: Option<BsdFileFlags>,
         reply: ReplyAttr,
     ) {
-        self.fs.lanes.begin();
+        let request = self.begin();
         let (ino, root, cred) = (to_ino(ino, self.root), self.root, cred(req, 0));
         let ctime = ctime.map(|t| op::When::Set(convert::nanos(t)));
         let set = SetAttr { mode, uid, gid, atime: atime.map(new_time), mtime: mtime.map(new_time), ctime };
@@ -189,10 +160,9 @@ impl Filesystem for FuseHandler {
                 let a = if set == SetAttr::default() { op::getattr(tx, ino)? } else { op::setattr(tx, ino, &set, &cred)? };
                 Ok(fs.with_pending_writes(a))
             };
-            self.fs.io.resize(inode, (size, kill), first, then, done);
-            return self.fs.io.poll_completions();
+            return self.fs.io.resize(inode, (size, kill), first, then, done);
         }
-        self.run_work(
+        request.run_work(
             RunOn::FuseThread,
             move |fs, wait| {
                 let body = |tx: &mut Tx<'_>| {
@@ -209,37 +179,43 @@ impl Filesystem for FuseHandler {
     }
 
     fn readlink(&self, _req: &Request, ino: INodeNo, reply: ReplyData) {
+        let request = self.begin();
         let ino = to_ino(ino, self.root);
-        self.run_op(self.checked([ino], move |tx| op::readlink(tx, ino)), move |_, got| match got {
+        request.run_op(request.checked([ino], move |tx| op::readlink(tx, ino)), move |_, got| match got {
             Ok(target) => reply.data(&target),
             Err(e) => reply.error(errno(&e)),
         });
     }
 
     fn mknod(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, rdev: u32, reply: ReplyEntry) {
+        let request = self.begin();
         let (parent, name, cred) = (to_ino(parent, self.root), name.as_bytes().to_vec(), cred(req, umask));
-        self.run_new_entry(self.checked([parent], move |tx| op::create(tx, parent, &name, mode, rdev, &cred)), reply);
+        request.run_new_entry(request.checked([parent], move |tx| op::create(tx, parent, &name, mode, rdev, &cred)), reply);
     }
 
     fn mkdir(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
+        let request = self.begin();
         let (parent, name, cred) = (to_ino(parent, self.root), name.as_bytes().to_vec(), cred(req, umask));
-        self.run_new_entry(self.checked([parent], move |tx| op::mkdir(tx, parent, &name, mode, &cred)), reply);
+        request.run_new_entry(request.checked([parent], move |tx| op::mkdir(tx, parent, &name, mode, &cred)), reply);
     }
 
     fn unlink(&self, _req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let request = self.begin();
         let (parent, name) = (to_ino(parent, self.root), name.as_bytes().to_vec());
-        self.run_removal(self.checked([parent], move |tx| op::unlink(tx, parent, &name)), reply);
+        request.run_removal(request.checked([parent], move |tx| op::unlink(tx, parent, &name)), reply);
     }
 
     fn rmdir(&self, _req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let request = self.begin();
         let (parent, name) = (to_ino(parent, self.root), name.as_bytes().to_vec());
-        self.run_change(self.checked([parent], move |tx| op::rmdir(tx, parent, &name)), move |_, got| reply_empty(got, reply));
+        request.run_change(request.checked([parent], move |tx| op::rmdir(tx, parent, &name)), move |_, got| reply_empty(got, reply));
     }
 
     fn symlink(&self, req: &Request, parent: INodeNo, link_name: &OsStr, target: &Path, reply: ReplyEntry) {
+        let request = self.begin();
         let (parent, name, cred) = (to_ino(parent, self.root), link_name.as_bytes().to_vec(), cred(req, 0));
         let target = target.as_os_str().as_bytes().to_vec();
-        self.run_new_entry(self.checked([parent], move |tx| op::symlink(tx, parent, &name, &target, &cred)), reply);
+        request.run_new_entry(request.checked([parent], move |tx| op::symlink(tx, parent, &name, &target, &cred)), reply);
     }
 
     fn rename(
@@ -252,15 +228,15 @@ impl Filesystem for FuseHandler {
         flags: RenameFlags,
         reply: ReplyEmpty,
     ) {
+        let request = self.begin();
         let (parent, name) = (to_ino(parent, self.root), name.as_bytes().to_vec());
         let (newparent, newname, flags) = (to_ino(newparent, self.root), newname.as_bytes().to_vec(), flags.bits());
         let (from, to) = (name.clone(), newname.clone());
-        let body = self.checked([parent, newparent], move |tx| op::rename(tx, parent, &name, newparent, &newname, flags));
+        let body = request.checked([parent, newparent], move |tx| op::rename(tx, parent, &name, newparent, &newname, flags));
         if !self.fs.io.has_appended() {
-            return self.run_removal(body, reply);
+            return request.run_removal(body, reply);
         }
-        self.fs.lanes.begin();
-        let (fs, body) = (Arc::clone(&self.fs), self.removal(body));
+        let (fs, body) = (Arc::clone(&self.fs), request.removal(body));
         self.fs.pool.spawn(move || {
             let written = fs.write_before_rename(parent, &from).and_then(|()| {
                 // the two names may have new content
@@ -271,17 +247,18 @@ impl Filesystem for FuseHandler {
                 Err(e) => reply_empty(Err(e), reply),
             }
         });
-        self.fs.io.poll_completions();
     }
 
     fn link(&self, _req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
+        let request = self.begin();
         let (ino, parent, name) = (to_ino(ino, self.root), to_ino(newparent, self.root), newname.as_bytes().to_vec());
-        self.run_new_entry(self.checked([ino, parent], move |tx| op::link(tx, ino, parent, &name)), reply);
+        request.run_new_entry(request.checked([ino, parent], move |tx| op::link(tx, ino, parent, &name)), reply);
     }
 
     fn open(&self, _req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+        let request = self.begin();
         let (ino, how, known) = (to_ino(ino, self.root), OpenMode::from_flags(flags.0), Arc::clone(&self.known));
-        self.run_work(
+        request.run_work(
             RunOn::FuseThread,
             move |fs, wait| open_checked(fs, &known, ino, how, wait),
             move |fs, got| match got {
@@ -295,6 +272,7 @@ impl Filesystem for FuseHandler {
     }
 
     fn create(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, flags: i32, reply: ReplyCreate) {
+        let request = self.begin();
         let (parent, name, cred) = (to_ino(parent, self.root), name.as_bytes().to_vec(), cred(req, umask));
         let (root, how, known) = (self.root, OpenMode::from_flags(flags), Arc::clone(&self.known));
         let done = move |fs: &Arc<Fs>, got: Result<(Attr, Arc<OpenFile>), FsError>| match got {
@@ -308,7 +286,7 @@ impl Filesystem for FuseHandler {
         };
         // another host may have created the file since the kernel's lookup
         let fs = Arc::clone(&self.fs);
-        let body = self.checked([parent], move |tx| {
+        let body = request.checked([parent], move |tx| {
             if flags & libc::O_EXCL == 0 {
                 match op::lookup(tx, parent, &name) {
                     Ok(a) => return check_existing(a, flags, &cred).map(|a| (fs.with_pending_writes(a), false)),
@@ -318,7 +296,7 @@ impl Filesystem for FuseHandler {
             }
             op::create(tx, parent, &name, mode, 0, &cred).map(|a| (a, true))
         });
-        self.run_batch(Needs::new(), body, move |fs, got| match got {
+        request.run_batch(Needs::new(), body, move |fs, got| match got {
             Err(e) => done(fs, Err(e)),
             Ok(((a, true), seq)) => {
                 let done = move |fs: &Arc<Fs>, got| when_durable(fs, seq, got, done);
@@ -357,10 +335,11 @@ impl Filesystem for FuseHandler {
         lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
+        let request = self.begin();
         // the kernel sends a lock owner if a program reads, and none if it fills its page cache
         let page = lock_owner.is_none();
         let is_refused = !page && is_misaligned(flags, offset | u64::from(size));
-        let Some(file) = self.file(fh) else { return self.reply_now(|| reply.error(Errno::EBADF)) };
+        let Some(file) = request.file(fh) else { return reply.error(Errno::EBADF) };
         let timer = file.inode.usage.begin();
         self.fs.io.read_within_limit(&file, offset, size, page, move |got: Result<&[u8], FsError>| match got {
             // At the end of a file there is nothing to read, and no error: programs read on until then, also if it is no multiple of 512.
@@ -368,8 +347,6 @@ impl Filesystem for FuseHandler {
             Ok(bytes) => timer.read(bytes.len(), || reply.data(bytes)),
             Err(e) => reply.error(errno(&e)),
         });
-        drop(file);
-        self.fs.io.poll_completions();
     }
 
     fn write(
@@ -384,15 +361,16 @@ impl Filesystem for FuseHandler {
         _lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
+        let request = self.begin();
         let page = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         // the flags of this write: fcntl(2) may have changed those of open(2), and RWF_DSYNC counts for one write only
         let OpenMode { sync, append, .. } = OpenMode::from_flags(flags.0);
         // the offset of an append is not known yet
         if !page && is_misaligned(flags, data.len() as u64 | if append { 0 } else { offset }) {
-            return self.reply_now(|| reply.error(Errno::EINVAL));
+            return reply.error(Errno::EINVAL);
         }
-        let file = self.file(fh).filter(|f| f.ino() == to_ino(ino, self.root));
-        let Some(file) = file else { return self.reply_now(|| reply.error(Errno::EBADF)) };
+        let file = request.file(fh).filter(|f| f.ino() == to_ino(ino, self.root));
+        let Some(file) = file else { return reply.error(Errno::EBADF) };
         let kill = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
         let options = WriteOptions { page, kill, sync, append: Some(append) };
         let timer = file.inode.usage.begin();
@@ -400,12 +378,11 @@ impl Filesystem for FuseHandler {
             Ok(n) => timer.write(n, || reply.written(n)),
             Err(e) => reply.error(errno(&e)),
         });
-        drop(file);
-        self.fs.io.poll_completions();
     }
 
     fn flush(&self, _req: &Request, _ino: INodeNo, fh: FileHandle, lock_owner: LockOwner, reply: ReplyEmpty) {
-        match self.file(fh) {
+        let request = self.begin();
+        match request.file(fh) {
             Some(file) => {
                 self.owners.remove(file.ino(), fh.0, lock_owner.0);
                 let lost = self.fs.io.lost(&file);
@@ -416,7 +393,6 @@ impl Filesystem for FuseHandler {
             }
             None => reply.error(Errno::EBADF),
         }
-        self.fs.io.poll_completions();
     }
 
     fn release(
@@ -429,8 +405,9 @@ impl Filesystem for FuseHandler {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
+        let request = self.begin();
         // this includes the owner of flock(2) locks
-        if let Some(file) = self.file(fh) {
+        if let Some(file) = request.file(fh) {
             for owner in self.owners.remove_handle(file.ino(), fh.0) {
                 locks::release_owner(&self.fs, &file.inode, owner, || ());
             }
@@ -439,12 +416,12 @@ impl Filesystem for FuseHandler {
             self.fs.close(file);
         }
         reply.ok();
-        self.fs.io.poll_completions();
     }
 
     fn fsync(&self, _req: &Request, _ino: INodeNo, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
-        let Some(file) = self.file(fh) else { return self.reply_now(|| reply.error(Errno::EBADF)) };
-        self.run_work(
+        let request = self.begin();
+        let Some(file) = request.file(fh) else { return reply.error(Errno::EBADF) };
+        request.run_work(
             RunOn::FuseThreadIfQuick(Durability::Forced),
             move |fs, wait| fs.io.sync_handle(&file, datasync, wait),
             move |_, got| reply_empty(got, reply),
@@ -452,21 +429,25 @@ impl Filesystem for FuseHandler {
     }
 
     fn opendir(&self, _req: &Request, _ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
-        self.reply_now(|| reply.opened(FileHandle(0), FopenFlags::empty()));
+        let _request = self.begin();
+        reply.opened(FileHandle(0), FopenFlags::empty());
     }
 
     fn releasedir(&self, _req: &Request, _ino: INodeNo, _fh: FileHandle, _flags: OpenFlags, reply: ReplyEmpty) {
-        self.reply_now(|| reply.ok());
+        let _request = self.begin();
+        reply.ok();
     }
 
-    // The following requests are not supported. The defaults of `fuser` would refuse them without polling, see `reply_now`.
+    // The following requests are not supported. The defaults of `fuser` would refuse them without a `FuseRequest`.
 
     fn access(&self, _req: &Request, _ino: INodeNo, _mask: AccessFlags, reply: ReplyEmpty) {
-        self.reply_now(|| reply.error(Errno::ENOSYS));
+        let _request = self.begin();
+        reply.error(Errno::ENOSYS);
     }
 
     fn bmap(&self, _req: &Request, _ino: INodeNo, _blocksize: u32, _idx: u64, reply: ReplyBmap) {
-        self.reply_now(|| reply.error(Errno::ENOSYS));
+        let _request = self.begin();
+        reply.error(Errno::ENOSYS);
     }
 
     fn ioctl(
@@ -480,7 +461,8 @@ impl Filesystem for FuseHandler {
         _out_size: u32,
         reply: ReplyIoctl,
     ) {
-        self.reply_now(|| reply.error(Errno::ENOSYS));
+        let _request = self.begin();
+        reply.error(Errno::ENOSYS);
     }
 
     fn poll(
@@ -493,16 +475,19 @@ impl Filesystem for FuseHandler {
         _flags: PollFlags,
         reply: ReplyPoll,
     ) {
-        self.reply_now(|| reply.error(Errno::ENOSYS));
+        let _request = self.begin();
+        reply.error(Errno::ENOSYS);
     }
 
     fn readdirplus(&self, _req: &Request, _ino: INodeNo, _fh: FileHandle, _offset: u64, reply: ReplyDirectoryPlus) {
-        self.reply_now(|| reply.error(Errno::ENOSYS));
+        let _request = self.begin();
+        reply.error(Errno::ENOSYS);
     }
 
     fn readdir(&self, _req: &Request, ino: INodeNo, _fh: FileHandle, offset: u64, mut reply: ReplyDirectory) {
+        let request = self.begin();
         let (ino, root) = (to_ino(ino, self.root), self.root);
-        self.run_op(self.checked([ino], move |tx| op::readdir(tx, ino, offset, DIR_PAGE)), move |_, got| match got {
+        request.run_op(request.checked([ino], move |tx| op::readdir(tx, ino, offset, DIR_PAGE)), move |_, got| match got {
             Err(e) => reply.error(errno(&e)),
             Ok(entries) => {
                 let mut at = offset;
@@ -524,8 +509,9 @@ impl Filesystem for FuseHandler {
     }
 
     fn fsyncdir(&self, _req: &Request, ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
+        let request = self.begin();
         let ino = to_ino(ino, self.root);
-        self.run_work(
+        request.run_work(
             RunOn::FuseThreadIfQuick(Durability::Forced),
             move |fs, wait| fs.io.sync_dir(ino, wait),
             move |_, got| reply_empty(got, reply),
@@ -533,9 +519,9 @@ impl Filesystem for FuseHandler {
     }
 
     fn statfs(&self, _req: &Request, ino: INodeNo, reply: ReplyStatfs) {
-        self.fs.lanes.begin();
+        let request = self.begin();
         let (ino, root) = (to_ino(ino, self.root), self.root);
-        self.run_work(
+        request.run_work(
             RunOn::FuseThread,
             move |fs, wait| match fs.space_shown(ino) {
                 None if wait == Wait::Yes => fs.refresh_space(ino).map(Some),
@@ -549,45 +535,49 @@ impl Filesystem for FuseHandler {
     }
 
     fn setxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, value: &[u8], flags: i32, _position: u32, reply: ReplyEmpty) {
+        let request = self.begin();
         let (ino, name, value) = (to_ino(ino, self.root), name.as_bytes().to_vec(), value.to_vec());
         if name == MAKE {
             let caller = req.uid();
-            return self.run_long(ino, move |fs| fs.make_version(ino, &value, caller), move |got| reply_setxattr(got, reply));
+            return request.run_long(ino, move |fs| fs.make_version(ino, &value, caller), move |got| reply_setxattr(got, reply));
         }
         if name == QUOTA {
             let caller = req.pid();
             let change = move |fs: &Arc<Fs>| fs.change_quota(ino, &value, &|| !is_killed(caller));
-            return self.run_long(ino, change, move |got| reply_setxattr(got, reply));
+            return request.run_long(ino, change, move |got| reply_setxattr(got, reply));
         }
-        self.run_empty(self.checked([ino], move |tx| xattr::set(tx, ino, &name, &value, flags as u32)), reply);
+        request.run_empty(request.checked([ino], move |tx| xattr::set(tx, ino, &name, &value, flags as u32)), reply);
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        let request = self.begin();
         let (ino, name, caller) = (to_ino(ino, self.root), name.as_bytes().to_vec(), req.uid());
         if name == TOKEN {
             if let Some((generation, readers)) = self.known.readers(ino) {
-                return self.reply_now(|| reply_xattr(Ok(self.fs.token_of((ino, generation), readers, caller)), size, reply));
+                return reply_xattr(Ok(self.fs.token_of((ino, generation), readers, caller)), size, reply);
             }
             let fs = Arc::clone(&self.fs);
-            return self.run_xattr(ino, size, self.checked([ino], move |tx| fs.token(tx, ino, caller)), reply);
+            return request.run_xattr(ino, size, request.checked([ino], move |tx| fs.token(tx, ino, caller)), reply);
         }
         if name == QUOTA {
-            return self.run_long(ino, move |fs| fs.describe_quota(ino), move |got| reply_xattr(got, size, reply));
+            return request.run_long(ino, move |fs| fs.describe_quota(ino), move |got| reply_xattr(got, size, reply));
         }
         if is_report(&name) {
-            return self.run_long(ino, move |fs| fs.report(ino, &name, caller), move |got| reply_xattr(got, size, reply));
+            return request.run_long(ino, move |fs| fs.report(ino, &name, caller), move |got| reply_xattr(got, size, reply));
         }
-        self.run_xattr(ino, size, self.checked([ino], move |tx| xattr::get(tx, ino, &name)), reply);
+        request.run_xattr(ino, size, request.checked([ino], move |tx| xattr::get(tx, ino, &name)), reply);
     }
 
     fn listxattr(&self, _req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
+        let request = self.begin();
         let ino = to_ino(ino, self.root);
-        self.run_xattr(ino, size, self.checked([ino], move |tx| xattr::list(tx, ino)), reply);
+        request.run_xattr(ino, size, request.checked([ino], move |tx| xattr::list(tx, ino)), reply);
     }
 
     fn removexattr(&self, _req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let request = self.begin();
         let (ino, name) = (to_ino(ino, self.root), name.as_bytes().to_vec());
-        self.run_empty(self.checked([ino], move |tx| xattr::remove(tx, ino, &name)), reply);
+        request.run_empty(request.checked([ino], move |tx| xattr::remove(tx, ino, &name)), reply);
     }
 
     fn getlk(
@@ -602,8 +592,8 @@ impl Filesystem for FuseHandler {
         pid: u32,
         reply: ReplyLock,
     ) {
-        locks::get_lock(&self.fs, &self.lock_request(req, ino, lock_owner, (start, end), typ, pid), reply);
-        self.fs.io.poll_completions();
+        let request = self.begin();
+        locks::get_lock(&self.fs, &request.lock_request(req, ino, lock_owner, (start, end), typ, pid), reply);
     }
 
     fn setlk(
@@ -619,19 +609,19 @@ impl Filesystem for FuseHandler {
         sleep: bool,
         reply: ReplyEmpty,
     ) {
-        let Some(file) = self.file(fh) else { return self.reply_now(|| reply.error(Errno::EBADF)) };
-        let request = self.lock_request(req, ino, lock_owner, (start, end), typ, pid);
+        let request = self.begin();
+        let Some(file) = request.file(fh) else { return reply.error(Errno::EBADF) };
+        let lock = request.lock_request(req, ino, lock_owner, (start, end), typ, pid);
         if typ != libc::F_UNLCK {
             self.owners.add(file.ino(), fh.0, lock_owner.0);
         }
-        locks::set_lock(&self.fs, &self.waiters, &file.inode, &request, sleep, reply);
-        drop(file);
-        self.fs.io.poll_completions();
+        locks::set_lock(&self.fs, &self.waiters, &file.inode, &lock, sleep, reply);
     }
 
     fn fallocate(&self, _req: &Request, _ino: INodeNo, fh: FileHandle, offset: u64, length: u64, mode: i32, reply: ReplyEmpty) {
-        let Some(file) = self.file(fh) else { return self.reply_now(|| reply.error(Errno::EBADF)) };
-        self.run_work(
+        let request = self.begin();
+        let Some(file) = request.file(fh) else { return reply.error(Errno::EBADF) };
+        request.run_work(
             RunOn::Pool,
             move |fs, wait| fs.io.fallocate(&file.inode, mode, offset, length, wait),
             move |_, got| reply_empty(got, reply),
@@ -639,12 +629,13 @@ impl Filesystem for FuseHandler {
     }
 
     fn lseek(&self, req: &Request, _ino: INodeNo, fh: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
-        let Some(file) = self.file(fh) else { return self.reply_now(|| reply.error(Errno::EBADF)) };
+        let request = self.begin();
+        let Some(file) = request.file(fh) else { return reply.error(Errno::EBADF) };
         let (Ok(offset), libc::SEEK_DATA | libc::SEEK_HOLE) = (u64::try_from(offset), whence) else {
-            return self.reply_now(|| reply.error(if offset < 0 { Errno::ENXIO } else { Errno::EINVAL }));
+            return reply.error(if offset < 0 { Errno::ENXIO } else { Errno::EINVAL });
         };
         let (search, caller) = (Search { offset, data: whence == libc::SEEK_DATA }, req.pid());
-        self.run_work(
+        request.run_work(
             RunOn::FuseThreadIfQuick(Durability::Plain),
             move |fs, wait| {
                 let steps = Cell::new(0_u32);
@@ -672,10 +663,11 @@ impl Filesystem for FuseHandler {
         _flags: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        let (Some(from), Some(to)) = (self.file(fh_in), self.file(fh_out)) else { return self.reply_now(|| reply.error(Errno::EBADF)) };
+        let request = self.begin();
+        let (Some(from), Some(to)) = (request.file(fh_in), request.file(fh_out)) else { return reply.error(Errno::EBADF) };
         // the reply has 32 bits for the count; a multiple of the block size, so that the next call begins at a block
         let most = u64::from(u32::MAX) / BLOCK_U64 * BLOCK_U64;
-        self.run_work(
+        request.run_work(
             RunOn::Pool,
             move |fs, _| fs.copy_range((&from, offset_in), (&to, offset_out), len.min(most), len >= most).map(Some),
             move |_, got| match got {

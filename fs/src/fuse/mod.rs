@@ -12,8 +12,8 @@ mod handler;
 mod known;
 mod locks;
 mod opening;
+mod request;
 mod root_attr;
-mod run;
 mod signals;
 
 use crate::mount::Fs;
@@ -81,7 +81,7 @@ pub fn mount(fs: &Arc<Fs>, dir: &Path, opts: &FuseOptions) -> io::Result<FuseMou
     let device = format!("{}:{}", root.stx_dev_major, root.stx_dev_minor);
     // from here on, an error unmounts it
     let mount = FuseMount { dir: dir.to_path_buf(), device, connection: connection.try_clone()?, session: Mutex::default() };
-    let session = Session::from_fd(handler::FuseHandler::new(fs, &ttls), connection, config.acl, config)?;
+    let session = Session::from_fd(request::FuseHandler::new(fs, &ttls), connection, config.acl, config)?;
     luna_dlm::on_wait(luna_lun::lane::waits_for_host);
     // a second mount would use the descriptor of the first one, and nothing would invalidate what its kernel caches
     let again = |_| io::Error::new(io::ErrorKind::AlreadyExists, "this file system was mounted before");

@@ -1,6 +1,6 @@
 //! Opening files for the kernel.
 
-use super::handler::read_needs;
+use super::attr_ttl::read_needs;
 use super::known::KnownInodes;
 use crate::error::{FsError, Step};
 use crate::file::{OpenFile, OpenMode};

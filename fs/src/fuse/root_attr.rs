@@ -3,8 +3,8 @@
 //!
 //! Invariant: in normal operation the reply is as new as that for any other directory.
 
+use super::attr_ttl::{AttributeTtls, read_needs};
 use super::convert::{attr, errno};
-use super::handler::{FuseHandler, read_needs};
 use crate::error::FsError;
 use crate::metadata::lock_names;
 use crate::mount::Fs;
@@ -56,12 +56,10 @@ impl RootAttributes {
             *waiting = waiting.take().and_then(|reply| self.reply(fs, reply));
         }
     }
-}
 
-impl FuseHandler {
     /// Replies to `getattr` of the root directory.
-    pub(super) fn getattr_root(&self, reply: ReplyAttr) {
-        let (root, ttls, known) = (self.root, Arc::clone(&self.ttls), Arc::clone(&self.root_attributes));
+    pub(super) fn getattr(self: &Arc<Self>, fs: &Arc<Fs>, ttls: &Arc<AttributeTtls>, reply: ReplyAttr) {
+        let (root, ttls, known) = (fs.volume.sb().root_ino, Arc::clone(ttls), Arc::clone(self));
         let read = move |fs: &Fs, wait| {
             let run = fs.volume.run_with(&mut read_needs(root), wait, |tx| {
                 let a = op::getattr(tx, root)?;
@@ -79,37 +77,36 @@ impl FuseHandler {
             Ok((a, valid)) => reply.attr(&valid, &attr(&a, root)),
             Err(e) => reply.error(errno(&e)),
         };
-        match read(&self.fs, Wait::No).transpose() {
+        match read(fs, Wait::No).transpose() {
             Some(got) => answer(reply, got),
             None => {
-                let disturbed = self.fs.is_disturbed.get().is_some_and(|is_disturbed| is_disturbed());
-                let Some(reply) = (if disturbed { self.root_attributes.reply(&self.fs, reply) } else { Some(reply) }) else { return };
+                let disturbed = fs.is_disturbed.get().is_some_and(|is_disturbed| is_disturbed());
+                let Some(reply) = (if disturbed { self.reply(fs, reply) } else { Some(reply) }) else { return };
                 let shared = Arc::new(Mutex::new(Some(reply)));
-                let (fs, theirs) = (Arc::clone(&self.fs), Arc::clone(&shared));
-                self.fs.pool.spawn(move || {
-                    let got = read(&fs, Wait::Yes).and_then(|got| got.ok_or(FsError::WouldBlock));
+                let (for_job, theirs) = (Arc::clone(fs), Arc::clone(&shared));
+                fs.pool.spawn(move || {
+                    let got = read(&for_job, Wait::Yes).and_then(|got| got.ok_or(FsError::WouldBlock));
                     if let Some(reply) = theirs.lock().take() {
                         answer(reply, got);
                     }
                 });
-                self.reply_late(shared);
+                self.reply_late(fs, shared);
             }
         }
     }
 
     /// Sends the reply from memory if it is still there after [`PATIENCE`]. On a thread of its own: those of the pool may all be waiting.
-    fn reply_late(&self, reply: WaitingReply) {
-        let known = Arc::clone(&self.root_attributes);
+    fn reply_late(self: &Arc<Self>, fs: &Arc<Fs>, reply: WaitingReply) {
         {
-            let mut late = known.late.lock();
+            let mut late = self.late.lock();
             late.0.push_back((Instant::now() + PATIENCE, reply));
             if std::mem::replace(&mut late.1, true) {
                 return;
             }
         }
-        let (fs, theirs) = (Arc::clone(&self.fs), Arc::clone(&known));
+        let (fs, theirs) = (Arc::clone(fs), Arc::clone(self));
         if std::thread::Builder::new().name("luna-root".into()).spawn(move || theirs.serve_late(&fs)).is_err() {
-            known.late.lock().1 = false;
+            self.late.lock().1 = false;
         }
     }
 }

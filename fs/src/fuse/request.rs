@@ -1,11 +1,13 @@
-//! Runs the operation of a request: on the FUSE thread if it need not wait, otherwise on a worker thread.
+//! One request on the thread that has read it. Its operation runs there if it need not wait, otherwise on a worker thread.
 //!
-//! Invariants: see `handler`.
+//! Invariant: every handler begins with [`FuseHandler::begin`], also one that only refuses. The FUSE thread also receives the completions of the LUN,
+//! and may have left requests in flight when it read this one. Without the end of a [`FuseRequest`], they could hang forever.
 
-use super::attr_ttl::AttributeTtls;
+use super::attr_ttl::{AttributeTtls, NO_TTL, may_cache, read_needs};
 use super::convert::{self, attr, errno, reply_empty, reply_xattr, to_ino};
-use super::handler::{FuseHandler, NO_TTL, may_cache, read_needs};
-use super::locks::{LockOwners, LockRequest};
+use super::known::KnownInodes;
+use super::locks::{LockOwners, LockRequest, LockWaiters};
+use super::root_attr::RootAttributes;
 use crate::error::{FsError, Step};
 use crate::file::OpenFile;
 use crate::metadata::transaction::Tx;
@@ -50,6 +52,36 @@ pub(super) fn when_durable<T: Send + 'static>(
     }
 }
 
+/// Handles the requests of one mount.
+pub(super) struct FuseHandler {
+    pub(super) fs: Arc<Fs>,
+    pub(super) waiters: Arc<LockWaiters>,
+    pub(super) owners: LockOwners,
+    pub(super) ttls: Arc<AttributeTtls>,
+    pub(super) known: Arc<KnownInodes>,
+    pub(super) root_attributes: Arc<RootAttributes>,
+    pub(super) root: Ino,
+}
+
+/// A request that a FUSE thread handles. When it is dropped, the thread sends what was submitted to the LUN, and receives completions. That may last
+/// until the next request, so it must be the first variable of a handler: it is dropped after all files and locks.
+pub(super) struct FuseRequest<'a>(&'a FuseHandler);
+
+impl std::ops::Deref for FuseRequest<'_> {
+    type Target = FuseHandler;
+    fn deref(&self) -> &FuseHandler {
+        self.0
+    }
+}
+
+impl Drop for FuseRequest<'_> {
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            self.fs.io.poll_completions();
+        }
+    }
+}
+
 impl FuseHandler {
     pub(super) fn new(fs: &Arc<Fs>, ttls: &Arc<AttributeTtls>) -> Self {
         let (ttls, root) = (Arc::clone(ttls), fs.volume.sb().root_ino);
@@ -64,6 +96,13 @@ impl FuseHandler {
         }
     }
 
+    pub(super) fn begin(&self) -> FuseRequest<'_> {
+        self.fs.lanes.begin();
+        FuseRequest(self)
+    }
+}
+
+impl FuseRequest<'_> {
     /// Adds a check to an operation: it fails with ESTALE if one of these inode numbers was reused for another file.
     pub(super) fn checked<T, const N: usize>(
         &self,
@@ -116,7 +155,6 @@ impl FuseHandler {
         mut body: impl FnMut(&mut Tx<'_>) -> Step<T> + Send + 'static,
         done: impl FnOnce(&Arc<Fs>, Result<(T, Sequence), FsError>) + Send + 'static,
     ) {
-        self.fs.lanes.begin();
         match self.fs.volume.run_with(&mut needs, Wait::No, &mut body) {
             Ok(RunResult::Done(v, seq)) => done(&self.fs, Ok((v, seq))),
             Err(e) => done(&self.fs, Err(e)),
@@ -132,7 +170,6 @@ impl FuseHandler {
                 });
             }
         }
-        self.fs.io.poll_completions();
     }
 
     /// Runs `work` on the thread that `run_on` selects. If it would have to wait there, runs it on a worker thread.
@@ -142,7 +179,6 @@ impl FuseHandler {
         work: impl Fn(&Arc<Fs>, Wait) -> Result<Option<T>, FsError> + Send + 'static,
         done: impl FnOnce(&Arc<Fs>, Result<T, FsError>) + Send + 'static,
     ) {
-        self.fs.lanes.begin();
         let here = match run_on {
             RunOn::FuseThread => work(&self.fs, Wait::No).transpose(),
             RunOn::FuseThreadIfQuick(durability) if self.fs.io.may_block(durability) => {
@@ -163,7 +199,6 @@ impl FuseHandler {
                 });
             }
         }
-        self.fs.io.poll_completions();
     }
 
     /// Runs what takes many transactions on a worker thread.
@@ -179,14 +214,6 @@ impl FuseHandler {
             work(fs).map(Some)
         };
         self.run_work(RunOn::Pool, checked, move |_, got| done(got));
-    }
-
-    /// Replies without an operation. `fuser` must not do that itself: this FUSE thread may have left LUN requests in flight when it read
-    /// this request, and must poll for them again. Otherwise they could hang forever.
-    pub(super) fn reply_now(&self, answer: impl FnOnce()) {
-        self.fs.lanes.begin();
-        answer();
-        self.fs.io.poll_completions();
     }
 
     /// Runs a lookup.
@@ -243,7 +270,6 @@ impl FuseHandler {
     }
 
     pub(super) fn file(&self, fh: FileHandle) -> Option<Arc<OpenFile>> {
-        self.fs.lanes.begin();
         self.fs.files.get(fh.0)
     }
 
