@@ -16,15 +16,16 @@ struct State {
 /// Completes a request when all its parts are complete.
 ///
 /// If parts were called back while they waited for space, the error has the data of all these parts, and only of these. Any other error comes first.
-pub(crate) struct Join(Mutex<State>);
+pub struct Join(Mutex<State>);
 
 impl Join {
-    pub(crate) fn new(parts: usize, done: impl FnOnce(Result<()>) + Send + 'static) -> Arc<Self> {
+    /// Calls `done` when each of so many parts has ended.
+    pub fn new(parts: usize, done: impl FnOnce(Result<()>) + Send + 'static) -> Arc<Self> {
         Arc::new(Self(Mutex::new(State { left: parts, error: None, done: Some(Box::new(done)) })))
     }
 
     /// For the part that begins at byte `start` of the request.
-    pub(crate) fn part(self: &Arc<Self>, start: usize) -> WriteDone {
+    pub fn part(self: &Arc<Self>, start: usize) -> WriteDone {
         let me = Arc::clone(self);
         Box::new(move |result| me.end(start, result))
     }

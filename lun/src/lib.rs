@@ -65,6 +65,7 @@ pub use aligned::AlignedBuf;
 pub use claim::{Claim, has_left_devices, san_disk_number, stop_left_devices};
 pub use fair::FairQueue;
 pub use gate::{LeaseGate, boottime_ms};
+pub use join::Join;
 pub use nbd::queue::NbdQueue;
 pub use poll_briefly::poll_briefly;
 pub use reminder::Reminder;

@@ -15,71 +15,17 @@ use crate::error::{FsError, Step};
 use crate::metadata::extent::{self, RunKind};
 use crate::metadata::inode;
 use crate::metadata::transaction::{ENOUGH_CHANGED, Tx};
-use crate::volume::{Needs, RunResult, Wait};
+use crate::volume::Wait;
 use luna_format::inode::{FLAG_FROZEN, FLAG_PREALLOCATED, Inode, Layout, STAGED};
 use luna_format::{BLOCK_U64, Ino};
-use parking_lot::Mutex;
 use std::sync::atomic::Ordering;
 
 /// Holes in large files are allocated in pieces of this many blocks (1 MiB), to keep the extents long.
 pub(super) const CHUNK: u64 = 256;
 /// Files of at least this size are large.
 const LARGE: u64 = 64 << 20;
-/// A program that has written at most this many blocks in a row gets none in advance.
-const EXACT: u64 = (64 << 10) / BLOCK_U64;
-/// Limit of the blocks that a growing file gets in advance (8 MiB).
-const MOST: u64 = 2048;
 /// Runs that one transaction looks at.
 const RUNS: usize = 768;
-
-/// What a growing file has got in advance. All numbers are blocks of the file.
-#[derive(Debug)]
-struct State {
-    /// The present row of writes begins here.
-    row: u64,
-    /// Blocks were allocated up to here.
-    upto: u64,
-    /// No block before this one was allocated in advance; [`u64::MAX`]: none was, as far as is known.
-    from: u64,
-}
-
-#[derive(Debug)]
-pub(crate) struct Ahead(Mutex<State>);
-
-impl Default for Ahead {
-    fn default() -> Self {
-        Self(Mutex::new(State { row: 0, upto: 0, from: u64::MAX }))
-    }
-}
-
-impl Ahead {
-    /// How many blocks to allocate behind `first..last`, which are about to make a file of `end` blocks longer. A transaction may ask several times.
-    fn grow(&self, end: u64, (first, last): (u64, u64)) -> u64 {
-        let mut s = self.0.lock();
-        // the writes before this one may still be in flight
-        let is_next = first <= end.max(s.upto) && first >= s.row;
-        if !is_next {
-            s.row = first;
-        }
-        let written = first - s.row;
-        let more = if written > EXACT { (written / 4).min(MOST) } else { 0 };
-        s.upto = s.upto.max(last + more);
-        s.from = if more > 0 { s.from.min(last) } else { s.from };
-        more
-    }
-
-    /// The file was cut to this number of blocks.
-    pub(super) fn cut(&self, end: u64) {
-        let mut s = self.0.lock();
-        (s.row, s.upto) = (s.row.min(end), s.upto.min(end));
-        s.from = if s.from < end { s.from } else { u64::MAX };
-    }
-
-    /// Another host can change the file. From now on, blocks that were never written may be there because a program has requested them.
-    pub(crate) fn forget(&self) {
-        self.0.lock().from = u64::MAX;
-    }
-}
 
 /// The range to allocate for a write of the blocks `first..last`, of which some are holes: pieces of large files as a whole, and for a growing file more
 /// than it needs now.
@@ -136,13 +82,9 @@ impl FileIo {
     pub(super) fn free_ahead(&self, inode: &OpenInode, access: &InodeAccess) -> Result<bool, FsError> {
         let from = inode.ahead.0.lock().from;
         let free = |tx: &mut Tx<'_>| free_unwritten(tx, inode.ino, from);
-        match self.volume.run_given(&access.held_locks(&inode.handle), &mut Needs::new(), Wait::Yes, free)? {
-            RunResult::Done(next, _) => {
-                inode.ahead.0.lock().from = next.unwrap_or(u64::MAX);
-                Ok(next.is_none())
-            }
-            RunResult::WouldWait => Err(FsError::WouldBlock),
-        }
+        let (next, _) = self.transact(inode, access, Wait::Yes, free)?.ok_or(FsError::WouldBlock)?;
+        inode.ahead.0.lock().from = next.unwrap_or(u64::MAX);
+        Ok(next.is_none())
     }
 
     /// Like [`Self::free_ahead`], until all are free. A program is about to request blocks.
@@ -156,6 +98,7 @@ impl FileIo {
 mod tests {
     use super::*;
     use crate::file::OpenFile;
+    use crate::file::growth::{Ahead, MOST};
     use crate::file::tests::{fresh, make, mounted, mounted_slowly, open, replayed, write};
     use crate::mount::Fs;
     use luna_lun::Disk;

@@ -5,8 +5,6 @@
 
 use super::io::FileIo;
 use super::pages::InodeAccess;
-use super::write::SlowWriteResult;
-use super::write_request::WriteOptions;
 use crate::error::FsError;
 use crate::file::OpenFile;
 use crate::volume::Wait;
@@ -69,10 +67,7 @@ impl FileIo {
             return Ok(0);
         }
         // without the lock in between: other hosts would wait for it with the lock of the directory, in which they may have to make space
-        match self.volume.until_space(|| self.write_internal(&to.inode, &hold(to, Mode::Ex)?, target, &bytes, WriteOptions::default()))? {
-            SlowWriteResult::Done(n) => Ok(u64::from(n)),
-            SlowWriteResult::NeedsEx | SlowWriteResult::WouldWait => Err(FsError::WouldBlock),
-        }
+        self.volume.until_space(|| self.write_internal(&to.inode, &hold(to, Mode::Ex)?, target, &bytes)).map(u64::from)
     }
 
     /// If the file ends at or before `from`, extends it by a hole up to `from + n`. Returns `false` if it has data there, which the caller

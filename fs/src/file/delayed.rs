@@ -8,17 +8,16 @@
 //! - A write-back of mapped pages does not wait, nor does a page that is read while the kernel invalidates the pages of the file: an unmount
 //!   or the release of a lock waits for them. They are charged, so that later requests wait longer.
 
+use super::OpenFile;
 use super::io::FileIo;
-use super::limit::{Budget, Limit};
+use super::limiter::{DelayedRequest, Job};
 use super::open_inode::OpenInode;
-use super::payload::Payload;
+use super::payload::WriteData;
 use super::read::ReadReply;
-use super::write_request::{WriteOptions, WriteReply};
-use crate::file::OpenFile;
-use parking_lot::Mutex;
-use std::collections::VecDeque;
+use super::write::pending::WriteReply;
+use super::write::request::WriteOptions;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Sleep of the worker thread. With a high limit, it starts several requests each time; the burst that a limit allows makes up for that.
@@ -26,90 +25,10 @@ const SHORTEST: Duration = Duration::from_millis(1);
 /// After this time it notices a new limit, a disk whose first request waits, or an invalidation.
 const LONGEST: Duration = Duration::from_millis(10);
 
-type Job = Box<dyn FnOnce() + Send>;
-
-struct DelayedRequest {
-    bytes: u64,
-    /// It reads pages of the kernel.
-    is_page: bool,
-    job: Job,
-}
-
-#[derive(Default)]
-struct State {
-    limit: Limit,
-    budget: Budget,
-    waiting: VecDeque<DelayedRequest>,
-}
-
-/// The limit of one disk on this host.
-#[derive(Default)]
-pub(super) struct Limiter {
-    has_limit: AtomicBool,
-    state: Mutex<State>,
-}
-
-impl std::fmt::Debug for Limiter {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Limiter").field("has_limit", &self.has_limit).finish_non_exhaustive()
-    }
-}
-
-impl Limiter {
-    /// The limit that is stored with the file. Requests that wait follow the new one.
-    pub(super) fn set(&self, limit: Limit) {
-        let has_limit = limit != Limit::default();
-        if has_limit || self.has_limit.load(Ordering::Relaxed) {
-            self.state.lock().limit = limit;
-            self.has_limit.store(has_limit, Ordering::Relaxed);
-        }
-    }
-
-    /// Admits a request, if it need not wait.
-    fn admit(&self, now: u64, bytes: u64, must_run: bool) -> bool {
-        let mut s = self.state.lock();
-        let admitted = must_run || s.waiting.is_empty() && s.budget.wait(now) == 0;
-        if admitted {
-            let limit = s.limit;
-            s.budget.charge(limit, now, bytes);
-        }
-        admitted
-    }
-
-    /// Takes the requests that may start now; with `must_run` all that match. Returns the nanoseconds until the next one, `None` without
-    /// one.
-    fn take_ready(&self, now: u64, must_run: impl Fn(&DelayedRequest) -> bool, ready: &mut Vec<Job>) -> Option<u64> {
-        let mut guard = self.state.lock();
-        let s = &mut *guard;
-        let is_limited = s.limit != Limit::default();
-        let mut rest = VecDeque::new();
-        for request in s.waiting.drain(..) {
-            let is_next = rest.is_empty() && s.budget.wait(now) == 0;
-            if is_next || !is_limited || must_run(&request) {
-                s.budget.charge(s.limit, now, request.bytes);
-                ready.push(request.job);
-            } else {
-                rest.push_back(request);
-            }
-        }
-        s.waiting = rest;
-        (!s.waiting.is_empty()).then(|| s.budget.wait(now))
-    }
-}
-
-/// The disks of a mount whose requests wait.
-#[derive(Default)]
-pub(super) struct DelayedDisks {
-    /// The disks, and whether the worker thread runs.
-    disks: Mutex<(Vec<Arc<OpenInode>>, bool)>,
-    /// The mount ends.
-    is_over: AtomicBool,
-}
-
 impl FileIo {
     /// [`Self::read`], as soon as the limit of the disk allows it.
     pub(crate) fn read_within_limit(self: &Arc<Self>, file: &Arc<OpenFile>, offset: u64, len: u32, page: bool, reply: impl ReadReply) {
-        if self.may_start(&file.inode, u64::from(len), page) {
+        if self.may_start(&file.inode, u64::from(len), || page && file.inode.pages.is_invalidating()) {
             return self.read(file, offset, len, page, reply);
         }
         let (io, theirs) = (Arc::clone(self), Arc::clone(file));
@@ -126,21 +45,16 @@ impl FileIo {
         reply: impl WriteReply,
     ) {
         let len = data.len() as u64;
-        if options.page && file.inode.limiter.has_limit.load(Ordering::Relaxed) {
-            // A write-back does not wait: an unmount waits for it, and if that takes too long, the data is lost. It is charged.
-            file.inode.limiter.admit(self.now_for_limits(), len, true);
+        // A write-back does not wait: an unmount waits for it, and if that takes too long, the data is lost. It is charged.
+        if self.may_start(&file.inode, len, || options.page) {
             return self.write(file, offset, data, options, reply);
         }
-        if self.may_start(&file.inode, len, false) {
-            return self.write(file, offset, data, options, reply);
-        }
-        let (io, theirs, data) = (Arc::clone(self), Arc::clone(file), Payload::copy(data));
+        let (io, theirs, data) = (Arc::clone(self), Arc::clone(file), WriteData::Request(data).into_copy());
         self.delay(&file.inode, len, false, Box::new(move || io.write(&theirs, offset, data.bytes(), options, reply)));
     }
 
-    fn may_start(&self, inode: &OpenInode, bytes: u64, is_page: bool) -> bool {
-        !inode.limiter.has_limit.load(Ordering::Relaxed)
-            || inode.limiter.admit(self.now_for_limits(), bytes, is_page && inode.pages.is_invalidating())
+    fn may_start(&self, inode: &OpenInode, bytes: u64, must_run: impl FnOnce() -> bool) -> bool {
+        !inode.limiter.has_limit.load(Ordering::Relaxed) || inode.limiter.admit(self.now_for_limits(), bytes, must_run())
     }
 
     fn now_for_limits(&self) -> u64 {
@@ -149,7 +63,7 @@ impl FileIo {
 
     fn delay(self: &Arc<Self>, inode: &Arc<OpenInode>, bytes: u64, is_page: bool, job: Job) {
         inode.limiter.state.lock().waiting.push_back(DelayedRequest { bytes, is_page, job });
-        let mut disks = self.delayed.disks.lock();
+        let mut disks = self.delayed.lock();
         if !disks.0.iter().any(|other| Arc::ptr_eq(other, inode)) {
             disks.0.push(Arc::clone(inode));
         }
@@ -163,9 +77,9 @@ impl FileIo {
     /// Starts the requests that may start now, then sleeps. Returns `false` when no request waits.
     fn start_delayed(self: &Arc<Self>) -> bool {
         let now = self.now_for_limits();
-        let is_over = self.delayed.is_over.load(Ordering::Acquire) || self.volume.check_active().is_err();
+        let is_over = self.is_over.load(Ordering::Acquire) || self.volume.check_active().is_err();
         let (mut all, mut sleep) = (Vec::new(), LONGEST);
-        let mut disks = self.delayed.disks.lock();
+        let mut disks = self.delayed.lock();
         disks.0.retain(|inode| {
             let (mut ready, is_invalidating) = (Vec::new(), inode.pages.is_invalidating());
             let next = inode.limiter.take_ready(now, |request| is_over || request.is_page && is_invalidating, &mut ready);
@@ -192,13 +106,13 @@ impl FileIo {
 
     /// The mount ends: no request waits any more.
     pub(crate) fn end_delays(&self) {
-        self.delayed.is_over.store(true, Ordering::Release);
+        self.is_over.store(true, Ordering::Release);
     }
 
     /// Whether [`Self::end_delays`] was called. A forced unmount closes files whose requests are not over. From then on, another host may use their
     /// inodes for other files. So a change that gets its inode lock later must ask this with the lock, and fail.
     pub(super) fn has_ended(&self) -> bool {
-        self.delayed.is_over.load(Ordering::Acquire)
+        self.is_over.load(Ordering::Acquire)
     }
 }
 
@@ -206,10 +120,13 @@ impl FileIo {
 mod tests {
     use super::*;
     use crate::file::OpenMode;
+    use crate::file::limit::Limit;
+    use crate::file::limiter::Limiter;
     use crate::metadata::xattr;
     use crate::op::{self, Cred};
     use crate::testkit::hosts::{Host, hosts};
     use crate::volume::Wait;
+    use parking_lot::Mutex;
 
     const MS: u64 = 1_000_000;
 

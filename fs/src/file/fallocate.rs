@@ -14,7 +14,7 @@ use crate::metadata::extent::{self, Run, RunKind};
 use crate::metadata::inode;
 use crate::metadata::transaction::Tx;
 use crate::metadata::version::Version;
-use crate::volume::{Needs, RunResult, Wait};
+use crate::volume::Wait;
 use luna_format::inode::{BODY_BYTES, FLAG_PREALLOCATED, Layout, MAX_SIZE};
 use luna_format::{BLOCK_U64, Ino};
 use luna_lun::AlignedBuf;
@@ -194,7 +194,7 @@ impl FileIo {
 
     /// Updates the times of a file. If `upto` is past its end, a program has requested blocks there, and the last close keeps them.
     fn update_times(&self, inode: &OpenInode, access: &InodeAccess, upto: u64, wait: Wait) -> Result<Option<()>, FsError> {
-        let ran = self.volume.run_given(&access.held_locks(&inode.handle), &mut Needs::new(), wait, |tx| {
+        let ran = self.transact(inode, access, wait, |tx| {
             let now = tx.now_ns;
             // the zeroes in the blocks at both ends of a hole must survive if any later change survives
             tx.reveal_data();
@@ -203,7 +203,7 @@ impl FileIo {
                 i.flags |= if upto > i.size { FLAG_PREALLOCATED } else { 0 };
             })
         })?;
-        Ok(matches!(ran, RunResult::Done(..)).then_some(()))
+        Ok(ran.map(drop))
     }
 
     /// Zeroes `from..to`, which lies inside one block. Its data is not lent.
@@ -222,7 +222,7 @@ impl FileIo {
 
     fn zero_inline(&self, inode: &OpenInode, access: &InodeAccess, offset: u64, end: u64, wait: Wait) -> Result<Option<()>, FsError> {
         let ino = inode.ino;
-        let ran = self.volume.run_given(&access.held_locks(&inode.handle), &mut Needs::new(), wait, |tx| {
+        let ran = self.transact(inode, access, wait, |tx| {
             let i = inode::get(tx, ino)?;
             Version::of(ino, &i).check_writable()?;
             let have = if i.layout == Layout::Inline as u8 { u64::from(i.inline_len) } else { 0 };
@@ -233,6 +233,6 @@ impl FileIo {
             let now = tx.now_ns;
             inode::update(tx, ino, |i| i.mtime_ns = stamp(i, now))
         })?;
-        Ok(matches!(ran, RunResult::Done(..)).then_some(()))
+        Ok(ran.map(drop))
     }
 }

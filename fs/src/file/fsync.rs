@@ -14,12 +14,12 @@
 
 use super::OpenFile;
 use super::io::FileIo;
+use super::losses::{HandleCache, KnownLosses};
 use super::open_inode::OpenInode;
 use crate::error::FsError;
 use crate::metadata::lock_names;
 use crate::volume::Wait;
 use luna_dlm::{Mode, Name};
-use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -27,31 +27,6 @@ use std::time::Duration;
 /// After this time, each host has flushed or was evicted that had written something before a loss: no lease is longer. So who opens a file later needs
 /// not ask the others, and a host that fails then has another reason.
 const SETTLED: Duration = Duration::from_secs(2 * 3600);
-
-/// What this host knows of the losses of the target's cache.
-#[derive(Clone, Copy, Default)]
-struct KnownLosses {
-    /// See [`luna_lun::Disk::cache_losses`].
-    count: u64,
-    /// See `Volume::newest_failure`.
-    newest_failure: u64,
-    /// The newest failure that was known before the last loss was.
-    failure_before: u64,
-    /// When this host has noticed the last loss.
-    noticed: Duration,
-}
-
-#[derive(Default)]
-pub(crate) struct CacheLosses(Mutex<KnownLosses>);
-
-/// What an open handle knows of the losses of the target's cache.
-#[derive(Debug)]
-pub(crate) struct HandleCache {
-    /// The number of losses at its last fsync, or when it was opened, if all hosts had settled them by then.
-    losses: AtomicU64,
-    /// The newest failure of a host when it was opened.
-    failure: u64,
-}
 
 impl FileIo {
     fn newest_failure(&self) -> u64 {
@@ -109,6 +84,21 @@ impl FileIo {
             return Ok(None);
         }
         self.report_lost(file).map(Some)
+    }
+
+    /// Fails if appended data of the file was lost, once for each handle.
+    pub(crate) fn report_lost(&self, file: &OpenFile) -> Result<(), FsError> {
+        self.losses.check(file.ino(), &file.known_lost, true)
+    }
+
+    /// The error that the next fsync(2) of this handle will report.
+    pub(crate) fn lost(&self, file: &OpenFile) -> Option<FsError> {
+        self.losses.check(file.ino(), &file.known_lost, false).err()
+    }
+
+    /// Fails if appended data of the file was lost and no program knows it.
+    pub(crate) fn report_unknown_loss(&self, ino: luna_format::Ino) -> Result<(), FsError> {
+        self.losses.check(ino, &self.losses.reported(ino).into(), true)
     }
 
     /// Another host may have changed the inode and not written back yet. It does so when it releases its EX lock, so getting CR is enough.

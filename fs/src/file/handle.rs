@@ -1,6 +1,6 @@
 //! Open file handles: the flags of each, and the table that maps FUSE handle numbers to files.
 
-use super::fsync::HandleCache;
+use super::losses::HandleCache;
 use super::open_inode::OpenInodeRef;
 use luna_dlm::Mode;
 use luna_format::Ino;

@@ -3,36 +3,24 @@
 //! Invariant: the data path uses nothing else of the mounted file system. Its entry points are methods of [`FileIo`]; each system call has
 //! its own file.
 
-use super::delayed::DelayedDisks;
-use super::fsync::CacheLosses;
-use super::losses::Losses;
+use super::counters::Counters;
+use super::losses::{CacheLosses, Losses};
+use super::open_inode::OpenInode;
+use super::pages::InodeAccess;
 use super::pool::Pool;
 use super::space::SpaceLine;
-use crate::volume::{SPACE_PAUSE, Volume};
+use crate::error::{FsError, Step};
+use crate::metadata::transaction::Tx;
+use crate::volume::{Needs, RunResult, SPACE_PAUSE, Volume, Wait};
+use luna_journal::Sequence;
 use luna_lun::lane::{self, Lanes};
 use luna_lun::{Durability, FairQueue, poll_briefly};
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
-
-/// Counters of the data path, since the mount.
-#[derive(Debug, Default)]
-pub struct Counters {
-    /// Reads and writes that the calling thread submitted to the LUN directly.
-    pub fast: AtomicU64,
-    /// Writes that were buffered, because they extend a file.
-    pub buffered: AtomicU64,
-    /// Transfers that needed metadata or several requests, or waited for the I/O lock.
-    pub slow: AtomicU64,
-    /// Transfers that waited for a lock.
-    pub parked: AtomicU64,
-    /// How often the cached pages of a file were invalidated.
-    pub revokes: AtomicU64,
-    /// Invalidation passes. More than one per invalidation means that reads refilled the page cache meanwhile.
-    pub passes: AtomicU64,
-}
 
 /// This host freezes the metadata.
 pub(crate) const FROZEN_HERE: u32 = 1;
@@ -75,10 +63,12 @@ pub(crate) struct FileIo {
     pub(super) lost_at_end: AtomicU64,
     pub(crate) losses: Arc<Losses>,
     pub(super) cache_losses: CacheLosses,
-    /// Disks whose requests wait for their limit.
-    pub(super) delayed: DelayedDisks,
+    /// Disks whose requests wait for their limit, and whether the thread runs that starts them.
+    pub(super) delayed: Mutex<(Vec<Arc<OpenInode>>, bool)>,
+    /// The mount ends.
+    pub(super) is_over: AtomicBool,
     /// Requests that wait for space on a full LUN.
-    pub(super) space: SpaceLine,
+    pub(super) space: Arc<SpaceLine>,
     pub(crate) disabled: DisabledRules,
 }
 
@@ -100,13 +90,47 @@ impl FileIo {
             lost_at_end: AtomicU64::new(0),
             losses: Arc::default(),
             cache_losses: CacheLosses::default(),
-            delayed: DelayedDisks::default(),
-            space: SpaceLine::default(),
+            delayed: Mutex::default(),
+            is_over: AtomicBool::new(false),
+            space: Arc::default(),
             disabled: DisabledRules::default(),
         }
     }
 
-    /// Sends submitted LUN requests and receives completions. Every request handler must call it last. A FUSE thread may stay here until
+    /// Runs a transaction under the inode lock of a transfer. `None`: it would have to wait, but `wait` is [`Wait::No`].
+    pub(super) fn transact<T>(
+        &self,
+        inode: &OpenInode,
+        access: &InodeAccess,
+        wait: Wait,
+        body: impl FnMut(&mut Tx<'_>) -> Step<T>,
+    ) -> Result<Option<(T, Sequence)>, FsError> {
+        Ok(match self.volume.run_given(&access.held_locks(&inode.handle), &mut Needs::new(), wait, body)? {
+            RunResult::Done(value, seq) => Some((value, seq)),
+            RunResult::WouldWait => None,
+        })
+    }
+
+    /// Calls `start` later, when the LUN may have space (`space.rs`). It must not wait: it starts a job.
+    pub(crate) fn when_space(&self, start: impl FnOnce() + Send + 'static) {
+        if self.space.push(Box::new(start)) {
+            let (line, volume) = (Arc::clone(&self.space), Arc::clone(&self.volume));
+            self.pool.spawn_transaction(move || line.start_waiting(&volume));
+        }
+    }
+
+    /// If the LUN is full, ends the writes that wait for space with locks of their files. They go on without these locks ([`Self::when_space`]).
+    /// Returns whether it is full.
+    pub(crate) fn end_waits_for_space(&self) -> bool {
+        let is_full = self.volume.disk.is_full();
+        if is_full {
+            self.volume.queue.give_back();
+            self.volume.queue.send_buffered();
+        }
+        is_full
+    }
+
+    /// Sends submitted LUN requests and receives completions. Every FUSE request ends with it. A FUSE thread may stay here until
     /// the next request arrives, so drop all that the request used before the call.
     pub(crate) fn poll_completions(&self) {
         // at the end of the mount, the descriptor always counts as readable

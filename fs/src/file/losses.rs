@@ -1,15 +1,14 @@
-//! Appended data that was lost after the reply, because the LUN rejected it.
+//! Data that was lost after the reply: appended data that the LUN rejected, and the cache of the target (`fsync.rs`).
 //!
-//! As in Linux, every handle that was open reports it at its next fsync(2). If none has done so, the next handle that is opened does. So a
+//! As in Linux, every handle that was open reports lost appends at its next fsync(2). If none has done so, the next handle that is opened does. So a
 //! program that opens a file only to sync it learns about data that another one has written.
 
-use super::OpenFile;
-use super::io::FileIo;
 use crate::error::FsError;
 use luna_format::Ino;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 #[derive(Clone, Copy, Default)]
 struct Loss {
@@ -57,7 +56,7 @@ impl Losses {
     }
 
     /// Fails if data was lost since `known`. With `remember`, the caller reports it to a program, and no later handle will.
-    fn check(&self, ino: Ino, known: &AtomicU64, remember: bool) -> Result<(), FsError> {
+    pub(super) fn check(&self, ino: Ino, known: &AtomicU64, remember: bool) -> Result<(), FsError> {
         let mut files = self.0.lock();
         let Some(loss) = files.lost.get_mut(&ino).filter(|loss| loss.last > known.load(Ordering::Acquire)) else { return Ok(()) };
         if remember {
@@ -76,21 +75,29 @@ impl Losses {
     }
 }
 
-impl FileIo {
-    /// Fails if appended data of the file was lost, once for each handle.
-    pub(crate) fn report_lost(&self, file: &OpenFile) -> Result<(), FsError> {
-        self.losses.check(file.ino(), &file.known_lost, true)
-    }
+/// What this host knows of the losses of the target's cache.
+#[derive(Clone, Copy, Default)]
+pub(super) struct KnownLosses {
+    /// See [`luna_lun::Disk::cache_losses`].
+    pub(super) count: u64,
+    /// See `Volume::newest_failure`.
+    pub(super) newest_failure: u64,
+    /// The newest failure that was known before the last loss was.
+    pub(super) failure_before: u64,
+    /// When this host has noticed the last loss.
+    pub(super) noticed: Duration,
+}
 
-    /// The error that the next fsync(2) of this handle will report.
-    pub(crate) fn lost(&self, file: &OpenFile) -> Option<FsError> {
-        self.losses.check(file.ino(), &file.known_lost, false).err()
-    }
+#[derive(Default)]
+pub(super) struct CacheLosses(pub(super) Mutex<KnownLosses>);
 
-    /// Fails if appended data of the file was lost and no program knows it.
-    pub(crate) fn report_unknown_loss(&self, ino: Ino) -> Result<(), FsError> {
-        self.losses.check(ino, &self.losses.reported(ino).into(), true)
-    }
+/// What an open handle knows of the losses of the target's cache.
+#[derive(Debug)]
+pub(crate) struct HandleCache {
+    /// The number of losses at its last fsync, or when it was opened, if all hosts had settled them by then.
+    pub(super) losses: AtomicU64,
+    /// The newest failure of a host when it was opened.
+    pub(super) failure: u64,
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use crate::error::FsError;
 use crate::file::open_inode::OpenInode;
 use crate::metadata::extent::{self, Run, RunKind};
 use crate::metadata::inode;
-use crate::volume::{Needs, RunResult, Wait};
+use crate::volume::Wait;
 use luna_format::BLOCK_U64;
 use luna_format::inode::{FLAG_SWEEP, Layout, MAX_SIZE, S_IFMT, S_IFREG};
 use std::sync::atomic::Ordering;
@@ -49,6 +49,11 @@ impl FileMapping {
     pub(crate) fn runs(&self) -> Vec<Run> {
         self.coverage.runs()
     }
+
+    /// Whether the whole range can be written without an allocation.
+    pub(super) fn is_allocated(&self) -> bool {
+        self.coverage != Coverage::Unknown && self.runs().iter().all(|r| r.kind.place().is_some())
+    }
 }
 
 impl FileIo {
@@ -80,7 +85,7 @@ impl FileIo {
     fn load_mapping(&self, inode: &OpenInode, access: &InodeAccess, (start, end): (u64, u64), load: Load) -> Result<FileMapping, FsError> {
         // only a part may have more nodes than an operation reads without `Wait::Yes`; it needs no other lock
         let wait = if load == Load::Part && !luna_lun::lane::is_lane() { Wait::Yes } else { Wait::No };
-        let ran = self.volume.run_given(&access.held_locks(&inode.handle), &mut Needs::new(), wait, |tx| {
+        let ran = self.transact(inode, access, wait, |tx| {
             let i = inode::get(tx, inode.ino)?;
             if i.mode & S_IFMT != S_IFREG {
                 return Err(FsError::Invalid("not a regular file").into());
@@ -111,9 +116,9 @@ impl FileIo {
             Ok(FileMapping { size: i.size, inline, small: !blocks, kill, coverage })
         })?;
         match ran {
-            RunResult::Done(mapping, _) => Ok(mapping),
-            RunResult::WouldWait if luna_lun::lane::is_lane() => Err(FsError::WouldBlock),
-            RunResult::WouldWait => Err(FsError::Invalid("mapping a file needed another lock")),
+            Some((mapping, _)) => Ok(mapping),
+            None if luna_lun::lane::is_lane() => Err(FsError::WouldBlock),
+            None => Err(FsError::Invalid("mapping a file needed another lock")),
         }
     }
 }

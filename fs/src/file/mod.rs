@@ -18,13 +18,17 @@ pub(crate) mod pages;
 pub(crate) mod pool;
 
 pub(crate) mod ahead;
+mod allocate;
+mod append_buffer;
 mod appends;
 mod copy;
+mod counters;
 mod delayed;
 mod fallocate;
-mod first_write;
 mod fsync;
+mod growth;
 mod limit;
+mod limiter;
 mod losses;
 mod mapping;
 mod mtime;
@@ -37,20 +41,19 @@ mod space;
 mod truncate;
 mod usage;
 mod write;
-mod write_alloc;
-mod write_request;
 
+pub use counters::Counters;
 pub use fallocate::{FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE};
 pub(crate) use handle::HandleTable;
 pub use handle::{OpenFile, OpenMode};
+pub use io::DisabledRules;
 pub(crate) use io::FileIo;
-pub use io::{Counters, DisabledRules};
 pub(crate) use losses::Losses;
 pub use passthrough::Passthrough;
 pub(crate) use seek::Search;
 pub use usage::{DiskUsage, TransferTimes};
-pub(crate) use write_request::SECTOR;
-pub use write_request::WriteOptions;
+pub(crate) use write::request::SECTOR;
+pub use write::request::WriteOptions;
 
 use luna_format::BLOCK_U64;
 

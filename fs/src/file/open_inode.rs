@@ -6,16 +6,16 @@
 //!
 //! Invariant: while a file is open here, this host has its open lock in PR. So no host frees the inode.
 
-use super::ahead::Ahead;
-use super::appends::AppendBuffer;
-use super::delayed::Limiter;
+use super::append_buffer::AppendBuffer;
 use super::extent_cache::ExtentCache;
+use super::growth::Ahead;
 use super::io_lock::IoLock;
+use super::limiter::Limiter;
 use super::pages::{InodeAccess, Kernel, PageCache, PageUse};
 use super::pool::Pool;
 use super::reserve::{HostReserve, Reserve};
 use super::usage::{FileUsage, TransferTimes};
-use super::write_request::FirstWrites;
+use super::write::pending::FirstWrites;
 use crate::error::FsError;
 use crate::metadata::lock_names;
 use crate::volume::waiter;
@@ -52,7 +52,6 @@ pub(crate) struct OpenCount {
 }
 
 /// An inode in use on this host.
-#[derive(Debug)]
 pub(crate) struct OpenInode {
     pub(crate) ino: Ino,
     /// Tells apart the files that had this number. Valid while the inode is open.
@@ -99,7 +98,73 @@ pub(crate) struct OpenInode {
     pub(super) limiter: Limiter,
 }
 
+impl std::fmt::Debug for OpenInode {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("OpenInode").field("ino", &self.ino).finish_non_exhaustive()
+    }
+}
+
 impl OpenInode {
+    fn new(
+        ino: Ino,
+        locks: &Arc<LockCache>,
+        threads: Option<Arc<dyn Threads>>,
+        kernel: Arc<Kernel>,
+        own: (Reserve, Arc<FileUsage>),
+    ) -> Self {
+        let handle = Arc::new(locks.handle(&lock_names::inode(ino)));
+        Self {
+            ino,
+            generation: AtomicU64::new(0),
+            pages: Arc::new(PageCache::new(ino, Arc::clone(&handle), kernel)),
+            handle,
+            appends: AppendBuffer::with_runtime(threads.clone()),
+            io_lock: Arc::new(IoLock::with_runtime(threads.clone())),
+            cache: RwLock::default(),
+            pending_mtime: AtomicI64::new(0),
+            recently_written: AtomicBool::new(false),
+            pin: Mutex::default(),
+            allocated_ahead: AtomicBool::new(false),
+            ahead: Ahead::default(),
+            is_cut_clone: AtomicBool::new(false),
+            opens: Mutex::default(),
+            writers: AtomicU32::new(0),
+            has_program_locks: AtomicBool::new(false),
+            is_frozen: AtomicBool::new(false),
+            must_sweep: AtomicBool::new(false),
+            version_turn: Turn::new((), waiter(threads)),
+            awaited: AtomicU32::new(0),
+            reserve: own.0,
+            first_writes: FirstWrites::default(),
+            usage: own.1,
+            limiter: Limiter::default(),
+        }
+    }
+
+    /// The inode lock for a transfer, if it is available without waiting. For `mode`, see [`Self::park`].
+    pub(crate) fn try_access(self: &Arc<Self>, mode: Mode, page_use: PageUse) -> Option<InodeAccess> {
+        if page_use == PageUse::None { self.handle.try_hold(mode).map(InodeAccess::Held) } else { self.pages.try_page_access(page_use) }
+    }
+
+    /// Calls `job` as soon as the inode lock is available. `mode` is for direct transfers; those of the page cache choose their own mode.
+    /// The job runs on a disk thread, because other hosts may wait for the lock.
+    pub(crate) fn park(
+        self: &Arc<Self>,
+        pool: &Arc<Pool>,
+        mode: Mode,
+        page_use: PageUse,
+        job: impl FnOnce(Result<InodeAccess, FsError>) + Send + 'static,
+    ) {
+        if page_use != PageUse::None {
+            return self.pages.park_pages(page_use, Box::new(job));
+        }
+        let pool = Arc::clone(pool);
+        let waker = move |got: Result<Hold, luna_dlm::LockError>| {
+            pool.spawn_disk(move || job(got.map(InodeAccess::Held).map_err(|e| FsError::Withdrawn(e.to_string()))));
+        };
+        self.handle.want(mode, Box::new(waker));
+    }
+
     /// Waits for `version_turn`. A sweep gives it up soon.
     pub(crate) fn take_version_turn(&self) -> impl Drop + '_ {
         self.awaited.fetch_add(1, Ordering::AcqRel);
@@ -211,69 +276,5 @@ impl OpenInodes {
         let mut all: Vec<Arc<OpenInode>> = self.table.read().values().map(|(n, _)| Arc::clone(n)).collect();
         all.sort_unstable_by_key(|n| n.ino);
         all
-    }
-}
-
-impl OpenInode {
-    fn new(
-        ino: Ino,
-        locks: &Arc<LockCache>,
-        threads: Option<Arc<dyn Threads>>,
-        kernel: Arc<Kernel>,
-        own: (Reserve, Arc<FileUsage>),
-    ) -> Self {
-        let handle = Arc::new(locks.handle(&lock_names::inode(ino)));
-        Self {
-            ino,
-            generation: AtomicU64::new(0),
-            pages: Arc::new(PageCache::new(ino, Arc::clone(&handle), kernel)),
-            handle,
-            appends: AppendBuffer::with_runtime(threads.clone()),
-            io_lock: Arc::new(IoLock::with_runtime(threads.clone())),
-            cache: RwLock::default(),
-            pending_mtime: AtomicI64::new(0),
-            recently_written: AtomicBool::new(false),
-            pin: Mutex::default(),
-            allocated_ahead: AtomicBool::new(false),
-            ahead: Ahead::default(),
-            is_cut_clone: AtomicBool::new(false),
-            opens: Mutex::default(),
-            writers: AtomicU32::new(0),
-            has_program_locks: AtomicBool::new(false),
-            is_frozen: AtomicBool::new(false),
-            must_sweep: AtomicBool::new(false),
-            version_turn: Turn::new((), waiter(threads)),
-            awaited: AtomicU32::new(0),
-            reserve: own.0,
-            first_writes: FirstWrites::default(),
-            usage: own.1,
-            limiter: Limiter::default(),
-        }
-    }
-}
-
-impl OpenInode {
-    /// The inode lock for a transfer, if it is available without waiting. For `mode`, see [`Self::park`].
-    pub(crate) fn try_access(self: &Arc<Self>, mode: Mode, page_use: PageUse) -> Option<InodeAccess> {
-        if page_use == PageUse::None { self.handle.try_hold(mode).map(InodeAccess::Held) } else { self.pages.try_page_access(page_use) }
-    }
-
-    /// Calls `job` as soon as the inode lock is available. `mode` is for direct transfers; those of the page cache choose their own mode.
-    /// The job runs on a disk thread, because other hosts may wait for the lock.
-    pub(crate) fn park(
-        self: &Arc<Self>,
-        pool: &Arc<Pool>,
-        mode: Mode,
-        page_use: PageUse,
-        job: impl FnOnce(Result<InodeAccess, FsError>) + Send + 'static,
-    ) {
-        if page_use != PageUse::None {
-            return self.pages.park_pages(page_use, Box::new(job));
-        }
-        let pool = Arc::clone(pool);
-        let waker = move |got: Result<Hold, luna_dlm::LockError>| {
-            pool.spawn_disk(move || job(got.map(InodeAccess::Held).map_err(|e| FsError::Withdrawn(e.to_string()))));
-        };
-        self.handle.want(mode, Box::new(waker));
     }
 }

@@ -10,7 +10,7 @@
 //! 3. A request whose page is being invalidated at this moment is served at once, under the lock that is about to be released. All other
 //!    page requests wait until the invalidation ends. So an invalidation waits for the LUN, never for another host.
 
-use super::io::Counters;
+use super::counters::Counters;
 use super::pool::Pool;
 use crate::error::FsError;
 use crate::metadata::transaction::LockModes;

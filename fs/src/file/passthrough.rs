@@ -16,7 +16,7 @@ use super::pages::{DirectWrite, InodeAccess};
 use crate::error::FsError;
 use crate::metadata::extent::{self, Run, RunKind};
 use crate::metadata::{inode, lock_names};
-use crate::volume::{Needs, RunResult, Wait};
+use crate::volume::{Needs, Wait};
 use luna_dlm::{Mode, Pin};
 use luna_format::BLOCK_U64;
 use luna_format::inode::{Layout, S_IFMT, S_IFREG};
@@ -109,7 +109,7 @@ impl FileIo {
 
     /// The file size, and the runs of the whole blocks after `from`, at most [`MAX_RUNS`].
     fn load_runs(&self, inode: &OpenInode, access: &InodeAccess, from: u64) -> Result<(u64, Vec<Run>), FsError> {
-        let ran = self.volume.run_given(&access.held_locks(&inode.handle), &mut Needs::new(), Wait::Yes, |tx| {
+        let ran = self.transact(inode, access, Wait::Yes, |tx| {
             let i = inode::get(tx, inode.ino)?;
             if i.mode & S_IFMT != S_IFREG {
                 return Err(FsError::Invalid("not a regular file").into());
@@ -125,10 +125,7 @@ impl FileIo {
                 },
             ))
         })?;
-        match ran {
-            RunResult::Done(found, _) => Ok(found),
-            RunResult::WouldWait => Err(FsError::WouldBlock),
-        }
+        Ok(ran.ok_or(FsError::WouldBlock)?.0)
     }
 
     /// Allocates holes in `from..to`, writes zeroes to all blocks there that were never written, and marks them as written. Copies lent

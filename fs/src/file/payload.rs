@@ -2,43 +2,29 @@
 
 use luna_lun::AlignedBuf;
 
-/// A page-aligned copy of the data.
-pub(super) struct Payload {
-    buf: AlignedBuf,
-    len: usize,
-}
-
-/// The data of a write: a part of the request, or a copy.
 pub(super) enum WriteData<'a> {
     Request(&'a [u8]),
-    Copy(Payload),
+    /// So many bytes at the beginning of a page-aligned buffer.
+    Copy(AlignedBuf, usize),
 }
 
 impl WriteData<'_> {
     pub(super) fn bytes(&self) -> &[u8] {
         match self {
             Self::Request(data) => data,
-            Self::Copy(payload) => payload.bytes(),
+            Self::Copy(buf, len) => &buf.bytes()[..*len],
         }
     }
 
     /// For use after the request.
-    pub(super) fn into_payload(self) -> Payload {
+    pub(super) fn into_copy(self) -> WriteData<'static> {
         match self {
-            Self::Request(data) => Payload::copy(data),
-            Self::Copy(payload) => payload,
+            Self::Request(data) => {
+                let mut buf = AlignedBuf::new(data.len());
+                buf.bytes_mut()[..data.len()].copy_from_slice(data);
+                WriteData::Copy(buf, data.len())
+            }
+            Self::Copy(buf, len) => WriteData::Copy(buf, len),
         }
-    }
-}
-
-impl Payload {
-    pub(super) fn copy(data: &[u8]) -> Self {
-        let mut buf = AlignedBuf::new(data.len());
-        buf.bytes_mut()[..data.len()].copy_from_slice(data);
-        Self { buf, len: data.len() }
-    }
-
-    pub(super) fn bytes(&self) -> &[u8] {
-        &self.buf.bytes()[..self.len]
     }
 }

@@ -3,7 +3,7 @@
 //! Invariants: such an operation has EX and the exclusive I/O lock. Shrinking sets the size first and then frees the blocks: after a crash
 //! in between there are unused blocks past the end, but no data is missing. Growing first zeroes the range that becomes readable.
 
-use super::appends::Refusal;
+use super::append_buffer::Refusal;
 use super::io::FileIo;
 use super::mtime::{PUNCH_STEP, kill_privileges};
 use super::pages::{InodeAccess, PageUse};
@@ -13,7 +13,7 @@ use crate::metadata::change_time::stamp;
 use crate::metadata::transaction::{Effect, Tx};
 use crate::metadata::version::Version;
 use crate::metadata::{extent, inode};
-use crate::volume::{Needs, PATIENCE, RunResult, Wait};
+use crate::volume::{Needs, PATIENCE, Wait};
 use luna_dlm::{Hold, Mode, Name};
 use luna_format::BLOCK_U64;
 use luna_format::inode::{FLAG_PREALLOCATED, Layout, MAX_SIZE};
@@ -214,8 +214,7 @@ impl FileIo {
             return Err(FsError::ended());
         }
         self.volume.check_active()?;
-        let held = access.held_locks(&inode.handle);
-        self.volume.run_given(&held, &mut Needs::new(), Wait::Yes, first)?;
+        self.transact(inode, access, Wait::Yes, first)?;
         // The kernel keeps a page locked while it is read, and this may wait for the very data that is cut off.
         if !new.is_set.get() {
             drop(self.cut_stuck_appends(inode, new.size));
@@ -224,15 +223,12 @@ impl FileIo {
         let _no_pages = if matches!(access, InodeAccess::Held(_)) { inode.pages.exclude_pages_for_resize() } else { None };
         let _io_guard = self.lock_exclusive(inode);
         self.truncate_exclusive(inode, access, new, Wait::Yes)?;
-        match self.volume.run_given(&held, &mut Needs::new(), Wait::Yes, then)? {
-            RunResult::Done(answer, _) => Ok(answer),
-            RunResult::WouldWait => Err(FsError::WouldBlock),
-        }
+        Ok(self.transact(inode, access, Wait::Yes, then)?.ok_or(FsError::WouldBlock)?.0)
     }
 
     fn set_size(&self, inode: &OpenInode, access: &InodeAccess, size: u64, kill: bool, wait: Wait) -> Result<bool, FsError> {
         let ino = inode.ino;
-        let ran = self.volume.run_given(&access.held_locks(&inode.handle), &mut Needs::new(), wait, |tx| {
+        let ran = self.transact(inode, access, wait, |tx| {
             let i = inode::get(tx, ino)?;
             Version::of(ino, &i).check_writable()?;
             if i.layout == Layout::Inline as u8 && size < u64::from(i.inline_len) {
@@ -250,7 +246,7 @@ impl FileIo {
             tx.effect(Effect::Inode(ino));
             Ok(())
         })?;
-        Ok(matches!(ran, RunResult::Done(..)))
+        Ok(ran.is_some())
     }
 
     /// Extends the file to `end`, if it is shorter.

@@ -16,16 +16,17 @@
 //! - Writes that make the file longer run at the same time. The size grows over all that are complete; what another one has not written yet
 //!   reads as zeroes until then.
 
-use super::ahead::range_to_allocate;
-use super::extent_cache::clip;
-use super::io::FileIo;
-use super::mapping::FileMapping;
-use super::open_inode::OpenInode;
-use super::payload::{Payload, WriteData};
-use super::write::Rest;
-use super::write_alloc::{convert_runs, update_inode_after_write};
-use super::write_request::{FirstWrite, WriteRequest};
+use super::pending::{FirstWrite, LockedWrite, PendingWrite, WriteReply};
+use super::request::WriteRequest;
 use crate::error::FsError;
+use crate::file::ahead::range_to_allocate;
+use crate::file::allocate::{convert_runs, update_inode_after_write};
+use crate::file::blocks_of;
+use crate::file::extent_cache::clip;
+use crate::file::io::FileIo;
+use crate::file::mapping::FileMapping;
+use crate::file::open_inode::OpenInode;
+use crate::file::payload::WriteData;
 use crate::metadata::extent::{self, Run, RunKind};
 use crate::metadata::transaction::{ENOUGH_CHANGED, Tx};
 use crate::metadata::{inode, lock_names};
@@ -34,7 +35,7 @@ use luna_dlm::Mode;
 use luna_format::inode::STAGED;
 use luna_format::{BLOCK_U64, Ino};
 use luna_journal::Sequence;
-use luna_lun::Durability;
+use luna_lun::{Durability, Parts};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -46,16 +47,15 @@ impl FileIo {
     pub(super) fn start_first_write(
         self: &Arc<Self>,
         inode: &Arc<OpenInode>,
-        write: FirstWrite,
+        (write, data): (LockedWrite<impl WriteReply>, WriteData<'_>),
         mapping: &FileMapping,
-        data: WriteData<'_>,
     ) {
-        self.counters.slow.fetch_add(1, Ordering::Relaxed);
+        let write = FirstWrite { request: write.request, guards: write.guards, reply: Box::new(write.reply) };
         if let Some(runs) = cached_places(inode, mapping) {
             inode.reserve.take(runs.iter().filter(|r| matches!(r.kind, RunKind::Staged(_))).map(|r| r.len).sum());
             return self.submit_first_write(inode, write, runs, data.bytes());
         }
-        if inode.first_writes.unallocated.push((write, data.into_payload())) {
+        if inode.first_writes.unallocated.push((write, data.into_copy())) {
             let (io, inode) = (Arc::clone(self), Arc::clone(inode));
             self.pool.spawn_transaction(move || io.allocate_first_writes(&inode));
         }
@@ -65,14 +65,14 @@ impl FileIo {
         let (io, inode, ino) = (Arc::clone(self), Arc::clone(inode), inode.ino);
         let to = runs.clone();
         if self.disabled.replies_early.load(Ordering::Relaxed) {
-            write.reply_now();
+            std::mem::replace(&mut write.reply, Box::new(drop))(Ok(write.request.len));
         }
         // another write has filled its blocks in the meantime
         let is_new = runs.iter().any(|r| matches!(r.kind, RunKind::Unwritten(_) | RunKind::Staged(_)));
         if !is_new {
             inode.note_write(self.volume.now_ns());
         }
-        self.submit_runs(ino, &to, data, Durability::Plain, move |got| {
+        self.submit_runs(ino, (&to, data), Durability::Plain, move |got| {
             let (write, runs) = match got {
                 Ok(rest) => io.without_rest(&inode, write, runs, rest),
                 Err(e) => return write.finish(Err(e)),
@@ -97,17 +97,18 @@ impl FileIo {
         inode: &Arc<OpenInode>,
         mut write: FirstWrite,
         mut runs: Vec<Run>,
-        rest: Rest,
+        rest: Parts,
     ) -> (FirstWrite, Vec<Run>) {
         if !rest.is_empty() {
-            for (first, data) in &rest {
-                let last = first + data.len() as u64 / BLOCK_U64;
-                runs = runs.iter().flat_map(|run| [clip(run, 0, *first), clip(run, last, u64::MAX)]).flatten().collect();
+            for (start, data) in &rest {
+                // the LUN divides a request of whole blocks into whole blocks
+                let (first, last) = blocks_of(write.request.offset + *start as u64, data.len() as u64);
+                runs = runs.iter().flat_map(|run| [clip(run, 0, first), clip(run, last, u64::MAX)]).flatten().collect();
             }
-            let (io, inode, request) = (Arc::clone(self), (Arc::clone(inode), write.guards.1.for_wait()), write.request);
+            let (io, inode, kept, request) = (Arc::clone(self), Arc::clone(inode), write.access().for_wait(), write.request);
             let reply = std::mem::replace(&mut write.reply, Box::new(drop));
             write.reply = Box::new(move |got| match got {
-                Ok(len) => io.write_rest(inode, request, rest, len, reply),
+                Ok(_) => io.write_rest(&inode, kept, (request, rest), reply),
                 Err(e) => reply(Err(e)),
             });
         }
@@ -137,13 +138,13 @@ impl FileIo {
             while !batch.is_empty() {
                 match self.allocate_for(inode, &batch, &mut needs) {
                     Ok(runs) => {
-                        for ((write, payload), runs) in batch.drain(..runs.len()).zip(runs) {
-                            self.submit_first_write(inode, write, runs, payload.bytes());
+                        for ((write, data), runs) in batch.drain(..runs.len()).zip(runs) {
+                            self.submit_first_write(inode, write, runs, data.bytes());
                         }
                     }
                     Err(_) => {
                         forget_groups(&mut needs);
-                        batch.drain(..).for_each(|(write, payload)| self.write_alone(inode, write, payload));
+                        batch.drain(..).for_each(|(write, data)| self.write_alone(inode, write, data));
                     }
                 }
                 self.volume.queue.send_buffered();
@@ -153,8 +154,13 @@ impl FileIo {
     }
 
     /// Allocates the holes of these writes in one transaction. Returns the runs of the first ones; of none, if a transaction was not enough.
-    fn allocate_for(&self, inode: &OpenInode, batch: &[(FirstWrite, Payload)], needs: &mut Needs) -> Result<Vec<Vec<Run>>, FsError> {
-        let Some(held) = batch.first().map(|(w, _)| w.guards.1.held_locks(&inode.handle)) else { return Ok(Vec::new()) };
+    fn allocate_for(
+        &self,
+        inode: &OpenInode,
+        batch: &[(FirstWrite, WriteData<'static>)],
+        needs: &mut Needs,
+    ) -> Result<Vec<Vec<Run>>, FsError> {
+        let Some(held) = batch.first().map(|(w, _)| w.access().held_locks(&inode.handle)) else { return Ok(Vec::new()) };
         let (ino, limit) = (inode.ino, self.transaction_limit());
         let (ahead, mut reserved) = (inode.reserve.may_grow(|| self.volume.space().1), 0);
         let ran = self.volume.run_given(&held, needs, Wait::Yes, |tx| {
@@ -165,10 +171,10 @@ impl FileIo {
                 if !all.is_empty() && tx.changed() >= limit {
                     break;
                 }
-                let (first, last) = write.range;
+                let (first, last) = write.request.blocks();
                 let mut runs = extent::places(tx, ino, first, last)?;
                 if runs.iter().any(|r| r.kind == RunKind::Hole) {
-                    let (from, to) = range_to_allocate(inode, size, write.range);
+                    let (from, to) = range_to_allocate(inode, size, write.request.blocks());
                     extent::allocate(tx, ino, from, to - from, to.max(size.div_ceil(BLOCK_U64)))?;
                 }
                 if !has_places(&runs) {
@@ -198,12 +204,13 @@ impl FileIo {
         (self.volume.journal.max_transaction() / 8).clamp(1, ENOUGH_CHANGED as u64) as usize
     }
 
-    /// Writes on the slow path. So only the write that causes an error gets it, and a volume that is nearly full is searched for each.
-    fn write_alone(self: &Arc<Self>, inode: &Arc<OpenInode>, write: FirstWrite, payload: Payload) {
-        let FirstWrite { request, guards: (no_pages, access, io_guard), reply, .. } = write;
-        // the slow path takes both again, and would wait for itself
+    /// Writes without the others. So only the write that causes an error gets it, and a volume that is nearly full is searched for each.
+    fn write_alone(self: &Arc<Self>, inode: &Arc<OpenInode>, write: FirstWrite, data: WriteData<'static>) {
+        let FirstWrite { request, guards: (no_pages, access, io_guard), reply } = write;
+        // the next attempt takes both again, and would wait for itself
         drop((no_pages, io_guard));
-        self.write_on_worker(Arc::clone(inode), (Mode::Ex, Some(access)), WriteRequest { alone: true, ..request }, payload, reply);
+        let request = WriteRequest { alone: true, ..request };
+        self.continue_on_worker(inode, PendingWrite { request, data, reply }, (Mode::Ex, Some(access)));
     }
 
     /// The job of the thread that marks blocks as written.
@@ -253,7 +260,7 @@ impl FileIo {
 
     /// Marks the blocks of some of these writes as written, in one transaction. Returns how many writes are complete (0: call again).
     fn convert_batch(&self, inode: &Arc<OpenInode>, batch: &[(FirstWrite, Vec<Run>)]) -> Result<(usize, Sequence), FsError> {
-        let Some(access) = batch.first().map(|(w, _)| &w.guards.1) else { return Ok((0, 0)) };
+        let Some(access) = batch.first().map(|(w, _)| w.access()) else { return Ok((0, 0)) };
         let (ino, limit) = (inode.ino, self.transaction_limit());
         let body = |tx: &mut Tx<'_>| {
             let size = inode::get(tx, ino)?.size;
@@ -263,12 +270,12 @@ impl FileIo {
                 if count > 0 && tx.changed() >= limit {
                     break;
                 }
-                if write.range.1 > end {
+                if write.request.blocks().1 > end {
                     // written blocks past the end are left over from a crash during a truncation
-                    let is_clean = !extent::map_all(tx, ino, end, write.range.1)?.iter().any(|r| r.kind.data().is_some());
+                    let is_clean = !extent::map_all(tx, ino, end, write.request.blocks().1)?.iter().any(|r| r.kind.data().is_some());
                     match (is_clean, count) {
-                        (true, _) => end = write.range.1,
-                        (false, 0) => return Ok((0, Some((size, write.range.1)))),
+                        (true, _) => end = write.request.blocks().1,
+                        (false, 0) => return Ok((0, Some((size, write.request.blocks().1)))),
                         (false, _) => break,
                     }
                 }
@@ -278,14 +285,11 @@ impl FileIo {
             update_inode_after_write(tx, ino, (end > before).then_some(end * BLOCK_U64), false)?;
             Ok((count, None))
         };
-        match self.volume.run_given(&access.held_locks(&inode.handle), &mut Needs::new(), Wait::Yes, body)? {
-            RunResult::Done((count, None), seq) => Ok((count, seq)),
-            RunResult::Done((count, Some((size, end))), seq) => {
-                self.zero_gap(inode, access, size, end, Wait::Yes)?;
-                Ok((count, seq))
-            }
-            RunResult::WouldWait => Err(FsError::WouldBlock),
+        let ((count, gap), seq) = self.transact(inode, access, Wait::Yes, body)?.ok_or(FsError::WouldBlock)?;
+        if let Some((size, end)) = gap {
+            self.zero_gap(inode, access, size, end, Wait::Yes)?;
         }
+        Ok((count, seq))
     }
 
     /// Sends the replies. Those of synchronous writes wait until `seq` is durable.

@@ -1,47 +1,45 @@
-//! The slow path of writes: allocates blocks, writes the data, marks the blocks as written. Also small files and partial blocks.
+//! Prepares the blocks of a file for new data: allocates holes, copies lent blocks, moves data out of the inode, zeroes what lies past the end.
 //!
 //! Invariants: the caller has EX. To change the file size or a part of a block, it also has the exclusive I/O lock. Data past the end of
 //! the file counts as zeroes, whatever the blocks on the LUN contain.
 
 use super::ahead::{CHUNK, range_to_allocate};
-use super::blocks_of;
 use super::extent_cache::Coverage;
 use super::io::FileIo;
 use super::mtime::{PUNCH_STEP, kill_privileges};
+use super::open_inode::OpenInode;
 use super::pages::InodeAccess;
-use super::write::{SlowWriteResult, is_allocated};
-use super::write_request::WriteRequest;
 use crate::error::{FsError, Step};
-use crate::file::open_inode::OpenInode;
 use crate::metadata::change_time::stamp;
 use crate::metadata::extent::{self, Run, RunKind};
 use crate::metadata::transaction::{Effect, Tx};
 use crate::metadata::version::Version;
 use crate::metadata::{alloc, inode};
 use crate::volume::{Needs, RunResult, Wait};
-use luna_format::BLOCK_U64;
-use luna_format::inode::{BODY_BYTES, Extent, Layout, MAX_SIZE};
+use luna_format::inode::{Extent, Layout};
+use luna_format::{BLOCK_U64, Ino};
 use luna_lun::{AlignedBuf, Durability};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 impl FileIo {
-    /// Writes whole blocks inside the file, of which some are holes or unwritten.
-    #[allow(clippy::too_many_arguments, reason = "the parts of one write, each used once")]
-    pub(super) fn fill_holes(
-        &self,
-        inode: &Arc<OpenInode>,
-        access: &InodeAccess,
-        request: WriteRequest,
-        size: u64,
-        (first, last): (u64, u64),
-        data: &[u8],
-        wait: Wait,
-    ) -> Result<SlowWriteResult, FsError> {
-        let Some(runs) = self.allocate_range(inode, access, size, (first, last), wait)? else { return Ok(SlowWriteResult::WouldWait) };
-        self.write_runs(inode.ino, &runs, data, Durability::Plain)?;
-        let converted = self.convert_written(inode, access, &runs, None, request, wait)?;
-        Ok(if converted { SlowWriteResult::Done(data.len() as u32) } else { SlowWriteResult::WouldWait })
+    /// Writes data of file `ino` to byte `at`, and waits for the LUN, but not for space on it.
+    pub(super) fn write_at(&self, ino: Ino, at: u64, data: &[u8], durability: Durability) -> Result<(), FsError> {
+        let written = self.volume.disk.write_at_once(data, at, durability);
+        // also after an error: a part may be on the LUN, and not durable
+        self.volume.note_data_write_of(ino);
+        Ok(written?)
+    }
+
+    /// Like [`Self::write_at`], whole blocks to allocated runs.
+    pub(super) fn write_runs(&self, ino: Ino, runs: &[Run], mut data: &[u8], durability: Durability) -> Result<(), FsError> {
+        for r in runs {
+            let at = r.kind.place().ok_or(FsError::Invalid("write to blocks that are not allocated"))?;
+            let (piece, later) = data.split_at((r.len * BLOCK_U64) as usize);
+            data = later;
+            self.write_at(ino, at * BLOCK_U64, piece, durability)?;
+        }
+        Ok(())
     }
 
     /// Allocates the holes in `first..last` and returns all runs of the range. `None`: it would have to wait, but `wait` is [`Wait::No`].
@@ -54,7 +52,7 @@ impl FileIo {
         wait: Wait,
     ) -> Result<Option<Vec<Run>>, FsError> {
         let mapping = self.map_range(inode, access, first, last)?;
-        if is_allocated(&mapping) {
+        if mapping.is_allocated() {
             return Ok(Some(mapping.runs()));
         }
         let (from, to) = range_to_allocate(inode, size, (first, last));
@@ -67,7 +65,7 @@ impl FileIo {
             return Ok(None);
         }
         let mapping = self.map_range(inode, access, first, last)?;
-        if is_allocated(&mapping) {
+        if mapping.is_allocated() {
             Ok(Some(mapping.runs()))
         } else {
             Err(FsError::Damaged { ino, what: "allocated blocks are not mapped" })
@@ -88,33 +86,6 @@ impl FileIo {
             let next = extent::allocate(tx, inode.ino, at, to - at, want)?;
             Ok((next < to).then_some(next))
         })
-    }
-
-    /// Marks runs as written after their data is on the LUN, and sets the new file size if there is one. Returns `false` if it would have
-    /// to wait, but `wait` is [`Wait::No`]; the caller may then repeat the write.
-    pub(super) fn convert_written(
-        &self,
-        inode: &OpenInode,
-        access: &InodeAccess,
-        runs: &[Run],
-        grown: Option<u64>,
-        request: WriteRequest,
-        wait: Wait,
-    ) -> Result<bool, FsError> {
-        let ino = inode.ino;
-        let kill = request.options.kill && inode.cache.read().kill;
-        let body = |tx: &mut Tx<'_>| -> Step<()> {
-            convert_runs(tx, ino, runs)?;
-            update_inode_after_write(tx, ino, grown, kill)
-        };
-        let RunResult::Done((), seq) = self.volume.run_given(&access.held_locks(&inode.handle), &mut Needs::new(), wait, body)? else {
-            return Ok(false);
-        };
-        inode.recently_written.store(true, Ordering::Relaxed);
-        if request.sync {
-            self.volume.sync_to(seq)?;
-        }
-        Ok(true)
     }
 
     /// Copies lent blocks in `first..last`, so that they can be changed in place. The caller has EX and the exclusive I/O lock.
@@ -179,76 +150,6 @@ impl FileIo {
         self.run_in_steps(inode, access, Wait::Yes, from, step)
     }
 
-    /// A write of any offset and length. The caller has the exclusive I/O lock.
-    pub(super) fn write_exclusive(
-        &self,
-        inode: &Arc<OpenInode>,
-        access: &InodeAccess,
-        request: WriteRequest,
-        data: &[u8],
-        wait: Wait,
-    ) -> Result<SlowWriteResult, FsError> {
-        let probe = self.map_range(inode, access, request.offset / BLOCK_U64, request.offset / BLOCK_U64 + 1)?;
-        let size = probe.size;
-        let pos = if request.append { size } else { request.offset };
-        let limit = if request.options.page { size } else { MAX_SIZE };
-        if pos >= limit {
-            // the kernel may write back mapped pages past the end of the file: ignore that data
-            return if request.options.page { Ok(SlowWriteResult::Done(data.len() as u32)) } else { Err(FsError::TooBig) };
-        }
-        let all = data.len() as u32;
-        let data = &data[..data.len().min((limit - pos) as usize)];
-        let answer = if request.options.page { all } else { data.len() as u32 };
-        let end = pos + data.len() as u64;
-        if probe.small && end.max(size) <= BODY_BYTES as u64 {
-            return self
-                .write_inline(inode, access, request, pos, data, wait)
-                .map(|done| if done { SlowWriteResult::Done(answer) } else { SlowWriteResult::WouldWait });
-        }
-        if probe.small && !self.inline_to_extents(inode, access, wait)? {
-            return Ok(SlowWriteResult::WouldWait);
-        }
-        let (first, last) = blocks_of(pos, data.len() as u64);
-        if end > size && !self.zero_gap(inode, access, size, first, wait)? {
-            return Ok(SlowWriteResult::WouldWait);
-        }
-        if !self.copy_lent(inode, access, (first, last), wait)? {
-            return Ok(SlowWriteResult::WouldWait);
-        }
-        let Some(runs) = self.allocate_range(inode, access, size, (first, last), wait)? else { return Ok(SlowWriteResult::WouldWait) };
-        if (pos | end).is_multiple_of(BLOCK_U64) {
-            self.write_runs(inode.ino, &runs, data, Durability::Plain)?;
-        } else {
-            let whole = self.merge_partial_blocks(&runs, size, pos, data)?;
-            self.write_runs(inode.ino, &runs, &whole.bytes()[..((last - first) * BLOCK_U64) as usize], Durability::Plain)?;
-        }
-        let converted = self.convert_written(inode, access, &runs, (end > size).then_some(end), request, wait)?;
-        Ok(if converted { SlowWriteResult::Done(answer) } else { SlowWriteResult::WouldWait })
-    }
-
-    /// Reads the partly overwritten blocks at both ends and returns whole blocks with `data` in place.
-    fn merge_partial_blocks(&self, runs: &[Run], size: u64, pos: u64, data: &[u8]) -> Result<AlignedBuf, FsError> {
-        let end = pos + data.len() as u64;
-        let (first, last) = blocks_of(pos, data.len() as u64);
-        let mut buf = AlignedBuf::new(((last - first) * BLOCK_U64) as usize);
-        let head = (!pos.is_multiple_of(BLOCK_U64)).then_some(first);
-        let tail = (!end.is_multiple_of(BLOCK_U64) && end < size).then_some(last - 1);
-        let mut edges: Vec<u64> = head.into_iter().chain(tail).collect();
-        edges.dedup();
-        for b in edges {
-            let Some(r) = runs.iter().find(|r| (r.logical..r.logical + r.len).contains(&b)) else { continue };
-            let Some(at) = r.kind.data() else { continue };
-            let to = ((b - first) * BLOCK_U64) as usize;
-            let block = &mut buf.bytes_mut()[to..to + BLOCK_U64 as usize];
-            self.volume.disk.read_at(block, (at + b - r.logical) * BLOCK_U64)?;
-            let valid = size.saturating_sub(b * BLOCK_U64).min(BLOCK_U64) as usize;
-            block[valid..].fill(0);
-        }
-        let at = (pos - first * BLOCK_U64) as usize;
-        buf.bytes_mut()[at..at + data.len()].copy_from_slice(data);
-        Ok(buf)
-    }
-
     /// Call this before the file grows past block `upto`. Makes the range between the old end and `upto` read as zeroes. Returns `false` if
     /// it would have to wait, but `wait` is [`Wait::No`].
     pub(super) fn zero_gap(&self, inode: &Arc<OpenInode>, access: &InodeAccess, size: u64, upto: u64, wait: Wait) -> Result<bool, FsError> {
@@ -280,45 +181,6 @@ impl FileIo {
         self.run_in_steps(inode, access, wait, end_block, |tx, from| extent::punch_written(tx, ino, from, upto, PUNCH_STEP))
     }
 
-    /// A write to a small file that stays in its inode.
-    fn write_inline(
-        &self,
-        inode: &OpenInode,
-        access: &InodeAccess,
-        request: WriteRequest,
-        pos: u64,
-        data: &[u8],
-        wait: Wait,
-    ) -> Result<bool, FsError> {
-        let ino = inode.ino;
-        let (from, to) = (pos as usize, pos as usize + data.len());
-        let ran = self.volume.run_given(&access.held_locks(&inode.handle), &mut Needs::new(), wait, |tx| {
-            let i = inode::get(tx, ino)?;
-            Version::of(ino, &i).check_writable()?;
-            if !matches!(Layout::from_u8(i.layout), Some(Layout::Empty | Layout::Inline)) {
-                // it has become a clone of another file meanwhile
-                return Ok(false);
-            }
-            let have = if i.layout == Layout::Inline as u8 { i.inline_len as usize } else { 0 };
-            let body = inode::body_mut(tx, ino)?;
-            if from > have {
-                body[have..from].fill(0);
-            }
-            body[from..to].copy_from_slice(data);
-            inode::update(tx, ino, |i| (i.layout, i.inline_len) = (Layout::Inline as u8, have.max(to) as u32))?;
-            update_inode_after_write(tx, ino, Some((to as u64).max(i.size)), request.options.kill).map(|()| true)
-        })?;
-        match ran {
-            RunResult::WouldWait | RunResult::Done(false, _) => Ok(false),
-            RunResult::Done(true, seq) => {
-                if request.sync {
-                    self.volume.sync_to(seq)?;
-                }
-                Ok(true)
-            }
-        }
-    }
-
     /// Moves the data of a small file from the inode to a block. If the host fails between the two transactions, the block may be leaked
     /// until the next fsck. Returns `false` if it would have to wait, but `wait` is [`Wait::No`].
     pub(super) fn inline_to_extents(&self, inode: &Arc<OpenInode>, access: &InodeAccess, wait: Wait) -> Result<bool, FsError> {
@@ -330,11 +192,7 @@ impl FileIo {
         if wait == Wait::No {
             return Ok(false);
         }
-        let held = access.held_locks(&inode.handle);
-        let block = match self.volume.run_given(&held, &mut Needs::new(), wait, |tx| alloc::data(tx, None, 1, 1))? {
-            RunResult::WouldWait => return Ok(false),
-            RunResult::Done((block, _), _) => block,
-        };
+        let Some(((block, _), _)) = self.transact(inode, access, wait, |tx| alloc::data(tx, None, 1, 1))? else { return Ok(false) };
         let mut buf = AlignedBuf::new(BLOCK_U64 as usize);
         buf.bytes_mut()[..bytes.len()].copy_from_slice(&bytes);
         let moved =
@@ -344,7 +202,7 @@ impl FileIo {
             });
         if moved.is_err() {
             // no extent refers to the block yet
-            let _ = self.volume.run_given(&held, &mut Needs::new(), Wait::Yes, |tx| alloc::free_data(tx, block, 1));
+            let _ = self.transact(inode, access, Wait::Yes, |tx| alloc::free_data(tx, block, 1));
         }
         moved
     }
@@ -352,7 +210,7 @@ impl FileIo {
     /// Removes the data from the inode. If `block` is given, it becomes block 0 of the file.
     fn clear_inline(&self, inode: &OpenInode, access: &InodeAccess, block: Option<u64>, wait: Wait) -> Result<bool, FsError> {
         let ino = inode.ino;
-        let ran = self.volume.run_given(&access.held_locks(&inode.handle), &mut Needs::new(), wait, |tx| {
+        let ran = self.transact(inode, access, wait, |tx| {
             if inode::get(tx, ino)?.layout != Layout::Inline as u8 {
                 return Ok(());
             }
@@ -364,12 +222,12 @@ impl FileIo {
             tx.effect(Effect::Inode(ino));
             Ok(())
         })?;
-        Ok(matches!(ran, RunResult::Done(..)))
+        Ok(ran.is_some())
     }
 }
 
 /// Marks runs as written whose data is on the LUN.
-pub(super) fn convert_runs(tx: &mut Tx<'_>, ino: luna_format::Ino, runs: &[Run]) -> Step<()> {
+pub(super) fn convert_runs(tx: &mut Tx<'_>, ino: Ino, runs: &[Run]) -> Step<()> {
     for r in runs {
         match r.kind {
             RunKind::Unwritten(_) => extent::convert(tx, ino, r.logical, r.len)?,
@@ -381,7 +239,7 @@ pub(super) fn convert_runs(tx: &mut Tx<'_>, ino: luna_format::Ino, runs: &[Run])
 }
 
 /// Updates the inode after a write: times, the file size if it grew, and set-id bits and capabilities if `kill`.
-pub(super) fn update_inode_after_write(tx: &mut Tx<'_>, ino: luna_format::Ino, grown: Option<u64>, kill: bool) -> Step<()> {
+pub(super) fn update_inode_after_write(tx: &mut Tx<'_>, ino: Ino, grown: Option<u64>, kill: bool) -> Step<()> {
     if kill {
         kill_privileges(tx, ino)?;
         tx.effect(Effect::Inode(ino));
@@ -392,7 +250,7 @@ pub(super) fn update_inode_after_write(tx: &mut Tx<'_>, ino: luna_format::Ino, g
 }
 
 /// Sets the file size after a write, if it grew.
-pub(super) fn grow_inode(tx: &mut Tx<'_>, ino: luna_format::Ino, grown: Option<u64>) -> Step<()> {
+pub(super) fn grow_inode(tx: &mut Tx<'_>, ino: Ino, grown: Option<u64>) -> Step<()> {
     Version::of(ino, &inode::get(tx, ino)?).check_writable()?;
     let (size, is_small) = inode::update(tx, ino, |i| {
         i.size = i.size.max(grown.unwrap_or(0));

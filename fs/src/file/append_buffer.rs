@@ -1,0 +1,230 @@
+//! The data that programs have appended to one file, and that is not on the LUN yet. `appends.rs` has the rules.
+
+use super::io_lock::IoLock;
+use crate::error::FsError;
+use crate::volume::waiter;
+use luna_dlm::Threads;
+use luna_format::{BLOCK_BYTES, BLOCK_U64};
+use luna_lun::{AlignedBuf, Turn};
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+
+/// With this much data, the next piece is written.
+const PIECE: usize = 1 << 20;
+/// With this much data, the replies wait until a piece is written.
+const MANY: usize = 8 << 20;
+
+/// A reply that waits until a piece is written, or until it is clear that none will be.
+pub(super) type Delayed = Box<dyn FnOnce(Result<(), FsError>) + Send>;
+
+/// Data at the end of a file that is not on the LUN. Starts at a block boundary.
+#[derive(Default)]
+pub(super) struct Piece {
+    /// Offset of the buffer in the file.
+    pub(super) at: u64,
+    pub(super) data: AlignedBuf,
+    /// The bytes before this one are unknown: the file did not end at a block boundary.
+    pub(super) from: usize,
+    /// The bytes before this one are on the LUN.
+    pub(super) clean: usize,
+    pub(super) len: usize,
+}
+
+impl Piece {
+    fn new(end: u64, data: AlignedBuf) -> Self {
+        let from = (end % BLOCK_U64) as usize;
+        Self { at: end - from as u64, data, from, clean: from, len: from }
+    }
+
+    pub(super) fn end(&self) -> u64 {
+        self.at + self.len as u64
+    }
+
+    /// Number of bytes to write.
+    pub(super) fn dirty(&self) -> u64 {
+        (self.len - self.clean) as u64
+    }
+
+    /// Copies `data` to offset `pos`, which is inside the buffer or at its end. Returns how many more bytes are to be written.
+    fn put(&mut self, pos: u64, data: &[u8]) -> u64 {
+        let (from, before) = ((pos - self.at) as usize, self.dirty());
+        self.data.grow(from + data.len());
+        self.data.bytes_mut()[from..from + data.len()].copy_from_slice(data);
+        self.clean = self.clean.min(from);
+        self.len = self.len.max(from + data.len());
+        self.dirty() - before
+    }
+
+    /// Splits off the data to write next: all of it, or only whole blocks. `next` is the buffer for what follows. The last block, if it is
+    /// not full, stays here too: the next piece begins with it.
+    fn split(&mut self, all: bool, next: &mut AlignedBuf) -> Option<Self> {
+        let whole = self.len - self.len % BLOCK_BYTES;
+        let len = if all { self.len } else { whole };
+        if len <= self.clean {
+            return None;
+        }
+        let rest = whole.max(self.from)..self.len;
+        next.grow(BLOCK_BYTES);
+        next.bytes_mut()[rest.start - whole..rest.end - whole].copy_from_slice(&self.data.bytes()[rest.clone()]);
+        let clean = if all { self.len } else { self.clean.max(whole) } - whole;
+        let left = Self { at: self.at + whole as u64, data: std::mem::take(next), from: rest.start - whole, clean, len: self.len - whole };
+        let mut piece = std::mem::replace(self, left);
+        piece.len = len;
+        Some(piece)
+    }
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    /// `None`: the buffer is closed.
+    pub(super) open: Option<Piece>,
+    /// A worker thread writes full pieces.
+    is_writing: bool,
+    /// Replies that wait until a piece is written.
+    pub(super) replies: Vec<Delayed>,
+}
+
+/// What the thread that writes the buffer needs.
+#[derive(Default)]
+pub(super) struct Writer {
+    /// Not completely written yet.
+    pub(super) piece: Option<Piece>,
+    /// The memory of the last piece.
+    pub(super) spare: AlignedBuf,
+}
+
+/// The append buffer of one file.
+#[derive(Default)]
+pub(crate) struct AppendBuffer {
+    pub(super) state: Mutex<State>,
+    pub(super) writer: Turn<Writer>,
+    /// End of the buffered data; 0: the buffer is closed.
+    end: AtomicU64,
+    /// Threads that need the I/O lock. No data is buffered until they have it: they could wait forever for a program that never pauses.
+    refusals: AtomicU32,
+}
+
+/// While this exists, no data is buffered.
+pub(super) struct Refusal<'a>(&'a AppendBuffer);
+
+impl Drop for Refusal<'_> {
+    fn drop(&mut self) {
+        self.0.refusals.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+impl AppendBuffer {
+    /// With `threads`, callers wait through it instead of blocking their thread.
+    pub(crate) fn with_runtime(threads: Option<Arc<dyn Threads>>) -> Self {
+        let waiter = waiter(threads);
+        Self { writer: Turn::new(Writer::default(), waiter), ..Self::default() }
+    }
+
+    /// End of the buffered data; 0: the buffer is closed. The file is at least this long.
+    pub(crate) fn end(&self) -> u64 {
+        self.end.load(Ordering::Acquire)
+    }
+
+    pub(super) fn refuse(&self) -> Refusal<'_> {
+        self.refusals.fetch_add(1, Ordering::AcqRel);
+        // `put` may have looked before: wait until it has ended
+        drop(self.state.lock());
+        Refusal(self)
+    }
+
+    /// Copies data to the buffer and opens it if necessary. `appended` counts the bytes to write. `size` returns the file size while the
+    /// buffer is closed. Returns `None` if the data is not an append. The caller has shared access to `io_lock`.
+    pub(super) fn put(
+        &self,
+        io_lock: &IoLock,
+        appended: &AtomicU64,
+        (pos, append): (u64, bool),
+        data: &[u8],
+        size: impl Fn() -> Option<u64>,
+    ) -> Option<PutResult> {
+        let mut s = self.state.lock();
+        if self.refusals.load(Ordering::Acquire) > 0 {
+            return None;
+        }
+        if s.open.is_none() {
+            if !io_lock.begin_appends() {
+                return None;
+            }
+            // now no other thread changes the size
+            if size() != Some(pos) {
+                io_lock.end_appends();
+                return None;
+            }
+            s.open = Some(Piece::new(pos, AlignedBuf::empty()));
+        }
+        let open = s.open.as_mut()?;
+        if pos > open.end() || pos < open.at + open.from as u64 || append && pos != open.end() {
+            return None;
+        }
+        // before another thread can write the data and subtract it
+        appended.fetch_add(open.put(pos, data), Ordering::AcqRel);
+        let len = open.len;
+        self.end.store(open.end(), Ordering::Release);
+        let starts = len >= PIECE && !std::mem::replace(&mut s.is_writing, true);
+        Some(PutResult { starts, is_full: len >= MANY })
+    }
+
+    /// The data to write next: everything, or only whole blocks of a full piece.
+    pub(super) fn next_piece(&self, all: bool, spare: &mut AlignedBuf) -> Option<Piece> {
+        let mut s = self.state.lock();
+        let piece = s.open.as_mut().filter(|open| all || open.len >= PIECE).and_then(|open| open.split(all, spare));
+        s.is_writing &= all || piece.is_some();
+        piece
+    }
+
+    /// Keeps a reply until the next piece is written. Returns it if one was written in the meantime.
+    pub(super) fn delay<R: FnOnce(Result<(), FsError>) + Send + 'static>(&self, reply: R) -> Option<R> {
+        let mut s = self.state.lock();
+        if s.open.as_ref().is_none_or(|open| open.len < MANY) {
+            return Some(reply);
+        }
+        s.replies.push(Box::new(reply));
+        None
+    }
+
+    /// A piece is on the LUN. Returns the replies that waited for it.
+    pub(super) fn piece_written(&self, piece: &Piece) -> Vec<Delayed> {
+        let mut s = self.state.lock();
+        if let Some(open) = s.open.as_mut().filter(|open| open.at == piece.at && open.from > 0) {
+            // the beginning of this block was read from the LUN
+            open.data.bytes_mut()[..open.from].copy_from_slice(&piece.data.bytes()[..open.from]);
+            open.from = 0;
+        }
+        std::mem::take(&mut s.replies)
+    }
+
+    /// Closes the buffer if everything is written.
+    pub(super) fn close_if_clean(&self, io_lock: &IoLock) -> bool {
+        // keep the turn until the end: another thread could begin to write the rest, which then looks clean
+        let Some(mut writer) = self.writer.try_take().filter(|writer| writer.piece.is_none()) else { return false };
+        let mut s = self.state.lock();
+        let is_clean = s.open.as_ref().is_none_or(|open| open.dirty() == 0);
+        if is_clean {
+            self.close(&mut s, io_lock);
+            writer.spare = AlignedBuf::empty();
+        }
+        is_clean
+    }
+
+    /// Closes the buffer. Returns how much data was not written.
+    pub(super) fn close(&self, s: &mut State, io_lock: &IoLock) -> u64 {
+        let Some(open) = s.open.take() else { return 0 };
+        self.end.store(0, Ordering::Release);
+        io_lock.end_appends();
+        open.dirty()
+    }
+}
+
+/// Result of [`AppendBuffer::put`].
+pub(super) struct PutResult {
+    /// The caller must start the thread that writes full pieces.
+    pub(super) starts: bool,
+    /// The reply should wait.
+    pub(super) is_full: bool,
+}

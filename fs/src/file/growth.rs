@@ -1,0 +1,58 @@
+//! How a file grows, and so how many blocks it gets in advance (`ahead.rs`).
+
+use luna_format::BLOCK_U64;
+use parking_lot::Mutex;
+
+/// A program that has written at most this many blocks in a row gets none in advance.
+const EXACT: u64 = (64 << 10) / BLOCK_U64;
+/// Limit of the blocks that a growing file gets in advance (8 MiB).
+pub(super) const MOST: u64 = 2048;
+
+/// What a growing file has got in advance. All numbers are blocks of the file.
+#[derive(Debug)]
+pub(super) struct State {
+    /// The present row of writes begins here.
+    row: u64,
+    /// Blocks were allocated up to here.
+    upto: u64,
+    /// No block before this one was allocated in advance; [`u64::MAX`]: none was, as far as is known.
+    pub(super) from: u64,
+}
+
+#[derive(Debug)]
+pub(crate) struct Ahead(pub(super) Mutex<State>);
+
+impl Default for Ahead {
+    fn default() -> Self {
+        Self(Mutex::new(State { row: 0, upto: 0, from: u64::MAX }))
+    }
+}
+
+impl Ahead {
+    /// How many blocks to allocate behind `first..last`, which are about to make a file of `end` blocks longer. A transaction may ask several times.
+    pub(super) fn grow(&self, end: u64, (first, last): (u64, u64)) -> u64 {
+        let mut s = self.0.lock();
+        // the writes before this one may still be in flight
+        let is_next = first <= end.max(s.upto) && first >= s.row;
+        if !is_next {
+            s.row = first;
+        }
+        let written = first - s.row;
+        let more = if written > EXACT { (written / 4).min(MOST) } else { 0 };
+        s.upto = s.upto.max(last + more);
+        s.from = if more > 0 { s.from.min(last) } else { s.from };
+        more
+    }
+
+    /// The file was cut to this number of blocks.
+    pub(super) fn cut(&self, end: u64) {
+        let mut s = self.0.lock();
+        (s.row, s.upto) = (s.row.min(end), s.upto.min(end));
+        s.from = if s.from < end { s.from } else { u64::MAX };
+    }
+
+    /// Another host can change the file. From now on, blocks that were never written may be there because a program has requested them.
+    pub(crate) fn forget(&self) {
+        self.0.lock().from = u64::MAX;
+    }
+}

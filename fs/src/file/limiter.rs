@@ -1,0 +1,71 @@
+//! The limit of one disk on this host, and the requests that wait for it. `delayed.rs` starts them.
+
+use super::limit::{Budget, Limit};
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+pub(super) type Job = Box<dyn FnOnce() + Send>;
+
+pub(super) struct DelayedRequest {
+    pub(super) bytes: u64,
+    /// It reads pages of the kernel.
+    pub(super) is_page: bool,
+    pub(super) job: Job,
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    pub(super) limit: Limit,
+    budget: Budget,
+    pub(super) waiting: VecDeque<DelayedRequest>,
+}
+
+/// The limit of one disk on this host.
+#[derive(Default)]
+pub(super) struct Limiter {
+    pub(super) has_limit: AtomicBool,
+    pub(super) state: Mutex<State>,
+}
+
+impl Limiter {
+    /// The limit that is stored with the file. Requests that wait follow the new one.
+    pub(super) fn set(&self, limit: Limit) {
+        let has_limit = limit != Limit::default();
+        if has_limit || self.has_limit.load(Ordering::Relaxed) {
+            self.state.lock().limit = limit;
+            self.has_limit.store(has_limit, Ordering::Relaxed);
+        }
+    }
+
+    /// Admits a request, if it need not wait.
+    pub(super) fn admit(&self, now: u64, bytes: u64, must_run: bool) -> bool {
+        let mut s = self.state.lock();
+        let admitted = must_run || s.waiting.is_empty() && s.budget.wait(now) == 0;
+        if admitted {
+            let limit = s.limit;
+            s.budget.charge(limit, now, bytes);
+        }
+        admitted
+    }
+
+    /// Takes the requests that may start now; with `must_run` all that match. Returns the nanoseconds until the next one, `None` without
+    /// one.
+    pub(super) fn take_ready(&self, now: u64, must_run: impl Fn(&DelayedRequest) -> bool, ready: &mut Vec<Job>) -> Option<u64> {
+        let mut guard = self.state.lock();
+        let s = &mut *guard;
+        let is_limited = s.limit != Limit::default();
+        let mut rest = VecDeque::new();
+        for request in s.waiting.drain(..) {
+            let is_next = rest.is_empty() && s.budget.wait(now) == 0;
+            if is_next || !is_limited || must_run(&request) {
+                s.budget.charge(s.limit, now, request.bytes);
+                ready.push(request.job);
+            } else {
+                rest.push_back(request);
+            }
+        }
+        s.waiting = rest;
+        (!s.waiting.is_empty()).then(|| s.budget.wait(now))
+    }
+}

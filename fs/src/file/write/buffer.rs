@@ -1,0 +1,81 @@
+//! Takes a write into the append buffer of its file (`file/appends.rs`). Never waits.
+
+use super::pending::{PendingWrite, WriteReply};
+use super::plan::is_for_buffer;
+use super::request::WriteRequest;
+use crate::error::FsError;
+use crate::file::append_buffer::PutResult;
+use crate::file::blocks_of;
+use crate::file::io::FileIo;
+use crate::file::open_inode::OpenInode;
+use crate::file::pages::{InodeAccess, PageUse};
+use crate::volume::Wait;
+use luna_dlm::Mode;
+use luna_format::inode::{BODY_BYTES, MAX_SIZE};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// Limit for all files of a mount. Beyond it, writes are not buffered.
+const MANY_OF_ALL: u64 = 256 << 20;
+
+impl FileIo {
+    /// Allocates the blocks and copies the data, if the write is an append and needs nothing that is missing.
+    pub(super) fn try_buffer(&self, inode: &Arc<OpenInode>, request: &WriteRequest, data: &[u8]) -> Option<(InodeAccess, PutResult)> {
+        let cached_size = || Some(inode.cache.read()).filter(|c| c.loaded && self.frozen.load(Ordering::Acquire) == 0).map(|c| c.size);
+        let end = || match inode.appends.end() {
+            0 => cached_size().map(|size| (size, false)),
+            end => Some((end, true)),
+        };
+        if !is_for_buffer(request, end) || !self.buffers_appends.load(Ordering::Relaxed) {
+            return None;
+        }
+        let access = inode.try_access(Mode::Ex, PageUse::None)?;
+        let _no_pages = inode.pages.try_direct_write()?;
+        let _io_guard = inode.io_lock.try_lock_to_append()?;
+        self.volume.check_active().ok()?;
+        let end = match end() {
+            Some((end, _)) => end,
+            None => self.map_range(inode, &access, 0, 1).ok()?.size,
+        };
+        let pos = if request.append { end } else { request.offset };
+        let upto = pos.checked_add(data.len() as u64).filter(|upto| *upto <= MAX_SIZE)?;
+        if self.appended.load(Ordering::Acquire) > MANY_OF_ALL {
+            return None;
+        }
+        let (first, last) = blocks_of(pos, data.len() as u64);
+        if !Self::cached_mapping(inode, first, last).is_some_and(|m| m.is_allocated()) {
+            if self.map_range(inode, &access, first, last).ok()?.small {
+                // small files stay in their inode
+                let is_new = end == 0 && upto > BODY_BYTES as u64;
+                if !is_new || !self.inline_to_extents(inode, &access, Wait::No).ok()? {
+                    return None;
+                }
+            }
+            self.allocate_range(inode, &access, end, (first, last), Wait::No).ok()??;
+        }
+        if request.kill && inode.cache.read().kill {
+            return None;
+        }
+        inode.note_write(self.volume.now_ns());
+        let put = inode.appends.put(&inode.io_lock, &self.appended, (pos, request.append), data, cached_size)?;
+        Some((access, put))
+    }
+
+    /// Replies at once, or if the buffer is full, when a piece of it is written.
+    pub(super) fn reply_buffered(
+        self: &Arc<Self>,
+        inode: &Arc<OpenInode>,
+        (_access, put): (InodeAccess, PutResult),
+        write: PendingWrite<'_, impl WriteReply>,
+    ) {
+        self.counters.buffered.fetch_add(1, Ordering::Relaxed);
+        if put.starts {
+            self.write_full_pieces(Arc::clone(inode));
+        }
+        let (len, reply) = (write.request.len, write.reply);
+        let reply = move |got: Result<(), FsError>| reply(got.map(|()| len));
+        if let Some(reply) = if put.is_full { inode.appends.delay(reply) } else { Some(reply) } {
+            reply(Ok(()));
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! One test for each row of the table in `plan.rs`.
+
+use super::plan::Plan::{Exclusive, FillHoles, FirstWrite, Later, Overwrite, Submit};
+use super::plan::{Known, Plan, Stage, is_for_buffer, plan};
+use super::request::WriteRequest;
+use crate::file::extent_cache::Coverage;
+use crate::file::mapping::FileMapping;
+use crate::metadata::extent::Run;
+use crate::metadata::extent::RunKind::{self, Hole, Lent, Unwritten, Written};
+use luna_dlm::Mode;
+
+/// A write of the blocks from 0 on, which have these kinds, to a file of `size` bytes.
+fn case(size: u64, kinds: &[RunKind]) -> (WriteRequest, FileMapping) {
+    let runs: Vec<Run> = (0..).zip(kinds).map(|(logical, kind)| Run { logical, len: 1, kind: *kind }).collect();
+    let request = WriteRequest { len: 4096 * runs.len() as u32, ..WriteRequest::default() };
+    let coverage = if let [run] = runs[..] { Coverage::One(run) } else { Coverage::Many(runs) };
+    (request, FileMapping { size, inline: None, small: false, kill: false, coverage })
+}
+
+/// The plans of all stages.
+fn plans((request, mapping): &(WriteRequest, FileMapping), mode: Mode, needs_journal: bool) -> [Plan; 4] {
+    let mapping = request.is_whole().then_some(mapping);
+    [Stage::Fast, Stage::Queued, Stage::Quick, Stage::Worker]
+        .map(|stage| plan(request, &Known { stage, mode, had_pages: false, mapping, needs_journal: &|| needs_journal }))
+}
+
+fn with(mut case: (WriteRequest, FileMapping), change: fn(&mut WriteRequest, &mut FileMapping)) -> [Plan; 4] {
+    change(&mut case.0, &mut case.1);
+    plans(&case, Mode::Ex, false)
+}
+
+#[test]
+fn data_at_the_end_is_buffered() {
+    let at = |offset| WriteRequest { offset, ..WriteRequest::default() };
+    assert_eq!([9, 10, 11].map(|offset| is_for_buffer(&at(offset), || Some((10, false)))), [false, true, false]);
+    assert_eq!([9, 10, 11].map(|offset| is_for_buffer(&at(offset), || Some((10, true)))), [true, true, false]);
+    assert!(is_for_buffer(&at(11), || None) && is_for_buffer(&WriteRequest { append: true, ..at(0) }, || Some((10, false))));
+    for other in [WriteRequest { sync: true, ..at(0) }, WriteRequest { page: true, ..at(0) }, WriteRequest { direct: true, ..at(0) }] {
+        assert!(!is_for_buffer(&other, || None), "{other:?}");
+    }
+}
+
+#[test]
+fn written_blocks_are_overwritten() {
+    let all = [Submit, Submit, Overwrite, Overwrite];
+    assert_eq!(plans(&case(4096, &[Written(9)]), Mode::Cw, false), all);
+    assert_eq!(plans(&case(8192, &[Written(9), Written(5)]), Mode::Ex, false), all);
+    assert_eq!(with(case(512, &[Written(9)]), |r, _| (r.len, r.has_whole_sectors) = (512, true)), all);
+    assert_eq!(with(case(4096, &[Written(9)]), |r, _| r.kill = true), all, "the file has no bits to clear");
+}
+
+#[test]
+fn new_blocks_are_first_writes() {
+    for kind in [Hole, Unwritten(7)] {
+        assert_eq!(plans(&case(4096, &[Written(9), kind]), Mode::Ex, false), [Later, FirstWrite, Exclusive, FirstWrite]);
+    }
+    assert_eq!(plans(&case(4096, &[Lent(7)]), Mode::Ex, false), [Later, FirstWrite, Exclusive, FirstWrite]);
+}
+
+#[test]
+fn a_thread_that_waits_fills_holes_itself() {
+    assert_eq!(plans(&case(8192, &[Written(9), Hole]), Mode::Ex, false), [Later, FirstWrite, FillHoles, FirstWrite]);
+    assert_eq!(with(case(4096, &[Hole]), |r, _| r.alone = true), [Later, Later, FillHoles, FillHoles]);
+    let (request, mapping) = case(4096, &[Hole]);
+    let known = Known { stage: Stage::Worker, mode: Mode::Ex, had_pages: true, mapping: Some(&mapping), needs_journal: &|| false };
+    assert_eq!(plan(&request, &known), FillHoles);
+}
+
+#[test]
+fn everything_else_is_exclusive() {
+    let all = [Later, Later, Exclusive, Exclusive];
+    let written = || case(8192, &[Written(9), Written(5)]);
+    assert_eq!(with(written(), |r, _| r.len = 100), all);
+    assert_eq!(with(written(), |r, _| r.append = true), all);
+    assert_eq!(with(written(), |r, m| (r.kill, m.kill) = (true, true)), all);
+    assert_eq!(with(written(), |r, _| (r.len, r.has_whole_sectors) = (4608, true)), all, "sectors of two runs");
+    assert_eq!(with(written(), |_, m| m.size = 4096), all, "a block that a crash has left behind the end");
+    assert_eq!(with(case(100, &[Written(9), Hole]), |_, _| ()), all, "the last block is not full");
+    assert_eq!(with(case(0, &[Hole]), |r, _| r.page = true), all, "pages make no file longer");
+    assert_eq!(with(case(0, &[Hole]), |_, m| m.small = true), all);
+    assert_eq!(with(case(4096, &[Lent(7)]), |r, _| r.alone = true), all);
+}
+
+#[test]
+fn a_write_waits_for_a_stronger_lock_or_another_thread() {
+    assert_eq!(plans(&case(4096, &[Hole]), Mode::Cw, false), [Later; 4]);
+    assert_eq!(plans(&case(4096, &[Written(9)]), Mode::Ex, true), [Later, Later, Overwrite, Overwrite]);
+}
