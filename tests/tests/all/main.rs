@@ -8,6 +8,7 @@ mod coherence_matrix;
 mod commands;
 mod conformance;
 mod control_sockets;
+mod cycles;
 mod demo;
 mod device;
 mod docs;

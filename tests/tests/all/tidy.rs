@@ -66,7 +66,7 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    fn is_test(&self) -> bool {
+    pub(crate) fn is_test(&self) -> bool {
         self.path.starts_with("tests/")
             || self.path.contains("/tests/")
             || self.path.ends_with("tests.rs")
