@@ -236,6 +236,11 @@ impl PageCache {
         self.state.lock().invalidation.is_some()
     }
 
+    /// Whether a page cannot be filled before the direct writes in flight have ended. New direct writes wait for that page.
+    pub(crate) fn waits_for_writes(&self) -> bool {
+        self.state.lock().parked.iter().any(|p| p.waits_for_writes.load(Ordering::Relaxed))
+    }
+
     /// Whether a program may have changed mapped pages that the kernel has not written back.
     pub(crate) fn may_be_dirty(&self) -> bool {
         let s = self.state.lock();

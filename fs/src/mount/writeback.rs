@@ -53,9 +53,9 @@ impl Fs {
         let v = &self.volume;
         v.check_active()?;
         self.io.follow_failures();
-        // a write that waits for space has the lock of its file
+        // a write that waits for space has the lock of its file, and keeps its pages out of the cache
         let is_wanted = |n: &Arc<OpenInode>| n.handle.available_mode() != Mode::Ex && v.locks.mode(n.handle.name()) == Mode::Ex;
-        if v.disk.is_full() && self.inodes.all().iter().any(is_wanted) {
+        if v.disk.is_full() && self.inodes.all().iter().any(|n| is_wanted(n) || n.pages.waits_for_writes()) {
             self.io.end_waits_for_space();
         }
         for n in self.inodes.all() {

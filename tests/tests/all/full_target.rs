@@ -115,6 +115,22 @@ fn only_writes_without_space_wait() -> Result {
     c.finish()
 }
 
+/// A backup reads a disk through the page cache. Its pages cannot be filled while a write of the guest is in flight.
+#[test]
+fn a_reader_does_not_wait_for_writes_without_space() -> Result {
+    let (disk, c) = full_cluster("nsread", "")?;
+    let backup = File::open(c.path(0, "disk0"))?;
+    let mut writer = write_second_half(&c.path(0, "disk0"))?;
+    wait_until_full(&c, 0)?;
+    let reader = std::thread::spawn(move || io::expect(&backup, 0, 64 << 10, 0, "the first half"));
+    let ended = wait_until("the reader has its data", Duration::from_secs(60), || reader.is_finished());
+    ensure!(writer.try_wait()?.is_none(), "a write without space has ended");
+    fs::remove_file(disk.0.join("filler"))?;
+    ensure!(writer.wait()?.success(), "a write got an error");
+    ended.and(reader.join().expect("no panic"))?;
+    c.finish()
+}
+
 fn wait_until_full(c: &Cluster, n: usize) -> Result {
     wait_until("the LUN is full", Duration::from_secs(30), || {
         c.ask_status(n).is_ok_and(|status| status["full_luns"] == serde_json::json!([c.lun()]))
