@@ -66,20 +66,24 @@ fn keeps_size_in_truncations() -> bool {
     numbers[..] > [6, 18][..]
 }
 
-/// Removes reads of a size during a truncation on the same host. They say what its kernel knew last.
+/// Removes reads of a size during a truncation on the same host. They say what its kernel knew last, so only those of a size that the file has had.
 fn without_kept_sizes<'e>(events: &[&'e Event]) -> Vec<&'e Event> {
     // by host: the calls in order, each with the latest return so far
     let mut truncations: HashMap<char, Vec<(u64, u64)>> = HashMap::new();
     let mut sorted: Vec<&Event> = events.iter().copied().filter(|e| is_truncation(e)).collect();
     sorted.sort_by_key(|e| e.call);
+    // by size: the first call that has set it
+    let mut sizes = HashMap::from([(0, 0)]);
     for e in sorted {
+        sizes.entry(e.value).or_insert(e.call);
         let all = truncations.entry(e.host).or_default();
         let ret = if e.ret == OPEN { e.call + FAILED_AFTER } else { e.ret };
         all.push((e.call, all.last().map_or(ret, |last| last.1.max(ret))));
     }
     let is_kept = |e: &Event| {
         let all = truncations.get(&e.host).map_or(&[][..], Vec::as_slice);
-        all[..all.partition_point(|(call, _)| *call <= e.ret)].last().is_some_and(|(_, ret)| *ret >= e.call)
+        sizes.get(&e.answer).is_some_and(|call| *call <= e.ret)
+            && all[..all.partition_point(|(call, _)| *call <= e.ret)].last().is_some_and(|(_, ret)| *ret >= e.call)
     };
     events.iter().copied().filter(|e| is_truncation(e) || !is_kept(e)).collect()
 }
@@ -325,6 +329,12 @@ mod tests {
             let truncation = on(host, event(4, "write-ftruncate", 7, 7, times));
             let events = [&before[0], &before[1], &old, &truncation];
             assert_eq!(registers(&without_kept_sizes(&events)).is_none(), is_excused, "{host} {times:?}");
+        }
+        let (truncation, later) =
+            (on('a', event(4, "write-ftruncate", 7, 7, (6, 9))), on('b', event(5, "write-ftruncate", 8, 8, (20, 21))));
+        for size in [8, 99] {
+            let wrong = on('a', event(3, "read-fstat", 0, size, (7, 8)));
+            assert!(registers(&without_kept_sizes(&[&truncation, &later, &wrong])).is_some(), "the file has not had the size {size}");
         }
     }
 }
