@@ -1,8 +1,8 @@
 //! The membership core of one host: a pure function of time and inputs. `step` takes one input and appends outputs.
 //!
 //! This file contains the state and the main loop. `core/discover.rs` joins the cluster, `core/log.rs` reads and writes
-//! records, `core/takeover.rs` evicts and recovers failed hosts. Each part of the state that has a rule of its own is a type
-//! that keeps this rule: `Lease`, `Proposal`, `Recovery`, `Election`, `Requests`.
+//! records, `core/decisions.rs` chooses the next one, `core/takeover.rs` evicts and recovers failed hosts. Each part of the state
+//! that has a rule of its own is a type that keeps this rule: `Lease`, `Proposal`, `Recovery`, `Election`, `Requests`.
 //!
 //! Invariants (I1 to I8 of `docs/recovery.md`):
 //! - The own Paxos register is written only while the lease of this host is valid. Otherwise a later owner of the slot
@@ -12,7 +12,9 @@
 //!
 //! Each step computes what to do from the whole state. So a lost message or a failed read only delays an action.
 
+mod admission;
 mod beat;
+mod decisions;
 mod discover;
 mod election;
 mod lease;
@@ -20,14 +22,17 @@ mod log;
 mod notes;
 mod others;
 mod own_beats;
+mod own_block;
 mod pace;
 mod proposal;
 mod queries;
 mod recovery;
 mod registers;
 mod requests;
+mod settings;
 mod switch_off;
 mod takeover;
+mod turns;
 
 use crate::heartbeats::HeartbeatMonitor;
 use crate::membership::Membership;
@@ -42,10 +47,9 @@ use own_beats::OwnBeats;
 use pace::Pace;
 use proposal::Proposal;
 use recovery::Recovery;
-use registers::Registers;
 use requests::{Op, Requests, Role, is_stuck};
 use std::collections::{BTreeMap, VecDeque};
-use switch_off::Turns;
+use turns::Turns;
 
 /// The phase of this host between start and end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,6 +101,18 @@ struct JoinAttempt {
     slot: Slot,
     /// When the write of the heartbeat completed.
     written_ms: Option<Ms>,
+}
+
+/// What this host knows about damaged Paxos registers (`core/registers.rs`).
+#[derive(Debug, Default)]
+struct Registers {
+    /// Those that stop all decisions: since when, and when they were last seen.
+    blocking: BTreeMap<Slot, (Ms, Ms)>,
+    /// Slots that this host must not claim, because their registers are damaged (bit = slot).
+    unusable: u64,
+    /// When this host first knew that the owner of a damaged register was fenced.
+    fenced: BTreeMap<(Slot, Incarnation), Ms>,
+    next_check: Ms,
 }
 
 /// The membership core of one host.

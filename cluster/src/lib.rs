@@ -28,11 +28,12 @@
 //! - `Joined`: Open the journal (it is replayed by now) and start the file system. This host may use the LUN.
 //! - `View`: Connect to new members. Pass members and failed hosts to the lock manager. The same epoch may come again
 //!   with more addresses.
-//! - `Fence`: Fence with the best available method, then answer `FenceDone`. If there is none, answer `Ok(Lease)` at
-//!   once: the core itself waits W.
-//! - `Replay`: Run `luna_journal::plan` and `Plan::replay` with `Fenced::attest(slot, incarnation, fenced_epoch)` on a thread,
-//!   then answer `ReplayDone`. May come before `Joined`.
-//! - `Recovered`: Release the locks of this failed host.
+//! - `Takeover`, by its step:
+//!   - `Fence`: Fence with the best available method, then answer `FenceDone`. If there is none, answer `Ok(Lease)` at
+//!     once: the core itself waits W.
+//!   - `Replay`: Run `luna_journal::plan` and `Plan::replay` with `Fenced::attest(slot, incarnation, fenced_epoch)` on a thread,
+//!     then answer `ReplayDone`. May come before `Joined`.
+//!   - `Release`: Release the locks of this failed host.
 //! - `Paused`, `Resumed`: Stop and resume I/O. Each submitter also compares `until_ms` with the clock itself, just
 //!   before it submits a request.
 //! - `Evicted`: Stop I/O permanently: reset connections, drop locks and caches, return EIO. When no request is in
@@ -65,5 +66,5 @@ pub use crate::core::{Core, MAP_CHANGED};
 pub use membership::{newest_record, owns_slot};
 pub use types::{
     ClusterLayout, Config, Event, FailedHost, FenceMethod, Input, KnownSize, LeaseState, LinkState, Member, Ms, Msg, Output, SwitchOff,
-    Timing, Token, View, WATCHDOG_MS, WireVersions,
+    Takeover, TakeoverStep, Timing, Token, View, WATCHDOG_MS, WireVersions,
 };

@@ -368,7 +368,7 @@ pub enum Input {
         /// The reason, for the log and `luna status`.
         reason: String,
     },
-    /// Answer to [`Output::Fence`].
+    /// Answer to [`TakeoverStep::Fence`].
     FenceDone {
         /// Slot of the failed host.
         slot: Slot,
@@ -377,7 +377,7 @@ pub enum Input {
         /// The method, or an error text; the core then tries again. For `Lease` the core itself waits.
         result: Result<FenceMethod, String>,
     },
-    /// Answer to [`Output::Replay`].
+    /// Answer to [`TakeoverStep::Replay`].
     ReplayDone {
         /// Slot of the failed host.
         slot: Slot,
@@ -481,6 +481,34 @@ pub struct View {
     pub dead: Vec<FailedHost>,
 }
 
+/// An order to perform one step of the takeover of a failed host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Takeover {
+    /// Slot of the failed host.
+    pub slot: Slot,
+    /// Incarnation of the failed host.
+    pub incarnation: Incarnation,
+    /// What to do.
+    pub step: TakeoverStep,
+}
+
+/// The steps of a takeover, in their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TakeoverStep {
+    /// Make sure that this incarnation can no longer write. Answer with [`Input::FenceDone`]. May be repeated.
+    Fence {
+        /// Whether the storage target can identify the requests of this incarnation, so that it can fence it.
+        at_target: bool,
+    },
+    /// Replay the journal of this fenced host. Answer with [`Input::ReplayDone`].
+    Replay {
+        /// An epoch at which the host is fenced, for `Fenced::attest`.
+        fenced_epoch: Epoch,
+    },
+    /// The failed host is recovered: release its locks.
+    Release,
+}
+
 /// An action for the caller of [`Core::step`](crate::Core::step). Perform the actions in order.
 #[derive(Clone, Debug)]
 pub enum Output {
@@ -513,31 +541,8 @@ pub enum Output {
     },
     /// A new view. Repeated with the same epoch when the name or the addresses of a member become known.
     View(View),
-    /// Make sure that this incarnation can no longer write. Answer with [`Input::FenceDone`]. May be repeated.
-    Fence {
-        /// Slot of the failed host.
-        slot: Slot,
-        /// Incarnation of the failed host.
-        incarnation: Incarnation,
-        /// Whether the storage target can identify the requests of this incarnation, so that it can fence it.
-        at_target: bool,
-    },
-    /// Replay the journal of this fenced host. Answer with [`Input::ReplayDone`].
-    Replay {
-        /// Slot of the failed host.
-        slot: Slot,
-        /// Incarnation of the failed host.
-        incarnation: Incarnation,
-        /// An epoch at which the host is fenced, for `Fenced::attest`.
-        fenced_epoch: Epoch,
-    },
-    /// A failed host is recovered: release its locks.
-    Recovered {
-        /// Slot of the failed host.
-        slot: Slot,
-        /// Incarnation of the failed host.
-        incarnation: Incarnation,
-    },
+    /// Perform a step of the takeover of a failed host.
+    Takeover(Takeover),
     /// This host is a member.
     Joined {
         /// Slot of this host.

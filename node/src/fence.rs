@@ -17,19 +17,18 @@
 //! Invariant: a method is reported to the membership core only after it has succeeded. The core decides what follows.
 
 use crate::fence_target::{FenceTarget, Reserved, Server, volume_name};
-use crate::host::{Host, RouterInput};
+use crate::host::{Host, RouterInput, now_ms};
 use crate::options::MountOptions;
 use crate::qmp::Exports;
-use crate::switch_off;
-use luna_cluster::{FenceMethod, Input, Timing};
+use crate::switch_off::{self, POLL, Program, watch};
+use luna_cluster::{FenceMethod, Input, SwitchOff, Timing};
 use luna_format::cluster::{FENCE_LEASE, FENCE_WATCHDOG};
 use luna_format::{Incarnation, Slot, VolumeId};
 use luna_lun::{FenceOutcome, LunSpec, Reservation};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::OnceLock;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 /// What an administrator can do if no fencing method works.
@@ -128,10 +127,10 @@ pub fn target(options: &MountOptions, lun: &LunSpec, volume: VolumeId, reservati
     }
 }
 
-/// Fences failed hosts for the membership core.
+/// Fences failed hosts when [`crate::takeover`] has the order.
 #[derive(Clone)]
 pub struct Fencer {
-    /// Receives the results.
+    /// Its membership core says what is known about a failed host.
     pub host: Arc<Host>,
     /// The target of the LUN.
     pub target: Arc<dyn FenceTarget>,
@@ -213,43 +212,9 @@ impl Fencer {
         let _ = std::thread::Builder::new().name("luna-fence-test".into()).spawn(work);
     }
 
-    /// Fences an incarnation on a new thread, and reports the result to the membership core. `at_target`: the heartbeat of the host said
-    /// that the target knows its client name.
-    pub fn fence(&self, slot: Slot, incarnation: Incarnation, at_target: bool) {
-        let me = self.clone();
-        let work = move || {
-            let begun = Instant::now();
-            let result = me.attempt(slot, incarnation, at_target);
-            let ms = begun.elapsed().as_millis() as u64;
-            match &result {
-                Ok(FenceMethod::Lease) => {
-                    tracing::warn!(
-                        slot,
-                        incarnation,
-                        wait_ms = me.host.inspect(|c, _, _| c.timing().wait_ms()),
-                        "host failed; recovery starts when its lease has expired"
-                    );
-                }
-                Ok(method) => tracing::warn!(slot, incarnation, ?method, ms, "host failed and is fenced"),
-                Err(FenceFailure::Settled | FenceFailure::Stopped) => {}
-                Err(failure) => {
-                    let (_, error, advice) = failure.parts();
-                    tracing::error!(slot, incarnation, error, advice, "host failed and cannot be fenced; its locks stay blocked");
-                }
-            }
-            // the core needs no answer any more, so this one has no effect
-            let result = if result == Err(FenceFailure::Settled) { Ok(FenceMethod::Lease) } else { result };
-            let result = result.map_err(|failure| failure.parts().1.to_owned());
-            me.host.post(RouterInput::Cluster(Input::FenceDone { slot, incarnation, result }));
-        };
-        if let Err(e) = std::thread::Builder::new().name("luna-fence".into()).spawn(work) {
-            self.host.queue(RouterInput::Cluster(Input::FenceDone { slot, incarnation, result: Err(e.to_string()) }));
-            self.host.wake();
-        }
-    }
-
-    /// Fences an incarnation, and notes the result for [`Self::last_result`].
-    fn attempt(&self, slot: Slot, incarnation: Incarnation, at_target: bool) -> FenceResult {
+    /// Fences an incarnation, and notes the result for [`Self::last_result`]. May wait for minutes. `at_target`: the heartbeat of the host
+    /// said that the target knows its client name.
+    pub(crate) fn attempt(&self, slot: Slot, incarnation: Incarnation, at_target: bool) -> FenceResult {
         let result = self.fence_with_best_method(slot, incarnation, at_target);
         if !matches!(result, Err(FenceFailure::Settled | FenceFailure::Stopped)) {
             self.results.lock().insert(slot, (incarnation, result.clone()));
@@ -328,6 +293,45 @@ impl Fencer {
             // the host reported that none of its requests is in flight, so it need not be switched off
             Some(_) if self.host.inspect(|c, _, _| c.has_withdrawn(slot, incarnation)) => Ok(FenceMethod::Lease),
             Some(program) => self.switch_off(program, (slot, incarnation), &by_time),
+        }
+    }
+
+    /// Switches a failed host off, or waits until another host has done so. `by_time`: the result without a program.
+    fn switch_off(&self, program: &Path, (slot, incarnation): (Slot, Incarnation), by_time: &FenceResult) -> FenceResult {
+        let ask = || self.host.inspect(|c, _, _| c.may_switch_off(slot, incarnation, now_ms()));
+        let mut may = ask();
+        while may == SwitchOff::Wait {
+            self.host.post(RouterInput::Cluster(Input::SwitchOff { slot, incarnation }));
+            std::thread::sleep(POLL);
+            may = ask();
+        }
+        let name = self.host.inspect(|c, _, _| c.name_of(slot, incarnation));
+        if may == SwitchOff::Now {
+            let failed = |what: String| FenceFailure::NoMethod(format!("fence_cmd {} for slot {slot} ({name}): {what}", program.display()));
+            tracing::warn!(slot, name, program = %program.display(), "switching the failed host off");
+            let mut running =
+                Program::start(program, [slot.to_string(), name.clone(), incarnation.to_string()]).map_err(|e| failed(e.to_string()))?;
+            match watch(&mut running, &ask).map_err(failed)? {
+                None => {
+                    // requests that the target received before the host was switched off may take effect for up to D
+                    std::thread::sleep(Duration::from_millis(self.timing.request_ms));
+                    return Ok(FenceMethod::Command);
+                }
+                Some(answer) => may = answer,
+            }
+        }
+        match may {
+            SwitchOff::Settled => Err(FenceFailure::Settled),
+            // the machine has restarted, or the new process could claim the disk only when the last request of the old one was over
+            SwitchOff::IsBack if by_time.is_ok() || self.claims_disks && !self.target.excludes_lease() => {
+                tracing::info!(slot, name, "the failed host has mounted the volume again, so it is not switched off");
+                Ok(FenceMethod::Lease)
+            }
+            SwitchOff::IsBack | SwitchOff::NameIsTaken => by_time.clone().map_err(|_| {
+                let why = "runs again, or another machine has its name, so fence_cmd is not called";
+                FenceFailure::NoMethod(format!("{name} {why}; writes of the failed process may still be on the way"))
+            }),
+            SwitchOff::Stopped | SwitchOff::Now | SwitchOff::Wait => Err(FenceFailure::Stopped),
         }
     }
 }

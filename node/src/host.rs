@@ -60,7 +60,7 @@ pub struct Host {
 }
 
 impl Host {
-    /// A router for this membership core. Other threads process `disk` (`shell::serve_disk`) and `notices` (the manager in `mount`).
+    /// A router for this membership core. Other threads process `disk` (`shell::serve_disk`) and `notices` (`mount::notices`).
     pub fn new(core: cluster::Core, disk: Sender<DiskJob>, notices: Sender<Notice>) -> Arc<Self> {
         let cores = Cores { router: Router::new(core), outputs: Vec::new() };
         Arc::new(Self {

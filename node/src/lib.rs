@@ -8,7 +8,8 @@
 //! | [`peers`], [`link`], [`conn`], [`wire`], [`mail`] | messages to other hosts, over TCP or through the LUN |
 //! | [`network`], `listener`, `dial`, `admission` | the thread that runs all connections: accepts, opens and authenticates them |
 //! | [`noise`], [`refusal`] | encrypt connections, count the refused ones |
-//! | [`shell`] | LUN requests of the membership core, and journal replay |
+//! | [`shell`] | LUN requests of the membership core |
+//! | [`takeover`] | performs the takeover of a failed host: fence, replay, release |
 //! | [`fence`], [`fence_target`], [`qmp`], `switch_off`, `attach` | fence failed hosts; hold the device, its reservation and the watchdog |
 //! | [`control`], [`status`], `grow`, `departure` | commands on the control socket |
 //! | `disks`, `attached_disk` | files that the kernel serves past this process (`luna attach`) |
@@ -58,6 +59,7 @@ mod site;
 mod space;
 pub mod status;
 mod switch_off;
+pub mod takeover;
 mod volume;
 pub mod wire;
 

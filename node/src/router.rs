@@ -43,7 +43,7 @@ pub enum DiskJob {
     Write(u64, BlockNo, Box<Block>, bool),
 }
 
-/// An event for the manager thread of the mount.
+/// An event for the manager thread of the mount. All of them share one queue, so they take effect in their order.
 #[derive(Clone, Debug)]
 pub enum Notice {
     /// This host is a member now.
@@ -54,12 +54,8 @@ pub enum Notice {
     Evicted(String),
     /// This host has left the cluster in order.
     Left,
-    /// Fence this incarnation. The last field: the target knows its client name.
-    Fence(Slot, Incarnation, bool),
-    /// Replay this journal. The last field is the epoch of the FENCED record.
-    Replay(Slot, Incarnation, u64),
-    /// This incarnation is recovered.
-    Recovered(Slot, Incarnation),
+    /// An order of the membership core, unchanged, for [`crate::takeover::perform`].
+    Takeover(cluster::Takeover),
     /// The epoch to write into blocks from now on.
     Epoch(u64),
     /// A message from another host's file system about free space.
@@ -245,13 +241,11 @@ impl Router {
                 out.push(RouterOutput::Send { to, packet: Packet::Cluster(msg) });
             }
             O::View(v) => self.apply_view(now_ms, v, out),
-            O::Fence { slot, incarnation, at_target } => out.push(RouterOutput::Notice(Notice::Fence(slot, incarnation, at_target))),
-            O::Replay { slot, incarnation, fenced_epoch } => {
-                out.push(RouterOutput::Notice(Notice::Replay(slot, incarnation, fenced_epoch)))
-            }
-            O::Recovered { slot, incarnation } => {
-                self.step_dlm(now_ms, dlm::Input::Recovered(dlm::Member { slot, incarnation }), out);
-                out.push(RouterOutput::Notice(Notice::Recovered(slot, incarnation)));
+            O::Takeover(order) => {
+                if order.step == cluster::TakeoverStep::Release {
+                    self.step_dlm(now_ms, dlm::Input::Recovered(dlm::Member { slot: order.slot, incarnation: order.incarnation }), out);
+                }
+                out.push(RouterOutput::Notice(Notice::Takeover(order)));
             }
             O::Joined { slot, incarnation, .. } => self.joined(now_ms, slot, incarnation, out),
             O::Paused => {

@@ -1,18 +1,16 @@
-//! Executes the LUN requests of the membership core, and replays the journals of failed hosts.
+//! Executes the LUN requests of the membership core.
 //!
-//! Heartbeats have their own connection and threads, so they never wait for file data. Each replay runs on its own thread, and its result
-//! is an input of the membership core.
+//! Heartbeats have their own connection and threads, so they never wait for file data.
 
 use crate::host::{DiskJob, Host, RouterInput, now_ms};
 use crossbeam_channel::Receiver;
-use luna_cluster::{Input, Timing};
+use luna_cluster::Input;
 use luna_format::superblock::Superblock;
-use luna_format::{BLOCK_U64, Block, BlockNo, Incarnation, Slot, VolumeId};
-use luna_journal::{Fenced, InFlightWrites, ReplayProof};
+use luna_format::{BLOCK_U64, Block, BlockNo, Slot};
 use luna_lun::span::Span;
 use luna_lun::{Disk, Durability};
-use parking_lot::{Mutex, RwLock};
-use std::sync::{Arc, OnceLock};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Interval for checking whether the old connection is still in use.
@@ -38,7 +36,7 @@ pub struct ClusterDisk {
     /// Addresses of the heartbeats.
     beats: std::ops::Range<BlockNo>,
     /// Locked for reading while a replay uses the connection without a name.
-    unnamed_use: Arc<RwLock<()>>,
+    unnamed_use: RwLock<()>,
     /// Addresses of the Paxos registers.
     registers: std::ops::Range<BlockNo>,
 }
@@ -49,7 +47,7 @@ impl ClusterDisk {
     /// Uses `disk` until [`Self::change`].
     pub fn new(disk: Arc<Span>, sb: &Superblock) -> Arc<Self> {
         let (beats, registers) = (sb.beat_start..sb.px_start, sb.px_start..sb.px_start + u64::from(sb.slots));
-        Arc::new(Self { disk: Mutex::new(Arc::new(Connection(disk))), beats, unnamed_use: Arc::default(), registers })
+        Arc::new(Self { disk: Mutex::new(Arc::new(Connection(disk))), beats, unnamed_use: RwLock::default(), registers })
     }
 
     /// Replaces the connection. When this returns, no request uses the old one.
@@ -73,6 +71,11 @@ impl ClusterDisk {
     /// Whether it is certain that no request on the current connection is in flight.
     pub fn is_drained(&self) -> bool {
         Disk::is_drained(&*self.connection().0)
+    }
+
+    /// A replay holds this while it may use the connection without a name.
+    pub(crate) fn begin_replay(&self) -> RwLockReadGuard<'_, ()> {
+        self.unnamed_use.read()
     }
 
     /// Waits until no replay uses the connection without a name.
@@ -186,102 +189,11 @@ fn read_each(from: impl Fn(&mut [u8], u64) -> luna_lun::Result<()>, start: u64, 
     if unreadable == blocks.len() { Err("no block of this area can be read".into()) } else { Ok(blocks) }
 }
 
-/// Replays the journals of failed hosts.
-#[derive(Clone)]
-pub struct Recovery {
-    /// Receives the results.
-    pub host: Arc<Host>,
-    /// Used before this host is a member.
-    pub cluster_disk: Arc<ClusterDisk>,
-    /// Used when this host is a member: a connection with its client name, so this host can be fenced during a replay.
-    pub named_disk: Arc<OnceLock<Arc<dyn Disk>>>,
-    /// Only `request_ms` (D) is used here.
-    pub timing: Timing,
-    /// Superblock at the time of the mount; the addresses of the journals never change.
-    pub sb: Superblock,
-    /// Id of the volume.
-    pub volume_id: VolumeId,
-}
-
-impl Recovery {
-    /// Replays a journal on a new thread, and reports the result to the membership core.
-    pub fn replay(&self, slot: Slot, incarnation: Incarnation, fenced_epoch: u64) {
-        let me = self.clone();
-        let spawned = std::thread::Builder::new().name("luna-replay".into()).spawn(move || {
-            let started = now_ms();
-            let result = me.replay_now(slot, incarnation, fenced_epoch);
-            match &result {
-                Ok(report) => tracing::info!(slot, incarnation, ms = now_ms() - started, ?report, "journal replayed"),
-                Err(e) => tracing::error!(slot, incarnation, error = %e, "journal replay failed; trying again"),
-            }
-            let result = result.map(|_| ());
-            if result.is_err() {
-                me.withdraw_if_flush_fails();
-                std::thread::sleep(Duration::from_secs(1));
-            }
-            me.host.post(RouterInput::Cluster(Input::ReplayDone { slot, incarnation, result }));
-        });
-        if let Err(e) = spawned {
-            self.host.queue(RouterInput::Cluster(Input::ReplayDone { slot, incarnation, result: Err(e.to_string()) }));
-            self.host.wake();
-        }
-    }
-
-    /// If the LUN has refused a flush, none of this host succeeds any more. Its replays would fail forever, and the locks of the failed host stay
-    /// blocked. So another host must replay. A host that writes notices this by itself, but this one may be idle.
-    fn withdraw_if_flush_fails(&self) {
-        if let Some(Err(e)) = self.named_disk.get().map(|disk| disk.flush()) {
-            self.host.post(RouterInput::Cluster(Input::Withdraw { reason: format!("flush failed: {e}") }));
-        }
-    }
-
-    /// The locks of the failed host become free after the replay. By then all hosts must use one map: the failed host may have written to one
-    /// of the two places of a piece only, and no host may read first one and then the other. No new map becomes valid before the replay ends.
-    ///
-    /// The first map has the places of a volume without one, so no host has to use it.
-    fn wait_for_map(&self) {
-        let is_late = |c: &luna_cluster::Core| c.map().version > 1 && !c.members_with_old_map().is_empty();
-        while !self.host.is_stopping() && self.host.inspect(|c, _, _| is_late(c)) {
-            std::thread::sleep(POLL);
-        }
-    }
-
-    fn replay_now(&self, slot: Slot, incarnation: Incarnation, fenced_epoch: u64) -> Result<luna_journal::Report, String> {
-        // the core requests a replay only after FENCED(slot, incarnation) was chosen as record `fenced_epoch`
-        let proof = ReplayProof::Fenced(Fenced::attest(slot, incarnation, fenced_epoch));
-        let region = self.sb.journal_region(slot);
-        // before the next line: the mount of this host waits for that lock, and uses the map later
-        self.wait_for_map();
-        let unnamed_use = Arc::clone(&self.cluster_disk.unnamed_use);
-        let _in_progress = unnamed_use.read();
-        let disk = self.named_disk.get().map_or_else(|| self.cluster_disk.span() as Arc<dyn Disk>, Arc::clone);
-        // the gate stops the replay when the lease of this host expires: another host then replays the journal. A replay that began with a
-        // claim also stops if this host joins in another slot, because it writes no heartbeats for that claim any more
-        let (member, claim) = (self.host.gate(), self.host.claim());
-        let disk = if member.is_open() { member.guard_at_once(disk) } else { claim.guard_at_once(disk) };
-        // a repair may begin at the same time. This host has written its heartbeat before this check, and the repair writes its mark before
-        // it reads the heartbeats. So at least one of them sees the other
-        let (_, sb) = luna_fsck::superblock::read_superblock(&*disk).map_err(|e| e.to_string())?;
-        if sb.is_under_repair() {
-            return Err("a repair of the volume is in progress".into());
-        }
-        // use this superblock for the plan: the volume may have grown since the mount
-        let plan = luna_journal::plan(&*disk, self.volume_id, region, sb.homes(), slot, proof).map_err(|e| e.to_string())?;
-        let writes = InFlightWrites { limit_ms: self.timing.request_ms, now_ms: &now_ms, sleep: &std::thread::sleep };
-        plan.replay(&*disk, &writes).map_err(|e| e.to_string())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::Notice;
-    use crossbeam_channel::unbounded;
-    use luna_cluster::{ClusterLayout, Config, Core};
-    use luna_lun::Lun;
     use luna_lun::faulty::{FaultyDisk, Operation, Verdict};
     use luna_lun::memory::MemoryDisk;
-    use zerocopy::FromZeros;
 
     /// Regression test: with a bad sector in the heartbeat or the register of one slot, no host could read any of them.
     #[test]
@@ -304,27 +216,5 @@ mod tests {
         assert_eq!(blocks.iter().map(Block::is_zero).filter(|zero| !zero).count(), 1);
         assert!(luna_format::cluster::read_paxos(&blocks[3], [1; 16], 11, 3).is_err(), "it must not look like an unused block");
         assert!(read(0..64).is_err(), "the LUN is away");
-    }
-
-    /// Regression test: after a refused flush, an idle host tried to replay a journal forever.
-    #[test]
-    fn a_host_that_cannot_flush_leaves_replays_to_others() {
-        for verdict in [Verdict::Pass, Verdict::Fail] {
-            let layout = ClusterLayout { volume: [1; 16], slots: 4, beat_start: 8, px_start: 12, log_start: 16, log_blocks: 64 };
-            let (name, wire, level) = ("a".into(), crate::wire::WIRE, luna_format::cluster::FEATURE_LEVEL);
-            let (host_id, addresses, timing) = ([1; 16], Vec::new(), Timing::default());
-            let config = Config { layout, timing, name, host_id, nonce: 1, addresses, link_key: [0; 32], wire, level, map: 0 };
-            let (notices, noticed) = unbounded();
-            let host = Host::new(Core::new(config, 1), unbounded().0, notices);
-            let memory: Arc<dyn Disk> = Arc::new(MemoryDisk::new(1 << 20));
-            let sb = Superblock::new_zeroed();
-            let cluster_disk = ClusterDisk::new(Span::of_one(Lun::inline(Arc::clone(&memory))), &sb);
-            let rule = move |_: u64, operation: Operation| if operation == Operation::Flush { verdict } else { Verdict::Pass };
-            let named_disk = Arc::new(OnceLock::from(Arc::new(FaultyDisk::new(memory, Box::new(rule))) as Arc<dyn Disk>));
-            let recovery = Recovery { host, cluster_disk, named_disk, timing, sb, volume_id: [1; 16] };
-            recovery.withdraw_if_flush_fails();
-            let ended = noticed.try_iter().any(|n| matches!(n, Notice::Refused(why) if why.starts_with("flush failed")));
-            assert_eq!(ended, verdict == Verdict::Fail);
-        }
     }
 }

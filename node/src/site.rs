@@ -15,6 +15,7 @@ use crate::map::Progress;
 use crate::options::MountOptions;
 use crate::peers::Peers;
 use crate::shell::ClusterDisk;
+use crate::takeover::Takeovers;
 use luna_cluster::{Input, KnownSize};
 use luna_dlm::PosixClient;
 use luna_format::superblock::Superblock;
@@ -23,7 +24,7 @@ use luna_fs::Volume;
 use luna_fs::mount::Fs;
 use luna_fs::volume::reaper::Reaper;
 use luna_lun::span::Span;
-use luna_lun::{Disk, Lun, Reservation};
+use luna_lun::{Lun, Reservation};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -48,10 +49,7 @@ pub(crate) struct MountState {
     pub(crate) member_id: OnceLock<(Slot, Incarnation)>,
     pub(crate) fencer: Fencer,
     pub(crate) cluster_disk: Arc<ClusterDisk>,
-    /// Slots that were recovered before the file system had started. Their orphans must be freed later.
-    pub(crate) recovered: Mutex<Vec<Slot>>,
-    /// The data connection with the client name of this slot, after JOIN.
-    pub(crate) named_disk: Arc<OnceLock<Arc<dyn Disk>>>,
+    pub(crate) takeovers: Takeovers,
     pub(crate) reservation: Option<Arc<Reservation>>,
     /// The LUNs of the volume.
     pub(crate) luns: Arc<HeldLuns>,

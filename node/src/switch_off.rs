@@ -5,10 +5,7 @@
 //! Invariant: when the host is fenced or back, when this host has no lease, and when this process ends, no process of the program is left. A
 //! process that has made a session of its own is the exception.
 
-use crate::fence::{FenceFailure, FenceResult, Fencer};
-use crate::host::{RouterInput, now_ms};
-use luna_cluster::{FenceMethod, Input, SwitchOff};
-use luna_format::{Incarnation, Slot};
+use luna_cluster::SwitchOff;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
@@ -16,16 +13,16 @@ use std::time::{Duration, Instant};
 /// Time limit of the program.
 pub(crate) const TIME: Duration = Duration::from_secs(120);
 /// How often the core is asked.
-const POLL: Duration = Duration::from_millis(20);
+pub(crate) const POLL: Duration = Duration::from_millis(20);
 /// Runs `$0` beside a watcher in the same process group. The watcher reads from the daemon, and gets nothing until the daemon has ended,
 /// however that happened. Then it kills the group.
 const WATCHED: &str = r#"exec 3<&0 </dev/null; { read -r _ <&3; kill -KILL 0; } & exec 3<&-; "$0" "$@"; exit $?"#;
 
 /// The running program. When it is dropped, all its processes are killed.
-struct Program(Child);
+pub(crate) struct Program(Child);
 
 impl Program {
-    fn start(program: &Path, arguments: [String; 3]) -> std::io::Result<Self> {
+    pub(crate) fn start(program: &Path, arguments: [String; 3]) -> std::io::Result<Self> {
         use std::os::unix::process::CommandExt;
         let mut command = Command::new("/bin/sh");
         command.args(["-c", WATCHED]).arg(program).args(arguments).process_group(0).stdin(Stdio::piped()).stdout(Stdio::null());
@@ -45,49 +42,8 @@ impl Drop for Program {
     }
 }
 
-impl Fencer {
-    /// Switches a failed host off, or waits until another host has done so. `by_time`: the result without a program.
-    pub(crate) fn switch_off(&self, program: &Path, (slot, incarnation): (Slot, Incarnation), by_time: &FenceResult) -> FenceResult {
-        let ask = || self.host.inspect(|c, _, _| c.may_switch_off(slot, incarnation, now_ms()));
-        let mut may = ask();
-        while may == SwitchOff::Wait {
-            self.host.post(RouterInput::Cluster(Input::SwitchOff { slot, incarnation }));
-            std::thread::sleep(POLL);
-            may = ask();
-        }
-        let name = self.host.inspect(|c, _, _| c.name_of(slot, incarnation));
-        if may == SwitchOff::Now {
-            let failed = |what: String| FenceFailure::NoMethod(format!("fence_cmd {} for slot {slot} ({name}): {what}", program.display()));
-            tracing::warn!(slot, name, program = %program.display(), "switching the failed host off");
-            let mut running =
-                Program::start(program, [slot.to_string(), name.clone(), incarnation.to_string()]).map_err(|e| failed(e.to_string()))?;
-            match watch(&mut running, &ask).map_err(failed)? {
-                None => {
-                    // requests that the target received before the host was switched off may take effect for up to D
-                    std::thread::sleep(Duration::from_millis(self.timing.request_ms));
-                    return Ok(FenceMethod::Command);
-                }
-                Some(answer) => may = answer,
-            }
-        }
-        match may {
-            SwitchOff::Settled => Err(FenceFailure::Settled),
-            // the machine has restarted, or the new process could claim the disk only when the last request of the old one was over
-            SwitchOff::IsBack if by_time.is_ok() || self.claims_disks && !self.target.excludes_lease() => {
-                tracing::info!(slot, name, "the failed host has mounted the volume again, so it is not switched off");
-                Ok(FenceMethod::Lease)
-            }
-            SwitchOff::IsBack | SwitchOff::NameIsTaken => by_time.clone().map_err(|_| {
-                let why = "runs again, or another machine has its name, so fence_cmd is not called";
-                FenceFailure::NoMethod(format!("{name} {why}; writes of the failed process may still be on the way"))
-            }),
-            SwitchOff::Stopped | SwitchOff::Now | SwitchOff::Wait => Err(FenceFailure::Stopped),
-        }
-    }
-}
-
 /// Waits until the program has switched the host off. If the core changes its answer before that, returns the new one.
-fn watch(running: &mut Program, ask: &dyn Fn() -> SwitchOff) -> Result<Option<SwitchOff>, String> {
+pub(crate) fn watch(running: &mut Program, ask: &dyn Fn() -> SwitchOff) -> Result<Option<SwitchOff>, String> {
     let begun = Instant::now();
     loop {
         match running.status().map_err(|e| e.to_string())? {

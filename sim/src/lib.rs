@@ -1,6 +1,6 @@
 //! Deterministic simulation of a cluster in one thread: hosts, network, LUN, faults and checkers, all from one seed.
 //!
-//! Each host runs the router of `node` (with the membership core and the lock manager in it) and the links of `node`: the code of a
+//! Each host runs the router of `node` (with the membership core and the lock manager in it), its links and its takeovers: the code of a
 //! real mount. Simulated are time, TCP (delays, lost connections, cuts, duplicates), mailboxes on the LUN, and the LUN. A run has two
 //! phases. First there are faults of all kinds, and nothing unsafe may happen. Then the faults end, and everything must make progress
 //! ([`run`]). The same [`Setup`] gives exactly the same run ([`Report::trace`]).
@@ -12,35 +12,27 @@
 //!
 //! | part | file |
 //! |---|---|
-//! | events and time | `world` |
-//! | a process on a host | `host` |
-//! | TCP and mailboxes | `net` |
-//! | cluster blocks of the LUN | `lun` |
-//! | faults | `faults` |
-//! | simulation of locks; the checked properties | `user`, `jobs`; `check/` |
+//! | events and time; hosts, network, cluster blocks and faults | `world/` |
+//! | the checked properties | `check/` |
+//! | simulation of locks | `locks/` |
 //! | simulation of files | `files/` |
 //! | crash states | [`crash`] |
 //! | cost of up to 64 hosts | [`scale`] |
 //! | busy hosts, and a machine without power | [`power`] |
 //!
 //! Not simulated: `PosixClient` and byte-range locks, the kernel's page cache, the bytes of mailbox blocks, clock drift. The module
-//! `peers` of `node` owns sockets and threads, so `net` replaces it.
+//! `peers` of `node` owns sockets and threads, so `world/net.rs` replaces it.
 #![forbid(unsafe_code)]
 
 mod check;
 pub mod crash;
-mod faults;
 mod files;
-mod host;
-mod jobs;
-mod lun;
-mod net;
+mod locks;
 pub mod power;
 pub mod scale;
-mod user;
 mod world;
 
-pub use files::Stats;
+pub use files::state::Stats;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// A rule that is disabled on purpose, to show that the checkers notice it.

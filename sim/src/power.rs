@@ -5,7 +5,8 @@
 //! however busy it is; a process that has ended is noticed in time, and a machine without power is recovered in time.
 
 use crate::scale::meter::Meter;
-use crate::world::{World, WorldEvent};
+use crate::world::World;
+use crate::world::event::WorldEvent;
 use crate::{Broken, Setup, Violation};
 use luna_cluster::Timing;
 use luna_format::cluster::{DECIDE_EVICT, DECIDE_RECOVERED};

@@ -3,10 +3,10 @@
 //! Invariant: a record is accepted only if it continues the hash chain. If this host is too far behind, it accepts the
 //! newest record of a full scan.
 //!
-//! `takeover.rs` decides what to propose, `proposal.rs` when.
+//! `decisions.rs` decides what to propose, `proposal.rs` when.
 
 use super::notes::Notes;
-use super::own_beats::SET_BACK;
+use super::own_block::SET_BACK;
 use super::proposal::First;
 use super::{Core, Lease, Op, Phase};
 use crate::membership::{Membership, describe, newest};
@@ -221,7 +221,7 @@ impl Core {
         let dead = self.m.dead();
         for gone in old.dead() {
             if self.announced && !dead.iter().any(|d| (d.slot, d.incarnation) == (gone.slot, gone.incarnation)) {
-                out.push(Output::Recovered { slot: gone.slot, incarnation: gone.incarnation });
+                out.push(Output::Takeover(Takeover { slot: gone.slot, incarnation: gone.incarnation, step: TakeoverStep::Release }));
             }
         }
         self.recovery.apply_record(&self.m, self.now);

@@ -12,31 +12,25 @@
 //! | something of another process | a claim, or the late write of an earlier owner: the log decides | continues |
 //! | nothing valid, or the read fails | it is damaged, and the next write repairs it | continues |
 //!
+//! `own_block.rs` reads the block, and acts.
+//!
 //! Invariant: no time is used twice, and the time is never behind the clock. So of two copies that continue at the same moment, one
 //! soon finds a later time than its own. If one is from the past, it is that one, and it stops before its first heartbeat.
 
-use super::{Core, Op, Role};
+use super::requests::Role;
 use crate::types::*;
 use luna_format::cluster::*;
-use luna_format::{Block, Slot};
 use std::collections::BTreeMap;
 
 /// A write that was neither slow nor failed does not reach the LUN again this many lease lengths later. One heartbeat in this time is
 /// durable when it completes.
-const LATEST_REPEAT: Ms = 5;
+pub(super) const LATEST_REPEAT: Ms = 5;
 /// Maximum number of heartbeats whose fate is remembered.
 const MAX_UNSETTLED: usize = 4096;
-/// After this number of failed reads in a row, the heartbeat is written without one.
-const MAX_FAILED_READS: u32 = 3;
-
-const COPIED: &str = "another copy of this host uses the volume: its machine was copied or set back with its memory while the volume was \
-                      mounted; unmount here, then mount again, a copy under a host name of its own";
-pub(super) const SET_BACK: &str = "the LUN has an older content than before: it was set back while the volume was mounted; unmount on all \
-                                   hosts, set it back again, then mount";
 
 /// What the heartbeat block says about this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Sight {
+pub(super) enum Sight {
     Alone,
     Copied,
     SetBack,
@@ -50,14 +44,14 @@ pub(super) struct OwnBeats {
     /// Time of the newest one.
     sent: u64,
     /// Time of the newest one that is durable in the slot of this host.
-    durable: u64,
+    pub(super) durable: u64,
     /// When the next one must be durable; 0 before the first one.
     force_at: Ms,
     /// Those that may reach the LUN at any time: in flight, failed, or so slow that the kernel may have sent them over two paths.
     unsettled: BTreeMap<Token, Sent>,
     /// Time of the newest one that was removed from `unsettled` for lack of room.
     forgotten: u64,
-    failed_reads: u32,
+    pub(super) failed_reads: u32,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -94,7 +88,7 @@ impl OwnBeats {
     }
 
     /// Whether the heartbeat that is sent now must be durable. `repeat_ms`: see [`LATEST_REPEAT`].
-    fn must_force(&mut self, now: Ms, repeat_ms: Ms) -> bool {
+    pub(super) fn must_force(&mut self, now: Ms, repeat_ms: Ms) -> bool {
         let (is_first, is_due) = (self.force_at == 0, now >= self.force_at);
         if is_due {
             self.force_at = now + repeat_ms;
@@ -108,70 +102,12 @@ impl OwnBeats {
     }
 
     /// Judges a heartbeat with the nonce of this process. `durable`: the newest durable one before the block was read.
-    fn judge(&self, beat: &Beat, durable: u64, repeat_ms: Ms) -> Sight {
+    pub(super) fn judge(&self, beat: &Beat, durable: u64, repeat_ms: Ms) -> Sight {
         if self.is_foreign(beat) {
             return Sight::Copied;
         }
         let is_settled = beat.sent_ms > self.forgotten && self.unsettled.values().all(|sent| sent.time != beat.sent_ms);
         if is_settled && beat.sent_ms + repeat_ms < durable { Sight::SetBack } else { Sight::Alone }
-    }
-}
-
-impl Core {
-    /// Reads the heartbeat block of this host, unless a read is in flight that is not stuck. The next heartbeat follows the result.
-    pub(super) fn read_own_beat(&mut self, slot: Slot, out: &mut Vec<Output>) {
-        let issued = |o: &Op| if let Op::OwnBeat { issued, .. } = o { Some(*issued) } else { None };
-        if !self.requests.may_add(issued, self.now, self.cfg.timing.beat_ms) {
-            return;
-        }
-        let op = Op::OwnBeat { issued: self.now, durable: self.own_beats.durable };
-        self.read(op, self.cfg.layout.beat(slot), 1, out);
-    }
-
-    /// The block was read: writes the next heartbeat, unless another process has written there.
-    pub(super) fn own_beat_read(&mut self, blocks: &[Block], durable: u64, out: &mut Vec<Output>) {
-        self.own_beats.failed_reads = 0;
-        let Some((slot, state)) = self.beat_to_write() else { return };
-        let at = self.cfg.layout.beat(slot);
-        let beat = blocks.first().and_then(|b| read_beat(b, self.cfg.layout.volume, at, slot).ok().flatten());
-        let judge = |b| self.own_beats.judge(&b, durable, self.repeat_ms());
-        match beat.filter(|b| b.nonce == self.cfg.nonce).map_or(Sight::Alone, judge) {
-            Sight::Alone => self.write_member_beat(slot, state, out),
-            Sight::Copied => self.stop_as_copy(out),
-            Sight::SetBack => {
-                // A copy of this host can cause the same: it was made while this heartbeat was in flight, and has sent it again.
-                // The next one tells that copy to stop, too.
-                self.write_member_beat(slot, state, out);
-                self.stop_silently(SET_BACK.into(), out);
-            }
-        }
-    }
-
-    /// The block cannot be read. Only a write repairs a bad sector, so the heartbeat is written after a few attempts.
-    pub(super) fn own_beat_unreadable(&mut self, out: &mut Vec<Output>) {
-        self.own_beats.failed_reads += 1;
-        if self.own_beats.failed_reads < MAX_FAILED_READS {
-            self.next_beat = self.now + self.cfg.timing.beat_ms / 4;
-        } else if let Some((slot, state)) = self.beat_to_write() {
-            self.write_member_beat(slot, state, out);
-        }
-    }
-
-    fn write_member_beat(&mut self, slot: Slot, state: u32, out: &mut Vec<Output>) {
-        if self.may_beat() {
-            let forced = self.own_beats.must_force(self.now, self.repeat_ms());
-            self.write_beat(slot, state, forced, self.beat_op(Role::Member), out);
-        }
-    }
-
-    fn repeat_ms(&self) -> Ms {
-        LATEST_REPEAT * self.cfg.timing.lease_ms
-    }
-
-    /// Another process has the identity of this one. This one has read it first, so it is the one that stops.
-    pub(super) fn stop_as_copy(&mut self, out: &mut Vec<Output>) {
-        self.is_copied = true;
-        self.stop_silently(COPIED.into(), out);
     }
 }
 

@@ -19,20 +19,7 @@ use super::{Core, Op, Phase};
 use crate::types::*;
 use luna_format::cluster::*;
 use luna_format::{Block, Incarnation, Slot};
-use std::collections::BTreeMap;
 use zerocopy::FromZeros;
-
-/// What this host knows about damaged registers.
-#[derive(Debug, Default)]
-pub(super) struct Registers {
-    /// Those that stop all decisions: since when, and when they were last seen.
-    blocking: BTreeMap<Slot, (Ms, Ms)>,
-    /// Slots that this host must not claim, because their registers are damaged (bit = slot).
-    unusable: u64,
-    /// When this host first knew that the owner of a damaged register was fenced.
-    fenced: BTreeMap<(Slot, Incarnation), Ms>,
-    next_check: Ms,
-}
 
 impl Core {
     /// Whether this host may claim the slot.

@@ -442,10 +442,10 @@ impl World {
                 assert!(v.epoch >= old, "epochs grow");
                 self.hosts[i].view = Some(v);
             }
-            Output::Fence { slot, incarnation, .. } if self.program_ms.is_some() => {
+            Output::Takeover(Takeover { slot, incarnation, step: TakeoverStep::Fence { .. } }) if self.program_ms.is_some() => {
                 self.at(1, Event::Program { host: i, life, who: (slot, incarnation), begun: None });
             }
-            Output::Fence { slot, incarnation, .. } => {
+            Output::Takeover(Takeover { slot, incarnation, step: TakeoverStep::Fence { .. } }) => {
                 self.trace.push(format!("{} host {i} fences slot {slot}", self.now));
                 let fail = self.runs_on || self.rng.chance(self.faults.fail_percent);
                 if !fail && matches!(self.fence, FenceMethod::Target | FenceMethod::Reservation) {
@@ -455,7 +455,7 @@ impl World {
                 let input = Box::new(Input::FenceDone { slot, incarnation, result });
                 self.at(10, Event::Give { host: i, life, input });
             }
-            Output::Replay { slot, incarnation, .. } => {
+            Output::Takeover(Takeover { slot, incarnation, step: TakeoverStep::Replay { .. } }) => {
                 assert!(self.fenced.contains(&(slot, incarnation)), "I3: replay of slot {slot} before FENCED");
                 // Checked against the newest record that this host knows: another host may be evicted during the
                 // replay.
@@ -503,7 +503,9 @@ impl World {
                 self.end(i);
             }
             Output::Log(l) => self.trace.push(format!("{} host {i}: {l}", self.now)),
-            Output::Recovered { slot, incarnation } => assert!(self.replayed.contains(&(slot, incarnation)), "thaw before replay"),
+            Output::Takeover(Takeover { slot, incarnation, step: TakeoverStep::Release }) => {
+                assert!(self.replayed.contains(&(slot, incarnation)), "thaw before replay")
+            }
             Output::Paused | Output::Resumed => {}
         }
     }

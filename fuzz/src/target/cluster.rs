@@ -8,7 +8,7 @@
 use crate::damage::damage;
 use crate::disk::{Blocks, GuardDisk};
 use crate::scene::{BLOCKS, ImageArea, Scene, VOLUME};
-use luna_cluster::{self as cluster, Core, FenceMethod, Input, Msg, Output};
+use luna_cluster::{self as cluster, Core, FenceMethod, Input, Msg, Output, Takeover, TakeoverStep};
 use luna_format::cluster::{BEAT_JOINING, BEAT_MEMBER, Beat, seal_beat, text};
 use luna_format::{BLOCK_U64, Block, Incarnation, Slot};
 use luna_lun::{Disk, Durability};
@@ -106,8 +106,12 @@ impl Shell {
                     let result = self.disk.write_at(&bytes.0, block * BLOCK_U64, Durability::Forced).map_err(|e| e.to_string());
                     Input::WriteDone { token, result }
                 }
-                Output::Fence { slot, incarnation, .. } => Input::FenceDone { slot, incarnation, result: Ok(FenceMethod::Operator) },
-                Output::Replay { slot, incarnation, .. } => Input::ReplayDone { slot, incarnation, result: Ok(()) },
+                Output::Takeover(Takeover { slot, incarnation, step: TakeoverStep::Fence { .. } }) => {
+                    Input::FenceDone { slot, incarnation, result: Ok(FenceMethod::Operator) }
+                }
+                Output::Takeover(Takeover { slot, incarnation, step: TakeoverStep::Replay { .. } }) => {
+                    Input::ReplayDone { slot, incarnation, result: Ok(()) }
+                }
                 Output::View(v) => {
                     self.members = v.members.iter().fold(0, |bits, m| bits | 1 << (m.slot % 64));
                     continue;

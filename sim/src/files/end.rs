@@ -5,39 +5,23 @@
 //!    and byte. The oracle compares. The host unmounts.
 //! 3. The production fsck finds nothing on the volume.
 
-use super::guest::{Call, Work};
-use super::medium::{Medium, Shared};
+use super::direct_disk::DirectDisk;
+use super::medium::Medium;
 use super::oracle::names::Op;
-use crate::world::{Fallible, HostEvent, World};
+use super::report::JobReport;
+use super::state::Files;
+use super::work::{Call, Work};
+use crate::world::World;
+use crate::world::event::{Fallible, HostEvent};
 use luna_format::{Block, BlockNo};
 use luna_fsck::check::{self, CheckOptions, Code};
-use luna_lun::{Disk, Durability, Geometry, Result};
+use luna_lun::Disk;
 use parking_lot::Mutex;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Access to the medium without a host: no lease, no latency.
-pub(crate) struct DirectDisk<M>(pub(crate) M, pub(crate) u64);
-
-/// Access to a medium that is owned or shared.
-pub(crate) trait MediumAccess: Send + Sync {
-    fn with<T>(&self, f: impl FnOnce(&mut Medium) -> T) -> T;
-}
-
-impl MediumAccess for Mutex<Medium> {
-    fn with<T>(&self, f: impl FnOnce(&mut Medium) -> T) -> T {
-        f(&mut self.lock())
-    }
-}
-
-impl MediumAccess for Shared {
-    fn with<T>(&self, f: impl FnOnce(&mut Medium) -> T) -> T {
-        f(&mut self.lock())
-    }
-}
-
-impl super::Files {
+impl Files {
     /// Checks metadata that was frozen since `before` was read from the LUN. The check must find nothing, at whatever time it reads
     /// each block; it reads the journals first.
     pub(crate) fn check_frozen(&self, before: BTreeMap<BlockNo, Arc<Block>>, overlaps: bool) -> Fallible {
@@ -66,40 +50,6 @@ pub(crate) fn fsck(disk: &dyn Disk, harmless: &dyn Fn(Code) -> bool) -> Fallible
         None if summary.of(check::Severity::Error) == 0 => Ok(()),
         None => Err("fsck: the volume is not clean".into()),
         Some(first) => Err(format!("fsck: {} findings, the first: {first}", findings.len())),
-    }
-}
-
-impl<M: MediumAccess> Disk for DirectDisk<M> {
-    fn geometry(&self) -> Geometry {
-        Geometry::able(self.1)
-    }
-
-    fn describe(&self) -> String {
-        "simulated LUN".into()
-    }
-
-    fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<()> {
-        self.0.with(|m| m.read(buf, offset));
-        Ok(())
-    }
-
-    fn write_at(&self, buf: &[u8], offset: u64, d: Durability) -> Result<()> {
-        self.0.with(|m| m.write(None, offset, buf, d == Durability::Forced));
-        Ok(())
-    }
-
-    fn flush(&self) -> Result<()> {
-        self.0.with(|m| m.flush(m.written));
-        Ok(())
-    }
-
-    fn discard(&self, offset: u64, len: u64) -> Result<()> {
-        self.write_zeroes(offset, len)
-    }
-
-    fn write_zeroes(&self, offset: u64, len: u64) -> Result<()> {
-        self.0.with(|m| m.clear(None, offset, len));
-        Ok(())
     }
 }
 
@@ -164,7 +114,7 @@ impl World {
         let Some(guest) = self.fs_guest_context(0) else { return Ok(()) };
         let job = move || {
             guest.walk(root);
-            guest.runtime.report(super::JobReport::Walked);
+            guest.runtime.report(JobReport::Walked);
         };
         if let Some(s) = self.host_fs(0) {
             s.begin_guest(Box::new(job));

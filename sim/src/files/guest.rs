@@ -1,17 +1,17 @@
-//! Programs of the guests: few names and files, many hosts, so that they conflict.
+//! Programs of the guests: they run the pieces of work that `work` draws.
 //!
 //! A host uses only inodes that it has looked up itself. A piece of work is an operation on names, a sync, or a session: open, some
 //! calls, sometimes a pause with the file open, close. Results are reported to the oracle at the moment they take effect.
 
-use super::JobReport;
 use super::oracle::data::{CELL, CELLS, Change, encode};
 use super::oracle::names::{Got, Op};
+use super::report::{JobReport, VersionReport};
 use super::runtime::SimRuntime;
 use super::sim_disk::SimDisk;
-use super::versions::{self, Make, VersionReport};
+use super::work::{Call, Work, beside, choose, choose_version};
 use crate::Broken;
-use crate::world::{Fallible, HostEvent, World};
-use fastrand::Rng;
+use crate::world::World;
+use crate::world::event::{Fallible, HostEvent};
 use luna_format::Ino;
 use luna_fs::file::{FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE};
 use luna_fs::metadata::{lock_names, xattr};
@@ -27,134 +27,6 @@ const AT_ONCE: usize = 4;
 
 /// One of this many pieces of work is a freeze, if freezes are enabled.
 const FREEZE_EACH: u64 = 40;
-
-/// A call in a session. Ranges are in cells of 512 bytes.
-#[derive(Clone, Debug)]
-pub(crate) enum Call {
-    Write(usize, usize),
-    Read(usize, usize),
-    Truncate(usize),
-    Reserve(usize, usize),
-    Punch(usize, usize),
-    Fsync,
-    Pause(u64),
-    /// See [`GuestContext::scatter`].
-    Scatter,
-}
-
-#[derive(Clone, Debug)]
-pub(crate) enum Work {
-    Name(Op),
-    Session(Ino, i32, Vec<Call>),
-    Sync,
-    /// Makes a version of the first file: in a directory, with this name. A rollback changes the second file.
-    Version(Make, Ino, Ino, String),
-    /// Freezes the metadata for this many ms.
-    Freeze(u64),
-}
-
-fn cells(rng: &mut Rng) -> (usize, usize) {
-    // Small files stay in their inode; whole blocks use the fast path.
-    match rng.u8(0..4) {
-        0 => {
-            let from = rng.usize(0..6);
-            (from, rng.usize(from + 1..=7))
-        }
-        1 => {
-            let from = rng.usize(0..CELLS - 1);
-            (from, rng.usize(from + 1..=CELLS.min(from + 20)))
-        }
-        _ => {
-            let from = rng.usize(0..CELLS / 8);
-            (from * 8, rng.usize(from + 1..=(from + 3).min(CELLS / 8)) * 8)
-        }
-    }
-}
-
-fn call(rng: &mut Rng) -> Call {
-    let (from, to) = cells(rng);
-    match rng.u8(0..20) {
-        0..8 => Call::Write(from, to),
-        8..13 => Call::Read(from, to),
-        13 => Call::Truncate(if rng.bool() { 0 } else { from }),
-        14 => Call::Reserve(from, to),
-        15 => Call::Punch(from, to),
-        16 | 17 => Call::Fsync,
-        _ => Call::Pause(rng.u64(1..200)),
-    }
-}
-
-fn file_name(rng: &mut Rng) -> String {
-    ["a", "b", "c", "d"][rng.usize(0..4)].to_owned()
-}
-
-fn dir_name(rng: &mut Rng) -> String {
-    ["d", "e", "f"][rng.usize(0..3)].to_owned()
-}
-
-/// Extends a file step by step. Sometimes it syncs, sometimes others have time to look.
-fn appends(rng: &mut Rng, file: Ino) -> Work {
-    let mut end = rng.usize(0..CELLS / 2);
-    let mut calls = vec![Call::Truncate(end)];
-    for _ in 0..rng.usize(2..8) {
-        let from = end;
-        end = CELLS.min(end + rng.usize(1..16));
-        // a write of nothing does not extend the file
-        calls.extend((from < end).then_some(Call::Write(from, end)));
-        match rng.u8(0..4) {
-            0 => calls.push(Call::Fsync),
-            1 => calls.push(Call::Pause(rng.u64(1..200))),
-            _ => {}
-        }
-    }
-    Work::Session(file, if rng.bool() { libc::O_RDWR } else { libc::O_WRONLY }, calls)
-}
-
-fn session(rng: &mut Rng, file: Ino) -> Work {
-    if rng.u8(0..5) == 0 {
-        return appends(rng, file);
-    }
-    let flags = [libc::O_RDWR | libc::O_DIRECT, libc::O_RDWR | libc::O_DIRECT, libc::O_RDWR, libc::O_WRONLY][rng.usize(0..4)];
-    let calls = (0..rng.usize(1..5)).map(|_| call(rng)).collect();
-    Work::Session(file, flags, calls)
-}
-
-/// Another program that uses the file at the same time: a random one, or one that writes a log and syncs each line.
-fn beside(rng: &mut Rng, file: Ino) -> Work {
-    if rng.bool() {
-        return session(rng, file);
-    }
-    let first = rng.usize(0..CELLS / 2);
-    let lines = (first..).take(rng.usize(2..20));
-    Work::Session(file, libc::O_RDWR, lines.flat_map(|n| [Call::Write(n, n + 1), Call::Fsync]).collect())
-}
-
-/// Draws a piece of work for a host that knows these directories and files.
-pub(crate) fn choose(rng: &mut Rng, root: Ino, dirs: &[Ino], files: &[Ino]) -> Work {
-    let dir = |rng: &mut Rng| if rng.u8(0..3) == 0 { root } else { dirs[rng.usize(0..dirs.len())] };
-    let (d, e) = (dir(rng), dir(rng));
-    let any = if rng.u8(0..3) == 0 { dir_name(rng) } else { file_name(rng) };
-    let other = if rng.u8(0..3) == 0 { dir_name(rng) } else { file_name(rng) };
-    let file = (!files.is_empty()).then(|| files[rng.usize(0..files.len())]);
-    let op = match (rng.u8(0..40), file) {
-        (0..5, _) => Op::Create(d, file_name(rng)),
-        (5 | 6, _) => Op::Mkdir(d, dir_name(rng)),
-        (7..10, _) => Op::Unlink(d, any),
-        (10, _) => Op::Rmdir(d, dir_name(rng)),
-        (11..14, _) => Op::Rename(d, any, e, other, [0, 0, 0, op::RENAME_NOREPLACE, op::RENAME_EXCHANGE][rng.usize(0..5)]),
-        (14..19, _) => Op::Lookup(d, any),
-        (19 | 20, _) => Op::List(d),
-        (21, _) => return Work::Sync,
-        (22, Some(f)) => Op::Link(f, d, file_name(rng)),
-        (23 | 24, Some(f)) => Op::Stat(f),
-        (25, Some(f)) => Op::Chmod(f, [0o600, 0o640, 0o644][rng.usize(0..3)]),
-        (26, Some(f)) => Op::SetX(f, "user.x".into(), vec![rng.u8(..); rng.usize(1..40)]),
-        (27, Some(f)) => Op::GetX(f, "user.x".into()),
-        (_, Some(f)) => return session(rng, f),
-        _ => Op::Lookup(root, any),
-    };
-    Work::Name(op)
-}
 
 /// What a guest program needs from its host.
 #[derive(Clone)]
@@ -433,7 +305,7 @@ impl World {
         files.retain(|x| known.contains(x));
         let mut work = choose(&mut self.rng, root, &dirs, &files);
         if self.setup.versions && self.rng.u8(0..5) < 2 {
-            work = versions::choose(&mut self.rng, root, &dirs, &files);
+            work = choose_version(&mut self.rng, root, &dirs, &files);
         }
         if self.setup.freezes && self.fs.as_ref().is_some_and(|f| f.stats.operations.is_multiple_of(FREEZE_EACH)) {
             work = Work::Freeze(self.rng.u64(0..400));

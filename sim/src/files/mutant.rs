@@ -3,9 +3,10 @@
 //! If no rule is disabled, [`hooks`] only reports the locks that the production cache holds, and [`replay_disk`] returns the disk of
 //! the host. Some rules are disabled elsewhere: in the disk, the fence and the router.
 
+use super::VOLUME;
+use super::report::JobReport;
 use super::runtime::{HostOutput, SimRuntime};
 use super::sim_disk::SimDisk;
-use super::{JobReport, VOLUME};
 use crate::Broken;
 use luna_dlm::{Hooks, Mode, Name, ValueBlock};
 use luna_format::{BLOCK_BYTES, BLOCK_U64, Block, BlockNo, peek};

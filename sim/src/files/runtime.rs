@@ -1,11 +1,12 @@
 //! Stacks instead of threads: production code that waits runs on its own stack, and leaves it where it would wait.
 //!
 //! [`SimRuntime`] is the clock and thread pool of the volume and the lock cache of a host. A wait, a sleep or a slow request to the LUN
-//! suspends the stack; [`Pause`] says why. New jobs are queued. This file runs nothing: `host_fs` decides which stack continues, and when.
+//! suspends the stack; [`Pause`] says why. New jobs are queued. This file runs nothing: `stacks` decides which stack continues, and when.
 //!
 //! Invariant: there is one thread, and a stack is left only inside [`SimRuntime::wait`], [`SimRuntime::sleep`] and the disk of the
 //! host.
 
+use super::report::JobReport;
 use luna_dlm as dlm;
 use luna_dlm::{Job, Threads};
 use parking_lot::Mutex;
@@ -99,7 +100,7 @@ pub(crate) enum HostOutput {
     /// The lock cache withdrew because of an error.
     Failed(String),
     /// Report of a job of the simulation.
-    Fs(super::JobReport),
+    Fs(JobReport),
 }
 
 /// Clock and threads of one process, and its output.
@@ -124,7 +125,7 @@ impl SimRuntime {
         self.outputs.lock().push(s);
     }
 
-    pub(crate) fn report(&self, h: super::JobReport) {
+    pub(crate) fn report(&self, h: JobReport) {
         self.emit(HostOutput::Fs(h));
     }
 }

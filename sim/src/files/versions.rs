@@ -3,77 +3,16 @@
 //! A guest does what the commands of `luna` do: it gets a token of the source, creates the new file, opens it, and writes the order to
 //! it. So the simulator also tests that an inode number which was used again is not taken for the old file.
 
-use super::JobReport;
-use super::guest::{Call, GuestContext, Work};
+use super::guest::GuestContext;
 use super::oracle::data::{CELLS, File};
 use super::oracle::names::{Got, Op};
+use super::report::{JobReport, Make, Refusal, VersionReport};
+use super::work::Call;
 use crate::check::HostId;
-use crate::world::{Fallible, World};
-use fastrand::Rng;
+use crate::world::World;
+use crate::world::event::Fallible;
 use luna_format::Ino;
 use luna_fs::FsError;
-
-/// What a guest makes of a file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Make {
-    Snapshot,
-    Clone,
-    Rollback,
-}
-
-/// Reports of guests that make versions.
-#[derive(Debug)]
-pub(crate) enum VersionReport {
-    /// The command with this number starts: the second file gets the content of the first one.
-    Begins(u64, Make, File, File),
-    /// It ended.
-    Ends(u64, Result<(), Refusal>),
-    /// An inode cannot be opened for writing, because it is a snapshot.
-    NotOpened(Ino),
-    /// A file that was opened before it became a snapshot refused a change.
-    NotChanged(u64),
-}
-
-/// How a command failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
-    /// It changed nothing.
-    Clean,
-    /// The host has failed meanwhile: it may have happened.
-    Unknown,
-}
-
-fn version_name(rng: &mut Rng) -> String {
-    ["s", "t", "u"][rng.usize(0..3)].to_owned()
-}
-
-/// Draws a piece of work on versions, for a host that knows these directories and files.
-pub(crate) fn choose(rng: &mut Rng, root: Ino, dirs: &[Ino], files: &[Ino]) -> Work {
-    let dir = if rng.bool() { root } else { dirs[rng.usize(0..dirs.len())] };
-    let name = version_name(rng);
-    if files.is_empty() {
-        return Work::Name(Op::List(dir));
-    }
-    let (file, other) = (files[rng.usize(0..files.len())], files[rng.usize(0..files.len())]);
-    let all = Call::Read(0, CELLS);
-    match rng.u8(0..20) {
-        0..5 => Work::Version(Make::Snapshot, file, dir, name),
-        5..7 => Work::Version(Make::Clone, file, dir, name),
-        7 | 8 => Work::Version(Make::Rollback, file, other, name),
-        9 | 10 => Work::Name(Op::Unlink(dir, name)),
-        11 => Work::Name(Op::List(dir)),
-        12 | 13 => {
-            let write = Call::Write(8 * rng.usize(0..8), CELLS);
-            Work::Session(file, libc::O_RDWR, vec![Call::Scatter, write])
-        }
-        14..16 => Work::Session(file, libc::O_RDONLY | libc::O_DIRECT, vec![all.clone(), Call::Pause(rng.u64(1..300)), all]),
-        _ => {
-            let write = |at: usize| Call::Write(at * 8, at * 8 + 8);
-            let calls = (0..rng.usize(1..6)).map(|_| write(rng.usize(0..CELLS / 8))).collect();
-            Work::Session(file, libc::O_RDWR | libc::O_DIRECT, calls)
-        }
-    }
-}
 
 /// The inode and generation that a token names.
 fn named_by(token: &[u8]) -> Option<File> {

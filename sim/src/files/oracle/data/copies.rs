@@ -4,55 +4,12 @@
 //! excludes the moments that do not fit, for all registers at once. So a copy that is old in one place and new in another one is found, and
 //! also one that has happened only in part.
 
-use super::{CELL, CELLS, Data, Effect, File, HostId, Operation, Register, State, encode, word};
+use super::Data;
+use super::cell::{CELL, File, encode, word};
+use super::moments::{Copied, Moment};
+use super::register::{Effect, Operation, Register, State};
+use crate::check::HostId;
 use luna_format::Block;
-use std::collections::BTreeMap;
-
-/// The possible values of all cells, and of the size behind them.
-type Moment = Vec<Vec<u64>>;
-
-/// Where the size is in a [`Moment`].
-pub(super) const SIZE: usize = CELLS;
-
-#[derive(Clone, Debug)]
-pub(super) struct Copied {
-    from: File,
-    moments: Vec<Moment>,
-    /// The values of all moments, sorted.
-    all: Moment,
-    makes_snapshot: bool,
-}
-
-impl Copied {
-    fn new(from: File, makes_snapshot: bool) -> Self {
-        Self { from, moments: Vec::new(), all: vec![Vec::new(); SIZE + 1], makes_snapshot }
-    }
-
-    /// The values that a register may have after the copy.
-    pub(super) fn values(&self, at: usize) -> &[u64] {
-        &self.all[at]
-    }
-
-    fn add(&mut self, now: Moment) {
-        if self.moments.contains(&now) {
-            return;
-        }
-        for (all, values) in self.all.iter_mut().zip(&now) {
-            for v in values {
-                if let Err(at) = all.binary_search(v) {
-                    all.insert(at, *v);
-                }
-            }
-        }
-        self.moments.push(now);
-    }
-
-    fn retain(&mut self, fits: impl Fn(&Moment) -> bool) {
-        let moments = std::mem::take(&mut self.moments);
-        self.all.iter_mut().for_each(Vec::clear);
-        moments.into_iter().filter(fits).for_each(|m| self.add(m));
-    }
-}
 
 impl Data {
     fn moment(&mut self, file: File) -> Moment {
@@ -140,30 +97,4 @@ impl Data {
         }
         Ok(())
     }
-}
-
-/// A read that began at `start` found `v` in a register. If a copy was its last change, this excludes moments of the copy. Returns
-/// `false` if none is left.
-pub(super) fn exclude_moments(operations: &mut BTreeMap<u64, Operation>, register: &Register, at: usize, v: u64, start: u64) -> bool {
-    let Some(((Effect::Copied(_), id), earlier)) = register.log.split_last() else { return true };
-    let Some(d) = operations.get(id).filter(|d| d.state != State::Pending && d.end < start) else { return true };
-    if earlier.iter().any(|(_, other)| operations.get(other).is_some_and(|o| o.end >= d.start)) {
-        return true;
-    }
-    let is_old = || Register { base: register.base.clone(), log: earlier.to_vec() }.visible(operations).contains(&v);
-    let may_be_old = d.state == State::Maybe && is_old();
-    let Some(d) = operations.get_mut(id) else { return true };
-    let Some(copy) = d.copy.as_mut() else { return true };
-    let may_be_new = copy.values(at).contains(&v);
-    match (may_be_old, may_be_new) {
-        (true, true) => {}
-        // it has not happened
-        (true, false) => copy.retain(|_| false),
-        (false, true) => {
-            d.state = State::Done;
-            copy.retain(|m| m[at].contains(&v));
-        }
-        (false, false) => return false,
-    }
-    true
 }

@@ -3,20 +3,13 @@
 //! A write reaches the disk at its time, even if its sender has crashed. A reply reaches only the process that sent the request. A
 //! failed write may have reached the disk. Flushes are not simulated here.
 
+use super::World;
+use super::event::{Fallible, HostEvent, Sent, WorldEvent};
 use crate::Broken;
-use crate::files::medium::Shared;
-use crate::world::{Fallible, HostEvent, Sent, World, WorldEvent};
 use luna_cluster::Input;
 use luna_format::cluster::{DECIDE_EVICT, DECIDE_FENCED, DECIDE_LEAVE, DECIDE_RECOVERED, read_record};
 use luna_format::{BLOCK_U64, Block};
 use luna_node::router::{DiskJob, RouterInput};
-
-/// The content of the LUN, and whether it works well.
-pub(crate) struct Lun {
-    pub(crate) medium: Shared,
-    /// No slow requests and no errors.
-    pub(crate) calm: bool,
-}
 
 impl World {
     /// Latency of a request, in ms. Always below the maximum time of a request.

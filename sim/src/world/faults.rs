@@ -3,7 +3,8 @@
 //! Every fault except a crash or a power failure ends by itself after a while; [`World::heal_all`] ends all of them. Any number of hosts
 //! may be down at once, also all.
 
-use crate::world::{Fallible, World, WorldEvent};
+use super::World;
+use super::event::{Fallible, WorldEvent};
 
 impl World {
     pub(crate) fn inject_fault(&mut self) -> Fallible {

@@ -12,75 +12,18 @@
 //!
 //! A cell is old or new, never mixed, because a disk writes a sector atomically. A write of several blocks is not atomic.
 
+mod cell;
 mod copies;
+mod moments;
+mod register;
 
 use crate::check::HostId;
-use copies::{Copied, SIZE, exclude_moments};
+pub(crate) use cell::{CELL, CELLS, File, encode};
+use cell::{decode, word};
 use luna_format::{Block, Ino};
+use moments::SIZE;
+use register::{Effect, Operation, Register, State, exclude_moments};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// Bytes per cell.
-pub(crate) const CELL: usize = 512;
-/// Cells of the longest file.
-pub(crate) const CELLS: usize = 128;
-
-/// An inode number with its generation.
-pub(crate) type File = (Ino, u64);
-
-/// Effect of an operation on a register.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Effect {
-    Set(u64),
-    AtLeast(u64),
-    /// The value that this register of another file had; see [`Copied::values`].
-    Copied(usize),
-}
-
-impl Effect {
-    /// The possible values after the operation `by`.
-    fn on(self, before: &[(u64, u64)], by: &Operation) -> Vec<u64> {
-        let mut all: Vec<u64> = match self {
-            Self::Set(v) => vec![v],
-            Self::AtLeast(v) => before.iter().map(|(old, _)| v.max(*old)).collect(),
-            Self::Copied(at) => by.copy.iter().flat_map(|c| c.values(at)).copied().collect(),
-        };
-        all.sort_unstable();
-        all.dedup();
-        all
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
-    Pending,
-    Done,
-    /// It may have happened or not, and it will not change any more.
-    Maybe,
-}
-
-#[derive(Clone, Debug)]
-struct Operation {
-    who: HostId,
-    file: File,
-    start: u64,
-    end: u64,
-    seq: u64,
-    state: State,
-    stable: bool,
-    copy: Option<Copied>,
-}
-
-impl Operation {
-    fn new(who: HostId, file: File, start: u64) -> Self {
-        Self { who, file, start, end: u64::MAX, seq: 0, state: State::Pending, stable: false, copy: None }
-    }
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Register {
-    base: Vec<u64>,
-    log: Vec<(Effect, u64)>,
-}
 
 struct Content {
     size: Register,
@@ -125,73 +68,6 @@ pub(crate) struct Data {
     snapshots: BTreeSet<File>,
     /// Number of cells that were compared.
     pub(crate) read: u64,
-}
-
-/// Adds the values that are possible if some of these operations happened, in any order.
-fn spread<'a>(all: &mut Vec<(u64, u64)>, perhaps: impl Iterator<Item = &'a (&'a Operation, Effect)> + Clone) {
-    for (p, e) in perhaps.clone().chain(perhaps) {
-        for v in e.on(all, p) {
-            match all.iter_mut().find(|(old, _)| *old == v) {
-                Some((_, end)) => *end = (*end).max(p.end),
-                None => all.push((v, p.end)),
-            }
-        }
-    }
-}
-
-impl Register {
-    /// Values that a read may return now.
-    fn visible(&self, operations: &BTreeMap<u64, Operation>) -> Vec<u64> {
-        let mut all: Vec<(u64, u64)> = if self.base.is_empty() { vec![(0, 0)] } else { self.base.iter().map(|v| (*v, 0)).collect() };
-        let mut over: Vec<(&Operation, Effect)> = self.log.iter().filter_map(|(e, id)| operations.get(id).map(|d| (d, *e))).collect();
-        over.sort_by_key(|(d, _)| d.end);
-        let (done, perhaps): (Vec<_>, Vec<_>) = over.into_iter().partition(|(d, _)| d.state == State::Done);
-        for (d, e) in done {
-            // Uncertain operations may have happened before this one, if they had started.
-            spread(&mut all, perhaps.iter().filter(|(p, _)| p.start < d.end));
-            let add = e.on(&all, d);
-            all.retain(|(_, end)| *end > d.start);
-            all.extend(add.into_iter().map(|v| (v, d.end)));
-        }
-        spread(&mut all, perhaps.iter());
-        let mut values: Vec<u64> = all.into_iter().map(|(v, _)| v).collect();
-        values.sort_unstable();
-        values.dedup();
-        values
-    }
-
-    /// [`Self::visible`] of each register. Most have the same history as the one before.
-    fn all_visible<'a>(registers: impl Iterator<Item = &'a Self>, operations: &BTreeMap<u64, Operation>) -> Vec<Vec<u64>> {
-        let (mut before, mut all) = (None, Vec::<Vec<u64>>::new());
-        for r in registers {
-            let same = all.last().filter(|_| before == Some(r)).cloned();
-            all.push(same.unwrap_or_else(|| r.visible(operations)));
-            before = Some(r);
-        }
-        all
-    }
-
-    /// The operations on this register, for an error message.
-    fn history(&self, operations: &BTreeMap<u64, Operation>) -> String {
-        let line = |(e, id): &(Effect, u64)| {
-            operations.get(id).map_or(String::new(), |d| {
-                format!("{id} {e:?} by {:?} {:?} {}..{} batch {} stable {}", d.who, d.state, d.start, d.end as i64, d.seq, d.stable)
-            })
-        };
-        let all: Vec<String> = self.log.iter().map(line).collect();
-        format!("history: base {:?}; {}", self.base, all.join("; "))
-    }
-
-    /// A read returned `v`. If no operation can change the register any more, this is its only value from now on.
-    fn collapse(&mut self, v: u64, start: u64, operations: &BTreeMap<u64, Operation>) {
-        let settled = |id: &u64| {
-            operations.get(id).is_none_or(|d| d.state != State::Pending && d.end < start && (d.stable || d.state == State::Maybe))
-        };
-        if self.log.iter().all(|(_, id)| settled(id)) {
-            self.base = vec![v];
-            self.log.clear();
-        }
-    }
 }
 
 impl Data {
@@ -372,31 +248,4 @@ impl Data {
         let files: Vec<File> = self.files.keys().copied().collect();
         files.into_iter().for_each(|f| self.widen(f));
     }
-}
-
-/// Bytes of a cell that write `id` has written.
-pub(crate) fn encode(id: u64, ino: Ino, cell: usize) -> [u8; CELL] {
-    let mut out = [0; CELL];
-    let words = [id, ino, cell as u64, id ^ ino.rotate_left(20) ^ (cell as u64).rotate_left(40) ^ 0x5a5a_a5a5];
-    for (n, w) in out.chunks_exact_mut(8).enumerate() {
-        w.copy_from_slice(&words[n % 4].to_le_bytes());
-    }
-    out
-}
-
-/// The n-th number of a cell from [`encode`].
-fn word(bytes: &[u8], n: usize) -> u64 {
-    bytes.get(n * 8..n * 8 + 8).and_then(|w| w.try_into().ok()).map_or(0, u64::from_le_bytes)
-}
-
-/// The write that produced a cell; 0: zeroes. The file that it wrote is another one if this is a copy.
-fn decode(bytes: &[u8], cell: usize) -> Result<u64, String> {
-    if bytes.iter().all(|b| *b == 0) {
-        return Ok(0);
-    }
-    let id = word(bytes, 0);
-    if bytes.len() == CELL && encode(id, word(bytes, 1), cell)[..] == *bytes {
-        return Ok(id);
-    }
-    Err(format!("foreign bytes (write {id} of inode {} cell {}, {} bytes)", word(bytes, 1), word(bytes, 2), bytes.len()))
 }

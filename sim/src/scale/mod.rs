@@ -7,11 +7,14 @@
 //! the same tables. Other faults during a recovery are tested by [`crate::run`]. `meter` defines what is counted. The limits of real
 //! LUNs, networks and processors are not simulated.
 
+mod load;
 pub(crate) mod meter;
 mod table;
 
 use crate::check::HostId;
-use crate::world::{World, WorldEvent};
+use crate::world::World;
+use crate::world::event::WorldEvent;
+use crate::world::machine::Host;
 use crate::{Setup, Violation};
 use luna_cluster::Timing;
 use luna_dlm::{Member, Mode, Name, master_of};
@@ -233,11 +236,11 @@ impl World {
     fn affected_locks(&self, dead: &[HostId]) -> (Vec<Name>, BTreeSet<Name>) {
         let all: Vec<(Name, Mode)> = dead.iter().flat_map(|who| self.check.locks.held_by(*who)).collect();
         let held = all.iter().filter(|(_, m)| *m == Mode::Ex).map(|(n, _)| *n).collect();
-        let members: Vec<_> = self.hosts.iter().filter_map(crate::host::Host::identity).collect();
+        let members: Vec<_> = self.hosts.iter().filter_map(Host::identity).collect();
         let members: Vec<_> = members.into_iter().map(|(slot, incarnation)| Member { slot, incarnation }).collect();
         let gone = |m: &Member| dead.contains(&(m.slot, m.incarnation));
         let mut related: BTreeSet<Name> =
-            meter::all_names(self.hosts.len()).filter(|n| master_of(n, &members).as_ref().is_some_and(gone)).collect();
+            load::all_names(self.hosts.len()).filter(|n| master_of(n, &members).as_ref().is_some_and(gone)).collect();
         related.extend(all.iter().map(|(n, _)| *n));
         for dump in self.hosts.iter().filter_map(|h| h.process.as_ref()?.router.dlm()).flat_map(luna_dlm::Core::dump) {
             let theirs = |(slot, _): &(u16, Mode)| dead.iter().any(|d| d.0 == *slot);

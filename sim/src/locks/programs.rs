@@ -1,11 +1,12 @@
 //! The programs in the simulation of locks: they take random locks in random modes, hold them for a while, and read or change the data.
 //!
-//! The stand-in for the lock cache ([`crate::user`]) decides, and this file does what it decides: requests and releases go to the
+//! The stand-in for the lock cache ([`super::cache`]) decides, and this file does what it decides: requests and releases go to the
 //! router; write-back takes time and needs a lease; a hold under PW or EX reads its block and writes it plus one; a hold under PR reads
 //! twice. The checkers are told about every lock that a cache gets.
 
-use crate::user::{Entry, HoldRequest, Step};
-use crate::world::{Fallible, HostEvent, Saw, World, WorldEvent};
+use super::cache::{Entry, HoldRequest, Step};
+use crate::world::World;
+use crate::world::event::{Fallible, HostEvent, Saw, WorldEvent};
 use luna_cluster::Input;
 use luna_dlm::{self as dlm, Mode, Name};
 use luna_node::router::RouterInput;

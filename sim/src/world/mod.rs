@@ -2,69 +2,42 @@
 //!
 //! A stopped host (SIGSTOP) keeps its events in a backlog and processes them in order when it continues. An event for a process
 //! contains the number of that process; if the process has ended, the event is dropped.
+//!
+//! [`World`] contains the state of all parts, and the parts act on it. So a part has one file for its state and one for its actions:
+//!
+//! | part | state | actions |
+//! |---|---|---|
+//! | a process on a host | `machine` | `process`, `takeover` |
+//! | TCP and mailboxes | `connections` | `net` |
+//! | cluster blocks of the LUN | [`Lun`] | `cluster_blocks` |
+//! | faults | | `faults` |
 
-use crate::check::{Checks, HostId};
-use crate::files::{Files, VolumeKind};
-use crate::host::Host;
-use crate::lun::Lun;
-use crate::net::{Mail, Net};
+mod cluster_blocks;
+mod connections;
+pub(crate) mod event;
+mod faults;
+pub(crate) mod machine;
+mod net;
+mod process;
+mod takeover;
+
+use crate::check::Checks;
+use crate::files::medium::Shared;
+use crate::files::state::{Files, VolumeKind};
 use crate::scale::meter::Meter;
 use crate::{Report, Setup};
-use luna_cluster::{ClusterLayout, LinkState, Timing};
-use luna_dlm::{Mode, Name};
-use luna_format::Block;
-use luna_node::link::LinkFrame;
-use luna_node::router::{DiskJob, RouterInput};
+use connections::Net;
+use event::{Fallible, HostEvent, WorldEvent};
+use luna_cluster::{ClusterLayout, Timing};
+use machine::Host;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-pub(crate) type Fallible = Result<(), String>;
-
-/// What a reader has read: the value of the block, and the number of writes by its own host until then.
-pub(crate) type Saw = (u64, u64);
-
-/// An event for a process.
-pub(crate) enum HostEvent {
-    Tick,
-    Input(Box<RouterInput>),
-    Serve,
-    Frame { conn: u64, packet: LinkFrame },
-    Closed { conn: u64, how: LinkState },
-    Dial { slot: u16, incarnation: u64, target: Option<usize> },
-    Mail(Mail),
-    MailRound,
-    RequestLock,
-    FsResume { id: u64 },
-    FsGuest,
-    FsRound,
-    FsMap,
-    HoldWork { name: Name, id: u64, mode: Mode },
-    HoldWritten { name: Name, id: u64, base: u64 },
-    HoldEnd { name: Name, id: u64, saw: Option<Saw> },
-    Downgraded { name: Name, from: Mode, to: Mode },
-    Bast { name: Name, wanted: Mode, polite: bool },
-    Exit,
-}
-
-/// The identity with which a request of the membership core was sent, and the number of power failures of the target until then.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct Sent {
-    pub(crate) who: Option<HostId>,
-    pub(crate) power: u64,
-}
-
-/// An event that does not depend on a process.
-pub(crate) enum WorldEvent {
-    For { host: usize, life: u64, event: HostEvent },
-    Wake { host: usize },
-    Lun { host: usize, life: u64, job: DiskJob, sent: Sent },
-    RepeatedBeat { block: u64, bytes: Box<Block>, sent: Sent },
-    FsWrite { flight: u64 },
-    DataWrite { host: usize, life: u64, who: (u16, u64), name: Name, id: u64, base: u64 },
-    Fault,
-    Heal { pair: (usize, usize) },
-    CalmLun,
-    Start { host: usize },
+/// The content of the LUN, and whether it works well.
+pub(crate) struct Lun {
+    pub(crate) medium: Shared,
+    /// No slow requests and no errors.
+    pub(crate) calm: bool,
 }
 
 /// The complete state of a simulation.

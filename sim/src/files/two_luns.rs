@@ -6,13 +6,17 @@
 //!
 //! Both LUNs are in one medium, the second one at another address.
 
-use super::end::DirectDisk;
+use super::direct_disk::DirectDisk;
 use super::host_fs::HostFs;
+use super::maps::{HostLuns, Luns, MapView};
+use super::report::JobReport;
 use super::runtime::{SimRuntime, wait};
 use super::sim_disk::{Queue, SimDisk};
-use super::{Files, JobReport, SIZE, VOLUME};
+use super::state::Files;
+use super::{SIZE, VOLUME};
 use crate::Broken;
-use crate::world::{Fallible, HostEvent, World};
+use crate::world::World;
+use crate::world::event::{Fallible, HostEvent};
 use luna_cluster::{Input, KnownSize};
 use luna_dlm::{Mode, Threads};
 use luna_format::BLOCK_U64;
@@ -24,6 +28,7 @@ use luna_fs::metadata::{alloc, lock_names};
 use luna_lun::span::{Span, copy};
 use luna_lun::{DataQueue, Disk, Durability, Geometry, InlineQueue, Lun, ReadDone, Result, WriteDone};
 use luna_node::router::RouterInput;
+use luna_node::takeover;
 use parking_lot::Mutex;
 use std::sync::Arc;
 
@@ -33,40 +38,6 @@ const SECOND: u64 = 1 << 40;
 const FOLLOW: u64 = 10;
 /// Pieces that move together.
 const BATCH: usize = 12;
-
-/// The maps of a run.
-pub(crate) struct Luns {
-    /// The newest version that a record has made valid.
-    pub(crate) valid: u64,
-    /// By version, from 1.
-    maps: Arc<Mutex<Vec<Arc<Map>>>>,
-}
-
-/// What the stacks of a host know about the map.
-#[derive(Debug, Default)]
-pub(crate) struct MapView {
-    valid: u64,
-    last_evict: u64,
-    epoch: u64,
-    level: u32,
-    pub(crate) has_late_member: bool,
-    has_failed_host: bool,
-}
-
-/// The LUNs of one process.
-pub(crate) struct HostLuns {
-    span: Arc<Span>,
-    pub(crate) state: Arc<Mutex<MapView>>,
-    announced: u64,
-    moves: bool,
-}
-
-impl HostLuns {
-    /// For an error message.
-    pub(crate) fn describe(&self) -> String {
-        format!("{:?} {:?}", self.span, self.state.lock())
-    }
-}
 
 /// A LUN at another address of the medium.
 struct Shifted<T>(T, u64);
@@ -160,13 +131,6 @@ impl Files {
     }
 }
 
-impl Luns {
-    fn valid_map(&self) -> Option<Arc<Map>> {
-        let index = self.valid.checked_sub(1)?;
-        self.maps.lock().get(index as usize).cloned()
-    }
-}
-
 impl World {
     /// The volume as host `i` sees it. `None`: it is on one LUN.
     pub(crate) fn fs_span(&mut self, i: usize) -> Option<Arc<Span>> {
@@ -204,7 +168,7 @@ impl World {
             last_evict: map.last_evict,
             epoch: c.epoch(),
             level: c.settings().level,
-            has_late_member: map.version > 1 && !late.is_empty(),
+            has_late_member: takeover::has_late_member(c),
             has_failed_host: !late.is_empty() || !failed.is_empty(),
         };
         self.fs_note_valid_map(i);

@@ -1,63 +1,18 @@
-//! One process on a host: the router, and what is done with its output. It mirrors the main loop of `node`.
+//! One process on a host: the router, and what is done with its output. It replaces the threads of a mount in `node`.
 //!
 //! Inputs are queued and processed in order, and outputs are performed in order, exactly as in `luna_node::host::Host`. A new process
 //! has a new `life` number, a new router and new links. Its incarnation comes from the membership core.
 
+use super::World;
+use super::event::{Fallible, HostEvent, Sent, WorldEvent};
+use super::machine::Process;
 use crate::Broken;
-use crate::files::host_fs::HostFs;
-use crate::net::Peer;
-use crate::scale::meter::REPLAY_MS;
-use crate::user::Entry;
-use crate::world::{Fallible, HostEvent, Sent, World, WorldEvent};
-use luna_cluster::{Config, Core, FenceMethod, Input, LeaseState};
+use luna_cluster::{Config, Core, Input, LeaseState};
 use luna_dlm as dlm;
 use luna_fs::metadata::lock_names::{self, Class};
 use luna_node::router::{DiskJob, Notice, Router, RouterInput, RouterOutput};
 use luna_node::wire::{self, Packet};
 use std::collections::{BTreeMap, VecDeque};
-
-/// A machine that may run a process.
-pub(crate) struct Host {
-    name: String,
-    pub(crate) life: u64,
-    pub(crate) process: Option<Process>,
-    pub(crate) stopped_until: u64,
-    /// The machine has no power: it does not even close its connections.
-    pub(crate) is_off: bool,
-    /// The host has no path to the LUN until this time.
-    pub(crate) away_until: u64,
-    pub(crate) backlog: VecDeque<HostEvent>,
-}
-
-pub(crate) struct Process {
-    pub(crate) router: Router,
-    inbox: VecDeque<RouterInput>,
-    stepping: bool,
-    pub(crate) identity: Option<(u16, u64)>,
-    pub(crate) peers: BTreeMap<u16, Peer>,
-    pub(crate) serving: bool,
-    pub(crate) withdrawn: bool,
-    /// The target knows the identity of the host, so requests carry it.
-    named: bool,
-    pub(crate) leaving: bool,
-    evicted: bool,
-    drained: bool,
-    pub(crate) locks: BTreeMap<dlm::Name, Entry>,
-    pub(crate) in_flight: usize,
-    /// The file system part, in a simulation of files.
-    pub(crate) host_fs: Option<HostFs>,
-}
-
-impl Host {
-    pub(crate) fn new(i: usize) -> Self {
-        let name = format!("host-{i}");
-        Self { name, life: 0, process: None, stopped_until: 0, is_off: false, away_until: 0, backlog: VecDeque::new() }
-    }
-
-    pub(crate) fn identity(&self) -> Option<(u16, u64)> {
-        self.process.as_ref()?.identity
-    }
-}
 
 /// Time between two ticks, in ms.
 const TICK: u64 = 20;
@@ -312,21 +267,7 @@ impl World {
                 return self.report_drained(i);
             }
             Notice::Left => self.later(1, i, HostEvent::Exit),
-            Notice::Fence(slot, incarnation, at_target) if self.fs.is_some() => self.fs_fence(i, (slot, incarnation), at_target),
-            Notice::Fence(slot, incarnation, _) => {
-                let (late, method) = self.scale.as_ref().map_or((1, FenceMethod::Lease), |s| s.fence());
-                let done = Input::FenceDone { slot, incarnation, result: Ok(method) };
-                self.later(late, i, HostEvent::Input(Box::new(RouterInput::Cluster(done))));
-            }
-            Notice::Replay(slot, incarnation, epoch) if self.fs.is_some() => {
-                self.fs_fenced(slot, incarnation)?;
-                self.fs_replay(i, (slot, incarnation), epoch)?;
-            }
-            Notice::Replay(slot, incarnation, _) => self.replay(i, (slot, incarnation))?,
-            Notice::Recovered(slot, incarnation) => {
-                self.check.members.check_recovered((slot, incarnation))?;
-                self.fs_sweep(i, slot)?;
-            }
+            Notice::Takeover(order) => return self.takeover(i, order),
             Notice::Space(news) => {
                 if let Some(fs) = self.host_fs(i).and_then(|s| s.fs.as_ref()) {
                     luna_fs::volume::apply_news(&fs.volume, &news);
@@ -343,17 +284,6 @@ impl World {
                 self.check.members.check_view(me, epoch, has_it)?;
             }
         }
-        Ok(())
-    }
-
-    fn replay(&mut self, i: usize, who: (u16, u64)) -> Fallible {
-        self.check.members.check_replay(who)?;
-        let fails = self.faults_enabled && self.rng.u8(0..100) < 5;
-        let usual = if self.scale.is_some() { REPLAY_MS } else { self.rng.u64(5..200) };
-        let late = usual + if fails { 1000 } else { 0 };
-        let result = if fails { Err("unreadable".to_owned()) } else { Ok(()) };
-        let done = Input::ReplayDone { slot: who.0, incarnation: who.1, result };
-        self.later(late, i, HostEvent::Input(Box::new(RouterInput::Cluster(done))));
         Ok(())
     }
 

@@ -5,70 +5,18 @@
 //! connection may be reset, with all packets in flight, and sometimes a packet is delivered twice. Two hosts may have several connections
 //! at the same time, if both have dialed. The handshake is one step, without authentication.
 
+use super::World;
+use super::connections::{Conn, Peer};
+use super::event::{Fallible, HostEvent, Mail};
+use super::machine::Process;
 use crate::Broken;
-use crate::host::Process;
-use crate::world::{Fallible, HostEvent, World};
 use luna_cluster::{Input, LinkState};
 use luna_node::link::{Arrival, Link, LinkFrame};
 use luna_node::router::RouterInput;
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Used for a host that has no slot yet.
 const NO_SLOT: u16 = u16::MAX;
-
-/// Content of a mailbox on the LUN.
-pub(crate) struct Mail {
-    from: (u16, u64),
-    ack: u64,
-    messages: Vec<(u64, Arc<[u8]>)>,
-}
-
-/// The state that a process keeps for another host.
-pub(crate) struct Peer {
-    incarnation: u64,
-    target: Option<usize>,
-    link: Link<u64>,
-}
-
-struct Conn {
-    ends: [(usize, u64); 2],
-    /// Slot and incarnation of both ends, as exchanged in the hello.
-    names: [(u16, u64); 2],
-    busy_until: [u64; 2],
-}
-
-/// All connections, and the pairs of hosts without a network path.
-#[derive(Default)]
-pub(crate) struct Net {
-    conns: BTreeMap<u64, Conn>,
-    next: u64,
-    cut: BTreeSet<(usize, usize)>,
-}
-
-impl Net {
-    pub(crate) fn cut(&mut self, a: usize, b: usize) {
-        self.cut.insert((a.min(b), a.max(b)));
-    }
-
-    /// Ends the cut of one pair, or of all pairs.
-    pub(crate) fn heal(&mut self, pair: Option<(usize, usize)>) {
-        match pair {
-            Some((a, b)) => drop(self.cut.remove(&(a.min(b), a.max(b)))),
-            None => self.cut.clear(),
-        }
-    }
-
-    fn is_cut(&self, a: usize, b: usize) -> bool {
-        self.cut.contains(&(a.min(b), a.max(b)))
-    }
-
-    /// All connections between two hosts.
-    pub(crate) fn between(&self, a: usize, b: usize) -> Vec<u64> {
-        let is = |c: &Conn| [c.ends[0].0, c.ends[1].0] == [a, b] || [c.ends[0].0, c.ends[1].0] == [b, a];
-        self.conns.iter().filter(|(_, c)| is(c)).map(|(id, _)| *id).collect()
-    }
-}
 
 fn upsert(p: &mut Process, slot: u16, incarnation: u64, now: u64) -> Vec<u64> {
     let older = p.peers.get(&slot).is_some_and(|old| old.incarnation < incarnation);

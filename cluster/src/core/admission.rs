@@ -1,0 +1,117 @@
+//! Admits hosts: decides on JOIN, ENTER and LEAVE, and which free slots can be used.
+//!
+//! Admission has two steps. A host with a heartbeat in a free slot gets the slot. Hosts that then write heartbeats as their
+//! new incarnation enter, all in one decision, because each ENTER is a new view. `discover.rs` is the side of the host that
+//! joins.
+
+use super::{Core, Phase};
+use crate::types::*;
+use luna_format::cluster::*;
+use luna_format::{Incarnation, Slot};
+
+/// ENTER of all `slots` (bit = slot). `first` is one of them.
+fn enter_decision(first: (Slot, Incarnation), slots: u64, by: Slot) -> Decision {
+    Decision { nonce: slots, ..Decision::new(DECIDE_ENTER, first.0, first.1, by) }
+}
+
+impl Core {
+    pub(super) fn decision_for_self(&self) -> Option<Decision> {
+        match (self.phase, self.me) {
+            (Phase::Claimed(s, _), _) if self.m.slot(s).state == SLOT_FREE => {
+                let mut d = Decision::new(DECIDE_JOIN, s, self.m.slot(s).incarnation + 1, s);
+                (d.host_id, d.nonce, d.name) = (self.cfg.host_id, self.cfg.nonce, text(&self.cfg.name));
+                Some(d)
+            }
+            (Phase::Member, Some((s, i))) if self.journal_clean && !self.m.has_journal_to_replay(s) => {
+                Some(Decision::new(DECIDE_LEAVE, s, i, s))
+            }
+            // No member is left to admit this host.
+            (Phase::Member, Some((s, i))) if !self.has_entered() && !self.leave_requested => {
+                let gone = |(s, _): (Slot, Incarnation)| self.monitor.suspicion(s, &self.cfg.timing).is_some();
+                self.m.in_state(&self.cfg.layout, SLOT_MEMBER).all(gone).then(|| enter_decision((s, i), 1 << s, s))
+            }
+            _ => None,
+        }
+    }
+
+    /// JOIN or ENTER of other hosts.
+    pub(super) fn admission_decision(&mut self) -> Option<Decision> {
+        if self.phase != Phase::Member || !self.is_acting() {
+            return None;
+        }
+        let by = self.register()?;
+        let layout = self.cfg.layout;
+        if let Some(d) = self.m.in_state(&layout, SLOT_FREE).find_map(|(s, i)| self.join_decision(s, i + 1, by)) {
+            return Some(d);
+        }
+        let beats = |(s, i): &(Slot, Incarnation)| {
+            let beat = self.monitor.beat_of(*s, *i).is_some_and(|b| b.state == BEAT_MEMBER);
+            beat && self.monitor.silent_ms(*s) < 2 * self.cfg.timing.beat_ms
+        };
+        let ready: Vec<(Slot, Incarnation)> = self.m.in_state(&layout, SLOT_JOINED).filter(beats).collect();
+        let Some(first) = ready.first().copied() else {
+            self.enter_delayed_since = None;
+            return None;
+        };
+        self.has_heard_all().then(|| enter_decision(first, ready.iter().fold(0, |all, (s, _)| all | 1 << s), by))
+    }
+
+    /// JOIN for the host whose heartbeat is in the free slot `s`, if there is one. A message is not enough: any host
+    /// that can read the LUN could send it, and the slot would stay in use until it is evicted and fenced.
+    ///
+    /// A host that joins uses only the front. If that has moved since it read the map, it reads the map again.
+    fn join_decision(&self, s: Slot, incarnation: Incarnation, by: Slot) -> Option<Decision> {
+        let seen = self.monitor.get(s).filter(|seen| seen.has_changed && self.monitor.silent_ms(s) < 2 * self.cfg.timing.beat_ms)?;
+        let b = seen.beat.as_ref().filter(|b| b.state == BEAT_JOINING && WireVersions::of(b).meets(self.cfg.wire))?;
+        if u64::from(b.map) < self.m.record.map.front {
+            return None;
+        }
+        let (name, nonce) = (beat_name(b), b.nonce);
+        let twice = |(s, i): (Slot, Incarnation)| {
+            let known = self.names.get(&s).is_some_and(|n| n.0 == i && n.1 == name);
+            known || self.m.slot(s).nonce == nonce || self.monitor.beat_of(s, i).is_some_and(|b| beat_name(b) == name)
+        };
+        if self.m.owners(&self.cfg.layout).any(twice) {
+            return None;
+        }
+        Some(Decision { host_id: b.host_id, nonce, name: b.name, ..Decision::new(DECIDE_JOIN, s, incarnation, by) })
+    }
+
+    /// Whether all members were heard of recently. In a new view no lock is granted before each member has confirmed
+    /// it, so one stopped member would block all hosts. It returns or is evicted within L; after that time new hosts no
+    /// longer wait.
+    fn has_heard_all(&mut self) -> bool {
+        let t = self.cfg.timing;
+        // A member without the LUN, but with a connection, receives the new view over the connection.
+        let heard =
+            |(s, _): (Slot, Incarnation)| self.monitor.owner_silent_ms(s) < 2 * t.beat_ms + t.beat_ms / 2 || self.monitor.is_cut_off(s, &t);
+        if self.m.in_state(&self.cfg.layout, SLOT_MEMBER).filter(|x| Some(*x) != self.me).all(heard) {
+            self.enter_delayed_since = None;
+            return true;
+        }
+        self.now >= *self.enter_delayed_since.get_or_insert(self.now) + t.lease_ms
+    }
+
+    /// Whether a free slot can be used: it has no live claim of another host, and its last owner has finished. A claim
+    /// may be left over from a host that was admitted in another slot. It must not block the slot for W; otherwise,
+    /// with as many hosts as slots, the last hosts would wait. Once a process writes heartbeats as a member, it has no
+    /// write to a claimed register in flight, and sends no more.
+    pub(super) fn is_available(&self, s: Slot) -> bool {
+        let left_behind = self.monitor.beat(s).is_some_and(|b| self.monitor.has_joined(b.nonce));
+        (left_behind || !self.has_live_claim(s)) && !self.is_being_left(s)
+    }
+
+    /// Whether the slot's last owner has left, but may still have a write of its register in flight. (Another host can
+    /// complete its LEAVE.) It ends this state with a free heartbeat block, or by silence for W.
+    fn is_being_left(&self, s: Slot) -> bool {
+        let x = self.m.slot(s);
+        let left = x.state == SLOT_FREE && x.died_epoch > 0 && self.monitor.beat_of(s, x.incarnation).is_some();
+        left && self.monitor.silent_ms(s) < self.wait_ms(s)
+    }
+
+    /// Whether another host has a claim on the slot that is not older than W.
+    pub(super) fn has_live_claim(&self, s: Slot) -> bool {
+        let claim = self.monitor.beat(s).filter(|b| b.state == BEAT_JOINING && b.nonce != self.cfg.nonce);
+        claim.is_some() && self.monitor.silent_ms(s) < self.wait_ms(s)
+    }
+}

@@ -1,0 +1,50 @@
+//! The decisions that change no member: settings of the volume, its maps, and events for the administrator.
+
+use super::Core;
+use crate::types::*;
+use luna_format::cluster::*;
+use luna_format::{Incarnation, Slot};
+
+/// The record of an event of the host `me`.
+fn event_record(event: &Event, me: (Slot, Incarnation)) -> Decision {
+    let (name, text) = (text(&event.subject), text(event.line));
+    Decision { method: event.kind, nonce: event.value, name, text, ..Decision::new(DECIDE_NOTHING, me.0, me.1, me.0) }
+}
+
+impl Core {
+    /// The setting that this host wants to change.
+    pub(super) fn setting_decision(&mut self) -> Option<Decision> {
+        if let (Some((key, value)), Some((s, i))) = (self.wanted_setting, self.me) {
+            let d = Decision { name: text(key), nonce: u64::from(value), method: TELLS_GROWTH, ..Decision::new(DECIDE_SETTING, s, i, s) };
+            if self.m.record.settings.get(key) != Some(value) && self.m.fits(&self.cfg.layout, &d) {
+                return Some(d);
+            }
+            self.wanted_setting = None;
+        }
+        None
+    }
+
+    /// The map that this host wants to make valid, when all members use the present one.
+    pub(super) fn map_decision(&mut self) -> Option<Decision> {
+        if let Some(d) = self.wanted_map {
+            let known = self.m.record.map;
+            if d.nonce <= known.version || known.last_evict > d.incarnation {
+                self.wanted_map = None;
+            } else if let Some((s, _)) = self.me.filter(|_| self.members_with_old_map().is_empty()) {
+                return Some(Decision { slot: s, by: s, ..d });
+            }
+        }
+        None
+    }
+
+    /// The oldest event that is not in the log yet.
+    pub(super) fn event_decision(&mut self) -> Option<Decision> {
+        while self.events.front().is_some_and(|event| self.notes.is_known(event)) {
+            self.events.pop_front();
+        }
+        if let (Some(event), Some(me)) = (self.events.front().filter(|_| self.now >= self.events_from), self.me) {
+            return Some(event_record(event, me));
+        }
+        None
+    }
+}

@@ -1,0 +1,137 @@
+//! Starts the file system of a member: journal, lock cache, volume, the threads in the background, FUSE and the control socket.
+
+use super::threads::spawn;
+use crate::control::Control;
+use crate::error::NodeError;
+use crate::host::{RouterInput, now_ms};
+use crate::mail::Mail;
+use crate::options::MountOptions;
+use crate::site::{MountState, RunningFs};
+use crossbeam_channel::unbounded;
+use luna_cluster as cluster;
+use luna_dlm::{LockCache, PosixClient};
+use luna_format::{BlockNo, Incarnation, Slot, VolumeId};
+use luna_fs::fuse::{FuseMount, FuseOptions};
+use luna_fs::mount::Fs;
+use luna_fs::volume::reaper::Reaper;
+use luna_fs::{Volume, VolumeConfig};
+use luna_journal::Journal;
+use luna_lun::span::Span;
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// How long a mount waits until all group headers are read, so that statfs is right from the first call. Not longer, because the lock of a
+/// group may belong to a failed host.
+const FIRST_READ: Duration = Duration::from_secs(1);
+
+/// Opens the journal, starts the file system and mounts it. This host must be a member.
+pub(super) fn start_fs(
+    mount: &Arc<MountState>,
+    data: &Arc<Span>,
+    beats: &Arc<Span>,
+    slot: Slot,
+    incarnation: Incarnation,
+) -> Result<(FuseMount, Control), NodeError> {
+    let lun = data.as_lun();
+    let locks = LockCache::new(Arc::clone(&mount.host) as _);
+    let posix = PosixClient::new(slot, Arc::clone(&mount.host) as _);
+    mount.host.set_locks(Arc::clone(&locks), Arc::clone(&posix));
+    // read the superblock after joining: from now on a growing volume waits for this host, so this version is not outdated
+    let (id, version, sb) = luna_fsck::superblock::newest_superblock_to_write(&*lun.disk)?;
+    mount.shape.store(u32::try_from(version).unwrap_or(u32::MAX), Ordering::Release);
+    provide_space(mount, beats, (id, sb.journal_region(slot), slot));
+    let journal = Journal::open(Arc::clone(&lun.disk), id, sb.journal_region(slot), slot, incarnation)?;
+    let epoch = mount.host.inspect(|c, _, _| c.epoch());
+    let discard = mount.options.discard;
+    let volume =
+        Volume::new(VolumeConfig { sb, id, slot, epoch, disk: lun.disk, queue: lun.queue, journal, locks: Arc::clone(&locks), discard });
+    volume.provide_space();
+    if let Some(map) = data.map() {
+        crate::map::count_gone(&volume, &map);
+    }
+    let reaper = Reaper::start(Arc::clone(&volume)).map_err(NodeError::system("cannot start a thread"))?;
+    let wake = Arc::clone(&reaper);
+    let fs = Fs::new(Arc::clone(&volume), Arc::clone(&posix), Arc::new(move |ino| wake.wake(ino)));
+    ask_the_cluster(&fs, mount);
+    if mount.options.write_through {
+        fs.write_through();
+    }
+    if mount.options.dirsync {
+        fs.sync_names();
+    }
+    locks.set_hooks(fs.hooks());
+    let host = Arc::clone(&mount.host);
+    volume.on_withdraw(Box::new(move |reason| {
+        host.queue(RouterInput::Cluster(cluster::Input::Withdraw { reason: reason.to_owned() }));
+        host.wake();
+    }));
+    let running = RunningFs { volume: Arc::clone(&volume), fs: Arc::clone(&fs), reaper: Arc::clone(&reaper), posix };
+    let _ = mount.running.set(running);
+    let s = Arc::clone(mount);
+    spawn("luna-size", move || crate::grow::follow_size(&s))?;
+    let s = Arc::clone(mount);
+    spawn("luna-map", move || crate::map::follow(&s))?;
+    let s = Arc::clone(mount);
+    spawn("luna-mover", move || crate::mover::go_on(&s))?;
+    mount.takeovers.use_reaper(move |slot| reaper.sweep(slot));
+    let mail = Mail::new(Arc::clone(beats) as _, sb, id, (slot, incarnation), Arc::clone(&mount.peers), Arc::clone(&mount.host));
+    let s = Arc::clone(mount);
+    spawn("luna-mail", move || mail.run(&s.stop))?;
+    let s = Arc::clone(mount);
+    spawn("luna-activity", move || crate::activity::run(&s))?;
+    let s = Arc::clone(mount);
+    let (read_tx, read_rx) = unbounded();
+    spawn("luna-space", move || crate::space::run(&s, &read_tx))?;
+    let _ = read_rx.recv_timeout(FIRST_READ);
+    let o = &mount.options;
+    let fuse = luna_fs::fuse::mount(&fs, &o.dir, &fuse_options(o)).map_err(NodeError::system("cannot mount through FUSE"))?;
+    let s = Arc::clone(mount);
+    let control = Control::start(fuse.device(), Arc::new(move |line: &str, client: &UnixStream| crate::status::answer(&s, line, client)));
+    let control = control.map_err(NodeError::system("cannot open the control socket in /run/luna"))?;
+    Ok((fuse, control))
+}
+
+fn fuse_options(o: &MountOptions) -> FuseOptions {
+    FuseOptions {
+        suid: !o.nosuid,
+        dev: !o.nodev,
+        exec: !o.noexec,
+        follow: !o.nosymfollow,
+        read_only: o.read_only,
+        source: o.source.clone(),
+        ..FuseOptions::default()
+    }
+}
+
+/// Gives the journal of this host its space on a thin LUN, if it has none yet. It is used without that if the LUN is full already.
+fn provide_space(mount: &MountState, beats: &Arc<Span>, (id, region, slot): (VolumeId, (BlockNo, u64), Slot)) {
+    let gate = mount.host.gate();
+    if gate.wait_until_open().is_err() {
+        return;
+    }
+    // the disk for heartbeats does not wait for space
+    let (disk, begun) = (gate.guard_at_once(Arc::clone(beats) as _), now_ms());
+    match luna_journal::provide_space(&*disk, id, region, slot) {
+        Ok(false) => {}
+        Ok(true) => tracing::info!(ms = now_ms() - begun, "the journal of this slot has its space on the LUN now"),
+        Err(error) => {
+            tracing::warn!(%error, "the journal has no space of its own on the LUN; when the LUN is full, all changes of this host wait")
+        }
+    }
+}
+
+/// Tells the file system what the cluster knows: its level, and which hosts have failed.
+fn ask_the_cluster(fs: &Fs, mount: &MountState) {
+    let host = Arc::downgrade(&mount.host);
+    let level = move || host.upgrade().map_or(0, |host| host.inspect(|c, _, _| c.settings().level));
+    let _ = fs.feature_level.set(Box::new(level));
+    fs.follow_level();
+    let host = Arc::downgrade(&mount.host);
+    let failed = |view: Option<&cluster::View>| view.is_some_and(|v| !v.dead.is_empty());
+    let is_disturbed = move || host.upgrade().is_some_and(|h| !h.gate().is_open() || h.inspect(|_, _, view| failed(view)));
+    let _ = fs.is_disturbed.set(Box::new(is_disturbed));
+    let host = Arc::downgrade(&mount.host);
+    let _ = fs.volume.newest_failure.set(Box::new(move || host.upgrade().map_or(0, |host| host.newest_failure())));
+}

@@ -1,0 +1,217 @@
+//! Makes this host a member: starts the membership core with its threads, waits for JOIN, and opens the LUN under the client name of the
+//! slot.
+
+use super::notices::{JoinResult, manage};
+use super::threads::{TICK, spawn};
+use crate::activity::Activity;
+use crate::attach::ClusterContext;
+use crate::departure::Departure;
+use crate::disks::AttachedDisks;
+use crate::error::NodeError;
+use crate::fence::{FenceCapability, Fencer};
+use crate::first_map::Questions;
+use crate::host::{DiskJob, Host, Notice, RouterInput, now_ms};
+use crate::luns::HeldLuns;
+use crate::network;
+use crate::noise::Keys;
+use crate::options::{self, MountOptions};
+use crate::peers::Peers;
+use crate::shell::{self, ClusterDisk};
+use crate::site::MountState;
+use crate::takeover::Takeovers;
+use crossbeam_channel::{Receiver, unbounded};
+use luna_cluster as cluster;
+use luna_format::cluster::{FENCE_LEASE, FENCE_WATCHDOG, Settings};
+use luna_format::superblock::Superblock;
+use luna_format::{Incarnation, Slot, VolumeId};
+use luna_lun::span::Span;
+use parking_lot::Mutex;
+use std::net::TcpListener;
+use std::sync::atomic::{AtomicBool, AtomicU32};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+/// How long the first mount of a volume waits until its feature level is stored.
+const LEVEL_MS: u64 = 2000;
+/// Time limit for joining, in addition to twice the time W.
+const JOIN_SLACK: Duration = Duration::from_secs(60);
+/// If joining takes longer, the user is told why.
+const REPORT_AFTER: Duration = Duration::from_secs(2);
+
+type Started = (Arc<MountState>, Receiver<JoinResult>, Receiver<()>);
+
+/// Starts the membership core, the router and their threads, and requests to join.
+pub(super) fn start_cluster(
+    options: MountOptions,
+    (volume_id, sb, nonce): (VolumeId, Superblock, u64),
+    unnamed: Arc<Span>,
+    listener: TcpListener,
+    luns: &Arc<HeldLuns>,
+) -> Result<Started, NodeError> {
+    let addresses = options::announced(&listener).map_err(NodeError::system("cannot find the addresses of this host"))?;
+    let keys = Keys::new(volume_id, &sb.link_secret).map_err(NodeError::system("cannot generate encryption keys"))?;
+    let config = cluster::Config {
+        layout: cluster::ClusterLayout::of(volume_id, &sb),
+        timing: options.timing,
+        name: options.name.clone(),
+        host_id: options::host_id(&options.name),
+        nonce,
+        addresses,
+        link_key: *keys.public(),
+        wire: crate::wire::WIRE,
+        level: luna_format::cluster::FEATURE_LEVEL,
+        map: unnamed.map().map_or(0, |map| map.version),
+    };
+    let ((disk_tx, disk_rx), (notice_tx, notice_rx)) = (unbounded(), unbounded());
+    let host = Host::new(cluster::Core::new(config, fastrand::u64(..)), disk_tx, notice_tx);
+    let peers = Peers::new(keys, Arc::clone(&host) as _);
+    host.set_peers(Arc::clone(&peers));
+    network::start(&peers, listener).map_err(NodeError::system("cannot listen for other hosts"))?;
+    let at = ClusterContext { layout: cluster::ClusterLayout::of(volume_id, &sb), nonce };
+    let cluster_disk = ClusterDisk::new(unnamed, &sb);
+    luns.start_watchers(&host, &cluster_disk, at).map_err(NodeError::system("cannot start a thread"))?;
+    let fencer = fencer(&host, luns, &options);
+    let mount = Arc::new(MountState {
+        volume_id,
+        sb,
+        host: Arc::clone(&host),
+        peers,
+        member_id: OnceLock::new(),
+        takeovers: Takeovers::new(fencer.clone(), Arc::clone(&cluster_disk), (volume_id, sb)),
+        fencer,
+        cluster_disk,
+        reservation: luns.first().and_then(|lun| lun.attachment.reservation.clone()),
+        disks: AttachedDisks::new(luns.first().and_then(|lun| lun.attachment.claim.clone())),
+        luns: Arc::clone(luns),
+        data: OnceLock::new(),
+        shape: AtomicU32::new(0),
+        known_size: Mutex::default(),
+        growing: Mutex::default(),
+        trimming: Mutex::default(),
+        questions: Questions::default(),
+        progress: Mutex::default(),
+        copying: Mutex::default(),
+        context: at,
+        label: crate::label::KnownLabel::default(),
+        activity: Activity::default(),
+        running: OnceLock::new(),
+        stop: AtomicBool::new(false),
+        departure: Departure::default(),
+        options,
+    });
+    let (joined, left) = start_threads(&mount, disk_rx, notice_rx)?;
+    host.post(RouterInput::Cluster(cluster::Input::TimeOfDay(crate::activity::unix_ms())));
+    host.post(RouterInput::Cluster(cluster::Input::Start));
+    Ok((mount, joined, left))
+}
+
+fn fencer(host: &Arc<Host>, luns: &Arc<HeldLuns>, options: &MountOptions) -> Fencer {
+    Fencer {
+        host: Arc::clone(host),
+        target: Arc::clone(luns) as _,
+        timing: options.timing,
+        program: options.fence_cmd.clone(),
+        is_shared_disk: luns.has_shared_disk(),
+        claims_disks: luns.claims_disks(),
+        capability: Arc::default(),
+        doubt: Arc::default(),
+        results: Arc::default(),
+    }
+}
+
+/// Starts the threads that execute the outputs of the router.
+fn start_threads(
+    mount: &Arc<MountState>,
+    jobs: Receiver<DiskJob>,
+    notices: Receiver<Notice>,
+) -> Result<(Receiver<JoinResult>, Receiver<()>), NodeError> {
+    let (joined_tx, joined_rx) = unbounded();
+    let (left_tx, left_rx) = unbounded();
+    let (host, cluster_disk) = (&mount.host, &mount.cluster_disk);
+    for _ in 0..shell::LANES {
+        let (h, disk, jobs) = (Arc::clone(host), Arc::clone(cluster_disk), jobs.clone());
+        spawn("luna-beats", move || shell::serve_disk(&h, &disk, &jobs))?;
+    }
+    let s = Arc::clone(mount);
+    spawn("luna-manager", move || manage(&s, &notices, &joined_tx, &left_tx))?;
+    let h = Arc::clone(host);
+    spawn("luna-router", move || h.run(TICK))?;
+    Ok((joined_rx, left_rx))
+}
+
+/// Waits until this host has joined.
+pub(super) fn join(mount: &MountState, joined: &Receiver<JoinResult>, settings: &Settings) -> Result<(Slot, Incarnation), NodeError> {
+    let timing = mount.options.timing.with(settings);
+    let (wait_ms, away_ms) = (timing.wait_ms(), timing.wait_ms().max(timing.away_ms));
+    let timeout = Duration::from_millis(wait_ms + away_ms) + JOIN_SLACK;
+    let early = joined.recv_timeout(REPORT_AFTER);
+    if early.is_err() {
+        let (hosts, cut_off) = mount.host.inspect(|c, _, _| (c.silent(), c.cut_off()));
+        let seconds = |ms: u64| ms.div_ceil(1000);
+        if !cut_off.is_empty() {
+            let (names, seconds) = (cut_off.join(", "), seconds(away_ms));
+            (mount.options.report)(&format!("{names} still runs, but does not reach the LUN; waiting up to {seconds} s for its paths"));
+        } else if !hosts.is_empty() {
+            let (names, seconds) = (hosts.join(", "), seconds(wait_ms));
+            (mount.options.report)(&format!("{names} did not unmount; waiting up to {seconds} s, until they can write no more"));
+        }
+    }
+    match early.or_else(|_| joined.recv_timeout(timeout)) {
+        Ok(JoinResult::Joined(slot, incarnation)) => {
+            let _ = mount.member_id.set((slot, incarnation));
+            Ok((slot, incarnation))
+        }
+        Ok(JoinResult::Refused(reason)) => Err(NodeError::Refused(reason)),
+        Err(_) => Err(NodeError::JoinTimeout(timeout.as_secs())),
+    }
+}
+
+/// After JOIN: opens new connections with the client name of this slot and incarnation, so that the target can fence this host. Returns the
+/// volume for the file system (with the lease gate) and for the cluster's blocks (without).
+pub(super) fn reconnect_with_name(
+    mount: &MountState,
+    unnamed: &Arc<Span>,
+    member_id: (Slot, Incarnation),
+) -> Result<(Arc<Span>, Arc<Span>), NodeError> {
+    let (options, gate) = (&mount.options, mount.host.gate());
+    let map = crate::map::current(mount, unnamed)?;
+    let data = mount.luns.span(map.as_ref(), &mut |lun| lun.open(options, member_id, Some(Arc::clone(gate))))?;
+    let beats = mount.luns.span(map.as_ref(), &mut |lun| lun.open(options, member_id, None))?;
+    mount.cluster_disk.change(Arc::clone(&beats));
+    mount.takeovers.use_named_disk(Arc::clone(&data) as _);
+    let _ = mount.data.set(Arc::clone(&data));
+    mount.announce(|known| known.map = map.map_or(0, |map| map.version as u32));
+    // a replay that started before JOIN still uses the unnamed connection, over which the target could not fence this host
+    mount.cluster_disk.wait_for_replays();
+    if matches!(mount.fencer.self_test(member_id.0, member_id.1), FenceCapability::Reservation | FenceCapability::Target) {
+        mount.host.post(RouterInput::Cluster(cluster::Input::NamedAtTarget));
+    }
+    Ok((data, beats))
+}
+
+/// Makes the mount option `fence=` a setting of the volume, if the disk has no reservations.
+pub(super) fn store_fence_setting(mount: &MountState, settings: &Settings) {
+    let o = &mount.options;
+    let value = if o.fence_watchdog { FENCE_WATCHDOG } else { FENCE_LEASE };
+    if (o.fence_watchdog || o.fence_lease) && mount.fencer.is_shared_disk && mount.reservation.is_none() && settings.fence != value {
+        mount.host.post(RouterInput::Cluster(cluster::Input::Set { key: "fence", value }));
+    }
+}
+
+/// The first host of a new volume allows all features that it supports. If another host joins at the same time, the volume may stay at a lower
+/// level, until `luna tune` raises it.
+pub(super) fn use_newest_level(mount: &MountState) {
+    let value = luna_format::cluster::FEATURE_LEVEL;
+    if mount.host.inspect(|c, _, _| c.member_reports()).iter().any(|(.., level)| *level < value) {
+        return;
+    }
+    mount.host.post(RouterInput::Cluster(cluster::Input::Set { key: "level", value }));
+    let begun = now_ms();
+    // a script may make a snapshot next
+    while mount.host.inspect(|c, _, _| c.settings().level) < value && now_ms() < begun + LEVEL_MS {
+        std::thread::sleep(Duration::from_millis(2));
+    }
+    if let Some(fs) = mount.fs() {
+        fs.follow_level();
+    }
+}

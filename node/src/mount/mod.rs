@@ -1,0 +1,183 @@
+//! Mounts and unmounts a volume: starts and stops all parts of a host in the right order.
+//!
+//! Mounting: open the LUN, read the superblock, listen for other hosts, join the cluster (this may include the recovery of failed hosts),
+//! open the LUN again under the client name of this slot, test fencing, open the journal, start the file system, mount through FUSE.
+//! Unmounting is the reverse. The journal is closed clean before the LEAVE record is written.
+//!
+//! This file has the order. The steps are in `join`, `file_system` and `leave`; `notices` executes what the router reports meanwhile.
+//!
+//! Invariants: before this host is a member, it writes only heartbeats, registers, records and replays. It does not mount a volume that is
+//! being repaired: it checks the repair mark before it joins, and again when its own heartbeat is on the LUN, so that it or the repair
+//! sees the other.
+
+mod file_system;
+mod join;
+mod leave;
+mod notices;
+mod threads;
+
+use crate::attach::{self, ClusterContext};
+use crate::control::Control;
+use crate::disks;
+use crate::error::NodeError;
+use crate::host::now_ms;
+use crate::luns::{self, HeldLuns, ReleaseOnDrop};
+use crate::options::{self, MountOptions};
+use crate::site::MountState;
+use crossbeam_channel::Receiver;
+use file_system::start_fs;
+use join::{join, reconnect_with_name, start_cluster, store_fence_setting, use_newest_level};
+use leave::{leave, limit_unmount_time, stop_watchdog_when_idle};
+use luna_cluster as cluster;
+use luna_format::superblock::COMPAT_NEWEST_LEVEL;
+use luna_format::{BLOCK_U64, Incarnation, Slot, VolumeId};
+use luna_fs::fuse::FuseMount;
+use luna_lun::{Disk, LunSpec, OpenOptions, Reminder};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use threads::{spawn, stop_threads};
+
+/// How often the LUNs of the volume may change while this host joins.
+const MAP_CHANGES: u32 = 100;
+/// Time for the paths of a SAN to fail over. The usual time-outs of the kernel are up to one minute.
+const FAILOVER: Duration = Duration::from_secs(75);
+
+/// A mounted volume. Dropping it does not unmount; call [`Self::wait`].
+pub struct MountedHost {
+    mount: Arc<MountState>,
+    fuse: Arc<FuseMount>,
+    left: Receiver<()>,
+    control: Control,
+    luns: ReleaseOnDrop,
+}
+
+/// Mounts a volume. Returns when the directory is usable.
+pub fn mount(mut options: MountOptions) -> Result<MountedHost, NodeError> {
+    if let LunSpec::Path(path) = &mut options.lun {
+        // The LUN is opened several times from here on. udev may let a symbolic link lead to a copy of it meanwhile.
+        *path = path.canonicalize().map_err(NodeError::system("cannot find the LUN"))?;
+    }
+    for _ in 0..MAP_CHANGES {
+        match mount_once(options.clone()) {
+            Err(NodeError::Refused(reason)) if reason == cluster::MAP_CHANGED => {}
+            result => return result,
+        }
+    }
+    Err(NodeError::Refused(cluster::MAP_CHANGED.into()))
+}
+
+fn mount_once(mut options: MountOptions) -> Result<MountedHost, NodeError> {
+    let (report, name) = (options.report, options.source.clone());
+    let reminder = Reminder::new(move || report(&format!("waiting for {name}: no reply; check its paths")));
+    let volume = luns::find(&options)?;
+    let first = volume.span(&mut |_, spec| luns::open(&options, spec, OpenOptions::default()))?;
+    let (volume_id, sb) = luna_fsck::superblock::read_superblock_to_write(&*first)?;
+    let found = attach::scan_members(&*first, volume_id, &sb, &options.name)?;
+    drop(reminder);
+    let nonce = fastrand::u64(1..);
+    let at = ClusterContext { layout: cluster::ClusterLayout::of(volume_id, &sb), nonce };
+    let held = ReleaseOnDrop(HeldLuns::take(&options, (&volume, sb.lun_id), (&*first, &found), at)?);
+    if held.0.has_reservation() {
+        options.timing.away_ms = FAILOVER.as_millis() as u64;
+    }
+    let unnamed = held.0.span(volume.map.as_ref(), &mut |lun| lun.open_unnamed(&options))?;
+    reject_if_under_repair(&options, &*unnamed)?;
+    let (want, have) = (sb.total_blocks * BLOCK_U64, unnamed.geometry().size_bytes);
+    if want > have {
+        return Err(NodeError::TooSmall { want, have });
+    }
+    let listener = options::listen(options.listen).map_err(NodeError::system("cannot listen for other hosts (--listen)"))?;
+    let (mount, joined, left) = start_cluster(options, (volume_id, sb, nonce), Arc::clone(&unnamed), listener, &held.0)?;
+    let (slot, incarnation) = match join(&mount, &joined, &found.settings) {
+        Ok(member_id) => member_id,
+        Err(e) => {
+            stop_threads(&mount);
+            stop_watchdog_when_idle(&mount);
+            return Err(e);
+        }
+    };
+    // check again: this host's heartbeat and JOIN are on the LUN now, so either a repair sees them, or this host sees its mark
+    let started = reject_if_under_repair(&mount.options, &*unnamed)
+        .and_then(|()| reject_if_replaced(&*unnamed, mount.volume_id))
+        .and_then(|()| reconnect_with_name(&mount, &unnamed, (slot, incarnation)))
+        .and_then(|(data, beats)| start_fs(&mount, &data, &beats, slot, incarnation));
+    match started {
+        Ok((fuse, control)) => {
+            store_fence_setting(&mount, &found.settings);
+            if found.is_new && sb.compat & COMPAT_NEWEST_LEVEL != 0 {
+                use_newest_level(&mount);
+            }
+            Ok(MountedHost { mount, fuse: Arc::new(fuse), left, control, luns: held })
+        }
+        Err(e) => {
+            let _ = leave(&mount, &left);
+            stop_threads(&mount);
+            mount.fencer.target.leave(slot, incarnation);
+            stop_watchdog_when_idle(&mount);
+            Err(e)
+        }
+    }
+}
+
+fn reject_if_under_repair(o: &MountOptions, disk: &dyn Disk) -> Result<(), NodeError> {
+    if luna_fsck::repair::mark::is_marked(disk)? {
+        return Err(NodeError::UnderRepair { lun: o.source.clone() });
+    }
+    Ok(())
+}
+
+/// `luna mkfs`, or another volume, may have taken the LUN since this host has read what is on it.
+fn reject_if_replaced(disk: &dyn Disk, volume: VolumeId) -> Result<(), NodeError> {
+    let is_same = luna_fsck::superblock::read_superblock(disk)?.0 == volume;
+    if is_same { Ok(()) } else { Err(NodeError::Refused("another volume was made on this LUN at this moment; mount it again".into())) }
+}
+
+impl MountedHost {
+    /// Waits until the directory is unmounted, then leaves the cluster.
+    pub fn wait(self) -> Result<(), NodeError> {
+        let Self { mount, fuse, left, control, luns: _luns } = self;
+        let done = Arc::new(AtomicBool::new(false));
+        let (s, f, over) = (Arc::clone(&mount), Arc::clone(&fuse), Arc::clone(&done));
+        spawn("luna-patience", move || limit_unmount_time(&s, &f, &over))?;
+        // Whatever ended the session: what this host has in memory must still reach the LUN.
+        let ended = fuse.join().map_err(NodeError::system("a FUSE thread failed"));
+        // another mount may have its device number from here on
+        drop(control);
+        let started = now_ms();
+        disks::end_all(&mount);
+        if let Some(r) = mount.running.get()
+            && let Err(e) = r.fs.shutdown()
+        {
+            tracing::error!(error = %e, "write-back failed during unmount");
+        }
+        mount.departure.tell(leave(&mount, &left), mount.fs().map_or(0, |fs| fs.lost_bytes()));
+        done.store(true, Ordering::Release);
+        stop_threads(&mount);
+        // another copy of this host would lose its connections
+        let is_copied = mount.host.inspect(|c, _, _| c.is_copied());
+        if let Some((slot, incarnation)) = mount.member_id.get().filter(|_| !is_copied) {
+            mount.fencer.target.leave(*slot, *incarnation);
+        }
+        stop_watchdog_when_idle(&mount);
+        // after 'umount -f' of a volume in use, it is still there
+        fuse.end();
+        tracing::info!(ms = now_ms() - started, "left the volume");
+        ended
+    }
+
+    /// The file system, to unmount it.
+    pub fn file_system(&self) -> Arc<FuseMount> {
+        Arc::clone(&self.fuse)
+    }
+
+    /// The LUN, without symbolic links.
+    pub fn lun(&self) -> &LunSpec {
+        &self.mount.options.lun
+    }
+
+    /// Slot and incarnation of this host.
+    pub fn member_id(&self) -> Option<(Slot, Incarnation)> {
+        self.mount.member_id.get().copied()
+    }
+}

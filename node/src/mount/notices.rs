@@ -1,0 +1,85 @@
+//! The manager thread: executes the notices of the router, one after the other.
+//!
+//! The orders of a takeover wait in the same queue as the other notices, so that none overtakes a new epoch or the eviction of this host.
+
+use super::threads::{TICK, spawn};
+use crate::host::{Notice, RouterInput, now_ms};
+use crate::site::MountState;
+use crate::{first_map, takeover};
+use crossbeam_channel::{Receiver, Sender};
+use luna_cluster as cluster;
+use luna_format::{Incarnation, Slot};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+pub(super) enum JoinResult {
+    Joined(Slot, Incarnation),
+    Refused(String),
+}
+
+/// The manager thread: executes the notices of the router.
+pub(super) fn manage(mount: &Arc<MountState>, notices: &Receiver<Notice>, joined: &Sender<JoinResult>, left: &Sender<()>) {
+    for n in notices {
+        match n {
+            Notice::Joined(slot, incarnation) => drop(joined.send(JoinResult::Joined(slot, incarnation))),
+            Notice::Refused(reason) => drop(joined.send(JoinResult::Refused(reason))),
+            Notice::Left => drop(left.send(())),
+            Notice::Takeover(order) => takeover::perform(&mount.takeovers, order),
+            Notice::Space(news) => {
+                if let Some(v) = mount.volume() {
+                    luna_fs::volume::apply_news(v, &news);
+                }
+            }
+            Notice::Activity(slot, incarnation, news) => {
+                if !first_map::receive(mount, slot, &news) {
+                    mount.activity.receive((slot, incarnation), &news);
+                }
+            }
+            Notice::Epoch(epoch) => {
+                if let Some(v) = mount.volume() {
+                    v.epoch.store(epoch, Ordering::Relaxed);
+                }
+            }
+            Notice::Evicted(reason) => {
+                tracing::error!(reason, "this host was evicted from the volume; unmount and mount again");
+                mount.peers.stop();
+                if let Some(r) = mount.running.get() {
+                    r.volume.withdraw(&reason);
+                    r.posix.withdraw();
+                    let fs = Arc::clone(&r.fs);
+                    let _ = spawn("luna-drop-pages", move || fs.drop_pages());
+                }
+                announce_drained(mount);
+                let _ = joined.send(JoinResult::Refused(reason));
+                let _ = left.send(());
+            }
+        }
+    }
+}
+
+/// After an eviction: announces in the last heartbeat that no request of this host is in flight. Then the other hosts need not wait until
+/// its lease has expired. The lease gate is closed, so no new requests are sent. If it is not certain that all requests have completed,
+/// nothing is announced.
+fn announce_drained(mount: &Arc<MountState>) {
+    let s = Arc::clone(mount);
+    let _ = spawn("luna-drain", move || {
+        // only within this time: later the slot, and so its heartbeat block, may belong to another host
+        let until = now_ms() + s.options.timing.pause_ms;
+        while let Some(r) = s.running.get().filter(|_| now_ms() < until && !s.stop.load(Ordering::Acquire)) {
+            // check the core before the disks: a core that is quiet after the eviction sends no more requests
+            let is_quiet = s.host.inspect(|c, _, _| c.is_quiet());
+            let disks = [
+                s.cluster_disk.is_drained(),
+                r.volume.disk.is_drained(),
+                r.volume.queue.is_drained(),
+                !s.disks.may_write(),
+                s.copies_are_over(),
+            ];
+            if is_quiet && disks == [true; 5] {
+                tracing::info!("no request of this host is in flight; telling the other hosts");
+                return s.host.post(RouterInput::Cluster(cluster::Input::Drained));
+            }
+            std::thread::sleep(TICK);
+        }
+    });
+}

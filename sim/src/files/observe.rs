@@ -1,0 +1,119 @@
+//! Passes the reports of the jobs to the oracle and the checkers, as far as the state of their host lets them count.
+
+use super::oracle::names::{Got, Names, Op};
+use super::report::JobReport;
+use crate::check::HostId;
+use crate::world::World;
+use crate::world::event::Fallible;
+
+impl World {
+    /// Handles a report of a job on host `i`.
+    pub(crate) fn fs_report(&mut self, i: usize, h: JobReport) -> Fallible {
+        let who = self.hosts[i].identity().unwrap_or_default();
+        if self.setup.talk {
+            eprintln!("{:>7} host {i} {who:?}: {h:?}", self.now);
+        }
+        let (fenced, member) = (self.check.members.is_fenced(who), self.check.members.is_member(who));
+        let Some(f) = &mut self.fs else { return Ok(()) };
+        match h {
+            JobReport::Input(input) => return self.input(i, *input),
+            JobReport::Withdrawn(why) => return self.fs_withdrawn(i, who, why),
+            JobReport::Mounted(fs) => return self.fs_mounted(i, fs),
+            JobReport::Found(whose, last) => {
+                f.stats.replays += 1;
+                return f.oracle.found(whose, last);
+            }
+            JobReport::Walked => f.walked = true,
+            JobReport::Copied(n) => f.stats.copies += n,
+            _ if fenced => {}
+            JobReport::Failed(why) => return self.fs_failed(i, who, &why),
+            JobReport::Name(seq, op, got) => {
+                self.fs_note_inodes(i, &op, &got);
+                let Some(f) = &mut self.fs else { return Ok(()) };
+                if member || !Names::is_read(&op) {
+                    return f.oracle.name(who, seq, op, got);
+                }
+            }
+            JobReport::Size(ino, size) => {
+                if let Some(generation) = f.oracle.names.generation(ino).filter(|_| member) {
+                    return f.oracle.data.may_have_size((ino, generation), size);
+                }
+            }
+            JobReport::FreezeBegins => drop(f.frozen.insert(who, f.medium.lock().content())),
+            JobReport::FreezeEnds => {
+                let before = f.frozen.remove(&who).unwrap_or_default();
+                // A freeze ends when its host is no member any more, because its lock is then released.
+                if member {
+                    f.stats.looks += 1;
+                    return f.check_frozen(before, self.setup.at_once > 1);
+                }
+            }
+            JobReport::Version(r) => return self.fs_version_report(i, who, member, r),
+            other => return self.fs_data_report(who, member, other),
+        }
+        Ok(())
+    }
+
+    fn fs_data_report(&mut self, who: HostId, member: bool, h: JobReport) -> Fallible {
+        let Some(f) = &mut self.fs else { return Ok(()) };
+        let file = |s: u64| f.sessions.get(&s).map(|(_, file)| *file);
+        match h {
+            JobReport::Opened(session, ino) => {
+                if let Some(file) = f.oracle.opened(who, ino) {
+                    f.sessions.insert(session, (who, file));
+                }
+            }
+            JobReport::Closed(session) => {
+                if let Some((who, file)) = f.sessions.remove(&session) {
+                    f.oracle.closed(who, file);
+                }
+            }
+            JobReport::Begin(session, id, change) => {
+                if let Some(file) = file(session) {
+                    f.oracle.begin(id, who, file, change);
+                }
+            }
+            JobReport::End(id, happened, seq) => {
+                f.oracle.data.end(id, happened, seq, false);
+                if happened && f.oracle.data.has_changed_snapshot(id) {
+                    return Err(format!("versions: write {id} of {who:?} has changed a snapshot"));
+                }
+            }
+            JobReport::WrittenBack(ino) => f.oracle.data.written_back(who, ino),
+            JobReport::ReadBegins(session, id, from, to) => {
+                if let Some(file) = file(session) {
+                    f.oracle.operations += 1;
+                    f.oracle.data.read_begins(id, who, file, from, to);
+                }
+            }
+            JobReport::ReadEnds(id, bytes) => return f.oracle.data.read_ends(id, bytes.as_deref(), member),
+            JobReport::SyncBegins(id) => drop(f.marks.insert(id, f.oracle.data.now())),
+            JobReport::Synced(session, id) => {
+                if let (Some(file), Some(start)) = (file(session), f.marks.remove(&id)) {
+                    f.oracle.synced(who, file, start);
+                    let medium = f.medium.lock();
+                    let kept = |bytes: &[u8]| medium.has_durable(bytes);
+                    return medium.at_risk().try_for_each(|(left, now)| f.oracle.data.check_durable(file, &left, &now, &kept));
+                }
+            }
+            JobReport::SyncedAll(id, seq) => {
+                if let Some(start) = f.marks.remove(&id) {
+                    f.oracle.synced_all(who, seq, start);
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Notes the inodes that a guest of host `i` has looked up.
+    pub(crate) fn fs_note_inodes(&mut self, i: usize, op: &Op, got: &Got) {
+        let Some(s) = self.host_fs(i) else { return };
+        match (op, got) {
+            (_, Got::Ino(ino, _)) => drop(s.known.insert(*ino)),
+            (Op::List(_), Got::List(all)) => s.known.extend(all.values()),
+            (Op::Stat(ino), Got::Errno(_)) => drop(s.known.remove(ino)),
+            _ => {}
+        }
+    }
+}
