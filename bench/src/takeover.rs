@@ -153,7 +153,7 @@ fn full_journal(runs: usize, stride: u64) -> anyhow::Result<(usize, Vec<f64>)> {
     let c = Cluster::without_volume("full", Setup::default())?;
     c.mkfs()?;
     let lun = luna_lun::open(&c.lun().parse()?, &OpenOptions::default())?;
-    let (volume, sb) = luna_fsck::superblock::read_superblock(&*lun.disk)?;
+    let (volume, sb) = luna_label::superblock::read_superblock(&*lun.disk)?;
     let (slot, region) = (3, sb.journal_region(3));
     // After the metadata blocks at the start of the group.
     let home = sb.ag_region(1).0 + 64;

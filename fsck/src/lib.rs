@@ -1,8 +1,7 @@
 //! Creates, checks, repairs and damages volumes while no host has them mounted.
 //!
 //! This crate reads and writes the LUN directly, without locks and caches. It does not use the code of the file system (`luna-fs`), because
-//! a check must not repeat its errors; both depend only on `luna-format`. A mounting host uses two parts: it reads the superblock
-//! ([`superblock`]) and checks whether a repair is running ([`repair::mark`]).
+//! a check must not repeat its errors; both depend only on `luna-format`. It finds the volume and its superblock with `luna-label`.
 //!
 //! The caller (`tools`) ensures that no host has the volume mounted, except for [`check`], which only reads.
 #![forbid(unsafe_code)]
@@ -10,9 +9,7 @@
 pub mod check;
 pub mod corrupt;
 pub mod format0;
-pub mod luns;
 pub mod mkfs;
 pub mod repair;
-pub mod superblock;
 #[cfg(test)]
 mod testkit;

@@ -4,18 +4,19 @@
 //! new copies last, after everything else was flushed.
 //!
 //! Apart from that it writes a few regions of zeroes and one header per group, which takes about a second for any size. It does not discard
-//! the LUN. The caller draws the random values, and asks the user before it overwrites data (see [`crate::superblock::identify`]).
+//! the LUN. The caller draws the random values, and asks the user before it overwrites data (see [`luna_label::content::identify`]).
 
-use crate::superblock::candidates;
 use luna_format::cluster::{self, DECIDE_NOTHING, Decision, MAP_LEVEL, MapState, Record, Settings};
 use luna_format::inode::{BODY_AT, Inode, Layout};
 use luna_format::map::Map;
 use luna_format::superblock::{INCOMPAT_MAP, Superblock};
-use luna_format::{BLOCK_U64, Block, BlockNo, HEADER_BYTES, Ino, Kind, Stamp, VolumeId, ag, geometry};
+use luna_format::{BLOCK_U64, Block, HEADER_BYTES, Ino, Kind, VolumeId, ag, geometry};
+use luna_label::groups::{group_header, header_block, in_parallel, seal, write_header};
+use luna_label::luns;
+use luna_label::superblock::erase_old_superblocks;
 use luna_lun::span::Span;
 use luna_lun::{Disk, Durability, Lun, LunError};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Parameters of a new volume.
 #[derive(Clone, Debug)]
@@ -75,8 +76,6 @@ pub enum MkfsError {
     Journal(#[from] luna_journal::JournalError),
 }
 
-/// Threads that write group headers.
-const WRITERS: usize = 16;
 /// Group headers written between two progress reports.
 const CHUNK: u64 = 512;
 
@@ -146,12 +145,12 @@ pub fn run_over(
     let mut sb = geometry::with_size(&sb, map.blocks).ok_or_else(too_small)?;
     (sb.incompat, sb.compat, sb.lun_id) = (sb.incompat | INCOMPAT_MAP, compat, id(0));
     for (n, (lun, _)) in luns.iter().enumerate() {
-        crate::luns::prepare(&*lun.disk, o.volume, &map, n)?;
-        crate::luns::finish(&*lun.disk, o.volume, &sb)?;
+        luns::prepare(&*lun.disk, o.volume, &map, n)?;
+        luns::finish(&*lun.disk, o.volume, &sb)?;
     }
     let span = Span::new(Arc::new(map.clone()), luns.iter().map(|l| Some(l.0.clone())).collect());
     let summary = make(&*span, o, sb, progress)?;
-    let digest = crate::luns::write_map(&*span, o.volume, &sb, &map)?;
+    let digest = luns::write_map(&*span, o.volume, &sb, &map)?;
     // the first record says that the map is valid
     let settings = Settings { level: MAP_LEVEL, ..Settings::default() };
     let decision = Decision { text: cluster::text("mkfs"), ..Decision::new(DECIDE_NOTHING, 0, 0, 0) };
@@ -161,21 +160,9 @@ pub fn run_over(
     span.write_at(&cluster::seal_record(&record, o.volume, at).0, at * BLOCK_U64, Durability::Plain)?;
     span.flush()?;
     for (n, (lun, _)) in luns.iter().enumerate() {
-        crate::luns::write_label(&*lun.disk, o.volume, &map, Some(n))?;
+        luns::write_label(&*lun.disk, o.volume, &map, Some(n))?;
     }
     Ok(summary)
-}
-
-/// Creates groups before a larger superblock includes them (`luna grow`). First clears the first segment of each group, which is for
-/// metadata: if the LUN was longer at an earlier time, old blocks of this volume may be there. Their versions may be higher than those in a
-/// journal, and replay would keep them instead of the new blocks.
-pub fn add_groups(disk: &dyn Disk, volume: VolumeId, sb: &Superblock, groups: std::ops::Range<u64>) -> Result<(), MkfsError> {
-    in_parallel(groups, &|n| {
-        let (start, blocks) = sb.ag_region(n);
-        disk.write_zeroes(start * BLOCK_U64, blocks.min(ag::SEGMENT_BLOCKS) * BLOCK_U64)?;
-        Ok(write_header(disk, volume, sb, n)?)
-    })?;
-    Ok(disk.flush()?)
 }
 
 /// Computes the layout of a new volume. Writes nothing.
@@ -205,82 +192,11 @@ fn plan_size(o: &MkfsOptions, bytes: u64) -> Option<Result<Superblock, MkfsError
     Some(Ok(sb))
 }
 
-/// Erases all superblock copies of an earlier volume that [`crate::superblock`] could find, and clears the places of the new ones.
-pub(crate) fn erase_old_superblocks(disk: &dyn Disk, new: &[BlockNo]) -> Result<(), LunError> {
-    let mut b = Block::zeroed();
-    let blocks = disk.geometry().size_bytes / BLOCK_U64;
-    for block in candidates(blocks).into_iter().chain(crate::format0::middle_copies(blocks)) {
-        disk.read_at(&mut b.0, block * BLOCK_U64)?;
-        if b.header().magic == luna_format::MAGIC && b.header().kind == Kind::Superblock as u16 {
-            disk.write_at(&Block::zeroed().0, block * BLOCK_U64, Durability::Plain)?;
-        }
-    }
-    for block in new {
-        disk.write_at(&Block::zeroed().0, block * BLOCK_U64, Durability::Plain)?;
-    }
-    disk.flush()
-}
-
 fn make_journals(disk: &dyn Disk, o: &MkfsOptions, sb: &Superblock) -> Result<(), MkfsError> {
     in_parallel(0..u64::from(sb.slots), &|s| {
         let slot = s as luna_format::Slot;
         Ok(luna_journal::Journal::format(disk, o.volume, sb.journal_region(slot), slot)?)
     })
-}
-
-/// Calls `work` for each number, on up to [`WRITERS`] threads. Returns the first error.
-fn in_parallel(range: std::ops::Range<u64>, work: &(dyn Fn(u64) -> Result<(), MkfsError> + Sync)) -> Result<(), MkfsError> {
-    let next = AtomicU64::new(range.start);
-    let one = || {
-        loop {
-            let n = next.fetch_add(1, Ordering::Relaxed);
-            if n >= range.end {
-                return Ok(());
-            }
-            work(n)?;
-        }
-    };
-    let threads = WRITERS.min(range.end.saturating_sub(range.start) as usize);
-    std::thread::scope(|s| {
-        let all: Vec<_> = (0..threads).map(|_| s.spawn(one)).collect();
-        all.into_iter().try_for_each(|t| t.join().unwrap_or_else(|e| std::panic::resume_unwind(e)))
-    })
-}
-
-/// The header of group `n` of a new volume. Only group 0 gets bitmaps; the flag in the other headers says that theirs were never written.
-fn group_header(sb: &Superblock, n: u64) -> ag::AgHeader {
-    let (_, blocks) = sb.ag_region(n);
-    let bitmaps = sb.bitmaps();
-    let own = 1 + bitmaps + if n == 0 { 1 + u64::from(sb.slots) } else { 0 };
-    ag::AgHeader {
-        index: n,
-        blocks,
-        free: blocks - own,
-        version_floor: 0,
-        bitmaps: bitmaps as u32,
-        flags: if n == 0 { 0 } else { ag::AG_BITMAP_UNINIT },
-        free_meta: blocks.min(ag::SEGMENT_BLOCKS) - own,
-        reserved: [0; 2],
-    }
-}
-
-fn header_block(volume: VolumeId, sb: &Superblock, n: u64) -> Block {
-    let mut b = Block::zeroed();
-    if let Some(h) = b.view_mut::<ag::AgHeader>(HEADER_BYTES) {
-        *h = group_header(sb, n);
-    }
-    ag::set_segment(&mut b.0, 0, ag::SegmentType::Meta);
-    seal(volume, &mut b, Kind::AgHeader, sb.ag_region(n).0, n);
-    b
-}
-
-fn write_header(disk: &dyn Disk, volume: VolumeId, sb: &Superblock, n: u64) -> Result<(), LunError> {
-    let b = header_block(volume, sb, n);
-    disk.write_at(&b.0, sb.ag_region(n).0 * BLOCK_U64, Durability::Plain)
-}
-
-fn seal(volume: VolumeId, b: &mut Block, kind: Kind, block: BlockNo, owner: u64) {
-    luna_format::seal(b, &Stamp { kind, volume, block, owner, version: 1, writer: 0, epoch: 0 });
 }
 
 /// The first blocks of group 0: header, bitmaps, root directory, orphan directories.

@@ -3,11 +3,11 @@
 //! Invariant: after [`Kit::crash`] only the content of the disk is left.
 
 use crate::mkfs::{self, MkfsOptions};
-use crate::superblock::read_superblock;
 use luna_format::superblock::Superblock;
 use luna_format::{BLOCK_U64, Block, BlockNo, Kind, Slot, Stamp, VolumeId, seal};
 use luna_fs::Volume;
 use luna_journal::{InFlightWrites, ReplayProof};
+use luna_label::superblock::read_superblock;
 use luna_lun::memory::MemoryDisk;
 use luna_lun::{Disk, Durability};
 use std::sync::Arc;

@@ -9,8 +9,8 @@ use crate::runtime::TestRuntime;
 use luna_dlm::{LockCache, Mode, Name, PosixClient, Requester, Threads, ValueBlock};
 use luna_format::Slot;
 use luna_fs::{Fs, Volume, VolumeConfig};
-use luna_fsck::superblock;
 use luna_journal::{InFlightWrites, Journal, ReplayProof};
+use luna_label::superblock;
 use luna_lun::Disk;
 use std::sync::{Arc, OnceLock, Weak};
 

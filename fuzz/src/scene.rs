@@ -22,7 +22,7 @@ use luna_fs::metadata::xattr;
 use luna_fs::op::{self, Cred};
 use luna_fs::{Fs, volume};
 use luna_fsck::mkfs::{self, MkfsOptions};
-use luna_fsck::superblock;
+use luna_label::superblock;
 use luna_lun::Disk;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};

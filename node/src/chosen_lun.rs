@@ -6,8 +6,8 @@
 use crate::site::MountState;
 use luna_format::VolumeId;
 use luna_format::map::{LUN_USED, MAX_LUNS, Map};
-use luna_fsck::luns::{label, open};
-use luna_fsck::superblock::{Found, identify};
+use luna_label::content::{Found, identify};
+use luna_label::luns::{label, open};
 use luna_lun::{LunError, LunSpec};
 use std::sync::mpsc::channel;
 use std::time::Duration;
@@ -108,7 +108,7 @@ mod tests {
         });
         let options = MkfsOptions { label: String::new(), slots: 2, volume: [9; 16], hash_key: [1; 16], link_secret: [2; 32], now_ns: 5 };
         run_over(&luns, &options, (false, 0), &mut |_, _| {}).expect("a volume");
-        let mut map = (*luna_fsck::luns::find(&a.parse().expect("an address"), &[]).expect("a volume").map.expect("a map")).clone();
+        let mut map = (*luna_label::luns::find(&a.parse().expect("an address"), &[]).expect("a volume").map.expect("a map")).clone();
         (map.luns[0].name, map.luns[1].name) = (name_field(&b), name_field(&a));
         let held = |n: usize| Some((LunSpec::Path([&a, &b].get(n)?.into()), map.luns[n].id));
         let at = |text: &str| at_address(text, ([9; 16], &map), &held).expect("an address");

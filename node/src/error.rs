@@ -8,10 +8,10 @@ pub enum NodeError {
     Lun(#[from] luna_lun::LunError),
     /// The LUN has no Luna volume that this version can mount.
     #[error("{0}")]
-    Super(#[from] luna_fsck::superblock::SuperblockError),
+    Super(#[from] luna_label::superblock::SuperblockError),
     /// The LUNs of the volume were not found.
     #[error("{0}")]
-    Luns(#[from] luna_fsck::luns::LunsError),
+    Luns(#[from] luna_label::luns::LunsError),
     /// The volume has the repair mark.
     #[error("{lun}: a repair is in progress or was interrupted; wait for it, or finish it with `luna fsck -y {lun}`")]
     UnderRepair {

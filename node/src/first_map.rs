@@ -11,7 +11,7 @@ use crate::site::MountState;
 use crate::wire::{Packet, encode_packet};
 use luna_format::map::{LUN_KNOWN, LunEntry, name_field};
 use luna_format::{BLOCK_U64, Slot};
-use luna_fsck::luns::{locate, open};
+use luna_label::luns::{locate, open};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -21,8 +21,7 @@ use luna_format::geometry;
 use luna_format::superblock::Superblock;
 use luna_fs::Volume;
 use luna_fs::metadata::{alloc, lock_names};
-use luna_fsck::repair::mark;
-use luna_fsck::{mkfs, superblock};
+use luna_label::{copies, groups, superblock};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -118,7 +117,7 @@ fn grow_volume(mount: &MountState, v: &Arc<Volume>) -> Result<(), String> {
 pub(crate) fn use_new_size(mount: &MountState, v: &Volume) -> Result<(), String> {
     let bytes = v.disk.refresh_size(true, 0).map_err(|e| format!("cannot read the size of the LUN: {e}"))?;
     // an interrupted run may have written only some of the superblock copies
-    mark::copies(&*v.disk, &mut |_| {}).map_err(|e| e.to_string())?;
+    copies::make_equal(&*v.disk, &mut |_, _| {}).map_err(|e| e.to_string())?;
     let (_, version, old) = superblock::newest_superblock(&*v.disk).map_err(|e| e.to_string())?;
     let new = geometry::grown(&old, bytes).unwrap_or(old);
     let end = mib(new.total_blocks * BLOCK_U64);
@@ -129,7 +128,7 @@ pub(crate) fn use_new_size(mount: &MountState, v: &Volume) -> Result<(), String>
         )
     })?;
     let known = Superblock { ag_count: old.ag_count, ..new };
-    let publish = |sb: &Superblock| mark::publish(&*v.disk, sb).map_err(|e| e.to_string());
+    let publish = |sb: &Superblock| copies::publish(&*v.disk, sb).map_err(|e| e.to_string());
     wait_for_superblock(mount, if known == old { version } else { publish(&known)? })?;
     v.run(|tx| alloc::extend(tx, old.ag_count - 1)).and_then(|()| v.checkpoint()).map_err(|e| e.to_string())?;
     let tell_size = || tell(mount, EVENT_GROWN, new.groups_end() * BLOCK_U64, "", "the volume has grown");
@@ -139,7 +138,7 @@ pub(crate) fn use_new_size(mount: &MountState, v: &Volume) -> Result<(), String>
         }
         return Ok(());
     }
-    mkfs::add_groups(&*v.disk, v.id, &new, old.ag_count..new.ag_count).map_err(|e| e.to_string())?;
+    groups::add_groups(&*v.disk, v.id, &new, old.ag_count..new.ag_count).map_err(|e| e.to_string())?;
     let version = publish(&new)?;
     // it has this size now, also if this host fails at once
     tell_size();

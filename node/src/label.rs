@@ -15,8 +15,8 @@ use luna_format::cluster::EVENT_LABEL;
 use luna_format::superblock::Superblock;
 use luna_fs::Volume;
 use luna_fs::metadata::lock_names;
-use luna_fsck::repair::mark;
-use luna_fsck::superblock::newest_superblock;
+use luna_label::copies;
+use luna_label::superblock::newest_superblock;
 use luna_lun::{Disk, Durability};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -78,11 +78,11 @@ fn change(mount: &MountState, label: &str) -> Result<(), String> {
         return Err(BUSY.into());
     }
     // an interrupted command may have written only some of the copies
-    mark::copies(&*v.disk, &mut |_| {}).map_err(|e| e.to_string())?;
+    copies::make_equal(&*v.disk, &mut |_, _| {}).map_err(|e| e.to_string())?;
     let (id, _, old) = newest_superblock(&*v.disk).map_err(|e| e.to_string())?;
     let new = with_label(&old, label);
     if new != old {
-        mark::publish(&*v.disk, &new).map_err(|e| e.to_string())?;
+        copies::publish(&*v.disk, &new).map_err(|e| e.to_string())?;
     }
     if let Some(map) = map {
         let has_front = |n: usize| map.front.places().any(|place| usize::from(place.lun) == n);
@@ -120,7 +120,7 @@ fn relabel(lun: &dyn Disk, volume: VolumeId, label: &str) -> Result<(), String> 
 mod tests {
     use super::*;
     use luna_fsck::mkfs::{MkfsOptions, run_over};
-    use luna_fsck::superblock::{Found, identify};
+    use luna_label::content::{Found, identify};
     use luna_lun::OpenOptions;
     use std::fs::File;
 
@@ -141,7 +141,7 @@ mod tests {
         };
         relabel(&*luns[1].0.disk, [9; 16], "new").expect("a write");
         assert_eq!((label(0).as_str(), label(1).as_str()), ("old", "new"));
-        assert!(luna_fsck::luns::find(&luns[1].1.parse().expect("an address"), &[]).is_ok(), "the volume is still found");
+        assert!(luna_label::luns::find(&luns[1].1.parse().expect("an address"), &[]).is_ok(), "the volume is still found");
         relabel(&*luns[1].0.disk, [9; 16], "").expect("a write");
         assert_eq!(label(1), "");
         assert!(relabel(&*luns[1].0.disk, [8; 16], "x").is_err(), "another volume");

@@ -13,7 +13,7 @@ use crate::shell::ClusterDisk;
 use luna_cluster::FenceMethod;
 use luna_format::map::{MAX_LUNS, Map};
 use luna_format::{Incarnation, Slot, VolumeId};
-use luna_fsck::luns::VolumeLuns;
+use luna_label::luns::VolumeLuns;
 use luna_lun::span::{Span, all_fenced};
 use luna_lun::{Disk, FenceOutcome, LeaseGate, Lun, LunSpec, OpenOptions, Watchdog};
 use parking_lot::RwLock;
@@ -73,7 +73,7 @@ impl HeldLun {
     /// The LUN was found by its identity.
     pub(crate) fn set_found(&self, volume: VolumeId) -> Result<(), NodeError> {
         let is_server = !matches!(self.spec, LunSpec::Path(_));
-        if is_server && !luna_fsck::luns::is_recognizable(&self.spec, volume, self.id)? {
+        if is_server && !luna_label::luns::is_recognizable(&self.spec, volume, self.id)? {
             let effect = "another LUN at its address would not be noticed; 'luna fsck' repairs them";
             tracing::warn!(lun = %self.spec, "the first blocks of this LUN are damaged, so {effect}");
         } else {
@@ -353,5 +353,5 @@ impl FenceTarget for HeldLuns {
 
 /// The LUNs of the volume that the options name.
 pub(crate) fn find(options: &MountOptions) -> Result<VolumeLuns, NodeError> {
-    Ok(luna_fsck::luns::find(&options.lun, &options.more_luns)?)
+    Ok(luna_label::luns::find(&options.lun, &options.more_luns)?)
 }

@@ -97,7 +97,7 @@ fn mount_once(mut options: MountOptions) -> Result<MountedHost, NodeError> {
     let reminder = Reminder::new(move || report(&format!("waiting for {name}: no reply; check its paths")));
     let volume = luns::find(&options)?;
     let first = volume.span(&mut |_, spec| luns::open(&options, spec, OpenOptions::default()))?;
-    let (volume_id, sb) = luna_fsck::superblock::read_superblock_to_write(&*first)?;
+    let (volume_id, sb) = luna_label::superblock::read_superblock_to_write(&*first)?;
     let found = attach::scan_members(&*first, volume_id, &sb, &options.name)?;
     drop(reminder);
     let nonce = fastrand::u64(1..);
@@ -146,7 +146,7 @@ fn mount_once(mut options: MountOptions) -> Result<MountedHost, NodeError> {
 }
 
 fn reject_if_under_repair(o: &MountOptions, disk: &dyn Disk) -> Result<(), NodeError> {
-    if luna_fsck::repair::mark::is_marked(disk)? {
+    if luna_label::superblock::is_marked(disk)? {
         return Err(NodeError::UnderRepair { lun: o.source.clone() });
     }
     Ok(())
@@ -154,7 +154,7 @@ fn reject_if_under_repair(o: &MountOptions, disk: &dyn Disk) -> Result<(), NodeE
 
 /// `luna mkfs`, or another volume, may have taken the LUN since this host has read what is on it.
 fn reject_if_replaced(disk: &dyn Disk, volume: VolumeId) -> Result<(), NodeError> {
-    let is_same = luna_fsck::superblock::read_superblock(disk)?.0 == volume;
+    let is_same = luna_label::superblock::read_superblock(disk)?.0 == volume;
     if is_same { Ok(()) } else { Err(NodeError::Refused("another volume was made on this LUN at this moment; mount it again".into())) }
 }
 
@@ -418,7 +418,7 @@ fn start_fs(
     let posix = PosixClient::new(slot, Arc::clone(&mount.host) as _);
     mount.host.set_locks(Arc::clone(&locks), Arc::clone(&posix));
     // read the superblock after joining: from now on a growing volume waits for this host, so this version is not outdated
-    let (id, version, sb) = luna_fsck::superblock::newest_superblock_to_write(&*lun.disk)?;
+    let (id, version, sb) = luna_label::superblock::newest_superblock_to_write(&*lun.disk)?;
     mount.shape.store(u32::try_from(version).unwrap_or(u32::MAX), Ordering::Release);
     provide_space(mount, beats, (id, sb.journal_region(slot), slot));
     let journal = Journal::open(Arc::clone(&lun.disk), id, sb.journal_region(slot), slot, incarnation)?;

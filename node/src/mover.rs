@@ -27,7 +27,7 @@ use luna_format::{BLOCK_U64, BlockNo};
 use luna_fs::Volume;
 use luna_fs::file::Counters;
 use luna_fs::metadata::{alloc, lock_names};
-use luna_fsck::luns::{front_without_label, label, write_label, write_map};
+use luna_label::luns::{front_without_label, label, write_label, write_map};
 use luna_lun::span::{Span, copy, copy_with_space};
 use luna_lun::{Disk, Lun, LunError};
 use parking_lot::Mutex;

@@ -261,7 +261,7 @@ impl Recovery {
         let disk = if member.is_open() { member.guard_at_once(disk) } else { claim.guard_at_once(disk) };
         // a repair may begin at the same time. This host has written its heartbeat before this check, and the repair writes its mark before
         // it reads the heartbeats. So at least one of them sees the other
-        let (_, sb) = luna_fsck::superblock::read_superblock(&*disk).map_err(|e| e.to_string())?;
+        let (_, sb) = luna_label::superblock::read_superblock(&*disk).map_err(|e| e.to_string())?;
         if sb.is_under_repair() {
             return Err("a repair of the volume is in progress".into());
         }

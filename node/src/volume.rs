@@ -26,9 +26,10 @@ use luna_format::superblock::{INCOMPAT_MAP, Superblock};
 use luna_format::{BLOCK_U64, Block};
 use luna_fs::Volume;
 use luna_fs::metadata::{alloc, lock_names};
-use luna_fsck::luns::{finish, is_prepared, label, prepare, was_never_mounted, write_label};
-use luna_fsck::repair::mark;
-use luna_fsck::superblock::{Found, has_only_blocks_of, identify, newest_superblock};
+use luna_label::content::{Found, has_only_blocks_of, identify};
+use luna_label::copies;
+use luna_label::luns::{finish, is_prepared, label, prepare, was_never_mounted, write_label};
+use luna_label::superblock::newest_superblock;
 use luna_lun::span::Span;
 use luna_lun::{Disk, Durability, LunSpec};
 use serde_json::{Value, json};
@@ -203,7 +204,7 @@ impl Change<'_> {
         self.check_labels(new, sb)?;
         self.mover.wait_for_hosts(Some(OPEN))?;
         // older versions of Luna must not mount the volume from now on
-        let version = mark::publish(&**self.data, sb).map_err(|e| e.to_string())?;
+        let version = copies::publish(&**self.data, sb).map_err(|e| e.to_string())?;
         // with a map, the last copy is in the front, because the end of the volume moves
         let last = sb.seal(self.mount.volume_id, sb.total_blocks - 1, version);
         self.data.write_at(&last.0, LAST_COPY_BLOCK * BLOCK_U64, Durability::Forced).map_err(|e| e.to_string())?;
@@ -224,7 +225,7 @@ impl Change<'_> {
         if self.mount.luns.has(&spec) {
             return Err(already_part(text));
         }
-        let disk = luna_fsck::luns::open(&spec).map_err(|e| e.to_string())?;
+        let disk = luna_label::luns::open(&spec).map_err(|e| e.to_string())?;
         self.check_content((text, &*disk), map, force)?;
         let number = (0..MAX_LUNS).find(|n| map.luns[*n].state == LUN_NONE && taken.iter().all(|l| l.number != *n));
         let number = number.ok_or_else(|| format!("a volume can have {MAX_LUNS} LUNs"))?;

@@ -95,7 +95,7 @@ pub fn is_busy(e: &anyhow::Error) -> bool {
 /// # Errors
 /// Those of `work`; [`RepairLockError::Busy`], before any write, if another host repairs the volume.
 pub fn run_exclusively<T>(lun: &Lun, name: &str, work: impl FnOnce(&dyn Disk) -> Result<T>) -> Result<T> {
-    let (id, _) = luna_fsck::superblock::read_superblock(&*lun.disk)?;
+    let (id, _) = luna_label::superblock::read_superblock(&*lun.disk)?;
     let nonce = u128::from(fastrand::u64(..)) << 64 | u128::from(*KEY);
     let (hold, until) = RepairLock::acquire(&*lun.disk, &Time, Times::USUAL, id, (&luna_node::options::host_name(), nonce.to_le_bytes()))
         .with_context(|| format!("cannot repair {name}"))?;
@@ -169,13 +169,13 @@ fn write_heartbeats<'a>(mut hold: RepairLock<'a>, gate: &LeaseGate, is_done: &At
 type Beats = Vec<(u16, Beat)>;
 
 fn beats(disk: &dyn Disk) -> Result<Beats> {
-    let (id, sb) = luna_fsck::superblock::read_superblock(disk)?;
+    let (id, sb) = luna_label::superblock::read_superblock(disk)?;
     slots::beats(disk, id, &sb)
 }
 
 /// Names of the hosts that did not unmount and were not fenced. Such a host may be suspended and continue later.
 pub fn not_unmounted(disk: &dyn Disk) -> Result<Vec<String>> {
-    let (id, sb) = luna_fsck::superblock::read_superblock(disk)?;
+    let (id, sb) = luna_label::superblock::read_superblock(disk)?;
     let (beats, record) = (beats(disk)?, slots::newest_record(disk, id, &sb)?);
     let slots = record.iter().flat_map(|r| r.slots.iter().enumerate());
     let taken = slots.filter(|(_, s)| matches!(s.state, SLOT_MEMBER | SLOT_JOINED | SLOT_EVICTED));
@@ -194,10 +194,10 @@ pub fn require_unmounted(disk: &dyn Disk, lun: &str, (id, sb): (VolumeId, &Super
 /// Steps 2 to 6 of the file header. When this returns, no host uses the volume. True if the repair mark was set before, by a repair that
 /// did not finish. `lun` is the name for messages.
 pub fn mark_under_repair(disk: &dyn Disk, lun: &str, warn: &dyn Fn(&str), did: &mut dyn FnMut(Did)) -> Result<bool> {
-    let (id, sb) = luna_fsck::superblock::read_superblock_to_write(disk)?;
+    let (id, sb) = luna_label::superblock::read_superblock_to_write(disk)?;
     let level = slots::newest_record(disk, id, &sb)?.map_or(0, |r| r.settings.level);
     ensure!(level <= FEATURE_LEVEL, "{lun} uses feature level {level}, this luna knows up to {FEATURE_LEVEL}; repair it with a newer one");
-    let was_marked = mark::is_marked(disk)?;
+    let was_marked = luna_label::superblock::is_marked(disk)?;
     let first = beats(disk)?;
     require_unmounted(disk, lun, (id, &sb))?;
     let suspects = not_unmounted(disk)?;
@@ -249,7 +249,7 @@ pub fn evict_all(disk: &dyn Disk, lun: &str) -> Result<()> {
         }
         if began.elapsed() > EVICTION {
             clear_mark(disk, &mut |_| {})?;
-            let (id, sb) = luna_fsck::superblock::read_superblock(disk)?;
+            let (id, sb) = luna_label::superblock::read_superblock(disk)?;
             bail!("{lun} is still in use by {}; stop luna there, and try again", slots::names(slots::live(disk, id, &sb)?));
         }
     }
@@ -259,7 +259,7 @@ pub fn evict_all(disk: &dyn Disk, lun: &str) -> Result<()> {
 /// those of the hosts that did not unmount the volume. Waiting for W is not enough: a host may be stopped just before it writes its
 /// heartbeat, or its kernel may hold a write for longer.
 pub fn fence_others(disk: &dyn Disk, lun: &str) -> Result<()> {
-    fence_others_at(disk, lun, &|first| Ok(luna_fsck::luns::find(first, &[])?.specs.into_iter().flatten().collect()))
+    fence_others_at(disk, lun, &|first| Ok(luna_label::luns::find(first, &[])?.specs.into_iter().flatten().collect()))
 }
 
 /// The same at this LUN only, also if others of its volume are missing.
@@ -274,7 +274,7 @@ fn fence_others_at(disk: &dyn Disk, lun: &str, luns: &dyn Fn(&LunSpec) -> Result
     };
     fenced(disk.fence_others())?;
     // without a readable volume there are no names of hosts to reject
-    let Ok((volume, sb)) = luna_fsck::superblock::read_superblock(disk) else { return Ok(()) };
+    let Ok((volume, sb)) = luna_label::superblock::read_superblock(disk) else { return Ok(()) };
     let record = slots::newest_record(disk, volume, &sb)?;
     let is_left = |s: &SlotState| s.state != SLOT_FREE && s.incarnation > 0;
     let left = (0..).zip(record.iter().flat_map(|r| &r.slots)).filter(|(_, s)| is_left(s)).map(|(slot, s)| (slot, s.incarnation));
@@ -293,7 +293,7 @@ fn fence_others_at(disk: &dyn Disk, lun: &str, luns: &dyn Fn(&LunSpec) -> Result
 /// The time W of this volume, in milliseconds. Uses the longer one of the lease in the settings and the longest lease in a heartbeat,
 /// because a host may not have read the newest settings.
 pub fn silence_ms(disk: &dyn Disk) -> Result<u64> {
-    let (id, sb) = luna_fsck::superblock::read_superblock(disk)?;
+    let (id, sb) = luna_label::superblock::read_superblock(disk)?;
     let mut settings = slots::newest_record(disk, id, &sb)?.map_or_else(Settings::default, |r| r.settings);
     let longest = slots::beats(disk, id, &sb)?.iter().map(|(_, b)| b.lease_ms).max().unwrap_or(0);
     let (own, announced) = (luna_node::options::silence_ms(&settings), settings.set("lease", u64::from(longest)));

@@ -9,7 +9,7 @@ use crate::{
     mounts::{self, Mount},
 };
 use anyhow::{Context, Result, bail, ensure};
-use luna_fsck::superblock::{Found, identify};
+use luna_label::content::{Found, identify};
 use luna_lun::{LunSpec, OpenOptions, device};
 use std::{
     collections::BTreeSet,
@@ -107,7 +107,7 @@ pub fn lun_of(mount: Mount) -> String {
 /// Whether each device has the label of another LUN.
 fn are_different(devices: &[String]) -> bool {
     let options = OpenOptions { read_only: true, ..OpenOptions::default() };
-    let id = |path: &String| luna_fsck::luns::label(&*luna_lun::open(&LunSpec::Path(path.into()), &options).ok()?.disk).ok()??.id();
+    let id = |path: &String| luna_label::luns::label(&*luna_lun::open(&LunSpec::Path(path.into()), &options).ok()?.disk).ok()??.id();
     let ids: BTreeSet<_> = devices.iter().filter_map(id).collect();
     ids.len() == devices.len()
 }
@@ -116,7 +116,7 @@ fn are_different(devices: &[String]) -> bool {
 pub fn volume_on(path: PathBuf) -> Option<Volume> {
     let options = OpenOptions { read_only: true, ..OpenOptions::default() };
     let lun = luna_lun::open(&LunSpec::Path(path), &options).ok()?;
-    if luna_fsck::luns::label(&*lun.disk).ok()?.is_some_and(|label| label.is_only_known()) {
+    if luna_label::luns::label(&*lun.disk).ok()?.is_some_and(|label| label.is_only_known()) {
         // 'luna volume add' has prepared it, and nothing of the volume is there
         return None;
     }

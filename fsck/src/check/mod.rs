@@ -34,10 +34,10 @@ pub use finding::{Finding, Place};
 pub use quick::{Quick, quick};
 pub(crate) use space::{MAX_CLAIM_FACTOR, is_not_extended_yet};
 
-use crate::superblock::SuperblockError;
 use finding::Reporter;
 use luna_format::superblock::Superblock;
 use luna_format::{Block, BlockNo, CheckError, Expect, Header, Kind, Slot, VolumeId, open};
+use luna_label::superblock::SuperblockError;
 use luna_lun::{Disk, LunError};
 use read::{Fetched, Reader};
 use std::collections::BTreeMap;
@@ -164,7 +164,7 @@ pub(crate) fn run_for_repair(
     options: &CheckOptions<'_>,
     report: &mut dyn FnMut(Finding),
 ) -> Result<(Summary, quotas::QuotaFixes)> {
-    let (id, sb) = crate::superblock::read_superblock(disk)?;
+    let (id, sb) = luna_label::superblock::read_superblock(disk)?;
     let mut check = Check::new(disk, (id, sb), options, report);
     for pass in &PASSES {
         check.progress(pass.name, 0, 1);

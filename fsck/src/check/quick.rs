@@ -20,7 +20,7 @@ pub enum Quick {
 
 /// Runs the quick check.
 pub fn quick(disk: &dyn Disk) -> Result<Quick> {
-    let (id, sb) = crate::superblock::read_superblock(disk)?;
+    let (id, sb) = luna_label::superblock::read_superblock(disk)?;
     if sb.is_under_repair() {
         return Ok(Quick::Look("a repair was interrupted".into()));
     }

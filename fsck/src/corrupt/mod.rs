@@ -15,12 +15,12 @@ mod table;
 mod versions;
 
 use crate::check::Code;
-use crate::superblock::SuperblockError;
 use luna_format::dir::{DirentHead, entries};
 use luna_format::inode::{BODY_AT, Inode, Layout, S_IFDIR, S_IFMT, S_IFREG};
 use luna_format::superblock::Superblock;
 use luna_format::tree::{ENTRIES_AT, Entry, NodeHeader};
 use luna_format::{BLOCK_U64, Block, BlockNo, HEADER_BYTES, Ino, Kind, Slot, Stamp, VolumeId, seal};
+use luna_label::superblock::SuperblockError;
 use luna_lun::{Disk, Durability, LunError};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -107,7 +107,7 @@ pub struct Injector {
 impl Injector {
     /// Lists the objects on the volume. Journals must be clean, because replay would undo the damage.
     pub fn new(disk: Arc<dyn Disk>, seed: u64) -> Result<Self, InjectError> {
-        let (id, sb) = crate::superblock::read_superblock(&*disk)?;
+        let (id, sb) = luna_label::superblock::read_superblock(&*disk)?;
         let mut w = Self { disk, id, sb, state: seed, names: Vec::new(), orphans: Vec::new() };
         let mut queue = VecDeque::from([sb.root_ino]);
         while let Some(dir) = queue.pop_front().filter(|_| w.names.len() < MAX_NAMES) {

@@ -3,8 +3,14 @@
 //! One test lets each write fail in turn, because neither the partly created nor the earlier volume may be mountable at any moment.
 
 use super::*;
-use crate::superblock::{Found, identify, read_superblock};
+use luna_format::Stamp;
+use luna_format::map::{LABEL_BLOCK, LABEL_COPY_BLOCK};
+use luna_label::content::{Found, has_only_blocks_of, identify};
+use luna_label::groups::add_groups;
+use luna_label::luns::{LunsError, find, write_label};
+use luna_label::superblock::read_superblock;
 use luna_lun::memory::MemoryDisk;
+use luna_lun::{LunSpec, OpenOptions};
 
 fn options(slots: u32) -> MkfsOptions {
     MkfsOptions { label: "vol".into(), slots, volume: [9; 16], hash_key: [1; 16], link_secret: [2; 32], now_ns: 5 }
@@ -164,4 +170,50 @@ fn new_groups_contain_no_old_blocks() {
     assert!(read_block(&disk, start + 1).0 == Block::zeroed().0);
     let expect = luna_format::Expect { kind: Kind::AgHeader, volume: [9; 16], block: start, owner: Some(last) };
     luna_format::open(&read_block(&disk, start), &expect).unwrap();
+}
+
+/// Otherwise `luna fsck` would repair one LUN as if it were the whole volume.
+#[test]
+fn damaged_maps_and_luns_that_were_left_are_recognized() {
+    let dir = std::env::temp_dir().join(format!("luna-map-{}", std::process::id()));
+    std::fs::create_dir_all(&dir).expect("a directory");
+    let specs = ["a", "b"].map(|name| LunSpec::Path(dir.join(name)));
+    let luns = specs.clone().map(|spec| {
+        let LunSpec::Path(path) = &spec else { unreachable!() };
+        std::fs::File::create(path).and_then(|f| f.set_len(1 << 30)).expect("a file");
+        (luna_lun::open(&spec, &OpenOptions::default()).expect("a LUN"), spec.to_string())
+    });
+    let options = MkfsOptions { label: String::new(), slots: 2, volume: [9; 16], hash_key: [1; 16], link_secret: [2; 32], now_ns: 5 };
+    let made = run_over(&luns, &options, (false, 0), &mut |_, _| {}).expect("a volume");
+    for spec in &specs {
+        assert_eq!(find(spec, &specs).expect("a volume").specs.iter().flatten().count(), 2);
+    }
+    let clear = |block| luns[0].0.disk.write_zeroes(block * BLOCK_U64, BLOCK_U64).expect("a write");
+    let map = find(&specs[0], &specs).expect("a volume").map.expect("a map");
+    clear(LABEL_BLOCK);
+    assert_eq!(find(&specs[0], &specs).expect("a volume").specs.iter().flatten().count(), 2, "by the copy of the label");
+    clear(LABEL_COPY_BLOCK);
+    assert!(matches!(find(&specs[0], &specs), Err(LunsError::Label(_))), "without a label");
+    write_label(&*luns[0].0.disk, options.volume, &map, Some(0)).expect("a write");
+    clear(Map::half(&made.sb, 1));
+    for spec in &specs {
+        assert!(matches!(find(spec, &specs), Err(LunsError::Damaged(_))), "from {spec}");
+    }
+    // the host that erases a LUN fails before it is ready: another one can add the LUN again
+    let lun = &*luns[1].0.disk;
+    let old = read_block(lun, 0);
+    assert!(!old.is_zero());
+    write_label(lun, options.volume, &map, None).expect("a write");
+    assert_eq!(identify(lun).expect("a LUN"), Found::Nothing);
+    lun.write_at(&old.0, 0, Durability::Plain).expect("a write");
+    assert_eq!(identify(lun).expect("a LUN"), Found::Nothing, "the rest of the volume that has left");
+    lun.write_at(&[7; 4096], 0, Durability::Plain).expect("a write");
+    assert_eq!(identify(lun).expect("a LUN"), Found::Other("unknown data"));
+    // the host that prepares a LUN fails after the label
+    lun.write_zeroes(0, BLOCK_U64).expect("a write");
+    write_label(lun, options.volume, &map, Some(1)).expect("a write");
+    assert!(has_only_blocks_of(lun, &options.volume).expect("a LUN"));
+    lun.write_at(&[7; 4096], 0, Durability::Plain).expect("a write");
+    assert!(!has_only_blocks_of(lun, &options.volume).expect("a LUN"), "something newer is there");
+    std::fs::remove_dir_all(&dir).expect("the directory");
 }

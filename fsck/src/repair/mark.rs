@@ -1,66 +1,30 @@
-//! Writes the superblock copies, and in them the mark "a repair is running or was interrupted".
+//! Sets and clears the mark "a repair is running or was interrupted" in the superblock, and writes the membership records of a repair.
 //!
 //! While the mark is set, no host mounts the volume or replays a journal. A mounting host reads the mark again after its first heartbeat is
 //! on the LUN, so either the host sees the mark or the repair sees the heartbeat. The mark is an incompatible feature, so versions that do
 //! not know it reject the volume too. An interrupted repair leaves the mark set, and the next repair continues.
 //!
-//! Invariant: the copies are written one after the other, each with a flush, with a higher version than before. So after a crash, the copy
-//! with the highest version says whether the mark is set. The caller checks that no host is running (`tools/src/exclusive.rs`).
+//! Invariant: after a crash, the superblock copy with the highest version says whether the mark is set ([`luna_label::copies`]). The
+//! caller checks that no host is running (`tools/src/exclusive.rs`).
 
 use super::{Did, RepairError};
 use crate::check::{Code, FsckError, Place};
-use crate::superblock::{SuperblockError, read_superblock};
+use luna_format::BLOCK_U64;
 use luna_format::cluster::{
     self, DECIDE_NOTHING, Decision, Record, SLOT_EVICTED, SLOT_FENCED, SLOT_FREE, SLOT_JOINED, SLOT_MEMBER, SlotState,
 };
-use luna_format::superblock::{self, INCOMPAT_REPAIR, Superblock};
-use luna_format::{BLOCK_U64, Block};
+use luna_format::superblock::INCOMPAT_REPAIR;
+use luna_label::copies::{make_equal, publish};
+use luna_label::superblock::read_superblock;
 use luna_lun::{Disk, Durability};
-use zerocopy::IntoBytes;
-
-/// Whether a repair is running or was interrupted.
-pub fn is_marked(disk: &dyn Disk) -> Result<bool, SuperblockError> {
-    Ok(read_superblock(disk)?.1.is_under_repair())
-}
 
 /// Sets or clears the mark. It is durable when this returns. Writes all copies, so it also repairs damaged ones, and reports this to `did`.
 pub fn mark(disk: &dyn Disk, under_way: bool, did: &mut dyn FnMut(Did)) -> Result<(), RepairError> {
     let (_, mut sb) = read_superblock(disk).map_err(FsckError::from)?;
     copies(disk, did)?;
     sb.incompat = if under_way { sb.incompat | INCOMPAT_REPAIR } else { sb.incompat & !INCOMPAT_REPAIR };
-    write_copies(disk, &sb).map(drop)
-}
-
-/// Writes the superblock of a volume that has grown. Returns its version.
-pub fn publish(disk: &dyn Disk, sb: &Superblock) -> Result<u64, RepairError> {
-    write_copies(disk, sb)
-}
-
-/// The highest version of a copy, and the blocks whose copy is damaged (true) or differs from `sb` or that version (false).
-fn compare_copies(disk: &dyn Disk, sb: &Superblock) -> Result<(u64, Vec<(u64, bool)>), RepairError> {
-    let (id, _) = read_superblock(disk).map_err(FsckError::from)?;
-    let mut all = Vec::new();
-    for block in sb.copies() {
-        let mut b = Block::zeroed();
-        disk.read_at(&mut b.0, block * BLOCK_U64)?;
-        all.push((block, superblock::read(&b, block).ok().filter(|c| c.0 == id)));
-    }
-    let newest = all.iter().filter_map(|(_, c)| c.as_ref().map(|c| c.1)).max().unwrap_or(0);
-    let differing = |(block, c): (u64, Option<(luna_format::VolumeId, u64, Superblock)>)| match c {
-        None => Some((block, true)),
-        Some((_, version, c)) => (version != newest || c.as_bytes() != sb.as_bytes()).then_some((block, false)),
-    };
-    Ok((newest, all.into_iter().filter_map(differing).collect()))
-}
-
-fn write_copies(disk: &dyn Disk, sb: &Superblock) -> Result<u64, RepairError> {
-    let (id, _) = read_superblock(disk).map_err(FsckError::from)?;
-    let version = compare_copies(disk, sb)?.0.saturating_add(1);
-    for block in sb.copies() {
-        disk.write_at(&sb.seal(id, block, version).0, block * BLOCK_U64, Durability::Forced)?;
-        disk.flush()?;
-    }
-    Ok(version)
+    publish(disk, &sb)?;
+    Ok(())
 }
 
 /// Writes a record in which every member is evicted and fenced. A suspended member finds out that it is no member before it may write
@@ -122,12 +86,9 @@ fn add_record(disk: &dyn Disk, text: &str, which: &dyn Fn(&SlotState) -> bool, c
 }
 
 /// Makes all superblock copies valid and equal.
-pub fn copies(disk: &dyn Disk, did: &mut dyn FnMut(Did)) -> Result<(), RepairError> {
-    let (_, sb) = read_superblock(disk).map_err(FsckError::from)?;
-    let (_, differing) = compare_copies(disk, &sb)?;
-    for (block, damaged) in &differing {
-        let code = if *damaged { Code::S01 } else { Code::S02 };
-        did(Did::new(code, Place::block(*block), "written again from the newest valid copy"));
-    }
-    if differing.is_empty() { Ok(()) } else { write_copies(disk, &sb).map(drop) }
+pub(super) fn copies(disk: &dyn Disk, did: &mut dyn FnMut(Did)) -> Result<(), RepairError> {
+    Ok(make_equal(disk, &mut |block, damaged| {
+        let code = if damaged { Code::S01 } else { Code::S02 };
+        did(Did::new(code, Place::block(block), "written again from the newest valid copy"));
+    })?)
 }

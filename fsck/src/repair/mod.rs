@@ -41,6 +41,7 @@ use extents::NewExtent;
 use luna_format::superblock::Superblock;
 use luna_format::{Block, BlockNo, Ino, Kind, VolumeId};
 use luna_journal::JournalError;
+use luna_label::copies::CopiesError;
 use luna_lun::{Disk, LunError};
 use records::NameRecord;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -158,6 +159,15 @@ pub enum RepairError {
     /// There is no free block for a new tree node.
     #[error("the volume has no free blocks to rebuild a tree; only journals and slots were changed")]
     NoSpace,
+}
+
+impl From<CopiesError> for RepairError {
+    fn from(error: CopiesError) -> Self {
+        match error {
+            CopiesError::Superblock(error) => Self::Check(error.into()),
+            CopiesError::Lun(error) => Self::Lun(error),
+        }
+    }
 }
 
 /// The new content of an inode's body.
@@ -298,7 +308,7 @@ pub fn run(disk: &dyn Disk, options: &RepairOptions<'_>, tell: &mut dyn FnMut(Ev
     if out.refused.is_some() {
         return Ok(out);
     }
-    let (id, sb) = crate::superblock::read_superblock(disk).map_err(FsckError::from)?;
+    let (id, sb) = luna_label::superblock::read_superblock(disk).map_err(FsckError::from)?;
     if out.before.is_clean() && !dirty {
         journals::clear_damage(disk, id, &sb)?;
         return Ok(out);

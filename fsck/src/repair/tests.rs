@@ -531,7 +531,7 @@ fn a_repair_of_random_damage_ends_clean_or_refused() {
                 let _ = corrupt::run(disk.clone(), codes[rng.usize(0..codes.len())].0, rng.u64(..));
             }
         }
-        if rng.u8(..) < 200 && crate::superblock::read_superblock(&*disk).is_ok() {
+        if rng.u8(..) < 200 && luna_label::superblock::read_superblock(&*disk).is_ok() {
             damage_randomly(&disk, &old, seed);
         }
         let mut done = Vec::new();
@@ -564,7 +564,7 @@ fn a_repair_extends_the_last_group_after_an_interrupted_grow() {
     kit.vol.checkpoint().unwrap();
     kit.vol.journal.close().unwrap();
     let new = luna_format::geometry::grown(&old, 12 << 30).unwrap();
-    mark::publish(&*kit.disk, &Superblock { ag_count: old.ag_count, ..new }).unwrap();
+    luna_label::copies::publish(&*kit.disk, &Superblock { ag_count: old.ag_count, ..new }).unwrap();
     let (_, done) = repair(&*kit.disk, Level::All);
     let has = |code: Code, text: &str| done.iter().any(|d| d.code == code && d.text.contains(text));
     assert!(has(Code::G01, "`luna grow`") && has(Code::U03, "10 data blocks") && !has(Code::G07, ""), "{done:#?}");

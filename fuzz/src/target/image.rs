@@ -11,8 +11,8 @@ use crate::walk::{WalkOptions, walk};
 use luna_format::Slot;
 use luna_fsck::check::{self, CheckOptions, Finding, Summary};
 use luna_fsck::repair::{self, Event, Level, RepairOptions};
-use luna_fsck::superblock;
 use luna_journal::{Fenced, InFlightWrites, ReplayProof};
+use luna_label::superblock;
 use luna_lun::Disk;
 use std::cell::Cell;
 use std::sync::Arc;
@@ -83,7 +83,7 @@ pub fn superblock(script: &[u8]) {
         assert!(sb.total_blocks <= crate::scene::BLOCKS);
         assert!((0..sb.slots as Slot).all(|s| sb.ag_of(sb.orphan_dir(s)).is_some()) && sb.ag_of(sb.root_ino).is_some());
     }
-    let _ = superblock::identify(&disk);
+    let _ = luna_label::content::identify(&disk);
     let _ = check::quick(&disk);
     mounted(ImageArea::Super, script);
 }

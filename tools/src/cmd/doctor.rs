@@ -13,7 +13,7 @@ mod lun;
 use crate::{control, find, mounts};
 use anyhow::{Result, ensure};
 use clap::Args;
-use luna_fsck::superblock::{SuperblockError, read_superblock};
+use luna_label::superblock::{SuperblockError, read_superblock};
 use luna_lun::{LunSpec, device};
 use serde::Serialize;
 use serde_json::Value;
@@ -282,7 +282,7 @@ fn this_host() -> Result<Scene> {
 fn has_format_0(lun: LunSpec) -> bool {
     let (sender, result) = channel();
     std::thread::spawn(move || {
-        let disk = luna_fsck::luns::open(&lun).ok()?;
+        let disk = luna_label::luns::open(&lun).ok()?;
         sender.send(matches!(read_superblock(&*disk), Err(SuperblockError::Format0 { .. }))).ok()
     });
     result.recv_timeout(REPLY).unwrap_or(false)

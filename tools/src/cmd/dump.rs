@@ -29,7 +29,7 @@ type Rows = Vec<(String, String)>;
 pub fn run(args: &DumpArgs) -> Result<()> {
     let lun = super::open(&crate::find::lun_or_mount(&args.lun)?, true)?;
     let disk = &*lun.disk;
-    let (volume, sb) = luna_fsck::superblock::read_superblock(disk)?;
+    let (volume, sb) = luna_label::superblock::read_superblock(disk)?;
     let what: Vec<&str> = args.what.iter().map(String::as_str).collect();
     let number = |n: &str| n.parse::<u64>().ok().with_context(|| format!("'{n}' is not a number"));
     let rows = match what[..] {

@@ -36,7 +36,7 @@ pub fn run(args: &EventsArgs) -> Result<()> {
         None => find::lun_of(mounts::chosen(target.map(Path::new))?),
     };
     let lun = super::open(&lun, true)?;
-    let (id, sb) = luna_fsck::superblock::read_superblock(&*lun.disk)?;
+    let (id, sb) = luna_label::superblock::read_superblock(&*lun.disk)?;
     let names = slots::beats(&*lun.disk, id, &sb)?.into_iter().map(|(slot, b)| ((slot, b.incarnation), untext(&b.name))).collect();
     let mut events = history(&slots::records(&*lun.disk, id, &sb)?, names);
     events.drain(..events.len().saturating_sub(args.lines));

@@ -54,7 +54,7 @@ fn check(args: &FsckArgs) -> Result<u8> {
     if repairs {
         return repair_when_free(args, disk);
     }
-    let (id, sb) = luna_fsck::superblock::read_superblock(disk)?;
+    let (id, sb) = luna_label::superblock::read_superblock(disk)?;
     let Some(usage) = exclusive::in_use(disk, id, &sb)? else {
         let (summary, findings) = check_volume(args, disk, !args.json)?;
         return Ok(report(args, &summary, &findings));
@@ -65,7 +65,7 @@ fn check(args: &FsckArgs) -> Result<u8> {
 
 /// Repairs the volume. With `-p`, waits while another host repairs it, and then starts again with the quick check. `disk` is read-only.
 fn repair_when_free(args: &FsckArgs, disk: &dyn Disk) -> Result<u8> {
-    let repairer = || luna_fsck::superblock::read_superblock(disk).map_err(Into::into).and_then(|(id, _)| exclusive::repairer(disk, id));
+    let repairer = || luna_label::superblock::read_superblock(disk).map_err(Into::into).and_then(|(id, _)| exclusive::repairer(disk, id));
     loop {
         if args.preen
             && let Some(code) = check_quickly(args, disk)?

@@ -8,9 +8,10 @@ use anyhow::{Context, Result, bail, ensure};
 use luna_format::cluster::{BEAT_FREE, untext};
 use luna_format::superblock::{COMPAT_NEWEST_LEVEL, Superblock};
 use luna_fsck::format0;
-use luna_fsck::luns::{LunsError, VolumeLuns};
 use luna_fsck::mkfs::{self, MkfsOptions};
-use luna_fsck::superblock::{self, Found, SuperblockError};
+use luna_label::content::{Found, identify};
+use luna_label::luns::{LunsError, VolumeLuns};
+use luna_label::superblock::{self, SuperblockError};
 use luna_lun::{Disk, Lun};
 use std::{
     io::{IsTerminal, Read, Write},
@@ -112,8 +113,8 @@ enum Users {
 }
 
 fn users(lun: &str, disk: &dyn Disk) -> Result<Users> {
-    let own = luna_fsck::luns::label(disk)?.and_then(|label| label.id());
-    Ok(match luna_fsck::luns::find(&lun.parse()?, &[]) {
+    let own = luna_label::luns::label(disk)?.and_then(|label| label.id());
+    Ok(match luna_label::luns::find(&lun.parse()?, &[]) {
         Ok(found) if found.map.as_ref().is_some_and(|map| own.and_then(|id| map.number_of(&id)).is_none()) => Users::NoHost,
         Ok(found) => Users::OfVolume(found),
         Err(error) => Users::NotKnown(error),
@@ -144,7 +145,7 @@ fn require_force_alone(args: &MkfsArgs, (lun, content): (&str, &str), disk: &dyn
 
 /// Describes the data on the LUN. `None` if nothing is recognised.
 fn existing_content(disk: &dyn Disk) -> Result<Option<String>> {
-    let found = superblock::identify(disk)?;
+    let found = identify(disk)?;
     if let Found::Luna(volume) = found {
         return Ok(Some(match volume {
             None => "a damaged Luna volume".into(),

@@ -28,7 +28,7 @@ pub mod volume;
 pub mod wreck;
 
 use anyhow::{Context, Result, bail, ensure};
-use luna_fsck::luns::VolumeLuns;
+use luna_label::luns::VolumeLuns;
 use luna_lun::reserve::{Keys, NoReservation};
 use luna_lun::{Claim, Lun, LunSpec, OpenOptions, Reminder, Reservation, device};
 use std::sync::Arc;
@@ -39,7 +39,7 @@ pub fn open(text: &str, read_only: bool) -> Result<Lun> {
     let found = {
         let name = text.clone();
         let _reminder = Reminder::new(move || eprintln!("luna: waiting for {name}: no reply; check its paths"));
-        luna_fsck::luns::find(&text.parse()?, &[]).with_context(|| format!("cannot open LUN {text}"))?
+        luna_label::luns::find(&text.parse()?, &[]).with_context(|| format!("cannot open LUN {text}"))?
     };
     open_found(&found, text, read_only)
 }
@@ -87,7 +87,7 @@ pub fn open_volume(text: &str) -> Result<Lun> {
     {
         device::check_not_single_path(&path)?;
         let lun = open(text, true)?;
-        let (id, sb) = luna_fsck::superblock::read_superblock(&*lun.disk)?;
+        let (id, sb) = luna_label::superblock::read_superblock(&*lun.disk)?;
         crate::exclusive::require_unmounted(&*lun.disk, text, (id, &sb))?;
     }
     open(text, false)

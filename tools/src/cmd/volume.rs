@@ -4,7 +4,8 @@
 use crate::{away::require_lun, control, mounts, size::human};
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
-use luna_fsck::{luns, superblock::newest_superblock};
+use luna_label::luns;
+use luna_label::superblock::newest_superblock;
 use luna_lun::LunSpec;
 use serde_json::Value;
 use std::path::{Path, PathBuf};

@@ -17,7 +17,7 @@ pub fn run(args: &WreckArgs) -> Result<()> {
         bail!("this damages the volume on {}; confirm with --yes", args.lun);
     }
     let lun = super::open_volume(&args.lun)?;
-    let (id, sb) = luna_fsck::superblock::read_superblock(&*lun.disk)?;
+    let (id, sb) = luna_label::superblock::read_superblock(&*lun.disk)?;
     if let Some(usage) = exclusive::in_use(&*lun.disk, id, &sb)? {
         bail!("{} is {usage}; end that first", args.lun);
     }

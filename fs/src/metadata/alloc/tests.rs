@@ -576,7 +576,7 @@ fn a_grown_volume_allocates_all_new_blocks() {
         kit.vol.use_grown_layout(&known);
         if !is_full {
             // If growing stops here, the volume must be valid.
-            luna_fsck::repair::mark::publish(&*kit.disk, &known).unwrap();
+            luna_label::copies::publish(&*kit.disk, &known).unwrap();
             let mut bad = Vec::new();
             let mut hear =
                 |f: luna_fsck::check::Finding| bad.extend((f.severity != luna_fsck::check::Severity::Note).then(|| f.to_string()));
@@ -585,8 +585,8 @@ fn a_grown_volume_allocates_all_new_blocks() {
         }
         kit.vol.run(|tx| extend(tx, old.ag_count - 1)).unwrap();
         kit.vol.checkpoint().unwrap();
-        luna_fsck::mkfs::add_groups(&*kit.disk, VOLUME, &new, old.ag_count..new.ag_count).unwrap();
-        luna_fsck::repair::mark::publish(&*kit.disk, &new).unwrap();
+        luna_label::groups::add_groups(&*kit.disk, VOLUME, &new, old.ag_count..new.ag_count).unwrap();
+        luna_label::copies::publish(&*kit.disk, &new).unwrap();
         kit.vol.use_grown_layout(&new);
         let taken = before + take(&kit);
         let most = new.space_end() - new.ag_start;

@@ -15,7 +15,7 @@ use indicatif::ProgressBar;
 use luna_format::inode::{Extent, S_IFDIR, S_IFLNK, S_IFMT, S_IFREG, is_dir};
 use luna_format::{BLOCK_BYTES, BLOCK_U64, Block, CheckError, Ino};
 use luna_fsck::format0::{Format0Error, Node, Volume};
-use luna_fsck::superblock::{SuperblockError, read_superblock};
+use luna_label::superblock::{SuperblockError, read_superblock};
 use luna_lun::{AlignedBuf, Disk, LunError, LunSpec};
 use rustix::fs::{AtFlags, CWD, FallocateFlags, FileType, Mode, SeekFrom, Timespec, Timestamps, XattrFlags};
 use rustix::io::Errno;
@@ -136,7 +136,7 @@ fn open(source: &str) -> Option<Arc<dyn Disk>> {
     if matches!(&spec, LunSpec::Path(path) if !may_be_lun(path)) {
         return None;
     }
-    let disk = luna_fsck::luns::open(&spec).ok()?;
+    let disk = luna_label::luns::open(&spec).ok()?;
     matches!(read_superblock(&*disk), Err(SuperblockError::Format0 { .. })).then_some(disk)
 }
 

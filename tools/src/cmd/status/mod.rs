@@ -379,7 +379,7 @@ fn heading(r: &Report, health: Health, problems: &[Problem]) -> String {
 fn from_lun(target: &str) -> Result<Report> {
     let lun = super::open(target, true)?;
     let disk = &*lun.disk;
-    let (id, sb) = luna_fsck::superblock::read_superblock(disk)?;
+    let (id, sb) = luna_label::superblock::read_superblock(disk)?;
     let more_bytes = luna_format::geometry::gain_bytes(&sb, disk.geometry().size_bytes);
     let (id_text, label, slots) = (crate::find::uuid(&id), sb.label_text(), sb.slots);
     let volume = Volume { id: id_text, label, lun: target.into(), luns: vec![target.into()], slots, more_bytes };

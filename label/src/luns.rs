@@ -7,7 +7,7 @@
 //! An array can copy a LUN, and the copy has the same label. So [`find`] rejects two devices with one identity, and a LUN that is older or
 //! newer than the others: each host writes its heartbeats to all LUNs, to the one with the front last.
 
-use crate::superblock::{SuperblockError, newest_superblock};
+use crate::superblock::{SuperblockError, erase_old_superblocks, newest_superblock};
 use luna_format::cluster::{self, BEAT_FREE, Beat, MapState, Record, digest, read_beat};
 use luna_format::map::{LABEL_BLOCK, LABEL_COPY_BLOCK, LAST_COPY_BLOCK, Label, LunEntry, MAX_LUNS, Map, is_lun};
 use luna_format::superblock::Superblock;
@@ -298,7 +298,7 @@ pub fn prepare(lun: &dyn Disk, volume: VolumeId, map: &Map, number: usize) -> Re
     // at first, and never cleared: another volume that is about to take this LUN must find it
     write_label(lun, volume, map, Some(number))?;
     // one of an earlier volume at the end of the LUN would speak for what is written there later
-    crate::mkfs::erase_old_superblocks(lun, &[])?;
+    erase_old_superblocks(lun, &[])?;
     for blocks in front_without_label(map) {
         lun.write_zeroes(blocks.start * BLOCK_U64, (blocks.end - blocks.start) * BLOCK_U64)?;
     }
@@ -491,7 +491,6 @@ fn labels_of_devices() -> Vec<(PathBuf, [u8; 16])> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::superblock::{Found, has_only_blocks_of, identify};
     use luna_format::cluster::BEAT_MEMBER;
     use zerocopy::FromZeros;
 
@@ -510,58 +509,5 @@ mod tests {
         assert_eq!(of(free(40), Some(free(30))), Age::Older, "after a clean unmount");
         assert_eq!((of(free(40), Some(free(40))), of(free(40), None)), (Age::Same, Age::Older));
         assert_eq!(of(Beat { map: 1, ..free(40) }, None), Age::Same, "from before the volume was on this LUN");
-    }
-
-    /// Otherwise `luna fsck` would repair one LUN as if it were the whole volume.
-    #[test]
-    fn damaged_maps_and_luns_that_were_left_are_recognized() {
-        let dir = std::env::temp_dir().join(format!("luna-map-{}", std::process::id()));
-        std::fs::create_dir_all(&dir).expect("a directory");
-        let specs = ["a", "b"].map(|name| LunSpec::Path(dir.join(name)));
-        let luns = specs.clone().map(|spec| {
-            let LunSpec::Path(path) = &spec else { unreachable!() };
-            std::fs::File::create(path).and_then(|f| f.set_len(1 << 30)).expect("a file");
-            (luna_lun::open(&spec, &OpenOptions::default()).expect("a LUN"), spec.to_string())
-        });
-        let options = crate::mkfs::MkfsOptions {
-            label: String::new(),
-            slots: 2,
-            volume: [9; 16],
-            hash_key: [1; 16],
-            link_secret: [2; 32],
-            now_ns: 5,
-        };
-        let made = crate::mkfs::run_over(&luns, &options, (false, 0), &mut |_, _| {}).expect("a volume");
-        for spec in &specs {
-            assert_eq!(find(spec, &specs).expect("a volume").specs.iter().flatten().count(), 2);
-        }
-        let clear = |block| luns[0].0.disk.write_zeroes(block * BLOCK_U64, BLOCK_U64).expect("a write");
-        let map = find(&specs[0], &specs).expect("a volume").map.expect("a map");
-        clear(LABEL_BLOCK);
-        assert_eq!(find(&specs[0], &specs).expect("a volume").specs.iter().flatten().count(), 2, "by the copy of the label");
-        clear(LABEL_COPY_BLOCK);
-        assert!(matches!(find(&specs[0], &specs), Err(LunsError::Label(_))), "without a label");
-        write_label(&*luns[0].0.disk, options.volume, &map, Some(0)).expect("a write");
-        clear(Map::half(&made.sb, 1));
-        for spec in &specs {
-            assert!(matches!(find(spec, &specs), Err(LunsError::Damaged(_))), "from {spec}");
-        }
-        // the host that erases a LUN fails before it is ready: another one can add the LUN again
-        let lun = &*luns[1].0.disk;
-        let old = read(lun, 0, 1).expect("the superblock");
-        assert!(!old[0].is_zero());
-        write_label(lun, options.volume, &map, None).expect("a write");
-        assert_eq!(identify(lun).expect("a LUN"), Found::Nothing);
-        lun.write_at(&old[0].0, 0, Durability::Plain).expect("a write");
-        assert_eq!(identify(lun).expect("a LUN"), Found::Nothing, "the rest of the volume that has left");
-        lun.write_at(&[7; 4096], 0, Durability::Plain).expect("a write");
-        assert_eq!(identify(lun).expect("a LUN"), Found::Other("unknown data"));
-        // the host that prepares a LUN fails after the label
-        lun.write_zeroes(0, BLOCK_U64).expect("a write");
-        write_label(lun, options.volume, &map, Some(1)).expect("a write");
-        assert!(has_only_blocks_of(lun, &options.volume).expect("a LUN"));
-        lun.write_at(&[7; 4096], 0, Durability::Plain).expect("a write");
-        assert!(!has_only_blocks_of(lun, &options.volume).expect("a LUN"), "something newer is there");
-        std::fs::remove_dir_all(&dir).expect("the directory");
     }
 }

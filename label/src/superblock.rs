@@ -4,10 +4,10 @@
 //! rejected.
 
 use crate::format0;
-use luna_format::map::{LABEL_BLOCK, LABEL_COPY_BLOCK};
+use crate::signature::signature;
 use luna_format::superblock::{self, Superblock};
-use luna_format::{BLOCK_U64, Block, BlockNo, CheckError, VolumeId, geometry, peek};
-use luna_lun::{Disk, LunError};
+use luna_format::{BLOCK_U64, Block, BlockNo, CheckError, Kind, VolumeId, geometry};
+use luna_lun::{Disk, Durability, LunError};
 
 /// Why no superblock was read.
 #[derive(Debug, thiserror::Error)]
@@ -65,17 +65,6 @@ pub enum SuperblockError {
     Lun(#[from] LunError),
 }
 
-/// What is on a LUN. `luna mkfs` asks before it overwrites anything but [`Self::Nothing`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Found {
-    /// No volume and no known signature: the first 68 KiB are zeroes.
-    Nothing,
-    /// A Luna volume: identity and label; `None` if it is damaged.
-    Luna(Option<(VolumeId, String)>),
-    /// Other data: the name of its format, if its signature is known.
-    Other(&'static str),
-}
-
 /// Reads the superblock: of the first, the last and the middle copy the valid one with the highest version.
 pub fn read_superblock(disk: &dyn Disk) -> Result<(VolumeId, Superblock), SuperblockError> {
     newest_superblock(disk).map(|(id, _, sb)| (id, sb))
@@ -100,6 +89,11 @@ pub fn newest_superblock_to_write(disk: &dyn Disk) -> Result<(VolumeId, u64, Sup
     let found = newest_superblock(disk)?;
     found.2.check_writable().map_err(|what| SuperblockError::Future { lun: disk.describe(), what })?;
     Ok(found)
+}
+
+/// Whether a repair is running or was interrupted. No host may mount the volume then.
+pub fn is_marked(disk: &dyn Disk) -> Result<bool, SuperblockError> {
+    Ok(read_superblock(disk)?.1.is_under_repair())
 }
 
 fn search(disk: &dyn Disk) -> Result<(VolumeId, u64, Superblock), SuperblockError> {
@@ -171,61 +165,24 @@ fn search_result(
     }
 }
 
-/// Finds out what is on the LUN.
-pub fn identify(disk: &dyn Disk) -> Result<Found, LunError> {
-    if let Some(label) = crate::luns::label(disk)?.filter(|label| label.number.is_none()) {
-        // A volume has left this LUN, and has erased everything but its label. If its host failed meanwhile, blocks of that volume are left.
-        // Anything else is newer.
-        return Ok(signature(disk, Some(&label.volume))?.map_or(Found::Nothing, Found::Other));
-    }
-    match read_superblock(disk) {
-        Ok((id, sb)) => Ok(Found::Luna(Some((id, sb.label_text())))),
-        Err(SuperblockError::Format0 { id, label, .. }) => Ok(Found::Luna(Some((id, label)))),
-        Err(SuperblockError::Lun(e)) => Err(e),
-        Err(SuperblockError::Foreign { .. }) => Ok(signature(disk, None)?.map_or(Found::Nothing, Found::Other)),
-        Err(_) => Ok(Found::Luna(None)),
-    }
-}
-
-/// Whether the beginning of the LUN has nothing but blocks of `volume`.
-pub fn has_only_blocks_of(disk: &dyn Disk, volume: &VolumeId) -> Result<bool, LunError> {
-    Ok(signature(disk, Some(volume))?.is_none())
-}
-
-/// Names the data in the first 68 KiB, without the blocks of the volume `except`. `None` if they are zeroes, or the LUN is smaller.
-fn signature(disk: &dyn Disk, except: Option<&VolumeId>) -> Result<Option<&'static str>, LunError> {
-    const HEAD_BYTES: usize = 68 << 10;
-    let known: [(usize, &[u8], &'static str); 10] = [
-        (512, b"EFI PART", "a GPT partition table"),
-        (0, b"XFSB", "an XFS file system"),
-        (1080, &[0x53, 0xef], "an ext2/3/4 file system"),
-        (0x1_0040, b"_BHRfS_M", "a btrfs file system"),
-        (0, b"LUKS\xba\xbe", "an encrypted (LUKS) device"),
-        (512, b"LABELONE", "an LVM physical volume"),
-        (0x1_0000, &[0x01, 0x16, 0x19, 0x70], "a GFS2 file system"),
-        (0x1000, b"\xfc\x4e\x2b\xa9", "a Linux software RAID"),
-        (3, b"NTFS    ", "an NTFS file system"),
-        (510, &[0x55, 0xaa], "a partition table or boot sector"),
-    ];
-    if disk.geometry().size_bytes < HEAD_BYTES as u64 {
-        return Ok(None);
-    }
-    let mut blocks = Block::zeroed_vec(HEAD_BYTES / luna_format::BLOCK_BYTES);
-    for (n, b) in (0..).zip(&mut blocks) {
-        disk.read_at(&mut b.0, n * BLOCK_U64)?;
-        if except.is_some_and(|volume| [LABEL_COPY_BLOCK, LABEL_BLOCK].contains(&n) || peek(b, volume, n).is_ok()) {
-            *b = Block::zeroed();
-        }
-    }
-    let bytes: Vec<u8> = blocks.iter().flat_map(|b| b.0).collect();
-    if let Some((.., name)) = known.iter().find(|(at, magic, _)| bytes[*at..].starts_with(magic)) {
-        return Ok(Some(name));
-    }
-    Ok(bytes.iter().any(|b| *b != 0).then_some("unknown data"))
-}
-
 /// All blocks that can hold a superblock copy on a LUN of `blocks` blocks: first the two ends, then the possible middle copies.
-pub(crate) fn candidates(blocks: u64) -> Vec<BlockNo> {
+fn candidates(blocks: u64) -> Vec<BlockNo> {
     let middle: std::collections::BTreeSet<_> = geometry::middle_copies().filter(|b| *b + 1 < blocks).collect();
     [0, blocks.saturating_sub(1)].into_iter().chain(middle).collect()
+}
+
+/// Erases all superblock copies of an earlier volume that [`read_superblock`] could find, and clears the places of the new ones.
+pub fn erase_old_superblocks(disk: &dyn Disk, new: &[BlockNo]) -> Result<(), LunError> {
+    let mut b = Block::zeroed();
+    let blocks = disk.geometry().size_bytes / BLOCK_U64;
+    for block in candidates(blocks).into_iter().chain(format0::middle_copies(blocks)) {
+        disk.read_at(&mut b.0, block * BLOCK_U64)?;
+        if b.header().magic == luna_format::MAGIC && b.header().kind == Kind::Superblock as u16 {
+            disk.write_at(&Block::zeroed().0, block * BLOCK_U64, Durability::Plain)?;
+        }
+    }
+    for block in new {
+        disk.write_at(&Block::zeroed().0, block * BLOCK_U64, Durability::Plain)?;
+    }
+    disk.flush()
 }
