@@ -13,7 +13,7 @@ use clap::{Args, Parser, Subcommand};
 use luna_bench::site::Kind;
 use luna_bench::{bare_fuse, check, limits, luns, raw, run, takeover, versions};
 use luna_lun::LunSpec;
-use luna_lun::serve::{Listen, ServeOptions};
+use luna_serve::{Listen, ServeOptions};
 
 #[derive(Parser)]
 #[command(version, about = "Speed of a Luna mount compared with the bare LUN, a bare FUSE mount and ext4")]
@@ -201,7 +201,7 @@ fn command(command: Command) -> anyhow::Result<()> {
             let mut options = ServeOptions::new(file, Listen::Unix(socket));
             options.delay = Duration::from_millis(delay_ms);
             options.flush_delay = options.delay;
-            luna_lun::serve::start(options)?.join();
+            luna_serve::start(options)?.join();
             Ok(())
         }
         Command::Door { dir, lun, file, delay_ms } => {

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use luna_lun::serve::{Listen, ServeOptions};
 use luna_lun::{DataQueue, Durability, LunSpec, OpenOptions};
+use luna_serve::{Listen, ServeOptions};
 
 const SIZE: u64 = 1 << 30;
 
@@ -127,7 +127,7 @@ fn main() {
     {
         let mut options = ServeOptions::new(&file, Listen::Unix(socket.clone().into()));
         options.export = "x".into();
-        let server = luna_lun::serve::start(options).expect("serve");
+        let server = luna_serve::start(options).expect("serve");
         line("own unix", &server.spec());
     }
     let theirs = format!("{dir}/kit.sock");
@@ -140,7 +140,7 @@ fn main() {
     {
         let mut options = ServeOptions::new(&file, Listen::Tcp("127.0.0.1:0".parse().expect("address")));
         options.export = "x".into();
-        let server = luna_lun::serve::start(options).expect("serve");
+        let server = luna_serve::start(options).expect("serve");
         line("own tcp", &server.spec());
     }
     if let Some(mut child) = nbdkit(&["-i", "127.0.0.1", "-p", "10899", "file", &file]) {

@@ -18,8 +18,8 @@ use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex};
 
-use crate::file::{DISCARD_PIECE, for_each_piece};
 use crate::latency::{Latency, LunTimes};
+use crate::pieces::{DISCARD_PIECE, for_each_piece};
 use crate::{DataQueue, Disk, Durability, Geometry, LunError, ReadDone, Result, WriteDone, lane};
 
 /// Milliseconds of CLOCK_BOOTTIME.

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, poll};
 
-use crate::stream::is_readable;
+use crate::polling::is_readable;
 use crate::{Disk, Durability};
 
 /// How long one request may block the reader before the other lane takes over.

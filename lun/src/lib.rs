@@ -6,7 +6,8 @@
 //! * [`DataQueue`]: asynchronous. For file data: many requests in flight. A thread that calls [`DataQueue::poll_completions`] sends and
 //!   receives for all submitters.
 //!
-//! [`serve`] is the server side: a small NBD server for one file. It can fence a client permanently.
+//! The server side is the crate `luna-serve`. It shares [`wire`], [`Stream`] and [`syscall`] with the client. [`client_fence`] orders it to
+//! fence a client permanently.
 //!
 //! **Invariants.**
 //! * Each request completes exactly once.
@@ -27,51 +28,51 @@ use std::time::Duration;
 
 use luna_format::VolumeId;
 
-mod aio;
 mod aligned;
-mod async_device;
 mod buffers;
-mod claim;
 pub mod clock;
-pub mod device;
 mod fair;
 pub mod faulty;
-pub mod file;
 mod gate;
 mod join;
+mod kernel;
 pub mod lane;
 pub mod latency;
 mod lost_turns;
-pub mod mapper;
 pub mod memory;
 mod nbd;
 mod pace;
-mod path;
+mod pieces;
 mod poll_briefly;
+mod polling;
 pub mod recording;
+mod refused;
 mod reminder;
 pub mod reserve;
-mod san;
-pub mod serve;
 mod space;
 pub mod span;
 mod spec;
 mod stream;
+pub mod syscall;
 mod turn;
 mod watchdog;
 mod workers;
 
 pub use aligned::AlignedBuf;
-pub use claim::{Claim, has_left_devices, san_disk_number, stop_left_devices};
 pub use fair::FairQueue;
 pub use gate::{LeaseGate, boottime_ms};
+pub use kernel::claim::{Claim, has_left_devices, san_disk_number, stop_left_devices};
+pub use kernel::{device, file, mapper};
+pub use nbd::fence::client_fence;
 pub use nbd::queue::NbdQueue;
+pub use nbd::wire;
 pub use poll_briefly::poll_briefly;
+pub use polling::AdaptivePoll;
 pub use reminder::Reminder;
 pub use reserve::{Reservation, WritePermit};
-pub use space::{Parts, given_back};
+pub use space::{Parts, Shortage, given_back};
 pub use spec::LunSpec;
-pub use stream::AdaptivePoll;
+pub use stream::{Stream, is_again};
 pub use turn::{Turn, Waiter};
 pub use watchdog::Watchdog;
 pub use workers::Workers;
@@ -365,7 +366,7 @@ pub trait DataQueue: Send + Sync {
     /// readable, even if requests are unsent or in flight. The thread that then reads from `wake` must call this function again, whatever
     /// it has read. Otherwise those requests make no progress.
     fn poll_completions_until(&self, wake: BorrowedFd<'_>) {
-        self.poll_completions(&|| stream::is_readable(wake));
+        self.poll_completions(&|| polling::is_readable(wake));
     }
 
     /// Sends all buffered requests. Does not receive.
@@ -403,7 +404,11 @@ pub struct Lun {
 impl Lun {
     /// A LUN whose data queue uses `disk`. Requests complete in the submitting call while `disk` is quick. For local and test disks.
     pub fn inline(disk: Arc<dyn Disk>) -> Self {
-        Self { queue: Arc::new(path::PathQueue::new(Arc::clone(&disk), path::depth(None), None, None)), disk, reservation: None }
+        Self {
+            queue: Arc::new(kernel::path::PathQueue::new(Arc::clone(&disk), kernel::path::depth(None), None, None)),
+            disk,
+            reservation: None,
+        }
     }
 }
 
@@ -501,7 +506,7 @@ pub fn open(spec: &LunSpec, options: &OpenOptions) -> Result<Lun> {
     let guard = |disk: Arc<dyn Disk>| options.gate.as_ref().map_or_else(|| Arc::clone(&disk), |gate| gate.guard(Arc::clone(&disk)));
     let shortage = Arc::<space::Shortage>::default();
     let lun = match spec {
-        LunSpec::Path(path) => open_path(path, options, guard, &shortage)?,
+        LunSpec::Path(path) => kernel::open(path, options, guard, &shortage)?,
         LunSpec::Nbd { .. } | LunSpec::NbdUnix { .. } => {
             let lun = nbd::open(spec, options, &shortage)?;
             let queue = options.gate.as_ref().map_or_else(|| Arc::clone(&lun.queue), |gate| gate.guard_queue(Arc::clone(&lun.queue)));
@@ -509,31 +514,6 @@ pub fn open(spec: &LunSpec, options: &OpenOptions) -> Result<Lun> {
         }
     };
     Ok(Lun { disk: Arc::new(space::PatientDisk::new(lun.disk, options.waits_for_space(), shortage)), ..lun })
-}
-
-/// Opens a file or a block device. `guard` puts a disk behind the lease gate.
-fn open_path(
-    path: &std::path::Path,
-    options: &OpenOptions,
-    guard: impl Fn(Arc<dyn Disk>) -> Arc<dyn Disk>,
-    shortage: &Arc<space::Shortage>,
-) -> Result<Lun> {
-    let file = Arc::new(file::FileDisk::open(path, options)?);
-    let shortage = options.waits_for_space().then(|| Arc::clone(shortage));
-    if !file.is_device() {
-        let disk = guard(Arc::new(pace::TimedDisk::new(file)));
-        let queue = Arc::new(path::PathQueue::new(Arc::clone(&disk), path::depth(None), None, shortage));
-        return Ok(Lun { disk, queue, reservation: None });
-    }
-    let pace = Arc::new(pace::TimedDisk::new(Arc::new(san::SanDisk::new(Arc::clone(&file) as _, options).shared(path))));
-    let disk = guard(Arc::clone(&pace) as _);
-    let depth = path::depth(device::queue_length(path));
-    // The queue repeats requests that fail, so it must not send them itself if the caller wants to decide that.
-    let can_repeat = file.is_direct() && options.resend_ok.is_none();
-    let (gate, reservation) = (options.gate.clone(), options.reservation.clone());
-    let device = can_repeat.then_some(async_device::Device { file, pace, gate, reservation, depth });
-    let queue = Arc::new(path::PathQueue::new(Arc::clone(&disk), depth, device, shortage));
-    Ok(Lun { disk, queue, reservation: options.reservation.clone() })
 }
 
 /// Fails if a request does not lie inside the LUN.

@@ -8,7 +8,7 @@ use std::cell::RefCell;
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
-use crate::stream::{AdaptivePoll, is_readable};
+use crate::polling::{AdaptivePoll, is_readable};
 
 const POLL_TIME: Duration = Duration::from_micros(30);
 /// Calls without polling after too many failures.

@@ -35,11 +35,11 @@ const RECENT_MS: u64 = 2000;
 
 /// When a LUN last had no space for a write.
 #[derive(Default)]
-pub(crate) struct Shortage(AtomicU64);
+pub struct Shortage(AtomicU64);
 
 impl Shortage {
     /// A write was refused. Returns whether this is new.
-    pub(crate) fn note(&self) -> bool {
+    pub fn note(&self) -> bool {
         let is_new = !self.is_now();
         self.0.store(boottime_ms().max(1), Ordering::Relaxed);
         is_new

@@ -1,4 +1,4 @@
-//! A connected TCP or Unix socket with the options that this crate needs, and adaptive busy-polling.
+//! A connected TCP or Unix socket with the options that the NBD client and the server need.
 //!
 //! Invariant: no call waits forever for a peer that has disappeared, because TCP sockets have keepalive and a user timeout. Sockets are
 //! blocking; the data queue passes `DONTWAIT` with each call.
@@ -11,14 +11,14 @@ use std::io::{self, IoSlice, Read, Write};
 use std::net::{Shutdown, TcpStream, ToSocketAddrs};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, sockopt};
 
-use crate::lost_turns::LostTurns;
+use crate::polling::AdaptivePoll;
 use crate::{LeaseGate, LunSpec};
 
 /// `TCP_USER_TIMEOUT`: a connection breaks when sent bytes are unacknowledged for so long. This is D of the lease arithmetic in
@@ -40,8 +40,9 @@ struct Window {
     patience: Duration,
 }
 
+/// A connection between an NBD client and its server.
 #[derive(Debug)]
-pub(crate) struct Stream {
+pub struct Stream {
     socket: Socket,
     /// Identifies this connection to `luna serve`, which ends it when a new connection replaces it. 0: the server does not support this.
     pub(crate) session: u64,
@@ -97,7 +98,7 @@ impl Stream {
     }
 
     /// Sets the socket options. Call it for accepted sockets too.
-    pub(crate) fn tuned(self) -> io::Result<Self> {
+    pub fn tuned(self) -> io::Result<Self> {
         match &self.socket {
             Socket::Tcp(stream) => {
                 stream.set_nodelay(true)?;
@@ -126,7 +127,7 @@ impl Stream {
     }
 
     /// Sets the time limit of blocking receives and sends.
-    pub(crate) fn set_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
+    pub fn set_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
         match &self.socket {
             Socket::Tcp(s) => s.set_read_timeout(timeout).and_then(|()| s.set_write_timeout(timeout)),
             Socket::Unix(s) => s.set_read_timeout(timeout).and_then(|()| s.set_write_timeout(timeout)),
@@ -134,7 +135,7 @@ impl Stream {
     }
 
     /// Ends both directions. Wakes all threads that wait on the socket. An error means that it had already ended, so it is ignored.
-    pub(crate) fn shutdown(&self) {
+    pub fn shutdown(&self) {
         let _ = match &self.socket {
             Socket::Tcp(s) => s.shutdown(Shutdown::Both),
             Socket::Unix(s) => s.shutdown(Shutdown::Both),
@@ -149,14 +150,14 @@ impl Stream {
     }
 
     /// Receives up to `buf.len()` bytes. With `wait`, waits for data up to the timeout. `Ok(0)`: the peer has closed the connection.
-    pub(crate) fn recv(&self, buf: &mut [u8], wait: bool) -> io::Result<usize> {
+    pub fn recv(&self, buf: &mut [u8], wait: bool) -> io::Result<usize> {
         let flags = if wait { RecvFlags::empty() } else { RecvFlags::DONTWAIT };
         let (count, _) = rustix::net::recv(self, buf, flags)?;
         Ok(count)
     }
 
     /// Receives at least one byte. Busy-polls for up to `spin` if `polling` allows it, then waits up to the timeout.
-    pub(crate) fn recv_polling(&self, buf: &mut [u8], spin: Duration, polling: &mut AdaptivePoll) -> io::Result<usize> {
+    pub fn recv_polling(&self, buf: &mut [u8], spin: Duration, polling: &mut AdaptivePoll) -> io::Result<usize> {
         let received = polling.poll(spin, || match self.recv(buf, false) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => None,
             other => Some(other),
@@ -166,7 +167,7 @@ impl Stream {
 
     /// Sends as many bytes of `parts` as fit into the send buffer, and returns their number. With `wait`, waits for space first. Never
     /// raises SIGPIPE.
-    pub(crate) fn send(&self, parts: &[IoSlice<'_>], wait: bool) -> io::Result<usize> {
+    pub fn send(&self, parts: &[IoSlice<'_>], wait: bool) -> io::Result<usize> {
         let (Some(window), Socket::Tcp(socket)) = (&self.window, &self.socket) else { return self.hand_over(parts, wait) };
         let wanted = parts.iter().map(|part| part.len()).sum();
         let room = window.find_room(socket, wanted, wait)?;
@@ -201,7 +202,7 @@ impl Stream {
 
     /// Waits until one of the streams is ready or the time is over; true: one is ready. The flags say whether to wait for data to receive
     /// and for space to send.
-    pub(crate) fn wait(streams: &[(&Self, bool, bool)], timeout: Duration) -> io::Result<bool> {
+    pub fn wait(streams: &[(&Self, bool, bool)], timeout: Duration) -> io::Result<bool> {
         Self::wait_on(streams, None, timeout)
     }
 
@@ -292,82 +293,6 @@ fn first_bytes<'a>(parts: &'a [IoSlice<'_>], mut len: usize) -> Vec<IoSlice<'a>>
     first
 }
 
-/// Calls `attempt` until it returns a value, for up to `limit`. Yields the core between two calls (`sched_yield`), because the peer may
-/// need this core to send the data. Calls it only once while the machine has no core to spare.
-#[inline]
-pub(crate) fn busy_poll<T>(limit: Duration, mut attempt: impl FnMut() -> Option<T>) -> Option<T> {
-    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
-    static LOST: LostTurns = LostTurns::new();
-    let mut now = START.elapsed();
-    let until = now + limit;
-    loop {
-        let found = attempt();
-        if found.is_some() || LOST.are_too_many(now) {
-            return found;
-        }
-        std::thread::yield_now();
-        let before = std::mem::replace(&mut now, START.elapsed());
-        LOST.note_yield(now - before, now);
-        if now >= until {
-            return None;
-        }
-    }
-}
-
-/// Decides whether to busy-poll before sleeping. Polling pays only if data usually arrive within the polling time.
-///
-/// A success adds one credit, a failure costs four. Without credit, the next `pause` waits do not poll.
-#[derive(Debug)]
-pub struct AdaptivePoll {
-    credit: i32,
-    pause: i32,
-}
-
-impl AdaptivePoll {
-    /// `pause`: number of waits without polling after too many failures.
-    pub const fn new(pause: i32) -> Self {
-        Self { credit: 4, pause }
-    }
-
-    /// Calls [`busy_poll`] if polling recently succeeded, and notes the result. `None`: the caller must sleep.
-    #[inline]
-    pub(crate) fn poll<T>(&mut self, limit: Duration, attempt: impl FnMut() -> Option<T>) -> Option<T> {
-        if !self.should_poll() {
-            return None;
-        }
-        let found = busy_poll(limit, attempt);
-        match found {
-            Some(_) => self.note_success(),
-            None => self.note_failure(),
-        }
-        found
-    }
-
-    /// Whether to poll in this wait. Call it once per wait.
-    pub fn should_poll(&mut self) -> bool {
-        let polls = self.credit > 0;
-        if !polls {
-            self.credit += 1;
-        }
-        polls
-    }
-
-    /// Data arrived while polling.
-    pub fn note_success(&mut self) {
-        self.credit = (self.credit + 1).min(16);
-    }
-
-    /// No data arrived while polling.
-    pub fn note_failure(&mut self) {
-        self.credit = if self.credit > 4 { self.credit - 4 } else { -self.pause };
-    }
-
-    /// Another program needs the core. The next `waits` waits do not poll.
-    pub fn pause_for(&mut self, waits: i32) {
-        self.credit = -waits;
-    }
-}
-
 impl AsFd for Stream {
     fn as_fd(&self) -> BorrowedFd<'_> {
         match &self.socket {
@@ -397,12 +322,7 @@ impl Write for &Stream {
     }
 }
 
-pub(crate) fn is_readable(fd: BorrowedFd<'_>) -> bool {
-    let now = Timespec { tv_sec: 0, tv_nsec: 0 };
-    matches!(poll(&mut [PollFd::from_borrowed_fd(fd, PollFlags::IN)], Some(&now)), Ok(count) if count > 0)
-}
-
 /// Whether a call may succeed if it is repeated: no data yet, a signal, or a timeout.
-pub(crate) fn is_again(error: &io::Error) -> bool {
+pub fn is_again(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted | io::ErrorKind::TimedOut)
 }

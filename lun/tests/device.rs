@@ -4,8 +4,8 @@
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::process::Command;
 
-use luna_lun::serve::{self, Listen, ServeOptions};
 use luna_lun::{Disk, Durability, OpenOptions, file::FileDisk};
+use luna_serve::{Listen, ServeOptions};
 
 /// Number of flushes that the kernel sends to the device during `work`.
 fn flushes_of(device: &str, work: impl FnOnce()) -> u64 {
@@ -64,7 +64,7 @@ fn a_loop_device_is_a_lun() {
         assert!(error.contains(&device) && error.contains("in use on this machine"), "{error}");
         let mut served = ServeOptions::new(&device, Listen::Unix(path.with_extension("sock")));
         served.fence_file = Some(path.with_extension("fence"));
-        assert!(serve::start(served).err().unwrap().to_string().contains(&device));
+        assert!(luna_serve::start(served).err().unwrap().to_string().contains(&device));
         drop(claim);
         let alone = FileDisk::open(device.as_ref(), &alone).unwrap();
         assert!(std::fs::OpenOptions::new().read(true).custom_flags(libc::O_EXCL).open(&device).is_err());

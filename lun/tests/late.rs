@@ -11,8 +11,8 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use luna_lun::serve::{self, Listen, ServeOptions};
 use luna_lun::{Durability, Lun, LunSpec, OpenOptions};
+use luna_serve::{Listen, ServeOptions};
 
 /// Bytes of a write request for one block: header and payload.
 const WRITE: usize = 28 + 4096;
@@ -108,7 +108,7 @@ fn open(dir: &Path) -> Lun {
 fn luna_serve_ends_the_broken_connection_first() {
     for by_queue in [true, false] {
         let dir = scratch(if by_queue { "queue" } else { "disk" });
-        let _server = serve::start(ServeOptions::new(dir.join("disk"), Listen::Unix(dir.join("nbd")))).unwrap();
+        let _server = luna_serve::start(ServeOptions::new(dir.join("disk"), Listen::Unix(dir.join("nbd")))).unwrap();
         let proxy = Proxy::start(&dir.join("proxy"), &dir.join("nbd"));
         let lun = open(&dir);
         write(&lun, by_queue, 1);

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 
-use luna_lun::serve::{self, Listen, ServeOptions, Server, control_command};
 use luna_lun::{Durability, Lun, LunError, LunSpec, OpenOptions};
+use luna_serve::{Listen, ServeOptions, Server, control_command};
 
 /// A directory with a LUN. It is removed at the end of the test.
 struct Scratch(PathBuf);
@@ -22,7 +22,7 @@ impl Scratch {
     fn serve(&self) -> Server {
         let mut options = ServeOptions::new(self.0.join("disk"), Listen::Unix(self.0.join("nbd.sock")));
         (options.create_bytes, options.power_cut_cache, options.control) = (Some(1 << 20), Some(16), Some(self.0.join("control")));
-        serve::start(options).unwrap()
+        luna_serve::start(options).unwrap()
     }
 
     fn fail_next_flush(&self, seed: u64) {
@@ -188,14 +188,14 @@ fn an_error_of_the_page_cache_reaches_every_host() {
     let mut options = ServeOptions::new(&disk.device, Listen::Unix(scratch.0.join("nbd.sock")));
     options.fence_file = Some(scratch.0.join("fences"));
     for restarts in [false, true] {
-        let mut server = serve::start(options.clone()).unwrap();
+        let mut server = luna_serve::start(options.clone()).unwrap();
         let hosts: Vec<Lun> = ["a#1", "b#1", "c#1"].iter().map(|name| open(&server, name)).collect();
         write(&hosts[0], 0, 1, Durability::Plain).unwrap();
         write(&hosts[1], 1, 1, Durability::Plain).unwrap();
         disk.set_space(false);
         if restarts {
             drop(server);
-            server = serve::start(options.clone()).unwrap();
+            server = luna_serve::start(options.clone()).unwrap();
         }
         assert!(hosts[0].disk.flush().is_err(), "restarts: {restarts}");
         disk.set_space(true);

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use luna_lun::serve::{self, Listen, ServeOptions};
 use luna_lun::{Durability, FenceOutcome, Lun, LunError, LunSpec, OpenOptions};
+use luna_serve::{Listen, ServeOptions};
 
 const SIZE: u64 = 64 << 20;
 
@@ -139,7 +139,7 @@ fn nbdkit_over_unix_and_tcp() {
     command.args(["-f", "-i", "127.0.0.1", "-p"]).arg(port.to_string()).arg("file").arg(scratch.path("disk"));
     let _tcp = start(&mut command);
     exercise(&open(&LunSpec::Nbd { host: "127.0.0.1".into(), port, export: String::new() }, &shared()).unwrap());
-    let answer = serve::client_fence(&unix(&socket, ""), "host-a", 1);
+    let answer = luna_lun::client_fence(&unix(&socket, ""), "host-a", 1);
     assert!(matches!(&answer, FenceOutcome::CannotFence(why) if why.contains("cannot fence")), "{answer:?}");
 }
 
@@ -255,7 +255,7 @@ fn qemu_clients_with_luna_serve() {
     let scratch = Scratch::new("clients");
     let mut options = ServeOptions::new(scratch.path("disk"), Listen::Unix(scratch.path("own.sock")));
     options.export = "vms".into();
-    let server = serve::start(options).unwrap();
+    let server = luna_serve::start(options).unwrap();
     let uri = format!("nbd+unix:///vms?socket={}", scratch.text("own.sock"));
     let info = output(Command::new("qemu-img").args(["info", "-f", "raw", &uri]));
     assert!(info.contains("64 MiB"), "{info}");
@@ -304,7 +304,7 @@ fn child_server() {
     let dir = PathBuf::from(dir);
     let mut options = ServeOptions::new(dir.join("disk"), Listen::Unix(dir.join("own.sock")));
     options.export = "vms".into();
-    let _server = serve::start(options).unwrap();
+    let _server = luna_serve::start(options).unwrap();
     loop {
         std::thread::sleep(Duration::from_secs(1));
     }
@@ -371,7 +371,7 @@ fn the_client_of_the_nbd_crate() {
     use std::io::{Read, Seek, SeekFrom, Write};
     let dir = Scratch::new("crate");
     let socket = dir.path("s");
-    let _server = serve::start(ServeOptions::new(dir.path("disk"), Listen::Unix(socket.clone()))).unwrap();
+    let _server = luna_serve::start(ServeOptions::new(dir.path("disk"), Listen::Unix(socket.clone()))).unwrap();
     let mut stream = std::os::unix::net::UnixStream::connect(&socket).unwrap();
     let export = nbd::client::handshake(&mut stream, b"").unwrap();
     assert_eq!((export.size, export.readonly), (SIZE, false));

@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use luna_lun::serve::{self, Listen, ServeOptions, Server};
 use luna_lun::{Disk, Durability, FenceOutcome, Lun, LunError, LunSpec, OpenOptions};
+use luna_serve::{Listen, ServeOptions, Server};
 
 /// A temporary directory. It is removed at the end of the test.
 struct Scratch(PathBuf);
@@ -133,7 +133,7 @@ fn a_slow_flush_does_not_delay_other_requests() {
     let scratch = Scratch::new("slow-flush");
     let hour = Duration::from_secs(3600);
     let delay = Duration::from_millis(5);
-    let server = serve::start(ServeOptions { delay, flush_delay: hour, ..unix(&scratch, 16 << 20) }).unwrap();
+    let server = luna_serve::start(ServeOptions { delay, flush_delay: hour, ..unix(&scratch, 16 << 20) }).unwrap();
     let lun = open(&server.spec(), shared("a#1"));
     let flushed = Arc::new(AtomicBool::new(false));
     let inner = Arc::clone(&flushed);
@@ -151,21 +151,21 @@ fn a_slow_flush_does_not_delay_other_requests() {
 #[test]
 fn data_are_correct_over_a_unix_socket() {
     let scratch = Scratch::new("unix");
-    let server = serve::start(unix(&scratch, 64 << 20)).unwrap();
+    let server = luna_serve::start(unix(&scratch, 64 << 20)).unwrap();
     round_trip(&server, &scratch);
 }
 
 #[test]
 fn data_are_correct_over_tcp() {
     let scratch = Scratch::new("tcp");
-    let server = serve::start(tcp(&scratch, 64 << 20)).unwrap();
+    let server = luna_serve::start(tcp(&scratch, 64 << 20)).unwrap();
     round_trip(&server, &scratch);
 }
 
 #[test]
 fn trim_and_zeroes_free_space_in_the_file() {
     let scratch = Scratch::new("punch");
-    let server = serve::start(unix(&scratch, 64 << 20)).unwrap();
+    let server = luna_serve::start(unix(&scratch, 64 << 20)).unwrap();
     let lun = open(&server.spec(), shared("a"));
     let blocks = || std::fs::metadata(scratch.path("disk")).unwrap().blocks() * 512;
     // the block count also includes the extent index of the file
@@ -253,7 +253,7 @@ fn random_load(lun: &Lun, threads: u64, rounds: u64, completed: &AtomicU64) {
 fn many_threads_keep_many_requests_in_flight() {
     for connections in [1, 3] {
         let scratch = Scratch::new(&format!("hammer{connections}"));
-        let server = serve::start(unix(&scratch, 64 << 20)).unwrap();
+        let server = luna_serve::start(unix(&scratch, 64 << 20)).unwrap();
         let lun = open(&server.spec(), OpenOptions { connections, ..shared("a") });
         random_load(&lun, 4, 150, &AtomicU64::new(0));
     }
@@ -263,7 +263,7 @@ fn many_threads_keep_many_requests_in_flight() {
 fn a_server_killed_and_restarted_under_load_loses_nothing() {
     let scratch = Scratch::new("restart");
     let options = unix(&scratch, 64 << 20);
-    let server = Mutex::new(Some(serve::start(options.clone()).unwrap()));
+    let server = Mutex::new(Some(luna_serve::start(options.clone()).unwrap()));
     let spec = server.lock().unwrap().as_ref().unwrap().spec();
     let lun = open(&spec, OpenOptions { connections: 2, ..shared("a") });
     let (over, completed) = (AtomicBool::new(false), AtomicU64::new(0));
@@ -274,7 +274,7 @@ fn a_server_killed_and_restarted_under_load_loses_nothing() {
                 std::thread::sleep(Duration::from_millis(60));
                 drop(server.lock().unwrap().take());
                 std::thread::sleep(Duration::from_millis(30));
-                *server.lock().unwrap() = Some(serve::start(options.clone()).unwrap());
+                *server.lock().unwrap() = Some(luna_serve::start(options.clone()).unwrap());
                 restarts += 1;
             }
             assert!(restarts >= 3, "only {restarts} restarts");
@@ -337,18 +337,18 @@ fn read_while_serving_fuse(lun: &Lun, repair: impl FnOnce()) -> Vec<u8> {
 fn a_broken_connection_does_not_block_the_receiver() {
     let scratch = Scratch::new("redial");
     let options = unix(&scratch, 16 << 20);
-    let server = serve::start(options.clone()).unwrap();
+    let server = luna_serve::start(options.clone()).unwrap();
     let lun = open(&server.spec(), OpenOptions { reconnect: Duration::from_secs(60), ..shared("a") });
     lun.disk.write_at(&[7; 4096], 4096, Durability::Forced).unwrap();
     drop(server);
     let mut server = None;
-    assert_eq!(read_while_serving_fuse(&lun, || server = Some(serve::start(options).unwrap())), [7; 4096]);
+    assert_eq!(read_while_serving_fuse(&lun, || server = Some(luna_serve::start(options).unwrap())), [7; 4096]);
 }
 
 #[test]
 fn an_expired_lease_does_not_block_the_receiver() {
     let scratch = Scratch::new("lease");
-    let server = serve::start(unix(&scratch, 16 << 20)).unwrap();
+    let server = luna_serve::start(unix(&scratch, 16 << 20)).unwrap();
     let gate = luna_lun::LeaseGate::new();
     let soon = || luna_lun::boottime_ms() + 60_000;
     gate.open_until(soon());
@@ -362,14 +362,14 @@ fn an_expired_lease_does_not_block_the_receiver() {
 fn a_write_is_not_sent_again_without_permission() {
     let scratch = Scratch::new("resend");
     let options = unix(&scratch, 16 << 20);
-    let server = serve::start(options.clone()).unwrap();
+    let server = luna_serve::start(options.clone()).unwrap();
     let member = Arc::new(AtomicBool::new(true));
     let asked = Arc::clone(&member);
     let hook: luna_lun::ResendHook = Arc::new(move || asked.load(Ordering::SeqCst));
     let lun = open(&server.spec(), OpenOptions { resend_ok: Some(hook), ..shared("a") });
     queue_write(&lun, 0, &[1; 4096], Durability::Forced).unwrap();
     drop(server);
-    let _server = serve::start(options).unwrap();
+    let _server = luna_serve::start(options).unwrap();
     member.store(false, Ordering::SeqCst);
     let error = queue_write(&lun, 0, &[2; 4096], Durability::Forced).unwrap_err();
     assert!(matches!(error, LunError::Gone(_)), "{error}");
@@ -382,7 +382,7 @@ fn a_write_is_not_sent_again_without_permission() {
 #[test]
 fn all_requests_fail_if_the_server_does_not_come_back() {
     let scratch = Scratch::new("away");
-    let server = serve::start(unix(&scratch, 16 << 20)).unwrap();
+    let server = luna_serve::start(unix(&scratch, 16 << 20)).unwrap();
     let lun = open(&server.spec(), OpenOptions { reconnect: Duration::from_millis(300), ..shared("a") });
     drop(server);
     let start = Instant::now();
@@ -397,11 +397,11 @@ fn all_requests_fail_if_the_server_does_not_come_back() {
 fn a_lun_that_comes_back_smaller_is_refused() {
     let scratch = Scratch::new("smaller");
     let options = unix(&scratch, 16 << 20);
-    let server = serve::start(options.clone()).unwrap();
+    let server = luna_serve::start(options.clone()).unwrap();
     let lun = open(&server.spec(), shared("a"));
     drop(server);
     std::fs::OpenOptions::new().write(true).open(scratch.path("disk")).unwrap().set_len(8 << 20).unwrap();
-    let _server = serve::start(options).unwrap();
+    let _server = luna_serve::start(options).unwrap();
     let error = queue_read(&lun, 0, 4096).unwrap_err();
     assert!(error.to_string().contains("came back with"), "{error}");
 }
@@ -410,13 +410,13 @@ fn a_lun_that_comes_back_smaller_is_refused() {
 fn a_flush_fails_if_the_server_lost_its_cache() {
     let scratch = Scratch::new("other");
     let options = unix(&scratch, 16 << 20);
-    let server = serve::start(options.clone()).unwrap();
+    let server = luna_serve::start(options.clone()).unwrap();
     let lun = open(&server.spec(), shared("a"));
     queue_write(&lun, 0, &[1; 4096], Durability::Plain).unwrap();
     drop(server);
     // another file of the same size: to the client this looks like a server that has lost its cache
     std::fs::rename(scratch.path("disk"), scratch.path("old")).unwrap();
-    let _server = serve::start(options).unwrap();
+    let _server = luna_serve::start(options).unwrap();
     let error = queue_flush(&lun).unwrap_err();
     assert!(error.to_string().contains("cannot prove"), "{error}");
     assert!(lun.disk.flush().is_err(), "later flushes fail too");
@@ -427,18 +427,18 @@ fn a_fenced_client_is_refused_permanently() {
     let scratch = Scratch::new("fence");
     let mut options = tcp(&scratch, 64 << 20);
     options.control = Some(scratch.path("control"));
-    let server = serve::start(options.clone()).unwrap();
+    let server = luna_serve::start(options.clone()).unwrap();
     let mode = std::fs::metadata(scratch.path("control")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
     let victim = open(&server.spec(), shared("host-a#7"));
     let other = open(&server.spec(), shared("host-b#1"));
     queue_write(&victim, 0, &[1; 4096], Durability::Plain).unwrap();
 
-    assert_eq!(serve::control_command(&scratch.path("control"), "ping").unwrap(), "ok pong");
-    let clients = serve::control_command(&scratch.path("control"), "clients").unwrap();
+    assert_eq!(luna_serve::control_command(&scratch.path("control"), "ping").unwrap(), "ok pong");
+    let clients = luna_serve::control_command(&scratch.path("control"), "clients").unwrap();
     assert!(clients.contains("host-a 7") && clients.contains("host-b 1"), "{clients}");
-    assert!(serve::control_command(&scratch.path("control"), "fence host-a x").is_err());
-    assert!(serve::control_command(&scratch.path("control"), "burn").is_err());
+    assert!(luna_serve::control_command(&scratch.path("control"), "fence host-a x").is_err());
+    assert!(luna_serve::control_command(&scratch.path("control"), "burn").is_err());
 
     // under load: after the reply to the fence, no write of the victim takes effect
     let stop = AtomicBool::new(false);
@@ -452,8 +452,8 @@ fn a_fenced_client_is_refused_permanently() {
             }
         });
         std::thread::sleep(Duration::from_millis(50));
-        assert_eq!(serve::client_fence(&server.spec(), "host-a", 7), FenceOutcome::Fenced);
-        let clients = serve::control_command(&scratch.path("control"), "clients").unwrap();
+        assert_eq!(luna_lun::client_fence(&server.spec(), "host-a", 7), FenceOutcome::Fenced);
+        let clients = luna_serve::control_command(&scratch.path("control"), "clients").unwrap();
         assert!(!clients.contains("host-a 7"), "{clients}");
         other.disk.write_at(&[0xee; 65_536], 1 << 20, Durability::Plain).unwrap();
         std::thread::sleep(Duration::from_millis(100));
@@ -474,7 +474,7 @@ fn a_fenced_client_is_refused_permanently() {
     other.disk.flush().unwrap();
     // the fence survives a restart of the server, and also applies to a name in the export string
     drop(server);
-    let server = serve::start(options).unwrap();
+    let server = luna_serve::start(options).unwrap();
     assert!(refused("host-a#7", &server.spec()).unwrap().contains("fenced"));
     let LunSpec::Nbd { host, port, .. } = server.spec() else { panic!("tcp") };
     let named = |who: &str| LunSpec::Nbd { host: host.clone(), port, export: format!("vms@{who}") };
@@ -489,43 +489,43 @@ fn a_fenced_client_is_refused_permanently() {
 fn fences_that_a_reboot_would_lose_are_refused() {
     let (scratch, memory) = (Scratch::new("volatile"), PathBuf::from(format!("/dev/shm/luna-{}", std::process::id())));
     std::fs::create_dir(&memory).unwrap();
-    drop(serve::start(unix(&scratch, 16 << 20)).unwrap());
+    drop(luna_serve::start(unix(&scratch, 16 << 20)).unwrap());
     std::os::unix::fs::symlink(scratch.path("disk"), memory.join("disk")).unwrap();
     let mut options = ServeOptions { file: memory.join("disk"), ..unix(&scratch, 16 << 20) };
-    let error = serve::start(options.clone()).err().unwrap().to_string();
+    let error = luna_serve::start(options.clone()).err().unwrap().to_string();
     assert!(error.contains("disk.fence would be lost at a reboot") && error.contains("--fence-file"), "{error}");
     assert!(!memory.join("disk.fence").exists());
     options.fence_file = Some(scratch.path("fences"));
-    serve::start(options.clone()).unwrap().fence("host-a", 1).unwrap();
+    luna_serve::start(options.clone()).unwrap().fence("host-a", 1).unwrap();
     assert!(scratch.path("fences").exists());
     // allowed if LUN and fences are both in memory: a reboot deletes both
     let both = ServeOptions { file: memory.join("both"), fence_file: None, ..options };
-    serve::start(both).unwrap();
+    luna_serve::start(both).unwrap();
     std::fs::remove_dir_all(&memory).unwrap();
 }
 
 #[test]
 fn one_server_per_file_and_per_socket() {
     let scratch = Scratch::new("twice");
-    let server = serve::start(unix(&scratch, 16 << 20)).unwrap();
-    let error = serve::start(tcp(&scratch, 16 << 20)).err().unwrap();
+    let server = luna_serve::start(unix(&scratch, 16 << 20)).unwrap();
+    let error = luna_serve::start(tcp(&scratch, 16 << 20)).err().unwrap();
     assert!(error.to_string().contains("served already"), "{error}");
     let mut second = unix(&scratch, 16 << 20);
     second.file = scratch.path("disk2");
-    let error = serve::start(second).err().unwrap();
+    let error = luna_serve::start(second).err().unwrap();
     assert!(error.to_string().contains("running there"), "{error}");
     drop(server);
     assert!(!scratch.path("nbd.sock").exists());
     // the socket of a killed server is replaced
     drop(std::os::unix::net::UnixListener::bind(scratch.path("nbd.sock")).unwrap());
-    serve::start(unix(&scratch, 16 << 20)).unwrap();
+    luna_serve::start(unix(&scratch, 16 << 20)).unwrap();
 }
 
 #[test]
 fn a_read_only_export_cannot_be_shared() {
     let scratch = Scratch::new("ro");
-    drop(serve::start(unix(&scratch, 16 << 20)).unwrap());
-    let server = serve::start(ServeOptions { read_only: true, ..unix(&scratch, 16 << 20) }).unwrap();
+    drop(luna_serve::start(unix(&scratch, 16 << 20)).unwrap());
+    let server = luna_serve::start(ServeOptions { read_only: true, ..unix(&scratch, 16 << 20) }).unwrap();
     let error = luna_lun::open(&server.spec(), &shared("a")).err().unwrap();
     assert!(matches!(error, LunError::Refused(_)) && error.to_string().contains("read-only"), "{error}");
     let lun = open(&server.spec(), OpenOptions::default());
@@ -612,7 +612,7 @@ fn malformed_client_messages_do_not_affect_the_server() {
     let scratch = Scratch::new("badclient");
     let mut options = tcp(&scratch, 16 << 20);
     options.handshake_timeout = Duration::from_millis(300);
-    let server = serve::start(options).unwrap();
+    let server = luna_serve::start(options).unwrap();
     let mut rng = fastrand::Rng::with_seed(7);
     let option = |number: u32, data: &[u8]| {
         let mut bytes = b"IHAVEOPT".to_vec();
@@ -711,7 +711,7 @@ fn a_silent_server_does_not_hang_the_client() {
 #[test]
 fn an_unknown_export_is_a_one_line_error() {
     let scratch = Scratch::new("wrong");
-    let server = serve::start(unix(&scratch, 16 << 20)).unwrap();
+    let server = luna_serve::start(unix(&scratch, 16 << 20)).unwrap();
     let LunSpec::NbdUnix { socket, .. } = server.spec() else { panic!("unix") };
     let error = luna_lun::open(&LunSpec::NbdUnix { socket, export: "other".into() }, &OpenOptions::default()).err().unwrap();
     assert!(error.to_string().contains("no export of this name") && !error.to_string().contains('\n'), "{error}");
@@ -732,7 +732,7 @@ fn a_disk_trait_object_is_enough() {
 #[test]
 fn unsent_requests_fail_when_the_gate_closes_permanently() {
     let scratch = Scratch::new("shut");
-    let server = serve::start(unix(&scratch, 1 << 20)).unwrap();
+    let server = luna_serve::start(unix(&scratch, 1 << 20)).unwrap();
     let gate = luna_lun::LeaseGate::new();
     gate.open_until(luna_lun::boottime_ms() + 60_000);
     let spec: LunSpec = format!("nbd+unix:///vms?socket={}", scratch.path("nbd.sock").display()).parse().unwrap();
@@ -772,7 +772,7 @@ fn server_bytes(scratch: &Scratch, buf: &mut [u8]) {
 #[test]
 fn a_power_failure_keeps_writes_flushed_on_any_connection() {
     let scratch = Scratch::new("power");
-    let server = serve::start(ServeOptions { power_cut_cache: Some(16), ..unix(&scratch, 1 << 20) }).unwrap();
+    let server = luna_serve::start(ServeOptions { power_cut_cache: Some(16), ..unix(&scratch, 1 << 20) }).unwrap();
     let mut lost = 0;
     for seed in 0..20_u64 {
         let at = |n: u64| n * 4096;
@@ -802,7 +802,7 @@ fn an_evicted_host_does_not_wait_for_a_hanging_server() {
     let scratch = Scratch::new("hung");
     let mut options = unix(&scratch, 16 << 20);
     options.delay = Duration::from_secs(12);
-    let server = serve::start(options).unwrap();
+    let server = luna_serve::start(options).unwrap();
     let gate = luna_lun::LeaseGate::new();
     gate.open_until(luna_lun::boottime_ms() + 60_000);
     let lun = open(&server.spec(), OpenOptions { gate: Some(Arc::clone(&gate)), ..shared("a") });

@@ -93,7 +93,7 @@ impl FenceTarget for Server {
     }
 
     fn fence(&self, slot: Slot, incarnation: Incarnation, _key: u64) -> FenceOutcome {
-        luna_lun::serve::client_fence(&self.spec, &client_name(&self.volume, slot), incarnation)
+        luna_lun::client_fence(&self.spec, &client_name(&self.volume, slot), incarnation)
     }
 }
 

@@ -20,7 +20,7 @@ use luna_format::superblock::Superblock;
 use luna_fsck::format0;
 use luna_fsck::repair::repair_lock::{self, Clock, RepairLock, RepairLockError, Times};
 use luna_fsck::repair::{Did, mark};
-use luna_lun::{Disk, FenceOutcome, LeaseGate, Lun, LunSpec, Reservation, boottime_ms, serve};
+use luna_lun::{Disk, FenceOutcome, LeaseGate, Lun, LunSpec, Reservation, boottime_ms, client_fence};
 use luna_node::fence_target::client_name;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -284,9 +284,8 @@ fn fence_others_at(disk: &dyn Disk, lun: &str, luns: &dyn Fn(&LunSpec) -> Result
         hosts.extend(slots::beats(disk, volume, &sb)?.into_iter().map(|(slot, beat)| (slot, beat.incarnation)));
     }
     let luns = luns(&lun.parse()?)?;
-    let fence = |spec| {
-        hosts.iter().try_for_each(|(slot, incarnation)| fenced(serve::client_fence(spec, &client_name(&volume, *slot), *incarnation)))
-    };
+    let fence =
+        |spec| hosts.iter().try_for_each(|(slot, incarnation)| fenced(client_fence(spec, &client_name(&volume, *slot), *incarnation)));
     luns.iter().try_for_each(fence)
 }
 

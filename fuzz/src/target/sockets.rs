@@ -5,9 +5,9 @@
 //! connection in time; a missing reply fails the run. Only these targets depend on time, because a broken connection is
 //! detected by a timeout. `lun/tests/own.rs` tests the fence of the server.
 
-use luna_lun::serve::{self, Listen, ServeOptions, Server};
 use luna_lun::{Durability, LunSpec, OpenOptions};
 use luna_node::control::{self, Control};
+use luna_serve::{Listen, ServeOptions, Server};
 use parking_lot::Mutex;
 use std::io::{Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -69,7 +69,7 @@ fn test_server() -> &'static TestServer {
         options.export = "export".into();
         options.control = Some(control.clone());
         options.handshake_timeout = Duration::from_secs(2);
-        let server = serve::start(options).unwrap_or_else(|e| panic!("{e}"));
+        let server = luna_serve::start(options).unwrap_or_else(|e| panic!("{e}"));
         TestServer { _server: server, socket, control }
     })
 }

@@ -10,8 +10,8 @@
 use std::cell::Cell;
 use std::io::{self, IoSlice, Read, Write};
 
+use super::ending::{disconnect, shutting_down};
 use super::wire::{self, be16, be32, be64, can, info, opt, rep};
-use super::{disconnect, shutting_down};
 use crate::stream::Stream;
 use crate::{BLOCK_BYTES, Geometry, LunError, Result};
 

@@ -11,8 +11,9 @@ use std::time::{Duration, Instant};
 use parking_lot::MutexGuard;
 use smallvec::SmallVec;
 
-use super::queue::{BATCH, Connection, Inner, NAP, NbdQueue, Received, Receiving, Sent};
-use crate::stream::{Stream, busy_poll, is_readable};
+use super::connection::{BATCH, Connection, Inner, NAP, Received, Receiving, Sent};
+use crate::polling::{busy_poll, is_readable};
+use crate::stream::Stream;
 
 /// How long to wait for replies after the lease gate is closed permanently. Also, a connection that is silent for this long is checked even
 /// while others answer.
@@ -35,7 +36,7 @@ struct Seat<'a> {
 struct Seats<'a>(SmallVec<[Seat<'a>; 4]>);
 
 /// [`crate::DataQueue::poll_completions`] for several queues.
-pub(crate) fn poll<'a>(queues: impl IntoIterator<Item = &'a NbdQueue>, more: &dyn Fn() -> bool) {
+pub(crate) fn poll<'a>(queues: impl IntoIterator<Item = &'a Inner>, more: &dyn Fn() -> bool) {
     let (mut seats, mut blocked) = (Seats::of(queues), None);
     for Seat { server, conn, .. } in &seats.0 {
         let unsent = conn.unsent.load(Ordering::SeqCst);
@@ -69,7 +70,7 @@ pub(crate) fn poll<'a>(queues: impl IntoIterator<Item = &'a NbdQueue>, more: &dy
 }
 
 /// [`crate::DataQueue::poll_completions_until`] for several queues.
-pub(crate) fn poll_until<'a>(queues: impl IntoIterator<Item = &'a NbdQueue>, wake: BorrowedFd<'_>) {
+pub(crate) fn poll_until<'a>(queues: impl IntoIterator<Item = &'a Inner>, wake: BorrowedFd<'_>) {
     let mut seats = Seats::of(queues);
     let unsent: usize = seats.0.iter().map(|seat| seat.conn.unsent.load(Ordering::SeqCst)).sum();
     if unsent < BATCH && is_readable(wake) {
@@ -89,8 +90,8 @@ pub(crate) fn poll_until<'a>(queues: impl IntoIterator<Item = &'a NbdQueue>, wak
 }
 
 impl<'a> Seats<'a> {
-    fn of(queues: impl IntoIterator<Item = &'a NbdQueue>) -> Self {
-        let all = queues.into_iter().flat_map(|queue| queue.inner.connections.iter().zip(std::iter::repeat(&*queue.inner)));
+    fn of(queues: impl IntoIterator<Item = &'a Inner>) -> Self {
+        let all = queues.into_iter().flat_map(|queue| queue.connections.iter().zip(std::iter::repeat(queue)));
         Self(all.map(|(conn, server)| Seat { server, conn, side: None }).collect())
     }
 

@@ -27,14 +27,16 @@ use std::time::{Duration, Instant};
 use luna_format::map::{LABEL_BLOCK, is_lun};
 use parking_lot::Mutex;
 
-use super::disconnect;
+use super::ending::{clients_of, disconnect};
+use super::exchange::read_first;
 use super::handshake::{Handshake, NO_EXPORT, Offer};
-use super::sync::{MAX_WAIT, read_first};
-use crate::san::{Refused, refused_flushes};
+use crate::refused::{Refused, refused_flushes};
 use crate::space::Shortage;
 use crate::stream::{Stream, USER_TIMEOUT};
 use crate::{BLOCK_BYTES, Geometry, LunError, LunSpec, OpenOptions, Result};
 
+/// A write that may not be sent twice is not sent at all if it has waited longer than this: half of P of the lease arithmetic.
+pub(super) const MAX_WAIT: Duration = Duration::from_secs(1);
 /// First delay between two attempts. It doubles up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
@@ -254,7 +256,7 @@ impl Target {
             if self.is_ending() {
                 // Requests that were in flight have ended since, and left more idle connections. Clients that have a new one keep theirs: it may
                 // be the only proof that the server has kept their writes.
-                super::clients_of(&self.what).iter().for_each(|client| client.close_old());
+                clients_of(&self.what).iter().for_each(|client| client.close_old());
             }
             if let Some(Err(error)) = self.options.gate.as_ref().filter(|gate| gate.is_closed_forever()).map(|gate| gate.wait_until_open())
             {
@@ -559,7 +561,8 @@ pub(crate) fn dial_raw(spec: &LunSpec, timeout: Duration) -> Result<Stream> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::serve::{Listen, ServeOptions, start};
+    use crate::nbd::tests::spec_of;
+    use luna_serve::{Listen, ServeOptions, start};
 
     /// The server has completed a write and then lost it. The reply is still in the socket when another connection of this host learns that
     /// the instance has changed, and finds nothing unflushed.
@@ -570,7 +573,7 @@ mod tests {
         let mut options = ServeOptions::new(dir.join("disk"), Listen::Unix(dir.join("nbd.sock")));
         (options.create_bytes, options.power_cut_cache) = (Some(1 << 20), Some(1));
         let server = start(options).unwrap();
-        let (target, old) = Target::open(&server.spec(), &OpenOptions::default()).unwrap();
+        let (target, old) = Target::open(&spec_of(&server), &OpenOptions::default()).unwrap();
         for is_late in [false, true] {
             server.power_cut(1).unwrap();
             let new = target.connect().unwrap();

@@ -8,17 +8,17 @@
 //! read the rest of it. A broken connection is replaced within the time limits of [`Target`], and the request is sent
 //! again; a write only if [`Target::may_resend`] allows it.
 
-use std::io::{self, IoSlice, Read};
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use luna_format::{Block, BlockNo};
 use parking_lot::{Condvar, Mutex};
 
-use super::reconnect::Target;
-use super::wire::{self, REPLY_BYTES, Reply, Request, cmd, range_piece};
-use super::{Client, disconnect, shutting_down};
-use crate::stream::{AdaptivePoll, Stream};
+use super::ending::{Client, disconnect, let_server_end};
+use super::exchange::{Call, Conn, exchange};
+use super::reconnect::{MAX_WAIT, Target};
+use super::wire::{self, cmd, range_piece};
+use crate::stream::Stream;
 use crate::{BLOCK_BYTES, Disk, Durability, Geometry, LunError, Result, check_range};
 
 /// Maximum number of connections. The write-back of a host keeps as many requests in flight.
@@ -28,29 +28,8 @@ const IDLE_TIME: Duration = Duration::from_secs(10);
 /// After a failed attempt to add a connection, none is added for this many times the duration of the attempt. So a server that lets
 /// surplus clients wait costs at most 1 % of the time.
 const ADD_PAUSE: u32 = 100;
-/// Busy-poll time for a reply before sleeping. A server with a memory cache replies within it; a disk that really flushes does not.
-const SPIN: Duration = Duration::from_micros(40);
-/// Waits without polling after too many failures.
-const PAUSE: i32 = 32;
-/// A write that may not be sent twice is not sent at all if it has waited longer than this: half of P of the lease arithmetic.
-pub(super) const MAX_WAIT: Duration = Duration::from_secs(1);
 /// Bytes of zeroes per request if the server cannot zero a range.
 const ZERO_PIECE: usize = 1 << 20;
-
-struct Conn {
-    stream: Stream,
-    /// Handle of the last request.
-    handle: u64,
-    polling: AdaptivePoll,
-    /// When the last request completed.
-    used: Instant,
-}
-
-impl Conn {
-    fn new(stream: Stream) -> Self {
-        Self { stream, handle: 0, polling: AdaptivePoll::new(PAUSE), used: Instant::now() }
-    }
-}
 
 struct Pool {
     /// The last one was used last.
@@ -74,18 +53,6 @@ pub(crate) struct NbdDisk {
     pool: Mutex<Pool>,
     returned: Condvar,
     limit: usize,
-}
-
-/// A request.
-struct Call<'a> {
-    op: &'static str,
-    command: u16,
-    flags: u16,
-    offset: u64,
-    len: u32,
-    payload: &'a [&'a [u8]],
-    /// A flush follows over the same connection. If that breaks, both are repeated, or both fail.
-    then_flush: bool,
 }
 
 const FLUSH: Call<'_> = Call { op: "flush", command: cmd::FLUSH, flags: 0, offset: 0, len: 0, payload: &[], then_flush: false };
@@ -240,7 +207,7 @@ impl NbdDisk {
                     sent_before = true;
                     self.target.note_broken(&live.stream);
                     self.drop_idle(seen);
-                    super::let_server_end(&self.target.what, &last);
+                    let_server_end(&self.target.what, &last);
                     seen = self.pool.lock().breaks;
                 }
             }
@@ -332,113 +299,6 @@ impl NbdDisk {
         }
         Ok(())
     }
-}
-
-/// Reads a block over a connection that nothing else uses yet. `None`: the server cannot read it.
-pub(super) fn read_first(stream: Stream, block: BlockNo) -> io::Result<(Stream, Option<Block>)> {
-    let (mut conn, mut content) = (Conn::new(stream), Block::zeroed());
-    let call = Call {
-        op: "read",
-        command: cmd::READ,
-        flags: 0,
-        offset: block * BLOCK_BYTES,
-        len: BLOCK_BYTES as u32,
-        payload: &[],
-        then_flush: false,
-    };
-    let error = exchange(&mut conn, &call, Some(&mut content.0), &|| false)?;
-    Ok((conn.stream, (error == 0).then_some(content)))
-}
-
-/// Asked after the time limit of the socket: whether to go on waiting.
-type Waits<'a> = &'a dyn Fn() -> bool;
-
-/// Sends one request and reads its reply. `Ok`: the error number of the server, 0 for success. `Err`: the connection is broken.
-fn exchange(conn: &mut Conn, call: &Call<'_>, into: Option<&mut [u8]>, waits: Waits<'_>) -> io::Result<u32> {
-    conn.handle += 1;
-    let request = Request { flags: call.flags, command: call.command, handle: conn.handle, offset: call.offset, len: call.len };
-    let head = request.encode();
-    let mut parts = Vec::with_capacity(1 + call.payload.len());
-    parts.push(IoSlice::new(&head));
-    parts.extend(call.payload.iter().map(|part| IoSlice::new(part)));
-    send_all(&conn.stream, &mut parts)?;
-
-    let mut head = [0; REPLY_BYTES];
-    let mut got = match &into {
-        Some(buf) if buf.len() <= 64 << 10 => return small_read(conn, into, waits),
-        _ => check_received(conn.stream.recv_polling(&mut head, SPIN, &mut conn.polling), waits)?,
-    };
-    let mut stream = &conn.stream;
-    while got < REPLY_BYTES {
-        got += check_received(stream.read(&mut head[got..]), waits)?;
-    }
-    let error = check_reply(&head, conn.handle)?;
-    if let (0, Some(buf)) = (error, into) {
-        let mut got = 0;
-        while got < buf.len() {
-            got += check_received(stream.read(&mut buf[got..]), waits)?;
-        }
-    }
-    Ok(error)
-}
-
-/// Reads header and payload with one receive. This is safe because no other reply can follow: only one request is in flight.
-fn small_read(conn: &mut Conn, into: Option<&mut [u8]>, waits: Waits<'_>) -> io::Result<u32> {
-    let Some(buf) = into else { return Ok(0) };
-    let mut both = [0; REPLY_BYTES + (64 << 10)];
-    let (mut got, mut want) = (0, REPLY_BYTES + buf.len());
-    let mut error = 0;
-    while got < want {
-        let before = got;
-        got += check_received(conn.stream.recv_polling(&mut both[got..want], SPIN, &mut conn.polling), waits)?;
-        if before < REPLY_BYTES && got >= REPLY_BYTES {
-            error = check_reply(&both, conn.handle)?;
-            if error != 0 {
-                want = REPLY_BYTES;
-            }
-        }
-    }
-    if error == 0 {
-        buf.copy_from_slice(&both[REPLY_BYTES..want]);
-    }
-    Ok(error)
-}
-
-fn check_reply(head: &[u8], handle: u64) -> io::Result<u32> {
-    match Reply::decode(head) {
-        Some(reply) if reply.handle == handle && reply.error == wire::SHUTDOWN => Err(shutting_down()),
-        Some(reply) if reply.handle == handle => Ok(reply.error),
-        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "malformed reply from the server")),
-    }
-}
-
-/// Turns a closed connection or a timeout into an error that breaks the connection.
-fn check_received(result: io::Result<usize>, waits: Waits<'_>) -> io::Result<usize> {
-    match result {
-        Ok(0) => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the server closed the connection")),
-        Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(0),
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock && waits() => Ok(0),
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-            Err(io::Error::new(io::ErrorKind::TimedOut, "the server sent no reply in time"))
-        }
-        other => other,
-    }
-}
-
-fn send_all(stream: &Stream, mut parts: &mut [IoSlice<'_>]) -> io::Result<()> {
-    while !parts.is_empty() {
-        // a system call accepts at most 1024 parts
-        let window = parts.len().min(512);
-        match stream.send(&parts[..window], true) {
-            Ok(count) => IoSlice::advance_slices(&mut parts, count),
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                return Err(io::Error::new(io::ErrorKind::TimedOut, "the server accepts no more data"));
-            }
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(())
 }
 
 impl Client for NbdDisk {
@@ -590,7 +450,8 @@ const _: () = assert!((wire::MAX_REQUEST as u64).is_multiple_of(BLOCK_BYTES));
 mod tests {
     use super::*;
     use crate::OpenOptions;
-    use crate::serve::{self, Listen, ServeOptions, Server};
+    use crate::nbd::tests::spec_of;
+    use luna_serve::{Listen, ServeOptions, Server};
 
     /// Runs `work` with a server that accepts `max` connections and answers after 20 ms.
     fn with_server(name: &str, max: usize, work: impl FnOnce(&Server, &NbdDisk)) {
@@ -598,8 +459,8 @@ mod tests {
         std::fs::create_dir_all(&dir).unwrap();
         let mut options = ServeOptions::new(dir.join("disk"), Listen::Unix(dir.join("nbd.sock")));
         (options.create_bytes, options.max_connections, options.delay) = (Some(1 << 20), max, Duration::from_millis(20));
-        let server = serve::start(options).unwrap();
-        let (target, first) = Target::open(&server.spec(), &OpenOptions::default()).unwrap();
+        let server = luna_serve::start(options).unwrap();
+        let (target, first) = Target::open(&spec_of(&server), &OpenOptions::default()).unwrap();
         work(&server, &NbdDisk::new(Arc::new(target), first).unwrap());
         drop(server);
         std::fs::remove_dir_all(dir).unwrap();

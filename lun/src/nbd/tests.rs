@@ -4,14 +4,19 @@ use super::wire::{REPLY_BYTES, REQUEST_BYTES, Reply, Request, be32, be64, can, c
 use super::*;
 use crate::{Durability, LeaseGate, LunError, boottime_ms};
 use parking_lot::Mutex;
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, channel};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 const SIZE: u64 = 64 << 20;
 const LIMIT: Duration = Duration::from_secs(60);
+
+/// The address of a `luna serve`. Its crate is built on the library, whose types are not those of this test program.
+pub(super) fn spec_of(server: &luna_serve::Server) -> LunSpec {
+    server.spec().to_string().parse().unwrap()
+}
 
 /// What a client has sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -332,7 +337,7 @@ fn writes_to_a_full_server_are_forced_by_a_flush() {
 fn a_late_refusal_repeats_no_write_of_the_cluster() {
     let mock = Mock::start(|sent| {
         let is_forced = sent == Sent::Request(cmd::WRITE, cmd::FLAG_FUA);
-        std::thread::sleep(if is_forced { sync::MAX_WAIT + Duration::from_millis(50) } else { Duration::ZERO });
+        std::thread::sleep(if is_forced { reconnect::MAX_WAIT + Duration::from_millis(50) } else { Duration::ZERO });
         if is_forced { 28 } else { 0 }
     });
     let data = mock.open().unwrap();
@@ -347,7 +352,7 @@ fn a_client_that_gives_up_says_so() {
     let mock = Mock::start(|sent| if sent == Sent::Option(opt::GO) { rep::ERR_UNKNOWN } else { 0 });
     assert!(matches!(mock.open(), Err(LunError::Refused(_))) && mock.has_got(Sent::Option(opt::ABORT)));
     let mock = Mock::start(|_| 0);
-    assert!(command(&mock.spec, "ping", LIMIT).unwrap().is_none() && mock.has_got(Sent::Option(opt::ABORT)));
+    assert!(fence::command(&mock.spec, "ping", LIMIT).unwrap().is_none() && mock.has_got(Sent::Option(opt::ABORT)));
     // the export is refused when the handshake is complete
     let other = OpenOptions { identity: Some(Arc::new(([1; 16], [2; 16]).into())), ..OpenOptions::default() };
     assert!(crate::open(&mock.spec, &other).is_err() && mock.has_got(Sent::Request(cmd::DISC, 0)));

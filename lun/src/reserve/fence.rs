@@ -15,15 +15,28 @@
 
 use super::order::{PrCommand, PrOutcome};
 use super::paths::Paths;
-use super::{COMMAND_TIME, Reservation};
 use crate::FenceOutcome;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
+/// Time for a command over one path before the next path is tried. The array needs it to abort the writes of the fenced host.
+pub(super) const COMMAND_TIME: Duration = Duration::from_secs(10);
 /// Time for the command over the first path, before the other paths are tested and used.
 const FIRST_PATH_TIME: Duration = Duration::from_millis(300);
+
+/// The registration of the process that removes a key.
+#[derive(Clone, Copy)]
+pub(super) struct Registration<'a> {
+    pub(super) device: &'a Path,
+    pub(super) paths: &'a Arc<dyn Paths>,
+    pub(super) key: u64,
+    /// The keys of earlier processes of this machine.
+    pub(super) past: &'a [u64],
+    /// The LUN aborts the writes of a host when it removes the key.
+    pub(super) aborts: bool,
+}
 
 /// How a key was removed.
 pub(super) enum Removal {
@@ -52,8 +65,8 @@ impl Default for Fence {
 
 impl Fence {
     /// Removes the key `victim` over one path, in a thread of its own: a failed path completes only when the kernel gives it up.
-    fn start(&mut self, by: &Reservation, path: PathBuf, victim: u64) {
-        let (sender, paths, mine, aborts) = (self.sender.clone(), Arc::clone(&by.paths), by.key, by.aborts);
+    fn start(&mut self, by: Registration<'_>, path: PathBuf, victim: u64) {
+        let (sender, paths, mine, aborts) = (self.sender.clone(), Arc::clone(by.paths), by.key, by.aborts);
         let work = move || {
             let outcome = match remove_key(&*paths, &path, (mine, victim), aborts) {
                 // the writes go on, as if another command had removed the key
@@ -78,7 +91,7 @@ impl Fence {
     }
 
     /// Removes the key, and waits until the earlier writes of the host are over. After [`FenceOutcome::MayStillRun`], call it again.
-    pub(super) fn run(&mut self, by: &Reservation, victim: u64) -> FenceOutcome {
+    pub(super) fn run(&mut self, by: Registration<'_>, victim: u64) -> FenceOutcome {
         match self.remove(by, victim) {
             // `past`: `Claim::take` has already waited for the writes of earlier processes of this machine
             Ok(Removal::Since(_)) if by.past.contains(&victim) => FenceOutcome::Fenced,
@@ -88,7 +101,7 @@ impl Fence {
     }
 
     /// Tries all paths until the key is removed, or each path had its time. After an error, call it again.
-    pub(super) fn remove(&mut self, by: &Reservation, victim: u64) -> Result<Removal, String> {
+    pub(super) fn remove(&mut self, by: Registration<'_>, victim: u64) -> Result<Removal, String> {
         if self.in_flight == 0
             && let Some(first) = by.paths.all().unwrap_or_default().into_iter().next()
         {
@@ -127,7 +140,7 @@ impl Fence {
 
 impl Removal {
     /// Waits until no write that came with the key can take effect any more.
-    pub(super) fn wait(self, by: &Reservation) -> FenceOutcome {
+    pub(super) fn wait(self, by: Registration<'_>) -> FenceOutcome {
         let lun = by.device.display();
         match self {
             Self::Aborted => tracing::info!(%lun, "the LUN has removed the key of the host and aborted its writes"),

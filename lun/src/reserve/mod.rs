@@ -23,7 +23,7 @@ mod paths;
 mod writes;
 
 use crate::{Claim, FenceOutcome, LunError, Result};
-use fence::{Fence, remove_key};
+use fence::{COMMAND_TIME, Fence, Registration, remove_key};
 use order::{PrCommand, PrOutcome};
 use parking_lot::Mutex;
 use paths::{DevicePaths, Paths};
@@ -37,8 +37,6 @@ use writes::Writes;
 
 pub(crate) use writes::WriteInFlight;
 
-/// Time for a command over one path before the next path is tried. The array needs it to abort the writes of the fenced host.
-const COMMAND_TIME: Duration = Duration::from_secs(10);
 /// In PREEMPT: the keys of all other hosts.
 const ALL_KEYS: u64 = 0;
 /// A host registers this key when it leaves, so that the LUN stays reserved. No host writes with it.
@@ -289,7 +287,7 @@ impl Reservation {
             return FenceOutcome::MayStillRun("the key of the failed host is not known".into());
         }
         let mut fence = self.fences.lock().remove(&key).unwrap_or_default();
-        let done = fence.run(self, key);
+        let done = fence.run(self.registration(), key);
         if done != FenceOutcome::Fenced {
             self.fences.lock().insert(key, fence);
         }
@@ -318,12 +316,12 @@ impl Reservation {
         let Some(alone) = self.writes.stop(DRAIN_TIME) else {
             return FenceOutcome::MayStillRun("a write of this host is still in flight".into());
         };
-        let removed = Fence::default().remove(self, ALL_KEYS);
+        let removed = Fence::default().remove(self.registration(), ALL_KEYS);
         // that has also removed the key from the other paths of this host
         let registered = self.register(None).map_err(|e| e.to_string());
         drop(alone);
         match removed.and_then(|removal| registered.map(|_| removal)) {
-            Ok(removal) => removal.wait(self),
+            Ok(removal) => removal.wait(self.registration()),
             Err(why) => FenceOutcome::MayStillRun(why),
         }
     }
@@ -459,6 +457,10 @@ impl Reservation {
             remove_key(&*self.paths, path, (PARKED, PARKED), self.aborts);
             run_on_all(PrCommand::Unregister(PARKED));
         }
+    }
+
+    fn registration(&self) -> Registration<'_> {
+        Registration { device: &self.device, paths: &self.paths, key: self.key, past: &self.past, aborts: self.aborts }
     }
 }
 

@@ -1,7 +1,8 @@
 //! The paths to a LUN. Each command goes over one of them. Tests have an array in memory instead (`tests.rs`).
 
 use super::order::{PrCommand, PrOutcome};
-use crate::{Claim, device};
+use crate::Claim;
+use crate::kernel::device;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

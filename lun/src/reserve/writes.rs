@@ -1,6 +1,6 @@
 //! Counts the writes in flight at a reserved LUN, and stops new ones while this host registers.
 //!
-//! A read-write lock would do, but a write of [`async_device`](crate::async_device) begins on one thread and ends on another.
+//! A read-write lock would do, but a write of [`async_device`](crate::kernel::async_device) begins on one thread and ends on another.
 //!
 //! Invariant: while a [`Stopped`] exists, no write is in flight.
 

@@ -1,8 +1,8 @@
 //! A LUN without space for the second half of its blocks.
 
 use super::*;
+use crate::kernel::path::PathQueue;
 use crate::memory::MemoryDisk;
-use crate::path::PathQueue;
 use crate::{DataQueue, FairQueue, LeaseGate};
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::{Receiver, Sender, channel};

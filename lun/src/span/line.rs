@@ -9,8 +9,10 @@ use std::sync::mpsc::channel;
 
 use parking_lot::Mutex;
 
-use super::Wait;
-use super::queue::Receives;
+use super::luns::Receives;
+
+/// Returns when its argument does.
+pub type Wait = fn(&dyn Fn() -> bool);
 
 type Run = Box<dyn FnOnce(Turn) + Send>;
 

@@ -13,6 +13,7 @@
 
 mod copy;
 mod line;
+mod luns;
 mod queue;
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,7 +29,8 @@ use crate::space::{is_recalled, take_back};
 use crate::{BLOCK_BYTES, Disk, Durability, FenceOutcome, Geometry, Lun, LunError, Result};
 pub use copy::{Copied, copy, copy_with_space};
 use line::Line;
-use queue::Luns;
+pub use line::Wait;
+use luns::Luns;
 
 /// The map and the LUNs by which requests are sent. Each request keeps a reference until it is over.
 struct Era {
@@ -103,9 +105,6 @@ pub struct Span {
     /// can go on to answer them when it takes no more data.
     silent_since: [AtomicU64; MAX_LUNS],
 }
-
-/// Returns when its argument does.
-pub type Wait = fn(&dyn Fn() -> bool);
 
 impl Span {
     /// A volume without a map, on one LUN.

@@ -3,97 +3,22 @@
 //! As with one LUN, the submitting threads also receive the replies of NBD servers (see [`DataQueue`]), here from all servers at once.
 //!
 //! Invariant: a completion can submit requests, and the thread that it runs in goes on to receive. If that thread does not receive from the
-//! LUN of the new request, [`Luns::attend`] makes another one do it: it may be the thread of a SAN device, or have begun before the LUN was
+//! LUN of the new request, [`Luns::attend`](super::luns::Luns::attend) makes another one do it: it may be the thread of a SAN device, or have begun before the LUN was
 //! opened.
 
-use std::cell::Cell;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 
 use luna_format::map::Place;
 use parking_lot::Mutex;
 
+use super::luns::Receives;
 use super::{Era, Piece, Span, pieces};
 use crate::join::Join;
-use crate::nbd::{queue::NbdQueue, receiver};
+use crate::nbd::receiver;
 use crate::space::{given_back, is_recalled, recalled_as_whole, take_back};
-use crate::{DataQueue, Durability, Lun, LunError, ReadDone, Result, Workers, WriteDone};
-
-/// The open LUNs.
-pub(super) struct Luns {
-    pub(super) by_number: Vec<Option<Lun>>,
-    helper: Workers,
-    /// A job of the helper waits to begin.
-    is_called: AtomicBool,
-}
-
-thread_local! {
-    /// The [`Luns`] that this thread receives from. [`NONE`]: none, and [`OTHER`]: none, but it runs a completion.
-    static RECEIVES: Cell<usize> = const { Cell::new(NONE) };
-}
-const NONE: usize = 0;
-const OTHER: usize = 1;
-
-/// Sets [`RECEIVES`] until it is dropped.
-pub(super) struct Receives(usize);
-
-impl Receives {
-    fn from(luns: usize) -> Self {
-        Self(RECEIVES.replace(luns))
-    }
-
-    /// In a completion.
-    pub(super) fn at_least_other() -> Self {
-        Self::from(RECEIVES.get().max(OTHER))
-    }
-}
-
-impl Drop for Receives {
-    fn drop(&mut self) {
-        RECEIVES.set(self.0);
-    }
-}
-
-impl Luns {
-    pub(super) fn new(by_number: Vec<Option<Lun>>) -> Arc<Self> {
-        Arc::new(Self { by_number, helper: Workers::new("luna-receive", 1), is_called: AtomicBool::new(false) })
-    }
-
-    pub(super) fn all(&self) -> impl Iterator<Item = &Lun> {
-        self.by_number.iter().flatten()
-    }
-
-    fn servers(&self) -> impl Iterator<Item = &NbdQueue> {
-        self.all().filter_map(|lun| lun.queue.nbd())
-    }
-
-    fn id(&self) -> usize {
-        std::ptr::from_ref(self).addr()
-    }
-
-    /// Makes another thread receive, until nothing is in flight.
-    fn call_helper(self: &Arc<Self>) {
-        if self.servers().next().is_some() && !self.is_called.swap(true, Ordering::SeqCst) {
-            let me = Arc::clone(self);
-            let work = move || {
-                me.is_called.store(false, Ordering::SeqCst);
-                let _receives = Receives::from(me.id());
-                receiver::poll(me.servers(), &|| false);
-            };
-            self.helper.spawn(Box::new(work));
-        }
-    }
-
-    /// Makes sure that a thread receives the reply to a request that this thread has submitted to `lun`.
-    fn attend(self: &Arc<Self>, lun: &Lun) {
-        let receives = RECEIVES.get();
-        if receives != NONE && receives != self.id() && lun.queue.nbd().is_some() {
-            lun.queue.send_buffered();
-            self.call_helper();
-        }
-    }
-}
+use crate::{DataQueue, Durability, LunError, ReadDone, Result, WriteDone};
 
 impl Era {
     /// `done` for a write to this address. What waited for space while the map changed goes where the newest map says.

@@ -275,10 +275,10 @@ fn a_write_from_a_device_to_a_server_is_received() {
     let dir = std::env::temp_dir().join(format!("luna-span-{}", std::process::id()));
     std::fs::create_dir_all(&dir).expect("a directory");
     let socket = dir.join("nbd.sock");
-    let mut options = crate::serve::ServeOptions::new(dir.join("lun"), crate::serve::Listen::Unix(socket.clone()));
+    let mut options = luna_serve::ServeOptions::new(dir.join("lun"), luna_serve::Listen::Unix(socket.clone()));
     options.create_bytes = Some(120 * MIB);
     let export = options.export.clone();
-    let _server = crate::serve::start(options).expect("a server");
+    let _server = luna_serve::start(options).expect("a server");
     let nbd = crate::open(&crate::LunSpec::NbdUnix { socket, export }, &crate::OpenOptions::default()).expect("a LUN");
     let aside = Lun { disk: Arc::clone(&rig.luns[0]) as _, queue: Arc::new(Aside(Arc::clone(&rig.luns[0]))), reservation: None };
     let next = rig.map.advanced(3).expect("moves");

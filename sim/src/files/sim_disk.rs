@@ -37,7 +37,7 @@ pub(crate) struct SimDisk {
     /// Number of lost connections. The replies to all requests in flight are lost with a connection.
     pub(crate) disconnects: AtomicU64,
     /// The target has lost its write cache since this process began. It says so at the next flush, and no later one succeeds either
-    /// (`lun/src/san.rs`).
+    /// (`lun/src/kernel/san.rs`).
     pub(crate) has_lost_writes: AtomicBool,
     /// The host has withdrawn: every request fails.
     pub(crate) closed: AtomicBool,

@@ -16,6 +16,7 @@ use std::{
 const ARROWS: &[(&str, &[&str])] = &[
     ("format", &[]),
     ("lun", &["format"]),
+    ("serve", &["lun"]),
     ("dlm", &["format"]),
     ("journal", &["lun", "format"]),
     ("cluster", &["format"]),
@@ -23,11 +24,11 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("fsck", &["label", "journal", "lun", "format"]),
     ("fs", &["dlm", "journal", "lun", "format"]),
     ("node", &["cluster", "label", "fs", "dlm", "journal", "lun", "format"]),
-    ("tools", &["node", "fsck", "label", "journal", "lun", "format"]),
+    ("tools", &["node", "fsck", "label", "journal", "serve", "lun", "format"]),
     ("sim", &["node", "cluster", "fsck", "fs", "dlm", "journal", "lun", "format"]),
     ("tests", &["node", "fs", "journal", "lun", "format"]),
-    ("bench", &["tests", "node", "fsck", "label", "fs", "dlm", "journal", "lun", "format"]),
-    ("fuzz", &["node", "cluster", "fsck", "label", "fs", "dlm", "journal", "lun", "format"]),
+    ("bench", &["tests", "node", "fsck", "label", "fs", "dlm", "journal", "serve", "lun", "format"]),
+    ("fuzz", &["node", "cluster", "fsck", "label", "fs", "dlm", "journal", "serve", "lun", "format"]),
     // beside the program: it must not borrow what it is to judge
     ("model", &[]),
 ];

@@ -1,11 +1,11 @@
 //! `luna serve`: a file as a shared LUN over NBD, for tests, demos and small clusters.
 //!
 //! Prints `listening on LUN` on stdout when clients can connect; LUN is the address for `luna mount`. Runs until SIGTERM, SIGINT or
-//! SIGHUP. The server itself is `luna_lun::serve`.
+//! SIGHUP. The server itself is the crate `luna-serve`.
 
 use crate::{cli::ServeArgs, log, unfinished::take_left};
 use anyhow::{Context, Result, bail, ensure};
-use luna_lun::serve::{Listen, ServeOptions};
+use luna_serve::{Listen, ServeOptions};
 use std::{
     fs::File,
     path::{Path, PathBuf},
@@ -34,7 +34,7 @@ pub fn run(args: &ServeArgs) -> Result<()> {
     let _log = log::start(None, ("LUNA_FILE", &args.file));
     let mut made: Vec<PathBuf> = BESIDE.iter().map(|end| beside(&args.file, end)).filter(|file| !file.exists()).collect();
     let is_new = args.create.map_or(Ok(false), |bytes| create(&args.file, bytes))?;
-    let server = luna_lun::serve::start(options).inspect_err(|_| {
+    let server = luna_serve::start(options).inspect_err(|_| {
         // the corrected command must find the same as this one; another server may have taken the new file
         if is_new && take_left(&args.file).is_some() {
             made.push(args.file.clone());

@@ -7,12 +7,11 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::Shared;
-use super::control;
-use super::fence::{ClientGuard, Identity};
-use crate::LunError;
-use crate::nbd::wire::{self, be16, be32, be64, can, info, opt, rep};
-use crate::stream::Stream;
+use crate::control;
+use crate::fence::{ClientGuard, Identity};
+use crate::shared::Shared;
+use luna_lun::wire::{self, be16, be32, be64, can, info, opt, rep};
+use luna_lun::{LunError, Stream};
 
 /// Maximum bytes of an option.
 const OPTION_MAX: u32 = 16 << 10;
@@ -27,7 +26,7 @@ struct Handshake<'a> {
 }
 
 /// Runs the handshake. `Ok(true)`: the client may send requests now.
-pub(super) fn greet(shared: &Shared, stream: &Arc<Stream>, client: &ClientGuard<'_>) -> io::Result<bool> {
+pub(crate) fn greet(shared: &Shared, stream: &Arc<Stream>, client: &ClientGuard<'_>) -> io::Result<bool> {
     let until = Instant::now() + shared.handshake_timeout;
     Handshake { shared, stream, until, no_zeroes: false }.run(client)
 }

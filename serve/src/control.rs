@@ -8,25 +8,18 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::time::Duration;
 
-use super::Shared;
-use super::fence::MAX_AHEAD;
-use crate::{FenceOutcome, LunError, LunSpec, Result};
+use crate::shared::{STOP_CHECK, Shared};
+use luna_lun::wire::REPLY_TIMEOUT;
+use luna_lun::{LunError, Result, is_again};
 
 /// Maximum bytes of a command.
-pub(super) const LINE_MAX: usize = 512;
-/// How long a fence waits for running requests.
-pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timeout for the reply to a command. It must be longer than [`DRAIN_TIMEOUT`].
-const REPLY_TIMEOUT: Duration = Duration::from_secs(65);
-/// Maximum number of steps in which a fence is raised. A slot may have been mounted this often, times [`MAX_AHEAD`].
-const MAX_STEPS: u64 = 1024;
+pub(crate) const LINE_MAX: usize = 512;
 /// First word of the reply to a fence while a request of the fenced client still runs.
-pub(super) const BUSY: &str = "busy";
+pub(crate) const BUSY: &str = "busy";
 
 /// Executes a command. `local`: it came over the Unix socket.
-pub(super) fn execute(shared: &Shared, line: &str, local: bool) -> Result<String> {
+pub(crate) fn execute(shared: &Shared, line: &str, local: bool) -> Result<String> {
     let words: Vec<&str> = line.split_ascii_whitespace().collect();
     match words.as_slice() {
         ["ping"] => Ok("ok pong".into()),
@@ -54,9 +47,9 @@ pub(super) fn execute(shared: &Shared, line: &str, local: bool) -> Result<String
 }
 
 /// Serves one connection to the control socket.
-pub(super) fn serve(shared: &Shared, stream: &UnixStream) {
+pub(crate) fn serve(shared: &Shared, stream: &UnixStream) {
     // short timeouts, so that the server can stop while a client is silent
-    if stream.set_read_timeout(Some(super::STOP_CHECK)).and_then(|()| stream.set_write_timeout(Some(super::STOP_CHECK * 10))).is_err() {
+    if stream.set_read_timeout(Some(STOP_CHECK)).and_then(|()| stream.set_write_timeout(Some(STOP_CHECK * 10))).is_err() {
         return;
     }
     let mut reader = BufReader::new(stream);
@@ -71,7 +64,7 @@ pub(super) fn serve(shared: &Shared, stream: &UnixStream) {
                 continue;
             }
             Ok(_) => {}
-            Err(error) if crate::stream::is_again(&error) => {
+            Err(error) if is_again(&error) => {
                 if shared.stop.load(std::sync::atomic::Ordering::SeqCst) {
                     return;
                 }
@@ -109,43 +102,14 @@ pub fn control_command(socket: &Path, line: &str) -> Result<String> {
     }
 }
 
-/// Makes the `luna serve` at `spec` fence the client `name`, up to and including `incarnation`.
-///
-/// Only a server that does not know the command cannot fence. A refusal, an error or a silence says nothing about the client's requests.
-pub fn client_fence(spec: &LunSpec, name: &str, incarnation: u64) -> FenceOutcome {
-    if !matches!(spec, LunSpec::Nbd { .. } | LunSpec::NbdUnix { .. }) {
-        return FenceOutcome::CannotFence(format!("{spec}: only 'luna serve' can fence, and this LUN is not an NBD export"));
-    }
-    let send = |line: &str| crate::nbd::command(spec, line, REPLY_TIMEOUT);
-    let cannot = || FenceOutcome::CannotFence(format!("{spec}: this server cannot fence; 'luna serve' can"));
-    let fence = |incarnation: u64| send(&format!("fence {name} {incarnation}"));
-    // A server that has lost its fences knows no incarnation, and takes a high one for a mistake. So raise the fence to it in steps.
-    let raise = || {
-        let steps = incarnation / MAX_AHEAD;
-        let is_raised = |step: u64| matches!(fence(step * MAX_AHEAD), Ok(Some(answer)) if answer.starts_with("ok "));
-        steps <= MAX_STEPS && (1..=steps).all(is_raised)
-    };
-    let answer = match fence(incarnation) {
-        Err(LunError::Refused(_) | LunError::Usage(_)) if incarnation > MAX_AHEAD && raise() => fence(incarnation),
-        answer => answer,
-    };
-    match answer {
-        Ok(Some(answer)) if answer.starts_with("ok fenced ") => FenceOutcome::Fenced,
-        Ok(Some(answer)) => FenceOutcome::MayStillRun(format!("{spec}: {answer}")),
-        Ok(None) => cannot(),
-        // some servers refuse an unknown command like a wrong one; `luna serve` knows `ping`
-        Err(LunError::Refused(_) | LunError::Usage(_)) if matches!(send("ping"), Ok(None)) => cannot(),
-        Err(error) => FenceOutcome::MayStillRun(error.to_string()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::serve::fence::Identity;
-    use crate::serve::{Listen, ServeOptions, start};
-    use crate::stream::Stream;
+    use crate::fence::Identity;
+    use crate::{Listen, ServeOptions, start};
+    use luna_lun::{FenceOutcome, LunSpec, Stream, client_fence};
     use std::sync::Arc;
+    use std::time::Duration;
 
     /// A request that still runs, a refusal and a silence must not be reported as "cannot fence": then the cluster would rely on the lease.
     #[test]

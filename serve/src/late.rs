@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 const LIMIT: usize = 256 << 20;
 
 /// The delayed replies of one connection.
-pub(super) struct DelayedReplies {
+pub(crate) struct DelayedReplies {
     delay: Duration,
     flush_delay: Duration,
     /// By due time, then by order of arrival.
@@ -20,32 +20,32 @@ pub(super) struct DelayedReplies {
 }
 
 impl DelayedReplies {
-    pub(super) fn new(delay: Duration, flush_delay: Duration) -> Self {
+    pub(crate) fn new(delay: Duration, flush_delay: Duration) -> Self {
         Self { delay, flush_delay, waiting: BTreeMap::new(), added: 0, bytes: 0 }
     }
 
-    pub(super) fn delays(&self) -> bool {
+    pub(crate) fn delays(&self) -> bool {
         !self.delay.is_zero() || !self.flush_delay.is_zero()
     }
 
-    pub(super) fn has_room(&self) -> bool {
+    pub(crate) fn has_room(&self) -> bool {
         self.bytes < LIMIT
     }
 
     /// Stores the reply to a request that was done at `now`. `flushes`: it was a flush or a forced write.
-    pub(super) fn add(&mut self, now: Instant, flushes: bool, reply: &[u8]) {
+    pub(crate) fn add(&mut self, now: Instant, flushes: bool, reply: &[u8]) {
         self.added += 1;
         self.bytes += reply.len();
         let due = now + if flushes { self.flush_delay } else { self.delay };
         self.waiting.insert((due, self.added), reply.into());
     }
 
-    pub(super) fn next_due(&self) -> Option<Instant> {
+    pub(crate) fn next_due(&self) -> Option<Instant> {
         self.waiting.first_key_value().map(|((due, _), _)| *due)
     }
 
     /// Removes all replies that are due at `now` and returns their bytes.
-    pub(super) fn take_due(&mut self, now: Instant) -> Vec<u8> {
+    pub(crate) fn take_due(&mut self, now: Instant) -> Vec<u8> {
         let mut replies = Vec::new();
         while self.next_due().is_some_and(|due| due <= now) {
             let Some((_, reply)) = self.waiting.pop_first() else { break };

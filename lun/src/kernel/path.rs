@@ -7,19 +7,19 @@
 //! Replies arrive without help of the submitting threads, so [`DataQueue::poll_completions`] has nothing to do.
 //!
 //! Invariants: a thread that reads `/dev/fuse` never waits here for a slow disk or for the lease. No thread waits for space on a LUN that is
-//! full ([`Line`]).
+//! full ([`Line`](crate::space::Line)).
 
-use std::collections::VecDeque;
 use std::os::fd::BorrowedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
-use crate::async_device::{AsyncDevice, Device, Done, MAX_BYTES, is_receiver};
-use crate::space::{Line, Refused, Resend, Shortage};
-use crate::stream::is_readable;
-use crate::{AlignedBuf, DataQueue, Disk, Durability, InlineQueue, ReadDone, Workers, WriteDone, lane};
+use super::async_device::{AsyncDevice, Device, Done, MAX_BYTES, is_receiver};
+use super::threads::Threads;
+use crate::polling::is_readable;
+use crate::space::Shortage;
+use crate::{DataQueue, Disk, Durability, ReadDone, WriteDone, lane};
 
 /// Maximum requests in flight if the device does not say how many it accepts.
 const DEPTH: usize = 128;
@@ -30,65 +30,6 @@ const MAX_DEPTH: usize = 256;
 /// device is full, they wait in the kernel behind the guests.
 pub(crate) fn depth(accepted: Option<usize>) -> usize {
     accepted.map_or(DEPTH, |all| (all - all / 32).clamp(1, MAX_DEPTH))
-}
-
-/// Runs requests in worker threads.
-pub(crate) struct Threads {
-    pub(crate) inline: InlineQueue,
-    workers: Workers,
-    /// Writes that wait for space. `None`: they fail.
-    line: Option<Arc<Line>>,
-}
-
-impl Threads {
-    /// At most `most` threads for `disk`, which must not wait for space. With `shortage`, the writes without space wait here.
-    pub(crate) fn new(disk: Arc<dyn Disk>, most: usize, shortage: Option<Arc<Shortage>>) -> Arc<Self> {
-        Arc::new_cyclic(|me: &Weak<Self>| {
-            let line = shortage.map(|shortage| Line::new(Arc::clone(&disk), me.clone() as Weak<dyn Resend>, shortage));
-            Self { inline: InlineQueue::new(disk), workers: Workers::new("luna-path", most), line }
-        })
-    }
-
-    pub(crate) fn spawn(&self, job: impl FnOnce() + Send + 'static) {
-        self.workers.spawn(Box::new(job));
-    }
-
-    pub(crate) fn run(self: &Arc<Self>, request: impl FnOnce(&InlineQueue) + Send + 'static) {
-        let me = Arc::clone(self);
-        self.spawn(move || request(&me.inline));
-    }
-
-    /// Writes `len` bytes of `buffer`, which came from the buffers of [`Self::inline`].
-    pub(crate) fn write(self: &Arc<Self>, buffer: AlignedBuf, len: usize, offset: u64, durability: Durability, done: WriteDone) {
-        let me = Arc::clone(self);
-        self.spawn(move || {
-            me.write_here(offset, &buffer.bytes()[..len], durability, done);
-            me.inline.buffers.give_back(buffer);
-        });
-    }
-
-    /// Writes in this thread.
-    fn write_here(&self, offset: u64, data: &[u8], durability: Durability, done: WriteDone) {
-        match (self.inline.disk.write_at(data, offset, durability), &self.line) {
-            (Err(error), Some(line)) if error.is_no_space() => line.wait(Refused { offset, data: data.to_vec(), durability, done }),
-            (result, _) => done(result),
-        }
-    }
-
-    /// A buffer with this content.
-    fn copy(&self, data: &[u8]) -> AlignedBuf {
-        let mut copy = self.inline.buffers.take(data.len());
-        copy.bytes_mut()[..data.len()].copy_from_slice(data);
-        copy
-    }
-}
-
-impl Resend for Threads {
-    fn resend(self: Arc<Self>, writes: VecDeque<Refused>) {
-        for Refused { offset, data, durability, done } in writes {
-            self.write(self.copy(&data), data.len(), offset, durability, done);
-        }
-    }
 }
 
 pub(crate) struct PathQueue {

@@ -25,36 +25,23 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::Mutex;
 use rustix::fs::Advice;
 
-use super::Shared;
-use crate::file::is_no_space;
-
-pub(super) struct Losses {
-    /// The exported file, for messages.
-    path: PathBuf,
-    /// Another open file description of the exported file.
-    witness: File,
-    /// Failed flushes and forced writes, including those whose error was found by another request.
-    failures: AtomicU64,
-    /// Whether plain writes were accepted since the last loss. An earlier process may have accepted some.
-    has_plain_writes: AtomicBool,
-    /// Held while the result of a flush or forced write is examined.
-    turn: Mutex<()>,
-}
+use crate::shared::{Losses, Shared};
+use luna_lun::syscall::{is_no_space, missed_error};
 
 impl Losses {
-    pub(super) fn new(path: PathBuf, file: &File) -> io::Result<Self> {
+    pub(crate) fn new(path: PathBuf, file: &File) -> io::Result<Self> {
         // not `path`: another file may have its name by now
         let witness = File::open(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
         Ok(Self { path, witness, failures: AtomicU64::new(0), has_plain_writes: AtomicBool::new(true), turn: Mutex::default() })
     }
 
     /// The exported file.
-    pub(super) fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
     /// Call before each plain write.
-    pub(super) fn note_plain_write(&self) {
+    pub(crate) fn note_plain_write(&self) {
         // reading costs less than writing to memory that all connections share
         if !self.has_plain_writes.load(Ordering::SeqCst) {
             self.has_plain_writes.store(true, Ordering::SeqCst);
@@ -63,18 +50,13 @@ impl Losses {
 
     /// The error of the page cache since the last call.
     fn missed_error(&self) -> Option<io::Error> {
-        // SAFETY: the descriptor is open for the whole call, and no memory is passed. The range is behind the end of every file, so the
-        // kernel waits for no page, and only reports the error.
-        let answer = unsafe { libc::sync_file_range(self.witness.as_raw_fd(), i64::MAX - 1, 1, libc::SYNC_FILE_RANGE_WAIT_BEFORE) };
-        let error = (answer != 0).then(io::Error::last_os_error)?;
-        // these mean that the kernel cannot answer
-        (!matches!(error.raw_os_error(), Some(libc::EINVAL | libc::ENOSYS | libc::ESPIPE | libc::EINTR))).then_some(error)
+        missed_error(&self.witness)
     }
 }
 
 impl Shared {
     /// Runs a flush or a forced write. Returns its result for the client. `Err`: the connection must end without a reply.
-    pub(super) fn store(&self, cut: &AtomicBool, mut request: impl FnMut() -> io::Result<()>) -> io::Result<io::Result<()>> {
+    pub(crate) fn store(&self, cut: &AtomicBool, mut request: impl FnMut() -> io::Result<()>) -> io::Result<io::Result<()>> {
         let losses = &self.losses;
         loop {
             let before = losses.failures.load(Ordering::SeqCst);
@@ -124,9 +106,9 @@ impl Shared {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Durability;
-    use crate::file::{flush_error, force_once};
-    use crate::serve::{Listen, ServeOptions, Server, start};
+    use crate::{Listen, ServeOptions, Server, start};
+    use luna_lun::Durability;
+    use luna_lun::syscall::{flush_error, force_once};
 
     /// Runs `work` with a server whose simulated cache fails when it is told to.
     fn with_server(name: &str, work: impl FnOnce(&Server)) {

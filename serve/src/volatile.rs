@@ -14,7 +14,7 @@
 //!
 //! It also simulates bad blocks: they cannot be read until they are written, as on a real disk.
 
-use crate::BLOCK_BYTES;
+use luna_lun::BLOCK_BYTES;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -26,7 +26,7 @@ const SECTOR: usize = 512;
 
 type Content = Box<[u8]>;
 
-pub(super) struct VolatileCache {
+pub(crate) struct VolatileCache {
     state: Mutex<State>,
     /// Maximum number of contents in `State::blocks`.
     limit: usize,
@@ -131,22 +131,22 @@ fn write_block(file: &File, block: u64, content: &[u8], end: u64) -> io::Result<
 
 impl VolatileCache {
     /// `mib`: maximum size of the contents, in MiB.
-    pub(super) fn new(mib: u64) -> Self {
+    pub(crate) fn new(mib: u64) -> Self {
         let limit = usize::try_from(mib << 20 >> BLOCK_BYTES.trailing_zeros()).unwrap_or(usize::MAX).max(1);
         Self { state: Mutex::default(), limit }
     }
 
     /// Number of simulated power failures.
-    pub(super) fn cuts(&self) -> u64 {
+    pub(crate) fn cuts(&self) -> u64 {
         self.state.lock().cuts
     }
 
     /// From now on, this block cannot be read until it is written.
-    pub(super) fn damage(&self, block: u64) {
+    pub(crate) fn damage(&self, block: u64) {
         self.state.lock().bad.insert(block);
     }
 
-    pub(super) fn read(&self, file: &File, buf: &mut [u8], offset: u64) -> io::Result<()> {
+    pub(crate) fn read(&self, file: &File, buf: &mut [u8], offset: u64) -> io::Result<()> {
         let state = self.state.lock();
         if split_by_block(offset, buf.len()).any(|part| state.bad.contains(&part.0)) {
             return Err(io::Error::from_raw_os_error(libc::EIO));
@@ -161,7 +161,7 @@ impl VolatileCache {
     }
 
     /// Writes into the cache; a forced write also to the file.
-    pub(super) fn write(&self, file: &File, data: &[u8], offset: u64, forced: bool, end: u64) -> io::Result<()> {
+    pub(crate) fn write(&self, file: &File, data: &[u8], offset: u64, forced: bool, end: u64) -> io::Result<()> {
         let mut state = self.state.lock();
         if forced {
             state.check_flush(file, end)?;
@@ -194,24 +194,24 @@ impl VolatileCache {
     }
 
     /// Writes the whole cache to the file.
-    pub(super) fn flush(&self, file: &File, end: u64) -> io::Result<()> {
+    pub(crate) fn flush(&self, file: &File, end: u64) -> io::Result<()> {
         let mut state = self.state.lock();
         state.check_flush(file, end)?;
         state.write_back(file, end)
     }
 
     /// The next flush or forced write fails.
-    pub(super) fn fail_next_flush(&self, seed: u64) {
+    pub(crate) fn fail_next_flush(&self, seed: u64) {
         self.state.lock().fails = Some(seed);
     }
 
     /// The error by which writes were lost since the last call. The request that has met it got it too.
-    pub(super) fn missed_error(&self) -> Option<io::Error> {
+    pub(crate) fn missed_error(&self) -> Option<io::Error> {
         std::mem::take(&mut self.state.lock().has_failed).then(|| io::Error::from_raw_os_error(libc::EIO))
     }
 
     /// Simulates a power failure. No client may be connected. Returns the number of unflushed blocks, and how many of them lost data.
-    pub(super) fn lose_power(&self, file: &File, seed: u64, end: u64) -> io::Result<(usize, usize)> {
+    pub(crate) fn lose_power(&self, file: &File, seed: u64, end: u64) -> io::Result<(usize, usize)> {
         let mut state = self.state.lock();
         state.cuts += 1;
         state.lose(file, seed, end)

@@ -12,7 +12,7 @@
 //! that a fence holds, so none can slip through. A minimum never falls: a fence cannot be undone. A client without a name cannot be
 //! fenced. A name without an incarnation has incarnation 0.
 //!
-//! The number of losses ([`super::losses`]) is stored like a fence, as that of the client [`LOSSES`]: clients that have not connected since
+//! The number of losses ([`crate::losses`]) is stored like a fence, as that of the client [`LOSSES`]: clients that have not connected since
 //! must learn of a loss after a restart of the server, too.
 //!
 //! The fences are in a text file with lines `NAME MINIMUM`. It is replaced atomically: write the spare file `FILE.new`, sync it, exchange
@@ -30,14 +30,11 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 use rustix::fs::{CWD, FallocateFlags, RenameFlags};
 
-use crate::stream::Stream;
-use crate::{LunError, Result};
+use luna_lun::wire::MAX_AHEAD;
+use luna_lun::{LunError, Result, Stream};
 
 /// Maximum bytes of a client name.
 const NAME_MAX: usize = 64;
-/// Maximum distance of a fence from the newest incarnation that was connected or fenced. A fence cannot be undone, so a wrong number
-/// could lock out a name forever.
-pub(super) const MAX_AHEAD: u64 = 1024;
 /// Maximum number of fenced names. No cluster has so many hosts.
 const NAMES_MAX: usize = 65_536;
 /// The entry with the number of losses.
@@ -47,14 +44,14 @@ const RESERVED: u64 = 64 << 10;
 
 /// The identity that a client has sent. It is not verified.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Identity {
-    pub(super) name: String,
-    pub(super) incarnation: u64,
+pub(crate) struct Identity {
+    pub(crate) name: String,
+    pub(crate) incarnation: u64,
 }
 
 impl Identity {
     /// Parses `NAME` or `NAME#INCARNATION`.
-    pub(super) fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let (name, incarnation) = match text.split_once('#') {
             Some((name, incarnation)) => (name, incarnation.parse().ok()?),
             None => (text, 0),
@@ -102,7 +99,7 @@ impl State {
 }
 
 /// The connected clients and the fences.
-pub(super) struct Registry {
+pub(crate) struct Registry {
     state: Mutex<State>,
     /// A client was removed.
     ended: Condvar,
@@ -112,11 +109,11 @@ pub(super) struct Registry {
 }
 
 /// A registered connection. Drop it only when none of its requests runs any more: a fence waits for that.
-pub(super) struct ClientGuard<'a> {
+pub(crate) struct ClientGuard<'a> {
     registry: &'a Registry,
     id: u64,
     /// Set by a fence: this connection must not start another request.
-    pub(super) cut: Arc<AtomicBool>,
+    pub(crate) cut: Arc<AtomicBool>,
 }
 
 impl Drop for ClientGuard<'_> {
@@ -128,7 +125,7 @@ impl Drop for ClientGuard<'_> {
 
 impl Registry {
     /// Reads the fences. With a damaged file the server does not start, because it could accept a fenced host.
-    pub(super) fn load(path: &Path, drain: Duration) -> Result<Self> {
+    pub(crate) fn load(path: &Path, drain: Duration) -> Result<Self> {
         let text = match std::fs::read_to_string(path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
@@ -150,7 +147,7 @@ impl Registry {
     }
 
     /// Reserves the space that later fences need.
-    pub(super) fn reserve_space(&self) -> io::Result<()> {
+    pub(crate) fn reserve_space(&self) -> io::Result<()> {
         let mut state = self.state.lock();
         // if this fails, each later fence tries to store them all, so hosts that test the server learn of it
         state.is_unsaved = true;
@@ -165,7 +162,7 @@ impl Registry {
     }
 
     /// Registers a connection. The error is a text for the client.
-    pub(super) fn register(&self, identity: Option<Identity>, stream: &Arc<Stream>) -> std::result::Result<ClientGuard<'_>, String> {
+    pub(crate) fn register(&self, identity: Option<Identity>, stream: &Arc<Stream>) -> std::result::Result<ClientGuard<'_>, String> {
         let mut state = self.state.lock();
         if state.closed || state.interruptions > 0 {
             return Err("the server is stopping".into());
@@ -185,7 +182,7 @@ impl Registry {
     }
 
     /// Sets the identity of a registered connection. Fails if that identity is fenced; the error is a text for the client.
-    pub(super) fn set_identity(&self, client: &ClientGuard<'_>, identity: Identity) -> std::result::Result<(), String> {
+    pub(crate) fn set_identity(&self, client: &ClientGuard<'_>, identity: Identity) -> std::result::Result<(), String> {
         let mut state = self.state.lock();
         let minimum = state.minimum.get(&identity.name).copied().unwrap_or(0);
         if identity.incarnation < minimum {
@@ -199,7 +196,7 @@ impl Registry {
     }
 
     /// Sets the client's number for a connection, for [`Self::end_session`].
-    pub(super) fn set_session(&self, client: &ClientGuard<'_>, session: u64) {
+    pub(crate) fn set_session(&self, client: &ClientGuard<'_>, session: u64) {
         if let Some(entry) = self.state.lock().clients.get_mut(&client.id) {
             entry.session = session;
         }
@@ -207,7 +204,7 @@ impl Registry {
 
     /// Ends the connection with the number `session`. Requests that it has sent but that have not started are discarded. True: none of its
     /// requests runs any more. False: one still runs after `timeout`.
-    pub(super) fn end_session(&self, session: u64, timeout: Duration) -> bool {
+    pub(crate) fn end_session(&self, session: u64, timeout: Duration) -> bool {
         let until = Instant::now() + timeout;
         let mut state = self.state.lock();
         while let Some(client) = state.clients.values().find(|client| client.session == session && session != 0) {
@@ -222,7 +219,7 @@ impl Registry {
 
     /// Fences `name` up to and including `incarnation`. [`LunError::Busy`]: it can send no more requests, but an earlier one still runs.
     /// [`LunError::Refused`]: the fence cannot be stored, so it would end with the server. Until then the client can send no more requests.
-    pub(super) fn fence(&self, name: &str, incarnation: u64) -> Result<String> {
+    pub(crate) fn fence(&self, name: &str, incarnation: u64) -> Result<String> {
         if !valid_name(name) {
             return Err(LunError::Usage(format!("'{name}' is not a client name (1 to {NAME_MAX} of A-Z a-z 0-9 . _ -)")));
         }
@@ -282,7 +279,7 @@ impl Registry {
     }
 
     /// Closes all connections and accepts no new ones.
-    pub(super) fn cut_all(&self) {
+    pub(crate) fn cut_all(&self) {
         let mut state = self.state.lock();
         state.closed = true;
         state.cut_clients();
@@ -290,7 +287,7 @@ impl Registry {
 
     /// Closes all connections, waits until none of their requests runs any more, and then runs
     /// `work`. No client can connect before it ends.
-    pub(super) fn without_clients<T>(&self, work: impl FnOnce() -> io::Result<T>) -> Result<T> {
+    pub(crate) fn without_clients<T>(&self, work: impl FnOnce() -> io::Result<T>) -> Result<T> {
         let mut state = self.state.lock();
         state.interruptions += 1;
         state.cut_clients();
@@ -307,13 +304,13 @@ impl Registry {
     }
 
     /// How often the disk has lost completed writes.
-    pub(super) fn losses(&self) -> u64 {
+    pub(crate) fn losses(&self) -> u64 {
         self.state.lock().minimum.get(LOSSES).copied().unwrap_or(0)
     }
 
     /// Counts a loss, closes all connections, and runs `work`. No client can connect before it ends. Does not wait for running requests: the
     /// caller is one.
-    pub(super) fn note_loss(&self, work: impl FnOnce()) {
+    pub(crate) fn note_loss(&self, work: impl FnOnce()) {
         let mut state = self.state.lock();
         *state.minimum.entry(LOSSES.to_owned()).or_default() += 1;
         state.is_unsaved = true;
@@ -334,7 +331,7 @@ impl Registry {
     }
 
     /// One line per connection: number, name, incarnation.
-    pub(super) fn list(&self) -> String {
+    pub(crate) fn list(&self) -> String {
         let state = self.state.lock();
         let line = |(id, client): (&u64, &Client)| match &client.identity {
             Some(who) => format!("{id} {} {}\n", who.name, who.incarnation),

@@ -3,7 +3,8 @@
 //! A device that sysfs does not describe counts as shared with other machines. If this is wrong, an administrator must set one option. The
 //! opposite mistake would destroy data. Tests pass another sysfs root, with devices that this machine does not have.
 
-use crate::{AlignedBuf, mapper};
+use super::mapper;
+use crate::AlignedBuf;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::channel;

@@ -9,7 +9,7 @@
 //! Invariant: a process that has the claim has stopped all devices that an earlier process had attached. Otherwise their writes would pass
 //! the fence as soon as this process registers its reservation key.
 
-use crate::{device, mapper};
+use super::{device, mapper};
 use parking_lot::Mutex;
 use std::fs::File;
 use std::io;

@@ -3,7 +3,7 @@
 //! One thread accepts connections, and each connection has its own thread. All use the page cache through the same descriptor. So
 //! connections see each other's writes, and a flush on one covers the writes of all.
 //!
-//! Unlike other NBD servers, it can **fence a client permanently by name** (see [`client_fence`]). A client sends its name in the
+//! Unlike other NBD servers, it can **fence a client permanently by name** (see [`luna_lun::client_fence`]). A client sends its name in the
 //! handshake. After `fence NAME INCARNATION`, no request of this incarnation or an older one is executed. Their connections are closed,
 //! and new ones are refused, also after a restart of the server.
 //!
@@ -15,6 +15,7 @@
 //! * A file has only one server: it locks the file.
 //!
 //! There is no TLS and no authentication. Every machine that can connect can read, write and fence, so use a separate network.
+#![forbid(unsafe_code)]
 
 use std::fs::{File, OpenOptions as FsOptions};
 use std::io;
@@ -32,9 +33,8 @@ use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::FlockOperation;
 
-use crate::space::Shortage;
-use crate::stream::Stream;
-use crate::{LunError, LunSpec, Result};
+use luna_lun::wire::DRAIN_TIMEOUT;
+use luna_lun::{LunError, LunSpec, Result, Shortage, Stream};
 
 mod conn;
 mod control;
@@ -42,15 +42,13 @@ mod fence;
 mod greet;
 mod late;
 mod losses;
+mod shared;
 mod volatile;
 
-pub use control::{client_fence, control_command};
+pub use control::control_command;
 use fence::Registry;
-use losses::Losses;
+use shared::{Losses, STOP_CHECK, Shared, file_size};
 use volatile::VolatileCache;
-
-/// How often a waiting thread checks whether the server must stop.
-const STOP_CHECK: Duration = Duration::from_millis(100);
 
 /// Where a server listens.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -105,69 +103,11 @@ impl ServeOptions {
             fence_file: None,
             max_connections: 1024,
             handshake_timeout: Duration::from_secs(10),
-            drain_timeout: control::DRAIN_TIMEOUT,
+            drain_timeout: DRAIN_TIMEOUT,
             power_cut_cache: None,
             delay: Duration::ZERO,
             flush_delay: Duration::ZERO,
         }
-    }
-}
-
-/// State that all connections share.
-struct Shared {
-    file: File,
-    size_bytes: AtomicU64,
-    read_only: bool,
-    export: String,
-    /// See [`instance_token`].
-    instance: String,
-    registry: Registry,
-    volatile: Option<VolatileCache>,
-    losses: Losses,
-    /// The disk has no space for writes.
-    shortage: Shortage,
-    stop: AtomicBool,
-    threads: Mutex<Vec<JoinHandle<()>>>,
-    open: AtomicUsize,
-    handshake_timeout: Duration,
-    delay: Duration,
-    flush_delay: Duration,
-}
-
-impl Shared {
-    /// Size of the export in bytes.
-    fn size(&self) -> u64 {
-        self.size_bytes.load(Ordering::Acquire)
-    }
-
-    /// Size of the export in bytes for a new client. Grows with the file, but does not shrink with it.
-    fn refresh_size(&self) -> u64 {
-        let now = file_size(&self.file).unwrap_or(0);
-        self.size_bytes.fetch_max(now - now % crate::BLOCK_BYTES, Ordering::AcqRel);
-        self.size()
-    }
-
-    /// The instance token for clients. It changes with each loss and each simulated power failure, because completed writes may be lost.
-    fn instance(&self) -> String {
-        let mut token = self.instance.clone();
-        for (what, count) in [("cuts", self.volatile.as_ref().map_or(0, VolatileCache::cuts)), ("losses", self.registry.losses())] {
-            if count > 0 {
-                token.push_str(&format!(" {what}={count}"));
-            }
-        }
-        token
-    }
-
-    /// The cache that simulates failures.
-    fn volatile(&self) -> Result<&VolatileCache> {
-        self.volatile.as_ref().ok_or_else(|| LunError::Usage("the server was started without --power-cut-cache".into()))
-    }
-
-    /// Simulates a power failure: closes all connections and loses unflushed writes at random.
-    fn power_cut(&self, seed: u64) -> Result<String> {
-        let volatile = self.volatile()?;
-        let (all, lost) = self.registry.without_clients(|| volatile.lose_power(&self.file, seed, self.size()))?;
-        Ok(format!("ok power cut: {all} blocks were not flushed, {lost} of them lost something"))
     }
 }
 
@@ -189,7 +129,7 @@ enum Listener {
 pub fn start(options: ServeOptions) -> Result<Server> {
     let file = open_file(&options)?;
     let size = file_size(&file).map_err(|error| refused(&options.file, &format!("cannot be examined: {error}")))?;
-    if size < crate::BLOCK_BYTES {
+    if size < luna_lun::BLOCK_BYTES {
         return Err(refused(&options.file, "is too small: less than 4096 bytes"));
     }
     let registry = Registry::load(&fence_file(&options, &file)?, options.drain_timeout)?;
@@ -360,14 +300,6 @@ fn fence_file(options: &ServeOptions, lun: &File) -> Result<PathBuf> {
 fn is_in_memory(file: &File) -> io::Result<bool> {
     const MAGIC: [u32; 2] = [0x0102_1994, 0x8584_58f6];
     Ok(MAGIC.contains(&(rustix::fs::fstatfs(file)?.f_type as u32)))
-}
-
-fn file_size(file: &File) -> io::Result<u64> {
-    let meta = file.metadata()?;
-    if meta.file_type().is_block_device() {
-        return Ok(rustix::fs::seek(file, rustix::fs::SeekFrom::End(0))?);
-    }
-    Ok(meta.len())
 }
 
 /// A token that shows clients whether completed writes may be lost. These are in the page cache of this machine.

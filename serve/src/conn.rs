@@ -18,12 +18,12 @@ use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
 
-use super::late::DelayedReplies;
-use super::{Shared, greet};
-use crate::file::{flush_error, is_unsupported, punch, write_once, zero_range};
-use crate::nbd::wire::{MAX_REQUEST, REPLY_BYTES, REQUEST_BYTES, Reply, Request, cmd, error_of};
-use crate::stream::{AdaptivePoll, Stream, is_again};
-use crate::{AlignedBuf, Durability};
+use crate::greet;
+use crate::late::DelayedReplies;
+use crate::shared::Shared;
+use luna_lun::syscall::{flush_error, is_unsupported, punch, write_once, zero_range};
+use luna_lun::wire::{MAX_REQUEST, REPLY_BYTES, REQUEST_BYTES, Reply, Request, cmd, error_of};
+use luna_lun::{AdaptivePoll, AlignedBuf, Durability, Stream, is_again};
 
 /// Maximum bytes per receive call, unless one request is longer.
 const RECEIVE: usize = 256 << 10;
@@ -35,7 +35,7 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 const SPIN: Duration = Duration::from_micros(80);
 
 /// Serves a connection until it ends.
-pub(super) fn serve(shared: &Shared, stream: Stream) {
+pub(crate) fn serve(shared: &Shared, stream: Stream) {
     let Ok(stream) = stream.tuned().map(Arc::new) else { return };
     let Ok(client) = shared.registry.register(None, &stream) else { return };
     match greet::greet(shared, &stream, &client) {

@@ -21,34 +21,18 @@
 //! nothing waits: the caller gets the error. A failed request is over: the kernel has aborted it, or its session has ended. Retries have no
 //! time limit of their own.
 
+use crate::refused::{Refused, refused_flushes};
 use crate::reserve::{self, FenceCheck, Reservation};
 use crate::{BLOCK_BYTES, Disk, Durability, Geometry, LeaseGate, LunError, OpenOptions, Result};
-use parking_lot::{Mutex, RwLock};
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Delay between two tries.
 const PAUSE: Duration = Duration::from_millis(250);
 /// Retries of a request that fails while block 0 of the LUN can be read.
 const TRIES: u32 = 5;
-
-/// The flushes that a device has refused since this process began.
-#[derive(Default)]
-pub(crate) struct Refused {
-    pub(crate) count: AtomicU64,
-    /// Shared by those who find out whether the device has refused their flush.
-    open_questions: RwLock<()>,
-}
-
-static REFUSED: Mutex<BTreeMap<PathBuf, Arc<Refused>>> = Mutex::new(BTreeMap::new());
-
-/// The flushes that a LUN has refused since this process began, for all openings of it.
-pub(crate) fn refused_flushes(lun: &Path) -> Arc<Refused> {
-    Arc::clone(REFUSED.lock().entry(lun.to_owned()).or_default())
-}
 
 /// A block device whose requests are retried.
 pub(crate) struct SanDisk {
@@ -315,6 +299,8 @@ mod tests {
     use crate::faulty::{FaultyDisk, Operation, Verdict};
     use crate::memory::MemoryDisk;
     use crate::recording::{Event, RecordingDisk};
+    use parking_lot::Mutex;
+    use std::path::PathBuf;
     use std::sync::mpsc::channel;
 
     fn failing(rule: impl Fn(u64) -> bool + Send + Sync + 'static) -> (Arc<RecordingDisk>, Arc<dyn Disk>) {

@@ -22,10 +22,10 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::aio::{Aio, Transfer};
-use crate::file::FileDisk;
+use super::aio::{Aio, Transfer};
+use super::file::FileDisk;
+use super::threads::Threads;
 use crate::pace::TimedDisk;
-use crate::path::Threads;
 use crate::reserve::WriteInFlight;
 use crate::{DataQueue, Disk, Durability, LeaseGate, ReadDone, Reservation, WriteDone};
 
@@ -249,8 +249,8 @@ impl Shared {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::file::FileDisk;
-    use crate::san::SanDisk;
+    use crate::kernel::file::FileDisk;
+    use crate::kernel::san::SanDisk;
     use crate::{AlignedBuf, LunError, OpenOptions, Result};
     use std::os::unix::fs::FileExt;
     use std::path::PathBuf;
@@ -399,7 +399,7 @@ mod tests {
     fn without_aio_threads_run_the_requests() {
         // no kernel allows so many requests
         let (file, device, disk) = open("none", usize::MAX, false);
-        let queue = crate::path::PathQueue::new(disk, 8, Some(device), None);
+        let queue = crate::kernel::path::PathQueue::new(disk, 8, Some(device), None);
         let (done, answers) = channel();
         queue.write(0, &[7; 4096], Durability::Plain, Box::new(move |result| done.send(result.is_ok()).unwrap()));
         assert_eq!(answers.recv_timeout(LIMIT), Ok(true));

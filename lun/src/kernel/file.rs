@@ -15,11 +15,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use rustix::fs::FallocateFlags;
-use rustix::io::{Errno, ReadWriteFlags};
+use rustix::io::Errno;
 
 use crate::gate::InFlight;
-use crate::san::{Refused, refused_flushes};
+use crate::pieces::{DISCARD_PIECE, for_each_piece};
+use crate::refused::{Refused, refused_flushes};
+use crate::syscall::{is_unsupported, punch, retry, write_once, zero_range};
 use crate::{AlignedBuf, BLOCK_BYTES, Disk, Durability, Geometry, LunError, OpenOptions, Result, check_range};
 
 /// Memory alignment for O_DIRECT. Before Linux 6.0 this is the logical block size of the disk, also for a file: up to 4096 bytes (4Kn
@@ -29,8 +30,6 @@ const MEMORY_ALIGN: usize = 4096;
 const BOUNCE: usize = 1 << 20;
 /// Bytes of zeroes written per call if the LUN cannot zero a range itself.
 const ZERO_PIECE: u64 = 1 << 20;
-/// Bytes discarded or zeroed per call, so that no call occupies the device for long.
-pub(crate) const DISCARD_PIECE: u64 = 256 << 20;
 
 /// An open file or block device.
 pub struct FileDisk {
@@ -86,11 +85,11 @@ impl FileDisk {
         if size_bytes == 0 {
             return Err(LunError::Refused(format!("{}: too small: {size} bytes; at least {BLOCK_BYTES} are needed", path.display())));
         }
-        let read_only = device && crate::device::is_read_only(meta.rdev());
+        let read_only = device && super::device::is_read_only(meta.rdev());
         if read_only && options.need_multi_conn {
             return Err(LunError::Refused(format!("{}: read-only; a mount writes to it, also with -o ro", path.display())));
         }
-        let can_trim = !device || crate::device::can_discard(meta.rdev());
+        let can_trim = !device || super::device::can_discard(meta.rdev());
         let geometry = Geometry { block_bytes, can_trim, read_only: read_only || options.read_only, ..Geometry::able(size_bytes) };
         let (size_bytes, needed) = (AtomicU64::new(size_bytes), AtomicU64::new(size_bytes));
         let refused = (!device).then(|| refused_flushes(path)).map(|refused| {
@@ -224,7 +223,7 @@ impl FileDisk {
 
 fn open_file(path: &Path, options: &OpenOptions) -> Result<(File, bool)> {
     if !options.read_only {
-        crate::device::check_not_single_path(path)?;
+        super::device::check_not_single_path(path)?;
     }
     // O_EXCL without O_CREAT is defined only for block devices
     let claim = if options.exclusive && path.metadata().is_ok_and(|m| m.file_type().is_block_device()) { libc::O_EXCL } else { 0 };
@@ -253,49 +252,6 @@ fn open_file(path: &Path, options: &OpenOptions) -> Result<(File, bool)> {
     attempt(0).map(|file| (file, false)).map_err(failed)
 }
 
-/// One `pwritev`. May write only a part; returns the number of bytes. The errors of a forced write are those of [`force_once`].
-pub(crate) fn write_once(file: &File, bufs: &[IoSlice<'_>], offset: u64, durability: Durability) -> io::Result<usize> {
-    let write = |durability| {
-        let result = retry(|| match durability {
-            Durability::Plain => rustix::io::pwritev(file, bufs, offset),
-            Durability::Forced => rustix::io::pwritev2(file, bufs, offset, ReadWriteFlags::DSYNC),
-        })?;
-        if result == 0 { Err(io::Error::new(io::ErrorKind::WriteZero, "the kernel wrote 0 bytes")) } else { Ok(result) }
-    };
-    match durability {
-        Durability::Plain => write(Durability::Plain),
-        Durability::Forced => force_once(write, || retry(|| rustix::fs::fdatasync(file))),
-    }
-}
-
-/// Runs `write` as a forced one, or `write` and `flush` if the kernel cannot force a single one.
-///
-/// **Invariant.** An error that means "no space" ([`is_no_space`]) says that this write has changed nothing, and that nothing else is lost. A
-/// forced write contains a flush, and that of a thin device can fail for lack of space, too. Then other writes are lost that were completed
-/// before, and the kernel may report it only once. So the same write is repeated as a plain one: if there is space for that, the flush has
-/// failed. Space that comes back between the two looks the same, which is rare, and safe.
-pub(crate) fn force_once(write: impl Fn(Durability) -> io::Result<usize>, flush: impl Fn() -> rustix::io::Result<()>) -> io::Result<usize> {
-    match write(Durability::Forced) {
-        Err(error) if is_no_space(&error) => write(Durability::Plain).and_then(|_| Err(flush_error(error))),
-        Err(error) if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOSYS)) => {
-            let count = write(Durability::Plain)?;
-            flush().map_err(|error| flush_error(error.into()))?;
-            Ok(count)
-        }
-        result => result,
-    }
-}
-
-/// Whether a write has failed for lack of space.
-pub(crate) fn is_no_space(error: &io::Error) -> bool {
-    matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT | libc::EFBIG))
-}
-
-/// The error of a failed flush. A write without space has changed nothing, but a flush without space has lost writes, like any other.
-pub(crate) fn flush_error(error: io::Error) -> io::Error {
-    if is_no_space(&error) { io::Error::from_raw_os_error(libc::EIO) } else { error }
-}
-
 fn device_size(file: &File) -> io::Result<u64> {
     // same result as BLKGETSIZE64, without an ioctl
     Ok(rustix::fs::seek(file, rustix::fs::SeekFrom::End(0))?)
@@ -313,30 +269,6 @@ fn device_discard(file: &File, offset: u64, len: u64) -> io::Result<()> {
     if answer == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Frees a range so that it reads as zeroes: punches a hole into a file; zeroes a device, with unmap if it supports that.
-pub(crate) fn punch(file: impl AsFd, offset: u64, len: u64) -> rustix::io::Result<()> {
-    retry(|| rustix::fs::fallocate(&file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, len))
-}
-
-/// Makes a range read as zeroes and keeps its space allocated.
-pub(crate) fn zero_range(file: impl AsFd, offset: u64, len: u64) -> rustix::io::Result<()> {
-    retry(|| rustix::fs::fallocate(&file, FallocateFlags::ZERO_RANGE | FallocateFlags::KEEP_SIZE, offset, len))
-}
-
-fn retry<T>(mut call: impl FnMut() -> rustix::io::Result<T>) -> rustix::io::Result<T> {
-    loop {
-        match call() {
-            Err(Errno::INTR) => {}
-            other => return other,
-        }
-    }
-}
-
-/// Whether the error means that the file system or device does not support the operation.
-pub(crate) fn is_unsupported(error: Errno) -> bool {
-    matches!(error, Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL | Errno::NOTTY | Errno::NODEV)
-}
-
 impl Disk for FileDisk {
     fn geometry(&self) -> Geometry {
         Geometry { size_bytes: self.size_bytes.load(Ordering::Acquire), ..self.geometry }
@@ -344,7 +276,7 @@ impl Disk for FileDisk {
 
     fn refresh_size(&self, rescan: bool, needed: u64) -> Result<u64> {
         if self.device && rescan {
-            crate::device::rescan(&self.path);
+            super::device::rescan(&self.path);
         }
         let size = if self.device { device_size(&self.file) } else { self.file.metadata().map(|m| m.len()) };
         let size = size.map_err(|source| LunError::io("examine", 0, source))?;
@@ -430,21 +362,10 @@ impl Disk for FileDisk {
     }
 }
 
-/// Calls `step` with offset and length of each piece of a range, until it fails.
-pub(crate) fn for_each_piece(offset: u64, len: u64, piece: u64, mut step: impl FnMut(u64, u64) -> Result<()>) -> Result<()> {
-    let end = offset.saturating_add(len);
-    let mut at = offset;
-    while at < end {
-        let count = piece.min(end - at);
-        step(at, count)?;
-        at += count;
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::syscall::force_once;
     use std::os::unix::fs::MetadataExt;
 
     fn scratch(name: &str, len: u64) -> PathBuf {

@@ -1,0 +1,66 @@
+//! Runs the requests of a file or a block device in worker threads.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Weak};
+
+use crate::space::{Line, Refused, Resend, Shortage};
+use crate::{AlignedBuf, Disk, Durability, InlineQueue, Workers, WriteDone};
+
+/// Runs requests in worker threads.
+pub(crate) struct Threads {
+    pub(crate) inline: InlineQueue,
+    workers: Workers,
+    /// Writes that wait for space. `None`: they fail.
+    pub(crate) line: Option<Arc<Line>>,
+}
+
+impl Threads {
+    /// At most `most` threads for `disk`, which must not wait for space. With `shortage`, the writes without space wait here.
+    pub(crate) fn new(disk: Arc<dyn Disk>, most: usize, shortage: Option<Arc<Shortage>>) -> Arc<Self> {
+        Arc::new_cyclic(|me: &Weak<Self>| {
+            let line = shortage.map(|shortage| Line::new(Arc::clone(&disk), me.clone() as Weak<dyn Resend>, shortage));
+            Self { inline: InlineQueue::new(disk), workers: Workers::new("luna-path", most), line }
+        })
+    }
+
+    pub(crate) fn spawn(&self, job: impl FnOnce() + Send + 'static) {
+        self.workers.spawn(Box::new(job));
+    }
+
+    pub(crate) fn run(self: &Arc<Self>, request: impl FnOnce(&InlineQueue) + Send + 'static) {
+        let me = Arc::clone(self);
+        self.spawn(move || request(&me.inline));
+    }
+
+    /// Writes `len` bytes of `buffer`, which came from the buffers of [`Self::inline`].
+    pub(crate) fn write(self: &Arc<Self>, buffer: AlignedBuf, len: usize, offset: u64, durability: Durability, done: WriteDone) {
+        let me = Arc::clone(self);
+        self.spawn(move || {
+            me.write_here(offset, &buffer.bytes()[..len], durability, done);
+            me.inline.buffers.give_back(buffer);
+        });
+    }
+
+    /// Writes in this thread.
+    pub(crate) fn write_here(&self, offset: u64, data: &[u8], durability: Durability, done: WriteDone) {
+        match (self.inline.disk.write_at(data, offset, durability), &self.line) {
+            (Err(error), Some(line)) if error.is_no_space() => line.wait(Refused { offset, data: data.to_vec(), durability, done }),
+            (result, _) => done(result),
+        }
+    }
+
+    /// A buffer with this content.
+    pub(crate) fn copy(&self, data: &[u8]) -> AlignedBuf {
+        let mut copy = self.inline.buffers.take(data.len());
+        copy.bytes_mut()[..data.len()].copy_from_slice(data);
+        copy
+    }
+}
+
+impl Resend for Threads {
+    fn resend(self: Arc<Self>, writes: VecDeque<Refused>) {
+        for Refused { offset, data, durability, done } in writes {
+            self.write(self.copy(&data), data.len(), offset, durability, done);
+        }
+    }
+}
