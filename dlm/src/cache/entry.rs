@@ -12,7 +12,6 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering::Relaxed, Orde
 
 use parking_lot::Mutex;
 
-use super::{CacheDump, Hold, LockCache, LockError};
 use crate::mode::{Mode, ModeSet};
 use crate::name::{Name, ValueBlock, merge};
 
@@ -20,8 +19,35 @@ use crate::name::{Name, ValueBlock, merge};
 /// it.
 const NOTIFY: u8 = 0x80;
 
-/// Called with the result for one waiter.
-pub(super) type Waker = Box<dyn FnOnce(Result<Hold, LockError>) + Send>;
+/// Why a caller did not get a hold.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum LockError {
+    /// The lock is in use on this or another host, and the caller did not want to wait.
+    #[error("the lock is in use")]
+    WouldBlock,
+    /// This host was removed from the cluster, or its write-back failed. It holds no locks.
+    #[error("this host no longer uses the volume (it was evicted, or a write failed); its locks are lost; unmount and mount again")]
+    Withdrawn,
+}
+
+/// The state of one name, for `luna status`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct CacheDump {
+    /// The name of the lock.
+    pub name: Name,
+    /// The mode this host was granted.
+    pub granted: Mode,
+    /// Existing holds.
+    pub live: u32,
+    /// Local callers that wait.
+    pub waiters: usize,
+    /// The mode requested from the manager and not yet granted.
+    pub requested: Option<Mode>,
+    /// Another host waits until this one downgrades.
+    pub asked_down: bool,
+    /// How often a caller here or another host had to wait for it, since this host uses it.
+    pub contests: u64,
+}
 
 /// How the manager is asked for the mode of a waiter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -37,17 +63,16 @@ pub(super) enum RequestKind {
 }
 
 /// A caller on this host that waits for a hold.
-pub(super) struct Waiter {
+pub(super) struct Waiter<W> {
     pub(super) mode: Mode,
     pub(super) kind: RequestKind,
-    pub(super) waker: Waker,
+    pub(super) waker: W,
 }
 
 /// Whether a hook is queued or running for the entry. Until it ends, no other step starts.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum HookState {
     /// No hook is running.
-    #[default]
     Idle,
     /// `Hooks::granted` runs.
     Granted,
@@ -56,8 +81,7 @@ pub(super) enum HookState {
 }
 
 /// The part of an entry under its mutex.
-#[derive(Default)]
-pub(super) struct EntryState {
+pub(super) struct EntryState<W> {
     /// The mode that the manager granted to this host.
     pub(super) granted: Mode,
     /// The request in flight, and whether it must not queue.
@@ -76,7 +100,7 @@ pub(super) struct EntryState {
     /// The lock was taken for a read. If it is CR or CW, another host may be writing and the value block is soon out of
     /// date. So it serves only callers that waited for this grant, and is released after use.
     pub(super) release_after_use: bool,
-    pub(super) waiters: VecDeque<Waiter>,
+    pub(super) waiters: VecDeque<Waiter<W>>,
     /// The value block of the last grant, merged with local contributions.
     pub(super) value: ValueBlock,
     pub(super) contributed: Option<ValueBlock>,
@@ -84,10 +108,10 @@ pub(super) struct EntryState {
     pub(super) contests: u64,
 }
 
-/// One name in the table of the cache.
-pub(super) struct Entry {
+/// One name in the table of the cache. `C` is the cache and `W` a waker: an entry keeps them, and can call neither.
+pub(super) struct Entry<C, W> {
     pub(super) name: Name,
-    pub(super) cache: Weak<LockCache>,
+    pub(super) cache: Weak<C>,
     fast_path: AtomicU8,
     /// Existing holds, by mode.
     hold_counts: [AtomicU32; 6],
@@ -98,11 +122,11 @@ pub(super) struct Entry {
     /// Used since the last call of `LockCache::shrink`.
     pub(super) used: AtomicBool,
     idle_age: AtomicU32,
-    pub(super) state: Mutex<EntryState>,
+    pub(super) state: Mutex<EntryState<W>>,
 }
 
-impl Entry {
-    pub(super) fn new(name: Name, cache: Weak<LockCache>) -> Self {
+impl<C, W> Entry<C, W> {
+    pub(super) fn new(name: Name, cache: Weak<C>) -> Self {
         Self {
             name,
             cache,
@@ -112,7 +136,7 @@ impl Entry {
             handles: AtomicU32::new(0),
             used: AtomicBool::new(true),
             idle_age: AtomicU32::new(0),
-            state: Mutex::new(EntryState::default()),
+            state: Mutex::new(EntryState::new()),
         }
     }
 
@@ -201,11 +225,29 @@ pub(super) enum Step {
 }
 
 /// The result for one waiter: a hold or an error. Delivered without the mutex.
-pub(super) type Wake = (Waker, Mode, Result<(), LockError>);
+pub(super) type Wake<W> = (W, Mode, Result<(), LockError>);
 
-impl EntryState {
+impl<W> EntryState<W> {
+    fn new() -> Self {
+        Self {
+            granted: Mode::Nl,
+            requested: None,
+            wanted: ModeSet::EMPTY,
+            polite: None,
+            release_idle: false,
+            hook: HookState::Idle,
+            pending_grant: None,
+            just_granted: false,
+            release_after_use: false,
+            waiters: VecDeque::new(),
+            value: ValueBlock::default(),
+            contributed: None,
+            contests: 0,
+        }
+    }
+
     /// Whether the entry can be removed: nothing granted, requested, waiting or running.
-    pub(super) fn is_unused(&self, entry: &Entry) -> bool {
+    pub(super) fn is_unused<C>(&self, entry: &Entry<C, W>) -> bool {
         self.granted == Mode::Nl
             && self.requested.is_none()
             && self.waiters.is_empty()
@@ -215,7 +257,7 @@ impl EntryState {
             && entry.live() == 0
     }
 
-    fn must_release_after_use(&self, entry: &Entry) -> bool {
+    fn must_release_after_use<C>(&self, entry: &Entry<C, W>) -> bool {
         self.release_after_use && (self.granted == Mode::Cr || self.granted == Mode::Cw && entry.pins.load(SeqCst) == 0)
     }
 
@@ -234,7 +276,7 @@ impl EntryState {
     }
 
     /// Decides the next step. Called after every event, with the mutex locked, until it returns `Done`.
-    pub(super) fn plan(&mut self, entry: &Entry, withdrawn: bool, wakes: &mut Vec<Wake>) -> Step {
+    pub(super) fn plan<C>(&mut self, entry: &Entry<C, W>, withdrawn: bool, wakes: &mut Vec<Wake<W>>) -> Step {
         if withdrawn {
             self.granted = Mode::Nl;
             entry.set_fast_path(Mode::Nl, false);
@@ -261,7 +303,7 @@ impl EntryState {
     /// Gives holds to the waiters at the front, if the granted mode covers them. Always right after a grant, so that
     /// every transfer makes progress. Otherwise only if no other host waits for a downgrade and the lock is not to be
     /// released after use.
-    fn serve_waiters(&mut self, entry: &Entry, wakes: &mut Vec<Wake>) {
+    fn serve_waiters<C>(&mut self, entry: &Entry<C, W>, wakes: &mut Vec<Wake<W>>) {
         if !self.just_granted && (!self.wanted.is_empty() || self.must_release_after_use(entry)) {
             return;
         }
@@ -279,7 +321,7 @@ impl EntryState {
 
     /// Handles a polite BAST: downgrade, or answer `busy`. Busy means pinned, or held while the other host needs more
     /// than PR.
-    fn handle_polite_bast(&mut self, entry: &Entry) -> Option<Step> {
+    fn handle_polite_bast<C>(&mut self, entry: &Entry<C, W>) -> Option<Step> {
         let wanted = self.polite.take()?;
         let to = self.granted.strongest_compatible(ModeSet::only(wanted));
         if to == self.granted {
@@ -300,7 +342,7 @@ impl EntryState {
     }
 
     /// Plans a downgrade if another host needs the lock or it is idle, once no hold blocks it.
-    fn plan_downgrade(&mut self, entry: &Entry) -> Option<Step> {
+    fn plan_downgrade<C>(&mut self, entry: &Entry<C, W>) -> Option<Step> {
         if self.release_idle && (!self.waiters.is_empty() || self.requested.is_some() || entry.live() > 0) {
             self.release_idle = false;
         }
@@ -325,7 +367,7 @@ impl EntryState {
 
     /// Opens the fast path if no caller waits. Otherwise waits until the local holds are dropped, then requests the
     /// mode for the first waiter.
-    fn plan_request(&mut self, entry: &Entry, wakes: &mut Vec<Wake>) -> Step {
+    fn plan_request<C>(&mut self, entry: &Entry<C, W>, wakes: &mut Vec<Wake<W>>) -> Step {
         loop {
             let Some(first) = self.waiters.front() else {
                 entry.set_fast_path(self.granted, false);

@@ -42,7 +42,8 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
-use self::entry::{Entry, EntryState, HookState, RequestKind, Step, Waiter, Wake, Waker};
+pub use self::entry::{CacheDump, LockError};
+use self::entry::{HookState, RequestKind, Step, Waiter};
 pub use self::threads::{Answer, Job, Threads, on_wait};
 use self::workers::Workers;
 use crate::mode::{Mode, ModeSet};
@@ -54,16 +55,11 @@ const SHARDS: usize = 64;
 /// deadlock.
 const WORKERS: usize = 16;
 
-/// Why a caller did not get a hold.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum LockError {
-    /// The lock is in use on this or another host, and the caller did not want to wait.
-    #[error("the lock is in use")]
-    WouldBlock,
-    /// This host was removed from the cluster, or its write-back failed. It holds no locks.
-    #[error("this host no longer uses the volume (it was evicted, or a write failed); its locks are lost; unmount and mount again")]
-    Withdrawn,
-}
+/// Called with the result for one waiter.
+type Waker = Box<dyn FnOnce(Result<Hold, LockError>) + Send>;
+type Entry = entry::Entry<LockCache, Waker>;
+type EntryState = entry::EntryState<Waker>;
+type Wake = entry::Wake<Waker>;
 
 /// Sends requests to the lock manager. Called while the mutex of an entry is locked: only enqueue, never call back into
 /// the cache.
@@ -302,25 +298,6 @@ struct Counts {
     busy: AtomicU64,
     downgrades: AtomicU64,
     waits: AtomicU64,
-}
-
-/// The state of one name, for `luna status`.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct CacheDump {
-    /// The name of the lock.
-    pub name: Name,
-    /// The mode this host was granted.
-    pub granted: Mode,
-    /// Existing holds.
-    pub live: u32,
-    /// Local callers that wait.
-    pub waiters: usize,
-    /// The mode requested from the manager and not yet granted.
-    pub requested: Option<Mode>,
-    /// Another host waits until this one downgrades.
-    pub asked_down: bool,
-    /// How often a caller here or another host had to wait for it, since this host uses it.
-    pub contests: u64,
 }
 
 type Shard = RwLock<BTreeMap<Name, Arc<Entry>>>;

@@ -4,88 +4,12 @@
 //! gets it; a release is stored here after the cache has downgraded. Otherwise a new master could be told too little
 //! and grant the lock to another host.
 
-use std::collections::BTreeMap;
-
+use super::local_state::OpenOp;
 use super::{Core, Mutant, Output};
 use crate::mode::Mode;
-use crate::msg::{Body, Record};
+use crate::msg::Body;
 use crate::name::{Name, ValueBlock, merge};
-use crate::posix::{Op, PosixResult, RangeTables, Space};
-
-/// The lock and the request of this host for one name.
-#[derive(Clone, Copy, Debug, Default)]
-struct LocalLock {
-    granted: Mode,
-    value: ValueBlock,
-    /// The requested mode, and whether the request must not queue.
-    request: Option<(Mode, bool)>,
-    asked_ms: u64,
-}
-
-/// A byte-range operation without a reply.
-#[derive(Clone, Copy, Debug)]
-struct OpenOp {
-    name: Name,
-    op: Op,
-    cancelled: bool,
-    asked_ms: u64,
-}
-
-/// The state of this host as a requester.
-#[derive(Debug, Default)]
-pub(super) struct Local {
-    holds: BTreeMap<Name, LocalLock>,
-    posix_ops: BTreeMap<u64, OpenOp>,
-    /// Byte ranges that programs on this host hold.
-    posix_held: RangeTables,
-}
-
-impl Local {
-    pub(super) fn granted(&self, name: &Name) -> Mode {
-        self.holds.get(name).map_or(Mode::Nl, |lock| lock.granted)
-    }
-
-    pub(super) fn names(&self) -> impl Iterator<Item = &Name> {
-        self.holds.keys()
-    }
-
-    /// When the longest current wait began. Waiting hours for a file lock of another program is normal. But a lock of a
-    /// host that has lost the LUN becomes free only when that host is evicted.
-    pub(super) fn waits_since(&self) -> Option<u64> {
-        let locks = self.holds.values().filter(|lock| lock.request.is_some()).map(|lock| lock.asked_ms);
-        locks.chain(self.posix_ops.values().map(|open| open.asked_ms)).min()
-    }
-
-    pub(super) fn dump(&self, name: &Name) -> (Mode, Option<Mode>) {
-        self.holds.get(name).map_or((Mode::Nl, None), |lock| (lock.granted, lock.request.map(|(mode, _)| mode)))
-    }
-
-    /// All locks of this host, for the new masters.
-    pub(super) fn records(&self) -> Vec<(Name, Record)> {
-        let held = self.holds.iter().filter(|(_, lock)| lock.granted != Mode::Nl);
-        let held = held.map(|(name, lock)| (*name, Record::Held { name: *name, mode: lock.granted, value: lock.value }));
-        let ranges = self.posix_held.iter().flat_map(|(name, table)| {
-            table.held().iter().map(|lock| (*name, Record::PosixHeld { name: *name, lock: *lock })).collect::<Vec<_>>()
-        });
-        held.chain(ranges).collect()
-    }
-
-    /// All waiting requests of this host, to be sent again.
-    pub(super) fn requests(&self) -> Vec<(Name, Body)> {
-        let asked = |(name, lock): (&Name, &LocalLock)| {
-            let (mode, noqueue) = lock.request?;
-            Some((*name, Body::Lock { name: *name, mode: mode.join(lock.granted), noqueue }))
-        };
-        let mut all: Vec<_> = self.holds.iter().filter_map(asked).collect();
-        for (token, open) in &self.posix_ops {
-            all.push((open.name, Body::Posix { token: *token, name: open.name, op: open.op }));
-            if open.cancelled {
-                all.push((open.name, Body::PosixCancel { token: *token, name: open.name }));
-            }
-        }
-        all
-    }
-}
+use crate::posix::{Op, PosixResult, Space};
 
 impl Core {
     pub(super) fn local_lock(&mut self, name: Name, mode: Mode, noqueue: bool, out: &mut Vec<Output>) {

@@ -31,17 +31,20 @@
 mod counters;
 mod holes;
 mod local;
+mod local_state;
 mod master;
+mod master_state;
 mod rebuild;
+mod rebuild_state;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 pub use self::counters::Counters;
-use self::local::Local;
-use self::master::Master;
-use self::rebuild::Rebuild;
+use self::local_state::Local;
+use self::master_state::Master;
+use self::rebuild_state::Rebuild;
 use crate::mode::Mode;
 use crate::msg::{Body, Msg};
 use crate::name::{Name, ValueBlock};

@@ -33,78 +33,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::holes::LostState;
-use super::master::Resource;
+use super::local_state::Local;
+use super::master_state::{Master, Resource};
+use super::rebuild_state::{Marker, Rebuild};
 use super::{Core, Mutant, Output};
 use crate::mode::ModeSet;
 use crate::msg::{Body, History, Hole, Record};
-use crate::name::{Name, ValueBlock, merge};
+use crate::name::{Name, merge};
 use crate::view::{FailedHost, Member, View, master_of};
 
 /// Records per message.
 const BATCH: usize = 128;
-/// Views without a complete one in between. Above this number, a host behaves as if it knew no earlier view.
-const RECENT_LIMIT: usize = 64;
-
-/// What this host knew about other hosts when it was the master of a name.
-#[derive(Debug, Default)]
-struct Old {
-    holds: BTreeMap<Member, ModeSet>,
-    posix: BTreeSet<Member>,
-    value: ValueBlock,
-}
-
-/// Number of `Records` messages to each slot, and what the sender knows about the past.
-type Marker = (Vec<(u16, u32)>, History);
-
-/// The state of the rebuild.
-#[derive(Debug, Default)]
-pub(super) struct Rebuild {
-    /// Only on the collector: the marker of each member.
-    markers: BTreeMap<u16, Marker>,
-    /// Only on the collector: members that are open.
-    ready: BTreeSet<u16>,
-    /// Number of `Records` messages of this view per sender: received, and expected. The collector sends the expected
-    /// numbers.
-    received: BTreeMap<u16, u32>,
-    expected: Option<BTreeMap<u16, u32>>,
-    old: BTreeMap<Name, Old>,
-    recent: Option<BTreeSet<Vec<Member>>>,
-    holes: LostState,
-}
-
-impl Rebuild {
-    fn history(&self) -> History {
-        History { recent: self.recent.clone(), holes: self.holes.to_vec() }
-    }
-
-    /// Records a hole for the hosts of recent views that are no longer members. A host that fails now may hold locks
-    /// whose masters failed before it, so all views since the last complete one count.
-    fn note_lost(&mut self, view: &View) {
-        let recent = self.recent.iter().flatten().flatten().copied();
-        let lost: BTreeSet<Member> = recent.filter(|m| !view.members.contains(m)).collect();
-        if let Some(views) = self.recent.as_ref().filter(|_| !lost.is_empty()).cloned() {
-            self.holes.add(view.dead.iter().map(FailedHost::member).collect(), Hole::Mastered { views, lost });
-        }
-        if let Some(recent) = &mut self.recent {
-            recent.insert(view.members.clone());
-            if recent.len() > RECENT_LIMIT {
-                self.recent = None;
-            }
-        }
-    }
-
-    /// Drops what is known about recovered hosts; with `keep_members` false also what is known about members.
-    fn drop_obsolete(&mut self, view: &View, keep_members: bool) {
-        let dead = |m: &Member| view.dead.iter().any(|d| d.member() == *m);
-        let keep = |m: &Member| dead(m) || (keep_members && view.members.contains(m));
-        self.holes.retain_failed(dead);
-        self.old.retain(|_, old| {
-            old.holds.retain(|member, _| keep(member));
-            old.posix.retain(keep);
-            keep_members || !old.holds.is_empty() || !old.posix.is_empty()
-        });
-    }
-}
 
 /// Combines what several hosts know. A host that has not been in a complete view knows nothing about the past.
 fn merged<'a>(all: impl Iterator<Item = &'a History>) -> History {
@@ -126,8 +65,8 @@ impl Core {
         }
         if !view.members.contains(&self.me) {
             self.evicted = true;
-            self.master = super::Master::default();
-            self.local = super::Local::default();
+            self.master = Master::default();
+            self.local = Local::default();
             self.rebuild = Rebuild::default();
             self.early.clear();
             out.push(Output::Evicted);
@@ -151,7 +90,7 @@ impl Core {
         self.rebuild.ready.clear();
         self.rebuild.received.clear();
         self.rebuild.expected = None;
-        self.master = super::Master::default();
+        self.master = Master::default();
         self.view = Some(view);
         self.report_to_masters(out);
         self.process_early(out);

@@ -1,0 +1,73 @@
+//! What a host keeps for the rebuild of the lock tables. `rebuild.rs` describes the steps.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::holes::LostState;
+use crate::mode::ModeSet;
+use crate::msg::{History, Hole};
+use crate::name::{Name, ValueBlock};
+use crate::view::{FailedHost, Member, View};
+
+/// Views without a complete one in between. Above this number, a host behaves as if it knew no earlier view.
+const RECENT_LIMIT: usize = 64;
+
+/// What this host knew about other hosts when it was the master of a name.
+#[derive(Debug, Default)]
+pub(super) struct Old {
+    pub(super) holds: BTreeMap<Member, ModeSet>,
+    pub(super) posix: BTreeSet<Member>,
+    pub(super) value: ValueBlock,
+}
+
+/// Number of `Records` messages to each slot, and what the sender knows about the past.
+pub(super) type Marker = (Vec<(u16, u32)>, History);
+
+/// The state of the rebuild.
+#[derive(Debug, Default)]
+pub(super) struct Rebuild {
+    /// Only on the collector: the marker of each member.
+    pub(super) markers: BTreeMap<u16, Marker>,
+    /// Only on the collector: members that are open.
+    pub(super) ready: BTreeSet<u16>,
+    /// Number of `Records` messages of this view per sender: received, and expected. The collector sends the expected
+    /// numbers.
+    pub(super) received: BTreeMap<u16, u32>,
+    pub(super) expected: Option<BTreeMap<u16, u32>>,
+    pub(super) old: BTreeMap<Name, Old>,
+    pub(super) recent: Option<BTreeSet<Vec<Member>>>,
+    pub(super) holes: LostState,
+}
+
+impl Rebuild {
+    pub(super) fn history(&self) -> History {
+        History { recent: self.recent.clone(), holes: self.holes.to_vec() }
+    }
+
+    /// Records a hole for the hosts of recent views that are no longer members. A host that fails now may hold locks
+    /// whose masters failed before it, so all views since the last complete one count.
+    pub(super) fn note_lost(&mut self, view: &View) {
+        let recent = self.recent.iter().flatten().flatten().copied();
+        let lost: BTreeSet<Member> = recent.filter(|m| !view.members.contains(m)).collect();
+        if let Some(views) = self.recent.as_ref().filter(|_| !lost.is_empty()).cloned() {
+            self.holes.add(view.dead.iter().map(FailedHost::member).collect(), Hole::Mastered { views, lost });
+        }
+        if let Some(recent) = &mut self.recent {
+            recent.insert(view.members.clone());
+            if recent.len() > RECENT_LIMIT {
+                self.recent = None;
+            }
+        }
+    }
+
+    /// Drops what is known about recovered hosts; with `keep_members` false also what is known about members.
+    pub(super) fn drop_obsolete(&mut self, view: &View, keep_members: bool) {
+        let dead = |m: &Member| view.dead.iter().any(|d| d.member() == *m);
+        let keep = |m: &Member| dead(m) || (keep_members && view.members.contains(m));
+        self.holes.retain_failed(dead);
+        self.old.retain(|_, old| {
+            old.holds.retain(|member, _| keep(member));
+            old.posix.retain(keep);
+            keep_members || !old.holds.is_empty() || !old.posix.is_empty()
+        });
+    }
+}
