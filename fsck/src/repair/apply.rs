@@ -10,7 +10,9 @@
 //! Invariant: steps 1 to 3 never overwrite a block that an object in its old state still uses.
 
 use super::inodes::edit;
-use super::{Body, Did, Plan, Repair, RepairError};
+use super::plan::{Body, Plan};
+use super::report::{Did, RepairError};
+use super::round::Repair;
 use luna_format::{Block, Ino, Kind};
 use std::collections::BTreeMap;
 

@@ -7,7 +7,7 @@
 //! Invariants: nothing is written outside of the volume, and all metadata is sealed. An unreadable block is an error and ends the repair,
 //! because a failing disk must not be written.
 
-use super::RepairError;
+use super::report::RepairError;
 use crate::check::Code;
 use crate::check::finding::describe_check_error;
 use crate::check::read::Reader;

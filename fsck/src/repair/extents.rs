@@ -8,9 +8,11 @@
 
 use super::block_io::BlockState;
 use super::inodes::{edit, view};
+use super::plan::{Body, NewExtent};
 use super::records::{node_entries, set_node_header};
+use super::report::{Did, RepairError};
+use super::round::Repair;
 use super::space::Claim;
-use super::{Body, Did, Repair, RepairError};
 use crate::check::{Code, MAX_CLAIM_FACTOR};
 use luna_format::inode::{
     BODY_AT, EXTENT_UNKNOWN, EXTENT_UNWRITTEN, Extent, INLINE_EXTENTS, Layout, MAX_DEPTH, MAX_SIZE, ROOT_ENTRIES, STAGED,
@@ -25,14 +27,6 @@ use zerocopy::IntoBytes;
 const MAX_LEN: u64 = (1 << 31) - 1;
 /// Number of blocks to copy at once.
 const COPY: u64 = 256;
-
-/// An extent of the repaired file.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct NewExtent {
-    pub(super) extent: Extent,
-    /// Another object owns its blocks, or needs the segment: the data must be copied to new blocks.
-    pub(super) copy: bool,
-}
 
 /// The extents of a file as they were read.
 #[derive(Default)]

@@ -13,8 +13,10 @@
 use super::block_io::BlockState;
 use super::extents::{Bounds, FileExtents, without_overlaps};
 use super::inodes::{edit, view};
+use super::plan::{Body, Leaf, LostNode};
 use super::records::node_entries;
-use super::{Body, Did, Repair, RepairError};
+use super::report::{Did, RepairError};
+use super::round::Repair;
 use crate::check::Code;
 use crate::check::family::{Family, contradictions, count_kids};
 use luna_format::dropped;
@@ -23,9 +25,6 @@ use luna_format::tree::{ENTRIES_AT, Entry, LEAF_EXTENTS, NodeHeader, check};
 use luna_format::{Block, BlockNo, HEADER_BYTES, Ino, Kind};
 use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
-
-/// Extents of a leaf, in order. Versions that share the node share the value.
-pub(super) type Leaf = Rc<Vec<Extent>>;
 
 /// A node of the old trees.
 struct Node {
@@ -48,9 +47,6 @@ pub(super) struct Version {
     /// Tree nodes that are lost, and the part of the file below them.
     pub(super) lost: Vec<LostNode>,
 }
-
-/// Address of the node; first key below it, and the one after the last.
-pub(super) type LostNode = (BlockNo, u64, Option<u64>);
 
 /// All versions of one disk, as they were read.
 pub(super) struct Disk {

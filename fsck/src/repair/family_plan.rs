@@ -1,53 +1,16 @@
 //! The new form of a family of versions that contradict each other: decided here, written by `family_write`.
 
-use super::extents::{NewExtent, without_overlaps};
-use super::family::{Disk, Leaf, LostNode, cut, is_same_place, within};
+use super::extents::without_overlaps;
+use super::family::{Disk, cut, is_same_place, within};
 use super::inodes::{edit, place_of};
-use super::records::NameRecord;
-use super::{Body, Did, Repair, RepairError};
+use super::plan::{Body, FamilyPlan, Leaf, NameRecord, Part, Piece, Planned};
+use super::report::{Did, RepairError};
+use super::round::Repair;
 use crate::check::Code;
 use luna_format::inode::{Extent, FLAG_FROZEN, FLAG_ORPHAN, FLAG_PREALLOCATED, FLAG_REAPING, Inode, Layout, S_IFMT, S_IFREG, STAGED};
 use luna_format::{Block, Ino};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::rc::Rc;
-
-/// A part of a version.
-pub(super) enum Part {
-    /// All of the origin's part with this number.
-    Same(usize),
-    New(Vec<Piece>),
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Piece {
-    /// Its own blocks.
-    Own(NewExtent),
-    /// Its own blocks, before they are claimed.
-    Unclaimed(Extent),
-    /// What the origin has in this part of the file: from the first block to before the second.
-    Lent(u64, u64),
-}
-
-/// The new form of one version.
-pub(super) struct Planned {
-    /// 0: it was lost, and gets a new inode.
-    pub(super) ino: Ino,
-    /// Its number in the inodes of the versions that were made from it.
-    old: Ino,
-    fields: Inode,
-    leaves: Vec<Leaf>,
-    lost: Vec<LostNode>,
-    is_suspect: bool,
-    pub(super) origin: Option<usize>,
-    pub(super) kids: Vec<usize>,
-    pub(super) parts: Vec<Part>,
-}
-
-/// The new form of a family. Origins come before what was made from them.
-pub(super) struct FamilyPlan {
-    pub(super) family: u64,
-    pub(super) versions: Vec<Planned>,
-}
 
 impl Repair<'_> {
     /// Decides the new form of all broken families. Their blocks are claimed after those of all other files.

@@ -5,10 +5,12 @@
 //! Invariant: what a version borrows, and what its list has, is all that its origin has.
 
 use super::extents::is_contiguous;
-use super::family::{Leaf, is_same_place, within};
-use super::family_plan::{FamilyPlan, Part, Piece, without};
+use super::family::{is_same_place, within};
+use super::family_plan::without;
 use super::inodes::{edit, view};
-use super::{Body, Repair, RepairError};
+use super::plan::{Body, FamilyPlan, Leaf, Part, Piece};
+use super::report::RepairError;
+use super::round::Repair;
 use luna_format::dropped::{self, ENTRIES};
 use luna_format::inode::{BODY_AT, Extent, FLAG_COUNTED, FLAG_REAPING, FLAG_SWEEP, INLINE_EXTENTS, Layout};
 use luna_format::tree::{Entry, LEAF_EXTENTS};

@@ -4,7 +4,8 @@
 //! [`Repair::repair_fields`] passes `luna_format::inode::check`, and differs from the old inode only in wrong fields.
 
 use super::block_io::BlockState;
-use super::{Did, Repair, RepairError};
+use super::report::{Did, RepairError};
+use super::round::Repair;
 use crate::check::{Code, Place};
 use luna_format::inode::{
     BODY_AT, BODY_BYTES, Extent, FLAGS, INLINE_EXTENTS, Inode, Layout, MAX_DEPTH, MAX_SIZE, ROOT_ENTRIES, S_IFDIR, S_IFLNK, S_IFMT,

@@ -3,7 +3,8 @@
 //! Invariants: no host has the volume mounted and none can mount it; replay requires this proof. Afterwards, each journal admits the next
 //! incarnation of its slot. The rules of replay are in `luna-journal`.
 
-use super::{Did, RepairError, block_io::BlockIo};
+use super::block_io::BlockIo;
+use super::report::{Did, RepairError};
 use crate::check::finding::describe_check_error;
 use crate::check::{Code, Place};
 use luna_format::superblock::Superblock;

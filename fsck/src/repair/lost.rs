@@ -8,9 +8,10 @@
 
 use super::block_io::BlockState;
 use super::inodes::{edit, place_of, view};
-use super::names::{Dir, LOST_FOUND, Role, holds_names};
-use super::records::NameRecord;
-use super::{Body, Did, Repair, RepairError};
+use super::names::{LOST_FOUND, holds_names};
+use super::plan::{Body, Dir, NameRecord, Role};
+use super::report::{Did, RepairError};
+use super::round::Repair;
 use crate::check::Code;
 use luna_format::dir::hash;
 use luna_format::inode::{FLAG_ORPHAN, FLAG_REAPING, Inode, Layout, S_IFDIR, is_dir};

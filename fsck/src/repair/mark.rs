@@ -7,7 +7,8 @@
 //! Invariant: after a crash, the superblock copy with the highest version says whether the mark is set ([`luna_label::copies`]). The
 //! caller checks that no host is running (`tools/src/exclusive.rs`).
 
-use super::{Did, RepairError};
+use super::block_io::BlockIo;
+use super::report::{Did, RepairError};
 use crate::check::{Code, FsckError, Place};
 use luna_format::BLOCK_U64;
 use luna_format::cluster::{
@@ -64,7 +65,7 @@ type Change<'c> = &'c dyn Fn(&mut SlotState, u32, u64, u64);
 /// Appends a record that applies `change` to all slots for which `which` is true. Writes nothing if there is no such slot.
 fn add_record(disk: &dyn Disk, text: &str, which: &dyn Fn(&SlotState) -> bool, change: Change<'_>) -> Result<(), RepairError> {
     let (id, sb) = read_superblock(disk).map_err(FsckError::from)?;
-    let io = super::BlockIo::new(disk, id, sb.total_blocks);
+    let io = BlockIo::new(disk, id, sb.total_blocks);
     let Some(old) = super::slots::newest_record(&io, id, &sb)?.filter(|r| r.slots.iter().any(which)) else { return Ok(()) };
     let place = |index: u64| sb.log_start + index % sb.log_blocks;
     let prev = cluster::chain(&io.read_block(place(old.index))?);

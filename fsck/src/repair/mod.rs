@@ -27,80 +27,28 @@ mod journals;
 mod lost;
 pub mod mark;
 mod names;
+mod options;
+mod plan;
 mod quotas;
 mod records;
 pub mod repair_lock;
+mod report;
+mod round;
 mod slots;
 mod space;
 #[cfg(test)]
 mod tests;
 
-use crate::check::{self, CheckOptions, Code, Finding, FsckError, Place, Progress, Summary};
+pub use options::{Level, RepairOptions};
+pub use report::{Did, RepairError};
+
+use crate::check::{self, CheckOptions, Code, Finding, FsckError, Summary};
 use block_io::BlockIo;
-use extents::NewExtent;
-use luna_format::superblock::Superblock;
-use luna_format::{Block, BlockNo, Ino, Kind, VolumeId};
-use luna_journal::JournalError;
-use luna_label::copies::CopiesError;
-use luna_lun::{Disk, LunError};
-use records::NameRecord;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use luna_lun::Disk;
+use round::one_round;
 
 /// Maximum number of rounds. One is enough for all known damage; a second one repairs what only the first one made visible.
 const ROUNDS: u32 = 6;
-
-/// Which repairs are allowed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Level {
-    /// Repair only if every repair is without loss and without a choice (`fsck -p`). Otherwise change nothing.
-    Safe,
-    /// Make all repairs (`fsck -y`).
-    All,
-}
-
-/// Options of a repair.
-#[derive(Clone, Copy)]
-pub struct RepairOptions<'a> {
-    /// Which repairs are allowed.
-    pub level: Level,
-    /// Current time in nanoseconds since 1970, for a new `lost+found`.
-    pub now_ns: i64,
-    /// Called when the repair makes progress.
-    pub progress: Option<&'a dyn Fn(Progress)>,
-}
-
-/// One repair that was made.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Did {
-    /// Code of the finding that it repairs.
-    pub code: Code,
-    /// What was repaired.
-    pub place: Place,
-    /// What was changed.
-    pub text: String,
-    /// What was lost, if anything.
-    pub lost: Option<String>,
-}
-
-impl Did {
-    fn new(code: Code, place: Place, text: impl Into<String>) -> Self {
-        Self { code, place, text: text.into(), lost: None }
-    }
-
-    fn lost(code: Code, place: Place, text: impl Into<String>, lost: impl Into<String>) -> Self {
-        Self { lost: Some(lost.into()), ..Self::new(code, place, text) }
-    }
-}
-
-impl std::fmt::Display for Did {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} repaired {}: {}", self.code, self.place, self.text)?;
-        if let Some(lost) = &self.lost {
-            write!(f, "; lost: {lost}")?;
-        }
-        Ok(())
-    }
-}
 
 /// Reported while a repair runs.
 #[derive(Clone, Debug)]
@@ -126,155 +74,6 @@ pub struct Outcome {
     pub rounds: u32,
     /// Why not everything was repaired. `None` if the volume is clean.
     pub refused: Option<String>,
-}
-
-/// Why a repair stopped.
-#[derive(Debug, thiserror::Error)]
-pub enum RepairError {
-    /// The volume cannot be checked.
-    #[error(transparent)]
-    Check(#[from] FsckError),
-    /// A read or write failed.
-    #[error("the repair stopped; run it again when the cause is removed: {0}")]
-    Lun(#[from] LunError),
-    /// A block cannot be read.
-    #[error("cannot read block {block} ({why}); copy the failing LUN to a working one, and repair the copy [B09]")]
-    Unreadable {
-        /// Address of the block.
-        block: BlockNo,
-        /// The error of the LUN.
-        why: String,
-    },
-    /// A block has a newer format.
-    #[error("block {block} was written by a newer luna ({why}); repair the volume with that version [B07]")]
-    Newer {
-        /// Address of the block.
-        block: BlockNo,
-        /// What is newer.
-        why: String,
-    },
-    /// A journal was not replayed or created.
-    #[error("the repair stopped; run it again when the cause is removed: {0}")]
-    Journal(#[from] JournalError),
-    /// There is no free block for a new tree node.
-    #[error("the volume has no free blocks to rebuild a tree; only journals and slots were changed")]
-    NoSpace,
-}
-
-impl From<CopiesError> for RepairError {
-    fn from(error: CopiesError) -> Self {
-        match error {
-            CopiesError::Superblock(error) => Self::Check(error.into()),
-            CopiesError::Lun(error) => Self::Lun(error),
-        }
-    }
-}
-
-/// The new content of an inode's body.
-enum Body {
-    /// Unchanged.
-    AsIs,
-    /// Directory entries, written to new nodes.
-    Names(Vec<NameRecord>),
-    /// Extents, written to new nodes.
-    Extents(Vec<NewExtent>),
-}
-
-/// An inode that will be written at the end of the round.
-struct Plan {
-    block: Block,
-    body: Body,
-}
-
-/// State of one round: what was read, and what will be written.
-struct Repair<'a> {
-    io: BlockIo<'a>,
-    sb: Superblock,
-    space: space::SpaceRebuild,
-    now_ns: i64,
-    options: &'a RepairOptions<'a>,
-    report: &'a mut dyn FnMut(Did),
-    /// Do not report repairs: a directory is read for the second time.
-    is_silent: bool,
-    /// Parent and name of each directory, for paths.
-    paths: BTreeMap<Ino, (Ino, Box<[u8]>)>,
-    current: Option<(Ino, Ino, Box<[u8]>)>,
-    queue: VecDeque<names::Dir>,
-    /// Files with extents, and whether the checksums of their inodes are wrong.
-    files: Vec<(Ino, bool)>,
-    /// The files of each family of versions, and whether the checksums of their inodes are wrong.
-    versions: BTreeMap<u64, Vec<(Ino, bool)>>,
-    /// Families that are written again.
-    families: Vec<family_plan::FamilyPlan>,
-    /// Files of unknown size: they end with their last extent.
-    resize: BTreeSet<Ino>,
-    /// Link count in the inode and number of names found, for files that do not have exactly one.
-    links: BTreeMap<Ino, (u32, u32)>,
-    plans: BTreeMap<Ino, Plan>,
-    /// Attribute blocks that will be written in place.
-    rewrites: Vec<(BlockNo, Kind, Ino, Block)>,
-    /// Inodes created by the repair.
-    created: BTreeSet<Ino>,
-    /// Directories that get new entries. They are written before other inodes.
-    written_first: BTreeSet<Ino>,
-    /// The directory `lost+found`, if it exists.
-    lost_found: Option<Ino>,
-    /// Entries that `lost+found` will get.
-    lost_names: Vec<NameRecord>,
-}
-
-impl Repair<'_> {
-    fn did(&mut self, d: Did) {
-        if !self.is_silent {
-            (self.report)(d);
-        }
-    }
-
-    fn progress(&self, pass: &'static str, done: u64, total: u64) {
-        if let Some(report) = self.options.progress {
-            report(Progress { pass, done, total });
-        }
-    }
-
-    /// The place of an inode, with its path if it is known.
-    fn place(&self, ino: Ino) -> Place {
-        let mut parts: Vec<&[u8]> = Vec::new();
-        let mut at = ino;
-        if let Some((_, dir, name)) = self.current.as_ref().filter(|n| n.0 == ino) {
-            parts.push(name);
-            at = *dir;
-        }
-        while let Some((parent, name)) = self.paths.get(&at).filter(|_| at != self.sb.root_ino && parts.len() < 256) {
-            parts.push(name);
-            at = *parent;
-        }
-        let text: Vec<String> = parts.iter().rev().map(|p| p.escape_ascii().to_string()).collect();
-        Place { ino: Some(ino), path: (at == self.sb.root_ino).then(|| format!("/{}", text.join("/"))), ..Place::default() }
-    }
-
-    /// The block of an inode, including planned changes.
-    fn planned_inode(&self, ino: Ino) -> Result<Block, RepairError> {
-        self.plans.get(&ino).map_or_else(|| self.io.read_block(ino), |p| Ok(p.block.clone()))
-    }
-
-    /// Plans to write an inode. `Body::AsIs` does not replace a body that was planned before.
-    fn plan(&mut self, ino: Ino, block: Block, body: Body) {
-        let old = self.plans.remove(&ino).map(|p| p.body);
-        let body = match (body, old) {
-            (Body::AsIs, Some(old)) => old,
-            (body, _) => body,
-        };
-        self.plans.insert(ino, Plan { block, body });
-    }
-
-    fn run_round(&mut self) -> Result<(), RepairError> {
-        self.walk()?;
-        self.name_lost_inodes()?;
-        self.repair_link_counts()?;
-        self.repair_files()?;
-        self.fill_lost_found()?;
-        self.apply()
-    }
 }
 
 /// The first code whose repair needs a decision.
@@ -353,40 +152,4 @@ pub fn run(disk: &dyn Disk, options: &RepairOptions<'_>, tell: &mut dyn FnMut(Ev
         out.refused = Some(format!("not everything could be repaired in {} rounds; please report it with the findings", out.rounds));
     }
     Ok(out)
-}
-
-fn one_round<'a>(
-    disk: &'a dyn Disk,
-    id: VolumeId,
-    sb: &Superblock,
-    options: &'a RepairOptions<'a>,
-    did: &'a mut dyn FnMut(Did),
-) -> Result<u64, RepairError> {
-    let mut io = BlockIo::new(disk, id, sb.total_blocks);
-    let space = space::SpaceRebuild::read(&mut io, sb)?;
-    let mut r = Repair {
-        io,
-        sb: *sb,
-        space,
-        now_ns: options.now_ns,
-        options,
-        report: did,
-        is_silent: false,
-        paths: BTreeMap::new(),
-        current: None,
-        queue: VecDeque::new(),
-        files: Vec::new(),
-        versions: BTreeMap::new(),
-        families: Vec::new(),
-        resize: BTreeSet::new(),
-        links: BTreeMap::new(),
-        plans: BTreeMap::new(),
-        rewrites: Vec::new(),
-        created: BTreeSet::new(),
-        written_first: BTreeSet::new(),
-        lost_found: None,
-        lost_names: Vec::new(),
-    };
-    r.run_round()?;
-    Ok(r.io.written)
 }

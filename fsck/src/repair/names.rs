@@ -7,8 +7,10 @@
 
 use super::block_io::BlockState;
 use super::inodes::{Fixed, edit, view};
-use super::records::{DirContent, NameRecord};
-use super::{Body, Did, Repair, RepairError};
+use super::plan::{Body, Dir, NameRecord, Role};
+use super::records::DirContent;
+use super::report::{Did, RepairError};
+use super::round::Repair;
 use crate::check::Code;
 use luna_format::dir::orphan_entry_name;
 use luna_format::inode::{FLAG_ORPHAN, FLAG_REAPING, Inode, Layout, S_IFDIR, S_IFMT, S_IFREG, is_dir, is_known_type};
@@ -18,26 +20,6 @@ use luna_format::{Block, Ino, Kind, Slot};
 const BATCH: usize = 512;
 /// Name of the directory for lost inodes.
 pub(super) const LOST_FOUND: &[u8] = b"lost+found";
-
-/// Type of a directory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Role {
-    /// The root or a directory below it.
-    Tree,
-    /// The orphan directory of a slot.
-    OrphanDir(Slot),
-    /// A directory that is itself an orphan.
-    Orphan,
-}
-
-/// A directory that must be read.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Dir {
-    pub(super) ino: Ino,
-    pub(super) role: Role,
-    /// The checksum of its inode is wrong.
-    pub(super) suspect: bool,
-}
 
 impl Repair<'_> {
     /// Repairs all directories and inodes that have a name or are listed as orphans.

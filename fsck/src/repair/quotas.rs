@@ -4,7 +4,8 @@
 
 use super::block_io::BlockIo;
 use super::inodes::{edit, place_of};
-use super::{Did, Repair, RepairError};
+use super::report::{Did, RepairError};
+use super::round::Repair;
 use crate::check::quotas::QuotaFixes;
 use crate::check::{Code, Summary};
 use luna_format::inode::{FLAG_COUNTED, FLAG_QUOTA, Inode};

@@ -8,7 +8,9 @@
 
 use super::block_io::BlockState;
 use super::inodes::view;
-use super::{Did, Repair, RepairError};
+use super::plan::NameRecord;
+use super::report::{Did, RepairError};
+use super::round::Repair;
 use crate::check::Code;
 use luna_format::dir::{Dirent, HEAD_BYTES, entries, hash, push, record_bytes};
 use luna_format::inode::{BODY_AT, BODY_BYTES, Layout, MAX_DEPTH, ROOT_ENTRIES};
@@ -22,17 +24,6 @@ const LEAF_BYTES: usize = BLOCK_BYTES - ENTRIES_AT;
 const LEAF_FILL: usize = LEAF_BYTES * 3 / 4;
 /// Fill level of a new node.
 const NODE_FILL: usize = NODE_ENTRIES * 3 / 4;
-
-/// A directory entry. Sorted by hash, then by name.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct NameRecord {
-    pub(super) hash: u64,
-    pub(super) name: Vec<u8>,
-    pub(super) ino: Ino,
-    pub(super) generation: u64,
-    /// File type: `mode >> 12`.
-    pub(super) kind: u8,
-}
 
 /// Content of a directory as it was read.
 #[derive(Default)]

@@ -4,7 +4,8 @@
 //! log has a gap there. A damaged register is cleared too. It may have held a decision, but no host acts on a decision before its record is
 //! on the LUN, and all hosts were silent for longer than they may act.
 
-use super::{Did, RepairError, block_io::BlockIo};
+use super::block_io::BlockIo;
+use super::report::{Did, RepairError};
 use crate::check::finding::describe_check_error;
 use crate::check::{Code, Place};
 use luna_format::cluster::{self, Record, SLOT_FREE};

@@ -7,7 +7,7 @@
 //! old state uses it (`pending_free`). So the old content of an object is intact until its inode is written.
 
 use super::block_io::{BlockIo, BlockState};
-use super::{Did, RepairError};
+use super::report::{Did, RepairError};
 use crate::check::{Code, MAX_CLAIM_FACTOR, Place, bits, is_not_extended_yet};
 use luna_format::ag::{self, AG_BITMAP_UNINIT, AgHeader, BITS_PER_BITMAP, SEGMENT_BLOCKS, SegmentType};
 use luna_format::superblock::Superblock;

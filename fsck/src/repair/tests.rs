@@ -8,14 +8,16 @@ use crate::testkit::{kit_of, kit_on_a_longer_lun, write_newer};
 use luna_format::dir::entries;
 use luna_format::inode::{BODY_AT, Extent, Layout, is_dir};
 use luna_format::quota::Amount;
+use luna_format::superblock::Superblock;
 use luna_format::tree::{ENTRIES_AT, NodeHeader};
-use luna_format::{BLOCK_U64, HEADER_BYTES};
+use luna_format::{BLOCK_U64, Block, BlockNo, HEADER_BYTES, Ino, Kind};
 use luna_fs::metadata::{alloc, extent, inode, quota, version, xattr};
 use luna_fs::op::{Cred, create, link, mkdir, rmdir, symlink, unlink};
 use luna_lun::Durability;
 use luna_lun::memory::MemoryDisk;
 use luna_lun::recording::{Event as Write, RecordingDisk};
 use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 

@@ -1,0 +1,141 @@
+//! One round of a repair: its state, and the order of its steps. Each step is in a file of its own.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use luna_format::superblock::Superblock;
+use luna_format::{Block, BlockNo, Ino, Kind, VolumeId};
+use luna_lun::Disk;
+
+use super::block_io::BlockIo;
+use super::options::RepairOptions;
+use super::plan::{Body, Dir, FamilyPlan, NameRecord, Plan};
+use super::report::{Did, RepairError};
+use super::space::SpaceRebuild;
+use crate::check::{Place, Progress};
+
+/// State of one round: what was read, and what will be written.
+pub(super) struct Repair<'a> {
+    pub(super) io: BlockIo<'a>,
+    pub(super) sb: Superblock,
+    pub(super) space: SpaceRebuild,
+    pub(super) now_ns: i64,
+    pub(super) options: &'a RepairOptions<'a>,
+    pub(super) report: &'a mut dyn FnMut(Did),
+    /// Do not report repairs: a directory is read for the second time.
+    pub(super) is_silent: bool,
+    /// Parent and name of each directory, for paths.
+    pub(super) paths: BTreeMap<Ino, (Ino, Box<[u8]>)>,
+    pub(super) current: Option<(Ino, Ino, Box<[u8]>)>,
+    pub(super) queue: VecDeque<Dir>,
+    /// Files with extents, and whether the checksums of their inodes are wrong.
+    pub(super) files: Vec<(Ino, bool)>,
+    /// The files of each family of versions, and whether the checksums of their inodes are wrong.
+    pub(super) versions: BTreeMap<u64, Vec<(Ino, bool)>>,
+    /// Families that are written again.
+    pub(super) families: Vec<FamilyPlan>,
+    /// Files of unknown size: they end with their last extent.
+    pub(super) resize: BTreeSet<Ino>,
+    /// Link count in the inode and number of names found, for files that do not have exactly one.
+    pub(super) links: BTreeMap<Ino, (u32, u32)>,
+    pub(super) plans: BTreeMap<Ino, Plan>,
+    /// Attribute blocks that will be written in place.
+    pub(super) rewrites: Vec<(BlockNo, Kind, Ino, Block)>,
+    /// Inodes created by the repair.
+    pub(super) created: BTreeSet<Ino>,
+    /// Directories that get new entries. They are written before other inodes.
+    pub(super) written_first: BTreeSet<Ino>,
+    /// The directory `lost+found`, if it exists.
+    pub(super) lost_found: Option<Ino>,
+    /// Entries that `lost+found` will get.
+    pub(super) lost_names: Vec<NameRecord>,
+}
+
+impl Repair<'_> {
+    pub(super) fn did(&mut self, d: Did) {
+        if !self.is_silent {
+            (self.report)(d);
+        }
+    }
+
+    pub(super) fn progress(&self, pass: &'static str, done: u64, total: u64) {
+        if let Some(report) = self.options.progress {
+            report(Progress { pass, done, total });
+        }
+    }
+
+    /// The place of an inode, with its path if it is known.
+    pub(super) fn place(&self, ino: Ino) -> Place {
+        let mut parts: Vec<&[u8]> = Vec::new();
+        let mut at = ino;
+        if let Some((_, dir, name)) = self.current.as_ref().filter(|n| n.0 == ino) {
+            parts.push(name);
+            at = *dir;
+        }
+        while let Some((parent, name)) = self.paths.get(&at).filter(|_| at != self.sb.root_ino && parts.len() < 256) {
+            parts.push(name);
+            at = *parent;
+        }
+        let text: Vec<String> = parts.iter().rev().map(|p| p.escape_ascii().to_string()).collect();
+        Place { ino: Some(ino), path: (at == self.sb.root_ino).then(|| format!("/{}", text.join("/"))), ..Place::default() }
+    }
+
+    /// The block of an inode, including planned changes.
+    pub(super) fn planned_inode(&self, ino: Ino) -> Result<Block, RepairError> {
+        self.plans.get(&ino).map_or_else(|| self.io.read_block(ino), |p| Ok(p.block.clone()))
+    }
+
+    /// Plans to write an inode. `Body::AsIs` does not replace a body that was planned before.
+    pub(super) fn plan(&mut self, ino: Ino, block: Block, body: Body) {
+        let old = self.plans.remove(&ino).map(|p| p.body);
+        let body = match (body, old) {
+            (Body::AsIs, Some(old)) => old,
+            (body, _) => body,
+        };
+        self.plans.insert(ino, Plan { block, body });
+    }
+
+    fn run_round(&mut self) -> Result<(), RepairError> {
+        self.walk()?;
+        self.name_lost_inodes()?;
+        self.repair_link_counts()?;
+        self.repair_files()?;
+        self.fill_lost_found()?;
+        self.apply()
+    }
+}
+
+pub(super) fn one_round<'a>(
+    disk: &'a dyn Disk,
+    id: VolumeId,
+    sb: &Superblock,
+    options: &'a RepairOptions<'a>,
+    did: &'a mut dyn FnMut(Did),
+) -> Result<u64, RepairError> {
+    let mut io = BlockIo::new(disk, id, sb.total_blocks);
+    let space = SpaceRebuild::read(&mut io, sb)?;
+    let mut r = Repair {
+        io,
+        sb: *sb,
+        space,
+        now_ns: options.now_ns,
+        options,
+        report: did,
+        is_silent: false,
+        paths: BTreeMap::new(),
+        current: None,
+        queue: VecDeque::new(),
+        files: Vec::new(),
+        versions: BTreeMap::new(),
+        families: Vec::new(),
+        resize: BTreeSet::new(),
+        links: BTreeMap::new(),
+        plans: BTreeMap::new(),
+        rewrites: Vec::new(),
+        created: BTreeSet::new(),
+        written_first: BTreeSet::new(),
+        lost_found: None,
+        lost_names: Vec::new(),
+    };
+    r.run_round()?;
+    Ok(r.io.written)
+}
