@@ -8,14 +8,16 @@ use crate::testkit::{kit_of, kit_on_a_longer_lun, write_newer};
 use luna_format::dir::entries;
 use luna_format::inode::{BODY_AT, Extent, Layout, is_dir};
 use luna_format::quota::Amount;
+use luna_format::superblock::Superblock;
 use luna_format::tree::{ENTRIES_AT, NodeHeader};
-use luna_format::{BLOCK_U64, HEADER_BYTES};
+use luna_format::{BLOCK_U64, Block, BlockNo, HEADER_BYTES, Ino, Kind};
 use luna_fs::metadata::{alloc, extent, inode, quota, version, xattr};
 use luna_fs::op::{Cred, create, link, mkdir, rmdir, symlink, unlink};
 use luna_lun::Durability;
 use luna_lun::memory::MemoryDisk;
 use luna_lun::recording::{Event as Write, RecordingDisk};
 use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
@@ -531,7 +533,7 @@ fn a_repair_of_random_damage_ends_clean_or_refused() {
                 let _ = corrupt::run(disk.clone(), codes[rng.usize(0..codes.len())].0, rng.u64(..));
             }
         }
-        if rng.u8(..) < 200 && crate::superblock::read_superblock(&*disk).is_ok() {
+        if rng.u8(..) < 200 && luna_label::superblock::read_superblock(&*disk).is_ok() {
             damage_randomly(&disk, &old, seed);
         }
         let mut done = Vec::new();
@@ -564,7 +566,7 @@ fn a_repair_extends_the_last_group_after_an_interrupted_grow() {
     kit.vol.checkpoint().unwrap();
     kit.vol.journal.close().unwrap();
     let new = luna_format::geometry::grown(&old, 12 << 30).unwrap();
-    mark::publish(&*kit.disk, &Superblock { ag_count: old.ag_count, ..new }).unwrap();
+    luna_label::copies::publish(&*kit.disk, &Superblock { ag_count: old.ag_count, ..new }).unwrap();
     let (_, done) = repair(&*kit.disk, Level::All);
     let has = |code: Code, text: &str| done.iter().any(|d| d.code == code && d.text.contains(text));
     assert!(has(Code::G01, "`luna grow`") && has(Code::U03, "10 data blocks") && !has(Code::G07, ""), "{done:#?}");

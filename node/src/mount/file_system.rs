@@ -39,7 +39,7 @@ pub(super) fn start_fs(
     let posix = PosixClient::new(slot, Arc::clone(&mount.host) as _);
     mount.host.set_locks(Arc::clone(&locks), Arc::clone(&posix));
     // read the superblock after joining: from now on a growing volume waits for this host, so this version is not outdated
-    let (id, version, sb) = luna_fsck::superblock::newest_superblock_to_write(&*lun.disk)?;
+    let (id, version, sb) = luna_label::superblock::newest_superblock_to_write(&*lun.disk)?;
     mount.shape.store(u32::try_from(version).unwrap_or(u32::MAX), Ordering::Release);
     provide_space(mount, beats, (id, sb.journal_region(slot), slot));
     let journal = Journal::open(Arc::clone(&lun.disk), id, sb.journal_region(slot), slot, incarnation)?;
