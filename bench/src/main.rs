@@ -10,8 +10,9 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Parser, Subcommand};
+use luna_bench::report::Limits;
 use luna_bench::site::Kind;
-use luna_bench::{bare_fuse, check, limits, luns, raw, run, takeover, versions};
+use luna_bench::{bare_fuse, check, luns, raw, run, takeover, versions};
 use luna_lun::LunSpec;
 use luna_lun::serve::{Listen, ServeOptions};
 
@@ -213,7 +214,7 @@ fn command(command: Command) -> anyhow::Result<()> {
             bare_fuse::serve(&dir, back)
         }
         Command::Raw { lun, job, millis } => {
-            let job = limits::jobs().find(|known| known.name == job).with_context(|| format!("unknown job {job}"))?;
+            let job = Limits::jobs().find(|known| known.name == job).with_context(|| format!("unknown job {job}"))?;
             let rate = raw::load(&parse_lun(&lun)?, job, Duration::from_millis(millis))?;
             println!("{rate:.1}");
             Ok(())

@@ -8,7 +8,7 @@ use std::fmt::Write;
 
 use serde::Serialize;
 
-use crate::limits;
+use crate::fio::{Job, RANDOM, SEQUENTIAL};
 use crate::product::Extra;
 use crate::rows::{Row, rows};
 use crate::site::Kind;
@@ -32,6 +32,11 @@ pub enum Subject {
 pub struct Limits(BTreeMap<(Subject, &'static str), Vec<f64>>);
 
 impl Limits {
+    /// The jobs, in the order of the table.
+    pub fn jobs() -> impl Iterator<Item = Job> {
+        RANDOM.into_iter().filter(|job| job.depth < 128).chain(SEQUENTIAL)
+    }
+
     /// Adds a sample.
     pub fn add(&mut self, subject: Subject, job: &'static str, value: f64) {
         self.0.entry((subject, job)).or_default().push(value);
@@ -212,7 +217,7 @@ impl Report {
             "| O_DIRECT, NBD, 0 ms | bare LUN | memory door | limit | bare door | door/limit | our mount | mount/door | mount/limit |"
         );
         let _ = writeln!(out, "|---|---|---|---|---|---|---|---|---|");
-        for job in limits::jobs() {
+        for job in Limits::jobs() {
             let of = |subject| self.limits.median(subject, job.name);
             let limit = self.limits.limit(job.name);
             let (door, mount) = (of(Subject::Door), of(Subject::Mount));

@@ -90,7 +90,7 @@ fn memory_lun(plan: &Plan, report: &mut Report) -> anyhow::Result<()> {
     let mut world = World::new(&plan.medium)?;
     let site = Site::start(&mut world, 0, &[Kind::Nbd], &plan.luna[plan.luna.len() - 1..], &mut report.missing)?;
     if plan.wants(PARTS[0]) {
-        report.limits = limits::measure(&mut world, plan, &site)?;
+        report.limits = limits::measure(&mut world, &site, plan.rounds, plan.time)?;
     }
     if let Some(volume) = site.volumes.first().filter(|_| plan.wants(PARTS[1])) {
         (report.extra.mkfs_seconds, report.extra.mount_seconds) = (Some(volume.mkfs_seconds), Some(volume.mount.seconds));
