@@ -1,29 +1,23 @@
 //! The log of a daemon, in a file, on stderr or in the [`journal`](crate::journal), with a rate limit for each log statement. An error in
 //! a loop cannot fill the disk or hide earlier lines.
 //!
-//! Invariant: of each log statement, the first [`LINES`] lines in a [`WINDOW`] are written. Further lines are counted, and the count is
-//! written before the next line of this statement.
-//!
 //! Invariant: no thread waits for the log, and no error of it ends the process. Threads that log may hold locks which heartbeats need. A thread
 //! of its own writes the lines; those that do not fit into its queue, or that cannot be written, are counted.
 
 use crate::journal::Journal;
+use crate::log_rate::{Admission, RateLimit};
 use parking_lot::Mutex;
 use std::{
-    collections::HashMap,
     fs::File,
     io::{self, Write},
     path::Path,
     sync::mpsc::channel,
-    time::{Duration, Instant},
+    time::Duration,
 };
-use tracing::{Metadata, callsite::Identifier};
+use tracing::Metadata;
 use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::{EnvFilter, fmt::MakeWriter, layer::SubscriberExt, util::SubscriberInitExt};
 
-/// With [`WINDOW`] ten lines per second: about 100 MB per day.
-const LINES: u32 = 100;
-const WINDOW: Duration = Duration::from_secs(10);
 const LAST_LINES: Duration = Duration::from_millis(1500);
 /// Lines that wait to be written, below 1 MiB.
 const QUEUE: usize = 4096;
@@ -90,49 +84,6 @@ impl<W: Write> Write for Lines<W> {
     }
 }
 
-/// Number of lines of one log statement since `begun`.
-struct Rate {
-    begun: Instant,
-    lines: u32,
-}
-
-impl Rate {
-    /// Counts a line. `None`: skip it. `Some(n)`: write it; `n` lines before it were skipped.
-    fn admit(&mut self, now: Instant) -> Option<u32> {
-        let skipped = self.lines.saturating_sub(LINES);
-        let is_over = now.duration_since(self.begun) >= WINDOW;
-        if is_over {
-            (self.begun, self.lines) = (now, 0);
-        }
-        self.lines = self.lines.saturating_add(1);
-        (self.lines <= LINES).then_some(if is_over { skipped } else { 0 })
-    }
-}
-
-/// Whether a line may be written.
-pub enum Admission {
-    /// Discard it.
-    Skip,
-    /// Write it, after a note that `skipped` lines before it were discarded.
-    Write {
-        /// 0: write no note.
-        skipped: u32,
-    },
-}
-
-/// The rates of all log statements.
-#[derive(Default)]
-pub struct RateLimit(Mutex<HashMap<Identifier, Rate>>);
-
-impl RateLimit {
-    /// Counts a line of the log statement `meta`.
-    pub fn admit(&self, meta: &Metadata<'_>) -> Admission {
-        let now = Instant::now();
-        let admitted = self.0.lock().entry(meta.callsite()).or_insert(Rate { begun: now, lines: 0 }).admit(now);
-        admitted.map_or(Admission::Skip, |skipped| Admission::Write { skipped })
-    }
-}
-
 /// Hands lines over to the thread that writes them.
 struct RateLimited {
     queue: NonBlocking,
@@ -195,10 +146,12 @@ impl<'a> MakeWriter<'a> for RateLimited {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::log_rate::WINDOW;
     use std::sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     };
+    use std::time::Instant;
 
     struct Tape(Arc<Mutex<Vec<u8>>>);
 
@@ -230,17 +183,6 @@ mod tests {
         let windows = 1 + (begun.elapsed().as_secs() / WINDOW.as_secs()) as usize;
         assert!((100..=100 * windows).contains(&text.matches("storm").count()), "{text}");
         assert!(text.contains("another statement"));
-    }
-
-    #[test]
-    fn skipped_lines_are_reported_once() {
-        let begun = Instant::now();
-        let mut rate = Rate { begun, lines: 0 };
-        let admitted = (0..LINES + 7).filter(|_| rate.admit(begun) == Some(0)).count();
-        assert_eq!(admitted, LINES as usize);
-        assert_eq!(rate.admit(begun + WINDOW), Some(7));
-        assert_eq!(rate.admit(begun + WINDOW), Some(0));
-        assert_eq!(rate.admit(begun + WINDOW * 2), Some(0), "no line was skipped");
     }
 
     /// Output that fails, or waits, until `works` is set.

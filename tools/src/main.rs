@@ -23,6 +23,7 @@ mod guard;
 mod helper;
 mod journal;
 mod log;
+mod log_rate;
 mod manual;
 mod metrics;
 mod mounts;

@@ -9,6 +9,7 @@
 mod counter;
 mod initramfs;
 mod machine;
+mod progress;
 mod qmp;
 mod steps;
 mod stop;
@@ -20,8 +21,7 @@ pub mod writer;
 
 use crate::cli::DemoArgs;
 use anyhow::{Context, Result};
-use indicatif::{ProgressBar, ProgressStyle};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use steps::{DemoState, STEPS};
 
 /// `luna demo`.
@@ -51,20 +51,4 @@ pub fn run(args: &DemoArgs) -> Result<()> {
     drop(state);
     println!("All of it worked, in {:.1} s.", begin.elapsed().as_secs_f64());
     Ok(())
-}
-
-/// A progress bar on stderr, shown only on a terminal.
-fn bar(what: &'static str, len: u64) -> ProgressBar {
-    let style = ProgressStyle::with_template("       {msg} {bar:30} {pos}/{len}").unwrap_or_else(|_| ProgressStyle::default_bar());
-    ProgressBar::new(len).with_style(style).with_message(what)
-}
-
-/// Shows a spinner on stderr while `work` runs, only on a terminal.
-fn spin<T>(what: &'static str, work: impl FnOnce() -> Result<T>) -> Result<T> {
-    let style = ProgressStyle::with_template("       {spinner} {msg} {elapsed}").unwrap_or_else(|_| ProgressStyle::default_spinner());
-    let spinner = ProgressBar::new_spinner().with_style(style).with_message(what);
-    spinner.enable_steady_tick(Duration::from_millis(100));
-    let result = work();
-    spinner.finish_and_clear();
-    result
 }

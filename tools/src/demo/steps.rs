@@ -3,9 +3,9 @@
 //! Invariant: if the title of a step is not true, the step fails.
 
 use super::{
-    bar, counter,
+    counter,
     machine::{Machine, MachineKind},
-    spin,
+    progress::{bar, spin},
     traffic::{self, Aligned, Traffic},
     world::World,
 };
