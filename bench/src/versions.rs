@@ -64,9 +64,8 @@ impl Host<'_> {
     /// Requests to other hosts for locks, and messages, that this host has sent.
     fn traffic(&self) -> anyhow::Result<(u64, u64)> {
         let text = world::run(Command::new(self.luna).args(["status", "--json"]).arg(self.dir))?;
-        let json: serde_json::Value = serde_json::from_str(&text)?;
-        let count = |name: &str| json["counters"][name].as_u64().with_context(|| format!("luna status has no counter {name}"));
-        Ok((count("lock_requests")?, count("messages_sent")?))
+        let counters = serde_json::from_str::<luna_control::Status>(&text)?.counters.context("luna status has no counters")?;
+        Ok((counters.lock_requests, counters.messages_sent))
     }
 }
 

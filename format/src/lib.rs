@@ -10,6 +10,7 @@
 #![forbid(unsafe_code)]
 
 pub mod ag;
+pub mod attribute;
 pub mod block;
 pub mod cluster;
 pub mod dir;

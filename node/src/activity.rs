@@ -12,13 +12,14 @@ use crate::site::MountState;
 use crate::status::{full_luns, has_waiting_data};
 use crate::wire::{Packet, encode_packet};
 use luna_cluster::Input;
+use luna_control::disks::{OpenDisk, Traffic};
+use luna_control::status;
 use luna_format::cluster::EVENT_TWO_WRITERS;
 use luna_format::{Incarnation, Ino, Slot};
 use luna_fs::file::DiskUsage;
 use luna_fs::mount::{Fs, SMALLEST_DISK};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -319,14 +320,14 @@ impl Activity {
     }
 
     /// The disks that more than one host writes now, for `status`.
-    pub(crate) fn conflicts(&self) -> Value {
+    pub(crate) fn conflicts(&self) -> Vec<status::Conflict> {
         let conflicts = self.conflicts.lock();
         let now = conflicts.iter().filter(|c| c.seen.elapsed() < TOO_OLD);
-        now.map(|c| json!({ "file": c.path, "inode": c.ino, "slots": c.slots })).collect()
+        now.map(|c| status::Conflict { file: c.path.clone(), inode: c.ino, slots: c.slots.iter().copied().collect() }).collect()
     }
 
     /// All open files of all hosts, for the command `disks`.
-    pub(crate) fn disks(&self) -> Value {
+    pub(crate) fn disks(&self) -> Vec<OpenDisk> {
         let hosts = self.hosts.lock();
         let fresh = hosts.iter().filter(|(_, host)| host.is_fresh());
         let files = fresh
@@ -336,7 +337,7 @@ impl Activity {
 }
 
 /// One file on one host. The rates are those since the second-newest report.
-fn disk(slot: Slot, host: &HostReports, newest: &Report, file: &FileReport) -> Value {
+fn disk(slot: Slot, host: &HostReports, newest: &Report, file: &FileReport) -> OpenDisk {
     let before = host.reports.iter().rev().nth(1);
     let seconds = before.map_or(0, |b| newest.at_ms.saturating_sub(b.at_ms)) as f64 / 1000.0;
     let old = before.and_then(|b| b.file(file.ino)).cloned().unwrap_or_default();
@@ -345,13 +346,19 @@ fn disk(slot: Slot, host: &HostReports, newest: &Report, file: &FileReport) -> V
         let [count, bytes, nanos] = std::array::from_fn(|i| if now[0] < old[0] { now[i] } else { now[i].saturating_sub(old[i]) } as f64);
         let per_second = |n: f64| if seconds > 0.0 { (n / seconds).round() } else { 0.0 };
         let latency = if count > 0.0 { (nanos / count / 1000.0).round() } else { 0.0 };
-        json!({ "per_s": per_second(count), "bytes_per_s": per_second(bytes), "latency_us": latency, "count": now[0], "bytes": now[1] })
+        Traffic { per_s: per_second(count), bytes_per_s: per_second(bytes), latency_us: latency, count: now[0], bytes: now[1] }
     };
-    json!({
-        "inode": file.ino, "file": (!file.path.is_empty()).then_some(&file.path), "slot": slot, "writers": file.writers, "writing_since_ms": file.first_write_ms,
-        "size": file.size, "allocated": file.allocated,
-        "read": rates(file.reads, old.reads), "write": rates(file.writes, old.writes),
-    })
+    OpenDisk {
+        inode: file.ino,
+        file: (!file.path.is_empty()).then(|| file.path.clone()),
+        slot,
+        writers: file.writers,
+        writing_since_ms: file.first_write_ms,
+        size: Some(file.size),
+        allocated: Some(file.allocated),
+        read: rates(file.reads, old.reads),
+        write: rates(file.writes, old.writes),
+    }
 }
 
 #[cfg(test)]
@@ -373,7 +380,7 @@ mod tests {
         let (activity, report) = (Activity::default(), Report { at_ms: 1, files: vec![FileReport { ino: 7, ..FileReport::default() }] });
         let known = |news: &[u8]| {
             activity.receive((3, 1), news);
-            assert_eq!(activity.disks().as_array().map(Vec::len), Some(1));
+            assert_eq!(activity.disks().len(), 1);
             (activity.version(3, 1), activity.full_luns().collect::<Vec<_>>(), activity.data_waits(3, 1, false))
         };
         let shortage = Shortage { full_luns: vec![0, 2], has_data: true };
@@ -418,7 +425,7 @@ mod tests {
         activity.receive((3, 9), &postcard::to_stdvec(&(&report, "a\nb")).expect("bytes"));
         let versions = [(1, 4), (2, 9), (2, 10), (3, 9)].map(|(slot, incarnation)| activity.version(slot, incarnation));
         assert_eq!(versions, [None, Some("1.2.3".into()), None, None]);
-        assert_eq!(activity.disks().as_array().map(Vec::len), Some(3));
+        assert_eq!(activity.disks().len(), 3);
     }
 
     #[test]
@@ -426,9 +433,6 @@ mod tests {
         let activity = Activity::default();
         activity.hosts.lock().insert(3, host(&[100, 300]));
         let disks = activity.disks();
-        assert_eq!(
-            (&disks[0]["slot"], &disks[0]["write"]["per_s"], &disks[0]["write"]["latency_us"]),
-            (&json!(3), &json!(100.0), &json!(2.0))
-        );
+        assert_eq!((disks[0].slot, disks[0].write.per_s, disks[0].write.latency_us), (3, 100.0, 2.0));
     }
 }

@@ -3,10 +3,10 @@
 //! The command asks before the unmount, over the control socket, and gets the answer over the same connection when the daemon has left or
 //! given up. If the connection ends without an answer, the daemon has failed.
 
+use luna_control::reply::{self, Leaving};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, recv};
-use serde_json::json;
 use std::io::Write;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,7 +23,7 @@ struct Waiting {
     /// Commands that want to know how it ends.
     clients: Vec<UnixStream>,
     /// How it has ended.
-    answer: Option<serde_json::Value>,
+    answer: Option<Leaving>,
 }
 
 impl Departure {
@@ -42,7 +42,7 @@ impl Departure {
         let mut waiting = self.waiting.lock();
         // a volume in use can be asked to go again and again
         waiting.clients.retain(is_open);
-        if !say(&stream, &json!({ "waits": true, "stopped": had_stopped })) {
+        if !say(&stream, &Leaving::Waits { waits: true, stopped: had_stopped }) {
             return;
         }
         match &waiting.answer {
@@ -54,15 +54,15 @@ impl Departure {
 
     /// `result`: why this host could not leave. `lost_bytes`: data of programs that it could not write.
     pub(crate) fn tell(&self, result: Result<(), &str>, lost_bytes: u64) {
-        let answer = json!({ "left": result.is_ok(), "why": result.err(), "lost_bytes": lost_bytes });
+        let answer = Leaving::Ended { left: result.is_ok(), why: result.err().map(str::to_owned), lost_bytes };
         let mut waiting = self.waiting.lock();
         waiting.clients.drain(..).for_each(|client| _ = say(&client, &answer));
         waiting.answer = Some(answer);
     }
 }
 
-fn say(mut client: &UnixStream, value: &serde_json::Value) -> bool {
-    client.write_all(format!("{value}\n").as_bytes()).is_ok()
+fn say(mut client: &UnixStream, answer: &Leaving) -> bool {
+    client.write_all(reply::line(Ok(answer)).as_bytes()).is_ok()
 }
 
 /// Whether the other end still waits. If it has gone without reading its first answer, the error is another one.
@@ -73,6 +73,7 @@ fn is_open(client: &UnixStream) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
     use std::io::Read;
 
     #[test]

@@ -7,6 +7,9 @@
 use crate::attached_disk::{Access, AttachedDisk};
 use crate::fence::FenceCapability;
 use crate::site::MountState;
+use luna_control::command::NOT_ATTACHED;
+use luna_control::disks::{Attachment, Detached};
+use luna_control::status;
 use luna_format::{BLOCK_U64, Ino};
 use luna_fs::file::{OpenFile, Passthrough};
 use luna_fs::metadata::extent::RunKind;
@@ -15,7 +18,6 @@ use luna_lun::Claim;
 use luna_lun::mapper::{self, MappedDevice};
 use parking_lot::Mutex;
 use rustix::fs::AtFlags;
-use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
@@ -89,10 +91,10 @@ impl AttachedDisks {
     }
 
     /// The disks for `luna status`.
-    pub(crate) fn status(&self) -> Value {
+    pub(crate) fn status(&self) -> Vec<status::AttachedDisk> {
         let show = |disk: &Arc<AttachedDisk>| {
             let (state, bytes) = disk.state();
-            json!({ "file": disk.path, "device": disk.device.path(), "state": state, "bytes": bytes })
+            status::AttachedDisk { file: disk.path.clone(), device: disk.device.path().display().to_string(), state: state.into(), bytes }
         };
         self.all().iter().map(show).collect()
     }
@@ -100,14 +102,7 @@ impl AttachedDisks {
 
 /// Executes `attach INODE PATH`. If blocks must be prepared first, does a part of this work and replies how far it is; the client then
 /// repeats the command.
-pub(crate) fn attach(mount: &Arc<MountState>, words: &str) -> Value {
-    let Some((ino, path)) = words.split_once(' ').and_then(|(ino, path)| Some((ino.parse().ok()?, path))) else {
-        return json!({ "error": "attach needs an inode number and a path" });
-    };
-    try_attach(mount, ino, path).unwrap_or_else(|e| json!({ "error": e }))
-}
-
-fn try_attach(mount: &Arc<MountState>, ino: Ino, path: &str) -> Result<Value, String> {
+pub(crate) fn attach(mount: &Arc<MountState>, ino: Ino, path: &str) -> Result<Attachment, String> {
     require_exact_fence(mount)?;
     let fs = mount.fs().ok_or("this host is not a member yet; try again")?;
     let file = fs.open_wait(ino, libc::O_WRONLY | libc::O_DIRECT).map_err(|e| format!("cannot open {path}: {e}"))?;
@@ -131,7 +126,12 @@ fn require_exact_fence(mount: &MountState) -> Result<(), String> {
 }
 
 /// `file` is taken if the disk keeps it.
-fn attach_open(mount: &Arc<MountState>, fs: &Arc<Fs>, file: &mut Option<Arc<OpenFile>>, (ino, path): (Ino, &str)) -> Result<Value, String> {
+fn attach_open(
+    mount: &Arc<MountState>,
+    fs: &Arc<Fs>,
+    file: &mut Option<Arc<OpenFile>>,
+    (ino, path): (Ino, &str),
+) -> Result<Attachment, String> {
     let Some(open) = file.as_deref() else { return Err("no file".into()) };
     let access = fs.passthrough(open).map_err(|e| e.to_string())?;
     check_file(&access, path)?;
@@ -142,7 +142,7 @@ fn attach_open(mount: &Arc<MountState>, fs: &Arc<Fs>, file: &mut Option<Arc<Open
         while let Some(from) = at.filter(|_| begun.elapsed() < PREPARE) {
             at = fs.fill_blocks(open, from, blocks).map_err(|e| format!("cannot write zeroes to {path}: {e}"))?;
         }
-        return Ok(json!({ "prepared_bytes": at.unwrap_or(blocks) * BLOCK_U64, "bytes": blocks * BLOCK_U64 }));
+        return Ok(Attachment::Preparing { prepared_bytes: at.unwrap_or(blocks) * BLOCK_U64, bytes: blocks * BLOCK_U64 });
     }
     drop(access);
     let known = mount.disks.table.lock().disks.get(&ino).map(Arc::clone);
@@ -166,7 +166,7 @@ fn attach_open(mount: &Arc<MountState>, fs: &Arc<Fs>, file: &mut Option<Arc<Open
     if let Some(why) = &warning {
         tracing::warn!(path, why, "an attached disk is slow");
     }
-    Ok(json!({ "device": disk.device.path(), "bytes": blocks * BLOCK_U64, "warning": warning }))
+    Ok(Attachment::Done { device: disk.device.path().display().to_string(), bytes: blocks * BLOCK_U64, warning })
 }
 
 /// Checks that the file has all its blocks.
@@ -297,20 +297,18 @@ fn claim_again(mount: &MountState, table: &mut Table) {
     }
 }
 
-/// Executes `detach INODE`, or `detach all`. The latter changes nothing if a program has one of the devices open.
-pub(crate) fn detach(mount: &MountState, which: &str) -> Value {
-    let Some(fs) = mount.fs() else { return json!({ "error": "this host is not a member yet; try again" }) };
+/// Executes `detach INODE`, or with `None` `detach all`. The latter changes nothing if a program has one of the devices open.
+pub(crate) fn detach(mount: &MountState, which: Option<Ino>) -> Result<Detached, String> {
+    let Some(fs) = mount.fs() else { return Err("this host is not a member yet; try again".into()) };
     let mut chosen = mount.disks.with_inodes();
-    if which != "all" {
-        chosen.retain(|(ino, _)| ino.to_string() == which);
+    chosen.retain(|(ino, _)| which.is_none_or(|which| *ino == which));
+    if chosen.is_empty() && which.is_some() {
+        return Err(NOT_ATTACHED.into());
     }
-    if chosen.is_empty() && which != "all" {
-        return json!({ "error": "this file is not attached on this host" });
-    }
-    if which == "all"
+    if which.is_none()
         && let Some((_, open)) = chosen.iter().find(|(_, disk)| disk.device.is_open().unwrap_or(true))
     {
-        return json!({ "error": format!("{} is in use; end the program that has it open", open.device.path().display()) });
+        return Err(format!("{} is in use; end the program that has it open", open.device.path().display()));
     }
     let (mut detached, mut errors) = (0, Vec::new());
     for (ino, disk) in chosen {
@@ -322,7 +320,7 @@ pub(crate) fn detach(mount: &MountState, which: &str) -> Value {
             Err(e) => errors.push(e),
         }
     }
-    if errors.is_empty() { json!({ "detached": detached }) } else { json!({ "error": errors.join("; ") }) }
+    if errors.is_empty() { Ok(Detached { detached }) } else { Err(errors.join("; ")) }
 }
 
 /// Removes a disk that has ended from the list. The file may be attached again already.
@@ -390,7 +388,7 @@ fn watch(mount: &Arc<MountState>) {
                 // a lazy unmount: the file system ends when no program uses it, and no disk
                 let (mount, is_ending) = (Arc::clone(mount), Arc::clone(&is_ending));
                 spawn("luna-disk", move || {
-                    detach(&mount, "all");
+                    let _ = detach(&mount, None);
                     is_ending.store(false, Ordering::Release);
                 });
             }

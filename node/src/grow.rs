@@ -14,6 +14,7 @@ use crate::history::tell;
 use crate::host::{RouterInput, now_ms};
 use crate::site::MountState;
 use luna_cluster::{Input, KnownSize};
+use luna_control::reply::Grown;
 use luna_dlm::Mode;
 use luna_format::BLOCK_U64;
 use luna_format::cluster::EVENT_GROWN;
@@ -23,7 +24,6 @@ use luna_fs::Volume;
 use luna_fs::metadata::{alloc, lock_names};
 use luna_fsck::repair::mark;
 use luna_fsck::{mkfs, superblock};
-use serde_json::{Value, json};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -86,13 +86,11 @@ fn adopt_superblock(mount: &MountState, v: &Volume) -> Result<(), String> {
 }
 
 /// Executes `luna grow`. Returns the reply.
-pub(crate) fn grow(mount: &MountState) -> Value {
-    let Some(v) = mount.volume() else { return json!({ "error": "this host is not a member yet; try again" }) };
+pub(crate) fn grow(mount: &MountState) -> Result<Grown, String> {
+    let Some(v) = mount.volume() else { return Err("this host is not a member yet; try again".into()) };
     let before = v.sb().groups_end();
-    match grow_volume(mount, v) {
-        Ok(()) => json!({ "before_bytes": before * BLOCK_U64, "bytes": v.sb().groups_end() * BLOCK_U64 }),
-        Err(e) => json!({ "error": e }),
-    }
+    grow_volume(mount, v)?;
+    Ok(Grown { before_bytes: before * BLOCK_U64, bytes: v.sb().groups_end() * BLOCK_U64 })
 }
 
 /// Executes the steps of the file header. Steps that an interrupted run has done are found done and change nothing.

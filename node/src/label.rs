@@ -9,6 +9,7 @@ use crate::host::RouterInput;
 use crate::site::MountState;
 use crate::volume::BUSY;
 use luna_cluster::{Event, Input};
+use luna_control::reply::Labeled;
 use luna_dlm::Mode;
 use luna_format::VolumeId;
 use luna_format::cluster::EVENT_LABEL;
@@ -19,7 +20,6 @@ use luna_fsck::repair::mark;
 use luna_fsck::superblock::newest_superblock;
 use luna_lun::{Disk, Durability};
 use parking_lot::Mutex;
-use serde_json::{Value, json};
 
 /// The longest label. A zero ends it.
 const MOST: usize = 63;
@@ -55,11 +55,8 @@ impl KnownLabel {
 }
 
 /// Executes the command `label`. Returns the reply.
-pub(crate) fn set(mount: &MountState, label: &str) -> Value {
-    match change(mount, label) {
-        Ok(()) => json!({ "label": label }),
-        Err(e) => json!({ "error": e }),
-    }
+pub(crate) fn set(mount: &MountState, label: &str) -> Result<Labeled, String> {
+    change(mount, label).map(|()| Labeled { label: label.into() })
 }
 
 fn change(mount: &MountState, label: &str) -> Result<(), String> {

@@ -15,6 +15,7 @@ use crate::noise::{Keys, LinkKey};
 use crate::refusal::{Reason, Refusals, Refused};
 use crate::wire::{Frame, FrameRef, Hello, MAX_FRAME, MAX_PAYLOAD};
 use luna_cluster::LinkState;
+use luna_control::counters::LinkLine;
 use luna_format::{Incarnation, Slot};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -79,27 +80,6 @@ pub(crate) struct DialTarget {
     pub(crate) incarnation: Incarnation,
     pub(crate) key: LinkKey,
     pub(crate) addrs: Vec<String>,
-}
-
-/// Counters of one link, for `luna status --json`.
-#[derive(Clone, Copy, Debug, serde::Serialize)]
-pub struct LinkLine {
-    /// Slot of the peer.
-    pub slot: Slot,
-    /// Incarnation of the peer.
-    pub incarnation: Incarnation,
-    /// Number of TCP connections.
-    pub connections: usize,
-    /// Messages sent.
-    pub sent: u64,
-    /// Sent messages that are not acknowledged yet.
-    pub unacked: usize,
-    /// Messages received.
-    pub received: u64,
-    /// Received messages that were known already.
-    pub duplicates: u64,
-    /// Received messages that were dropped because an earlier one was missing.
-    pub gaps: u64,
 }
 
 /// Counters of all links together.

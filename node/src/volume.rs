@@ -16,6 +16,9 @@ use crate::paste;
 use crate::site::MountState;
 use crate::status::silent_luns;
 use luna_cluster::KnownSize;
+use luna_control::command::LunCommand;
+use luna_control::reply;
+use luna_control::volume::{Lun, Luns, MapState, Progress, Removal, Role, Room};
 use luna_dlm::Mode;
 use luna_format::ag::{SEGMENT_BLOCKS, SegmentType, segment};
 use luna_format::cluster::{EVENT_LUN_ADDED, EVENT_LUN_LEAVES, MAP_LEVEL};
@@ -31,7 +34,6 @@ use luna_fsck::repair::mark;
 use luna_fsck::superblock::{Found, has_only_blocks_of, identify, newest_superblock};
 use luna_lun::span::Span;
 use luna_lun::{Disk, Durability, LunSpec};
-use serde_json::{Value, json};
 use std::cell::OnceCell;
 use std::ops::Range;
 use std::sync::Arc;
@@ -45,18 +47,15 @@ const RIVAL: Duration = Duration::from_secs(1);
 /// Time limit for erasing a LUN that the volume does not take after all.
 const GIVE_BACK: Duration = Duration::from_secs(5);
 
-/// Executes one command. Its words are separated by tabs.
-pub(crate) fn answer(mount: &MountState, words: &str) -> Value {
-    let words: Vec<&str> = words.split('\t').collect();
-    let result = match words.as_slice() {
-        ["status"] => Ok(status(mount)),
-        ["find", lun] => find(mount, lun),
-        ["add", flags, luns @ ..] if !luns.is_empty() => change(mount, |c| c.add(luns, flags)),
-        ["replace", flags, old, new] => change(mount, |c| c.replace(old, new, flags)),
-        ["remove", flags, lun] => change(mount, |c| c.remove(lun, flags.contains("dry-run"))),
-        _ => Err("the commands are: status; find LUN; add FLAGS LUN...; replace FLAGS OLD NEW; remove FLAGS LUN".into()),
-    };
-    result.unwrap_or_else(|e| json!({ "error": e }))
+/// Executes one command and returns the reply.
+pub(crate) fn answer(mount: &MountState, command: &LunCommand) -> String {
+    match command {
+        LunCommand::Status => reply::line(status(mount)),
+        LunCommand::Find(lun) => reply::line(find(mount, lun)),
+        LunCommand::Add { luns, stripe, force } => reply::line(change(mount, |c| c.add(luns, *stripe, *force))),
+        LunCommand::Replace { old, new, force } => reply::line(change(mount, |c| c.replace(old, new, *force))),
+        LunCommand::Remove { lun, dry_run } => reply::line(change(mount, |c| c.remove(lun, *dry_run))),
+    }
 }
 
 fn state_name(state: u32) -> &'static str {
@@ -69,51 +68,50 @@ fn state_name(state: u32) -> &'static str {
 }
 
 /// The LUNs, and what moves.
-fn status(mount: &MountState) -> Value {
-    let Some(data) = mount.data.get() else { return json!({ "error": "this host is not a member yet; try again" }) };
+fn status(mount: &MountState) -> Result<Luns, String> {
+    let Some(data) = mount.data.get() else { return Err("this host is not a member yet; try again".into()) };
     let address = |n: usize| mount.luns.get(n).map(|lun| lun.spec.to_string());
     let Some(map) = data.map() else {
         let bytes = data.geometry().size_bytes;
-        let id = chosen_lun::id_text(&mount.sb.lun_id);
-        let lun = json!({ "number": 0, "id": id, "lun": address(0), "bytes": bytes, "state": "in use", "data_bytes": bytes });
-        return json!({ "version": 0, "luns": [lun] });
+        let id = Some(chosen_lun::id_text(&mount.sb.lun_id));
+        let lun = Lun { number: 0, id, lun: address(0), bytes, state: "in use".into(), data_bytes: bytes, role: None };
+        return Ok(Luns { version: 0, luns: vec![lun], map: None, progress: None });
     };
     let piece = map.piece_blocks() * BLOCK_U64;
-    let one = |(n, l): (usize, &LunEntry)| {
-        json!({
-            "number": n, "id": chosen_lun::id_text(&l.id), "lun": address(n).unwrap_or_else(|| l.name()), "bytes": l.blocks * BLOCK_U64,
-            "state": state_name(l.state), "data_bytes": map.pieces_on(n) * piece, "into": l.into.checked_sub(1),
-            "front": map.front.places().any(|p| usize::from(p.lun) == n),
-        })
+    let one = |(n, l): (usize, &LunEntry)| Lun {
+        number: n,
+        id: Some(chosen_lun::id_text(&l.id)),
+        lun: Some(address(n).unwrap_or_else(|| l.name())),
+        bytes: l.blocks * BLOCK_U64,
+        state: state_name(l.state).into(),
+        data_bytes: map.pieces_on(n) * piece,
+        role: Some(Role { into: l.into.checked_sub(1), front: map.front.places().any(|p| usize::from(p.lun) == n) }),
     };
-    let luns: Vec<Value> = map.luns.iter().enumerate().filter(|(_, l)| l.state != LUN_NONE).map(one).collect();
-    let mut out = json!({
-        "version": map.version, "luns": luns, "moving": map.is_moving(), "copies_here": !mount.copying.lock().is_empty(),
-        "silent_luns": silent_luns(mount),
-    });
+    let luns = map.luns.iter().enumerate().filter(|(_, l)| l.state != LUN_NONE).map(one).collect();
+    let state = MapState { moving: map.is_moving(), copies_here: !mount.copying.lock().is_empty(), silent_luns: silent_luns(mount) };
+    let mut out = Luns { version: map.version, luns, map: Some(state), progress: None };
     if map.is_moving() {
         let (permille, seconds) = mount.progress.lock().of(&map);
         let (mut waits, late) = mount.host.inspect(|c, _, _| (c.failed_hosts(), c.members_with_old_map()));
         if mount.progress.lock().is_slow() {
             waits.extend(late);
         }
-        (out["done_permille"], out["seconds_left"], out["waits_for"]) = (json!(permille), json!(seconds), json!(waits));
-        out["trouble"] = json!(mount.progress.lock().trouble);
+        let trouble = mount.progress.lock().trouble.clone();
+        out.progress = Some(Progress { done_permille: permille, seconds_left: seconds, waits_for: waits, trouble });
     }
-    out
+    Ok(out)
 }
 
 /// The LUN that the user means, as in [`status`]. Commands show it before they change anything.
-fn find(mount: &MountState, lun: &str) -> Result<Value, String> {
+fn find(mount: &MountState, lun: &str) -> Result<Lun, String> {
     let Some(data) = mount.data.get() else { return Err("this host is not a member yet; try again".into()) };
     let map = data.map().unwrap_or_else(|| Arc::new(Map::of_one_lun(&mount.sb, "")));
     if map.is_moving() {
         return Err(BUSY.into());
     }
     let number = chosen_lun::find(mount, &map, lun)?;
-    let mut all = status(mount)["luns"].take();
-    let found = all.as_array_mut().and_then(|all| all.iter_mut().find(|l| l["number"] == number));
-    found.map(Value::take).ok_or_else(|| "the LUNs of the volume change at this moment; try again".into())
+    let found = status(mount)?.luns.into_iter().find(|l| l.number == number);
+    found.ok_or_else(|| "the LUNs of the volume change at this moment; try again".into())
 }
 
 pub(crate) const BUSY: &str = "the volume is being grown or moved to other LUNs; 'luna volume status' shows when it is done";
@@ -126,7 +124,7 @@ struct Change<'m> {
     mover: Mover<'m>,
 }
 
-fn change(mount: &MountState, work: impl FnOnce(&Change<'_>) -> Result<Value, String>) -> Result<Value, String> {
+fn change<T>(mount: &MountState, work: impl FnOnce(&Change<'_>) -> Result<T, String>) -> Result<T, String> {
     let (Some(data), Some(volume)) = (mount.data.get(), mount.volume()) else {
         return Err("this host is not a member yet; try again".into());
     };
@@ -371,26 +369,26 @@ impl Change<'_> {
         }
     }
 
-    fn add(&self, luns: &[&str], flags: &str) -> Result<Value, String> {
-        if flags.contains("stripe") && luns.len() < 2 {
+    fn add(&self, luns: &[String], stripe: bool, force: bool) -> Result<Luns, String> {
+        if stripe && luns.len() < 2 {
             return Err("--stripe needs two or more new LUNs, which files then use in turns; nothing was changed".into());
         }
         let map = self.map()?;
         let mut new = Vec::new();
         for lun in luns {
-            new.push(self.claim(lun, &map, &new, flags.contains("force"))?);
+            new.push(self.claim(lun, &map, &new, force)?);
         }
         let numbers: Vec<usize> = new.iter().map(|lun| lun.number).collect();
-        let known = self.introduce(&map, new, flags.contains("force"))?;
+        let known = self.introduce(&map, new, force)?;
         let mut used = known.next();
         for n in &numbers {
             (used.luns[*n].state, used.luns[*n].since) = (LUN_USED, used.version as u32);
         }
         self.publish(&used)?;
         numbers.iter().for_each(|n| tell(self.mount, EVENT_LUN_ADDED, *n as u64, &self.address(*n), "the volume uses one more LUN"));
-        self.extend(&numbers, flags.contains("stripe"))?;
+        self.extend(&numbers, stripe)?;
         self.mover.write_labels(&*self.mover.map()?)?;
-        Ok(status(self.mount))
+        status(self.mount)
     }
 
     /// Adds the free places of these LUNs to the volume.
@@ -404,17 +402,17 @@ impl Change<'_> {
         grow::use_new_size(self.mount, self.volume)
     }
 
-    fn replace(&self, old: &str, new: &str, flags: &str) -> Result<Value, String> {
+    fn replace(&self, old: &str, new: &str, force: bool) -> Result<Luns, String> {
         let map = self.map()?;
         let from = chosen_lun::find(self.mount, &map, old)?;
-        let lun = self.claim(new, &map, &[], flags.contains("force"))?;
+        let lun = self.claim(new, &map, &[], force)?;
         let (number, needed) = (lun.number, map.pieces_on(from));
         let places = lun.entry.blocks.saturating_sub(map.start + 1) >> map.shift;
         if places < needed {
             let bytes = (map.start + (needed << map.shift) + 1) * BLOCK_U64;
             return Err(format!("{new} is too small: it has {}, and {} are needed", human(lun.entry.blocks * BLOCK_U64), human(bytes)));
         }
-        let mut moving = self.introduce(&map, vec![lun], flags.contains("force"))?.next();
+        let mut moving = self.introduce(&map, vec![lun], force)?.next();
         (moving.luns[number].state, moving.luns[number].since) = (LUN_USED, moving.version as u32);
         (moving.luns[from].state, moving.luns[from].into) = (LUN_LEAVING, number as u32 + 1);
         self.publish(&moving)?;
@@ -424,10 +422,10 @@ impl Change<'_> {
         if let Err(error) = self.mover.write_labels(&moving) {
             tracing::warn!(error, "the labels of the LUNs could not be written; they are written again when the move is over");
         }
-        Ok(status(self.mount))
+        status(self.mount)
     }
 
-    fn remove(&self, lun: &str, is_dry_run: bool) -> Result<Value, String> {
+    fn remove(&self, lun: &str, is_dry_run: bool) -> Result<Removal, String> {
         if self.data.map().is_none() {
             return Err("the volume is on one LUN; 'luna volume replace' moves it to another one".into());
         }
@@ -457,7 +455,7 @@ impl Change<'_> {
             ));
         }
         if is_dry_run {
-            return Ok(json!({ "needed_bytes": bytes(needed), "free_bytes": bytes(room) }));
+            return Ok(Removal::Possible(Room { needed_bytes: bytes(needed), free_bytes: bytes(room) }));
         }
         // counted once: a large volume has many pieces
         let (mut left, mut free) = (next.pieces_on(from), next.free_places());
@@ -483,7 +481,7 @@ impl Change<'_> {
             return Err(error);
         }
         self.tell_leaving(from, None);
-        Ok(status(self.mount))
+        status(self.mount).map(Removal::Begun)
     }
 
     /// The address of a LUN on this host.

@@ -9,11 +9,11 @@ use crate::{
     wait_until,
 };
 use anyhow::{Context, ensure};
+use luna_control::{Reply, Status};
 use rustix::process::{Pid, Signal, kill_process};
 use std::{
     collections::BTreeMap,
     fs::{self, File},
-    io::{Read, Write},
     os::unix::net::UnixStream,
     path::{Path, PathBuf},
     process::Command,
@@ -221,30 +221,27 @@ impl Cluster {
     }
 
     /// Reads the status of host `n` without starting a program: see [`Server::start_late`].
-    pub fn ask_status(&self, n: usize) -> Result<serde_json::Value> {
+    pub fn ask_status(&self, n: usize) -> Result<Reply<Status>> {
         let name = self.hosts[n].dir.display().to_string().trim_matches('/').replace('/', "-");
-        let mut stream = UnixStream::connect(format!("/run/luna/{name}.sock"))?;
+        let stream = UnixStream::connect(format!("/run/luna/{name}.sock"))?;
         stream.set_read_timeout(Some(Duration::from_secs(5)))?;
-        stream.write_all(b"status\n")?;
-        let mut text = String::new();
-        stream.read_to_string(&mut text)?;
-        serde_json::from_str(&text).with_context(|| format!("status is not JSON: {text}"))
+        Ok(luna_control::ask(stream, &luna_control::Command::Status)?)
     }
 
     /// Number of hosts in the list of members that host `n` has. `None`: its status cannot be read.
     pub fn members(&self, n: usize) -> Option<usize> {
-        self.ask_status(n).ok()?["members"].as_array().map(Vec::len)
+        Some(self.ask_status(n).ok()?.members.len())
     }
 
     /// Number of hosts that are in `state` according to host `n`.
     pub fn members_in(&self, n: usize, state: &str) -> usize {
         let status = self.ask_status(n).unwrap_or_default();
-        status["members"].as_array().into_iter().flatten().filter(|m| m["state"] == state).count()
+        status.members.iter().filter(|m| m.state == state).count()
     }
 
     /// Whether host `n` is in `state` according to its own status.
     pub fn is_in(&self, n: usize, state: &str) -> bool {
-        self.ask_status(n).is_ok_and(|s| s["state"] == state)
+        self.ask_status(n).is_ok_and(|s| s.state == state)
     }
 
     /// Runs `luna` with `args`.

@@ -31,14 +31,13 @@ pub struct Patience {
 /// The first LUN of the mount that does not answer, and since when. Fails if the daemon hangs: then the command would hang too.
 fn silent_lun(dir: &Path) -> Result<Option<(String, Duration)>> {
     let is_silence = |e: &Error| matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut);
-    let status = match control::ask(dir, "status") {
+    let status = match control::status(dir) {
         Err(e) if e.downcast_ref().is_some_and(is_silence) => return Err(e),
         // a host that was evicted gets errors at once
-        status => status.ok().filter(|status| status["state"] != "withdrawn").unwrap_or_default(),
+        status => status.ok().filter(|status| status.state != "withdrawn").unwrap_or_default(),
     };
-    let silent = &status["silent_luns"][0];
-    let name = silent["lun"].as_str().unwrap_or("LUN").to_owned();
-    Ok(silent["ms"].as_u64().map(|ms| (name, Duration::from_millis(ms))))
+    let silent = status.fields.silent_luns.into_iter().next();
+    Ok(silent.map(|silent| (silent.lun.unwrap_or_else(|| "LUN".into()), Duration::from_millis(silent.ms))))
 }
 
 /// Fails if a LUN of the mount does not answer, or waits for it. Keep the result as long as the command uses the volume: if the LUN goes away

@@ -1,22 +1,29 @@
 //! Client for the control socket of a mount's daemon.
 //!
-//! The daemon listens on a Unix socket that belongs to the mounted file system (`luna_node::control`). A request is one line; the reply ends
-//! with the stream.
+//! The daemon listens on a Unix socket that belongs to the mounted file system (`luna_node::control`). The crate `luna_control` has the
+//! commands and their replies; this file finds the socket, sets the time limits, and words the errors.
 //!
 //! Invariants: every wait has a time limit, so a daemon that hangs cannot block the command. A request reaches only the daemon of the mount
 //! on this path.
 
 use crate::{earlier_sockets, mounts};
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail};
+use luna_control::{
+    AskError, Command, Reply, Status,
+    client::send,
+    command::UNKNOWN,
+    disks::Disks,
+    reply::{Frozen, Leaving, Thawed},
+};
 use rustix::{
     event::{PollFd, PollFlags, poll},
     fd::OwnedFd,
     net::sockopt::socket_peercred,
     process::{PidfdFlags, Signal, geteuid, pidfd_open, pidfd_send_signal},
 };
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 use std::{
-    io::{BufRead, BufReader, Error, ErrorKind, Read, Write},
+    io::{BufRead, BufReader, Error, ErrorKind, Write},
     os::unix::net::UnixStream,
     path::Path,
     time::Duration,
@@ -27,47 +34,54 @@ const REPLY: Duration = Duration::from_secs(10);
 /// Time limit of a reply for which the daemon has nothing to do. Without it, the command goes on.
 const AT_ONCE: Duration = Duration::from_secs(2);
 
-/// The addresses of the LUNs of the volume, from a reply to `status`.
-pub fn luns(status: &Value) -> Vec<String> {
-    let all = status["volume"]["luns"].as_array().into_iter().flatten();
-    let all: Vec<String> = all.filter_map(|lun| Some(lun.as_str()?.to_owned())).collect();
-    // an older daemon
-    if all.is_empty() { status["volume"]["lun"].as_str().into_iter().map(str::to_owned).collect() } else { all }
+/// The state of the mount on `dir`.
+pub fn status(dir: &Path) -> Result<Reply<Status>> {
+    ask(dir, &Command::Status)
+}
+
+/// The disks that all hosts have open on the volume of the mount on `dir`.
+pub fn disks(dir: &Path) -> Result<Disks> {
+    Ok(ask(dir, &Command::Disks)?.fields)
 }
 
 /// Sends a command to the daemon of the mount on `dir`. Returns its reply; an error that it reports is an error here.
-pub fn ask(dir: &Path, command: &str) -> Result<Value> {
+pub fn ask<T: DeserializeOwned + Default>(dir: &Path, command: &Command) -> Result<Reply<T>> {
     ask_with_timeout(dir, command, REPLY)
 }
 
 /// [`ask`] with another time limit.
-pub fn ask_with_timeout(dir: &Path, command: &str, timeout: Duration) -> Result<Value> {
-    let mut stream = connect(dir)?;
+pub fn ask_with_timeout<T: DeserializeOwned + Default>(dir: &Path, command: &Command, timeout: Duration) -> Result<Reply<T>> {
+    let stream = connect(dir)?;
     stream.set_read_timeout(Some(timeout))?;
-    stream
-        .write_all(format!("{command}\n").as_bytes())
-        .with_context(|| format!("cannot send a command to the daemon of {}", dir.display()))?;
-    let mut reply = String::new();
-    stream.read_to_string(&mut reply).with_context(|| {
-        let pid = socket_peercred(&stream).map_or(0, |peer| peer.pid.as_raw_nonzero().get());
-        format!("the daemon of {} (process {pid}) does not reply; if it was stopped, continue it with 'kill -CONT {pid}'", dir.display())
-    })?;
-    if reply.is_empty() {
-        // fails if the daemon has ended
-        connect(dir)?;
+    match luna_control::ask(&stream, command) {
+        Ok(reply) => Ok(reply),
+        Err(AskError::Send(e)) => Err(e).with_context(|| format!("cannot send a command to the daemon of {}", dir.display())),
+        Err(AskError::Receive(e)) => Err(e).with_context(|| {
+            let pid = socket_peercred(&stream).map_or(0, |peer| peer.pid.as_raw_nonzero().get());
+            format!(
+                "the daemon of {} (process {pid}) does not reply; if it was stopped, continue it with 'kill -CONT {pid}'",
+                dir.display()
+            )
+        }),
+        Err(AskError::Failed(error)) => bail!("{}: {error}", dir.display()),
+        Err(e @ (AskError::Empty | AskError::NotJson(_))) => {
+            if matches!(e, AskError::Empty) {
+                // fails if the daemon has ended
+                connect(dir)?;
+            }
+            bail!("the daemon of {} does not know the command '{command}'", dir.display())
+        }
     }
-    let value = parse(dir, &reply)?;
-    ensure!(!value.is_null(), "the daemon of {} does not know the command '{command}'", dir.display());
-    Ok(value)
 }
 
-/// Parses a reply. `Null`: it is empty or not JSON, because the daemon is another version.
-fn parse(dir: &Path, reply: &str) -> Result<Value> {
-    let value: Value = serde_json::from_str(reply).unwrap_or_default();
-    if let Some(error) = value["error"].as_str() {
-        bail!("{}: {error}", dir.display());
+/// [`ask_with_timeout`] for a command that the daemon of an earlier version does not know. Its error then says what to do.
+pub fn ask_recent<T: DeserializeOwned + Default>(dir: &Path, command: &Command, timeout: Duration) -> Result<Reply<T>> {
+    match ask_with_timeout(dir, command, timeout) {
+        Err(e) if e.to_string().contains(UNKNOWN) => {
+            bail!("{} is served by an earlier version of luna; unmount and mount the volume, then try again", dir.display())
+        }
+        done => done,
     }
-    Ok(value)
 }
 
 fn connect(dir: &Path) -> Result<UnixStream> {
@@ -100,19 +114,17 @@ pub struct Freeze {
 
 /// Freezes the metadata of the volume mounted on `dir`, for at most `limit`. First waits until changes in progress on all hosts are done.
 pub fn freeze(dir: &Path, limit: Duration) -> Result<Freeze> {
-    let mut stream = connect(dir)?;
-    stream
-        .write_all(format!("freeze {}\n", limit.as_millis()).as_bytes())
+    let stream = connect(dir)?;
+    send(&stream, &Command::Freeze { ms: limit.as_millis().try_into()? })
         .with_context(|| format!("cannot send a command to the daemon of {}", dir.display()))?;
     let mut stream = BufReader::new(stream);
     let mut reply = String::new();
     stream.read_line(&mut reply).with_context(|| format!("cannot freeze the volume on {}: the daemon does not reply", dir.display()))?;
-    ensure!(
-        parse(dir, &reply)?["frozen"] == true,
-        "the daemon of {} cannot freeze the volume: it is another version of luna",
-        dir.display()
-    );
-    Ok(Freeze { stream })
+    match Reply::<Frozen>::parse(&reply) {
+        Ok(reply) if reply.frozen => Ok(Freeze { stream }),
+        Err(AskError::Failed(error)) => bail!("{}: {error}", dir.display()),
+        _ => bail!("the daemon of {} cannot freeze the volume: it is another version of luna", dir.display()),
+    }
 }
 
 impl Freeze {
@@ -120,8 +132,7 @@ impl Freeze {
     pub fn thaw(mut self) -> bool {
         let mut reply = String::new();
         let replied = self.stream.get_mut().write_all(b"\n").is_ok() && self.stream.read_line(&mut reply).is_ok();
-        let value: Value = serde_json::from_str(&reply).unwrap_or_default();
-        replied && value["expired"] == false
+        replied && serde_json::from_str(&reply).is_ok_and(|end: Thawed| !end.expired)
     }
 }
 
@@ -145,37 +156,40 @@ pub struct Parting {
 impl Farewell {
     /// Asks the daemon of the mount on `dir`. Call it before the unmount. `None`: the daemon is older and does not know the question.
     pub fn ask(dir: &Path) -> Option<Self> {
-        let mut stream = connect(dir).ok()?;
+        let stream = connect(dir).ok()?;
         stream.set_read_timeout(Some(AT_ONCE)).ok()?;
-        stream.write_all(b"await-leave\n").ok()?;
+        send(&stream, &Command::AwaitLeave).ok()?;
         let mut stream = BufReader::new(stream);
-        let reply = next_line(&mut stream);
-        // without a reply the daemon is busy, and `result` reads it
-        (reply.is_null() || reply["waits"] == true).then(|| Self { stream, had_stopped: reply["stopped"] == true })
+        match next_line(&mut stream) {
+            // without a reply the daemon is busy, and `result` reads it
+            None => Some(Self { stream, had_stopped: false }),
+            Some(Leaving::Waits { stopped, .. }) => Some(Self { stream, had_stopped: stopped }),
+            Some(Leaving::Ended { .. } | Leaving::Unknown(_)) => None,
+        }
     }
 
     /// Call it when the daemon has ended.
     pub fn result(mut self) -> Parting {
         let mut reply = next_line(&mut self.stream);
-        if reply["waits"] == true {
-            self.had_stopped = reply["stopped"] == true;
+        if let Some(Leaving::Waits { stopped, .. }) = reply {
+            self.had_stopped = stopped;
             reply = next_line(&mut self.stream);
         }
-        let trouble = match reply["why"].as_str() {
-            // the second: an older daemon, which does not know the question
-            _ if reply["left"] == true || reply["error"].is_string() => None,
-            Some(why) => Some(why.to_owned()),
-            None => Some("its daemon ended before that".to_owned()),
+        let ended = || "its daemon ended before that".to_owned();
+        let (trouble, lost_bytes) = match reply {
+            Some(Leaving::Ended { left, why, lost_bytes }) => ((!left).then(|| why.unwrap_or_else(ended)), lost_bytes),
+            Some(Leaving::Unknown(_)) => (None, 0),
+            Some(Leaving::Waits { .. }) | None => (Some(ended()), 0),
         };
-        Parting { lost_bytes: reply["lost_bytes"].as_u64().unwrap_or(0), trouble, had_stopped: self.had_stopped }
+        Parting { lost_bytes, trouble, had_stopped: self.had_stopped }
     }
 }
 
-/// The next line of a reply; `Null` if there is none.
-fn next_line(stream: &mut BufReader<UnixStream>) -> Value {
+/// The next line of the replies to `await-leave`, if there is one.
+fn next_line(stream: &mut BufReader<UnixStream>) -> Option<Leaving> {
     let mut line = String::new();
     let _ = stream.read_line(&mut line);
-    serde_json::from_str(&line).unwrap_or_default()
+    serde_json::from_str(&line).ok()
 }
 
 /// The daemon process behind a mount.

@@ -98,10 +98,10 @@ pub fn lun_or_mount(text: &str) -> Result<String> {
 
 /// A LUN of the volume of this mount. The one from which it was mounted may have left the volume, so it counts only if the daemon cannot be asked.
 pub fn lun_of(mount: Mount) -> String {
-    let status = control::ask(&mount.dir, "status").inspect_err(|e| {
+    let status = control::status(&mount.dir).inspect_err(|e| {
         eprintln!("luna: warning: reading {}, which may have left the volume since the mount, because {e}", mount.source);
     });
-    status.ok().and_then(|status| control::luns(&status).into_iter().next()).unwrap_or(mount.source)
+    status.ok().and_then(|status| status.volume.addresses().into_iter().next()).unwrap_or(mount.source)
 }
 
 /// Whether each device has the label of another LUN.

@@ -5,7 +5,10 @@
 
 use crate::{cmd, control, mounts};
 use anyhow::{Context, anyhow};
-use serde_json::Value;
+use luna_control::Status;
+use luna_control::counters::{Latency, TimeOf};
+use luna_control::disks::{Disks, OpenDisk};
+use luna_control::status::{Member, Volume};
 use std::collections::HashSet;
 use std::fmt::Error;
 use std::net::{SocketAddr, TcpListener};
@@ -44,7 +47,7 @@ pub fn serve(dir: &Path) -> anyhow::Result<()> {
     for request in server.incoming_requests() {
         let (code, text) = match request.url() {
             "/metrics" => is_own()
-                .and_then(|()| control::ask(dir, "status"))
+                .and_then(|()| control::status(dir))
                 .and_then(|status| cmd::status::metrics(dir, status))
                 .map_or_else(|e| (503, format!("{e:#}\n")), |text| (200, text)),
             _ => (404, "the metrics are at /metrics\n".to_owned()),
@@ -62,13 +65,13 @@ type Labels = Vec<(&'static str, String)>;
 /// The replies of the daemon to `status` and `disks`.
 #[derive(Debug)]
 struct Reply {
-    status: Value,
-    disks: Value,
+    status: Status,
+    disks: Disks,
     health: u8,
 }
 
 /// The metrics as text. `health` is the state: 0 OK, 1 RECOVERING, 2 DEGRADED, 3 STOPPED.
-pub fn text(status: Value, disks: Value, health: u8) -> String {
+pub fn text(status: Status, disks: Disks, health: u8) -> String {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Reply { status, disks, health }));
     let mut out = String::new();
@@ -78,11 +81,11 @@ pub fn text(status: Value, disks: Value, health: u8) -> String {
 }
 
 /// Removes the label from replies to `status` if an earlier one has it for another volume. Their metrics then have the identity, and are not hidden.
-pub fn drop_shared_labels(replies: Vec<&mut Value>) {
-    let volumes: Vec<Value> = replies.iter().map(|status| status["volume"].clone()).collect();
+pub fn drop_shared_labels(replies: Vec<&mut Status>) {
+    let volumes: Vec<Volume> = replies.iter().map(|status| status.volume.clone()).collect();
     for (status, own) in replies.into_iter().zip(&volumes) {
-        if volumes.iter().find(|first| first["label"] == own["label"]).is_some_and(|first| first["id"] != own["id"]) {
-            status["volume"]["label"] = "".into();
+        if volumes.iter().find(|first| first.label == own.label).is_some_and(|first| first.id != own.id) {
+            status.volume.label.clear();
         }
     }
 }
@@ -140,100 +143,91 @@ impl Writer<'_> {
     }
 
     /// Times as a histogram in seconds.
-    fn times(&mut self, name: &str, help: &str, times: &Value) -> Result<(), Error> {
-        let Some(counts) = times["buckets"].as_array() else { return Ok(()) };
-        let mut buckets: Vec<(f64, u64)> = (0..).zip(counts).map(|(n, c)| (2_f64.powi(n) / 1e6, c.as_u64().unwrap_or(0))).collect();
+    fn times(&mut self, name: &str, help: &str, times: Option<&Latency>) -> Result<(), Error> {
+        let Some(times) = times else { return Ok(()) };
+        let mut buckets: Vec<(f64, u64)> = (0..).zip(&times.buckets).map(|(n, c)| (2_f64.powi(n) / 1e6, *c)).collect();
         if let Some(last) = buckets.last_mut() {
             last.0 = f64::MAX;
         }
-        let (sum, count) = (number(&times["nanos"]).unwrap_or(0.0) / 1e9, times["count"].as_u64().unwrap_or(0));
+        let (sum, count) = (times.nanos as f64 / 1e9, times.count);
         let mut metric: MetricEncoder<'_> = self.encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
         let labels: Labels = vec![("volume", self.volume.clone())];
         metric.encode_family(&labels)?.encode_histogram::<Labels>(sum, count, &buckets, None)
     }
 }
 
-fn number(value: &Value) -> Option<f64> {
-    value.as_f64()
-}
-
-fn text_of(value: &Value) -> String {
-    value.as_str().unwrap_or_default().to_owned()
-}
-
 impl Collector for Reply {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
         let s = &self.status;
-        let label = text_of(&s["volume"]["label"]);
-        let volume = if label.is_empty() { text_of(&s["volume"]["id"]) } else { label };
+        let volume = if s.volume.label.is_empty() { &s.volume.id } else { &s.volume.label }.clone();
         let mut w = Writer { encoder, volume };
         w.gauge("luna_health", "0 OK, 1 RECOVERING, 2 DEGRADED, 3 STOPPED", Some(self.health.into()))?;
-        let seconds = |v: &Value| number(v).map(|ms| ms / 1000.0);
+        let (lease, space, journal) = (s.lease.as_ref(), s.space.as_ref(), s.journal.as_ref());
         w.gauge(
             "luna_lease_margin_seconds",
             "Time until this host must stop using the LUN unless it renews its lease",
-            seconds(&s["lease"]["margin_ms"]),
+            lease.map(|l| l.margin_ms as f64 / 1000.0),
         )?;
-        w.gauge("luna_lease_seconds", "Length of the lease", seconds(&s["lease"]["length_ms"]))?;
-        w.gauge("luna_space_bytes", "Size of the volume", number(&s["space"]["total_bytes"]))?;
-        w.gauge("luna_space_free_bytes", "Free space of the volume", number(&s["space"]["free_bytes"]))?;
-        w.gauge("luna_journal_blocks", "Size of the journal of this host", number(&s["journal"]["total_blocks"]))?;
-        w.gauge("luna_journal_used_blocks", "Blocks of the journal in use", number(&s["journal"]["used_blocks"]))?;
+        w.gauge("luna_lease_seconds", "Length of the lease", lease.map(|l| l.length_ms as f64 / 1000.0))?;
+        w.gauge("luna_space_bytes", "Size of the volume", space.map(|s| s.total_bytes as f64))?;
+        w.gauge("luna_space_free_bytes", "Free space of the volume", space.map(|s| s.free_bytes as f64))?;
+        w.gauge("luna_journal_blocks", "Size of the journal of this host", journal.map(|j| j.total_blocks as f64))?;
+        w.gauge("luna_journal_used_blocks", "Blocks of the journal in use", journal.map(|j| j.used_blocks as f64))?;
         self.hosts(&mut w)?;
         self.disks(&mut w)?;
-        for (key, name, help) in TIMES {
-            w.times(name, help, &s["times"][key])?;
+        for (kind, name, help) in TIMES {
+            w.times(name, help, s.times.as_ref().and_then(kind))?;
         }
         Ok(())
     }
 }
 
-/// Keys in `times` of the status, with the name and the description of the metric.
-const TIMES: [(&str, &str, &str); 7] = [
-    ("read", "luna_read_seconds", "Reads of programs, from the request to the reply"),
-    ("write", "luna_write_seconds", "Writes of programs, from the request to the reply"),
-    ("lock_wait", "luna_lock_wait_seconds", "Waits for locks that this host did not have"),
-    ("journal_wait", "luna_journal_wait_seconds", "Waits until a change was durable in the journal"),
-    ("lun_read", "luna_lun_read_seconds", "Reads of the LUN"),
-    ("lun_write", "luna_lun_write_seconds", "Writes to the LUN that need not be durable at once"),
-    ("lun_flush", "luna_lun_flush_seconds", "Flushes and durable writes of the LUN"),
+/// The `times` of the status, with the name and the description of the metric.
+const TIMES: [(TimeOf, &str, &str); 7] = [
+    (|t| t.read.as_ref(), "luna_read_seconds", "Reads of programs, from the request to the reply"),
+    (|t| t.write.as_ref(), "luna_write_seconds", "Writes of programs, from the request to the reply"),
+    (|t| t.lock_wait.as_ref(), "luna_lock_wait_seconds", "Waits for locks that this host did not have"),
+    (|t| t.journal_wait.as_ref(), "luna_journal_wait_seconds", "Waits until a change was durable in the journal"),
+    (|t| t.lun_read.as_ref(), "luna_lun_read_seconds", "Reads of the LUN"),
+    (|t| t.lun_write.as_ref(), "luna_lun_write_seconds", "Writes to the LUN that need not be durable at once"),
+    (|t| t.lun_flush.as_ref(), "luna_lun_flush_seconds", "Flushes and durable writes of the LUN"),
 ];
 
 impl Reply {
     fn hosts(&self, w: &mut Writer<'_>) -> Result<(), Error> {
-        let members = self.status["members"].as_array().map_or(&[][..], Vec::as_slice);
-        let host = |m: &Value| vec![("host", text_of(&m["name"]))];
-        let in_state = |state: &str| members.iter().filter(|m| m["state"] == state).count() as f64;
+        let members = &self.status.members;
+        let host = |m: &Member| vec![("host", m.name.clone())];
+        let in_state = |state: &str| members.iter().filter(|m| m.state == state).count() as f64;
         w.gauge("luna_hosts", "Hosts that have mounted the volume", Some(in_state("member")))?;
         let failed = ["evicted", "fenced"].map(|state| (vec![("state", state.to_owned())], in_state(state)));
         w.family("luna_failed_hosts", "Hosts that failed and are not recovered yet", MetricType::Gauge, failed.into())?;
-        let ages = members.iter().filter_map(|m| Some((host(m), number(&m["beat_age_ms"])? / 1000.0))).collect();
+        let ages = members.iter().filter_map(|m| Some((host(m), m.beat_age_ms? as f64 / 1000.0))).collect();
         w.family("luna_host_heartbeat_age_seconds", "Time since the last heartbeat of each host", MetricType::Gauge, ages)?;
-        let others = members.iter().filter(|m| m["state"] == "member" && m["link"] != "self");
-        let links = others.map(|m| (host(m), f64::from(u8::from(m["link"] == "tcp")))).collect();
+        let others = members.iter().filter(|m| m.state == "member" && m.link != "self");
+        let links = others.map(|m| (host(m), f64::from(u8::from(m.link == "tcp")))).collect();
         w.family("luna_host_connected", "1 if this host has a connection to the other one", MetricType::Gauge, links)
     }
 
     /// The disks that this host uses.
     fn disks(&self, w: &mut Writer<'_>) -> Result<(), Error> {
-        let all = self.disks["disks"].as_array().map_or(&[][..], Vec::as_slice);
-        let conflicts = self.status["conflicts"].as_array().map_or(0, Vec::len);
+        let conflicts = self.status.conflicts.len();
         w.gauge("luna_disks_with_two_writers", "Disks that several hosts write at the same time", Some(conflicts as f64))?;
-        let own = || all.iter().filter(|d| d["slot"] == self.status["slot"]);
-        for (kind, key, name, help) in [
-            ("read", "count", "luna_disk_reads", "Reads of a disk by this host since it was opened"),
-            ("read", "bytes", "luna_disk_read_bytes", "Bytes read from a disk by this host since it was opened"),
-            ("write", "count", "luna_disk_writes", "Writes to a disk by this host since it was opened"),
-            ("write", "bytes", "luna_disk_written_bytes", "Bytes written to a disk by this host since it was opened"),
+        let own = || self.disks.disks.iter().filter(|d| Some(d.slot) == self.status.slot);
+        let rows = |value: fn(&OpenDisk) -> Option<u64>| -> Vec<(Labels, f64)> {
+            own().filter_map(|d| Some((vec![("disk", d.file.clone().unwrap_or_default())], value(d)? as f64))).collect()
+        };
+        for (rows, name, help) in [
+            (rows(|d| Some(d.read.count)), "luna_disk_reads", "Reads of a disk by this host since it was opened"),
+            (rows(|d| Some(d.read.bytes)), "luna_disk_read_bytes", "Bytes read from a disk by this host since it was opened"),
+            (rows(|d| Some(d.write.count)), "luna_disk_writes", "Writes to a disk by this host since it was opened"),
+            (rows(|d| Some(d.write.bytes)), "luna_disk_written_bytes", "Bytes written to a disk by this host since it was opened"),
         ] {
-            let rows = own().filter_map(|d| Some((vec![("disk", text_of(&d["file"]))], number(&d[kind][key])?))).collect();
             w.family(name, help, MetricType::Counter, rows)?;
         }
-        for (key, name, help) in [
-            ("size", "luna_disk_size_bytes", "Size of a disk that this host has open"),
-            ("allocated", "luna_disk_allocated_bytes", "Space that such a disk uses; it can grow to its size"),
+        for (rows, name, help) in [
+            (rows(|d| d.size), "luna_disk_size_bytes", "Size of a disk that this host has open"),
+            (rows(|d| d.allocated), "luna_disk_allocated_bytes", "Space that such a disk uses; it can grow to its size"),
         ] {
-            let rows = own().filter_map(|d| Some((vec![("disk", text_of(&d["file"]))], number(&d[key])?))).collect();
             w.family(name, help, MetricType::Gauge, rows)?;
         }
         Ok(())
@@ -245,22 +239,28 @@ mod tests {
     use super::*;
     use serde_json::json;
 
+    fn read(json: serde_json::Value) -> Status {
+        serde_json::from_value(json).expect("a status")
+    }
+
     #[test]
     fn a_volume_does_not_hide_another_with_the_same_label() {
         let volumes = [("1", "vms"), ("2", "vms"), ("3", "iso"), ("3", "iso")];
-        let mut replies = volumes.map(|(id, label)| json!({ "volume": { "id": id, "label": label } }));
+        let mut replies = volumes.map(|(id, label)| read(json!({ "volume": { "id": id, "label": label } })));
         drop_shared_labels(replies.iter_mut().collect());
-        let all = merge(&(0..).zip(replies).map(|(health, status)| text(status, Value::Null, health)).collect::<Vec<_>>());
+        let all = merge(&(0..).zip(replies).map(|(health, status)| text(status, Disks::default(), health)).collect::<Vec<_>>());
         let rows: Vec<&str> = all.lines().filter_map(|line| line.strip_prefix("luna_health")).collect();
         assert_eq!(rows, ["{volume=\"vms\"} 0.0", "{volume=\"2\"} 1.0", "{volume=\"iso\"} 2.0"]);
     }
 
     #[test]
     fn metrics_of_several_mounts_are_joined() {
-        let status = |label: &str| json!({ "volume": { "label": label }, "lease": { "margin_ms": 7000 }, "times": { "read": { "buckets": [1, 2] } } });
-        let one = text(status("one"), Value::Null, 0);
-        let stopped = text(json!({ "volume": { "label": "two" } }), Value::Null, 3);
-        let all = merge(&[one.clone(), stopped, one.clone(), text(status("three"), Value::Null, 2)]);
+        let status = |label: &str| {
+            read(json!({ "volume": { "label": label }, "lease": { "margin_ms": 7000 }, "times": { "read": { "buckets": [1, 2] } } }))
+        };
+        let one = text(status("one"), Disks::default(), 0);
+        let stopped = text(read(json!({ "volume": { "label": "two" } })), Disks::default(), 3);
+        let all = merge(&[one.clone(), stopped, one.clone(), text(status("three"), Disks::default(), 2)]);
         assert_eq!(merge(std::slice::from_ref(&one)), one);
         let mut described: Vec<&str> = all.lines().filter(|line| line.starts_with("# TYPE")).collect();
         let count = described.len();

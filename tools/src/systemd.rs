@@ -4,9 +4,9 @@
 //! systemd gets no watchdog messages: a daemon that waits for its LUN is healthy, and must not be killed for that.
 
 use crate::{control, mounts, size::human};
+use luna_control::Status;
 use rustix::event::{PollFd, PollFlags, poll};
 use sd_notify::{NotifyState, notify};
-use serde_json::Value;
 use std::{
     fs::File,
     path::{Path, PathBuf},
@@ -101,35 +101,36 @@ pub fn report_wait(why: &str) {
 }
 
 fn status_line(dir: &Path) -> Option<String> {
-    control::ask(dir, "status").ok().map(|status| summary(&status))
+    control::status(dir).ok().map(|status| summary(&status))
 }
 
 /// One line about a mount, from the reply to `status`.
-fn summary(status: &Value) -> String {
-    let state = status["state"].as_str().unwrap_or("unknown");
-    let why = match status["reason"].as_str() {
-        Some(reason) if !reason.is_empty() => format!(": {reason}"),
+fn summary(status: &Status) -> String {
+    let state = if status.state.is_empty() { "unknown" } else { &status.state };
+    let why = match &status.reason {
+        reason if !reason.is_empty() => format!(": {reason}"),
         _ if state == "paused" => ": waiting for the LUN".into(),
         _ => String::new(),
     };
-    let hosts = status["members"].as_array().map_or(0, Vec::len);
+    let hosts = status.members.len();
     let hosts = if hosts == 1 { "1 host".into() } else { format!("{hosts} hosts") };
-    let free = status["space"]["free_bytes"].as_u64().map_or(String::new(), |bytes| format!(", {} free", human(bytes)));
+    let free = status.space.as_ref().map_or(String::new(), |space| format!(", {} free", human(space.free_bytes)));
     format!("{state}{why}, {hosts}{free}")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use luna_control::Reply;
     use serde_json::json;
 
     #[test]
     fn the_summary_is_one_line() {
         let status = json!({"state": "member", "reason": "", "members": [{}, {}, {}], "space": {"free_bytes": 1_319_413_953_331u64}});
-        assert_eq!(summary(&status), "member, 3 hosts, 1.2 TiB free");
+        assert_eq!(summary(&Reply::new(status).fields), "member, 3 hosts, 1.2 TiB free");
         let status = json!({"state": "paused", "members": [{}], "space": null});
-        assert_eq!(summary(&status), "paused: waiting for the LUN, 1 host");
+        assert_eq!(summary(&Reply::new(status).fields), "paused: waiting for the LUN, 1 host");
         let status = json!({"state": "withdrawn", "reason": "fenced", "members": []});
-        assert_eq!(summary(&status), "withdrawn: fenced, 0 hosts");
+        assert_eq!(summary(&Reply::new(status).fields), "withdrawn: fenced, 0 hosts");
     }
 }

@@ -9,10 +9,10 @@ use crate::error::{FsError, Step, Stop};
 use crate::metadata::transaction::Tx;
 use crate::metadata::xattr;
 use luna_format::Ino;
+use luna_format::attribute;
 use luna_format::inode::Inode;
 
-/// The attribute with the limit: `iops=N mibs=N`, either of them, or none. Only root can read or change attributes with such a name.
-const ATTRIBUTE: &[u8] = b"trusted.luna.limit";
+const ATTRIBUTE: &[u8] = attribute::LIMIT.as_bytes();
 const SECOND: u64 = 1_000_000_000;
 /// A disk that was idle may do at once what it may do in this time.
 const BURST: u64 = SECOND / 10;
@@ -27,17 +27,10 @@ pub(super) struct Limit {
 }
 
 impl Limit {
-    /// Reads the value of [`ATTRIBUTE`]. Ignores what it does not know, so that a later version can add something.
+    /// Reads the value of [`ATTRIBUTE`].
     fn parse(text: &[u8]) -> Self {
-        let mut limit = Self::default();
-        for (key, value) in std::str::from_utf8(text).unwrap_or("").split_whitespace().filter_map(|word| word.split_once('=')) {
-            match (key, value.parse()) {
-                ("iops", Ok(n)) => limit.iops = n,
-                ("mibs", Ok(n)) => limit.mibs = n,
-                _ => {}
-            }
-        }
-        limit
+        let attribute::Limit { iops, mibs } = attribute::Limit::parse(text);
+        Self { iops, mibs }
     }
 
     /// The limit that is stored with a file.

@@ -8,6 +8,7 @@ use crate::metadata::{lock_names, xattr};
 use crate::op::{self, Attr, DirEntry};
 use crate::volume::{Needs, RunResult, Wait};
 use luna_format::Ino;
+use luna_format::attribute;
 use luna_format::inode::S_IFDIR;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -17,8 +18,7 @@ const MAX_ENTRIES: usize = 100_000;
 const PAGE: usize = 256;
 /// Smaller files are no disks of virtual machines. Hosts share some on purpose, for example the lease files of sanlock.
 pub const SMALLEST_DISK: u64 = 16 << 20;
-/// The administrator sets this attribute on a disk that several virtual machines share.
-const SHARED: &[u8] = b"user.luna.shared";
+const SHARED: &[u8] = attribute::SHARED.as_bytes();
 
 impl Fs {
     /// Whether only one host at a time should write this file: it is a disk, and not marked as shared.

@@ -9,6 +9,7 @@ use crate::metadata::dir::Target;
 use crate::metadata::{dir, inode, lock_names, quota, version};
 use crate::volume::{Needs, RunResult, Totals, Wait, statfs};
 use luna_dlm::Mode;
+use luna_format::attribute;
 use luna_format::inode::{FLAG_QUOTA, is_dir};
 use luna_format::quota::{Amount, MOST, NO_LIMIT};
 use luna_format::{BlockNo, Ino, Slot};
@@ -23,16 +24,7 @@ const AGE: Duration = Duration::from_secs(2);
 /// Entries read per transaction.
 const PAGE: usize = 256;
 
-/// Reading this extended attribute returns the quota for which a file counts: `id dir blocks files used-blocks used-files is-counting`, with `none`
-/// instead of a limit that does not exist. Writing it does one of these:
-/// - `limit BLOCKS FILES`: the directory gets a quota, or new limits.
-/// - `join ID DIR`: the file counts for this quota, that of directory DIR; `0 0`: for none. EEXIST: it is a directory with a quota of its own. ESTALE,
-///   ENODATA: DIR does not have this quota any more.
-/// - `counted`: all files below the directory count for its quota now.
-/// - `remove`: the directory has no quota of its own any more. EBUSY: other files still count for it.
-///
-/// The kernel lets only root use it.
-pub(crate) const QUOTA: &[u8] = b"trusted.luna.quota";
+pub(crate) const QUOTA: &[u8] = attribute::QUOTA.as_bytes();
 
 /// What a quota allows and what its files use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

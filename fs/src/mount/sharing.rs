@@ -11,20 +11,16 @@ use crate::metadata::version::{self, SweepCount};
 use crate::metadata::{extent, inode, lock_names};
 use crate::volume::{Needs, RunResult, Wait};
 use luna_dlm::Mode;
+use luna_format::attribute;
 use luna_format::inode::{FLAG_REAPING, FLAG_SWEEP, Inode};
 use luna_format::{BLOCK_U64, Ino};
 use std::fmt::Write;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// With `TOKEN:BLOCK` behind it: the changes since the version with this token, from this block on. Each line has an offset, a length and
-/// `data` or `zero`. The last line has the block from which the next call continues, or `end`.
-const DIFF: &[u8] = b"user.luna.diff:";
-/// With a block number behind it: the next block from this one on that the file borrows from other versions, or `end`. With 0 behind it, and
-/// if there is none: `end PROOF`.
-const LENT: &[u8] = b"user.luna.lent:";
-/// Two numbers of bytes: what is free after the file was deleted now, and the space that it uses together with others.
-const SPACE: &[u8] = b"user.luna.space";
+const DIFF: &[u8] = attribute::DIFF.as_bytes();
+const LENT: &[u8] = attribute::LENT.as_bytes();
+const SPACE: &[u8] = attribute::SPACE.as_bytes();
 
 /// An attribute has at most 64 KiB. One leaf adds up to 14 KiB.
 const PAGE: usize = 48 << 10;
@@ -58,7 +54,7 @@ impl Fs {
             }
         } else {
             let (freed, shared) = self.space(ino)?;
-            format!("{} {}", freed * BLOCK_U64, shared * BLOCK_U64)
+            attribute::Space { exclusive: freed * BLOCK_U64, shared: shared * BLOCK_U64 }.to_string()
         };
         Ok(text.into_bytes())
     }

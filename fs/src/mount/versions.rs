@@ -20,6 +20,7 @@ use crate::volume::{Needs, RunResult, Wait};
 use luna_dlm::posix::{Op, PosixError, Space};
 use luna_dlm::{LockError, Mode, Name};
 use luna_format::Ino;
+use luna_format::attribute;
 use luna_format::inode::{FLAG_FROZEN, FLAG_SWEEP, Inode};
 use luna_journal::Sequence;
 use std::collections::{BTreeSet, HashMap};
@@ -56,20 +57,8 @@ const ANNOUNCED: Duration = Duration::from_secs(30);
 /// A token makes a snapshot or clone for this time after it was read.
 const TOKEN_LIFE: Duration = Duration::from_secs(60);
 
-/// Reading this extended attribute returns a token: the caller may read the file. It ends when owner, group or read permissions of the file
-/// change, and works only for the same user.
-pub(crate) const TOKEN: &[u8] = b"user.luna.token";
-/// Writing `snapshot TOKEN`, `clone TOKEN` or `rollback TOKEN` to this extended attribute gives the content of the file with this token to
-/// this file. So the kernel checks the rights of the caller for both files.
-///
-/// With `later` at its end, a snapshot or clone is durable after the next fsync(2) of its directory.
-///
-/// `split BLOCK` copies a part of what the file borrows, from this block on. When nothing is left, `split end PROOF`
-/// separates it from other versions.
-///
-/// For snapshots of several disks at one moment, `announce TOKEN GROUP` is written to all new files but one, and `snapshot TOKEN GROUP COUNT`
-/// to the last one. This makes all COUNT snapshots, or none. GROUP is a random number.
-pub(crate) const MAKE: &[u8] = b"user.luna.make";
+pub(crate) const TOKEN: &[u8] = attribute::TOKEN.as_bytes();
+pub(crate) const MAKE: &[u8] = attribute::MAKE.as_bytes();
 
 /// Who can read a file: its read permissions, owner and group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -186,8 +186,8 @@ impl Conductor {
     /// Checks that no FUSE thread has waited for the disk or for another host. All hosts must be healthy.
     fn check_lanes(&self) -> Result {
         for n in 0..self.cluster.hosts.len() {
-            let waits = &self.cluster.ask_status(n)?["counters"]["lane_waits"];
-            ensure!(*waits == 0, "a FUSE thread of {} had to wait: lane_waits is {waits}", self.cluster.hosts[n].name);
+            let waits = self.cluster.ask_status(n)?.fields.counters.and_then(|counters| Some(counters.files?.lane_waits));
+            ensure!(waits == Some(0), "a FUSE thread of {} had to wait: lane_waits is {waits:?}", self.cluster.hosts[n].name);
         }
         Ok(())
     }
@@ -273,7 +273,7 @@ impl Conductor {
     /// Saves the status of all hosts beside their logs, because a wait has exceeded its limit.
     fn keep_status(&self) {
         for n in 0..HOSTS {
-            let status = self.cluster.ask_status(n).map_or_else(|e| format!("{e:#}"), |s| format!("{s:#}"));
+            let status = self.cluster.ask_status(n).map_or_else(|e| format!("{e:#}"), |s| format!("{:#}", s.json));
             let _ = std::fs::write(self.cluster.dir.join(format!("status-{n}.json")), status);
         }
     }

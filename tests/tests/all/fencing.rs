@@ -182,7 +182,7 @@ fn a_lease_lost_with_the_target_comes_back_with_it() -> Result {
         }
         std::thread::sleep(Duration::from_secs(11));
         for n in 0..2 {
-            let state = c.ask_status(n)?["state"].clone();
+            let state = c.ask_status(n)?.fields.state;
             ensure!(state == "paused", "host {n} without a lease is {state}");
         }
         ensure!(written.load(Ordering::SeqCst) == 0, "a write completed without a target");

@@ -76,7 +76,7 @@ fn only_writes_without_space_wait() -> Result {
     let (disk, mut c) = full_cluster("nospace", "")?;
     let mut writers = vec![write_new(&c.path(0, "new0"))?];
     wait_until("the status says that the LUN is full", Duration::from_secs(30), || {
-        c.ask_status(0).is_ok_and(|status| status["full_luns"] == serde_json::json!([c.lun()]))
+        c.ask_status(0).is_ok_and(|status| status.full_luns == [c.lun()])
     })?;
     let said = c.luna(&["status", &c.hosts[0].dir.display().to_string()])?.out;
     ensure!(said.contains("DEGRADED") && said.contains("no space left for the LUN"), "the status does not say why: {said}");
@@ -105,9 +105,7 @@ fn only_writes_without_space_wait() -> Result {
     for dd in &mut writers {
         ensure!(dd.wait()?.success(), "a write got an error");
     }
-    wait_until("the LUN has space again", Duration::from_secs(30), || {
-        c.ask_status(0).is_ok_and(|status| status["full_luns"] == serde_json::json!([]))
-    })?;
+    wait_until("the LUN has space again", Duration::from_secs(30), || c.ask_status(0).is_ok_and(|status| status.full_luns.is_empty()))?;
     for told in ["no space left for", "no write waits for space"] {
         let events = || c.luna(&["events", &c.hosts[0].dir.display().to_string()]);
         wait_until(told, Duration::from_secs(60), || events().is_ok_and(|said| said.out.matches(told).count() == 1))?;
@@ -116,9 +114,7 @@ fn only_writes_without_space_wait() -> Result {
 }
 
 fn wait_until_full(c: &Cluster, n: usize) -> Result {
-    wait_until("the LUN is full", Duration::from_secs(30), || {
-        c.ask_status(n).is_ok_and(|status| status["full_luns"] == serde_json::json!([c.lun()]))
-    })
+    wait_until("the LUN is full", Duration::from_secs(30), || c.ask_status(n).is_ok_and(|status| status.full_luns == [c.lun()]))
 }
 
 /// The first file of a host goes to a part of the volume that no host has used. This part needs space for its metadata.

@@ -1,27 +1,24 @@
-//! `luna attach` and `luna detach`: a disk file as a block device that the kernel serves. The daemon does the work (`node/src/disks.rs`).
+//! `luna attach`: a disk file as a block device that the kernel serves. The daemon does the work (`node/src/disks.rs`).
 
-use crate::{
-    away::require_lun_of,
-    cli::{AttachArgs, DetachArgs},
-    control, mounts,
-};
+use crate::{away::require_lun_of, cli::AttachArgs, control, mounts};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
+use luna_control::{Command, disks::Attachment};
 use std::{os::unix::fs::MetadataExt, path::Path, path::PathBuf, time::Duration};
 
 /// Time limit of one request. The daemon may wait for a lock of another host.
-const TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A file on a Luna mount.
-struct Disk {
-    mount: PathBuf,
-    ino: u64,
+pub(super) struct Disk {
+    pub(super) mount: PathBuf,
+    pub(super) ino: u64,
     /// Below the mount point.
     path: String,
 }
 
 impl Disk {
-    fn find(file: &Path) -> Result<Self> {
+    pub(super) fn find(file: &Path) -> Result<Self> {
         let shown = file.display();
         let full = file.canonicalize().with_context(|| format!("cannot find {shown}"))?;
         let mount = mounts::above(&full)?.with_context(|| format!("{shown} is not on a Luna mount"))?.dir;
@@ -33,34 +30,29 @@ impl Disk {
     }
 }
 
-/// Runs `luna attach`.
-pub fn attach(args: &AttachArgs) -> Result<()> {
+/// Runs the command.
+pub fn run(args: &AttachArgs) -> Result<()> {
     let _lun = require_lun_of(&args.file, None)?;
     let disk = Disk::find(&args.file)?;
-    let command = format!("attach {} {}", disk.ino, disk.path);
+    let command = Command::Attach { ino: disk.ino, path: disk.path };
     let mut bar: Option<ProgressBar> = None;
     loop {
-        let value = control::ask_with_timeout(&disk.mount, &command, TIMEOUT);
-        let value = value.with_context(|| format!("cannot attach {}", args.file.display()))?;
-        if let Some(device) = value["device"].as_str() {
-            bar.iter().for_each(ProgressBar::finish_and_clear);
-            println!("{device}");
-            if let Some(warning) = value["warning"].as_str() {
-                eprintln!("luna: {}: {warning}", args.file.display());
+        let reply = control::ask_with_timeout(&disk.mount, &command, TIMEOUT);
+        let reply = reply.with_context(|| format!("cannot attach {}", args.file.display()))?;
+        match reply.fields {
+            Some(Attachment::Done { device, warning, .. }) => {
+                bar.iter().for_each(ProgressBar::finish_and_clear);
+                println!("{device}");
+                if let Some(warning) = warning {
+                    eprintln!("luna: {}: {warning}", args.file.display());
+                }
+                return Ok(());
             }
-            return Ok(());
+            Some(Attachment::Preparing { prepared_bytes, bytes }) => {
+                let bar = bar.get_or_insert_with(|| ProgressBar::new(bytes).with_style(super::bar_style("writing zeroes")));
+                bar.set_position(prepared_bytes);
+            }
+            None => bail!("cannot parse the reply of the daemon: {}", reply.json),
         }
-        let (Some(done), Some(all)) = (value["prepared_bytes"].as_u64(), value["bytes"].as_u64()) else {
-            bail!("cannot parse the reply of the daemon: {value}");
-        };
-        let bar = bar.get_or_insert_with(|| ProgressBar::new(all).with_style(super::bar_style("writing zeroes")));
-        bar.set_position(done);
     }
-}
-
-/// Runs `luna detach`.
-pub fn detach(args: &DetachArgs) -> Result<()> {
-    let disk = Disk::find(&args.file)?;
-    let answer = control::ask_with_timeout(&disk.mount, &format!("detach {}", disk.ino), TIMEOUT);
-    answer.map(drop).with_context(|| format!("cannot detach {}", args.file.display()))
 }

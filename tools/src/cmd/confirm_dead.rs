@@ -8,22 +8,22 @@
 
 use crate::{cli::ConfirmDeadArgs, control, mounts};
 use anyhow::{Result, ensure};
+use luna_control::{Command, reply::Confirmed};
 
 /// Runs the command.
 pub fn run(args: &ConfirmDeadArgs) -> Result<()> {
     ensure!(args.yes, "if the host in slot {} still runs, data will be corrupted; check that it is off, then add --yes", args.slot);
-    let accepted = if args.accept_data_loss { " accept-data-loss" } else { "" };
     let dir = mounts::luna_at(&args.dir)?.dir;
     if let Some(wanted) = args.incarnation {
-        let status = control::ask(&dir, "status")?;
-        let now = status["members"].as_array().into_iter().flatten().find(|m| m["slot"] == args.slot);
+        let status = control::status(&dir)?;
         ensure!(
-            now.is_some_and(|m| m["incarnation"] == wanted),
+            status.member(args.slot).is_some_and(|m| m.incarnation == wanted),
             "slot {} has no incarnation {wanted} any more: that host is recovered; 'luna status' shows the hosts of today",
             args.slot
         );
     }
-    let value = control::ask(&dir, &format!("confirm-dead {}{accepted}", args.slot))?;
-    println!("slot {} incarnation {} counts as fenced; its journal is replayed now", value["slot"], value["incarnation"]);
+    let command = Command::ConfirmDead { slot: args.slot.to_string(), accepts_data_loss: args.accept_data_loss };
+    let Confirmed { slot, incarnation } = control::ask(&dir, &command)?.fields;
+    println!("slot {slot} incarnation {incarnation} counts as fenced; its journal is replayed now");
     Ok(())
 }

@@ -4,12 +4,15 @@
 //! sees them.
 
 mod deleted;
+mod disk;
 
-use super::version::{SPACE, read};
+use super::versions::attribute::read;
 use crate::{away::require_lun, cli::DisksArgs, control, mounts, size::human};
 use anyhow::{Context, Result};
-use serde::Serialize;
-use serde_json::{Value, json};
+use disk::Disk;
+use luna_control::{Status, disks::OpenDisk, status::Member};
+use luna_format::attribute::{SPACE, Space};
+use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -18,64 +21,31 @@ use std::time::{SystemTime, UNIX_EPOCH};
 /// Smaller files are shown only with `--all`: they are no disks of virtual machines.
 const SMALLEST: u64 = 16 << 20;
 
-/// One disk. The field names are the JSON keys.
-#[derive(Debug, Default, Serialize)]
-struct Disk {
-    /// Path below the mount point.
-    file: String,
-    inode: u64,
-    size: u64,
-    /// Space of its data, also of what it shares with snapshots.
-    used: u64,
-    /// Space that becomes free if the file alone is deleted.
-    exclusive: u64,
-    /// The snapshots `DISK@NAME` beside it, and the space that belongs to them alone.
-    snapshots: u64,
-    snapshots_exclusive: u64,
-    /// Hosts that write it, or have it open for writing and wrote it before.
-    writers: Vec<String>,
-    /// When the first of them began, in milliseconds since 1970.
-    writing_since_ms: Option<u64>,
-    reads_per_s: f64,
-    writes_per_s: f64,
-    bytes_per_s: f64,
-    /// Average time of a read or write.
-    latency_us: f64,
-    /// It has no name any more, and ends with the last program that uses it.
-    deleted: bool,
-    /// Hosts that have it open.
-    open_on: Vec<String>,
-    /// Programs of this host that have it open, if it was deleted.
-    programs: Vec<deleted::Opener>,
-}
-
 /// Runs the command.
 pub fn run(args: &DisksArgs) -> Result<()> {
     let mount = mounts::chosen(args.dir.as_deref())?;
     let _lun = require_lun(&mount, Some(args.patience))?;
-    let traffic = control::ask(&mount.dir, "disks")?;
-    let status = control::ask(&mount.dir, "status")?;
-    let members = || status["members"].as_array().into_iter().flatten();
+    let traffic = control::disks(&mount.dir)?.disks;
+    let status = control::status(&mount.dir)?;
     // of a host without a connection, only the records tell that something waits
-    let waits =
-        |m: &&Value| m["data_waits"] == true || m["state"] == "member" && m["data_waits"].is_null() && status["storage_full"] == true;
-    let waiting: Vec<&str> = members().filter(waits).filter_map(|m| m["name"].as_str()).collect();
+    let waits = |m: &&Member| m.data_waits.unwrap_or(m.state == "member" && status.storage_full);
+    let waiting: Vec<&str> = status.members.iter().filter(waits).map(|m| m.name.as_str()).collect();
     let mut disks = if waiting.is_empty() {
-        all_disks(&mount, &traffic["disks"], if args.all { 0 } else { SMALLEST })?
+        all_disks(&mount, &traffic, if args.all { 0 } else { SMALLEST })?
     } else {
         // the kernel keeps who looks up such a file, with its directory, and even SIGKILL does not end the wait
-        disks_in_use(&mount, &traffic["disks"])
+        disks_in_use(&mount, &traffic)
     };
-    disks.iter_mut().for_each(|disk| add_traffic(disk, &traffic["disks"], &status["members"]));
+    disks.iter_mut().for_each(|disk| add_traffic(disk, &traffic, &status));
     if args.json {
         println!("{}", json!({ "format": 1, "disks": disks, "partial": !waiting.is_empty() }));
     } else {
         print(&disks);
-        let own = members().filter(|member| member["slot"] == status["slot"]).find_map(|member| member["name"].as_str());
+        let own = status.slot.and_then(|slot| status.member(slot)).map(|member| member.name.as_str());
         print!("{}", deleted::explain(&mount.dir, &disks, own.unwrap_or_default()));
     }
     if !waiting.is_empty() {
-        let (hosts, lun) = (waiting.join(" and "), status["full_luns"][0].as_str().unwrap_or("of this volume"));
+        let (hosts, lun) = (waiting.join(" and "), status.full_luns.first().map_or("of this volume", String::as_str));
         eprintln!(
             "luna: only disks in use are listed: data of {hosts} waits for space on the full LUN {lun}, and keeps who reads its files"
         );
@@ -84,31 +54,19 @@ pub fn run(args: &DisksArgs) -> Result<()> {
 }
 
 /// What the daemons know without the volume. They do not know whether a file without a path is deleted.
-fn disks_in_use(mount: &mounts::Mount, traffic: &Value) -> Vec<Disk> {
+fn disks_in_use(mount: &mounts::Mount, traffic: &[OpenDisk]) -> Vec<Disk> {
     deleted::find(traffic, &BTreeSet::new(), &mount.device).into_iter().map(|disk| Disk { deleted: false, ..disk }).collect()
 }
 
 /// The disks of at least `smallest` bytes, and those that programs use without a name.
-fn all_disks(mount: &mounts::Mount, traffic: &Value, smallest: u64) -> Result<Vec<Disk>> {
+fn all_disks(mount: &mounts::Mount, traffic: &[OpenDisk], smallest: u64) -> Result<Vec<Disk>> {
     let (mut disks, mut named) = files(&mount.dir, smallest)?;
-    let mut inodes = traffic.as_array().into_iter().flatten().filter_map(|file| file["inode"].as_u64());
-    if !inodes.all(|inode| named.contains(&inode)) {
+    if !traffic.iter().all(|file| named.contains(&file.inode)) {
         // a file may have got another name while they were read
         named.extend(files(&mount.dir, u64::MAX)?.1);
         disks.extend(deleted::find(traffic, &named, &mount.device));
     }
     Ok(disks)
-}
-
-/// Names of the hosts that have one of these files open for writing, as far as the daemon knows.
-pub(super) fn hosts_that_write(files: &[PathBuf]) -> Vec<String> {
-    let Some(mount) = files.first().and_then(|file| mounts::above(file).ok()?) else { return Vec::new() };
-    let (Ok(traffic), Ok(status)) = (control::ask(&mount.dir, "disks"), control::ask(&mount.dir, "status")) else { return Vec::new() };
-    let inodes: Vec<u64> = files.iter().filter_map(|file| Some(file.metadata().ok()?.ino())).collect();
-    let uses = |t: &&Value| t["writers"].as_u64() > Some(0) && t["inode"].as_u64().is_some_and(|ino| inodes.contains(&ino));
-    let slots: Vec<&Value> = traffic["disks"].as_array().into_iter().flatten().filter(uses).map(|t| &t["slot"]).collect();
-    let members = status["members"].as_array().into_iter().flatten();
-    members.filter(|m| slots.contains(&&m["slot"])).filter_map(|m| Some(m["name"].as_str()?.to_owned())).collect()
 }
 
 /// All files of at least `smallest` bytes, by path, and the inode numbers of all files. Snapshots beside their disk are added to it.
@@ -157,25 +115,23 @@ fn disk_of(path: &Path) -> Option<PathBuf> {
 
 fn exclusive(path: &Path) -> Option<u64> {
     let text = String::from_utf8(read(path, SPACE).ok()?).ok()?;
-    text.split(' ').next()?.parse().ok()
+    Some(Space::parse(&text)?.exclusive)
 }
 
 /// Adds what the hosts do with the disk.
-fn add_traffic(disk: &mut Disk, traffic: &Value, members: &Value) {
-    let all = traffic.as_array().into_iter().flatten();
+fn add_traffic(disk: &mut Disk, traffic: &[OpenDisk], status: &Status) {
     let (mut count, mut total_us) = (0.0, 0.0);
-    for host in all.filter(|t| t["inode"] == disk.inode) {
-        let rate = |kind: &str, key: &str| host[kind][key].as_f64().unwrap_or(0.0);
-        disk.reads_per_s += rate("read", "per_s");
-        disk.writes_per_s += rate("write", "per_s");
-        disk.bytes_per_s += rate("read", "bytes_per_s") + rate("write", "bytes_per_s");
-        for kind in ["read", "write"] {
-            count += rate(kind, "per_s");
-            total_us += rate(kind, "per_s") * rate(kind, "latency_us");
+    for host in traffic.iter().filter(|t| t.inode == disk.inode) {
+        disk.reads_per_s += host.read.per_s;
+        disk.writes_per_s += host.write.per_s;
+        disk.bytes_per_s += host.read.bytes_per_s + host.write.bytes_per_s;
+        for kind in [&host.read, &host.write] {
+            count += kind.per_s;
+            total_us += kind.per_s * kind.latency_us;
         }
-        let since = host["writing_since_ms"].as_u64().filter(|ms| *ms > 0 && host["writers"].as_u64() > Some(0));
+        let since = Some(host.writing_since_ms).filter(|ms| *ms > 0 && host.writers > 0);
         // a host that has failed is no member, and its last report is still there for some seconds
-        let name = members.as_array().into_iter().flatten().find(|m| m["slot"] == host["slot"]).and_then(|m| m["name"].as_str());
+        let name = status.member(host.slot).map(|m| m.name.as_str());
         disk.open_on.extend(name.map(str::to_owned));
         if let (Some(since), Some(name)) = (since, name) {
             disk.writers.push(name.to_owned());
@@ -224,18 +180,19 @@ fn age(ms: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use luna_control::Reply;
 
     #[test]
     fn traffic_of_all_hosts_is_added() {
         let one = |slot: u32, per_s: u32, us: u32| {
             let write = json!({ "per_s": per_s, "bytes_per_s": per_s * 4096, "latency_us": us });
-            json!({ "inode": 7, "slot": slot, "writers": 1, "writing_since_ms": 5 + slot, "read": {}, "write": write })
+            Reply::new(json!({ "inode": 7, "slot": slot, "writers": 1, "writing_since_ms": 5 + slot, "read": {}, "write": write })).fields
         };
         let mut disk = Disk { inode: 7, ..Disk::default() };
         add_traffic(
             &mut disk,
-            &json!([one(0, 100, 200), one(1, 300, 600)]),
-            &json!([{ "slot": 0, "name": "kvm1" }, { "slot": 1, "name": "kvm2" }]),
+            &[one(0, 100, 200), one(1, 300, 600)],
+            &Reply::new(json!({ "members": [{ "slot": 0, "name": "kvm1" }, { "slot": 1, "name": "kvm2" }] })).fields,
         );
         assert_eq!((disk.writes_per_s, disk.latency_us, disk.writing_since_ms), (400.0, 500.0, Some(5)));
         assert_eq!(disk.writers, ["kvm1", "kvm2"]);

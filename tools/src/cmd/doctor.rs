@@ -9,20 +9,15 @@
 mod cluster;
 mod host;
 mod lun;
+mod scene;
 
 use crate::{control, find, mounts};
 use anyhow::{Result, ensure};
 use clap::Args;
 use luna_fsck::superblock::{SuperblockError, read_superblock};
 use luna_lun::{LunSpec, device};
-use serde::Serialize;
-use serde_json::Value;
-use std::{
-    path::{Path, PathBuf},
-    process::Command,
-    sync::mpsc::channel,
-    time::Duration,
-};
+use scene::{Finding, Mount, SanDisk, Scene, State, finding, text};
+use std::{path::Path, process::Command, sync::mpsc::channel, time::Duration};
 
 /// Time limit for reading a LUN. One without paths never replies.
 const REPLY: Duration = Duration::from_secs(3);
@@ -51,34 +46,6 @@ pub struct DoctorArgs {
     /// Print all checks as JSON
     #[arg(long)]
     pub json: bool,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "lowercase")]
-enum State {
-    Ok,
-    Warn,
-    Bad,
-}
-
-/// The result of a check. The field names are the JSON keys.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-struct Finding {
-    check: &'static str,
-    state: State,
-    /// The device, host or directory.
-    subject: String,
-    found: String,
-    /// What it costs.
-    why: String,
-    /// A command, or what to change.
-    #[serde(rename = "do")]
-    advice: String,
-}
-
-/// What a check reports, without its own name.
-fn finding(state: State, subject: &str, found: impl Into<String>, why: &str, advice: impl Into<String>) -> Finding {
-    Finding { check: "", state, subject: subject.into(), found: found.into(), why: why.into(), advice: advice.into() }
 }
 
 /// Which checks run for what.
@@ -129,50 +96,7 @@ const CHECKS: &[Check] = &[
     check("leftovers", Group::Mount, cluster::leftovers),
 ];
 
-/// What the checks read.
-#[derive(Default)]
-struct Scene {
-    /// `/`; in tests a directory with some files of `sys`, `proc`, `dev`, `run` and `etc`.
-    root: PathBuf,
-    /// See [`luna_lun::clock`].
-    is_clock_right: Option<bool>,
-    /// Mount points whose daemon has ended.
-    dead_mounts: Vec<PathBuf>,
-    lun: Option<SanDisk>,
-    /// The LUN that was given, and whether its volume has format 0.
-    given: Option<(String, bool)>,
-    mount: Option<Mount>,
-}
-
-/// A disk that other machines may write to.
-struct SanDisk {
-    /// As the user knows it.
-    name: String,
-    /// The sysfs directories of the disk and of its paths; or why there are none.
-    dirs: Result<(PathBuf, Vec<PathBuf>), String>,
-    /// Table and status of the multipath map, from dmsetup; empty if they are not known.
-    map: String,
-}
-
-struct Mount {
-    dir: PathBuf,
-    /// The reply to `status`, or the error.
-    status: Result<Value, String>,
-    /// Process id of the daemon.
-    pid: i32,
-}
-
 impl Scene {
-    /// The text of a file below the root; empty if it cannot be read.
-    fn read(&self, path: impl AsRef<Path>) -> String {
-        text(&self.root.join(path))
-    }
-
-    /// The reply of the daemon; `Null` if there is none.
-    fn status(&self) -> &Value {
-        self.mount.as_ref().and_then(|m| m.status.as_ref().ok()).unwrap_or(&Value::Null)
-    }
-
     fn has(&self, group: Group) -> bool {
         match group {
             Group::Host => true,
@@ -202,10 +126,6 @@ impl Scene {
     }
 }
 
-fn text(path: &Path) -> String {
-    std::fs::read_to_string(path).unwrap_or_default().trim_end().to_owned()
-}
-
 /// Runs the command.
 pub fn run(args: &DoctorArgs) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "luna doctor needs root: it asks the daemons, and reads the state of the disks");
@@ -221,7 +141,7 @@ pub fn run(args: &DoctorArgs) -> Result<()> {
     }
     for dir in dirs {
         let mount = Mount::look_at(&dir);
-        let luns = mount.status.as_ref().map(control::luns).unwrap_or_default();
+        let luns = mount.status.as_ref().map(|status| status.volume.addresses()).unwrap_or_default();
         let mut luns = luns.iter().filter_map(|lun| san_disk(lun, true));
         let first = Scene { root: "/".into(), lun: luns.next(), mount: Some(mount), ..Scene::default() };
         all.extend(first.run(&[Group::Lun, Group::Mount]));
@@ -304,7 +224,7 @@ fn san_disk(lun: &str, ask: bool) -> Option<SanDisk> {
 
 impl Mount {
     fn look_at(dir: &Path) -> Self {
-        let status = control::ask(dir, "status").map_err(|e| crate::one_line(&e));
+        let status = control::status(dir).map(|reply| reply.fields).map_err(|e| crate::one_line(&e));
         let pid = control::daemon(dir).map_or(0, |daemon| daemon.pid());
         Self { dir: dir.into(), status, pid }
     }

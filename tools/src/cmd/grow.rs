@@ -2,6 +2,7 @@
 
 use crate::{away::require_lun, cli::GrowArgs, control, manual::page, mounts, size::human};
 use anyhow::Result;
+use luna_control::{Command, reply::Grown};
 use std::time::Duration;
 
 /// The daemon waits up to 30 s for the other hosts in each of its steps.
@@ -13,13 +14,12 @@ pub fn run(args: &GrowArgs) -> Result<()> {
     let _lun = require_lun(&mount, None)?;
     let dir = mount.dir;
     let _reminder = luna_lun::Reminder::new(|| eprintln!("luna: waiting until every host sees the new size"));
-    let value = control::ask_with_timeout(&dir, "grow", TIMEOUT)?;
+    let reply = control::ask_with_timeout::<Grown>(&dir, &Command::Grow, TIMEOUT)?;
     if args.json {
-        println!("{value}");
+        println!("{}", reply.json);
         return Ok(());
     }
-    let number = |key: &str| value[key].as_u64().unwrap_or_default();
-    let (before, now) = (number("before_bytes"), number("bytes"));
+    let (before, now) = (reply.before_bytes, reply.bytes);
     if now > before {
         println!("{} has {}, {} more than before", dir.display(), human(now), human(now - before));
     } else {

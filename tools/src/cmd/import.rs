@@ -12,32 +12,28 @@ mod names;
 mod others;
 mod ova;
 mod part;
+mod program;
+mod source;
+mod target;
 mod vmdk;
 mod volume;
 
-use crate::{away::require_lun_of, mounts, size::human, unfinished::Unfinished};
+use crate::{away::require_lun_of, size::human, unfinished::Unfinished};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use image::Image;
 use indicatif::ProgressBar;
-use serde_json::{Value, json};
+use program::{reason, with_parent};
+use serde_json::json;
+use source::{Source, require_utf8};
 use std::{
-    fs::File,
-    io::{BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom},
+    io::{BufRead, BufReader, Read},
     os::unix::fs::{FileTypeExt, MetadataExt},
     path::{Path, PathBuf},
-    process::{Command, Output, Stdio},
-    time::{Duration, Instant},
+    process::Stdio,
+    time::Instant,
 };
-
-/// An import stops before the volume has less free space than this part of its size: a full volume stops all guests.
-const KEPT_PART: u64 = 100;
-
-/// Time in which the space of a deleted file becomes free, for example of what an interrupted import has left.
-const FREEING: Duration = Duration::from_secs(5);
-
-/// Only Proxmox VE has this program.
-const PROXMOX: &str = "/usr/bin/pveversion";
+use target::{on_luna, require_space, space};
 
 const HELP: &str = "FILE can be a VMDK of any kind (also with its extents in other files), VHD, VHDX, qcow2, raw or any other image that \
 qemu-img reads, a block device, or an OVA, whose disks are read without unpacking it. The virtual machine that uses FILE must be off.
@@ -87,29 +83,10 @@ pub struct ImportArgs {
     pub force: bool,
 }
 
-/// Where the content of a disk is.
-struct Source {
-    /// For messages.
-    name: String,
-    /// The names of its file in lower case, as given and without symbolic links. Their endings say what it should be.
-    names: Vec<String>,
-    /// The file node for qemu-img.
-    node: Value,
-    /// It came from elsewhere, so it must not name other files of this machine: their content would get into the disk.
-    is_foreign: bool,
-    /// Its content belongs to a virtual machine, unless the caller says something else.
-    is_device: bool,
-    /// Other files and directories whose content may get into the disk.
-    allowed: Vec<PathBuf>,
-    /// File, and the range of the image in it.
-    file: PathBuf,
-    range: (u64, u64),
-}
-
 /// Runs the command.
 pub fn run(args: &ImportArgs) -> Result<()> {
     let _lun = require_lun_of(&args.disk, None)?;
-    if args.format.is_none() && volume::import(args)? {
+    if args.format.is_none() && volume::import(&args.source, &args.disk, args.force)? {
         return Ok(());
     }
     import_all(args)?;
@@ -185,7 +162,9 @@ fn import_ova(args: &ImportArgs, file: &Path, contents: ova::Contents, target: &
         args.source
     );
     disks.iter().try_for_each(|disk| require_free_name(&target_of(disk), args.force))?;
-    disks.iter().try_for_each(|disk| import(&Source::in_ova(&args.source, file, disk), None, &target_of(disk), args.force))
+    disks.iter().try_for_each(|disk| {
+        import(&Source::in_ova(&args.source, file, &disk.name, (disk.offset, disk.len)), None, &target_of(disk), args.force)
+    })
 }
 
 /// The path of the new disk, without symbolic links in its directory.
@@ -197,77 +176,12 @@ fn target(disk: &Path) -> Result<PathBuf> {
     on_luna(target)
 }
 
-/// The path, if it is on a Luna mount.
-fn on_luna(target: PathBuf) -> Result<PathBuf> {
-    if mounts::above(&target)?.is_some() {
-        return Ok(target);
-    }
-    // probably the volume is not mounted, and the disk would fill the root file system
-    let known: Vec<String> = mounts::all_luna()?.iter().map(|m| m.dir.display().to_string()).collect();
-    let existing = if known.is_empty() { "mount the volume first".into() } else { format!("this host has {}", known.join(", ")) };
-    bail!("{} is not on a Luna mount: {existing} ('qemu-img convert' writes to other file systems)", target.display())
-}
-
-/// qemu-img gets all paths in JSON.
-fn require_utf8(path: &Path) -> Result<()> {
-    ensure!(path.to_str().is_some(), "luna import needs paths in UTF-8, and {} is not; rename it", path.display());
-    Ok(())
-}
-
 fn require_free_name(target: &Path, force: bool) -> Result<()> {
     let Ok(found) = target.symlink_metadata() else { return Ok(()) };
     let shown = target.display();
     ensure!(force, "{shown} exists; --force replaces it");
     ensure!(found.is_file(), "{shown} is not a file");
     part::require_unused(target).map(drop)
-}
-
-impl Source {
-    fn file(name: &str, file: &Path, is_foreign: bool) -> Result<Self> {
-        let meta = file.metadata().with_context(|| format!("cannot read {name}"))?;
-        ensure!(!meta.is_dir(), "{name} is a directory; give the disk file in it");
-        require_utf8(file)?;
-        let is_device = meta.file_type().is_block_device();
-        // opening a pipe would wait for ever
-        ensure!(is_device || meta.is_file(), "{name} is neither a file nor a block device");
-        let driver = if is_device { "host_device" } else { "file" };
-        let mut node = json!({ "driver": driver, "filename": file });
-        if is_foreign {
-            // this process has locked the file that it has downloaded
-            node["locking"] = json!("off");
-        }
-        let given = if is_foreign { download::file_name(name) } else { Path::new(name).file_name().map(PathBuf::from) };
-        let own = file.file_name().filter(|_| !is_foreign).map(PathBuf::from);
-        let names = given.into_iter().chain(own).map(|name| name.to_string_lossy().to_lowercase()).collect();
-        let (name, file, range) = (name.into(), file.into(), (0, meta.len()));
-        Ok(Self { name, names, node, is_foreign, is_device, allowed: Vec::new(), file, range })
-    }
-
-    /// Up to `len` first bytes of the image.
-    fn head(&self, len: usize) -> Result<Vec<u8>> {
-        let mut file = File::open(&self.file).with_context(|| format!("cannot read {}", self.name))?;
-        file.seek(SeekFrom::Start(self.range.0))?;
-        let (mut head, len) = (Vec::new(), len as u64);
-        file.take(if self.is_device { len } else { len.min(self.range.1) }).read_to_end(&mut head)?;
-        Ok(head)
-    }
-
-    fn in_ova(ova: &str, file: &Path, disk: &ova::Disk) -> Self {
-        // qemu-img wants whole sectors; tar pads each file to them
-        let size = disk.len.next_multiple_of(512);
-        let archive = json!({ "driver": "file", "filename": file, "locking": "off" });
-        let node = json!({ "driver": "raw", "offset": disk.offset, "size": size, "file": archive });
-        Self {
-            name: format!("{} in {ova}", disk.name),
-            names: vec![disk.name.to_lowercase()],
-            node,
-            is_foreign: true,
-            is_device: false,
-            allowed: Vec::new(),
-            file: file.into(),
-            range: (disk.offset, disk.len),
-        }
-    }
 }
 
 /// Copies one disk.
@@ -288,28 +202,6 @@ fn import(source: &Source, format: Option<&str>, target: &Path, force: bool) -> 
     let (shown, size) = (target.display(), human(image.bytes));
     println!("{shown}: {size}, {} allocated, imported in {:.1} s", human(used), begun.elapsed().as_secs_f64());
     Ok(())
-}
-
-/// Fails if an import of `needed` bytes would fill the volume.
-fn require_space(source: &str, needed: u64, target: &Path) -> Result<()> {
-    let begun = Instant::now();
-    loop {
-        let (free, kept) = space(target)?;
-        let free = free.saturating_sub(kept);
-        if needed <= free {
-            return Ok(());
-        }
-        let is_final = begun.elapsed() > FREEING;
-        ensure!(!is_final, "{source} has {} of data, and the volume has room for {} only", human(needed), human(free));
-        std::thread::sleep(FREEING / 20);
-    }
-}
-
-/// Free space of the volume, and what an import must leave.
-fn space(target: &Path) -> Result<(u64, u64)> {
-    let dir = target.parent().unwrap_or(target);
-    let volume = rustix::fs::statvfs(dir).with_context(|| format!("cannot read the free space of {}", dir.display()))?;
-    Ok((volume.f_bavail * volume.f_frsize, volume.f_blocks * volume.f_frsize / KEPT_PART))
 }
 
 /// Runs `qemu-img convert`. Zeroes are not written, because the new file reads as zeroes. On a LUN that answers after 1 ms, writing in any
@@ -343,63 +235,4 @@ fn copy(image: &Image, part: &Unfinished, target: &Path) -> Result<()> {
     child.stderr.take().context("no errors of qemu-img")?.read_to_string(&mut errors)?;
     ensure!(child.wait()?.success(), "{}", reason(&errors));
     Ok(())
-}
-
-/// A command that ends with this process, even if this one is killed. Its standard input should be the file that it writes: then the lock
-/// of this file lasts as long as the command.
-fn with_parent(program: &str) -> Command {
-    if !["/usr/bin/setpriv", "/bin/setpriv"].iter().any(|path| Path::new(path).exists()) {
-        return Command::new(program);
-    }
-    let mut command = Command::new("setpriv");
-    command.args(["--pdeathsig", "KILL", program]);
-    command
-}
-
-fn qemu_img(args: &[&str]) -> Result<Output> {
-    let output = Command::new("qemu-img").args(args).stdin(Stdio::null()).output();
-    output.map_err(|e| match e.kind() {
-        ErrorKind::NotFound => anyhow::anyhow!("luna import needs qemu-img; install it ({})", package(Path::new(PROXMOX).exists())),
-        _ => anyhow::anyhow!("cannot run qemu-img: {e}"),
-    })
-}
-
-/// The package with qemu-img. On Proxmox VE, apt would remove the QEMU of the virtual machines for the one of Debian.
-fn package(is_proxmox: bool) -> &'static str {
-    if is_proxmox { "Proxmox VE: pve-qemu-kvm" } else { "Debian: qemu-utils, Fedora: qemu-img" }
-}
-
-/// What a program says about its failure: the first line on stderr, without its name and without repeated parts.
-fn reason(errors: &str) -> String {
-    let line =
-        errors.lines().find(|l| l.contains("qemu-img: ") || l.contains("curl: ")).or_else(|| errors.lines().next()).unwrap_or("failed");
-    let mut parts: Vec<&str> = Vec::new();
-    for part in line.split(": ").skip_while(|p| matches!(*p, "qemu-img" | "curl")) {
-        if !parts.contains(&part) {
-            parts.push(part);
-        }
-    }
-    parts.join(": ")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{package, reason};
-
-    #[test]
-    fn the_package_does_not_remove_the_qemu_of_proxmox() {
-        assert!(!package(true).contains("qemu-utils") && package(false).contains("qemu-utils"));
-    }
-
-    #[test]
-    fn errors_of_programs_become_one_line() {
-        for (errors, line) in [
-            ("qemu-img: Could not open 'a': Could not open 'a': Invalid argument\n", "Could not open 'a': Invalid argument"),
-            ("ERROR: x\nqemu-img: Check failed: Invalid argument\n", "Check failed: Invalid argument"),
-            ("curl: (22) The requested URL returned error: 404\n", "(22) The requested URL returned error: 404"),
-            ("", "failed"),
-        ] {
-            assert_eq!(reason(errors), line);
-        }
-    }
 }

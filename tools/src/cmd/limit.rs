@@ -3,12 +3,11 @@
 
 use crate::{away::require_lun_of, cli::LimitArgs, mounts};
 use anyhow::{Context, Result, bail, ensure};
+use luna_format::attribute::{LIMIT, Limit};
 use rustix::{fs::XattrFlags, io::Errno};
 use serde_json::json;
 use std::path::Path;
 
-/// `iops=N mibs=N`, either of them.
-const ATTRIBUTE: &str = "trusted.luna.limit";
 /// Higher numbers limit nothing.
 const MOST: u32 = 10_000_000;
 
@@ -34,32 +33,11 @@ pub fn parse(text: &str) -> Result<u32, String> {
     number.ok_or_else(|| format!("'{text}' is not a limit; examples: 500, none"))
 }
 
-/// Requests and MiB per second; 0: no limit.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Limit {
-    iops: u32,
-    mibs: u32,
-}
-
-impl Limit {
-    fn from_attribute(text: &str) -> Self {
-        let get = |key| text.split_whitespace().find_map(|word| word.strip_prefix(key)?.parse().ok()).unwrap_or(0);
-        Self { iops: get("iops="), mibs: get("mibs=") }
-    }
-
-    /// The text of `name` for each limit that exists.
-    fn list(self, name: impl Fn(u32, &str) -> String) -> Vec<String> {
-        [(self.iops, "iops"), (self.mibs, "mibs")].into_iter().filter(|(n, _)| *n > 0).map(|(n, key)| name(n, key)).collect()
-    }
-
-    fn to_attribute(self) -> String {
-        self.list(|n, key| format!("{key}={n}")).join(" ")
-    }
-
-    fn describe(self) -> String {
-        let parts = self.list(|n, key| if key == "iops" { format!("{n} IOPS") } else { format!("{n} MiB/s") });
-        if parts.is_empty() { "no limit".to_owned() } else { parts.join(", ") }
-    }
+/// The limit, for people.
+fn describe(limit: Limit) -> String {
+    let set = [(limit.iops, "IOPS"), (limit.mibs, "MiB/s")].into_iter().filter(|(n, _)| *n > 0);
+    let parts: Vec<String> = set.map(|(n, unit)| format!("{n} {unit}")).collect();
+    if parts.is_empty() { "no limit".to_owned() } else { parts.join(", ") }
 }
 
 /// Runs `luna limit`.
@@ -76,23 +54,23 @@ pub fn run(args: &LimitArgs) -> Result<()> {
         if [args.iops, args.mibs].contains(&Some(0)) {
             eprintln!("luna: 0 removes the limit, as 'none' does; the lowest limit is 1");
         }
-        let new = |given: Option<u32>, old| given.map_or(old, |n| if n == NONE { 0 } else { n });
+        let new = |given: Option<u32>, old| given.map_or(old, |n| if n == NONE { 0 } else { u64::from(n) });
         limit = Limit { iops: new(args.iops, limit.iops), mibs: new(args.mibs, limit.mibs) };
         store(&disk, limit).with_context(|| format!("cannot set the limits of {shown}"))?;
     }
     if args.json {
-        let value = |n: u32| (n > 0).then_some(n);
+        let value = |n: u64| (n > 0).then_some(n);
         println!("{}", json!({ "iops": value(limit.iops), "mibs": value(limit.mibs) }));
     } else {
-        println!("{shown}: {}", limit.describe());
+        println!("{shown}: {}", describe(limit));
     }
     Ok(())
 }
 
 fn read(disk: &Path) -> Result<Limit> {
     let mut value = [0; 4096];
-    match rustix::fs::getxattr(disk, ATTRIBUTE, &mut value[..]) {
-        Ok(len) => Ok(Limit::from_attribute(&String::from_utf8_lossy(&value[..len]))),
+    match rustix::fs::getxattr(disk, LIMIT, &mut value[..]) {
+        Ok(len) => Ok(Limit::parse(&value[..len])),
         Err(Errno::NODATA) => Ok(Limit::default()),
         Err(e) => Err(e.into()),
     }
@@ -100,9 +78,9 @@ fn read(disk: &Path) -> Result<Limit> {
 
 fn store(disk: &Path, limit: Limit) -> Result<()> {
     let done = if limit == Limit::default() {
-        rustix::fs::removexattr(disk, ATTRIBUTE)
+        rustix::fs::removexattr(disk, LIMIT)
     } else {
-        rustix::fs::setxattr(disk, ATTRIBUTE, limit.to_attribute().as_bytes(), XattrFlags::empty())
+        rustix::fs::setxattr(disk, LIMIT, limit.to_string().as_bytes(), XattrFlags::empty())
     };
     match done {
         Ok(()) | Err(Errno::NODATA) => Ok(()),
@@ -128,8 +106,8 @@ mod tests {
             (0, 0, "", "no limit"),
         ] {
             let limit = Limit { iops, mibs };
-            assert_eq!((limit.to_attribute().as_str(), limit.describe().as_str()), (stored, shown));
-            assert_eq!(Limit::from_attribute(stored), limit);
+            assert_eq!((limit.to_string().as_str(), describe(limit).as_str()), (stored, shown));
+            assert_eq!(Limit::parse(stored.as_bytes()), limit);
         }
     }
 }

@@ -1,10 +1,14 @@
 //! The commands, one file each, and what several of them need to open a LUN.
 
 pub mod attach;
+pub mod clone;
 pub mod completions;
 pub mod confirm_dead;
+pub mod detach;
+pub mod diff;
 pub mod disks;
 pub mod doctor;
+pub mod du;
 pub mod dump;
 pub mod events;
 pub mod fsck;
@@ -15,15 +19,17 @@ pub mod man;
 pub mod mkfs;
 pub mod mount;
 pub mod quota;
+pub mod rollback;
 pub mod serve;
-pub mod sharing;
+pub mod snapshot;
+pub mod split;
 pub mod status;
 pub mod top;
 pub mod trim;
 pub mod tune;
 pub mod udev;
 pub mod umount;
-pub mod version;
+pub mod versions;
 pub mod volume;
 pub mod wreck;
 

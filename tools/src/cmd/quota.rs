@@ -1,18 +1,17 @@
-//! `luna quota`: how much the files below a directory may use. The daemon keeps the quotas (`fs/src/mount/quotas.rs` explains the extended
-//! attribute); this command walks through the tree when a directory gets one or loses it.
+//! `luna quota`: how much the files below a directory may use. The daemon keeps the quotas (`fs/src/mount/quotas.rs`; [`QUOTA`] explains the
+//! extended attribute); this command walks through the tree when a directory gets one or loses it.
 //!
 //! Invariant: a directory is counted before its names are read. New files take the quota of their directory, so none is missed.
 
 use crate::{away::require_lun_of, cli::QuotaArgs, mounts, size};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
-use luna_format::BLOCK_U64;
+use luna_format::{BLOCK_U64, attribute::QUOTA};
 use rustix::{fs::XattrFlags, io::Errno};
 use serde_json::{Value, json};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-const ATTRIBUTE: &str = "trusted.luna.quota";
 /// No limit.
 const NONE: u64 = u64::MAX;
 /// Walks through a tree in which programs create files all the time.
@@ -226,7 +225,7 @@ fn walk(dir: &Path, each: OnFile<'_>) -> Result<()> {
 
 fn read(file: &Path) -> Result<Option<Quota>> {
     let mut value = [0; 512];
-    match rustix::fs::lgetxattr(file, ATTRIBUTE, &mut value[..]) {
+    match rustix::fs::lgetxattr(file, QUOTA, &mut value[..]) {
         Ok(len) => {
             let text = String::from_utf8_lossy(&value[..len]);
             Ok(Some(
@@ -239,7 +238,7 @@ fn read(file: &Path) -> Result<Option<Quota>> {
 }
 
 fn write(file: &Path, command: &str) -> rustix::io::Result<()> {
-    rustix::fs::lsetxattr(file, ATTRIBUTE, command.as_bytes(), XattrFlags::empty())
+    rustix::fs::lsetxattr(file, QUOTA, command.as_bytes(), XattrFlags::empty())
 }
 
 #[cfg(test)]

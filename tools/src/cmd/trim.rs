@@ -2,9 +2,10 @@
 //! can be ended at any time.
 
 use crate::{away::require_lun, control, mounts, size::human};
-use anyhow::{Result, bail};
+use anyhow::Result;
 use clap::Args;
-use serde_json::{Value, json};
+use luna_control::{Command, reply::Trimmed};
+use serde_json::json;
 use std::{path::PathBuf, time::Duration};
 
 /// Arguments of `luna trim`.
@@ -31,20 +32,13 @@ pub fn run(args: &TrimArgs) -> Result<()> {
     let mount = mounts::chosen(args.dir.as_deref())?;
     let _lun = require_lun(&mount, None)?;
     let bar = indicatif::ProgressBar::new(1).with_style(super::bar_style("giving back"));
-    let (mut bytes, mut place) = (0, json!([0, 0]));
-    while !place.is_null() {
-        let step = control::ask_with_timeout(&mount.dir, &format!("trim {} {}", place[0], place[1]), STEP);
-        let done = match step {
-            Err(e) if e.to_string().contains("unknown command") => {
-                bail!("{} is served by an earlier version of luna; unmount and mount the volume, then try again", mount.dir.display())
-            }
-            done => done?,
-        };
-        let number = |value: &Value| value.as_u64().unwrap_or_default();
-        bytes += number(&done["bytes"]);
-        bar.set_length(number(&done["groups"]));
-        bar.set_position(number(&done["next"][0]));
-        place = done["next"].clone();
+    let (mut bytes, mut place) = (0, Some((0, 0)));
+    while let Some((group, segment)) = place {
+        let done = control::ask_recent::<Trimmed>(&mount.dir, &Command::Trim { group, segment }, STEP)?;
+        bytes += done.bytes;
+        bar.set_length(done.groups);
+        bar.set_position(done.next.map_or(0, |(group, _)| group));
+        place = done.next;
     }
     bar.finish_and_clear();
     if args.json {

@@ -7,8 +7,13 @@ use crate::away::{Patience, require_lun};
 use crate::{control, duration, find, mounts};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
+use luna_control::{
+    Command, Status,
+    reply::Labeled,
+    status::{self, Timing},
+};
 use luna_format::cluster::{FENCE_EXACT, FENCE_LEASE, FENCE_WATCHDOG, Settings};
-use serde_json::Value;
+use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -83,65 +88,56 @@ pub fn run(args: &TuneArgs) -> Result<()> {
     let is_change = changes != Changes::default();
     // a change of which the daemon knows takes effect later, also if this command has ended
     let _lun = is_change.then(|| require_lun(&mount, Some(args.patience))).transpose()?;
-    let status = || control::ask(&mount.dir, "status");
+    let status = || control::status(&mount.dir);
     // check all new values together before the first change
     let mut settings = Settings::default();
     let before = status()?;
     for (key, ..) in Settings::KEYS {
-        let _ = settings.set(key, before["settings"][key].as_u64().unwrap_or_default());
+        let _ = settings.set(key, before.setting(key));
     }
     for (key, value) in &changes.settings {
         ensure!(*key == "level" || settings.set(key, u64::from(*value)), "{}", range(key));
     }
     if let Some(label) = changes.label {
         find::check_label(label)?;
-        let others = find::others_with(label, before["volume"]["id"].as_str().unwrap_or_default())?;
+        let others = find::others_with(label, &before.volume.id)?;
         ensure!(others.is_empty(), "another volume has the label '{label}': {}; choose another one", others.join(", "));
     }
     // only the daemon can check the level, so that comes first: a refused one must change nothing
     changes.settings.sort_by_key(|(key, _)| *key != "level");
     for (key, value) in changes.settings {
-        control::ask(&mount.dir, &format!("set {key} {value}"))?;
+        control::ask::<status::Settings>(&mount.dir, &Command::Set { key: key.into(), value })?;
     }
-    changes.label.map_or(Ok(()), |label| set_label(&mount.dir, label))?;
+    if let Some(label) = changes.label {
+        control::ask_recent::<Labeled>(&mount.dir, &Command::Label(label.into()), LABEL)?;
+    }
     let status = status()?;
     if is_change {
-        warn_of_long_mounts(&status["timing"]);
+        warn_of_long_mounts(&status.timing);
     }
     show(&status, args.json);
     Ok(())
 }
 
-fn set_label(dir: &Path, label: &str) -> Result<()> {
-    match control::ask_with_timeout(dir, &format!("label {label}"), LABEL) {
-        Err(e) if e.to_string().contains("unknown command") => {
-            bail!("{} is served by an earlier version of luna; unmount and mount the volume, then try again", dir.display())
-        }
-        done => done.map(drop),
-    }
-}
-
-fn show(status: &Value, is_json: bool) {
+fn show(status: &Status, is_json: bool) {
     if is_json {
-        let mut all = status["settings"].clone();
-        all["label"] = status["volume"]["label"].clone();
+        let mut all = json!(status.settings);
+        all["label"] = json!(status.volume.label);
         println!("{all}");
         return;
     }
-    let number = |key: &str| status["settings"][key].as_u64().unwrap_or_default();
-    println!("fence={}", in_words("fence", number("fence")));
-    for key in ["lease", "failover", "beat"] {
+    println!("fence={}", in_words("fence", status.setting("fence")));
+    for (key, now) in [("lease", status.timing.lease), ("failover", status.timing.failover), ("beat", status.timing.beat)] {
         let time = |ms: u64| if ms.is_multiple_of(1000) { format!("{}s", ms / 1000) } else { format!("{ms}ms") };
-        let now = |ms: &u64| *ms > 0;
-        match (number(key), status["timing"][key].as_u64().filter(now)) {
-            (0, Some(ms)) => println!("{key}=default ({})", time(ms)),
-            (0, None) => println!("{key}=default"),
+        match (status.setting(key), now) {
+            (0, 0) => println!("{key}=default"),
+            (0, ms) => println!("{key}=default ({})", time(ms)),
             (ms, _) => println!("{key}={}", time(ms)),
         }
     }
-    let possible = status["members"].as_array().into_iter().flatten().filter_map(|m| m["level"].as_u64()).min().unwrap_or(1);
-    println!("level={} (all hosts can use {possible})", number("level").max(1));
-    println!("label={}", status["volume"]["label"].as_str().unwrap_or_default());
+    let possible = status.members.iter().filter_map(|m| m.level).min().unwrap_or(1);
+    println!("level={} (all hosts can use {possible})", status.setting("level").max(1));
+    println!("label={}", status.volume.label);
 }
 
 /// The value of a setting in words.
@@ -156,8 +152,8 @@ pub fn in_words(key: &str, value: u64) -> String {
 }
 
 /// A mount waits until failed hosts can write no more, or until one without paths to the LUN has had its time. systemd is less patient.
-fn warn_of_long_mounts(timing: &serde_json::Value) {
-    let ms = ["wait", "failover"].iter().filter_map(|key| timing[*key].as_u64()).max().unwrap_or(0);
+fn warn_of_long_mounts(timing: &Timing) {
+    let ms = timing.wait.max(timing.failover);
     if ms > SYSTEMD_MS {
         eprintln!(
             "luna: after a failure, a mount may now wait for {} s; see that x-systemd.mount-timeout in /etc/fstab is longer (systemd's default: 90 s)",

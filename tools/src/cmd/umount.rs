@@ -5,6 +5,7 @@
 
 use crate::{cli::UmountArgs, control, mounts, size::human};
 use anyhow::{Context, Result, bail, ensure};
+use luna_control::disks::Detached;
 use luna_node::paste::{path, word};
 use rustix::{
     fs::OFlags,
@@ -40,7 +41,7 @@ pub fn run(args: &UmountArgs) -> Result<u8> {
     let shown = args.dir.display();
     let Some(mount) = mounts::at(&args.dir)? else { bail!("{shown} is not mounted") };
     ensure!(mount.is_luna(), "{shown} is not a Luna mount but {}; use umount", mount.kind);
-    let is_well = args.force && control::ask(&mount.dir, "status").is_ok_and(|status| status["state"] == "member");
+    let is_well = args.force && control::status(&mount.dir).is_ok_and(|status| status.state == "member");
     if !args.force {
         ensure_written(&mount.dir)?;
     } else if is_well {
@@ -121,11 +122,10 @@ fn not_left(mount: &mounts::Mount, why: &str) {
 fn ensure_written(dir: &Path) -> Result<()> {
     let begun = Instant::now();
     loop {
-        let Ok(status) = control::ask(dir, "status") else { return Ok(()) };
-        let (waits, full) = (status["unwritten_bytes"].as_u64().unwrap_or(0), status["full_luns"][0].as_str());
-        let members = status["members"].as_array();
+        let Ok(status) = control::status(dir) else { return Ok(()) };
+        let (waits, full) = (status.unwritten_bytes, status.full_luns.first());
         // a daemon of an earlier version does not say it, and then names only the LUNs that are full for this host
-        let waits_for_space = members.into_iter().flatten().any(|m| m["slot"] == status["slot"] && m["data_waits"] != false);
+        let waits_for_space = status.members.iter().any(|m| Some(m.slot) == status.slot && m.data_waits != Some(false));
         if waits == 0 {
             return Ok(());
         }
@@ -163,9 +163,9 @@ fn is_shutdown() -> bool {
 
 /// Ends what `luna attach` has started. Fails if a program uses such a disk. `false`: there is none.
 fn detach_disks(dir: &Path) -> Result<bool> {
-    let has_disks = control::ask(dir, "status").is_ok_and(|status| status["disks"].as_array().is_some_and(|disks| !disks.is_empty()));
+    let has_disks = control::status(dir).is_ok_and(|status| !status.disks.is_empty());
     if has_disks {
-        control::ask_with_timeout(dir, "detach all", LEAVE)?;
+        control::ask_with_timeout::<Detached>(dir, &luna_control::Command::DetachAll, LEAVE)?;
     }
     Ok(has_disks)
 }

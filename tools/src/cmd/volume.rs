@@ -2,11 +2,13 @@
 //! (`node/src/volume.rs`, `node/src/mover.rs`); this command shows how far it is.
 
 use crate::{away::require_lun, control, mounts, size::human};
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
+use luna_control::volume::{Lun, Luns, Room};
+use luna_control::{Command, Reply, command::LunCommand};
 use luna_fsck::{luns, superblock::newest_superblock};
 use luna_lun::LunSpec;
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -105,37 +107,36 @@ Examples:
 
 /// Runs the command.
 pub fn run(args: &VolumeArgs) -> Result<()> {
-    let force = |force: bool| if force { "force" } else { "-" };
     match &args.command {
         VolumeCommand::Status { dir, json } => {
-            show(&ask(&mounts::chosen(dir.as_deref())?.dir, &["status"])?, *json);
+            show(&ask(&mounts::chosen(dir.as_deref())?.dir, LunCommand::Status)?, *json);
         }
-        VolumeCommand::Add { dir, luns, stripe, force: is_forced, json } => {
-            let flags = if *stripe { format!("stripe,{}", force(*is_forced)) } else { force(*is_forced).into() };
+        VolumeCommand::Add { dir, luns, stripe, force, json } => {
             let luns: Vec<String> = luns.iter().map(|lun| absolute(lun)).collect::<Result<_>>()?;
-            let words: Vec<&str> = ["add", &flags].into_iter().chain(luns.iter().map(String::as_str)).collect();
             let (dir, _lun) = to_change(dir)?;
-            show(&ask(&dir, &words)?, *json);
+            show(&ask(&dir, LunCommand::Add { luns, stripe: *stripe, force: *force })?, *json);
         }
-        VolumeCommand::Replace { dir, old, new, force: is_forced, background, json } => {
+        VolumeCommand::Replace { dir, old, new, force, background, json } => {
             let (dir, _lun) = to_change(dir)?;
             let (new, lun) = (absolute(new)?, chosen(&dir, old)?);
-            let status = ask(&dir, &["replace", force(*is_forced), &word(&lun), &new])?;
+            let status = ask(&dir, LunCommand::Replace { old: word(&lun), new: new.clone(), force: *force })?;
             eprintln!("luna: replacing {} with {new}", title(&lun));
             wait(&dir, (status, lun), *background, *json)?;
         }
         VolumeCommand::Remove { dir, lun, dry_run, background, json } => {
             let (dir, _lun) = to_change(dir)?;
             let lun = chosen(&dir, lun)?;
-            let mut status = ask(&dir, &["remove", if *dry_run { "dry-run" } else { "-" }, &word(&lun)])?;
+            let command = LunCommand::Remove { lun: word(&lun), dry_run: *dry_run };
             if *dry_run && !*json {
-                let number = |key: &str| human(status[key].as_u64().unwrap_or_default());
-                let (needed, free) = (number("needed_bytes"), number("free_bytes"));
+                let room = ask::<Room>(&dir, command)?;
+                let (needed, free) = (human(room.needed_bytes), human(room.free_bytes));
                 println!("{} can be removed: {needed} would move, the other LUNs have room for {free}", title(&lun));
             } else if *dry_run {
-                status["chosen"] = lun;
-                println!("{status}");
+                let mut room = ask::<Room>(&dir, command)?.json;
+                room["chosen"] = lun.json;
+                println!("{room}");
             } else {
+                let status = ask(&dir, command)?;
                 eprintln!("luna: removing {}", title(&lun));
                 wait(&dir, (status, lun), *background, *json)?;
             }
@@ -151,9 +152,9 @@ fn to_change(dir: &Path) -> Result<(PathBuf, luna_lun::Reminder)> {
     Ok((mount.dir, lun))
 }
 
-fn ask(dir: &Path, words: &[&str]) -> Result<Value> {
+fn ask<T: DeserializeOwned + Default>(dir: &Path, command: LunCommand) -> Result<Reply<T>> {
     let _reminder = luna_lun::Reminder::new(|| eprintln!("luna: waiting until every host uses the new map of the volume"));
-    control::ask_with_timeout(dir, &format!("volume {}", words.join("\t")), TIMEOUT)
+    control::ask_with_timeout(dir, &Command::Volume(command), TIMEOUT)
 }
 
 /// The daemon has another working directory.
@@ -163,59 +164,57 @@ fn absolute(lun: &str) -> Result<String> {
 }
 
 /// The LUN of the volume that the user means by a number or an address, as in the reply to `status`.
-fn chosen(dir: &Path, lun: &str) -> Result<Value> {
-    let mut status = ask(dir, &["status"])?;
+fn chosen(dir: &Path, lun: &str) -> Result<Reply<Lun>> {
+    let status = ask::<Luns>(dir, LunCommand::Status)?;
     let address = if lun.parse::<u32>().is_ok() { lun.to_owned() } else { absolute(lun)? };
-    let Some(all) = status["luns"].as_array_mut() else { bail!("cannot parse the reply of the daemon: {status}") };
-    if all.iter().all(|l| l["id"].is_string()) {
-        return ask(dir, &["find", &address]);
+    ensure!(!status.luns.is_empty(), "cannot parse the reply of the daemon: {}", status.json);
+    if status.luns.iter().all(|l| l.id.is_some()) {
+        return ask(dir, LunCommand::Find(address));
     }
     // an earlier daemon: it would also take the names that other hosts have given to the LUNs
-    let number = address.parse().or_else(|_| number_at(dir, &address, all))?;
-    let found = all.iter_mut().find(|l| l["number"].as_u64() == Some(number)).map(Value::take);
+    let number = address.parse().or_else(|_| number_at(dir, &address, &status.luns))?;
+    let found = status.luns.iter().position(|l| l.number == number).map(|at| Reply::new(status.json["luns"][at].clone()));
     found.with_context(|| format!("{lun} is no LUN of this volume; 'luna volume status' lists them with their numbers"))
 }
 
 /// The number of the LUN at this address, by what lies there.
-fn number_at(dir: &Path, address: &str, known: &[Value]) -> Result<u64> {
+fn number_at(dir: &Path, address: &str, known: &[Lun]) -> Result<usize> {
     let mut spec: LunSpec = address.parse()?;
     if let LunSpec::Path(path) = &mut spec {
         *path = path.canonicalize().with_context(|| format!("cannot find {address}; give the number of the LUN"))?;
     }
     let (id, ..) = newest_superblock(&*luns::open(&spec)?)?;
-    let is_same = control::ask(dir, "status")?["volume"]["id"] == crate::find::uuid(&id).replace('-', "");
-    let others: Vec<LunSpec> = known.iter().filter_map(|l| l["lun"].as_str()?.parse().ok()).collect();
+    let is_same = control::status(dir)?.volume.id == crate::find::uuid(&id).replace('-', "");
+    let others: Vec<LunSpec> = known.iter().filter_map(|l| l.lun.as_ref()?.parse().ok()).collect();
     let number = luns::find(&spec, &others)?.specs.iter().position(|lun| lun.as_ref() == Some(&spec)).filter(|_| is_same);
-    number
-        .map(|n| n as u64)
-        .with_context(|| format!("{address} is no LUN of this volume; 'luna volume status' lists them with their numbers"))
+    number.with_context(|| format!("{address} is no LUN of this volume; 'luna volume status' lists them with their numbers"))
 }
 
 /// By what the daemon finds the same LUN again: its identity, or its number if the daemon is an earlier one.
-fn word(lun: &Value) -> String {
-    lun["id"].as_str().map_or_else(|| lun["number"].to_string(), |id| format!("id={id}"))
+fn word(lun: &Lun) -> String {
+    lun.id.as_ref().map_or_else(|| lun.number.to_string(), |id| format!("id={id}"))
 }
 
-fn title(lun: &Value) -> String {
-    let (size, address) = (human(lun["bytes"].as_u64().unwrap_or_default()), lun["lun"].as_str().unwrap_or_default());
-    format!("LUN {} ({size}, {address} on this host)", lun["number"])
+fn title(lun: &Lun) -> String {
+    let (size, address) = (human(lun.bytes), lun.lun.as_deref().unwrap_or_default());
+    format!("LUN {} ({size}, {address} on this host)", lun.number)
 }
 
 /// Shows a bar until everything has moved away from `lun`. The move goes on if this command ends.
-fn wait(dir: &Path, (mut status, lun): (Value, Value), background: bool, json: bool) -> Result<()> {
+fn wait(dir: &Path, (mut status, lun): (Reply<Luns>, Reply<Lun>), background: bool, json: bool) -> Result<()> {
     let bar = indicatif::ProgressBar::new(1000).with_style(super::bar_style("moving"));
-    let mut trouble = Value::Null;
-    while !background && status["moving"] == true {
-        if trouble != status["trouble"] {
-            trouble = status["trouble"].clone();
-            trouble.as_str().iter().for_each(|why| bar.suspend(|| eprintln!("luna: interrupted, trying again: {why}")));
+    let mut trouble = None;
+    while let Some(progress) = status.moving().filter(|_| !background) {
+        if trouble != progress.trouble {
+            trouble.clone_from(&progress.trouble);
+            trouble.iter().for_each(|why| bar.suspend(|| eprintln!("luna: interrupted, trying again: {why}")));
         }
-        bar.set_position(status["done_permille"].as_u64().unwrap_or_default());
+        bar.set_position(progress.done_permille);
         std::thread::sleep(TICK);
-        status = ask(dir, &["status"])?;
+        status = ask(dir, LunCommand::Status)?;
     }
     bar.finish_and_clear();
-    status["chosen"] = lun;
+    status.json["chosen"] = lun.json;
     show(&status, json);
     Ok(())
 }
@@ -228,37 +227,28 @@ fn time(seconds: u64) -> String {
     }
 }
 
-fn show(status: &Value, json: bool) {
+fn show(status: &Reply<Luns>, json: bool) {
     if json {
-        println!("{status}");
+        println!("{}", status.json);
         return;
     }
-    let text = |lun: &Value, key: &str| lun[key].as_str().unwrap_or_default().to_owned();
     println!("{:>3}  {:>10}  {:>10}  {:<13}  LUN", "no.", "size", "of volume", "state");
-    for lun in status["luns"].as_array().into_iter().flatten() {
-        let bytes = |key: &str| human(lun[key].as_u64().unwrap_or_default());
-        println!(
-            "{:>3}  {:>10}  {:>10}  {:<13}  {}",
-            lun["number"].as_u64().unwrap_or_default(),
-            bytes("bytes"),
-            bytes("data_bytes"),
-            text(lun, "state"),
-            text(lun, "lun")
-        );
+    for lun in &status.luns {
+        let address = lun.lun.as_deref().unwrap_or_default();
+        println!("{:>3}  {:>10}  {:>10}  {:<13}  {address}", lun.number, human(lun.bytes), human(lun.data_bytes), lun.state);
     }
-    for lun in status["silent_luns"].as_array().into_iter().flatten() {
-        let silence = time(lun["ms"].as_u64().unwrap_or_default() / 1000);
-        println!("{} has completed no request of this host for {silence}; check it and the paths to it", text(lun, "lun"));
+    for lun in status.map.iter().flat_map(|map| &map.silent_luns) {
+        let (address, silence) = (lun.lun.as_deref().unwrap_or_default(), time(lun.ms / 1000));
+        println!("{address} has completed no request of this host for {silence}; check it and the paths to it");
     }
-    if status["moving"] == true {
-        let done = status["done_permille"].as_u64().unwrap_or_default() as f64 / 10.0;
-        let left = status["seconds_left"].as_u64().map_or(String::new(), |s| format!(", about {} left", time(s)));
+    if let Some(progress) = status.moving() {
+        let done = progress.done_permille as f64 / 10.0;
+        let left = progress.seconds_left.map_or(String::new(), |s| format!(", about {} left", time(s)));
         println!("moving: {done:.1} % done{left}; all hosts can use the volume meanwhile");
-        let waits: Vec<&str> = status["waits_for"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-        if !waits.is_empty() {
-            println!("waiting for {}", waits.join(", "));
+        if !progress.waits_for.is_empty() {
+            println!("waiting for {}", progress.waits_for.join(", "));
         }
-        if let Some(trouble) = status["trouble"].as_str() {
+        if let Some(trouble) = &progress.trouble {
             println!("interrupted, trying again: {trouble}");
         }
     }

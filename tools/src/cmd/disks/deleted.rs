@@ -3,39 +3,29 @@
 //!
 //! Invariant: nothing here opens a file on the volume.
 
-use super::Disk;
+use super::disk::{Disk, Opener};
+use luna_control::disks::OpenDisk;
 use luna_node::paste::word;
-use serde::Serialize;
-use serde_json::Value;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{read_dir, read_to_string},
     path::Path,
 };
 
-/// A program on this host that has a deleted disk open.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(super) struct Opener {
-    pid: u32,
-    fd: u32,
-    program: String,
-}
-
 /// The open files that have no name any more. `traffic`: all open files, as the daemon knows them. `named`: all inodes with a name.
-pub(super) fn find(traffic: &Value, named: &BTreeSet<u64>, device: &str) -> Vec<Disk> {
-    let number = |file: &Value, key: &str| file[key].as_u64().unwrap_or_default();
+pub(super) fn find(traffic: &[OpenDisk], named: &BTreeSet<u64>, device: &str) -> Vec<Disk> {
     let mut found = BTreeMap::<u64, Disk>::new();
-    for file in traffic.as_array().into_iter().flatten() {
-        let inode = number(file, "inode");
+    for file in traffic {
+        let inode = file.inode;
         if named.contains(&inode) {
             continue;
         }
-        let (size, used) = (number(file, "size"), number(file, "allocated"));
+        let (size, used) = (file.size.unwrap_or(0), file.allocated.unwrap_or(0));
         let new = || Disk { file: format!("inode {inode}"), inode, size, used, exclusive: used, deleted: true, ..Disk::default() };
         let disk = found.entry(inode).or_insert_with(new);
         // a host forgets the name some time after the deletion
-        if let Some(name) = file["file"].as_str() {
-            name.clone_into(&mut disk.file);
+        if let Some(name) = &file.file {
+            disk.file.clone_from(name);
         }
     }
     if !found.is_empty() {
@@ -114,13 +104,18 @@ fn free_name(dir: &Path, file: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
     use std::{fs::File, os::unix::fs::MetadataExt};
 
     #[test]
     fn open_files_without_a_name_are_deleted() {
-        let open = |inode: u64, file: Option<&str>| json!({ "inode": inode, "file": file, "size": 9, "allocated": 4 });
-        let traffic = json!([open(7, Some("a.raw")), open(8, None), open(9, None), open(9, Some("b.raw"))]);
+        let open = |inode: u64, file: Option<&str>| OpenDisk {
+            inode,
+            file: file.map(str::to_owned),
+            size: Some(9),
+            allocated: Some(4),
+            ..OpenDisk::default()
+        };
+        let traffic = [open(7, Some("a.raw")), open(8, None), open(9, None), open(9, Some("b.raw"))];
         let found = find(&traffic, &[7].into(), "0:0");
         assert_eq!(found.iter().map(|disk| disk.file.as_str()).collect::<Vec<_>>(), ["inode 8", "b.raw"]);
         assert!(found.iter().all(|disk| disk.deleted && disk.size == 9 && disk.used == 4 && disk.programs.is_empty()));

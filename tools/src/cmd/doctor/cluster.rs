@@ -1,12 +1,12 @@
 //! Checks of a mount and its cluster, mostly from the reply of the daemon to `status`.
 
-use super::{Finding, Scene, State, finding};
+use super::scene::{Finding, Scene, State, finding};
 use crate::cmd::status::{self, Health, Problem};
 use crate::manual::page;
 use crate::size::human;
+use luna_control::status::Member;
 use luna_format::cluster::FENCE_WATCHDOG;
 use rustix::fs::{FlockOperation, flock};
-use serde_json::Value;
 use std::{
     fs::File,
     net::{SocketAddr, TcpStream},
@@ -23,14 +23,6 @@ const ENTRIES: usize = 10_000;
 
 fn dir(scene: &Scene) -> String {
     scene.mount.as_ref().map(|m| m.dir.display().to_string()).unwrap_or_default()
-}
-
-fn members(scene: &Scene) -> impl Iterator<Item = &Value> {
-    scene.status()["members"].as_array().into_iter().flatten()
-}
-
-fn word<'a>(value: &'a Value, key: &str) -> &'a str {
-    value[key].as_str().unwrap_or_default()
 }
 
 /// What `luna status` says, but for the connections between hosts: `network` looks closer.
@@ -55,7 +47,7 @@ pub(super) fn state(scene: &Scene) -> Vec<Finding> {
 
 /// On a SAN disk the LUN itself must reject the writes of a failed host.
 pub(super) fn fencing(scene: &Scene) -> Vec<Finding> {
-    let method = word(&scene.status()["rung"], "name");
+    let method = scene.status().rung.as_ref().map_or("", |rung| rung.name.as_str());
     if scene.lun.is_none() || method.is_empty() || method == "reservation" {
         return Vec::new();
     }
@@ -69,7 +61,7 @@ pub(super) fn fencing(scene: &Scene) -> Vec<Finding> {
 
 /// Only for volumes with `fence=watchdog`.
 pub(super) fn watchdog(scene: &Scene) -> Vec<Finding> {
-    if scene.status()["settings"]["fence"].as_u64() != Some(u64::from(FENCE_WATCHDOG)) {
+    if scene.status().setting("fence") != u64::from(FENCE_WATCHDOG) {
         return Vec::new();
     }
     let (dir, why) = (dir(scene), "this host cannot mount the volume again, because nothing would stop its writes");
@@ -89,17 +81,16 @@ pub(super) fn watchdog(scene: &Scene) -> Vec<Finding> {
 
 /// Hosts without a TCP connection send their messages through the LUN.
 pub(super) fn network(scene: &Scene) -> Vec<Finding> {
-    let cut: Vec<&Value> =
-        members(scene).filter(|m| word(m, "link") == "lun" && word(m, "state") == "member" && m["silent"] != true).collect();
+    let cut: Vec<&Member> = scene.status().members.iter().filter(|m| m.link == "lun" && m.state == "member" && !m.silent).collect();
     let connects = |address: &str| address.parse::<SocketAddr>().is_ok_and(|a| TcpStream::connect_timeout(&a, CONNECT).is_ok());
     std::thread::scope(|scope| {
-        let tests: Vec<_> = cut.iter().map(|m| scope.spawn(move || word(m, "addr").split(' ').any(connects))).collect();
+        let tests: Vec<_> = cut.iter().map(|m| scope.spawn(move || m.addr.split(' ').any(connects))).collect();
         cut.iter().zip(tests).map(|(m, test)| unreachable_host(m, test.join().unwrap_or(false))).collect()
     })
 }
 
-fn unreachable_host(member: &Value, connects: bool) -> Finding {
-    let (name, address) = (word(member, "name"), word(member, "addr"));
+fn unreachable_host(member: &Member, connects: bool) -> Finding {
+    let (name, address) = (&member.name, &member.addr);
     let why = "locks that move between the two hosts take many times longer";
     if connects {
         let found = format!("{address} accepts connections, but there is none between the two hosts");
@@ -118,7 +109,7 @@ fn unreachable_host(member: &Value, connects: bool) -> Finding {
 
 /// Hosts with an older version keep the volume at their feature level.
 pub(super) fn versions(scene: &Scene) -> Vec<Finding> {
-    let levels: Vec<(u64, &str)> = members(scene).filter_map(|m| Some((m["level"].as_u64()?, word(m, "name")))).collect();
+    let levels: Vec<(u32, &str)> = scene.status().members.iter().filter_map(|m| Some((m.level?, m.name.as_str()))).collect();
     let newest = levels.iter().map(|l| l.0).max().unwrap_or(0);
     let old: Vec<&str> = levels.iter().filter(|l| l.0 < newest).map(|l| l.1).collect();
     if old.is_empty() {
@@ -156,7 +147,7 @@ pub(super) fn async_io(scene: &Scene) -> Vec<Finding> {
 
 /// Attached disks get the errors that Luna hides from files.
 pub(super) fn attached_disks(scene: &Scene) -> Vec<Finding> {
-    let has_disks = scene.status()["disks"].as_array().is_some_and(|disks| !disks.is_empty());
+    let has_disks = !scene.status().disks.is_empty();
     let Some(lun) = scene.lun.as_ref().filter(|lun| has_disks && lun.map.contains(" multipath ")) else { return Vec::new() };
     if lun.map.contains("queue_if_no_path") {
         return Vec::new();
@@ -168,7 +159,7 @@ pub(super) fn attached_disks(scene: &Scene) -> Vec<Finding> {
 
 /// Files that a killed import, snapshot or clone has left. Looks at the top of the volume and one directory below.
 pub(super) fn leftovers(scene: &Scene) -> Vec<Finding> {
-    let Some(mount) = scene.mount.as_ref().filter(|_| word(scene.status(), "state") == "member") else { return Vec::new() };
+    let Some(mount) = scene.mount.as_ref().filter(|_| scene.status().state == "member") else { return Vec::new() };
     let entries = |dir: &Path| dir.read_dir().into_iter().flatten().flatten().take(ENTRIES).collect::<Vec<_>>();
     let top = entries(&mount.dir);
     let below = top.iter().filter(|e| e.file_type().is_ok_and(|t| t.is_dir())).flat_map(|e| entries(&e.path())).take(ENTRIES);
@@ -176,7 +167,7 @@ pub(super) fn leftovers(scene: &Scene) -> Vec<Finding> {
     let mut found = Vec::new();
     for entry in top.iter().chain(&below) {
         let (name, path) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
-        if !(name.starts_with('.') && name.contains(".import-") || crate::cmd::version::is_locked_new_file(&name)) {
+        if !(name.starts_with('.') && name.contains(".import-") || crate::cmd::versions::new_file::is_locked_new_file(&name)) {
             continue;
         }
         let is_left = File::open(&path).is_ok_and(|file| flock(&file, FlockOperation::NonBlockingLockShared).is_ok());

@@ -1,6 +1,6 @@
 //! Checks of this host, whether or not it has a mount.
 
-use super::{Finding, Scene, State, finding};
+use super::scene::{Finding, Scene, State, finding};
 use rustix::fs::{Access, access};
 
 const HOST: &str = "this host";

@@ -1,6 +1,6 @@
 //! Checks of a SAN disk, from sysfs. `docs/san.md` explains the settings.
 
-use super::{Finding, SanDisk, Scene, State, finding, text};
+use super::scene::{Finding, SanDisk, Scene, State, finding, text};
 use crate::manual::page;
 use std::path::Path;
 

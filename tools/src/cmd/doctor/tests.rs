@@ -2,7 +2,8 @@
 
 use super::*;
 use luna_format::cluster::FENCE_WATCHDOG;
-use serde_json::json;
+use serde_json::{Value, json};
+use std::path::PathBuf;
 
 /// A directory like `/`, which is removed at the end.
 struct Root(PathBuf);
@@ -66,7 +67,7 @@ fn scene(files: &[(&str, &str)], status: Value) -> (Root, Scene) {
         "0 8 multipath 1 queue_if_no_path 0 1 1 service-time 0 2 2 8:16 1 1 8:32 1 1\n0 8 multipath 2 0 0 0 1 1 A 0 2 0 8:16 A 0 8:32 A 0 "
             .into();
     let lun = SanDisk { name: "/dev/mapper/mpatha".into(), dirs: Ok((devices.join("virtual/dm-0"), paths)), map };
-    let mount = Mount { dir: root.join("mnt"), status: Ok(status), pid: 77 };
+    let mount = Mount { dir: root.join("mnt"), status: Ok(serde_json::from_value(status).expect("a status")), pid: 77 };
     let given = Some((lun.name.clone(), false));
     let scene =
         Scene { root: root.clone(), is_clock_right: Some(true), dead_mounts: Vec::new(), lun: Some(lun), given, mount: Some(mount) };

@@ -3,7 +3,12 @@
 //! qemu-img could read a URL by itself. But it needs an additional package and a server that sends parts of a file, and a broken connection
 //! ends the whole import. curl continues where it was interrupted.
 
-use super::{part, reason, space, vmdk, with_parent};
+use super::{
+    part,
+    program::{reason, with_parent},
+    target::space,
+    vmdk,
+};
 use crate::{cmd::bar_style, size::human, unfinished::Unfinished};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;

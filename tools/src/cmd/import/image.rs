@@ -5,10 +5,11 @@
 //! fixed VHD, or anything that is not an image at all, counts as raw.
 
 use super::{
-    Source,
     names::{self, Respelled},
     others::{self, Parent},
-    qemu_img, reason, vmdk,
+    program::{qemu_img, reason},
+    source::{Source, ending, promises, vmdk_part},
+    vmdk,
 };
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
@@ -214,33 +215,10 @@ fn exact_size(footer: &[u8; 512]) -> Option<u64> {
     (!VHD_BY_CYLINDERS.contains(&&footer[28..32])).then_some(bytes)
 }
 
-fn ending(name: &str) -> &str {
-    name.rsplit_once('.').map_or("", |(_, ending)| ending)
-}
-
-/// The part of a VMDK that a file has, from a name such as `web-flat.vmdk` or `web-s001.vmdk`. Those with `f` are raw.
-fn vmdk_part(name: &str) -> Option<&str> {
-    let (_, part) = name.strip_suffix(".vmdk")?.rsplit_once('-')?;
-    let is_number = part.strip_prefix(['f', 's']).is_some_and(|n| n.len() >= 3 && n.bytes().all(|b| b.is_ascii_digit()));
-    (["flat", "delta", "sesparse", "ctk"].contains(&part) || is_number).then_some(part)
-}
-
 /// The ending of a file that says that it is an image with a header.
 pub(super) fn promised(file: &Path) -> Option<String> {
     let ending = ending(&file.file_name()?.to_string_lossy()).to_lowercase();
     (HEADERS.iter().any(|(_, format)| *format == ending) || NOT_RAW.contains(&&*ending)).then_some(ending)
-}
-
-/// Whether the name says that the file is an image of this format.
-fn promises(source: &Source, format: &str) -> bool {
-    let is_same = |ending: &str| ending == format || matches!((ending, format), ("vhd", "vpc") | ("qcow", "qcow2") | ("qcow2", "qcow"));
-    source.names.iter().all(|name| vmdk_part(name).is_none_or(|part| !part.starts_with('f')))
-        && source.names.iter().any(|name| is_same(ending(name)))
-}
-
-/// Whether the name of a file says that it is a VMDK with a header or a text.
-pub(super) fn is_vmdk(file: &Path) -> bool {
-    Source::file(&file.to_string_lossy(), file, false).is_ok_and(|source| promises(&source, "vmdk"))
 }
 
 /// Fails if a file without a known format is probably not a whole raw disk.

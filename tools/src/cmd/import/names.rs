@@ -5,7 +5,10 @@
 //!
 //! Invariant: only files in the directory of the VMDK are found.
 
-use super::{Source, image, vmdk};
+use super::{
+    source::{Source, is_vmdk},
+    vmdk,
+};
 use crate::unfinished::Scratch;
 use anyhow::{Context, Result, bail, ensure};
 use encoding_rs::Encoding;
@@ -165,7 +168,7 @@ impl Copies {
                 new.extend_from_slice(dir.path.join(OsStr::from_bytes(name)).as_os_str().as_bytes());
                 continue;
             }
-            let Some(found) = dir.find(name, encoding, file).filter(|found| !is_parent || image::is_vmdk(found)) else {
+            let Some(found) = dir.find(name, encoding, file).filter(|found| !is_parent || is_vmdk(found)) else {
                 if !is_edited && std::str::from_utf8(&text).is_ok() {
                     return Ok(false);
                 }

@@ -4,7 +4,7 @@
 //! there. Such a header could name any file of this host, and its content would get into the new disk. So a file is read only if `--allow`
 //! names it, or if it is beside an image whose name or `--format` promises such a header.
 
-use super::Source;
+use super::source::Source;
 use anyhow::{Result, bail, ensure};
 use serde_json::{Value, json};
 use std::{

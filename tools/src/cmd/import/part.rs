@@ -66,8 +66,8 @@ pub(super) fn require_unused(disk: &Path) -> Result<File> {
     let file = File::open(disk).with_context(|| format!("cannot replace {}", disk.display()))?;
     let is_free = flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok();
     let mount = mounts::above(disk)?.with_context(|| format!("{} is not on a Luna mount any more", disk.display()))?;
-    let (all, ino) = (control::ask(&mount.dir, "disks")?, file.metadata()?.ino());
-    let is_open = all["disks"].as_array().into_iter().flatten().any(|d| d["inode"] == ino && d["writers"].as_u64() > Some(0));
+    let (all, ino) = (control::disks(&mount.dir)?, file.metadata()?.ino());
+    let is_open = all.disks.iter().any(|d| d.inode == ino && d.writers > 0);
     ensure!(is_free && !is_open, "{} is in use: end the virtual machine that has it, then try again", disk.display());
     Ok(file)
 }

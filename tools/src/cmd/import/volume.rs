@@ -8,7 +8,7 @@
 //!   the times of overwrites if its host crashes.
 
 use super::part;
-use super::{ImportArgs, on_luna, require_space};
+use super::target::{on_luna, require_space};
 use crate::{exclusive, find, size::human};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
@@ -81,16 +81,16 @@ struct Copier<'a> {
 }
 
 /// Copies the files if the source is a volume of format 0. False, and nothing is done, if it is something else.
-pub(super) fn import(args: &ImportArgs) -> Result<bool> {
-    let Some(disk) = open(&args.source) else { return Ok(false) };
-    let (source, begun) = (&args.source, Instant::now());
-    ensure!(!args.force, "{source} is a volume of format 0, and --force is only for disks; remove the files that are to be replaced");
-    let shown = args.disk.display();
+pub(super) fn import(source: &str, target: &Path, force: bool) -> Result<bool> {
+    let Some(disk) = open(source) else { return Ok(false) };
+    let begun = Instant::now();
+    ensure!(!force, "{source} is a volume of format 0, and --force is only for disks; remove the files that are to be replaced");
+    let shown = target.display();
     ensure!(
-        args.disk.is_dir(),
+        target.is_dir(),
         "{source} is a volume of format 0, and {shown} is no directory for its files; make one first, with 'mkdir -p'"
     );
-    let dir = on_luna(args.disk.canonicalize().with_context(|| format!("cannot write to {shown}"))?)?;
+    let dir = on_luna(target.canonicalize().with_context(|| format!("cannot write to {shown}"))?)?;
     let context = || format!("cannot import {source}");
     let mut volume = Volume::open(&*disk).with_context(context)?;
     let first = volume.usage()?;

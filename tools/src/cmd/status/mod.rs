@@ -1,6 +1,6 @@
 //! `luna status`: first line is one word for the state; then, for each problem, what it means and what to do. Then come members, lease, fencing method, space, journal and locks of a mounted volume; for a LUN, its members.
 //!
-//! For a mount point, the daemon of the mount replies in JSON ([`Report`]), which is printed as a table. For a LUN, this reads the
+//! For a mount point, the daemon of the mount replies with a [`Status`], which is printed as a table. For a LUN, this reads the
 //! superblock, the heartbeats and the membership log. It never writes.
 
 mod verdict;
@@ -12,194 +12,23 @@ use crate::{
     size::human,
     slots,
 };
-use anyhow::{Context, Error, Result, anyhow, bail, ensure};
+use anyhow::{Error, Result, anyhow, bail, ensure};
+use luna_control::{
+    Command, Reply, Status,
+    disks::Disks,
+    reply::Forgotten,
+    status::{Member, Volume},
+};
 use luna_format::cluster::{SLOT_FREE, SLOT_JOINED, SLOT_MEMBER, untext};
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::{collections::BTreeSet, fmt::Write, path::Path};
 pub use verdict::{Health, Problem};
-
-/// State of a host and the cluster. The field names are the JSON keys.
-#[derive(Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub struct Report {
-    pub volume: Volume,
-    /// Slot of the host that replied; `None` if the LUN was read.
-    pub slot: Option<u16>,
-    /// `member`, `paused` or `withdrawn`.
-    pub state: String,
-    /// Of the program that serves the mount. Empty if it is older.
-    pub version: String,
-    /// Why the host has withdrawn; else empty.
-    pub reason: String,
-    /// The host found damaged metadata.
-    pub damage: bool,
-    /// Index of the newest membership record.
-    pub epoch: u64,
-    /// Slot of the coordinator.
-    pub leader: Option<u16>,
-    pub members: Vec<Member>,
-    pub lease: Option<Lease>,
-    /// How this host would fence a failed host.
-    pub rung: Option<Fencing>,
-    pub space: Option<Space>,
-    pub journal: Option<Journal>,
-    pub locks: Option<Locks>,
-    pub disks: Vec<AttachedDisk>,
-    pub conflicts: Vec<Conflict>,
-    pub lost: Vec<LostHost>,
-    pub silent_luns: Vec<SilentLun>,
-    /// The LUNs without space for a write of some host.
-    pub full_luns: Vec<String>,
-    /// Whether the space of deleted files goes back to the LUN. `None`: the daemon is older.
-    pub discard: Option<bool>,
-    /// The slot whose damaged Paxos register prevents all decisions about members.
-    pub damaged_register: Option<u16>,
-    pub counters: std::collections::BTreeMap<String, serde_json::Value>,
-}
-
-/// A LUN of the volume that has completed no request of this host for some seconds.
-#[derive(Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub struct SilentLun {
-    /// `None`: the daemon is older, and does not know the address.
-    pub lun: Option<String>,
-    pub ms: u64,
-    /// Programs get errors after this time. `None`: they wait without a limit, or the daemon is older.
-    pub errors_in_ms: Option<u64>,
-}
-
-#[derive(Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub struct Volume {
-    pub id: String,
-    pub label: String,
-    /// Its LUNs, for people.
-    pub lun: String,
-    /// Their addresses. Empty if the daemon is older.
-    pub luns: Vec<String>,
-    pub slots: u32,
-    /// Space of the LUN that the volume does not use yet.
-    pub more_bytes: u64,
-}
-
-impl Volume {
-    /// The address of one of the LUNs. It leads to the others.
-    fn first_lun(&self) -> &str {
-        self.luns.first().unwrap_or(&self.lun)
-    }
-}
-
-/// A member, or a failed host that is not recovered yet.
-#[derive(Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub struct Member {
-    pub slot: u16,
-    pub name: String,
-    pub incarnation: u64,
-    pub state: String,
-    /// Its heartbeat has not changed for too long.
-    pub silent: bool,
-    pub addr: String,
-    pub beat_age_ms: Option<u64>,
-    /// `self`, `tcp`, or `lun` when messages go through the mailboxes.
-    pub link: String,
-    /// For how long there was no connection. `None`: the daemon is older and does not say it.
-    pub link_down_ms: Option<u64>,
-    /// Of its program. `None`: it is older and has not sent it, or there was no connection.
-    pub version: Option<String>,
-    /// Data that its programs have written waits for space on a full LUN. `None`: unknown.
-    pub data_waits: Option<bool>,
-    /// The network loses messages to this host, so they go through the LUN although a connection is possible.
-    pub link_loses: bool,
-    /// Of an evicted host: `done`, `may_still_run`, `no_method`; empty if the host that replied has not tried to fence it, or is older.
-    pub fence: String,
-    /// Why it is not fenced.
-    pub fence_error: String,
-}
-
-#[derive(Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub struct Lease {
-    /// Time until this host must stop using the LUN, unless it renews the lease.
-    pub margin_ms: i64,
-    pub length_ms: u64,
-    pub beat_ms: u64,
-}
-
-#[derive(Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub struct Fencing {
-    /// 1 to 3; a lower number is a stronger method.
-    pub number: u32,
-    pub name: String,
-    /// Longest usual time from the last heartbeat of a failed host to its recovery.
-    pub takeover_ms: u64,
-    /// Why the target would not confirm a fence now; else empty.
-    pub doubt: String,
-}
-
-#[derive(Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub struct Space {
-    pub total_bytes: u64,
-    pub free_bytes: u64,
-}
-
-#[derive(Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub struct Journal {
-    pub total_blocks: u64,
-    pub used_blocks: u64,
-    pub sequence: u64,
-}
-
-#[derive(Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub struct Locks {
-    /// Locks that this host holds.
-    pub held: u64,
-    /// Locks whose master is this host.
-    pub mastered: u64,
-    /// Local operations that wait for a lock.
-    pub waiting: u64,
-}
-
-/// A disk of `luna attach`.
-#[derive(Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub struct AttachedDisk {
-    /// Path below the mount point.
-    pub file: String,
-    pub device: String,
-    /// `active`; `waiting` while another host uses the file; `failed` after an eviction.
-    pub state: String,
-    pub bytes: Option<u64>,
-}
-
-/// A disk that several hosts write.
-#[derive(Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub struct Conflict {
-    /// Path below the mount point.
-    pub file: String,
-    pub slots: Vec<u16>,
-}
-
-/// A host that has failed, was recovered, and has not mounted the volume again.
-#[derive(Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub struct LostHost {
-    pub name: String,
-    /// Milliseconds since 1970; 0 if unknown.
-    pub at_ms: u64,
-}
 
 /// Runs the command.
 pub fn run(args: &StatusArgs) -> Result<()> {
     if let Some(host) = &args.forget {
         let mount = mounts::chosen(args.target.as_deref().map(Path::new))?;
-        return control::ask(&mount.dir, &format!("forget {host}")).map(drop);
+        return control::ask::<Forgotten>(&mount.dir, &Command::Forget(host.clone())).map(drop);
     }
     if let Some(target) = &args.target {
         return show(args, Path::new(target));
@@ -209,8 +38,8 @@ pub fn run(args: &StatusArgs) -> Result<()> {
         return all_as_json(&all);
     }
     if args.metrics && !all.is_empty() {
-        let mut replies: Vec<_> = all.iter().map(|mount| control::ask(&mount.dir, "status")).collect();
-        crate::metrics::drop_shared_labels(replies.iter_mut().flatten().collect());
+        let mut replies: Vec<_> = all.iter().map(|mount| control::status(&mount.dir)).collect();
+        crate::metrics::drop_shared_labels(replies.iter_mut().flatten().map(|reply| &mut reply.fields).collect());
         let (texts, errors): (Vec<_>, Vec<_>) =
             all.iter().zip(replies).map(|(mount, reply)| metrics_of(&mount.dir, reply)).partition(Result::is_ok);
         print!("{}", crate::metrics::merge(&texts.into_iter().flatten().collect::<Vec<_>>()));
@@ -234,10 +63,10 @@ pub fn run(args: &StatusArgs) -> Result<()> {
 fn all_as_json(all: &[Mount]) -> Result<()> {
     let (mut worst, mut mounts) = (Health::Ok, Vec::new());
     for mount in all {
-        let (status, health, problems) = match control::ask(&mount.dir, "status") {
+        let (status, health, problems) = match control::status(&mount.dir) {
             Ok(status) => {
                 let (health, problems) = judged(&status, &mount.dir.display().to_string());
-                (status, health, problems)
+                (status.json, health, problems)
             }
             Err(e) => {
                 ensure_root(&e)?;
@@ -258,12 +87,12 @@ fn without_reply(mount: &Mount, e: &Error) -> (Value, Health, Vec<Problem>) {
     let has_ended = control::daemon(&mount.dir).is_none();
     let reason = if has_ended { "its daemon has ended".to_owned() } else { crate::one_line(e) };
     let volume = Volume { lun: mount.source.clone(), luns: vec![mount.source.clone()], ..Volume::default() };
-    let report = Report { volume, state: "withdrawn".into(), reason, ..Report::default() };
+    let report = Status { volume, state: "withdrawn".into(), reason, ..Status::default() };
     let (health, mut problems) = verdict::judge(&report, &mount.dir.display().to_string());
     if !has_ended {
         problems.iter_mut().for_each(|p| p.action = "see its log: journalctl -t luna, or /run/luna without systemd".into());
     }
-    (json!(report), health, problems)
+    (report.json_without_daemon(), health, problems)
 }
 
 fn show(args: &StatusArgs, target: &Path) -> Result<()> {
@@ -272,7 +101,7 @@ fn show(args: &StatusArgs, target: &Path) -> Result<()> {
     let status = if mounts::at(target)?.is_some_and(|m| m.is_luna()) || target.is_dir() {
         let mount = mounts::luna_at(target).map_err(|e| anyhow!("{e}; or give the LUN"))?;
         name = mount.dir.display().to_string();
-        let reply = control::ask(&mount.dir, "status");
+        let reply = control::status(&mount.dir);
         if args.metrics {
             print!("{}", metrics_of(&mount.dir, reply)?);
             return Ok(());
@@ -292,13 +121,17 @@ fn show(args: &StatusArgs, target: &Path) -> Result<()> {
             let dir = mount.dir.display();
             bail!("{} is a file on the Luna mount {dir}; give the mount: luna status {dir}", target.display());
         }
-        serde_json::to_value(report?)?
+        let report = report?;
+        Reply { json: report.json_without_daemon(), fields: report, unreadable: None }
     };
     ensure!(!args.metrics, "metrics exist only for mounts, not for a LUN: {name}");
-    let report: Report = serde_json::from_value(status.clone()).context("cannot parse the reply of the daemon")?;
+    let Reply { fields: report, json, unreadable } = status;
+    if let Some(why) = unreadable {
+        bail!("cannot parse the reply of the daemon: {why}");
+    }
     let (health, problems) = verdict::judge(&report, &name);
     if args.json {
-        println!("{}", with_verdict(status, health, &problems));
+        println!("{}", with_verdict(json, health, &problems));
         return Ok(());
     }
     print!("{}{}", heading(&report, health, &problems), table(&report));
@@ -312,7 +145,7 @@ fn ensure_root(e: &Error) -> Result<()> {
 }
 
 /// The metrics of the mount on `dir`. If its daemon has ended, they say so, because missing metrics cause no alert.
-fn metrics_of(dir: &Path, reply: Result<Value>) -> Result<String> {
+fn metrics_of(dir: &Path, reply: Result<Reply<Status>>) -> Result<String> {
     let text = reply.and_then(|status| metrics(dir, status));
     let Err(e) = &text else { return text };
     ensure_root(e)?;
@@ -322,28 +155,29 @@ fn metrics_of(dir: &Path, reply: Result<Value>) -> Result<String> {
     }
     // unmounted meanwhile
     let Some(source) = mounts::at(dir)?.map(|mount| mount.source) else { return text };
-    Ok(crate::metrics::text(json!({ "volume": { "label": source } }), Value::Null, Health::Stopped as u8))
+    let status = Status { volume: Volume { label: source, ..Volume::default() }, ..Status::default() };
+    Ok(crate::metrics::text(status, Disks::default(), Health::Stopped as u8))
 }
 
 /// The metrics of the mount on `dir`, whose daemon has replied `status`.
-pub fn metrics(dir: &Path, status: Value) -> Result<String> {
-    let disks = control::ask(dir, "disks")?;
+pub fn metrics(dir: &Path, status: Reply<Status>) -> Result<String> {
+    let disks = control::disks(dir)?;
     let health = judged(&status, &dir.display().to_string()).0 as u8;
-    Ok(crate::metrics::text(status, disks, health))
+    Ok(crate::metrics::text(status.fields, disks, health))
 }
 
 /// The judgement of a reply of the daemon of `dir`.
-pub fn judged(status: &Value, dir: &str) -> (Health, Vec<Problem>) {
-    match Report::deserialize(status) {
-        Ok(report) => verdict::judge(&report, dir),
+pub fn judged(status: &Reply<Status>, dir: &str) -> (Health, Vec<Problem>) {
+    match status.unreadable {
+        None => verdict::judge(status, dir),
         // a state that this version cannot read is not a good one
-        Err(_) => (Health::Degraded, Vec::new()),
+        Some(_) => (Health::Degraded, Vec::new()),
     }
 }
 
 /// All problems in a reply of the daemon of `dir`, but those of connections between hosts.
-pub fn problems(status: &Value, dir: &str) -> Vec<Problem> {
-    verdict::without_links(&Report::deserialize(status).unwrap_or_default(), dir)
+pub fn problems(status: &Status, dir: &str) -> Vec<Problem> {
+    verdict::without_links(status, dir)
 }
 
 /// The reply of the daemon with the judgement. Programs rely on it: keys are only ever added. `format` changes if one must go.
@@ -357,7 +191,7 @@ fn with_verdict(mut status: Value, health: Health, problems: &[Problem]) -> Valu
 }
 
 /// The first line, and two lines for each problem.
-fn heading(r: &Report, health: Health, problems: &[Problem]) -> String {
+fn heading(r: &Status, health: Health, problems: &[Problem]) -> String {
     let hosts = r.members.iter().filter(|m| m.state == "member").count();
     let name = if r.volume.label.is_empty() { &r.volume.lun } else { &r.volume.label };
     let space = r.space.as_ref().map_or(String::new(), |s| format!(", {} of {} free", human(s.free_bytes), human(s.total_bytes)));
@@ -376,7 +210,7 @@ fn heading(r: &Report, health: Health, problems: &[Problem]) -> String {
 }
 
 /// Reads the state from the LUN, without a daemon.
-fn from_lun(target: &str) -> Result<Report> {
+fn from_lun(target: &str) -> Result<Status> {
     let lun = super::open(target, true)?;
     let disk = &*lun.disk;
     let (id, sb) = luna_fsck::superblock::read_superblock(disk)?;
@@ -409,11 +243,11 @@ fn from_lun(target: &str) -> Result<Report> {
     }
     let state = if live.is_empty() { "no host seems to have it mounted".into() } else { format!("mounted by {}", slots::names(live)) };
     let epoch = record.map_or(0, |r| r.index);
-    Ok(Report { volume, state, epoch, members, ..Report::default() })
+    Ok(Status { volume, state, epoch, members, ..Status::default() })
 }
 
 /// The report as text.
-fn table(r: &Report) -> String {
+fn table(r: &Status) -> String {
     let mut t = String::new();
     let mut row = |key: &str, value: String| {
         if !value.is_empty() {
@@ -473,10 +307,10 @@ mod tests {
 
     #[test]
     fn reports_of_older_and_newer_daemons_are_parsed() {
-        let r: Report =
+        let r: Status =
             serde_json::from_str(r#"{"epoch":3,"something_new":1,"members":[{"slot":0,"name":"a"}],"leader":0,"slot":0}"#).expect("reads");
         let t = table(&r);
         assert!(t.contains("coordinator a") && t.contains("  0*  a "), "{t}");
-        assert!(table(&Report::default()).contains("(no label)"));
+        assert!(table(&Status::default()).contains("(no label)"));
     }
 }

@@ -3,8 +3,9 @@
 //! Invariants: a command in `action` can be copied to a shell as it is. `docs/troubleshooting.md` explains each state and each [`Kind`] of
 //! problem (a test compares them).
 
-use super::{Report, SilentLun};
 use crate::size::human;
+use luna_control::status::{Conflict, LostHost, Member, SilentLun, Status};
+use luna_format::attribute::SHARED;
 use luna_node::paste::word;
 use serde::Serialize;
 use std::fmt::{self, Write as _};
@@ -121,7 +122,7 @@ const LINK_DOWN_MS: u64 = 5000;
 const GONE_MS: u64 = 4000;
 
 /// The judgement of a report: the worst state, and all problems, the worst first.
-pub fn judge(r: &Report, target: &str) -> (Health, Vec<Problem>) {
+pub fn judge(r: &Status, target: &str) -> (Health, Vec<Problem>) {
     let mut all = without_links(r, target);
     all.extend(links(r));
     all.sort_by_key(|p| std::cmp::Reverse(p.health));
@@ -129,7 +130,7 @@ pub fn judge(r: &Report, target: &str) -> (Health, Vec<Problem>) {
 }
 
 /// All problems but those of the connections between hosts. `luna doctor` has a check of its own for these.
-pub fn without_links(r: &Report, target: &str) -> Vec<Problem> {
+pub fn without_links(r: &Status, target: &str) -> Vec<Problem> {
     let checks = [
         stopped,
         paused,
@@ -152,7 +153,7 @@ fn problem(kind: Kind, health: Health, why: String, action: String) -> Vec<Probl
     vec![Problem { kind, health, why, action }]
 }
 
-fn name(r: &Report, slot: u16) -> String {
+fn name(r: &Status, slot: u16) -> String {
     r.members.iter().find(|m| m.slot == slot && !m.name.is_empty()).map_or_else(|| format!("the host in slot {slot}"), |m| m.name.clone())
 }
 
@@ -162,7 +163,7 @@ fn is_in(fstab: &str, target: &str) -> bool {
     lines.filter_map(|line| line.split_whitespace().nth(1)).any(|dir| dir.replace("\\040", " ") == target)
 }
 
-fn stopped(r: &Report, target: &str) -> Vec<Problem> {
+fn stopped(r: &Status, target: &str) -> Vec<Problem> {
     if r.reason.is_empty() && r.state != "withdrawn" {
         return Vec::new();
     }
@@ -188,7 +189,7 @@ fn cause(reason: &str) -> &str {
 }
 
 /// The LUN that does not answer: what to call it, and its address.
-fn silent_lun(r: &Report) -> (&str, &str) {
+fn silent_lun(r: &Status) -> (&str, &str) {
     match r.silent_luns.iter().max_by_key(|lun| lun.ms) {
         Some(SilentLun { lun: Some(lun), .. }) if r.volume.luns.len() > 1 => (lun, lun),
         _ => ("the LUN", r.volume.first_lun()),
@@ -199,7 +200,7 @@ fn time(ms: u64) -> String {
     if ms < 120_000 { format!("{} s", ms / 1000) } else { format!("{} min", ms / 60_000) }
 }
 
-fn paused(r: &Report, _: &str) -> Vec<Problem> {
+fn paused(r: &Status, _: &str) -> Vec<Problem> {
     if r.state != "paused" {
         return Vec::new();
     }
@@ -220,7 +221,7 @@ fn paused(r: &Report, _: &str) -> Vec<Problem> {
 }
 
 /// A heartbeat is due every 0.4 s, so most of the lease is always left.
-fn late_heartbeats(r: &Report, _: &str) -> Vec<Problem> {
+fn late_heartbeats(r: &Status, _: &str) -> Vec<Problem> {
     let Some(lease) = r.lease.as_ref().filter(|l| r.state == "member" && l.margin_ms * 10 < l.length_ms as i64 * 3) else {
         return Vec::new();
     };
@@ -230,7 +231,7 @@ fn late_heartbeats(r: &Report, _: &str) -> Vec<Problem> {
 }
 
 /// The storage below a thin LUN is full. The volume itself may have free space.
-fn full(r: &Report, target: &str) -> Vec<Problem> {
+fn full(r: &Status, target: &str) -> Vec<Problem> {
     let Some(address) = r.full_luns.first().map(String::as_str) else { return Vec::new() };
     let lun = if r.volume.luns.len() > 1 { address } else { "the LUN" };
     let mut why = format!("the storage has no space left for {lun}; writes that need new space wait, and continue when there is some");
@@ -252,7 +253,7 @@ fn full(r: &Report, target: &str) -> Vec<Problem> {
     problem(Kind::StorageFull, Health::Degraded, why, format!("{action}{deleting}"))
 }
 
-fn damaged_register(r: &Report, _: &str) -> Vec<Problem> {
+fn damaged_register(r: &Status, _: &str) -> Vec<Problem> {
     let Some(slot) = r.damaged_register else { return Vec::new() };
     let why = format!("a block of slot {slot} on the LUN is damaged, so no host can mount, unmount or be recovered; the others work on");
     problem(
@@ -263,7 +264,7 @@ fn damaged_register(r: &Report, _: &str) -> Vec<Problem> {
     )
 }
 
-fn damage(r: &Report, _: &str) -> Vec<Problem> {
+fn damage(r: &Status, _: &str) -> Vec<Problem> {
     if !r.damage {
         return Vec::new();
     }
@@ -272,13 +273,12 @@ fn damage(r: &Report, _: &str) -> Vec<Problem> {
     problem(Kind::Damage, Health::Degraded, why, action)
 }
 
-fn conflicts(r: &Report, target: &str) -> Vec<Problem> {
-    let one = |c: &super::Conflict| {
+fn conflicts(r: &Status, target: &str) -> Vec<Problem> {
+    let one = |c: &Conflict| {
         let hosts: Vec<String> = c.slots.iter().map(|slot| name(r, *slot)).collect();
         let (file, hosts) = (word(&format!("{}/{}", target.trim_end_matches('/'), c.file)), hosts.join(" and "));
         let why = format!("{hosts} write {file} at the same time, which destroys its data");
-        let action =
-            format!("stop the virtual machine on one of them. If it shares the disk on purpose: setfattr -n user.luna.shared -v 1 {file}");
+        let action = format!("stop the virtual machine on one of them. If it shares the disk on purpose: setfattr -n {SHARED} -v 1 {file}");
         Problem { kind: Kind::TwoWriters, health: Health::Degraded, why, action }
     };
     // a host that is gone writes no more
@@ -286,9 +286,9 @@ fn conflicts(r: &Report, target: &str) -> Vec<Problem> {
     r.conflicts.iter().filter(|c| c.slots.iter().all(is_member)).map(one).collect()
 }
 
-fn failed_hosts(r: &Report, target: &str) -> Vec<Problem> {
+fn failed_hosts(r: &Status, target: &str) -> Vec<Problem> {
     let failed = r.members.iter().filter(|m| m.state == "evicted" || m.state == "fenced");
-    let one = |m: &super::Member| {
+    let one = |m: &Member| {
         let (host, error) = (name(r, m.slot), &m.fence_error);
         let blocked = "Only the files that it was writing are blocked";
         // Advise `confirm-dead` only if the daemon knows that no write of the host runs in the storage: it would replace newer data.
@@ -328,7 +328,7 @@ fn failed_hosts(r: &Report, target: &str) -> Vec<Problem> {
 }
 
 /// State and action for a failed host, if the report was read from the LUN: only hosts that have the volume mounted recover others.
-fn without_daemon(r: &Report) -> Option<(Health, String)> {
+fn without_daemon(r: &Status) -> Option<(Health, String)> {
     let is_mounted = r.members.iter().any(|m| m.state == "member" && !m.silent);
     r.slot.is_none().then(|| match is_mounted {
         true => (Health::Recovering, "wait: the hosts that have the volume mounted recover it".into()),
@@ -337,17 +337,17 @@ fn without_daemon(r: &Report) -> Option<(Health, String)> {
 }
 
 /// Only the LUN shows them: the daemons of other hosts evict such a host.
-fn hosts_that_have_not_left(r: &Report, _: &str) -> Vec<Problem> {
+fn hosts_that_have_not_left(r: &Status, _: &str) -> Vec<Problem> {
     let Some((health, action)) = without_daemon(r) else { return Vec::new() };
-    let one = |m: &super::Member| {
+    let one = |m: &Member| {
         let why = format!("{} did not unmount the volume and writes no heartbeat", name(r, m.slot));
         Problem { kind: Kind::NotLeft, health, why, action: action.clone() }
     };
     r.members.iter().filter(|m| m.silent).map(one).collect()
 }
 
-fn silent_hosts(r: &Report, _: &str) -> Vec<Problem> {
-    let one = |m: &super::Member| {
+fn silent_hosts(r: &Status, _: &str) -> Vec<Problem> {
+    let one = |m: &Member| {
         let (host, seconds) = (name(r, m.slot), m.beat_age_ms.unwrap_or(0) / 1000);
         let why = format!("{host} has not written its heartbeat for {seconds} s; the others recover it if it stays silent");
         Problem { kind: Kind::Silent, health: Health::Recovering, why, action: format!("check {host} and its paths to the LUN") }
@@ -358,19 +358,19 @@ fn silent_hosts(r: &Report, _: &str) -> Vec<Problem> {
 }
 
 /// A host whose connection and heartbeats have both ended has no problem with its network.
-fn is_silent(r: &Report, m: &super::Member) -> bool {
+fn is_silent(r: &Status, m: &Member) -> bool {
     let limit = GONE_MS.max(r.lease.as_ref().map_or(0, |lease| 4 * lease.beat_ms));
     m.silent || m.state == "member" && m.link == "lun" && m.beat_age_ms.is_some_and(|ms| ms > limit)
 }
 
 /// The target has not confirmed the test of the fence that each mount makes.
-fn fencing(r: &Report, _: &str) -> Vec<Problem> {
+fn fencing(r: &Status, _: &str) -> Vec<Problem> {
     let Some(f) = r.rung.as_ref().filter(|f| !f.doubt.is_empty()) else { return Vec::new() };
     let why = format!("if a host failed now, the files that it was writing would stay blocked: {}", f.doubt);
     problem(Kind::FenceInDoubt, Health::Degraded, why, "repair the storage behind the target, if this lasts longer than a minute".into())
 }
 
-fn space(r: &Report, target: &str) -> Vec<Problem> {
+fn space(r: &Status, target: &str) -> Vec<Problem> {
     let Some(s) = r.space.as_ref().filter(|s| (s.free_bytes as f64) < LOW_SPACE * s.total_bytes as f64) else { return Vec::new() };
     let why = format!("only {} of {} are free; guests get errors when the volume is full", human(s.free_bytes), human(s.total_bytes));
     let dir = word(target);
@@ -382,9 +382,9 @@ fn space(r: &Report, target: &str) -> Vec<Problem> {
 }
 
 /// Not a problem of the volume, but an administrator must not miss it.
-fn lost_hosts(r: &Report, target: &str) -> Vec<Problem> {
+fn lost_hosts(r: &Status, target: &str) -> Vec<Problem> {
     let dir = word(target);
-    let one = |h: &super::LostHost| {
+    let one = |h: &LostHost| {
         let time = jiff::Timestamp::from_millisecond(h.at_ms as i64).ok().filter(|_| h.at_ms > 0);
         let at = time.map_or(String::new(), |t| t.to_zoned_datetime(jiff::tz::TimeZone::system()).strftime(" at %H:%M on %F").to_string());
         let why = format!("{} has failed and was recovered{at}; it has not mounted the volume since", h.name);
@@ -397,8 +397,8 @@ fn lost_hosts(r: &Report, target: &str) -> Vec<Problem> {
     r.lost.iter().map(one).collect()
 }
 
-fn links(r: &Report) -> Vec<Problem> {
-    let one = |m: &super::Member| {
+fn links(r: &Status) -> Vec<Problem> {
+    let one = |m: &Member| {
         let (host, addr) = (name(r, m.slot), &m.addr);
         if m.link_loses {
             let why =
@@ -410,7 +410,7 @@ fn links(r: &Report) -> Vec<Problem> {
         let action = format!("if it lasts: see whether {host} runs, check the network, and open the TCP port in its firewall ({addr})");
         Problem { kind: Kind::NoConnection, health: Health::Degraded, why, action }
     };
-    let is_cut = |m: &&super::Member| m.link == "lun" && m.link_down_ms.is_none_or(|ms| ms > LINK_DOWN_MS);
+    let is_cut = |m: &&Member| m.link == "lun" && m.link_down_ms.is_none_or(|ms| ms > LINK_DOWN_MS);
     r.members.iter().filter(|m| is_cut(m) && !is_silent(r, m) && m.state == "member").map(one).collect()
 }
 

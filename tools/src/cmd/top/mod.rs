@@ -7,6 +7,7 @@ mod view;
 
 use crate::{cli::TopArgs, control, mounts};
 use anyhow::{Result, ensure};
+use luna_control::Command;
 use model::{Page, Sample, Screen};
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use std::io::{IsTerminal, stdin, stdout};
@@ -45,8 +46,7 @@ pub fn run(args: &TopArgs) -> Result<()> {
 
 /// Asks the daemon for all that the screen shows.
 fn sample(dir: &Path) -> Result<Sample> {
-    let ask = |what| control::ask(dir, what);
-    Ok(Sample::new(ask("status")?, &ask("disks")?, &ask("contested")?))
+    Ok(Sample::new(control::status(dir)?, control::disks(dir)?, control::ask(dir, &Command::Contested)?.fields))
 }
 
 fn take(samples: &Receiver<Result<Sample>>, screen: &mut Screen) {
@@ -101,12 +101,13 @@ fn handle(key: KeyEvent, s: &mut Screen) -> bool {
 mod tests {
     use super::model::Column;
     use super::*;
+    use luna_control::{Reply, locks::Contested};
     use serde_json::json;
 
     fn screen() -> Screen {
         let disk = |file: &str, per_s: u32| json!({ "file": file, "inode": 1, "slot": 0, "write": { "per_s": per_s }, "read": {} });
         let disks = json!({ "disks": [disk("a.raw", 10), disk("b.raw", 900), disk("c.raw", 20)] });
-        Screen::new("/srv/vms".into(), Sample::new(json!({}), &disks, &json!({})))
+        Screen::new("/srv/vms".into(), Sample::new(Reply::default(), Reply::new(disks).fields, Contested::default()))
     }
 
     fn press(s: &mut Screen, keys: &[KeyCode]) -> bool {

@@ -1,7 +1,11 @@
 //! What `luna top` shows: rates from two replies of the daemon, and sorted tables.
 
 use super::super::status::{Health, Problem, judged};
-use serde_json::Value;
+use luna_control::counters::{Latency, TimeOf};
+use luna_control::disks::{Disks, OpenDisk};
+use luna_control::locks::{Contested, ContestedLock};
+use luna_control::status::Member;
+use luna_control::{Reply, Status};
 use std::cmp::Ordering;
 use std::time::Instant;
 
@@ -80,18 +84,14 @@ impl Column {
 /// The replies of the daemon at one moment.
 pub(super) struct Sample {
     pub(super) at: Instant,
-    pub(super) status: Value,
-    disks: Vec<Value>,
-    locks: Vec<Value>,
-}
-
-fn list(value: &Value) -> Vec<Value> {
-    value.as_array().cloned().unwrap_or_default()
+    pub(super) status: Reply<Status>,
+    disks: Vec<OpenDisk>,
+    locks: Vec<ContestedLock>,
 }
 
 impl Sample {
-    pub(super) fn new(status: Value, disks: &Value, contested: &Value) -> Self {
-        Self { at: Instant::now(), status, disks: list(&disks["disks"]), locks: list(&contested["locks"]) }
+    pub(super) fn new(status: Reply<Status>, disks: Disks, contested: Contested) -> Self {
+        Self { at: Instant::now(), status, disks: disks.disks, locks: contested.locks }
     }
 }
 
@@ -160,25 +160,24 @@ impl Screen {
     }
 
     /// The requests of one kind in `times` of the status.
-    pub(super) fn rate(&self, kind: &str) -> Rate {
+    pub(super) fn rate(&self, kind: TimeOf) -> Rate {
         let Some(before) = &self.before else { return Rate::default() };
         let seconds = (self.now.at - before.at).as_secs_f64().max(0.001);
-        let (new, old) = (&self.now.status["times"][kind], &before.status["times"][kind]);
-        let grown = |key: &str| new[key].as_f64().unwrap_or(0.0) - old[key].as_f64().unwrap_or(0.0);
-        let count = grown("count");
+        let none = Latency::default();
+        let [new, old] = [&self.now, before].map(|sample| sample.status.times.as_ref().and_then(kind).unwrap_or(&none));
+        let count = new.count as f64 - old.count as f64;
         if count <= 0.0 {
             return Rate::default();
         }
-        let (all, earlier) = (list(&new["buckets"]), list(&old["buckets"]));
         let (mut left, mut most_ms) = (count * 0.99, 0.0);
-        for (n, bucket) in (0..).zip(&all) {
-            left -= bucket.as_f64().unwrap_or(0.0) - earlier.get(n as usize).and_then(Value::as_f64).unwrap_or(0.0);
+        for (n, bucket) in (0..).zip(&new.buckets) {
+            left -= *bucket as f64 - old.buckets.get(n as usize).copied().unwrap_or(0) as f64;
             if left <= 0.0 {
                 most_ms = 2_f64.powi(n) / 1000.0;
                 break;
             }
         }
-        Rate { per_s: count / seconds, average_ms: grown("nanos") / count / 1e6, most_ms }
+        Rate { per_s: count / seconds, average_ms: (new.nanos as f64 - old.nanos as f64) / count / 1e6, most_ms }
     }
 
     /// The rows of the page, sorted and filtered.
@@ -186,7 +185,7 @@ impl Screen {
         let mut rows = match self.page {
             Page::Disks => self.now.disks.iter().map(|d| self.disk(d)).collect(),
             Page::Locks => self.now.locks.iter().map(|l| self.lock(l)).collect(),
-            Page::Hosts => list(&self.now.status["members"]).iter().map(|m| self.host(m)).collect::<Vec<_>>(),
+            Page::Hosts => self.now.status.members.iter().map(|m| self.host(m)).collect::<Vec<_>>(),
         };
         let filter = self.filter.to_lowercase();
         rows.retain(|row| filter.is_empty() || row.iter().any(|cell| cell.to_lowercase().contains(&filter)));
@@ -202,53 +201,49 @@ impl Screen {
         rows
     }
 
-    fn host_name(&self, slot: &Value) -> String {
-        let members = self.now.status["members"].as_array();
-        let name = members.into_iter().flatten().find(|m| m["slot"] == *slot).and_then(|m| m["name"].as_str());
-        name.map_or_else(|| format!("slot {slot}"), str::to_owned)
+    fn host_name(&self, slot: u16) -> String {
+        self.now.status.member(slot).map_or_else(|| format!("slot {slot}"), |m| m.name.clone())
     }
 
-    fn disk(&self, d: &Value) -> Vec<String> {
-        let number = |kind: &str, key: &str| d[kind][key].as_f64().unwrap_or(0.0);
-        let (reads, writes) = (number("read", "per_s"), number("write", "per_s"));
-        let latency = |kind: &str| format!("{:.2}", number(kind, "latency_us") / 1000.0);
-        let mib = (number("read", "bytes_per_s") + number("write", "bytes_per_s")) / 1_048_576.0;
+    fn disk(&self, d: &OpenDisk) -> Vec<String> {
+        let (reads, writes) = (d.read.per_s, d.write.per_s);
+        let latency = |us: f64| format!("{:.2}", us / 1000.0);
+        let mib = (d.read.bytes_per_s + d.write.bytes_per_s) / 1_048_576.0;
         vec![
             format!("{:.0}", reads + writes),
             format!("{reads:.0}"),
             format!("{writes:.0}"),
             format!("{mib:.1}"),
-            latency("read"),
-            latency("write"),
-            self.host_name(&d["slot"]),
-            d["file"].as_str().map_or_else(|| format!("inode {}", d["inode"]), str::to_owned),
+            latency(d.read.latency_us),
+            latency(d.write.latency_us),
+            self.host_name(d.slot),
+            d.file.clone().unwrap_or_else(|| format!("inode {}", d.inode)),
         ]
     }
 
-    fn lock(&self, l: &Value) -> Vec<String> {
-        let waits = l["contests"].as_f64().unwrap_or(0.0);
+    fn lock(&self, ContestedLock { lock: l, file }: &ContestedLock) -> Vec<String> {
+        let waits = l.contests as f64;
         let rate = self.before.as_ref().map_or(0.0, |before| {
-            let old = before.locks.iter().find(|o| o["class"] == l["class"] && o["number"] == l["number"]);
+            let old = before.locks.iter().map(|o| &o.lock).find(|o| o.class == l.class && o.number == l.number);
             let seconds = (self.now.at - before.at).as_secs_f64().max(0.001);
-            (waits - old.and_then(|o| o["contests"].as_f64()).unwrap_or(0.0)) / seconds
+            (waits - old.map_or(0.0, |o| o.contests as f64)) / seconds
         });
         vec![
             format!("{:.0}", rate.max(0.0)),
             format!("{waits:.0}"),
-            l["waiters"].to_string(),
-            l["mode"].as_str().unwrap_or("").to_owned(),
-            format!("{} {}", l["class"].as_str().unwrap_or("?"), l["number"]),
-            l["file"].as_str().unwrap_or("").to_owned(),
+            l.waiters.to_string(),
+            l.mode.clone(),
+            format!("{} {}", l.class, l.number),
+            file.clone().unwrap_or_default(),
         ]
     }
 
-    fn host(&self, m: &Value) -> Vec<String> {
-        let own = self.now.disks.iter().filter(|d| d["slot"] == m["slot"]);
-        let iops: f64 = own.map(|d| d["read"]["per_s"].as_f64().unwrap_or(0.0) + d["write"]["per_s"].as_f64().unwrap_or(0.0)).sum();
-        let text = |key: &str| m[key].as_str().unwrap_or("").to_owned();
-        let state = if m["silent"] == true { "silent".to_owned() } else { text("state") };
-        let beat = m["beat_age_ms"].as_u64().map_or_else(|| "-".to_owned(), |ms| ms.to_string());
-        vec![m["slot"].to_string(), text("name"), state, beat, text("link"), format!("{:.0}", iops.abs()), text("addr")]
+    fn host(&self, m: &Member) -> Vec<String> {
+        let own = self.now.disks.iter().filter(|d| d.slot == m.slot);
+        let iops: f64 = own.map(|d| d.read.per_s + d.write.per_s).sum();
+        let state = if m.silent { "silent".to_owned() } else { m.state.clone() };
+        let beat = m.beat_age_ms.map_or_else(|| "-".to_owned(), |ms| ms.to_string());
+        vec![m.slot.to_string(), m.name.clone(), state, beat, m.link.clone(), format!("{:.0}", iops.abs()), m.addr.clone()]
     }
 }
 
@@ -261,13 +256,13 @@ mod tests {
     fn rates_come_from_two_samples() {
         let sample = |count: u64, nanos: u64, buckets: [u64; 4]| {
             let status = json!({ "times": { "read": { "count": count, "nanos": nanos, "buckets": buckets } } });
-            Sample::new(status, &json!({}), &json!({}))
+            Sample::new(Reply::new(status), Disks::default(), Contested::default())
         };
         let mut s = Screen::new(String::new(), sample(100, 1_000_000, [100, 0, 0, 0]));
-        assert_eq!(s.rate("read"), Rate::default(), "one sample has no rate");
+        assert_eq!(s.rate(|t| t.read.as_ref()), Rate::default(), "one sample has no rate");
         let mut second = sample(300, 801_000_000, [101, 0, 0, 199]);
         second.at = s.now.at + std::time::Duration::from_secs(2);
         s.add(second);
-        assert_eq!(s.rate("read"), Rate { per_s: 100.0, average_ms: 4.0, most_ms: 0.008 });
+        assert_eq!(s.rate(|t| t.read.as_ref()), Rate { per_s: 100.0, average_ms: 4.0, most_ms: 0.008 });
     }
 }

@@ -3,21 +3,22 @@
 use super::super::status::Health;
 use super::model::{Column, Page, Screen};
 use crate::size::human;
+use luna_control::counters::TimeOf;
 use ratatui::Frame;
 use ratatui::layout::{Alignment, Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style, Stylize};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Clear, Paragraph, Row, Table, TableState};
 
-/// The latency table: what it says, the key in the status, indented if it is a part of the first two.
-const LATENCY: [(&str, &str); 7] = [
-    ("reads of this host's programs", "read"),
-    ("writes of this host's programs", "write"),
-    ("  waiting for locks", "lock_wait"),
-    ("  waiting for the journal", "journal_wait"),
-    ("LUN: reads", "lun_read"),
-    ("LUN: writes", "lun_write"),
-    ("LUN: flushes, durable writes", "lun_flush"),
+/// The latency table: what it says, the time in the status, indented if it is a part of the first two.
+const LATENCY: [(&str, TimeOf); 7] = [
+    ("reads of this host's programs", |t| t.read.as_ref()),
+    ("writes of this host's programs", |t| t.write.as_ref()),
+    ("  waiting for locks", |t| t.lock_wait.as_ref()),
+    ("  waiting for the journal", |t| t.journal_wait.as_ref()),
+    ("LUN: reads", |t| t.lun_read.as_ref()),
+    ("LUN: writes", |t| t.lun_write.as_ref()),
+    ("LUN: flushes, durable writes", |t| t.lun_flush.as_ref()),
 ];
 
 const HELP: &str = "Tab  Left  Right    next or previous table
@@ -73,9 +74,8 @@ fn heading(s: &Screen, health: Health) -> Line<'static> {
         Health::Stopped => Color::Red,
     };
     let status = &s.now.status;
-    let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
-    let members = status["members"].as_array().map_or(0, Vec::len);
-    let label = Some(text(&status["volume"]["label"])).filter(|l| !l.is_empty()).unwrap_or_else(|| text(&status["volume"]["lun"]));
+    let members = status.members.len();
+    let label = if status.volume.label.is_empty() { &status.volume.lun } else { &status.volume.label };
     let paused = if s.is_paused { "  (paused: Z continues)" } else { "" };
     Line::from(vec![
         Span::styled(format!(" {health} "), Style::new().fg(Color::Black).bg(color).add_modifier(Modifier::BOLD)),
@@ -84,8 +84,8 @@ fn heading(s: &Screen, health: Health) -> Line<'static> {
 }
 
 fn draw_latency(frame: &mut Frame<'_>, s: &Screen, area: Rect) {
-    let rows = LATENCY.iter().map(|(name, key)| {
-        let r = s.rate(key);
+    let rows = LATENCY.iter().map(|(name, kind)| {
+        let r = s.rate(*kind);
         let shown = |n: f64, digits: usize| if r.per_s > 0.0 { format!("{n:>9.digits$}") } else { format!("{:>9}", "-") };
         Row::new([(*name).to_owned(), shown(r.per_s, 0), shown(r.average_ms, 3), shown(r.most_ms, 3)])
     });
@@ -95,17 +95,14 @@ fn draw_latency(frame: &mut Frame<'_>, s: &Screen, area: Rect) {
 }
 
 fn draw_meters(frame: &mut Frame<'_>, s: &Screen, area: Rect) {
-    let number = |a: &str, b: &str| s.now.status[a][b].as_f64().unwrap_or(0.0);
-    let used = number("space", "total_bytes") - number("space", "free_bytes");
+    let status = &s.now.status;
+    let (space, journal) = (status.space.clone().unwrap_or_default(), status.journal.clone().unwrap_or_default());
+    let lease = status.lease.clone().unwrap_or_default();
+    let (total, margin) = (space.total_bytes as f64, lease.margin_ms as f64);
     let meters = [
-        ("space", used, number("space", "total_bytes"), format!("{} free", human(number("space", "free_bytes") as u64))),
-        ("journal", number("journal", "used_blocks"), number("journal", "total_blocks"), String::new()),
-        (
-            "lease",
-            number("lease", "margin_ms"),
-            number("lease", "length_ms"),
-            format!("{:.1} s left", number("lease", "margin_ms") / 1000.0),
-        ),
+        ("space", total - space.free_bytes as f64, total, format!("{} free", human(space.free_bytes))),
+        ("journal", journal.used_blocks as f64, journal.total_blocks as f64, String::new()),
+        ("lease", margin, lease.length_ms as f64, format!("{:.1} s left", margin / 1000.0)),
     ];
     let width = usize::from(area.width).saturating_sub(11).min(40);
     if width < 16 {

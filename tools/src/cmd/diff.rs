@@ -1,10 +1,12 @@
-//! `luna diff` and `luna du`: what the versions of a disk have in common. The daemon compares and counts (`fs/src/mount/sharing.rs`).
+//! `luna diff`: the ranges in which a disk differs from one of its snapshots. The daemon compares (`fs/src/mount/sharing.rs`).
 
-use super::version::{SPACE, is_snapshot_beside, read, snapshot_of, token};
-use crate::away::require_lun_of;
-use crate::cli::{DiffArgs, DuArgs};
-use crate::size::human;
+use super::versions::{
+    attribute::{read, token},
+    names::{is_snapshot_beside, snapshot_of},
+};
+use crate::{away::require_lun_of, cli::DiffArgs};
 use anyhow::{Context, Result, ensure};
+use luna_format::attribute::DIFF;
 use rustix::io::Errno;
 use serde_json::json;
 use std::io::{BufWriter, ErrorKind, Write, stdout};
@@ -18,8 +20,8 @@ struct Range {
     has_data: bool,
 }
 
-/// Runs `luna diff`.
-pub fn diff(args: &DiffArgs) -> Result<()> {
+/// Runs the command.
+pub fn run(args: &DiffArgs) -> Result<()> {
     match print_differences(args) {
         // the reader closed the pipe (`| head`)
         Err(e) if e.downcast_ref::<std::io::Error>().is_some_and(|e| e.kind() == ErrorKind::BrokenPipe) => Ok(()),
@@ -68,7 +70,7 @@ fn for_each_range(old: &Path, new: &Path, size: u64, each: &mut dyn FnMut(Range)
     let token = String::from_utf8(token(old)?)?;
     let (mut from, mut last) = ("0".to_owned(), None::<Range>);
     while from != "end" {
-        let page = read(new, &format!("user.luna.diff:{token}:{from}")).map_err(|e| match e.downcast_ref() {
+        let page = read(new, &format!("{DIFF}{token}:{from}")).map_err(|e| match e.downcast_ref() {
             Some(&Errno::INVAL) => {
                 anyhow::anyhow!("{} is not a snapshot of {}, or of a disk that it was cloned from", old.display(), new.display())
             }
@@ -94,27 +96,4 @@ fn for_each_range(old: &Path, new: &Path, size: u64, each: &mut dyn FnMut(Range)
         }
     }
     last.map_or(Ok(()), each)
-}
-
-/// Runs `luna du`.
-pub fn du(args: &DuArgs) -> Result<()> {
-    let _lun = args.files.first().map(|file| require_lun_of(file, None)).transpose()?;
-    let mut rows = Vec::new();
-    for file in &args.files {
-        let size = file.metadata().with_context(|| format!("cannot read {}", file.display()))?.len();
-        let text = String::from_utf8(read(file, SPACE)?)?;
-        let numbers: Vec<u64> = text.split(' ').map(str::parse).collect::<Result<_, _>>().unwrap_or_default();
-        ensure!(numbers.len() == 2, "cannot parse the reply of the luna daemon: {text}");
-        rows.push((file.display().to_string(), size, numbers[0], numbers[1]));
-    }
-    if args.json {
-        let row = |(file, size, exclusive, shared)| json!({ "file": file, "size": size, "exclusive": exclusive, "shared": shared });
-        println!("{}", rows.into_iter().map(row).collect::<serde_json::Value>());
-        return Ok(());
-    }
-    println!("{:>11} {:>11} {:>11}  FILE", "SIZE", "EXCLUSIVE", "SHARED");
-    for (file, size, exclusive, shared) in rows {
-        println!("{:>11} {:>11} {:>11}  {file}", human(size), human(exclusive), human(shared));
-    }
-    Ok(())
 }

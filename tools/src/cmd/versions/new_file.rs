@@ -3,13 +3,14 @@
 //! It has a hidden name until it is complete: after a crash, no empty file looks like a snapshot. A snapshot under a hidden name would keep all
 //! that its disk overwrites, so each command removes those that others have left in the same directory.
 
-use super::{MAKE, Source, dir_of, explain};
+use super::{attribute::explain, names::dir_of, source::Source};
 use crate::unfinished::{Unfinished, take_left};
 use anyhow::{Context, Result, bail};
+use luna_format::attribute::MAKE;
 use rustix::fs::XattrFlags;
 use std::{
     collections::BTreeSet,
-    fs::Permissions,
+    fs::{File, Permissions},
     os::unix::fs::{MetadataExt, PermissionsExt},
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
@@ -25,7 +26,7 @@ const EARLIER: Duration = Duration::from_secs(3600);
 const ATTEMPTS: u32 = 100;
 
 /// The file. Dropping it removes it, unless it was kept.
-pub(super) struct NewFile<'a> {
+pub struct NewFile<'a> {
     what: &'static str,
     source: &'a Path,
     target: PathBuf,
@@ -33,7 +34,7 @@ pub(super) struct NewFile<'a> {
 }
 
 impl<'a> NewFile<'a> {
-    pub(super) fn create(what: &'static str, source: &Source<'a>, target: PathBuf) -> Result<Self> {
+    pub fn create(what: &'static str, source: &Source<'a>, target: PathBuf) -> Result<Self> {
         let (mount, source) = (source.require_mount_of(dir_of(&target)), source.path);
         let context = format!("cannot make the {what} {} of {}", target.display(), source.display());
         mount.context(context.clone())?;
@@ -50,11 +51,11 @@ impl<'a> NewFile<'a> {
         bail!("{context}: other commands remove its file; try again")
     }
 
-    pub(super) fn target(&self) -> &Path {
+    pub fn target(&self) -> &Path {
         &self.target
     }
 
-    pub(super) fn device(&self) -> Result<u64> {
+    pub fn device(&self) -> Result<u64> {
         Ok(self.file.file.metadata().with_context(|| self.context())?.dev())
     }
 
@@ -62,15 +63,15 @@ impl<'a> NewFile<'a> {
         format!("cannot make the {} {} of {}", self.what, self.target.display(), self.source.display())
     }
 
-    /// `used`: the files that must not be attached. The content is durable after [`super::make_durable`].
-    pub(super) fn fill(&self, command: &str, token: &[u8], more: &str, used: &[PathBuf]) -> Result<()> {
+    /// `used`: the files that must not be attached. The content is durable after [`make_durable`].
+    pub fn fill(&self, command: &str, token: &[u8], more: &str, used: &[PathBuf]) -> Result<()> {
         let value = [command.as_bytes(), b" ", token, more.as_bytes(), b" later"].concat();
         let done = rustix::fs::fsetxattr(&self.file.file, MAKE, &value, XattrFlags::empty());
         done.map_err(|e| explain(e, &self.target, self.source, used)).with_context(|| self.context())
     }
 
     /// Gives the new file the owner and the permissions of the source.
-    pub(super) fn give_rights(&self, source: &Source<'_>) -> Result<()> {
+    pub fn give_rights(&self, source: &Source<'_>) -> Result<()> {
         let (owner, group, mode) = source.rights().with_context(|| self.context())?;
         let own = self.file.file.metadata().with_context(|| self.context())?;
         if (owner, group) != (own.uid(), own.gid()) {
@@ -81,14 +82,20 @@ impl<'a> NewFile<'a> {
     }
 
     /// Gives the complete file its name.
-    pub(super) fn publish(&mut self) -> Result<()> {
+    pub fn publish(&mut self) -> Result<()> {
         self.file.rename(&self.target).with_context(|| self.context())
     }
 
     /// The files stay from now on: all of them, or none if a signal has arrived.
-    pub(super) fn keep(files: impl IntoIterator<Item = Self>) {
+    pub fn keep(files: impl IntoIterator<Item = Self>) {
         Unfinished::keep(files.into_iter().map(|new| new.file).collect());
     }
+}
+
+/// Makes this file, and all that the host has changed before, durable with its name.
+pub fn make_durable(file: &Path) -> Result<()> {
+    let synced = File::open(dir_of(file)).and_then(|dir| dir.sync_all());
+    synced.with_context(|| format!("{} may be lost in a power failure", file.display()))
 }
 
 /// Whether this is the hidden name of a new file, and the file is locked while its command runs.
@@ -97,7 +104,7 @@ pub fn is_locked_new_file(name: &str) -> bool {
 }
 
 /// Removes the files that commands have left in these directories. What cannot be removed stays: it may belong to another user.
-pub(super) fn remove_left<'a>(dirs: impl Iterator<Item = &'a Path>) {
+pub fn remove_left<'a>(dirs: impl Iterator<Item = &'a Path>) {
     for dir in dirs.collect::<BTreeSet<_>>() {
         for entry in dir.read_dir().into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();

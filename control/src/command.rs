@@ -1,0 +1,288 @@
+//! The commands of the control socket. `Display` gives the line that a client sends, and `FromStr` reads it in the daemon.
+
+use std::fmt;
+use std::str::FromStr;
+
+/// Longest freeze. Guests report I/O errors if a write takes one or two minutes.
+const MAX_FREEZE_MS: u64 = 30_000;
+
+/// Follows the slot in `confirm-dead`.
+const ACCEPT_DATA_LOSS: &str = " accept-data-loss";
+
+/// Begins the error for a command that the daemon does not know.
+pub const UNKNOWN: &str = "unknown command";
+
+/// The error for `detach` with a file that is not attached.
+pub const NOT_ATTACHED: &str = "this file is not attached on this host";
+
+const KNOWN: &str = "status, locks, contested, disks, manager, grow, await-leave, confirm-dead SLOT, freeze MS, set KEY VALUE, label NAME, \
+forget HOST, trim GROUP SEGMENT, attach INODE PATH, detach INODE, volume COMMAND";
+
+/// A request to the daemon. Instead of the reply that is named here, each can get a [`Failure`](crate::reply::Failure).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Command {
+    /// Reply: [`Status`](crate::Status).
+    Status,
+    /// The locks that this host holds or waits for. Reply: [`Locks`](crate::locks::Locks).
+    Locks,
+    /// The locks with the most waits. Reply: [`Contested`](crate::locks::Contested).
+    Contested,
+    /// The open disks of all hosts. Reply: [`Disks`](crate::disks::Disks).
+    Disks,
+    /// The state of the lock manager. Reply: [`Manager`](crate::locks::Manager).
+    Manager,
+    /// Grows the volume to the size of its LUN. Reply: [`Grown`](crate::reply::Grown).
+    Grow,
+    /// Replies: [`Leaving`](crate::reply::Leaving), one at once and one after the unmount.
+    AwaitLeave,
+    /// The operator confirms that a failed host is off. Reply: [`Confirmed`](crate::reply::Confirmed).
+    ConfirmDead {
+        /// Its slot, as the client has written it.
+        slot: String,
+        /// Also while a request of the host may run in the storage.
+        accepts_data_loss: bool,
+    },
+    /// Stops changes of metadata on all hosts, until the client sends a byte or disconnects. Replies: [`Frozen`](crate::reply::Frozen) at the
+    /// start, [`Thawed`](crate::reply::Thawed) at the end.
+    Freeze {
+        /// Time limit.
+        ms: u64,
+    },
+    /// Changes a setting of the volume. Reply: [`Settings`](crate::status::Settings).
+    Set {
+        /// Name of the setting.
+        key: String,
+        /// Times are in milliseconds.
+        value: u32,
+    },
+    /// Changes the label of the volume; an empty one removes it. Reply: [`Labeled`](crate::reply::Labeled).
+    Label(String),
+    /// Ends the note about the failed host with this name. Reply: [`Forgotten`](crate::reply::Forgotten).
+    Forget(String),
+    /// Gives the space of free blocks back to the LUN, for a part of the volume. Reply: [`Trimmed`](crate::reply::Trimmed).
+    Trim {
+        /// The allocation group in which this part begins.
+        group: u64,
+        /// The segment in this group.
+        segment: u64,
+    },
+    /// Makes a block device of a file. Reply: [`Attachment`](crate::disks::Attachment).
+    Attach {
+        /// Inode number of the file.
+        ino: u64,
+        /// Its path below the mount point.
+        path: String,
+    },
+    /// Removes the block device of the file with this inode number. Reply: [`Detached`](crate::disks::Detached).
+    Detach(u64),
+    /// Removes all block devices, or none if a program has one of them open. Reply: [`Detached`](crate::disks::Detached).
+    DetachAll,
+    /// Shows or changes the LUNs of the volume.
+    Volume(LunCommand),
+}
+
+/// What follows `volume`. Its words are separated by tabs. A LUN of the volume is given as `id=ID`, by its number, or by its address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LunCommand {
+    /// Reply: [`Luns`](crate::volume::Luns).
+    Status,
+    /// Finds a LUN of the volume. Reply: [`Lun`](crate::volume::Lun).
+    Find(String),
+    /// Reply: [`Luns`](crate::volume::Luns).
+    Add {
+        /// Addresses of the new LUNs.
+        luns: Vec<String>,
+        /// Files use them in turns.
+        stripe: bool,
+        /// Destroy other data on them.
+        force: bool,
+    },
+    /// Reply: [`Luns`](crate::volume::Luns).
+    Replace {
+        /// A LUN of the volume.
+        old: String,
+        /// Address of the new LUN.
+        new: String,
+        /// Destroy other data on it.
+        force: bool,
+    },
+    /// Reply: [`Removal`](crate::volume::Removal).
+    Remove {
+        /// A LUN of the volume.
+        lun: String,
+        /// Only say whether it can be removed.
+        dry_run: bool,
+    },
+}
+
+impl fmt::Display for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Status => f.write_str("status"),
+            Self::Locks => f.write_str("locks"),
+            Self::Contested => f.write_str("contested"),
+            Self::Disks => f.write_str("disks"),
+            Self::Manager => f.write_str("manager"),
+            Self::Grow => f.write_str("grow"),
+            Self::AwaitLeave => f.write_str("await-leave"),
+            Self::ConfirmDead { slot, accepts_data_loss } => {
+                write!(f, "confirm-dead {slot}{}", if *accepts_data_loss { ACCEPT_DATA_LOSS } else { "" })
+            }
+            Self::Freeze { ms } => write!(f, "freeze {ms}"),
+            Self::Set { key, value } => write!(f, "set {key} {value}"),
+            Self::Label(label) => write!(f, "label {label}"),
+            Self::Forget(host) => write!(f, "forget {host}"),
+            Self::Trim { group, segment } => write!(f, "trim {group} {segment}"),
+            Self::Attach { ino, path } => write!(f, "attach {ino} {path}"),
+            Self::Detach(ino) => write!(f, "detach {ino}"),
+            Self::DetachAll => f.write_str("detach all"),
+            Self::Volume(command) => write!(f, "volume {command}"),
+        }
+    }
+}
+
+impl FromStr for Command {
+    /// The error of the reply.
+    type Err = String;
+
+    fn from_str(line: &str) -> Result<Self, String> {
+        Ok(match line.split_once(' ').map_or((line, None), |(name, words)| (name, Some(words))) {
+            ("status", None) => Self::Status,
+            ("locks", None) => Self::Locks,
+            ("contested", None) => Self::Contested,
+            ("disks", None) => Self::Disks,
+            ("manager", None) => Self::Manager,
+            ("grow", None) => Self::Grow,
+            ("await-leave", None) => Self::AwaitLeave,
+            ("confirm-dead", Some(words)) => {
+                let (slot, accepts_data_loss) = words.strip_suffix(ACCEPT_DATA_LOSS).map_or((words, false), |slot| (slot, true));
+                Self::ConfirmDead { slot: slot.into(), accepts_data_loss }
+            }
+            ("freeze", Some(ms)) => {
+                let limit = ms.trim().parse().ok().filter(|ms| (1..=MAX_FREEZE_MS).contains(ms));
+                Self::Freeze { ms: limit.ok_or_else(|| format!("a freeze lasts 1 to {MAX_FREEZE_MS} ms, not '{ms}'"))? }
+            }
+            ("set", Some(words)) => words
+                .split_once(' ')
+                .and_then(|(key, value)| Some(Self::Set { key: key.into(), value: value.trim().parse().ok()? }))
+                .ok_or_else(|| format!("invalid setting '{words}'"))?,
+            ("label", label) => Self::Label(label.unwrap_or_default().into()),
+            ("forget", Some(host)) => Self::Forget(host.into()),
+            ("trim", Some(place)) => {
+                let numbers: Vec<u64> = place.split(' ').filter_map(|word| word.parse().ok()).collect();
+                let [group, segment] = numbers[..] else { return Err(format!("'{place}' is not GROUP SEGMENT")) };
+                Self::Trim { group, segment }
+            }
+            ("attach", Some(words)) => words
+                .split_once(' ')
+                .and_then(|(ino, path)| Some(Self::Attach { ino: ino.parse().ok()?, path: path.into() }))
+                .ok_or("attach needs an inode number and a path")?,
+            ("detach", Some("all")) => Self::DetachAll,
+            ("detach", Some(ino)) => Self::Detach(ino.parse().map_err(|_| NOT_ATTACHED)?),
+            ("volume", Some(words)) => Self::Volume(words.parse()?),
+            _ => return Err(format!("{UNKNOWN} '{line}'; the commands are {KNOWN}")),
+        })
+    }
+}
+
+impl fmt::Display for LunCommand {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let flag = |is_set: bool, name| if is_set { name } else { "-" };
+        match self {
+            Self::Status => f.write_str("status"),
+            Self::Find(lun) => write!(f, "find\t{lun}"),
+            Self::Add { luns, stripe, force } => {
+                write!(f, "add\t{}{}\t{}", if *stripe { "stripe," } else { "" }, flag(*force, "force"), luns.join("\t"))
+            }
+            Self::Replace { old, new, force } => write!(f, "replace\t{}\t{old}\t{new}", flag(*force, "force")),
+            Self::Remove { lun, dry_run } => write!(f, "remove\t{}\t{lun}", flag(*dry_run, "dry-run")),
+        }
+    }
+}
+
+impl FromStr for LunCommand {
+    /// The error of the reply.
+    type Err = String;
+
+    fn from_str(words: &str) -> Result<Self, String> {
+        let words: Vec<&str> = words.split('\t').collect();
+        Ok(match words[..] {
+            ["status"] => Self::Status,
+            ["find", lun] => Self::Find(lun.into()),
+            ["add", flags, ref luns @ ..] if !luns.is_empty() => Self::Add {
+                luns: luns.iter().map(|lun| (*lun).into()).collect(),
+                stripe: flags.contains("stripe"),
+                force: flags.contains("force"),
+            },
+            ["replace", flags, old, new] => Self::Replace { old: old.into(), new: new.into(), force: flags.contains("force") },
+            ["remove", flags, lun] => Self::Remove { lun: lun.into(), dry_run: flags.contains("dry-run") },
+            _ => return Err("the commands are: status; find LUN; add FLAGS LUN...; replace FLAGS OLD NEW; remove FLAGS LUN".into()),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Commands and daemons of other releases use these lines.
+    #[test]
+    fn each_command_has_its_line() {
+        let add = |stripe, force| Command::Volume(LunCommand::Add { luns: vec!["/dev/a b".into(), "nbd://c".into()], stripe, force });
+        let replace = |force| Command::Volume(LunCommand::Replace { old: "id=0a".into(), new: "/dev/b".into(), force });
+        let remove = |dry_run| Command::Volume(LunCommand::Remove { lun: "1".into(), dry_run });
+        for (command, line) in [
+            (Command::Status, "status"),
+            (Command::Locks, "locks"),
+            (Command::Contested, "contested"),
+            (Command::Disks, "disks"),
+            (Command::Manager, "manager"),
+            (Command::Grow, "grow"),
+            (Command::AwaitLeave, "await-leave"),
+            (Command::ConfirmDead { slot: "3".into(), accepts_data_loss: false }, "confirm-dead 3"),
+            (Command::ConfirmDead { slot: "3".into(), accepts_data_loss: true }, "confirm-dead 3 accept-data-loss"),
+            (Command::Freeze { ms: 30_000 }, "freeze 30000"),
+            (Command::Set { key: "lease".into(), value: 12_000 }, "set lease 12000"),
+            (Command::Label("my vms".into()), "label my vms"),
+            (Command::Label(String::new()), "label "),
+            (Command::Forget("kvm2".into()), "forget kvm2"),
+            (Command::Trim { group: 4, segment: 9 }, "trim 4 9"),
+            (Command::Attach { ino: 7, path: "vms/a b.raw".into() }, "attach 7 vms/a b.raw"),
+            (Command::Detach(7), "detach 7"),
+            (Command::DetachAll, "detach all"),
+            (Command::Volume(LunCommand::Status), "volume status"),
+            (Command::Volume(LunCommand::Find("/dev/a".into())), "volume find\t/dev/a"),
+            (add(false, false), "volume add\t-\t/dev/a b\tnbd://c"),
+            (add(false, true), "volume add\tforce\t/dev/a b\tnbd://c"),
+            (add(true, false), "volume add\tstripe,-\t/dev/a b\tnbd://c"),
+            (add(true, true), "volume add\tstripe,force\t/dev/a b\tnbd://c"),
+            (replace(false), "volume replace\t-\tid=0a\t/dev/b"),
+            (replace(true), "volume replace\tforce\tid=0a\t/dev/b"),
+            (remove(false), "volume remove\t-\t1"),
+            (remove(true), "volume remove\tdry-run\t1"),
+        ] {
+            assert_eq!(command.to_string(), line);
+            // the daemon trims the line
+            assert_eq!(line.trim().parse(), Ok(command));
+        }
+    }
+
+    #[test]
+    fn a_wrong_line_gets_an_error_that_says_why() {
+        for (line, error) in [
+            ("", "unknown command ''; the commands are status, "),
+            ("status now", "unknown command 'status now'"),
+            ("freeze", "unknown command 'freeze'"),
+            ("freeze 0", "a freeze lasts 1 to 30000 ms, not '0'"),
+            ("freeze 30001", "a freeze lasts 1 to 30000 ms, not '30001'"),
+            ("set lease x", "invalid setting 'lease x'"),
+            ("trim 4", "'4' is not GROUP SEGMENT"),
+            ("attach a.raw", "attach needs an inode number and a path"),
+            ("detach a.raw", NOT_ATTACHED),
+            ("volume add\t-", "the commands are: status; "),
+        ] {
+            let found = line.parse::<Command>().expect_err(line);
+            assert!(found.starts_with(error), "{line}: {found}");
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! The counters and times in the reply to `status`. All count from the start of the mount.
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+/// The counters of one host.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Counters {
+    /// Blocks in the metadata cache.
+    pub meta_blocks: usize,
+    /// Those of them that are not written back yet.
+    pub meta_dirty: usize,
+    /// Operations on metadata.
+    pub runs: u64,
+    /// How often one of them began again.
+    pub restarts: u64,
+    /// Requests for locks.
+    pub lock_requests: u64,
+    /// Locks that were granted.
+    pub lock_grants: u64,
+    /// Requests of other hosts to give a lock up.
+    pub lock_basts: u64,
+    /// Downgrades of locks.
+    pub lock_come_downs: u64,
+    /// Waits for a lock.
+    pub lock_waits: u64,
+    /// Epoch of the lock manager.
+    pub lock_epoch: u64,
+    /// The lock manager grants locks.
+    pub lock_open: bool,
+    /// Time since its view of the members began.
+    pub lock_view_ms: u64,
+    /// Messages to other hosts.
+    pub messages_sent: u64,
+    /// Messages received over TCP.
+    pub messages_received: u64,
+    /// Messages received through the LUN.
+    pub messages_mailed: u64,
+    /// Connections refused during the handshake, or closed because of invalid data.
+    pub links_refused: u64,
+    /// The same, for each reason.
+    pub links_refused_by: BTreeMap<String, u64>,
+    /// Messages that could not be read.
+    pub garbage: u64,
+    /// These keys are there when the host serves files.
+    #[serde(flatten)]
+    pub files: Option<FileCounters>,
+    /// A [`LinkLine`] as `link_SLOT` for each other host; and the counters that only other releases have.
+    #[serde(flatten)]
+    pub others: BTreeMap<String, Value>,
+}
+
+/// The counters of file data.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub struct FileCounters {
+    /// Reads and writes that the calling thread submitted to the LUN directly.
+    pub io_fast: u64,
+    /// Transfers that needed metadata or several requests, or waited for the I/O lock.
+    pub io_slow: u64,
+    /// Writes that were buffered, because they extend a file.
+    #[serde(default)]
+    pub io_buffered: u64,
+    /// Transfers that waited for a lock.
+    pub io_parked: u64,
+    /// How often the cached pages of a file were invalidated.
+    pub revokes: u64,
+    /// How often a blocked reader of FUSE requests was replaced.
+    pub lane_takeovers: u64,
+    /// How often a thread that reads FUSE requests had to wait. It should be 0.
+    pub lane_waits: u64,
+}
+
+/// Counters of one link, for `luna status --json`.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct LinkLine {
+    /// Slot of the peer.
+    pub slot: u16,
+    /// Incarnation of the peer.
+    pub incarnation: u64,
+    /// Number of TCP connections.
+    pub connections: usize,
+    /// Messages sent.
+    pub sent: u64,
+    /// Sent messages that are not acknowledged yet.
+    pub unacked: usize,
+    /// Messages received.
+    pub received: u64,
+    /// Received messages that were known already.
+    pub duplicates: u64,
+    /// Received messages that were dropped because an earlier one was missing.
+    pub gaps: u64,
+}
+
+/// How long requests took. `None`: the daemon does not measure it, or not yet.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Times {
+    /// Reads of programs, from the request to the reply.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub read: Option<Latency>,
+    /// Writes of programs, from the request to the reply.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub write: Option<Latency>,
+    /// Waits for locks that this host did not have.
+    pub lock_wait: Option<Latency>,
+    /// Waits until a change was durable in the journal.
+    pub journal_wait: Option<Latency>,
+    /// Reads of the LUN.
+    pub lun_read: Option<Latency>,
+    /// Writes to the LUN that need not be durable at once.
+    pub lun_write: Option<Latency>,
+    /// Flushes and durable writes of the LUN.
+    pub lun_flush: Option<Latency>,
+}
+
+/// Selects one kind of request, for tables of all kinds.
+pub type TimeOf = fn(&Times) -> Option<&Latency>;
+
+/// The times of one kind of request.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Latency {
+    /// Number of requests.
+    pub count: u64,
+    /// Sum of their times.
+    pub nanos: u64,
+    /// Bucket n counts those of up to 2^n microseconds that are in no bucket before it.
+    pub buckets: Vec<u64>,
+}

@@ -1,0 +1,82 @@
+//! The replies to `disks`, `attach` and `detach`.
+
+use serde::{Deserialize, Serialize};
+
+/// The reply to `disks`.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Disks {
+    /// The open disks of all hosts.
+    pub disks: Vec<OpenDisk>,
+}
+
+/// One file on one host.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct OpenDisk {
+    /// Its inode number.
+    pub inode: u64,
+    /// Path below the mount point, if the host knows it.
+    pub file: Option<String>,
+    /// The host.
+    pub slot: u16,
+    /// Handles for writing on this host.
+    pub writers: u32,
+    /// Time of the first write, in milliseconds since 1970; 0 if there was none.
+    pub writing_since_ms: u64,
+    /// In bytes. `None`: the daemon is older.
+    pub size: Option<u64>,
+    /// Bytes that it uses. `None`: the daemon is older.
+    pub allocated: Option<u64>,
+    /// Its reads.
+    pub read: Traffic,
+    /// Its writes.
+    pub write: Traffic,
+}
+
+/// The reads or the writes of a disk on one host. The rates are those of the last seconds.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Traffic {
+    /// Requests per second.
+    pub per_s: f64,
+    /// Bytes per second.
+    pub bytes_per_s: f64,
+    /// Average time of a request.
+    pub latency_us: f64,
+    /// Requests since the disk was opened.
+    pub count: u64,
+    /// Bytes since then.
+    pub bytes: u64,
+}
+
+/// The reply to `attach`.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(untagged)]
+pub enum Attachment {
+    /// The file is attached.
+    Done {
+        /// Path of the block device.
+        device: String,
+        /// Its size.
+        #[serde(default)]
+        bytes: u64,
+        /// Why it is slow.
+        warning: Option<String>,
+    },
+    /// Blocks must be prepared first, and a part of this work is done. The client repeats the command.
+    Preparing {
+        /// How far it is.
+        prepared_bytes: u64,
+        /// Size of the file.
+        bytes: u64,
+    },
+}
+
+/// The reply to `detach`.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Detached {
+    /// Number of block devices that were removed.
+    pub detached: u64,
+}

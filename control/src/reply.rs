@@ -1,0 +1,120 @@
+//! How the daemon writes a reply, and the replies that are too small for a module.
+
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+/// The line that the daemon sends for the result of a command. Its keys are in alphabetical order.
+pub fn line<T: Serialize>(result: Result<T, String>) -> String {
+    format!("{}\n", result.map_or_else(|error| json!(Failure { error }), |reply| json!(reply)))
+}
+
+/// The reply to a command that has failed.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub struct Failure {
+    /// What has failed, and what to do.
+    pub error: String,
+}
+
+/// The reply to `grow`.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Grown {
+    /// Size of the volume before the command.
+    pub before_bytes: u64,
+    /// Its size now.
+    pub bytes: u64,
+}
+
+/// The reply to `confirm-dead`: this host counts as fenced.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Confirmed {
+    /// Its slot.
+    pub slot: u16,
+    /// Its incarnation.
+    pub incarnation: u64,
+}
+
+/// The first reply to `freeze`.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Frozen {
+    /// No host changes metadata from now on.
+    pub frozen: bool,
+}
+
+/// The second reply to `freeze`.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub struct Thawed {
+    /// How long the freeze has lasted.
+    #[serde(default)]
+    pub frozen_ms: u64,
+    /// The time limit has ended it, not the client.
+    pub expired: bool,
+}
+
+/// The reply to `label`.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Labeled {
+    /// The new label.
+    pub label: String,
+}
+
+/// The reply to `forget`.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Forgotten {
+    /// Name of the host.
+    pub forgotten: String,
+}
+
+/// The reply to `trim`.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Trimmed {
+    /// Free space of which the LUN was told.
+    pub bytes: u64,
+    /// Group and segment for the next request. `None`: this was the last part.
+    pub next: Option<(u64, u64)>,
+    /// Allocation groups of the volume.
+    pub groups: u64,
+}
+
+/// The replies to `await-leave`.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(untagged)]
+pub enum Leaving {
+    /// The first one: the daemon will send the second.
+    Waits {
+        /// Always true.
+        waits: bool,
+        /// This host already uses the volume no more.
+        #[serde(default)]
+        stopped: bool,
+    },
+    /// The second one, after the unmount.
+    Ended {
+        /// This host has left the cluster.
+        left: bool,
+        /// Why it could not.
+        why: Option<String>,
+        /// Data of programs that it could not write.
+        #[serde(default)]
+        lost_bytes: u64,
+    },
+    /// An older daemon does not know the command.
+    Unknown(Failure),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reply_is_one_line_with_sorted_keys() {
+        assert_eq!(line(Ok(Trimmed { bytes: 1, next: Some((2, 3)), groups: 4 })), "{\"bytes\":1,\"groups\":4,\"next\":[2,3]}\n");
+        assert_eq!(line(Ok(Trimmed::default())), "{\"bytes\":0,\"groups\":0,\"next\":null}\n");
+        assert_eq!(line::<Trimmed>(Err("a\nb".into())), "{\"error\":\"a\\nb\"}\n");
+    }
+}

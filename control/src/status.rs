@@ -1,0 +1,363 @@
+//! The reply to `status`: the state of a host and the cluster.
+
+use crate::counters::{Counters, Times};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+/// The settings of the volume by name; also the reply to `set`. 0 is the default.
+pub type Settings = BTreeMap<String, Option<u64>>;
+
+/// State of a host and the cluster. Write it with [`Self::json_of_daemon`] or [`Self::json_without_daemon`].
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Status {
+    /// The volume.
+    pub volume: Volume,
+    /// Slot of the host that replied; `None` if the LUN was read.
+    pub slot: Option<u16>,
+    /// `member`, `paused` or `withdrawn`.
+    pub state: String,
+    /// Of the program that serves the mount. Empty if it is older.
+    pub version: String,
+    /// Why the host has withdrawn; else empty.
+    pub reason: String,
+    /// The host found damaged metadata.
+    pub damage: bool,
+    /// Index of the newest membership record.
+    pub epoch: u64,
+    /// Slot of the coordinator.
+    pub leader: Option<u16>,
+    /// All members, then the failed hosts.
+    pub members: Vec<Member>,
+    /// The lease of this host.
+    pub lease: Option<Lease>,
+    /// The times that apply now.
+    pub timing: Timing,
+    /// As `luna tune` has set them.
+    pub settings: Settings,
+    /// How this host would fence a failed host.
+    pub rung: Option<Fencing>,
+    /// `None` until the file system has started, like `journal`, `locks`, `counters` and `times`.
+    pub space: Option<Space>,
+    /// The journal of this host.
+    pub journal: Option<Journal>,
+    /// The locks of this host.
+    pub locks: Option<LockCounts>,
+    /// The disks that are attached on this host.
+    pub disks: Vec<AttachedDisk>,
+    /// The disks that several hosts write now.
+    pub conflicts: Vec<Conflict>,
+    /// The hosts that have failed and not returned.
+    pub lost: Vec<LostHost>,
+    /// The LUNs that do not answer this host.
+    pub silent_luns: Vec<SilentLun>,
+    /// The LUNs without space for a write of some host.
+    pub full_luns: Vec<String>,
+    /// The membership records say that the storage below a LUN is full.
+    pub storage_full: bool,
+    /// Data that programs of this host have written, and that is not on the LUN yet.
+    pub unwritten_bytes: u64,
+    /// Whether the space of deleted files goes back to the LUN. `None`: the daemon is older.
+    pub discard: Option<bool>,
+    /// The slot whose damaged Paxos register prevents all decisions about members.
+    pub damaged_register: Option<u16>,
+    /// The counters of this host.
+    pub counters: Option<Counters>,
+    /// How long its requests took.
+    pub times: Option<Times>,
+}
+
+impl Status {
+    /// The reply of a daemon. It leaves out the keys that do not apply.
+    pub fn json_of_daemon(&self) -> Value {
+        let mut json = json!(self);
+        if self.reason.is_empty() {
+            remove(&mut json, &["reason"]);
+        }
+        if self.space.is_none() {
+            remove(&mut json, &["damage", "space", "journal", "locks", "counters", "times"]);
+            remove(&mut json["volume"], &["more_bytes"]);
+        }
+        for (n, member) in self.members.iter().enumerate() {
+            let keys: &[&str] = match member.state.as_str() {
+                "member" => &["fence", "fence_error"],
+                _ => &["silent", "addr", "beat_age_ms", "level", "version", "link_down_ms", "link_loses", "data_waits"],
+            };
+            remove(&mut json["members"][n], keys);
+        }
+        json
+    }
+
+    /// What `luna status --json` prints if it has read the LUN, or the daemon does not reply.
+    pub fn json_without_daemon(&self) -> Value {
+        let mut json = json!(self);
+        remove(&mut json, &["timing", "settings", "storage_full", "unwritten_bytes", "times"]);
+        (0..self.members.len()).for_each(|n| remove(&mut json["members"][n], &["level"]));
+        json["counters"] = json!({});
+        json
+    }
+
+    /// The member or failed host in this slot.
+    pub fn member(&self, slot: u16) -> Option<&Member> {
+        self.members.iter().find(|member| member.slot == slot)
+    }
+
+    /// The value of a setting; 0 if the daemon does not know it.
+    pub fn setting(&self, key: &str) -> u64 {
+        self.settings.get(key).copied().flatten().unwrap_or(0)
+    }
+}
+
+fn remove(object: &mut Value, keys: &[&str]) {
+    if let Some(all) = object.as_object_mut() {
+        all.retain(|key, _| !keys.contains(&key.as_str()));
+    }
+}
+
+/// What the volume is called, and where it lies.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Volume {
+    /// Its identity.
+    pub id: String,
+    /// Empty if it has none.
+    pub label: String,
+    /// Its LUNs, for people.
+    pub lun: String,
+    /// Their addresses. Empty if the daemon is older.
+    pub luns: Vec<String>,
+    /// How many hosts can mount it.
+    pub slots: u32,
+    /// Space of the LUN that the volume does not use yet.
+    pub more_bytes: u64,
+}
+
+impl Volume {
+    /// The address of one of the LUNs. It leads to the others.
+    pub fn first_lun(&self) -> &str {
+        self.luns.first().unwrap_or(&self.lun)
+    }
+
+    /// The addresses of all LUNs, also from an older daemon.
+    pub fn addresses(&self) -> Vec<String> {
+        if self.luns.is_empty() && !self.lun.is_empty() { vec![self.lun.clone()] } else { self.luns.clone() }
+    }
+}
+
+/// A member, or a failed host that is not recovered yet.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Member {
+    /// Its slot.
+    pub slot: u16,
+    /// Its name.
+    pub name: String,
+    /// Each mount gets a new one.
+    pub incarnation: u64,
+    /// `member`, `evicted` or `fenced`.
+    pub state: String,
+    /// Its heartbeat has not changed for too long.
+    pub silent: bool,
+    /// Its addresses, separated by spaces.
+    pub addr: String,
+    /// Time since its last heartbeat.
+    pub beat_age_ms: Option<u64>,
+    /// `self`, `tcp`, or `lun` when messages go through the mailboxes.
+    pub link: String,
+    /// For how long there was no connection. `None`: the daemon is older and does not say it.
+    pub link_down_ms: Option<u64>,
+    /// The highest feature level that its program can use.
+    pub level: Option<u32>,
+    /// Of its program. `None`: it is older and has not sent it, or there was no connection.
+    pub version: Option<String>,
+    /// Data that its programs have written waits for space on a full LUN. `None`: unknown.
+    pub data_waits: Option<bool>,
+    /// The network loses messages to this host, so they go through the LUN although a connection is possible.
+    pub link_loses: bool,
+    /// Of an evicted host: `done`, `may_still_run`, `no_method`; empty if the host that replied has not tried to fence it, or is older.
+    pub fence: String,
+    /// Why it is not fenced.
+    pub fence_error: String,
+}
+
+/// The time for which a host may use the LUN.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Lease {
+    /// Time until this host must stop using the LUN, unless it renews the lease.
+    pub margin_ms: i64,
+    /// Length of a new lease.
+    pub length_ms: u64,
+    /// Interval of the heartbeats.
+    pub beat_ms: u64,
+}
+
+/// Times in milliseconds, from the settings or their defaults. 0: the daemon is older.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Timing {
+    /// Length of a lease.
+    pub lease: u64,
+    /// How long a host may be without paths to the LUN.
+    pub failover: u64,
+    /// Interval of the heartbeats.
+    pub beat: u64,
+    /// Time until a silent host can write no more.
+    pub wait: u64,
+}
+
+/// A fencing method.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Fencing {
+    /// 1 to 3; a lower number is a stronger method.
+    pub number: u32,
+    /// Its name.
+    pub name: String,
+    /// What it guarantees, for people.
+    pub promise: String,
+    /// Longest usual time from the last heartbeat of a failed host to its recovery.
+    pub takeover_ms: u64,
+    /// Why the target would not confirm a fence now; else empty.
+    pub doubt: String,
+}
+
+/// The space of the volume.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Space {
+    /// Its size.
+    pub total_bytes: u64,
+    /// What is free.
+    pub free_bytes: u64,
+}
+
+/// The journal of one host.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Journal {
+    /// Its size.
+    pub total_blocks: u64,
+    /// What is in use.
+    pub used_blocks: u64,
+    /// Number of the running transaction.
+    pub sequence: u64,
+}
+
+/// The numbers of locks on one host.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct LockCounts {
+    /// Locks that this host holds.
+    pub held: usize,
+    /// Locks whose master is this host.
+    pub mastered: usize,
+    /// Local operations that wait for a lock.
+    pub waiting: usize,
+}
+
+/// A disk of `luna attach`.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct AttachedDisk {
+    /// Path below the mount point.
+    pub file: String,
+    /// Path of its block device.
+    pub device: String,
+    /// `active`; `waiting` while another host uses the file; `failed` after an eviction.
+    pub state: String,
+    /// Its size, if that is known now.
+    pub bytes: Option<u64>,
+}
+
+/// A disk that several hosts write.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Conflict {
+    /// Path below the mount point.
+    pub file: String,
+    /// Its inode number.
+    pub inode: u64,
+    /// These hosts.
+    pub slots: Vec<u16>,
+}
+
+/// A host that has failed, was recovered, and has not mounted the volume again.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct LostHost {
+    /// Its name.
+    pub name: String,
+    /// Milliseconds since 1970; 0 if unknown.
+    pub at_ms: u64,
+}
+
+/// A LUN of the volume that has completed no request of this host for some seconds.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct SilentLun {
+    /// `None`: the daemon is older, and does not know the address.
+    pub lun: Option<String>,
+    /// For how long.
+    pub ms: u64,
+    /// Programs get errors after this time. `None`: they wait without a limit, or the daemon is older.
+    pub errors_in_ms: Option<u64>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn keys(object: &Value) -> String {
+        object.as_object().expect("an object").keys().map(String::as_str).collect::<Vec<_>>().join(" ")
+    }
+
+    fn status() -> Status {
+        Status {
+            members: ["member", "evicted"].map(|state| Member { state: state.into(), ..Member::default() }).into(),
+            ..Status::default()
+        }
+    }
+
+    #[test]
+    fn a_daemon_sends_the_keys_that_apply() {
+        let json = status().json_of_daemon();
+        let always = "conflicts damaged_register discard disks epoch full_luns leader lease lost members rung settings silent_luns slot state \
+            storage_full timing unwritten_bytes version volume";
+        assert_eq!(keys(&json), always);
+        assert_eq!(keys(&json["volume"]), "id label lun luns slots");
+        let live = "addr beat_age_ms data_waits incarnation level link link_down_ms link_loses name silent slot state version";
+        assert_eq!(keys(&json["members"][0]), live);
+        assert_eq!(keys(&json["members"][1]), "fence fence_error incarnation link name slot state");
+        let json = Status { space: Some(Space::default()), reason: "evicted".into(), ..status() }.json_of_daemon();
+        let all = keys(&json);
+        let more: Vec<&str> = all.split(' ').filter(|key| !always.split(' ').any(|known| known == *key)).collect();
+        assert_eq!(more, ["counters", "damage", "journal", "locks", "reason", "space", "times"]);
+        assert_eq!(json["volume"]["more_bytes"], 0);
+    }
+
+    #[test]
+    fn without_a_daemon_the_keys_are_always_the_same() {
+        let json = status().json_without_daemon();
+        let all = "conflicts counters damage damaged_register discard disks epoch full_luns journal leader lease locks lost members reason rung \
+            silent_luns slot space state version volume";
+        assert_eq!(keys(&json), all);
+        let member =
+            "addr beat_age_ms data_waits fence fence_error incarnation link link_down_ms link_loses name silent slot state version";
+        assert_eq!([keys(&json["members"][0]), keys(&json["members"][1])], [member; 2]);
+        assert_eq!(json["counters"], json!({}));
+    }
+
+    #[test]
+    fn counters_are_read_beside_those_of_links() {
+        let counters = json!({
+            "runs": 3, "link_1": { "slot": 1 }, "io_fast": 0, "io_slow": 0, "io_buffered": 0, "io_parked": 0, "revokes": 0,
+            "lane_takeovers": 0, "lane_waits": 5,
+        });
+        let read = Counters::deserialize(counters).expect("reads");
+        assert_eq!((read.runs, read.files.map(|files| files.lane_waits)), (3, Some(5)));
+        assert!(read.others.contains_key("link_1"));
+        assert!(Counters::deserialize(json!({ "runs": 3 })).expect("reads").files.is_none());
+    }
+}

@@ -1,0 +1,30 @@
+//! `luna clone`: new disks with the content of a disk or a snapshot. They share its blocks ([`super::versions`]).
+
+use super::versions::{
+    names::dir_of,
+    new_file::{self, NewFile, make_durable},
+    source::Source,
+};
+use crate::{away::require_lun_of, cli::CloneArgs};
+use anyhow::Result;
+
+/// Runs the command.
+pub fn run(args: &CloneArgs) -> Result<()> {
+    let _lun = args.targets.first().map(|target| require_lun_of(target, Some(args.patience))).transpose()?;
+    let source = Source::open(&args.source)?;
+    let mut last = None;
+    let result = args.targets.iter().try_for_each(|target| {
+        let mut file = NewFile::create("clone", &source, target.clone())?;
+        // a new token for each: it ends soon
+        file.fill("clone", &source.token()?, "", std::slice::from_ref(&args.source))?;
+        file.give_rights(&source)?;
+        file.publish()?;
+        last = Some(target);
+        NewFile::keep([file]);
+        Ok(())
+    });
+    // also those before one that failed
+    let result = last.map_or(Ok(()), |target| make_durable(target)).and(result);
+    new_file::remove_left(args.targets.iter().map(|target| dir_of(target)));
+    result
+}

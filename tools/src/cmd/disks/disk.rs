@@ -1,0 +1,42 @@
+//! What `luna disks` shows of one disk.
+
+use serde::Serialize;
+
+/// One disk. The field names are the JSON keys.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Disk {
+    /// Path below the mount point.
+    pub(super) file: String,
+    pub(super) inode: u64,
+    pub(super) size: u64,
+    /// Space of its data, also of what it shares with snapshots.
+    pub(super) used: u64,
+    /// Space that becomes free if the file alone is deleted.
+    pub(super) exclusive: u64,
+    /// The snapshots `DISK@NAME` beside it, and the space that belongs to them alone.
+    pub(super) snapshots: u64,
+    pub(super) snapshots_exclusive: u64,
+    /// Hosts that write it, or have it open for writing and wrote it before.
+    pub(super) writers: Vec<String>,
+    /// When the first of them began, in milliseconds since 1970.
+    pub(super) writing_since_ms: Option<u64>,
+    pub(super) reads_per_s: f64,
+    pub(super) writes_per_s: f64,
+    pub(super) bytes_per_s: f64,
+    /// Average time of a read or write.
+    pub(super) latency_us: f64,
+    /// It has no name any more, and ends with the last program that uses it.
+    pub(super) deleted: bool,
+    /// Hosts that have it open.
+    pub(super) open_on: Vec<String>,
+    /// Programs of this host that have it open, if it was deleted.
+    pub(super) programs: Vec<Opener>,
+}
+
+/// A program on this host that has a deleted disk open.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub(super) struct Opener {
+    pub(super) pid: u32,
+    pub(super) fd: u32,
+    pub(super) program: String,
+}

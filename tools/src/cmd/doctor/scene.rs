@@ -1,0 +1,86 @@
+//! What a check of `luna doctor` reads, and what it reports.
+
+use luna_control::Status;
+use serde::Serialize;
+use std::{
+    path::{Path, PathBuf},
+    sync::LazyLock,
+};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum State {
+    Ok,
+    Warn,
+    Bad,
+}
+
+/// The result of a check. The field names are the JSON keys.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub(super) struct Finding {
+    pub(super) check: &'static str,
+    pub(super) state: State,
+    /// The device, host or directory.
+    pub(super) subject: String,
+    pub(super) found: String,
+    /// What it costs.
+    pub(super) why: String,
+    /// A command, or what to change.
+    #[serde(rename = "do")]
+    pub(super) advice: String,
+}
+
+/// What a check reports, without its own name.
+pub(super) fn finding(state: State, subject: &str, found: impl Into<String>, why: &str, advice: impl Into<String>) -> Finding {
+    Finding { check: "", state, subject: subject.into(), found: found.into(), why: why.into(), advice: advice.into() }
+}
+
+/// What the checks read.
+#[derive(Default)]
+pub(super) struct Scene {
+    /// `/`; in tests a directory with some files of `sys`, `proc`, `dev`, `run` and `etc`.
+    pub(super) root: PathBuf,
+    /// See [`luna_lun::clock`].
+    pub(super) is_clock_right: Option<bool>,
+    /// Mount points whose daemon has ended.
+    pub(super) dead_mounts: Vec<PathBuf>,
+    pub(super) lun: Option<SanDisk>,
+    /// The LUN that was given, and whether its volume has format 0.
+    pub(super) given: Option<(String, bool)>,
+    pub(super) mount: Option<Mount>,
+}
+
+/// A disk that other machines may write to.
+pub(super) struct SanDisk {
+    /// As the user knows it.
+    pub(super) name: String,
+    /// The sysfs directories of the disk and of its paths; or why there are none.
+    pub(super) dirs: Result<(PathBuf, Vec<PathBuf>), String>,
+    /// Table and status of the multipath map, from dmsetup; empty if they are not known.
+    pub(super) map: String,
+}
+
+pub(super) struct Mount {
+    pub(super) dir: PathBuf,
+    /// The reply to `status`, or the error.
+    pub(super) status: Result<Status, String>,
+    /// Process id of the daemon.
+    pub(super) pid: i32,
+}
+
+impl Scene {
+    /// The text of a file below the root; empty if it cannot be read.
+    pub(super) fn read(&self, path: impl AsRef<Path>) -> String {
+        text(&self.root.join(path))
+    }
+
+    /// The reply of the daemon; an empty one if there is none.
+    pub(super) fn status(&self) -> &Status {
+        static NONE: LazyLock<Status> = LazyLock::new(Status::default);
+        self.mount.as_ref().and_then(|m| m.status.as_ref().ok()).unwrap_or(&NONE)
+    }
+}
+
+pub(super) fn text(path: &Path) -> String {
+    std::fs::read_to_string(path).unwrap_or_default().trim_end().to_owned()
+}

@@ -1,0 +1,29 @@
+//! `luna du`: the space that a file uses alone, and together with other versions. The daemon counts (`fs/src/mount/sharing.rs`).
+
+use super::versions::attribute::read;
+use crate::{away::require_lun_of, cli::DuArgs, size::human};
+use anyhow::{Context, Result};
+use luna_format::attribute::{SPACE, Space};
+use serde_json::json;
+
+/// Runs the command.
+pub fn run(args: &DuArgs) -> Result<()> {
+    let _lun = args.files.first().map(|file| require_lun_of(file, None)).transpose()?;
+    let mut rows = Vec::new();
+    for file in &args.files {
+        let size = file.metadata().with_context(|| format!("cannot read {}", file.display()))?.len();
+        let text = String::from_utf8(read(file, SPACE)?)?;
+        let space = Space::parse(&text).with_context(|| format!("cannot parse the reply of the luna daemon: {text}"))?;
+        rows.push((file.display().to_string(), size, space.exclusive, space.shared));
+    }
+    if args.json {
+        let row = |(file, size, exclusive, shared)| json!({ "file": file, "size": size, "exclusive": exclusive, "shared": shared });
+        println!("{}", rows.into_iter().map(row).collect::<serde_json::Value>());
+        return Ok(());
+    }
+    println!("{:>11} {:>11} {:>11}  FILE", "SIZE", "EXCLUSIVE", "SHARED");
+    for (file, size, exclusive, shared) in rows {
+        println!("{:>11} {:>11} {:>11}  {file}", human(size), human(exclusive), human(shared));
+    }
+    Ok(())
+}

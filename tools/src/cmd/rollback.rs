@@ -1,0 +1,47 @@
+//! `luna rollback`: gives a disk the content of one of its snapshots ([`super::versions`]).
+
+use super::versions::{
+    attribute::explain,
+    names::{dir_of, is_snapshot_beside, snapshot_of},
+    source::{Source, look_up},
+};
+use crate::{away::require_lun_of, cli::RollbackArgs};
+use anyhow::{Context, Result, bail, ensure};
+use luna_format::attribute::MAKE;
+use rustix::{fs::XattrFlags, io::Errno};
+use std::path::Path;
+
+/// Runs the command.
+pub fn run(args: &RollbackArgs) -> Result<()> {
+    let _lun = require_lun_of(&args.disk, Some(args.patience))?;
+    let (disk, snapshot) = (&args.disk, &snapshot_of(&args.disk, &args.snapshot).unwrap_or_else(|| args.snapshot.clone()));
+    let context = || format!("cannot roll {} back to {}", disk.display(), snapshot.display());
+    let source = Source::open(snapshot).map_err(|e| {
+        let others = snapshots_of(disk);
+        let known = if others.is_empty() { String::new() } else { format!("; it has {}", others.join(", ")) };
+        anyhow::anyhow!("{}{known}", crate::one_line(&e.context(format!("cannot roll {} back", disk.display()))))
+    })?;
+    let (shown, kept) = (disk.display(), snapshot.display());
+    if look_up(disk).is_err_and(|e| e == Errno::NOENT) {
+        bail!("{shown} does not exist; to make it with the content of {kept}: luna clone {kept} {shown}");
+    }
+    ensure!(!is_snapshot_beside(disk, snapshot), "{shown} is a snapshot; the disk comes first: luna rollback {kept} {shown}");
+    let token = source.token()?;
+    source.require_mount_of(disk).with_context(context)?;
+    let done = set(disk, "rollback", &token);
+    done.map_err(|e| explain(e, disk, snapshot, std::slice::from_ref(disk))).with_context(context)
+}
+
+/// The names of the snapshots beside a disk.
+fn snapshots_of(disk: &Path) -> Vec<String> {
+    let start = format!("{}@", disk.file_name().unwrap_or_default().to_string_lossy());
+    let files = dir_of(disk).read_dir().into_iter().flatten().flatten();
+    let mut names: Vec<String> =
+        files.filter_map(|file| Some(file.file_name().to_string_lossy().strip_prefix(&start)?.to_owned())).collect();
+    names.sort();
+    names
+}
+
+fn set(target: &Path, what: &str, token: &[u8]) -> rustix::io::Result<()> {
+    rustix::fs::setxattr(target, MAKE, &[what.as_bytes(), b" ", token].concat(), XattrFlags::empty())
+}

@@ -1,0 +1,70 @@
+//! `luna snapshot`: read-only versions of one or several disks, all of the same moment ([`super::versions`]).
+
+use super::versions::{
+    names::dir_of,
+    new_file::{self, NewFile, make_durable},
+    source::Source,
+};
+use crate::{away::require_lun_of, cli::SnapshotArgs};
+use anyhow::{Context, Result, ensure};
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+};
+
+/// Disks that can have their snapshots at the same moment, as the daemon allows.
+const MOST_DISKS: usize = 32;
+
+/// Runs the command.
+pub fn run(args: &SnapshotArgs) -> Result<()> {
+    let name = args.name.clone().unwrap_or_else(now);
+    ensure!(!name.is_empty() && !name.contains('/'), "invalid name '{name}' of a snapshot: it must not be empty, and have no '/'");
+    let count = args.disks.len();
+    ensure!(count <= MOST_DISKS, "{count} disks are too many for one moment: the limit is {MOST_DISKS}");
+    let _lun = args.disks.first().map(|disk| require_lun_of(disk, Some(args.patience))).transpose()?;
+    let result = make_snapshots(args, &name);
+    new_file::remove_left(args.disks.iter().map(|disk| args.dir.as_deref().unwrap_or(dir_of(disk))));
+    result
+}
+
+fn make_snapshots<'a>(args: &'a SnapshotArgs, name: &str) -> Result<()> {
+    let (mut files, count) = (Vec::new(), args.disks.len());
+    let open = |(n, disk): (usize, &'a PathBuf)| {
+        Source::open(disk).map_err(|e| {
+            // luna snapshot DISK --name before upgrade
+            let is_word = n > 0 && args.name.is_some() && disk.components().count() == 1 && disk.symlink_metadata().is_err();
+            let advice = format!("; a name with a space needs quotes: --name '{name} {}'", disk.display());
+            anyhow::anyhow!("cannot make the snapshot {name}: {}{}", crate::one_line(&e), if is_word { &advice } else { "" })
+        })
+    };
+    // all of them before the first file is made
+    for source in args.disks.iter().enumerate().map(open).collect::<Result<Vec<_>>>()? {
+        let disk = source.path;
+        let mut file = disk.file_name().with_context(|| format!("{} is not a file", disk.display()))?.to_owned();
+        file.push(format!("@{name}"));
+        let target = args.dir.as_deref().or(disk.parent()).unwrap_or(Path::new(".")).join(file);
+        files.push((NewFile::create("snapshot", &source, target)?, source));
+    }
+    let devices = files.iter().map(|(file, _)| file.device()).collect::<Result<BTreeSet<u64>>>()?;
+    ensure!(devices.len() <= 1, "disks on several mounts cannot have snapshots at one moment; run the command for each mount");
+    if let [(file, source)] = &files[..] {
+        file.fill("snapshot", &source.token()?, "", &args.disks)?;
+    } else if let Some(((last, source), others)) = files.split_last() {
+        let group = fastrand::u64(..);
+        others.iter().try_for_each(|(file, source)| file.fill("announce", &source.token()?, &format!(" {group}"), &args.disks))?;
+        last.fill("snapshot", &source.token()?, &format!(" {group} {count}"), &args.disks)?;
+    }
+    files.iter().try_for_each(|(file, source)| file.give_rights(source))?;
+    files.iter_mut().try_for_each(|(file, _)| file.publish())?;
+    // all are in the same journal
+    files.last().map_or(Ok(()), |(file, _)| make_durable(file.target()))?;
+    let names: Vec<PathBuf> = files.iter().map(|(file, _)| file.target().to_owned()).collect();
+    NewFile::keep(files.into_iter().map(|(file, _)| file));
+    names.iter().for_each(|name| println!("{}", name.display()));
+    Ok(())
+}
+
+/// Date and time, as the name of a snapshot.
+fn now() -> String {
+    jiff::Timestamp::now().strftime("%Y-%m-%d-%H%M%SZ").to_string()
+}

@@ -1,0 +1,54 @@
+//! `luna split`: copies what a disk borrows from other versions, so that it depends on none of them ([`super::versions`]).
+
+use super::versions::attribute::read;
+use crate::{away::require_lun_of, cli::SplitArgs, size::human};
+use anyhow::{Context, Result, bail, ensure};
+use indicatif::ProgressBar;
+use luna_format::attribute::{LENT, MAKE, SPACE, Space};
+use rustix::{fs::XattrFlags, io::Errno};
+use std::{path::Path, time::Instant};
+
+/// Runs the command.
+pub fn run(args: &SplitArgs) -> Result<()> {
+    let disk = &args.disk;
+    let _lun = require_lun_of(disk, None)?;
+    let context = || format!("cannot split {}", disk.display());
+    let bar = ProgressBar::new(disk.metadata().with_context(context)?.len()).with_style(super::bar_style("Copying"));
+    require_space(disk)?;
+    let mut at = "0".to_owned();
+    loop {
+        // a block, or "end", or "end PROOF" if the search began at 0
+        at = String::from_utf8(read(disk, &format!("{LENT}{at}"))?)?;
+        if at == "end" {
+            at = "0".to_owned();
+            continue;
+        }
+        let is_end = at.starts_with("end");
+        bar.set_position(at.parse::<u64>().map_or(u64::MAX, |block| block.saturating_mul(4096)).min(bar.length().unwrap_or(0)));
+        let begun = Instant::now();
+        let done = rustix::fs::setxattr(disk, MAKE, format!("split {at}").as_bytes(), XattrFlags::empty());
+        // programs that use the disk get half of the time: they wait during the call
+        std::thread::sleep(begun.elapsed());
+        match done {
+            Ok(()) if is_end => break,
+            Ok(()) => {}
+            // A snapshot or a rollback came in between. Older daemons say EAGAIN, and the kernel makes EOPNOTSUPP of it.
+            Err(Errno::STALE | Errno::OPNOTSUPP) => at = "0".to_owned(),
+            Err(Errno::NOSPC) => bail!("{}: the volume is full; make space and run the command again, it continues", context()),
+            Err(Errno::INVAL) => bail!("{}: it is not a disk; snapshots cannot be split", context()),
+            Err(e) => return Err(e).with_context(context),
+        }
+    }
+    bar.finish_and_clear();
+    Ok(())
+}
+
+/// Fails if the copy of what a disk borrows would fill the volume.
+fn require_space(disk: &Path) -> Result<()> {
+    let space = String::from_utf8(read(disk, SPACE)?)?;
+    let borrowed = Space::parse(&space).map_or(0, |space| space.shared);
+    let volume = rustix::fs::statvfs(disk)?;
+    let free = volume.f_bavail * volume.f_frsize;
+    ensure!(borrowed < free, "{} borrows {}, and the volume has only {} free", disk.display(), human(borrowed), human(free));
+    Ok(())
+}

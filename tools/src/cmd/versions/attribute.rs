@@ -1,0 +1,68 @@
+//! Reads the extended attributes that the daemon makes, and explains the errors of those that are commands.
+
+use crate::{control, mounts};
+use anyhow::{Context, Result, bail};
+use luna_control::disks::OpenDisk;
+use luna_format::attribute::TOKEN;
+use rustix::io::Errno;
+use std::{
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+};
+
+/// What shows the daemon that the caller may read the file.
+pub fn token(file: &Path) -> Result<Vec<u8>> {
+    read(file, TOKEN)
+}
+
+/// Reads an extended attribute that the daemon makes.
+pub fn read(file: &Path, name: &str) -> Result<Vec<u8>> {
+    read_as(file, file, name)
+}
+
+/// `shown`: the name of the file for messages.
+pub fn read_as(shown: &Path, file: &Path, name: &str) -> Result<Vec<u8>> {
+    let mut value = vec![0; 64 << 10];
+    let len = match rustix::fs::getxattr(file, name, &mut value[..]) {
+        Err(Errno::NODATA | Errno::OPNOTSUPP) => bail!("{} is not a file on a Luna mount", shown.display()),
+        other => other.with_context(|| format!("cannot read {}", shown.display()))?,
+    };
+    value.truncate(len);
+    Ok(value)
+}
+
+/// `used`: the files that must not be in use.
+pub fn explain(e: Errno, target: &Path, source: &Path, used: &[PathBuf]) -> anyhow::Error {
+    let (to, from) = (target.display(), source.display());
+    match e {
+        Errno::OPNOTSUPP => {
+            let mount = mounts::above(target).ok().flatten().map_or_else(|| PathBuf::from("DIR"), |m| m.dir);
+            let dir = luna_node::paste::path(&mount);
+            anyhow::anyhow!(
+                "snapshots are switched off on this volume. 'luna tune {dir} level=2' allows them; older versions of luna cannot mount it then"
+            )
+        }
+        Errno::NOSPC => anyhow::anyhow!("no space is left, or the newest data of {from} waits for some: see 'luna status'"),
+        Errno::STALE => anyhow::anyhow!("{from} was removed, or its owner or permissions have changed meanwhile; run the command again"),
+        Errno::BUSY => {
+            let names: Vec<_> = used.iter().map(|file| file.display().to_string()).collect();
+            let hosts = hosts_that_write(used);
+            let on = if hosts.is_empty() { String::new() } else { format!(" on {}", hosts.join(" and ")) };
+            anyhow::anyhow!("{} is in use{on}: end the program that has it open, or detach it if it is attached", names.join(" or "))
+        }
+        Errno::INVAL => {
+            anyhow::anyhow!("{from} or {to} does not qualify: only regular files have snapshots, and only snapshots can be restored")
+        }
+        e => e.into(),
+    }
+}
+
+/// Names of the hosts that have one of these files open for writing, as far as the daemon knows.
+fn hosts_that_write(files: &[PathBuf]) -> Vec<String> {
+    let Some(mount) = files.first().and_then(|file| mounts::above(file).ok()?) else { return Vec::new() };
+    let (Ok(traffic), Ok(status)) = (control::disks(&mount.dir), control::status(&mount.dir)) else { return Vec::new() };
+    let inodes: Vec<u64> = files.iter().filter_map(|file| Some(file.metadata().ok()?.ino())).collect();
+    let uses = |t: &&OpenDisk| t.writers > 0 && inodes.contains(&t.inode);
+    let slots: Vec<u16> = traffic.disks.iter().filter(uses).map(|t| t.slot).collect();
+    status.members.iter().filter(|m| slots.contains(&m.slot)).map(|m| m.name.clone()).collect()
+}

@@ -1,0 +1,9 @@
+//! What `luna snapshot`, `clone`, `rollback`, `split`, `diff` and `du` have in common.
+//!
+//! The daemon does the work (`fs/src/mount/versions.rs`, `fs/src/mount/sharing.rs`). The commands talk to it through extended attributes
+//! ([`luna_format::attribute`]), so the kernel checks the rights of the caller: to read the source, and to write the target.
+
+pub mod attribute;
+pub mod names;
+pub mod new_file;
+pub mod source;

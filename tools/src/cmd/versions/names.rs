@@ -1,0 +1,24 @@
+//! The names of snapshots: `DISK@NAME`, beside the disk.
+
+use std::path::{Path, PathBuf};
+
+/// `DISK@NAME`, if the second argument is only the NAME, as for `luna snapshot --name`.
+pub fn snapshot_of(disk: &Path, name: &Path) -> Option<PathBuf> {
+    let mut beside = disk.to_owned().into_os_string();
+    beside.push("@");
+    beside.push(name);
+    (name.components().count() == 1 && !name.is_file()).then(|| beside.into())
+}
+
+/// Whether `file` is called `DISK@NAME`, and `disk` is no snapshot itself.
+pub fn is_snapshot_beside(file: &Path, disk: &Path) -> bool {
+    let name = |path: &Path| path.file_name().unwrap_or_default().as_encoded_bytes().to_owned();
+    let (file_name, disk_name) = (name(file), name(disk));
+    let is_own = file_name.strip_prefix(&disk_name[..]).is_some_and(|rest| rest.starts_with(b"@"));
+    is_own && file.parent() == disk.parent() && !disk_name.contains(&b'@')
+}
+
+/// The directory of a file.
+pub fn dir_of(file: &Path) -> &Path {
+    file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}

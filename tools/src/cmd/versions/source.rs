@@ -1,0 +1,58 @@
+//! The file whose content a snapshot, a clone or a rollback takes.
+
+use super::attribute::read_as;
+use anyhow::{Context, Result, ensure};
+use luna_format::attribute::TOKEN;
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, Statx, StatxFlags};
+use std::{
+    os::fd::{AsRawFd, OwnedFd},
+    path::Path,
+};
+
+/// The file whose content others get. It is looked up once: if a program on another host writes it, each request for its attributes takes a
+/// lock from that program.
+pub struct Source<'a> {
+    pub path: &'a Path,
+    node: OwnedFd,
+}
+
+impl<'a> Source<'a> {
+    pub fn open(path: &'a Path) -> Result<Self> {
+        let shown = path.display();
+        let node = look_up(path).with_context(|| format!("cannot read {shown}"))?;
+        let is_dir = FileType::from_raw_mode(attributes(&node)?.stx_mode.into()) == FileType::Directory;
+        ensure!(!is_dir, "{shown} is a directory; give the disk files in it");
+        Ok(Self { path, node })
+    }
+
+    /// Fails if `other` is on another mount. The daemon would not get the command then: other file systems store it as an ordinary attribute,
+    /// and report success.
+    pub fn require_mount_of(&self, other: &Path) -> Result<()> {
+        let device = |node: &OwnedFd| attributes(node).map(|a| (a.stx_dev_major, a.stx_dev_minor));
+        let shown = other.display();
+        let found = look_up(other).and_then(|node| device(&node)).with_context(|| format!("cannot find {shown}"))?;
+        ensure!(found == device(&self.node)?, "{shown} is not on the same mount; to copy a disk elsewhere, copy a snapshot of it");
+        Ok(())
+    }
+
+    pub fn token(&self) -> Result<Vec<u8>> {
+        read_as(self.path, Path::new(&format!("/proc/self/fd/{}", self.node.as_raw_fd())), TOKEN)
+    }
+
+    /// Owner, group and permissions, as the kernel has them since [`Self::token`] has checked them.
+    pub fn rights(&self) -> rustix::io::Result<(u32, u32, u32)> {
+        let found = attributes(&self.node)?;
+        Ok((found.stx_uid, found.stx_gid, u32::from(found.stx_mode) & 0o777))
+    }
+}
+
+/// Finds a file without opening it.
+pub fn look_up(path: &Path) -> rustix::io::Result<OwnedFd> {
+    rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
+}
+
+/// Attributes that the kernel already has: this sends no request to the daemon.
+fn attributes(node: &OwnedFd) -> rustix::io::Result<Statx> {
+    let wanted = StatxFlags::TYPE | StatxFlags::MODE | StatxFlags::UID | StatxFlags::GID;
+    rustix::fs::statx(node, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, wanted)
+}
