@@ -2,7 +2,7 @@
 //!
 //! Invariant: every message carries its epoch. A receiver drops and counts messages of an older epoch, and holds those
 //! of a newer one until it has the view. Within an epoch, the transport delivers the messages between two hosts once
-//! and in order, and authenticates the sender. The encoding is in `node/src/wire.rs`.
+//! and in order, and authenticates the sender. The encoding is in `node/src/links/wire.rs`.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;

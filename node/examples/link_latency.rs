@@ -11,8 +11,8 @@
 use anyhow::Result;
 use luna_cluster::LinkState;
 use luna_format::{Incarnation, Slot};
-use luna_node::noise::Keys;
-use luna_node::peers::{Events, Peers};
+use luna_node::links::noise::Keys;
+use luna_node::links::peers::{Events, Peers};
 use parking_lot::{Condvar, Mutex};
 use rustix::thread::{CpuSet, sched_setaffinity};
 use std::collections::BTreeMap;
@@ -121,7 +121,7 @@ fn start_host(slot: Slot, reply: Reply, core: Option<usize>) -> Result<Host> {
     peers.set_me(slot, 1);
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let addr = listener.local_addr()?.to_string();
-    luna_node::network::start(&peers, listener)?;
+    luna_node::links::network::start(&peers, listener)?;
     let ticking = Arc::clone(&peers);
     std::thread::spawn(move || {
         loop {

@@ -13,9 +13,9 @@
 //! Invariants: [`perform`] never waits. Each order to fence or to replay gets exactly one answer, also if its thread cannot be started:
 //! the core repeats an order only after an error.
 
-use crate::fence::{FenceFailure, FenceResult, Fencer};
-use crate::host::{Host, RouterInput, now_ms};
-use crate::shell::ClusterDisk;
+use crate::cluster::blocks::ClusterDisk;
+use crate::cluster::host::{Host, RouterInput, now_ms};
+use crate::fencing::fencer::{FenceFailure, FenceResult, Fencer};
 use luna_cluster::{Core, FenceMethod, Input, Takeover, TakeoverStep};
 use luna_format::superblock::Superblock;
 use luna_format::{Epoch, Incarnation, Slot, VolumeId};
@@ -333,8 +333,8 @@ impl ReplaySite for MountSite {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fence_target::FenceTarget;
-    use crate::host::Notice;
+    use crate::cluster::host::Notice;
+    use crate::fencing::target::FenceTarget;
     use crossbeam_channel::{Receiver, unbounded};
     use luna_cluster::{ClusterLayout, Config, Timing};
     use luna_journal::Journal;
@@ -370,7 +370,7 @@ mod tests {
     /// The takeovers of a host that has not joined, and its notices.
     fn takeovers(target: Target) -> (Takeovers, Receiver<Notice>) {
         let layout = ClusterLayout { volume: VOLUME, slots: 4, beat_start: 8, px_start: 12, log_start: 16, log_blocks: 64 };
-        let (name, wire, level) = ("a".into(), crate::wire::WIRE, luna_format::cluster::FEATURE_LEVEL);
+        let (name, wire, level) = ("a".into(), crate::links::wire::WIRE, luna_format::cluster::FEATURE_LEVEL);
         let (host_id, addresses, timing) = ([1; 16], Vec::new(), Timing::default());
         let config = Config { layout, timing, name, host_id, nonce: 1, addresses, link_key: [0; 32], wire, level, map: 0 };
         let (notices, noticed) = unbounded();

@@ -7,8 +7,8 @@
 
 use luna_format::cluster as fc;
 use luna_format::{BLOCK_BYTES, Block, Kind, Stamp, VolumeId, seal};
-use luna_node::noise::{self, Keys};
-use luna_node::wire::{self, FrameRef, Hello, Packet, WIRE_VERSION};
+use luna_node::links::noise::{self, Keys};
+use luna_node::links::wire::{self, FrameRef, Hello, Packet, WIRE_VERSION};
 use std::io::{Cursor, Read, Write};
 use zerocopy::FromZeros;
 

@@ -6,8 +6,8 @@
 mod kit;
 
 use kit::pair;
-use luna_node::noise::{self, Keys};
-use luna_node::wire::{Hello, WIRE_VERSION};
+use luna_node::links::noise::{self, Keys};
+use luna_node::links::wire::{Hello, WIRE_VERSION};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Instant;

@@ -5,7 +5,7 @@
 mod kit;
 
 use kit::{Host, Wire, join, pair, until};
-use luna_node::refusal::Reason;
+use luna_node::links::refusal::Reason;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -4,9 +4,9 @@
 mod kit;
 
 use kit::{Host, SECRET, VOLUME, Wire, pair, until};
-use luna_node::noise::{self, Keys, SecureSession};
-use luna_node::refusal::{Reason, Refused};
-use luna_node::wire::{self, FrameRef, Hello, WIRE_VERSION};
+use luna_node::links::noise::{self, Keys, SecureSession};
+use luna_node::links::refusal::{Reason, Refused};
+use luna_node::links::wire::{self, FrameRef, Hello, WIRE_VERSION};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::Ordering;

@@ -1,6 +1,6 @@
 //! Client for the control socket of a mount's daemon.
 //!
-//! The daemon listens on a Unix socket that belongs to the mounted file system (`luna_node::control`). The crate `luna_control` has the
+//! The daemon listens on a Unix socket that belongs to the mounted file system (`luna_node::commands::control`). The crate `luna_control` has the
 //! commands and their replies; this file finds the socket, sets the time limits, and words the errors.
 //!
 //! Invariants: every wait has a time limit, so a daemon that hangs cannot block the command. A request reaches only the daemon of the mount
@@ -86,7 +86,7 @@ pub fn ask_recent<T: DeserializeOwned + Default>(dir: &Path, command: &Command, 
 
 fn connect(dir: &Path) -> Result<UnixStream> {
     let mount = mounts::at(dir)?.with_context(|| format!("{} is not mounted", dir.display()))?;
-    let path = luna_node::control::socket_path(&mount.device);
+    let path = luna_node::commands::control::socket_path(&mount.device);
     let by_earlier = |e: Error| match e.kind() {
         ErrorKind::PermissionDenied => Err(e),
         // a refused connection: left by the last mount with this device number, or by the daemon of this one

@@ -99,7 +99,7 @@ impl Link {
     pub fn new(dir: &Path) -> Option<Self> {
         remove_dead_links(Path::new(DIR));
         let (mount, table) = (mounts::at(dir).ok()??, mounts::table().ok()?);
-        let mut link = Self { path: path(&mount.dir), target: luna_node::control::socket_path(&mount.device), made: None };
+        let mut link = Self { path: path(&mount.dir), target: luna_node::commands::control::socket_path(&mount.device), made: None };
         link.place(others(&mount, &table).any(|_| true)).then_some(link)
     }
 

@@ -21,7 +21,7 @@ use luna_fsck::format0;
 use luna_fsck::repair::repair_lock::{self, Clock, RepairLock, RepairLockError, Times};
 use luna_fsck::repair::{Did, mark};
 use luna_lun::{Disk, FenceOutcome, LeaseGate, Lun, LunSpec, Reservation, boottime_ms, client_fence};
-use luna_node::fence_target::client_name;
+use luna_node::fencing::target::client_name;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};

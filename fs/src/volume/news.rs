@@ -2,7 +2,7 @@
 //!
 //! When a host has written back a group header, it sends the counts of this group to all members ([`take_news`],
 //! [`apply_news`]). A new host reads all headers once. The last changes of a host that has left or failed were not
-//! sent. So one member then reads all headers and sends everything ([`queue_all_news`]). `node/src/space.rs` decides
+//! sent. So one member then reads all headers and sends everything ([`queue_all_news`]). `node/src/reports/space.rs` decides
 //! when.
 //!
 //! Invariant: only counts that are on the LUN are sent. Counts in memory can be lost if the host fails.

@@ -39,7 +39,7 @@ impl Shell {
             nonce: 4711,
             addresses: vec!["127.0.0.1:1".into()],
             link_key: [5; 32],
-            wire: luna_node::wire::WIRE,
+            wire: luna_node::links::wire::WIRE,
             level: luna_format::cluster::FEATURE_LEVEL,
             map: 0,
         };
@@ -67,7 +67,7 @@ impl Shell {
         for counter in 1..=12 {
             let mut beat = Beat::new_zeroed();
             (beat.host_id, beat.name, beat.nonce, beat.counter) = ([1; 16], text("other"), 5, counter);
-            (beat.wire_min, beat.wire_max) = (luna_node::wire::WIRE.min, luna_node::wire::WIRE.max);
+            (beat.wire_min, beat.wire_max) = (luna_node::links::wire::WIRE.min, luna_node::links::wire::WIRE.max);
             (beat.state, beat.incarnation) = if counter < 6 { (BEAT_JOINING, 0) } else { (BEAT_MEMBER, 1) };
             let _ = self.disk.write_at(&seal_beat(&beat, VOLUME, at, 1).0, at * BLOCK_U64, Durability::Forced);
             self.receive(None, Msg::JoinRequest);

@@ -10,8 +10,8 @@ use crate::scene::VOLUME;
 use luna_cluster as cluster;
 use luna_dlm as dlm;
 use luna_format::Slot;
-use luna_node::noise::{self, Keys};
-use luna_node::wire::{self, Frame, FrameRef, Hello, Packet, WIRE_VERSION};
+use luna_node::links::noise::{self, Keys};
+use luna_node::links::wire::{self, Frame, FrameRef, Hello, Packet, WIRE_VERSION};
 use std::io::{Cursor, Read, Write};
 use std::sync::OnceLock;
 

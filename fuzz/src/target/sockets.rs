@@ -6,7 +6,7 @@
 //! detected by a timeout. `lun/tests/own.rs` tests the fence of the server.
 
 use luna_lun::{Durability, LunSpec, OpenOptions};
-use luna_node::control::{self, Control};
+use luna_node::commands::control::{self, Control};
 use luna_serve::{Listen, ServeOptions, Server};
 use parking_lot::Mutex;
 use std::io::{Read, Write};

@@ -1,12 +1,12 @@
 //! Starts the file system of a member: journal, lock cache, volume, the threads in the background, FUSE and the control socket.
 
 use super::threads::spawn;
-use crate::control::Control;
+use crate::cluster::host::{RouterInput, now_ms};
+use crate::commands::control::Control;
 use crate::error::NodeError;
-use crate::host::{RouterInput, now_ms};
-use crate::mail::Mail;
+use crate::links::mail::Mail;
 use crate::options::MountOptions;
-use crate::site::{MountState, RunningFs};
+use crate::state::{MountState, RunningFs};
 use crossbeam_channel::unbounded;
 use luna_cluster as cluster;
 use luna_dlm::{LockCache, PosixClient};
@@ -49,7 +49,7 @@ pub(super) fn start_fs(
         Volume::new(VolumeConfig { sb, id, slot, epoch, disk: lun.disk, queue: lun.queue, journal, locks: Arc::clone(&locks), discard });
     volume.provide_space();
     if let Some(map) = data.map() {
-        crate::map::count_gone(&volume, &map);
+        crate::luns::map::count_gone(&volume, &map);
     }
     let reaper = Reaper::start(Arc::clone(&volume)).map_err(NodeError::system("cannot start a thread"))?;
     let wake = Arc::clone(&reaper);
@@ -70,25 +70,26 @@ pub(super) fn start_fs(
     let running = RunningFs { volume: Arc::clone(&volume), fs: Arc::clone(&fs), reaper: Arc::clone(&reaper), posix };
     let _ = mount.running.set(running);
     let s = Arc::clone(mount);
-    spawn("luna-size", move || crate::grow::follow_size(&s))?;
+    spawn("luna-size", move || crate::luns::grow::follow_size(&s))?;
     let s = Arc::clone(mount);
-    spawn("luna-map", move || crate::map::follow(&s))?;
+    spawn("luna-map", move || crate::luns::map::follow(&s))?;
     let s = Arc::clone(mount);
-    spawn("luna-mover", move || crate::mover::go_on(&s))?;
+    spawn("luna-mover", move || crate::luns::background::go_on(&s))?;
     mount.takeovers.use_reaper(move |slot| reaper.sweep(slot));
-    let mail = Mail::new(Arc::clone(beats) as _, sb, id, (slot, incarnation), Arc::clone(&mount.peers), Arc::clone(&mount.host));
+    let mail = Mail::new(Arc::clone(beats) as _, sb, id, (slot, incarnation), Arc::clone(&mount.peers), Arc::clone(mount.host.gate()));
     let s = Arc::clone(mount);
     spawn("luna-mail", move || mail.run(&s.stop))?;
     let s = Arc::clone(mount);
-    spawn("luna-activity", move || crate::activity::run(&s))?;
+    spawn("luna-activity", move || crate::reports::exchange::run(&s))?;
     let s = Arc::clone(mount);
     let (read_tx, read_rx) = unbounded();
-    spawn("luna-space", move || crate::space::run(&s, &read_tx))?;
+    spawn("luna-space", move || crate::reports::space::run(&s, &read_tx))?;
     let _ = read_rx.recv_timeout(FIRST_READ);
     let o = &mount.options;
     let fuse = luna_fs::fuse::mount(&fs, &o.dir, &fuse_options(o)).map_err(NodeError::system("cannot mount through FUSE"))?;
     let s = Arc::clone(mount);
-    let control = Control::start(fuse.device(), Arc::new(move |line: &str, client: &UnixStream| crate::status::answer(&s, line, client)));
+    let control =
+        Control::start(fuse.device(), Arc::new(move |line: &str, client: &UnixStream| crate::commands::status::answer(&s, line, client)));
     let control = control.map_err(NodeError::system("cannot open the control socket in /run/luna"))?;
     Ok((fuse, control))
 }

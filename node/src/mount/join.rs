@@ -3,21 +3,22 @@
 
 use super::notices::{JoinResult, manage};
 use super::threads::{TICK, spawn};
-use crate::activity::Activity;
-use crate::attach::ClusterContext;
-use crate::departure::Departure;
-use crate::disks::AttachedDisks;
+use crate::cluster::blocks::{self, ClusterDisk};
+use crate::cluster::host::{DiskJob, Host, Notice, RouterInput, now_ms};
+use crate::devices::claim::ClusterContext;
+use crate::devices::luns::HeldLuns;
+use crate::disks::table::AttachedDisks;
 use crate::error::NodeError;
-use crate::fence::{FenceCapability, Fencer};
-use crate::first_map::Questions;
-use crate::host::{DiskJob, Host, Notice, RouterInput, now_ms};
-use crate::luns::HeldLuns;
-use crate::network;
-use crate::noise::Keys;
+use crate::fencing::fencer::{FenceCapability, Fencer};
+use crate::links::network;
+use crate::links::noise::Keys;
+use crate::links::peers::Peers;
 use crate::options::{self, MountOptions};
-use crate::peers::Peers;
-use crate::shell::{self, ClusterDisk};
-use crate::site::MountState;
+use crate::state::MountState;
+use crate::state::activity::Activity;
+use crate::state::departure::Departure;
+use crate::state::known_label::KnownLabel;
+use crate::state::questions::Questions;
 use crate::takeover::Takeovers;
 use crossbeam_channel::{Receiver, unbounded};
 use luna_cluster as cluster;
@@ -58,7 +59,7 @@ pub(super) fn start_cluster(
         nonce,
         addresses,
         link_key: *keys.public(),
-        wire: crate::wire::WIRE,
+        wire: crate::links::wire::WIRE,
         level: luna_format::cluster::FEATURE_LEVEL,
         map: unnamed.map().map_or(0, |map| map.version),
     };
@@ -92,7 +93,7 @@ pub(super) fn start_cluster(
         progress: Mutex::default(),
         copying: Mutex::default(),
         context: at,
-        label: crate::label::KnownLabel::default(),
+        label: KnownLabel::default(),
         activity: Activity::default(),
         running: OnceLock::new(),
         stop: AtomicBool::new(false),
@@ -100,7 +101,7 @@ pub(super) fn start_cluster(
         options,
     });
     let (joined, left) = start_threads(&mount, disk_rx, notice_rx)?;
-    host.post(RouterInput::Cluster(cluster::Input::TimeOfDay(crate::activity::unix_ms())));
+    host.post(RouterInput::Cluster(cluster::Input::TimeOfDay(crate::state::activity::unix_ms())));
     host.post(RouterInput::Cluster(cluster::Input::Start));
     Ok((mount, joined, left))
 }
@@ -128,9 +129,9 @@ fn start_threads(
     let (joined_tx, joined_rx) = unbounded();
     let (left_tx, left_rx) = unbounded();
     let (host, cluster_disk) = (&mount.host, &mount.cluster_disk);
-    for _ in 0..shell::LANES {
+    for _ in 0..blocks::LANES {
         let (h, disk, jobs) = (Arc::clone(host), Arc::clone(cluster_disk), jobs.clone());
-        spawn("luna-beats", move || shell::serve_disk(&h, &disk, &jobs))?;
+        spawn("luna-beats", move || blocks::serve_disk(&h, &disk, &jobs))?;
     }
     let s = Arc::clone(mount);
     spawn("luna-manager", move || manage(&s, &notices, &joined_tx, &left_tx))?;
@@ -174,7 +175,7 @@ pub(super) fn reconnect_with_name(
     member_id: (Slot, Incarnation),
 ) -> Result<(Arc<Span>, Arc<Span>), NodeError> {
     let (options, gate) = (&mount.options, mount.host.gate());
-    let map = crate::map::current(mount, unnamed)?;
+    let map = crate::luns::map::current(mount, unnamed)?;
     let data = mount.luns.span(map.as_ref(), &mut |lun| lun.open(options, member_id, Some(Arc::clone(gate))))?;
     let beats = mount.luns.span(map.as_ref(), &mut |lun| lun.open(options, member_id, None))?;
     mount.cluster_disk.change(Arc::clone(&beats));

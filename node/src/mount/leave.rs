@@ -1,8 +1,8 @@
 //! Ends the membership of this host: writes everything back, waits for LEAVE, and stops the watchdog.
 
 use super::threads::TICK;
-use crate::host::{RouterInput, now_ms};
-use crate::site::MountState;
+use crate::cluster::host::{RouterInput, now_ms};
+use crate::state::MountState;
 use crossbeam_channel::Receiver;
 use luna_cluster as cluster;
 use luna_fs::fuse::FuseMount;

@@ -16,14 +16,14 @@ mod leave;
 mod notices;
 mod threads;
 
-use crate::attach::{self, ClusterContext};
-use crate::control::Control;
-use crate::disks;
+use crate::cluster::host::now_ms;
+use crate::commands::attach;
+use crate::commands::control::Control;
+use crate::devices::claim::{self, ClusterContext};
+use crate::devices::luns::{self, HeldLuns, ReleaseOnDrop};
 use crate::error::NodeError;
-use crate::host::now_ms;
-use crate::luns::{self, HeldLuns, ReleaseOnDrop};
 use crate::options::{self, MountOptions};
-use crate::site::MountState;
+use crate::state::MountState;
 use crossbeam_channel::Receiver;
 use file_system::start_fs;
 use join::{join, reconnect_with_name, start_cluster, store_fence_setting, use_newest_level};
@@ -73,7 +73,7 @@ fn mount_once(mut options: MountOptions) -> Result<MountedHost, NodeError> {
     let volume = luns::find(&options)?;
     let first = volume.span(&mut |_, spec| luns::open(&options, spec, OpenOptions::default()))?;
     let (volume_id, sb) = luna_label::superblock::read_superblock_to_write(&*first)?;
-    let found = attach::scan_members(&*first, volume_id, &sb, &options.name)?;
+    let found = claim::scan_members(&*first, volume_id, &sb, &options.name)?;
     drop(reminder);
     let nonce = fastrand::u64(1..);
     let at = ClusterContext { layout: cluster::ClusterLayout::of(volume_id, &sb), nonce };
@@ -145,7 +145,7 @@ impl MountedHost {
         // another mount may have its device number from here on
         drop(control);
         let started = now_ms();
-        disks::end_all(&mount);
+        attach::end_all(&mount);
         if let Some(r) = mount.running.get()
             && let Err(e) = r.fs.shutdown()
         {

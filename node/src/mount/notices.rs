@@ -3,9 +3,10 @@
 //! The orders of a takeover wait in the same queue as the other notices, so that none overtakes a new epoch or the eviction of this host.
 
 use super::threads::{TICK, spawn};
-use crate::host::{Notice, RouterInput, now_ms};
-use crate::site::MountState;
-use crate::{first_map, takeover};
+use crate::cluster::host::{Notice, RouterInput, now_ms};
+use crate::luns::first_map;
+use crate::state::MountState;
+use crate::takeover;
 use crossbeam_channel::{Receiver, Sender};
 use luna_cluster as cluster;
 use luna_format::{Incarnation, Slot};

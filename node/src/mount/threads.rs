@@ -1,7 +1,7 @@
 //! Starts and stops the threads of a mount.
 
 use crate::error::NodeError;
-use crate::site::MountState;
+use crate::state::MountState;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 

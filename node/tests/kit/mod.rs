@@ -6,9 +6,9 @@
 
 use luna_cluster::LinkState;
 use luna_format::{Incarnation, Slot, VolumeId};
-use luna_node::noise::{Keys, LinkKey};
-use luna_node::peers::{Events, Peers};
-use luna_node::refusal::Reason;
+use luna_node::links::noise::{Keys, LinkKey};
+use luna_node::links::peers::{Events, Peers};
+use luna_node::links::refusal::Reason;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -126,7 +126,7 @@ impl Host {
         }
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let addr = listener.local_addr().unwrap().to_string();
-        luna_node::network::start(&peers, listener).unwrap();
+        luna_node::links::network::start(&peers, listener).unwrap();
         let over = Arc::new(AtomicBool::new(false));
         let (p, o) = (Arc::clone(&peers), Arc::clone(&over));
         std::thread::spawn(move || {

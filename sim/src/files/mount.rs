@@ -10,7 +10,7 @@ use luna_dlm::{LockCache, PosixClient};
 use luna_fs::{Fs, FsError, Volume, VolumeConfig};
 use luna_journal::Journal;
 use luna_lun::{DataQueue, Disk, InlineQueue};
-use luna_node::router::RouterInput;
+use luna_node::cluster::router::RouterInput;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;

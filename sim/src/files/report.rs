@@ -4,7 +4,7 @@ use super::oracle::data::{Change, File};
 use super::oracle::names::{Got, Op};
 use crate::check::HostId;
 use luna_format::Ino;
-use luna_node::router::RouterInput;
+use luna_node::cluster::router::RouterInput;
 use std::sync::Arc;
 
 /// Reports of the jobs that run on a host.

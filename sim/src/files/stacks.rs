@@ -17,7 +17,7 @@ use crate::world::World;
 use crate::world::event::{Fallible, HostEvent, WorldEvent};
 use luna_dlm::{Job, LockCache};
 use luna_lun::Durability;
-use luna_node::router::RouterInput;
+use luna_node::cluster::router::RouterInput;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

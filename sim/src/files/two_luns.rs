@@ -2,7 +2,7 @@
 //!
 //! Production code: the map, its translation and the copy (`luna_format::map`, `luna_lun::span`), the records that make a map valid, the
 //! announcements in the heartbeats, and the lock that allows one host at a time to move pieces. Simulated: how a host follows the map and
-//! moves pieces (`node/src/{map,mover}.rs`). The front does not move here, because the cluster's blocks have a simulation of their own.
+//! moves pieces (`node/src/luns/{map,mover}.rs`). The front does not move here, because the cluster's blocks have a simulation of their own.
 //!
 //! Both LUNs are in one medium, the second one at another address.
 
@@ -27,7 +27,7 @@ use luna_fs::Fs;
 use luna_fs::metadata::{alloc, lock_names};
 use luna_lun::span::{Span, copy};
 use luna_lun::{DataQueue, Disk, Durability, Geometry, InlineQueue, Lun, ReadDone, Result, WriteDone};
-use luna_node::router::RouterInput;
+use luna_node::cluster::router::RouterInput;
 use luna_node::takeover;
 use parking_lot::Mutex;
 use std::sync::Arc;

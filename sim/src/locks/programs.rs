@@ -9,7 +9,7 @@ use crate::world::World;
 use crate::world::event::{Fallible, HostEvent, Saw, WorldEvent};
 use luna_cluster::Input;
 use luna_dlm::{self as dlm, Mode, Name};
-use luna_node::router::RouterInput;
+use luna_node::cluster::router::RouterInput;
 
 const NAMES: u8 = 7;
 /// Maximum number of waits on one host.

@@ -8,8 +8,8 @@ use crate::world::World;
 use crate::world::event::{Fallible, HostEvent};
 use luna_cluster::Msg;
 use luna_dlm::{Mode, Name};
-use luna_node::router::{DiskJob, RouterOutput};
-use luna_node::wire::{self, Packet};
+use luna_node::cluster::router::{DiskJob, RouterOutput};
+use luna_node::links::wire::{self, Packet};
 
 /// Number of locks that belong to each host.
 const NAMES: usize = 8;

@@ -9,7 +9,7 @@ use crate::Broken;
 use luna_cluster::Input;
 use luna_format::cluster::{DECIDE_EVICT, DECIDE_FENCED, DECIDE_LEAVE, DECIDE_RECOVERED, read_record};
 use luna_format::{BLOCK_U64, Block};
-use luna_node::router::{DiskJob, RouterInput};
+use luna_node::cluster::router::{DiskJob, RouterInput};
 
 impl World {
     /// Latency of a request, in ms. Always below the maximum time of a request.

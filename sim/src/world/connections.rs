@@ -1,6 +1,6 @@
 //! The state of the network: the connections, the cuts between hosts, and what a process knows about a peer. `net` acts on it.
 
-use luna_node::link::Link;
+use luna_node::links::link::Link;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The state that a process keeps for another host.

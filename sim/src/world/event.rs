@@ -4,8 +4,8 @@ use crate::check::HostId;
 use luna_cluster::LinkState;
 use luna_dlm::{Mode, Name};
 use luna_format::Block;
-use luna_node::link::LinkFrame;
-use luna_node::router::{DiskJob, RouterInput};
+use luna_node::cluster::router::{DiskJob, RouterInput};
+use luna_node::links::link::LinkFrame;
 use std::sync::Arc;
 
 pub(crate) type Fallible = Result<(), String>;

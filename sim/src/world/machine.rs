@@ -5,7 +5,7 @@ use super::event::HostEvent;
 use crate::files::host_fs::HostFs;
 use crate::locks::cache::Entry;
 use luna_dlm as dlm;
-use luna_node::router::{Router, RouterInput};
+use luna_node::cluster::router::{Router, RouterInput};
 use std::collections::{BTreeMap, VecDeque};
 
 /// A machine that may run a process.

@@ -11,8 +11,8 @@ use super::event::{Fallible, HostEvent, Mail};
 use super::machine::Process;
 use crate::Broken;
 use luna_cluster::{Input, LinkState};
-use luna_node::link::{Arrival, Link, LinkFrame};
-use luna_node::router::RouterInput;
+use luna_node::cluster::router::RouterInput;
+use luna_node::links::link::{Arrival, Link, LinkFrame};
 use std::sync::Arc;
 
 /// Used for a host that has no slot yet.

@@ -1,6 +1,6 @@
 //! One process on a host: the router, and what is done with its output. It replaces the threads of a mount in `node`.
 //!
-//! Inputs are queued and processed in order, and outputs are performed in order, exactly as in `luna_node::host::Host`. A new process
+//! Inputs are queued and processed in order, and outputs are performed in order, exactly as in `luna_node::cluster::host::Host`. A new process
 //! has a new `life` number, a new router and new links. Its incarnation comes from the membership core.
 
 use super::World;
@@ -10,8 +10,8 @@ use crate::Broken;
 use luna_cluster::{Config, Core, Input, LeaseState};
 use luna_dlm as dlm;
 use luna_fs::metadata::lock_names::{self, Class};
-use luna_node::router::{DiskJob, Notice, Router, RouterInput, RouterOutput};
-use luna_node::wire::{self, Packet};
+use luna_node::cluster::router::{DiskJob, Notice, Router, RouterInput, RouterOutput};
+use luna_node::links::wire::{self, Packet};
 use std::collections::{BTreeMap, VecDeque};
 
 /// Time between two ticks, in ms.

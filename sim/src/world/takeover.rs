@@ -7,7 +7,7 @@ use super::event::{Fallible, HostEvent};
 use crate::scale::meter::REPLAY_MS;
 use luna_cluster::{FenceMethod, Takeover};
 use luna_format::{Incarnation, Slot};
-use luna_node::router::RouterInput;
+use luna_node::cluster::router::RouterInput;
 use luna_node::takeover::{self, Fence, Performer, Replay};
 
 /// A host of the world, which has got an order.

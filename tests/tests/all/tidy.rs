@@ -35,7 +35,7 @@ const ARROWS: &[(&str, &[&str])] = &[
 ];
 
 /// The layers of `fs/src`, each a folder (or a file), from the top down; and which others each may import. Unit tests may import all.
-const LAYERS: &[(&str, &[&str])] = &[
+const FS_LAYERS: &[(&str, &[&str])] = &[
     ("fuse", &["mount", "file", "volume", "op", "metadata", "error"]),
     ("mount", &["file", "volume", "op", "metadata", "error"]),
     ("file", &["volume", "metadata", "error"]),
@@ -43,6 +43,12 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("op", &["metadata", "error"]),
     ("metadata", &["error"]),
     ("error", &[]),
+];
+
+/// The layers of `node/src`, from the top down. Each may import all below it.
+const NODE_LAYERS: &[&str] = &[
+    "mount", "commands", "luns", "reports", "state", "disks", "devices", "takeover", "fencing", "cluster", "links", "options", "paste",
+    "error",
 ];
 
 /// Crates whose name in code may appear only below these paths.
@@ -131,11 +137,22 @@ fn arrows() -> Result {
 
 #[test]
 fn layers() -> Result {
+    check_layers("fs/src/", FS_LAYERS, 200)
+}
+
+#[test]
+fn layers_of_node() -> Result {
+    let layers: Vec<_> = NODE_LAYERS.iter().enumerate().map(|(n, layer)| (*layer, &NODE_LAYERS[n + 1..])).collect();
+    check_layers("node/src/", &layers, 100)
+}
+
+/// `least`: with fewer imports below `dir`, the search is broken.
+fn check_layers(dir: &str, layers: &[(&str, &[&str])], least: usize) -> Result {
     let (mut found, mut imports) = (Vec::new(), 0);
     for source in sources()?.iter().filter(|s| !s.is_test()) {
-        let Some(path) = source.path.strip_prefix("fs/src/").filter(|p| *p != "lib.rs" && !p.starts_with("testkit")) else { continue };
+        let Some(path) = source.path.strip_prefix(dir).filter(|p| *p != "lib.rs" && !p.starts_with("testkit")) else { continue };
         let layer = path.split(['/', '.']).next().unwrap_or(path);
-        let Some((_, may)) = LAYERS.iter().find(|(name, _)| *name == layer) else {
+        let Some((_, may)) = layers.iter().find(|(name, _)| *name == layer) else {
             found.push(format!("{}: in no layer", source.path));
             continue;
         };
@@ -150,7 +167,7 @@ fn layers() -> Result {
             }
         }
     }
-    ensure!(imports > 200, "only {imports} imports found: the search is broken");
+    ensure!(imports > least, "only {imports} imports found: the search is broken");
     none("imports that point up", found)
 }
 

@@ -1,4 +1,4 @@
-//! `luna attach`: a disk file as a block device that the kernel serves. The daemon does the work (`node/src/disks.rs`).
+//! `luna attach`: a disk file as a block device that the kernel serves. The daemon does the work (`node/src/commands/attach.rs`).
 
 use crate::{away::require_lun_of, cli::AttachArgs, control, mounts};
 use anyhow::{Context, Result, bail, ensure};

@@ -1,4 +1,4 @@
-//! `luna detach`: removes the block device that `luna attach` has made. The daemon does the work (`node/src/disks.rs`).
+//! `luna detach`: removes the block device that `luna attach` has made. The daemon does the work (`node/src/commands/attach.rs`).
 
 use super::attach::{Disk, TIMEOUT};
 use crate::{cli::DetachArgs, control};

@@ -1,6 +1,6 @@
 //! `luna disks`: every disk file of a volume, which host writes it and how fast, and its space.
 //!
-//! The daemon knows the traffic of all hosts by inode (`node/src/activity.rs`). This adds the names and the space, as any user of the mount
+//! The daemon knows the traffic of all hosts by inode (`node/src/state/activity.rs`). This adds the names and the space, as any user of the mount
 //! sees them.
 
 mod deleted;

@@ -1,4 +1,4 @@
-//! `luna grow`: grows the volume to the size of its LUN. The daemon does the work (`node/src/grow.rs`).
+//! `luna grow`: grows the volume to the size of its LUN. The daemon does the work (`node/src/luns/grow.rs`).
 
 use crate::{away::require_lun, cli::GrowArgs, control, manual::page, mounts, size::human};
 use anyhow::Result;

@@ -1,5 +1,5 @@
 //! `luna volume`: shows, adds, replaces and removes the LUNs of a volume while all hosts use it. The daemon does the work
-//! (`node/src/volume.rs`, `node/src/mover.rs`); this command shows how far it is.
+//! (`node/src/luns/changes.rs`, `node/src/luns/mover.rs`); this command shows how far it is.
 
 use crate::{away::require_lun, control, mounts, size::human};
 use anyhow::{Context, Result, ensure};

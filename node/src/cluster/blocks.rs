@@ -1,0 +1,220 @@
+//! Executes the LUN requests of the membership core.
+//!
+//! Heartbeats have their own connection and threads, so they never wait for file data.
+
+use crate::cluster::host::{DiskJob, Host, RouterInput, now_ms};
+use crossbeam_channel::Receiver;
+use luna_cluster::Input;
+use luna_format::superblock::Superblock;
+use luna_format::{BLOCK_U64, Block, BlockNo, Slot};
+use luna_lun::span::Span;
+use luna_lun::{Disk, Durability};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Interval for checking whether the old connection is still in use.
+const POLL: Duration = Duration::from_millis(20);
+
+/// Number of threads that execute the requests of the membership core. A request on a failed path hangs until the path fails over; the
+/// next heartbeats must be sent meanwhile.
+pub const LANES: usize = 18;
+/// Delay before a failed write of the Paxos register is repeated.
+const REGISTER_RETRY: Duration = Duration::from_millis(250);
+/// Time limit for these repetitions while the lease is valid.
+const REGISTER_MS: u64 = 10_000;
+/// Stands for a block that cannot be read. No block of Luna looks like this, so it counts as damaged.
+const UNREADABLE: Block = Block([0xff; BLOCK_U64 as usize]);
+/// With more blocks of one area that cannot be read, the LUN counts as away.
+const MAX_UNREADABLE: usize = 4;
+
+/// The connection for the cluster's blocks (heartbeats, Paxos registers, log). After JOIN it is replaced once: the first connection has no
+/// client name, so the target could not fence it; the second one has the name of this host's slot.
+pub struct ClusterDisk {
+    /// A request keeps a reference to its connection until it has completed.
+    disk: Mutex<Arc<Connection>>,
+    /// Addresses of the heartbeats.
+    beats: std::ops::Range<BlockNo>,
+    /// Locked for reading while a replay uses the connection without a name.
+    unnamed_use: RwLock<()>,
+    /// Addresses of the Paxos registers.
+    registers: std::ops::Range<BlockNo>,
+}
+
+struct Connection(Arc<Span>);
+
+impl ClusterDisk {
+    /// Uses `disk` until [`Self::change`].
+    pub fn new(disk: Arc<Span>, sb: &Superblock) -> Arc<Self> {
+        let (beats, registers) = (sb.beat_start..sb.px_start, sb.px_start..sb.px_start + u64::from(sb.slots));
+        Arc::new(Self { disk: Mutex::new(Arc::new(Connection(disk))), beats, unnamed_use: RwLock::default(), registers })
+    }
+
+    /// Replaces the connection. When this returns, no request uses the old one.
+    pub fn change(&self, disk: Arc<Span>) {
+        let old = std::mem::replace(&mut *self.disk.lock(), Arc::new(Connection(disk)));
+        // wait without the mutex: new heartbeats already use the new connection and must not wait for old requests
+        while Arc::strong_count(&old) > 1 {
+            std::thread::sleep(POLL);
+        }
+    }
+
+    fn connection(&self) -> Arc<Connection> {
+        Arc::clone(&self.disk.lock())
+    }
+
+    /// The present connection.
+    pub(crate) fn span(&self) -> Arc<Span> {
+        Arc::clone(&self.connection().0)
+    }
+
+    /// Whether it is certain that no request on the current connection is in flight.
+    pub fn is_drained(&self) -> bool {
+        Disk::is_drained(&*self.connection().0)
+    }
+
+    /// A replay holds this while it may use the connection without a name.
+    pub(crate) fn begin_replay(&self) -> RwLockReadGuard<'_, ()> {
+        self.unnamed_use.read()
+    }
+
+    /// Waits until no replay uses the connection without a name.
+    pub fn wait_for_replays(&self) {
+        drop(self.unnamed_use.write());
+    }
+}
+
+/// Executes LUN requests of the membership core until the channel closes. Runs on [`LANES`] threads.
+pub fn serve_disk(host: &Arc<Host>, cluster_disk: &ClusterDisk, jobs: &Receiver<DiskJob>) {
+    let mut reported = false;
+    for job in jobs {
+        let connection = cluster_disk.connection();
+        let disk = &connection.0;
+        let done = match job {
+            DiskJob::Read(token, start, count) => {
+                // a host that looks only for its own heartbeat needs no other LUN for that
+                let is_beats = count > 1 && cluster_disk.beats.contains(&start);
+                let from = |buf: &mut [u8], at| if is_beats { disk.read_everywhere(buf, at) } else { disk.read_at(buf, at) };
+                let mut result = read_by(from, start, count);
+                if result.is_err() && (is_beats || count > 1 && cluster_disk.registers.contains(&start)) {
+                    result = read_each(from, start, count);
+                }
+                Input::ReadDone { token, result }
+            }
+            DiskJob::Write(token, block, bytes, forced) => {
+                let durability = if forced { Durability::Forced } else { Durability::Plain };
+                let result = if cluster_disk.registers.contains(&block) {
+                    let slot = (block - cluster_disk.registers.start) as Slot;
+                    write_register(host, &**disk, &bytes, (block, slot), durability)
+                } else if cluster_disk.beats.contains(&block) {
+                    // a host that does not reach all LUNs of the volume must not look alive: others would wait for what it cannot write
+                    disk.write_everywhere(&bytes.0, block * BLOCK_U64, durability).map_err(|e| e.to_string())
+                } else {
+                    disk.write_at(&bytes.0, block * BLOCK_U64, durability).map_err(|e| e.to_string())
+                };
+                Input::WriteDone { token, result }
+            }
+        };
+        let gone = disk.permanent_error();
+        drop(connection);
+        if let Some(why) = gone.filter(|_| !std::mem::replace(&mut reported, true)) {
+            host.post(RouterInput::Cluster(Input::Withdraw { reason: why.to_string() }));
+        }
+        host.post(RouterInput::Cluster(done));
+    }
+}
+
+/// Writes this host's Paxos register, but only while its lease or its claim is valid. If a failed write may still take effect later, this
+/// host must give up its membership. If it was never sent, or the disk guarantees that a failed request has ended, the write is repeated while
+/// this host is a member in the same slot.
+fn write_register(
+    host: &Host,
+    disk: &dyn Disk,
+    bytes: &Block,
+    (block, slot): (BlockNo, Slot),
+    durability: Durability,
+) -> Result<(), String> {
+    let keeps_register = || disk.permanent_error().is_none() && host.inspect(|c, _, _| c.keeps_register(slot));
+    let may_repeat = || disk.ends_failed_requests() && keeps_register();
+    let mut fails_since = None;
+    loop {
+        if !host.register().is_open() {
+            fails_since = None;
+            // whatever was sent until now has ended
+            if !keeps_register() {
+                return Err("the lease expired before the write was sent".to_owned());
+            }
+        } else if let Err(e) = disk.write_at(&bytes.0, block * BLOCK_U64, durability) {
+            // the lease is valid, so heartbeats reach the LUN and only this block fails: give up, so that another host decides instead
+            let since = *fails_since.get_or_insert_with(now_ms);
+            // a LUN that has no space, or was away, delays the other hosts, too
+            let may_wait = if e.is_over() { keeps_register() } else { now_ms() <= since + REGISTER_MS && may_repeat() };
+            if !may_wait {
+                return Err(e.to_string());
+            }
+            tracing::warn!(error = %e, "cannot write the Paxos register of this host; trying again");
+        } else {
+            return Ok(());
+        }
+        std::thread::sleep(REGISTER_RETRY);
+    }
+}
+
+/// Reads `count` blocks from the address `start`.
+pub(crate) fn read(disk: &dyn Disk, start: u64, count: u64) -> Result<Vec<Block>, String> {
+    read_by(|buf, at| disk.read_at(buf, at), start, count)
+}
+
+fn read_by(from: impl Fn(&mut [u8], u64) -> luna_lun::Result<()>, start: u64, count: u64) -> Result<Vec<Block>, String> {
+    let mut bytes = vec![0; (count * BLOCK_U64) as usize];
+    from(&mut bytes, start * BLOCK_U64).map_err(|e| e.to_string())?;
+    Ok(bytes.chunks_exact(BLOCK_U64 as usize).filter_map(Block::from_slice).collect())
+}
+
+/// Reads the blocks one by one: a bad sector in the area of one slot must not hide those of all others. Fails if too many cannot be read.
+fn read_each(from: impl Fn(&mut [u8], u64) -> luna_lun::Result<()>, start: u64, count: u64) -> Result<Vec<Block>, String> {
+    let (mut blocks, mut unreadable) = (Vec::new(), 0);
+    for at in start..start + count {
+        match read_by(&from, at, 1) {
+            Ok(block) => blocks.extend(block),
+            Err(e) => {
+                unreadable += 1;
+                if unreadable > MAX_UNREADABLE || count == 1 {
+                    return Err(e);
+                }
+                blocks.push(UNREADABLE);
+            }
+        }
+    }
+    if unreadable == blocks.len() { Err("no block of this area can be read".into()) } else { Ok(blocks) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use luna_lun::faulty::{FaultyDisk, Operation, Verdict};
+    use luna_lun::memory::MemoryDisk;
+
+    /// Regression test: with a bad sector in the heartbeat or the register of one slot, no host could read any of them.
+    #[test]
+    fn a_bad_sector_hides_only_one_slot() {
+        let disk = |bad: std::ops::Range<u64>| {
+            let memory = Arc::new(MemoryDisk::new(1 << 20));
+            let is_bad = move |offset: u64, len: u64| bad.start * BLOCK_U64 < offset + len && offset < bad.end * BLOCK_U64;
+            let rule = move |_: u64, operation: Operation| match operation {
+                Operation::Read { offset, len } if is_bad(offset, len) => Verdict::Fail,
+                _ => Verdict::Pass,
+            };
+            FaultyDisk::new(memory, Box::new(rule))
+        };
+        let read = |bad| {
+            let disk = disk(bad);
+            assert!(read(&disk, 8, 16).is_err());
+            read_each(|buf, at| disk.read_at(buf, at), 8, 16)
+        };
+        let blocks = read(11..12).expect("the others can be read");
+        assert_eq!(blocks.iter().map(Block::is_zero).filter(|zero| !zero).count(), 1);
+        assert!(luna_format::cluster::read_paxos(&blocks[3], [1; 16], 11, 3).is_err(), "it must not look like an unused block");
+        assert!(read(0..64).is_err(), "the LUN is away");
+    }
+}

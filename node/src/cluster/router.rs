@@ -1,0 +1,351 @@
+//! Passes the outputs of the membership core and of the lock manager to the right place: to each other, to other hosts, or to this host.
+//!
+//! [`Router::step`] takes one input and appends the resulting actions to a list, in order. It does no I/O and reads no clock, so the
+//! simulator runs the same code. Rules that only this file enforces:
+//!
+//! - The lock manager starts when this host becomes a member, and talks to the other hosts from then on, before this host has a lock cache.
+//!   Otherwise the rebuild of the lock tables would wait for this host.
+//! - Outputs for the lock cache are dropped until the cache exists ([`RouterInput::Serving`]): it cannot have requested anything. The only
+//!   exception is the eviction of this host, which the cache gets when it starts.
+//! - The lock manager gets a view only if the members have changed, and none older than this host's JOIN: it would take such a view for its
+//!   own eviction. The connections follow every view.
+//! - The connections learn the slot of this host before the first view. Otherwise messages that other hosts send at once would be lost.
+
+use crate::links::wire::{self, Packet};
+use luna_cluster as cluster;
+use luna_dlm as dlm;
+use luna_format::{Block, BlockNo, Incarnation, Slot};
+use std::collections::BTreeMap;
+
+/// An input of the router.
+#[derive(Clone, Debug)]
+pub enum RouterInput {
+    /// An input of the membership core.
+    Cluster(cluster::Input),
+    /// An input of the lock manager.
+    Dlm(dlm::Input),
+    /// An encoded packet from a member.
+    Deliver(Slot, Incarnation, Vec<u8>),
+    /// An encoded packet from a host without a slot.
+    DeliverNonMember(Vec<u8>),
+    /// The lock cache and the client for byte-range locks exist now.
+    Serving,
+    /// A message from this host's file system to the file systems of all other members.
+    Broadcast(Vec<u8>),
+}
+
+/// A LUN request of the membership core. The first field is its token.
+#[derive(Clone, Debug)]
+pub enum DiskJob {
+    /// Read this many blocks from this address.
+    Read(u64, BlockNo, u64),
+    /// Write a block. If the last field is true, it must be durable when the request completes.
+    Write(u64, BlockNo, Box<Block>, bool),
+}
+
+/// An event for the manager thread of the mount. All of them share one queue, so they take effect in their order.
+#[derive(Clone, Debug)]
+pub enum Notice {
+    /// This host is a member now.
+    Joined(Slot, Incarnation),
+    /// This host cannot join; the text says why.
+    Refused(String),
+    /// This host was evicted; the text says why.
+    Evicted(String),
+    /// This host has left the cluster in order.
+    Left,
+    /// An order of the membership core, unchanged, for [`crate::takeover::perform`].
+    Takeover(cluster::Takeover),
+    /// The epoch to write into blocks from now on.
+    Epoch(u64),
+    /// A message from another host's file system about free space.
+    Space(Vec<u8>),
+    /// A message from another host about the disk files that it uses.
+    Activity(Slot, Incarnation, Vec<u8>),
+}
+
+/// An action for the caller of [`Router::step`]. Actions must be executed in order, and none of them may wait.
+#[derive(Clone, Debug)]
+pub enum RouterOutput {
+    /// Queue a LUN request. Its result is an input of the membership core.
+    Disk(DiskJob),
+    /// Send a packet to a member.
+    Send {
+        /// The receiver.
+        to: Slot,
+        /// The content.
+        packet: Packet,
+    },
+    /// Set this host's own slot, and remove all peers.
+    SetMe(Slot, Incarnation),
+    /// Add or update a peer with its addresses and its key (`Peers::update_peer`).
+    UpdatePeer(Slot, Incarnation, Vec<String>, [u8; 32]),
+    /// Remove a peer that is no member any more.
+    RemovePeer(Slot, Incarnation),
+    /// For the lock cache: a lock was granted.
+    LocksGranted(dlm::Name, dlm::Mode, dlm::ValueBlock),
+    /// For the lock cache: a request was denied.
+    LocksDenied(dlm::Name, dlm::Mode),
+    /// For the lock cache: another host needs this mode (BAST). If the last field is true, downgrade only if the lock is not in use.
+    LocksBast(dlm::Name, dlm::Mode, bool),
+    /// For the client of byte-range locks: the result of a request.
+    PosixDone(u64, dlm::posix::PosixResult),
+    /// For the lock cache and the client of byte-range locks: all locks are lost for good.
+    LocksWithdrawn,
+    /// The lease has expired or is valid again. Only for the log.
+    LeaseChanged {
+        /// Whether this host may write.
+        open: bool,
+    },
+    /// For the manager thread of the mount.
+    Notice(Notice),
+    /// A message could not be decoded.
+    Garbage,
+}
+
+/// Interval for checking how long this host has waited for a lock.
+const WAIT_CHECK_MS: u64 = 1000;
+/// After this time the holder of the lock is probably unable to release it.
+const LONG_WAIT_MS: u64 = 3000;
+
+/// The membership core and the lock manager of one host, and the connections between them.
+pub struct Router {
+    cluster: cluster::Core,
+    dlm: Option<dlm::Core>,
+    view: Option<cluster::View>,
+    /// Index of the record that evicted the last failed host; 0: none.
+    newest_failure: u64,
+    dlm_epoch: u64,
+    serving: bool,
+    withdrawn: bool,
+    /// Time of the last [`Self::waits_long`] check.
+    checked_ms: u64,
+    /// Empty between two steps; kept to reuse their memory.
+    spare: (Vec<cluster::Output>, Vec<dlm::Output>),
+}
+
+impl Router {
+    /// A router without a lock manager, which is created when this host becomes a member.
+    pub fn new(cluster: cluster::Core) -> Self {
+        Self {
+            cluster,
+            dlm: None,
+            view: None,
+            newest_failure: 0,
+            dlm_epoch: 0,
+            serving: false,
+            withdrawn: false,
+            checked_ms: 0,
+            spare: (Vec::new(), Vec::new()),
+        }
+    }
+
+    /// The membership core, for reading its state.
+    pub fn cluster(&self) -> &cluster::Core {
+        &self.cluster
+    }
+
+    /// The lock manager, once this host is a member.
+    pub fn dlm(&self) -> Option<&dlm::Core> {
+        self.dlm.as_ref()
+    }
+
+    /// The newest view; `None` before this host has read one.
+    pub fn view(&self) -> Option<&cluster::View> {
+        self.view.as_ref()
+    }
+
+    /// Grows whenever a host fails, before another host gets its locks.
+    pub fn newest_failure(&self) -> u64 {
+        self.newest_failure
+    }
+
+    /// Processes one input at the time `now_ms`, and appends the resulting actions to `out`.
+    pub fn step(&mut self, now_ms: u64, i: RouterInput, out: &mut Vec<RouterOutput>) {
+        match i {
+            RouterInput::Cluster(cluster::Input::Tick) => {
+                self.step_cluster(now_ms, cluster::Input::Tick, out);
+                if now_ms >= self.checked_ms + WAIT_CHECK_MS {
+                    self.checked_ms = now_ms;
+                    if self.waits_long(now_ms) {
+                        self.step_cluster(now_ms, cluster::Input::Waits, out);
+                    }
+                }
+            }
+            RouterInput::Cluster(i) => self.step_cluster(now_ms, i, out),
+            RouterInput::Dlm(i) => self.step_dlm(now_ms, i, out),
+            RouterInput::Deliver(from, incarnation, bytes) => match wire::decode_packet(&bytes) {
+                Some(Packet::Cluster(msg)) => {
+                    self.step_cluster(now_ms, cluster::Input::Message { from: Some((from, incarnation)), msg }, out);
+                }
+                Some(Packet::Dlm(msg)) => {
+                    tracing::trace!(from, ?msg, "from a lock manager");
+                    self.step_dlm(now_ms, dlm::Input::Message { from, msg }, out);
+                }
+                Some(Packet::Space(news)) => out.push(RouterOutput::Notice(Notice::Space(news))),
+                Some(Packet::Activity(news)) => out.push(RouterOutput::Notice(Notice::Activity(from, incarnation, news))),
+                None => out.push(RouterOutput::Garbage),
+            },
+            RouterInput::Broadcast(news) => {
+                let others = self.view.iter().flat_map(|v| &v.members).filter(|m| Some((m.slot, m.incarnation)) != self.cluster.me());
+                out.extend(others.map(|m| RouterOutput::Send { to: m.slot, packet: Packet::Space(news.clone()) }));
+            }
+            RouterInput::DeliverNonMember(bytes) => match wire::decode_packet(&bytes) {
+                Some(Packet::Cluster(msg)) => self.step_cluster(now_ms, cluster::Input::Message { from: None, msg }, out),
+                _ => out.push(RouterOutput::Garbage),
+            },
+            RouterInput::Serving => {
+                self.serving = true;
+                if self.withdrawn {
+                    out.push(RouterOutput::LocksWithdrawn);
+                }
+            }
+        }
+    }
+
+    /// Whether this host has waited too long for a lock while a member cannot reach the LUN. That member cannot write back its data, so it
+    /// cannot release the lock.
+    fn waits_long(&self, now_ms: u64) -> bool {
+        let since = self.dlm.as_ref().filter(|_| self.cluster.has_cut_off_member()).and_then(dlm::Core::waits_since);
+        since.is_some_and(|since| now_ms >= since + LONG_WAIT_MS)
+    }
+
+    fn step_cluster(&mut self, now_ms: u64, i: cluster::Input, out: &mut Vec<RouterOutput>) {
+        let mut spare = std::mem::take(&mut self.spare.0);
+        self.cluster.step(now_ms, i, &mut spare);
+        for o in spare.drain(..) {
+            self.route_cluster(now_ms, o, out);
+        }
+        self.spare.0 = spare;
+    }
+
+    fn step_dlm(&mut self, now_ms: u64, i: dlm::Input, out: &mut Vec<RouterOutput>) {
+        let Some(core) = &mut self.dlm else { return };
+        let mut spare = std::mem::take(&mut self.spare.1);
+        core.step(now_ms, i, &mut spare);
+        for o in spare.drain(..) {
+            self.route_dlm(o, out);
+        }
+        self.spare.1 = spare;
+    }
+
+    fn route_cluster(&mut self, now_ms: u64, o: cluster::Output, out: &mut Vec<RouterOutput>) {
+        use cluster::Output as O;
+        match o {
+            O::Read { token, start, count } => out.push(RouterOutput::Disk(DiskJob::Read(token, start, count))),
+            O::Write { token, block, bytes, forced } => out.push(RouterOutput::Disk(DiskJob::Write(token, block, bytes, forced))),
+            O::Send { to, msg } => {
+                if self.dlm.is_none() {
+                    self.find_peer(to, out);
+                }
+                out.push(RouterOutput::Send { to, packet: Packet::Cluster(msg) });
+            }
+            O::View(v) => self.apply_view(now_ms, v, out),
+            O::Takeover(order) => {
+                if order.step == cluster::TakeoverStep::Release {
+                    self.step_dlm(now_ms, dlm::Input::Recovered(dlm::Member { slot: order.slot, incarnation: order.incarnation }), out);
+                }
+                out.push(RouterOutput::Notice(Notice::Takeover(order)));
+            }
+            O::Joined { slot, incarnation, .. } => self.joined(now_ms, slot, incarnation, out),
+            O::Paused => {
+                tracing::warn!("lease expired: I/O of this host waits for the LUN");
+                out.push(RouterOutput::LeaseChanged { open: false });
+            }
+            O::Resumed => {
+                tracing::info!("lease valid again: I/O continues");
+                out.push(RouterOutput::LeaseChanged { open: true });
+            }
+            O::Evicted { reason } => {
+                out.push(RouterOutput::LeaseChanged { open: false });
+                out.push(RouterOutput::Notice(Notice::Evicted(reason)));
+            }
+            O::Left => out.push(RouterOutput::Notice(Notice::Left)),
+            O::Refused { reason } => out.push(RouterOutput::Notice(Notice::Refused(reason))),
+            O::Log(line) => tracing::info!(target: "luna::cluster", "{line}"),
+        }
+    }
+
+    fn route_dlm(&mut self, o: dlm::Output, out: &mut Vec<RouterOutput>) {
+        use dlm::Output as O;
+        let for_cache = match o {
+            // also before the lock cache exists, see the file header
+            O::Send { to, msg } => {
+                tracing::trace!(to, ?msg, "to a lock manager");
+                return out.push(RouterOutput::Send { to, packet: Packet::Dlm(msg) });
+            }
+            O::Evicted => {
+                self.withdrawn = true;
+                RouterOutput::LocksWithdrawn
+            }
+            O::Granted { name, mode, value } => RouterOutput::LocksGranted(name, mode, value),
+            O::Denied { name, mode } => RouterOutput::LocksDenied(name, mode),
+            O::Bast { name, wanted, polite } => RouterOutput::LocksBast(name, wanted, polite),
+            O::PosixDone { token, result } => RouterOutput::PosixDone(token, result),
+        };
+        if self.serving {
+            out.push(for_cache);
+        }
+    }
+
+    fn joined(&mut self, now_ms: u64, slot: Slot, incarnation: Incarnation, out: &mut Vec<RouterOutput>) {
+        out.push(RouterOutput::SetMe(slot, incarnation));
+        self.dlm = Some(dlm::Core::new(dlm::Member { slot, incarnation }));
+        out.push(RouterOutput::Notice(Notice::Joined(slot, incarnation)));
+        if let Some(v) = self.view.clone() {
+            self.apply_view(now_ms, v, out);
+        }
+    }
+
+    /// Passes a new view to the connections and, if the members have changed, to the lock manager.
+    fn apply_view(&mut self, now_ms: u64, v: cluster::View, out: &mut Vec<RouterOutput>) {
+        out.extend(v.members.iter().map(|m| RouterOutput::UpdatePeer(m.slot, m.incarnation, m.addresses.clone(), m.link_key)));
+        for old in self.view.iter().flat_map(|v| &v.members) {
+            if !v.members.iter().any(|m| (m.slot, m.incarnation) == (old.slot, old.incarnation)) {
+                out.push(RouterOutput::RemovePeer(old.slot, old.incarnation));
+            }
+        }
+        out.push(RouterOutput::Notice(Notice::Epoch(v.epoch)));
+        self.newest_failure = v.dead.iter().map(|d| d.died_epoch).fold(self.newest_failure, u64::max);
+        // the lock manager would take a view from before this host's JOIN for its own eviction
+        let has_joined = self.dlm_epoch > 0 || v.members.iter().any(|m| Some((m.slot, m.incarnation)) == self.cluster.me());
+        let is_new = self.dlm.is_some() && has_joined && self.dlm_epoch != v.view_epoch;
+        let for_dlm = is_new.then(|| dlm_view(&v));
+        self.view = Some(v);
+        if let Some(d) = for_dlm {
+            self.dlm_epoch = d.epoch;
+            tracing::debug!(view = ?d, "lock manager view");
+            self.step_dlm(now_ms, dlm::Input::View(d), out);
+        }
+    }
+
+    /// Before this host is a member it gets no views. This finds the addresses of the member that it asks to join.
+    fn find_peer(&self, slot: Slot, out: &mut Vec<RouterOutput>) {
+        let v = self.cluster.view();
+        out.extend(
+            v.members
+                .iter()
+                .filter(|m| m.slot == slot)
+                .map(|m| RouterOutput::UpdatePeer(m.slot, m.incarnation, m.addresses.clone(), m.link_key)),
+        );
+    }
+}
+
+/// Converts a view for the lock manager. Leaves out failed hosts that were in no view: they never held a lock. Of the other members of a
+/// failed host's last view, only the slots matter: the lock manager computes from them which host was the master of a lock.
+fn dlm_view(v: &cluster::View) -> dlm::View {
+    let incarnations: BTreeMap<Slot, Incarnation> = v.members.iter().map(|m| (m.slot, m.incarnation)).collect();
+    let dead = v.dead.iter().filter(|d| d.last_members >> d.slot & 1 == 1).map(|d| {
+        let slots = (0..luna_format::MAX_SLOTS).filter(|s| d.last_members >> s & 1 == 1);
+        let last_view = slots.map(|slot| {
+            let incarnation = if slot == d.slot { d.incarnation } else { incarnations.get(&slot).copied().unwrap_or(0) };
+            dlm::Member { slot, incarnation }
+        });
+        dlm::FailedHost { slot: d.slot, incarnation: d.incarnation, last_view: last_view.collect() }
+    });
+    dlm::View {
+        epoch: v.view_epoch,
+        members: v.members.iter().map(|m| dlm::Member { slot: m.slot, incarnation: m.incarnation }).collect(),
+        dead: dead.collect(),
+    }
+}

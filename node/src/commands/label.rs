@@ -1,0 +1,115 @@
+//! Changes the label of the volume while all hosts use it.
+//!
+//! The label is in the superblock. `LABEL=` searches all LUNs, and each LUN of a volume over several has a superblock of its own in its first
+//! block. So the label is written to all of them, first to the one with the front.
+//!
+//! Invariant: nothing else changes. No other host changes a superblock meanwhile, because this needs the lock `lock_names::shape`.
+
+use crate::cluster::host::RouterInput;
+use crate::luns::changes::BUSY;
+use crate::state::MountState;
+use luna_cluster::{Event, Input};
+use luna_control::reply::Labeled;
+use luna_dlm::Mode;
+use luna_format::VolumeId;
+use luna_format::cluster::EVENT_LABEL;
+use luna_format::superblock::Superblock;
+use luna_fs::metadata::lock_names;
+use luna_label::copies;
+use luna_label::superblock::newest_superblock;
+use luna_lun::{Disk, Durability};
+
+/// The longest label. A zero ends it.
+const MOST: usize = 63;
+
+/// Executes the command `label`. Returns the reply.
+pub(crate) fn set(mount: &MountState, label: &str) -> Result<Labeled, String> {
+    change(mount, label).map(|()| Labeled { label: label.into() })
+}
+
+fn change(mount: &MountState, label: &str) -> Result<(), String> {
+    let v = mount.volume().ok_or("this host is not a member yet; try again")?;
+    if label.len() > MOST || label.contains(char::is_control) {
+        return Err(format!("a label has up to {MOST} bytes, and no control characters"));
+    }
+    if mount.options.read_only {
+        return Err("the volume is mounted read-only on this host; use another host".into());
+    }
+    let _thread = mount.growing.try_lock().ok_or(BUSY)?;
+    let _cluster = v.locks.hold(&lock_names::shape(), Mode::Ex).map_err(|e| e.to_string())?;
+    let data = mount.data.get().ok_or("this host is not a member yet; try again")?;
+    let map = data.map();
+    if map.as_ref().is_some_and(|map| map.is_moving()) {
+        return Err(BUSY.into());
+    }
+    // an interrupted command may have written only some of the copies
+    copies::make_equal(&*v.disk, &mut |_, _| {}).map_err(|e| e.to_string())?;
+    let (id, _, old) = newest_superblock(&*v.disk).map_err(|e| e.to_string())?;
+    let new = with_label(&old, label);
+    if new != old {
+        copies::publish(&*v.disk, &new).map_err(|e| e.to_string())?;
+    }
+    if let Some(map) = map {
+        let has_front = |n: usize| map.front.places().any(|place| usize::from(place.lun) == n);
+        for n in map.used_luns().filter(|n| !has_front(*n)) {
+            let lun = data.lun(n).ok_or("a LUN is not open")?;
+            relabel(&*lun.disk, id, label).map_err(|e| format!("{}: {e}; try again", lun.disk.describe()))?;
+        }
+    }
+    let event = Event { kind: EVENT_LABEL, value: 0, subject: label.to_owned(), line: "the volume has got another label" };
+    mount.host.post(RouterInput::Cluster(Input::Event(event)));
+    mount.label.set(label);
+    Ok(())
+}
+
+fn with_label(sb: &Superblock, label: &str) -> Superblock {
+    let mut new = Superblock { label: [0; 64], ..*sb };
+    new.label[..label.len()].copy_from_slice(label.as_bytes());
+    new
+}
+
+/// Changes the label in the first block of a LUN that does not have the front.
+fn relabel(lun: &dyn Disk, volume: VolumeId, label: &str) -> Result<(), String> {
+    let (id, version, old) = newest_superblock(lun).map_err(|e| e.to_string())?;
+    if id != volume {
+        return Err("it has another volume".into());
+    }
+    if old.label_text() == label {
+        return Ok(());
+    }
+    let block = with_label(&old, label).seal(id, 0, version + 1);
+    lun.write_at(&block.0, 0, Durability::Forced).and_then(|()| lun.flush()).map_err(|e| e.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use luna_fsck::mkfs::{MkfsOptions, run_over};
+    use luna_label::content::{Found, identify};
+    use luna_lun::OpenOptions;
+    use std::fs::File;
+
+    #[test]
+    fn each_lun_of_a_volume_has_the_new_label() {
+        let dir = std::env::temp_dir().join(format!("luna-label-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).expect("a directory");
+        let luns = ["a", "b"].map(|name| {
+            let path = dir.join(name).display().to_string();
+            File::create(&path).and_then(|f| f.set_len(1 << 30)).expect("a file");
+            (luna_lun::open(&path.parse().expect("an address"), &OpenOptions::default()).expect("a LUN"), path)
+        });
+        let options = MkfsOptions { label: "old".into(), slots: 2, volume: [9; 16], hash_key: [1; 16], link_secret: [2; 32], now_ns: 5 };
+        run_over(&luns, &options, (false, 0), &mut |_, _| {}).expect("a volume");
+        let label = |n: usize| match identify(&*luns[n].0.disk) {
+            Ok(Found::Luna(Some((_, label)))) => label,
+            other => panic!("{other:?}"),
+        };
+        relabel(&*luns[1].0.disk, [9; 16], "new").expect("a write");
+        assert_eq!((label(0).as_str(), label(1).as_str()), ("old", "new"));
+        assert!(luna_label::luns::find(&luns[1].1.parse().expect("an address"), &[]).is_ok(), "the volume is still found");
+        relabel(&*luns[1].0.disk, [9; 16], "").expect("a write");
+        assert_eq!(label(1), "");
+        assert!(relabel(&*luns[1].0.disk, [8; 16], "x").is_err(), "another volume");
+        std::fs::remove_dir_all(&dir).expect("the directory");
+    }
+}

@@ -1,0 +1,9 @@
+//! The control socket of a mount, and its commands.
+//!
+//! [`control`] receives a command, [`status`] answers it or calls a file of this folder. `luna volume` is in `luns::changes`.
+
+pub(crate) mod attach;
+pub mod control;
+mod grow;
+mod label;
+pub mod status;

@@ -1,0 +1,409 @@
+//! Executes the commands of the control socket. The crate `luna_control` declares them and their replies.
+//!
+//! `status`, `locks`, `contested`, `disks` and `manager` only read: they change nothing and wait for no other host. `confirm-dead` confirms that a failed host is
+//! off, `freeze` stops metadata changes for a check, `set` changes a setting of the volume, `label` its label, `forget` ends the note about a
+//! failed host, `trim` gives the space of free blocks back, and `grow` grows the volume. `attach` and `detach` are for disks that the kernel serves (`attach`). `await-leave` is answered
+//! after the unmount (`departure`).
+//!
+//! Invariant: a freeze ends by itself after its time limit.
+
+use crate::cluster::host::now_ms;
+use crate::reports::history::tell;
+use crate::state::MountState;
+use crate::state::activity::VERSION;
+use crate::state::health::{full_luns, has_waiting_data, silent_luns};
+use luna_control::command::Command;
+use luna_control::counters::{self, Counters, FileCounters, Times};
+use luna_control::disks::Disks;
+use luna_control::locks::{Contested, ContestedLock, Lock, Locks, Manager};
+use luna_control::reply::{self, Confirmed, Forgotten, Frozen, Thawed, Trimmed};
+use luna_control::status::{self, Fencing, Journal, Lease, LockCounts, LostHost, Member, Space, Status, Timing};
+use luna_format::cluster::{EVENT_FORGET, Settings};
+use luna_format::{Incarnation, Slot};
+use luna_fs::error::FsError;
+use luna_fs::metadata::lock_names;
+use luna_lun::latency::Latency;
+use serde_json::json;
+use std::collections::BTreeSet;
+use std::io::{Read, Write};
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Locks that `contested` lists.
+const MAX_CONTESTED: usize = 200;
+
+/// Time limit until a new setting, or an event, is in a record.
+const SETTING: Duration = Duration::from_secs(8);
+
+/// Executes one request and returns the reply. `client` is the connection, for commands that last.
+pub(crate) fn answer(mount: &Arc<MountState>, line: &str, client: &UnixStream) -> String {
+    let command = match line.parse() {
+        Ok(command) => command,
+        Err(error) => return reply::line::<()>(Err(error)),
+    };
+    match command {
+        Command::Status => reply::line(Ok(status(mount).json_of_daemon())),
+        Command::Locks => reply::line(Ok(locks(mount))),
+        Command::Contested => reply::line(Ok(contested(mount))),
+        Command::Disks => reply::line(Ok(Disks { disks: mount.activity.disks() })),
+        Command::Manager => reply::line(Ok(Manager { manager: mount.host.inspect(|_, d, _| format!("{d:#?}")) })),
+        Command::Grow => reply::line(crate::commands::grow::grow(mount)),
+        Command::AwaitLeave => {
+            // its answers come later
+            mount.departure.ask(client, mount.volume().is_none_or(|v| v.check_active().is_err()));
+            String::new()
+        }
+        Command::ConfirmDead { slot, accepts_data_loss } => reply::line(confirm_dead(mount, &slot, accepts_data_loss)),
+        Command::Freeze { ms } => reply::line(freeze(mount, Duration::from_millis(ms), client)),
+        Command::Set { key, value } => reply::line(set(mount, &key, value)),
+        Command::Label(label) => reply::line(crate::commands::label::set(mount, &label)),
+        Command::Forget(host) => reply::line(forget(mount, &host)),
+        Command::Trim { group, segment } => reply::line(trim(mount, group, segment)),
+        Command::Attach { ino, path } => reply::line(crate::commands::attach::attach(mount, ino, &path)),
+        Command::Detach(ino) => reply::line(crate::commands::attach::detach(mount, Some(ino))),
+        Command::DetachAll => reply::line(crate::commands::attach::detach(mount, None)),
+        Command::Volume(command) => crate::luns::changes::answer(mount, &command),
+    }
+}
+
+/// Freezes the metadata of the volume on all hosts. The freeze ends when the client sends a byte or disconnects, or after `limit`.
+fn freeze(mount: &MountState, limit: Duration, client: &UnixStream) -> Result<Thawed, String> {
+    let Some(fs) = mount.fs() else { return Err("this host is not a member yet; try again".into()) };
+    let frozen = fs.freeze().map_err(|e| format!("cannot freeze the volume: {e}"))?;
+    let begun = Instant::now();
+    let replied =
+        client.set_read_timeout(Some(limit)).is_ok() && (&*client).write_all(reply::line(Ok(Frozen { frozen: true })).as_bytes()).is_ok();
+    let expired = replied && (&*client).read(&mut [0]).is_err();
+    drop(frozen);
+    let ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+    tracing::info!(ms, expired, "metadata was frozen for a check");
+    Ok(Thawed { frozen_ms: ms, expired })
+}
+
+/// Gives the space of free blocks back to the LUN, for a part of the volume. The reply has the place for the next request.
+fn trim(mount: &MountState, group: u64, segment: u64) -> Result<Trimmed, String> {
+    let Some(volume) = mount.volume() else { return Err("this host is not a member yet; try again".into()) };
+    if mount.options.read_only {
+        return Err("this host has mounted the volume read-only; use another one".into());
+    }
+    if !volume.disk.geometry().can_trim {
+        return Err("the LUN supports no discard, so it keeps its space".into());
+    }
+    let _step = mount.trimming.lock();
+    if mount.is_leaving() {
+        return Err("the volume is being unmounted; run the command on another host".into());
+    }
+    let done = volume.trim((group, segment)).map_err(|e| format!("cannot give space back: {e}"))?;
+    Ok(Trimmed { bytes: done.bytes, next: done.next, groups: volume.sb().ag_count })
+}
+
+/// The operator confirms that an evicted host is off. The FENCED record then has the method Operator. Refused while a request of the host
+/// may still take effect in the storage: the host is off, but its write would replace newer data.
+fn confirm_dead(mount: &MountState, slot: &str, accepts_data_loss: bool) -> Result<Confirmed, String> {
+    let unfenced = |view: Option<&luna_cluster::View>| -> Vec<(Slot, Incarnation)> {
+        view.iter().flat_map(|v| &v.dead).filter(|d| !d.fenced).map(|d| (d.slot, d.incarnation)).collect()
+    };
+    let waiting = mount.host.inspect(|_, _, view| unfenced(view));
+    let Some(&(slot, incarnation)) = waiting.iter().find(|(s, _)| s.to_string() == slot.trim()) else {
+        let all: Vec<String> = waiting.iter().map(|(s, i)| format!("slot {s} incarnation {i}")).collect();
+        let text =
+            if all.is_empty() { "no host waits to be fenced".to_owned() } else { format!("waiting to be fenced: {}", all.join(", ")) };
+        return Err(format!("the host in slot {slot} does not wait to be fenced; {text}"));
+    };
+    if let Err(why) = mount.fencer.check_confirmation(slot, incarnation)
+        && !accepts_data_loss
+    {
+        return Err(why);
+    }
+    tracing::warn!(slot, incarnation, accepts_data_loss, "the operator has confirmed that this host is off");
+    // requests that the target received before the host was switched off may take effect for up to D
+    std::thread::sleep(Duration::from_millis(mount.fencer.timing.request_ms));
+    let result = Ok(luna_cluster::FenceMethod::Operator);
+    mount.host.post(crate::cluster::host::RouterInput::Cluster(luna_cluster::Input::FenceDone { slot, incarnation, result }));
+    Ok(Confirmed { slot, incarnation })
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|b| format!("{b:02x}")).collect()
+}
+
+/// The addresses of the LUNs of the volume. The one by which it was mounted may have left it.
+fn luns(mount: &MountState) -> Vec<String> {
+    let map = mount.data.get().and_then(|data| data.map());
+    let names: Vec<String> = map.iter().flat_map(|map| map.used_luns()).filter_map(|n| Some(mount.luns.get(n)?.spec.to_string())).collect();
+    if names.is_empty() { vec![mount.options.source.clone()] } else { names }
+}
+
+/// The LUNs that have no space now for a write of any host. Files of that host may keep others waiting.
+fn all_full_luns(mount: &MountState) -> Vec<String> {
+    let all: BTreeSet<usize> = full_luns(mount).into_iter().chain(mount.activity.full_luns()).collect();
+    all.into_iter().filter_map(|n| Some(mount.luns.get(n)?.spec.to_string())).collect()
+}
+
+/// A host that is not recovered yet, and what this host's last attempt to fence it has shown.
+fn failed_host(mount: &MountState, d: &luna_cluster::FailedHost, name: &str) -> Member {
+    let (fence, error) = match mount.fencer.last_result(d.slot, d.incarnation).filter(|_| !d.fenced) {
+        None => ("", String::new()),
+        Some(Ok(_)) => ("done", String::new()),
+        Some(Err(failure)) => (failure.parts().0, failure.parts().1.to_owned()),
+    };
+    let state = if d.fenced { "fenced" } else { "evicted" };
+    Member {
+        slot: d.slot,
+        name: name.into(),
+        incarnation: d.incarnation,
+        state: state.into(),
+        fence: fence.into(),
+        fence_error: error,
+        ..Member::default()
+    }
+}
+
+/// All members and failed hosts.
+fn members(mount: &MountState) -> Vec<Member> {
+    let me = mount.member_id.get().copied();
+    mount.host.inspect(|c, _, view| {
+        let (said, longest) = (c.member_reports(), c.timing().act_ms());
+        let member = |m: &luna_cluster::Member| {
+            let own = me == Some((m.slot, m.incarnation));
+            let link = match mount.peers.is_up(m.slot) {
+                _ if own => "self",
+                true => "tcp",
+                false => "lun",
+            };
+            let version = if own { Some(VERSION.to_owned()) } else { mount.activity.version(m.slot, m.incarnation) };
+            Member {
+                slot: m.slot,
+                name: m.name.clone(),
+                incarnation: m.incarnation,
+                state: "member".into(),
+                // it cannot reach the LUN, or has failed and will be evicted soon
+                silent: !own && c.known_silence_ms(m.slot) > longest,
+                addr: m.addresses.join(" "),
+                beat_age_ms: c.beat_age_ms(m.slot, now_ms()),
+                link: link.into(),
+                level: said.iter().find(|s| s.0 == m.name).map(|s| s.2),
+                version,
+                link_down_ms: Some(if own { 0 } else { mount.peers.down_ms(m.slot) }),
+                link_loses: mount.peers.is_barred(m.slot),
+                data_waits: if own {
+                    Some(has_waiting_data(mount))
+                } else {
+                    mount.activity.data_waits(m.slot, m.incarnation, link == "tcp")
+                },
+                ..Member::default()
+            }
+        };
+        let live = view.iter().flat_map(|v| &v.members).map(member);
+        live.chain(view.iter().flat_map(|v| &v.dead).map(|d| failed_host(mount, d, &c.name_of(d.slot, d.incarnation)))).collect()
+    })
+}
+
+fn status(mount: &MountState) -> Status {
+    let (t, settings) = mount.host.inspect(|c, _, _| (*c.timing(), *c.settings()));
+    let members = members(mount);
+    let (epoch, leader, gate, lost) = mount.host.inspect(|c, _, _| (c.epoch(), c.coordinator(), c.lease_state(), c.lost_hosts()));
+    let lost = lost.into_iter().map(|(name, at_ms)| LostHost { name, at_ms }).collect();
+    let (state, margin_ms) = match gate {
+        luna_cluster::LeaseState::Active { until_ms } => ("member", until_ms as i64 - now_ms() as i64),
+        luna_cluster::LeaseState::Paused => ("paused", 0),
+        luna_cluster::LeaseState::Evicted => ("withdrawn", 0),
+    };
+    let (sb, luns) = (&mount.sb, luns(mount));
+    let (id, label) = (hex(&mount.volume_id), mount.label.text(sb));
+    let mut out = Status {
+        volume: status::Volume { id, label, lun: luns.join(" + "), luns, slots: sb.slots, more_bytes: 0 },
+        slot: mount.member_id.get().map(|m| m.0),
+        state: state.into(),
+        version: VERSION.into(),
+        epoch,
+        leader,
+        members,
+        lease: Some(Lease { margin_ms, length_ms: t.lease_ms, beat_ms: t.beat_ms }),
+        timing: Timing { lease: t.lease_ms, failover: t.away_ms, beat: t.beat_ms, wait: t.wait_ms() },
+        rung: Some(fencing(mount)),
+        settings: by_name(&settings),
+        disks: mount.disks.status(),
+        conflicts: mount.activity.conflicts(),
+        lost,
+        silent_luns: silent_luns(mount),
+        full_luns: all_full_luns(mount),
+        unwritten_bytes: mount.fs().map_or(0, |fs| fs.unwritten_bytes()),
+        discard: Some(mount.options.discard),
+        storage_full: mount.host.inspect(|c, _, _| c.is_storage_full()),
+        damaged_register: mount.host.inspect(|c, _, _| c.blocking_register(now_ms())),
+        ..Status::default()
+    };
+    if let Some(v) = mount.volume() {
+        if let Err(e) = v.check_active() {
+            out.reason = if let FsError::Withdrawn(why) = e { why } else { e.to_string() };
+        }
+        add_volume(mount, v, &mut out);
+    }
+    out
+}
+
+/// Adds what a host knows when its file system has started.
+fn add_volume(mount: &MountState, v: &luna_fs::Volume, out: &mut Status) {
+    let j = v.journal.stats();
+    let (blocks, dirty) = v.meta_counts();
+    let space = v.space();
+    let (volume, lun) = (v.sb(), v.disk.geometry().size_bytes);
+    out.volume.more_bytes = luna_format::geometry::gain_bytes(&volume, lun);
+    out.damage = v.journal.has_met_damage();
+    out.space = Some(Space { total_bytes: space.0 * 4096, free_bytes: space.1 * 4096 });
+    out.journal = Some(Journal { total_blocks: j.ring_blocks, used_blocks: j.used_blocks, sequence: v.journal.running() });
+    let mastered = mount.host.inspect(|_, d, _| d.map_or(0, luna_dlm::Core::mastered));
+    let (held, waiting) = v.locks.count();
+    out.locks = Some(LockCounts { held, mastered, waiting });
+    out.counters = Some(counters(mount, v, blocks, dirty));
+    out.times = Some(times(mount, v));
+}
+
+/// The settings of the volume, for a reply.
+fn by_name(settings: &Settings) -> status::Settings {
+    Settings::KEYS.iter().map(|(key, ..)| ((*key).to_owned(), settings.get(key).map(u64::from))).collect()
+}
+
+/// Changes a setting of the volume for all hosts, and waits until this host has read it.
+fn set(mount: &MountState, key: &str, value: u32) -> Result<status::Settings, String> {
+    if key == "level" {
+        let all = mount.host.inspect(|c, _, _| c.member_reports());
+        let old: Vec<String> = all.iter().filter(|m| m.2 < value).map(|m| format!("{} ({})", m.0, m.2)).collect();
+        if !old.is_empty() {
+            let hosts = old.join(", ");
+            return Err(format!("these hosts are too old for level {value}: {hosts}; install a newer Luna there first"));
+        }
+        let now = mount.host.inspect(|c, _, _| c.settings().level).max(1);
+        // it is never lowered, because files may use it; what the caller wants to allow is allowed
+        if value <= now {
+            return Ok(by_name(&mount.host.inspect(|c, _, _| *c.settings())));
+        }
+    }
+    let settings = || mount.host.inspect(|c, _, _| *c.settings());
+    let Some(key) = Settings::KEYS.iter().map(|k| k.0).find(|k| *k == key && settings().set(k, u64::from(value))) else {
+        return Err(format!("invalid setting '{key} {value}'"));
+    };
+    mount.host.post(crate::cluster::host::RouterInput::Cluster(luna_cluster::Input::Set { key, value }));
+    if !is_soon(&|| settings().get(key) == Some(value)) {
+        return Err("the setting was not stored in time; it may still take effect: check it later with 'luna tune'".into());
+    }
+    Ok(by_name(&settings()))
+}
+
+/// Waits until a record has changed what `is_done` looks at. `false`: not in time.
+fn is_soon(is_done: &dyn Fn() -> bool) -> bool {
+    let begun = Instant::now();
+    while !is_done() {
+        if begun.elapsed() > SETTING {
+            return false;
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    true
+}
+
+/// An administrator knows that a failed host will not return: no host mentions it any more.
+fn forget(mount: &MountState, host: &str) -> Result<Forgotten, String> {
+    let lost = || mount.host.inspect(|c, _, _| c.lost_hosts()).into_iter().map(|(name, _)| name).collect::<Vec<_>>();
+    let known = lost();
+    if !known.iter().any(|name| name == host) {
+        let others = if known.is_empty() { "no host is missing".into() } else { format!("missing: {}", known.join(", ")) };
+        return Err(format!("'{host}' is no host that has failed and not returned; {others}"));
+    }
+    tell(mount, EVENT_FORGET, 0, host, "a failed host will not return");
+    if !is_soon(&|| !lost().iter().any(|name| name == host)) {
+        return Err("this could not be stored in time; it may still take effect: see 'luna status'".into());
+    }
+    Ok(Forgotten { forgotten: host.into() })
+}
+
+/// How this host would fence a failed host.
+fn fencing(mount: &MountState) -> Fencing {
+    let capability = mount.fencer.capability.get().copied().unwrap_or(crate::fencing::fencer::FenceCapability::Lease);
+    let (number, name) = capability.title();
+    let takeover_ms = mount.fencer.worst_takeover_ms(capability);
+    let doubt = mount.fencer.doubt.lock().clone().unwrap_or_default();
+    Fencing { number, name: name.into(), promise: capability.promise().into(), takeover_ms, doubt }
+}
+
+/// How long requests took since the mount.
+fn times(mount: &MountState, v: &luna_fs::Volume) -> Times {
+    let shown = |l: &Latency| {
+        let sum = l.sum();
+        Some(counters::Latency { count: sum.count(), nanos: sum.nanos, buckets: sum.buckets.to_vec() })
+    };
+    let (lun, transfers) = (mount.host.gate().times(), mount.fs().map(|fs| fs.transfer_times()));
+    Times {
+        read: transfers.and_then(|t| shown(&t.read)),
+        write: transfers.and_then(|t| shown(&t.write)),
+        lock_wait: shown(&v.waits.lock),
+        journal_wait: shown(&v.waits.journal),
+        lun_read: shown(&lun.read),
+        lun_write: shown(&lun.write),
+        lun_flush: shown(&lun.flush),
+    }
+}
+
+fn counters(mount: &MountState, v: &luna_fs::Volume, blocks: usize, dirty: usize) -> Counters {
+    use std::sync::atomic::Ordering::Relaxed;
+    let c = v.locks.counters();
+    let p = &mount.peers.counters;
+    let (lock_epoch, lock_open, lock_view_ms) = mount.host.inspect(|_, d, _| d.map_or((0, false, 0), luna_dlm::Core::status));
+    let files = mount.fs().map(|fs| {
+        let (f, (lane_takeovers, lane_waits)) = (&fs.counters, fs.lanes.counts());
+        FileCounters {
+            io_fast: f.fast.load(Relaxed),
+            io_slow: f.slow.load(Relaxed),
+            io_buffered: f.buffered.load(Relaxed),
+            io_parked: f.parked.load(Relaxed),
+            revokes: f.revokes.load(Relaxed),
+            lane_takeovers,
+            lane_waits,
+        }
+    });
+    Counters {
+        meta_blocks: blocks,
+        meta_dirty: dirty,
+        runs: v.runs.load(Relaxed),
+        restarts: v.restarts.load(Relaxed),
+        lock_requests: c.requests,
+        lock_grants: c.grants,
+        lock_basts: c.basts,
+        lock_come_downs: c.downgrades,
+        lock_waits: c.waits,
+        lock_epoch,
+        lock_open,
+        lock_view_ms,
+        messages_sent: p.sent.load(Relaxed),
+        messages_received: p.received.load(Relaxed),
+        messages_mailed: p.mailed.load(Relaxed),
+        links_refused: p.refused.total(),
+        links_refused_by: p.refused.by_name().into_iter().map(|(reason, n)| (reason.into(), n)).collect(),
+        garbage: mount.host.garbage.load(Relaxed),
+        files,
+        others: mount.peers.links().iter().map(|l| (format!("link_{}", l.slot), json!(l))).collect(),
+    }
+}
+
+fn locks(mount: &MountState) -> Locks {
+    let lines = mount.volume().map(|v| v.locks.dump()).unwrap_or_default();
+    let shown = lines.iter().filter(|l| l.granted != luna_dlm::Mode::Nl || l.waiters > 0).take(10_000).map(lock);
+    Locks { locks: shown.collect() }
+}
+
+fn lock(l: &luna_dlm::CacheDump) -> Lock {
+    let (class, number) = lock_names::split(&l.name).map_or(("?".to_owned(), 0), |(c, n)| (format!("{c:?}").to_lowercase(), n));
+    Lock { class, number, mode: l.granted.to_string(), live: l.live, waiters: l.waiters, asked_down: l.asked_down, contests: l.contests }
+}
+
+/// The locks for which callers here or other hosts had to wait most often.
+fn contested(mount: &MountState) -> Contested {
+    let mut lines = mount.volume().map(|v| v.locks.dump()).unwrap_or_default();
+    lines.retain(|l| l.contests > 0);
+    lines.sort_by_key(|l| std::cmp::Reverse(l.contests));
+    lines.truncate(MAX_CONTESTED);
+    let file = |l: &luna_dlm::CacheDump| lock_names::split(&l.name).and_then(|(_, number)| mount.activity.path(number));
+    Contested { locks: lines.iter().map(|l| ContestedLock { lock: lock(l), file: file(l) }).collect() }
+}

@@ -1,0 +1,357 @@
+//! The LUNs of a mount: their claims, reservations, fencing and connections.
+//!
+//! A volume can be on several LUNs. Each of them is claimed on this machine, reserved and fenced on its own. A failed host is fenced when all
+//! LUNs reject its writes.
+
+use crate::cluster::blocks::ClusterDisk;
+use crate::cluster::host::Host;
+use crate::devices::claim::{Attachment, ClusterContext, MembershipScan};
+use crate::error::NodeError;
+use crate::fencing::fencer;
+use crate::fencing::target::FenceTarget;
+use crate::options::MountOptions;
+use luna_cluster::FenceMethod;
+use luna_format::map::{MAX_LUNS, Map};
+use luna_format::{Incarnation, Slot, VolumeId};
+use luna_label::luns::VolumeLuns;
+use luna_lun::span::{Span, all_fenced};
+use luna_lun::{Disk, FenceOutcome, LeaseGate, Lun, LunSpec, OpenOptions, Watchdog};
+use parking_lot::RwLock;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+/// Requests fail if an NBD target cannot be reached for this time. Until then they wait.
+pub(crate) const AWAY: Duration = Duration::from_secs(600);
+
+/// The same for a LUN that the volume has left.
+const BRIEF: Duration = Duration::from_secs(10);
+
+/// A LUN that this host may use.
+pub(crate) struct HeldLun {
+    pub(crate) spec: LunSpec,
+    /// Identity, as in the map.
+    pub(crate) id: [u8; 16],
+    pub(crate) attachment: Attachment,
+    target: Arc<dyn FenceTarget>,
+    /// What an NBD server must have on it at each new connection: set when it has a label.
+    identity: luna_lun::LunIdentity,
+    /// Address and client name since this host is a member.
+    entered: OnceLock<(LunSpec, Option<String>)>,
+    /// The volume has left it, so it may be gone.
+    is_left: AtomicBool,
+}
+
+impl HeldLun {
+    /// Claims the LUN on this machine and registers at it. `volume_disk` reads the heartbeats.
+    pub(crate) fn take(
+        options: &MountOptions,
+        (spec, id): (&LunSpec, [u8; 16]),
+        (volume_disk, scan): (&dyn Disk, &MembershipScan),
+        at: ClusterContext,
+        has_watchdog: bool,
+    ) -> Result<Arc<Self>, NodeError> {
+        let attachment = Attachment::new((options, spec), volume_disk, scan, at, has_watchdog)?;
+        let target = fencer::target(options, spec, at.layout.volume, attachment.reservation.clone());
+        Ok(Arc::new(Self {
+            spec: spec.clone(),
+            id,
+            attachment,
+            target,
+            identity: Arc::default(),
+            entered: OnceLock::new(),
+            is_left: AtomicBool::new(false),
+        }))
+    }
+
+    /// The LUN has its label now, or it is the only one of the volume and needs none.
+    pub(crate) fn set_labelled(&self, volume: VolumeId) {
+        let _ = self.identity.set((volume, self.id));
+    }
+
+    /// The LUN was found by its identity.
+    pub(crate) fn set_found(&self, volume: VolumeId) -> Result<(), NodeError> {
+        let is_server = !matches!(self.spec, LunSpec::Path(_));
+        if is_server && !luna_label::luns::is_recognizable(&self.spec, volume, self.id)? {
+            let effect = "another LUN at its address would not be noticed; 'luna fsck' repairs them";
+            tracing::warn!(lun = %self.spec, "the first blocks of this LUN are damaged, so {effect}");
+        } else {
+            self.set_labelled(volume);
+        }
+        Ok(())
+    }
+
+    /// Opens the LUN before this host is a member.
+    pub(crate) fn open_unnamed(&self, options: &MountOptions) -> Result<Lun, NodeError> {
+        open(options, &self.spec, self.unnamed())
+    }
+
+    /// Opens the LUN with the client name of this slot and incarnation, so that the target can fence this host. With a lease gate: for the
+    /// file system. Without: for heartbeats, registers and records, which must be written also when this host has no lease.
+    pub(crate) fn open(
+        &self,
+        options: &MountOptions,
+        member_id: (Slot, Incarnation),
+        gate: Option<Arc<LeaseGate>>,
+    ) -> Result<Lun, NodeError> {
+        self.open_as(options, member_id, gate, false)
+    }
+
+    /// Opens the LUN for the file system, but for writes that fail if there is no space for them. While a host changes the LUNs of the volume, no
+    /// other one can do so, and it cannot leave before it has ended. So it must not wait for space.
+    pub(crate) fn open_impatient(
+        &self,
+        options: &MountOptions,
+        member_id: (Slot, Incarnation),
+        gate: &Arc<LeaseGate>,
+    ) -> Result<Lun, NodeError> {
+        self.open_as(options, member_id, Some(Arc::clone(gate)), true)
+    }
+
+    fn open_as(
+        &self,
+        options: &MountOptions,
+        (slot, incarnation): (Slot, Incarnation),
+        gate: Option<Arc<LeaseGate>>,
+        fails_when_full: bool,
+    ) -> Result<Lun, NodeError> {
+        if self.entered.get().is_none() {
+            let _ = self.entered.set(self.target.enter(slot, incarnation).map_err(NodeError::Fence)?);
+        }
+        let (spec, how) = self.named();
+        open(options, spec, OpenOptions { gate, fails_when_full, ..how })
+    }
+
+    /// The volume has left the LUN. Nothing waits until failed hosts are fenced there.
+    pub(crate) fn set_left(&self) {
+        self.is_left.store(true, Ordering::Relaxed);
+    }
+
+    /// Opens the LUN for a last change, when the volume has left it. It may be gone, so requests do not wait for it, and after `limit` none
+    /// is sent.
+    pub(crate) fn open_briefly(&self, gate: &Arc<LeaseGate>, limit: Duration) -> Result<Arc<dyn Disk>, NodeError> {
+        let end = LeaseGate::new();
+        end.open_until(luna_lun::boottime_ms() + limit.as_millis() as u64);
+        let (spec, how) = self.named();
+        let lun = luna_lun::open(spec, &OpenOptions { reconnect: BRIEF, request_timeout: BRIEF, ..how })?;
+        Ok(gate.guard(end.guard_at_once(lun.disk)))
+    }
+
+    fn unnamed(&self) -> OpenOptions {
+        let (reservation, identity) = (self.attachment.reservation.clone(), Some(Arc::clone(&self.identity)));
+        OpenOptions { reservation, identity, ..OpenOptions::default() }
+    }
+
+    /// Address and options with the client name of this host, if it is a member.
+    fn named(&self) -> (&LunSpec, OpenOptions) {
+        let (spec, name) = self.entered.get().map_or((&self.spec, None), |(spec, name)| (spec, name.clone()));
+        (spec, OpenOptions { client_name: name, has_own_export: *spec != self.spec, ..self.unnamed() })
+    }
+}
+
+/// Opens a LUN as a mount needs it.
+pub(crate) fn open(o: &MountOptions, spec: &LunSpec, how: OpenOptions) -> Result<Lun, NodeError> {
+    let connections = if how.gate.is_some() { o.connections } else { 1 };
+    // do not repeat the cluster's writes on a new connection: there is always a newer heartbeat, and a register write that takes effect
+    // late could let two hosts choose different records
+    let resend_ok: Option<luna_lun::ResendHook> = if how.gate.is_some() { None } else { Some(Arc::new(|| false)) };
+    let disk_only = how.gate.is_none();
+    let options = OpenOptions { need_multi_conn: true, connections, disk_only, direct: true, reconnect: AWAY, resend_ok, ..how };
+    Ok(luna_lun::open(spec, &options)?)
+}
+
+/// All LUNs that this host holds, by number.
+#[derive(Default)]
+pub(crate) struct HeldLuns {
+    luns: RwLock<BTreeMap<usize, Arc<HeldLun>>>,
+    /// The watchdog of a LUN that was given up. It is there for the others too, and resets this machine if it is not stopped.
+    watchdog: OnceLock<Arc<Watchdog>>,
+}
+
+impl HeldLuns {
+    /// Claims all LUNs of a volume. `first_id`: identity of the LUN on which it was made.
+    pub(crate) fn take(
+        options: &MountOptions,
+        (found, first_id): (&VolumeLuns, [u8; 16]),
+        (volume_disk, scan): (&dyn Disk, &MembershipScan),
+        at: ClusterContext,
+    ) -> Result<Arc<Self>, NodeError> {
+        let me = Arc::new(Self::default());
+        for (number, spec) in found.specs.iter().enumerate().filter_map(|(n, spec)| Some((n, spec.as_ref()?))) {
+            let id = found.map.as_ref().map_or(first_id, |map| map.luns[number].id);
+            let lun = HeldLun::take(options, (spec, id), (volume_disk, scan), at, me.has_watchdog())?;
+            lun.set_found(at.layout.volume)?;
+            me.insert(number, lun);
+        }
+        Ok(me)
+    }
+
+    pub(crate) fn insert(&self, number: usize, lun: Arc<HeldLun>) {
+        self.luns.write().insert(number, lun);
+    }
+
+    /// Gives up a LUN that the volume has left: ends its registration, then its claim.
+    pub(crate) fn remove(&self, number: usize) {
+        let gone = self.luns.write().remove(&number);
+        if let Some(watchdog) = gone.as_ref().and_then(|lun| lun.attachment.watchdog.as_ref()) {
+            let _ = self.watchdog.set(Arc::clone(watchdog));
+        }
+        if let Some(lun) = &gone
+            && let Some(reservation) = &lun.attachment.reservation
+        {
+            if lun.is_left.load(Ordering::Relaxed) {
+                // late writes of failed hosts hurt nothing there any more
+                reservation.may_end();
+            } else {
+                reservation.may_end_if_new();
+            }
+        }
+        drop(gone);
+    }
+
+    /// Whether other machines may write to one of the LUNs.
+    pub(crate) fn has_shared_disk(&self) -> bool {
+        self.all().iter().any(|lun| matches!(&lun.spec, LunSpec::Path(path) if !luna_lun::device::is_private(path)))
+    }
+
+    /// Whether this process has claimed each LUN to which other machines may write.
+    pub(crate) fn claims_disks(&self) -> bool {
+        self.all().iter().all(|lun| match &lun.spec {
+            LunSpec::Path(path) => luna_lun::device::is_private(path) || luna_lun::device::is_shared_disk(path),
+            LunSpec::Nbd { .. } | LunSpec::NbdUnix { .. } => true,
+        })
+    }
+
+    pub(crate) fn get(&self, number: usize) -> Option<Arc<HeldLun>> {
+        self.luns.read().get(&number).cloned()
+    }
+
+    fn all(&self) -> Vec<Arc<HeldLun>> {
+        self.luns.read().values().cloned().collect()
+    }
+
+    /// Those that the volume uses.
+    fn in_use(&self) -> Vec<Arc<HeldLun>> {
+        self.all().into_iter().filter(|lun| !lun.is_left.load(Ordering::Relaxed)).collect()
+    }
+
+    pub(crate) fn has_watchdog(&self) -> bool {
+        self.watchdog.get().is_some() || self.all().iter().any(|lun| lun.attachment.watchdog.is_some())
+    }
+
+    pub(crate) fn has_reservation(&self) -> bool {
+        self.all().iter().any(|lun| lun.attachment.reservation.is_some())
+    }
+
+    /// Whether this host holds the LUN with this address.
+    pub(crate) fn has(&self, spec: &LunSpec) -> bool {
+        self.all().iter().any(|lun| lun.spec == *spec)
+    }
+
+    /// The only LUN of a volume without a map.
+    pub(crate) fn first(&self) -> Option<Arc<HeldLun>> {
+        self.luns.read().values().next().cloned()
+    }
+
+    /// The volume on its LUNs, opened by `open`.
+    pub(crate) fn span(
+        &self,
+        map: Option<&Arc<Map>>,
+        open: &mut dyn FnMut(&HeldLun) -> Result<Lun, NodeError>,
+    ) -> Result<Arc<Span>, NodeError> {
+        let missing = || NodeError::Refused("a LUN of the volume is not open on this host".into());
+        let Some(map) = map else { return Ok(Span::of_one(open(&*self.first().ok_or_else(missing)?)?)) };
+        let mut luns = vec![None; MAX_LUNS];
+        for n in map.used_luns() {
+            luns[n] = Some(open(&*self.get(n).ok_or_else(missing)?)?);
+        }
+        Ok(Span::new(Arc::clone(map), luns))
+    }
+
+    /// Starts the threads that check the registrations and feed the watchdog.
+    pub(crate) fn start_watchers(&self, host: &Arc<Host>, disk: &Arc<ClusterDisk>, at: ClusterContext) -> std::io::Result<()> {
+        self.all().iter().try_for_each(|lun| lun.attachment.start_watchers(host, disk, at))
+    }
+
+    /// Stops the watchdog. Call it only when no request of this host is in flight and none will be sent.
+    pub(crate) fn stop_watchdog(&self) {
+        self.all().iter().for_each(|lun| lun.attachment.stop_watchdog());
+        self.watchdog.get().iter().for_each(|watchdog| watchdog.disarm());
+    }
+}
+
+/// Gives up all LUNs when it is dropped.
+pub(crate) struct ReleaseOnDrop(pub(crate) Arc<HeldLuns>);
+
+impl Drop for ReleaseOnDrop {
+    fn drop(&mut self) {
+        let all = std::mem::take(&mut *self.0.luns.write());
+        drop(all);
+    }
+}
+
+impl FenceTarget for HeldLuns {
+    fn enter(&self, _: Slot, _: Incarnation) -> Result<(LunSpec, Option<String>), String> {
+        Err("each LUN is entered on its own".into())
+    }
+
+    fn fence(&self, slot: Slot, incarnation: Incarnation, key: u64) -> FenceOutcome {
+        let (left, used): (Vec<_>, Vec<_>) = self.all().into_iter().partition(|lun| lun.is_left.load(Ordering::Relaxed));
+        for lun in left {
+            // something else may use it soon; but it may be gone, so this does not wait for it
+            std::thread::spawn(move || lun.target.fence(slot, incarnation, key));
+        }
+        if used.is_empty() {
+            return FenceOutcome::MayStillRun("this host has given up the LUNs of the volume".into());
+        }
+        // at the same time: each target may have to wait for earlier writes
+        let outcomes: Vec<_> = std::thread::scope(|scope| {
+            let all: Vec<_> = used.iter().map(|lun| scope.spawn(move || lun.target.fence(slot, incarnation, key))).collect();
+            let failed = |_| FenceOutcome::MayStillRun("a thread failed".into());
+            all.into_iter().map(|one| one.join().unwrap_or_else(failed)).collect()
+        });
+        all_fenced(outcomes.into_iter())
+    }
+
+    fn test(&self, slot: Slot, incarnation: Incarnation) -> FenceOutcome {
+        all_fenced(self.in_use().iter().map(|lun| lun.target.test(slot, incarnation)))
+    }
+
+    fn fence_others(&self) -> Option<FenceOutcome> {
+        let luns = self.in_use();
+        let all: Vec<FenceOutcome> = luns.iter().filter_map(|lun| lun.target.fence_others()).collect();
+        (!all.is_empty() && all.len() == luns.len()).then(|| all_fenced(all.into_iter()))
+    }
+
+    fn method(&self) -> FenceMethod {
+        let all = self.in_use();
+        let is_reserved = all.iter().all(|lun| lun.target.method() == FenceMethod::Reservation);
+        if is_reserved && !all.is_empty() { FenceMethod::Reservation } else { FenceMethod::Target }
+    }
+
+    fn outlasts_membership(&self) -> bool {
+        self.in_use().iter().all(|lun| lun.target.outlasts_membership())
+    }
+
+    fn excludes_lease(&self) -> bool {
+        self.in_use().iter().any(|lun| lun.target.excludes_lease())
+    }
+
+    fn more_time(&self) -> Duration {
+        self.in_use().iter().map(|lun| lun.target.more_time()).max().unwrap_or_default()
+    }
+
+    fn can_fence(&self, named: bool) -> bool {
+        self.in_use().iter().all(|lun| lun.target.can_fence(named))
+    }
+
+    fn leave(&self, slot: Slot, incarnation: Incarnation) {
+        self.all().iter().for_each(|lun| lun.target.leave(slot, incarnation));
+    }
+}
+
+/// The LUNs of the volume that the options name.
+pub(crate) fn find(options: &MountOptions) -> Result<VolumeLuns, NodeError> {
+    Ok(luna_label::luns::find(&options.lun, &options.more_luns)?)
+}

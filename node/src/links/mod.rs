@@ -1,0 +1,20 @@
+//! Messages to other hosts, over TCP or through the LUN.
+//!
+//! | modules | job |
+//! |---|---|
+//! | [`peers`], [`link`], [`conn`], [`wire`], [`mail`] | the messages, and the ways that they take |
+//! | [`network`], `listener`, `dial`, `admission`, `polling` | the thread that runs all connections: accepts, opens and authenticates them |
+//! | [`noise`], [`refusal`] | encrypt connections, count the refused ones |
+
+mod admission;
+pub mod conn;
+mod dial;
+pub mod link;
+mod listener;
+pub mod mail;
+pub mod network;
+pub mod noise;
+pub mod peers;
+mod polling;
+pub mod refusal;
+pub mod wire;

@@ -1,0 +1,613 @@
+//! Executes `luna volume`: shows the LUNs of a volume, and adds, replaces and removes them while all hosts use it.
+//!
+//! A new LUN is first made known to all hosts. Only when each of them has opened it does the volume use it; otherwise the command names the
+//! hosts that have not, and changes nothing. So a volume gets its first map only when nothing else can fail (`crate::luns::first_map`). What has to
+//! move then is moved in the background (`crate::luns::mover`).
+
+use crate::devices::claim;
+use crate::devices::luns::HeldLun;
+use crate::luns::chosen_lun;
+use crate::luns::first_map::{self, OPEN, not_seen};
+use crate::luns::grow;
+use crate::luns::map::{OpenLun, close_unused, hold_lun, use_lun};
+use crate::luns::mover::Mover;
+use crate::paste;
+use crate::reports::history::tell;
+use crate::state::MountState;
+use crate::state::health::silent_luns;
+use luna_cluster::KnownSize;
+use luna_control::command::LunCommand;
+use luna_control::reply;
+use luna_control::volume::{Lun, Luns, MapState, Progress, Removal, Role, Room};
+use luna_dlm::Mode;
+use luna_format::ag::{SEGMENT_BLOCKS, SegmentType, segment};
+use luna_format::cluster::{EVENT_LUN_ADDED, EVENT_LUN_LEAVES, MAP_LEVEL};
+use luna_format::map::{
+    Entry, LAST_COPY_BLOCK, LUN_EMPTY, LUN_KNOWN, LUN_LEAVING, LUN_NONE, LUN_USED, Label, LunEntry, MAX_LUNS, Map, name_field,
+};
+use luna_format::superblock::{INCOMPAT_MAP, Superblock};
+use luna_format::{BLOCK_U64, Block};
+use luna_fs::Volume;
+use luna_fs::metadata::{alloc, lock_names};
+use luna_label::content::{Found, has_only_blocks_of, identify};
+use luna_label::copies;
+use luna_label::luns::{finish, is_prepared, label, prepare, was_never_mounted, write_label};
+use luna_label::superblock::newest_superblock;
+use luna_lun::span::Span;
+use luna_lun::{Disk, Durability, LunSpec};
+use std::cell::OnceCell;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use zerocopy::FromZeros;
+
+const TICK: Duration = Duration::from_millis(10);
+/// A new LUN is used only so long after this host has written its label. If two volumes take an empty LUN at the same time, each has looked at
+/// it before the other one has written, and one of them finds the label of the other now.
+const RIVAL: Duration = Duration::from_secs(1);
+/// Time limit for erasing a LUN that the volume does not take after all.
+const GIVE_BACK: Duration = Duration::from_secs(5);
+
+/// Executes one command and returns the reply.
+pub(crate) fn answer(mount: &MountState, command: &LunCommand) -> String {
+    match command {
+        LunCommand::Status => reply::line(status(mount)),
+        LunCommand::Find(lun) => reply::line(find(mount, lun)),
+        LunCommand::Add { luns, stripe, force } => reply::line(change(mount, |c| c.add(luns, *stripe, *force))),
+        LunCommand::Replace { old, new, force } => reply::line(change(mount, |c| c.replace(old, new, *force))),
+        LunCommand::Remove { lun, dry_run } => reply::line(change(mount, |c| c.remove(lun, *dry_run))),
+    }
+}
+
+fn state_name(state: u32) -> &'static str {
+    match state {
+        LUN_KNOWN => "new",
+        LUN_USED => "in use",
+        LUN_LEAVING | LUN_EMPTY => "being emptied",
+        _ => "none",
+    }
+}
+
+/// The LUNs, and what moves.
+fn status(mount: &MountState) -> Result<Luns, String> {
+    let Some(data) = mount.data.get() else { return Err("this host is not a member yet; try again".into()) };
+    let address = |n: usize| mount.luns.get(n).map(|lun| lun.spec.to_string());
+    let Some(map) = data.map() else {
+        let bytes = data.geometry().size_bytes;
+        let id = Some(chosen_lun::id_text(&mount.sb.lun_id));
+        let lun = Lun { number: 0, id, lun: address(0), bytes, state: "in use".into(), data_bytes: bytes, role: None };
+        return Ok(Luns { version: 0, luns: vec![lun], map: None, progress: None });
+    };
+    let piece = map.piece_blocks() * BLOCK_U64;
+    let one = |(n, l): (usize, &LunEntry)| Lun {
+        number: n,
+        id: Some(chosen_lun::id_text(&l.id)),
+        lun: Some(address(n).unwrap_or_else(|| l.name())),
+        bytes: l.blocks * BLOCK_U64,
+        state: state_name(l.state).into(),
+        data_bytes: map.pieces_on(n) * piece,
+        role: Some(Role { into: l.into.checked_sub(1), front: map.front.places().any(|p| usize::from(p.lun) == n) }),
+    };
+    let luns = map.luns.iter().enumerate().filter(|(_, l)| l.state != LUN_NONE).map(one).collect();
+    let state = MapState { moving: map.is_moving(), copies_here: !mount.copying.lock().is_empty(), silent_luns: silent_luns(mount) };
+    let mut out = Luns { version: map.version, luns, map: Some(state), progress: None };
+    if map.is_moving() {
+        let (permille, seconds) = mount.progress.lock().of(&map);
+        let (mut waits, late) = mount.host.inspect(|c, _, _| (c.failed_hosts(), c.members_with_old_map()));
+        if mount.progress.lock().is_slow() {
+            waits.extend(late);
+        }
+        let trouble = mount.progress.lock().trouble.clone();
+        out.progress = Some(Progress { done_permille: permille, seconds_left: seconds, waits_for: waits, trouble });
+    }
+    Ok(out)
+}
+
+/// The LUN that the user means, as in [`status`]. Commands show it before they change anything.
+fn find(mount: &MountState, lun: &str) -> Result<Lun, String> {
+    let Some(data) = mount.data.get() else { return Err("this host is not a member yet; try again".into()) };
+    let map = data.map().unwrap_or_else(|| Arc::new(Map::of_one_lun(&mount.sb, "")));
+    if map.is_moving() {
+        return Err(BUSY.into());
+    }
+    let number = chosen_lun::find(mount, &map, lun)?;
+    let found = status(mount)?.luns.into_iter().find(|l| l.number == number);
+    found.ok_or_else(|| "the LUNs of the volume change at this moment; try again".into())
+}
+
+pub(crate) const BUSY: &str = "the volume is being grown or moved to other LUNs; 'luna volume status' shows when it is done";
+
+/// A change of the LUNs by this host. No other host changes the map or the size of the volume meanwhile.
+struct Change<'m> {
+    mount: &'m MountState,
+    volume: &'m Arc<Volume>,
+    data: &'m Arc<Span>,
+    mover: Mover<'m>,
+}
+
+fn change<T>(mount: &MountState, work: impl FnOnce(&Change<'_>) -> Result<T, String>) -> Result<T, String> {
+    let (Some(data), Some(volume)) = (mount.data.get(), mount.volume()) else {
+        return Err("this host is not a member yet; try again".into());
+    };
+    if mount.options.read_only {
+        return Err("the volume is mounted read-only on this host; use another host".into());
+    }
+    if data.map().is_some_and(|map| map.is_moving()) {
+        return Err(BUSY.into());
+    }
+    let _thread = mount.growing.try_lock_for(OPEN).ok_or(BUSY)?;
+    let _cluster = volume.locks.hold(&lock_names::shape(), Mode::Ex).map_err(|e| e.to_string())?;
+    work(&Change { mount, volume, data, mover: Mover::new(mount, volume, data) })
+}
+
+/// A LUN of the command line that this host has claimed.
+struct NewLun {
+    held: Arc<HeldLun>,
+    number: usize,
+    entry: LunEntry,
+    /// Set when this host has opened it to write.
+    open: OnceCell<OpenLun>,
+}
+
+impl Drop for NewLun {
+    fn drop(&mut self) {
+        self.held.attachment.end_if_unused();
+    }
+}
+
+fn already_part(text: &str) -> String {
+    format!("{text} is already part of this volume, perhaps under another name")
+}
+
+impl Change<'_> {
+    /// Makes this map valid, even if a host fails at the same time.
+    fn publish(&self, next: &Map) -> Result<(), String> {
+        while !self.mover.publish(next, self.mount.host.inspect(|c, _, _| c.epoch()))? {}
+        Ok(())
+    }
+
+    fn superblock(&self) -> Result<Superblock, String> {
+        Ok(newest_superblock(&**self.data).map_err(|e| e.to_string())?.2)
+    }
+
+    /// The map. For a volume that has always been on one LUN: the first one, which is not valid yet ([`Self::begin_map`]).
+    fn map(&self) -> Result<Arc<Map>, String> {
+        if self.data.map().is_some() {
+            self.mover.wait_for_hosts(Some(OPEN))?;
+            let map = self.mover.map()?;
+            if map.is_moving() {
+                // it began before this host had the lock; the free places are for what moves
+                return Err(BUSY.into());
+            }
+            // what an interrupted command has left
+            close_unused(self.mount, self.data, &map);
+            return Ok(map);
+        }
+        let level = self.mount.host.inspect(|c, _, _| c.settings().level).max(1);
+        if level < MAP_LEVEL {
+            let dir = paste::path(&self.mount.options.dir);
+            return Err(format!("the volume has feature level {level}; 'luna tune {dir} level={MAP_LEVEL}' allows several LUNs"));
+        }
+        first_map::check_disks(self.mount)?;
+        let lun = self.mount.luns.first().ok_or("the LUN is not open")?;
+        Ok(Arc::new(Map::of_one_lun(&self.superblock()?, &lun.spec.to_string())))
+    }
+
+    /// Makes the first map of the volume valid. There is no way back, so everything that can fail without it comes before: disks are attached
+    /// somewhere, a host does not see the new LUNs, or another volume takes them too.
+    fn begin_map(&self, (first, sb): (&Map, &Superblock), new: &[NewLun], prepared: Instant) -> Result<(), String> {
+        let entries: Vec<LunEntry> = new.iter().map(|lun| lun.entry).collect();
+        first_map::ask(self.mount, &entries, &|| self.mover.check())?;
+        std::thread::sleep(RIVAL.saturating_sub(prepared.elapsed()));
+        self.check_labels(new, sb)?;
+        self.mover.wait_for_hosts(Some(OPEN))?;
+        // older versions of Luna must not mount the volume from now on
+        let version = copies::publish(&**self.data, sb).map_err(|e| e.to_string())?;
+        // with a map, the last copy is in the front, because the end of the volume moves
+        let last = sb.seal(self.mount.volume_id, sb.total_blocks - 1, version);
+        self.data.write_at(&last.0, LAST_COPY_BLOCK * BLOCK_U64, Durability::Forced).map_err(|e| e.to_string())?;
+        write_label(&**self.data, self.mount.volume_id, first, Some(0)).map_err(|e| e.to_string())?;
+        self.publish(first)?;
+        self.mover.wait_for_hosts(Some(OPEN))
+    }
+
+    /// Claims a LUN that is to become part of the volume. Writes nothing.
+    fn claim(&self, text: &str, map: &Map, taken: &[NewLun], force: bool) -> Result<NewLun, String> {
+        let mut spec: LunSpec = text.parse().map_err(|e: luna_lun::LunError| e.to_string())?;
+        if let LunSpec::Path(path) = &mut spec {
+            *path = path.canonicalize().map_err(|e| format!("cannot find {text}: {e}"))?;
+        }
+        if taken.iter().any(|l| l.held.spec == spec) {
+            return Err(format!("{text} is given twice"));
+        }
+        if self.mount.luns.has(&spec) {
+            return Err(already_part(text));
+        }
+        let disk = luna_label::luns::open(&spec).map_err(|e| e.to_string())?;
+        self.check_content((text, &*disk), map, force)?;
+        let number = (0..MAX_LUNS).find(|n| map.luns[*n].state == LUN_NONE && taken.iter().all(|l| l.number != *n));
+        let number = number.ok_or_else(|| format!("a volume can have {MAX_LUNS} LUNs"))?;
+        let mut entry = LunEntry::new_zeroed();
+        entry.id = std::array::from_fn(|_| fastrand::u8(..));
+        (entry.blocks, entry.state, entry.name) = (disk.geometry().size_bytes / BLOCK_U64, LUN_KNOWN, name_field(&spec.to_string()));
+        if entry.blocks < map.start + map.piece_blocks() + 1 {
+            let least = (map.start + map.piece_blocks() + 1) * BLOCK_U64;
+            return Err(format!("{text} has {}; a LUN of this volume needs at least {}", human(entry.blocks * BLOCK_U64), human(least)));
+        }
+        drop(disk);
+        let mount = self.mount;
+        let scan = claim::scan_members(&**self.data, mount.volume_id, &mount.sb, &mount.options.name).map_err(|e| e.to_string())?;
+        let held = HeldLun::take(&mount.options, (&spec, entry.id), (&**self.data, &scan), mount.context, mount.luns.has_watchdog());
+        Ok(NewLun { held: held.map_err(|e| format!("{text}: {e}"))?, number, entry, open: OnceCell::new() })
+    }
+
+    /// Fails if this LUN must not be overwritten. Only `luna mkfs` finds out whether hosts use a volume or can still write to it, so each volume
+    /// that a host has ever mounted is left to it.
+    fn check_content(&self, (text, disk): (&str, &dyn Disk), map: &Map, force: bool) -> Result<(), String> {
+        let found = label(disk).map_err(|e| e.to_string())?;
+        let rival = found.as_ref().filter(|l| l.number.is_some() && l.volume != self.mount.volume_id).map(|l| l.volume);
+        let is_rival = rival.map_or(Ok(false), |volume| has_only_blocks_of(disk, &volume)).map_err(|e| e.to_string())?;
+        let own = found.filter(|label| label.volume == self.mount.volume_id);
+        if own.as_ref().and_then(Label::id).is_some_and(|id| map.number_of(&id).is_some()) {
+            return Err(already_part(text));
+        }
+        // by an interrupted command; a copy that the array made of a LUN with data says that it was in use
+        let is_ready = own.is_some_and(|label| label.is_only_known());
+        let (what, may_go) = match identify(disk).map_err(|e| e.to_string())? {
+            Found::Nothing => return Ok(()),
+            Found::Luna(Some((id, _))) if is_ready && id == self.mount.volume_id => return Ok(()),
+            // a host has failed between the label and the superblock
+            Found::Other(_) if is_ready && has_only_blocks_of(disk, &self.mount.volume_id).map_err(|e| e.to_string())? => return Ok(()),
+            // the only LUN of a volume without a map has no label
+            Found::Luna(Some((id, _))) if id == self.mount.volume_id && self.data.map().is_none() => return Err(already_part(text)),
+            Found::Other(_) if is_rival => ("the label of another volume that is about to take it".into(), false),
+            Found::Other(what) => (what.to_owned(), true),
+            Found::Luna(None) => ("a Luna volume that is damaged or newer than this program".into(), false),
+            Found::Luna(Some((id, label))) => {
+                let (_, _, sb) = newest_superblock(disk).map_err(|e| e.to_string())?;
+                let name = if label.is_empty() { String::new() } else { format!(" '{label}'") };
+                let what = if id == self.mount.volume_id { "a copy of this volume".into() } else { format!("the Luna volume{name}") };
+                (what, was_never_mounted(disk, &sb).map_err(|e| e.to_string())?)
+            }
+        };
+        match (may_go, force) {
+            (true, true) => Ok(()),
+            (true, false) => Err(format!("{text} holds {what}; --force destroys it")),
+            (false, _) => Err(format!(
+                "{text} holds {what}, and hosts may use it. If none does: 'luna mkfs --force {}' makes an empty volume of it, which --force takes",
+                paste::word(text)
+            )),
+        }
+    }
+
+    /// Makes the LUNs known to all hosts, and waits until each has opened them.
+    fn introduce(&self, map: &Map, new: Vec<NewLun>, force: bool) -> Result<Arc<Map>, String> {
+        let sb = self.superblock()?;
+        let sb = Superblock { incompat: sb.incompat | INCOMPAT_MAP, ..sb };
+        let result = self.introduce_all((map, &sb), &new, force);
+        if result.is_err() {
+            let now = self.data.map().unwrap_or_else(|| Arc::new(map.clone()));
+            for lun in new.iter().filter(|lun| now.luns[lun.number].state == LUN_NONE && lun.open.get().is_some()) {
+                self.give_back(lun, &now, &sb);
+            }
+            close_unused(self.mount, self.data, &now);
+        }
+        result
+    }
+
+    /// Removes what this host has written to a LUN that the volume does not take after all. Otherwise it could not be used for anything else
+    /// without force.
+    fn give_back(&self, lun: &NewLun, map: &Arc<Map>, sb: &Superblock) {
+        let (volume, sb, id) = (self.mount.volume_id, *sb, lun.entry.id);
+        self.mover.erase(Arc::clone(&lun.held), map, GIVE_BACK, move |disk| is_prepared(disk, volume, &sb, id));
+    }
+
+    fn introduce_all(&self, (map, sb): (&Map, &Superblock), new: &[NewLun], force: bool) -> Result<Arc<Map>, String> {
+        let mut known = map.next();
+        new.iter().for_each(|lun| known.luns[lun.number] = lun.entry);
+        for lun in new {
+            let open = hold_lun(self.mount, lun.number, Arc::clone(&lun.held))?;
+            let disk = &*lun.open.get_or_init(|| open)[0].disk;
+            // a host may have begun to use it since it was claimed
+            self.check_content((&lun.held.spec.to_string(), disk), map, force)?;
+            prepare(&*self.mover.connect(&lun.held)?.disk, self.mount.volume_id, &known, lun.number).map_err(|e| e.to_string())?;
+            lun.held.set_labelled(self.mount.volume_id);
+        }
+        let prepared = Instant::now();
+        self.check_labels(new, sb)?;
+        if self.data.map().is_none() {
+            let begun = self.begin_map((map, sb), new, prepared);
+            first_map::end(self.mount);
+            begun?;
+        }
+        for lun in new {
+            let open = lun.open.get().cloned().ok_or("the LUN is not open")?;
+            // another volume may have taken it while the hosts adopted the first map
+            self.check_labels(std::slice::from_ref(lun), sb)?;
+            finish(&*self.mover.connect(&lun.held)?.disk, self.mount.volume_id, sb).map_err(|e| e.to_string())?;
+            use_lun(self.mount, lun.number, open)?;
+        }
+        self.publish(&known)?;
+        let numbers: Vec<usize> = new.iter().map(|lun| lun.number).collect();
+        let ready = self.wait_until_open(&numbers).and_then(|()| {
+            std::thread::sleep(RIVAL.saturating_sub(prepared.elapsed()));
+            self.check_labels(new, sb)
+        });
+        if let Err(error) = ready {
+            let mut back = self.mover.map()?.next();
+            numbers.iter().for_each(|n| back.luns[*n] = LunEntry::new_zeroed());
+            self.publish(&back)?;
+            return Err(error);
+        }
+        self.mover.map()
+    }
+
+    /// Fails if a LUN has lost what this host has written: two of the addresses lead to one LUN, or another volume takes it too.
+    fn check_labels(&self, new: &[NewLun], sb: &Superblock) -> Result<(), String> {
+        for lun in new {
+            let (spec, [open, _]) = (&lun.held.spec, lun.open.get().ok_or("the LUN is not open")?);
+            if !is_prepared(&*open.disk, self.mount.volume_id, sb, lun.entry.id).map_err(|e| e.to_string())? {
+                return Err(format!("{spec} is the same LUN as another one of this command, or another volume takes it at this moment"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until all members can use these LUNs in the size that the map says.
+    fn wait_until_open(&self, numbers: &[usize]) -> Result<(), String> {
+        let begun = Instant::now();
+        loop {
+            let (all, valid) = self.mount.host.inspect(|c, _, _| (c.member_reports(), c.map().version));
+            // what a host has announced by an older map says nothing about the size that this one names
+            let lacks = |k: &KnownSize| numbers.iter().find(|n| k.luns >> **n & 1 == 0 || u64::from(k.map) < valid);
+            let Some((name, number)) = all.iter().find_map(|m| Some((&m.0, lacks(&m.1)?))) else { return Ok(()) };
+            if begun.elapsed() > OPEN {
+                let lun = self.mount.luns.get(*number).map(|lun| lun.spec.to_string()).unwrap_or_default();
+                return Err(not_seen(name, &lun));
+            }
+            self.mover.check()?;
+            std::thread::sleep(TICK);
+        }
+    }
+
+    fn add(&self, luns: &[String], stripe: bool, force: bool) -> Result<Luns, String> {
+        if stripe && luns.len() < 2 {
+            return Err("--stripe needs two or more new LUNs, which files then use in turns; nothing was changed".into());
+        }
+        let map = self.map()?;
+        let mut new = Vec::new();
+        for lun in luns {
+            new.push(self.claim(lun, &map, &new, force)?);
+        }
+        let numbers: Vec<usize> = new.iter().map(|lun| lun.number).collect();
+        let known = self.introduce(&map, new, force)?;
+        let mut used = known.next();
+        for n in &numbers {
+            (used.luns[*n].state, used.luns[*n].since) = (LUN_USED, used.version as u32);
+        }
+        self.publish(&used)?;
+        numbers.iter().for_each(|n| tell(self.mount, EVENT_LUN_ADDED, *n as u64, &self.address(*n), "the volume uses one more LUN"));
+        self.extend(&numbers, stripe)?;
+        self.mover.write_labels(&*self.mover.map()?)?;
+        status(self.mount)
+    }
+
+    /// Adds the free places of these LUNs to the volume.
+    fn extend(&self, numbers: &[usize], stripe: bool) -> Result<(), String> {
+        let map = self.mover.map()?;
+        let room = Map::room(&self.superblock()?);
+        if let Some(more) = map.extended(numbers, stripe, room) {
+            self.publish(&more)?;
+        }
+        place_again(self.volume, &*self.mover.map()?)?;
+        grow::use_new_size(self.mount, self.volume)
+    }
+
+    fn replace(&self, old: &str, new: &str, force: bool) -> Result<Luns, String> {
+        let map = self.map()?;
+        let from = chosen_lun::find(self.mount, &map, old)?;
+        let lun = self.claim(new, &map, &[], force)?;
+        let (number, needed) = (lun.number, map.pieces_on(from));
+        let places = lun.entry.blocks.saturating_sub(map.start + 1) >> map.shift;
+        if places < needed {
+            let bytes = (map.start + (needed << map.shift) + 1) * BLOCK_U64;
+            return Err(format!("{new} is too small: it has {}, and {} are needed", human(lun.entry.blocks * BLOCK_U64), human(bytes)));
+        }
+        let mut moving = self.introduce(&map, vec![lun], force)?.next();
+        (moving.luns[number].state, moving.luns[number].since) = (LUN_USED, moving.version as u32);
+        (moving.luns[from].state, moving.luns[from].into) = (LUN_LEAVING, number as u32 + 1);
+        self.publish(&moving)?;
+        tell(self.mount, EVENT_LUN_ADDED, number as u64, &self.address(number), "the volume uses one more LUN");
+        self.tell_leaving(from, Some(number));
+        // as long as its label says that it is not in use, a copy of the new LUN could be taken for one without data
+        if let Err(error) = self.mover.write_labels(&moving) {
+            tracing::warn!(error, "the labels of the LUNs could not be written; they are written again when the move is over");
+        }
+        status(self.mount)
+    }
+
+    fn remove(&self, lun: &str, is_dry_run: bool) -> Result<Removal, String> {
+        if self.data.map().is_none() {
+            return Err("the volume is on one LUN; 'luna volume replace' moves it to another one".into());
+        }
+        let map = self.map()?;
+        let from = chosen_lun::find(self.mount, &map, lun)?;
+        let lun = format!("LUN {from} ({})", self.address(from));
+        if !is_dry_run {
+            // a host that failed in this command may have taken pieces out of use
+            place_again(self.volume, &map)?;
+        }
+        let mut next = map.next();
+        (next.luns[from].state, next.luns[from].into) = (LUN_LEAVING, 0);
+        if next.used_luns().filter(|n| *n != from).count() == 0 {
+            return Err(format!("{lun} is the only LUN of the volume; 'luna volume replace' moves the volume to another one"));
+        }
+        // pieces without data need no place; first those on the LUN that leaves
+        let mut unused = self.unused(&map)?;
+        unused.sort_by_key(|stripe| !is_on(&map, stripe, from));
+        let (own, others) = unused.split_at(unused.partition_point(|stripe| is_on(&map, stripe, from)));
+        let needed = map.pieces_on(from) - pieces_of(&map, own, |n| n == from);
+        let room = next.free_places() + pieces_of(&map, &unused, |n| n != from);
+        let bytes = |pieces: u64| pieces * map.piece_blocks() * BLOCK_U64;
+        if needed > room {
+            let (needed, room) = (human(bytes(needed)), human(bytes(room)));
+            return Err(format!(
+                "{lun} cannot be removed: {needed} have to move, and the other LUNs have room for {room}; add a LUN first"
+            ));
+        }
+        if is_dry_run {
+            return Ok(Removal::Possible(Room { needed_bytes: bytes(needed), free_bytes: bytes(room) }));
+        }
+        // counted once: a large volume has many pieces
+        let (mut left, mut free) = (next.pieces_on(from), next.free_places());
+        for stripe in own.iter().chain(others) {
+            if (left <= free && !is_on(&map, stripe, from)) || !self.take_back(&map, stripe)? {
+                continue;
+            }
+            let given_up = pieces_of(&map, std::slice::from_ref(stripe), |n| n == from);
+            (left, free) = (left - given_up, free + stripe.len() as u64 - given_up);
+            next.entries[stripe.clone()].fill(Entry::default());
+        }
+        let is_enough = next.pieces_on(from) <= next.free_places();
+        self.volume.checkpoint().map_err(|e| e.to_string())?;
+        if !is_enough {
+            place_again(self.volume, &map)?;
+            return Err(format!("{lun} cannot be removed: files have taken the free space meanwhile; add a LUN first"));
+        }
+        if let Err(error) = self.publish(&next) {
+            // if this host leaves, `next` may be valid, and then this space has no place; the next command finds out
+            if self.mover.check().is_ok() {
+                place_again(self.volume, &map)?;
+            }
+            return Err(error);
+        }
+        self.tell_leaving(from, None);
+        status(self.mount).map(Removal::Begun)
+    }
+
+    /// The address of a LUN on this host.
+    fn address(&self, number: usize) -> String {
+        self.mount.luns.get(number).map(|lun| lun.spec.to_string()).unwrap_or_default()
+    }
+
+    fn tell_leaving(&self, from: usize, into: Option<usize>) {
+        let value = from as u64 | into.map_or(0, |n| n as u64 + 1) << 32;
+        tell(self.mount, EVENT_LUN_LEAVES, value, &self.address(from), "a LUN is being emptied");
+    }
+
+    /// The stripes of pieces, all of them in groups, that have no data.
+    fn unused(&self, map: &Map) -> Result<Vec<Range<usize>>, String> {
+        let state = segments(self.volume)?;
+        let (start, per_piece) = (self.volume.sb().ag_start, map.piece_blocks() / SEGMENT_BLOCKS);
+        let is_unused = |n: usize| {
+            let Some(first) = map.address_of(n).checked_sub(start).map(|at| at / SEGMENT_BLOCKS) else { return false };
+            map.entries[n].is_placed() && (first..first + per_piece).all(|s| state.get(s as usize).is_some_and(|s| s.0 || s.1))
+        };
+        let (mut found, mut n) = (Vec::new(), 0);
+        while n < map.entries.len() {
+            let stripe = map.stripe_of(n);
+            n = stripe.end;
+            if stripe.clone().all(is_unused) {
+                found.push(stripe);
+            }
+        }
+        Ok(found)
+    }
+
+    /// Takes pieces without data out of use. `false`: they have data now.
+    fn take_back(&self, map: &Map, stripe: &Range<usize>) -> Result<bool, String> {
+        let set = |n: usize, is_back| self.volume.run(|tx| alloc::place(tx, map.address_of(n), map.piece_blocks(), is_back));
+        for n in stripe.clone() {
+            if !set(n, false).map_err(|e| e.to_string())? {
+                for done in stripe.start..n {
+                    set(done, true).map_err(|e| e.to_string())?;
+                }
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+fn is_on(map: &Map, stripe: &Range<usize>, lun: usize) -> bool {
+    map.entries[stripe.clone()].iter().any(|e| usize::from(e.first.lun) == lun)
+}
+
+/// Number of pieces in these stripes whose LUN `counts`.
+fn pieces_of(map: &Map, stripes: &[Range<usize>], counts: impl Fn(usize) -> bool) -> u64 {
+    let all = stripes.iter().flat_map(|stripe| &map.entries[stripe.clone()]);
+    all.filter(|e| counts(usize::from(e.first.lun))).count() as u64
+}
+
+/// Whether each segment of the groups is free, or has no place. The groups have no gaps between them.
+fn segments(volume: &Volume) -> Result<Vec<(bool, bool)>, String> {
+    let mut all = Vec::new();
+    for ag in 0..volume.sb().ag_count {
+        all.extend(volume.run(|tx| alloc::segments(tx, ag)).map_err(|e| e.to_string())?);
+    }
+    Ok(all)
+}
+
+/// Makes the space of all pieces usable that have a place again; also if a host failed while it took them out of use.
+pub(crate) fn place_again(volume: &Volume, map: &Map) -> Result<(), String> {
+    let sb = volume.sb();
+    let mut last = (u64::MAX, Block::zeroed());
+    for n in (0..map.entries.len()).filter(|n| map.entries[*n].is_placed()) {
+        let Some(ag) = sb.ag_of(map.address_of(n)) else { continue };
+        let start = sb.ag_region(ag).0;
+        if last.0 != ag {
+            // without the lock of the group: what this looks for was written before a checkpoint, and few groups have it
+            volume.disk.read_at(&mut last.1.0, start * BLOCK_U64).map_err(|e| e.to_string())?;
+            last.0 = ag;
+        }
+        if segment(&last.1.0, (map.address_of(n) - start) / SEGMENT_BLOCKS) == SegmentType::Gone {
+            volume.run(|tx| alloc::place(tx, map.address_of(n), map.piece_blocks(), true)).map_err(|e| e.to_string())?;
+        }
+    }
+    volume.checkpoint().map_err(|e| e.to_string())
+}
+
+fn human(bytes: u64) -> String {
+    // sizes that differ must not look equal
+    if bytes < 100 << 30 { format!("{} MiB", bytes >> 20) } else { format!("{:.1} GiB", bytes as f64 / (1u64 << 30) as f64) }
+}
+
+/// Uses the places that became free when a LUN left. The other LUNs of its stripes had to give up pieces too.
+pub(crate) fn use_free_places(mount: &MountState, volume: &Arc<Volume>, data: &Arc<Span>) -> Result<(), String> {
+    let change = Change { mount, volume, data, mover: Mover::new(mount, volume, data) };
+    let map = change.mover.map()?;
+    close_unused(mount, data, &map);
+    if map.is_moving() {
+        return Ok(());
+    }
+    let used: Vec<usize> = map.used_luns().collect();
+    // a LUN may have grown that some hosts still see in its old size
+    change.wait_until_open(&used)?;
+    change.extend(&used, false)
+}
+
+/// Uses the free space of LUNs that have grown. Only for volumes with a map; the caller has the lock `lock_names::shape`.
+pub(crate) fn use_larger_luns(mount: &MountState, volume: &Arc<Volume>, data: &Arc<Span>) -> Result<(), String> {
+    let change = Change { mount, volume, data, mover: Mover::new(mount, volume, data) };
+    let mut next = change.map()?.next();
+    let mut larger = Vec::new();
+    for n in next.used_luns().collect::<Vec<_>>() {
+        let lun = data.lun(n).ok_or("a LUN is not open")?;
+        let blocks = lun.disk.refresh_size(true, 0).map_err(|e| e.to_string())? / BLOCK_U64;
+        if blocks >= next.luns[n].blocks + next.piece_blocks() {
+            next.luns[n].blocks = blocks;
+            larger.push(n);
+        }
+    }
+    if !larger.is_empty() {
+        let before = change.mover.map()?;
+        change.publish(&next)?;
+        if let Err(error) = change.wait_until_open(&larger) {
+            change.publish(&Map { luns: before.luns, ..next.next() })?;
+            return Err(error);
+        }
+    }
+    // also what an interrupted command has left
+    let all: Vec<usize> = next.used_luns().collect();
+    change.extend(&all, false)
+}

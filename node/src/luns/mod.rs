@@ -1,0 +1,16 @@
+//! Changes the LUNs of a volume while all hosts use it.
+//!
+//! | modules | job |
+//! |---|---|
+//! | `changes`, `chosen_lun`, `first_map` | add, replace and remove LUNs (`luna volume`) |
+//! | `background`, `mover` | move the content between them |
+//! | `map` | each host follows the valid map |
+//! | `grow` | uses the space of a LUN that has grown |
+
+pub(crate) mod background;
+pub(crate) mod changes;
+mod chosen_lun;
+pub(crate) mod first_map;
+pub(crate) mod grow;
+pub(crate) mod map;
+mod mover;

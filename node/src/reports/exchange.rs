@@ -1,0 +1,97 @@
+//! Sends the reports about the disk files in use (`state::activity`) to the other hosts, and notices when two hosts write one disk.
+//!
+//! Invariant: nothing here is needed for correct data. A lost report only makes a number older.
+
+use crate::links::wire::{Packet, encode_packet};
+use crate::reports::history::{Watch, tell};
+use crate::state::MountState;
+use crate::state::activity::{Conflict, Report, Shortage, VERSION, unix_ms};
+use crate::state::health::{full_luns, has_waiting_data};
+use luna_cluster::Input;
+use luna_format::cluster::EVENT_TWO_WRITERS;
+use luna_format::{Incarnation, Slot};
+use luna_fs::mount::Fs;
+use std::time::{Duration, Instant};
+
+/// Interval of the reports.
+const ROUND: Duration = Duration::from_secs(2);
+/// Maximum number of such events in this time. More would overwrite the history of the hosts in the log.
+const MAX_EVENTS: usize = 20;
+/// After this time, the same two writers are an event again.
+const REPEAT: Duration = Duration::from_secs(3600);
+/// After so many rounds, sends a report also if no file is open. And tells the membership core the time again: the clock of the machine may
+/// have been set.
+const CLOCK_EVERY: u32 = 30;
+
+/// Runs until the mount ends.
+pub(crate) fn run(mount: &MountState) {
+    let (mut sent, mut watch, mut rounds, mut known) = (false, Watch::default(), 0_u32, Vec::new());
+    while !mount.is_stopping() {
+        if let (Some(fs), Some(&me)) = (mount.fs(), mount.member_id.get()) {
+            fs.follow_level();
+            let shortage = Shortage { has_data: has_waiting_data(mount), full_luns: full_luns(mount) };
+            let is_short = !shortage.full_luns.is_empty() || mount.activity.full_luns().next().is_some();
+            let mut report = mount.activity.own_report(fs, me.0);
+            mount.activity.add_paths(fs, &mut report.files);
+            let others = connected(mount);
+            // one empty report tells the others that no file is open here any more; a new host also gets one, for the version
+            let has_news = !report.files.is_empty() || !shortage.full_luns.is_empty();
+            if has_news || sent || others != known || rounds.is_multiple_of(CLOCK_EVERY) {
+                sent = has_news;
+                send(mount, &(&report, VERSION, &shortage), &others);
+            }
+            known = others;
+            mount.activity.hosts.lock().entry(me.0).or_default().add(me.1, report, Some(shortage));
+            find_conflicts(mount, fs, me.0, is_short);
+            watch.look(mount, fs);
+        }
+        if rounds.is_multiple_of(CLOCK_EVERY) {
+            mount.host.post(crate::cluster::host::RouterInput::Cluster(Input::TimeOfDay(unix_ms())));
+        }
+        rounds = rounds.wrapping_add(1);
+        for _ in 0..20 {
+            if mount.is_stopping() {
+                return;
+            }
+            std::thread::sleep(ROUND / 20);
+            // soon, because the next command may be an unmount, and nothing waits for an event
+            if let Some(fs) = mount.fs().filter(|fs| !fs.rolled_back.lock().is_empty()) {
+                watch.look(mount, fs);
+            }
+        }
+    }
+}
+
+/// The members to which this host has a connection. Reports do not go through the LUN: they would fill the mailboxes.
+fn connected(mount: &MountState) -> Vec<(Slot, Incarnation)> {
+    let mut all: Vec<_> = mount.host.inspect(|_, _, view| view.iter().flat_map(|v| &v.members).map(|m| (m.slot, m.incarnation)).collect());
+    all.retain(|(slot, _)| mount.peers.is_up(*slot));
+    all
+}
+
+fn send(mount: &MountState, news: &(&Report, &str, &Shortage), others: &[(Slot, Incarnation)]) {
+    let Ok(bytes) = postcard::to_stdvec(news) else { return };
+    let packet = encode_packet(&Packet::Activity(bytes));
+    others.iter().for_each(|(slot, _)| mount.peers.send(*slot, packet.clone()));
+}
+
+/// Looks for disks that two hosts write. The first of them writes the event. `is_short`: a LUN is full, so no other
+/// host is asked for a lock.
+fn find_conflicts(mount: &MountState, fs: &Fs, me: Slot, is_short: bool) {
+    let found = mount.activity.shared_files();
+    mount.activity.conflicts.lock().retain(|c| c.seen.elapsed() < REPEAT);
+    for (ino, slots) in found {
+        let known = mount.activity.conflicts.lock().iter_mut().find(|c| c.ino == ino && c.slots == slots).map(|c| c.seen = Instant::now());
+        let is_exclusive = || if is_short { fs.is_exclusive_disk_here(ino) == Some(true) } else { fs.is_exclusive_disk(ino) };
+        if known.is_some() || !is_exclusive() {
+            continue;
+        }
+        let path = mount.activity.path(ino).unwrap_or_else(|| format!("inode {ino}"));
+        tracing::warn!(path, ?slots, "two hosts write one disk: its data is being destroyed, unless it is shared on purpose");
+        if slots.first() == Some(&me) && mount.activity.conflicts.lock().len() < MAX_EVENTS {
+            let bits = slots.iter().fold(0, |all, slot| all | 1 << slot);
+            tell(mount, EVENT_TWO_WRITERS, bits, &path, "two hosts write one disk");
+        }
+        mount.activity.conflicts.lock().push(Conflict { ino, path, slots, seen: Instant::now() });
+    }
+}

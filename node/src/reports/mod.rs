@@ -1,0 +1,7 @@
+//! What this host tells the other hosts and the administrator in the background.
+//!
+//! `space`: free space. `exchange`: the disk files in use. `history`: what has happened (`luna events`).
+
+pub(crate) mod exchange;
+pub(crate) mod history;
+pub(crate) mod space;

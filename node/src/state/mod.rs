@@ -1,0 +1,127 @@
+//! The state of one mount, shared by its threads.
+//!
+//! `mount` creates it; the control socket, the announcements of free space and the growing of the volume use it. Each part with
+//! rules of its own has a file in this folder.
+
+pub(crate) mod activity;
+pub(crate) mod departure;
+pub(crate) mod health;
+pub(crate) mod known_label;
+pub(crate) mod progress;
+pub(crate) mod questions;
+
+use crate::cluster::blocks::ClusterDisk;
+use crate::cluster::host::{Host, RouterInput};
+use crate::devices::claim::ClusterContext;
+use crate::devices::luns::HeldLuns;
+use crate::disks::table::AttachedDisks;
+use crate::fencing::fencer::Fencer;
+use crate::links::peers::Peers;
+use crate::options::MountOptions;
+use crate::state::activity::Activity;
+use crate::state::departure::Departure;
+use crate::state::known_label::KnownLabel;
+use crate::state::progress::Progress;
+use crate::state::questions::Questions;
+use crate::takeover::Takeovers;
+use luna_cluster::{Input, KnownSize};
+use luna_dlm::PosixClient;
+use luna_format::superblock::Superblock;
+use luna_format::{Incarnation, Slot, VolumeId};
+use luna_fs::Volume;
+use luna_fs::mount::Fs;
+use luna_fs::volume::reaper::Reaper;
+use luna_lun::span::Span;
+use luna_lun::{Lun, Reservation};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
+
+/// The parts that exist after the file system has started.
+pub(crate) struct RunningFs {
+    pub(crate) volume: Arc<Volume>,
+    pub(crate) fs: Arc<Fs>,
+    pub(crate) reaper: Arc<Reaper>,
+    pub(crate) posix: Arc<PosixClient>,
+}
+
+/// State shared by the threads of one mount.
+pub(crate) struct MountState {
+    pub(crate) options: MountOptions,
+    pub(crate) volume_id: VolumeId,
+    pub(crate) sb: Superblock,
+    pub(crate) host: Arc<Host>,
+    pub(crate) peers: Arc<Peers>,
+    /// Set when this host has joined.
+    pub(crate) member_id: OnceLock<(Slot, Incarnation)>,
+    pub(crate) fencer: Fencer,
+    pub(crate) cluster_disk: Arc<ClusterDisk>,
+    pub(crate) takeovers: Takeovers,
+    pub(crate) reservation: Option<Arc<Reservation>>,
+    /// The LUNs of the volume.
+    pub(crate) luns: Arc<HeldLuns>,
+    /// The volume with the client name of this slot, after JOIN.
+    pub(crate) data: OnceLock<Arc<Span>>,
+    pub(crate) disks: AttachedDisks,
+    /// Version of the superblock that this host uses.
+    pub(crate) shape: AtomicU32,
+    /// What this host has announced last.
+    pub(crate) known_size: Mutex<KnownSize>,
+    /// Locked by the thread that grows the volume or moves it to other LUNs.
+    pub(crate) growing: Mutex<()>,
+    /// Locked during a step of `luna trim`. A discard that arrived after this host has left could destroy data of another one.
+    pub(crate) trimming: Mutex<()>,
+    /// What hosts ask each other before the volume gets its first map.
+    pub(crate) questions: Questions,
+    /// How far a move to other LUNs is.
+    pub(crate) progress: Mutex<Progress>,
+    /// The connections by which this host copies pieces to other LUNs.
+    pub(crate) copying: Mutex<BTreeMap<usize, Lun>>,
+    /// Which cluster this is, for LUNs that are added later.
+    pub(crate) context: ClusterContext,
+    pub(crate) label: KnownLabel,
+    /// Which disk files the hosts read and write.
+    pub(crate) activity: Activity,
+    pub(crate) running: OnceLock<RunningFs>,
+    pub(crate) stop: AtomicBool,
+    pub(crate) departure: Departure,
+}
+
+impl MountState {
+    /// Changes what this host announces in its heartbeats.
+    pub(crate) fn announce(&self, change: impl FnOnce(&mut KnownSize)) {
+        let mut known = self.known_size.lock();
+        let before = *known;
+        change(&mut known);
+        if *known != before {
+            self.host.post(RouterInput::Cluster(Input::KnownSize(*known)));
+        }
+    }
+
+    /// Whether no write of a copy can still arrive.
+    pub(crate) fn copies_are_over(&self) -> bool {
+        self.copying.lock().values().all(|lun| lun.disk.is_drained())
+    }
+
+    /// Frees orphans. `None` before the file system has started.
+    pub(crate) fn reaper(&self) -> Option<&Arc<Reaper>> {
+        self.running.get().map(|r| &r.reaper)
+    }
+
+    pub(crate) fn volume(&self) -> Option<&Arc<Volume>> {
+        self.running.get().map(|r| &r.volume)
+    }
+
+    pub(crate) fn fs(&self) -> Option<&Arc<Fs>> {
+        self.running.get().map(|r| &r.fs)
+    }
+
+    pub(crate) fn is_leaving(&self) -> bool {
+        self.departure.has_begun() || self.is_stopping()
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stop.load(Ordering::Acquire)
+    }
+}
