@@ -9,7 +9,7 @@ use crate::{
     mounts::{self, Mount},
 };
 use anyhow::{Context, Result, bail, ensure};
-use luna_fsck::superblock::{Found, identify};
+use luna_label::content::{Found, identify};
 use luna_lun::{LunSpec, OpenOptions, device};
 use std::{
     collections::BTreeSet,
@@ -98,16 +98,16 @@ pub fn lun_or_mount(text: &str) -> Result<String> {
 
 /// A LUN of the volume of this mount. The one from which it was mounted may have left the volume, so it counts only if the daemon cannot be asked.
 pub fn lun_of(mount: Mount) -> String {
-    let status = control::ask(&mount.dir, "status").inspect_err(|e| {
+    let status = control::status(&mount.dir).inspect_err(|e| {
         eprintln!("luna: warning: reading {}, which may have left the volume since the mount, because {e}", mount.source);
     });
-    status.ok().and_then(|status| control::luns(&status).into_iter().next()).unwrap_or(mount.source)
+    status.ok().and_then(|status| status.volume.addresses().into_iter().next()).unwrap_or(mount.source)
 }
 
 /// Whether each device has the label of another LUN.
 fn are_different(devices: &[String]) -> bool {
     let options = OpenOptions { read_only: true, ..OpenOptions::default() };
-    let id = |path: &String| luna_fsck::luns::label(&*luna_lun::open(&LunSpec::Path(path.into()), &options).ok()?.disk).ok()??.id();
+    let id = |path: &String| luna_label::luns::label(&*luna_lun::open(&LunSpec::Path(path.into()), &options).ok()?.disk).ok()??.id();
     let ids: BTreeSet<_> = devices.iter().filter_map(id).collect();
     ids.len() == devices.len()
 }
@@ -116,7 +116,7 @@ fn are_different(devices: &[String]) -> bool {
 pub fn volume_on(path: PathBuf) -> Option<Volume> {
     let options = OpenOptions { read_only: true, ..OpenOptions::default() };
     let lun = luna_lun::open(&LunSpec::Path(path), &options).ok()?;
-    if luna_fsck::luns::label(&*lun.disk).ok()?.is_some_and(|label| label.is_only_known()) {
+    if luna_label::luns::label(&*lun.disk).ok()?.is_some_and(|label| label.is_only_known()) {
         // 'luna volume add' has prepared it, and nothing of the volume is there
         return None;
     }

@@ -23,6 +23,7 @@ mod guard;
 mod helper;
 mod journal;
 mod log;
+mod log_rate;
 mod manual;
 mod metrics;
 mod mounts;
@@ -88,16 +89,16 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::Import(a) => cmd::import::run(&a),
         Command::Doctor(a) => cmd::doctor::run(&a),
         Command::Dump(a) => cmd::dump::run(&a),
-        Command::Snapshot(a) => cmd::version::snapshot(&a),
-        Command::Clone(a) => cmd::version::clone(&a),
-        Command::Rollback(a) => cmd::version::rollback(&a),
-        Command::Split(a) => cmd::version::split(&a),
-        Command::Diff(a) => cmd::sharing::diff(&a),
-        Command::Du(a) => cmd::sharing::du(&a),
+        Command::Snapshot(a) => cmd::snapshot::run(&a),
+        Command::Clone(a) => cmd::clone::run(&a),
+        Command::Rollback(a) => cmd::rollback::run(&a),
+        Command::Split(a) => cmd::split::run(&a),
+        Command::Diff(a) => cmd::diff::run(&a),
+        Command::Du(a) => cmd::du::run(&a),
         Command::Limit(a) => cmd::limit::run(&a),
         Command::Quota(a) => cmd::quota::run(&a),
-        Command::Attach(a) => cmd::attach::attach(&a),
-        Command::Detach(a) => cmd::attach::detach(&a),
+        Command::Attach(a) => cmd::attach::run(&a),
+        Command::Detach(a) => cmd::detach::run(&a),
         Command::Grow(a) => cmd::grow::run(&a),
         Command::Trim(a) => cmd::trim::run(&a),
         Command::Volume(a) => cmd::volume::run(&a),

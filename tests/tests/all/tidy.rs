@@ -16,23 +16,26 @@ use std::{
 const ARROWS: &[(&str, &[&str])] = &[
     ("format", &[]),
     ("lun", &["format"]),
+    ("serve", &["lun"]),
     ("dlm", &["format"]),
     ("journal", &["lun", "format"]),
     ("cluster", &["format"]),
-    ("fsck", &["journal", "lun", "format"]),
+    ("label", &["lun", "format"]),
+    ("fsck", &["label", "journal", "lun", "format"]),
     ("fs", &["dlm", "journal", "lun", "format"]),
-    ("node", &["cluster", "fsck", "fs", "dlm", "journal", "lun", "format"]),
-    ("tools", &["node", "fsck", "journal", "lun", "format"]),
+    ("control", &[]),
+    ("node", &["control", "cluster", "label", "fs", "dlm", "journal", "lun", "format"]),
+    ("tools", &["node", "control", "fsck", "label", "journal", "serve", "lun", "format"]),
     ("sim", &["node", "cluster", "fsck", "fs", "dlm", "journal", "lun", "format"]),
-    ("tests", &["node", "fs", "journal", "lun", "format"]),
-    ("bench", &["tests", "node", "fsck", "fs", "dlm", "journal", "lun", "format"]),
-    ("fuzz", &["node", "cluster", "fsck", "fs", "dlm", "journal", "lun", "format"]),
+    ("tests", &["node", "control", "fs", "journal", "lun", "format"]),
+    ("bench", &["tests", "node", "control", "fsck", "label", "fs", "dlm", "journal", "serve", "lun", "format"]),
+    ("fuzz", &["node", "cluster", "fsck", "label", "fs", "dlm", "journal", "serve", "lun", "format"]),
     // beside the program: it must not borrow what it is to judge
     ("model", &[]),
 ];
 
 /// The layers of `fs/src`, each a folder (or a file), from the top down; and which others each may import. Unit tests may import all.
-const LAYERS: &[(&str, &[&str])] = &[
+const FS_LAYERS: &[(&str, &[&str])] = &[
     ("fuse", &["mount", "file", "volume", "op", "metadata", "error"]),
     ("mount", &["file", "volume", "op", "metadata", "error"]),
     ("file", &["volume", "metadata", "error"]),
@@ -40,6 +43,12 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("op", &["metadata", "error"]),
     ("metadata", &["error"]),
     ("error", &[]),
+];
+
+/// The layers of `node/src`, from the top down. Each may import all below it.
+const NODE_LAYERS: &[&str] = &[
+    "mount", "commands", "luns", "reports", "state", "disks", "devices", "takeover", "fencing", "cluster", "links", "options", "paste",
+    "error",
 ];
 
 /// Crates whose name in code may appear only below these paths.
@@ -128,11 +137,22 @@ fn arrows() -> Result {
 
 #[test]
 fn layers() -> Result {
+    check_layers("fs/src/", FS_LAYERS, 200)
+}
+
+#[test]
+fn layers_of_node() -> Result {
+    let layers: Vec<_> = NODE_LAYERS.iter().enumerate().map(|(n, layer)| (*layer, &NODE_LAYERS[n + 1..])).collect();
+    check_layers("node/src/", &layers, 100)
+}
+
+/// `least`: with fewer imports below `dir`, the search is broken.
+fn check_layers(dir: &str, layers: &[(&str, &[&str])], least: usize) -> Result {
     let (mut found, mut imports) = (Vec::new(), 0);
     for source in sources()?.iter().filter(|s| !s.is_test()) {
-        let Some(path) = source.path.strip_prefix("fs/src/").filter(|p| *p != "lib.rs" && !p.starts_with("testkit")) else { continue };
+        let Some(path) = source.path.strip_prefix(dir).filter(|p| *p != "lib.rs" && !p.starts_with("testkit")) else { continue };
         let layer = path.split(['/', '.']).next().unwrap_or(path);
-        let Some((_, may)) = LAYERS.iter().find(|(name, _)| *name == layer) else {
+        let Some((_, may)) = layers.iter().find(|(name, _)| *name == layer) else {
             found.push(format!("{}: in no layer", source.path));
             continue;
         };
@@ -147,7 +167,7 @@ fn layers() -> Result {
             }
         }
     }
-    ensure!(imports > 200, "only {imports} imports found: the search is broken");
+    ensure!(imports > least, "only {imports} imports found: the search is broken");
     none("imports that point up", found)
 }
 

@@ -1,0 +1,364 @@
+//! Properties of block devices, from sysfs: whether other machines can write to a device, and which other devices it belongs to.
+//!
+//! A device that sysfs does not describe counts as shared with other machines. If this is wrong, an administrator must set one option. The
+//! opposite mistake would destroy data. Tests pass another sysfs root, with devices that this machine does not have.
+
+use super::mapper;
+use crate::AlignedBuf;
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::channel;
+use std::time::{Duration, Instant};
+
+/// Where the kernel describes its devices.
+const SYSFS: &str = "/sys";
+/// `f_type` of file systems whose files other machines can write to: NFS, SMB 1 and 2, Ceph, GFS2, OCFS2, 9P, Lustre, GPFS; and FUSE, as it
+/// does not tell whether it is one (GlusterFS, sshfs, virtiofs and others are).
+const NETWORK: [u32; 10] =
+    [0x6969, 0xff53_4d42, 0xfe53_4d42, 0x00c3_6400, 0x0116_1970, 0x7461_636f, 0x0102_1997, 0x0bd0_0bd0, 0x4750_4653, 0x6573_5546];
+
+/// A path counts as reachable if it completes a read within this time. A reservation registers the others later, after a conflict.
+const PROBE_TIME: Duration = Duration::from_secs(1);
+
+/// Whether only this machine can write to the file or block device at `path`. True for a file on a local file system, and for a device that
+/// the kernel makes from such a file or from memory. Never true for a disk, because nothing shows how many machines are attached to it.
+pub fn is_private(path: &Path) -> bool {
+    let Ok(meta) = path.metadata() else { return false };
+    if !meta.file_type().is_block_device() {
+        return !is_on_network(path);
+    }
+    disk_dir(Path::new(SYSFS), meta.rdev()).is_some_and(|dir| is_private_disk(&dir))
+}
+
+/// The loop device over the file at `path`, if that device is in use (mounted, or part of another device).
+pub fn busy_loop(path: &Path) -> Option<PathBuf> {
+    let file = path.canonicalize().ok().filter(|p| p.is_file())?;
+    let loops = std::fs::read_dir(Path::new(SYSFS).join("class/block")).ok()?.flatten().map(|e| e.path());
+    let devices = loops.filter(|dir| Path::new(&read_text(dir.join("loop/backing_file"))) == file);
+    let mut devices = devices.filter_map(|dir| Some(Path::new("/dev").join(dir.file_name()?)));
+    let is_busy = |d: &PathBuf| {
+        let claimed = std::fs::File::options().read(true).custom_flags(libc::O_EXCL).open(d);
+        claimed.is_err_and(|e| e.raw_os_error() == Some(libc::EBUSY))
+    };
+    devices.find(is_busy)
+}
+
+/// The block devices of this machine, without those that belong to another device (paths of a multipath device, members of an array), and
+/// without the attached disks of guests ([`crate::mapper`]): these may contain volumes of their own.
+pub fn all() -> std::io::Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(Path::new(SYSFS).join("class/block"))? {
+        let dir = entry?.path();
+        let is_attached_disk = |dir: &PathBuf| read_text(dir.join("dm/uuid")).starts_with(mapper::PREFIX);
+        if read_text(dir.join("size")) == "0" || is_attached_disk(&dir) || !entries(&dir.join("holders")).iter().all(is_attached_disk) {
+            continue;
+        }
+        let (map, name) = (read_text(dir.join("dm/name")), dir.file_name().unwrap_or_default().to_string_lossy().replace('!', "/"));
+        found.push(if map.is_empty() { Path::new("/dev").join(name) } else { Path::new("/dev/mapper").join(map) });
+    }
+    found.sort();
+    Ok(found)
+}
+
+/// Whether `path` is a block device that other machines may write to.
+pub fn is_shared_disk(path: &Path) -> bool {
+    path.metadata().is_ok_and(|meta| meta.file_type().is_block_device()) && !is_private(path)
+}
+
+/// The paths to the LUN at `path`: the disks of a multipath map, or the disk itself. Each path must be registered for a reservation.
+///
+/// # Errors
+/// The device is not a whole LUN. A reservation would also lock out the users of the rest.
+pub(crate) fn paths(path: &Path) -> Result<Vec<PathBuf>, String> {
+    let shown = path.display();
+    if let Some(map) = multipath_map(path) {
+        return Err(format!("{shown} is one path of /dev/mapper/{map}"));
+    }
+    let meta = path.metadata().map_err(|e| format!("{shown}: {e}"))?;
+    let dir = sysfs_link(Path::new(SYSFS), meta.rdev()).canonicalize().map_err(|e| format!("{shown} is not described in /sys: {e}"))?;
+    let names = disks_of(&dir).ok_or_else(|| format!("{shown} is a part of a LUN; only a whole LUN can be reserved"))?;
+    Ok(names.iter().map(|name| Path::new("/dev").join(name.replace('!', "/"))).collect())
+}
+
+/// The sysfs directories of the LUN at `path` and of its paths.
+///
+/// # Errors
+/// The device is not a whole LUN.
+pub fn sysfs_dirs(path: &Path) -> Result<(PathBuf, Vec<PathBuf>), String> {
+    let class = Path::new(SYSFS).join("class/block");
+    let resolve = |dir: PathBuf| dir.canonicalize().map_err(|e| format!("{}: {e}", dir.display()));
+    let disks = paths(path)?.into_iter().map(|disk| resolve(class.join(disk.file_name().unwrap_or_default())));
+    let number = path.metadata().map_err(|e| format!("{}: {e}", path.display()))?.rdev();
+    Ok((resolve(sysfs_link(Path::new(SYSFS), number))?, disks.collect::<Result<_, _>>()?))
+}
+
+/// The paths to the LUN at `device` that complete a read now. Tests all paths in parallel, so that an
+/// unreachable one does not delay the others.
+pub(crate) fn reachable_paths(device: &Path) -> Vec<PathBuf> {
+    let paths = paths(device).unwrap_or_default();
+    let (sender, results) = channel();
+    let until = Instant::now() + PROBE_TIME;
+    for (n, path) in paths.iter().cloned().enumerate() {
+        let sender = sender.clone();
+        let probe = move || sender.send((n, can_read(&path))).unwrap_or_default();
+        let _ = std::thread::Builder::new().name("luna-path-test".into()).spawn(probe);
+    }
+    drop(sender);
+    let mut reachable = vec![false; paths.len()];
+    for _ in 0..paths.len() {
+        let Ok((n, is_reachable)) = results.recv_timeout(until.saturating_duration_since(Instant::now())) else { break };
+        reachable[n] = is_reachable;
+    }
+    paths.into_iter().zip(reachable).filter_map(|(path, is_reachable)| is_reachable.then_some(path)).collect()
+}
+
+fn can_read(path: &Path) -> bool {
+    let mut block = AlignedBuf::new(4096);
+    let disk = std::fs::File::options().read(true).custom_flags(libc::O_DIRECT).open(path);
+    disk.is_ok_and(|disk| disk.read_exact_at(block.bytes_mut(), 0).is_ok())
+}
+
+/// The vendor that the LUN behind this disk names; empty if it is no SCSI disk.
+pub(crate) fn vendor(disk: &Path) -> String {
+    read_text(Path::new(SYSFS).join("class/block").join(disk.file_name().unwrap_or_default()).join("device/vendor"))
+}
+
+/// Makes the kernel read the size of the LUN at `path` again over each path that answers, and multipathd resize the map. If this fails, the
+/// device keeps its old size, and the caller sees that. Paths that do not answer are skipped: the kernel would set their size to 0.
+pub(crate) fn rescan(path: &Path) {
+    for disk in reachable_paths(path) {
+        let dir = Path::new("/sys/class/block").join(disk.file_name().unwrap_or_default());
+        for file in ["device/rescan", "device/rescan_controller"] {
+            let _ = std::fs::write(dir.join(file), "1");
+        }
+    }
+    let Some(dir) = path.metadata().ok().and_then(|meta| sysfs_link(Path::new(SYSFS), meta.rdev()).canonicalize().ok()) else { return };
+    let size = |dir: &Path| read_text(dir.join("size")).parse::<u64>().unwrap_or(0);
+    if read_text(dir.join("dm/uuid")).starts_with("mpath-") && entries(&dir.join("slaves")).iter().any(|part| size(part) > size(&dir)) {
+        let _ = std::process::Command::new("multipathd").args(["resize", "map", &read_text(dir.join("dm/name"))]).output();
+    }
+}
+
+/// Names of the disks of the multipath map, or of the single disk, with the sysfs directory `dir`.
+/// `None` for partitions, logical volumes and arrays.
+fn disks_of(dir: &Path) -> Option<Vec<String>> {
+    let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let parts = entries(&dir.join("slaves"));
+    if parts.is_empty() {
+        return (!dir.join("partition").exists()).then(|| vec![name(dir)]);
+    }
+    // a multipath map by its name, or because all its disks have the same identity and the size of the map
+    let named = read_text(dir.join("dm/uuid")).starts_with("mpath-");
+    let (size, identity) = (read_text(dir.join("size")), read_text(parts[0].join("device/wwid")));
+    let same =
+        |part: &PathBuf| !identity.is_empty() && read_text(part.join("device/wwid")) == identity && read_text(part.join("size")) == size;
+    (named || parts.iter().all(same)).then(|| parts.iter().map(|part| name(part)).collect())
+}
+
+/// The content of a sysfs file; empty if it does not exist.
+fn read_text(path: PathBuf) -> String {
+    std::fs::read_to_string(path).unwrap_or_default().trim_end().to_owned()
+}
+
+fn is_on_network(file: &Path) -> bool {
+    rustix::fs::statfs(file).is_ok_and(|fs| NETWORK.contains(&(fs.f_type as u32)))
+}
+
+/// The sysfs link of the device with this device number.
+fn sysfs_link(sysfs: &Path, number: u64) -> PathBuf {
+    sysfs.join(format!("dev/block/{}:{}", rustix::fs::major(number), rustix::fs::minor(number)))
+}
+
+/// The sysfs directory of the disk with this device number, or of the disk that contains the partition with this number.
+fn disk_dir(sysfs: &Path, number: u64) -> Option<PathBuf> {
+    whole_disk(&sysfs_link(sysfs, number))
+}
+
+/// Resolves a sysfs link to the directory of a whole disk, also if it leads to a partition.
+fn whole_disk(link: &Path) -> Option<PathBuf> {
+    let dir = link.canonicalize().ok()?;
+    if dir.join("partition").exists() { dir.parent().map(Path::to_path_buf) } else { Some(dir) }
+}
+
+fn is_private_disk(dir: &Path) -> bool {
+    if let Ok(file) = std::fs::read_to_string(dir.join("loop/backing_file")) {
+        return !is_on_network(Path::new(file.trim_end()));
+    }
+    let name = dir.file_name().unwrap_or_default().to_string_lossy();
+    if name.starts_with("ram") || name.starts_with("zram") {
+        return true;
+    }
+    // A map or array is private if all its parts are. A multipath map without parts is not: all its paths have failed.
+    let parts: Vec<_> = entries(&dir.join("slaves"));
+    !parts.is_empty() && parts.iter().all(|part| whole_disk(part).is_some_and(|dir| is_private_disk(&dir)))
+}
+
+/// Whether the block device with this number is read-only. Opening it for writing succeeds; only the writes fail.
+pub(crate) fn is_read_only(number: u64) -> bool {
+    std::fs::read_to_string(sysfs_link(Path::new(SYSFS), number).join("ro")).is_ok_and(|text| text.trim_end() == "1")
+}
+
+/// Whether the block device with this number takes discards.
+pub(crate) fn can_discard(number: u64) -> bool {
+    disk_dir(Path::new(SYSFS), number).is_none_or(|dir| read_text(dir.join("queue/discard_max_bytes")) != "0")
+}
+
+/// How many requests the kernel accepts for the block device at `path` before it makes the submitter wait. `None`: not known.
+pub(crate) fn queue_length(path: &Path) -> Option<usize> {
+    let meta = path.metadata().ok().filter(|meta| meta.file_type().is_block_device())?;
+    queue_length_of(&disk_dir(Path::new(SYSFS), meta.rdev())?)
+}
+
+/// A map without a queue of its own passes its requests on, so the shortest queue below it counts.
+fn queue_length_of(disk: &Path) -> Option<usize> {
+    let own = read_text(disk.join("queue/nr_requests")).parse().ok();
+    own.or_else(|| entries(&disk.join("slaves")).iter().filter_map(|part| queue_length_of(&whole_disk(part)?)).min())
+}
+
+/// Checks that `path` is not a single path of a multipath device.
+///
+/// # Errors
+/// It is one. Its users would bypass the multipath map.
+pub fn check_not_single_path(path: &Path) -> crate::Result<()> {
+    let refused = |map| format!("{}: one path of a multipath device; give /dev/mapper/{map} instead", path.display());
+    multipath_map(path).map_or(Ok(()), |map| Err(crate::LunError::Refused(refused(map))))
+}
+
+/// The name of the multipath map that has the block device at `path` as one of its paths. Using such a device directly bypasses the other
+/// paths and the claim on the map.
+fn multipath_map(path: &Path) -> Option<String> {
+    let meta = path.metadata().ok().filter(|meta| meta.file_type().is_block_device())?;
+    multipath_map_over(&disk_dir(Path::new(SYSFS), meta.rdev())?)
+}
+
+fn multipath_map_over(disk: &Path) -> Option<String> {
+    let maps = entries(&disk.join("holders"));
+    maps.iter().find(|map| read_text(map.join("dm/uuid")).starts_with("mpath-")).map(|map| read_text(map.join("dm/name")))
+}
+
+fn entries(dir: &Path) -> Vec<PathBuf> {
+    std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs::{create_dir_all, write};
+    use std::os::unix::fs::symlink;
+
+    /// Makes a sysfs with the devices of a SAN host: a loop device, a disk with a partition, and maps over them.
+    fn fake_sysfs(name: &str) -> PathBuf {
+        let root = std::env::temp_dir().join(format!("luna-sysfs-{}-{name}", std::process::id()));
+        let _ = std::fs::remove_dir_all(&root);
+        create_dir_all(root.join("dev/block")).unwrap();
+        for (device, number) in [
+            ("loop0", "7:0"),
+            ("zram0", "252:0"),
+            ("sda", "8:0"),
+            ("sda/sda1", "8:1"),
+            ("dm-0", "253:0"),
+            ("dm-1", "253:1"),
+            ("dm-2", "253:2"),
+            ("dm-3", "253:3"),
+            ("sdb", "8:16"),
+            ("sdc", "8:32"),
+        ] {
+            create_dir_all(root.join("devices").join(device).join("slaves")).unwrap();
+            symlink(root.join("devices").join(device), root.join("dev/block").join(number)).unwrap();
+        }
+        let devices = root.join("devices");
+        write(devices.join("sda/sda1/partition"), "1\n").unwrap();
+        create_dir_all(devices.join("loop0/loop")).unwrap();
+        write(devices.join("loop0/loop/backing_file"), "/\n").unwrap();
+        for (map, part) in [("dm-0", "loop0"), ("dm-1", "loop0"), ("dm-1", "sda/sda1")] {
+            symlink(devices.join(part), devices.join(map).join("slaves").join(part.replace('/', "-"))).unwrap();
+        }
+        // sda is a path of the multipath map dm-2; dm-0 is an LVM volume on loop0
+        for (map, uuid, disk) in [("dm-2", "mpath-3600", "sda"), ("dm-0", "LVM-x", "loop0")] {
+            create_dir_all(devices.join(map).join("dm")).unwrap();
+            write(devices.join(map).join("dm/uuid"), format!("{uuid}\n")).unwrap();
+            write(devices.join(map).join("dm/name"), "mpatha\n").unwrap();
+            create_dir_all(devices.join(disk).join("holders")).unwrap();
+            symlink(devices.join(map), devices.join(disk).join("holders").join(map)).unwrap();
+        }
+        root
+    }
+
+    #[test]
+    fn paths_of_a_multipath_map_are_recognized() {
+        let root = fake_sysfs("path");
+        let map = |major, minor| disk_dir(&root, rustix::fs::makedev(major, minor)).and_then(|dir| multipath_map_over(&dir));
+        assert_eq!(map(8, 0).as_deref(), Some("mpatha"));
+        assert_eq!(map(8, 1).as_deref(), Some("mpatha"), "a partition of a path");
+        assert_eq!(map(7, 0), None, "a logical volume is not a multipath map");
+        assert_eq!(map(253, 2), None, "the map itself");
+        std::fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
+    fn only_whole_luns_can_be_reserved() {
+        let root = fake_sysfs("whole");
+        let disks = |major, minor| disks_of(&sysfs_link(&root, rustix::fs::makedev(major, minor)).canonicalize().unwrap());
+        symlink(root.join("devices/sda"), root.join("devices/dm-2/slaves/sda")).unwrap();
+        assert_eq!(disks(253, 2), Some(vec!["sda".to_owned()]), "the paths of a multipath map");
+        assert_eq!(disks(8, 0), Some(vec!["sda".to_owned()]), "a disk");
+        assert_eq!(disks(8, 1), None, "a partition");
+        assert_eq!(disks(253, 1), None, "a logical volume");
+        // a map without the name prefix of multipathd: two disks with the same identity, and the map has their size
+        let devices = root.join("devices");
+        symlink(devices.join("sdb"), devices.join("dm-3/slaves/sdb")).unwrap();
+        symlink(devices.join("sdc"), devices.join("dm-3/slaves/sdc")).unwrap();
+        assert_eq!(disks(253, 3), None, "disks without an identity");
+        for (disk, size) in [("dm-3", "8"), ("sdb", "8"), ("sdc", "8")] {
+            create_dir_all(devices.join(disk).join("device")).unwrap();
+            write(devices.join(disk).join("size"), format!("{size}\n")).unwrap();
+            write(devices.join(disk).join("device/wwid"), "naa.6001\n").unwrap();
+        }
+        assert_eq!(
+            disks(253, 3).map(|mut d| {
+                d.sort();
+                d
+            }),
+            Some(vec!["sdb".to_owned(), "sdc".to_owned()])
+        );
+        write(devices.join("dm-3/size"), "4\n").unwrap();
+        assert_eq!(disks(253, 3), None, "a logical volume on one LUN");
+        std::fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
+    fn the_queue_of_a_map_is_the_shortest_below_it() {
+        let root = fake_sysfs("queue");
+        let length = |major, minor| queue_length_of(&disk_dir(&root, rustix::fs::makedev(major, minor)).unwrap());
+        assert_eq!(length(253, 1), None, "nothing is known");
+        for (disk, requests) in [("sda", "64\n"), ("loop0", "128\n"), ("dm-2", "2048\n")] {
+            create_dir_all(root.join("devices").join(disk).join("queue")).unwrap();
+            write(root.join("devices").join(disk).join("queue/nr_requests"), requests).unwrap();
+        }
+        assert_eq!(length(8, 1), Some(64), "a partition has the queue of its disk");
+        assert_eq!(length(253, 1), Some(64), "a map over a loop device and a partition");
+        assert_eq!(length(253, 2), Some(2048), "a map with its own queue");
+        std::fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
+    fn only_local_files_and_memory_are_private() {
+        let root = fake_sysfs("private");
+        for (number, private, what) in [
+            ((7, 0), true, "a loop device over a local file"),
+            ((252, 0), true, "memory"),
+            ((8, 0), false, "a disk"),
+            ((8, 1), false, "a partition of a disk"),
+            ((253, 0), true, "a map over a loop device"),
+            ((253, 1), false, "a map over a loop device and a disk"),
+            ((253, 2), false, "a map without paths"),
+            ((9, 9), false, "a device that is not in sysfs"),
+        ] {
+            let found = disk_dir(&root, rustix::fs::makedev(number.0, number.1)).is_some_and(|dir| is_private_disk(&dir));
+            assert_eq!(found, private, "{what}");
+        }
+        assert!(is_private(&std::env::temp_dir()), "a local file");
+        assert!(!is_private(Path::new("/no/such/file")));
+        std::fs::remove_dir_all(root).unwrap();
+    }
+}

@@ -1,0 +1,385 @@
+//! Retries the requests of a block device on a SAN. The LUN may be unreachable for a while, and this host may be fenced.
+//!
+//! The kernel fails a request when it has given it up: no path for too long, a rejected command, a bad block. Most of these errors must not
+//! end the use of the volume. If the whole LUN is unreachable, requests wait. If one block is bad, the caller gets the error. A reservation
+//! conflict means that this host was fenced, or that a path has no registration.
+//!
+//! | errno | meaning | action |
+//! |---|---|---|
+//! | `EBADE` | reservation conflict | `Reservation::examine` finds the reason |
+//! | `ENODATA`, `EILSEQ`, `EREMOTEIO` | bad block or rejected command | return the error |
+//! | `ENOSPC` | the array has no space for this thin LUN | return the error: the callers wait ([`crate::space`]) |
+//! | any other | failed path, timeout, unspecified I/O error | wait while the LUN is unreachable; else retry, then return the error |
+//! | any of the last three, from a flush | the target could not store its write cache | return the error, unless the LUN is unreachable |
+//!
+//! **A refused flush is not repeated.** The target may have dropped what it could not store, and report that only once: the next flush would
+//! confirm data that is lost. So from then on, the file system cannot make anything durable here, until the LUN is opened again. This holds
+//! for all openings of this process, because the flush of any of them may be the one that gets the error. It also holds for a flush that
+//! ends while another one is examined: the target may have reported the loss to that one.
+//!
+//! Invariants: a request that waited, here or for a registration, is sent only with a valid lease ([`crate::LeaseGate`]). Without a gate
+//! nothing waits: the caller gets the error. A failed request is over: the kernel has aborted it, or its session has ended. Retries have no
+//! time limit of their own.
+
+use crate::refused::{Refused, refused_flushes};
+use crate::reserve::{self, FenceCheck, Reservation};
+use crate::{BLOCK_BYTES, Disk, Durability, Geometry, LeaseGate, LunError, OpenOptions, Result};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+/// Delay between two tries.
+const PAUSE: Duration = Duration::from_millis(250);
+/// Retries of a request that fails while block 0 of the LUN can be read.
+const TRIES: u32 = 5;
+
+/// A block device whose requests are retried.
+pub(crate) struct SanDisk {
+    inner: Arc<dyn Disk>,
+    gate: Option<Arc<LeaseGate>>,
+    reservation: Option<Arc<Reservation>>,
+    /// Whether a write may be sent again here after a reservation conflict. If not, the caller checks first whether it still should write.
+    may_resend: bool,
+    is_unreachable: AtomicBool,
+    /// Refused flushes, of all openings of the device, and how many there were when this one began.
+    refused: (Arc<Refused>, u64),
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Cause {
+    Reservation,
+    /// A bad block, a rejected command, or no space: others succeed.
+    OnlyThis,
+    /// A flush failed. If the LUN can be reached, the target has refused it.
+    Flush,
+    Unknown,
+}
+
+impl Cause {
+    /// `None`: the error does not come from the device.
+    fn of(error: &LunError) -> Option<Self> {
+        let LunError::Io { op, source, .. } = error else { return None };
+        Some(match source.raw_os_error()? {
+            libc::EBADE => Self::Reservation,
+            // no reply, which is not a refusal
+            libc::ENOLINK | libc::ETIMEDOUT => Self::Unknown,
+            libc::EINVAL | libc::EPERM | libc::EACCES | libc::EBADF => return None,
+            _ if *op == "flush" => Self::Flush,
+            libc::ENODATA | libc::EILSEQ | libc::EREMOTEIO | libc::ENOSPC => Self::OnlyThis,
+            _ => Self::Unknown,
+        })
+    }
+}
+
+fn is_flush(error: &LunError) -> bool {
+    matches!(error, LunError::Io { op: "flush", .. })
+}
+
+impl SanDisk {
+    pub(crate) fn new(inner: Arc<dyn Disk>, options: &OpenOptions) -> Self {
+        let (gate, reservation) = (options.gate.clone(), options.reservation.clone());
+        let (may_resend, is_unreachable) = (options.resend_ok.is_none(), AtomicBool::new(false));
+        Self { inner, gate, reservation, may_resend, is_unreachable, refused: (Arc::default(), 0) }
+    }
+
+    /// Learns of the flushes that other openings of `device` have sent.
+    pub(crate) fn shared(self, device: &Path) -> Self {
+        let refused = refused_flushes(device);
+        let before = refused.count.load(Ordering::SeqCst);
+        Self { refused: (refused, before), ..self }
+    }
+
+    fn read(&self, mut request: impl FnMut() -> Result<()>) -> Result<()> {
+        self.retry(|| (0, request()))
+    }
+
+    fn write(&self, mut request: impl FnMut() -> Result<()>) -> Result<()> {
+        let Some(reservation) = &self.reservation else { return self.retry(|| (0, request())) };
+        self.retry(|| {
+            loop {
+                // the lease may have expired while this host registered
+                let (generation, result) = reservation.write(|| if self.has_lease() { request().map(Some) } else { Ok(None) });
+                match result {
+                    Ok(None) => {}
+                    other => return (generation, other.map(drop)),
+                }
+                if let Some(Err(error)) = self.gate.as_ref().map(|gate| gate.wait_until_open()) {
+                    return (generation, Err(error));
+                }
+            }
+        })
+    }
+
+    fn has_lease(&self) -> bool {
+        self.gate.as_ref().is_none_or(|gate| gate.is_open())
+    }
+
+    /// Repeats a request until it succeeds, or fails with an error for the caller. The number is the generation of the registration.
+    fn retry(&self, mut request: impl FnMut() -> (u64, Result<()>)) -> Result<()> {
+        let mut tries = 0;
+        loop {
+            let (generation, result) = request();
+            let Err(error) = result else {
+                self.log_change(None);
+                return Ok(());
+            };
+            let Some(cause) = Cause::of(&error) else { return Err(error) };
+            match cause {
+                Cause::Reservation => match self.reservation.as_ref().map(|r| r.examine(generation)) {
+                    Some(FenceCheck::NotFenced) if self.may_resend => continue,
+                    Some(FenceCheck::NotFenced) => return Err(error),
+                    Some(FenceCheck::Fenced(why)) => return Err(LunError::Gone(why)),
+                    Some(FenceCheck::Unknown) => {}
+                    None => return Err(LunError::Refused(reserve::reserved_by_others(&self.inner.describe()))),
+                },
+                Cause::OnlyThis => return Err(error),
+                Cause::Flush if self.has_refused(&error) => return Err(error),
+                Cause::Flush => {
+                    self.wait_until_reachable(error)?;
+                    continue;
+                }
+                // The LUN may have come back since the failure, so one readable block does not prove that this request is at fault.
+                Cause::Unknown if !self.is_reachable() => tries = 0,
+                Cause::Unknown => {
+                    tries += 1;
+                    if tries > TRIES {
+                        if is_flush(&error) {
+                            self.note_refused(&error);
+                        }
+                        return Err(error);
+                    }
+                }
+            }
+            let Some(gate) = &self.gate else { return Err(error) };
+            self.log_change(Some(&error));
+            std::thread::sleep(PAUSE);
+            gate.wait_until_open()?;
+        }
+    }
+
+    /// Waits until the LUN is back. So a flush that is sent then, and fails, was refused: it did not meet the end of the failure.
+    fn wait_until_reachable(&self, error: LunError) -> Result<()> {
+        let Some(gate) = &self.gate else { return Err(error) };
+        self.log_change(Some(&error));
+        loop {
+            std::thread::sleep(PAUSE);
+            gate.wait_until_open()?;
+            if self.is_reachable() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Whether the target has answered a flush with this error. A device without paths returns EIO, or ENODEV while it is being removed.
+    fn has_refused(&self, error: &LunError) -> bool {
+        let _question = self.refused.0.open_questions.read();
+        let is_answer = matches!(error.errno(), libc::ENODATA | libc::EILSEQ | libc::EREMOTEIO | libc::ENOSPC) || self.is_reachable();
+        if is_answer {
+            self.note_refused(error);
+        }
+        is_answer
+    }
+
+    fn note_refused(&self, error: &LunError) {
+        self.refused.0.count.fetch_add(1, Ordering::SeqCst);
+        tracing::error!(lun = self.inner.describe(), %error, "the LUN could not store its write cache; completed writes may be lost");
+    }
+
+    /// Sends a request that includes a flush. It makes nothing durable if a flush was refused since the LUN was opened. The blocks of the
+    /// cluster, which need no lease, are not concerned: each of them is written together with its flush.
+    fn store(&self, request: impl FnMut() -> Result<()>) -> Result<()> {
+        self.write(request)?;
+        let (refused, before) = &self.refused;
+        if self.gate.is_none() {
+            return Ok(());
+        }
+        // another flush may have failed before this one
+        drop(refused.open_questions.write());
+        if refused.count.load(Ordering::SeqCst) == *before {
+            return Ok(());
+        }
+        Err(LunError::Gone(format!("{}: the LUN could not store all completed writes; mount again", self.inner.describe())))
+    }
+
+    /// Whether block 0 can be read.
+    fn is_reachable(&self) -> bool {
+        self.inner.read_at(&mut [0; BLOCK_BYTES as usize], 0).is_ok()
+    }
+
+    /// Logs once when requests start to wait (`error` is the reason), and once when they continue.
+    fn log_change(&self, error: Option<&LunError>) {
+        if self.is_unreachable.load(Ordering::Relaxed) == error.is_some()
+            || self.is_unreachable.swap(error.is_some(), Ordering::Relaxed) == error.is_some()
+        {
+            return;
+        }
+        let lun = self.inner.describe();
+        match error {
+            Some(e) if Cause::of(e) == Some(Cause::Reservation) => {
+                tracing::warn!(lun, "reservation conflict: writes wait until this host knows whether it was fenced");
+            }
+            Some(e) => tracing::warn!(lun, error = %e, "the LUN does not answer; requests wait for it"),
+            None => tracing::info!(lun, "the LUN answers; requests go on"),
+        }
+    }
+}
+
+impl Disk for SanDisk {
+    fn geometry(&self) -> Geometry {
+        self.inner.geometry()
+    }
+
+    fn refresh_size(&self, rescan: bool, needed: u64) -> Result<u64> {
+        self.inner.refresh_size(rescan, needed)
+    }
+
+    fn describe(&self) -> String {
+        self.inner.describe()
+    }
+
+    fn permanent_error(&self) -> Option<LunError> {
+        self.reservation.as_ref()?.end_reason().map(|why| LunError::Gone(why.to_owned()))
+    }
+
+    fn is_drained(&self) -> bool {
+        self.inner.is_drained()
+    }
+
+    fn is_quick(&self, durability: Durability) -> bool {
+        !self.is_unreachable.load(Ordering::Relaxed) && self.inner.is_quick(durability)
+    }
+
+    fn ends_failed_requests(&self) -> bool {
+        true
+    }
+
+    fn fence_others(&self) -> crate::FenceOutcome {
+        self.reservation.as_ref().map_or_else(|| self.inner.fence_others(), |r| r.fence_others())
+    }
+
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<()> {
+        self.read(|| self.inner.read_at(buf, offset))
+    }
+
+    fn write_at(&self, buf: &[u8], offset: u64, durability: Durability) -> Result<()> {
+        let request = || self.inner.write_at(buf, offset, durability);
+        if durability == Durability::Forced { self.store(request) } else { self.write(request) }
+    }
+
+    fn write_vectored_at(&self, bufs: &[&[u8]], offset: u64, durability: Durability) -> Result<()> {
+        let request = || self.inner.write_vectored_at(bufs, offset, durability);
+        if durability == Durability::Forced { self.store(request) } else { self.write(request) }
+    }
+
+    fn write_and_flush(&self, bufs: &[&[u8]], offset: u64) -> Result<()> {
+        self.store(|| self.inner.write_and_flush(bufs, offset))
+    }
+
+    fn flush(&self) -> Result<()> {
+        self.store(|| self.inner.flush())
+    }
+
+    fn discard(&self, offset: u64, len: u64) -> Result<()> {
+        self.write(|| self.inner.discard(offset, len))
+    }
+
+    fn write_zeroes(&self, offset: u64, len: u64) -> Result<()> {
+        self.write(|| self.inner.write_zeroes(offset, len))
+    }
+
+    fn allocate(&self, offset: u64, len: u64) -> Result<()> {
+        self.write(|| self.inner.allocate(offset, len))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::faulty::{FaultyDisk, Operation, Verdict};
+    use crate::memory::MemoryDisk;
+    use crate::recording::{Event, RecordingDisk};
+    use parking_lot::Mutex;
+    use std::path::PathBuf;
+    use std::sync::mpsc::channel;
+
+    fn failing(rule: impl Fn(u64) -> bool + Send + Sync + 'static) -> (Arc<RecordingDisk>, Arc<dyn Disk>) {
+        let log = Arc::new(RecordingDisk::new(Arc::new(MemoryDisk::new(1 << 20))));
+        let rule = move |n, _| if rule(n) { Verdict::Fail } else { Verdict::Pass };
+        (Arc::clone(&log), Arc::new(FaultyDisk::new(log, Box::new(rule))))
+    }
+
+    fn with_lease() -> OpenOptions {
+        let gate = LeaseGate::new();
+        gate.open_until(crate::gate::boottime_ms() + 60_000);
+        OpenOptions { gate: Some(gate), ..OpenOptions::default() }
+    }
+
+    /// The LUN was away for a moment, and its volatile cache may be empty now. A repeated flush alone would then confirm a lost write.
+    #[test]
+    fn a_write_with_a_flush_is_repeated_as_a_whole() {
+        // the flush fails, and so does the first read of block 0 after it
+        let (log, faulty) = failing(|n| n == 1 || n == 2);
+        let disk = SanDisk::new(faulty, &with_lease());
+        disk.write_and_flush(&[&[1; 4096]], 0).expect("repeated");
+        let flushes: Vec<bool> = log.log().iter().map(|e| *e == Event::Flush).collect();
+        assert_eq!(flushes, [false, false, true], "write, failed flush, write, flush");
+    }
+
+    /// The target can be reached, and has not stored something. It may report that only once.
+    #[test]
+    fn a_refused_flush_is_not_repeated_and_none_succeeds_after_it() {
+        type Request = fn(&SanDisk) -> Result<()>;
+        let requests: [Request; 3] = [
+            |disk| disk.flush(),
+            |disk| disk.write_and_flush(&[&[1; 4096]], 0),
+            // as a device does it
+            |disk| disk.store(|| disk.inner.write_at(&[1; 4096], 0, Durability::Plain).and_then(|()| disk.inner.flush())),
+        ];
+        for (n, first) in requests.into_iter().enumerate() {
+            let (log, faulty) = failing(move |at| at == u64::from(n > 0));
+            let name = PathBuf::from(format!("refuses-{n}"));
+            let open = |options: &OpenOptions| SanDisk::new(Arc::clone(&faulty), options).shared(&name);
+            let (cluster, data) = (open(&OpenOptions::default()), open(&with_lease()));
+            // also if an opening for the blocks of the cluster gets the error
+            assert_eq!(first(&cluster).expect_err("refused").errno(), libc::EIO);
+            assert!(!log.log().contains(&Event::Flush), "it was repeated");
+            assert!(requests.iter().all(|next| next(&data).is_err()), "a later flush confirms lost data");
+            assert!(data.write_at(&[1; 4096], 0, Durability::Plain).is_ok() && cluster.flush().is_ok());
+            assert!(open(&with_lease()).flush().is_ok(), "the next mount begins anew");
+        }
+    }
+
+    /// The target has dropped data and reported that to the first flush, so the second one succeeds there.
+    #[test]
+    fn a_flush_beside_a_refused_one_fails_too() {
+        let ((asks, question), (answer, answers)) = (channel(), channel());
+        let answers = Mutex::new(answers);
+        let rule = move |n, operation| {
+            if matches!(operation, Operation::Read { .. }) {
+                asks.send(()).unwrap();
+                answers.lock().recv().unwrap();
+            }
+            if n == 0 { Verdict::Fail } else { Verdict::Pass }
+        };
+        let disk = SanDisk::new(Arc::new(FaultyDisk::new(Arc::new(MemoryDisk::new(1 << 20)), Box::new(rule))), &with_lease());
+        std::thread::scope(|scope| {
+            let first = scope.spawn(|| disk.flush());
+            question.recv().unwrap();
+            let second = scope.spawn(|| disk.flush());
+            std::thread::sleep(Duration::from_millis(100));
+            answer.send(()).unwrap();
+            assert!([first, second].map(|flush| flush.join().unwrap().is_err()) == [true; 2], "a flush confirms lost data");
+        });
+    }
+
+    #[test]
+    fn a_device_that_is_away_has_not_refused_a_flush() {
+        for (errno, has_refused) in [(libc::EIO, false), (libc::ENODEV, false), (libc::EREMOTEIO, true)] {
+            let disk = SanDisk::new(failing(|_| true).1, &OpenOptions::default());
+            let flush = || Err(LunError::io("flush", 0, std::io::Error::from_raw_os_error(errno)));
+            assert_eq!(disk.store(flush).expect_err("failed").errno(), errno);
+            assert_eq!(disk.refused.0.count.load(Ordering::SeqCst) > 0, has_refused, "errno {errno}");
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! `luna diff`: the ranges in which a disk differs from one of its snapshots. The daemon compares (`fs/src/mount/sharing.rs`).
+
+use super::versions::{
+    attribute::{read, token},
+    names::{is_snapshot_beside, snapshot_of},
+};
+use crate::{away::require_lun_of, cli::DiffArgs};
+use anyhow::{Context, Result, ensure};
+use luna_format::attribute::DIFF;
+use rustix::io::Errno;
+use serde_json::json;
+use std::io::{BufWriter, ErrorKind, Write, stdout};
+use std::path::{Path, PathBuf};
+
+/// Bytes that differ.
+#[derive(Clone, Copy)]
+struct Range {
+    offset: u64,
+    length: u64,
+    has_data: bool,
+}
+
+/// Runs the command.
+pub fn run(args: &DiffArgs) -> Result<()> {
+    match print_differences(args) {
+        // the reader closed the pipe (`| head`)
+        Err(e) if e.downcast_ref::<std::io::Error>().is_some_and(|e| e.kind() == ErrorKind::BrokenPipe) => Ok(()),
+        other => other,
+    }
+}
+
+/// The snapshot and the disk that the user means. Also accepts the NAME of a snapshot `DISK@NAME`, on either side, as `luna rollback` does.
+fn chosen(args: &DiffArgs) -> (PathBuf, PathBuf) {
+    let (one, other) = (&args.snapshot, &args.disk);
+    for (disk, name) in [(one, other), (other, one)] {
+        if let Some(snapshot) = snapshot_of(disk, name).filter(|snapshot| snapshot.exists()) {
+            return (snapshot, disk.clone());
+        }
+    }
+    (one.clone(), other.clone())
+}
+
+fn print_differences(args: &DiffArgs) -> Result<()> {
+    let _lun = require_lun_of(&args.snapshot, None)?;
+    let (snapshot, disk) = &chosen(args);
+    let (old, new) = (snapshot.display(), disk.display());
+    ensure!(!is_snapshot_beside(disk, snapshot), "{new} is older than {old}; the snapshot comes first: luna diff {new} {old}");
+    let size = disk.metadata().with_context(|| format!("cannot read {new}"))?.len();
+    let (mut out, mut is_first) = (BufWriter::new(stdout().lock()), true);
+    if args.json {
+        write!(out, "{{\"size\":{size},\"ranges\":[")?;
+    }
+    for_each_range(snapshot, disk, size, &mut |r| {
+        if args.json {
+            let comma = if std::mem::take(&mut is_first) { "" } else { "," };
+            write!(out, "{comma}\n{}", json!({ "offset": r.offset, "length": r.length, "data": r.has_data }))?;
+        } else {
+            writeln!(out, "{} {} {}", r.offset, r.length, if r.has_data { "data" } else { "zero" })?;
+        }
+        Ok(())
+    })?;
+    if args.json {
+        writeln!(out, "]}}")?;
+    }
+    Ok(out.flush()?)
+}
+
+/// Calls `each` for the ranges that differ, in order. The daemon sends them in pages.
+fn for_each_range(old: &Path, new: &Path, size: u64, each: &mut dyn FnMut(Range) -> Result<()>) -> Result<()> {
+    let token = String::from_utf8(token(old)?)?;
+    let (mut from, mut last) = ("0".to_owned(), None::<Range>);
+    while from != "end" {
+        let page = read(new, &format!("{DIFF}{token}:{from}")).map_err(|e| match e.downcast_ref() {
+            Some(&Errno::INVAL) => {
+                anyhow::anyhow!("{} is not a snapshot of {}, or of a disk that it was cloned from", old.display(), new.display())
+            }
+            Some(&Errno::STALE) => {
+                let (old, new) = (old.display(), new.display());
+                anyhow::anyhow!("{old} and {new} are not on the same mount, or the permissions of {old} have changed meanwhile")
+            }
+            Some(&Errno::NOSPC) => anyhow::anyhow!("the newest data of {} waits for space on a full LUN: see 'luna status'", new.display()),
+            _ => e,
+        })?;
+        for line in std::str::from_utf8(&page)?.lines() {
+            let words: Vec<&str> = line.split(' ').collect();
+            let [offset, length, kind] = words[..] else {
+                line.clone_into(&mut from);
+                continue;
+            };
+            let (offset, length) = (offset.parse::<u64>()?, length.parse::<u64>()?);
+            let range = Range { offset, length: length.min(size.saturating_sub(offset)), has_data: kind == "data" };
+            match &mut last {
+                Some(last) if last.offset + last.length == offset && last.has_data == range.has_data => last.length += range.length,
+                _ => last.replace(range).map_or(Ok(()), &mut *each)?,
+            }
+        }
+    }
+    last.map_or(Ok(()), each)
+}
