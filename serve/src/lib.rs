@@ -141,7 +141,10 @@ pub fn start(options: ServeOptions) -> Result<Server> {
     let instance = instance_token(&file).map_err(|error| refused(&options.file, &format!("cannot be examined: {error}")))?;
     let losses =
         Losses::new(options.file.clone(), &file).map_err(|error| refused(&options.file, &format!("cannot be opened again: {error}")))?;
-    let (listener, addr) = bind(&options.listen)?;
+    // first: a script takes the socket of the LUN as the sign that the server is there
+    let control = options.control.as_deref().map(bind_unix).transpose()?;
+    let mut sockets = Vec::from_iter(options.control.clone());
+    let (listener, addr) = bind(&options.listen).inspect_err(|_| sockets.iter().for_each(|path| _ = std::fs::remove_file(path)))?;
     let spec = match (&options.listen, addr) {
         (Listen::Unix(path), _) => LunSpec::NbdUnix { socket: path.clone(), export: options.export.clone() },
         (Listen::Tcp(wanted), addr) => {
@@ -149,18 +152,9 @@ pub fn start(options: ServeOptions) -> Result<Server> {
             LunSpec::Nbd { host: addr.ip().to_string(), port: addr.port(), export: options.export.clone() }
         }
     };
-    let mut sockets = Vec::new();
     if let Listen::Unix(path) = &options.listen {
         sockets.push(path.clone());
     }
-    let control = match &options.control {
-        Some(path) => {
-            let control = bind_unix(path)?;
-            sockets.push(path.clone());
-            Some(control)
-        }
-        None => None,
-    };
     let shared = Arc::new(Shared {
         file,
         size_bytes: AtomicU64::new(size),
