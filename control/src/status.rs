@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// The settings of the volume by name; also the reply to `set`. 0 is the default.
-pub type Settings = BTreeMap<String, Option<u64>>;
+/// The settings of the volume by name; also the reply to `set`. 0 is the default. A later release may have some that are no numbers.
+pub type Settings = BTreeMap<String, Value>;
 
 /// State of a host and the cluster. Write it with [`Self::json_of_daemon`] or [`Self::json_without_daemon`].
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -105,7 +105,7 @@ impl Status {
 
     /// The value of a setting; 0 if the daemon does not know it.
     pub fn setting(&self, key: &str) -> u64 {
-        self.settings.get(key).copied().flatten().unwrap_or(0)
+        self.settings.get(key).and_then(Value::as_u64).unwrap_or(0)
     }
 }
 

@@ -11,6 +11,9 @@ pub struct Luns {
     pub version: u64,
     /// The LUNs.
     pub luns: Vec<Lun>,
+    /// Data moves between LUNs. Not in [`MapState`]: another key that cannot be read must not hide it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub moving: Option<bool>,
     /// Only a volume with a map has these keys.
     #[serde(flatten)]
     pub map: Option<MapState>,
@@ -21,8 +24,8 @@ pub struct Luns {
 
 impl Luns {
     /// How far the move is. `None`: nothing moves.
-    pub fn moving(&self) -> Option<&Progress> {
-        self.progress.as_ref().filter(|_| self.map.as_ref().is_some_and(|map| map.moving))
+    pub fn moving(&self) -> Option<Progress> {
+        (self.moving == Some(true)).then(|| self.progress.clone().unwrap_or_default())
     }
 }
 
@@ -30,8 +33,6 @@ impl Luns {
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct MapState {
-    /// Data moves between LUNs.
-    pub moving: bool,
     /// This host copies it.
     pub copies_here: bool,
     /// The LUNs that do not answer this host.
@@ -114,7 +115,7 @@ mod tests {
         let lun = json!({ "number": 0, "id": null, "lun": null, "bytes": 0, "state": "", "data_bytes": 0 });
         assert_eq!(json!(luns), json!({ "version": 0, "luns": [lun] }));
         assert!(Luns::deserialize(json!(luns)).expect("reads").moving().is_none());
-        (luns.luns, luns.map) = (Vec::new(), Some(MapState { moving: true, ..MapState::default() }));
+        (luns.luns, luns.moving, luns.map) = (Vec::new(), Some(true), Some(MapState::default()));
         luns.progress = Some(Progress { done_permille: 7, ..Progress::default() });
         let all = json!({
             "version": 0, "luns": [], "moving": true, "copies_here": false, "silent_luns": [],
@@ -122,5 +123,7 @@ mod tests {
         });
         assert_eq!(json!(luns), all);
         assert_eq!(Luns::deserialize(all).expect("reads").moving().map(|p| p.done_permille), Some(7));
+        let later = json!({ "moving": true, "seconds_left": 1.5, "silent_luns": 3 });
+        assert!(Luns::deserialize(later).expect("reads").moving().is_some(), "the old LUN would count as free");
     }
 }

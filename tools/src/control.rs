@@ -41,7 +41,9 @@ pub fn status(dir: &Path) -> Result<Reply<Status>> {
 
 /// The disks that all hosts have open on the volume of the mount on `dir`.
 pub fn disks(dir: &Path) -> Result<Disks> {
-    Ok(ask(dir, &Command::Disks)?.fields)
+    let reply = ask(dir, &Command::Disks)?;
+    // an empty list would say that no disk is in use
+    reply.unreadable.map_or(Ok(reply.fields), |why| bail!("cannot read the disks that the daemon of {} reports: {why}", dir.display()))
 }
 
 /// Sends a command to the daemon of the mount on `dir`. Returns its reply; an error that it reports is an error here.

@@ -263,7 +263,7 @@ fn add_volume(mount: &MountState, v: &luna_fs::Volume, out: &mut Status) {
 
 /// The settings of the volume, for a reply.
 fn by_name(settings: &Settings) -> status::Settings {
-    Settings::KEYS.iter().map(|(key, ..)| ((*key).to_owned(), settings.get(key).map(u64::from))).collect()
+    Settings::KEYS.iter().map(|(key, ..)| ((*key).to_owned(), json!(settings.get(key)))).collect()
 }
 
 /// Changes a setting of the volume for all hosts, and waits until this host has read it.

@@ -76,7 +76,7 @@ fn status(mount: &MountState) -> Result<Luns, String> {
         let bytes = data.geometry().size_bytes;
         let id = Some(chosen_lun::id_text(&mount.sb.lun_id));
         let lun = Lun { number: 0, id, lun: address(0), bytes, state: "in use".into(), data_bytes: bytes, role: None };
-        return Ok(Luns { version: 0, luns: vec![lun], map: None, progress: None });
+        return Ok(Luns { version: 0, luns: vec![lun], ..Luns::default() });
     };
     let piece = map.piece_blocks() * BLOCK_U64;
     let one = |(n, l): (usize, &LunEntry)| Lun {
@@ -89,8 +89,8 @@ fn status(mount: &MountState) -> Result<Luns, String> {
         role: Some(Role { into: l.into.checked_sub(1), front: map.front.places().any(|p| usize::from(p.lun) == n) }),
     };
     let luns = map.luns.iter().enumerate().filter(|(_, l)| l.state != LUN_NONE).map(one).collect();
-    let state = MapState { moving: map.is_moving(), copies_here: !mount.copying.lock().is_empty(), silent_luns: silent_luns(mount) };
-    let mut out = Luns { version: map.version, luns, map: Some(state), progress: None };
+    let state = MapState { copies_here: !mount.copying.lock().is_empty(), silent_luns: silent_luns(mount) };
+    let mut out = Luns { version: map.version, luns, moving: Some(map.is_moving()), map: Some(state), progress: None };
     if map.is_moving() {
         let (permille, seconds) = mount.progress.lock().of(&map);
         let (mut waits, late) = mount.host.inspect(|c, _, _| (c.failed_hosts(), c.members_with_old_map()));

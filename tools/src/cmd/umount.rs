@@ -125,7 +125,8 @@ fn ensure_written(dir: &Path) -> Result<()> {
         let Ok(status) = control::status(dir) else { return Ok(()) };
         let (waits, full) = (status.unwritten_bytes, status.full_luns.first());
         // a daemon of an earlier version does not say it, and then names only the LUNs that are full for this host
-        let waits_for_space = status.members.iter().any(|m| Some(m.slot) == status.slot && m.data_waits != Some(false));
+        let waits_for_space =
+            status.unreadable.is_some() || status.members.iter().any(|m| Some(m.slot) == status.slot && m.data_waits != Some(false));
         if waits == 0 {
             return Ok(());
         }
