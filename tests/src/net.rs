@@ -50,6 +50,16 @@ impl Net {
         ["guest", "inside", "virbr0"].into_iter().try_for_each(|device| ip(&["-n", ns, "link", "set", device, "up"]))
     }
 
+    /// Connects hosts 0 and 1 by a second network, `10.78.0.0/24`, which [`Self::cut`] does not interrupt.
+    pub fn add_second_network(&self) -> Result {
+        ip(&["-n", &self.namespaces[0], "link", "add", "eth1", "type", "veth", "peer", "name", "eth1", "netns", &self.namespaces[1]])?;
+        for (n, ns) in self.namespaces[..2].iter().enumerate() {
+            ip(&["-n", ns, "addr", "add", &format!("10.78.0.{}/24", n + 1), "dev", "eth1"])?;
+            ip(&["-n", ns, "link", "set", "eth1", "up"])?;
+        }
+        Ok(())
+    }
+
     /// Replaces the addresses by `fd77::(n+1)`.
     pub fn only_ipv6(&self) -> Result {
         for (n, ns) in self.namespaces.iter().enumerate() {

@@ -6,7 +6,7 @@
 //! Invariant: a handshake takes at most `HANDSHAKE`, and a message of a host without a slot is never delivered as one of a member.
 
 use crate::links::conn::{self, Conn, Incoming};
-use crate::links::dial::{self, DeadlineStream};
+use crate::links::dial::{Attempts, DeadlineStream};
 use crate::links::noise::{self, LinkKey};
 use crate::links::peers::{DialTarget, MemberId, NO_SLOT, Peers, report_end};
 use crate::links::refusal::{Reason, Refused};
@@ -26,7 +26,7 @@ const NO_SLOT_FRAME: usize = 64;
 /// A host without a slot that is silent for longer is disconnected.
 const NO_SLOT_SILENCE: Duration = Duration::from_secs(12);
 
-/// Periodic work: maintains the connections, and connects to the peers without one.
+/// Periodic work: maintains the connections, and connects to the peers without one that works.
 pub(crate) fn maintain_links(peers: &Arc<Peers>) {
     for target in peers.maintain_links() {
         let peers = Arc::clone(peers);
@@ -39,13 +39,14 @@ pub(crate) fn maintain_links(peers: &Arc<Peers>) {
 async fn connect(peers: &Arc<Peers>, target: &DialTarget) {
     let slot = target.slot;
     let mut is_refused = !target.addrs.is_empty();
-    for address in &target.addrs {
-        match dial::connect(address).await {
+    let mut attempts = Attempts::new(&target.addrs);
+    while let Some((address, stream)) = attempts.next().await {
+        match stream {
             Ok(stream) => {
                 is_refused = false;
                 match greet(peers, stream, target).await {
                     Ok(()) => {
-                        peers.dial_reached(slot, target.incarnation, address);
+                        peers.dial_reached(slot, target.incarnation, &address);
                         break;
                     }
                     Err(r) => peers.counters.refused.note(&r, &format_args!("slot {slot} at {address}")),

@@ -43,8 +43,7 @@ const MAX_SEGMENT: u32 = 1220;
 /// Number of receives without polling, after polling did not pay.
 const POLL_PAUSE: i32 = 32;
 
-/// A machine that has acknowledged nothing for this time, in ms, and not after this number of repetitions, is off or cut off.
-const UNANSWERED_MS: u32 = 2000;
+/// Repetitions of a segment after which it counts as unanswered.
 const UNANSWERED_RESENDS: u8 = 2;
 
 /// The beginning of the kernel's `struct tcp_info`, in words. Its length differs between kernels.
@@ -291,12 +290,12 @@ impl Conn {
         !self.given_up.load(Ordering::Acquire)
     }
 
-    /// Whether the other machine acknowledges nothing, although this host has sent something. Its kernel does so even if the process there
-    /// gets no processor time or is stopped. So the machine is off, or the network to it is cut.
-    pub fn is_unanswered(&self) -> bool {
-        let Ok(info) = nix::sys::socket::getsockopt(self.stream.as_ref(), TcpInfo) else { return false };
+    /// For how long the other machine has acknowledged nothing, if this host has sent and repeated something. Its kernel answers even if the
+    /// process there gets no processor time or is stopped. So the machine is off, or this network to it is cut.
+    pub fn unanswered_ms(&self) -> Option<u32> {
+        let info = nix::sys::socket::getsockopt(self.stream.as_ref(), TcpInfo).ok()?;
         let (resends, unacked, last_ack_ms) = (info[0].to_ne_bytes()[2], info[6], info[14]);
-        unacked > 0 && resends >= UNANSWERED_RESENDS && last_ack_ms >= UNANSWERED_MS
+        (unacked > 0 && resends >= UNANSWERED_RESENDS).then_some(last_ack_ms)
     }
 
     /// Ends the connection. [`Incoming::next`] then returns an error.

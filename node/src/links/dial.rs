@@ -10,10 +10,39 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
 
 /// Time limit for a TCP connection to one address.
 const DIAL: Duration = Duration::from_secs(2);
+/// If an address has not answered after this time, the next one is tried beside it.
+const HEAD_START: Duration = Duration::from_millis(50);
+
+/// Connections to the addresses of one host, begun in their order. An address in a failed network does not delay the others.
+pub(crate) struct Attempts<'a> {
+    addresses: std::slice::Iter<'a, String>,
+    running: JoinSet<(String, io::Result<TcpStream>)>,
+}
+
+impl<'a> Attempts<'a> {
+    pub(crate) fn new(addresses: &'a [String]) -> Self {
+        Self { addresses: addresses.iter(), running: JoinSet::new() }
+    }
+
+    /// The address that answers or fails next; `None` when all have.
+    pub(crate) async fn next(&mut self) -> Option<(String, io::Result<TcpStream>)> {
+        for address in self.addresses.by_ref().cloned() {
+            self.running.spawn(async move {
+                let stream = connect(&address).await;
+                (address, stream)
+            });
+            if let Ok(ended) = timeout(HEAD_START, self.running.join_next()).await {
+                return ended?.ok();
+            }
+        }
+        self.running.join_next().await?.ok()
+    }
+}
 
 /// A socket with one deadline for all reads and writes. With a time limit for each read, a client that sends one byte at a time could keep
 /// its handshake forever.
@@ -56,7 +85,7 @@ impl AsyncWrite for DeadlineStream<'_> {
 }
 
 /// Connects to an IP address with a port. Heartbeats contain no names, so nothing must be resolved.
-pub(crate) async fn connect(addr: &str) -> io::Result<TcpStream> {
+async fn connect(addr: &str) -> io::Result<TcpStream> {
     let addr: SocketAddr = addr.parse().map_err(|e| io::Error::new(io::ErrorKind::InvalidInput, e))?;
     let socket = if addr.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     conn::limit_segments(&socket)?;

@@ -32,6 +32,8 @@ const BAR_MS: u64 = 30_000;
 const LONGEST_BAR_MS: u64 = 16 * 60_000;
 /// After this time without a frame, the owner looks whether the other machine still acknowledges what it gets.
 const QUIET_MS: u64 = 2000;
+/// After this time without a frame, a keepalive of the peer is missing.
+const LATE_MS: u64 = KEEPALIVE_MS + 200;
 /// After this number of received messages, the acknowledgement does not wait for the periodic work.
 const MAX_ACK_DUE: u64 = 64;
 
@@ -60,6 +62,8 @@ pub struct Maintenance {
     pub frames: Vec<LinkFrame>,
     /// Then close all connections: the peer was silent for too long.
     pub gives_up: bool,
+    /// A keepalive is missing. If the network has lost frames too, call [`Link::start_detour`].
+    pub is_late: bool,
     /// Nothing has arrived for some time: call [`Link::set_mute`].
     pub is_quiet: bool,
     /// Keepalives arrive, but messages do not: close all connections and call [`Link::bar`].
@@ -306,13 +310,18 @@ impl<C> Link<C> {
             due.frames.extend(self.unacked_frames());
         }
         let silent = now.saturating_sub(self.heard_at);
-        (due.is_quiet, due.gives_up) = (silent > QUIET_MS, silent > SILENCE_MS);
+        (due.is_late, due.is_quiet, due.gives_up) = (silent > LATE_MS, silent > QUIET_MS, silent > SILENCE_MS);
         due
     }
 
     /// Whether the owner must connect to the peer now. After true, it must call [`Self::dial_ended`] when the attempt has ended.
     pub fn start_dial(&mut self, now: u64) -> bool {
-        let starts = self.connections.is_empty() && !self.is_dialing && self.dial_at <= now && !self.is_barred(now);
+        self.connections.is_empty() && self.start_detour(now)
+    }
+
+    /// Like [`Self::start_dial`], but beside a connection whose network may have failed: another address may still lead to the peer.
+    pub fn start_detour(&mut self, now: u64) -> bool {
+        let starts = !self.is_dialing && self.dial_at <= now && !self.is_barred(now);
         self.is_dialing |= starts;
         starts
     }

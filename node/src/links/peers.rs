@@ -30,6 +30,8 @@ use tokio::task::yield_now;
 const FRAMES_AT_ONCE: usize = 32;
 /// Interval of the periodic work while only keepalives and time limits of seconds are due.
 const IDLE_MS: u64 = 100;
+/// A machine that has acknowledged nothing for this time is off or cut off.
+const MUTE_MS: u32 = 2000;
 /// Stands for the slot of a host that has none yet.
 pub(crate) const NO_SLOT: Slot = Slot::MAX;
 
@@ -322,9 +324,12 @@ impl Peers {
         let is_member = self.me.lock().0 != NO_SLOT;
         for (slot, p) in self.table.lock().iter_mut() {
             let due = p.link.maintain(now);
+            let mut is_unanswered = false;
             if let Some(c) = p.link.connections().last().cloned() {
                 due.frames.iter().for_each(|f| send_frame(&c, f));
-                let is_mute = due.is_quiet && c.is_unanswered();
+                let unanswered_ms = if due.is_late { c.unanswered_ms() } else { None };
+                is_unanswered = unanswered_ms.is_some();
+                let is_mute = due.is_quiet && unanswered_ms >= Some(MUTE_MS);
                 if p.link.set_mute(is_mute) {
                     tracing::debug!(slot, is_mute, "the machine of the peer acknowledges nothing, or does so again");
                     self.events.link(*slot, p.incarnation, if is_mute { LinkState::Mute } else { LinkState::Up });
@@ -340,8 +345,11 @@ impl Peers {
                     let advice = "see whether the network between the hosts passes packets of 1280 bytes";
                     tracing::warn!(slot, advice, "a host is connected, but acknowledges no messages; they go through the LUN for a while");
                 }
-            } else if let Some(key) = p.key.filter(|_| !p.addrs.is_empty())
-                && p.link.start_dial(now)
+            }
+            // A mute host without heartbeats is evicted early. If it has lost only the storage network, it must be found in another one first.
+            let needs_detour = is_unanswered && p.addrs.len() > 1;
+            if let Some(key) = p.key.filter(|_| !p.addrs.is_empty())
+                && (p.link.start_dial(now) || needs_detour && p.link.start_detour(now))
             {
                 let own = self.own_addresses.get();
                 let addrs = p.addrs.iter().filter(|a| own.is_none_or(|own| !own.contains(a))).cloned().collect();

@@ -105,6 +105,29 @@ fn only_a_machine_without_power_is_replaced_before_its_lease_ends() -> Result {
     c.finish()
 }
 
+/// The hosts talk over the storage network, and one of them loses it for some seconds. It has power, and its other network works.
+#[test]
+fn a_host_without_its_storage_network_is_found_in_another_one() -> Result {
+    let net = Net::new(2)?;
+    net.add_second_network()?;
+    let setup = Setup { hosts: 1, namespaces: net.namespaces.clone(), listen: "0.0.0.0:7700", ..Setup::default() };
+    let mut c = Cluster::with("detour", setup)?;
+    let n = c.add_host()?;
+    let cable = c.own_cable(n)?;
+    c.mount(n)?;
+    connected(&c, 2)?;
+    fs::write(c.path(n, "f"), "before")?;
+    net.cut(n)?;
+    cable.cut();
+    std::thread::sleep(Duration::from_secs(5));
+    ensure!(c.members_in(0, "member") == 2, "the host was evicted: {}", c.status(0)?);
+    cable.heal();
+    fs::write(c.path(n, "f"), "after")?;
+    ensure!(fs::read_to_string(c.path(0, "f"))? == "after");
+    connected(&c, 2)?;
+    c.finish()
+}
+
 #[test]
 fn no_network_at_all() -> Result {
     let net = Net::new(2)?;
