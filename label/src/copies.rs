@@ -17,7 +17,7 @@ pub enum CopiesError {
     #[error(transparent)]
     Superblock(#[from] SuperblockError),
     /// A read or write failed.
-    #[error("the repair stopped; run it again when the cause is removed: {0}")]
+    #[error("cannot write the superblock; try again when the cause is removed: {0}")]
     Lun(#[from] LunError),
 }
 

@@ -11,7 +11,7 @@ const WRITERS: usize = 16;
 
 /// Why groups were not added: a write failed.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot make the volume; what is on the LUN now cannot be mounted: {0}")]
+#[error("cannot write the new groups; the volume keeps its size: {0}")]
 pub struct GroupsError(#[from] LunError);
 
 /// Creates groups before a larger superblock includes them (`luna grow`). First clears the first segment of each group, which is for
