@@ -316,11 +316,17 @@ impl<C> Link<C> {
 
     /// Whether the owner must connect to the peer now. After true, it must call [`Self::dial_ended`] when the attempt has ended.
     pub fn start_dial(&mut self, now: u64) -> bool {
-        self.connections.is_empty() && self.start_detour(now)
+        self.connections.is_empty() && self.begin_dial(now)
     }
 
     /// Like [`Self::start_dial`], but beside a connection whose network may have failed: another address may still lead to the peer.
+    ///
+    /// Not if new connections have lost the same message: each would restart the time after which the link counts as stalled.
     pub fn start_detour(&mut self, now: u64) -> bool {
+        self.progress.resends < MAX_RESENDS && self.begin_dial(now)
+    }
+
+    fn begin_dial(&mut self, now: u64) -> bool {
         let starts = !self.is_dialing && self.dial_at <= now && !self.is_barred(now);
         self.is_dialing |= starts;
         starts
@@ -345,6 +351,23 @@ impl<C> Link<C> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// A long message blocks each connection in both directions, but handshakes pass.
+    #[test]
+    fn detours_do_not_hide_a_network_that_loses_messages() {
+        let mut link = Link::new(0);
+        link.attach(0, (), 0);
+        link.send(0, vec![0; 2000]);
+        let stalls = |now: u64| {
+            let due = link.maintain(now);
+            if due.is_late && link.start_detour(now) {
+                link.attach(now, (), 0);
+                link.dial_ended(now);
+            }
+            due.is_stalled
+        };
+        assert!((0..8000).step_by(20).any(stalls));
+    }
 
     /// Two links over a transport that loses and repeats messages and is replaced.
     #[test]

@@ -410,6 +410,8 @@ impl Peers {
             return Err(Refused::new(Reason::Stalled, "the last connections lost messages; they go through the LUN for a while"));
         }
         tracing::debug!(slot = theirs.slot, received = theirs.received, "link up");
+        // otherwise a reset of the new one would not be that of the last connection
+        p.link.connections().iter().filter(|c| c.unanswered_ms().is_some()).for_each(|c| c.give_up());
         let unacked = p.link.attach(self.now(), Arc::clone(conn), theirs.received);
         // the first frame is part of the handshake: the peer waits for it
         conn.send(&FrameRef::Ack(p.link.ack()));
