@@ -90,7 +90,7 @@ impl Filesystem for FuseHandler {
             let a = op::lookup(tx, parent, &name)?;
             Ok(Attr { nlink: a.nlink + u32::from(ttls.has_lost_name(a.ino)), ..a })
         };
-        request.run_lookup(request.checked([parent], body), reply);
+        request.run_lookup(parent, request.checked([parent], body), reply);
     }
 
     fn getattr(&self, _req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
@@ -487,6 +487,9 @@ impl Filesystem for FuseHandler {
     fn readdir(&self, _req: &Request, ino: INodeNo, _fh: FileHandle, offset: u64, mut reply: ReplyDirectory) {
         let request = self.begin();
         let (ino, root) = (to_ino(ino, self.root), self.root);
+        if offset == 0 {
+            self.look_ahead.listed(ino);
+        }
         request.run_op(request.checked([ino], move |tx| op::readdir(tx, ino, offset, DIR_PAGE)), move |_, got| match got {
             Err(e) => reply.error(errno(&e)),
             Ok(entries) => {

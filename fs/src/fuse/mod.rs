@@ -11,6 +11,7 @@ mod convert;
 mod handler;
 mod known;
 mod locks;
+mod look_ahead;
 mod opening;
 mod request;
 mod root_attr;

@@ -7,6 +7,7 @@ use super::attr_ttl::{AttributeTtls, NO_TTL, may_cache, read_needs};
 use super::convert::{self, attr, errno, reply_empty, reply_xattr, to_ino};
 use super::known::KnownInodes;
 use super::locks::{LockOwners, LockRequest, LockWaiters};
+use super::look_ahead::LookAhead;
 use super::root_attr::RootAttributes;
 use crate::error::{FsError, Step};
 use crate::file::OpenFile;
@@ -60,6 +61,7 @@ pub(super) struct FuseHandler {
     pub(super) ttls: Arc<AttributeTtls>,
     pub(super) known: Arc<KnownInodes>,
     pub(super) root_attributes: Arc<RootAttributes>,
+    pub(super) look_ahead: Arc<LookAhead>,
     pub(super) root: Ino,
 }
 
@@ -92,6 +94,7 @@ impl FuseHandler {
             ttls,
             known: Arc::default(),
             root_attributes: Arc::default(),
+            look_ahead: Arc::default(),
             root,
         }
     }
@@ -216,9 +219,15 @@ impl FuseRequest<'_> {
         self.run_work(RunOn::Pool, checked, move |_, got| done(got));
     }
 
-    /// Runs a lookup.
-    pub(super) fn run_lookup(&self, body: impl FnMut(&mut Tx<'_>) -> Step<Attr> + Send + 'static, reply: ReplyEntry) {
-        self.run_op(self.entry(body, false), self.entry_reply(reply));
+    /// Runs a lookup in directory `parent`.
+    pub(super) fn run_lookup(&self, parent: Ino, body: impl FnMut(&mut Tx<'_>) -> Step<Attr> + Send + 'static, reply: ReplyEntry) {
+        let (ahead, reply) = (Arc::clone(&self.look_ahead), self.entry_reply(reply));
+        self.run_op(self.entry(body, false), move |fs, got| {
+            if !lane::is_lane() {
+                ahead.waited(fs, parent);
+            }
+            reply(fs, got);
+        });
     }
 
     /// Runs an operation that makes a name.
