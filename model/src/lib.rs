@@ -5,6 +5,7 @@
 //! * [`lease`]: the fence that is based on time.
 //! * [`reserve`]: the fence that uses persistent reservations on a SAN.
 //! * [`pieces`]: parts of a volume move between LUNs while hosts use them.
+//! * [`attach`]: the kernel serves a disk past Luna, while its map changes.
 //! * [`versions`]: who owns the blocks of snapshots and clones. Random histories instead of all states.
 //!
 //! Each model has a list of mutants. A mutant is the model without one rule, together with the invariants that it must
@@ -16,6 +17,7 @@
 //!
 //! The models share no code with the program. `sim/` tests the program itself; `docs/model.md` lists the differences.
 
+pub mod attach;
 pub mod lease;
 pub mod paxos;
 pub mod pieces;

@@ -8,6 +8,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::{Parser, ValueEnum};
+use luna_model::attach::Attach;
 use luna_model::lease::Lease;
 use luna_model::paxos::Paxos;
 use luna_model::pieces::Pieces;
@@ -22,6 +23,7 @@ enum ModelKind {
     Lease,
     Reserve,
     Pieces,
+    Attach,
 }
 
 /// Explores the models of the cluster protocol.
@@ -70,6 +72,9 @@ fn main() -> anyhow::Result<ExitCode> {
         let all =
             [("moved", Pieces::moved()), ("mirrored", Pieces::mirrored()), ("a LUN goes away and comes back", Pieces::out_and_back())];
         is_good &= examine("pieces", &o, &all.map(|(name, model)| (name.to_owned(), if o.large { model.large() } else { model })))?;
+    }
+    if wants(ModelKind::Attach) {
+        is_good &= examine("attach", &o, &attach(&o))?;
     }
     Ok(if is_good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
@@ -144,6 +149,10 @@ fn reserve(o: &Options) -> Vec<Named<Reserve>> {
     let small = Reserve { processes: if o.large { 6 } else { 3 }, ..Reserve::small() };
     let named = |m: Reserve| (format!("{}, processes {}", if m.is_member { "a member" } else { "a program" }, m.processes), m);
     vec![named(small), named(Reserve { is_member: false, ..small })]
+}
+
+fn attach(o: &Options) -> Vec<Named<Attach>> {
+    Attach::small().into_iter().map(|(name, model)| (name.to_owned(), if o.large { model.large() } else { model })).collect()
 }
 
 /// Explores the models, or runs their mutants if the options say so. Returns false if a check fails.
