@@ -120,6 +120,9 @@ san: setup-test-all
 	for how in SAN_killed=1 SAN_attached=1 "SAN_killed=1 SAN_attached=1"; do env $$how SAN=$(CURDIR)/target/san SAN_luna=$(CURDIR)/target/release/luna \
 		tests/san/san.sh run -n 2 -s 16G tests/san/cases/late-write.sh || exit 1; done
 	SAN_rounds=20 SAN=$(CURDIR)/target/san SAN_luna=$(CURDIR)/target/release/luna tests/san/san.sh run -n 2 -s 16G tests/san/cases/power-loss.sh
+	for how in "-n 2 tests/san/cases/attach-thin.sh" "-n 2 tests/san/cases/attach-two.sh" "-n 2 tests/san/cases/attach-paths.sh" \
+		"-n 1 -m 1280M tests/san/cases/attach-many.sh"; do SAN_rounds=20 SAN=$(CURDIR)/target/san SAN_luna=$(CURDIR)/target/release/luna \
+		tests/san/san.sh run -s 8G $$how || exit 1; done
 
 # The models of the protocol at larger sizes; `make test` runs the small sizes. Needs a minute and a few gigabytes of memory.
 model-large: setup-build

@@ -187,7 +187,7 @@ if [ "$what" = test-all ]; then
     unpack nbd-server bin/nbd-server "it is not tested as a target"
 fi
 # The SAN guest: its packages are unpacked below target/san, not installed.
-if [ "$what" = test-all ] && [ ! -d target/san/pkg ]; then
+if [ "$what" = test-all ] && { [ ! -d target/san/pkg ] || [ ! -x target/san/bin/hammer ]; }; then
     say "unpacking the SAN guest into target/san (not installed)"
     SAN=$PWD/target/san tests/san/san.sh setup >&2 || { rm -rf target/san/pkg; say "no SAN guest: its tests will be skipped"; }
 fi

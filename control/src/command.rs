@@ -16,7 +16,7 @@ pub const UNKNOWN: &str = "unknown command";
 pub const NOT_ATTACHED: &str = "this file is not attached on this host";
 
 const KNOWN: &str = "status, locks, contested, disks, manager, grow, await-leave, confirm-dead SLOT, freeze MS, set KEY VALUE, label NAME, \
-forget HOST, trim GROUP SEGMENT, attach INODE PATH, detach INODE, volume COMMAND";
+forget HOST, trim GROUP SEGMENT, attach INODE PATH, attach-direct INODE PATH, detach INODE, volume COMMAND";
 
 /// A request to the daemon. Instead of the reply that is named here, each can get a [`Failure`](crate::reply::Failure).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,6 +68,13 @@ pub enum Command {
     },
     /// Makes a block device of a file. Reply: [`Attachment`](crate::disks::Attachment).
     Attach {
+        /// Inode number of the file.
+        ino: u64,
+        /// Its path below the mount point.
+        path: String,
+    },
+    /// The same, but only if the kernel can serve the disk, multipath queues requests, and the LUN takes discards.
+    AttachDirect {
         /// Inode number of the file.
         ino: u64,
         /// Its path below the mount point.
@@ -134,6 +141,7 @@ impl fmt::Display for Command {
             Self::Forget(host) => write!(f, "forget {host}"),
             Self::Trim { group, segment } => write!(f, "trim {group} {segment}"),
             Self::Attach { ino, path } => write!(f, "attach {ino} {path}"),
+            Self::AttachDirect { ino, path } => write!(f, "attach-direct {ino} {path}"),
             Self::Detach(ino) => write!(f, "detach {ino}"),
             Self::DetachAll => f.write_str("detach all"),
             Self::Volume(command) => write!(f, "volume {command}"),
@@ -173,10 +181,11 @@ impl FromStr for Command {
                 let [group, segment] = numbers[..] else { return Err(format!("'{place}' is not GROUP SEGMENT")) };
                 Self::Trim { group, segment }
             }
-            ("attach", Some(words)) => words
-                .split_once(' ')
-                .and_then(|(ino, path)| Some(Self::Attach { ino: ino.parse().ok()?, path: path.into() }))
-                .ok_or("attach needs an inode number and a path")?,
+            (name @ ("attach" | "attach-direct"), Some(words)) => {
+                let file = words.split_once(' ').and_then(|(ino, path)| Some((ino.parse().ok()?, path.into())));
+                let (ino, path) = file.ok_or("attach needs an inode number and a path")?;
+                if name == "attach" { Self::Attach { ino, path } } else { Self::AttachDirect { ino, path } }
+            }
             ("detach", Some("all")) => Self::DetachAll,
             ("detach", Some(ino)) => Self::Detach(ino.parse().map_err(|_| NOT_ATTACHED)?),
             ("volume", Some(words)) => Self::Volume(words.parse()?),
@@ -248,6 +257,7 @@ mod tests {
             (Command::Forget("kvm2".into()), "forget kvm2"),
             (Command::Trim { group: 4, segment: 9 }, "trim 4 9"),
             (Command::Attach { ino: 7, path: "vms/a b.raw".into() }, "attach 7 vms/a b.raw"),
+            (Command::AttachDirect { ino: 7, path: "a.raw".into() }, "attach-direct 7 a.raw"),
             (Command::Detach(7), "detach 7"),
             (Command::DetachAll, "detach all"),
             (Command::Volume(LunCommand::Status), "volume status"),

@@ -64,7 +64,7 @@ pub enum Attachment {
         /// Why it is slow.
         warning: Option<String>,
     },
-    /// Blocks must be prepared first, and a part of this work is done. The client repeats the command.
+    /// From a daemon of an earlier release: blocks must be prepared first, and a part of this work is done. The client repeats the command.
     Preparing {
         /// How far it is.
         prepared_bytes: u64,

@@ -265,10 +265,14 @@ pub struct AttachedDisk {
     pub file: String,
     /// Path of its block device.
     pub device: String,
-    /// `active`; `waiting` while another host uses the file; `failed` after an eviction.
+    /// `active`; `failed` after an eviction. From an earlier release also `waiting`, while another host uses the file.
     pub state: String,
     /// Its size, if that is known now.
     pub bytes: Option<u64>,
+    /// The kernel serves its written blocks at the moment. Otherwise all requests go through the file.
+    pub direct: bool,
+    /// Why it cannot be direct.
+    pub why_slow: Option<String>,
 }
 
 /// A disk that several hosts write.

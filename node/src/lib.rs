@@ -22,7 +22,7 @@
 pub mod cluster;
 pub mod commands;
 mod devices;
-mod disks;
+pub mod disks;
 pub mod error;
 pub mod fencing;
 pub mod links;

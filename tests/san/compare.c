@@ -1,4 +1,4 @@
-/* Compares two block devices: `compare A OFFSET B OFFSET read|write DEPTH WINDOWS`. Random 4 KiB requests within 32 MiB after each offset, with
+/* Compares two block devices: `compare A OFFSET B OFFSET read|write|flush DEPTH WINDOWS`; flush: one after each write. Random 4 KiB requests within 32 MiB after each offset, with
  * DEPTH in flight. The devices take turns in short windows, so other programs of the machine disturb both alike. Prints the median
  * window, and the fastest tenth, which other programs disturb least. */
 #define _GNU_SOURCE
@@ -11,7 +11,8 @@
 #include <time.h>
 #include <unistd.h>
 
-enum { SIZE = 4096, BLOCKS = 8192, MOST = 64, REQUESTS = 64 };
+enum { SIZE = 4096, BLOCKS = 8192, MOST = 128 };
+static int requests, flushes;
 static aio_context_t context;
 static char *buffer;
 
@@ -38,17 +39,19 @@ static double window(int fd, long offset, int op, int depth)
 	double begun = now();
 	for (int i = 0; i < depth; i++)
 		submit(fd, offset, op, i);
-	for (int done = 0, sent = depth; done < REQUESTS;) {
+	for (int done = 0, sent = depth; done < requests;) {
 		struct io_event events[MOST];
 		int n = syscall(SYS_io_getevents, context, 1, MOST, events, 0);
 		for (int i = 0; i < n; i++, done++) {
 			if (events[i].res != SIZE)
 				fprintf(stderr, "error %ld\n", (long)events[i].res), exit(1);
-			if (sent < REQUESTS)
+			if (flushes && fdatasync(fd))
+				perror("flush"), exit(1);
+			if (sent < requests)
 				submit(fd, offset, op, events[i].data), sent++;
 		}
 	}
-	return REQUESTS / (now() - begun);
+	return requests / (now() - begun);
 }
 
 static int order(const void *a, const void *b)
@@ -61,6 +64,7 @@ int main(int n, char **v)
 	if (n < 8)
 		return 2;
 	int op = strcmp(v[5], "read") ? IOCB_CMD_PWRITE : IOCB_CMD_PREAD, depth = atoi(v[6]), windows = atoi(v[7]);
+	requests = depth > 32 ? 2 * depth : 64, flushes = !strcmp(v[5], "flush");
 	int fd[2] = { open(v[1], O_RDWR | O_DIRECT), open(v[3], O_RDWR | O_DIRECT) };
 	long offset[2] = { atol(v[2]), atol(v[4]) };
 	double *speed[2] = { calloc(windows, sizeof(double)), calloc(windows, sizeof(double)) };

@@ -21,6 +21,7 @@ setup() {
     gcc -O2 -Wall -o "$SAN/bin/pr" "$LAB/pr.c"
     gcc -O2 -Wall -o "$SAN/bin/load" "$LAB/load.c"
     gcc -O2 -Wall -o "$SAN/bin/compare" "$LAB/compare.c"
+    gcc -O2 -Wall -o "$SAN/bin/hammer" "$LAB/hammer.c"
 }
 
 run() {

@@ -155,6 +155,9 @@ pub enum Command {
         /// The LUN
         lun: PathBuf,
     },
+    /// Make the loop device of an attached disk, for the daemon
+    #[command(hide = true, name = luna_node::disks::slow_way::COMMAND)]
+    LoopDevice(LoopDeviceArgs),
     /// Serve the metrics of a mount on the socket that is the standard input
     #[command(hide = true)]
     ServeMetrics {
@@ -556,10 +559,8 @@ pub struct QuotaArgs {
 Several hosts can attach a disk at the same time, so a virtual machine can migrate between them. Nothing stops it from starting on two \
 hosts: use sanlock or virtlockd.
 
-The LUN must be a disk with persistent reservations. The file must be fully allocated (fallocate -l SIZE FILE), and its size a multiple of \
-4096 bytes. Blocks that were never written are filled with zeroes first. Run the command again after the file has grown.
-
-The device stops for a moment when a host changes the size or the allocation of the file.
+The file may be thin and have snapshots. If the LUN is a disk with persistent reservations, the kernel reads and overwrites written blocks \
+at the speed of the LUN. All other requests go through the file. Run the command again after the file has grown.
 
 Examples:
   luna attach /srv/vms/web.raw"
@@ -567,14 +568,36 @@ Examples:
 pub struct AttachArgs {
     /// The disk file on a Luna mount
     pub file: PathBuf,
+    /// Fail unless the kernel can serve the disk, multipath queues requests, and the LUN takes discards
+    #[arg(long)]
+    pub direct: bool,
+    /// Only print the device, or nothing if the file is not attached on this host
+    #[arg(long, conflicts_with = "direct")]
+    pub show: bool,
+}
+
+/// Arguments of the process that makes the loop device of an attached disk.
+#[derive(Debug, Args)]
+pub struct LoopDeviceArgs {
+    /// The mount point
+    pub dir: PathBuf,
+    /// The file below it
+    pub path: String,
+    /// MAJOR:MINOR of its file system
+    pub file_system: String,
+    /// Its inode number
+    pub ino: u64,
+    /// The size of a sector
+    pub sector_bytes: u32,
 }
 
 /// Arguments of `luna detach`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  luna detach /srv/vms/web.raw")]
+  luna detach /srv/vms/web.raw
+  luna detach /dev/mapper/luna-3f9a01c7-21532")]
 pub struct DetachArgs {
-    /// The disk file
+    /// The disk file, or its device
     pub file: PathBuf,
 }
 

@@ -8,9 +8,10 @@
 //! The kernel notifies the guard (PR_SET_PDEATHSIG). A pipe would not work, because the zombie keeps its file descriptors open. The guard
 //! does not help if it is killed together with the daemon, for example with the control group of a service.
 //!
-//! The guard also removes the link to the control socket, and ends attached disks (`luna attach`). Otherwise one that was suspended at that moment would hang until the next mount.
+//! The guard also removes the link to the control socket, and ends attached disks (`luna attach`). Otherwise their guests would use the LUN without any lock.
 
 use anyhow::{Context, Result};
+use luna_lun::mapper::left;
 use rustix::fs::OFlags;
 use std::{
     fs::File,
@@ -82,7 +83,10 @@ pub fn run(daemon: u32, lun: &Path) -> Result<()> {
     crate::earlier_sockets::remove_dead_links(Path::new(crate::earlier_sockets::DIR));
     // another process can get its ID
     let is_alive = || started.is_some() && start_time(daemon) == started;
-    Ok(number.map_or(Ok(()), |number| luna_lun::stop_left_devices(number, is_alive))?)
+    match number {
+        Some(number) => Ok(luna_lun::stop_left_devices(number, is_alive)?),
+        None => left::stop_all(left::owner_of_process(daemon)).map_err(anyhow::Error::msg),
+    }
 }
 
 /// When the process with this ID was started, in ticks since the start of the machine. Also of a zombie.

@@ -107,6 +107,10 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::Serve(a) => cmd::serve::run(&a),
         Command::Demo(a) => demo::run(&a),
         Command::Guard { daemon, lun } => guard::run(daemon, &lun),
+        Command::LoopDevice(a) => {
+            cmd::attach::make_loop_device(&a);
+            Ok(())
+        }
         Command::ServeMetrics { dir } => metrics::serve(&dir),
         Command::Man { dir } => cmd::man::run(&dir),
         Command::Completions { shell } => {
@@ -198,6 +202,8 @@ mod tests {
             "luna quota /mnt/alice --remove",
             "luna confirm-dead /mnt 3 --yes --incarnation 7",
             "luna attach /mnt/disk.raw",
+            "luna attach --direct /mnt/disk.raw",
+            "luna attach --show /mnt/disk.raw",
             "luna detach /mnt/disk.raw",
             "luna snapshot /mnt/data.raw /mnt/log.raw --name before --dir /mnt/s",
             "luna split /mnt/disk.raw",

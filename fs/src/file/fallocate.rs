@@ -50,7 +50,9 @@ impl FileIo {
             return Err(FsError::Invalid("length of fallocate"));
         }
         let keep = mode & FALLOC_KEEP_SIZE != 0;
-        match mode & !FALLOC_KEEP_SIZE {
+        let bypass = &inode.bypass;
+        (if mode & FALLOC_PUNCH_HOLE != 0 { &bypass.discards } else { &bypass.changes }).fetch_add(1, Ordering::Relaxed);
+        let done = match mode & !FALLOC_KEEP_SIZE {
             0 => self.with_ex(inode, wait, |access| self.preallocate(inode, access, offset, end, keep, wait)),
             FALLOC_PUNCH_HOLE if keep => self.change_with_ex(inode, wait, |access| {
                 let size = self.map_range(inode, access, 0, 1)?.size;
@@ -63,7 +65,10 @@ impl FileIo {
                 if keep { self.update_times(inode, access, end, wait) } else { self.grow(inode, access, end, wait) }
             }),
             _ => Err(FsError::NotSupported("this kind of fallocate")),
-        }
+        }?;
+        // a guest writes zeroes in this way
+        done.and(self.awaited_for_guest(inode)).map_or(Ok(()), |seq| self.volume.sync_records_to(seq))?;
+        Ok(done)
     }
 
     fn preallocate(

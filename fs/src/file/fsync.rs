@@ -129,8 +129,9 @@ impl FileIo {
                 self.publish_mtime(inode);
             }
         }
-        // below PR other hosts may have written since the last flush, and this host does not know: force a flush
-        if !inode.handle.available_mode().covers(Mode::Pr) {
+        // below PR other hosts may have written since the last flush, and this host does not know; so may the kernel: force a flush
+        let is_passed = inode.bypass.passthroughs.has_any() && !self.disabled.syncs_no_passthrough.load(Ordering::Relaxed);
+        if is_passed || !inode.handle.available_mode().covers(Mode::Pr) {
             self.volume.note_data_write_of(inode.ino);
         }
         let seq = self.volume.last_change(&lock_names::inode(inode.ino)).unwrap_or(0);

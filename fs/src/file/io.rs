@@ -36,6 +36,12 @@ pub struct DisabledRules {
     pub keeps_appends: AtomicBool,
     /// An fsync does not write buffered appends.
     pub syncs_no_appends: AtomicBool,
+    /// Changes of the map do not wait for the journal while flushes go straight to the LUN.
+    pub ignores_flush_bypass: AtomicBool,
+    /// An fsync does not flush what the kernel has written to the LUN.
+    pub syncs_no_passthrough: AtomicBool,
+    /// The kernel gets a map that is not durable.
+    pub passes_map_early: AtomicBool,
 }
 
 /// Reads, writes and changes files.

@@ -21,6 +21,8 @@ pub(crate) mod ahead;
 mod allocate;
 mod append_buffer;
 mod appends;
+mod attached;
+mod bypass;
 mod copy;
 mod counters;
 mod delayed;
@@ -42,6 +44,8 @@ mod truncate;
 mod usage;
 mod write;
 
+pub use attached::{AttachedFile, FlushBypass, Served};
+pub use bypass::MoveWatcher;
 pub use counters::Counters;
 pub use fallocate::{FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE};
 pub(crate) use handle::HandleTable;

@@ -7,6 +7,7 @@
 //! Invariant: while a file is open here, this host has its open lock in PR. So no host frees the inode.
 
 use super::append_buffer::AppendBuffer;
+use super::bypass::Bypass;
 use super::extent_cache::ExtentCache;
 use super::growth::Ahead;
 use super::io_lock::IoLock;
@@ -96,6 +97,7 @@ pub(crate) struct OpenInode {
     pub(crate) usage: Arc<FileUsage>,
     /// The limit of the disk (`luna limit`), and the requests that wait for it.
     pub(super) limiter: Limiter,
+    pub(super) bypass: Bypass,
 }
 
 impl std::fmt::Debug for OpenInode {
@@ -132,6 +134,7 @@ impl OpenInode {
             has_program_locks: AtomicBool::new(false),
             is_frozen: AtomicBool::new(false),
             must_sweep: AtomicBool::new(false),
+            bypass: Bypass::new(waiter(threads.clone())),
             version_turn: Turn::new((), waiter(threads)),
             awaited: AtomicU32::new(0),
             reserve: own.0,

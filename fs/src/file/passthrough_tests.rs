@@ -1,36 +1,59 @@
 //! Files whose blocks the kernel uses past this process.
 
-use crate::file::{OpenFile, OpenMode};
-use crate::metadata::extent::RunKind;
+use crate::file::{MoveWatcher, OpenFile, OpenMode, Passthrough};
+use crate::metadata::extent::{Run, RunKind};
 use crate::metadata::lock_names;
 use crate::op::{self, Cred};
-use crate::testkit::hosts::{Host, hosts};
+use crate::testkit::hosts::{Host, hosts, quiet_hosts};
 use crate::volume::Wait;
 use luna_format::BLOCK_U64;
 use luna_lun::Durability;
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const BLOCKS: u64 = 40;
 
-/// A preallocated file, open as the daemon opens an attached disk.
-fn disk(host: &Host, name: &str) -> Arc<OpenFile> {
+const BLOCK: [u8; BLOCK_U64 as usize] = [7; BLOCK_U64 as usize];
+
+/// Notes the blocks that move.
+#[derive(Default)]
+struct Moves(Mutex<Vec<u64>>);
+
+impl MoveWatcher for Moves {
+    fn before_move(&self, runs: &[Run]) {
+        self.0.lock().extend(runs.iter().flat_map(|run| run.logical..run.logical + run.len));
+    }
+}
+
+fn create(host: &Host, name: &str) -> u64 {
     let root = host.fs.volume.sb().root_ino;
-    let ino = host.fs.run(|tx| op::create(tx, root, name.as_bytes(), 0o644, 0, &Cred::default())).expect("create").ino;
-    let file = open(host, ino);
-    host.fs.fallocate_wait(&file, 0, 0, BLOCKS * BLOCK_U64).expect("fallocate");
+    host.fs.run(|tx| op::create(tx, root, name.as_bytes(), 0o644, 0, &Cred::default())).expect("create").ino
+}
+
+/// A thin file whose first block is written, open as the daemon opens an attached disk.
+fn disk(host: &Host) -> Arc<OpenFile> {
+    let file = open(host, create(host, "disk"));
+    host.fs.ftruncate(&file, BLOCKS * BLOCK_U64).expect("truncate");
+    write(host, &file, 0);
     file
+}
+
+fn write(host: &Host, file: &OpenFile, block: u64) {
+    host.fs.pwrite(file, block * BLOCK_U64, &BLOCK, |_| ()).expect("write");
+}
+
+fn passthrough(host: &Host, file: &OpenFile) -> Passthrough {
+    let watcher: Arc<dyn MoveWatcher> = Arc::new(Moves::default());
+    host.fs.attach(file).expect("attach").passthrough(&watcher).expect("access")
+}
+
+fn map_is_durable(host: &Host, file: &OpenFile) -> bool {
+    host.fs.volume.last_change(&lock_names::inode(file.ino())).is_none_or(|seq| seq <= host.fs.volume.journal.durable())
 }
 
 fn open(host: &Host, ino: u64) -> Arc<OpenFile> {
     host.fs.open(ino, OpenMode::from_flags(libc::O_WRONLY | libc::O_DIRECT), Wait::Yes).expect("open").expect("waited")
-}
-
-fn fill(host: &Host, file: &OpenFile) {
-    let mut at = Some(0);
-    while let Some(from) = at {
-        at = host.fs.fill_blocks(file, from, BLOCKS).expect("fill");
-    }
 }
 
 fn until(what: &str, mut is_true: impl FnMut() -> bool) {
@@ -41,35 +64,66 @@ fn until(what: &str, mut is_true: impl FnMut() -> bool) {
     }
 }
 
-/// The blocks of a new file may contain data of a removed one. And if their state were not durable, they would read as zeroes after a power
-/// cut, although the guest has written and flushed them.
+/// Otherwise blocks would read as zeroes after a power cut, although the guest has written and flushed them.
 #[test]
-fn filled_blocks_have_zeroes_and_stay_written() {
-    let hosts = hosts(1, |_| None);
+fn the_map_is_durable_when_flushes_do_not_reach_the_file() {
+    let hosts = quiet_hosts(1);
     let host = &hosts[0];
-    let file = disk(host, "disk");
-    let access = host.fs.passthrough(&file).expect("access");
-    let old = vec![7; BLOCK_U64 as usize];
-    for run in access.runs() {
-        let RunKind::Unwritten(at) = run.kind else { panic!("{run:?}") };
-        (at..at + run.len).for_each(|block| host.fs.volume.disk.write_at(&old, block * BLOCK_U64, Durability::Plain).expect("write"));
+    let file = disk(host);
+    assert!(!map_is_durable(host, &file));
+    drop(passthrough(host, &file));
+    assert!(map_is_durable(host, &file), "a map that the kernel gets");
+    let attached = host.fs.attach(&file).expect("attach");
+    write(host, &file, 1);
+    assert!(!map_is_durable(host, &file), "first writes wait for nothing");
+    let bypass = attached.bypass_flushes().expect("sync");
+    assert!(map_is_durable(host, &file), "earlier writes");
+    write(host, &file, 2);
+    assert!(map_is_durable(host, &file), "a first write");
+    host.fs.fallocate_wait(&file, super::FALLOC_PUNCH_HOLE | super::FALLOC_KEEP_SIZE, 0, BLOCK_U64).expect("punch");
+    assert!(map_is_durable(host, &file), "zeroes");
+    drop(bypass);
+    write(host, &file, 3);
+    assert!(!map_is_durable(host, &file));
+    host.fs.close(file);
+}
+
+#[test]
+fn an_fsync_flushes_what_the_kernel_may_have_written() {
+    let hosts = quiet_hosts(1);
+    let host = &hosts[0];
+    let file = disk(host);
+    let mut access = Some(passthrough(host, &file));
+    let RunKind::Written(at) = access.as_ref().expect("access").runs()[0].kind else { panic!("not written") };
+    for ends in [false, false, true] {
+        host.fs.volume.disk.write_at(&BLOCK, at * BLOCK_U64, Durability::Plain).expect("write");
+        access.take_if(|_| ends);
+        assert!(!host.tap.is_durable(at));
+        host.fs.fsync(&file).expect("fsync");
+        assert!(host.tap.is_durable(at));
     }
-    drop(access);
-    host.fs.fallocate_wait(&file, super::FALLOC_PUNCH_HOLE | super::FALLOC_KEEP_SIZE, 8 * BLOCK_U64, 3 * BLOCK_U64).expect("punch");
-    fill(host, &file);
-    let access = host.fs.passthrough(&file).expect("access");
-    let mut data = vec![1; BLOCK_U64 as usize];
-    for run in access.runs() {
-        let RunKind::Written(at) = run.kind else { panic!("{run:?}") };
-        for block in at..at + run.len {
-            host.fs.volume.disk.read_at(&mut data, block * BLOCK_U64).expect("read");
-            assert!(data.iter().all(|byte| *byte == 0), "block {block} has old data");
-        }
-    }
-    assert_eq!((access.size(), access.runs().iter().map(|r| r.len).sum::<u64>()), (BLOCKS * BLOCK_U64, BLOCKS));
-    let changed = host.fs.volume.last_change(&lock_names::inode(file.ino()));
-    assert!(changed.is_none_or(|seq| seq <= host.fs.volume.journal.durable()));
-    drop(access);
+    host.fs.close(file);
+}
+
+#[test]
+fn the_kernel_learns_of_each_lent_block_that_moves() {
+    let hosts = quiet_hosts(1);
+    let host = &hosts[0];
+    let file = disk(host);
+    (1..4).for_each(|block| write(host, &file, block));
+    host.fs.snapshot(&[(file.ino(), create(host, "snapshot"))]).expect("snapshot");
+    let (attached, moves) = (host.fs.attach(&file).expect("attach"), Arc::new(Moves::default()));
+    let access = attached.passthrough(&(Arc::clone(&moves) as _)).expect("access");
+    assert!(matches!(access.runs()[0].kind, RunKind::Lent(_)));
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| [2, 2, 9, 0].map(|block| write(host, &file, block)));
+        let mut access = Some(access);
+        until("the writes end", || {
+            assert!(access.take_if(|access| access.is_wanted()).is_none(), "first writes need no end of the access");
+            writer.is_finished()
+        });
+    });
+    assert_eq!(*moves.0.lock(), [2, 0], "not overwrites, not holes");
     host.fs.close(file);
 }
 
@@ -77,11 +131,10 @@ fn filled_blocks_have_zeroes_and_stay_written() {
 fn several_hosts_have_access_until_one_changes_the_file() {
     let hosts = hosts(2, |_| None);
     let (a, b) = (&hosts[0], &hosts[1]);
-    let mine = disk(a, "disk");
-    fill(a, &mine);
+    let mine = disk(a);
     let theirs = open(b, mine.ino());
     for (changer, size) in [(a, BLOCKS + 1), (b, BLOCKS)] {
-        let (first, second) = (a.fs.passthrough(&mine).expect("access"), b.fs.passthrough(&theirs).expect("access"));
+        let (first, second) = (passthrough(a, &mine), passthrough(b, &theirs));
         std::thread::sleep(Duration::from_millis(20));
         assert!(!first.is_wanted() && !second.is_wanted(), "the two exclude each other");
         std::thread::scope(|scope| {
@@ -99,7 +152,7 @@ fn several_hosts_have_access_until_one_changes_the_file() {
                 change.is_finished()
             });
         });
-        assert_eq!(b.fs.passthrough(&theirs).expect("access").size(), size * BLOCK_U64);
+        assert_eq!(passthrough(b, &theirs).runs().iter().map(|run| run.len).sum::<u64>(), size);
     }
     a.fs.close(mine);
     b.fs.close(theirs);

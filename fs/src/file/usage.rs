@@ -5,7 +5,7 @@
 use luna_lun::latency::Latency;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 /// Times of all transfers of this mount, from the request of the kernel to the reply.
 #[derive(Debug, Default)]
@@ -31,6 +31,8 @@ pub(crate) struct FileUsage {
     writes: Transfers,
     /// When the first of these writes ended, in milliseconds since 1970; 0: no write yet.
     first_write_ms: AtomicU64,
+    /// The reads and writes that the kernel has served itself.
+    passed: [Transfers; 2],
     times: Arc<TransferTimes>,
 }
 
@@ -56,20 +58,44 @@ pub(crate) struct TransferTimer {
 }
 
 impl Transfers {
-    fn add(&self, bytes: u64, took: Duration) {
-        self.count.fetch_add(1, Relaxed);
+    fn add(&self, count: u64, bytes: u64, nanos: u64) {
+        self.count.fetch_add(count, Relaxed);
         self.bytes.fetch_add(bytes, Relaxed);
-        self.nanos.fetch_add(took.as_nanos() as u64, Relaxed);
+        self.nanos.fetch_add(nanos, Relaxed);
     }
 
-    fn sums(&self) -> [u64; 3] {
-        [&self.count, &self.bytes, &self.nanos].map(|n| n.load(Relaxed))
+    fn sums_with(&self, other: &Self) -> [u64; 3] {
+        [(&self.count, &other.count), (&self.bytes, &other.bytes), (&self.nanos, &other.nanos)]
+            .map(|(a, b)| a.load(Relaxed) + b.load(Relaxed))
     }
 }
 
 impl FileUsage {
     pub(crate) fn new(times: Arc<TransferTimes>) -> Arc<Self> {
-        Arc::new(Self { reads: Transfers::default(), writes: Transfers::default(), first_write_ms: AtomicU64::new(0), times })
+        let (reads, writes, passed) = Default::default();
+        Arc::new(Self { reads, writes, first_write_ms: AtomicU64::new(0), passed, times })
+    }
+
+    /// Number of reads and writes that this process has answered.
+    pub(super) fn served(&self) -> u64 {
+        self.reads.count.load(Relaxed) + self.writes.count.load(Relaxed)
+    }
+
+    /// Adds what the kernel has served itself: number, bytes and total nanoseconds.
+    pub(super) fn add_passed(&self, reads: [u64; 3], writes: [u64; 3]) {
+        for (to, [count, bytes, nanos]) in self.passed.iter().zip([reads, writes]) {
+            to.add(count, bytes, nanos);
+        }
+        if writes[0] > 0 {
+            self.note_write();
+        }
+    }
+
+    fn note_write(&self) {
+        if self.first_write_ms.load(Relaxed) == 0 {
+            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+            self.first_write_ms.store(now.as_millis() as u64, Relaxed);
+        }
     }
 
     /// Whether this host has written the file since it was opened here.
@@ -84,7 +110,13 @@ impl FileUsage {
 
     pub(crate) fn report(&self, ino: luna_format::Ino, writers: u32) -> DiskUsage {
         let first_write_ms = self.first_write_ms.load(Relaxed);
-        DiskUsage { ino, writers, first_write_ms, reads: self.reads.sums(), writes: self.writes.sums() }
+        DiskUsage {
+            ino,
+            writers,
+            first_write_ms,
+            reads: self.reads.sums_with(&self.passed[0]),
+            writes: self.writes.sums_with(&self.passed[1]),
+        }
     }
 }
 
@@ -93,7 +125,7 @@ impl TransferTimer {
     pub(crate) fn read(self, bytes: usize, reply: impl FnOnce()) {
         let took = self.begun.elapsed();
         reply();
-        self.usage.reads.add(bytes as u64, took);
+        self.usage.reads.add(1, bytes as u64, took.as_nanos() as u64);
         self.usage.times.read.note(took);
     }
 
@@ -101,11 +133,8 @@ impl TransferTimer {
     pub(crate) fn write(self, bytes: u32, reply: impl FnOnce()) {
         let took = self.begun.elapsed();
         reply();
-        self.usage.writes.add(bytes.into(), took);
+        self.usage.writes.add(1, bytes.into(), took.as_nanos() as u64);
         self.usage.times.write.note(took);
-        if self.usage.first_write_ms.load(Relaxed) == 0 {
-            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-            self.usage.first_write_ms.store(now.as_millis() as u64, Relaxed);
-        }
+        self.usage.note_write();
     }
 }

@@ -4,7 +4,7 @@
 //! [`Fs::run`] instead.
 
 use crate::error::FsError;
-use crate::file::{OpenFile, OpenMode, Passthrough, WriteOptions};
+use crate::file::{AttachedFile, OpenFile, OpenMode, WriteOptions};
 use crate::mount::Fs;
 use crate::volume::Wait;
 use luna_dlm::Answer;
@@ -69,21 +69,12 @@ impl Fs {
         self.io.fallocate(&file.inode, mode, offset, len, Wait::Yes)?.ok_or(FsError::WouldBlock)
     }
 
-    /// Waits until the kernel may read and write the blocks of a file past this process.
+    /// Prepares a file for a block device over it. Waits for other hosts.
     ///
     /// # Errors
     /// This host has withdrawn, or the file cannot be read.
-    pub fn passthrough(&self, file: &OpenFile) -> Result<Passthrough, FsError> {
-        self.io.passthrough(&file.inode)
-    }
-
-    /// Allocates the missing blocks in `from..to` and writes zeroes to all blocks that were never written. Does a part of the work and
-    /// returns the block from which the next call must continue, or `None` if all is done.
-    ///
-    /// # Errors
-    /// The volume is full, or the LUN fails.
-    pub fn fill_blocks(&self, file: &OpenFile, from: u64, to: u64) -> Result<Option<u64>, FsError> {
-        self.io.fill(&file.inode, from, to)
+    pub fn attach(&self, file: &OpenFile) -> Result<AttachedFile, FsError> {
+        AttachedFile::new(&self.io, file)
     }
 
     /// fsync(2) of a directory.

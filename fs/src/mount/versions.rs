@@ -18,7 +18,7 @@ use crate::metadata::transaction::{LockModes, Tx};
 use crate::metadata::version::{self, SweepPosition, require_empty};
 use crate::metadata::{inode, orphan};
 use crate::volume::{Needs, RunResult, Wait};
-use luna_dlm::posix::{Op, PosixError, Space};
+use luna_dlm::posix::PosixError;
 use luna_dlm::{LockError, Mode, Name};
 use luna_format::Ino;
 use luna_format::attribute;
@@ -36,9 +36,6 @@ const LEVEL: u32 = 2;
 const ATTEMPTS: u64 = 1000;
 /// Time for the last close of a file to end.
 const CLOSING: Duration = Duration::from_secs(1);
-/// Owner of the lock [`use_of`] for attached disks. A host that has the disk attached locks the byte of its slot; who makes a snapshot
-/// shares all bytes.
-const ATTACHED: u64 = 0;
 /// Frees places that writes do not use for this time at most, before it tries to make a snapshot. A program that writes fast always gets new
 /// ones.
 const FREEING: Duration = Duration::from_secs(5);
@@ -119,7 +116,8 @@ impl HandOvers {
     }
 }
 
-/// Name of the lock that tells whether a disk is attached. No program uses it: `!ino` is no inode number.
+/// Name of a lock of which a host of an earlier release has the byte of its slot while it has the disk attached. No program uses it: `!ino` is no
+/// inode number.
 fn use_of(ino: Ino) -> Name {
     lock_names::posix(!ino)
 }
@@ -243,22 +241,7 @@ impl Fs {
         self.snapshot_files(&pairs)
     }
 
-    /// Marks a disk that a host attaches (`luna attach`). It cannot have a new snapshot: the kernel would go on overwriting its blocks.
-    ///
-    /// # Errors
-    /// `Busy`: a host makes a snapshot of it.
-    pub fn set_attached(&self, ino: Ino, is_attached: bool) -> Result<(), FsError> {
-        let (name, at) = (use_of(ino), u64::from(self.volume.slot));
-        if is_attached {
-            return self.posix.setlk(&name, ATTACHED, at, at, true, false, 0).map_err(refused);
-        }
-        // the caller must not wait for another host; if this host fails, the others remove its locks
-        let all = Op::Unset { space: Space::Range, owner: self.posix.owner(ATTACHED), start: 0, end: u64::MAX };
-        self.posix.start(&name, all, Box::new(|_| ()));
-        Ok(())
-    }
-
-    /// Runs `f` while no host attaches one of the disks, or has it attached.
+    /// Runs `f` while no host of an earlier release has one of the disks attached: its kernel would go on overwriting blocks that are lent.
     fn while_detached<T>(&self, disks: &[Ino], f: impl FnOnce() -> Result<T, FsError>) -> Result<T, FsError> {
         // several threads and hosts may do this at the same time
         let owner = self.next_owner.fetch_add(1, Ordering::Relaxed);

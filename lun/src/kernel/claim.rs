@@ -3,13 +3,14 @@
 //! * A file may be used by several hosts of this machine, but not beside `luna serve`, which could not fence them.
 //! * A disk of a SAN may be used by one mount of this machine. A reservation belongs to the machine, so it would fence two mounts together.
 //!
-//! The kernel gives a block device to one exclusive user. Device-mapper is another one. So while disks are attached (`luna attach`), their
+//! The kernel gives a block device to one exclusive user. Device-mapper is another one. So while attached disks (`luna attach`) lead to the LUN, their
 //! devices claim the LUN instead of this process, and a lock on a file in `/run/luna` excludes other Luna processes all the time.
 //!
 //! Invariant: a process that has the claim has stopped all devices that an earlier process had attached. Otherwise their writes would pass
 //! the fence as soon as this process registers its reservation key.
 
-use super::{device, mapper};
+use super::device;
+use super::mapper::{Number, left};
 use parking_lot::Mutex;
 use std::fs::File;
 use std::io;
@@ -31,7 +32,7 @@ pub struct Claim {
     number: u64,
     /// The open LUN. For a disk of a SAN it is open exclusively, or not at all while attached disks claim it.
     lun: Mutex<Option<File>>,
-    _lock: Option<File>,
+    lock: Option<File>,
 }
 
 impl Claim {
@@ -58,13 +59,13 @@ impl Claim {
             return if ours { Self::with(path, file, None).map(Some) } else { Ok(None) };
         }
         let Some(lock) = lock(path.metadata()?.rdev())? else { return Ok(None) };
-        mapper::stop_devices(path.metadata()?.rdev()).map_err(io::Error::other)?;
+        left::stop_all(split(path.metadata()?.rdev())).map_err(io::Error::other)?;
         open_exclusively(path)?.map(|lun| Self::with(path, lun, Some(lock))).transpose()
     }
 
     pub(crate) fn with(path: &Path, lun: File, lock: Option<File>) -> io::Result<Self> {
         let number = lun.metadata()?.rdev();
-        Ok(Self { path: path.to_owned(), number, lun: Mutex::new(Some(lun)), _lock: lock })
+        Ok(Self { path: path.to_owned(), number, lun: Mutex::new(Some(lun)), lock })
     }
 
     /// The file or device node.
@@ -73,8 +74,13 @@ impl Claim {
     }
 
     /// Major and minor number of the device.
-    pub fn device_number(&self) -> (u32, u32) {
-        (rustix::fs::major(self.number), rustix::fs::minor(self.number))
+    pub fn device_number(&self) -> Number {
+        split(self.number)
+    }
+
+    /// Whether it is that of a disk of a SAN.
+    pub fn is_of_san_disk(&self) -> bool {
+        self.lock.is_some()
     }
 
     /// Lets device-mapper claim the LUN. Until it has done so, another program could.
@@ -102,7 +108,7 @@ pub fn san_disk_number(lun: &Path) -> Option<u64> {
 
 /// Whether devices that [`stop_left_devices`] would stop are over this LUN, as far as this can be known.
 pub fn has_left_devices(number: u64) -> bool {
-    !mapper::over(number).is_ok_and(|devices| devices.is_empty())
+    left::has_any(split(number))
 }
 
 /// Stops the devices over a LUN that a killed process has left, and repeats this until there is none: while all paths are down, it fails.
@@ -111,13 +117,17 @@ pub fn has_left_devices(number: u64) -> bool {
 pub fn stop_left_devices(number: u64, is_alive: impl Fn() -> bool) -> io::Result<()> {
     while has_left_devices(number) {
         let claim = lock(number)?;
-        if (claim.is_some() || is_alive()) && mapper::stop_devices(number).is_ok() {
+        if (claim.is_some() || is_alive()) && left::stop_all(split(number)).is_ok() {
             break;
         }
         drop(claim);
         std::thread::sleep(RETRY);
     }
     Ok(())
+}
+
+fn split(number: u64) -> Number {
+    (rustix::fs::major(number), rustix::fs::minor(number))
 }
 
 fn open_exclusively(path: &Path) -> io::Result<Option<File>> {

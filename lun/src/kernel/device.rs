@@ -50,7 +50,8 @@ pub fn all() -> std::io::Result<Vec<PathBuf>> {
     for entry in std::fs::read_dir(Path::new(SYSFS).join("class/block"))? {
         let dir = entry?.path();
         let is_attached_disk = |dir: &PathBuf| read_text(dir.join("dm/uuid")).starts_with(mapper::PREFIX);
-        if read_text(dir.join("size")) == "0" || is_attached_disk(&dir) || !entries(&dir.join("holders")).iter().all(is_attached_disk) {
+        let is_of_a_guest = is_attached_disk(&dir) || super::loop_device::is_ours(&dir);
+        if read_text(dir.join("size")) == "0" || is_of_a_guest || !entries(&dir.join("holders")).iter().all(is_attached_disk) {
             continue;
         }
         let (map, name) = (read_text(dir.join("dm/name")), dir.file_name().unwrap_or_default().to_string_lossy().replace('!', "/"));

@@ -4,13 +4,15 @@
 //! |---|---|
 //! | `file`, `san` | the [`Disk`]: system calls on the calling thread; `san` repeats them while a SAN disk is away |
 //! | `path`, `async_device`, `aio`, `threads` | the data queue: in the submitting thread, by Linux AIO, or in worker threads |
-//! | `device`, `claim`, `mapper` | block devices of this machine: their properties, which process uses one, and devices over parts of one |
+//! | `device`, `claim` | block devices of this machine: their properties, and which process uses one |
+//! | `mapper`, `loop_device` | devices over parts of other ones, and over a file |
 
 mod aio;
 pub(crate) mod async_device;
 pub(crate) mod claim;
 pub mod device;
 pub mod file;
+pub mod loop_device;
 pub mod mapper;
 pub(crate) mod path;
 mod san;

@@ -1,360 +1,270 @@
-//! One attached disk: a device of device-mapper whose table has the extents of a file. `table` has the list.
+//! One attached disk: makes the steps that `pace` chooses for its `route`, and ends it.
 //!
 //! | event | action |
 //! |---|---|
-//! | another host, or a program here, needs more than CW | suspend the device, give up the access to the file, get it again, load the new extents, resume |
+//! | another host, or a program here, needs more than CW | the shortcut is taken back; the guest goes on through the file |
 //! | this host registers again at the LUN | the same: between the registration and the check of the membership, no write may pass |
-//! | this host was evicted, or has withdrawn | all requests to the device fail from now on |
-//! | the process is killed | the next [`Claim`](luna_lun::Claim) of the LUN on this machine makes all requests fail |
+//! | this host was evicted, or has withdrawn | the same, and the file fails all requests |
+//! | the process is killed | its guard makes all requests fail; on a SAN, so does the next [`Claim`](luna_lun::Claim) of the LUN on this machine |
 //!
-//! Invariant: a device that is not suspended and whose table refers to the LUN has an [`Access`]. So the kernel writes only to blocks that
-//! the inode lock protects.
+//! Invariant: [`AttachedDisk::uses_lun`] is true from before a table refers to the LUN until none does.
 
+use crate::disks::layout::Target;
+use crate::disks::loan::{Lender, Loan};
+use crate::disks::pace::{Outcome, Pace, Seen, Step};
+use crate::disks::route::{Route, StepError};
+use crate::disks::slow_way::SlowWay;
+use luna_control::status;
 use luna_format::BLOCK_U64;
-use luna_fs::file::{OpenFile, Passthrough};
-use luna_fs::metadata::extent::RunKind;
+use luna_fs::file::{AttachedFile, OpenFile};
 use luna_fs::mount::Fs;
-use luna_lun::mapper::{self, MappedDevice};
-use luna_lun::{Reservation, WritePermit};
+use luna_lun::Reservation;
+use luna_lun::mapper::{self, Device, MappedDevice, Table, left};
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-/// A device runs at least this long between two suspensions, so that the guest makes progress.
-const LEAST_RUN: Duration = Duration::from_millis(50);
-/// How long a command waits for a disk that is being mapped again.
+/// How long a command waits for a step.
 const BUSY: Duration = Duration::from_secs(30);
-/// Interval for asking whether this host may write to the LUN.
-const PERMIT_POLL: Duration = Duration::from_millis(20);
-/// Interval between attempts to stop a device.
-const STOP_AGAIN: Duration = Duration::from_secs(1);
-/// Attempts to remove a device: udev opens new devices for a moment.
+/// Pause after the kernel has refused something.
+const AGAIN: Duration = Duration::from_millis(50);
+/// Attempts to remove a device: udev and LVM open devices for a moment.
 const REMOVALS: u32 = 4;
 
-/// What allows the kernel to use the blocks of a file.
-pub(crate) struct Access {
-    file: Passthrough,
-    lun: WritePermit,
-    since: Instant,
+/// What a shortcut needs of the mount.
+pub(crate) struct Kernel<'a> {
+    pub(crate) lender: &'a Arc<Lender>,
+    pub(crate) reservation: &'a Reservation,
+    /// Whether disks may have shortcuts. Asked after [`AttachedDisk::uses_lun`] has become true.
+    pub(crate) is_allowed: &'a dyn Fn() -> bool,
 }
 
-enum State {
-    Mapped(Access),
-    /// All requests wait.
-    Suspended,
-    /// All requests fail; the text says why.
-    Failed(String),
-    Removed,
-}
-
-/// The parts of a disk that change.
-pub(crate) struct Mapping {
-    state: State,
+/// Locked during a step.
+struct Held {
     /// Keeps the file open. `None` when the disk is detached.
     file: Option<Arc<OpenFile>>,
-    table: String,
-    blocks: u64,
-    /// Size of the file when it was mapped.
-    file_blocks: u64,
-    /// Number of writes when the modification time was last set.
-    writes: u64,
+    /// Keeps the loop device: a shortcut of a disk without holes does not.
+    slow: Option<SlowWay>,
+    loan: Option<Loan>,
 }
 
-/// A file that is mapped into a device.
+/// A file that is a block device.
 pub(crate) struct AttachedDisk {
     /// The file below the mount point, as the user has named it.
     pub(crate) path: String,
-    pub(crate) device: MappedDevice,
-    /// Device number of the LUN.
-    lun: (u32, u32),
-    mapping: Mutex<Mapping>,
-    /// The device is suspended although it should run.
-    stands_still: AtomicBool,
-}
-
-impl Access {
-    /// `None`: this host must not write now; try again later.
-    pub(crate) fn new(file: Passthrough, reservation: &Reservation) -> Option<Self> {
-        reservation.permit_writes().map(|lun| Self { file, lun, since: Instant::now() })
-    }
-
-    fn is_wanted(&self) -> bool {
-        self.since.elapsed() >= LEAST_RUN && (self.file.is_wanted() || self.lun.is_wanted())
-    }
-
-    /// The table for the first `blocks` blocks of the file. Requests to missing blocks fail.
-    fn table(&self, lun: (u32, u32), blocks: u64) -> String {
-        let runs = self.file.runs().iter().filter(|r| r.logical < blocks);
-        let address = |kind| if let RunKind::Written(at) = kind { Some(at) } else { None };
-        let mut pieces: Vec<_> = runs.map(|r| (r.len.min(blocks - r.logical), address(r.kind))).collect();
-        pieces.push((blocks - pieces.iter().map(|piece| piece.0).sum::<u64>(), None));
-        mapper::table(lun, pieces)
-    }
-
-    /// The part of the first `blocks` blocks that contains all holes and unwritten blocks. `None`: there are none.
-    fn missing(&self, blocks: u64) -> Option<(u64, u64)> {
-        let mut runs = self.file.runs().iter().filter(|r| r.logical < blocks && !matches!(r.kind, RunKind::Written(_)));
-        let (first, last) = (runs.clone().next()?, runs.next_back()?);
-        Some((first.logical, (last.logical + last.len).min(blocks)))
-    }
-
-    /// Whether some blocks of the file are holes, or were never written.
-    pub(crate) fn has_gaps(&self) -> bool {
-        self.missing(self.file_blocks()).is_some()
-    }
-
-    fn file_blocks(&self) -> u64 {
-        self.file.size() / BLOCK_U64
-    }
+    pub(crate) device: Arc<MappedDevice>,
+    route: Route,
+    held: Mutex<Held>,
+    pace: Mutex<Pace>,
+    begun: Instant,
+    sectors: AtomicU64,
+    /// Why the last step has failed.
+    error: Mutex<Option<String>>,
+    uses_lun: AtomicBool,
+    /// A thread takes the shortcuts back.
+    pub(crate) is_taking: AtomicBool,
 }
 
 impl AttachedDisk {
-    /// Creates the device. All blocks of the file must be written. `file` is taken only if this succeeds. After an error, returns only when
-    /// no request of the device can reach the LUN.
+    /// Creates the device, which leads to the loop device. `file` is taken only if this succeeds.
     pub(crate) fn create(
-        (path, device): (&str, MappedDevice),
-        lun: (u32, u32),
-        file: &mut Option<Arc<OpenFile>>,
-        access: Access,
+        (path, name, id): (&str, String, String),
+        way: SlowWay,
+        (file, attached): (&mut Option<Arc<OpenFile>>, AttachedFile),
     ) -> Result<Self, String> {
-        let blocks = access.file_blocks();
-        let table = access.table(lun, blocks);
-        if let Err(e) = device.create(&table) {
-            // it may exist nevertheless: keep the access to the file until it is stopped
-            while device.stop().is_err() {
-                std::thread::sleep(STOP_AGAIN);
-            }
-            let _ = device.remove();
-            return Err(e);
-        }
-        let mapping =
-            Mutex::new(Mapping { state: State::Mapped(access), file: file.take(), table, blocks, file_blocks: blocks, writes: 0 });
-        Ok(Self { path: path.to_owned(), device, lun, mapping, stands_still: AtomicBool::new(false) })
-    }
-
-    /// State and size for `luna status`.
-    pub(crate) fn state(&self) -> (&'static str, Option<u64>) {
-        let Some(mapping) = self.mapping.try_lock() else { return ("waiting", None) };
-        let state = match &mapping.state {
-            State::Mapped(_) => "active",
-            State::Suspended => "waiting",
-            State::Failed(_) => "failed",
-            State::Removed => "detached",
+        let slow = way.whole;
+        let device = Arc::new(MappedDevice::create(&name, &id, &Table::Linear(vec![slow]))?);
+        device.make_node().inspect_err(|_| device.remove_when_closed())?;
+        // another program may keep one of an older shortcut open, so no name is used twice
+        let made = AtomicU64::new(luna_lun::boottime_ms() << 10);
+        let create = move |job: &str, table: &Table| {
+            let end = format!("{:x}-{job}", made.fetch_add(1, SeqCst));
+            MappedDevice::create(&format!("{name}.{end}"), &format!("{id}-{end}"), table).map(|new| Arc::new(new) as Arc<dyn Device>)
         };
-        (state, Some(mapping.blocks * BLOCK_U64))
+        Ok(Self {
+            path: path.to_owned(),
+            route: Route::new(attached, (Arc::clone(&device) as _, slow), Box::new(create), None),
+            device,
+            held: Mutex::new(Held { file: file.take(), slow: Some(way), loan: None }),
+            pace: Mutex::default(),
+            begun: Instant::now(),
+            sectors: slow.sectors.into(),
+            error: Mutex::default(),
+            uses_lun: false.into(),
+            is_taking: false.into(),
+        })
     }
 
-    /// Why flushes of the guest are slow; `None`: they are not.
-    pub(crate) fn slow_flushes(&self) -> Option<String> {
-        let table = self.mapping.try_lock()?.table.clone();
-        mapper::slow_flushes(self.lun, &table)
+    pub(crate) fn bytes(&self) -> u64 {
+        self.sectors.load(SeqCst) * 512
     }
 
-    /// Whether requests of the device may reach the LUN.
-    pub(crate) fn may_write(&self) -> bool {
-        // a suspended one continues later
-        self.mapping.try_lock().is_none_or(|m| matches!(m.state, State::Mapped(_) | State::Suspended))
+    /// Why it has no shortcut, apart from what concerns all disks.
+    pub(crate) fn obstacle(&self) -> Option<String> {
+        self.route.file().has_limit().then(|| HAS_LIMIT.to_owned()).or_else(|| self.error.lock().clone())
     }
 
-    /// Whether [`Self::update`] has something to do.
-    pub(crate) fn needs_update(&self, fs: &Fs) -> bool {
-        self.mapping.try_lock().is_some_and(|mapping| self.stands_still.load(Ordering::Acquire) || mapping.needs_update(fs))
+    /// For `luna status`. `obstacle`: why no disk has a shortcut.
+    pub(crate) fn status(&self, has_failed: bool, obstacle: Option<&str>) -> status::AttachedDisk {
+        status::AttachedDisk {
+            file: self.path.clone(),
+            device: self.device.path().display().to_string(),
+            state: if has_failed { "failed" } else { "active" }.into(),
+            bytes: Some(self.bytes()),
+            direct: self.route.is_direct() && self.pace.lock().is_direct(),
+            why_slow: obstacle.map(str::to_owned).or_else(|| self.obstacle()),
+        }
     }
 
-    /// Compares the device with what it should be. A `dmsetup` that did not end in time may take effect later, and an administrator may have
-    /// removed the device. Returns `false` if it is gone, and this disk has ended.
-    pub(crate) fn check_device(&self, fs: &Arc<Fs>) -> bool {
-        let Some(mut mapping) = self.mapping.try_lock() else { return true };
-        let is_mapped = matches!(mapping.state, State::Mapped(_));
-        if self.device.is_gone() {
-            if !matches!(mapping.state, State::Removed) {
-                tracing::warn!(path = self.path, device = %self.device.path().display(), "the device of an attached disk was removed");
-                mapping.close(fs);
+    /// Whether requests of its devices may reach the LUN.
+    pub(crate) fn uses_lun(&self) -> bool {
+        self.uses_lun.load(SeqCst)
+    }
+
+    /// Whether [`Self::take_back`] is due.
+    pub(crate) fn is_wanted(&self, is_allowed: bool) -> bool {
+        self.uses_lun() && if is_allowed { self.route.is_wanted() } else { self.route.is_direct() }
+    }
+
+    /// Lets those who wait use the file. Waits only for the LUN.
+    pub(crate) fn take_back(&self) {
+        if let Err(error) = self.route.take_back() {
+            tracing::warn!(path = self.path, error, "cannot take an attached disk back from the kernel, and others wait for its file");
+            std::thread::sleep(AGAIN);
+        }
+    }
+
+    /// The step that is due; [`Self::step`] or [`Self::skip_step`] must follow. `counts`: ask the kernel what it has served. Never waits.
+    pub(crate) fn next_step(&self, is_allowed: bool, counts: bool) -> Option<Step> {
+        let (file, discards) = (self.route.file(), if counts { self.route.count() } else { 0 });
+        let (mut pace, may_be_direct) = (self.pace.lock(), is_allowed && !file.has_limit());
+        pace.look(Seen { now: self.begun.elapsed(), served: file.served(), discards, is_direct: self.route.is_direct(), may_be_direct })
+    }
+
+    /// There is no thread for the step.
+    pub(crate) fn skip_step(&self) {
+        self.pace.lock().ended(self.begun.elapsed(), Outcome::Stuck);
+    }
+
+    /// Waits for other hosts, and for requests through the file.
+    pub(crate) fn step(&self, step: Step, kernel: Option<&Kernel<'_>>) {
+        let (mut held, begun) = (self.held.lock(), Instant::now());
+        let done = match (step, kernel.filter(|_| held.file.is_some())) {
+            (Step::Build(flushes), Some(kernel)) => {
+                let device = kernel.lender.claim.device_number();
+                let [sectors, least] = ["size", "queue/minimum_io_size"].map(|name| mapper::property(device, name).unwrap_or(0));
+                let permit = || {
+                    self.uses_lun.store(true, SeqCst);
+                    let permit = kernel.reservation.permit_writes().filter(|_| (kernel.is_allowed)()).ok_or(StepError::Later)?;
+                    held.loan.get_or_insert_with(|| kernel.lender.lend());
+                    Ok(Some(permit))
+                };
+                self.route
+                    .build(Target { device, sectors, granule: least / BLOCK_U64 }, flushes, permit)
+                    .map(|pieces| Outcome::Built(pieces, begun.elapsed()))
             }
-            return false;
-        }
-        self.stands_still.store(is_mapped && self.device.is_suspended(), Ordering::Release);
-        true
+            (Step::SendFlushes(flushes), Some(_)) => self.route.send_flushes(flushes).map(|()| Outcome::Sent),
+            _ => Err(StepError::Later),
+        };
+        *self.error.lock() = if let Err(StepError::Failed(why)) = &done { Some(why.clone()) } else { None };
+        let outcome = done.unwrap_or_else(|error| match (self.leave(&mut held), error) {
+            (Err(_), _) => Outcome::Stuck,
+            (Ok(()), StepError::Later) => Outcome::Left,
+            (Ok(()), StepError::Failed(why)) => {
+                tracing::warn!(path = self.path, why, "an attached disk is slow");
+                Outcome::Failed
+            }
+        });
+        tracing::debug!(path = self.path, ?step, ?outcome, took = ?begun.elapsed(), "step of an attached disk");
+        self.pace.lock().ended(self.begun.elapsed(), outcome);
     }
 
-    /// Lets those who wait use the file, and maps it again; or ends the disk if this host has withdrawn. Waits for other hosts.
-    pub(crate) fn update(&self, reservation: Option<&Reservation>, fs: &Arc<Fs>) {
-        let mut mapping = self.mapping.lock();
-        if self.stands_still.swap(false, Ordering::AcqRel) || mapping.needs_update(fs) {
-            // the error was logged, and the next call tries again
-            let _ = self.map_again(reservation, fs, &mut mapping);
-        }
+    fn leave(&self, held: &mut Held) -> Result<(), String> {
+        self.route.leave().inspect_err(|error| tracing::warn!(path = self.path, error, "an attached disk still uses the LUN"))?;
+        held.loan = None;
+        self.uses_lun.store(false, SeqCst);
+        Ok(())
     }
 
-    /// Gives the device the present size of the file.
-    pub(crate) fn follow_size(&self, reservation: Option<&Reservation>, fs: &Arc<Fs>) -> Result<(), String> {
-        let mut mapping = self.lock_briefly()?;
-        if !matches!(mapping.state, State::Failed(_)) {
-            self.map_again(reservation, fs, &mut mapping)?;
-        }
-        match &mapping.state {
-            State::Failed(why) => Err(format!("{} has failed: {why}; detach it first", self.device.path().display())),
-            _ => Ok(()),
-        }
+    /// [`Self::leave`] between two steps.
+    fn interrupt(&self, held: &mut Held) -> Result<(), String> {
+        let left = self.leave(held);
+        self.pace.lock().interrupted(self.begun.elapsed(), if left.is_ok() { Outcome::Left } else { Outcome::Stuck });
+        left
     }
 
-    fn lock_briefly(&self) -> Result<MutexGuard<'_, Mapping>, String> {
-        self.mapping.try_lock_for(BUSY).ok_or_else(|| format!("{} waits for another host; try again", self.device.path().display()))
+    fn lock_briefly(&self) -> Result<MutexGuard<'_, Held>, String> {
+        self.held.try_lock_for(BUSY).ok_or_else(|| format!("{} waits for another host or the LUN; try again", self.device.path().display()))
     }
 
-    fn map_again(&self, reservation: Option<&Reservation>, fs: &Arc<Fs>, mapping: &mut Mapping) -> Result<(), String> {
-        if matches!(mapping.state, State::Removed) {
-            return Err("the disk was detached; try again".into());
-        }
-        if let Err(e) = fs.volume.check_active() {
-            self.fail(mapping, &e.to_string());
+    /// Uses this loop device from now on, if it is larger.
+    pub(crate) fn grow(&self, way: SlowWay) -> Result<(), String> {
+        let slow = way.whole;
+        if slow.sectors <= self.sectors.load(SeqCst) {
             return Ok(());
         }
-        if matches!(mapping.state, State::Mapped(_)) {
-            if let Err(error) = self.device.suspend() {
-                tracing::warn!(
-                    path = self.path,
-                    error = error.as_str(),
-                    "cannot suspend an attached disk, and another host waits for its file; trying again"
-                );
-                return Err(error);
-            }
-            mapping.note_writes(&self.device);
-            mapping.state = State::Suspended;
+        let mut held = self.lock_briefly()?;
+        if held.file.is_none() {
+            return Err("the disk was detached; try again".into());
         }
-        if let Err(e) = self.try_map(reservation, fs, mapping) {
-            self.fail(mapping, &e);
+        if slow.sectors > self.sectors.load(SeqCst) {
+            self.interrupt(&mut held).and_then(|()| self.route.grow(slow))?;
+            self.sectors.store(slow.sectors, SeqCst);
+            held.slow = Some(way);
         }
         Ok(())
     }
 
-    /// Gets access to the file, and lets the device continue with its present extents.
-    fn try_map(&self, reservation: Option<&Reservation>, fs: &Arc<Fs>, mapping: &mut Mapping) -> Result<(), String> {
-        let (Some(file), Some(reservation)) = (&mapping.file, reservation) else { return Err("the disk is detached".into()) };
-        let mut may_fill = true;
-        let access = loop {
-            let access = fs.passthrough(file).map_err(|e| e.to_string())?;
-            let Some(access) = Access::new(access, reservation) else {
-                if let Some(why) = reservation.end_reason() {
-                    return Err(why.to_owned());
-                }
-                std::thread::sleep(PERMIT_POLL);
-                continue;
-            };
-            let Some((first, last)) = access.missing(mapping.blocks).filter(|_| may_fill) else { break access };
-            // a program has punched holes, or zeroed ranges, as a guest does through another host: the guest here must read zeroes
-            drop(access);
-            let mut at = Some(first);
-            while let Some(from) = at {
-                at = fs.fill_blocks(file, from, last).unwrap_or_else(|error| {
-                    tracing::error!(path = self.path, %error, "an attached disk has holes that cannot be allocated; requests to them fail");
-                    may_fill = false;
-                    None
-                });
-            }
-        };
-        let blocks = access.file_blocks();
-        let has_new_size = std::mem::replace(&mut mapping.file_blocks, blocks) != blocks;
-        if blocks >= mapping.blocks && access.missing(blocks).is_none() {
-            mapping.blocks = blocks;
-        } else if blocks < mapping.blocks && has_new_size {
-            tracing::error!(path = self.path, "the file is shorter than its attached disk; requests past its end fail");
-        } else if has_new_size {
-            tracing::info!(path = self.path, "the file of an attached disk has grown; 'luna attach' makes the new part usable");
-        }
-        let table = access.table(self.lun, mapping.blocks);
-        // from now on the device may run, also after an error: dmsetup may take effect after its time limit
-        mapping.state = State::Mapped(access);
-        // after an error it is not known which table the kernel has
-        let before = std::mem::take(&mut mapping.table);
-        let changed = (table != before).then_some(&*table);
-        self.device.resume(changed).or_else(|_| self.device.resume(changed))?;
-        mapping.table = table;
-        Ok(())
+    /// Whether an administrator has removed or suspended the device: call [`Self::mend`]. Never waits.
+    pub(crate) fn was_disturbed(&self) -> bool {
+        self.held.try_lock().is_some_and(|_held| self.device.status().is_ok_and(|status| status.is_none_or(|s| s.is_suspended)))
     }
 
-    /// Makes all requests fail. If some are still in flight, `needs_update` stays true, and the next call tries again.
-    fn fail(&self, mapping: &mut Mapping, why: &str) {
-        mapping.table.clear();
-        match self.device.fail() {
-            Ok(()) => {
-                tracing::error!(path = self.path, device = %self.device.path().display(), why, "attached disk failed; its guest gets errors");
-                mapping.state = State::Failed(why.to_owned());
-            }
-            Err(error) => tracing::warn!(path = self.path, error, "cannot stop an attached disk yet"),
+    /// Lets the device go on. Returns `false` if it is gone, and this disk has ended.
+    pub(crate) fn mend(&self, fs: &Arc<Fs>) -> bool {
+        let Some(mut held) = self.held.try_lock() else { return true };
+        if !self.device.is_gone() && held.file.is_some() {
+            let _ = self.interrupt(&mut held).and_then(|()| self.route.resume());
+            return true;
         }
-    }
-
-    /// Sets the modification time of the file, if the kernel has written to it.
-    pub(crate) fn update_mtime(&self) {
-        if let Some(mut mapping) = self.mapping.try_lock() {
-            mapping.note_writes(&self.device);
+        if held.file.is_some() {
+            tracing::warn!(path = self.path, device = %self.device.path().display(), "the device of an attached disk was removed");
         }
+        self.close(&mut held, fs).is_err()
     }
 
     /// Removes the device, and closes the file.
     pub(crate) fn detach(&self, fs: &Arc<Fs>) -> Result<(), String> {
-        let mut mapping = self.lock_briefly()?;
-        if matches!(mapping.state, State::Removed) {
-            return Ok(());
-        }
+        let mut held = self.lock_briefly()?;
         for attempt in 1.. {
-            mapping.note_writes(&self.device);
             match self.device.remove() {
                 Ok(()) => break,
-                Err(_) if self.device.is_gone() => break,
-                Err(_) if attempt < REMOVALS => std::thread::sleep(Duration::from_millis(50)),
+                Err(_) if attempt < REMOVALS => std::thread::sleep(AGAIN),
                 Err(e) => return Err(format!("{} is in use ({e}); end the program that has it open", self.device.path().display())),
             }
         }
-        mapping.close(fs);
-        tracing::info!(path = self.path, "detached a disk");
+        self.close(&mut held, fs)
+    }
+
+    /// After the unmount. If a program has the device open, all its requests fail from now on. Waits for the requests in flight.
+    pub(crate) fn end(&self, fs: &Arc<Fs>) -> Result<(), String> {
+        self.route.take_back()?;
+        let mut held = self.lock_briefly()?;
+        self.close(&mut held, fs)?;
+        left::stop(&self.device).map(|()| self.device.remove_when_closed())
+    }
+
+    fn close(&self, held: &mut Held, fs: &Arc<Fs>) -> Result<(), String> {
+        self.interrupt(held)?;
+        held.slow = None;
+        if let Some(file) = held.file.take() {
+            fs.close_file(file);
+            tracing::info!(path = self.path, "detached a disk");
+        }
         Ok(())
     }
-
-    /// Like [`Self::detach`]. If a program has the device open, all its requests fail from now on. `false`: requests are still in flight.
-    pub(crate) fn end(&self, fs: &Arc<Fs>) -> bool {
-        if self.detach(fs).is_ok() {
-            return true;
-        }
-        let Some(mut mapping) = self.mapping.try_lock_for(BUSY) else { return false };
-        if !matches!(mapping.state, State::Failed(_)) {
-            self.fail(&mut mapping, "the volume was unmounted");
-        }
-        let is_stopped = matches!(mapping.state, State::Failed(_));
-        if is_stopped {
-            let _ = self.device.remove_when_closed();
-            mapping.close(fs);
-        }
-        is_stopped
-    }
 }
 
-impl Mapping {
-    fn needs_update(&self, fs: &Fs) -> bool {
-        match &self.state {
-            State::Mapped(access) => access.is_wanted() || fs.volume.check_active().is_err(),
-            State::Suspended => true,
-            State::Failed(_) | State::Removed => false,
-        }
-    }
-
-    fn note_writes(&mut self, device: &MappedDevice) {
-        let writes = device.writes();
-        if let State::Mapped(access) = &self.state
-            && std::mem::replace(&mut self.writes, writes) != writes
-        {
-            access.file.note_writes();
-        }
-    }
-
-    fn close(&mut self, fs: &Arc<Fs>) {
-        self.state = State::Removed;
-        if let Some(file) = self.file.take() {
-            // fails only if this host has withdrawn; then the others have removed its locks
-            let _ = fs.set_attached(file.ino(), false);
-            fs.close_file(file);
-        }
-    }
-}
+/// Why a disk with a limit has no shortcut.
+pub(crate) const HAS_LIMIT: &str = "the disk has a limit ('luna limit'), which only the file keeps";

@@ -1,6 +1,24 @@
-//! Files that the kernel serves past this process (`luna attach`).
+//! Files that are block devices (`luna attach`). The kernel serves the blocks that stay where they are; all other requests go through a loop
+//! device to the file.
 //!
-//! `attached_disk` maps one file into a device, `table` has all of them. The commands are in `commands::attach`.
+//! | file | job |
+//! |---|---|
+//! | `table` | the attached disks of a mount |
+//! | `attached_disk` | one of them: its steps and its end |
+//! | `pace` | decides when a step is worth its cost |
+//! | `route` | where the device of the guest leads |
+//! | `shortcut` | the devices that lead past this process, made from one reading of the map |
+//! | `layout` | their tables |
+//! | `slow_way` | the loop device |
+//! | `loan` | lets device-mapper claim the LUN |
+//!
+//! The commands, and the thread that watches the disks, are in `commands::attach`.
 
 pub(crate) mod attached_disk;
+pub mod layout;
+pub(crate) mod loan;
+pub(crate) mod pace;
+pub mod route;
+mod shortcut;
+pub mod slow_way;
 pub(crate) mod table;

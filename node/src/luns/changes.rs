@@ -188,13 +188,12 @@ impl Change<'_> {
             let dir = paste::path(&self.mount.options.dir);
             return Err(format!("the volume has feature level {level}; 'luna tune {dir} level={MAP_LEVEL}' allows several LUNs"));
         }
-        first_map::check_disks(self.mount)?;
         let lun = self.mount.luns.first().ok_or("the LUN is not open")?;
         Ok(Arc::new(Map::of_one_lun(&self.superblock()?, &lun.spec.to_string())))
     }
 
-    /// Makes the first map of the volume valid. There is no way back, so everything that can fail without it comes before: disks are attached
-    /// somewhere, a host does not see the new LUNs, or another volume takes them too.
+    /// Makes the first map of the volume valid. There is no way back, so everything that can fail without it comes before: attached disks
+    /// do not let go of the LUN, a host does not see the new LUNs, or another volume takes them too.
     fn begin_map(&self, (first, sb): (&Map, &Superblock), new: &[NewLun], prepared: Instant) -> Result<(), String> {
         let entries: Vec<LunEntry> = new.iter().map(|lun| lun.entry).collect();
         first_map::ask(self.mount, &entries, &|| self.mover.check())?;

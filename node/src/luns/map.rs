@@ -100,7 +100,8 @@ fn adopt(mount: &MountState, data: &Arc<Span>, now: Option<&Map>, valid: &MapSta
     let next = read_map(&*beats, mount.volume_id, &mount.sb, valid).map_err(|e| e.to_string())?;
     let follows = match now {
         Some(now) => now.may_follow(&next),
-        None if mount.disks.has_any() => return Err("disks are attached; detach them with 'luna detach'".into()),
+        // no disk gets a new shortcut now
+        None if mount.disks.use_lun() => return Err(crate::luns::first_map::DISKS_USE_LUN.into()),
         None => {
             // the volume may have grown since it was mounted
             let (_, _, sb) = newest_superblock(&**data).map_err(|e| e.to_string())?;

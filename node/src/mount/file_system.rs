@@ -87,6 +87,7 @@ pub(super) fn start_fs(
     let _ = read_rx.recv_timeout(FIRST_READ);
     let o = &mount.options;
     let fuse = luna_fs::fuse::mount(&fs, &o.dir, &fuse_options(o)).map_err(NodeError::system("cannot mount through FUSE"))?;
+    let _ = mount.disks.file_system.set(fuse.device().to_owned());
     let s = Arc::clone(mount);
     let control =
         Control::start(fuse.device(), Arc::new(move |line: &str, client: &UnixStream| crate::commands::status::answer(&s, line, client)));

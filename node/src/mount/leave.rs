@@ -29,7 +29,7 @@ pub(super) fn leave(mount: &MountState, left: &Receiver<()>) -> Result<(), &'sta
             has_copied
                 && has_trimmed
                 && !r.fs.has_transfers()
-                && !mount.disks.may_write()
+                && !mount.disks.use_lun()
                 && r.volume.check_active().is_ok()
                 && r.volume.checkpoint().is_ok()
                 && r.volume.journal.close().is_ok()

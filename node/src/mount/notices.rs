@@ -73,7 +73,7 @@ fn announce_drained(mount: &Arc<MountState>) {
                 s.cluster_disk.is_drained(),
                 r.volume.disk.is_drained(),
                 r.volume.queue.is_drained(),
-                !s.disks.may_write(),
+                !s.disks.use_lun(),
                 s.copies_are_over(),
             ];
             if is_quiet && disks == [true; 5] {

@@ -21,12 +21,12 @@ pub(crate) enum Answer {
 #[derive(Debug, Default)]
 pub(crate) struct Questions {
     pub(crate) asked: Mutex<(u64, BTreeMap<Slot, Answer>)>,
-    /// Until then, no disk is attached here.
+    /// Until then, no attached disk has a shortcut here.
     pub(crate) free_until_ms: AtomicU64,
 }
 
 impl Questions {
-    /// Whether no disk may be attached now, because the volume is about to get a map.
+    /// Whether no attached disk may have a shortcut now, because the volume is about to get a map.
     pub(crate) fn keep_disks_away(&self) -> bool {
         now_ms() < self.free_until_ms.load(Ordering::SeqCst)
     }

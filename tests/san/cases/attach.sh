@@ -3,6 +3,7 @@
 # kernel continues to write.
 #   san.sh run -n 2 -s 8G cases/attach.sh
 . check
+. disks
 F=/mnt/h1/disk.raw G=/mnt/h2/disk.raw
 writer() { rm -f /run/state /run/errors; load write $D /run/state "${SAN_pause:-0}" 2>/run/errors & writer=$!; }
 count() { od -An -tu8 -N8 /run/state | tr -d ' '; }
@@ -10,8 +11,7 @@ goes_on() { local was i; was=$(count); for ((i = 0; i < 50; i++)); do [ "$(count
 stop() { kill "$writer" 2>/dev/null; wait "$writer" 2>/dev/null; }
 all_there() { [ ! -s /run/errors ] || { cat /run/errors; return 1; }; load check "$1" /run/state; }
 lunas
-truncate -s 8M /mnt/h1/sparse; is "a sparse file is refused, with the remedy" "fallocate -l 8388608.*\[1\]" luna attach /mnt/h1/sparse
-truncate -s 5000 /mnt/h1/odd; is "a size that is no multiple of 4096 is refused" "truncate -s %4096.*\[1\]" luna attach /mnt/h1/odd
+truncate -s 5000 /mnt/h1/odd; is "a size that is no multiple of a sector is refused" "truncate -s %4096.*\[1\]" luna attach /mnt/h1/odd
 # other files have used the blocks before
 head -c 40M /dev/urandom >/mnt/h1/old; sync; rm /mnt/h1/old; sleep 3
 fallocate -l 32M $F
@@ -23,6 +23,7 @@ put $G by-file; is "and the opposite" "^by-file" get $D
 active() { local i; for ((i = 0; i < 50; i++)); do luna status /mnt/h1 | grep "disk.*active" && return; sleep 0.2; done; return 1; }
 is "the status shows it" "disk.raw as $D, 32.0 MiB, active" active
 
+is "the kernel takes over" "\[0\]" direct $D
 writer; sleep 2
 is "another host extends the file" "\[0\]" truncate -s 40M $G
 is "allocates blocks" "\[0\]" fallocate -l 48M $G
@@ -40,10 +41,9 @@ is "and zeroes in the former holes" "\[0\]" cmp -n 1048576 -i 8388608:0 $D /dev/
 head -c 8M /dev/urandom >/mnt/h1/other; sync /mnt/h1/other; cp /mnt/h1/other /run/other
 is "a discard" "\[0\]" blkdiscard -o 24M -l 8M $D
 is "  concerns no other file" "\[0\]" cmp /run/other /mnt/h1/other
-is "  and the blocks stay allocated" "^65536 " stat -c '%b ' $F
 truncate -s 64M $F; fallocate -l 64M $F
 is "attach again: the device has the new size" "$D.*\[0\]" luna attach $F
-was=$(stat -c %Y $F); sleep 2; put $D by-device; is "the disk of another host is detached" "\[0\]" luna detach $G
+direct $D; was=$(stat -c %Y $F); sleep 2; put $D by-device; is "the disk of another host is detached" "\[0\]" luna detach $G
 is "a write through the device" "\[0\]" luna detach $F; is "  sets the modification time" "\[0\]" test "$(stat -c %Y $F)" -gt "$was"
 is "attach both again" "$D.*\[0\]" luna attach $F; is "  in the same order" "$E.*\[0\]" luna attach $G
 is "  which is" "^67108864" blockdev --getsize64 $D
@@ -51,13 +51,14 @@ is "  which is" "^67108864" blockdev --getsize64 $D
 exec 7<"$E"; is "a mount whose disk is open is not unmounted" "$E is in use.*\[1\]" luna umount /mnt/h2
 exec 7<&-; is "detach" "\[0\]" luna detach $G
 is "the device is gone" "\[1\]" test -e "$E"
-dmsetup remove "$D"; is "a device that was removed by hand does not block its file" "\[0\]" timeout 20 truncate -s 65M $G
+direct $D; dmsetup remove "$D"; is "a device that was removed by hand does not block its file" "\[0\]" timeout 20 truncate -s 65M $G
 truncate -s 64M $G; sleep 1; is "attach again" "$D.*\[0\]" luna attach $F
 dmsetup suspend "$D"; sleep 1; is "a device that was suspended by hand continues" "\[0\]" timeout 20 head -c 4096 "$D"
 
 # continues after errors, with the device open all the time
 perl -MIO::Handle -e 'open F, "+<", shift or die; for ($n = 0;; $n++) { seek F, $n % 1024 * 4096, 0; syswrite F, "OLD!" x 1024; F->sync }' $D &
-old=$!; sleep 2; is "the guest writes" "^OLD!" head -c 4 $G
+old=$!; sleep 2; is "the guest writes" "^OLD!" get $G
+is "  past Luna" "\[0\]" direct $D
 daemon=$(pgrep -f 'mount --daemon /dev/san/h1 ')
 kill -9 "$(pgrep -f "guard $daemon ")" "$daemon"
 is "the daemon is killed, and its guard: the other host takes the file over" "\[0\]" truncate -s 65M $G
@@ -71,20 +72,16 @@ truncate -s 64M $F; is "so its disk cannot be attached" "earlier mount.*\[1\]" l
 kill $old; wait $old 2>/dev/null; sleep 1
 is "after its end it can" "$D.*\[0\]" luna attach $F
 is "and has the new data" "\[0\]" cmp -n 4194304 /run/new $D
-kill -9 "$(pgrep -f 'mount --daemon /dev/san/h1 ')"
-gone() { local i; for ((i = 0; i < 50; i++)); do compgen -G '/dev/mapper/luna-*' || return 0; sleep 0.2; done; return 1; }
-is "only the daemon is killed: its guard ends the disk" "\[0\]" gone
+direct $D; kill -9 "$(pgrep -f 'mount --daemon /dev/san/h1 ')"
+is "only the daemon is killed: its guard ends the disk" "\[0\]" soon no_device
 ln -sfn /dev/san/h1 /run/lun
 umount -l /mnt/h1; is "it mounts again, through a link" "\[0\]" timeout 60 luna mount /run/lun /mnt/h1 --name h1
 ln -sfn /dev/san/h2 /run/lun; is "the link leads to another device: attach" "$D.*\[0\]" luna attach $F
-is "  uses the mounted one" " $(lsblk -dno MAJ:MIN /dev/san/h1 | tr -d ' ') " dmsetup table $D
+direct $D; is "  uses the mounted one" "-lun: [0-9 ]+linear $(lsblk -dno MAJ:MIN /dev/san/h1 | tr -d ' ') " dmsetup table
 busy() { local i; for ((i = 0; i < 5; i++)); do exec 7<$D; sleep 0.05; exec 7<&-; luna detach $F && luna attach $F || return; done; }
 is "detach right after a program has closed the disk, many times" "\[0\]" busy
 exec 7<$D; sleep 0.3; is "umount(8) refuses while a program has the disk open" "busy.*\[32\]" umount /mnt/h1
 exec 7<&-; sleep 0.3; is "  and else detaches it" "\[0\]" umount /mnt/h1
 wait_gone() { while pgrep -f "mount --daemon /run/lun " >/dev/null; do sleep 0.1; done >/dev/null; }; timeout 20 bash -c "$(declare -f wait_gone); wait_gone"
 is "it mounts again" "\[0\]" timeout 60 luna mount /dev/san/h1 /mnt/h1 --name h1
-for h in h1 h2; do is "umount $h" "\[0\]" luna umount /mnt/$h; done
-is "no device is left" "\[0\]" gone
-is "fsck" "clean.*\[0\]" luna fsck -n /dev/san/h1
-exit $failed
+finish

@@ -2,23 +2,23 @@
 # The volume moves to another LUN of the SAN while two hosts write. Then one host is killed, and must be fenced at the new LUN.
 #   san.sh run -n 2 -s 4G cases/replace.sh
 . check
+. disks
 # two slots: the guest has one slow processor, and journals are moved too
 san second 4G
 is "mkfs" "\[0\]" luna mkfs -y -f --slots 2 /dev/san/h1
 # both hosts are one machine here, which sees the new LUN several times, so each must be told which device is its own
 for h in h1 h2; do mkdir -p /mnt/$h; is "mount $h" "\[0\]" luna mount /dev/san/$h /mnt/$h --name $h -o lun=/dev/san/${h}n; done
 head -c 100M /dev/urandom >/mnt/h1/f
-fallocate -l 4M /mnt/h2/disk; is "the other host attaches a disk" "\[0\]" luna attach /mnt/h2/disk
-luna dump /dev/san/h1 superblock >/run/before
-is "so the volume gets no second LUN" "h2: disks are attached.*\[1\]" luna volume replace /mnt/h1 /dev/san/h1 /dev/san/h1n
-is "  and has not changed" "\[0\]" bash -c 'luna dump /dev/san/h1 superblock | cmp - /run/before'
-is "detach it" "\[0\]" luna detach /mnt/h2/disk
+head -c 4M /dev/zero >/mnt/h2/disk; D=$(luna attach /mnt/h2/disk); is "the kernel of the other host serves a disk" "\[0\]" direct "$D"
+(while [ ! -e /tmp/stop ]; do hammer run "$D" /run/state 1024 2 1 "${SAN_pause:-0}" >/dev/null || echo disk >>/tmp/errors; done) &
 for h in h1 h2; do (n=0; while [ ! -e /tmp/stop ]; do put /mnt/$h/$h $((n += 1)) || { echo "$h" >>/tmp/errors; exit; }; echo $n >/tmp/$h; pause; done) & done
 is "the volume moves" "\[0\]" luna volume replace /mnt/h1 /dev/san/h1 /dev/san/h1n
 touch /tmp/stop; wait
 is "no writer got an error" "No such file" cat /tmp/errors
 is "one LUN is left" "/dev/(san|mapper)/h2n.*\[0\]" luna volume status /mnt/h2
 for h in h1 h2; do is "the last write of $h" "^$(cat /tmp/$h) " get /mnt/h1/$h; done
+is "the attached disk has moved too" "\[0\]" hammer check /mnt/h1/disk /run/state 1024
+is "  and says why it is slow" "through the file: the volume is, or was, on several LUNs" luna status /mnt/h2
 is "what was there before" "\[0\]" cmp /mnt/h1/f /mnt/h2/f
 is "the old LUN has no reservation" "NO reservation held" sg_persist -r /dev/san/h1a
 kill -9 "$(pgrep -f 'mount --daemon /dev/san/h1 ')"

@@ -84,6 +84,11 @@ fn the_kernel_serves_an_attached_disk_while_others_change_its_file() -> Result {
 }
 
 #[test]
+fn a_thin_attached_disk_has_snapshots_under_load() -> Result {
+    case(2, "attach-thin", &[("SAN_size", "8G"), ("SAN_rounds", "2")])
+}
+
+#[test]
 fn what_an_administrator_can_meet_on_a_san() -> Result {
     case(2, "trouble", &[])
 }

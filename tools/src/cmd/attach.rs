@@ -1,9 +1,10 @@
-//! `luna attach`: a disk file as a block device that the kernel serves. The daemon does the work (`node/src/commands/attach.rs`).
+//! `luna attach`: a disk file as a block device that the kernel serves. The daemon does the work (`node/src/commands/attach/mod.rs`).
 
-use crate::{away::require_lun_of, cli::AttachArgs, control, mounts};
+use crate::{away::require_lun_of, cli::AttachArgs, cli::LoopDeviceArgs, control, mounts};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
 use luna_control::{Command, disks::Attachment};
+use luna_node::disks::slow_way;
 use std::{os::unix::fs::MetadataExt, path::Path, path::PathBuf, time::Duration};
 
 /// Time limit of one request. The daemon may wait for a lock of another host.
@@ -30,14 +31,31 @@ impl Disk {
     }
 }
 
+/// The inode number in the name of a device: `luna-VOLUME-INODE`, perhaps with another number.
+pub(super) fn inode_of(device: &str) -> Option<u64> {
+    device.split('-').nth(2)?.parse().ok()
+}
+
+/// Runs as the child process of the daemon.
+pub fn make_loop_device(args: &LoopDeviceArgs) {
+    let LoopDeviceArgs { dir, path, file_system, ino, sector_bytes } = args;
+    slow_way::serve(&slow_way::Wanted { dir, path, file_system, ino: *ino, sector_bytes: *sector_bytes });
+}
+
 /// Runs the command.
 pub fn run(args: &AttachArgs) -> Result<()> {
     let _lun = require_lun_of(&args.file, None)?;
     let disk = Disk::find(&args.file)?;
-    let command = Command::Attach { ino: disk.ino, path: disk.path };
+    if args.show {
+        let disks = control::status(&disk.mount)?.fields.disks;
+        disks.iter().filter(|attached| inode_of(&attached.device) == Some(disk.ino)).for_each(|attached| println!("{}", attached.device));
+        return Ok(());
+    }
+    let Disk { ino, path, .. } = disk;
+    let command = if args.direct { Command::AttachDirect { ino, path } } else { Command::Attach { ino, path } };
     let mut bar: Option<ProgressBar> = None;
     loop {
-        let reply = control::ask_with_timeout(&disk.mount, &command, TIMEOUT);
+        let reply = control::ask_recent(&disk.mount, &command, TIMEOUT);
         let reply = reply.with_context(|| format!("cannot attach {}", args.file.display()))?;
         match reply.fields {
             Some(Attachment::Done { device, warning, .. }) => {

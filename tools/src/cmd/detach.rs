@@ -1,13 +1,25 @@
-//! `luna detach`: removes the block device that `luna attach` has made. The daemon does the work (`node/src/commands/attach.rs`).
+//! `luna detach`: removes the block device that `luna attach` has made. The daemon does the work (`node/src/commands/attach/detach.rs`).
 
-use super::attach::{Disk, TIMEOUT};
-use crate::{cli::DetachArgs, control};
+use super::attach::{Disk, TIMEOUT, inode_of};
+use crate::{cli::DetachArgs, control, mounts};
 use anyhow::{Context, Result};
 use luna_control::{Command, disks::Detached};
+use std::path::{Path, PathBuf};
 
 /// Runs the command.
 pub fn run(args: &DetachArgs) -> Result<()> {
-    let disk = Disk::find(&args.file)?;
-    let answer = control::ask_with_timeout::<Detached>(&disk.mount, &Command::Detach(disk.ino), TIMEOUT);
+    let is_device = args.file.parent() == Some(Path::new("/dev/mapper"));
+    let (mount, ino) = if is_device { find_device(&args.file)? } else { Disk::find(&args.file).map(|disk| (disk.mount, disk.ino))? };
+    let answer = control::ask_with_timeout::<Detached>(&mount, &Command::Detach(ino), TIMEOUT);
     answer.map(drop).with_context(|| format!("cannot detach {}", args.file.display()))
+}
+
+/// The mount that has made a device, and the inode of its file. That may have no name any more.
+fn find_device(device: &Path) -> Result<(PathBuf, u64)> {
+    let has_it = |mount: mounts::Mount| {
+        let disks = control::status(&mount.dir).ok()?.fields.disks;
+        Some((mount.dir, inode_of(&disks.iter().find(|disk| Path::new(&disk.device) == device)?.device)?))
+    };
+    let found = mounts::all_luna()?.into_iter().find_map(has_it);
+    found.with_context(|| format!("{} is no attached disk of this host; 'luna status' lists them", device.display()))
 }

@@ -17,7 +17,7 @@ pub const HELP: &str =
 it open, also while a virtual machine uses it. Each host counts for itself: if two hosts write one disk, each may use the whole limit. \
 Snapshots and clones start without limits. Only root can use this command.
 
-Attached disks (luna attach) are not limited, because the kernel serves them; use the limits of QEMU for them.
+An attached disk (luna attach) with a limit sends all its requests through the file.
 
 Examples:
   luna limit /srv/vms/web.raw --iops 500 --mibs 50

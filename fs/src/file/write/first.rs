@@ -13,6 +13,7 @@
 //! Invariants:
 //! - Blocks are marked as written only after the LUN has completed their data, and after that was noted for the next flush (R9).
 //! - A write keeps its locks until its reply. So a truncation, a new hole and the release of the inode's lock wait for it.
+//! - Only here does data get a new place under the shared I/O lock. The kernel may read an attached disk meanwhile, so it is told first.
 //! - Writes that make the file longer run at the same time. The size grows over all that are complete; what another one has not written yet
 //!   reads as zeroes until then.
 
@@ -285,7 +286,8 @@ impl FileIo {
             update_inode_after_write(tx, ino, (end > before).then_some(end * BLOCK_U64), false)?;
             Ok((count, None))
         };
-        let ((count, gap), seq) = self.transact(inode, access, Wait::Yes, body)?.ok_or(FsError::WouldBlock)?;
+        let ran = inode.bypass.move_blocks(batch.iter().flat_map(|(_, runs)| runs), || self.transact(inode, access, Wait::Yes, body))?;
+        let ((count, gap), seq) = ran.ok_or(FsError::WouldBlock)?;
         if let Some((size, end)) = gap {
             self.zero_gap(inode, access, size, end, Wait::Yes)?;
         }

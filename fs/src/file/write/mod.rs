@@ -13,6 +13,7 @@
 mod buffer;
 mod exclusive;
 mod first;
+mod guest;
 mod overwrite;
 pub(super) mod pending;
 mod plan;
@@ -61,6 +62,9 @@ impl FileIo {
         let data = WriteData::Request(data);
         if page {
             return self.start(&file.inode, PendingWrite { request, data, reply: self.count_pages(u64::from(len), reply) });
+        }
+        if file.inode.bypass.attachments.has_any() {
+            return self.start(&file.inode, PendingWrite { request, data, reply: self.reply_for_guest(&file.inode, reply) });
         }
         self.start(&file.inode, PendingWrite { request, data, reply });
     }
@@ -162,6 +166,7 @@ impl FileIo {
         let plan = plan(request, &Known { stage, mode, had_pages, mapping: shared.as_ref().map(|s| &s.1), needs_journal });
         if !matches!(plan, Plan::Submit | Plan::Later) {
             self.counters.slow.fetch_add(1, Ordering::Relaxed);
+            inode.bypass.changes.fetch_add(u64::from(plan != Plan::Overwrite), Ordering::Relaxed);
         }
         let steps = Steps { io: self, inode, access, request, wait };
         let written = match (plan, shared) {

@@ -284,7 +284,9 @@ fn table(r: &Status) -> String {
     }
     for disk in &r.disks {
         let size = disk.bytes.map_or(String::new(), |bytes| format!("{}, ", human(bytes)));
-        row("disk", format!("{} as {}, {size}{}", disk.file, disk.device, disk.state));
+        let slow = disk.why_slow.as_ref().filter(|_| disk.state == "active").map(|why| format!(", through the file: {why}"));
+        let way = if disk.direct { ", direct".to_owned() } else { slow.unwrap_or_default() };
+        row("disk", format!("{} as {}, {size}{}{way}", disk.file, disk.device, disk.state));
     }
     // a withdrawn host has outdated information about the others
     if !r.members.is_empty() && r.reason.is_empty() {

@@ -1,0 +1,78 @@
+//! A file that is attached as a block device (`luna attach`). Some of its requests come through FUSE; with a [`Passthrough`], the kernel sends
+//! the others to the LUN itself.
+//!
+//! Invariant: while a [`FlushBypass`] exists, each change of the map that was answered is durable. So a flush of the LUN alone makes all
+//! completed writes durable.
+
+use super::OpenFile;
+use super::bypass::{Counted, MoveWatcher};
+use super::io::FileIo;
+use super::open_inode::OpenInode;
+use super::pages::InodeAccess;
+use super::passthrough::Passthrough;
+use crate::error::FsError;
+use crate::metadata::lock_names;
+use luna_dlm::Mode;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// An attached file. It must exist before the first request of the device, and the file must stay open until it is dropped.
+pub struct AttachedFile {
+    io: Arc<FileIo>,
+    inode: Arc<OpenInode>,
+    _counted: Counted,
+}
+
+/// Allows the kernel to send the flushes of the device straight to the LUN. Writes that change the map wait for the journal meanwhile.
+pub struct FlushBypass(#[expect(dead_code, reason = "a guard: only its drop matters")] Counted);
+
+/// What this process has done for a file since it was opened.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Served {
+    /// Reads and writes.
+    pub requests: u64,
+    /// Writes that were no overwrites, and ranges that were zeroed.
+    pub changes: u64,
+    /// Holes that were punched.
+    pub discards: u64,
+}
+
+impl AttachedFile {
+    pub(crate) fn new(io: &Arc<FileIo>, file: &OpenFile) -> Result<Self, FsError> {
+        let hold = io.volume.locks.hold(file.inode.handle.name(), Mode::Cr).map_err(|e| FsError::Withdrawn(e.to_string()))?;
+        // reads the limit of the disk
+        io.map_from(&file.inode, &InodeAccess::Held(hold), 0)?;
+        Ok(Self { io: Arc::clone(io), inode: Arc::clone(&file.inode), _counted: file.inode.bypass.attachments.add() })
+    }
+
+    /// Waits until the kernel may use the blocks of the file. `watcher` learns of the lent blocks that move later.
+    ///
+    /// # Errors
+    /// `WouldBlock`: others needed the file before its map was read. Or this host has withdrawn, or the file cannot be read.
+    pub fn passthrough(&self, watcher: &Arc<dyn MoveWatcher>) -> Result<Passthrough, FsError> {
+        self.inode.bypass.watch(watcher);
+        self.io.passthrough(&self.inode)
+    }
+
+    /// Waits for the journal.
+    ///
+    /// # Errors
+    /// This host has withdrawn.
+    pub fn bypass_flushes(&self) -> Result<FlushBypass, FsError> {
+        // first this: a write either sees it after its transaction, or this thread sees that transaction
+        let bypass = FlushBypass(self.inode.bypass.flush_bypasses.add());
+        let seq = self.io.volume.last_change(&lock_names::inode(self.inode.ino));
+        self.io.volume.sync_records_to(seq.unwrap_or(0)).map(|()| bypass)
+    }
+
+    /// The counters of this process.
+    pub fn served(&self) -> Served {
+        let bypass = &self.inode.bypass;
+        Served { requests: self.inode.usage.served(), changes: bypass.changes.load(Relaxed), discards: bypass.discards.load(Relaxed) }
+    }
+
+    /// Whether the disk had a limit (`luna limit`) when its inode was last read.
+    pub fn has_limit(&self) -> bool {
+        self.inode.limiter.has_limit.load(Relaxed)
+    }
+}

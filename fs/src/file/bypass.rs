@@ -1,0 +1,83 @@
+//! What the data path must know of a file whose requests the kernel may serve past this process (`attached.rs`).
+
+use crate::metadata::extent::{Run, RunKind};
+use luna_lun::{Turn, Waiter};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, Weak};
+
+/// Learns that lent blocks get a new place.
+pub trait MoveWatcher: Send + Sync {
+    /// From the return on, no new read of these blocks may go to their old place. Must not wait for requests to the file.
+    fn before_move(&self, runs: &[Run]);
+}
+
+/// The part of an inode for attached disks.
+pub(crate) struct Bypass {
+    /// Attachments of the file on this host.
+    pub(super) attachments: Count,
+    /// The kernel may write blocks that this process knows nothing about.
+    pub(super) passthroughs: Count,
+    /// Flushes of a guest do not reach this process.
+    pub(super) flush_bypasses: Count,
+    /// Writes that were no overwrites, and ranges that were zeroed.
+    pub(super) changes: AtomicU64,
+    /// Holes that were punched.
+    pub(super) discards: AtomicU64,
+    /// Locked from a notice until its transaction has ended.
+    watchers: Turn<Vec<Weak<dyn MoveWatcher>>>,
+}
+
+/// How many [`Counted`] exist.
+#[derive(Default)]
+pub(super) struct Count(Arc<AtomicU32>);
+
+/// Counts until it is dropped.
+pub(super) struct Counted(Arc<AtomicU32>);
+
+impl Count {
+    pub(super) fn add(&self) -> Counted {
+        self.0.fetch_add(1, SeqCst);
+        Counted(Arc::clone(&self.0))
+    }
+
+    pub(super) fn has_any(&self) -> bool {
+        self.0.load(SeqCst) > 0
+    }
+}
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, SeqCst);
+    }
+}
+
+impl Bypass {
+    pub(super) fn new(waiter: Option<Waiter>) -> Self {
+        Self {
+            attachments: Count::default(),
+            passthroughs: Count::default(),
+            flush_bypasses: Count::default(),
+            changes: AtomicU64::new(0),
+            discards: AtomicU64::new(0),
+            watchers: Turn::new(Vec::new(), waiter),
+        }
+    }
+
+    /// Each move is in the map when this returns, or the watcher will learn of it, as long as it exists.
+    pub(super) fn watch(&self, watcher: &Arc<dyn MoveWatcher>) {
+        let mut watchers = self.watchers.take();
+        watchers.retain(|other| other.strong_count() > 0);
+        watchers.push(Arc::downgrade(watcher));
+    }
+
+    /// Tells the watchers of the lent blocks among `runs`, then calls `change`, which gives them their new places.
+    pub(super) fn move_blocks<'a, T>(&self, runs: impl Iterator<Item = &'a Run>, change: impl FnOnce() -> T) -> T {
+        let moved: Vec<Run> = runs.filter(|run| matches!(run.kind, RunKind::Staged(_))).copied().collect();
+        if moved.is_empty() {
+            return change();
+        }
+        let watchers = self.watchers.take();
+        watchers.iter().filter_map(Weak::upgrade).for_each(|watcher| watcher.before_move(&moved));
+        change()
+    }
+}

@@ -1,0 +1,16 @@
+//! Block devices that device-mapper makes of other ones, for `luna attach`.
+//!
+//! | file | job |
+//! |---|---|
+//! | `table` | where a device sends its requests |
+//! | `call` | the calls of the kernel |
+//! | `device` | one device |
+//! | `left` | finds and stops the devices that a killed process has left |
+
+mod call;
+mod device;
+pub mod left;
+mod table;
+
+pub use device::{Counters, Device, MappedDevice, PREFIX, Status, fails_without_paths, property};
+pub use table::{Number, Piece, Table};
