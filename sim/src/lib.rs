@@ -121,13 +121,27 @@ pub enum Broken {
     TakesARefusalForInability,
     /// Target only: a target that has lost its write cache tells only one host.
     TellsOneHostOfLostWrites,
+    /// Attached disks only: reads go to the old place of a lent block that has moved.
+    DivertsNothing,
+    /// Attached disks only: a shortcut still leads to the LUN after it was taken back.
+    TakesNothingBack,
+    /// Attached disks only: a shortcut is taken back while its requests are at the LUN.
+    TakesBackWithoutWaiting,
+    /// Attached disks only: flushes go to the LUN although the table sends them through the file.
+    FlushesPastTheFile,
+    /// Attached disks only: a change of the map does not wait for the journal while flushes go to the LUN.
+    AnswersGuestsBeforeTheJournal,
+    /// Attached disks only: an fsync does not flush what the kernel has written.
+    SyncsNoDirectWrites,
+    /// Attached disks only: a shortcut is made from a map that is not durable.
+    PassesAMapInMemory,
     /// Power only: a process that gets no processor time counts as a machine without power.
     TakesBusyForDead,
 }
 
 impl Broken {
     /// All rules.
-    pub const ALL: [Self; 42] = [
+    pub const ALL: [Self; 49] = [
         Self::DropsEarlyLockMessages,
         Self::DeliversTwice,
         Self::WritesThroughAShutGate,
@@ -169,6 +183,13 @@ impl Broken {
         Self::CopiesWithoutACheck,
         Self::TakesARefusalForInability,
         Self::TellsOneHostOfLostWrites,
+        Self::DivertsNothing,
+        Self::TakesNothingBack,
+        Self::TakesBackWithoutWaiting,
+        Self::FlushesPastTheFile,
+        Self::AnswersGuestsBeforeTheJournal,
+        Self::SyncsNoDirectWrites,
+        Self::PassesAMapInMemory,
         Self::TakesBusyForDead,
     ];
 }
@@ -196,6 +217,9 @@ pub struct Setup {
     /// The target refuses to fence now and then, and it loses writes that were not flushed. Files only. This is an option because it
     /// changes the run of every seed.
     pub target: bool,
+    /// Guests attach disks, use their devices and make snapshots of them. Files with overlapping requests only. This is an option because it
+    /// changes the run of every seed.
+    pub attach: bool,
     /// Maximum number of requests that a host has in flight. Files only. With 1, nothing else runs on the host meanwhile; seeds from
     /// before this option existed need that.
     pub at_once: u64,
@@ -212,8 +236,8 @@ impl Setup {
     /// The usual simulation of locks.
     pub fn of(seed: u64) -> Self {
         let at_once = Self::AT_ONCE;
-        let (calm, files, freezes, versions, luns, target, talk) = (false, false, false, false, false, false, false);
-        Self { seed, hosts: 0, faults_ms: 40_000, calm, files, freezes, versions, luns, target, at_once, talk, broken: None }
+        let (calm, files, freezes, versions, luns, target, attach, talk) = (false, false, false, false, false, false, false, false);
+        Self { seed, hosts: 0, faults_ms: 40_000, calm, files, freezes, versions, luns, target, attach, at_once, talk, broken: None }
     }
 
     /// Ten simulated hours of a data centre on a bad day: production timing, and a fault every six minutes.

@@ -46,6 +46,9 @@ struct Args {
     /// Files: the target refuses to fence now and then, and loses writes that were not flushed
     #[arg(long)]
     target: bool,
+    /// Files: guests use attached disks, and make snapshots of them
+    #[arg(long)]
+    attach: bool,
     /// Files: maximum requests of a host in flight. With 1, nothing else runs on the host meanwhile
     #[arg(long, default_value_t = Setup::AT_ONCE)]
     at_once: u64,
@@ -100,6 +103,21 @@ fn broken(args: &Args) -> anyhow::Result<Option<Broken>> {
     Ok(broken)
 }
 
+/// The options that change the meaning of a seed.
+fn options(args: &Args) -> String {
+    let Args { calm, freezes, versions, luns, target, attach, at_once, .. } = *args;
+    let all = [
+        (calm, " --calm"),
+        (freezes, " --freezes"),
+        (versions, " --versions"),
+        (luns, " --luns"),
+        (target, " --target"),
+        (attach, " --attach"),
+    ];
+    let set: String = all.into_iter().filter_map(|(is_set, option)| is_set.then_some(option)).collect();
+    if at_once == Setup::AT_ONCE { set } else { format!("{set} --at-once {at_once}") }
+}
+
 /// Runs all seeds of one simulation.
 fn world(args: &Args, first: u64, files: bool, name: &str) -> anyhow::Result<()> {
     let begun = std::time::Instant::now();
@@ -120,6 +138,7 @@ fn world(args: &Args, first: u64, files: bool, name: &str) -> anyhow::Result<()>
             versions: args.versions,
             luns: args.luns,
             target: args.target,
+            attach: args.attach,
             hosts: usize::from(hosts),
             faults_ms,
             talk: args.talk,
@@ -134,12 +153,8 @@ fn world(args: &Args, first: u64, files: bool, name: &str) -> anyhow::Result<()>
             Err(v) => {
                 eprintln!("{}", v.tail);
                 println!(
-                    "again with: luna-sim --world {name} --seeds 1 --seed {seed} --hosts {hosts} --faults-ms {faults_ms}{}{}{}{}{}",
-                    if args.calm { " --calm" } else { "" },
-                    if args.freezes { " --freezes" } else { "" },
-                    if args.versions { " --versions" } else { "" },
-                    if args.luns { " --luns" } else { "" },
-                    if args.at_once == Setup::AT_ONCE { String::new() } else { format!(" --at-once {}", args.at_once) }
+                    "again with: luna-sim --world {name} --seeds 1 --seed {seed} --hosts {hosts} --faults-ms {faults_ms}{}",
+                    options(args)
                 );
                 return Err(v.into());
             }
@@ -225,5 +240,11 @@ fn add_files(a: Stats, b: Stats) -> Stats {
         versions: a.versions + b.versions,
         maps: a.maps + b.maps,
         copies: a.copies + b.copies,
+        direct_writes: a.direct_writes + b.direct_writes,
+        direct_flushes: a.direct_flushes + b.direct_flushes,
+        lent_reads: a.lent_reads + b.lent_reads,
+        diversions: a.diversions + b.diversions,
+        folds: a.folds + b.folds,
+        take_backs: a.take_backs + b.take_backs,
     }
 }

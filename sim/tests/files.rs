@@ -3,7 +3,7 @@
 //! More seeds: `cargo run --release -p luna-sim -- --world fs --seeds 1000`, or `LUNA_SEEDS` for this test.
 #![allow(clippy::unwrap_used)] // a test may
 
-use luna_sim::{Broken, Report, Setup, run};
+use luna_sim::{Broken, Report, Setup, Stats, run};
 
 fn expect_no_violation(setup: Setup) -> Report {
     run(&setup).unwrap_or_else(|v| panic!("{}\n{v}", v.tail))
@@ -182,4 +182,44 @@ fn wrong_replays_are_noticed() {
     assert!(first_violation(Broken::ReplaysWithoutVersions, 1, 100).contains("I6"));
     assert!(first_violation(Broken::LeavesTheJournalDirty, 1, 100).contains("dirty"));
     // `LeavesTornBlocks` is noticed in crash.rs. Here too few seeds notice it, because most changes of a block are in one sector.
+}
+
+/// With guests of attached disks. Few hosts, so that a shortcut lasts for some requests.
+fn attached(seed: u64) -> Setup {
+    Setup { attach: true, hosts: 2 + seed as usize % 2, ..with_versions(seed) }
+}
+
+/// Guests use their disks through the devices of the production route, with snapshots, other hosts and all faults.
+#[test]
+fn attached_disks_keep_their_content() {
+    let seeds = std::env::var("LUNA_SEEDS").ok().and_then(|s| s.parse().ok()).unwrap_or(25);
+    let all: Vec<Stats> = (1..=seeds).map(|seed| expect_no_violation(attached(seed)).files).collect();
+    let expect = |what: &str, each: u64, of: fn(&Stats) -> u64| {
+        let sum: u64 = all.iter().map(of).sum();
+        assert!(sum > each * seeds, "too quiet: {sum} {what}");
+    };
+    expect("direct writes", 5, |s| s.direct_writes);
+    expect("direct flushes", 3, |s| s.direct_flushes);
+    expect("direct reads of lent blocks", 1, |s| s.lent_reads);
+    expect("diversions", 1, |s| s.diversions);
+    expect("folds", 3, |s| s.folds);
+    expect("take-backs", 3, |s| s.take_backs);
+    assert_eq!(expect_no_violation(attached(1)).files, all[0], "the same seed gives another run");
+}
+
+#[test]
+fn broken_rules_for_shortcuts_are_noticed() {
+    let notice = |broken| first_violation_of(attached, broken, 1, 100);
+    assert!(notice(Broken::DivertsNothing).contains("read write"));
+    notice(Broken::TakesNothingBack);
+    notice(Broken::TakesBackWithoutWaiting);
+}
+
+#[test]
+fn broken_rules_for_flushes_of_attached_disks_are_noticed() {
+    let notice = |broken| first_violation_of(attached, broken, 1, 100);
+    notice(Broken::FlushesPastTheFile);
+    notice(Broken::AnswersGuestsBeforeTheJournal);
+    assert!(notice(Broken::SyncsNoDirectWrites).contains("I5"));
+    assert!(notice(Broken::PassesAMapInMemory).contains("a map that is not durable"));
 }

@@ -17,7 +17,8 @@ use luna_fs::file::{FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE};
 use luna_fs::metadata::{lock_names, xattr};
 use luna_fs::op::{self, Cred, SetAttr};
 use luna_fs::{Fs, FsError, Runtime as _};
-use std::collections::BTreeMap;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -38,6 +39,10 @@ pub(crate) struct GuestContext {
     pub(crate) broken: Option<Broken>,
     /// The volume may be full.
     pub(crate) full: bool,
+    /// The files that this host has attached.
+    pub(crate) attached: Arc<Mutex<BTreeSet<Ino>>>,
+    /// The target fences exactly, and the volume has one LUN.
+    pub(crate) has_shortcuts: bool,
 }
 
 impl GuestContext {
@@ -69,6 +74,7 @@ impl GuestContext {
             Work::Session(ino, flags, calls) => self.session(ino, flags, &calls),
             Work::Freeze(ms) => self.freeze(ms),
             Work::Version(what, source, to, name) => self.make_version(what, source, to, name),
+            Work::Disk(root, name, seed) => self.use_disk(root, name, seed),
             Work::Sync => {
                 let id = self.id();
                 self.report(JobReport::SyncBegins(id));
@@ -272,7 +278,7 @@ impl GuestContext {
 }
 
 /// The newest journal batch with a change of this inode that is not written back. `u64::MAX`: the host has buffered data of it.
-fn newest(fs: &Fs, ino: Ino) -> u64 {
+pub(super) fn newest(fs: &Fs, ino: Ino) -> u64 {
     if fs.has_appends(ino) {
         return u64::MAX;
     }
@@ -282,9 +288,10 @@ fn newest(fs: &Fs, ino: Ino) -> u64 {
 impl World {
     pub(crate) fn fs_guest_context(&mut self, i: usize) -> Option<GuestContext> {
         let (ids, full) = (Arc::clone(&self.fs.as_ref()?.ids), self.fs.as_ref()?.full.0);
-        let broken = self.setup.broken;
+        let (broken, has_shortcuts) = (self.setup.broken, self.fs.as_ref()?.exact && !self.setup.luns);
         let s = self.host_fs(i)?;
-        Some(GuestContext { fs: s.fs.clone()?, runtime: Arc::clone(&s.runtime), disk: Arc::clone(&s.disk), ids, broken, full })
+        let (runtime, disk, attached) = (Arc::clone(&s.runtime), Arc::clone(&s.disk), Arc::clone(&s.attached));
+        Some(GuestContext { fs: s.fs.clone()?, runtime, disk, ids, broken, full, attached, has_shortcuts })
     }
 
     /// Starts a guest on host `i`, and the timer for the next one.
@@ -306,6 +313,9 @@ impl World {
         let mut work = choose(&mut self.rng, root, &dirs, &files);
         if self.setup.versions && self.rng.u8(0..5) < 2 {
             work = choose_version(&mut self.rng, root, &dirs, &files);
+        }
+        if self.setup.attach && self.setup.at_once > 1 && self.rng.bool() {
+            work = self.choose_disk(i, root);
         }
         if self.setup.freezes && self.fs.as_ref().is_some_and(|f| f.stats.operations.is_multiple_of(FREEZE_EACH)) {
             work = Work::Freeze(self.rng.u64(0..400));

@@ -31,6 +31,8 @@ pub(crate) struct HostFs {
     pub(super) rounds: Arc<Mutex<luna_fs::mount::Rounds>>,
     /// Inodes that guests of this host have looked up.
     pub(crate) known: BTreeSet<u64>,
+    /// Inodes that guests of this host have attached.
+    pub(crate) attached: Arc<Mutex<BTreeSet<u64>>>,
     /// Stacks of guests. The other stacks belong to the host itself.
     pub(crate) guests: BTreeSet<u64>,
 }

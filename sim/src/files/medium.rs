@@ -29,6 +29,8 @@ pub(crate) enum Payload {
     Bytes(Vec<u8>),
     /// This many bytes of zeroes, from a discard or a write of zeroes.
     Zeroes(u64),
+    /// Bytes that may begin and end inside a block. The other sectors of these blocks do not change.
+    Sectors(Vec<u8>),
 }
 
 /// A write that was submitted and has not reached the disk.
@@ -249,14 +251,40 @@ impl Medium {
         match f.load {
             Payload::Bytes(bytes) => self.write(f.who, f.at, &bytes, f.forced),
             Payload::Zeroes(len) => self.clear(f.who, f.at, len),
+            Payload::Sectors(bytes) => {
+                let (at, blocks) = self.blocks_with(f.at, &bytes);
+                self.write(f.who, at, &blocks, f.forced)
+            }
         }
+    }
+
+    /// The whole blocks around a range: their offset and their content.
+    fn blocks_around(&self, offset: u64, len: usize) -> (u64, Vec<u8>) {
+        let at = offset / BLOCK_U64 * BLOCK_U64;
+        let mut blocks = vec![0; ((offset - at) as usize + len).next_multiple_of(BLOCK_BYTES)];
+        self.read(&mut blocks, at);
+        (at, blocks)
+    }
+
+    /// The same, after a write of these bytes.
+    fn blocks_with(&self, offset: u64, bytes: &[u8]) -> (u64, Vec<u8>) {
+        let (at, mut blocks) = self.blocks_around(offset, bytes.len());
+        blocks[(offset - at) as usize..][..bytes.len()].copy_from_slice(bytes);
+        (at, blocks)
+    }
+
+    /// Reads a range that may begin inside a block.
+    pub(crate) fn read_sectors(&self, offset: u64, len: usize) -> Vec<u8> {
+        let (at, blocks) = self.blocks_around(offset, len);
+        blocks[(offset - at) as usize..][..len].to_vec()
     }
 
     /// Only some sectors of a write reach the disk.
     pub(crate) fn apply_torn(&mut self, id: u64, rng: &mut Rng) {
         let Some(f) = self.pending.remove(&id) else { return };
-        let mut bytes = match f.load {
-            Payload::Bytes(bytes) => bytes,
+        let (at, mut bytes) = match f.load {
+            Payload::Bytes(bytes) => (f.at, bytes),
+            Payload::Sectors(bytes) => self.blocks_with(f.at, &bytes),
             Payload::Zeroes(len) => {
                 self.clear(f.who, f.at, rng.u64(0..=len / BLOCK_U64) * BLOCK_U64);
                 return;
@@ -266,14 +294,14 @@ impl Medium {
         let keep = rng.usize(0..=bytes.len() / SECTOR);
         let any = rng.u8(0..4) == 0;
         let mut old = vec![0; bytes.len()];
-        self.read(&mut old, f.at);
+        self.read(&mut old, at);
         for n in 0..bytes.len() / SECTOR {
             if if any { rng.bool() } else { n >= keep } {
                 let s = n * SECTOR..(n + 1) * SECTOR;
                 bytes[s.clone()].copy_from_slice(&old[s]);
             }
         }
-        self.write(f.who, f.at, &bytes, f.forced);
+        self.write(f.who, at, &bytes, f.forced);
     }
 
     /// A write is lost.

@@ -9,6 +9,7 @@
 //! | what runs on a host | `host_fs`, `mount` |
 //! | fences and replays | `takeover` |
 //! | programs of the guests | `work`, `guest`, `versions` |
+//! | guests of attached disks; their block devices | `attach`; `kernel` |
 //! | a volume over two LUNs | `maps`, `two_luns` |
 //! | what jobs report, and who gets it | `report`, `observe` |
 //! | what was guaranteed to the guests | `oracle/` |
@@ -19,11 +20,13 @@
 //! other stacks continue; if the limit is one, they stand still. Not simulated: the kernel's page cache, byte-range locks, clock drift,
 //! and damage without a fault.
 
+mod attach;
 mod direct_disk;
 pub(crate) mod end;
 mod faults;
 mod guest;
 pub(crate) mod host_fs;
+mod kernel;
 mod maps;
 pub(crate) mod medium;
 mod mount;

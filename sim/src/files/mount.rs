@@ -97,7 +97,7 @@ impl World {
         self.later(ROUND, i, HostEvent::FsRound);
         let ms = self.now;
         // A deleted snapshot can be freed when its last but one heir is gone.
-        let sweeps = self.setup.versions && (ms / ROUND).is_multiple_of(SWEEP_EACH);
+        let sweeps = (self.setup.versions || self.setup.attach) && (ms / ROUND).is_multiple_of(SWEEP_EACH);
         let Some(s) = self.host_fs(i) else { return Ok(()) };
         let (Some(fs), rounds, runtime) = (s.fs.clone(), Arc::clone(&s.rounds), Arc::clone(&s.runtime)) else { return Ok(()) };
         if runtime.leaving.load(Ordering::Relaxed) {

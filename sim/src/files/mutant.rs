@@ -1,7 +1,7 @@
 //! The places where rules are disabled, to show that the oracle would notice; and the reports that the checkers need from there.
 //!
 //! If no rule is disabled, [`hooks`] only reports the locks that the production cache holds, and [`replay_disk`] returns the disk of
-//! the host. Some rules are disabled elsewhere: in the disk, the fence and the router.
+//! the host. Some rules are disabled elsewhere: in the disk, the fence, the router and the kernel.
 
 use super::VOLUME;
 use super::report::JobReport;
@@ -24,6 +24,9 @@ pub(super) fn apply_after_step(broken: Broken, fs: &Fs, disk: &SimDisk) {
         Broken::AnswersBeforeTheMap => fs.disabled_rules().replies_early.store(true, Ordering::Relaxed),
         Broken::KeepsAppends => fs.disabled_rules().keeps_appends.store(true, Ordering::Relaxed),
         Broken::SyncsNoAppends => fs.disabled_rules().syncs_no_appends.store(true, Ordering::Relaxed),
+        Broken::AnswersGuestsBeforeTheJournal => fs.disabled_rules().ignores_flush_bypass.store(true, Ordering::Relaxed),
+        Broken::SyncsNoDirectWrites => fs.disabled_rules().syncs_no_passthrough.store(true, Ordering::Relaxed),
+        Broken::PassesAMapInMemory => fs.disabled_rules().passes_map_early.store(true, Ordering::Relaxed),
         Broken::RetiresTooEarly => fs.volume.forget_older_batches(),
         Broken::RevealsNothing => fs.volume.journal.forget_needed_data(),
         Broken::ForgetsWhatItWrote => fs.volume.forget_unflushed_writes(),

@@ -1,10 +1,21 @@
 //! Passes the reports of the jobs to the oracle and the checkers, as far as the state of their host lets them count.
 
+use super::oracle::data::File;
 use super::oracle::names::{Got, Names, Op};
 use super::report::JobReport;
+use super::state::Files;
 use crate::check::HostId;
 use crate::world::World;
 use crate::world::event::Fallible;
+
+impl Files {
+    /// An fsync or a flush of `file` completed. Checks that a power failure cannot remove what it covered.
+    pub(super) fn check_durable(&self, file: File) -> Fallible {
+        let medium = self.medium.lock();
+        let kept = |bytes: &[u8]| medium.has_durable(bytes);
+        medium.at_risk().try_for_each(|(left, now)| self.oracle.data.check_durable(file, &left, &now, &kept))
+    }
+}
 
 impl World {
     /// Handles a report of a job on host `i`.
@@ -49,6 +60,7 @@ impl World {
                 }
             }
             JobReport::Version(r) => return self.fs_version_report(i, who, member, r),
+            JobReport::Device(r) => return self.fs_device_report(i, r),
             other => return self.fs_data_report(who, member, other),
         }
         Ok(())
@@ -91,9 +103,7 @@ impl World {
             JobReport::Synced(session, id) => {
                 if let (Some(file), Some(start)) = (file(session), f.marks.remove(&id)) {
                     f.oracle.synced(who, file, start);
-                    let medium = f.medium.lock();
-                    let kept = |bytes: &[u8]| medium.has_durable(bytes);
-                    return medium.at_risk().try_for_each(|(left, now)| f.oracle.data.check_durable(file, &left, &now, &kept));
+                    return f.check_durable(file);
                 }
             }
             JobReport::SyncedAll(id, seq) => {

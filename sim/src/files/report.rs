@@ -43,6 +43,8 @@ pub(crate) enum JobReport {
     Found(HostId, u64),
     /// A guest makes a snapshot, a clone or a rollback, or finds a snapshot.
     Version(VersionReport),
+    /// Something has happened to an attached disk.
+    Device(DeviceReport),
     /// The metadata is frozen from now on.
     FreezeBegins,
     /// The metadata was frozen until now.
@@ -75,6 +77,7 @@ impl std::fmt::Debug for JobReport {
             Self::SyncedAll(id, seq) => write!(f, "sync {id} ends: batch {seq}"),
             Self::Found(who, last) => write!(f, "journal of {who:?} contains batches up to {last}"),
             Self::Version(r) => write!(f, "versions: {r:?}"),
+            Self::Device(r) => write!(f, "device: {r:?}"),
             Self::FreezeBegins => write!(f, "the metadata is frozen"),
             Self::FreezeEnds => write!(f, "the metadata was frozen until now"),
             Self::Input(_) => write!(f, "an input for the router"),
@@ -103,6 +106,27 @@ pub(crate) enum VersionReport {
     NotOpened(Ino),
     /// A file that was opened before it became a snapshot refused a change.
     NotChanged(u64),
+}
+
+/// Reports about attached disks.
+#[derive(Debug)]
+pub(crate) enum DeviceReport {
+    /// The change with the second number goes through the device of this session.
+    Sent(u64, u64),
+    /// A flush of the device completed. `is_map_durable`: the host has no change of the inode in its memory only.
+    Flushed { session: u64, id: u64, is_map_durable: bool },
+    /// The kernel has written to the LUN.
+    DirectWrite,
+    /// The kernel has flushed the LUN.
+    DirectFlush,
+    /// The kernel has read lent blocks from the LUN.
+    LentRead,
+    /// Regions of a switch go to its second device from now on.
+    Diverted,
+    /// A shortcut has replaced one that still led to the LUN.
+    Folded,
+    /// The shortcuts were wanted, and are taken back.
+    TakenBack,
 }
 
 /// How a command failed.

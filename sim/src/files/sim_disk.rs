@@ -21,6 +21,11 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+/// Maximum latency of a request of the kernel, in ms.
+const KERNEL_LATENCY: u64 = 600;
+/// Interval at which the kernel looks for a path to the LUN, in ms.
+const KERNEL_RETRY: u64 = 50;
+
 /// The connection of one process to the LUN.
 pub(crate) struct SimDisk {
     medium: Shared,
@@ -189,6 +194,58 @@ impl SimDisk {
         } else {
             Ok(())
         }
+    }
+}
+
+/// Requests that the kernel sends for an attached disk. They need no lease, go on after a withdrawal, and may take very long.
+impl SimDisk {
+    /// Like [`Self::request`], but it always takes time.
+    fn kernel_request(&self, write: Option<Durability>, sent: &mut dyn FnMut(&mut Medium) -> Option<u64>) -> Result<()> {
+        loop {
+            while self.unreachable_until.load(Ordering::Relaxed) > self.clock.load(Ordering::Relaxed) {
+                pause(Pause::Sleep(KERNEL_RETRY));
+            }
+            let (flight, disconnects) = (sent(&mut self.medium.lock()), self.disconnects.load(Ordering::Relaxed));
+            if self.is_last(write) {
+                pause(Pause::Crash);
+                return Err(Self::rejected());
+            }
+            let longest = match self.rng.lock().u8(0..100) {
+                0 => KERNEL_LATENCY,
+                1..8 if write.is_some() => KERNEL_LATENCY,
+                1..12 => 60,
+                _ => 2,
+            };
+            let ms = self.rng.lock().u64(0..longest);
+            pause(Pause::Lun(ms, flight));
+            if self.disconnects.load(Ordering::Relaxed) == disconnects {
+                return if self.medium.lock().rejects(*self.who.lock()) { Err(Self::rejected()) } else { Ok(()) };
+            }
+        }
+    }
+
+    pub(crate) fn kernel_read(&self, offset: u64, len: usize) -> Result<Vec<u8>> {
+        let (is_early, mut early) = (self.rng.lock().bool(), None);
+        self.kernel_request(None, &mut |m| {
+            early = is_early.then(|| m.read_sectors(offset, len));
+            None
+        })?;
+        Ok(early.unwrap_or_else(|| self.medium.lock().read_sectors(offset, len)))
+    }
+
+    pub(crate) fn kernel_write(&self, offset: u64, bytes: &[u8]) -> Result<()> {
+        let who = *self.who.lock();
+        self.kernel_request(Some(Durability::Plain), &mut |m| {
+            Some(m.submit(who, self.from, offset, Payload::Sectors(bytes.to_vec()), false))
+        })
+    }
+
+    pub(crate) fn kernel_flush(&self) -> Result<()> {
+        let sent = self.medium.lock().written;
+        self.kernel_request(None, &mut |_| None)?;
+        self.check_cache()?;
+        self.medium.lock().flush(sent);
+        Ok(())
     }
 }
 

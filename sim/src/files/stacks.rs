@@ -37,6 +37,8 @@ impl World {
         // Most processes will crash in the middle of a request.
         if self.faults_enabled && lucky < 80 {
             let many = [20, 150, 1000][self.rng.usize(0..3)];
+            // a disk needs many requests until it has data, a snapshot and a shortcut
+            let many = if self.setup.attach { 10 * many } else { many };
             disk.die_in.store(self.rng.u64(0..many), Ordering::Relaxed);
             if disk.overlaps() {
                 *disk.die_at.lock() = [None, Some(Durability::Plain), Some(Durability::Forced)][self.rng.usize(0..3)];
@@ -59,6 +61,7 @@ impl World {
             poked: false,
             rounds: Arc::default(),
             known: BTreeSet::from([f.sb.root_ino]),
+            attached: Arc::default(),
             guests: BTreeSet::new(),
         })
     }

@@ -85,6 +85,18 @@ pub struct Stats {
     pub maps: u64,
     /// See `maps`.
     pub copies: u64,
+    /// Attached disks: writes that the kernel sent to the LUN.
+    pub direct_writes: u64,
+    /// Attached disks: flushes that the kernel sent to the LUN.
+    pub direct_flushes: u64,
+    /// Attached disks: reads of lent blocks that the kernel sent to the LUN.
+    pub lent_reads: u64,
+    /// Attached disks: changes of a switch, because lent blocks moved.
+    pub diversions: u64,
+    /// Attached disks: shortcuts that replaced one that still led to the LUN.
+    pub folds: u64,
+    /// Attached disks: how often shortcuts were taken back because they were wanted.
+    pub take_backs: u64,
 }
 
 /// A new volume. It is created once and then copied.

@@ -39,7 +39,9 @@ impl World {
             return Some((late, if broken == Some(Broken::TakesARefusalForInability) { Ok(FenceMethod::Lease) } else { refused }));
         }
         let method = if f.exact && at_target { FenceMethod::Target } else { FenceMethod::Lease };
-        if method == FenceMethod::Target && broken != Some(Broken::FenceDoesNothing) {
+        // attached disks need a reservation, which stops a host whatever its heartbeat says
+        let has_reservation = f.exact && self.setup.attach;
+        if (method == FenceMethod::Target || has_reservation) && broken != Some(Broken::FenceDoesNothing) {
             f.medium.lock().fence((slot, incarnation), &mut self.rng);
         }
         let method = if broken == Some(Broken::DoesNotWaitForTheLease) { FenceMethod::Target } else { method };

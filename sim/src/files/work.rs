@@ -32,6 +32,8 @@ pub(crate) enum Work {
     Version(Make, Ino, Ino, String),
     /// Freezes the metadata for this many ms.
     Freeze(u64),
+    /// Attaches the file with this name in a directory. The number is the seed of all that happens to its device.
+    Disk(Ino, String, u64),
 }
 
 fn cells(rng: &mut Rng) -> (usize, usize) {
@@ -110,6 +112,25 @@ pub(crate) fn beside(rng: &mut Rng, file: Ino) -> Work {
     Work::Session(file, libc::O_RDWR, lines.flat_map(|n| [Call::Write(n, n + 1), Call::Fsync]).collect())
 }
 
+/// The calls of a program that uses an attached disk. `is_gentle`: only whole blocks, and no holes. The other calls often end a shortcut.
+pub(super) fn device_calls(rng: &mut Rng, is_gentle: bool) -> Vec<Call> {
+    let mut calls = Vec::new();
+    for _ in 0..rng.usize(10..40) {
+        let (from, to) = cells(rng);
+        let (from, to) = if is_gentle { (from / 8 * 8, to.next_multiple_of(8)) } else { (from, to) };
+        match rng.u8(0..24) {
+            0 | 1 => calls.push(Call::Write(from, to)),
+            2..5 => calls.extend([Call::Write(from, to), Call::Read(from, to)]),
+            5..8 => calls.extend([Call::Write(from, to), Call::Fsync]),
+            8..15 => calls.push(Call::Read(from, to)),
+            15 if !is_gentle => calls.push(Call::Punch(from, to)),
+            16 => calls.push(Call::Fsync),
+            _ => calls.push(Call::Pause(rng.u64(1..40))),
+        }
+    }
+    calls
+}
+
 /// Draws a piece of work for a host that knows these directories and files.
 pub(crate) fn choose(rng: &mut Rng, root: Ino, dirs: &[Ino], files: &[Ino]) -> Work {
     let dir = |rng: &mut Rng| if rng.u8(0..3) == 0 { root } else { dirs[rng.usize(0..dirs.len())] };
@@ -137,7 +158,7 @@ pub(crate) fn choose(rng: &mut Rng, root: Ino, dirs: &[Ino], files: &[Ino]) -> W
     Work::Name(op)
 }
 
-fn version_name(rng: &mut Rng) -> String {
+pub(super) fn version_name(rng: &mut Rng) -> String {
     ["s", "t", "u"][rng.usize(0..3)].to_owned()
 }
 

@@ -86,6 +86,8 @@ impl World {
         let plain = ClusterLayout { volume: [3; 16], slots, beat_start: 8, px_start: 8 + s, log_start: 8 + 2 * s, log_blocks: 64 };
         let (fs, layout) = if setup.files {
             let (exact, full) = (rng.u8(0..3) > 0, rng.u8(0..4) == 0);
+            // without an exact fence, attached disks get no shortcuts
+            let exact = exact || setup.attach && !setup.seed.is_multiple_of(4);
             let journal = if setup.at_once > 1 { [None, Some(24), Some(40)][rng.usize(0..3)] } else { None };
             // a full volume with a quota is one whose quota is used up
             let quota = (setup.versions && setup.seed % 4 > 1).then_some(if full { 2 } else { 0 });

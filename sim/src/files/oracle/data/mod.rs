@@ -124,11 +124,24 @@ impl Data {
     }
 
     /// An fsync of one file, or a sync, by `who` completed; it had started at `start`. An fsync covers the changes by its own host, and
-    /// those of other hosts that its host had seen. A sync covers the changes by its own host.
+    /// those of other hosts that its host had seen. A sync covers the changes by its own host, but not those through a device.
     pub(crate) fn synced(&mut self, who: HostId, file: Option<File>, start: u64) {
         let seen = file.and_then(|f| self.seen.get(&(who, f))).copied().unwrap_or(0);
-        let mine = |d: &Operation| file.is_none_or(|f| f == d.file) && (d.who == who || d.end < seen);
+        let mine = |d: &Operation| file.map_or(d.device.is_none(), |f| f == d.file) && (d.who == who || d.end < seen);
         let covered = |d: &&mut Operation| d.state == State::Done && d.end < start && mine(d);
+        self.operations.values_mut().filter(covered).for_each(|d| d.stable = true);
+    }
+
+    /// A change goes through the device of an attached disk, which has this session.
+    pub(crate) fn note_device(&mut self, id: u64, session: u64) {
+        if let Some(d) = self.operations.get_mut(&id) {
+            d.device = Some(session);
+        }
+    }
+
+    /// A flush of a device completed; it had started at `start`. It covers only the changes through this device.
+    pub(crate) fn flushed(&mut self, session: u64, start: u64) {
+        let covered = |d: &&mut Operation| d.state == State::Done && d.end < start && d.device == Some(session);
         self.operations.values_mut().filter(covered).for_each(|d| d.stable = true);
     }
 

@@ -46,11 +46,13 @@ pub(super) struct Operation {
     pub(super) state: State,
     pub(super) stable: bool,
     pub(super) copy: Option<Copied>,
+    /// The session of the attached disk through whose device it went.
+    pub(super) device: Option<u64>,
 }
 
 impl Operation {
     pub(super) fn new(who: HostId, file: File, start: u64) -> Self {
-        Self { who, file, start, end: u64::MAX, seq: 0, state: State::Pending, stable: false, copy: None }
+        Self { who, file, start, end: u64::MAX, seq: 0, state: State::Pending, stable: false, copy: None, device: None }
     }
 }
 
