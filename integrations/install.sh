@@ -20,6 +20,9 @@ for unit in $(cd integrations/systemd && find . -type f); do
     sed "s|@SBIN@|$prefix/sbin|" "integrations/systemd/$unit" >"$lib/systemd/system/$unit"
 done
 
+# libvirt looks for hooks only here, whatever the prefix
+install -D integrations/libvirt/hook "$root/etc/libvirt/hooks/qemu.d/luna"
+
 install -d "$share/man/man8"
 "$binary" man "$share/man/man8"
 

@@ -7,6 +7,8 @@ package PVE::Storage::Custom::LunaPlugin;
 #
 # The volume is mounted by the system, not by this plugin. If it is not mounted, the storage is offline: a write would fill the
 # root file system of the host, and the disk would be missing on the other hosts.
+#
+# QEMU gets a raw disk as a block device (luna attach) where that is safe, and otherwise as a file. All other programs get the file.
 
 use strict;
 use warnings;
@@ -14,6 +16,7 @@ use warnings;
 use File::Basename qw(basename dirname);
 use File::Path qw(make_path);
 use File::stat ();
+use Time::HiRes ();
 
 use PVE::ProcFSTools;
 use PVE::Storage::DirPlugin;
@@ -30,6 +33,10 @@ our $RUN_DIR = '/run/luna';
 
 # Where the program may be installed. Tests replace the list.
 our @PROGRAMS = qw(/usr/sbin/luna /usr/local/sbin/luna);
+
+# The program that prints the settings of LVM, and the directory with the configurations of all nodes. Tests replace them.
+our $LVMCONFIG = '/sbin/lvmconfig';
+our $NODES_DIR = '/etc/pve/nodes';
 
 # All hosts see the same volume, so the administrator need not set 'shared'.
 push @PVE::Storage::Plugin::SHARED_STORAGE, 'luna' if !grep { $_ eq 'luna' } @PVE::Storage::Plugin::SHARED_STORAGE;
@@ -59,7 +66,13 @@ sub plugindata {
 
 # Only new properties may be listed here. A property that two plugins define stops the whole storage layer.
 sub properties {
-    return {};
+    return {
+        'luna-direct' => {
+            description => 'Give raw disks to virtual machines as block devices, which are faster than files, where that is safe.',
+            type => 'boolean',
+            default => 1,
+        },
+    };
 }
 
 # The options of 'dir' in this version of Proxmox VE. An option that it does not know would stop the whole storage layer, too.
@@ -69,7 +82,7 @@ sub options {
     my %options = $class->SUPER::options()->%*;
     # the volume is always shared, and always a mount; its snapshots are no chains of files
     delete @options{qw(shared is_mountpoint snapshot-as-volume-chain)};
-    return \%options;
+    return { %options, 'luna-direct' => { optional => 1 } };
 }
 
 # The mount
@@ -171,11 +184,194 @@ sub move_disk {
 
     my $snapshots = snapshots($from);
     die "disk image '$to' already exists\n" if -e $to;
+    detach($from);
     rename($from, $to) or die "rename '$from' to '$to' failed - $!\n";
     for my $name (sort keys %$snapshots) {
         rename($snapshots->{$name}, "$to\@$name") or warn "rename '$snapshots->{$name}' to '$to\@$name' failed - $!\n";
     }
     return;
+}
+
+# Disks as block devices
+
+# Runs 'luna attach' with these arguments, and returns the device that it prints, if any.
+sub attach {
+    my (@args) = @_;
+
+    my $device;
+    # the match also untaints the name
+    luna(['attach', @args], outfunc => sub { $device = $1 if $_[0] =~ m!^(/dev/mapper/luna-[\w-]+)$! }, timeout => 30);
+    return $device;
+}
+
+# Whether the file is attached on this node. A version of luna without --show has no --direct either, so it has attached nothing.
+sub is_attached {
+    my ($path) = @_;
+
+    return !!eval { attach('--show', $path) };
+}
+
+sub is_device {
+    my ($path) = @_;
+
+    return -b $path;
+}
+
+# Removes the device of a file on this node, if it has one. Dies if a program keeps the device open.
+sub detach {
+    my ($path) = @_;
+
+    my $error;
+    # the kernel may close the device a moment after QEMU has ended
+    for (1 .. 5) {
+        return if !is_attached($path) || eval { luna(['detach', $path], timeout => 30); 1 };
+        $error = $@;
+        Time::HiRes::sleep(0.2);
+    }
+    die $error;
+}
+
+# The drives of a virtual machine's configuration that have this volume, with pending changes and without snapshots: each a hash of its
+# options, with its 'key' (scsi0) and the 'lock' of the virtual machine.
+sub drives_in {
+    my ($config, $volid) = @_;
+
+    my ($is_current, $lock, @drives) = (1, '');
+    for my $line (split(/\n/, $config)) {
+        $is_current = lc($1) eq 'pending' if $line =~ m/^\[(.*)\]\s*$/;
+        my ($key, $value) = $line =~ m/^([a-z]\w*):\s*(.*?)\s*$/;
+        next if !$is_current || !defined($key);
+        $lock = $value if $key eq 'lock';
+        next if $key !~ m/^(?:ide|sata|scsi|virtio|efidisk|tpmstate)\d+$/;
+        my %options = map { m/^([^=]+)=(.*)$/ ? ($1 => $2) : (file => $_) } split(/,/, $value);
+        push @drives, { %options, key => $key } if ($options{file} // $options{volume} // '') eq $volid;
+    }
+    return map { +{ %$_, lock => $lock } } @drives;
+}
+
+# Proxmox VE does not tell a plugin for which drive it asks. So this reads all virtual machines: a disk may be in one that does not own
+# it, and the configuration of a migrating one is still on the other node.
+sub drives_with {
+    my ($volid) = @_;
+
+    my @drives;
+    for my $path (glob("$NODES_DIR/*/qemu-server/*.conf")) {
+        open(my $file, '<', $path) or die "cannot read '$path' - $!\n";
+        my $config = do { local $/; <$file> } // die "cannot read '$path' - $!\n";
+        close($file);
+        push @drives, drives_in($config, $volid) if index($config, $volid) >= 0;
+    }
+    return @drives;
+}
+
+# Whether the volume is a hard disk of a virtual machine. Dies if it is one that must not be a device.
+#
+# The target of a mirror job and the fleecing image of a backup are in no drive, so their cache mode is unknown.
+sub is_hard_disk {
+    my ($volid) = @_;
+
+    my @drives = drives_with($volid);
+    return 0 if !@drives || $volid =~ m/-cloudinit\.raw$/;
+    for my $drive (@drives) {
+        return 0 if $drive->{key} =~ m/^(?:efidisk|tpmstate)/ || ($drive->{media} // '') eq 'cdrom';
+        # a live restore or import writes the whole disk, also its zeroes
+        return 0 if $drive->{lock} eq 'create';
+        # the page cache of a device does not notice what is written to the file, or on another node
+        die "$drive->{key} has cache=$drive->{cache}\n" if ($drive->{cache} // 'none') !~ m/^(?:none|directsync)$/;
+    }
+    return 1;
+}
+
+# Whether a filter of LVM rejects the device with these names. For each name the first pattern that matches counts, and one accepted
+# name is enough for LVM to use the device.
+sub filter_rejects {
+    my ($patterns, @names) = @_;
+
+    my %verdicts;
+    for my $name (@names) {
+        for my $pattern (@$patterns) {
+            my ($verdict, $regex) = $pattern =~ m/^([ar]).(.*).$/ or die "cannot understand '$pattern' in global_filter of LVM\n";
+            next if $name !~ m/(?:$regex)/;
+            $verdicts{$verdict} = 1;
+            last;
+        }
+    }
+    return $verdicts{r} && !$verdicts{a};
+}
+
+# Dies if LVM on this node would look into the devices of a disk. It would take the guest's volume groups for its own, and could
+# activate or change them.
+sub assert_hidden_from_lvm {
+    return if !-x $LVMCONFIG;
+    my $setting = '';
+    my $command = [$LVMCONFIG, '--typeconfig', 'full', 'devices/global_filter'];
+    run_command($command, outfunc => sub { $setting .= shift }, errfunc => sub { }, timeout => 10);
+    my @patterns = map { s/\\([\\"])/$1/gr } $setting =~ m/"((?:[^"\\]|\\.)*)"/g;
+    # two examples of each kind, so that a pattern for one certain device is not enough
+    for my $n (10, 287) {
+        my @mapper = ("/dev/mapper/luna-3f9a01c7-$n", "/dev/dm-$n", "/dev/block/252:$n", "/dev/disk/by-id/dm-name-luna-3f9a01c7-$n");
+        my @loop = ("/dev/loop$n", "/dev/block/7:$n", "/dev/disk/by-diskseq/$n", "/dev/disk/by-id/lvm-pv-uuid-$n");
+        next if filter_rejects(\@patterns, @mapper) && filter_rejects(\@patterns, @loop);
+        die "global_filter of LVM does not reject /dev/mapper/luna-* and /dev/loop*; see /usr/share/doc/luna-proxmox/proxmox.md\n";
+    }
+    return;
+}
+
+# The disk is attached here and not in activate_volume. Proxmox VE also activates disks for containers, for qemu-img and for machine
+# versions that open the file, and often does not deactivate them. An attached disk cannot be rolled back on any node.
+sub qemu_blockdev_options {
+    my ($class, $scfg, $storeid, $volname, $machine_version, $options) = @_;
+
+    my $file = $class->SUPER::qemu_blockdev_options($scfg, $storeid, $volname, $machine_version, $options);
+    return $file if !($scfg->{'luna-direct'} // 1) || defined($options->{'snapshot-name'});
+    my $is_base = ($class->parse_volname($volname))[5];
+    return $file if $is_base || !$class->is_raw($volname);
+
+    my $device;
+    my $is_done = eval {
+        if (is_hard_disk("$storeid:$volname")) {
+            assert_hidden_from_lvm();
+            $device = attach('--direct', scalar($class->filesystem_path($scfg, $volname)));
+            die "luna attach has made no device\n" if !$device || !is_device($device);
+        }
+        1;
+    };
+    if (!$is_done) {
+        my ($reason) = $@ =~ m/^(?:error: )?(.*)/i;
+        warn "$storeid:$volname is used as a file, which is slower than a block device: $reason\n";
+        return $file;
+    }
+    return $device ? { driver => 'host_device', filename => $device } : $file;
+}
+
+# Also without the option luna-direct: it may have been switched off while the virtual machine ran.
+sub deactivate_volume {
+    my ($class, $storeid, $scfg, $volname, $snapname, @rest) = @_;
+
+    if (!$snapname && $class->is_raw($volname)) {
+        # no error: another virtual machine may have the same disk
+        eval { detach(scalar($class->filesystem_path($scfg, $volname))); 1 } or warn $@;
+    }
+    return $class->SUPER::deactivate_volume($storeid, $scfg, $volname, $snapname, @rest);
+}
+
+# QEMU grows a file by itself, but not a device. That must have the new size when Proxmox VE tells QEMU, right after this method.
+sub volume_resize {
+    my ($class, $scfg, $storeid, $volname, $size, $running, $snapname, @rest) = @_;
+
+    if (!$snapname && $class->is_raw($volname)) {
+        my $path = $class->filesystem_path($scfg, $volname);
+        if (!$running) {
+            detach($path);
+        } elsif (is_attached($path)) {
+            my $stat = File::stat::stat($path) or die "stat '$path' failed - $!\n";
+            die "cannot shrink '$path' while it is in use\n" if $size < $stat->size;
+            truncate($path, $size) or die "resize of '$path' failed - $!\n";
+            # without --direct: QEMU has the device, also if it has become slow
+            eval { attach($path); 1 } or die "'$path' has grown, but the virtual machine sees that only after its next start: $@";
+        }
+    }
+    return $class->SUPER::volume_resize($scfg, $storeid, $volname, $size, $running, $snapname, @rest);
 }
 
 # Disks
@@ -193,8 +389,10 @@ sub free_image {
     my ($class, $storeid, $scfg, $volname, $is_base, $format) = @_;
 
     return $class->SUPER::free_image($storeid, $scfg, $volname, $is_base, $format) if !$class->is_raw($volname);
-    # snapshots first: without their disk nothing would ever delete them
     my $path = $class->filesystem_path($scfg, $volname);
+    # a device would keep the space of the deleted file
+    detach($path);
+    # snapshots first: without their disk nothing would ever delete them
     for my $snapshot (values snapshots($path)->%*) {
         unlink($snapshot) or die "unlink '$snapshot' failed - $!\n";
     }
@@ -267,6 +465,7 @@ sub volume_snapshot_rollback {
     my ($class, $scfg, $storeid, $volname, $snap) = @_;
 
     return $class->SUPER::volume_snapshot_rollback($scfg, $storeid, $volname, $snap) if !$class->is_raw($volname);
+    detach(scalar($class->filesystem_path($scfg, $volname)));
     luna(['rollback', map { scalar($class->filesystem_path($scfg, $volname, $_)) } undef, $snap]);
     return undef;
 }

@@ -38,8 +38,8 @@ subtest 'configuration' => sub {
     is($plugin->type(), 'luna', 'type');
     no warnings 'once';
     ok((grep { $_ eq 'luna' } @PVE::Storage::Plugin::SHARED_STORAGE), 'always shared');
-    is_deeply($plugin->properties(), {}, 'no property of another plugin is defined again');
-    is_deeply($plugin->options(), { path => { fixed => 1 }, nodes => { optional => 1 } }, 'options');
+    is_deeply([keys $plugin->properties()->%*], ['luna-direct'], 'no property of another plugin is defined again');
+    is_deeply($plugin->options(), { path => { fixed => 1 }, map { $_ => { optional => 1 } } qw(nodes luna-direct) }, 'options');
     is($plugin->plugindata()->{format}->[1], 'raw', 'disks are raw');
 };
 

@@ -90,6 +90,20 @@ sub volume_resize {
     return undef;
 }
 
+sub qemu_blockdev_options {
+    my ($class, $scfg, $storeid, $volname, $machine_version, $options) = @_;
+
+    return { driver => 'file', filename => scalar($class->path($scfg, $volname, $storeid, $options->{'snapshot-name'})) };
+}
+
+sub activate_volume {
+    return;
+}
+
+sub deactivate_volume {
+    return;
+}
+
 sub activate_storage {
     my ($class, $storeid, $scfg) = @_;
 
