@@ -73,10 +73,6 @@ pub fn mount(world: &mut World, binary: &Path, lun: &str, name: &str) -> anyhow:
     let path = world.dir.join(format!("{name}.log"));
     let mut command = Command::new(binary);
     command.args(["mount", lun]).arg(&dir).args(["--name", name, "--listen", "127.0.0.1:0", "--foreground"]);
-    if Path::new(lun).is_absolute() && !luna_lun::device::is_private(Path::new(lun)) {
-        // a device with a delay lies on a FUSE file, so it looks like one that other machines can reach
-        command.args(["-o", "fence=lease"]);
-    }
     let daemon = world.start(command.stdout(Stdio::null()).stderr(File::create(&path)?))?;
     world.mounted(&dir);
     let mounted = world.wait(daemon, "luna mount", || world::is_fuse(&dir) && std::fs::metadata(&dir).is_ok());
