@@ -422,6 +422,7 @@ impl Change<'_> {
         if let Err(error) = self.mover.write_labels(&moving) {
             tracing::warn!(error, "the labels of the LUNs could not be written; they are written again when the move is over");
         }
+        self.let_hosts_follow();
         status(self.mount)
     }
 
@@ -481,7 +482,13 @@ impl Change<'_> {
             return Err(error);
         }
         self.tell_leaving(from, None);
+        self.let_hosts_follow();
         status(self.mount).map(Removal::Begun)
+    }
+
+    /// Otherwise `luna volume status` on another host could say after the command that nothing moves.
+    fn let_hosts_follow(&self) {
+        let _ = self.mover.wait_for_hosts(Some(Duration::from_secs(5)));
     }
 
     /// The address of a LUN on this host.
