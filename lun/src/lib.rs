@@ -63,7 +63,7 @@ pub use fair::FairQueue;
 pub use gate::{LeaseGate, boottime_ms};
 pub use join::Join;
 pub use kernel::claim::{Claim, has_left_devices, san_disk_number, stop_left_devices};
-pub use kernel::{device, file, loop_device, mapper, nvme};
+pub use kernel::{device, file, inquiry, loop_device, mapper, nvme};
 pub use nbd::fence::client_fence;
 pub use nbd::queue::NbdQueue;
 pub use nbd::wire;

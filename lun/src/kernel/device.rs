@@ -95,7 +95,7 @@ pub fn sysfs_dirs(path: &Path) -> Result<(PathBuf, Vec<PathBuf>), String> {
 
 /// The paths to the LUN at `device` that complete a read now. Tests all paths in parallel, so that an
 /// unreachable one does not delay the others.
-pub(crate) fn reachable_paths(device: &Path) -> Vec<PathBuf> {
+pub fn reachable_paths(device: &Path) -> Vec<PathBuf> {
     let paths = paths(device).unwrap_or_default();
     let (sender, results) = channel();
     let until = Instant::now() + PROBE_TIME;
@@ -204,7 +204,7 @@ pub(crate) fn can_discard(number: u64) -> bool {
 }
 
 /// How many requests the kernel accepts for the block device at `path` before it makes the submitter wait. `None`: not known.
-pub(crate) fn queue_length(path: &Path) -> Option<usize> {
+pub fn queue_length(path: &Path) -> Option<usize> {
     let meta = path.metadata().ok().filter(|meta| meta.file_type().is_block_device())?;
     queue_length_of(&disk_dir(Path::new(SYSFS), meta.rdev())?)
 }

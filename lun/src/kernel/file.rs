@@ -64,6 +64,14 @@ thread_local! {
 impl FileDisk {
     /// Opens `path`, which must exist and have at least 4096 bytes.
     pub fn open(path: &Path, options: &OpenOptions) -> Result<Self> {
+        if !options.read_only {
+            super::device::check_not_single_path(path)?;
+        }
+        Self::open_any(path, options)
+    }
+
+    /// Like [`Self::open`], also for a single path of a multipath device. Only for a caller that tests this path, and has claimed the device.
+    pub fn open_any(path: &Path, options: &OpenOptions) -> Result<Self> {
         let (file, direct) = open_file(path, options)?;
         let failed = |source: io::Error| LunError::Refused(format!("{}: cannot be examined: {source}", path.display()));
         let meta = file.metadata().map_err(failed)?;
@@ -222,9 +230,6 @@ impl FileDisk {
 }
 
 fn open_file(path: &Path, options: &OpenOptions) -> Result<(File, bool)> {
-    if !options.read_only {
-        super::device::check_not_single_path(path)?;
-    }
     // O_EXCL without O_CREAT is defined only for block devices
     let claim = if options.exclusive && path.metadata().is_ok_and(|m| m.file_type().is_block_device()) { libc::O_EXCL } else { 0 };
     let attempt =

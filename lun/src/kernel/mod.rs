@@ -5,6 +5,7 @@
 //! | `file`, `san` | the [`Disk`]: system calls on the calling thread; `san` repeats them while a SAN disk is away |
 //! | `path`, `async_device`, `aio`, `threads` | the data queue: in the submitting thread, by Linux AIO, or in worker threads |
 //! | `device`, `claim` | block devices of this machine: their properties, and which process uses one |
+//! | `passthrough`, `inquiry` | SCSI and NVMe commands that the kernel has no call for |
 //! | `mapper`, `loop_device` | devices over parts of other ones, and over a file |
 
 mod aio;
@@ -12,9 +13,11 @@ pub(crate) mod async_device;
 pub(crate) mod claim;
 pub mod device;
 pub mod file;
+pub mod inquiry;
 pub mod loop_device;
 pub mod mapper;
 pub mod nvme;
+pub(crate) mod passthrough;
 pub(crate) mod path;
 mod san;
 mod threads;

@@ -20,6 +20,7 @@
 mod fence;
 mod order;
 mod paths;
+mod probe;
 mod writes;
 
 use crate::{Claim, FenceOutcome, LunError, Result};
@@ -484,7 +485,7 @@ pub(crate) fn reserved_by_others(lun: &dyn std::fmt::Display) -> String {
 
 /// The reason for another fencing method if the LUN can be reserved, but could fence no host.
 fn cannot_remove(lun: &dyn std::fmt::Display, error: &str) -> String {
-    format!("{lun} supports reservations, but cannot remove a key: {error}")
+    format!("{lun} supports reservations, but cannot remove a key (PREEMPT): {error}")
 }
 
 /// The message for a LUN that `hosts` use without a reservation.

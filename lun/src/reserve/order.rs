@@ -12,6 +12,7 @@
 //! Invariant: [`PrOutcome::Done`] means that the device has executed the command. The kernel itself requests that registrations survive a
 //! power failure of the array (APTPL).
 
+use crate::kernel::passthrough::{NvmeCommand, nvme_namespace};
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
@@ -168,9 +169,9 @@ impl Device for File {
                 ioctl(self, if aborts { 0xcc } else { 0xcb }, &Preemption { old_key: mine, new_key: victim, kind, flags: 0 })
             }
             Call::NvmeUnregister(key) => {
-                let mut keys = [0; 64];
+                let mut keys = [0; 16];
                 keys[..8].copy_from_slice(&key.to_le_bytes());
-                nvme_command(self, RESERVATION_REGISTER, (&mut keys, 16), [UNREGISTER, 0])
+                NvmeCommand::new(RESERVATION_REGISTER, [UNREGISTER, 0]).send(self, &mut keys)
             }
         }
     }
@@ -180,7 +181,8 @@ impl Device for File {
         let mut report = [0; 64];
         // The first word is the size in words, minus one. The second one chooses the form of the report: with long host identifiers, or short
         // ones. A controller accepts only one of them.
-        let is_read = [1, 0].into_iter().any(|form| matches!(nvme_command(self, RESERVATION_REPORT, (&mut report, 64), [15, form]), Ok(0)));
+        let is_read =
+            [1, 0].into_iter().any(|form| matches!(NvmeCommand::new(RESERVATION_REPORT, [15, form]).send(self, &mut report), Ok(0)));
         Some(if is_read { report[4] } else { 0 })
     }
 }
@@ -194,50 +196,10 @@ fn ioctl<T>(disk: &File, number: u32, argument: &T) -> io::Result<u32> {
     if answer < 0 { Err(io::Error::last_os_error()) } else { Ok(answer as u32) }
 }
 
-/// The number of an NVMe namespace; `None` for other disks.
-fn nvme_namespace(disk: &File) -> Option<u32> {
-    // SAFETY: the descriptor is open for the whole call, and this request has no argument.
-    let answer = unsafe { libc::ioctl(disk.as_raw_fd(), NVME_ID) };
-    u32::try_from(answer).ok().filter(|number| *number > 0)
-}
-
-/// `NVME_IOCTL_ID`, `_IO('N', 0x40)`.
-const NVME_ID: libc::Ioctl = 0x4e40;
-/// `NVME_IOCTL_IO_CMD`, `_IOWR('N', 0x43, struct nvme_passthru_cmd)`.
-const NVME_IO_COMMAND: u32 = 3 << 30 | (size_of::<NvmeCommand>() as u32) << 16 | 0x4e43;
 const RESERVATION_REGISTER: u32 = 0x0d;
 const RESERVATION_REPORT: u32 = 0x0e;
 /// Action of [`RESERVATION_REGISTER`].
 const UNREGISTER: u32 = 1;
-
-/// `struct nvme_passthru_cmd` of `linux/nvme_ioctl.h`.
-#[repr(C)]
-#[derive(Default)]
-struct NvmeCommand {
-    /// The lowest byte is the opcode.
-    opcode: u32,
-    namespace: u32,
-    words_2_3: [u32; 2],
-    metadata: u64,
-    data: u64,
-    metadata_bytes: u32,
-    data_bytes: u32,
-    words_10_11: [u32; 2],
-    words_12_15: [u32; 4],
-    timeout_ms: u32,
-    result: u32,
-}
-
-/// Sends a command to an NVMe namespace, with a part of `data` or for it. Returns its status.
-fn nvme_command(disk: &File, opcode: u32, (data, used): (&mut [u8; 64], u8), words_10_11: [u32; 2]) -> io::Result<u32> {
-    let namespace = nvme_namespace(disk).ok_or(io::ErrorKind::Unsupported)?;
-    let (data, data_bytes) = (data.as_mut_ptr() as u64, u32::from(used.min(64)));
-    let mut command = NvmeCommand { opcode, namespace, data, data_bytes, words_10_11, ..NvmeCommand::default() };
-    // SAFETY: the descriptor is open for the whole call. The kernel reads and writes the live command, whose size is in the request number. It
-    // reads or writes at most 64 bytes at the address in it, which the caller has lent for the call. It keeps no reference to them.
-    let answer = unsafe { libc::ioctl(disk.as_raw_fd(), NVME_IO_COMMAND as libc::Ioctl, std::ptr::from_mut(&mut command)) };
-    if answer < 0 { Err(io::Error::last_os_error()) } else { Ok(answer as u32) }
-}
 
 #[cfg(test)]
 mod tests {
@@ -258,6 +220,5 @@ mod tests {
         for command in [PrCommand::Register(1), PrCommand::Unregister(1), PrCommand::Reserve(1), PrCommand::Preempt(1, 2), abort] {
             assert!(matches!(command.run(&file), PrOutcome::Unsupported(_)), "{command:?}");
         }
-        assert_eq!(size_of::<NvmeCommand>(), 72, "as in linux/nvme_ioctl.h");
     }
 }
