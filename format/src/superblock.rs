@@ -13,6 +13,8 @@ use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
 pub const FORMAT_VERSION: u32 = 1;
 /// Compatible feature: the first host that mounts the volume raises its feature level to the newest that this host supports.
 pub const COMPAT_NEWEST_LEVEL: u64 = 1;
+/// Compatible feature: hosts discard freed blocks, unless they mount with `nodiscard`.
+pub const COMPAT_DISCARD: u64 = 1 << 1;
 /// Incompatible feature: the volume has a map (`map::Map`), because it is or was on several LUNs.
 pub const INCOMPAT_MAP: u64 = 1 << 1;
 /// Incompatible feature: a repair is running or was interrupted. No host may mount the volume; `luna fsck -y` completes the repair.

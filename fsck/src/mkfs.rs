@@ -87,6 +87,16 @@ pub fn run(disk: &dyn Disk, o: &MkfsOptions, progress: &mut dyn FnMut(u64, u64))
 
 /// Creates the volume that `sb` describes (see [`plan`]).
 pub fn make(disk: &dyn Disk, o: &MkfsOptions, sb: Superblock, progress: &mut dyn FnMut(u64, u64)) -> Result<MkfsSummary, MkfsError> {
+    make_with(disk, o, (sb, Settings::default()), progress)
+}
+
+/// Like [`make`], for a volume that starts with these settings.
+pub fn make_with(
+    disk: &dyn Disk,
+    o: &MkfsOptions,
+    (sb, settings): (Superblock, Settings),
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<MkfsSummary, MkfsError> {
     let steps = sb.ag_count + u64::from(sb.slots) + 2;
     erase_old_superblocks(disk, &sb.copies())?;
     disk.write_zeroes(BLOCK_U64, sb.copy_block * BLOCK_U64)?;
@@ -112,6 +122,9 @@ pub fn make(disk: &dyn Disk, o: &MkfsOptions, sb: Superblock, progress: &mut dyn
     let first = first_group_blocks(o, &sb);
     let bufs: Vec<&[u8]> = first.iter().map(|b| &b.0[..]).collect();
     disk.write_vectored_at(&bufs, sb.ag_start * BLOCK_U64, Durability::Plain)?;
+    if settings != Settings::default() {
+        write_first_record(disk, o, &sb, settings, MapState::default())?;
+    }
     disk.flush()?;
     for block in sb.copies().into_iter().rev() {
         disk.write_at(&sb.seal(o.volume, block, 1).0, block * BLOCK_U64, Durability::Plain)?;
@@ -126,7 +139,7 @@ pub fn make(disk: &dyn Disk, o: &MkfsOptions, sb: Superblock, progress: &mut dyn
 pub fn run_over(
     luns: &[(Lun, String)],
     o: &MkfsOptions,
-    (stripe, compat): (bool, u64),
+    (stripe, compat, settings): (bool, u64, Settings),
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<MkfsSummary, MkfsError> {
     let sizes: Vec<u64> = luns.iter().map(|(lun, _)| lun.disk.geometry().size_bytes).collect();
@@ -152,17 +165,21 @@ pub fn run_over(
     let summary = make(&*span, o, sb, progress)?;
     let digest = luns::write_map(&*span, o.volume, &sb, &map)?;
     // the first record says that the map is valid
-    let settings = Settings { level: MAP_LEVEL, ..Settings::default() };
-    let decision = Decision { text: cluster::text("mkfs"), ..Decision::new(DECIDE_NOTHING, 0, 0, 0) };
+    let settings = Settings { level: MAP_LEVEL.max(settings.level), ..settings };
     let state = MapState { version: map.version, digest, ..MapState::default() };
-    let record = Record { index: 1, decision, settings, map: state, ..Record::genesis() };
-    let at = sb.log_start + 1;
-    span.write_at(&cluster::seal_record(&record, o.volume, at).0, at * BLOCK_U64, Durability::Plain)?;
+    write_first_record(&*span, o, &sb, settings, state)?;
     span.flush()?;
     for (n, (lun, _)) in luns.iter().enumerate() {
         luns::write_label(&*lun.disk, o.volume, &map, Some(n))?;
     }
     Ok(summary)
+}
+
+fn write_first_record(disk: &dyn Disk, o: &MkfsOptions, sb: &Superblock, settings: Settings, map: MapState) -> Result<(), LunError> {
+    let decision = Decision { text: cluster::text("mkfs"), ..Decision::new(DECIDE_NOTHING, 0, 0, 0) };
+    let record = Record { index: 1, decision, settings, map, ..Record::genesis() };
+    let at = sb.log_start + 1;
+    disk.write_at(&cluster::seal_record(&record, o.volume, at).0, at * BLOCK_U64, Durability::Plain)
 }
 
 /// Computes the layout of a new volume. Writes nothing.

@@ -2,6 +2,7 @@
 //!
 //! There is no configuration file: the other hosts read this host's addresses in its heartbeat on the LUN.
 
+use luna_format::superblock::{COMPAT_DISCARD, Superblock};
 use luna_lun::LunSpec;
 use nix::net::if_::InterfaceFlags;
 use rustix::net::sockopt::ipv6_v6only;
@@ -24,8 +25,8 @@ pub struct MountOptions {
     /// Address for connections from other hosts. With `0.0.0.0`, all IPv4 addresses of this host are announced, with `[::]` all. `None`: all
     /// addresses, and a free port.
     pub listen: Option<SocketAddr>,
-    /// Discard freed blocks on the LUN.
-    pub discard: bool,
+    /// Discard freed blocks on the LUN. `None`: as the volume says.
+    pub discard: Option<bool>,
     /// Every write has reached the LUN when it returns. Otherwise data that extends a file is buffered for up to a second.
     pub write_through: bool,
     /// A changed directory is durable when the call returns.
@@ -58,6 +59,11 @@ pub struct MountOptions {
 }
 
 impl MountOptions {
+    /// Whether this mount of the volume discards freed blocks.
+    pub(crate) fn discards(&self, sb: &Superblock) -> bool {
+        self.discard.unwrap_or(sb.compat & COMPAT_DISCARD != 0)
+    }
+
     /// Defaults for `lun` at `dir`.
     pub fn new(lun: LunSpec, dir: PathBuf) -> Self {
         Self {
@@ -67,7 +73,7 @@ impl MountOptions {
             dir,
             name: host_name(),
             listen: None,
-            discard: false,
+            discard: None,
             write_through: false,
             dirsync: false,
             nosuid: true,

@@ -18,6 +18,7 @@ pub mod creds;
 pub mod deviations;
 pub mod exerciser;
 pub mod io;
+pub mod liar;
 pub mod lin;
 pub mod load;
 pub mod machine;

@@ -16,7 +16,8 @@ or nbd+unix:///EXPORT?socket=PATH; or the mount point of the volume on this host
 
 const MOUNT_HELP: &str = "Mount options:
   ro                 mount read-only
-  discard            discard freed blocks on the LUN
+  discard, nodiscard discard freed blocks on the LUN, or not (default: only if 'luna certify' has
+                     advised it before 'luna mkfs')
   sync               appended data is not buffered
                      (default: data appended to a file may stay in memory for
                      a second, unless the program syncs or closes the file)
@@ -68,6 +69,8 @@ pub struct Cli {
 /// The subcommands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
+    /// Test an empty LUN from several hosts: whether the array keeps what Luna relies on
+    Certify(crate::cmd::certify::CertifyArgs),
     /// Create a file system on a LUN
     Mkfs(MkfsArgs),
     /// Mount the file system of a LUN on this host

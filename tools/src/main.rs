@@ -5,7 +5,7 @@
 //! `umount` work ([`helper`] translates their options).
 //!
 //! Invariant: the exit status is 0 on success, 1 if the operation failed, 2 on wrong usage (fsck and the mount helper use the
-//! codes of fsck(8) and mount(8); umount also has 3). An error is one line on stderr: what failed, on what, and what to do.
+//! codes of fsck(8) and mount(8); umount and certify also have 3). An error is one line on stderr: what failed, on what, and what to do.
 
 #![allow(unreachable_pub, reason = "a binary exports nothing: pub is for its other modules")]
 
@@ -13,6 +13,7 @@ mod abort;
 mod away;
 mod cli;
 mod cmd;
+mod content;
 mod control;
 mod demo;
 mod duration;
@@ -70,18 +71,21 @@ fn luna(args: &[OsString]) -> u8 {
     };
     match cli.command {
         Command::Fsck(a) => cmd::fsck::run(&a),
+        Command::Certify(a) => cmd::certify::run(&a).unwrap_or_else(|e| finish(Err(e))),
         Command::Umount(a) => cmd::umount::run(&a).unwrap_or_else(|e| finish(Err(e))),
         other => finish(run(other)),
     }
 }
 
-/// Runs the commands with exit codes 0, 1 and 2: all but fsck and umount.
+/// Runs the commands with exit codes 0, 1 and 2: all but fsck, umount and certify.
 fn run(command: Command) -> anyhow::Result<()> {
     match command {
         Command::Mkfs(a) => cmd::mkfs::run(&a),
         Command::Mount(a) => cmd::mount::run(a),
         Command::ConfirmDead(a) => cmd::confirm_dead::run(&a),
-        Command::Fsck(_) | Command::Umount(_) => unreachable!("the caller runs these, which have their own exit codes"),
+        Command::Fsck(_) | Command::Umount(_) | Command::Certify(_) => {
+            unreachable!("the caller runs these, which have their own exit codes")
+        }
         Command::Status(a) => cmd::status::run(&a),
         Command::Disks(a) => cmd::disks::run(&a),
         Command::Top(a) => cmd::top::run(&a),
@@ -178,6 +182,7 @@ mod tests {
         for line in [
             "luna mkfs /dev/x --label vms --slots 4 --force --yes",
             "luna mount nbd://h:1/e /mnt --name a --listen 127.0.0.1:0 -o ro,discard --foreground --log /x",
+            "luna certify /dev/x --hosts 3 --time 2m --report r.json --json --force --yes --step-cmd /bin/x",
             "luna umount /mnt",
             "luna unmount /mnt",
             "luna fsck /dev/x -n --json",
@@ -230,6 +235,8 @@ mod tests {
         for line in [
             "luna",
             "luna mkfs",
+            "luna certify /x --hosts 0",
+            "luna certify /x --time 0",
             "luna mkfs /x --slots 65",
             "luna mount /x",
             "luna fsck /x -n -y",

@@ -184,7 +184,7 @@ fn damaged_maps_and_luns_that_were_left_are_recognized() {
         (luna_lun::open(&spec, &OpenOptions::default()).expect("a LUN"), spec.to_string())
     });
     let options = MkfsOptions { label: String::new(), slots: 2, volume: [9; 16], hash_key: [1; 16], link_secret: [2; 32], now_ns: 5 };
-    let made = run_over(&luns, &options, (false, 0), &mut |_, _| {}).expect("a volume");
+    let made = run_over(&luns, &options, (false, 0, Default::default()), &mut |_, _| {}).expect("a volume");
     for spec in &specs {
         assert_eq!(find(spec, &specs).expect("a volume").specs.iter().flatten().count(), 2);
     }

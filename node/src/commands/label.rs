@@ -99,7 +99,7 @@ mod tests {
             (luna_lun::open(&path.parse().expect("an address"), &OpenOptions::default()).expect("a LUN"), path)
         });
         let options = MkfsOptions { label: "old".into(), slots: 2, volume: [9; 16], hash_key: [1; 16], link_secret: [2; 32], now_ns: 5 };
-        run_over(&luns, &options, (false, 0), &mut |_, _| {}).expect("a volume");
+        run_over(&luns, &options, (false, 0, Default::default()), &mut |_, _| {}).expect("a volume");
         let label = |n: usize| match identify(&*luns[n].0.disk) {
             Ok(Found::Luna(Some((_, label)))) => label,
             other => panic!("{other:?}"),

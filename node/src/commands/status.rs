@@ -231,7 +231,7 @@ fn status(mount: &MountState) -> Status {
         silent_luns: silent_luns(mount),
         full_luns: all_full_luns(mount),
         unwritten_bytes: mount.fs().map_or(0, |fs| fs.unwritten_bytes()),
-        discard: Some(mount.options.discard),
+        discard: Some(mount.options.discards(sb)),
         storage_full: mount.host.inspect(|c, _, _| c.is_storage_full()),
         damaged_register: mount.host.inspect(|c, _, _| c.blocking_register(now_ms())),
         ..Status::default()

@@ -107,7 +107,7 @@ mod tests {
             (luna_lun::open(&path.parse().expect("an address"), &OpenOptions::default()).expect("a LUN"), path.clone())
         });
         let options = MkfsOptions { label: String::new(), slots: 2, volume: [9; 16], hash_key: [1; 16], link_secret: [2; 32], now_ns: 5 };
-        run_over(&luns, &options, (false, 0), &mut |_, _| {}).expect("a volume");
+        run_over(&luns, &options, (false, 0, Default::default()), &mut |_, _| {}).expect("a volume");
         let mut map = (*luna_label::luns::find(&a.parse().expect("an address"), &[]).expect("a volume").map.expect("a map")).clone();
         (map.luns[0].name, map.luns[1].name) = (name_field(&b), name_field(&a));
         let held = |n: usize| Some((LunSpec::Path([&a, &b].get(n)?.into()), map.luns[n].id));

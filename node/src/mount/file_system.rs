@@ -44,7 +44,7 @@ pub(super) fn start_fs(
     provide_space(mount, beats, (id, sb.journal_region(slot), slot));
     let journal = Journal::open(Arc::clone(&lun.disk), id, sb.journal_region(slot), slot, incarnation)?;
     let epoch = mount.host.inspect(|c, _, _| c.epoch());
-    let discard = mount.options.discard;
+    let discard = mount.options.discards(&sb);
     let volume =
         Volume::new(VolumeConfig { sb, id, slot, epoch, disk: lun.disk, queue: lun.queue, journal, locks: Arc::clone(&locks), discard });
     volume.provide_space();

@@ -3,6 +3,7 @@
 mod bad_input;
 mod beside;
 mod calls;
+mod certify;
 mod coherence;
 mod coherence_matrix;
 mod commands;

@@ -1,6 +1,6 @@
-//! A test with NVMe: the NVMe/TCP target of Linux with reservations, and hosts with native multipath, in one guest (`tests/nvme/README.md`).
+//! Tests with NVMe: the NVMe/TCP target of Linux with reservations, and hosts with native multipath, in one guest (`tests/nvme/README.md`).
 //!
-//! QEMU emulates the processor of this guest, so only one short case runs here. `make san` runs the others.
+//! QEMU emulates the processor of this guest, so only two short cases run here. `make san` runs the others.
 
 use super::san::{Guest, case_in};
 use luna_tests::Result;
@@ -8,4 +8,9 @@ use luna_tests::Result;
 #[test]
 fn hosts_share_a_namespace_and_a_killed_one_is_fenced() -> Result {
     case_in(&Guest { name: "nvme", made: "initrd" }, 2, "short", &[("SAN_size", "1G")])
+}
+
+#[test]
+fn the_target_of_linux_is_certified_and_forgets_its_keys() -> Result {
+    case_in(&Guest { name: "nvme", made: "initrd" }, 2, "../../san/cases/certify", &[("SAN_size", "128M")])
 }

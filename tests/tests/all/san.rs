@@ -129,6 +129,16 @@ fn a_disk_that_cannot_refuse_a_host_wants_a_watchdog() -> Result {
     case(2, "no-reservations", &[])
 }
 
+#[test]
+fn the_target_of_linux_is_certified() -> Result {
+    case(2, "certify", &[("SAN_size", "128M")])
+}
+
+#[test]
+fn certify_names_each_lie_about_reservations() -> Result {
+    case(2, "certify-lies", &[("SAN_size", "128M"), ("SAN_vendor", "ARRAY")])
+}
+
 /// Writes a sparse disk of 128 MiB. Each sector of these MiBs has its own number, so a misplaced or missing one is visible.
 fn numbered_disk(path: &Path, mibs: impl Iterator<Item = u64>) -> Result<File> {
     let file = File::create(path)?;

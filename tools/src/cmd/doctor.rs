@@ -4,7 +4,7 @@
 //! scene with a small copy of `/sys`, `/proc` and `/dev`.
 //!
 //! Invariants: each check is about something that has a cost, which its findings name. `luna mount` runs the checks of the group `Lun` on
-//! SAN disks. These read only sysfs, so they do not wait for a LUN that does not reply.
+//! SAN disks. There they read only sysfs, so they do not wait for a LUN that does not reply.
 
 mod cluster;
 mod host;
@@ -15,10 +15,16 @@ mod scene;
 use crate::{control, find, mounts};
 use anyhow::{Result, ensure};
 use clap::Args;
+use luna_certify::Remark;
 use luna_label::superblock::{SuperblockError, read_superblock};
-use luna_lun::{LunSpec, device};
+use luna_lun::{LunSpec, device, inquiry};
 use scene::{Finding, Mount, SanDisk, Scene, State, finding, text};
-use std::{path::Path, process::Command, sync::mpsc::channel, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    process::Command,
+    sync::mpsc::channel,
+    time::Duration,
+};
 
 /// Time limit for reading a LUN. One without paths never replies.
 const REPLY: Duration = Duration::from_secs(3);
@@ -86,6 +92,7 @@ const CHECKS: &[Check] = &[
     check("reconnect", Group::Lun, lun::reconnect),
     check("path-policy", Group::Lun, lun::policy),
     check("flushes", Group::Lun, lun::flushes),
+    check("keys", Group::Lun, lun::keys),
     check("queue", Group::Lun, lun::queue),
     check("format", Group::Given, lun::format),
     check("state", Group::Mount, cluster::state),
@@ -195,6 +202,13 @@ pub fn print_hints(lun: &str) {
     found.iter().for_each(|f| eprintln!("luna: {}: {}; {}. Do: {}", f.subject, f.found, f.why, f.advice));
 }
 
+/// What is wrong with a SAN disk, for `luna certify`.
+pub fn remarks(lun: &str) -> Vec<Remark> {
+    let found = Scene { root: "/".into(), lun: san_disk(lun, true), ..Scene::default() }.run(&[Group::Lun]);
+    let remark = |f: Finding| Remark { check: f.check, is_bad: f.state == State::Bad, found: f.found, means: f.why, change: f.advice };
+    found.into_iter().filter(|f| f.state != State::Ok).map(remark).collect()
+}
+
 fn this_host() -> Result<Scene> {
     let dead = mounts::all_luna()?.into_iter().map(|m| m.dir).filter(|dir| control::daemon(dir).is_none());
     let is_clock_right = luna_lun::clock::is_synchronized();
@@ -211,7 +225,7 @@ fn has_format_0(lun: LunSpec) -> bool {
     result.recv_timeout(REPLY).unwrap_or(false)
 }
 
-/// `None`: no other machine can write to it, or it is an NBD export. `ask`: also run dmsetup.
+/// `None`: no other machine can write to it, or it is an NBD export. `ask`: also run dmsetup, and ask the LUN.
 fn san_disk(lun: &str, ask: bool) -> Option<SanDisk> {
     let LunSpec::Path(path) = lun.parse().ok()? else { return None };
     if !device::is_shared_disk(&path) {
@@ -222,7 +236,14 @@ fn san_disk(lun: &str, ask: bool) -> Option<SanDisk> {
     let dmsetup =
         |what: &&str| Some(String::from_utf8_lossy(&Command::new("dmsetup").args([*what, &name]).output().ok()?.stdout).into_owned());
     let map = if ask && !name.is_empty() { ["table", "status"].iter().filter_map(dmsetup).collect() } else { String::new() };
-    Some(SanDisk { name: lun.into(), dirs, map })
+    Some(SanDisk { name: lun.into(), dirs, map, forgets_keys: ask && forgets_keys(path) })
+}
+
+/// False if the LUN does not reply in time.
+fn forgets_keys(disk: PathBuf) -> bool {
+    let (sender, result) = channel();
+    std::thread::spawn(move || sender.send(inquiry::forgets_keys(&disk)));
+    result.recv_timeout(REPLY).unwrap_or(false)
 }
 
 impl Mount {

@@ -3,13 +3,13 @@
 //! Invariant: without `--force` a LUN that holds data stays unchanged; without `--force --force` so does a Luna volume that a host has
 //! mounted. On a terminal the command asks for confirmation.
 
-use crate::{cli::MkfsArgs, exclusive, find::uuid, probe, size::human, slots};
+use super::certify::preset::Preset;
+use crate::{cli::MkfsArgs, content::existing_content, exclusive, find::uuid, size::human, slots};
 use anyhow::{Context, Result, bail, ensure};
 use luna_format::cluster::{BEAT_FREE, untext};
-use luna_format::superblock::{COMPAT_NEWEST_LEVEL, Superblock};
+use luna_format::superblock::Superblock;
 use luna_fsck::format0;
 use luna_fsck::mkfs::{self, MkfsOptions};
-use luna_label::content::{Found, identify};
 use luna_label::luns::{LunsError, VolumeLuns};
 use luna_label::superblock::{self, SuperblockError};
 use luna_lun::{Disk, Lun};
@@ -28,6 +28,7 @@ pub fn run(args: &MkfsArgs) -> Result<()> {
     let names = std::iter::once(&args.lun).chain(&args.more).map(|name| crate::find::lun(name)).collect::<Result<Vec<_>>>()?;
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let (mut found, began) = (examine(args, &names)?, Instant::now());
+    found.preset.warn();
     confirm(args, &names.join(" and "), &found)?;
     found = examine_again(args, &names, found, began)?;
     let began = Instant::now();
@@ -47,7 +48,7 @@ pub fn run(args: &MkfsArgs) -> Result<()> {
         }
         luns.push((lun, name.to_owned()));
     }
-    make(args, &luns)
+    make(args, &luns, &found.preset)
 }
 
 /// What is on the LUNs.
@@ -59,6 +60,7 @@ struct Contents {
     unused: Vec<String>,
     texts: Vec<String>,
     bytes: u64,
+    preset: Preset,
 }
 
 /// Looks at the LUNs, and fails if one of them must not be overwritten. Writes nothing.
@@ -71,7 +73,15 @@ fn examine(args: &MkfsArgs, names: &[&str]) -> Result<Contents> {
         }
         let lun = super::open_one(name, true)?;
         found.bytes += lun.disk.geometry().size_bytes;
-        let Some(content) = existing_content(&*lun.disk).with_context(|| format!("cannot read LUN {name}"))? else { continue };
+        let unreadable = || format!("cannot read LUN {name}");
+        if luna_certify::mark::is_set(&*lun.disk).with_context(unreadable)? {
+            found.texts.push(require_no_certify(args, name, &*lun.disk)?);
+            found.preset.add(name, None);
+            continue;
+        }
+        let content = existing_content(&*lun.disk).with_context(unreadable)?;
+        found.preset.add(name, luna_certify::mark::certificate(&*lun.disk).with_context(unreadable)?.filter(|_| content.is_none()));
+        let Some(content) = content else { continue };
         match users(name, &*lun.disk)? {
             Users::OfVolume(luns) => {
                 let usage = require_force(args, name, &*super::open_found(&luns, name, true)?.disk, &content)?;
@@ -87,6 +97,14 @@ fn examine(args: &MkfsArgs, names: &[&str]) -> Result<Contents> {
         found.texts.push(content);
     }
     Ok(found)
+}
+
+/// Fails if hosts certify the LUN, or if `--force` is missing. Returns what it holds.
+fn require_no_certify(args: &MkfsArgs, lun: &str, disk: &dyn Disk) -> Result<String> {
+    let (hosts, content) = (luna_certify::running_hosts(disk)?, "a run of luna certify that has not ended");
+    ensure!(hosts.is_empty(), "luna certify is testing LUN {lun} on {}; nothing was written. Wait for it, or stop it", hosts.join(", "));
+    ensure!(args.force > 0, "LUN {lun} holds {content}; nothing was written. Run it again for a verdict; or --force overwrites it");
+    Ok(content.into())
 }
 
 /// Looks again if time has passed: a host may have mounted what is there, or a volume may have taken one of the LUNs.
@@ -141,25 +159,6 @@ fn require_force_alone(args: &MkfsArgs, (lun, content): (&str, &str), disk: &dyn
     }
     ensure!(args.force > 1, "{}. {why}. If no host uses or repairs it, --force --force overwrites it", refused(""));
     Ok(())
-}
-
-/// Describes the data on the LUN. `None` if nothing is recognised.
-fn existing_content(disk: &dyn Disk) -> Result<Option<String>> {
-    let found = identify(disk)?;
-    if let Found::Luna(volume) = found {
-        return Ok(Some(match volume {
-            None => "a damaged Luna volume".into(),
-            Some((id, label)) if label.is_empty() => format!("the Luna volume {}", uuid(&id)),
-            Some((id, label)) => format!("the Luna volume '{label}' ({})", uuid(&id)),
-        }));
-    }
-    let len = disk.geometry().size_bytes.min(probe::HEAD_BYTES as u64) as usize / 4096 * 4096;
-    let mut head = vec![0; len];
-    for (n, piece) in head.chunks_mut(64 << 10).enumerate() {
-        disk.read_at(piece, (n as u64) * (64 << 10))?;
-    }
-    let other = if let Found::Other(what) = found { Some(what) } else { None };
-    Ok(probe::probe(&head).or(other).map(str::to_owned))
 }
 
 /// Fails if `--force` is missing for what the LUN holds. Returns which hosts must be evicted before the volume is overwritten: those that
@@ -217,7 +216,7 @@ fn confirm(args: &MkfsArgs, luns: &str, found: &Contents) -> Result<()> {
     Ok(())
 }
 
-fn make(args: &MkfsArgs, luns: &[(Lun, String)]) -> Result<()> {
+fn make(args: &MkfsArgs, luns: &[(Lun, String)], preset: &Preset) -> Result<()> {
     let begin = Instant::now();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let options = MkfsOptions {
@@ -229,15 +228,16 @@ fn make(args: &MkfsArgs, luns: &[(Lun, String)]) -> Result<()> {
         now_ns: i64::try_from(now.as_nanos()).unwrap_or(0),
     };
     let bar = indicatif::ProgressBar::new(1).with_style(super::bar_style("creating"));
-    let compat = if args.compatible { 0 } else { COMPAT_NEWEST_LEVEL };
+    let (compat, settings) = preset.for_volume(args.compatible);
     let mut progress = |done, total| {
         bar.set_length(total);
         bar.set_position(done);
     };
     let made = match luns {
-        [(lun, _)] => mkfs::plan(&*lun.disk, &options)
-            .and_then(|sb| mkfs::make(&*lun.disk, &options, Superblock { compat: sb.compat | compat, ..sb }, &mut progress)),
-        several => mkfs::run_over(several, &options, (args.stripe, compat), &mut progress),
+        [(lun, _)] => mkfs::plan(&*lun.disk, &options).and_then(|sb| {
+            mkfs::make_with(&*lun.disk, &options, (Superblock { compat: sb.compat | compat, ..sb }, settings), &mut progress)
+        }),
+        several => mkfs::run_over(several, &options, (args.stripe, compat, settings), &mut progress),
     };
     bar.finish_and_clear();
     let names: Vec<&str> = luns.iter().map(|l| l.1.as_str()).collect();
@@ -255,6 +255,7 @@ fn make(args: &MkfsArgs, luns: &[(Lun, String)]) -> Result<()> {
         human(made.free_bytes),
         begin.elapsed().as_secs_f64()
     );
+    preset.print();
     let others = crate::find::others_with(&args.label, &uuid(&options.volume)).unwrap_or_default();
     if !others.is_empty() {
         let (label, others) = (&args.label, others.join(", "));

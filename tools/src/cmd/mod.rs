@@ -1,6 +1,7 @@
 //! The commands, one file each, and what several of them need to open a LUN.
 
 pub mod attach;
+pub mod certify;
 pub mod clone;
 pub mod completions;
 pub mod confirm_dead;

@@ -65,8 +65,8 @@ const IGNORED: [&str; 33] = [
 pub struct Settings {
     /// `ro`.
     pub read_only: bool,
-    /// `discard`: discard freed blocks on the LUN.
-    pub discard: bool,
+    /// `discard`, `nodiscard`: whether to discard freed blocks on the LUN.
+    pub discard: Option<bool>,
     /// `sync`: appended data is not buffered.
     pub sync: bool,
     /// `dirsync`: changes of directories are durable when the call returns.
@@ -116,8 +116,8 @@ pub fn settings(options: &[String]) -> Result<Settings> {
             Some((key, _)) if key.starts_with("x-") || ["comment", "user", "helper", "uhelper"].contains(&key) => {}
             None => match word {
                 "ro" => s.read_only = true,
-                "discard" => s.discard = true,
-                "nodiscard" => s.discard = false,
+                "discard" => s.discard = Some(true),
+                "nodiscard" => s.discard = Some(false),
                 "sync" => s.sync = true,
                 "async" => s.sync = false,
                 "suid" => s.suid = true,
@@ -368,7 +368,7 @@ mod tests {
     #[test]
     fn fstab_options_are_parsed() {
         let s = settings(&words("rw,discard,_netdev,nofail,x-systemd.automount,name=kvm1,listen=10.0.0.1:7000")).expect("all known");
-        assert!(s.discard && !s.read_only && !s.suid);
+        assert!(s.discard == Some(true) && !s.read_only && !s.suid);
         assert_eq!((s.name.as_deref(), s.listen.as_deref()), (Some("kvm1"), Some("10.0.0.1:7000")));
         assert!(settings(&words("ro,suid,dev")).expect("all known").read_only);
         assert_eq!(settings(&words("dirsync")).expect("all known"), Settings { dirsync: true, ..Settings::default() });

@@ -185,6 +185,13 @@ pub(super) fn flushes(scene: &Scene) -> Vec<Finding> {
     vec![finding(State::Warn, &lun.name, "the array reports a volatile write cache", why, advice)]
 }
 
+pub(super) fn keys(scene: &Scene) -> Vec<Finding> {
+    let Some(SanDisk { name, forgets_keys: true, .. }) = &scene.lun else { return Vec::new() };
+    let why = "a fenced host can then overwrite newer data, until the others have reserved the LUN again";
+    let advice = format!("switch evicted hosts off before the array restarts ({})", page("san.md"));
+    vec![finding(State::Warn, name, "it says that it forgets its keys at a restart", why, advice)]
+}
+
 pub(super) fn queue(scene: &Scene) -> Vec<Finding> {
     let Some((lun, _, paths)) = disk(scene) else { return Vec::new() };
     let mut found = Vec::new();

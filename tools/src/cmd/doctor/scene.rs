@@ -58,6 +58,8 @@ pub(super) struct SanDisk {
     pub(super) dirs: Result<(PathBuf, Vec<PathBuf>), String>,
     /// Table and status of the multipath map, from dmsetup; empty if they are not known.
     pub(super) map: String,
+    /// It has keys, and says that a restart loses them.
+    pub(super) forgets_keys: bool,
 }
 
 pub(super) struct Mount {

@@ -66,7 +66,7 @@ fn scene(files: &[(&str, &str)], status: Value) -> (Root, Scene) {
     let map =
         "0 8 multipath 1 queue_if_no_path 0 1 1 service-time 0 2 2 8:16 1 1 8:32 1 1\n0 8 multipath 2 0 0 0 1 1 A 0 2 0 8:16 A 0 8:32 A 0 "
             .into();
-    let lun = SanDisk { name: "/dev/mapper/mpatha".into(), dirs: Ok((devices.join("virtual/dm-0"), paths)), map };
+    let lun = SanDisk { name: "/dev/mapper/mpatha".into(), dirs: Ok((devices.join("virtual/dm-0"), paths)), map, forgets_keys: false };
     let mount = Mount { dir: root.join("mnt"), status: Ok(serde_json::from_value(status).expect("a status")), pid: 77 };
     let given = Some((lun.name.clone(), false));
     let scene =
@@ -115,6 +115,9 @@ fn files_of_the_kernel_lead_to_findings() {
     let (_root, mut scene) = self::scene(&[("sys/devices/host2/session2/sdc/dev", "8:32")], status());
     scene.lun.as_mut().expect("a LUN").map = "0 8 multipath 2 0 0 0 1 1 A 0 2 0 8:16 A 0 8:32 F 1 ".into();
     assert_eq!(found(&scene), [("paths", State::Bad)], "multipath has found the failure first");
+    let (_root, mut scene) = self::scene(&[], status());
+    scene.lun.as_mut().expect("a LUN").forgets_keys = true;
+    assert_eq!(found(&scene), [("keys", State::Warn)]);
 }
 
 /// The files of an NVMe controller and of its path, as they should be.
@@ -152,7 +155,8 @@ fn nvme_scene(controllers: &[u32], files: &[(&str, &str)]) -> (Root, Scene) {
         link(&format!("nvme{n}"), &format!("nvme{n}/nvme0c{n}n1/device"));
     }
     let disk = nvme.join("subsystem/nvme0n1");
-    scene.lun = Some(SanDisk { name: "/dev/nvme0n1".into(), dirs: Ok((disk.clone(), vec![disk])), map: String::new() });
+    scene.lun =
+        Some(SanDisk { name: "/dev/nvme0n1".into(), dirs: Ok((disk.clone(), vec![disk])), map: String::new(), forgets_keys: false });
     (root, scene)
 }
 
@@ -206,7 +210,8 @@ fn missing_devices_lead_to_findings() {
     scene.is_clock_right = Some(false);
     scene.dead_mounts.push("/old".into());
     assert_eq!(found(&scene), [("fuse", State::Bad), ("clock", State::Warn), ("dead-mounts", State::Bad)]);
-    scene.lun = Some(SanDisk { name: "/dev/sda1".into(), dirs: Err("it is a part of a LUN".into()), map: String::new() });
+    scene.lun =
+        Some(SanDisk { name: "/dev/sda1".into(), dirs: Err("it is a part of a LUN".into()), map: String::new(), forgets_keys: false });
     assert_eq!(found(&scene)[3..], [("whole-lun", State::Bad)]);
 }
 

@@ -1,0 +1,266 @@
+//! The steps in which the administrator breaks something: a path fails, and the array restarts.
+//!
+//! Invariant: a step in which no host has noticed the fault is `skipped`, whatever the administrator has answered.
+
+use super::keys::{Method, own_key};
+use crate::control::{MARK_LOST, patience};
+use crate::error::{CertifyError, Result};
+use crate::facts::{working_paths, writes};
+use crate::finding::{Advice, Check, Finding, shown};
+use crate::host::{Host, versions};
+use crate::link::is_conflict;
+use crate::load::{self, Request};
+use crate::options::Action;
+use crate::sealed::BLOCK;
+use luna_lun::{Durability, inquiry};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::{Duration, Instant};
+
+/// The LUN may be away for so long while the administrator works.
+const PATIENCE: Duration = Duration::from_secs(1800);
+/// A longer wait after a path failure is a time-out that is set too high.
+const LONG_WAIT: Duration = Duration::from_secs(30);
+/// The default of the setting `failover`, and its maximum.
+const FAILOVER_S: u32 = 75;
+const MOST_FAILOVER_S: u32 = 3600;
+/// Time for paths to return.
+const RETURN_TIME: Duration = Duration::from_secs(90);
+/// Each host writes these blocks in turn during the restart.
+const RING: u64 = 1024;
+const PAUSE: Duration = Duration::from_millis(20);
+/// A restart delays a request for at least this time, if it causes no error.
+const NOTICEABLE: Duration = Duration::from_secs(1);
+const DECLINED: &str = "the administrator has skipped it";
+
+/// The host that talks to the administrator; or why there is none.
+pub(super) fn operator(host: &Host<'_>) -> std::result::Result<usize, &'static str> {
+    host.team.members.iter().position(|(_, seat)| seat.has_operator).ok_or("needs the administrator: run it on a terminal, without --yes")
+}
+
+/// Only on the host of [`operator`].
+pub(super) fn ask(host: &Host<'_>, action: &Action) -> Result<bool> {
+    host.options.operator.as_ref().map_or(Ok(false), |operator| operator.perform(action).map_err(CertifyError::Stopped))
+}
+
+/// Whether the administrator has done it.
+fn perform(host: &Host<'_>, by: usize, action: &Action) -> Result<bool> {
+    let is_done = if by == host.me() { ask(host, action)? } else { host.team.peek(by)? };
+    Ok(host.team.exchange(&is_done)?[by])
+}
+
+/// Runs a step in which hosts may lose the LUN for long.
+pub(super) fn while_patient<T>(host: &Host<'_>, step: impl FnOnce() -> Result<T>) -> Result<T> {
+    let mut state = host.control.state();
+    state.patience = PATIENCE;
+    if let Some(by) = operator(host).ok().filter(|by| *by != host.me()) {
+        state.progress.doing += &format!(": see the questions on {}", host.team.name(by));
+    }
+    drop(state);
+    let result = host.team.sync().and_then(|()| step());
+    let mut state = host.control.state();
+    (state.patience, state.answered) = (patience(host.share(100)), Instant::now());
+    result
+}
+
+fn own_paths(host: &Host<'_>) -> Vec<PathBuf> {
+    host.registration.device.as_deref().map(working_paths).unwrap_or_default()
+}
+
+/// Waits a limited time until this host has so many paths again.
+fn wait_for_paths(host: &Host<'_>, paths: usize) -> Result<()> {
+    let begun = Instant::now();
+    while own_paths(host).len() < paths && begun.elapsed() < RETURN_TIME {
+        host.control.sleep(Duration::from_millis(500))?;
+    }
+    Ok(())
+}
+
+pub(super) fn path_failure(host: &Host<'_>) -> Result<()> {
+    let paths = own_paths(host);
+    let found = match (operator(host), host.team.exchange(&paths.len())?.iter().all(|paths| *paths > 1)) {
+        (_, false) => Check::PATH_FAILURE.skipped("needs two paths on each host"),
+        (Err(why), _) => Check::PATH_FAILURE.skipped(why),
+        (Ok(by), _) => return while_patient(host, || host.judge(vec![lose_path(host, by, &paths)?])),
+    };
+    host.note(found);
+    Ok(())
+}
+
+fn lose_path(host: &Host<'_>, by: usize, paths: &[PathBuf]) -> Result<Finding> {
+    let before: Vec<Option<u64>> = paths.iter().map(|path| writes(path)).collect();
+    let mix = [(Request::Read(BLOCK), 4), (Request::Write(BLOCK), 4)];
+    let (times, is_cut) = load::run((&host.link.lun(), host.control), &host.part(host.me()), &mix, || {
+        host.control.sleep(NOTICEABLE)?;
+        let is_cut = perform(host, by, &Action::CutPath)?;
+        // a program may return before the path has failed
+        if is_cut {
+            host.control.sleep(host.share(3).max(Duration::from_secs(3)))?;
+        }
+        Ok(is_cut)
+    })?;
+    if !is_cut {
+        return Ok(Check::PATH_FAILURE.skipped(DECLINED));
+    }
+    let working = own_paths(host);
+    let lost = paths.iter().zip(before).filter(|(path, _)| !working.contains(path));
+    // for each lost path, whether it was in use
+    let lost = host.team.exchange(&lost.map(|(path, before)| writes(path) != before).collect::<Vec<_>>())?.concat();
+    perform(host, by, &Action::HealPath)?;
+    wait_for_paths(host, paths.len())?;
+    let found = format!("requests waited for at most {}", shown(times.longest));
+    let failover = u32::try_from(times.longest.as_secs() * 2).unwrap_or(u32::MAX).min(MOST_FAILOVER_S);
+    let advice = Advice { failover_s: (failover > FAILOVER_S).then_some(failover), ..Advice::default() };
+    let change = "shorten the time-outs of the paths (docs/san.md, \"On the hosts: multipath\")";
+    let found = match &times.first_error {
+        _ if lost.is_empty() => return Ok(Check::PATH_FAILURE.skipped("no host has lost a path")),
+        _ if !lost.contains(&true) => {
+            return Ok(Check::PATH_FAILURE.skipped("the path that failed was a standby; take another one next time"));
+        }
+        Some(error) => {
+            Check::PATH_FAILURE.hurts(format!("{found}, and some failed: {error}"), "guests of attached disks get errors", change)
+        }
+        None if times.longest > LONG_WAIT => Check::PATH_FAILURE.hurts(found, "the time-outs of guests end, and they see errors", change),
+        None => Check::PATH_FAILURE.ok(found),
+    };
+    Ok(found.time("longest_ms", times.longest).advise(advice))
+}
+
+/// The flushed writes of a host during the restart.
+#[derive(Default)]
+struct Ledger {
+    /// The newest version that the LUN has confirmed. It is in block `version % RING`.
+    version: u64,
+    lost: u64,
+    torn: u64,
+    longest: Duration,
+    has_failed: bool,
+}
+
+impl Ledger {
+    /// Reads the block of a confirmed version. The version that replaces it may have arrived too, sector by sector.
+    fn verify(&mut self, host: &Host<'_>, version: u64) -> luna_lun::Result<()> {
+        let found = versions(&*host.disk(), host.stamp(9), Self::place(host, version))?;
+        let is_right = |one: &Option<u64>| *one == Some(version) || *one == Some(version + RING);
+        let is_torn = found.contains(&None) && found.iter().any(is_right);
+        self.torn += u64::from(is_torn);
+        self.lost += u64::from(!is_torn && !found.iter().all(is_right));
+        Ok(())
+    }
+
+    fn place(host: &Host<'_>, version: u64) -> (u64, usize) {
+        (host.part(host.me()).start + version % RING * BLOCK as u64, BLOCK)
+    }
+
+    /// Writes the next version, in one of the two ways in which Luna makes data durable.
+    fn append(&mut self, host: &Host<'_>) -> luna_lun::Result<()> {
+        let (version, disk) = (self.version + 1, host.disk());
+        if version > RING {
+            self.verify(host, version - RING)?;
+        }
+        let (at, len) = Self::place(host, version);
+        let data = host.stamp(9).data(at, len, version);
+        if version % 2 == 0 { disk.write_at(&data, at, Durability::Forced) } else { disk.write_and_flush(&[&data], at) }?;
+        self.version = version;
+        Ok(())
+    }
+
+    fn keep(host: &Host<'_>, is_over: &AtomicBool) -> Result<Self> {
+        let (mut me, mut begun, losses) = (Self::default(), Instant::now(), host.link.disk().cache_losses());
+        loop {
+            let is_last = is_over.load(SeqCst);
+            if let Err(error) = me.append(host) {
+                me.has_failed = true;
+                if is_conflict(&error) {
+                    host.registration.repair(&*host.link.disk());
+                }
+                host.link.reopen();
+                host.control.sleep(PAUSE * 10)?;
+                continue;
+            }
+            me.longest = me.longest.max(begun.elapsed());
+            if is_last {
+                break;
+            }
+            host.control.sleep(PAUSE)?;
+            begun = Instant::now();
+        }
+        me.has_failed |= host.link.disk().cache_losses() != losses;
+        (me.version.saturating_sub(RING) + 1..=me.version).try_for_each(|version| me.verify(host, version))?;
+        Ok(me)
+    }
+}
+
+pub(super) fn restart(host: &Host<'_>, method: &Method) -> Result<()> {
+    let result = match operator(host) {
+        Ok(by) => while_patient(host, || host.judge(outlast_restart(host, method, by)?)),
+        Err(why) => host.judge(not_restarted(host, method, why)),
+    };
+    if host.control.stop_reason() == Some(MARK_LOST) {
+        host.note(lost_data("a block that was flushed minutes ago is gone after the restart".into()));
+    }
+    result
+}
+
+fn lost_data(found: String) -> Finding {
+    let change = "give the write cache a battery, or switch it off, also that of the disks; make an NBD server pass flushes on";
+    Check::RESTART_DATA.fails(found, "a restart or power failure of the array destroys the file system and the disks of guests", change)
+}
+
+fn forgets_keys(found: &str) -> Finding {
+    let means = "after a restart, a fenced host can overwrite newer data, until the others have reserved the LUN again (5 s)";
+    Check::RESTART_KEYS.fails(found, means, "let reservations persist through power loss; else switch evicted hosts off before a restart")
+}
+
+/// Without a restart, only the word of the LUN counts, and only against it.
+fn not_restarted(host: &Host<'_>, method: &Method, why: &str) -> Vec<Finding> {
+    let keys = match method {
+        Method::Reservation if host.registration.device.as_deref().is_some_and(inquiry::forgets_keys) => {
+            forgets_keys("the LUN says that it forgets its keys at a restart")
+        }
+        Method::Reservation => Check::RESTART_KEYS.skipped(why),
+        _ => Check::RESTART_KEYS.skipped("needs reservations"),
+    };
+    vec![keys, Check::RESTART_DATA.skipped(why)]
+}
+
+fn outlast_restart(host: &Host<'_>, method: &Method, by: usize) -> Result<Vec<Finding>> {
+    let (paths, refusals, is_over) = (own_paths(host).len(), host.registration.refusals.load(SeqCst), AtomicBool::new(false));
+    let (ledger, is_done) = std::thread::scope(|scope| {
+        let ledger = scope.spawn(|| Ledger::keep(host, &is_over));
+        let is_done = host.control.sleep(NOTICEABLE).and_then(|()| host.team.sync()).and_then(|()| perform(host, by, &Action::Restart));
+        is_over.store(true, SeqCst);
+        (ledger.join().unwrap_or_else(|_| Ok(Ledger::default())), is_done)
+    });
+    let (is_done, ledger) = (is_done?, ledger?);
+    wait_for_paths(host, paths)?;
+    let mut has_lost_key = false;
+    if *method == Method::Reservation {
+        let (paths, key, reservation) = own_key(host)?;
+        // first, because the question for a key reserves the LUN
+        has_lost_key = paths.iter().any(|path| inquiry::keys(path).is_ok_and(|list| !list.is_reserved));
+        has_lost_key |= paths.iter().any(|path| reservation.is_registered_as(path, key) == Some(false));
+        has_lost_key |= host.registration.refusals.load(SeqCst) != refusals;
+    }
+    let is_noticed = ledger.has_failed || ledger.longest > NOTICEABLE || has_lost_key || ledger.lost + ledger.torn > 0;
+    let is_noticed = host.team.exchange(&is_noticed)?.contains(&true);
+    host.registration.held().into_iter().for_each(|(_, reservation)| reservation.check());
+    let data = match (ledger.lost, ledger.torn) {
+        (0, 0) if !is_done => return Ok(not_restarted(host, method, DECLINED)),
+        (0, 0) if !is_noticed => return Ok(not_restarted(host, method, "no host has noticed a restart")),
+        (0, 0) => {
+            Check::RESTART_DATA.ok(format!("all {} flushed writes are there; one waited for {}", ledger.version, shown(ledger.longest)))
+        }
+        (0, torn) => lost_data(format!("{torn} flushed blocks have torn sectors after the restart")),
+        (lost, _) => lost_data(format!("{lost} of {} flushed writes are gone after the restart", ledger.version)),
+    };
+    let mut found = vec![data.time("longest_ms", ledger.longest)];
+    found.push(match method {
+        Method::Reservation if has_lost_key => forgets_keys("the LUN has forgotten its keys or its reservation at the restart"),
+        Method::Reservation => Check::RESTART_KEYS.ok("the reservation and all keys are still there"),
+        _ => Check::RESTART_KEYS.skipped("needs reservations"),
+    });
+    // a controller that its partner has replaced keeps the keys, but both may lose them
+    found.extend(not_restarted(host, method, "").into_iter().filter(|one| one.result == crate::finding::Grade::Unsafe));
+    Ok(found)
+}

@@ -1,0 +1,307 @@
+//! One host fences another one that is in the middle of writes, and never stops trying.
+//!
+//! The fencing host reads the victim's blocks as soon as the fence is confirmed, and again later. Any difference is a late write.
+
+use super::faults::{ask, operator, while_patient};
+use super::keys::{LATE_WRITE, Method, OTHER_FENCE, own_key, take_again};
+use crate::control::patience;
+use crate::error::{Result, stopped};
+use crate::finding::{Advice, Check, Finding, shown};
+use crate::host::{Host, read};
+use crate::link;
+use crate::options::Action;
+use crate::registration::new_key;
+use crate::sealed::BLOCK;
+use luna_lun::{Disk, Durability, FenceOutcome, LunError, OpenOptions, client_fence};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::{Duration, Instant};
+
+const WRITERS: u64 = 8;
+/// Longer than the data that iSCSI and NVMe send together with a command.
+const WRITE_BYTES: usize = 512 << 10;
+const AREA_BYTES: usize = WRITERS as usize * WRITE_BYTES;
+/// A fence that is not confirmed within this time hangs.
+const FENCE_TIME: Duration = Duration::from_secs(60);
+/// A longer fence delays the recovery noticeably.
+const SLOW_FENCE: Duration = Duration::from_secs(5);
+const PAUSE: Duration = Duration::from_millis(50);
+const CHECKS: [Check; 4] = [Check::FENCE, Check::LATE_WRITES, Check::STAYS_OUT, Check::ERRORS];
+
+/// One fence.
+#[derive(Clone, Copy)]
+struct Round<'a> {
+    method: &'a Method,
+    victim: usize,
+    by: usize,
+    /// The victim loses all its paths before, and gets them back afterwards.
+    is_cut_off: bool,
+}
+
+/// What the fencing host has done.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+enum Outcome {
+    #[default]
+    Skipped,
+    /// The LUN has no way to fence.
+    Unable,
+    Fenced(Duration),
+}
+
+pub(super) fn run(host: &Host<'_>, method: &Method) -> Result<()> {
+    if let Some(why) = why_not(host, method) {
+        CHECKS.into_iter().for_each(|check| host.note(check.skipped(why)));
+        return Ok(());
+    }
+    for victim in 0..host.count() {
+        if fence(host, Round { method, victim, by: (victim + 1) % host.count(), is_cut_off: false })? == Outcome::Unable {
+            let means = "recovery waits for the lease, and a request that the server holds for over 5 s overwrites newer data";
+            host.note(Check::FENCE.hurts(
+                "this NBD server cannot fence a host",
+                means,
+                "use luna serve, or mount with -o fence_qmp=SOCKET",
+            ));
+            CHECKS[1..].iter().for_each(|check| host.note(check.skipped("needs a LUN that can fence")));
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// The step in which the administrator takes all paths from a host.
+pub(super) fn cut_off(host: &Host<'_>, method: &Method) -> Result<()> {
+    let why = match (why_not(host, method), operator(host)) {
+        (Some(why), _) | (_, Err(why)) => why,
+        _ if *method != Method::Reservation => "only for a disk of a SAN",
+        (_, Ok(by)) => {
+            match while_patient(host, || fence(host, Round { method, victim: (by + 1) % host.count(), by, is_cut_off: true }))? {
+                Outcome::Fenced(_) => return Ok(()),
+                _ => "the administrator has skipped it",
+            }
+        }
+    };
+    host.note(Check::CUT_OFF.skipped(why));
+    Ok(())
+}
+
+fn why_not<'a>(host: &Host<'_>, method: &'a Method) -> Option<&'a str> {
+    match method {
+        Method::None(why) => Some(why),
+        _ => (host.count() == 1).then_some("needs a second host"),
+    }
+}
+
+fn fence(host: &Host<'_>, round: Round<'_>) -> Result<Outcome> {
+    let is_victim = host.me() == round.victim;
+    host.registration.stay_out(is_victim);
+    let key = host.team.exchange(&host.registration.held().map_or_else(new_key, |(key, _)| key))?[round.victim];
+    if host.me() == round.by {
+        return fence_victim(host, round, key);
+    }
+    let (outcome, found) = if is_victim { be_fenced(host, round, key)? } else { (host.team.peek(round.by)?, Vec::new()) };
+    host.registration.stay_out(false);
+    host.team.exchange(&outcome)?;
+    host.judge(found)?;
+    Ok(outcome)
+}
+
+fn client_name(key: u64) -> String {
+    format!("certify-{key:x}")
+}
+
+fn fence_victim(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<Outcome> {
+    let (disk, at, name) = (host.disk(), host.part(round.victim).start, host.team.name(round.victim).to_owned());
+    wait_for_writes(host, &*disk, at)?;
+    let mut outcome = Outcome::Skipped;
+    let mut at_once = Vec::new();
+    if !round.is_cut_off || ask(host, &Action::CutHost(name.clone()))? {
+        host.registration.has_fenced.store(true, SeqCst);
+        let fenced = remove(host, round, key).and_then(|outcome| Ok((outcome, read(&*disk, at, AREA_BYTES)?)));
+        if round.is_cut_off {
+            ask(host, &Action::HealHost(name))?;
+        }
+        (outcome, at_once) = fenced?;
+    }
+    let watch = (host.share(2) / host.count() as u32).max(Duration::from_secs(1));
+    if matches!(outcome, Outcome::Fenced(_)) {
+        host.control.sleep(watch)?;
+    }
+    // the victim takes part again when all its writes have ended
+    host.team.exchange(&outcome)?;
+    host.registration.has_fenced.store(false, SeqCst);
+    let mut found = Vec::new();
+    if let Outcome::Fenced(took) = outcome {
+        host.control.sleep(watch / 2)?;
+        found = judge_fence(host, round, took, read(&*disk, at, AREA_BYTES)? != at_once)?;
+    }
+    host.judge(found)?;
+    Ok(outcome)
+}
+
+fn wait_for_writes(host: &Host<'_>, disk: &dyn Disk, at: u64) -> Result<()> {
+    let (begun, mut last, mut changes) = (Instant::now(), read(disk, at, BLOCK)?, 0);
+    while changes < 2 {
+        host.control.sleep(PAUSE)?;
+        let now = read(disk, at, BLOCK)?;
+        (changes, last) = (changes + u32::from(now != last), now);
+        if begun.elapsed() > FENCE_TIME {
+            return stopped("the writes of the host that is to be fenced do not arrive");
+        }
+    }
+    Ok(())
+}
+
+/// Repeats the fence until it is confirmed, as a recovery does.
+fn remove(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<Outcome> {
+    let begun = Instant::now();
+    loop {
+        let outcome = match host.registration.held().filter(|_| *round.method == Method::Reservation) {
+            Some((_, reservation)) => reservation.fence(key),
+            None => client_fence(&host.link.spec, &client_name(key), 1),
+        };
+        match outcome {
+            FenceOutcome::Fenced => return Ok(Outcome::Fenced(begun.elapsed())),
+            FenceOutcome::CannotFence(_) => return Ok(Outcome::Unable),
+            FenceOutcome::MayStillRun(why) if begun.elapsed() > FENCE_TIME.min(patience(host.share(100)) / 2) => {
+                let check = if round.is_cut_off { Check::CUT_OFF } else { Check::FENCE };
+                let change = "with a target of Linux, set its vendor name back to LIO-ORG; else tell the vendor";
+                host.note(check.fails(format!("the fence hangs: {why}"), "when one host fails, the guests of all hosts stop", change));
+                return stopped("the LUN does not confirm a fence; the array may need a restart");
+            }
+            FenceOutcome::MayStillRun(_) => host.control.sleep(PAUSE * 10)?,
+        }
+    }
+}
+
+fn judge_fence(host: &Host<'_>, round: Round<'_>, took: Duration, has_changed: bool) -> Result<Vec<Finding>> {
+    let check = if round.is_cut_off { Check::CUT_OFF } else { Check::LATE_WRITES };
+    let late = match (has_changed, round.is_cut_off) {
+        (true, _) => no_fence(check, "a write of the fenced host arrived after the LUN had confirmed the fence"),
+        (_, true) => check.ok(format!("it was fenced in {}, and none of the writes that it held arrived later", shown(took))),
+        _ => check.ok(format!("with {WRITERS} writes under way, none arrived after the answer")),
+    };
+    if round.is_cut_off {
+        return Ok(vec![late.time("longest_ms", took)]);
+    }
+    let is_aborted = *round.method == Method::Server || own_key(host)?.2.write_time().is_zero();
+    let (facts, found) = (host.own_facts(), format!("a host is fenced in {}", shown(took)));
+    let slower = "after a failure, guests wait so much longer for their disks";
+    let fence = match (is_aborted, facts.vendor == crate::facts::LIO) {
+        (false, true) => Check::FENCE.hurts(
+            format!("{found}: the target of Linux gets PREEMPT without ABORT, which can hang it"),
+            slower,
+            "nothing; keep its vendor name",
+        ),
+        (false, _) => Check::FENCE.hurts(format!("{found}: the LUN refuses PREEMPT AND ABORT"), slower, "ask the vendor for it"),
+        _ if facts.is_linux_target => Check::FENCE.hurts(
+            format!("{found}, but this is the target of Linux under another vendor name"),
+            "it can hang at PREEMPT AND ABORT when a host loses power, and all guests with it",
+            "set its vendor name back to LIO-ORG",
+        ),
+        _ if took > SLOW_FENCE => Check::FENCE.hurts(found, slower, "tell the vendor"),
+        _ => Check::FENCE.ok(found),
+    };
+    Ok(vec![fence.time("longest_ms", took), late])
+}
+
+fn no_fence(check: Check, found: &str) -> Finding {
+    let change = format!("switch reservations off at the array, and {OTHER_FENCE}; tell the vendor");
+    check.fails(found, LATE_WRITE, change).advise(Advice { needs_fence_option: true, ..Advice::default() })
+}
+
+/// The LUN as the victim has it: at `luna serve`, under the name that is fenced.
+fn victim_disk(host: &Host<'_>, round: Round<'_>, key: u64) -> luna_lun::Result<Arc<dyn Disk>> {
+    if *round.method == Method::Reservation {
+        return Ok(host.disk());
+    }
+    let options = OpenOptions { client_name: Some(format!("{}#1", client_name(key))), ..link::options(false) };
+    Ok(host.control.gate.guard(luna_lun::open(&host.link.spec, &options)?.disk))
+}
+
+fn be_fenced(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<(Outcome, Vec<Finding>)> {
+    let (disk, is_over, start) = (victim_disk(host, round, key)?, AtomicBool::new(false), host.part(host.me()).start);
+    let (outcome, was_away) = std::thread::scope(|scope| {
+        for at in (0..WRITERS).map(|n| start + n * WRITE_BYTES as u64) {
+            let (disk, is_over) = (&disk, &is_over);
+            scope.spawn(move || keep_writing(&**disk, at, is_over));
+        }
+        let lost_paths = round.is_cut_off.then(|| scope.spawn(|| loses_paths(host, &is_over)));
+        let outcome = host.team.peek::<Outcome>(round.by);
+        is_over.store(true, SeqCst);
+        (outcome, lost_paths.is_none_or(|watcher| watcher.join().unwrap_or(false)))
+    });
+    let (outcome, mut found) = (outcome?, Vec::new());
+    if matches!(outcome, Outcome::Fenced(_)) {
+        found = match (round.is_cut_off, was_away) {
+            (false, _) => try_again(host, round, disk, key)?,
+            (_, false) => vec![Check::CUT_OFF.skipped("it has not lost all its paths")],
+            _ => Vec::new(),
+        };
+        if *round.method == Method::Reservation {
+            take_again(host, Vec::new())?;
+        }
+    }
+    Ok((outcome, found))
+}
+
+fn keep_writing(disk: &dyn Disk, at: u64, is_over: &AtomicBool) {
+    let mut data = luna_lun::AlignedBuf::new(WRITE_BYTES);
+    fastrand::fill(data.bytes_mut());
+    while !is_over.load(SeqCst) {
+        data.bytes_mut().chunks_exact_mut(BLOCK).for_each(|block| fastrand::fill(&mut block[..8]));
+        if disk.write_at(data.bytes(), at, Durability::Plain).is_err() {
+            std::thread::sleep(PAUSE);
+        }
+    }
+}
+
+/// Whether the LUN is silent for a second or longer.
+fn loses_paths(host: &Host<'_>, is_over: &AtomicBool) -> bool {
+    let mut answered = Instant::now();
+    while !is_over.load(SeqCst) {
+        let is_read = read(&*host.link.disk(), 0, BLOCK).is_ok();
+        if answered.elapsed() > Duration::from_secs(1) {
+            return true;
+        }
+        if is_read {
+            answered = Instant::now();
+        }
+        std::thread::sleep(PAUSE);
+    }
+    false
+}
+
+/// The fenced host tries each kind of write on each path.
+fn try_again(host: &Host<'_>, round: Round<'_>, disk: Arc<dyn Disk>, key: u64) -> Result<Vec<Finding>> {
+    let is_san = *round.method == Method::Reservation;
+    let ways = if is_san { host.ways()? } else { [disk].into_iter().chain(victim_disk(host, round, key).ok()).collect() };
+    let at = host.part(host.me()).start + 2 * AREA_BYTES as u64;
+    let mut results: Vec<(&str, luna_lun::Result<()>)> = Vec::new();
+    for way in &ways {
+        results.push(("write", way.write_at(&[1; BLOCK], at, Durability::Plain)));
+        results.push(("request for zeroes", way.write_zeroes(at, AREA_BYTES as u64)));
+        if way.geometry().can_trim {
+            results.push(("discard", way.discard(at, AREA_BYTES as u64)));
+        }
+    }
+    host.control.go_on()?;
+    let stays_out = match results.iter().find(|(_, result)| result.is_ok()) {
+        Some((what, _)) => no_fence(Check::STAYS_OUT, &format!("the LUN takes a {what} of a fenced host")),
+        None => Check::STAYS_OUT
+            .ok(format!("its writes, zeroes and discards are refused on each {}", if is_san { "path" } else { "connection" })),
+    };
+    let is_clear = |error: &LunError| link::is_conflict(error) || !is_san && matches!(error, LunError::Gone(_));
+    let writes: Vec<&LunError> =
+        results.iter().filter(|(what, _)| *what == "write").filter_map(|(_, result)| result.as_ref().err()).collect();
+    let errors = match writes.iter().find(|error| !is_clear(error)) {
+        _ if writes.is_empty() => Check::ERRORS.skipped("no write was refused"),
+        Some(error) => Check::ERRORS.hurts(
+            format!("a refused write is not reported as a reservation conflict: {error}"),
+            "guests get errors where a path without a key could be registered",
+            "tell the vendor",
+        ),
+        None => Check::ERRORS.ok("a refused write is told apart from a failed path and a bad block"),
+    };
+    Ok(vec![stays_out, errors])
+}

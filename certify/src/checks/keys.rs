@@ -1,0 +1,219 @@
+//! Whether the LUN knows each host by its key on each path, and takes writes only from hosts that have one.
+
+use crate::error::{Result, stopped};
+use crate::finding::{Advice, Check, Finding, counted};
+use crate::host::{Host, read, write};
+use crate::link::is_conflict;
+use crate::registration::is_of_a_run;
+use crate::sealed::BLOCK;
+use luna_lun::{LunSpec, Reservation, device, inquiry};
+use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+pub(super) const LATE_WRITE: &str = "a failed host can overwrite newer data of a guest, and no check finds that";
+pub(super) const OTHER_FENCE: &str = "mount with -o fence_cmd=PROGRAM or -o fence=watchdog (docs/san.md)";
+
+/// How the hosts can fence each other.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Method {
+    Reservation,
+    /// `luna serve`, if it is one.
+    Server,
+    /// Why they cannot.
+    None(String),
+}
+
+/// The paths of this host that answer, and its key. Only with [`Method::Reservation`].
+pub(super) fn own_key(host: &Host<'_>) -> Result<(Vec<PathBuf>, u64, Arc<Reservation>)> {
+    let (Some(disk), Some((key, reservation))) = (&host.registration.device, host.registration.held()) else {
+        return stopped("this host has lost its registration");
+    };
+    Ok((device::reachable_paths(disk), key, reservation))
+}
+
+/// The checks `registration` and `initiators`. Returns the method that all hosts have.
+pub(super) fn choose_method(host: &Host<'_>) -> Result<Method> {
+    let keys = host.team.exchange(&host.registration.held().map(|(key, _)| key))?;
+    let none = |why: &str| Method::None(why.into());
+    let skipped = |why: &str| vec![Check::REGISTRATION.skipped(why), Check::INITIATORS.skipped(why)];
+    let (method, found) = match (&host.registration.unable, &host.link.spec) {
+        (Some(why), _) => {
+            let advice = Advice { needs_fence_option: true, ..Advice::default() };
+            let change = format!("switch persistent reservations on at the array; else {OTHER_FENCE}");
+            let why_not = "needs reservations";
+            (none(why_not), vec![Check::REGISTRATION.fails(why, LATE_WRITE, change).advise(advice), Check::INITIATORS.skipped(why_not)])
+        }
+        _ if keys[host.me()].is_some() => registered(host, &keys)?,
+        (_, LunSpec::Path(_)) => (none("no other machine can write to this LUN"), skipped("no other machine can write to this LUN")),
+        _ => (Method::Server, skipped("only for a disk of a SAN")),
+    };
+    host.judge(found)?;
+    let methods = host.team.exchange(&method)?;
+    Ok(match methods.iter().find(|method| matches!(method, Method::None(_))) {
+        Some(none) => none.clone(),
+        None if methods.iter().all(|other| *other == method) => method,
+        None => {
+            let found = "some hosts have the LUN as a disk, and others through an NBD server";
+            host.note(Check::INITIATORS.fails(found, LATE_WRITE, "connect all hosts in the same way"));
+            none("the hosts reach the LUN in different ways")
+        }
+    })
+}
+
+fn registered(host: &Host<'_>, keys: &[Option<u64>]) -> Result<(Method, Vec<Finding>)> {
+    let (paths, key, reservation) = own_key(host)?;
+    let has = |key: u64| paths.iter().filter(|path| reservation.is_registered_as(path, key) == Some(true)).count();
+    let twin = keys.iter().position(|other| other.is_some_and(|other| other != key && has(other) > 0));
+    if let Some(twin) = twin {
+        let found = format!("it has the same initiator as host {}", twin + 1);
+        let change = "give each host its own initiator name, WWPNs, or /etc/nvme/hostnqn and hostid";
+        let found = Check::INITIATORS.fails(found, "neither can be fenced alone, so Luna refuses the second mount", change);
+        return Ok((Method::None("two hosts have one initiator".into()), vec![found]));
+    }
+    let initiators = match host.count() {
+        1 => Check::INITIATORS.skipped("needs a second host"),
+        _ => Check::INITIATORS.ok("each host has its own"),
+    };
+    let registration = match paths.len() - has(key) {
+        0 => Check::REGISTRATION.ok(format!("each host has a key on all its {}", counted(host.own_facts().paths, "path"))),
+        missing => Check::REGISTRATION.hurts(
+            format!("{missing} of {} paths have no key", paths.len()),
+            "writes over them are refused and repeated, and attached disks get errors",
+            "see whether the array limits the registrations of a LUN, or the ports for them",
+        ),
+    };
+    Ok((Method::Reservation, vec![registration, initiators]))
+}
+
+pub(super) fn run(host: &Host<'_>, method: &Method) -> Result<()> {
+    let why_not = match method {
+        Method::Reservation => None,
+        Method::Server => Some("only for a disk of a SAN"),
+        Method::None(why) => Some(why.as_str()),
+    };
+    if let Some(why) = why_not {
+        let all = [
+            Check::REGISTRATION,
+            Check::SECOND_REGISTRATION,
+            Check::KEY_LIST,
+            Check::WRITE_EXCLUSIVE,
+            Check::NEW_PATH,
+            Check::REGISTRATIONS,
+        ];
+        all.into_iter().for_each(|check| host.note(check.skipped(why)));
+        return Ok(());
+    }
+    let first_keys = host.team.exchange(&own_key(host)?.1)?;
+    // one host at a time, so that the others keep the LUN reserved
+    for turn in 0..host.count() {
+        let mut found = Vec::new();
+        if turn == host.me() {
+            host.registration.stay_out(true);
+            let result = own_turn(host, &first_keys);
+            host.registration.stay_out(false);
+            found = result?;
+        }
+        host.judge(found)?;
+    }
+    let keys = host.team.exchange(&own_key(host)?.1)?;
+    host.judge(key_list(host, &keys)?)
+}
+
+fn own_turn(host: &Host<'_>, first_keys: &[u64]) -> Result<Vec<Finding>> {
+    let found = vec![write_exclusive(host)?, new_path(host)?];
+    let (paths, ..) = own_key(host)?;
+    let listed = paths.first().filter(|_| host.is_first()).and_then(|path| inquiry::keys(path).ok()).unwrap_or_default();
+    // of hosts that were killed in an earlier run
+    let stale = listed.keys.into_iter().filter(|key| is_of_a_run(*key) && !first_keys.contains(key)).collect();
+    take_again(host, stale)?;
+    let second = Check::SECOND_REGISTRATION.ok("a new key replaces the old one");
+    Ok(found.into_iter().chain([second]).collect())
+}
+
+/// Registers with a new key. Without one, this host could not even tell the others.
+pub(super) fn take_again(host: &Host<'_>, stale: Vec<u64>) -> Result<()> {
+    host.control.gate.wait_until_open()?;
+    host.registration.take_again(stale).or_else(|error| {
+        let change = format!("tell the vendor; or switch reservations off, and {OTHER_FENCE}");
+        host.note(Check::SECOND_REGISTRATION.hurts(error.to_string(), "a host that has unmounted or failed cannot mount again", change));
+        stopped(format!("the LUN refuses a second registration: {error}"))
+    })
+}
+
+/// For each path that answers, whether it takes a write.
+fn accepting(host: &Host<'_>) -> Result<Vec<bool>> {
+    let place = (host.part(host.me()).start, BLOCK);
+    let accepts = |way: &Arc<dyn luna_lun::Disk>| match write(&**way, host.stamp(3), place, 1) {
+        Err(error) if !is_conflict(&error) => read(&**way, place.0, BLOCK).map(|_| false),
+        result => Ok(result.is_ok()),
+    };
+    Ok(host.ways()?.iter().map(accepts).collect::<luna_lun::Result<_>>()?)
+}
+
+fn write_exclusive(host: &Host<'_>) -> Result<Finding> {
+    let (paths, _, reservation) = own_key(host)?;
+    // the reservation ends with the last key, so a host that is alone keeps one
+    let kept = usize::from(host.count() == 1);
+    if paths.len() <= kept {
+        return Ok(Check::WRITE_EXCLUSIVE.skipped("needs a second host"));
+    }
+    paths[kept..].iter().for_each(|path| _ = reservation.unregister_path(path));
+    let accepted = accepting(host)?.into_iter().skip(kept).any(|accepts| accepts);
+    let reads = host.ways()?.iter().all(|way| read(&**way, 0, BLOCK).is_ok());
+    reservation.check();
+    let advice = Advice { needs_fence_option: true, ..Advice::default() };
+    Ok(match (accepted, reads) {
+        // some arrays know a host, not its paths
+        (true, _) if kept == 1 => Check::WRITE_EXCLUSIVE.skipped("needs a second host"),
+        (true, _) => {
+            let change = format!("switch reservations off at the array, and {OTHER_FENCE}");
+            Check::WRITE_EXCLUSIVE.fails("the LUN takes the writes of a host without a key", LATE_WRITE, change).advise(advice)
+        }
+        (_, false) => Check::WRITE_EXCLUSIVE.hurts("a host without a key cannot read", "a second host cannot mount", "tell the vendor"),
+        _ => Check::WRITE_EXCLUSIVE.ok("a host without a key reads, but its writes are refused"),
+    })
+}
+
+fn new_path(host: &Host<'_>) -> Result<Finding> {
+    let (paths, _, reservation) = own_key(host)?;
+    paths.last().into_iter().for_each(|path| _ = reservation.unregister_path(path));
+    reservation.check();
+    Ok(match accepting(host)?.into_iter().filter(|accepts| !accepts).count() {
+        0 => Check::NEW_PATH.ok("a path without a key is found and registered"),
+        refusing => Check::NEW_PATH.hurts(
+            format!("{} cannot be registered later", counted(refusing, "path")),
+            "writes over it are refused and repeated; without another path, guests wait",
+            "see whether the array limits the registrations of a LUN",
+        ),
+    })
+}
+
+fn key_list(host: &Host<'_>, keys: &[u64]) -> Result<Vec<Finding>> {
+    let (paths, key, reservation) = own_key(host)?;
+    let own = paths.iter().filter(|path| reservation.is_registered_as(path, key) == Some(true)).count();
+    let counts = host.team.exchange(&(own, paths.len()))?;
+    let (have, wanted) = counts.iter().fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
+    let found = format!("the LUN holds {have} of the {} for {}", counted(wanted, "registration"), counted(host.count(), "host"));
+    let registrations = match have == wanted {
+        true => Check::REGISTRATIONS.ok(format!("{found}; 64 such hosts need {}", wanted * 64 / host.count())),
+        false => {
+            Check::REGISTRATIONS.hurts(found, "further hosts cannot mount", "use fewer hosts or paths, or raise the limit of the array")
+        }
+    };
+    let wrong = |found: String| Check::KEY_LIST.hurts(found, "Luna does not need the list, but other tools mislead you", "tell the vendor");
+    let list = match paths.iter().map(|path| inquiry::keys(path)).collect::<std::io::Result<Vec<_>>>() {
+        Err(error) => wrong(format!("it cannot be read: {error}")),
+        Ok(lists) if lists.iter().any(|list| !list.is_reserved) => wrong("it does not show the reservation".into()),
+        Ok(lists) if lists.iter().any(|list| keys.iter().any(|key| !list.keys.contains(key))) => wrong("it lacks the key of a host".into()),
+        Ok(lists) => match lists.iter().map(|list| list.keys.iter().filter(|key| !keys.contains(key)).count()).max() {
+            Some(others @ 1..) => Check::KEY_LIST.hurts(
+                format!("it has {} of other machines or programs", counted(others, "key")),
+                "these can write to the LUN, until luna mkfs removes their keys",
+                "map the LUN only to the hosts of Luna",
+            ),
+            _ => Check::KEY_LIST.ok("each path lists the keys of all hosts, and no other one"),
+        },
+    };
+    Ok(vec![list, registrations.figure("registrations", have as f64)])
+}

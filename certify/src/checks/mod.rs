@@ -1,0 +1,66 @@
+//! The steps of a run, in their order. All hosts run all of them.
+//!
+//! | file | checks |
+//! |---|---|
+//! | `identity` | what the LUN is, and whether all of it exists |
+//! | `keys` | registrations |
+//! | `fence` | a host is fenced while it writes |
+//! | `visibility`, `tearing`, `space` | what is read after writes, discards and zeroes |
+//! | `time` | latency, and the heartbeat under load |
+//! | `faults` | a failed path and a restart, which the administrator causes |
+
+mod faults;
+mod fence;
+mod identity;
+mod keys;
+mod space;
+mod tearing;
+mod time;
+mod visibility;
+
+use crate::control::patience;
+use crate::error::Result;
+use crate::host::Host;
+use std::time::Instant;
+
+/// Name, percent of the time, and the work of a step.
+type Step<'a> = (&'static str, u32, &'a dyn Fn(&Host<'_>) -> Result<()>);
+
+pub(crate) fn run(host: &Host<'_>) -> Result<()> {
+    host.control.state().patience = patience(host.share(100));
+    host.control.say("identity");
+    identity::run(host)?;
+    let method = keys::choose_method(host)?;
+    let steps: [Step<'_>; 11] = [
+        ("reservations", 1, &|host| keys::run(host, &method)),
+        ("fencing hosts that write", 4, &|host| fence::run(host, &method)),
+        ("what other hosts read", visibility::SHARE, &visibility::run),
+        ("torn blocks", tearing::SHARE, &tearing::run),
+        ("discards and zeroes", 3, &space::run),
+        ("latency", time::LATENCY_SHARE, &time::latency),
+        ("full load", time::LOAD_SHARE, &|host| time::full_load(host, &method)),
+        ("a failed path", 1, &faults::path_failure),
+        ("a host without paths", 1, &|host| fence::cut_off(host, &method)),
+        ("a restart of the array", 1, &|host| faults::restart(host, &method)),
+        ("removing the test data", 1, &clean_up),
+    ];
+    let (total, mut done) = (f64::from(steps.iter().map(|step| step.1).sum::<u32>()), 0.0);
+    for (name, share, step) in steps {
+        let (mut state, part) = (host.control.state(), f64::from(share) / total);
+        (state.progress.doing, state.progress.done, state.step) = (name.into(), done, (Instant::now(), host.share(share), part));
+        drop(state);
+        step(host)?;
+        done += part;
+    }
+    Ok(())
+}
+
+fn clean_up(host: &Host<'_>) -> Result<()> {
+    const PIECE: u64 = 64 << 20;
+    let (disk, part) = (host.disk(), host.part(host.me()));
+    for at in part.clone().step_by(PIECE as usize) {
+        disk.write_zeroes(at, PIECE.min(part.end - at))?;
+    }
+    disk.flush()?;
+    host.team.sync()
+}

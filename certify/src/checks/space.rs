@@ -1,0 +1,121 @@
+//! What discards and requests for zeroes do: to their range, to the blocks beside it, and to the pool of the array.
+//!
+//! Each range begins and ends inside the units in which arrays give space back.
+
+use crate::error::Result;
+use crate::facts;
+use crate::finding::{Advice, Check, Finding, shown};
+use crate::host::{Host, MIB, has, read, write};
+use crate::sealed::BLOCK;
+use luna_lun::{LunSpec, device, inquiry};
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+/// Blocks that are left alone at each end of a range.
+const EDGE: usize = 3 * BLOCK;
+const ZERO_BYTES: u64 = 4 * MIB;
+/// A LUN that needs longer for the discard of one file is better trimmed at night.
+const SLOW_DISCARD: Duration = Duration::from_secs(2);
+
+pub(super) fn run(host: &Host<'_>) -> Result<()> {
+    zeroes(host)?;
+    let found = match (host.is_first(), host.own_facts().can_discard) {
+        (false, _) => Vec::new(),
+        (_, true) => vec![discard(host)?],
+        _ => vec![Check::DISCARD.hurts("the LUN takes no discards", "a thin pool gets no space back", "nothing, unless the LUN is thin")],
+    };
+    host.judge(found)
+}
+
+fn pieces(range: &Range<u64>) -> impl Iterator<Item = (u64, usize)> + use<> {
+    let end = range.end;
+    range.clone().step_by(MIB as usize).map(move |at| (at, MIB.min(end - at) as usize))
+}
+
+fn inner(range: &Range<u64>) -> Range<u64> {
+    range.start + EDGE as u64..range.end - EDGE as u64
+}
+
+fn fill(host: &Host<'_>, check: u64, range: &Range<u64>) -> Result<()> {
+    pieces(range).try_for_each(|place| write(&*host.disk(), host.stamp(check), place, 1))?;
+    Ok(host.disk().flush()?)
+}
+
+/// The edges of a range, as they read now.
+fn edges(host: &Host<'_>, range: &Range<u64>) -> Result<[Vec<u8>; 2]> {
+    Ok([read(&*host.disk(), range.start, EDGE)?, read(&*host.disk(), range.end - EDGE as u64, EDGE)?])
+}
+
+/// The first host zeroes, in both ways that a mount does. All hosts have read the old data before.
+fn zeroes(host: &Host<'_>) -> Result<()> {
+    let (disk, start) = (host.disk(), host.work().start);
+    let ranges = [start..start + ZERO_BYTES, start + ZERO_BYTES..start + 2 * ZERO_BYTES];
+    if host.is_first() {
+        ranges.iter().try_for_each(|range| fill(host, 7, range))?;
+    }
+    host.team.sync()?;
+    read(&*disk, start, 2 * ZERO_BYTES as usize)?;
+    let before = [edges(host, &ranges[0])?, edges(host, &ranges[1])?];
+    host.team.sync()?;
+    let (begun, len) = (Instant::now(), ZERO_BYTES - 2 * EDGE as u64);
+    if host.is_first() {
+        disk.write_zeroes(inner(&ranges[0]).start, len)?;
+        disk.allocate(inner(&ranges[1]).start, len)?;
+    }
+    let took = host.team.exchange(&begun.elapsed())?[0];
+    let mut found = Check::ZEROES.ok(format!("each host reads zeroes there, and the old data beside them; 8 MiB took {}", shown(took)));
+    for (range, before) in ranges.iter().zip(before) {
+        let change = "write 'disabled' to provisioning_mode and 0 to max_write_same_blocks of each path; else do not use this LUN";
+        if read(&*disk, inner(range).start, len as usize)?.iter().any(|byte| *byte != 0) {
+            let means = "new disks and the file system find old data where they expect zeroes";
+            found = Check::ZEROES.fails("a range that was zeroed still has old data", means, change);
+        } else if edges(host, range)? != before {
+            found = Check::ZEROES.fails("zeroing a range has changed the blocks beside it", "guests lose data", change);
+        }
+    }
+    host.judge(vec![found.time("zeroes_ms", took)])
+}
+
+/// How much of the range has space in the pool, or a number that changes by as much. `None`: the LUN does not tell.
+fn used_bytes(host: &Host<'_>, range: &Range<u64>) -> Option<u64> {
+    let (LunSpec::Path(lun), sector) = (&host.link.spec, host.own_facts().sector_bytes) else { return None };
+    let by_scsi = || {
+        let path = device::reachable_paths(host.registration.device.as_ref()?).into_iter().next()?;
+        inquiry::mapped_bytes(&path, sector.into(), (range.start, range.end - range.start)).ok()
+    };
+    facts::used_bytes(lun, sector).or_else(by_scsi)
+}
+
+fn discard(host: &Host<'_>) -> Result<Finding> {
+    // some pools have units of hundreds of MiB
+    let mib = host.share(100).as_secs().clamp(8, 512).min((host.part(0).end - host.part(0).start) / MIB);
+    let (disk, range) = (host.disk(), host.work().start..host.work().start + mib * MIB);
+    fill(host, 8, &range)?;
+    let (used, before, begun) = (used_bytes(host, &range), edges(host, &range)?, Instant::now());
+    disk.discard(inner(&range).start, mib * MIB - 2 * EDGE as u64)?;
+    let took = begun.elapsed();
+    disk.flush()?;
+    if edges(host, &range)? != before {
+        let change = "mount with -o nodiscard, never run luna trim, and switch discards off for attached disks";
+        return Ok(Check::DISCARD.fails("a discard has changed the blocks beside its range", "deleting one disk damages others", change));
+    }
+    let (mut zeroes, mut old) = (0, 0);
+    for (at, len) in pieces(&range).skip(1).take(mib as usize - 2) {
+        zeroes += u64::from(read(&*disk, at, len)?.iter().all(|byte| *byte == 0));
+        old += u64::from(has(&*disk, host.stamp(8), (at, len), 1)?);
+    }
+    let content = match mib - 2 {
+        all if zeroes == all => "zeroes",
+        all if old == all => "the old data",
+        _ => "a mixture",
+    };
+    let freed = used.zip(used_bytes(host, &range)).map(|(before, after)| before.saturating_sub(after) / MIB);
+    let pool = freed.map_or("the LUN does not tell what its pool got back".into(), |mib| format!("the pool got {mib} MiB back"));
+    let found = format!("{mib} MiB took {}, and read as {content}; {pool}", shown(took));
+    let found = match took > SLOW_DISCARD {
+        true => Check::DISCARD.hurts(found, "guests wait while a disk is deleted", "mount without discard, and run luna trim at night"),
+        false => Check::DISCARD.ok(found).advise(Advice { discard: true, ..Advice::default() }),
+    };
+    let found = found.time("discard_ms", took).figure("discarded_mib", mib as f64);
+    Ok(freed.into_iter().fold(found, |found, mib| found.figure("freed_mib", mib as f64)))
+}

@@ -1,0 +1,73 @@
+//! The result of a run.
+
+use crate::facts::Facts;
+use crate::finding::{Advice, Check, Finding, Grade};
+use crate::mark::Certificate;
+use serde::Serialize;
+
+/// The sum of all checks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Verdict {
+    /// All checks that ran are `ok`.
+    Ok,
+    /// One of them `hurts`, and none is `unsafe`.
+    Hurts,
+    /// One of them is `unsafe`.
+    Unsafe,
+    /// The run did not end, and has found nothing unsafe.
+    Incomplete,
+}
+
+/// Everything that a run has found. The field names are the JSON keys.
+#[derive(Clone, Debug, Serialize)]
+pub struct Report {
+    /// Version of this program.
+    pub luna: &'static str,
+    /// The sum of all checks.
+    pub verdict: Verdict,
+    /// The run has ended as planned.
+    pub is_complete: bool,
+    /// How long the checks took.
+    pub seconds: u64,
+    /// Arguments for `luna tune` that fit the LUN.
+    pub settings: Vec<String>,
+    /// Mount options that fit it.
+    pub mount_options: Vec<&'static str>,
+    /// The hosts, by their number in the texts.
+    pub hosts: Vec<Facts>,
+    /// One for each of [`Check::ALL`].
+    pub checks: Vec<Finding>,
+}
+
+impl Report {
+    pub(crate) fn new(found: &[Finding], hosts: Vec<Facts>, is_complete: bool, seconds: u64) -> Self {
+        let line = |check: &Check| {
+            found
+                .iter()
+                .find(|one| one.check == check.name)
+                .cloned()
+                .unwrap_or_else(|| check.skipped("the run has ended before this check"))
+        };
+        let checks: Vec<Finding> = Check::ALL.iter().map(line).collect();
+        let verdict = match checks.iter().map(|one| one.result).max() {
+            Some(Grade::Unsafe) => Verdict::Unsafe,
+            _ if !is_complete => Verdict::Incomplete,
+            Some(Grade::Hurts) => Verdict::Hurts,
+            _ => Verdict::Ok,
+        };
+        let advice = certificate(&checks).advice;
+        let (settings, mount_options) = (advice.settings(), advice.mount_options());
+        Self { luna: env!("CARGO_PKG_VERSION"), verdict, is_complete, seconds, settings, mount_options, hosts, checks }
+    }
+
+    /// The names of the checks with this result.
+    pub fn names(&self, result: Grade) -> Vec<&str> {
+        self.checks.iter().filter(|one| one.result == result).map(|one| one.check.as_str()).collect()
+    }
+}
+
+pub(crate) fn certificate(checks: &[Finding]) -> Certificate {
+    let failed = checks.iter().filter(|one| one.result == Grade::Unsafe).map(|one| one.check.clone()).collect();
+    Certificate { advice: checks.iter().map(|one| one.advice).fold(Advice::default(), Advice::and), failed }
+}

@@ -1,0 +1,57 @@
+//! Values on the LUN: a magic word, a length, a checksum, and JSON.
+//!
+//! Invariant: bytes that are torn or foreign never become a value.
+
+use luna_lun::{BLOCK_BYTES, Disk, Result};
+use serde::{Serialize, de::DeserializeOwned};
+
+const MAGIC: &[u8; 8] = b"lunacert";
+const HEAD: usize = 16;
+pub(crate) const BLOCK: usize = BLOCK_BYTES as usize;
+
+/// The blocks for `value`.
+pub(crate) fn seal(value: &impl Serialize) -> Vec<u8> {
+    let json = serde_json::to_vec(value).unwrap_or_default();
+    let mut bytes = [&MAGIC[..], &(json.len() as u32).to_le_bytes(), &crc32fast::hash(&json).to_le_bytes(), &json].concat();
+    bytes.resize(bytes.len().next_multiple_of(BLOCK), 0);
+    bytes
+}
+
+/// Reads a value of at most `most` bytes. `None`: there is none, or it is being written.
+pub(crate) fn read<T: DeserializeOwned>(disk: &dyn Disk, at: u64, most: usize) -> Result<Option<T>> {
+    let mut bytes = vec![0; BLOCK];
+    disk.read_at(&mut bytes, at)?;
+    let word = |bytes: &[u8], at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
+    let end = HEAD.saturating_add(word(&bytes, 8) as usize);
+    if !bytes.starts_with(MAGIC) || end > most {
+        return Ok(None);
+    }
+    if end > BLOCK {
+        bytes.resize(end.next_multiple_of(BLOCK), 0);
+        disk.read_at(&mut bytes, at)?;
+    }
+    let json = &bytes[HEAD..end];
+    Ok((crc32fast::hash(json) == word(&bytes, 12)).then(|| serde_json::from_slice(json).ok()).flatten())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use luna_lun::{Durability, memory::MemoryDisk};
+
+    #[test]
+    fn a_changed_byte_gives_no_other_value() -> Result<()> {
+        let (disk, mut random) = (MemoryDisk::new(1 << 20), fastrand::Rng::with_seed(1));
+        for _ in 0..2000 {
+            let value: String = (0..random.usize(..10_000)).map(|_| random.alphanumeric()).collect();
+            let mut bytes = seal(&value);
+            disk.write_at(&bytes, 0, Durability::Plain)?;
+            assert_eq!(read(&disk, 0, 3 * BLOCK)?, Some(value.clone()));
+            let at = if random.bool() { random.usize(..HEAD) } else { random.usize(..HEAD + value.len()) };
+            bytes[at] ^= random.u8(1..);
+            disk.write_at(&bytes, 0, Durability::Plain)?;
+            assert_eq!(read::<String>(&disk, 0, 3 * BLOCK)?, None, "byte {at}");
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,56 @@
+// Makes the LUN lie about its reservations, for one program: LIE=NAME LD_PRELOAD=liar.so luna ...
+//
+//   no-preempt     PREEMPT is refused, with and without ABORT
+//   no-abort       PREEMPT AND ABORT is refused
+//   idle-preempt   both are confirmed, and do nothing
+//   late-preempt   both are confirmed at once, and take effect half a second later
+#define _GNU_SOURCE
+#include <linux/pr.h>
+#include <pthread.h>
+#include <stdarg.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/ioctl.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+
+#define CHECK_CONDITION 2
+
+struct later {
+    int fd;
+    struct pr_preempt preempt;
+};
+
+static void *preempt_later(void *argument) {
+    struct later *later = argument;
+    usleep(500 * 1000);
+    syscall(SYS_ioctl, later->fd, IOC_PR_PREEMPT, &later->preempt);
+    close(later->fd);
+    free(later);
+    return NULL;
+}
+
+static int is(const char *lie) {
+    const char *chosen = getenv("LIE");
+    return chosen && !strcmp(chosen, lie);
+}
+
+int ioctl(int fd, unsigned long request, ...) {
+    va_list arguments;
+    va_start(arguments, request);
+    struct pr_preempt *preempt = va_arg(arguments, void *);
+    va_end(arguments);
+    if (request == IOC_PR_PREEMPT || request == IOC_PR_PREEMPT_ABORT) {
+        if (is("no-preempt") || (is("no-abort") && request == IOC_PR_PREEMPT_ABORT)) return CHECK_CONDITION;
+        // only for the key of another host in a run: "lcer"
+        int is_fence = preempt->old_key >> 32 == 0x6c636572 && preempt->new_key >> 32 == 0x6c636572;
+        if (is("idle-preempt") && is_fence) return 0;
+        if (is("late-preempt") && is_fence) {
+            pthread_t thread;
+            struct later *later = malloc(sizeof *later);
+            *later = (struct later){dup(fd), *preempt};
+            return pthread_create(&thread, NULL, preempt_later, later) || pthread_detach(thread);
+        }
+    }
+    return syscall(SYS_ioctl, fd, request, preempt);
+}

@@ -1,0 +1,280 @@
+//! `luna certify` on files and NBD servers, honest ones and liars. The cases `certify` and `certify-lies` of `tests/san` have those with
+//! reservations.
+
+use anyhow::{Context, ensure};
+use luna_tests::liar::{Liar, Lie};
+use luna_tests::{Cluster, Kind, Output, Result, Setup, luna_bin, run, wait_until};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+/// The results that depend on the speed of the machine.
+const TIMED: [&str; 5] = ["fence", "discard", "latency", "flush", "heartbeat"];
+
+fn empty_lun(name: &str, kind: Kind) -> Result<Cluster> {
+    Cluster::without_volume(name, Setup { bytes: 128 << 20, kind, slots: 2, ..Setup::default() })
+}
+
+fn luna(args: &[&str]) -> Result<Output> {
+    run(&luna_bin().display().to_string(), args)
+}
+
+/// Runs the command on so many hosts at once.
+fn certify(lun: &str, hosts: usize, options: &[&str]) -> Result<Vec<Output>> {
+    let one = |n: usize| {
+        luna(&[&["certify", lun, "--hosts", &hosts.to_string(), "--time", "2s", "--name", &format!("kvm{n}")], options].concat())
+    };
+    std::thread::scope(|scope| {
+        let all: Vec<_> = (1..=hosts).map(|n| scope.spawn(move || one(n))).collect();
+        all.into_iter().map(|host| host.join().ok().context("a host has ended")?).collect()
+    })
+}
+
+/// The report of a run, which all hosts must agree on.
+fn report(lun: &str, hosts: usize, options: &[&str], code: i32) -> Result<Value> {
+    let mut reports = Vec::new();
+    for out in certify(lun, hosts, &[&["--json"], options].concat())? {
+        ensure!(out.code == code, "status {}: {}{}", out.code, out.err, out.out);
+        ensure!(!out.out.contains("kvm") && !out.out.contains(".sock") && !out.out.contains("lt-"), "a name in the report: {}", out.out);
+        reports.push(serde_json::from_str::<Value>(&out.out)?);
+    }
+    ensure!(reports.iter().all(|report| report["checks"] == reports[0]["checks"]), "the hosts differ: {reports:#?}");
+    Ok(reports.remove(0))
+}
+
+fn with_result<'a>(report: &'a Value, result: &str) -> Vec<&'a str> {
+    let checks = report["checks"].as_array().into_iter().flatten();
+    checks.filter(|one| one["result"] == result).filter_map(|one| one["check"].as_str()).collect()
+}
+
+fn line<'a>(report: &'a Value, check: &str) -> &'a Value {
+    report["checks"].as_array().into_iter().flatten().find(|one| one["check"] == check).unwrap_or(&Value::Null)
+}
+
+fn require_honest(report: &Value, ok: &[&str]) -> Result {
+    let hurts = with_result(report, "hurts");
+    ensure!(with_result(report, "unsafe").is_empty() && hurts.iter().all(|check| TIMED.contains(check)), "{report:#}");
+    ensure!(ok.iter().all(|check| line(report, check)["result"] == "ok"), "not all of {ok:?} are ok: {report:#}");
+    Ok(())
+}
+
+/// A program for `--step-cmd` that restarts a liar.
+fn restarter(dir: &Path, liar: &Liar) -> Result<String> {
+    let (program, file) = (dir.join("steps"), liar.restart_file.display());
+    fs::write(&program, format!("#!/bin/sh\n[ \"$1\" = restart ] || exit 3\ntouch {file}\nwhile [ -e {file} ]; do sleep 0.1; done\n"))?;
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755))?;
+    Ok(program.display().to_string())
+}
+
+fn liar_report(lie: Lie, code: i32) -> Result<Value> {
+    let c = empty_lun("liar", Kind::Luna)?;
+    let liar = Liar::start(&c.dir, lie)?;
+    let report = report(&liar.lun, 2, &["--step-cmd", &restarter(&c.dir, &liar)?], code)?;
+    c.discard();
+    Ok(report)
+}
+
+/// The lie is found by `check`, with these words. Only the checks `also` may fail beside it.
+fn is_found(lie: Lie, (check, result): (&str, &str), words: &str, also: &[&str]) -> Result {
+    let report = liar_report(lie, if result == "unsafe" { 3 } else { 0 })?;
+    let found = line(&report, check);
+    ensure!(found["result"] == result && found["found"].as_str().is_some_and(|text| text.contains(words)), "{report:#}");
+    ensure!(with_result(&report, "unsafe").iter().all(|other| *other == check || also.contains(other)), "{report:#}");
+    Ok(())
+}
+
+#[test]
+fn luna_serve_is_certified_by_three_hosts_and_left_empty() -> Result {
+    let mut c = empty_lun("certify", Kind::Luna)?;
+    let report = report(&c.lun(), 3, &[], 0)?;
+    require_honest(
+        &report,
+        &["same-lun", "addresses", "late-writes", "stays-out", "errors", "visibility", "neighbours", "zeroes", "busy"],
+    )?;
+    ensure!(line(&report, "restart-data")["result"] == "skipped" && report["hosts"].as_array().is_some_and(|hosts| hosts.len() == 3));
+    let content = fs::read(c.lun_file())?;
+    ensure!(content[..128 << 10].iter().chain(&content[8 << 20..]).all(|byte| *byte == 0), "test data is left");
+    let table = certify(&c.lun(), 1, &[])?.remove(0).ok("a second run, alone")?.out;
+    ensure!(table.contains("Not tested: same-lun, ") && table.contains("Next, on one host: luna mkfs"), "{table}");
+    let discards = table.contains("Mount options: discard.");
+    c.mkfs()?;
+    let host = c.add_host()?;
+    c.mount(host)?;
+    ensure!(c.status(host)?["discard"] == discards, "{table}");
+    c.finish()
+}
+
+#[test]
+fn other_servers_and_files_are_honest_but_cannot_fence() -> Result {
+    let c = empty_lun("certify-other", Kind::Nbdkit)?;
+    let served = report(&c.lun(), 2, &[], 0)?;
+    require_honest(&served, &["same-lun", "visibility", "torn-blocks", "neighbours", "zeroes"])?;
+    ensure!(line(&served, "fence")["found"] == "this NBD server cannot fence a host", "{served:#}");
+    let file = c.dir.join("plain.img");
+    File::create(&file)?.set_len(128 << 20)?;
+    let local = report(&file.display().to_string(), 2, &[], 0)?;
+    require_honest(&local, &["same-lun", "visibility", "torn-blocks", "neighbours", "zeroes"])?;
+    ensure!(line(&local, "discard")["figures"]["freed_mib"].as_f64().is_some_and(|mib| mib >= 7.0), "{local:#}");
+    c.discard();
+    Ok(())
+}
+
+#[test]
+fn a_server_that_restarts_with_its_data_is_no_liar() -> Result {
+    require_honest(&liar_report(Lie::None, 0)?, &["restart-data", "visibility", "torn-blocks", "neighbours", "zeroes", "addresses", "busy"])
+}
+
+#[test]
+fn dropped_flushed_data_is_found() -> Result {
+    is_found(Lie::DropsFlushedData, ("restart-data", "unsafe"), "flushed writes are gone", &[])
+}
+
+#[test]
+fn torn_blocks_are_found() -> Result {
+    is_found(Lie::TearsBlocks, ("torn-blocks", "unsafe"), "stored only in part", &["addresses", "restart-data"])?;
+    is_found(Lie::WritesInHalves, ("torn-blocks", "hurts"), "were torn", &[])
+}
+
+#[test]
+fn lost_neighbours_and_old_reads_are_found() -> Result {
+    is_found(Lie::LosesNeighbours, ("neighbours", "unsafe"), "set back", &[])?;
+    is_found(Lie::CachesReads, ("visibility", "unsafe"), "found old data", &["neighbours", "addresses", "restart-data"])
+}
+
+#[test]
+fn wrong_zeroes_discards_and_addresses_are_found() -> Result {
+    is_found(Lie::KeepsOldData, ("zeroes", "unsafe"), "still has old data", &[])?;
+    is_found(Lie::DiscardsTooMuch, ("discard", "unsafe"), "beside its range", &[])?;
+    is_found(Lie::RepeatsAddresses, ("addresses", "unsafe"), "does not keep", &[])
+}
+
+#[test]
+fn errors_under_load_are_found() -> Result {
+    is_found(Lie::FailsWhenBusy, ("busy", "hurts"), "failed under load", &[])
+}
+
+#[test]
+fn the_volume_gets_the_lease_that_a_stalling_server_needs() -> Result {
+    let c = empty_lun("certify-lease", Kind::Luna)?;
+    let (liar, dir) = (Liar::start(&c.dir, Lie::Stalls)?, c.dir.join("mount").display().to_string());
+    let report = report(&liar.lun, 2, &[], 0)?;
+    let lease = report["settings"][0].as_str().filter(|setting| setting.starts_with("lease=")).with_context(|| format!("{report:#}"))?;
+    let made = luna(&["mkfs", &liar.lun, "--slots", "2"])?.ok("mkfs")?.out;
+    ensure!(made.contains(&format!("from luna certify: {lease}")), "{made}");
+    luna(&["fsck", "-n", &liar.lun])?.ok("fsck")?;
+    fs::create_dir(&dir)?;
+    luna(&["mount", &liar.lun, &dir, "--listen", "127.0.0.1:0", "-o", "nodiscard"])?.ok("mount")?;
+    let (settings, status) = (luna(&["tune", &dir]), luna(&["status", &dir, "--json"]));
+    luna(&["umount", &dir])?.ok("umount")?;
+    let (settings, status) = (settings?.out, serde_json::from_str::<Value>(&status?.out)?);
+    ensure!(settings.contains(lease) && settings.contains(&format!("level={}", luna_format::cluster::FEATURE_LEVEL)), "{settings}");
+    ensure!(status["discard"] == false, "{status:#}");
+    luna(&["fsck", "-n", &liar.lun])?.ok("fsck")?;
+    let again = luna(&["mkfs", &liar.lun, "--slots", "2", "--force"])?.ok("mkfs")?.out;
+    ensure!(!again.contains("luna certify"), "a LUN that was used has no verdict: {again}");
+    c.discard();
+    Ok(())
+}
+
+#[test]
+fn content_is_refused_and_unchanged() -> Result {
+    let mut c = empty_lun("certify-content", Kind::Luna)?;
+    let refused = |c: &Cluster, options: &[&str], words: &str| {
+        let out = certify(&c.lun(), 1, options)?.remove(0);
+        ensure!(out.code != 0 && out.err.lines().next().is_some_and(|line| line.contains(words)), "{options:?}: {out:?}");
+        Ok(())
+    };
+    let file = File::options().write(true).open(c.lun_file())?;
+    file.write_all_at(&[7; 1 << 20], 100 << 20)?;
+    refused(&c, &[], "unknown data at 100 MiB")?;
+    c.mkfs()?;
+    let before = fs::read(c.lun_file())?;
+    refused(&c, &[], "holds the Luna volume 'test'")?;
+    refused(&c, &["--force"], "confirm --force with --yes")?;
+    refused(&c, &["-fy", "--report", "/no/such/dir/r.json"], "cannot write /no/such/dir/r.json")?;
+    refused(&c, &["-fy", "--step-cmd", "/no/such/program"], "give the path of a program")?;
+    ensure!(fs::read(c.lun_file())? == before, "the LUN has changed");
+    let host = c.add_host()?;
+    c.mount(host)?;
+    refused(&c, &["-fy"], "mounted right now by host-a")?;
+    c.kill(host)?;
+    refused(&c, &["-fy"], "host-a did not unmount it")?;
+    c.mount(host)?;
+    c.umount(host)?;
+    report(&c.lun(), 2, &["-fy"], 0)?;
+    // no copy of the superblock is left
+    c.mkfs()?;
+    c.finish()
+}
+
+/// Starts a long run on two hosts, and returns when they check.
+fn long_run(c: &Cluster) -> Result<[Child; 2]> {
+    let start = |name: &str| {
+        let log = File::create(c.dir.join(name))?;
+        let mut command = Command::new(luna_bin());
+        command.args(["certify", &c.lun(), "--hosts", "2", "--time", "100s", "--name", name]).stdin(Stdio::null());
+        Result::Ok(command.stdout(log.try_clone()?).stderr(log).spawn()?)
+    };
+    let hosts = [start("kvm1")?, start("kvm2")?];
+    wait_until("the checks", Duration::from_secs(120), || said(c, "kvm2").contains("what other hosts read"))?;
+    Ok(hosts)
+}
+
+fn said(c: &Cluster, host: &str) -> String {
+    fs::read_to_string(c.dir.join(host)).unwrap_or_default()
+}
+
+#[test]
+fn a_run_keeps_others_out_and_ends_on_all_hosts() -> Result {
+    let c = empty_lun("certify-stop", Kind::Luna)?;
+    let [mut first, mut second] = long_run(&c)?;
+    let (mkfs, late) = (luna(&["mkfs", &c.lun(), "-ff"])?, certify(&c.lun(), 1, &[])?.remove(0));
+    kill_process(Pid::from_child(&first), Signal::INT)?;
+    let codes = [first.wait()?.code(), second.wait()?.code()];
+    ensure!(mkfs.code == 1 && mkfs.err.contains("luna certify is testing"), "{mkfs:?}");
+    ensure!(late.code == 1 && late.err.contains("without this host"), "{late:?}");
+    let text = said(&c, "kvm2");
+    ensure!(codes == [Some(1); 2] && text.contains("Verdict: none") && text.contains("host 1 has stopped: it was interrupted"), "{text}");
+    let mkfs = luna(&["mkfs", &c.lun()])?;
+    ensure!(mkfs.code == 1 && mkfs.err.contains("a run of luna certify that has not ended"), "{mkfs:?}");
+    report(&c.lun(), 2, &[], 0)?;
+    c.discard();
+    Ok(())
+}
+
+/// Neither host can tell the other one anything.
+#[test]
+fn a_host_that_wakes_up_leaves_a_new_volume_alone() -> Result {
+    let c = empty_lun("certify-wake", Kind::Luna)?;
+    let [mut first, mut second] = long_run(&c)?;
+    kill_process(Pid::from_child(&first), Signal::STOP)?;
+    let code = second.wait()?.code();
+    let made = luna(&["mkfs", &c.lun(), "--force", "--slots", "2"]);
+    let before = fs::read(c.lun_file())?;
+    kill_process(Pid::from_child(&first), Signal::CONT)?;
+    ensure!(first.wait()?.code() == Some(1) && said(&c, "kvm1").contains("another program uses it"), "{}", said(&c, "kvm1"));
+    ensure!(code == Some(1) && said(&c, "kvm2").contains("host 1 has written no heartbeat"), "{}", said(&c, "kvm2"));
+    made?.ok("mkfs")?;
+    // a thread that was stopped between the check and its request sends this one request
+    let now = fs::read(c.lun_file())?;
+    let changed = before.chunks(4096).zip(now.chunks(4096)).filter(|(before, now)| before != now).count();
+    ensure!(changed <= 2, "{changed} blocks have changed");
+    c.discard();
+    Ok(())
+}
+
+#[test]
+fn the_manual_has_each_check() -> Result {
+    let c = empty_lun("certify-docs", Kind::Luna)?;
+    let (report, page) = (report(&c.lun(), 1, &[], 0)?, fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/arrays.md"))?);
+    let checks: Vec<&str> = report["checks"].as_array().into_iter().flatten().filter_map(|one| one["check"].as_str()).collect();
+    let section = page.split("\n## ").find(|section| section.starts_with("The checks")).context("no section about the checks")?;
+    let described: Vec<&str> = section.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next()).collect();
+    ensure!(described == checks, "docs/arrays.md has {described:?}, the command has {checks:?}");
+    c.discard();
+    Ok(())
+}

@@ -1,0 +1,202 @@
+//! `luna certify`: tests an empty LUN from several hosts. The crate `luna-certify` has the checks; this is the command around them.
+//!
+//! Invariant: a LUN with content stays unchanged without `--force`. Bad arguments are refused before the first write.
+
+mod content;
+mod operator;
+pub mod preset;
+mod table;
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::Args;
+use indicatif::{ProgressBar, ProgressStyle};
+use luna_certify::{Operator, Options, Run, Verdict};
+use luna_lun::{Disk, LunSpec, device};
+use operator::{Person, Program};
+use std::io::IsTerminal;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Duration;
+
+/// Exit status for the verdict `unsafe`.
+const UNSAFE: u8 = 3;
+
+const HELP: &str = "Map an empty LUN of about 4 GiB to two or more hosts, and run this command as root on each of them. They need no network: \
+they find each other through the LUN. On one host, the checks that need two are skipped. For ten minutes the hosts fence each other and load \
+the array as hard as they can, which slows its other LUNs. Then each host prints the same table, and the LUN is empty again. 'luna mkfs' on \
+this LUN takes over the settings that fit it.
+
+Results:
+  ok       as Luna needs it
+  hurts    nothing was lost, but guests wait, are slow, or depend on something that you must check
+  unsafe   guests can lose data
+  skipped  not tested; the table says why
+
+At the end, one host offers three steps that need you: a failed path, a host without any path, and a restart of the array. They hit other \
+LUNs, too. Each may be skipped, and is skipped after 5 minutes without an answer. Only the restart shows whether the array keeps flushed data.
+
+A program can do these steps instead (--step-cmd). It gets one of the following, and exits with 0 when it is done, or with 3 to skip the step.
+  cut-path, heal-path            make one path fail and work again; each host must keep another one
+  cut-host NAME, heal-host NAME  the same for all paths of this host
+  restart                        restart the controller that serves the LUN
+
+The report has vendor, model, firmware, kernel and multipath settings, but no names of hosts, addresses or serial numbers. \
+/usr/share/doc/luna/docs/arrays.md describes the checks, and how to send a report in.
+
+Exit status: 0 the verdict is ok or hurts, 3 it is unsafe, 1 there is no verdict.
+
+Examples:
+  luna certify /dev/mapper/mpatha --hosts 2            on both hosts; 'multipath -ll' shows the name
+  luna certify /dev/nvme0n1 --hosts 1 --time 1m        a quick look from one host
+  luna certify nbd://storage/vms --yes --report vms.json";
+
+/// Arguments of `luna certify`.
+#[derive(Debug, Args)]
+#[command(after_help = HELP)]
+pub struct CertifyArgs {
+    /// The LUN: a path to a block device or file, nbd://HOST[:PORT]/EXPORT, or nbd+unix:///EXPORT?socket=PATH
+    #[arg(value_name = "LUN")]
+    pub lun: String,
+    /// Start as soon as so many hosts are there, 1 to 64 [default: when no further host has come for a minute]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
+    pub hosts: Option<u32>,
+    /// Time for the checks, 1s to 600m; the longest one of all hosts counts
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = time)]
+    pub time: Duration,
+    /// Write the results and the facts about the array to this file, as JSON that you can share
+    #[arg(long, value_name = "FILE")]
+    pub report: Option<PathBuf>,
+    /// Print that JSON instead of the table
+    #[arg(long)]
+    pub json: bool,
+    /// Destroy what is on the LUN, after a question. A volume that hosts use is refused all the same
+    #[arg(long, short = 'f')]
+    pub force: bool,
+    /// Ask nothing: confirm --force, and do not offer the steps that need you
+    #[arg(long, short = 'y')]
+    pub yes: bool,
+    /// Program that does these steps; see below
+    #[arg(long, value_name = "PROGRAM")]
+    pub step_cmd: Option<PathBuf>,
+    /// Name of this host in messages [default: the host name of this machine]
+    #[arg(long, value_name = "HOST")]
+    pub name: Option<String>,
+}
+
+fn time(text: &str) -> Result<Duration, String> {
+    let time = crate::duration::parse(text).map_err(|_| format!("invalid time '{text}'; examples: 30s, 10m"))?;
+    (1..=36_000).contains(&time.as_secs()).then_some(time).ok_or_else(|| "it must be 1s to 600m".into())
+}
+
+/// Runs the command. Returns the exit status.
+pub fn run(args: &CertifyArgs) -> Result<u8> {
+    let lun = crate::find::lun(&args.lun)?;
+    let (spec, name) = (lun.parse::<LunSpec>()?, args.name.clone().unwrap_or_else(luna_node::options::host_name));
+    check_arguments(args, &spec, &name)?;
+    let has_content = confirm(args, &lun)?;
+    let style = ProgressStyle::with_template("{bar:30} {percent:>3} %  {wide_msg}").unwrap_or_else(|_| ProgressStyle::default_bar());
+    let bar = ProgressBar::new(1000).with_style(style);
+    let person = Arc::new(Person { bar, is_asking: AtomicBool::new(false), is_away: AtomicBool::new(false) });
+    let operator: Option<Arc<dyn Operator>> = match &args.step_cmd {
+        Some(program) => Some(Arc::new(Program(program.clone()))),
+        None => (!args.yes && std::io::stdin().is_terminal()).then(|| Arc::clone(&person) as _),
+    };
+    let options = Options { lun: spec, name, hosts: args.hosts, time: args.time, operator, remarks: super::doctor::remarks(&lun) };
+    let erase = |disk: &dyn Disk| luna_label::superblock::erase_old_superblocks(disk, &[]);
+    let is_interrupted = interruption()?;
+    let mut run = Run::start(options, has_content.then(|| Box::new(erase) as _));
+    let result = follow(&mut run, &person, &is_interrupted);
+    let Some(report) = run.report(result.is_ok()) else { return result.map(|()| 0).with_context(|| format!("cannot certify {lun}")) };
+    let (json, hosts) = (serde_json::to_string_pretty(&report)? + "\n", run.progress().hosts);
+    // first: a closed pipe ends this process
+    let written =
+        args.report.iter().try_for_each(|file| std::fs::write(file, &json).with_context(|| format!("cannot write {}", file.display())));
+    print!("{}", if args.json { json } else { table::text(&report, &lun, &hosts) });
+    let result = result.with_context(|| format!("the test of {lun} has not ended")).and(written);
+    if report.verdict != Verdict::Unsafe {
+        return result.map(|()| 0);
+    }
+    crate::finish(result);
+    Ok(UNSAFE)
+}
+
+fn check_arguments(args: &CertifyArgs, spec: &LunSpec, name: &str) -> Result<()> {
+    ensure!((1..=64).contains(&name.len()) && !name.contains(char::is_control), "the name of a host has 1 to 64 bytes of text; see --name");
+    if let LunSpec::Path(path) = spec {
+        ensure!(path.exists(), "{spec}: no such device or file; lsblk lists the disks");
+        ensure!(!device::is_shared_disk(path) || rustix::process::geteuid().is_root(), "luna certify needs root: it reserves the LUN");
+        device::check_not_single_path(path)?;
+    }
+    if let Some(program) = &args.step_cmd {
+        let can_run = program.is_file() && rustix::fs::access(program, rustix::fs::Access::EXEC_OK).is_ok();
+        ensure!(
+            can_run && program.components().count() > 1,
+            "--step-cmd {}: give the path of a program, such as ./steps.sh",
+            program.display()
+        );
+    }
+    if let Some(file) = &args.report {
+        let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let is_lun = matches!(spec, LunSpec::Path(path) if path.canonicalize().ok() == file.canonicalize().ok());
+        let is_device = file.metadata().is_ok_and(|meta| std::os::unix::fs::FileTypeExt::is_block_device(&meta.file_type()));
+        ensure!(!is_lun && !is_device && !file.is_dir(), "--report {}: give a file for the report, such as array.json", file.display());
+        let (place, access) = (if file.exists() { file } else { dir }, rustix::fs::Access::WRITE_OK);
+        rustix::fs::access(place, access).map_err(std::io::Error::from).with_context(|| format!("cannot write {}", file.display()))?;
+    }
+    Ok(())
+}
+
+/// Fails unless the LUN may be overwritten. Returns whether it has content.
+fn confirm(args: &CertifyArgs, lun: &str) -> Result<bool> {
+    let Some(content) = content::examine(lun)? else { return Ok(false) };
+    ensure!(args.force, "LUN {lun} holds {content}; nothing was written. Give an empty LUN; or --force destroys what is on it");
+    if args.yes {
+        return Ok(true);
+    }
+    ensure!(
+        std::io::stdin().is_terminal(),
+        "LUN {lun} holds {content}; nothing was written. Without a terminal, confirm --force with --yes"
+    );
+    if !operator::answer(&format!("Destroy {content} on {lun}? [y/N]"), None).is_some_and(|answer| operator::is_yes(&answer)) {
+        bail!("nothing was written");
+    }
+    let now = content::examine(lun)?;
+    ensure!(now.as_ref().is_none_or(|now| *now == content), "what is on {lun} has changed since the question; nothing was written");
+    Ok(now.is_some())
+}
+
+/// The first signal ends the run in order; the second one ends the process.
+fn interruption() -> Result<Arc<AtomicBool>> {
+    let flag = Arc::new(AtomicBool::new(false));
+    for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP] {
+        signal_hook::flag::register_conditional_shutdown(signal, 1, Arc::clone(&flag))?;
+        signal_hook::flag::register(signal, Arc::clone(&flag))?;
+    }
+    Ok(flag)
+}
+
+/// Shows the progress until the run ends. Without a terminal, it prints each step.
+fn follow(run: &mut Run, person: &Person, is_interrupted: &AtomicBool) -> luna_certify::Result<()> {
+    let (bar, mut said) = (&person.bar, String::new());
+    loop {
+        if is_interrupted.load(SeqCst) {
+            run.stop("it was interrupted");
+        }
+        if let Some(result) = run.wait(Duration::from_millis(100)) {
+            bar.finish_and_clear();
+            return result;
+        }
+        let progress = run.progress();
+        if person.is_asking.load(SeqCst) {
+            continue;
+        }
+        if !bar.is_hidden() {
+            bar.set_position((progress.done * 1000.0) as u64);
+            bar.set_message(progress.doing);
+        } else if progress.doing != said {
+            eprintln!("{:>3.0} %  {}", progress.done * 100.0, progress.doing);
+            said = progress.doing;
+        }
+    }
+}

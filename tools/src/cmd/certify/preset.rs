@@ -1,0 +1,81 @@
+//! What `luna mkfs` takes over from the verdicts that `luna certify` has left on its LUNs.
+//!
+//! Invariant: the volume gets the most careful advice of all its LUNs, and never a weaker fencing method.
+
+use luna_certify::Advice;
+use luna_certify::mark::Certificate;
+use luna_format::cluster::{FEATURE_LEVEL, Settings};
+use luna_format::superblock::{COMPAT_DISCARD, COMPAT_NEWEST_LEVEL};
+
+/// The verdicts of the LUNs of a new volume.
+#[derive(Default)]
+pub struct Preset {
+    luns: Vec<(String, Option<Certificate>)>,
+}
+
+impl Preset {
+    /// Adds a LUN, with its verdict if it has one.
+    pub fn add(&mut self, lun: &str, certificate: Option<Certificate>) {
+        self.luns.push((lun.into(), certificate));
+    }
+
+    fn advice(&self) -> Advice {
+        let all = self.luns.iter().map(|(_, one)| one.as_ref().map(|one| one.advice).unwrap_or_default());
+        Advice { discard: all.clone().all(|advice| advice.discard), ..all.fold(Advice::default(), Advice::and) }
+    }
+
+    /// The compatible features and the settings of the volume.
+    pub fn for_volume(&self, is_compatible: bool) -> (u64, Settings) {
+        let (advice, mut settings) = (self.advice(), Settings::default());
+        for (key, seconds) in [("lease", advice.lease_s), ("failover", advice.failover_s)] {
+            // a value outside the range leaves the default
+            let _ = settings.set(key, u64::from(seconds.unwrap_or(0)) * 1000);
+        }
+        if settings != Settings::default() && !is_compatible {
+            // the first host raises the level only in a volume without records
+            settings.level = FEATURE_LEVEL;
+        }
+        ((if is_compatible { 0 } else { COMPAT_NEWEST_LEVEL }) | (if advice.discard { COMPAT_DISCARD } else { 0 }), settings)
+    }
+
+    /// Names the LUNs that were found unsafe.
+    pub fn warn(&self) {
+        for (lun, failed) in self.luns.iter().filter_map(|(lun, one)| Some((lun, &one.as_ref()?.failed))).filter(|one| !one.1.is_empty()) {
+            let failed = failed.join(", ").replace(char::is_control, "?");
+            eprintln!("luna: warning: luna certify has found {lun} unsafe: {failed}; {} says why", crate::manual::page("arrays.md"));
+        }
+    }
+
+    /// Says what the volume has got.
+    pub fn print(&self) {
+        if self.luns.iter().all(|(_, one)| one.is_none()) {
+            return;
+        }
+        let advice = self.advice();
+        let taken: Vec<String> = advice.settings().into_iter().chain(advice.discard.then(|| "discard".into())).collect();
+        println!("from luna certify: {}", if taken.is_empty() { "the default settings fit".into() } else { taken.join(", ") });
+        if advice.needs_fence_option {
+            println!("the LUN cannot fence: mount with -o fence_cmd=PROGRAM or -o fence=watchdog");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_volume_gets_the_most_careful_advice() {
+        let mut preset = Preset::default();
+        let certified = |lease_s, failover_s| {
+            Some(Certificate { advice: Advice { lease_s, failover_s, discard: true, needs_fence_option: true }, failed: Vec::new() })
+        };
+        preset.add("a", certified(None, None));
+        assert_eq!(preset.for_volume(false), (COMPAT_NEWEST_LEVEL | COMPAT_DISCARD, Settings::default()));
+        preset.add("b", certified(Some(30), Some(9999)));
+        assert_eq!(preset.for_volume(true), (COMPAT_DISCARD, Settings { lease_ms: 30_000, ..Settings::default() }));
+        preset.add("c", None);
+        let settings = Settings { lease_ms: 30_000, level: FEATURE_LEVEL, ..Settings::default() };
+        assert_eq!(preset.for_volume(false), (COMPAT_NEWEST_LEVEL, settings));
+    }
+}
