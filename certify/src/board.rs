@@ -1,6 +1,7 @@
 //! The seats on the LUN. Each host writes only its own one, and reads those of the others.
 
 use crate::control::QUIET_TIME;
+use crate::layout::{BOARD_AT, SEAT_BYTES, SEATS};
 use crate::sealed;
 use luna_lun::{Disk, Durability, LunError, Result};
 use serde::{Deserialize, Serialize};
@@ -8,9 +9,6 @@ use std::time::{Duration, Instant};
 
 /// Hosts work together only if they have the same steps. Raise it when these change.
 pub(crate) const STEPS_VERSION: u32 = 1;
-pub(crate) const SEATS: u32 = 128;
-const SEAT_BYTES: usize = 32 << 10;
-pub(crate) const BOARD_AT: u64 = 2 << 20;
 /// Interval of the heartbeats, as that of a mount.
 pub(crate) const BEAT: Duration = Duration::from_millis(400);
 
@@ -25,7 +23,10 @@ pub(crate) struct Seat {
     pub(crate) counter: u64,
     pub(crate) name: String,
     pub(crate) time_ms: u64,
-    pub(crate) has_operator: bool,
+    /// The number of hosts that this one waits for.
+    pub(crate) wanted: Option<u32>,
+    /// `true`: a program does the steps of the administrator. `false`: a person. `None`: no one at this host.
+    pub(crate) operator: Option<bool>,
     /// Seat and id of the hosts with which this one wants to start. Empty: it waits for more.
     pub(crate) roster: Vec<(u32, u64)>,
     /// The roster is final.

@@ -4,6 +4,7 @@ use crate::control::Control;
 use crate::error::Result;
 use crate::facts::Facts;
 use crate::finding::{Finding, Grade};
+use crate::layout::{self, MIB, WORK_AT};
 use crate::link::{self, Link};
 use crate::options::Options;
 use crate::registration::Registration;
@@ -14,14 +15,6 @@ use luna_lun::{Disk, Durability, LunSpec, device};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
-
-pub(crate) const MIB: u64 = 1 << 20;
-/// The test data begins here.
-pub(crate) const WORK_AT: u64 = 8 * MIB;
-/// It takes at most so much of a thin pool.
-const MOST_WORK: u64 = 4096 * MIB;
-/// Each host needs so much of it.
-pub(crate) const LEAST_PART: u64 = 16 * MIB;
 
 pub(crate) struct Host<'a> {
     pub(crate) options: &'a Options,
@@ -63,8 +56,7 @@ impl Host<'_> {
 
     /// The bytes for test data that all hosts can reach.
     pub(crate) fn work(&self) -> Range<u64> {
-        let size = self.facts.iter().map(|facts| facts.size_bytes).min().unwrap_or(0);
-        WORK_AT..(size / MIB * MIB).clamp(WORK_AT, WORK_AT + MOST_WORK)
+        layout::work(self.facts.iter().map(|facts| facts.size_bytes).min().unwrap_or(0))
     }
 
     /// The part of them that belongs to one host.

@@ -5,10 +5,11 @@
 //!
 //! Invariant: a host that has started keeps its seat and its list.
 
-use crate::board::{self, BEAT, SEATS, STEPS_VERSION, Seat};
+use crate::board::{self, BEAT, STEPS_VERSION, Seat};
 use crate::control::{Control, QUIET_TIME};
 use crate::error::{Result, stopped};
 use crate::finding::counted;
+use crate::layout::SEATS;
 use crate::link::{self, Link};
 use crate::mark;
 use crate::options::Options;
@@ -51,12 +52,13 @@ fn too_late<T>(other: &Seat) -> Result<T> {
 /// Waits for the other hosts. The mark is set.
 pub(crate) fn meet(link: &Link, control: &Control, registration: &Registration, options: &Options) -> Result<Met> {
     let disk = link.disk();
-    let (name, time_ms, has_operator) = (options.name.clone(), options.time.as_millis() as u64, options.operator.is_some());
-    let own = Seat { version: STEPS_VERSION, id: fastrand::u64(..), name, time_ms, has_operator, ..Seat::default() };
+    let (name, time_ms, wanted) = (options.name.clone(), options.time.as_millis() as u64, options.hosts);
+    let operator = options.operator.as_ref().map(|operator| operator.is_program());
+    let own = Seat { version: STEPS_VERSION, id: fastrand::u64(..), name, time_ms, wanted, operator, ..Seat::default() };
     let seen = board::read_all(&*disk)?.into_iter().map(|(place, seat)| (place, (seat, None))).collect();
     let mut meeting = Meeting { disk: &*disk, place: 0, own, seen };
     meeting.choose_place();
-    let met = meeting.wait(control, registration, options.hosts);
+    let met = meeting.wait(control, registration);
     if let (Err(why), Ok(true)) = (&met, mark::is_set(&*disk)) {
         let _ = board::write(&*disk, meeting.place, &Seat { left: Some(why.to_string()), ..meeting.own }, Durability::Plain);
     }
@@ -64,7 +66,7 @@ pub(crate) fn meet(link: &Link, control: &Control, registration: &Registration, 
 }
 
 impl Meeting<'_> {
-    fn wait(&mut self, control: &Control, registration: &Registration, wanted: Option<u32>) -> Result<Met> {
+    fn wait(&mut self, control: &Control, registration: &Registration) -> Result<Met> {
         let (begun, mut last_arrival, mut most) = (Instant::now(), Instant::now(), 1);
         loop {
             self.own.counter += 1;
@@ -83,6 +85,7 @@ impl Meeting<'_> {
             if live.len() > most {
                 (most, last_arrival) = (live.len(), Instant::now());
             }
+            let wanted = live.iter().filter_map(|(_, seat)| seat.wanted).max();
             let rest = GRACE.saturating_sub(last_arrival.elapsed());
             let is_asked = live.iter().any(|(_, seat)| seat.id != self.own.id && !seat.roster.is_empty());
             let is_willing = wanted.map_or(rest.is_zero() || is_asked, |hosts| live.len() >= hosts as usize);

@@ -14,7 +14,7 @@ pub struct Options {
     pub lun: LunSpec,
     /// Name of this host, for the messages of the others.
     pub name: String,
-    /// Start as soon as so many hosts are there. `None`: when no further host has come for a minute.
+    /// Start as soon as so many hosts are there; the largest number of all hosts counts. `None`: when no further host has come for a minute.
     pub hosts: Option<u32>,
     /// Time for the checks under load. The longest one of all hosts counts.
     pub time: Duration,
@@ -43,6 +43,9 @@ pub enum Action {
 pub trait Operator: Send + Sync {
     /// Returns when the action is done. `false`: it is skipped. An error ends the run.
     fn perform(&self, action: &Action) -> Result<bool, String>;
+
+    /// A program is preferred to a person at another host.
+    fn is_program(&self) -> bool;
 }
 
 /// A finding of `luna doctor`.

@@ -38,6 +38,8 @@ pub(crate) struct Registration {
     stays_out: Mutex<bool>,
     /// A fenced host may still hold writes, so the LUN must stay reserved.
     pub(crate) has_fenced: AtomicBool,
+    /// The LUN was found reserved for such a host.
+    pub(crate) was_kept: AtomicBool,
     /// How often a write was refused unexpectedly.
     pub(crate) refusals: AtomicU64,
 }
@@ -57,7 +59,7 @@ impl Registration {
             me.unable = Some("the LUN is a file on a network file system".into());
         }
         match me.register(Vec::new()) {
-            Ok(()) => {}
+            Ok(()) => me.was_kept = me.held().is_some_and(|(_, reservation)| reservation.was_kept()).into(),
             Err(NoReservation::Unable(why)) => me.unable = Some(why),
             Err(error) => return stopped(error.to_string()),
         }
@@ -122,7 +124,7 @@ impl Registration {
         // leaving registers for a moment, which a host that was fenced must not do
         if !device::reachable_paths(disk).iter().any(|path| reservation.is_registered_as(path, key) == Some(true)) {
             reservation.abandon();
-        } else if !self.has_fenced.load(SeqCst) {
+        } else if !self.has_fenced.load(SeqCst) && !self.was_kept.load(SeqCst) {
             reservation.may_end();
         }
         reservation.leave();

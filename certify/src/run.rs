@@ -2,12 +2,13 @@
 //!
 //! The checks run in a thread of their own. A LUN that hangs keeps this thread in the kernel; the caller still gets what was found.
 
-use crate::board::{BEAT, BOARD_AT};
+use crate::board::BEAT;
 use crate::checks;
 use crate::control::{Control, Progress, patience};
 use crate::error::{CertifyError, Result, stopped};
 use crate::facts::Facts;
-use crate::host::{Host, LEAST_PART, MIB, WORK_AT};
+use crate::host::Host;
+use crate::layout::{BOARD_AT, LEAST_PART, MIB, WORK_AT};
 use crate::link::{self, Link};
 use crate::options::{MIN_BYTES, Options};
 use crate::registration::Registration;
@@ -17,6 +18,7 @@ use crate::team::Team;
 use crate::{mark, meeting};
 use luna_lun::Disk;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
@@ -51,6 +53,11 @@ impl Run {
     /// Ends the run early, on all hosts.
     pub fn stop(&self, why: &str) {
         self.control.stop(why);
+    }
+
+    /// Whether it is ending early.
+    pub fn is_stopped(&self) -> bool {
+        self.control.stop_reason().is_some()
     }
 
     /// Where the run is.
@@ -141,9 +148,13 @@ fn take_part(options: &Options, control: &Control, registration: &Registration, 
         scope.spawn(|| team.beat());
         let result = check(options, control, registration, team).and_then(|()| if team.me == 0 { team.wait_until_alone() } else { Ok(()) });
         let result = result.map_err(|error| control.go_on().err().unwrap_or(error));
+        if let Err(error) = &result {
+            control.stop(&error.to_string());
+        }
         team.leave(&result.as_ref().map_or_else(ToString::to_string, |()| "done".into()));
         result
-    })?;
+    })
+    .inspect_err(|_| store_failures(control, &*team.link.disk()))?;
     let disk = team.link.disk();
     if team.me == 0 {
         let certificate = certificate(&control.state().findings);
@@ -157,13 +168,25 @@ fn take_part(options: &Options, control: &Control, registration: &Registration, 
     Ok(())
 }
 
+/// `luna mkfs` shall warn of what was found unsafe, also after a run that has not ended.
+fn store_failures(control: &Control, disk: &dyn Disk) {
+    let failed = certificate(&control.state().findings).failed;
+    if !failed.is_empty() && mark::is_set(disk).unwrap_or(false) {
+        let _ = mark::store(disk, &mark::Certificate { failed, ..mark::Certificate::default() });
+    }
+}
+
 fn check(options: &Options, control: &Control, registration: &Registration, team: &Team) -> Result<()> {
     let link = Link::open(&options.lun, true)?;
     let facts = team.exchange(&Facts::gather(&options.lun, registration.device.as_deref(), link.disk().geometry()))?;
     control.state().facts = facts.clone();
+    // only one host can find that the LUN was reserved on purpose
+    if team.exchange(&registration.was_kept.load(SeqCst))?.contains(&true) {
+        registration.was_kept.store(true, SeqCst);
+    }
     let host = Host { options, control, team, registration, link, facts };
     if host.part(0).end - WORK_AT < LEAST_PART {
-        let needed = (WORK_AT + host.count() as u64 * LEAST_PART) / MIB;
+        let needed = (WORK_AT + host.count() as u64 * LEAST_PART) / MIB + 1;
         return stopped(format!("the LUN is too small for {} hosts; give it at least {needed} MiB", host.count()));
     }
     checks::run(&host)

@@ -17,13 +17,17 @@ pub(crate) fn seal(value: &impl Serialize) -> Vec<u8> {
     bytes
 }
 
+pub(crate) fn is_sealed(bytes: &[u8]) -> bool {
+    bytes.starts_with(MAGIC)
+}
+
 /// Reads a value of at most `most` bytes. `None`: there is none, or it is being written.
 pub(crate) fn read<T: DeserializeOwned>(disk: &dyn Disk, at: u64, most: usize) -> Result<Option<T>> {
     let mut bytes = vec![0; BLOCK];
     disk.read_at(&mut bytes, at)?;
     let word = |bytes: &[u8], at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
     let end = HEAD.saturating_add(word(&bytes, 8) as usize);
-    if !bytes.starts_with(MAGIC) || end > most {
+    if !is_sealed(&bytes) || end > most {
         return Ok(None);
     }
     if end > BLOCK {

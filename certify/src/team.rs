@@ -53,6 +53,8 @@ impl Team {
             let seat = {
                 let mut own = self.own.lock();
                 own.counter += 1;
+                // the checks may wait for the administrator, or in the kernel
+                own.left = own.left.take().or_else(|| self.control.stop_reason().map(str::to_owned));
                 own.clone()
             };
             let durability = if forced.elapsed() > FORCE_EVERY { Durability::Forced } else { Durability::Plain };

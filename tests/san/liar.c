@@ -4,6 +4,7 @@
 //   no-abort       PREEMPT AND ABORT is refused
 //   idle-preempt   both are confirmed, and do nothing
 //   late-preempt   both are confirmed at once, and take effect half a second later
+//   hanging-abort  the fence of another host is never answered
 #define _GNU_SOURCE
 #include <linux/pr.h>
 #include <pthread.h>
@@ -11,6 +12,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/ioctl.h>
+#include <sys/prctl.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
@@ -42,9 +44,12 @@ int ioctl(int fd, unsigned long request, ...) {
     va_end(arguments);
     if (request == IOC_PR_PREEMPT || request == IOC_PR_PREEMPT_ABORT) {
         if (is("no-preempt") || (is("no-abort") && request == IOC_PR_PREEMPT_ABORT)) return CHECK_CONDITION;
-        // only for the key of another host in a run: "lcer"
-        int is_fence = preempt->old_key >> 32 == 0x6c636572 && preempt->new_key >> 32 == 0x6c636572;
+        // other threads remove old keys of their own host
+        char name[16] = "";
+        prctl(PR_GET_NAME, name);
+        int is_fence = !strcmp(name, "luna-fence-san");
         if (is("idle-preempt") && is_fence) return 0;
+        while (is("hanging-abort") && is_fence) pause();
         if (is("late-preempt") && is_fence) {
             pthread_t thread;
             struct later *later = malloc(sizeof *later);

@@ -3,6 +3,7 @@
 //! It shares no code with the server of the product. Each connection has a thread.
 
 use crate::Result;
+use rustix::process::Pid;
 use std::collections::HashMap;
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
@@ -35,10 +36,14 @@ pub enum Lie {
     LosesNeighbours,
     /// Each connection keeps the blocks that it has read for some time.
     CachesReads,
+    /// Each host has its own controller, which gets the blocks of the others in order, but 100 ms late.
+    MirrorsLate,
     /// It confirms requests for zeroes that do not begin at a MiB, and does nothing.
     KeepsOldData,
     /// It discards whole MiBs.
     DiscardsTooMuch,
+    /// It answers a discard at once, and repeats it 200 ms later.
+    DiscardsLate,
     /// Its last block is the one at 8 MiB.
     RepeatsAddresses,
     /// It fails every 20th long read.
@@ -49,8 +54,8 @@ pub enum Lie {
 
 struct State {
     bytes: Vec<u8>,
-    /// When and where it has written a block, and what was there.
-    undo: Vec<(Instant, usize, Vec<u8>)>,
+    /// When and where it has written a block, what was there, and for which process.
+    undo: Vec<(Instant, usize, Vec<u8>, Pid)>,
     count: u64,
     connections: Vec<UnixStream>,
 }
@@ -133,16 +138,19 @@ impl Shared {
     fn restart(&self) {
         let state = &mut *self.state();
         state.connections.drain(..).for_each(|stream| _ = stream.shutdown(Shutdown::Both));
+        if self.0 != Lie::DropsFlushedData {
+            return;
+        }
         let newest = state.undo.last().map_or_else(Instant::now, |last| last.0);
-        for (_, at, old) in state.undo.drain(..).rev().take_while(|(when, ..)| newest - *when < Duration::from_secs(1)) {
+        for (_, at, old, _) in state.undo.drain(..).rev().take_while(|(when, ..)| newest - *when < Duration::from_secs(1)) {
             state.bytes[at..at + old.len()].copy_from_slice(&old);
         }
     }
 
-    fn serve(&self, mut stream: &UnixStream) -> io::Result<()> {
+    fn serve(self: &Arc<Self>, mut stream: &UnixStream) -> io::Result<()> {
         self.state().connections.push(stream.try_clone()?);
         greet(stream)?;
-        let mut cache = HashMap::new();
+        let (mut cache, host) = (HashMap::new(), rustix::net::sockopt::socket_peercred(stream)?.pid);
         loop {
             let (_magic_and_flags, command, cookie) = (number(stream, 6)?, number(stream, 2)?, number(stream, 8)?);
             let (mut at, len) = (number(stream, 8)? as usize, number(stream, 4)? as usize);
@@ -151,13 +159,21 @@ impl Shared {
             }
             let mut data = Some(Vec::new());
             match command {
-                0 => data = self.read(at, len, &mut cache),
+                0 => data = self.read(host, (at, len), &mut cache),
                 1 => {
                     cache.remove(&at);
-                    self.write(at, &bytes(stream, len)?);
+                    self.write(host, at, &bytes(stream, len)?);
                 }
                 2 => return Ok(()),
                 4 if self.0 == Lie::DiscardsTooMuch => self.state().bytes[at >> 20 << 20..(at + len).next_multiple_of(1 << 20)].fill(0),
+                4 if self.0 == Lie::DiscardsLate => {
+                    self.state().bytes[at..at + len].fill(0);
+                    let shared = Arc::clone(self);
+                    std::thread::spawn(move || {
+                        std::thread::sleep(Duration::from_millis(200));
+                        shared.state().bytes[at..at + len].fill(0);
+                    });
+                }
                 6 if self.0 == Lie::KeepsOldData && at % (1 << 20) != 0 => {}
                 4 | 6 => self.state().bytes[at..at + len].fill(0),
                 _ => {}
@@ -168,14 +184,20 @@ impl Shared {
         }
     }
 
-    fn read(&self, at: usize, len: usize, cache: &mut HashMap<usize, (Instant, Vec<u8>)>) -> Option<Vec<u8>> {
+    fn read(&self, host: Pid, (at, len): (usize, usize), cache: &mut HashMap<usize, (Instant, Vec<u8>)>) -> Option<Vec<u8>> {
         let mut state = self.state();
-        // only the load reads such requests in the part of the second host
-        let is_load = len == 1 << 20 && at > BYTES / 2;
+        // only the load reads so much data in the part of the second host
+        let is_load = len == 1 << 20 && at > BYTES / 2 && state.bytes[at..at + 16] != [0; 16];
         state.count += u64::from(is_load);
         match self.0 {
             Lie::FailsWhenBusy if is_load && state.count % 20 == 1 => return None,
             Lie::Stalls if is_load && state.count == 1 => std::thread::sleep(Duration::from_secs(3)),
+            Lie::MirrorsLate if len == BLOCK => {
+                state.undo.retain(|(when, ..)| when.elapsed() < Duration::from_millis(100));
+                if let Some((_, _, old, _)) = state.undo.iter().find(|(_, place, _, by)| *place == at && *by != host) {
+                    return Some(old.clone());
+                }
+            }
             Lie::CachesReads if len == BLOCK => {
                 if cache.get(&at).is_none_or(|(since, _)| since.elapsed() > Duration::from_millis(20 + (at / BLOCK % 7) as u64 * 10)) {
                     cache.insert(at, (Instant::now(), state.bytes[at..at + len].to_vec()));
@@ -187,13 +209,13 @@ impl Shared {
         Some(state.bytes[at..at + len].to_vec())
     }
 
-    fn write(&self, at: usize, data: &[u8]) {
+    fn write(&self, host: Pid, at: usize, data: &[u8]) {
         let store = |at: usize, data: &[u8]| self.state().bytes[at..at + data.len()].copy_from_slice(data);
         let is_block = data.len() == BLOCK && at >= TEST_DATA;
         match self.0 {
-            Lie::DropsFlushedData if is_block => {
+            Lie::DropsFlushedData | Lie::MirrorsLate if is_block => {
                 let state = &mut *self.state();
-                state.undo.push((Instant::now(), at, state.bytes[at..at + BLOCK].to_vec()));
+                state.undo.push((Instant::now(), at, state.bytes[at..at + BLOCK].to_vec(), host));
                 state.bytes[at..at + BLOCK].copy_from_slice(data);
             }
             Lie::TearsBlocks if is_block => {

@@ -35,7 +35,8 @@ const DECLINED: &str = "the administrator has skipped it";
 
 /// The host that talks to the administrator; or why there is none.
 pub(super) fn operator(host: &Host<'_>) -> std::result::Result<usize, &'static str> {
-    host.team.members.iter().position(|(_, seat)| seat.has_operator).ok_or("needs the administrator: run it on a terminal, without --yes")
+    let first = |is_program| host.team.members.iter().position(|(_, seat)| seat.operator == Some(is_program));
+    first(true).or(first(false)).ok_or("needs the administrator: run it on a terminal, without --yes")
 }
 
 /// Only on the host of [`operator`].
@@ -63,12 +64,12 @@ pub(super) fn while_patient<T>(host: &Host<'_>, step: impl FnOnce() -> Result<T>
     result
 }
 
-fn own_paths(host: &Host<'_>) -> Vec<PathBuf> {
+pub(super) fn own_paths(host: &Host<'_>) -> Vec<PathBuf> {
     host.registration.device.as_deref().map(working_paths).unwrap_or_default()
 }
 
 /// Waits a limited time until this host has so many paths again.
-fn wait_for_paths(host: &Host<'_>, paths: usize) -> Result<()> {
+pub(super) fn wait_for_paths(host: &Host<'_>, paths: usize) -> Result<()> {
     let begun = Instant::now();
     while own_paths(host).len() < paths && begun.elapsed() < RETURN_TIME {
         host.control.sleep(Duration::from_millis(500))?;
@@ -225,6 +226,12 @@ fn not_restarted(host: &Host<'_>, method: &Method, why: &str) -> Vec<Finding> {
 }
 
 fn outlast_restart(host: &Host<'_>, method: &Method, by: usize) -> Result<Vec<Finding>> {
+    let mut registered = Vec::new();
+    if *method == Method::Reservation {
+        let (paths, key, reservation) = own_key(host)?;
+        reservation.check();
+        registered.extend(paths.into_iter().filter(|path| reservation.is_registered_as(path, key) == Some(true)));
+    }
     let (paths, refusals, is_over) = (own_paths(host).len(), host.registration.refusals.load(SeqCst), AtomicBool::new(false));
     let (ledger, is_done) = std::thread::scope(|scope| {
         let ledger = scope.spawn(|| Ledger::keep(host, &is_over));
@@ -239,8 +246,11 @@ fn outlast_restart(host: &Host<'_>, method: &Method, by: usize) -> Result<Vec<Fi
         let (paths, key, reservation) = own_key(host)?;
         // first, because the question for a key reserves the LUN
         has_lost_key = paths.iter().any(|path| inquiry::keys(path).is_ok_and(|list| !list.is_reserved));
-        has_lost_key |= paths.iter().any(|path| reservation.is_registered_as(path, key) == Some(false));
-        has_lost_key |= host.registration.refusals.load(SeqCst) != refusals;
+        let mut had_key = paths.iter().filter(|path| registered.contains(path));
+        has_lost_key |= had_key.any(|path| reservation.is_registered_as(path, key) == Some(false));
+        // a standby path has no key, so its first write is refused, too
+        let had_all = paths.iter().all(|path| registered.contains(path)) && own_paths(host).len() == host.own_facts().paths;
+        has_lost_key |= had_all && host.registration.refusals.load(SeqCst) != refusals;
     }
     let is_noticed = ledger.has_failed || ledger.longest > NOTICEABLE || has_lost_key || ledger.lost + ledger.torn > 0;
     let is_noticed = host.team.exchange(&is_noticed)?.contains(&true);

@@ -2,7 +2,7 @@
 //!
 //! The fencing host reads the victim's blocks as soon as the fence is confirmed, and again later. Any difference is a late write.
 
-use super::faults::{ask, operator, while_patient};
+use super::faults::{ask, operator, own_paths, wait_for_paths, while_patient};
 use super::keys::{LATE_WRITE, Method, OTHER_FENCE, own_key, take_again};
 use crate::control::patience;
 use crate::error::{Result, stopped};
@@ -96,13 +96,17 @@ fn fence(host: &Host<'_>, round: Round<'_>) -> Result<Outcome> {
     let is_victim = host.me() == round.victim;
     host.registration.stay_out(is_victim);
     let key = host.team.exchange(&host.registration.held().map_or_else(new_key, |(key, _)| key))?[round.victim];
-    if host.me() == round.by {
-        return fence_victim(host, round, key);
-    }
-    let (outcome, found) = if is_victim { be_fenced(host, round, key)? } else { (host.team.peek(round.by)?, Vec::new()) };
-    host.registration.stay_out(false);
-    host.team.exchange(&outcome)?;
-    host.judge(found)?;
+    host.registration.has_fenced.store(round.is_cut_off, SeqCst);
+    let outcome = if host.me() == round.by {
+        fence_victim(host, round, key)?
+    } else {
+        let (outcome, found) = if is_victim { be_fenced(host, round, key)? } else { (host.team.peek(round.by)?, Vec::new()) };
+        host.registration.stay_out(false);
+        host.team.exchange(&outcome)?;
+        host.judge(found)?;
+        outcome
+    };
+    host.registration.has_fenced.store(false, SeqCst);
     Ok(outcome)
 }
 
@@ -116,7 +120,6 @@ fn fence_victim(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<Outcome> 
     let mut outcome = Outcome::Skipped;
     let mut at_once = Vec::new();
     if !round.is_cut_off || ask(host, &Action::CutHost(name.clone()))? {
-        host.registration.has_fenced.store(true, SeqCst);
         let fenced = remove(host, round, key).and_then(|outcome| Ok((outcome, read(&*disk, at, AREA_BYTES)?)));
         if round.is_cut_off {
             ask(host, &Action::HealHost(name))?;
@@ -129,7 +132,6 @@ fn fence_victim(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<Outcome> 
     }
     // the victim takes part again when all its writes have ended
     host.team.exchange(&outcome)?;
-    host.registration.has_fenced.store(false, SeqCst);
     let mut found = Vec::new();
     if let Outcome::Fenced(took) = outcome {
         host.control.sleep(watch / 2)?;
@@ -221,6 +223,7 @@ fn victim_disk(host: &Host<'_>, round: Round<'_>, key: u64) -> luna_lun::Result<
 
 fn be_fenced(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<(Outcome, Vec<Finding>)> {
     let (disk, is_over, start) = (victim_disk(host, round, key)?, AtomicBool::new(false), host.part(host.me()).start);
+    let paths = own_paths(host).len();
     let (outcome, was_away) = std::thread::scope(|scope| {
         for at in (0..WRITERS).map(|n| start + n * WRITE_BYTES as u64) {
             let (disk, is_over) = (&disk, &is_over);
@@ -239,6 +242,7 @@ fn be_fenced(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<(Outcome, Ve
             _ => Vec::new(),
         };
         if *round.method == Method::Reservation {
+            wait_for_paths(host, paths)?;
             take_again(host, Vec::new())?;
         }
     }
@@ -286,12 +290,14 @@ fn try_again(host: &Host<'_>, round: Round<'_>, disk: Arc<dyn Disk>, key: u64) -
         }
     }
     host.control.go_on()?;
+    let is_clear = |error: &LunError| link::is_conflict(error) || !is_san && matches!(error, LunError::Gone(_));
+    let is_refused = results.iter().all(|(what, result)| *what != "write" || result.as_ref().is_err_and(is_clear));
     let stays_out = match results.iter().find(|(_, result)| result.is_ok()) {
         Some((what, _)) => no_fence(Check::STAYS_OUT, &format!("the LUN takes a {what} of a fenced host")),
+        None if !is_refused => Check::STAYS_OUT.skipped("a write has failed for another reason than the fence"),
         None => Check::STAYS_OUT
             .ok(format!("its writes, zeroes and discards are refused on each {}", if is_san { "path" } else { "connection" })),
     };
-    let is_clear = |error: &LunError| link::is_conflict(error) || !is_san && matches!(error, LunError::Gone(_));
     let writes: Vec<&LunError> =
         results.iter().filter(|(what, _)| *what == "write").filter_map(|(_, result)| result.as_ref().err()).collect();
     let errors = match writes.iter().find(|error| !is_clear(error)) {

@@ -2,7 +2,8 @@
 
 use crate::error::Result;
 use crate::finding::{Check, Finding, counted};
-use crate::host::{Host, MIB, WORK_AT, has, write};
+use crate::host::{Host, has, write};
+use crate::layout::{MIB, address_probes};
 use crate::sealed::BLOCK;
 use luna_lun::Durability;
 
@@ -16,13 +17,13 @@ pub(super) fn run(host: &Host<'_>) -> Result<()> {
     host.judge(if host.is_first() { vec![addresses(host)?] } else { Vec::new() })
 }
 
-/// The worst that `luna doctor` has found in these of its checks. `is_unsafe`: what it calls bad can lose data.
-pub(super) fn remark(host: &Host<'_>, check: Check, names: &[&str], is_unsafe: bool) -> Option<Finding> {
+/// The worst that `luna doctor` has found in these of its checks. `loses_data`: what it calls bad can lose data.
+pub(super) fn remark(host: &Host<'_>, check: Check, names: &[&str], loses_data: bool) -> Option<Finding> {
     let all: Vec<_> = host.options.remarks.iter().filter(|remark| names.contains(&remark.check)).collect();
     let worst = all.iter().max_by_key(|remark| remark.is_bad)?;
     let found = all.iter().map(|remark| remark.found.as_str()).collect::<Vec<_>>().join("; ");
     let change = all.iter().map(|remark| remark.change.as_str()).collect::<Vec<_>>().join("; ");
-    Some(if worst.is_bad && is_unsafe { check.fails(found, &worst.means, change) } else { check.hurts(found, &worst.means, change) })
+    Some(if worst.is_bad && loses_data { check.fails(found, &worst.means, change) } else { check.hurts(found, &worst.means, change) })
 }
 
 fn same_lun(host: &Host<'_>) -> Finding {
@@ -101,9 +102,7 @@ fn sectors(host: &Host<'_>) -> Result<Finding> {
 /// A LUN that ignores the upper bits of an address, or is smaller than it says, stores two of these blocks in one place.
 fn addresses(host: &Host<'_>) -> Result<Finding> {
     let (disk, stamp) = (host.disk(), host.stamp(2));
-    let last = disk.geometry().size_bytes - BLOCK as u64;
-    let powers = (12..63).map(|bit| WORK_AT + (1 << bit)).filter(|at| *at < last);
-    let places: Vec<(u64, usize)> = [WORK_AT].into_iter().chain(powers).chain([last]).map(|at| (at, BLOCK)).collect();
+    let places: Vec<(u64, usize)> = address_probes(disk.geometry().size_bytes).map(|at| (at, BLOCK)).collect();
     places.iter().rev().try_for_each(|place| write(&*disk, stamp, *place, 1))?;
     disk.flush()?;
     let mut wrong = None;

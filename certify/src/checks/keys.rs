@@ -1,6 +1,7 @@
 //! Whether the LUN knows each host by its key on each path, and takes writes only from hosts that have one.
 
 use crate::error::{Result, stopped};
+use crate::facts::working_paths;
 use crate::finding::{Advice, Check, Finding, counted};
 use crate::host::{Host, read, write};
 use crate::link::is_conflict;
@@ -75,7 +76,13 @@ fn registered(host: &Host<'_>, keys: &[Option<u64>]) -> Result<(Method, Vec<Find
         1 => Check::INITIATORS.skipped("needs a second host"),
         _ => Check::INITIATORS.ok("each host has its own"),
     };
+    let (working, all) = (host.registration.device.as_deref().map_or(0, |disk| working_paths(disk).len()), host.own_facts().paths);
     let registration = match paths.len() - has(key) {
+        0 if working < all => Check::REGISTRATION.hurts(
+            format!("{working} of {all} paths have a key; the others are down or standby"),
+            "when such a path takes over, guests wait up to 5 s, and those of attached disks get errors",
+            "let QEMU stop these guests at errors: werror=stop,rerror=stop",
+        ),
         0 => Check::REGISTRATION.ok(format!("each host has a key on all its {}", counted(host.own_facts().paths, "path"))),
         missing => Check::REGISTRATION.hurts(
             format!("{missing} of {} paths have no key", paths.len()),
@@ -152,13 +159,18 @@ fn accepting(host: &Host<'_>) -> Result<Vec<bool>> {
 }
 
 fn write_exclusive(host: &Host<'_>) -> Result<Finding> {
-    let (paths, _, reservation) = own_key(host)?;
+    let (paths, key, reservation) = own_key(host)?;
     // the reservation ends with the last key, so a host that is alone keeps one
     let kept = usize::from(host.count() == 1);
     if paths.len() <= kept {
         return Ok(Check::WRITE_EXCLUSIVE.skipped("needs a second host"));
     }
-    paths[kept..].iter().for_each(|path| _ = reservation.unregister_path(path));
+    // an array may remove the key from all paths at once, and refuse the other commands
+    paths[kept..].iter().for_each(|path| _ = (0..3).any(|_| reservation.unregister_path(path)));
+    if paths[kept..].iter().any(|path| reservation.is_registered_as(path, key) != Some(false)) {
+        reservation.check();
+        return Ok(Check::WRITE_EXCLUSIVE.skipped("the LUN has not removed the key of this host"));
+    }
     let accepted = accepting(host)?.into_iter().skip(kept).any(|accepts| accepts);
     let reads = host.ways()?.iter().all(|way| read(&**way, 0, BLOCK).is_ok());
     reservation.check();

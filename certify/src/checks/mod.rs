@@ -36,7 +36,7 @@ pub(crate) fn run(host: &Host<'_>) -> Result<()> {
         ("fencing hosts that write", 4, &|host| fence::run(host, &method)),
         ("what other hosts read", visibility::SHARE, &visibility::run),
         ("torn blocks", tearing::SHARE, &tearing::run),
-        ("discards and zeroes", 3, &space::run),
+        ("discards and zeroes", 4, &space::run),
         ("latency", time::LATENCY_SHARE, &time::latency),
         ("full load", time::LOAD_SHARE, &|host| time::full_load(host, &method)),
         ("a failed path", 1, &faults::path_failure),

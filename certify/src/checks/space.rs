@@ -5,7 +5,8 @@
 use crate::error::Result;
 use crate::facts;
 use crate::finding::{Advice, Check, Finding, shown};
-use crate::host::{Host, MIB, has, read, write};
+use crate::host::{Host, has, read, write};
+use crate::layout::MIB;
 use crate::sealed::BLOCK;
 use luna_lun::{LunSpec, device, inquiry};
 use std::ops::Range;
@@ -16,6 +17,8 @@ const EDGE: usize = 3 * BLOCK;
 const ZERO_BYTES: u64 = 4 * MIB;
 /// A LUN that needs longer for the discard of one file is better trimmed at night.
 const SLOW_DISCARD: Duration = Duration::from_secs(2);
+
+const NO_DISCARDS: &str = "mount with -o nodiscard, never run luna trim, and switch discards off for attached disks";
 
 pub(super) fn run(host: &Host<'_>) -> Result<()> {
     zeroes(host)?;
@@ -86,6 +89,18 @@ fn used_bytes(host: &Host<'_>, range: &Range<u64>) -> Option<u64> {
     facts::used_bytes(lun, sector).or_else(by_scsi)
 }
 
+/// Luna gives a range to a new file as soon as its discard is answered. An array may do the work later.
+fn erases_later_writes(host: &Host<'_>, range: &Range<u64>) -> Result<bool> {
+    let (ways, stamp) = (host.ways()?, host.stamp(10));
+    let (first, last) = (&*ways[0], &*ways[ways.len() - 1]);
+    let places = || pieces(range).map(|(at, _)| (at + MIB / 2, BLOCK));
+    places().try_for_each(|place| write(first, stamp, place, 1))?;
+    first.discard(range.start, range.end - range.start)?;
+    places().try_for_each(|place| write(last, stamp, place, 2))?;
+    host.control.sleep(host.share(2).max(Duration::from_millis(500)))?;
+    places().try_fold(false, |is_erased, place| Ok(is_erased || !has(first, stamp, place, 2)?))
+}
+
 fn discard(host: &Host<'_>) -> Result<Finding> {
     // some pools have units of hundreds of MiB
     let mib = host.share(100).as_secs().clamp(8, 512).min((host.part(0).end - host.part(0).start) / MIB);
@@ -96,8 +111,8 @@ fn discard(host: &Host<'_>) -> Result<Finding> {
     let took = begun.elapsed();
     disk.flush()?;
     if edges(host, &range)? != before {
-        let change = "mount with -o nodiscard, never run luna trim, and switch discards off for attached disks";
-        return Ok(Check::DISCARD.fails("a discard has changed the blocks beside its range", "deleting one disk damages others", change));
+        let found = "a discard has changed the blocks beside its range";
+        return Ok(Check::DISCARD.fails(found, "deleting one disk damages others", NO_DISCARDS));
     }
     let (mut zeroes, mut old) = (0, 0);
     for (at, len) in pieces(&range).skip(1).take(mib as usize - 2) {
@@ -110,11 +125,15 @@ fn discard(host: &Host<'_>) -> Result<Finding> {
         _ => "a mixture",
     };
     let freed = used.zip(used_bytes(host, &range)).map(|(before, after)| before.saturating_sub(after) / MIB);
+    if erases_later_writes(host, &range)? {
+        let found = "a discard has erased blocks that were written after its answer";
+        return Ok(Check::DISCARD.fails(found, "a new disk loses data in the space of a deleted one", NO_DISCARDS));
+    }
     let pool = freed.map_or("the LUN does not tell what its pool got back".into(), |mib| format!("the pool got {mib} MiB back"));
     let found = format!("{mib} MiB took {}, and read as {content}; {pool}", shown(took));
     let found = match took > SLOW_DISCARD {
         true => Check::DISCARD.hurts(found, "guests wait while a disk is deleted", "mount without discard, and run luna trim at night"),
-        false => Check::DISCARD.ok(found).advise(Advice { discard: true, ..Advice::default() }),
+        false => Check::DISCARD.ok(found).advise(Advice { discard: freed != Some(0), ..Advice::default() }),
     };
     let found = found.time("discard_ms", took).figure("discarded_mib", mib as f64);
     Ok(freed.into_iter().fold(found, |found, mib| found.figure("freed_mib", mib as f64)))

@@ -70,7 +70,8 @@ fn torn_blocks(host: &Host<'_>, ways: &[Arc<dyn Disk>]) -> Result<Finding> {
     };
     let (incomplete, seen) = std::thread::scope(|scope| {
         let reader = scope.spawn(|| watch(host, &*ways[ways.len() - 1], &is_over));
-        let incomplete = overwrite();
+        // the reader runs for as long as any host writes
+        let incomplete = host.team.sync().and_then(|()| overwrite()).and_then(|incomplete| host.team.sync().map(|()| incomplete));
         is_over.store(true, Relaxed);
         (incomplete, reader.join().unwrap_or_else(|_| Ok(Seen::default())))
     });

@@ -2,6 +2,9 @@
 //!
 //! Between hosts, only the LUN can say that a write has completed. So a host writes one of its blocks, and then the number of that write to
 //! its counter. Another host that has read the counter must find at least this version in the block.
+//!
+//! That misses controllers which copy all writes to each other late, but in order. So pairs of hosts also write their own counter, and then
+//! read that of the other one. Of two such rounds, at least one must see the write of the other. The membership of a mount relies on this.
 
 use crate::error::Result;
 use crate::finding::{Check, counted};
@@ -11,12 +14,16 @@ use crate::stamp::Stamp;
 use luna_lun::Disk;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 pub(super) const SHARE: u32 = 10;
 /// Blocks of a host. They lie apart, so that they are not in one line of a cache.
 const BLOCKS: u64 = 16;
 const DISTANCE: u64 = 256 << 10;
+
+/// Rounds of a pair of hosts between two exchanges, and the longest pause after one.
+const ROUNDS: u64 = 200;
+const PAUSE: Duration = Duration::from_millis(4);
 
 #[derive(Default)]
 struct Count {
@@ -45,7 +52,8 @@ pub(super) fn run(host: &Host<'_>) -> Result<()> {
         (own, reader.join().unwrap_or_else(|_| Ok(Count::default())))
     });
     let (own, others) = (own?, others?);
-    let (reads, stale) = (own.reads + others.reads, own.stale + others.stale);
+    let pairs = write_then_read(host, &ways)?;
+    let (reads, stale) = (own.reads + others.reads + pairs.reads, own.stale + others.stale + pairs.stale);
     let found = match stale {
         0 if host.count() == 1 && ways.len() == 1 => Check::VISIBILITY.skipped("needs a second host or path"),
         0 => Check::VISIBILITY
@@ -62,7 +70,7 @@ pub(super) fn run(host: &Host<'_>) -> Result<()> {
 /// Writes over each path in turn, and reads over all of them.
 fn write_own(host: &Host<'_>, ways: &[Arc<dyn Disk>]) -> Result<Count> {
     let (begun, stamp, mut count) = (Instant::now(), host.stamp(4), Count::default());
-    for version in (1..).take_while(|version| *version <= 4 * BLOCKS || begun.elapsed() < host.share(SHARE)) {
+    for version in (1..).take_while(|version| *version <= 4 * BLOCKS || begun.elapsed() < host.share(SHARE) * 2 / 3) {
         let (block, way) = (place(host, host.me(), version % BLOCKS), &ways[fastrand::usize(..ways.len())]);
         write(&**way, stamp, block, version)?;
         write(&**way, stamp, place(host, host.me(), BLOCKS), version)?;
@@ -86,4 +94,47 @@ fn read_others(host: &Host<'_>, ways: &[Arc<dyn Disk>], is_over: &AtomicBool) ->
         }
     }
     Ok(count)
+}
+
+/// Each host has those as partners whose number differs from its own in one bit. So some pair spans any two groups of hosts.
+fn write_then_read(host: &Host<'_>, ways: &[Arc<dyn Disk>]) -> Result<Count> {
+    let (stamp, bits, mut count) = (host.stamp(11), host.count().next_power_of_two().ilog2(), Count::default());
+    let passes = ((host.share(SHARE) / 3).as_millis() / (PAUSE * ROUNDS as u32).as_millis()).max(bits.into()) as u64;
+    let counter = |owner| place(host, owner, BLOCKS);
+    write(&*ways[0], stamp, counter(host.me()), 0)?;
+    for pass in (0..passes).filter(|_| bits > 0) {
+        let (partner, first, mut seen) = (host.me() ^ (1 << (pass % u64::from(bits))), pass * ROUNDS + 1, Vec::new());
+        host.team.sync()?;
+        // all paths of a host take part in turn, and those of the partner in another order
+        let way = &*ways[((pass as usize / bits as usize) >> usize::from(host.me() > partner)) % ways.len()];
+        for version in (first..first + ROUNDS).filter(|_| partner < host.count()) {
+            write(way, stamp, counter(host.me()), version)?;
+            // a torn block proves nothing
+            seen.push(versions(way, stamp, counter(partner))?[0].unwrap_or(u64::MAX));
+            std::thread::sleep(PAUSE.mul_f32(fastrand::f32()));
+        }
+        let theirs = host.team.exchange(&seen)?.get(partner).cloned().unwrap_or_default();
+        count.reads += seen.len() as u64;
+        count.stale += missed(first, &seen, &theirs);
+    }
+    Ok(count)
+}
+
+/// The number of own rounds that have not seen a round of the partner, which has not seen them either. Both count from the version `first`.
+fn missed(first: u64, own: &[u64], theirs: &[u64]) -> u64 {
+    let is_missed = |(mine, seen): &(u64, &u64)| (first..).zip(theirs).any(|(other, seen_by_other)| **seen < other && seen_by_other < mine);
+    (first..).zip(own).filter(is_missed).count() as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_of_two_rounds_must_see_the_other() {
+        assert_eq!(missed(1, &[0, 0], &[2, 2]), 0, "one after the other");
+        assert_eq!(missed(1, &[0, 1], &[1, 2]), 0, "in turns");
+        assert_eq!(missed(1, &[1, 2], &[1, 2]), 0, "both write, then both read");
+        assert_eq!(missed(1, &[0, 1], &[0, 1]), 2, "each write arrives a round late");
+    }
 }

@@ -11,6 +11,11 @@ impl Reservation {
         (!matches!(outcome, PrOutcome::PathFailed(_))).then_some(outcome == PrOutcome::Done)
     }
 
+    /// Whether this process has found the LUN reserved on purpose: a fenced host may still hold writes for it.
+    pub fn was_kept(&self) -> bool {
+        self.was_kept
+    }
+
     /// Removes the key from one path, which is then like one that has appeared after the registration. [`Self::check`] repairs this.
     pub fn unregister_path(&self, path: &Path) -> bool {
         self.paths.run(path, PrCommand::Unregister(self.key)) == PrOutcome::Done

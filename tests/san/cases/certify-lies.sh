@@ -22,6 +22,11 @@ says "lose data: late-writes, stays-out\..*exit 3"
 lying late-preempt
 found late-writes unsafe "a write of the fenced host arrived after"
 says "lose data: late-writes\..*exit 3"
+lying hanging-abort
+says "host 2 has stopped: the LUN does not confirm a fence.*exit 1"
+TABLE=/out/hanging-abort.2.txt; found fence unsafe "the fence hangs"
+is "  mkfs warns of it" "unsafe: fence;.*\[0\]" luna mkfs -y -f /dev/san/h1
+is "  --force overwrites that volume" "\[0\]" luna certify /dev/san/h1 --hosts 1 --time 1s --force --yes
 
 echo "        a restart that loses keys and flushed data"
 steps restart 'cp /dev/shm/lun /run/old; sleep 2; san target down; rm /var/target/pr/*

@@ -97,7 +97,7 @@ fn luna_serve_is_certified_by_three_hosts_and_left_empty() -> Result {
     )?;
     ensure!(line(&report, "restart-data")["result"] == "skipped" && report["hosts"].as_array().is_some_and(|hosts| hosts.len() == 3));
     let content = fs::read(c.lun_file())?;
-    ensure!(content[..128 << 10].iter().chain(&content[8 << 20..]).all(|byte| *byte == 0), "test data is left");
+    ensure!(content[..128 << 10].iter().chain(&content[132 << 10..]).all(|byte| *byte == 0), "test data is left");
     let table = certify(&c.lun(), 1, &[])?.remove(0).ok("a second run, alone")?.out;
     ensure!(table.contains("Not tested: same-lun, ") && table.contains("Next, on one host: luna mkfs"), "{table}");
     let discards = table.contains("Mount options: discard.");
@@ -135,13 +135,14 @@ fn dropped_flushed_data_is_found() -> Result {
 
 #[test]
 fn torn_blocks_are_found() -> Result {
-    is_found(Lie::TearsBlocks, ("torn-blocks", "unsafe"), "stored only in part", &["addresses", "restart-data"])?;
+    is_found(Lie::TearsBlocks, ("torn-blocks", "unsafe"), "stored only in part", &["addresses", "discard", "restart-data"])?;
     is_found(Lie::WritesInHalves, ("torn-blocks", "hurts"), "were torn", &[])
 }
 
 #[test]
 fn lost_neighbours_and_old_reads_are_found() -> Result {
     is_found(Lie::LosesNeighbours, ("neighbours", "unsafe"), "set back", &[])?;
+    is_found(Lie::MirrorsLate, ("visibility", "unsafe"), "found old data", &[])?;
     is_found(Lie::CachesReads, ("visibility", "unsafe"), "found old data", &["neighbours", "addresses", "restart-data"])
 }
 
@@ -149,6 +150,7 @@ fn lost_neighbours_and_old_reads_are_found() -> Result {
 fn wrong_zeroes_discards_and_addresses_are_found() -> Result {
     is_found(Lie::KeepsOldData, ("zeroes", "unsafe"), "still has old data", &[])?;
     is_found(Lie::DiscardsTooMuch, ("discard", "unsafe"), "beside its range", &[])?;
+    is_found(Lie::DiscardsLate, ("discard", "unsafe"), "written after its answer", &[])?;
     is_found(Lie::RepeatsAddresses, ("addresses", "unsafe"), "does not keep", &[])
 }
 
@@ -189,8 +191,8 @@ fn content_is_refused_and_unchanged() -> Result {
         Ok(())
     };
     let file = File::options().write(true).open(c.lun_file())?;
-    file.write_all_at(&[7; 1 << 20], 100 << 20)?;
-    refused(&c, &[], "unknown data at 100 MiB")?;
+    file.write_all_at(&[7], (100 << 20) + 5)?;
+    refused(&c, &[], "unknown data at byte 104857605")?;
     c.mkfs()?;
     let before = fs::read(c.lun_file())?;
     refused(&c, &[], "holds the Luna volume 'test'")?;
@@ -233,7 +235,7 @@ fn a_run_keeps_others_out_and_ends_on_all_hosts() -> Result {
     let c = empty_lun("certify-stop", Kind::Luna)?;
     let [mut first, mut second] = long_run(&c)?;
     let (mkfs, late) = (luna(&["mkfs", &c.lun(), "-ff"])?, certify(&c.lun(), 1, &[])?.remove(0));
-    kill_process(Pid::from_child(&first), Signal::INT)?;
+    kill_process(Pid::from_child(&first), Signal::TERM)?;
     let codes = [first.wait()?.code(), second.wait()?.code()];
     ensure!(mkfs.code == 1 && mkfs.err.contains("luna certify is testing"), "{mkfs:?}");
     ensure!(late.code == 1 && late.err.contains("without this host"), "{late:?}");
@@ -241,9 +243,30 @@ fn a_run_keeps_others_out_and_ends_on_all_hosts() -> Result {
     ensure!(codes == [Some(1); 2] && text.contains("Verdict: none") && text.contains("host 1 has stopped: it was interrupted"), "{text}");
     let mkfs = luna(&["mkfs", &c.lun()])?;
     ensure!(mkfs.code == 1 && mkfs.err.contains("a run of luna certify that has not ended"), "{mkfs:?}");
+    // a RAID leaves the mark alone
+    let file = File::options().write(true).open(c.lun_file())?;
+    file.write_all_at(&[0xfc, 0x4e, 0x2b, 0xa9], 4096)?;
+    let refused = certify(&c.lun(), 1, &[])?.remove(0);
+    ensure!(refused.code == 1 && refused.err.contains("unknown data at byte 4096"), "{refused:?}");
+    file.write_all_at(&[0; 4], 4096)?;
     report(&c.lun(), 2, &[], 0)?;
     c.discard();
     Ok(())
+}
+
+#[test]
+fn a_volume_does_not_take_an_unsafe_lun_unasked() -> Result {
+    let c = Cluster::with("certify-add", Setup { bytes: 1 << 30, hosts: 1, slots: 2, options: "discard", ..Setup::default() })?;
+    let (liar, dir) = (Liar::start(&c.dir, Lie::DiscardsTooMuch)?, c.hosts[0].dir.display().to_string());
+    report(&liar.lun, 1, &[], 3)?;
+    let added = luna(&["volume", "add", &dir, &liar.lun, "--force"])?;
+    ensure!(added.code == 1 && added.err.contains("unsafe: discard; nothing was changed. Mount with -o nodiscard"), "{added:?}");
+    c.umount(0)?;
+    luna(&["mount", &c.lun(), &dir, "--listen", "127.0.0.1:0"])?.ok("mount")?;
+    let replaced = luna(&["volume", "replace", &dir, "0", &liar.lun]);
+    c.umount(0)?;
+    ensure!(replaced.as_ref().is_ok_and(|out| out.code == 1 && out.err.contains("--force takes it")), "{replaced:?}");
+    c.finish()
 }
 
 /// Neither host can tell the other one anything.

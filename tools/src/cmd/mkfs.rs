@@ -76,7 +76,7 @@ fn examine(args: &MkfsArgs, names: &[&str]) -> Result<Contents> {
         let unreadable = || format!("cannot read LUN {name}");
         if luna_certify::mark::is_set(&*lun.disk).with_context(unreadable)? {
             found.texts.push(require_no_certify(args, name, &*lun.disk)?);
-            found.preset.add(name, None);
+            found.preset.add(name, luna_certify::mark::certificate(&*lun.disk).with_context(unreadable)?);
             continue;
         }
         let content = existing_content(&*lun.disk).with_context(unreadable)?;
@@ -101,8 +101,8 @@ fn examine(args: &MkfsArgs, names: &[&str]) -> Result<Contents> {
 
 /// Fails if hosts certify the LUN, or if `--force` is missing. Returns what it holds.
 fn require_no_certify(args: &MkfsArgs, lun: &str, disk: &dyn Disk) -> Result<String> {
-    let (hosts, content) = (luna_certify::running_hosts(disk)?, "a run of luna certify that has not ended");
-    ensure!(hosts.is_empty(), "luna certify is testing LUN {lun} on {}; nothing was written. Wait for it, or stop it", hosts.join(", "));
+    let content = "a run of luna certify that has not ended";
+    super::certify::content::require_no_run(lun, disk, "nothing was written")?;
     ensure!(args.force > 0, "LUN {lun} holds {content}; nothing was written. Run it again for a verdict; or --force overwrites it");
     Ok(content.into())
 }

@@ -54,7 +54,7 @@ pub enum VolumeCommand {
         /// Files use the new LUNs, two or more, in turns, MiB by MiB, so that one disk file gets the bandwidth of all
         #[arg(long)]
         stripe: bool,
-        /// Destroy other data on them
+        /// Destroy other data on them; take LUNs that 'luna certify' has found unsafe
         #[arg(long, short = 'f')]
         force: bool,
         /// Print JSON
@@ -77,7 +77,7 @@ Examples:
         old: String,
         /// The new LUN
         new: String,
-        /// Destroy other data on the new LUN
+        /// Destroy other data on the new LUN; take one that 'luna certify' has found unsafe
         #[arg(long, short = 'f')]
         force: bool,
         /// Do not wait for the end
@@ -115,11 +115,13 @@ pub fn run(args: &VolumeArgs) -> Result<()> {
         VolumeCommand::Add { dir, luns, stripe, force, json } => {
             let luns: Vec<String> = luns.iter().map(|lun| absolute(lun)).collect::<Result<_>>()?;
             let (dir, _lun) = to_change(dir)?;
+            luns.iter().try_for_each(|lun| require_fit(&dir, lun, *force))?;
             show(&ask(&dir, LunCommand::Add { luns, stripe: *stripe, force: *force })?, *json);
         }
         VolumeCommand::Replace { dir, old, new, force, background, json } => {
             let (dir, _lun) = to_change(dir)?;
             let (new, lun) = (absolute(new)?, chosen(&dir, old)?);
+            require_fit(&dir, &new, *force)?;
             let status = ask(&dir, LunCommand::Replace { old: word(&lun), new: new.clone(), force: *force })?;
             eprintln!("luna: replacing {} with {new}", title(&lun));
             wait(&dir, (status, lun), *background, *json)?;
@@ -144,6 +146,11 @@ pub fn run(args: &VolumeArgs) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Fails if `luna certify` tests the new LUN, or has found it unsafe.
+fn require_fit(dir: &Path, lun: &str, is_forced: bool) -> Result<()> {
+    super::certify::content::require_fit(lun, is_forced, crate::control::status(dir)?.discard.unwrap_or(false))
 }
 
 /// The mount point, if its LUNs answer.

@@ -1,6 +1,6 @@
-//! Whether `luna certify` may write to a LUN.
+//! Whether `luna certify` may write to a LUN, and whether other commands may take one that it tests or has tested.
 //!
-//! Invariant: it never writes to a volume that a host or a repair may use, also not with `--force`. Only `luna mkfs` evicts hosts.
+//! Invariant: `luna certify` never writes to a volume that a host or a repair may use, also not with `--force`. Only `luna mkfs` evicts hosts.
 
 use crate::content::existing_content;
 use crate::exclusive;
@@ -9,11 +9,6 @@ use luna_certify::mark;
 use luna_label::superblock::{SuperblockError, read_superblock};
 use luna_lun::Disk;
 
-/// Places that are read to find data behind an empty beginning.
-const SAMPLES: u64 = 512;
-/// Before this, an earlier run has left its verdict and its seats.
-const SAMPLES_FROM: u64 = 8 << 20;
-
 /// What is on the LUN; `None` if it is empty, or another host has begun to test it. Fails if it must not be overwritten. Writes nothing.
 pub(super) fn examine(name: &str) -> Result<Option<String>> {
     if let Some(device) = luna_lun::device::busy_loop(std::path::Path::new(name)) {
@@ -21,12 +16,13 @@ pub(super) fn examine(name: &str) -> Result<Option<String>> {
     }
     let lun = crate::cmd::open_one(name, true)?;
     let (disk, unreadable) = (&*lun.disk, || format!("cannot read LUN {name}"));
-    let content = match existing_content(disk).with_context(unreadable)? {
+    // the mark is read again, because another host may have begun meanwhile
+    let known = existing_content(disk).with_context(unreadable)?;
+    let content = match known.filter(|_| !mark::is_set(disk).unwrap_or(false)) {
         None => hidden_data(disk).with_context(unreadable)?,
-        content => content,
+        known => known,
     };
-    // last, because another host may have begun meanwhile
-    if mark::is_set(disk).with_context(unreadable)? {
+    if content.is_some() && mark::is_set(disk).with_context(unreadable)? && !luna_certify::running_hosts(disk)?.is_empty() {
         return Ok(None);
     }
     if let Some(content) = &content {
@@ -36,14 +32,13 @@ pub(super) fn examine(name: &str) -> Result<Option<String>> {
 }
 
 fn hidden_data(disk: &dyn Disk) -> Result<Option<String>> {
-    let (blocks, mut block) = (disk.geometry().size_bytes.saturating_sub(SAMPLES_FROM) / 4096, [0; 4096]);
-    for at in (0..blocks).step_by((blocks / SAMPLES).max(1) as usize).map(|n| SAMPLES_FROM + n * 4096) {
-        disk.read_at(&mut block, at)?;
-        if block != [0; 4096] {
-            return Ok(Some(format!("unknown data at {} MiB", at >> 20)));
-        }
-    }
-    Ok(None)
+    let bar = indicatif::ProgressBar::new(1).with_style(crate::cmd::bar_style("looking for data"));
+    let found = luna_certify::foreign_data(disk, &mut |done, all| {
+        bar.set_length(all as u64);
+        bar.set_position(done as u64);
+    });
+    bar.finish_and_clear();
+    Ok(found?.map(|at| format!("unknown data at byte {at}")))
 }
 
 fn require_no_users(name: &str, disk: &dyn Disk) -> Result<()> {
@@ -65,5 +60,24 @@ fn require_no_users(name: &str, disk: &dyn Disk) -> Result<()> {
     }
     let hosts = exclusive::not_unmounted(&*volume.disk)?;
     ensure!(hosts.is_empty(), "{} did not unmount it, and may continue; {by_mkfs}", hosts.join(", "));
+    Ok(())
+}
+
+/// Fails if hosts test this LUN now. `result`: what the caller has left undone.
+pub fn require_no_run(name: &str, disk: &dyn Disk, result: &str) -> Result<()> {
+    let hosts = if mark::is_set(disk)? { luna_certify::running_hosts(disk)? } else { Vec::new() };
+    ensure!(hosts.is_empty(), "luna certify is testing LUN {name} on {}; {result}. Wait for it, or stop it", hosts.join(", "));
+    Ok(())
+}
+
+/// Fails if a mounted volume must not take this LUN: hosts test it, or it was found unsafe. `discards`: this host discards on the volume.
+pub fn require_fit(name: &str, is_forced: bool, discards: bool) -> Result<()> {
+    // the daemon says why a LUN cannot be opened
+    let Ok(lun) = crate::cmd::open_one(name, true) else { return Ok(()) };
+    require_no_run(name, &*lun.disk, "nothing was changed")?;
+    let failed = mark::certificate(&*lun.disk)?.unwrap_or_default().failed;
+    let found = format!("luna certify has found {name} unsafe: {}; nothing was changed", failed.join(", ").replace(char::is_control, "?"));
+    ensure!(!discards || !failed.iter().any(|check| check == "discard"), "{found}. Mount with -o nodiscard on all hosts first");
+    ensure!(is_forced || failed.is_empty(), "{found}. --force takes it all the same");
     Ok(())
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a LUN with content stays unchanged without `--force`. Bad arguments are refused before the first write.
 
-mod content;
+pub mod content;
 mod operator;
 pub mod preset;
 mod table;
@@ -10,9 +10,9 @@ mod table;
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
-use luna_certify::{Operator, Options, Run, Verdict};
+use luna_certify::{Options, Run, Verdict};
 use luna_lun::{Disk, LunSpec, device};
-use operator::{Person, Program};
+use operator::{Person, Program, Tracked};
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -44,7 +44,7 @@ A program can do these steps instead (--step-cmd). It gets one of the following,
 The report has vendor, model, firmware, kernel and multipath settings, but no names of hosts, addresses or serial numbers. \
 /usr/share/doc/luna/docs/arrays.md describes the checks, and how to send a report in.
 
-Exit status: 0 the verdict is ok or hurts, 3 it is unsafe, 1 there is no verdict.
+Exit status: 0 the verdict is ok or hurts, 3 it is unsafe, 1 there is none.
 
 Examples:
   luna certify /dev/mapper/mpatha --hosts 2            on both hosts; 'multipath -ll' shows the name
@@ -58,7 +58,7 @@ pub struct CertifyArgs {
     /// The LUN: a path to a block device or file, nbd://HOST[:PORT]/EXPORT, or nbd+unix:///EXPORT?socket=PATH
     #[arg(value_name = "LUN")]
     pub lun: String,
-    /// Start as soon as so many hosts are there, 1 to 64 [default: when no further host has come for a minute]
+    /// Start as soon as so many hosts are there, 1 to 64; the largest number of all hosts counts [default: when no further host has come for a minute]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub hosts: Option<u32>,
     /// Time for the checks, 1s to 600m; the longest one of all hosts counts
@@ -97,16 +97,18 @@ pub fn run(args: &CertifyArgs) -> Result<u8> {
     let has_content = confirm(args, &lun)?;
     let style = ProgressStyle::with_template("{bar:30} {percent:>3} %  {wide_msg}").unwrap_or_else(|_| ProgressStyle::default_bar());
     let bar = ProgressBar::new(1000).with_style(style);
-    let person = Arc::new(Person { bar, is_asking: AtomicBool::new(false), is_away: AtomicBool::new(false) });
-    let operator: Option<Arc<dyn Operator>> = match &args.step_cmd {
-        Some(program) => Some(Arc::new(Program(program.clone()))),
-        None => (!args.yes && std::io::stdin().is_terminal()).then(|| Arc::clone(&person) as _),
-    };
-    let options = Options { lun: spec, name, hosts: args.hosts, time: args.time, operator, remarks: super::doctor::remarks(&lun) };
-    let erase = |disk: &dyn Disk| luna_label::superblock::erase_old_superblocks(disk, &[]);
     let is_interrupted = interruption()?;
+    let person = Arc::new(Person { bar, is_asking: false.into(), is_away: false.into(), is_over: false.into() });
+    let operator = match &args.step_cmd {
+        Some(program) => Some(Tracked::new(Arc::new(Program(program.clone())))),
+        None => (!args.yes && std::io::stdin().is_terminal()).then(|| Tracked::new(Arc::clone(&person) as _)),
+    };
+    let (hosts, remarks) = (args.hosts, super::doctor::remarks(&lun));
+    let options = Options { lun: spec, name, hosts, time: args.time, operator: operator.clone().map(|one| one as _), remarks };
+    let erase = |disk: &dyn Disk| luna_label::superblock::erase_old_superblocks(disk, &[]);
     let mut run = Run::start(options, has_content.then(|| Box::new(erase) as _));
     let result = follow(&mut run, &person, &is_interrupted);
+    operator.iter().for_each(|operator| operator.undo());
     let Some(report) = run.report(result.is_ok()) else { return result.map(|()| 0).with_context(|| format!("cannot certify {lun}")) };
     let (json, hosts) = (serde_json::to_string_pretty(&report)? + "\n", run.progress().hosts);
     // first: a closed pipe ends this process
@@ -158,7 +160,7 @@ fn confirm(args: &CertifyArgs, lun: &str) -> Result<bool> {
         std::io::stdin().is_terminal(),
         "LUN {lun} holds {content}; nothing was written. Without a terminal, confirm --force with --yes"
     );
-    if !operator::answer(&format!("Destroy {content} on {lun}? [y/N]"), None).is_some_and(|answer| operator::is_yes(&answer)) {
+    if !operator::answer(&format!("Destroy {content} on {lun}? [y/N]"), &|_| false).is_some_and(|answer| operator::is_yes(&answer)) {
         bail!("nothing was written");
     }
     let now = content::examine(lun)?;
@@ -169,7 +171,7 @@ fn confirm(args: &CertifyArgs, lun: &str) -> Result<bool> {
 /// The first signal ends the run in order; the second one ends the process.
 fn interruption() -> Result<Arc<AtomicBool>> {
     let flag = Arc::new(AtomicBool::new(false));
-    for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP] {
+    for signal in crate::unfinished::ending_signals() {
         signal_hook::flag::register_conditional_shutdown(signal, 1, Arc::clone(&flag))?;
         signal_hook::flag::register(signal, Arc::clone(&flag))?;
     }
@@ -183,6 +185,7 @@ fn follow(run: &mut Run, person: &Person, is_interrupted: &AtomicBool) -> luna_c
         if is_interrupted.load(SeqCst) {
             run.stop("it was interrupted");
         }
+        person.is_over.store(run.is_stopped(), SeqCst);
         if let Some(result) = run.wait(Duration::from_millis(100)) {
             bar.finish_and_clear();
             return result;

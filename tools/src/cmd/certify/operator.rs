@@ -2,13 +2,16 @@
 
 use indicatif::ProgressBar;
 use luna_certify::{Action, Operator};
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::{Duration, Instant};
 
 /// A step is skipped if the administrator is away for so long.
-const ANSWER_S: i64 = 300;
+const ANSWER_TIME: Duration = Duration::from_secs(300);
 /// Exit status of the program for a step that it leaves out.
 const SKIP: i32 = 3;
 
@@ -19,15 +22,22 @@ pub(super) struct Person {
     pub(super) is_asking: AtomicBool,
     /// A question was not answered, so further ones are not asked.
     pub(super) is_away: AtomicBool,
+    /// The run has stopped, so no answer is needed.
+    pub(super) is_over: AtomicBool,
 }
 
-/// Prints a question and reads the answer. `None`: there is none within `seconds`.
-pub(super) fn answer(question: &str, seconds: Option<i64>) -> Option<String> {
-    let (stdin, mut line) = (std::io::stdin(), String::new());
-    let is_readable = |tv_sec| poll(&mut [PollFd::new(&stdin, PollFlags::IN)], Some(&Timespec { tv_sec, tv_nsec: 0 })).is_ok_and(|n| n > 0);
+/// Prints a question and reads the answer. `None`: the terminal was closed, or `gives_up` after waiting for so long.
+pub(super) fn answer(question: &str, gives_up: &dyn Fn(Duration) -> bool) -> Option<String> {
+    let (stdin, mut line, begun) = (std::io::stdin(), String::new(), Instant::now());
+    let moment = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
     eprint!("{question} ");
-    if seconds.is_none_or(is_readable) && stdin.read_line(&mut line).is_ok_and(|bytes| bytes > 0) {
-        return Some(line.trim().into());
+    while !gives_up(begun.elapsed()) {
+        if poll(&mut [PollFd::new(&stdin, PollFlags::IN)], Some(&moment)).is_ok_and(|ready| ready > 0) {
+            match stdin.read_line(&mut line) {
+                Ok(1..) => return Some(line.trim().into()),
+                _ => break,
+            }
+        }
     }
     eprintln!();
     None
@@ -58,13 +68,16 @@ impl Person {
         if let Some(offer) = offer {
             // keys that were pressed during the last minutes are no answer
             let _ = rustix::termios::tcflush(std::io::stdin(), rustix::termios::QueueSelector::IFlush);
-            let given = if self.is_away.load(SeqCst) { None } else { answer(&format!("{offer} {others} [y/N]"), Some(ANSWER_S)) };
+            let gives_up = |waited| waited > ANSWER_TIME || self.is_over.load(SeqCst);
+            let given = if self.is_away.load(SeqCst) { None } else { answer(&format!("{offer} {others} [y/N]"), &gives_up) };
             self.is_away.store(given.is_none(), SeqCst);
             if !given.is_some_and(|given| is_yes(&given)) {
                 return Ok(false);
             }
         }
-        answer(&format!("{order} Then press Enter."), None).map(|_| true).ok_or_else(|| "the terminal was closed".into())
+        answer(&format!("{order} Then press Enter."), &|_| self.is_over.load(SeqCst))
+            .map(|_| true)
+            .ok_or_else(|| "the question was not answered".into())
     }
 }
 
@@ -72,14 +85,17 @@ impl Operator for Person {
     fn perform(&self, action: &Action) -> Result<bool, String> {
         self.is_asking.store(true, SeqCst);
         // a moment for a drawing that has begun
-        std::thread::sleep(std::time::Duration::from_millis(50));
-        self.bar.suspend(|| ());
+        std::thread::sleep(Duration::from_millis(50));
         if !self.bar.is_hidden() {
             eprintln!();
         }
         let result = self.talk(action);
         self.is_asking.store(false, SeqCst);
         result
+    }
+
+    fn is_program(&self) -> bool {
+        false
     }
 }
 
@@ -102,6 +118,85 @@ impl Operator for Program {
             status if status.success() => Ok(true),
             status if status.code() == Some(SKIP) => Ok(false),
             status => Err(format!("{call} failed ({status}); see that all paths and the array are up")),
+        }
+    }
+
+    fn is_program(&self) -> bool {
+        true
+    }
+}
+
+/// An operator, and the paths that it may have cut and not connected again.
+pub(super) struct Tracked {
+    inner: Arc<dyn Operator>,
+    open: Mutex<Option<Action>>,
+}
+
+impl Tracked {
+    pub(super) fn new(inner: Arc<dyn Operator>) -> Arc<Self> {
+        Arc::new(Self { inner, open: Mutex::default() })
+    }
+
+    /// Call it at the end: a run that stops in the middle of a step must not leave paths switched off.
+    pub(super) fn undo(&self) {
+        let Some(heal) = self.open.lock().take() else { return };
+        if !self.is_program() || self.inner.perform(&heal) != Ok(true) {
+            eprintln!("luna: the run has ended in the middle of a step; connect all cables and ports again");
+        }
+    }
+}
+
+impl Operator for Tracked {
+    fn perform(&self, action: &Action) -> Result<bool, String> {
+        let heal = match action {
+            Action::CutPath => Some(Action::HealPath),
+            Action::CutHost(host) => Some(Action::HealHost(host.clone())),
+            _ => None,
+        };
+        let is_cut = heal.is_some();
+        if is_cut {
+            *self.open.lock() = heal;
+        }
+        let result = self.inner.perform(action);
+        // a cut that was skipped, or the end of one
+        if result == Ok(!is_cut) {
+            *self.open.lock() = None;
+        }
+        result
+    }
+
+    fn is_program(&self) -> bool {
+        self.inner.is_program()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Notes its actions, and gives this answer to each.
+    struct Fake(Mutex<Vec<Action>>, Result<bool, String>);
+
+    impl Operator for Fake {
+        fn perform(&self, action: &Action) -> Result<bool, String> {
+            self.0.lock().push(action.clone());
+            self.1.clone()
+        }
+
+        fn is_program(&self) -> bool {
+            true
+        }
+    }
+
+    #[test]
+    fn only_a_cut_that_is_still_open_is_undone() {
+        let (cut, heal) = (Action::CutHost("a".into()), Action::HealHost("a".into()));
+        for (answer, asked, done) in [(Ok(true), 1, 2), (Ok(true), 2, 2), (Ok(false), 1, 1), (Err("half done".to_owned()), 1, 2)] {
+            let (fake, both) = (Arc::new(Fake(Mutex::default(), answer)), [cut.clone(), heal.clone()]);
+            let tracked = Tracked::new(Arc::clone(&fake) as _);
+            both[..asked].iter().for_each(|action| drop(tracked.perform(action)));
+            tracked.undo();
+            assert_eq!(*fake.0.lock(), both[..done]);
         }
     }
 }
