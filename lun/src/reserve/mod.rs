@@ -449,14 +449,17 @@ impl Reservation {
         }
         let reachable = self.paths.reachable();
         let run_on_all = |command| reachable.iter().for_each(|path| drop(self.paths.run(path, command)));
-        run_on_all(PrCommand::Register(PARKED));
-        let Some(path) = reachable.first() else { return };
-        // An unreachable path still has the key. The next process of this machine could write over that path after it was fenced.
-        remove_key(&*self.paths, path, (PARKED, self.key), self.aborts);
+        // In both cases, an unreachable path must lose the key, too. The next process of this machine could write over it after it was fenced.
         if self.may_end.load(Ordering::Acquire) {
-            // also remove the placeholder keys of hosts that left earlier
-            remove_key(&*self.paths, path, (PARKED, PARKED), self.aborts);
-            run_on_all(PrCommand::Unregister(PARKED));
+            // Not with the placeholder key: hosts that leave at the same time would remove each other's, and LIO hangs at that.
+            if let Some(path) = reachable.iter().find(|path| self.has_key(path)) {
+                remove_key(&*self.paths, path, (self.key, PARKED), self.aborts);
+                remove_key(&*self.paths, path, (self.key, self.key), self.aborts);
+            }
+            run_on_all(PrCommand::Unregister(self.key));
+        } else if let Some(path) = reachable.first() {
+            run_on_all(PrCommand::Register(PARKED));
+            remove_key(&*self.paths, path, (PARKED, self.key), self.aborts);
         }
     }
 

@@ -318,3 +318,20 @@ fn hosts_with_one_initiator_are_found() {
         assert_eq!(array.keys().iter().filter(|key| **key != 1).count(), 0, "{kind:?}: its key was not touched");
     }
 }
+
+/// LIO hangs if two hosts remove each other's keys at the same moment. A host that leaves removes the placeholder key, so it must not have it.
+#[test]
+fn hosts_that_leave_together_do_not_remove_each_other() {
+    for kind in RESERVABLE {
+        let array = Array::new(kind);
+        let [earlier, first, second] = [0, 1, 2].map(|host| array.take(host, 1 + host as u64, &Keys::default()).expect("free"));
+        drop(earlier);
+        array.state.lock().calls.clear();
+        first.may_end();
+        drop(first);
+        assert!(array.keys().iter().all(|key| *key == 3) && array.serves(2), "{kind:?}: {:?}", array.keys());
+        let calls = array.state.lock().calls.clone();
+        assert!(!calls.iter().any(|call| matches!(call, Call::Register { new: PARKED, .. })), "{kind:?}: {calls:?}");
+        drop(second);
+    }
+}
