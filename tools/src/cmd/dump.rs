@@ -109,7 +109,9 @@ fn slot_rows(disk: &dyn Disk, volume: VolumeId, sb: &Superblock) -> Result<Rows>
             let (name, state) = (untext(&b.name), slots::beat_state(b.state));
             let versions = format!("wire versions {} to {}, feature level up to {}", b.wire_min, b.wire_max, b.level);
             let size = format!("LUN of {} MiB, superblock version {}", b.lun_mib, b.shape);
-            let counter = format!("heartbeat {} every {} ms, epoch {}", b.counter, b.beat_ms, b.epoch_seen);
+            // the other hosts wait four times as long for a missing heartbeat
+            let slow = if b.slow_ms > 1 { format!(" (the slowest took up to {} ms)", b.slow_ms) } else { String::new() };
+            let counter = format!("heartbeat {} every {} ms{slow}, epoch {}", b.counter, b.beat_ms, b.epoch_seen);
             format!("host '{name}' is {state}, {counter}, {versions}, {size}, at {}", addresses.join(" "))
         });
         row(&mut r, format!("slot {slot}"), format!("{chosen}; {heartbeat}"));
