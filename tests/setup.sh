@@ -192,7 +192,7 @@ if [ "$what" = test-all ] && { [ ! -d target/san/pkg ] || [ ! -x target/san/bin/
     SAN=$PWD/target/san tests/san/san.sh setup >&2 || { rm -rf target/san/pkg; say "no SAN guest: its tests will be skipped"; }
 fi
 # The NVMe guest: its kernel and packages are unpacked below target/nvme, not installed.
-if [ "$what" = test-all ] && [ ! -e target/nvme/initrd ] && have qemu-system-x86_64; then
+if [ "$what" = test-all ] && [[ ! -e target/nvme/initrd || ! -d target/nvme/pkg/usr/lib/on-demand ]] && have qemu-system-x86_64; then
     say "unpacking the NVMe guest into target/nvme (not installed)"
     NVME=$PWD/target/nvme tests/nvme/nvme.sh setup >&2 || { rm -rf target/nvme; say "no NVMe guest: its tests will be skipped"; }
 fi

@@ -3,13 +3,15 @@
 #
 #   nvme.sh setup                                        unpack a kernel and packages into $NVME (without installing them) and build helpers
 #   nvme.sh run [-n HOSTS] [-s SIZE] [-m MEM] SCRIPT     run SCRIPT in the guest; returns its output and exit status
-# Variables SAN_... are also set in the guest. After SAN_limit seconds the guest is ended, with status 124.
+# Variables SAN_... are also set in the guest. After SAN_limit seconds the guest lists what its programs wait for, and ends with status 124.
 set -euo pipefail
 LAB=$(cd "$(dirname "$0")" && pwd) NVME=${NVME:-/tmp/nvme}
 # The target has reservations from Linux 6.13 on. The guest gets the current kernel of this suite.
 SUITE=${NVME_suite:-trixie-backports}
 PACKAGES=(nvme-cli libnvme1 libjson-c5 dmsetup libdevmapper1.02.1)
 MODULES=(virtio_pci 9pnet_virtio 9p overlay configfs nvme-tcp nvmet-tcp dummy fuse loop dm-mod dm-delay dm-switch)
+# Only for the cases that ask for them (guest/modprobe).
+ON_DEMAND=(dm-thin-pool softdog)
 die() { echo "nvme: $*" >&2; exit 1; }
 
 # Downloads the kernel into the current directory. Its package lists are stored there too, so the sources of the machine do not change.
@@ -31,18 +33,19 @@ download_kernel() {
     apt-get "${from[@]}" -qq download "$image" "${packages[@]}"
 }
 
-# module NAME: unpacks it into the initramfs, after all modules that it needs
+# module NAME DIR: unpacks it there, after all modules that it needs. Those of the initramfs are left out.
 module() {
     local file other name=${1//-/_}
-    [ ! -e "initramfs/lib/$name.ko" ] || return 0
+    [ ! -e "initramfs/lib/$name.ko" ] && [ ! -e "$2/$name.ko" ] || return 0
+    mkdir -p "$2"
     file=$(find kernel -name "${name//_/[-_]}.ko.xz")
     if [ -z "$file" ]; then
         grep -rq --include=modules.builtin "/${name//_/[-_]}\.ko" kernel || die "the kernel has no module $name"
         return
     fi
-    xz -dc "$file" >"initramfs/lib/$name.ko"
-    for other in $(tr '\0' '\n' <"initramfs/lib/$name.ko" | sed -n 's/^depends=//p' | tr , ' '); do module "$other"; done
-    echo "$name" >>initramfs/lib/order
+    xz -dc "$file" >"$2/$name.ko"
+    for other in $(tr '\0' '\n' <"$2/$name.ko" | sed -n 's/^depends=//p' | tr , ' '); do module "$other" "$2"; done
+    echo "$name" >>"$2/order"
 }
 
 # The initrd comes last: with it, the guest is complete.
@@ -58,7 +61,8 @@ setup() (
     download_kernel
     for name in linux-*.deb; do dpkg -x "$name" kernel; done
     mv "$(find kernel -type f -name 'vmlinuz*' -size +1M -print -quit)" ../vmlinuz
-    for name in "${MODULES[@]}"; do module "$name"; done
+    for name in "${MODULES[@]}"; do module "$name" initramfs/lib; done
+    for name in "${ON_DEMAND[@]}"; do module "$name" "../pkg/usr/lib/on-demand/$name"; done
     for name in pr load compare hammer; do gcc -O2 -Wall -o "../bin/$name" "$LAB/../san/$name.c"; done
     gcc -O2 -Wall -pthread -o ../bin/relay "$LAB/relay.c"
     cp "$(command -v busybox)" initramfs/bin/busybox
@@ -81,7 +85,8 @@ run() {
     words+=("san.lab=$LAB" "san.bin=$NVME/bin" "san.hosts=$hosts" "san.size=$size" "san.script=$(realpath "$1")")
     touch "$out/console"
     local shared=security_model=none,multidevs=remap
-    timeout "${SAN_limit:-0}" qemu-system-x86_64 -accel tcg -cpu max,la57=off -smp "${SAN_cpus:-1}" -m "$mem" -nodefaults -no-reboot -display none \
+    # The guest ends itself at the limit, unless its kernel hangs.
+    timeout "$((${SAN_limit:-0} ? SAN_limit + 40 : 0))" qemu-system-x86_64 -accel tcg -cpu max,la57=off -smp "${SAN_cpus:-1}" -m "$mem" -nodefaults -no-reboot -display none \
         -kernel "$NVME/vmlinuz" -initrd "$NVME/initrd" -serial "file:$out/console" \
         -virtfs "local,path=/,mount_tag=host,readonly=on,$shared" -virtfs "local,path=$NVME/pkg,mount_tag=pkg,readonly=on,$shared" \
         -virtfs "local,path=$out,mount_tag=out,$shared" \
