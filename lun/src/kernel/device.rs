@@ -193,6 +193,26 @@ fn is_private_disk(dir: &Path) -> bool {
     !parts.is_empty() && parts.iter().all(|part| whole_disk(part).is_some_and(|dir| is_private_disk(&dir)))
 }
 
+/// Tells whether the kernel has removed a block device that this process keeps open. No other device gets its number meanwhile.
+#[derive(Debug)]
+pub(crate) struct Presence(PathBuf);
+
+impl Presence {
+    /// `None`: sysfs does not describe the device with this number, so its removal cannot be seen.
+    pub(crate) fn of(number: u64) -> Option<Self> {
+        Self::at(sysfs_link(Path::new(SYSFS), number))
+    }
+
+    pub(super) fn at(link: PathBuf) -> Option<Self> {
+        link.symlink_metadata().is_ok().then_some(Self(link))
+    }
+
+    /// False if sysfs itself is gone, or cannot be read.
+    pub(crate) fn is_removed(&self) -> bool {
+        self.0.symlink_metadata().is_err_and(|e| e.kind() == std::io::ErrorKind::NotFound) && self.0.parent().is_some_and(Path::is_dir)
+    }
+}
+
 /// Whether the block device with this number is read-only. Opening it for writing succeeds; only the writes fail.
 pub(crate) fn is_read_only(number: u64) -> bool {
     std::fs::read_to_string(sysfs_link(Path::new(SYSFS), number).join("ro")).is_ok_and(|text| text.trim_end() == "1")

@@ -43,7 +43,8 @@ pub(crate) fn open(
         let queue = Arc::new(path::PathQueue::new(Arc::clone(&disk), path::depth(None), None, shortage));
         return Ok(Lun { disk, queue, reservation: None });
     }
-    let pace = Arc::new(TimedDisk::new(Arc::new(san::SanDisk::new(Arc::clone(&file) as _, options).shared(path))));
+    let presence = rustix::fs::fstat(&*file).ok().and_then(|stat| device::Presence::of(stat.st_rdev));
+    let pace = Arc::new(TimedDisk::new(Arc::new(san::SanDisk::new(Arc::clone(&file) as _, options).shared(path).watched(presence))));
     let disk = guard(Arc::clone(&pace) as _);
     let depth = path::depth(device::queue_length(path));
     // The queue repeats requests that fail, so it must not send them itself if the caller wants to decide that.

@@ -11,6 +11,7 @@
 //! | `ENOSPC` | the array has no space for this thin LUN | return the error: the callers wait ([`crate::space`]) |
 //! | any other | failed path, timeout, unspecified I/O error | wait while the LUN is unreachable; else retry, then return the error |
 //! | any of the last three, from a flush | the target could not store its write cache | return the error, unless the LUN is unreachable |
+//! | any, after the kernel has removed the device | `ctrl_loss_tmo` or `dev_loss_tmo` is over. The LUN can return only as another device | a permanent error |
 //!
 //! **A refused flush is not repeated.** The target may have dropped what it could not store, and report that only once: the next flush would
 //! confirm data that is lost. So from then on, the file system cannot make anything durable here, until the LUN is opened again. This holds
@@ -21,6 +22,7 @@
 //! nothing waits: the caller gets the error. A failed request is over: the kernel has aborted it, or its session has ended. Retries have no
 //! time limit of their own.
 
+use super::device::Presence;
 use crate::refused::{Refused, refused_flushes};
 use crate::reserve::{self, FenceCheck, Reservation};
 use crate::{BLOCK_BYTES, Disk, Durability, Geometry, LeaseGate, LunError, OpenOptions, Result};
@@ -42,6 +44,9 @@ pub(crate) struct SanDisk {
     /// Whether a write may be sent again here after a reservation conflict. If not, the caller checks first whether it still should write.
     may_resend: bool,
     is_unreachable: AtomicBool,
+    presence: Option<Presence>,
+    /// A request has failed, and the kernel had removed the device.
+    is_removed: AtomicBool,
     /// Refused flushes, of all openings of the device, and how many there were when this one began.
     refused: (Arc<Refused>, u64),
 }
@@ -80,7 +85,35 @@ impl SanDisk {
     pub(crate) fn new(inner: Arc<dyn Disk>, options: &OpenOptions) -> Self {
         let (gate, reservation) = (options.gate.clone(), options.reservation.clone());
         let (may_resend, is_unreachable) = (options.resend_ok.is_none(), AtomicBool::new(false));
-        Self { inner, gate, reservation, may_resend, is_unreachable, refused: (Arc::default(), 0) }
+        Self {
+            inner,
+            gate,
+            reservation,
+            may_resend,
+            is_unreachable,
+            presence: None,
+            is_removed: AtomicBool::new(false),
+            refused: (Arc::default(), 0),
+        }
+    }
+
+    /// Ends the wait for the device when the kernel removes it.
+    pub(crate) fn watched(self, presence: Option<Presence>) -> Self {
+        Self { presence, ..self }
+    }
+
+    /// Call it after a failed request.
+    fn check_not_removed(&self) -> Result<()> {
+        if self.presence.as_ref().is_some_and(Presence::is_removed) {
+            self.is_removed.store(true, Ordering::Relaxed);
+        }
+        self.removal().map_or(Ok(()), Err)
+    }
+
+    fn removal(&self) -> Option<LunError> {
+        let why = "and a mount cannot continue on the disk that appears later. Connect the LUN again; its device may get another name";
+        let error = || LunError::Gone(format!("the kernel has removed the disk {}, {why}", self.inner.describe()));
+        self.is_removed.load(Ordering::Relaxed).then(error)
     }
 
     /// Learns of the flushes that other openings of `device` have sent.
@@ -124,6 +157,8 @@ impl SanDisk {
                 self.log_change(None);
                 return Ok(());
             };
+            // first: a removed disk may have the size 0, and then its errors are those of a full LUN
+            self.check_not_removed()?;
             let Some(cause) = Cause::of(&error) else { return Err(error) };
             match cause {
                 Cause::Reservation => match self.reservation.as_ref().map(|r| r.examine(generation)) {
@@ -164,6 +199,7 @@ impl SanDisk {
         self.log_change(Some(&error));
         loop {
             std::thread::sleep(PAUSE);
+            self.check_not_removed()?;
             gate.wait_until_open()?;
             if self.is_reachable() {
                 return Ok(());
@@ -239,7 +275,7 @@ impl Disk for SanDisk {
     }
 
     fn permanent_error(&self) -> Option<LunError> {
-        self.reservation.as_ref()?.end_reason().map(|why| LunError::Gone(why.to_owned()))
+        self.removal().or_else(|| self.reservation.as_ref()?.end_reason().map(|why| LunError::Gone(why.to_owned())))
     }
 
     fn is_drained(&self) -> bool {
@@ -371,6 +407,28 @@ mod tests {
             answer.send(()).unwrap();
             assert!([first, second].map(|flush| flush.join().unwrap().is_err()) == [true; 2], "a flush confirms lost data");
         });
+    }
+
+    /// Regression test: requests waited for ever, and the status promised that they would continue.
+    #[test]
+    fn requests_do_not_wait_for_a_removed_disk() {
+        let dir = std::env::temp_dir().join(format!("luna-removed-{}", std::process::id()));
+        let link = dir.join("259:1");
+        let requests: [fn(&SanDisk) -> Result<()>; 2] = [|disk| disk.read_at(&mut [0; 4096], 0), |disk| disk.flush()];
+        for request in requests {
+            std::fs::create_dir_all(&link).unwrap();
+            let gone = link.clone();
+            // the disk is only away at first
+            let (_, faulty) = failing(move |n| n != 3 || std::fs::remove_dir(&gone).is_ok());
+            let disk = SanDisk::new(faulty, &with_lease()).watched(Presence::at(link.clone()));
+            assert!(disk.permanent_error().is_none());
+            assert!(matches!(request(&disk), Err(LunError::Gone(why)) if why.contains("has removed the disk")));
+            assert!(disk.permanent_error().is_some());
+        }
+        std::fs::create_dir_all(&link).unwrap();
+        let presence = Presence::at(link).unwrap();
+        std::fs::remove_dir_all(dir).unwrap();
+        assert!(!presence.is_removed(), "sysfs was unmounted");
     }
 
     #[test]

@@ -40,7 +40,7 @@ for ((i = 0; i < 90; i++)); do [ -e /dev/san/h2 ] || break; sleep 1; done
 is "after ctrl_loss_tmo, the kernel removes the disk" "\[1\]" test -e /dev/san/h2
 is "  the other host recovers its host" "^last" get /mnt/h1/f
 san heal h2 a; san heal h2 b; san connect h2
-is "  the old mount does not use the new disk" "state +paused" timeout 20 luna status /mnt/h2
-is "  it is unmounted" "is unmounted.*\[3\]" timeout 60 luna umount /mnt/h2
+is "  the old mount has stopped, and says what to do" "STOPPED.*has removed the disk.*luna umount" shown timeout 20 luna status /mnt/h2
+is "  it is unmounted" "\[0\]" timeout 60 luna umount /mnt/h2
 is "  and mounted again" "\[0\]" timeout 60 luna mount /dev/san/h2 /mnt/h2 --name h2
 finish
