@@ -123,16 +123,20 @@ san: setup-test-all built
 	SAN_rounds=20 SAN=$(CURDIR)/target/san SAN_luna=$(CURDIR)/target/release/luna tests/san/san.sh run -n 2 -s 16G tests/san/cases/power-loss.sh
 	for how in "-n 2 tests/san/cases/attach-thin.sh" "-n 2 tests/san/cases/attach-two.sh" "-n 2 tests/san/cases/attach-paths.sh" \
 		"-n 2 tests/san/cases/attach-killed.sh" "-n 2 tests/san/cases/attach-libvirt.sh" "-n 1 tests/san/cases/demo.sh" \
-		"-n 1 -m 1280M tests/san/cases/attach-many.sh"; do SAN_rounds=20 SAN=$(CURDIR)/target/san SAN_luna=$(CURDIR)/target/release/luna \
+		"-n 2 tests/san/cases/removed.sh" "-n 1 -m 1280M tests/san/cases/attach-many.sh"; do SAN_rounds=20 SAN=$(CURDIR)/target/san SAN_luna=$(CURDIR)/target/release/luna \
 		tests/san/san.sh run -s 8G $$how || exit 1; done
 	for how in "SAN_nbd= attach-linear" "SAN_nbd= attach-soak" "SAN_nbd=1 attach-soak"; do set -- $$how; env $$1 SAN=$(CURDIR)/target/san \
 		SAN_luna=$(CURDIR)/target/release/luna tests/san/san.sh run -n 3 -s 8G tests/san/cases/$$2.sh || exit 1; done
 	env $(NEXTEST) --run-ignored only -E 'test(/^san::a_machine_that_leaves_vmware/)'
 	[ -e target/nvme/initrd ] || { echo "SKIPPED: there is no NVMe guest"; exit; }; \
 	export NVME=$(CURDIR)/target/nvme SAN_luna=$(CURDIR)/target/release/luna SAN_pause=50 SAN_times=14; \
-	for how in "-n 3 -s 2G tests/san/cases/takeover.sh" "-s 1G tests/nvme/cases/settings.sh" "-s 8G tests/san/cases/grow.sh"; do \
-		tests/nvme/nvme.sh run $$how || exit 1; done; \
-	for case in late-write one-path faults attach; do tests/nvme/nvme.sh run -s 2G tests/san/cases/$$case.sh || exit 1; done; \
+	for how in "-n 3 -s 2G tests/san/cases/takeover.sh" "-s 1G tests/nvme/cases/settings.sh" "-s 8G tests/san/cases/grow.sh" \
+		"-s 4G tests/san/cases/replace.sh" "-n 1 -s 4G tests/san/cases/thin.sh"; do tests/nvme/nvme.sh run $$how || exit 1; done; \
+	for case in late-write one-path faults attach power-loss repairs trouble no-reservations removed; do \
+		tests/nvme/nvme.sh run -s 2G tests/san/cases/$$case.sh || exit 1; done; \
+	for case in attach-thin attach-two attach-paths attach-killed; do \
+		SAN_moves=12 SAN_stay=5 tests/nvme/nvme.sh run -s 8G tests/san/cases/$$case.sh || exit 1; done; \
+	SAN_features=0 tests/nvme/nvme.sh run -s 2G tests/san/cases/faults.sh || exit 1; \
 	SAN_killed=1 SAN_attached=1 tests/nvme/nvme.sh run -s 2G tests/san/cases/late-write.sh
 
 # The models of the protocol at larger sizes; `make test` runs the small sizes. Needs a minute and a few gigabytes of memory.

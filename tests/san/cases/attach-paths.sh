@@ -16,7 +16,7 @@ for ((round = 0; round < ${SAN_rounds:-4}; round++)); do
     sleep $((round % 2 ? 11 : 3)); san heal h1 a; san heal h1 b
     wait $guest; is "round $round: the guest has only waited" " 0 wrong, 0 errors" shown cat /run/guest
     wait $snapshot; is "  and so has the snapshot" "\[0\]" test -e "$F@s$round"
-    soon bash -c "! dmsetup status h1 | grep -q ' F '"
+    soon bash -c "! san paths h1 | grep -q ' F '"
 done
 is "direct" "\[0\]" direct "$D"
 hammer run "$D" /run/state $BLOCKS 8 600 2 >/run/guest & guest=$!

@@ -2,6 +2,7 @@
 # A guest with a thin attached disk changes its host every 2 s, with a snapshot now and then.
 #   SAN_moves=50 san.sh run -n 2 -s 8G cases/attach-two.sh
 #   SAN_moves=1800 SAN_pace=40 ...    an hour; the guest rests 40 ms after each 8 requests, and leaves the processor to others
+#   SAN_stay=5 ...                    seconds on each host: a slow machine needs longer for the requests that make a disk direct
 # shellcheck disable=SC1091,SC2034
 . check
 . disks
@@ -12,7 +13,7 @@ devices=("$(luna attach /mnt/h1/thin.raw)" "$(luna attach /mnt/h2/thin.raw)")
 shortcuts=0 reads=0
 for ((move = 0; move < ${SAN_moves:-50} && !failed; move++)); do
     ((move % 100 || !move)) || echo "        $move moves, direct after $shortcuts, $reads blocks read"
-    hammer run "${devices[move % 2]}" /run/state $BLOCKS 8 2 "${SAN_pace:-0}" >/run/guest 2>&1 || { echo "FAILED  move $move: $(</run/guest)"; failed=1; }
+    hammer run "${devices[move % 2]}" /run/state $BLOCKS 8 "${SAN_stay:-2}" "${SAN_pace:-0}" >/run/guest 2>&1 || { echo "FAILED  move $move: $(</run/guest)"; failed=1; }
     [[ $(</run/guest) =~ ([0-9]+)\ blocks\ read ]] && reads=$((reads + BASH_REMATCH[1]))
     ! has_shortcut "${devices[move % 2]}" || shortcuts=$((shortcuts + 1))
     ((move % 7 == 6)) || continue

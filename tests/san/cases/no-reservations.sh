@@ -2,7 +2,7 @@
 # A disk without reservations: hosts mount it only with an explicit fencing method. The watchdog resets a host that has lost its lease.
 #   san.sh run -n 2 -s 16G cases/no-reservations.sh
 . check
-echo 0 >/sys/kernel/config/target/core/iblock_0/lun/attrib/emulate_pr
+san refuse reservations
 is "mkfs" "\[0\]" luna mkfs -y -f /dev/san/h1
 mkdir -p /mnt/h1 /mnt/h2
 is "no mount on the lease alone" "cannot be reserved.*newer data.*\[1\]" luna mount /dev/san/h1 /mnt/h1 --name h1
@@ -13,7 +13,8 @@ for how in fence_cmd=/bin/true fence=lease; do
     for h in h1 h2; do is "umount $h" "\[0\]" luna umount /mnt/$h; done
 done
 is "no watchdog, no mount" "watchdog.*\[1\]" luna mount /dev/san/h1 /mnt/h1 --name h1 -o fence=watchdog
-modprobe softdog soft_noboot=1 nowayout=0; mount --bind /dev/watchdog1 /dev/watchdog # the first watchdog of the guest's kernel does not work
+modprobe softdog soft_noboot=1 nowayout=0
+[ ! -e /dev/watchdog1 ] || mount --bind /dev/watchdog1 /dev/watchdog # the first watchdog of user-mode Linux does not work
 is "with a watchdog" "\[0\]" luna mount /dev/san/h1 /mnt/h1 --name h1 -o fence=watchdog
 for ((i = 0; i < 20; i++)); do luna tune /mnt/h1 | grep -q fence=watchdog && break; sleep 0.2; done
 is "the volume has this setting now" "fence=watchdog" luna tune /mnt/h1

@@ -16,9 +16,9 @@ for ((i = 1; i <= ${SAN_rounds:-2}; i++)); do
     kill -9 "$(pgrep -f "mount --daemon /dev/san/$dead ")"; t=$(now)
     is "$i: $other continues in a file that $dead was writing" "\[0\]" timeout 90 dd if=/dev/zero of=/mnt/$other/big1 bs=1M count=1 oflag=direct conv=notrunc status=none
     echo "        after $(($(now) - t)) ms"
-    is "$i: the paths of $other work" " A .* A " dmsetup status $other
+    is "$i: the paths of $other work" " A .* A " san paths $other
     san heal $dead a; san heal $dead b
-    for ((n = 0; n < 60; n++)); do sleep 1; dmsetup status $dead | grep -q ' F ' || break; done
+    for ((n = 0; n < 60; n++)); do sleep 1; san paths $dead | grep -q ' F ' || break; done
     umount -l /mnt/$dead
     is "$i: $dead mounts again" "\[0\]" timeout 90 luna mount /dev/san/$dead /mnt/$dead --name $dead
 done
