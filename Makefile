@@ -123,7 +123,8 @@ san: setup-test-all built
 	SAN_rounds=20 SAN=$(CURDIR)/target/san SAN_luna=$(CURDIR)/target/release/luna tests/san/san.sh run -n 2 -s 16G tests/san/cases/power-loss.sh
 	for how in "-n 2 tests/san/cases/attach-thin.sh" "-n 2 tests/san/cases/attach-two.sh" "-n 2 tests/san/cases/attach-paths.sh" \
 		"-n 2 tests/san/cases/attach-killed.sh" "-n 2 tests/san/cases/attach-libvirt.sh" "-n 1 tests/san/cases/demo.sh" \
-		"-n 2 tests/san/cases/removed.sh" "-n 1 -m 1280M tests/san/cases/attach-many.sh"; do SAN_rounds=20 SAN=$(CURDIR)/target/san SAN_luna=$(CURDIR)/target/release/luna \
+		"-n 2 tests/san/cases/removed.sh" "-n 3 tests/san/cases/together.sh" \
+		"-n 1 -m 1280M tests/san/cases/attach-many.sh"; do SAN_rounds=20 SAN=$(CURDIR)/target/san SAN_luna=$(CURDIR)/target/release/luna \
 		tests/san/san.sh run -s 8G $$how || exit 1; done
 	for how in "SAN_nbd= attach-linear" "SAN_nbd= attach-soak" "SAN_nbd=1 attach-soak"; do set -- $$how; env $$1 SAN=$(CURDIR)/target/san \
 		SAN_luna=$(CURDIR)/target/release/luna tests/san/san.sh run -n 3 -s 8G tests/san/cases/$$2.sh || exit 1; done

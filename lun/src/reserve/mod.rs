@@ -142,7 +142,8 @@ impl Reservation {
 
     fn take_over(device: &Path, paths: Arc<dyn Paths>, key: u64, known: &Keys) -> std::result::Result<Arc<Self>, NoReservation> {
         paths.all().map_err(NoReservation::Unable)?;
-        let mut me = Self::unregistered(device, paths, key, known.past.clone());
+        // A member that takes another LUN finds its present key in the record. Removing that would fence this host itself.
+        let mut me = Self::unregistered(device, paths, key, known.past.iter().copied().filter(|old| *old != key).collect());
         let shown = device.display();
         // RESERVE with a foreign key succeeds only if the initiator of this machine is registered with that key
         let reachable = if known.others.is_empty() { Vec::new() } else { me.paths.reachable() };
@@ -169,7 +170,7 @@ impl Reservation {
             me.paths.can_abort() && !matches!(me.paths.run(path, PrCommand::PreemptAndAbort(key, UNUSED)), PrOutcome::Unsupported(_));
         // Remove the keys of earlier processes. One may remain on a path that is unreachable now, and would let this process write over
         // that path after it was fenced. This also tests whether the array can remove keys at all.
-        for old in known.past.iter().copied().chain([PARKED]).filter(|old| *old != 0) {
+        for old in me.past.clone().into_iter().chain([PARKED]).filter(|old| *old != 0) {
             match remove_key(&*me.paths, path, (key, old), me.aborts) {
                 PrOutcome::Done => me.was_kept |= old == PARKED,
                 PrOutcome::KeyNotFound => {}

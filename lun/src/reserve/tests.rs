@@ -335,3 +335,12 @@ fn hosts_that_leave_together_do_not_remove_each_other() {
         drop(second);
     }
 }
+
+#[test]
+fn a_host_does_not_remove_its_present_key() {
+    for kind in RESERVABLE {
+        let array = Array::new(kind);
+        let _host = array.take(0, 2, &past(&[1, 2])).unwrap_or_else(|e| panic!("{kind:?}: {e}"));
+        assert!(array.serves(0) && !array.serves(1), "{kind:?}: {:?}", array.keys());
+    }
+}

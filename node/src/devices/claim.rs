@@ -151,8 +151,6 @@ impl Attachment {
             let _ = found.without_key.set(check_live_hosts(disk, found, &o.name, at)?);
         }
         let mut keys = Keys { without: found.without_key.get().cloned().unwrap_or_default(), ..found.keys.clone() };
-        // A member that takes another LUN finds its present key in the record. Removing that would fence this host itself.
-        keys.past.retain(|key| *key != at.nonce);
         loop {
             match Reservation::take(path, Arc::clone(&claim), at.nonce, &keys) {
                 Ok(reservation) => me.reservation = Some(reservation),
