@@ -24,6 +24,8 @@ pub struct Progress {
     pub doing: String,
     /// From 0 to 1.
     pub done: f64,
+    /// The time of the checks that are left.
+    pub rest: Duration,
     /// The names of the hosts, in the order of their numbers. Empty until they have met.
     pub hosts: Vec<String>,
 }

@@ -4,6 +4,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+/// Why a check is skipped that has no meaning for this kind of LUN.
+pub const ONLY_SAN: &str = "only for SCSI and NVMe disks";
+
 /// The result of a check, from the best to the worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -75,7 +78,7 @@ checks! {
         RESTART_KEYS "restart-keys" "a fenced host stays out after a restart";
     "data":
         VISIBILITY "visibility" "a guest that has moved reads what it wrote",
-        TORN_BLOCKS "torn-blocks" "Luna relies only on whole sectors and completed writes",
+        TORN_BLOCKS "torn-blocks" "no harm: Luna reads a block again that was torn beside a write",
         NEIGHBOURS "neighbours" "two writes to one block lose neither",
         DISCARD "discard" "deleted disks can give their space back",
         ZEROES "zeroes" "new disks show no old data",

@@ -35,7 +35,7 @@ pub use board::running_hosts;
 pub use control::{Progress, QUIET_TIME};
 pub use error::{CertifyError, Result};
 pub use facts::Facts;
-pub use finding::{Advice, Check, Finding, Grade};
+pub use finding::{Advice, Check, Finding, Grade, ONLY_SAN};
 pub use leftovers::foreign_data;
 pub use options::{Action, MIN_BYTES, Operator, Options, Remark};
 pub use report::{Report, Verdict};

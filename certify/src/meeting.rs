@@ -93,7 +93,7 @@ impl Meeting<'_> {
             let here = live.iter().map(|(_, seat)| seat.name.as_str()).collect::<Vec<_>>().join(", ");
             control.say(match wanted {
                 _ if is_willing => format!("starting with {here}"),
-                Some(hosts) => format!("waiting for {}; here: {here}", counted(hosts as usize - live.len(), "more host")),
+                Some(hosts) => format!("run this command on {}; here: {here}", counted(hosts as usize - live.len(), "more host")),
                 None => format!("starting in {} s unless more hosts come; here: {here}", rest.as_secs().next_multiple_of(10)),
             });
             if begun.elapsed() > MOST_WAIT {

@@ -26,7 +26,7 @@ pub struct Report {
     pub luna: &'static str,
     /// The sum of all checks.
     pub verdict: Verdict,
-    /// The run has ended as planned.
+    /// The run was not stopped. Checks may be skipped all the same.
     pub is_complete: bool,
     /// How long the checks took.
     pub seconds: u64,
@@ -47,7 +47,7 @@ impl Report {
                 .iter()
                 .find(|one| one.check == check.name)
                 .cloned()
-                .unwrap_or_else(|| check.skipped("the run has ended before this check"))
+                .unwrap_or_else(|| check.skipped("the run was stopped before this check"))
         };
         let checks: Vec<Finding> = Check::ALL.iter().map(line).collect();
         let verdict = match checks.iter().map(|one| one.result).max() {

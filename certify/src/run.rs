@@ -65,6 +65,7 @@ impl Run {
         let state = self.control.state();
         let ((begun, planned, part), mut progress) = (state.step, state.progress.clone());
         progress.done += part * (begun.elapsed().as_secs_f64() / planned.as_secs_f64().max(1.0)).min(1.0);
+        progress.rest = planned.mul_f64(if part > 0.0 { (1.0 - progress.done).max(0.0) / part } else { 0.0 });
         if state.answered.elapsed() > SLOW {
             progress.doing += " (the LUN does not answer this host)";
         }

@@ -70,6 +70,7 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Test an empty LUN from several hosts: whether the array keeps what Luna relies on
+    #[command(long_about = crate::cmd::certify::ABOUT)]
     Certify(crate::cmd::certify::CertifyArgs),
     /// Create a file system on a LUN
     Mkfs(MkfsArgs),

@@ -6,7 +6,7 @@ use super::keys::{Method, own_key};
 use crate::control::{MARK_LOST, patience};
 use crate::error::{CertifyError, Result};
 use crate::facts::{working_paths, writes};
-use crate::finding::{Advice, Check, Finding, shown};
+use crate::finding::{Advice, Check, Finding, ONLY_SAN, shown};
 use crate::host::{Host, versions};
 use crate::link::is_conflict;
 use crate::load::{self, Request};
@@ -55,7 +55,7 @@ pub(super) fn while_patient<T>(host: &Host<'_>, step: impl FnOnce() -> Result<T>
     let mut state = host.control.state();
     state.patience = PATIENCE;
     if let Some(by) = operator(host).ok().filter(|by| *by != host.me()) {
-        state.progress.doing += &format!(": see the questions on {}", host.team.name(by));
+        state.progress.doing = format!("{} may ask you about {}", host.team.name(by), state.progress.doing);
     }
     drop(state);
     let result = host.team.sync().and_then(|()| step());
@@ -80,6 +80,7 @@ pub(super) fn wait_for_paths(host: &Host<'_>, paths: usize) -> Result<()> {
 pub(super) fn path_failure(host: &Host<'_>) -> Result<()> {
     let paths = own_paths(host);
     let found = match (operator(host), host.team.exchange(&paths.len())?.iter().all(|paths| *paths > 1)) {
+        _ if host.registration.device.is_none() => Check::PATH_FAILURE.skipped(ONLY_SAN),
         (_, false) => Check::PATH_FAILURE.skipped("needs two paths on each host"),
         (Err(why), _) => Check::PATH_FAILURE.skipped(why),
         (Ok(by), _) => return while_patient(host, || host.judge(vec![lose_path(host, by, &paths)?])),
@@ -220,7 +221,8 @@ fn not_restarted(host: &Host<'_>, method: &Method, why: &str) -> Vec<Finding> {
             forgets_keys("the LUN says that it forgets its keys at a restart")
         }
         Method::Reservation => Check::RESTART_KEYS.skipped(why),
-        _ => Check::RESTART_KEYS.skipped("needs reservations"),
+        Method::Server => Check::RESTART_KEYS.skipped(ONLY_SAN),
+        Method::None(why) => Check::RESTART_KEYS.skipped(why),
     };
     vec![keys, Check::RESTART_DATA.skipped(why)]
 }
@@ -268,7 +270,8 @@ fn outlast_restart(host: &Host<'_>, method: &Method, by: usize) -> Result<Vec<Fi
     found.push(match method {
         Method::Reservation if has_lost_key => forgets_keys("the LUN has forgotten its keys or its reservation at the restart"),
         Method::Reservation => Check::RESTART_KEYS.ok("the reservation and all keys are still there"),
-        _ => Check::RESTART_KEYS.skipped("needs reservations"),
+        Method::Server => Check::RESTART_KEYS.skipped(ONLY_SAN),
+        Method::None(why) => Check::RESTART_KEYS.skipped(why),
     });
     // a controller that its partner has replaced keeps the keys, but both may lose them
     found.extend(not_restarted(host, method, "").into_iter().filter(|one| one.result == crate::finding::Grade::Unsafe));

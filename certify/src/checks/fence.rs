@@ -6,7 +6,7 @@ use super::faults::{ask, operator, own_paths, wait_for_paths, while_patient};
 use super::keys::{LATE_WRITE, Method, OTHER_FENCE, own_key, take_again};
 use crate::control::patience;
 use crate::error::{Result, stopped};
-use crate::finding::{Advice, Check, Finding, shown};
+use crate::finding::{Advice, Check, Finding, ONLY_SAN, shown};
 use crate::host::{Host, read};
 use crate::link;
 use crate::options::Action;
@@ -73,7 +73,7 @@ pub(super) fn run(host: &Host<'_>, method: &Method) -> Result<()> {
 pub(super) fn cut_off(host: &Host<'_>, method: &Method) -> Result<()> {
     let why = match (why_not(host, method), operator(host)) {
         (Some(why), _) | (_, Err(why)) => why,
-        _ if *method != Method::Reservation => "only for a disk of a SAN",
+        _ if *method != Method::Reservation => ONLY_SAN,
         (_, Ok(by)) => {
             match while_patient(host, || fence(host, Round { method, victim: (by + 1) % host.count(), by, is_cut_off: true }))? {
                 Outcome::Fenced(_) => return Ok(()),

@@ -1,7 +1,7 @@
 //! Whether all hosts have the same whole LUN, over good paths, and whether it is as large as it says.
 
 use crate::error::Result;
-use crate::finding::{Check, Finding, counted};
+use crate::finding::{Check, Finding, ONLY_SAN, counted};
 use crate::host::{Host, has, write};
 use crate::layout::{MIB, address_probes};
 use crate::sealed::BLOCK;
@@ -46,7 +46,7 @@ fn same_lun(host: &Host<'_>) -> Finding {
 fn paths(host: &Host<'_>) -> Vec<Finding> {
     let checks = [Check::WHOLE_LUN, Check::PATHS, Check::MULTIPATH];
     if host.registration.device.is_none() {
-        return checks.map(|check| check.skipped("only for a disk of a SAN")).into();
+        return checks.map(|check| check.skipped(ONLY_SAN)).into();
     }
     if let Some(part) = remark(host, Check::WHOLE_LUN, &["whole-lun"], true) {
         return [part].into_iter().chain(checks[1..].iter().map(|check| check.skipped("only for a whole LUN"))).collect();

@@ -2,7 +2,7 @@
 
 use crate::error::{Result, stopped};
 use crate::facts::working_paths;
-use crate::finding::{Advice, Check, Finding, counted};
+use crate::finding::{Advice, Check, Finding, ONLY_SAN, counted};
 use crate::host::{Host, read, write};
 use crate::link::is_conflict;
 use crate::registration::is_of_a_run;
@@ -47,7 +47,7 @@ pub(super) fn choose_method(host: &Host<'_>) -> Result<Method> {
         }
         _ if keys[host.me()].is_some() => registered(host, &keys)?,
         (_, LunSpec::Path(_)) => (none("no other machine can write to this LUN"), skipped("no other machine can write to this LUN")),
-        _ => (Method::Server, skipped("only for a disk of a SAN")),
+        _ => (Method::Server, skipped(ONLY_SAN)),
     };
     host.judge(found)?;
     let methods = host.team.exchange(&method)?;
@@ -96,7 +96,7 @@ fn registered(host: &Host<'_>, keys: &[Option<u64>]) -> Result<(Method, Vec<Find
 pub(super) fn run(host: &Host<'_>, method: &Method) -> Result<()> {
     let why_not = match method {
         Method::Reservation => None,
-        Method::Server => Some("only for a disk of a SAN"),
+        Method::Server => Some(ONLY_SAN),
         Method::None(why) => Some(why.as_str()),
     };
     if let Some(why) = why_not {

@@ -76,9 +76,8 @@ fn torn_blocks(host: &Host<'_>, ways: &[Arc<dyn Disk>]) -> Result<Finding> {
         (incomplete, reader.join().unwrap_or_else(|_| Ok(Seen::default())))
     });
     let (incomplete, seen, (pairs, mixed_blocks, mixed_sectors)) = (incomplete?, seen?, collide(host, ways)?);
-    let beside =
-        format!("of {} reads beside a write, {} were torn, {} inside a sector", seen.contents, seen.torn_blocks, seen.torn_sectors);
-    let found = format!("{beside}; of {pairs} pairs of writes to one block, {mixed_blocks} left parts of both");
+    let beside = format!("{} of {} reads beside a write were torn", seen.torn_blocks, seen.contents);
+    let found = format!("completed writes are whole; {beside}; {mixed_blocks} of {pairs} pairs of writes to one block left parts of both");
     let damage = "the file system and the disks of guests are damaged";
     let found = if incomplete > 0 {
         Check::TORN_BLOCKS.fails(format!("{incomplete} completed writes of 4 KiB were stored only in part"), damage, "do not use this LUN")

@@ -99,7 +99,7 @@ fn luna_serve_is_certified_by_three_hosts_and_left_empty() -> Result {
     let content = fs::read(c.lun_file())?;
     ensure!(content[..128 << 10].iter().chain(&content[132 << 10..]).all(|byte| *byte == 0), "test data is left");
     let table = certify(&c.lun(), 1, &[])?.remove(0).ok("a second run, alone")?.out;
-    ensure!(table.contains("Not tested: same-lun, ") && table.contains("Next, on one host: luna mkfs"), "{table}");
+    ensure!(table.contains("Not tested: same-lun, ") && table.contains("\nluna mkfs --label NAME nbd"), "{table}");
     let discards = table.contains("Mount options: discard.");
     c.mkfs()?;
     let host = c.add_host()?;
@@ -198,6 +198,7 @@ fn content_is_refused_and_unchanged() -> Result {
     refused(&c, &[], "holds the Luna volume 'test'")?;
     refused(&c, &["--force"], "confirm --force with --yes")?;
     refused(&c, &["-fy", "--report", "/no/such/dir/r.json"], "cannot write /no/such/dir/r.json")?;
+    refused(&c, &["-fy", "--report", &c.lun_file().display().to_string()], "is no earlier report")?;
     refused(&c, &["-fy", "--step-cmd", "/no/such/program"], "give the path of a program")?;
     ensure!(fs::read(c.lun_file())? == before, "the LUN has changed");
     let host = c.add_host()?;
@@ -242,7 +243,7 @@ fn a_run_keeps_others_out_and_ends_on_all_hosts() -> Result {
     let text = said(&c, "kvm2");
     ensure!(codes == [Some(1); 2] && text.contains("Verdict: none") && text.contains("host 1 has stopped: it was interrupted"), "{text}");
     let mkfs = luna(&["mkfs", &c.lun()])?;
-    ensure!(mkfs.code == 1 && mkfs.err.contains("a run of luna certify that has not ended"), "{mkfs:?}");
+    ensure!(mkfs.code == 1 && mkfs.err.contains("an unfinished run of luna certify"), "{mkfs:?}");
     // a RAID leaves the mark alone
     let file = File::options().write(true).open(c.lun_file())?;
     file.write_all_at(&[0xfc, 0x4e, 0x2b, 0xa9], 4096)?;

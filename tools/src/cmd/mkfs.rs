@@ -101,7 +101,7 @@ fn examine(args: &MkfsArgs, names: &[&str]) -> Result<Contents> {
 
 /// Fails if hosts certify the LUN, or if `--force` is missing. Returns what it holds.
 fn require_no_certify(args: &MkfsArgs, lun: &str, disk: &dyn Disk) -> Result<String> {
-    let content = "a run of luna certify that has not ended";
+    let content = "an unfinished run of luna certify";
     super::certify::content::require_no_run(lun, disk, "nothing was written")?;
     ensure!(args.force > 0, "LUN {lun} holds {content}; nothing was written. Run it again for a verdict; or --force overwrites it");
     Ok(content.into())

@@ -13,7 +13,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use luna_certify::{Options, Run, Verdict};
 use luna_lun::{Disk, LunSpec, device};
 use operator::{Person, Program, Tracked};
-use std::io::IsTerminal;
+use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -22,34 +22,45 @@ use std::time::Duration;
 /// Exit status for the verdict `unsafe`.
 const UNSAFE: u8 = 3;
 
-const HELP: &str = "Map an empty LUN of about 4 GiB to two or more hosts, and run this command as root on each of them. They need no network: \
-they find each other through the LUN. On one host, the checks that need two are skipped. For ten minutes the hosts fence each other and load \
-the array as hard as they can, which slows its other LUNs. Then each host prints the same table, and the LUN is empty again. 'luna mkfs' on \
-this LUN takes over the settings that fit it.
+/// The description in the man page and in `--help`.
+pub const ABOUT: &str = "Test an empty LUN from several hosts: whether the array keeps what Luna relies on
 
-Results:
+Map an empty LUN of about 4 GiB to two or more hosts, and run this command as root on each of them. They need no network: they find each \
+other through the LUN. On one host, the checks that need two are skipped.
+
+For ten minutes the hosts lock each other out of the LUN (\"fence\"), as they would a failed host, and load the array as hard as they can. That \
+slows its other LUNs. Then each host prints the same table. The LUN counts as empty again; it keeps only the verdict, from which 'luna mkfs' \
+takes the settings that fit it.";
+
+const HELP: &str = "Results:
   ok       as Luna needs it
-  hurts    nothing was lost, but guests wait, are slow, or depend on something that you must check
+  hurts    nothing was lost, but guests wait, are slow, or depend on
+           something that you must check
   unsafe   guests can lose data
   skipped  not tested; the table says why
 
-At the end, one host offers three steps that need you: a failed path, a host without any path, and a restart of the array. They hit other \
-LUNs, too. Each may be skipped, and is skipped after 5 minutes without an answer. Only the restart shows whether the array keeps flushed data.
+At the end, one host offers steps that need you: a restart of the array, and with SCSI or NVMe multipath also a failed path and a host without \
+any path. They hit other LUNs, too. Each may be skipped, and is skipped after 5 minutes without an answer. Only the restart shows whether the \
+array keeps flushed data.
 
 A program can do these steps instead (--step-cmd). It gets one of the following, and exits with 0 when it is done, or with 3 to skip the step.
-  cut-path, heal-path            make one path fail and work again; each host must keep another one
-  cut-host NAME, heal-host NAME  the same for all paths of this host
-  restart                        restart the controller that serves the LUN
+  cut-path        make one path fail; each host must keep another one
+  cut-host NAME   make all paths of this host fail
+  heal-path, heal-host NAME
+                  undo that
+  restart         restart the controller that serves the LUN
 
 The report has vendor, model, firmware, kernel and multipath settings, but no names of hosts, addresses or serial numbers. \
 /usr/share/doc/luna/docs/arrays.md describes the checks, and how to send a report in.
 
-Exit status: 0 the verdict is ok or hurts, 3 it is unsafe, 1 there is none.
+Exit status: 0 the verdict is ok or hurts, 3 it is unsafe, 1 there is none, 2 wrong usage.
 
 Examples:
-  luna certify /dev/mapper/mpatha --hosts 2            on both hosts; 'multipath -ll' shows the name
-  luna certify /dev/nvme0n1 --hosts 1 --time 1m        a quick look from one host
-  luna certify nbd://storage/vms --yes --report vms.json";
+  luna certify /dev/mapper/mpatha --hosts 2 --report array.json
+                  on both hosts; 'multipath -ll' shows the name
+  luna certify /dev/nvme0n1 --hosts 1 --time 1m
+                  a quick look from one host
+  luna certify nbd://storage/vms --yes --json";
 
 /// Arguments of `luna certify`.
 #[derive(Debug, Args)]
@@ -64,7 +75,7 @@ pub struct CertifyArgs {
     /// Time for the checks, 1s to 600m; the longest one of all hosts counts
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = time)]
     pub time: Duration,
-    /// Write the results and the facts about the array to this file, as JSON that you can share
+    /// Write the results and the facts about the array to this file, as JSON that you can share. It replaces only an earlier report
     #[arg(long, value_name = "FILE")]
     pub report: Option<PathBuf>,
     /// Print that JSON instead of the table
@@ -95,10 +106,10 @@ pub fn run(args: &CertifyArgs) -> Result<u8> {
     let (spec, name) = (lun.parse::<LunSpec>()?, args.name.clone().unwrap_or_else(luna_node::options::host_name));
     check_arguments(args, &spec, &name)?;
     let has_content = confirm(args, &lun)?;
-    let style = ProgressStyle::with_template("{bar:30} {percent:>3} %  {wide_msg}").unwrap_or_else(|_| ProgressStyle::default_bar());
+    let style = ProgressStyle::with_template("{bar:16} {percent:>3} %  {wide_msg}").unwrap_or_else(|_| ProgressStyle::default_bar());
     let bar = ProgressBar::new(1000).with_style(style);
     let is_interrupted = interruption()?;
-    let person = Arc::new(Person { bar, is_asking: false.into(), is_away: false.into(), is_over: false.into() });
+    let person = Arc::new(Person { bar, is_asking: false.into(), is_offering: false.into(), is_away: false.into(), is_over: false.into() });
     let operator = match &args.step_cmd {
         Some(program) => Some(Tracked::new(Arc::new(Program(program.clone())))),
         None => (!args.yes && std::io::stdin().is_terminal()).then(|| Tracked::new(Arc::clone(&person) as _)),
@@ -106,16 +117,20 @@ pub fn run(args: &CertifyArgs) -> Result<u8> {
     let (hosts, remarks) = (args.hosts, super::doctor::remarks(&lun));
     let options = Options { lun: spec, name, hosts, time: args.time, operator: operator.clone().map(|one| one as _), remarks };
     let erase = |disk: &dyn Disk| luna_label::superblock::erase_old_superblocks(disk, &[]);
+    eprintln!("luna: this test slows the other LUNs of the array; Ctrl-C stops it");
     let mut run = Run::start(options, has_content.then(|| Box::new(erase) as _));
     let result = follow(&mut run, &person, &is_interrupted);
     operator.iter().for_each(|operator| operator.undo());
     let Some(report) = run.report(result.is_ok()) else { return result.map(|()| 0).with_context(|| format!("cannot certify {lun}")) };
     let (json, hosts) = (serde_json::to_string_pretty(&report)? + "\n", run.progress().hosts);
     // first: a closed pipe ends this process
-    let written =
-        args.report.iter().try_for_each(|file| std::fs::write(file, &json).with_context(|| format!("cannot write {}", file.display())));
-    print!("{}", if args.json { json } else { table::text(&report, &lun, &hosts) });
-    let result = result.with_context(|| format!("the test of {lun} has not ended")).and(written);
+    let written = args
+        .report
+        .iter()
+        .filter(|file| report.verdict != Verdict::Incomplete || !file.exists())
+        .try_for_each(|file| std::fs::write(file, &json).with_context(|| format!("cannot write {}", file.display())));
+    print!("{}", if args.json { json } else { table::text(&report, &lun, &hosts, operator::width(std::io::stdout())) });
+    let result = result.with_context(|| format!("the test of {lun} did not finish")).and(written);
     if report.verdict != Verdict::Unsafe {
         return result.map(|()| 0);
     }
@@ -143,6 +158,16 @@ fn check_arguments(args: &CertifyArgs, spec: &LunSpec, name: &str) -> Result<()>
         let is_lun = matches!(spec, LunSpec::Path(path) if path.canonicalize().ok() == file.canonicalize().ok());
         let is_device = file.metadata().is_ok_and(|meta| std::os::unix::fs::FileTypeExt::is_block_device(&meta.file_type()));
         ensure!(!is_lun && !is_device && !file.is_dir(), "--report {}: give a file for the report, such as array.json", file.display());
+        let is_report = || {
+            let mut start = Vec::new();
+            let is_read = std::fs::File::open(file).and_then(|file| file.take(64).read_to_end(&mut start)).is_ok();
+            is_read && (start.is_empty() || start.starts_with(b"{\n  \"luna\":"))
+        };
+        ensure!(
+            !file.is_file() || is_report(),
+            "--report {}: this file exists, and is no earlier report; give another name",
+            file.display()
+        );
         let (place, access) = (if file.exists() { file } else { dir }, rustix::fs::Access::WRITE_OK);
         rustix::fs::access(place, access).map_err(std::io::Error::from).with_context(|| format!("cannot write {}", file.display()))?;
     }
@@ -160,7 +185,7 @@ fn confirm(args: &CertifyArgs, lun: &str) -> Result<bool> {
         std::io::stdin().is_terminal(),
         "LUN {lun} holds {content}; nothing was written. Without a terminal, confirm --force with --yes"
     );
-    if !operator::answer(&format!("Destroy {content} on {lun}? [y/N]"), &|_| false).is_some_and(|answer| operator::is_yes(&answer)) {
+    if !operator::answer(&format!("{lun} holds {content}. Destroy it? [y/N]"), &|_| false).is_some_and(|answer| operator::is_yes(&answer)) {
         bail!("nothing was written");
     }
     let now = content::examine(lun)?;
@@ -182,7 +207,10 @@ fn interruption() -> Result<Arc<AtomicBool>> {
 fn follow(run: &mut Run, person: &Person, is_interrupted: &AtomicBool) -> luna_certify::Result<()> {
     let (bar, mut said) = (&person.bar, String::new());
     loop {
-        if is_interrupted.load(SeqCst) {
+        if person.is_offering.load(SeqCst) && is_interrupted.swap(false, SeqCst) {
+            // the checks before the question shall not be lost
+            person.is_away.store(true, SeqCst);
+        } else if is_interrupted.load(SeqCst) {
             run.stop("it was interrupted");
         }
         person.is_over.store(run.is_stopped(), SeqCst);
@@ -196,7 +224,9 @@ fn follow(run: &mut Run, person: &Person, is_interrupted: &AtomicBool) -> luna_c
         }
         if !bar.is_hidden() {
             bar.set_position((progress.done * 1000.0) as u64);
-            bar.set_message(progress.doing);
+            let rest =
+                if progress.rest.as_secs() == 0 { String::new() } else { format!("; {} min left", progress.rest.as_secs().div_ceil(60)) };
+            bar.set_message(progress.doing + &rest);
         } else if progress.doing != said {
             eprintln!("{:>3.0} %  {}", progress.done * 100.0, progress.doing);
             said = progress.doing;

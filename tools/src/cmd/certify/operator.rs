@@ -20,17 +20,25 @@ pub(super) struct Person {
     pub(super) bar: ProgressBar,
     /// A question is open, so nothing else may be printed.
     pub(super) is_asking: AtomicBool,
+    /// It asks whether to do a step, so Ctrl-C means no.
+    pub(super) is_offering: AtomicBool,
     /// A question was not answered, so further ones are not asked.
     pub(super) is_away: AtomicBool,
     /// The run has stopped, so no answer is needed.
     pub(super) is_over: AtomicBool,
 }
 
+/// The number of columns, if this is a terminal.
+pub(super) fn width(stream: impl std::os::fd::AsFd) -> Option<usize> {
+    rustix::termios::tcgetwinsize(stream).ok().map(|size| usize::from(size.ws_col)).filter(|columns| *columns > 0)
+}
+
 /// Prints a question and reads the answer. `None`: the terminal was closed, or `gives_up` after waiting for so long.
 pub(super) fn answer(question: &str, gives_up: &dyn Fn(Duration) -> bool) -> Option<String> {
     let (stdin, mut line, begun) = (std::io::stdin(), String::new(), Instant::now());
     let moment = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
-    eprint!("{question} ");
+    let lines = question.lines().flat_map(|line| super::table::wrap(line, width(std::io::stderr()).unwrap_or(80) - 1));
+    eprint!("{} ", lines.collect::<Vec<_>>().join("\n"));
     while !gives_up(begun.elapsed()) {
         if poll(&mut [PollFd::new(&stdin, PollFlags::IN)], Some(&moment)).is_ok_and(|ready| ready > 0) {
             match stdin.read_line(&mut line) {
@@ -49,35 +57,47 @@ pub(super) fn is_yes(answer: &str) -> bool {
 
 impl Person {
     fn talk(&self, action: &Action) -> Result<bool, String> {
-        let others = "Other LUNs on the same paths or array are hit, too.";
         let (offer, order) = match action {
-            Action::CutPath => {
-                (Some("Test a failed path?".into()), "Pull one cable or switch one port off, so that each host keeps a path.".into())
-            }
-            Action::CutHost(host) => {
-                let offer = format!("Test a host without power? You take all paths from {host}; a faulty array hangs then.");
-                (Some(offer), format!("Pull all cables between {host} and the array, or switch their ports off. Leave {host} running."))
-            }
-            Action::Restart => {
-                let order = "Restart the controller that serves the LUN; better, cut its power. Wait until it is back.";
-                (Some("Test a restart of the array?".into()), order.into())
-            }
+            Action::CutPath => (
+                Some("You can pull a cable, to learn how long guests wait when a path fails.".into()),
+                "Pull one cable or switch one port off, so that each host keeps a path.".into(),
+            ),
+            Action::CutHost(host) => (
+                Some(format!(
+                    "You can take all paths from {host}, to learn whether a host without power is fenced. A faulty array hangs then."
+                )),
+                format!("Pull all cables between {host} and the array, or switch their ports off. Leave {host} running."),
+            ),
+            Action::Restart => (
+                Some("You can restart the array, to learn whether it keeps flushed data and reservations.".into()),
+                "Restart the controller that serves the LUN; better, cut its power. Wait until it is back.".into(),
+            ),
             Action::HealPath => (None, "Connect the path again.".into()),
             Action::HealHost(host) => (None::<String>, format!("Connect {host} again.")),
         };
-        if let Some(offer) = offer {
-            // keys that were pressed during the last minutes are no answer
-            let _ = rustix::termios::tcflush(std::io::stdin(), rustix::termios::QueueSelector::IFlush);
-            let gives_up = |waited| waited > ANSWER_TIME || self.is_over.load(SeqCst);
-            let given = if self.is_away.load(SeqCst) { None } else { answer(&format!("{offer} {others} [y/N]"), &gives_up) };
-            self.is_away.store(given.is_none(), SeqCst);
-            if !given.is_some_and(|given| is_yes(&given)) {
-                return Ok(false);
-            }
+        if offer.as_ref().is_some_and(|offer| !self.accepts(offer)) {
+            return Ok(false);
         }
-        answer(&format!("{order} Then press Enter."), &|_| self.is_over.load(SeqCst))
-            .map(|_| true)
-            .ok_or_else(|| "the question was not answered".into())
+        let end = if offer.is_some() { "Then press Enter, or type 'skip':" } else { "Then press Enter:" };
+        let given = answer(&format!("{order}\n{end}"), &|_| self.is_over.load(SeqCst)).ok_or("the question was not answered")?;
+        Ok(offer.is_none() || given != "skip")
+    }
+
+    fn accepts(&self, offer: &str) -> bool {
+        if self.is_away.load(SeqCst) {
+            return false;
+        }
+        // keys that were pressed during the last minutes are no answer
+        let _ = rustix::termios::tcflush(std::io::stdin(), rustix::termios::QueueSelector::IFlush);
+        let gives_up = |waited| waited > ANSWER_TIME || self.is_over.load(SeqCst) || self.is_away.load(SeqCst);
+        self.is_offering.store(true, SeqCst);
+        let given = answer(
+            &format!("{offer} This hits other LUNs, too.\nWill you do that now? No answer for 5 minutes means no. [y/N]"),
+            &gives_up,
+        );
+        self.is_offering.store(false, SeqCst);
+        self.is_away.store(given.is_none(), SeqCst);
+        given.is_some_and(|given| is_yes(&given))
     }
 }
 

@@ -1,52 +1,59 @@
 //! The report as text: the LUN, one line for each check, and the verdict.
 
 use crate::size::human;
-use luna_certify::{Grade, Report, Verdict};
+use luna_certify::{Finding, Grade, ONLY_SAN, Report, Verdict};
 use std::fmt::Write;
 
-/// Widths of the columns: check and result, what was found, what it means.
+/// Widths of the columns: check and result, what was found, what it means. In a narrower terminal, the last two are one.
 const HEAD: usize = 32;
 const FOUND: usize = 46;
 const MEANS: usize = 40;
+const WIDE: usize = HEAD + FOUND + 2 + MEANS;
+/// A shorter run has too few requests for its times.
+const SHORT_S: u64 = 120;
 
-/// `hosts`: their names.
-pub(super) fn text(report: &Report, lun: &str, hosts: &[String]) -> String {
-    let mut out = String::new();
+/// `hosts`: their names. `width`: that of the terminal.
+pub(super) fn text(report: &Report, lun: &str, hosts: &[String], width: Option<usize>) -> String {
+    let (mut out, width) = (String::new(), width.unwrap_or(WIDE).clamp(HEAD + 20, WIDE));
     if let Some(first) = report.hosts.first() {
         let maker = [&first.vendor, &first.model, &first.firmware].map(String::as_str).join(" ");
-        let maker = maker.split_whitespace().collect::<Vec<_>>().join(" ");
-        let maker = if maker.is_empty() { maker } else { format!("{maker}, ") };
+        let maker = wrap(&maker, usize::MAX).into_iter().map(|maker| maker + ", ").collect::<String>();
         let _ = writeln!(out, "LUN    {lun}: {maker}{}, {}", first.transport, human(first.size_bytes));
     }
-    let hosts: Vec<String> = hosts.iter().zip(1..).map(|(name, number)| format!("{number} {name}")).collect();
+    let hosts: Vec<String> = hosts.iter().zip(1..).map(|(name, number)| format!("{number}: {name}")).collect();
     let _ = writeln!(out, "hosts  {}\n", hosts.join(", "));
-    row(&mut out, &format!("{:<23}result", "check"), "found", "for guests");
+    let titles = if width == WIDE { format!("{:FOUND$}  for guests", "found") } else { "found".into() };
+    let _ = writeln!(out, "{:<23}{:<9}{titles}", "check", "result");
     let mut area = "";
     for one in &report.checks {
         if one.area != area {
             area = &one.area;
-            let _ = writeln!(out, "{area}");
+            let _ = writeln!(out, "{}", area.to_uppercase());
         }
-        row(&mut out, &format!("  {:<21}{}", one.check, one.result.word()), &one.found, &one.means);
-        if !one.change.is_empty() {
-            for line in wrap(&format!("Change: {}", one.change), FOUND + MEANS) {
-                let _ = writeln!(out, "{:HEAD$}{line}", "");
-            }
+        let head = format!("  {:<21}{}", one.check, one.result.word());
+        for (n, line) in lines(one, width).iter().enumerate() {
+            let _ = writeln!(out, "{:HEAD$}{}", if n == 0 { &head } else { "" }, line.trim_end());
         }
     }
-    out + "\n" + &verdict(report, lun)
+    out.push('\n');
+    verdict(report, lun).iter().flat_map(|text| wrap(text, width)).fold(out, |out, line| out + &line + "\n")
 }
 
-fn row(out: &mut String, head: &str, found: &str, means: &str) {
-    let (found, means) = (wrap(found, FOUND), wrap(means, MEANS));
-    for n in 0..found.len().max(means.len()) {
-        let [found, means] = [&found, &means].map(|lines| lines.get(n).map_or("", String::as_str));
-        let line = format!("{:HEAD$}{found:FOUND$}  {means}", if n == 0 { head } else { "" });
-        let _ = writeln!(out, "{}", line.trim_end());
-    }
+/// The text of a check.
+fn lines(one: &Finding, width: usize) -> Vec<String> {
+    let titled = |title: &str, text: &str| if text.is_empty() { Vec::new() } else { wrap(&format!("{title}: {text}"), width - HEAD) };
+    let mut lines = if width == WIDE {
+        let columns = [wrap(&one.found, FOUND), wrap(&one.means, MEANS)];
+        let cell = |column: usize, n: usize| columns[column].get(n).map_or("", String::as_str);
+        (0..columns[0].len().max(columns[1].len())).map(|n| format!("{:FOUND$}  {}", cell(0, n), cell(1, n))).collect()
+    } else {
+        [wrap(&one.found, width - HEAD), titled("Means", &one.means)].concat()
+    };
+    lines.extend(titled("Change", &one.change));
+    lines
 }
 
-fn wrap(text: &str, width: usize) -> Vec<String> {
+pub(super) fn wrap(text: &str, width: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split_whitespace().map(|word| word.replace(char::is_control, "?")) {
         match lines.last_mut().filter(|line| line.len() + word.len() < width) {
@@ -57,27 +64,48 @@ fn wrap(text: &str, width: usize) -> Vec<String> {
     lines
 }
 
-fn verdict(report: &Report, lun: &str) -> String {
+fn verdict(report: &Report, lun: &str) -> Vec<String> {
     let names = |result| report.names(result).join(", ");
-    let mut out = match report.verdict {
-        Verdict::Ok => "Verdict: ok. The LUN has kept all that was tested.\n".to_owned(),
-        Verdict::Hurts => format!("Verdict: hurts. Nothing was lost, but these need a look: {}.\n", names(Grade::Hurts)),
-        Verdict::Unsafe => format!("Verdict: unsafe. Guests can lose data: {}.\n", names(Grade::Unsafe)),
-        Verdict::Incomplete => "Verdict: none, because the run has not ended.\n".to_owned(),
-    };
+    let mut out = vec![match report.verdict {
+        Verdict::Ok => "Verdict: ok. The LUN has passed all checks that ran.".to_owned(),
+        Verdict::Hurts => format!("Verdict: hurts. Nothing was lost, but these need a look: {}.", names(Grade::Hurts)),
+        Verdict::Unsafe => format!("Verdict: unsafe. Guests can lose data: {}.", names(Grade::Unsafe)),
+        Verdict::Incomplete => "Verdict: none, because the run did not finish.".to_owned(),
+    }];
     if !report.is_complete {
         return out;
     }
-    let skipped = report.checks.iter().filter(|one| one.result == Grade::Skipped && !one.found.starts_with("only for"));
+    let skipped = report.checks.iter().filter(|one| one.result == Grade::Skipped && one.found != ONLY_SAN);
     let skipped: Vec<&str> = skipped.map(|one| one.check.as_str()).collect();
-    if !skipped.is_empty() {
-        let _ = writeln!(out, "Not tested: {}.", skipped.join(", "));
-    }
     let or = |list: String, none: &str| if list.is_empty() { none.to_owned() } else { list };
-    let _ = writeln!(out, "Settings: {}.", or(report.settings.join(" "), "the defaults fit"));
-    let _ = writeln!(out, "Mount options: {}.", or(report.mount_options.join(","), "none"));
-    if report.verdict != Verdict::Unsafe {
-        let _ = writeln!(out, "Next, on one host: luna mkfs --label NAME {lun}. It takes these over.");
-    }
+    let notes = [
+        (!skipped.is_empty(), format!("Not tested: {}.", skipped.join(", "))),
+        (skipped.contains(&"restart-data"), "Without a restart of the array, it is not known whether it keeps flushed data.".into()),
+        (report.hosts.len() == 1, "One host cannot test whether hosts can share the LUN: repeat it with two.".into()),
+        (report.seconds < SHORT_S, "The run was short, so its times are rough: repeat it without --time.".into()),
+        (true, format!("Settings: {}.", or(report.settings.join(" "), "the defaults fit"))),
+        (true, format!("Mount options: {}.", or(report.mount_options.join(","), "none"))),
+        (report.verdict != Verdict::Unsafe, "Next, on one host; the volume then has these settings and options by itself:".into()),
+        (report.verdict != Verdict::Unsafe, format!("luna mkfs --label NAME {lun}")),
+    ];
+    out.extend(notes.into_iter().filter_map(|(applies, text)| applies.then_some(text)));
     out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_table_fits_the_terminal() {
+        let long = "some words that must be wrapped ".repeat(6);
+        let finding = serde_json::json!({"area": "data", "check": "second-registration", "result": "hurts", "found": long, "means": long, "change": long, "figures": {}});
+        let checks = vec![serde_json::from_value(finding).expect("a finding")];
+        let (settings, mount_options, hosts) = (Vec::new(), vec!["discard"], vec![luna_certify::Facts::default()]);
+        let report = Report { luna: "", verdict: Verdict::Hurts, is_complete: true, seconds: 1, settings, mount_options, hosts, checks };
+        for width in [60, 80, 119, 120, 200] {
+            let text = text(&report, "/dev/x", &["a".into()], Some(width));
+            assert!(text.lines().all(|line| line.len() <= width) && text.matches("wrapped").count() == 18, "{width}:\n{text}");
+        }
+    }
 }
