@@ -18,6 +18,8 @@ pub struct Certificate {
     pub advice: Advice,
     /// The checks with the result `unsafe`.
     pub failed: Vec<String>,
+    /// The number of hosts that have found them.
+    pub hosts: usize,
 }
 
 /// Whether a run has begun and not ended.
@@ -27,10 +29,9 @@ pub fn is_set(disk: &dyn Disk) -> Result<bool> {
     Ok(block.starts_with(MARK))
 }
 
-/// Sets the mark, and removes the verdict of an earlier run.
+/// Sets the mark.
 pub(crate) fn set(disk: &dyn Disk) -> Result<()> {
     let mut block = [0; BLOCK];
-    disk.write_at(&block, VERDICT_AT, Durability::Plain)?;
     block[..MARK.len()].copy_from_slice(MARK);
     disk.write_at(&block, 0, Durability::Forced)
 }

@@ -56,7 +56,7 @@ impl Report {
             Some(Grade::Hurts) => Verdict::Hurts,
             _ => Verdict::Ok,
         };
-        let advice = certificate(&checks).advice;
+        let advice = advice(&checks);
         let (settings, mount_options) = (advice.settings(), advice.mount_options());
         Self { luna: env!("CARGO_PKG_VERSION"), verdict, is_complete, seconds, settings, mount_options, hosts, checks }
     }
@@ -67,7 +67,34 @@ impl Report {
     }
 }
 
-pub(crate) fn certificate(checks: &[Finding]) -> Certificate {
-    let failed = checks.iter().filter(|one| one.result == Grade::Unsafe).map(|one| one.check.clone()).collect();
-    Certificate { advice: checks.iter().map(|one| one.advice).fold(Advice::default(), Advice::and), failed }
+fn advice(checks: &[Finding]) -> Advice {
+    checks.iter().map(|one| one.advice).fold(Advice::default(), Advice::and)
+}
+
+/// The verdict for the LUN. A failure of an earlier run stays, unless at least as many hosts have repeated its check.
+pub(crate) fn certificate(checks: &[Finding], hosts: usize, earlier: Certificate) -> Certificate {
+    let mut failed: Vec<String> = checks.iter().filter(|one| one.result == Grade::Unsafe).map(|one| one.check.clone()).collect();
+    let is_repeated = |name: &String| {
+        let result = checks.iter().find(|one| one.check == *name).map_or(Grade::Skipped, |one| one.result);
+        result == Grade::Unsafe || result != Grade::Skipped && hosts >= earlier.hosts
+    };
+    let kept: Vec<String> = earlier.failed.iter().filter(|name| !is_repeated(name)).cloned().collect();
+    let hosts = if kept.is_empty() { hosts } else { hosts.max(earlier.hosts) };
+    failed.extend(kept);
+    let discard = advice(checks).discard && !failed.iter().any(|name| name == Check::DISCARD.name);
+    Certificate { advice: Advice { discard, ..advice(checks) }, failed, hosts }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_equal_run_clears_a_failure() {
+        let earlier = || Certificate { failed: vec!["visibility".into()], hosts: 2, ..Certificate::default() };
+        let (ok, skipped, fails) = (Check::VISIBILITY.ok(""), Check::VISIBILITY.skipped(""), Check::VISIBILITY.fails("", "", ""));
+        for (found, hosts, failures) in [(&ok, 2, 0), (&ok, 1, 1), (&skipped, 3, 1), (&fails, 1, 1)] {
+            assert_eq!(certificate(std::slice::from_ref(found), hosts, earlier()).failed.len(), failures, "{found:?}, {hosts} hosts");
+        }
+    }
 }

@@ -7,6 +7,7 @@ use crate::checks;
 use crate::control::{Control, Progress, patience};
 use crate::error::{CertifyError, Result, stopped};
 use crate::facts::Facts;
+use crate::finding::{Advice, Grade};
 use crate::host::Host;
 use crate::layout::{BOARD_AT, LEAST_PART, MIB, WORK_AT};
 use crate::link::{self, Link};
@@ -158,7 +159,7 @@ fn take_part(options: &Options, control: &Control, registration: &Registration, 
     .inspect_err(|_| store_failures(control, &*team.link.disk()))?;
     let disk = team.link.disk();
     if team.me == 0 {
-        let certificate = certificate(&control.state().findings);
+        let certificate = new_certificate(control, &*disk)?;
         return Ok(mark::end(&*control.gate.guard(disk), &certificate)?);
     }
     // `luna mkfs` may follow at once on this host
@@ -171,10 +172,16 @@ fn take_part(options: &Options, control: &Control, registration: &Registration, 
 
 /// `luna mkfs` shall warn of what was found unsafe, also after a run that has not ended.
 fn store_failures(control: &Control, disk: &dyn Disk) {
-    let failed = certificate(&control.state().findings).failed;
-    if !failed.is_empty() && mark::is_set(disk).unwrap_or(false) {
-        let _ = mark::store(disk, &mark::Certificate { failed, ..mark::Certificate::default() });
+    let has_failed = control.state().findings.iter().any(|one| one.result == Grade::Unsafe);
+    if let (true, Ok(new), Ok(true)) = (has_failed, new_certificate(control, disk), mark::is_set(disk)) {
+        let _ = mark::store(disk, &mark::Certificate { advice: Advice::default(), ..new });
     }
+}
+
+fn new_certificate(control: &Control, disk: &dyn Disk) -> Result<mark::Certificate> {
+    let earlier = mark::certificate(disk)?.unwrap_or_default();
+    let state = control.state();
+    Ok(certificate(&state.findings, state.facts.len(), earlier))
 }
 
 fn check(options: &Options, control: &Control, registration: &Registration, team: &Team) -> Result<()> {

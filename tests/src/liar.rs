@@ -57,6 +57,8 @@ struct State {
     /// When and where it has written a block, what was there, and for which process.
     undo: Vec<(Instant, usize, Vec<u8>, Pid)>,
     count: u64,
+    /// A discard that is repeated later, and when it came.
+    discard: Option<(Instant, std::ops::Range<usize>)>,
     connections: Vec<UnixStream>,
 }
 
@@ -74,7 +76,7 @@ impl Liar {
     /// Starts a server with its socket in `dir`.
     pub fn start(dir: &Path, lie: Lie) -> Result<Self> {
         let (socket, restart_file) = (dir.join("liar.sock"), dir.join("restart"));
-        let state = State { bytes: vec![0; BYTES], undo: Vec::new(), count: 0, connections: Vec::new() };
+        let state = State { bytes: vec![0; BYTES], undo: Vec::new(), count: 0, discard: None, connections: Vec::new() };
         let (listener, shared) = (UnixListener::bind(&socket)?, Arc::new(Shared(lie, Mutex::new(state))));
         let (restarted, file) = (Arc::clone(&shared), restart_file.clone());
         std::thread::spawn(move || {
@@ -147,7 +149,7 @@ impl Shared {
         }
     }
 
-    fn serve(self: &Arc<Self>, mut stream: &UnixStream) -> io::Result<()> {
+    fn serve(&self, mut stream: &UnixStream) -> io::Result<()> {
         self.state().connections.push(stream.try_clone()?);
         greet(stream)?;
         let (mut cache, host) = (HashMap::new(), rustix::net::sockopt::socket_peercred(stream)?.pid);
@@ -167,12 +169,9 @@ impl Shared {
                 2 => return Ok(()),
                 4 if self.0 == Lie::DiscardsTooMuch => self.state().bytes[at >> 20 << 20..(at + len).next_multiple_of(1 << 20)].fill(0),
                 4 if self.0 == Lie::DiscardsLate => {
-                    self.state().bytes[at..at + len].fill(0);
-                    let shared = Arc::clone(self);
-                    std::thread::spawn(move || {
-                        std::thread::sleep(Duration::from_millis(200));
-                        shared.state().bytes[at..at + len].fill(0);
-                    });
+                    let mut state = self.state();
+                    state.bytes[at..at + len].fill(0);
+                    state.discard = Some((Instant::now(), at..at + len));
                 }
                 6 if self.0 == Lie::KeepsOldData && at % (1 << 20) != 0 => {}
                 4 | 6 => self.state().bytes[at..at + len].fill(0),
@@ -186,6 +185,9 @@ impl Shared {
 
     fn read(&self, host: Pid, (at, len): (usize, usize), cache: &mut HashMap<usize, (Instant, Vec<u8>)>) -> Option<Vec<u8>> {
         let mut state = self.state();
+        if let Some((_, range)) = state.discard.take_if(|(when, _)| when.elapsed() > Duration::from_millis(200)) {
+            state.bytes[range].fill(0);
+        }
         // only the load reads so much data in the part of the second host
         let is_load = len == 1 << 20 && at > BYTES / 2 && state.bytes[at..at + 16] != [0; 16];
         state.count += u64::from(is_load);

@@ -242,7 +242,7 @@ fn be_fenced(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<(Outcome, Ve
             _ => Vec::new(),
         };
         if *round.method == Method::Reservation {
-            wait_for_paths(host, paths)?;
+            wait_for_paths(host, if round.is_cut_off { paths } else { 0 })?;
             take_again(host, Vec::new())?;
         }
     }

@@ -25,6 +25,9 @@ const DISTANCE: u64 = 256 << 10;
 const ROUNDS: u64 = 200;
 const PAUSE: Duration = Duration::from_millis(4);
 
+/// So many passes may be repeated.
+const EXTRA_PASSES: u64 = 16;
+
 #[derive(Default)]
 struct Count {
     reads: u64,
@@ -102,8 +105,12 @@ fn write_then_read(host: &Host<'_>, ways: &[Arc<dyn Disk>]) -> Result<Count> {
     let passes = ((host.share(SHARE) / 3).as_millis() / (PAUSE * ROUNDS as u32).as_millis()).max(bits.into()) as u64;
     let counter = |owner| place(host, owner, BLOCKS);
     write(&*ways[0], stamp, counter(host.me()), 0)?;
-    for pass in (0..passes).filter(|_| bits > 0) {
-        let (partner, first, mut seen) = (host.me() ^ (1 << (pass % u64::from(bits))), pass * ROUNDS + 1, Vec::new());
+    let mut done = 0;
+    for pass in (0..passes + EXTRA_PASSES).filter(|_| bits > 0) {
+        if done == passes {
+            break;
+        }
+        let (partner, first, mut seen) = (host.me() ^ (1 << (done % u64::from(bits))), pass * ROUNDS + 1, Vec::new());
         host.team.sync()?;
         // all paths of a host take part in turn, and those of the partner in another order
         let way = &*ways[((pass as usize / bits as usize) >> usize::from(host.me() > partner)) % ways.len()];
@@ -113,7 +120,10 @@ fn write_then_read(host: &Host<'_>, ways: &[Arc<dyn Disk>]) -> Result<Count> {
             seen.push(versions(way, stamp, counter(partner))?[0].unwrap_or(u64::MAX));
             std::thread::sleep(PAUSE.mul_f32(fastrand::f32()));
         }
-        let theirs = host.team.exchange(&seen)?.get(partner).cloned().unwrap_or_default();
+        let all = host.team.exchange(&seen)?;
+        // a pass in which one host had ended before the other one began proves nothing
+        done += u64::from(all.iter().flatten().any(|version| (first..first + ROUNDS - 1).contains(version)));
+        let theirs = all.get(partner).cloned().unwrap_or_default();
         count.reads += seen.len() as u64;
         count.stale += missed(first, &seen, &theirs);
     }

@@ -79,14 +79,14 @@ impl Core {
         if s.incarnation == incarnation { s.nonce } else { 0 }
     }
 
-    /// Valid after this host has left normally: whether it was the last host, and some host was fenced and has not come
-    /// back. While the LUN stays reserved, pending writes in the kernel of such a host are rejected. `None` if this
-    /// host did not leave normally.
+    /// Valid after this host has left normally: whether some host was fenced and has not come back. It does not matter
+    /// whether this host was the last one: the others may leave the LUN sooner. While the LUN stays reserved, pending writes in
+    /// the kernel of such a host are rejected. `None` if this host did not leave normally.
     pub fn leaves_fenced_behind(&self) -> Option<bool> {
         let (s, i) = self.me?;
         let (layout, slot) = (&self.cfg.layout, self.m.slot(s));
         let has_left = slot.incarnation == i && slot.state == SLOT_FREE && !self.m.was_fenced(s);
-        has_left.then(|| self.m.owners(layout).next().is_none() && (0..layout.slots).any(|s| self.m.was_fenced(s)))
+        has_left.then(|| (0..layout.slots).any(|s| self.m.was_fenced(s)))
     }
 
     /// Whether the FENCED record of this incarnation is chosen.

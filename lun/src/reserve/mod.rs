@@ -453,7 +453,12 @@ impl Reservation {
         // In both cases, an unreachable path must lose the key, too. The next process of this machine could write over it after it was fenced.
         if self.may_end.load(Ordering::Acquire) {
             // Not with the placeholder key: hosts that leave at the same time would remove each other's, and LIO hangs at that.
-            if let Some(path) = reachable.iter().find(|path| self.has_key(path)) {
+            let with_key = || reachable.iter().find(|path| self.has_key(path));
+            let registered = || {
+                run_on_all(PrCommand::Register(self.key));
+                with_key()
+            };
+            if let Some(path) = with_key().or_else(registered) {
                 remove_key(&*self.paths, path, (self.key, PARKED), self.aborts);
                 remove_key(&*self.paths, path, (self.key, self.key), self.aborts);
             }

@@ -344,3 +344,32 @@ fn a_host_does_not_remove_its_present_key() {
         assert!(array.serves(0) && !array.serves(1), "{kind:?}: {:?}", array.keys());
     }
 }
+
+/// The path with the key has failed, and a standby path has taken over.
+#[test]
+fn a_host_that_leaves_removes_its_key_from_a_path_that_is_down() {
+    struct OnlySecond(Initiator);
+    impl Paths for OnlySecond {
+        fn all(&self) -> std::result::Result<Vec<PathBuf>, String> {
+            self.0.all()
+        }
+        fn reachable(&self) -> Vec<PathBuf> {
+            vec!["1".into()]
+        }
+        fn run(&self, path: &Path, command: PrCommand) -> PrOutcome {
+            self.0.run(path, command)
+        }
+        fn can_abort(&self) -> bool {
+            true
+        }
+    }
+    for may_end in [true, false] {
+        let array = Array::new(Kind::Scsi);
+        let paths = Arc::new(OnlySecond(Initiator { array: Arc::clone(&array), host: 0 }));
+        let host = Reservation::take_over(Path::new("/dev/array"), paths, 1, &Keys::default()).expect("free");
+        array.state.lock().keys = BTreeMap::from([((0, 0), 1)]);
+        host.may_end.store(may_end, Ordering::Release);
+        drop(host);
+        assert_eq!(array.keys(), if may_end { vec![] } else { vec![PARKED] });
+    }
+}

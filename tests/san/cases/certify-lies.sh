@@ -25,7 +25,7 @@ says "lose data: late-writes\..*exit 3"
 lying hanging-abort
 says "host 2 has stopped: the LUN does not confirm a fence.*exit 1"
 TABLE=/out/hanging-abort.2.txt; found fence unsafe "the fence hangs"
-is "  mkfs warns of it" "unsafe: fence;.*\[0\]" luna mkfs -y -f /dev/san/h1
+is "  mkfs warns of it" "unsafe: fence[,;].*\[0\]" luna mkfs -y -f /dev/san/h1
 is "  --force overwrites that volume" "\[0\]" luna certify /dev/san/h1 --hosts 1 --time 1s --force --yes
 
 echo "        a restart that loses keys and flushed data"
@@ -59,7 +59,7 @@ found registration unsafe "cannot be reserved"
 found fence skipped "needs reservations"
 says "lose data: registration\..*exit 3"
 are ok same-lun visibility torn-blocks neighbours zeroes
-is "  mkfs warns" "found /dev/san/h1 unsafe: registration.*mount with -o fence_cmd.*\[0\]" luna mkfs -y /dev/san/h1
+is "  mkfs warns, also of earlier failures that were not tested again" "found /dev/san/h1 unsafe: registration, .*restart-data.*mount with -o fence_cmd.*\[0\]" luna mkfs -y /dev/san/h1
 
 echo "        a thin disk that tells what has space"
 modprobe scsi_debug dev_size_mb=64 lbpu=1 lbpws=1 delay=0 write_same_length=65535

@@ -18,4 +18,9 @@ for ((round = 1; round <= ${SAN_rounds:-20}; round++)); do
     is "  no key is left" "NO reservation held" san reservation h1
     is "  all mount" "\[0\]" on_all luna mount /dev/san/HOST /mnt/HOST --name HOST
 done
+kill -9 "$(pgrep -f "mount --daemon /dev/san/h$SAN_hosts ")"
+for ((i = 0; i < 60; i++)); do luna events /mnt/h1 | grep -qi recovered && break; sleep 1; done
+dead=h$SAN_hosts; ((SAN_hosts--))
+is "one host is fenced, and the others unmount" "\[0\]" on_all luna umount /mnt/HOST
+is "  it stays out" "EBADE" pr "/dev/san/$dead" write 1048576 1
 exit "$failed"

@@ -75,9 +75,16 @@ pub fn require_fit(name: &str, is_forced: bool, discards: bool) -> Result<()> {
     // the daemon says why a LUN cannot be opened
     let Ok(lun) = crate::cmd::open_one(name, true) else { return Ok(()) };
     require_no_run(name, &*lun.disk, "nothing was changed")?;
-    let failed = mark::certificate(&*lun.disk)?.unwrap_or_default().failed;
+    let is_current = mark::is_set(&*lun.disk)? || existing_content(&*lun.disk)?.is_none();
+    let failed = mark::certificate(&*lun.disk)?.filter(|_| is_current).unwrap_or_default().failed;
+    let has_bad_discards = failed.iter().any(|check| check == "discard");
     let found = format!("luna certify has found {name} unsafe: {}; nothing was changed", failed.join(", ").replace(char::is_control, "?"));
-    ensure!(!discards || !failed.iter().any(|check| check == "discard"), "{found}. Mount with -o nodiscard on all hosts first");
+    ensure!(!discards || !has_bad_discards, "{found}. Mount with -o nodiscard on all hosts first");
     ensure!(is_forced || failed.is_empty(), "{found}. --force takes it all the same");
+    if has_bad_discards {
+        eprintln!(
+            "luna: warning: discards destroy data on {name}; every host must mount with -o nodiscard from now on, also in /etc/fstab"
+        );
+    }
     Ok(())
 }

@@ -108,7 +108,7 @@ pub fn run(args: &CertifyArgs) -> Result<u8> {
     let has_content = confirm(args, &lun)?;
     let style = ProgressStyle::with_template("{bar:16} {percent:>3} %  {wide_msg}").unwrap_or_else(|_| ProgressStyle::default_bar());
     let bar = ProgressBar::new(1000).with_style(style);
-    let is_interrupted = interruption()?;
+    let signals = Signals::watch()?;
     let person = Arc::new(Person { bar, is_asking: false.into(), is_offering: false.into(), is_away: false.into(), is_over: false.into() });
     let operator = match &args.step_cmd {
         Some(program) => Some(Tracked::new(Arc::new(Program(program.clone())))),
@@ -119,7 +119,7 @@ pub fn run(args: &CertifyArgs) -> Result<u8> {
     let erase = |disk: &dyn Disk| luna_label::superblock::erase_old_superblocks(disk, &[]);
     eprintln!("luna: this test slows the other LUNs of the array; Ctrl-C stops it");
     let mut run = Run::start(options, has_content.then(|| Box::new(erase) as _));
-    let result = follow(&mut run, &person, &is_interrupted);
+    let result = follow(&mut run, &person, &signals);
     operator.iter().for_each(|operator| operator.undo());
     let Some(report) = run.report(result.is_ok()) else { return result.map(|()| 0).with_context(|| format!("cannot certify {lun}")) };
     let (json, hosts) = (serde_json::to_string_pretty(&report)? + "\n", run.progress().hosts);
@@ -193,24 +193,37 @@ fn confirm(args: &CertifyArgs, lun: &str) -> Result<bool> {
     Ok(now.is_some())
 }
 
-/// The first signal ends the run in order; the second one ends the process.
-fn interruption() -> Result<Arc<AtomicBool>> {
-    let flag = Arc::new(AtomicBool::new(false));
-    for signal in crate::unfinished::ending_signals() {
-        signal_hook::flag::register_conditional_shutdown(signal, 1, Arc::clone(&flag))?;
-        signal_hook::flag::register(signal, Arc::clone(&flag))?;
+/// The signals that have come.
+#[derive(Default)]
+struct Signals {
+    /// Ctrl-C. A second one ends the process at once.
+    is_interrupted: Arc<AtomicBool>,
+    is_ended: Arc<AtomicBool>,
+}
+
+impl Signals {
+    fn watch() -> Result<Self> {
+        let me = Self::default();
+        for signal in crate::unfinished::ending_signals() {
+            let flag = if signal == libc::SIGINT { &me.is_interrupted } else { &me.is_ended };
+            // a terminal that closes sends SIGHUP twice
+            if signal != libc::SIGHUP {
+                signal_hook::flag::register_conditional_shutdown(signal, 1, Arc::clone(flag))?;
+            }
+            signal_hook::flag::register(signal, Arc::clone(flag))?;
+        }
+        Ok(me)
     }
-    Ok(flag)
 }
 
 /// Shows the progress until the run ends. Without a terminal, it prints each step.
-fn follow(run: &mut Run, person: &Person, is_interrupted: &AtomicBool) -> luna_certify::Result<()> {
+fn follow(run: &mut Run, person: &Person, Signals { is_interrupted, is_ended }: &Signals) -> luna_certify::Result<()> {
     let (bar, mut said) = (&person.bar, String::new());
     loop {
         if person.is_offering.load(SeqCst) && is_interrupted.swap(false, SeqCst) {
             // the checks before the question shall not be lost
             person.is_away.store(true, SeqCst);
-        } else if is_interrupted.load(SeqCst) {
+        } else if is_interrupted.load(SeqCst) || is_ended.load(SeqCst) {
             run.stop("it was interrupted");
         }
         person.is_over.store(run.is_stopped(), SeqCst);
@@ -228,7 +241,7 @@ fn follow(run: &mut Run, person: &Person, is_interrupted: &AtomicBool) -> luna_c
                 if progress.rest.as_secs() == 0 { String::new() } else { format!("; {} min left", progress.rest.as_secs().div_ceil(60)) };
             bar.set_message(progress.doing + &rest);
         } else if progress.doing != said {
-            eprintln!("{:>3.0} %  {}", progress.done * 100.0, progress.doing);
+            operator::tell(&format!("{:>3.0} %  {}\n", progress.done * 100.0, progress.doing));
             said = progress.doing;
         }
     }

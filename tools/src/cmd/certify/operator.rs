@@ -28,6 +28,11 @@ pub(super) struct Person {
     pub(super) is_over: AtomicBool,
 }
 
+/// Prints to stderr. A terminal that is gone must not end the process: the other hosts would wait for it.
+pub(super) fn tell(text: &str) {
+    let _ = std::io::Write::write_all(&mut std::io::stderr(), text.as_bytes());
+}
+
 /// The number of columns, if this is a terminal.
 pub(super) fn width(stream: impl std::os::fd::AsFd) -> Option<usize> {
     rustix::termios::tcgetwinsize(stream).ok().map(|size| usize::from(size.ws_col)).filter(|columns| *columns > 0)
@@ -38,7 +43,7 @@ pub(super) fn answer(question: &str, gives_up: &dyn Fn(Duration) -> bool) -> Opt
     let (stdin, mut line, begun) = (std::io::stdin(), String::new(), Instant::now());
     let moment = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
     let lines = question.lines().flat_map(|line| super::table::wrap(line, width(std::io::stderr()).unwrap_or(80) - 1));
-    eprint!("{} ", lines.collect::<Vec<_>>().join("\n"));
+    tell(&(lines.collect::<Vec<_>>().join("\n") + " "));
     while !gives_up(begun.elapsed()) {
         if poll(&mut [PollFd::new(&stdin, PollFlags::IN)], Some(&moment)).is_ok_and(|ready| ready > 0) {
             match stdin.read_line(&mut line) {
@@ -47,7 +52,7 @@ pub(super) fn answer(question: &str, gives_up: &dyn Fn(Duration) -> bool) -> Opt
             }
         }
     }
-    eprintln!();
+    tell("\n");
     None
 }
 
@@ -107,7 +112,7 @@ impl Operator for Person {
         // a moment for a drawing that has begun
         std::thread::sleep(Duration::from_millis(50));
         if !self.bar.is_hidden() {
-            eprintln!();
+            tell("\n");
         }
         let result = self.talk(action);
         self.is_asking.store(false, SeqCst);
@@ -161,7 +166,7 @@ impl Tracked {
     pub(super) fn undo(&self) {
         let Some(heal) = self.open.lock().take() else { return };
         if !self.is_program() || self.inner.perform(&heal) != Ok(true) {
-            eprintln!("luna: the run has ended in the middle of a step; connect all cables and ports again");
+            tell("luna: the run has ended in the middle of a step; connect all cables and ports again\n");
         }
     }
 }

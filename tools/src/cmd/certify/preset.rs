@@ -68,7 +68,7 @@ mod tests {
     fn a_volume_gets_the_most_careful_advice() {
         let mut preset = Preset::default();
         let certified = |lease_s, failover_s| {
-            Some(Certificate { advice: Advice { lease_s, failover_s, discard: true, needs_fence_option: true }, failed: Vec::new() })
+            Some(Certificate { advice: Advice { lease_s, failover_s, discard: true, needs_fence_option: true }, ..Certificate::default() })
         };
         preset.add("a", certified(None, None));
         assert_eq!(preset.for_volume(false), (COMPAT_NEWEST_LEVEL | COMPAT_DISCARD, Settings::default()));
