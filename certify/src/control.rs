@@ -14,7 +14,7 @@ pub(crate) const MARK_LOST: &str = "the first block of the LUN has changed: anot
 
 /// How long the LUN or a host may be silent, in a run that takes `time`.
 pub(crate) fn patience(time: Duration) -> Duration {
-    (time / 4).clamp(Duration::from_secs(30), Duration::from_secs(150))
+    (time / 4).clamp(Duration::from_secs(60), Duration::from_secs(150))
 }
 
 /// Where a run is.
