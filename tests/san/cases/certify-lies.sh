@@ -7,7 +7,7 @@
 . certify
 export DM_DISABLE_UDEV=1
 both=(/dev/san/h1 /dev/san/h2) SAN_time=1s
-gcc -O2 -Wall -shared -fPIC -pthread -o /run/liar.so "$SAN_lab/liar.c"
+gcc -O2 -Wall -shared -fPIC -pthread -o /run/liar.so "${SAN_lab:?}/liar.c"
 lying() { echo "        $1"; LIE=$1 LD_PRELOAD=/run/liar.so certify "$1" "${both[@]}"; }
 
 lying no-preempt

@@ -11,7 +11,7 @@ on_all() {
     local n pid pids=() status=0
     for ((n = 1; n <= SAN_hosts; n++)); do "${@//HOST/h$n}" & pids+=($!); done
     for pid in "${pids[@]}"; do wait "$pid" || status=1; done
-    return $status
+    return "$status"
 }
 for ((round = 1; round <= ${SAN_rounds:-20}; round++)); do
     is "round $round: all unmount" "\[0\]" on_all luna umount /mnt/HOST
