@@ -22,6 +22,8 @@ use std::time::Duration;
 /// Exit status for the verdict `unsafe`.
 const UNSAFE: u8 = 3;
 
+const LUN_HELP: &str = "The LUN: a path to a block device or file, nbd://HOST[:PORT]/EXPORT, or nbd+unix:///EXPORT?socket=PATH";
+
 /// The description in the man page and in `--help`.
 pub const ABOUT: &str = "Test an empty LUN from several hosts: whether the array keeps what Luna relies on
 
@@ -66,8 +68,7 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = HELP)]
 pub struct CertifyArgs {
-    /// The LUN: a path to a block device or file, nbd://HOST[:PORT]/EXPORT, or nbd+unix:///EXPORT?socket=PATH
-    #[arg(value_name = "LUN")]
+    #[arg(value_name = "LUN", help = LUN_HELP)]
     pub lun: String,
     /// Start as soon as so many hosts are there, 1 to 64; the largest number of all hosts counts [default: when no further host has come for a minute]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
