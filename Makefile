@@ -131,7 +131,8 @@ san: setup-test-all built
 	env $(NEXTEST) --run-ignored only -E 'test(/^san::a_machine_that_leaves_vmware/)'
 	[ -e target/nvme/initrd ] || { echo "SKIPPED: there is no NVMe guest"; exit; }; \
 	export NVME=$(CURDIR)/target/nvme SAN_luna=$(CURDIR)/target/release/luna SAN_pause=50 SAN_times=14; \
-	for how in "-n 3 -s 2G tests/san/cases/takeover.sh" "-s 1G tests/nvme/cases/settings.sh" "-s 8G tests/san/cases/grow.sh" \
+	for how in "-n 3 -s 2G tests/san/cases/takeover.sh" "-n 3 -s 2G tests/san/cases/together.sh" \
+		"-s 1G tests/nvme/cases/settings.sh" "-s 8G tests/san/cases/grow.sh" \
 		"-s 4G tests/san/cases/replace.sh" "-n 1 -s 4G tests/san/cases/thin.sh"; do tests/nvme/nvme.sh run $$how || exit 1; done; \
 	for case in late-write one-path faults attach power-loss repairs trouble no-reservations removed; do \
 		tests/nvme/nvme.sh run -s 2G tests/san/cases/$$case.sh || exit 1; done; \
