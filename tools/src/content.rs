@@ -1,7 +1,7 @@
 //! Says what is on a LUN, for the commands that overwrite one.
 
 use crate::{find::uuid, probe};
-use anyhow::Result;
+use anyhow::{Result, bail};
 use luna_label::content::{Found, identify};
 use luna_lun::Disk;
 
@@ -22,4 +22,12 @@ pub fn existing_content(disk: &dyn Disk) -> Result<Option<String>> {
     }
     let other = if let Found::Other(what) = found { Some(what) } else { None };
     Ok(probe::probe(&head).or(other).map(str::to_owned))
+}
+
+/// Fails if the LUN is a file that this machine uses through a loop device.
+pub fn require_no_loop(name: &str) -> Result<()> {
+    match luna_lun::device::busy_loop(std::path::Path::new(name)) {
+        Some(device) => bail!("{name} is in use through {}; unmount that first", device.display()),
+        None => Ok(()),
+    }
 }

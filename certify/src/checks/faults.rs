@@ -6,7 +6,7 @@ use super::keys::{Method, own_key};
 use crate::control::{MARK_LOST, patience};
 use crate::error::{CertifyError, Result};
 use crate::facts::{working_paths, writes};
-use crate::finding::{Advice, Check, Finding, ONLY_SAN, shown};
+use crate::finding::{Advice, Check, Finding, Grade, ONLY_SAN, shown};
 use crate::host::{Host, versions};
 use crate::link::is_conflict;
 use crate::load::{self, Request};
@@ -214,17 +214,21 @@ fn forgets_keys(found: &str) -> Finding {
     Check::RESTART_KEYS.fails(found, means, "let reservations persist through power loss; else switch evicted hosts off before a restart")
 }
 
-/// Without a restart, only the word of the LUN counts, and only against it.
-fn not_restarted(host: &Host<'_>, method: &Method, why: &str) -> Vec<Finding> {
-    let keys = match method {
-        Method::Reservation if host.registration.device.as_deref().is_some_and(inquiry::forgets_keys) => {
+/// The result of `restart-keys`. `seen`: what the hosts have found. If the LUN says that it forgets its keys, that counts too: a controller
+/// that its partner has replaced keeps them, but both together may not.
+fn restart_keys(host: &Host<'_>, method: &Method, seen: Finding) -> Finding {
+    match method {
+        Method::Reservation if seen.result != Grade::Unsafe && host.registration.device.as_deref().is_some_and(inquiry::forgets_keys) => {
             forgets_keys("the LUN says that it forgets its keys at a restart")
         }
-        Method::Reservation => Check::RESTART_KEYS.skipped(why),
+        Method::Reservation => seen,
         Method::Server => Check::RESTART_KEYS.skipped(ONLY_SAN),
         Method::None(why) => Check::RESTART_KEYS.skipped(why),
-    };
-    vec![keys, Check::RESTART_DATA.skipped(why)]
+    }
+}
+
+fn not_restarted(host: &Host<'_>, method: &Method, why: &str) -> Vec<Finding> {
+    vec![restart_keys(host, method, Check::RESTART_KEYS.skipped(why)), Check::RESTART_DATA.skipped(why)]
 }
 
 fn outlast_restart(host: &Host<'_>, method: &Method, by: usize) -> Result<Vec<Finding>> {
@@ -266,14 +270,9 @@ fn outlast_restart(host: &Host<'_>, method: &Method, by: usize) -> Result<Vec<Fi
         (0, torn) => lost_data(format!("{torn} flushed blocks have torn sectors after the restart")),
         (lost, _) => lost_data(format!("{lost} of {} flushed writes are gone after the restart", ledger.version)),
     };
-    let mut found = vec![data.time("longest_ms", ledger.longest)];
-    found.push(match method {
-        Method::Reservation if has_lost_key => forgets_keys("the LUN has forgotten its keys or its reservation at the restart"),
-        Method::Reservation => Check::RESTART_KEYS.ok("the reservation and all keys are still there"),
-        Method::Server => Check::RESTART_KEYS.skipped(ONLY_SAN),
-        Method::None(why) => Check::RESTART_KEYS.skipped(why),
-    });
-    // a controller that its partner has replaced keeps the keys, but both may lose them
-    found.extend(not_restarted(host, method, "").into_iter().filter(|one| one.result == crate::finding::Grade::Unsafe));
-    Ok(found)
+    let keys = match has_lost_key {
+        true => forgets_keys("the LUN has forgotten its keys or its reservation at the restart"),
+        false => Check::RESTART_KEYS.ok("the reservation and all keys are still there"),
+    };
+    Ok(vec![data.time("longest_ms", ledger.longest), restart_keys(host, method, keys)])
 }

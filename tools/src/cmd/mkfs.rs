@@ -4,7 +4,14 @@
 //! mounted. On a terminal the command asks for confirmation.
 
 use super::certify::preset::Preset;
-use crate::{cli::MkfsArgs, content::existing_content, exclusive, find::uuid, size::human, slots};
+use crate::{
+    cli::MkfsArgs,
+    content::{existing_content, require_no_loop},
+    exclusive,
+    find::uuid,
+    size::human,
+    slots,
+};
 use anyhow::{Context, Result, bail, ensure};
 use luna_format::cluster::{BEAT_FREE, untext};
 use luna_format::superblock::Superblock;
@@ -15,7 +22,6 @@ use luna_label::superblock::{self, SuperblockError};
 use luna_lun::{Disk, Lun};
 use std::{
     io::{IsTerminal, Read, Write},
-    path::Path,
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
@@ -68,9 +74,7 @@ fn examine(args: &MkfsArgs, names: &[&str]) -> Result<Contents> {
     let mut found = Contents::default();
     for (n, name) in names.iter().enumerate() {
         ensure!(!names[..n].contains(name), "{name} is given twice");
-        if let Some(device) = luna_lun::device::busy_loop(Path::new(name)) {
-            bail!("{name} is in use through {}; unmount that first", device.display());
-        }
+        require_no_loop(name)?;
         let lun = super::open_one(name, true)?;
         found.bytes += lun.disk.geometry().size_bytes;
         let unreadable = || format!("cannot read LUN {name}");
@@ -210,7 +214,7 @@ fn confirm(args: &MkfsArgs, luns: &str, found: &Contents) -> Result<()> {
     std::io::stderr().flush()?;
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer)?;
-    if !matches!(answer.trim(), "y" | "Y" | "yes") {
+    if !super::is_yes(answer.trim()) {
         bail!("nothing was written");
     }
     Ok(())

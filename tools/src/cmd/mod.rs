@@ -117,6 +117,11 @@ fn register(spec: &LunSpec) -> Result<Option<Arc<Reservation>>> {
     }
 }
 
+/// Whether this answer to a question means yes.
+pub fn is_yes(answer: &str) -> bool {
+    matches!(answer, "y" | "Y" | "yes")
+}
+
 /// The common style of progress bars. They are drawn only on a terminal.
 pub fn bar_style(what: &str) -> indicatif::ProgressStyle {
     let template = format!("{what} {{bar:30}} {{percent}} %");

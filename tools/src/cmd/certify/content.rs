@@ -2,7 +2,7 @@
 //!
 //! Invariant: `luna certify` never writes to a volume that a host or a repair may use, also not with `--force`. Only `luna mkfs` evicts hosts.
 
-use crate::content::existing_content;
+use crate::content::{existing_content, require_no_loop};
 use crate::exclusive;
 use anyhow::{Context, Result, bail, ensure};
 use luna_certify::mark;
@@ -11,9 +11,7 @@ use luna_lun::Disk;
 
 /// What is on the LUN; `None` if it is empty, or another host has begun to test it. Fails if it must not be overwritten. Writes nothing.
 pub(super) fn examine(name: &str) -> Result<Option<String>> {
-    if let Some(device) = luna_lun::device::busy_loop(std::path::Path::new(name)) {
-        bail!("{name} is in use through {}; unmount that first", device.display());
-    }
+    require_no_loop(name)?;
     let lun = crate::cmd::open_one(name, true)?;
     let (disk, unreadable) = (&*lun.disk, || format!("cannot read LUN {name}"));
     // the mark is read again, because another host may have begun meanwhile

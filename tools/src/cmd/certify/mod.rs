@@ -186,7 +186,7 @@ fn confirm(args: &CertifyArgs, lun: &str) -> Result<bool> {
         std::io::stdin().is_terminal(),
         "LUN {lun} holds {content}; nothing was written. Without a terminal, confirm --force with --yes"
     );
-    if !operator::answer(&format!("{lun} holds {content}. Destroy it? [y/N]"), &|_| false).is_some_and(|answer| operator::is_yes(&answer)) {
+    if !operator::answer(&format!("{lun} holds {content}. Destroy it? [y/N]"), &|_| false).is_some_and(|answer| super::is_yes(&answer)) {
         bail!("nothing was written");
     }
     let now = content::examine(lun)?;

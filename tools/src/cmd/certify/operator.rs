@@ -1,5 +1,6 @@
 //! Who causes the faults of the last steps: the administrator at the terminal, or a program.
 
+use crate::cmd::is_yes;
 use indicatif::ProgressBar;
 use luna_certify::{Action, Operator};
 use parking_lot::Mutex;
@@ -54,10 +55,6 @@ pub(super) fn answer(question: &str, gives_up: &dyn Fn(Duration) -> bool) -> Opt
     }
     tell("\n");
     None
-}
-
-pub(super) fn is_yes(answer: &str) -> bool {
-    matches!(answer, "y" | "Y" | "yes")
 }
 
 impl Person {
