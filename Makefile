@@ -157,11 +157,11 @@ FUZZ_FLAGS := -Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 -Cl
 fuzz: setup-build
 	RUSTFLAGS="$(FUZZ_FLAGS)" CXX=g++ CARGO_TARGET_DIR=target/fuzz cargo build --locked --release -p luna-fuzz --features libfuzzer \
 		--bin luna-fuzz --target $(FUZZ_HOST)
-	mkdir -p target/fuzz/found target/fuzz/corpus/$(TARGET) fuzz/corpus/$(TARGET)
+	mkdir -p target/fuzz/found target/fuzz/corpus/$(TARGET) tests/fuzz/corpus/$(TARGET)
 	cargo run -q --locked -p luna-fuzz --bin seeds -- $(TARGET) target/fuzz/corpus/$(TARGET)
 	LUNA_FUZZ=$(TARGET) $(FUZZ_BIN) -max_total_time=$$(($(MINUTES) * 60)) -max_len=$(if $(filter block wire handshake members locks nbd-% control,$(TARGET)),4096,256) -timeout=30 -rss_limit_mb=2048 \
 		-malloc_limit_mb=512 -print_final_stats=1 -artifact_prefix=target/fuzz/found/$(TARGET)- \
-		target/fuzz/corpus/$(TARGET) fuzz/corpus/$(TARGET)
+		target/fuzz/corpus/$(TARGET) tests/fuzz/corpus/$(TARGET)
 
 # Installs all files below PREFIX (integrations/install.sh), and links for mount(8), mkfs(8) and fsck(8), which search only /sbin.
 PREFIX ?= /usr/local

@@ -13,7 +13,7 @@
 //! A *block* is here what a host can write alone: a sector of the LUNs. If it were larger, the last write to a block would not replace all
 //! that the copier has written there.
 //!
-//! `model/src/pieces.rs` visits all orders of these steps.
+//! `tests/model/src/pieces.rs` visits all orders of these steps.
 
 use crate::{BLOCK_BYTES, Disk, Durability, Result};
 use luna_format::block::is_zero;

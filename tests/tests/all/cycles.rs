@@ -57,7 +57,8 @@ fn home<'a>(modules: &'a BTreeMap<Path, Vec<(bool, Path)>>, path: &Path) -> Opti
 
 fn cycles<'a>(files: impl Iterator<Item = (&'a str, &'a str)>) -> BTreeSet<Vec<String>> {
     let module = |file: &str| -> Path {
-        file.trim_end_matches(".rs").split('/').filter(|word| !["src", "mod", "lib"].contains(word)).map(str::to_owned).collect()
+        let (package, inner) = file.trim_end_matches(".rs").split_once("/src/").unwrap_or((file, "lib"));
+        [package].into_iter().chain(inner.split('/').filter(|word| !["mod", "lib"].contains(word))).map(str::to_owned).collect()
     };
     let mut modules: BTreeMap<Path, _> =
         files.map(|(file, text)| (module(file), text)).map(|(m, text)| (m.clone(), uses(&m, text))).collect();

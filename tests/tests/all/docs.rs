@@ -154,8 +154,9 @@ fn assumptions_have_their_tests() -> Result {
     let exists = |name: &&str| {
         let (place, test) = name.split_once("::").unwrap_or((name, ""));
         let (module, part) = (format!("tests/tests/all/{place}.rs"), format!("{place}/"));
+        let is_in_crate = |path: &str| ["", "tools/", "tests/"].iter().any(|parent| path.starts_with(&format!("{parent}{part}")));
         let is_test = |after: &str| after.trim_start().trim_start_matches("async ").starts_with(&format!("fn {test}()"));
-        let files = sources.iter().filter(|s| s.path == module || s.path.starts_with(&part));
+        let files = sources.iter().filter(|s| s.path == module || is_in_crate(&s.path));
         files.into_iter().any(|s| s.text.split("test]\n").skip(1).any(is_test))
     };
     let missing: Vec<&str> = names.into_iter().filter(|name| !exists(name)).collect();

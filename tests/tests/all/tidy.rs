@@ -16,24 +16,24 @@ use std::{
 const ARROWS: &[(&str, &[&str])] = &[
     ("format", &[]),
     ("lun", &["format"]),
-    ("serve", &["lun"]),
+    ("tools/serve", &["lun"]),
     ("dlm", &["format"]),
     ("journal", &["lun", "format"]),
     ("cluster", &["format"]),
     ("label", &["lun", "format"]),
-    ("vmfs", &[]),
-    ("fsck", &["label", "journal", "lun", "format"]),
-    ("certify", &["lun"]),
+    ("tools/vmfs", &[]),
+    ("tools/fsck", &["label", "journal", "lun", "format"]),
+    ("tools/certify", &["lun"]),
     ("fs", &["dlm", "journal", "lun", "format"]),
     ("control", &[]),
     ("node", &["control", "cluster", "label", "fs", "dlm", "journal", "lun", "format"]),
     ("tools", &["node", "control", "certify", "fsck", "label", "vmfs", "journal", "serve", "lun", "format"]),
-    ("sim", &["node", "cluster", "fsck", "fs", "dlm", "journal", "lun", "format"]),
+    ("tests/sim", &["node", "cluster", "fsck", "fs", "dlm", "journal", "lun", "format"]),
     ("tests", &["node", "control", "vmfs", "fs", "journal", "lun", "format"]),
-    ("bench", &["tests", "node", "control", "fsck", "label", "fs", "dlm", "journal", "serve", "lun", "format"]),
-    ("fuzz", &["node", "cluster", "fsck", "label", "vmfs", "fs", "dlm", "journal", "serve", "lun", "format"]),
+    ("tests/bench", &["tests", "node", "control", "fsck", "label", "fs", "dlm", "journal", "serve", "lun", "format"]),
+    ("tests/fuzz", &["node", "cluster", "fsck", "label", "vmfs", "fs", "dlm", "journal", "serve", "lun", "format"]),
     // beside the program: it must not borrow what it is to judge
-    ("model", &[]),
+    ("tests/model", &[]),
 ];
 
 /// The layers of `fs/src`, each a folder (or a file), from the top down; and which others each may import. Unit tests may import all.
@@ -55,11 +55,11 @@ const NODE_LAYERS: &[&str] = &[
 
 /// Crates whose name in code may appear only below these paths.
 const ROOMS: &[(&str, &[&str])] = &[
-    ("fuser", &["fs/src/fuse", "bench/"]),
-    ("raft", &["cluster/src", "sim/src"]),
+    ("fuser", &["fs/src/fuse", "tests/bench/"]),
+    ("raft", &["cluster/src", "tests/sim/src"]),
     ("tokio", &["node/src", "tools/src"]),
-    ("stateright", &["model/src"]),
-    ("postcard", &["node/src", "dlm/src", "cluster/src", "sim/src"]),
+    ("stateright", &["tests/model/src"]),
+    ("postcard", &["node/src", "dlm/src", "cluster/src", "tests/sim/src"]),
 ];
 
 fn root() -> PathBuf {
@@ -78,7 +78,7 @@ pub(crate) struct Source {
 
 impl Source {
     pub(crate) fn is_test(&self) -> bool {
-        self.path.starts_with("tests/")
+        self.path.starts_with("tests/src/")
             || self.path.contains("/tests/")
             || self.path.ends_with("tests.rs")
             || self.path.contains("/examples/")
@@ -94,7 +94,7 @@ pub(crate) fn sources() -> Result<Vec<Source>> {
         while let Some(dir) = todo.pop() {
             for entry in fs::read_dir(&dir).with_context(|| format!("cannot list {}", dir.display()))? {
                 let path = entry?.path();
-                if path.is_dir() && path.file_name().is_some_and(|n| n != "target" && n != "fuzz") {
+                if path.is_dir() && !path.join("Cargo.toml").exists() {
                     todo.push(path);
                 } else if path.extension().is_some_and(|e| e == "rs") {
                     let text = fs::read_to_string(&path)?;
@@ -300,7 +300,7 @@ fn every_file_opens_with_an_essay() -> Result {
 fn no_unwrap_no_unsafe_no_async() -> Result {
     let mut found = Vec::new();
     for source in sources()?.iter().filter(|s| !s.is_test()) {
-        let shell = ["node/", "tools/", "sim/", "bench/"].iter().any(|d| source.path.starts_with(d));
+        let shell = ["node/", "tools/src/", "tests/sim/", "tests/bench/"].iter().any(|d| source.path.starts_with(d));
         for (n, line) in source.code.iter().enumerate() {
             let code = line.split("//").next().unwrap_or("");
             let mut bad = |what: &str| found.push(format!("{}:{}: {what}", source.path, n + 1));

@@ -2,7 +2,7 @@
 //! are corrupt or malicious.
 //!
 //! A target is a function that takes bytes ([`target::TARGETS`]). Two programs call the targets:
-//! * the test `fuzz/tests/short.rs` runs the corpus and random mutations of it. It works with any stable compiler;
+//! * the test `tests/fuzz/tests/short.rs` runs the corpus and random mutations of it. It works with any stable compiler;
 //! * libFuzzer (`make fuzz`) searches for inputs that reach new code.
 //!
 //! For most targets the input is a script ([`damage`]) that changes a realistic image of a volume ([`scene`]). The disk

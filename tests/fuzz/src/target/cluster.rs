@@ -3,7 +3,7 @@
 //!
 //! [`Shell`] executes the outputs of the core in the simplest way: I/O completes at once, every fence and every replay
 //! succeeds. Invariant: the host becomes a member, is refused, or keeps trying. It writes only to the cluster area.
-//! `sim/` tests several hosts, `peers.rs` tests messages.
+//! `tests/sim/` tests several hosts, `peers.rs` tests messages.
 
 use crate::damage::damage;
 use crate::disk::{Blocks, GuardDisk};

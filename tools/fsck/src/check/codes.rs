@@ -218,7 +218,7 @@ mod tests {
 
     #[test]
     fn the_document_names_the_repair_of_each_code() {
-        let text = include_str!("../../../docs/checks.md");
+        let text = include_str!("../../../../docs/checks.md");
         for part in text.split("\n### ").skip(1) {
             let code = part.split(' ').next().unwrap_or("");
             let found = Code::ALL.iter().find(|c| c.as_str() == code).unwrap_or_else(|| panic!("{code} is unknown"));
@@ -242,7 +242,7 @@ mod tests {
 
     #[test]
     fn the_document_has_a_paragraph_for_each_code_and_no_other() {
-        let text = include_str!("../../../docs/checks.md");
+        let text = include_str!("../../../../docs/checks.md");
         let mut documented = BTreeSet::new();
         for line in text.lines() {
             let Some(head) = line.strip_prefix("### ") else { continue };
