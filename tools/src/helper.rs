@@ -8,10 +8,7 @@
 //! Invariant: options meant only for mount(8) or fsck(8) themselves are dropped here. An unknown option is a usage error, never ignored.
 //! The words of `-o` are checked in [`cmd::mount`].
 
-use crate::{
-    cli::{FsckArgs, MkfsArgs, MountArgs, UmountArgs},
-    cmd,
-};
+use crate::cmd::{self, fsck::FsckArgs, mkfs::MkfsArgs, mount::MountArgs, umount::UmountArgs};
 use clap::Parser;
 use std::ffi::OsString;
 

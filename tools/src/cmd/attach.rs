@@ -1,6 +1,6 @@
 //! `luna attach`: a disk file as a block device that the kernel serves. The daemon does the work (`node/src/commands/attach/mod.rs`).
 
-use crate::{away::require_lun_of, cli::AttachArgs, cli::LoopDeviceArgs, control, mounts};
+use crate::{away::require_lun_of, control, mounts};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
 use luna_control::{Command, disks::Attachment};
@@ -9,6 +9,30 @@ use std::{os::unix::fs::MetadataExt, path::Path, path::PathBuf, time::Duration};
 
 /// Time limit of one request. The daemon may wait for a lock of another host.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Arguments of `luna attach`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Prints the path of the device, which is the same on every host. Open it without a cache (QEMU: host_device with cache=none). \
+Several hosts can attach a disk at the same time, so a virtual machine can migrate between them. It could also start on two \
+hosts: Proxmox VE and Luna's hook for libvirt prevent that.
+
+The file may be thin and have snapshots. If the LUN is a disk with persistent reservations, the kernel reads and overwrites written blocks \
+at the speed of the LUN. All other requests go through the file. Run the command again after the file has grown.
+
+Examples:
+  luna attach /srv/vms/web.raw"
+)]
+pub struct AttachArgs {
+    /// The disk file on a Luna mount
+    pub file: PathBuf,
+    /// Fail unless the kernel can serve the disk, multipath queues requests, and the LUN takes discards
+    #[arg(long)]
+    pub direct: bool,
+    /// Only print the device, or nothing if the file is not attached on this host
+    #[arg(long, conflicts_with = "direct")]
+    pub show: bool,
+}
 
 /// A file on a Luna mount.
 pub(super) struct Disk {
@@ -34,6 +58,21 @@ impl Disk {
 /// The inode number in the name of a device: `luna-VOLUME-INODE`, perhaps with another number.
 pub(super) fn inode_of(device: &str) -> Option<u64> {
     device.split('-').nth(2)?.parse().ok()
+}
+
+/// Arguments of the process that makes the loop device of an attached disk.
+#[derive(Debug, clap::Args)]
+pub struct LoopDeviceArgs {
+    /// The mount point
+    pub dir: PathBuf,
+    /// The file below it
+    pub path: String,
+    /// MAJOR:MINOR of its file system
+    pub file_system: String,
+    /// Its inode number
+    pub ino: u64,
+    /// The size of a sector
+    pub sector_bytes: u32,
 }
 
 /// Runs as the child process of the daemon.

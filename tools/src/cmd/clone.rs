@@ -5,8 +5,23 @@ use super::versions::{
     new_file::{self, NewFile, make_durable},
     source::Source,
 };
-use crate::{away::require_lun_of, cli::CloneArgs};
+use crate::away::{Patience, require_lun_of};
 use anyhow::Result;
+use std::path::PathBuf;
+
+/// Arguments of `luna clone`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  luna clone /srv/vms/template.raw /srv/vms/web1.raw /srv/vms/web2.raw")]
+pub struct CloneArgs {
+    /// A disk, which may be in use, or a snapshot
+    pub source: PathBuf,
+    /// The new disks, on the same mount
+    #[arg(required = true)]
+    pub targets: Vec<PathBuf>,
+    #[command(flatten)]
+    pub patience: Patience,
+}
 
 /// Runs the command.
 pub fn run(args: &CloneArgs) -> Result<()> {

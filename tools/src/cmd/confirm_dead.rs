@@ -6,9 +6,34 @@
 //! A slot gets another host when the failed one is recovered. So `luna status` advises a command with the incarnation, which is never used
 //! again.
 
-use crate::{cli::ConfirmDeadArgs, control, mounts};
+use crate::{control, mounts};
 use anyhow::{Result, ensure};
 use luna_control::{Command, reply::Confirmed};
+use std::path::PathBuf;
+
+/// Arguments of `luna confirm-dead`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "The cluster then replays the journal of this host and releases its locks. If the host still runs, data will be corrupted.
+
+Examples:
+  luna confirm-dead /srv/vms 2 --yes --incarnation 7"
+)]
+pub struct ConfirmDeadArgs {
+    /// Mount point of the volume, on a host that works
+    pub dir: PathBuf,
+    /// Slot of the failed host, from 'luna status'
+    pub slot: u16,
+    /// Confirm that the host is switched off
+    #[arg(long)]
+    pub yes: bool,
+    /// Only if the slot still has this incarnation, from 'luna status'. Another host can get the slot of a failed one
+    #[arg(long, value_name = "N")]
+    pub incarnation: Option<u64>,
+    /// Also while a write of the host may still run in the storage. It can later replace newer data
+    #[arg(long)]
+    pub accept_data_loss: bool,
+}
 
 /// Runs the command.
 pub fn run(args: &ConfirmDeadArgs) -> Result<()> {

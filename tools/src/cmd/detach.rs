@@ -1,10 +1,20 @@
 //! `luna detach`: removes the block device that `luna attach` has made. The daemon does the work (`node/src/commands/attach/detach.rs`).
 
 use super::attach::{Disk, TIMEOUT, inode_of};
-use crate::{cli::DetachArgs, control, mounts};
+use crate::{control, mounts};
 use anyhow::{Context, Result};
 use luna_control::{Command, disks::Detached};
 use std::path::{Path, PathBuf};
+
+/// Arguments of `luna detach`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  luna detach /srv/vms/web.raw
+  luna detach /dev/mapper/luna-3f9a01c7-21532")]
+pub struct DetachArgs {
+    /// The disk file, or its device
+    pub file: PathBuf,
+}
 
 /// Runs the command.
 pub fn run(args: &DetachArgs) -> Result<()> {

@@ -4,13 +4,35 @@ use super::versions::{
     attribute::{read, token},
     names::{is_snapshot_beside, snapshot_of},
 };
-use crate::{away::require_lun_of, cli::DiffArgs};
+use crate::away::require_lun_of;
 use anyhow::{Context, Result, ensure};
 use luna_format::attribute::DIFF;
 use rustix::io::Errno;
 use serde_json::json;
 use std::io::{BufWriter, ErrorKind, Write, stdout};
 use std::path::{Path, PathBuf};
+
+/// Arguments of `luna diff`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Prints the offset and the length of each range in bytes, and 'data', or 'zero' if it reads as zeroes now. The time depends \
+on how much has changed, not on the size of the disk.
+
+For an incremental backup, make a new snapshot and compare it with that of the last backup. Read the ranges from the new snapshot. Set the \
+size of the backup to the size of the new snapshot first. Then the old snapshot can be deleted.
+
+Examples:
+  luna diff /srv/vms/web.raw@monday /srv/vms/web.raw@tuesday"
+)]
+pub struct DiffArgs {
+    /// The older content: a snapshot, or for DISK@NAME beside the disk, NAME
+    pub snapshot: PathBuf,
+    /// The newer content: the disk, a later snapshot, or a clone
+    pub disk: PathBuf,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
 
 /// Bytes that differ.
 #[derive(Clone, Copy)]

@@ -7,7 +7,11 @@ mod deleted;
 mod disk;
 
 use super::versions::attribute::read;
-use crate::{away::require_lun, cli::DisksArgs, control, mounts, size::human};
+use crate::{
+    away::{Patience, require_lun},
+    control, mounts,
+    size::human,
+};
 use anyhow::{Context, Result};
 use disk::Disk;
 use luna_control::{Status, disks::OpenDisk, status::Member};
@@ -20,6 +24,31 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Smaller files are shown only with `--all`: they are no disks of virtual machines.
 const SMALLEST: u64 = 16 << 20;
+
+/// Arguments of `luna disks`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "WRITER is the host that writes the disk, SINCE how long ago it began. IOPS, MiB/s and LATENCY are those of the last \
+two seconds, for all hosts together. USED is the space of its data; ALONE is the part that becomes free if only this disk is deleted. \
+SNAPSHOTS are the files DISK@NAME beside it, with the space that belongs to them alone.
+
+A disk that was deleted while a program uses it is shown as (deleted), with the command that keeps its content.
+
+Examples:
+  luna disks /srv/vms"
+)]
+pub struct DisksArgs {
+    /// Mount point of the volume [default: the only Luna mount of this host]
+    pub dir: Option<PathBuf>,
+    /// Also files smaller than 16 MiB, without their traffic
+    #[arg(long, short)]
+    pub all: bool,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+    #[command(flatten)]
+    pub patience: Patience,
+}
 
 /// Runs the command.
 pub fn run(args: &DisksArgs) -> Result<()> {

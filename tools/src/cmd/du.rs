@@ -1,10 +1,29 @@
 //! `luna du`: the space that a file uses alone, and together with other versions. The daemon counts (`fs/src/mount/sharing.rs`).
 
 use super::versions::attribute::read;
-use crate::{away::require_lun_of, cli::DuArgs, size::human};
+use crate::{away::require_lun_of, size::human};
 use anyhow::{Context, Result};
 use luna_format::attribute::{SPACE, Space};
 use serde_json::json;
+use std::path::PathBuf;
+
+/// Arguments of `luna du`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "EXCLUSIVE becomes free if this file alone is deleted now. SHARED is what the file has in common with other disks and \
+snapshots. If two snapshots are deleted, more can become free than the sum.
+
+Examples:
+  luna du /srv/vms/web.raw /srv/vms/web.raw@*"
+)]
+pub struct DuArgs {
+    /// Disks and snapshots
+    #[arg(required = true, value_name = "DISK")]
+    pub files: Vec<PathBuf>,
+    /// Print JSON, in bytes
+    #[arg(long)]
+    pub json: bool,
+}
 
 /// Runs the command.
 pub fn run(args: &DuArgs) -> Result<()> {

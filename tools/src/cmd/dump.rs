@@ -6,7 +6,6 @@
 mod path;
 
 use crate::{
-    cli::DumpArgs,
     find::uuid,
     slots::{self, read_block},
 };
@@ -24,6 +23,22 @@ use std::io::Write;
 
 /// One line of output: a name and a value.
 type Rows = Vec<(String, String)>;
+
+/// Arguments of `luna dump`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  luna dump /dev/mapper/mpatha superblock
+  luna dump /dev/mapper/mpatha group 3")]
+pub struct DumpArgs {
+    #[arg(value_name = "LUN", help = super::LUN_WITH_DIR_HELP)]
+    pub lun: String,
+    /// superblock, slots, group N, inode N, journal N, block N or path P
+    #[arg(required = true, num_args = 1..=2, value_name = "WHAT")]
+    pub what: Vec<String>,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
 
 /// Runs the command.
 pub fn run(args: &DumpArgs) -> Result<()> {

@@ -2,7 +2,7 @@
 //! failed, and shows the same on every host.
 
 use super::tune::in_words;
-use crate::{cli::EventsArgs, find, mounts, size::human, slots};
+use crate::{find, mounts, size::human, slots};
 use anyhow::Result;
 use jiff::{Timestamp, tz::TimeZone};
 use luna_format::cluster::*;
@@ -12,6 +12,27 @@ use std::path::Path;
 
 /// Records of one step of an earlier version are not further apart.
 const STEP_RECORDS: u64 = 8;
+
+/// Arguments of `luna events`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "The events are on the LUN, so they survive all hosts. The LUN has room for about a thousand; the oldest are overwritten.
+
+Examples:
+  luna events /srv/vms
+  luna events /dev/mapper/mpatha   also if no host can mount it"
+)]
+pub struct EventsArgs {
+    /// A mount point or a LUN [default: the only Luna mount of this host]
+    #[arg(value_name = "DIR|LUN")]
+    pub target: Option<String>,
+    /// Show only the last N events
+    #[arg(long, short = 'n', value_name = "N", default_value_t = 1000)]
+    pub lines: usize,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
 
 /// One event. The field names are the JSON keys.
 #[derive(Debug, PartialEq, Eq, Serialize)]

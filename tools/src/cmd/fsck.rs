@@ -9,7 +9,7 @@
 //!
 //! Invariant: with `-n` the LUN is opened read-only. Otherwise nothing is written before no host uses the volume (`exclusive`).
 
-use crate::{cli::FsckArgs, control, exclusive, mounts, size::human};
+use crate::{control, exclusive, mounts, size::human};
 use anyhow::{Context, Result};
 use luna_fsck::check::{self, CheckOptions, Code, Finding, Place, Progress, Quick, Severity, Summary};
 use luna_fsck::repair::{self, Did, Event, Level, Outcome, RepairError, RepairOptions};
@@ -34,6 +34,31 @@ const FREEZE: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_secs(1);
 /// Findings of one code that a check prints; further ones are only counted.
 const MAX_LINES: u64 = 1000;
+
+/// Arguments of `luna fsck`.
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Exit status, as fsck(8): 0 no errors, 1 errors repaired, 4 errors left, 8 operational error, 16 wrong usage.
+
+Examples:
+  luna fsck -n LABEL=vms      check, also while hosts use it
+  luna fsck -n /srv/vms       the same, by the mount point
+  luna fsck -p LABEL=vms      repair what loses nothing")]
+pub struct FsckArgs {
+    #[arg(value_name = "LUN", help = super::LUN_WITH_DIR_HELP)]
+    pub lun: String,
+    /// Check only, never write. If a mounted volume has errors, all hosts stop changing metadata for up to 10 s while it checks again
+    #[arg(short = 'n', conflicts_with_all = ["preen", "yes"])]
+    pub no_write: bool,
+    /// Repair only if all repairs are safe (no data loss, no choice); otherwise change nothing. Waits while another host repairs the volume
+    #[arg(short = 'p', visible_short_alias = 'a', conflicts_with = "yes")]
+    pub preen: bool,
+    /// Repair all errors; prints what each repair loses
+    #[arg(short = 'y')]
+    pub yes: bool,
+    /// Print the result as JSON
+    #[arg(long)]
+    pub json: bool,
+}
 
 /// Runs the command. Returns the exit code.
 pub fn run(args: &FsckArgs) -> u8 {

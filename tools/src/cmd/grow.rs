@@ -1,12 +1,30 @@
 //! `luna grow`: grows the volume to the size of its LUN. The daemon does the work (`node/src/luns/grow.rs`).
 
-use crate::{away::require_lun, cli::GrowArgs, control, manual::page, mounts, size::human};
+use crate::{away::require_lun, control, manual::page, mounts, size::human};
 use anyhow::Result;
 use luna_control::{Command, reply::Grown};
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// The daemon waits up to 30 s for the other hosts in each of its steps.
 const TIMEOUT: Duration = Duration::from_secs(180);
+
+/// Arguments of `luna grow`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Extend the LUN on the array first. Every host then reads the new size by itself. If a host does not see it, the command \
+names this host and changes nothing. Guests keep running.
+
+Examples:
+  luna grow /srv/vms"
+)]
+pub struct GrowArgs {
+    /// Mount point of the volume [default: the only Luna mount of this host]
+    pub dir: Option<PathBuf>,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
 
 /// Runs the command.
 pub fn run(args: &GrowArgs) -> Result<()> {

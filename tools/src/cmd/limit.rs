@@ -1,19 +1,18 @@
 //! `luna limit`: how many requests and bytes a second a disk may read and write. The limit is an extended attribute of the file, and the
 //! daemon of each host follows it (`fs/src/file/limit.rs`).
 
-use crate::{away::require_lun_of, cli::LimitArgs, mounts};
+use crate::{away::require_lun_of, mounts};
 use anyhow::{Context, Result, bail, ensure};
 use luna_format::attribute::{LIMIT, Limit};
 use rustix::{fs::XattrFlags, io::Errno};
 use serde_json::json;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Higher numbers limit nothing.
 const MOST: u32 = 10_000_000;
 
 /// Explains the command below its options.
-pub const HELP: &str =
-    "Without options, shows the limits. They are stored with the file, and apply within a second on every host that has \
+const HELP: &str = "Without options, shows the limits. They are stored with the file, and apply within a second on every host that has \
 it open, also while a virtual machine uses it. Each host counts for itself: if two hosts write one disk, each may use the whole limit. \
 Snapshots and clones start without limits. Only root can use this command.
 
@@ -27,8 +26,25 @@ Examples:
 /// `none` on the command line. Some people expect that 0 stops a disk, so that is explained.
 const NONE: u32 = u32::MAX;
 
+/// Arguments of `luna limit`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub struct LimitArgs {
+    /// The disk file
+    pub disk: PathBuf,
+    /// Reads and writes per second, together; 'none' or 0 removes this limit
+    #[arg(long, value_name = "N", value_parser = parse)]
+    pub iops: Option<u32>,
+    /// MiB per second, read and written together; 'none' or 0 removes this limit
+    #[arg(long, value_name = "N", value_parser = parse)]
+    pub mibs: Option<u32>,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
 /// Parses a rate; 0 and [`NONE`] are no limit.
-pub fn parse(text: &str) -> Result<u32, String> {
+fn parse(text: &str) -> Result<u32, String> {
     let number = if text == "none" { Some(NONE) } else { text.parse().ok().filter(|n| *n <= MOST) };
     number.ok_or_else(|| format!("'{text}' is not a limit; examples: 500, none"))
 }

@@ -5,7 +5,6 @@
 
 use super::certify::preset::Preset;
 use crate::{
-    cli::MkfsArgs,
     content::{existing_content, require_no_loop},
     exclusive,
     find::uuid,
@@ -27,6 +26,37 @@ use std::{
 
 /// If more time has passed since the checks, they are repeated before the first write. A volume does not use a new LUN sooner.
 const SOON: Duration = Duration::from_millis(500);
+
+/// Arguments of `luna mkfs`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  luna mkfs --label vms /dev/mapper/mpatha
+  luna mkfs nbd://storage/vms")]
+pub struct MkfsArgs {
+    #[arg(value_name = "LUN", help = super::LUN_HELP)]
+    pub lun: String,
+    /// Further LUNs, for one volume over all of them
+    #[arg(value_name = "LUN")]
+    pub more: Vec<String>,
+    /// Files use the LUNs in turns, MiB by MiB, so that one disk file gets the bandwidth of all
+    #[arg(long, requires = "more")]
+    pub stripe: bool,
+    /// Label of the volume, up to 63 bytes
+    #[arg(long, short = 'L', default_value = "")]
+    pub label: String,
+    /// How many hosts can mount the volume at the same time, 1 to 64
+    #[arg(long, short = 'N', default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=64))]
+    pub slots: u32,
+    /// Let hosts with older versions of Luna mount it. Then it has no snapshots and quotas until 'luna tune DIR level=N' allows them
+    #[arg(long)]
+    pub compatible: bool,
+    /// Overwrite a LUN that holds other data. Twice: also a Luna volume that hosts have mounted; they are evicted first. Three times: also a part of a volume that is lost, but whose hosts did not unmount it
+    #[arg(long, short = 'f', action = clap::ArgAction::Count)]
+    pub force: u8,
+    /// Do not ask for confirmation
+    #[arg(long, short = 'y')]
+    pub yes: bool,
+}
 
 /// Runs the command.
 pub fn run(args: &MkfsArgs) -> Result<()> {

@@ -40,6 +40,12 @@ use luna_lun::reserve::{Keys, NoReservation};
 use luna_lun::{Claim, Lun, LunSpec, OpenOptions, Reminder, Reservation, device};
 use std::sync::Arc;
 
+const LUN_HELP: &str = "The LUN: a path to a block device or file, LABEL=name, UUID=id, nbd://HOST[:PORT]/EXPORT, \
+or nbd+unix:///EXPORT?socket=PATH";
+
+const LUN_WITH_DIR_HELP: &str = "The LUN: a path to a block device or file, LABEL=name, UUID=id, nbd://HOST[:PORT]/EXPORT, \
+or nbd+unix:///EXPORT?socket=PATH; or the mount point of the volume on this host";
+
 /// Opens the volume on a LUN given on the command line, with all its LUNs. To write to a block device, claims it first.
 pub fn open(text: &str, read_only: bool) -> Result<Lun> {
     let text = &crate::find::lun(text)?;

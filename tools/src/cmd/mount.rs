@@ -7,7 +7,7 @@
 //! Invariant: exit status 0 means that the directory is a usable mount. Otherwise nothing is mounted and no daemon is left.
 //! The work of the daemon is in the crate `node`.
 
-use crate::{cli::MountArgs, earlier_sockets, guard::Guard, journal, log, mounts, systemd};
+use crate::{earlier_sockets, guard::Guard, journal, log, mounts, systemd};
 use anyhow::{Context, Result, bail, ensure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::{
@@ -59,6 +59,75 @@ const IGNORED: [&str; 33] = [
     "sub",
     "nosub",
 ];
+
+const MOUNT_HELP: &str = "Mount options:
+  ro                 mount read-only
+  discard, nodiscard discard freed blocks on the LUN, or not (default: only if 'luna certify' has
+                     advised it before 'luna mkfs')
+  sync               appended data is not buffered
+                     (default: data appended to a file may stay in memory for
+                     a second, unless the program syncs or closes the file)
+  dirsync            a changed directory is durable when the call returns: create,
+                     rename, link, remove
+  suid, dev          honour set-user-id bits, device nodes (default: ignore them)
+  name=HOST, listen=ADDR:PORT, log=FILE
+                     the same as --name, --listen, --log
+  metrics=ADDR:PORT  serve metrics for Prometheus at http://ADDR:PORT/metrics
+  fence_cmd=PROGRAM  program that switches a failed host off, called with its slot, host name and
+                     incarnation. Exit status 0 confirms that the host is off. It is also called
+                     when only the luna daemon of a host crashed, 1 s after its last heartbeat
+  fence_qmp=SOCKET   QMP socket of the qemu-storage-daemon that serves the LUN; each host then gets
+                     an export of its own, and deleting this export fences the host
+  lun=LUN            another LUN of the volume, if this host does not find it itself; may be
+                     repeated
+  fence=watchdog, fence=lease
+                     how to fence on a disk without reservations, see below
+  noexec, nosymfollow
+                     start no programs from the volume, follow no symbolic links
+The options that mount(8) and fstab use, such as noatime or _netdev, are accepted and ignored.
+
+Fencing on block devices:
+The kernel of a failed host may keep a write for minutes, for example while all paths are down, and send it after the other hosts have \
+recovered. This write would replace newer data, and fsck cannot detect that. Therefore every host registers at the LUN (persistent \
+reservations), and the LUN rejects the writes of a failed host. If the disk has no reservations and other machines may be attached to it, \
+luna mounts it only with one of these options:
+  fence_cmd=PROGRAM  on every host
+  fence=watchdog     /dev/watchdog resets a host whose lease has expired
+  fence=lease        accept the risk that a late write replaces newer data
+The last two become settings of the volume (see 'luna tune --help'). Loop devices and NBD exports need none of them.
+
+Examples:
+  luna mount LABEL=vms /srv/vms
+  mount -t luna -o discard /dev/mapper/mpatha /srv/vms
+  LABEL=vms  /srv/vms  luna  discard,_netdev  0  0        a line of /etc/fstab";
+
+/// Arguments of `luna mount`.
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = MOUNT_HELP)]
+pub struct MountArgs {
+    #[arg(value_name = "LUN", help = super::LUN_HELP)]
+    pub lun: String,
+    /// The mount point
+    pub dir: PathBuf,
+    /// Name of this host in the cluster [default: the host name of this machine]
+    #[arg(long, value_name = "HOST")]
+    pub name: Option<String>,
+    /// Address on which the other hosts connect to this one [default: all addresses, a free port]
+    #[arg(long, value_name = "ADDR:PORT")]
+    pub listen: Option<String>,
+    /// Mount options, separated by commas; see below
+    #[arg(short = 'o', value_name = "OPTS", value_delimiter = ',')]
+    pub options: Vec<String>,
+    /// Stay in the foreground
+    #[arg(long)]
+    pub foreground: bool,
+    /// Log file [default: the journal of systemd; without systemd, a file in /run/luna]
+    #[arg(long, value_name = "FILE")]
+    pub log: Option<PathBuf>,
+    /// Run as the daemon that `luna mount` starts: report readiness on stdout
+    #[arg(long, hide = true)]
+    pub daemon: bool,
+}
 
 /// The options of the daemon, from the command-line flags and `-o`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 //!
 //! Invariant: a directory is counted before its names are read. New files take the quota of their directory, so none is missed.
 
-use crate::{away::require_lun_of, cli::QuotaArgs, mounts, size};
+use crate::{away::require_lun_of, mounts, size};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
 use luna_format::{BLOCK_U64, attribute::QUOTA};
@@ -18,7 +18,7 @@ const NONE: u64 = u64::MAX;
 const ATTEMPTS: u32 = 20;
 
 /// Explains the command below its options.
-pub const HELP: &str = "Without options, shows the quota that applies to the directory, and those of the directories below it. \
+const HELP: &str = "Without options, shows the quota that applies to the directory, and those of the directories below it. \
 A quota counts what the files really use, on all hosts together: a snapshot or clone only what it does not share. When it is used up, \
 writes and new files fail as on a full volume. df shows the quota in such a directory.
 
@@ -29,13 +29,33 @@ Examples:
   luna quota /srv/vms
   luna quota /srv/vms/alice --remove";
 
+/// Arguments of `luna quota`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub struct QuotaArgs {
+    /// The directory
+    pub dir: PathBuf,
+    /// Most space that the files may use, such as 500G; 'none' removes this limit
+    #[arg(long, value_parser = parse_size)]
+    pub size: Option<u64>,
+    /// Most files and directories; 'none' removes this limit
+    #[arg(long, value_name = "N", value_parser = parse_count)]
+    pub files: Option<u64>,
+    /// Remove the quota of the directory
+    #[arg(long, conflicts_with_all = ["size", "files"])]
+    pub remove: bool,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
 /// Parses a size in bytes; `none`: no limit.
-pub fn parse_size(text: &str) -> Result<u64, String> {
+fn parse_size(text: &str) -> Result<u64, String> {
     if text == "none" { Ok(NONE) } else { size::parse(text).map_err(|e| format!("{e}, none")) }
 }
 
 /// Parses a number of files; `none`: no limit.
-pub fn parse_count(text: &str) -> Result<u64, String> {
+fn parse_count(text: &str) -> Result<u64, String> {
     let number = if text == "none" { Some(NONE) } else { text.parse().ok().filter(|n| *n < 1 << 48) };
     number.ok_or_else(|| format!("'{text}' is not a number of files; examples: 1000, none"))
 }

@@ -5,11 +5,28 @@ use super::versions::{
     names::{dir_of, is_snapshot_beside, snapshot_of},
     source::{Source, look_up},
 };
-use crate::{away::require_lun_of, cli::RollbackArgs};
+use crate::away::{Patience, require_lun_of};
 use anyhow::{Context, Result, bail, ensure};
 use luna_format::attribute::MAKE;
 use rustix::{fs::XattrFlags, io::Errno};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+/// Arguments of `luna rollback`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "No program may have DISK open. Its present content is lost; make a snapshot of it first to keep it. Other snapshots stay.
+
+Examples:
+  luna rollback /srv/vms/web.raw /srv/vms/web.raw@before-upgrade"
+)]
+pub struct RollbackArgs {
+    /// The disk file
+    pub disk: PathBuf,
+    /// A snapshot of this disk, or of another one: its path, or for DISK@NAME beside the disk, NAME
+    pub snapshot: PathBuf,
+    #[command(flatten)]
+    pub patience: Patience,
+}
 
 /// Runs the command.
 pub fn run(args: &RollbackArgs) -> Result<()> {

@@ -3,9 +3,10 @@
 //! Prints `listening on LUN` on stdout when clients can connect; LUN is the address for `luna mount`. Runs until SIGTERM, SIGINT or
 //! SIGHUP. The server itself is the crate `luna-serve`.
 
-use crate::{cli::ServeArgs, log, unfinished::take_left};
+use crate::{log, unfinished::take_left};
 use anyhow::{Context, Result, bail, ensure};
 use luna_serve::{Listen, ServeOptions};
+use std::time::Duration;
 use std::{
     fs::File,
     path::{Path, PathBuf},
@@ -14,6 +15,46 @@ use std::{
 
 /// Files that the server makes beside the LUN.
 const BESIDE: [&str; 2] = [".fence", ".fence.new"];
+
+/// Arguments of `luna serve`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  luna serve vms.img --create 64G --listen 0.0.0.0:10809 --export vms")]
+#[command(group = clap::ArgGroup::new("where").required(true).args(["listen", "socket"]))]
+pub struct ServeArgs {
+    /// The file or block device to serve
+    pub file: PathBuf,
+    /// Listen on this TCP address; port 0 selects a free port and prints it
+    #[arg(long, value_name = "ADDR:PORT")]
+    pub listen: Option<String>,
+    /// Listen on this Unix socket
+    #[arg(long, value_name = "PATH")]
+    pub socket: Option<PathBuf>,
+    /// Name of the export
+    #[arg(long, default_value = "luna")]
+    pub export: String,
+    /// If FILE does not exist, create it as a sparse file of this size, for example 64G
+    #[arg(long, value_name = "SIZE", value_parser = crate::size::parse)]
+    pub create: Option<u64>,
+    /// Reject writes
+    #[arg(long)]
+    pub read_only: bool,
+    /// Unix socket for the commands ping, clients, fence NAME INCARNATION
+    #[arg(long, value_name = "PATH")]
+    pub control: Option<PathBuf>,
+    /// Delay each reply by this time, for example 1ms or 200us. Requests overlap: this adds latency, not a queue
+    #[arg(long, value_name = "TIME", default_value = "0", value_parser = crate::duration::parse)]
+    pub delay: Duration,
+    /// Delay of flushes and forced writes, for example 5ms [default: the value of --delay]
+    #[arg(long, value_name = "TIME", value_parser = crate::duration::parse)]
+    pub flush_delay: Option<Duration>,
+    /// File that stores the fences; they must survive a reboot [default: FILE.fence]
+    #[arg(long, value_name = "FILE")]
+    pub fence_file: Option<PathBuf>,
+    /// For tests: keep up to MIB of unflushed writes in memory; the control command power-cut SEED loses some of them
+    #[arg(long, value_name = "MIB", hide = true, requires = "control")]
+    pub power_cut_cache: Option<u64>,
+}
 
 /// Runs the command.
 pub fn run(args: &ServeArgs) -> Result<()> {

@@ -5,7 +5,7 @@ use super::versions::{
     new_file::{self, NewFile, make_durable},
     source::Source,
 };
-use crate::{away::require_lun_of, cli::SnapshotArgs};
+use crate::away::{Patience, require_lun_of};
 use anyhow::{Context, Result, ensure};
 use std::{
     collections::BTreeSet,
@@ -14,6 +14,31 @@ use std::{
 
 /// Disks that can have their snapshots at the same moment, as the daemon allows.
 const MOST_DISKS: usize = 32;
+
+/// Arguments of `luna snapshot`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Makes the file DISK@NAME for each DISK, and prints its path. It is read like any other file, and removed with rm. It \
+takes no space until the disk changes. The snapshots of several disks (up to 32) have the content of the same moment; if one of them \
+fails, none is made.
+
+Examples:
+  luna snapshot /srv/vms/web.raw --name before-upgrade
+  luna snapshot /srv/vms/db-data.raw /srv/vms/db-log.raw"
+)]
+pub struct SnapshotArgs {
+    /// The disk files, on a Luna mount
+    #[arg(required = true)]
+    pub disks: Vec<PathBuf>,
+    /// Name of the snapshot; default: date and time (UTC)
+    #[arg(long)]
+    pub name: Option<String>,
+    /// Directory for the snapshots, on the same mount; default: that of the disk
+    #[arg(long)]
+    pub dir: Option<PathBuf>,
+    #[command(flatten)]
+    pub patience: Patience,
+}
 
 /// Runs the command.
 pub fn run(args: &SnapshotArgs) -> Result<()> {

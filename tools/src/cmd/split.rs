@@ -1,12 +1,30 @@
 //! `luna split`: copies what a disk borrows from other versions, so that it depends on none of them ([`super::versions`]).
 
 use super::versions::attribute::read;
-use crate::{away::require_lun_of, cli::SplitArgs, size::human};
+use crate::{away::require_lun_of, size::human};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
 use luna_format::attribute::{LENT, MAKE, SPACE, Space};
 use rustix::{fs::XattrFlags, io::Errno};
-use std::{path::Path, time::Instant};
+use std::{
+    path::{Path, PathBuf},
+    time::Instant,
+};
+
+/// Arguments of `luna split`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "The disk then needs space for all of its content. The space of a template or a snapshot that was deleted becomes free \
+when the last disk that was made from it is split, deleted or overwritten. The command can be interrupted and repeated. A virtual machine \
+can use the disk meanwhile, on any host.
+
+Examples:
+  luna split /srv/vms/web1.raw"
+)]
+pub struct SplitArgs {
+    /// The disk file
+    pub disk: PathBuf,
+}
 
 /// Runs the command.
 pub fn run(args: &SplitArgs) -> Result<()> {

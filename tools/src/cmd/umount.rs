@@ -3,7 +3,7 @@
 //! This command waits until the daemon has written back its data and left, so `luna mkfs` or `luna fsck` after it find a clean volume, and
 //! a shutdown does not stop the network too early. umount(8) runs it as `umount.fuse.luna`. Without this link, umount(8) does not wait.
 
-use crate::{cli::UmountArgs, control, mounts, size::human};
+use crate::{control, mounts, size::human};
 use anyhow::{Context, Result, bail, ensure};
 use luna_control::disks::Detached;
 use luna_node::paste::{path, word};
@@ -15,7 +15,7 @@ use rustix::{
 use std::{
     fs::File,
     os::unix::fs::FileExt,
-    path::Path,
+    path::{Path, PathBuf},
     process::Command,
     sync::mpsc,
     time::{Duration, Instant},
@@ -35,6 +35,28 @@ const NOT_LEFT: u8 = 3;
 
 /// Exit status: unmounted, but data was lost.
 pub const LOST: u8 = 4;
+
+/// Arguments of `luna umount`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Exit status: 0 unmounted, and this host has left the cluster or was STOPPED ('luna status'); 3 unmounted, but it could not \
+leave. A host that was STOPPED or could not leave must be recovered by the other hosts or the next mount: do not use the LUN for anything else \
+before that. 4 unmounted, but a full LUN has not taken all data. 1 not unmounted, or the daemon still runs.
+
+Examples:
+  luna umount /srv/vms
+  luna umount --lazy /srv/vms"
+)]
+pub struct UmountArgs {
+    /// The mount point
+    pub dir: PathBuf,
+    /// Detach the mount now, even if programs still use it
+    #[arg(long, short)]
+    pub lazy: bool,
+    /// Also if data waits for space on a full LUN: it is lost. With --lazy, end the requests of programs with errors, like 'umount -f'
+    #[arg(long)]
+    pub force: bool,
+}
 
 /// Runs the command. Returns the exit status: 0, [`NOT_LEFT`] or [`LOST`].
 pub fn run(args: &UmountArgs) -> Result<u8> {

@@ -2,11 +2,25 @@
 //!
 //! Invariant: rejects a volume that a host has mounted or did not unmount.
 
-use crate::cli::WreckArgs;
 use crate::exclusive;
 use crate::manual::page;
 use anyhow::{Result, bail};
 use luna_fsck::check::{Code, Quick, quick};
+
+/// Arguments of the hidden `luna wreck`.
+#[derive(Debug, clap::Args)]
+pub struct WreckArgs {
+    #[arg(value_name = "LUN", help = super::LUN_HELP)]
+    pub lun: String,
+    /// What to damage: a code of docs/checks.md
+    pub code: String,
+    /// Selects one of the places that can be damaged
+    #[arg(long, default_value_t = 0)]
+    pub seed: u64,
+    /// Confirm that this damages the volume
+    #[arg(long)]
+    pub yes: bool,
+}
 
 /// Runs the command.
 pub fn run(args: &WreckArgs) -> Result<()> {

@@ -6,6 +6,7 @@
 //!
 //! Invariant: each step verifies what its title says, and the demo fails if one step fails.
 
+pub mod args;
 mod attach;
 mod counter;
 mod initramfs;
@@ -20,8 +21,8 @@ mod watch;
 mod world;
 pub mod writer;
 
-use crate::cli::DemoArgs;
 use anyhow::{Context, Result};
+use args::DemoArgs;
 use std::time::Instant;
 use steps::{DemoState, STEPS};
 

@@ -2,6 +2,7 @@
 //!
 //! Invariant: if the title of a step is not true, the step fails.
 
+use super::args::DemoArgs;
 use super::{
     attach::Disks,
     counter,
@@ -10,7 +11,7 @@ use super::{
     traffic::{self, Aligned, Traffic},
     world::World,
 };
-use crate::{cli::DemoArgs, size::human};
+use crate::size::human;
 use anyhow::{Context, Result, bail, ensure};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use std::{

@@ -4,7 +4,6 @@
 //! the demo ends it on one host and starts it on the next one with the following number.
 
 use super::{counter, stop};
-use crate::cli::WriterArgs;
 use anyhow::{Context, Result, ensure};
 use std::{
     fs::{File, OpenOptions},
@@ -14,6 +13,15 @@ use std::{
     process::{Child, Command, Stdio},
     time::{Duration, Instant},
 };
+
+/// Arguments of the hidden `luna demo-writer`.
+#[derive(Debug, clap::Args)]
+pub struct WriterArgs {
+    /// The disk file
+    pub disk: PathBuf,
+    /// Number of the first record to write
+    pub from: u64,
+}
 
 /// `luna demo-writer DISK FROM`.
 pub fn run(args: &WriterArgs) -> Result<()> {

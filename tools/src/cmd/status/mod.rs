@@ -6,7 +6,6 @@
 mod verdict;
 
 use crate::{
-    cli::StatusArgs,
     control,
     mounts::{self, Mount},
     size::human,
@@ -23,6 +22,36 @@ use luna_format::cluster::{SLOT_FREE, SLOT_JOINED, SLOT_MEMBER, untext};
 use serde_json::{Value, json};
 use std::{collections::BTreeSet, fmt::Write, path::Path};
 pub use verdict::{Health, Problem};
+
+/// Arguments of `luna status`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "The first line begins with one word:
+  OK          nothing to do
+  RECOVERING  a host has failed, and the others are recovering its files; this ends by itself
+  DEGRADED    it works, but something needs attention
+  STOPPED     this host cannot use the volume
+If it is not OK, the next lines say what this means and what to do. The exit status is 0 in all these states. It is 1 if the daemon of a mount
+does not answer; only without DIR, on a host with several mounts, such a mount is listed as STOPPED and the status is 0.
+
+Programs should read --json: keys are only ever added.
+
+Examples:
+  luna status /srv/vms
+  luna status --metrics >luna.prom.new; mv luna.prom.new luna.prom")]
+pub struct StatusArgs {
+    /// A mount point (asks the daemon of the mount) or a LUN (reads it) [default: all Luna mounts of this host]
+    #[arg(value_name = "DIR|LUN")]
+    pub target: Option<String>,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+    /// Print metrics for Prometheus
+    #[arg(long, conflicts_with = "json")]
+    pub metrics: bool,
+    /// End the note that HOST has failed and not returned, on all hosts
+    #[arg(long, value_name = "HOST", conflicts_with_all = ["json", "metrics"])]
+    pub forget: Option<String>,
+}
 
 /// Runs the command.
 pub fn run(args: &StatusArgs) -> Result<()> {

@@ -5,15 +5,29 @@
 mod model;
 mod view;
 
-use crate::{cli::TopArgs, control, mounts};
+use crate::{control, mounts};
 use anyhow::{Result, ensure};
 use luna_control::Command;
 use model::{Page, Sample, Screen};
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use std::io::{IsTerminal, stdin, stdout};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
+
+/// Arguments of `luna top`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "The keys are those of htop; F1 shows them.
+
+Examples:
+  luna top /srv/vms")]
+pub struct TopArgs {
+    /// Mount point of the volume [default: the only Luna mount of this host]
+    pub dir: Option<PathBuf>,
+    /// Time between two updates
+    #[arg(long, short, value_name = "TIME", default_value = "2s", value_parser = crate::duration::parse)]
+    pub delay: Duration,
+}
 
 /// Runs the command.
 pub fn run(args: &TopArgs) -> Result<()> {

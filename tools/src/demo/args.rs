@@ -1,0 +1,25 @@
+//! The command line of `luna demo`.
+
+use std::path::PathBuf;
+
+/// Arguments of `luna demo`.
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:
+  luna demo")]
+pub struct DemoArgs {
+    /// Working directory [default: a new temporary directory]
+    #[arg(long)]
+    pub dir: Option<PathBuf>,
+    /// Number of hosts, 3 to 16
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(3..=16))]
+    pub hosts: u32,
+    /// At the end, leave everything mounted and running, and print how to stop it
+    #[arg(long)]
+    pub keep: bool,
+    /// Migrate a plain writer process even if QEMU is installed
+    #[arg(long, hide = true)]
+    pub no_vm: bool,
+    /// Use one local directory instead of mounts, to test the demo itself
+    #[arg(long, hide = true)]
+    pub plain: bool,
+}
