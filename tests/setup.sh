@@ -6,12 +6,23 @@
 # It never changes or removes installed packages. If nothing is missing, it starts no package tool, so it can run before every `make`.
 # It starts and enables no services, and writes only through apt, to the directory of rustup, and to target/ (the kernel for the virtual
 # machine of the demo is unpacked there, not installed).
+#
+# For the tests, anything that cannot be installed is an error, unless LUNA_ALLOW_SKIP=1 is set.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 what=${1:-test}
 
 say() { echo "setup: $*" >&2; }
 have() { command -v "$1" >/dev/null 2>&1; }
+
+# lacks MESSAGE: something could not be installed. The demo and the benchmarks work without it, but the tests must not pass without it.
+lacks() {
+    say "$1"
+    if [[ $what = test* && ${LUNA_ALLOW_SKIP:-} != 1 ]]; then
+        say "the tests need this; correct the error above, or set LUNA_ALLOW_SKIP=1 to skip the tests that depend on it"
+        exit 1
+    fi
+}
 
 # want COMMAND PACKAGE: the package is needed if the command is missing
 wanted=()
@@ -29,6 +40,7 @@ test | test-all | bench)
     want nbdinfo libnbd-bin
     want setfattr attr
     want xz xz-utils
+    want fio fio
     ;;
 esac
 case $what in
@@ -56,7 +68,6 @@ esac
 case $what in
 test-all | bench)
     want ip iproute2
-    want fio fio
     want tmux tmux
     want sqlite3 sqlite3
     want stress-ng stress-ng
@@ -123,7 +134,7 @@ if [ ${#wanted[@]} -gt 0 ]; then
 fi
 if [ ${#qemu[@]} -gt 0 ]; then
     say "apt-get install ${qemu[*]}"
-    install_qemu || say "no ${qemu[*]}: they do not go together with the packages of this machine; what needs them is left out"
+    install_qemu || lacks "no ${qemu[*]}: they do not go together with the packages of this machine"
 fi
 
 # The kernel of the virtual machine: Debian's cloud kernel is small, and has virtio and a serial console.
@@ -144,11 +155,12 @@ guest_kernel() {
     mv "$dir"/deb/x/lib/modules "$dir/modules"
     mv "$dir"/deb/x/boot/vmlinuz-* "$dir/"
     rm -rf "$dir/deb"
+    compgen -G "$dir/vmlinuz-*" >/dev/null
 }
 case $what in
 demo | test-all | bench)
     # Without this kernel, the demo moves a plain writer process instead of a virtual machine, and prints that.
-    guest_kernel || say "no guest kernel: the demo runs without a virtual machine"
+    guest_kernel || lacks "no guest kernel: the demo cannot run a virtual machine"
     ;;
 esac
 case $what in
@@ -173,30 +185,31 @@ if [ "$what" = test-all ] && ! have pjdfstest; then
     say "installing pjdfstest"
     cargo install pjdfstest --version 0.2.2 --locked -q
 fi
-# unpack PACKAGE PROGRAM WITHOUT: takes a program out of a package that would start a server. WITHOUT says what is missing if that fails.
+# unpack PACKAGE PROGRAM PURPOSE: takes a program out of a package that would start a server.
 unpack() {
     [ -x "target/${2##*/}" ] && return
     say "unpacking ${2##*/} into target (not installed)"
     mkdir -p target/unpack
     (cd target/unpack && { apt-get -qq download "$1" >/dev/null 2>&1 || { apt_update; apt-get -qq download "$1" >/dev/null 2>&1; }; } &&
-        dpkg -x "$1"_*.deb x && mv "x/$2" ..) || say "no ${2##*/}: $3"
+        dpkg -x "$1"_*.deb x && mv "x/$2" ..) || true
     rm -rf target/unpack
+    [ -x "target/${2##*/}" ] || lacks "no ${2##*/} from the package $1: $3"
 }
 if [ "$what" = test-all ]; then
-    unpack prometheus usr/bin/promtool "the alert rules are not checked"
-    unpack nbd-server bin/nbd-server "it is not tested as a target"
+    unpack prometheus usr/bin/promtool "it checks the alert rules"
+    unpack nbd-server bin/nbd-server "it is tested as a target"
 fi
 # The SAN guest: its packages are unpacked below target/san, not installed.
 if [ "$what" = test-all ] && { [ ! -d target/san/pkg ] || [ ! -x target/san/bin/hammer ]; }; then
     say "unpacking the SAN guest into target/san (not installed)"
-    SAN=$PWD/target/san tests/san/san.sh setup >&2 || { rm -rf target/san/pkg; say "no SAN guest: its tests will be skipped"; }
+    SAN=$PWD/target/san tests/san/san.sh setup >&2 || { rm -rf target/san/pkg; lacks "cannot set up the SAN guest, in which fencing is tested"; }
 fi
 # The NVMe guest: its kernel and packages are unpacked below target/nvme, not installed.
 if [ "$what" = test-all ] && [[ ! -e target/nvme/initrd || ! -d target/nvme/pkg/usr/lib/on-demand ]] && have qemu-system-x86_64; then
     say "unpacking the NVMe guest into target/nvme (not installed)"
-    NVME=$PWD/target/nvme tests/nvme/nvme.sh setup >&2 || { rm -rf target/nvme; say "no NVMe guest: its tests will be skipped"; }
+    NVME=$PWD/target/nvme tests/nvme/nvme.sh setup >&2 || { rm -rf target/nvme; lacks "cannot set up the NVMe guest"; }
 fi
 # The simulated hosts: their packages are unpacked below target/hosts, not installed.
 if [ "$what" = test-all ] && [ ! -d target/hosts ]; then
-    tests/hosts/setup.sh || { rm -rf target/hosts; say "nothing for the simulated hosts: tests of docs/use will be skipped"; }
+    tests/hosts/setup.sh || { rm -rf target/hosts; lacks "cannot unpack libvirt for the simulated hosts"; }
 fi

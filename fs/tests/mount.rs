@@ -1,4 +1,4 @@
-//! What programs do to a file system: real FUSE mounts of a volume in memory or in a file. Skipped if /dev/fuse cannot be used.
+//! What programs do to a file system: real FUSE mounts of a volume in memory or in a file. They need root and /dev/fuse.
 
 mod common;
 
@@ -285,6 +285,8 @@ fn a_program_tree_is_built_and_verified() {
         fio("");
         fio("--direct=1 --bsrange=4k-128k --ioengine=libaio --iodepth=16");
         fio("--ioengine=mmap");
+    } else {
+        luna_prerequisite::missing("fio", luna_prerequisite::RUN_SETUP);
     }
     let m = m.again();
     sh(&format!("cd {}/r && git fsck --strict && git status", m.dir.display()));

@@ -1,5 +1,4 @@
-//! A block device (a loop device over a file) as a LUN: size, direct I/O, discard, zeroes, claims. Needs root and `losetup`; otherwise the
-//! tests are skipped with a message.
+//! A block device (a loop device over a file) as a LUN: size, direct I/O, discard, zeroes, claims. Needs root and `losetup`.
 #![allow(clippy::unwrap_used, reason = "a failed step is a failed test")]
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::process::Command;
@@ -26,7 +25,7 @@ fn a_loop_device_is_a_lun() {
     let device = match made {
         Ok(out) if out.status.success() => String::from_utf8(out.stdout).unwrap().trim().to_owned(),
         _ => {
-            eprintln!("SKIPPED: no loop device can be made here (root and losetup are needed)");
+            luna_prerequisite::missing("a loop device", luna_prerequisite::RUN_AS_ROOT);
             std::fs::remove_file(&path).unwrap();
             return;
         }
@@ -82,7 +81,7 @@ fn a_shared_lun_needs_direct_io() {
     std::fs::create_dir(&dir).unwrap();
     // ramfs has no direct I/O, and every kernel has it
     if !Command::new("mount").args(["-t", "ramfs", "ramfs"]).arg(&dir).status().is_ok_and(|status| status.success()) {
-        eprintln!("SKIPPED: cannot mount a ramfs here (root is needed)");
+        luna_prerequisite::missing("a ramfs mount", luna_prerequisite::RUN_AS_ROOT);
         return std::fs::remove_dir(&dir).unwrap();
     }
     let path = dir.join("lun");

@@ -131,7 +131,7 @@ fn with_other_servers_a_write_is_sent_again_after_a_delay() {
     let mut command = Command::new("nbdkit");
     command.args(["--foreground", "--exit-with-parent", "--unix"]).arg(dir.join("nbd")).arg("file").arg(dir.join("disk"));
     let Ok(mut server) = command.stdout(Stdio::null()).spawn() else {
-        eprintln!("SKIPPED: nbdkit is not installed");
+        luna_prerequisite::missing("nbdkit", luna_prerequisite::RUN_SETUP);
         return;
     };
     while UnixStream::connect(dir.join("nbd")).is_err() {

@@ -184,7 +184,7 @@ impl Drop for ThinDisk {
 #[test]
 fn an_error_of_the_page_cache_reaches_every_host() {
     let scratch = Scratch::new("thin");
-    let Some(disk) = ThinDisk::new(&scratch) else { return eprintln!("SKIPPED: this test needs root and loop devices") };
+    let Some(disk) = ThinDisk::new(&scratch) else { return luna_prerequisite::missing("a loop device", luna_prerequisite::RUN_AS_ROOT) };
     let mut options = ServeOptions::new(&disk.device, Listen::Unix(scratch.0.join("nbd.sock")));
     options.fence_file = Some(scratch.0.join("fences"));
     for restarts in [false, true] {
@@ -211,11 +211,13 @@ fn an_error_of_the_page_cache_reaches_every_host() {
 fn an_error_of_the_page_cache_reaches_every_host_of_other_servers() {
     for (program, arguments) in [("nbdkit", &["-f", "file", "-U"][..]), ("qemu-nbd", &["-t", "-f", "raw", "--shared=16", "-k"])] {
         let scratch = Scratch::new(program);
-        let Some(disk) = ThinDisk::new(&scratch) else { return eprintln!("SKIPPED: this test needs root and loop devices") };
+        let Some(disk) = ThinDisk::new(&scratch) else {
+            return luna_prerequisite::missing("a loop device", luna_prerequisite::RUN_AS_ROOT);
+        };
         let socket = scratch.0.join("nbd.sock");
         let mut command = Command::new(program);
         command.args(arguments).arg(&socket).arg(&disk.device).stdin(Stdio::null()).stdout(Stdio::null());
-        let Ok(mut server) = command.spawn() else { return eprintln!("SKIPPED: {program} is not installed") };
+        let Ok(mut server) = command.spawn() else { return luna_prerequisite::missing(program, luna_prerequisite::RUN_SETUP) };
         let spec = LunSpec::NbdUnix { socket, export: String::new() };
         while luna_lun::open(&spec, &shared("a#1")).is_err() {
             assert!(server.try_wait().unwrap().is_none(), "{program} has ended");

@@ -1,5 +1,5 @@
-//! The NBD client with foreign servers, `luna serve` with foreign clients, and `luna serve` killed with SIGKILL. If a program is not
-//! installed, its test is skipped with a message (`make test` installs all of them).
+//! The NBD client with foreign servers, `luna serve` with foreign clients, and `luna serve` killed with SIGKILL.
+//! `make test` installs these programs.
 #![allow(clippy::unwrap_used, reason = "a failed step is a failed test")]
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -52,7 +52,7 @@ impl Drop for Process {
 fn missing(program: &str) -> bool {
     let found = Command::new(program).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok();
     if !found {
-        eprintln!("SKIPPED: {program} is not installed");
+        luna_prerequisite::missing(program, luna_prerequisite::RUN_SETUP);
     }
     !found
 }
@@ -299,9 +299,9 @@ fn qemu_clients_with_luna_serve() {
 
 /// Not a test: the next test starts this binary again as its server process.
 #[test]
+#[ignore = "the server process of a_killed_server_loses_no_completed_write"]
 fn child_server() {
-    let Ok(dir) = std::env::var("LUNA_CHILD_SERVE") else { return };
-    let dir = PathBuf::from(dir);
+    let dir = PathBuf::from(std::env::var_os("LUNA_CHILD_SERVE").expect("the parent test names the directory"));
     let mut options = ServeOptions::new(dir.join("disk"), Listen::Unix(dir.join("own.sock")));
     options.export = "vms".into();
     let _server = luna_serve::start(options).unwrap();
@@ -315,7 +315,7 @@ fn a_killed_server_loses_no_completed_write() {
     let scratch = Scratch::new("sigkill");
     let spawn = || {
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--exact", "child_server", "--nocapture"]).env("LUNA_CHILD_SERVE", &scratch.0).stderr(Stdio::null());
+        command.args(["--exact", "child_server", "--ignored", "--nocapture"]).env("LUNA_CHILD_SERVE", &scratch.0).stderr(Stdio::null());
         start(&mut command)
     };
     let first = spawn();

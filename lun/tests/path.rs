@@ -120,7 +120,7 @@ fn a_block_device_under_load_keeps_the_data() {
     let made = Command::new("losetup").args(["--find", "--show", "--direct-io=on"]).arg(&path).output();
     let Some(device) = made.ok().filter(|out| out.status.success()).map(|out| String::from_utf8(out.stdout).unwrap().trim().to_owned())
     else {
-        eprintln!("SKIPPED: no loop device can be made here (root and losetup are needed)");
+        luna_prerequisite::missing("a loop device", luna_prerequisite::RUN_AS_ROOT);
         return std::fs::remove_file(&path).unwrap();
     };
     let result = std::panic::catch_unwind(|| {

@@ -61,7 +61,7 @@ fn format(lun: &Lun) {
 fn usable() -> bool {
     let ok = std::fs::OpenOptions::new().read(true).write(true).open("/dev/fuse").is_ok() && rustix::process::geteuid().is_root();
     if !ok {
-        eprintln!("skipped: needs root and /dev/fuse");
+        luna_prerequisite::missing("root and /dev/fuse", luna_prerequisite::RUN_AS_ROOT);
     }
     ok
 }

@@ -530,7 +530,7 @@ mod tests {
         let socket = dir.join("nbd.sock");
         let spec = crate::LunSpec::NbdUnix { socket: socket.clone(), export: String::new() };
         let start = || std::process::Command::new("nbdkit").args(["-f", "-U"]).arg(&socket).args(["memory", "1M"]).spawn();
-        let Ok(mut server) = start() else { return eprintln!("SKIPPED: nbdkit is not installed") };
+        let Ok(mut server) = start() else { return luna_prerequisite::missing("nbdkit", luna_prerequisite::RUN_SETUP) };
         let (target, first) = loop {
             if let Ok(opened) = Target::open(&spec, &OpenOptions::default()) {
                 break opened;

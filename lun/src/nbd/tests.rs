@@ -226,7 +226,7 @@ fn an_orderly_restart_of_nbdkit_fails_no_forced_write() {
         let _ = std::fs::remove_file(&socket);
         std::process::Command::new("nbdkit").arg("-fU").args([&socket, std::path::Path::new("file"), &file]).spawn()
     };
-    let Ok(mut server) = start() else { return eprintln!("SKIPPED: nbdkit is not installed") };
+    let Ok(mut server) = start() else { return luna_prerequisite::missing("nbdkit", luna_prerequisite::RUN_SETUP) };
     let spec = LunSpec::NbdUnix { socket: socket.clone(), export: String::new() };
     let lun = loop {
         match crate::open(&spec, &OpenOptions::default()) {

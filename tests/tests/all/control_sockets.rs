@@ -1,6 +1,6 @@
 //! A command reaches the daemon of the mount that it names, whatever the path is like, and whatever other mounts are called.
 
-use crate::upgrade::earlier;
+use crate::upgrade::previous_release;
 use anyhow::{Context, ensure};
 use luna_tests::{Cluster, Kind, Result, Server, Setup, luna_bin, run, tool};
 use serde_json::Value;
@@ -156,12 +156,8 @@ fn containers_with_the_same_path_have_their_own_daemons() -> Result {
 /// After an upgrade, daemons of the earlier version run on.
 #[test]
 fn commands_and_daemons_of_two_versions_find_each_other() -> Result {
-    let (luna, old) = (luna_bin(), earlier());
-    if !old.exists() {
-        // `make test` has printed the reason.
-        eprintln!("no earlier version was built");
-        return Ok(());
-    }
+    let Some(old) = previous_release() else { return Ok(()) };
+    let luna = luna_bin();
     let c = Cluster::with("versions", small())?;
     let mut all = Volumes::new(&c);
     let state = |luna: &Path, dir: &Path| -> Result<String> {

@@ -1,4 +1,4 @@
-//! Runs `luna demo` like a user: once with a virtual machine if possible, and once with a plain writer process.
+//! Runs `luna demo` like a user: once with a virtual machine, and once with a plain writer process.
 
 use anyhow::ensure;
 use luna_tests::{Result, luna_bin, run_long};
@@ -24,6 +24,9 @@ fn demo(args: &[&str]) -> Result<String> {
 fn the_whole_story() -> Result {
     let told = demo(&[])?;
     ensure!(told.contains("without a gap"), "the demo did not verify the counter: {told}");
+    if told.contains("plain writer process") {
+        luna_prerequisite::missing("QEMU and the guest kernel in target/guest", luna_prerequisite::RUN_SETUP);
+    }
     Ok(())
 }
 

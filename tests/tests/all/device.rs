@@ -1,6 +1,6 @@
 //! Real block devices (loop devices) as LUNs, as an administrator uses them.
 //!
-//! Needs root and `losetup`; otherwise the tests are skipped with a message. To simulate a disk on a SAN, the description of the loop
+//! Needs root and `losetup`. To simulate a disk on a SAN, the description of the loop
 //! device in sysfs is hidden from the command: a device counts as shared unless it is known to belong to this machine only.
 
 use anyhow::ensure;
@@ -29,7 +29,7 @@ impl Loop {
         match made.and_then(|out| out.ok("losetup")) {
             Ok(out) => Ok(Some(Self { dir, device: out.out.trim().into() })),
             Err(e) => {
-                eprintln!("SKIPPED: cannot create a loop device: {e}");
+                luna_prerequisite::missing(&format!("a loop device ({e})"), luna_prerequisite::RUN_AS_ROOT);
                 fs::remove_dir_all(&dir)?;
                 Ok(None)
             }

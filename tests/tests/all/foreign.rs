@@ -77,7 +77,7 @@ impl Foreign {
     fn is_missing(&self) -> bool {
         let is_missing = !have(self.program) && !tree().join("target").join(self.program).exists();
         if is_missing {
-            eprintln!("SKIPPED: {} is missing; 'make setup-test-all' gets it", self.program);
+            luna_prerequisite::missing(self.program, luna_prerequisite::RUN_SETUP);
         }
         is_missing
     }

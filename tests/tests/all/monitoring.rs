@@ -339,7 +339,7 @@ fn metrics_match_the_documents_the_alerts_and_the_dashboard() -> Result {
     }
     let promtool = root().join("target/promtool");
     if !promtool.exists() {
-        eprintln!("no promtool: the alert rules are not checked; tests/setup.sh installs it");
+        luna_prerequisite::missing("target/promtool to check the alert rules", luna_prerequisite::RUN_SETUP);
         return c.finish();
     }
     let (promtool, metrics) = (promtool.display().to_string(), c.dir.join("metrics"));

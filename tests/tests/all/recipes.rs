@@ -12,7 +12,7 @@ use std::fs;
 /// `mount`.
 fn run(page: &str, prepare: &str, parts: &[&str], mount: &str, check: &str) -> Result {
     let Some((_, layer)) = layers().pop() else {
-        eprintln!("SKIPPED: tests/hosts/setup.sh has unpacked nothing into target/hosts");
+        luna_prerequisite::missing("libvirt in target/hosts", luna_prerequisite::RUN_SETUP);
         return Ok(());
     };
     let machines = Machines::start(2, &layer)?;

@@ -2,7 +2,7 @@
 //! (`tests/san/README.md`).
 //!
 //! The guest has one CPU, so its times mean little. It shows how the kernel, the array and Luna interact. `make san` runs the long
-//! tests. They are skipped with a message if `tests/setup.sh test-all` could not create the guest.
+//! tests. `tests/setup.sh test-all` creates the guest.
 
 use anyhow::{Context, ensure};
 use luna_tests::{Result, luna_bin, tool, vmfs};
@@ -38,7 +38,7 @@ pub(crate) fn case_in(guest: &Guest, hosts: u32, script: &str, settings: &[(&str
     let (tests, name) = (Path::new(env!("CARGO_MANIFEST_DIR")), guest.name);
     let made = tests.join("../target").join(name);
     if !made.join(guest.made).exists() {
-        eprintln!("SKIPPED: there is no guest in target/{name}; 'make setup-test-all' creates it");
+        luna_prerequisite::missing(&format!("the guest in target/{name}"), luna_prerequisite::RUN_SETUP);
         return Ok(());
     }
     let mut run = Command::new(tests.join(format!("{name}/{name}.sh")));
@@ -172,7 +172,7 @@ fn write_datastores(dir: &Path) -> Result {
 /// Runs a script with libvirt and a datastore of VMware. `parts`: those of `vmfs-faults.sh`.
 fn vmfs_case(script: &str, parts: &str) -> Result {
     if !Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/hosts").is_dir() {
-        eprintln!("SKIPPED: there is no libvirt in target/hosts; 'make setup-test-all' unpacks it");
+        luna_prerequisite::missing("libvirt in target/hosts", luna_prerequisite::RUN_SETUP);
         return Ok(());
     }
     let dir = std::env::temp_dir().join(format!("lt-san-vmfs-{}-{:x}", std::process::id(), fastrand::u32(..)));

@@ -30,8 +30,8 @@ fn program(dir: &Path, name: &str, text: &str) -> Result {
     Ok(fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?)
 }
 
-/// Runs `setup.sh demo` with the programs `has` installed, and these exit codes of apt. Returns the calls of apt and the output.
-fn setup(name: &str, has: &[&str], release: i32, backports: i32) -> Result<(Vec<String>, String)> {
+/// Creates a directory with a copy of the script, on whose `PATH` the programs `has` are installed.
+fn simulated_host(name: &str, has: &[&str]) -> Result<PathBuf> {
     let dir = std::env::temp_dir().join(format!("setup-{}-{name}", std::process::id()));
     let bin = dir.join("bin");
     for part in ["bin", "tests", "target/guest"] {
@@ -49,9 +49,21 @@ fn setup(name: &str, has: &[&str], release: i32, backports: i32) -> Result<(Vec<
     }
     program(&bin, "id", "#!/bin/bash\necho 0\n")?;
     program(&bin, "apt-get", APT)?;
+    Ok(dir)
+}
+
+fn setup_command(dir: &Path, what: &str) -> Command {
+    let mut command = Command::new(dir.join("bin/bash"));
+    command.arg(dir.join("tests/setup.sh")).arg(what);
+    command.env("PATH", dir.join("bin")).env("CALLS", dir.join("calls")).env_remove("LUNA_ALLOW_SKIP");
+    command
+}
+
+/// Runs `setup.sh demo` with the programs `has` installed, and these exit codes of apt. Returns the calls of apt and the output.
+fn setup(name: &str, has: &[&str], release: i32, backports: i32) -> Result<(Vec<String>, String)> {
+    let dir = simulated_host(name, has)?;
     let calls = dir.join("calls");
-    let mut command = Command::new(bin.join("bash"));
-    command.arg(dir.join("tests/setup.sh")).arg("demo").env("PATH", &bin).env("CALLS", &calls);
+    let mut command = setup_command(&dir, "demo");
     let out = command.env("RELEASE", release.to_string()).env("BACKPORTS", backports.to_string()).output()?;
     let said = String::from_utf8_lossy(&out.stderr).into_owned();
     ensure!(out.status.success(), "{name}: {}: {said}", out.status);
@@ -76,5 +88,29 @@ fn no_package_of_the_machine_is_removed() -> Result {
     }
     let (calls, _) = setup("complete", &["qemu-img", "qemu-system-x86_64"], 0, 0)?;
     ensure!(calls.is_empty(), "apt was called although everything is installed: {calls:?}");
+    Ok(())
+}
+
+#[test]
+fn a_guest_that_cannot_be_set_up_is_an_error_unless_skipping_is_allowed() -> Result {
+    let guests = [("san/san.sh", "the SAN guest"), ("nvme/nvme.sh", "the NVMe guest"), ("hosts/setup.sh", "libvirt")];
+    for (broken, name) in guests {
+        // with `ls`, PostgreSQL seems to be installed
+        let dir = simulated_host("guests", &["qemu-img", "qemu-system-x86_64", "pjdfstest", "ls"])?;
+        for unpacked in ["promtool", "nbd-server"] {
+            program(&dir.join("target"), unpacked, "")?;
+        }
+        for (script, _) in guests {
+            fs::create_dir_all(dir.join("tests").join(script).with_file_name(""))?;
+            program(&dir.join("tests"), script, &format!("#!/bin/bash\nexit {}\n", u8::from(script == broken)))?;
+        }
+        let strict = setup_command(&dir, "test-all").output()?;
+        let lenient = setup_command(&dir, "test-all").env("LUNA_ALLOW_SKIP", "1").output()?;
+        fs::remove_dir_all(dir)?;
+        let said = String::from_utf8_lossy(&strict.stderr);
+        let is_explained = said.lines().any(|line| line.contains("cannot") && line.contains(name)) && said.contains("LUNA_ALLOW_SKIP=1");
+        ensure!(!strict.status.success() && is_explained, "{broken}: {}: {said}", strict.status);
+        ensure!(lenient.status.success(), "{broken}, with LUNA_ALLOW_SKIP=1: {}", String::from_utf8_lossy(&lenient.stderr));
+    }
     Ok(())
 }

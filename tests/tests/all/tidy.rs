@@ -29,7 +29,8 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("node", &["control", "cluster", "label", "fs", "dlm", "journal", "lun", "format"]),
     ("tools", &["node", "control", "certify", "fsck", "label", "vmfs", "journal", "serve", "lun", "format"]),
     ("tests/sim", &["node", "cluster", "fsck", "fs", "dlm", "journal", "lun", "format"]),
-    ("tests", &["node", "control", "vmfs", "fs", "journal", "lun", "format"]),
+    ("tests", &["node", "control", "vmfs", "fs", "journal", "lun", "format", "prerequisite"]),
+    ("tests/prerequisite", &[]),
     ("tests/bench", &["tests", "node", "control", "fsck", "label", "fs", "dlm", "journal", "serve", "lun", "format"]),
     ("tests/fuzz", &["node", "cluster", "fsck", "label", "vmfs", "fs", "dlm", "journal", "serve", "lun", "format"]),
     // beside the program: it must not borrow what it is to judge

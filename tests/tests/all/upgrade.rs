@@ -1,6 +1,6 @@
 //! Two versions on one LUN: hosts are upgraded one by one, and downgraded again, while all of them work.
 //!
-//! The other version is the newest release. `tests/earlier.sh` builds it before the tests run.
+//! The other version is the release named in `tests/previous-release`. `tests/earlier.sh` builds it before the tests run.
 
 use anyhow::{Context, ensure};
 use luna_tests::{Cluster, Result, Setup, load::SyncedSteps, luna_bin, run, wait_until};
@@ -23,21 +23,21 @@ impl Worker {
     }
 }
 
-/// The program of the newest release, if it was built.
-pub(crate) fn earlier() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/earlier/luna")
+/// The binary of the previous release. `None`: it is missing, and the test may be skipped.
+pub(crate) fn previous_release() -> Option<PathBuf> {
+    let binary = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/earlier/luna");
+    if !binary.exists() {
+        luna_prerequisite::missing("the previous release in target/earlier", "run tests/earlier.sh");
+        return None;
+    }
+    Some(binary)
 }
 
 /// Each host gets the other version while the others continue. Some hosts are killed instead of unmounted, and are recovered by hosts
 /// with both versions. At the end, all synced changes are there.
 #[test]
 fn hosts_are_upgraded_and_taken_back_under_load() -> Result {
-    let old = earlier();
-    if !old.exists() {
-        // `make test` has printed the reason.
-        eprintln!("no earlier version was built");
-        return Ok(());
-    }
+    let Some(old) = previous_release() else { return Ok(()) };
     let mut c = Cluster::without_volume("upgrade", Setup { bytes: 4 << 30, time_limit: Duration::from_secs(280), ..Setup::default() })?;
     run(&old.display().to_string(), &["mkfs", &c.lun(), "--slots", "8", "--yes"])?.ok("mkfs of the earlier version")?;
     for n in 0..3 {

@@ -182,7 +182,7 @@ fn a_thick_disk_is_copied_from_a_read_only_device_without_old_data() -> Result {
         let device = match tool("losetup", &["--find", "--show", "--read-only", &save(&c, dir, &store)?[0]]) {
             Ok(name) => Loop(name.trim().into()),
             Err(e) => {
-                eprintln!("SKIPPED: cannot create a loop device: {e}");
+                luna_prerequisite::missing(&format!("a loop device ({e})"), luna_prerequisite::RUN_AS_ROOT);
                 break;
             }
         };
@@ -466,16 +466,14 @@ fn files_of(image: &Path) -> Result<Vec<(String, Vec<u8>)>> {
 }
 
 #[test]
+#[ignore = "needs datastores made by ESXi, which are not in the repository: make test-esxi LUNA_VMFS=DIR"]
 fn volumes_that_esxi_has_made_are_read() -> Result {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let shared = std::env::var_os("LUNA_VMFS").map_or_else(|| root.join("../shared/vmfs"), PathBuf::from);
-    if !shared.join("make.sh").exists() {
-        eprintln!("SKIPPED: there are no volumes of ESXi; LUNA_VMFS names their directory");
-        return Ok(());
-    }
+    let shared = PathBuf::from(std::env::var_os("LUNA_VMFS").context("set LUNA_VMFS to the directory with the ESXi datastores")?);
+    ensure!(shared.join("make.sh").exists(), "{} has no make.sh that unpacks the datastores", shared.display());
     let c = one_host("vmfs-real")?;
     let made = c.dir.join("made");
-    luna_tests::run_long("bash", &[shared.join("make.sh"), root.join("tests/hosts/guest.S"), made.clone()])?.ok("make.sh")?;
+    luna_tests::run_long("bash", &[shared.join("make.sh"), luna_tests::copied_machine::tree().join("tests/hosts/guest.S"), made.clone()])?
+        .ok("make.sh")?;
     let (five, six) = (made.join("vmfs5.img"), made.join("vmfs6.img"));
     let with = |file5: Vec<u8>| {
         let small = [("file1", ""), ("file2", ""), ("file3", ""), ("file4", "content\n"), ("file5", ""), ("symlink", "file4")];
