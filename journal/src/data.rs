@@ -48,6 +48,7 @@ impl DataFlushes {
     }
 
     /// See [`crate::Journal::assume_data_durable`].
+    #[cfg(feature = "fault-injection")]
     pub(crate) fn assume_flushed(&self) {
         self.flushed.fetch_max(self.completed(), Ordering::AcqRel);
     }

@@ -37,3 +37,6 @@ pub use proof::{Fenced, ReplayProof};
 pub use replay::{Gap, HeaderInfo, InFlightWrites, Plan, Report, clear_damage, inspect, plan};
 pub use space::provide_space;
 pub use writer::{Credit, Journal, Sequence, Stats};
+
+/// Whether this build contains the switches that break safety rules. The feature of the same name in `luna-fs` implies this one.
+pub const HAS_FAULT_INJECTION: bool = cfg!(feature = "fault-injection");

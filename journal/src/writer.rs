@@ -279,13 +279,13 @@ impl Journal {
     }
 
     /// Test hook: treats all completed data writes as durable.
-    #[doc(hidden)]
+    #[cfg(feature = "fault-injection")]
     pub fn assume_data_durable(&self) {
         self.data.assume_flushed();
     }
 
     /// Test hook: breaks rule R9. The next record does not wait for the data that it refers to.
-    #[doc(hidden)]
+    #[cfg(feature = "fault-injection")]
     pub fn forget_needed_data(&self) {
         self.state.lock().needs_data = 0;
     }

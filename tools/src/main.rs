@@ -35,6 +35,12 @@ mod slots;
 mod systemd;
 mod unfinished;
 
+// Cargo unifies the features of all packages in one build, so building the simulator together with this binary would enable them here too.
+const _: () = assert!(
+    cfg!(debug_assertions) || !luna_journal::HAS_FAULT_INJECTION,
+    "a release binary must not contain fault injection: build it without the simulator, with 'cargo build --release -p luna'"
+);
+
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -18,6 +18,7 @@ use super::losses::{HandleCache, KnownLosses};
 use super::open_inode::OpenInode;
 use crate::error::FsError;
 use crate::metadata::lock_names;
+use crate::metadata::rule::Rule;
 use crate::volume::Wait;
 use luna_dlm::{Mode, Name};
 use std::sync::Arc;
@@ -119,7 +120,7 @@ impl FileIo {
         if !self.wait_for_write_back(inode.handle.name(), wait)? {
             return Ok(None);
         }
-        if !self.disabled.syncs_no_appends.load(Ordering::Relaxed) && !self.flush_appends(inode, wait) {
+        if !self.disabled.contains(Rule::FlushAppendsOnFsync) && !self.flush_appends(inode, wait) {
             return Ok(None);
         }
         if !data_only && inode.pending_mtime.load(Ordering::Acquire) != 0 {
@@ -130,7 +131,7 @@ impl FileIo {
             }
         }
         // below PR other hosts may have written since the last flush, and this host does not know; so may the kernel: force a flush
-        let is_passed = inode.bypass.passthroughs.has_any() && !self.disabled.syncs_no_passthrough.load(Ordering::Relaxed);
+        let is_passed = inode.bypass.passthroughs.has_any() && !self.disabled.contains(Rule::FlushDirectWritesOnFsync);
         if is_passed || !inode.handle.available_mode().covers(Mode::Pr) {
             self.volume.note_data_write_of(inode.ino);
         }

@@ -10,6 +10,7 @@ use super::pages::InodeAccess;
 use super::pool::Pool;
 use super::space::SpaceLine;
 use crate::error::{FsError, Step};
+use crate::metadata::rule::DisabledRules;
 use crate::metadata::transaction::Tx;
 use crate::volume::{Needs, RunResult, SPACE_PAUSE, Volume, Wait};
 use luna_journal::Sequence;
@@ -26,23 +27,6 @@ use std::time::{Duration, Instant};
 pub(crate) const FROZEN_HERE: u32 = 1;
 /// Another host freezes the metadata.
 pub(crate) const FROZEN_ELSEWHERE: u32 = 2;
-
-/// Rules that tests disable, to show that the simulator notices it.
-#[derive(Debug, Default)]
-pub struct DisabledRules {
-    /// First writes get their reply before their blocks are marked as written.
-    pub replies_early: AtomicBool,
-    /// A lock release does not write buffered appends.
-    pub keeps_appends: AtomicBool,
-    /// An fsync does not write buffered appends.
-    pub syncs_no_appends: AtomicBool,
-    /// Changes of the map do not wait for the journal while flushes go straight to the LUN.
-    pub ignores_flush_bypass: AtomicBool,
-    /// An fsync does not flush what the kernel has written to the LUN.
-    pub syncs_no_passthrough: AtomicBool,
-    /// The kernel gets a map that is not durable.
-    pub passes_map_early: AtomicBool,
-}
 
 /// Reads, writes and changes files.
 pub(crate) struct FileIo {

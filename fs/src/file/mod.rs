@@ -51,7 +51,6 @@ pub use counters::Counters;
 pub use fallocate::{FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE};
 pub(crate) use handle::HandleTable;
 pub use handle::{OpenFile, OpenMode};
-pub use io::DisabledRules;
 pub(crate) use io::FileIo;
 pub(crate) use losses::Losses;
 pub use passthrough::Passthrough;

@@ -16,6 +16,7 @@ use super::open_inode::OpenInode;
 use super::pages::{DirectWrite, InodeAccess};
 use crate::error::FsError;
 use crate::metadata::extent::{self, Run, RunKind};
+use crate::metadata::rule::Rule;
 use crate::metadata::{inode, lock_names};
 use crate::volume::Wait;
 use luna_dlm::{Mode, Pin};
@@ -117,7 +118,7 @@ impl FileIo {
             }
             made.runs.extend(self.load_runs(inode, &made.access, from)?);
         }
-        if !self.disabled.passes_map_early.load(Ordering::Relaxed) {
+        if !self.disabled.contains(Rule::MapDurableBeforeBypass) {
             self.volume.sync_records_to(self.volume.last_change(&name).unwrap_or(0))?;
         }
         Ok(made)

@@ -255,7 +255,7 @@ fn history(seed: u64, left_out: Option<Rule>) {
         fs.run(|tx| quota::set(tx, root, Amount { blocks: NO_LIMIT, files: NO_LIMIT })).expect("quota");
     }
     let (before, mut most) = (used(&fs, &memory), 0);
-    fs.volume.meta.lock().left_out = left_out;
+    left_out.into_iter().for_each(|rule| fs.disable_rule(rule));
     let mut disks = Disks::default();
     let name = disks.name();
     disks.live.push((name.clone(), Pair { ino: make(&fs, &name), bytes: Vec::new() }));
@@ -276,7 +276,7 @@ fn history(seed: u64, left_out: Option<Rule>) {
         fs.shutdown().expect("shutdown");
         fs.volume.journal.close().expect("clean");
         fs = mount(&disk, 2 + round);
-        fs.volume.meta.lock().left_out = left_out;
+        left_out.into_iter().for_each(|rule| fs.disable_rule(rule));
         disks.check(&fs);
     }
     assert!(most > 5, "seed {seed}: at most {most} versions at a time");

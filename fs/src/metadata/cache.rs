@@ -11,7 +11,7 @@
 
 use crate::metadata::group_hints::Hints;
 use crate::metadata::lock_names::{self, Class};
-use crate::metadata::rule::Rule;
+use crate::metadata::rule::DisabledRules;
 use luna_dlm::Name;
 use luna_format::{Block, BlockNo, Kind};
 use luna_journal::Sequence;
@@ -94,8 +94,7 @@ pub struct MetadataCache {
     pub(crate) provides_space: bool,
     /// The LUN has no space now: the present transaction must do without a new metadata segment, and without a group that was never used.
     pub(crate) is_lun_full: bool,
-    /// For tests of the tests.
-    pub(crate) left_out: Option<Rule>,
+    pub(crate) disabled: DisabledRules,
     /// Start times of the reads in flight, in `moment`.
     fetching: BTreeSet<u64>,
     /// Blocks evicted while a read was in flight, with the time. An older read must not restore them.
@@ -267,6 +266,7 @@ impl MetadataCache {
     }
 
     /// See [`crate::volume::Volume::forget_older_batches`].
+    #[cfg(feature = "fault-injection")]
     pub(crate) fn forget_older_batches(&mut self) {
         self.blocks.values_mut().filter_map(|c| c.dirty.as_mut()).for_each(|(first, last)| *first = *last);
     }

@@ -1,22 +1,65 @@
-//! The rules for versions that tests can switch off.
+//! Safety rules that tests and the simulator switch off, to prove that they notice the resulting damage.
+//!
+//! Invariant: a rule can be switched off only in unit tests and with the cargo feature `fault-injection`. In every other build,
+//! [`DisabledRules`] has no state and no setter, and the compiler removes the branches that depend on it.
 
-/// A rule that tests and the simulator leave out, to show that they notice it.
+#[cfg(any(test, feature = "fault-injection"))]
+use std::sync::atomic::{AtomicU32, Ordering};
+
+/// A safety rule of the file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
-    /// Lent tree nodes are copied before a change.
+    /// Shared tree nodes are copied before a change.
     CopyLentNodes,
-    /// Lent blocks that are mapped no longer are noted.
+    /// Shared blocks that are no longer mapped are added to the deadlist.
     NoteDropped,
-    /// After a snapshot, the disk owns nothing of what it maps.
+    /// After a snapshot, the image owns none of the blocks that it maps.
     RaiseOwnFrom,
-    /// The list of a deleted version goes to its heir.
+    /// The deadlist of a deleted snapshot goes to its successor.
     HandOverList,
-    /// Only own blocks are freed.
+    /// Only blocks that the file owns are freed.
     SweepOwnOnly,
-    /// No write to a disk is in flight when its snapshot is made.
+    /// No write to an image is in flight when its snapshot is created.
     KeepWritesAway,
-    /// The tree of a disk is on the LUN before its snapshot is made.
+    /// The extent tree of an image is on the LUN before its snapshot is created.
     WriteTreeBefore,
     /// A snapshot is durable when its command returns.
     SyncAtEnd,
+    /// An allocating write is acknowledged only after its blocks are marked as written.
+    ReplyAfterMapping,
+    /// Releasing a lock writes the buffered appends.
+    FlushAppendsOnRelease,
+    /// An fsync writes the buffered appends.
+    FlushAppendsOnFsync,
+    /// While the flushes of a guest bypass FUSE, changes to the extent map wait for the journal.
+    JournalBeforeGuestReply,
+    /// An fsync flushes what the kernel has written directly to the LUN.
+    FlushDirectWritesOnFsync,
+    /// The kernel only receives an extent map that is durable.
+    MapDurableBeforeBypass,
+}
+
+/// The set of rules that a test has switched off.
+#[derive(Debug, Default)]
+pub(crate) struct DisabledRules {
+    #[cfg(any(test, feature = "fault-injection"))]
+    bits: AtomicU32,
+}
+
+#[cfg(any(test, feature = "fault-injection"))]
+impl DisabledRules {
+    pub(crate) fn insert(&self, rule: Rule) {
+        self.bits.fetch_or(1 << rule as u32, Ordering::Relaxed);
+    }
+
+    pub(crate) fn contains(&self, rule: Rule) -> bool {
+        self.bits.load(Ordering::Relaxed) & (1 << rule as u32) != 0
+    }
+}
+
+#[cfg(not(any(test, feature = "fault-injection")))]
+impl DisabledRules {
+    pub(crate) const fn contains(&self, _: Rule) -> bool {
+        false
+    }
 }

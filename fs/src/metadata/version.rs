@@ -98,7 +98,7 @@ impl Version {
 
     /// Adds an entry at the end of the list. Joins it with the last one if the blocks are adjacent.
     fn note(&self, tx: &mut Tx<'_>, new: Entry) -> Step<()> {
-        if tx.meta.left_out == Some(Rule::NoteDropped) && !new.is_node() {
+        if tx.meta.disabled.contains(Rule::NoteDropped) && !new.is_node() {
             return Ok(());
         }
         let last = inode::get(tx, self.ino)?.dropped_last;
@@ -169,7 +169,7 @@ pub(crate) fn sweep(tx: &mut Tx<'_>, ino: Ino, from: SweepPosition) -> Step<Opti
     let (header, entries) = dropped::read(tx.read(v.list_block(at))?);
     let (mut kept, mut rest) = (Vec::with_capacity(entries.len()), entries.as_slice());
     while let Some((e, later)) = rest.split_first() {
-        if v.owns(e.birth()) || tx.meta.left_out == Some(Rule::SweepOwnOnly) {
+        if v.owns(e.birth()) || tx.meta.disabled.contains(Rule::SweepOwnOnly) {
             if tx.changed() >= ENOUGH_CHANGED {
                 kept.extend_from_slice(rest);
                 dropped::write(tx.change(v.list_block(at))?, header.next, &kept);
@@ -258,7 +258,7 @@ pub(crate) fn dropped_at(tx: &mut Tx<'_>, ino: Ino, at: BlockNo) -> Step<(Vec<En
 fn require_written_back(tx: &Tx<'_>, ino: Ino) -> Step<()> {
     let name = lock_names::inode(ino);
     let is_own = |b: &crate::metadata::cache::DirtyBlock| b.block == ino || b.image.header().kind == Kind::Xattr as u16;
-    if tx.meta.left_out == Some(Rule::WriteTreeBefore) {
+    if tx.meta.disabled.contains(Rule::WriteTreeBefore) {
         return Ok(());
     }
     if tx.meta.dirty_blocks(&name).iter().all(is_own) { Ok(()) } else { Err(FsError::WouldBlock.into()) }
@@ -400,7 +400,7 @@ pub fn borrow(tx: &mut Tx<'_>, ino: Ino, from: Ino) -> Step<()> {
     if birth > MAX_BIRTH {
         return Err(FsError::TooManyLinks.into());
     }
-    let own_from = if tx.meta.left_out == Some(Rule::RaiseOwnFrom) { f.own_from } else { f.birth + 1 };
+    let own_from = if tx.meta.disabled.contains(Rule::RaiseOwnFrom) { f.own_from } else { f.birth + 1 };
     inode::update(tx, ino, |i| (i.birth, i.own_from, i.origin, i.family) = (birth, own_from, from, f.family(from)))?;
     let counts = !tx.meta.ignores_lent || inode::get(tx, ino)?.flags & FLAG_COUNTED != 0;
     set_lent(tx, ino, if counts { Some(content.blocks as i64) } else { None })?;
@@ -435,7 +435,7 @@ pub(crate) fn leave_origin(tx: &mut Tx<'_>, ino: Ino, origin: Ino) -> Step<()> {
 /// its blocks before.
 pub(crate) fn hand_over(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
     let mut i = inode::get(tx, ino)?;
-    if tx.meta.left_out == Some(Rule::HandOverList) {
+    if tx.meta.disabled.contains(Rule::HandOverList) {
         (i.dropped_first, i.dropped_last) = (0, 0);
     }
     let kid = i.heir;

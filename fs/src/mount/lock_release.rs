@@ -15,6 +15,7 @@ use crate::error::FsError;
 use crate::file::io::FROZEN_ELSEWHERE;
 use crate::file::open_inode::OpenInode;
 use crate::metadata::lock_names::{self, Class};
+use crate::metadata::rule::Rule;
 use crate::metadata::transaction::LockModes;
 use crate::mount::Fs;
 use crate::volume::Wait;
@@ -48,7 +49,7 @@ impl Hooks for FsHooks {
     /// Whether a full LUN refuses what programs have appended to the file. Then the release waits without a thread.
     fn delays_downgrade(&self, name: &Name, from: Mode, again: Job) -> bool {
         let (Some((Class::Inode, ino)), Some(fs)) = (lock_names::split(name), self.0.upgrade()) else { return false };
-        let inode = fs.inodes.find(ino).filter(|_| from == Mode::Ex && !fs.io.disabled.keeps_appends.load(Ordering::Relaxed));
+        let inode = fs.inodes.find(ino).filter(|_| from == Mode::Ex && !fs.io.disabled.contains(Rule::FlushAppendsOnRelease));
         let is_stuck = inode.is_some_and(|inode| fs.io.has_stuck_appends(&inode));
         if is_stuck {
             fs.io.when_space(again);
@@ -140,7 +141,7 @@ impl Fs {
         if from == Mode::Ex
             && let Some(inode) = &inode
         {
-            if !self.io.disabled.keeps_appends.load(Ordering::Relaxed) {
+            if !self.io.disabled.contains(Rule::FlushAppendsOnRelease) {
                 self.io.close_appends(inode);
             }
             inode.ahead.forget();

@@ -16,7 +16,6 @@ pub(crate) mod versions;
 mod writeback;
 mod writeback_thread;
 
-pub use crate::metadata::rule::Rule as VersionRule;
 pub use find_path::SMALLEST_DISK;
 pub use writeback::Rounds;
 
@@ -25,7 +24,7 @@ use crate::file::io::FROZEN_HERE;
 use crate::file::open_inode::OpenInodes;
 use crate::file::pages::Kernel;
 use crate::file::pool::Pool;
-use crate::file::{Counters, DisabledRules, DiskUsage, FileIo, HandleTable, Losses, TransferTimes};
+use crate::file::{Counters, DiskUsage, FileIo, HandleTable, Losses, TransferTimes};
 use crate::metadata::change_time;
 use crate::metadata::extent::{Run, RunKind};
 use crate::metadata::transaction::{Effect, Tx};
@@ -324,10 +323,11 @@ impl Fs {
         }
     }
 
-    /// For tests of the tests.
-    #[doc(hidden)]
-    pub fn disabled_rules(&self) -> &DisabledRules {
-        &self.io.disabled
+    /// Makes this host break a safety rule from now on.
+    #[cfg(any(test, feature = "fault-injection"))]
+    pub fn disable_rule(&self, rule: crate::metadata::rule::Rule) {
+        self.io.disabled.insert(rule);
+        self.volume.meta.lock().disabled.insert(rule);
     }
 
     /// Writes have reached the LUN when they return, also those that extend a file.

@@ -385,7 +385,7 @@ impl Fs {
     }
 
     fn make_durable(&self, seq: Sequence) -> Result<(), FsError> {
-        if self.leaves_out(Rule::SyncAtEnd) { Ok(()) } else { self.volume.sync_to(seq) }
+        if self.io.disabled.contains(Rule::SyncAtEnd) { Ok(()) } else { self.volume.sync_to(seq) }
     }
 
     /// See [`crate::volume::HandOver`]. Runs on a few worker threads: it may wait for the writes of a virtual machine, and a thousand snapshots
@@ -453,7 +453,7 @@ impl Fs {
             if closed.is_some_and(|ino| self.volume.is_open(ino)) { Err(FsError::Busy.into()) } else { change(tx) }
         };
         let has_tree: Vec<bool> =
-            inodes.iter().map(|inode| disks.contains(&inode.ino) && !self.leaves_out(Rule::WriteTreeBefore)).collect();
+            inodes.iter().map(|inode| disks.contains(&inode.ino) && !self.io.disabled.contains(Rule::WriteTreeBefore)).collect();
         let mut needs = Needs::new();
         for attempt in 0..ATTEMPTS {
             if self.stopping.load(Ordering::Acquire) {
@@ -533,21 +533,11 @@ impl Fs {
                 Err(e) => Err(e),
             }
         };
-        if self.leaves_out(Rule::KeepWritesAway) {
+        if self.io.disabled.contains(Rule::KeepWritesAway) {
             let (all, _others) = self.io.hold_all(inodes, &others)?;
             return at_rest(&all);
         }
         self.io.with_all_ex(inodes, &others, at_rest)
-    }
-
-    /// For tests of the tests: this host does not follow the rule.
-    #[doc(hidden)]
-    pub fn leave_out(&self, rule: Rule) {
-        self.volume.meta.lock().left_out = Some(rule);
-    }
-
-    fn leaves_out(&self, rule: Rule) -> bool {
-        self.volume.meta.lock().left_out == Some(rule)
     }
 
     /// Frees what a disk has dropped, if it owns that since a snapshot was deleted. On a worker thread.

@@ -76,18 +76,12 @@ impl Volume {
         self.reclaim(Some((start, start + len)))
     }
 
-    fn write_back_lock(&self, name: &Name, group: Option<(BlockNo, u64)>) -> Result<(), FsError> {
+    pub(super) fn write_back_lock(&self, name: &Name, group: Option<(BlockNo, u64)>) -> Result<(), FsError> {
         let dirty = match group {
             None => self.meta.lock().dirty_blocks(name),
             Some((start, len)) => self.meta.lock().dirty_in(start..start + len, usize::MAX),
         };
         self.write_back_blocks(dirty, NEIGHBOURS)
-    }
-
-    /// For tests of the tests: breaks I6. Writes back the blocks under a lock while another write-back may run.
-    #[doc(hidden)]
-    pub fn write_back_out_of_turn(&self, name: &Name) -> Result<(), FsError> {
-        self.write_back_lock(name, None)
     }
 
     /// Writes back the headers of all groups, so that other hosts can read the numbers of free blocks.

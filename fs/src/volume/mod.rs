@@ -5,6 +5,8 @@
 
 pub mod checkpoint;
 mod clock;
+#[cfg(feature = "fault-injection")]
+mod fault_injection;
 mod fetch;
 mod free_space;
 pub mod freeze;
@@ -30,7 +32,6 @@ pub use survey::refresh_hints;
 pub use trim::Trimmed;
 
 use crate::error::{FsError, Step, Stop};
-use crate::metadata::alloc::remove_pending_free;
 use crate::metadata::cache::MetadataCache;
 use crate::metadata::transaction::Effect;
 use crate::metadata::{change_time, lock_names};
@@ -311,27 +312,6 @@ impl Volume {
                 std::thread::sleep(long);
             }
         }
-    }
-
-    /// For tests of the tests: breaks rule R9. Freed blocks are reused at once.
-    #[doc(hidden)]
-    pub fn forget_freed(&self) {
-        let mut meta = self.meta.lock();
-        let freed: Vec<_> = meta.pending_free.keys().copied().collect();
-        freed.into_iter().for_each(|start| remove_pending_free(&mut meta, &self.sb(), start));
-    }
-
-    /// For tests of the tests: keeps only the batch of the newest image of each dirty block. So records with older
-    /// images are retired too early.
-    #[doc(hidden)]
-    pub fn forget_older_batches(&self) {
-        self.meta.lock().forget_older_batches();
-    }
-
-    /// For tests of the tests: a lock release does not flush what this host has written to the file.
-    #[doc(hidden)]
-    pub fn forget_unflushed_writes(&self) {
-        self.unflushed.clear();
     }
 
     /// The threads of the simulator; `None` on a real host.

@@ -41,6 +41,7 @@ impl UnflushedWrites {
     }
 
     /// See [`crate::volume::Volume::forget_unflushed_writes`].
+    #[cfg(feature = "fault-injection")]
     pub(crate) fn clear(&self) {
         self.files.iter().chain([&self.any]).for_each(|mark| mark.store(0, Ordering::Release));
     }

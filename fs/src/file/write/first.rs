@@ -29,6 +29,7 @@ use crate::file::mapping::FileMapping;
 use crate::file::open_inode::OpenInode;
 use crate::file::payload::WriteData;
 use crate::metadata::extent::{self, Run, RunKind};
+use crate::metadata::rule::Rule;
 use crate::metadata::transaction::{ENOUGH_CHANGED, Tx};
 use crate::metadata::{inode, lock_names};
 use crate::volume::{Needs, RunResult, Wait, forget_groups};
@@ -65,7 +66,7 @@ impl FileIo {
     fn submit_first_write(self: &Arc<Self>, inode: &Arc<OpenInode>, mut write: FirstWrite, runs: Vec<Run>, data: &[u8]) {
         let (io, inode, ino) = (Arc::clone(self), Arc::clone(inode), inode.ino);
         let to = runs.clone();
-        if self.disabled.replies_early.load(Ordering::Relaxed) {
+        if self.disabled.contains(Rule::ReplyAfterMapping) {
             std::mem::replace(&mut write.reply, Box::new(drop))(Ok(write.request.len));
         }
         // another write has filled its blocks in the meantime

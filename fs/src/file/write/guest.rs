@@ -4,15 +4,15 @@
 use super::pending::{BoxedReply, WriteReply};
 use crate::file::io::FileIo;
 use crate::file::open_inode::OpenInode;
+use crate::metadata::rule::Rule;
 use luna_journal::Sequence;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 impl FileIo {
     /// The journal batch that a change of the file must wait for before its reply.
     pub(in crate::file) fn awaited_for_guest(&self, inode: &OpenInode) -> Option<Sequence> {
         let seq = inode.bypass.flush_bypasses.has_any().then(|| self.last_change_to_sync(inode)).flatten();
-        seq.filter(|_| !self.disabled.ignores_flush_bypass.load(Ordering::Relaxed))
+        seq.filter(|_| !self.disabled.contains(Rule::JournalBeforeGuestReply))
     }
 
     /// The reply of a write to an attached file.

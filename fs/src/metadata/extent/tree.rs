@@ -188,7 +188,7 @@ fn own_path(tx: &mut Tx<'_>, v: Version, p: &mut LeafPath) -> Step<()> {
         let (parent, at) = p.path[n];
         let old = p.path.get(n + 1).map_or(p.block, |next| next.0);
         let birth = birth_of(tx, v, old)?;
-        if v.may_change(birth) || tx.meta.left_out == Some(Rule::CopyLentNodes) {
+        if v.may_change(birth) || tx.meta.disabled.contains(Rule::CopyLentNodes) {
             continue;
         }
         let content = tx.read(v.node(old))?.clone();

@@ -9,6 +9,7 @@ use super::work::{self, DISK, Op, RouteStep};
 use crate::Broken;
 use luna_format::BLOCK_BYTES;
 use luna_fs::file::{FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, OpenFile};
+use luna_fs::metadata::rule::Rule;
 use luna_fs::{Fs, FsError, op};
 use luna_lun::mapper::{Counters, Device, Number, Piece, Table};
 use luna_lun::{Disk, Durability, Waiter};
@@ -16,7 +17,6 @@ use luna_node::disks::layout::Target;
 use luna_node::disks::route::{Route, StepError};
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 const LUN: Number = (8, 0);
 const LOOP: Number = (7, 0);
@@ -120,8 +120,8 @@ impl Guest {
         broken: Option<Broken>,
     ) -> Result<Self, FsError> {
         match broken {
-            Some(Broken::AnswersGuestsBeforeTheJournal) => fs.disabled_rules().ignores_flush_bypass.store(true, Ordering::Relaxed),
-            Some(Broken::SyncsNoDirectWrites) => fs.disabled_rules().syncs_no_passthrough.store(true, Ordering::Relaxed),
+            Some(Broken::AnswersGuestsBeforeTheJournal) => fs.disable_rule(Rule::JournalBeforeGuestReply),
+            Some(Broken::SyncsNoDirectWrites) => fs.disable_rule(Rule::FlushDirectWritesOnFsync),
             _ => {}
         }
         let file = fs.open_wait(work::lookup(fs, DISK)?, libc::O_RDWR | libc::O_DIRECT)?;

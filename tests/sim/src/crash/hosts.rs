@@ -202,7 +202,7 @@ impl Hosts {
         let fs = Fs::new(volume, PosixClient::local(), Arc::new(wake));
         locks.set_hooks(fs.hooks());
         if let Some(rule) = self.broken.and_then(crate::files::mutant::version_rule) {
-            fs.leave_out(rule);
+            fs.disable_rule(rule);
         }
         let core = Mutex::new(Core::new(Member { slot, incarnation }));
         self.hosts.write().push(Arc::new(Host {

@@ -64,7 +64,7 @@ impl World {
             let fs = Fs::new(Arc::clone(&volume), PosixClient::local(), Arc::new(wake));
             locks.set_hooks(mutant::hooks(fs.hooks(), &fs, &runtime, broken));
             if let Some(rule) = broken.and_then(mutant::version_rule) {
-                fs.leave_out(rule);
+                fs.disable_rule(rule);
             }
             luna_fs::volume::refresh_hints(&volume);
             *runtime.mounted.lock() = Arc::downgrade(&fs);

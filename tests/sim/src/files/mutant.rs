@@ -12,7 +12,7 @@ use luna_dlm::{Hooks, Mode, Name, ValueBlock};
 use luna_format::{BLOCK_BYTES, BLOCK_U64, Block, BlockNo, peek};
 use luna_fs::Fs;
 use luna_fs::metadata::lock_names::{self, Class};
-use luna_fs::mount::VersionRule;
+use luna_fs::metadata::rule::Rule;
 use luna_lun::{Disk, Durability, Geometry, Result};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -21,12 +21,12 @@ use std::sync::{Arc, Weak};
 pub(super) fn apply_after_step(broken: Broken, fs: &Fs, disk: &SimDisk) {
     match broken {
         Broken::ReusesFreedBlocksAtOnce => fs.volume.forget_freed(),
-        Broken::AnswersBeforeTheMap => fs.disabled_rules().replies_early.store(true, Ordering::Relaxed),
-        Broken::KeepsAppends => fs.disabled_rules().keeps_appends.store(true, Ordering::Relaxed),
-        Broken::SyncsNoAppends => fs.disabled_rules().syncs_no_appends.store(true, Ordering::Relaxed),
-        Broken::AnswersGuestsBeforeTheJournal => fs.disabled_rules().ignores_flush_bypass.store(true, Ordering::Relaxed),
-        Broken::SyncsNoDirectWrites => fs.disabled_rules().syncs_no_passthrough.store(true, Ordering::Relaxed),
-        Broken::PassesAMapInMemory => fs.disabled_rules().passes_map_early.store(true, Ordering::Relaxed),
+        Broken::AnswersBeforeTheMap => fs.disable_rule(Rule::ReplyAfterMapping),
+        Broken::KeepsAppends => fs.disable_rule(Rule::FlushAppendsOnRelease),
+        Broken::SyncsNoAppends => fs.disable_rule(Rule::FlushAppendsOnFsync),
+        Broken::AnswersGuestsBeforeTheJournal => fs.disable_rule(Rule::JournalBeforeGuestReply),
+        Broken::SyncsNoDirectWrites => fs.disable_rule(Rule::FlushDirectWritesOnFsync),
+        Broken::PassesAMapInMemory => fs.disable_rule(Rule::MapDurableBeforeBypass),
         Broken::RetiresTooEarly => fs.volume.forget_older_batches(),
         Broken::RevealsNothing => fs.volume.journal.forget_needed_data(),
         Broken::ForgetsWhatItWrote => fs.volume.forget_unflushed_writes(),
@@ -36,16 +36,16 @@ pub(super) fn apply_after_step(broken: Broken, fs: &Fs, disk: &SimDisk) {
 }
 
 /// The rule for versions that the hosts do not follow.
-pub(crate) fn version_rule(broken: Broken) -> Option<VersionRule> {
+pub(crate) fn version_rule(broken: Broken) -> Option<Rule> {
     Some(match broken {
-        Broken::ChangesLentNodes => VersionRule::CopyLentNodes,
-        Broken::NotesNothingDropped => VersionRule::NoteDropped,
-        Broken::OwnsWhatItLends => VersionRule::RaiseOwnFrom,
-        Broken::LosesTheListOfDropped => VersionRule::HandOverList,
-        Broken::FreesLentBlocks => VersionRule::SweepOwnOnly,
-        Broken::WritesDuringSnapshots => VersionRule::KeepWritesAway,
-        Broken::SnapshotsBeforeTheTree => VersionRule::WriteTreeBefore,
-        Broken::SnapshotsInMemory => VersionRule::SyncAtEnd,
+        Broken::ChangesLentNodes => Rule::CopyLentNodes,
+        Broken::NotesNothingDropped => Rule::NoteDropped,
+        Broken::OwnsWhatItLends => Rule::RaiseOwnFrom,
+        Broken::LosesTheListOfDropped => Rule::HandOverList,
+        Broken::FreesLentBlocks => Rule::SweepOwnOnly,
+        Broken::WritesDuringSnapshots => Rule::KeepWritesAway,
+        Broken::SnapshotsBeforeTheTree => Rule::WriteTreeBefore,
+        Broken::SnapshotsInMemory => Rule::SyncAtEnd,
         _ => return None,
     })
 }
