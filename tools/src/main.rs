@@ -22,6 +22,7 @@ mod exclusive;
 mod find;
 mod guard;
 mod helper;
+mod http;
 mod journal;
 mod log;
 mod log_rate;
@@ -121,7 +122,7 @@ fn run(command: Command) -> anyhow::Result<()> {
             cmd::attach::make_loop_device(&a);
             Ok(())
         }
-        Command::ServeMetrics { dir } => metrics::serve(&dir),
+        Command::ServeMetrics { dir } => cmd::serve_metrics::run(&dir),
         Command::Man { dir } => cmd::man::run(&dir),
         Command::Completions { shell } => {
             cmd::completions::run(shell);

@@ -3,62 +3,17 @@
 //!
 //! Invariant: names and labels are an interface like the JSON keys: they are only ever added. `docs/monitoring.md` lists them.
 
-use crate::{cmd, control, mounts};
-use anyhow::{Context, anyhow};
 use luna_control::Status;
 use luna_control::counters::{Latency, TimeOf};
 use luna_control::disks::{Disks, OpenDisk};
 use luna_control::status::{Member, Volume};
 use std::collections::HashSet;
 use std::fmt::Error;
-use std::net::{SocketAddr, TcpListener};
-use std::os::fd::{AsFd, OwnedFd};
-use std::path::Path;
-use std::process::{Command, Stdio};
-use tiny_http::{Header, Response, Server};
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
-
-/// Starts to listen for HTTP requests.
-pub fn listen(address: SocketAddr) -> anyhow::Result<TcpListener> {
-    TcpListener::bind(address).with_context(|| format!("cannot listen on {address} for metrics"))
-}
-
-/// Starts the process that replies to the requests. It is not a thread of the daemon: an error in it must not end the mount. Call this from the
-/// main thread, because the process ends together with the thread that started it.
-pub fn start(listener: TcpListener, dir: &Path) -> anyhow::Result<()> {
-    let mut command = Command::new(std::env::current_exe().context("cannot find this program")?);
-    command.arg("serve-metrics").arg(dir).stdin(OwnedFd::from(listener)).stdout(Stdio::null());
-    command.spawn().map(drop).context("cannot start the process that serves metrics")
-}
-
-/// Runs as that process; stdin is the listening socket.
-pub fn serve(dir: &Path) -> anyhow::Result<()> {
-    rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))?;
-    let listener = TcpListener::from(std::io::stdin().as_fd().try_clone_to_owned()?);
-    let device = || Ok::<_, anyhow::Error>(mounts::at(dir)?.map(|mount| mount.device));
-    let own = device()?;
-    // after a lazy unmount, another volume can be mounted here
-    let is_own = || if device()? == own { Ok(()) } else { Err(anyhow!("the volume is unmounted")) };
-    let server = Server::from_listener(listener, None).map_err(|e| anyhow!("cannot serve metrics: {e}"))?;
-    for request in server.incoming_requests() {
-        let (code, text) = match request.url() {
-            "/metrics" => is_own()
-                .and_then(|()| control::status(dir))
-                .and_then(|status| cmd::status::metrics(dir, status))
-                .map_or_else(|e| (503, format!("{e:#}\n")), |text| (200, text)),
-            _ => (404, "the metrics are at /metrics\n".to_owned()),
-        };
-        let kind = Header::from_bytes("Content-Type", "text/plain; version=0.0.4").ok();
-        let response = Response::from_string(text).with_status_code(code);
-        // the client may have gone
-        let _ = request.respond(kind.into_iter().fold(response, Response::with_header));
-    }
-    Ok(())
-}
 
 type Labels = Vec<(&'static str, String)>;
 

@@ -108,3 +108,17 @@ fn sources_and_bans() -> Result {
     }
     Ok(())
 }
+
+/// The simulator and the model checker bring these into a build of the whole workspace.
+#[test]
+fn the_product_has_no_fault_injection_and_no_unmaintained_http_server() -> Result {
+    let dependencies = |package: &str| {
+        run_in(root(), env!("CARGO"), &["tree", "--package", package, "--locked", "--edges=normal", "--prefix=none", "--format={p} {f}"])
+    };
+    let product = dependencies("luna")?;
+    for (name, user) in [("fault-injection", "luna-sim"), ("tiny_http", "luna-model")] {
+        ensure!(dependencies(user)?.contains(name), "{user} does not use {name}: the search is broken");
+        ensure!(!product.contains(name), "luna is built with {name}");
+    }
+    Ok(())
+}

@@ -22,6 +22,7 @@ pub mod mount;
 pub mod quota;
 pub mod rollback;
 pub mod serve;
+pub mod serve_metrics;
 pub mod snapshot;
 pub mod split;
 pub mod status;

@@ -406,10 +406,10 @@ fn mount(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Result<Moun
     options.fence_watchdog = settings.fence_watchdog;
     options.fence_qmp.clone_from(&settings.fence_qmp);
     options.more_luns = settings.more_luns.iter().map(|lun| Ok(crate::find::lun(lun)?.parse()?)).collect::<Result<_>>()?;
-    let metrics = settings.metrics.map(crate::metrics::listen).transpose()?;
+    let metrics = settings.metrics.map(super::serve_metrics::listen).transpose()?;
     let host = luna_node::mount(options).with_context(|| format!("cannot mount {} on {}", args.lun, args.dir.display()))?;
     let guard = crate::guard::start(&args.dir, host.lun());
-    if let Some(Err(error)) = metrics.map(|listener| crate::metrics::start(listener, &args.dir)) {
+    if let Some(Err(error)) = metrics.map(|listener| super::serve_metrics::start(listener, &args.dir)) {
         tracing::warn!(%error, "no metrics");
     }
     systemd::mark_as_network(&args.dir);

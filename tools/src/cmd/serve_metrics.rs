@@ -1,0 +1,48 @@
+//! `luna serve-metrics`: the hidden helper process that serves the metrics of a mount over HTTP (mount option `metrics=ADDR:PORT`).
+
+use crate::http::{self, Page};
+use crate::{control, mounts};
+use anyhow::{Context, ensure};
+use hyper::StatusCode;
+use std::net::{SocketAddr, TcpListener};
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+/// Starts to listen for HTTP requests.
+pub fn listen(address: SocketAddr) -> anyhow::Result<TcpListener> {
+    TcpListener::bind(address).with_context(|| format!("cannot listen on {address} for metrics"))
+}
+
+/// Starts the process that replies to the requests. It is not a thread of the daemon: an error in it must not end the mount. Call this from the
+/// main thread, because the process ends together with the thread that started it.
+pub fn start(listener: TcpListener, dir: &Path) -> anyhow::Result<()> {
+    let mut command = Command::new(std::env::current_exe().context("cannot find this program")?);
+    command.arg("serve-metrics").arg(dir).stdin(OwnedFd::from(listener)).stdout(Stdio::null());
+    command.spawn().map(drop).context("cannot start the process that serves metrics")
+}
+
+/// Runs as that process; stdin is the listening socket.
+pub fn run(dir: &Path) -> anyhow::Result<()> {
+    rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))?;
+    let listener = TcpListener::from(std::io::stdin().as_fd().try_clone_to_owned()?);
+    let dir = dir.to_owned();
+    let own_device = mounted_device(&dir)?;
+    let metrics = move || {
+        // After a lazy unmount, another volume can be mounted on the same directory.
+        ensure!(mounted_device(&dir)? == own_device, "the volume is unmounted");
+        super::status::metrics(&dir, control::status(&dir)?)
+    };
+    let render = move |path: &str| {
+        let (status, body) = match path {
+            "/metrics" => metrics().map_or_else(|e| (StatusCode::SERVICE_UNAVAILABLE, format!("{e:#}\n")), |text| (StatusCode::OK, text)),
+            _ => (StatusCode::NOT_FOUND, "the metrics are at /metrics\n".to_owned()),
+        };
+        Page { status, content_type: "text/plain; version=0.0.4", body }
+    };
+    match http::serve(listener, render).context("cannot serve metrics")? {}
+}
+
+fn mounted_device(dir: &Path) -> anyhow::Result<Option<impl PartialEq + Send + use<>>> {
+    Ok(mounts::at(dir)?.map(|mount| mount.device))
+}

@@ -1,0 +1,128 @@
+//! A small read-only HTTP/1.1 server, on hyper and tokio.
+//!
+//! Invariant: clients cannot make this process grow or stall. Connections are limited in number and lifetime, and pages are rendered one
+//! at a time, because rendering sends commands to the daemon of a mount.
+
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Request, Response, StatusCode};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use std::convert::Infallible;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Mutex, Semaphore};
+
+/// Further clients wait in the backlog of the listening socket.
+const MAX_CONNECTIONS: usize = 256;
+/// Maximum size of a request line with its headers.
+const MAX_HEAD_BYTES: usize = 64 << 10;
+/// Time that a client has to send its request.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time after which a connection is closed, even if the client has not read the whole reply.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(120);
+/// Pause after `accept` has failed, for example for lack of file descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The reply to a request.
+#[derive(Debug)]
+pub struct Page {
+    pub status: StatusCode,
+    pub content_type: &'static str,
+    pub body: String,
+}
+
+/// Answers each request with `render(path)`, which may block. Returns only if the server cannot start.
+pub fn serve(listener: std::net::TcpListener, render: impl FnMut(&str) -> Page + Send + 'static) -> io::Result<Infallible> {
+    listener.set_nonblocking(true)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let render = Arc::new(Mutex::new(render));
+    let connections = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    runtime.block_on(async {
+        let listener = TcpListener::from_std(listener)?;
+        loop {
+            let permit = Arc::clone(&connections).acquire_owned().await.map_err(io::Error::other)?;
+            let Ok((stream, _)) = listener.accept().await else {
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                continue;
+            };
+            let connection = tokio::time::timeout(CONNECTION_TIMEOUT, answer(stream, Arc::clone(&render)));
+            tokio::spawn(async move {
+                // A client that disconnects, stalls or sends garbage only affects its own connection.
+                let _ = connection.await;
+                drop(permit);
+            });
+        }
+    })
+}
+
+/// Answers one request, and closes the connection.
+async fn answer(stream: TcpStream, render: Arc<Mutex<impl FnMut(&str) -> Page + Send + 'static>>) -> hyper::Result<()> {
+    let service = service_fn(|request: Request<_>| {
+        let render = Arc::clone(&render);
+        let path = request.uri().path().to_owned();
+        async move {
+            let mut render = render.lock_owned().await;
+            let page = tokio::task::spawn_blocking(move || render(&path)).await?;
+            let mut response = Response::new(page.body);
+            *response.status_mut() = page.status;
+            response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(page.content_type));
+            Ok::<_, tokio::task::JoinError>(response)
+        }
+    });
+    let mut builder = http1::Builder::new();
+    builder.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(MAX_HEAD_BYTES);
+    // Clients such as `nc` shut down their side of the connection as soon as the request is sent.
+    builder.keep_alive(false).half_close(true);
+    builder.serve_connection(TokioIo::new(stream), service).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::{Read, Write};
+    use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+
+    fn echo_server() -> SocketAddr {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let address = listener.local_addr().expect("its address");
+        let echo = |path: &str| Page { status: StatusCode::OK, content_type: "text/plain", body: path.to_owned() };
+        std::thread::spawn(move || serve(listener, echo));
+        address
+    }
+
+    fn connect(address: SocketAddr) -> TcpStream {
+        let stream = TcpStream::connect(address).expect("a connection");
+        stream.set_read_timeout(Some(Duration::from_secs(60))).expect("a timeout");
+        stream
+    }
+
+    fn exchange(address: SocketAddr, request: &str) -> String {
+        let mut stream = connect(address);
+        stream.write_all(request.as_bytes()).expect("the request is sent");
+        stream.shutdown(Shutdown::Write).expect("half closed");
+        io::read_to_string(stream).expect("a reply")
+    }
+
+    #[test]
+    fn requests_are_answered_and_garbage_is_refused() {
+        let address = echo_server();
+        assert!(exchange(address, "\0\0\0\r\n\r\n").starts_with("HTTP/1.1 400"));
+        for request in ["GET /metrics HTTP/1.0\r\n\r\n", "GET /metrics?a=b HTTP/1.1\r\nHost: h\r\n\r\n"] {
+            let reply = exchange(address, request);
+            assert!(reply.contains(" 200 OK\r\n") && reply.ends_with("\r\n\r\n/metrics"), "{reply}");
+        }
+        let reply = exchange(address, "HEAD /metrics HTTP/1.1\r\nHost: h\r\n\r\n");
+        assert!(reply.contains("content-length: 8\r\n") && reply.ends_with("\r\n\r\n"), "{reply}");
+    }
+
+    #[test]
+    fn silent_clients_are_disconnected_and_make_room_for_others() {
+        let address = echo_server();
+        let mut silent: Vec<TcpStream> = (0..MAX_CONNECTIONS).map(|_| connect(address)).collect();
+        assert!(exchange(address, "GET /late HTTP/1.0\r\n\r\n").ends_with("/late"));
+        silent[0].read_to_end(&mut Vec::new()).expect("the server closes the connection");
+    }
+}
