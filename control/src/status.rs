@@ -20,6 +20,8 @@ pub struct Status {
     pub state: String,
     /// Of the program that serves the mount. Empty if it is older.
     pub version: String,
+    /// The commit that its binary was built from. Empty before release 0.2.0.
+    pub commit: String,
     /// Why the host has withdrawn; else empty.
     pub reason: String,
     /// The host found damaged metadata.
@@ -82,7 +84,7 @@ impl Status {
         for (n, member) in self.members.iter().enumerate() {
             let keys: &[&str] = match member.state.as_str() {
                 "member" => &["fence", "fence_error"],
-                _ => &["silent", "addr", "beat_age_ms", "level", "version", "link_down_ms", "link_loses", "data_waits"],
+                _ => &["silent", "addr", "beat_age_ms", "level", "version", "commit", "link_down_ms", "link_loses", "data_waits"],
             };
             remove(&mut json["members"][n], keys);
         }
@@ -171,6 +173,8 @@ pub struct Member {
     pub level: Option<u32>,
     /// Of its program. `None`: it is older and has not sent it, or there was no connection.
     pub version: Option<String>,
+    /// The commit that its binary was built from. `None` before release 0.2.0, or if there was no connection.
+    pub commit: Option<String>,
     /// Data that its programs have written waits for space on a full LUN. `None`: unknown.
     pub data_waits: Option<bool>,
     /// The network loses messages to this host, so they go through the LUN although a connection is possible.
@@ -327,11 +331,11 @@ mod tests {
     #[test]
     fn a_daemon_sends_the_keys_that_apply() {
         let json = status().json_of_daemon();
-        let always = "conflicts damaged_register discard disks epoch full_luns leader lease lost members rung settings silent_luns slot state \
+        let always = "commit conflicts damaged_register discard disks epoch full_luns leader lease lost members rung settings silent_luns slot state \
             storage_full timing unwritten_bytes version volume";
         assert_eq!(keys(&json), always);
         assert_eq!(keys(&json["volume"]), "id label lun luns slots");
-        let live = "addr beat_age_ms data_waits incarnation level link link_down_ms link_loses name silent slot state version";
+        let live = "addr beat_age_ms commit data_waits incarnation level link link_down_ms link_loses name silent slot state version";
         assert_eq!(keys(&json["members"][0]), live);
         assert_eq!(keys(&json["members"][1]), "fence fence_error incarnation link name slot state");
         let json = Status { space: Some(Space::default()), reason: "evicted".into(), ..status() }.json_of_daemon();
@@ -344,11 +348,11 @@ mod tests {
     #[test]
     fn without_a_daemon_the_keys_are_always_the_same() {
         let json = status().json_without_daemon();
-        let all = "conflicts counters damage damaged_register discard disks epoch full_luns journal leader lease locks lost members reason rung \
+        let all = "commit conflicts counters damage damaged_register discard disks epoch full_luns journal leader lease locks lost members reason rung \
             silent_luns slot space state version volume";
         assert_eq!(keys(&json), all);
         let member =
-            "addr beat_age_ms data_waits fence fence_error incarnation link link_down_ms link_loses name silent slot state version";
+            "addr beat_age_ms commit data_waits fence fence_error incarnation link link_down_ms link_loses name silent slot state version";
         assert_eq!([keys(&json["members"][0]), keys(&json["members"][1])], [member; 2]);
         assert_eq!(json["counters"], json!({}));
     }

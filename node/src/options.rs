@@ -54,6 +54,8 @@ pub struct MountOptions {
     pub fence_qmp: Option<PathBuf>,
     /// Timing of the cluster. All hosts of a volume must use the same values.
     pub timing: luna_cluster::Timing,
+    /// The commit that this binary was built from, for `luna status`. Empty if unknown.
+    pub commit: &'static str,
     /// Called with the reason if mounting takes long.
     pub report: fn(&str),
 }
@@ -87,6 +89,7 @@ impl MountOptions {
             fence_watchdog: false,
             fence_qmp: None,
             timing: luna_cluster::Timing::default(),
+            commit: "",
             report: |_| {},
         }
     }

@@ -7,12 +7,15 @@ use crate::{cmd, demo};
 use clap::{Parser, Subcommand};
 use std::path::PathBuf;
 
+/// What `luna --version` prints after the name.
+const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("LUNA_COMMIT"), ")");
+
 /// Clustered shared-disk file system for virtual-machine disk files: many hosts mount one LUN.
 ///
 /// Create the file system once with `luna mkfs`, then run `luna mount` on every host. No other configuration is needed:
 /// the hosts find each other through the LUN.
 #[derive(Debug, Parser)]
-#[command(name = "luna", version, max_term_width = 100, disable_help_subcommand = true)]
+#[command(name = "luna", version = VERSION, max_term_width = 100, disable_help_subcommand = true)]
 pub struct Cli {
     #[command(subcommand)]
     pub command: Command,

@@ -174,6 +174,7 @@ fn members(mount: &MountState) -> Vec<Member> {
                 false => "lun",
             };
             let version = if own { Some(VERSION.to_owned()) } else { mount.activity.version(m.slot, m.incarnation) };
+            let commit = if own { Some(mount.options.commit.to_owned()) } else { mount.activity.commit(m.slot, m.incarnation) };
             Member {
                 slot: m.slot,
                 name: m.name.clone(),
@@ -186,6 +187,7 @@ fn members(mount: &MountState) -> Vec<Member> {
                 link: link.into(),
                 level: said.iter().find(|s| s.0 == m.name).map(|s| s.2),
                 version,
+                commit,
                 link_down_ms: Some(if own { 0 } else { mount.peers.down_ms(m.slot) }),
                 link_loses: mount.peers.is_barred(m.slot),
                 data_waits: if own {
@@ -218,6 +220,7 @@ fn status(mount: &MountState) -> Status {
         slot: mount.member_id.get().map(|m| m.0),
         state: state.into(),
         version: VERSION.into(),
+        commit: mount.options.commit.into(),
         epoch,
         leader,
         members,

@@ -38,7 +38,7 @@ pub(crate) fn run(mount: &MountState) {
             let has_news = !report.files.is_empty() || !shortage.full_luns.is_empty();
             if has_news || sent || others != known || rounds.is_multiple_of(CLOCK_EVERY) {
                 sent = has_news;
-                send(mount, &(&report, VERSION, &shortage), &others);
+                send(mount, &(&report, VERSION, &shortage, mount.options.commit), &others);
             }
             known = others;
             mount.activity.hosts.lock().entry(me.0).or_default().add(me.1, report, Some(shortage));
@@ -69,7 +69,7 @@ fn connected(mount: &MountState) -> Vec<(Slot, Incarnation)> {
     all
 }
 
-fn send(mount: &MountState, news: &(&Report, &str, &Shortage), others: &[(Slot, Incarnation)]) {
+fn send(mount: &MountState, news: &(&Report, &str, &Shortage, &str), others: &[(Slot, Incarnation)]) {
     let Ok(bytes) = postcard::to_stdvec(news) else { return };
     let packet = encode_packet(&Packet::Activity(bytes));
     others.iter().for_each(|(slot, _)| mount.peers.send(*slot, packet.clone()));

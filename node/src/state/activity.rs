@@ -2,8 +2,8 @@
 //!
 //! In each round of `reports::exchange`, each host sends the counters of its open files to the hosts that it is connected to. All hosts
 //! compute the rates from two reports, and notice when two hosts write one disk at the same time. QEMU usually prevents that with image
-//! locks, but some programs switch these off. Behind the report are the version of the program and what waits for space; earlier versions
-//! of Luna send less, and ignore the rest.
+//! locks, but some programs switch these off. The report is followed by the version of Luna, what waits for space, and the commit.
+//! Earlier releases send only the first of these, and ignore the rest.
 //!
 //! Invariant: nothing here is needed for correct data. A lost report only makes a number older.
 
@@ -29,7 +29,7 @@ const PATHS_EVERY: Duration = Duration::from_secs(300);
 const NEW_PATHS_EVERY: Duration = Duration::from_secs(10);
 /// The version of this program.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// Longest version that another host is believed.
+/// Maximum length of the version and of the commit that another host sends.
 const VERSION_BYTES: usize = 32;
 
 /// The counters of one open file.
@@ -75,6 +75,8 @@ pub(crate) struct HostReports {
     incarnation: Incarnation,
     /// Empty if the host has sent none.
     version: String,
+    /// Empty if the host has sent none.
+    commit: String,
     /// `None`: an earlier version, which does not say it.
     shortage: Option<Shortage>,
     received: Option<Instant>,
@@ -134,6 +136,11 @@ pub(crate) fn unix_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
+/// The version or commit that another host has sent, or an empty string if it is not fit for a table.
+fn printable(text: String) -> String {
+    if text.len() <= VERSION_BYTES && text.chars().all(|c| c.is_ascii_graphic()) { text } else { String::new() }
+}
+
 impl Activity {
     /// A report of another host has arrived.
     pub(crate) fn receive(&self, (slot, incarnation): (Slot, Incarnation), news: &[u8]) {
@@ -141,12 +148,13 @@ impl Activity {
             report.files.truncate(MAX_FILES);
             report.files.sort_by_key(|f| f.ino);
             let (version, rest) = postcard::take_from_bytes::<String>(rest).unwrap_or_default();
-            let shortage = postcard::from_bytes::<Shortage>(rest).ok();
+            let (shortage, rest) = postcard::take_from_bytes::<Shortage>(rest).map_or((None, &[][..]), |(s, rest)| (Some(s), rest));
+            let commit = postcard::from_bytes::<String>(rest).unwrap_or_default();
             let mut hosts = self.hosts.lock();
             let host = hosts.entry(slot).or_default();
             host.add(incarnation, report, shortage);
-            host.version =
-                Some(version).filter(|v| v.len() <= VERSION_BYTES && v.chars().all(|c| c.is_ascii_graphic())).unwrap_or_default();
+            host.version = printable(version);
+            host.commit = printable(commit);
         }
     }
 
@@ -154,6 +162,12 @@ impl Activity {
     pub(crate) fn version(&self, slot: Slot, incarnation: Incarnation) -> Option<String> {
         let hosts = self.hosts.lock();
         hosts.get(&slot).filter(|h| h.incarnation == incarnation && !h.version.is_empty()).map(|h| h.version.clone())
+    }
+
+    /// The commit that the binary of another host was built from; `None` if the host has not sent it.
+    pub(crate) fn commit(&self, slot: Slot, incarnation: Incarnation) -> Option<String> {
+        let hosts = self.hosts.lock();
+        hosts.get(&slot).filter(|h| h.incarnation == incarnation && !h.commit.is_empty()).map(|h| h.commit.clone())
     }
 
     /// The numbers of the LUNs that have no space for the writes of some host.
@@ -296,8 +310,12 @@ mod tests {
             (activity.version(3, 1), activity.full_luns().collect::<Vec<_>>(), activity.data_waits(3, 1, false))
         };
         let shortage = Shortage { full_luns: vec![0, 2], has_data: true };
-        let newest = postcard::to_stdvec(&(&report, "1.2", &shortage)).expect("bytes");
+        let newest = postcard::to_stdvec(&(&report, "1.2", &shortage, "0123abc")).expect("bytes");
         assert_eq!(known(&newest), (Some("1.2".into()), vec![0, 2], Some(true)));
+        assert_eq!(activity.commit(3, 1).as_deref(), Some("0123abc"));
+        let without_commit = postcard::to_stdvec(&(&report, "1.2", &shortage)).expect("bytes");
+        assert_eq!(known(&without_commit), (Some("1.2".into()), vec![0, 2], Some(true)));
+        assert_eq!(activity.commit(3, 1), None);
         assert_eq!(known(&postcard::to_stdvec(&(&report, "1.1")).expect("bytes")), (Some("1.1".into()), vec![], None));
         assert_eq!(known(&postcard::to_stdvec(&report).expect("bytes")), (None, vec![], None));
         // what such a version reads

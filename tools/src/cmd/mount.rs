@@ -386,6 +386,7 @@ fn mount(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Result<Moun
     crate::shield::raise();
     let lun = args.lun.parse()?;
     let mut options = luna_node::MountOptions::new(lun, args.dir.clone());
+    options.commit = env!("LUNA_COMMIT");
     if let Some(name) = &settings.name {
         options.name.clone_from(name);
     }

@@ -31,7 +31,8 @@ pub use verdict::{Health, Problem};
   DEGRADED    it works, but something needs attention
   STOPPED     this host cannot use the volume
 If it is not OK, the next lines say what this means and what to do. The exit status is 0 in all these states. It is 1 if the daemon of a mount
-does not answer; only without DIR, on a host with several mounts, such a mount is listed as STOPPED and the status is 0.
+does not answer; only without DIR, on a host with several mounts, such a mount is listed as STOPPED and the status is 0. With --metrics,
+a daemon that has exited is reported as luna_health 3, and the status is 0.
 
 Programs should read --json: keys are only ever added.
 
@@ -319,13 +320,18 @@ fn table(r: &Status) -> String {
     }
     // a withdrawn host has outdated information about the others
     if !r.members.is_empty() && r.reason.is_empty() {
-        let _ = writeln!(t, "slot  name              inc.  state       heartbeat  link  version   address");
+        let _ = writeln!(t, "slot  name              inc.  state       heartbeat  link  version   commit        address");
         for m in &r.members {
             let age = m.beat_age_ms.map_or("-".into(), |a| format!("{a} ms"));
             let own = if Some(m.slot) == r.slot { "*" } else { " " };
             let Member { slot, name, incarnation, addr, link, .. } = m;
-            let (state, version) = (if m.silent { "silent" } else { &m.state }, m.version.as_deref().unwrap_or("-"));
-            let _ = writeln!(t, "{slot:>3}{own}  {name:<16}  {incarnation:>4}  {state:<10}  {age:<9}  {link:<4}  {version:<8}  {addr}");
+            let state = if m.silent { "silent" } else { &m.state };
+            let version = m.version.as_deref().unwrap_or("-");
+            let commit = m.commit.as_deref().unwrap_or("-");
+            let _ = writeln!(
+                t,
+                "{slot:>3}{own}  {name:<16}  {incarnation:>4}  {state:<10}  {age:<9}  {link:<4}  {version:<8}  {commit:<12}  {addr}"
+            );
         }
         let _ = writeln!(t, "{} of {} slots in use", r.members.len(), r.volume.slots);
     }
