@@ -96,13 +96,23 @@ impl Fs {
         Ok(size)
     }
 
-    /// Whether a program may write the file. Its writes would wait for the clone, and it would have to copy what it overwrites from then on.
+    /// Whether a process writes the file. Its writes would wait for the clone, and would be copy-on-write from then on.
+    ///
+    /// Another host pins the inode lock while it writes. The open lock cannot tell, because the copying process holds it too. Missing an idle
+    /// writer is harmless: a clone is always a correct copy.
     fn is_written(&self, file: &OpenFile, i: &Inode) -> Result<bool, FsError> {
         if i.flags & FLAG_FROZEN != 0 {
             return Ok(false);
         }
-        match self.volume.locks.try_want(&lock_names::open(file.inode.ino), Mode::Ex) {
-            Ok(_) => Ok(file.inode.writers.load(Ordering::Acquire) > 0),
+        if file.inode.writers.load(Ordering::Acquire) > 0 {
+            return Ok(true);
+        }
+        // `try_want` would also fail for a hold on this host, such as that of a second copy of the same file.
+        if file.inode.handle.available_mode().covers(Mode::Pr) {
+            return Ok(false);
+        }
+        match self.volume.locks.try_want(file.inode.handle.name(), Mode::Pr) {
+            Ok(_) => Ok(false),
             Err(LockError::WouldBlock) => Ok(true),
             Err(e @ LockError::Withdrawn) => Err(FsError::Withdrawn(e.to_string())),
         }

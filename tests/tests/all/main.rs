@@ -9,6 +9,7 @@ mod coherence_matrix;
 mod commands;
 mod conformance;
 mod control_sockets;
+mod cp;
 mod cycles;
 mod demo;
 mod device;

@@ -511,44 +511,6 @@ fn a_token_ends_with_the_right_to_read() -> Result {
     c.finish()
 }
 
-/// `cp` of a preallocated disk takes no space. The kernel asks for at most 4 GiB at a time, so this needs several calls.
-#[test]
-fn cp_shares_the_blocks() -> Result {
-    const SIZE: u64 = 5 << 30;
-    let c = Cluster::with("cp", Setup { hosts: 2, bytes: 8 << 30, ..Setup::default() })?;
-    let disk = io::direct(&c.path(0, "disk"))?;
-    fallocate(&disk, FallocateFlags::empty(), 0, SIZE)?;
-    let places = [0, 1 << 30, (4 << 30) - (1 << 20), (4 << 30) - 4096, 4 << 30, SIZE - (1 << 20)];
-    let content = |n: u64| io::Aligned::pattern(1 << 20, n);
-    places.iter().zip(1..).try_for_each(|(at, n)| disk.write_all_at(content(n).bytes(), *at))?;
-    let used = || statvfs(&c.hosts[0].dir).map(|v| (v.f_blocks - v.f_bfree) * v.f_frsize);
-    let before = used()?;
-    // from two hosts at the same time
-    thread::scope(|s| -> Result {
-        let copy = |host: usize, name| Command::new("cp").arg(c.path(host, "disk")).arg(c.path(host, name)).status();
-        let other = s.spawn(move || copy(1, "b"));
-        ensure!(copy(0, "a")?.success() && other.join().map_err(|_| anyhow::anyhow!("cp panicked"))??.success(), "cp failed");
-        Ok(())
-    })?;
-    ensure!(used()? < before + (64 << 20), "two copies take {} more bytes", used()? - before);
-    disk.write_all_at(content(99).bytes(), places[1])?;
-    for (host, name) in [(0, "b"), (1, "a")] {
-        let copy = fs::File::open(c.path(host, name))?;
-        ensure!(copy.metadata()?.len() == SIZE, "{name} has {} bytes", copy.metadata()?.len());
-        let mut found = vec![0; 1 << 20];
-        // the third one is overwritten by the fourth and the fifth
-        for (at, n) in places.iter().zip(1..).filter(|(_, n)| *n != 3) {
-            let len = if n == 4 { 4096 } else { 1 << 20 };
-            copy.read_exact_at(&mut found[..len], *at)?;
-            ensure!(found[..len] == content(n).bytes()[..len], "{name} has other data at {at}");
-        }
-        copy.read_exact_at(&mut found, 2 << 30)?;
-        ensure!(luna_format::block::is_zero(&found), "{name} has data in a part that was never written");
-    }
-    drop(disk);
-    c.finish()
-}
-
 /// A snapshot or clone whose command was started: its name, the numbers in its blocks, and whether the command has reported success.
 struct Made {
     name: String,
