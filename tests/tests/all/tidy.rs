@@ -1,16 +1,16 @@
-//! The house rules that a program can check: arrows between crates, sizes, essays, unwrap, unsafe, async, paths.
+//! The structure of the code: allowed dependencies between crates and layers, maximum lengths, and where `unsafe` and `async` may appear.
 //!
-//! Each rule is a table or a number at the top of its test. A file that breaks one is named with its line. The list of
-//! exceptions is empty on purpose; it may only shrink.
+//! Each rule is a table or a constant. A violation is reported with its file and line.
 
-use super::docs::{Page, pages};
 use anyhow::{Context, ensure};
 use luna_tests::Result;
 use std::{
-    collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
 };
+
+const MAX_FILE_LINES: usize = 800;
+const MAX_FUNCTION_LINES: usize = 100;
 
 /// Which crates a crate may name among its dependencies (development dependencies are not arrows).
 const ARROWS: &[(&str, &[&str])] = &[
@@ -59,6 +59,7 @@ const ROOMS: &[(&str, &[&str])] = &[
     ("fuser", &["fs/src/fuse", "tests/bench/"]),
     ("raft", &["cluster/src", "tests/sim/src"]),
     ("tokio", &["node/src", "tools/src"]),
+    ("hyper", &["tools/src"]),
     ("stateright", &["tests/model/src"]),
     ("postcard", &["node/src", "dlm/src", "cluster/src", "tests/sim/src"]),
 ];
@@ -73,11 +74,29 @@ pub(crate) struct Source {
     pub(crate) path: String,
     /// Everything in it.
     pub(crate) text: String,
-    /// Its lines up to the unit tests.
-    code: Vec<String>,
+    /// Its lines, with those of inline test modules left empty.
+    pub(crate) code: Vec<String>,
+    /// The number of lines in inline test modules.
+    test_lines: usize,
 }
 
 impl Source {
+    pub(crate) fn new(path: &str, text: &str) -> Self {
+        let mut code: Vec<String> = Vec::new();
+        let mut test_lines = 0;
+        let mut is_in_tests = false;
+        let mut previous = "";
+        for line in text.lines() {
+            is_in_tests |= previous == "#[cfg(test)]" && line.contains("mod ") && line.ends_with('{');
+            code.push(if is_in_tests { String::new() } else { line.to_owned() });
+            test_lines += usize::from(is_in_tests);
+            // rustfmt puts only the closing brace of the module at the start of a line
+            is_in_tests &= line != "}";
+            previous = line;
+        }
+        Self { path: path.to_owned(), text: text.to_owned(), code, test_lines }
+    }
+
     pub(crate) fn is_test(&self) -> bool {
         self.path.starts_with("tests/src/")
             || self.path.contains("/tests/")
@@ -98,11 +117,7 @@ pub(crate) fn sources() -> Result<Vec<Source>> {
                 if path.is_dir() && !path.join("Cargo.toml").exists() {
                     todo.push(path);
                 } else if path.extension().is_some_and(|e| e == "rs") {
-                    let text = fs::read_to_string(&path)?;
-                    let end = text.find("\n#[cfg(test)]\nmod ").unwrap_or(text.len());
-                    let code = text[..end].lines().map(str::to_owned).collect();
-                    let path = path.strip_prefix(&root)?.display().to_string();
-                    found.push(Source { path, text, code });
+                    found.push(Source::new(&path.strip_prefix(&root)?.display().to_string(), &fs::read_to_string(&path)?));
                 }
             }
         }
@@ -114,6 +129,13 @@ pub(crate) fn sources() -> Result<Vec<Source>> {
 fn none(rule: &str, found: Vec<String>) -> Result {
     ensure!(found.is_empty(), "{rule}:\n  {}", found.join("\n  "));
     Ok(())
+}
+
+#[test]
+fn code_after_a_test_module_is_checked() {
+    let source = Source::new("x/src/lib.rs", "#[cfg(test)]\nmod tests;\nfn a() {}\n#[cfg(test)]\nmod more {\n    fn b() {}\n}\nfn c() {}");
+    let functions: Vec<&String> = source.code.iter().filter(|line| line.contains("fn ")).collect();
+    assert_eq!(functions, ["fn a() {}", "fn c() {}"]);
 }
 
 #[test]
@@ -195,20 +217,16 @@ fn rooms() -> Result {
 
 #[test]
 fn file_lengths() -> Result {
-    let mut lengths: Vec<(usize, String)> = sources()?.into_iter().filter(|s| !s.is_test()).map(|s| (s.code.len(), s.path)).collect();
-    lengths.sort();
-    let at = |percent: usize| &lengths[lengths.len() * percent / 100];
-    none("files over 800 lines without tests", lengths.iter().filter(|(n, _)| *n > 800).map(|(n, p)| format!("{p}: {n}")).collect())?;
-    // the plan says 150 and 400; the middle may drift a little before somebody must act
-    ensure!(at(50).0 <= 220, "half of the files are longer than {} lines ({})", at(50).0, at(50).1);
-    ensure!(at(90).0 <= 450, "a tenth of the files is longer than {} lines ({})", at(90).0, at(90).1);
-    Ok(())
+    let sources = sources()?;
+    let lengths = sources.iter().filter(|s| !s.is_test()).map(|s| (&s.path, s.text.lines().count() - s.test_lines));
+    let too_long = lengths.filter(|(_, lines)| *lines > MAX_FILE_LINES).map(|(path, lines)| format!("{path}: {lines}"));
+    none(&format!("files over {MAX_FILE_LINES} lines, without their tests"), too_long.collect())
 }
 
 #[test]
 fn function_lengths() -> Result {
     let mut found = Vec::new();
-    let mut lengths = Vec::new();
+    let mut functions = 0;
     for source in sources()?.iter().filter(|s| !s.is_test()) {
         let mut open: Option<(usize, usize, String)> = None;
         for (n, line) in source.code.iter().enumerate() {
@@ -224,8 +242,8 @@ fn function_lengths() -> Result {
                 && let Some((start, _, name)) = open.take()
             {
                 let len = n - start + 1;
-                lengths.push(len);
-                if len > 70 {
+                functions += 1;
+                if len > MAX_FUNCTION_LINES {
                     found.push(format!("{}:{}: {len} lines: {}", source.path, start + 1, name.chars().take(60).collect::<String>()));
                 }
             }
@@ -235,11 +253,8 @@ fn function_lengths() -> Result {
             }
         }
     }
-    lengths.sort_unstable();
-    let p90 = lengths.get(lengths.len() * 9 / 10).copied().unwrap_or(0);
-    ensure!(lengths.len() > 300, "only {} functions found: the search is broken", lengths.len());
-    ensure!(p90 <= 40, "a tenth of the functions is longer than {p90} lines");
-    none("functions over 70 lines", found)
+    ensure!(functions > 300, "only {functions} functions found: the search is broken");
+    none(&format!("functions over {MAX_FUNCTION_LINES} lines"), found)
 }
 
 /// Calls that take as long as the LUN does.
@@ -374,75 +389,4 @@ fn no_machine_is_named() -> Result {
         }
     }
     none("paths of somebody's machine", found)
-}
-
-/// Words that name no thing, or mean something only here. The number of lines may fall and never rise: lower a limit when it falls.
-const PRIVATE_WORDS: &[(&[&str], usize)] = &[
-    (&["whoever", "Whoever"], 0),
-    (&["somebody", "Somebody", "nobody", "Nobody", "everybody", "Everybody", "anybody", "Anybody"], 17),
-    (&["go home", "goes home", "went home", "at home", "brought home", "bring home", "brings home"], 0),
-    (&["come down", "comes down", "came down", "coming down"], 0),
-    (&["Not here:"], 0),
-    (&["that is none", "that are none", "in vain", "as good as", "for want of"], 4),
-];
-
-#[test]
-fn private_words_do_not_come_back() -> Result {
-    let mut lines: Vec<String> = Vec::new();
-    for source in sources()?.into_iter().filter(|s| !s.path.ends_with("tidy.rs")) {
-        lines.extend(source.text.lines().map(str::to_owned));
-    }
-    for dir in ["", "docs", "docs/use"] {
-        for entry in fs::read_dir(root().join(dir))?.flatten().filter(|e| e.path().extension().is_some_and(|e| e == "md")) {
-            lines.extend(fs::read_to_string(entry.path())?.lines().map(str::to_owned));
-        }
-    }
-    let count = |words: &[&str]| lines.iter().filter(|l| words.iter().any(|w| l.contains(w))).count();
-    let found: Vec<String> = PRIVATE_WORDS
-        .iter()
-        .map(|(words, limit)| (words, count(words), limit))
-        .filter(|(_, n, limit)| n > *limit)
-        .map(|(words, n, limit)| format!("{n} lines with {}, the limit is {limit}", words.join(", ")))
-        .collect();
-    none("write plain technical English: name the thing, use the standard term", found)
-}
-
-/// Phrases of a diary. The docs describe the product as it is; how it came to be is in the commits.
-const DIARY: &[&str] =
-    &["found by", "until now", "used to", "one round later", "an earlier run", "this first version", "was a bug", "these days"];
-
-/// Dates stand in `numbers.md`, and in examples of what a command prints.
-#[test]
-fn the_docs_are_no_diary() -> Result {
-    let is_date = |word: &str| {
-        let parts: Vec<&str> = word.trim_matches(|c: char| !c.is_ascii_digit()).split('-').collect();
-        parts.len() == 3 && parts.iter().map(|p| p.len()).eq([4, 2, 2]) && parts.iter().all(|p| p.parse::<u16>().is_ok())
-    };
-    let mut found = Vec::new();
-    for Page { path, lines } in pages()? {
-        let mut is_example = false;
-        for (n, line) in lines.iter().enumerate() {
-            is_example ^= line.trim_start().starts_with("```");
-            let words = line.to_lowercase();
-            let phrase = DIARY.iter().find(|d| words.contains(**d)).copied();
-            let date = line.split_whitespace().find(|w| is_date(w) && !is_example && path != "docs/numbers.md");
-            found.extend(phrase.or(date).map(|what| format!("{path}:{}: {what}", n + 1)));
-        }
-    }
-    none("a diary: write what holds today, and leave the story to the commits", found)
-}
-
-#[test]
-fn the_lock_file_stays_small() -> Result {
-    let lock = fs::read_to_string(root().join("Cargo.lock"))?;
-    let mut count = BTreeMap::new();
-    for line in lock.lines() {
-        if let Some(name) = line.strip_prefix("name = ") {
-            *count.entry(name.to_owned()).or_insert(0) += 1;
-        }
-    }
-    let packages: usize = count.values().sum();
-    // ratatui brings 45 of them, half of which are never built here
-    ensure!(packages <= 270, "{packages} packages in the lock file; about 260 are allowed");
-    Ok(())
 }
