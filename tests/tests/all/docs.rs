@@ -19,7 +19,7 @@ pub(crate) struct Page {
 
 /// The README and everything below `docs/`.
 pub(crate) fn pages() -> Result<Vec<Page>> {
-    let mut paths = vec![PathBuf::from("README.md"), PathBuf::from("tests/san/README.md")];
+    let mut paths = ["README.md", "CONTRIBUTING.md", "tests/san/README.md"].map(PathBuf::from).to_vec();
     for dir in ["docs", "docs/use"] {
         paths.extend(fs::read_dir(tree().join(dir))?.flatten().map(|e| Path::new(dir).join(e.file_name())));
     }
