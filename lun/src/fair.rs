@@ -6,10 +6,11 @@
 //! Invariants:
 //! * A small request goes to the LUN at once, and costs one comparison.
 //! * If requests of a disk wait, one of the same disk is in flight. Its completion starts the next. So no thread and no timer is needed.
-//! * A write that waits for space on a full LUN counts as in flight. While there are some, [`start_all`] starts what waits here.
+//! * A write that waits for space on a full LUN counts as in flight. While there are some, [`backlog::start_all`] starts what waits here.
 
+use crate::backlog::{self, Backlog};
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 
@@ -50,15 +51,6 @@ struct Shared {
     disks: Mutex<BTreeMap<u64, DiskState>>,
 }
 
-/// The queues of this process.
-static ALL: Mutex<Vec<Weak<Shared>>> = Mutex::new(Vec::new());
-
-/// Starts all requests that wait, whatever is in flight.
-pub(crate) fn start_all() {
-    let all: Vec<Arc<Shared>> = ALL.lock().iter().filter_map(Weak::upgrade).collect();
-    all.iter().for_each(Shared::start_all);
-}
-
 /// A [`DataQueue`] for the disks of one host. Callers must use the `poll` and `send` functions of the queue below.
 pub struct FairQueue(Arc<Shared>);
 
@@ -66,9 +58,7 @@ impl FairQueue {
     /// Passes requests to `queue`.
     pub fn new(queue: Arc<dyn DataQueue>) -> Self {
         let shared = Arc::new(Shared { queue, disks: Mutex::default() });
-        let mut all = ALL.lock();
-        all.retain(|queue| queue.strong_count() > 0);
-        all.push(Arc::downgrade(&shared));
+        backlog::register(Arc::downgrade(&shared));
         Self(shared)
     }
 
@@ -92,6 +82,22 @@ impl FairQueue {
             return self.0.queue.write(offset, data, durability, self.0.counted(disk, data.len() as u64, done));
         }
         self.0.wait(disk, Request::Write { offset, data: data.to_vec(), durability, done });
+    }
+}
+
+impl Backlog for Shared {
+    fn start_all(self: Arc<Self>) {
+        let mut waiting = Vec::new();
+        for (disk, state) in self.disks.lock().iter_mut() {
+            for request in std::mem::take(&mut state.waiting) {
+                state.in_flight += request.bytes();
+                waiting.push((*disk, request));
+            }
+        }
+        if !waiting.is_empty() {
+            waiting.into_iter().for_each(|(disk, request)| self.start(disk, request));
+            self.queue.poll_completions(&|| false);
+        }
     }
 }
 
@@ -145,20 +151,6 @@ impl Shared {
             state.in_flight -= bytes;
         }
         self.start_waiting(disk);
-    }
-
-    fn start_all(self: &Arc<Self>) {
-        let mut waiting = Vec::new();
-        for (disk, state) in self.disks.lock().iter_mut() {
-            for request in std::mem::take(&mut state.waiting) {
-                state.in_flight += request.bytes();
-                waiting.push((*disk, request));
-            }
-        }
-        if !waiting.is_empty() {
-            waiting.into_iter().for_each(|(disk, request)| self.start(disk, request));
-            self.queue.poll_completions(&|| false);
-        }
     }
 
     /// Starts the requests of a disk that need not wait any more. One thread at a time does this: a disk in memory completes a request inside

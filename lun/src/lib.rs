@@ -22,13 +22,9 @@
 #![deny(unsafe_op_in_unsafe_fn)]
 
 use std::io;
-use std::os::fd::BorrowedFd;
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
-
-use luna_format::VolumeId;
 
 mod aligned;
+mod backlog;
 mod buffers;
 pub mod clock;
 mod fair;
@@ -41,10 +37,14 @@ pub mod latency;
 mod lost_turns;
 pub mod memory;
 mod nbd;
+mod open;
+mod opened;
+mod options;
 mod pace;
 mod pieces;
 mod poll_briefly;
 mod polling;
+mod queue;
 pub mod recording;
 mod refused;
 mod reminder;
@@ -64,11 +64,15 @@ pub use gate::{LeaseGate, boottime_ms};
 pub use join::Join;
 pub use kernel::claim::{Claim, has_left_devices, san_disk_number, stop_left_devices};
 pub use kernel::{device, file, inquiry, loop_device, mapper, nvme};
+pub use nbd::connection::NbdQueue;
 pub use nbd::fence::client_fence;
-pub use nbd::queue::NbdQueue;
 pub use nbd::wire;
+pub use open::open;
+pub use opened::Lun;
+pub use options::{LunIdentity, OpenOptions, ResendHook};
 pub use poll_briefly::poll_briefly;
 pub use polling::AdaptivePoll;
+pub use queue::{DataQueue, InlineQueue};
 pub use reminder::Reminder;
 pub use reserve::{Reservation, WritePermit};
 pub use space::{Parts, Shortage, given_back};
@@ -340,226 +344,10 @@ pub type ReadDone = Box<dyn FnOnce(Result<&[u8]>) + Send>;
 /// Completion of a write or a flush.
 pub type WriteDone = Box<dyn FnOnce(Result<()>) + Send>;
 
-/// Asynchronous access to a LUN: many requests in flight. A thread that reads `/dev/fuse` can submit without waiting for a slow
-/// disk, a lease or a broken connection.
-///
-/// A completion runs on the thread that receives the reply. This can be the submitting thread, even before the submitting call
-/// returns: local disks complete inline, so completions that submit again recurse. A completion may submit requests, but must not
-/// call [`DataQueue::poll_completions`].
-pub trait DataQueue: Send + Sync {
-    /// Reads `len` bytes at `offset`.
-    fn read(&self, offset: u64, len: u32, done: ReadDone);
-
-    /// Writes `data` at `offset`. The caller may reuse `data` when the call returns.
-    fn write(&self, offset: u64, data: &[u8], durability: Durability, done: WriteDone);
-
-    /// Makes all writes durable that completed before this call.
-    fn flush(&self, done: WriteDone);
-
-    /// Sends buffered requests and receives replies. Every thread must call it after it has submitted requests.
-    ///
-    /// Sending may be postponed while `more()` returns true: then another request follows, and its submitter calls `poll_completions` as
-    /// well. If requests are in flight on a connection that no thread receives from, this thread becomes the receiver: it runs completions
-    /// until nothing is in flight. A file or a block device always has a receiver. There this function returns at once.
-    fn poll_completions(&self, more: &dyn Fn() -> bool);
-
-    /// Like [`DataQueue::poll_completions`], for a thread that also serves `wake`, for example `/dev/fuse`. Returns as soon as `wake` is
-    /// readable, even if requests are unsent or in flight. The thread that then reads from `wake` must call this function again, whatever
-    /// it has read. Otherwise those requests make no progress.
-    fn poll_completions_until(&self, wake: BorrowedFd<'_>) {
-        self.poll_completions(&|| polling::is_readable(wake));
-    }
-
-    /// Sends all buffered requests. Does not receive.
-    fn send_buffered(&self);
-
-    /// Like [`Disk::recall`].
-    fn recall(&self) {}
-
-    /// Ends the writes that wait for space: their errors have the data ([`given_back`]). One that is being tried stays, so this may have to be
-    /// repeated.
-    fn give_back(&self) {}
-
-    /// The queue of the NBD server below, if there is one. Its replies arrive only while a thread is in [`DataQueue::poll_completions`].
-    fn nbd(&self) -> Option<&NbdQueue> {
-        None
-    }
-
-    /// Whether it is certain that no request submitted here can take effect later. An evicted host reports this to the others.
-    fn is_drained(&self) -> bool {
-        false
-    }
-}
-
-/// An open LUN with both interfaces.
-#[derive(Clone)]
-pub struct Lun {
-    /// For metadata and journals.
-    pub disk: Arc<dyn Disk>,
-    /// For file data.
-    pub queue: Arc<dyn DataQueue>,
-    /// This process's registration at a SAN device. The owner of the LUN must call [`Reservation::check`] regularly.
-    pub reservation: Option<Arc<Reservation>>,
-}
-
-impl Lun {
-    /// A LUN whose data queue uses `disk`. Requests complete in the submitting call while `disk` is quick. For local and test disks.
-    pub fn inline(disk: Arc<dyn Disk>) -> Self {
-        Self {
-            queue: Arc::new(kernel::path::PathQueue::new(Arc::clone(&disk), kernel::path::depth(None), None, None)),
-            disk,
-            reservation: None,
-        }
-    }
-}
-
-/// Called before a write is sent again over a new connection. `false` fails the write with [`LunError::Gone`].
-pub type ResendHook = Arc<dyn Fn() -> bool + Send + Sync>;
-
-/// Volume and identity of a LUN, when they are known.
-pub type LunIdentity = Arc<OnceLock<(VolumeId, [u8; 16])>>;
-
-/// Options of [`open`].
-#[derive(Clone)]
-pub struct OpenOptions {
-    /// Fail all writes. The target may then be read-only.
-    pub read_only: bool,
-    /// Claim a block device with O_EXCL, as mkfs programs do. Fails if this machine has it mounted, mapped or claimed, and prevents
-    /// that while the LUN is open.
-    pub exclusive: bool,
-    /// Use O_DIRECT on files and devices where possible. Needed when several hosts share a device.
-    pub direct: bool,
-    /// The identity of this host for `luna serve`: `NAME` or `NAME#INCARNATION`. Other servers do not get it.
-    pub client_name: Option<String>,
-    /// Refuse a server that is read-only or does not promise coherence between connections. A shared mount needs this.
-    pub need_multi_conn: bool,
-    /// Connections of the data queue; 0 means 1. Always 1 if the server does not promise coherence.
-    pub connections: usize,
-    /// Only [`Lun::disk`] will be used, so the data queue gets no connection of its own. All hosts share the limit of the server.
-    pub disk_only: bool,
-    /// After a connection has broken: how long to try to reconnect before all requests in flight fail.
-    pub reconnect: Duration,
-    /// Time limit for one connection attempt or handshake.
-    pub connect_timeout: Duration,
-    /// How long `luna serve` may be silent while requests are in flight, before the connection counts as broken. Other servers may also be silent for
-    /// the time `reconnect`.
-    pub request_timeout: Duration,
-    /// Checks the membership of this host before a write is sent again; `None` always allows it.
-    pub resend_ok: Option<ResendHook>,
-    /// The LUN that an NBD server must have on each new connection, once this is set: volume and identity of the LUN. Until it has, the LUN
-    /// counts as unreachable.
-    pub identity: Option<LunIdentity>,
-    /// The NBD export is only for this host. If the server does not know it any more, this host is fenced. Any other export can come back.
-    pub has_own_export: bool,
-    /// Checked before each request, and again before a flush or forced write completes; `None` is always open.
-    pub gate: Option<Arc<LeaseGate>>,
-    /// A write fails if the LUN has no space for it. Otherwise it waits, if there is a lease gate.
-    pub fails_when_full: bool,
-    /// This host's registration at the device, if it has one. Writes check it first.
-    pub reservation: Option<Arc<Reservation>>,
-}
-
-impl Default for OpenOptions {
-    fn default() -> Self {
-        Self {
-            read_only: false,
-            exclusive: false,
-            direct: true,
-            client_name: None,
-            need_multi_conn: false,
-            connections: 0,
-            disk_only: false,
-            reconnect: Duration::from_secs(30),
-            connect_timeout: Duration::from_secs(5),
-            request_timeout: Duration::from_secs(30),
-            resend_ok: None,
-            identity: None,
-            has_own_export: false,
-            gate: None,
-            fails_when_full: false,
-            reservation: None,
-        }
-    }
-}
-
-impl OpenOptions {
-    /// Whether writes wait while the LUN has no space for them.
-    fn waits_for_space(&self) -> bool {
-        self.gate.is_some() && !self.fails_when_full
-    }
-}
-
-impl std::fmt::Debug for OpenOptions {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("OpenOptions")
-            .field("read_only", &self.read_only)
-            .field("direct", &self.direct)
-            .field("client_name", &self.client_name)
-            .field("need_multi_conn", &self.need_multi_conn)
-            .field("connections", &self.connections)
-            .field("reconnect", &self.reconnect)
-            .finish_non_exhaustive()
-    }
-}
-
-/// Opens a LUN.
-pub fn open(spec: &LunSpec, options: &OpenOptions) -> Result<Lun> {
-    let guard = |disk: Arc<dyn Disk>| options.gate.as_ref().map_or_else(|| Arc::clone(&disk), |gate| gate.guard(Arc::clone(&disk)));
-    let shortage = Arc::<space::Shortage>::default();
-    let lun = match spec {
-        LunSpec::Path(path) => kernel::open(path, options, guard, &shortage)?,
-        LunSpec::Nbd { .. } | LunSpec::NbdUnix { .. } => {
-            let lun = nbd::open(spec, options, &shortage)?;
-            let queue = options.gate.as_ref().map_or_else(|| Arc::clone(&lun.queue), |gate| gate.guard_queue(Arc::clone(&lun.queue)));
-            Lun { disk: guard(Arc::new(pace::TimedDisk::new(lun.disk))), queue, reservation: None }
-        }
-    };
-    Ok(Lun { disk: Arc::new(space::PatientDisk::new(lun.disk, options.waits_for_space(), shortage)), ..lun })
-}
-
 /// Fails if a request does not lie inside the LUN.
 pub(crate) fn check_range(describe: impl FnOnce() -> String, size_bytes: u64, offset: u64, len: u64) -> Result<()> {
     match offset.checked_add(len) {
         Some(end) if end <= size_bytes => Ok(()),
         _ => Err(LunError::Usage(format!("{}: {len} bytes at byte {offset} lie outside the LUN of {size_bytes} bytes", describe()))),
     }
-}
-
-/// A [`DataQueue`] over any [`Disk`] that completes each request in the submitting call.
-///
-/// Measured as the fastest way for local files: passing a request to an I/O ring or a thread pool costs more than the call.
-pub struct InlineQueue {
-    disk: Arc<dyn Disk>,
-    buffers: buffers::Buffers,
-}
-
-impl InlineQueue {
-    /// A queue over `disk`.
-    pub fn new(disk: Arc<dyn Disk>) -> Self {
-        Self { disk, buffers: buffers::Buffers::default() }
-    }
-}
-
-impl DataQueue for InlineQueue {
-    fn read(&self, offset: u64, len: u32, done: ReadDone) {
-        let mut buffer = self.buffers.take(len as usize);
-        let target = &mut buffer.bytes_mut()[..len as usize];
-        match self.disk.read_at(target, offset) {
-            Ok(()) => done(Ok(target)),
-            Err(error) => done(Err(error)),
-        }
-        self.buffers.give_back(buffer);
-    }
-
-    fn write(&self, offset: u64, data: &[u8], durability: Durability, done: WriteDone) {
-        done(self.disk.write_at(data, offset, durability));
-    }
-
-    fn flush(&self, done: WriteDone) {
-        done(self.disk.flush());
-    }
-
-    fn poll_completions(&self, _more: &dyn Fn() -> bool) {}
-
-    fn send_buffered(&self) {}
 }

@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::{Disk, Durability, FenceOutcome, Geometry, LunError, Result, WriteDone, boottime_ms, fair};
+use crate::{Disk, Durability, FenceOutcome, Geometry, LunError, Result, WriteDone, boottime_ms};
 
 /// Delay between two tries.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -342,7 +342,7 @@ impl Line {
         loop {
             std::thread::sleep(PAUSE);
             // they wait behind these writes, and may need no space
-            fair::start_all();
+            crate::backlog::start_all();
             let Some(write) = self.next() else { return };
             let Some(queue) = self.queue.upgrade() else {
                 fail([write].into());

@@ -7,6 +7,7 @@
 //! [`connect`] first finds out which mount a daemon serves, and a name that two mounts have gets no link.
 
 use crate::mounts::{self, Mount};
+use crate::runtime_dir::{DIR, earlier_socket};
 use rustix::net::sockopt::socket_peercred;
 use std::{
     fs::remove_file,
@@ -19,28 +20,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Where they are.
-pub const DIR: &str = "/run/luna";
-
-/// The socket of the mount on `dir`: its path with `-` instead of `/`, or a hash if the path is too long.
-pub fn path(dir: &Path) -> PathBuf {
-    let full = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
-    let text = full.to_string_lossy();
-    let escaped: String = text.trim_matches('/').chars().map(|c| if c == '/' { '-' } else { c }).collect();
-    if escaped.len() <= 80 {
-        return Path::new(DIR).join(format!("{escaped}.sock"));
-    }
-    let id = luna_node::options::host_id(&text);
-    let hex: String = id.iter().map(|b| format!("{b:02x}")).collect();
-    Path::new(DIR).join(format!("{hex}.sock"))
-}
-
 /// Connects to the daemon of this mount, if it is an earlier version.
 pub fn connect(mount: &Mount) -> Result<UnixStream> {
     let mut result = Err(ErrorKind::NotFound.into());
     // the socket has the name of the path that was mounted; others can lead there too
     for at in mounts::table().map_err(Error::other)?.iter().filter(|m| m.device == mount.device) {
-        let path = path(&at.dir);
+        let path = earlier_socket(&at.dir);
         // a daemon of today has another socket
         if path.is_symlink() {
             continue;
@@ -71,8 +56,8 @@ fn is_server_of(mount: &Mount, table: &[Mount], command: &[u8]) -> bool {
 
 /// Other mounts with the same name. The first version had the type `fuse`.
 fn others<'t>(mount: &Mount, table: &'t [Mount]) -> impl Iterator<Item = &'t Mount> {
-    let (name, device) = (path(&mount.dir), mount.device.clone());
-    table.iter().filter(move |m| matches!(&*m.kind, "fuse.luna" | "fuse") && m.device != device && path(&m.dir) == name)
+    let (name, device) = (earlier_socket(&mount.dir), mount.device.clone());
+    table.iter().filter(move |m| matches!(&*m.kind, "fuse.luna" | "fuse") && m.device != device && earlier_socket(&m.dir) == name)
 }
 
 /// Removes the links to the sockets of daemons that were killed. The kernel gives their device numbers to other mounts, and then a link would
@@ -99,7 +84,8 @@ impl Link {
     pub fn new(dir: &Path) -> Option<Self> {
         remove_dead_links(Path::new(DIR));
         let (mount, table) = (mounts::at(dir).ok()??, mounts::table().ok()?);
-        let mut link = Self { path: path(&mount.dir), target: luna_node::commands::control::socket_path(&mount.device), made: None };
+        let mut link =
+            Self { path: earlier_socket(&mount.dir), target: luna_node::commands::control::socket_path(&mount.device), made: None };
         link.place(others(&mount, &table).any(|_| true)).then_some(link)
     }
 
@@ -140,7 +126,7 @@ mod tests {
     #[test]
     fn a_daemon_answers_only_for_its_own_mount() {
         let (a, b) = (mount("/srv/vms-a", "0:50"), mount("/srv/vms/a", "0:51"));
-        assert_eq!(path(&a.dir), path(&b.dir));
+        assert_eq!(earlier_socket(&a.dir), earlier_socket(&b.dir));
         let table = || vec![mount("/srv/vms-a", "0:50"), mount("/srv/vms/a", "0:51"), mount("/srv/other", "0:52")];
         let command = b"/usr/sbin/luna\0mount\0--daemon\0/dev/dm-1\0/srv/vms/a\0";
         assert!(is_server_of(&b, &table(), command));
@@ -182,7 +168,7 @@ mod tests {
     fn long_and_unusual_paths_have_names() {
         let long = format!("/srv/{}", "x".repeat(300));
         for dir in [OsStr::new(&long), OsStr::new("/srv/a b\nc"), OsStr::from_bytes(b"/srv/caf\xe9")] {
-            let path = path(Path::new(dir));
+            let path = earlier_socket(Path::new(dir));
             assert!(path.as_os_str().len() < 108 && path.parent() == Some(Path::new(DIR)), "{}", path.display());
         }
     }

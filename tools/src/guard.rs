@@ -80,7 +80,7 @@ pub fn run(daemon: u32, lun: &Path) -> Result<()> {
     }
     // fails after a normal unmount, because the connection no longer exists
     let _ = File::from(rustix::io::dup(std::io::stdin())?).write_all(b"1");
-    crate::earlier_sockets::remove_dead_links(Path::new(crate::earlier_sockets::DIR));
+    crate::earlier_sockets::remove_dead_links(Path::new(crate::runtime_dir::DIR));
     // another process can get its ID
     let is_alive = || started.is_some() && start_time(daemon) == started;
     match number {

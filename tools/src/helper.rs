@@ -33,7 +33,7 @@ pub fn mount(args: &[OsString]) -> u8 {
         Ok(call) => match cmd::mount::run(call.args) {
             Ok(()) => 0,
             Err(e) => {
-                eprintln!("mount.luna: {}", crate::one_line(&e));
+                eprintln!("mount.luna: {}", crate::failure::one_line(&e));
                 MOUNT_FAILED
             }
         },
@@ -95,7 +95,7 @@ fn umount_status(ended: anyhow::Result<u8>) -> u8 {
         // umount(8) has done what it is for, also if this host could not leave the cluster; the message says so
         Ok(_) => 0,
         Err(e) => {
-            eprintln!("umount.fuse.luna: {}", crate::one_line(&e));
+            eprintln!("umount.fuse.luna: {}", crate::failure::one_line(&e));
             MOUNT_FAILED
         }
     }
@@ -184,7 +184,7 @@ struct Mkfs {
 /// Runs as `mkfs.luna`.
 pub fn mkfs(args: &[OsString]) -> u8 {
     match Mkfs::try_parse_from(args) {
-        Ok(m) => crate::finish(cmd::mkfs::run(&m.args)),
+        Ok(m) => crate::failure::finish(cmd::mkfs::run(&m.args)),
         Err(e) => {
             let _ = e.print();
             if e.exit_code() == 0 { 0 } else { 2 }

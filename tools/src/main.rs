@@ -19,6 +19,7 @@ mod demo;
 mod duration;
 mod earlier_sockets;
 mod exclusive;
+mod failure;
 mod find;
 mod guard;
 mod helper;
@@ -30,6 +31,7 @@ mod manual;
 mod metrics;
 mod mounts;
 mod probe;
+mod runtime_dir;
 mod shield;
 mod size;
 mod slots;
@@ -47,6 +49,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 use clap::Parser;
 use cli::{Cli, Command};
+use failure::finish;
 use std::{ffi::OsString, path::Path, process::ExitCode};
 
 fn main() -> ExitCode {
@@ -133,51 +136,10 @@ fn run(command: Command) -> anyhow::Result<()> {
     }
 }
 
-/// Prints an error as one line on stderr. Returns the exit code.
-fn finish(result: anyhow::Result<()>) -> u8 {
-    match result {
-        Ok(()) => 0,
-        Err(e) => {
-            eprintln!("luna: {}", one_line(&e));
-            1
-        }
-    }
-}
-
-/// An error with its causes on one line. The errors of the libraries must be complete in a log, so each names the LUN and repeats its
-/// cause. This line contains each part only once.
-fn one_line(e: &anyhow::Error) -> String {
-    let mut text = String::new();
-    for cause in e.chain().map(|cause| cause.to_string().replace('\n', "; ")) {
-        let is_known = |subject: &str| text.split_whitespace().any(|word| word.trim_end_matches([':', ',', ';']) == subject);
-        let new = cause.split_once(": ").filter(|(subject, _)| is_known(subject)).map_or(cause.as_str(), |(_, rest)| rest);
-        if !text.contains(new) {
-            text = if text.is_empty() { new.to_owned() } else { format!("{text}: {new}") };
-        }
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use clap::CommandFactory;
-
-    #[test]
-    fn one_line_repeats_no_part_of_an_error() {
-        let error = |parts: &[&'static str]| {
-            let (last, outer) = parts.split_last().expect("a cause");
-            outer.iter().rev().fold(anyhow::anyhow!(*last), |e, context| e.context(*context))
-        };
-        for (parts, line) in [
-            (&["cannot mount /dev/x on /srv", "/dev/x: is away: refused", "refused"][..], "cannot mount /dev/x on /srv: is away: refused"),
-            (&["cannot open it", "no such file"], "cannot open it: no such file"),
-            (&["read /a", "/ab: gone"], "read /a: /ab: gone"),
-            (&["two\nlines"], "two; lines"),
-        ] {
-            assert_eq!(one_line(&error(parts)), line);
-        }
-    }
 
     #[test]
     fn the_command_line_definition_is_valid() {

@@ -36,7 +36,7 @@ impl Mount {
     /// socket.
     pub fn is_luna(&self) -> bool {
         let has_socket = || {
-            let path = crate::earlier_sockets::path(&self.dir);
+            let path = crate::runtime_dir::earlier_socket(&self.dir);
             path.exists() && !path.is_symlink()
         };
         self.kind == "fuse.luna" || (self.kind == "fuse" && has_socket())

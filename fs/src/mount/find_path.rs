@@ -2,6 +2,7 @@
 //! Inodes do not know their names, so the paths come from a search of all directories.
 
 use super::Fs;
+use super::SMALLEST_DISK;
 use crate::error::{FsError, Step};
 use crate::metadata::transaction::{LockModes, Tx};
 use crate::metadata::{lock_names, xattr};
@@ -16,8 +17,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 const MAX_ENTRIES: usize = 100_000;
 /// Entries read per transaction.
 const PAGE: usize = 256;
-/// Smaller files are no disks of virtual machines. Hosts share some on purpose, for example the lease files of sanlock.
-pub const SMALLEST_DISK: u64 = 16 << 20;
 const SHARED: &[u8] = attribute::SHARED.as_bytes();
 
 impl Fs {

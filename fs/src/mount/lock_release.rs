@@ -33,11 +33,13 @@ const FREEING: Duration = Duration::from_millis(20);
 
 struct FsHooks(Weak<Fs>);
 
-/// Creates the hooks for the lock cache. Until the freeze lock is granted, this host changes no metadata.
-pub(crate) fn hooks(fs: &Arc<Fs>) -> Arc<dyn Hooks> {
-    fs.volume.require_change_lock();
-    fs.io.frozen.fetch_or(FROZEN_ELSEWHERE, Ordering::AcqRel);
-    Arc::new(FsHooks(Arc::downgrade(fs)))
+impl Fs {
+    /// The hooks that the lock cache must call when locks are granted or released. Until the freeze lock is granted, this host changes no metadata.
+    pub fn hooks(self: &Arc<Self>) -> Arc<dyn Hooks> {
+        self.volume.require_change_lock();
+        self.io.frozen.fetch_or(FROZEN_ELSEWHERE, Ordering::AcqRel);
+        Arc::new(FsHooks(Arc::downgrade(self)))
+    }
 }
 
 impl Hooks for FsHooks {

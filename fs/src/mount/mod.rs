@@ -9,14 +9,15 @@ mod lock_release;
 mod open_close;
 #[cfg(test)]
 mod quota_tests;
+mod quota_use;
 pub(crate) mod quotas;
 pub(crate) mod sharing;
 mod split;
+mod version_state;
 pub(crate) mod versions;
 mod writeback;
 mod writeback_thread;
 
-pub use find_path::SMALLEST_DISK;
 pub use writeback::Rounds;
 
 use crate::error::{FsError, Step};
@@ -37,6 +38,9 @@ use luna_lun::lane::Lanes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+
+/// Smaller files are no disks of virtual machines. Hosts share some on purpose, for example the lease files of sanlock.
+pub const SMALLEST_DISK: u64 = 16 << 20;
 
 /// For so long an unmount waits for space on a full LUN. Then appended data that is not on the LUN is lost.
 const LAST_WAIT: Duration = Duration::from_secs(30);
@@ -73,10 +77,10 @@ pub struct Fs {
     /// Owner for the next lock of a snapshot command.
     next_owner: std::sync::atomic::AtomicU64,
     /// Deleted snapshots whose blocks are being given to other versions.
-    hand_overs: parking_lot::Mutex<versions::HandOvers>,
-    quotas_shown: parking_lot::Mutex<quotas::Shown>,
+    hand_overs: parking_lot::Mutex<version_state::HandOvers>,
+    quotas_shown: parking_lot::Mutex<quota_use::Shown>,
     /// Snapshots that will be made at one moment.
-    announced: parking_lot::Mutex<versions::Announced>,
+    announced: parking_lot::Mutex<version_state::Announced>,
     /// Disks that a command has rolled back, each with its snapshot, until they are taken from here to tell the administrator.
     pub rolled_back: parking_lot::Mutex<Vec<(Ino, Ino)>>,
     /// The secret key of [`Fs::token`].
@@ -211,7 +215,7 @@ impl Fs {
         let hand_over = move |ino| _ = theirs.upgrade().map(|fs| fs.hand_over_soon(ino));
         let _ = fs.volume.hand_over.set(Box::new(hand_over));
         if !driven {
-            *fs.background.lock() = Some(writeback_thread::start(&fs.volume, signal, writeback::background_work(&fs)));
+            *fs.background.lock() = Some(writeback_thread::start(&fs.volume, signal, fs.background_work()));
         }
         fs
     }
@@ -231,11 +235,6 @@ impl Fs {
     /// Times of all transfers since the mount.
     pub fn transfer_times(&self) -> &TransferTimes {
         self.inodes.times()
-    }
-
-    /// The hooks that the lock cache must call when locks are granted or released.
-    pub fn hooks(self: &Arc<Self>) -> Arc<dyn luna_dlm::Hooks> {
-        lock_release::hooks(self)
     }
 
     /// Runs an operation on names or attributes. May wait.

@@ -4,6 +4,7 @@
 //! files take the quota of their directory. What programs rename meanwhile can be missed; it is counted at the end.
 
 use super::Fs;
+pub(crate) use super::quota_use::QuotaUse;
 use crate::error::FsError;
 use crate::metadata::dir::Target;
 use crate::metadata::{dir, inode, lock_names, quota, version};
@@ -13,7 +14,6 @@ use luna_format::attribute;
 use luna_format::inode::{FLAG_QUOTA, is_dir};
 use luna_format::quota::{Amount, MOST, NO_LIMIT};
 use luna_format::{BlockNo, Ino, Slot};
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,32 +25,6 @@ const AGE: Duration = Duration::from_secs(2);
 const PAGE: usize = 256;
 
 pub(crate) const QUOTA: &[u8] = attribute::QUOTA.as_bytes();
-
-/// What a quota allows and what its files use.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct QuotaUse {
-    /// Address of the quota.
-    pub(crate) quota: BlockNo,
-    /// Its directory.
-    pub(crate) dir: Ino,
-    /// The limits. [`NO_LIMIT`]: none.
-    pub(crate) limit: Amount,
-    /// What is used.
-    pub(crate) used: Amount,
-    /// Files that were there before the quota are still being counted.
-    pub(crate) is_counting: bool,
-}
-
-impl QuotaUse {
-    /// What may still be used, at least 0. `None`: there is no limit.
-    pub(crate) fn left(&self) -> [Option<u64>; 2] {
-        let left = (self.limit - self.used).max(Amount::default());
-        [(self.limit.blocks, left.blocks), (self.limit.files, left.files)].map(|(limit, left)| (limit < NO_LIMIT).then_some(left as u64))
-    }
-}
-
-/// What `df` has shown, by the number of the quota.
-pub(super) type Shown = HashMap<BlockNo, (Duration, QuotaUse)>;
 
 fn limit_of(text: &str) -> Option<i64> {
     if text == "none" { Some(NO_LIMIT) } else { text.parse().ok().filter(|n| (0..MOST / 2).contains(n)) }

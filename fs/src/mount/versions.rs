@@ -9,6 +9,7 @@
 
 use super::Fs;
 use super::lock_release::ATTRIBUTES;
+pub(crate) use super::version_state::{File, Readers};
 use crate::error::{FsError, Step, Stop};
 use crate::file::open_inode::{OpenInode, OpenInodeRef};
 use crate::file::pages::InodeAccess;
@@ -24,7 +25,7 @@ use luna_format::Ino;
 use luna_format::attribute;
 use luna_format::inode::{FLAG_FROZEN, FLAG_SWEEP, Inode};
 use luna_journal::Sequence;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -58,31 +59,6 @@ const TOKEN_LIFE: Duration = Duration::from_secs(60);
 pub(crate) const TOKEN: &[u8] = attribute::TOKEN.as_bytes();
 pub(crate) const MAKE: &[u8] = attribute::MAKE.as_bytes();
 
-/// Who can read a file: its read permissions, owner and group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Readers(u32, u32, u32);
-
-impl Readers {
-    pub(crate) fn of(mode: u32, uid: u32, gid: u32) -> Self {
-        Self(mode & 0o444, uid, gid)
-    }
-}
-
-/// A file as it was when the command began.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct File {
-    pub(crate) ino: Ino,
-    pub(crate) generation: u64,
-    /// Who could read it when the caller has shown that it can. `None`: the caller has it open, or may write it.
-    pub(crate) readers: Option<Readers>,
-}
-
-impl File {
-    pub(crate) fn new(ino: Ino, generation: u64) -> Self {
-        Self { ino, generation, readers: None }
-    }
-}
-
 /// A command may wait for seconds until a failed host is recovered. Meanwhile a file may be removed, and its number used for another one. Or
 /// the caller may have lost the right to read it.
 pub(super) fn require_same(tx: &mut Tx<'_>, files: &[File]) -> Step<()> {
@@ -93,27 +69,6 @@ pub(super) fn require_same(tx: &mut Tx<'_>, files: &[File]) -> Step<()> {
         }
     }
     Ok(())
-}
-
-/// Disks and their future snapshots, by caller and group, with the time of the first one.
-pub(super) type Announced = HashMap<(u32, u64), (Duration, Vec<(File, File)>)>;
-
-/// Deleted snapshots whose blocks other versions get.
-#[derive(Default)]
-pub(super) struct HandOvers {
-    waiting: BTreeSet<Ino>,
-    running: BTreeSet<Ino>,
-    threads: usize,
-}
-
-impl HandOvers {
-    /// The next one for a thread. `None`: the thread ends.
-    fn begin(&mut self) -> Option<Ino> {
-        let next = self.waiting.pop_first();
-        self.running.extend(next);
-        self.threads -= usize::from(next.is_none());
-        next
-    }
 }
 
 /// Name of a lock of which a host of an earlier release has the byte of its slot while it has the disk attached. No program uses it: `!ino` is no

@@ -29,25 +29,25 @@ const TIMES_EVERY: Duration = Duration::from_secs(30);
 /// Names kept in the lock cache.
 const LOCK_NAMES: usize = 12_288;
 
-/// Returns the work of one round of `luna-sync`. It returns `false` when the file system is gone.
-pub(super) fn background_work(fs: &Arc<Fs>) -> impl FnMut() -> bool + Send + 'static {
-    let (fs, begun, mut rounds, mut is_withdrawn) = (Arc::downgrade(fs), Instant::now(), Rounds::default(), false);
-    move || {
-        let Some(fs) = fs.upgrade() else { return false };
-        if !is_withdrawn && fs.volume.check_active().is_err() {
-            is_withdrawn = true;
-            let theirs = Arc::clone(&fs);
-            fs.pool.spawn(move || theirs.drop_pages());
-        }
-        fs.io.poll_unattended();
-        if let Err(e) = fs.round(&mut rounds, begun.elapsed()) {
-            tracing::debug!(error = %e, "background round ended early");
-        }
-        true
-    }
-}
-
 impl Fs {
+    /// Returns the work of one round of `luna-sync`. It returns `false` when the file system is gone.
+    pub(super) fn background_work(self: &Arc<Self>) -> impl FnMut() -> bool + Send + use<> {
+        let (fs, begun, mut rounds, mut is_withdrawn) = (Arc::downgrade(self), Instant::now(), Rounds::default(), false);
+        move || {
+            let Some(fs) = fs.upgrade() else { return false };
+            if !is_withdrawn && fs.volume.check_active().is_err() {
+                is_withdrawn = true;
+                let theirs = Arc::clone(&fs);
+                fs.pool.spawn(move || theirs.drop_pages());
+            }
+            fs.io.poll_unattended();
+            if let Err(e) = fs.round(&mut rounds, begun.elapsed()) {
+                tracing::debug!(error = %e, "background round ended early");
+            }
+            true
+        }
+    }
+
     /// One round of background write-back. `now` is the time since the mount. Does not wait for other hosts.
     pub fn round(self: &Arc<Self>, r: &mut Rounds, now: Duration) -> Result<(), FsError> {
         let v = &self.volume;

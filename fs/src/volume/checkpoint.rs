@@ -11,8 +11,8 @@
 use crate::error::FsError;
 use crate::metadata::cache::DirtyBlock;
 use crate::metadata::lock_names::{self, Class};
+use crate::volume::AT_ONCE;
 use crate::volume::Volume;
-use crate::volume::parallel::AT_ONCE;
 use luna_dlm::Name;
 use luna_format::{BLOCK_U64, BlockNo, Kind};
 use luna_lun::{Disk, Durability, LunError};

@@ -15,6 +15,7 @@ mod parallel;
 mod quota;
 pub mod reaper;
 mod reclaim;
+mod removed_files;
 mod run;
 mod runtime;
 mod survey;
@@ -68,6 +69,10 @@ pub trait Listener: Send + Sync {
         false
     }
 }
+
+/// Maximum number of requests of one call in flight. Fewer than the connections of an NBD client, so that journal records and other reads of
+/// metadata need not wait for one.
+const AT_ONCE: usize = 12;
 
 /// Everything that a volume consists of, for [`Volume::new`].
 pub struct VolumeConfig {
@@ -160,7 +165,7 @@ pub struct Volume {
     /// A quota that had no space left, and when.
     full_quota: Mutex<Option<(luna_format::BlockNo, Duration)>>,
     /// Removed files whose space is not free yet.
-    pub(crate) removed: Arc<reaper::RemovedFiles>,
+    pub(crate) removed: Arc<removed_files::RemovedFiles>,
     /// When the last request stops waiting for space on a full LUN; unset while the volume is mounted.
     space_waits_end: OnceLock<Duration>,
     /// Number of operations that have found no free blocks.
@@ -217,18 +222,6 @@ impl Volume {
         Arc::clone(&self.shape.read())
     }
 
-    /// The volume has grown: accepts addresses up to the new end, and uses the new groups.
-    pub fn use_grown_layout(&self, sb: &Superblock) {
-        let before = {
-            // Extend the hints first: a search covers all groups in the superblock.
-            let mut meta = self.meta.lock();
-            meta.hints.grow(sb.ag_count);
-            std::mem::replace(&mut *self.shape.write(), Arc::new(*sb)).ag_count
-        };
-        // The former last group may be longer now. Read its header again, too.
-        survey::read_headers(self, before.saturating_sub(1)..sb.ag_count);
-    }
-
     fn build(p: VolumeConfig, runtime: Option<Arc<dyn Runtime>>) -> Arc<Self> {
         let waiter = waiter(runtime.clone().map(|m| m as Arc<dyn luna_dlm::Threads>));
         Arc::new(Self {
@@ -250,7 +243,7 @@ impl Volume {
             discard: p.discard,
             meta: Mutex::new(MetadataCache::new(u64::from(p.slot) * p.sb.ag_count / u64::from(p.sb.slots.max(1)), p.sb.ag_count)),
             writeback: Turn::new((), waiter.clone()),
-            request_threads: Workers::new("luna-meta", parallel::AT_ONCE - 1),
+            request_threads: Workers::new("luna-meta", AT_ONCE - 1),
             zeroing: Turn::new((), waiter),
             unflushed: unflushed::UnflushedWrites::new(),
             reclaiming: AtomicBool::new(false),

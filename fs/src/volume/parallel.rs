@@ -1,13 +1,10 @@
 //! Sends several metadata requests to the LUN at the same time.
 
+use super::AT_ONCE;
 use crate::volume::Volume;
 use luna_dlm::{Answer, Job};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-
-/// Maximum number of requests of one call in flight. Fewer than the connections of an NBD client, so that journal records and other reads of
-/// metadata need not wait for one.
-pub(super) const AT_ONCE: usize = 12;
 
 struct Requests<F> {
     request: F,

@@ -8,6 +8,7 @@
 //! Invariant: after [`FLAG_REAPING`] is set, no host opens the inode. Otherwise a program could read blocks that
 //! already belong to another file. The transactions that free an orphan are in `metadata::orphan`.
 
+use super::removed_files::RemovedFiles;
 use crate::error::{FsError, Step, Stop};
 use crate::metadata::orphan::{free, free_part, get_orphan};
 use crate::metadata::transaction::Tx;
@@ -20,7 +21,7 @@ use luna_format::{Ino, Slot};
 use parking_lot::{Condvar, Mutex};
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -200,17 +201,6 @@ const REMOTE_WAIT: Duration = Duration::from_millis(1500);
 /// After such a wait, operations do not wait again for this time.
 const WAIT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Counts the files that lost their last name on this host, and those whose turn to be freed has passed.
-#[derive(Debug, Default)]
-pub struct RemovedFiles {
-    queued: AtomicU64,
-    done: AtomicU64,
-    /// Time of the last wait for files of this host that ended without success.
-    own_wait_ns: AtomicI64,
-    /// Time of the last wait for files of other hosts.
-    remote_wait_ns: AtomicI64,
-}
-
 impl Volume {
     /// Whether space of removed files may become free soon.
     pub(crate) fn may_gain_space(&self) -> bool {
@@ -239,12 +229,6 @@ impl Volume {
             self.removed.own_wait_ns.store(now, Ordering::Release);
         }
         Ok(())
-    }
-}
-
-impl RemovedFiles {
-    fn is_freeing(&self) -> bool {
-        self.queued.load(Ordering::Acquire) > self.done.load(Ordering::Acquire)
     }
 }
 

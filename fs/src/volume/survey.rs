@@ -15,6 +15,7 @@ use crate::metadata::group_hints::Hints;
 use crate::metadata::lock_names;
 use crate::volume::Volume;
 use luna_dlm::{Answer, Mode};
+use luna_format::superblock::Superblock;
 use luna_format::{BLOCK_BYTES, BLOCK_U64, Block, Expect, Kind};
 use std::ops::Range;
 use std::sync::Arc;
@@ -31,8 +32,22 @@ pub fn refresh_hints(vol: &Volume) {
     vol.meta.lock().hints.retry_lost();
 }
 
+impl Volume {
+    /// The volume has grown: accepts addresses up to the new end, and uses the new groups.
+    pub fn use_grown_layout(&self, sb: &Superblock) {
+        let before = {
+            // Extend the hints first: a search covers all groups in the superblock.
+            let mut meta = self.meta.lock();
+            meta.hints.grow(sb.ag_count);
+            std::mem::replace(&mut *self.shape.write(), Arc::new(*sb)).ag_count
+        };
+        // The former last group may be longer now. Read its header again, too.
+        read_headers(self, before.saturating_sub(1)..sb.ag_count);
+    }
+}
+
 /// Reads the headers of these groups, except cached ones, and updates the hints.
-pub(crate) fn read_headers(vol: &Volume, groups: Range<u64>) {
+fn read_headers(vol: &Volume, groups: Range<u64>) {
     let sb = &*vol.sb();
     for at in groups.clone().step_by(DEPTH as usize) {
         let unknown: Vec<u64> = {

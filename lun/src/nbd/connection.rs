@@ -106,6 +106,11 @@ pub(super) enum Sent {
     Blocked,
 }
 
+/// The data queue of a LUN at an NBD server.
+pub struct NbdQueue {
+    pub(crate) inner: Arc<Inner>,
+}
+
 pub(crate) struct Inner {
     pub(super) target: Arc<Target>,
     pub(super) connections: Vec<Connection>,

@@ -41,7 +41,7 @@ pub(crate) fn open(spec: &LunSpec, options: &OpenOptions, shortage: &Arc<Shortag
     } else {
         let what = target.what.clone();
         let patience = guarded.filter(|_| options.waits_for_space()).map(|disk| (disk, Arc::clone(shortage)));
-        let queue = queue::NbdQueue::new(target, patience)?;
+        let queue = connection::NbdQueue::new(target, patience)?;
         add_client(&what, Arc::downgrade(&queue.inner) as _);
         Arc::new(queue)
     };

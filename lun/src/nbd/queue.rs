@@ -3,6 +3,7 @@
 //! The queue checks each request, splits a long one, and gives it to a [`Connection`]. The submitting threads also send and receive
 //! ([`receiver`]).
 
+use super::connection::NbdQueue;
 use std::collections::VecDeque;
 use std::os::fd::BorrowedFd;
 use std::sync::atomic::Ordering;
@@ -17,11 +18,6 @@ use crate::{DataQueue, Disk, Durability, ReadDone, Result, WriteDone};
 
 /// Maximum number of connections.
 const MAX_CONNECTIONS: usize = 8;
-
-/// The data queue of a LUN at an NBD server.
-pub struct NbdQueue {
-    pub(crate) inner: Arc<Inner>,
-}
 
 impl NbdQueue {
     /// Makes the connections. `patience`: writes wait while the server has no space. The disk tries whether it has some; it checks the lease.

@@ -147,7 +147,7 @@ fn a_busy_server_gets_only_what_it_has_room_for() {
     let (target, first) = reconnect::Target::open(&mock.spec, &OpenOptions::default()).unwrap();
     let target = Arc::new(target);
     let disk = sync::NbdDisk::new(Arc::clone(&target), first).unwrap();
-    let queue = Arc::new(queue::NbdQueue::new(target, None).unwrap());
+    let queue = Arc::new(connection::NbdQueue::new(target, None).unwrap());
     let lun = Lun { disk: Arc::new(disk), queue: Arc::clone(&queue) as _, reservation: None };
     std::thread::scope(|scope| {
         let all: Vec<_> = (0..32).map(|n| write(&lun, n << 20, 1 << 20, Durability::Plain)).collect();

@@ -29,11 +29,14 @@ pub mod crash;
 mod files;
 mod locks;
 pub mod power;
+mod report;
+mod run;
 pub mod scale;
 mod world;
 
 pub use files::state::Stats;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+pub use report::{Report, Violation};
+pub use run::run;
 
 /// A rule that is disabled on purpose, to show that the checkers notice it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -249,73 +252,4 @@ impl Setup {
     pub fn files(seed: u64) -> Self {
         Self { faults_ms: 8_000, files: true, ..Self::of(seed) }
     }
-}
-
-/// Results of a run without violations.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Report {
-    /// Hash of everything that the routers did, with order and times. Equal runs have equal hashes.
-    pub trace: u64,
-    /// Length of the run in simulated milliseconds.
-    pub simulated_ms: u64,
-    /// Injected faults: crashes, stops, cuts, resets, hosts that leave, periods with a slow and unreliable LUN.
-    pub faults: u64,
-    /// Messages that were passed to links.
-    pub messages: u64,
-    /// Number of granted locks.
-    pub grants: u64,
-    /// Number of evicted hosts.
-    pub evictions: u64,
-    /// Data writes that reached the disk.
-    pub writes: u64,
-    /// Reads of changed data by hosts that were evicted and did not know it yet.
-    pub stale_reads: u64,
-    /// Longest wait for a lock, in simulated milliseconds.
-    pub longest_wait_ms: u64,
-    /// Statistics of a simulation of files.
-    pub files: Stats,
-}
-
-/// A property that did not hold.
-#[derive(Clone, Debug)]
-pub struct Violation {
-    /// The seed of the run.
-    pub seed: u64,
-    /// Time of the violation, in simulated milliseconds.
-    pub at_ms: u64,
-    /// Description in one line.
-    pub what: String,
-    /// The last events.
-    pub tail: String,
-}
-
-impl std::fmt::Display for Violation {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "seed {} at {} ms: {}", self.seed, self.at_ms, self.what)
-    }
-}
-
-impl std::error::Error for Violation {}
-
-/// Runs one seed: faults, then the end of all faults, then everything must make progress.
-///
-/// # Errors
-/// The first violation. A panic in a core is one, too.
-pub fn run(setup: &Setup) -> Result<Report, Violation> {
-    let mut w = world::World::new(setup);
-    guarded(&mut w, |w| w.run_phases().map(|()| w.report()))
-}
-
-/// Runs `story`. A panic in a core becomes a violation.
-fn guarded<T>(w: &mut world::World, story: impl FnOnce(&mut world::World) -> Result<T, String>) -> Result<T, Violation> {
-    let what = match catch_unwind(AssertUnwindSafe(|| story(w))) {
-        Ok(Ok(told)) => return Ok(told),
-        Ok(Err(what)) => what,
-        Err(panic) => {
-            let text = panic.downcast_ref::<String>().cloned();
-            let text = text.or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned()));
-            format!("a core panicked: {}", text.unwrap_or_default())
-        }
-    };
-    Err(Violation { seed: w.setup.seed, at_ms: w.now, what, tail: w.tail() })
 }

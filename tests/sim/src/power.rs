@@ -46,7 +46,7 @@ pub fn run(seed: u64, broken: Option<Broken>) -> Result<PowerCut, Violation> {
     let hosts = rng.usize(2..=8);
     let mut w = World::build(&setup, rng, hosts, 8, Timing::default());
     w.scale = Some(Box::new(Meter { exact: true, ..Meter::default() }));
-    crate::guarded(&mut w, World::work_until_power_fails)
+    crate::run::guarded(&mut w, World::work_until_power_fails)
 }
 
 impl World {

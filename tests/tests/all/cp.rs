@@ -74,7 +74,11 @@ fn cp_copies_the_data_of_an_image_that_is_being_written() -> Result {
     image.write_all_at(content.bytes(), 0)?;
     let stop = AtomicBool::new(false);
     thread::scope(|scope| -> Result {
-        scope.spawn(|| while !stop.load(Ordering::Relaxed) && image.write_all_at(&content.bytes()[..4096], 0).is_ok() {});
+        scope.spawn(|| {
+            while !stop.load(Ordering::Relaxed) && image.write_all_at(&content.bytes()[..4096], 0).is_ok() {
+                thread::sleep(Duration::from_millis(5));
+            }
+        });
         let checked = (|| -> Result {
             let local = cp(&c, 0, "local")?;
             ensure!(local.shared == 0 && local.exclusive >= 4 * MIB, "cloned on the host of the writer: {local:?}");

@@ -1,106 +1,174 @@
-//! Source files do not import each other in a circle, so each one can be read after those that it uses.
+//! Source files do not import each other in a cycle, so each one can be read after those that it uses.
 //!
-//! A file imports the files that define the names in its `use` lines. `pub use` only passes a name on, and unit tests do not count.
+//! A file imports the files that define the names in its `use` lines and in the paths of its code, such as `crate::size::parse` or
+//! `cmd::status::run`. A name that is only re-exported is no import, and unit tests do not count. Method calls are not seen.
 
 use super::tidy::{Source, sources};
 use anyhow::ensure;
 use luna_tests::Result;
-use std::collections::{BTreeMap, BTreeSet};
-
-/// Groups of files that import each other. The number may fall and never rise.
-const CYCLES: usize = 0;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// A module or a name in it, beginning with the folder of its crate.
 type Path = Vec<String>;
 
-/// The paths of one `use`, whose lists may be nested.
+/// A name that a file refers to.
+struct Reference {
+    path: Path,
+    /// What the file calls it, if it is in a `use` line.
+    local_name: Option<String>,
+    is_reexport: bool,
+}
+
+type Modules = BTreeMap<Path, Vec<Reference>>;
+
+/// The paths of one `use`, whose lists may be nested. Each keeps its `as NAME`.
 fn expand(tree: &str) -> Vec<String> {
-    let Some((prefix, list)) = tree.split_once('{') else { return tree.split(" as ").take(1).map(str::to_owned).collect() };
+    let Some((prefix, list)) = tree.split_once('{') else { return vec![tree.trim().to_owned()] };
     let mut depth = 0;
     let parts = list.trim_end().strip_suffix('}').unwrap_or(list).split(|c| {
         depth += i32::from(c == '{') - i32::from(c == '}');
         c == ',' && depth == 0
     });
-    parts.filter(|part| !part.trim().is_empty()).flat_map(expand).map(|rest| format!("{prefix}{rest}")).collect()
+    parts.filter(|part| !part.trim().is_empty()).flat_map(expand).map(|rest| format!("{}{rest}", prefix.trim())).collect()
 }
 
-/// What a module uses, and whether it passes that on.
-fn uses(module: &Path, text: &str) -> Vec<(bool, Path)> {
-    let code = text.split("\n#[cfg(test)]\nmod tests {").next().unwrap_or(text);
-    let mut found = Vec::new();
-    for (at, _) in code.match_indices("use ") {
-        let before = code[..at].rsplit('\n').next().unwrap_or("").trim();
-        let is_public = before == "pub" || before.starts_with("pub(") && before.ends_with(')');
-        let Some((tree, _)) = code[at + 4..].split_once(';').filter(|_| is_public || before.is_empty()) else { continue };
-        for name in expand(tree) {
-            let mut path = module.clone();
-            for word in name.split("::").map(str::trim) {
-                match word {
-                    "crate" => path.truncate(1),
-                    "super" => _ = path.pop(),
-                    "self" => {}
-                    _ => path.push(word.into()),
-                }
-            }
-            found.push((is_public, path));
+/// The absolute form of a path in `module`, whose first word may be one of the `imported` names.
+fn resolve(module: &Path, imported: &[Reference], text: &str) -> Path {
+    let mut words = text.split("::").map(str::trim).peekable();
+    let import = imported.iter().find(|import| import.local_name.as_deref() == words.peek().copied());
+    let mut path = import.map_or(module, |import| &import.path).clone();
+    for word in words.skip(usize::from(import.is_some())) {
+        match word {
+            "crate" => path.truncate(1),
+            "super" => _ = path.pop(),
+            "self" => {}
+            _ => path.push(word.into()),
         }
     }
+    path
+}
+
+fn references(module: &Path, source: &Source) -> Vec<Reference> {
+    let mut found = Vec::new();
+    let mut body = String::new();
+    let mut lines = source.code.iter().map(|line| line.split("//").next().unwrap_or("").trim());
+    while let Some(line) = lines.next() {
+        let is_reexport = line.starts_with("pub");
+        let is_visibility = |text: &str| text.is_empty() || text == "pub " || text.starts_with("pub(") && text.ends_with(") ");
+        let Some((_, start)) = line.split_once("use ").filter(|(before, _)| is_visibility(before)) else {
+            // `pub(in crate::file)` imports nothing
+            body.extend([line.split_once(')').filter(|_| line.starts_with("pub(")).map_or(line, |(_, rest)| rest), "\n"]);
+            continue;
+        };
+        let mut tree = start.to_owned();
+        while !tree.ends_with(';') {
+            tree += lines.next().unwrap_or(";");
+        }
+        for entry in expand(tree.trim_end_matches(';')) {
+            let (name, alias) = entry.split_once(" as ").map_or((entry.as_str(), None), |(name, alias)| (name, Some(alias.to_owned())));
+            let path = resolve(module, &[], name);
+            found.push(Reference { local_name: alias.or_else(|| path.last().cloned()), path, is_reexport });
+        }
+    }
+    let words = body.split(|c: char| !c.is_alphanumeric() && c != '_' && c != ':').map(|word| word.trim_end_matches(':'));
+    let is_imported_type = |word: &str| word.starts_with(char::is_uppercase) && found.iter().any(|r| r.local_name.as_deref() == Some(word));
+    let paths = words.filter(|word| word.contains("::") || is_imported_type(word));
+    let paths: Vec<Path> = paths.map(|text| resolve(module, &found, text)).collect();
+    found.extend(paths.into_iter().map(|path| Reference { path, local_name: None, is_reexport: false }));
     found
 }
 
-/// The module that defines a name. That of another crate seems to be defined where it is used, and so is no import.
-fn home<'a>(modules: &'a BTreeMap<Path, Vec<(bool, Path)>>, path: &Path) -> Option<&'a Path> {
-    let (module, uses) = (1..=path.len()).rev().find_map(|n| modules.get_key_value(&path[..n]))?;
-    let is_passed_on = |(is_public, from): &&(bool, Path)| *is_public && from.last() == path.get(module.len()) && !path.starts_with(from);
-    uses.iter().find(is_passed_on).map_or(Some(module), |(_, from)| home(modules, from))
+/// The module that defines a name. A name of another crate seems to be defined where it is used, and so is no import.
+fn definition<'a>(modules: &'a Modules, path: &Path) -> Option<&'a Path> {
+    let (module, references) = (1..=path.len()).rev().find_map(|n| modules.get_key_value(&path[..n]))?;
+    let reexport =
+        references.iter().find(|r| r.is_reexport && r.local_name.as_ref() == path.get(module.len()) && !path.starts_with(&r.path));
+    reexport.map_or(Some(module), |reexport| definition(modules, &reexport.path))
 }
 
-fn cycles<'a>(files: impl Iterator<Item = (&'a str, &'a str)>) -> BTreeSet<Vec<String>> {
-    let module = |file: &str| -> Path {
-        let (package, inner) = file.trim_end_matches(".rs").split_once("/src/").unwrap_or((file, "lib"));
-        [package].into_iter().chain(inner.split('/').filter(|word| !["mod", "lib"].contains(word))).map(str::to_owned).collect()
+fn modules(sources: &[Source]) -> Modules {
+    let module = |source: &Source| -> Path {
+        let file = source.path.trim_end_matches(".rs");
+        let (package, inner) = file.split_once("/src/").unwrap_or((file, "lib"));
+        let has_library = || sources.iter().any(|other| other.path == format!("{package}/src/lib.rs"));
+        let is_root = inner == "lib" || inner == "main" && !has_library();
+        [package].into_iter().chain(inner.split('/').filter(|word| !is_root && *word != "mod")).map(str::to_owned).collect()
     };
-    let mut modules: BTreeMap<Path, _> =
-        files.map(|(file, text)| (module(file), text)).map(|(m, text)| (m.clone(), uses(&m, text))).collect();
-    // the root of a program without a library
-    let programs: Vec<Path> = modules.keys().filter(|m| m[1..] == ["main"] && !modules.contains_key(&m[..1])).cloned().collect();
-    for main in programs {
-        let mut uses = modules.remove(&main).unwrap_or_default();
-        uses.iter_mut().filter(|(_, path)| path.starts_with(&main)).for_each(|(_, path)| _ = path.remove(1));
-        modules.insert(main[..1].to_vec(), uses);
-    }
-    let reach = |from: &Path| {
-        let (mut seen, mut todo) = (BTreeSet::new(), vec![from.clone()]);
-        while let Some(next) = todo.pop() {
-            let imports = modules[&next].iter().filter(|(is_public, _)| !is_public).filter_map(|(_, path)| home(&modules, path));
-            todo.extend(imports.filter(|to| **to != next && seen.insert(*to)).cloned());
+    sources.iter().map(|source| (module(source), references(&module(source), source))).collect()
+}
+
+/// For each module, the modules that it imports, with the names that it takes from them.
+type Imports<'a> = BTreeMap<&'a Path, BTreeMap<&'a Path, BTreeSet<&'a str>>>;
+
+fn imports(modules: &Modules) -> Imports<'_> {
+    let mut all = Imports::new();
+    for (from, references) in modules {
+        let of_module = all.entry(from).or_default();
+        // naming a module imports nothing yet: the paths that begin with it do
+        for reference in references.iter().filter(|r| !r.is_reexport && !modules.contains_key(&r.path)) {
+            if let Some(to) = definition(modules, &reference.path).filter(|to| *to != from) {
+                of_module.entry(to).or_default().extend(reference.path.last().map(String::as_str));
+            }
         }
-        seen
-    };
-    let all: BTreeMap<&Path, _> = modules.keys().map(|m| (m, reach(m))).collect();
-    let group = |m: &Path| all[m].iter().filter(|other| all[**other].contains(m)).map(|other| other.join("::")).collect::<Vec<_>>();
-    all.keys().map(|m| group(m)).filter(|group| !group.is_empty()).collect()
+    }
+    all
+}
+
+/// The shortest chain of imports that leads from `start` back to it.
+fn shortest_cycle<'a>(imports: &Imports<'a>, start: &'a Path) -> Option<Vec<&'a Path>> {
+    let mut seen = BTreeSet::new();
+    let mut chains = VecDeque::from([vec![start]]);
+    while let Some(chain) = chains.pop_front() {
+        for to in imports[chain.last()?].keys() {
+            if *to == start {
+                return Some(chain);
+            }
+            if seen.insert(*to) {
+                chains.push_back([&chain[..], &[*to]].concat());
+            }
+        }
+    }
+    None
+}
+
+/// The shortest cycle through each module that is part of one, as a set of imports.
+fn cycles(sources: &[Source]) -> BTreeSet<BTreeSet<String>> {
+    let modules = modules(sources);
+    let imports = imports(&modules);
+    let describe = |(from, to): (&&Path, &&Path)| format!("{} uses {} {:?}", from.join("::"), to.join("::"), imports[from][to]);
+    let chains = modules.keys().filter_map(|start| shortest_cycle(&imports, start));
+    chains.map(|chain| chain.iter().zip(chain.iter().cycle().skip(1)).map(describe).collect()).collect()
 }
 
 #[test]
 fn files_do_not_import_each_other() -> Result {
     let all: Vec<Source> = sources()?.into_iter().filter(|s| !s.is_test()).collect();
-    let found = cycles(all.iter().map(|s| (s.path.as_str(), s.text.as_str())));
-    ensure!(found.len() == CYCLES, "{} cycles, not {CYCLES}; move what both need to a file of its own: {found:#?}", found.len());
+    let found = cycles(&all);
+    ensure!(found.is_empty(), "these imports form cycles; move what both sides need into a file of its own: {found:#?}");
     Ok(())
 }
 
 #[test]
-fn a_cycle_is_found_behind_lists_and_names_that_are_passed_on() {
-    let files = |last| {
-        [
-            ("x/src/lib.rs", "pub use a::A;\nuse std::fmt;"),
-            ("x/src/a.rs", "use crate::{\n    b::{self, c::C},\n};"),
-            ("x/src/b/mod.rs", "use std::io;"),
-            ("x/src/b/c.rs", last),
-        ]
+fn a_cycle_is_found_behind_lists_reexports_and_paths_in_code() {
+    let with = |last: &str| {
+        cycles(&[
+            Source::new("x/src/lib.rs", "pub use a::A;\nuse std::fmt;"),
+            Source::new("x/src/a.rs", "use crate::{\n    b::{self, c::C},\n};"),
+            Source::new("x/src/b/mod.rs", "use std::io;"),
+            Source::new("x/src/b/c.rs", last),
+        ])
     };
-    assert_eq!(cycles(files("use crate::A;").into_iter()), BTreeSet::from([vec!["x::a".to_owned(), "x::b::c".to_owned()]]));
-    assert_eq!(cycles(files("use super::super::a::A as B;").into_iter()).len(), 1);
-    assert!(cycles(files("// use crate::A;\n\n#[cfg(test)]\nmod tests {\n    use crate::A;\n}").into_iter()).is_empty());
+    let found: Vec<String> = with("use crate::A;").into_iter().flatten().collect();
+    assert_eq!(found, [r#"x::a uses x::b::c {"C"}"#, r#"x::b::c uses x::a {"A"}"#]);
+    for import in [
+        "use super::super::a::A as B;",
+        "fn f() { crate::a::g() }",
+        "#[arg(value_parser = super::super::a::parse)]",
+        "use crate::a as alias;\nfn f() { alias::g() }",
+        "pub use crate::a::A;\nstruct S(A);",
+        "#[cfg(test)]\nmod tests;\nfn f() -> crate::A {}",
+    ] {
+        assert_eq!(with(import).len(), 1, "{import}");
+    }
+    assert!(with("// use crate::A;\npub(in crate::a) fn f() {}\n#[cfg(test)]\nmod tests {\n    use crate::A;\n}").is_empty());
 }

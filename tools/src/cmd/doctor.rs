@@ -248,7 +248,7 @@ fn forgets_keys(disk: PathBuf) -> bool {
 
 impl Mount {
     fn look_at(dir: &Path) -> Self {
-        let status = control::status(dir).map(|reply| reply.fields).map_err(|e| crate::one_line(&e));
+        let status = control::status(dir).map(|reply| reply.fields).map_err(|e| crate::failure::one_line(&e));
         let pid = control::daemon(dir).map_or(0, |daemon| daemon.pid());
         Self { dir: dir.into(), status, pid }
     }

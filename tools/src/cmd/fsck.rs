@@ -66,7 +66,7 @@ pub fn run(args: &FsckArgs) -> u8 {
     match crate::find::lun_or_mount(&args.lun).and_then(by_lun) {
         Ok(code) => code,
         Err(e) => {
-            eprintln!("luna: {}", crate::one_line(&e));
+            eprintln!("luna: {}", crate::failure::one_line(&e));
             OPERATIONAL
         }
     }
@@ -101,7 +101,7 @@ fn repair_when_free(args: &FsckArgs, disk: &dyn Disk) -> Result<u8> {
         match exclusive::run_exclusively(&own, &args.lun, |disk| repair_volume(args, disk)) {
             // when several hosts boot at the same time, one repairs and the others wait
             Err(e) if args.preen && (exclusive::is_busy(&e) || repairer()?.is_some()) => {
-                eprintln!("luna: {}; waiting until that is done", crate::one_line(&e));
+                eprintln!("luna: {}; waiting until that is done", crate::failure::one_line(&e));
                 drop(own);
                 while repairer()?.is_some() {
                     std::thread::sleep(POLL);

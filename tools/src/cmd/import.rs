@@ -7,6 +7,7 @@
 //!
 //! Invariant: the disk appears under its name only when it is complete and durable (`part`).
 
+mod args;
 mod download;
 mod image;
 mod names;
@@ -22,7 +23,7 @@ mod volume;
 
 use crate::{away::require_lun_of, size::human, unfinished::Unfinished};
 use anyhow::{Context, Result, bail, ensure};
-use clap::Args;
+pub use args::ImportArgs;
 use image::Image;
 use indicatif::ProgressBar;
 use program::{reason, with_parent};
@@ -35,72 +36,15 @@ use std::{
     process::Stdio,
     time::Instant,
 };
+use target::require_free_name;
 use target::{on_luna, require_space, space};
-
-const HELP: &str = "FILE can be a VMDK of any kind (also with its extents in other files), VHD, VHDX, qcow2, raw or any other image that \
-qemu-img reads, a block device, or an OVA, whose disks are read without unpacking it. The virtual machine that uses FILE must be off.
-
-The new disk is thin: what is zero takes no space. It appears under its name when it is complete. An import that is interrupted leaves at \
-most a hidden file .NAME.import-*, which the next import of the same disk removes.
-
-A URL is first copied to the volume by curl, which continues after an interruption. curl reads ~/.netrc for the password, and ~/.curlrc \
-for other options.
-
-Examples:
-  luna import web.vmdk /srv/vms/web.raw
-  luna import web.ova /srv/vms/                  all disks of an OVA
-  luna import web.ova /srv/vms/data.raw --only web-disk2.vmdk
-  luna import 'https://esx1/folder/web/web.vmdk?dsName=datastore1' /srv/vms/
-  luna import /dev/vg0/web /srv/vms/web.raw      a logical volume
-  luna import /dev/mapper/old /srv/vms/          all files of a volume of format 0
-  luna import vmfs:/dev/mapper/old               lists the machines on a datastore
-  luna import vmfs:/dev/mapper/old --vm web /srv/vms               copies one
-  luna import vmfs:/dev/mapper/old --vm web /srv/vms --start-now   runs it at once
-
-A datastore (VMFS 5 or 6) is only read, and ESXi may go on using it. With --start-now, the machine runs from the old LUN while libvirt or Proxmox VE \
-copies its data; the command prints the next steps. See vmware.md in the documentation.
-
-Format 0 is the oldest format of Luna. Only the first version can mount such a volume, and 'luna mount' says so. The import only reads its LUN. If it is \
-interrupted, start it again: it copies what is missing.
-
-An image can name other files with its content. They are read if they are beside FILE, or if --allow names them. A \
-block device is a raw disk unless --format says otherwise.
-
-Before its first start on KVM, a guest of VMware or Hyper-V may need other drivers: see import.md in the documentation of Luna (/usr/share/doc/luna).";
-
-/// Arguments of `luna import`.
-#[derive(Debug, Args)]
-#[command(after_help = HELP)]
-pub struct ImportArgs {
-    /// The disk to copy: a file, a block device, or the URL of a file (http or https); the LUN of a volume of format 0; or vmfs: and the LUNs of
-    /// a datastore of VMware, with commas
-    #[arg(value_name = "FILE|URL|vmfs:LUN")]
-    pub source: String,
-    /// The new disk, on a Luna mount; or a directory, for a disk with the name of FILE and the ending .raw
-    pub disk: Option<PathBuf>,
-    /// Format of FILE, for example vmdk, vhd, vhdx, qcow2 or raw [default: recognized by the content]
-    #[arg(long)]
-    pub format: Option<String>,
-    /// Also read content from this file or directory if FILE names it, for example a template. The content of such files gets into the disk
-    #[arg(long, value_name = "PATH")]
-    pub allow: Vec<PathBuf>,
-    /// Import only this disk of an OVA or of a machine; may be repeated
-    #[arg(long, value_name = "NAME")]
-    pub only: Vec<String>,
-    /// Replace an existing disk that no program uses. With --start-now or --finish: go on although the disk has changed in VMware
-    #[arg(long, short)]
-    pub force: bool,
-    /// What to do with a datastore.
-    #[command(flatten)]
-    pub vmfs: vmfs::VmfsArgs,
-}
 
 /// Runs the command.
 pub fn run(args: &ImportArgs) -> Result<()> {
     if let Some(luns) = args.source.strip_prefix(vmfs::PREFIX).filter(|_| !Path::new(&args.source).exists()) {
         return vmfs::run(args, luns);
     }
-    ensure!(args.vmfs == vmfs::VmfsArgs::default(), "these options are for a datastore of VMware; write {}{}", vmfs::PREFIX, args.source);
+    ensure!(args.vmfs == args::VmfsArgs::default(), "these options are for a datastore of VMware; write {}{}", vmfs::PREFIX, args.source);
     let Some(disk) = &args.disk else {
         let text = "the new disk is missing: luna import FILE DISK (for a datastore of VMware: luna import vmfs:LUN)\n";
         clap::Error::raw(clap::error::ErrorKind::MissingRequiredArgument, text).exit()
@@ -195,14 +139,6 @@ fn target(disk: &Path) -> Result<PathBuf> {
     let target = dir.canonicalize().with_context(|| format!("cannot write to {}", dir.display()))?.join(name);
     require_utf8(&target)?;
     on_luna(target)
-}
-
-fn require_free_name(target: &Path, force: bool) -> Result<()> {
-    let Ok(found) = target.symlink_metadata() else { return Ok(()) };
-    let shown = target.display();
-    ensure!(force, "{shown} exists; --force replaces it");
-    ensure!(found.is_file(), "{shown} is not a file");
-    part::require_unused(target).map(drop)
 }
 
 /// Copies one disk.

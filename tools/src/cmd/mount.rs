@@ -7,6 +7,7 @@
 //! Invariant: exit status 0 means that the directory is a usable mount. Otherwise nothing is mounted and no daemon is left.
 //! The work of the daemon is in the crate `node`.
 
+use crate::runtime_dir;
 use crate::{earlier_sockets, guard::Guard, journal, log, mounts, systemd};
 use anyhow::{Context, Result, bail, ensure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -324,7 +325,7 @@ fn log_to(daemon: &mut Command, args: &MountArgs, settings: &Settings) -> Result
         daemon.stderr(stderr).envs(variable);
         return Ok("'journalctl -t luna'".into());
     }
-    let path = settings.log.clone().unwrap_or_else(|| earlier_sockets::path(&args.dir).with_extension("log"));
+    let path = settings.log.clone().unwrap_or_else(|| runtime_dir::earlier_socket(&args.dir).with_extension("log"));
     if let Some(parent) = path.parent() {
         std::fs::create_dir_all(parent).with_context(|| format!("cannot create {}", parent.display()))?;
     }
@@ -350,7 +351,7 @@ fn run_daemon(args: &MountArgs, settings: &Settings) -> Result<()> {
     let host = match started {
         Ok(host) => host,
         Err(e) => {
-            println!("{}", crate::one_line(&e));
+            println!("{}", crate::failure::one_line(&e));
             return Err(e);
         }
     };

@@ -36,7 +36,7 @@ pub fn run(args: &RollbackArgs) -> Result<()> {
     let source = Source::open(snapshot).map_err(|e| {
         let others = snapshots_of(disk);
         let known = if others.is_empty() { String::new() } else { format!("; it has {}", others.join(", ")) };
-        anyhow::anyhow!("{}{known}", crate::one_line(&e.context(format!("cannot roll {} back", disk.display()))))
+        anyhow::anyhow!("{}{known}", crate::failure::one_line(&e.context(format!("cannot roll {} back", disk.display()))))
     })?;
     let (shown, kept) = (disk.display(), snapshot.display());
     if look_up(disk).is_err_and(|e| e == Errno::NOENT) {

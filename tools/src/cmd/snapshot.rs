@@ -59,7 +59,7 @@ fn make_snapshots<'a>(args: &'a SnapshotArgs, name: &str) -> Result<()> {
             // luna snapshot DISK --name before upgrade
             let is_word = n > 0 && args.name.is_some() && disk.components().count() == 1 && disk.symlink_metadata().is_err();
             let advice = format!("; a name with a space needs quotes: --name '{name} {}'", disk.display());
-            anyhow::anyhow!("cannot make the snapshot {name}: {}{}", crate::one_line(&e), if is_word { &advice } else { "" })
+            anyhow::anyhow!("cannot make the snapshot {name}: {}{}", crate::failure::one_line(&e), if is_word { &advice } else { "" })
         })
     };
     // all of them before the first file is made

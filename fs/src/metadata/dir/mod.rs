@@ -10,9 +10,12 @@
 //!
 //! `.` and `..` are not stored. Link counts are in `op`.
 
+mod header;
 pub(crate) mod records;
 mod tree;
 
+pub use header::directory;
+use header::{damaged, is_tree};
 pub use records::Target;
 
 use crate::error::{FsError, Step};
@@ -21,7 +24,7 @@ use crate::metadata::inode;
 use crate::metadata::transaction::{Effect, Tx};
 use luna_format::Ino;
 use luna_format::dir::{Dirent, entries, hash, name_ok, record_bytes};
-use luna_format::inode::{BODY_BYTES, Inode, Layout};
+use luna_format::inode::{BODY_BYTES, Inode};
 use records::Position;
 
 /// A directory entry.
@@ -39,15 +42,6 @@ impl Listed {
     fn from(e: &Dirent<'_>) -> Self {
         let target = Target { ino: e.head.ino, generation: e.head.generation, kind: e.head.kind };
         Self { hash: e.head.hash, target, name: e.name.to_vec() }
-    }
-}
-
-/// Returns the inode of a directory. Fails with ENOTDIR for other inodes.
-pub fn directory(tx: &mut Tx<'_>, dir: Ino) -> Step<Inode> {
-    let i = inode::get(tx, dir)?;
-    match Layout::from_u8(i.layout) {
-        Some(Layout::DirInline | Layout::DirTree) => Ok(i),
-        _ => Err(FsError::NotDir.into()),
     }
 }
 
@@ -215,14 +209,6 @@ fn update_times(tx: &mut Tx<'_>, dir: Ino, change: impl FnOnce(&mut Inode)) -> S
     })?;
     tx.effect(Effect::Inode(dir));
     Ok(())
-}
-
-fn is_tree(i: &Inode) -> bool {
-    i.layout == Layout::DirTree as u8
-}
-
-fn damaged(ino: Ino, what: &'static str) -> FsError {
-    FsError::Damaged { ino, what }
 }
 
 #[cfg(test)]

@@ -7,8 +7,8 @@
 //! - No node and no leaf is empty. When the last entry is removed, the directory is inline again.
 //! - Interior nodes are never merged; they are freed when they are empty.
 
+use super::header::{damaged, directory, is_tree};
 use super::records::{self, Position, Target};
-use super::{damaged, directory, is_tree};
 use crate::error::{Fetch, FsError, Step};
 use crate::metadata::transaction::Tx;
 use crate::metadata::{alloc, inode, lock_names};

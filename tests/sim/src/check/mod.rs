@@ -2,18 +2,13 @@
 //!
 //! They use only what was written to the LUN and when, and what the hosts do. They never trust the state that a core reports.
 
+mod all;
 pub(crate) mod data;
 pub(crate) mod locks;
 pub(crate) mod membership;
 pub(crate) mod progress;
 
+pub(crate) use all::Checks;
+
 /// Slot and incarnation: one process on one host, between its join and its end.
 pub(crate) type HostId = (luna_format::Slot, luna_format::Incarnation);
-
-#[derive(Default)]
-pub(crate) struct Checks {
-    pub(crate) locks: locks::Locks,
-    pub(crate) members: membership::Membership,
-    pub(crate) progress: progress::Progress,
-    pub(crate) data: data::Data,
-}

@@ -135,7 +135,7 @@ fn measure_at(seed: u64, hosts: usize, cases: &[Case], exact: bool) -> Result<Me
     let mut w = World::build(&setup, rng, hosts, luna_format::MAX_SLOTS, Timing::default());
     w.scale = Some(Box::new(meter::Meter { exact, ..meter::Meter::default() }));
     w.requests_enabled = false;
-    crate::guarded(&mut w, |w| w.grow(cases))
+    crate::run::guarded(&mut w, |w| w.grow(cases))
 }
 
 impl World {

@@ -17,12 +17,16 @@ pub(crate) mod family;
 pub(crate) mod finding;
 mod inodes;
 mod lost;
+mod name_state;
 mod names;
+mod passes;
 mod quick;
+mod quota_state;
 pub(crate) mod quotas;
 pub(crate) mod read;
 mod slots;
 mod space;
+mod space_state;
 #[cfg(test)]
 mod tests;
 mod tree;
@@ -31,8 +35,11 @@ mod volume;
 
 pub use codes::{Code, Repair, Severity, Step};
 pub use finding::{Finding, Place};
+pub use passes::run;
+pub(crate) use passes::run_for_repair;
 pub use quick::{Quick, quick};
-pub(crate) use space::{MAX_CLAIM_FACTOR, is_not_extended_yet};
+pub(crate) use space::is_not_extended_yet;
+pub(crate) use space_state::MAX_CLAIM_FACTOR;
 
 use finding::Reporter;
 use luna_format::superblock::Superblock;
@@ -121,10 +128,11 @@ struct Check<'a> {
     id: VolumeId,
     options: &'a CheckOptions<'a>,
     reporter: Reporter<'a>,
-    space: space::SpaceCheck,
-    names: names::Names,
-    versions: versions::Versions,
-    quotas: quotas::Quotas,
+    space: space_state::SpaceCheck,
+    names: name_state::Names,
+    /// The snapshots and clones that were found, by family.
+    versions: BTreeMap<u64, Vec<luna_format::Ino>>,
+    quotas: quota_state::Quotas,
     summary: Summary,
     /// Some metadata was unreadable, so blocks without an owner are not necessarily lost.
     incomplete: bool,
@@ -132,47 +140,6 @@ struct Check<'a> {
     record: Option<Box<luna_format::cluster::Record>>,
     /// The first slot whose journal says that a host met damaged metadata.
     met_damage: Option<Slot>,
-}
-
-struct Pass {
-    name: &'static str,
-    run: fn(&mut Check<'_>) -> Result<()>,
-}
-
-/// All passes, in their order. Each pass uses results of earlier ones.
-const PASSES: [Pass; 10] = [
-    Pass { name: "superblock", run: volume::check_superblocks },
-    Pass { name: "slots", run: slots::check_slots },
-    Pass { name: "journals", run: volume::check_journals },
-    Pass { name: "groups", run: space::read_groups },
-    Pass { name: "files and directories", run: names::walk },
-    Pass { name: "links", run: names::check_link_counts },
-    Pass { name: "versions", run: versions::compare },
-    Pass { name: "lost inodes", run: lost::find_inodes },
-    Pass { name: "quotas", run: quotas::compare },
-    Pass { name: "free space", run: space::compare_with_owners },
-];
-
-/// Checks the volume on `disk`. Calls `report` for each finding immediately.
-pub fn run(disk: &dyn Disk, options: &CheckOptions<'_>, report: &mut dyn FnMut(Finding)) -> Result<Summary> {
-    run_for_repair(disk, options, report).map(|(summary, _)| summary)
-}
-
-/// Like [`run`], and returns what is wrong with quotas.
-pub(crate) fn run_for_repair(
-    disk: &dyn Disk,
-    options: &CheckOptions<'_>,
-    report: &mut dyn FnMut(Finding),
-) -> Result<(Summary, quotas::QuotaFixes)> {
-    let (id, sb) = luna_label::superblock::read_superblock(disk)?;
-    let mut check = Check::new(disk, (id, sb), options, report);
-    for pass in &PASSES {
-        check.progress(pass.name, 0, 1);
-        (pass.run)(&mut check)?;
-        check.progress(pass.name, 1, 1);
-    }
-    check.summary.counts = check.reporter.counts;
-    Ok((check.summary, check.quotas.fixes))
 }
 
 impl<'a> Check<'a> {
@@ -184,10 +151,10 @@ impl<'a> Check<'a> {
     ) -> Self {
         Self {
             reader: Reader::new(disk, sb.total_blocks),
-            space: space::SpaceCheck::new(&sb),
-            names: names::Names::default(),
-            versions: versions::Versions::new(),
-            quotas: quotas::Quotas::default(),
+            space: space_state::SpaceCheck::new(&sb),
+            names: name_state::Names::default(),
+            versions: BTreeMap::new(),
+            quotas: quota_state::Quotas::default(),
             sb,
             id,
             options,

@@ -5,81 +5,20 @@
 //!
 //! Invariant: after the walk, every inode with a name was checked once, and its blocks are claimed.
 
+use super::name_state::{Reference, Role};
 use super::read::Fetched;
 use super::tree::{Bounds, Tally, Tree, items};
 use super::{Check, Code, Place, Result};
 use luna_format::ag::SegmentType;
 use luna_format::dir::{Dirent, entries, hash, orphan_entry_name, record_bytes};
 use luna_format::inode::{BODY_AT, FLAG_ORPHAN, FLAG_REAPING, Inode, Layout, S_IFDIR, is_dir};
-use luna_format::superblock::Superblock;
 use luna_format::tree::{ENTRIES_AT, Entry};
 use luna_format::{Block, BlockNo, Ino, Kind, Slot};
-use std::collections::{BTreeMap, VecDeque};
 
 /// Number of inodes to read at once.
 const BATCH: usize = 1024;
 /// Number of directory inodes to read at once.
 const AHEAD: usize = 64;
-/// Maximum number of names in a displayed path.
-const PATH_STEPS: usize = 256;
-
-/// What refers to an inode.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Role {
-    /// The superblock: this is the root.
-    Root,
-    /// The superblock: this is the orphan directory of a slot.
-    OrphanDir(Slot),
-    /// An entry in a normal directory.
-    Named,
-    /// An entry in the orphan directory of a slot.
-    Orphan(Slot),
-}
-
-/// A reference to an inode that must be checked.
-struct Reference {
-    ino: Ino,
-    dir: Ino,
-    role: Role,
-    /// Generation and type of the inode according to the entry.
-    in_entry: Option<(u64, u8)>,
-    name: Vec<u8>,
-}
-
-/// State of the walk.
-#[derive(Default)]
-pub(super) struct Names {
-    /// Parent and name of each directory, for paths.
-    dirs: BTreeMap<Ino, (Ino, Box<[u8]>)>,
-    current: Option<(Ino, Ino, Box<[u8]>)>,
-    /// Directories that must still be read.
-    queue: VecDeque<(Ino, Role)>,
-    /// Files with several links or names: link count in the inode, and number of names found.
-    links: BTreeMap<Ino, (u32, u32)>,
-}
-
-impl Names {
-    /// The path of a directory, or of the inode that is being checked.
-    pub(super) fn path(&self, sb: &Superblock, ino: Ino) -> Option<String> {
-        let mut parts: Vec<&[u8]> = Vec::new();
-        let mut at = ino;
-        if let Some((_, dir, name)) = self.current.as_ref().filter(|n| n.0 == ino) {
-            parts.push(name);
-            at = *dir;
-        }
-        while at != sb.root_ino && parts.len() < PATH_STEPS {
-            let (parent, name) = self.dirs.get(&at)?;
-            parts.push(name);
-            if *parent == at {
-                break;
-            }
-            at = *parent;
-        }
-        let orphans = (sb.orphan_ino..sb.orphan_ino + u64::from(sb.slots)).contains(&at);
-        let text: Vec<String> = parts.iter().rev().map(|p| p.escape_ascii().to_string()).collect();
-        Some(format!("{}{}", if orphans { "" } else { "/" }, text.join("/")))
-    }
-}
 
 /// Content of one directory, as counted during the walk.
 #[derive(Default)]

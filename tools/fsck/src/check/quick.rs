@@ -4,7 +4,7 @@
 //! Invariant: `Clean` means that no host is a member, every journal is clean and has no damage flag, and all superblock copies are equal.
 //! Files, directories and groups are not checked.
 
-use super::{Check, CheckOptions, Code, Finding, PASSES, Result, Severity, slots, volume};
+use super::{Check, CheckOptions, Code, Finding, Result, Severity, passes::PASSES, slots, volume};
 use luna_lun::Disk;
 
 /// Result of the quick check.

@@ -3,33 +3,13 @@
 //! An inode counts the blocks that it owns: those that it has, without those that other versions lend.
 
 use super::family::Family;
+pub(crate) use super::quota_state::QuotaFixes;
 use super::{Check, Code, Result};
 use luna_format::ag::SegmentType;
 use luna_format::inode::{FLAG_QUOTA, FLAG_REAPING, FLAG_SWEEP, Inode, is_dir};
 use luna_format::quota::{self, Amount, Quota};
 use luna_format::{Block, BlockNo, HEADER_BYTES, Ino, Kind};
 use std::collections::BTreeMap;
-
-/// What a repair must write so that the findings about quotas disappear.
-#[derive(Debug, Default)]
-pub(crate) struct QuotaFixes {
-    /// Inodes with the right quota and number of lent blocks.
-    pub(crate) inodes: Vec<(Ino, BlockNo, i64)>,
-    /// Quotas, with what is used.
-    pub(crate) quotas: Vec<(BlockNo, Amount)>,
-}
-
-/// What the inodes say about quotas.
-#[derive(Default)]
-pub(super) struct Quotas {
-    /// The directory of each quota.
-    dirs: BTreeMap<BlockNo, Ino>,
-    /// What counts for each quota.
-    used: BTreeMap<BlockNo, Amount>,
-    /// Inodes whose quota was not found yet.
-    strays: Vec<(Ino, BlockNo, i64)>,
-    pub(super) fixes: QuotaFixes,
-}
 
 impl Check<'_> {
     /// Notes for which quota an inode counts. Claims the blocks of the quota of a directory.

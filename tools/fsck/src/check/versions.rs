@@ -9,10 +9,7 @@ use luna_format::ag::SegmentType;
 use luna_format::dropped::{self, ENTRIES, Entry};
 use luna_format::inode::Inode;
 use luna_format::{BlockNo, Ino, Kind};
-use std::collections::{BTreeMap, BTreeSet};
-
-/// The versions of each family.
-pub(super) type Versions = BTreeMap<u64, Vec<Ino>>;
+use std::collections::BTreeSet;
 
 impl Check<'_> {
     /// Checks what makes an inode a version of a disk. Its extents are checked as those of other files.

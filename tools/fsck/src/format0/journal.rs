@@ -3,7 +3,7 @@
 //! Invariant: a record counts only if all its parts are there and all checksums match, as in the replay of `luna-journal`. If a later record
 //! is valid, the journal is damaged, and nothing of the volume is used.
 
-use super::{Format0Error, Result};
+use super::error::{Format0Error, Result};
 use luna_format::journal::{Descriptor, ENTRIES_AT, ImageEntry, JournalHeader, MAX_IMAGES, STATE_CLEAN};
 use luna_format::superblock::Superblock;
 use luna_format::{BLOCK_U64, Block, BlockNo, COUNT_MAX, Expect, HEADER_BYTES, Kind, Slot, VolumeId, open};

@@ -13,34 +13,21 @@
 //! Invariants: nothing is written. Blocks are read as they are after a replay of all journals. A block that passed `translated` is one of
 //! format 1, so all other checks are those of `luna_format`.
 
+mod error;
 mod files;
 mod journal;
 
+pub use error::Format0Error;
+use error::Result;
 pub use files::Node;
 
 use luna_format::cluster::{BEAT_JOINING, BEAT_LEAVING, BEAT_MEMBER, Beat, untext};
 use luna_format::superblock::Superblock;
 use luna_format::{BLOCK_U64, Block, BlockNo, CheckError, Expect, HEADER_BYTES, Kind, Slot, VolumeId, open, peek};
 use luna_label::format0::{crc32c, find, read, translated};
-use luna_lun::{Disk, LunError};
+use luna_lun::Disk;
 use std::collections::BTreeMap;
 use zerocopy::IntoBytes;
-
-/// Why a volume or a file cannot be read.
-#[derive(Debug, thiserror::Error)]
-pub enum Format0Error {
-    /// The volume is in a state that only its own version of Luna can repair.
-    #[error("{0}; repair it with `luna fsck -y` of the version that made the volume (commit 2fb06bb)")]
-    NeedsRepair(String),
-    /// Metadata is damaged.
-    #[error(transparent)]
-    Damaged(#[from] CheckError),
-    /// The LUN cannot be read.
-    #[error(transparent)]
-    Lun(#[from] LunError),
-}
-
-type Result<T> = std::result::Result<T, Format0Error>;
 
 /// A host that has not unmounted the volume.
 #[derive(Clone, Debug, PartialEq, Eq)]

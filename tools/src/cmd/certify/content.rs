@@ -51,7 +51,7 @@ fn require_no_users(name: &str, disk: &dyn Disk) -> Result<()> {
         Err(error) => bail!("{error}; {by_mkfs}"),
     }
     // its log may be on another of its LUNs
-    let volume = crate::cmd::open(name, true).map_err(|error| anyhow::anyhow!("{}; {by_mkfs}", crate::one_line(&error)))?;
+    let volume = crate::cmd::open(name, true).map_err(|error| anyhow::anyhow!("{}; {by_mkfs}", crate::failure::one_line(&error)))?;
     let (id, sb) = read_superblock(&*volume.disk)?;
     if let Some(usage) = exclusive::in_use(&*volume.disk, id, &sb)? {
         bail!("it is {usage}; end that first");

@@ -135,7 +135,7 @@ pub fn run(args: &CertifyArgs) -> Result<u8> {
     if report.verdict != Verdict::Unsafe {
         return result.map(|()| 0);
     }
-    crate::finish(result);
+    crate::failure::finish(result);
     Ok(UNSAFE)
 }
 

@@ -1,5 +1,6 @@
 //! The place of a new disk: it must be on a Luna mount, and leave space for the guests.
 
+use super::part;
 use crate::{mounts, size::human};
 use anyhow::{Context, Result, bail, ensure};
 use std::{
@@ -44,4 +45,12 @@ pub(super) fn space(target: &Path) -> Result<(u64, u64)> {
     let dir = target.parent().unwrap_or(target);
     let volume = rustix::fs::statvfs(dir).with_context(|| format!("cannot read the free space of {}", dir.display()))?;
     Ok((volume.f_bavail * volume.f_frsize, volume.f_blocks * volume.f_frsize / KEPT_PART))
+}
+
+pub(super) fn require_free_name(target: &Path, force: bool) -> Result<()> {
+    let Ok(found) = target.symlink_metadata() else { return Ok(()) };
+    let shown = target.display();
+    ensure!(force, "{shown} exists; --force replaces it");
+    ensure!(found.is_file(), "{shown} is not a file");
+    part::require_unused(target).map(drop)
 }

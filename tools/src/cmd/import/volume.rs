@@ -232,7 +232,7 @@ impl Copier<'_> {
             // without the LUN, no file can be read
             Err(e) if is_damage(&e) && self.disk.read_at(&mut Block::zeroed().0, 0).is_ok() => {
                 self.damaged += 1;
-                self.bar.suspend(|| eprintln!("luna: cannot read /{}: {}", path.display(), crate::one_line(&e)));
+                self.bar.suspend(|| eprintln!("luna: cannot read /{}: {}", path.display(), crate::failure::one_line(&e)));
                 Ok(())
             }
             result => result.with_context(|| format!("cannot import /{}", path.display())),

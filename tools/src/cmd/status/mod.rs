@@ -83,7 +83,7 @@ pub fn run(args: &StatusArgs) -> Result<()> {
         // the others may be well
         if let Err(e) = show(args, &mount.dir) {
             ensure_root(&e)?;
-            println!("{}: {}", Health::Stopped, crate::one_line(&e));
+            println!("{}: {}", Health::Stopped, crate::failure::one_line(&e));
         }
     }
     Ok(())
@@ -115,7 +115,7 @@ fn all_as_json(all: &[Mount]) -> Result<()> {
 /// What is known about a mount whose daemon does not reply.
 fn without_reply(mount: &Mount, e: &Error) -> (Value, Health, Vec<Problem>) {
     let has_ended = control::daemon(&mount.dir).is_none();
-    let reason = if has_ended { "its daemon has ended".to_owned() } else { crate::one_line(e) };
+    let reason = if has_ended { "its daemon has ended".to_owned() } else { crate::failure::one_line(e) };
     let volume = Volume { lun: mount.source.clone(), luns: vec![mount.source.clone()], ..Volume::default() };
     let report = Status { volume, state: "withdrawn".into(), reason, ..Status::default() };
     let (health, mut problems) = verdict::judge(&report, &mount.dir.display().to_string());
@@ -170,7 +170,7 @@ fn show(args: &StatusArgs, target: &Path) -> Result<()> {
 
 /// Fails with `e` for users who cannot ask the daemon: they know nothing about the state of the mount.
 fn ensure_root(e: &Error) -> Result<()> {
-    ensure!(rustix::process::geteuid().is_root(), "{}", crate::one_line(e));
+    ensure!(rustix::process::geteuid().is_root(), "{}", crate::failure::one_line(e));
     Ok(())
 }
 

@@ -68,7 +68,7 @@ fn take(samples: &Receiver<Result<Sample>>, screen: &mut Screen) {
         match sample {
             Ok(sample) if !screen.is_paused => screen.add(sample),
             Ok(_) => {}
-            Err(e) => screen.error = Some(crate::one_line(&e)),
+            Err(e) => screen.error = Some(crate::failure::one_line(&e)),
         }
     }
 }

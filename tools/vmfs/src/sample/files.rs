@@ -1,5 +1,6 @@
 //! Files and directories: their descriptors, pointer blocks and content.
 
+use super::tables::Node;
 use super::{DESCRIPTOR, MIB, OLD_DATA, POINTERS, SECOND_POINTERS, SUB_BLOCK, Sample, fields, place_in};
 use crate::{Piece, Place};
 use std::collections::BTreeMap;
@@ -16,25 +17,6 @@ pub enum Block {
     Written(Vec<u8>),
     /// It reads as zeroes, and its place has [`OLD_DATA`].
     Unwritten,
-}
-
-/// What is kept about a file.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Node {
-    address: u64,
-    at: u64,
-    kind: u64,
-    pub(super) bytes: u64,
-    /// Address and place of the blocks of a small file.
-    blocks: Vec<(u64, u64)>,
-    /// Of a directory: name, type, address.
-    names: Vec<(String, u64, u64)>,
-}
-
-impl Node {
-    pub(super) fn new((address, at): (u64, u64), kind: u64) -> Self {
-        Self { address, at, kind, ..Self::default() }
-    }
 }
 
 fn generation(address: u64) -> u64 {

@@ -7,6 +7,7 @@
 //! | `luns` | tables of partitions, and the headers of the volume manager |
 //! | `system` | the header of the file system, the system files, and free space |
 //! | `files` | descriptors, pointer blocks and directories |
+//! | `tables` | what is remembered about both |
 //! | `varied` | one datastore with all forms |
 //!
 //! Invariant: no constant and no function is shared with the reader. Both follow the public descriptions, so each checks the other.
@@ -15,6 +16,7 @@ mod files;
 mod image;
 mod luns;
 mod system;
+mod tables;
 mod varied;
 
 pub use files::Block;
@@ -85,8 +87,8 @@ pub struct Sample {
     extents: Vec<(u64, Place)>,
     /// Large blocks are taken from the end of the volume.
     last_large: u64,
-    tables: BTreeMap<u64, system::Table>,
-    files: BTreeMap<String, files::Node>,
+    tables: BTreeMap<u64, tables::Table>,
+    files: BTreeMap<String, tables::Node>,
 }
 
 impl Sample {

@@ -1,21 +1,12 @@
 //! The header of the file system, the system files with their tables, and the places of new blocks and items.
 
-use super::{DESCRIPTOR, MIB, POINTERS, SECOND_POINTERS, SUB_BLOCK, Sample, fields, files::Node, place_in};
+use super::{
+    DESCRIPTOR, MIB, POINTERS, SECOND_POINTERS, SUB_BLOCK, Sample, fields, place_in,
+    tables::{Node, Table},
+};
 
 /// So many descriptors are those of the system.
 const FIXED: u64 = 11;
-
-/// A system file with items.
-#[derive(Clone, Debug)]
-pub(super) struct Table {
-    per_cluster: u64,
-    per_group: u64,
-    item_bytes: u64,
-    groups: u64,
-    /// The MiB of the volume for each MiB of the file.
-    blocks: Vec<u64>,
-    taken: u64,
-}
 
 impl Sample {
     /// Of a lock, and of the metadata behind it.

@@ -4,11 +4,12 @@
 
 use super::{
     super::{
-        part, require_free_name,
+        part,
+        target::require_free_name,
         target::{require_space, space},
     },
-    Job,
     disk::{self, Change, Disk},
+    job::Job,
     machine::Found,
     old_lun::{self, OldLun},
     progress::Names,
@@ -48,7 +49,7 @@ pub(super) fn run(job: &Job<'_>) -> Result<()> {
     names.make_directory()?;
     for path in names.raws.iter().chain(&names.definition) {
         let loss = if force { "" } else { ", and drops what the machine has written on Luna" };
-        require_free_name(path, force).map_err(|e| anyhow::anyhow!("{}{loss}", crate::one_line(&e)))?;
+        require_free_name(path, force).map_err(|e| anyhow::anyhow!("{}{loss}", crate::failure::one_line(&e)))?;
     }
     let data_bytes = disks.iter().map(|(_, disk)| disk.data_bytes()).sum();
     names.raws.iter().try_for_each(|raw| part::remove_old(raw))?;

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a [`Disk`] was read while no ESXi host had it open, and its [`Stamp`] changes when a host writes it.
 
-use super::{super::vmdk, old_lun::Store, settings::Settings, shown};
+use super::{super::vmdk, old_lun::Store, settings::Settings, text::shown};
 use luna_vmfs::{Error, File, Kind, Piece};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;

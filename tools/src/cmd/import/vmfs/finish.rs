@@ -5,8 +5,8 @@
 
 use super::{
     super::part,
-    Job,
     disk::{self, Change},
+    job::Job,
     libvirt, old_lun,
     progress::{Move, MovingDisk, Record, Stage, sync_name},
     proxmox,
@@ -68,7 +68,7 @@ fn require_unchanged<'a>(job: &Job<'_>, disks: impl Iterator<Item = &'a MovingDi
         let all = disks.iter().filter_map(|disk| disk::compare(&stores, &disk.path, &disk.stamp).0);
         anyhow::Ok(all.max_by_key(|change| matches!(change, Change::Changed(_))))
     };
-    let found = if disks.is_empty() { None } else { changes().unwrap_or_else(|e| Some(Change::Unknown(crate::one_line(&e)))) };
+    let found = if disks.is_empty() { None } else { changes().unwrap_or_else(|e| Some(Change::Unknown(crate::failure::one_line(&e)))) };
     match found {
         Some(change) if job.args.force => eprintln!("luna: warning: {}; check the file systems in the guest", change.into_text()),
         Some(Change::Changed(what)) => bail!("{what}; the copy may be damaged. See \"Begin again\" in vmware.md; --force keeps this copy"),

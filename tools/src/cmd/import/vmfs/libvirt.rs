@@ -149,7 +149,7 @@ pub(super) fn definition((name, title): (&str, &str), hardware: &Hardware, slots
 /// Lets the file of the definition name the disks that have the newest data, and writes the targets of the copies. Returns its path. Other changes
 /// that the administrator has made to it stay.
 pub(super) fn update(dir: &Path, record: &Record) -> Result<PathBuf> {
-    let file = dir.join(format!("{}.xml", super::plain(&record.name)));
+    let file = dir.join(format!("{}.xml", super::text::plain(&record.name)));
     let old = match std::fs::read_to_string(&file) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => String::new(),
         read => read.with_context(|| format!("cannot read {}", file.display()))?,

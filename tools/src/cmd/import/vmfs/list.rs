@@ -4,7 +4,7 @@ use super::{
     hardware::Hardware,
     machine::{Found, Machine},
     old_lun::{self, Store},
-    shown,
+    text::shown,
 };
 use crate::size::human;
 use anyhow::Result;

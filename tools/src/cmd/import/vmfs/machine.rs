@@ -4,9 +4,9 @@ use super::{
     disk::{Disk, Obstacle},
     hardware::{self, Slot},
     old_lun::Store,
-    plain,
     settings::Settings,
-    shown,
+    text::plain,
+    text::shown,
 };
 use anyhow::{Context, Result, bail, ensure};
 use luna_vmfs::{Entry, File, Kind, MOST_NAMES};

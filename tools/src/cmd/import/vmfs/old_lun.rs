@@ -1,6 +1,6 @@
 //! The LUNs of a datastore, opened read-only and without the page cache: a cached block could be older than the shutdown of a machine.
 
-use super::shown;
+use super::text::shown;
 use anyhow::{Context, Result, anyhow, ensure};
 use luna_lun::{
     AlignedBuf, device,

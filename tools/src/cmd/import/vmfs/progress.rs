@@ -11,11 +11,11 @@
 //! machine is paused, and both files are equal and durable. So no definition on any host can start the machine from old data.
 
 use super::{
-    Job,
     disk::{Disk, Stamp},
     hardware::Slot,
+    job::Job,
     machine::Machine,
-    plain,
+    text::plain,
 };
 use anyhow::{Context, Result, bail, ensure};
 use rustix::fs::{FlockOperation, flock};
@@ -186,7 +186,7 @@ impl Move {
         let (file, mut text) = (File::options().read(true).append(true).open(&path)?, String::new());
         (&file).take(LONGEST).read_to_string(&mut text)?;
         let record = serde_json::from_str(text.lines().next().unwrap_or_default())?;
-        Ok(Self { record, path, hosts: text.lines().skip(1).map(super::shown).collect(), file })
+        Ok(Self { record, path, hosts: text.lines().skip(1).map(super::text::shown).collect(), file })
     }
 
     /// Notes that this host has devices.

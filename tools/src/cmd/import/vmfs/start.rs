@@ -10,15 +10,15 @@ use super::{
         program::{qemu_img, reason},
         target::require_space,
     },
-    Job,
     disk::{self, Change, Disk},
     hardware::{Controller, Hardware, Slot},
+    job::Job,
     libvirt,
     machine::{Found, Machine},
     old_lun::{self, OldLun},
-    plain,
     progress::{self, Move, MovingDisk, Names, Record, Stage},
     proxmox,
+    text::plain,
     virsh::{self, Use},
 };
 use crate::{size::human, unfinished::Unfinished};

@@ -1,0 +1,96 @@
+//! The asynchronous interface of a LUN, for file data.
+
+use crate::buffers;
+use crate::{Disk, Durability, NbdQueue, ReadDone, WriteDone, polling};
+use std::os::fd::BorrowedFd;
+use std::sync::Arc;
+
+/// Asynchronous access to a LUN: many requests in flight. A thread that reads `/dev/fuse` can submit without waiting for a slow
+/// disk, a lease or a broken connection.
+///
+/// A completion runs on the thread that receives the reply. This can be the submitting thread, even before the submitting call
+/// returns: local disks complete inline, so completions that submit again recurse. A completion may submit requests, but must not
+/// call [`DataQueue::poll_completions`].
+pub trait DataQueue: Send + Sync {
+    /// Reads `len` bytes at `offset`.
+    fn read(&self, offset: u64, len: u32, done: ReadDone);
+
+    /// Writes `data` at `offset`. The caller may reuse `data` when the call returns.
+    fn write(&self, offset: u64, data: &[u8], durability: Durability, done: WriteDone);
+
+    /// Makes all writes durable that completed before this call.
+    fn flush(&self, done: WriteDone);
+
+    /// Sends buffered requests and receives replies. Every thread must call it after it has submitted requests.
+    ///
+    /// Sending may be postponed while `more()` returns true: then another request follows, and its submitter calls `poll_completions` as
+    /// well. If requests are in flight on a connection that no thread receives from, this thread becomes the receiver: it runs completions
+    /// until nothing is in flight. A file or a block device always has a receiver. There this function returns at once.
+    fn poll_completions(&self, more: &dyn Fn() -> bool);
+
+    /// Like [`DataQueue::poll_completions`], for a thread that also serves `wake`, for example `/dev/fuse`. Returns as soon as `wake` is
+    /// readable, even if requests are unsent or in flight. The thread that then reads from `wake` must call this function again, whatever
+    /// it has read. Otherwise those requests make no progress.
+    fn poll_completions_until(&self, wake: BorrowedFd<'_>) {
+        self.poll_completions(&|| polling::is_readable(wake));
+    }
+
+    /// Sends all buffered requests. Does not receive.
+    fn send_buffered(&self);
+
+    /// Like [`Disk::recall`].
+    fn recall(&self) {}
+
+    /// Ends the writes that wait for space: their errors have the data ([`given_back`]). One that is being tried stays, so this may have to be
+    /// repeated.
+    fn give_back(&self) {}
+
+    /// The queue of the NBD server below, if there is one. Its replies arrive only while a thread is in [`DataQueue::poll_completions`].
+    fn nbd(&self) -> Option<&NbdQueue> {
+        None
+    }
+
+    /// Whether it is certain that no request submitted here can take effect later. An evicted host reports this to the others.
+    fn is_drained(&self) -> bool {
+        false
+    }
+}
+
+/// A [`DataQueue`] over any [`Disk`] that completes each request in the submitting call.
+///
+/// Measured as the fastest way for local files: passing a request to an I/O ring or a thread pool costs more than the call.
+pub struct InlineQueue {
+    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) buffers: buffers::Buffers,
+}
+
+impl InlineQueue {
+    /// A queue over `disk`.
+    pub fn new(disk: Arc<dyn Disk>) -> Self {
+        Self { disk, buffers: buffers::Buffers::default() }
+    }
+}
+
+impl DataQueue for InlineQueue {
+    fn read(&self, offset: u64, len: u32, done: ReadDone) {
+        let mut buffer = self.buffers.take(len as usize);
+        let target = &mut buffer.bytes_mut()[..len as usize];
+        match self.disk.read_at(target, offset) {
+            Ok(()) => done(Ok(target)),
+            Err(error) => done(Err(error)),
+        }
+        self.buffers.give_back(buffer);
+    }
+
+    fn write(&self, offset: u64, data: &[u8], durability: Durability, done: WriteDone) {
+        done(self.disk.write_at(data, offset, durability));
+    }
+
+    fn flush(&self, done: WriteDone) {
+        done(self.disk.flush());
+    }
+
+    fn poll_completions(&self, _more: &dyn Fn() -> bool) {}
+
+    fn send_buffered(&self) {}
+}

@@ -1,0 +1,110 @@
+//! What a check knows about the space of each allocation group.
+
+use super::bits;
+use luna_format::BlockNo;
+use luna_format::ag::{SEGMENT_BLOCKS, SegmentType};
+use luna_format::superblock::Superblock;
+
+pub(super) struct Group {
+    pub(super) start: BlockNo,
+    pub(super) blocks: u64,
+    /// Number of blocks for the header and the bitmaps.
+    pub(super) own: u64,
+    /// Free blocks and free metadata blocks, as counted in the header.
+    pub(super) counted: Option<(u64, u64)>,
+    /// Segment types, two bits each, as in the header. Empty if the header is unreadable.
+    pub(super) types: Vec<u8>,
+    /// The bitmap. Valid only if `known` is true.
+    pub(super) used: Option<Box<[u64]>>,
+    /// The header and all bitmap blocks are readable.
+    pub(super) known: bool,
+    pub(super) reached: Option<Box<[u64]>>,
+    pub(super) inodes: Option<Box<[u64]>>,
+}
+
+impl Group {
+    pub(super) fn new(sb: &Superblock, n: u64) -> Self {
+        let (start, blocks) = sb.ag_region(n);
+        let own = 1 + sb.bitmaps();
+        Self { start, blocks, own, counted: None, types: Vec::new(), used: None, known: false, reached: None, inodes: None }
+    }
+
+    pub(super) fn segments(&self) -> u64 {
+        self.blocks.div_ceil(SEGMENT_BLOCKS)
+    }
+
+    /// The type of the segment that contains block `rel` of the group. `None` if the header is unreadable.
+    pub(super) fn segment_of(&self, rel: u64) -> Option<SegmentType> {
+        let n = rel / SEGMENT_BLOCKS;
+        let b = self.types.get((n / 4) as usize)?;
+        Some(match b >> ((n % 4) * 2) & 3 {
+            0 => SegmentType::Free,
+            1 => SegmentType::Data,
+            3 => SegmentType::Gone,
+            _ => SegmentType::Meta,
+        })
+    }
+
+    pub(super) fn reached_mut(&mut self) -> &mut [u64] {
+        let blocks = self.blocks;
+        self.reached.get_or_insert_with(|| bits::words(blocks))
+    }
+
+    /// Finds the first run of blocks, from `rel` on, that are marked in use but were not reached.
+    pub(super) fn unreached(&self, rel: u64) -> Option<(u64, u64)> {
+        let used = self.used.as_deref()?;
+        match self.reached.as_deref() {
+            Some(reached) => bits::only_in(used, reached, rel.max(self.own), self.blocks),
+            None => {
+                let from = bits::find(used, rel.max(self.own), self.blocks, true)?;
+                Some((from, bits::find(used, from, self.blocks, false).unwrap_or(self.blocks)))
+            }
+        }
+    }
+}
+
+pub(super) struct SpaceCheck {
+    /// Indexed by group number.
+    pub(super) groups: Vec<Group>,
+    /// Blocks with an owner.
+    pub(super) claimed: u64,
+    /// Total length of all extents so far. Counts blocks that several extents claim several times.
+    pub(super) extent_blocks: u64,
+    /// Blocks marked in use. Used to display the progress.
+    pub(super) expected: u64,
+}
+
+impl SpaceCheck {
+    pub(super) fn new(sb: &Superblock) -> Self {
+        Self { groups: (0..sb.ag_count).map(|n| Group::new(sb, n)).collect(), claimed: 0, extent_blocks: 0, expected: 0 }
+    }
+
+    /// Number of blocks in `[start, start + len)` that are marked free.
+    pub(super) fn count_free(&self, sb: &Superblock, start: BlockNo, len: u64) -> u64 {
+        let (mut at, mut free) = (start, 0);
+        while let Some(g) = sb.ag_of(at).and_then(|n| self.groups.get(n as usize)).filter(|_| at < start + len) {
+            let end = (start + len).min(g.start + g.blocks.max(1));
+            if end <= at {
+                break;
+            }
+            let used = g.used.as_deref().filter(|_| g.known).map_or(end - at, |used| bits::count(used, at - g.start, end - g.start));
+            (at, free) = (end, free + (end - at - used));
+        }
+        free
+    }
+
+    /// Marks the inode at `block` as seen. Returns whether it was seen before. True also for a block outside of the groups.
+    pub(super) fn is_seen_again(&mut self, sb: &Superblock, block: BlockNo) -> bool {
+        let Some(g) = sb.ag_of(block).and_then(|n| self.groups.get_mut(n as usize)) else { return true };
+        let rel = block - g.start;
+        let blocks = g.blocks;
+        if rel >= blocks {
+            return true;
+        }
+        bits::set(g.inodes.get_or_insert_with(|| bits::words(blocks)), rel, rel + 1).0 != 0
+    }
+}
+
+/// Extents are examined until their total length is this multiple of the volume's size. On a valid volume each block has one owner. On a
+/// damaged one, many extents may claim all blocks, and the time would grow with the size of the volume times the number of extents.
+pub(crate) const MAX_CLAIM_FACTOR: u64 = 4;
