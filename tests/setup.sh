@@ -68,6 +68,7 @@ esac
 case $what in
 test-all | bench)
     want ip iproute2
+    want strace strace
     want tmux tmux
     want sqlite3 sqlite3
     want stress-ng stress-ng
@@ -200,12 +201,12 @@ if [ "$what" = test-all ]; then
     unpack nbd-server bin/nbd-server "it is tested as a target"
 fi
 # The SAN guest: its packages are unpacked below target/san, not installed.
-if [ "$what" = test-all ] && { [ ! -d target/san/pkg ] || [ ! -x target/san/bin/hammer ]; }; then
+if [ "$what" = test-all ] && { [ ! -d target/san/pkg ] || [ ! target/san/bin/hammer -nt tests/san/load.c ]; }; then
     say "unpacking the SAN guest into target/san (not installed)"
     SAN=$PWD/target/san tests/san/san.sh setup >&2 || { rm -rf target/san/pkg; lacks "cannot set up the SAN guest, in which fencing is tested"; }
 fi
 # The NVMe guest: its kernel and packages are unpacked below target/nvme, not installed.
-if [ "$what" = test-all ] && [[ ! -e target/nvme/initrd || ! -d target/nvme/pkg/usr/lib/on-demand ]] && have qemu-system-x86_64; then
+if [ "$what" = test-all ] && [[ ! target/nvme/initrd -nt tests/san/load.c || ! -d target/nvme/pkg/usr/lib/on-demand ]] && have qemu-system-x86_64; then
     say "unpacking the NVMe guest into target/nvme (not installed)"
     NVME=$PWD/target/nvme tests/nvme/nvme.sh setup >&2 || { rm -rf target/nvme; lacks "cannot set up the NVMe guest"; }
 fi

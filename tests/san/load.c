@@ -35,9 +35,14 @@ int main(int n, char **v)
 		return 2;
 	if (!writes) {
 		int bad = 0;
-		for (long i = 0; i < BLOCKS && s->block[i].begun; i++) {
+		if (!s->total)
+			return puts("no write was acknowledged, so there is nothing to check"), 1;
+		for (long i = 0; i < BLOCKS; i++) {
+			if (!s->block[i].done)
+				continue;
+			errno = ENODATA;
 			if (pread(fd, b, SIZE, i * SIZE) != SIZE)
-				return perror(v[2]), 1;
+				return printf("block %ld, acknowledged %lu: %s\n", i, s->block[i].done, strerror(errno)), 1;
 			for (int w = 0; w < SIZE / 8; w++)
 				if (b[w] != s->block[i].done && b[w] != s->block[i].begun) {
 					printf("block %ld has %lu, acknowledged %lu, begun %lu\n", i, b[w], s->block[i].done, s->block[i].begun);

@@ -16,6 +16,7 @@ kill -9 "$(pgrep -f 'mount --daemon /dev/san/h1 ')"; t=$(now)
 wait
 is "the other host recovers it" "^first" get /mnt/h2/f
 is "and has all acknowledged writes" "\[0\]" load check /mnt/h2/disk /run/state
+is "  the same check fails for another file" "acknowledged.*\[1\]" load check /mnt/h2/f /run/state
 echo "        after $(($(now) - t)) ms"
 is "the killed host is fenced" "EBADE" pr /dev/san/h1 write 1048576 1
 umount -l /mnt/h1

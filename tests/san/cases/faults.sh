@@ -33,7 +33,7 @@ fault() {
     is "$1 for $2 s: all writers continue" "\[0\]" go_on
     stop
     is "  all acknowledged writes are there, without an error" "\[0\]" all_there
-    is "  all are members" "2 of|3 of" luna status /mnt/h1
+    is "  all are members" "$SAN_hosts of [0-9]+ slots in use" luna status /mnt/h1
 }
 lunas; SAN_times=${SAN_times:-5,20}
 for t in ${SAN_times//,/ }; do

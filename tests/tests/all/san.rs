@@ -60,7 +60,7 @@ pub(crate) fn case_in(guest: &Guest, hosts: u32, script: &str, settings: &[(&str
     }
     let (text, log) = (String::from_utf8_lossy(&out.stdout), String::from_utf8_lossy(&out.stderr));
     println!("{text}");
-    ensure!(out.status.success() && text.contains("ok "), "{}: {text}{log}", out.status);
+    ensure!(out.status.success() && text.contains("ok ") && !text.contains("FAILED  "), "{}: {text}{log}", out.status);
     if let Some((_, dir)) = log.trim_end().rsplit_once(" are in ") {
         fs::remove_dir_all(dir)?;
     }
