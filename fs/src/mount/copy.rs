@@ -26,6 +26,8 @@ use std::sync::atomic::Ordering;
 
 /// Smaller files are copied: as versions of one disk, they would cost more than that.
 const SMALL: u64 = 64;
+/// A writable file becomes copy-on-write when it is cloned, which only pays for disk images. The randomized unit tests use small files.
+const MIN_LIVE_SOURCE_BYTES: u64 = if cfg!(test) { 1 } else { super::SMALLEST_DISK };
 /// Attempts to get the locks of both files at once.
 const ATTEMPTS: u32 = 3;
 
@@ -79,7 +81,7 @@ impl Fs {
             return self.extend_clone(from, to, part);
         }
         let is_new = t.size == 0 && t.layout == Layout::Empty as u8 && t.birth == 0 && t.family == 0 && t.mode & 0o6000 == 0;
-        if at > 0 || !is_new || !has_blocks(&s) || s.blocks < SMALL || self.is_written(from, &s)? {
+        if at > 0 || !is_new || !has_blocks(&s) || s.blocks < SMALL || !self.may_clone(from, &s, &t)? {
             return Ok(0);
         }
         let mut size = 0;
@@ -96,14 +98,20 @@ impl Fs {
         Ok(size)
     }
 
+    /// Whether the side effects of a clone on its source are acceptable for a mere copy. A snapshot does not change when it is cloned.
+    fn may_clone(&self, file: &OpenFile, source: &Inode, target: &Inode) -> Result<bool, FsError> {
+        if source.flags & FLAG_FROZEN != 0 {
+            return Ok(true);
+        }
+        // The shared blocks stay charged to the quota of the source, even after it is deleted. Anyone who can read a file could use up that quota.
+        Ok(source.size >= MIN_LIVE_SOURCE_BYTES && source.quota == target.quota && !self.is_written(file)?)
+    }
+
     /// Whether a process writes the file. Its writes would wait for the clone, and would be copy-on-write from then on.
     ///
     /// Another host pins the inode lock while it writes. The open lock cannot tell, because the copying process holds it too. Missing an idle
     /// writer is harmless: a clone is always a correct copy.
-    fn is_written(&self, file: &OpenFile, i: &Inode) -> Result<bool, FsError> {
-        if i.flags & FLAG_FROZEN != 0 {
-            return Ok(false);
-        }
+    fn is_written(&self, file: &OpenFile) -> Result<bool, FsError> {
         if file.inode.writers.load(Ordering::Acquire) > 0 {
             return Ok(true);
         }

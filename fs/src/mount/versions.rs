@@ -283,7 +283,10 @@ impl Fs {
             let fork = |tx: &mut Tx<'_>| {
                 require_same(tx, &[source, new])?;
                 hidden = orphan::create(tx, from)?;
+                let changed_ns = inode::get(tx, from)?.ctime_ns;
                 version::freeze(tx, from, hidden)?;
+                // The source was only read. With a new change time, tar would report that it has changed, and backups would read it again.
+                inode::update(tx, from, |i| i.ctime_ns = changed_ns)?;
                 require_empty(tx, target)?;
                 version::borrow(tx, target, hidden)?;
                 then(tx)

@@ -1,9 +1,9 @@
-//! GNU `cp` of a disk image creates a clone, unless a process is writing the image.
+//! GNU `cp` of a disk image creates a clone, unless that would harm the source.
 
 use anyhow::{Context, ensure};
 use luna_tests::{Cluster, Result, Setup, io, tool, wait_until};
 use rustix::fs::{FallocateFlags, fallocate};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fs, thread};
@@ -26,6 +26,13 @@ fn cp(c: &Cluster, host: usize, name: &str) -> Result<Space> {
     Ok(Space { exclusive: bytes("exclusive")?, shared: bytes("shared")? })
 }
 
+/// The kernel tells the daemon about a close in the background.
+fn wait_for_close(c: &Cluster) -> Result {
+    let mount = c.hosts[0].dir.display().to_string();
+    let is_closed = || c.luna(&["disks", "--json", &mount]).is_ok_and(|out| out.code == 0 && !out.out.contains("host-a"));
+    wait_until("the image has no writer", Duration::from_secs(60), is_closed)
+}
+
 /// The kernel asks for at most 4 GiB at a time, so this copy takes several calls.
 #[test]
 fn cp_shares_the_blocks() -> Result {
@@ -38,9 +45,9 @@ fn cp_shares_the_blocks() -> Result {
     fallocate(&image, FallocateFlags::empty(), 0, SIZE)?;
     WRITTEN.iter().try_for_each(|offset| image.write_all_at(content(*offset).bytes(), *offset))?;
     drop(image);
-    // the kernel tells the daemon about a close in the background
-    let is_closed = || c.luna(&["disks", "--json", &c.hosts[0].dir.display().to_string()]).is_ok_and(|out| !out.out.contains("host-a"));
-    wait_until("the image has no writer", Duration::from_secs(60), is_closed)?;
+    wait_for_close(&c)?;
+    let change_time = || fs::metadata(c.path(1, "image")).map(|metadata| (metadata.ctime(), metadata.ctime_nsec()));
+    let changed_before = change_time()?;
 
     let spaces = thread::scope(|scope| -> Result<[Space; 2]> {
         let remote = scope.spawn(|| cp(&c, 1, "b"));
@@ -49,6 +56,7 @@ fn cp_shares_the_blocks() -> Result {
     for space in spaces {
         ensure!(space.exclusive < MIB && space.shared >= 4 * MIB, "the copy is not a clone: {space:?}");
     }
+    ensure!(change_time()? == changed_before, "cp has changed the ctime of its source");
 
     io::direct(&c.path(0, "image"))?.write_all_at(content(4096).bytes(), WRITTEN[1])?;
     for (host, name) in [(0, "b"), (1, "a")] {
@@ -69,7 +77,7 @@ fn cp_shares_the_blocks() -> Result {
 #[test]
 fn cp_copies_the_data_of_an_image_that_is_being_written() -> Result {
     let c = Cluster::with("cp-busy", Setup { hosts: 2, bytes: 2 << 30, ..Setup::default() })?;
-    let content = io::Aligned::pattern(4 * MIB as usize, 1);
+    let content = io::Aligned::pattern(16 * MIB as usize, 1);
     let image = io::direct(&c.path(0, "image"))?;
     image.write_all_at(content.bytes(), 0)?;
     let stop = AtomicBool::new(false);
@@ -81,7 +89,7 @@ fn cp_copies_the_data_of_an_image_that_is_being_written() -> Result {
         });
         let checked = (|| -> Result {
             let local = cp(&c, 0, "local")?;
-            ensure!(local.shared == 0 && local.exclusive >= 4 * MIB, "cloned on the host of the writer: {local:?}");
+            ensure!(local.shared == 0 && local.exclusive >= 16 * MIB, "cloned on the host of the writer: {local:?}");
             // Other hosts notice a writer only after its host has pinned the lock, which it checks once a second.
             let is_copied = || fs::remove_file(c.path(1, "remote")).is_ok() && cp(&c, 1, "remote").is_ok_and(|space| space.shared == 0);
             fs::write(c.path(1, "remote"), "")?;
@@ -94,5 +102,19 @@ fn cp_copies_the_data_of_an_image_that_is_being_written() -> Result {
         ensure!(fs::read(c.path(1, name))? == content.bytes(), "{name} has other data");
     }
     drop(image);
+    c.finish()
+}
+
+#[test]
+fn cp_copies_the_data_of_small_files_and_into_another_quota() -> Result {
+    let c = Cluster::with("cp-quota", Setup { hosts: 1, bytes: 2 << 30, ..Setup::default() })?;
+    fs::create_dir(c.path(0, "tenant"))?;
+    c.luna(&["quota", &c.path(0, "tenant").display().to_string(), "--size", "1G"])?.ok("luna quota")?;
+    for (size, copy, is_clone) in [(15 * MIB, "small", false), (16 * MIB, "tenant/copy", false), (16 * MIB, "copy", true)] {
+        fs::write(c.path(0, "image"), io::Aligned::pattern(size as usize, 1).bytes())?;
+        wait_for_close(&c)?;
+        let space = cp(&c, 0, copy)?;
+        ensure!((space.shared > 0) == is_clone, "{copy}: {space:?}");
+    }
     c.finish()
 }
