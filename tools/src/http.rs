@@ -21,6 +21,8 @@ const MAX_CONNECTIONS: usize = 256;
 const MAX_HEAD_BYTES: usize = 64 << 10;
 /// Time that a client has to send its request.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time that a request waits for earlier ones. Without this limit, abandoned requests would pile up while the daemon is slow.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time after which a connection is closed, even if the client has not read the whole reply.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(120);
 /// Pause after `accept` has failed, for example for lack of file descriptors.
@@ -64,8 +66,14 @@ async fn answer(stream: TcpStream, render: Arc<Mutex<impl FnMut(&str) -> Page + 
         let render = Arc::clone(&render);
         let path = request.uri().path().to_owned();
         async move {
-            let mut render = render.lock_owned().await;
-            let page = tokio::task::spawn_blocking(move || render(&path)).await?;
+            let page = match tokio::time::timeout(QUEUE_TIMEOUT, render.lock_owned()).await {
+                Ok(mut render) => tokio::task::spawn_blocking(move || render(&path)).await?,
+                Err(_) => Page {
+                    status: StatusCode::SERVICE_UNAVAILABLE,
+                    content_type: "text/plain",
+                    body: "earlier requests are still waiting for the daemon; try again later\n".to_owned(),
+                },
+            };
             let mut response = Response::new(page.body);
             *response.status_mut() = page.status;
             response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(page.content_type));
@@ -116,6 +124,22 @@ mod tests {
         }
         let reply = exchange(address, "HEAD /metrics HTTP/1.1\r\nHost: h\r\n\r\n");
         assert!(reply.contains("content-length: 8\r\n") && reply.ends_with("\r\n\r\n"), "{reply}");
+    }
+
+    #[test]
+    fn requests_do_not_pile_up_behind_a_page_that_hangs() {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let address = listener.local_addr().expect("its address");
+        let (rendering, has_begun) = std::sync::mpsc::channel();
+        let hang = move |_: &str| loop {
+            rendering.send(()).expect("the test waits");
+            std::thread::park();
+        };
+        std::thread::spawn(move || serve(listener, hang));
+        let mut first = connect(address);
+        first.write_all(b"GET / HTTP/1.0\r\n\r\n").expect("the request is sent");
+        has_begun.recv().expect("the first page is being rendered");
+        assert!(exchange(address, "GET / HTTP/1.0\r\n\r\n").contains(" 503 "));
     }
 
     #[test]
