@@ -38,7 +38,10 @@ fn checked_out_commit(root: &Path) -> Option<String> {
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     let commit = if ARCHIVED_COMMIT.starts_with('$') {
-        checked_out_commit(Path::new("..")).unwrap_or_else(|| "unknown".to_owned())
+        checked_out_commit(Path::new("..")).unwrap_or_else(|| {
+            println!("cargo::warning=git cannot tell the commit of this tree, so 'luna --version' will show it as unknown");
+            "unknown".to_owned()
+        })
     } else {
         ARCHIVED_COMMIT[..COMMIT_DIGITS].to_owned()
     };

@@ -320,7 +320,8 @@ fn table(r: &Status) -> String {
     }
     // a withdrawn host has outdated information about the others
     if !r.members.is_empty() && r.reason.is_empty() {
-        let _ = writeln!(t, "slot  name              inc.  state       heartbeat  link  version   commit        address");
+        let commit_width = r.members.iter().flat_map(|m| &m.commit).map(String::len).fold("commit".len(), usize::max);
+        let _ = writeln!(t, "slot  name              inc.  state       heartbeat  link  version   {:<commit_width$}  address", "commit");
         for m in &r.members {
             let age = m.beat_age_ms.map_or("-".into(), |a| format!("{a} ms"));
             let own = if Some(m.slot) == r.slot { "*" } else { " " };
@@ -330,7 +331,7 @@ fn table(r: &Status) -> String {
             let commit = m.commit.as_deref().unwrap_or("-");
             let _ = writeln!(
                 t,
-                "{slot:>3}{own}  {name:<16}  {incarnation:>4}  {state:<10}  {age:<9}  {link:<4}  {version:<8}  {commit:<12}  {addr}"
+                "{slot:>3}{own}  {name:<16}  {incarnation:>4}  {state:<10}  {age:<9}  {link:<4}  {version:<8}  {commit:<commit_width$}  {addr}"
             );
         }
         let _ = writeln!(t, "{} of {} slots in use", r.members.len(), r.volume.slots);
