@@ -10,6 +10,8 @@ cd "$(dirname "$0")/.."
 if [ "${1:-}" != scripts ]; then
     cargo fmt --all --check
     cargo clippy --workspace --all-targets --locked -- -D warnings
+    # The simulator enables fault injection for the whole workspace, so the configuration that is shipped needs its own check.
+    cargo clippy -p luna --locked -- -D warnings
 fi
 
 # in_language PATTERN: files that git tracks or would add, whose name or first line says the language
