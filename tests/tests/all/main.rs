@@ -26,6 +26,7 @@ mod git;
 mod golden;
 mod grow;
 mod import;
+mod interface;
 mod killed_daemon;
 mod libvirt;
 mod limits;

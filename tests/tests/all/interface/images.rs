@@ -1,0 +1,72 @@
+//! The commands for disk images: snapshots, clones, limits, quotas and `luna disks`.
+
+use super::list::Part;
+use super::observer::{Observer, elements, small_cluster};
+use luna_tests::{Cluster, Result, io};
+use serde_json::Value;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+/// Smaller files do not count as disk images.
+const IMAGE_BYTES: u64 = 32 << 20;
+
+/// Creates a disk image, writes its first block and reads it back, as a running VM would.
+pub(super) fn open_image(path: &Path) -> Result<File> {
+    let image = io::direct(path)?;
+    image.set_len(IMAGE_BYTES)?;
+    image.write_all_at(io::Aligned::pattern(4096, 1).bytes(), 0)?;
+    io::expect(&image, 0, 4096, 1, "the block that was written")?;
+    Ok(image)
+}
+
+/// Only an image that is deleted while it is open has the key `programs` filled in.
+fn observe_disks(cluster: &Cluster, observer: &mut Observer) -> Result {
+    let path = cluster.path(0, "deleted.raw");
+    let _image = open_image(&path)?;
+    fs::remove_file(path)?;
+    let is_complete = |listing: &Value| {
+        let has_value = |pointer: &str| elements(&listing["disks"]).any(|disk| disk.pointer(pointer).is_some_and(|value| !value.is_null()));
+        ["/writers/0", "/writing_since_ms", "/open_on/0", "/programs/0"].into_iter().all(has_value)
+    };
+    let listing = observer.json_when("luna disks DIR", "a writer and a deleted image", is_complete)?;
+    observer.record_keys("disks", &[listing]);
+    Ok(())
+}
+
+#[test]
+fn commands_for_disk_images_are_as_listed() -> Result {
+    let cluster = small_cluster("if-images", 1)?;
+    let mut observer = Observer::new(&cluster);
+    observer.define("IMAGE", cluster.path(0, "vm.raw"));
+    observer.define("SNAPSHOT", cluster.path(0, "vm.raw@before"));
+    observer.define("CLONE", cluster.path(0, "clone.raw"));
+    observer.define("SUBDIR", cluster.path(0, "tenant"));
+    fs::create_dir(cluster.path(0, "tenant"))?;
+    let image = open_image(&cluster.path(0, "vm.raw"))?;
+    observe_disks(&cluster, &mut observer)?;
+
+    observer.record_exit("images", "luna snapshot IMAGE --name before", "")?;
+    observer.record_exit("images", "luna snapshot IMAGE --name before", "the snapshot exists")?;
+    observer.record_exit("images", "luna clone SNAPSHOT CLONE", "")?;
+    observer.record_exit("images", "luna clone SNAPSHOT CLONE", "the clone exists")?;
+    image.write_all_at(io::Aligned::pattern(4096, 2).bytes(), 0)?;
+    observer.record_exit("images", "luna diff SNAPSHOT IMAGE", "they differ")?;
+    for (source, line) in [
+        ("diff", "luna diff SNAPSHOT IMAGE"),
+        ("du", "luna du IMAGE SNAPSHOT"),
+        ("limit", "luna limit IMAGE --iops 500 --mibs 20"),
+        ("quota", "luna quota SUBDIR --size 1G --files 100"),
+    ] {
+        let document = observer.json(line)?;
+        observer.record_keys(source, &[document]);
+    }
+    drop(image);
+    for line in
+        ["luna rollback CLONE SNAPSHOT", "luna split CLONE", "luna snapshot MISSING", "luna du MISSING", "luna limit IMAGE --iops many"]
+    {
+        observer.record_exit("images", line, "")?;
+    }
+    cluster.finish()?;
+    observer.check(Part::Images)
+}
