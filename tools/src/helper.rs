@@ -173,7 +173,7 @@ fn parse_fsck(args: &[OsString]) -> Result<FsckArgs, String> {
 
 #[derive(Debug, Parser)]
 #[command(name = "mkfs.luna", version)]
-struct Mkfs {
+pub struct Mkfs {
     #[command(flatten)]
     args: MkfsArgs,
     /// Ignored; mkfs(8) passes it

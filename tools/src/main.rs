@@ -137,6 +137,9 @@ fn run(command: Command) -> anyhow::Result<()> {
 }
 
 #[cfg(test)]
+mod interface_tests;
+
+#[cfg(test)]
 mod tests {
     use super::*;
     use clap::CommandFactory;

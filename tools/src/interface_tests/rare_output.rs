@@ -1,0 +1,98 @@
+//! The JSON keys and fixed words that only a failure or a SAN produces.
+
+use super::list::{self, Facts, Part};
+use super::shape;
+use crate::cmd::status::judged;
+use anyhow::Result;
+use luna_certify::{Advice, Facts as HostFacts, Finding, Grade, Report, Verdict};
+use luna_control::Reply;
+use serde_json::{Value, json};
+
+/// The table of checks is private, and those for a LUN run only on a SAN.
+const DOCTOR_SOURCE: &str = include_str!("../cmd/doctor.rs");
+
+fn word_fact(name: &str, word: &Value) -> String {
+    format!("value {name}: {}", word.as_str().unwrap_or("(not a string)"))
+}
+
+/// Replies of a daemon that together have every kind of problem.
+fn troubled_replies() -> Vec<Value> {
+    let host = json!({
+        "slot": 0, "state": "member", "damage": true, "damaged_register": 9, "full_luns": ["/dev/mapper/a"],
+        "lease": { "margin_ms": 1, "length_ms": 12_000 },
+        "rung": { "doubt": "the target cannot store the fence" },
+        "space": { "total_bytes": 100, "free_bytes": 1 },
+        "conflicts": [{ "file": "vm.raw", "slots": [0, 1] }],
+        "lost": [{ "name": "kvm9" }],
+        "members": [
+            { "slot": 0, "state": "member", "link": "self" },
+            { "slot": 1, "state": "member", "link": "lun" },
+            { "slot": 2, "state": "member", "link": "lun", "link_loses": true },
+            { "slot": 3, "state": "member", "silent": true },
+            { "slot": 4, "state": "evicted" },
+            { "slot": 5, "state": "evicted", "fence": "may_still_run" },
+            { "slot": 6, "state": "evicted", "fence": "no_method" },
+            { "slot": 7, "state": "fenced" },
+        ],
+    });
+    let paused = json!({ "slot": 0, "state": "paused" });
+    let withdrawn = json!({ "slot": 0, "state": "withdrawn" });
+    let read_from_lun = json!({ "members": [{ "state": "member", "silent": true }] });
+    vec![host, paused, withdrawn, read_from_lun]
+}
+
+fn observe_problems(facts: &mut Facts) {
+    for reply in troubled_replies() {
+        let (_, problems) = judged(&Reply::new(reply), "/srv/vms");
+        for problem in problems {
+            facts.insert(word_fact("status health", &json!(problem.health)));
+            facts.insert(word_fact("status problem kind", &json!(problem.kind)));
+        }
+    }
+}
+
+fn observe_certify(facts: &mut Facts) {
+    let verdicts = [Verdict::Ok, Verdict::Hurts, Verdict::Unsafe, Verdict::Incomplete];
+    facts.extend(verdicts.map(|verdict| word_fact("certify verdict", &json!(verdict))));
+    let grades = [Grade::Ok, Grade::Skipped, Grade::Hurts, Grade::Unsafe];
+    facts.extend(grades.map(|grade| word_fact("certify result", &json!(grade))));
+
+    let finding = Finding {
+        area: String::new(),
+        check: String::new(),
+        result: Grade::Ok,
+        found: String::new(),
+        means: String::new(),
+        change: String::new(),
+        figures: Default::default(),
+        advice: Advice { lease_s: Some(30), failover_s: Some(90), ..Advice::default() },
+    };
+    let host = HostFacts { queue_depth: Some(32), multipath: [("*".to_owned(), String::new())].into(), ..HostFacts::default() };
+    let report = json!(Report {
+        luna: "",
+        verdict: Verdict::Ok,
+        is_complete: true,
+        seconds: 0,
+        settings: vec![String::new()],
+        mount_options: vec![""],
+        hosts: vec![host],
+        checks: vec![finding],
+    });
+    let rare_keys = [".advice", ".queue_depth", ".multipath.", ".settings[]", ".mount_options[]"];
+    let keys = shape::describe("certify (depends on the LUN)", &[report]);
+    facts.extend(keys.into_iter().filter(|fact| rare_keys.iter().any(|key| fact.contains(key))));
+}
+
+fn observe_doctor(facts: &mut Facts) {
+    let name = |line: &'static str| line.trim_start().strip_prefix("check(\"")?.split_once("\", Group::Lun,").map(|(name, _)| name);
+    facts.extend(DOCTOR_SOURCE.lines().filter_map(name).map(|name| format!("value doctor check (on a SAN): {name}")));
+}
+
+#[test]
+fn rare_keys_and_words_are_as_listed() -> Result<()> {
+    let mut facts = Facts::new();
+    observe_problems(&mut facts);
+    observe_certify(&mut facts);
+    observe_doctor(&mut facts);
+    list::check(Part::RareOutput, &facts)
+}
