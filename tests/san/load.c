@@ -1,6 +1,7 @@
 /* A guest program that writes: `load write FILE STATE [PAUSE_MS]` runs until it is killed; then `load check FILE STATE` checks, on any host.
  * It writes growing numbers to 4 KiB blocks of FILE, with O_DIRECT, one write at a time. For each block, STATE (in memory) contains the last
- * number that was started and the last one that completed. The disk must have one of the two. A failed write ends the program. */
+ * number that was started and the last one that completed. The disk must have one of the two. A failed write ends the program.
+ * `load write-sync` adds O_DSYNC. Without it, a crash of the host may lose the last writes that allocated space or extended the file. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
@@ -25,8 +26,8 @@ int main(int n, char **v)
 {
 	if (n < 4)
 		return 2;
-	int writes = !strcmp(v[1], "write"), pause = n > 4 ? atoi(v[4]) : 0;
-	int fd = open(v[2], O_RDWR | O_DIRECT | (writes ? O_CREAT : 0), 0644), sd = open(v[3], O_RDWR | O_CREAT, 0644);
+	int syncs = !strcmp(v[1], "write-sync"), writes = syncs || !strcmp(v[1], "write"), pause = n > 4 ? atoi(v[4]) : 0;
+	int fd = open(v[2], O_RDWR | O_DIRECT | (writes ? O_CREAT : 0) | (syncs ? O_DSYNC : 0), 0644), sd = open(v[3], O_RDWR | O_CREAT, 0644);
 	if (fd < 0 || sd < 0 || ftruncate(sd, sizeof(struct state)))
 		return perror(v[2]), 1;
 	struct state *s = mmap(0, sizeof *s, PROT_READ | PROT_WRITE, MAP_SHARED, sd, 0);

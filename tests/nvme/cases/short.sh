@@ -10,7 +10,7 @@ put /mnt/h1/f first
 is "the host that has reserved the namespace unmounts" "\[0\]" luna umount /mnt/h1
 is "the other one keeps it reserved" "all registrants: 1 keys" san reservation h2
 is "it mounts again" "\[0\]" timeout 120 luna mount /dev/san/h1 /mnt/h1 --name h1
-load write /mnt/h1/disk /run/state "${SAN_pause:-0}" 2>/dev/null &
+load write-sync /mnt/h1/disk /run/state "${SAN_pause:-0}" 2>/dev/null &
 for ((i = 0; i < 300; i++)); do [[ ! $(od -An -tu8 -N8 /run/state 2>/dev/null) =~ [0-9]{2} ]] || break; sleep 0.2; done
 kill -9 "$(pgrep -f 'mount --daemon /dev/san/h1 ')"; t=$(now)
 wait
