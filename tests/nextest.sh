@@ -25,7 +25,7 @@ run() {
 }
 
 promises=$(sed '/^\(#.*\)*$/d' tests/promises | paste -sd '|')
-quick="not package(luna-tests) or test(/^(cycles|docs|setup|supply|tidy)::/) or test(/^($promises)\$/)"
+quick="not package(luna-tests) or test(/^(cycles|docs|setup|supply|tidy)::/) or test(/^interface::/) - test(/full_lun/) or test(/^($promises)\$/)"
 # `make test-esxi` and `make san` run the two exceptions.
 slow='package(luna-tests) - test(=vmfs::volumes_that_esxi_has_made_are_read) - test(/^san::a_machine_that_leaves_vmware/)'
 
