@@ -86,3 +86,36 @@ pub fn set_segment(bytes: &mut [u8; BLOCK_BYTES], n: u64, t: SegmentType) {
 pub fn bitmaps_for(blocks: u64) -> u64 {
     blocks.div_ceil(BITS_PER_BITMAP)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TYPES: [SegmentType; 4] = [SegmentType::Free, SegmentType::Data, SegmentType::Meta, SegmentType::Gone];
+
+    /// Four segments share a byte. If a change reached a neighbour, a metadata segment could be allocated for data.
+    #[test]
+    fn setting_a_segment_type_changes_no_other_segment() {
+        for before in TYPES {
+            for after in TYPES {
+                for changed in 0..8 {
+                    let mut header = [0; BLOCK_BYTES];
+                    (0..8).for_each(|n| set_segment(&mut header, n, before));
+                    set_segment(&mut header, changed, after);
+                    for n in 0..8 {
+                        assert_eq!(segment(&header, n), if n == changed { after } else { before }, "segment {n}, changed {changed}");
+                    }
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn segment_types_are_stored_from_the_lowest_bits_on() {
+        let mut header = [0; BLOCK_BYTES];
+        (4..).zip(TYPES).for_each(|(n, kind)| set_segment(&mut header, n, kind));
+        assert_eq!(header[SEGMENTS_AT..SEGMENTS_AT + 3], [0, 0b11_10_01_00, 0]);
+        assert_eq!(segment(&header, MAX_SEGMENTS - 1), SegmentType::Free);
+        assert_eq!(segment(&header, MAX_SEGMENTS), SegmentType::Meta);
+    }
+}

@@ -91,3 +91,48 @@ pub fn write(b: &mut Block, next: u64, entries: &[Entry]) {
     b.0[HEADER_BYTES..ENTRIES_AT].copy_from_slice(ListHeader { next, count: entries.len() as u32, zero: 0 }.as_bytes());
     b.0[ENTRIES_AT..ENTRIES_AT + size_of_val(entries)].copy_from_slice(entries.as_bytes());
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_entry_keeps_its_birth_number_and_its_kind() {
+        for is_node in [false, true] {
+            let entry = Entry::new(100, 1, 6, is_node);
+            assert_eq!((entry.birth(), entry.is_node()), (6, is_node));
+        }
+    }
+
+    /// A wrong merge would later free blocks that another version still maps.
+    #[test]
+    fn only_adjacent_data_with_the_same_birth_number_is_merged() {
+        let after_appending = |entries: [Entry; 2]| {
+            let mut block = Block::zeroed();
+            assert!(entries.into_iter().all(|entry| append(&mut block, entry)));
+            read(&block).1
+        };
+        let data = Entry::new(100, 10, 1, false);
+        assert_eq!(after_appending([data, Entry::new(110, 5, 1, false)]), [Entry::new(100, 15, 1, false)]);
+        let separate = [
+            [data, Entry::new(111, 5, 1, false)],
+            [data, Entry::new(110, 5, 2, false)],
+            [data, Entry::new(110, 1, 1, true)],
+            [Entry::new(100, 1, 1, true), Entry::new(101, 1, 1, true)],
+            [data, Entry::new(110, u32::MAX - 9, 1, false)],
+        ];
+        for entries in separate {
+            assert_eq!(after_appending(entries), entries);
+        }
+    }
+
+    #[test]
+    fn a_full_block_refuses_another_entry() {
+        let entries: Vec<Entry> = (0..ENTRIES as u64).map(|n| Entry::new(2 * n, 1, 1, false)).collect();
+        let mut block = Block::zeroed();
+        write(&mut block, 77, &entries[..3]);
+        assert!(entries[3..].iter().all(|entry| append(&mut block, *entry)));
+        assert!(!append(&mut block, Entry::new(9000, 1, 1, false)));
+        assert_eq!(read(&block), (ListHeader { next: 77, count: ENTRIES as u32, zero: 0 }, entries));
+    }
+}

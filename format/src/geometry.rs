@@ -130,4 +130,13 @@ mod tests {
             }
         }
     }
+
+    /// The middle superblock copy is found by its computed address, so the layout for a given size must not change by accident.
+    #[test]
+    fn the_layout_of_typical_sizes_is_fixed() {
+        let layout = |bytes| plan(bytes, 16).map(|sb| [sb.copy_block, sb.ag_start, sb.ag_blocks, sb.ag_count]);
+        assert_eq!(layout(1 << 30), Some([2344, 35_328, 56_832, 4]));
+        assert_eq!(layout(1 << 40), Some([6184, 294_912, 1 << 18, 1023]));
+        assert_eq!(layout(64 << 40), Some([18_472, 294_912, 1 << 20, 16_384]));
+    }
 }

@@ -285,4 +285,12 @@ mod tests {
         assert!(!with(|i| i.entries = u64::MAX));
         assert!(!with(|i| i.blocks = u64::MAX));
     }
+
+    /// Quotas must not trust the count of shared blocks in a snapshot or clone that an older version of Luna made.
+    #[test]
+    fn shared_blocks_are_known_only_without_versions_or_after_counting() {
+        assert!(Inode::empty().has_known_lent());
+        assert!(Inode { family: 9, flags: FLAG_COUNTED, ..Inode::empty() }.has_known_lent());
+        assert!(!Inode { family: 9, flags: FLAGS & !FLAG_COUNTED, ..Inode::empty() }.has_known_lent());
+    }
 }

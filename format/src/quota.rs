@@ -122,4 +122,17 @@ mod tests {
         b.0[72..80].copy_from_slice(&(MOST + 1).to_le_bytes());
         assert!(read_grant(&b).is_err());
     }
+
+    #[test]
+    fn blocks_and_files_are_computed_separately_and_saturate() {
+        let a = Amount { blocks: 10, files: 2 };
+        let b = Amount { blocks: 3, files: 7 };
+        assert_eq!(a + b, Amount { blocks: 13, files: 9 });
+        assert_eq!(a - b, Amount { blocks: 7, files: -5 });
+        assert_eq!(a.min(b), Amount { blocks: 3, files: 2 });
+        assert_eq!(a.max(b), Amount { blocks: 10, files: 7 });
+        let mut sum = Amount { blocks: i64::MAX, files: 0 };
+        sum += a;
+        assert_eq!(sum, Amount { blocks: i64::MAX, files: 2 });
+    }
 }

@@ -344,4 +344,41 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn groups_are_adjacent_and_contain_their_own_blocks() {
+        let sb = crate::geometry::plan(10 << 30, 4).expect("large enough");
+        let mut end = sb.ag_start;
+        for group in 0..sb.ag_count {
+            let (start, blocks) = sb.ag_region(group);
+            assert_eq!(start, end, "group {group}");
+            end = start + blocks;
+            assert_eq!((sb.ag_of(start), sb.ag_of(end - 1)), (Some(group), Some(group)));
+        }
+        assert_eq!((sb.groups_end(), sb.space_end()), (end, end));
+        assert_eq!((sb.ag_of(sb.ag_start - 1), sb.ag_of(end)), (None, None));
+        assert!(sb.is_in_groups(end - 2, 2));
+        for (start, len) in [(end - 2, 3), (end - 2, 0), (sb.ag_start - 1, 2), (sb.ag_start, u64::MAX)] {
+            assert!(!sb.is_in_groups(start, len), "{len} blocks at {start}");
+        }
+    }
+
+    #[test]
+    fn each_feature_flag_is_read_separately() {
+        for (incompat, expected) in [(0, (false, false)), (INCOMPAT_MAP, (true, false)), (INCOMPAT_REPAIR, (false, true))] {
+            let sb = Superblock { incompat, ..Superblock::empty() };
+            assert_eq!((sb.has_map(), sb.is_under_repair()), expected);
+        }
+        assert!(Superblock::empty().check_writable().is_ok());
+        assert!(Superblock { ro_compat: 1 << 63, ..Superblock::empty() }.check_writable().is_err());
+    }
+
+    #[test]
+    fn the_label_ends_at_the_padding_or_fills_its_field() {
+        let mut sb = Superblock::empty();
+        sb.label[..3].copy_from_slice(b"vms");
+        assert_eq!(sb.label_text(), "vms");
+        sb.label.fill(b'x');
+        assert_eq!(sb.label_text(), "x".repeat(64));
+    }
 }

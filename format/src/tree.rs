@@ -64,3 +64,34 @@ pub fn check(b: &Block, level: u16) -> Result<NodeHeader, CheckError> {
     }
     Ok(n)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Kind, Stamp, seal};
+
+    fn node(kind: Kind, level: u16, count: usize, used: usize) -> Block {
+        let header = NodeHeader { level, count: count as u16, used: used as u32, birth: 0, zero: 0 };
+        let mut block = Block::zeroed();
+        block.0[HEADER_BYTES..ENTRIES_AT].copy_from_slice(header.as_bytes());
+        seal(&mut block, &Stamp { kind, volume: [5; 16], block: 9, owner: 8, version: 1, writer: 0, epoch: 0 });
+        block
+    }
+
+    #[test]
+    fn each_kind_of_node_has_its_own_limit_of_entries() {
+        for (kind, level, limit) in
+            [(Kind::ExtentNode, 0, 167), (Kind::DirNode, 0, 170), (Kind::ExtentNode, 1, 251), (Kind::DirNode, 1, 251)]
+        {
+            assert!(check(&node(kind, level, limit, 0), level).is_ok(), "{kind:?} at level {level}");
+            assert!(check(&node(kind, level, limit + 1, 0), level).is_err(), "{kind:?} at level {level}");
+        }
+    }
+
+    #[test]
+    fn a_wrong_level_or_too_many_used_bytes_are_rejected() {
+        assert!(check(&node(Kind::DirNode, 0, 1, BLOCK_BYTES - ENTRIES_AT), 0).is_ok());
+        assert!(check(&node(Kind::DirNode, 0, 1, BLOCK_BYTES - ENTRIES_AT + 1), 0).is_err());
+        assert!(check(&node(Kind::DirNode, 1, 1, 0), 0).is_err());
+    }
+}

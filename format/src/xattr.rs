@@ -62,3 +62,32 @@ pub fn push(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
     out.extend_from_slice(value);
     out.resize(start + len, 0);
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn records_round_trip() {
+        let pairs: [Pair<'_>; 3] = [(b"user.a", b"12"), (b"user.empty", b""), (b"user.long", &[7; 300])];
+        let mut bytes = Vec::new();
+        pairs.iter().for_each(|(name, value)| push(&mut bytes, name, value));
+        assert_eq!(bytes.len(), 16 + 24 + 320);
+        assert_eq!(entries(9, &bytes), Ok(pairs.to_vec()));
+    }
+
+    #[test]
+    fn truncated_and_inconsistent_records_are_rejected() {
+        let mut record = Vec::new();
+        push(&mut record, b"user.a", b"a value");
+        for len in 1..record.len() {
+            assert!(entries(9, &record[..len]).is_err(), "truncated to {len} bytes");
+        }
+        let mut wrong_length = record.clone();
+        wrong_length[std::mem::offset_of!(XattrHead, value_len)] += 8;
+        assert!(entries(9, &wrong_length).is_err());
+        let mut nameless = Vec::new();
+        push(&mut nameless, b"", b"a value");
+        assert!(entries(9, &nameless).is_err());
+    }
+}

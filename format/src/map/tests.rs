@@ -121,3 +121,33 @@ fn pieces_of_a_stripe_take_turns() {
     }
     assert_eq!(more.extended(&[b, c], true, Map::room(&sb)), None);
 }
+
+#[test]
+fn an_entry_is_filling_only_until_its_copy_is_complete() {
+    let (_, map) = volume(1000);
+    let (mut map, _) = with_lun(&map, 1100, LUN_USED);
+    map.luns[0].state = LUN_LEAVING;
+    let filling = map.advanced(1).expect("moves");
+    let copied = filling.advanced(0).expect("moves");
+    assert_eq!([&map, &filling, &copied].map(|map| map.entries[0].is_filling()), [false, true, false]);
+}
+
+/// A map with more entries than its region holds would overwrite the other half or the mailboxes.
+#[test]
+fn an_extension_stripes_only_on_request_and_stays_within_the_room_of_the_map() {
+    let (_, map) = volume(1000);
+    let (map, b) = with_lun(&map, 1000, LUN_USED);
+    let (map, c) = with_lun(&map, 1000, LUN_USED);
+    let stripes_on = |luns: &[usize], stripe, room: usize| {
+        let extended = map.extended(luns, stripe, room as u64).expect("more space");
+        assert_eq!(extended.entries.len(), room);
+        extended.entries.iter().filter(|entry| entry.first.stripe > 0).count()
+    };
+    let aligned = map.entries.len().next_multiple_of(2);
+    assert_eq!(stripes_on(&[b, c], true, aligned + 4), 4);
+    assert_eq!(stripes_on(&[b, c], true, aligned + 5), 4);
+    assert_eq!(stripes_on(&[b, c], false, aligned + 4), 0);
+    // Without stripes, the LUNs are filled evenly.
+    let even = map.extended(&[b, c], false, map.entries.len() as u64 + 10).expect("more space");
+    assert_eq!((even.pieces_on(b), even.pieces_on(c)), (5, 5));
+}
