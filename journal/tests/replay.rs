@@ -5,7 +5,8 @@
 mod common;
 
 use common::*;
-use luna_format::{BLOCK_U64, Kind, Stamp, seal};
+use luna_format::journal::{Descriptor, JournalHeader, MAX_IMAGES};
+use luna_format::{BLOCK_U64, Block, HEADER_BYTES, Kind, Stamp, seal};
 use luna_journal::{Fenced, InFlightWrites, Journal, JournalError, ReplayProof, inspect, plan};
 use luna_lun::faulty::{FaultyDisk, Operation, Verdict};
 use luna_lun::memory::MemoryDisk;
@@ -447,4 +448,100 @@ fn a_takeover_reads_little_of_a_large_ring_and_misses_no_damage() {
     }
     assert!(position > 2000, "the ring was used twice");
     assert!(most < 800, "{most} blocks of 1001 were read");
+}
+
+/// A dirty journal of incarnation 1 with two records of one image each, at the ring positions 0 and 2.
+fn two_records() -> Arc<dyn Disk> {
+    let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::new(DISK_BYTES));
+    let journal = fresh(&disk, REGION);
+    for version in 1..=2 {
+        let sequence = journal.append(vec![image(HOME, version)]).unwrap();
+        journal.flush_to(sequence).unwrap();
+    }
+    disk
+}
+
+/// Changes a block of the journal and gives it a valid checksum, so that only the checks of its fields can reject it.
+fn rewrite(disk: &dyn Disk, at: u64, kind: Kind, change: impl FnOnce(&mut Block)) {
+    let mut block = read(disk, at);
+    let version = block.header().version;
+    change(&mut block);
+    seal(&mut block, &Stamp { kind, volume: VOLUME, block: at, owner: 3, version, writer: 3, epoch: 0 });
+    write(disk, &block, at);
+}
+
+fn rewrite_header(disk: &dyn Disk, change: impl FnOnce(&mut JournalHeader)) {
+    rewrite(disk, REGION.0, Kind::JournalHeader, |block| change(block.view_mut(HEADER_BYTES).unwrap()));
+}
+
+#[test]
+fn a_descriptor_with_one_wrong_field_ends_the_log() {
+    let records_after = |change: fn(&mut Descriptor)| {
+        let disk = two_records();
+        rewrite(&*disk, REGION.0 + 1 + 2, Kind::JournalDescriptor, |block| change(block.view_mut(HEADER_BYTES).unwrap()));
+        plan(&*disk, VOLUME, REGION, HOMES, 3, proof(1)).unwrap().records()
+    };
+    assert_eq!(records_after(|_| ()), 2);
+    assert_eq!(records_after(|d| d.incarnation += 1), 1);
+    assert_eq!(records_after(|d| d.sequence -= 1), 1);
+    assert_eq!(records_after(|d| d.position += REGION.1 - 1), 1);
+    assert_eq!(records_after(|d| d.part = 1), 1);
+    assert_eq!(records_after(|d| d.parts = 0), 1);
+    assert_eq!(records_after(|d| d.parts = 2), 1);
+    assert_eq!(records_after(|d| d.parts = u32::MAX), 1);
+    assert_eq!(records_after(|d| (d.count, d.chain) = (0, 0)), 1);
+    assert_eq!(records_after(|d| d.count = MAX_IMAGES as u32 + 1), 1);
+    assert_eq!(records_after(|d| d.chain ^= 1), 1);
+}
+
+#[test]
+fn a_header_with_one_impossible_field_is_rejected() {
+    const RING: u64 = REGION.1 - 1;
+    let rejected_field = |change: fn(&mut JournalHeader)| {
+        let disk = two_records();
+        rewrite_header(&*disk, change);
+        match inspect(&*disk, VOLUME, REGION, 3) {
+            Ok(_) => None,
+            Err(JournalError::BadHeader { what, .. }) => Some(what),
+            Err(error) => panic!("{error}"),
+        }
+    };
+    assert_eq!(rejected_field(|h| h.state = 3), Some("state"));
+    assert_eq!(rejected_field(|h| h.tail = u64::MAX / 2 + 1), Some("tail"));
+    assert_eq!(rejected_field(|h| h.tail_sequence = 0), Some("tail sequence"));
+    assert_eq!(rejected_field(|h| h.tail_sequence = u64::MAX / 2 + 1), Some("tail sequence"));
+    assert_eq!(rejected_field(|h| (h.tail, h.reach) = (100, 99)), Some("reach"));
+    assert_eq!(rejected_field(|h| (h.tail, h.reach) = (100, 100 + RING + 1)), Some("reach"));
+    assert_eq!(rejected_field(|h| (h.tail, h.reach) = (100, 100 + RING)), None);
+    assert_eq!(rejected_field(|h| (h.tail, h.reach) = (100, 0)), None);
+}
+
+/// Older versions of Luna write no `reach`. Replay must then search the whole ring for records behind damage.
+#[test]
+fn without_a_reach_damage_is_found_anywhere_in_the_ring() {
+    let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::new(DISK_BYTES));
+    let journal = fresh(&disk, REGION);
+    for images in [29, 1] {
+        let sequence = journal.append((0..images).map(|n| image(HOME + n, 1)).collect()).unwrap();
+        journal.flush_to(sequence).unwrap();
+    }
+    rewrite_header(&*disk, |header| header.reach = 0);
+    write(&*disk, &Block::zeroed(), REGION.0 + 1);
+    let gap = plan(&*disk, VOLUME, REGION, HOMES, 3, proof(1)).unwrap().gap();
+    assert_eq!(gap.map(|gap| (gap.missing, gap.later)), Some((1, 2)));
+}
+
+/// If the failed incarnation could open its journal again, its old records could pass for new ones.
+#[test]
+fn replay_locks_out_the_failed_incarnation_with_either_proof() {
+    for proof in [ReplayProof::FirstMount, proof(1)] {
+        let disk = two_records();
+        // The second replay finds a clean journal and must not use up another incarnation.
+        for _ in 0..2 {
+            plan(&*disk, VOLUME, REGION, HOMES, 3, proof).unwrap().replay(&*disk, &InFlightWrites::NONE).unwrap();
+            let reopened = Journal::open(disk.clone(), VOLUME, REGION, 3, 1);
+            assert!(matches!(reopened, Err(JournalError::NotOwner { found: 2, .. })), "{proof:?}");
+        }
+        assert_eq!(version(&*disk, HOME), 2);
+    }
 }

@@ -4,7 +4,7 @@
 mod common;
 
 use common::*;
-use luna_journal::{Fenced, Image, Journal, JournalError, ReplayProof, inspect, plan, provide_space};
+use luna_journal::{Fenced, Image, InFlightWrites, Journal, JournalError, ReplayProof, clear_damage, inspect, plan, provide_space};
 use luna_lun::faulty::{FaultyDisk, Operation, Verdict};
 use luna_lun::memory::MemoryDisk;
 use luna_lun::recording::{Event, RecordingDisk};
@@ -258,6 +258,7 @@ fn credits_reserve_and_return_space() {
     let disk = memory();
     let j = fresh(&disk, REGION);
     let c = j.reserve(60).unwrap();
+    assert_eq!(c.images(), 60);
     assert_eq!(j.free_images(), 3);
     assert!(matches!(j.reserve(4), Err(JournalError::Full { .. })));
     j.append(vec![image(HOME, 1), image(HOME + 1, 1), image(HOME + 2, 1)]).unwrap();
@@ -356,4 +357,44 @@ fn persist_tail_leaves_nothing_to_replay() {
     assert_eq!(plan(&*disk, VOLUME, REGION, HOMES, 3, proof(1)).unwrap().records(), 1);
     j.persist_tail().unwrap();
     assert_eq!(plan(&*disk, VOLUME, REGION, HOMES, 3, proof(1)).unwrap().records(), 0);
+}
+
+/// Replay compares the version of the header to notice that the journal has changed since it was read.
+#[test]
+fn each_header_has_the_next_version() {
+    let disk = memory();
+    let journal = fresh(&disk, REGION);
+    assert_eq!(version(&*disk, REGION.0), 2);
+    let sequence = journal.append(vec![image(HOME, 1)]).unwrap();
+    journal.flush_to(sequence).unwrap();
+    journal.retire(sequence);
+    journal.persist_tail().unwrap();
+    assert_eq!(version(&*disk, REGION.0), 3);
+    journal.close().unwrap();
+    assert_eq!(version(&*disk, REGION.0), 4);
+}
+
+#[test]
+fn the_damage_flag_survives_replay_and_remount_until_a_repair_clears_it() {
+    let disk = memory();
+    let is_stored = || inspect(&*disk, VOLUME, REGION, 3).unwrap().damage;
+    let journal = fresh(&disk, REGION);
+    assert!(!journal.has_met_damage());
+    journal.note_damage();
+    assert!(journal.has_met_damage() && !is_stored());
+    journal.store_damage().unwrap();
+    assert!(is_stored());
+    drop(journal);
+    clear_damage(&*disk, VOLUME, REGION, 3).unwrap();
+    assert!(is_stored(), "a dirty journal must not be changed");
+
+    let recovery = plan(&*disk, VOLUME, REGION, HOMES, 3, proof(1)).unwrap();
+    assert!(recovery.has_damage_flag());
+    recovery.replay(&*disk, &InFlightWrites::NONE).unwrap();
+    let journal = Journal::open(disk.clone(), VOLUME, REGION, 3, 2).unwrap();
+    assert!(journal.has_met_damage());
+    journal.close().unwrap();
+    assert!(is_stored());
+    clear_damage(&*disk, VOLUME, REGION, 3).unwrap();
+    assert!(!is_stored());
 }
