@@ -8,7 +8,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
-use luna_dlm::posix::Op;
+use luna_dlm::posix::{Op, PosixError};
 use luna_dlm::{
     Core, FailedHost, Hooks, Input, LockCache, LockError, Member, Mode, Name, Output, PosixClient, PosixRequester, Requester, ValueBlock,
     View,
@@ -223,16 +223,20 @@ fn try_want_fails_exactly_while_another_host_uses_the_lock() {
 
 #[test]
 fn byte_ranges_exclude_each_other_across_hosts() {
-    let hosts = cluster(3);
+    let hosts = &cluster(3);
     let inside = AtomicU64::new(0);
     thread::scope(|scope| {
-        for host in &hosts {
+        for host in hosts {
             for owner in 0..2 {
                 let inside = &inside;
                 scope.spawn(move || {
                     for _ in 0..100 {
                         host.posix.setlk(&name(2), owner, 10, 20, true, true, 1).expect("granted");
                         assert_eq!(inside.fetch_add(1, SeqCst), 0, "alone");
+                        // The counter alone hardly ever sees an overlap, because it is raised only for an instant.
+                        for other in hosts {
+                            assert_eq!(other.posix.setlk(&name(2), 9, 20, 30, false, false, 1), Err(PosixError::WouldBlock));
+                        }
                         inside.fetch_sub(1, SeqCst);
                         host.posix.unlock(&name(2), owner, 0, u64::MAX).expect("unlocked");
                     }
