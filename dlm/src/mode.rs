@@ -197,4 +197,12 @@ mod tests {
         }
         assert_eq!(Mode::Ex.strongest_compatible(ModeSet::only(Mode::Cw).union(ModeSet::only(Mode::Pr))), Mode::Cr);
     }
+
+    #[test]
+    fn a_set_contains_exactly_its_modes() {
+        let members = |set: ModeSet| Mode::ALL.into_iter().filter(|mode| set.contains(*mode)).collect::<Vec<_>>();
+        assert_eq!(members(ModeSet::EMPTY), []);
+        assert_eq!(members(ModeSet::WRITING), [Mode::Cw, Mode::Pw, Mode::Ex]);
+        assert_eq!(members(ModeSet::WRITING.intersect(ModeSet::compatible_with(Mode::Cr))), [Mode::Cw, Mode::Pw]);
+    }
 }

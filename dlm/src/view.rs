@@ -93,4 +93,13 @@ mod tests {
         assert!(counts.iter().all(|c| (800..1200).contains(c)), "{counts:?}");
         assert_eq!(master_of(&name(1), &[]), None);
     }
+
+    /// During a rolling upgrade, hosts of two releases must choose the same master, or two masters grant the same lock.
+    #[test]
+    fn the_choice_of_a_master_never_changes() {
+        let all = members(&(0..64).collect::<Vec<_>>());
+        let name = |n: u8| Name(std::array::from_fn(|i| n * 16 + i as u8));
+        let masters: Vec<u16> = (0..12).filter_map(|n| master_of(&name(n), &all)).map(|master| master.slot).collect();
+        assert_eq!(masters, [13, 58, 56, 61, 52, 31, 16, 27, 4, 18, 14, 48]);
+    }
 }

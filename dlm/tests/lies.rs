@@ -28,3 +28,22 @@ fn a_master_refuses_records_that_a_member_may_not_send() {
     assert_eq!(core.dump().iter().map(|d| d.name).collect::<Vec<_>>(), mine);
     assert_eq!(core.counters().refused, (names.len() - mine.len() + 2) as u64);
 }
+
+/// A master that opened early would grant locks before it knows who holds them.
+#[test]
+fn only_the_first_open_message_of_the_collector_counts() {
+    let members: Vec<Member> = (0..3).map(|slot| Member { slot, incarnation: 1 }).collect();
+    let mut core = Core::new(members[1]);
+    let mut out = Vec::new();
+    core.step(0, Input::View(View { epoch: 1, members, dead: Vec::new() }), &mut out);
+    let mut is_open_after = |from, records| {
+        let msg = Msg { epoch: 1, body: Body::Open { records, history: History::default() } };
+        core.step(0, Input::Message { from, msg }, &mut out);
+        let (_, is_open, _) = core.status();
+        is_open
+    };
+    assert!(!is_open_after(2, Vec::new()), "slot 0 is the collector");
+    assert!(!is_open_after(0, vec![(2, 1)]), "the records of slot 2 are missing");
+    assert!(!is_open_after(0, Vec::new()), "they are still missing");
+    assert_eq!(core.counters().refused, 2);
+}

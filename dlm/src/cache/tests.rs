@@ -329,3 +329,14 @@ fn a_weak_lock_serves_no_read_after_the_file_is_closed() {
         assert_eq!(script.said(), [format!("release {left} NL None"), "lock PR true".into()]);
     }
 }
+
+#[test]
+fn the_available_mode_drops_as_soon_as_another_host_asks_for_the_lock() {
+    let cache = LockCache::local();
+    let handle = cache.handle(&name(1));
+    assert_eq!(handle.available_mode(), Mode::Nl);
+    let _hold = cache.hold(&name(1), Mode::Ex).expect("granted");
+    assert_eq!(handle.available_mode(), Mode::Ex);
+    cache.bast(&name(1), Mode::Pr, false);
+    assert_eq!((handle.available_mode(), cache.mode(&name(1))), (Mode::Pr, Mode::Ex));
+}

@@ -77,3 +77,33 @@ fn run(shared: &Shared) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::mpsc::channel;
+    use std::time::Duration;
+
+    const TIMEOUT: Duration = Duration::from_secs(10);
+
+    /// If a busy thread still counted as idle, a downgrade would be queued behind one that waits for it.
+    #[test]
+    fn a_thread_that_was_idle_before_does_not_count_as_idle_while_it_runs_a_job() {
+        let workers = Workers::new(2);
+        workers.push(Box::new(|| ()));
+        while workers.shared.queue.lock().idle == 0 {
+            std::thread::yield_now();
+        }
+        let (report, events) = channel();
+        let (_unblock, blocked) = channel::<()>();
+        let report_first = report.clone();
+        workers.push(Box::new(move || {
+            report_first.send("first").expect("the test waits");
+            // Returns when the test ends.
+            let _ = blocked.recv();
+        }));
+        assert_eq!(events.recv_timeout(TIMEOUT), Ok("first"));
+        workers.push(Box::new(move || report.send("second").expect("the test waits")));
+        assert_eq!(events.recv_timeout(TIMEOUT), Ok("second"));
+    }
+}

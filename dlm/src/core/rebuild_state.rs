@@ -71,3 +71,29 @@ impl Rebuild {
         });
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mode::Mode;
+
+    /// Otherwise the next master would grant a lock of the failed host before its journal is replayed.
+    #[test]
+    fn both_kinds_of_locks_of_a_failed_host_are_remembered_until_it_is_recovered() {
+        let alive = Member { slot: 0, incarnation: 1 };
+        let failed = Member { slot: 1, incarnation: 1 };
+        let lock_of = |member| Old { holds: BTreeMap::from([(member, ModeSet::only(Mode::Ex))]), ..Old::default() };
+        let range_of = |member| Old { posix: BTreeSet::from([member]), ..Old::default() };
+        let entries = [lock_of(failed), range_of(failed), lock_of(alive), range_of(alive)];
+        let mut rebuild = Rebuild { old: (0..).map(|n| Name([n; 16])).zip(entries).collect(), ..Rebuild::default() };
+        let dead = vec![FailedHost { slot: 1, incarnation: 1, last_view: vec![alive, failed] }];
+        let view = View { epoch: 2, members: vec![alive], dead };
+        let mut names_left = |view: &View, keep_members| {
+            rebuild.drop_obsolete(view, keep_members);
+            rebuild.old.keys().map(|name| name.0[0]).collect::<Vec<_>>()
+        };
+        assert_eq!(names_left(&view, true), [0, 1, 2, 3]);
+        assert_eq!(names_left(&view, false), [0, 1]);
+        assert_eq!(names_left(&View { dead: Vec::new(), ..view }, false), [0; 0]);
+    }
+}

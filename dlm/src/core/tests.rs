@@ -466,3 +466,49 @@ fn every_disabled_rule_is_detected() {
     eprintln!("{missed:?}");
     assert!(missed.iter().all(|(_, seed)| seed.is_some()), "{missed:?}");
 }
+
+/// A view in which slot 0 is the only member.
+fn view_alone(epoch: u64) -> Input {
+    Input::View(View { epoch, members: vec![Member { slot: 0, incarnation: 1 }], dead: Vec::new() })
+}
+
+/// A request of owner `id` for all bytes of one file.
+fn lock_file(token: u64, space: Space, id: u64, write: bool, wait: bool) -> Input {
+    let lock = PosixLock { space, owner: crate::posix::Owner { slot: 0, id }, start: 0, end: u64::MAX, write, pid: 1 };
+    Input::Posix { token, name: name(9), op: Op::Set { lock, wait } }
+}
+
+/// While an upgrade waits, fcntl(2) keeps the shared lock and flock(2) releases it. A rebuild must not change either.
+#[test]
+fn a_rebuild_keeps_the_shared_range_of_a_waiting_upgrade_but_not_its_flock() {
+    for (space, expected) in [(Space::Range, Err(crate::posix::PosixError::WouldBlock)), (Space::Flock, Ok(None))] {
+        let mut core = Core::new(Member { slot: 0, incarnation: 1 });
+        let mut out = Vec::new();
+        let inputs = [
+            view_alone(1),
+            lock_file(1, space, 1, false, false),
+            lock_file(2, space, 2, false, false),
+            lock_file(3, space, 1, true, true),
+            view_alone(2),
+            Input::PosixCancel { token: 3 },
+            lock_file(4, space, 2, true, false),
+        ];
+        inputs.into_iter().for_each(|input| core.step(0, input, &mut out));
+        assert!(matches!(out.last(), Some(Output::PosixDone { token: 4, result }) if *result == expected), "{space:?}: {out:?}");
+    }
+}
+
+/// The node uses this time to decide whether an unreachable host is blocking it.
+#[test]
+fn the_oldest_open_request_determines_since_when_a_host_waits() {
+    let mut core = Core::new(Member { slot: 0, incarnation: 1 });
+    let mut waits_since_after = |now_ms, input| {
+        core.step(now_ms, input, &mut Vec::new());
+        core.waits_since()
+    };
+    assert_eq!(waits_since_after(10, view_alone(1)), None);
+    assert_eq!(waits_since_after(20, lock_file(1, Space::Range, 1, true, true)), None);
+    assert_eq!(waits_since_after(30, lock_file(2, Space::Range, 2, true, true)), Some(30));
+    assert_eq!(waits_since_after(40, lock_file(3, Space::Range, 3, true, true)), Some(30));
+    assert_eq!(waits_since_after(50, Input::PosixCancel { token: 2 }), Some(40));
+}

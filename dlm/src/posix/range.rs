@@ -291,4 +291,20 @@ mod tests {
         s.op((0, 4), name, Op::release_owner(Space::Flock, Owner { slot: 0, id: 1 }), &mut out);
         assert_eq!(out, [((0, 4), Ok(None)), ((0, 2), Ok(None))]);
     }
+
+    #[test]
+    fn a_full_table_refuses_new_locks_but_still_unlocks() {
+        let held = (0..LIMIT as u64 - 1).map(|n| lock(1, 2 * n, 2 * n, true)).collect();
+        let mut table = Table { held, waiting: Vec::new() };
+        let mut run = |op| {
+            let mut answers = Vec::new();
+            table.op((0, 0), op, &mut answers);
+            answers.first().map(|(_, result)| *result)
+        };
+        let free_byte = Op::Set { lock: lock(3, 1, 1, true), wait: false };
+        assert_eq!(run(Op::Set { lock: lock(2, 0, 0, true), wait: true }), None, "a waiter takes the last entry");
+        assert_eq!(run(free_byte), Some(Err(PosixError::NoLocks)));
+        assert_eq!(run(Op::Unset { space: Space::Range, owner: Owner { slot: 0, id: 1 }, start: 2, end: 2 }), Some(Ok(None)));
+        assert_eq!(run(free_byte), Some(Ok(None)));
+    }
 }
