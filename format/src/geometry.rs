@@ -139,4 +139,12 @@ mod tests {
         assert_eq!(layout(1 << 40), Some([6184, 294_912, 1 << 18, 1023]));
         assert_eq!(layout(64 << 40), Some([18_472, 294_912, 1 << 20, 16_384]));
     }
+
+    #[test]
+    fn another_size_changes_only_the_size_and_the_number_of_groups() {
+        let sb = plan(10 << 30, 4).expect("large enough");
+        let total_blocks = sb.ag_start + 3 * sb.ag_blocks + 1;
+        assert_eq!(with_size(&sb, total_blocks), Some(Superblock { total_blocks, ag_count: 3, ..sb }));
+        assert_eq!(with_size(&sb, sb.ag_start), None);
+    }
 }

@@ -293,4 +293,30 @@ mod tests {
         assert!(Inode { family: 9, flags: FLAG_COUNTED, ..Inode::empty() }.has_known_lent());
         assert!(!Inode { family: 9, flags: FLAGS & !FLAG_COUNTED, ..Inode::empty() }.has_known_lent());
     }
+
+    #[test]
+    fn an_extent_keeps_its_flags_when_it_gets_a_birth_number() {
+        let extent = Extent { logical: 1, physical: 2, len: 3, flags: EXTENT_UNWRITTEN };
+        let reborn = extent.born(MAX_BIRTH).born(6);
+        assert_eq!((reborn.birth(), reborn.unwritten()), (6, true));
+    }
+
+    #[test]
+    fn an_inode_without_versions_keeps_its_other_flags_and_fields() {
+        let flags = FLAG_ORPHAN | FLAG_REAPING | FLAG_PREALLOCATED | FLAG_QUOTA;
+        let plain = Inode { flags, size: 9, quota: 10, ..Inode::empty() };
+        let snapshot = Inode {
+            flags: FLAGS,
+            birth: 1,
+            own_from: 2,
+            origin: 3,
+            family: 4,
+            kids: 5,
+            heir: 6,
+            dropped_first: 7,
+            dropped_last: 8,
+            ..plain
+        };
+        assert_eq!(snapshot.without_versions(), plain);
+    }
 }

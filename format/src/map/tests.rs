@@ -151,3 +151,21 @@ fn an_extension_stripes_only_on_request_and_stays_within_the_room_of_the_map() {
     let even = map.extended(&[b, c], false, map.entries.len() as u64 + 10).expect("more space");
     assert_eq!((even.pieces_on(b), even.pieces_on(c)), (5, 5));
 }
+
+/// Without its stripe width, a moved piece would be read at other offsets than it was written.
+#[test]
+fn a_striped_piece_keeps_its_stripe_width_when_it_moves() {
+    let place = |lun, flags, stripe| Place { mib: 64, lun, flags, stripe, zero: 0 };
+    let filling = Entry { first: place(0, READ | WRITTEN, 2), second: place(1, WRITTEN | FILLING, 0) };
+    assert_eq!(filling.turned(), Entry { first: place(1, READ | WRITTEN, 2), second: place(0, WRITTEN, 0) });
+}
+
+#[test]
+fn a_new_volume_uses_all_its_luns_and_needs_room_for_the_journals_on_the_first() {
+    let (sb, _) = volume(2000);
+    let map_with_first = |blocks| Map::of_luns(&sb, &[([7; 16], blocks, "/dev/a".into()), ([8; 16], 256_000, "/dev/b".into())], false);
+    let map = map_with_first(200_000).expect("large enough");
+    map.check(0).expect("valid");
+    assert_eq!((map.version, map.free_places(), map.number_of(&[7; 16]), map.number_of(&[8; 16])), (1, 0, Some(0), Some(1)));
+    assert_eq!(map_with_first(sb.ag_start), None);
+}
