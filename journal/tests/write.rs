@@ -243,6 +243,7 @@ fn a_full_ring_accepts_records_after_retire() {
     assert!(matches!(j.append(vec![image(HOME, 3)]), Err(JournalError::Full { wanted: 1, free: 0, .. })));
     j.retire(1);
     assert_eq!(j.free_images(), 31);
+    assert_eq!((j.stats().used_blocks, j.stats().ring_blocks), (32, 64));
     let before = j.stats().headers;
     let s = j.append(many(3)).unwrap();
     j.flush_to(s).unwrap();
