@@ -67,17 +67,27 @@ fn a_connection_that_ends_during_a_request_is_not_an_error() {
 fn bytes_of_every_shape_survive() {
     let Some(m) = Mounted::memory(1 << 30) else { return };
     let d = m.dir.display().to_string();
-    sh(&format!(
-        "cd {d} && head -c 30000000 /dev/urandom > /tmp/luna-src.$$ && cp /tmp/luna-src.$$ big && cmp /tmp/luna-src.$$ big && \
-         dd if=/tmp/luna-src.$$ of=direct bs=1M oflag=direct,sync 2>/dev/null conv=fsync; cp /tmp/luna-src.$$ two; cmp two big && \
-         dd if=big of=back bs=64k iflag=direct 2>/dev/null && cmp back big && for i in 1 2 3 4 5 6 7 8 9 10; do \
-         head -c 1000 /dev/urandom | tee -a /tmp/luna-app.$$ >> app; done; cmp app /tmp/luna-app.$$ && \
-         truncate -s 5000 app && truncate -s 9000 app && [ $(stat -c %s app) = 9000 ] && \
-         [ \"$(tail -c 4000 app | tr -d '\\000' | wc -c)\" = 0 ] && rm -f /tmp/luna-src.$$ /tmp/luna-app.$$"
+    // One command per line: `set -e` ignores a failure on the left of `&&`.
+    let sums = sh(&format!(
+        r#"set -e -o pipefail
+        reference=$(mktemp -d)
+        trap 'rm -r "$reference"' EXIT
+        cd {d}
+        head -c 30000000 /dev/urandom > "$reference/big"
+        cp "$reference/big" big
+        cmp "$reference/big" big
+        dd if="$reference/big" of=direct bs=1M oflag=direct,sync conv=fsync status=none
+        cmp "$reference/big" direct
+        dd if=big of=back bs=64k iflag=direct status=none
+        cmp "$reference/big" back
+        for i in $(seq 10); do head -c 1000 /dev/urandom | tee -a "$reference/appended" >> appended; done
+        cmp "$reference/appended" appended
+        for size in 5000 9000; do truncate -s $size "$reference/appended" appended; done
+        cmp "$reference/appended" appended
+        sha1sum big direct back appended"#
     ));
-    let sum = sh(&format!("cd {d} && cat big | sha1sum"));
     let m = m.again();
-    assert_eq!(sum, sh(&format!("cd {} && cat big | sha1sum", m.dir.display())));
+    assert_eq!(sums, sh(&format!("cd {} && sha1sum big direct back appended", m.dir.display())));
 }
 
 #[test]
