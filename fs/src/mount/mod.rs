@@ -13,6 +13,8 @@ mod quota_use;
 pub(crate) mod quotas;
 pub(crate) mod sharing;
 mod split;
+#[cfg(test)]
+mod tests;
 mod version_state;
 pub(crate) mod versions;
 mod writeback;

@@ -132,7 +132,7 @@ fn write_records(volume: &Weak<Volume>, signal: &WakeSignal, gather: impl Fn() -
 
 #[cfg(test)]
 mod tests {
-    use super::{WakeSignal, write_records};
+    use super::{GATHER, WakeSignal, write_records};
     use crate::metadata::inode;
     use crate::metadata::transaction::Effect;
     use crate::mount::Fs;
@@ -222,5 +222,15 @@ mod tests {
         }
         is_done.recv().expect("written back");
         fs.shutdown().expect("shutdown");
+    }
+
+    #[test]
+    fn gathering_waits_for_more_changes_and_reports_a_stop() {
+        let signal = WakeSignal::default();
+        let begun = std::time::Instant::now();
+        assert!(signal.gather());
+        assert!(begun.elapsed() >= GATHER);
+        signal.stop();
+        assert!(!signal.gather());
     }
 }
