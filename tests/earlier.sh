@@ -1,36 +1,94 @@
 #!/bin/bash
-# Builds the newest released version of Luna as target/earlier/luna, for tests/tests/all/upgrade.rs, where two versions share one LUN.
+# Builds an earlier version of Luna from the history of this clone, and prints the path of its binary.
 #
-# The newest release is the last tag v*, or, in a clone without tags, the commit in tests/golden/commit. In a clone without history, the
-# script prints a message and the test does nothing. The binary is kept until there is a newer release.
+#   tests/earlier.sh           the release in tests/previous-release, as target/earlier/luna
+#   tests/earlier.sh oldest    the oldest supported release, as target/earlier/oldest/luna
+#   tests/earlier.sh COMMIT    any commit or tag, as target/earlier/HASH/luna
+#
+# The tests in tests/tests/all/upgrade.rs and control_sockets.rs use the first two. A binary is kept until its commit changes.
+# Build the current tree first: the earlier version reuses its compiled dependencies.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-tag=$(git describe --tags --abbrev=0 --match 'v*' 2>/dev/null || true)
-commit=$(git rev-parse -q --verify "${tag:-$(cat tests/golden/commit)}^{commit}" 2>/dev/null || true)
-if [ -z "$commit" ]; then
-    echo "earlier: no release in this clone; the test of two versions on one LUN is skipped (git fetch --tags --unshallow)" >&2
+
+# The first release with on-disk format 1. Its hosts must still be able to share a volume with the current version.
+oldest_release=dc448dd462884fc7be46b6176e7fbdc85a64d9e4
+
+# The earlier tree needs a target directory of its own, because Cargo confuses workspace crates that have the same name and version.
+copy_compiled_dependencies() {
+    local part
+    for part in .fingerprint build deps; do
+        mkdir -p "$work/target/debug/$part"
+        [ -d "target/debug/$part" ] || continue
+        # The executables in deps are test programs, which are large and of no use here.
+        find "target/debug/$part" -mindepth 1 -maxdepth 1 ! -name 'luna*' ! -name 'libluna*' \( -type d -o -name '*.*' \) \
+            -exec cp -a --reflink=auto -t "$work/target/debug/$part" {} +
+    done
+}
+
+# Cargo reuses a compiled dependency only if the profile is the same, so the earlier tree gets the current profiles.
+use_current_profiles() {
+    local line
+    sed -i '/^\[profile\./,$d' "$work/src/Cargo.toml"
+    sed -n '/^\[profile\./,$p' Cargo.toml | while IFS= read -r line; do
+        # Cargo warns about an override for a package that the earlier tree does not have.
+        if [[ $line =~ ^([a-z0-9_-]+)\ =\ \{ ]] && ! grep -qxF "name = \"${BASH_REMATCH[1]}\"" "$work/src/Cargo.lock"; then
+            continue
+        fi
+        echo "$line"
+    done >>"$work/src/Cargo.toml"
+}
+
+compile() {
+    local name
+    local unoptimized=()
+    # Optimizing Luna's own crates takes longer than it saves in the tests. The lock file names them wherever their directories are.
+    while read -r name; do
+        unoptimized+=(--config "profile.dev.package.$name.opt-level=0")
+    done < <(sed -n 's/^name = "\(luna[a-z0-9-]*\)"$/\1/p' "$work/src/Cargo.lock")
+    # With "-p luna" instead of "--bin luna", the dependencies would get fewer features than in the current tree, and be compiled again.
+    CARGO_INCREMENTAL=0 cargo build --locked --manifest-path "$work/src/Cargo.toml" --target-dir "$work/target" --bin luna \
+        "${unoptimized[@]}"
+}
+
+case ${1:-} in
+'') revision=$(cat tests/previous-release) ;;
+oldest) revision=$oldest_release ;;
+*) revision=$1 ;;
+esac
+commit=$(git rev-parse --quiet --verify "$revision^{commit}" 2>/dev/null || true)
+case ${1:-} in
+'') destination=target/earlier ;;
+oldest) destination=target/earlier/oldest ;;
+*) destination=target/earlier/${commit:-unknown} ;;
+esac
+
+if [ -x "$destination/luna" ] && [ "$(cat "$destination/commit" 2>/dev/null)" = "${commit:-$revision}" ]; then
+    echo "$destination/luna"
     exit 0
 fi
-to=target/earlier
-[ "$(cat $to/commit 2>/dev/null)" = "$commit" ] && [ -x $to/luna ] && exit 0
-echo "earlier: building ${tag:-$commit}" >&2
-rm -rf $to && mkdir -p $to/src
-git archive "$commit" | tar -x -C $to/src
-# Not in the same target directory: cargo takes crates of the same name and version for each other, whatever their source. But the libraries
-# are mostly the same, and take most of the time. So it gets a copy of what is built, without the crates of Luna.
-mkdir -p $to/build/debug
-for part in .fingerprint build deps; do
-    [ ! -d target/debug/$part ] || cp -a --reflink=auto target/debug/$part $to/build/debug/
-done
-find $to/build/debug -mindepth 2 -maxdepth 2 \( -name 'luna*' -o -name 'libluna*' \) -exec rm -rf {} +
-# The profiles of today, or the libraries would not fit. The crates of Luna itself are not optimized: that takes longer than the test saves.
-sed -i '/^\[profile\./,$d' $to/src/Cargo.toml
-sed -n '/^\[profile\./,$p' Cargo.toml >>$to/src/Cargo.toml
-plain=()
-while read -r name; do
-    plain+=(--config "profile.dev.package.$name.opt-level=0" --config "profile.dev.package.$name.debug=false")
-done < <(sed -n 's/^name = "\(luna[a-z-]*\)"/\1/p' $to/src/*/Cargo.toml | sort -u)
-CARGO_INCREMENTAL=0 cargo build --locked --manifest-path $to/src/Cargo.toml --target-dir $to/build -p luna "${plain[@]}"
-cp $to/build/debug/luna $to/luna
-rm -rf $to/src $to/build
-echo "$commit" >$to/commit
+# The tests must never run against the binary of another commit.
+rm -f "$destination/luna" "$destination/commit"
+
+if [ -z "$commit" ]; then
+    echo "earlier: cannot build $revision, because this clone does not have that commit." >&2
+    echo "earlier: run 'git fetch --unshallow --tags', or use a clone with the full history." >&2
+    if [ "${LUNA_ALLOW_SKIP:-}" = 1 ]; then
+        echo "earlier: LUNA_ALLOW_SKIP=1 is set, so the tests that need this version will be skipped." >&2
+        exit 0
+    fi
+    echo "earlier: to skip the tests that need this version instead, set LUNA_ALLOW_SKIP=1." >&2
+    exit 1
+fi
+
+echo "earlier: building $commit" >&2
+work=$destination/work
+rm -rf "$work"
+mkdir -p "$work/src"
+git archive "$commit" | tar -x -C "$work/src"
+copy_compiled_dependencies
+use_current_profiles
+compile
+mv "$work/target/debug/luna" "$destination/luna"
+rm -rf "$work"
+echo "$commit" >"$destination/commit"
+echo "$destination/luna"

@@ -1,6 +1,8 @@
 #!/bin/bash
 # Makes the volumes that every later Luna must mount, check and repair: tests/golden/make.sh FORMAT, with $LUNA as the program.
 # Run it when a format is released, never again for the same one. tests/tests/all/golden.rs tries them.
+# The volumes of format 1 were written by commit dc448dd, the oldest supported release; the dirty one was made again for commit 2fde6fb.
+# releases/make.sh makes the volumes with later features.
 #   clean    one of each kind of file, left in order
 #   dirty    three hosts killed in the middle of work: journals to replay, a file without a name
 #   full     not one block free
