@@ -1,6 +1,6 @@
 //! A command reaches the daemon of the mount that it names, whatever the path is like, and whatever other mounts are called.
 
-use crate::upgrade::previous_release;
+use crate::upgrade::{oldest_release, previous_release};
 use anyhow::{Context, ensure};
 use luna_tests::{Cluster, Kind, Result, Server, Setup, luna_bin, run, tool};
 use serde_json::Value;
@@ -153,30 +153,55 @@ fn containers_with_the_same_path_have_their_own_daemons() -> Result {
     c.finish()
 }
 
-/// After an upgrade, daemons of the earlier version run on.
+/// The LUN of the volume whose daemon answers for this path. Unlike [`lun_at`], it uses a command that every release has.
+fn lun_in_status(luna: &Path, dir: &Path) -> Result<String> {
+    let out = run(&luna.display().to_string(), &[OsStr::new("status"), OsStr::new("--json"), dir.as_os_str()])?.ok("luna status")?.out;
+    let status: Value = serde_json::from_str(&out).with_context(|| format!("no JSON: {out}"))?;
+    Ok(status["volume"]["lun"].as_str().context("a LUN")?.to_owned())
+}
+
+/// After an upgrade, the daemons of the previous release keep running. Both releases tell `vms-a` from `vms/a`.
 #[test]
 fn commands_and_daemons_of_two_versions_find_each_other() -> Result {
     let Some(old) = previous_release() else { return Ok(()) };
-    let luna = luna_bin();
+    let new = luna_bin();
     let c = Cluster::with("versions", small())?;
     let mut all = Volumes::new(&c);
-    let state = |luna: &Path, dir: &Path| -> Result<String> {
-        let out = run(&luna.display().to_string(), &[OsStr::new("status"), OsStr::new("--json"), dir.as_os_str()])?.ok("luna status")?.out;
-        let status: Value = serde_json::from_str(&out).with_context(|| format!("no JSON: {out}"))?;
-        Ok(status["volume"]["lun"].as_str().context("a LUN")?.to_owned())
-    };
+    let mounts = [all.mount(OsStr::new("vms-a"), &old)?, all.mount(OsStr::new("vms/a"), &new)?];
+    for command in [&old, &new] {
+        for (dir, lun) in &mounts {
+            ensure!(lun_in_status(command, dir)? == *lun, "{} reached another daemon than that of {}", command.display(), dir.display());
+        }
+    }
+    // Each release unmounts the volume of the other one.
+    for (command, (dir, _)) in [&new, &old].into_iter().zip(&mounts) {
+        run(&command.display().to_string(), &[OsStr::new("umount"), dir.as_os_str()])?.ok("luna umount")?;
+    }
+    drop(all);
+    c.discard();
+    Ok(())
+}
+
+/// The oldest release names its sockets by the mount point, so `vms-a` and `vms/a` have the same name.
+#[test]
+#[ignore = "make test-release runs it"]
+fn commands_and_daemons_of_the_oldest_release_find_the_current_ones() -> Result {
+    let Some(old) = oldest_release() else { return Ok(()) };
+    let luna = luna_bin();
+    let c = Cluster::with("oldest", small())?;
+    let mut all = Volumes::new(&c);
     let (first, lun) = all.mount(OsStr::new("vms-a"), &old)?;
-    ensure!(state(&luna, &first)? == lun, "an earlier daemon");
+    ensure!(lun_in_status(&luna, &first)? == lun, "an earlier daemon");
     let (new, other) = all.mount(OsStr::new("vms-b"), &luna)?;
-    ensure!(state(&old, &new)? == other, "an earlier command");
-    // it has the same name as the first one, which keeps its socket
+    ensure!(lun_in_status(&old, &new)? == other, "an earlier command");
+    // This mount has the same socket name as the first one, which keeps its socket.
     let (same, third) = all.mount(OsStr::new("vms/a"), &luna)?;
-    ensure!(state(&luna, &same)? == third && state(&luna, &first)? == lun, "a daemon of today beside an earlier one");
-    // this one takes the socket of the first one, as earlier versions do
+    ensure!(lun_in_status(&luna, &same)? == third && lun_in_status(&luna, &first)? == lun, "a current daemon beside an earlier one");
+    // An earlier daemon takes over the socket of the first one.
     c.luna(&["umount", &same.display().to_string()])?.ok("umount")?;
     let (again, fourth) = all.mount(OsStr::new("vms/a"), &old)?;
-    ensure!(state(&luna, &again)? == fourth, "the newer one of two earlier daemons");
-    let error = state(&luna, &first).err().context("the daemon of another mount answers")?;
+    ensure!(lun_in_status(&luna, &again)? == fourth, "the newer one of two earlier daemons");
+    let error = lun_in_status(&luna, &first).err().context("the daemon of another mount answers")?;
     ensure!(format!("{error:#}").contains("belongs to another mount"), "{error:#}");
     for dir in [again, new, first] {
         run("umount", &[dir.as_os_str()])?.ok("umount")?;
