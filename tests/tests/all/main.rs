@@ -24,6 +24,7 @@ mod full_target;
 mod full_volume;
 mod git;
 mod golden;
+mod golden_releases;
 mod grow;
 mod import;
 mod interface;
