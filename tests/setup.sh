@@ -40,6 +40,7 @@ test | test-all | bench)
     want nbdinfo libnbd-bin
     want setfattr attr
     want xz xz-utils
+    want python3 python3
     want fio fio
     ;;
 esac
