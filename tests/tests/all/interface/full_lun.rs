@@ -5,10 +5,11 @@ use super::observer::{Observer, TIMEOUT};
 use luna_tests::memory::Memory;
 use luna_tests::{Cluster, Kind, Result, Server, Setup, wait_until};
 use std::fs::{self, File};
+use std::io::Write;
 
 const LUN_BYTES: u64 = 512 << 20;
 const POOL_BYTES: u64 = 64 << 20;
-/// The daemon buffers this much appended data, so the write returns although the LUN cannot take it.
+/// The daemon buffers twice this much appended data, so the write returns although the LUN cannot take it.
 const EXCESS_BYTES: u64 = 4 << 20;
 
 #[test]
@@ -25,6 +26,11 @@ fn unmounting_a_full_lun_exits_as_listed() -> Result {
     let host = cluster.add_host()?;
     cluster.mount(host)?;
 
+    // The first file makes the daemon allocate space on the LUN for metadata, which must not count as free below.
+    let mut first = File::create(cluster.path(host, "first"))?;
+    first.write_all(&vec![1; 4 << 20])?;
+    first.sync_all()?;
+    drop(first);
     let space = rustix::fs::statvfs(&pool_dir)?;
     fs::write(cluster.path(host, "large"), vec![1; (space.f_bavail * space.f_bsize + EXCESS_BYTES) as usize])?;
     wait_until("the LUN is full", TIMEOUT, || cluster.ask_status(host).is_ok_and(|status| !status.full_luns.is_empty()))?;
