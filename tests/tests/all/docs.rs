@@ -143,6 +143,10 @@ fn promises_have_their_tests() -> Result {
     Ok(())
 }
 
+fn without_ignore(test: &str) -> &str {
+    test.strip_prefix("#[ignore").and_then(|rest| rest.split_once('\n')).map_or(test, |(_, function)| function)
+}
+
 /// `assumptions.md` names the test that would notice a wrong assumption: `fencing::a_fenced_host_writes_nothing` is in
 /// `tests/tests/all/fencing.rs`, `lun::delays_overlap` anywhere in the crate `lun`.
 #[test]
@@ -157,7 +161,7 @@ fn assumptions_have_their_tests() -> Result {
         let is_in_crate = |path: &str| ["", "tools/", "tests/"].iter().any(|parent| path.starts_with(&format!("{parent}{part}")));
         let is_test = |after: &str| after.trim_start().trim_start_matches("async ").starts_with(&format!("fn {test}()"));
         let files = sources.iter().filter(|s| s.path == module || is_in_crate(&s.path));
-        files.into_iter().any(|s| s.text.split("test]\n").skip(1).any(is_test))
+        files.into_iter().any(|s| s.text.split("test]\n").skip(1).map(without_ignore).any(is_test))
     };
     let missing: Vec<&str> = names.into_iter().filter(|name| !exists(name)).collect();
     ensure!(missing.is_empty(), "tests that do not exist:\n  {}", missing.join("\n  "));

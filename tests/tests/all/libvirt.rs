@@ -169,6 +169,7 @@ fn libvirt_that_knows_shared_filesystems() -> Result {
 }
 
 #[test]
+#[ignore = "make test-release runs it"]
 fn older_libvirt() -> Result {
     run_with(|version| version < KNOWS_SHARED, OLDER, NEWER)
 }

@@ -135,6 +135,7 @@ fn the_target_of_linux_is_certified() -> Result {
 }
 
 #[test]
+#[ignore = "make test-release runs it"]
 fn certify_names_each_lie_about_reservations() -> Result {
     case(2, "certify-lies", &[("SAN_size", "128M"), ("SAN_vendor", "ARRAY")])
 }
@@ -185,11 +186,13 @@ fn vmfs_case(script: &str, parts: &str) -> Result {
 }
 
 #[test]
+#[ignore = "make test-release runs it"]
 fn a_machine_of_vmware_runs_from_its_old_lun_while_its_data_moves() -> Result {
     vmfs_case("vmfs", "")
 }
 
 #[test]
+#[ignore = "make test-release runs it"]
 fn a_machine_of_vmware_moves_to_proxmox() -> Result {
     vmfs_case("vmfs-proxmox", "")
 }
