@@ -1,51 +1,59 @@
 //! `luna fsck -n` on a volume that three hosts are changing must find all damage, and nothing else.
 
-use anyhow::ensure;
+use anyhow::{Context, anyhow, ensure};
 use luna_tests::{Cluster, Result, Setup};
 use std::{
-    fs,
+    fs, io,
     path::Path,
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
-/// Creates, renames, links and removes names, and writes files, until `stop` is true. All hosts share one directory, and each host has
-/// one of its own.
-fn churn(dir: &Path, host: usize, stop: &AtomicBool, steps: &AtomicU64) {
-    for n in 0_u64.. {
+/// Accepts `ENOENT`, for a name that another host may have removed or that no round has created yet.
+fn allow_missing(result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|e| if e.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(e) })
+}
+
+/// Creates, renames, links and removes names, and writes files, for at least one round and until `stop` is true. All hosts share one
+/// directory, and each host has one of its own.
+fn churn(dir: &Path, host: usize, stop: &AtomicBool, rounds: &AtomicU64) -> Result {
+    let own = dir.join(format!("own{host}"));
+    let shared = |n: usize| dir.join(format!("shared/b{}", n % 17));
+    for n in 0.. {
+        let file = own.join(format!("a{}", n % 40));
+        let subdir = own.join(format!("d{}", n % 7));
+        allow_missing(fs::remove_file(&file)).context("unlink")?;
+        fs::write(&file, vec![n as u8; n % 9 * 1000]).context("write")?;
+        fs::rename(&file, shared(n)).context("rename to the shared directory")?;
+        allow_missing(fs::hard_link(shared(n), &file)).context("link from the shared directory")?;
+        fs::create_dir(&subdir).context("mkdir")?;
+        allow_missing(fs::remove_file(shared(n + 8))).context("unlink in the shared directory")?;
+        fs::remove_dir(&subdir).context("rmdir")?;
+        rounds.fetch_add(1, Ordering::Relaxed);
         if stop.load(Ordering::Relaxed) {
-            return;
+            break;
         }
-        let own = dir.join(format!("own{host}"));
-        let (a, b) = (own.join(format!("a{}", n % 40)), dir.join(format!("shared/b{}", n % 17)));
-        // Operations on shared names may fail because of the other hosts.
-        let _ = match n % 6 {
-            0 => fs::write(&a, vec![n as u8; (n % 9) as usize * 1000]),
-            1 => fs::rename(&a, &b),
-            2 => fs::hard_link(&b, &a),
-            3 => fs::create_dir(own.join(format!("d{}", n % 7))),
-            4 => fs::remove_file(&b),
-            _ => fs::remove_dir(own.join(format!("d{}", n % 7))).and_then(|()| fs::remove_file(&a)),
-        };
-        steps.fetch_add(1, Ordering::Relaxed);
     }
+    Ok(())
 }
 
 /// Runs the check `times` times under load. Returns the exit status and output of each run.
 fn checks_under_load(c: &Cluster, times: usize) -> Result<Vec<(i32, String)>> {
-    let (stop, steps) = (AtomicBool::new(false), AtomicU64::new(0));
+    let (stop, rounds) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|s| {
-        for (host, h) in c.hosts.iter().enumerate() {
-            let (stop, steps) = (&stop, &steps);
-            s.spawn(move || churn(&h.dir, host, stop, steps));
-        }
+        let stop = &stop;
+        let rounds = &rounds;
+        let workers: Vec<_> = c.hosts.iter().enumerate().map(|(host, h)| s.spawn(move || churn(&h.dir, host, stop, rounds))).collect();
         let look = |_| {
-            let before = steps.load(Ordering::Relaxed);
+            let before = rounds.load(Ordering::Relaxed);
             let out = c.luna(&["fsck", "-n", &c.lun()])?;
-            println!("{} steps meanwhile: {}{}", steps.load(Ordering::Relaxed) - before, out.out.trim(), out.err.trim());
+            println!("{} rounds meanwhile: {}{}", rounds.load(Ordering::Relaxed) - before, out.out.trim(), out.err.trim());
             Ok((out.code, out.out + &out.err))
         };
         let all = (0..times).map(look).collect();
         stop.store(true, Ordering::Relaxed);
+        for (host, worker) in workers.into_iter().enumerate() {
+            worker.join().map_err(|_| anyhow!("a worker panicked"))?.with_context(|| format!("the load on host {host}"))?;
+        }
         all
     })
 }
