@@ -36,12 +36,20 @@ impl SyncedSteps {
     /// Creates, fills, allocates, renames and removes files in `dir`, one step after the other, with a sync after each. Ends at an
     /// error or when `stop` is true.
     pub fn work(&self, dir: &Path, who: &str, stop: &AtomicBool) {
+        // The callers inject faults that make a step fail, and then check the steps before it.
+        let _ = self.try_work(dir, who, stop);
+    }
+
+    /// Like [`Self::work`], but returns the error, for faults that applications must not notice.
+    pub fn try_work(&self, dir: &Path, who: &str, stop: &AtomicBool) -> Result {
         for n in 0.. {
-            if stop.load(Ordering::SeqCst) || step(dir, who, n).is_err() {
-                return;
+            if stop.load(Ordering::SeqCst) {
+                break;
             }
+            step(dir, who, n).with_context(|| format!("step {n} of {who}"))?;
             self.0.store(n + 1, Ordering::SeqCst);
         }
+        Ok(())
     }
 
     /// Checks all synced steps, in `dir` on any host. A step without a completed sync may exist or not, but it must be complete.

@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use std::{
     fs,
     os::unix::fs::{FileExt, MetadataExt},
-    sync::atomic::{AtomicBool, AtomicU64, Ordering},
+    sync::atomic::{AtomicBool, Ordering},
     time::{Duration, Instant},
 };
 
@@ -60,7 +60,7 @@ fn a_target_restarted_under_load() -> Result {
                 let (dir, stop, who) = (host.path("d"), &stop, format!("{}-{round}", host.name));
                 let synced = SyncedSteps::default();
                 scope.spawn(move || {
-                    synced.work(&dir, &who, stop);
+                    synced.try_work(&dir, &who, stop)?;
                     synced.check(&dir, &who)
                 })
             };
@@ -96,12 +96,11 @@ fn one_host_loses_its_connection_to_the_target() -> Result {
     let cable = c.own_cable(2)?;
     c.mount(2)?;
     let programs = HostPrograms::new(&c)?;
-    let (longest, other) = (AtomicU64::new(0), io::direct(&c.path(0, "other"))?);
+    let other = io::direct(&c.path(0, "other"))?;
     other.write_all_at(io::Aligned::pattern(4096, 1).bytes(), 0)?;
     let pausing = AtomicBool::new(false);
-    std::thread::scope(|scope| -> Result {
-        let (other, pausing, longest) = (&other, &pausing, &longest);
-        scope.spawn(move || longest.store(longest_pause(other, pausing).map_or(u64::MAX, |d| d.as_millis() as u64), Ordering::SeqCst));
+    let longest = std::thread::scope(|scope| {
+        let writer = scope.spawn(|| longest_pause(&other, &pausing));
         let result = programs.during(|| {
             cable.cut();
             std::thread::sleep(Duration::from_secs(2));
@@ -115,9 +114,10 @@ fn one_host_loses_its_connection_to_the_target() -> Result {
             wait_until("the host knows that it was evicted", Duration::from_secs(30), || c.is_in(2, "withdrawn"))
         });
         pausing.store(true, Ordering::SeqCst);
-        result
+        result?;
+        writer.join().map_err(|_| anyhow!("the writer panicked"))?.context("a write on a host that kept its connection")
     })?;
-    println!("one host disconnected: longest unrelated write of another host {} ms", longest.load(Ordering::SeqCst));
+    println!("one host disconnected: longest unrelated write of another host {} ms", longest.as_millis());
     drop(other);
     c.umount(2)?;
     c.mount(2)?;
