@@ -21,6 +21,14 @@ fn names(c: &Cluster, host: usize, file: &str) -> String {
     c.path(host, file).display().to_string()
 }
 
+/// Waits until the writer has completed a number above the last one in `minimums`, and appends it. The next snapshot must contain it.
+fn record_progress(completed: &AtomicU64, minimums: &mut Vec<u64>) -> Result {
+    let previous = minimums.last().copied().unwrap_or(0);
+    wait_until("the writer makes progress", Duration::from_secs(60), || completed.load(Ordering::SeqCst) > previous)?;
+    minimums.push(completed.load(Ordering::SeqCst));
+    Ok(())
+}
+
 /// A program on one host writes numbers to the blocks of a disk, in order. The other host makes snapshots meanwhile. Each snapshot must have
 /// the numbers up to one moment.
 #[test]
@@ -33,6 +41,8 @@ fn snapshots_of_a_disk_that_another_host_writes() -> Result {
     ensure!(out.code == 1 && out.err.contains("level=2"), "the level must be raised first: {}", out.err);
     c.luna(&["tune", &c.hosts[0].dir.display().to_string(), "level=2"])?.ok("tune")?;
     let over = AtomicBool::new(false);
+    let completed = AtomicU64::new(0);
+    let mut minimums = Vec::new();
     thread::scope(|s| -> Result {
         let writer = s.spawn(|| -> Result<u64> {
             let f = io::direct(disk.as_ref())?;
@@ -40,6 +50,7 @@ fn snapshots_of_a_disk_that_another_host_writes() -> Result {
             for n in 1.. {
                 block.bytes_mut()[..8].copy_from_slice(&u64::to_le_bytes(n));
                 f.write_all_at(block.bytes(), n % BLOCKS * 4096)?;
+                completed.store(n, Ordering::SeqCst);
                 if over.load(Ordering::Relaxed) {
                     return Ok(n);
                 }
@@ -47,6 +58,7 @@ fn snapshots_of_a_disk_that_another_host_writes() -> Result {
             Ok(0)
         });
         let result = (0..8).try_for_each(|n| {
+            record_progress(&completed, &mut minimums)?;
             c.luna(&["snapshot", "--name", &n.to_string(), &other])?.ok("snapshot")?;
             thread::sleep(Duration::from_millis(200));
             Ok(())
@@ -59,13 +71,14 @@ fn snapshots_of_a_disk_that_another_host_writes() -> Result {
         })
     })?;
     let mut newest = 0;
-    for n in 0..8 {
+    for (n, minimum) in minimums.into_iter().enumerate() {
         let content = fs::read(c.path(n % 2, format!("disk@{n}")))?;
         let mut numbers: Vec<u64> = content.chunks(4096).map(|b| u64::from_le_bytes(b[..8].try_into().unwrap_or_default())).collect();
         numbers.sort_unstable();
         let last = numbers.last().copied().unwrap_or(0);
         let expected: Vec<u64> = (0..BLOCKS).map(|i| (last + 1 + i).saturating_sub(BLOCKS)).collect();
         ensure!(last >= newest && numbers == expected, "snapshot {n} is not one moment: {numbers:?}");
+        ensure!(last >= minimum, "snapshot {n} ends at write {last}, but write {minimum} had completed before it");
         newest = last;
     }
     let name = names(&c, 0, "disk@3");
@@ -155,6 +168,8 @@ fn snapshots_of_several_disks_are_from_one_moment() -> Result {
         fs::write(c.path(0, disk), vec![0; (BLOCKS * 4096) as usize])?;
     }
     let over = AtomicBool::new(false);
+    let completed = AtomicU64::new(0);
+    let mut minimums = Vec::new();
     thread::scope(|s| -> Result {
         let writer = s.spawn(|| -> Result<u64> {
             let disks = [io::direct(&c.path(0, "a"))?, io::direct(&c.path(1, "b"))?];
@@ -164,6 +179,7 @@ fn snapshots_of_several_disks_are_from_one_moment() -> Result {
                 for disk in &disks {
                     disk.write_all_at(block.bytes(), n % BLOCKS * 4096)?;
                 }
+                completed.store(n, Ordering::SeqCst);
                 if over.load(Ordering::Relaxed) {
                     return Ok(n);
                 }
@@ -171,6 +187,7 @@ fn snapshots_of_several_disks_are_from_one_moment() -> Result {
             Ok(0)
         });
         let result = (0..12).try_for_each(|n| {
+            record_progress(&completed, &mut minimums)?;
             let host = n % 2;
             let mut disks = [names(&c, host, "a"), names(&c, host, "b")];
             disks.rotate_left(n / 2 % 2);
@@ -189,9 +206,10 @@ fn snapshots_of_several_disks_are_from_one_moment() -> Result {
         let content = fs::read(c.path(0, name))?;
         Ok(content.chunks(4096).map(|b| u64::from_le_bytes(b[..8].try_into().unwrap_or_default())).max().unwrap_or(0))
     };
-    for n in 0..12 {
+    for (n, minimum) in minimums.into_iter().enumerate() {
         let (a, b) = (newest(format!("a@{n}"))?, newest(format!("b@{n}"))?);
         ensure!(a == b || a == b + 1, "snapshot {n}: disk a has number {a}, disk b has {b}");
+        ensure!(b >= minimum, "snapshot {n} ends at write {b}, but write {minimum} had completed before it");
     }
     // all or none
     fs::write(c.path(0, "b@taken"), "")?;
