@@ -6,7 +6,7 @@ use luna_tests::{Cluster, Output, Result, Setup, io, tool};
 use std::{
     fs::{self, File},
     os::unix::fs::FileExt,
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 /// A small LUN without a volume and hosts.
@@ -32,6 +32,14 @@ fn overwrite(c: &Cluster, at: u64, bytes: &[u8]) -> Result {
 /// A checksum of the LUN file, to detect writes.
 fn cksum(c: &Cluster) -> Result<String> {
     tool("cksum", &[c.lun_file().display().to_string()])
+}
+
+/// Runs `action` and returns whether anything wrote to the LUN meanwhile. Unlike a checksum, this does not read the whole LUN.
+fn writes_to_lun(c: &Cluster, action: impl FnOnce() -> Result) -> Result<bool> {
+    let lun = File::open(c.lun_file())?;
+    lun.set_modified(SystemTime::UNIX_EPOCH)?;
+    action()?;
+    Ok(lun.metadata()?.modified()? != SystemTime::UNIX_EPOCH)
 }
 
 #[test]
@@ -125,7 +133,7 @@ fn damaged_superblocks() -> Result {
 #[test]
 fn a_version_from_the_future() -> Result {
     let mut c = small("future")?;
-    c.mkfs()?;
+    ensure!(writes_to_lun(&c, || c.mkfs())?, "the test does not detect the writes of mkfs");
     let n = c.add_host()?;
     let (volume, version, mut sb) = {
         let mut block = luna_format::Block::zeroed();
@@ -136,17 +144,18 @@ fn a_version_from_the_future() -> Result {
     for copy in sb.copies() {
         overwrite(&c, copy * 4096, &sb.seal(volume, copy, version + 1).0)?;
     }
-    let before = cksum(&c)?;
-    clear("format version 99", &c.try_mount(n)?, &["newer", "version", "99"])?;
+    let mount = || clear("format version 99", &c.try_mount(n)?, &["newer", "version", "99"]);
+    ensure!(!writes_to_lun(&c, mount)?, "mount wrote to a volume with a newer format version");
     sb.format_version = 1;
     sb.incompat = 1 << 40;
     for copy in sb.copies() {
         overwrite(&c, copy * 4096, &sb.seal(volume, copy, version + 2).0)?;
     }
-    clear("an unknown feature", &c.try_mount(n)?, &["feature", "newer"])?;
+    let mount = || clear("an unknown feature", &c.try_mount(n)?, &["feature", "newer"]);
+    ensure!(!writes_to_lun(&c, mount)?, "mount wrote to a volume with an unknown feature");
     // Its hosts may be running, and this program could not know that.
-    clear("mkfs over it", &c.luna(&["mkfs", "--force", "--yes", &c.lun()])?, &["newer", "nothing was written"])?;
-    ensure!(before != cksum(&c)?, "the test itself wrote nothing");
+    let mkfs = || clear("mkfs over it", &c.luna(&["mkfs", "--force", "--yes", &c.lun()])?, &["newer", "nothing was written"]);
+    ensure!(!writes_to_lun(&c, mkfs)?, "mkfs wrote to a volume with an unknown feature");
     c.discard();
     Ok(())
 }
