@@ -1,7 +1,7 @@
 //! A file that is unlinked while it is open on another host exists until its last close. Then its space is freed.
 
-use anyhow::ensure;
-use luna_tests::{Cluster, Result, io, wait_until};
+use anyhow::{Context, ensure};
+use luna_tests::{Cluster, Result, Setup, io, wait_until};
 use rustix::fs::statvfs;
 use std::{
     fs,
@@ -11,15 +11,20 @@ use std::{
 
 #[test]
 fn unlinked_on_another_host() -> Result {
-    let c = Cluster::new("unlink")?;
-    let free = |n: usize| statvfs(&c.hosts[n].dir).map_or(0, |v| v.f_bavail * v.f_frsize);
-    let before = free(0);
+    // The volume is small because other hosts see a change of less than 1/256 of it only after half a minute.
+    let c = Cluster::with("unlink", Setup { bytes: 2 << 30, slots: 4, ..Setup::default() })?;
+    let free = |n: usize| statvfs(&c.hosts[n].dir).map(|v| v.f_bavail * v.f_frsize);
+    // A host counts the free space in the background after its mount.
+    let has_counted = || statvfs(&c.hosts[1].dir).is_ok_and(|v| v.f_bfree * v.f_frsize + (8 << 20) > v.f_blocks * v.f_frsize);
+    wait_until("host 1 has counted", Duration::from_secs(60), has_counted)?;
+    let before = free(1)?;
     let f = io::direct(&c.path(0, "f"))?;
     let piece = io::Aligned::pattern(1 << 20, 3);
     for n in 0..64 {
         f.write_all_at(piece.bytes(), n << 20)?;
     }
     f.sync_all()?;
+    wait_until("host 1 sees the space used", Duration::from_secs(60), || free(1).is_ok_and(|now| now + (32 << 20) < before))?;
     fs::remove_file(c.path(1, "f"))?;
     ensure!(!c.path(0, "f").exists() && !c.path(2, "f").exists(), "the name is still there");
     // The open file has all its data, and can be written.
@@ -32,7 +37,7 @@ fn unlinked_on_another_host() -> Result {
     io::expect(&f, 0, 1 << 20, 4, "an unlinked file beside a new one of the same name")?;
     ensure!(fs::read_to_string(c.path(0, "f"))? == "new", "the new file of the same name");
     drop(f);
-    wait_until("the space is freed", Duration::from_secs(20), || free(1) + (8 << 20) > before)?;
+    wait_until("the space is freed", Duration::from_secs(60), || free(1).is_ok_and(|now| now + (8 << 20) > before))?;
     c.finish()
 }
 
@@ -51,18 +56,35 @@ fn replaced_by_rename_while_open() -> Result {
     c.finish()
 }
 
+/// Number of unlinked files that have not been freed yet. `fsck -n` counts them, but does not report them as damage.
+fn orphans(c: &Cluster) -> Result<u64> {
+    let out = c.luna(&["fsck", "-n", "--json", &c.lun()])?.ok("fsck")?.out;
+    let summary: serde_json::Value = serde_json::from_str(&out)?;
+    summary["orphans"].as_u64().with_context(|| format!("no number of orphans in {out}"))
+}
+
 #[test]
 fn open_and_unlinked_at_unmount_is_freed() -> Result {
-    let c = Cluster::new("orphan")?;
-    // A process has an unlinked file open until just before the unmount.
+    let c = Cluster::with("orphan", Setup { bytes: 1 << 30, slots: 4, ..Setup::default() })?;
     let path = c.path(0, "f");
     fs::write(&path, vec![7; 8 << 20])?;
     let holder = fs::File::open(&path)?;
     fs::remove_file(c.path(1, "f"))?;
+    // Only a lazy unmount succeeds while a file is open. The host leaves the cluster at the last close.
+    c.luna(&["umount", "--lazy", &c.hosts[0].dir.display().to_string()])?.ok("umount --lazy")?;
+    ensure!(!c.is_mounted(0), "the mount is still attached");
+    ensure!(orphans(&c)? == 1, "the open file is not listed as an orphan");
+    let mut last = [0];
+    holder.read_exact_at(&mut last, (8 << 20) - 1)?;
+    ensure!(last == [7], "the open file lost its data at the unmount");
     drop(holder);
-    c.umount(0)?;
+    wait_until("host 0 has left", Duration::from_secs(60), || c.members(1) == Some(2))?;
     ensure!(fs::read_dir(&c.hosts[1].dir)?.next().is_none(), "names left");
-    // fsck -n in finish() finds leaked blocks and orphans.
+    // A mount frees the orphans of its slot. Otherwise the test would wait up to half a minute for the periodic search.
+    c.umount(1)?;
+    c.mount(1)?;
+    wait_until("the file is freed", Duration::from_secs(60), || orphans(&c).is_ok_and(|count| count == 0))?;
+    // fsck -n in finish() finds leaked blocks.
     c.finish()
 }
 
