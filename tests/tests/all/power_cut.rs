@@ -4,7 +4,7 @@
 //! More rounds: `LUNA_SEEDS=10 cargo nextest run -p luna-tests power_cut`. Each round needs the time in which a mount waits for the
 //! leases of the failed hosts.
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use luna_tests::{Cluster, Kind, Result, Setup, io, load::HostPrograms, wait_until};
 use rustix::process::Signal;
 use std::{
@@ -99,6 +99,17 @@ fn with_files(name: &str) -> Result<(Cluster, Vec<File>, io::Aligned)> {
 /// The disk of the target fails once, and the target tells one host. All hosts that have written must get an error, and the third one goes on.
 #[test]
 fn data_that_the_target_cannot_store_is_an_error_on_every_host() -> Result {
+    // A background flush may store the data before the failure. Then fsync rightly succeeds, and the attempt proves nothing.
+    for _ in 0..10 {
+        if failed_flush_reaches_both_writers()? {
+            return Ok(());
+        }
+    }
+    bail!("the failed flush was never reported to both hosts that had written")
+}
+
+/// Fails one flush after two hosts have written. Returns whether both got an error from fsync. A host that got none must have its data.
+fn failed_flush_reaches_both_writers() -> Result<bool> {
     let (c, files, new) = with_files("refused")?;
     (0..2).try_for_each(|n| files[n].write_all_at(new.bytes(), 0))?;
     c.server.as_ref().context("a server")?.control("fail-flush 1")?;
@@ -109,9 +120,10 @@ fn data_that_the_target_cannot_store_is_an_error_on_every_host() -> Result {
         // the background may have flushed it before the failure
         io::expect(&io::direct(&c.path(2, format!("f{n}")))?, 0, 1 << 20, 2, "data that was synced")?;
     }
+    println!("fsync succeeded, by host: {synced:?}");
     drop(files);
     c.discard();
-    Ok(())
+    Ok(!synced.contains(&true))
 }
 
 /// A host that has only opened the file syncs it after a power cut. It has nothing unflushed, so its own flush succeeds.
