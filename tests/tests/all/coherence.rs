@@ -8,6 +8,7 @@ use std::{
     os::unix::fs::{FileExt, MetadataExt, PermissionsExt},
     time::Duration,
 };
+use vmap::{Extent, Map};
 
 #[test]
 fn bytes_and_sizes() -> Result {
@@ -185,18 +186,30 @@ fn read_during_changes(c: &Cluster, what: &str, by_name: &[bool]) -> Result {
 
 #[test]
 fn mapped_memory_sees_another_hosts_writes() -> Result {
-    // Buffered reads are sufficient here: a mapping uses the same page cache.
+    const LEN: usize = 1 << 20;
+    const OFFSET: usize = 777_777;
     let c = Cluster::new("pages")?;
-    let (a, b) = (io::buffered(&c.path(0, "f"))?, io::buffered(&c.path(1, "f"))?);
+    let writer = io::buffered(&c.path(0, "f"))?;
+    writer.set_len(LEN as u64)?;
+    let reader = io::buffered(&c.path(1, "f"))?;
+    let map: Map = Map::with_options().len(Extent::Exact(LEN)).map(&fs::File::open(c.path(1, "f"))?)?;
     for round in 0..20u64 {
-        a.write_all_at(io::Aligned::pattern(1 << 20, round).bytes(), 0)?;
-        io::expect(&b, 0, 1 << 20, round, "first reading")?;
-        // The file is cached on b now. A small change far inside must be visible.
-        a.write_all_at(&[round as u8; 3], 777_777)?;
-        let mut three = [0; 3];
-        b.read_exact_at(&mut three, 777_777)?;
-        ensure!(three == [round as u8; 3], "round {round}: a cached page is stale");
+        // Each round uses either the mapping or read(2), because one could refresh a stale page for the other.
+        let observe = |offset: usize, len: usize| -> Result<Vec<u8>> {
+            if round % 2 == 0 {
+                return Ok(map[offset..offset + len].to_vec());
+            }
+            let mut bytes = vec![0; len];
+            reader.read_exact_at(&mut bytes, offset as u64)?;
+            Ok(bytes)
+        };
+        let content = io::Aligned::pattern(LEN, round);
+        writer.write_all_at(content.bytes(), 0)?;
+        ensure!(observe(0, LEN)? == content.bytes(), "round {round}: the overwritten file is stale");
+        // The file is cached on host 1 now. A small change far inside must be visible.
+        writer.write_all_at(&[round as u8; 3], OFFSET as u64)?;
+        ensure!(observe(OFFSET, 3)? == [round as u8; 3], "round {round}: a cached page is stale");
     }
-    drop((a, b));
+    drop((map, writer, reader));
     c.finish()
 }

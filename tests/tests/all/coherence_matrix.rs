@@ -4,7 +4,7 @@
 //! `make test` runs each pair across hosts in one direction, and a quarter of the pairs on one host. `LUNA_MATRIX=all` runs everything
 //! in both directions. `LUNA_MATRIX=WORDS` runs the pairs whose name contains the words, a hundred times.
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use luna_tests::{
     Cluster, Result, Setup,
     deviations::{Suite, excuse},
@@ -58,6 +58,7 @@ fn differences(here: &Path, there: &Path, pairs: &[Pair]) -> Result<Vec<String>>
 }
 
 fn none_differs(name: &str, ways: &[(usize, usize, Vec<Pair>)]) -> Result {
+    ensure!(ways.iter().all(|(_, _, pairs)| !pairs.is_empty()), "LUNA_MATRIX matches the name of no pair");
     let c = Cluster::with(name, Setup { hosts: 2, bytes: 4 << 30, ..Setup::default() })?;
     let mut wrong = Vec::new();
     for (here, there, pairs) in ways {
@@ -82,11 +83,14 @@ fn pairs_on_one_host() -> Result {
 #[test]
 fn a_stale_observation_is_noticed() -> Result {
     let dir = std::env::temp_dir().join(format!("lt-stale-{}", std::process::id()));
-    std::fs::create_dir_all(&dir)?;
-    let stale = ("stale", (|_: &Path| Ok(Box::new(|| Ok("as before".to_owned())) as luna_tests::matrix::Observer)) as fn(&Path) -> _);
-    let seen = run_pair(&dir, &dir, "x", &CHANGES[0], &stale)?;
-    let truly = run_named(&dir, &dir, 0, (0, 0))?;
+    let pair = all().find(|p| name(*p) == "creat × stat of a new name").context("the pair is not in the tables")?;
+    // An unrelated directory stands in for a host that never sees the change. `p0` is the test directory of the first pair.
+    let stale = dir.join("stale");
+    std::fs::create_dir_all(stale.join("p0"))?;
+    let when_coherent = differences(&dir, &dir, &[pair])?;
+    let when_stale = differences(&dir, &stale, &[pair])?;
     std::fs::remove_dir_all(&dir)?;
-    ensure!(seen == "as before" && truly != seen, "{seen} {truly}");
+    ensure!(when_coherent.is_empty(), "a local directory differs from itself: {when_coherent:?}");
+    ensure!(when_stale.len() == 1, "a stale observation must be one difference: {when_stale:?}");
     Ok(())
 }
