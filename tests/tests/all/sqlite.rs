@@ -37,6 +37,21 @@ fn three_hosts_write_one_database() -> Result {
     c.finish()
 }
 
+/// Number of transfers that each host makes.
+const TRANSFERS: usize = 8;
+
+/// A transaction between two of the accounts 1 to 3.
+struct Transfer {
+    from: usize,
+    to: usize,
+    amount: i64,
+}
+
+/// Transfer `n` of a host. Each amount is a different power of two, so lost transfers cannot cancel each other out.
+fn transfer(host: usize, n: usize) -> Transfer {
+    Transfer { from: (host + n) % 3 + 1, to: (host + n + 1) % 3 + 1, amount: 1 << (host * TRANSFERS + n) }
+}
+
 #[test]
 fn a_transaction_moves_money() -> Result {
     let c = Cluster::new("money")?;
@@ -46,12 +61,13 @@ fn a_transaction_moves_money() -> Result {
             .map(|host| {
                 let db = c.path(host, "db");
                 scope.spawn(move || -> Result {
-                    for n in 0..8 {
-                        let (from, to) = ((host + n) % 3 + 1, (host + n + 1) % 3 + 1);
+                    for n in 0..TRANSFERS {
+                        let Transfer { from, to, amount } = transfer(host, n);
                         sql(
                             &db,
                             &format!(
-                                "begin immediate; update a set v = v - 7 where id = {from}; update a set v = v + 7 where id = {to}; commit;"
+                                "begin immediate; update a set v = v - {amount} where id = {from}; \
+                                 update a set v = v + {amount} where id = {to}; commit;"
                             ),
                         )?;
                         let sum = sql(&db, "select sum(v) from a;")?;
@@ -63,5 +79,15 @@ fn a_transaction_moves_money() -> Result {
             .collect();
         movers.into_iter().try_for_each(|w| w.join().map_err(|_| anyhow::anyhow!("a mover panicked"))?)
     })?;
+    let mut expected = [1000; 3];
+    for Transfer { from, to, amount } in (0..3).flat_map(|host| (0..TRANSFERS).map(move |n| transfer(host, n))) {
+        expected[from - 1] -= amount;
+        expected[to - 1] += amount;
+    }
+    for host in 0..3 {
+        let balances = sql(&c.path(host, "db"), "select v from a order by id;")?;
+        let balances = balances.lines().map(str::parse).collect::<std::result::Result<Vec<i64>, _>>()?;
+        ensure!(balances == expected, "host {host} has the balances {balances:?}, not {expected:?}");
+    }
     c.finish()
 }
