@@ -8,7 +8,7 @@ use anyhow::{Context, ensure};
 use luna_tests::{
     Cluster, Result, Setup,
     deviations::{Suite, excuse},
-    io,
+    io, wait_until,
 };
 use std::{
     io::{BufRead, BufReader, Write},
@@ -68,6 +68,13 @@ impl Locker {
     fn ask(&mut self, words: &str) -> Result<String> {
         self.send(words)?;
         self.receive()
+    }
+
+    /// Whether the process is asleep in fcntl(2) or flock(2).
+    fn is_blocked(&self) -> bool {
+        let syscall = std::fs::read_to_string(format!("/proc/{}/syscall", self.child.id())).unwrap_or_default();
+        let number = syscall.split(' ').next().and_then(|word| word.parse().ok());
+        matches!(number, Some(libc::SYS_fcntl | libc::SYS_flock))
     }
 }
 
@@ -176,7 +183,9 @@ fn waits_end() -> Result {
                 let what = format!("asker on host {n}, {kind}, by {way}");
                 ensure!(two.holder.ask(&format!("try {kind} exclusive 0 0"))? == "true", "{what}: the first lock");
                 two.asker.send(&format!("wait {kind} shared 0 10"))?;
+                // The pause lets the request reach the daemon, and lets a wrongly granted one return.
                 sleep(Duration::from_millis(20));
+                wait_until(&format!("{what}: the request blocks"), Duration::from_secs(30), || two.asker.is_blocked())?;
                 match way {
                     "unlock" => drop(two.holder.ask(&format!("try {kind} unlock 0 0"))?),
                     "downgrade" => drop(two.holder.ask(&format!("try {kind} shared 0 0"))?),

@@ -104,18 +104,17 @@ fn a_target_that_goes_away_and_comes_back() -> Result {
     let pattern = c.dir.join("pattern");
     fs::write(&pattern, io::Aligned::pattern(1 << 20, 2).bytes())?;
     let (from, to) = (format!("if={}", pattern.display()), format!("of={}", c.path(0, "disk").display()));
-    let begin = Instant::now();
     let mut dd =
         Command::new("dd").args([&from, &to]).args(["bs=1M", "seek=1", "oflag=direct", "conv=notrunc,fsync", "status=none"]).spawn()?;
     // Writes wait while the target is stopped. They neither fail nor hang forever.
     std::thread::sleep(Duration::from_millis(1500));
+    let early_exit = dd.try_wait()?;
     c.start_server()?;
+    ensure!(early_exit.is_none(), "a write did not wait for the stopped target: {early_exit:?}");
     let status = dd.wait()?;
-    let waiting = begin.elapsed();
     ensure!(status.success(), "a write while the target was away: {status}");
     let f = io::direct(&c.path(0, "disk"))?;
     ensure!(c.lun() == lun, "the LUN's address changed");
-    ensure!(waiting >= Duration::from_millis(1000), "a write to a stopped target completed after {waiting:?}");
     io::expect(&f, 1 << 20, 1 << 20, 2, "what was written meanwhile")?;
     for n in 0..3 {
         ensure!(fs::read_to_string(c.path(n, "before"))?.len() == 100_000, "host {n} lost a file");
