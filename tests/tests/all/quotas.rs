@@ -72,7 +72,10 @@ fn a_quota_holds_on_all_hosts_and_after_one_has_failed() -> Result {
 
     let json: serde_json::Value = serde_json::from_str(&quota(&c, 0, "", &["--json"])?)?;
     let one = &json[0];
-    ensure!(one["size"] == 200 << 20 && one["is_complete"] == true && one["used_size"].as_u64() <= Some(200 << 20), "{json}");
+    ensure!(
+        one["size"] == 200 << 20 && one["is_complete"] == true && one["used_size"].as_u64().is_some_and(|used| used <= 200 << 20),
+        "{json}"
+    );
     quota(&c, 0, "tenant", &["--remove"])?;
     ensure!(fill(&c.path(1, "tenant/more"), 300)? == 300, "the quota is still there");
     ensure!(quota(&c, 0, "tenant", &[])?.starts_with("no quota applies"), "the quota is still shown");

@@ -38,6 +38,7 @@ fn a_volume_is_destroyed_under_its_hosts() -> Result {
         thread::sleep(Duration::from_secs(3));
         let changed = run("cmp", &["-l".as_ref(), before.as_os_str(), c.lun_file().as_os_str()])?;
         ensure!(changed.out.is_empty(), "a host wrote to the new volume: {}", changed.out.lines().take(9).collect::<Vec<_>>().join(", "));
+        changed.ok("cmp")?;
         Ok(())
     })?;
     let status = c.luna(&["status", &c.hosts[0].dir.display().to_string()])?.ok("status")?.out;
