@@ -1,4 +1,4 @@
-# Luna's commands. On a fresh Debian host, run them as root: they install what they need. CONTRIBUTING.md and docs/testing.md have details.
+# Luna's commands. On a fresh Debian host, run them as root: they install what they need. CONTRIBUTING.md and docs/internals/testing.md have details.
 #
 #   make demo          shows Luna on this host: one LUN, three mounts, and a VM that migrates and gets a snapshot
 #   make install       builds Luna and installs the same files as the package
@@ -58,7 +58,7 @@ test-all:
 test-release:
 	+tests/release.sh
 
-# Reads datastores that ESXi has written. They are not in the repository: LUNA_VMFS names their directory (docs/testing.md).
+# Reads datastores that ESXi has written. They are not in the repository: LUNA_VMFS names their directory (docs/internals/testing.md).
 test-esxi: setup-test built
 	tests/nextest.sh run --run-ignored only -E 'test(=vmfs::volumes_that_esxi_has_made_are_read)'
 
@@ -87,7 +87,7 @@ bench: setup-bench
 	cargo build --release --locked -p luna -p luna-bench
 	./target/release/luna-bench run $(BENCH)
 
-# Disk files, small files and faults on three hosts for HOURS (fractions are allowed), with everything verified (docs/testing.md, "The soak").
+# Disk files, small files and faults on three hosts for HOURS (fractions are allowed), with everything verified (docs/internals/testing.md, "The soak").
 HOURS ?= 1
 soak: setup-build
 	cargo build --release --locked -p luna -p luna-tests
@@ -98,7 +98,7 @@ busy: setup-bench
 	cargo build --release --locked -p luna
 	LUNA_BIN=$(CURDIR)/target/release/luna tests/busy.sh $(MINUTES)
 
-# Concurrent programs on several mounts; their histories are checked for linearizability (docs/testing.md). One run for each of SEEDS seeds.
+# Concurrent programs on several mounts; their histories are checked for linearizability (docs/internals/testing.md). One run for each of SEEDS seeds.
 SEEDS ?= 20
 SECONDS_EACH ?= 5
 linear: setup-build
@@ -122,7 +122,7 @@ san: setup-test-all built
 model-large: setup-build
 	cargo run --release --locked -q -p luna-model -- --large
 
-# Coverage-guided fuzzing of TARGET for MINUTES; docs/testing.md lists the targets.
+# Coverage-guided fuzzing of TARGET for MINUTES; docs/internals/testing.md lists the targets.
 TARGET ?= mount
 MINUTES ?= 10
 fuzz: setup-build

@@ -4,7 +4,7 @@
 //! records, `core/decisions.rs` chooses the next one, `core/takeover.rs` evicts and recovers failed hosts. Each part of the state
 //! that has a rule of its own is a type that keeps this rule: `Lease`, `Proposal`, `Recovery`, `Election`, `Requests`.
 //!
-//! Invariants (I1 to I8 of `docs/recovery.md`):
+//! Invariants (I1 to I8 of `docs/internals/recovery.md`):
 //! - The own Paxos register is written only while the lease of this host is valid. Otherwise a later owner of the slot
 //!   could lose its own write.
 //! - A host acts in an epoch only as a member of it.

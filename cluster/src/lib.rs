@@ -1,4 +1,4 @@
-//! Cluster membership: decided by records on the LUN, coordinated by raft. The specification is `docs/recovery.md`.
+//! Cluster membership: decided by records on the LUN, coordinated by raft. The specification is `docs/internals/recovery.md`.
 //!
 //! [`Core`] is the part of one host: a pure function of time and inputs ([`Core::step`]). It reads no clock, opens no
 //! socket and draws no random numbers (jitter comes from a seed), and all its maps are ordered. So a run can be
@@ -50,7 +50,7 @@
 //!
 //! Two mounts on one machine need different names and different host ids.
 //!
-//! Invariants: I1 to I8 of `docs/recovery.md`. This crate does no I/O and no locking; the caller fences and replays.
+//! Invariants: I1 to I8 of `docs/internals/recovery.md`. This crate does no I/O and no locking; the caller fences and replays.
 //! Types of the crate `raft` stay private to `raft_group.rs`.
 #![forbid(unsafe_code)]
 

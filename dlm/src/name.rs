@@ -1,6 +1,6 @@
 //! Lock names, and the value block that the lock manager sends with each grant.
 //!
-//! Invariants: names sort in lock order (`docs/locking.md`). Byte 0 is the class: each class has its own downgrade
+//! Invariants: names sort in lock order (`docs/internals/locking.md`). Byte 0 is the class: each class has its own downgrade
 //! workers, otherwise hosts could deadlock. The lock manager interprets nothing else.
 
 use std::fmt;

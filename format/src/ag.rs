@@ -56,7 +56,7 @@ pub enum SegmentType {
     Free = 0,
     /// File data.
     Data = 1,
-    /// Metadata. A metadata segment never becomes free or data again (`docs/decisions.md`, 4).
+    /// Metadata. A metadata segment never becomes free or data again (`docs/internals/decisions.md`, 4).
     Meta = 2,
     /// The segment has no place on a LUN (`map::Map`), so all its bits are set.
     Gone = 3,

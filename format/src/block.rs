@@ -211,7 +211,7 @@ pub struct Expect {
     pub owner: Option<u64>,
 }
 
-/// Why [`open`] or a reader of a body rejected a block. The code in brackets in each message is explained in `docs/checks.md`.
+/// Why [`open`] or a reader of a body rejected a block. The code in brackets in each message is explained in `docs/reference/fsck.md`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CheckError {
     /// The checksum does not match the content.

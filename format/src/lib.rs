@@ -3,7 +3,7 @@
 //! A volume is an array of 4 KiB blocks. Each metadata block starts with a 64-byte [`Header`]: kind, address, owner,
 //! version and checksum. [`seal`] writes the header, [`open`] checks it. The bodies are `zerocopy` structs:
 //! little-endian, no padding. Each field comment starts with the offset of the field; const assertions prove the
-//! layout. `docs/format.md` describes the same layout in prose.
+//! layout. `docs/internals/format.md` describes the same layout in prose.
 //!
 //! Invariant: a block that passed [`open`] has a valid checksum and the expected kind, volume, address and owner.
 //! Without this check, a misdirected or stale block would be used as metadata.

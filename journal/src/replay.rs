@@ -19,8 +19,8 @@
 //! overwrites no other torn block.
 //!
 //! Two journals must not be replayed at the same time: if both have an image of the same torn block, the older image
-//! could be written last. The membership core ensures this. Proof: `docs/recovery.md`; counterexamples:
-//! `docs/model.md`.
+//! could be written last. The membership core ensures this. Proof: `docs/internals/recovery.md`; counterexamples:
+//! `docs/internals/model.md`.
 
 use crate::layout::{Region, chain_on, crc};
 use crate::writer::{reach_ahead, write_header};

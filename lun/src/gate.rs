@@ -4,11 +4,11 @@
 //! is *paused*: requests wait, and none is lost. A later end of the lease lets them continue. [`LeaseGate::close_forever`] closes the gate
 //! permanently; then all requests fail. A [`Disk`] call waits with its thread; a [`DataQueue`] keeps the request instead.
 //!
-//! A flush or a forced write is checked twice: it completes only if the lease is still valid afterwards (R10 in `docs/recovery.md`).
+//! A flush or a forced write is checked twice: it completes only if the lease is still valid afterwards (R10 in `docs/internals/recovery.md`).
 //! Otherwise another host may have replayed this host's journal without that write.
 //!
 //! Invariant: no request is submitted at or after the published time, except by a thread that is between the check and the system call
-//! (at most P, see "Lease arithmetic" in `docs/recovery.md`). The clock is CLOCK_BOOTTIME, because it runs while the machine is suspended.
+//! (at most P, see "Lease arithmetic" in `docs/internals/recovery.md`). The clock is CLOCK_BOOTTIME, because it runs while the machine is suspended.
 //! Heartbeats bypass the gate: a paused host needs them to renew its lease.
 
 mod queue;

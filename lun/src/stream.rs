@@ -22,7 +22,7 @@ use crate::polling::AdaptivePoll;
 use crate::{LeaseGate, LunSpec};
 
 /// `TCP_USER_TIMEOUT`: a connection breaks when sent bytes are unacknowledged for so long. This is D of the lease arithmetic in
-/// `docs/recovery.md`.
+/// `docs/internals/recovery.md`.
 pub(crate) const USER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Send buffer of Unix sockets in bytes. With the default of 208 KiB, a transfer of 1 MiB blocks several times.
 const UNIX_BUFFER: usize = 4 << 20;

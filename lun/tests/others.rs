@@ -365,7 +365,7 @@ fn a_killed_server_loses_no_completed_write() {
 }
 
 /// The client of the crate `nbd`. The server of that crate is not tested, because it closes the connection at an unknown option
-/// (`docs/decisions.md`, 18).
+/// (`docs/internals/decisions.md`, 18).
 #[test]
 fn the_client_of_the_nbd_crate() {
     use std::io::{Read, Seek, SeekFrom, Write};

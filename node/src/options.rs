@@ -95,7 +95,7 @@ impl MountOptions {
     }
 }
 
-/// The time W (`docs/recovery.md`) in milliseconds: a host whose heartbeat has not changed for so long writes no more. A repair, which is
+/// The time W (`docs/internals/recovery.md`) in milliseconds: a host whose heartbeat has not changed for so long writes no more. A repair, which is
 /// no member, waits for it.
 pub fn silence_ms(settings: &luna_format::cluster::Settings) -> u64 {
     luna_cluster::Timing::default().with(settings).wait_ms()

@@ -1,4 +1,4 @@
-//! Known deviations from the conformance suites, with their reasons. This is the table "Conformance" in `docs/semantics.md`; a test
+//! Known deviations from the conformance suites, with their reasons. This is the table "Conformance" in `docs/reference/semantics.md`; a test
 //! compares both.
 //!
 //! Invariant: a case is skipped only if it is listed here.
@@ -88,7 +88,7 @@ pub fn excuse(suite: Suite, name: &str) -> Option<&'static str> {
 }
 
 impl Deviation {
-    /// The row of this deviation in `docs/semantics.md`.
+    /// The row of this deviation in `docs/reference/semantics.md`.
     pub fn line(&self) -> String {
         let suite = match self.suite {
             Suite::Pjdfstest => "pjdfstest",
@@ -108,11 +108,11 @@ mod tests {
     /// The document must list exactly the deviations in the code.
     #[test]
     fn the_document_and_the_table_agree() {
-        let text = include_str!("../../docs/semantics.md");
-        let list = text.split("| suite | case | reason |").nth(1).expect("the list in docs/semantics.md");
+        let text = include_str!("../../docs/reference/semantics.md");
+        let list = text.split("| suite | case | reason |").nth(1).expect("the list in docs/reference/semantics.md");
         let told: Vec<&str> = list.lines().filter(|l| l.starts_with("| ")).collect();
         let known: Vec<String> = ALL.iter().map(Deviation::line).collect();
-        assert_eq!(told, known, "docs/semantics.md, Conformance");
+        assert_eq!(told, known, "docs/reference/semantics.md, Conformance");
     }
 
     #[test]

@@ -57,7 +57,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Serves `file` on `socket`. `delay` is the latency of `luna serve`, see `docs/testing.md`.
+    /// Serves `file` on `socket`. `delay` is the latency of `luna serve`, see `docs/internals/testing.md`.
     pub fn start(kind: Kind, file: &Path, socket: &Path, log: &Path, delay: &str) -> Result<Self> {
         let (command, export) = match kind {
             Kind::Luna | Kind::LunaReadOnly | Kind::LunaVolatile | Kind::LunaFar => {

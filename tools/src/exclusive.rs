@@ -4,7 +4,7 @@
 //!    gate that is open only while this heartbeat is valid.
 //! 2. Read the heartbeats of the hosts. If one changes, a host has the volume mounted: stop with an error.
 //! 3. If the newest record lists a host that did not unmount and was not fenced, wait until all heartbeats were unchanged for the time W
-//!    (`docs/recovery.md`). After W, a host writes nothing before it has written a heartbeat and read the log again.
+//!    (`docs/internals/recovery.md`). After W, a host writes nothing before it has written a heartbeat and read the log again.
 //! 4. Set the repair mark in all superblock copies. A host that mounts now finds it after its first heartbeat, and stops.
 //! 5. Write a record that lists every member as fenced. A member that was suspended then finds out that it is no member before it may
 //!    write. If the repair fails, the next mount recovers these hosts; if it succeeds, their journals are replayed and their slots free.

@@ -1,7 +1,7 @@
 //! A simulated cluster in one thread: N cores, one disk with delayed writes, a lossy network, crashes, pauses and
 //! restarts. Everything follows from one seed.
 //!
-//! Checked all the time (the numbers are those of the invariants in `docs/recovery.md`):
+//! Checked all the time (the numbers are those of the invariants in `docs/internals/recovery.md`):
 //! - I1: one record per index, in one hash chain.
 //! - I2: no write of an incarnation reaches the disk after its FENCED record. (Active hosts submit data writes that
 //!   take up to P + D, even after the host fails.)

@@ -16,7 +16,7 @@
 //! refuse link(2) with ENOENT. Therefore a lookup of a file that lost a name through this mount reports one link more. Programs never see
 //! this number: such a reply is not cached, so stat(2) sends a request.
 //!
-//! Invariant: attributes are not cached without PR, nor from the first replies after the lock was granted. Names are never cached (`docs/decisions.md`, 5).
+//! Invariant: attributes are not cached without PR, nor from the first replies after the lock was granted. Names are never cached (`docs/internals/decisions.md`, 5).
 
 use crate::metadata::lock_names;
 use crate::metadata::transaction::{Effect, Tx};

@@ -86,7 +86,7 @@ pub struct MetadataCache {
     /// Freed dirty blocks: the last image, and the batches of the oldest image not yet written back and of the newest
     /// one. These blocks are still written back once. Otherwise the journal would contain images newer than the home
     /// blocks after another host has got the lock of the group, and a replay could overwrite the blocks of that host
-    /// (the lemma in `docs/recovery.md`).
+    /// (the lemma in `docs/internals/recovery.md`).
     freed_dirty: BTreeMap<BlockNo, (Arc<Block>, Sequence, Sequence)>,
     /// Hosts with older versions may use the volume. So new versions of disks do not count how many of their blocks are lent.
     pub(crate) ignores_lent: bool,

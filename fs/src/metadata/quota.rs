@@ -1,4 +1,4 @@
-//! Quotas: how many blocks and files the tree below a directory may use (`docs/decisions.md`, 26).
+//! Quotas: how many blocks and files the tree below a directory may use (`docs/internals/decisions.md`, 26).
 //!
 //! Each inode names the quota for which it counts; new ones take that of their directory. It counts the blocks that it owns: those that it has
 //! without those that other versions lend. At the end of each operation, `settle` compares the changed inodes with what they were, and takes the

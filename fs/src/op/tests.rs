@@ -676,7 +676,7 @@ fn random_wide_directories_match_a_model() {
     random_walk(77, 6000, 3000);
 }
 
-/// The lemma in `docs/recovery.md`: when a host has released a group, its journal has no image that is newer than the
+/// The lemma in `docs/internals/recovery.md`: when a host has released a group, its journal has no image that is newer than the
 /// home block. This includes blocks that were freed before their write-back. Otherwise a replay could overwrite blocks
 /// of the next owner.
 #[test]

@@ -15,7 +15,7 @@
 //! **The server may still read a broken connection.** It then executes the requests in its receive buffer later, perhaps after the same
 //! request was sent again and a newer one has followed. Old data would replace new data. So the client tells `luna serve` to end the
 //! broken connections (`end`), and the server replies when none of their requests runs any more. Other servers cannot do this. There a
-//! write is sent again only after D of the lease arithmetic (`docs/recovery.md`): by then the first copy has taken effect or never will.
+//! write is sent again only after D of the lease arithmetic (`docs/internals/recovery.md`): by then the first copy has taken effect or never will.
 //! A server that holds a request for longer breaks this assumption.
 
 use std::hash::{BuildHasher, Hasher, RandomState};

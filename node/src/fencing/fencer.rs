@@ -8,7 +8,7 @@
 //! | command | the administrator's program (`-o fence_cmd=`) switches the host off (`switch_off`); then wait for the time D | as good as the program |
 //! | lease | nothing: the membership core waits for the time W after the last heartbeat | only if the timing assumptions hold |
 //!
-//! `docs/recovery.md` explains D and W.
+//! `docs/internals/recovery.md` explains D and W.
 //!
 //! A target can fence a host only if all connections of the host use its own client name. So a host that has joined opens new connections
 //! with the name `VOLUME-sSLOT#INCARNATION`, closes the old ones, and only then announces this in its heartbeat. The name contains the

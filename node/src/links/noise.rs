@@ -1,5 +1,5 @@
 //! Authentication and encryption of the TCP connections between hosts: the Noise handshake and the encrypted records after it
-//! (`docs/decisions.md`, 10).
+//! (`docs/internals/decisions.md`, 10).
 //!
 //! The protocol is `Noise_XXpsk0_25519_ChaChaPoly_BLAKE2s`. The pre-shared key is derived from the secret on the LUN and the id of the
 //! volume, so the first message proves that the caller can read the LUN. Each process also has a static key pair. The public key is in its

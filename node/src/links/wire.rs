@@ -18,7 +18,7 @@ pub const MAX_FRAME: usize = 32 << 20;
 /// Longest payload that fits into a frame.
 pub const MAX_PAYLOAD: usize = MAX_FRAME - 64;
 /// The wire version in which messages are written. All hosts of a volume can read it, because it belongs to the volume's feature level.
-/// `docs/format.md` says when it changes.
+/// `docs/internals/format.md` says when it changes.
 pub const WIRE_VERSION: u32 = 4;
 
 /// The wire versions that this Luna can read. Heartbeats, handshakes and mail contain them. Hosts without a common version reject each

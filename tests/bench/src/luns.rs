@@ -1,4 +1,4 @@
-//! What several LUNs cost: the bars of `docs/numbers.md` for them.
+//! What several LUNs cost: the bars of `docs/reference/performance.md` for them.
 //!
 //! A "guest" is a thread that overwrites random blocks of one disk with O_DIRECT, one at a time.
 //!

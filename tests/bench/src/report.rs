@@ -1,4 +1,4 @@
-//! The tables of a run: medians, ratios and bars, as markdown for `docs/numbers.md` and as JSON.
+//! The tables of a run: medians, ratios and bars, as markdown for `docs/reference/performance.md` and as JSON.
 //!
 //! Pure functions. A missing figure is printed as a dash and is never part of a ratio. The limit is computed here from figures of the
 //! same run: the cost per operation of the LUN and of the bare FUSE mount in memory are added. At depth 1 this cost is the latency.

@@ -1,4 +1,4 @@
-//! What snapshots and clones cost: the bars of `docs/numbers.md` for them.
+//! What snapshots and clones cost: the bars of `docs/reference/performance.md` for them.
 //!
 //! Snapshots are made with the commands that administrators use, so the start of a process is part of each figure, except where many clones
 //! are made by one call. A "guest" is a thread that overwrites random blocks with O_DIRECT, one at a time, and remembers the time of each.

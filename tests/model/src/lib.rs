@@ -15,7 +15,7 @@
 //! delayed, a clock drifts, a host is evicted without a reason). With fewer actions, a run would prove less than it
 //! claims.
 //!
-//! The models share no code with the program. `tests/sim/` tests the program itself; `docs/model.md` lists the differences.
+//! The models share no code with the program. `tests/sim/` tests the program itself; `docs/internals/model.md` lists the differences.
 
 pub mod attach;
 pub mod lease;

@@ -2,7 +2,7 @@
 //!
 //! Without `--mutant` it explores the complete protocol. Exit code 1 means that a property is violated, or that a
 //! situation that must occur never occurs. `--mutant NAME` prints the shortest counterexample. `--table` prints all
-//! mutants as rows for `docs/model.md`.
+//! mutants as rows for `docs/internals/model.md`.
 
 use std::process::ExitCode;
 use std::time::Instant;

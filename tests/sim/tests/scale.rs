@@ -1,6 +1,6 @@
 //! Up to 64 hosts: what concerns one host must not take longer because there are many, in simulated time and in messages.
 //!
-//! The limits are loose; `docs/scale.md` has the measured values. They find costs that grow with the square of the number of hosts.
+//! The limits are loose; `docs/internals/scale.md` has the measured values. They find costs that grow with the square of the number of hosts.
 #![allow(clippy::unwrap_used)] // a test may
 
 use luna_sim::scale::{Case, Measured, measure, tables};

@@ -58,7 +58,7 @@ fn is_truncation(e: &Event) -> bool {
     e.verb.ends_with("truncate")
 }
 
-/// Whether this kernel ignores the size in replies of the daemon while one of its programs truncates the file (`docs/semantics.md`, "Caches").
+/// Whether this kernel ignores the size in replies of the daemon while one of its programs truncates the file (`docs/reference/semantics.md`, "Caches").
 /// Linux 6.18 does not, 7.3 does.
 fn keeps_size_in_truncations() -> bool {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();

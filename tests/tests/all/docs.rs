@@ -20,7 +20,7 @@ pub(crate) struct Page {
 /// The README and everything below `docs/`.
 pub(crate) fn pages() -> Result<Vec<Page>> {
     let mut paths = ["README.md", "CONTRIBUTING.md", "tests/san/README.md"].map(PathBuf::from).to_vec();
-    for dir in ["docs", "docs/use"] {
+    for dir in ["docs", "docs/use", "docs/reference", "docs/internals"] {
         paths.extend(fs::read_dir(tree().join(dir))?.flatten().map(|e| Path::new(dir).join(e.file_name())));
     }
     paths.retain(|p| p.extension().is_some_and(|e| e == "md"));
@@ -151,7 +151,7 @@ fn without_ignore(test: &str) -> &str {
 /// `tests/tests/all/fencing.rs`, `lun::delays_overlap` anywhere in the crate `lun`.
 #[test]
 fn assumptions_have_their_tests() -> Result {
-    let page = fs::read_to_string(tree().join("docs/assumptions.md"))?;
+    let page = fs::read_to_string(tree().join("docs/internals/assumptions.md"))?;
     let names: BTreeSet<&str> = page.split('`').skip(1).step_by(2).filter(|name| name.contains("::")).collect();
     ensure!(names.len() > 50, "only {} tests found: the search is broken", names.len());
     let sources = sources()?;

@@ -2,7 +2,7 @@
 //! relations of two ranges, the result of F_GETLK, and every way in which a wait can end. A local file system defines the expected
 //! results.
 //!
-//! `flock` and `fcntl` locks conflict here (`docs/semantics.md`), so rows with both types are known deviations.
+//! `flock` and `fcntl` locks conflict here (`docs/reference/semantics.md`), so rows with both types are known deviations.
 
 use anyhow::{Context, ensure};
 use luna_tests::{

@@ -89,7 +89,7 @@ fn whole_file_locks() -> Result {
     ensure!(!flock(&a, FlockOperation::NonBlockingLockShared)?, "closing one of two descriptors released the lock");
     drop(twin);
     wait_until("closing the file releases the lock", LIMIT, || matches!(flock(&a, FlockOperation::NonBlockingLockExclusive), Ok(true)))?;
-    // flock(2) and fcntl(2) locks conflict here (docs/semantics.md). If this assertion fails, update the document.
+    // flock(2) and fcntl(2) locks conflict here (docs/reference/semantics.md). If this assertion fails, update the document.
     let b = io::buffered(&c.path(1, "f"))?;
     ensure!(!process_lock(&b, Mode::Exclusive, (3, 1))?, "a range lock beside a whole-file lock of another host");
     drop((a, b));

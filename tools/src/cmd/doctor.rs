@@ -33,7 +33,7 @@ const MOST_HINTS: usize = 3;
 
 const HELP: &str = "Prints one line for each finding, with its cost and a command that helps. 'bad' needs action now, 'warn' will hurt in \
 some event. If all is well, it prints only the number of checks. With a directory, it also checks the cluster, as seen from this host: run \
-it on each host. docs/doctor.md lists the checks.
+it on each host. docs/reference/doctor.md lists the checks.
 
 Exit status: 0 nothing bad, 1 something is bad.
 
@@ -78,7 +78,7 @@ const fn check(name: &'static str, group: Group, run: fn(&Scene) -> Vec<Finding>
     Check { name, group, run }
 }
 
-/// All checks. `docs/doctor.md` describes each; a test compares the names.
+/// All checks. `docs/reference/doctor.md` describes each; a test compares the names.
 const CHECKS: &[Check] = &[
     check("fuse", Group::Host, host::fuse),
     check("host-name", Group::Host, host::name),

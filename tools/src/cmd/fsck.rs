@@ -1,7 +1,7 @@
 //! `luna fsck`: checks a volume and repairs it. The exit codes are those of fsck(8).
 //!
 //! Each finding is one line: code, severity, place, expected and found values. Each repair is one line: what was changed and what was lost.
-//! `docs/checks.md` explains every code.
+//! `docs/reference/fsck.md` explains every code.
 //!
 //! - `-n` only checks. If a mounted volume has findings, it checks again while the metadata is frozen on all hosts.
 //! - `-p` (at boot) does a quick check first, and a full check only if that finds a reason. It repairs only if all repairs are safe.

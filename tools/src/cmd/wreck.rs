@@ -12,7 +12,7 @@ use luna_fsck::check::{Code, Quick, quick};
 pub struct WreckArgs {
     #[arg(value_name = "LUN", help = super::LUN_HELP)]
     pub lun: String,
-    /// What to damage: a code of docs/checks.md
+    /// What to damage: a code of docs/reference/fsck.md
     pub code: String,
     /// Selects one of the places that can be damaged
     #[arg(long, default_value_t = 0)]
@@ -25,7 +25,7 @@ pub struct WreckArgs {
 /// Runs the command.
 pub fn run(args: &WreckArgs) -> Result<()> {
     let Some(code) = Code::ALL.iter().find(|c| c.as_str() == args.code) else {
-        bail!("unknown code '{}'; {} lists them", args.code, page("checks.md"));
+        bail!("unknown code '{}'; {} lists them", args.code, page("reference/fsck.md"));
     };
     if !args.yes {
         bail!("this damages the volume on {}; confirm with --yes", args.lun);

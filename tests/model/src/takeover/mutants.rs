@@ -1,7 +1,7 @@
 //! The mutants of the recovery model: one rule is left out, and the listed invariants are violated.
 //!
 //! Invariant: a test runs every row, and the row must violate all invariants that it names. The rows that start with
-//! `skip` leave out or weaken rule R6 (`docs/decisions.md`, 11).
+//! `skip` leave out or weaken rule R6 (`docs/internals/decisions.md`, 11).
 
 use super::{Fence, I2, I3, I4, I5, I6, Mutant, Skip, Takeover};
 use crate::run::{Mutable, Row};

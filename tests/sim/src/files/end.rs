@@ -129,7 +129,7 @@ impl World {
         f.stats.lost = f.oracle.lost;
         f.stats.late_writes = f.medium.lock().late;
         // A host that crashes while the bytes of a small file move out of its inode may leave one block without an owner
-        // (docs/format.md).
+        // (docs/internals/format.md).
         let leaks = Cell::new(f.overlapping_deaths);
         let harmless = |code| is_harmless_at_rest(code) || code == Code::U03 && leaks.replace(leaks.get().saturating_sub(1)) > 0;
         fsck(&*f.whole_disk(), &harmless)

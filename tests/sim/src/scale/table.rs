@@ -1,4 +1,4 @@
-//! The results as markdown tables, for `docs/scale.md`.
+//! The results as markdown tables, for `docs/internals/scale.md`.
 
 use super::{Case, Counts, Measured, Rate, Takeover};
 use std::fmt::Write as _;

@@ -1,6 +1,6 @@
 //! The table of all checks: permanent code, severity, one line of text, and how it is repaired.
 //!
-//! `docs/checks.md` has a paragraph for each code: what is wrong, what the repair does and what is lost. Tests keep this table, the
+//! `docs/reference/fsck.md` has a paragraph for each code: what is wrong, what the repair does and what is lost. Tests keep this table, the
 //! document, the injected damage (`corrupt`) and the repairs consistent.
 //!
 //! Invariant: the meaning of a code never changes. A code that is no longer checked stays in the table.
@@ -218,7 +218,7 @@ mod tests {
 
     #[test]
     fn the_document_names_the_repair_of_each_code() {
-        let text = include_str!("../../../../docs/checks.md");
+        let text = include_str!("../../../../docs/reference/fsck.md");
         for part in text.split("\n### ").skip(1) {
             let code = part.split(' ').next().unwrap_or("");
             let found = Code::ALL.iter().find(|c| c.as_str() == code).unwrap_or_else(|| panic!("{code} is unknown"));
@@ -242,7 +242,7 @@ mod tests {
 
     #[test]
     fn the_document_has_a_paragraph_for_each_code_and_no_other() {
-        let text = include_str!("../../../../docs/checks.md");
+        let text = include_str!("../../../../docs/reference/fsck.md");
         let mut documented = BTreeSet::new();
         for line in text.lines() {
             let Some(head) = line.strip_prefix("### ") else { continue };

@@ -106,7 +106,7 @@ fn check_journal(c: &mut Check<'_>, slot: Slot, plan: &Plan) -> Result<()> {
     Ok(())
 }
 
-/// Keeps the images that replay would write (rule R5 in `docs/recovery.md`). Returns their number.
+/// Keeps the images that replay would write (rule R5 in `docs/internals/recovery.md`). Returns their number.
 fn overlay_images(c: &mut Check<'_>, plan: &Plan, all: &[BlockNo]) -> Result<u64> {
     let images: BTreeMap<BlockNo, _> = plan.images().filter(|(b, _)| c.sb.ag_of(*b).is_some()).collect();
     let mut newer = 0;

@@ -1,7 +1,7 @@
 //! Reads volumes of format 0, which came before format 1. Only the first version of Luna can mount them; `luna import` copies their files to
 //! another volume.
 //!
-//! Format 0 differs from `docs/format.md` in this:
+//! Format 0 differs from `docs/internals/format.md` in this:
 //!
 //! - The checksum is CRC-32C, in block headers and in journals. Only this tells the formats apart: the superblock says version 1, too.
 //! - The superblock has other fields from byte 288 on, except for the label. There is no map, and no piece.

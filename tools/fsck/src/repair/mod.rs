@@ -1,7 +1,7 @@
 //! Repairs a volume: makes it consistent with the smallest possible loss, and reports each change.
 //!
 //! A repair does not handle the findings one by one, because one damage causes several findings, and the right repair of one depends on the
-//! others (`docs/decisions.md`, 12). Instead, a round walks the whole volume in the order of the check, and gives each object the one form that its
+//! others (`docs/internals/decisions.md`, 12). Instead, a round walks the whole volume in the order of the check, and gives each object the one form that its
 //! readable content allows. A valid object already has this form and is not written. All decisions of a round are made before its first
 //! write. The order of the writes allows a crash at any point (`apply`). Then the check runs again; if it has findings, another round
 //! follows. So the check decides whether the volume is clean, not the repair.

@@ -14,7 +14,7 @@
 //! lose the lock. It uses no slot, register or record of the cluster, because these may be damaged.
 //!
 //! Invariant: two repairs never write to the volume at the same time. Exception: a write that was sent in time but reaches the disk later
-//! than `wait` minus `hold` (times P and D in `docs/recovery.md`). The caller must stop its writes when the time has run out.
+//! than `wait` minus `hold` (times P and D in `docs/internals/recovery.md`). The caller must stop its writes when the time has run out.
 
 use luna_format::cluster::{self, RepairBeat};
 use luna_format::superblock::{REPAIR_BEAT_BLOCK, REPAIR_HOLDER_BLOCK};

@@ -53,7 +53,7 @@ A program can do these steps instead (--step-cmd). It gets one of the following,
   restart         restart the controller that serves the LUN
 
 The report has vendor, model, firmware, kernel and multipath settings, but no names of hosts, addresses or serial numbers. \
-/usr/share/doc/luna/docs/arrays.md describes the checks, and how to send a report in.
+/usr/share/doc/luna/docs/certify.md describes the checks, and how to send a report in.
 
 Exit status: 0 the verdict is ok or hurts, 3 it is unsafe, 1 there is none, 2 wrong usage.
 

@@ -42,7 +42,7 @@ impl Preset {
     pub fn warn(&self) {
         for (lun, failed) in self.luns.iter().filter_map(|(lun, one)| Some((lun, &one.as_ref()?.failed))).filter(|one| !one.1.is_empty()) {
             let failed = failed.join(", ").replace(char::is_control, "?");
-            eprintln!("luna: warning: luna certify has found {lun} unsafe: {failed}; {} says why", crate::manual::page("arrays.md"));
+            eprintln!("luna: warning: luna certify has found {lun} unsafe: {failed}; {} says why", crate::manual::page("certify.md"));
         }
     }
 
