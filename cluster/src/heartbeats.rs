@@ -62,7 +62,7 @@ pub(crate) struct HeartbeatMonitor {
 /// How long a report that this host waits for a lock stays valid.
 const WAITS_MS: Ms = 5000;
 /// Longest plausible lease. Longer values in a heartbeat are ignored.
-const LONGEST_LEASE: Ms = 600_000;
+const MAX_LEASE: Ms = 600_000;
 /// A heartbeat is missing only after this number of times the slowest one of the last minutes.
 const SLOW_FACTOR: Ms = 4;
 
@@ -145,7 +145,7 @@ impl HeartbeatMonitor {
     /// The time limits for the host in slot `s`: the longer ones of `t` and of those in its heartbeat. While a setting
     /// changes, some hosts use the old value and some the new one.
     pub(crate) fn bounds(&self, s: Slot, t: &Timing) -> Timing {
-        let Some((lease, margin, beat)) = self.announced.get(&s).copied().filter(|a| a.0 <= LONGEST_LEASE && a.1 < a.0) else { return *t };
+        let Some((lease, margin, beat)) = self.announced.get(&s).copied().filter(|a| a.0 <= MAX_LEASE && a.1 < a.0) else { return *t };
         let acts = t.act_ms().max(lease - margin);
         let lease_ms = t.lease_ms.max(lease);
         Timing { lease_ms, margin_ms: lease_ms - acts.min(lease_ms), beat_ms: t.beat_ms.max(beat.min(lease / 2)), ..*t }

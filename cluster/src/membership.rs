@@ -8,8 +8,8 @@
 //! - FENCED: only evicted hosts. The proposer becomes the recoverer.
 //! - RECOVERED: only fenced hosts, by their recoverer, and only if no host is evicted and not fenced. So all failed
 //!   hosts are fenced before any journal is replayed.
-//! - MAP: only the next version, while no host is evicted or fenced, and only if none was evicted since the copy of the pieces began. A
-//!   failed host may have written to one place of a piece and not to the other.
+//! - MAP: only the next version, while no host is evicted or fenced, and only if none was evicted since the copy of the chunks began. A
+//!   failed host may have written to one place of a chunk and not to the other.
 //! - TAKEOVER (another recoverer): only if the old one is not a member. So two hosts never replay one journal at the
 //!   same time.
 //!

@@ -351,7 +351,7 @@ pub enum Input {
     SetMap {
         /// The next version.
         version: u64,
-        /// Index of the newest record when this host began to copy pieces. If a host was evicted since, this map never becomes valid.
+        /// Index of the newest record when this host began to copy chunks. If a host was evicted since, this map never becomes valid.
         copied_at: Epoch,
         /// Digest of the map.
         digest: [u8; 16],

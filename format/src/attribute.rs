@@ -29,7 +29,7 @@ pub const DIFF: &str = "user.luna.diff:";
 
 /// With a block number behind it: the next block from this one on that the file borrows from other versions, or `end`. With 0 behind it, and
 /// if there is none: `end PROOF`.
-pub const LENT: &str = "user.luna.lent:";
+pub const INHERITED: &str = "user.luna.lent:";
 
 /// Reading it returns a [`Space`].
 pub const SPACE: &str = "user.luna.space";

@@ -103,7 +103,7 @@ pub enum Kind {
     Xattr = 14,
     /// The heartbeat of a repair (`luna fsck`).
     RepairBeat = 15,
-    /// Lent blocks that a version of a disk maps no longer.
+    /// Inherited blocks that a version of a disk maps no longer.
     Dropped = 16,
     /// The limits of a directory tree.
     Quota = 17,

@@ -190,7 +190,7 @@ pub struct Decision {
     /// 6: FENCED: number of the fencing method. EVICT: number of the reason. NOTHING: number of an event, 0 = none.
     /// MAP: 1 if the front gets or loses a place. SETTING: [`TELLS_GROWTH`].
     pub method: u16,
-    /// 8: incarnation in that slot. MAP: index of the newest record when the copy of the pieces began.
+    /// 8: incarnation in that slot. MAP: index of the newest record when the copy of the chunks began.
     pub incarnation: u64,
     /// 16: JOIN: identity of the host. MAP: digest of the map.
     pub host_id: [u8; 16],
@@ -359,7 +359,7 @@ pub struct Settings {
 /// | level | new |
 /// |---|---|
 /// | 2 | snapshots and clones: the fields `birth` to `dropped_last` of an inode, birth numbers in extents and tree nodes, `Kind::Dropped` |
-/// | 3 | quotas: the fields `quota` and `lent` of an inode, `Kind::Quota`, `Kind::Grant` |
+/// | 3 | quotas: the fields `quota` and `inherited` of an inode, `Kind::Quota`, `Kind::Grant` |
 /// | 4 | volumes over several LUNs: `map::Map`, the decision MAP, `Record::map` |
 pub const FEATURE_LEVEL: u32 = 4;
 /// Level from which on a volume may have a map.

@@ -54,7 +54,7 @@ pub const FLAG_FROZEN: u32 = 8;
 pub const FLAG_SWEEP: u32 = 16;
 /// Inode flag: the quota of this directory is its own, not that of its parent.
 pub const FLAG_QUOTA: u32 = 32;
-/// Inode flag of a snapshot or clone: [`Inode::lent`] is right. Older versions of Luna did not count.
+/// Inode flag of a snapshot or clone: [`Inode::inherited`] is right. Older versions of Luna did not count.
 pub const FLAG_COUNTED: u32 = 64;
 /// All flags that are defined.
 pub const FLAGS: u32 = FLAG_ORPHAN | FLAG_REAPING | FLAG_PREALLOCATED | FLAG_FROZEN | FLAG_SWEEP | FLAG_QUOTA | FLAG_COUNTED;
@@ -134,26 +134,26 @@ pub struct Inode {
     pub entries: u64,
     /// 184: birth number of what this file allocates now. 0: it was never part of a snapshot or clone.
     pub birth: u32,
-    /// 188: the file owns the blocks with this birth number or a higher one. The others are lent by its origin.
+    /// 188: the file owns the blocks with this birth number or a higher one. The others are inherited by its origin.
     pub own_from: u32,
     /// 192: the frozen inode whose content it had first; 0 = none.
     pub origin: u64,
     /// 200: owner of its tree nodes, the same for all versions of a disk; 0 = the inode itself.
     pub family: u64,
     /// 208: number of inodes whose origin is this one.
-    pub kids: u32,
+    pub children: u32,
     /// 212: zero.
     pub zero2: u32,
     /// 216: XOR of their inode numbers. With one left, it is its number.
-    pub heir: u64,
-    /// 224: first block of the list of lent blocks that the file maps no longer ([`crate::dropped`]); 0 = none.
+    pub successor: u64,
+    /// 224: first block of the list of inherited blocks that the file maps no longer ([`crate::dropped`]); 0 = none.
     pub dropped_first: u64,
     /// 232: last block of that list.
     pub dropped_last: u64,
     /// 240: the first block of the quota for which the file counts; 0 = none.
     pub quota: u64,
     /// 248: how many of `blocks` other versions lend. The rest counts for the quota. Less than 0: it owns blocks that it has dropped.
-    pub lent: i64,
+    pub inherited: i64,
 }
 const _: () = assert!(size_of::<Inode>() == BODY_AT - HEADER_BYTES);
 const _: () = assert!(INLINE_EXTENTS == 160);
@@ -168,12 +168,12 @@ impl Inode {
     #[must_use]
     pub fn without_versions(&self) -> Self {
         let flags = self.flags & !(FLAG_FROZEN | FLAG_SWEEP | FLAG_COUNTED);
-        let (birth, own_from, origin, family, kids, heir, dropped_first, dropped_last) = Default::default();
-        Self { flags, birth, own_from, origin, family, kids, heir, dropped_first, dropped_last, ..*self }
+        let (birth, own_from, origin, family, children, successor, dropped_first, dropped_last) = Default::default();
+        Self { flags, birth, own_from, origin, family, children, successor, dropped_first, dropped_last, ..*self }
     }
 
     /// Whether it is known how many of its blocks other versions lend.
-    pub fn has_known_lent(&self) -> bool {
+    pub fn has_known_inherited(&self) -> bool {
         self.family == 0 || self.flags & FLAG_COUNTED != 0
     }
 
@@ -189,7 +189,7 @@ pub const EXTENT_UNWRITTEN: u32 = 1;
 pub const EXTENT_UNKNOWN: u32 = 0b1110;
 /// Highest birth number.
 pub const MAX_BIRTH: u32 = (1 << 28) - 1;
-/// Before a lent block is overwritten, the new place of its data is mapped this many blocks behind it: past all possible sizes.
+/// Before an inherited block is overwritten, the new place of its data is mapped this many blocks behind it: past all possible sizes.
 pub const STAGED: u64 = 1 << 52;
 const _: () = assert!(STAGED > MAX_SIZE / crate::BLOCK_U64);
 
@@ -256,8 +256,8 @@ pub fn check(b: &Block) -> Result<Inode, CheckError> {
     if let Some((what, n)) = [("inode blocks", ino.blocks), ("inode entries", ino.entries)].into_iter().find(|(_, n)| *n > COUNT_MAX) {
         return bad(what, n);
     }
-    if ino.lent.unsigned_abs() > COUNT_MAX {
-        return bad("lent blocks", ino.lent as u64);
+    if ino.inherited.unsigned_abs() > COUNT_MAX {
+        return bad("lent blocks", ino.inherited as u64);
     }
     if is_dir(ino.mode) != matches!(layout, Layout::DirInline | Layout::DirTree) {
         return bad("inode layout for its mode", u64::from(ino.layout));
@@ -289,9 +289,9 @@ mod tests {
     /// Quotas must not trust the count of shared blocks in a snapshot or clone that an older version of Luna made.
     #[test]
     fn shared_blocks_are_known_only_without_versions_or_after_counting() {
-        assert!(Inode::empty().has_known_lent());
-        assert!(Inode { family: 9, flags: FLAG_COUNTED, ..Inode::empty() }.has_known_lent());
-        assert!(!Inode { family: 9, flags: FLAGS & !FLAG_COUNTED, ..Inode::empty() }.has_known_lent());
+        assert!(Inode::empty().has_known_inherited());
+        assert!(Inode { family: 9, flags: FLAG_COUNTED, ..Inode::empty() }.has_known_inherited());
+        assert!(!Inode { family: 9, flags: FLAGS & !FLAG_COUNTED, ..Inode::empty() }.has_known_inherited());
     }
 
     #[test]
@@ -311,8 +311,8 @@ mod tests {
             own_from: 2,
             origin: 3,
             family: 4,
-            kids: 5,
-            heir: 6,
+            children: 5,
+            successor: 6,
             dropped_first: 7,
             dropped_last: 8,
             ..plain

@@ -2,7 +2,7 @@
 //!
 //! The addresses of a volume do not change when its content moves to another LUN. Everything in front of the journals is the *front*: the
 //! blocks of the cluster and the map itself. It has the same addresses on each LUN, and lies on one of them. Everything behind it is cut
-//! into *pieces*. Each has one place, or two while it moves.
+//! into *chunks*. Each has one place, or two while it moves.
 //!
 //! The map is stored twice, in two halves of its region in the front. Version v is in half v % 2. A membership record says which version
 //! is valid, so the other half can be written at any time.
@@ -10,7 +10,7 @@
 //! Hosts use the next map one after the other, so two neighbouring maps are in use at the same time. [`Map::may_follow`] has the rule that
 //! makes this safe: what one of them reads, both write.
 //!
-//! Invariant: a map that [`Map::decode`] returns has passed [`Map::check`]: each place is inside its LUN and has one piece.
+//! Invariant: a map that [`Map::decode`] returns has passed [`Map::check`]: each place is inside its LUN and has one chunk.
 
 use crate::superblock::Superblock;
 use crate::{BLOCK_BYTES, Block, BlockNo, CheckError, Expect, HEADER_BYTES, Kind, Stamp, VolumeId, ag, open, seal};
@@ -36,7 +36,7 @@ pub const MAX_STRIPE: u8 = 3;
 pub const WRITTEN: u8 = 1;
 /// Flag of a place: it is read.
 pub const READ: u8 = 2;
-/// Flag of a place: the piece is being copied to it.
+/// Flag of a place: the chunk is being copied to it.
 pub const FILLING: u8 = 4;
 
 /// A place on a LUN.
@@ -49,19 +49,19 @@ pub struct Place {
     pub lun: u8,
     /// 5: [`WRITTEN`], [`READ`], [`FILLING`]; 0 = no place.
     pub flags: u8,
-    /// 6: width of the stripe of this piece, as a power of two. Only in the first place.
+    /// 6: width of the stripe of this chunk, as a power of two. Only in the first place.
     pub stripe: u8,
     /// 7: zero.
     pub zero: u8,
 }
 
-/// Where a piece lies.
+/// Where a chunk lies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Entry {
-    /// 0: the place that is read. All zero: the piece has no place.
+    /// 0: the place that is read. All zero: the chunk has no place.
     pub first: Place,
-    /// 8: a second place, which is only written: the piece moves to it, or has moved from it.
+    /// 8: a second place, which is only written: the chunk moves to it, or has moved from it.
     pub second: Place,
 }
 
@@ -71,12 +71,12 @@ impl Entry {
         Self { first: Place { mib, lun, flags: READ | WRITTEN, stripe, zero: 0 }, second: Place::default() }
     }
 
-    /// Whether the piece has a place.
+    /// Whether the chunk has a place.
     pub fn is_placed(&self) -> bool {
         self.first.flags != 0
     }
 
-    /// Whether the piece is being copied to its second place.
+    /// Whether the chunk is being copied to its second place.
     pub fn is_filling(&self) -> bool {
         self.second.flags & FILLING != 0
     }
@@ -146,8 +146,8 @@ impl LunEntry {
 struct Head {
     /// 64: size of the address space in blocks.
     blocks: u64,
-    /// 72: number of pieces.
-    pieces: u64,
+    /// 72: number of chunks.
+    chunks: u64,
     /// 80: where the front lies.
     front: Entry,
     /// 96: the LUNs.
@@ -161,14 +161,14 @@ const _: () = assert!(std::mem::offset_of!(Head, luns) == 96 - HEADER_BYTES);
 const _: () = assert!(std::mem::offset_of!(Head, number) == 3936 - HEADER_BYTES);
 const _: () = assert!(HEADER_BYTES + size_of::<Head>() <= BLOCK_BYTES);
 
-/// Where the pieces of a volume lie.
+/// Where the chunks of a volume lie.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Map {
     /// Grows by one with each change.
     pub version: u64,
     /// First block behind the front, on the volume and on each LUN.
     pub start: BlockNo,
-    /// Size of a piece in blocks, as a power of two.
+    /// Size of a chunk in blocks, as a power of two.
     pub shift: u32,
     /// Size of the address space in blocks.
     pub blocks: u64,
@@ -176,7 +176,7 @@ pub struct Map {
     pub front: Entry,
     /// The LUNs by number.
     pub luns: [LunEntry; MAX_LUNS],
-    /// The pieces, in the order of their addresses.
+    /// The chunks, in the order of their addresses.
     pub entries: Vec<Entry>,
 }
 
@@ -210,14 +210,14 @@ impl std::fmt::Debug for Map {
 }
 
 impl Map {
-    /// The first map of a volume that has been on one LUN: each piece stays where it is.
+    /// The first map of a volume that has been on one LUN: each chunk stays where it is.
     pub fn of_one_lun(sb: &Superblock, name: &str) -> Self {
         let mut luns = [LunEntry::new_zeroed(); MAX_LUNS];
         luns[0] = LunEntry { id: sb.lun_id, blocks: sb.total_blocks, state: LUN_USED, into: 0, since: 0, name: name_field(name) };
         let mut me = Self {
             version: 1,
             start: sb.journal_start,
-            shift: sb.piece_shift,
+            shift: sb.chunk_shift,
             blocks: sb.total_blocks,
             front: Entry::at(0, 0, 0),
             luns,
@@ -235,7 +235,7 @@ impl Map {
         for (n, (id, blocks, name)) in luns.iter().enumerate() {
             me.luns[n] = LunEntry { id: *id, blocks: *blocks, state: LUN_USED, into: 0, since: 0, name: name_field(name) };
         }
-        let journals = ((sb.ag_start - sb.journal_start) >> sb.piece_shift) as usize;
+        let journals = ((sb.ag_start - sb.journal_start) >> sb.chunk_shift) as usize;
         if me.entries.len() < journals {
             return None;
         }
@@ -244,8 +244,8 @@ impl Map {
         Some(Self { version: 1, ..me.extended(&numbers, stripe, Self::room(sb))? })
     }
 
-    /// Size of a piece in blocks.
-    pub fn piece_blocks(&self) -> u64 {
+    /// Size of a chunk in blocks.
+    pub fn chunk_blocks(&self) -> u64 {
         1 << self.shift
     }
 
@@ -269,15 +269,15 @@ impl Map {
         if block < self.start {
             return Some(Part { entry: self.front, at: block, blocks: len.min(self.start - block) });
         }
-        let (offset, mask) = (block - self.start, self.piece_blocks() - 1);
+        let (offset, mask) = (block - self.start, self.chunk_blocks() - 1);
         let number = (offset >> self.shift) as usize;
         let Some(entry) = self.entries.get(number).filter(|e| e.is_placed()) else {
             return (block + 1 == self.blocks).then_some(Part { entry: self.front, at: LAST_COPY_BLOCK, blocks: 1 });
         };
         let stripe = u32::from(entry.first.stripe);
         if stripe > 0 {
-            // the pieces of a stripe take turns, MiB by MiB
-            let run = offset & ((self.piece_blocks() << stripe) - 1);
+            // the chunks of a stripe take turns, MiB by MiB
+            let run = offset & ((self.chunk_blocks() << stripe) - 1);
             let (mib, rest) = (run / ag::SEGMENT_BLOCKS, run % ag::SEGMENT_BLOCKS);
             let one = (number >> stripe << stripe) + (mib & ((1 << stripe) - 1)) as usize;
             let at = (mib >> stripe) * ag::SEGMENT_BLOCKS + rest;
@@ -285,14 +285,14 @@ impl Map {
             return Some(Part { entry, at, blocks: len.min(ag::SEGMENT_BLOCKS - rest) });
         }
         let at = offset & mask;
-        let mut blocks = self.piece_blocks() - at;
+        let mut blocks = self.chunk_blocks() - at;
         // neighbours on the volume that are neighbours on the LUN are one part
         for (last, next) in self.entries[number..].iter().zip(self.entries[number + 1..].iter()) {
             let follows = last.first.lun == next.first.lun && self.place_number(last.first) + 1 == self.place_number(next.first);
             if blocks >= len || !follows || last.second.flags | next.second.flags | next.first.stripe != 0 || !next.is_placed() {
                 break;
             }
-            blocks += self.piece_blocks();
+            blocks += self.chunk_blocks();
         }
         Some(Part { entry: *entry, at, blocks: blocks.min(len) })
     }
@@ -318,25 +318,25 @@ impl Map {
         (0..MAX_LUNS).find(|n| self.luns[*n].state != LUN_NONE && self.luns[*n].id == *id)
     }
 
-    /// Number of pieces that lie on this LUN, or are written there.
-    pub fn pieces_on(&self, lun: usize) -> u64 {
+    /// Number of chunks that lie on this LUN, or are written there.
+    pub fn chunks_on(&self, lun: usize) -> u64 {
         self.entries.iter().filter(|e| e.places().any(|p| usize::from(p.lun) == lun)).count() as u64
     }
 
-    /// The pieces that must have places together with piece `n`: those of its stripe.
+    /// The chunks that must have places together with chunk `n`: those of its stripe.
     pub fn stripe_of(&self, n: usize) -> std::ops::Range<usize> {
         let stripe = self.entries.get(n).map_or(0, |e| e.first.stripe);
         let first = n >> stripe << stripe;
         first..(first + (1 << stripe)).min(self.entries.len())
     }
 
-    /// The address of MiB `mib` of piece `n`.
+    /// The address of MiB `mib` of chunk `n`.
     pub fn address_in(&self, n: usize, mib: u64) -> BlockNo {
         let (stripe, first) = (self.entries[n].first.stripe, self.stripe_of(n).start);
         self.address_of(first) + ((mib << stripe) + (n - first) as u64) * ag::SEGMENT_BLOCKS
     }
 
-    /// First block of piece `n`.
+    /// First block of chunk `n`.
     pub fn address_of(&self, n: usize) -> BlockNo {
         self.start + ((n as u64) << self.shift)
     }
@@ -368,8 +368,8 @@ impl Map {
         Self { version: self.version + 1, ..self.clone() }
     }
 
-    /// The next map, in which the free places of these LUNs are used: for pieces without a place, and for new pieces at the end of the volume.
-    /// `None` if there are none, or the map has no room for them. With `stripe`, the new pieces take turns on the LUNs.
+    /// The next map, in which the free places of these LUNs are used: for chunks without a place, and for new chunks at the end of the volume.
+    /// `None` if there are none, or the map has no room for them. With `stripe`, the new chunks take turns on the LUNs.
     pub fn extended(&self, luns: &[usize], stripe: bool, room: u64) -> Option<Self> {
         let (taken, mut next) = (self.taken(), self.next());
         let mut free: Vec<(usize, Vec<u64>)> =
@@ -401,21 +401,21 @@ impl Map {
         (next.entries != self.entries).then_some(next)
     }
 
-    /// The next step of everything that moves: copies that are complete are used, old places are given up, and up to `batch` pieces begin to
+    /// The next step of everything that moves: copies that are complete are used, old places are given up, and up to `batch` chunks begin to
     /// move away from LUNs that are being emptied. The front moves last. `None`: nothing is left to do, or no place is free.
     ///
-    /// The caller has copied all pieces that are being filled, and erased the LUNs that are empty.
+    /// The caller has copied all chunks that are being filled, and erased the LUNs that are empty.
     pub fn advanced(&self, batch: usize) -> Option<Self> {
         self.advanced_by(batch as u64, &mut |_| Some(1))
     }
 
-    /// Like [`Self::advanced`], but each piece counts with its weight. `None`: the piece could not be copied, and stays where it is.
+    /// Like [`Self::advanced`], but each chunk counts with its weight. `None`: the chunk could not be copied, and stays where it is.
     pub fn advanced_by(&self, batch: u64, weight: &mut dyn FnMut(usize) -> Option<u64>) -> Option<Self> {
         let (mut taken, mut next, mut begun) = (self.taken(), self.next(), 0);
         // places before these are taken
         let mut first = [0; MAX_LUNS];
-        let pieces = next.entries.iter_mut().enumerate().map(|(number, entry)| (Some(number), entry));
-        for (number, entry) in pieces.chain([(None, &mut next.front)]) {
+        let chunks = next.entries.iter_mut().enumerate().map(|(number, entry)| (Some(number), entry));
+        for (number, entry) in chunks.chain([(None, &mut next.front)]) {
             match entry.second.flags {
                 0 => {}
                 flags if flags & FILLING != 0 && number.is_none_or(|n| weight(n).is_some()) => {
@@ -446,7 +446,7 @@ impl Map {
             if next.front.second.flags == 0 && usize::from(next.front.first.lun) == lun {
                 let to = self.target(lun).next()?;
                 next.front.second = Place { mib: 0, lun: to as u8, flags: WRITTEN | FILLING, stripe: 0, zero: 0 };
-            } else if !is_on(&next.front) && self.pieces_on(lun) == 0 && !is_on(&self.front) {
+            } else if !is_on(&next.front) && self.chunks_on(lun) == 0 && !is_on(&self.front) {
                 next.luns[lun].state = LUN_EMPTY;
             }
         }
@@ -461,14 +461,14 @@ impl Map {
         (0..MAX_LUNS).filter(move |n| self.luns[*n].state == LUN_USED && (into == 0 || into == *n + 1))
     }
 
-    /// A free place for a piece of the LUN `from`: on the LUN with the most free places. `first`: where to search on each LUN.
+    /// A free place for a chunk of the LUN `from`: on the LUN with the most free places. `first`: where to search on each LUN.
     fn free_place(&self, from: usize, taken: &[BTreeSet<u64>; MAX_LUNS], first: &mut [u64; MAX_LUNS]) -> Option<(usize, u64)> {
         let lun = self.target(from).max_by_key(|n| self.places(*n).saturating_sub(taken[*n].len() as u64))?;
         first[lun] = (first[lun]..self.places(lun)).find(|place| !taken[lun].contains(place))?;
         Some((lun, first[lun]))
     }
 
-    /// Whether hosts may use this map and `next` at the same time. For each piece: what one of them reads, both write; and a place is read
+    /// Whether hosts may use this map and `next` at the same time. For each chunk: what one of them reads, both write; and a place is read
     /// only if its copy was complete.
     pub fn may_follow(&self, next: &Self) -> bool {
         let has = |e: &Entry, flag: u8, p: Place| e.places().any(|q| (q.lun, q.mib) == (p.lun, p.mib) && q.flags & flag != 0);
@@ -476,7 +476,7 @@ impl Map {
             let written = |a: &Entry, b: &Entry| a.places().filter(|p| p.flags & READ != 0).all(|p| has(b, WRITTEN, p));
             !old.is_placed() || !new.is_placed() || written(old, new) && written(new, old)
         };
-        // a place that another piece had in the old map may still be written for it
+        // a place that another chunk had in the old map may still be written for it
         let taken = self.taken();
         let moves_in = |(n, new): (usize, &Entry)| {
             let old = self.entries.get(n).copied().unwrap_or_default();
@@ -490,7 +490,7 @@ impl Map {
             && next.entries.iter().enumerate().all(moves_in)
     }
 
-    /// Checks that each place is inside a LUN of the volume, and has one piece.
+    /// Checks that each place is inside a LUN of the volume, and has one chunk.
     pub fn check(&self, block: BlockNo) -> Result<(), CheckError> {
         let bad = |what, found: u64| Err(CheckError::Field { block, what, found });
         let mut taken = [const { BTreeSet::new() }; MAX_LUNS];
@@ -517,7 +517,7 @@ impl Map {
         Ok(())
     }
 
-    /// The largest number of pieces for which the volume has room in its map.
+    /// The largest number of chunks for which the volume has room in its map.
     pub fn room(sb: &Superblock) -> u64 {
         (sb.map_blocks / 2).saturating_sub(1) * ENTRIES as u64
     }
@@ -528,8 +528,8 @@ impl Map {
     }
 
     fn head(&self, number: u32) -> Head {
-        let pieces = self.entries.len() as u64;
-        Head { blocks: self.blocks, pieces, front: self.front, luns: self.luns, number, zero: 0 }
+        let chunks = self.entries.len() as u64;
+        Head { blocks: self.blocks, chunks, front: self.front, luns: self.luns, number, zero: 0 }
     }
 
     /// All blocks of the map, for the address [`Self::half`].
@@ -545,8 +545,8 @@ impl Map {
 
     /// Number of blocks of the map whose first block is `head`.
     pub fn count_blocks(head: &Block, volume: VolumeId, sb: &Superblock, version: u64) -> Result<u64, CheckError> {
-        let pieces = read_head(head, volume, sb, version)?.pieces;
-        Ok(1 + pieces.div_ceil(ENTRIES as u64))
+        let chunks = read_head(head, volume, sb, version)?.chunks;
+        Ok(1 + chunks.div_ceil(ENTRIES as u64))
     }
 
     /// Reads the map from all its blocks.
@@ -559,13 +559,13 @@ impl Map {
             check_version(open(b, &Expect { kind: Kind::MapEntries, volume, block, owner: Some(0) })?.version, version, block)?;
             entries.extend(b.view::<[Entry; ENTRIES]>(HEADER_BYTES).into_iter().flatten());
         }
-        if (entries.len() as u64) < head.pieces {
+        if (entries.len() as u64) < head.chunks {
             return Err(missing());
         }
-        entries.truncate(head.pieces as usize);
-        let (start_of_pieces, shift) = (sb.journal_start, sb.piece_shift);
+        entries.truncate(head.chunks as usize);
+        let (start_of_chunks, shift) = (sb.journal_start, sb.chunk_shift);
         let Head { blocks, front, luns, .. } = head;
-        let me = Self { version, start: start_of_pieces, shift, blocks, front, luns, entries };
+        let me = Self { version, start: start_of_chunks, shift, blocks, front, luns, entries };
         me.check(start)?;
         Ok(me)
     }
@@ -637,7 +637,7 @@ fn check_version(found: u64, wanted: u64, block: BlockNo) -> Result<(), CheckErr
 fn read_head(b: &Block, volume: VolumeId, sb: &Superblock, version: u64) -> Result<Head, CheckError> {
     let block = Map::half(sb, version);
     check_version(open(b, &Expect { kind: Kind::Map, volume, block, owner: Some(0) })?.version, version, block)?;
-    let head = b.view::<Head>(HEADER_BYTES).copied().filter(|h| h.pieces <= Map::room(sb));
+    let head = b.view::<Head>(HEADER_BYTES).copied().filter(|h| h.chunks <= Map::room(sb));
     head.ok_or(CheckError::Field { block, what: "number of pieces", found: Map::room(sb) })
 }
 

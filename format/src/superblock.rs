@@ -29,8 +29,8 @@ pub const KNOWN_INCOMPAT: u64 = INCOMPAT_REPAIR | INCOMPAT_MAP;
 pub const KNOWN_RO_COMPAT: u64 = 0;
 /// Checksum type: CRC-32 as in Ethernet and zlib (polynomial 0x04C11DB7).
 pub const CHECKSUM_CRC32: u32 = 1;
-/// Allowed values of [`Superblock::piece_shift`]: 1 MiB to 128 MiB.
-pub const PIECE_SHIFTS: std::ops::RangeInclusive<u32> = 8..=15;
+/// Allowed values of [`Superblock::chunk_shift`]: 1 MiB to 128 MiB.
+pub const CHUNK_SHIFTS: std::ops::RangeInclusive<u32> = 8..=15;
 
 /// Minimum size of the membership log in blocks. It must hold at least the newest record, the one before it and the next one.
 pub const LOG_BLOCKS_MIN: u64 = 8;
@@ -97,9 +97,9 @@ pub struct Superblock {
     pub map_blocks: u64,
     /// 304: label, UTF-8, padded with zeroes.
     pub label: [u8; 64],
-    /// 368: size of a piece in blocks, as a power of two. Pieces are the unit for later moves between LUNs, so journals
-    /// and groups start, and the groups end, at a multiple of a piece.
-    pub piece_shift: u32,
+    /// 368: size of a chunk in blocks, as a power of two. Chunks are the unit for later moves between LUNs, so journals
+    /// and groups start, and the groups end, at a multiple of a chunk.
+    pub chunk_shift: u32,
     /// 372: always 0.
     pub lun_number: u32,
     /// 376: identity of the LUN on which the volume was made, different from the identity of the volume.
@@ -152,10 +152,10 @@ impl Superblock {
         start + blocks
     }
 
-    /// First block that groups can never use. Behind it are less than a piece and the last superblock copy.
+    /// First block that groups can never use. Behind it are less than a chunk and the last superblock copy.
     pub fn space_end(&self) -> BlockNo {
         let space = (self.total_blocks - 1).saturating_sub(self.ag_start);
-        self.ag_start + (space >> self.piece_shift << self.piece_shift)
+        self.ag_start + (space >> self.chunk_shift << self.chunk_shift)
     }
 
     /// Number of bitmap blocks in each group, also in a shorter last group.
@@ -249,7 +249,7 @@ impl Superblock {
             || self.journal_blocks > 1 << 24
             || !(1..=1 << 16).contains(&self.mail_blocks)
             || !(2..=1 << 20).contains(&self.map_blocks)
-            || !PIECE_SHIFTS.contains(&self.piece_shift)
+            || !CHUNK_SHIFTS.contains(&self.chunk_shift)
             || !(LOG_BLOCKS_MIN..=1 << 20).contains(&self.log_blocks)
         {
             return bad("a region's size", self.total_blocks);
@@ -274,7 +274,7 @@ impl Superblock {
             }
         }
         let usable = self.space_end() - self.ag_start;
-        let odd = |n: u64| n & ((1 << self.piece_shift) - 1) != 0;
+        let odd = |n: u64| n & ((1 << self.chunk_shift) - 1) != 0;
         if odd(self.journal_start) || odd(self.ag_start) || odd(self.ag_blocks) {
             return bad("start of a region", self.ag_start);
         }

@@ -53,7 +53,7 @@ pub(crate) fn kit_of_small_groups(groups: u64) -> Kit {
     let blocks = 4 * ag::SEGMENT_BLOCKS;
     let disk = Arc::new(MemoryDisk::new((groups * blocks + (1 << 17)) * luna_format::BLOCK_U64));
     let mut sb = mkfs::plan(&*disk, &options(4)).expect("plan");
-    (sb.piece_shift, sb.ag_blocks, sb.ag_count) = (ag::SEGMENT_BLOCKS.ilog2(), blocks, groups);
+    (sb.chunk_shift, sb.ag_blocks, sb.ag_count) = (ag::SEGMENT_BLOCKS.ilog2(), blocks, groups);
     sb.root_ino = sb.ag_start + 1 + sb.bitmaps();
     sb.orphan_ino = sb.root_ino + 1;
     mkfs::make(&*disk, &options(4), sb, &mut |_, _| {}).expect("mkfs");

@@ -81,9 +81,9 @@ fn superblock(b: Block, at: BlockNo) -> Option<(VolumeId, u64, Superblock)> {
     let volume = b.header().volume;
     let header = open(&b, &Expect { kind: Kind::Superblock, volume, block: at, owner: Some(0) }).ok()?;
     let (found, _) = Superblock::read_from_prefix(&b.0[HEADER_BYTES..]).ok()?;
-    // With pieces of one block, the functions of the superblock compute the groups of format 0.
-    let (map_start, map_blocks, piece_shift, lun_number, lun_id) = Default::default();
-    let sb = Superblock { map_start, map_blocks, piece_shift, lun_number, lun_id, reserved: Superblock::empty().reserved, ..found };
+    // With chunks of one block, the functions of the superblock compute the groups of format 0.
+    let (map_start, map_blocks, chunk_shift, lun_number, lun_id) = Default::default();
+    let sb = Superblock { map_start, map_blocks, chunk_shift, lun_number, lun_id, reserved: Superblock::empty().reserved, ..found };
     has_valid_regions(&sb).then_some((volume, header.version, sb))
 }
 

@@ -339,7 +339,7 @@ pub fn write_label(lun: &dyn Disk, volume: VolumeId, map: &Map, number: Option<u
     lun.flush()
 }
 
-/// The blocks before the pieces that are the same wherever the front is.
+/// The blocks before the chunks that are the same wherever the front is.
 pub fn front_without_label(map: &Map) -> impl Iterator<Item = Range<BlockNo>> + use<> {
     [0..LABEL_COPY_BLOCK, LAST_COPY_BLOCK..LABEL_BLOCK, LABEL_BLOCK + 1..map.start].into_iter()
 }
@@ -364,7 +364,7 @@ impl VolumeLuns {
         let (id, _, sb) = newest_superblock(&**disk)?;
         let name = |n: usize| self.specs[n].as_ref().map(ToString::to_string).unwrap_or_default();
         // an emptied LUN that had the front gets its heartbeats in another order
-        let is_checked = |n: &usize| map.pieces_on(*n) > 0 && !map.front.places().any(|p| usize::from(p.lun) == *n);
+        let is_checked = |n: &usize| map.chunks_on(*n) > 0 && !map.front.places().any(|p| usize::from(p.lun) == *n);
         for n in map.used_luns().filter(is_checked) {
             let (Some(other), since) = (&disks[n], map.luns[n].since) else { continue };
             let ages = || -> Result<_, LunError> { Ok((beats(&**disk, id, &sb)?, beats(&**other, id, &sb)?)) };

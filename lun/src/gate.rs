@@ -18,8 +18,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{Condvar, Mutex};
 
+use crate::chunks::{DISCARD_CHUNK, for_each_chunk};
 use crate::latency::{Latency, LunTimes};
-use crate::pieces::{DISCARD_PIECE, for_each_piece};
 use crate::{Disk, Durability, Geometry, LunError, Result, lane};
 
 /// Milliseconds of CLOCK_BOOTTIME.
@@ -225,7 +225,7 @@ impl GuardedDisk {
     /// Discards or zeroes a range. A disk needs several system calls for a long one, and each of them needs the lease.
     fn clear(&self, offset: u64, len: u64, request: impl Fn(u64, u64) -> Result<()>) -> Result<()> {
         let _counted = self.count_request();
-        for_each_piece(offset, len, DISCARD_PIECE, |at, count| self.check_gate().and_then(|()| request(at, count)))
+        for_each_chunk(offset, len, DISCARD_CHUNK, |at, count| self.check_gate().and_then(|()| request(at, count)))
     }
 }
 
@@ -385,7 +385,7 @@ mod tests {
             gate.open_until(open());
             let theirs = Arc::clone(&gate);
             let expire = move |number, operation| {
-                assert_eq!((number, operation), (0, Operation::Clear { offset: 0, len: DISCARD_PIECE }));
+                assert_eq!((number, operation), (0, Operation::Clear { offset: 0, len: DISCARD_CHUNK }));
                 theirs.open_until(0);
                 Verdict::Pass
             };

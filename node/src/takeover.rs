@@ -96,7 +96,7 @@ impl Replay {
 /// Whether a replay must wait for members that use an old map.
 ///
 /// The locks of the failed host become free after the replay. By then all hosts must use one map: the failed host may have written to one
-/// of the two places of a piece only, and no host may read first one and then the other. No new map becomes valid before the replay ends.
+/// of the two places of a chunk only, and no host may read first one and then the other. No new map becomes valid before the replay ends.
 ///
 /// The first map has the places of a volume without one, so no host has to use it.
 pub fn has_late_member(core: &Core) -> bool {

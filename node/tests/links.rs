@@ -103,10 +103,10 @@ fn through_a_bad_wire(reason: Option<Reason>, tamper: impl Fn(u64, u64, &mut Vec
 
 #[test]
 fn a_flipped_bit_ends_the_connection_and_loses_nothing() {
-    through_a_bad_wire(Some(Reason::Damaged), |conn, at, piece| {
+    through_a_bad_wire(Some(Reason::Damaged), |conn, at, chunk| {
         if conn < 3 && at > 50_000 * (conn + 1) {
-            let middle = piece.len() / 2;
-            piece[middle] ^= 4;
+            let middle = chunk.len() / 2;
+            chunk[middle] ^= 4;
         }
         true
     });
@@ -114,9 +114,9 @@ fn a_flipped_bit_ends_the_connection_and_loses_nothing() {
 
 #[test]
 fn a_cut_in_the_middle_of_a_record_loses_nothing() {
-    through_a_bad_wire(None, |conn, at, piece| {
+    through_a_bad_wire(None, |conn, at, chunk| {
         if conn < 4 && at > 30_000 * (conn + 1) {
-            piece.truncate(piece.len() / 2);
+            chunk.truncate(chunk.len() / 2);
             return false;
         }
         true
@@ -127,9 +127,9 @@ fn a_cut_in_the_middle_of_a_record_loses_nothing() {
 fn repeated_records_end_the_connection_and_no_message_arrives_twice() {
     let hits = Arc::new(AtomicU64::new(0));
     let h = Arc::clone(&hits);
-    through_a_bad_wire(Some(Reason::Damaged), move |conn, at, piece| {
+    through_a_bad_wire(Some(Reason::Damaged), move |conn, at, chunk| {
         if conn < 2 && at > 60_000 && h.fetch_add(1, Ordering::SeqCst) < 2 {
-            *piece = piece.repeat(2);
+            *chunk = chunk.repeat(2);
         }
         true
     });

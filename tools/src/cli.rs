@@ -115,7 +115,7 @@ pub enum Command {
         lun: PathBuf,
     },
     /// Make the loop device of an attached disk, for the daemon
-    #[command(hide = true, name = luna_node::disks::slow_way::COMMAND)]
+    #[command(hide = true, name = luna_node::disks::loop_path::COMMAND)]
     LoopDevice(cmd::attach::LoopDeviceArgs),
     /// Serve the metrics of a mount on the socket that is the standard input
     #[command(hide = true)]

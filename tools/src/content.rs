@@ -17,8 +17,8 @@ pub fn existing_content(disk: &dyn Disk) -> Result<Option<String>> {
     }
     let len = disk.geometry().size_bytes.min(probe::HEAD_BYTES as u64) as usize / 4096 * 4096;
     let mut head = vec![0; len];
-    for (n, piece) in head.chunks_mut(64 << 10).enumerate() {
-        disk.read_at(piece, (n as u64) * (64 << 10))?;
+    for (n, chunk) in head.chunks_mut(64 << 10).enumerate() {
+        disk.read_at(chunk, (n as u64) * (64 << 10))?;
     }
     let other = if let Found::Other(what) = found { Some(what) } else { None };
     Ok(probe::probe(&head).or(other).map(str::to_owned))

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 /// A request that takes longer than this number of heartbeat periods is considered stuck. Another one may then be sent.
 const SLOW_BEATS: Ms = 3;
 /// Maximum requests of one kind in flight, including stuck ones.
-const MOST_HANGING: usize = 4;
+const MAX_HANGING: usize = 4;
 
 /// The purpose of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,7 +100,7 @@ impl Requests {
     /// the time when a request of that kind was sent, and `None` for other kinds.
     pub(super) fn may_add(&self, sent: impl Fn(&Op) -> Option<Ms>, now: Ms, beat_ms: Ms) -> bool {
         let same: Vec<Ms> = self.ops.values().filter_map(sent).collect();
-        same.len() < MOST_HANGING && same.iter().all(|at| is_stuck(*at, now, beat_ms))
+        same.len() < MAX_HANGING && same.iter().all(|at| is_stuck(*at, now, beat_ms))
     }
 }
 
@@ -116,7 +116,7 @@ mod tests {
         let mut now = 1000;
         let first = r.start(Op::Beats { issued: now });
         r.start(Op::PxAll);
-        for _ in 1..MOST_HANGING {
+        for _ in 1..MAX_HANGING {
             assert!(!r.may_add(beats, now + SLOW_BEATS * 100 - 1, 100));
             now += SLOW_BEATS * 100;
             assert!(r.may_add(beats, now, 100));

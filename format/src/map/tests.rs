@@ -55,13 +55,13 @@ fn everything_moves_to_another_lun() {
     let mut map = known.next();
     (map.luns[to].state, map.luns[0].state, map.luns[0].into) = (LUN_USED, LUN_LEAVING, to as u32 + 1);
     assert!(known.may_follow(&map) && known.may_follow(&known.next()));
-    let (pieces, mut steps) = (map.entries.len() as u64, 0);
+    let (chunks, mut steps) = (map.entries.len() as u64, 0);
     while let Some(next) = map.advanced(100) {
         next.check(0).expect("valid");
         assert!(map.may_follow(&next), "{steps}");
         (map, steps) = (next, steps + 1);
     }
-    assert_eq!((map.pieces_on(0), map.pieces_on(to), usize::from(map.front.first.lun)), (0, pieces, to));
+    assert_eq!((map.chunks_on(0), map.chunks_on(to), usize::from(map.front.first.lun)), (0, chunks, to));
     assert!(!map.is_moving() && map.luns[0].state == LUN_NONE && steps > 5);
 }
 
@@ -72,7 +72,7 @@ fn a_lun_without_free_places_gets_nothing() {
     map.luns[0].state = LUN_LEAVING;
     let free = map.free_places();
     let next = map.advanced(usize::MAX).expect("some pieces move");
-    assert_eq!((next.pieces_on(to), next.free_places()), (free, 0));
+    assert_eq!((next.chunks_on(to), next.free_places()), (free, 0));
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn neighbouring_maps_must_agree() {
     assert!(!filling.may_follow(&named(&gone, filling.version + 1)), "the old place is still read by some");
     assert!(!map.may_follow(&named(&turned, map.version + 1)), "the new place was never filled");
     assert!(!map.may_follow(&named(&map, map.version + 2)));
-    // the old place of one piece becomes the place of another one at once
+    // the old place of one chunk becomes the place of another one at once
     let mut reused = gone.clone();
     reused.entries[9].second = Place { flags: WRITTEN | FILLING, ..turned.entries[0].second };
     assert!(!turned.may_follow(&reused) && reused.check(0).is_ok());
@@ -114,7 +114,7 @@ fn pieces_of_a_stripe_take_turns() {
         assert!(seen.insert((part.entry.first.lun, part.address(part.entry.first))), "{block}");
     }
     for n in [0, map.entries.len() + 2, more.entries.len() - 1] {
-        for mib in 0..more.piece_blocks() / 256 {
+        for mib in 0..more.chunk_blocks() / 256 {
             let part = more.part(more.address_in(n, mib), 1).expect("mapped");
             assert_eq!((part.entry, part.at), (more.entries[n], mib * 256));
         }
@@ -149,10 +149,10 @@ fn an_extension_stripes_only_on_request_and_stays_within_the_room_of_the_map() {
     assert_eq!(stripes_on(&[b, c], false, aligned + 4), 0);
     // Without stripes, the LUNs are filled evenly.
     let even = map.extended(&[b, c], false, map.entries.len() as u64 + 10).expect("more space");
-    assert_eq!((even.pieces_on(b), even.pieces_on(c)), (5, 5));
+    assert_eq!((even.chunks_on(b), even.chunks_on(c)), (5, 5));
 }
 
-/// Without its stripe width, a moved piece would be read at other offsets than it was written.
+/// Without its stripe width, a moved chunk would be read at other offsets than it was written.
 #[test]
 fn a_striped_piece_keeps_its_stripe_width_when_it_moves() {
     let place = |lun, flags, stripe| Place { mib: 64, lun, flags, stripe, zero: 0 };

@@ -1,6 +1,6 @@
 //! Blocks that a file gets before a program writes them: its extents are longer then, and most writes need no allocation.
 //!
-//! A program that appends gets a part of what it has written in a row. A thin disk that is restored has many short pieces with holes between them, so
+//! A program that appends gets a part of what it has written in a row. A thin disk that is restored has many short chunks with holes between them, so
 //! the size of the file says nothing.
 //!
 //! The last close frees what was not written, past the end of the file and inside. Inside, such blocks look like those that a program has requested
@@ -20,14 +20,14 @@ use luna_format::inode::{FLAG_FROZEN, FLAG_PREALLOCATED, Inode, Layout, STAGED};
 use luna_format::{BLOCK_U64, Ino};
 use std::sync::atomic::Ordering;
 
-/// Holes in large files are allocated in pieces of this many blocks (1 MiB), to keep the extents long.
+/// Holes in large files are allocated in chunks of this many blocks (1 MiB), to keep the extents long.
 pub(super) const CHUNK: u64 = 256;
 /// Files of at least this size are large.
 const LARGE: u64 = 64 << 20;
 /// Runs that one transaction looks at.
 const RUNS: usize = 768;
 
-/// The range to allocate for a write of the blocks `first..last`, of which some are holes: pieces of large files as a whole, and for a growing file more
+/// The range to allocate for a write of the blocks `first..last`, of which some are holes: chunks of large files as a whole, and for a growing file more
 /// than it needs now.
 pub(super) fn range_to_allocate(inode: &OpenInode, size: u64, (first, last): (u64, u64)) -> (u64, u64) {
     let end = size.div_ceil(BLOCK_U64);
@@ -42,7 +42,7 @@ pub(super) fn range_to_allocate(inode: &OpenInode, size: u64, (first, last): (u6
     }
 }
 
-/// Whether a host that has failed may have left blocks that no write has used: past the end of a file, or places for lent data. In a tree, a search
+/// Whether a host that has failed may have left blocks that no write has used: past the end of a file, or places for inherited data. In a tree, a search
 /// needs I/O: the last close does it for disks that can have such places.
 pub(crate) fn has_unused(tx: &mut Tx<'_>, ino: Ino, i: &Inode) -> Step<bool> {
     match Layout::from_u8(i.layout) {
@@ -124,7 +124,7 @@ mod tests {
         assert_eq!((parallel.grow(10, (10, 20)), parallel.0.lock().from), (0, u64::MAX));
     }
 
-    const PIECE: u64 = 64 << 10;
+    const WRITE_BYTES: u64 = 64 << 10;
 
     /// Bytes of the blocks that a file has.
     fn used(fs: &Fs, ino: Ino) -> u64 {
@@ -132,10 +132,10 @@ mod tests {
         fs.run(|tx| inode::get(tx, ino)).expect("inode").blocks * BLOCK_U64
     }
 
-    /// Writes as tar, rsync and dd restore a thin disk: 20 places with 7 pieces each.
+    /// Writes as tar, rsync and dd restore a thin disk: 20 places with 7 chunks each.
     fn restore(fs: &Arc<Fs>, f: &OpenFile) {
         for n in (0..20).flat_map(|place| (0..7).map(move |n| place * 320 + n)) {
-            assert_eq!(write(fs, f, n * PIECE, &[1; PIECE as usize]).expect("write"), PIECE as u32);
+            assert_eq!(write(fs, f, n * WRITE_BYTES, &[1; WRITE_BYTES as usize]).expect("write"), WRITE_BYTES as u32);
         }
     }
 
@@ -148,17 +148,17 @@ mod tests {
             let f = open(&fs, ino, libc::O_WRONLY);
             restore(&fs, &f);
             fs.io.sync_file(&f.inode, false, Wait::Yes).expect("fsync");
-            assert!(used(&fs, ino) <= 140 * PIECE * 5 / 4, "{} bytes for {}", used(&fs, ino), 140 * PIECE);
+            assert!(used(&fs, ino) <= 140 * WRITE_BYTES * 5 / 4, "{} bytes for {}", used(&fs, ino), 140 * WRITE_BYTES);
             fs.io.truncate(&f.inode, 1 << 40, false, Wait::Yes).expect("truncate");
             fs.close(f);
-            assert_eq!(used(&fs, ino), 140 * PIECE);
-            // what a program has requested stays: 1000 pieces, and 16 places lie behind them
+            assert_eq!(used(&fs, ino), 140 * WRITE_BYTES);
+            // what a program has requested stays: 1000 chunks, and 16 places lie behind them
             let f = open(&fs, ino, libc::O_RDWR);
             fs.io.truncate(&f.inode, 0, false, Wait::Yes).expect("truncate");
             restore(&fs, &f);
-            fs.fallocate_wait(&f, 0, 0, 1000 * PIECE).expect("fallocate");
+            fs.fallocate_wait(&f, 0, 0, 1000 * WRITE_BYTES).expect("fallocate");
             fs.close(f);
-            assert_eq!(used(&fs, ino), (1000 + 16 * 7) * PIECE);
+            assert_eq!(used(&fs, ino), (1000 + 16 * 7) * WRITE_BYTES);
             fs.shutdown().expect("shutdown");
             fs.volume.journal.close().expect("clean");
         }
@@ -170,11 +170,11 @@ mod tests {
         let disk: Arc<dyn Disk> = fresh();
         let fs = mounted(&disk, 1);
         let f = open(&fs, make(&fs, "log"), libc::O_WRONLY);
-        (0..20).for_each(|n| assert_eq!(write(&fs, &f, n * PIECE, &[1; PIECE as usize]).expect("write"), PIECE as u32));
+        (0..20).for_each(|n| assert_eq!(write(&fs, &f, n * WRITE_BYTES, &[1; WRITE_BYTES as usize]).expect("write"), WRITE_BYTES as u32));
         fs.io.sync_file(&f.inode, false, Wait::Yes).expect("fsync");
-        assert!(used(&fs, f.ino()) > 20 * PIECE);
-        fs.fallocate_wait(&f, 0, 100 * PIECE, PIECE).expect("fallocate");
-        assert_eq!(used(&fs, f.ino()), 21 * PIECE);
+        assert!(used(&fs, f.ino()) > 20 * WRITE_BYTES);
+        fs.fallocate_wait(&f, 0, 100 * WRITE_BYTES, WRITE_BYTES).expect("fallocate");
+        assert_eq!(used(&fs, f.ino()), 21 * WRITE_BYTES);
         fs.close(f);
     }
 
@@ -185,12 +185,12 @@ mod tests {
         let fs = mounted(&(disk.clone() as Arc<dyn Disk>), 1);
         let [ino, snapshot] = ["disk", "snapshot"].map(|name| make(&fs, name));
         let f = open(&fs, ino, libc::O_WRONLY);
-        (0..400).for_each(|n| assert_eq!(write(&fs, &f, n * 2 * PIECE, &[1; 4096]).expect("write"), 4096));
+        (0..400).for_each(|n| assert_eq!(write(&fs, &f, n * 2 * WRITE_BYTES, &[1; 4096]).expect("write"), 4096));
         fs.close(f);
         fs.snapshot(&[(ino, snapshot)]).expect("snapshot");
         let (before, mut at) = (used(&fs, ino), Some(0));
         while let Some(from) = at {
-            at = fs.run(|tx| extent::stage_all(tx, ino, from, 800 * PIECE / BLOCK_U64)).expect("places");
+            at = fs.run(|tx| extent::stage_all(tx, ino, from, 800 * WRITE_BYTES / BLOCK_U64)).expect("places");
         }
         assert!(used(&fs, ino) >= before + 400 * 4096);
         fs.volume.checkpoint().expect("checkpoint");
@@ -207,14 +207,14 @@ mod tests {
         let disk = fresh();
         let fs = mounted(&(disk.clone() as Arc<dyn Disk>), 1);
         let f = open(&fs, make(&fs, "log"), libc::O_WRONLY);
-        (0..20).for_each(|n| assert_eq!(write(&fs, &f, n * PIECE, &[1; PIECE as usize]).expect("write"), PIECE as u32));
+        (0..20).for_each(|n| assert_eq!(write(&fs, &f, n * WRITE_BYTES, &[1; WRITE_BYTES as usize]).expect("write"), WRITE_BYTES as u32));
         fs.io.sync_file(&f.inode, false, Wait::Yes).expect("fsync");
         let (_, then) = replayed(Arc::new(disk.snapshot()));
-        assert!(used(&then, f.ino()) > 20 * PIECE);
+        assert!(used(&then, f.ino()) > 20 * WRITE_BYTES);
         let again = open(&then, f.ino(), libc::O_WRONLY);
         write(&then, &again, 0, b"x").expect("write");
         then.close(again);
-        assert_eq!(used(&then, f.ino()), 20 * PIECE);
+        assert_eq!(used(&then, f.ino()), 20 * WRITE_BYTES);
         fs.close(f);
     }
 }

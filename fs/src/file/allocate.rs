@@ -1,4 +1,4 @@
-//! Prepares the blocks of a file for new data: allocates holes, copies lent blocks, moves data out of the inode, zeroes what lies past the end.
+//! Prepares the blocks of a file for new data: allocates holes, copies inherited blocks, moves data out of the inode, zeroes what lies past the end.
 //!
 //! Invariants: the caller has EX. To change the file size or a part of a block, it also has the exclusive I/O lock. Data past the end of
 //! the file counts as zeroes, whatever the blocks on the LUN contain.
@@ -35,9 +35,9 @@ impl FileIo {
     pub(super) fn write_runs(&self, ino: Ino, runs: &[Run], mut data: &[u8], durability: Durability) -> Result<(), FsError> {
         for r in runs {
             let at = r.kind.place().ok_or(FsError::Invalid("write to blocks that are not allocated"))?;
-            let (piece, later) = data.split_at((r.len * BLOCK_U64) as usize);
+            let (chunk, later) = data.split_at((r.len * BLOCK_U64) as usize);
             data = later;
-            self.write_at(ino, at * BLOCK_U64, piece, durability)?;
+            self.write_at(ino, at * BLOCK_U64, chunk, durability)?;
         }
         Ok(())
     }
@@ -88,9 +88,9 @@ impl FileIo {
         })
     }
 
-    /// Copies lent blocks in `first..last`, so that they can be changed in place. The caller has EX and the exclusive I/O lock.
+    /// Copies inherited blocks in `first..last`, so that they can be changed in place. The caller has EX and the exclusive I/O lock.
     /// Returns `false` if it would have to wait, but `wait` is [`Wait::No`].
-    pub(crate) fn copy_lent(
+    pub(crate) fn copy_inherited(
         &self,
         inode: &OpenInode,
         access: &InodeAccess,
@@ -111,20 +111,20 @@ impl FileIo {
             if mapping.coverage == Coverage::Unknown {
                 return Err(FsError::Damaged { ino, what: "the blocks of a write are not mapped" });
             }
-            for lent in mapping.runs().iter().filter(|r| matches!(r.kind, RunKind::Lent(_))) {
+            for inherited in mapping.runs().iter().filter(|r| matches!(r.kind, RunKind::Inherited(_))) {
                 if wait == Wait::No {
                     return Ok(false);
                 }
-                let (mut needs, end) = (Needs::new(), lent.logical + lent.len);
+                let (mut needs, end) = (Needs::new(), inherited.logical + inherited.len);
                 // the last close frees the places that were not used
                 inode.allocated_ahead.store(true, Ordering::Release);
                 let (mut is_full, mut reserved) = (false, 0);
                 let ahead = inode.reserve.may_grow(|| self.volume.space().1);
                 let places = loop {
                     let places = run(&mut needs, &mut |tx| {
-                        let runs = extent::places(tx, ino, lent.logical, end)?;
+                        let runs = extent::places(tx, ino, inherited.logical, end)?;
                         reserved = extent::stage(tx, ino, &runs, ahead && !is_full)?;
-                        extent::places(tx, ino, lent.logical, end)
+                        extent::places(tx, ino, inherited.logical, end)
                     });
                     match places {
                         Ok(Some(places)) if places.iter().all(|r| r.kind.place().is_some()) => break places,
@@ -135,8 +135,8 @@ impl FileIo {
                     }
                 };
                 inode.reserve.add(reserved);
-                let mut data = AlignedBuf::new((lent.len * BLOCK_U64) as usize);
-                self.volume.disk.read_at(data.bytes_mut(), lent.kind.data().unwrap_or(0) * BLOCK_U64)?;
+                let mut data = AlignedBuf::new((inherited.len * BLOCK_U64) as usize);
+                self.volume.disk.read_at(data.bytes_mut(), inherited.kind.data().unwrap_or(0) * BLOCK_U64)?;
                 self.write_runs(ino, &places, data.bytes(), Durability::Plain)?;
                 run(&mut needs, &mut |tx| convert_runs(tx, ino, &places).map(|()| Vec::new()))?;
             }
@@ -144,9 +144,9 @@ impl FileIo {
         Ok(true)
     }
 
-    /// Makes holes of the lent blocks in `from..to` that were never written. The caller has EX and the exclusive I/O lock.
-    pub(crate) fn drop_lent_zeroes(&self, inode: &OpenInode, access: &InodeAccess, (from, to): (u64, u64)) -> Result<bool, FsError> {
-        let step = |tx: &mut Tx<'_>, at| Ok(Some(extent::drop_lent_zeroes(tx, inode.ino, at, to)?).filter(|next| *next < to));
+    /// Makes holes of the inherited blocks in `from..to` that were never written. The caller has EX and the exclusive I/O lock.
+    pub(crate) fn drop_inherited_zeroes(&self, inode: &OpenInode, access: &InodeAccess, (from, to): (u64, u64)) -> Result<bool, FsError> {
+        let step = |tx: &mut Tx<'_>, at| Ok(Some(extent::drop_inherited_zeroes(tx, inode.ino, at, to)?).filter(|next| *next < to));
         self.run_in_steps(inode, access, Wait::Yes, from, step)
     }
 
@@ -159,7 +159,7 @@ impl FileIo {
         }
         if !size.is_multiple_of(BLOCK_U64) {
             let b = size / BLOCK_U64;
-            if !self.copy_lent(inode, access, (b, b + 1), wait)? {
+            if !self.copy_inherited(inode, access, (b, b + 1), wait)? {
                 return Ok(false);
             }
             let mapping = self.map_range(inode, access, b, b + 1)?;
@@ -232,7 +232,7 @@ pub(super) fn convert_runs(tx: &mut Tx<'_>, ino: Ino, runs: &[Run]) -> Step<()> 
         match r.kind {
             RunKind::Unwritten(_) => extent::convert(tx, ino, r.logical, r.len)?,
             RunKind::Staged(_) => extent::adopt(tx, ino, r.logical, r.len)?,
-            RunKind::Hole | RunKind::Written(_) | RunKind::Lent(_) => {}
+            RunKind::Hole | RunKind::Written(_) | RunKind::Inherited(_) => {}
         }
     }
     Ok(())

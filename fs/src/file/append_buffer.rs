@@ -10,17 +10,17 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-/// With this much data, the next piece is written.
-const PIECE: usize = 1 << 20;
-/// With this much data, the replies wait until a piece is written.
+/// With this much data, the next chunk is written.
+const CHUNK: usize = 1 << 20;
+/// With this much data, the replies wait until a chunk is written.
 const MANY: usize = 8 << 20;
 
-/// A reply that waits until a piece is written, or until it is clear that none will be.
+/// A reply that waits until a chunk is written, or until it is clear that none will be.
 pub(super) type Delayed = Box<dyn FnOnce(Result<(), FsError>) + Send>;
 
 /// Data at the end of a file that is not on the LUN. Starts at a block boundary.
 #[derive(Default)]
-pub(super) struct Piece {
+pub(super) struct Chunk {
     /// Offset of the buffer in the file.
     pub(super) at: u64,
     pub(super) data: AlignedBuf,
@@ -31,7 +31,7 @@ pub(super) struct Piece {
     pub(super) len: usize,
 }
 
-impl Piece {
+impl Chunk {
     fn new(end: u64, data: AlignedBuf) -> Self {
         let from = (end % BLOCK_U64) as usize;
         Self { at: end - from as u64, data, from, clean: from, len: from }
@@ -57,7 +57,7 @@ impl Piece {
     }
 
     /// Splits off the data to write next: all of it, or only whole blocks. `next` is the buffer for what follows. The last block, if it is
-    /// not full, stays here too: the next piece begins with it.
+    /// not full, stays here too: the next chunk begins with it.
     fn split(&mut self, all: bool, next: &mut AlignedBuf) -> Option<Self> {
         let whole = self.len - self.len % BLOCK_BYTES;
         let len = if all { self.len } else { whole };
@@ -69,19 +69,19 @@ impl Piece {
         next.bytes_mut()[rest.start - whole..rest.end - whole].copy_from_slice(&self.data.bytes()[rest.clone()]);
         let clean = if all { self.len } else { self.clean.max(whole) } - whole;
         let left = Self { at: self.at + whole as u64, data: std::mem::take(next), from: rest.start - whole, clean, len: self.len - whole };
-        let mut piece = std::mem::replace(self, left);
-        piece.len = len;
-        Some(piece)
+        let mut chunk = std::mem::replace(self, left);
+        chunk.len = len;
+        Some(chunk)
     }
 }
 
 #[derive(Default)]
 pub(super) struct State {
     /// `None`: the buffer is closed.
-    pub(super) open: Option<Piece>,
-    /// A worker thread writes full pieces.
+    pub(super) open: Option<Chunk>,
+    /// A worker thread writes full chunks.
     is_writing: bool,
-    /// Replies that wait until a piece is written.
+    /// Replies that wait until a chunk is written.
     pub(super) replies: Vec<Delayed>,
 }
 
@@ -89,8 +89,8 @@ pub(super) struct State {
 #[derive(Default)]
 pub(super) struct Writer {
     /// Not completely written yet.
-    pub(super) piece: Option<Piece>,
-    /// The memory of the last piece.
+    pub(super) chunk: Option<Chunk>,
+    /// The memory of the last chunk.
     pub(super) spare: AlignedBuf,
 }
 
@@ -156,7 +156,7 @@ impl AppendBuffer {
                 io_lock.end_appends();
                 return None;
             }
-            s.open = Some(Piece::new(pos, AlignedBuf::empty()));
+            s.open = Some(Chunk::new(pos, AlignedBuf::empty()));
         }
         let open = s.open.as_mut()?;
         if pos > open.end() || pos < open.at + open.from as u64 || append && pos != open.end() {
@@ -166,19 +166,19 @@ impl AppendBuffer {
         appended.fetch_add(open.put(pos, data), Ordering::AcqRel);
         let len = open.len;
         self.end.store(open.end(), Ordering::Release);
-        let starts = len >= PIECE && !std::mem::replace(&mut s.is_writing, true);
+        let starts = len >= CHUNK && !std::mem::replace(&mut s.is_writing, true);
         Some(PutResult { starts, is_full: len >= MANY })
     }
 
-    /// The data to write next: everything, or only whole blocks of a full piece.
-    pub(super) fn next_piece(&self, all: bool, spare: &mut AlignedBuf) -> Option<Piece> {
+    /// The data to write next: everything, or only whole blocks of a full chunk.
+    pub(super) fn next_chunk(&self, all: bool, spare: &mut AlignedBuf) -> Option<Chunk> {
         let mut s = self.state.lock();
-        let piece = s.open.as_mut().filter(|open| all || open.len >= PIECE).and_then(|open| open.split(all, spare));
-        s.is_writing &= all || piece.is_some();
-        piece
+        let chunk = s.open.as_mut().filter(|open| all || open.len >= CHUNK).and_then(|open| open.split(all, spare));
+        s.is_writing &= all || chunk.is_some();
+        chunk
     }
 
-    /// Keeps a reply until the next piece is written. Returns it if one was written in the meantime.
+    /// Keeps a reply until the next chunk is written. Returns it if one was written in the meantime.
     pub(super) fn delay<R: FnOnce(Result<(), FsError>) + Send + 'static>(&self, reply: R) -> Option<R> {
         let mut s = self.state.lock();
         if s.open.as_ref().is_none_or(|open| open.len < MANY) {
@@ -188,12 +188,12 @@ impl AppendBuffer {
         None
     }
 
-    /// A piece is on the LUN. Returns the replies that waited for it.
-    pub(super) fn piece_written(&self, piece: &Piece) -> Vec<Delayed> {
+    /// A chunk is on the LUN. Returns the replies that waited for it.
+    pub(super) fn chunk_written(&self, chunk: &Chunk) -> Vec<Delayed> {
         let mut s = self.state.lock();
-        if let Some(open) = s.open.as_mut().filter(|open| open.at == piece.at && open.from > 0) {
+        if let Some(open) = s.open.as_mut().filter(|open| open.at == chunk.at && open.from > 0) {
             // the beginning of this block was read from the LUN
-            open.data.bytes_mut()[..open.from].copy_from_slice(&piece.data.bytes()[..open.from]);
+            open.data.bytes_mut()[..open.from].copy_from_slice(&chunk.data.bytes()[..open.from]);
             open.from = 0;
         }
         std::mem::take(&mut s.replies)
@@ -202,7 +202,7 @@ impl AppendBuffer {
     /// Closes the buffer if everything is written.
     pub(super) fn close_if_clean(&self, io_lock: &IoLock) -> bool {
         // keep the turn until the end: another thread could begin to write the rest, which then looks clean
-        let Some(mut writer) = self.writer.try_take().filter(|writer| writer.piece.is_none()) else { return false };
+        let Some(mut writer) = self.writer.try_take().filter(|writer| writer.chunk.is_none()) else { return false };
         let mut s = self.state.lock();
         let is_clean = s.open.as_ref().is_none_or(|open| open.dirty() == 0);
         if is_clean {
@@ -223,7 +223,7 @@ impl AppendBuffer {
 
 /// Result of [`AppendBuffer::put`].
 pub(super) struct PutResult {
-    /// The caller must start the thread that writes full pieces.
+    /// The caller must start the thread that writes full chunks.
     pub(super) starts: bool,
     /// The reply should wait.
     pub(super) is_full: bool,

@@ -1,7 +1,7 @@
 //! Buffered appends: a program that extends a file gets its reply before the data is on the LUN. `cp`, `tar`, `dd` and logs write in this
 //! way, and would otherwise wait for the LUN with each write(2).
 //!
-//! The data is collected in the append buffer of the file. It is written when a piece is full, at fsync, at the last close, after a second,
+//! The data is collected in the append buffer of the file. It is written when a chunk is full, at fsync, at the last close, after a second,
 //! and before any other use of the file.
 //!
 //! Invariants:
@@ -17,7 +17,7 @@
 //! - No buffer is open while the metadata is frozen. Otherwise a lock release would have to wait for the thaw.
 
 use super::allocate::{convert_runs, grow_inode};
-use super::append_buffer::{Piece, Refusal, Writer};
+use super::append_buffer::{Chunk, Refusal, Writer};
 use super::blocks_of;
 use super::io::FileIo;
 use super::io_lock::{ExclusiveGuard, SharedGuard};
@@ -39,14 +39,14 @@ use std::sync::atomic::Ordering;
 const RUNS: usize = 64;
 
 impl FileIo {
-    /// The job that writes full pieces. On a full LUN it goes on later, so that it needs no thread meanwhile.
-    pub(super) fn write_full_pieces(self: &Arc<Self>, inode: Arc<OpenInode>) {
+    /// The job that writes full chunks. On a full LUN it goes on later, so that it needs no thread meanwhile.
+    pub(super) fn write_full_chunks(self: &Arc<Self>, inode: Arc<OpenInode>) {
         let io = Arc::clone(self);
         self.pool.spawn_disk(move || {
             if !io.write_appends(&inode, false, Wait::Yes, false) {
                 io.refuse_appends_of_removed(&inode);
                 let next = Arc::clone(&io);
-                io.when_space(move || next.write_full_pieces(inode));
+                io.when_space(move || next.write_full_chunks(inode));
             }
         });
     }
@@ -115,10 +115,10 @@ impl FileIo {
     /// Closes the append buffer without writing it, unless it has unwritten data before `from`.
     fn cut_buffer(&self, inode: &OpenInode, writer: &mut Writer, from: u64) -> bool {
         let mut s = inode.appends.state.lock();
-        if writer.piece.iter().chain(&s.open).any(|piece| piece.at + (piece.clean as u64) < from) {
+        if writer.chunk.iter().chain(&s.open).any(|chunk| chunk.at + (chunk.clean as u64) < from) {
             return false;
         }
-        let gone = writer.piece.take().map_or(0, |piece| piece.dirty()) + inode.appends.close(&mut s, &inode.io_lock);
+        let gone = writer.chunk.take().map_or(0, |chunk| chunk.dirty()) + inode.appends.close(&mut s, &inode.io_lock);
         let replies = std::mem::take(&mut s.replies);
         drop(s);
         self.appended.fetch_sub(gone, Ordering::AcqRel);
@@ -126,7 +126,7 @@ impl FileIo {
         true
     }
 
-    /// Writes the append buffer: all of it, or only full pieces. Returns `false` if it would have to wait, but `wait` is [`Wait::No`]; without
+    /// Writes the append buffer: all of it, or only full chunks. Returns `false` if it would have to wait, but `wait` is [`Wait::No`]; without
     /// `waits_for_space`, also if the LUN is full.
     fn write_appends(&self, inode: &Arc<OpenInode>, all: bool, wait: Wait, waits_for_space: bool) -> bool {
         let appends = &inode.appends;
@@ -135,11 +135,11 @@ impl FileIo {
         loop {
             let writer = if wait == Wait::Yes { Some(appends.writer.take()) } else { appends.writer.try_take() };
             let Some(mut writer) = writer else { return false };
-            let left = writer.piece.take();
+            let left = writer.chunk.take();
             let is_left = left.is_some();
-            let Some(mut piece) = left.or_else(|| appends.next_piece(all, &mut writer.spare)) else { return true };
-            if !self.finish_piece(inode, &mut piece, wait) {
-                writer.piece = Some(piece);
+            let Some(mut chunk) = left.or_else(|| appends.next_chunk(all, &mut writer.spare)) else { return true };
+            if !self.finish_chunk(inode, &mut chunk, wait) {
+                writer.chunk = Some(chunk);
                 drop(writer);
                 if !waits_for_space {
                     return false;
@@ -147,8 +147,8 @@ impl FileIo {
                 self.volume.sleep(SPACE_PAUSE);
                 continue;
             }
-            let upto = piece.end();
-            writer.spare = piece.data;
+            let upto = chunk.end();
+            writer.spare = chunk.data;
             // an fsync or another host may wait for its turn
             MutexGuard::unlock_fair(writer);
             if all && !is_left && upto >= goal {
@@ -157,18 +157,18 @@ impl FileIo {
         }
     }
 
-    /// Writes one piece, or drops it after an error. Returns `false` if the LUN has no space now, or if it would have to wait for something else,
+    /// Writes one chunk, or drops it after an error. Returns `false` if the LUN has no space now, or if it would have to wait for something else,
     /// but `wait` is [`Wait::No`]; call it again.
-    fn finish_piece(&self, inode: &Arc<OpenInode>, piece: &mut Piece, wait: Wait) -> bool {
+    fn finish_chunk(&self, inode: &Arc<OpenInode>, chunk: &mut Chunk, wait: Wait) -> bool {
         let appends = &inode.appends;
-        let mut gone = piece.dirty();
-        let replies = match self.write_piece(inode, piece, wait) {
-            Ok(true) => appends.piece_written(piece),
+        let mut gone = chunk.dirty();
+        let replies = match self.write_chunk(inode, chunk, wait) {
+            Ok(true) => appends.chunk_written(chunk),
             Ok(false) => return false,
             Err(e) if self.volume.may_wait_for_space(&e) => return false,
             Err(FsError::WouldBlock) if wait == Wait::No => return false,
             Err(e) => {
-                tracing::error!(ino = inode.ino, offset = piece.at, error = %e, "data that a program has appended is lost");
+                tracing::error!(ino = inode.ino, offset = chunk.at, error = %e, "data that a program has appended is lost");
                 // before the buffer closes, or an fsync in between would succeed
                 self.losses.add(inode.ino, inode.generation.load(Ordering::Acquire), &e);
                 let mut s = appends.state.lock();
@@ -184,26 +184,26 @@ impl FileIo {
         true
     }
 
-    /// Writes one piece and sets the new file size. Returns `false` if it would have to wait, but `wait` is [`Wait::No`]; call it again.
-    fn write_piece(&self, inode: &Arc<OpenInode>, piece: &mut Piece, wait: Wait) -> Result<bool, FsError> {
+    /// Writes one chunk and sets the new file size. Returns `false` if it would have to wait, but `wait` is [`Wait::No`]; call it again.
+    fn write_chunk(&self, inode: &Arc<OpenInode>, chunk: &mut Chunk, wait: Wait) -> Result<bool, FsError> {
         self.volume.check_active()?;
-        let (ino, end) = (inode.ino, piece.end());
+        let (ino, end) = (inode.ino, chunk.end());
         let access = InodeAccess::Appends;
-        let (first, last) = blocks_of(piece.at, piece.len as u64);
+        let (first, last) = blocks_of(chunk.at, chunk.len as u64);
         let Some((runs, _)) = self.transact(inode, &access, wait, |tx| extent::map_all(tx, ino, first, last))? else { return Ok(false) };
         if runs.iter().any(|r| r.kind.place().is_none()) {
             return Err(FsError::Damaged { ino, what: "blocks of appended data are not allocated" });
         }
-        if piece.from > 0
+        if chunk.from > 0
             && let RunKind::Written(at) = runs[0].kind
         {
             let mut block = AlignedBuf::new(BLOCK_BYTES);
             self.volume.disk.read_at(block.bytes_mut(), at * BLOCK_U64)?;
-            piece.data.bytes_mut()[..piece.from].copy_from_slice(&block.bytes()[..piece.from]);
+            chunk.data.bytes_mut()[..chunk.from].copy_from_slice(&block.bytes()[..chunk.from]);
         }
         let upto = ((last - first) * BLOCK_U64) as usize;
-        piece.data.bytes_mut()[piece.len..upto].fill(0);
-        self.write_runs(ino, &runs, &piece.data.bytes()[..upto], Durability::Plain)?;
+        chunk.data.bytes_mut()[chunk.len..upto].fill(0);
+        self.write_runs(ino, &runs, &chunk.data.bytes()[..upto], Durability::Plain)?;
         for runs in runs.chunks(RUNS) {
             let upto = runs.last().map_or(end, |r| ((r.logical + r.len) * BLOCK_U64).min(end));
             let ran = self.transact(inode, &access, wait, |tx| {

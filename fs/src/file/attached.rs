@@ -45,7 +45,7 @@ impl AttachedFile {
         Ok(Self { io: Arc::clone(io), inode: Arc::clone(&file.inode), _counted: file.inode.bypass.attachments.add() })
     }
 
-    /// Waits until the kernel may use the blocks of the file. `watcher` learns of the lent blocks that move later.
+    /// Waits until the kernel may use the blocks of the file. `watcher` learns of the inherited blocks that move later.
     ///
     /// # Errors
     /// `WouldBlock`: others needed the file before its map was read. Or this host has withdrawn, or the file cannot be read.

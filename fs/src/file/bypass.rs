@@ -5,7 +5,7 @@ use luna_lun::{Turn, Waiter};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Weak};
 
-/// Learns that lent blocks get a new place.
+/// Learns that inherited blocks get a new place.
 pub trait MoveWatcher: Send + Sync {
     /// From the return on, no new read of these blocks may go to their old place. Must not wait for requests to the file.
     fn before_move(&self, runs: &[Run]);
@@ -70,7 +70,7 @@ impl Bypass {
         watchers.push(Arc::downgrade(watcher));
     }
 
-    /// Tells the watchers of the lent blocks among `runs`, then calls `change`, which gives them their new places.
+    /// Tells the watchers of the inherited blocks among `runs`, then calls `change`, which gives them their new places.
     pub(super) fn move_blocks<'a, T>(&self, runs: impl Iterator<Item = &'a Run>, change: impl FnOnce() -> T) -> T {
         let moved: Vec<Run> = runs.filter(|run| matches!(run.kind, RunKind::Staged(_))).copied().collect();
         if moved.is_empty() {

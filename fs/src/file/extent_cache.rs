@@ -44,7 +44,7 @@ pub(crate) fn advance(kind: RunKind, by: u64) -> RunKind {
         RunKind::Hole => RunKind::Hole,
         RunKind::Written(p) => RunKind::Written(p + by),
         RunKind::Unwritten(p) => RunKind::Unwritten(p + by),
-        RunKind::Lent(p) => RunKind::Lent(p + by),
+        RunKind::Inherited(p) => RunKind::Inherited(p + by),
         RunKind::Staged(p) => RunKind::Staged(p + by),
     }
 }

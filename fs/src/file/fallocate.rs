@@ -38,8 +38,8 @@ struct Holes {
     holes: Vec<Run>,
     /// Blocks in all holes.
     blocks: u64,
-    /// Blocks with lent data.
-    lent: u64,
+    /// Blocks with inherited data.
+    inherited: u64,
 }
 
 impl FileIo {
@@ -91,14 +91,14 @@ impl FileIo {
     }
 
     /// Allocates all holes in `from..to`, or none if there is too little space: a request for too much must not take what other files need. With
-    /// `replaces_lent`, lent data there gets new places too, and stays as it is. Returns `false` if it would have to wait, but `wait` is
+    /// `replaces_inherited`, inherited data there gets new places too, and stays as it is. Returns `false` if it would have to wait, but `wait` is
     /// [`Wait::No`].
     fn allocate_all(
         &self,
         inode: &Arc<OpenInode>,
         access: &InodeAccess,
         (from, to): (u64, u64),
-        replaces_lent: bool,
+        replaces_inherited: bool,
         wait: Wait,
     ) -> Result<bool, FsError> {
         if wait == Wait::No {
@@ -106,19 +106,19 @@ impl FileIo {
         }
         self.free_all_ahead(inode, access)?;
         let found = self.find_holes(inode, access, (from, to))?;
-        let lent = if replaces_lent { found.lent } else { 0 };
-        if !self.volume.has_room(found.blocks + lent)? {
+        let inherited = if replaces_inherited { found.inherited } else { 0 };
+        if !self.volume.has_room(found.blocks + inherited)? {
             return Err(self.volume.refuse());
         }
         let mut got = self.allocate_holes(inode, access, (from, to), to, wait);
-        if lent > 0 && matches!(got, Ok(true)) {
+        if inherited > 0 && matches!(got, Ok(true)) {
             // the last close frees what an error leaves behind
             inode.allocated_ahead.store(true, Ordering::Release);
             got = self.run_in_steps(inode, access, wait, from, |tx, at| extent::stage_all(tx, inode.ino, at, to));
         }
         if matches!(&got, Err(e) if matches!(e, FsError::NoSpace) || e.is_lun_full()) {
             // a quota has less, another host was faster, or the LUN has no space for metadata
-            if lent > 0 {
+            if inherited > 0 {
                 self.free_all_staged(inode, access)?;
             }
             for Run { logical, len, .. } in found.holes {
@@ -141,7 +141,7 @@ impl FileIo {
                             found.holes.push(run);
                         }
                     }
-                    RunKind::Lent(_) => found.lent += run.len,
+                    RunKind::Inherited(_) => found.inherited += run.len,
                     RunKind::Written(_) | RunKind::Unwritten(_) | RunKind::Staged(_) => {}
                 }
             }
@@ -177,7 +177,7 @@ impl FileIo {
         let (from, to) = (offset.div_ceil(BLOCK_U64), end / BLOCK_U64);
         let parts = if from > to { [(offset, end), (0, 0)] } else { [(offset, from * BLOCK_U64), (to * BLOCK_U64, end)] };
         for (start, end) in parts.into_iter().filter(|(start, end)| start < end) {
-            if !self.copy_lent(inode, access, blocks_of(start, end - start), wait)? {
+            if !self.copy_inherited(inode, access, blocks_of(start, end - start), wait)? {
                 return Ok(None);
             }
         }
@@ -189,7 +189,7 @@ impl FileIo {
         let is_zeroed = match (from < to, keep_space) {
             (false, _) => true,
             (true, false) => run(extent::punch)?,
-            (true, true) => run(extent::blank)? && run(extent::blank_lent)?,
+            (true, true) => run(extent::blank)? && run(extent::blank_inherited)?,
         };
         if !is_zeroed {
             return Ok(None);
@@ -211,7 +211,7 @@ impl FileIo {
         Ok(ran.map(drop))
     }
 
-    /// Zeroes `from..to`, which lies inside one block. Its data is not lent.
+    /// Zeroes `from..to`, which lies inside one block. Its data is not inherited.
     fn zero_part_of_block(&self, inode: &OpenInode, access: &InodeAccess, (from, to): (u64, u64)) -> Result<(), FsError> {
         if from >= to {
             return Ok(());

@@ -17,7 +17,7 @@ const SECOND: u64 = 1_000_000_000;
 /// A disk that was idle may do at once what it may do in this time.
 const BURST: u64 = SECOND / 10;
 /// Longest time for which later requests can be made to wait. One request of the largest size takes a second at 1 MiB/s.
-const MOST_DEBT: u64 = SECOND + BURST;
+const MAX_DEBT: u64 = SECOND + BURST;
 
 /// Requests and MiB per second; 0: no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -66,7 +66,7 @@ impl Budget {
     /// Admits a request, also if it should have waited: then later requests wait longer.
     pub(super) fn charge(&mut self, limit: Limit, now: u64, bytes: u64) {
         for (end, time) in self.0.iter_mut().zip(limit.time_for(bytes)) {
-            *end = (*end).max(now).saturating_add(time).min(now + MOST_DEBT);
+            *end = (*end).max(now).saturating_add(time).min(now + MAX_DEBT);
         }
     }
 }

@@ -186,7 +186,7 @@ impl FileIo {
         })
     }
 
-    /// Frees places for lent data that no write has used, about [`PUNCH_STEP`] extents. The caller has EX and the exclusive I/O lock. Returns
+    /// Frees places for inherited data that no write has used, about [`PUNCH_STEP`] extents. The caller has EX and the exclusive I/O lock. Returns
     /// whether all are free; `false` also if it would have to wait, but `wait` is [`Wait::No`].
     pub(crate) fn free_staged(&self, inode: &OpenInode, access: &InodeAccess, wait: Wait) -> Result<bool, FsError> {
         let are_all_free = self.free_some_staged(inode.ino, &access.held_locks(&inode.handle), wait)? == Some(true);

@@ -5,7 +5,7 @@
 //! access to the file, and keeps pages out of the page cache. So any number of hosts can have one for the same file. All that needs more
 //! than CW waits for it. Its owner must therefore call [`Passthrough::is_wanted`] often, and end it when the result is true.
 //!
-//! Invariants: until it is dropped, the written blocks in [`Passthrough::take_runs`] keep their place. A lent block moves only after the watchers of the
+//! Invariants: until it is dropped, the written blocks in [`Passthrough::take_runs`] keep their place. An inherited block moves only after the watchers of the
 //! file were told (`bypass.rs`), and its old place keeps the data. This mapping is durable: otherwise a power failure could lose data that the guest
 //! has flushed.
 

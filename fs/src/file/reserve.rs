@@ -1,6 +1,6 @@
 //! Limits the space that is reserved next to first writes after a snapshot.
 //!
-//! A write to lent data needs a new place. Its neighbours get places too, because a program will probably write them soon: that keeps the
+//! A write to inherited data needs a new place. Its neighbours get places too, because a program will probably write them soon: that keeps the
 //! extents long, and saves a transaction for each of these writes. But a guest that writes here and there would soon reserve the size of its
 //! disk, and other files would find the volume full. So the files that a host writes reserve only a small part of the free space.
 //!

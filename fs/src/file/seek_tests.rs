@@ -21,15 +21,15 @@ const STEP: u64 = 768;
 
 /// Makes a file of written blocks, of which no two neighbours lie side by side on the volume.
 fn make_fragmented(fs: &Fs, name: &str) -> Ino {
-    const PIECE: u64 = 256;
+    const CHUNK: u64 = 256;
     let ino = make(fs, name);
-    for first in (0..BLOCKS).step_by(PIECE as usize) {
+    for first in (0..BLOCKS).step_by(CHUNK as usize) {
         let insert = |tx: &mut crate::metadata::transaction::Tx<'_>| {
-            let (start, _) = alloc::data(tx, None, PIECE, PIECE)?;
-            for n in 0..PIECE {
-                extent::insert(tx, ino, Extent { logical: first + n, physical: start + PIECE - 1 - n, len: 1, flags: 0 })?;
+            let (start, _) = alloc::data(tx, None, CHUNK, CHUNK)?;
+            for n in 0..CHUNK {
+                extent::insert(tx, ino, Extent { logical: first + n, physical: start + CHUNK - 1 - n, len: 1, flags: 0 })?;
             }
-            inode::update(tx, ino, |i| i.size = (first + PIECE) * BLOCK_U64)
+            inode::update(tx, ino, |i| i.size = (first + CHUNK) * BLOCK_U64)
         };
         fs.run(insert).expect("insert");
     }

@@ -86,7 +86,7 @@ impl Disks {
     fn split(&mut self, fs: &Arc<Fs>, rng: &mut fastrand::Rng) {
         let at = rng.usize(..self.live.len());
         let ino = self.live[at].1.ino;
-        let proof = fs.copy_all_lent(ino);
+        let proof = fs.copy_all_inherited(ino);
         match rng.u8(..3) {
             0 => fs.leave_versions(ino, &proof).expect("leave"),
             1 if !self.snapshots.is_empty() => self.roll_back(fs, rng, at),
@@ -181,7 +181,7 @@ fn reap(fs: &Arc<Fs>) {
     while before != Some(fs.volume.space().1) || !fs.unswept.lock().is_empty() {
         before = Some(fs.volume.space().1);
         assert_eq!(reaper::sweep(&fs.volume, 0).expect("sweep").failed, 0);
-        // what the heir of a snapshot owns now is freed on a worker thread, perhaps in the next round
+        // what the successor of a snapshot owns now is freed on a worker thread, perhaps in the next round
         assert!(fs.pool.drain(Duration::from_secs(30)));
         fs.round(&mut Rounds::default(), Duration::ZERO).expect("round");
         assert!(fs.pool.drain(Duration::from_secs(30)));
@@ -237,7 +237,7 @@ fn versions_keep_their_content() {
 
 #[test]
 fn each_rule_is_needed() {
-    for rule in [Rule::CopyLentNodes, Rule::NoteDropped, Rule::RaiseOwnFrom, Rule::HandOverList, Rule::SweepOwnOnly] {
+    for rule in [Rule::CopyInheritedNodes, Rule::NoteDropped, Rule::RaiseOwnFrom, Rule::HandOverList, Rule::SweepOwnOnly] {
         let is_noticed = |seed| catch_unwind(AssertUnwindSafe(|| history(seed, Some(rule)))).is_err();
         assert!([0, 3, 1].into_iter().any(is_noticed), "no test notices that {rule:?} is left out");
     }
@@ -346,7 +346,7 @@ fn the_origin_of_clones_is_not_freed_by_a_late_reaper() {
     fs.clone_disk(pair.ino, clone.ino).expect("clone");
     let origin = fs.run(|tx| Ok(inode::get(tx, clone.ino)?.origin)).expect("origin");
     assert_eq!(reaper::free_marked(&fs.volume, origin).expect("free"), reaper::Reaped::NotOrphan);
-    assert_eq!(fs.run(|tx| Ok(inode::get(tx, origin)?.kids)).expect("it still exists"), 2);
+    assert_eq!(fs.run(|tx| Ok(inode::get(tx, origin)?.children)).expect("it still exists"), 2);
     clone.check_all(&fs);
 }
 
@@ -384,7 +384,7 @@ fn a_proof_ends_when_the_disk_borrows_again() {
     fs.clone_disk(snapshot.ino, own).expect("clone");
     let search = || {
         empty(&fs, own);
-        fs.search_lent(own).expect("search").expect_err("it borrows nothing")
+        fs.search_inherited(own).expect("search").expect_err("it borrows nothing")
     };
     let refuse = |proof: &str, after: &str| {
         let left = fs.leave_versions(own, proof);
@@ -422,7 +422,7 @@ fn a_proof_ends_with_the_file() {
     let old = make(&fs, "old");
     fs.clone_disk(snapshot, old).expect("clone");
     empty(&fs, old);
-    let proof = fs.search_lent(old).expect("search").expect_err("it borrows nothing");
+    let proof = fs.search_inherited(old).expect("search").expect_err("it borrows nothing");
     fs.run(|tx| op::unlink(tx, root, b"old")).expect("unlink");
     reap(&fs);
     fs.volume.checkpoint().expect("checkpoint");

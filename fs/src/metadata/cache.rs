@@ -88,8 +88,8 @@ pub struct MetadataCache {
     /// blocks after another host has got the lock of the group, and a replay could overwrite the blocks of that host
     /// (the lemma in `docs/internals/recovery.md`).
     freed_dirty: BTreeMap<BlockNo, (Arc<Block>, Sequence, Sequence)>,
-    /// Hosts with older versions may use the volume. So new versions of disks do not count how many of their blocks are lent.
-    pub(crate) ignores_lent: bool,
+    /// Hosts with older versions may use the volume. So new versions of disks do not count how many of their blocks are inherited.
+    pub(crate) ignores_inherited: bool,
     /// The LUN may be thin: the first metadata of a group gets its space there before the group is used.
     pub(crate) provides_space: bool,
     /// The LUN has no space now: the present transaction must do without a new metadata segment, and without a group that was never used.

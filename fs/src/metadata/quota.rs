@@ -65,7 +65,7 @@ fn change_limits(tx: &mut Tx<'_>, quota: BlockNo, change: impl FnOnce(&mut Quota
 
 /// What an inode counts for its quota.
 fn count(i: &Inode) -> Amount {
-    if i.mode == 0 { Amount::default() } else { Amount { blocks: i.blocks as i64 - i.lent, files: 1 } }
+    if i.mode == 0 { Amount::default() } else { Amount { blocks: i.blocks as i64 - i.inherited, files: 1 } }
 }
 
 /// What the transaction adds to each quota.
@@ -147,7 +147,7 @@ pub(crate) fn follow(tx: &mut Tx<'_>, ino: Ino, quota: BlockNo) -> Step<()> {
     if i.quota == quota || i.flags & FLAG_QUOTA != 0 {
         return Ok(());
     }
-    if is_dir(i.mode) || i.nlink > 1 || !i.has_known_lent() {
+    if is_dir(i.mode) || i.nlink > 1 || !i.has_known_inherited() {
         return Err(FsError::OtherQuota.into());
     }
     tx.obeys_quotas = true;

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
     /// Shared tree nodes are copied before a change.
-    CopyLentNodes,
+    CopyInheritedNodes,
     /// Shared blocks that are no longer mapped are added to the deadlist.
     NoteDropped,
     /// After a snapshot, the image owns none of the blocks that it maps.

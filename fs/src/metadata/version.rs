@@ -2,10 +2,10 @@
 //! (`docs/snapshots.md`; `tests/model/src/versions.rs` is a model of these rules).
 //!
 //! Each data block and tree node has the birth number of the version that allocated it. A version owns what was born at or after its
-//! `own_from`. The rest is lent by its origin, the frozen version whose content it had first.
+//! `own_from`. The rest is inherited by its origin, the frozen version whose content it had first.
 //!
 //! Invariants:
-//! - Only its owner changes or frees a block. Who overwrites lent data writes elsewhere.
+//! - Only its owner changes or frees a block. Who overwrites inherited data writes elsewhere.
 //! - A frozen version never changes its extents.
 //! - An inode gets a higher birth number whenever it borrows something. So with the same one, it borrows nothing new.
 //! - What a version borrows, and what it has dropped, is all that its origin has. So when the origin is deleted and one version was made from
@@ -131,15 +131,15 @@ impl Version {
     }
 }
 
-/// Changes how many blocks of an inode are lent by other versions. Less than 0: it owns blocks that it has dropped.
+/// Changes how many blocks of an inode are inherited by other versions. Less than 0: it owns blocks that it has dropped.
 fn lend(tx: &mut Tx<'_>, ino: Ino, more: i64) -> Step<()> {
-    inode::update(tx, ino, |i| i.lent += if i.has_known_lent() { more } else { 0 })
+    inode::update(tx, ino, |i| i.inherited += if i.has_known_inherited() { more } else { 0 })
 }
 
-/// Stores how many blocks of a version are lent; `None`: unknown.
-pub(crate) fn set_lent(tx: &mut Tx<'_>, ino: Ino, lent: Option<i64>) -> Step<()> {
-    let flag = if lent.is_some() { FLAG_COUNTED } else { 0 };
-    inode::update(tx, ino, |i| (i.flags, i.lent) = (i.flags & !FLAG_COUNTED | flag, lent.unwrap_or(0)))
+/// Stores how many blocks of a version are inherited; `None`: unknown.
+pub(crate) fn set_inherited(tx: &mut Tx<'_>, ino: Ino, inherited: Option<i64>) -> Step<()> {
+    let flag = if inherited.is_some() { FLAG_COUNTED } else { 0 };
+    inode::update(tx, ino, |i| (i.flags, i.inherited) = (i.flags & !FLAG_COUNTED | flag, inherited.unwrap_or(0)))
 }
 
 /// Where [`sweep`] continues. Valid while this host keeps the inode lock in EX.
@@ -222,7 +222,7 @@ pub(crate) struct SweepCount {
     /// Data blocks and tree nodes that would be freed.
     pub(crate) owned: u64,
     /// Those that stay in the list.
-    pub(crate) lent: u64,
+    pub(crate) inherited: u64,
     /// Blocks of the list itself that would be freed, and all that it has.
     pub(crate) unused: u64,
     pub(crate) list: u64,
@@ -233,17 +233,17 @@ pub(crate) struct SweepCount {
 impl SweepCount {
     /// For a version that owns what was born at `own_from` or later.
     pub(crate) fn new(own_from: u32) -> Self {
-        Self { own_from, owned: 0, lent: 0, unused: 0, list: 0, before: None }
+        Self { own_from, owned: 0, inherited: 0, unused: 0, list: 0, before: None }
     }
 
     pub(crate) fn add_block(&mut self, entries: &[Entry]) {
         let sum = |entries: &[&Entry]| entries.iter().map(|e| u64::from(e.len)).sum::<u64>();
-        let (owned, lent): (Vec<&Entry>, Vec<&Entry>) = entries.iter().partition(|e| e.birth() >= self.own_from);
-        (self.owned, self.lent, self.list) = (self.owned + sum(&owned), self.lent + sum(&lent), self.list + 1);
-        let joined = lent.len() + self.before.unwrap_or(0);
+        let (owned, inherited): (Vec<&Entry>, Vec<&Entry>) = entries.iter().partition(|e| e.birth() >= self.own_from);
+        (self.owned, self.inherited, self.list) = (self.owned + sum(&owned), self.inherited + sum(&inherited), self.list + 1);
+        let joined = inherited.len() + self.before.unwrap_or(0);
         let is_unused = if self.before.is_some() { joined <= ENTRIES } else { joined == 0 };
         self.unused += u64::from(is_unused);
-        self.before = if is_unused { self.before.map(|_| joined) } else { Some(lent.len()) };
+        self.before = if is_unused { self.before.map(|_| joined) } else { Some(inherited.len()) };
     }
 }
 
@@ -306,7 +306,7 @@ pub(crate) fn require_empty(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
 /// Checks that an inode can have snapshots: it is a regular file, and none itself.
 pub(crate) fn require_disk(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
     let i = inode::get(tx, ino)?;
-    let is_disk = i.mode & S_IFMT == S_IFREG && i.flags & FLAG_FROZEN == 0 && i.kids == 0;
+    let is_disk = i.mode & S_IFMT == S_IFREG && i.flags & FLAG_FROZEN == 0 && i.children == 0;
     if is_disk { Ok(()) } else { Err(FsError::Invalid("not a disk that can have snapshots").into()) }
 }
 
@@ -343,8 +343,8 @@ fn detach(tx: &mut Tx<'_>, ino: Ino, target: Ino) -> Step<()> {
     let of_target = inode::get(tx, target)?;
     // a snapshot elsewhere needs space there
     tx.obeys_quotas |= of_target.quota != i.quota;
-    let counts = i.flags & FLAG_COUNTED != 0 || i.family == 0 && !tx.meta.ignores_lent;
-    set_lent(tx, target, if counts { Some(i.lent) } else { None })?;
+    let counts = i.flags & FLAG_COUNTED != 0 || i.family == 0 && !tx.meta.ignores_inherited;
+    set_inherited(tx, target, if counts { Some(i.inherited) } else { None })?;
     replace(tx, ino, target)
 }
 
@@ -352,9 +352,9 @@ fn detach(tx: &mut Tx<'_>, ino: Ino, target: Ino) -> Step<()> {
 fn replace(tx: &mut Tx<'_>, ino: Ino, target: Ino) -> Step<()> {
     require_written_back(tx, ino)?;
     let i = inode::get(tx, ino)?;
-    // the origin has another kid now
+    // the origin has another child now
     if i.origin != 0 {
-        inode::update(tx, i.origin, |o| o.heir ^= ino ^ target)?;
+        inode::update(tx, i.origin, |o| o.successor ^= ino ^ target)?;
     }
     inode::update(tx, target, |t| {
         (t.birth, t.own_from, t.origin, t.family) = (i.birth, i.own_from, i.origin, i.family(ino));
@@ -375,19 +375,19 @@ fn replace(tx: &mut Tx<'_>, ino: Ino, target: Ino) -> Step<()> {
 /// `Damaged`: it is known to borrow something.
 pub(crate) fn leave(tx: &mut Tx<'_>, ino: Ino, target: Ino) -> Step<()> {
     let i = inode::get(tx, ino)?;
-    if i.has_known_lent() && i.lent > 0 {
+    if i.has_known_inherited() && i.inherited > 0 {
         return Err(FsError::Damaged { ino, what: "number of lent blocks" }.into());
     }
     replace(tx, ino, target)?;
-    if i.has_known_lent() {
+    if i.has_known_inherited() {
         // what it has dropped and not freed yet belongs to the target now
-        set_lent(tx, target, Some(i.lent))?;
-        set_lent(tx, ino, Some(0))?;
+        set_inherited(tx, target, Some(i.inherited))?;
+        set_inherited(tx, ino, Some(0))?;
     }
     Ok(())
 }
 
-/// Inode `ino` gets the content of the frozen version `from`. All of it is lent.
+/// Inode `ino` gets the content of the frozen version `from`. All of it is inherited.
 pub fn borrow(tx: &mut Tx<'_>, ino: Ino, from: Ino) -> Step<()> {
     tx.need(lock_names::inode(from), Mode::Ex)?;
     let content = Content::read(tx, from)?;
@@ -402,9 +402,9 @@ pub fn borrow(tx: &mut Tx<'_>, ino: Ino, from: Ino) -> Step<()> {
     }
     let own_from = if tx.meta.disabled.contains(Rule::RaiseOwnFrom) { f.own_from } else { f.birth + 1 };
     inode::update(tx, ino, |i| (i.birth, i.own_from, i.origin, i.family) = (birth, own_from, from, f.family(from)))?;
-    let counts = !tx.meta.ignores_lent || inode::get(tx, ino)?.flags & FLAG_COUNTED != 0;
-    set_lent(tx, ino, if counts { Some(content.blocks as i64) } else { None })?;
-    inode::update(tx, from, |f| (f.kids, f.heir) = (f.kids + 1, f.heir ^ ino))
+    let counts = !tx.meta.ignores_inherited || inode::get(tx, ino)?.flags & FLAG_COUNTED != 0;
+    set_inherited(tx, ino, if counts { Some(content.blocks as i64) } else { None })?;
+    inode::update(tx, from, |f| (f.children, f.successor) = (f.children + 1, f.successor ^ ino))
 }
 
 /// Disk `ino` gets the content of snapshot `from`. Its present content becomes that of `target`, an empty inode, which the caller deletes.
@@ -415,16 +415,16 @@ pub(crate) fn roll_back(tx: &mut Tx<'_>, ino: Ino, from: Ino, target: Ino) -> St
     inode::update(tx, ino, |i| i.mtime_ns = stamp(i, now))
 }
 
-/// Inode `ino` is freed, and no version was made from it: its origin has one kid less.
+/// Inode `ino` is freed, and no version was made from it: its origin has one child less.
 pub(crate) fn leave_origin(tx: &mut Tx<'_>, ino: Ino, origin: Ino) -> Step<()> {
     if origin == 0 {
         return Ok(());
     }
-    let has_one_heir = inode::update(tx, origin, |o| {
-        (o.kids, o.heir) = (o.kids.saturating_sub(1), o.heir ^ ino);
-        o.kids == 1 && o.nlink == 0
+    let has_one_successor = inode::update(tx, origin, |o| {
+        (o.children, o.successor) = (o.children.saturating_sub(1), o.successor ^ ino);
+        o.children == 1 && o.nlink == 0
     })?;
-    if has_one_heir {
+    if has_one_successor {
         // it was deleted before, and waits only for this
         tx.effect(Effect::Orphan(origin));
     }
@@ -438,38 +438,38 @@ pub(crate) fn hand_over(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
     if tx.meta.disabled.contains(Rule::HandOverList) {
         (i.dropped_first, i.dropped_last) = (0, 0);
     }
-    let kid = i.heir;
-    tx.need(lock_names::inode(kid), Mode::Ex)?;
-    let k = inode::get(tx, kid)?;
+    let child = i.successor;
+    tx.need(lock_names::inode(child), Mode::Ex)?;
+    let k = inode::get(tx, child)?;
     if k.flags & FLAG_REAPING != 0 {
-        // what it has skipped as lent would have no owner
+        // what it has skipped as inherited would have no owner
         return Err(FsError::Busy.into());
     }
-    if i.kids != 1 || k.origin != ino {
+    if i.children != 1 || k.origin != ino {
         return Err(FsError::Damaged { ino, what: "versions made from this one" }.into());
     }
     require_written_back(tx, ino)?;
     if i.origin != 0 {
-        inode::update(tx, i.origin, |o| o.heir ^= ino ^ kid)?;
+        inode::update(tx, i.origin, |o| o.successor ^= ino ^ child)?;
     }
     if i.dropped_first != 0 && k.dropped_last != 0 {
-        let v = Version::of(kid, &k);
+        let v = Version::of(child, &k);
         let b = tx.change(v.list_block(k.dropped_last))?;
         let (_, entries) = dropped::read(b);
         dropped::write(b, i.dropped_first, &entries);
     }
-    inode::update(tx, kid, |k| {
+    inode::update(tx, child, |k| {
         (k.own_from, k.origin) = (i.own_from, i.origin);
         k.dropped_first = if k.dropped_first == 0 { i.dropped_first } else { k.dropped_first };
         k.dropped_last = if i.dropped_last == 0 { k.dropped_last } else { i.dropped_last };
         k.flags |= FLAG_SWEEP;
     })?;
-    inode::update(tx, ino, |i| (i.dropped_first, i.dropped_last, i.kids, i.heir) = (0, 0, 0, 0))?;
-    let owned = i.blocks as i64 - i.lent - i64::from(i.xattr_block != 0);
-    let lent = Some(k.lent - owned).filter(|_| i.has_known_lent() && k.has_known_lent());
-    set_lent(tx, kid, lent)?;
-    // what the kid maps is its own now: open files read the mapping again
-    tx.effect(Effect::Unmapped { ino: kid, start: 0, end: u64::MAX });
-    tx.effect(Effect::Inode(kid));
+    inode::update(tx, ino, |i| (i.dropped_first, i.dropped_last, i.children, i.successor) = (0, 0, 0, 0))?;
+    let owned = i.blocks as i64 - i.inherited - i64::from(i.xattr_block != 0);
+    let inherited = Some(k.inherited - owned).filter(|_| i.has_known_inherited() && k.has_known_inherited());
+    set_inherited(tx, child, inherited)?;
+    // what the child maps is its own now: open files read the mapping again
+    tx.effect(Effect::Unmapped { ino: child, start: 0, end: u64::MAX });
+    tx.effect(Effect::Inode(child));
     Ok(())
 }

@@ -27,7 +27,7 @@ use std::sync::atomic::Ordering;
 /// Smaller files are copied: as versions of one disk, they would cost more than that.
 const SMALL: u64 = 64;
 /// A writable file becomes copy-on-write when it is cloned, which only pays for disk images. The randomized unit tests use small files.
-const MIN_LIVE_SOURCE_BYTES: u64 = if cfg!(test) { 1 } else { super::SMALLEST_DISK };
+const MIN_LIVE_SOURCE_BYTES: u64 = if cfg!(test) { 1 } else { super::MIN_IMAGE_BYTES };
 /// Attempts to get the locks of both files at once.
 const ATTEMPTS: u32 = 3;
 

@@ -2,7 +2,7 @@
 //! Inodes do not know their names, so the paths come from a search of all directories.
 
 use super::Fs;
-use super::SMALLEST_DISK;
+use super::MIN_IMAGE_BYTES;
 use crate::error::{FsError, Step};
 use crate::metadata::transaction::{LockModes, Tx};
 use crate::metadata::{lock_names, xattr};
@@ -22,7 +22,8 @@ const SHARED: &[u8] = attribute::SHARED.as_bytes();
 impl Fs {
     /// Whether only one host at a time should write this file: it is a disk, and not marked as shared.
     pub fn is_exclusive_disk(&self, ino: Ino) -> bool {
-        self.attributes(ino).is_some_and(|a| a.size >= SMALLEST_DISK) && self.run_reading([ino], |tx| xattr::get(tx, ino, SHARED)).is_err()
+        self.attributes(ino).is_some_and(|a| a.size >= MIN_IMAGE_BYTES)
+            && self.run_reading([ino], |tx| xattr::get(tx, ino, SHARED)).is_err()
     }
 
     /// The attributes of a file; `None` if it does not exist. May wait for other hosts.
@@ -37,7 +38,7 @@ impl Fs {
 
     /// Like [`Self::is_exclusive_disk`], but `None` if the lock of the file is not here now.
     pub fn is_exclusive_disk_here(&self, ino: Ino) -> Option<bool> {
-        let is_disk = self.attributes_here(ino)?.size >= SMALLEST_DISK;
+        let is_disk = self.attributes_here(ino)?.size >= MIN_IMAGE_BYTES;
         Some(is_disk && self.read_here(ino, |tx| xattr::get(tx, ino, SHARED))?.is_err())
     }
 

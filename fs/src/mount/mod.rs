@@ -42,7 +42,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Smaller files are no disks of virtual machines. Hosts share some on purpose, for example the lease files of sanlock.
-pub const SMALLEST_DISK: u64 = 16 << 20;
+pub const MIN_IMAGE_BYTES: u64 = 16 << 20;
 
 /// For so long an unmount waits for space on a full LUN. Then appended data that is not on the LUN is lost.
 const LAST_WAIT: Duration = Duration::from_secs(30);
@@ -223,12 +223,12 @@ impl Fs {
     }
 
     /// How much the disks that are open here are read and written: those that may be written or were read. Leaves out files that are known
-    /// to be smaller than [`SMALLEST_DISK`].
+    /// to be smaller than [`MIN_IMAGE_BYTES`].
     pub fn disk_usage(&self) -> Vec<DiskUsage> {
         let mut all = self.inodes.all();
         all.retain(|n| {
             let cache = n.cache.read();
-            !cache.loaded || cache.size >= SMALLEST_DISK
+            !cache.loaded || cache.size >= MIN_IMAGE_BYTES
         });
         let used = all.iter().map(|n| n.usage.report(n.ino, n.writers.load(Ordering::Acquire)));
         used.filter(|u| u.writers > 0 || u.reads[0] > 0).collect()

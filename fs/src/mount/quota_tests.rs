@@ -130,7 +130,7 @@ fn a_snapshot_counts_only_what_has_changed_since() {
     assert_eq!((fill(fs, disk, 5), fill(fs, clone, 3)), (5, 3));
     assert!((55 * MIB..57 * MIB).contains(&of(dir)) && (3 * MIB..5 * MIB).contains(&of(other)), "{} {}", of(dir), of(other));
     assert!(fill(fs, disk, 50) <= 10, "the first writes after the snapshot need new space");
-    // the clone is the heir of what the disk and its snapshot leave behind
+    // the clone is the successor of what the disk and its snapshot leave behind
     for name in ["disk", "snapshot"] {
         fs.run(|tx| op::unlink(tx, dir, name.as_bytes())).expect("unlink");
         reap(&hosts[0]);
@@ -266,7 +266,7 @@ fn files_from_before_the_quota_count_what_they_own_together() {
     fs.snapshot(&[(disk, snapshot)]).expect("snapshot");
     assert_eq!(fill(fs, copy, 10), 10);
     for ino in [disk, copy, snapshot] {
-        fs.run(|tx| version::set_lent(tx, ino, None)).expect("as an older version left it");
+        fs.run(|tx| version::set_inherited(tx, ino, None)).expect("as an older version left it");
     }
     set(fs, dir, 100 * MIB, 100);
     let quota = used(fs, dir).quota;

@@ -122,21 +122,21 @@ impl Fs {
 
     /// Call this when the feature level of the volume may have changed.
     pub fn follow_level(&self) {
-        let ignores_lent = !self.has_quotas();
-        self.volume.meta.lock().ignores_lent = ignores_lent;
+        let ignores_inherited = !self.has_quotas();
+        self.volume.meta.lock().ignores_inherited = ignores_inherited;
     }
 
     /// The file counts for this quota from now on, and so do the nameless versions whose blocks it borrows.
     fn join_quota(self: &Arc<Self>, ino: Ino, to: (BlockNo, Ino)) -> Result<(), FsError> {
         let mut next = Some(ino);
         while let Some(ino) = next {
-            if !self.run_reading([ino], |tx| Ok(inode::get(tx, ino)?.has_known_lent()))? {
+            if !self.run_reading([ino], |tx| Ok(inode::get(tx, ino)?.has_known_inherited()))? {
                 // Made by an older version of Luna. What programs change while this counts is added.
-                self.run(|tx| version::set_lent(tx, ino, Some(0)))?;
+                self.run(|tx| version::set_inherited(tx, ino, Some(0)))?;
                 let (owned, all) = self.own_blocks(ino)?;
                 self.run(|tx| {
-                    let more = inode::get(tx, ino)?.lent;
-                    version::set_lent(tx, ino, Some(more + all as i64 - owned as i64))
+                    let more = inode::get(tx, ino)?.inherited;
+                    version::set_inherited(tx, ino, Some(more + all as i64 - owned as i64))
                 })?;
             }
             next = self.run(|tx| quota::join(tx, ino, to))?;

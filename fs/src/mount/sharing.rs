@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const DIFF: &[u8] = attribute::DIFF.as_bytes();
-const LENT: &[u8] = attribute::LENT.as_bytes();
+const INHERITED: &[u8] = attribute::INHERITED.as_bytes();
 const SPACE: &[u8] = attribute::SPACE.as_bytes();
 
 /// An attribute has at most 64 KiB. One leaf adds up to 14 KiB.
@@ -31,7 +31,7 @@ const SWEEPING: Duration = Duration::from_secs(30);
 
 /// Whether [`Fs::report`] has the value of this extended attribute.
 pub(crate) fn is_report(name: &[u8]) -> bool {
-    name == SPACE || name.starts_with(DIFF) || name.starts_with(LENT)
+    name == SPACE || name.starts_with(DIFF) || name.starts_with(INHERITED)
 }
 
 fn position(next: Option<u64>) -> String {
@@ -39,7 +39,7 @@ fn position(next: Option<u64>) -> String {
 }
 
 impl Fs {
-    /// The value of [`DIFF`], [`LENT`] or [`SPACE`]. `caller`: the user ID.
+    /// The value of [`DIFF`], [`INHERITED`] or [`SPACE`]. `caller`: the user ID.
     pub(crate) fn report(self: &Arc<Self>, ino: Ino, name: &[u8], caller: u32) -> Result<Vec<u8>, FsError> {
         const WRONG: FsError = FsError::Invalid("the name of an attribute");
         let number = |text: &str| text.parse::<u64>().map_err(|_| WRONG);
@@ -47,10 +47,10 @@ impl Fs {
         let text = if let Some(since) = after(DIFF) {
             let (token, from) = since.rsplit_once(':').ok_or(WRONG)?;
             self.changes(self.owner_of(token, caller)?.0, ino, number(from)?)?
-        } else if let Some(from) = after(LENT) {
+        } else if let Some(from) = after(INHERITED) {
             match number(from)? {
-                0 => self.search_lent(ino)?.map_or_else(|proof| format!("end {proof}"), |at| at.to_string()),
-                from => position(self.next_lent(ino, from)?),
+                0 => self.search_inherited(ino)?.map_or_else(|proof| format!("end {proof}"), |at| at.to_string()),
+                from => position(self.next_inherited(ino, from)?),
             }
         } else {
             let (freed, shared) = self.space(ino)?;
@@ -104,10 +104,10 @@ impl Fs {
     fn count_space(self: &Arc<Self>, ino: Ino) -> Result<(u64, u64), FsError> {
         let i = self.version(ino)?;
         let attributes = |i: &Inode| u64::from(i.xattr_block != 0);
-        match i.kids {
+        match i.children {
             0 => {}
             1 => {
-                let given = self.count_dropped(&[(i.heir, self.version(i.heir)?), (ino, i)], i.own_from)?;
+                let given = self.count_dropped(&[(i.successor, self.version(i.successor)?), (ino, i)], i.own_from)?;
                 return Ok((given.owned + given.unused + attributes(&i) + 1, i.blocks.saturating_sub(given.owned + attributes(&i))));
             }
             _ => return Ok((0, i.blocks)),
@@ -117,18 +117,18 @@ impl Fs {
         }
         let (origin, dropped) = (self.version(i.origin)?, self.count_dropped(&[(ino, i)], i.own_from)?);
         // what it borrows, and what it has dropped, is all that its origin has
-        let lent = (origin.blocks - attributes(&origin)).saturating_sub(dropped.lent);
-        let freed = i.blocks.saturating_sub(lent) + dropped.list + 1;
-        match (origin.nlink, origin.kids) {
+        let inherited = (origin.blocks - attributes(&origin)).saturating_sub(dropped.inherited);
+        let freed = i.blocks.saturating_sub(inherited) + dropped.list + 1;
+        match (origin.nlink, origin.children) {
             // its origin was deleted, and only one other version needs that then
             (0, 2) => {
-                let other = origin.heir ^ ino;
+                let other = origin.successor ^ ino;
                 let given = self.count_dropped(&[(other, self.version(other)?), (i.origin, origin)], origin.own_from)?;
-                Ok((freed + given.owned + given.unused + 1, lent.saturating_sub(given.owned)))
+                Ok((freed + given.owned + given.unused + 1, inherited.saturating_sub(given.owned)))
             }
             // its origin is being deleted
             (0, 1) => Err(FsError::WouldBlock),
-            _ => Ok((freed, lent)),
+            _ => Ok((freed, inherited)),
         }
     }
 
@@ -142,8 +142,8 @@ impl Fs {
                     return Ok((i.blocks, i.blocks));
                 }
                 let (origin, dropped) = (self.version(i.origin)?, self.count_dropped(&[(ino, i)], i.own_from)?);
-                let lent = (origin.blocks - u64::from(origin.xattr_block != 0)).saturating_sub(dropped.lent);
-                Ok((i.blocks.saturating_sub(lent), i.blocks))
+                let inherited = (origin.blocks - u64::from(origin.xattr_block != 0)).saturating_sub(dropped.inherited);
+                Ok((i.blocks.saturating_sub(inherited), i.blocks))
             };
             match count() {
                 Err(FsError::WouldBlock) if begun.elapsed() < SWEEPING => self.volume.sleep(Duration::from_millis(50)),

@@ -1,8 +1,8 @@
 //! `luna split`: copies what a disk borrows from other versions, while programs use the disk on any host. Then it leaves them.
 //!
 //! Invariants:
-//! - A piece is read and written under EX and the exclusive I/O lock, like a write of a part of a block. So no write in between is lost.
-//! - A disk leaves its origin only after a search has found nothing that is lent, and only if it has borrowed nothing since the search began.
+//! - A chunk is read and written under EX and the exclusive I/O lock, like a write of a part of a block. So no write in between is lost.
+//! - A disk leaves its origin only after a search has found nothing that is inherited, and only if it has borrowed nothing since the search began.
 //!   A rollback and a snapshot lend it everything again.
 //! - Who can write a disk can send all of this in any order, and an old proof again.
 
@@ -19,14 +19,14 @@ use std::hash::BuildHasher;
 use std::sync::Arc;
 
 /// Blocks that are copied in one call (1 MiB). Writes wait meanwhile, also in the kernel: it locks the file while an extended attribute is set.
-const PIECE: u64 = 256;
+const CHUNK: u64 = 256;
 
 impl Fs {
     /// The first block from `from` on that the disk borrows.
-    pub(super) fn next_lent(&self, ino: Ino, mut from: u64) -> Result<Option<u64>, FsError> {
+    pub(super) fn next_inherited(&self, ino: Ino, mut from: u64) -> Result<Option<u64>, FsError> {
         while from < u64::MAX {
-            match self.run_reading([ino], |tx| extent::find_lent(tx, ino, from))? {
-                Ok(lent) => return Ok(Some(lent.logical)),
+            match self.run_reading([ino], |tx| extent::find_inherited(tx, ino, from))? {
+                Ok(inherited) => return Ok(Some(inherited.logical)),
                 Err(next) => from = next,
             }
         }
@@ -35,33 +35,33 @@ impl Fs {
 
     /// Searches the whole disk for something that it borrows. Returns the first block, or what shows [`Self::leave_versions`] that there is
     /// none.
-    pub(crate) fn search_lent(&self, ino: Ino) -> Result<Result<u64, String>, FsError> {
+    pub(crate) fn search_inherited(&self, ino: Ino) -> Result<Result<u64, String>, FsError> {
         let before = self.run_reading([ino], |tx| inode::get(tx, ino))?;
-        Ok(self.next_lent(ino, 0)?.ok_or_else(|| self.nothing_lent(ino, &before)))
+        Ok(self.next_inherited(ino, 0)?.ok_or_else(|| self.nothing_inherited(ino, &before)))
     }
 
     /// Proves that a search has found nothing, if the inode was `i` when it began. Programs cannot make it up.
     ///
     /// Each time that an inode borrows something, its birth number grows, and its list of dropped blocks becomes empty. Hosts with an older
     /// version give it a lower birth number at a rollback: for them, the proof has the end of the list too.
-    fn nothing_lent(&self, ino: Ino, i: &Inode) -> String {
+    fn nothing_inherited(&self, ino: Ino, i: &Inode) -> String {
         format!("{:x}", self.tokens.hash_one(("nothing lent", ino, i.generation, i.birth, i.origin, i.dropped_last)))
     }
 
-    /// Copies what the disk borrows in the next [`PIECE`] blocks.
-    pub(super) fn copy_lent(&self, ino: Ino, from: u64) -> Result<(), FsError> {
+    /// Copies what the disk borrows in the next [`CHUNK`] blocks.
+    pub(super) fn copy_inherited(&self, ino: Ino, from: u64) -> Result<(), FsError> {
         let inode = self.inodes.get_or_insert(ino, &self.volume.locks);
-        let end = from.saturating_add(PIECE);
-        let find = |tx: &mut Tx<'_>| version::require_disk(tx, ino).and_then(|()| extent::find_lent(tx, ino, from));
-        let lent = match self.run_reading([ino], find)? {
-            Ok(lent) if lent.logical < end => lent,
+        let end = from.saturating_add(CHUNK);
+        let find = |tx: &mut Tx<'_>| version::require_disk(tx, ino).and_then(|()| extent::find_inherited(tx, ino, from));
+        let inherited = match self.run_reading([ino], find)? {
+            Ok(inherited) if inherited.logical < end => inherited,
             _ => return Ok(()),
         };
         let copy = |access: &InodeAccess| {
-            let done = if lent.unwritten() {
-                self.io.drop_lent_zeroes(&inode, access, (lent.logical, lent.end()))
+            let done = if inherited.unwritten() {
+                self.io.drop_inherited_zeroes(&inode, access, (inherited.logical, inherited.end()))
             } else {
-                self.io.copy_lent(&inode, access, (lent.logical, end), Wait::Yes)
+                self.io.copy_inherited(&inode, access, (inherited.logical, end), Wait::Yes)
             };
             done.map(Some)
         };
@@ -71,7 +71,7 @@ impl Fs {
         Ok(())
     }
 
-    /// The disk shares nothing with other versions from now on. `proof` is from [`Self::search_lent`].
+    /// The disk shares nothing with other versions from now on. `proof` is from [`Self::search_inherited`].
     ///
     /// # Errors
     /// `Stale`: it may have borrowed something since, by a snapshot or a rollback. Or it was removed.
@@ -81,7 +81,7 @@ impl Fs {
         let left = self.change_at_rest(AtRest { disks: &[ino], new: &[], closed: None }, |tx| {
             version::require_disk(tx, ino)?;
             let i = inode::get(tx, ino)?;
-            if self.nothing_lent(ino, &i) != proof {
+            if self.nothing_inherited(ino, &i) != proof {
                 return Err(FsError::Stale.into());
             }
             if i.origin == 0 {
@@ -96,10 +96,10 @@ impl Fs {
 
     /// Copies all that the disk borrows, for the tests. Returns the proof for [`Self::leave_versions`].
     #[cfg(test)]
-    pub(crate) fn copy_all_lent(&self, ino: Ino) -> String {
+    pub(crate) fn copy_all_inherited(&self, ino: Ino) -> String {
         loop {
-            match self.search_lent(ino).expect("search") {
-                Ok(at) => self.copy_lent(ino, at).expect("copy"),
+            match self.search_inherited(ino).expect("search") {
+                Ok(at) => self.copy_inherited(ino, at).expect("copy"),
                 Err(proof) => return proof,
             }
         }

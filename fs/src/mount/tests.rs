@@ -1,6 +1,6 @@
 //! Tests of what a mount does around the data path: background work, attributes, and the reports for commands.
 
-use super::{Fs, Rounds, SMALLEST_DISK};
+use super::{Fs, MIN_IMAGE_BYTES, Rounds};
 use crate::error::FsError;
 use crate::file::OpenFile;
 use crate::metadata::inode;
@@ -68,12 +68,12 @@ fn disk_usage_lists_large_files_that_are_read_or_open_for_writing() {
         fs.close(writer);
         open(fs, ino, flags | libc::O_DIRECT)
     };
-    let written = open_with_size("written", SMALLEST_DISK, libc::O_RDWR);
-    let reader = open_with_size("read", SMALLEST_DISK, libc::O_RDONLY);
+    let written = open_with_size("written", MIN_IMAGE_BYTES, libc::O_RDWR);
+    let reader = open_with_size("read", MIN_IMAGE_BYTES, libc::O_RDONLY);
     // The FUSE layer counts the reads, so the test has to do it here.
     reader.inode.usage.begin().read(4096, || ());
-    let _idle = open_with_size("idle", SMALLEST_DISK, libc::O_RDONLY);
-    let small = open_with_size("small", SMALLEST_DISK - 1, libc::O_RDWR);
+    let _idle = open_with_size("idle", MIN_IMAGE_BYTES, libc::O_RDONLY);
+    let small = open_with_size("small", MIN_IMAGE_BYTES - 1, libc::O_RDWR);
     // A read loads the size of a file.
     for file in [&written, &reader, &small] {
         fs.pread(file, 0, 4096, |_| ()).expect("read");
@@ -194,8 +194,8 @@ fn a_split_step_copies_the_shared_blocks_that_the_search_has_found() {
     fs.pwrite(&template, 0, &[7; 8192], |_| ()).expect("write");
     let clone = make(fs, "clone");
     fs.clone_disk(template.ino(), clone).expect("clone");
-    assert_eq!(fs.next_lent(clone, 0).expect("search"), Some(0));
-    fs.copy_lent(clone, 0).expect("copy");
-    assert_eq!(fs.next_lent(clone, 0).expect("search"), None);
+    assert_eq!(fs.next_inherited(clone, 0).expect("search"), Some(0));
+    fs.copy_inherited(clone, 0).expect("copy");
+    assert_eq!(fs.next_inherited(clone, 0).expect("search"), None);
     assert_eq!(fs.pread(&open(fs, clone, libc::O_RDONLY), 0, 8192, |_| ()).expect("read"), [7; 8192]);
 }

@@ -49,7 +49,7 @@ const ROLLBACKS: usize = 100;
 const HAND_OVERS: usize = 4;
 
 /// Disks that can have their snapshots at the same moment.
-const MOST_DISKS: usize = 32;
+const MAX_DISKS: usize = 32;
 /// Time to announce all of them.
 const ANNOUNCED: Duration = Duration::from_secs(30);
 
@@ -162,7 +162,7 @@ impl Fs {
                 done.truncate(ROLLBACKS);
                 return Ok(());
             }
-            ["split", from] => return self.copy_lent(ino, from.parse().map_err(|_| WRONG)?),
+            ["split", from] => return self.copy_inherited(ino, from.parse().map_err(|_| WRONG)?),
             ["split", "end", proof] => return self.leave_versions(ino, proof),
             _ => return Err(WRONG),
         };
@@ -180,7 +180,7 @@ impl Fs {
         let (now, mut announced) = (self.volume.monotonic(), self.announced.lock());
         announced.retain(|_, (since, _)| now.saturating_sub(*since) < ANNOUNCED);
         let (_, pairs) = announced.entry(group).or_insert_with(|| (now, Vec::new()));
-        if pairs.len() == MOST_DISKS {
+        if pairs.len() == MAX_DISKS {
             return Err(FsError::Invalid("too many disks"));
         }
         pairs.push((disk, target));
@@ -196,7 +196,7 @@ impl Fs {
         self.snapshot_files(&pairs)
     }
 
-    /// Runs `f` while no host of an earlier release has one of the disks attached: its kernel would go on overwriting blocks that are lent.
+    /// Runs `f` while no host of an earlier release has one of the disks attached: its kernel would go on overwriting blocks that are inherited.
     fn while_detached<T>(&self, disks: &[Ino], f: impl FnOnce() -> Result<T, FsError>) -> Result<T, FsError> {
         // several threads and hosts may do this at the same time
         let owner = self.next_owner.fetch_add(1, Ordering::Relaxed);
@@ -367,23 +367,23 @@ impl Fs {
     }
 
     fn hand_over(self: &Arc<Self>, ino: Ino) -> Result<(), FsError> {
-        let heir = |tx: &mut Tx<'_>| Ok(orphan::get_orphan(tx, ino)?.filter(|i| i.kids == 1));
+        let successor = |tx: &mut Tx<'_>| Ok(orphan::get_orphan(tx, ino)?.filter(|i| i.children == 1));
         // a sweep of the deleted one would keep its list dirty
         let dying = self.inodes.get_or_insert(ino, &self.volume.locks);
         let _turn = dying.take_version_turn();
         for _ in 0..ATTEMPTS {
-            let Some(kid) = self.run(heir)?.map(|i| i.heir) else { break };
-            let change = self.change_at_rest(AtRest { disks: &[kid], new: &[], closed: Some(ino) }, |tx| {
-                let Some(i) = heir(tx)?.filter(|i| i.heir == kid) else { return Err(FsError::Stale.into()) };
+            let Some(child) = self.run(successor)?.map(|i| i.successor) else { break };
+            let change = self.change_at_rest(AtRest { disks: &[child], new: &[], closed: Some(ino) }, |tx| {
+                let Some(i) = successor(tx)?.filter(|i| i.successor == child) else { return Err(FsError::Stale.into()) };
                 version::hand_over(tx, ino)?;
                 orphan::free(tx, ino, &Inode { origin: 0, ..i })
             });
             match change {
-                // the heir was deleted too, and has given all to its own heir
+                // the successor was deleted too, and has given all to its own successor
                 Err(FsError::Stale) if !self.stopping.load(Ordering::Acquire) => {}
                 // if another host has the disk open, that host sweeps it
-                Ok(_) if self.volume.is_open(kid) || self.volume.locks.try_want(&lock_names::open(kid), Mode::Ex).is_ok() => {
-                    self.sweep_soon(self.inodes.get_or_insert(kid, &self.volume.locks));
+                Ok(_) if self.volume.is_open(child) || self.volume.locks.try_want(&lock_names::open(child), Mode::Ex).is_ok() => {
+                    self.sweep_soon(self.inodes.get_or_insert(child, &self.volume.locks));
                     break;
                 }
                 // the next sweep of the orphans tries again

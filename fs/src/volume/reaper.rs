@@ -59,15 +59,15 @@ pub struct Sweep {
 /// First sets [`FLAG_REAPING`]. Until then, a program that looked up the name before the unlink can still open the
 /// file, as on a local file system.
 pub fn reap(vol: &Volume, ino: Ino) -> Result<Reaped, FsError> {
-    let kids = run_exclusively(vol, ino, |tx| {
+    let children = run_exclusively(vol, ino, |tx| {
         let Some(i) = get_orphan(tx, ino)? else { return Ok(None) };
-        if i.flags & FLAG_REAPING == 0 && i.kids == 0 {
+        if i.flags & FLAG_REAPING == 0 && i.children == 0 {
             // a sweep that is in progress ends
             inode::update(tx, ino, |i| i.flags = i.flags & !FLAG_SWEEP | FLAG_REAPING)?;
         }
-        Ok(Some(i.kids))
+        Ok(Some(i.children))
     })?;
-    match kids {
+    match children {
         None => return Ok(Reaped::InUse),
         Some(None) => return Ok(Reaped::NotOrphan),
         Some(Some(0)) => {}

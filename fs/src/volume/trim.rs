@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 
 /// Most segments of one step: 1 GiB.
 const STEP: u64 = 1024;
-/// Shorter runs of free blocks stay on the LUN: 64 KiB. Few arrays give space back in smaller pieces, and each run is a request.
+/// Shorter runs of free blocks stay on the LUN: 64 KiB. Few arrays give space back in smaller chunks, and each run is a request.
 const LEAST: u64 = 16;
 
 /// The result of one step.

@@ -29,7 +29,7 @@ use crate::pace::TimedDisk;
 use crate::reserve::WriteInFlight;
 use crate::{DataQueue, Disk, Durability, LeaseGate, ReadDone, Reservation, WriteDone};
 
-/// The longest request that goes this way, in bytes. Many devices accept no more at once, and a full device would refuse all pieces.
+/// The longest request that goes this way, in bytes. Many devices accept no more at once, and a full device would refuse all chunks.
 pub(crate) const MAX_BYTES: usize = 128 << 10;
 /// Interval at which the receiving thread checks the lease. Requests that wait for a full device must fail when this host is evicted.
 const CHECK: Duration = Duration::from_secs(1);

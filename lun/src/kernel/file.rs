@@ -17,8 +17,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::io::Errno;
 
+use crate::chunks::{DISCARD_CHUNK, for_each_chunk};
 use crate::gate::InFlight;
-use crate::pieces::{DISCARD_PIECE, for_each_piece};
 use crate::refused::{Refused, refused_flushes};
 use crate::syscall::{is_unsupported, punch, retry, write_once, zero_range};
 use crate::{AlignedBuf, BLOCK_BYTES, Disk, Durability, Geometry, LunError, OpenOptions, Result, check_range};
@@ -29,7 +29,7 @@ const MEMORY_ALIGN: usize = 4096;
 /// Size of the bounce buffer, in bytes.
 const BOUNCE: usize = 1 << 20;
 /// Bytes of zeroes written per call if the LUN cannot zero a range itself.
-const ZERO_PIECE: u64 = 1 << 20;
+const ZERO_CHUNK: u64 = 1 << 20;
 
 /// An open file or block device.
 pub struct FileDisk {
@@ -216,10 +216,10 @@ impl FileDisk {
     fn zero(&self, offset: u64, len: u64, clear: fn(&File, u64, u64) -> rustix::io::Result<()>) -> Result<()> {
         let _counted = InFlight::with(&self.in_flight);
         self.check(offset, len)?;
-        for_each_piece(offset, len, DISCARD_PIECE, |at, count| match clear(&self.file, at, count) {
+        for_each_chunk(offset, len, DISCARD_CHUNK, |at, count| match clear(&self.file, at, count) {
             Err(error) if is_unsupported(error) => {
-                let zeroes = AlignedBuf::new(ZERO_PIECE.min(count) as usize);
-                for_each_piece(at, count, ZERO_PIECE, |at, count| {
+                let zeroes = AlignedBuf::new(ZERO_CHUNK.min(count) as usize);
+                for_each_chunk(at, count, ZERO_CHUNK, |at, count| {
                     self.write_raw(&zeroes.bytes()[..count as usize], at, Durability::Plain)
                         .map_err(|source| LunError::io("write zeroes", at, source))
                 })
@@ -346,7 +346,7 @@ impl Disk for FileDisk {
     fn discard(&self, offset: u64, len: u64) -> Result<()> {
         let _counted = InFlight::with(&self.in_flight);
         self.check(offset, len)?;
-        for_each_piece(offset, len, DISCARD_PIECE, |at, count| {
+        for_each_chunk(offset, len, DISCARD_CHUNK, |at, count| {
             let result =
                 if self.device { device_discard(&self.file, at, count) } else { punch(&self.file, at, count).map_err(io::Error::from) };
             match result {

@@ -18,7 +18,7 @@ const AUTOCLEAR: u32 = 4;
 const DIRECT_IO: u32 = 16;
 /// Largest request, in KiB. The daemon copies each first write, and the device has 128 requests in flight. When the kernel writes back pages because
 /// it lacks memory, these copies must not need much of it.
-const LARGEST_KIB: &str = "256";
+const MAX_KIB: &str = "256";
 /// Other programs may take a free device first.
 const ATTEMPTS: u32 = 1000;
 
@@ -65,7 +65,7 @@ pub fn create(file: &File, sector_bytes: u32) -> io::Result<(File, String)> {
         }
         let rdev = device.metadata()?.rdev();
         let number = super::mapper::split_number(rdev);
-        if let Err(error) = std::fs::write(format!("/sys/block/loop{free}/queue/max_sectors_kb"), LARGEST_KIB) {
+        if let Err(error) = std::fs::write(format!("/sys/block/loop{free}/queue/max_sectors_kb"), MAX_KIB) {
             tracing::debug!(path, %error, "cannot limit the requests of a loop device");
         }
         return match property(number, "loop/dio") {

@@ -50,7 +50,7 @@ impl NvmeCommand {
         self.namespace = nvme_namespace(disk).ok_or(io::ErrorKind::Unsupported)?;
         (self.data, self.data_bytes) = (data.as_mut_ptr() as u64, u32::try_from(data.len()).map_err(io::Error::other)?);
         // SAFETY: the descriptor is open for the whole call. The kernel reads and writes the live command, whose size is in the request number.
-        // It reads or writes only the bytes of `data`, which the caller has lent for the call. It keeps no reference to them.
+        // It reads or writes only the bytes of `data`, which the caller has inherited for the call. It keeps no reference to them.
         let answer = unsafe { libc::ioctl(disk.as_raw_fd(), NVME_IO_COMMAND as libc::Ioctl, std::ptr::from_mut(&mut self)) };
         if answer < 0 { Err(io::Error::last_os_error()) } else { Ok(answer as u32) }
     }

@@ -44,7 +44,7 @@ const PARTS: usize = 512;
 /// Initial size of the receive buffer. It grows to the longest reply.
 const RECEIVE_BYTES: usize = 2 << 20;
 /// Maximum bytes per receive call (except for a long reply), so that the data stay in the processor cache.
-const RECEIVE_PIECE: usize = 256 << 10;
+const RECEIVE_CHUNK: usize = 256 << 10;
 /// Longest sleep of a receiver before it checks for unsent requests.
 pub(super) const NAP: Duration = Duration::from_millis(5);
 
@@ -472,14 +472,14 @@ impl Receiving {
         if self.start == self.end {
             (self.start, self.end) = (0, 0);
         }
-        if self.start > 0 && self.start + self.need.max(RECEIVE_PIECE) > self.buffer.len() {
+        if self.start > 0 && self.start + self.need.max(RECEIVE_CHUNK) > self.buffer.len() {
             self.buffer.bytes_mut().copy_within(self.start..self.end, 0);
             (self.start, self.end) = (0, self.end - self.start);
         }
         self.buffer.grow(self.need);
         // Receive exactly the rest of a long reply. Then the next reply starts at the front again, and no bytes must be moved.
         let missing = self.need.saturating_sub(self.end - self.start);
-        let want = if missing >= RECEIVE_PIECE / 4 { missing } else { RECEIVE_PIECE };
+        let want = if missing >= RECEIVE_CHUNK / 4 { missing } else { RECEIVE_CHUNK };
         self.end..(self.end + want).min(self.buffer.len())
     }
 }

@@ -1,6 +1,6 @@
 //! Splits requests that are longer than the server accepts, and completes each as one.
 //!
-//! This is rare, because servers accept 32 MiB, so the code is simple and not fast. The last piece completes the request. If pieces fail,
+//! This is rare, because servers accept 32 MiB, so the code is simple and not fast. The last chunk completes the request. If chunks fail,
 //! the request fails with the first error.
 
 use std::sync::Arc;
@@ -17,12 +17,12 @@ struct Reading {
     done: Option<ReadDone>,
 }
 
-/// Reads in pieces of at most `max` bytes.
+/// Reads in chunks of at most `max` bytes.
 pub(crate) fn read(queue: &dyn DataQueue, offset: u64, len: u32, max: u32, done: ReadDone) {
-    let pieces = len.div_ceil(max) as usize;
-    let state = Arc::new(Mutex::new(Reading { bytes: vec![0; len as usize], left: pieces, error: None, done: Some(done) }));
-    for piece in 0..pieces as u32 {
-        let start = piece * max;
+    let chunks = len.div_ceil(max) as usize;
+    let state = Arc::new(Mutex::new(Reading { bytes: vec![0; len as usize], left: chunks, error: None, done: Some(done) }));
+    for chunk in 0..chunks as u32 {
+        let start = chunk * max;
         let state = Arc::clone(&state);
         let count = max.min(len - start);
         let finish: ReadDone = Box::new(move |result| {
@@ -48,7 +48,7 @@ pub(crate) fn read(queue: &dyn DataQueue, offset: u64, len: u32, max: u32, done:
     }
 }
 
-/// Writes in pieces of at most `max` bytes.
+/// Writes in chunks of at most `max` bytes.
 pub(crate) fn write(queue: &dyn DataQueue, offset: u64, data: &[u8], max: usize, durability: Durability, done: WriteDone) {
     let join = Join::new(data.len().div_ceil(max), done);
     for (index, part) in data.chunks(max).enumerate() {

@@ -17,7 +17,7 @@ use parking_lot::{Condvar, Mutex};
 use super::ending::{Client, disconnect, let_server_end};
 use super::exchange::{Call, Conn, exchange};
 use super::reconnect::{MAX_WAIT, Target};
-use super::wire::{self, cmd, range_piece};
+use super::wire::{self, cmd, range_chunk};
 use crate::stream::Stream;
 use crate::{BLOCK_BYTES, Disk, Durability, Geometry, LunError, Result, check_range};
 
@@ -29,7 +29,7 @@ const IDLE_TIME: Duration = Duration::from_secs(10);
 /// surplus clients wait costs at most 1 % of the time.
 const ADD_PAUSE: u32 = 100;
 /// Bytes of zeroes per request if the server cannot zero a range.
-const ZERO_PIECE: usize = 1 << 20;
+const ZERO_CHUNK: usize = 1 << 20;
 
 struct Pool {
     /// The last one was used last.
@@ -271,12 +271,12 @@ impl NbdDisk {
         check_range(|| self.describe(), self.target.current_geometry().size_bytes, offset, len)
     }
 
-    /// Sends a request without payload (trim, write zeroes) for a range, in pieces.
+    /// Sends a request without payload (trim, write zeroes) for a range, in chunks.
     fn send_range(&self, op: &'static str, (command, flags): (u16, u16), offset: u64, len: u64) -> Result<()> {
         let end = offset + len;
         let mut at = offset;
         while at < end {
-            let len = range_piece(end - at);
+            let len = range_chunk(end - at);
             self.call(&Call { op, command, flags, offset: at, len, payload: &[], then_flush: false }, None)?;
             at += u64::from(len);
         }
@@ -289,11 +289,11 @@ impl NbdDisk {
         if self.target.geometry.can_write_zeroes {
             return self.send_range("write zeroes", (cmd::WRITE_ZEROES, flags), offset, len);
         }
-        let zeroes = vec![0; ZERO_PIECE.min(len as usize)];
+        let zeroes = vec![0; ZERO_CHUNK.min(len as usize)];
         let end = offset + len;
         let mut at = offset;
         while at < end {
-            let count = (end - at).min(ZERO_PIECE as u64);
+            let count = (end - at).min(ZERO_CHUNK as u64);
             self.write_at(&zeroes[..count as usize], at, Durability::Plain)?;
             at += count;
         }

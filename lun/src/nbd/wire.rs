@@ -195,7 +195,7 @@ impl Reply {
 
 /// Length of the next trim or zero request when `left` bytes remain. A server may refuse more than the maximum payload, and `nbd-server`
 /// zeroes only the first 64 MiB of a longer range.
-pub(crate) fn range_piece(left: u64) -> u32 {
+pub(crate) fn range_chunk(left: u64) -> u32 {
     left.min(MAX_REQUEST.into()) as u32
 }
 

@@ -1,4 +1,4 @@
-//! Copies a piece to its second place while hosts write to it, without a lock.
+//! Copies a chunk to its second place while hosts write to it, without a lock.
 //!
 //! Hosts write each block first to the old place, then, when that is complete, to the new one. The copier reads the old place, writes what
 //! it has read to the new one, and then reads the old place again:
@@ -13,7 +13,7 @@
 //! A *block* is here what a host can write alone: a sector of the LUNs. If it were larger, the last write to a block would not replace all
 //! that the copier has written there.
 //!
-//! `tests/model/src/pieces.rs` visits all orders of these steps.
+//! `tests/model/src/chunks.rs` visits all orders of these steps.
 
 use crate::{BLOCK_BYTES, Disk, Durability, Result};
 use luna_format::block::is_zero;

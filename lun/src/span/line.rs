@@ -1,4 +1,4 @@
-//! Keeps writes to the same blocks of a piece with two places in order.
+//! Keeps writes to the same blocks of a chunk with two places in order.
 //!
 //! Two writes to one block that are under way at the same time could arrive in a different order at each place. Then the content would
 //! change when hosts begin to read the other place.

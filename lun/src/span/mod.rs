@@ -1,6 +1,6 @@
 //! A volume over several LUNs as one disk.
 //!
-//! A [`Map`] says where each address lies. A piece that moves has two places, and a write goes to both: first to the one that is read, and
+//! A [`Map`] says where each address lies. A chunk that moves has two places, and a write goes to both: first to the one that is read, and
 //! when it is complete, to the other one. Because of this order, [`copy`] can fill the second place while hosts write, without any lock.
 //!
 //! The map can be exchanged at any time ([`Span::adopt`]). No request waits for that: requests that have begun go on by the old map, and
@@ -8,7 +8,7 @@
 //!
 //! Invariants
 //! * A write is complete when it is complete on all places of its map.
-//! * Writes to the same blocks of a piece with two places run one after the other. Otherwise the places could differ for ever.
+//! * Writes to the same blocks of a chunk with two places run one after the other. Otherwise the places could differ for ever.
 //! * A flush covers all LUNs.
 
 mod copy;
@@ -64,28 +64,28 @@ impl Era {
 
 /// Where a part of a request lies, in bytes.
 #[derive(Clone, Copy)]
-struct Piece {
+struct Chunk {
     part: Part,
     /// Start inside the first block.
     within: u64,
     len: usize,
 }
 
-impl Piece {
+impl Chunk {
     fn offset(&self, place: Place) -> u64 {
         self.part.address(place) * BLOCK_BYTES + self.within
     }
 }
 
 /// Nearly all requests have one part.
-fn pieces(map: &Map, offset: u64, len: u64) -> Result<SmallVec<[Piece; 1]>> {
+fn chunks(map: &Map, offset: u64, len: u64) -> Result<SmallVec<[Chunk; 1]>> {
     let outside = || LunError::Usage(format!("{len} bytes at byte {offset} lie outside the volume"));
     let (mut all, mut at, mut left) = (SmallVec::new(), offset, len);
     while left > 0 {
         let within = at % BLOCK_BYTES;
         let part = map.part(at / BLOCK_BYTES, (within + left).div_ceil(BLOCK_BYTES)).ok_or_else(outside)?;
         let size = (part.blocks * BLOCK_BYTES - within).min(left);
-        all.push(Piece { part, within, len: size as usize });
+        all.push(Chunk { part, within, len: size as usize });
         (at, left) = (at + size, left - size);
     }
     Ok(all)
@@ -255,15 +255,15 @@ impl Span {
         let Some(map) = &era.map else { return self.ask(&era, 0, |lun| work(lun, offset, 0, len as usize)) };
         let _counted = InFlight::with(&self.in_steps);
         let mut done = 0;
-        for piece in pieces(map, offset, len)? {
+        for chunk in chunks(map, offset, len)? {
             // a heartbeat must not wait for the last one, which may be stuck on a failed path; each block of the front has one writer
-            let two = piece.part.entry.second.flags != 0 && offset >= map.start * BLOCK_BYTES;
+            let two = chunk.part.entry.second.flags != 0 && offset >= map.start * BLOCK_BYTES;
             let start = offset + done as u64;
-            let _turn = two.then(|| self.line.wait(start..start + piece.len as u64, self.wait.get()));
-            for place in piece.part.entry.places() {
-                self.ask(&era, usize::from(place.lun), |lun| work(lun, piece.offset(place), done, piece.len))?;
+            let _turn = two.then(|| self.line.wait(start..start + chunk.len as u64, self.wait.get()));
+            for place in chunk.part.entry.places() {
+                self.ask(&era, usize::from(place.lun), |lun| work(lun, chunk.offset(place), done, chunk.len))?;
             }
-            done += piece.len;
+            done += chunk.len;
         }
         Ok(())
     }
@@ -271,7 +271,7 @@ impl Span {
     /// The only place of a range, as a LUN and an offset, if it has one.
     fn one_place(era: &Era, offset: u64, bufs: &[&[u8]]) -> Result<Option<(usize, u64)>> {
         let Some(map) = &era.map else { return Ok(Some((0, offset))) };
-        Ok(match pieces(map, offset, bufs.iter().map(|b| b.len() as u64).sum())?.as_slice() {
+        Ok(match chunks(map, offset, bufs.iter().map(|b| b.len() as u64).sum())?.as_slice() {
             [one] if one.part.entry.second.flags == 0 => Some((usize::from(one.part.entry.first.lun), one.offset(one.part.entry.first))),
             _ => None,
         })
@@ -370,10 +370,10 @@ impl Disk for Span {
         let era = self.era();
         let Some(map) = &era.map else { return era.lun(0)?.disk.read_at(buf, offset) };
         let mut done = 0;
-        for piece in pieces(map, offset, buf.len() as u64)? {
-            let place = piece.part.entry.first;
-            era.lun(usize::from(place.lun))?.disk.read_at(&mut buf[done..done + piece.len], piece.offset(place))?;
-            done += piece.len;
+        for chunk in chunks(map, offset, buf.len() as u64)? {
+            let place = chunk.part.entry.first;
+            era.lun(usize::from(place.lun))?.disk.read_at(&mut buf[done..done + chunk.len], chunk.offset(place))?;
+            done += chunk.len;
         }
         Ok(())
     }

@@ -14,7 +14,7 @@ use luna_format::map::Place;
 use parking_lot::Mutex;
 
 use super::luns::Receives;
-use super::{Era, Piece, Span, pieces};
+use super::{Chunk, Era, Span, chunks};
 use crate::join::Join;
 use crate::nbd::receiver;
 use crate::space::{given_back, is_recalled, recalled_as_whole, take_back};
@@ -47,27 +47,27 @@ impl Era {
         })
     }
 
-    fn write(&self, place: Place, piece: &Piece, data: &[u8], durability: Durability, done: WriteDone) {
+    fn write(&self, place: Place, chunk: &Chunk, data: &[u8], durability: Durability, done: WriteDone) {
         match self.lun(usize::from(place.lun)) {
             Ok(lun) => {
-                lun.queue.write(piece.offset(place), data, durability, done);
+                lun.queue.write(chunk.offset(place), data, durability, done);
                 self.luns.attend(lun);
             }
             Err(error) => done(Err(error)),
         }
     }
 
-    /// Writes to one place of a piece that has two. A part could be in one of them alone, and then only the write itself makes them equal. So the
+    /// Writes to one place of a chunk that has two. A part could be in one of them alone, and then only the write itself makes them equal. So the
     /// owner does not get it back while it waits for space, and the span gets back the whole.
-    fn write_whole(self: &Arc<Self>, place: Place, piece: Piece, data: Arc<Vec<u8>>, durability: Durability, done: WriteDone) {
+    fn write_whole(self: &Arc<Self>, place: Place, chunk: Chunk, data: Arc<Vec<u8>>, durability: Durability, done: WriteDone) {
         let (era, copy) = (Arc::clone(self), Arc::clone(&data));
         let end = move |result: Result<()>| match result.map_err(given_back) {
-            Err(Ok(_)) => era.write_whole(place, piece, copy, durability, done),
+            Err(Ok(_)) => era.write_whole(place, chunk, copy, durability, done),
             Err(Err(error)) if is_recalled(&error) => done(Err(recalled_as_whole(&copy))),
             Err(Err(error)) => done(Err(error)),
             Ok(()) => done(Ok(())),
         };
-        self.write(place, &piece, &data, durability, Box::new(end));
+        self.write(place, &chunk, &data, durability, Box::new(end));
     }
 }
 
@@ -84,18 +84,18 @@ impl Span {
         }
     }
 
-    fn write_in_steps(&self, era: &Arc<Era>, (offset, data): (u64, &[u8]), all: &[Piece], durability: Durability, done: WriteDone) {
+    fn write_in_steps(&self, era: &Arc<Era>, (offset, data): (u64, &[u8]), all: &[Chunk], durability: Durability, done: WriteDone) {
         // each part keeps its own era, because it can go on by a newer map
         let join = Join::new(all.len(), self.counted(None, done));
         let mut start = 0;
-        for piece in all.iter().copied() {
-            let bytes = &data[start..start + piece.len];
-            let range = offset + start as u64..offset + (start + piece.len) as u64;
-            let entry = piece.part.entry;
+        for chunk in all.iter().copied() {
+            let bytes = &data[start..start + chunk.len];
+            let range = offset + start as u64..offset + (start + chunk.len) as u64;
+            let entry = chunk.part.entry;
             let done = era.following(range.start, durability, join.part(start));
-            start += piece.len;
+            start += chunk.len;
             if entry.second.flags == 0 {
-                era.write(entry.first, &piece, bytes, durability, done);
+                era.write(entry.first, &chunk, bytes, durability, done);
                 continue;
             }
             let (data, era) = (Arc::new(bytes.to_vec()), Arc::clone(era));
@@ -110,17 +110,17 @@ impl Span {
                         done(result);
                     };
                     match result {
-                        Ok(()) => next.write_whole(entry.second, piece, copy, durability, Box::new(end)),
+                        Ok(()) => next.write_whole(entry.second, chunk, copy, durability, Box::new(end)),
                         Err(error) => end(Err(error)),
                     }
                 };
-                era.write_whole(entry.first, piece, data, durability, Box::new(second));
+                era.write_whole(entry.first, chunk, data, durability, Box::new(second));
             };
             self.line.enter(range, Box::new(run));
         }
     }
 
-    fn read_in_parts(&self, era: &Arc<Era>, all: &[Piece], len: usize, done: ReadDone) {
+    fn read_in_parts(&self, era: &Arc<Era>, all: &[Chunk], len: usize, done: ReadDone) {
         let buffer = Arc::new(Mutex::new(vec![0; len]));
         let whole = Arc::clone(&buffer);
         let end = move |result: Result<()>| match result {
@@ -129,16 +129,16 @@ impl Span {
         };
         let join = Join::new(all.len(), self.counted(Some(Arc::clone(era)), Box::new(end)));
         let mut start = 0;
-        for piece in all {
-            let range = start..start + piece.len;
-            start += piece.len;
-            let (place, part, buffer) = (piece.part.entry.first, join.part(range.start), Arc::clone(&buffer));
+        for chunk in all {
+            let range = start..start + chunk.len;
+            start += chunk.len;
+            let (place, part, buffer) = (chunk.part.entry.first, join.part(range.start), Arc::clone(&buffer));
             let copy = move |result: Result<&[u8]>| {
                 part(result.map(|bytes| buffer.lock()[range].copy_from_slice(bytes)));
             };
             match era.lun(usize::from(place.lun)) {
                 Ok(lun) => {
-                    lun.queue.read(piece.offset(place), piece.len as u32, Box::new(copy));
+                    lun.queue.read(chunk.offset(place), chunk.len as u32, Box::new(copy));
                     era.luns.attend(lun);
                 }
                 Err(error) => copy(Err(error)),
@@ -150,7 +150,7 @@ impl Span {
 impl DataQueue for Span {
     fn read(&self, offset: u64, len: u32, done: ReadDone) {
         let era = self.era();
-        let all = era.map.as_ref().map(|map| pieces(map, offset, u64::from(len))).transpose();
+        let all = era.map.as_ref().map(|map| chunks(map, offset, u64::from(len))).transpose();
         let (number, at) = match all.as_ref().map(|all| all.as_deref()) {
             Ok(None) => (0, offset),
             Ok(Some([one])) => (usize::from(one.part.entry.first.lun), one.offset(one.part.entry.first)),
@@ -173,7 +173,7 @@ impl DataQueue for Span {
 
     fn write(&self, offset: u64, data: &[u8], durability: Durability, done: WriteDone) {
         let era = self.era();
-        let all = era.map.as_ref().map(|map| pieces(map, offset, data.len() as u64)).transpose();
+        let all = era.map.as_ref().map(|map| chunks(map, offset, data.len() as u64)).transpose();
         let (number, at) = match all.as_ref().map(|all| all.as_deref()) {
             Ok(None) => (0, offset),
             Ok(Some([one])) if one.part.entry.second.flags == 0 => {

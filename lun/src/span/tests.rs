@@ -1,4 +1,4 @@
-//! Volumes over two LUNs in memory, read and written while their pieces move.
+//! Volumes over two LUNs in memory, read and written while their chunks move.
 
 use super::*;
 use crate::memory::MemoryDisk;
@@ -46,8 +46,8 @@ impl Rig {
     /// Copies everything that is being filled, and waits for the writes of busy blocks.
     fn copy(&mut self) -> Copied {
         let mut all = Copied::default();
-        let piece = self.map.piece_blocks() * BLOCK_BYTES;
-        for (entry, len) in self.map.entries.iter().map(|e| (e, piece)).chain([(&self.map.front, self.map.start * BLOCK_BYTES)]) {
+        let chunk = self.map.chunk_blocks() * BLOCK_BYTES;
+        for (entry, len) in self.map.entries.iter().map(|e| (e, chunk)).chain([(&self.map.front, self.map.start * BLOCK_BYTES)]) {
             if entry.is_filling() {
                 let (from, to) = (&self.luns[usize::from(entry.first.lun)], &self.luns[usize::from(entry.second.lun)]);
                 let at = |p: Place| u64::from(p.mib) * MIB;
@@ -76,7 +76,7 @@ fn read(span: &Span, block: u64) -> u8 {
     bytes[0]
 }
 
-/// Hosts write the same few blocks as fast as they can while all pieces move. Each host has blocks of its own, as with locks.
+/// Hosts write the same few blocks as fast as they can while all chunks move. Each host has blocks of its own, as with locks.
 #[test]
 fn what_was_written_is_read_while_everything_moves() {
     let mut rig = rig();
@@ -113,7 +113,7 @@ fn what_was_written_is_read_while_everything_moves() {
     for (block, byte) in last {
         assert_eq!(read(&rig.span, block), byte, "block {block} after the old LUN is gone");
     }
-    assert!(rig.map.pieces_on(0) == 0 && rig.span.is_settled() && rig.span.in_steps.load(Ordering::SeqCst) == 0, "{copied:?}");
+    assert!(rig.map.chunks_on(0) == 0 && rig.span.is_settled() && rig.span.in_steps.load(Ordering::SeqCst) == 0, "{copied:?}");
 }
 
 /// The pool of an array is full, and the volume moves to another one. Writes that wait for space go there.
@@ -122,9 +122,9 @@ fn a_volume_can_leave_a_full_lun() {
     let mut rig = rig();
     rig.span.set_lun(0, Some(space::tests::open(space::tests::ThinDisk::over(Arc::clone(&rig.luns[0])))));
     let (sender, done) = channel();
-    let piece = rig.map.piece_blocks();
-    // one of them lies in two pieces
-    let blocks = [rig.map.start + 40 * piece + 5, rig.map.start + 50 * piece - 1];
+    let chunk = rig.map.chunk_blocks();
+    // one of them lies in two chunks
+    let blocks = [rig.map.start + 40 * chunk + 5, rig.map.start + 50 * chunk - 1];
     for (n, block) in blocks.into_iter().enumerate() {
         let (sender, data) = (sender.clone(), [n as u8 + 1; 8192]);
         let durability = if n == 0 { Durability::Plain } else { Durability::Forced };
@@ -156,7 +156,7 @@ fn a_volume_can_leave_a_full_lun() {
     assert_eq!(found, [1, 1, 2, 2, 7, 7, 7]);
 }
 
-/// A write lies in two pieces of a full LUN, and its owner needs its locks. It gets all data that is not stored, also if the write was called back by
+/// A write lies in two chunks of a full LUN, and its owner needs its locks. It gets all data that is not stored, also if the write was called back by
 /// others before.
 #[test]
 fn a_write_over_two_pieces_can_be_given_back() {
@@ -165,7 +165,7 @@ fn a_write_over_two_pieces_can_be_given_back() {
     let mut map = rig.map.next();
     map.entries.swap(50, 60);
     rig.span.adopt(Arc::new(map));
-    let at = (rig.map.start + 50 * rig.map.piece_blocks() - 1) * BLOCK_BYTES;
+    let at = (rig.map.start + 50 * rig.map.chunk_blocks() - 1) * BLOCK_BYTES;
     let (sender, done) = channel();
     rig.span.write(at, &[[1; 4096], [2; 4096]].concat(), Durability::Plain, Box::new(move |result| sender.send(result).expect("heard")));
     let era = rig.span.era();
@@ -193,8 +193,8 @@ fn a_request_over_several_parts_is_one_request() {
     rig.copy();
     let next = rig.map.advanced(0).expect("moves");
     rig.adopt(next);
-    // over the end of a piece on the new LUN and one on the old
-    let at = (rig.map.start + 3 * rig.map.piece_blocks() - 2) * BLOCK_BYTES;
+    // over the end of a chunk on the new LUN and one on the old
+    let at = (rig.map.start + 3 * rig.map.chunk_blocks() - 2) * BLOCK_BYTES;
     let data: Vec<u8> = (0..16384_u32).map(|n| (n / 7) as u8).collect();
     let (sender, done) = channel();
     let written = sender.clone();

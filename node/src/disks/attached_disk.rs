@@ -11,9 +11,9 @@
 
 use crate::disks::layout::Target;
 use crate::disks::loan::{Lender, Loan};
+use crate::disks::loop_path::LoopPath;
 use crate::disks::pace::{Outcome, Pace, Seen, Step};
 use crate::disks::route::{Route, StepError};
-use crate::disks::slow_way::SlowWay;
 use luna_control::status;
 use luna_format::BLOCK_U64;
 use luna_fs::file::{AttachedFile, OpenFile};
@@ -45,7 +45,7 @@ struct Held {
     /// Keeps the file open. `None` when the disk is detached.
     file: Option<Arc<OpenFile>>,
     /// Keeps the loop device: a shortcut of a disk without holes does not.
-    slow: Option<SlowWay>,
+    slow: Option<LoopPath>,
     loan: Option<Loan>,
 }
 
@@ -70,7 +70,7 @@ impl AttachedDisk {
     /// Creates the device, which leads to the loop device. `file` is taken only if this succeeds.
     pub(crate) fn create(
         (path, name, id): (&str, String, String),
-        way: SlowWay,
+        way: LoopPath,
         (file, attached): (&mut Option<Arc<OpenFile>>, AttachedFile),
     ) -> Result<Self, String> {
         let slow = way.whole;
@@ -162,7 +162,7 @@ impl AttachedDisk {
                 };
                 self.route
                     .build(Target { device, sectors, granule: least / BLOCK_U64 }, flushes, permit)
-                    .map(|pieces| Outcome::Built(pieces, begun.elapsed()))
+                    .map(|chunks| Outcome::Built(chunks, begun.elapsed()))
             }
             (Step::SendFlushes(flushes), Some(_)) => self.route.send_flushes(flushes).map(|()| Outcome::Sent),
             _ => Err(StepError::Later),
@@ -199,7 +199,7 @@ impl AttachedDisk {
     }
 
     /// Uses this loop device from now on, if it is larger.
-    pub(crate) fn grow(&self, way: SlowWay) -> Result<(), String> {
+    pub(crate) fn grow(&self, way: LoopPath) -> Result<(), String> {
         let slow = way.whole;
         if slow.sectors <= self.sectors.load(SeqCst) {
             return Ok(());

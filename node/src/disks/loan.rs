@@ -26,7 +26,7 @@ impl Lender {
         Loan(Arc::clone(self))
     }
 
-    /// Claims the LUN again, unless it is lent or claimed. Returns `false` if another program has it, perhaps only for a moment.
+    /// Claims the LUN again, unless it is inherited or claimed. Returns `false` if another program has it, perhaps only for a moment.
     pub(crate) fn claim_again(&self) -> bool {
         let mut state = self.state.lock();
         let result = if state.0 > 0 { Ok(true) } else { self.claim.take_back() };

@@ -9,7 +9,7 @@
 //! | `route` | where the device of the guest leads |
 //! | `shortcut` | the devices that lead past this process, made from one reading of the map |
 //! | `layout` | their tables |
-//! | `slow_way` | the loop device |
+//! | `loop_path` | the loop device |
 //! | `loan` | lets device-mapper claim the LUN |
 //!
 //! The commands, and the thread that watches the disks, are in `commands::attach`.
@@ -17,8 +17,8 @@
 pub(crate) mod attached_disk;
 pub mod layout;
 pub(crate) mod loan;
+pub mod loop_path;
 pub(crate) mod pace;
 pub mod route;
 mod shortcut;
-pub mod slow_way;
 pub(crate) mod table;

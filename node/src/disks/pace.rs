@@ -12,16 +12,16 @@ use luna_fs::file::Served;
 use std::time::Duration;
 
 const SECOND: Duration = Duration::from_secs(1);
-/// Requests through the file that cost about as much as a shortcut, and the pieces that cost as much as one more request.
+/// Requests through the file that cost about as much as a shortcut, and the chunks that cost as much as one more request.
 const ENOUGH: i64 = 128;
-const PIECES_PER_REQUEST: usize = 50;
+const CHUNKS_PER_REQUEST: usize = 50;
 /// A first write counts as a change when it begins, and as a request when it ends.
 const IN_FLIGHT: i64 = 128;
 /// Rest after a shortcut was left. It doubles up to a second, and is short again after [`PEACE`].
-const SHORTEST_REST: Duration = Duration::from_millis(50);
+const MIN_REST: Duration = Duration::from_millis(50);
 const PEACE: Duration = Duration::from_secs(10);
 /// Rest after an error, and the longest one between two shortcuts.
-const LONGEST_REST: Duration = Duration::from_secs(30);
+const MAX_REST: Duration = Duration::from_secs(30);
 /// Steps and discards may each take this part of the time.
 const SHARE: u32 = 20;
 /// First writes in a second from which on flushes go through the file, and below which they go to the LUN again.
@@ -41,7 +41,7 @@ pub(crate) enum Step {
 /// How a step has ended.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Outcome {
-    /// The disk has a new shortcut with so many pieces, which took so long.
+    /// The disk has a new shortcut with so many chunks, which took so long.
     Built(usize, Duration),
     Sent,
     Left,
@@ -76,7 +76,7 @@ pub(crate) struct Pace {
     /// A step is being made.
     step: Option<Step>,
     last: Seen,
-    /// Requests through the file that a new shortcut would probably have served, less its price in pieces.
+    /// Requests through the file that a new shortcut would probably have served, less its price in chunks.
     needless: i64,
     /// Changes that the shortcut certainly has.
     mapped: u64,
@@ -153,16 +153,16 @@ impl Pace {
 
     fn set(&mut self, now: Duration, step: Option<Step>, outcome: Outcome) {
         match (outcome, step) {
-            (Outcome::Built(pieces, took), Some(Step::Build(flushes))) => {
-                (self.state, self.needless) = (State::Direct(flushes), -((pieces / PIECES_PER_REQUEST) as i64));
-                self.not_before = now + (took * SHARE).clamp(SECOND, LONGEST_REST);
+            (Outcome::Built(chunks, took), Some(Step::Build(flushes))) => {
+                (self.state, self.needless) = (State::Direct(flushes), -((chunks / CHUNKS_PER_REQUEST) as i64));
+                self.not_before = now + (took * SHARE).clamp(SECOND, MAX_REST);
             }
             (Outcome::Sent, Some(Step::SendFlushes(flushes))) => self.state = State::Direct(flushes),
             (Outcome::Left, _) => {
-                self.rest = if now >= self.left_at + PEACE { SHORTEST_REST } else { (2 * self.rest).clamp(SHORTEST_REST, SECOND) };
+                self.rest = if now >= self.left_at + PEACE { MIN_REST } else { (2 * self.rest).clamp(MIN_REST, SECOND) };
                 (self.state, self.needless, self.left_at, self.not_before) = (State::Slow, self.needless.min(0), now, now + self.rest);
             }
-            (Outcome::Failed, _) => (self.state, self.not_before) = (State::Slow, now + LONGEST_REST),
+            (Outcome::Failed, _) => (self.state, self.not_before) = (State::Slow, now + MAX_REST),
             _ => (self.state, self.not_before) = (State::Stuck, now + SECOND),
         }
     }

@@ -10,7 +10,7 @@ pub use crate::disks::shortcut::Create;
 use crate::disks::shortcut::{Access, Regions, Shortcut};
 use luna_fs::error::FsError;
 use luna_fs::file::{AttachedFile, FlushBypass, MoveWatcher};
-use luna_lun::mapper::{Counters, Device, Number, Piece, Table};
+use luna_lun::mapper::{Chunk, Counters, Device, Number, Table};
 use luna_lun::{Turn, Waiter, WritePermit};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -55,7 +55,7 @@ struct Entries {
 
 struct Way {
     /// The whole loop device.
-    slow: Piece,
+    slow: Chunk,
     /// `None`: the device of the guest leads to `slow`, and nowhere else.
     entries: Option<Entries>,
     bypass: Option<FlushBypass>,
@@ -74,7 +74,7 @@ pub struct Route {
 
 impl Route {
     /// `top`, the device of the guest, leads to `slow`, the whole loop device, which the caller must keep. `waiter`: see [`Turn`].
-    pub fn new(file: AttachedFile, (top, slow): (Arc<dyn Device>, Piece), create: Box<Create>, waiter: Option<Waiter>) -> Self {
+    pub fn new(file: AttachedFile, (top, slow): (Arc<dyn Device>, Chunk), create: Box<Create>, waiter: Option<Waiter>) -> Self {
         let way = Turn::new(Way { slow, entries: None, bypass: None }, waiter.clone());
         Self { file, top, create, way, shortcuts: Mutex::default(), waiter }
     }
@@ -84,7 +84,7 @@ impl Route {
         &self.file
     }
 
-    /// Makes a shortcut from the present map, instead of the old one. Returns the number of its pieces. Waits for other hosts.
+    /// Makes a shortcut from the present map, instead of the old one. Returns the number of its chunks. Waits for other hosts.
     ///
     /// `permit` is called before a table refers to the LUN.
     ///
@@ -100,7 +100,7 @@ impl Route {
         let regions = Arc::new(Regions::new(way.slow.sectors));
         let mut file = self.file.passthrough(&(Arc::clone(&regions) as Arc<dyn MoveWatcher>))?;
         let layout = Layout::new(&file.take_runs(), way.slow, lun.granule);
-        if layout.pieces() == 0 || file.is_wanted() {
+        if layout.chunks() == 0 || file.is_wanted() {
             return Err(StepError::Later);
         }
         let access = Access { file, lun: permit()?, counted: Counters::default() };
@@ -109,7 +109,7 @@ impl Route {
         let (reads, writes) = new.complete(&*self.create)?;
         self.lead_to(&mut way, Entries { reads, writes, lun }, flushes)?;
         self.end_oldest(1)?;
-        Ok(new.pieces())
+        Ok(new.chunks())
     }
 
     /// Changes the way of the flushes.
@@ -158,7 +158,7 @@ impl Route {
     ///
     /// # Errors
     /// The kernel has refused the table.
-    pub fn grow(&self, slow: Piece) -> Result<(), String> {
+    pub fn grow(&self, slow: Chunk) -> Result<(), String> {
         let mut way = self.way.take();
         self.top.swap(&Table::Linear(vec![slow]))?;
         way.slow = slow;

@@ -1,9 +1,9 @@
 //! The devices that lead past this process, made from one reading of the map. Their tables do not follow the file: a new shortcut does.
 //!
 //! ```text
-//! reads  -> switch -> read     own and lent blocks -> packed -> LUN
+//! reads  -> switch -> read     own and inherited blocks -> packed -> LUN
 //!              |               all others -> loop device
-//!              v  a region in which a lent block has moved
+//!              v  a region in which an inherited block has moved
 //! writes ->  write             own blocks -> packed
 //!                              all others -> loop device
 //! ```
@@ -23,9 +23,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Sectors of a region, unless there would be more than [`MOST_REGIONS`].
+/// Sectors of a region, unless there would be more than [`MAX_REGIONS`].
 const REGION: u64 = 2048;
-const MOST_REGIONS: u64 = 1 << 24;
+const MAX_REGIONS: u64 = 1 << 24;
 /// Interval between attempts to change a switch.
 const AGAIN: Duration = Duration::from_millis(10);
 
@@ -40,7 +40,7 @@ pub(super) struct Access {
     pub(super) counted: Counters,
 }
 
-/// The regions in which lent blocks have moved since the map was read.
+/// The regions in which inherited blocks have moved since the map was read.
 pub(super) struct Regions {
     sectors: u64,
     region: u64,
@@ -69,7 +69,7 @@ pub(super) struct Shortcut {
 
 impl Regions {
     pub(super) fn new(sectors: u64) -> Self {
-        let region = (sectors / MOST_REGIONS).next_power_of_two().max(REGION);
+        let region = (sectors / MAX_REGIONS).next_power_of_two().max(REGION);
         Self { sectors, region, moved: Mutex::default(), is_stuck: AtomicBool::new(false) }
     }
 
@@ -119,7 +119,7 @@ impl Shortcut {
     pub(super) fn complete(&self, create: &Create) -> Result<(Number, Number), String> {
         let add = |job, table: Table| create(job, &table).inspect(|device| self.upper.lock().push(Arc::clone(device)));
         let writes = add("write", self.layout.whole(self.packed.number(), false))?.number();
-        if !self.layout.has_lent() {
+        if !self.layout.has_inherited() {
             return Ok((writes, writes));
         }
         let ways = [add("read", self.layout.whole(self.packed.number(), true))?.number(), writes];
@@ -132,8 +132,8 @@ impl Shortcut {
         }
     }
 
-    pub(super) fn pieces(&self) -> usize {
-        self.layout.pieces()
+    pub(super) fn chunks(&self) -> usize {
+        self.layout.chunks()
     }
 
     pub(super) fn has_access(&self) -> bool {

@@ -29,7 +29,7 @@ const RESEND_MS: u64 = 2000;
 const MAX_RESENDS: u32 = 2;
 /// For how long no connection is made after that: at first, and at most. The time doubles if the next connection is no better.
 const BAR_MS: u64 = 30_000;
-const LONGEST_BAR_MS: u64 = 16 * 60_000;
+const MAX_BAR_MS: u64 = 16 * 60_000;
 /// After this time without a frame, the owner looks whether the other machine still acknowledges what it gets.
 const QUIET_MS: u64 = 2000;
 /// After this time without a frame, a keepalive of the peer is missing.
@@ -282,7 +282,7 @@ impl<C> Link<C> {
             self.bar_ms = BAR_MS;
         }
         self.barred_until = now + self.bar_ms;
-        self.bar_ms = (2 * self.bar_ms).min(LONGEST_BAR_MS);
+        self.bar_ms = (2 * self.bar_ms).min(MAX_BAR_MS);
         self.progress.resends = 0;
     }
 

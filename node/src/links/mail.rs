@@ -295,18 +295,18 @@ mod tests {
     fn invalid_rings_are_read_with_bounded_memory() {
         let mut b = RingCursor::default();
         let mut head = MailHead::new_zeroed();
-        let piece = |more, n: usize| fc::Frame { to: 1, more, bytes: vec![5; n] };
+        let chunk = |more, n: usize| fc::Frame { to: 1, more, bytes: vec![5; n] };
         for number in 1..=(MAX_MESSAGE / (1 << 20) + 9) as u64 {
             head.number = number;
-            assert!(b.collect(1, &head, &[piece(true, 1 << 20)]).is_empty());
+            assert!(b.collect(1, &head, &[chunk(true, 1 << 20)]).is_empty());
             assert!(b.partial.len() <= MAX_MESSAGE);
         }
         assert!(b.skipping);
         head.number += 1;
-        assert_eq!(b.collect(1, &head, &[piece(false, 3), piece(false, 2)]), [vec![5; 2]]);
+        assert_eq!(b.collect(1, &head, &[chunk(false, 3), chunk(false, 2)]), [vec![5; 2]]);
         head.number = u64::MAX;
-        assert_eq!(b.collect(1, &head, &[piece(false, 1)]).len(), 1);
-        assert_eq!(b.collect(1, &head, &[piece(false, 1)]).len(), 1);
+        assert_eq!(b.collect(1, &head, &[chunk(false, 1)]).len(), 1);
+        assert_eq!(b.collect(1, &head, &[chunk(false, 1)]).len(), 1);
     }
 
     /// Regression test: hosts without a common version have no TCP connection and use mail, and this host decoded messages of the other

@@ -314,12 +314,12 @@ impl Sealer {
     /// the connection must end.
     #[must_use]
     pub fn seal(&mut self, plain: &[u8], out: &mut Vec<u8>) -> bool {
-        for piece in plain.chunks(RECORD_PLAIN) {
-            let len = piece.len() + TAG;
+        for chunk in plain.chunks(RECORD_PLAIN) {
+            let len = chunk.len() + TAG;
             out.extend_from_slice(&(len as u16).to_le_bytes());
             let at = out.len();
             out.resize(at + len, 0);
-            if self.both.write_message(self.nonce, piece, &mut out[at..]).is_err() {
+            if self.both.write_message(self.nonce, chunk, &mut out[at..]).is_err() {
                 return false;
             }
             self.nonce += 1;
@@ -399,12 +399,12 @@ mod tests {
     use super::*;
     use std::os::unix::net::UnixStream;
 
-    /// Decrypts `wire`, which arrives in pieces of 1000 bytes. Returns the plain bytes before the first error, and the error.
+    /// Decrypts `wire`, which arrives in chunks of 1000 bytes. Returns the plain bytes before the first error, and the error.
     fn decrypt(open: &mut Opener, wire: &[u8]) -> (Vec<u8>, io::Result<()>) {
         let mut got = Vec::new();
-        for piece in wire.chunks(1000) {
-            open.free_space()[..piece.len()].copy_from_slice(piece);
-            open.received(piece.len());
+        for chunk in wire.chunks(1000) {
+            open.free_space()[..chunk.len()].copy_from_slice(chunk);
+            open.received(chunk.len());
             loop {
                 match open.decrypt_next() {
                     Ok(true) => got.extend_from_slice(open.plain()),

@@ -185,7 +185,7 @@ fn decode_body(body: &[u8]) -> IoResult<Frame> {
     postcard::from_bytes(body).map_err(|e| IoError::new(ErrorKind::InvalidData, e))
 }
 
-/// Finds the frames in a stream of bytes that arrives in pieces.
+/// Finds the frames in a stream of bytes that arrives in chunks.
 #[derive(Debug, Default)]
 pub struct FrameReader {
     /// The beginning of a frame whose end has not arrived yet.
@@ -193,7 +193,7 @@ pub struct FrameReader {
 }
 
 impl FrameReader {
-    /// Takes bytes from `bytes` up to the end of the next frame, and returns the frame. `None`: the frame continues in the next piece.
+    /// Takes bytes from `bytes` up to the end of the next frame, and returns the frame. `None`: the frame continues in the next chunk.
     /// After an error, the connection must be closed.
     pub fn next(&mut self, bytes: &mut &[u8], max: usize) -> IoResult<Option<Frame>> {
         if self.partial.is_empty()
@@ -261,7 +261,7 @@ mod tests {
         );
         assert!(read_frame(&mut &u32::MAX.to_le_bytes()[..]).is_err());
     }
-    /// However a stream is cut into pieces, the same frames are found.
+    /// However a stream is cut into chunks, the same frames are found.
     #[test]
     fn frames_are_found_in_pieces_of_any_size() {
         let payloads: Vec<Vec<u8>> = (0..9).map(|n| vec![n; usize::from(n) * 40]).collect();
@@ -269,9 +269,9 @@ mod tests {
         let stream: Vec<u8> = payloads.iter().enumerate().flat_map(encode).collect();
         for size in 1..stream.len() {
             let (mut reader, mut found) = (FrameReader::default(), Vec::new());
-            for mut piece in stream.chunks(size) {
-                while !piece.is_empty() {
-                    if let Some(Frame::Data { payload, .. }) = reader.next(&mut piece, 400).unwrap() {
+            for mut chunk in stream.chunks(size) {
+                while !chunk.is_empty() {
+                    if let Some(Frame::Data { payload, .. }) = reader.next(&mut chunk, 400).unwrap() {
                         found.push(payload);
                     }
                 }

@@ -9,7 +9,7 @@ use luna_fs::metadata::lock_names;
 use std::time::{Duration, Instant};
 
 /// Longest time between two attempts.
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+const MAX_PAUSE: Duration = Duration::from_secs(30);
 
 /// Runs on each host until the mount ends, and moves what has to move.
 pub(crate) fn go_on(mount: &MountState) {
@@ -17,7 +17,7 @@ pub(crate) fn go_on(mount: &MountState) {
     let (mut reported, mut next_try, mut pause) = (None, Instant::now(), IDLE);
     let mut seen = mount.host.inspect(|c, _, _| c.map().last_evict);
     let unreadable = Unreadable::default();
-    // version of the last map that was examined, and whether it has free places for pieces without one
+    // version of the last map that was examined, and whether it has free places for chunks without one
     let mut room = (0, false);
     while !mount.is_leaving() && !mount.host.gate().is_closed_forever() {
         std::thread::sleep(IDLE);
@@ -51,7 +51,7 @@ pub(crate) fn go_on(mount: &MountState) {
         if trouble.is_some() {
             // each attempt copies the whole batch again, and the other hosts try it too
             let hosts = mount.host.inspect(|c, _, _| c.member_reports().len()).max(1);
-            pause = (pause * 2).min(LONGEST_PAUSE * hosts as u32);
+            pause = (pause * 2).min(MAX_PAUSE * hosts as u32);
             next_try = Instant::now() + pause;
         } else {
             pause = IDLE;

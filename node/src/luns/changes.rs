@@ -78,14 +78,14 @@ fn status(mount: &MountState) -> Result<Luns, String> {
         let lun = Lun { number: 0, id, lun: address(0), bytes, state: "in use".into(), data_bytes: bytes, role: None };
         return Ok(Luns { version: 0, luns: vec![lun], ..Luns::default() });
     };
-    let piece = map.piece_blocks() * BLOCK_U64;
+    let chunk = map.chunk_blocks() * BLOCK_U64;
     let one = |(n, l): (usize, &LunEntry)| Lun {
         number: n,
         id: Some(chosen_lun::id_text(&l.id)),
         lun: Some(address(n).unwrap_or_else(|| l.name())),
         bytes: l.blocks * BLOCK_U64,
         state: state_name(l.state).into(),
-        data_bytes: map.pieces_on(n) * piece,
+        data_bytes: map.chunks_on(n) * chunk,
         role: Some(Role { into: l.into.checked_sub(1), front: map.front.places().any(|p| usize::from(p.lun) == n) }),
     };
     let luns = map.luns.iter().enumerate().filter(|(_, l)| l.state != LUN_NONE).map(one).collect();
@@ -229,8 +229,8 @@ impl Change<'_> {
         let mut entry = LunEntry::new_zeroed();
         entry.id = std::array::from_fn(|_| fastrand::u8(..));
         (entry.blocks, entry.state, entry.name) = (disk.geometry().size_bytes / BLOCK_U64, LUN_KNOWN, name_field(&spec.to_string()));
-        if entry.blocks < map.start + map.piece_blocks() + 1 {
-            let least = (map.start + map.piece_blocks() + 1) * BLOCK_U64;
+        if entry.blocks < map.start + map.chunk_blocks() + 1 {
+            let least = (map.start + map.chunk_blocks() + 1) * BLOCK_U64;
             return Err(format!("{text} has {}; a LUN of this volume needs at least {}", human(entry.blocks * BLOCK_U64), human(least)));
         }
         drop(disk);
@@ -406,7 +406,7 @@ impl Change<'_> {
         let map = self.map()?;
         let from = chosen_lun::find(self.mount, &map, old)?;
         let lun = self.claim(new, &map, &[], force)?;
-        let (number, needed) = (lun.number, map.pieces_on(from));
+        let (number, needed) = (lun.number, map.chunks_on(from));
         let places = lun.entry.blocks.saturating_sub(map.start + 1) >> map.shift;
         if places < needed {
             let bytes = (map.start + (needed << map.shift) + 1) * BLOCK_U64;
@@ -434,7 +434,7 @@ impl Change<'_> {
         let from = chosen_lun::find(self.mount, &map, lun)?;
         let lun = format!("LUN {from} ({})", self.address(from));
         if !is_dry_run {
-            // a host that failed in this command may have taken pieces out of use
+            // a host that failed in this command may have taken chunks out of use
             place_again(self.volume, &map)?;
         }
         let mut next = map.next();
@@ -442,13 +442,13 @@ impl Change<'_> {
         if next.used_luns().filter(|n| *n != from).count() == 0 {
             return Err(format!("{lun} is the only LUN of the volume; 'luna volume replace' moves the volume to another one"));
         }
-        // pieces without data need no place; first those on the LUN that leaves
+        // chunks without data need no place; first those on the LUN that leaves
         let mut unused = self.unused(&map)?;
         unused.sort_by_key(|stripe| !is_on(&map, stripe, from));
         let (own, others) = unused.split_at(unused.partition_point(|stripe| is_on(&map, stripe, from)));
-        let needed = map.pieces_on(from) - pieces_of(&map, own, |n| n == from);
-        let room = next.free_places() + pieces_of(&map, &unused, |n| n != from);
-        let bytes = |pieces: u64| pieces * map.piece_blocks() * BLOCK_U64;
+        let needed = map.chunks_on(from) - chunks_of(&map, own, |n| n == from);
+        let room = next.free_places() + chunks_of(&map, &unused, |n| n != from);
+        let bytes = |chunks: u64| chunks * map.chunk_blocks() * BLOCK_U64;
         if needed > room {
             let (needed, room) = (human(bytes(needed)), human(bytes(room)));
             return Err(format!(
@@ -458,17 +458,17 @@ impl Change<'_> {
         if is_dry_run {
             return Ok(Removal::Possible(Room { needed_bytes: bytes(needed), free_bytes: bytes(room) }));
         }
-        // counted once: a large volume has many pieces
-        let (mut left, mut free) = (next.pieces_on(from), next.free_places());
+        // counted once: a large volume has many chunks
+        let (mut left, mut free) = (next.chunks_on(from), next.free_places());
         for stripe in own.iter().chain(others) {
             if (left <= free && !is_on(&map, stripe, from)) || !self.take_back(&map, stripe)? {
                 continue;
             }
-            let given_up = pieces_of(&map, std::slice::from_ref(stripe), |n| n == from);
+            let given_up = chunks_of(&map, std::slice::from_ref(stripe), |n| n == from);
             (left, free) = (left - given_up, free + stripe.len() as u64 - given_up);
             next.entries[stripe.clone()].fill(Entry::default());
         }
-        let is_enough = next.pieces_on(from) <= next.free_places();
+        let is_enough = next.chunks_on(from) <= next.free_places();
         self.volume.checkpoint().map_err(|e| e.to_string())?;
         if !is_enough {
             place_again(self.volume, &map)?;
@@ -501,13 +501,13 @@ impl Change<'_> {
         tell(self.mount, EVENT_LUN_LEAVES, value, &self.address(from), "a LUN is being emptied");
     }
 
-    /// The stripes of pieces, all of them in groups, that have no data.
+    /// The stripes of chunks, all of them in groups, that have no data.
     fn unused(&self, map: &Map) -> Result<Vec<Range<usize>>, String> {
         let state = segments(self.volume)?;
-        let (start, per_piece) = (self.volume.sb().ag_start, map.piece_blocks() / SEGMENT_BLOCKS);
+        let (start, per_chunk) = (self.volume.sb().ag_start, map.chunk_blocks() / SEGMENT_BLOCKS);
         let is_unused = |n: usize| {
             let Some(first) = map.address_of(n).checked_sub(start).map(|at| at / SEGMENT_BLOCKS) else { return false };
-            map.entries[n].is_placed() && (first..first + per_piece).all(|s| state.get(s as usize).is_some_and(|s| s.0 || s.1))
+            map.entries[n].is_placed() && (first..first + per_chunk).all(|s| state.get(s as usize).is_some_and(|s| s.0 || s.1))
         };
         let (mut found, mut n) = (Vec::new(), 0);
         while n < map.entries.len() {
@@ -520,9 +520,9 @@ impl Change<'_> {
         Ok(found)
     }
 
-    /// Takes pieces without data out of use. `false`: they have data now.
+    /// Takes chunks without data out of use. `false`: they have data now.
     fn take_back(&self, map: &Map, stripe: &Range<usize>) -> Result<bool, String> {
-        let set = |n: usize, is_back| self.volume.run(|tx| alloc::place(tx, map.address_of(n), map.piece_blocks(), is_back));
+        let set = |n: usize, is_back| self.volume.run(|tx| alloc::place(tx, map.address_of(n), map.chunk_blocks(), is_back));
         for n in stripe.clone() {
             if !set(n, false).map_err(|e| e.to_string())? {
                 for done in stripe.start..n {
@@ -539,8 +539,8 @@ fn is_on(map: &Map, stripe: &Range<usize>, lun: usize) -> bool {
     map.entries[stripe.clone()].iter().any(|e| usize::from(e.first.lun) == lun)
 }
 
-/// Number of pieces in these stripes whose LUN `counts`.
-fn pieces_of(map: &Map, stripes: &[Range<usize>], counts: impl Fn(usize) -> bool) -> u64 {
+/// Number of chunks in these stripes whose LUN `counts`.
+fn chunks_of(map: &Map, stripes: &[Range<usize>], counts: impl Fn(usize) -> bool) -> u64 {
     let all = stripes.iter().flat_map(|stripe| &map.entries[stripe.clone()]);
     all.filter(|e| counts(usize::from(e.first.lun))).count() as u64
 }
@@ -554,7 +554,7 @@ fn segments(volume: &Volume) -> Result<Vec<(bool, bool)>, String> {
     Ok(all)
 }
 
-/// Makes the space of all pieces usable that have a place again; also if a host failed while it took them out of use.
+/// Makes the space of all chunks usable that have a place again; also if a host failed while it took them out of use.
 pub(crate) fn place_again(volume: &Volume, map: &Map) -> Result<(), String> {
     let sb = volume.sb();
     let mut last = (u64::MAX, Block::zeroed());
@@ -567,7 +567,7 @@ pub(crate) fn place_again(volume: &Volume, map: &Map) -> Result<(), String> {
             last.0 = ag;
         }
         if segment(&last.1.0, (map.address_of(n) - start) / SEGMENT_BLOCKS) == SegmentType::Gone {
-            volume.run(|tx| alloc::place(tx, map.address_of(n), map.piece_blocks(), true)).map_err(|e| e.to_string())?;
+            volume.run(|tx| alloc::place(tx, map.address_of(n), map.chunk_blocks(), true)).map_err(|e| e.to_string())?;
         }
     }
     volume.checkpoint().map_err(|e| e.to_string())
@@ -578,7 +578,7 @@ fn human(bytes: u64) -> String {
     if bytes < 100 << 30 { format!("{} MiB", bytes >> 20) } else { format!("{:.1} GiB", bytes as f64 / (1u64 << 30) as f64) }
 }
 
-/// Uses the places that became free when a LUN left. The other LUNs of its stripes had to give up pieces too.
+/// Uses the places that became free when a LUN left. The other LUNs of its stripes had to give up chunks too.
 pub(crate) fn use_free_places(mount: &MountState, volume: &Arc<Volume>, data: &Arc<Span>) -> Result<(), String> {
     let change = Change { mount, volume, data, mover: Mover::new(mount, volume, data) };
     let map = change.mover.map()?;
@@ -600,7 +600,7 @@ pub(crate) fn use_larger_luns(mount: &MountState, volume: &Arc<Volume>, data: &A
     for n in next.used_luns().collect::<Vec<_>>() {
         let lun = data.lun(n).ok_or("a LUN is not open")?;
         let blocks = lun.disk.refresh_size(true, 0).map_err(|e| e.to_string())? / BLOCK_U64;
-        if blocks >= next.luns[n].blocks + next.piece_blocks() {
+        if blocks >= next.luns[n].blocks + next.chunk_blocks() {
             next.luns[n].blocks = blocks;
             larger.push(n);
         }

@@ -147,7 +147,7 @@ fn adopt(mount: &MountState, data: &Arc<Span>, now: Option<&Map>, valid: &MapSta
 
 /// Space without a place on a LUN does not count in statfs. True: there is another amount of it than before.
 pub(crate) fn count_gone(volume: &Volume, map: &Map) -> bool {
-    let gone = map.entries.iter().filter(|e| !e.is_placed()).count() as u64 * map.piece_blocks();
+    let gone = map.entries.iter().filter(|e| !e.is_placed()).count() as u64 * map.chunk_blocks();
     volume.gone_blocks.swap(gone, Ordering::Relaxed) != gone
 }
 

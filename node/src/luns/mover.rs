@@ -1,16 +1,16 @@
 //! Moves the content of a volume between LUNs while all hosts use it.
 //!
 //! Commands only change the state of a LUN in the map (`crate::luns::changes`). Everything else is done here, by one host at a time: the one that has
-//! the lock `lock_names::shape`. If it fails, another host gets the lock when the failed one is recovered, and goes on. Pieces that were
+//! the lock `lock_names::shape`. If it fails, another host gets the lock when the failed one is recovered, and goes on. Chunks that were
 //! being copied are copied again. `background` starts the work.
 //!
-//! For each batch of pieces, three maps become valid one after the other: hosts write to both places; they read the new one; they no longer
+//! For each batch of chunks, three maps become valid one after the other: hosts write to both places; they read the new one; they no longer
 //! write to the old one. The mover copies between the first two.
 //!
 //! Invariants
 //! * A copy begins when all hosts write to both places, and is used only if no host was evicted since it began.
 //! * If hosts were writing blocks at the end of their copy, these writes are over before the copy is read (`luna_lun::span::copy`).
-//! * Another host copies a piece again only when no write of the first mover can still arrive: it has failed and is fenced, or it has waited
+//! * Another host copies a chunk again only when no write of the first mover can still arrive: it has failed and is fenced, or it has waited
 //!   for its own writes.
 
 use crate::cluster::host::{RouterInput, now_ms};
@@ -46,7 +46,7 @@ pub(crate) const IDLE: Duration = Duration::from_millis(300);
 const TICK: Duration = Duration::from_millis(3);
 /// A map that has not become valid after this time is proposed again.
 const REPEAT_MS: u64 = 2000;
-/// Pieces are moved in batches with at least so many MiB of data. All writes to them go to two LUNs meanwhile. But with several hosts, each
+/// Chunks are moved in batches with at least so many MiB of data. All writes to them go to two LUNs meanwhile. But with several hosts, each
 /// batch also takes two or three map changes.
 const BATCH_MIB: u64 = 64;
 /// Each batch takes places in the membership log, which is also the history of the hosts. So a large volume has larger batches.
@@ -58,20 +58,20 @@ const STEP: u64 = 256 << 10;
 /// the volume: the copy also needs the processors of this host.
 const REST_FOR_GUESTS: u32 = 2;
 /// On a LUN that does not answer for a while, a step takes longer.
-const LONGEST_REST: Duration = Duration::from_millis(50);
+const MAX_REST: Duration = Duration::from_millis(50);
 
 /// Time limit for erasing a LUN that the volume has left.
 const ERASE: Duration = Duration::from_secs(30);
 /// Longer than the interval between two heartbeats.
 const LAST_BEAT: Duration = Duration::from_secs(1);
 
-/// Pieces that cannot be copied because the LUN does not read a part of them, with the error. They stay until everything else has moved, also
+/// Chunks that cannot be copied because the LUN does not read a part of them, with the error. They stay until everything else has moved, also
 /// if this host has to begin again.
 pub(crate) type Unreadable = Mutex<BTreeMap<usize, String>>;
 
-/// A part of a piece, or of the front, that has to be copied.
+/// A part of a chunk, or of the front, that has to be copied.
 struct Part {
-    piece: Option<usize>,
+    chunk: Option<usize>,
     entry: Entry,
     blocks: Range<BlockNo>,
 }
@@ -81,7 +81,7 @@ fn is_read_error(error: &LunError) -> bool {
     matches!(error, LunError::Io { op: "read", .. })
 }
 
-/// Whether something is being filled, and nothing but these pieces.
+/// Whether something is being filled, and nothing but these chunks.
 fn has_only(map: &Map, unreadable: &BTreeMap<usize, String>) -> bool {
     let mut filling = (0..map.entries.len()).filter(|n| map.entries[*n].is_filling()).peekable();
     !map.front.is_filling() && filling.peek().is_some() && filling.all(|n| unreadable.contains_key(&n))
@@ -147,7 +147,7 @@ impl<'m> Mover<'m> {
             (0..map.luns.len()).filter(is_empty).filter_map(|n| self.mount.luns.get(n)).for_each(|lun| self.erase_left(lun, &map));
             // free segments are not copied, so they do not count
             let mut free = FreeSegments::new(self.volume);
-            let mut used = |n| (0..map.piece_blocks() / SEGMENT_BLOCKS).filter(|mib| free.has(map.address_in(n, *mib)) != Ok(true)).count();
+            let mut used = |n| (0..map.chunk_blocks() / SEGMENT_BLOCKS).filter(|mib| free.has(map.address_in(n, *mib)) != Ok(true)).count();
             let mut weight = |n| if unreadable.lock().contains_key(&n) { None } else { Some(used(n) as u64) };
             let Some(next) = map.advanced_by(batch, &mut weight) else {
                 if unreadable.lock().is_empty() {
@@ -318,7 +318,7 @@ impl<'m> Mover<'m> {
         let (next, busy) = (AtomicUsize::new(0), AtomicU64::new(0));
         let work = || -> Result<(), String> {
             while let Some(part) = parts.get(next.fetch_add(1, Ordering::Relaxed)) {
-                if part.piece.is_some_and(|n| unreadable.lock().contains_key(&n)) {
+                if part.chunk.is_some_and(|n| unreadable.lock().contains_key(&n)) {
                     continue;
                 }
                 // an error ends the work of all
@@ -342,15 +342,15 @@ impl<'m> Mover<'m> {
     fn parts(&self, map: &Map) -> Result<Vec<Part>, String> {
         let (mut free, mut parts) = (FreeSegments::new(self.volume), Vec::new());
         for (n, entry) in map.entries.iter().enumerate().filter(|(_, e)| e.is_filling()) {
-            for mib in 0..map.piece_blocks() / SEGMENT_BLOCKS {
+            for mib in 0..map.chunk_blocks() / SEGMENT_BLOCKS {
                 // all hosts write to both places by now, so what comes into a free segment later is in both
                 if !free.has(map.address_in(n, mib))? {
-                    parts.push(Part { piece: Some(n), entry: *entry, blocks: mib * SEGMENT_BLOCKS..(mib + 1) * SEGMENT_BLOCKS });
+                    parts.push(Part { chunk: Some(n), entry: *entry, blocks: mib * SEGMENT_BLOCKS..(mib + 1) * SEGMENT_BLOCKS });
                 }
             }
         }
         if map.front.is_filling() {
-            parts.extend(front_without_label(map).map(|blocks| Part { piece: None, entry: map.front, blocks }));
+            parts.extend(front_without_label(map).map(|blocks| Part { chunk: None, entry: map.front, blocks }));
         }
         Ok(parts)
     }
@@ -378,7 +378,7 @@ impl<'m> Mover<'m> {
 
     /// Copies a part from its first to its second place. Returns the number of busy blocks.
     fn copy_part(&self, luns: &BTreeMap<usize, Lun>, part: &Part, unreadable: &Unreadable) -> Result<u64, String> {
-        let Part { piece, entry, blocks } = part;
+        let Part { chunk, entry, blocks } = part;
         let (from, to) = (&luns[&usize::from(entry.first.lun)], &luns[&usize::from(entry.second.lun)]);
         let (mut at, mut busy, mut transfers) = (blocks.start, 0, self.transfers());
         while at < blocks.end {
@@ -392,7 +392,7 @@ impl<'m> Mover<'m> {
                 }
                 Err(error) => {
                     let text = format!("cannot copy from {} to {}: {error}", from.disk.describe(), to.disk.describe());
-                    let Some(n) = piece.filter(|_| is_read_error(&error)) else { return Err(text) };
+                    let Some(n) = chunk.filter(|_| is_read_error(&error)) else { return Err(text) };
                     unreadable.lock().insert(n, text);
                     return Ok(busy);
                 }
@@ -400,7 +400,7 @@ impl<'m> Mover<'m> {
             at += len / BLOCK_U64;
             // other hosts may have guests too
             let guests = std::mem::replace(&mut transfers, self.transfers()) != transfers;
-            std::thread::sleep((begun.elapsed() * if guests { REST_FOR_GUESTS } else { 1 }).min(LONGEST_REST));
+            std::thread::sleep((begun.elapsed() * if guests { REST_FOR_GUESTS } else { 1 }).min(MAX_REST));
         }
         Ok(busy)
     }
@@ -409,7 +409,7 @@ impl<'m> Mover<'m> {
     fn copy_step(&self, (from, to): (&dyn Disk, &dyn Disk), part: &Part, blocks: Range<BlockNo>) -> Result<u64, LunError> {
         let address = |place: Place, block: BlockNo| (u64::from(place.mib) << 20) + block * BLOCK_U64;
         // all hosts write to the front, also when the new LUN is thin and full
-        let copy = if part.piece.is_none() { copy_with_space } else { copy };
+        let copy = if part.chunk.is_none() { copy_with_space } else { copy };
         let copy = |at: BlockNo, count: u64| {
             let (first, second) = (address(part.entry.first, at), address(part.entry.second, at));
             copy(from, first, to, second, (count * BLOCK_U64) as usize).map(|copied| copied.busy)
@@ -433,7 +433,7 @@ impl<'m> Mover<'m> {
     fn is_unused(&self, part: &Part, block: BlockNo) -> bool {
         let Ok(map) = self.map() else { return false };
         let sb = &self.mount.sb;
-        let Some(n) = part.piece else {
+        let Some(n) = part.chunk else {
             // in the front: the maps have more room than they need, and only this host writes there
             let (valid, room) = (Map::half(sb, map.version), sb.map_start..sb.map_start + sb.map_blocks);
             let end = valid + map.encode(self.mount.volume_id, sb).len() as u64;

@@ -11,7 +11,7 @@ use luna_control::disks::{OpenDisk, Traffic};
 use luna_control::status;
 use luna_format::{Incarnation, Ino, Slot};
 use luna_fs::file::DiskUsage;
-use luna_fs::mount::{Fs, SMALLEST_DISK};
+use luna_fs::mount::{Fs, MIN_IMAGE_BYTES};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -205,7 +205,7 @@ impl Activity {
         let file = |u: DiskUsage| {
             let DiskUsage { ino, writers, first_write_ms, reads, writes } = u;
             let found = fs.attributes_here(ino).map(|a| (a.size, a.blocks512 * 512));
-            let (size, allocated) = found.or_else(|| self.known_size(ino, me)).filter(|a| a.0 >= SMALLEST_DISK)?;
+            let (size, allocated) = found.or_else(|| self.known_size(ino, me)).filter(|a| a.0 >= MIN_IMAGE_BYTES)?;
             Some(FileReport { ino, path: String::new(), writers, first_write_ms, reads, writes, size, allocated })
         };
         Report { at_ms: crate::cluster::host::now_ms(), files: usage.into_iter().filter_map(file).collect() }

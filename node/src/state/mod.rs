@@ -76,7 +76,7 @@ pub(crate) struct MountState {
     pub(crate) questions: Questions,
     /// How far a move to other LUNs is.
     pub(crate) progress: Mutex<Progress>,
-    /// The connections by which this host copies pieces to other LUNs.
+    /// The connections by which this host copies chunks to other LUNs.
     pub(crate) copying: Mutex<BTreeMap<usize, Lun>>,
     /// Which cluster this is, for LUNs that are added later.
     pub(crate) context: ClusterContext,

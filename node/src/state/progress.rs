@@ -6,7 +6,7 @@ use luna_format::map::{LUN_EMPTY, LUN_LEAVING, Map};
 /// How far a move to other LUNs is, as far as this host has seen it.
 #[derive(Default)]
 pub(crate) struct Progress {
-    /// When the move began, and how many pieces had to move then.
+    /// When the move began, and how many chunks had to move then.
     begun: Option<(u64, u64)>,
     /// When this host began to use the map.
     adopted_ms: u64,
@@ -19,7 +19,7 @@ const SLOW_MS: u64 = 3000;
 
 impl Progress {
     pub(crate) fn note(&mut self, map: &Map) {
-        let left = pieces_to_move(map);
+        let left = chunks_to_move(map);
         (self.adopted_ms, self.trouble) = (now_ms(), None);
         self.begun = if map.is_moving() { Some(self.begun.filter(|b| b.1 >= left).unwrap_or((now_ms(), left))) } else { None };
     }
@@ -30,11 +30,11 @@ impl Progress {
             return (1000, None);
         }
         let (since, all) = self.begun.unwrap_or((now_ms(), 0));
-        let left = pieces_to_move(map);
+        let left = chunks_to_move(map);
         let done = all.saturating_sub(left);
         let rest = (done > 0).then(|| (now_ms() - since) * left / done / 1000);
-        // a LUN that replaces another one had no pieces, so all hosts know the same, also those that were mounted later
-        let replaced = map.luns.iter().filter(|l| l.state == LUN_LEAVING && l.into > 0).map(|l| map.pieces_on(l.into as usize - 1)).sum();
+        // a LUN that replaces another one had no chunks, so all hosts know the same, also those that were mounted later
+        let replaced = map.luns.iter().filter(|l| l.state == LUN_LEAVING && l.into > 0).map(|l| map.chunks_on(l.into as usize - 1)).sum();
         let done = done.max(replaced);
         ((done * 1000).checked_div(done + left).unwrap_or(0), rest)
     }
@@ -45,8 +45,8 @@ impl Progress {
     }
 }
 
-/// Pieces that are not yet where they will stay.
-fn pieces_to_move(map: &Map) -> u64 {
+/// Chunks that are not yet where they will stay.
+fn chunks_to_move(map: &Map) -> u64 {
     let is_leaving = |lun: u8| map.luns[usize::from(lun)].state == LUN_LEAVING;
     map.entries.iter().filter(|e| e.is_placed() && is_leaving(e.first.lun)).count() as u64
 }

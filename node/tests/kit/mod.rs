@@ -249,10 +249,10 @@ impl Wire {
 fn carry(mut from: &TcpStream, mut to: &TcpStream, mut each: impl FnMut(&mut Vec<u8>, u64) -> bool) {
     let (mut buf, mut at) = (vec![0; 16 << 10], 0);
     while let Ok(n @ 1..) = from.read(&mut buf) {
-        let mut piece = buf[..n].to_vec();
-        let on = each(&mut piece, at);
+        let mut chunk = buf[..n].to_vec();
+        let on = each(&mut chunk, at);
         at += n as u64;
-        if to.write_all(&piece).is_err() || !on {
+        if to.write_all(&chunk).is_err() || !on {
             break;
         }
     }

@@ -123,8 +123,8 @@ impl Mount {
             let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path)?;
             rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, DISK_BYTES).context("fallocate of a disk file")?;
             // Write and read blocks in the whole file, as a guest would.
-            for piece in 0..1024 {
-                let offset = piece * (DISK_BYTES / 1024);
+            for chunk in 0..1024 {
+                let offset = chunk * (DISK_BYTES / 1024);
                 file.write_all_at(&[1; 4096], offset)?;
                 file.read_exact_at(&mut [0; 4096], offset)?;
             }

@@ -141,9 +141,9 @@ fn build() -> Built<Scene> {
     Ok(Scene { base: Arc::new(blocks), sb, areas, old, descriptors })
 }
 
-fn write_file(fs: &Arc<Fs>, ino: Ino, pieces: &[(u64, usize)]) -> Built<()> {
+fn write_file(fs: &Arc<Fs>, ino: Ino, chunks: &[(u64, usize)]) -> Built<()> {
     let file = fs.open_wait(ino, 2).map_err(to_text)?;
-    for (at, len) in pieces {
+    for (at, len) in chunks {
         fs.pwrite(&file, *at, &vec![*at as u8 | 1; *len], |_| ()).map_err(to_text)?;
     }
     fs.fsync(&file).map_err(to_text)?;

@@ -3,8 +3,8 @@
 //! | device | leads to |
 //! |---|---|
 //! | W | what the guest uses. Slow: S. Direct: reads to TR and writes to MW of one *shortcut*, flushes to the LUN or to S |
-//! | TR | MR; MW for ever, once a lent block of the region has got a new place |
-//! | MR | D for own and lent blocks, S for holes |
+//! | TR | MR; MW for ever, once an inherited block of the region has got a new place |
+//! | MR | D for own and inherited blocks, S for holes |
 //! | MW | D for own blocks, S for all others |
 //! | D | the LUN; S after the shortcut was taken back |
 //! | S | Luna. While anything waits for exclusive access to the file, new requests wait here |
@@ -94,9 +94,9 @@ pub struct Attach {
     mutant: Mutant,
 }
 
-/// One lent block, one write, and any number of reads.
+/// One inherited block, one write, and any number of reads.
 const READS: Attach = Attach {
-    blocks: &[Ownership::Lent],
+    blocks: &[Ownership::Inherited],
     kinds: &[Kind::Read, Kind::Write],
     depth: 2,
     writes: 1,
@@ -115,18 +115,18 @@ impl Attach {
     pub fn small() -> Vec<(&'static str, Self)> {
         use Kind::{Flush, Part, Read, Zeroes};
         use Other::{Delete, Host, Snapshot};
-        use Ownership::{Hole, Lent, Own};
+        use Ownership::{Hole, Inherited, Own};
         vec![
             ("first writes and folds", Self { writes: 2, ..READS }),
-            ("an own and a lent block", Self { blocks: &[Own, Lent], ..READS }),
+            ("an own and a lent block", Self { blocks: &[Own, Inherited], ..READS }),
             ("a program of this host writes", Self { kinds: &[Read], has_program: true, ..READS }),
             ("a snapshot comes and goes", Self { blocks: &[Own], others: &[Snapshot, Delete], ..READS }),
-            ("a part of a block", Self { blocks: &[Lent, Hole], kinds: &[Read, Part], ..READS }),
+            ("a part of a block", Self { blocks: &[Inherited, Hole], kinds: &[Read, Part], ..READS }),
             ("a second host writes", Self { others: &[Host, Host], ..READS }),
             ("flushes and first writes", Self { writes: 2, ..FLUSHES }),
             ("flushes and a program", Self { depth: 1, writes: 2, has_program: true, ..FLUSHES }),
             ("flushes, a snapshot, a second host", Self { blocks: &[Own], depth: 1, others: &[Snapshot, Host, Delete], ..FLUSHES }),
-            ("flushes, parts and zeroes", Self { blocks: &[Lent], kinds: &[Part, Zeroes, Flush], depth: 1, writes: 2, ..FLUSHES }),
+            ("flushes, parts and zeroes", Self { blocks: &[Inherited], kinds: &[Part, Zeroes, Flush], depth: 1, writes: 2, ..FLUSHES }),
         ]
     }
 

@@ -4,7 +4,7 @@
 //! * [`takeover`]: recovery of a failed host: fence, replay, release of one lock over one or two blocks.
 //! * [`lease`]: the fence that is based on time.
 //! * [`reserve`]: the fence that uses persistent reservations on a SAN.
-//! * [`pieces`]: parts of a volume move between LUNs while hosts use them.
+//! * [`chunks`]: parts of a volume move between LUNs while hosts use them.
 //! * [`attach`]: the kernel serves a disk past Luna, while its map changes.
 //! * [`versions`]: who owns the blocks of snapshots and clones. Random histories instead of all states.
 //!
@@ -18,9 +18,9 @@
 //! The models share no code with the program. `tests/sim/` tests the program itself; `docs/internals/model.md` lists the differences.
 
 pub mod attach;
+pub mod chunks;
 pub mod lease;
 pub mod paxos;
-pub mod pieces;
 pub mod reserve;
 pub mod run;
 pub mod takeover;

@@ -9,9 +9,9 @@ use std::time::Instant;
 
 use clap::{Parser, ValueEnum};
 use luna_model::attach::Attach;
+use luna_model::chunks::Chunks;
 use luna_model::lease::Lease;
 use luna_model::paxos::Paxos;
-use luna_model::pieces::Pieces;
 use luna_model::reserve::Reserve;
 use luna_model::run::{self, Mutable};
 use luna_model::takeover::{Fence, Takeover};
@@ -22,7 +22,7 @@ enum ModelKind {
     Takeover,
     Lease,
     Reserve,
-    Pieces,
+    Chunks,
     Attach,
 }
 
@@ -68,9 +68,9 @@ fn main() -> anyhow::Result<ExitCode> {
     if wants(ModelKind::Reserve) {
         is_good &= examine("reserve", &o, &reserve(&o))?;
     }
-    if wants(ModelKind::Pieces) {
+    if wants(ModelKind::Chunks) {
         let all =
-            [("moved", Pieces::moved()), ("mirrored", Pieces::mirrored()), ("a LUN goes away and comes back", Pieces::out_and_back())];
+            [("moved", Chunks::moved()), ("mirrored", Chunks::mirrored()), ("a LUN goes away and comes back", Chunks::out_and_back())];
         is_good &= examine("pieces", &o, &all.map(|(name, model)| (name.to_owned(), if o.large { model.large() } else { model })))?;
     }
     if wants(ModelKind::Attach) {

@@ -1,7 +1,7 @@
 //! Model of snapshots and clones: which version of a disk owns a block, and who may free it.
 //!
 //! A version is one inode. It has a map of two levels, a birth number for what it allocates now (`birth`), the first birth number that it
-//! owns (`own_from`), the frozen version that it was made from (`origin`), and a list of lent things that it maps no longer (`dropped`). A
+//! owns (`own_from`), the frozen version that it was made from (`origin`), and a list of inherited things that it maps no longer (`dropped`). A
 //! thing is a data block or a leaf of the map.
 //!
 //! Unlike the other models, this one has too many states to visit all. [`run`] makes a random history and checks every invariant after each
@@ -23,12 +23,12 @@ type Birth = u32;
 /// A rule that can be left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutant {
-    /// A lent thing that is no longer mapped is forgotten.
+    /// An inherited thing that is no longer mapped is forgotten.
     DroppedNotNoted,
-    /// A lent leaf is changed in place.
-    LentLeafChanged,
-    /// A lent block is overwritten in place.
-    LentBlockOverwritten,
+    /// An inherited leaf is changed in place.
+    InheritedLeafChanged,
+    /// An inherited block is overwritten in place.
+    InheritedBlockOverwritten,
     /// The list of dropped things stays with the disk at a snapshot.
     ListStaysWithDisk,
     /// The disk owns what it has just shared.
@@ -38,7 +38,7 @@ pub enum Mutant {
     /// At the handover, the list of the deleted version is forgotten.
     ListForgotten,
     /// The sweep frees things that another version owns.
-    LentSwept,
+    InheritedSwept,
     /// A disk leaves its origin although it borrows something.
     LeftTooEarly,
     /// A disk that is rolled back can get the birth number that it had before.
@@ -49,13 +49,13 @@ impl Mutant {
     /// All mutants.
     pub const ALL: [Self; 10] = [
         Self::DroppedNotNoted,
-        Self::LentLeafChanged,
-        Self::LentBlockOverwritten,
+        Self::InheritedLeafChanged,
+        Self::InheritedBlockOverwritten,
         Self::ListStaysWithDisk,
         Self::OwnFromNotRaised,
         Self::HandedOverTooEarly,
         Self::ListForgotten,
-        Self::LentSwept,
+        Self::InheritedSwept,
         Self::LeftTooEarly,
         Self::BirthFalls,
     ];
@@ -67,9 +67,9 @@ struct Version {
     own_from: Birth,
     origin: Option<Number>,
     /// How many versions have this one as origin.
-    kids: u32,
-    /// XOR of their numbers: with one kid, its number.
-    heir: Number,
+    children: u32,
+    /// XOR of their numbers: with one child, its number.
+    successor: Number,
     is_frozen: bool,
     is_named: bool,
     dropped: Vec<(Address, Birth)>,
@@ -133,7 +133,7 @@ impl World {
             75..82 if !named.is_empty() && named.len() < NAMED => self.clone_of(random.of(&named)),
             82..86 if !frozen.is_empty() && !live.is_empty() => self.roll_back(random.of(&live), random.of(&frozen)),
             86..94 if named.len() > 1 => self.delete(random.of(&named)),
-            94..96 if !live.is_empty() => self.copy_lent(random.of(&live)),
+            94..96 if !live.is_empty() => self.copy_inherited(random.of(&live)),
             96..98 if !self.proofs.is_empty() => {
                 let (disk, birth) = self.proofs[random.below(self.proofs.len())];
                 self.leave(disk, birth)
@@ -188,9 +188,9 @@ impl World {
         Ok(())
     }
 
-    /// A leaf that the version may change. A lent one is copied.
+    /// A leaf that the version may change. An inherited one is copied.
     fn own_leaf(&mut self, n: Number, i: usize) -> Result<Address, &'static str> {
-        let in_place = self.has(Mutant::LentLeafChanged);
+        let in_place = self.has(Mutant::InheritedLeafChanged);
         let Version { birth, own_from, root, .. } = self.version(n)?.clone();
         let Some(old) = root[i] else {
             let new = self.allocate();
@@ -204,11 +204,11 @@ impl World {
             return Ok(old);
         }
         let copy = Leaf { birth, slots: leaf.slots };
-        let lent_since = leaf.birth;
+        let inherited_since = leaf.birth;
         let new = self.allocate();
         self.leaves.insert(new, copy);
         self.version(n)?.root[i] = Some(new);
-        self.drop_thing(n, (old, lent_since))?;
+        self.drop_thing(n, (old, inherited_since))?;
         Ok(new)
     }
 
@@ -217,7 +217,7 @@ impl World {
     }
 
     fn write(&mut self, n: Number, block: usize, value: u32) -> Result<(), &'static str> {
-        let in_place = self.has(Mutant::LentBlockOverwritten);
+        let in_place = self.has(Mutant::InheritedBlockOverwritten);
         let old = self.mapped(&self.versions[&n], block);
         let v = self.version(n)?;
         v.expected.insert(block, value);
@@ -242,10 +242,10 @@ impl World {
         self.drop_thing(n, old)
     }
 
-    /// The present state of disk `n` becomes a frozen version, and the disk goes on as its kid.
+    /// The present state of disk `n` becomes a frozen version, and the disk goes on as its child.
     fn freeze(&mut self, n: Number, is_named: bool) -> Result<Number, &'static str> {
         let keeps_list = self.has(Mutant::ListStaysWithDisk);
-        let mut frozen = Version { kids: 0, heir: 0, is_frozen: true, is_named, ..self.version(n)?.clone() };
+        let mut frozen = Version { children: 0, successor: 0, is_frozen: true, is_named, ..self.version(n)?.clone() };
         if keeps_list {
             frozen.dropped.clear();
         } else {
@@ -254,18 +254,18 @@ impl World {
         let origin = frozen.origin;
         let s = self.add(frozen);
         if let Some(origin) = origin {
-            self.version(origin)?.heir ^= n ^ s;
+            self.version(origin)?.successor ^= n ^ s;
         }
         self.borrow(n, s)?;
         Ok(s)
     }
 
-    /// Version `n` gets the content of the frozen version `s`. All of it is lent.
+    /// Version `n` gets the content of the frozen version `s`. All of it is inherited.
     fn borrow(&mut self, n: Number, s: Number) -> Result<(), &'static str> {
         let (raises, falls) = (!self.has(Mutant::OwnFromNotRaised), self.has(Mutant::BirthFalls));
         let from = self.version(s)?;
-        from.kids += 1;
-        from.heir ^= n;
+        from.children += 1;
+        from.successor ^= n;
         let (own_from, root, expected) = (from.birth + 1, from.root, from.expected.clone());
         let v = self.version(n)?;
         v.birth = if falls { own_from } else { own_from.max(v.birth + 1) };
@@ -286,7 +286,7 @@ impl World {
         let origin = old.origin;
         let z = self.add(old);
         if let Some(origin) = origin {
-            self.version(origin)?.heir ^= n ^ z;
+            self.version(origin)?.successor ^= n ^ z;
         }
         self.version(n)?.dropped.clear();
         self.borrow(n, s)?;
@@ -294,7 +294,7 @@ impl World {
     }
 
     /// Disk `n` copies what it borrows.
-    fn copy_lent(&mut self, n: Number) -> Result<(), &'static str> {
+    fn copy_inherited(&mut self, n: Number) -> Result<(), &'static str> {
         let v = self.version(n)?.clone();
         if !self.has(Mutant::LeftTooEarly) {
             v.expected.iter().try_for_each(|(block, value)| self.write(n, *block, *value))?;
@@ -311,14 +311,14 @@ impl World {
         let Some(origin) = v.origin else { return Ok(()) };
         let dropped = std::mem::take(&mut self.version(n)?.dropped);
         let z = self.add(Version { is_frozen: true, is_named: false, root: [None; LEAVES], expected: BTreeMap::new(), dropped, ..v });
-        self.version(origin)?.heir ^= n ^ z;
+        self.version(origin)?.successor ^= n ^ z;
         self.version(n)?.origin = None;
         self.delete(z)
     }
 
     /// Frees up to `most` things in the list that belong to the version by now.
     fn sweep(&mut self, n: Number, mut most: usize) -> Result<(), &'static str> {
-        let frees_all = self.has(Mutant::LentSwept);
+        let frees_all = self.has(Mutant::InheritedSwept);
         let v = self.version(n)?;
         let (own_from, list) = (v.own_from, std::mem::take(&mut v.dropped));
         for (a, birth) in list {
@@ -336,34 +336,34 @@ impl World {
         let early = self.has(Mutant::HandedOverTooEarly);
         self.version(n)?.is_named = false;
         let v = self.version(n)?.clone();
-        if v.kids >= 2 && !early {
+        if v.children >= 2 && !early {
             return Ok(());
         }
-        if v.kids == 0 {
+        if v.children == 0 {
             self.free_all(n)?;
             if let Some(origin) = v.origin {
                 let origin = self.version(origin)?;
-                (origin.kids, origin.heir) = (origin.kids - 1, origin.heir ^ n);
+                (origin.children, origin.successor) = (origin.children - 1, origin.successor ^ n);
             }
         } else {
-            let heir = if v.kids == 1 { v.heir } else { self.kids_of(n)[0] };
+            let successor = if v.children == 1 { v.successor } else { self.children_of(n)[0] };
             let list = if self.has(Mutant::ListForgotten) { Vec::new() } else { v.dropped };
-            let kid = self.version(heir)?;
-            (kid.own_from, kid.origin) = (v.own_from, v.origin);
-            kid.dropped.extend(list);
+            let child = self.version(successor)?;
+            (child.own_from, child.origin) = (v.own_from, v.origin);
+            child.dropped.extend(list);
             if let Some(origin) = v.origin {
-                self.version(origin)?.heir ^= n ^ heir;
+                self.version(origin)?.successor ^= n ^ successor;
             }
         }
         self.versions.remove(&n);
         match v.origin.and_then(|o| self.versions.get(&o).map(|v| (o, v.clone()))) {
             // a version without a name lives as long as several were made from it
-            Some((origin, o)) if !o.is_named && v.kids == 0 => self.delete(origin),
+            Some((origin, o)) if !o.is_named && v.children == 0 => self.delete(origin),
             _ => Ok(()),
         }
     }
 
-    /// Frees all that a version without kids owns. Lent leaves are not entered.
+    /// Frees all that a version without children owns. Inherited leaves are not entered.
     fn free_all(&mut self, n: Number) -> Result<(), &'static str> {
         self.sweep(n, usize::MAX)?;
         let Version { own_from, root, .. } = self.version(n)?.clone();
@@ -377,7 +377,7 @@ impl World {
         Ok(())
     }
 
-    fn kids_of(&self, n: Number) -> Vec<Number> {
+    fn children_of(&self, n: Number) -> Vec<Number> {
         self.versions.iter().filter(|(_, v)| v.origin == Some(n)).map(|(n, _)| *n).collect()
     }
 
@@ -407,19 +407,19 @@ impl World {
                     return Err("each thing has one owner");
                 }
             }
-            let is_lent = |(_, birth): &(Address, Birth)| *birth < v.own_from;
-            let lent: BTreeSet<Address> = things.into_iter().filter(is_lent).map(|t| t.0).collect();
-            let gone: BTreeSet<Address> = dropped.filter(is_lent).map(|t| t.0).collect();
+            let is_inherited = |(_, birth): &(Address, Birth)| *birth < v.own_from;
+            let inherited: BTreeSet<Address> = things.into_iter().filter(is_inherited).map(|t| t.0).collect();
+            let gone: BTreeSet<Address> = dropped.filter(is_inherited).map(|t| t.0).collect();
             let origin = v.origin.map(|o| self.versions.get(&o).ok_or("each origin and heir exists")).transpose()?;
             let theirs = origin.map(|o| self.things(o)).transpose()?.unwrap_or_default();
-            if !lent.is_disjoint(&gone) || !lent.union(&gone).eq(theirs.keys()) {
+            if !inherited.is_disjoint(&gone) || !inherited.union(&gone).eq(theirs.keys()) {
                 return Err("what a version borrows, and what it has dropped, is all that its origin has");
             }
-            let kids = self.kids_of(*n);
-            if (kids.len() as u32, kids.iter().fold(0, |all, kid| all ^ kid)) != (v.kids, v.heir) {
+            let children = self.children_of(*n);
+            if (children.len() as u32, children.iter().fold(0, |all, child| all ^ child)) != (v.children, v.successor) {
                 return Err("the kids are counted");
             }
-            if !v.is_named && v.kids < 2 {
+            if !v.is_named && v.children < 2 {
                 return Err("a version without a name has several kids");
             }
         }

@@ -101,7 +101,7 @@ pub enum Broken {
     /// A lock release does not flush the data of the file.
     ForgetsWhatItWrote,
     /// Versions only: tree nodes that a disk has borrowed are changed in place.
-    ChangesLentNodes,
+    ChangesInheritedNodes,
     /// Versions only: a disk does not note which borrowed blocks it has replaced.
     NotesNothingDropped,
     /// Versions only: after a snapshot, the disk still owns its blocks.
@@ -109,14 +109,14 @@ pub enum Broken {
     /// Versions only: the list of dropped blocks is lost with a deleted snapshot.
     LosesTheListOfDropped,
     /// Versions only: blocks of other versions are freed.
-    FreesLentBlocks,
+    FreesInheritedBlocks,
     /// Versions only: writes are in flight while a snapshot is made.
     WritesDuringSnapshots,
     /// Versions only: a snapshot is made before the tree of the disk is on the LUN.
     SnapshotsBeforeTheTree,
     /// Versions only: a command returns before the snapshot is durable.
     SnapshotsInMemory,
-    /// LUNs only: hosts do not write to the place to which a piece is being copied.
+    /// LUNs only: hosts do not write to the place to which a chunk is being copied.
     WritesToOnePlace,
     /// LUNs only: a copy is not compared with what hosts have written meanwhile.
     CopiesWithoutACheck,
@@ -124,7 +124,7 @@ pub enum Broken {
     TakesARefusalForInability,
     /// Target only: a target that has lost its write cache tells only one host.
     TellsOneHostOfLostWrites,
-    /// Attached disks only: reads go to the old place of a lent block that has moved.
+    /// Attached disks only: reads go to the old place of an inherited block that has moved.
     DivertsNothing,
     /// Attached disks only: a shortcut still leads to the LUN after it was taken back.
     TakesNothingBack,
@@ -174,11 +174,11 @@ impl Broken {
         Self::RevealsNothing,
         Self::WritesHomeTwiceAtOnce,
         Self::ForgetsWhatItWrote,
-        Self::ChangesLentNodes,
+        Self::ChangesInheritedNodes,
         Self::NotesNothingDropped,
         Self::OwnsWhatItLends,
         Self::LosesTheListOfDropped,
-        Self::FreesLentBlocks,
+        Self::FreesInheritedBlocks,
         Self::WritesDuringSnapshots,
         Self::SnapshotsBeforeTheTree,
         Self::SnapshotsInMemory,
@@ -215,7 +215,7 @@ pub struct Setup {
     pub freezes: bool,
     /// Guests make snapshots, clones and rollbacks. Files only. This is an option because it changes the run of every seed.
     pub versions: bool,
-    /// The volume is on two LUNs, and its pieces move between them. Files only. This is an option because it changes the run of every seed.
+    /// The volume is on two LUNs, and its chunks move between them. Files only. This is an option because it changes the run of every seed.
     pub luns: bool,
     /// The target refuses to fence now and then, and it loses writes that were not flushed. Files only. This is an option because it
     /// changes the run of every seed.

@@ -40,7 +40,7 @@ struct Args {
     /// Files and crash: there are snapshots, clones and rollbacks
     #[arg(long)]
     versions: bool,
-    /// Files: the volume is on two LUNs, and its pieces move between them
+    /// Files: the volume is on two LUNs, and its chunks move between them
     #[arg(long)]
     luns: bool,
     /// Files: the target refuses to fence now and then, and loses writes that were not flushed
@@ -242,7 +242,7 @@ fn add_files(a: Stats, b: Stats) -> Stats {
         copies: a.copies + b.copies,
         direct_writes: a.direct_writes + b.direct_writes,
         direct_flushes: a.direct_flushes + b.direct_flushes,
-        lent_reads: a.lent_reads + b.lent_reads,
+        inherited_reads: a.inherited_reads + b.inherited_reads,
         diversions: a.diversions + b.diversions,
         folds: a.folds + b.folds,
         take_backs: a.take_backs + b.take_backs,

@@ -14,7 +14,7 @@ use luna_format::cluster::{DECIDE_EVICT, DECIDE_RECOVERED};
 /// How often the load changes before the power cut.
 const ROUNDS: usize = 40;
 /// Longest time for which a process gets no processor time. With the slowest heartbeat after it, it is less than the lease.
-const LONGEST_STALL_MS: u64 = 7000;
+const MAX_STALL_MS: u64 = 7000;
 /// Possible values for the longest time of a request to the LUN.
 const SLOW_MS: [u64; 5] = [0, 0, 50, 300, 1000];
 /// A slow heartbeat counts for up to two minutes.
@@ -68,7 +68,7 @@ impl World {
         }
         let is_slow = self.rng.bool();
         self.slow_down(if is_slow { 1000 } else { 0 });
-        self.run_until(self.now + if is_slow { 2 * LONGEST_STALL_MS } else { CALM_MS })?;
+        self.run_until(self.now + if is_slow { 2 * MAX_STALL_MS } else { CALM_MS })?;
         self.expect_no_eviction()?;
         let noticed_ms = self.kill_one(is_slow)?;
         let victim = self.rng.usize(0..self.hosts.len());
@@ -107,7 +107,7 @@ impl World {
 
     /// The process gets no processor time for a while. Its kernel still acknowledges what arrives.
     fn stall(&mut self, host: usize) {
-        let ms = self.rng.u64(100..LONGEST_STALL_MS);
+        let ms = self.rng.u64(100..MAX_STALL_MS);
         self.log_event(format!("host {host} gets no processor time for {ms} ms"));
         self.hosts[host].stopped_until = self.now + ms;
         self.at(ms, WorldEvent::Wake { host });

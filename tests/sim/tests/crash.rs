@@ -155,7 +155,7 @@ fn the_loss_of_a_synced_overwrite_is_noticed() {
 }
 
 const OVERWRITE: &str = "GuestWrite(0, 4096)";
-const INTO_LENT: &str = "GuestWrite(8192, 4096)";
+const INTO_INHERITED: &str = "GuestWrite(8192, 4096)";
 const INTO_HOLE: &str = "GuestWrite(16384, 4096)";
 const ACROSS: &str = "GuestWrite(4096, 16384)";
 const TO_FILE: &str = "Route(SendFlushes(ToFile))";
@@ -200,7 +200,7 @@ fn guests_on_two_hosts() {
 fn a_flush_covers_writes_that_took_another_way() {
     for ops in [
         &[TO_FILE, INTO_HOLE, "Route(SendFlushes(ToLun))"][..],
-        &[TO_FILE, INTO_LENT, "Route(Build(ToFile))", INTO_LENT],
+        &[TO_FILE, INTO_INHERITED, "Route(Build(ToFile))", INTO_INHERITED],
         &[TO_FILE, OVERWRITE, "Route(TakeBack)"],
         &[OVERWRITE, "Route(Leave)"],
     ] {
@@ -221,7 +221,7 @@ fn a_snapshot_between_writes_of_a_guest() {
 fn disabled_rules_for_guests_are_noticed() {
     for (broken, ops, what) in [
         (Broken::AnswersGuestsBeforeTheJournal, &[INTO_HOLE][..], "disk shows"),
-        (Broken::AnswersGuestsBeforeTheJournal, &[INTO_LENT], "disk shows"),
+        (Broken::AnswersGuestsBeforeTheJournal, &[INTO_INHERITED], "disk shows"),
         (Broken::AnswersGuestsBeforeTheJournal, &["GuestZero(8192, 4096)"], "disk shows"),
         (Broken::FlushesPastTheFile, &[TO_FILE, INTO_HOLE], "disk shows"),
         (Broken::SyncsNoDirectWrites, &[TO_FILE, OVERWRITE], "disk shows"),

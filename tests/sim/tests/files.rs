@@ -59,7 +59,7 @@ fn versions_keep_their_content() {
     assert!(versions > 3 * seeds, "too quiet: {versions}");
 }
 
-/// The volume is on two LUNs, and its pieces move between them all the time. All faults are enabled.
+/// The volume is on two LUNs, and its chunks move between them all the time. All faults are enabled.
 #[test]
 fn pieces_move_between_luns() {
     let seeds = std::env::var("LUNA_SEEDS").ok().and_then(|s| s.parse().ok()).unwrap_or(40);
@@ -170,8 +170,8 @@ fn broken_rules_for_overlapping_requests_are_noticed() {
 fn broken_rules_for_versions_are_noticed() {
     let notice = |broken, many| first_violation_of(with_versions, broken, 1, many);
     notice(Broken::OwnsWhatItLends, 10);
-    notice(Broken::FreesLentBlocks, 40);
-    notice(Broken::ChangesLentNodes, 40);
+    notice(Broken::FreesInheritedBlocks, 40);
+    notice(Broken::ChangesInheritedNodes, 40);
     assert!(notice(Broken::NotesNothingDropped, 40).contains("fsck"));
     assert!(notice(Broken::LosesTheListOfDropped, 40).contains("fsck"));
     // crash.rs notices `SnapshotsInMemory` sooner
@@ -200,7 +200,7 @@ fn attached_disks_keep_their_content() {
     };
     expect("direct writes", 5, |s| s.direct_writes);
     expect("direct flushes", 3, |s| s.direct_flushes);
-    expect("direct reads of lent blocks", 1, |s| s.lent_reads);
+    expect("direct reads of lent blocks", 1, |s| s.inherited_reads);
     expect("diversions", 1, |s| s.diversions);
     expect("folds", 3, |s| s.folds);
     expect("take-backs", 3, |s| s.take_backs);

@@ -24,9 +24,9 @@ impl SmallDisk {
 
     /// Uses all space that is left.
     fn fill(&self) -> Result {
-        let (mut file, piece) = (File::create(self.0.join("filler"))?, vec![1; 64 << 10]);
-        while file.write_all(&piece).is_ok() {}
-        while file.write_all(&piece[..4096]).is_ok() {}
+        let (mut file, chunk) = (File::create(self.0.join("filler"))?, vec![1; 64 << 10]);
+        while file.write_all(&chunk).is_ok() {}
+        while file.write_all(&chunk[..4096]).is_ok() {}
         Ok(())
     }
 }

@@ -22,14 +22,14 @@ fn small(byte: u8) -> Vec<u8> {
     vec![byte; 1 << 20]
 }
 
-/// Allocates all free space to one file. A request for more than there is gets nothing, so the pieces become smaller.
+/// Allocates all free space to one file. A request for more than there is gets nothing, so the chunks become smaller.
 fn take_all(path: &Path) -> Result<File> {
     let f = File::create(path)?;
-    let (mut at, mut piece) = (0, BYTES);
-    while piece >= 4096 {
-        match fallocate(&f, FallocateFlags::KEEP_SIZE, at, piece) {
-            Ok(()) => at += piece,
-            Err(Errno::NOSPC) => piece = piece / 2 / 4096 * 4096,
+    let (mut at, mut chunk) = (0, BYTES);
+    while chunk >= 4096 {
+        match fallocate(&f, FallocateFlags::KEEP_SIZE, at, chunk) {
+            Ok(()) => at += chunk,
+            Err(Errno::NOSPC) => chunk = chunk / 2 / 4096 * 4096,
             Err(e) => bail!("{}: {e}", path.display()),
         }
     }

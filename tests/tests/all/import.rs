@@ -21,14 +21,14 @@ use std::{
     time::Duration,
 };
 
-/// Pieces of data in an image.
-const PIECES: u64 = 24;
+/// Chunks of data in an image.
+const CHUNKS: u64 = 24;
 
 /// An image with data, holes and a size that is not a multiple of the block size.
 fn make_source(dir: &Path) -> Result<String> {
     let path = dir.join("source.raw");
     let file = io::buffered(&path)?;
-    for n in 0..PIECES {
+    for n in 0..CHUNKS {
         file.write_all_at(io::Aligned::pattern(128 << 10, n).bytes(), n * (3 << 20))?;
     }
     file.set_len((100 << 20) + 512)?;
@@ -72,7 +72,7 @@ fn check(c: &Cluster, host: usize, source: &str, name: &str) -> Result {
     ensure!(img(&["info", "-f", "raw", &at(host + 2)])?.contains("100 MiB"), "{name}: info on another host");
     let used = fs::metadata(at(host + 1))?.blocks() * 512;
     // a first write allocates up to 1 MiB around it, and extended attributes can have a block
-    ensure!(used <= (PIECES << 20) + 4096, "{name} is not thin: {used} bytes for {PIECES} pieces of data");
+    ensure!(used <= (CHUNKS << 20) + 4096, "{name} is not thin: {used} bytes for {CHUNKS} pieces of data");
     Ok(())
 }
 

@@ -66,10 +66,10 @@ fn bytes_are_limited_with_and_without_the_page_cache() -> Result {
     let begun = Instant::now();
     ensure!(fs::read(c.path(0, "disk"))? == content.bytes(), "the page cache has other data");
     let cached = begun.elapsed();
-    let (begun, mut piece) = (Instant::now(), io::Aligned::new(1 << 20));
+    let (begun, mut chunk) = (Instant::now(), io::Aligned::new(1 << 20));
     let disk = io::direct(&c.path(1, "disk"))?;
     for n in 0..12 {
-        disk.read_exact_at(piece.bytes_mut(), n << 20)?;
+        disk.read_exact_at(chunk.bytes_mut(), n << 20)?;
     }
     let direct = begun.elapsed();
     let begun = Instant::now();

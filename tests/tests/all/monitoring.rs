@@ -272,8 +272,8 @@ fn a_rollback_and_a_full_volume_are_told() -> Result {
     luna(&["rollback", &shown, "before"])?.ok("rollback")?;
     let all = File::create(c.path(0, "all"))?;
     // a request that is larger than the free space allocates nothing
-    let mut pieces = (0..8 << 10).map(|n| rustix::fs::fallocate(&all, rustix::fs::FallocateFlags::KEEP_SIZE, n << 20, 1 << 20));
-    let full = pieces.find(|done| done.is_err());
+    let mut chunks = (0..8 << 10).map(|n| rustix::fs::fallocate(&all, rustix::fs::FallocateFlags::KEEP_SIZE, n << 20, 1 << 20));
+    let full = chunks.find(|done| done.is_err());
     ensure!(full == Some(Err(rustix::io::Errno::NOSPC)), "{full:?}");
     ensure!(fs::write(c.path(0, "more"), vec![1; 2 * DISK as usize]).is_err(), "a program has written to a full volume");
     // small changes take up to 25 s

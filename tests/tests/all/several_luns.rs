@@ -485,7 +485,7 @@ fn a_new_volume_over_several_luns() -> Result {
     c.finish()
 }
 
-/// While a piece moves, guests write it twice. So data must move in small parts, also if it was written a moment ago.
+/// While a chunk moves, guests write it twice. So data must move in small parts, also if it was written a moment ago.
 #[test]
 fn new_data_moves_in_small_parts() -> Result {
     let mut c = Cluster::with("parts", Setup { hosts: 1, ..small() })?;

@@ -71,9 +71,9 @@ fn freed_space_returns_to_the_lun() -> Result {
     let c = Cluster::with("trim", Setup { kind: Kind::Luna, options: "discard", ..Setup::default() })?;
     let lun = || std::fs::metadata(c.lun_file()).map(|m| m.blocks() * 512);
     let f = io::direct(&c.path(0, "f"))?;
-    let piece = io::Aligned::pattern(4 << 20, 5);
+    let chunk = io::Aligned::pattern(4 << 20, 5);
     for n in 0..64 {
-        f.write_all_at(piece.bytes(), n * (4 << 20))?;
+        f.write_all_at(chunk.bytes(), n * (4 << 20))?;
     }
     f.sync_all()?;
     let full = lun()?;

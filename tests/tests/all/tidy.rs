@@ -370,7 +370,7 @@ fn pure_crates_are_guarded_by_the_linter() -> Result {
 
 #[test]
 fn no_machine_is_named() -> Result {
-    // written in pieces, so that this file does not find itself
+    // written in chunks, so that this file does not find itself
     let words = [format!("/{}/main", "work"), format!("/{}/", "root"), format!("/home{}", "/"), format!("{}.cargo/registry", "/")];
     let mut found = Vec::new();
     let root = root();

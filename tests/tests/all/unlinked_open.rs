@@ -19,9 +19,9 @@ fn unlinked_on_another_host() -> Result {
     wait_until("host 1 has counted", Duration::from_secs(60), has_counted)?;
     let before = free(1)?;
     let f = io::direct(&c.path(0, "f"))?;
-    let piece = io::Aligned::pattern(1 << 20, 3);
+    let chunk = io::Aligned::pattern(1 << 20, 3);
     for n in 0..64 {
-        f.write_all_at(piece.bytes(), n << 20)?;
+        f.write_all_at(chunk.bytes(), n << 20)?;
     }
     f.sync_all()?;
     wait_until("host 1 sees the space used", Duration::from_secs(60), || free(1).is_ok_and(|now| now + (32 << 20) < before))?;

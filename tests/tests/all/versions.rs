@@ -431,7 +431,7 @@ fn a_clone_is_split_while_it_is_written() -> Result {
     c.finish()
 }
 
-/// Snapshots come between the search for lent blocks and the end of a split. Then it starts again.
+/// Snapshots come between the search for inherited blocks and the end of a split. Then it starts again.
 #[test]
 fn a_disk_is_split_while_it_gets_snapshots() -> Result {
     let c = Cluster::with("again", Setup { hosts: 1, bytes: 4 << 30, ..Setup::default() })?;

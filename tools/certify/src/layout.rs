@@ -17,13 +17,13 @@ pub(crate) const SEATS: u32 = 128;
 pub(crate) const SEAT_BYTES: usize = 32 << 10;
 pub(crate) const WORK_AT: u64 = 8 * MIB;
 /// Each host needs so much of the test data.
-pub(crate) const LEAST_PART: u64 = 16 * MIB;
+pub(crate) const MIN_PART: u64 = 16 * MIB;
 /// They take at most so much of a thin pool.
-const MOST_WORK: u64 = 4096 * MIB;
+const MAX_WORK: u64 = 4096 * MIB;
 
 /// The bytes for test data in a LUN of this size. The last MiB stays empty, so the label of another program is found there.
 pub(crate) fn work(size: u64) -> Range<u64> {
-    WORK_AT..((size / MIB).saturating_sub(1) * MIB).clamp(WORK_AT, WORK_AT + MOST_WORK)
+    WORK_AT..((size / MIB).saturating_sub(1) * MIB).clamp(WORK_AT, WORK_AT + MAX_WORK)
 }
 
 /// Blocks whose addresses differ in one bit each from the first one, and the last block.

@@ -20,8 +20,8 @@ use std::time::{Duration, Instant};
 
 /// Without a number of hosts, the run starts when no host has come for this time.
 const GRACE: Duration = Duration::from_secs(60);
-const MOST_WAIT: Duration = Duration::from_secs(900);
-const MOST_HOSTS: usize = 64;
+const MAX_WAIT: Duration = Duration::from_secs(900);
+const MAX_HOSTS: usize = 64;
 
 /// The hosts that start together, sorted by name.
 pub(crate) struct Met {
@@ -96,9 +96,9 @@ impl Meeting<'_> {
                 Some(hosts) => format!("run this command on {}; here: {here}", counted(hosts as usize - live.len(), "more host")),
                 None => format!("starting in {} s unless more hosts come; here: {here}", rest.as_secs().next_multiple_of(10)),
             });
-            if begun.elapsed() > MOST_WAIT {
+            if begun.elapsed() > MAX_WAIT {
                 let what = "The others do not run this command, have another LUN, or do not see what this host writes";
-                return stopped(format!("after {} minutes, only these hosts are there: {here}. {what}", MOST_WAIT.as_secs() / 60));
+                return stopped(format!("after {} minutes, only these hosts are there: {here}. {what}", MAX_WAIT.as_secs() / 60));
             }
         }
     }
@@ -123,8 +123,8 @@ impl Meeting<'_> {
         if let Some((_, other)) = live.iter().find(|(_, seat)| seat.version != STEPS_VERSION) {
             return stopped(format!("{} has another version of luna certify; install the same one on all hosts", other.name));
         }
-        if live.len() > MOST_HOSTS {
-            return stopped(format!("more than {MOST_HOSTS} hosts have come; a volume has no room for them"));
+        if live.len() > MAX_HOSTS {
+            return stopped(format!("more than {MAX_HOSTS} hosts have come; a volume has no room for them"));
         }
         Ok(live)
     }

@@ -9,7 +9,7 @@ use crate::error::{CertifyError, Result, stopped};
 use crate::facts::Facts;
 use crate::finding::{Advice, Grade};
 use crate::host::Host;
-use crate::layout::{BOARD_AT, LEAST_PART, MIB, WORK_AT};
+use crate::layout::{BOARD_AT, MIB, MIN_PART, WORK_AT};
 use crate::link::{self, Link};
 use crate::options::{MIN_BYTES, Options};
 use crate::registration::Registration;
@@ -193,8 +193,8 @@ fn check(options: &Options, control: &Control, registration: &Registration, team
         registration.was_kept.store(true, SeqCst);
     }
     let host = Host { options, control, team, registration, link, facts };
-    if host.part(0).end - WORK_AT < LEAST_PART {
-        let needed = (WORK_AT + host.count() as u64 * LEAST_PART) / MIB + 1;
+    if host.part(0).end - WORK_AT < MIN_PART {
+        let needed = (WORK_AT + host.count() as u64 * MIN_PART) / MIB + 1;
         return stopped(format!("the LUN is too small for {} hosts; give it at least {needed} MiB", host.count()));
     }
     checks::run(&host)

@@ -4,7 +4,7 @@ use crate::{away::require_lun_of, control, mounts};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
 use luna_control::{Command, disks::Attachment};
-use luna_node::disks::slow_way;
+use luna_node::disks::loop_path;
 use std::{os::unix::fs::MetadataExt, path::Path, path::PathBuf, time::Duration};
 
 /// Time limit of one request. The daemon may wait for a lock of another host.
@@ -78,7 +78,7 @@ pub struct LoopDeviceArgs {
 /// Runs as the child process of the daemon.
 pub fn make_loop_device(args: &LoopDeviceArgs) {
     let LoopDeviceArgs { dir, path, file_system, ino, sector_bytes } = args;
-    slow_way::serve(&slow_way::Wanted { dir, path, file_system, ino: *ino, sector_bytes: *sector_bytes });
+    loop_path::serve(&loop_path::Wanted { dir, path, file_system, ino: *ino, sector_bytes: *sector_bytes });
 }
 
 /// Runs the command.

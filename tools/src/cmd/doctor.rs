@@ -29,7 +29,7 @@ use std::{
 /// Time limit for reading a LUN. One without paths never replies.
 const REPLY: Duration = Duration::from_secs(3);
 /// Findings that `luna mount` prints at most.
-const MOST_HINTS: usize = 3;
+const MAX_HINTS: usize = 3;
 
 const HELP: &str = "Prints one line for each finding, with its cost and a command that helps. 'bad' needs action now, 'warn' will hurt in \
 some event. If all is well, it prints only the number of checks. With a directory, it also checks the cluster, as seen from this host: run \
@@ -198,7 +198,7 @@ pub fn print_hints(lun: &str) {
     let mut found = scene.run(&[Group::Lun]);
     // a partition or a wrong path is an error of the mount itself
     found.retain(|f| f.state == State::Bad && f.check != "whole-lun");
-    found.truncate(MOST_HINTS);
+    found.truncate(MAX_HINTS);
     found.iter().for_each(|f| eprintln!("luna: {}: {}; {}. Do: {}", f.subject, f.found, f.why, f.advice));
 }
 

@@ -92,7 +92,7 @@ fn superblock(volume: VolumeId, sb: &Superblock) -> Rows {
     row(&mut r, "mailboxes", format!("{} blocks each at {}", sb.mail_blocks, sb.mail_start));
     row(&mut r, "journals", format!("{} blocks each at {}", sb.journal_blocks, sb.journal_start));
     row(&mut r, "groups", format!("{} of {} blocks at {}, up to {}", sb.ag_count, sb.ag_blocks, sb.ag_start, sb.space_end()));
-    row(&mut r, "piece", format!("{} blocks", 1u64 << sb.piece_shift));
+    row(&mut r, "piece", format!("{} blocks", 1u64 << sb.chunk_shift));
     row(&mut r, "map", format!("{} blocks at {}, not in use", sb.map_blocks, sb.map_start));
     row(&mut r, "LUN", format!("{} number {}", uuid(&sb.lun_id), sb.lun_number));
     row(&mut r, "root directory", format!("inode {}", sb.root_ino));

@@ -13,7 +13,7 @@ use std::{
 };
 
 /// Disks that can have their snapshots at the same moment, as the daemon allows.
-const MOST_DISKS: usize = 32;
+const MAX_DISKS: usize = 32;
 
 /// Arguments of `luna snapshot`.
 #[derive(Debug, clap::Args)]
@@ -45,7 +45,7 @@ pub fn run(args: &SnapshotArgs) -> Result<()> {
     let name = args.name.clone().unwrap_or_else(now);
     ensure!(!name.is_empty() && !name.contains('/'), "invalid name '{name}' of a snapshot: it must not be empty, and have no '/'");
     let count = args.disks.len();
-    ensure!(count <= MOST_DISKS, "{count} disks are too many for one moment: the limit is {MOST_DISKS}");
+    ensure!(count <= MAX_DISKS, "{count} disks are too many for one moment: the limit is {MAX_DISKS}");
     let _lun = args.disks.first().map(|disk| require_lun_of(disk, Some(args.patience))).transpose()?;
     let result = make_snapshots(args, &name);
     new_file::remove_left(args.disks.iter().map(|disk| args.dir.as_deref().unwrap_or(dir_of(disk))));

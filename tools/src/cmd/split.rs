@@ -4,7 +4,7 @@ use super::versions::attribute::read;
 use crate::{away::require_lun_of, size::human};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
-use luna_format::attribute::{LENT, MAKE, SPACE, Space};
+use luna_format::attribute::{INHERITED, MAKE, SPACE, Space};
 use rustix::{fs::XattrFlags, io::Errno};
 use std::{
     path::{Path, PathBuf},
@@ -36,7 +36,7 @@ pub fn run(args: &SplitArgs) -> Result<()> {
     let mut at = "0".to_owned();
     loop {
         // a block, or "end", or "end PROOF" if the search began at 0
-        at = String::from_utf8(read(disk, &format!("{LENT}{at}"))?)?;
+        at = String::from_utf8(read(disk, &format!("{INHERITED}{at}"))?)?;
         if at == "end" {
             at = "0".to_owned();
             continue;

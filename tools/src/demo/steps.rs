@@ -227,23 +227,23 @@ fn compare_hosts(s: &mut DemoState) -> Result<String> {
 }
 
 fn write_and_read(s: &mut DemoState) -> Result<String> {
-    const PIECE: usize = 1 << 20;
-    const PIECES: u64 = 8;
+    const CHUNK: usize = 1 << 20;
+    const CHUNKS: u64 = 8;
     let disk = &s.disks[0].1;
     let hosts = s.world.hosts.len();
-    let progress = bar("MiB", PIECES * hosts as u64);
-    let (mut wrote, mut read) = (Aligned::new(PIECE), Aligned::new(PIECE));
+    let progress = bar("MiB", CHUNKS * hosts as u64);
+    let (mut wrote, mut read) = (Aligned::new(CHUNK), Aligned::new(CHUNK));
     for writer in 0..hosts {
         let reader = (writer + 1) % hosts;
         // write with O_DIRECT, as QEMU does; read on the other host with and without it
         let out = OpenOptions::new().write(true).custom_flags(libc::O_DIRECT).open(s.path(writer, disk))?;
         let direct = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(s.path(reader, disk))?;
         let buffered = File::open(s.path(reader, disk))?;
-        for piece in 0..PIECES {
-            let offset = (piece << 30) + ((writer as u64) << 20);
-            traffic::pattern(wrote.bytes_mut(), 99, piece, writer as u64);
+        for chunk in 0..CHUNKS {
+            let offset = (chunk << 30) + ((writer as u64) << 20);
+            traffic::pattern(wrote.bytes_mut(), 99, chunk, writer as u64);
             out.write_all_at(wrote.bytes(), offset)?;
-            let from = if piece % 2 == 0 { &direct } else { &buffered };
+            let from = if chunk % 2 == 0 { &direct } else { &buffered };
             from.read_exact_at(read.bytes_mut(), offset)?;
             let (w, r) = (&s.world.hosts[writer].name, &s.world.hosts[reader].name);
             ensure!(wrote.bytes() == read.bytes(), "{disk}, offset {offset}: {r} reads other data than {w} wrote");
@@ -251,7 +251,7 @@ fn write_and_read(s: &mut DemoState) -> Result<String> {
         }
     }
     progress.finish_and_clear();
-    Ok(format!("{PIECES} MiB from each host, read by the next one right after each write"))
+    Ok(format!("{CHUNKS} MiB from each host, read by the next one right after each write"))
 }
 
 fn start_traffic(s: &mut DemoState) -> Result<String> {

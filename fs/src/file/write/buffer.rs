@@ -61,7 +61,7 @@ impl FileIo {
         Some((access, put))
     }
 
-    /// Replies at once, or if the buffer is full, when a piece of it is written.
+    /// Replies at once, or if the buffer is full, when a chunk of it is written.
     pub(super) fn reply_buffered(
         self: &Arc<Self>,
         inode: &Arc<OpenInode>,
@@ -70,7 +70,7 @@ impl FileIo {
     ) {
         self.counters.buffered.fetch_add(1, Ordering::Relaxed);
         if put.starts {
-            self.write_full_pieces(Arc::clone(inode));
+            self.write_full_chunks(Arc::clone(inode));
         }
         let (len, reply) = (write.request.len, write.reply);
         let reply = move |got: Result<(), FsError>| reply(got.map(|()| len));

@@ -55,13 +55,13 @@ impl Steps<'_> {
         } else {
             (!probe.small || io.inline_to_extents(inode, access, wait)?)
                 && (end <= size || io.zero_gap(inode, access, size, first, wait)?)
-                && io.copy_lent(inode, access, (first, last), wait)?
+                && io.copy_inherited(inode, access, (first, last), wait)?
                 && self.write_blocks(size, pos, data)?
         };
         Ok(is_done.then_some(if request.page { request.len } else { data.len() as u32 }))
     }
 
-    /// Writes `data` at `pos` of a file of `size` bytes. None of its blocks is lent.
+    /// Writes `data` at `pos` of a file of `size` bytes. None of its blocks is inherited.
     fn write_blocks(&self, size: u64, pos: u64, data: &[u8]) -> Result<bool, FsError> {
         let Self { io, inode, access, request, wait } = *self;
         let (ino, end) = (inode.ino, pos + data.len() as u64);

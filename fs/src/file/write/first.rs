@@ -309,14 +309,14 @@ impl FileIo {
     }
 }
 
-/// The runs of a mapping, if all have places for new data that are cached. Those of lent data stay while the caller has the I/O lock, or
+/// The runs of a mapping, if all have places for new data that are cached. Those of inherited data stay while the caller has the I/O lock, or
 /// until another write has filled the same blocks.
 fn cached_places(inode: &OpenInode, mapping: &FileMapping) -> Option<Vec<Run>> {
     let mut all = Vec::new();
     for run in mapping.runs() {
         match run.kind {
             RunKind::Hole => return None,
-            RunKind::Lent(_) => {
+            RunKind::Inherited(_) => {
                 let from = STAGED + run.logical;
                 let places = inode.cache.read().extents.lookup(from, from + run.len).runs();
                 if places.is_empty() {

@@ -4,8 +4,8 @@
 //! |---|---|---|
 //! | a program's data at the end of the file or in its append buffer; not synchronous, not O_DIRECT | [`is_for_buffer`] | EX, append |
 //! | whole blocks or sectors, all written, inside the size, no set-id bits to clear | `Submit`, `Overwrite` | CW or EX, shared |
-//! | whole blocks, some never written or lent; the file grows only from a whole block | `FirstWrite` | EX, shared |
-//! | the same inside the size and not lent, for a thread that waits for this write alone | `FillHoles` | EX, shared |
+//! | whole blocks, some never written or inherited; the file grows only from a whole block | `FirstWrite` | EX, shared |
+//! | the same inside the size and not inherited, for a thread that waits for this write alone | `FillHoles` | EX, shared |
 //! | everything else | `Exclusive` | EX, exclusive |
 //! | it needs a stronger lock than it has, or a thread that may wait | `Later` | |
 
@@ -82,7 +82,7 @@ pub(super) fn plan(request: &WriteRequest, known: &Known<'_>) -> Plan {
         Plan::FirstWrite
     } else if !waits {
         Plan::Later
-    } else if request.has_whole_blocks() && inside.is_some_and(|m| !m.runs().iter().any(|r| matches!(r.kind, RunKind::Lent(_)))) {
+    } else if request.has_whole_blocks() && inside.is_some_and(|m| !m.runs().iter().any(|r| matches!(r.kind, RunKind::Inherited(_)))) {
         Plan::FillHoles
     } else {
         Plan::Exclusive

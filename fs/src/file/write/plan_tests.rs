@@ -6,7 +6,7 @@ use super::request::WriteRequest;
 use crate::file::extent_cache::Coverage;
 use crate::file::mapping::FileMapping;
 use crate::metadata::extent::Run;
-use crate::metadata::extent::RunKind::{self, Hole, Lent, Unwritten, Written};
+use crate::metadata::extent::RunKind::{self, Hole, Inherited, Unwritten, Written};
 use luna_dlm::Mode;
 
 /// A write of the blocks from 0 on, which have these kinds, to a file of `size` bytes.
@@ -54,7 +54,7 @@ fn new_blocks_are_first_writes() {
     for kind in [Hole, Unwritten(7)] {
         assert_eq!(plans(&case(4096, &[Written(9), kind]), Mode::Ex, false), [Later, FirstWrite, Exclusive, FirstWrite]);
     }
-    assert_eq!(plans(&case(4096, &[Lent(7)]), Mode::Ex, false), [Later, FirstWrite, Exclusive, FirstWrite]);
+    assert_eq!(plans(&case(4096, &[Inherited(7)]), Mode::Ex, false), [Later, FirstWrite, Exclusive, FirstWrite]);
 }
 
 #[test]
@@ -78,7 +78,7 @@ fn everything_else_is_exclusive() {
     assert_eq!(with(case(100, &[Written(9), Hole]), |_, _| ()), all, "the last block is not full");
     assert_eq!(with(case(0, &[Hole]), |r, _| r.page = true), all, "pages make no file longer");
     assert_eq!(with(case(0, &[Hole]), |_, m| m.small = true), all);
-    assert_eq!(with(case(4096, &[Lent(7)]), |r, _| r.alone = true), all);
+    assert_eq!(with(case(4096, &[Inherited(7)]), |r, _| r.alone = true), all);
 }
 
 #[test]

@@ -43,7 +43,7 @@ pub(super) fn insert(list: &mut Vec<Extent>, e: Extent) -> bool {
     free
 }
 
-/// Removes what is mapped in `[from, to)`, at most `most` pieces, lowest first. Returns the pieces, and the end of the
+/// Removes what is mapped in `[from, to)`, at most `most` chunks, lowest first. Returns the chunks, and the end of the
 /// range that is now a hole.
 pub(super) fn cut(list: &mut Vec<Extent>, from: u64, to: u64, most: usize) -> (Vec<Extent>, u64) {
     let first = list.partition_point(|x| x.end() <= from);

@@ -37,7 +37,7 @@ const ENOUGH_HOLES: usize = 64;
 const MANY_RUNS: usize = 64;
 /// One call of [`allocate`] examines about this many blocks of a file that is part of a snapshot or clone.
 const MANY_BLOCKS: u64 = 1 << 18;
-/// New places for lent data are allocated in aligned pieces of this many blocks.
+/// New places for inherited data are allocated in aligned chunks of this many blocks.
 const UNIT: u64 = 64;
 /// If at most this many unmapped blocks are between a new extent and its neighbour, the same number of blocks stays
 /// free between them on the volume. When the hole is filled later, the file is still contiguous.
@@ -53,8 +53,8 @@ pub enum RunKind {
     /// Allocated but never written; reads as zeroes. The run starts at this block of the volume.
     Unwritten(BlockNo),
     /// Contains data that belongs to another version of the disk. A write needs a new place.
-    Lent(BlockNo),
-    /// The new place for a write to lent data. Only in the result of [`places`].
+    Inherited(BlockNo),
+    /// The new place for a write to inherited data. Only in the result of [`places`].
     Staged(BlockNo),
 }
 
@@ -62,7 +62,7 @@ impl RunKind {
     /// Where the data is, if there is any.
     pub fn data(self) -> Option<BlockNo> {
         match self {
-            Self::Written(at) | Self::Lent(at) => Some(at),
+            Self::Written(at) | Self::Inherited(at) => Some(at),
             Self::Hole | Self::Unwritten(_) | Self::Staged(_) => None,
         }
     }
@@ -71,7 +71,7 @@ impl RunKind {
     pub(crate) fn place(self) -> Option<BlockNo> {
         match self {
             Self::Written(at) | Self::Unwritten(at) | Self::Staged(at) => Some(at),
-            Self::Hole | Self::Lent(_) => None,
+            Self::Hole | Self::Inherited(_) => None,
         }
     }
 }
@@ -134,7 +134,7 @@ fn kind_of(v: Version, e: &Extent) -> RunKind {
         (true, true) => RunKind::Unwritten(e.physical),
         (true, false) => RunKind::Written(e.physical),
         (false, true) => RunKind::Hole,
-        (false, false) => RunKind::Lent(e.physical),
+        (false, false) => RunKind::Inherited(e.physical),
     }
 }
 
@@ -180,7 +180,7 @@ fn push(runs: &mut Vec<Run>, r: Run) {
             (RunKind::Hole, RunKind::Hole) => true,
             (RunKind::Written(a), RunKind::Written(b))
             | (RunKind::Unwritten(a), RunKind::Unwritten(b))
-            | (RunKind::Lent(a), RunKind::Lent(b))
+            | (RunKind::Inherited(a), RunKind::Inherited(b))
             | (RunKind::Staged(a), RunKind::Staged(b)) => a + last.len == b,
             _ => false,
         };
@@ -240,7 +240,7 @@ pub fn convert(tx: &mut Tx<'_>, ino: Ino, start: u64, len: u64) -> Step<()> {
     Ok(())
 }
 
-/// Makes the blocks in `[start, end)` read as zeroes that the version may change, and keeps them. Lent data stays. `budget` and the result are those
+/// Makes the blocks in `[start, end)` read as zeroes that the version may change, and keeps them. Inherited data stays. `budget` and the result are those
 /// of [`punch`].
 pub fn blank(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64, budget: usize) -> Step<Option<u64>> {
     let (mut pos, mut left) = (start, budget.max(1));
@@ -314,12 +314,12 @@ fn take_from_leaf(
 ) -> Step<(Vec<Extent>, u64)> {
     let (mut taken, mut pos) = (Vec::new(), from);
     while pos < to && taken.len() < most {
-        let (piece, stop) = edit::cut(&mut leaf.extents, pos, to, 1);
-        for e in &piece {
+        let (chunk, stop) = edit::cut(&mut leaf.extents, pos, to, 1);
+        for e in &chunk {
             each(tx, leaf.version, e)?;
         }
         pos = stop;
-        taken.extend(piece);
+        taken.extend(chunk);
         if tx.changed() >= ENOUGH_CHANGED {
             break;
         }
@@ -392,7 +392,7 @@ fn goal_for(sb: &Superblock, gap: &Gap) -> Option<BlockNo> {
 /// transaction.
 pub fn allocate(tx: &mut Tx<'_>, ino: Ino, start: u64, len: u64, want_total: u64) -> Step<u64> {
     let Some(end) = start.checked_add(len) else { return Err(FsError::TooBig.into()) };
-    let end = drop_lent_zeroes(tx, ino, start, end)?;
+    let end = drop_inherited_zeroes(tx, ino, start, end)?;
     let (mut pos, mut filled) = (start, 0);
     while pos < end {
         let mut gap = match find_gap(tx, ino, pos, end)? {
@@ -426,28 +426,28 @@ pub fn allocate(tx: &mut Tx<'_>, ino: Ino, start: u64, len: u64, want_total: u64
     Ok(end)
 }
 
-/// Searches one leaf, from block `from` on, for something lent. Returns the extent, or the block from which the next call continues
+/// Searches one leaf, from block `from` on, for something inherited. Returns the extent, or the block from which the next call continues
 /// (`u64::MAX`: there is nothing more).
-pub fn find_lent(tx: &mut Tx<'_>, ino: Ino, from: u64) -> Step<Result<Extent, u64>> {
+pub fn find_inherited(tx: &mut Tx<'_>, ino: Ino, from: u64) -> Step<Result<Extent, u64>> {
     let i = inode::get(tx, ino)?;
     if !matches!(Layout::from_u8(i.layout), Some(Layout::Extents | Layout::ExtentTree)) {
         return Ok(Err(u64::MAX));
     }
     let v = Version::of(ino, &i);
     tree::with_leaf(tx, ino, from, |list, _, next| {
-        let lent = list.iter().find(|e| e.end() > from && !v.owns(e.birth()));
-        lent.map(|e| edit::part(e, from, e.end())).ok_or(next.unwrap_or(u64::MAX))
+        let inherited = list.iter().find(|e| e.end() > from && !v.owns(e.birth()));
+        inherited.map(|e| edit::part(e, from, e.end())).ok_or(next.unwrap_or(u64::MAX))
     })
 }
 
-/// Makes holes of lent blocks that were never written: they read as zeroes too, and a hole can be filled. Returns how far it came.
-pub(crate) fn drop_lent_zeroes(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Step<u64> {
+/// Makes holes of inherited blocks that were never written: they read as zeroes too, and a hole can be filled. Returns how far it came.
+pub(crate) fn drop_inherited_zeroes(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Step<u64> {
     let v = Version::of(ino, &inode::get(tx, ino)?);
     let mut pos = start;
     while v.birth > 0 && pos < end {
         let (found, next) = tree::with_leaf(tx, ino, pos, |list, _, next| {
-            let is_lent = |e: &&Extent| e.unwritten() && !v.may_change(e.birth()) && e.end() > pos && e.logical < end;
-            (list.iter().find(is_lent).map(|e| edit::part(e, pos, end)), next.unwrap_or(end))
+            let is_inherited = |e: &&Extent| e.unwritten() && !v.may_change(e.birth()) && e.end() > pos && e.logical < end;
+            (list.iter().find(is_inherited).map(|e| edit::part(e, pos, end)), next.unwrap_or(end))
         })?;
         match found {
             Some(_) if tx.changed() >= ENOUGH_CHANGED => return Ok(pos),
@@ -483,35 +483,35 @@ pub fn map_all(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Step<Vec<Run>
     Ok(all)
 }
 
-/// Where a write of the whole blocks `start..end` goes. A run is a [`RunKind::Hole`] or [`RunKind::Lent`] if it has no place yet:
+/// Where a write of the whole blocks `start..end` goes. A run is a [`RunKind::Hole`] or [`RunKind::Inherited`] if it has no place yet:
 /// [`allocate`] and [`stage`].
 pub fn places(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Step<Vec<Run>> {
     let mut all = Vec::new();
     for run in map_all(tx, ino, start, end)? {
-        let RunKind::Lent(old) = run.kind else {
+        let RunKind::Inherited(old) = run.kind else {
             push(&mut all, run);
             continue;
         };
         for new in map_all(tx, ino, STAGED + run.logical, STAGED + run.logical + run.len)? {
             let logical = new.logical - STAGED;
-            let kind = new.kind.place().map_or(RunKind::Lent(old + (logical - run.logical)), RunKind::Staged);
+            let kind = new.kind.place().map_or(RunKind::Inherited(old + (logical - run.logical)), RunKind::Staged);
             push(&mut all, Run { logical, len: new.len, kind });
         }
     }
     Ok(all)
 }
 
-/// Allocates new places for the lent data in a result of [`places`]; `ahead`: also for its neighbours. Some may be missing at the end; then call
+/// Allocates new places for the inherited data in a result of [`places`]; `ahead`: also for its neighbours. Some may be missing at the end; then call
 /// both again, in a new transaction. Returns about how many blocks the neighbours got.
 pub fn stage(tx: &mut Tx<'_>, ino: Ino, runs: &[Run], ahead: bool) -> Step<u64> {
     let unit = if ahead { UNIT } else { 1 };
     let mut more = 0;
-    for run in runs.iter().filter(|r| matches!(r.kind, RunKind::Lent(_))) {
+    for run in runs.iter().filter(|r| matches!(r.kind, RunKind::Inherited(_))) {
         let (from, to) = (run.logical / unit * unit, (run.logical + run.len).next_multiple_of(unit));
         // one place for neighbours whose data is in different places
-        let lent = map(tx, ino, from, to - from, MANY_RUNS)?.into_iter().filter(|r| matches!(r.kind, RunKind::Lent(_)));
+        let inherited = map(tx, ino, from, to - from, MANY_RUNS)?.into_iter().filter(|r| matches!(r.kind, RunKind::Inherited(_)));
         let mut ranges = Vec::<(u64, u64)>::new();
-        for r in lent {
+        for r in inherited {
             match ranges.last_mut() {
                 Some((_, end)) if *end == r.logical => *end += r.len,
                 _ => ranges.push((r.logical, r.logical + r.len)),
@@ -526,7 +526,7 @@ pub fn stage(tx: &mut Tx<'_>, ino: Ino, runs: &[Run], ahead: bool) -> Step<u64> 
     Ok(more)
 }
 
-/// The data of the blocks `start..start + len` is at its new place. It replaces the lent data there. If another write has done that already,
+/// The data of the blocks `start..start + len` is at its new place. It replaces the inherited data there. If another write has done that already,
 /// it has taken the place too.
 pub fn adopt(tx: &mut Tx<'_>, ino: Ino, start: u64, len: u64) -> Step<()> {
     let new = take(tx, ino, STAGED + start, STAGED + start + len)?;
@@ -534,16 +534,16 @@ pub fn adopt(tx: &mut Tx<'_>, ino: Ino, start: u64, len: u64) -> Step<()> {
         replace(tx, ino, &Extent { flags: 0, ..*e })?;
     }
     let is_complete = new.iter().map(|e| u64::from(e.len)).sum::<u64>() == len;
-    if !is_complete && map_all(tx, ino, start, start + len)?.iter().any(|r| matches!(r.kind, RunKind::Lent(_))) {
+    if !is_complete && map_all(tx, ino, start, start + len)?.iter().any(|r| matches!(r.kind, RunKind::Inherited(_))) {
         return Err(FsError::Damaged { ino, what: "a write to lent data has lost its place" }.into());
     }
     Ok(())
 }
 
-/// Allocates new places for all lent data in `[start, end)`. The data stays as it is. The result is that of [`punch`].
+/// Allocates new places for all inherited data in `[start, end)`. The data stays as it is. The result is that of [`punch`].
 pub(crate) fn stage_all(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Step<Option<u64>> {
     let runs = map(tx, ino, start, end - start, MANY_RUNS)?;
-    for run in runs.iter().filter(|r| matches!(r.kind, RunKind::Lent(_))) {
+    for run in runs.iter().filter(|r| matches!(r.kind, RunKind::Inherited(_))) {
         let upto = allocate(tx, ino, STAGED + run.logical, run.len, end - run.logical)? - STAGED;
         if upto < run.logical + run.len || tx.changed() >= ENOUGH_CHANGED {
             return Ok(Some(upto).filter(|at| *at < end));
@@ -552,14 +552,14 @@ pub(crate) fn stage_all(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Step
     Ok(runs.last().map(|r| r.logical + r.len).filter(|at| *at < end))
 }
 
-/// Makes the lent data in `[start, end)` read as zeroes: the places from [`stage_all`] replace it, without data. So this needs no space for data.
+/// Makes the inherited data in `[start, end)` read as zeroes: the places from [`stage_all`] replace it, without data. So this needs no space for data.
 /// `budget` and the result are those of [`punch`].
-pub(crate) fn blank_lent(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64, budget: usize) -> Step<Option<u64>> {
+pub(crate) fn blank_inherited(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64, budget: usize) -> Step<Option<u64>> {
     let mut pos = start;
     for _ in 0..budget.max(1) {
         let Some(run) = map(tx, ino, pos, end - pos, 1)?.pop() else { return Ok(None) };
         pos = run.logical + run.len;
-        if matches!(run.kind, RunKind::Lent(_)) {
+        if matches!(run.kind, RunKind::Inherited(_)) {
             let place = map(tx, ino, STAGED + run.logical, run.len, 1)?.pop().filter(|p| p.kind.place().is_some());
             let Some(place) = place else { return Err(FsError::Damaged { ino, what: "lent data has no new place" }.into()) };
             for e in take(tx, ino, place.logical, place.logical + place.len)? {
@@ -596,8 +596,8 @@ fn replace(tx: &mut Tx<'_>, ino: Ino, place: &Extent) -> Step<()> {
     Ok(())
 }
 
-/// Frees what a version owns that is being deleted, about `budget` extents per call. Returns whether all is done. Lent nodes are not read
-/// further: all below them is lent too.
+/// Frees what a version owns that is being deleted, about `budget` extents per call. Returns whether all is done. Inherited nodes are not read
+/// further: all below them is inherited too.
 pub fn discard(tx: &mut Tx<'_>, ino: Ino, budget: usize) -> Step<bool> {
     let mut left = budget.max(1);
     while matches!(Layout::from_u8(inode::get(tx, ino)?.layout), Some(Layout::Extents | Layout::ExtentTree)) {

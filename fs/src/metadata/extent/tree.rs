@@ -6,7 +6,7 @@
 //! - The key of the first entry in a node is ignored: it counts as minus infinity.
 //! - No node is empty.
 //! - Each node is counted in `inode.blocks`.
-//! - A lent node is copied before it is changed, and so is each lent node above it ([`own_path`]).
+//! - An inherited node is copied before it is changed, and so is each inherited node above it ([`own_path`]).
 //!
 //! [`super::check_block`] checks each node when it enters the cache. Levels and bounds can only be checked on the path
 //! from the root.
@@ -182,13 +182,13 @@ fn birth_of(tx: &mut Tx<'_>, v: Version, block: BlockNo) -> Step<u32> {
     header.map(|h| h.birth).ok_or_else(|| damaged(v.ino, "header of a tree node"))
 }
 
-/// Copies the lent nodes on the path to a leaf, from the top down. The path then leads through the copies.
+/// Copies the inherited nodes on the path to a leaf, from the top down. The path then leads through the copies.
 fn own_path(tx: &mut Tx<'_>, v: Version, p: &mut LeafPath) -> Step<()> {
     for n in 0..p.path.len() {
         let (parent, at) = p.path[n];
         let old = p.path.get(n + 1).map_or(p.block, |next| next.0);
         let birth = birth_of(tx, v, old)?;
-        if v.may_change(birth) || tx.meta.disabled.contains(Rule::CopyLentNodes) {
+        if v.may_change(birth) || tx.meta.disabled.contains(Rule::CopyInheritedNodes) {
             continue;
         }
         let content = tx.read(v.node(old))?.clone();
@@ -212,7 +212,7 @@ fn own_path(tx: &mut Tx<'_>, v: Version, p: &mut LeafPath) -> Step<()> {
     Ok(())
 }
 
-/// The first leaf of a version that is being deleted. If it is below a lent node, that node is removed from the tree instead.
+/// The first leaf of a version that is being deleted. If it is below an inherited node, that node is removed from the tree instead.
 pub(super) fn load_first(tx: &mut Tx<'_>, ino: Ino) -> Step<Option<Leaf>> {
     tx.need(lock_names::inode(ino), luna_dlm::Mode::Ex)?;
     let i = inode::get(tx, ino)?;

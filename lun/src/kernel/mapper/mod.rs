@@ -15,4 +15,4 @@ mod table;
 pub mod view;
 
 pub use device::{Counters, Device, MappedDevice, PREFIX, Status, fails_without_paths, property};
-pub use table::{Number, Piece, Table, split_number};
+pub use table::{Chunk, Number, Table, split_number};

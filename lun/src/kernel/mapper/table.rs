@@ -10,7 +10,7 @@ pub fn split_number(number: u64) -> Number {
 
 /// A part of a device that lies on another device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Piece {
+pub struct Chunk {
     /// Its length.
     pub sectors: u64,
     /// The device below.
@@ -22,8 +22,8 @@ pub struct Piece {
 /// What a device does with its requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Table {
-    /// Pieces, one after the other.
-    Linear(Vec<Piece>),
+    /// Chunks, one after the other.
+    Linear(Vec<Chunk>),
     /// Each region leads to the first device, until [`Device::divert`](crate::mapper::Device::divert) sends it to the second one. Needs `dm-switch`.
     Switch {
         /// Size of the device.
@@ -33,7 +33,7 @@ pub enum Table {
         /// The two devices.
         ways: [Number; 2],
     },
-    /// Each kind of request has its own device. Needs `dm-delay`. A flush is sent once, however many pieces the other two devices have.
+    /// Each kind of request has its own device. Needs `dm-delay`. A flush is sent once, however many chunks the other two devices have.
     Split {
         /// Size of the device.
         sectors: u64,
@@ -49,13 +49,13 @@ pub enum Table {
 }
 
 impl Table {
-    /// These pieces. Empty ones are left out, and neighbours are joined.
-    pub fn linear(pieces: impl IntoIterator<Item = Piece>) -> Self {
-        let mut joined: Vec<Piece> = Vec::new();
-        for piece in pieces.into_iter().filter(|piece| piece.sectors > 0) {
+    /// These chunks. Empty ones are left out, and neighbours are joined.
+    pub fn linear(chunks: impl IntoIterator<Item = Chunk>) -> Self {
+        let mut joined: Vec<Chunk> = Vec::new();
+        for chunk in chunks.into_iter().filter(|chunk| chunk.sectors > 0) {
             match joined.last_mut() {
-                Some(last) if last.device == piece.device && last.at + last.sectors == piece.at => last.sectors += piece.sectors,
-                _ => joined.push(piece),
+                Some(last) if last.device == chunk.device && last.at + last.sectors == chunk.at => last.sectors += chunk.sectors,
+                _ => joined.push(chunk),
             }
         }
         Self::Linear(joined)
@@ -65,7 +65,7 @@ impl Table {
     pub(super) fn lines(&self) -> Vec<(u64, &'static str, String)> {
         let text = |(major, minor): &Number| format!("{major}:{minor}");
         match self {
-            Self::Linear(pieces) => pieces.iter().map(|p| (p.sectors, "linear", format!("{} {}", text(&p.device), p.at))).collect(),
+            Self::Linear(chunks) => chunks.iter().map(|p| (p.sectors, "linear", format!("{} {}", text(&p.device), p.at))).collect(),
             Self::Switch { sectors, region, ways: [first, second] } => {
                 vec![(*sectors, "switch", format!("2 {region} 0 {} 0 {} 0", text(first), text(second)))]
             }
@@ -83,8 +83,8 @@ mod tests {
 
     #[test]
     fn only_neighbours_on_one_device_are_joined() {
-        let piece = |(sectors, minor, at)| Piece { sectors, device: (253, minor), at };
-        let table = Table::linear([(16, 7, 800), (24, 7, 816), (0, 7, 5), (8, 3, 840), (8, 3, 856)].map(piece));
+        let chunk = |(sectors, minor, at)| Chunk { sectors, device: (253, minor), at };
+        let table = Table::linear([(16, 7, 800), (24, 7, 816), (0, 7, 5), (8, 3, 840), (8, 3, 856)].map(chunk));
         let wanted = [(40, "253:7 800"), (8, "253:3 840"), (8, "253:3 856")];
         assert_eq!(table.lines(), wanted.map(|(sectors, text)| (sectors, "linear", text.to_owned())));
     }

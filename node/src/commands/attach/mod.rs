@@ -11,7 +11,7 @@ mod watcher;
 pub(crate) use detach::{detach, end_all};
 
 use crate::disks::attached_disk::{AttachedDisk, HAS_LIMIT};
-use crate::disks::slow_way::{SlowWay, Wanted};
+use crate::disks::loop_path::{LoopPath, Wanted};
 use crate::state::MountState;
 use luna_control::disks::Attachment;
 use luna_control::status;
@@ -60,7 +60,7 @@ fn attach_open(
     let file_system = mount.disks.file_system.get().ok_or("the volume is not mounted yet; try again")?;
     let sector_bytes = fs.volume.disk.geometry().block_bytes;
     // before `changes` is locked: this waits for other hosts
-    let slow = SlowWay::open(&Wanted { dir: &mount.options.dir, path, file_system, ino, sector_bytes })?;
+    let slow = LoopPath::open(&Wanted { dir: &mount.options.dir, path, file_system, ino, sector_bytes })?;
     let bytes = slow.whole.sectors * 512;
     let change = mount.disks.changes.lock();
     let table = mount.disks.table.lock();

@@ -1,4 +1,4 @@
-//! The thread that watches the attached disks. It waits for nothing: each piece of work gets a thread, because the requests of one disk may hang,
+//! The thread that watches the attached disks. It waits for nothing: each chunk of work gets a thread, because the requests of one disk may hang,
 //! and another host may use its file for long.
 
 use super::detach::detach;

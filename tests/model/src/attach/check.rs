@@ -53,7 +53,7 @@ impl Attach {
     fn situations(&self) -> Vec<Property<Self>> {
         let mut all = vec![Property::sometimes("two accesses exist", |_: &Self, s: &State| s.accesses() == 2)];
         let mut add = |is_meant: bool, name, condition| all.extend(is_meant.then(|| Property::sometimes(name, condition)));
-        let moves_under_reads = self.blocks.contains(&Ownership::Lent) && self.kinds.contains(&Kind::Read);
+        let moves_under_reads = self.blocks.contains(&Ownership::Inherited) && self.kinds.contains(&Kind::Read);
         let has_first_writes = self.has_program || self.kinds.contains(&Kind::Write);
         add(moves_under_reads && has_first_writes, "a block moves while its old place is read", |_, s| {
             direct(s).any(|r| r.entry.place != s.now.map[usize::from(r.block)].place)

@@ -4,7 +4,7 @@
 
 use super::Kind::{Flush, Part, Read, Write, Zeroes};
 use super::Other::{Delete, Snapshot};
-use super::Ownership::{Hole, Lent, Own};
+use super::Ownership::{Hole, Inherited, Own};
 use super::{ACCESS, Attach, DURABLE, ENDS, FLUSHES, FRESH, Flushes, Mutant, OWN, PRIVATE, READS, STABLE};
 use crate::run::{Mutable, Row};
 
@@ -51,7 +51,7 @@ const ROWS: &[Row<Attach>] = &[
     }),
     row("take-back-w", "a shortcut is taken back by a swap of W", &[ENDS], || with(Mutant::TakeBackW, PART)),
     row("gaps-in-d", "D has gaps that lead to S, and TR sends reads straight to D", &[ENDS], || {
-        with(Mutant::GapsInD, Attach { blocks: &[Lent, Hole], kinds: &[Read], others: &[Snapshot], ..ONE_READ })
+        with(Mutant::GapsInD, Attach { blocks: &[Inherited, Hole], kinds: &[Read], others: &[Snapshot], ..ONE_READ })
     }),
     row("one-thread", "the builder takes shortcuts back, between its jobs", &[ENDS], || with(Mutant::OneThread, PART)),
     row("take-used-only", "a new shortcut is not taken back until W leads into it", &[ENDS], || with(Mutant::TakeUsedOnly, PART)),
@@ -62,7 +62,7 @@ const ROWS: &[Row<Attach>] = &[
         with(Mutant::OwnChangeOnly, TWICE)
     }),
     row("zeroes-do-not-wait", "a request for zeroes that makes a hole does not wait for the journal", &[DURABLE], || {
-        with(Mutant::ZeroesDoNotWait, Attach { blocks: &[Lent], kinds: &[Zeroes, Flush], ..ONE_FLUSH })
+        with(Mutant::ZeroesDoNotWait, Attach { blocks: &[Inherited], kinds: &[Zeroes, Flush], ..ONE_FLUSH })
     }),
     row("flag-read-early", "a write reads the flag before its transaction", &[DURABLE], || with(Mutant::FlagReadEarly, ONE_FLUSH)),
     row("flag-without-sync", "the file is not synced after the flag is set", &[DURABLE], || with(Mutant::FlagWithoutSync, ONE_FLUSH)),

@@ -32,7 +32,7 @@ pub(super) fn send(s: &mut State, kind: Kind, block: u8) {
     r.stage = match (kind, s.shortcut(Which::Used)) {
         (Kind::Flush, _) if s.flushes == Flushes::Lun => Stage::LunFlush,
         (Kind::Flush, _) | (_, None) => Stage::AtS,
-        (Kind::Read, Some(c)) if c.map.iter().any(|entry| entry.ownership == Ownership::Lent) => Stage::AtTr,
+        (Kind::Read, Some(c)) if c.map.iter().any(|entry| entry.ownership == Ownership::Inherited) => Stage::AtTr,
         (_, Some(c)) => through_mw(c.map[b]),
     };
     // `normalize` keeps the free index last
@@ -106,7 +106,7 @@ impl Attach {
     /// The steps of a read or write in Luna.
     fn serve(&self, s: &mut State, r: &mut Request) -> Option<Stage> {
         let b = usize::from(r.block);
-        let is_lent = r.entry.ownership == Ownership::Lent;
+        let is_inherited = r.entry.ownership == Ownership::Inherited;
         match r.stage {
             Stage::AtS if matches!(r.kind, Kind::Part | Kind::Zeroes) => Some(Stage::Exclusive),
             Stage::AtS => {
@@ -128,13 +128,13 @@ impl Attach {
                 let is_left_out = matches!(self.mutant, Mutant::NoNotice | Mutant::NoticeAfterCommit | Mutant::NoticeAfterReply);
                 Some(match r.entry.ownership {
                     Ownership::Own => Stage::Reply,
-                    Ownership::Lent if !is_left_out => Stage::Notice,
-                    Ownership::Lent | Ownership::Hole => Stage::Commit,
+                    Ownership::Inherited if !is_left_out => Stage::Notice,
+                    Ownership::Inherited | Ownership::Hole => Stage::Commit,
                 })
             }
             Stage::Commit => {
                 s.now.map[b] = r.entry.written();
-                Some(if is_lent && self.mutant == Mutant::NoticeAfterCommit { Stage::NoticeAfterCommit } else { Stage::Reply })
+                Some(if is_inherited && self.mutant == Mutant::NoticeAfterCommit { Stage::NoticeAfterCommit } else { Stage::Reply })
             }
             Stage::Reply => {
                 // for any change of the file's map, also one that another write has made
@@ -142,7 +142,7 @@ impl Attach {
                     s.sync_map();
                 }
                 s.acknowledge(b, r.value);
-                (is_lent && self.mutant == Mutant::NoticeAfterReply).then_some(Stage::NoticeAfterReply)
+                (is_inherited && self.mutant == Mutant::NoticeAfterReply).then_some(Stage::NoticeAfterReply)
             }
             notice => {
                 self.notify(s);

@@ -20,7 +20,7 @@ pub enum Ownership {
     /// It is overwritten in place.
     Own,
     /// Its place belongs to a snapshot.
-    Lent,
+    Inherited,
 }
 
 /// An entry of the map.
@@ -36,7 +36,7 @@ pub(super) struct Block {
 impl Block {
     /// The entry after a write.
     pub(super) fn written(self) -> Self {
-        Self { ownership: Ownership::Own, place: self.place + u8::from(self.ownership == Ownership::Lent), zeroes: 0 }
+        Self { ownership: Ownership::Own, place: self.place + u8::from(self.ownership == Ownership::Inherited), zeroes: 0 }
     }
 }
 
@@ -128,7 +128,7 @@ impl Request {
     }
 
     pub(super) fn is_between_notice_and_commit(&self) -> bool {
-        self.stage == Stage::Commit && self.entry.ownership == Ownership::Lent
+        self.stage == Stage::Commit && self.entry.ownership == Ownership::Inherited
     }
 }
 
@@ -217,9 +217,9 @@ pub enum Step {
 /// What happens to the file outside the guest. Each needs exclusive access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Other {
-    /// Own blocks become lent.
+    /// Own blocks become inherited.
     Snapshot,
-    /// All snapshots are deleted: lent blocks become own, and the places that blocks have left become free.
+    /// All snapshots are deleted: inherited blocks become own, and the places that blocks have left become free.
     Delete,
     /// A second host writes the first block. It can overwrite an own block without exclusive access.
     Host,

@@ -138,9 +138,9 @@ impl Attach {
 pub(super) fn run(s: &mut State, other: Other) {
     let change = |s: &mut State, from, to| s.now.map.iter_mut().filter(|e| e.ownership == from).for_each(|e| e.ownership = to);
     match other {
-        Other::Snapshot => change(s, Ownership::Own, Ownership::Lent),
+        Other::Snapshot => change(s, Ownership::Own, Ownership::Inherited),
         Other::Delete => {
-            change(s, Ownership::Lent, Ownership::Own);
+            change(s, Ownership::Inherited, Ownership::Own);
             s.free = s.now.map.map(|entry| entry.place);
         }
         Other::Host => {

@@ -11,7 +11,7 @@ use luna_format::BLOCK_BYTES;
 use luna_fs::file::{FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, OpenFile};
 use luna_fs::metadata::rule::Rule;
 use luna_fs::{Fs, FsError, op};
-use luna_lun::mapper::{Counters, Device, Number, Piece, Table};
+use luna_lun::mapper::{Chunk, Counters, Device, Number, Table};
 use luna_lun::{Disk, Durability, Waiter};
 use luna_node::disks::layout::Target;
 use luna_node::disks::route::{Route, StepError};
@@ -56,7 +56,7 @@ struct MappedDevice {
 }
 
 fn add_device(tables: &Tables, table: &Table, broken: Option<Broken>) -> Arc<dyn Device> {
-    let is_packed = matches!(table, Table::Linear(pieces) if pieces.iter().any(|piece| piece.device == LUN));
+    let is_packed = matches!(table, Table::Linear(chunks) if chunks.iter().any(|chunk| chunk.device == LUN));
     let mut all = tables.lock();
     all.push(table.clone());
     Arc::new(MappedDevice {
@@ -125,7 +125,7 @@ impl Guest {
             _ => {}
         }
         let file = fs.open_wait(work::lookup(fs, DISK)?, libc::O_RDWR | libc::O_DIRECT)?;
-        let slow = Piece { sectors: fs.run(|tx| op::getattr(tx, file.ino()))?.size / SECTOR as u64, device: LOOP, at: 0 };
+        let slow = Chunk { sectors: fs.run(|tx| op::getattr(tx, file.ino()))?.size / SECTOR as u64, device: LOOP, at: 0 };
         let tables = Tables::default();
         let (top, theirs) = (add_device(&tables, &Table::Linear(vec![slow]), None), Arc::clone(&tables));
         let create = Box::new(move |_: &str, table: &Table| Ok(add_device(&theirs, table, broken)));
@@ -187,13 +187,13 @@ impl Guest {
         }
         match self.table(device) {
             Table::Split { writes, .. } => self.write(writes, at, bytes),
-            Table::Linear(pieces) => {
+            Table::Linear(chunks) => {
                 let mut start = 0;
-                for piece in pieces {
-                    let end = start + piece.sectors as usize * SECTOR;
+                for chunk in chunks {
+                    let end = start + chunk.sectors as usize * SECTOR;
                     let (from, to) = (at.max(start), (at + bytes.len()).min(end));
                     if from < to {
-                        self.write(piece.device, piece.at as usize * SECTOR + from - start, &bytes[from - at..to - at])?;
+                        self.write(chunk.device, chunk.at as usize * SECTOR + from - start, &bytes[from - at..to - at])?;
                     }
                     start = end;
                 }

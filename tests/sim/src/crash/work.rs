@@ -163,7 +163,7 @@ pub(super) const VERSION_BASE: &[Op] = &[Op::Creat("snap"), Op::Snapshot("foo", 
 /// The file that all hosts have attached, if the setup says so.
 pub(super) const DISK: Path = "disk";
 
-/// More operations that create the volume for guests. Blocks 0 and 1 of the disk are its own, 2 and 3 are lent, 6 is reserved, and the
+/// More operations that create the volume for guests. Blocks 0 and 1 of the disk are its own, 2 and 3 are inherited, 6 is reserved, and the
 /// others are holes.
 pub(super) const GUEST_BASE: &[Op] = &[
     Op::Creat(DISK),

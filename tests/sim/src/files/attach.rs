@@ -24,7 +24,7 @@ use luna_fs::file::OpenFile;
 use luna_fs::metadata::lock_names;
 use luna_fs::{FsError, op};
 use luna_lun::Waiter;
-use luna_lun::mapper::{Number, Piece, Table};
+use luna_lun::mapper::{Chunk, Number, Table};
 use luna_node::disks::layout::Target;
 use luna_node::disks::route::{Flushes, Route, StepError};
 use std::sync::Arc;
@@ -71,7 +71,7 @@ impl GuestContext {
     fn attach(&self, root: Ino, session: u64, file: &Arc<OpenFile>, rng: &mut Rng) -> Result<(), FsError> {
         let attached = self.fs.attach(file)?;
         let kernel = Kernel::new(self.clone(), (Arc::clone(file), session), rng.u64(..));
-        let slow = Piece { sectors: CELLS as u64, device: LOOP, at: 0 };
+        let slow = Chunk { sectors: CELLS as u64, device: LOOP, at: 0 };
         let (device, maker) = (kernel.add(&Table::Linear(vec![slow])), Arc::clone(&kernel));
         let (top, waiter): (Number, Waiter) = (device.number(), Arc::new(wait));
         let route = Route::new(attached, (device, slow), Box::new(move |_: &str, table: &Table| maker.create(table)), Some(waiter));
@@ -253,7 +253,7 @@ impl World {
             DeviceReport::Sent(session, id) => f.oracle.data.note_device(id, session),
             DeviceReport::DirectWrite => f.stats.direct_writes += 1,
             DeviceReport::DirectFlush => f.stats.direct_flushes += 1,
-            DeviceReport::LentRead => f.stats.lent_reads += 1,
+            DeviceReport::InheritedRead => f.stats.inherited_reads += 1,
             DeviceReport::Diverted => f.stats.diversions += 1,
             DeviceReport::Folded => f.stats.folds += 1,
             DeviceReport::TakenBack => f.stats.take_backs += 1,

@@ -1,6 +1,6 @@
-//! Programs of the guests: they run the pieces of work that `work` draws.
+//! Programs of the guests: they run the chunks of work that `work` draws.
 //!
-//! A host uses only inodes that it has looked up itself. A piece of work is an operation on names, a sync, or a session: open, some
+//! A host uses only inodes that it has looked up itself. A chunk of work is an operation on names, a sync, or a session: open, some
 //! calls, sometimes a pause with the file open, close. Results are reported to the oracle at the moment they take effect.
 
 use super::oracle::data::{CELL, CELLS, Change, encode};
@@ -26,7 +26,7 @@ use std::time::Duration;
 /// A host with this number of running guests starts no new one.
 const AT_ONCE: usize = 4;
 
-/// One of this many pieces of work is a freeze, if freezes are enabled.
+/// One of this many chunks of work is a freeze, if freezes are enabled.
 const FREEZE_EACH: u64 = 40;
 
 /// What a guest program needs from its host.
@@ -67,7 +67,7 @@ impl GuestContext {
         }
     }
 
-    /// Runs a piece of work to its end.
+    /// Runs a chunk of work to its end.
     pub(crate) fn run(&self, work: Work) {
         match work {
             Work::Name(op) => drop(self.name(op)),

@@ -1,6 +1,6 @@
 //! The block devices that the kernel of a host has for one attached disk: device-mapper, the loop device on the file, and the LUN.
 //!
-//! A request runs on a stack until it is complete. It is split where the pieces of a table end, and the parts run at the same time. The
+//! A request runs on a stack until it is complete. It is split where the chunks of a table end, and the parts run at the same time. The
 //! loop device calls the production file system. Requests to the LUN need no lease: only a fence stops them.
 
 use super::guest::{GuestContext, newest};
@@ -11,7 +11,7 @@ use crate::Broken;
 use fastrand::Rng;
 use luna_fs::FsError;
 use luna_fs::file::{FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, OpenFile};
-use luna_lun::mapper::{Counters, Device, Number, Piece, Table};
+use luna_lun::mapper::{Chunk, Counters, Device, Number, Table};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -54,20 +54,20 @@ impl Request {
         Self { action, at: from as u64, sectors: (to - from) as u64, origin: from as u64, whole_end: to as u64, other_way: None }
     }
 
-    /// Its part in a piece that begins at `start`, and the device for that part.
-    fn part(&self, start: u64, piece: Piece) -> Option<(Number, Self)> {
-        let (from, to) = (self.at.max(start), (self.at + self.sectors).min(start + piece.sectors));
+    /// Its part in a chunk that begins at `start`, and the device for that part.
+    fn part(&self, start: u64, chunk: Chunk) -> Option<(Number, Self)> {
+        let (from, to) = (self.at.max(start), (self.at + self.sectors).min(start + chunk.sectors));
         let (skipped, sectors) = (from - self.at, to.checked_sub(from).filter(|n| *n > 0)?);
         let action = match &self.action {
             Action::Write(bytes) => Action::Write(bytes[skipped as usize * CELL..][..sectors as usize * CELL].to_vec()),
             other => other.clone(),
         };
-        Some((piece.device, Self { action, at: piece.at + from - start, sectors, origin: self.origin + skipped, ..*self }))
+        Some((chunk.device, Self { action, at: chunk.at + from - start, sectors, origin: self.origin + skipped, ..*self }))
     }
 
-    fn split(&self, pieces: &[Piece]) -> Vec<(Number, Self)> {
-        let starts = pieces.iter().scan(0, |end, piece| Some(std::mem::replace(end, *end + piece.sectors)));
-        starts.zip(pieces).filter_map(|(start, piece)| self.part(start, *piece)).collect()
+    fn split(&self, chunks: &[Chunk]) -> Vec<(Number, Self)> {
+        let starts = chunks.iter().scan(0, |end, chunk| Some(std::mem::replace(end, *end + chunk.sectors)));
+        starts.zip(chunks).filter_map(|(start, chunk)| self.part(start, *chunk)).collect()
     }
 }
 
@@ -84,11 +84,11 @@ impl Mapped {
     fn parts(&self, request: &Request, broken: Option<Broken>) -> Vec<(Number, Request)> {
         let whole = |device| vec![(device, request.clone())];
         match (&self.table, &request.action) {
-            (Table::Linear(pieces), Action::Flush) => pieces.iter().flat_map(|piece| whole(piece.device)).collect(),
-            (Table::Linear(pieces), _) => request.split(pieces),
+            (Table::Linear(chunks), Action::Flush) => chunks.iter().flat_map(|chunk| whole(chunk.device)).collect(),
+            (Table::Linear(chunks), _) => request.split(chunks),
             (&Table::Switch { sectors, region, ways }, _) => {
-                let piece = |n| Piece { sectors: region, device: ways[usize::from(self.diverted.contains(&n))], at: n * region };
-                let regions: Vec<Piece> = (0..sectors.div_ceil(region)).map(piece).collect();
+                let chunk = |n| Chunk { sectors: region, device: ways[usize::from(self.diverted.contains(&n))], at: n * region };
+                let regions: Vec<Chunk> = (0..sectors.div_ceil(region)).map(chunk).collect();
                 Request { other_way: Some(ways[1]), ..request.clone() }.split(&regions)
             }
             (Table::Split { reads, .. }, Action::Read) => whole(*reads),
@@ -110,7 +110,7 @@ impl Mapped {
 
     /// Whether it has the data of a disk on the LUN.
     fn is_packed(&self) -> bool {
-        matches!(&self.table, Table::Linear(pieces) if pieces.iter().any(|piece| piece.device == LUN))
+        matches!(&self.table, Table::Linear(chunks) if chunks.iter().any(|chunk| chunk.device == LUN))
     }
 }
 
@@ -239,7 +239,7 @@ impl Kernel {
     fn submit_to_lun(&self, request: &Request) -> Reply {
         let (disk, offset, len) = (&self.host.disk, request.at * CELL as u64, request.sectors as usize * CELL);
         let (reply, what) = match &request.action {
-            Action::Read => (disk.kernel_read(offset, len), self.is_lent(request).then_some(DeviceReport::LentRead)),
+            Action::Read => (disk.kernel_read(offset, len), self.is_inherited(request).then_some(DeviceReport::InheritedRead)),
             Action::Write(bytes) => (disk.kernel_write(offset, bytes).map(|()| Vec::new()), Some(DeviceReport::DirectWrite)),
             Action::WriteZeroes => (disk.kernel_write(offset, &vec![0; len]).map(|()| Vec::new()), Some(DeviceReport::DirectWrite)),
             Action::Flush => (disk.kernel_flush().map(|()| Vec::new()), Some(DeviceReport::DirectFlush)),
@@ -251,7 +251,7 @@ impl Kernel {
     }
 
     /// Whether a write to the blocks of this read would go through the file.
-    fn is_lent(&self, read: &Request) -> bool {
+    fn is_inherited(&self, read: &Request) -> bool {
         let write = Request { at: read.origin, ..read.clone() };
         read.other_way.is_some_and(|way| self.with(way, |d| d.parts(&write, None)).iter().any(|(device, _)| *device == LOOP))
     }

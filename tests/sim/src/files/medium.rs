@@ -65,7 +65,7 @@ pub(crate) struct Medium {
     next_write: u64,
     /// First block of the metadata, and the volume id. Versions are checked from this block on.
     watch: Option<(BlockNo, VolumeId)>,
-    /// Pieces of the volume move, so the address of a block on the LUN is not its address on the volume. Its versions are not checked.
+    /// Chunks of the volume move, so the address of a block on the LUN is not its address on the volume. Its versions are not checked.
     pub(crate) has_map: bool,
     /// The highest version that each home block ever had.
     highest: BTreeMap<BlockNo, u64>,

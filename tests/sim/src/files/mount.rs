@@ -96,7 +96,7 @@ impl World {
     pub(crate) fn fs_round(&mut self, i: usize) -> Fallible {
         self.later(ROUND, i, HostEvent::FsRound);
         let ms = self.now;
-        // A deleted snapshot can be freed when its last but one heir is gone.
+        // A deleted snapshot can be freed when its last but one successor is gone.
         let sweeps = (self.setup.versions || self.setup.attach) && (ms / ROUND).is_multiple_of(SWEEP_EACH);
         let Some(s) = self.host_fs(i) else { return Ok(()) };
         let (Some(fs), rounds, runtime) = (s.fs.clone(), Arc::clone(&s.rounds), Arc::clone(&s.runtime)) else { return Ok(()) };

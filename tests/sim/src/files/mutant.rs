@@ -38,11 +38,11 @@ pub(super) fn apply_after_step(broken: Broken, fs: &Fs, disk: &SimDisk) {
 /// The rule for versions that the hosts do not follow.
 pub(crate) fn version_rule(broken: Broken) -> Option<Rule> {
     Some(match broken {
-        Broken::ChangesLentNodes => Rule::CopyLentNodes,
+        Broken::ChangesInheritedNodes => Rule::CopyInheritedNodes,
         Broken::NotesNothingDropped => Rule::NoteDropped,
         Broken::OwnsWhatItLends => Rule::RaiseOwnFrom,
         Broken::LosesTheListOfDropped => Rule::HandOverList,
-        Broken::FreesLentBlocks => Rule::SweepOwnOnly,
+        Broken::FreesInheritedBlocks => Rule::SweepOwnOnly,
         Broken::WritesDuringSnapshots => Rule::KeepWritesAway,
         Broken::SnapshotsBeforeTheTree => Rule::WriteTreeBefore,
         Broken::SnapshotsInMemory => Rule::SyncAtEnd,

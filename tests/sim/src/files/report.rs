@@ -51,7 +51,7 @@ pub(crate) enum JobReport {
     FreezeEnds,
     /// An input for the router.
     Input(Box<RouterInput>),
-    /// Pieces were copied to the other LUN.
+    /// Chunks were copied to the other LUN.
     Copied(u64),
     /// The last host has read everything.
     Walked,
@@ -119,8 +119,8 @@ pub(crate) enum DeviceReport {
     DirectWrite,
     /// The kernel has flushed the LUN.
     DirectFlush,
-    /// The kernel has read lent blocks from the LUN.
-    LentRead,
+    /// The kernel has read inherited blocks from the LUN.
+    InheritedRead,
     /// Regions of a switch go to its second device from now on.
     Diverted,
     /// A shortcut has replaced one that still led to the LUN.

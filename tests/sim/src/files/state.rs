@@ -81,7 +81,7 @@ pub struct Stats {
     pub late_writes: u64,
     /// Snapshots, clones and rollbacks that succeeded.
     pub versions: u64,
-    /// Maps that became valid, and pieces that were copied.
+    /// Maps that became valid, and chunks that were copied.
     pub maps: u64,
     /// See `maps`.
     pub copies: u64,
@@ -89,9 +89,9 @@ pub struct Stats {
     pub direct_writes: u64,
     /// Attached disks: flushes that the kernel sent to the LUN.
     pub direct_flushes: u64,
-    /// Attached disks: reads of lent blocks that the kernel sent to the LUN.
-    pub lent_reads: u64,
-    /// Attached disks: changes of a switch, because lent blocks moved.
+    /// Attached disks: reads of inherited blocks that the kernel sent to the LUN.
+    pub inherited_reads: u64,
+    /// Attached disks: changes of a switch, because inherited blocks moved.
     pub diversions: u64,
     /// Attached disks: shortcuts that replaced one that still led to the LUN.
     pub folds: u64,

@@ -1,8 +1,8 @@
-//! A volume over two LUNs, whose pieces move from one to the other and back while the guests work.
+//! A volume over two LUNs, whose chunks move from one to the other and back while the guests work.
 //!
 //! Production code: the map, its translation and the copy (`luna_format::map`, `luna_lun::span`), the records that make a map valid, the
-//! announcements in the heartbeats, and the lock that allows one host at a time to move pieces. Simulated: how a host follows the map and
-//! moves pieces (`node/src/luns/{map,mover}.rs`). The front does not move here, because the cluster's blocks have a simulation of their own.
+//! announcements in the heartbeats, and the lock that allows one host at a time to move chunks. Simulated: how a host follows the map and
+//! moves chunks (`node/src/luns/{map,mover}.rs`). The front does not move here, because the cluster's blocks have a simulation of their own.
 //!
 //! Both LUNs are in one medium, the second one at another address.
 
@@ -36,7 +36,7 @@ use std::sync::Arc;
 const SECOND: u64 = 1 << 40;
 /// Interval at which a host looks for a new map, in ms.
 const FOLLOW: u64 = 10;
-/// Pieces that move together.
+/// Chunks that move together.
 const BATCH: usize = 12;
 
 /// A LUN at another address of the medium.
@@ -174,7 +174,7 @@ impl World {
         self.fs_note_valid_map(i);
     }
 
-    /// Host `i` uses the valid map, announces it, and sometimes begins to move pieces.
+    /// Host `i` uses the valid map, announces it, and sometimes begins to move chunks.
     pub(crate) fn fs_follow_map(&mut self, i: usize) -> Fallible {
         self.fs_view_map(i);
         let (moves, broken) = (self.rng.u8(0..20) == 0 && !self.ending, self.setup.broken);
@@ -222,7 +222,7 @@ impl World {
     }
 }
 
-/// A host that moves pieces. Ends with an error when the host is evicted.
+/// A host that moves chunks. Ends with an error when the host is evicted.
 struct Mover {
     fs: Arc<Fs>,
     runtime: Arc<SimRuntime>,
@@ -301,7 +301,7 @@ impl Mover {
         let volume = &self.fs.volume;
         for (n, entry) in map.entries.iter().enumerate().filter(|(_, e)| e.is_filling()) {
             let (from, to) = (self.span.lun(usize::from(entry.first.lun))?, self.span.lun(usize::from(entry.second.lun))?);
-            for mib in 0..map.piece_blocks() / SEGMENT_BLOCKS {
+            for mib in 0..map.chunk_blocks() / SEGMENT_BLOCKS {
                 let address = map.address_in(n, mib);
                 if let Some(ag) = volume.sb().ag_of(address) {
                     let segments = volume.run(|tx| alloc::segments(tx, ag)).ok()?;
@@ -336,7 +336,7 @@ fn without_second_places(map: &Map) -> Arc<Map> {
 /// Everything is on one LUN: moves back to the other one.
 fn turned_back(map: &Map) -> Map {
     let mut next = map.next();
-    let to = usize::from(map.pieces_on(1) == 0);
+    let to = usize::from(map.chunks_on(1) == 0);
     (next.luns[to].state, next.luns[1 - to].state) = (LUN_USED, LUN_LEAVING);
     next
 }

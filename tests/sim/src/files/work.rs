@@ -1,4 +1,4 @@
-//! The pieces of work of the guests, drawn from the seed: few names and files, many hosts, so that they conflict.
+//! The chunks of work of the guests, drawn from the seed: few names and files, many hosts, so that they conflict.
 //!
 //! `guest` and `versions` run them.
 
@@ -131,7 +131,7 @@ pub(super) fn device_calls(rng: &mut Rng, is_gentle: bool) -> Vec<Call> {
     calls
 }
 
-/// Draws a piece of work for a host that knows these directories and files.
+/// Draws a chunk of work for a host that knows these directories and files.
 pub(crate) fn choose(rng: &mut Rng, root: Ino, dirs: &[Ino], files: &[Ino]) -> Work {
     let dir = |rng: &mut Rng| if rng.u8(0..3) == 0 { root } else { dirs[rng.usize(0..dirs.len())] };
     let (d, e) = (dir(rng), dir(rng));
@@ -162,7 +162,7 @@ pub(super) fn version_name(rng: &mut Rng) -> String {
     ["s", "t", "u"][rng.usize(0..3)].to_owned()
 }
 
-/// Draws a piece of work on versions, for a host that knows these directories and files.
+/// Draws a chunk of work on versions, for a host that knows these directories and files.
 pub(crate) fn choose_version(rng: &mut Rng, root: Ino, dirs: &[Ino], files: &[Ino]) -> Work {
     let dir = if rng.bool() { root } else { dirs[rng.usize(0..dirs.len())] };
     let name = version_name(rng);

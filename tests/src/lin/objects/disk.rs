@@ -1,6 +1,6 @@
 //! Registers that are blocks of one thin disk. Some hosts have attached it, the others use only its file.
 //!
-//! Every second block is seldom written. After a snapshot it stays lent for a while, so that the kernel reads it at its old place until a
+//! Every second block is seldom written. After a snapshot it stays inherited for a while, so that the kernel reads it at its old place until a
 //! write moves it.
 
 use super::{At, Object, Step};

@@ -4,7 +4,7 @@ use super::images::open_image;
 use super::list::{self, Part};
 use super::observer::{Observer, small_cluster};
 use anyhow::Context;
-use luna_format::attribute::{DIFF, LENT, LIMIT, MAKE, QUOTA, SHARED, SPACE, TOKEN};
+use luna_format::attribute::{DIFF, INHERITED, LIMIT, MAKE, QUOTA, SHARED, SPACE, TOKEN};
 use luna_tests::{Result, io};
 use rustix::fs::{XattrFlags, getxattr, setxattr};
 use std::fs::{self, File};
@@ -60,7 +60,7 @@ fn extended_attributes_are_as_listed() -> Result {
     let snapshot_token = read(&cluster.path(0, "snapshot"), TOKEN)?;
     write(&clone, MAKE, &format!("rollback {snapshot_token}"))?;
     observer.record(format!("attribute {MAKE} accepts 'rollback TOKEN'"));
-    observer.record(format!("attribute {LENT}BLOCK reads '{}'", form(&read(&clone, &format!("{LENT}0"))?)));
+    observer.record(format!("attribute {INHERITED}BLOCK reads '{}'", form(&read(&clone, &format!("{INHERITED}0"))?)));
 
     file.write_all_at(io::Aligned::pattern(4096, 2).bytes(), 0)?;
     drop(file);

@@ -23,7 +23,7 @@ const PATIENCE: Duration = Duration::from_secs(1800);
 const LONG_WAIT: Duration = Duration::from_secs(30);
 /// The default of the setting `failover`, and its maximum.
 const FAILOVER_S: u32 = 75;
-const MOST_FAILOVER_S: u32 = 3600;
+const MAX_FAILOVER_S: u32 = 3600;
 /// Time for paths to return.
 const RETURN_TIME: Duration = Duration::from_secs(90);
 /// Each host writes these blocks in turn during the restart.
@@ -111,7 +111,7 @@ fn lose_path(host: &Host<'_>, by: usize, paths: &[PathBuf]) -> Result<Finding> {
     perform(host, by, &Action::HealPath)?;
     wait_for_paths(host, paths.len())?;
     let found = format!("requests waited for at most {}", shown(times.longest));
-    let failover = u32::try_from(times.longest.as_secs() * 2).unwrap_or(u32::MAX).min(MOST_FAILOVER_S);
+    let failover = u32::try_from(times.longest.as_secs() * 2).unwrap_or(u32::MAX).min(MAX_FAILOVER_S);
     let advice = Advice { failover_s: (failover > FAILOVER_S).then_some(failover), ..Advice::default() };
     let change = "shorten the time-outs of the paths (docs/san.md, \"On the hosts: multipath\")";
     let found = match &times.first_error {

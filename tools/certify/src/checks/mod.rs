@@ -56,10 +56,10 @@ pub(crate) fn run(host: &Host<'_>) -> Result<()> {
 }
 
 fn clean_up(host: &Host<'_>) -> Result<()> {
-    const PIECE: u64 = 64 << 20;
+    const CHUNK: u64 = 64 << 20;
     let (disk, part) = (host.disk(), host.part(host.me()));
-    for at in part.clone().step_by(PIECE as usize) {
-        disk.write_zeroes(at, PIECE.min(part.end - at))?;
+    for at in part.clone().step_by(CHUNK as usize) {
+        disk.write_zeroes(at, CHUNK.min(part.end - at))?;
     }
     disk.flush()?;
     host.team.sync()

@@ -30,7 +30,7 @@ pub(super) fn run(host: &Host<'_>) -> Result<()> {
     host.judge(found)
 }
 
-fn pieces(range: &Range<u64>) -> impl Iterator<Item = (u64, usize)> + use<> {
+fn chunks(range: &Range<u64>) -> impl Iterator<Item = (u64, usize)> + use<> {
     let end = range.end;
     range.clone().step_by(MIB as usize).map(move |at| (at, MIB.min(end - at) as usize))
 }
@@ -40,7 +40,7 @@ fn inner(range: &Range<u64>) -> Range<u64> {
 }
 
 fn fill(host: &Host<'_>, check: u64, range: &Range<u64>) -> Result<()> {
-    pieces(range).try_for_each(|place| write(&*host.disk(), host.stamp(check), place, 1))?;
+    chunks(range).try_for_each(|place| write(&*host.disk(), host.stamp(check), place, 1))?;
     Ok(host.disk().flush()?)
 }
 
@@ -93,7 +93,7 @@ fn used_bytes(host: &Host<'_>, range: &Range<u64>) -> Option<u64> {
 fn erases_later_writes(host: &Host<'_>, range: &Range<u64>) -> Result<bool> {
     let (ways, stamp) = (host.ways()?, host.stamp(10));
     let (first, last) = (&*ways[0], &*ways[ways.len() - 1]);
-    let places = || pieces(range).map(|(at, _)| (at + MIB / 2, BLOCK));
+    let places = || chunks(range).map(|(at, _)| (at + MIB / 2, BLOCK));
     places().try_for_each(|place| write(first, stamp, place, 1))?;
     first.discard(range.start, range.end - range.start)?;
     places().try_for_each(|place| write(last, stamp, place, 2))?;
@@ -115,7 +115,7 @@ fn discard(host: &Host<'_>) -> Result<Finding> {
         return Ok(Check::DISCARD.fails(found, "deleting one disk damages others", NO_DISCARDS));
     }
     let (mut zeroes, mut old) = (0, 0);
-    for (at, len) in pieces(&range).skip(1).take(mib as usize - 2) {
+    for (at, len) in chunks(&range).skip(1).take(mib as usize - 2) {
         zeroes += u64::from(read(&*disk, at, len)?.iter().all(|byte| *byte == 0));
         old += u64::from(has(&*disk, host.stamp(8), (at, len), 1)?);
     }

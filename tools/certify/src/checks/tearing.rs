@@ -14,8 +14,8 @@ use std::time::Instant;
 
 pub(super) const SHARE: u32 = 12;
 /// Each part has at least so many writes, however slow the LUN is.
-const LEAST_WRITES: u64 = 100;
-/// If more of the versions that a reader sees are torn, the LUN does not write a block in one piece.
+const MIN_WRITES: u64 = 100;
+/// If more of the versions that a reader sees are torn, the LUN does not write a block in one chunk.
 const OFTEN_PERCENT: u64 = 20;
 /// Each host writes two sectors of the shared range.
 const WRITERS: usize = 2;
@@ -52,7 +52,7 @@ pub(super) fn run(host: &Host<'_>) -> Result<()> {
 /// The numbers from 1 on, for a third of the time of this step.
 fn rounds(host: &Host<'_>) -> impl Iterator<Item = u64> + use<> {
     let (begun, time) = (Instant::now(), host.share(SHARE) / 3);
-    (1..).take_while(move |round| *round <= LEAST_WRITES || begun.elapsed() < time)
+    (1..).take_while(move |round| *round <= MIN_WRITES || begun.elapsed() < time)
 }
 
 fn torn_blocks(host: &Host<'_>, ways: &[Arc<dyn Disk>]) -> Result<Finding> {

@@ -29,7 +29,7 @@ const FULL_LOAD: [(Request, usize); 5] = [
 ];
 /// The default lease.
 const LEASE_S: u32 = 12;
-const MOST_LEASE_S: u32 = 300;
+const MAX_LEASE_S: u32 = 300;
 /// A host stops writing after two thirds of the lease, in which two heartbeats must end. The longest one of some minutes may double.
 const LEASE_PER_BEAT: f64 = 6.0;
 /// Without an abort, a fence relies on the end of each write within this time.
@@ -149,7 +149,7 @@ fn heartbeat(longest: Duration, request: Duration) -> Finding {
     let found = if lease <= LEASE_S {
         Check::HEARTBEAT.ok(found)
     } else {
-        let advice = Advice { lease_s: Some(lease.min(MOST_LEASE_S)), ..Advice::default() };
+        let advice = Advice { lease_s: Some(lease.min(MAX_LEASE_S)), ..Advice::default() };
         let change = format!("luna tune DIR {}; a failed host is then recovered later", advice.settings().join(" "));
         Check::HEARTBEAT.hurts(found, "on a busy array all guests of a host pause, or the host is evicted", change).advise(advice)
     };

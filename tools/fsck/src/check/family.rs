@@ -58,13 +58,13 @@ fn mix(mut x: u64) -> u64 {
 #[derive(Clone, Copy, Default)]
 struct Part {
     all: Things,
-    lent: Things,
+    inherited: Things,
 }
 
 impl AddAssign for Part {
     fn add_assign(&mut self, other: Self) {
         self.all += other.all;
-        self.lent += other.lent;
+        self.inherited += other.inherited;
     }
 }
 
@@ -87,7 +87,7 @@ impl Trees<'_, '_> {
                 if *birth >= own_from {
                     return Ok(None);
                 }
-                part += Part { all: *things, lent: *things };
+                part += Part { all: *things, inherited: *things };
             }
             for (node, fetched) in new.iter().zip(self.reader.read_blocks(&new)?) {
                 let below = match fetched {
@@ -110,7 +110,7 @@ impl Trees<'_, '_> {
         let itself = Things::run(node, 1, h.birth, true);
         part.all += itself;
         if h.birth < own_from {
-            part.lent = part.all;
+            part.inherited = part.all;
         }
         self.seen.insert(node, (h.birth, part.all));
         Ok(Some(part))
@@ -153,7 +153,7 @@ fn extents(body: &[u8], count: usize, own_from: u32) -> Part {
     let mut part = Part::default();
     for e in items::<Extent>(body, count) {
         let things = Things::run(e.physical, e.len, e.birth(), false);
-        part += Part { all: things, lent: if e.birth() < own_from { things } else { Things::default() } };
+        part += Part { all: things, inherited: if e.birth() < own_from { things } else { Things::default() } };
     }
     part
 }
@@ -165,14 +165,14 @@ fn fields(b: &Block) -> Inode {
     b.view::<Inode>(HEADER_BYTES).copied().unwrap_or_else(Inode::empty)
 }
 
-/// What `kids` and `heir` must be in each origin of these versions.
-pub(crate) fn count_kids<'a>(versions: impl Iterator<Item = (Ino, &'a Inode)>) -> BTreeMap<Ino, (u32, u64)> {
-    let mut kids: BTreeMap<Ino, (u32, u64)> = BTreeMap::new();
+/// What `children` and `successor` must be in each origin of these versions.
+pub(crate) fn count_children<'a>(versions: impl Iterator<Item = (Ino, &'a Inode)>) -> BTreeMap<Ino, (u32, u64)> {
+    let mut children: BTreeMap<Ino, (u32, u64)> = BTreeMap::new();
     for (ino, i) in versions.filter(|(_, i)| i.origin != 0) {
-        let (number, heir) = kids.entry(i.origin).or_default();
-        (*number, *heir) = (*number + 1, *heir ^ ino);
+        let (number, successor) = children.entry(i.origin).or_default();
+        (*number, *successor) = (*number + 1, *successor ^ ino);
     }
-    kids
+    children
 }
 
 /// What a comparison of versions has found.
@@ -181,23 +181,23 @@ pub(crate) struct Compared {
     /// Code, inode, and what is wrong.
     pub(crate) findings: Vec<(Code, Ino, String)>,
     /// How many of its blocks each version borrows, as far as it is readable.
-    pub(crate) lent: BTreeMap<Ino, u64>,
+    pub(crate) inherited: BTreeMap<Ino, u64>,
 }
 
 /// Finds where the versions of a family contradict each other.
 pub(crate) fn contradictions(reader: &Reader<'_>, id: VolumeId, family: &Family) -> Result<Compared> {
-    let (mut out, mut lent) = (Vec::new(), BTreeMap::new());
+    let (mut out, mut inherited) = (Vec::new(), BTreeMap::new());
     // origins before what was made from them, so that each node is read with the version that owns it
     let mut order: Vec<(u32, Ino, Inode)> = family.iter().map(|(ino, b)| (fields(b).birth, *ino, fields(b))).collect();
     order.sort_by_key(|(birth, ino, _)| (*birth, *ino));
-    let mut kids = count_kids(order.iter().map(|(_, ino, i)| (*ino, i)));
+    let mut children = count_children(order.iter().map(|(_, ino, i)| (*ino, i)));
     let Some((_, first, i)) = order.first() else { return Ok(Compared::default()) };
     let mut trees = Trees { reader, id, family: i.family(*first), seen: HashMap::new() };
     let mut all = BTreeMap::from([(0, Some(Things::default()))]);
     for (_, ino, i) in &order {
-        let found = kids.remove(ino).unwrap_or_default();
-        if (i.kids, i.heir) != found {
-            let text = format!("expected {} versions made from this one, found {} in the inode, or another set", found.0, i.kids);
+        let found = children.remove(ino).unwrap_or_default();
+        if (i.children, i.successor) != found {
+            let text = format!("expected {} versions made from this one, found {} in the inode, or another set", found.0, i.children);
             out.push((Code::V01, *ino, text));
         }
         if found.0 > 0 && i.flags & FLAG_FROZEN == 0 {
@@ -214,11 +214,11 @@ pub(crate) fn contradictions(reader: &Reader<'_>, id: VolumeId, family: &Family)
             None => None,
         };
         all.insert(*ino, mapped.map(|p| p.all));
-        lent.extend(mapped.map(|p| (*ino, p.lent.blocks)));
+        inherited.extend(mapped.map(|p| (*ino, p.inherited.blocks)));
         // what is being deleted has no list any more
         let Some(of_origin) = all.get(&i.origin).copied().filter(|_| i.flags & FLAG_REAPING == 0) else { continue };
         let borrowed = mapped.zip(trees.dropped(i)?).map(|(part, mut things)| {
-            things += part.lent;
+            things += part.inherited;
             things
         });
         if borrowed.is_none() || borrowed != of_origin {
@@ -227,10 +227,10 @@ pub(crate) fn contradictions(reader: &Reader<'_>, id: VolumeId, family: &Family)
             out.push((Code::V04, *ino, text));
         }
     }
-    for (ino, (number, _)) in kids {
+    for (ino, (number, _)) in children {
         out.push((Code::V01, ino, format!("expected a frozen inode, from which {number} versions were made; found none")));
     }
-    Ok(Compared { findings: out, lent })
+    Ok(Compared { findings: out, inherited })
 }
 
 #[cfg(test)]

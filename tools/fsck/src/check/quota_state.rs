@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 /// What a repair must write so that the findings about quotas disappear.
 #[derive(Debug, Default)]
 pub(crate) struct QuotaFixes {
-    /// Inodes with the right quota and number of lent blocks.
+    /// Inodes with the right quota and number of inherited blocks.
     pub(crate) inodes: Vec<(Ino, BlockNo, i64)>,
     /// Quotas, with what is used.
     pub(crate) quotas: Vec<(BlockNo, Amount)>,

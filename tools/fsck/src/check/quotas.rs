@@ -17,38 +17,38 @@ impl Check<'_> {
         if is_dir(i.mode) && i.flags & FLAG_QUOTA != 0 {
             self.claim_quota(ino, i.quota);
         }
-        if i.family == 0 && i.lent != 0 {
-            self.fix_lent(ino, i, 0);
+        if i.family == 0 && i.inherited != 0 {
+            self.fix_inherited(ino, i, 0);
         }
         if i.quota != 0 {
-            let lent = if i.family == 0 { 0 } else { i.lent };
-            *self.quotas.used.entry(i.quota).or_default() += Amount { blocks: i.blocks as i64 - lent, files: 1 };
+            let inherited = if i.family == 0 { 0 } else { i.inherited };
+            *self.quotas.used.entry(i.quota).or_default() += Amount { blocks: i.blocks as i64 - inherited, files: 1 };
             if !self.quotas.dirs.contains_key(&i.quota) {
-                self.quotas.strays.push((ino, i.quota, lent));
+                self.quotas.strays.push((ino, i.quota, inherited));
             }
         }
     }
 
-    /// Compares the number of lent blocks in each version with those that were found. In files that count for no quota, it may never have been
+    /// Compares the number of inherited blocks in each version with those that were found. In files that count for no quota, it may never have been
     /// counted.
-    pub(super) fn check_lent_counts(&mut self, family: &Family, found: &BTreeMap<Ino, u64>) {
-        for (ino, lent) in found {
+    pub(super) fn check_inherited_counts(&mut self, family: &Family, found: &BTreeMap<Ino, u64>) {
+        for (ino, inherited) in found {
             let Some(i) = family.get(ino).and_then(|b| b.view::<Inode>(HEADER_BYTES)).copied() else { continue };
             // older versions of Luna did not count, and it matters only for quotas
-            let is_needed = i.flags & (FLAG_SWEEP | FLAG_REAPING) == 0 && (i.quota != 0 || i.has_known_lent());
-            if is_needed && (i.lent != *lent as i64 || !i.has_known_lent()) {
-                self.fix_lent(*ino, &i, *lent as i64);
+            let is_needed = i.flags & (FLAG_SWEEP | FLAG_REAPING) == 0 && (i.quota != 0 || i.has_known_inherited());
+            if is_needed && (i.inherited != *inherited as i64 || !i.has_known_inherited()) {
+                self.fix_inherited(*ino, &i, *inherited as i64);
                 if i.quota != 0 {
-                    self.quotas.used.entry(i.quota).or_default().blocks += i.lent - *lent as i64;
+                    self.quotas.used.entry(i.quota).or_default().blocks += i.inherited - *inherited as i64;
                 }
             }
         }
     }
 
-    fn fix_lent(&mut self, ino: Ino, i: &Inode, lent: i64) {
+    fn fix_inherited(&mut self, ino: Ino, i: &Inode, inherited: i64) {
         let place = self.place(ino);
-        self.add_finding(Code::Q03, place, format!("expected {lent} blocks that others lend, found {}", i.lent));
-        self.quotas.fixes.inodes.push((ino, i.quota, lent));
+        self.add_finding(Code::Q03, place, format!("expected {inherited} blocks that others lend, found {}", i.inherited));
+        self.quotas.fixes.inodes.push((ino, i.quota, inherited));
     }
 
     fn claim_quota(&mut self, dir: Ino, quota: BlockNo) {
@@ -89,14 +89,14 @@ impl Check<'_> {
 /// Compares each quota with the inodes that count for it.
 pub(super) fn compare(c: &mut Check<'_>) -> Result<()> {
     let dirs = std::mem::take(&mut c.quotas.dirs);
-    for (ino, quota, lent) in std::mem::take(&mut c.quotas.strays) {
+    for (ino, quota, inherited) in std::mem::take(&mut c.quotas.strays) {
         // its directory may be unreadable
         if !dirs.contains_key(&quota) && !c.incomplete {
             let place = c.place(ino);
             c.add_finding(Code::Q02, place, format!("expected a quota at block {quota}, found none"));
             match c.quotas.fixes.inodes.iter_mut().find(|fix| fix.0 == ino) {
                 Some(fix) => fix.1 = 0,
-                None => c.quotas.fixes.inodes.push((ino, 0, lent)),
+                None => c.quotas.fixes.inodes.push((ino, 0, inherited)),
             }
         }
     }

@@ -23,8 +23,8 @@ pub(super) struct Tally {
     pub(super) data: u64,
     /// A part of the subtree is unreadable, so the numbers are too small.
     pub(super) broken: bool,
-    /// A part is lent by another version of the disk, and was not entered.
-    pub(super) lent: bool,
+    /// A part is inherited by another version of the disk, and was not entered.
+    pub(super) inherited: bool,
 }
 
 impl Tally {
@@ -32,7 +32,7 @@ impl Tally {
         self.nodes += other.nodes;
         self.data += other.data;
         self.broken |= other.broken;
-        self.lent |= other.lent;
+        self.inherited |= other.inherited;
     }
 }
 
@@ -57,7 +57,7 @@ pub(super) struct Tree {
     pub(super) ino: Ino,
     /// Owner in the headers of its nodes.
     owner: u64,
-    /// Nodes with a lower birth number are lent.
+    /// Nodes with a lower birth number are inherited.
     own_from: u32,
     node: Kind,
     leaf: Kind,
@@ -130,11 +130,11 @@ impl Check<'_> {
             let wanted: Vec<BlockNo> = batch.iter().map(|(b, _)| *b).collect();
             for ((block, bounds), fetched) in batch.iter().zip(self.reader.read_blocks(&wanted)?) {
                 if t.own_from > 0 {
-                    // all below a lent node is lent too, and checked with its owner
+                    // all below an inherited node is inherited too, and checked with its owner
                     let birth = fetched.as_ref().ok().and_then(|b| b.view::<NodeHeader>(HEADER_BYTES)).map_or(u32::MAX, |h| h.birth);
                     if birth < t.own_from {
-                        tally.lent = true;
-                        self.check_lent(t.ino, *block, 1);
+                        tally.inherited = true;
+                        self.check_inherited(t.ino, *block, 1);
                         continue;
                     }
                     if !self.claim(*block, 1, SegmentType::Meta, &|c| c.place(t.ino)) {
@@ -150,7 +150,7 @@ impl Check<'_> {
     }
 
     fn check_node(&mut self, t: Tree, block: BlockNo, level: u16, bounds: Bounds, fetched: &Fetched, on_leaf: OnLeaf<'_>) -> Result<Tally> {
-        const BROKEN: Tally = Tally { nodes: 0, data: 0, broken: true, lent: false };
+        const BROKEN: Tally = Tally { nodes: 0, data: 0, broken: true, inherited: false };
         let kind = if level == 0 { t.leaf } else { t.node };
         let place = self.place(t.ino);
         let Some((b, _)) = self.open_block(fetched, kind, block, t.owner, place.clone()) else { return Ok(BROKEN) };
@@ -241,7 +241,7 @@ impl Check<'_> {
                 continue;
             }
             if e.birth() < i.own_from {
-                self.check_lent(ino, e.physical, len);
+                self.check_inherited(ino, e.physical, len);
             } else {
                 self.claim(e.physical, len, SegmentType::Data, &|c| c.place(ino));
             }

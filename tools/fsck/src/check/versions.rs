@@ -53,7 +53,7 @@ impl Check<'_> {
             let place = self.place(ino).at_block(at);
             self.add_finding(Code::V03, place, format!("expected blocks of the groups, found {} at {}", e.len, e.start));
         } else if e.birth() < i.own_from {
-            self.check_lent(ino, e.start, u64::from(e.len));
+            self.check_inherited(ino, e.start, u64::from(e.len));
         } else {
             let kind = if e.is_node() { SegmentType::Meta } else { SegmentType::Data };
             self.claim(e.start, u64::from(e.len), kind, &|c| c.place(ino));
@@ -61,7 +61,7 @@ impl Check<'_> {
     }
 
     /// Checks that blocks which another version lends are in use.
-    pub(super) fn check_lent(&mut self, ino: Ino, start: BlockNo, len: u64) {
+    pub(super) fn check_inherited(&mut self, ino: Ino, start: BlockNo, len: u64) {
         let free = self.space.count_free(&self.sb, start, len);
         if free > 0 {
             let text = format!("expected {len} lent blocks from {start} in use, found {free} marked free");
@@ -81,7 +81,7 @@ pub(super) fn compare(c: &mut Check<'_>) -> Result<()> {
         let inodes = c.reader.read_blocks(&members)?;
         let family: Family = members.into_iter().zip(inodes).filter_map(|(ino, b)| Some((ino, b.ok()?))).collect();
         let compared = contradictions(&c.reader, c.id, &family)?;
-        c.check_lent_counts(&family, &compared.lent);
+        c.check_inherited_counts(&family, &compared.inherited);
         for (code, ino, text) in compared.findings {
             let place = c.place(ino);
             c.add_finding(code, place, text);

@@ -25,9 +25,9 @@ pub(crate) fn missing(w: &mut Injector) -> InjectResult {
 }
 
 /// Changes the number of blocks that other versions lend to a file.
-pub(crate) fn lent(w: &mut Injector) -> InjectResult {
+pub(crate) fn inherited(w: &mut Injector) -> InjectResult {
     let Some(n) = w.pick(|n| n.inode.quota != 0 && n.inode.family == 0) else { return Ok(None) };
-    w.edit_inode(n.ino, |i| i.lent += 3)?;
+    w.edit_inode(n.ino, |i| i.inherited += 3)?;
     Ok(Some(format!("the lent blocks of inode {}", n.ino)))
 }
 

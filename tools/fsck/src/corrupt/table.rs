@@ -91,7 +91,7 @@ injections! {
     P07 Made(dirs::orphan_full, &[D11]);
     Q01 Made(quotas::used, &[]);
     Q02 Made(quotas::missing, &[]);
-    Q03 Made(quotas::lent, &[]);
+    Q03 Made(quotas::inherited, &[]);
     Q04 Made(quotas::other_directory, &[]);
     S01 Made(blocks::copy_gone, &[]);
     S02 Made(blocks::copy_old, &[]);
@@ -103,8 +103,8 @@ injections! {
     U06 Made(groups::data_as_meta, &[G03]);
     U07 Made(dirs::unnamed, &[V01]);
     U08 Made(blocks::torn, &[B01]);
-    V01 Made(versions::kids, &[]);
-    V02 Made(versions::lent_block_free, &[U02]);
+    V01 Made(versions::children, &[]);
+    V02 Made(versions::inherited_block_free, &[U02]);
     V03 Made(versions::empty_entry, &[V04]);
     V04 Made(versions::missing_entry, &[]);
 }

@@ -11,19 +11,19 @@ fn with_list(w: &mut Injector) -> Option<NamedInode> {
 }
 
 /// Increases the number of versions that were made from a snapshot.
-pub(crate) fn kids(w: &mut Injector) -> InjectResult {
+pub(crate) fn children(w: &mut Injector) -> InjectResult {
     let Some(n) = w.pick(|n| n.inode.flags & FLAG_FROZEN != 0) else { return Ok(None) };
-    w.edit_inode(n.ino, |i| i.kids += 1)?;
+    w.edit_inode(n.ino, |i| i.children += 1)?;
     Ok(Some(format!("the number of versions that were made from inode {}", n.ino)))
 }
 
 /// Marks a block free that a version borrows.
-pub(crate) fn lent_block_free(w: &mut Injector) -> InjectResult {
+pub(crate) fn inherited_block_free(w: &mut Injector) -> InjectResult {
     let Some(n) = w.pick(|n| n.inode.origin != 0 && n.inode.layout == Layout::Extents as u8) else { return Ok(None) };
     let b = w.read(n.ino)?;
     let extent = |k: usize| b.view::<Extent>(BODY_AT + k * size_of::<Extent>()).copied();
-    let lent = (0..n.inode.count as usize).filter_map(extent).find(|e| e.birth() < n.inode.own_from);
-    let Some(e) = lent else { return Ok(None) };
+    let inherited = (0..n.inode.count as usize).filter_map(extent).find(|e| e.birth() < n.inode.own_from);
+    let Some(e) = inherited else { return Ok(None) };
     set_bit(w, e.physical, false)?;
     Ok(Some(format!("block {}, which inode {} borrows, is marked free", e.physical, n.ino)))
 }

@@ -4,7 +4,7 @@
 //! Format 0 differs from `docs/internals/format.md` in this:
 //!
 //! - The checksum is CRC-32C, in block headers and in journals. Only this tells the formats apart: the superblock says version 1, too.
-//! - The superblock has other fields from byte 288 on, except for the label. There is no map, and no piece.
+//! - The superblock has other fields from byte 288 on, except for the label. There is no map, and no chunk.
 //! - The journals are in front of the middle superblock copy, and start anywhere. Their headers have no `reach`.
 //! - The last group ends in the middle of a segment, directly in front of the last superblock copy, and has only as many bitmaps as it needs.
 //!   So files can use blocks that format 1 has for bitmaps, or does not use at all. This is why a volume is copied, and not converted.

@@ -2,7 +2,7 @@
 //!
 //! The files of a family are compared as the check does it (`check::family`). If they do not contradict each other, and no block has another
 //! owner, nothing is changed. Otherwise the whole family gets one new form: for each version the repair decides which blocks it has, from the
-//! first one to the last. What the origin has at the same place is lent, the rest is its own. Then all trees, birth numbers and lists are
+//! first one to the last. What the origin has at the same place is inherited, the rest is its own. Then all trees, birth numbers and lists are
 //! written again (`family_write`). Versions with the same leaf before have the same one afterwards, so the family needs about as much space.
 //!
 //! A hole of a damaged snapshot is filled with what later versions still borrow from it. If the snapshot itself is lost, and several versions
@@ -18,7 +18,7 @@ use super::records::node_entries;
 use super::report::{Did, RepairError};
 use super::round::Repair;
 use crate::check::Code;
-use crate::check::family::{Family, contradictions, count_kids};
+use crate::check::family::{Family, contradictions, count_children};
 use luna_format::dropped;
 use luna_format::inode::{BODY_AT, Extent, FLAG_FROZEN, FLAG_REAPING, Inode, Layout, MAX_DEPTH};
 use luna_format::tree::{ENTRIES_AT, Entry, LEAF_EXTENTS, NodeHeader, check};
@@ -106,7 +106,7 @@ impl Repair<'_> {
                 self.read_dropped(&mut d, ino, &view(&b))?;
                 inodes.insert(ino, b);
             }
-            self.correct_kids(&mut d, &mut inodes)?;
+            self.correct_children(&mut d, &mut inodes)?;
             let found = if d.is_broken { Vec::new() } else { contradictions(self.io.reader(), self.io.volume(), &inodes)?.findings };
             d.is_broken |= !found.is_empty();
             for (code, ino, text) in found {
@@ -125,11 +125,11 @@ impl Repair<'_> {
     }
 
     /// Counts again how many versions were made from each one.
-    fn correct_kids(&mut self, d: &mut Disk, inodes: &mut Family) -> Result<(), RepairError> {
-        let kids = count_kids(d.versions.iter().map(|v| (v.ino, &v.fields)));
+    fn correct_children(&mut self, d: &mut Disk, inodes: &mut Family) -> Result<(), RepairError> {
+        let children = count_children(d.versions.iter().map(|v| (v.ino, &v.fields)));
         for v in &mut d.versions {
-            let (i, found) = (v.fields, kids.get(&v.ino).copied().unwrap_or_default());
-            let is_counted = (i.kids, i.heir) == found;
+            let (i, found) = (v.fields, children.get(&v.ino).copied().unwrap_or_default());
+            let is_counted = (i.children, i.successor) == found;
             // both sides agree: only the mark is wrong
             let is_unmarked = is_counted && found.0 > 0 && i.flags & FLAG_FROZEN == 0;
             if is_counted && !is_unmarked {
@@ -137,11 +137,14 @@ impl Repair<'_> {
             }
             let mut b = self.planned_inode(v.ino)?;
             edit(&mut b, |i| {
-                (i.kids, i.heir) = found;
+                (i.children, i.successor) = found;
                 i.flags |= if is_unmarked { FLAG_FROZEN } else { 0 };
             });
-            let text =
-                if is_unmarked { "marked as a snapshot".into() } else { format!("{} versions were made from it, not {}", found.0, i.kids) };
+            let text = if is_unmarked {
+                "marked as a snapshot".into()
+            } else {
+                format!("{} versions were made from it, not {}", found.0, i.children)
+            };
             self.did(Did::new(Code::V01, self.place(v.ino), text));
             v.fields = view(&b);
             inodes.insert(v.ino, b.clone());

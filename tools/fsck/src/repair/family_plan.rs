@@ -3,7 +3,7 @@
 use super::extents::without_overlaps;
 use super::family::{Disk, cut, is_same_place, within};
 use super::inodes::{edit, place_of};
-use super::plan::{Body, FamilyPlan, Leaf, NameRecord, Part, Piece, Planned};
+use super::plan::{Body, Chunk, FamilyPlan, Leaf, NameRecord, Part, Planned};
 use super::report::{Did, RepairError};
 use super::round::Repair;
 use crate::check::Code;
@@ -23,8 +23,8 @@ impl Repair<'_> {
             restore_lost_parts(&mut f);
             (0..f.versions.len()).for_each(|n| decide(&mut f, n));
             // if blocks have two owners, they stay with the one that is certain
-            (0..f.versions.len()).for_each(|n| self.claim_pieces(&mut f, n, true));
-            (0..f.versions.len()).for_each(|n| self.claim_pieces(&mut f, n, false));
+            (0..f.versions.len()).for_each(|n| self.claim_chunks(&mut f, n, true));
+            (0..f.versions.len()).for_each(|n| self.claim_chunks(&mut f, n, false));
             plans.push(f);
         }
         // all blocks in use are claimed now
@@ -52,18 +52,18 @@ impl Repair<'_> {
             let own_from = if o.ino == 0 { v.fields.own_from } else { v.fields.own_from.min(o.fields.birth.saturating_add(1)) };
             if o.is_suspect {
                 let known: HashSet<*const Vec<Extent>> = v.leaves.iter().map(Rc::as_ptr).collect();
-                let is_lent = |e: &Extent| e.birth() < own_from;
+                let is_inherited = |e: &Extent| e.birth() < own_from;
                 theirs = theirs
                     .iter()
-                    .map(|l| if known.contains(&Rc::as_ptr(l)) { Rc::clone(l) } else { rest(l, &v.leaves, is_lent) })
+                    .map(|l| if known.contains(&Rc::as_ptr(l)) { Rc::clone(l) } else { rest(l, &v.leaves, is_inherited) })
                     .collect();
                 theirs.retain(|l| !l.is_empty());
             }
             let known: HashSet<*const Vec<Extent>> = theirs.iter().map(Rc::as_ptr).collect();
             let mut back: Vec<Leaf> = Vec::new();
             for leaf in v.leaves.iter().filter(|l| !known.contains(&Rc::as_ptr(l))) {
-                let lent = leaf.iter().filter(|e| e.birth() < own_from);
-                let missing: Vec<Extent> = lent.flat_map(|e| without(&theirs, e, |_| true)).collect();
+                let inherited = leaf.iter().filter(|e| e.birth() < own_from);
+                let missing: Vec<Extent> = inherited.flat_map(|e| without(&theirs, e, |_| true)).collect();
                 if !missing.is_empty() {
                     back.push(if missing == **leaf { Rc::clone(leaf) } else { Rc::new(missing) });
                 }
@@ -80,30 +80,30 @@ impl Repair<'_> {
     }
 
     /// Claims the own blocks of a version. If it is suspect, first only those that a version made from it has at the same place.
-    fn claim_pieces(&mut self, f: &mut FamilyPlan, n: usize, only_certain: bool) {
+    fn claim_chunks(&mut self, f: &mut FamilyPlan, n: usize, only_certain: bool) {
         let mut parts = std::mem::take(&mut f.versions[n].parts);
         let v = &f.versions[n];
-        let kids: Vec<&Planned> = v.kids.iter().map(|k| &f.versions[*k]).filter(|k| !k.is_suspect).collect();
+        let children: Vec<&Planned> = v.children.iter().map(|k| &f.versions[*k]).filter(|k| !k.is_suspect).collect();
         for part in &mut parts {
-            let Part::New(pieces) = part else { continue };
-            for piece in std::mem::take(pieces) {
-                let Piece::Unclaimed(e) = piece else {
-                    pieces.push(piece);
+            let Part::New(chunks) = part else { continue };
+            for chunk in std::mem::take(chunks) {
+                let Chunk::Unclaimed(e) = chunk else {
+                    chunks.push(chunk);
                     continue;
                 };
                 let mut uncertain = if v.is_suspect { vec![e] } else { Vec::new() };
-                for k in &kids {
-                    let is_lent = |x: &Extent| is_same_place(x, &e) && x.birth() < k.fields.own_from;
-                    uncertain = uncertain.iter().flat_map(|e| without(&k.leaves, e, is_lent)).collect();
+                for k in &children {
+                    let is_inherited = |x: &Extent| is_same_place(x, &e) && x.birth() < k.fields.own_from;
+                    uncertain = uncertain.iter().flat_map(|e| without(&k.leaves, e, is_inherited)).collect();
                 }
                 for (x, is_uncertain) in split(&e, &uncertain) {
                     if is_uncertain && only_certain {
-                        pieces.push(Piece::Unclaimed(x));
+                        chunks.push(Chunk::Unclaimed(x));
                         continue;
                     }
                     let mut new = Vec::new();
                     self.claim_extent(v.ino.max(v.old), x, is_uncertain, &mut false, &mut new);
-                    pieces.extend(new.into_iter().map(Piece::Own));
+                    chunks.extend(new.into_iter().map(Chunk::Own));
                 }
             }
         }
@@ -137,11 +137,11 @@ fn decide(f: &mut FamilyPlan, n: usize) {
     let v = &f.versions[n];
     let theirs: &[Leaf] = v.origin.map_or(&[], |o| &f.versions[o].leaves);
     let same: HashMap<*const Vec<Extent>, usize> = theirs.iter().enumerate().map(|(n, l)| (Rc::as_ptr(l), n)).collect();
-    let piece = |(x, is_own): (Extent, bool)| if is_own { Piece::Unclaimed(x) } else { Piece::Lent(x.logical, x.end()) };
-    let pieces = |e: &Extent| split(e, &without(theirs, e, |x| is_same_place(x, e))).into_iter().map(piece).collect::<Vec<_>>();
+    let chunk = |(x, is_own): (Extent, bool)| if is_own { Chunk::Unclaimed(x) } else { Chunk::Inherited(x.logical, x.end()) };
+    let chunks = |e: &Extent| split(e, &without(theirs, e, |x| is_same_place(x, e))).into_iter().map(chunk).collect::<Vec<_>>();
     let part = |leaf: &Leaf| match same.get(&Rc::as_ptr(leaf)) {
         Some(n) => Part::Same(*n),
-        None => Part::New(leaf.iter().flat_map(pieces).collect()),
+        None => Part::New(leaf.iter().flat_map(chunks).collect()),
     };
     f.versions[n].parts = v.leaves.iter().map(part).collect();
 }
@@ -231,7 +231,17 @@ fn in_order(d: Disk) -> Vec<Planned> {
         let is_dying = v.fields.flags & FLAG_REAPING != 0;
         let leaves = if is_dying { Vec::new() } else { reachable(v.leaves) };
         let (ino, is_suspect, lost) = (v.ino, v.is_suspect, v.lost);
-        all.push(Planned { ino, old: ino, fields: v.fields, leaves, lost, is_suspect, origin: None, kids: Vec::new(), parts: Vec::new() });
+        all.push(Planned {
+            ino,
+            old: ino,
+            fields: v.fields,
+            leaves,
+            lost,
+            is_suspect,
+            origin: None,
+            children: Vec::new(),
+            parts: Vec::new(),
+        });
     }
     let numbers: BTreeMap<Ino, usize> = all.iter().enumerate().map(|(n, v)| (v.ino, n)).collect();
     let mut lost: BTreeMap<Ino, Vec<usize>> = BTreeMap::new();
@@ -242,18 +252,18 @@ fn in_order(d: Disk) -> Vec<Planned> {
             lost.entry(old).or_default().push(n);
         }
     }
-    for (old, kids) in lost {
-        let next = closest(&all, kids[0]);
-        if kids.len() == 1 {
-            all[kids[0]].origin = next;
+    for (old, children) in lost {
+        let next = closest(&all, children[0]);
+        if children.len() == 1 {
+            all[children[0]].origin = next;
             continue;
         }
-        let size = kids.iter().map(|k| all[*k].fields.size).max().unwrap_or(0);
-        let of = all[kids[0]].fields;
+        let size = children.iter().map(|k| all[*k].fields.size).max().unwrap_or(0);
+        let of = all[children[0]].fields;
         let flags = of.flags & !(FLAG_ORPHAN | FLAG_PREALLOCATED) | FLAG_FROZEN;
         let fields = Inode { size, flags, orphan_slot: 0, mode: S_IFREG | of.mode & !S_IFMT, ..of };
         let new = all.len();
-        kids.iter().for_each(|k| all[*k].origin = Some(new));
+        children.iter().for_each(|k| all[*k].origin = Some(new));
         all.push(Planned {
             ino: 0,
             old,
@@ -262,7 +272,7 @@ fn in_order(d: Disk) -> Vec<Planned> {
             lost: Vec::new(),
             is_suspect: false,
             origin: next,
-            kids: Vec::new(),
+            children: Vec::new(),
             parts: Vec::new(),
         });
     }
@@ -312,7 +322,7 @@ fn sorted(mut all: Vec<Planned>) -> Vec<Planned> {
     for n in 0..out.len() {
         out[n].origin = out[n].origin.map(|o| places[o]);
         if let Some(o) = out[n].origin {
-            out[o].kids.push(n);
+            out[o].children.push(n);
         }
     }
     out

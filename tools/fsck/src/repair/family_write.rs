@@ -8,7 +8,7 @@ use super::extents::is_contiguous;
 use super::family::{is_same_place, within};
 use super::family_plan::without;
 use super::inodes::{edit, view};
-use super::plan::{Body, FamilyPlan, Leaf, Part, Piece};
+use super::plan::{Body, Chunk, FamilyPlan, Leaf, Part};
 use super::report::RepairError;
 use super::round::Repair;
 use luna_format::dropped::{self, ENTRIES};
@@ -57,21 +57,21 @@ impl Repair<'_> {
             for part in &v.parts {
                 let leaves = match part {
                     Part::Same(n) => origin.parts.get(*n).cloned().unwrap_or_default(),
-                    Part::New(pieces) => self.write_pieces(v.ino, pieces, origin, new.birth)?,
+                    Part::New(chunks) => self.write_chunks(v.ino, chunks, origin, new.birth)?,
                 };
                 new.parts.push(leaves);
             }
             new.leaves = new.parts.iter().flatten().map(|w| Rc::clone(&w.extents)).collect();
             self.write_version_tree(f.family, &mut inode, &mut new)?;
             let (first, last) = self.write_dropped(f.family, &dropped_by(&new, origin))?;
-            let kids: Vec<Ino> = v.kids.iter().map(|k| f.versions[*k].ino).collect();
+            let children: Vec<Ino> = v.children.iter().map(|k| f.versions[*k].ino).collect();
             let is_sized_by_content = self.resize.remove(&v.ino);
             edit(&mut inode, |i| {
                 (i.birth, i.own_from, i.family) = (new.birth, new.birth, f.family);
                 i.origin = v.origin.map_or(0, |o| f.versions[o].ino);
-                (i.kids, i.heir) = (kids.len() as u32, kids.iter().fold(0, |all, k| all ^ k));
+                (i.children, i.successor) = (children.len() as u32, children.iter().fold(0, |all, k| all ^ k));
                 (i.dropped_first, i.dropped_last) = (first, last);
-                i.flags &= if kids.is_empty() { !FLAG_SWEEP } else { !(FLAG_SWEEP | FLAG_REAPING) };
+                i.flags &= if children.is_empty() { !FLAG_SWEEP } else { !(FLAG_SWEEP | FLAG_REAPING) };
                 if is_sized_by_content {
                     i.size = new.leaves.last().and_then(|l| l.last()).map_or(0, |e| e.end() * luna_format::BLOCK_U64);
                 }
@@ -79,7 +79,7 @@ impl Repair<'_> {
             self.plan(v.ino, inode, Body::AsIs);
             done.push(new);
             // no other version needs it
-            if v.kids.is_empty()
+            if v.children.is_empty()
                 && let Some(last) = done.last_mut()
             {
                 *last = Done::default();
@@ -89,24 +89,24 @@ impl Repair<'_> {
     }
 
     /// The leaves of a new part. Copies data where the plan says so.
-    fn write_pieces(&mut self, ino: Ino, pieces: &[Piece], origin: &Done, birth: u32) -> Result<Vec<Written>, RepairError> {
+    fn write_chunks(&mut self, ino: Ino, chunks: &[Chunk], origin: &Done, birth: u32) -> Result<Vec<Written>, RepairError> {
         let mut all: Vec<Extent> = Vec::new();
-        for piece in pieces {
+        for chunk in chunks {
             let mut list = Vec::new();
-            match piece {
-                Piece::Lent(from, to) => list.extend(within(&origin.leaves, *from, *to)),
-                Piece::Own(new) if new.copy => {
+            match chunk {
+                Chunk::Inherited(from, to) => list.extend(within(&origin.leaves, *from, *to)),
+                Chunk::Own(new) if new.copy => {
                     self.copy_extent(ino, new.extent, &mut list)?;
                     let copied: u64 = list.iter().map(|e| u64::from(e.len)).sum();
                     if !new.extent.unwritten() && copied < u64::from(new.extent.len) {
                         return Err(RepairError::NoSpace);
                     }
                 }
-                Piece::Own(new) => list.push(new.extent),
+                Chunk::Own(new) => list.push(new.extent),
                 // all are claimed
-                Piece::Unclaimed(_) => {}
+                Chunk::Unclaimed(_) => {}
             }
-            let is_own = matches!(piece, Piece::Own(_));
+            let is_own = matches!(chunk, Chunk::Own(_));
             for e in list.into_iter().map(|e| if is_own { e.born(birth) } else { e }) {
                 match all.last_mut() {
                     Some(last) if is_contiguous(last, &e) => last.len += e.len,
@@ -146,8 +146,8 @@ impl Repair<'_> {
         let nodes = new.nodes().count() as u64;
         edit(inode, |i| {
             (i.layout, i.depth, i.count, i.inline_len) = (layout as u8, depth, count as u16, 0);
-            // the next check counts what is lent, if that matters
-            (i.blocks, i.lent) = (data + nodes + u64::from(i.xattr_block != 0), 0);
+            // the next check counts what is inherited, if that matters
+            (i.blocks, i.inherited) = (data + nodes + u64::from(i.xattr_block != 0), 0);
             i.flags &= !FLAG_COUNTED;
         });
         Ok(())

@@ -143,7 +143,7 @@ impl Repair<'_> {
             let is_valid = matches!(self.io.classify(&origin, Kind::Inode, i.origin, i.origin), BlockState::Valid);
             found = Some(view(&origin).family).filter(|family| is_valid && *family != 0);
         }
-        let is_plain = (i.birth, i.origin, i.kids) == (0, 0, 0);
+        let is_plain = (i.birth, i.origin, i.children) == (0, 0, 0);
         let family = match found {
             Some(owner) if owner != ino || !is_plain => owner,
             None if !is_plain => i.family,

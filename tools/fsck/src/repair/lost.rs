@@ -91,7 +91,7 @@ impl Repair<'_> {
         if i.mode == 0 || self.space.is_inode_seen(block) {
             return None;
         }
-        if i.flags & FLAG_ORPHAN != 0 && i.nlink == 0 && i.kids == 0 && !holds_names(&i) {
+        if i.flags & FLAG_ORPHAN != 0 && i.nlink == 0 && i.children == 0 && !holds_names(&i) {
             self.did(Did::new(Code::U07, place_of(block), "deleted, but in no orphan directory: freed"));
             return None;
         }

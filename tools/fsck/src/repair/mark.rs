@@ -75,7 +75,7 @@ fn add_record(disk: &dyn Disk, text: &str, which: &dyn Fn(&SlotState) -> bool, c
     let decision = decision.at(now);
     let mut r = Record { index, prev, view_epoch: index, decision, slots: old.slots, settings: old.settings, map: old.map };
     if r.map.version > 0 {
-        // a failed host may have written to one place of a piece and not to the other
+        // a failed host may have written to one place of a chunk and not to the other
         r.map.last_evict = index;
     }
     let members = (0..).zip(&old.slots).filter(|(_, s)| s.state == SLOT_MEMBER).map(|(n, _)| 1u64 << n).sum();

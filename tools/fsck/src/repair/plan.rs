@@ -70,17 +70,17 @@ pub(super) type LostNode = (BlockNo, u64, Option<u64>);
 pub(super) enum Part {
     /// All of the origin's part with this number.
     Same(usize),
-    New(Vec<Piece>),
+    New(Vec<Chunk>),
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Piece {
+pub(super) enum Chunk {
     /// Its own blocks.
     Own(NewExtent),
     /// Its own blocks, before they are claimed.
     Unclaimed(Extent),
     /// What the origin has in this part of the file: from the first block to before the second.
-    Lent(u64, u64),
+    Inherited(u64, u64),
 }
 
 /// The new form of one version.
@@ -94,7 +94,7 @@ pub(super) struct Planned {
     pub(super) lost: Vec<LostNode>,
     pub(super) is_suspect: bool,
     pub(super) origin: Option<usize>,
-    pub(super) kids: Vec<usize>,
+    pub(super) children: Vec<usize>,
     pub(super) parts: Vec<Part>,
 }
 

@@ -22,17 +22,20 @@ pub(super) fn are_only_wrong(s: &Summary) -> bool {
 
 /// Writes the numbers that the check has found.
 pub(super) fn write(io: &mut BlockIo<'_>, sb: &Superblock, fixes: &QuotaFixes, did: &mut dyn FnMut(Did)) -> Result<(), RepairError> {
-    for (ino, quota, lent) in &fixes.inodes {
+    for (ino, quota, inherited) in &fixes.inodes {
         let mut b = io.read_block(*ino)?;
         io.note_version(b.header().version);
         let loses_quota = super::inodes::view(&b).quota != *quota;
         edit(&mut b, |i| {
-            (i.quota, i.lent) = (*quota, *lent);
+            (i.quota, i.inherited) = (*quota, *inherited);
             i.flags |= if i.family == 0 { 0 } else { FLAG_COUNTED };
         });
         io.seal_and_write(*ino, Kind::Inode, *ino, b)?;
-        let (code, text) =
-            if loses_quota { (Code::Q02, "counts for no quota".into()) } else { (Code::Q03, format!("others lend {lent} of its blocks")) };
+        let (code, text) = if loses_quota {
+            (Code::Q02, "counts for no quota".into())
+        } else {
+            (Code::Q03, format!("others lend {inherited} of its blocks"))
+        };
         did(Did::new(code, place_of(*ino), text));
     }
     io.flush()?;

@@ -1,9 +1,9 @@
-//! Model of a change of the map of a volume over several LUNs: a *piece* of the volume moves from one LUN to another, or gets a second copy, while
-//! hosts read and write it. One block of the piece stands for all.
+//! Model of a change of the map of a volume over several LUNs: a *chunk* of the volume moves from one LUN to another, or gets a second copy, while
+//! hosts read and write it. One block of the chunk stands for all.
 //!
-//! A map says on which places a piece is read and written. Hosts adopt the next map one by one, so two neighbouring maps are in use at the same
+//! A map says on which places a chunk is read and written. Hosts adopt the next map one by one, so two neighbouring maps are in use at the same
 //! time. A host writes first to the place that its map reads, and when that write has landed, to the other one. The last write of a failed host
-//! may land until it is fenced. The mover copies the piece between two maps, without any lock: after its write to the new place it reads the old
+//! may land until it is fenced. The mover copies the chunk between two maps, without any lock: after its write to the new place it reads the old
 //! one again. If the block has changed, it copies it again, unless it changes once more. Then it only waits until the writes are over that
 //! were under way.
 //!
@@ -12,9 +12,9 @@
 //! Invariants
 //! * What a program was told to be written is read next, through every change.
 //! * After the recovery of a host, no read goes back to an older value.
-//! * No write lands in a place that was given to another piece.
+//! * No write lands in a place that was given to another chunk.
 //!
-//! The mover may fail too. Its last write lands until it is fenced. Only then does another host copy the piece again.
+//! The mover may fail too. Its last write lands until it is fenced. Only then does another host copy the chunk again.
 //!
 //! The model leaves out several blocks, replay, power failures of one LUN.
 
@@ -26,14 +26,14 @@ use crate::run::{Mutable, Row};
 pub const ANSWERED: &str = "an acknowledged write is read";
 /// After a recovery, a block does not change without a write.
 pub const STABLE: &str = "no read goes back to an older value";
-/// A place has one piece.
+/// A place has one chunk.
 pub const PLACES: &str = "no write lands in a place that is used again";
 
 /// The two places, as bits.
 const A: u8 = 1;
 const B: u8 = 2;
 
-/// Where a piece lies.
+/// Where a chunk lies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Map {
     read: u8,
@@ -59,7 +59,7 @@ pub enum Step {
     /// If the block has changed once more during the copy: a map like the last one is chosen. When all hosts use it, their earlier writes are
     /// over.
     Settle,
-    /// Another piece gets this place.
+    /// Another chunk gets this place.
     Reuse(u8),
 }
 
@@ -96,13 +96,13 @@ pub enum Mutant {
     ThawsEarly,
     /// A LUN that was away is used again while old writes to it may still be in a kernel.
     NoClose,
-    /// Another host copies the piece again before the failed mover is fenced.
+    /// Another host copies the chunk again before the failed mover is fenced.
     NoMoverFence,
 }
 
 /// What the mover does, and the mutant.
 #[derive(Clone, Copy, Debug)]
-pub struct Pieces {
+pub struct Chunks {
     first: Map,
     steps: &'static [Step],
     /// Number of writes.
@@ -171,7 +171,7 @@ pub struct State {
     is_stale: bool,
     /// Writes to B that a host has given up, and that may still land.
     late: Vec<u8>,
-    /// Places that another piece has now.
+    /// Places that another chunk has now.
     reused: u8,
     has_repeated: bool,
     /// The mover has copied the block again, because it changed meanwhile.
@@ -216,13 +216,13 @@ fn places(bits: u8) -> impl Iterator<Item = u8> {
     [A, B].into_iter().filter(move |p| bits & p != 0)
 }
 
-impl Pieces {
-    /// A piece moves to another LUN, and the old place is used again.
+impl Chunks {
+    /// A chunk moves to another LUN, and the old place is used again.
     pub fn moved() -> Self {
         Self { first: ONLY_A, steps: MOVE, writes: 2, may_fail: true, mover_failures: 2, is_away: false, mutant: Mutant::None }
     }
 
-    /// A piece gets a second copy.
+    /// A chunk gets a second copy.
     pub fn mirrored() -> Self {
         Self { steps: MIRROR, may_fail: false, ..Self::moved() }
     }
@@ -343,7 +343,7 @@ impl Pieces {
     }
 }
 
-impl Model for Pieces {
+impl Model for Chunks {
     type State = State;
     type Action = Action;
 
@@ -454,7 +454,7 @@ impl Model for Pieces {
 
     fn properties(&self) -> Vec<Property<Self>> {
         fn read(s: &State) -> impl Iterator<Item = u8> {
-            let maps = (0..2).filter(|h| Pieces::is_live(s, *h)).map(|h| Pieces::map(s, h));
+            let maps = (0..2).filter(|h| Chunks::is_live(s, *h)).map(|h| Chunks::map(s, h));
             maps.flat_map(|m| places(m.read)).map(|p| s.places[usize::from(p) - 1])
         }
         let mut all = vec![
@@ -478,75 +478,75 @@ impl Model for Pieces {
     }
 }
 
-const fn row(name: &'static str, what: &'static str, breaks: &'static [&'static str], model: fn() -> Pieces) -> Row<Pieces> {
+const fn row(name: &'static str, what: &'static str, breaks: &'static [&'static str], model: fn() -> Chunks) -> Row<Chunks> {
     Row { name, what, breaks, model }
 }
 
-const MOVED: Pieces =
-    Pieces { first: ONLY_A, steps: MOVE, writes: 2, may_fail: true, mover_failures: 0, is_away: false, mutant: Mutant::None };
-const AWAY: Pieces = Pieces { first: BOTH, steps: OUT_AND_BACK, may_fail: false, is_away: true, ..MOVED };
+const MOVED: Chunks =
+    Chunks { first: ONLY_A, steps: MOVE, writes: 2, may_fail: true, mover_failures: 0, is_away: false, mutant: Mutant::None };
+const AWAY: Chunks = Chunks { first: BOTH, steps: OUT_AND_BACK, may_fail: false, is_away: true, ..MOVED };
 
-const MUTANTS: &[Row<Pieces>] = &[
-    row("no-order", "hosts write to both places at the same time", &[ANSWERED], || Pieces { mutant: Mutant::NoOrder, ..MOVED }),
-    row("no-check", "the old place is not read again after a copy", &[ANSWERED], || Pieces { mutant: Mutant::NoCheck, ..MOVED }),
-    row("no-second-copy", "a block that changed during the copy is not copied again", &[ANSWERED], || Pieces {
+const MUTANTS: &[Row<Chunks>] = &[
+    row("no-order", "hosts write to both places at the same time", &[ANSWERED], || Chunks { mutant: Mutant::NoOrder, ..MOVED }),
+    row("no-check", "the old place is not read again after a copy", &[ANSWERED], || Chunks { mutant: Mutant::NoCheck, ..MOVED }),
+    row("no-second-copy", "a block that changed during the copy is not copied again", &[ANSWERED], || Chunks {
         mutant: Mutant::NoSecondCopy,
         ..MOVED
     }),
-    row("no-settle", "the new place is read before the writes are over that were under way during the copy", &[ANSWERED], || Pieces {
+    row("no-settle", "the new place is read before the writes are over that were under way during the copy", &[ANSWERED], || Chunks {
         mutant: Mutant::NoSettle,
         ..MOVED
     }),
-    row("copy-early", "a place is filled before all hosts write it", &[ANSWERED], || Pieces { mutant: Mutant::CopiesEarly, ..MOVED }),
-    row("no-wait", "a map is chosen before all hosts have adopted the last one", &[ANSWERED], || Pieces {
+    row("copy-early", "a place is filled before all hosts write it", &[ANSWERED], || Chunks { mutant: Mutant::CopiesEarly, ..MOVED }),
+    row("no-wait", "a map is chosen before all hosts have adopted the last one", &[ANSWERED], || Chunks {
         mutant: Mutant::NoWait,
         ..MOVED
     }),
-    row("no-drain", "a map counts as unused while writes are in flight that were sent by it", &[PLACES], || Pieces {
+    row("no-drain", "a map counts as unused while writes are in flight that were sent by it", &[PLACES], || Chunks {
         mutant: Mutant::NoDrain,
         ..MOVED
     }),
-    row("forget-failed", "a map counts as unused while a failed host that used it is not recovered", &[PLACES], || Pieces {
+    row("forget-failed", "a map counts as unused while a failed host that used it is not recovered", &[PLACES], || Chunks {
         mutant: Mutant::ForgetsFailed,
         ..MOVED
     }),
-    row("no-repeat", "the copy is not repeated after a host has failed", &[STABLE], || Pieces { mutant: Mutant::NoRepeat, ..MOVED }),
-    row("thaw-early", "locks of a failed host are released before the maps chosen earlier are adopted", &[STABLE], || Pieces {
+    row("no-repeat", "the copy is not repeated after a host has failed", &[STABLE], || Chunks { mutant: Mutant::NoRepeat, ..MOVED }),
+    row("thaw-early", "locks of a failed host are released before the maps chosen earlier are adopted", &[STABLE], || Chunks {
         mutant: Mutant::ThawsEarly,
         ..MOVED
     }),
-    row("no-close", "a LUN is used again while old writes to it may still land", &[ANSWERED], || Pieces {
+    row("no-close", "a LUN is used again while old writes to it may still land", &[ANSWERED], || Chunks {
         mutant: Mutant::NoClose,
         ..AWAY
     }),
-    row("no-mover-fence", "another host copies the piece again before the failed mover is fenced", &[ANSWERED], || Pieces {
+    row("no-mover-fence", "another host copies the piece again before the failed mover is fenced", &[ANSWERED], || Chunks {
         mutant: Mutant::NoMoverFence,
         mover_failures: 1,
         may_fail: false,
         ..MOVED
     }),
-    row("out-at-once", "a copy is written no longer in the same step in which it is read no longer", &[ANSWERED], || Pieces {
+    row("out-at-once", "a copy is written no longer in the same step in which it is read no longer", &[ANSWERED], || Chunks {
         steps: OUT_AND_BACK.split_at(1).1,
         ..AWAY
     }),
-    row("switch-at-once", "the next map reads a place that the old one does not write", &[ANSWERED], || Pieces {
+    row("switch-at-once", "the next map reads a place that the old one does not write", &[ANSWERED], || Chunks {
         steps: &[Step::Change(ONLY_B)],
         may_fail: false,
         ..MOVED
     }),
-    row("leave-at-once", "the old place is written no longer in the same step in which the new one is read", &[ANSWERED], || Pieces {
+    row("leave-at-once", "the old place is written no longer in the same step in which the new one is read", &[ANSWERED], || Chunks {
         steps: &[Step::Change(FILLING_B), Step::Copy, Step::Settle, Step::Change(ONLY_B)],
         may_fail: false,
         ..MOVED
     }),
-    row("read-both", "copies are read by turns after a host has failed between its two writes", &[STABLE], || Pieces {
+    row("read-both", "copies are read by turns after a host has failed between its two writes", &[STABLE], || Chunks {
         first: BOTH,
         steps: &[],
         ..MOVED
     }),
 ];
 
-impl Mutable for Pieces {
+impl Mutable for Chunks {
     fn mutants() -> &'static [Row<Self>] {
         MUTANTS
     }

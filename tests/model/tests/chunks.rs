@@ -1,11 +1,11 @@
-//! Tests of the model of pieces that move between LUNs: the invariants hold for each kind of change; every mutant violates its invariant.
+//! Tests of the model of chunks that move between LUNs: the invariants hold for each kind of change; every mutant violates its invariant.
 
-use luna_model::pieces::Pieces;
+use luna_model::chunks::Chunks;
 use luna_model::run::{self, Mutable};
 
 #[test]
 fn no_change_of_the_map_loses_a_write() {
-    for (name, model) in [("moved", Pieces::moved()), ("mirrored", Pieces::mirrored()), ("out and back", Pieces::out_and_back())] {
+    for (name, model) in [("moved", Chunks::moved()), ("mirrored", Chunks::mirrored()), ("out and back", Chunks::out_and_back())] {
         let found = run::explore(&model, 1);
         println!("pieces, {name}: {found}");
         assert!(found.is_good() && found.states > 200, "{name}: {found}");
@@ -14,7 +14,7 @@ fn no_change_of_the_map_loses_a_write() {
 
 #[test]
 fn every_mutant_is_caught() {
-    for row in Pieces::mutants() {
+    for row in Chunks::mutants() {
         let model = (row.model)();
         for property in row.breaks {
             let path = run::shortest(&model, property);

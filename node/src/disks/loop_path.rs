@@ -4,7 +4,7 @@
 
 use luna_format::Ino;
 use luna_lun::loop_device;
-use luna_lun::mapper::{self, Piece, split_number};
+use luna_lun::mapper::{self, Chunk, split_number};
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::OpenTreeFlags;
 use std::fs::File;
@@ -37,13 +37,13 @@ pub struct Wanted<'a> {
 }
 
 /// A loop device. It ends when this value is dropped and no table uses it. Then another file can get its number.
-pub(crate) struct SlowWay {
+pub(crate) struct LoopPath {
     _open: File,
     /// All of the device.
-    pub(crate) whole: Piece,
+    pub(crate) whole: Chunk,
 }
 
-impl SlowWay {
+impl LoopPath {
     /// Waits for other hosts.
     pub(crate) fn open(wanted: &Wanted<'_>) -> Result<Self, String> {
         // this also finds the program after an upgrade has replaced its file
@@ -65,7 +65,7 @@ impl SlowWay {
             File::open(path).and_then(|open| open.metadata().map(|meta| (open, meta))).map_err(|e| format!("{path}: {e}"))?;
         let device = split_number(meta.rdev());
         let sectors = mapper::property(device, "size").filter(|sectors| *sectors > 0).ok_or("its loop device has no size")?;
-        Ok(Self { _open: open, whole: Piece { sectors, device, at: 0 } })
+        Ok(Self { _open: open, whole: Chunk { sectors, device, at: 0 } })
     }
 }
 
