@@ -1,25 +1,22 @@
-//! Runs the commands of the pages in `docs/use` on simulated machines, so that a page cannot be wrong for long.
+//! Runs the commands of the pages in `docs/use` and `tests/recipes` on simulated hosts, so that a page cannot be wrong for long.
 //!
 //! The words after the three backquotes of a block say what it is. GitHub shows only the first one as the language:
 //!
 //! | block | meaning |
 //! |---|---|
-//! | `sh hosta`, `sh all` | commands for this machine, or for each |
+//! | `sh hosta`, `sh all` | commands for this host, or for each |
 //! | `sh hosta fails` | the last command must fail |
 //! | `text`, after commands | each line must be in their output; `...` stands for anything |
-//! | `xml vm1.xml`, `ini /etc/x.conf` | a file; it is written on all machines |
+//! | `xml vm1.xml`, `ini /etc/x.conf` | a file; it is written on all hosts |
 //! | `ini + /etc/x.conf` | lines that are added to a file |
-//! | anything else | not run. The text before the block must then say "not run", and why |
+//! | `sh untested`, `ini untested` | not run. The status line of the page must then contain "not run" |
 
 use crate::{
     Output, Result,
     machine::{Machine, Machines},
 };
 use anyhow::{Context, bail, ensure};
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::{fs, path::Path};
 
 /// One block of a page.
 #[derive(Debug)]
@@ -32,19 +29,22 @@ pub struct Block {
     pub words: Vec<String>,
     /// Its lines.
     pub text: String,
-    /// The paragraph before.
-    pub before: String,
 }
 
-/// Directory of the pages.
-pub fn pages() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/use")
+/// The word that marks a block which no test runs.
+pub const UNTESTED: &str = "untested";
+
+/// Reads a page. `page` is its path from the root of the source tree.
+pub fn read(page: &str) -> Result<String> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(page);
+    fs::read_to_string(path).with_context(|| format!("cannot read {page}"))
 }
 
 /// Reads the blocks of a page.
 pub fn blocks(page: &str) -> Result<Vec<Block>> {
-    let (mut found, mut heading, mut paragraph) = (Vec::new(), String::new(), String::new());
-    let text = fs::read_to_string(pages().join(page)).with_context(|| format!("docs/use/{page}"))?;
+    let mut found = Vec::new();
+    let mut heading = String::new();
+    let text = read(page)?;
     let mut lines = text.lines().enumerate();
     while let Some((n, line)) = lines.next() {
         if let Some(words) = line.trim_start().strip_prefix("```") {
@@ -52,16 +52,12 @@ pub fn blocks(page: &str) -> Result<Vec<Block>> {
             let inside = lines.by_ref().map(|(_, l)| l).take_while(|l| !l.trim_start().starts_with("```"));
             let text: String = inside.map(|l| format!("{}\n", l.get(indent..).unwrap_or_default())).collect();
             let words = words.split_whitespace().map(str::to_owned).collect();
-            found.push(Block { line: n + 1, heading: heading.clone(), words, text, before: std::mem::take(&mut paragraph) });
+            found.push(Block { line: n + 1, heading: heading.clone(), words, text });
         } else if line.starts_with('#') {
             heading = line.trim_start_matches('#').trim().into();
-            paragraph.clear();
-        } else if !line.trim().is_empty() {
-            paragraph += line;
-            paragraph.push('\n');
         }
     }
-    ensure!(!found.is_empty(), "docs/use/{page} has no blocks");
+    ensure!(!found.is_empty(), "{page} has no blocks");
     Ok(found)
 }
 
@@ -70,6 +66,7 @@ impl Block {
     pub fn kind(&self) -> Kind<'_> {
         let words: Vec<&str> = self.words.iter().map(String::as_str).collect();
         match words[..] {
+            [_, UNTESTED] => Kind::NotRun,
             ["sh", host] => Kind::Commands { host, fails: false },
             ["sh", host, "fails"] => Kind::Commands { host, fails: true },
             ["text"] => Kind::Output,
@@ -123,10 +120,10 @@ impl<'a> Recipe<'a> {
     /// Runs all blocks below `heading`, up to the next heading.
     pub fn run(&mut self, heading: &str) -> Result {
         let chosen: Vec<usize> = (0..self.blocks.len()).filter(|n| self.blocks[*n].heading == heading).collect();
-        ensure!(!chosen.is_empty(), "docs/use/{} has no blocks below the heading {heading:?}", self.page);
+        ensure!(!chosen.is_empty(), "{} has no blocks below the heading {heading:?}", self.page);
         for n in chosen {
             self.is_done[n] = true;
-            self.step(n).with_context(|| format!("docs/use/{}:{}", self.page, self.blocks[n].line))?;
+            self.step(n).with_context(|| format!("{}:{}", self.page, self.blocks[n].line))?;
         }
         Ok(())
     }
@@ -141,7 +138,7 @@ impl<'a> Recipe<'a> {
     /// Fails if a part of the page was forgotten.
     pub fn finish(self) -> Result {
         let left = self.blocks.iter().zip(&self.is_done).find(|(b, done)| !**done && b.kind() != Kind::NotRun);
-        ensure!(left.is_none(), "docs/use/{}: no test has run {left:?}", self.page);
+        ensure!(left.is_none(), "{}: no test has run {left:?}", self.page);
         Ok(())
     }
 

@@ -104,7 +104,7 @@ fn run_page(layer: &Path, way: &str, other: &str) -> Result {
     machines.start_libvirt()?;
     let image = machines.all[0].path("installed.raw");
     build_guest(&image)?;
-    let page = Recipe::new("libvirt.md", &machines)?;
+    let page = Recipe::new("docs/use/libvirt.md", &machines)?;
     let mut hosts = Hosts { machines: &machines, page };
     for part in ["Mount the volume", "Create a storage pool", "Create a virtual machine"] {
         hosts.page.run(part)?;

@@ -1,16 +1,23 @@
-//! The pages in `docs/use`: what cloud platforms do with the files of a volume, on two simulated hosts. `libvirt.rs` runs `libvirt.md`.
+//! The pages in `docs/use`, each followed by the file operations of its platform from `tests/recipes`, on two simulated hosts.
+//! `libvirt.rs` runs `libvirt.md`.
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use luna_tests::{
     Result,
+    copied_machine::tree,
     machine::{Machines, layers},
     recipe::{self, Kind, Recipe},
 };
 use std::fs;
 
-/// Runs the sections `parts` of a page, after `prepare` on each host, and then `check` on the first host. The volume is then mounted at
-/// `mount`.
-fn run(page: &str, prepare: &str, parts: &[&str], mount: &str, check: &str) -> Result {
+/// A Markdown file, and the headings of its sections to run.
+struct Page {
+    path: &'static str,
+    sections: &'static [&'static str],
+}
+
+/// Runs `prepare` on each host, then `pages`, and then `check` on the first host. The volume is then mounted at `mount`.
+fn run(pages: &[Page], prepare: &str, mount: &str, check: &str) -> Result {
     let Some((_, layer)) = layers().pop() else {
         luna_prerequisite::missing("libvirt in target/hosts", luna_prerequisite::RUN_SETUP);
         return Ok(());
@@ -20,12 +27,14 @@ fn run(page: &str, prepare: &str, parts: &[&str], mount: &str, check: &str) -> R
     for machine in &machines.all {
         machine.sh(prepare)?.ok("preparing the host")?;
     }
-    let mut recipe = Recipe::new(page, &machines)?;
-    for part in parts {
-        recipe.run(part)?;
+    for page in pages {
+        let mut recipe = Recipe::new(page.path, &machines)?;
+        for section in page.sections {
+            recipe.run(section)?;
+        }
+        recipe.finish()?;
     }
-    recipe.finish()?;
-    machines.all[0].sh(check)?.ok(page)?;
+    machines.all[0].sh(check)?.ok("checking the result")?;
     machines.finish(mount)
 }
 
@@ -36,7 +45,9 @@ luna mount /dev/mapper/mpatha /srv/vms";
 
 #[test]
 fn cloudstack() -> Result {
-    run("cloudstack.md", MOUNT, &["Prepare the hosts", "What CloudStack does with the files"], "/srv/vms", "")
+    let guide = Page { path: "docs/use/cloudstack.md", sections: &["Prepare the hosts"] };
+    let platform = Page { path: "tests/recipes/cloudstack.md", sections: &["What CloudStack does with the files"] };
+    run(&[guide, platform], MOUNT, "/srv/vms", "")
 }
 
 #[test]
@@ -44,18 +55,23 @@ fn opennebula() -> Result {
     let prepare = "echo oneadmin:x:9869:9869::/var/lib/one:/bin/bash >>/etc/passwd
 echo oneadmin:x:9869: >>/etc/group
 [ $(hostname) != hosta ] || luna mkfs --label vms /dev/mapper/mpatha";
-    run("opennebula.md", prepare, &["Prepare the hosts", "What OpenNebula does with the files"], "/var/lib/one/datastores", "")
+    let guide = Page { path: "docs/use/opennebula.md", sections: &["Prepare the hosts"] };
+    let platform = Page { path: "tests/recipes/opennebula.md", sections: &["What OpenNebula does with the files"] };
+    run(&[guide, platform], prepare, "/var/lib/one/datastores", "")
 }
 
 #[test]
 fn ovirt() -> Result {
-    run("ovirt.md", "", &["Prepare the hosts", "What VDSM does with the files"], "/rhev/data-center/mnt/_dev_mapper_mpatha", "")
+    let guide = Page { path: "docs/use/ovirt.md", sections: &["Prepare the hosts"] };
+    let platform = Page { path: "tests/recipes/ovirt.md", sections: &["What VDSM does with the files"] };
+    run(&[guide, platform], "", "/rhev/data-center/mnt/_dev_mapper_mpatha", "")
 }
 
 #[test]
 fn kubevirt() -> Result {
     let prepare = format!("{MOUNT}\nqemu-img create -q -f qcow2 debian.qcow2 64M");
-    run("kubevirt.md", &prepare, &["Prepare the nodes", "Create the volume and the virtual machine"], "/srv/vms", FITS)
+    let guide = Page { path: "docs/use/kubevirt.md", sections: &["Prepare the nodes", "Create the volume and the virtual machine"] };
+    run(&[guide], &prepare, "/srv/vms", FITS)
 }
 
 /// The parts of the YAML file must refer to each other, and to the directory that the page has made.
@@ -76,18 +92,17 @@ END"#;
 
 #[test]
 fn what_is_not_run_says_so() -> Result {
-    for entry in fs::read_dir(recipe::pages())?.flatten() {
-        let page = entry.file_name().to_string_lossy().into_owned();
-        if page == "README.md" {
+    for entry in fs::read_dir(tree().join("docs/use"))?.flatten() {
+        let page = format!("docs/use/{}", entry.file_name().to_string_lossy());
+        if page.ends_with("README.md") {
             continue;
         }
-        for block in recipe::blocks(&page)? {
-            let is_marked = block.before.to_lowercase().contains("not run");
-            ensure!(
-                block.kind() != Kind::NotRun || is_marked,
-                "docs/use/{page}:{}: no test runs this, and the text does not say so",
-                block.line
-            );
+        let text = recipe::read(&page)?;
+        let status = text.lines().find(|line| line.starts_with("**Status:**")).with_context(|| format!("{page} has no status line"))?;
+        for block in recipe::blocks(&page)?.iter().filter(|block| block.kind() == Kind::NotRun) {
+            let is_marked = block.words.last().is_some_and(|word| word == recipe::UNTESTED);
+            ensure!(is_marked, "{page}:{}: no test runs this block, and it is not marked as untested", block.line);
+            ensure!(status.contains("not run"), "{page}:{}: no test runs this block, and the status line does not say so", block.line);
         }
     }
     Ok(())
