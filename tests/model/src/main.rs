@@ -71,7 +71,7 @@ fn main() -> anyhow::Result<ExitCode> {
     if wants(ModelKind::Chunks) {
         let all =
             [("moved", Chunks::moved()), ("mirrored", Chunks::mirrored()), ("a LUN goes away and comes back", Chunks::out_and_back())];
-        is_good &= examine("pieces", &o, &all.map(|(name, model)| (name.to_owned(), if o.large { model.large() } else { model })))?;
+        is_good &= examine("chunks", &o, &all.map(|(name, model)| (name.to_owned(), if o.large { model.large() } else { model })))?;
     }
     if wants(ModelKind::Attach) {
         is_good &= examine("attach", &o, &attach(&o))?;

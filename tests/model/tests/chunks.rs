@@ -7,7 +7,7 @@ use luna_model::run::{self, Mutable};
 fn no_change_of_the_map_loses_a_write() {
     for (name, model) in [("moved", Chunks::moved()), ("mirrored", Chunks::mirrored()), ("out and back", Chunks::out_and_back())] {
         let found = run::explore(&model, 1);
-        println!("pieces, {name}: {found}");
+        println!("chunks, {name}: {found}");
         assert!(found.is_good() && found.states > 200, "{name}: {found}");
     }
 }
@@ -18,7 +18,7 @@ fn every_mutant_is_caught() {
         let model = (row.model)();
         for property in row.breaks {
             let path = run::shortest(&model, property);
-            println!("pieces, {}: {property} falls after {:?} steps", row.name, path.as_ref().map(Vec::len));
+            println!("chunks, {}: {property} falls after {:?} steps", row.name, path.as_ref().map(Vec::len));
             assert!(path.is_some(), "{} survives: {property} holds without this rule", row.name);
         }
     }
