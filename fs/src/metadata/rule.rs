@@ -1,7 +1,7 @@
 //! Safety rules that tests and the simulator switch off, to prove that they notice the resulting damage.
 //!
 //! Invariant: a rule can be switched off only in unit tests and with the cargo feature `fault-injection`. In every other build,
-//! [`DisabledRules`] has no state and no setter, and the compiler removes the branches that depend on it.
+//! `DisabledRules` has no state and no setter, and the compiler removes the branches that depend on it.
 
 #[cfg(any(test, feature = "fault-injection"))]
 use std::sync::atomic::{AtomicU32, Ordering};
