@@ -20,13 +20,20 @@ pub(super) fn examine(name: &str) -> Result<Option<String>> {
         None => hidden_data(disk).with_context(unreadable)?,
         known => known,
     };
-    if content.is_some() && mark::is_set(disk).with_context(unreadable)? && !luna_certify::running_hosts(disk)?.is_empty() {
+    let Some(content) = content else { return Ok(None) };
+    if is_under_test(disk).with_context(unreadable)? {
         return Ok(None);
     }
-    if let Some(content) = &content {
-        require_no_users(name, disk).with_context(|| format!("LUN {name} holds {content}, and nothing was written"))?;
+    match require_no_users(name, disk) {
+        Ok(()) => Ok(Some(content)),
+        // Another host with `--force` erased the volume while this one was reading it.
+        Err(_) if is_under_test(disk).with_context(unreadable)? => Ok(None),
+        Err(error) => Err(error.context(format!("LUN {name} holds {content}, and nothing was written"))),
     }
-    Ok(content)
+}
+
+fn is_under_test(disk: &dyn Disk) -> Result<bool> {
+    Ok(mark::is_set(disk)? && !luna_certify::running_hosts(disk)?.is_empty())
 }
 
 fn hidden_data(disk: &dyn Disk) -> Result<Option<String>> {
