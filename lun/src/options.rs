@@ -5,13 +5,13 @@ use luna_format::VolumeId;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-/// Called before a write is sent again over a new connection. `false` fails the write with [`LunError::Gone`].
+/// Called before a write is sent again over a new connection. `false` fails the write with `LunError::Gone`.
 pub type ResendHook = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// Volume and identity of a LUN, when they are known.
 pub type LunIdentity = Arc<OnceLock<(VolumeId, [u8; 16])>>;
 
-/// Options of [`open`].
+/// Options of [`crate::open`].
 #[derive(Clone)]
 pub struct OpenOptions {
     /// Fail all writes. The target may then be read-only.
@@ -27,7 +27,7 @@ pub struct OpenOptions {
     pub need_multi_conn: bool,
     /// Connections of the data queue; 0 means 1. Always 1 if the server does not promise coherence.
     pub connections: usize,
-    /// Only [`Lun::disk`] will be used, so the data queue gets no connection of its own. All hosts share the limit of the server.
+    /// Only `Lun::disk` will be used, so the data queue gets no connection of its own. All hosts share the limit of the server.
     pub disk_only: bool,
     /// After a connection has broken: how long to try to reconnect before all requests in flight fail.
     pub reconnect: Duration,

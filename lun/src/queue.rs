@@ -41,7 +41,7 @@ pub trait DataQueue: Send + Sync {
     /// Like [`Disk::recall`].
     fn recall(&self) {}
 
-    /// Ends the writes that wait for space: their errors have the data ([`given_back`]). One that is being tried stays, so this may have to be
+    /// Ends the writes that wait for space: their errors have the data (`given_back`). One that is being tried stays, so this may have to be
     /// repeated.
     fn give_back(&self) {}
 
