@@ -10,10 +10,10 @@ use super::{
     },
     disk::{self, Change, Disk},
     job::Job,
-    machine::Found,
     old_lun::{self, OldLun},
     progress::Names,
     proxmox, start,
+    vm::Found,
 };
 use crate::{size::human, unfinished::Unfinished};
 use anyhow::{Context, Result, bail, ensure};

@@ -2,9 +2,9 @@
 
 use super::{
     hardware::Hardware,
-    machine::{Found, Machine},
     old_lun::{self, Store},
     text::shown,
+    vm::{Found, Machine},
 };
 use crate::size::human;
 use anyhow::Result;

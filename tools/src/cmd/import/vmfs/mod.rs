@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `old_lun` | opens the LUNs |
 //! | `settings` | the text of `.vmx` and `.vmdk` files |
-//! | `machine`, `disk` | finds the machines and their disks, and what prevents an import |
+//! | `vm`, `disk` | finds the machines and their disks, and what prevents an import |
 //! | `list` | prints them |
 //! | `copy` | copies a machine that is off |
 //! | `start`, `finish` | a machine runs from the old LUN while its data is copied; then it switches to the copy |
@@ -22,7 +22,6 @@ mod hardware;
 mod job;
 mod libvirt;
 mod list;
-mod machine;
 mod old_lun;
 mod progress;
 mod proxmox;
@@ -30,6 +29,7 @@ mod settings;
 mod start;
 mod text;
 mod virsh;
+mod vm;
 
 use super::{
     args::{ImportArgs, VmfsArgs},

@@ -14,8 +14,8 @@ use super::{
     disk::{Disk, Stamp},
     hardware::Slot,
     job::Job,
-    machine::Machine,
     text::plain,
+    vm::Machine,
 };
 use anyhow::{Context, Result, bail, ensure};
 use rustix::fs::{FlockOperation, flock};

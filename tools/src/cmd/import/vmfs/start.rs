@@ -14,12 +14,12 @@ use super::{
     hardware::{Controller, Hardware, Slot},
     job::Job,
     libvirt,
-    machine::{Found, Machine},
     old_lun::{self, OldLun},
     progress::{self, Move, MovingDisk, Names, Record, Stage},
     proxmox,
     text::plain,
     virsh::{self, Use},
+    vm::{Found, Machine},
 };
 use crate::{size::human, unfinished::Unfinished};
 use anyhow::{Context, Result, bail, ensure};

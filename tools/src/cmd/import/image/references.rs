@@ -4,7 +4,7 @@
 //! there. Such a header could name any file of this host, and its content would get into the new disk. So a file is read only if `--allow`
 //! names it, or if it is beside an image whose name or `--format` promises such a header.
 
-use super::source::Source;
+use super::{super::vmdk, file_names, source::Source};
 use anyhow::{Result, bail, ensure};
 use serde_json::{Value, json};
 use std::{
@@ -87,10 +87,10 @@ pub(super) fn named(head: &[u8]) -> Value {
         }
         return Value::Null;
     }
-    if !super::vmdk::is_text(head) {
+    if !vmdk::is_text(head) {
         return Value::Null;
     }
-    let extents = super::vmdk::extents(&String::from_utf8_lossy(head));
+    let extents = vmdk::extents(&String::from_utf8_lossy(head));
     let extents: Vec<Value> = extents.iter().filter_map(|e| e.file.as_ref()).map(|f| json!({ "format": "FLAT", "filename": f })).collect();
     json!({ "format": "vmdk", "format-specific": { "data": { "extents": extents } } })
 }
@@ -149,7 +149,7 @@ fn is_made_from(child: &Path, file: &Path) -> bool {
         Err(_) => {
             let last = parent.rsplit(|byte| matches!(byte, b'/' | b'\\')).next().unwrap_or_default();
             // in some encodings, a character can end with a backslash
-            super::names::can_mean(last, &own) || super::names::can_mean(parent, &own)
+            file_names::can_mean(last, &own) || file_names::can_mean(parent, &own)
         }
     }
 }
@@ -184,7 +184,7 @@ fn parent_in(head: &[u8]) -> Option<&[u8]> {
         let len = u32::from_be_bytes(head.get(16..20)?.try_into().ok()?) as usize;
         return head.get(at..at.checked_add(len)?);
     }
-    if !head.starts_with(b"KDMV") && !head.starts_with(super::vmdk::DESCRIPTOR) {
+    if !head.starts_with(b"KDMV") && !head.starts_with(vmdk::DESCRIPTOR) {
         return None;
     }
     let at = head.windows(HINT.len()).position(|bytes| bytes == HINT)? + HINT.len();

@@ -3,7 +3,7 @@
 //! qemu-img could read a URL by itself. But it needs an additional package and a server that sends parts of a file, and a broken connection
 //! ends the whole import. curl continues where it was interrupted.
 
-use super::{
+use super::super::{
     part,
     program::{reason, with_parent},
     target::space,

@@ -5,11 +5,13 @@
 //! fixed VHD, or anything that is not an image at all, counts as raw.
 
 use super::{
-    names::{self, Respelled},
-    others::{self, Parent},
-    program::{qemu_img, reason},
+    super::{
+        program::{qemu_img, reason},
+        vmdk,
+    },
+    file_names::{self, Respelled},
+    references::{self, Parent},
     source::{Source, ending, promises, vmdk_part},
-    vmdk,
 };
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
@@ -73,13 +75,13 @@ impl Image {
     pub(super) fn inspect(source: &Source, format: Option<&str>) -> Result<Self> {
         let name = &source.name;
         let is_vmdk = !source.is_foreign && !source.is_device && format.map_or_else(|| promises(source, "vmdk"), |format| format == "vmdk");
-        let respelled = if is_vmdk { names::respell(source)? } else { None };
+        let respelled = if is_vmdk { file_names::respell(source)? } else { None };
         let read = respelled.as_ref().map_or(source, |found| &found.source);
         let (mut me, info, mut next) = Self::examine(read, format)?;
         let real = |file: &str| respelled.as_ref().map_or_else(|| file.into(), |found| found.real(file).to_owned());
         let merged = next.as_ref().map(|parent| real(&parent.file));
         for _ in 0..MOST_PARENTS {
-            let Some(parent) = next.take().filter(|parent| others::is_path(&parent.file)) else { break };
+            let Some(parent) = next.take().filter(|parent| references::is_path(&parent.file)) else { break };
             let allowed = read.allowed.clone();
             let above = Source { allowed, ..Source::file(&parent.file, &Path::new(&parent.file).canonicalize()?, false)? };
             (_, _, next) = Self::examine(&above, parent.format.as_deref())?;
@@ -91,7 +93,7 @@ impl Image {
                 "luna: warning: {name} is one state of a disk with snapshots; it is merged with {parent}. Is it the newest file of the disk?"
             );
         }
-        if let Some(newer) = others::newer(source) {
+        if let Some(newer) = references::newer(source) {
             let newer = newer.display();
             eprintln!(
                 "luna: warning: {newer} was made from {name}, and has what was written after a snapshot. Is it the newest file of the disk?"
@@ -108,8 +110,12 @@ impl Image {
         let driver = driver(source, format)?;
         // qemu-img opens these files when it examines the image
         if driver != Some("raw") {
-            let named = others::named(&source.head(others::HEAD)?);
-            others::require_allowed(source, format.is_some() || promises(source, named["format"].as_str().unwrap_or_default()), &named)?;
+            let named = references::named(&source.head(references::HEAD)?);
+            references::require_allowed(
+                source,
+                format.is_some() || promises(source, named["format"].as_str().unwrap_or_default()),
+                &named,
+            )?;
         }
         let mut me = Self { node: json!({ "file": source.node }), bytes: 0, data_bytes: 0, _respelled: None };
         if let Some(driver) = driver {
@@ -132,9 +138,9 @@ impl Image {
         }
         ensure!(me.bytes > 0, "{name} is empty");
         ensure!(me.bytes >= exact.unwrap_or(0), "{name} has {} bytes, and qemu-img reads only {}", exact.unwrap_or(0), me.bytes);
-        others::require_allowed(source, format.is_some() || promises(source, found), &info)?;
+        references::require_allowed(source, format.is_some() || promises(source, found), &info)?;
         // before the check, which needs the parent
-        let parent = others::parent(name, &info)?;
+        let parent = references::parent(name, &info)?;
         if !source.is_foreign {
             vmdk::check(name, &source.file, &info)?;
         }

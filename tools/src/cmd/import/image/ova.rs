@@ -1,6 +1,6 @@
 //! Finds the disks in an OVA: a tar archive with a description (.ovf) and the disks of a virtual machine.
 
-use super::image::recognize;
+use super::inspect::recognize;
 use anyhow::{Result, ensure};
 use std::{
     collections::BTreeSet,

@@ -6,8 +6,8 @@
 //! Invariant: only files in the directory of the VMDK are found.
 
 use super::{
+    super::vmdk,
     source::{Source, is_vmdk},
-    vmdk,
 };
 use crate::unfinished::Scratch;
 use anyhow::{Context, Result, bail, ensure};
