@@ -8,6 +8,7 @@ mod download;
 mod file_names;
 mod inspect;
 mod ova;
+mod ovf;
 mod references;
 mod source;
 

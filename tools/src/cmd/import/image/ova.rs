@@ -1,6 +1,6 @@
 //! Finds the disks in an OVA: a tar archive with a description (.ovf) and the disks of a virtual machine.
 
-use super::inspect::recognize;
+use super::{inspect::recognize, ovf};
 use anyhow::{Result, ensure};
 use std::{
     collections::BTreeSet,
@@ -58,7 +58,11 @@ pub(super) fn disks(path: &Path) -> Result<Option<Contents>> {
         if ending(&name) == "ovf" {
             let mut text = Vec::new();
             entry.by_ref().take(DESCRIPTION).read_to_end(&mut text)?;
-            named.extend(named_disks(&String::from_utf8_lossy(&text)));
+            match ovf::disk_files(&text) {
+                Ok(files) => named.extend(files),
+                // The images can still be recognized by their extensions and headers.
+                Err(error) => eprintln!("luna: warning: cannot parse {name} ({error}); check that all disks of the VM are imported"),
+            }
         }
         let is_sparse = entry.pax_extensions()?.into_iter().flatten().flatten().any(|e| e.key_bytes().starts_with(b"GNU.sparse."));
         let is_whole = entry.header().entry_type().is_file() && !is_sparse;
@@ -105,38 +109,6 @@ fn begins_like_a_disk(archive: &File, offset: u64, len: u64) -> bool {
     archive.read_exact_at(&mut head, offset).is_ok() && recognize(&head).is_some()
 }
 
-/// The names of the files that a description names as the content of disks: `<Disk ovf:fileRef="file1" .../>` with
-/// `<File ovf:id="file1" ovf:href="web-disk1.vmdk" .../>`. For VirtualBox, a CD is such a disk too.
-fn named_disks(ovf: &str) -> BTreeSet<String> {
-    let text: String =
-        ovf.split("<!--").enumerate().map(|(n, t)| if n == 0 { t } else { t.split_once("-->").map_or("", |(_, t)| t) }).collect();
-    let tags = |wanted: &'static str| {
-        let is_wanted =
-            move |tag: &&str| tag.split([' ', '\t', '\r', '\n', '/', '>']).next().and_then(|name| name.rsplit(':').next()) == Some(wanted);
-        text.split('<').filter(is_wanted)
-    };
-    let file_of = |id: String| {
-        let file = tags("File").find(|tag| attribute(tag, "id").as_ref() == Some(&id)).and_then(|tag| attribute(tag, "href")).unwrap_or(id);
-        file.rsplit('/').next().unwrap_or_default().to_owned()
-    };
-    tags("Disk").filter_map(|tag| attribute(tag, "fileRef")).map(file_of).filter(|name| ending(name) != "iso").collect()
-}
-
-/// The value of an attribute of an XML tag, with any prefix.
-fn attribute(tag: &str, name: &str) -> Option<String> {
-    tag.match_indices(name).find_map(|(at, _)| {
-        tag[..at].ends_with([':', ' ', '\t', '\r', '\n']).then_some(())?;
-        let value = tag[at + name.len()..].trim_start().strip_prefix('=')?.trim_start();
-        let quote = value.chars().next().filter(|c| matches!(c, '"' | '\''))?;
-        let value = value[1..].split(quote).next()?;
-        Some(
-            [("%20", " "), ("&lt;", "<"), ("&gt;", ">"), ("&quot;", "\""), ("&apos;", "'"), ("&amp;", "&")]
-                .iter()
-                .fold(value.to_owned(), |v, (from, to)| v.replace(from, to)),
-        )
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -173,6 +145,7 @@ mod tests {
             (&[ovf, ("a &.vmdk", b"1")], "a &.vmdk 1 false", "3f0c-5a0e"),
             (&[ovf, ("a &.vmdk", b"1"), ("tools.iso", b"2"), ("notes.gz", b"3")], "a &.vmdk 1 false", "3f0c-5a0e"),
             (&[ovf, ("a &.vmdk.000000000", b"1"), ("a &.vmdk.000000001", b"23"), ("b.vmdk", b"4")], "a &.vmdk 3 true, b.vmdk 1 false", ""),
+            (&[("web.ovf", b"<Envelope>R&D"), ("a.vmdk", b"1")], "a.vmdk 1 false", ""),
             (&[("3f0c7c1e-5a0e", qcow2), ("._a.vmdk", b"1"), ("notes", b"QF")], "3f0c7c1e-5a0e 14 false", ""),
         ] {
             assert_eq!(names(files), (found.to_owned(), missing.to_owned()));

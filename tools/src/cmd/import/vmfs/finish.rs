@@ -6,11 +6,11 @@
 use super::{
     super::part,
     disk::{self, Change},
+    domain::Use,
     job::Job,
     libvirt, old_lun,
     progress::{Move, MovingDisk, Record, Stage, sync_name},
-    proxmox,
-    virsh::{self, Use},
+    proxmox, virsh,
 };
 use crate::size::human;
 use anyhow::{Context, Result, bail, ensure};
@@ -97,7 +97,7 @@ fn finish_libvirt(job: &Job<'_>, record: &Record) -> Result<()> {
     for disk in &record.disks {
         let (stage, copy) = (disk.stage(None)?, libvirt::copy_command(name, disk));
         let (overlay, raw) = (disk.overlay(), disk.raw.display());
-        match (domain.as_ref().map(|xml| virsh::use_of(xml, disk)), stage) {
+        match (domain.as_ref().map(|domain| disk.use_in(domain)), stage) {
             (Some(Use::Copied), _) => waiting.push(disk),
             (Some(Use::Copying), _) => bail!("{raw} is not complete yet; 'virsh blockjob {name} {}' shows its copy", paste::path(&overlay)),
             (Some(Use::Overlay), _) => {
@@ -129,7 +129,7 @@ fn finish_libvirt(job: &Job<'_>, record: &Record) -> Result<()> {
         switch(name, &waiting)?;
     }
     let definition = libvirt::update(&job.dir, record)?;
-    if virsh::saved(name).is_ok_and(|xml| record.disks.iter().any(|disk| virsh::use_of(&xml, disk) == Use::Overlay)) {
+    if virsh::saved(name).is_ok_and(|saved| record.disks.iter().any(|disk| disk.use_in(&saved) == Use::Overlay)) {
         eprintln!(
             "luna: warning: the saved definition still names the overlay; before the next start: virsh define {}",
             paste::path(&definition)
@@ -182,14 +182,15 @@ fn switch(name: &str, disks: &[&MovingDisk]) -> Result<()> {
     };
     let switched = (|| {
         catch_up(name, disks)?;
-        let xml = virsh::running(name)?.unwrap_or_default();
-        ensure!(disks.iter().all(|disk| virsh::use_of(&xml, disk) == Use::Copied), "a copy has just failed; start it again");
+        let is_mirroring = virsh::running(name)?.is_some_and(|domain| disks.iter().all(|disk| disk.use_in(&domain) == Use::Copied));
+        ensure!(is_mirroring, "a copy has just failed; start it again");
         disks.iter().try_for_each(|disk| sync(disk))?;
         disks.iter().try_for_each(switch_one)
     })();
-    let (xml, mut is_whole) = (virsh::running(name)?.unwrap_or_default(), true);
+    let domain = virsh::running(name)?;
+    let mut is_whole = true;
     for disk in disks {
-        match virsh::use_of(&xml, disk) {
+        match domain.as_ref().map_or(Use::Neither, |domain| disk.use_in(domain)) {
             Use::Raw => continue,
             // the machine has ended, and both files are equal
             Use::Neither => {}
@@ -197,7 +198,7 @@ fn switch(name: &str, disks: &[&MovingDisk]) -> Result<()> {
         }
         is_whole = false;
     }
-    if !was_paused && !xml.is_empty() {
+    if !was_paused && domain.is_some() {
         virsh::run(&["resume", name])?;
     }
     switched.with_context(|| format!("cannot switch {name} to its copy"))?;

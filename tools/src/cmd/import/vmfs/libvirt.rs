@@ -1,6 +1,7 @@
 //! The definition of an imported machine for libvirt, and the commands that run it and copy its disks.
 
 use super::{
+    domain::Domain,
     hardware::{Card, Controller, Hardware, Slot},
     progress::{MovingDisk, Record, Stage, write_text},
     virsh::{self, escape},
@@ -160,7 +161,8 @@ pub(super) fn update(dir: &Path, record: &Record) -> Result<PathBuf> {
         let (from, to, wrong) =
             if disk.stage(None)? == Stage::Raw { (overlay, raw, disk.overlay()) } else { (raw, overlay, disk.raw.clone()) };
         new = new.replace(&from, &to);
-        if new.contains(&format!("'{}'", path(&wrong))) {
+        // libvirt rejects a file that is not well-formed, so such a file cannot start the wrong image.
+        if Domain::parse(&new).is_ok_and(|domain| domain.has_source(&wrong)) {
             eprintln!("luna: warning: {} was edited, and names {}; change that disk to:\n{to}", file.display(), wrong.display());
         }
         if disk.stage(None)? == Stage::Overlay && !disk.target().exists() {

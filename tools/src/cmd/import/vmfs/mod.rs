@@ -17,6 +17,7 @@
 
 mod copy;
 mod disk;
+mod domain;
 mod finish;
 mod hardware;
 mod job;

@@ -12,6 +12,7 @@
 
 use super::{
     disk::{Disk, Stamp},
+    domain::{Domain, Use},
     hardware::Slot,
     job::Job,
     text::plain,
@@ -132,6 +133,10 @@ impl MovingDisk {
 
     pub(super) fn device_path(&self) -> PathBuf {
         Path::new("/dev/mapper").join(&self.device)
+    }
+
+    pub(super) fn use_in(&self, domain: &Domain) -> Use {
+        domain.use_of(&self.overlay(), &self.raw)
     }
 
     /// `vmid`: Proxmox VE switches by itself, and then removes the overlay.

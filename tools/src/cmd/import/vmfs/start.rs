@@ -11,6 +11,7 @@ use super::{
         target::require_space,
     },
     disk::{self, Change, Disk},
+    domain::Use,
     hardware::{Controller, Hardware, Slot},
     job::Job,
     libvirt,
@@ -18,7 +19,7 @@ use super::{
     progress::{self, Move, MovingDisk, Names, Record, Stage},
     proxmox,
     text::plain,
-    virsh::{self, Use},
+    virsh,
     vm::{Found, Machine},
 };
 use crate::{size::human, unfinished::Unfinished};
@@ -48,9 +49,9 @@ pub(super) fn run(job: &Job<'_>) -> Result<()> {
     }
     println!("{}: ready after {:.1} s", record.name, begun.elapsed().as_secs_f64());
     let domain = record.vmid.map_or_else(|| virsh::running(&record.name).ok().flatten(), |_| None);
-    let domain = domain.filter(|xml| record.disks.iter().all(|disk| virsh::use_of(xml, disk) != Use::Neither));
-    if let Some(xml) = &domain {
-        left.retain(|disk| virsh::use_of(xml, disk) == Use::Overlay);
+    let domain = domain.filter(|domain| record.disks.iter().all(|disk| disk.use_in(domain) != Use::Neither));
+    if let Some(domain) = &domain {
+        left.retain(|disk| disk.use_in(domain) == Use::Overlay);
         println!(
             "{} runs on this host; a copy has begun for {} of its {} disks",
             record.name,
