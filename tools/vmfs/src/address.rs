@@ -35,8 +35,8 @@ impl Bits {
         field
     }
 
-    fn item(&mut self, table: Table, cluster_bits: u32, index: (u32, u32)) -> Address {
-        Address::Item { table, cluster: self.take(6, cluster_bits), index: self.take(index.0, index.1) }
+    fn item(&mut self, table: Table, cluster_bits: u32, (index_shift, index_bits): (u32, u32)) -> Address {
+        Address::Item { table, cluster: self.take(6, cluster_bits), index: self.take(index_shift, index_bits) }
     }
 }
 

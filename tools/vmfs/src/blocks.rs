@@ -6,11 +6,11 @@
 
 use crate::address::{self, Address, LARGE_BLOCK, Table};
 use crate::error::{Error, Result};
-use crate::file::File;
+use crate::file::{BlockCounts, File};
 use crate::layout::Layout;
 use crate::record::{Lun, Record};
 use crate::volume::Volume;
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, ops::Range};
 
 /// "rfmd"
 const SIGNATURE: u64 = 0x7266_6d64;
@@ -30,12 +30,18 @@ pub(crate) struct Run {
     pub(crate) is_unwritten: bool,
 }
 
+impl Run {
+    pub(crate) fn volume_range(&self) -> Range<u64> {
+        self.at..self.at + self.bytes
+    }
+}
+
 /// The blocks of a file that have a place, in order. The last one may go past its end.
 #[derive(Debug, Default)]
 pub(crate) struct Map {
     pub(crate) runs: Vec<Run>,
     /// As [`File::counts`].
-    pub(crate) counts: [u64; 2],
+    pub(crate) counts: BlockCounts,
     pointer_blocks: BTreeSet<u64>,
     /// Of the last large block: its number in the file, and its place.
     large: Option<(u64, u64)>,
@@ -43,13 +49,14 @@ pub(crate) struct Map {
 
 impl Map {
     /// The place in the volume of these bytes of the file, if they were written and lie side by side.
-    pub(crate) fn place(&self, start: u64, bytes: u64) -> Option<u64> {
+    pub(crate) fn locate(&self, start: u64, bytes: u64) -> Option<u64> {
         let run = self.runs.get(self.runs.partition_point(|run| run.start + run.bytes <= start))?;
         (run.start <= start && start + bytes <= run.start + run.bytes && !run.is_unwritten).then(|| run.at + (start - run.start))
     }
 
     fn push(&mut self, run: Run) {
-        self.counts = [self.counts[0] + 1, self.counts[1] + u64::from(run.is_unwritten)];
+        self.counts.allocated += 1;
+        self.counts.unwritten += u64::from(run.is_unwritten);
         match self.runs.last_mut() {
             Some(last) if (last.start + last.bytes, last.at + last.bytes, last.is_unwritten) == (run.start, run.at, run.is_unwritten) => {
                 last.bytes += run.bytes;
@@ -91,12 +98,13 @@ impl<'a, L: Lun> Blocks<'a, L> {
     }
 
     fn open_table(&self, table: Table, number: u64) -> Result<Items> {
-        let (layout, sizes) = (&self.layout, self.layout.sizes);
+        let layout = &self.layout;
+        let sizes = self.layout.sizes;
         let fixed = (number << 22 | 4, layout.first_descriptor + number * sizes.descriptor as u64);
         let (address, at) = if table == Table::MorePointers { layout.more_pointers } else { fixed };
         let file = File::read(&self.volume, sizes, address, at)?;
         let map = self.map(&file)?;
-        let at = map.place(0, 512).ok_or_else(|| file.record.unknown("the first address of a system file", 0))?;
+        let at = map.locate(0, 512).ok_or_else(|| file.record.unknown("the first address of a system file", 0))?;
         let head = self.volume.read("header of a system file", at, 512)?;
         head.require("the size of an item", (0xc, 4), self.item_bytes(table))?;
         if sizes.version == 6 {
@@ -125,20 +133,22 @@ impl<'a, L: Lun> Blocks<'a, L> {
         if !tables.contains(&table) {
             return Err(unknown());
         }
-        let (Items { map, head }, bytes) = (self.tables[table as usize].as_ref().map_err(Error::clone)?, self.item_bytes(table));
+        let Items { map, head } = self.tables[table as usize].as_ref().map_err(Error::clone)?;
+        let bytes = self.item_bytes(table);
         let [items, clusters, first, group] = [0, 4, 8, 0x10].map(|at| head.number(at, 4));
         let in_group = clusters * 2 * self.layout.sizes.unit as u64 + (cluster % clusters * items + index) * bytes;
-        map.place(first + cluster / clusters * group + in_group, bytes).filter(|_| index < items).ok_or_else(unknown)
+        map.locate(first + cluster / clusters * group + in_group, bytes).filter(|_| index < items).ok_or_else(unknown)
     }
 
     /// What the file system itself takes of the volume: start and length.
-    pub(crate) fn reserved(&self) -> impl Iterator<Item = (u64, u64)> {
+    pub(crate) fn reserved(&self) -> impl Iterator<Item = Range<u64>> {
         let runs = self.tables.iter().flatten().flat_map(|items| &items.map.runs);
-        runs.map(|run| (run.at, run.bytes)).chain([(0, self.layout.sizes.reserved)])
+        runs.map(Run::volume_range).chain(std::iter::once(0..self.layout.sizes.reserved))
     }
 
     pub(crate) fn map(&self, file: &File) -> Result<Map> {
-        let (sizes, mut map) = (self.layout.sizes, Map::default());
+        let sizes = self.layout.sizes;
+        let mut map = Map::default();
         let levels = file.levels.ok_or_else(|| file.record.unknown("the length of a file without blocks", file.bytes))?;
         let span = file.block_bytes * (sizes.pointer_block / sizes.width as u64).pow(levels);
         if file.bytes.div_ceil(span) > ((sizes.descriptor - sizes.addresses) / sizes.width) as u64 {
@@ -180,7 +190,9 @@ impl<'a, L: Lun> Blocks<'a, L> {
         }
         match address::decode(&self.layout, address) {
             Some(Address::Block { at, bytes: whole, is_unwritten }) if at + whole <= self.volume.bytes => {
-                if whole == LARGE_BLOCK && large.replace((start / whole, at)).is_some_and(|last| last.0 == start / whole && last.1 != at) {
+                if whole == LARGE_BLOCK
+                    && large.replace((start / whole, at)).is_some_and(|(index, last_at)| index == start / whole && last_at != at)
+                {
                     return Err(from.unknown("the address of a second large block for the same part of the file", address));
                 }
                 Ok(Run { start, bytes, at: at + start % whole, is_unwritten })

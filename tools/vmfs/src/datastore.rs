@@ -1,13 +1,14 @@
 //! A datastore: its directories, its small files, and the pieces of its disks.
 
 use crate::address::Table;
-use crate::blocks::{Blocks, Map};
+use crate::blocks::{Blocks, Map, Run};
 use crate::directory::{self, Entry};
 use crate::error::Result;
 use crate::file::{File, Kind};
 use crate::layout::Layout;
 use crate::record::{Lun, Record};
 use crate::volume::{Piece, Volume};
+use std::ops::Range;
 
 /// Limit for [`Datastore::read`].
 pub const LONGEST_TEXT: u64 = 1 << 20;
@@ -15,7 +16,9 @@ const ROOT: u64 = 4;
 
 /// An open datastore. It remembers where the system files are; all else is read at each call.
 #[derive(Debug)]
-pub struct Datastore<'a, L>(Blocks<'a, L>);
+pub struct Datastore<'a, L> {
+    blocks: Blocks<'a, L>,
+}
 
 impl<'a, L: Lun> Datastore<'a, L> {
     /// The datastores on these LUNs, in any order.
@@ -24,27 +27,27 @@ impl<'a, L: Lun> Datastore<'a, L> {
     /// A LUN has none, or a datastore has further LUNs.
     pub fn open_all(luns: &'a [L]) -> Result<Vec<Self>> {
         let volumes = Volume::find(luns, |volume| Layout::read(volume).ok().map(|layout| layout.label))?;
-        volumes.into_iter().map(|volume| Blocks::open(volume).map(Self)).collect()
+        volumes.into_iter().map(|volume| Blocks::open(volume).map(|blocks| Self { blocks })).collect()
     }
 
     /// Its name in VMware.
     pub fn label(&self) -> &str {
-        &self.0.layout.label
+        &self.blocks.layout.label
     }
 
     /// Its name below /vmfs/volumes.
     pub fn uuid(&self) -> &str {
-        &self.0.layout.uuid
+        &self.blocks.layout.uuid
     }
 
     /// 5 or 6.
     pub fn version(&self) -> u8 {
-        self.0.layout.sizes.version
+        self.blocks.layout.sizes.version
     }
 
     /// Its size.
     pub fn bytes(&self) -> u64 {
-        self.0.volume.bytes
+        self.blocks.volume.bytes
     }
 
     /// The root directory.
@@ -52,14 +55,14 @@ impl<'a, L: Lun> Datastore<'a, L> {
     /// # Errors
     /// As for all functions below: see [`Error`](crate::Error).
     pub fn root(&self) -> Result<File> {
-        self.descriptor(ROOT, self.0.layout.first_descriptor)
+        self.descriptor(ROOT, self.blocks.layout.first_descriptor)
     }
 
     /// The file that has this name.
     pub fn file(&self, entry: &Entry) -> Result<File> {
         let file = self.descriptor(entry.address, entry.at)?;
-        if file.id.1 != entry.generation {
-            Err(file.record.unknown("the generation, which must be that in its directory,", file.id.1))
+        if file.id.generation != entry.generation {
+            Err(file.record.unknown("the generation, which must be that in its directory,", file.id.generation))
         } else if file.kind == entry.kind {
             Ok(file)
         } else {
@@ -69,16 +72,18 @@ impl<'a, L: Lun> Datastore<'a, L> {
 
     /// `from`: where the address was found.
     fn descriptor(&self, address: u64, from: u64) -> Result<File> {
-        let at = self.0.item(&Record { structure: "directory", at: from, bytes: Vec::new() }, address, &[Table::Descriptors])?;
-        File::read(&self.0.volume, self.0.layout.sizes, address, at)
+        let at = self.blocks.item(&Record { structure: "directory", at: from, bytes: Vec::new() }, address, &[Table::Descriptors])?;
+        File::read(&self.blocks.volume, self.blocks.layout.sizes, address, at)
     }
 
     /// The names in a directory, sorted.
     pub fn entries(&self, dir: &File) -> Result<Vec<Entry>> {
         let mut all = match self.version() {
-            _ if dir.kind != Kind::Directory => return Err(dir.record.unknown("the address of what should be a directory", dir.id.0)),
+            _ if dir.kind != Kind::Directory => {
+                return Err(dir.record.unknown("the address of what should be a directory", dir.id.address));
+            }
             5 => directory::of_five(&self.content(dir, directory::LONGEST_LIST)?)?,
-            _ => directory::of_six(&self.0, dir, &self.0.map(dir)?)?,
+            _ => directory::of_six(&self.blocks, dir, &self.blocks.map(dir)?)?,
         };
         all.sort_by(|a, b| a.name.cmp(&b.name));
         match all.windows(2).find(|two| two[0].name == two[1].name) {
@@ -93,7 +98,7 @@ impl<'a, L: Lun> Datastore<'a, L> {
     }
 
     fn content(&self, file: &File, longest: u64) -> Result<Record> {
-        let inline = &file.record.bytes[self.0.layout.sizes.inline..];
+        let inline = &file.record.bytes[self.blocks.layout.sizes.inline..];
         let mut content = Record { structure: "content of the file", at: file.record.at, bytes: Vec::new() };
         if file.kind == Kind::Mapping || file.bytes > if file.levels.is_some() { longest } else { inline.len() as u64 } {
             return Err(file.record.unknown("the length of what should be a small file", file.bytes));
@@ -102,20 +107,21 @@ impl<'a, L: Lun> Datastore<'a, L> {
             content.bytes.extend(&inline[..file.bytes as usize]);
             return Ok(content);
         }
-        let map = self.0.map(file)?;
+        let map = self.blocks.map(file)?;
         for start in (0..file.bytes).step_by(file.block_bytes as usize) {
             let len = file.block_bytes.min(file.bytes - start);
-            let at = map.place(start, len).ok_or_else(|| file.record.unknown("the offset of a gap in a small file", start))?;
-            content.bytes.extend(self.0.volume.read("block", at, len as usize)?.bytes);
+            let at = map.locate(start, len).ok_or_else(|| file.record.unknown("the offset of a gap in a small file", start))?;
+            content.bytes.extend(self.blocks.volume.read("block", at, len as usize)?.bytes);
         }
         Ok(content)
     }
 
     /// Where the content of a file is, from its start to its end. Neighbours are joined.
     pub fn pieces(&self, file: &File) -> Result<Vec<Piece>> {
-        let map = self.0.map(file)?;
+        let map = self.blocks.map(file)?;
         self.check(file, &map)?;
-        let (mut all, mut done): (Vec<Piece>, u64) = (Vec::new(), 0);
+        let mut all: Vec<Piece> = Vec::new();
+        let mut done = 0;
         let mut add = |piece: Piece| match all.last_mut() {
             _ if piece.bytes == 0 => {}
             Some(last) if last.place.map(|p| (p.lun, p.at + last.bytes)) == piece.place.map(|p| (p.lun, p.at)) => last.bytes += piece.bytes,
@@ -124,7 +130,7 @@ impl<'a, L: Lun> Datastore<'a, L> {
         for run in map.runs.iter().filter(|run| !run.is_unwritten) {
             add(Piece { bytes: run.start - done, place: None });
             done = file.bytes.min(run.start + run.bytes);
-            self.0.volume.pieces(run.at, done - run.start).for_each(|(bytes, place)| add(Piece { bytes, place: Some(place) }));
+            self.blocks.volume.locate(run.at, done - run.start).for_each(|(bytes, place)| add(Piece { bytes, place: Some(place) }));
         }
         add(Piece { bytes: file.bytes - done, place: None });
         Ok(all)
@@ -132,20 +138,19 @@ impl<'a, L: Lun> Datastore<'a, L> {
 
     /// The format has no checksums that are known. These checks find an address that is lost, doubled, or leads into the metadata.
     fn check(&self, file: &File, map: &Map) -> Result<()> {
-        let names = [
-            "the number of blocks, which must be that of its addresses,",
-            "the number of unwritten blocks, which must be that of its addresses,",
-        ];
-        if let Some(n) = (0..2).find(|n| map.counts[*n] != file.counts[*n]) {
-            return Err(file.record.unknown(names[n], file.counts[n]));
+        if map.counts.allocated != file.counts.allocated {
+            return Err(file.record.unknown("the number of blocks, which must be that of its addresses,", file.counts.allocated));
         }
-        let mut taken: Vec<(u64, u64)> = map.runs.iter().map(|run| (run.at, run.bytes)).collect();
-        if file.block_bytes != self.0.layout.sizes.sub_block {
-            taken.extend(self.0.reserved());
+        if map.counts.unwritten != file.counts.unwritten {
+            return Err(file.record.unknown("the number of unwritten blocks, which must be that of its addresses,", file.counts.unwritten));
         }
-        taken.sort_unstable();
-        match taken.windows(2).find(|two| two[0].0 + two[0].1 > two[1].0) {
-            Some(two) => Err(file.record.unknown("the place of a block that is used twice", two[1].0)),
+        let mut taken: Vec<Range<u64>> = map.runs.iter().map(Run::volume_range).collect();
+        if file.block_bytes != self.blocks.layout.sizes.sub_block {
+            taken.extend(self.blocks.reserved());
+        }
+        taken.sort_unstable_by_key(|range| (range.start, range.end));
+        match taken.windows(2).find(|two| two[0].end > two[1].start) {
+            Some(two) => Err(file.record.unknown("the place of a block that is used twice", two[1].start)),
             None => Ok(()),
         }
     }

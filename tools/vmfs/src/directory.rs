@@ -60,14 +60,15 @@ pub(crate) const LONGEST_LIST: u64 = (MOST_NAMES * OLD_ENTRY) as u64;
 /// The entries of a directory of VMFS 6.
 pub(crate) fn of_six(blocks: &Blocks<'_, impl Lun>, dir: &File, map: &Map) -> Result<Vec<Entry>> {
     let read = |structure, start: u64| {
-        let at = map.place(start, BLOCK as u64).filter(|_| start < dir.bytes);
+        let at = map.locate(start, BLOCK as u64).filter(|_| start < dir.bytes);
         blocks.volume.read(structure, at.ok_or_else(|| dir.record.unknown("the offset of a missing part of a directory", start))?, BLOCK)
     };
     let block = |number: u64, kind: u8| {
         let record = read("block of a directory", HEADER + number * BLOCK as u64)?;
         record.require("the type", (2, 2), u64::from(kind)).map(|()| record)
     };
-    let (head, mut all) = (read("header of a directory", 0)?, Vec::new());
+    let head = read("header of a directory", 0)?;
+    let mut all = Vec::new();
     head.require("the version", (0, 4), VERSION)?;
     for n in 0..head.known("the number of blocks with types", (0xc, 4), |count| count <= 2)? as usize {
         let types = block(head.number(0x10 + 4 * n, 4), TYPES)?;

@@ -18,6 +18,8 @@ pub enum Error {
         at: u64,
         /// What the system says.
         cause: String,
+        /// The error number, if a system call failed.
+        errno: Option<i32>,
     },
     /// Not all LUNs of a datastore were given.
     #[error("{datastore} has {has} LUNs, and {given} of them {} given{}", if *given == 1 { "was" } else { "were" }, missing(.names))]

@@ -43,6 +43,22 @@ pub struct Lock {
     pub version: u64,
 }
 
+/// Identifies a file. No other file of the datastore has ever had the same pair of values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FileId {
+    /// The address of the file descriptor.
+    pub address: u64,
+    /// Distinguishes the files that have used this descriptor.
+    pub generation: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct BlockCounts {
+    pub(crate) allocated: u64,
+    /// The allocated blocks that have never been written.
+    pub(crate) unwritten: u64,
+}
+
 /// A file as it was at the moment when its descriptor was read.
 #[derive(Clone, Debug)]
 pub struct File {
@@ -51,7 +67,7 @@ pub struct File {
     /// Its length.
     pub bytes: u64,
     /// Address and generation: no other file of the datastore has had them.
-    pub id: (u64, u64),
+    pub id: FileId,
     /// Time of its last change, in seconds since 1970.
     pub modified: u64,
     /// Whether hosts use it.
@@ -60,14 +76,15 @@ pub struct File {
     /// Levels of pointer blocks between the descriptor and the blocks. `None`: the data is in the descriptor.
     pub(crate) levels: Option<u32>,
     /// How many of its blocks have a place, and how many of these were never written.
-    pub(crate) counts: [u64; 2],
+    pub(crate) counts: BlockCounts,
     pub(crate) record: Record,
 }
 
 impl File {
     /// Reads the descriptor that has this `address`, at the offset `at` of the volume.
     pub(crate) fn read(volume: &Volume<'_, impl Lun>, sizes: &Sizes, address: u64, at: u64) -> Result<Self> {
-        let (record, base) = (volume.read("file descriptor", at, sizes.descriptor)?, sizes.unit);
+        let record = volume.read("file descriptor", at, sizes.descriptor)?;
+        let base = sizes.unit;
         record.require("the type of its lock", (0, 4), LOCK)?;
         record.require("its own place", (4, 8), at)?;
         record.require("its own address", (base, 4), address)?;
@@ -93,12 +110,12 @@ impl File {
         Ok(Self {
             kind,
             bytes: record.known("the length", (base + 0x14, 8), |bytes| bytes <= LARGEST)?,
-            id: (address, record.number(base + 4, 4)),
+            id: FileId { address, generation: record.number(base + 4, 4) },
             modified: record.number(base + 0x2c, 4),
             lock: Lock { is_held: record.number(0x24, 4) != 0, version: record.number(0x1c, 8) },
             block_bytes,
             levels,
-            counts: [record.number(base + 0x24, 8), count(0x48, 0x54)],
+            counts: BlockCounts { allocated: record.number(base + 0x24, 8), unwritten: count(0x48, 0x54) },
             record,
         })
     }

@@ -79,7 +79,9 @@ impl Layout {
             check_six(&head)?;
         }
         let first_descriptor = sizes.reserved + head.number(0xd1, 4) + head.number(0xd5, 4) * 2 * sizes.unit as u64;
-        let (label, uuid, has_dense_sub_blocks) = (head.text(0x1d, 128), head.uuid(9), head.number(0x19, 4) & DENSE != 0);
+        let label = head.text(0x1d, 128);
+        let uuid = head.uuid(9);
+        let has_dense_sub_blocks = head.number(0x19, 4) & DENSE != 0;
         Ok(Self { sizes, label, uuid, has_dense_sub_blocks, first_descriptor, more_pointers: (head.number(0xe9, 4), head.number(0xe1, 8)) })
     }
 }

@@ -36,7 +36,7 @@ mod volume;
 pub use datastore::{Datastore, LONGEST_TEXT};
 pub use directory::{Entry, MOST_NAMES};
 pub use error::{Error, Result};
-pub use file::{File, Kind, Lock};
+pub use file::{File, FileId, Kind, Lock};
 pub use record::Lun;
 pub use volume::{Piece, Place};
 

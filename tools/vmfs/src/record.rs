@@ -29,11 +29,11 @@ pub(crate) struct Record {
 }
 
 pub(crate) fn read(lun: &impl Lun, buffer: &mut [u8], at: u64) -> Result<()> {
-    let failed = |cause: String| Error::Io { lun: lun.name(), at, cause };
+    let failed = |error: std::io::Error| Error::Io { lun: lun.name(), at, cause: error.to_string(), errno: error.raw_os_error() };
     if at.checked_add(buffer.len() as u64).is_none_or(|end| end > lun.bytes()) {
-        return Err(failed(format!("it has only {} bytes", lun.bytes())));
+        return Err(failed(std::io::Error::other(format!("it has only {} bytes", lun.bytes()))));
     }
-    lun.read_at(buffer, at).map_err(|e| failed(e.to_string()))
+    lun.read_at(buffer, at).map_err(failed)
 }
 
 impl Record {
@@ -70,7 +70,9 @@ impl Record {
 
     /// A UUID as ESXi prints it.
     pub(crate) fn uuid(&self, offset: usize) -> String {
-        let (low, high, random) = (self.number(offset, 4), self.number(offset + 4, 4), self.number(offset + 8, 2));
+        let low = self.number(offset, 4);
+        let high = self.number(offset + 4, 4);
+        let random = self.number(offset + 8, 2);
         let card: String = self.bytes[offset + 10..offset + 16].iter().map(|byte| format!("{byte:02x}")).collect();
         format!("{low:08x}-{high:08x}-{random:04x}-{card}")
     }

@@ -90,8 +90,8 @@ impl Part {
         let room = head.known("the number of tables", (0xbe, 4), |tables| tables <= MOST_TABLES)?.max(1) * TABLE_ENTRIES;
         let entries = head.known("the number of extents", (0x6a, 4), |entries| entries <= room)?;
         for n in 0..entries.div_ceil(TABLE_ENTRIES) {
-            let (at, count) =
-                (tables + bitmap + n * (bitmap + TABLE_ENTRIES * ENTRY_BYTES), TABLE_ENTRIES.min(entries - n * TABLE_ENTRIES));
+            let at = tables + bitmap + n * (bitmap + TABLE_ENTRIES * ENTRY_BYTES);
+            let count = TABLE_ENTRIES.min(entries - n * TABLE_ENTRIES);
             part.add_extents(&Record::read(lun, "table of extents", at, (count * ENTRY_BYTES) as usize)?, range)?;
         }
         if let Some(first) = part.extents.iter().map(|extent| extent.place.at - range.start).min() {
@@ -146,7 +146,8 @@ impl<'a, L: Lun> Volume<'a, L> {
 
     fn join(luns: &'a [L], parts: &mut [Part], label: impl Fn(&Self) -> Option<String>) -> Result<Self> {
         parts.sort_by_key(|part| part.description.number(0x78, 8));
-        let (first, mut extents) = (&parts[0], parts.iter().flat_map(|part| part.extents.clone()).collect::<Vec<_>>());
+        let first = &parts[0];
+        let mut extents = parts.iter().flat_map(|part| part.extents.clone()).collect::<Vec<_>>();
         let description = &first.description;
         extents.sort_by_key(|extent| extent.place);
         let overlaps = |two: &&[Extent]| two[0].place.lun == two[1].place.lun && two[0].place.at + two[0].bytes > two[1].place.at;
@@ -177,8 +178,9 @@ impl<'a, L: Lun> Volume<'a, L> {
     }
 
     /// Where these bytes of the volume are. They lie inside it.
-    pub(crate) fn pieces(&self, start: u64, bytes: u64) -> impl Iterator<Item = (u64, Place)> {
-        let (first, end) = (self.extents.partition_point(|e| e.start + e.bytes <= start), start + bytes);
+    pub(crate) fn locate(&self, start: u64, bytes: u64) -> impl Iterator<Item = (u64, Place)> {
+        let first = self.extents.partition_point(|e| e.start + e.bytes <= start);
+        let end = start + bytes;
         self.extents[first..].iter().take_while(move |e| e.start < end).map(move |e| {
             let from = start.max(e.start);
             (end.min(e.start + e.bytes) - from, Place { lun: e.place.lun, at: e.place.at + (from - e.start) })
@@ -189,8 +191,9 @@ impl<'a, L: Lun> Volume<'a, L> {
         if at.checked_add(len as u64).is_none_or(|end| end > self.bytes) {
             return Err(Error::Unknown { structure, at, what: "the size of the datastore, which ends before it,", found: self.bytes });
         }
-        let (mut bytes, mut done) = (vec![0; len], 0);
-        for (len, place) in self.pieces(at, len as u64) {
+        let mut bytes = vec![0; len];
+        let mut done = 0;
+        for (len, place) in self.locate(at, len as u64) {
             record::read(&self.luns[place.lun], &mut bytes[done..done + len as usize], place.at)?;
             done += len as usize;
         }

@@ -91,7 +91,7 @@ pub fn disks(input: &[u8]) -> usize {
 }
 
 fn visit(store: &Datastore<'_, Counted>, luns: &[Counted], file: &File, seen: &mut BTreeSet<u64>) -> usize {
-    if !seen.insert(file.id.0) {
+    if !seen.insert(file.id.address) {
         return 0;
     }
     if let Ok(content) = store.read(file) {

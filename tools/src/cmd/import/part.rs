@@ -31,7 +31,8 @@ fn prefix(disk: &Path) -> String {
 /// # Errors
 /// Another import of this disk is running, on this host or on another one.
 pub(super) fn remove_old(disk: &Path) -> Result<()> {
-    let (dir, prefix) = (disk.parent().unwrap_or(disk), prefix(disk));
+    let dir = disk.parent().unwrap_or(disk);
+    let prefix = prefix(disk);
     for entry in dir.read_dir().with_context(|| format!("cannot list {}", dir.display()))?.flatten() {
         let path = entry.path();
         if !entry.file_name().to_string_lossy().starts_with(&prefix) || is_own(&path) {
@@ -41,7 +42,8 @@ pub(super) fn remove_old(disk: &Path) -> Result<()> {
         if File::options().write(true).open(&path).is_err() {
             continue;
         }
-        let (begun, mut left) = (Instant::now(), take_left(&path));
+        let begun = Instant::now();
+        let mut left = take_left(&path);
         // it may have ended since
         while left.is_none() && path.exists() && begun.elapsed() < ENDING {
             std::thread::sleep(ENDING / 50);
@@ -66,7 +68,8 @@ pub(super) fn require_unused(disk: &Path) -> Result<File> {
     let file = File::open(disk).with_context(|| format!("cannot replace {}", disk.display()))?;
     let is_free = flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok();
     let mount = mounts::above(disk)?.with_context(|| format!("{} is not on a Luna mount any more", disk.display()))?;
-    let (all, ino) = (control::disks(&mount.dir)?, file.metadata()?.ino());
+    let all = control::disks(&mount.dir)?;
+    let ino = file.metadata()?.ino();
     let is_open = all.disks.iter().any(|d| d.inode == ino && d.writers > 0);
     ensure!(is_free && !is_open, "{} is in use: end the virtual machine that has it, then try again", disk.display());
     Ok(file)
@@ -101,7 +104,8 @@ pub(super) fn publish(part: &Unfinished, disk: &Path, replace: bool) -> Result<u
 
 /// Copies the extended attributes: the limits of a disk, its access control list, and whether several machines share it.
 fn copy_attributes(old: &Path, new: &File) -> rustix::io::Result<()> {
-    let (mut names, mut value) = (vec![0; 64 << 10], vec![0; 64 << 10]);
+    let mut names = vec![0; 64 << 10];
+    let mut value = vec![0; 64 << 10];
     let len = rustix::fs::listxattr(old, &mut names[..])?;
     for name in names[..len].split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
         let len = match rustix::fs::getxattr(old, name, &mut value[..]) {

@@ -29,8 +29,7 @@ pub(super) fn on_luna(target: PathBuf) -> Result<PathBuf> {
 pub(super) fn require_space(source: &str, needed: u64, target: &Path) -> Result<()> {
     let begun = Instant::now();
     loop {
-        let (free, kept) = space(target)?;
-        let free = free.saturating_sub(kept);
+        let free = space(target)?.usable_bytes();
         if needed <= free {
             return Ok(());
         }
@@ -40,11 +39,23 @@ pub(super) fn require_space(source: &str, needed: u64, target: &Path) -> Result<
     }
 }
 
-/// Free space of the volume, and what an import must leave.
-pub(super) fn space(target: &Path) -> Result<(u64, u64)> {
+pub(super) struct Space {
+    pub(super) free_bytes: u64,
+    /// The part of the free space that an import must leave for the VMs on the volume.
+    pub(super) reserved_bytes: u64,
+}
+
+impl Space {
+    pub(super) fn usable_bytes(&self) -> u64 {
+        self.free_bytes.saturating_sub(self.reserved_bytes)
+    }
+}
+
+/// The space on the volume that holds `target`.
+pub(super) fn space(target: &Path) -> Result<Space> {
     let dir = target.parent().unwrap_or(target);
     let volume = rustix::fs::statvfs(dir).with_context(|| format!("cannot read the free space of {}", dir.display()))?;
-    Ok((volume.f_bavail * volume.f_frsize, volume.f_blocks * volume.f_frsize / KEPT_PART))
+    Ok(Space { free_bytes: volume.f_bavail * volume.f_frsize, reserved_bytes: volume.f_blocks * volume.f_frsize / KEPT_PART })
 }
 
 pub(super) fn require_free_name(target: &Path, force: bool) -> Result<()> {

@@ -40,7 +40,8 @@ pub(super) fn is_text(head: &[u8]) -> bool {
 /// The extents in a text, such as `RW 83886080 VMFS "web-flat.vmdk" 0`.
 pub(super) fn extents(text: &str) -> Vec<Extent> {
     let extent = |line: &str| {
-        let (words, quoted) = (line.split_whitespace().collect::<Vec<_>>(), line.split('"').collect::<Vec<_>>());
+        let words = line.split_whitespace().collect::<Vec<_>>();
+        let quoted = line.split('"').collect::<Vec<_>>();
         let is_extent = words.first().is_some_and(|w| ACCESS.iter().any(|access| w.eq_ignore_ascii_case(access)));
         // a number that cannot be read counts as 0: then the sizes differ
         let number = |text: Option<&&str>| text.and_then(|t| t.trim().parse::<u64>().ok()).unwrap_or(0).saturating_mul(SECTOR);
@@ -101,7 +102,8 @@ pub(super) fn require_whole_flat(name: &str, file: &Path) -> Result<()> {
     if !own.get(at..).is_some_and(|end| end.eq_ignore_ascii_case(ENDING)) {
         return Ok(());
     }
-    let (mut text, above) = (Vec::new(), file.with_file_name(format!("{}{}", &own[..at], &own[own.len() - 5..])));
+    let mut text = Vec::new();
+    let above = file.with_file_name(format!("{}{}", &own[..at], &own[own.len() - 5..]));
     // without it, nothing says how long the file should be
     if !above.is_file() || File::open(&above).and_then(|f| f.take(LONGEST).read_to_end(&mut text)).is_err() {
         return Ok(());
@@ -134,7 +136,8 @@ mod tests {
     fn what_qemu_img_misreads_is_refused() {
         let dir = std::env::temp_dir().join(format!("luna-vmdk-{}", std::process::id()));
         std::fs::create_dir_all(&dir).expect("a directory");
-        let (text, data) = (dir.join("web.vmdk"), dir.join("flat"));
+        let text = dir.join("web.vmdk");
+        let data = dir.join("flat");
         File::create(&data).and_then(|f| f.set_len(12 * SECTOR)).expect("a file");
         let refusal = |lines: &str, sizes: &[u64]| {
             std::fs::write(&text, format!("{}\nversion=1\n{lines}", String::from_utf8_lossy(DESCRIPTOR))).expect("a file");

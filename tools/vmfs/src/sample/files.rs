@@ -67,19 +67,23 @@ impl Sample {
 
     /// The time of the last change of a file becomes an hour later.
     pub fn touch(&mut self, path: &str) {
-        let (name, at) = (format!("descriptor {path}"), self.unit() + 0x2c);
+        let name = format!("descriptor {path}");
+        let at = self.unit() + 0x2c;
         self.set(&name, at, 4, self.get(&name, at, 4) + 3600);
     }
 
     fn write_disk(&mut self, path: &str, bytes: u64, blocks: Vec<(u64, Block, (u64, u64))>) -> Vec<Piece> {
-        let (mut addresses, mut pieces, mut done) = (BTreeMap::new(), Vec::<Piece>::new(), 0);
+        let mut addresses = BTreeMap::new();
+        let mut pieces = Vec::<Piece>::new();
+        let mut done = 0;
         for (n, block, (address, at)) in blocks {
             let Block::Written(data) = block else {
                 self.write(at, OLD_DATA);
                 addresses.insert(n, address | self.by_version(0x20, 0x80));
                 continue;
             };
-            let (len, place) = (MIB.min(bytes - n * MIB), self.place(at));
+            let len = MIB.min(bytes - n * MIB);
+            let place = self.place(at);
             self.write(at, &data[..data.len().min(len as usize)]);
             self.write(at + len, &OLD_DATA[..(MIB - len).min(16) as usize]);
             addresses.insert(n, address);
@@ -100,13 +104,17 @@ impl Sample {
     pub(super) fn write_with_blocks(&mut self, path: &str, node: Node, addresses: &BTreeMap<u64, u64>, kind: u64) {
         let (width, direct, per_block) = self.by_version((4, 256, 1024), (8, 320, 8192));
         let unwritten = addresses.values().filter(|address| *address & self.by_version(0x20, 0x80) != 0).count() as u64;
-        let (mut level, mut needed, mut levels, mut pointers) = (addresses.clone(), node.bytes.div_ceil(MIB), 0, 0);
+        let mut level = addresses.clone();
+        let mut needed = node.bytes.div_ceil(MIB);
+        let mut levels = 0;
+        let mut pointers = 0;
         while needed > direct {
             let mut blocks: BTreeMap<u64, Vec<_>> = BTreeMap::new();
             level.iter().for_each(|(n, address)| {
                 blocks.entry(n / per_block).or_default().push(((n % per_block) as usize * width, width, *address))
             });
-            (needed, levels) = (needed.div_ceil(per_block), levels + 1);
+            needed = needed.div_ceil(per_block);
+            levels += 1;
             level.clear();
             for (n, numbers) in blocks {
                 let (address, at) = self.new_item(if levels == 2 { self.by_version(SECOND_POINTERS, kind) } else { kind });
@@ -136,7 +144,8 @@ impl Sample {
         numbers.extend([&what[..], &sizes, &counts].concat().iter().map(|(at, width, value)| (self.unit() as usize + at, *width, *value)));
         numbers.extend(addresses.iter().map(|(n, address)| (first + *n as usize * width, width, *address)));
         self.write_structure(format!("descriptor {path}"), self.place(node.at), &fields(len, &numbers));
-        let ((dir, name), entry) = (split(path), (node.kind, node.address));
+        let (dir, name) = split(path);
+        let entry = (node.kind, node.address);
         if self.files.insert(path.into(), node).is_none() && !path.is_empty() {
             let mut parent = self.files.get(dir).cloned().unwrap_or_else(|| Node::new(self.new_item(DESCRIPTOR), DIRECTORY));
             parent.names.push((name.into(), entry.0, entry.1));
@@ -192,8 +201,10 @@ fn directory_of_six(dots: &[u8], slots: &[Vec<u8>]) -> Vec<u8> {
     place_in(&mut all, 0x3b8, dots);
     let mut chunks = slots.chunks(14);
     for n in 0..blocks {
-        let (at, part) = (0x10000 + n * 4096, if n == 0 { None } else { chunks.next() });
-        let (kind, mut free) = (part.map_or(if n == 0 { 3 } else { 2 }, |_| 1), 0u16);
+        let at = 0x10000 + n * 4096;
+        let part = if n == 0 { None } else { chunks.next() };
+        let kind = part.map_or(if n == 0 { 3 } else { 2 }, |_| 1);
+        let mut free = 0u16;
         if let Some(part) = part {
             free = (0..14).filter(|slot| part.get(*slot).is_none_or(|entry| entry[0] == 0)).map(|slot| 1 << slot).sum();
             place_in(&mut all, at + 4, &fields(6, &[(0, 2, 14), (2, 2, free.count_ones().into()), (4, 2, free.into())]));

@@ -19,7 +19,8 @@ pub struct Image {
 /// The parts of a request that lie in one page each: start of the page, offset in it, offset in the request, and length.
 fn parts(at: u64, len: usize) -> impl Iterator<Item = (u64, usize, usize, usize)> {
     (at - at % PAGE as u64..at + len as u64).step_by(PAGE).map(move |page| {
-        let (from, to) = (at.max(page), (at + len as u64).min(page + PAGE as u64));
+        let from = at.max(page);
+        let to = (at + len as u64).min(page + PAGE as u64);
         (page, (from - page) as usize, (from - at) as usize, (to - from) as usize)
     })
 }
@@ -64,7 +65,8 @@ impl Image {
                 return None;
             }
             let differs = |n: &usize| old[*n] != new[*n];
-            let (first, last) = ((0..PAGE).find(differs)?, (0..PAGE).rfind(differs)?);
+            let first = (0..PAGE).find(differs)?;
+            let last = (0..PAGE).rfind(differs)?;
             Some((at + first as u64, new[first..=last].to_vec()))
         };
         self.pages.iter().filter_map(change).collect()

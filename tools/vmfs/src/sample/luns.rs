@@ -27,7 +27,8 @@ impl Sample {
             Partitions::Gpt => MIB,
             Partitions::Mbr => 63 * 512,
         };
-        let (mut of_lun, mut total): (Vec<Vec<Extent>>, u64) = (Vec::new(), 0);
+        let mut of_lun: Vec<Vec<Extent>> = Vec::new();
+        let mut total: u64 = 0;
         for (lun, units) in self.plan.extents.clone() {
             of_lun.resize_with(of_lun.len().max(lun + 1), Vec::new);
             let physical = of_lun[lun].last().map_or(FIRST, |last| last.physical + last.length + BETWEEN);
@@ -74,7 +75,9 @@ impl Sample {
 
     /// `size`: of the partition. `total`: of the volume.
     fn write_header(&mut self, header: Place, extents: &[Extent], (size, total, luns): (u64, u64, usize)) {
-        let (lun, count, units) = (header.lun, extents.len() as u64, extents.iter().map(|e| e.length / UNIT).sum());
+        let lun = header.lun;
+        let count = extents.len() as u64;
+        let units = extents.iter().map(|e| e.length / UNIT).sum();
         let behind = |bytes: u64| Place { lun, at: header.at + bytes };
         let start = [(0, 4, 0xc001_d00d), (4, 4, self.plan.version.into()), (8, 4, 21), (0x5a, 4, 512), (0x5e, 8, size), (0x66, 4, 1)];
         let rest = self.by_version([(0xbe, 4, 1), (0xce, 4, 0)], [(0xca, 4, 4096), (0xce, 4, units)]);
@@ -82,7 +85,8 @@ impl Sample {
         place_in(&mut head, 0x82, &self.plan.uuid(2 + lun as u8));
         self.write_structure(format!("header {lun}"), header, &head);
 
-        let (first, last) = (extents[0].logical / UNIT, extents.last().map_or(0, |e| (e.logical + e.length) / UNIT - 1));
+        let first = extents[0].logical / UNIT;
+        let last = extents.last().map_or(0, |e| (e.logical + e.length) / UNIT - 1);
         let numbers =
             [(0, 8, total), (0x10, 4, 1), (0x64, 4, 1), (0x74, 4, units), (0x78, 8, first), (0x80, 8, last), (0x90, 4, luns as u64)];
         let mut volume = fields(512, &numbers);

@@ -95,7 +95,9 @@ impl Sample {
     /// An empty datastore.
     pub fn new(plan: Plan) -> Self {
         let last_large = plan.extents.iter().map(|(_, units)| units).sum::<u64>() / 2;
-        let (structures, tables, files) = Default::default();
+        let structures = BTreeMap::new();
+        let tables = BTreeMap::new();
+        let files = BTreeMap::new();
         let mut me = Self { luns: Vec::new(), structures, next_block: 0, plan, extents: Vec::new(), last_large, tables, files };
         me.write_luns();
         me.write_system();
@@ -111,14 +113,15 @@ impl Sample {
 
     /// A field of one of the [`Self::structures`].
     pub fn get(&self, structure: &str, offset: u64, width: usize) -> u64 {
-        let (place, mut bytes) = (self.structures[structure].0, [0; 8]);
+        let (place, _) = self.structures[structure];
+        let mut bytes = [0; 8];
         self.luns[place.lun].read(&mut bytes[..width], place.at + offset);
         u64::from_le_bytes(bytes)
     }
 
     /// Changes it.
     pub fn set(&mut self, structure: &str, offset: u64, width: usize, value: u64) {
-        let place = self.structures[structure].0;
+        let (place, _) = self.structures[structure];
         self.luns[place.lun].write(place.at + offset, &value.to_le_bytes()[..width]);
     }
 

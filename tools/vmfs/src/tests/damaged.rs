@@ -28,7 +28,8 @@ fn read_all(store: &Datastore<'_, crate::sample::Image>, dir: &File) -> Result<(
 }
 
 fn refused(version: u8, forms: &[Form]) {
-    let (intact, mut wrong) = (Sample::varied(version).0, Vec::new());
+    let intact = Sample::varied(version).0;
+    let mut wrong = Vec::new();
     let read = |sample: &Sample| Datastore::open_all(&sample.luns)?.iter().try_for_each(|store| read_all(store, &store.root()?));
     assert_eq!(read(&intact), Ok(()));
     for form @ (name, offset, width, value, named, words) in forms {
@@ -154,8 +155,10 @@ fn descriptors() {
 fn addresses() {
     for (version, first, width, unwritten, shared, outside) in [(5, 1024, 4, 0x20, 0x10, 1 << 18), (6, 0x1600, 8, 0x80, 0x20, 1 << 18)] {
         let sample = Sample::varied(version).0;
-        let (block, pointers) = (sample.get(SINGLE, width as u64, width), sample.get("descriptor vm/single", first, width));
-        let (second, system) = (2 * width as u64, sample.get("descriptor .fdc.sf", first + width as u64, width));
+        let block = sample.get(SINGLE, width as u64, width);
+        let pointers = sample.get("descriptor vm/single", first, width);
+        let second = 2 * width as u64;
+        let system = sample.get("descriptor .fdc.sf", first + width as u64, width);
         let forms = [
             (SINGLE, second, width, 0, FILE, "number of blocks"),
             (SINGLE, 0, width, block, FILE, "number of blocks"),
@@ -207,7 +210,8 @@ fn directories() {
         ];
         refused(version, &forms);
     }
-    let (head, block) = ("header of a directory", "block of a directory");
+    let head = "header of a directory";
+    let block = "block of a directory";
     let six = [
         ("content many 0", 0, 4, 0xfd_c001, head, "version"),
         ("content many 0", 4, 4, 17, head, "number of entries"),
@@ -227,7 +231,8 @@ fn directories() {
 fn an_error_has_the_place_and_the_value_and_spares_other_files() {
     let mut sample = Sample::varied(6).0;
     sample.set(SINGLE, 8, 8, 6);
-    let (store, at) = (super::open(&sample.luns), sample.structures[SINGLE].0.at - 18 * MIB);
+    let store = super::open(&sample.luns);
+    let at = sample.structures[SINGLE].0.at - 18 * MIB;
     assert_eq!(
         store.pieces(&file(&store, "vm/single")).unwrap_err().to_string(),
         format!("pointer block at offset {at:#x}: an address is 0x6")

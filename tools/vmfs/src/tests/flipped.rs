@@ -36,15 +36,19 @@ fn used_bytes(sample: &Sample, structure: &str) -> Vec<u64> {
 
 fn flip_bits(version: u8) {
     let setting = |name, otherwise| std::env::var(name).map_or(otherwise, |text| text.parse().unwrap());
-    let (mut rng, flips) = (fastrand::Rng::with_seed(setting("LUNA_SEED", 1)), setting("LUNA_FLIPS", 4000));
+    let mut rng = fastrand::Rng::with_seed(setting("LUNA_SEED", 1));
+    let flips = setting("LUNA_FLIPS", 4000);
     let (mut sample, disks) = Sample::varied(version);
     let names = sample.structures.keys().filter(|name| !name.contains("many/"));
     let structures: Vec<_> = names.map(|name| (name.clone(), used_bytes(&sample, name))).collect();
-    let (mut refused, mut same, mut changed) = (0, 0, 0);
+    let mut refused = 0;
+    let mut same = 0;
+    let mut changed = 0;
     for _ in 0..flips {
         let (name, used) = &structures[rng.usize(..structures.len())];
         let anywhere = rng.u64(..sample.structures[name].1 as u64);
-        let (byte, bit) = (if rng.u8(..4) == 0 { anywhere } else { rng.choice(used).copied().unwrap_or(anywhere) }, rng.u64(..8));
+        let byte = if rng.u8(..4) == 0 { anywhere } else { rng.choice(used).copied().unwrap_or(anywhere) };
+        let bit = rng.u64(..8);
         let (path, wanted) = disks.iter().find(|(path, _)| name.contains(path)).unwrap_or(&disks[rng.usize(..disks.len())]);
         let old = sample.get(name, byte, 1);
         sample.set(name, byte, 1, old ^ 1 << bit);

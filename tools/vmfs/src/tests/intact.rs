@@ -134,7 +134,8 @@ fn locks_and_times_are_read() {
 #[test]
 fn luns_may_come_in_any_order_but_each_once() {
     for version in [5, 6] {
-        let (sample, other) = (Sample::varied(version).0, Sample::new(Plan::new(11 - version, "other")));
+        let sample = Sample::varied(version).0;
+        let other = Sample::new(Plan::new(11 - version, "other"));
         let all = [&sample.luns[0], &sample.luns[1], &other.luns[0], &Image::new("empty", 1 << 30), &Image::new("tiny", 512)];
         let given = |order: &[usize]| order.iter().map(|n| all[*n].clone()).collect::<Vec<_>>();
         let luns = given(&[1, 2, 0]);

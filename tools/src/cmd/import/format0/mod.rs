@@ -98,7 +98,8 @@ pub(super) fn import(source: &str, target: &Path, force: bool) -> Result<bool> {
         bail!("{source} is {usage}; unmount it there first");
     }
     volume.replay().with_context(context)?;
-    let (buffer, bar) = (AlignedBuf::new(CHUNK as usize), ProgressBar::new(1).with_style(crate::cmd::bar_style("Importing")));
+    let buffer = AlignedBuf::new(CHUNK as usize);
+    let bar = ProgressBar::new(1).with_style(crate::cmd::bar_style("Importing"));
     let mark = format!("{:032x} {first:08x}", u128::from_be_bytes(volume.id()));
     let existing = existing(&dir, &mark)?;
     let mut copier = Copier { disk: &*disk, volume: &volume, linked: BTreeMap::new(), buffer, bar, existing, damaged: 0 };
@@ -123,7 +124,8 @@ pub(super) fn import(source: &str, target: &Path, force: bool) -> Result<bool> {
         Ok(()) | Err(Errno::NODATA) => {}
         Err(e) => return Err(e).with_context(|| format!("cannot write to {shown}")),
     }
-    let (count, seconds) = (items.len(), begun.elapsed().as_secs_f64());
+    let count = items.len();
+    let seconds = begun.elapsed().as_secs_f64();
     println!("{}: {count} files and directories, {} of data, imported in {seconds:.1} s", dir.display(), human(bytes));
     Ok(true)
 }
@@ -165,7 +167,8 @@ fn is_damage(e: &anyhow::Error) -> bool {
 /// Whether the file `at` is the one that the import would create. Directories may exist. A file has its time when it is complete; of the others
 /// only the attributes can be missing.
 fn is_same(at: &Path, found: &Metadata, node: &Node) -> bool {
-    let (i, time) = (&node.fields, found.mtime().saturating_mul(1_000_000_000).saturating_add(found.mtime_nsec()));
+    let i = &node.fields;
+    let time = found.mtime().saturating_mul(1_000_000_000).saturating_add(found.mtime_nsec());
     found.mode() & S_IFMT == i.mode & S_IFMT
         && match i.mode & S_IFMT {
             S_IFDIR => true,
@@ -182,7 +185,8 @@ fn bytes_of(extent: &Extent, size: u64) -> (u64, u64) {
 
 impl Copier<'_> {
     fn list(&mut self, dir: &Path) -> Result<Listed> {
-        let (mut all, mut seen) = (Listed::default(), BTreeSet::new());
+        let mut all = Listed::default();
+        let mut seen = BTreeSet::new();
         let mut queue = VecDeque::from([(PathBuf::new(), self.volume.root())]);
         while let Some((path, ino)) = queue.pop_front() {
             self.try_one(&path, |me| {
@@ -200,7 +204,8 @@ impl Copier<'_> {
                     let entries = me.volume.entries(&node)?;
                     queue.extend(entries.into_iter().map(|(name, ino)| (path.join(OsStr::from_bytes(&name)), ino)));
                 } else if is_new {
-                    let (is_there, bytes) = (found.is_some_and(|found| is_same(&to, &found, &node)), node.fields.blocks * BLOCK_U64);
+                    let is_there = found.is_some_and(|found| is_same(&to, &found, &node));
+                    let bytes = node.fields.blocks * BLOCK_U64;
                     let sum = if is_there { &mut all.there_bytes } else { &mut all.bytes };
                     *sum += bytes;
                     all.there += u64::from(is_there);
@@ -289,7 +294,8 @@ impl Copier<'_> {
         if self.existing == Existing::Skip {
             return Ok(());
         }
-        let (shown, is_equal) = (to.display(), self.has_content(to, node)?);
+        let shown = to.display();
+        let is_equal = self.has_content(to, node)?;
         if self.existing == Existing::Keep {
             ensure!(is_equal, "{shown} exists, and has other content; remove it to import it again, or choose an empty directory");
             return Ok(());
@@ -304,7 +310,9 @@ impl Copier<'_> {
 
     /// Whether the file `to` has the data of the old one. Both have the same size.
     fn has_content(&mut self, to: &Path, node: &Node) -> Result<bool> {
-        let (file, size, inline) = (File::open(to)?, node.fields.size, node.inline());
+        let file = File::open(to)?;
+        let size = node.fields.size;
+        let inline = node.inline();
         let inline = &inline[..inline.len().min(size as usize)];
         let mut theirs = vec![0; CHUNK.min(size) as usize];
         file.read_exact_at(&mut theirs[..inline.len()], 0)?;

@@ -32,8 +32,9 @@ const CANNOT_RESUME: [i32; 2] = [33, 36];
 
 /// The name of the file at `url`.
 pub(super) fn file_name(url: &str) -> Option<PathBuf> {
-    let path = url.split_once("://")?.1.split(['?', '#']).next()?;
-    Path::new(path.split_once('/')?.1).file_name().map(PathBuf::from)
+    let (_, address) = url.split_once("://")?;
+    let (_, path) = address.split(['?', '#']).next()?.split_once('/')?;
+    Path::new(path).file_name().map(PathBuf::from)
 }
 
 /// Downloads `url`. If it is the descriptor of a VMDK with one flat file, as on the datastores of ESXi, downloads that file instead.
@@ -111,7 +112,9 @@ impl Reply {
 
 fn fetch(url: &str, part: &Unfinished, disk: &Path) -> Result<()> {
     // what was downloaded again is no progress: a server without ranges could break each connection at the same place
-    let (mut tries, mut most, mut first) = (0, 0, Reply::default());
+    let mut tries = 0;
+    let mut most = 0;
+    let mut first = Reply::default();
     loop {
         let errors = match run_curl(url, part, disk, &mut first)? {
             End::Complete => return Ok(()),
@@ -171,8 +174,7 @@ fn run_curl(url: &str, part: &Unfinished, disk: &Path, first: &mut Reply) -> Res
     if begin == 0 {
         *first = reply;
     }
-    let (free, kept) = space(disk)?;
-    let free = free.saturating_sub(kept);
+    let free = space(disk)?.usable_bytes();
     if rest > free {
         end(&mut child)?;
         bail!("{url} has {}, and the volume has room for {} only", human(rest), human(free));
@@ -184,10 +186,10 @@ fn run_curl(url: &str, part: &Unfinished, disk: &Path, first: &mut Reply) -> Res
         }
         bar.set_position(part.file.metadata()?.len());
         // the server may not have said how long it is
-        let (free, kept) = space(disk)?;
-        if free < kept {
+        let space = space(disk)?;
+        if space.free_bytes < space.reserved_bytes {
             end(&mut child)?;
-            bail!("the volume has only {} left; make space, or let 'luna grow' add some", human(free));
+            bail!("the volume has only {} left; make space, or let 'luna grow' add some", human(space.free_bytes));
         }
         std::thread::sleep(Duration::from_millis(100));
     };

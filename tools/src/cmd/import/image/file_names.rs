@@ -71,7 +71,8 @@ pub(super) fn can_mean(name: &[u8], file: &str) -> bool {
 
 /// The names of other files in a text. `true`: the parent, which has the content from before a snapshot.
 fn names_in(text: &[u8]) -> Vec<(Range<usize>, bool)> {
-    let (mut found, mut start) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut start = 0;
     for line in text.split(|byte| matches!(byte, b'\n' | b'\r')) {
         let first = line.split(|byte| matches!(byte, b' ' | b'\t' | b'=')).find(|word| !word.is_empty()).unwrap_or_default();
         let is_parent = first.eq_ignore_ascii_case(b"parentFileNameHint");
@@ -158,7 +159,8 @@ impl Copies {
     fn copy(&mut self, file: &Path, to: &Path, dir: &Directory) -> Result<bool> {
         ensure!(self.real.len() < MOST_FILES, "{} names too many files", file.display());
         let Some(Text { bytes: text, encoding, is_edited }) = text_of(file)? else { return Ok(symlink(file, to).map(|()| true)?) };
-        let (mut new, mut done) = (Vec::new(), 0);
+        let mut new = Vec::new();
+        let mut done = 0;
         for (range, is_parent) in names_in(&text) {
             let name = &text[range.clone()];
             new.extend_from_slice(&text[done..range.start]);
@@ -249,7 +251,8 @@ pub(super) fn respell(source: &Source) -> Result<Option<Respelled>> {
     if !text.is_edited && names_in(&text.bytes).iter().all(|(range, _)| is_known(&text.bytes[range.clone()])) {
         return Ok(None);
     }
-    let (dir, scratch) = (Directory::read(path)?, Scratch::create().context("cannot create a temporary directory")?);
+    let dir = Directory::read(path)?;
+    let scratch = Scratch::create().context("cannot create a temporary directory")?;
     let to = scratch.path().join("disk.vmdk");
     let mut copies = Copies { scratch, real: BTreeMap::new() };
     if !copies.copy(&source.file, &to, &dir)? {
@@ -262,7 +265,8 @@ pub(super) fn respell(source: &Source) -> Result<Option<Respelled>> {
         is_foreign: false,
         is_device: false,
         allowed: source.allowed.iter().chain(copies.real.values()).cloned().collect(),
-        range: (0, to.metadata()?.len()),
+        offset: 0,
+        len: to.metadata()?.len(),
         file: to,
     };
     Ok(Some(Respelled { source, copies }))
@@ -278,7 +282,8 @@ mod tests {
         let scratch = Scratch::create().expect("a directory");
         let dir = scratch.path().canonicalize().expect("a path");
         files.iter().for_each(|name| fs::write(dir.join(OsStr::from_bytes(name)), "x").expect("a file"));
-        let (file, label) = (dir.join(own), encoding.name());
+        let file = dir.join(own);
+        let label = encoding.name();
         let text = format!("# Disk DescriptorFile\nversion=1\nencoding=\"{label}\"\n{text}");
         fs::write(&file, encoding.encode(&text).0).expect("a file");
         let source = Source::file(&file.display().to_string(), &file, false).expect("a source");

@@ -199,9 +199,8 @@ pub(super) fn recognize(head: &[u8]) -> Option<&'static str> {
 
 /// The footer of a VHD, or its copy at the start. `None`: it is none. Fails if the VHD has only the changes of a checkpoint.
 fn vhd_footer(source: &Source) -> Result<Option<[u8; 512]>> {
-    let (offset, len) = source.range;
     let file = File::open(&source.file).with_context(|| format!("cannot read {}", source.name))?;
-    for at in [offset, (offset + len).saturating_sub(512)] {
+    for at in [source.offset, (source.offset + source.len).saturating_sub(512)] {
         let mut header = [0; 512];
         if file.read_exact_at(&mut header, at).is_ok() && header.starts_with(VHD) {
             let name = &source.name;
@@ -231,7 +230,8 @@ pub(super) fn promised(file: &Path) -> Option<String> {
 fn require_raw(source: &Source) -> Result<()> {
     let shown = &source.name;
     for name in &source.names {
-        let (ending, part) = (ending(name), vmdk_part(name));
+        let ending = ending(name);
+        let part = vmdk_part(name);
         ensure!(part.is_none_or(|part| part == "flat"), "{shown} is one part of a disk; import the .vmdk file that names all parts");
         ensure!(!COMPRESSED.contains(&ending), "{shown} is compressed; unpack it first");
         let is_wrong = NOT_RAW.contains(&ending) || ending == "vmdk" && part.is_none();
@@ -240,7 +240,7 @@ fn require_raw(source: &Source) -> Result<()> {
     if !source.is_foreign {
         vmdk::require_whole_flat(shown, &source.file)?;
     }
-    let (_, len) = source.range;
+    let len = source.len;
     ensure!(
         len % 512 == 0,
         "{shown} is cut off, or not a disk image: a disk has whole sectors of 512 bytes (if it is a raw disk: --format raw)"
@@ -253,11 +253,13 @@ fn require_whole_vdi(source: &Source) -> Result<()> {
     let head = source.head(512)?;
     ensure!(head.len() == 512, "{} is cut off; copy it again", source.name);
     let number = |at: usize| head[at..at + 4].iter().rev().fold(0, |sum, byte| sum << 8 | u64::from(*byte));
-    let (data, block, allocated) = (number(0x158), number(0x178).max(1), number(0x184));
+    let data = number(0x158);
+    let block = number(0x178).max(1);
+    let allocated = number(0x184);
     // the last block of the disk may be shorter
     let rest = (number(0x170) | number(0x174) << 32) % block;
     let end = (data + allocated * block).saturating_sub(if rest > 0 { block - rest } else { 0 });
-    let (_, len) = source.range;
+    let len = source.len;
     ensure!(len >= end, "{} is incomplete: it has {len} bytes instead of {end}; copy it again", source.name);
     Ok(())
 }
@@ -305,7 +307,7 @@ mod tests {
     fn source(names: &[&str], len: u64) -> Source {
         let file = std::env::current_exe().expect("a path");
         let names = names.iter().map(|name| (*name).to_owned()).collect();
-        Source { names, range: (0, len), ..Source::file("DISK", &file, false).expect("a source") }
+        Source { names, len, ..Source::file("DISK", &file, false).expect("a source") }
     }
 
     #[test]

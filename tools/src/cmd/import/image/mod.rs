@@ -46,7 +46,8 @@ pub(super) fn run(args: &ImportArgs, disk: &Path) -> Result<()> {
     if !(is_ova && is_dir) {
         require_free_name(&target, args.force)?;
     }
-    let (mut format, mut downloaded) = (args.format.clone(), None);
+    let mut format = args.format.clone();
+    let mut downloaded = None;
     let file = if is_url {
         part::remove_old(&target)?;
         let (part, is_flat) = download::get(&args.source, &target)?;
@@ -66,11 +67,11 @@ pub(super) fn run(args: &ImportArgs, disk: &Path) -> Result<()> {
         let source = Source { allowed: args.allow.clone(), ..Source::file(&args.source, &file, is_url)? };
         return import(&source, format.as_deref(), &target, args.force);
     };
-    import_ova(args, &file, contents, (&target, is_dir))
+    import_ova(args, &file, contents, &target, is_dir)
 }
 
 /// `file`: the OVA. `target`: the new disk, or any name in the directory for all disks.
-fn import_ova(args: &ImportArgs, file: &Path, contents: ova::Contents, (target, is_dir): (&Path, bool)) -> Result<()> {
+fn import_ova(args: &ImportArgs, file: &Path, contents: ova::Contents, target: &Path, is_dir: bool) -> Result<()> {
     require_utf8(file)?;
     let ova::Contents { mut disks, missing } = contents;
     let names: Vec<String> = disks.iter().map(|d| format!("{} ({})", d.name, human(d.len))).collect();
@@ -103,13 +104,14 @@ fn import_ova(args: &ImportArgs, file: &Path, contents: ova::Contents, (target, 
     );
     disks.iter().try_for_each(|disk| require_free_name(&target_of(disk), args.force))?;
     disks.iter().try_for_each(|disk| {
-        import(&Source::in_ova(&args.source, file, &disk.name, (disk.offset, disk.len)), None, &target_of(disk), args.force)
+        import(&Source::in_ova(&args.source, file, &disk.name, disk.offset, disk.len), None, &target_of(disk), args.force)
     })
 }
 
 /// The path of the new disk, without symbolic links in its directory.
 fn target(disk: &Path) -> Result<PathBuf> {
-    let (dir, name) = (disk.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new(".")), disk.file_name());
+    let dir = disk.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let name = disk.file_name();
     let name = name.with_context(|| format!("{} names no file", disk.display()))?;
     let target = dir.canonicalize().with_context(|| format!("cannot write to {}", dir.display()))?.join(name);
     require_utf8(&target)?;
@@ -131,7 +133,8 @@ fn import(source: &Source, format: Option<&str>, target: &Path, force: bool) -> 
     // with blocks of 4 KiB, the last request may have written past the end
     part.file.set_len(image.bytes).with_context(context)?;
     let used = part::publish(&part, target, force).with_context(context)?;
-    let (shown, size) = (target.display(), human(image.bytes));
+    let shown = target.display();
+    let size = human(image.bytes);
     println!("{shown}: {size}, {} allocated, imported in {:.1} s", human(used), begun.elapsed().as_secs_f64());
     Ok(())
 }
@@ -153,13 +156,13 @@ fn copy(image: &Image, part: &Unfinished, target: &Path) -> Result<()> {
         let percent = std::str::from_utf8(&word).ok().and_then(|t| t.split(['(', '/']).nth(1)?.parse::<f64>().ok());
         bar.set_position(percent.map_or(0, |p| (p * 100.0) as u64));
         word.clear();
-        let (free, kept) = space(target)?;
+        let space = space(target)?;
         // the next report comes after a hundredth of the image
         let written = part.file.metadata()?.blocks() * 512;
-        if free < kept.max(image.before_report(written)) {
+        if space.free_bytes < space.reserved_bytes.max(image.before_report(written)) {
             let _ = child.kill();
             let _ = child.wait();
-            bail!("the volume has only {} left; make space, or let 'luna grow' add some", human(free));
+            bail!("the volume has only {} left; make space, or let 'luna grow' add some", human(space.free_bytes));
         }
     }
     bar.finish_and_clear();

@@ -37,13 +37,16 @@ pub(super) fn disks(path: &Path) -> Result<Option<Contents>> {
     if !path.is_file() {
         return Ok(None);
     }
-    let (mut file, mut head) = (File::open(path)?, [0; 512]);
+    let mut file = File::open(path)?;
+    let mut head = [0; 512];
     if file.read_exact(&mut head).is_err() || !head[257..].starts_with(b"ustar") {
         return Ok(None);
     }
     let size = file.seek(SeekFrom::End(0))?;
     file.rewind()?;
-    let (data, mut files, mut named) = (file.try_clone()?, Vec::new(), BTreeSet::new());
+    let data = file.try_clone()?;
+    let mut files = Vec::new();
+    let mut named = BTreeSet::new();
     for entry in tar::Archive::new(file).entries_with_seek()? {
         let mut entry = entry?;
         let name = entry.path()?.file_name().unwrap_or_default().to_string_lossy().into_owned();
@@ -71,7 +74,8 @@ pub(super) fn disks(path: &Path) -> Result<Option<Contents>> {
     // the description can be behind the disks
     let mut found = Vec::<Disk>::new();
     for (disk, is_whole) in files {
-        let (name, ending) = (&disk.name, ending(&disk.name));
+        let name = &disk.name;
+        let ending = ending(&disk.name);
         // web.vmdk.000000000 and so on
         if ending.len() == 9 && ending.bytes().all(|b| b.is_ascii_digit()) {
             let name = name[..name.len() - 10].to_owned();
@@ -134,7 +138,8 @@ mod tests {
         let ovf = br#"<Disk ovf:diskId="id" ovf:fileRef="file1"/><!-- <Disk ovf:fileRef="old"/> --><ovf:Disk ovf:fileRef = 'file2' />
             <Disk ovf:fileRef="file2"/><Disk ovf:capacity="9"/><Disk ovf:fileRef="cd"/><File ovf:href="tools.iso" ovf:id="cd"/>
             <File ovf:href="a%20&amp;.vmdk" ovf:id="file1"/><File ovf:id="file2" ovf:href="disks/3f0c-5a0e"/><File ovf:id="n" ovf:href="nvram"/>"#;
-        let (ovf, qcow2) = (("web.ovf", &ovf[..]), b"QFI\xfb and so on");
+        let ovf = ("web.ovf", &ovf[..]);
+        let qcow2 = b"QFI\xfb and so on";
         let names = |files: &[(&str, &[u8])]| {
             let Contents { disks, missing } = archive(files).expect("an archive").expect("a tar file");
             (disks.iter().map(|d| format!("{} {} {}", d.name, d.len, d.is_split)).collect::<Vec<_>>().join(", "), missing.join(", "))

@@ -30,7 +30,8 @@ pub(super) struct Parent {
 /// Fails if the image names a file that does not belong to it. `info`: what qemu-img says about it. `is_expected`: its name or the caller
 /// promises this format.
 pub(super) fn require_allowed(source: &Source, is_expected: bool, info: &Value) -> Result<()> {
-    let (name, data) = (&source.name, &info["format-specific"]["data"]);
+    let name = &source.name;
+    let data = &info["format-specific"]["data"];
     // an extent without a format is in the image itself
     let extents = data["extents"].as_array().into_iter().flatten().filter(|e| e["format"].as_str().is_some_and(|f| !f.is_empty()));
     let beside: Vec<&str> = extents.map(|e| &e["filename"]).chain([parent_of(info)]).filter_map(Value::as_str).collect();
@@ -61,7 +62,8 @@ impl Source {
         // not a file for QEMU, but a protocol, such as nbd:// or fat:
         let is_file = !other.split('/').next().unwrap_or_default().contains(':');
         let dir = self.file.parent().unwrap_or(&self.file);
-        let (text, found) = (Path::new(other), dir.join(other).canonicalize());
+        let text = Path::new(other);
+        let found = dir.join(other).canonicalize();
         let is_plain = text.components().all(|part| part != Component::ParentDir);
         self.allowed.iter().any(|allowed| {
             let has_found = || found.as_ref().is_ok_and(|found| allowed.canonicalize().is_ok_and(|allowed| found.starts_with(allowed)));
@@ -124,7 +126,8 @@ pub(super) fn newer(source: &Source) -> Option<PathBuf> {
     if source.is_foreign || source.is_device {
         return None;
     }
-    let (dir, head) = (source.file.parent()?, source.head(HEAD).ok()?);
+    let dir = source.file.parent()?;
+    let head = source.head(HEAD).ok()?;
     // VirtualBox has them in a directory of their own
     let dirs = [dir.to_owned(), dir.join("Snapshots")].into_iter().filter_map(|dir| dir.read_dir().ok());
     let mut files = dirs.flat_map(|files| files.flatten().take(MOST_FILES)).map(|entry| entry.path());
@@ -135,7 +138,8 @@ fn is_made_from(child: &Path, file: &Path) -> bool {
     let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     let own = name(file).replace("-flat.vmdk", ".vmdk");
     // Hyper-V: web_5E2B9C1A-....avhdx
-    let (child_name, stem) = (name(child), own.rsplit_once('.').map_or(&*own, |(stem, _)| stem));
+    let child_name = name(child);
+    let stem = own.rsplit_once('.').map_or(&*own, |(stem, _)| stem);
     if child_name.ends_with(".avhdx") || child_name.ends_with(".avhd") {
         return child_name.strip_prefix(stem).is_some_and(|rest| rest.starts_with('_'));
     }
@@ -213,7 +217,8 @@ mod tests {
     #[test]
     fn other_files_are_read_only_beside_the_image_or_if_allowed() {
         let (dir, mut source) = scene("allowed");
-        let (beside, secret) = (dir.join("vm/base.vmdk").display().to_string(), dir.join("secret").display().to_string());
+        let beside = dir.join("vm/base.vmdk").display().to_string();
+        let secret = dir.join("secret").display().to_string();
         let of = |format: &str, data: Value| json!({ "format": format, "format-specific": { "data": data } });
         let extent = |file: &str| of("vmdk", json!({ "extents": [{ "format": "FLAT", "filename": file }] }));
         let backing = |file: &str| json!({ "format": "qcow2", "full-backing-filename": file });

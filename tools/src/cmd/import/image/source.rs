@@ -24,9 +24,11 @@ pub(super) struct Source {
     pub(super) is_device: bool,
     /// Other files and directories whose content may get into the disk.
     pub(super) allowed: Vec<PathBuf>,
-    /// File, and the range of the image in it.
+    /// The file that contains the image.
     pub(super) file: PathBuf,
-    pub(super) range: (u64, u64),
+    /// The start of the image in `file`, which is not 0 in an OVA.
+    pub(super) offset: u64,
+    pub(super) len: u64,
 }
 
 impl Source {
@@ -46,21 +48,31 @@ impl Source {
         let given = if is_foreign { download::file_name(name) } else { Path::new(name).file_name().map(PathBuf::from) };
         let own = file.file_name().filter(|_| !is_foreign).map(PathBuf::from);
         let names = given.into_iter().chain(own).map(|name| name.to_string_lossy().to_lowercase()).collect();
-        let (name, file, range) = (name.into(), file.into(), (0, meta.len()));
-        Ok(Self { name, names, node, is_foreign, is_device, allowed: Vec::new(), file, range })
+        Ok(Self {
+            name: name.into(),
+            names,
+            node,
+            is_foreign,
+            is_device,
+            allowed: Vec::new(),
+            file: file.into(),
+            offset: 0,
+            len: meta.len(),
+        })
     }
 
     /// Up to `len` first bytes of the image.
     pub(super) fn head(&self, len: usize) -> Result<Vec<u8>> {
         let mut file = File::open(&self.file).with_context(|| format!("cannot read {}", self.name))?;
-        file.seek(SeekFrom::Start(self.range.0))?;
-        let (mut head, len) = (Vec::new(), len as u64);
-        file.take(if self.is_device { len } else { len.min(self.range.1) }).read_to_end(&mut head)?;
+        file.seek(SeekFrom::Start(self.offset))?;
+        let mut head = Vec::new();
+        let len = len as u64;
+        file.take(if self.is_device { len } else { len.min(self.len) }).read_to_end(&mut head)?;
         Ok(head)
     }
 
     /// The disk `name` in this range of an OVA.
-    pub(super) fn in_ova(ova: &str, file: &Path, name: &str, (offset, len): (u64, u64)) -> Self {
+    pub(super) fn in_ova(ova: &str, file: &Path, name: &str, offset: u64, len: u64) -> Self {
         // qemu-img wants whole sectors; tar pads each file to them
         let size = len.next_multiple_of(512);
         let archive = json!({ "driver": "file", "filename": file, "locking": "off" });
@@ -73,7 +85,8 @@ impl Source {
             is_device: false,
             allowed: Vec::new(),
             file: file.into(),
-            range: (offset, len),
+            offset,
+            len,
         }
     }
 }

@@ -36,10 +36,17 @@ const BLOCK: usize = 4096;
 const CHECK_EVERY: u64 = 64 * CHUNK;
 
 /// Offset in the disk, length, and place.
-type Chunk = (u64, u64, Place);
+struct Chunk {
+    /// The offset in the image.
+    start: u64,
+    bytes: u64,
+    place: Place,
+}
 
 pub(super) fn run(job: &Job<'_>) -> Result<()> {
-    let (begun, luns, force) = (Instant::now(), old_lun::open_all(job.luns)?, job.args.force);
+    let begun = Instant::now();
+    let luns = old_lun::open_all(job.luns)?;
+    let force = job.args.force;
     let stores = old_lun::stores(&luns)?;
     let machine = Found::on(&stores)?.choose(job.vm)?;
     let disks = machine.ready_disks(&stores, &job.args.only)?;
@@ -65,7 +72,7 @@ pub(super) fn run(job: &Job<'_>) -> Result<()> {
     // the system files may have grown meanwhile
     let now = old_lun::stores(&luns)?;
     for (_, disk) in &disks {
-        if let Some(what) = disk::compare(&now, &disk.path, &disk.stamp).0.map(Change::into_text) {
+        if let Some(what) = disk::compare(&now, &disk.path, &disk.stamp).change.map(Change::into_text) {
             bail!("{what}; the copy of {} may be damaged, and was removed. Keep the machine off, and copy it again", machine.name);
         }
     }
@@ -84,7 +91,11 @@ fn chunks(disk: &Disk) -> impl Iterator<Item = Chunk> {
     let starts = disk.pieces.iter().scan(0, |end, piece| Some(std::mem::replace(end, *end + piece.bytes)));
     let written = starts.zip(&disk.pieces).filter_map(|(start, piece)| Some((start, piece.bytes, piece.place?)));
     written.flat_map(|(start, bytes, place)| {
-        (0..bytes).step_by(CHUNK as usize).map(move |done| (start + done, CHUNK.min(bytes - done), Place { at: place.at + done, ..place }))
+        (0..bytes).step_by(CHUNK as usize).map(move |done| Chunk {
+            start: start + done,
+            bytes: CHUNK.min(bytes - done),
+            place: Place { at: place.at + done, ..place },
+        })
     })
 }
 
@@ -94,11 +105,12 @@ fn copy(luns: &[OldLun], disk: &Disk, part: &Unfinished, bar: &ProgressBar) -> R
     let new = File::options().write(true).custom_flags(libc::O_DIRECT).open(part.path())?;
     let left = Mutex::new(Some(chunks(disk).zip(0..)));
     let work = || {
-        let (mut buffer, next) = (AlignedBuf::empty(), || left.lock().as_mut()?.next());
+        let mut buffer = AlignedBuf::empty();
+        let next = || left.lock().as_mut()?.next();
         while let Some((chunk, n)) = next() {
             let checked = if n % (CHECK_EVERY / CHUNK) == 0 { check_space(part.path()) } else { Ok(()) };
-            checked.and_then(|()| copy_chunk(luns, chunk, &mut buffer, &new)).inspect_err(|_| *left.lock() = None)?;
-            bar.inc(chunk.1);
+            checked.and_then(|()| copy_chunk(luns, &chunk, &mut buffer, &new)).inspect_err(|_| *left.lock() = None)?;
+            bar.inc(chunk.bytes);
         }
         anyhow::Ok(())
     };
@@ -110,18 +122,24 @@ fn copy(luns: &[OldLun], disk: &Disk, part: &Unfinished, bar: &ProgressBar) -> R
 }
 
 fn check_space(path: &Path) -> Result<()> {
-    let (free, kept) = space(path)?;
-    ensure!(free >= kept.max(CHECK_EVERY), "the volume has only {} left; make space, or let 'luna grow' add some", human(free));
+    let space = space(path)?;
+    ensure!(
+        space.free_bytes >= space.reserved_bytes.max(CHECK_EVERY),
+        "the volume has only {} left; make space, or let 'luna grow' add some",
+        human(space.free_bytes)
+    );
     Ok(())
 }
 
-fn copy_chunk(luns: &[OldLun], (start, bytes, place): Chunk, buffer: &mut AlignedBuf, new: &File) -> Result<()> {
+fn copy_chunk(luns: &[OldLun], chunk: &Chunk, buffer: &mut AlignedBuf, new: &File) -> Result<()> {
+    let Chunk { start, bytes, place } = *chunk;
     let lun = &luns[place.lun];
     let data =
         lun.read_aligned(buffer, place.at, bytes as usize).with_context(|| format!("cannot read {} at byte {}", lun.name(), place.at))?;
     let padded = (!data.len().is_multiple_of(BLOCK)).then(|| [data, &[0; BLOCK][data.len() % BLOCK..]].concat());
     let data = padded.as_deref().unwrap_or(data);
-    let (is_zero, mut at) = (data.chunks(BLOCK).map(|block| block == [0; BLOCK]).collect::<Vec<_>>(), 0);
+    let is_zero = data.chunks(BLOCK).map(|block| block == [0; BLOCK]).collect::<Vec<_>>();
+    let mut at = 0;
     for same in is_zero.chunk_by(|a, b| a == b) {
         if !same[0] {
             new.write_all_at(&data[at..][..same.len() * BLOCK], start + at as u64)?;

@@ -109,9 +109,10 @@ impl Disk {
         };
         let (store, path, description) = open(dir, name)?;
         let text = Settings::parse(&store.read(&description).map_err(failed)?);
-        let (extents, own) = (vmdk::extents(&text.text), (store, path.rsplit_once('/').map_or("", |(dir, _)| dir)));
-        let [vmdk::Extent { file: Some(data_name), .. }] = &extents[..] else {
-            return Err(uncertain(format!("its description names {} files instead of one", extents.len())));
+        let declared = vmdk::extents(&text.text);
+        let own = (store, path.rsplit_once('/').map_or("", |(dir, _)| dir));
+        let [vmdk::Extent { file: Some(data_name), .. }] = &declared[..] else {
+            return Err(uncertain(format!("its description names {} files instead of one", declared.len())));
         };
         let (data_store, _, data) = match (open(own, data_name), obstacle(&text, &short())) {
             (Err(in_use @ Obstacle::InUse(_)), _) => return Err(in_use),
@@ -119,13 +120,18 @@ impl Disk {
             (Ok((_, _, data)), _) if data.kind == Kind::Mapping => return Err(Obstacle::Mapping(short())),
             (opened, None) => opened?,
         };
-        if data.kind != Kind::Regular || !extents[0].is_flat || extents[0].offset != 0 || extents[0].bytes != data.bytes || data.bytes == 0
+        if data.kind != Kind::Regular
+            || !declared[0].is_flat
+            || declared[0].offset != 0
+            || declared[0].bytes != data.bytes
+            || data.bytes == 0
         {
             return Err(uncertain(format!("its description does not name all of a flat file of {} bytes", data.bytes)));
         }
         let pieces = data_store.pieces(&data).map_err(failed)?;
         // a host may have opened it while its blocks were read
-        if open(own, data_name)?.2.lock != data.lock {
+        let (_, _, reread) = open(own, data_name)?;
+        if reread.lock != data.lock {
             return Err(Obstacle::InUse(short()));
         }
         let content = hash(data_store.uuid(), &text.text, &data, &pieces);
@@ -174,7 +180,9 @@ fn obstacle(text: &Settings, name: &str) -> Option<Obstacle> {
 fn hash(store: &str, text: &str, data: &File, pieces: &[Piece]) -> u64 {
     let mut hasher = SipHasher13::new();
     hasher.write([store, text].concat().as_bytes());
-    [data.id.0, data.id.1, data.bytes, data.modified, written(pieces)].iter().for_each(|number| hasher.write(&number.to_le_bytes()));
+    [data.id.address, data.id.generation, data.bytes, data.modified, written(pieces)]
+        .iter()
+        .for_each(|number| hasher.write(&number.to_le_bytes()));
     hasher.finish()
 }
 
@@ -195,17 +203,26 @@ impl Change {
     }
 }
 
+/// The result of [`compare`].
+pub(super) struct Comparison {
+    /// `None` if the disk is untouched.
+    pub(super) change: Option<Change>,
+    /// The disk in its current state, if it can be read.
+    pub(super) disk: Option<Disk>,
+}
+
 /// `None`: nothing has happened to the disk at `path`, a [`Disk::path`]. Also returns the disk, if it can be read.
-pub(super) fn compare(stores: &[Store<'_>], path: &str, stamp: &Stamp) -> (Option<Change>, Option<Disk>) {
+pub(super) fn compare(stores: &[Store<'_>], path: &str, stamp: &Stamp) -> Comparison {
+    let unreadable = |change| Comparison { change: Some(change), disk: None };
     let name = shown(path.rsplit('/').next().unwrap_or(path));
     let now = match stores.first().ok_or(Obstacle::Elsewhere(path.into())).and_then(|first| Disk::read(stores, (first, ""), path)) {
         Ok(now) => now,
         Err(Obstacle::InUse(_)) => {
-            return (Some(Change::Changed(format!("the machine was started in VMware: a host has {name} open"))), None);
+            return unreadable(Change::Changed(format!("the machine was started in VMware: a host has {name} open")));
         }
-        Err(Obstacle::Snapshots) => return (Some(Change::Changed(format!("{name} has got a snapshot in VMware"))), None),
-        Err(other @ (Obstacle::Elsewhere(_) | Obstacle::Unreadable(_))) => return (Some(Change::Unknown(other.to_string())), None),
-        Err(other) => return (Some(Change::Changed(other.to_string())), None),
+        Err(Obstacle::Snapshots) => return unreadable(Change::Changed(format!("{name} has got a snapshot in VMware"))),
+        Err(other @ (Obstacle::Elsewhere(_) | Obstacle::Unreadable(_))) => return unreadable(Change::Unknown(other.to_string())),
+        Err(other) => return unreadable(Change::Changed(other.to_string())),
     };
     let time = jiff::Timestamp::from_second(now.stamp.modified as i64).unwrap_or_default().to_zoned_datetime(jiff::tz::TimeZone::system());
     let change = if now.stamp.content != stamp.content {
@@ -213,5 +230,5 @@ pub(super) fn compare(stores: &[Store<'_>], path: &str, stamp: &Stamp) -> (Optio
     } else {
         (now.stamp.lock != stamp.lock).then(|| Change::Opened(format!("an ESXi host has opened {name} meanwhile, for a start or a backup")))
     };
-    (change, Some(now))
+    Comparison { change, disk: Some(now) }
 }

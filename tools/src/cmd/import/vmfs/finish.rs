@@ -65,7 +65,7 @@ fn require_unchanged<'a>(job: &Job<'_>, disks: impl Iterator<Item = &'a MovingDi
     let changes = || {
         let luns = old_lun::open_all(job.luns)?;
         let stores = old_lun::stores(&luns)?;
-        let all = disks.iter().filter_map(|disk| disk::compare(&stores, &disk.path, &disk.stamp).0);
+        let all = disks.iter().filter_map(|disk| disk::compare(&stores, &disk.path, &disk.stamp).change);
         anyhow::Ok(all.max_by_key(|change| matches!(change, Change::Changed(_))))
     };
     let found = if disks.is_empty() { None } else { changes().unwrap_or_else(|e| Some(Change::Unknown(crate::failure::one_line(&e)))) };
@@ -83,7 +83,8 @@ fn require_unchanged<'a>(job: &Job<'_>, disks: impl Iterator<Item = &'a MovingDi
 
 fn finish_proxmox(job: &Job<'_>, record: &Record, id: u32) -> Result<()> {
     for disk in &record.disks {
-        let (overlay, copy) = (disk.overlay(), proxmox::copy_command(&job.dir, id, disk));
+        let overlay = disk.overlay();
+        let copy = proxmox::copy_command(&job.dir, id, disk);
         ensure!(disk.stage(record.vmid)? == Stage::Raw, "{} is still there; move its data first: {copy}", overlay.display());
     }
     require_unchanged(job, record.disks.iter())?;
@@ -92,11 +93,15 @@ fn finish_proxmox(job: &Job<'_>, record: &Record, id: u32) -> Result<()> {
 }
 
 fn finish_libvirt(job: &Job<'_>, record: &Record) -> Result<()> {
-    let (name, domain) = (&record.name, virsh::running(&record.name)?);
-    let (mut waiting, mut unchecked) = (Vec::new(), Vec::new());
+    let name = &record.name;
+    let domain = virsh::running(&record.name)?;
+    let mut waiting = Vec::new();
+    let mut unchecked = Vec::new();
     for disk in &record.disks {
-        let (stage, copy) = (disk.stage(None)?, libvirt::copy_command(name, disk));
-        let (overlay, raw) = (disk.overlay(), disk.raw.display());
+        let stage = disk.stage(None)?;
+        let copy = libvirt::copy_command(name, disk);
+        let overlay = disk.overlay();
+        let raw = disk.raw.display();
         match (domain.as_ref().map(|domain| disk.use_in(domain)), stage) {
             (Some(Use::Copied), _) => waiting.push(disk),
             (Some(Use::Copying), _) => bail!("{raw} is not complete yet; 'virsh blockjob {name} {}' shows its copy", paste::path(&overlay)),
@@ -174,7 +179,8 @@ fn switch(name: &str, disks: &[&MovingDisk]) -> Result<()> {
     for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP] {
         signal_hook::flag::register(signal, Default::default())?;
     }
-    let (was_paused, begun) = (virsh::is_paused(name)?, Instant::now());
+    let was_paused = virsh::is_paused(name)?;
+    let begun = Instant::now();
     virsh::run(&["suspend", name])?;
     let switch_one = |disk: &&MovingDisk| {
         rename_if(disk.stage(None)? == Stage::Overlay, &disk.overlay(), &disk.old_overlay())?;

@@ -24,8 +24,10 @@ pub(super) struct Slot {
     /// The description of the disk, as the `.vmx` file names it.
     pub(super) file: String,
     pub(super) controller: Controller,
-    /// Of the controller, and of the disk there.
-    pub(super) numbers: (u32, u32),
+    /// The 0 in `scsi0:1`.
+    pub(super) controller_number: u32,
+    /// The 1 in `scsi0:1`.
+    pub(super) unit: u32,
 }
 
 impl Slot {
@@ -44,21 +46,22 @@ pub(super) fn slots(vmx: &Settings) -> Vec<Slot> {
         let name = key.strip_suffix(".filename")?;
         let (controller, unit) = name.split_once(':')?;
         let bus = BUSES.iter().position(|bus| controller.starts_with(bus))?;
-        let numbers = (controller[BUSES[bus].len()..].parse::<u8>().ok()?.into(), unit.parse::<u8>().ok()?.into());
+        let controller_number = u32::from(controller[BUSES[bus].len()..].parse::<u8>().ok()?);
+        let unit = u32::from(unit.parse::<u8>().ok()?);
         let kind = vmx.get(&format!("{name}.devicetype")).unwrap_or_default().to_ascii_lowercase();
         let is_present = vmx.flag(&format!("{name}.present"))? && vmx.flag(&format!("{controller}.present")) != Some(false);
         let controller = match vmx.get(&format!("{controller}.virtualdev")).unwrap_or_default().to_ascii_lowercase().as_str() {
             "pvscsi" => Controller::Pvscsi,
             // QEMU's UEFI has no driver for it
-            "lsisas1068" if !is_uefi(vmx) && numbers.1 < LSI_TARGETS => Controller::LsiSas,
+            "lsisas1068" if !is_uefi(vmx) && unit < LSI_TARGETS => Controller::LsiSas,
             _ => Controller::Sata,
         };
-        let slot = Slot { name: name.into(), file: vmx.get(key)?.into(), controller, numbers };
+        let slot = Slot { name: name.into(), file: vmx.get(key)?.into(), controller, controller_number, unit };
         (is_present && !kind.contains("cdrom") && !kind.contains("passthru")).then_some((bus, slot))
     };
     let first = vmx.get("bios.hddorder").and_then(|order| order.split(',').next()).unwrap_or_default().to_ascii_lowercase();
     let mut all: Vec<_> = vmx.keys().filter_map(slot).collect();
-    all.sort_by_key(|(bus, slot)| (slot.name != first, *bus, slot.numbers));
+    all.sort_by_key(|(bus, slot)| (slot.name != first, *bus, slot.controller_number, slot.unit));
     all.into_iter().map(|(_, slot)| slot).collect()
 }
 

@@ -51,7 +51,9 @@ fn device_name(n: usize) -> String {
 }
 
 fn disks(slots: &[&Slot], sources: &[String], is_uefi: bool) -> String {
-    let (mut xml, mut controllers, mut sata) = (String::new(), BTreeMap::new(), 0);
+    let mut xml = String::new();
+    let mut controllers = BTreeMap::new();
+    let mut sata = 0;
     for (n, (slot, source)) in slots.iter().zip(sources).enumerate() {
         let (bus, controller, target, unit) = if slot.controller == Controller::Sata || is_uefi && n == 0 {
             sata += 1;
@@ -59,7 +61,8 @@ fn disks(slots: &[&Slot], sources: &[String], is_uefi: bool) -> String {
         } else {
             // libvirt would fill gaps in the numbers with controllers of its own
             let next = (controllers.len(), if slot.controller == Controller::Pvscsi { "vmpvscsi" } else { "lsisas1068" });
-            ("scsi", controllers.entry(slot.numbers.0).or_insert(next).0, slot.numbers.1, 0)
+            let (index, _) = *controllers.entry(slot.controller_number).or_insert(next);
+            ("scsi", index, slot.unit, 0)
         };
         xml += &format!(
             "    <disk type='file' device='disk'>\n{source}      <target dev='{}' bus='{bus}'/>
@@ -106,7 +109,7 @@ fn card(card: &Card) -> String {
 }
 
 /// `sources`: of each disk.
-pub(super) fn definition((name, title): (&str, &str), hardware: &Hardware, slots: &[&Slot], sources: &[String]) -> String {
+pub(super) fn definition(name: &str, title: &str, hardware: &Hardware, slots: &[&Slot], sources: &[String]) -> String {
     let Hardware { mib, cpus, cores, .. } = hardware;
     let (kind, cpu) = if has_kvm() { ("kvm", " mode='host-model'") } else { ("qemu", "") };
     let uuid = hardware.uuid.as_ref().map(|uuid| format!("  <uuid>{uuid}</uuid>\n")).unwrap_or_default();
@@ -157,7 +160,8 @@ pub(super) fn update(dir: &Path, record: &Record) -> Result<PathBuf> {
     };
     let mut new = old.clone();
     for disk in &record.disks {
-        let (overlay, raw) = (overlay_source(disk), raw_source(&disk.raw));
+        let overlay = overlay_source(disk);
+        let raw = raw_source(&disk.raw);
         let (from, to, wrong) =
             if disk.stage(None)? == Stage::Raw { (overlay, raw, disk.overlay()) } else { (raw, overlay, disk.raw.clone()) };
         new = new.replace(&from, &to);
@@ -186,6 +190,8 @@ pub(super) fn run_command(definition: &Path, name: &str) -> String {
 ///
 /// Without `--synchronous-writes`: QEMU 10.0 damages its memory and crashes if such a copy is cancelled while the guest writes.
 pub(super) fn copy_command(name: &str, disk: &MovingDisk) -> String {
-    let (name, overlay, target) = (paste::word(name), paste::path(&disk.overlay()), paste::path(&disk.target()));
+    let name = paste::word(name);
+    let overlay = paste::path(&disk.overlay());
+    let target = paste::path(&disk.target());
     format!("virsh blockcopy {name} {overlay} --xml {target} --reuse-external --transient-job --wait --verbose")
 }

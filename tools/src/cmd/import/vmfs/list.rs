@@ -36,7 +36,8 @@ struct DiskRow {
 }
 
 fn row(stores: &[Store<'_>], machine: &Machine<'_>) -> Row {
-    let (disks, hardware) = (machine.disks(stores), Hardware::of(&machine.settings, &[]));
+    let disks = machine.disks(stores);
+    let hardware = Hardware::of(&machine.settings, &[]);
     let each = || disks.iter().filter_map(|(_, disk)| disk.as_ref().err()).map(ToString::to_string).collect();
     let obstacles = machine.obstacle(&disks).map_or_else(each, |obstacle| vec![obstacle]);
     let disks = disks.into_iter().map(|(slot, disk)| {
@@ -50,7 +51,7 @@ fn row(stores: &[Store<'_>], machine: &Machine<'_>) -> Row {
         firmware: if hardware.is_uefi { "UEFI" } else { "BIOS" },
         memory_bytes: hardware.mib.saturating_mul(1 << 20),
         cpus: hardware.cpus,
-        cards: hardware.cards.len(),
+        cards: hardware.nics.len(),
         disks: disks.collect(),
         obstacles,
     }

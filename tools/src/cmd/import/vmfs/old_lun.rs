@@ -31,7 +31,8 @@ pub(super) struct OldLun {
 impl OldLun {
     fn open(name: &str) -> Result<Self> {
         ensure!(!name.is_empty(), "name the LUN of the datastore, for example vmfs:/dev/mapper/mpathb; 'multipath -ll' lists them");
-        let (path, context) = (Path::new(name), || format!("cannot read {name}"));
+        let path = Path::new(name);
+        let context = || format!("cannot read {name}");
         ensure!(
             path.exists(),
             "{name} does not exist; give the path of the LUN, such as vmfs:/dev/mapper/NAME ('multipath -ll' lists them)"
@@ -51,7 +52,8 @@ impl OldLun {
 
     /// Reads into `buffer`, and returns where the bytes are in it. A partition may begin at any sector.
     pub(super) fn read_aligned<'a>(&self, buffer: &'a mut AlignedBuf, at: u64, len: usize) -> io::Result<&'a [u8]> {
-        let (skip, mut done) = ((at % ALIGNMENT) as usize, 0);
+        let skip = (at % ALIGNMENT) as usize;
+        let mut done = 0;
         let whole = (skip + len).next_multiple_of(ALIGNMENT as usize);
         buffer.grow(whole);
         while done < skip + len {

@@ -42,7 +42,9 @@ pub(super) struct Names {
 
 impl Names {
     pub(super) fn new(job: &Job<'_>, machine: &Machine<'_>, disks: &[(Slot, Disk)]) -> Result<Self> {
-        let (name, vmid, mut raws) = (machine.short_name(), job.args.vmfs.vmid, Vec::new());
+        let name = machine.short_name();
+        let vmid = job.args.vmfs.vmid;
+        let mut raws = Vec::new();
         for (n, (slot, _)) in disks.iter().enumerate() {
             // disks on several datastores often have one name
             let is_repeated = disks.iter().filter(|(other, _)| plain(other.stem()) == plain(slot.stem())).count() > 1;
@@ -188,7 +190,8 @@ impl Move {
     }
 
     fn read(path: PathBuf) -> Result<Self> {
-        let (file, mut text) = (File::options().read(true).append(true).open(&path)?, String::new());
+        let file = File::options().read(true).append(true).open(&path)?;
+        let mut text = String::new();
         (&file).take(LONGEST).read_to_string(&mut text)?;
         let record = serde_json::from_str(text.lines().next().unwrap_or_default())?;
         Ok(Self { record, path, hosts: text.lines().skip(1).map(super::text::shown).collect(), file })

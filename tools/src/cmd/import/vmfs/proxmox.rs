@@ -57,10 +57,13 @@ pub(super) fn definition(storage: &str, id: u32, name: &str, hardware: &Hardware
         cpus / cores
     )];
     lines.extend(hardware.uuid.iter().map(|uuid| format!("--smbios1 uuid={uuid}")));
-    let (mut scsi, mut sata, mut order) = (0, 0, Vec::new());
+    let mut scsi = 0;
+    let mut sata = 0;
+    let mut order = Vec::new();
     for (slot, file) in slots.iter().zip(files) {
         let (bus, count) = if slot.controller == Controller::Pvscsi { ("scsi", &mut scsi) } else { ("sata", &mut sata) };
-        let (key, file) = (format!("{bus}{count}"), file.file_name().unwrap_or_default().to_string_lossy());
+        let key = format!("{bus}{count}");
+        let file = file.file_name().unwrap_or_default().to_string_lossy();
         *count += 1;
         lines.push(format!("--{key} {}", paste::word(&format!("{storage}:{id}/{file},cache=none,discard=on,werror=stop,rerror=stop"))));
         order.push(key);
@@ -72,8 +75,8 @@ pub(super) fn definition(storage: &str, id: u32, name: &str, hardware: &Hardware
     lines.push(format!("--boot {}", paste::word(&format!("order={}", order.join(";")))));
     for (n, card) in hardware.cards.iter().enumerate() {
         let address = card.address.as_ref().map(|address| format!("={address}")).unwrap_or_default();
-        let place = card.network.as_ref().map_or("bridge=vmbr0,link_down=1".into(), |bridge| format!("bridge={bridge}"));
-        lines.push(format!("--net{n} {}", paste::word(&format!("{}{address},{place}", card.model))));
+        let connection = card.network.as_ref().map_or("bridge=vmbr0,link_down=1".into(), |bridge| format!("bridge={bridge}"));
+        lines.push(format!("--net{n} {}", paste::word(&format!("{}{address},{connection}", card.model))));
     }
     if hardware.is_uefi {
         let disk = format!("{storage}:1,efitype=4m,pre-enrolled-keys={}", u8::from(hardware.has_secure_boot));
@@ -88,7 +91,8 @@ pub(super) fn run_command(dir: &Path, id: u32) -> String {
 
 /// The slot of the disk is that in the script, if it is still there.
 pub(super) fn copy_command(dir: &Path, id: u32, disk: &MovingDisk) -> String {
-    let (text, file) = (std::fs::read_to_string(script(dir, id)).unwrap_or_default(), disk.overlay());
+    let text = std::fs::read_to_string(script(dir, id)).unwrap_or_default();
+    let file = disk.overlay();
     let file = format!("/{},", file.file_name().unwrap_or_default().to_string_lossy());
     let slot = text.lines().find(|line| line.contains(&file)).and_then(|line| line.split_whitespace().next()?.strip_prefix("--"));
     let storage = storage(dir).unwrap_or_else(|_| "STORAGE".into());

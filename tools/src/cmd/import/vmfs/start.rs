@@ -30,7 +30,8 @@ use luna_vmfs::Lun;
 use std::{io::Write, path::Path, time::Instant};
 
 pub(super) fn run(job: &Job<'_>) -> Result<()> {
-    let (begun, luns) = (Instant::now(), old_lun::open_all(job.luns)?);
+    let begun = Instant::now();
+    let luns = old_lun::open_all(job.luns)?;
     let record = match Move::find(job)? {
         Some(mut found) => {
             repeat(job, &luns, &mut found)?;
@@ -83,7 +84,8 @@ fn begin(job: &Job<'_>, luns: &[OldLun]) -> Result<Record> {
     let stores = old_lun::stores(luns)?;
     let machine = Found::on(&stores)?.choose(job.vm)?;
     let disks = machine.ready_disks(&stores, &job.args.only)?;
-    let (names, vmid) = (Names::new(job, &machine, &disks)?, job.args.vmfs.vmid);
+    let names = Names::new(job, &machine, &disks)?;
+    let vmid = job.args.vmfs.vmid;
     ensure!(
         !names.record.exists(),
         "{} belongs to another machine of this name, or is damaged; choose another directory",
@@ -99,8 +101,9 @@ fn begin(job: &Job<'_>, luns: &[OldLun]) -> Result<Record> {
         let device = format!("vmfs-{short}-{:012x}", disk.stamp.content >> 16);
         MovingDisk { path: disk.path.clone(), stamp: disk.stamp.clone(), bytes: disk.bytes, device, raw: raw.clone() }
     };
-    let words = vec![machine.name.clone(), job.vm.into(), machine.path.clone(), machine.place()];
-    let (network, only) = (job.args.vmfs.network.clone(), job.args.only.clone());
+    let words = vec![machine.name.clone(), job.vm.into(), machine.path.clone(), machine.datastore_path()];
+    let network = job.args.vmfs.network.clone();
+    let only = job.args.only.clone();
     let record =
         Record { name: machine.short_name(), words, vmid, network, only, disks: disks.iter().zip(&names.raws).map(moving).collect() };
     for disk in &record.disks {
@@ -147,7 +150,8 @@ fn make_files(job: &Job<'_>, machine: &Machine<'_>, disks: &[(Slot, Disk)], name
 fn make_overlay(part: &Unfinished, disk: &MovingDisk) -> Result<()> {
     // the whole-file lock of `part` would stop the locks of QEMU
     let scratch = crate::unfinished::Scratch::create()?;
-    let (file, device) = (scratch.path().join("overlay"), disk.device_path().display().to_string());
+    let file = scratch.path().join("overlay");
+    let device = disk.device_path().display().to_string();
     let made =
         qemu_img(&["create", "-q", "-f", "qcow2", "-u", "-F", "raw", "-b", &device, &file.display().to_string(), &disk.bytes.to_string()])?;
     ensure!(made.status.success(), "{}", reason(&String::from_utf8_lossy(&made.stderr)));
@@ -171,7 +175,8 @@ pub(super) fn define(
     names: &Names,
     record: Option<&Record>,
 ) -> Result<String> {
-    let (args, name) = (&job.args.vmfs, machine.short_name());
+    let args = &job.args.vmfs;
+    let name = machine.short_name();
     let hardware = hardware(job, machine);
     hardware.warnings(&machine.settings).iter().for_each(|warning| eprintln!("luna: warning: {name}: {warning}"));
     let slots: Vec<_> = disks.iter().map(|(slot, _)| slot).collect();
@@ -186,7 +191,7 @@ pub(super) fn define(
         || names.raws.iter().map(|raw| libvirt::raw_source(raw)).collect(),
         |record| record.disks.iter().map(libvirt::overlay_source).collect::<Vec<_>>(),
     );
-    progress::write_text(path, &libvirt::definition((&name, &machine.name), &hardware, &slots, &sources))?;
+    progress::write_text(path, &libvirt::definition(&name, &machine.name, &hardware, &slots, &sources))?;
     if hardware.is_uefi && slots[0].controller != Controller::Sata {
         eprintln!("luna: warning: {name}: its first disk comes as SATA, because the UEFI of most distributions cannot start from PVSCSI");
     }
@@ -201,7 +206,9 @@ pub(super) fn define(
 
 /// A later command, after a restart or on another host.
 fn repeat(job: &Job<'_>, luns: &[OldLun], found: &mut Move) -> Result<()> {
-    let (record, args, stores) = (&found.record, job.args, old_lun::stores(luns)?);
+    let record = &found.record;
+    let args = job.args;
+    let stores = old_lun::stores(luns)?;
     ensure!(args.vmfs.vmid.is_none_or(|id| record.vmid == Some(id)), "{} was prepared without --vmid, or with another one", record.name);
     let is_same = |now: &[String], first: &[String]| now.is_empty() || now == first;
     ensure!(
@@ -218,7 +225,8 @@ fn repeat(job: &Job<'_>, luns: &[OldLun], found: &mut Move) -> Result<()> {
         if moving.stage(record.vmid)? == Stage::Raw {
             continue;
         }
-        let disk = match disk::compare(&stores, &moving.path, &moving.stamp) {
+        let comparison = disk::compare(&stores, &moving.path, &moving.stamp);
+        let disk = match (comparison.change, comparison.disk) {
             (None, Some(disk)) => disk,
             (Some(Change::Opened(what)), Some(disk)) => {
                 eprintln!("luna: warning: {what}; if the machine was started there, this one may be damaged");
@@ -242,7 +250,8 @@ fn repeat(job: &Job<'_>, luns: &[OldLun], found: &mut Move) -> Result<()> {
 fn make_device(luns: &[OldLun], moving: &MovingDisk, disk: &Disk) -> Result<()> {
     let stretch = |piece: &luna_vmfs::Piece| {
         let below = piece.place.map(|place| {
-            let (lun, name) = (&luns[place.lun], luns[place.lun].name());
+            let lun = &luns[place.lun];
+            let name = luns[place.lun].name();
             let hint =
                 || format!("{name} is a file; 'losetup --read-only --direct-io=on --find --show' makes the device that --start-now needs");
             lun.device.with_context(hint).map(|device| (device, place.at / 512))

@@ -48,7 +48,7 @@ impl<'a> Found<'a> {
     /// `path`: of the directory, with a slash at its end.
     fn search(&mut self, store: &'a Store<'a>, dir: &File, path: &str) -> luna_vmfs::Result<()> {
         // a damaged directory can contain itself
-        if path.matches('/').count() > DEEPEST || !self.seen.insert((store.uuid(), dir.id.0)) {
+        if path.matches('/').count() > DEEPEST || !self.seen.insert((store.uuid(), dir.id.address)) {
             return Ok(());
         }
         for entry in store.entries(dir)? {
@@ -69,7 +69,7 @@ impl<'a> Found<'a> {
             (Kind::Directory, _) => self.search(store, &store.file(entry)?, &format!("{path}/"))?,
             (Kind::Regular, Some(stem)) => {
                 let file = store.file(entry)?;
-                if self.seen.insert((store.uuid(), file.id.0)) {
+                if self.seen.insert((store.uuid(), file.id.address)) {
                     let settings = Settings::parse(&store.read(&file)?);
                     let name = settings
                         .get("displayname")
@@ -87,15 +87,15 @@ impl<'a> Found<'a> {
     /// What to write behind `--vm` for one of the machines: its name, unless that fits several, or looks like an option.
     pub(super) fn word_for(&self, machine: &Machine<'_>) -> String {
         let is_clear = !machine.name.starts_with('-') && self.machines.iter().filter(|m| m.is_called(&machine.name)).count() == 1;
-        if is_clear { machine.name.clone() } else { machine.place() }
+        if is_clear { machine.name.clone() } else { machine.datastore_path() }
     }
 
     /// The machine that `--vm` means.
     pub(super) fn choose(self, word: &str) -> Result<Machine<'a>> {
         let mut fitting: Vec<_> = self.machines.into_iter().filter(|m| m.is_called(word)).collect();
         if fitting.len() > 1 {
-            let places: Vec<_> = fitting.iter().map(|m| luna_node::paste::word(&m.place())).collect();
-            bail!("several machines are called {word}; give --vm one of these: {}", places.join(", "));
+            let paths: Vec<_> = fitting.iter().map(|m| luna_node::paste::word(&m.datastore_path())).collect();
+            bail!("several machines are called {word}; give --vm one of these: {}", paths.join(", "));
         }
         let errors = self.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
         fitting
@@ -110,11 +110,11 @@ impl Machine<'_> {
     }
 
     fn is_called(&self, word: &str) -> bool {
-        self.name == word || self.dir() == word || self.path == word || self.place() == word
+        self.name == word || self.dir() == word || self.path == word || self.datastore_path() == word
     }
 
     /// Its `.vmx` file as VMware shows it.
-    pub(super) fn place(&self) -> String {
+    pub(super) fn datastore_path(&self) -> String {
         format!("[{}] {}", self.store.label(), self.path)
     }
 
@@ -143,7 +143,8 @@ impl Machine<'_> {
 
     /// The disks to import: all, or those that `only` names.
     pub(super) fn ready_disks(&self, stores: &[Store<'_>], only: &[String]) -> Result<Vec<(Slot, Disk)>> {
-        let (mut disks, name) = (self.disks(stores), &self.name);
+        let mut disks = self.disks(stores);
+        let name = &self.name;
         if let Some(obstacle) = self.obstacle(&disks) {
             bail!("{name} {obstacle}");
         }
