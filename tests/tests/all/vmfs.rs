@@ -455,9 +455,9 @@ fn files_of(image: &Path) -> Result<Vec<(String, Vec<u8>)>> {
         if file.bytes <= MIB {
             return Ok((entry.name.clone(), store.read(&file)?));
         }
-        for piece in store.pieces(&file)? {
-            let mut part = vec![0; piece.bytes as usize];
-            piece.place.iter().try_for_each(|place| luns[0].read_at(&mut part, place.at))?;
+        for extent in store.extents(&file)? {
+            let mut part = vec![0; extent.bytes as usize];
+            extent.location.iter().try_for_each(|location| luns[0].read_at(&mut part, location.at))?;
             all.extend(part);
         }
         Ok((entry.name.clone(), all))

@@ -5,7 +5,7 @@
 use crate::layout::Layout;
 use crate::record::MIB;
 
-pub(crate) const LARGE_BLOCK: u64 = 512 * MIB;
+pub(crate) const LARGE_BLOCK_BYTES: u64 = 512 * MIB;
 
 /// A system file that is a table of equal things.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,10 +52,14 @@ pub(crate) fn decode(layout: &Layout, address: u64) -> Option<Address> {
         }
         (5, 3) => bits.item(Table::Pointers, 22, (28, 4)),
         (5, 5) => bits.item(Table::MorePointers, 22, (28, 4)),
-        (6, 1) => {
-            Address::Block { at: bits.take(15, 17) * LARGE_BLOCK + bits.take(51, 9) * MIB, bytes: MIB, is_unwritten: bits.take(7, 1) == 1 }
+        (6, 1) => Address::Block {
+            at: bits.take(15, 17) * LARGE_BLOCK_BYTES + bits.take(51, 9) * MIB,
+            bytes: MIB,
+            is_unwritten: bits.take(7, 1) == 1,
+        },
+        (6, 7) => {
+            Address::Block { at: bits.take(15, 17) * LARGE_BLOCK_BYTES, bytes: LARGE_BLOCK_BYTES, is_unwritten: bits.take(7, 1) == 1 }
         }
-        (6, 7) => Address::Block { at: bits.take(15, 17) * LARGE_BLOCK, bytes: LARGE_BLOCK, is_unwritten: bits.take(7, 1) == 1 },
         (6, 2) => bits.item(Table::SubBlocks, 36, (56, 8)),
         // no description has seen a second cluster of these
         (6, 5) => Address::Item { table: Table::MorePointers, cluster: 0, index: bits.take(56, 5) },

@@ -4,7 +4,7 @@
 //!
 //! Invariant: a walk reads no pointer block twice, so it takes no longer than reading the system files once.
 
-use crate::address::{self, Address, LARGE_BLOCK, Table};
+use crate::address::{self, Address, LARGE_BLOCK_BYTES, Table};
 use crate::error::{Error, Result};
 use crate::file::{BlockCounts, File};
 use crate::layout::Layout;
@@ -85,8 +85,8 @@ pub(crate) struct Blocks<'a, L> {
 impl<'a, L: Lun> Blocks<'a, L> {
     pub(crate) fn open(volume: Volume<'a, L>) -> Result<Self> {
         let layout = Layout::read(&volume)?;
-        let circle = Error::Unknown { structure: "system file", at: layout.first_descriptor, what: "a file that needs itself", found: 0 };
-        let mut me = Self { volume, layout, tables: TABLES.map(|_| Err(circle.clone())) };
+        let cycle = Error::Unknown { structure: "system file", at: layout.first_descriptor, what: "a file that needs itself", found: 0 };
+        let mut me = Self { volume, layout, tables: TABLES.map(|_| Err(cycle.clone())) };
         for _ in TABLES {
             for (table, number) in TABLES {
                 if me.tables[table as usize].is_err() {
@@ -190,7 +190,7 @@ impl<'a, L: Lun> Blocks<'a, L> {
         }
         match address::decode(&self.layout, address) {
             Some(Address::Block { at, bytes: whole, is_unwritten }) if at + whole <= self.volume.bytes => {
-                if whole == LARGE_BLOCK
+                if whole == LARGE_BLOCK_BYTES
                     && large.replace((start / whole, at)).is_some_and(|(index, last_at)| index == start / whole && last_at != at)
                 {
                     return Err(from.unknown("the address of a second large block for the same part of the file", address));

@@ -7,11 +7,11 @@ use crate::error::Result;
 use crate::file::{File, Kind};
 use crate::layout::Layout;
 use crate::record::{Lun, Record};
-use crate::volume::{Piece, Volume};
+use crate::volume::{Extent, Volume};
 use std::ops::Range;
 
 /// Limit for [`Datastore::read`].
-pub const LONGEST_TEXT: u64 = 1 << 20;
+pub const MAX_SMALL_FILE_BYTES: u64 = 1 << 20;
 const ROOT: u64 = 4;
 
 /// An open datastore. It remembers where the system files are; all else is read at each call.
@@ -82,8 +82,8 @@ impl<'a, L: Lun> Datastore<'a, L> {
             _ if dir.kind != Kind::Directory => {
                 return Err(dir.record.unknown("the address of what should be a directory", dir.id.address));
             }
-            5 => directory::of_five(&self.content(dir, directory::LONGEST_LIST)?)?,
-            _ => directory::of_six(&self.blocks, dir, &self.blocks.map(dir)?)?,
+            5 => directory::read_vmfs5(&self.content(dir, directory::MAX_VMFS5_DIRECTORY_BYTES)?)?,
+            _ => directory::read_vmfs6(&self.blocks, dir, &self.blocks.map(dir)?)?,
         };
         all.sort_by(|a, b| a.name.cmp(&b.name));
         match all.windows(2).find(|two| two[0].name == two[1].name) {
@@ -92,15 +92,15 @@ impl<'a, L: Lun> Datastore<'a, L> {
         }
     }
 
-    /// The content of a file of at most [`LONGEST_TEXT`] bytes, without gaps.
+    /// The content of a file of at most [`MAX_SMALL_FILE_BYTES`] bytes, without gaps.
     pub fn read(&self, file: &File) -> Result<Vec<u8>> {
-        self.content(file, LONGEST_TEXT).map(|record| record.bytes)
+        self.content(file, MAX_SMALL_FILE_BYTES).map(|record| record.bytes)
     }
 
-    fn content(&self, file: &File, longest: u64) -> Result<Record> {
+    fn content(&self, file: &File, max_bytes: u64) -> Result<Record> {
         let inline = &file.record.bytes[self.blocks.layout.sizes.inline..];
         let mut content = Record { structure: "content of the file", at: file.record.at, bytes: Vec::new() };
-        if file.kind == Kind::Mapping || file.bytes > if file.levels.is_some() { longest } else { inline.len() as u64 } {
+        if file.kind == Kind::Mapping || file.bytes > if file.levels.is_some() { max_bytes } else { inline.len() as u64 } {
             return Err(file.record.unknown("the length of what should be a small file", file.bytes));
         }
         if file.levels.is_none() {
@@ -117,22 +117,27 @@ impl<'a, L: Lun> Datastore<'a, L> {
     }
 
     /// Where the content of a file is, from its start to its end. Neighbours are joined.
-    pub fn pieces(&self, file: &File) -> Result<Vec<Piece>> {
+    pub fn extents(&self, file: &File) -> Result<Vec<Extent>> {
         let map = self.blocks.map(file)?;
         self.check(file, &map)?;
-        let mut all: Vec<Piece> = Vec::new();
+        let mut all: Vec<Extent> = Vec::new();
         let mut done = 0;
-        let mut add = |piece: Piece| match all.last_mut() {
-            _ if piece.bytes == 0 => {}
-            Some(last) if last.place.map(|p| (p.lun, p.at + last.bytes)) == piece.place.map(|p| (p.lun, p.at)) => last.bytes += piece.bytes,
-            _ => all.push(piece),
+        let mut add = |extent: Extent| match all.last_mut() {
+            _ if extent.bytes == 0 => {}
+            Some(last) if last.location.map(|p| (p.lun, p.at + last.bytes)) == extent.location.map(|p| (p.lun, p.at)) => {
+                last.bytes += extent.bytes
+            }
+            _ => all.push(extent),
         };
         for run in map.runs.iter().filter(|run| !run.is_unwritten) {
-            add(Piece { bytes: run.start - done, place: None });
+            add(Extent { bytes: run.start - done, location: None });
             done = file.bytes.min(run.start + run.bytes);
-            self.blocks.volume.locate(run.at, done - run.start).for_each(|(bytes, place)| add(Piece { bytes, place: Some(place) }));
+            self.blocks
+                .volume
+                .locate(run.at, done - run.start)
+                .for_each(|(bytes, location)| add(Extent { bytes, location: Some(location) }));
         }
-        add(Piece { bytes: file.bytes - done, place: None });
+        add(Extent { bytes: file.bytes - done, location: None });
         Ok(all)
     }
 

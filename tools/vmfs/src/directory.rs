@@ -9,16 +9,16 @@ use crate::file::{File, Kind};
 use crate::record::{Lun, Record};
 
 /// A directory with more names is taken for damaged.
-pub const MOST_NAMES: usize = 100_000;
-const OLD_ENTRY: usize = 140;
+pub const MAX_DIRECTORY_ENTRIES: usize = 100_000;
+const VMFS5_ENTRY_BYTES: usize = 140;
 const VERSION: u64 = 0x00f5_0001;
-const HEADER: u64 = 0x10000;
-const BLOCK: usize = 4096;
-const BLOCK_HEADER: usize = 64;
-const ENTRY: usize = 288;
+const HEADER_BYTES: u64 = 0x10000;
+const BLOCK_BYTES: usize = 4096;
+const BLOCK_HEADER_BYTES: usize = 64;
+const VMFS6_ENTRY_BYTES: usize = 288;
 /// Types of blocks.
-const ENTRIES: u8 = 1;
-const TYPES: u8 = 3;
+const ENTRY_BLOCK: u8 = 1;
+const TYPE_MAP_BLOCK: u8 = 3;
 
 /// A name.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub struct Entry {
 /// Adds the entry at `at`, whose name is in the field `(offset, width)` of it.
 fn add(all: &mut Vec<Entry>, record: &Record, at: usize, (offset, width): (usize, usize)) -> Result<()> {
     let name = record.text(at + offset, width);
-    if name.is_empty() || name.contains('/') || all.len() >= MOST_NAMES {
+    if name.is_empty() || name.contains('/') || all.len() >= MAX_DIRECTORY_ENTRIES {
         return Err(record.unknown("the offset of an entry without a valid name, or of one too many,", at as u64));
     }
     if name != "." && name != ".." {
@@ -47,38 +47,44 @@ fn add(all: &mut Vec<Entry>, record: &Record, at: usize, (offset, width): (usize
 }
 
 /// The entries in the content of a directory of VMFS 5.
-pub(crate) fn of_five(list: &Record) -> Result<Vec<Entry>> {
+pub(crate) fn read_vmfs5(list: &Record) -> Result<Vec<Entry>> {
     let mut all = Vec::new();
-    let used = (0..list.bytes.len() / OLD_ENTRY).map(|n| n * OLD_ENTRY).filter(|at| list.number(at + 4, 4) != 0);
+    let used = (0..list.bytes.len() / VMFS5_ENTRY_BYTES).map(|n| n * VMFS5_ENTRY_BYTES).filter(|at| list.number(at + 4, 4) != 0);
     used.into_iter().try_for_each(|at| add(&mut all, list, at, (12, 128)))?;
     Ok(all)
 }
 
-/// The most bytes that [`of_five`] can need.
-pub(crate) const LONGEST_LIST: u64 = (MOST_NAMES * OLD_ENTRY) as u64;
+/// The most bytes that [`read_vmfs5`] can need.
+pub(crate) const MAX_VMFS5_DIRECTORY_BYTES: u64 = (MAX_DIRECTORY_ENTRIES * VMFS5_ENTRY_BYTES) as u64;
 
 /// The entries of a directory of VMFS 6.
-pub(crate) fn of_six(blocks: &Blocks<'_, impl Lun>, dir: &File, map: &Map) -> Result<Vec<Entry>> {
+pub(crate) fn read_vmfs6(blocks: &Blocks<'_, impl Lun>, dir: &File, map: &Map) -> Result<Vec<Entry>> {
     let read = |structure, start: u64| {
-        let at = map.locate(start, BLOCK as u64).filter(|_| start < dir.bytes);
-        blocks.volume.read(structure, at.ok_or_else(|| dir.record.unknown("the offset of a missing part of a directory", start))?, BLOCK)
+        let at = map.locate(start, BLOCK_BYTES as u64).filter(|_| start < dir.bytes);
+        blocks.volume.read(
+            structure,
+            at.ok_or_else(|| dir.record.unknown("the offset of a missing part of a directory", start))?,
+            BLOCK_BYTES,
+        )
     };
     let block = |number: u64, kind: u8| {
-        let record = read("block of a directory", HEADER + number * BLOCK as u64)?;
+        let record = read("block of a directory", HEADER_BYTES + number * BLOCK_BYTES as u64)?;
         record.require("the type", (2, 2), u64::from(kind)).map(|()| record)
     };
     let head = read("header of a directory", 0)?;
     let mut all = Vec::new();
     head.require("the version", (0, 4), VERSION)?;
     for n in 0..head.known("the number of blocks with types", (0xc, 4), |count| count <= 2)? as usize {
-        let types = block(head.number(0x10 + 4 * n, 4), TYPES)?;
+        let types = block(head.number(0x10 + 4 * n, 4), TYPE_MAP_BLOCK)?;
         // half a byte for each block, the high one first
-        let types = types.bytes[BLOCK_HEADER..].iter().flat_map(|byte| [byte >> 4 & 3, byte & 3]);
-        for (number, _) in (n * 2 * (BLOCK - BLOCK_HEADER)..).zip(types).filter(|(_, kind)| *kind == ENTRIES) {
-            let record = block(number as u64, ENTRIES)?;
-            let slots = record.known("the number of slots", (4, 2), |slots| slots as usize <= (BLOCK - BLOCK_HEADER) / ENTRY)? as usize;
+        let types = types.bytes[BLOCK_HEADER_BYTES..].iter().flat_map(|byte| [byte >> 4 & 3, byte & 3]);
+        for (number, _) in (n * 2 * (BLOCK_BYTES - BLOCK_HEADER_BYTES)..).zip(types).filter(|(_, kind)| *kind == ENTRY_BLOCK) {
+            let record = block(number as u64, ENTRY_BLOCK)?;
+            let slots = record
+                .known("the number of slots", (4, 2), |slots| slots as usize <= (BLOCK_BYTES - BLOCK_HEADER_BYTES) / VMFS6_ENTRY_BYTES)?
+                as usize;
             for slot in (0..slots).filter(|slot| record.bytes[8 + slot / 8] >> (slot % 8) & 1 == 0) {
-                add(&mut all, &record, BLOCK_HEADER + slot * ENTRY, (0x18, 256))?;
+                add(&mut all, &record, BLOCK_HEADER_BYTES + slot * VMFS6_ENTRY_BYTES, (0x18, 256))?;
             }
         }
     }

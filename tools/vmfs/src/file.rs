@@ -5,10 +5,10 @@ use crate::layout::Sizes;
 use crate::record::{Lun, MIB, Record};
 use crate::volume::Volume;
 
-const LOCK: u64 = 0x10c0_0001;
+const LOCK_TYPE: u64 = 0x10c0_0001;
 /// "fdmd"
 const SIGNATURE: u64 = 0x6664_6d64;
-const LARGEST: u64 = 64 << 40;
+const MAX_FILE_BYTES: u64 = 64 << 40;
 
 /// What a name stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,7 +85,7 @@ impl File {
     pub(crate) fn read(volume: &Volume<'_, impl Lun>, sizes: &Sizes, address: u64, at: u64) -> Result<Self> {
         let record = volume.read("file descriptor", at, sizes.descriptor)?;
         let base = sizes.unit;
-        record.require("the type of its lock", (0, 4), LOCK)?;
+        record.require("the type of its lock", (0, 4), LOCK_TYPE)?;
         record.require("its own place", (4, 8), at)?;
         record.require("its own address", (base, 4), address)?;
         if sizes.version == 6 {
@@ -109,7 +109,7 @@ impl File {
         }
         Ok(Self {
             kind,
-            bytes: record.known("the length", (base + 0x14, 8), |bytes| bytes <= LARGEST)?,
+            bytes: record.known("the length", (base + 0x14, 8), |bytes| bytes <= MAX_FILE_BYTES)?,
             id: FileId { address, generation: record.number(base + 4, 4) },
             modified: record.number(base + 0x2c, 4),
             lock: Lock { is_held: record.number(0x24, 4) != 0, version: record.number(0x1c, 8) },

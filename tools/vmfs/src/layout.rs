@@ -27,7 +27,7 @@ pub(crate) struct Sizes {
     pub(crate) reserved: u64,
 }
 
-const FIVE: Sizes = Sizes {
+const VMFS5: Sizes = Sizes {
     version: 5,
     unit: 512,
     descriptor: 2048,
@@ -38,7 +38,7 @@ const FIVE: Sizes = Sizes {
     sub_block: 8192,
     reserved: 4 * MIB,
 };
-const SIX: Sizes = Sizes {
+const VMFS6: Sizes = Sizes {
     version: 6,
     unit: 4096,
     descriptor: 8192,
@@ -67,7 +67,7 @@ impl Layout {
     pub(crate) fn read(volume: &Volume<'_, impl Lun>) -> Result<Self> {
         let head = volume.read("header of the file system", 2 * MIB, 512)?;
         head.require("the magic number", (0, 4), MAGIC)?;
-        let sizes = if head.known("the version", (4, 4), |major| matches!(major, 14 | 24))? == 24 { &SIX } else { &FIVE };
+        let sizes = if head.known("the version", (4, 4), |major| matches!(major, 14 | 24))? == 24 { &VMFS6 } else { &VMFS5 };
         head.require("the size of a sector", (0x9d, 4), SECTOR)?;
         // a datastore that was once VMFS 3 has other sizes
         head.require("the size of a block", (0xa1, 8), MIB)?;
@@ -76,7 +76,7 @@ impl Layout {
             return Err(head.unknown("the UUID of its volume, which must be that of the LUN,", head.number(0xb1, 8)));
         }
         if sizes.version == 6 {
-            check_six(&head)?;
+            check_vmfs6(&head)?;
         }
         let first_descriptor = sizes.reserved + head.number(0xd1, 4) + head.number(0xd5, 4) * 2 * sizes.unit as u64;
         let label = head.text(0x1d, 128);
@@ -86,7 +86,7 @@ impl Layout {
     }
 }
 
-fn check_six(head: &Record) -> Result<()> {
+fn check_vmfs6(head: &Record) -> Result<()> {
     head.known("the minor version", (8, 1), |minor| matches!(minor, 81 | 82))?;
     head.require("the unit of metadata", (0x134, 4), 4096)?;
     head.require("the exponent of the size of a large block", (0x138, 2), 9)?;

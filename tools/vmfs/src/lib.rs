@@ -33,12 +33,12 @@ mod record;
 pub mod sample;
 mod volume;
 
-pub use datastore::{Datastore, LONGEST_TEXT};
-pub use directory::{Entry, MOST_NAMES};
+pub use datastore::{Datastore, MAX_SMALL_FILE_BYTES};
+pub use directory::{Entry, MAX_DIRECTORY_ENTRIES};
 pub use error::{Error, Result};
 pub use file::{File, FileId, Kind, Lock};
 pub use record::Lun;
-pub use volume::{Piece, Place};
+pub use volume::{Extent, Location};
 
 #[cfg(test)]
 mod tests;

@@ -10,7 +10,7 @@ use std::ops::Range;
 const GPT_TYPE: [u8; 16] = [0x2a, 0xe0, 0x31, 0xaa, 0x0f, 0x40, 0xdb, 0x11, 0x95, 0x90, 0x00, 0x0c, 0x29, 0x11, 0xd1, 0xb8];
 const MBR_TYPE: u64 = 0xfb;
 const GPT: &[u8] = b"EFI PART";
-const MOST_PARTITIONS: u64 = 1024;
+const MAX_PARTITIONS: u64 = 1024;
 
 /// Their bytes on the LUN. Without a table, the LUN may be such a partition itself.
 pub(crate) fn find(lun: &impl Lun) -> Result<Vec<Range<u64>>> {
@@ -19,7 +19,7 @@ pub(crate) fn find(lun: &impl Lun) -> Result<Vec<Range<u64>>> {
         return Err(start.unknown("the size of a sector", 4096));
     }
     let sectors = if start.bytes[512..].starts_with(GPT) {
-        of_gpt(lun, &start)?
+        gpt_partitions(lun, &start)?
     } else if start.number(510, 2) == 0xaa55 && (0..4).any(|n| start.number(450 + 16 * n, 1) != 0) {
         let ours = (0..4).map(|n| 446 + 16 * n).filter(|at| start.number(at + 4, 1) == MBR_TYPE);
         ours.map(|at| (start.number(at + 8, 4), start.number(at + 12, 4))).collect()
@@ -34,9 +34,9 @@ pub(crate) fn find(lun: &impl Lun) -> Result<Vec<Range<u64>>> {
 }
 
 /// First sector and number of sectors.
-fn of_gpt(lun: &impl Lun, start: &Record) -> Result<Vec<(u64, u64)>> {
+fn gpt_partitions(lun: &impl Lun, start: &Record) -> Result<Vec<(u64, u64)>> {
     let first = start.known("the sector of the entries", (584, 8), |sector| sector < lun.bytes() / SECTOR)?;
-    let count = start.known("the number of entries", (592, 4), |count| count <= MOST_PARTITIONS)? as usize;
+    let count = start.known("the number of entries", (592, 4), |count| count <= MAX_PARTITIONS)? as usize;
     start.require("the size of an entry", (596, 4), 128)?;
     let table = Record::read(lun, "table of partitions", first * SECTOR, count * 128)?;
     let ours = (0..count).map(|n| n * 128).filter(|at| table.bytes[*at..].starts_with(&GPT_TYPE));

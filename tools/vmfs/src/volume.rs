@@ -10,18 +10,18 @@ use std::ops::Range;
 /// The header of a partition begins at 1 MiB.
 const MAGIC: u64 = 0xc001_d00d;
 /// Behind the header: descriptions of volumes, and at the end the names of the LUNs.
-const DESCRIPTIONS: u64 = 512 << 10;
+const VOLUME_TABLE_BYTES: u64 = 512 << 10;
 const NAME_BYTES: usize = 256;
-const MOST_PARTS: usize = 32;
+const MAX_MEMBERS: usize = 32;
 /// Then come up to eight tables of extents, each behind a bitmap.
-const MOST_TABLES: u64 = 8;
+const MAX_TABLES: u64 = 8;
 const TABLE_ENTRIES: u64 = 8192;
 const ENTRY_BYTES: u64 = 128;
-const LARGEST: u64 = 64 << 40;
+const MAX_VOLUME_BYTES: u64 = 64 << 40;
 
 /// A byte of a LUN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct Location {
     /// Index of the LUN, among those that were given.
     pub lun: usize,
     /// From the start of the LUN, not of its partition.
@@ -30,41 +30,41 @@ pub struct Place {
 
 /// A part of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Piece {
+pub struct Extent {
     /// Its length.
     pub bytes: u64,
     /// `None`: it reads as zeroes.
-    pub place: Option<Place>,
+    pub location: Option<Location>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Extent {
+struct VolumeExtent {
     start: u64,
     bytes: u64,
-    place: Place,
+    location: Location,
 }
 
 /// What one partition says about itself and its volume.
-struct Part {
+struct Member {
     lun: usize,
     id: String,
     description: Record,
     /// Of all parts, if this is the first one.
     names: Vec<String>,
-    extents: Vec<Extent>,
+    extents: Vec<VolumeExtent>,
 }
 
 /// The address space.
 #[derive(Debug)]
 pub(crate) struct Volume<'a, L> {
     luns: &'a [L],
-    extents: Vec<Extent>,
+    extents: Vec<VolumeExtent>,
     pub(crate) bytes: u64,
     /// Its UUID, and a number that an array's copy gets when ESXi adopts it.
     pub(crate) id: Vec<u8>,
 }
 
-impl Part {
+impl Member {
     /// `None`: the partition has no header.
     fn read(lun: &impl Lun, index: usize, range: &Range<u64>) -> Result<Option<Self>> {
         let head = Record::read(lun, "header of the partition", range.start + MIB, 512)?;
@@ -82,22 +82,22 @@ impl Part {
         let (unit, bitmap) = if is_new { (4096, 4096) } else { (512, 1024) };
         let description = Record::read(lun, "description of the volume", head.at + unit, 512)?;
         description.require("the state (2, 3: ESXi gives it a new signature)", (0x10, 4), 1)?;
-        let count = description.known("the number of LUNs", (0x90, 4), |count| (1..=MOST_PARTS as u64).contains(&count))? as usize;
-        let tables = head.at + unit + DESCRIPTIONS;
-        let list = Record::read(lun, "names of the LUNs", tables - (MOST_PARTS * NAME_BYTES) as u64, MOST_PARTS * NAME_BYTES)?;
+        let count = description.known("the number of LUNs", (0x90, 4), |count| (1..=MAX_MEMBERS as u64).contains(&count))? as usize;
+        let tables = head.at + unit + VOLUME_TABLE_BYTES;
+        let list = Record::read(lun, "names of the LUNs", tables - (MAX_MEMBERS * NAME_BYTES) as u64, MAX_MEMBERS * NAME_BYTES)?;
         let names = (0..count).map(|n| list.text(n * NAME_BYTES, NAME_BYTES)).collect();
-        let mut part = Self { lun: index, id: head.uuid(0x82), description, names, extents: Vec::new() };
-        let room = head.known("the number of tables", (0xbe, 4), |tables| tables <= MOST_TABLES)?.max(1) * TABLE_ENTRIES;
-        let entries = head.known("the number of extents", (0x6a, 4), |entries| entries <= room)?;
+        let mut member = Self { lun: index, id: head.uuid(0x82), description, names, extents: Vec::new() };
+        let capacity = head.known("the number of tables", (0xbe, 4), |tables| tables <= MAX_TABLES)?.max(1) * TABLE_ENTRIES;
+        let entries = head.known("the number of extents", (0x6a, 4), |entries| entries <= capacity)?;
         for n in 0..entries.div_ceil(TABLE_ENTRIES) {
             let at = tables + bitmap + n * (bitmap + TABLE_ENTRIES * ENTRY_BYTES);
             let count = TABLE_ENTRIES.min(entries - n * TABLE_ENTRIES);
-            part.add_extents(&Record::read(lun, "table of extents", at, (count * ENTRY_BYTES) as usize)?, range)?;
+            member.add_extents(&Record::read(lun, "table of extents", at, (count * ENTRY_BYTES) as usize)?, range)?;
         }
-        if let Some(first) = part.extents.iter().map(|extent| extent.place.at - range.start).min() {
+        if let Some(first) = member.extents.iter().map(|extent| extent.location.at - range.start).min() {
             head.require("the start of the data, which must be that of its first extent,", (0x7a, 8), first)?;
         }
-        Ok(Some(part))
+        Ok(Some(member))
     }
 
     fn add_extents(&mut self, table: &Record, range: &Range<u64>) -> Result<()> {
@@ -107,11 +107,12 @@ impl Part {
                 continue;
             }
             table.require("the volume of an extent", (at + 5, 4), self.description.number(0x70, 4))?;
-            let place = table.known("the place of an extent", (at + 9, 8), |place| place % MIB == 0 && (2 * MIB..size).contains(&place))?;
-            let start = table.known("the start of an extent", (at + 0x11, 8), |start| start % MIB == 0 && start < LARGEST)?;
-            let fits = |bytes| bytes % MIB == 0 && (1..=size - place).contains(&bytes);
+            let location = table
+                .known("the place of an extent", (at + 9, 8), |location| location % MIB == 0 && (2 * MIB..size).contains(&location))?;
+            let start = table.known("the start of an extent", (at + 0x11, 8), |start| start % MIB == 0 && start < MAX_VOLUME_BYTES)?;
+            let fits = |bytes| bytes % MIB == 0 && (1..=size - location).contains(&bytes);
             let bytes = table.known("the length of an extent, which must end inside the partition,", (at + 0x19, 8), fits)?;
-            self.extents.push(Extent { start, bytes, place: Place { lun: self.lun, at: range.start + place } });
+            self.extents.push(VolumeExtent { start, bytes, location: Location { lun: self.lun, at: range.start + location } });
         }
         Ok(())
     }
@@ -124,35 +125,36 @@ impl Part {
 impl<'a, L: Lun> Volume<'a, L> {
     /// The volumes on these LUNs. `label` names one whose first LUN is there, and others are missing.
     pub(crate) fn find(luns: &'a [L], label: impl Fn(&Self) -> Option<String>) -> Result<Vec<Self>> {
-        let mut groups: Vec<Vec<Part>> = Vec::new();
+        let mut groups: Vec<Vec<Member>> = Vec::new();
         for (index, lun) in luns.iter().enumerate() {
             let ranges = if lun.bytes() > 4 * MIB { partition::find(lun)? } else { Vec::new() };
-            let parts = ranges.iter().filter_map(|range| Part::read(lun, index, range).transpose()).collect::<Result<Vec<_>>>()?;
-            if parts.is_empty() {
+            let members = ranges.iter().filter_map(|range| Member::read(lun, index, range).transpose()).collect::<Result<Vec<_>>>()?;
+            if members.is_empty() {
                 return Err(Error::NotVmfs(lun.name()));
             }
-            for part in parts {
-                match groups.iter_mut().find(|group| group[0].volume_id() == part.volume_id()) {
-                    Some(group) => match group.iter().find(|other| other.id == part.id) {
+            for member in members {
+                match groups.iter_mut().find(|group| group[0].volume_id() == member.volume_id()) {
+                    Some(group) => match group.iter().find(|other| other.id == member.id) {
                         Some(other) => return Err(Error::Twice(luns[other.lun].name(), lun.name())),
-                        None => group.push(part),
+                        None => group.push(member),
                     },
-                    None => groups.push(vec![part]),
+                    None => groups.push(vec![member]),
                 }
             }
         }
-        groups.iter_mut().map(|parts| Self::join(luns, parts, &label)).collect()
+        groups.iter_mut().map(|members| Self::join(luns, members, &label)).collect()
     }
 
-    fn join(luns: &'a [L], parts: &mut [Part], label: impl Fn(&Self) -> Option<String>) -> Result<Self> {
-        parts.sort_by_key(|part| part.description.number(0x78, 8));
-        let first = &parts[0];
-        let mut extents = parts.iter().flat_map(|part| part.extents.clone()).collect::<Vec<_>>();
+    fn join(luns: &'a [L], members: &mut [Member], label: impl Fn(&Self) -> Option<String>) -> Result<Self> {
+        members.sort_by_key(|member| member.description.number(0x78, 8));
+        let first = &members[0];
+        let mut extents = members.iter().flat_map(|member| member.extents.clone()).collect::<Vec<_>>();
         let description = &first.description;
-        extents.sort_by_key(|extent| extent.place);
-        let overlaps = |two: &&[Extent]| two[0].place.lun == two[1].place.lun && two[0].place.at + two[0].bytes > two[1].place.at;
+        extents.sort_by_key(|extent| extent.location);
+        let overlaps =
+            |two: &&[VolumeExtent]| two[0].location.lun == two[1].location.lun && two[0].location.at + two[0].bytes > two[1].location.at;
         if let Some(two) = extents.windows(2).find(overlaps) {
-            return Err(description.unknown("a place that two extents have", two[1].place.at));
+            return Err(description.unknown("a place that two extents have", two[1].location.at));
         }
         extents.sort_by_key(|extent| extent.start);
         let mut volume = Self { luns, extents: Vec::new(), bytes: 0, id: first.volume_id().to_vec() };
@@ -164,12 +166,12 @@ impl<'a, L: Lun> Volume<'a, L> {
         }
         let is_first = description.number(0x78, 8) == 0;
         let has = description.number(0x90, 4) as usize;
-        if parts.len() < has {
+        if members.len() < has {
             let datastore = label(&volume).unwrap_or_else(|| format!("the datastore on {}", luns[first.lun].name()));
             let names = if is_first { first.names[1..].to_vec() } else { Vec::new() };
-            return Err(Error::Missing { datastore, has, given: parts.len(), names });
+            return Err(Error::Missing { datastore, has, given: members.len(), names });
         }
-        description.require("the number of LUNs", (0x90, 4), parts.len() as u64)?;
+        description.require("the number of LUNs", (0x90, 4), members.len() as u64)?;
         if volume.extents.len() < extents.len() {
             return Err(description.unknown("the place where its extents do not fit together", volume.bytes));
         }
@@ -178,12 +180,12 @@ impl<'a, L: Lun> Volume<'a, L> {
     }
 
     /// Where these bytes of the volume are. They lie inside it.
-    pub(crate) fn locate(&self, start: u64, bytes: u64) -> impl Iterator<Item = (u64, Place)> {
+    pub(crate) fn locate(&self, start: u64, bytes: u64) -> impl Iterator<Item = (u64, Location)> {
         let first = self.extents.partition_point(|e| e.start + e.bytes <= start);
         let end = start + bytes;
         self.extents[first..].iter().take_while(move |e| e.start < end).map(move |e| {
             let from = start.max(e.start);
-            (end.min(e.start + e.bytes) - from, Place { lun: e.place.lun, at: e.place.at + (from - e.start) })
+            (end.min(e.start + e.bytes) - from, Location { lun: e.location.lun, at: e.location.at + (from - e.start) })
         })
     }
 
@@ -193,8 +195,8 @@ impl<'a, L: Lun> Volume<'a, L> {
         }
         let mut bytes = vec![0; len];
         let mut done = 0;
-        for (len, place) in self.locate(at, len as u64) {
-            record::read(&self.luns[place.lun], &mut bytes[done..done + len as usize], place.at)?;
+        for (len, location) in self.locate(at, len as u64) {
+            record::read(&self.luns[location.lun], &mut bytes[done..done + len as usize], location.at)?;
             done += len as usize;
         }
         Ok(Record { structure, at, bytes })

@@ -12,7 +12,7 @@
 
 use crate::damage::{STEP, STEPS};
 use luna_vmfs::sample::{Image, Sample};
-use luna_vmfs::{Datastore, File, Kind, LONGEST_TEXT, Lun};
+use luna_vmfs::{Datastore, File, Kind, Lun, MAX_SMALL_FILE_BYTES};
 use std::{cell::Cell, collections::BTreeSet, sync::LazyLock};
 
 /// More requests to one LUN count as an endless loop.
@@ -26,9 +26,9 @@ static SCENES: LazyLock<[Scene; 2]> = LazyLock::new(|| [5, 6].map(Scene::new));
 impl Scene {
     fn new(version: u8) -> Self {
         let sample = Sample::varied(version).0;
-        let structures = sample.structures.iter().filter(|(name, _)| !name.contains("many/")).map(|(name, (place, len))| {
+        let structures = sample.structures.iter().filter(|(name, _)| !name.contains("many/")).map(|(name, (location, len))| {
             let mut bytes = vec![0; *len];
-            sample.luns[place.lun].read(&mut bytes, place.at);
+            sample.luns[location.lun].read(&mut bytes, location.at);
             (name.clone(), *len as u64, (0..*len as u64).filter(|n| bytes[*n as usize] != 0).collect())
         });
         let structures = structures.collect();
@@ -95,14 +95,14 @@ fn visit(store: &Datastore<'_, Counted>, luns: &[Counted], file: &File, seen: &m
         return 0;
     }
     if let Ok(content) = store.read(file) {
-        assert!(content.len() as u64 == file.bytes && file.bytes <= LONGEST_TEXT);
+        assert!(content.len() as u64 == file.bytes && file.bytes <= MAX_SMALL_FILE_BYTES);
     }
     let mut found = 0;
-    if let Ok(pieces) = store.pieces(file) {
-        assert_eq!(pieces.iter().map(|piece| piece.bytes).sum::<u64>(), file.bytes);
-        let mut taken: Vec<_> = pieces.iter().filter_map(|piece| Some((piece.place?, piece.bytes))).collect();
+    if let Ok(extents) = store.extents(file) {
+        assert_eq!(extents.iter().map(|extent| extent.bytes).sum::<u64>(), file.bytes);
+        let mut taken: Vec<_> = extents.iter().filter_map(|extent| Some((extent.location?, extent.bytes))).collect();
         taken.sort();
-        assert!(taken.iter().all(|(place, bytes)| *bytes > 0 && place.at + bytes <= luns[place.lun].bytes()), "{taken:?}");
+        assert!(taken.iter().all(|(location, bytes)| *bytes > 0 && location.at + bytes <= luns[location.lun].bytes()), "{taken:?}");
         assert!(taken.windows(2).all(|two| two[0].0.lun != two[1].0.lun || two[0].0.at + two[0].1 <= two[1].0.at), "{taken:?}");
         found += usize::from(file.kind == Kind::Regular);
     }

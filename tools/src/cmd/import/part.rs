@@ -20,7 +20,7 @@ use std::{
 };
 
 /// Time for the last requests of an import that was just killed.
-const ENDING: Duration = Duration::from_secs(2);
+const MAX_EXIT_WAIT: Duration = Duration::from_secs(2);
 
 fn prefix(disk: &Path) -> String {
     format!(".{}.import-", disk.file_name().unwrap_or_default().to_string_lossy())
@@ -42,11 +42,11 @@ pub(super) fn remove_old(disk: &Path) -> Result<()> {
         if File::options().write(true).open(&path).is_err() {
             continue;
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         let mut left = take_left(&path);
         // it may have ended since
-        while left.is_none() && path.exists() && begun.elapsed() < ENDING {
-            std::thread::sleep(ENDING / 50);
+        while left.is_none() && path.exists() && started.elapsed() < MAX_EXIT_WAIT {
+            std::thread::sleep(MAX_EXIT_WAIT / 50);
             left = take_left(&path);
         }
         ensure!(left.is_some() || !path.exists(), "another import of {} is running; its file is {}", disk.display(), path.display());

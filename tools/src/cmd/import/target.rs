@@ -9,10 +9,10 @@ use std::{
 };
 
 /// An import stops before the volume has less free space than this part of its size: a full volume stops all guests.
-const KEPT_PART: u64 = 100;
+const RESERVE_DIVISOR: u64 = 100;
 
 /// Time in which the space of a deleted file becomes free, for example of what an interrupted import has left.
-const FREEING: Duration = Duration::from_secs(5);
+const MAX_RECLAIM_WAIT: Duration = Duration::from_secs(5);
 
 /// The path, if it is on a Luna mount.
 pub(super) fn on_luna(target: PathBuf) -> Result<PathBuf> {
@@ -27,15 +27,15 @@ pub(super) fn on_luna(target: PathBuf) -> Result<PathBuf> {
 
 /// Fails if an import of `needed` bytes would fill the volume.
 pub(super) fn require_space(source: &str, needed: u64, target: &Path) -> Result<()> {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         let free = space(target)?.usable_bytes();
         if needed <= free {
             return Ok(());
         }
-        let is_final = begun.elapsed() > FREEING;
+        let is_final = started.elapsed() > MAX_RECLAIM_WAIT;
         ensure!(!is_final, "{source} has {} of data, and the volume has room for {} only", human(needed), human(free));
-        std::thread::sleep(FREEING / 20);
+        std::thread::sleep(MAX_RECLAIM_WAIT / 20);
     }
 }
 
@@ -55,7 +55,7 @@ impl Space {
 pub(super) fn space(target: &Path) -> Result<Space> {
     let dir = target.parent().unwrap_or(target);
     let volume = rustix::fs::statvfs(dir).with_context(|| format!("cannot read the free space of {}", dir.display()))?;
-    Ok(Space { free_bytes: volume.f_bavail * volume.f_frsize, reserved_bytes: volume.f_blocks * volume.f_frsize / KEPT_PART })
+    Ok(Space { free_bytes: volume.f_bavail * volume.f_frsize, reserved_bytes: volume.f_blocks * volume.f_frsize / RESERVE_DIVISOR })
 }
 
 pub(super) fn require_free_name(target: &Path, force: bool) -> Result<()> {

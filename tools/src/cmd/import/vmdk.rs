@@ -15,7 +15,7 @@ use std::{
 /// First line of such a text.
 pub(super) const DESCRIPTOR: &[u8] = b"# Disk DescriptorFile";
 /// qemu-img reads this much of it.
-pub(super) const LONGEST: u64 = 1 << 20;
+pub(super) const MAX_DESCRIPTOR_BYTES: u64 = 1 << 20;
 /// First word of a line about an extent.
 pub(super) const ACCESS: [&str; 3] = ["RW", "RDONLY", "NOACCESS"];
 const SECTOR: u64 = 512;
@@ -33,7 +33,7 @@ pub(super) struct Extent {
 }
 
 /// Whether qemu-img takes a file with these first bytes for such a text. It needs no first line, only a comment or the version.
-pub(super) fn is_text(head: &[u8]) -> bool {
+pub(super) fn is_descriptor(head: &[u8]) -> bool {
     [&b"#"[..], b"version=", b"\n", b"\r"].iter().any(|start| head.starts_with(start))
 }
 
@@ -62,7 +62,7 @@ pub(super) fn check(name: &str, file: &Path, info: &Value) -> Result<()> {
         return Ok(());
     }
     let mut text = Vec::new();
-    File::open(file).and_then(|f| f.take(LONGEST).read_to_end(&mut text)).with_context(|| format!("cannot read {name}"))?;
+    File::open(file).and_then(|f| f.take(MAX_DESCRIPTOR_BYTES).read_to_end(&mut text)).with_context(|| format!("cannot read {name}"))?;
     // these have their content in the file itself
     if text.starts_with(b"KDMV") || text.starts_with(b"COWD") {
         let len = file.metadata()?.len();
@@ -88,7 +88,7 @@ pub(super) fn check(name: &str, file: &Path, info: &Value) -> Result<()> {
         let part = found["filename"].as_str().unwrap_or_default();
         let end = extent.offset.saturating_add(extent.bytes);
         // not from the metadata, which have no size for a block device
-        let len = File::open(part).and_then(|mut f| f.seek(SeekFrom::End(0))).with_context(|| format!("cannot read {part}"))?;
+        let len = File::open(part).and_then(|mut f| f.seek(SeekFrom::Outcome(0))).with_context(|| format!("cannot read {part}"))?;
         ensure!(len >= end, "{name} is incomplete: {part} has {len} bytes instead of {end}; copy it again");
     }
     Ok(())
@@ -96,16 +96,16 @@ pub(super) fn check(name: &str, file: &Path, info: &Value) -> Result<()> {
 
 /// Fails if a file such as `web-flat.vmdk` is shorter than `web.vmdk` beside it says.
 pub(super) fn require_whole_flat(name: &str, file: &Path) -> Result<()> {
-    const ENDING: &str = "-flat.vmdk";
+    const SUFFIX: &str = "-flat.vmdk";
     let own = file.file_name().unwrap_or_default().to_string_lossy();
-    let at = own.len().saturating_sub(ENDING.len());
-    if !own.get(at..).is_some_and(|end| end.eq_ignore_ascii_case(ENDING)) {
+    let at = own.len().saturating_sub(SUFFIX.len());
+    if !own.get(at..).is_some_and(|end| end.eq_ignore_ascii_case(SUFFIX)) {
         return Ok(());
     }
     let mut text = Vec::new();
     let above = file.with_file_name(format!("{}{}", &own[..at], &own[own.len() - 5..]));
     // without it, nothing says how long the file should be
-    if !above.is_file() || File::open(&above).and_then(|f| f.take(LONGEST).read_to_end(&mut text)).is_err() {
+    if !above.is_file() || File::open(&above).and_then(|f| f.take(MAX_DESCRIPTOR_BYTES).read_to_end(&mut text)).is_err() {
         return Ok(());
     }
     let is_own = |extent: &&Extent| extent.file.as_ref().is_some_and(|file| file.eq_ignore_ascii_case(&own));

@@ -1,8 +1,8 @@
 //! Files and directories: their descriptors, pointer blocks and content.
 
 use super::tables::Node;
-use super::{DESCRIPTOR, MIB, OLD_DATA, POINTERS, SECOND_POINTERS, SUB_BLOCK, Sample, fields, place_in};
-use crate::{Piece, Place};
+use super::{DESCRIPTOR, MIB, OLD_DATA, POINTERS, SECOND_POINTERS, SUB_BLOCK, Sample, fields, put_at};
+use crate::{Extent, Location};
 use std::collections::BTreeMap;
 
 const DIRECTORY: u64 = 2;
@@ -35,20 +35,20 @@ impl Sample {
     }
 
     /// Makes a disk of `bytes`, with these blocks by their numbers, in order. Returns the pieces that a reader must find.
-    pub fn put_disk(&mut self, path: &str, bytes: u64, blocks: impl IntoIterator<Item = (u64, Block)>) -> Vec<Piece> {
+    pub fn put_disk(&mut self, path: &str, bytes: u64, blocks: impl IntoIterator<Item = (u64, Block)>) -> Vec<Extent> {
         let placed = blocks.into_iter().map(|(n, block)| (n, block, self.new_block())).collect();
         self.write_disk(path, bytes, placed)
     }
 
     /// The same for a thick disk of VMFS 6: each whole 512 MiB is a large block, and what `blocks` does not have was never written.
-    pub fn put_thick_disk(&mut self, path: &str, bytes: u64, blocks: impl IntoIterator<Item = (u64, Block)>) -> Vec<Piece> {
+    pub fn put_thick_disk(&mut self, path: &str, bytes: u64, blocks: impl IntoIterator<Item = (u64, Block)>) -> Vec<Extent> {
         let mut blocks: BTreeMap<u64, Block> = blocks.into_iter().collect();
         let large: Vec<_> = (0..bytes / (512 * MIB)).map(|_| self.new_large_block()).collect();
-        let place = |n: u64| {
-            let place = large.get(n as usize / 512).map_or_else(|| self.new_block(), |(address, at)| (*address, at + n % 512 * MIB));
-            (n, blocks.remove(&n).unwrap_or(Block::Unwritten), place)
+        let location = |n: u64| {
+            let location = large.get(n as usize / 512).map_or_else(|| self.new_block(), |(address, at)| (*address, at + n % 512 * MIB));
+            (n, blocks.remove(&n).unwrap_or(Block::Unwritten), location)
         };
-        let placed = (0..bytes.div_ceil(MIB)).map(place).collect();
+        let placed = (0..bytes.div_ceil(MIB)).map(location).collect();
         self.write_disk(path, bytes, placed)
     }
 
@@ -72,9 +72,9 @@ impl Sample {
         self.set(&name, at, 4, self.get(&name, at, 4) + 3600);
     }
 
-    fn write_disk(&mut self, path: &str, bytes: u64, blocks: Vec<(u64, Block, (u64, u64))>) -> Vec<Piece> {
+    fn write_disk(&mut self, path: &str, bytes: u64, blocks: Vec<(u64, Block, (u64, u64))>) -> Vec<Extent> {
         let mut addresses = BTreeMap::new();
-        let mut pieces = Vec::<Piece>::new();
+        let mut extents = Vec::<Extent>::new();
         let mut done = 0;
         for (n, block, (address, at)) in blocks {
             let Block::Written(data) = block else {
@@ -83,21 +83,21 @@ impl Sample {
                 continue;
             };
             let len = MIB.min(bytes - n * MIB);
-            let place = self.place(at);
+            let location = self.location(at);
             self.write(at, &data[..data.len().min(len as usize)]);
             self.write(at + len, &OLD_DATA[..(MIB - len).min(16) as usize]);
             addresses.insert(n, address);
-            pieces.extend((done < n * MIB).then(|| Piece { bytes: n * MIB - done, place: None }));
-            match pieces.last_mut() {
-                Some(Piece { bytes, place: Some(last) }) if place == (Place { at: last.at + *bytes, ..*last }) => *bytes += len,
-                _ => pieces.push(Piece { bytes: len, place: Some(place) }),
+            extents.extend((done < n * MIB).then(|| Extent { bytes: n * MIB - done, location: None }));
+            match extents.last_mut() {
+                Some(Extent { bytes, location: Some(last) }) if location == (Location { at: last.at + *bytes, ..*last }) => *bytes += len,
+                _ => extents.push(Extent { bytes: len, location: Some(location) }),
             }
             done = n * MIB + len;
         }
-        pieces.extend((done < bytes).then(|| Piece { bytes: bytes - done, place: None }));
+        extents.extend((done < bytes).then(|| Extent { bytes: bytes - done, location: None }));
         let node = Node { bytes, ..Node::new(self.new_item(DESCRIPTOR), REGULAR) };
         self.write_with_blocks(path, node, &addresses, self.by_version(POINTERS, SUB_BLOCK));
-        pieces
+        extents
     }
 
     /// Writes a file with blocks of 1 MiB, and as few levels of pointer blocks as its length allows. These have addresses of the type `kind`.
@@ -120,7 +120,7 @@ impl Sample {
                 let (address, at) = self.new_item(if levels == 2 { self.by_version(SECOND_POINTERS, kind) } else { kind });
                 self.write_structure(
                     format!("pointers {path} {levels} {n}"),
-                    self.place(at),
+                    self.location(at),
                     &fields(per_block as usize * width, &numbers),
                 );
                 level.insert(n, address);
@@ -143,7 +143,7 @@ impl Sample {
         let mut numbers = vec![(0, 4, 0x10c0_0001), (4, 8, node.at), (0x1c, 8, 1)];
         numbers.extend([&what[..], &sizes, &counts].concat().iter().map(|(at, width, value)| (self.unit() as usize + at, *width, *value)));
         numbers.extend(addresses.iter().map(|(n, address)| (first + *n as usize * width, width, *address)));
-        self.write_structure(format!("descriptor {path}"), self.place(node.at), &fields(len, &numbers));
+        self.write_structure(format!("descriptor {path}"), self.location(node.at), &fields(len, &numbers));
         let (dir, name) = split(path);
         let entry = (node.kind, node.address);
         if self.files.insert(path.into(), node).is_none() && !path.is_empty() {
@@ -167,7 +167,7 @@ impl Sample {
             if n == node.blocks.len() {
                 node.blocks.push(if form == 2 { self.new_item(SUB_BLOCK) } else { self.new_block() });
             }
-            self.write_structure(format!("content {path} {n}"), self.place(node.blocks[n].1), part);
+            self.write_structure(format!("content {path} {n}"), self.location(node.blocks[n].1), part);
         }
         let addresses: Vec<_> = (0..).zip(node.blocks.iter().map(|(address, _)| *address)).collect();
         self.write_descriptor(path, node, (form, block), [addresses.len() as u64, 0, 0], &addresses);
@@ -181,7 +181,7 @@ impl Sample {
         let (len, name_at) = self.by_version((140, 12), (288, 24));
         let entry = |name: &str, kind, address| {
             let mut bytes = fields(len, &[(0, 4, kind), (4, 4, address), (8, 4, generation(address))]);
-            place_in(&mut bytes, name_at, name.as_bytes());
+            put_at(&mut bytes, name_at, name.as_bytes());
             bytes
         };
         let parent = self.files.get(split(path).0).map_or(4, |parent| parent.address);
@@ -198,7 +198,7 @@ impl Sample {
 fn directory_of_six(dots: &[u8], slots: &[Vec<u8>]) -> Vec<u8> {
     let blocks = slots.len().div_ceil(14) + 2;
     let mut all = fields(0x10000 + blocks * 4096, &[(0, 4, 0xf5_0001), (4, 4, slots.len() as u64 + 1), (8, 4, blocks as u64), (0xc, 4, 1)]);
-    place_in(&mut all, 0x3b8, dots);
+    put_at(&mut all, 0x3b8, dots);
     let mut chunks = slots.chunks(14);
     for n in 0..blocks {
         let at = 0x10000 + n * 4096;
@@ -207,8 +207,8 @@ fn directory_of_six(dots: &[u8], slots: &[Vec<u8>]) -> Vec<u8> {
         let mut free = 0u16;
         if let Some(part) = part {
             free = (0..14).filter(|slot| part.get(*slot).is_none_or(|entry| entry[0] == 0)).map(|slot| 1 << slot).sum();
-            place_in(&mut all, at + 4, &fields(6, &[(0, 2, 14), (2, 2, free.count_ones().into()), (4, 2, free.into())]));
-            place_in(&mut all, at + 64, &part.concat());
+            put_at(&mut all, at + 4, &fields(6, &[(0, 2, 14), (2, 2, free.count_ones().into()), (4, 2, free.into())]));
+            put_at(&mut all, at + 64, &part.concat());
         }
         all[at + 2] = kind;
         all[0x10040 + n / 2] |= (kind | if free == 0 { 0 } else { 4 }) << if n % 2 == 0 { 4 } else { 0 };

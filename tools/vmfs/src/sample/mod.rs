@@ -22,7 +22,7 @@ mod varied;
 pub use files::Block;
 pub use image::Image;
 
-use crate::Place;
+use crate::Location;
 use std::collections::BTreeMap;
 
 const MIB: u64 = 1 << 20;
@@ -79,12 +79,12 @@ pub struct Sample {
     /// Its LUNs.
     pub luns: Vec<Image>,
     /// Where each structure of the metadata is, and its length. The names are like `extents 0`, `descriptor web/web.vmx`.
-    pub structures: BTreeMap<String, (Place, usize)>,
+    pub structures: BTreeMap<String, (Location, usize)>,
     /// The MiB of the volume from which files get their blocks. It may be raised.
     pub next_block: u64,
     plan: Plan,
     /// Start in the volume, and place.
-    extents: Vec<(u64, Place)>,
+    extents: Vec<(u64, Location)>,
     /// Large blocks are taken from the end of the volume.
     last_large: u64,
     tables: BTreeMap<u64, tables::Table>,
@@ -113,16 +113,16 @@ impl Sample {
 
     /// A field of one of the [`Self::structures`].
     pub fn get(&self, structure: &str, offset: u64, width: usize) -> u64 {
-        let (place, _) = self.structures[structure];
+        let (location, _) = self.structures[structure];
         let mut bytes = [0; 8];
-        self.luns[place.lun].read(&mut bytes[..width], place.at + offset);
+        self.luns[location.lun].read(&mut bytes[..width], location.at + offset);
         u64::from_le_bytes(bytes)
     }
 
     /// Changes it.
     pub fn set(&mut self, structure: &str, offset: u64, width: usize, value: u64) {
-        let (place, _) = self.structures[structure];
-        self.luns[place.lun].write(place.at + offset, &value.to_le_bytes()[..width]);
+        let (location, _) = self.structures[structure];
+        self.luns[location.lun].write(location.at + offset, &value.to_le_bytes()[..width]);
     }
 
     fn by_version<T>(&self, five: T, six: T) -> T {
@@ -130,30 +130,30 @@ impl Sample {
     }
 
     /// Of a byte of the volume.
-    fn place(&self, at: u64) -> Place {
-        let (start, place) = self.extents[self.extents.partition_point(|(start, _)| *start <= at) - 1];
-        Place { at: place.at + at - start, ..place }
+    fn location(&self, at: u64) -> Location {
+        let (start, location) = self.extents[self.extents.partition_point(|(start, _)| *start <= at) - 1];
+        Location { at: location.at + at - start, ..location }
     }
 
     /// Writes inside one MiB of the volume.
     fn write(&mut self, at: u64, bytes: &[u8]) {
-        let place = self.place(at);
-        self.luns[place.lun].write(place.at, bytes);
+        let location = self.location(at);
+        self.luns[location.lun].write(location.at, bytes);
     }
 
-    fn write_structure(&mut self, name: String, place: Place, bytes: &[u8]) {
-        self.luns[place.lun].write(place.at, bytes);
-        self.structures.insert(name, (place, bytes.len()));
+    fn write_structure(&mut self, name: String, location: Location, bytes: &[u8]) {
+        self.luns[location.lun].write(location.at, bytes);
+        self.structures.insert(name, (location, bytes.len()));
     }
 }
 
 /// `len` bytes with these numbers in them: offset, width, value.
 fn fields(len: usize, numbers: &[(usize, usize, u64)]) -> Vec<u8> {
     let mut bytes = vec![0; len];
-    numbers.iter().for_each(|(at, width, value)| place_in(&mut bytes, *at, &value.to_le_bytes()[..*width]));
+    numbers.iter().for_each(|(at, width, value)| put_at(&mut bytes, *at, &value.to_le_bytes()[..*width]));
     bytes
 }
 
-fn place_in(bytes: &mut [u8], at: usize, part: &[u8]) {
+fn put_at(bytes: &mut [u8], at: usize, part: &[u8]) {
     bytes[at..at + part.len()].copy_from_slice(part);
 }

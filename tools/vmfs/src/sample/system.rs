@@ -1,7 +1,7 @@
 //! The header of the file system, the system files with their tables, and the places of new blocks and items.
 
 use super::{
-    DESCRIPTOR, MIB, POINTERS, SECOND_POINTERS, SUB_BLOCK, Sample, fields, place_in,
+    DESCRIPTOR, MIB, POINTERS, SECOND_POINTERS, SUB_BLOCK, Sample, fields, put_at,
     tables::{Node, Table},
 };
 
@@ -36,7 +36,7 @@ impl Sample {
             let sizes = [(0, 4, per_cluster), (4, 4, per_group), (8, 4, 0x10000), (0xc, 4, item_bytes), (0x10, 4, group), (0x14, 4, items)];
             let six = self.by_version(&[][..], &[(0x20, 4, 0x7266_6d64), (0x24, 4, 1), (0x28, 4, 4)]);
             let head = fields(0x60, &[&sizes[..], &[(0x18, 4, groups)], six].concat());
-            self.write_structure(format!("table {name}"), self.place(table.blocks[0] * MIB), &head);
+            self.write_structure(format!("table {name}"), self.location(table.blocks[0] * MIB), &head);
             self.tables.insert(kind, table);
         }
         self.next_block = 512;
@@ -60,10 +60,10 @@ impl Sample {
             [(0xd1, 4, 0x10000), (0xd5, 4, self.tables[&DESCRIPTOR].per_group), (0xd9, 4, sub_block), (0xe1, 8, pb2_at), (0xe9, 4, pb2)];
         let six = [(0x130, 4, 512), (0x134, 4, 4096), (0x138, 2, 9), (0x13e, 2, 16), (0x140, 2, 44), (0x144, 4, MIB), (0x148, 4, 2 * MIB)];
         let mut head = fields(512, &[&start[..], &files, self.by_version(&[][..], &six)].concat());
-        place_in(&mut head, 9, &self.plan.uuid(0));
-        place_in(&mut head, 0x1d, self.plan.label.as_bytes());
-        place_in(&mut head, 0xb1, &self.plan.uuid(1));
-        self.write_structure("file system".into(), self.place(2 * MIB), &head);
+        put_at(&mut head, 9, &self.plan.uuid(0));
+        put_at(&mut head, 0x1d, self.plan.label.as_bytes());
+        put_at(&mut head, 0xb1, &self.plan.uuid(1));
+        self.write_structure("file system".into(), self.location(2 * MIB), &head);
     }
 
     /// Its address, and its place in the volume.

@@ -22,7 +22,7 @@ fn read_all(store: &Datastore<'_, crate::sample::Image>, dir: &File) -> Result<(
     store.entries(dir)?.iter().try_for_each(|entry| match store.file(entry)? {
         found if found.kind == Kind::Directory => read_all(store, &found),
         found if found.kind != Kind::Regular => Ok(()),
-        found if found.bytes > MIB => store.pieces(&found).map(drop),
+        found if found.bytes > MIB => store.extents(&found).map(drop),
         found => store.read(&found).map(drop),
     })
 }
@@ -234,8 +234,8 @@ fn an_error_has_the_place_and_the_value_and_spares_other_files() {
     let store = super::open(&sample.luns);
     let at = sample.structures[SINGLE].0.at - 18 * MIB;
     assert_eq!(
-        store.pieces(&file(&store, "vm/single")).unwrap_err().to_string(),
+        store.extents(&file(&store, "vm/single")).unwrap_err().to_string(),
         format!("pointer block at offset {at:#x}: an address is 0x6")
     );
-    assert!(store.pieces(&file(&store, "vm/double")).is_ok());
+    assert!(store.extents(&file(&store, "vm/double")).is_ok());
 }

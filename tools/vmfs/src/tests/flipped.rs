@@ -5,7 +5,7 @@
 
 use super::{MIB, find};
 use crate::sample::Sample;
-use crate::{Datastore, Piece};
+use crate::{Datastore, Extent};
 
 /// Whether the flip of this bit of a structure may change the pieces of the disk at `path`.
 fn cannot_tell(version: u8, structure: &str, bit: u64, path: &str) -> bool {
@@ -21,16 +21,16 @@ fn cannot_tell(version: u8, structure: &str, bit: u64, path: &str) -> bool {
     has_blocks && is_number || is_length || is_place
 }
 
-fn read(sample: &Sample, path: &str) -> Option<Vec<Piece>> {
+fn read(sample: &Sample, path: &str) -> Option<Vec<Extent>> {
     let store = Datastore::open_all(&sample.luns).ok()?.pop()?;
-    store.pieces(&find(&store, path).ok()??).ok()
+    store.extents(&find(&store, path).ok()??).ok()
 }
 
 /// The offsets in a structure that are at most 7 bytes behind a byte that is not 0, or right before one.
 fn used_bytes(sample: &Sample, structure: &str) -> Vec<u64> {
-    let (place, len) = sample.structures[structure];
+    let (location, len) = sample.structures[structure];
     let mut bytes = vec![0; len];
-    sample.luns[place.lun].read(&mut bytes, place.at);
+    sample.luns[location.lun].read(&mut bytes, location.at);
     (0..len).filter(|n| bytes[n.saturating_sub(7)..len.min(n + 2)].iter().any(|byte| *byte != 0)).map(|n| n as u64).collect()
 }
 
@@ -58,7 +58,7 @@ fn flip_bits(version: u8) {
             Some(found) => {
                 assert!(cannot_tell(version, name, byte * 8 + bit, path), "{name}, byte {byte:#x}, bit {bit}: {path} has {found:?}");
                 let is_inside =
-                    |piece: &Piece| piece.place.is_none_or(|p| p.at >= 17 * MIB && p.at + piece.bytes <= sample.luns[p.lun].bytes);
+                    |extent: &Extent| extent.location.is_none_or(|p| p.at >= 17 * MIB && p.at + extent.bytes <= sample.luns[p.lun].bytes);
                 assert!(found.iter().all(is_inside), "{name}, byte {byte:#x}, bit {bit}");
                 changed += 1;
             }

@@ -1,15 +1,15 @@
 //! Datastores without damage are read as they were written.
 
-use super::{MIB, file, open, pieces};
+use super::{MIB, extents, file, open};
 use crate::sample::{Block, Image, OLD_DATA, Partitions, Plan, Sample};
-use crate::{Datastore, Error, Kind, Lock, Piece, Place};
+use crate::{Datastore, Error, Extent, Kind, Location, Lock};
 
-fn data(bytes: u64, lun: usize, mib: u64) -> Piece {
-    Piece { bytes, place: Some(Place { lun, at: mib * MIB }) }
+fn data(bytes: u64, lun: usize, mib: u64) -> Extent {
+    Extent { bytes, location: Some(Location { lun, at: mib * MIB }) }
 }
 
-fn gap(mib: u64) -> Piece {
-    Piece { bytes: mib * MIB, place: None }
+fn gap(mib: u64) -> Extent {
+    Extent { bytes: mib * MIB, location: None }
 }
 
 fn written(numbers: impl IntoIterator<Item = u64>) -> impl Iterator<Item = (u64, Block)> {
@@ -22,7 +22,7 @@ fn pieces_are_where_the_format_says() {
     for (version, far, end) in [(5, 2_500_000, 3 << 20), (6, 40_000_000, 42 << 20)] {
         let (Sample { luns, .. }, disks) = Sample::varied(version);
         let direct = [data(2 * MIB, 0, 1040), data(MIB, 1, 18), gap(2), data(MIB, 1, 20), gap(1), data(512, 1, 21)];
-        assert_eq!(pieces(&luns, "vm/direct"), direct);
+        assert_eq!(extents(&luns, "vm/direct"), direct);
         let single = [
             gap(1),
             data(2 * MIB, 1, 1040),
@@ -33,19 +33,19 @@ fn pieces_are_where_the_format_says() {
             data(MIB, 0, 1062),
             gap(479),
         ];
-        assert_eq!(pieces(&luns, "vm/single"), single);
-        assert_eq!(pieces(&luns, "vm/double"), [data(4 * MIB, 0, 1063), gap(far - 4), data(MIB, 0, 1067), gap(end - far - 1)]);
-        disks.iter().for_each(|(path, wanted)| assert_eq!(pieces(&luns, path), *wanted, "{path}"));
+        assert_eq!(extents(&luns, "vm/single"), single);
+        assert_eq!(extents(&luns, "vm/double"), [data(4 * MIB, 0, 1063), gap(far - 4), data(MIB, 0, 1067), gap(end - far - 1)]);
+        disks.iter().for_each(|(path, wanted)| assert_eq!(extents(&luns, path), *wanted, "{path}"));
     }
 }
 
 #[test]
 fn each_mib_of_a_large_block_is_written_or_not() {
     let wanted = [data(2 * MIB, 0, 2594), gap(298), data(MIB, 0, 2894), gap(210), data(MIB, 0, 3105), data(MIB, 0, 1068), gap(1)];
-    assert_eq!(pieces(&Sample::varied(6).0.luns, "vm/thick"), wanted);
+    assert_eq!(extents(&Sample::varied(6).0.luns, "vm/thick"), wanted);
     let mut sample = Sample::new(Plan::new(6, "a"));
     sample.put_thick_disk("disk", 1 << 30, written(0..1024));
-    assert_eq!(pieces(&sample.luns, "disk"), [data(512 * MIB, 0, 3602), data(512 * MIB, 0, 3090)]);
+    assert_eq!(extents(&sample.luns, "disk"), [data(512 * MIB, 0, 3602), data(512 * MIB, 0, 3090)]);
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn old_data_is_in_no_piece() {
         sample.put_disk("disk", 2 * MIB, [(0, Block::Unwritten), (1, Block::Unwritten)]);
         let mut found = [0; 16];
         sample.luns[0].read(&mut found, 530 * MIB + MIB);
-        assert_eq!((&found, pieces(&sample.luns, "disk")), (OLD_DATA, vec![gap(2)]));
+        assert_eq!((&found, extents(&sample.luns, "disk")), (OLD_DATA, vec![gap(2)]));
     }
 }
 
@@ -65,9 +65,9 @@ fn the_last_block_of_each_kind_of_addressing_is_found() {
         let mut sample = Sample::new(Plan { is_scattered: true, ..Plan::new(version, "a") });
         for mib in [1, direct, direct + 1, single, single + 1, 62 << 20] {
             let wanted = sample.put_disk(&mib.to_string(), mib * MIB, written((mib.saturating_sub(40)..mib).filter(|n| n % 7 != 3)));
-            assert_eq!(pieces(&sample.luns, &mib.to_string()), wanted, "VMFS {version}, {mib} MiB");
+            assert_eq!(extents(&sample.luns, &mib.to_string()), wanted, "VMFS {version}, {mib} MiB");
             sample.put_disk(&format!("empty{mib}"), mib * MIB, []);
-            assert_eq!(pieces(&sample.luns, &format!("empty{mib}")), [gap(mib)]);
+            assert_eq!(extents(&sample.luns, &format!("empty{mib}")), [gap(mib)]);
         }
     }
 }
@@ -78,7 +78,7 @@ fn places_count_from_the_start_of_the_lun() {
         for version in [5, 6] {
             let mut sample = Sample::new(Plan { partitions, ..Plan::new(version, "my store") });
             sample.put_disk("disk", MIB, written([0]));
-            assert_eq!(pieces(&sample.luns, "disk"), [Piece { bytes: MIB, place: Some(Place { lun: 0, at: start + 530 * MIB }) }]);
+            assert_eq!(extents(&sample.luns, "disk"), [Extent { bytes: MIB, location: Some(Location { lun: 0, at: start + 530 * MIB }) }]);
             let store = open(&sample.luns);
             assert_eq!((store.label(), store.uuid(), store.version(), store.bytes()), ("my store", &*sample.uuid(), version, 4 << 30));
         }
@@ -114,7 +114,7 @@ fn directories_have_all_names_in_order() {
         let kinds = ["dir", "dir/b\u{fc}ro 0", "mapping", ".sbc.sf"].map(|path| file(&store, path).kind);
         assert_eq!(kinds, [Kind::Directory, Kind::Regular, Kind::Mapping, Kind::Other]);
         let mapping = file(&store, "mapping");
-        assert!(store.read(&mapping).is_err() && store.pieces(&mapping).is_err() && store.entries(&mapping).is_err());
+        assert!(store.read(&mapping).is_err() && store.extents(&mapping).is_err() && store.entries(&mapping).is_err());
     }
 }
 
@@ -140,7 +140,7 @@ fn luns_may_come_in_any_order_but_each_once() {
         let given = |order: &[usize]| order.iter().map(|n| all[*n].clone()).collect::<Vec<_>>();
         let luns = given(&[1, 2, 0]);
         assert_eq!(Datastore::open_all(&luns).unwrap().iter().map(Datastore::label).collect::<Vec<_>>(), ["varied", "other"]);
-        assert_eq!(pieces(&luns, "vm/direct")[..2], [data(2 * MIB, 2, 1040), data(MIB, 0, 18)]);
+        assert_eq!(extents(&luns, "vm/direct")[..2], [data(2 * MIB, 2, 1040), data(MIB, 0, 18)]);
         let error = |order: &[usize]| Datastore::open_all(&given(order)).unwrap_err();
         assert_eq!(error(&[0]).to_string(), "varied has 2 LUNs, and 1 of them was given; ESXi calls the others naa.60001:1");
         assert_eq!(error(&[2, 1]).to_string(), "the datastore on lun1 has 2 LUNs, and 1 of them was given; the first one is missing");

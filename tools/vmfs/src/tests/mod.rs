@@ -6,7 +6,7 @@ mod flipped;
 mod intact;
 
 use crate::sample::Image;
-use crate::{Datastore, File, Piece, Result};
+use crate::{Datastore, Extent, File, Result};
 
 const MIB: u64 = 1 << 20;
 
@@ -28,7 +28,7 @@ fn open(luns: &[Image]) -> Datastore<'_, Image> {
     Datastore::open_all(luns).unwrap().remove(0)
 }
 
-fn pieces(luns: &[Image], path: &str) -> Vec<Piece> {
+fn extents(luns: &[Image], path: &str) -> Vec<Extent> {
     let store = open(luns);
-    store.pieces(&file(&store, path)).unwrap()
+    store.extents(&file(&store, path)).unwrap()
 }

@@ -4,7 +4,7 @@
 //! - The LUN is opened read-only. So the old volume stays as it is, also if the import fails.
 //! - A file appears under its name when it is complete, with its attributes and on the new volume (`part`). So an import that was interrupted
 //!   can be started again: it leaves out the files that have their name, size and time already.
-//! - It leaves them out without a look at their content only if no host has mounted the old volume since ([`MARK`]). The first version of Luna loses
+//! - It leaves them out without a look at their content only if no host has mounted the old volume since ([`PROGRESS_XATTR`]). The first version of Luna loses
 //!   the times of overwrites if its host crashes.
 
 use super::part;
@@ -33,13 +33,13 @@ use std::{
 };
 
 /// Bytes to read at once.
-const CHUNK: u64 = 4 << 20;
+const CHUNK_BYTES: u64 = 4 << 20;
 /// The incomplete file of an import is hidden under this name. The names of the volume can be too long for it.
-const PART: &str = "volume";
+const TEMPORARY_NAME: &str = "volume";
 
 /// An attribute of the directory while an import into it is not complete. It says which volume the import copies, and what [`Volume::usage`] was when
 /// the first file was copied.
-const MARK: &str = "user.luna.import";
+const PROGRESS_XATTR: &str = "user.luna.import";
 
 /// What happens to a file that has its name, size and time already.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,8 +63,8 @@ struct Listed {
     /// How much data must be copied.
     bytes: u64,
     /// Number of files that have their name, size and time already, and how much data they have.
-    there: u64,
-    there_bytes: u64,
+    existing_files: u64,
+    existing_bytes: u64,
 }
 
 /// What an import needs for each file.
@@ -83,7 +83,7 @@ struct Copier<'a> {
 /// Copies the files if the source is a volume of format 0. False, and nothing is done, if it is something else.
 pub(super) fn import(source: &str, target: &Path, force: bool) -> Result<bool> {
     let Some(disk) = open(source) else { return Ok(false) };
-    let begun = Instant::now();
+    let started = Instant::now();
     ensure!(!force, "{source} is a volume of format 0, and --force is only for disks; remove the files that are to be replaced");
     let shown = target.display();
     ensure!(
@@ -98,19 +98,20 @@ pub(super) fn import(source: &str, target: &Path, force: bool) -> Result<bool> {
         bail!("{source} is {usage}; unmount it there first");
     }
     volume.replay().with_context(context)?;
-    let buffer = AlignedBuf::new(CHUNK as usize);
+    let buffer = AlignedBuf::new(CHUNK_BYTES as usize);
     let bar = ProgressBar::new(1).with_style(crate::cmd::bar_style("Importing"));
     let mark = format!("{:032x} {first:08x}", u128::from_be_bytes(volume.id()));
     let existing = existing(&dir, &mark)?;
     let mut copier = Copier { disk: &*disk, volume: &volume, linked: BTreeMap::new(), buffer, bar, existing, damaged: 0 };
-    let Listed { items, bytes, there, there_bytes } = copier.list(&dir)?;
-    require_space(source, bytes, &dir.join(PART))?;
-    if there == 0 {
-        rustix::fs::setxattr(&dir, MARK, mark.as_bytes(), XattrFlags::empty()).with_context(|| format!("cannot write to {shown}"))?;
+    let Listed { items, bytes, existing_files, existing_bytes } = copier.list(&dir)?;
+    require_space(source, bytes, &dir.join(TEMPORARY_NAME))?;
+    if existing_files == 0 {
+        rustix::fs::setxattr(&dir, PROGRESS_XATTR, mark.as_bytes(), XattrFlags::empty())
+            .with_context(|| format!("cannot write to {shown}"))?;
     } else if existing != Existing::Skip {
-        eprintln!("luna: comparing {there} files that are in {shown} already: {source} may have changed since they were copied");
+        eprintln!("luna: comparing {existing_files} files that are in {shown} already: {source} may have changed since they were copied");
     }
-    copier.bar.set_length((bytes + if existing == Existing::Skip { 0 } else { there_bytes }).max(1));
+    copier.bar.set_length((bytes + if existing == Existing::Skip { 0 } else { existing_bytes }).max(1));
     copier.copy_all(&dir, &items)?;
     copier.bar.finish_and_clear();
     let has_changed = volume.usage()? != first;
@@ -120,12 +121,12 @@ pub(super) fn import(source: &str, target: &Path, force: bool) -> Result<bool> {
         "{} files or directories of {source} cannot be read, and were left out; all others were imported",
         copier.damaged
     );
-    match rustix::fs::removexattr(&dir, MARK) {
+    match rustix::fs::removexattr(&dir, PROGRESS_XATTR) {
         Ok(()) | Err(Errno::NODATA) => {}
         Err(e) => return Err(e).with_context(|| format!("cannot write to {shown}")),
     }
     let count = items.len();
-    let seconds = begun.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     println!("{}: {count} files and directories, {} of data, imported in {seconds:.1} s", dir.display(), human(bytes));
     Ok(true)
 }
@@ -142,10 +143,10 @@ fn open(source: &str) -> Option<Arc<dyn Disk>> {
     matches!(read_superblock(&*disk), Err(SuperblockError::Format0 { .. })).then_some(disk)
 }
 
-/// What happens to the files that are in the directory. `mark`: see [`MARK`].
+/// What happens to the files that are in the directory. `mark`: see [`PROGRESS_XATTR`].
 fn existing(dir: &Path, mark: &str) -> Result<Existing> {
     let mut found = [0; 64];
-    let found = match rustix::fs::getxattr(dir, MARK, &mut found) {
+    let found = match rustix::fs::getxattr(dir, PROGRESS_XATTR, &mut found) {
         Ok(len) => &found[..len],
         Err(Errno::NODATA) => &[],
         Err(e) => return Err(e).with_context(|| format!("cannot read {}", dir.display())),
@@ -197,18 +198,18 @@ impl Copier<'_> {
                 if is_dir(node.fields.mode) {
                     if found.is_some_and(|found| found.is_dir()) {
                         // it would count as used space
-                        part::remove_old(&to.join(PART))?;
+                        part::remove_old(&to.join(TEMPORARY_NAME))?;
                     }
                     let loops = CheckError::Field { block: ino, what: "number of names of a directory", found: 2 };
                     is_new.then_some(()).ok_or(Format0Error::Damaged(loops))?;
                     let entries = me.volume.entries(&node)?;
                     queue.extend(entries.into_iter().map(|(name, ino)| (path.join(OsStr::from_bytes(&name)), ino)));
                 } else if is_new {
-                    let is_there = found.is_some_and(|found| is_same(&to, &found, &node));
+                    let exists = found.is_some_and(|found| is_same(&to, &found, &node));
                     let bytes = node.fields.blocks * BLOCK_U64;
-                    let sum = if is_there { &mut all.there_bytes } else { &mut all.bytes };
+                    let sum = if exists { &mut all.existing_bytes } else { &mut all.bytes };
                     *sum += bytes;
-                    all.there += u64::from(is_there);
+                    all.existing_files += u64::from(exists);
                 }
                 all.items.push((path.clone(), ino));
                 Ok(())
@@ -264,16 +265,16 @@ impl Copier<'_> {
                 }
             };
         }
-        let is_there = found.is_some();
+        let exists = found.is_some();
         ensure!(found.is_none_or(|m| is_same(to, &m, &node)), "{} exists, and is another file; choose an empty directory", to.display());
         match i.mode & S_IFMT {
             S_IFDIR => {
                 // its attributes come when it is complete
-                return if is_there { Ok(()) } else { Ok(fs::create_dir(to)?) };
+                return if exists { Ok(()) } else { Ok(fs::create_dir(to)?) };
             }
-            S_IFREG if is_there => self.update_file(to, &node)?,
+            S_IFREG if exists => self.update_file(to, &node)?,
             S_IFREG => self.copy_file(to, &node, false)?,
-            _ if is_there => self.set_attributes(to, &node)?,
+            _ if exists => self.set_attributes(to, &node)?,
             S_IFLNK => {
                 std::os::unix::fs::symlink(OsStr::from_bytes(node.inline()), to)?;
                 self.set_attributes(to, &node)?;
@@ -314,7 +315,7 @@ impl Copier<'_> {
         let size = node.fields.size;
         let inline = node.inline();
         let inline = &inline[..inline.len().min(size as usize)];
-        let mut theirs = vec![0; CHUNK.min(size) as usize];
+        let mut theirs = vec![0; CHUNK_BYTES.min(size) as usize];
         file.read_exact_at(&mut theirs[..inline.len()], 0)?;
         if theirs[..inline.len()] != *inline {
             return Ok(false);
@@ -329,8 +330,8 @@ impl Copier<'_> {
             if !is_empty(upto, start.min(size))? {
                 return Ok(false);
             }
-            for at in (start..end).step_by(CHUNK as usize) {
-                let len = (end - at).min(CHUNK) as usize;
+            for at in (start..end).step_by(CHUNK_BYTES as usize) {
+                let len = (end - at).min(CHUNK_BYTES) as usize;
                 file.read_exact_at(&mut theirs[..len], at)?;
                 if self.read(extent, at, len)? != &theirs[..len] {
                     return Ok(false);
@@ -350,7 +351,7 @@ impl Copier<'_> {
     }
 
     fn copy_file(&mut self, to: &Path, node: &Node, replace: bool) -> Result<()> {
-        let part = part::create(&to.with_file_name(PART))?;
+        let part = part::create(&to.with_file_name(TEMPORARY_NAME))?;
         let size = node.fields.size;
         part.file.set_len(size)?;
         let inline = node.inline();
@@ -370,8 +371,8 @@ impl Copier<'_> {
             rustix::fs::fallocate(file, FallocateFlags::empty(), start, end - start)?;
             return Ok(());
         }
-        for at in (start..end).step_by(CHUNK as usize) {
-            let len = (end - at).min(CHUNK) as usize;
+        for at in (start..end).step_by(CHUNK_BYTES as usize) {
+            let len = (end - at).min(CHUNK_BYTES) as usize;
             file.write_all_at(self.read(extent, at, len)?, at)?;
             self.bar.inc(len as u64);
         }

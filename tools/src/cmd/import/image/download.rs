@@ -21,12 +21,12 @@ use std::{
 };
 
 /// Tries without any progress.
-const TRIES: u32 = 5;
-const PAUSE: Duration = Duration::from_secs(2);
+const MAX_ATTEMPTS: u32 = 5;
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 const OPTIONS: [&str; 7] = ["-sS", "--fail", "--location", "--netrc-optional", "--suppress-connect-headers", "--connect-timeout", "20"];
-const MISSING: &str = "luna import needs curl for a URL; install it (package curl)";
+const CURL_MISSING: &str = "luna import needs curl for a URL; install it (package curl)";
 /// Exit status of curl: the connection failed or broke, or a time limit has expired.
-const BROKEN: [i32; 10] = [6, 7, 16, 18, 28, 35, 52, 55, 56, 92];
+const CONNECTION_ERRORS: [i32; 10] = [6, 7, 16, 18, 28, 35, 52, 55, 56, 92];
 /// Exit status of curl: the server cannot send the rest of a file.
 const CANNOT_RESUME: [i32; 2] = [33, 36];
 
@@ -54,14 +54,14 @@ pub(super) fn get(url: &str, disk: &Path) -> Result<(Unfinished, bool)> {
         );
     }
     part.file.set_len(0)?;
-    fetch(&beside(url, &flat), &part, disk)?;
+    fetch(&sibling(url, &flat), &part, disk)?;
     let found = part.file.metadata()?.len();
     ensure!(found >= wanted, "{url} is incomplete: {flat} has {found} bytes instead of {wanted}");
     Ok((part, true))
 }
 
 /// The URL of another file in the same directory.
-fn beside(url: &str, name: &str) -> String {
+fn sibling(url: &str, name: &str) -> String {
     let (path, query) = url.split_once('?').map_or((url, String::new()), |(path, query)| (path, format!("?{query}")));
     let dir = path.rsplit_once('/').map_or(path, |(dir, _)| dir);
     format!("{dir}/{}{query}", name.replace('%', "%25").replace(' ', "%20"))
@@ -80,7 +80,7 @@ fn flat_file(descriptor: &str) -> Result<(String, u64)> {
 }
 
 /// How a run of curl has ended, with its messages.
-enum End {
+enum Outcome {
     Complete,
     Broken(String),
     /// The server cannot send the rest, or has another file now.
@@ -113,32 +113,32 @@ impl Reply {
 fn fetch(url: &str, part: &Unfinished, disk: &Path) -> Result<()> {
     // what was downloaded again is no progress: a server without ranges could break each connection at the same place
     let mut tries = 0;
-    let mut most = 0;
+    let mut max_len = 0;
     let mut first = Reply::default();
     loop {
         let errors = match run_curl(url, part, disk, &mut first)? {
-            End::Complete => return Ok(()),
-            End::MustRestart(errors) => {
+            Outcome::Complete => return Ok(()),
+            Outcome::MustRestart(errors) => {
                 part.file.set_len(0)?;
                 errors
             }
-            End::Broken(errors) => {
+            Outcome::Broken(errors) => {
                 let now = part.file.metadata()?.len();
-                tries = if now > most { 0 } else { tries + 1 };
-                most = most.max(now);
+                tries = if now > max_len { 0 } else { tries + 1 };
+                max_len = max_len.max(now);
                 errors
             }
         };
-        ensure!(tries < TRIES, "cannot download {url}: {}", reason(&errors));
-        std::thread::sleep(PAUSE);
+        ensure!(tries < MAX_ATTEMPTS, "cannot download {url}: {}", reason(&errors));
+        std::thread::sleep(RETRY_DELAY);
     }
 }
 
 /// Runs curl once, which continues at the end of the file. `first`: the reply with which this file began.
-fn run_curl(url: &str, part: &Unfinished, disk: &Path, first: &mut Reply) -> Result<End> {
+fn run_curl(url: &str, part: &Unfinished, disk: &Path, first: &mut Reply) -> Result<Outcome> {
     let begin = part.file.metadata()?.len();
     if begin > 0 && first.total == Some(begin) {
-        return Ok(End::Complete);
+        return Ok(Outcome::Complete);
     }
     let mut command = with_parent("curl");
     command.args(OPTIONS).args(["--speed-limit", "1", "--speed-time", "60"]);
@@ -150,7 +150,7 @@ fn run_curl(url: &str, part: &Unfinished, disk: &Path, first: &mut Reply) -> Res
     command.args(["--", url]);
     let started = command.stdin(part.file.try_clone()?).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let mut child = match started {
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => bail!(MISSING),
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => bail!(CURL_MISSING),
         other => other.context("cannot run curl")?,
     };
     let reply = read_header(&mut child.stdout.take().context("no output of curl")?)?;
@@ -164,9 +164,9 @@ fn run_curl(url: &str, part: &Unfinished, disk: &Path, first: &mut Reply) -> Res
         if !reply.fits(first) || reply.status == 416 {
             end(&mut child)?;
             return Ok(if is_complete && reply.fits(first) {
-                End::Complete
+                Outcome::Complete
             } else {
-                End::MustRestart("the file on the server has changed".into())
+                Outcome::MustRestart("the file on the server has changed".into())
             });
         }
     }
@@ -197,10 +197,10 @@ fn run_curl(url: &str, part: &Unfinished, disk: &Path, first: &mut Reply) -> Res
     let mut errors = String::new();
     child.stderr.take().context("no errors of curl")?.read_to_string(&mut errors)?;
     match status.code() {
-        Some(0) => Ok(End::Complete),
-        Some(127) => bail!(MISSING),
-        Some(status) if BROKEN.contains(&status) => Ok(End::Broken(errors)),
-        Some(status) if CANNOT_RESUME.contains(&status) && begin > 0 => Ok(End::MustRestart(errors)),
+        Some(0) => Ok(Outcome::Complete),
+        Some(127) => bail!(CURL_MISSING),
+        Some(status) if CONNECTION_ERRORS.contains(&status) => Ok(Outcome::Broken(errors)),
+        Some(status) if CANNOT_RESUME.contains(&status) && begin > 0 => Ok(Outcome::MustRestart(errors)),
         _ => bail!("cannot download {url}: {}", reason(&errors)),
     }
 }
@@ -244,8 +244,8 @@ fn newer(url: &str) -> Option<String> {
 fn newer_in(list: &str, name: &str) -> Option<String> {
     let stem = format!("{}-", name.strip_suffix(".vmdk")?);
     list.match_indices(&stem).find_map(|(at, _)| {
-        let (number, ending) = list[at + stem.len()..].split_at_checked(6)?;
-        (number.bytes().all(|b| b.is_ascii_digit()) && ending.starts_with(".vmdk")).then(|| format!("{stem}{number}.vmdk"))
+        let (number, extension) = list[at + stem.len()..].split_at_checked(6)?;
+        (number.bytes().all(|b| b.is_ascii_digit()) && extension.starts_with(".vmdk")).then(|| format!("{stem}{number}.vmdk"))
     })
 }
 
@@ -258,7 +258,7 @@ mod tests {
         assert_eq!(file_name("https://esx/folder/web/web.vmdk?dsName=a/b"), Some("web.vmdk".into()));
         assert_eq!(file_name("https://esx"), None);
         assert_eq!(file_name("https://esx/"), None);
-        assert_eq!(beside("https://esx/folder/w/w.vmdk?dsName=a/b", "w 1-flat.vmdk"), "https://esx/folder/w/w%201-flat.vmdk?dsName=a/b");
+        assert_eq!(sibling("https://esx/folder/w/w.vmdk?dsName=a/b", "w 1-flat.vmdk"), "https://esx/folder/w/w%201-flat.vmdk?dsName=a/b");
     }
 
     #[test]

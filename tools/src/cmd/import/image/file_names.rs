@@ -24,9 +24,9 @@ use std::{
 };
 
 /// Characters of the name of a link. Each has up to four bytes, and a name up to 255.
-const LONGEST_NAME: usize = 50;
+const MAX_LINK_NAME_CHARS: usize = 50;
 /// Files in the directory that are compared.
-const MOST_FILES: usize = 1 << 16;
+const MAX_FILES: usize = 1 << 16;
 
 /// The encodings of the systems that VMware runs on, and of programs that pack files there.
 fn encodings() -> [&'static Encoding; 20] {
@@ -56,17 +56,17 @@ fn encodings() -> [&'static Encoding; 20] {
 }
 
 /// A name in this encoding. Windows does not distinguish small and capital letters.
-fn reading(name: &[u8], encoding: &'static Encoding) -> Option<String> {
+fn decode_name(name: &[u8], encoding: &'static Encoding) -> Option<String> {
     Some(encoding.decode_without_bom_handling_and_without_replacement(name)?.to_lowercase())
 }
 
-fn readings(name: &[u8]) -> BTreeSet<String> {
-    encodings().into_iter().filter_map(|encoding| reading(name, encoding)).collect()
+fn possible_names(name: &[u8]) -> BTreeSet<String> {
+    encodings().into_iter().filter_map(|encoding| decode_name(name, encoding)).collect()
 }
 
 /// Whether the name in a text can stand for this file.
 pub(super) fn can_mean(name: &[u8], file: &str) -> bool {
-    readings(name).contains(&file.to_lowercase())
+    possible_names(name).contains(&file.to_lowercase())
 }
 
 /// The names of other files in a text. `true`: the parent, which has the content from before a snapshot.
@@ -98,30 +98,31 @@ struct Directory {
     path: PathBuf,
     files: Vec<OsString>,
     /// The files by what their names can mean.
-    by_reading: BTreeMap<String, BTreeSet<usize>>,
+    by_decoded_name: BTreeMap<String, BTreeSet<usize>>,
 }
 
 impl Directory {
     fn read(path: &Path) -> Result<Self> {
         let entries = path.read_dir().with_context(|| format!("cannot list {}", path.display()))?;
-        let files: Vec<OsString> = entries.flatten().take(MOST_FILES).map(|entry| entry.file_name()).collect();
-        let mut by_reading = BTreeMap::<String, BTreeSet<usize>>::new();
+        let files: Vec<OsString> = entries.flatten().take(MAX_FILES).map(|entry| entry.file_name()).collect();
+        let mut by_decoded_name = BTreeMap::<String, BTreeSet<usize>>::new();
         for (n, file) in files.iter().enumerate() {
-            readings(file.as_bytes()).into_iter().for_each(|text| _ = by_reading.entry(text).or_default().insert(n));
+            possible_names(file.as_bytes()).into_iter().for_each(|text| _ = by_decoded_name.entry(text).or_default().insert(n));
         }
-        Ok(Self { path: path.to_owned(), files, by_reading })
+        Ok(Self { path: path.to_owned(), files, by_decoded_name })
     }
 
     /// The file that a name in the text of `own` means.
     fn find(&self, name: &[u8], encoding: Option<&'static Encoding>, own: &Path) -> Option<PathBuf> {
         let exact = || self.files.iter().find(|file| file.as_bytes() == name);
-        let said = || {
-            let wanted = reading(name, encoding?)?;
+        let as_declared = || {
+            let wanted = decode_name(name, encoding?)?;
             let mut all = self.files.iter().filter(|file| file.to_str().is_some_and(|file| file.to_lowercase() == wanted));
             all.next().filter(|_| all.next().is_none())
         };
         let only = || {
-            let all: BTreeSet<usize> = readings(name).iter().filter_map(|text| self.by_reading.get(text)).flatten().copied().collect();
+            let all: BTreeSet<usize> =
+                possible_names(name).iter().filter_map(|text| self.by_decoded_name.get(text)).flatten().copied().collect();
             all.first().filter(|_| all.len() == 1).map(|n| &self.files[*n])
         };
         // VMware calls the parts of web.vmdk web-s001.vmdk, and what has changed the name of one has changed the others
@@ -130,7 +131,7 @@ impl Directory {
             let wanted = [own.file_stem()?.as_bytes(), &name[part..]].concat();
             self.files.iter().find(|file| file.as_bytes() == wanted)
         };
-        let found = self.path.join(exact().or_else(said).or_else(only).or_else(alike)?);
+        let found = self.path.join(exact().or_else(as_declared).or_else(only).or_else(alike)?);
         // a link could lead out of the directory
         let is_here = found.canonicalize().is_ok_and(|real| real.parent() == Some(&*self.path) && real.is_file());
         is_here.then_some(found)
@@ -149,7 +150,7 @@ impl Copies {
     fn link(&mut self, file: &Path) -> PathBuf {
         let name = file.file_name().unwrap_or_default().to_string_lossy().replace(['"', ':', '\n', '\r'], "_");
         // its end, because it gets longer here
-        let at = name.char_indices().rev().nth(LONGEST_NAME - 1).map_or(0, |(at, _)| at);
+        let at = name.char_indices().rev().nth(MAX_LINK_NAME_CHARS - 1).map_or(0, |(at, _)| at);
         let link = self.scratch.path().join(format!("{}-{}", self.real.len(), &name[at..]));
         self.real.insert(link.clone(), file.to_owned());
         link
@@ -157,8 +158,10 @@ impl Copies {
 
     /// Writes the text of `file` with other names for the files that it names. `false`: a file is missing, and qemu-img can say which.
     fn copy(&mut self, file: &Path, to: &Path, dir: &Directory) -> Result<bool> {
-        ensure!(self.real.len() < MOST_FILES, "{} names too many files", file.display());
-        let Some(Text { bytes: text, encoding, is_edited }) = text_of(file)? else { return Ok(symlink(file, to).map(|()| true)?) };
+        ensure!(self.real.len() < MAX_FILES, "{} names too many files", file.display());
+        let Some(Descriptor { bytes: text, encoding, is_edited }) = read_descriptor(file)? else {
+            return Ok(symlink(file, to).map(|()| true)?);
+        };
         let mut new = Vec::new();
         let mut done = 0;
         for (range, is_parent) in names_in(&text) {
@@ -195,7 +198,7 @@ impl Copies {
 }
 
 /// The text of a VMDK.
-struct Text {
+struct Descriptor {
     bytes: Vec<u8>,
     /// What its names are in, as far as it says that.
     encoding: Option<&'static Encoding>,
@@ -212,19 +215,19 @@ fn tidy(text: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// The text of a VMDK; `None` if the file is something else.
-fn text_of(file: &Path) -> Result<Option<Text>> {
+fn read_descriptor(file: &Path) -> Result<Option<Descriptor>> {
     let mut bytes = Vec::new();
     File::open(file)
-        .and_then(|f| f.take(vmdk::LONGEST).read_to_end(&mut bytes))
+        .and_then(|f| f.take(vmdk::MAX_DESCRIPTOR_BYTES).read_to_end(&mut bytes))
         .with_context(|| format!("cannot read {}", file.display()))?;
     let marked = Encoding::for_bom(&bytes).map(|(encoding, _)| encoding.decode(&bytes).0.into_owned().into_bytes());
     let encoding = if marked.is_some() { Some(encoding_rs::UTF_8) } else { declared(&bytes) };
     let text = marked.as_deref().unwrap_or(&bytes);
-    if !vmdk::is_text(text) {
+    if !vmdk::is_descriptor(text) {
         return Ok(None);
     }
     let edited = tidy(text).or(marked);
-    Ok(Some(Text { encoding, is_edited: edited.is_some(), bytes: edited.unwrap_or(bytes) }))
+    Ok(Some(Descriptor { encoding, is_edited: edited.is_some(), bytes: edited.unwrap_or(bytes) }))
 }
 
 /// A VMDK whose files have other names in its text.
@@ -245,7 +248,7 @@ impl Respelled {
 ///
 /// Call this only if the caller or the name of the file promises a VMDK: a virtual machine can write such a text to its raw disk.
 pub(super) fn respell(source: &Source) -> Result<Option<Respelled>> {
-    let Some(text) = text_of(&source.file)? else { return Ok(None) };
+    let Some(text) = read_descriptor(&source.file)? else { return Ok(None) };
     let path = source.file.parent().unwrap_or(&source.file);
     let is_known = |name: &[u8]| std::str::from_utf8(name).is_ok_and(|name| path.join(name).exists());
     if !text.is_edited && names_in(&text.bytes).iter().all(|(range, _)| is_known(&text.bytes[range.clone()])) {
@@ -262,7 +265,7 @@ pub(super) fn respell(source: &Source) -> Result<Option<Respelled>> {
         name: source.name.clone(),
         names: source.names.clone(),
         node: json!({ "driver": "file", "filename": to }),
-        is_foreign: false,
+        is_untrusted: false,
         is_device: false,
         allowed: source.allowed.iter().chain(copies.real.values()).cloned().collect(),
         offset: 0,

@@ -11,7 +11,7 @@ use super::{
     },
     file_names::{self, Respelled},
     references::{self, Parent},
-    source::{Source, ending, promises, vmdk_part},
+    source::{Source, extension, name_implies, vmdk_part},
 };
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
@@ -41,12 +41,12 @@ const HEADERS: [(&[u8], &str); 7] = [
     (b"QED\0", "qed"),
 ];
 /// Exit status of `qemu-img check`: the image has no errors; it wastes space; the format has no check.
-const SOUND: [Option<i32>; 3] = [Some(0), Some(3), Some(63)];
+const CHECK_PASSED: [Option<i32>; 3] = [Some(0), Some(3), Some(63)];
 /// Endings of files that are never raw disks.
 const NOT_RAW: [&str; 11] = ["xva", "vhd", "vhdx", "qcow2", "ova", "avhd", "avhdx", "ovf", "vmx", "vdi", "vma"];
 const COMPRESSED: [&str; 9] = ["gz", "xz", "zst", "bz2", "lz4", "lzo", "zip", "7z", "tgz"];
 /// Longest chain of images with snapshots.
-const MOST_PARENTS: usize = 256;
+const MAX_BACKING_CHAIN: usize = 256;
 
 /// An image that can be copied.
 pub(super) struct Image {
@@ -74,19 +74,20 @@ impl Image {
     /// Examines the image and its parents. Prints a warning if it is only one state of a disk with snapshots.
     pub(super) fn inspect(source: &Source, format: Option<&str>) -> Result<Self> {
         let name = &source.name;
-        let is_vmdk = !source.is_foreign && !source.is_device && format.map_or_else(|| promises(source, "vmdk"), |format| format == "vmdk");
+        let is_vmdk =
+            !source.is_untrusted && !source.is_device && format.map_or_else(|| name_implies(source, "vmdk"), |format| format == "vmdk");
         let respelled = if is_vmdk { file_names::respell(source)? } else { None };
         let read = respelled.as_ref().map_or(source, |found| &found.source);
         let (mut me, info, mut next) = Self::examine(read, format)?;
         let real = |file: &str| respelled.as_ref().map_or_else(|| file.into(), |found| found.real(file).to_owned());
         let merged = next.as_ref().map(|parent| real(&parent.file));
-        for _ in 0..MOST_PARENTS {
+        for _ in 0..MAX_BACKING_CHAIN {
             let Some(parent) = next.take().filter(|parent| references::is_path(&parent.file)) else { break };
             let allowed = read.allowed.clone();
             let above = Source { allowed, ..Source::file(&parent.file, &Path::new(&parent.file).canonicalize()?, false)? };
             (_, _, next) = Self::examine(&above, parent.format.as_deref())?;
         }
-        ensure!(next.is_none(), "{name} has more than {MOST_PARENTS} parents");
+        ensure!(next.is_none(), "{name} has more than {MAX_BACKING_CHAIN} parents");
         if let Some(parent) = merged {
             let parent = parent.display();
             eprintln!(
@@ -110,10 +111,10 @@ impl Image {
         let driver = driver(source, format)?;
         // qemu-img opens these files when it examines the image
         if driver != Some("raw") {
-            let named = references::named(&source.head(references::HEAD)?);
+            let named = references::named(&source.head(references::HEAD_BYTES)?);
             references::require_allowed(
                 source,
-                format.is_some() || promises(source, named["format"].as_str().unwrap_or_default()),
+                format.is_some() || name_implies(source, named["format"].as_str().unwrap_or_default()),
                 &named,
             )?;
         }
@@ -138,14 +139,14 @@ impl Image {
         }
         ensure!(me.bytes > 0, "{name} is empty");
         ensure!(me.bytes >= exact.unwrap_or(0), "{name} has {} bytes, and qemu-img reads only {}", exact.unwrap_or(0), me.bytes);
-        references::require_allowed(source, format.is_some() || promises(source, found), &info)?;
+        references::require_allowed(source, format.is_some() || name_implies(source, found), &info)?;
         // before the check, which needs the parent
         let parent = references::parent(name, &info)?;
-        if !source.is_foreign {
+        if !source.is_untrusted {
             vmdk::check(name, &source.file, &info)?;
         }
         let checked = qemu_img(&["check", "-q", &me.name()])?;
-        ensure!(SOUND.contains(&checked.status.code()), "{name} is damaged or incomplete; copy it again, or see 'qemu-img check'");
+        ensure!(CHECK_PASSED.contains(&checked.status.code()), "{name} is damaged or incomplete; copy it again, or see 'qemu-img check'");
         Ok((me, info, parent))
     }
 
@@ -221,23 +222,23 @@ fn exact_size(footer: &[u8; 512]) -> Option<u64> {
 }
 
 /// The ending of a file that says that it is an image with a header.
-pub(super) fn promised(file: &Path) -> Option<String> {
-    let ending = ending(&file.file_name()?.to_string_lossy()).to_lowercase();
-    (HEADERS.iter().any(|(_, format)| *format == ending) || NOT_RAW.contains(&&*ending)).then_some(ending)
+pub(super) fn implied_format(file: &Path) -> Option<String> {
+    let extension = extension(&file.file_name()?.to_string_lossy()).to_lowercase();
+    (HEADERS.iter().any(|(_, format)| *format == extension) || NOT_RAW.contains(&&*extension)).then_some(extension)
 }
 
 /// Fails if a file without a known format is probably not a whole raw disk.
 fn require_raw(source: &Source) -> Result<()> {
     let shown = &source.name;
     for name in &source.names {
-        let ending = ending(name);
+        let extension = extension(name);
         let part = vmdk_part(name);
         ensure!(part.is_none_or(|part| part == "flat"), "{shown} is one part of a disk; import the .vmdk file that names all parts");
-        ensure!(!COMPRESSED.contains(&ending), "{shown} is compressed; unpack it first");
-        let is_wrong = NOT_RAW.contains(&ending) || ending == "vmdk" && part.is_none();
+        ensure!(!COMPRESSED.contains(&extension), "{shown} is compressed; unpack it first");
+        let is_wrong = NOT_RAW.contains(&extension) || extension == "vmdk" && part.is_none();
         ensure!(!is_wrong, "{shown} is not a disk image, or it is damaged (if it is a raw disk: --format raw)");
     }
-    if !source.is_foreign {
+    if !source.is_untrusted {
         vmdk::require_whole_flat(shown, &source.file)?;
     }
     let len = source.len;
@@ -332,7 +333,7 @@ mod tests {
 
     #[test]
     fn only_a_name_of_the_format_promises_a_header() {
-        for (name, format, promised) in [
+        for (name, format, implied_format) in [
             ("web.qcow2", "qcow2", true),
             ("web.vmdk", "vmdk", true),
             ("web-flat.vmdk", "vmdk", false),
@@ -342,7 +343,7 @@ mod tests {
             ("web", "qcow2", false),
             ("web.vmdk", "qcow2", false),
         ] {
-            assert_eq!(promises(&source(&[name], 0), format), promised, "{name} {format}");
+            assert_eq!(name_implies(&source(&[name], 0), format), implied_format, "{name} {format}");
         }
     }
 

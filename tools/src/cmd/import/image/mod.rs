@@ -39,7 +39,7 @@ pub(super) fn run(args: &ImportArgs, disk: &Path) -> Result<()> {
     let name = name.with_context(|| format!("{} names no file", args.source))?;
     let is_dir = disk.is_dir();
     let target = target(&if is_dir { disk.join(name.with_extension("raw")) } else { disk.to_owned() })?;
-    if let Some(other) = inspect::promised(&target) {
+    if let Some(other) = inspect::implied_format(&target) {
         eprintln!("luna: warning: the new disk is raw, although its name ends with .{other}; programs that go by the name misread it");
     }
     let is_ova = name.extension().is_some_and(|e| e.eq_ignore_ascii_case("ova"));
@@ -120,7 +120,7 @@ fn target(disk: &Path) -> Result<PathBuf> {
 
 /// Copies one disk.
 fn import(source: &Source, format: Option<&str>, target: &Path, force: bool) -> Result<()> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let image = Image::inspect(source, format)?;
     part::remove_old(target)?;
     // another import may have made it meanwhile
@@ -135,7 +135,7 @@ fn import(source: &Source, format: Option<&str>, target: &Path, force: bool) -> 
     let used = part::publish(&part, target, force).with_context(context)?;
     let shown = target.display();
     let size = human(image.bytes);
-    println!("{shown}: {size}, {} allocated, imported in {:.1} s", human(used), begun.elapsed().as_secs_f64());
+    println!("{shown}: {size}, {} allocated, imported in {:.1} s", human(used), started.elapsed().as_secs_f64());
     Ok(())
 }
 

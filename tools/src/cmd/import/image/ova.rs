@@ -27,9 +27,9 @@ pub(super) struct Contents {
 }
 
 /// Endings of disk files. Other files are disks if the description says so, or if they begin like one; oVirt gives them no ending.
-const ENDINGS: [&str; 7] = ["vmdk", "vhd", "vhdx", "vdi", "qcow2", "img", "raw"];
+const EXTENSIONS: [&str; 7] = ["vmdk", "vhd", "vhdx", "vdi", "qcow2", "img", "raw"];
 /// Longest description that is read.
-const DESCRIPTION: u64 = 16 << 20;
+const MAX_DESCRIPTOR_BYTES: u64 = 16 << 20;
 
 /// The disks in the archive at `path`. `None`: it is not an archive.
 pub(super) fn disks(path: &Path) -> Result<Option<Contents>> {
@@ -42,7 +42,7 @@ pub(super) fn disks(path: &Path) -> Result<Option<Contents>> {
     if file.read_exact(&mut head).is_err() || !head[257..].starts_with(b"ustar") {
         return Ok(None);
     }
-    let size = file.seek(SeekFrom::End(0))?;
+    let size = file.seek(SeekFrom::Outcome(0))?;
     file.rewind()?;
     let data = file.try_clone()?;
     let mut files = Vec::new();
@@ -58,9 +58,9 @@ pub(super) fn disks(path: &Path) -> Result<Option<Contents>> {
             name != "ova.xml",
             "it is an XVA of XenServer or XCP-ng; export its disks with 'xe vdi-export format=vhd', and import those"
         );
-        if ending(&name) == "ovf" {
+        if extension(&name) == "ovf" {
             let mut text = Vec::new();
-            entry.by_ref().take(DESCRIPTION).read_to_end(&mut text)?;
+            entry.by_ref().take(MAX_DESCRIPTOR_BYTES).read_to_end(&mut text)?;
             match ovf::disk_files(&text) {
                 Ok(files) => named.extend(files),
                 // The images can still be recognized by their extensions and headers.
@@ -75,9 +75,9 @@ pub(super) fn disks(path: &Path) -> Result<Option<Contents>> {
     let mut found = Vec::<Disk>::new();
     for (disk, is_whole) in files {
         let name = &disk.name;
-        let ending = ending(&disk.name);
+        let extension = extension(&disk.name);
         // web.vmdk.000000000 and so on
-        if ending.len() == 9 && ending.bytes().all(|b| b.is_ascii_digit()) {
+        if extension.len() == 9 && extension.bytes().all(|b| b.is_ascii_digit()) {
             let name = name[..name.len() - 10].to_owned();
             match found.iter_mut().find(|disk| disk.is_split && disk.name == name) {
                 Some(first) => first.len += disk.len,
@@ -85,9 +85,9 @@ pub(super) fn disks(path: &Path) -> Result<Option<Contents>> {
             }
             continue;
         }
-        let is_disk = |name: &str| named.contains(name) || ENDINGS.contains(&&*self::ending(name));
+        let is_disk = |name: &str| named.contains(name) || EXTENSIONS.contains(&&*self::extension(name));
         ensure!(
-            ending != "gz" || !is_disk(&name[..name.len() - 3]) && !is_disk(name),
+            extension != "gz" || !is_disk(&name[..name.len() - 3]) && !is_disk(name),
             "{name} in it is compressed; unpack it with tar and gunzip, then import the disk"
         );
         if is_disk(name) || begins_like_a_disk(&data, disk.offset, disk.len) {
@@ -104,8 +104,8 @@ pub(super) fn disks(path: &Path) -> Result<Option<Contents>> {
 }
 
 /// In lower case.
-fn ending(name: &str) -> String {
-    name.rsplit_once('.').map_or("", |(_, ending)| ending).to_lowercase()
+fn extension(name: &str) -> String {
+    name.rsplit_once('.').map_or("", |(_, extension)| extension).to_lowercase()
 }
 
 fn begins_like_a_disk(archive: &File, offset: u64, len: u64) -> bool {

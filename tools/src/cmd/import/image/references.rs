@@ -17,9 +17,9 @@ use std::{
 /// A VMDK has this as the id of its parent if it has none.
 const NO_PARENT: u64 = 0xffff_ffff;
 /// Files in the directory of an image that are searched for newer ones.
-const MOST_FILES: usize = 4096;
+const MAX_FILES: usize = 4096;
 /// The text of a VMDK, and the name of the parent in a qcow2 image, are in this part of the file.
-pub(super) const HEAD: usize = 16 << 10;
+pub(super) const HEAD_BYTES: usize = 16 << 10;
 
 /// The image with the content that an image does not have itself.
 pub(super) struct Parent {
@@ -34,14 +34,14 @@ pub(super) fn require_allowed(source: &Source, is_expected: bool, info: &Value) 
     let data = &info["format-specific"]["data"];
     // an extent without a format is in the image itself
     let extents = data["extents"].as_array().into_iter().flatten().filter(|e| e["format"].as_str().is_some_and(|f| !f.is_empty()));
-    let beside: Vec<&str> = extents.map(|e| &e["filename"]).chain([parent_of(info)]).filter_map(Value::as_str).collect();
+    let sibling: Vec<&str> = extents.map(|e| &e["filename"]).chain([parent_of(info)]).filter_map(Value::as_str).collect();
     // rare, and nothing else tells the caller about it: so it must always be named
-    let apart = data["data-file"].as_str();
-    if source.is_foreign && (apart.is_some() || !beside.is_empty()) {
-        let others = beside.into_iter().chain(apart).collect::<Vec<_>>().join(", ");
+    let data_file = data["data-file"].as_str();
+    if source.is_untrusted && (data_file.is_some() || !sibling.is_empty()) {
+        let others = sibling.into_iter().chain(data_file).collect::<Vec<_>>().join(", ");
         bail!("{name} has its content in other files ({others}); copy them all into one directory, and import the file from there");
     }
-    for (other, may_be_beside) in beside.into_iter().map(|file| (file, is_expected)).chain(apart.map(|file| (file, false))) {
+    for (other, may_be_beside) in sibling.into_iter().map(|file| (file, is_expected)).chain(data_file.map(|file| (file, false))) {
         if source.allows(other, may_be_beside) {
             continue;
         }
@@ -89,7 +89,7 @@ pub(super) fn named(head: &[u8]) -> Value {
         }
         return Value::Null;
     }
-    if !vmdk::is_text(head) {
+    if !vmdk::is_descriptor(head) {
         return Value::Null;
     }
     let extents = vmdk::extents(&String::from_utf8_lossy(head));
@@ -123,14 +123,14 @@ pub(super) fn is_path(name: &str) -> bool {
 
 /// A file beside the image that was made from it, for a snapshot: it has what was written since.
 pub(super) fn newer(source: &Source) -> Option<PathBuf> {
-    if source.is_foreign || source.is_device {
+    if source.is_untrusted || source.is_device {
         return None;
     }
     let dir = source.file.parent()?;
-    let head = source.head(HEAD).ok()?;
+    let head = source.head(HEAD_BYTES).ok()?;
     // VirtualBox has them in a directory of their own
     let dirs = [dir.to_owned(), dir.join("Snapshots")].into_iter().filter_map(|dir| dir.read_dir().ok());
-    let mut files = dirs.flat_map(|files| files.flatten().take(MOST_FILES)).map(|entry| entry.path());
+    let mut files = dirs.flat_map(|files| files.flatten().take(MAX_FILES)).map(|entry| entry.path());
     files.find(|path| *path != source.file && path.is_file() && (is_made_from(path, &source.file) || is_child(path, &head)))
 }
 
@@ -143,7 +143,7 @@ fn is_made_from(child: &Path, file: &Path) -> bool {
     if child_name.ends_with(".avhdx") || child_name.ends_with(".avhd") {
         return child_name.strip_prefix(stem).is_some_and(|rest| rest.starts_with('_'));
     }
-    let mut head = vec![0; HEAD];
+    let mut head = vec![0; HEAD_BYTES];
     let Ok(len) = File::open(child).and_then(|f| f.read_at(&mut head, 0)) else { return false };
     let Some(parent) = parent_in(&head[..len]).filter(|parent| !parent.is_empty()) else { return false };
     let at = child.parent().unwrap_or(child).join(OsStr::from_bytes(parent));
@@ -160,7 +160,7 @@ fn is_made_from(child: &Path, file: &Path) -> bool {
 
 /// Whether VirtualBox has made a disk from the one with these first bytes. It writes no names, but identifiers.
 fn is_child(path: &Path, parent: &[u8]) -> bool {
-    let mut head = vec![0; HEAD];
+    let mut head = vec![0; HEAD_BYTES];
     let Ok(len) = File::open(path).and_then(|f| f.read_at(&mut head, 0)) else { return false };
     let is_known = |id: &&[u8]| id.iter().any(|byte| !matches!(byte, 0 | b'0' | b'-'));
     id(parent, false).filter(is_known).is_some_and(|own| id(&head[..len], true) == Some(own))
@@ -217,7 +217,7 @@ mod tests {
     #[test]
     fn other_files_are_read_only_beside_the_image_or_if_allowed() {
         let (dir, mut source) = scene("allowed");
-        let beside = dir.join("vm/base.vmdk").display().to_string();
+        let sibling = dir.join("vm/base.vmdk").display().to_string();
         let secret = dir.join("secret").display().to_string();
         let of = |format: &str, data: Value| json!({ "format": format, "format-specific": { "data": data } });
         let extent = |file: &str| of("vmdk", json!({ "extents": [{ "format": "FLAT", "filename": file }] }));
@@ -225,11 +225,11 @@ mod tests {
         let data = |file: &str| of("qcow2", json!({ "data-file": file }));
         std::os::unix::fs::symlink(&secret, dir.join("vm/link")).expect("a link");
         for (info, expected, wanted) in [
-            (extent(&beside), true, ""),
-            (backing(&beside), true, ""),
-            (extent(&beside), false, "--format raw"),
-            (backing(&beside), false, "--format raw"),
-            (data(&beside), true, "--allow"),
+            (extent(&sibling), true, ""),
+            (backing(&sibling), true, ""),
+            (extent(&sibling), false, "--format raw"),
+            (backing(&sibling), false, "--format raw"),
+            (data(&sibling), true, "--allow"),
             (extent(&secret), true, "--allow"),
             (backing("../secret"), true, "--allow"),
             (backing("link"), true, "--allow"),
@@ -245,8 +245,8 @@ mod tests {
             assert!(require_allowed(&source, true, &extent(&secret)).is_ok() && require_allowed(&source, true, &data(&secret)).is_ok());
             assert!(require_allowed(&source, true, &backing("/etc/passwd")).is_err());
         }
-        source.is_foreign = true;
-        assert!(require_allowed(&source, true, &extent(&beside)).is_err(), "a foreign image");
+        source.is_untrusted = true;
+        assert!(require_allowed(&source, true, &extent(&sibling)).is_err(), "a foreign image");
         fs::remove_dir_all(&dir).expect("removes the directory");
     }
 

@@ -19,7 +19,7 @@ pub(super) struct Source {
     /// The file node for qemu-img.
     pub(super) node: Value,
     /// It came from elsewhere, so it must not name other files of this machine: their content would get into the disk.
-    pub(super) is_foreign: bool,
+    pub(super) is_untrusted: bool,
     /// Its content belongs to a virtual machine, unless the caller says something else.
     pub(super) is_device: bool,
     /// Other files and directories whose content may get into the disk.
@@ -32,7 +32,7 @@ pub(super) struct Source {
 }
 
 impl Source {
-    pub(super) fn file(name: &str, file: &Path, is_foreign: bool) -> Result<Self> {
+    pub(super) fn file(name: &str, file: &Path, is_untrusted: bool) -> Result<Self> {
         let meta = file.metadata().with_context(|| format!("cannot read {name}"))?;
         ensure!(!meta.is_dir(), "{name} is a directory; give the disk file in it");
         require_utf8(file)?;
@@ -41,18 +41,18 @@ impl Source {
         ensure!(is_device || meta.is_file(), "{name} is neither a file nor a block device");
         let driver = if is_device { "host_device" } else { "file" };
         let mut node = json!({ "driver": driver, "filename": file });
-        if is_foreign {
+        if is_untrusted {
             // this process has locked the file that it has downloaded
             node["locking"] = json!("off");
         }
-        let given = if is_foreign { download::file_name(name) } else { Path::new(name).file_name().map(PathBuf::from) };
-        let own = file.file_name().filter(|_| !is_foreign).map(PathBuf::from);
+        let given = if is_untrusted { download::file_name(name) } else { Path::new(name).file_name().map(PathBuf::from) };
+        let own = file.file_name().filter(|_| !is_untrusted).map(PathBuf::from);
         let names = given.into_iter().chain(own).map(|name| name.to_string_lossy().to_lowercase()).collect();
         Ok(Self {
             name: name.into(),
             names,
             node,
-            is_foreign,
+            is_untrusted,
             is_device,
             allowed: Vec::new(),
             file: file.into(),
@@ -81,7 +81,7 @@ impl Source {
             name: format!("{name} in {ova}"),
             names: vec![name.to_lowercase()],
             node,
-            is_foreign: true,
+            is_untrusted: true,
             is_device: false,
             allowed: Vec::new(),
             file: file.into(),
@@ -97,8 +97,8 @@ pub(super) fn require_utf8(path: &Path) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn ending(name: &str) -> &str {
-    name.rsplit_once('.').map_or("", |(_, ending)| ending)
+pub(super) fn extension(name: &str) -> &str {
+    name.rsplit_once('.').map_or("", |(_, extension)| extension)
 }
 
 /// The part of a VMDK that a file has, from a name such as `web-flat.vmdk` or `web-s001.vmdk`. Those with `f` are raw.
@@ -109,13 +109,14 @@ pub(super) fn vmdk_part(name: &str) -> Option<&str> {
 }
 
 /// Whether the name says that the file is an image of this format.
-pub(super) fn promises(source: &Source, format: &str) -> bool {
-    let is_same = |ending: &str| ending == format || matches!((ending, format), ("vhd", "vpc") | ("qcow", "qcow2") | ("qcow2", "qcow"));
+pub(super) fn name_implies(source: &Source, format: &str) -> bool {
+    let is_same =
+        |extension: &str| extension == format || matches!((extension, format), ("vhd", "vpc") | ("qcow", "qcow2") | ("qcow2", "qcow"));
     source.names.iter().all(|name| vmdk_part(name).is_none_or(|part| !part.starts_with('f')))
-        && source.names.iter().any(|name| is_same(ending(name)))
+        && source.names.iter().any(|name| is_same(extension(name)))
 }
 
 /// Whether the name of a file says that it is a VMDK with a header or a text.
 pub(super) fn is_vmdk(file: &Path) -> bool {
-    Source::file(&file.to_string_lossy(), file, false).is_ok_and(|source| promises(&source, "vmdk"))
+    Source::file(&file.to_string_lossy(), file, false).is_ok_and(|source| name_implies(&source, "vmdk"))
 }

@@ -11,15 +11,15 @@ use super::{
     disk::{self, Change, Disk},
     job::Job,
     old_lun::{self, OldLun},
-    progress::Names,
+    progress::OutputFiles,
     proxmox, start,
-    vm::Found,
+    vm::Inventory,
 };
 use crate::{size::human, unfinished::Unfinished};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
 use luna_lun::AlignedBuf;
-use luna_vmfs::{Lun, Place};
+use luna_vmfs::{Location, Lun};
 use parking_lot::Mutex;
 use std::{
     fs::File,
@@ -30,27 +30,27 @@ use std::{
 
 /// Requests in flight. More take the LUNs from the machines that run on them.
 const THREADS: usize = 8;
-const CHUNK: u64 = 1 << 20;
-const BLOCK: usize = 4096;
+const CHUNK_BYTES: u64 = 1 << 20;
+const BLOCK_BYTES: usize = 4096;
 /// The free space is checked after so many bytes.
-const CHECK_EVERY: u64 = 64 * CHUNK;
+const SPACE_CHECK_INTERVAL_BYTES: u64 = 64 * CHUNK_BYTES;
 
 /// Offset in the disk, length, and place.
 struct Chunk {
     /// The offset in the image.
     start: u64,
     bytes: u64,
-    place: Place,
+    location: Location,
 }
 
 pub(super) fn run(job: &Job<'_>) -> Result<()> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let luns = old_lun::open_all(job.luns)?;
     let force = job.args.force;
     let stores = old_lun::stores(&luns)?;
-    let machine = Found::on(&stores)?.choose(job.vm)?;
-    let disks = machine.ready_disks(&stores, &job.args.only)?;
-    let names = Names::new(job, &machine, &disks)?;
+    let vm = Inventory::on(&stores)?.choose(job.vm)?;
+    let disks = vm.ready_disks(&stores, &job.args.only)?;
+    let names = OutputFiles::new(job, &vm, &disks)?;
     names.require_no_start(job)?;
     job.args.vmfs.vmid.iter().try_for_each(|id| proxmox::require_free(&job.dir, *id))?;
     names.make_directory()?;
@@ -60,12 +60,12 @@ pub(super) fn run(job: &Job<'_>) -> Result<()> {
     }
     let data_bytes = disks.iter().map(|(_, disk)| disk.data_bytes()).sum();
     names.raws.iter().try_for_each(|raw| part::remove_old(raw))?;
-    require_space(&machine.name, disks.iter().map(|(_, disk)| disk.needed_bytes()).sum(), &names.raws[0])?;
+    require_space(&vm.name, disks.iter().map(|(_, disk)| disk.needed_bytes()).sum(), &names.raws[0])?;
     let bar = ProgressBar::new(data_bytes).with_style(crate::cmd::bar_style("Importing"));
     let mut parts = Vec::new();
     for ((_, disk), raw) in disks.iter().zip(&names.raws) {
         let part = part::create(raw)?;
-        copy(&luns, disk, &part, &bar).with_context(|| format!("cannot import {}", machine.name))?;
+        copy(&luns, disk, &part, &bar).with_context(|| format!("cannot import {}", vm.name))?;
         parts.push(part);
     }
     bar.finish_and_clear();
@@ -73,42 +73,42 @@ pub(super) fn run(job: &Job<'_>) -> Result<()> {
     let now = old_lun::stores(&luns)?;
     for (_, disk) in &disks {
         if let Some(what) = disk::compare(&now, &disk.path, &disk.stamp).change.map(Change::into_text) {
-            bail!("{what}; the copy of {} may be damaged, and was removed. Keep the machine off, and copy it again", machine.name);
+            bail!("{what}; the copy of {} may be damaged, and was removed. Keep the machine off, and copy it again", vm.name);
         }
     }
     for ((part, raw), (_, disk)) in parts.iter().zip(&names.raws).zip(&disks) {
-        let used = part::publish(part, raw, force).with_context(|| format!("cannot import {}", machine.name))?;
+        let used = part::publish(part, raw, force).with_context(|| format!("cannot import {}", vm.name))?;
         println!("{}: {}, {} allocated", raw.display(), human(disk.bytes), human(used));
     }
-    println!("{}: imported in {:.1} s", machine.name, begun.elapsed().as_secs_f64());
-    let definition = start::define(job, &machine, &disks, &names, None)?;
+    println!("{}: imported in {:.1} s", vm.name, started.elapsed().as_secs_f64());
+    let definition = start::define(job, &vm, &disks, &names, None)?;
     println!("next, to run it: {definition}");
     println!("keep the old machine off: what one of them writes, the other one does not have");
     Ok(())
 }
 
 fn chunks(disk: &Disk) -> impl Iterator<Item = Chunk> {
-    let starts = disk.pieces.iter().scan(0, |end, piece| Some(std::mem::replace(end, *end + piece.bytes)));
-    let written = starts.zip(&disk.pieces).filter_map(|(start, piece)| Some((start, piece.bytes, piece.place?)));
-    written.flat_map(|(start, bytes, place)| {
-        (0..bytes).step_by(CHUNK as usize).map(move |done| Chunk {
+    let starts = disk.extents.iter().scan(0, |end, extent| Some(std::mem::replace(end, *end + extent.bytes)));
+    let written = starts.zip(&disk.extents).filter_map(|(start, extent)| Some((start, extent.bytes, extent.location?)));
+    written.flat_map(|(start, bytes, location)| {
+        (0..bytes).step_by(CHUNK_BYTES as usize).map(move |done| Chunk {
             start: start + done,
-            bytes: CHUNK.min(bytes - done),
-            place: Place { at: place.at + done, ..place },
+            bytes: CHUNK_BYTES.min(bytes - done),
+            location: Location { at: location.at + done, ..location },
         })
     })
 }
 
 fn copy(luns: &[OldLun], disk: &Disk, part: &Unfinished, bar: &ProgressBar) -> Result<()> {
     // whole blocks, so that the last request is aligned too
-    part.file.set_len(disk.bytes.next_multiple_of(BLOCK as u64))?;
+    part.file.set_len(disk.bytes.next_multiple_of(BLOCK_BYTES as u64))?;
     let new = File::options().write(true).custom_flags(libc::O_DIRECT).open(part.path())?;
     let left = Mutex::new(Some(chunks(disk).zip(0..)));
     let work = || {
         let mut buffer = AlignedBuf::empty();
         let next = || left.lock().as_mut()?.next();
         while let Some((chunk, n)) = next() {
-            let checked = if n % (CHECK_EVERY / CHUNK) == 0 { check_space(part.path()) } else { Ok(()) };
+            let checked = if n % (SPACE_CHECK_INTERVAL_BYTES / CHUNK_BYTES) == 0 { check_space(part.path()) } else { Ok(()) };
             checked.and_then(|()| copy_chunk(luns, &chunk, &mut buffer, &new)).inspect_err(|_| *left.lock() = None)?;
             bar.inc(chunk.bytes);
         }
@@ -124,7 +124,7 @@ fn copy(luns: &[OldLun], disk: &Disk, part: &Unfinished, bar: &ProgressBar) -> R
 fn check_space(path: &Path) -> Result<()> {
     let space = space(path)?;
     ensure!(
-        space.free_bytes >= space.reserved_bytes.max(CHECK_EVERY),
+        space.free_bytes >= space.reserved_bytes.max(SPACE_CHECK_INTERVAL_BYTES),
         "the volume has only {} left; make space, or let 'luna grow' add some",
         human(space.free_bytes)
     );
@@ -132,19 +132,20 @@ fn check_space(path: &Path) -> Result<()> {
 }
 
 fn copy_chunk(luns: &[OldLun], chunk: &Chunk, buffer: &mut AlignedBuf, new: &File) -> Result<()> {
-    let Chunk { start, bytes, place } = *chunk;
-    let lun = &luns[place.lun];
-    let data =
-        lun.read_aligned(buffer, place.at, bytes as usize).with_context(|| format!("cannot read {} at byte {}", lun.name(), place.at))?;
-    let padded = (!data.len().is_multiple_of(BLOCK)).then(|| [data, &[0; BLOCK][data.len() % BLOCK..]].concat());
+    let Chunk { start, bytes, location } = *chunk;
+    let lun = &luns[location.lun];
+    let data = lun
+        .read_aligned(buffer, location.at, bytes as usize)
+        .with_context(|| format!("cannot read {} at byte {}", lun.name(), location.at))?;
+    let padded = (!data.len().is_multiple_of(BLOCK_BYTES)).then(|| [data, &[0; BLOCK_BYTES][data.len() % BLOCK_BYTES..]].concat());
     let data = padded.as_deref().unwrap_or(data);
-    let is_zero = data.chunks(BLOCK).map(|block| block == [0; BLOCK]).collect::<Vec<_>>();
+    let is_zero = data.chunks(BLOCK_BYTES).map(|block| block == [0; BLOCK_BYTES]).collect::<Vec<_>>();
     let mut at = 0;
     for same in is_zero.chunk_by(|a, b| a == b) {
         if !same[0] {
-            new.write_all_at(&data[at..][..same.len() * BLOCK], start + at as u64)?;
+            new.write_all_at(&data[at..][..same.len() * BLOCK_BYTES], start + at as u64)?;
         }
-        at += same.len() * BLOCK;
+        at += same.len() * BLOCK_BYTES;
     }
     Ok(())
 }

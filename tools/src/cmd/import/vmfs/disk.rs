@@ -2,8 +2,8 @@
 //!
 //! Invariant: a [`Disk`] was read while no ESXi host had it open, and its [`Stamp`] changes when a host writes it.
 
-use super::{super::vmdk, old_lun::Store, settings::Settings, text::shown};
-use luna_vmfs::{Error, File, Kind, Piece};
+use super::{super::vmdk, old_lun::OldDatastore, settings::Settings, text::printable};
+use luna_vmfs::{Error, Extent, File, Kind};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 use std::{fmt, hash::Hasher};
@@ -25,7 +25,7 @@ pub(super) enum Obstacle {
 
 impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&shown(&match self {
+        f.write_str(&printable(&match self {
             Self::InUse(file) => format!(
                 "is in use: an ESXi host has {file} open; shut the machine down in VMware first, or after a crash of that host, start and stop it there once"
             ),
@@ -56,15 +56,15 @@ pub(super) struct Disk {
     /// Of its description, in the form `/vmfs/volumes/UUID/...`.
     pub(super) path: String,
     pub(super) bytes: u64,
-    pub(super) pieces: Vec<Piece>,
+    pub(super) extents: Vec<Extent>,
     pub(super) stamp: Stamp,
 }
 
 /// A directory: the datastore, and the path from its root.
-type Dir<'a> = (&'a Store<'a>, &'a str);
+type Dir<'a> = (&'a OldDatastore<'a>, &'a str);
 
 /// The datastore of a file that is named in `dir`, and the parts of its path there.
-fn resolve<'a>(stores: &'a [Store<'a>], (here, dir): Dir<'a>, name: &'a str) -> Option<(&'a Store<'a>, Vec<&'a str>)> {
+fn resolve<'a>(stores: &'a [OldDatastore<'a>], (here, dir): Dir<'a>, name: &'a str) -> Option<(&'a OldDatastore<'a>, Vec<&'a str>)> {
     let (store, dir, name) = match name.strip_prefix("/vmfs/volumes/").and_then(|rest| rest.split_once('/')) {
         // labels can repeat
         Some((id, rest)) => match stores.iter().filter(|store| store.uuid() == id || store.label() == id).collect::<Vec<_>>()[..] {
@@ -85,7 +85,7 @@ fn resolve<'a>(stores: &'a [Store<'a>], (here, dir): Dir<'a>, name: &'a str) -> 
     Some((store, parts))
 }
 
-fn find(store: &Store<'_>, parts: &[&str]) -> luna_vmfs::Result<Option<File>> {
+fn find(store: &OldDatastore<'_>, parts: &[&str]) -> luna_vmfs::Result<Option<File>> {
     let mut file = store.root()?;
     for part in parts {
         let entries = if file.kind == Kind::Directory { store.entries(&file)? } else { Vec::new() };
@@ -97,7 +97,7 @@ fn find(store: &Store<'_>, parts: &[&str]) -> luna_vmfs::Result<Option<File>> {
 
 impl Disk {
     /// Reads the disk whose description has this name in `dir`.
-    pub(super) fn read(stores: &[Store<'_>], dir: Dir<'_>, name: &str) -> Result<Self, Obstacle> {
+    pub(super) fn read(stores: &[OldDatastore<'_>], dir: Dir<'_>, name: &str) -> Result<Self, Obstacle> {
         let short = || name.rsplit('/').next().unwrap_or(name).to_owned();
         let uncertain = |why: String| Obstacle::Uncertain(short(), why);
         let failed = |e: Error| if matches!(e, Error::Io { .. }) { Obstacle::Unreadable(e.to_string()) } else { uncertain(e.to_string()) };
@@ -107,8 +107,8 @@ impl Disk {
             let index = stores.iter().position(|other| std::ptr::eq(other, store)).unwrap_or(0);
             if file.lock.is_held { Err(Obstacle::InUse(short())) } else { Ok((&stores[index], parts.join("/"), file)) }
         };
-        let (store, path, description) = open(dir, name)?;
-        let text = Settings::parse(&store.read(&description).map_err(failed)?);
+        let (store, path, descriptor) = open(dir, name)?;
+        let text = Settings::parse(&store.read(&descriptor).map_err(failed)?);
         let declared = vmdk::extents(&text.text);
         let own = (store, path.rsplit_once('/').map_or("", |(dir, _)| dir));
         let [vmdk::Extent { file: Some(data_name), .. }] = &declared[..] else {
@@ -128,20 +128,20 @@ impl Disk {
         {
             return Err(uncertain(format!("its description does not name all of a flat file of {} bytes", data.bytes)));
         }
-        let pieces = data_store.pieces(&data).map_err(failed)?;
+        let extents = data_store.extents(&data).map_err(failed)?;
         // a host may have opened it while its blocks were read
         let (_, _, reread) = open(own, data_name)?;
         if reread.lock != data.lock {
             return Err(Obstacle::InUse(short()));
         }
-        let content = hash(data_store.uuid(), &text.text, &data, &pieces);
-        let stamp = Stamp { content, lock: data.lock.version, modified: data.modified.max(description.modified) };
-        Ok(Self { path: format!("/vmfs/volumes/{}/{path}", store.uuid()), bytes: data.bytes, pieces, stamp })
+        let content = hash(data_store.uuid(), &text.text, &data, &extents);
+        let stamp = Stamp { content, lock: data.lock.version, modified: data.modified.max(descriptor.modified) };
+        Ok(Self { path: format!("/vmfs/volumes/{}/{path}", store.uuid()), bytes: data.bytes, extents, stamp })
     }
 
     /// What was written.
     pub(super) fn data_bytes(&self) -> u64 {
-        written(&self.pieces)
+        written(&self.extents)
     }
 
     /// What a copy is known to need. A thick disk may be full of zeroes, which take no space, so it counts as 0.
@@ -150,8 +150,8 @@ impl Disk {
     }
 }
 
-fn written(pieces: &[Piece]) -> u64 {
-    pieces.iter().filter(|piece| piece.place.is_some()).map(|piece| piece.bytes).sum()
+fn written(extents: &[Extent]) -> u64 {
+    extents.iter().filter(|extent| extent.location.is_some()).map(|extent| extent.bytes).sum()
 }
 
 /// What the description of the disk `name` says against it.
@@ -177,10 +177,10 @@ fn obstacle(text: &Settings, name: &str) -> Option<Obstacle> {
 }
 
 /// The same on all hosts and in all releases: names of devices contain it. It does not depend on the order or the partitions of the LUNs.
-fn hash(store: &str, text: &str, data: &File, pieces: &[Piece]) -> u64 {
+fn hash(store: &str, text: &str, data: &File, extents: &[Extent]) -> u64 {
     let mut hasher = SipHasher13::new();
     hasher.write([store, text].concat().as_bytes());
-    [data.id.address, data.id.generation, data.bytes, data.modified, written(pieces)]
+    [data.id.address, data.id.generation, data.bytes, data.modified, written(extents)]
         .iter()
         .for_each(|number| hasher.write(&number.to_le_bytes()));
     hasher.finish()
@@ -212,9 +212,9 @@ pub(super) struct Comparison {
 }
 
 /// `None`: nothing has happened to the disk at `path`, a [`Disk::path`]. Also returns the disk, if it can be read.
-pub(super) fn compare(stores: &[Store<'_>], path: &str, stamp: &Stamp) -> Comparison {
+pub(super) fn compare(stores: &[OldDatastore<'_>], path: &str, stamp: &Stamp) -> Comparison {
     let unreadable = |change| Comparison { change: Some(change), disk: None };
-    let name = shown(path.rsplit('/').next().unwrap_or(path));
+    let name = printable(path.rsplit('/').next().unwrap_or(path));
     let now = match stores.first().ok_or(Obstacle::Elsewhere(path.into())).and_then(|first| Disk::read(stores, (first, ""), path)) {
         Ok(now) => now,
         Err(Obstacle::InUse(_)) => {

@@ -9,7 +9,7 @@ use super::{
     domain::Use,
     job::Job,
     libvirt, old_lun,
-    progress::{Move, MovingDisk, Record, Stage, sync_name},
+    progress::{MigratingDisk, Migration, Record, Stage, sync_parent},
     proxmox, virsh,
 };
 use crate::size::human;
@@ -24,15 +24,15 @@ use std::{
 };
 
 /// After this time, QEMU has counted the last writes of a paused machine.
-const COUNTED: Duration = Duration::from_millis(200);
+const PROGRESS_UPDATE_DELAY: Duration = Duration::from_millis(200);
 /// How long a paused machine waits for the rest of its copies.
-const LONGEST_WAIT: Duration = Duration::from_secs(10);
+const MAX_CATCH_UP_TIME: Duration = Duration::from_secs(10);
 
 pub(super) fn run(job: &Job<'_>) -> Result<()> {
     let none = || {
         format!("{} is finished already, and nothing is left to do; or --start-now has not prepared it in {}", job.vm, job.dir.display())
     };
-    let found = Move::find(job)?.with_context(none)?;
+    let found = Migration::find(job)?.with_context(none)?;
     let record = &found.record;
     match record.vmid {
         Some(id) => finish_proxmox(job, record, id)?,
@@ -40,7 +40,7 @@ pub(super) fn run(job: &Job<'_>) -> Result<()> {
     }
     // without the record, a hidden overlay has no meaning
     std::fs::remove_file(&found.path).with_context(|| format!("cannot remove {}", found.path.display()))?;
-    sync_name(&found.path)?;
+    sync_parent(&found.path)?;
     for disk in &record.disks {
         [disk.old_overlay(), disk.target()].iter().for_each(|path| drop(std::fs::remove_file(path)));
         if let Err(e) = view::remove(&disk.device) {
@@ -60,7 +60,7 @@ pub(super) fn run(job: &Job<'_>) -> Result<()> {
 }
 
 /// Fails if something has happened to these disks in VMware.
-fn require_unchanged<'a>(job: &Job<'_>, disks: impl Iterator<Item = &'a MovingDisk>) -> Result<()> {
+fn require_unchanged<'a>(job: &Job<'_>, disks: impl Iterator<Item = &'a MigratingDisk>) -> Result<()> {
     let disks: Vec<_> = disks.collect();
     let changes = || {
         let luns = old_lun::open_all(job.luns)?;
@@ -149,30 +149,30 @@ fn finish_libvirt(job: &Job<'_>, record: &Record) -> Result<()> {
 fn rename_if(is_needed: bool, from: &Path, to: &Path) -> Result<()> {
     if is_needed {
         std::fs::rename(from, to).with_context(|| format!("cannot rename {}", from.display()))?;
-        sync_name(to)?;
+        sync_parent(to)?;
     }
     Ok(())
 }
 
-fn sync(disk: &MovingDisk) -> Result<()> {
+fn sync(disk: &MigratingDisk) -> Result<()> {
     File::open(&disk.raw).and_then(|file| file.sync_all()).with_context(|| format!("cannot write {}", disk.raw.display()))
 }
 
 /// Waits until the copies have the last writes of the machine, which has just been paused.
-fn catch_up(name: &str, disks: &[&MovingDisk]) -> Result<()> {
-    let begun = Instant::now();
-    std::thread::sleep(COUNTED);
+fn catch_up(name: &str, disks: &[&MigratingDisk]) -> Result<()> {
+    let started = Instant::now();
+    std::thread::sleep(PROGRESS_UPDATE_DELAY);
     for disk in disks {
         while !virsh::is_up_to_date(name, &disk.overlay())? {
-            ensure!(begun.elapsed() < LONGEST_WAIT, "{} is far behind; try again when the machine writes less", disk.raw.display());
-            std::thread::sleep(COUNTED / 4);
+            ensure!(started.elapsed() < MAX_CATCH_UP_TIME, "{} is far behind; try again when the machine writes less", disk.raw.display());
+            std::thread::sleep(PROGRESS_UPDATE_DELAY / 4);
         }
     }
     Ok(())
 }
 
 /// Switches these disks, whose copies are complete. If it is not certain which file the machine uses, it stays paused.
-fn switch(name: &str, disks: &[&MovingDisk]) -> Result<()> {
+fn switch(name: &str, disks: &[&MigratingDisk]) -> Result<()> {
     // most of the work, while the machine still runs
     disks.iter().try_for_each(|disk| sync(disk))?;
     // a machine that is left paused would be resumed by hand, while the names say that it has switched
@@ -180,9 +180,9 @@ fn switch(name: &str, disks: &[&MovingDisk]) -> Result<()> {
         signal_hook::flag::register(signal, Default::default())?;
     }
     let was_paused = virsh::is_paused(name)?;
-    let begun = Instant::now();
+    let started = Instant::now();
     virsh::run(&["suspend", name])?;
-    let switch_one = |disk: &&MovingDisk| {
+    let switch_one = |disk: &&MigratingDisk| {
         rename_if(disk.stage(None)? == Stage::Overlay, &disk.overlay(), &disk.old_overlay())?;
         virsh::run(&["blockjob", name, &disk.overlay().display().to_string(), "--pivot"]).map(drop)
     };
@@ -194,7 +194,7 @@ fn switch(name: &str, disks: &[&MovingDisk]) -> Result<()> {
         disks.iter().try_for_each(switch_one)
     })();
     let domain = virsh::running(name)?;
-    let mut is_whole = true;
+    let mut all_switched = true;
     for disk in disks {
         match domain.as_ref().map_or(Use::Neither, |domain| disk.use_in(domain)) {
             Use::Raw => continue,
@@ -202,13 +202,13 @@ fn switch(name: &str, disks: &[&MovingDisk]) -> Result<()> {
             Use::Neither => {}
             _ => rename_if(disk.stage(None)? == Stage::Raw, &disk.old_overlay(), &disk.overlay())?,
         }
-        is_whole = false;
+        all_switched = false;
     }
     if !was_paused && domain.is_some() {
         virsh::run(&["resume", name])?;
     }
     switched.with_context(|| format!("cannot switch {name} to its copy"))?;
-    ensure!(is_whole, "{name} has not switched to its copy; try again");
-    println!("{name}: switched to its copy, with a pause of {:.1} s", begun.elapsed().as_secs_f64());
+    ensure!(all_switched, "{name} has not switched to its copy; try again");
+    println!("{name}: switched to its copy, with a pause of {:.1} s", started.elapsed().as_secs_f64());
     Ok(())
 }

@@ -5,7 +5,7 @@ use super::settings::Settings;
 /// In the order in which VMware's firmware looks for a system.
 const BUSES: [&str; 4] = ["ide", "scsi", "sata", "nvme"];
 /// QEMU's LSI controller has no more targets.
-const LSI_TARGETS: u32 = 8;
+const MAX_LSI_TARGETS: u32 = 8;
 
 /// The kind of controller on the new hypervisor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +53,7 @@ pub(super) fn slots(vmx: &Settings) -> Vec<Slot> {
         let controller = match vmx.get(&format!("{controller}.virtualdev")).unwrap_or_default().to_ascii_lowercase().as_str() {
             "pvscsi" => Controller::Pvscsi,
             // QEMU's UEFI has no driver for it
-            "lsisas1068" if !is_uefi(vmx) && unit < LSI_TARGETS => Controller::LsiSas,
+            "lsisas1068" if !is_uefi(vmx) && unit < MAX_LSI_TARGETS => Controller::LsiSas,
             _ => Controller::Sata,
         };
         let slot = Slot { name: name.into(), file: vmx.get(key)?.into(), controller, controller_number, unit };
@@ -70,7 +70,7 @@ pub(super) fn is_uefi(vmx: &Settings) -> bool {
 }
 
 /// A network card.
-pub(super) struct Card {
+pub(super) struct Nic {
     pub(super) model: &'static str,
     pub(super) address: Option<String>,
     /// Where it is connected now. `None`: nowhere.
@@ -78,7 +78,7 @@ pub(super) struct Card {
 }
 
 pub(super) struct Hardware {
-    pub(super) mib: u64,
+    pub(super) memory_mib: u64,
     pub(super) cpus: u64,
     /// In each socket.
     pub(super) cores: u64,
@@ -87,23 +87,23 @@ pub(super) struct Hardware {
     pub(super) is_windows: bool,
     /// As the guest shows it.
     pub(super) uuid: Option<String>,
-    pub(super) cards: Vec<Card>,
+    pub(super) nics: Vec<Nic>,
 }
 
 impl Hardware {
     /// `networks`: for the first cards. The others may be of another zone, and are not connected.
     pub(super) fn of(vmx: &Settings, networks: &[String]) -> Self {
-        let present = (0..32).map(|n| format!("ethernet{n}")).filter(|card| vmx.flag(&format!("{card}.present")) == Some(true));
+        let present = (0..32).map(|n| format!("ethernet{n}")).filter(|nic| vmx.flag(&format!("{nic}.present")) == Some(true));
         let cpus = vmx.number("numvcpus").unwrap_or(1).max(1);
         Self {
-            mib: vmx.number("memsize").unwrap_or(1024),
+            memory_mib: vmx.number("memsize").unwrap_or(1024),
             cpus,
             cores: vmx.number("cpuid.corespersocket").filter(|cores| *cores > 0 && cpus.is_multiple_of(*cores)).unwrap_or(1),
             is_uefi: is_uefi(vmx),
             has_secure_boot: is_uefi(vmx) && vmx.flag("uefi.secureboot.enabled") == Some(true),
             is_windows: vmx.get("guestos").is_some_and(|system| system.to_ascii_lowercase().starts_with("win")),
             uuid: uuid(vmx),
-            cards: present.enumerate().map(|(n, name)| card(vmx, &name, networks.get(n))).collect(),
+            nics: present.enumerate().map(|(n, name)| nic(vmx, &name, networks.get(n))).collect(),
         }
     }
 
@@ -113,10 +113,7 @@ impl Hardware {
         let is_shared = vmx.keys().any(|key| key.ends_with(".sharing") && vmx.get(key) == Some("multi-writer"))
             || vmx.keys().any(|key| key.ends_with(".sharedbus") && vmx.get(key).is_some_and(|how| !how.eq_ignore_ascii_case("none")));
         let all = [
-            (
-                self.cards.iter().any(|card| card.network.is_none()),
-                "not all network cards are connected; --network is needed once for each",
-            ),
+            (self.nics.iter().any(|nic| nic.network.is_none()), "not all network cards are connected; --network is needed once for each"),
             (is_on("vtpm"), "the content of its TPM stays in VMware; a disk with BitLocker will ask for its recovery key"),
             (is_on("pcipassthru"), "its PCI devices are left out"),
             (is_shared, "it may share disks with other machines; each import makes a disk of its own"),
@@ -125,7 +122,7 @@ impl Hardware {
     }
 }
 
-fn card(vmx: &Settings, name: &str, network: Option<&String>) -> Card {
+fn nic(vmx: &Settings, name: &str, network: Option<&String>) -> Nic {
     let get = |key: &str| vmx.get(&format!("{name}.{key}"));
     let model = ["vmxnet3", "e1000e"].into_iter().find(|model| get("virtualdev").is_some_and(|dev| dev.eq_ignore_ascii_case(model)));
     let is_fixed = get("addresstype").is_some_and(|kind| kind.eq_ignore_ascii_case("static"));
@@ -133,7 +130,7 @@ fn card(vmx: &Settings, name: &str, network: Option<&String>) -> Card {
     let is_address =
         |text: &&str| text.len() == 17 && text.split(':').all(|two| two.len() == 2 && two.bytes().all(|b| b.is_ascii_hexdigit()));
     let network = network.filter(|_| vmx.flag(&format!("{name}.startconnected")) != Some(false)).cloned();
-    Card { model: model.unwrap_or("e1000"), address: address.filter(is_address).map(str::to_ascii_lowercase), network }
+    Nic { model: model.unwrap_or("e1000"), address: address.filter(is_address).map(str::to_ascii_lowercase), network }
 }
 
 /// `uuid.bios` has the bytes of the firmware's table. From version 13 of the hardware on, guests read its first three numbers backwards.

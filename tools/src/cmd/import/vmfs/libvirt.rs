@@ -2,8 +2,8 @@
 
 use super::{
     domain::Domain,
-    hardware::{Card, Controller, Hardware, Slot},
-    progress::{MovingDisk, Record, Stage, write_text},
+    hardware::{Controller, Hardware, Nic, Slot},
+    progress::{MigratingDisk, Record, Stage, write_text},
     virsh::{self, escape},
 };
 use anyhow::{Context, Result, bail};
@@ -30,7 +30,7 @@ pub(super) fn raw_source(raw: &Path) -> String {
     format!("      <driver name='qemu' type='raw' {DRIVER}/>\n      <source file='{}'/>\n", path(raw))
 }
 
-pub(super) fn overlay_source(disk: &MovingDisk) -> String {
+pub(super) fn overlay_source(disk: &MigratingDisk) -> String {
     format!(
         "      <driver name='qemu' type='qcow2' {DRIVER}/>
       <source file='{}'/>
@@ -97,20 +97,20 @@ pub(super) fn require_networks(names: &[String]) -> Result<()> {
     bail!("'{wrong}' is neither a bridge of this host ({bridges}) nor a network of libvirt ('virsh net-list'); name one with --network")
 }
 
-fn card(card: &Card) -> String {
-    let (kind, source) = match card.network.as_deref() {
+fn nic(nic: &Nic) -> String {
+    let (kind, source) = match nic.network.as_deref() {
         Some(name) if is_bridge(name) => ("bridge", format!("<source bridge='{}'/>", escape(name))),
         Some(name) => ("network", format!("<source network='{}'/>", escape(name))),
         // a device of its own, which leads nowhere
         None => ("ethernet", "<link state='down'/>".into()),
     };
-    let address = card.address.as_ref().map(|address| format!("      <mac address='{address}'/>\n")).unwrap_or_default();
-    format!("    <interface type='{kind}'>\n{address}      {source}\n      <model type='{}'/>\n    </interface>\n", card.model)
+    let address = nic.address.as_ref().map(|address| format!("      <mac address='{address}'/>\n")).unwrap_or_default();
+    format!("    <interface type='{kind}'>\n{address}      {source}\n      <model type='{}'/>\n    </interface>\n", nic.model)
 }
 
 /// `sources`: of each disk.
 pub(super) fn definition(name: &str, title: &str, hardware: &Hardware, slots: &[&Slot], sources: &[String]) -> String {
-    let Hardware { mib, cpus, cores, .. } = hardware;
+    let Hardware { memory_mib, cpus, cores, .. } = hardware;
     let (kind, cpu) = if has_kvm() { ("kvm", " mode='host-model'") } else { ("qemu", "") };
     let uuid = hardware.uuid.as_ref().map(|uuid| format!("  <uuid>{uuid}</uuid>\n")).unwrap_or_default();
     let keys = if hardware.has_secure_boot { "yes" } else { "no" };
@@ -120,7 +120,7 @@ pub(super) fn definition(name: &str, title: &str, hardware: &Hardware, slots: &[
         "<domain type='{kind}'>
   <name>{name}</name>
 {uuid}  <title>{}</title>
-  <memory unit='MiB'>{mib}</memory>
+  <memory unit='MiB'>{memory_mib}</memory>
   <vcpu>{cpus}</vcpu>
   <cpu{cpu}>
     <topology sockets='{}' cores='{cores}' threads='1'/>
@@ -146,14 +146,14 @@ pub(super) fn definition(name: &str, title: &str, hardware: &Hardware, slots: &[
         cpus / cores,
         if hardware.is_windows { "localtime" } else { "utc" },
         disks(slots, sources, hardware.is_uefi),
-        hardware.cards.iter().map(card).collect::<String>(),
+        hardware.nics.iter().map(nic).collect::<String>(),
     )
 }
 
 /// Lets the file of the definition name the disks that have the newest data, and writes the targets of the copies. Returns its path. Other changes
 /// that the administrator has made to it stay.
 pub(super) fn update(dir: &Path, record: &Record) -> Result<PathBuf> {
-    let file = dir.join(format!("{}.xml", super::text::plain(&record.name)));
+    let file = dir.join(format!("{}.xml", super::text::safe_name(&record.name)));
     let old = match std::fs::read_to_string(&file) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => String::new(),
         read => read.with_context(|| format!("cannot read {}", file.display()))?,
@@ -189,7 +189,7 @@ pub(super) fn run_command(definition: &Path, name: &str) -> String {
 /// It ends when the copy is complete, and does not switch: only `--finish` notes that on the volume, where it survives this host.
 ///
 /// Without `--synchronous-writes`: QEMU 10.0 damages its memory and crashes if such a copy is cancelled while the guest writes.
-pub(super) fn copy_command(name: &str, disk: &MovingDisk) -> String {
+pub(super) fn copy_command(name: &str, disk: &MigratingDisk) -> String {
     let name = paste::word(name);
     let overlay = paste::path(&disk.overlay());
     let target = paste::path(&disk.target());

@@ -2,9 +2,9 @@
 
 use super::{
     hardware::Hardware,
-    old_lun::{self, Store},
-    text::shown,
-    vm::{Found, Machine},
+    old_lun::{self, OldDatastore},
+    text::printable,
+    vm::{Inventory, Vm},
 };
 use crate::size::human;
 use anyhow::Result;
@@ -35,21 +35,21 @@ struct DiskRow {
     data_bytes: Option<u64>,
 }
 
-fn row(stores: &[Store<'_>], machine: &Machine<'_>) -> Row {
-    let disks = machine.disks(stores);
-    let hardware = Hardware::of(&machine.settings, &[]);
+fn row(stores: &[OldDatastore<'_>], vm: &Vm<'_>) -> Row {
+    let disks = vm.disks(stores);
+    let hardware = Hardware::of(&vm.settings, &[]);
     let each = || disks.iter().filter_map(|(_, disk)| disk.as_ref().err()).map(ToString::to_string).collect();
-    let obstacles = machine.obstacle(&disks).map_or_else(each, |obstacle| vec![obstacle]);
+    let obstacles = vm.obstacle(&disks).map_or_else(each, |obstacle| vec![obstacle]);
     let disks = disks.into_iter().map(|(slot, disk)| {
         let (bytes, data_bytes) = disk.ok().map(|disk| (disk.bytes, disk.data_bytes())).unzip();
         DiskRow { file: slot.file_name().into(), slot: slot.name, bytes, data_bytes }
     });
     Row {
-        name: machine.name.clone(),
-        datastore: machine.store.label().into(),
-        path: machine.path.clone(),
+        name: vm.name.clone(),
+        datastore: vm.store.label().into(),
+        path: vm.path.clone(),
         firmware: if hardware.is_uefi { "UEFI" } else { "BIOS" },
-        memory_bytes: hardware.mib.saturating_mul(1 << 20),
+        memory_bytes: hardware.memory_mib.saturating_mul(1 << 20),
         cpus: hardware.cpus,
         cards: hardware.nics.len(),
         disks: disks.collect(),
@@ -59,7 +59,7 @@ fn row(stores: &[Store<'_>], machine: &Machine<'_>) -> Row {
 
 fn cells(row: &Row) -> [String; 7] {
     let disk =
-        |disk: &DiskRow| format!("{}{}", shown(&disk.file), disk.bytes.map(|bytes| format!(" {}", human(bytes))).unwrap_or_default());
+        |disk: &DiskRow| format!("{}{}", printable(&disk.file), disk.bytes.map(|bytes| format!(" {}", human(bytes))).unwrap_or_default());
     let data = row.disks.iter().map(|disk| disk.data_bytes).sum::<Option<u64>>().map_or("-".into(), human);
     let state = if row.obstacles.is_empty() { "ready".into() } else { row.obstacles.join(". ") };
     let disks = row.disks.iter().map(disk).collect::<Vec<_>>().join(", ");
@@ -79,24 +79,24 @@ fn print_table(rows: &[Row]) {
 pub(super) fn run(source: &str, luns: &str, json: bool) -> Result<()> {
     let luns = old_lun::open_all(luns)?;
     let stores = old_lun::stores(&luns)?;
-    let found = Found::on(&stores)?;
+    let found = Inventory::on(&stores)?;
     found.errors.iter().for_each(|error| eprintln!("luna: warning: {error}"));
-    let rows: Vec<_> = found.machines.iter().map(|machine| row(&stores, machine)).collect();
+    let rows: Vec<_> = found.vms.iter().map(|vm| row(&stores, vm)).collect();
     if json {
-        let store = |s: &Store<'_>| json!({ "name": s.label(), "uuid": s.uuid(), "version": s.version(), "bytes": s.bytes() });
+        let store = |s: &OldDatastore<'_>| json!({ "name": s.label(), "uuid": s.uuid(), "version": s.version(), "bytes": s.bytes() });
         println!("{:#}", json!({ "datastores": stores.iter().map(store).collect::<Vec<_>>(), "machines": rows, "errors": found.errors }));
         return Ok(());
     }
     for store in &stores {
-        println!("{}: VMFS {}, {}, opened read-only", shown(store.label()), store.version(), human(store.bytes()));
+        println!("{}: VMFS {}, {}, opened read-only", printable(store.label()), store.version(), human(store.bytes()));
     }
     if rows.is_empty() {
         println!("no machine: no .vmx file was found. If there are only disks, give the LUN with their machine too: vmfs:LUN,LUN");
         return Ok(());
     }
     print_table(&rows);
-    if let Some((_, ready)) = rows.iter().zip(&found.machines).find(|(row, _)| row.obstacles.is_empty()) {
-        println!("next, for example: luna import {} --vm {} DIR --start-now", paste::word(source), paste::word(&found.word_for(ready)));
+    if let Some((_, ready)) = rows.iter().zip(&found.vms).find(|(row, _)| row.obstacles.is_empty()) {
+        println!("next, for example: luna import {} --vm {} DIR --start-now", paste::word(source), paste::word(&found.selector_for(ready)));
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! The LUNs of a datastore, opened read-only and without the page cache: a cached block could be older than the shutdown of a machine.
 
-use super::text::shown;
+use super::text::printable;
 use anyhow::{Context, Result, anyhow, ensure};
 use luna_lun::{
     AlignedBuf, device,
@@ -17,7 +17,7 @@ use std::{
 /// Of a request with O_DIRECT, on every device and file system.
 pub(super) const ALIGNMENT: u64 = 4096;
 
-pub(super) type Store<'a> = Datastore<'a, OldLun>;
+pub(super) type OldDatastore<'a> = Datastore<'a, OldLun>;
 
 #[derive(Debug)]
 pub(super) struct OldLun {
@@ -89,9 +89,9 @@ pub(super) fn open_all(names: &str) -> Result<Vec<OldLun>> {
 }
 
 /// The datastores on them.
-pub(super) fn stores(luns: &[OldLun]) -> Result<Vec<Store<'_>>> {
+pub(super) fn stores(luns: &[OldLun]) -> Result<Vec<OldDatastore<'_>>> {
     Datastore::open_all(luns).map_err(|error| {
-        let text = shown(&error.to_string());
+        let text = printable(&error.to_string());
         match error {
             Error::NotVmfs(_) => {
                 anyhow!("{text}; is it the right LUN? For vSAN, vVols and NFS, copy the disks over HTTPS (import.md in the documentation)")

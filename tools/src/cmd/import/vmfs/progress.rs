@@ -15,8 +15,8 @@ use super::{
     domain::{Domain, Use},
     hardware::Slot,
     job::Job,
-    text::plain,
-    vm::Machine,
+    text::safe_name,
+    vm::Vm,
 };
 use anyhow::{Context, Result, bail, ensure};
 use rustix::fs::{FlockOperation, flock};
@@ -28,11 +28,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const ENDING: &str = ".vmfs";
-const LONGEST: u64 = 1 << 20;
+const RECORD_EXTENSION: &str = ".vmfs";
+const MAX_RECORD_BYTES: u64 = 1 << 20;
 
 /// The new files.
-pub(super) struct Names {
+pub(super) struct OutputFiles {
     /// One for each disk.
     pub(super) raws: Vec<PathBuf>,
     /// For libvirt.
@@ -40,23 +40,23 @@ pub(super) struct Names {
     pub(super) record: PathBuf,
 }
 
-impl Names {
-    pub(super) fn new(job: &Job<'_>, machine: &Machine<'_>, disks: &[(Slot, Disk)]) -> Result<Self> {
-        let name = machine.short_name();
+impl OutputFiles {
+    pub(super) fn new(job: &Job<'_>, vm: &Vm<'_>, disks: &[(Slot, Disk)]) -> Result<Self> {
+        let name = vm.short_name();
         let vmid = job.args.vmfs.vmid;
         let mut raws = Vec::new();
         for (n, (slot, _)) in disks.iter().enumerate() {
             // disks on several datastores often have one name
-            let is_repeated = disks.iter().filter(|(other, _)| plain(other.stem()) == plain(slot.stem())).count() > 1;
+            let is_repeated = disks.iter().filter(|(other, _)| safe_name(other.stem()) == safe_name(slot.stem())).count() > 1;
             raws.push(job.dir.join(match vmid {
                 Some(id) => format!("images/{id}/vm-{id}-disk-{n}.raw"),
-                None if is_repeated => format!("{}-{}.raw", plain(slot.stem()), plain(&slot.name)),
-                None => format!("{}.raw", plain(slot.stem())),
+                None if is_repeated => format!("{}-{}.raw", safe_name(slot.stem()), safe_name(&slot.name)),
+                None => format!("{}.raw", safe_name(slot.stem())),
             }));
         }
         ensure!((1..raws.len()).all(|n| !raws[..n].contains(&raws[n])), "two disks of {name} would get one name; import them with --only");
         let definition = vmid.is_none().then(|| job.dir.join(format!("{name}.xml")));
-        Ok(Self { raws, definition, record: job.dir.join(format!(".{name}{ENDING}")) })
+        Ok(Self { raws, definition, record: job.dir.join(format!(".{name}{RECORD_EXTENSION}")) })
     }
 
     pub(super) fn make_directory(&self) -> Result<()> {
@@ -90,11 +90,11 @@ pub(super) struct Record {
     pub(super) vmid: Option<u32>,
     pub(super) network: Vec<String>,
     pub(super) only: Vec<String>,
-    pub(super) disks: Vec<MovingDisk>,
+    pub(super) disks: Vec<MigratingDisk>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct MovingDisk {
+pub(super) struct MigratingDisk {
     /// Its [`Disk::path`].
     pub(super) path: String,
     pub(super) stamp: Stamp,
@@ -119,7 +119,7 @@ fn old_overlay_of(raw: &Path) -> PathBuf {
     raw.with_file_name(format!(".{}.switched", overlay_of(raw).file_name().unwrap_or_default().to_string_lossy()))
 }
 
-impl MovingDisk {
+impl MigratingDisk {
     pub(super) fn overlay(&self) -> PathBuf {
         overlay_of(&self.raw)
     }
@@ -156,20 +156,20 @@ impl MovingDisk {
 }
 
 /// A record with its file, which no other command can lock meanwhile.
-pub(super) struct Move {
+pub(super) struct Migration {
     pub(super) record: Record,
     pub(super) path: PathBuf,
     pub(super) hosts: Vec<String>,
     file: File,
 }
 
-impl Move {
+impl Migration {
     /// The move of the machine that the job names. It is found without the old LUN, which may be gone.
     pub(super) fn find(job: &Job<'_>) -> Result<Option<Self>> {
         let mut found = Vec::new();
         for entry in job.dir.read_dir().with_context(|| format!("cannot list {}", job.dir.display()))? {
             let (path, name) = entry.map(|entry| (entry.path(), entry.file_name().to_string_lossy().into_owned()))?;
-            if name.starts_with('.') && name.ends_with(ENDING) && path.is_file() {
+            if name.starts_with('.') && name.ends_with(RECORD_EXTENSION) && path.is_file() {
                 found.extend(Self::read(path).ok().filter(|one| one.record.words.iter().any(|word| word == job.vm)));
             }
         }
@@ -192,9 +192,9 @@ impl Move {
     fn read(path: PathBuf) -> Result<Self> {
         let file = File::options().read(true).append(true).open(&path)?;
         let mut text = String::new();
-        (&file).take(LONGEST).read_to_string(&mut text)?;
+        (&file).take(MAX_RECORD_BYTES).read_to_string(&mut text)?;
         let record = serde_json::from_str(text.lines().next().unwrap_or_default())?;
-        Ok(Self { record, path, hosts: text.lines().skip(1).map(super::text::shown).collect(), file })
+        Ok(Self { record, path, hosts: text.lines().skip(1).map(super::text::printable).collect(), file })
     }
 
     /// Notes that this host has devices.
@@ -207,7 +207,7 @@ impl Move {
 }
 
 /// Makes the changes of the names in the directory of `file` durable.
-pub(super) fn sync_name(file: &Path) -> Result<()> {
+pub(super) fn sync_parent(file: &Path) -> Result<()> {
     let dir = file.parent().unwrap_or(file);
     File::open(dir).and_then(|dir| dir.sync_all()).with_context(|| format!("cannot write {}", dir.display()))
 }

@@ -2,20 +2,21 @@
 
 use super::{
     hardware::{Controller, Hardware, Slot},
-    progress::MovingDisk,
+    progress::MigratingDisk,
 };
 use anyhow::{Context, Result, ensure};
 use luna_node::paste;
 use std::path::{Path, PathBuf};
 
-const STORAGES: &str = "/etc/pve/storage.cfg";
-const MOST_SCSI: usize = 31;
-const MOST_SATA: usize = 6;
+const STORAGE_CONFIG: &str = "/etc/pve/storage.cfg";
+const MAX_SCSI_DISKS: usize = 31;
+const MAX_SATA_DISKS: usize = 6;
 
 /// The name of the storage whose directory this is.
 pub(super) fn storage(dir: &Path) -> Result<String> {
-    let text = std::fs::read_to_string(STORAGES).with_context(|| format!("--vmid is for Proxmox VE; cannot read {STORAGES}"))?;
-    storage_in(&text, dir).with_context(|| format!("{} is not the path of a storage in {STORAGES}", dir.display()))
+    let text =
+        std::fs::read_to_string(STORAGE_CONFIG).with_context(|| format!("--vmid is for Proxmox VE; cannot read {STORAGE_CONFIG}"))?;
+    storage_in(&text, dir).with_context(|| format!("{} is not the path of a storage in {STORAGE_CONFIG}", dir.display()))
 }
 
 fn storage_in(text: &str, dir: &Path) -> Option<String> {
@@ -50,10 +51,10 @@ pub(super) fn script(dir: &Path, id: u32) -> PathBuf {
 pub(super) fn definition(storage: &str, id: u32, name: &str, hardware: &Hardware, slots: &[&Slot], files: &[PathBuf]) -> Result<String> {
     let name: String = name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).collect();
     let name = Some(name.trim_matches('-')).filter(|name| !name.is_empty()).unwrap_or("vm");
-    let Hardware { mib, cpus, cores, .. } = hardware;
+    let Hardware { memory_mib, cpus, cores, .. } = hardware;
     let system = if hardware.is_windows { "win10" } else { "l26" };
     let mut lines = vec![format!(
-        "qm create {id} --name {name} --memory {mib} --sockets {} --cores {cores} --cpu x86-64-v2-AES --ostype {system} --scsihw pvscsi",
+        "qm create {id} --name {name} --memory {memory_mib} --sockets {} --cores {cores} --cpu x86-64-v2-AES --ostype {system} --scsihw pvscsi",
         cpus / cores
     )];
     lines.extend(hardware.uuid.iter().map(|uuid| format!("--smbios1 uuid={uuid}")));
@@ -69,14 +70,14 @@ pub(super) fn definition(storage: &str, id: u32, name: &str, hardware: &Hardware
         order.push(key);
     }
     ensure!(
-        scsi <= MOST_SCSI && sata <= MOST_SATA,
-        "Proxmox VE has {MOST_SATA} places for SATA disks and {MOST_SCSI} for SCSI; choose disks with --only"
+        scsi <= MAX_SCSI_DISKS && sata <= MAX_SATA_DISKS,
+        "Proxmox VE has {MAX_SATA_DISKS} places for SATA disks and {MAX_SCSI_DISKS} for SCSI; choose disks with --only"
     );
     lines.push(format!("--boot {}", paste::word(&format!("order={}", order.join(";")))));
-    for (n, card) in hardware.cards.iter().enumerate() {
-        let address = card.address.as_ref().map(|address| format!("={address}")).unwrap_or_default();
-        let connection = card.network.as_ref().map_or("bridge=vmbr0,link_down=1".into(), |bridge| format!("bridge={bridge}"));
-        lines.push(format!("--net{n} {}", paste::word(&format!("{}{address},{connection}", card.model))));
+    for (n, nic) in hardware.nics.iter().enumerate() {
+        let address = nic.address.as_ref().map(|address| format!("={address}")).unwrap_or_default();
+        let connection = nic.network.as_ref().map_or("bridge=vmbr0,link_down=1".into(), |bridge| format!("bridge={bridge}"));
+        lines.push(format!("--net{n} {}", paste::word(&format!("{}{address},{connection}", nic.model))));
     }
     if hardware.is_uefi {
         let disk = format!("{storage}:1,efitype=4m,pre-enrolled-keys={}", u8::from(hardware.has_secure_boot));
@@ -90,7 +91,7 @@ pub(super) fn run_command(dir: &Path, id: u32) -> String {
 }
 
 /// The slot of the disk is that in the script, if it is still there.
-pub(super) fn copy_command(dir: &Path, id: u32, disk: &MovingDisk) -> String {
+pub(super) fn copy_command(dir: &Path, id: u32, disk: &MigratingDisk) -> String {
     let text = std::fs::read_to_string(script(dir, id)).unwrap_or_default();
     let file = disk.overlay();
     let file = format!("/{},", file.file_name().unwrap_or_default().to_string_lossy());

@@ -16,11 +16,11 @@ use super::{
     job::Job,
     libvirt,
     old_lun::{self, OldLun},
-    progress::{self, Move, MovingDisk, Names, Record, Stage},
+    progress::{self, MigratingDisk, Migration, OutputFiles, Record, Stage},
     proxmox,
-    text::plain,
+    text::safe_name,
     virsh,
-    vm::{Found, Machine},
+    vm::{Inventory, Vm},
 };
 use crate::{size::human, unfinished::Unfinished};
 use anyhow::{Context, Result, bail, ensure};
@@ -30,9 +30,9 @@ use luna_vmfs::Lun;
 use std::{io::Write, path::Path, time::Instant};
 
 pub(super) fn run(job: &Job<'_>) -> Result<()> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let luns = old_lun::open_all(job.luns)?;
-    let record = match Move::find(job)? {
+    let record = match Migration::find(job)? {
         Some(mut found) => {
             repeat(job, &luns, &mut found)?;
             found.record
@@ -48,7 +48,7 @@ pub(super) fn run(job: &Job<'_>) -> Result<()> {
             println!("{}: the data has moved already", disk.raw.display());
         }
     }
-    println!("{}: ready after {:.1} s", record.name, begun.elapsed().as_secs_f64());
+    println!("{}: ready after {:.1} s", record.name, started.elapsed().as_secs_f64());
     let domain = record.vmid.map_or_else(|| virsh::running(&record.name).ok().flatten(), |_| None);
     let domain = domain.filter(|domain| record.disks.iter().all(|disk| disk.use_in(domain) != Use::Neither));
     if let Some(domain) = &domain {
@@ -82,9 +82,9 @@ pub(super) fn run(job: &Job<'_>) -> Result<()> {
 /// The first command for this machine.
 fn begin(job: &Job<'_>, luns: &[OldLun]) -> Result<Record> {
     let stores = old_lun::stores(luns)?;
-    let machine = Found::on(&stores)?.choose(job.vm)?;
-    let disks = machine.ready_disks(&stores, &job.args.only)?;
-    let names = Names::new(job, &machine, &disks)?;
+    let vm = Inventory::on(&stores)?.choose(job.vm)?;
+    let disks = vm.ready_disks(&stores, &job.args.only)?;
+    let names = OutputFiles::new(job, &vm, &disks)?;
     let vmid = job.args.vmfs.vmid;
     ensure!(
         !names.record.exists(),
@@ -93,19 +93,19 @@ fn begin(job: &Job<'_>, luns: &[OldLun]) -> Result<Record> {
     );
     vmid.iter().try_for_each(|id| proxmox::require_free(&job.dir, *id))?;
     if vmid.is_none() {
-        let cards = hardware(job, &machine).cards;
-        libvirt::require_networks(&cards.into_iter().filter_map(|card| card.network).collect::<Vec<_>>())?;
+        let nics = hardware(job, &vm).nics;
+        libvirt::require_networks(&nics.into_iter().filter_map(|nic| nic.network).collect::<Vec<_>>())?;
     }
-    let moving = |((slot, disk), raw): (&(Slot, Disk), &std::path::PathBuf)| {
-        let short: String = plain(slot.stem()).chars().filter(char::is_ascii).collect();
+    let migrating = |((slot, disk), raw): (&(Slot, Disk), &std::path::PathBuf)| {
+        let short: String = safe_name(slot.stem()).chars().filter(char::is_ascii).collect();
         let device = format!("vmfs-{short}-{:012x}", disk.stamp.content >> 16);
-        MovingDisk { path: disk.path.clone(), stamp: disk.stamp.clone(), bytes: disk.bytes, device, raw: raw.clone() }
+        MigratingDisk { path: disk.path.clone(), stamp: disk.stamp.clone(), bytes: disk.bytes, device, raw: raw.clone() }
     };
-    let words = vec![machine.name.clone(), job.vm.into(), machine.path.clone(), machine.datastore_path()];
+    let words = vec![vm.name.clone(), job.vm.into(), vm.path.clone(), vm.datastore_path()];
     let network = job.args.vmfs.network.clone();
     let only = job.args.only.clone();
     let record =
-        Record { name: machine.short_name(), words, vmid, network, only, disks: disks.iter().zip(&names.raws).map(moving).collect() };
+        Record { name: vm.short_name(), words, vmid, network, only, disks: disks.iter().zip(&names.raws).map(migrating).collect() };
     for disk in &record.disks {
         for path in [&disk.raw, &disk.overlay()].into_iter().chain(&names.definition) {
             ensure!(
@@ -115,15 +115,15 @@ fn begin(job: &Job<'_>, luns: &[OldLun]) -> Result<Record> {
             );
         }
     }
-    require_space(&machine.name, disks.iter().map(|(_, disk)| disk.needed_bytes()).sum(), &names.record)?;
-    let made = record.disks.iter().zip(&disks).try_for_each(|(moving, (_, disk))| make_device(luns, moving, disk));
-    let made = made.and_then(|()| make_files(job, &machine, &disks, &names, &record));
+    require_space(&vm.name, disks.iter().map(|(_, disk)| disk.needed_bytes()).sum(), &names.record)?;
+    let made = record.disks.iter().zip(&disks).try_for_each(|(migrating, (_, disk))| make_device(luns, migrating, disk));
+    let made = made.and_then(|()| make_files(job, &vm, &disks, &names, &record));
     made.inspect_err(|_| record.disks.iter().for_each(|disk| drop(view::remove(&disk.device))))?;
     Ok(record)
 }
 
 /// Makes all files or none. The record comes last: before that, no command to start the machine was printed.
-fn make_files(job: &Job<'_>, machine: &Machine<'_>, disks: &[(Slot, Disk)], names: &Names, record: &Record) -> Result<()> {
+fn make_files(job: &Job<'_>, vm: &Vm<'_>, disks: &[(Slot, Disk)], names: &OutputFiles, record: &Record) -> Result<()> {
     names.make_directory()?;
     let mut files = Vec::new();
     let mut add = |path: &Path, fill: &dyn Fn(&Unfinished) -> Result<()>| {
@@ -131,7 +131,7 @@ fn make_files(job: &Job<'_>, machine: &Machine<'_>, disks: &[(Slot, Disk)], name
         let mut part = part::create(path)?;
         let filled = fill(&part).and_then(|()| Ok(part.file.sync_all()?)).and_then(|()| Ok(part.rename(path)?));
         files.push(part);
-        filled.and_then(|()| progress::sync_name(path)).with_context(|| format!("cannot make {}", path.display()))
+        filled.and_then(|()| progress::sync_parent(path)).with_context(|| format!("cannot make {}", path.display()))
     };
     for disk in &record.disks {
         let _ = std::fs::remove_file(disk.old_overlay());
@@ -140,14 +140,14 @@ fn make_files(job: &Job<'_>, machine: &Machine<'_>, disks: &[(Slot, Disk)], name
             add(&disk.raw, &|part| Ok(part.file.set_len(disk.bytes)?))?;
         }
     }
-    define(job, machine, disks, names, Some(record))?;
+    define(job, vm, disks, names, Some(record))?;
     add(&names.record, &|part| Ok(writeln!(&part.file, "{}\n{}", serde_json::to_string(record)?, host_name())?))
         .inspect_err(|_| names.definition.iter().for_each(|path| drop(std::fs::remove_file(path))))?;
     Unfinished::keep(files);
     Ok(())
 }
 
-fn make_overlay(part: &Unfinished, disk: &MovingDisk) -> Result<()> {
+fn make_overlay(part: &Unfinished, disk: &MigratingDisk) -> Result<()> {
     // the whole-file lock of `part` would stop the locks of QEMU
     let scratch = crate::unfinished::Scratch::create()?;
     let file = scratch.path().join("overlay");
@@ -161,28 +161,22 @@ fn make_overlay(part: &Unfinished, disk: &MovingDisk) -> Result<()> {
     Ok((&part.file).write_all(&content)?)
 }
 
-fn hardware(job: &Job<'_>, machine: &Machine<'_>) -> Hardware {
+fn hardware(job: &Job<'_>, vm: &Vm<'_>) -> Hardware {
     let args = &job.args.vmfs;
     let usual = [if args.vmid.is_some() { "vmbr0" } else { "default" }.to_owned()];
-    Hardware::of(&machine.settings, if args.network.is_empty() { &usual } else { &args.network })
+    Hardware::of(&vm.settings, if args.network.is_empty() { &usual } else { &args.network })
 }
 
 /// Writes the definition of the machine, and returns the command that runs it. `record`: it runs from overlays.
-pub(super) fn define(
-    job: &Job<'_>,
-    machine: &Machine<'_>,
-    disks: &[(Slot, Disk)],
-    names: &Names,
-    record: Option<&Record>,
-) -> Result<String> {
+pub(super) fn define(job: &Job<'_>, vm: &Vm<'_>, disks: &[(Slot, Disk)], names: &OutputFiles, record: Option<&Record>) -> Result<String> {
     let args = &job.args.vmfs;
-    let name = machine.short_name();
-    let hardware = hardware(job, machine);
-    hardware.warnings(&machine.settings).iter().for_each(|warning| eprintln!("luna: warning: {name}: {warning}"));
+    let name = vm.short_name();
+    let hardware = hardware(job, vm);
+    hardware.warnings(&vm.settings).iter().for_each(|warning| eprintln!("luna: warning: {name}: {warning}"));
     let slots: Vec<_> = disks.iter().map(|(slot, _)| slot).collect();
     let Some(path) = &names.definition else {
         let id = args.vmid.unwrap_or_default();
-        let files: Vec<_> = record.map_or_else(|| names.raws.clone(), |record| record.disks.iter().map(MovingDisk::overlay).collect());
+        let files: Vec<_> = record.map_or_else(|| names.raws.clone(), |record| record.disks.iter().map(MigratingDisk::overlay).collect());
         let script = proxmox::definition(&proxmox::storage(&job.dir)?, id, &name, &hardware, &slots, &files)?;
         progress::write_text(&proxmox::script(&job.dir, id), &script)?;
         return Ok(proxmox::run_command(&job.dir, id));
@@ -191,7 +185,7 @@ pub(super) fn define(
         || names.raws.iter().map(|raw| libvirt::raw_source(raw)).collect(),
         |record| record.disks.iter().map(libvirt::overlay_source).collect::<Vec<_>>(),
     );
-    progress::write_text(path, &libvirt::definition(&name, &machine.name, &hardware, &slots, &sources))?;
+    progress::write_text(path, &libvirt::definition(&name, &vm.name, &hardware, &slots, &sources))?;
     if hardware.is_uefi && slots[0].controller != Controller::Sata {
         eprintln!("luna: warning: {name}: its first disk comes as SATA, because the UEFI of most distributions cannot start from PVSCSI");
     }
@@ -205,7 +199,7 @@ pub(super) fn define(
 }
 
 /// A later command, after a restart or on another host.
-fn repeat(job: &Job<'_>, luns: &[OldLun], found: &mut Move) -> Result<()> {
+fn repeat(job: &Job<'_>, luns: &[OldLun], found: &mut Migration) -> Result<()> {
     let record = &found.record;
     let args = job.args;
     let stores = old_lun::stores(luns)?;
@@ -221,18 +215,18 @@ fn repeat(job: &Job<'_>, luns: &[OldLun], found: &mut Move) -> Result<()> {
         "{} was prepared with other networks; leave --network out, and change them in its .xml file before 'virsh define' (Proxmox VE: 'qm set')",
         record.name
     );
-    for moving in &record.disks {
-        if moving.stage(record.vmid)? == Stage::Raw {
+    for migrating in &record.disks {
+        if migrating.stage(record.vmid)? == Stage::Raw {
             continue;
         }
-        let comparison = disk::compare(&stores, &moving.path, &moving.stamp);
+        let comparison = disk::compare(&stores, &migrating.path, &migrating.stamp);
         let disk = match (comparison.change, comparison.disk) {
             (None, Some(disk)) => disk,
             (Some(Change::Opened(what)), Some(disk)) => {
                 eprintln!("luna: warning: {what}; if the machine was started there, this one may be damaged");
                 disk
             }
-            (Some(Change::Changed(what)), Some(disk)) if args.force && disk.bytes == moving.bytes => {
+            (Some(Change::Changed(what)), Some(disk)) if args.force && disk.bytes == migrating.bytes => {
                 eprintln!("luna: warning: {what}; this machine now reads a mix of both, and may be damaged");
                 disk
             }
@@ -242,23 +236,24 @@ fn repeat(job: &Job<'_>, luns: &[OldLun], found: &mut Move) -> Result<()> {
             ),
             (change, _) => bail!("{}", change.map(Change::into_text).unwrap_or_default()),
         };
-        make_device(luns, moving, &disk)?;
+        make_device(luns, migrating, &disk)?;
     }
     found.add_host(&host_name())
 }
 
-fn make_device(luns: &[OldLun], moving: &MovingDisk, disk: &Disk) -> Result<()> {
-    let stretch = |piece: &luna_vmfs::Piece| {
-        let below = piece.place.map(|place| {
-            let lun = &luns[place.lun];
-            let name = luns[place.lun].name();
+fn make_device(luns: &[OldLun], migrating: &MigratingDisk, disk: &Disk) -> Result<()> {
+    let stretch = |extent: &luna_vmfs::Extent| {
+        let below = extent.location.map(|location| {
+            let lun = &luns[location.lun];
+            let name = luns[location.lun].name();
             let hint =
                 || format!("{name} is a file; 'losetup --read-only --direct-io=on --find --show' makes the device that --start-now needs");
-            lun.device.with_context(hint).map(|device| (device, place.at / 512))
+            lun.device.with_context(hint).map(|device| (device, location.at / 512))
         });
-        Ok(Stretch { sectors: piece.bytes / 512, below: below.transpose()? })
+        Ok(Stretch { sectors: extent.bytes / 512, below: below.transpose()? })
     };
-    let stretches = disk.pieces.iter().map(stretch).collect::<Result<Vec<_>>>()?;
+    let stretches = disk.extents.iter().map(stretch).collect::<Result<Vec<_>>>()?;
     ensure!(rustix::process::geteuid().is_root(), "--start-now makes block devices, so it needs root");
-    view::make(&moving.device, &stretches).map_err(|e| anyhow::anyhow!("{e}; without --start-now, the machine is copied while it is off"))
+    view::make(&migrating.device, &stretches)
+        .map_err(|e| anyhow::anyhow!("{e}; without --start-now, the machine is copied while it is off"))
 }

@@ -3,22 +3,22 @@
 use super::{
     disk::{Disk, Obstacle},
     hardware::{self, Slot},
-    old_lun::Store,
+    old_lun::OldDatastore,
     settings::Settings,
-    text::plain,
-    text::shown,
+    text::printable,
+    text::safe_name,
 };
 use anyhow::{Context, Result, bail, ensure};
-use luna_vmfs::{Entry, File, Kind, MOST_NAMES};
+use luna_vmfs::{Entry, File, Kind, MAX_DIRECTORY_ENTRIES};
 use std::collections::BTreeSet;
 
 /// VMware puts a machine right below the root. Administrators and other products add some levels.
-const DEEPEST: usize = 4;
+const MAX_DEPTH: usize = 4;
 /// Of machines, and of templates.
-const ENDINGS: [&str; 2] = [".vmx", ".vmtx"];
+const EXTENSIONS: [&str; 2] = [".vmx", ".vmtx"];
 
-pub(super) struct Machine<'a> {
-    pub(super) store: &'a Store<'a>,
+pub(super) struct Vm<'a> {
+    pub(super) store: &'a OldDatastore<'a>,
     /// Of its `.vmx` file, from the root.
     pub(super) path: String,
     /// In VMware.
@@ -28,43 +28,43 @@ pub(super) struct Machine<'a> {
 
 /// The machines, and what could not be searched.
 #[derive(Default)]
-pub(super) struct Found<'a> {
-    pub(super) machines: Vec<Machine<'a>>,
+pub(super) struct Inventory<'a> {
+    pub(super) vms: Vec<Vm<'a>>,
     pub(super) errors: Vec<String>,
     seen: BTreeSet<(&'a str, u64)>,
 }
 
-impl<'a> Found<'a> {
-    pub(super) fn on(stores: &'a [Store<'a>]) -> Result<Self> {
+impl<'a> Inventory<'a> {
+    pub(super) fn on(stores: &'a [OldDatastore<'a>]) -> Result<Self> {
         let mut found = Self::default();
         for store in stores {
             let searched = store.root().and_then(|root| found.search(store, &root, ""));
-            searched.with_context(|| format!("cannot read {} for certain", shown(store.label())))?;
+            searched.with_context(|| format!("cannot read {} for certain", printable(store.label())))?;
         }
-        found.machines.sort_by(|a, b| a.name.cmp(&b.name));
+        found.vms.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(found)
     }
 
     /// `path`: of the directory, with a slash at its end.
-    fn search(&mut self, store: &'a Store<'a>, dir: &File, path: &str) -> luna_vmfs::Result<()> {
+    fn search(&mut self, store: &'a OldDatastore<'a>, dir: &File, path: &str) -> luna_vmfs::Result<()> {
         // a damaged directory can contain itself
-        if path.matches('/').count() > DEEPEST || !self.seen.insert((store.uuid(), dir.id.address)) {
+        if path.matches('/').count() > MAX_DEPTH || !self.seen.insert((store.uuid(), dir.id.address)) {
             return Ok(());
         }
         for entry in store.entries(dir)? {
             let path = format!("{path}{}", entry.name);
-            if self.seen.len() + self.machines.len() + self.errors.len() > MOST_NAMES {
+            if self.seen.len() + self.vms.len() + self.errors.len() > MAX_DIRECTORY_ENTRIES {
                 break;
             }
-            if let Err(e) = self.look_at(store, &entry, &path) {
-                self.errors.push(shown(&format!("cannot read [{}] {path}: {e}", store.label())));
+            if let Err(e) = self.visit(store, &entry, &path) {
+                self.errors.push(printable(&format!("cannot read [{}] {path}: {e}", store.label())));
             }
         }
         Ok(())
     }
 
-    fn look_at(&mut self, store: &'a Store<'a>, entry: &Entry, path: &str) -> luna_vmfs::Result<()> {
-        let stem = ENDINGS.iter().find_map(|ending| entry.name.strip_suffix(ending));
+    fn visit(&mut self, store: &'a OldDatastore<'a>, entry: &Entry, path: &str) -> luna_vmfs::Result<()> {
+        let stem = EXTENSIONS.iter().find_map(|extension| entry.name.strip_suffix(extension));
         match (entry.kind, stem) {
             (Kind::Directory, _) => self.search(store, &store.file(entry)?, &format!("{path}/"))?,
             (Kind::Regular, Some(stem)) => {
@@ -75,8 +75,8 @@ impl<'a> Found<'a> {
                         .get("displayname")
                         .map_or(stem.into(), |name| name.replace("%2f", "/").replace("%5c", "\\").replace("%25", "%"));
                     // XML cannot have these two either
-                    let name = shown(&name).replace(['\u{fffe}', '\u{ffff}'], "?");
-                    self.machines.push(Machine { store, path: path.into(), name, settings });
+                    let name = printable(&name).replace(['\u{fffe}', '\u{ffff}'], "?");
+                    self.vms.push(Vm { store, path: path.into(), name, settings });
                 }
             }
             _ => {}
@@ -85,31 +85,31 @@ impl<'a> Found<'a> {
     }
 
     /// What to write behind `--vm` for one of the machines: its name, unless that fits several, or looks like an option.
-    pub(super) fn word_for(&self, machine: &Machine<'_>) -> String {
-        let is_clear = !machine.name.starts_with('-') && self.machines.iter().filter(|m| m.is_called(&machine.name)).count() == 1;
-        if is_clear { machine.name.clone() } else { machine.datastore_path() }
+    pub(super) fn selector_for(&self, vm: &Vm<'_>) -> String {
+        let is_clear = !vm.name.starts_with('-') && self.vms.iter().filter(|m| m.matches_name(&vm.name)).count() == 1;
+        if is_clear { vm.name.clone() } else { vm.datastore_path() }
     }
 
     /// The machine that `--vm` means.
-    pub(super) fn choose(self, word: &str) -> Result<Machine<'a>> {
-        let mut fitting: Vec<_> = self.machines.into_iter().filter(|m| m.is_called(word)).collect();
-        if fitting.len() > 1 {
-            let paths: Vec<_> = fitting.iter().map(|m| luna_node::paste::word(&m.datastore_path())).collect();
+    pub(super) fn choose(self, word: &str) -> Result<Vm<'a>> {
+        let mut matching: Vec<_> = self.vms.into_iter().filter(|m| m.matches_name(word)).collect();
+        if matching.len() > 1 {
+            let paths: Vec<_> = matching.iter().map(|m| luna_node::paste::word(&m.datastore_path())).collect();
             bail!("several machines are called {word}; give --vm one of these: {}", paths.join(", "));
         }
         let errors = self.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
-        fitting
+        matching
             .pop()
             .with_context(|| format!("no machine is called {word}{errors}; without --vm and the directory, the command lists them"))
     }
 }
 
-impl Machine<'_> {
+impl Vm<'_> {
     pub(super) fn dir(&self) -> &str {
         self.path.rsplit_once('/').map_or("", |(dir, _)| dir)
     }
 
-    fn is_called(&self, word: &str) -> bool {
+    fn matches_name(&self, word: &str) -> bool {
         self.name == word || self.dir() == word || self.path == word || self.datastore_path() == word
     }
 
@@ -120,11 +120,11 @@ impl Machine<'_> {
 
     /// Its name in libvirt, and that of its files.
     pub(super) fn short_name(&self) -> String {
-        plain(&self.name)
+        safe_name(&self.name)
     }
 
     /// All its disks, the one that it starts from first.
-    pub(super) fn disks(&self, stores: &[Store<'_>]) -> Vec<(Slot, Result<Disk, Obstacle>)> {
+    pub(super) fn disks(&self, stores: &[OldDatastore<'_>]) -> Vec<(Slot, Result<Disk, Obstacle>)> {
         let read = |slot: Slot| {
             let disk = Disk::read(stores, (self.store, self.dir()), &slot.file);
             (slot, disk)
@@ -142,18 +142,18 @@ impl Machine<'_> {
     }
 
     /// The disks to import: all, or those that `only` names.
-    pub(super) fn ready_disks(&self, stores: &[Store<'_>], only: &[String]) -> Result<Vec<(Slot, Disk)>> {
+    pub(super) fn ready_disks(&self, stores: &[OldDatastore<'_>], only: &[String]) -> Result<Vec<(Slot, Disk)>> {
         let mut disks = self.disks(stores);
         let name = &self.name;
         if let Some(obstacle) = self.obstacle(&disks) {
             bail!("{name} {obstacle}");
         }
-        let is_called = |slot: &Slot, word: &str| [slot.name.as_str(), slot.file_name(), slot.stem()].contains(&word);
-        let all: Vec<_> = disks.iter().map(|(slot, _)| format!("{} ({})", shown(slot.file_name()), slot.name)).collect();
+        let matches_name = |slot: &Slot, word: &str| [slot.name.as_str(), slot.file_name(), slot.stem()].contains(&word);
+        let all: Vec<_> = disks.iter().map(|(slot, _)| format!("{} ({})", printable(slot.file_name()), slot.name)).collect();
         for word in only {
-            ensure!(disks.iter().any(|(slot, _)| is_called(slot, word)), "{name} has no disk {word}; it has {}", all.join(", "));
+            ensure!(disks.iter().any(|(slot, _)| matches_name(slot, word)), "{name} has no disk {word}; it has {}", all.join(", "));
         }
-        disks.retain(|(slot, _)| only.is_empty() || only.iter().any(|word| is_called(slot, word)));
+        disks.retain(|(slot, _)| only.is_empty() || only.iter().any(|word| matches_name(slot, word)));
         if disks.len() < all.len() {
             eprintln!("luna: warning: --only takes {} of the disks of {name}: {}", disks.len(), all.join(", "));
         }
