@@ -8,7 +8,7 @@
 . libvirt
 . vmfs
 
-# "Begin again", and the steps 5 and 6
+# "Start over", and the steps 5 and 6
 forget() {
     local host device
     for host in a b; do $host destroy web; $host undefine --nvram web; done >/dev/null 2>&1
@@ -91,7 +91,7 @@ moves() {
     is "step 7 again" "\[0\]$" step 7 b
     is "step 8 on the wrong host" "does not run from /srv/vms/web.qcow2 on this host.*\[1\]" step 8 a
     is "step 8" "on san, .*dmsetup remove vmfs-web-.*\[0\]$" step 8 b
-    is "  twice" "finished already.*\[1\]" step 8 b
+    is "  twice" "already finished.*\[1\]" step 8 b
     is "  step 5 after it" "web.raw exists.*\[1\]" step 5 b
     ends b 1
     is "the old definition on the first host cannot start" "web.qcow2.*\[1\]" a start web
@@ -123,9 +123,9 @@ away() {
 pivot() {
     fresh "the user adds --pivot"
     must copy a --wait --pivot
-    is "step 8 refuses" "has not seen that this copy is complete.*\[1\]" step 8
+    is "step 8 refuses" "has not verified that this copy is complete.*\[1\]" step 8
     must flushed
-    is "  but not with --force" "needs the old LUN no more.*\[0\]" "${IMPORT[@]}" --finish --force
+    is "  but not with --force" "no longer needs the old LUN.*\[0\]" "${IMPORT[@]}" --finish --force
     ends a 1
 }
 
@@ -147,7 +147,7 @@ killed_command() {
     is "killed before the switch" "\[137\]" killed before pivot
     floor=$(sent a)
     is "killed after the switch" "\[137\]" killed after pivot
-    is "step 8 ends, and says that the machine is paused" "'virsh resume web'.*needs the old LUN no more.*\[0\]" "${IMPORT[@]}" --finish
+    is "step 8 ends, and says that the machine is paused" "'virsh resume web'.*no longer needs the old LUN.*\[0\]" "${IMPORT[@]}" --finish
     must a resume web
     ends a 1
 }
@@ -165,7 +165,7 @@ crash() {
     is "step 6" "\[0\]$" step 6 b
     must works b
     [ "$1" = web.raw ] || is "step 7" "\[0\]$" step 7 b
-    is "step 8" "needs the old LUN no more.*\[0\]$" on b "${IMPORT[@]}" --finish
+    is "step 8" "no longer needs the old LUN.*\[0\]$" on b "${IMPORT[@]}" --finish
     ends b 2
     must timeout 90 luna mount /dev/san/h1 /srv/vms --name h1
     start_a
@@ -209,9 +209,9 @@ two_disks() {
     floor=$(sent a)
     must a destroy web
     "${import[@]}" --start-now --network br0 >/run/printed 2>&1
-    is "step 5 knows that one has moved" "web.raw: the data has moved already.*data.qcow2: .* reads" cat /run/printed
+    is "step 5 knows that one has moved" "web.raw: already migrated.*data.qcow2: .* reads" cat /run/printed
     must printed next; must works a; must printed 'then'
-    is "step 8" "switched to its copy.*needs the old LUN no more.*\[0\]" "${import[@]}" --finish
+    is "step 8" "switched to its copy.*no longer needs the old LUN.*\[0\]" "${import[@]}" --finish
     is "  the second disk is whole" "^ \[0\]" cmp /mnt/h2/data.raw /run/vmfs/data.raw
     is "  and has no device" "\[1\]" compgen -G '/dev/mapper/vmfs-data-*'
     rm /mnt/h2/data.raw
@@ -229,15 +229,15 @@ started() {
     fresh "the old machine is started"
     must step 7
     patch_lun /run/vmfs/lun.locked >/run/unlock
-    is "while it runs, step 8 refuses" "was started in VMware.*Begin again.*\[1\]" step 8
+    is "while it runs, step 8 refuses" "was started in VMware.*Start over.*\[1\]" step 8
     is "  and so does step 5" "was started in VMware.*\[1\]" step 5 b
     patch_lun /run/vmfs/lun.changed >/run/unchange
-    is "after its shutdown, step 8 refuses" "was started or changed in VMware.*Begin again.*\[1\]" step 8
-    is "  and so does step 5" "was started or changed in VMware.*Begin again.*\[1\]" step 5 b
+    is "after its shutdown, step 8 refuses" "was started or changed in VMware.*Start over.*\[1\]" step 8
+    is "  and so does step 5" "was started or changed in VMware.*Start over.*\[1\]" step 5 b
     is "  the new machine still runs from the overlay" "web.qcow2" a domblklist web
     must flushed
     is "step 5 with --force" "warning: .* may be damaged.*ready after.*\[0\]" "${IMPORT[@]}" --start-now --force
-    is "step 8 with --force" "warning: .*check the file systems.*needs the old LUN no more.*\[0\]" "${IMPORT[@]}" --finish --force
+    is "step 8 with --force" "warning: .*check the file systems.*no longer needs the old LUN.*\[0\]" "${IMPORT[@]}" --finish --force
     ends a 1
     must patch_lun /run/unchange; must patch_lun /run/unlock
 }

@@ -46,7 +46,7 @@ is "an early --finish is refused" "qm disk move.*\[1\]" run 4
 must dmsetup remove "$(view)"
 is "after a restart, the same commands start it" "\[0\]" bash -ec "$(page 1); $(page 2)"
 is "move the disk" "\[0\]" run 3
-is "finish" "needs the old LUN no more.*\[0\]" run 4
+is "finish" "no longer needs the old LUN.*\[0\]" run 4
 must qemu-io -f raw -c 'write -P 7 1M 4k' "$WANTED"
 is "  the disk has the old data and the new" "^ \[0\]" cmp "$(file_of "$(volume scsi0)")" "$WANTED"
 is "  nothing else is left" "^images vm-100-disk-1.raw \[0\]" echo "$(files /srv/vms) $(files /srv/vms/images/100)"

@@ -259,7 +259,7 @@ fn an_import_has_what_was_written_since_it_was_interrupted() -> Result {
         fs::create_dir_all(last.parent().context("a directory")?)?;
         fs::write(&last, "of another user")?;
         let first = old.luna("import", &["LUN", &mnt])?;
-        ensure!(first.code == 1 && first.err.contains("is another file") && disk.exists(), "the first import: {}", first.err);
+        ensure!(first.code == 1 && first.err.contains("is a different file") && disk.exists(), "the first import: {}", first.err);
         fs::remove_file(&last)?;
         overwrite(Path::new(&lun), &block("123"), &block("new"), 1_000_000)?;
         let second = old.luna("import", &["LUN", &mnt])?;
@@ -273,7 +273,7 @@ fn an_import_has_what_was_written_since_it_was_interrupted() -> Result {
         ensure!(third.code == 0 && !third.err.contains("copied again"), "the third import: {}", third.err);
         overwrite(Path::new(&lun), &block("new"), &block("newer"), 1_000_001)?;
         let late = old.luna("import", &["LUN", &mnt])?;
-        ensure!(late.code == 1 && late.err.contains("has other content"), "a complete disk was replaced: {}", late.err);
+        ensure!(late.code == 1 && late.err.contains("has different content"), "a complete disk was replaced: {}", late.err);
         let old_names = tool("sh", &[&format_0().join("list.sh"), Path::new(&mnt)])?;
         let differing: Vec<&str> = old_names.lines().filter(|line| !old.list.contains(line)).collect();
         ensure!(matches!(differing[..], [sum] if sum.ends_with("./holes")), "{differing:?}");

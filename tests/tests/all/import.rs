@@ -124,7 +124,7 @@ fn the_disks_of_an_ova_are_imported_without_unpacking_it() -> Result {
     tool("tar", &["--format=ustar", "-C", &dir, "-cf", &format!("{dir}/web.ova"), "web.ovf", "web-disk1.vmdk", "web-disk2.vmdk"])?;
     let (ova, one) = (format!("{dir}/web.ova"), c.path(0, "one.raw").display().to_string());
     refused(&c, &[&ova, &one], "web-disk1.vmdk")?;
-    refused(&c, &[&ova, &one, "--only", "web-disk3.vmdk"], "it has: web-disk1.vmdk")?;
+    refused(&c, &[&ova, &one, "--only", "web-disk3.vmdk"], "it contains: web-disk1.vmdk")?;
     import(&c, &[&ova, &one, "--only", "web-disk2.vmdk"])?.ok("one disk")?;
     check(&c, 0, &source, "one.raw")?;
     import(&c, &[&ova, &c.path(1, "").display().to_string()])?.ok("all disks")?;
@@ -158,7 +158,7 @@ fn the_disks_of_an_ova_are_imported_without_unpacking_it() -> Result {
     refused(&c, &[&format!("{dir}/evil.ova"), &c.path(0, "evil.raw").display().to_string()], "in other files")?;
     let cut = fs::File::options().write(true).open(&ova)?;
     cut.set_len(cut.metadata()?.len() / 2)?;
-    refused(&c, &[&ova, &c.path(0, "cut.raw").display().to_string()], "cut off")?;
+    refused(&c, &[&ova, &c.path(0, "cut.raw").display().to_string()], "is truncated")?;
     c.finish()
 }
 
@@ -217,12 +217,12 @@ fn a_file_that_cannot_be_copied_completely_is_refused_with_one_line() -> Result 
 
     // one of several parts is not the disk; and qemu-img reads an extent behind an empty line twice
     let parts = convert(&source, "h.vmdk", &["-O", "vmdk", "-o", "subformat=twoGbMaxExtentFlat"])?;
-    refused(&c, &[&parts.replace("h.vmdk", "h-f001.vmdk"), &disk], "one part")?;
+    refused(&c, &[&parts.replace("h.vmdk", "h-f001.vmdk"), &disk], "one extent")?;
     convert(&source, "i.vmdk", &["-O", "vmdk", "-o", "subformat=twoGbMaxExtentSparse"])?;
-    refused(&c, &[&parts.replace("h.vmdk", "i-s001.vmdk"), &disk], "one part")?;
+    refused(&c, &[&parts.replace("h.vmdk", "i-s001.vmdk"), &disk], "one extent")?;
     let text = fs::read_to_string(&parts)?;
     fs::write(&parts, text.replace("# Extent description\n", ""))?;
-    refused(&c, &[&parts, &disk], "and qemu-img reads")?;
+    refused(&c, &[&parts, &disk], "but qemu-img reads")?;
 
     // a VHD of a checkpoint has type 4; qemu-img reads it as a whole disk
     let vhd = convert(&source, "g.vhd", &["-O", "vpc"])?;
@@ -282,7 +282,7 @@ fn a_snapshot_of_vmware_is_merged_with_its_parent_or_refused() -> Result {
     ensure!(out.err.contains("snapshots") && out.err.contains("web.vmdk"), "no warning: {}", out.err);
     check(&c, 0, &source, "web.raw")?;
     let out = import(&c, &[&base, &c.path(0, "old.raw").display().to_string()])?.ok("the parent alone")?;
-    ensure!(out.err.contains("web-000001.vmdk was made from"), "no warning that a newer file exists: {}", out.err);
+    ensure!(out.err.contains("web-000001.vmdk is based on"), "no warning that a newer file exists: {}", out.err);
     let cut = fs::File::options().write(true).open(&base)?;
     cut.set_len(cut.metadata()?.len() / 2)?;
     refused(&c, &[&delta, &c.path(0, "cut.raw").display().to_string()], "damaged or incomplete")?;
@@ -507,6 +507,6 @@ fn names_that_mislead_or_are_not_utf8() -> Result {
     }
     ensure!(names(&c.hosts[0].dir)?.is_empty(), "a refused import has left a file");
     let out = import(&c, &[&source, &c.path(0, "old.qcow2").display().to_string()])?.ok("import")?;
-    ensure!(out.err.contains("the new disk is raw"), "{out:?}");
+    ensure!(out.err.contains("the new image is raw"), "{out:?}");
     c.finish()
 }

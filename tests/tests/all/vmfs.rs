@@ -104,7 +104,7 @@ fn the_list_has_each_machine_and_its_state() -> Result {
     let c = Cluster::without_volume("vmfs-list", Setup::default())?;
     let mut store = Sample::new(Plan::new(6, "store 1"));
     let empty = import(&c, &save(&c, "empty", &store)?[0], &[])?.ok("no machines")?.out;
-    ensure!(empty.starts_with("store 1: VMFS 6, 4.0 GiB, opened read-only\nno machine: "), "{empty}");
+    ensure!(empty.starts_with("store 1: VMFS 6, 4.0 GiB, opened read-only\nno VMs: "), "{empty}");
 
     let source = raw(&c, "source", 1 << 30, &[0, 7, 900])?;
     ["web", "busy", "broken"].iter().try_for_each(|name| put_machine(&mut store, name, &source))?;
@@ -116,7 +116,7 @@ fn the_list_has_each_machine_and_its_state() -> Result {
     let lines: Vec<_> = out.out.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
     let wanted = [
         "store 1: VMFS 6, 4.0 GiB, opened read-only",
-        "MACHINE DISKS DATA FIRMWARE MEMORY CARDS STATE",
+        "VM DISKS DATA FIRMWARE MEMORY NICS STATE",
         "busy busy.vmdk - BIOS 32.0 MiB 1 is in use: an ESXi host has busy.vmdk open",
         "template web.vmdk 1.0 GiB 3.0 MiB UEFI 32.0 MiB 1 ready",
         "web web.vmdk 1.0 GiB 3.0 MiB BIOS 32.0 MiB 1 ready",
@@ -205,7 +205,7 @@ fn disks_on_a_second_datastore_may_have_the_same_name() -> Result {
     first.put("twin/a.vmx", settings("a twin", &["../db/db.vmdk"]).as_bytes());
     second.put("twin/a.vmx", settings("a twin", &["../db/db.vmdk"]).as_bytes());
     let (first, second) = (save(&c, "first", &first)?.remove(0), save(&c, "second", &second)?.remove(0));
-    refused(copy(&c, &first, "db", "db", &[]), "db.vmdk is on another datastore; give its LUN too")?;
+    refused(copy(&c, &first, "db", "db", &[]), "db.vmdk is on another datastore; add its LUN")?;
     let both = format!("{second},{first}");
     copy(&c, &both, "db", "db", &[])?.ok("two datastores")?;
     let names = ["db-scsi0_0.raw", "db-scsi0_1.raw", "db.xml", "log.raw"];
@@ -214,7 +214,7 @@ fn disks_on_a_second_datastore_may_have_the_same_name() -> Result {
 
     let out = import(&c, &both, &[])?.ok("the list")?.out;
     ensure!(out.contains(" --vm '[second one] twin/a.vmx' DIR"), "{out}");
-    refused(copy(&c, &both, "a twin", "twin", &[]), "give --vm one of these: '[second one] twin/a.vmx', '[first] twin/a.vmx'")?;
+    refused(copy(&c, &both, "a twin", "twin", &[]), "pass one of these to --vm: '[second one] twin/a.vmx', '[first] twin/a.vmx'")?;
     copy(&c, &both, "[second one] twin/a.vmx", "twin", &[])?.ok("a machine by its place")?;
     same(&sources[1], &c.path(0, "twin/db.raw"))?;
     c.finish()
@@ -253,12 +253,12 @@ fn machines_that_cannot_be_copied_are_refused_with_the_reason() -> Result {
     add("filter", "x.vmdk is encrypted", &edit("#DDB", "ddb.iofilters = \"vmwarevmcrypt\""))?;
     add("key", "x.vmdk is encrypted", &edit("#DDB", "encryptionKeys = \"vmware:key/list\""))?;
     add("lost", "y-flat.vmdk does not exist", &edit("x-flat", "y-flat"))?;
-    add("longer", "does not name all of a flat file of 2097152 bytes", &edit("RW 4096", "RW 4097"))?;
+    add("longer", "does not match its flat file of 2097152 bytes", &edit("RW 4096", "RW 4097"))?;
     add("split", "names 2 files instead of one", &edit("#DDB", "RW 4096 VMFS \"good-flat.vmdk\""))?;
-    add("4k", "its sectors do not have 512 bytes", &edit("#DDB", "ddb.logicalSectorSize = \"4096\""))?;
-    add("future", "no version that is known", &edit("version=1", "version=4"))?;
+    add("4k", "its sector size is not 512 bytes", &edit("#DDB", "ddb.logicalSectorSize = \"4096\""))?;
+    add("future", "has an unknown version", &edit("version=1", "version=4"))?;
     let damage = |store: &mut Sample, stem: &str| store.set(&format!("descriptor {stem}-flat.vmdk"), 0x1608, 1, 0x21);
-    add("damaged", "cannot read x.vmdk for certain: file descriptor at offset", &damage)?;
+    add("damaged", "cannot read x.vmdk reliably: file descriptor at offset", &damage)?;
     let lun = save(&c, "lun", &store)?.remove(0);
     for (n, (name, wanted)) in cases.into_iter().enumerate() {
         refused(copy(&c, &lun, name, name, &["--force"]), wanted)?;
@@ -272,9 +272,9 @@ fn machines_that_cannot_be_copied_are_refused_with_the_reason() -> Result {
             same(&source, &c.path(0, name).join("good.raw"))?;
         }
     }
-    refused(copy(&c, &lun, "rdm", "none", &[]), "--only DISK takes the other disks")?;
+    refused(copy(&c, &lun, "rdm", "none", &[]), "use --only DISK to import the other disks")?;
     refused(copy(&c, &lun, "rdm", "none", &["--only", "z"]), "has no disk z; it has good.vmdk (scsi0:0), x.vmdk (scsi0:1)")?;
-    refused(copy(&c, &lun, "web", "none", &[]), "no machine is called web")?;
+    refused(copy(&c, &lun, "web", "none", &[]), "no VM is named web")?;
     c.finish()
 }
 
@@ -294,12 +294,12 @@ fn wrong_luns_and_wrong_places_are_refused() -> Result {
     for (luns, wanted) in [
         (luns[0].clone(), "store has 2 LUNs, and 1 of them was given; ESXi calls the others naa.60001:1; map all of them"),
         (luns[1].clone(), "the first one is missing"),
-        (format!("{0},{1},{0}", luns[0], luns[1]), "they are one LUN, or one is a copy"),
+        (format!("{0},{1},{0}", luns[0], luns[1]), "they are the same LUN, or one is a copy"),
         (text(&c.lun_file()), "is not a VMFS datastore"),
-        (save(&c, "upgraded", &store)?.join(","), "header of the file system at offset 0x200000: the size of a block is 0x800000"),
+        (save(&c, "upgraded", &store)?.join(","), "file system header at offset 0x200000: the block size is 0x800000"),
         (text(&c.dir.join("missing")), "does not exist"),
         (text(&c.dir), "neither a block device nor a file"),
-        (String::new(), "name the LUN"),
+        (String::new(), "specify the LUN"),
     ] {
         refused(import(&c, &luns, &[]), wanted)?;
         refused(copy(&c, &luns, "web", "vms", &[]), wanted)?;
@@ -318,7 +318,7 @@ fn wrong_luns_and_wrong_places_are_refused() -> Result {
     let volume = rustix::fs::statvfs(&dir)?;
     let all_but = volume.f_bavail * volume.f_frsize - 50 * MIB;
     rustix::fs::fallocate(File::create(c.path(0, "other.raw"))?, rustix::fs::FallocateFlags::empty(), 0, all_but)?;
-    refused(copy(&c, &luns, "thin", "vms", &[]), "thin has 300.0 MiB of data, and the volume has room for")?;
+    refused(copy(&c, &luns, "thin", "vms", &[]), "thin has 300.0 MiB of data, but the volume has room for")?;
     refused(copy(&c, &luns, "thick", "vms", &[]), "the volume has only")?;
     has(&dir, &[])?;
     c.finish()
@@ -409,9 +409,9 @@ fn no_disk_gets_its_name_if_the_old_machine_is_started_during_the_copy() -> Resu
     vmfs::stop(&mut ran, "web/first", MIB);
     opened.lock("web/long-flat.vmdk", 0);
     'cases: for (later, wanted) in [
-        (running, "the machine was started in VMware: a host has long.vmdk open"),
-        (ran, "the machine was started or changed in VMware: first.vmdk was written at 2023-11-1"),
-        (opened, "an ESXi host has opened long.vmdk meanwhile"),
+        (running, "the VM was started in VMware: a host has long.vmdk open"),
+        (ran, "the VM was started or changed in VMware: first.vmdk was written at 2023-11-1"),
+        (opened, "an ESXi host has opened long.vmdk in the meantime"),
     ] {
         for _ in 0..5 {
             let lun = save(&c, "lun", &off)?.remove(0);

@@ -28,9 +28,14 @@ pub fn run(args: &ImportArgs) -> Result<()> {
     if let Some(luns) = args.source.strip_prefix(vmfs::PREFIX).filter(|_| !Path::new(&args.source).exists()) {
         return vmfs::run(args, luns);
     }
-    ensure!(args.vmfs == args::VmfsArgs::default(), "these options are for a datastore of VMware; write {}{}", vmfs::PREFIX, args.source);
+    ensure!(
+        args.vmfs == args::VmfsArgs::default(),
+        "these options apply only to a VMFS datastore; specify it as {}{}",
+        vmfs::PREFIX,
+        args.source
+    );
     let Some(disk) = &args.disk else {
-        let text = "the new disk is missing: luna import FILE DISK (for a datastore of VMware: luna import vmfs:LUN)\n";
+        let text = "the destination is missing: luna import FILE DISK (for a VMFS datastore: luna import vmfs:LUN)\n";
         clap::Error::raw(clap::error::ErrorKind::MissingRequiredArgument, text).exit()
     };
     let _lun = require_lun_of(disk, None)?;
@@ -38,6 +43,6 @@ pub fn run(args: &ImportArgs) -> Result<()> {
         return Ok(());
     }
     image::run(args, disk)?;
-    println!("next: give it to a virtual machine as a raw disk with cache=none (import.md in the documentation has the commands)");
+    println!("next: add the image to a VM in raw format with cache=none (see import.md in the documentation)");
     Ok(())
 }

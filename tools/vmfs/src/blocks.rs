@@ -85,7 +85,8 @@ pub(crate) struct Blocks<'a, L> {
 impl<'a, L: Lun> Blocks<'a, L> {
     pub(crate) fn open(volume: Volume<'a, L>) -> Result<Self> {
         let layout = Layout::read(&volume)?;
-        let cycle = Error::Unknown { structure: "system file", at: layout.first_descriptor, what: "a file that needs itself", found: 0 };
+        let cycle =
+            Error::Unknown { structure: "system file", at: layout.first_descriptor, what: "a file that depends on itself", found: 0 };
         let mut me = Self { volume, layout, tables: TABLES.map(|_| Err(cycle.clone())) };
         for _ in TABLES {
             for (table, number) in TABLES {
@@ -105,15 +106,15 @@ impl<'a, L: Lun> Blocks<'a, L> {
         let file = File::read(&self.volume, sizes, address, at)?;
         let map = self.map(&file)?;
         let at = map.locate(0, 512).ok_or_else(|| file.record.unknown("the first address of a system file", 0))?;
-        let head = self.volume.read("header of a system file", at, 512)?;
-        head.require("the size of an item", (0xc, 4), self.item_bytes(table))?;
+        let head = self.volume.read("system file header", at, 512)?;
+        head.require("the item size", (0xc, 4), self.item_bytes(table))?;
         if sizes.version == 6 {
             head.require("the signature", (0x20, 4), SIGNATURE)?;
             head.known("the flags", (0x28, 4), |flags| flags & NESTED == 0)?;
         }
         let items = head.known("the number of items in a cluster", (0, 4), |items| items <= 1024)?;
         let clusters = head.known("the number of clusters in a group", (4, 4), |clusters| (1..=1024).contains(&clusters))?;
-        head.require("the size of a group", (0x10, 4), clusters * (2 * sizes.unit as u64 + items * self.item_bytes(table)))?;
+        head.require("the group size", (0x10, 4), clusters * (2 * sizes.unit as u64 + items * self.item_bytes(table)))?;
         head.require("the start of the first group", (8, 4), 0x10000)?;
         Ok(Items { map, head })
     }

@@ -62,7 +62,7 @@ impl<'a, L: Lun> Datastore<'a, L> {
     pub fn file(&self, entry: &Entry) -> Result<File> {
         let file = self.descriptor(entry.address, entry.at)?;
         if file.id.generation != entry.generation {
-            Err(file.record.unknown("the generation, which must be that in its directory,", file.id.generation))
+            Err(file.record.unknown("the generation, which must match its directory,", file.id.generation))
         } else if file.kind == entry.kind {
             Ok(file)
         } else {
@@ -99,7 +99,7 @@ impl<'a, L: Lun> Datastore<'a, L> {
 
     fn content(&self, file: &File, max_bytes: u64) -> Result<Record> {
         let inline = &file.record.bytes[self.blocks.layout.sizes.inline..];
-        let mut content = Record { structure: "content of the file", at: file.record.at, bytes: Vec::new() };
+        let mut content = Record { structure: "file content", at: file.record.at, bytes: Vec::new() };
         if file.kind == Kind::Mapping || file.bytes > if file.levels.is_some() { max_bytes } else { inline.len() as u64 } {
             return Err(file.record.unknown("the length of what should be a small file", file.bytes));
         }
@@ -110,7 +110,7 @@ impl<'a, L: Lun> Datastore<'a, L> {
         let map = self.blocks.map(file)?;
         for start in (0..file.bytes).step_by(file.block_bytes as usize) {
             let len = file.block_bytes.min(file.bytes - start);
-            let at = map.locate(start, len).ok_or_else(|| file.record.unknown("the offset of a gap in a small file", start))?;
+            let at = map.locate(start, len).ok_or_else(|| file.record.unknown("the offset of a hole in a small file", start))?;
             content.bytes.extend(self.blocks.volume.read("block", at, len as usize)?.bytes);
         }
         Ok(content)
@@ -144,10 +144,10 @@ impl<'a, L: Lun> Datastore<'a, L> {
     /// The format has no checksums that are known. These checks find an address that is lost, doubled, or leads into the metadata.
     fn check(&self, file: &File, map: &Map) -> Result<()> {
         if map.counts.allocated != file.counts.allocated {
-            return Err(file.record.unknown("the number of blocks, which must be that of its addresses,", file.counts.allocated));
+            return Err(file.record.unknown("the number of blocks, which must match its addresses,", file.counts.allocated));
         }
         if map.counts.unwritten != file.counts.unwritten {
-            return Err(file.record.unknown("the number of unwritten blocks, which must be that of its addresses,", file.counts.unwritten));
+            return Err(file.record.unknown("the number of unwritten blocks, which must match its addresses,", file.counts.unwritten));
         }
         let mut taken: Vec<Range<u64>> = map.runs.iter().map(Run::volume_range).collect();
         if file.block_bytes != self.blocks.layout.sizes.sub_block {
@@ -155,7 +155,7 @@ impl<'a, L: Lun> Datastore<'a, L> {
         }
         taken.sort_unstable_by_key(|range| (range.start, range.end));
         match taken.windows(2).find(|two| two[0].end > two[1].start) {
-            Some(two) => Err(file.record.unknown("the place of a block that is used twice", two[1].start)),
+            Some(two) => Err(file.record.unknown("the offset of a block that is used twice", two[1].start)),
             None => Ok(()),
         }
     }

@@ -68,13 +68,13 @@ pub(crate) fn read_vmfs6(blocks: &Blocks<'_, impl Lun>, dir: &File, map: &Map) -
         )
     };
     let block = |number: u64, kind: u8| {
-        let record = read("block of a directory", HEADER_BYTES + number * BLOCK_BYTES as u64)?;
+        let record = read("directory block", HEADER_BYTES + number * BLOCK_BYTES as u64)?;
         record.require("the type", (2, 2), u64::from(kind)).map(|()| record)
     };
-    let head = read("header of a directory", 0)?;
+    let head = read("directory header", 0)?;
     let mut all = Vec::new();
     head.require("the version", (0, 4), VERSION)?;
-    for n in 0..head.known("the number of blocks with types", (0xc, 4), |count| count <= 2)? as usize {
+    for n in 0..head.known("the number of type map blocks", (0xc, 4), |count| count <= 2)? as usize {
         let types = block(head.number(0x10 + 4 * n, 4), TYPE_MAP_BLOCK)?;
         // half a byte for each block, the high one first
         let types = types.bytes[BLOCK_HEADER_BYTES..].iter().flat_map(|byte| [byte >> 4 & 3, byte & 3]);
@@ -89,6 +89,6 @@ pub(crate) fn read_vmfs6(blocks: &Blocks<'_, impl Lun>, dir: &File, map: &Map) -
         }
     }
     // "." and ".." are in the header
-    head.require("the number of entries, which must be that in its blocks,", (4, 4), all.len() as u64 + 2)?;
+    head.require("the number of entries, which must match its blocks,", (4, 4), all.len() as u64 + 2)?;
     Ok(all)
 }

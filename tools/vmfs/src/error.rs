@@ -34,7 +34,7 @@ pub enum Error {
         names: Vec<String>,
     },
     /// Two paths to one LUN, or a LUN and its copy.
-    #[error("{0} and {1} have the same part of a datastore: they are one LUN, or one is a copy; give only one of them")]
+    #[error("{0} and {1} hold the same part of a datastore: they are the same LUN, or one is a copy; specify only one of them")]
     Twice(String, String),
     /// The metadata is damaged, or has a form that this reader does not know.
     #[error("{structure} at offset {at:#x}: {what} is {found:#x}")]

@@ -85,8 +85,8 @@ impl File {
     pub(crate) fn read(volume: &Volume<'_, impl Lun>, sizes: &Sizes, address: u64, at: u64) -> Result<Self> {
         let record = volume.read("file descriptor", at, sizes.descriptor)?;
         let base = sizes.unit;
-        record.require("the type of its lock", (0, 4), LOCK_TYPE)?;
-        record.require("its own place", (4, 8), at)?;
+        record.require("the lock type", (0, 4), LOCK_TYPE)?;
+        record.require("its own offset", (4, 8), at)?;
         record.require("its own address", (base, 4), address)?;
         if sizes.version == 6 {
             record.require("the signature", (base + 0x64, 4), SIGNATURE)?;
@@ -102,10 +102,10 @@ impl File {
             (_, 2) => (Some(0), sizes.sub_block),
             (_, 3 | 5) => (Some(1), MIB),
             (_, 0x10d0) => (Some(2), MIB),
-            (_, other) => return Err(record.unknown("the kind of its addresses", other)),
+            (_, other) => return Err(record.unknown("the address type", other)),
         };
         if levels.is_some() {
-            record.require("the size of a block", (base + 0x1c, 8), block_bytes)?;
+            record.require("the block size", (base + 0x1c, 8), block_bytes)?;
         }
         Ok(Self {
             kind,

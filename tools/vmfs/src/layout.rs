@@ -65,15 +65,15 @@ pub(crate) struct Layout {
 
 impl Layout {
     pub(crate) fn read(volume: &Volume<'_, impl Lun>) -> Result<Self> {
-        let head = volume.read("header of the file system", 2 * MIB, 512)?;
+        let head = volume.read("file system header", 2 * MIB, 512)?;
         head.require("the magic number", (0, 4), MAGIC)?;
         let sizes = if head.known("the version", (4, 4), |major| matches!(major, 14 | 24))? == 24 { &VMFS6 } else { &VMFS5 };
-        head.require("the size of a sector", (0x9d, 4), SECTOR)?;
+        head.require("the sector size", (0x9d, 4), SECTOR)?;
         // a datastore that was once VMFS 3 has other sizes
-        head.require("the size of a block", (0xa1, 8), MIB)?;
-        head.require("the size of a sub-block", (0xd9, 4), sizes.sub_block)?;
+        head.require("the block size", (0xa1, 8), MIB)?;
+        head.require("the sub-block size", (0xd9, 4), sizes.sub_block)?;
         if head.bytes[0xb1..0xc1] != volume.id[..16] {
-            return Err(head.unknown("the UUID of its volume, which must be that of the LUN,", head.number(0xb1, 8)));
+            return Err(head.unknown("the UUID of its volume, which must match the LUN,", head.number(0xb1, 8)));
         }
         if sizes.version == 6 {
             check_vmfs6(&head)?;
@@ -88,7 +88,7 @@ impl Layout {
 
 fn check_vmfs6(head: &Record) -> Result<()> {
     head.known("the minor version", (8, 1), |minor| matches!(minor, 81 | 82))?;
-    head.require("the unit of metadata", (0x134, 4), 4096)?;
-    head.require("the exponent of the size of a large block", (0x138, 2), 9)?;
+    head.require("the metadata alignment", (0x134, 4), 4096)?;
+    head.require("the large block shift", (0x138, 2), 9)?;
     head.require("the unit of space that was never written", (0x144, 4), MIB)
 }

@@ -14,9 +14,9 @@ const MAX_PARTITIONS: u64 = 1024;
 
 /// Their bytes on the LUN. Without a table, the LUN may be such a partition itself.
 pub(crate) fn find(lun: &impl Lun) -> Result<Vec<Range<u64>>> {
-    let start = Record::read(lun, "table of partitions", 0, 8192)?;
+    let start = Record::read(lun, "partition table", 0, 8192)?;
     if start.bytes[4096..].starts_with(GPT) {
-        return Err(start.unknown("the size of a sector", 4096));
+        return Err(start.unknown("the sector size", 4096));
     }
     let sectors = if start.bytes[512..].starts_with(GPT) {
         gpt_partitions(lun, &start)?
@@ -37,8 +37,8 @@ pub(crate) fn find(lun: &impl Lun) -> Result<Vec<Range<u64>>> {
 fn gpt_partitions(lun: &impl Lun, start: &Record) -> Result<Vec<(u64, u64)>> {
     let first = start.known("the sector of the entries", (584, 8), |sector| sector < lun.bytes() / SECTOR)?;
     let count = start.known("the number of entries", (592, 4), |count| count <= MAX_PARTITIONS)? as usize;
-    start.require("the size of an entry", (596, 4), 128)?;
-    let table = Record::read(lun, "table of partitions", first * SECTOR, count * 128)?;
+    start.require("the entry size", (596, 4), 128)?;
+    let table = Record::read(lun, "partition table", first * SECTOR, count * 128)?;
     let ours = (0..count).map(|n| n * 128).filter(|at| table.bytes[*at..].starts_with(&GPT_TYPE));
     Ok(ours
         .map(|at| (table.number(at + 32, 8), table.number(at + 40, 8).saturating_add(1).saturating_sub(table.number(at + 32, 8))))

@@ -67,24 +67,24 @@ pub(crate) struct Volume<'a, L> {
 impl Member {
     /// `None`: the partition has no header.
     fn read(lun: &impl Lun, index: usize, range: &Range<u64>) -> Result<Option<Self>> {
-        let head = Record::read(lun, "header of the partition", range.start + MIB, 512)?;
+        let head = Record::read(lun, "partition header", range.start + MIB, 512)?;
         if head.number(0, 4) != MAGIC {
             return Ok(None);
         }
         let is_new = head.known("the version", (4, 4), |version| matches!(version, 5 | 6))? == 6;
-        head.require("the size of a sector", (0x5a, 4), SECTOR)?;
+        head.require("the sector size", (0x5a, 4), SECTOR)?;
         head.require("the number of volumes", (0x66, 4), 1)?;
-        head.require("the place of further tables", (0xc2, 8), 0)?;
+        head.require("the offset of further tables", (0xc2, 8), 0)?;
         if is_new {
-            head.require("the unit of metadata", (0xca, 4), 4096)?;
+            head.require("the metadata alignment", (0xca, 4), 4096)?;
             head.require("the kind of volume (1: the system volume of ESXi)", (0xd2, 4), 0)?;
         }
         let (unit, bitmap) = if is_new { (4096, 4096) } else { (512, 1024) };
-        let description = Record::read(lun, "description of the volume", head.at + unit, 512)?;
+        let description = Record::read(lun, "volume descriptor", head.at + unit, 512)?;
         description.require("the state (2, 3: ESXi gives it a new signature)", (0x10, 4), 1)?;
         let count = description.known("the number of LUNs", (0x90, 4), |count| (1..=MAX_MEMBERS as u64).contains(&count))? as usize;
         let tables = head.at + unit + VOLUME_TABLE_BYTES;
-        let list = Record::read(lun, "names of the LUNs", tables - (MAX_MEMBERS * NAME_BYTES) as u64, MAX_MEMBERS * NAME_BYTES)?;
+        let list = Record::read(lun, "LUN name table", tables - (MAX_MEMBERS * NAME_BYTES) as u64, MAX_MEMBERS * NAME_BYTES)?;
         let names = (0..count).map(|n| list.text(n * NAME_BYTES, NAME_BYTES)).collect();
         let mut member = Self { lun: index, id: head.uuid(0x82), description, names, extents: Vec::new() };
         let capacity = head.known("the number of tables", (0xbe, 4), |tables| tables <= MAX_TABLES)?.max(1) * TABLE_ENTRIES;
@@ -92,10 +92,10 @@ impl Member {
         for n in 0..entries.div_ceil(TABLE_ENTRIES) {
             let at = tables + bitmap + n * (bitmap + TABLE_ENTRIES * ENTRY_BYTES);
             let count = TABLE_ENTRIES.min(entries - n * TABLE_ENTRIES);
-            member.add_extents(&Record::read(lun, "table of extents", at, (count * ENTRY_BYTES) as usize)?, range)?;
+            member.add_extents(&Record::read(lun, "extent table", at, (count * ENTRY_BYTES) as usize)?, range)?;
         }
         if let Some(first) = member.extents.iter().map(|extent| extent.location.at - range.start).min() {
-            head.require("the start of the data, which must be that of its first extent,", (0x7a, 8), first)?;
+            head.require("the start of the data, which must match its first extent,", (0x7a, 8), first)?;
         }
         Ok(Some(member))
     }
@@ -108,7 +108,7 @@ impl Member {
             }
             table.require("the volume of an extent", (at + 5, 4), self.description.number(0x70, 4))?;
             let location = table
-                .known("the place of an extent", (at + 9, 8), |location| location % MIB == 0 && (2 * MIB..size).contains(&location))?;
+                .known("the offset of an extent", (at + 9, 8), |location| location % MIB == 0 && (2 * MIB..size).contains(&location))?;
             let start = table.known("the start of an extent", (at + 0x11, 8), |start| start % MIB == 0 && start < MAX_VOLUME_BYTES)?;
             let fits = |bytes| bytes % MIB == 0 && (1..=size - location).contains(&bytes);
             let bytes = table.known("the length of an extent, which must end inside the partition,", (at + 0x19, 8), fits)?;
@@ -154,7 +154,7 @@ impl<'a, L: Lun> Volume<'a, L> {
         let overlaps =
             |two: &&[VolumeExtent]| two[0].location.lun == two[1].location.lun && two[0].location.at + two[0].bytes > two[1].location.at;
         if let Some(two) = extents.windows(2).find(overlaps) {
-            return Err(description.unknown("a place that two extents have", two[1].location.at));
+            return Err(description.unknown("an offset shared by two extents", two[1].location.at));
         }
         extents.sort_by_key(|extent| extent.start);
         let mut volume = Self { luns, extents: Vec::new(), bytes: 0, id: first.volume_id().to_vec() };
@@ -173,9 +173,9 @@ impl<'a, L: Lun> Volume<'a, L> {
         }
         description.require("the number of LUNs", (0x90, 4), members.len() as u64)?;
         if volume.extents.len() < extents.len() {
-            return Err(description.unknown("the place where its extents do not fit together", volume.bytes));
+            return Err(description.unknown("the offset where its extents do not fit together", volume.bytes));
         }
-        description.require("the size, which must be that of its extents,", (0, 8), volume.bytes)?;
+        description.require("the size, which must match its extents,", (0, 8), volume.bytes)?;
         Ok(volume)
     }
 

@@ -49,7 +49,12 @@ pub(super) fn remove_old(disk: &Path) -> Result<()> {
             std::thread::sleep(MAX_EXIT_WAIT / 50);
             left = take_left(&path);
         }
-        ensure!(left.is_some() || !path.exists(), "another import of {} is running; its file is {}", disk.display(), path.display());
+        ensure!(
+            left.is_some() || !path.exists(),
+            "another import of {} is running; its temporary file is {}",
+            disk.display(),
+            path.display()
+        );
         match std::fs::remove_file(&path) {
             // the other import has just completed
             Err(e) if e.kind() == ErrorKind::NotFound => {}
@@ -67,11 +72,11 @@ pub(super) fn require_unused(disk: &Path) -> Result<File> {
     // read-only: a handle for writing would count as a user below
     let file = File::open(disk).with_context(|| format!("cannot replace {}", disk.display()))?;
     let is_free = flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok();
-    let mount = mounts::above(disk)?.with_context(|| format!("{} is not on a Luna mount any more", disk.display()))?;
+    let mount = mounts::above(disk)?.with_context(|| format!("{} is no longer on a Luna mount", disk.display()))?;
     let all = control::disks(&mount.dir)?;
     let ino = file.metadata()?.ino();
     let is_open = all.disks.iter().any(|d| d.inode == ino && d.writers > 0);
-    ensure!(is_free && !is_open, "{} is in use: end the virtual machine that has it, then try again", disk.display());
+    ensure!(is_free && !is_open, "{} is in use; stop the VM that uses it, then try again", disk.display());
     Ok(file)
 }
 
@@ -87,7 +92,7 @@ pub(super) fn publish(part: &Unfinished, disk: &Path, replace: bool) -> Result<u
     if replace && let Ok(old) = disk.metadata() {
         std::os::unix::fs::fchown(&part.file, Some(old.uid()), Some(old.gid()))?;
         part.file.set_permissions(Permissions::from_mode(old.mode() & 0o7777))?;
-        copy_attributes(disk, &part.file).with_context(|| format!("cannot keep the limits of {}", disk.display()))?;
+        copy_attributes(disk, &part.file).with_context(|| format!("cannot copy the extended attributes of {}", disk.display()))?;
     }
     part.file.sync_all()?;
     // after this, the file has its hidden name no more, so nothing removes it

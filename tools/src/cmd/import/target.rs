@@ -21,8 +21,9 @@ pub(super) fn on_luna(target: PathBuf) -> Result<PathBuf> {
     }
     // probably the volume is not mounted, and the disk would fill the root file system
     let known: Vec<String> = mounts::all_luna()?.iter().map(|m| m.dir.display().to_string()).collect();
-    let existing = if known.is_empty() { "mount the volume first".into() } else { format!("this host has {}", known.join(", ")) };
-    bail!("{} is not on a Luna mount: {existing} ('qemu-img convert' writes to other file systems)", target.display())
+    let existing =
+        if known.is_empty() { "mount the volume first".into() } else { format!("the Luna mounts on this host are {}", known.join(", ")) };
+    bail!("{} is not on a Luna mount: {existing} (for other file systems, use 'qemu-img convert')", target.display())
 }
 
 /// Fails if an import of `needed` bytes would fill the volume.
@@ -34,7 +35,7 @@ pub(super) fn require_space(source: &str, needed: u64, target: &Path) -> Result<
             return Ok(());
         }
         let is_final = started.elapsed() > MAX_RECLAIM_WAIT;
-        ensure!(!is_final, "{source} has {} of data, and the volume has room for {} only", human(needed), human(free));
+        ensure!(!is_final, "{source} has {} of data, but the volume has room for only {}", human(needed), human(free));
         std::thread::sleep(MAX_RECLAIM_WAIT / 20);
     }
 }

@@ -66,7 +66,7 @@ pub(super) fn check(name: &str, file: &Path, info: &Value) -> Result<()> {
     // these have their content in the file itself
     if text.starts_with(b"KDMV") || text.starts_with(b"COWD") {
         let len = file.metadata()?.len();
-        ensure!(len % SECTOR == 0, "{name} is cut off: it has {len} bytes, which are no whole sectors; copy it again");
+        ensure!(len % SECTOR == 0, "{name} is truncated: its size of {len} bytes is not a whole number of sectors; copy it again");
         return Ok(());
     }
     let wanted = extents(&String::from_utf8_lossy(&text));
@@ -77,8 +77,8 @@ pub(super) fn check(name: &str, file: &Path, info: &Value) -> Result<()> {
     let is_same = wanted.len() == found.len() && (0..found.len()).all(|n| size(&found[n]) == wanted[n].bytes || is_longer(n));
     ensure!(
         is_same,
-        "{name} describes {} bytes in {} extents, and qemu-img reads {} in {}; remove empty lines before the first extent, and give each \
-         one a file and the access RW",
+        "{name} describes {} bytes in {} extents, but qemu-img reads {} in {}; remove empty lines before the first extent, and give each \
+         extent a file and the access mode RW",
         wanted.iter().map(|extent| extent.bytes).sum::<u64>(),
         wanted.len(),
         found.iter().map(size).sum::<u64>(),
@@ -111,7 +111,7 @@ pub(super) fn require_whole_flat(name: &str, file: &Path) -> Result<()> {
     let is_own = |extent: &&Extent| extent.file.as_ref().is_some_and(|file| file.eq_ignore_ascii_case(&own));
     let end = extents(&String::from_utf8_lossy(&text)).iter().filter(is_own).map(|e| e.offset.saturating_add(e.bytes)).max().unwrap_or(0);
     let len = file.metadata()?.len();
-    ensure!(len >= end, "{name} is incomplete: it has {len} bytes, and {} says {end}; copy it again", above.display());
+    ensure!(len >= end, "{name} is incomplete: it has {len} bytes, but {} specifies {end}; copy it again", above.display());
     Ok(())
 }
 
@@ -153,7 +153,7 @@ mod tests {
             ("RW 4 ZERO\nRW 4 FLAT \"flat\" 4\n", &[4]),
             ("RW 130 SPARSE \"a\"\nRW 128 SPARSE \"b\"\n", &[256, 128]),
         ] {
-            assert!(refusal(lines, sizes).contains("and qemu-img reads"), "{lines}");
+            assert!(refusal(lines, sizes).contains("but qemu-img reads"), "{lines}");
         }
         assert!(refusal("RW 4 FLAT \"flat\" 0\nRW 8 FLAT \"flat\" 5\n", &[4, 8]).contains("is incomplete"));
         std::fs::remove_dir_all(&dir).expect("removes the directory");

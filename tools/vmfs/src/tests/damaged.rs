@@ -7,12 +7,12 @@ use crate::{Datastore, Error, File, Kind, Result};
 /// The structure in the sample; offset, width and new value of a field; the structure that the error names; words from its field.
 type Form = (&'static str, u64, usize, u64, &'static str, &'static str);
 
-const PARTITIONS: &str = "table of partitions";
-const HEADER: &str = "header of the partition";
-const VOLUME: &str = "description of the volume";
-const EXTENTS: &str = "table of extents";
-const SYSTEM: &str = "header of the file system";
-const TABLE: &str = "header of a system file";
+const PARTITIONS: &str = "partition table";
+const HEADER: &str = "partition header";
+const VOLUME: &str = "volume descriptor";
+const EXTENTS: &str = "extent table";
+const SYSTEM: &str = "file system header";
+const TABLE: &str = "system file header";
 const FILE: &str = "file descriptor";
 const POINTERS: &str = "pointer block";
 const DIRECT: &str = "descriptor vm/direct";
@@ -46,16 +46,16 @@ fn refused(version: u8, forms: &[Form]) {
 #[test]
 fn partitions_and_volumes() {
     let forms = [
-        ("mbr 0", 4096, 8, u64::from_le_bytes(*b"EFI PART"), PARTITIONS, "size of a sector"),
+        ("mbr 0", 4096, 8, u64::from_le_bytes(*b"EFI PART"), PARTITIONS, "sector size"),
         ("gpt 0", 72, 8, 1 << 60, PARTITIONS, "sector of the entries"),
         ("gpt 0", 80, 4, 1 << 31, PARTITIONS, "number of entries"),
-        ("gpt 0", 84, 4, 256, PARTITIONS, "size of an entry"),
+        ("gpt 0", 84, 4, 256, PARTITIONS, "entry size"),
         ("partitions 0", 168, 8, 1 << 30, PARTITIONS, "past the end"),
         ("partitions 0", 168, 8, u64::MAX, PARTITIONS, "past the end"),
         ("partitions 1", 168, 8, 1 << 20, EXTENTS, "inside the partition"),
         ("header 0", 4, 4, 4, HEADER, "version"),
         ("header 1", 4, 4, 7, HEADER, "version"),
-        ("header 0", 0x5a, 4, 4096, HEADER, "size of a sector"),
+        ("header 0", 0x5a, 4, 4096, HEADER, "sector size"),
         ("header 0", 0x66, 4, 2, HEADER, "number of volumes"),
         ("header 0", 0x6a, 4, 8193, HEADER, "number of extents"),
         ("header 0", 0x6a, 4, 1, VOLUME, "the size"),
@@ -69,9 +69,9 @@ fn partitions_and_volumes() {
         ("extents 0", 0, 1, 2, EXTENTS, "state"),
         ("extents 1", 0, 1, 0, VOLUME, "do not fit together"),
         ("extents 0", 5, 4, 1, EXTENTS, "volume of an extent"),
-        ("extents 0", 9, 8, MIB, EXTENTS, "place"),
-        ("extents 0", 9, 8, 17 * MIB + 512, EXTENTS, "place"),
-        ("extents 0", 9, 8, 1 << 63, EXTENTS, "place"),
+        ("extents 0", 9, 8, MIB, EXTENTS, "offset"),
+        ("extents 0", 9, 8, 17 * MIB + 512, EXTENTS, "offset"),
+        ("extents 0", 9, 8, 1 << 63, EXTENTS, "offset"),
         ("extents 1", 9, 8, 16 * MIB, HEADER, "start of the data"),
         ("extents 0", 128 + 9, 8, 1000 * MIB, VOLUME, "two extents"),
         ("extents 0", 0x11, 8, 1 << 63, EXTENTS, "start"),
@@ -82,7 +82,7 @@ fn partitions_and_volumes() {
     ];
     refused(5, &forms);
     refused(6, &forms);
-    refused(6, &[("header 0", 0xca, 4, 512, HEADER, "unit of metadata"), ("header 0", 0xd2, 4, 1, HEADER, "system volume")]);
+    refused(6, &[("header 0", 0xca, 4, 512, HEADER, "metadata alignment"), ("header 0", 0xd2, 4, 1, HEADER, "system volume")]);
 }
 
 #[test]
@@ -90,32 +90,32 @@ fn headers_of_the_file_system_and_its_files() {
     let forms = [
         ("file system", 0, 4, 0x2fab_f15f, SYSTEM, "magic"),
         ("file system", 4, 4, 25, SYSTEM, "version"),
-        ("file system", 0x9d, 4, 4096, SYSTEM, "size of a sector"),
-        ("file system", 0xa1, 8, 8 * MIB, SYSTEM, "size of a block"),
-        ("file system", 0xd9, 4, 4096, SYSTEM, "size of a sub-block"),
+        ("file system", 0x9d, 4, 4096, SYSTEM, "sector size"),
+        ("file system", 0xa1, 8, 8 * MIB, SYSTEM, "block size"),
+        ("file system", 0xd9, 4, 4096, SYSTEM, "sub-block size"),
         ("file system", 0xb5, 1, 0x77, SYSTEM, "UUID"),
-        ("file system", 0xd1, 4, 0, FILE, "type of its lock"),
+        ("file system", 0xd1, 4, 0, FILE, "lock type"),
         ("file system", 0xd5, 4, 1 << 31, FILE, "ends before it"),
         ("file system", 0xe1, 8, u64::MAX, FILE, "ends before it"),
         ("file system", 0xe9, 4, 4, FILE, "own address"),
         ("table .fdc.sf", 0, 4, 1025, TABLE, "number of items"),
-        ("table .fdc.sf", 0, 4, 16, TABLE, "size of a group"),
+        ("table .fdc.sf", 0, 4, 16, TABLE, "group size"),
         ("table .fdc.sf", 4, 4, 0, TABLE, "number of clusters"),
         ("table .fdc.sf", 8, 4, 0x20000, TABLE, "first group"),
-        ("table .sbc.sf", 0xc, 4, 0, TABLE, "size of an item"),
-        ("table .pb2.sf", 0x10, 4, 0, TABLE, "size of a group"),
+        ("table .sbc.sf", 0xc, 4, 0, TABLE, "item size"),
+        ("table .pb2.sf", 0x10, 4, 0, TABLE, "group size"),
     ];
     refused(5, &forms);
     refused(6, &forms);
     let six = [
         ("file system", 8, 1, 83, SYSTEM, "minor version"),
-        ("file system", 0x134, 4, 512, SYSTEM, "unit of metadata"),
+        ("file system", 0x134, 4, 512, SYSTEM, "metadata alignment"),
         ("file system", 0x138, 2, 8, SYSTEM, "large block"),
         ("file system", 0x144, 4, 1 << 17, SYSTEM, "never written"),
         ("table .sbc.sf", 0x20, 4, 0, TABLE, "signature"),
         ("table .sbc.sf", 0x28, 4, 6, TABLE, "flags"),
         ("descriptor .fdc.sf", 0x1600, 8, 0, FILE, "first address"),
-        ("descriptor .sbc.sf", 0x1600, 8, 2, "system file", "needs itself"),
+        ("descriptor .sbc.sf", 0x1600, 8, 2, "system file", "depends on itself"),
         ("descriptor .sbc.sf", 0x1600, 8, 0x45, FILE, "an address"),
     ];
     refused(6, &six);
@@ -125,8 +125,8 @@ fn headers_of_the_file_system_and_its_files() {
 fn descriptors() {
     for (version, base) in [(5, 512), (6, 4096)] {
         let forms = [
-            (DIRECT, 0, 4, 0, FILE, "type of its lock"),
-            (DIRECT, 4, 8, 0, FILE, "own place"),
+            (DIRECT, 0, 4, 0, FILE, "lock type"),
+            (DIRECT, 4, 8, 0, FILE, "own offset"),
             (DIRECT, base, 4, 4, FILE, "own address"),
             (DIRECT, base + 4, 4, 999, FILE, "generation"),
             (DIRECT, base + 0xc, 4, 7, FILE, "the type"),
@@ -134,9 +134,9 @@ fn descriptors() {
             (DIRECT, base + 0x14, 8, u64::MAX, FILE, "the length"),
             (DIRECT, base + 0x14, 8, 321 * MIB, FILE, "too few addresses"),
             (DIRECT, base + 0x14, 8, 7 * MIB, FILE, "number of blocks"),
-            (DIRECT, base + 0x1c, 8, 0, FILE, "size of a block"),
+            (DIRECT, base + 0x1c, 8, 0, FILE, "block size"),
             (DIRECT, base + 0x24, 8, 7, FILE, "number of blocks"),
-            (DIRECT, base + 0x44, 4, 4, FILE, "kind of its addresses"),
+            (DIRECT, base + 0x44, 4, 4, FILE, "address type"),
             (DIRECT, base + 0x44, 4, 3, FILE, "an address"),
             (DIRECT, base + 0x44, 4, 0x10d1, FILE, "without blocks"),
             (DIRECT, base + 0x48, 4, 0, FILE, "unwritten"),
@@ -144,7 +144,7 @@ fn descriptors() {
             (DIRECT, base + 0x4c, 4, 1, FILE, "shares"),
             (DIRECT, base + 0x58, 4, 1, FILE, "shares"),
             ("descriptor vm/tiny", base + 0x14, 8, 3585, FILE, "small file"),
-            ("descriptor vm/small", base + 0x14, 8, 70_000, FILE, "gap in a small file"),
+            ("descriptor vm/small", base + 0x14, 8, 70_000, FILE, "hole in a small file"),
         ];
         refused(version, &forms);
     }
@@ -195,14 +195,14 @@ fn addresses() {
 #[test]
 fn directories() {
     for (version, name, entry, len, text, named) in
-        [(5, "content many 0", 280, 140, 12, "content of the file"), (6, "content many 1", 4096 + 64, 288, 24, "block of a directory")]
+        [(5, "content many 0", 280, 140, 12, "file content"), (6, "content many 1", 4096 + 64, 288, 24, "directory block")]
     {
         let neighbour = Sample::varied(version).0.get(name, entry + len + 4, 4);
         let forms = [
             (name, entry, 4, 2, FILE, "another type"),
             (name, entry + 4, 4, 1, "directory", "an address"),
             (name, entry + 4, 4, 0xffc0_0004, "directory", "an address"),
-            (name, entry + 4, 4, 0x03c0_0004, FILE, "type of its lock"),
+            (name, entry + 4, 4, 0x03c0_0004, FILE, "lock type"),
             (name, entry + 4, 4, neighbour, FILE, "generation"),
             (name, entry + text, 1, 0, named, "valid name"),
             (name, entry + text, 1, b'/'.into(), named, "valid name"),
@@ -210,12 +210,12 @@ fn directories() {
         ];
         refused(version, &forms);
     }
-    let head = "header of a directory";
-    let block = "block of a directory";
+    let head = "directory header";
+    let block = "directory block";
     let six = [
         ("content many 0", 0, 4, 0xfd_c001, head, "version"),
         ("content many 0", 4, 4, 17, head, "number of entries"),
-        ("content many 0", 0xc, 4, 128, head, "blocks with types"),
+        ("content many 0", 0xc, 4, 128, head, "type map blocks"),
         ("content many 0", 0x10, 4, 1, block, "the type"),
         ("content many 0", 0x10, 4, u32::MAX.into(), FILE, "missing part"),
         ("content many 1", 64, 1, 0x30, head, "number of entries"),

@@ -84,12 +84,9 @@ struct Copier<'a> {
 pub(super) fn import(source: &str, target: &Path, force: bool) -> Result<bool> {
     let Some(disk) = open(source) else { return Ok(false) };
     let started = Instant::now();
-    ensure!(!force, "{source} is a volume of format 0, and --force is only for disks; remove the files that are to be replaced");
+    ensure!(!force, "{source} is a format 0 volume, and --force applies only to disk images; remove the files that you want to replace");
     let shown = target.display();
-    ensure!(
-        target.is_dir(),
-        "{source} is a volume of format 0, and {shown} is no directory for its files; make one first, with 'mkdir -p'"
-    );
+    ensure!(target.is_dir(), "{source} is a format 0 volume, so {shown} must be a directory; create it with 'mkdir -p'");
     let dir = on_luna(target.canonicalize().with_context(|| format!("cannot write to {shown}"))?)?;
     let context = || format!("cannot import {source}");
     let mut volume = Volume::open(&*disk).with_context(context)?;
@@ -109,16 +106,19 @@ pub(super) fn import(source: &str, target: &Path, force: bool) -> Result<bool> {
         rustix::fs::setxattr(&dir, PROGRESS_XATTR, mark.as_bytes(), XattrFlags::empty())
             .with_context(|| format!("cannot write to {shown}"))?;
     } else if existing != Existing::Skip {
-        eprintln!("luna: comparing {existing_files} files that are in {shown} already: {source} may have changed since they were copied");
+        eprintln!("luna: comparing {existing_files} files that already exist in {shown}: {source} may have changed since they were copied");
     }
     copier.bar.set_length((bytes + if existing == Existing::Skip { 0 } else { existing_bytes }).max(1));
     copier.copy_all(&dir, &items)?;
     copier.bar.finish_and_clear();
     let has_changed = volume.usage()? != first;
-    ensure!(!has_changed, "a host has mounted {source} meanwhile; unmount it there, and import the volume again, into an empty directory");
+    ensure!(
+        !has_changed,
+        "a host mounted {source} during the import; unmount it there, and import the volume again into an empty directory"
+    );
     ensure!(
         copier.damaged == 0,
-        "{} files or directories of {source} cannot be read, and were left out; all others were imported",
+        "{} files or directories of {source} cannot be read and were skipped; all others were imported",
         copier.damaged
     );
     match rustix::fs::removexattr(&dir, PROGRESS_XATTR) {
@@ -260,13 +260,13 @@ impl Copier<'_> {
                 }
                 Some(m) => {
                     let is_link = first.symlink_metadata()?.ino() == m.ino();
-                    ensure!(is_link, "{} exists, and is another file; choose an empty directory", to.display());
+                    ensure!(is_link, "{} exists and is a different file; choose an empty directory", to.display());
                     Ok(())
                 }
             };
         }
         let exists = found.is_some();
-        ensure!(found.is_none_or(|m| is_same(to, &m, &node)), "{} exists, and is another file; choose an empty directory", to.display());
+        ensure!(found.is_none_or(|m| is_same(to, &m, &node)), "{} exists and is a different file; choose an empty directory", to.display());
         match i.mode & S_IFMT {
             S_IFDIR => {
                 // its attributes come when it is complete
@@ -298,7 +298,7 @@ impl Copier<'_> {
         let shown = to.display();
         let is_equal = self.has_content(to, node)?;
         if self.existing == Existing::Keep {
-            ensure!(is_equal, "{shown} exists, and has other content; remove it to import it again, or choose an empty directory");
+            ensure!(is_equal, "{shown} exists and has different content; remove it to import it again, or choose an empty directory");
             return Ok(());
         }
         if !is_equal {

@@ -50,7 +50,7 @@ pub(super) fn get(url: &str, disk: &Path) -> Result<(Unfinished, bool)> {
     let (flat, wanted) = flat_file(&String::from_utf8_lossy(&head[..len])).with_context(|| format!("cannot import {url}"))?;
     if let Some(newer) = newer(url) {
         eprintln!(
-            "luna: warning: {newer} is beside {url}, and may have what was written after a snapshot. Is it the newest file of the disk?"
+            "luna: warning: {newer} exists next to {url} and may hold data written after a snapshot; make sure that you import the newest file of the disk"
         );
     }
     part.file.set_len(0)?;
@@ -70,13 +70,16 @@ fn sibling(url: &str, name: &str) -> String {
 /// The only file that a descriptor names, and its size.
 fn flat_file(descriptor: &str) -> Result<(String, u64)> {
     let parent = descriptor.lines().find_map(|l| l.trim().strip_prefix("parentCID="));
-    ensure!(parent.is_none_or(|id| id == "ffffffff"), "it has only the changes since a snapshot; delete the snapshots in VMware first");
+    ensure!(
+        parent.is_none_or(|id| id == "ffffffff"),
+        "it contains only the changes since a snapshot; delete the snapshots in VMware first"
+    );
     if let [vmdk::Extent { bytes, is_flat: true, file: Some(name), offset: 0 }] = &vmdk::extents(descriptor)[..]
         && !name.contains('/')
     {
         return Ok((name.clone(), *bytes));
     }
-    bail!("it describes a disk in several files; download them all into one directory, and import the file from there")
+    bail!("the disk consists of several files; download them all into one directory, and import the file from there")
 }
 
 /// How a run of curl has ended, with its messages.
@@ -153,7 +156,7 @@ fn run_curl(url: &str, part: &Unfinished, disk: &Path, first: &mut Reply) -> Res
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => bail!(CURL_MISSING),
         other => other.context("cannot run curl")?,
     };
-    let reply = read_header(&mut child.stdout.take().context("no output of curl")?)?;
+    let reply = read_header(&mut child.stdout.take().context("cannot read the output of curl")?)?;
     let end = |child: &mut std::process::Child| {
         let _ = child.kill();
         child.wait()
@@ -177,7 +180,7 @@ fn run_curl(url: &str, part: &Unfinished, disk: &Path, first: &mut Reply) -> Res
     let free = space(disk)?.usable_bytes();
     if rest > free {
         end(&mut child)?;
-        bail!("{url} has {}, and the volume has room for {} only", human(rest), human(free));
+        bail!("{url} needs {}, but the volume has room for only {}", human(rest), human(free));
     }
     let bar = ProgressBar::new(begin + rest).with_style(bar_style("Downloading"));
     let status = loop {
@@ -189,13 +192,13 @@ fn run_curl(url: &str, part: &Unfinished, disk: &Path, first: &mut Reply) -> Res
         let space = space(disk)?;
         if space.free_bytes < space.reserved_bytes {
             end(&mut child)?;
-            bail!("the volume has only {} left; make space, or let 'luna grow' add some", human(space.free_bytes));
+            bail!("the volume has only {} left; free some space, or add space with 'luna grow'", human(space.free_bytes));
         }
         std::thread::sleep(Duration::from_millis(100));
     };
     bar.finish_and_clear();
     let mut errors = String::new();
-    child.stderr.take().context("no errors of curl")?.read_to_string(&mut errors)?;
+    child.stderr.take().context("cannot read the error output of curl")?.read_to_string(&mut errors)?;
     match status.code() {
         Some(0) => Ok(Outcome::Complete),
         Some(127) => bail!(CURL_MISSING),

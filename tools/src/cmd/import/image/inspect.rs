@@ -91,13 +91,13 @@ impl Image {
         if let Some(parent) = merged {
             let parent = parent.display();
             eprintln!(
-                "luna: warning: {name} is one state of a disk with snapshots; it is merged with {parent}. Is it the newest file of the disk?"
+                "luna: warning: {name} is part of a chain of snapshots and is merged with {parent}; make sure that it is the newest file of the disk"
             );
         }
         if let Some(newer) = references::newer(source) {
             let newer = newer.display();
             eprintln!(
-                "luna: warning: {newer} was made from {name}, and has what was written after a snapshot. Is it the newest file of the disk?"
+                "luna: warning: {newer} is based on {name} and holds data written after a snapshot; make sure that you import the newest file of the disk"
             );
         }
         me.data_bytes = me.measure(&info)?;
@@ -138,7 +138,7 @@ impl Image {
             require_whole_vdi(source)?;
         }
         ensure!(me.bytes > 0, "{name} is empty");
-        ensure!(me.bytes >= exact.unwrap_or(0), "{name} has {} bytes, and qemu-img reads only {}", exact.unwrap_or(0), me.bytes);
+        ensure!(me.bytes >= exact.unwrap_or(0), "{name} has {} bytes, but qemu-img reads only {}", exact.unwrap_or(0), me.bytes);
         references::require_allowed(source, format.is_some() || name_implies(source, found), &info)?;
         // before the check, which needs the parent
         let parent = references::parent(name, &info)?;
@@ -181,7 +181,7 @@ fn driver<'a>(source: &Source, format: Option<&'a str>) -> Result<Option<&'a str
             File::open(&source.file).and_then(|f| f.read_exact_at(&mut head, 0)).with_context(|| format!("cannot read {name}"))?;
             if let Some(found) = recognize(&head) {
                 bail!(
-                    "{name} begins like a {found} image. If a virtual machine wrote that: --format raw; if it is such an image: \
+                    "{name} begins like a {found} image. If it is a raw image and a guest wrote this header, use --format raw; otherwise use \
                      --format {found}"
                 );
             }
@@ -198,7 +198,7 @@ pub(super) fn recognize(head: &[u8]) -> Option<&'static str> {
     HEADERS.iter().find(|(first, _)| head.starts_with(first)).map(|(_, format)| *format)
 }
 
-/// The footer of a VHD, or its copy at the start. `None`: it is none. Fails if the VHD has only the changes of a checkpoint.
+/// The footer of a VHD, or its copy at the start. `None`: it is none. Fails if the VHD contains only the changes since a checkpoint.
 fn vhd_footer(source: &Source) -> Result<Option<[u8; 512]>> {
     let file = File::open(&source.file).with_context(|| format!("cannot read {}", source.name))?;
     for at in [source.offset, (source.offset + source.len).saturating_sub(512)] {
@@ -207,7 +207,7 @@ fn vhd_footer(source: &Source) -> Result<Option<[u8; 512]>> {
             let name = &source.name;
             ensure!(
                 header[60..64] != VHD_DIFFERENCING,
-                "{name} has only the changes of a checkpoint; delete the checkpoints in Hyper-V first"
+                "{name} contains only the changes since a checkpoint; delete the checkpoints in Hyper-V first"
             );
             return Ok(Some(header));
         }
@@ -233,10 +233,10 @@ fn require_raw(source: &Source) -> Result<()> {
     for name in &source.names {
         let extension = extension(name);
         let part = vmdk_part(name);
-        ensure!(part.is_none_or(|part| part == "flat"), "{shown} is one part of a disk; import the .vmdk file that names all parts");
+        ensure!(part.is_none_or(|part| part == "flat"), "{shown} is one extent of a VMDK; import the .vmdk descriptor file instead");
         ensure!(!COMPRESSED.contains(&extension), "{shown} is compressed; unpack it first");
         let is_wrong = NOT_RAW.contains(&extension) || extension == "vmdk" && part.is_none();
-        ensure!(!is_wrong, "{shown} is not a disk image, or it is damaged (if it is a raw disk: --format raw)");
+        ensure!(!is_wrong, "{shown} is not a disk image, or it is damaged (for a raw image, use --format raw)");
     }
     if !source.is_untrusted {
         vmdk::require_whole_flat(shown, &source.file)?;
@@ -244,7 +244,7 @@ fn require_raw(source: &Source) -> Result<()> {
     let len = source.len;
     ensure!(
         len % 512 == 0,
-        "{shown} is cut off, or not a disk image: a disk has whole sectors of 512 bytes (if it is a raw disk: --format raw)"
+        "{shown} is truncated or not a disk image: it does not consist of whole sectors of 512 bytes (for a raw image, use --format raw)"
     );
     Ok(())
 }
@@ -252,7 +252,7 @@ fn require_raw(source: &Source) -> Result<()> {
 /// Fails if a VDI is cut off: qemu-img reads zeroes there, and its check does not look.
 fn require_whole_vdi(source: &Source) -> Result<()> {
     let head = source.head(512)?;
-    ensure!(head.len() == 512, "{} is cut off; copy it again", source.name);
+    ensure!(head.len() == 512, "{} is truncated; copy it again", source.name);
     let number = |at: usize| head[at..at + 4].iter().rev().fold(0, |sum, byte| sum << 8 | u64::from(*byte));
     let data = number(0x158);
     let block = number(0x178).max(1);
@@ -281,18 +281,18 @@ fn vhdx_sector(source: &Source) -> Option<u32> {
 fn explain(source: &Source, error: &str) -> anyhow::Error {
     let is_vhdx = source.head(VHDX.len()).is_ok_and(|head| head == VHDX);
     let advice = if error.contains("\" lock") {
-        "; it is in use: shut the virtual machine down first"
+        "; it is in use: shut down the VM first"
     } else if error.contains("link UUID") || error.contains("parent UUID") {
-        "; it has only the changes since a snapshot: delete the snapshots in VirtualBox, or let 'VBoxManage clonemedium' make a whole disk"
+        "; it contains only the changes since a snapshot: delete the snapshots in VirtualBox, or flatten it with 'VBoxManage clonemedium'"
     } else if error.contains("log that needs to be replayed") {
-        "; the machine was not shut down cleanly: 'qemu-img check -r all FILE' repairs this"
+        "; the VM was not shut down cleanly: 'qemu-img check -r all FILE' repairs this"
     } else if source.names.iter().any(|name| vmdk_part(name).is_some()) {
-        "; it is one part of a disk: import the .vmdk file that names all parts"
+        "; it is one extent of a VMDK: import the .vmdk descriptor file instead"
     } else if is_vhdx && vhdx_sector(source) == Some(4096) {
         "; the disk has sectors of 4096 bytes, which qemu-img cannot read: add a disk with sectors of 512 bytes in Hyper-V, copy the content to \
-         it inside the virtual machine, and import that one"
+         it from within the guest, and import that one"
     } else if is_vhdx {
-        "; it is damaged, or has only the changes of a checkpoint: delete the checkpoints in Hyper-V, and copy it again"
+        "; it is damaged, or contains only the changes since a checkpoint: delete the checkpoints in Hyper-V, and copy it again"
     } else {
         ""
     };
@@ -318,10 +318,10 @@ mod tests {
             (&["web server"], 1024, ""),
             (&["windows server 2019-flat.vmdk"], 1024, ""),
             (&["web server.vmdk"], 1024, "not a disk image"),
-            (&["web server-000001-sesparse.vmdk"], 1024, "one part"),
+            (&["web server-000001-sesparse.vmdk"], 1024, "one extent"),
             (&["link", "my disk.vhd"], 1024, "not a disk image"),
-            (&["web-f001.vmdk"], 1024, "one part"),
-            (&["web-s001.vmdk"], 1024, "one part"),
+            (&["web-f001.vmdk"], 1024, "one extent"),
+            (&["web-s001.vmdk"], 1024, "one extent"),
             (&["web-frontend.vmdk"], 1024, "not a disk image"),
             (&["web.raw.gz"], 1024, "compressed"),
             (&["web.raw"], 1000, "whole sectors"),

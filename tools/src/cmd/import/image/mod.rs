@@ -36,11 +36,13 @@ use std::{
 pub(super) fn run(args: &ImportArgs, disk: &Path) -> Result<()> {
     let is_url = args.source.starts_with("http://") || args.source.starts_with("https://");
     let name = if is_url { download::file_name(&args.source) } else { Path::new(&args.source).file_name().map(PathBuf::from) };
-    let name = name.with_context(|| format!("{} names no file", args.source))?;
+    let name = name.with_context(|| format!("{} has no file name", args.source))?;
     let is_dir = disk.is_dir();
     let target = target(&if is_dir { disk.join(name.with_extension("raw")) } else { disk.to_owned() })?;
     if let Some(other) = inspect::implied_format(&target) {
-        eprintln!("luna: warning: the new disk is raw, although its name ends with .{other}; programs that go by the name misread it");
+        eprintln!(
+            "luna: warning: the new image is raw, although its name ends with .{other}; tools that rely on the extension will misread it"
+        );
     }
     let is_ova = name.extension().is_some_and(|e| e.eq_ignore_ascii_case("ova"));
     if !(is_ova && is_dir) {
@@ -78,14 +80,18 @@ fn import_ova(args: &ImportArgs, file: &Path, contents: ova::Contents, target: &
     let names = names.join(", ");
     ensure!(
         missing.is_empty() || !args.only.is_empty(),
-        "{} is incomplete: its description names {}, and it has only {names}; copy it again, or choose a disk with --only",
+        "{} is incomplete: its OVF descriptor names {}, but it contains only {names}; copy it again, or choose a disk with --only",
         args.source,
         missing.join(", ")
     );
     disks.retain(|d| args.only.is_empty() || args.only.contains(&d.name));
     let has_all = !disks.is_empty() && args.only.iter().all(|only| disks.iter().any(|d| d.name == *only));
-    ensure!(has_all, "{} has no such disk; it has: {names}", args.source);
-    ensure!(disks.len() == 1 || is_dir, "{} has several disks: {names}; choose one with --only, or give a directory for all", args.source);
+    ensure!(has_all, "{} has no such disk; it contains: {names}", args.source);
+    ensure!(
+        disks.len() == 1 || is_dir,
+        "{} has several disks: {names}; choose one with --only, or specify a directory to import all of them",
+        args.source
+    );
     if let Some(disk) = disks.iter().find(|disk| disk.is_split) {
         bail!(
             "{} in {} is stored in parts; unpack them with tar, join them with cat in the order of their numbers, and import the result",
@@ -99,7 +105,7 @@ fn import_ova(args: &ImportArgs, file: &Path, contents: ova::Contents, target: &
     targets.sort();
     ensure!(
         targets.windows(2).all(|two| two[0] != two[1]),
-        "two disks of {} would get one name; import them one by one with --only",
+        "two disks of {} would get the same name; import them separately with --only",
         args.source
     );
     disks.iter().try_for_each(|disk| require_free_name(&target_of(disk), args.force))?;
@@ -112,7 +118,7 @@ fn import_ova(args: &ImportArgs, file: &Path, contents: ova::Contents, target: &
 fn target(disk: &Path) -> Result<PathBuf> {
     let dir = disk.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let name = disk.file_name();
-    let name = name.with_context(|| format!("{} names no file", disk.display()))?;
+    let name = name.with_context(|| format!("{} has no file name", disk.display()))?;
     let target = dir.canonicalize().with_context(|| format!("cannot write to {}", dir.display()))?.join(name);
     require_utf8(&target)?;
     on_luna(target)
@@ -149,7 +155,7 @@ fn copy(image: &Image, part: &Unfinished, target: &Path) -> Result<()> {
     command.args(["convert", "-p", "-n", "--target-is-zero", "-t", "none", "-W", "-O", "raw", &image.name(), &new]);
     let mut child = command.stdin(part.file.try_clone()?).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let bar = ProgressBar::new(10_000).with_style(crate::cmd::bar_style("Importing"));
-    let mut out = BufReader::new(child.stdout.take().context("no output of qemu-img")?);
+    let mut out = BufReader::new(child.stdout.take().context("cannot read the output of qemu-img")?);
     let mut word = Vec::new();
     // "    (12.34/100%)", and a carriage return
     while out.read_until(b'\r', &mut word)? > 0 {
@@ -162,12 +168,12 @@ fn copy(image: &Image, part: &Unfinished, target: &Path) -> Result<()> {
         if space.free_bytes < space.reserved_bytes.max(image.before_report(written)) {
             let _ = child.kill();
             let _ = child.wait();
-            bail!("the volume has only {} left; make space, or let 'luna grow' add some", human(space.free_bytes));
+            bail!("the volume has only {} left; free some space, or add space with 'luna grow'", human(space.free_bytes));
         }
     }
     bar.finish_and_clear();
     let mut errors = String::new();
-    child.stderr.take().context("no errors of qemu-img")?.read_to_string(&mut errors)?;
+    child.stderr.take().context("cannot read the error output of qemu-img")?.read_to_string(&mut errors)?;
     ensure!(child.wait()?.success(), "{}", reason(&errors));
     Ok(())
 }

@@ -56,7 +56,7 @@ pub(super) fn disks(path: &Path) -> Result<Option<Contents>> {
         }
         ensure!(
             name != "ova.xml",
-            "it is an XVA of XenServer or XCP-ng; export its disks with 'xe vdi-export format=vhd', and import those"
+            "it is an XVA from XenServer or XCP-ng; export its disks with 'xe vdi-export format=vhd', and import those"
         );
         if extension(&name) == "ovf" {
             let mut text = Vec::new();
@@ -88,15 +88,15 @@ pub(super) fn disks(path: &Path) -> Result<Option<Contents>> {
         let is_disk = |name: &str| named.contains(name) || EXTENSIONS.contains(&&*self::extension(name));
         ensure!(
             extension != "gz" || !is_disk(&name[..name.len() - 3]) && !is_disk(name),
-            "{name} in it is compressed; unpack it with tar and gunzip, then import the disk"
+            "{name} is compressed; unpack it with tar and gunzip, then import the image"
         );
         if is_disk(name) || begins_like_a_disk(&data, disk.offset, disk.len) {
             ensure!(is_whole, "{name} is stored in a way that luna cannot read; unpack it with tar");
-            ensure!(disk.offset + disk.len <= size, "it is incomplete: {name} is cut off; copy it again");
+            ensure!(disk.offset + disk.len <= size, "it is incomplete: {name} is truncated; copy it again");
             found.push(disk);
         }
     }
-    ensure!(!found.is_empty(), "it is an archive without disks");
+    ensure!(!found.is_empty(), "it is an archive without disk images");
     // some people rename the disks and not the description: then another disk is there for each name
     let missing: Vec<String> = named.iter().filter(|name| found.iter().all(|disk| disk.name != **name)).cloned().collect();
     let others = found.iter().filter(|disk| !named.contains(&disk.name)).count();
@@ -156,7 +156,7 @@ mod tests {
             assert_eq!(names(files), (found.to_owned(), missing.to_owned()));
         }
         for (files, wanted) in [
-            (&[ovf][..], "without disks"),
+            (&[ovf][..], "without disk images"),
             (&[("a.vmdk.gz", b"1")], "compressed"),
             (&[("ova.xml", b"<value/>"), ("Ref:7/00000000", b"1")], "XVA"),
         ] {

@@ -39,7 +39,7 @@ pub(super) fn require_allowed(source: &Source, is_expected: bool, info: &Value) 
     let data_file = data["data-file"].as_str();
     if source.is_untrusted && (data_file.is_some() || !sibling.is_empty()) {
         let others = sibling.into_iter().chain(data_file).collect::<Vec<_>>().join(", ");
-        bail!("{name} has its content in other files ({others}); copy them all into one directory, and import the file from there");
+        bail!("{name} keeps its data in other files ({others}); copy them all into one directory, and import the file from there");
     }
     for (other, may_be_beside) in sibling.into_iter().map(|file| (file, is_expected)).chain(data_file.map(|file| (file, false))) {
         if source.allows(other, may_be_beside) {
@@ -48,10 +48,10 @@ pub(super) fn require_allowed(source: &Source, is_expected: bool, info: &Value) 
         let format = info["format"].as_str().unwrap_or_default();
         ensure!(
             is_expected,
-            "{name} begins like a {format} image with content in {other:?}. If a virtual machine wrote that: --format raw; if it is such an \
-             image: --format {format}"
+            "{name} begins like a {format} image that references {other:?}. If it is a raw image and a guest wrote this header, \
+             use --format raw; otherwise use --format {format}"
         );
-        bail!("{name} has content in {other:?}. If this belongs to the disk, name it or its directory with --allow");
+        bail!("{name} references {other:?}. If that file belongs to the image, pass it or its directory to --allow");
     }
     Ok(())
 }
@@ -106,12 +106,12 @@ pub(super) fn parent(name: &str, info: &Value) -> Result<Option<Parent>> {
     let merge = "delete the snapshots in VMware first ('Delete All'), or copy the whole directory";
     let Some(parent) = parent_of(info).as_str() else {
         let id = info["format-specific"]["data"]["parent-cid"].as_u64().unwrap_or(NO_PARENT);
-        ensure!(id == NO_PARENT, "{name} has only the changes since a snapshot, and does not name its parent; {merge}");
+        ensure!(id == NO_PARENT, "{name} contains only the changes since a snapshot, and does not name its parent; {merge}");
         return Ok(None);
     };
     ensure!(
         !is_path(parent) || Path::new(parent).exists(),
-        "{name} has only the changes since a snapshot, and its parent {parent} is missing; {merge}"
+        "{name} contains only the changes since a snapshot, and its parent {parent} is missing; {merge}"
     );
     Ok(Some(Parent { file: parent.into(), format: info["backing-filename-format"].as_str().map(str::to_owned) }))
 }

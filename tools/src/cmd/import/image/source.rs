@@ -34,7 +34,7 @@ pub(super) struct Source {
 impl Source {
     pub(super) fn file(name: &str, file: &Path, is_untrusted: bool) -> Result<Self> {
         let meta = file.metadata().with_context(|| format!("cannot read {name}"))?;
-        ensure!(!meta.is_dir(), "{name} is a directory; give the disk file in it");
+        ensure!(!meta.is_dir(), "{name} is a directory; specify the disk image in it");
         require_utf8(file)?;
         let is_device = meta.file_type().is_block_device();
         // opening a pipe would wait for ever
@@ -93,7 +93,7 @@ impl Source {
 
 /// qemu-img gets all paths in JSON.
 pub(super) fn require_utf8(path: &Path) -> Result<()> {
-    ensure!(path.to_str().is_some(), "luna import needs paths in UTF-8, and {} is not; rename it", path.display());
+    ensure!(path.to_str().is_some(), "luna import requires UTF-8 paths; rename {}", path.display());
     Ok(())
 }
 

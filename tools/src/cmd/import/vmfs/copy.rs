@@ -55,7 +55,7 @@ pub(super) fn run(job: &Job<'_>) -> Result<()> {
     job.args.vmfs.vmid.iter().try_for_each(|id| proxmox::require_free(&job.dir, *id))?;
     names.make_directory()?;
     for path in names.raws.iter().chain(&names.definition) {
-        let loss = if force { "" } else { ", and drops what the machine has written on Luna" };
+        let loss = if force { "" } else { ", and discards everything that the VM has written on Luna" };
         require_free_name(path, force).map_err(|e| anyhow::anyhow!("{}{loss}", crate::failure::one_line(&e)))?;
     }
     let data_bytes = disks.iter().map(|(_, disk)| disk.data_bytes()).sum();
@@ -73,7 +73,7 @@ pub(super) fn run(job: &Job<'_>) -> Result<()> {
     let now = old_lun::stores(&luns)?;
     for (_, disk) in &disks {
         if let Some(what) = disk::compare(&now, &disk.path, &disk.stamp).change.map(Change::into_text) {
-            bail!("{what}; the copy of {} may be damaged, and was removed. Keep the machine off, and copy it again", vm.name);
+            bail!("{what}; the copy of {} may be damaged, and was removed. Keep the VM powered off, and import it again", vm.name);
         }
     }
     for ((part, raw), (_, disk)) in parts.iter().zip(&names.raws).zip(&disks) {
@@ -83,7 +83,7 @@ pub(super) fn run(job: &Job<'_>) -> Result<()> {
     println!("{}: imported in {:.1} s", vm.name, started.elapsed().as_secs_f64());
     let definition = start::define(job, &vm, &disks, &names, None)?;
     println!("next, to run it: {definition}");
-    println!("keep the old machine off: what one of them writes, the other one does not have");
+    println!("keep the old VM powered off: the two VMs no longer share their data");
     Ok(())
 }
 
@@ -125,7 +125,7 @@ fn check_space(path: &Path) -> Result<()> {
     let space = space(path)?;
     ensure!(
         space.free_bytes >= space.reserved_bytes.max(SPACE_CHECK_INTERVAL_BYTES),
-        "the volume has only {} left; make space, or let 'luna grow' add some",
+        "the volume has only {} left; free some space, or add space with 'luna grow'",
         human(space.free_bytes)
     );
     Ok(())

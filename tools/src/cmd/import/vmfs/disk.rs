@@ -27,14 +27,14 @@ impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&printable(&match self {
             Self::InUse(file) => format!(
-                "is in use: an ESXi host has {file} open; shut the machine down in VMware first, or after a crash of that host, start and stop it there once"
+                "is in use: an ESXi host has {file} open; shut down the VM in VMware first. If that host has crashed, start and stop the VM once"
             ),
-            Self::Snapshots => "has snapshots, or is a linked clone; in VMware, 'Delete All' snapshots or make a full clone".into(),
+            Self::Snapshots => "has snapshots, or is a linked clone; delete all snapshots in VMware, or make a full clone".into(),
             Self::Mapping(file) => format!("{file} is a raw device mapping; map its LUN, and copy it: luna import /dev/mapper/THAT-LUN DIR/NAME.raw"),
-            Self::Encrypted(file) => format!("{file} is encrypted by VMware, or has an I/O filter; give it a storage policy without that"),
-            Self::Elsewhere(file) => format!("{file} is on another datastore; give its LUN too: vmfs:LUN,LUN"),
+            Self::Encrypted(file) => format!("{file} is encrypted by VMware, or has an I/O filter; assign it a storage policy without encryption or filters"),
+            Self::Elsewhere(file) => format!("{file} is on another datastore; add its LUN: vmfs:LUN,LUN"),
             Self::Missing(file) => format!("{file} does not exist"),
-            Self::Uncertain(file, why) => format!("cannot read {file} for certain: {why}; copy it over HTTPS (import.md)"),
+            Self::Uncertain(file, why) => format!("cannot read {file} reliably: {why}; copy it over HTTPS (import.md)"),
             Self::Unreadable(why) => why.clone(),
         }))
     }
@@ -112,7 +112,7 @@ impl Disk {
         let declared = vmdk::extents(&text.text);
         let own = (store, path.rsplit_once('/').map_or("", |(dir, _)| dir));
         let [vmdk::Extent { file: Some(data_name), .. }] = &declared[..] else {
-            return Err(uncertain(format!("its description names {} files instead of one", declared.len())));
+            return Err(uncertain(format!("its descriptor names {} files instead of one", declared.len())));
         };
         let (data_store, _, data) = match (open(own, data_name), obstacle(&text, &short())) {
             (Err(in_use @ Obstacle::InUse(_)), _) => return Err(in_use),
@@ -126,7 +126,7 @@ impl Disk {
             || declared[0].bytes != data.bytes
             || data.bytes == 0
         {
-            return Err(uncertain(format!("its description does not name all of a flat file of {} bytes", data.bytes)));
+            return Err(uncertain(format!("its descriptor does not match its flat file of {} bytes", data.bytes)));
         }
         let extents = data_store.extents(&data).map_err(failed)?;
         // a host may have opened it while its blocks were read
@@ -168,9 +168,9 @@ fn obstacle(text: &Settings, name: &str) -> Option<Obstacle> {
     } else if text.keys().any(|key| key.contains("encryption")) || text.get("ddb.iofilters").is_some() {
         Some(Obstacle::Encrypted(name.into()))
     } else if !matches!(text.number("version"), Some(1 | 3)) || text.get("parentcid").is_none() {
-        uncertain("its description has no version that is known, or does not say whether it has a parent")
+        uncertain("its descriptor has an unknown version, or does not say whether it has a parent")
     } else if text.get("ddb.logicalsectorsize").is_some_and(|bytes| bytes != "512") {
-        uncertain("its sectors do not have 512 bytes")
+        uncertain("its sector size is not 512 bytes")
     } else {
         None
     }
@@ -218,17 +218,18 @@ pub(super) fn compare(stores: &[OldDatastore<'_>], path: &str, stamp: &Stamp) ->
     let now = match stores.first().ok_or(Obstacle::Elsewhere(path.into())).and_then(|first| Disk::read(stores, (first, ""), path)) {
         Ok(now) => now,
         Err(Obstacle::InUse(_)) => {
-            return unreadable(Change::Changed(format!("the machine was started in VMware: a host has {name} open")));
+            return unreadable(Change::Changed(format!("the VM was started in VMware: a host has {name} open")));
         }
-        Err(Obstacle::Snapshots) => return unreadable(Change::Changed(format!("{name} has got a snapshot in VMware"))),
+        Err(Obstacle::Snapshots) => return unreadable(Change::Changed(format!("a snapshot of {name} was taken in VMware"))),
         Err(other @ (Obstacle::Elsewhere(_) | Obstacle::Unreadable(_))) => return unreadable(Change::Unknown(other.to_string())),
         Err(other) => return unreadable(Change::Changed(other.to_string())),
     };
     let time = jiff::Timestamp::from_second(now.stamp.modified as i64).unwrap_or_default().to_zoned_datetime(jiff::tz::TimeZone::system());
     let change = if now.stamp.content != stamp.content {
-        Some(Change::Changed(format!("the machine was started or changed in VMware: {name} was written at {}", time.strftime("%F %R"))))
+        Some(Change::Changed(format!("the VM was started or changed in VMware: {name} was written at {}", time.strftime("%F %R"))))
     } else {
-        (now.stamp.lock != stamp.lock).then(|| Change::Opened(format!("an ESXi host has opened {name} meanwhile, for a start or a backup")))
+        (now.stamp.lock != stamp.lock)
+            .then(|| Change::Opened(format!("an ESXi host has opened {name} in the meantime, to start or back up the VM")))
     };
     Comparison { change, disk: Some(now) }
 }

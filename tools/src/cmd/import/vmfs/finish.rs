@@ -29,9 +29,7 @@ const PROGRESS_UPDATE_DELAY: Duration = Duration::from_millis(200);
 const MAX_CATCH_UP_TIME: Duration = Duration::from_secs(10);
 
 pub(super) fn run(job: &Job<'_>) -> Result<()> {
-    let none = || {
-        format!("{} is finished already, and nothing is left to do; or --start-now has not prepared it in {}", job.vm, job.dir.display())
-    };
+    let none = || format!("{} is already finished, or was not prepared with --start-now in {}", job.vm, job.dir.display());
     let found = Migration::find(job)?.with_context(none)?;
     let record = &found.record;
     match record.vmid {
@@ -50,11 +48,11 @@ pub(super) fn run(job: &Job<'_>) -> Result<()> {
             println!("{}: {}, {} allocated", disk.raw.display(), human(meta.len()), human(meta.blocks() * 512));
         }
     }
-    println!("{} needs the old LUN no more", record.name);
+    println!("{} no longer needs the old LUN", record.name);
     let others: Vec<_> = found.hosts.iter().filter(|host| **host != host_name()).map(String::as_str).collect();
     if !others.is_empty() {
         let devices: Vec<_> = record.disks.iter().map(|disk| paste::word(&disk.device)).collect();
-        println!("on {}, unless it has restarted since: dmsetup remove {}", others.join(" and "), devices.join(" "));
+        println!("on {}, unless rebooted since, run: dmsetup remove {}", others.join(" and "), devices.join(" "));
     }
     Ok(())
 }
@@ -71,10 +69,12 @@ fn require_unchanged<'a>(job: &Job<'_>, disks: impl Iterator<Item = &'a Migratin
     let found = if disks.is_empty() { None } else { changes().unwrap_or_else(|e| Some(Change::Unknown(crate::failure::one_line(&e)))) };
     match found {
         Some(change) if job.args.force => eprintln!("luna: warning: {}; check the file systems in the guest", change.into_text()),
-        Some(Change::Changed(what)) => bail!("{what}; the copy may be damaged. See \"Begin again\" in vmware.md; --force keeps this copy"),
-        Some(Change::Opened(what)) => bail!("{what}; if it was a backup, add --force. After a start, the copy may be damaged (vmware.md)"),
+        Some(Change::Changed(what)) => bail!("{what}; the copy may be damaged. See \"Start over\" in vmware.md; --force keeps this copy"),
+        Some(Change::Opened(what)) => {
+            bail!("{what}; if it was a backup, add --force. If the VM was started, the copy may be damaged (vmware.md)")
+        }
         Some(Change::Unknown(why)) => {
-            bail!("cannot check the old disks, and nothing was changed: {why}; try again, or --force skips this check")
+            bail!("cannot check the old disks, so nothing was changed: {why}; try again, or skip this check with --force")
         }
         None => {}
     }
@@ -85,7 +85,7 @@ fn finish_proxmox(job: &Job<'_>, record: &Record, id: u32) -> Result<()> {
     for disk in &record.disks {
         let overlay = disk.overlay();
         let copy = proxmox::copy_command(&job.dir, id, disk);
-        ensure!(disk.stage(record.vmid)? == Stage::Raw, "{} is still there; move its data first: {copy}", overlay.display());
+        ensure!(disk.stage(record.vmid)? == Stage::Raw, "{} still exists; move its data first: {copy}", overlay.display());
     }
     require_unchanged(job, record.disks.iter())?;
     let _ = std::fs::remove_file(proxmox::script(&job.dir, id));
@@ -104,17 +104,19 @@ fn finish_libvirt(job: &Job<'_>, record: &Record) -> Result<()> {
         let raw = disk.raw.display();
         match (domain.as_ref().map(|domain| disk.use_in(domain)), stage) {
             (Some(Use::Copied), _) => waiting.push(disk),
-            (Some(Use::Copying), _) => bail!("{raw} is not complete yet; 'virsh blockjob {name} {}' shows its copy", paste::path(&overlay)),
+            (Some(Use::Copying), _) => {
+                bail!("{raw} is not complete yet; 'virsh blockjob {name} {}' shows the progress", paste::path(&overlay))
+            }
             (Some(Use::Overlay), _) => {
                 // an earlier command may have ended before the switch, and the copy after it
                 rename_if(stage == Stage::Raw, &disk.old_overlay(), &overlay)?;
-                bail!("no copy to {raw} is running; start it, and wait for its end: {copy}");
+                bail!("no copy to {raw} is running; start it, and wait for it to complete: {copy}");
             }
             (Some(Use::Raw), Stage::Overlay) => {
-                let unseen = format!("{name} runs from {raw}, but Luna has not seen that this copy is complete");
+                let unseen = format!("{name} runs from {raw}, but Luna has not verified that this copy is complete");
                 ensure!(
                     job.args.force,
-                    "{unseen}. If 'virsh blockcopy --pivot' has succeeded, add --force; if not, end the machine at once"
+                    "{unseen}. If 'virsh blockcopy --pivot' has succeeded, add --force; if not, stop the VM immediately"
                 );
                 rename_if(true, &overlay, &disk.old_overlay())?;
             }
@@ -136,12 +138,12 @@ fn finish_libvirt(job: &Job<'_>, record: &Record) -> Result<()> {
     let definition = libvirt::update(&job.dir, record)?;
     if virsh::saved(name).is_ok_and(|saved| record.disks.iter().any(|disk| disk.use_in(&saved) == Use::Overlay)) {
         eprintln!(
-            "luna: warning: the saved definition still names the overlay; before the next start: virsh define {}",
+            "luna: warning: the saved definition still refers to the overlay; before the next start, run: virsh define {}",
             paste::path(&definition)
         );
     }
     if domain.is_some() && virsh::is_paused(name)? {
-        println!("{name} is paused; 'virsh resume {name}' lets it go on");
+        println!("{name} is paused; 'virsh resume {name}' resumes it");
     }
     Ok(())
 }
@@ -164,7 +166,7 @@ fn catch_up(name: &str, disks: &[&MigratingDisk]) -> Result<()> {
     std::thread::sleep(PROGRESS_UPDATE_DELAY);
     for disk in disks {
         while !virsh::is_up_to_date(name, &disk.overlay())? {
-            ensure!(started.elapsed() < MAX_CATCH_UP_TIME, "{} is far behind; try again when the machine writes less", disk.raw.display());
+            ensure!(started.elapsed() < MAX_CATCH_UP_TIME, "{} is far behind; try again when the VM writes less", disk.raw.display());
             std::thread::sleep(PROGRESS_UPDATE_DELAY / 4);
         }
     }
@@ -189,7 +191,7 @@ fn switch(name: &str, disks: &[&MigratingDisk]) -> Result<()> {
     let switched = (|| {
         catch_up(name, disks)?;
         let is_mirroring = virsh::running(name)?.is_some_and(|domain| disks.iter().all(|disk| disk.use_in(&domain) == Use::Copied));
-        ensure!(is_mirroring, "a copy has just failed; start it again");
+        ensure!(is_mirroring, "a block copy has failed; start it again");
         disks.iter().try_for_each(|disk| sync(disk))?;
         disks.iter().try_for_each(switch_one)
     })();

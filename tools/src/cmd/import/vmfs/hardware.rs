@@ -113,10 +113,10 @@ impl Hardware {
         let is_shared = vmx.keys().any(|key| key.ends_with(".sharing") && vmx.get(key) == Some("multi-writer"))
             || vmx.keys().any(|key| key.ends_with(".sharedbus") && vmx.get(key).is_some_and(|how| !how.eq_ignore_ascii_case("none")));
         let all = [
-            (self.nics.iter().any(|nic| nic.network.is_none()), "not all network cards are connected; --network is needed once for each"),
-            (is_on("vtpm"), "the content of its TPM stays in VMware; a disk with BitLocker will ask for its recovery key"),
-            (is_on("pcipassthru"), "its PCI devices are left out"),
-            (is_shared, "it may share disks with other machines; each import makes a disk of its own"),
+            (self.nics.iter().any(|nic| nic.network.is_none()), "not all NICs are connected; pass --network once for each NIC"),
+            (is_on("vtpm"), "its TPM state is not imported; BitLocker will ask for its recovery key"),
+            (is_on("pcipassthru"), "its PCI passthrough devices are not imported"),
+            (is_shared, "it may share disks with other VMs; each import creates a separate copy"),
         ];
         all.into_iter().filter(|(holds, _)| *holds).map(|(_, text)| text.into()).collect()
     }

@@ -94,7 +94,7 @@ pub(super) fn require_networks(names: &[String]) -> Result<()> {
         .map(|entry| entry.file_name().to_string_lossy().into_owned());
     let bridges = all.filter(|name| is_bridge(name)).collect::<Vec<_>>().join(", ");
     let bridges = if bridges.is_empty() { "it has none" } else { &bridges };
-    bail!("'{wrong}' is neither a bridge of this host ({bridges}) nor a network of libvirt ('virsh net-list'); name one with --network")
+    bail!("'{wrong}' is neither a bridge on this host ({bridges}) nor a libvirt network ('virsh net-list'); specify one with --network")
 }
 
 fn nic(nic: &Nic) -> String {
@@ -167,7 +167,7 @@ pub(super) fn update(dir: &Path, record: &Record) -> Result<PathBuf> {
         new = new.replace(&from, &to);
         // libvirt rejects a file that is not well-formed, so such a file cannot start the wrong image.
         if Domain::parse(&new).is_ok_and(|domain| domain.has_source(&wrong)) {
-            eprintln!("luna: warning: {} was edited, and names {}; change that disk to:\n{to}", file.display(), wrong.display());
+            eprintln!("luna: warning: {} was edited and refers to {}; change that disk to:\n{to}", file.display(), wrong.display());
         }
         if disk.stage(None)? == Stage::Overlay && !disk.target().exists() {
             write_text(

@@ -67,7 +67,7 @@ fn cells(row: &Row) -> [String; 7] {
 }
 
 fn print_table(rows: &[Row]) {
-    let mut lines = vec![["MACHINE", "DISKS", "DATA", "FIRMWARE", "MEMORY", "CARDS", "STATE"].map(String::from)];
+    let mut lines = vec![["VM", "DISKS", "DATA", "FIRMWARE", "MEMORY", "NICS", "STATE"].map(String::from)];
     lines.extend(rows.iter().map(cells));
     // one machine with many disks must not push all states off the screen
     let widths: Vec<_> = (0..6).map(|n| lines.iter().map(|line| line[n].chars().count()).max().unwrap_or(0).min(44)).collect();
@@ -91,7 +91,7 @@ pub(super) fn run(source: &str, luns: &str, json: bool) -> Result<()> {
         println!("{}: VMFS {}, {}, opened read-only", printable(store.label()), store.version(), human(store.bytes()));
     }
     if rows.is_empty() {
-        println!("no machine: no .vmx file was found. If there are only disks, give the LUN with their machine too: vmfs:LUN,LUN");
+        println!("no VMs: no .vmx file was found. If this datastore holds only disks, add the LUN that holds their VM: vmfs:LUN,LUN");
         return Ok(());
     }
     print_table(&rows);

@@ -46,16 +46,16 @@ pub(super) const PREFIX: &str = "vmfs:";
 
 /// Runs the command. `luns`: what follows [`PREFIX`].
 pub(super) fn run(args: &ImportArgs, luns: &str) -> Result<()> {
-    ensure!(args.format.is_none() && args.allow.is_empty(), "--format and --allow are for images, not for a datastore");
+    ensure!(args.format.is_none() && args.allow.is_empty(), "--format and --allow apply to disk images, not to a datastore");
     let Some(vm) = &args.vmfs.vm else {
         ensure!(
             args.disk.is_none() && args.only.is_empty(),
-            "name a machine with --vm; 'luna import {}' lists them",
+            "specify a VM with --vm; 'luna import {}' lists them",
             paste::word(&args.source)
         );
         return list::run(&args.source, luns, args.vmfs.json);
     };
-    let dir = args.disk.as_deref().context("name the directory for the disks too, on a Luna mount")?;
+    let dir = args.disk.as_deref().context("the destination is missing; specify a directory on a Luna mount")?;
     let _lun = require_lun_of(dir, None)?;
     let job = Job { args, luns, vm, dir: directory(dir)? };
     match &args.vmfs {
@@ -66,8 +66,11 @@ pub(super) fn run(args: &ImportArgs, luns: &str) -> Result<()> {
 }
 
 fn directory(dir: &Path) -> Result<PathBuf> {
-    ensure!(dir.is_dir(), "{} is no directory; the disks of a machine need one, on a Luna mount", dir.display());
+    ensure!(dir.is_dir(), "{} is not a directory; specify a directory on a Luna mount for the VM's images", dir.display());
     let dir = dir.canonicalize().with_context(|| format!("cannot write to {}", dir.display()))?;
-    ensure!(dir.to_str().is_some_and(|text| !text.contains(char::is_control)), "{dir:?} has characters that libvirt cannot keep");
+    ensure!(
+        dir.to_str().is_some_and(|text| !text.contains(char::is_control)),
+        "{dir:?} contains characters that libvirt cannot store; choose another directory"
+    );
     on_luna(dir.join("")).map(|_| dir)
 }

@@ -30,12 +30,12 @@ pub(super) struct OldLun {
 
 impl OldLun {
     fn open(name: &str) -> Result<Self> {
-        ensure!(!name.is_empty(), "name the LUN of the datastore, for example vmfs:/dev/mapper/mpathb; 'multipath -ll' lists them");
+        ensure!(!name.is_empty(), "specify the LUN of the datastore, for example vmfs:/dev/mapper/mpathb; 'multipath -ll' lists them");
         let path = Path::new(name);
         let context = || format!("cannot read {name}");
         ensure!(
             path.exists(),
-            "{name} does not exist; give the path of the LUN, such as vmfs:/dev/mapper/NAME ('multipath -ll' lists them)"
+            "{name} does not exist; specify the path of the LUN, such as vmfs:/dev/mapper/NAME ('multipath -ll' lists them)"
         );
         let meta = path.metadata().with_context(context)?;
         ensure!(meta.is_file() || meta.file_type().is_block_device(), "{name} is neither a block device nor a file");
@@ -96,8 +96,8 @@ pub(super) fn stores(luns: &[OldLun]) -> Result<Vec<OldDatastore<'_>>> {
             Error::NotVmfs(_) => {
                 anyhow!("{text}; is it the right LUN? For vSAN, vVols and NFS, copy the disks over HTTPS (import.md in the documentation)")
             }
-            Error::Missing { .. } => anyhow!("{text}; map all of them to this host, and give them with commas: vmfs:LUN,LUN"),
-            Error::Unknown { .. } => anyhow!("cannot read the datastore for certain: {text}; copy the disks over HTTPS (import.md)"),
+            Error::Missing { .. } => anyhow!("{text}; map all of them to this host, and separate them with commas: vmfs:LUN,LUN"),
+            Error::Unknown { .. } => anyhow!("cannot read the datastore reliably: {text}; copy the disks over HTTPS (import.md)"),
             Error::Io { .. } | Error::Twice(..) => anyhow!(text),
         }
     })

@@ -54,26 +54,29 @@ impl OutputFiles {
                 None => format!("{}.raw", safe_name(slot.stem())),
             }));
         }
-        ensure!((1..raws.len()).all(|n| !raws[..n].contains(&raws[n])), "two disks of {name} would get one name; import them with --only");
+        ensure!(
+            (1..raws.len()).all(|n| !raws[..n].contains(&raws[n])),
+            "two disks of {name} would get the same name; import them with --only"
+        );
         let definition = vmid.is_none().then(|| job.dir.join(format!("{name}.xml")));
         Ok(Self { raws, definition, record: job.dir.join(format!(".{name}{RECORD_EXTENSION}")) })
     }
 
     pub(super) fn make_directory(&self) -> Result<()> {
         let dir = self.raws[0].parent().unwrap_or(Path::new("/"));
-        std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))
+        std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))
     }
 
     /// Fails if a machine of this name, or one with disks of these names, is between `--start-now` and `--finish`.
     pub(super) fn require_no_start(&self, job: &Job<'_>) -> Result<()> {
         ensure!(
             !self.record.exists(),
-            "a machine of this name was started from the old LUN, and may have newer data; go on with '{}', or see \"Begin again\" in vmware.md",
+            "a VM of this name was started from the old LUN and may have newer data; continue with '{}', or see \"Start over\" in vmware.md",
             job.command("--start-now")
         );
         for raw in &self.raws {
             let is_target = overlay_of(raw).exists() || old_overlay_of(raw).exists();
-            ensure!(!is_target, "{} may belong to a machine whose data is moving; choose another directory", raw.display());
+            ensure!(!is_target, "{} may belong to a VM that is being migrated; choose another directory", raw.display());
         }
         Ok(())
     }
@@ -148,7 +151,7 @@ impl MigratingDisk {
             (true, false) => Ok(Stage::Overlay),
             (false, is_switched) if is_switched || vmid.is_some() => Ok(Stage::Raw),
             _ => bail!(
-                "{} was removed or replaced, and the copy of that disk may be incomplete; see \"Begin again\" in vmware.md",
+                "{} was removed or replaced, and the copy of that disk may be incomplete; see \"Start over\" in vmware.md",
                 self.overlay().display()
             ),
         }
@@ -175,7 +178,7 @@ impl Migration {
         }
         ensure!(
             found.len() < 2,
-            "several machines in {} are called {}; give --vm the path of the .vmx file on the datastore",
+            "several VMs in {} are named {}; pass the datastore path of the .vmx file to --vm",
             job.dir.display(),
             job.vm
         );
@@ -185,7 +188,7 @@ impl Migration {
         let me = Self { file, ..Self::read(path)? };
         // others may write the directory, and these files get renamed and removed
         let is_inside = |raw: &Path| raw.starts_with(&job.dir) && !raw.components().any(|part| part.as_os_str() == "..");
-        ensure!(me.record.disks.iter().all(|disk| is_inside(&disk.raw)), "{} was made for another directory", me.path.display());
+        ensure!(me.record.disks.iter().all(|disk| is_inside(&disk.raw)), "{} was created for another directory", me.path.display());
         Ok(Some(me))
     }
 

@@ -39,7 +39,7 @@ pub(super) fn require_free(dir: &Path, id: u32) -> Result<()> {
     let nodes = Path::new("/etc/pve/nodes").read_dir().into_iter().flatten().flatten();
     let is_taken =
         nodes.flat_map(|node| ["qemu-server", "lxc"].map(|kind| node.path().join(format!("{kind}/{id}.conf")))).any(|file| file.exists());
-    ensure!(!is_taken, "the number {id} is in use; 'pvesh get /cluster/nextid' prints a free one");
+    ensure!(!is_taken, "VMID {id} is in use; 'pvesh get /cluster/nextid' prints a free one");
     Ok(())
 }
 
@@ -71,7 +71,7 @@ pub(super) fn definition(storage: &str, id: u32, name: &str, hardware: &Hardware
     }
     ensure!(
         scsi <= MAX_SCSI_DISKS && sata <= MAX_SATA_DISKS,
-        "Proxmox VE has {MAX_SATA_DISKS} places for SATA disks and {MAX_SCSI_DISKS} for SCSI; choose disks with --only"
+        "Proxmox VE supports at most {MAX_SATA_DISKS} SATA and {MAX_SCSI_DISKS} SCSI disks; choose disks with --only"
     );
     lines.push(format!("--boot {}", paste::word(&format!("order={}", order.join(";")))));
     for (n, nic) in hardware.nics.iter().enumerate() {

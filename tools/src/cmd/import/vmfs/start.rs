@@ -45,7 +45,7 @@ pub(super) fn run(job: &Job<'_>) -> Result<()> {
             println!("{}: {}, reads {}", disk.overlay().display(), human(disk.bytes), disk.device_path().display());
             left.push(disk);
         } else {
-            println!("{}: the data has moved already", disk.raw.display());
+            println!("{}: already migrated", disk.raw.display());
         }
     }
     println!("{}: ready after {:.1} s", record.name, started.elapsed().as_secs_f64());
@@ -54,7 +54,7 @@ pub(super) fn run(job: &Job<'_>) -> Result<()> {
     if let Some(domain) = &domain {
         left.retain(|disk| disk.use_in(domain) == Use::Overlay);
         println!(
-            "{} runs on this host; a copy has begun for {} of its {} disks",
+            "{} runs on this host; a block copy has been started for {} of its {} disks",
             record.name,
             record.disks.len() - left.len(),
             record.disks.len()
@@ -73,9 +73,9 @@ pub(super) fn run(job: &Job<'_>) -> Result<()> {
     if domain.is_none() {
         println!("next, to run it:        {run}");
     }
-    copies.iter().for_each(|copy| println!("then, to move its data: {copy}"));
-    println!("and at the end:         {}", job.command("--finish"));
-    println!("keep the old machine off, and its files in place: this one reads them");
+    copies.iter().for_each(|copy| println!("then, to copy its data: {copy}"));
+    println!("finally:                {}", job.command("--finish"));
+    println!("keep the old VM powered off and do not touch its files: the new VM reads them");
     Ok(())
 }
 
@@ -88,7 +88,7 @@ fn begin(job: &Job<'_>, luns: &[OldLun]) -> Result<Record> {
     let vmid = job.args.vmfs.vmid;
     ensure!(
         !names.record.exists(),
-        "{} belongs to another machine of this name, or is damaged; choose another directory",
+        "{} belongs to another VM of this name, or is damaged; choose another directory",
         names.record.display()
     );
     vmid.iter().try_for_each(|id| proxmox::require_free(&job.dir, *id))?;
@@ -110,7 +110,7 @@ fn begin(job: &Job<'_>, luns: &[OldLun]) -> Result<Record> {
         for path in [&disk.raw, &disk.overlay()].into_iter().chain(&names.definition) {
             ensure!(
                 path.symlink_metadata().is_err(),
-                "{} exists. If the machine has run on Luna, it has all that was written since; otherwise remove it, or choose another directory",
+                "{} exists. If the VM has run on Luna, this file holds its data; otherwise remove it, or choose another directory",
                 path.display()
             );
         }
@@ -131,7 +131,7 @@ fn make_files(job: &Job<'_>, vm: &Vm<'_>, disks: &[(Slot, Disk)], names: &Output
         let mut part = part::create(path)?;
         let filled = fill(&part).and_then(|()| Ok(part.file.sync_all()?)).and_then(|()| Ok(part.rename(path)?));
         files.push(part);
-        filled.and_then(|()| progress::sync_parent(path)).with_context(|| format!("cannot make {}", path.display()))
+        filled.and_then(|()| progress::sync_parent(path)).with_context(|| format!("cannot create {}", path.display()))
     };
     for disk in &record.disks {
         let _ = std::fs::remove_file(disk.old_overlay());
@@ -187,13 +187,13 @@ pub(super) fn define(job: &Job<'_>, vm: &Vm<'_>, disks: &[(Slot, Disk)], names: 
     );
     progress::write_text(path, &libvirt::definition(&name, &vm.name, &hardware, &slots, &sources))?;
     if hardware.is_uefi && slots[0].controller != Controller::Sata {
-        eprintln!("luna: warning: {name}: its first disk comes as SATA, because the UEFI of most distributions cannot start from PVSCSI");
+        eprintln!("luna: warning: {name}: its first disk uses SATA, because most distributions' UEFI firmware cannot boot from PVSCSI");
     }
     if let (None, Err(e)) = (record, libvirt::require_networks(&args.network)) {
         eprintln!("luna: warning: {e}, or change it in {}", paste::path(path));
     }
     if !libvirt::has_kvm() {
-        eprintln!("luna: warning: this host has no /dev/kvm, so {} emulates the processor, which is slow", paste::path(path));
+        eprintln!("luna: warning: this host has no /dev/kvm, so {} emulates the CPU, which is slow", paste::path(path));
     }
     Ok(libvirt::run_command(path, &name))
 }
@@ -203,16 +203,20 @@ fn repeat(job: &Job<'_>, luns: &[OldLun], found: &mut Migration) -> Result<()> {
     let record = &found.record;
     let args = job.args;
     let stores = old_lun::stores(luns)?;
-    ensure!(args.vmfs.vmid.is_none_or(|id| record.vmid == Some(id)), "{} was prepared without --vmid, or with another one", record.name);
+    ensure!(
+        args.vmfs.vmid.is_none_or(|id| record.vmid == Some(id)),
+        "{} was prepared without --vmid, or with a different VMID",
+        record.name
+    );
     let is_same = |now: &[String], first: &[String]| now.is_empty() || now == first;
     ensure!(
         is_same(&args.only, &record.only),
-        "{} was prepared with other disks; leave --only out, or copy further disks to another directory",
+        "{} was prepared with different disks; omit --only, or import additional disks to another directory",
         record.name
     );
     ensure!(
         is_same(&args.vmfs.network, &record.network),
-        "{} was prepared with other networks; leave --network out, and change them in its .xml file before 'virsh define' (Proxmox VE: 'qm set')",
+        "{} was prepared with different networks; omit --network, and change them in its .xml file before 'virsh define' (Proxmox VE: 'qm set')",
         record.name
     );
     for migrating in &record.disks {
@@ -223,15 +227,15 @@ fn repeat(job: &Job<'_>, luns: &[OldLun], found: &mut Migration) -> Result<()> {
         let disk = match (comparison.change, comparison.disk) {
             (None, Some(disk)) => disk,
             (Some(Change::Opened(what)), Some(disk)) => {
-                eprintln!("luna: warning: {what}; if the machine was started there, this one may be damaged");
+                eprintln!("luna: warning: {what}; if the VM was started in VMware, the new VM may be damaged");
                 disk
             }
             (Some(Change::Changed(what)), Some(disk)) if args.force && disk.bytes == migrating.bytes => {
-                eprintln!("luna: warning: {what}; this machine now reads a mix of both, and may be damaged");
+                eprintln!("luna: warning: {what}; the new VM now reads a mix of both states and may be damaged");
                 disk
             }
             (Some(Change::Changed(what)), Some(_)) => bail!(
-                "{what}; {} would read a mix of both. See \"Begin again\" in vmware.md; --force prepares it all the same, to save its files",
+                "{what}; {} would read a mix of both states. See \"Start over\" in vmware.md; --force prepares it anyway, so that you can rescue its files",
                 record.name
             ),
             (change, _) => bail!("{}", change.map(Change::into_text).unwrap_or_default()),
@@ -247,13 +251,12 @@ fn make_device(luns: &[OldLun], migrating: &MigratingDisk, disk: &Disk) -> Resul
             let lun = &luns[location.lun];
             let name = luns[location.lun].name();
             let hint =
-                || format!("{name} is a file; 'losetup --read-only --direct-io=on --find --show' makes the device that --start-now needs");
+                || format!("{name} is a file, but --start-now needs a block device; create one with 'losetup --read-only --direct-io=on --find --show'");
             lun.device.with_context(hint).map(|device| (device, location.at / 512))
         });
         Ok(Stretch { sectors: extent.bytes / 512, below: below.transpose()? })
     };
     let stretches = disk.extents.iter().map(stretch).collect::<Result<Vec<_>>>()?;
-    ensure!(rustix::process::geteuid().is_root(), "--start-now makes block devices, so it needs root");
-    view::make(&migrating.device, &stretches)
-        .map_err(|e| anyhow::anyhow!("{e}; without --start-now, the machine is copied while it is off"))
+    ensure!(rustix::process::geteuid().is_root(), "--start-now creates block devices, so it must run as root");
+    view::make(&migrating.device, &stretches).map_err(|e| anyhow::anyhow!("{e}; without --start-now, the VM is copied offline"))
 }

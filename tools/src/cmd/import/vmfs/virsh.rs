@@ -23,7 +23,7 @@ pub(super) fn run(words: &[&str]) -> Result<String> {
         .stdin(Stdio::null())
         .process_group(0)
         .output();
-    let output = output.context("cannot run virsh, which is a part of libvirt")?;
+    let output = output.context("cannot run virsh, which is part of libvirt")?;
     let errors = String::from_utf8_lossy(&output.stderr).replace("error: ", "");
     ensure!(output.status.success(), "virsh {}: {}", words[0], errors.trim().replace('\n', "; "));
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
@@ -48,6 +48,6 @@ pub(super) fn is_paused(name: &str) -> Result<bool> {
 pub(super) fn is_up_to_date(name: &str, overlay: &Path) -> Result<bool> {
     let job = run(&["blockjob", name, &overlay.display().to_string(), "--raw"])?;
     let number = |key: &str| job.split_whitespace().find_map(|word| word.strip_prefix(key)?.parse::<u64>().ok());
-    let (done, all) = number("cur=").zip(number("end=")).context("a copy has just failed; start it again")?;
+    let (done, all) = number("cur=").zip(number("end=")).context("a block copy has failed; start it again")?;
     Ok(done == all)
 }

@@ -39,7 +39,7 @@ impl<'a> Inventory<'a> {
         let mut found = Self::default();
         for store in stores {
             let searched = store.root().and_then(|root| found.search(store, &root, ""));
-            searched.with_context(|| format!("cannot read {} for certain", printable(store.label())))?;
+            searched.with_context(|| format!("cannot read {} reliably", printable(store.label())))?;
         }
         found.vms.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(found)
@@ -95,12 +95,10 @@ impl<'a> Inventory<'a> {
         let mut matching: Vec<_> = self.vms.into_iter().filter(|m| m.matches_name(word)).collect();
         if matching.len() > 1 {
             let paths: Vec<_> = matching.iter().map(|m| luna_node::paste::word(&m.datastore_path())).collect();
-            bail!("several machines are called {word}; give --vm one of these: {}", paths.join(", "));
+            bail!("several VMs are named {word}; pass one of these to --vm: {}", paths.join(", "));
         }
         let errors = self.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
-        matching
-            .pop()
-            .with_context(|| format!("no machine is called {word}{errors}; without --vm and the directory, the command lists them"))
+        matching.pop().with_context(|| format!("no VM is named {word}{errors}; omit --vm and the directory to list the VMs"))
     }
 }
 
@@ -155,9 +153,9 @@ impl Vm<'_> {
         }
         disks.retain(|(slot, _)| only.is_empty() || only.iter().any(|word| matches_name(slot, word)));
         if disks.len() < all.len() {
-            eprintln!("luna: warning: --only takes {} of the disks of {name}: {}", disks.len(), all.join(", "));
+            eprintln!("luna: warning: --only selects {} of the disks of {name}: {}", disks.len(), all.join(", "));
         }
-        let others = if disks.iter().any(|(_, disk)| disk.is_ok()) { "; --only DISK takes the other disks" } else { "" };
+        let others = if disks.iter().any(|(_, disk)| disk.is_ok()) { "; use --only DISK to import the other disks" } else { "" };
         let ready = |(slot, disk): (Slot, Result<Disk, Obstacle>)| Ok((slot, disk.map_err(|o| anyhow::anyhow!("{name}: {o}{others}"))?));
         disks.into_iter().map(ready).collect()
     }
