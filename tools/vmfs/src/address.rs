@@ -1,13 +1,13 @@
-//! What the bits of an address mean. The lowest three are its type.
+//! Decodes VMFS addresses. The lowest three bits are the address type.
 //!
-//! Invariant: an address with a bit whose meaning is not certain has no meaning here. That includes the bit of copy-on-write.
+//! Invariant: an address is rejected if it has any bit set whose meaning is uncertain, including the copy-on-write bit.
 
 use crate::layout::Layout;
 use crate::record::MIB;
 
 pub(crate) const LARGE_BLOCK_BYTES: u64 = 512 * MIB;
 
-/// A system file that is a table of equal things.
+/// A system file that holds an array of fixed-size items.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Table {
     MorePointers,
@@ -16,16 +16,16 @@ pub(crate) enum Table {
     Descriptors,
 }
 
-/// What an address names.
+/// What an address refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Address {
-    /// A block of `bytes` at this offset of the volume. One that `is_unwritten` reads as zeroes, and has old data of other files.
+    /// A block at this offset of the volume. An unwritten block reads as zeros, although the LUN holds stale data of other files there.
     Block { at: u64, bytes: u64, is_unwritten: bool },
-    /// One thing in a table.
+    /// An item in a system file.
     Item { table: Table, cluster: u64, index: u64 },
 }
 
-/// An address from which fields are taken. What is left must be 0.
+/// An address whose fields are cleared as they are extracted. Any bit that remains is unknown.
 struct Bits(u64);
 
 impl Bits {
@@ -40,7 +40,7 @@ impl Bits {
     }
 }
 
-/// `None`: its meaning is not certain.
+/// Returns `None` if the meaning of the address is uncertain.
 pub(crate) fn decode(layout: &Layout, address: u64) -> Option<Address> {
     let mut bits = Bits(address);
     let meaning = match (layout.sizes.version, bits.take(0, 3)) {
@@ -61,7 +61,7 @@ pub(crate) fn decode(layout: &Layout, address: u64) -> Option<Address> {
             Address::Block { at: bits.take(15, 17) * LARGE_BLOCK_BYTES, bytes: LARGE_BLOCK_BYTES, is_unwritten: bits.take(7, 1) == 1 }
         }
         (6, 2) => bits.item(Table::SubBlocks, 36, (56, 8)),
-        // no description has seen a second cluster of these
+        // None of the public descriptions has observed a second cluster in this table.
         (6, 5) => Address::Item { table: Table::MorePointers, cluster: 0, index: bits.take(56, 5) },
         _ => return None,
     };

@@ -1,6 +1,6 @@
-//! From the descriptor of a file to its blocks. Pointer blocks, small blocks and descriptors lie in system files, which have blocks themselves.
+//! Maps a file to its blocks. Pointer blocks, sub-blocks and descriptors are stored in system files, which have block maps of their own.
 //!
-//! An address of 0 is a gap at every level, never the end of the file.
+//! An address of 0 is a hole at every level, never the end of the file.
 //!
 //! Invariant: a walk reads no pointer block twice, so it takes no longer than reading the system files once.
 
@@ -14,18 +14,18 @@ use std::{collections::BTreeSet, ops::Range};
 
 /// "rfmd"
 const SIGNATURE: u64 = 0x7266_6d64;
-/// The clusters of this table lie inside those of another one.
+/// The flag of a table whose clusters are nested inside those of another table.
 const NESTED: u64 = 2;
-/// The tables, and the numbers of their files. The blocks of each can need the others.
+/// The tables and the numbers of their file descriptors. Mapping one table can require the others.
 const TABLES: [(Table, u64); 4] = [(Table::MorePointers, 6), (Table::Pointers, 3), (Table::SubBlocks, 4), (Table::Descriptors, 2)];
 
-/// Neighbouring blocks of a file.
+/// Blocks that are contiguous both in the file and in the volume.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Run {
-    /// In the file.
+    /// The offset in the file.
     pub(crate) start: u64,
     pub(crate) bytes: u64,
-    /// In the volume.
+    /// The offset in the volume.
     pub(crate) at: u64,
     pub(crate) is_unwritten: bool,
 }
@@ -36,19 +36,19 @@ impl Run {
     }
 }
 
-/// The blocks of a file that have a place, in order. The last one may go past its end.
+/// The allocated blocks of a file, in order. The last one may extend past the end of the file.
 #[derive(Debug, Default)]
 pub(crate) struct Map {
     pub(crate) runs: Vec<Run>,
-    /// As [`File::counts`].
+    /// The counts found by the walk, for comparison with [`File::counts`].
     pub(crate) counts: BlockCounts,
     pointer_blocks: BTreeSet<u64>,
-    /// Of the last large block: its number in the file, and its place.
+    /// The last large block's index in the file and its offset in the volume.
     large: Option<(u64, u64)>,
 }
 
 impl Map {
-    /// The place in the volume of these bytes of the file, if they were written and lie side by side.
+    /// The volume offset of this range of the file, if the range is written and contiguous.
     pub(crate) fn locate(&self, start: u64, bytes: u64) -> Option<u64> {
         let run = self.runs.get(self.runs.partition_point(|run| run.start + run.bytes <= start))?;
         (run.start <= start && start + bytes <= run.start + run.bytes && !run.is_unwritten).then(|| run.at + (start - run.start))
@@ -78,7 +78,7 @@ struct Items {
 pub(crate) struct Blocks<'a, L> {
     pub(crate) volume: Volume<'a, L>,
     pub(crate) layout: Layout,
-    /// By [`Table`]. An error counts only when an address leads there.
+    /// Indexed by [`Table`]. An error is reported only when an address refers to that table.
     tables: [Result<Items>; 4],
 }
 
@@ -127,7 +127,7 @@ impl<'a, L: Lun> Blocks<'a, L> {
         }
     }
 
-    /// The place in the volume of the item with this address, which is in one of `tables`. `from` has the address.
+    /// The volume offset of the item at `address`, which must be in one of `tables`. `from` is the record that contains the address.
     pub(crate) fn item(&self, from: &Record, address: u64, tables: &[Table]) -> Result<u64> {
         let unknown = || from.unknown("an address", address);
         let Some(Address::Item { table, cluster, index }) = address::decode(&self.layout, address) else { return Err(unknown()) };
@@ -141,7 +141,7 @@ impl<'a, L: Lun> Blocks<'a, L> {
         map.locate(first + cluster / clusters * group + in_group, bytes).filter(|_| index < items).ok_or_else(unknown)
     }
 
-    /// What the file system itself takes of the volume: start and length.
+    /// The ranges of the volume that hold the file system's own metadata.
     pub(crate) fn reserved(&self) -> impl Iterator<Item = Range<u64>> {
         let runs = self.tables.iter().flatten().flat_map(|items| &items.map.runs);
         runs.map(Run::volume_range).chain(std::iter::once(0..self.layout.sizes.reserved))
@@ -159,7 +159,7 @@ impl<'a, L: Lun> Blocks<'a, L> {
         Ok(map)
     }
 
-    /// Follows the addresses in a record, from an offset on. The first one stands for `span` bytes of the file from `start` on.
+    /// Follows the addresses in `record` from the offset `first` on. Each covers `span` bytes of the file, beginning at `start`.
     fn walk(&self, file: &File, (record, first): (&Record, usize), (start, span): (u64, u64), map: &mut Map) -> Result<()> {
         let sizes = self.layout.sizes;
         let starts = (0..).map(|n| start + n * span).take_while(|start| *start < file.bytes);
@@ -184,7 +184,7 @@ impl<'a, L: Lun> Blocks<'a, L> {
         Ok(())
     }
 
-    /// The block with `bytes` of a file from `start` on. Each MiB of a large block has the address of all of it.
+    /// Resolves the block that holds `bytes` of a file at `start`. Every MiB of a large block repeats the address of the whole block.
     fn block(&self, from: &Record, address: u64, (start, bytes): (u64, u64), large: &mut Option<(u64, u64)>) -> Result<Run> {
         if bytes == self.layout.sizes.sub_block {
             return Ok(Run { start, bytes, at: self.item(from, address, &[Table::SubBlocks])?, is_unwritten: false });

@@ -1,4 +1,4 @@
-//! A datastore: its directories, its small files, and the pieces of its disks.
+//! A datastore: its directories, its small files, and the extents of its virtual disks.
 
 use crate::address::Table;
 use crate::blocks::{Blocks, Map, Run};
@@ -10,42 +10,42 @@ use crate::record::{Lun, Record};
 use crate::volume::{Extent, Volume};
 use std::ops::Range;
 
-/// Limit for [`Datastore::read`].
+/// The largest file that [`Datastore::read`] accepts.
 pub const MAX_SMALL_FILE_BYTES: u64 = 1 << 20;
 const ROOT: u64 = 4;
 
-/// An open datastore. It remembers where the system files are; all else is read at each call.
+/// An open datastore. Only the block maps of the system files are cached; everything else is read on each call.
 #[derive(Debug)]
 pub struct Datastore<'a, L> {
     blocks: Blocks<'a, L>,
 }
 
 impl<'a, L: Lun> Datastore<'a, L> {
-    /// The datastores on these LUNs, in any order.
+    /// Opens the datastores on these LUNs, which may be in any order.
     ///
     /// # Errors
-    /// A LUN has none, or a datastore has further LUNs.
+    /// A LUN holds no datastore, or a datastore spans a LUN that is not among them.
     pub fn open_all(luns: &'a [L]) -> Result<Vec<Self>> {
         let volumes = Volume::find(luns, |volume| Layout::read(volume).ok().map(|layout| layout.label))?;
         volumes.into_iter().map(|volume| Blocks::open(volume).map(|blocks| Self { blocks })).collect()
     }
 
-    /// Its name in VMware.
+    /// The datastore's name in VMware.
     pub fn label(&self) -> &str {
         &self.blocks.layout.label
     }
 
-    /// Its name below /vmfs/volumes.
+    /// The UUID, which is the datastore's directory name in /vmfs/volumes.
     pub fn uuid(&self) -> &str {
         &self.blocks.layout.uuid
     }
 
-    /// 5 or 6.
+    /// The VMFS version, 5 or 6.
     pub fn version(&self) -> u8 {
         self.blocks.layout.sizes.version
     }
 
-    /// Its size.
+    /// The size of the datastore.
     pub fn bytes(&self) -> u64 {
         self.blocks.volume.bytes
     }
@@ -58,7 +58,7 @@ impl<'a, L: Lun> Datastore<'a, L> {
         self.descriptor(ROOT, self.blocks.layout.first_descriptor)
     }
 
-    /// The file that has this name.
+    /// Reads the file that a directory entry refers to.
     pub fn file(&self, entry: &Entry) -> Result<File> {
         let file = self.descriptor(entry.address, entry.at)?;
         if file.id.generation != entry.generation {
@@ -70,13 +70,13 @@ impl<'a, L: Lun> Datastore<'a, L> {
         }
     }
 
-    /// `from`: where the address was found.
+    /// Reads the descriptor at `address`. `from` is the offset where the address was found, for error messages.
     fn descriptor(&self, address: u64, from: u64) -> Result<File> {
         let at = self.blocks.item(&Record { structure: "directory", at: from, bytes: Vec::new() }, address, &[Table::Descriptors])?;
         File::read(&self.blocks.volume, self.blocks.layout.sizes, address, at)
     }
 
-    /// The names in a directory, sorted.
+    /// The entries of a directory, sorted by name.
     pub fn entries(&self, dir: &File) -> Result<Vec<Entry>> {
         let mut all = match self.version() {
             _ if dir.kind != Kind::Directory => {
@@ -92,7 +92,7 @@ impl<'a, L: Lun> Datastore<'a, L> {
         }
     }
 
-    /// The content of a file of at most [`MAX_SMALL_FILE_BYTES`] bytes, without gaps.
+    /// Reads a file that has no holes and at most [`MAX_SMALL_FILE_BYTES`] bytes.
     pub fn read(&self, file: &File) -> Result<Vec<u8>> {
         self.content(file, MAX_SMALL_FILE_BYTES).map(|record| record.bytes)
     }
@@ -116,7 +116,7 @@ impl<'a, L: Lun> Datastore<'a, L> {
         Ok(content)
     }
 
-    /// Where the content of a file is, from its start to its end. Neighbours are joined.
+    /// The extents of a file, which cover it from start to end. Adjacent extents are merged.
     pub fn extents(&self, file: &File) -> Result<Vec<Extent>> {
         let map = self.blocks.map(file)?;
         self.check(file, &map)?;
@@ -141,7 +141,7 @@ impl<'a, L: Lun> Datastore<'a, L> {
         Ok(all)
     }
 
-    /// The format has no checksums that are known. These checks find an address that is lost, doubled, or leads into the metadata.
+    /// VMFS has no known checksums. These checks detect an address that is missing, duplicated, or points into the metadata.
     fn check(&self, file: &File, map: &Map) -> Result<()> {
         if map.counts.allocated != file.counts.allocated {
             return Err(file.record.unknown("the number of blocks, which must match its addresses,", file.counts.allocated));

@@ -1,14 +1,14 @@
-//! The names in a directory.
+//! Directory entries.
 //!
-//! In VMFS 5, a directory is a list of entries. In VMFS 6 it has a header with a hash table, and then blocks: some have entries, and others say
-//! which ones these are.
+//! In VMFS 5, a directory is an array of entries. In VMFS 6, it has a header with a hash table, followed by blocks. Some blocks hold
+//! entries, and type map blocks record which ones do.
 
 use crate::blocks::{Blocks, Map};
 use crate::error::Result;
 use crate::file::{File, Kind};
 use crate::record::{Lun, Record};
 
-/// A directory with more names is taken for damaged.
+/// A directory with more entries is considered damaged.
 pub const MAX_DIRECTORY_ENTRIES: usize = 100_000;
 const VMFS5_ENTRY_BYTES: usize = 140;
 const VERSION: u64 = 0x00f5_0001;
@@ -16,20 +16,20 @@ const HEADER_BYTES: u64 = 0x10000;
 const BLOCK_BYTES: usize = 4096;
 const BLOCK_HEADER_BYTES: usize = 64;
 const VMFS6_ENTRY_BYTES: usize = 288;
-/// Types of blocks.
+/// The block types in a VMFS 6 directory.
 const ENTRY_BLOCK: u8 = 1;
 const TYPE_MAP_BLOCK: u8 = 3;
 
-/// A name.
+/// A directory entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     /// Never empty, `.` or `..`, and without `/`.
     pub name: String,
-    /// What the directory says about it.
+    /// The file type that the entry records.
     pub kind: Kind,
     pub(crate) address: u64,
     pub(crate) generation: u64,
-    /// Of the structure that has the entry.
+    /// The offset of the structure that contains the entry.
     pub(crate) at: u64,
 }
 
@@ -46,7 +46,7 @@ fn add(all: &mut Vec<Entry>, record: &Record, at: usize, (offset, width): (usize
     Ok(())
 }
 
-/// The entries in the content of a directory of VMFS 5.
+/// Parses the content of a VMFS 5 directory.
 pub(crate) fn read_vmfs5(list: &Record) -> Result<Vec<Entry>> {
     let mut all = Vec::new();
     let used = (0..list.bytes.len() / VMFS5_ENTRY_BYTES).map(|n| n * VMFS5_ENTRY_BYTES).filter(|at| list.number(at + 4, 4) != 0);
@@ -54,10 +54,10 @@ pub(crate) fn read_vmfs5(list: &Record) -> Result<Vec<Entry>> {
     Ok(all)
 }
 
-/// The most bytes that [`read_vmfs5`] can need.
+/// The size of a VMFS 5 directory with the maximum number of entries.
 pub(crate) const MAX_VMFS5_DIRECTORY_BYTES: u64 = (MAX_DIRECTORY_ENTRIES * VMFS5_ENTRY_BYTES) as u64;
 
-/// The entries of a directory of VMFS 6.
+/// Reads a VMFS 6 directory.
 pub(crate) fn read_vmfs6(blocks: &Blocks<'_, impl Lun>, dir: &File, map: &Map) -> Result<Vec<Entry>> {
     let read = |structure, start: u64| {
         let at = map.locate(start, BLOCK_BYTES as u64).filter(|_| start < dir.bytes);
@@ -76,7 +76,7 @@ pub(crate) fn read_vmfs6(blocks: &Blocks<'_, impl Lun>, dir: &File, map: &Map) -
     head.require("the version", (0, 4), VERSION)?;
     for n in 0..head.known("the number of type map blocks", (0xc, 4), |count| count <= 2)? as usize {
         let types = block(head.number(0x10 + 4 * n, 4), TYPE_MAP_BLOCK)?;
-        // half a byte for each block, the high one first
+        // The type map has one nibble per block, with the high nibble first.
         let types = types.bytes[BLOCK_HEADER_BYTES..].iter().flat_map(|byte| [byte >> 4 & 3, byte & 3]);
         for (number, _) in (n * 2 * (BLOCK_BYTES - BLOCK_HEADER_BYTES)..).zip(types).filter(|(_, kind)| *kind == ENTRY_BLOCK) {
             let record = block(number as u64, ENTRY_BLOCK)?;

@@ -3,20 +3,20 @@
 /// The result of reading.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// One line for the user. LUNs are called as [`Lun::name`](crate::Lun::name) says.
+/// An error with a one-line message. LUNs are identified by [`Lun::name`](crate::Lun::name).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The LUN has something else.
+    /// The LUN does not hold VMFS.
     #[error("{0} is not a VMFS datastore")]
     NotVmfs(String),
-    /// The LUN does not answer, or is shorter than its content.
+    /// A read failed, or the LUN is shorter than its metadata claims.
     #[error("cannot read {lun} at byte {at}: {cause}")]
     Io {
-        /// Its name.
+        /// The name of the LUN.
         lun: String,
-        /// Where the request began.
+        /// The byte offset of the read.
         at: u64,
-        /// What the system says.
+        /// The error message.
         cause: String,
         /// The error number, if a system call failed.
         errno: Option<i32>,
@@ -24,13 +24,13 @@ pub enum Error {
     /// Not all LUNs of a datastore were given.
     #[error("{datastore} has {has} LUNs, and {given} of them {} given{}", if *given == 1 { "was" } else { "were" }, missing(.names))]
     Missing {
-        /// Its label, or the name of one of its LUNs.
+        /// The datastore's label, or the name of one of its LUNs.
         datastore: String,
-        /// Number of its LUNs.
+        /// The number of LUNs that the datastore spans.
         has: usize,
-        /// Number of those that were given.
+        /// The number of its LUNs that were specified.
         given: usize,
-        /// What ESXi calls those that may be missing. Only the first LUN of a datastore has the names.
+        /// ESXi's names for the LUNs that may be missing. Only the first LUN of a datastore stores them.
         names: Vec<String>,
     },
     /// Two paths to one LUN, or a LUN and its copy.
@@ -41,11 +41,11 @@ pub enum Error {
     Unknown {
         /// For example "file descriptor".
         structure: &'static str,
-        /// Where it begins: in the datastore, or for a partition and its header, on the LUN.
+        /// The structure's offset in the datastore, or on the LUN for partition tables and headers.
         at: u64,
         /// The field.
         what: &'static str,
-        /// Its value.
+        /// The value of the field.
         found: u64,
     },
 }

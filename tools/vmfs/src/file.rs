@@ -10,16 +10,16 @@ const LOCK_TYPE: u64 = 0x10c0_0001;
 const SIGNATURE: u64 = 0x6664_6d64;
 const MAX_FILE_BYTES: u64 = 64 << 40;
 
-/// What a name stands for.
+/// The type of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A directory.
     Directory,
-    /// A file of a user.
+    /// A regular file.
     Regular,
-    /// A raw device mapping: its content is another LUN.
+    /// A raw device mapping (RDM), whose data is on another LUN.
     Mapping,
-    /// A symbolic link, or a file of the system.
+    /// A symbolic link or a system file.
     Other,
 }
 
@@ -39,7 +39,7 @@ impl Kind {
 pub struct Lock {
     /// A host has the file open, or had it open when it failed. Its newest blocks may be known only to the journal.
     pub is_held: bool,
-    /// Grows when hosts take the lock and release it.
+    /// Increases when hosts acquire and release the lock.
     pub version: u64,
 }
 
@@ -62,20 +62,20 @@ pub(crate) struct BlockCounts {
 /// A file as it was at the moment when its descriptor was read.
 #[derive(Clone, Debug)]
 pub struct File {
-    /// What it is.
+    /// The file's type.
     pub kind: Kind,
-    /// Its length.
+    /// The file's size.
     pub bytes: u64,
-    /// Address and generation: no other file of the datastore has had them.
+    /// The file's identity.
     pub id: FileId,
-    /// Time of its last change, in seconds since 1970.
+    /// The modification time, in seconds since the Unix epoch.
     pub modified: u64,
-    /// Whether hosts use it.
+    /// The on-disk lock, which shows whether an ESXi host has the file open.
     pub lock: Lock,
     pub(crate) block_bytes: u64,
-    /// Levels of pointer blocks between the descriptor and the blocks. `None`: the data is in the descriptor.
+    /// The levels of pointer blocks between the descriptor and the data blocks, or `None` if the data is inline.
     pub(crate) levels: Option<u32>,
-    /// How many of its blocks have a place, and how many of these were never written.
+    /// The block counts that the descriptor records.
     pub(crate) counts: BlockCounts,
     pub(crate) record: Record,
 }

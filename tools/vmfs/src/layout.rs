@@ -1,11 +1,11 @@
-//! The header of the file system, and the sizes that differ between VMFS 5 and 6.
+//! The file system header, and the sizes that differ between VMFS 5 and 6.
 
 use crate::error::Result;
 use crate::record::{Lun, MIB, Record, SECTOR};
 use crate::volume::Volume;
 
 const MAGIC: u64 = 0x2fab_f15e;
-/// In VMFS 5: a cluster has more than 16 sub-blocks, and their addresses use two more bits.
+/// The VMFS 5 flag for clusters of more than 16 sub-blocks, whose addresses use two more bits.
 const DENSE: u64 = 4;
 
 /// The sizes of one version, in bytes.
@@ -13,17 +13,17 @@ const DENSE: u64 = 4;
 pub(crate) struct Sizes {
     /// 5 or 6.
     pub(crate) version: u8,
-    /// A lock takes one unit. A descriptor begins with its lock, and its fields follow in the next unit.
+    /// The metadata alignment. A descriptor's lock takes the first unit, and its fields start in the second.
     pub(crate) unit: usize,
     pub(crate) descriptor: usize,
-    /// Where the data of a tiny file begins in its descriptor, and where the addresses of other files do.
+    /// The offsets of inline data and of the block addresses in a descriptor.
     pub(crate) inline: usize,
     pub(crate) addresses: usize,
-    /// Of one address.
+    /// The size of one address.
     pub(crate) width: usize,
     pub(crate) pointer_block: u64,
     pub(crate) sub_block: u64,
-    /// The header, and the heartbeats of the hosts. The file of the descriptors begins behind them.
+    /// The area for the header and the hosts' heartbeats. The descriptor table starts after it.
     pub(crate) reserved: u64,
 }
 
@@ -50,16 +50,16 @@ const VMFS6: Sizes = Sizes {
     reserved: 7 * MIB,
 };
 
-/// What the header says.
+/// The parsed file system header.
 #[derive(Debug)]
 pub(crate) struct Layout {
     pub(crate) sizes: &'static Sizes,
     pub(crate) label: String,
     pub(crate) uuid: String,
     pub(crate) has_dense_sub_blocks: bool,
-    /// Where the descriptor of the root directory is. Those of the system files follow.
+    /// The offset of the root directory's descriptor. Those of the system files follow it.
     pub(crate) first_descriptor: u64,
-    /// Address and place of the descriptor of the second file of pointer blocks.
+    /// The address and offset of the descriptor of the second pointer block file.
     pub(crate) more_pointers: (u64, u64),
 }
 
@@ -69,7 +69,7 @@ impl Layout {
         head.require("the magic number", (0, 4), MAGIC)?;
         let sizes = if head.known("the version", (4, 4), |major| matches!(major, 14 | 24))? == 24 { &VMFS6 } else { &VMFS5 };
         head.require("the sector size", (0x9d, 4), SECTOR)?;
-        // a datastore that was once VMFS 3 has other sizes
+        // A datastore that was upgraded from VMFS 3 has other sizes.
         head.require("the block size", (0xa1, 8), MIB)?;
         head.require("the sub-block size", (0xd9, 4), sizes.sub_block)?;
         if head.bytes[0xb1..0xc1] != volume.id[..16] {

@@ -1,23 +1,23 @@
-//! Reads the metadata of VMware's file system, VMFS 5 and 6: names, small files, and where the data of a disk lies on its LUNs.
+//! Reads the metadata of VMware VMFS 5 and 6: directories, small files, and the extents of virtual disks on the LUNs.
 //!
-//! | file | job |
+//! | file | purpose |
 //! |---|---|
-//! | `partition` | finds the partitions of a LUN that have VMFS |
-//! | `volume` | joins them to the address space of a datastore |
-//! | `layout` | the header of the file system, and the sizes that differ between its versions |
-//! | `address` | what the bits of an address mean |
-//! | `file` | the descriptor of a file |
-//! | `blocks` | from the descriptor to the blocks, through the system files |
-//! | `directory` | names |
-//! | `sample` | makes datastores in memory, for tests |
+//! | `partition` | finds the VMFS partitions on a LUN |
+//! | `volume` | joins them into the address space of a datastore |
+//! | `layout` | the file system header, and the sizes that differ between versions |
+//! | `address` | decodes block and resource addresses |
+//! | `file` | file descriptors (VMFS's inodes) |
+//! | `blocks` | maps a file to its blocks, through the system files |
+//! | `directory` | directory entries |
+//! | `sample` | builds datastores in memory, for tests |
 //!
-//! VMware does not publish the format. The facts are from the descriptions of the projects openvmfs and dissect.vmfs.
+//! VMware does not publish the format. This reader follows the descriptions by the openvmfs and dissect.vmfs projects.
 //!
 //! Invariants:
-//! - Nothing is written: [`Lun`] has no function for that.
-//! - A value that these descriptions have not seen, or on which they disagree, is an error that names its place.
-//! - The journal is not read. So a file is complete only if no host has it open ([`File::lock`]).
-//! - Time and memory are bounded by what the LUNs contain, whatever the numbers in the metadata say.
+//! - Nothing is written: [`Lun`] has no write method.
+//! - A value that those descriptions do not cover, or on which they disagree, is an error that includes its offset.
+//! - The journal is not read, so a file is consistent only if no host has it open ([`File::lock`]).
+//! - Time and memory are bounded by the contents of the LUNs, regardless of the counts in the metadata.
 #![forbid(unsafe_code)]
 
 mod address;

@@ -1,6 +1,6 @@
-//! Finds the partitions of a LUN that have VMFS.
+//! Finds the VMFS partitions on a LUN.
 //!
-//! A table of partitions comes first: a header outside of its partitions is left over from an earlier use of the LUN.
+//! The partition table takes precedence: a header outside its partitions is left over from an earlier use of the LUN.
 
 use crate::error::Result;
 use crate::record::{Lun, Record, SECTOR};
@@ -12,7 +12,7 @@ const MBR_TYPE: u64 = 0xfb;
 const GPT: &[u8] = b"EFI PART";
 const MAX_PARTITIONS: u64 = 1024;
 
-/// Their bytes on the LUN. Without a table, the LUN may be such a partition itself.
+/// The byte ranges of the VMFS partitions. Without a partition table, the whole LUN is the only candidate.
 pub(crate) fn find(lun: &impl Lun) -> Result<Vec<Range<u64>>> {
     let start = Record::read(lun, "partition table", 0, 8192)?;
     if start.bytes[4096..].starts_with(GPT) {
@@ -33,7 +33,7 @@ pub(crate) fn find(lun: &impl Lun) -> Result<Vec<Range<u64>>> {
     sectors.into_iter().map(bytes).collect()
 }
 
-/// First sector and number of sectors.
+/// The first sector and the sector count of each VMFS partition in a GPT.
 fn gpt_partitions(lun: &impl Lun, start: &Record) -> Result<Vec<(u64, u64)>> {
     let first = start.known("the sector of the entries", (584, 8), |sector| sector < lun.bytes() / SECTOR)?;
     let count = start.known("the number of entries", (592, 4), |count| count <= MAX_PARTITIONS)? as usize;

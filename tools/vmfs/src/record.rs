@@ -1,4 +1,4 @@
-//! A structure that was read from a LUN: its fields, and errors that name its place. All numbers are little-endian.
+//! An on-disk structure, with accessors for its little-endian fields and errors that include its offset.
 
 use crate::error::{Error, Result};
 
@@ -7,16 +7,16 @@ pub(crate) const SECTOR: u64 = 512;
 
 /// A LUN, or a partition of one. ESXi may be changing it, so reads must not come from a cache.
 pub trait Lun {
-    /// What the user calls it.
+    /// The name to use in messages.
     fn name(&self) -> String;
 
-    /// Its size.
+    /// The size of the LUN.
     fn bytes(&self) -> u64;
 
     /// Fills `buffer`. The range is inside the LUN, and need not be aligned.
     ///
     /// # Errors
-    /// Those of the system.
+    /// The read failed.
     fn read_at(&self, buffer: &mut [u8], at: u64) -> std::io::Result<()>;
 }
 
@@ -63,7 +63,7 @@ impl Record {
         Error::Unknown { structure: self.structure, at: self.at, what, found }
     }
 
-    /// The bytes before the first zero in a field.
+    /// Reads a NUL-terminated string field.
     pub(crate) fn text(&self, offset: usize, width: usize) -> String {
         String::from_utf8_lossy(self.bytes[offset..offset + width].split(|byte| *byte == 0).next().unwrap_or_default()).into_owned()
     }

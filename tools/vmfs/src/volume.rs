@@ -1,39 +1,39 @@
-//! The address space of a datastore, which VMware's volume manager makes of partitions on one or more LUNs.
+//! The address space of a datastore, which VMware's volume manager assembles from partitions on one or more LUNs.
 //!
-//! Invariant: the extents of a [`Volume`] cover it from its start to its end, each lies inside its partition, and no two share a byte.
+//! Invariant: the extents of a [`Volume`] cover it from start to end, each lies inside its partition, and none overlap.
 
 use crate::error::{Error, Result};
 use crate::partition;
 use crate::record::{self, Lun, MIB, Record, SECTOR};
 use std::ops::Range;
 
-/// The header of a partition begins at 1 MiB.
+/// The magic number of the partition header, which starts at 1 MiB.
 const MAGIC: u64 = 0xc001_d00d;
-/// Behind the header: descriptions of volumes, and at the end the names of the LUNs.
+/// The area after the header, which holds the volume descriptors and ends with the names of the LUNs.
 const VOLUME_TABLE_BYTES: u64 = 512 << 10;
 const NAME_BYTES: usize = 256;
 const MAX_MEMBERS: usize = 32;
-/// Then come up to eight tables of extents, each behind a bitmap.
+/// Up to eight extent tables follow, each preceded by a bitmap.
 const MAX_TABLES: u64 = 8;
 const TABLE_ENTRIES: u64 = 8192;
 const ENTRY_BYTES: u64 = 128;
 const MAX_VOLUME_BYTES: u64 = 64 << 40;
 
-/// A byte of a LUN.
+/// A byte offset on one of the LUNs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Location {
-    /// Index of the LUN, among those that were given.
+    /// An index into the LUNs that the datastore was opened with.
     pub lun: usize,
-    /// From the start of the LUN, not of its partition.
+    /// The offset from the start of the LUN, not of the partition.
     pub at: u64,
 }
 
-/// A part of a file.
+/// A contiguous range of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extent {
-    /// Its length.
+    /// The length of the range.
     pub bytes: u64,
-    /// `None`: it reads as zeroes.
+    /// Where the data is, or `None` if the range reads as zeros.
     pub location: Option<Location>,
 }
 
@@ -44,12 +44,12 @@ struct VolumeExtent {
     location: Location,
 }
 
-/// What one partition says about itself and its volume.
+/// A partition that is a member of a volume.
 struct Member {
     lun: usize,
     id: String,
     description: Record,
-    /// Of all parts, if this is the first one.
+    /// The names of all members. Only the first member stores them.
     names: Vec<String>,
     extents: Vec<VolumeExtent>,
 }
@@ -60,12 +60,12 @@ pub(crate) struct Volume<'a, L> {
     luns: &'a [L],
     extents: Vec<VolumeExtent>,
     pub(crate) bytes: u64,
-    /// Its UUID, and a number that an array's copy gets when ESXi adopts it.
+    /// The volume's UUID, and a number that changes when ESXi resignatures an array snapshot.
     pub(crate) id: Vec<u8>,
 }
 
 impl Member {
-    /// `None`: the partition has no header.
+    /// Returns `None` if the partition has no volume manager header.
     fn read(lun: &impl Lun, index: usize, range: &Range<u64>) -> Result<Option<Self>> {
         let head = Record::read(lun, "partition header", range.start + MIB, 512)?;
         if head.number(0, 4) != MAGIC {
@@ -123,7 +123,7 @@ impl Member {
 }
 
 impl<'a, L: Lun> Volume<'a, L> {
-    /// The volumes on these LUNs. `label` names one whose first LUN is there, and others are missing.
+    /// Finds the volumes on these LUNs. `label` names an incomplete volume in the error message, if its first LUN is present.
     pub(crate) fn find(luns: &'a [L], label: impl Fn(&Self) -> Option<String>) -> Result<Vec<Self>> {
         let mut groups: Vec<Vec<Member>> = Vec::new();
         for (index, lun) in luns.iter().enumerate() {
@@ -179,7 +179,7 @@ impl<'a, L: Lun> Volume<'a, L> {
         Ok(volume)
     }
 
-    /// Where these bytes of the volume are. They lie inside it.
+    /// Maps a range inside the volume to lengths and locations on the LUNs.
     pub(crate) fn locate(&self, start: u64, bytes: u64) -> impl Iterator<Item = (u64, Location)> {
         let first = self.extents.partition_point(|e| e.start + e.bytes <= start);
         let end = start + bytes;

@@ -1,8 +1,8 @@
-//! The hidden file that an import writes: `.NAME.import-RANDOM`, beside the disk that it becomes (`crate::unfinished`).
+//! The temporary file that an import writes: `.NAME.import-RANDOM`, in the directory of the final image (`crate::unfinished`).
 //!
 //! Invariants:
-//! - The program that copies inherits its lock.
-//! - It gets the name of the disk when its content is on the LUN.
+//! - The child process that copies the data inherits the file's lock.
+//! - The file is renamed to its final name only after its data is durable.
 
 use crate::unfinished::{Unfinished, is_own, take_left};
 use crate::{control, mounts};
@@ -19,17 +19,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Time for the last requests of an import that was just killed.
+/// How long to wait for the in-flight I/O of an import that has just been killed.
 const MAX_EXIT_WAIT: Duration = Duration::from_secs(2);
 
 fn prefix(disk: &Path) -> String {
     format!(".{}.import-", disk.file_name().unwrap_or_default().to_string_lossy())
 }
 
-/// Removes what killed imports of this disk have left.
+/// Removes the temporary files that killed imports of this image have left behind.
 ///
 /// # Errors
-/// Another import of this disk is running, on this host or on another one.
+/// Another import of the image is running on any host.
 pub(super) fn remove_old(disk: &Path) -> Result<()> {
     let dir = disk.parent().unwrap_or(disk);
     let prefix = prefix(disk);
@@ -38,13 +38,13 @@ pub(super) fn remove_old(disk: &Path) -> Result<()> {
         if !entry.file_name().to_string_lossy().starts_with(&prefix) || is_own(&path) {
             continue;
         }
-        // of another user, or it is complete since
+        // The file belongs to another user, or its import has completed in the meantime.
         if File::options().write(true).open(&path).is_err() {
             continue;
         }
         let started = Instant::now();
         let mut left = take_left(&path);
-        // it may have ended since
+        // The other import may be exiting.
         while left.is_none() && path.exists() && started.elapsed() < MAX_EXIT_WAIT {
             std::thread::sleep(MAX_EXIT_WAIT / 50);
             left = take_left(&path);
@@ -64,12 +64,12 @@ pub(super) fn remove_old(disk: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Fails if a program uses the disk, on any host. The file that it returns keeps programs with image locks away.
+/// Fails if the image is in use on any host. The returned file holds a lock that keeps out processes that use image locking.
 ///
-/// QEMU locks its disks, but Proxmox VE switches that off. So this also asks which hosts have the disk open for writing. That is known for
-/// disks from 16 MiB on, and up to two seconds late.
+/// QEMU locks its images, but Proxmox VE disables that, so this also asks the daemon which hosts have the image open for writing. The
+/// daemon tracks images of 16 MiB or more, with a delay of up to two seconds.
 pub(super) fn require_unused(disk: &Path) -> Result<File> {
-    // read-only: a handle for writing would count as a user below
+    // Open read-only, or this handle would count as a writer below.
     let file = File::open(disk).with_context(|| format!("cannot replace {}", disk.display()))?;
     let is_free = flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok();
     let mount = mounts::above(disk)?.with_context(|| format!("{} is no longer on a Luna mount", disk.display()))?;
@@ -80,14 +80,14 @@ pub(super) fn require_unused(disk: &Path) -> Result<File> {
     Ok(file)
 }
 
-/// Creates an empty file for the disk at `disk`.
+/// Creates an empty temporary file for the image `disk`.
 pub(super) fn create(disk: &Path) -> Result<Unfinished> {
     let path = disk.with_file_name(format!("{}{:08x}", prefix(disk), fastrand::u32(..)));
     let made = Unfinished::create(path.clone(), 0o666).with_context(|| format!("cannot create {}", path.display()))?;
     made.with_context(|| format!("another import of {} has just started", disk.display()))
 }
 
-/// Gives the file its name when all of it is on the LUN. Returns the allocated bytes.
+/// Syncs the temporary file and renames it to `disk`. Returns the allocated bytes.
 pub(super) fn publish(part: &Unfinished, disk: &Path, replace: bool) -> Result<u64> {
     if replace && let Ok(old) = disk.metadata() {
         std::os::unix::fs::fchown(&part.file, Some(old.uid()), Some(old.gid()))?;
@@ -95,9 +95,9 @@ pub(super) fn publish(part: &Unfinished, disk: &Path, replace: bool) -> Result<u
         copy_attributes(disk, &part.file).with_context(|| format!("cannot copy the extended attributes of {}", disk.display()))?;
     }
     part.file.sync_all()?;
-    // after this, the file has its hidden name no more, so nothing removes it
+    // After the rename, the temporary name is gone, so dropping `part` removes nothing.
     if replace {
-        // again, because the copy may have taken hours
+        // Check again, because the copy may have taken hours.
         let _locked = if disk.exists() { Some(require_unused(disk)?) } else { None };
         std::fs::rename(part.path(), disk)?;
     } else {
@@ -107,14 +107,14 @@ pub(super) fn publish(part: &Unfinished, disk: &Path, replace: bool) -> Result<u
     Ok(part.file.metadata()?.blocks() * 512)
 }
 
-/// Copies the extended attributes: the limits of a disk, its access control list, and whether several machines share it.
+/// Copies the extended attributes, which hold the image's QoS limits, its ACL, and whether VMs share it.
 fn copy_attributes(old: &Path, new: &File) -> rustix::io::Result<()> {
     let mut names = vec![0; 64 << 10];
     let mut value = vec![0; 64 << 10];
     let len = rustix::fs::listxattr(old, &mut names[..])?;
     for name in names[..len].split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
         let len = match rustix::fs::getxattr(old, name, &mut value[..]) {
-            // removed meanwhile
+            // The attribute was removed after it was listed.
             Err(Errno::NODATA) => continue,
             other => other?,
         };

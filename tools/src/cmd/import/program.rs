@@ -1,4 +1,4 @@
-//! Starts qemu-img and curl, and reads their errors.
+//! Runs qemu-img and curl, and condenses their error output.
 
 use anyhow::Result;
 use std::{
@@ -7,11 +7,11 @@ use std::{
     process::{Command, Output, Stdio},
 };
 
-/// Only Proxmox VE has this program.
+/// This program exists only on Proxmox VE.
 const PROXMOX: &str = "/usr/bin/pveversion";
 
-/// A command that ends with this process, even if this one is killed. Its standard input should be the file that it writes: then the lock
-/// of this file lasts as long as the command.
+/// Builds a command that is killed when this process exits for any reason. Pass the output file as its stdin, so that the file stays locked
+/// for as long as the child runs.
 pub(super) fn with_parent(program: &str) -> Command {
     if !["/usr/bin/setpriv", "/bin/setpriv"].iter().any(|path| Path::new(path).exists()) {
         return Command::new(program);
@@ -29,12 +29,12 @@ pub(super) fn qemu_img(args: &[&str]) -> Result<Output> {
     })
 }
 
-/// The package with qemu-img. On Proxmox VE, apt would remove the QEMU of the virtual machines for the one of Debian.
+/// The package that provides qemu-img. On Proxmox VE, installing Debian's package would remove the QEMU that runs the VMs.
 fn package(is_proxmox: bool) -> &'static str {
     if is_proxmox { "Proxmox VE: pve-qemu-kvm" } else { "Debian: qemu-utils, Fedora: qemu-img" }
 }
 
-/// What a program says about its failure: the first line on stderr, without its name and without repeated parts.
+/// Extracts the error message from a program's stderr, without the program's name and without repeated parts.
 pub(super) fn reason(errors: &str) -> String {
     let line =
         errors.lines().find(|l| l.contains("qemu-img: ") || l.contains("curl: ")).or_else(|| errors.lines().next()).unwrap_or("failed");

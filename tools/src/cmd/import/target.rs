@@ -1,4 +1,4 @@
-//! The place of a new disk: it must be on a Luna mount, and leave space for the guests.
+//! Checks the destination of an import: it must be on a Luna mount, and enough space must remain for the VMs there.
 
 use super::part;
 use crate::{mounts, size::human};
@@ -8,18 +8,18 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// An import stops before the volume has less free space than this part of its size: a full volume stops all guests.
+/// An import leaves 1% of the volume free, because a full volume pauses all its VMs.
 const RESERVE_DIVISOR: u64 = 100;
 
-/// Time in which the space of a deleted file becomes free, for example of what an interrupted import has left.
+/// How long to wait for the space of deleted files, such as the leftovers of an interrupted import, to become free.
 const MAX_RECLAIM_WAIT: Duration = Duration::from_secs(5);
 
-/// The path, if it is on a Luna mount.
+/// Returns `target` if it is on a Luna mount, and fails otherwise.
 pub(super) fn on_luna(target: PathBuf) -> Result<PathBuf> {
     if mounts::above(&target)?.is_some() {
         return Ok(target);
     }
-    // probably the volume is not mounted, and the disk would fill the root file system
+    // The volume is probably not mounted, and the image would fill the root file system.
     let known: Vec<String> = mounts::all_luna()?.iter().map(|m| m.dir.display().to_string()).collect();
     let existing =
         if known.is_empty() { "mount the volume first".into() } else { format!("the Luna mounts on this host are {}", known.join(", ")) };

@@ -1,8 +1,8 @@
-//! The text that describes a VMDK, and names the files with its content.
+//! The VMDK descriptor: the text that lists the extents of a disk and their files.
 //!
-//! `qemu-img` misreads some of these texts without an error (seen with version 10.0): after an empty line it reads the next extent twice,
-//! and it skips extents that are read-only or have no file. All behind such an extent is shifted. So Luna reads the text as well, and
-//! compares.
+//! `qemu-img` silently misreads some descriptors (seen with version 10.0). After an empty line it reads the next extent twice, and it skips
+//! extents that are read-only or have no file, which shifts all later data. Luna therefore parses the descriptor too, and compares the
+//! results.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -12,38 +12,38 @@ use std::{
     path::Path,
 };
 
-/// First line of such a text.
+/// The first line of a descriptor.
 pub(super) const DESCRIPTOR: &[u8] = b"# Disk DescriptorFile";
-/// qemu-img reads this much of it.
+/// qemu-img reads at most this much of a descriptor.
 pub(super) const MAX_DESCRIPTOR_BYTES: u64 = 1 << 20;
-/// First word of a line about an extent.
+/// The access modes, one of which starts each extent line.
 pub(super) const ACCESS: [&str; 3] = ["RW", "RDONLY", "NOACCESS"];
 const SECTOR: u64 = 512;
 
-/// A part of the disk, in the order of the text.
+/// One extent line of a descriptor.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Extent {
     pub(super) bytes: u64,
-    /// The file has nothing but this part of the disk, without a header.
+    /// The extent's file holds raw data, without a header.
     pub(super) is_flat: bool,
-    /// Without one, the extent is zero.
+    /// An extent without a file reads as zeros.
     pub(super) file: Option<String>,
     /// Where the extent begins in a flat file.
     pub(super) offset: u64,
 }
 
-/// Whether qemu-img takes a file with these first bytes for such a text. It needs no first line, only a comment or the version.
+/// Whether qemu-img treats a file that starts with `head` as a descriptor. It accepts any comment or the version as the first line.
 pub(super) fn is_descriptor(head: &[u8]) -> bool {
     [&b"#"[..], b"version=", b"\n", b"\r"].iter().any(|start| head.starts_with(start))
 }
 
-/// The extents in a text, such as `RW 83886080 VMFS "web-flat.vmdk" 0`.
+/// Parses the extent lines of a descriptor, such as `RW 83886080 VMFS "web-flat.vmdk" 0`.
 pub(super) fn extents(text: &str) -> Vec<Extent> {
     let extent = |line: &str| {
         let words = line.split_whitespace().collect::<Vec<_>>();
         let quoted = line.split('"').collect::<Vec<_>>();
         let is_extent = words.first().is_some_and(|w| ACCESS.iter().any(|access| w.eq_ignore_ascii_case(access)));
-        // a number that cannot be read counts as 0: then the sizes differ
+        // An invalid number counts as 0, so that the comparison of the sizes fails.
         let number = |text: Option<&&str>| text.and_then(|t| t.trim().parse::<u64>().ok()).unwrap_or(0).saturating_mul(SECTOR);
         is_extent.then(|| Extent {
             bytes: number(words.get(1)),
@@ -55,15 +55,15 @@ pub(super) fn extents(text: &str) -> Vec<Extent> {
     text.split(['\n', '\r']).filter_map(extent).collect()
 }
 
-/// Fails if qemu-img would copy something else than what the text in `file` describes, or if a flat file is too short: qemu-img reads zeroes
-/// there. `info`: what it says about the image.
+/// Fails if qemu-img disagrees with the descriptor in `file`, or if a flat extent is truncated, which qemu-img would pad with zeros. `info`
+/// is the output of `qemu-img info`.
 pub(super) fn check(name: &str, file: &Path, info: &Value) -> Result<()> {
     if info["format"] != "vmdk" {
         return Ok(());
     }
     let mut text = Vec::new();
     File::open(file).and_then(|f| f.take(MAX_DESCRIPTOR_BYTES).read_to_end(&mut text)).with_context(|| format!("cannot read {name}"))?;
-    // these have their content in the file itself
+    // These sparse formats keep their data in the same file.
     if text.starts_with(b"KDMV") || text.starts_with(b"COWD") {
         let len = file.metadata()?.len();
         ensure!(len % SECTOR == 0, "{name} is truncated: its size of {len} bytes is not a whole number of sectors; copy it again");
@@ -87,14 +87,14 @@ pub(super) fn check(name: &str, file: &Path, info: &Value) -> Result<()> {
     for (extent, found) in wanted.iter().zip(found).filter(|(extent, _)| extent.is_flat) {
         let part = found["filename"].as_str().unwrap_or_default();
         let end = extent.offset.saturating_add(extent.bytes);
-        // not from the metadata, which have no size for a block device
+        // Seek to the end, because stat reports no size for a block device.
         let len = File::open(part).and_then(|mut f| f.seek(SeekFrom::Outcome(0))).with_context(|| format!("cannot read {part}"))?;
         ensure!(len >= end, "{name} is incomplete: {part} has {len} bytes instead of {end}; copy it again");
     }
     Ok(())
 }
 
-/// Fails if a file such as `web-flat.vmdk` is shorter than `web.vmdk` beside it says.
+/// Fails if a flat extent such as `web-flat.vmdk` is shorter than the descriptor `web.vmdk` in the same directory specifies.
 pub(super) fn require_whole_flat(name: &str, file: &Path) -> Result<()> {
     const SUFFIX: &str = "-flat.vmdk";
     let own = file.file_name().unwrap_or_default().to_string_lossy();
@@ -104,7 +104,7 @@ pub(super) fn require_whole_flat(name: &str, file: &Path) -> Result<()> {
     }
     let mut text = Vec::new();
     let above = file.with_file_name(format!("{}{}", &own[..at], &own[own.len() - 5..]));
-    // without it, nothing says how long the file should be
+    // Without the descriptor, the expected length is unknown.
     if !above.is_file() || File::open(&above).and_then(|f| f.take(MAX_DESCRIPTOR_BYTES).read_to_end(&mut text)).is_err() {
         return Ok(());
     }

@@ -10,12 +10,12 @@ const REGULAR: u64 = 3;
 const RESIDENT: u64 = 0x10d1;
 const TIME: u64 = 1_700_000_000;
 
-/// One MiB of a disk that has a place.
+/// One allocated MiB of a disk.
 #[derive(Clone, Debug)]
 pub enum Block {
     /// Its first bytes. The others are zeroes.
     Written(Vec<u8>),
-    /// It reads as zeroes, and its place has [`OLD_DATA`].
+    /// The block reads as zeros, but holds [`OLD_DATA`] on the LUN.
     Unwritten,
 }
 
@@ -34,7 +34,7 @@ impl Sample {
         self.write_small(path, node, content);
     }
 
-    /// Makes a disk of `bytes`, with these blocks by their numbers, in order. Returns the pieces that a reader must find.
+    /// Makes a disk of `bytes`, with these blocks by their numbers, in order. Returns the extents that a reader must find.
     pub fn put_disk(&mut self, path: &str, bytes: u64, blocks: impl IntoIterator<Item = (u64, Block)>) -> Vec<Extent> {
         let placed = blocks.into_iter().map(|(n, block)| (n, block, self.new_block())).collect();
         self.write_disk(path, bytes, placed)

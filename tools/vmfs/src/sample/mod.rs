@@ -1,16 +1,16 @@
-//! Makes datastores for tests, in memory and sparse. They have what a reader needs: no bitmaps of free space, no hash tables, no journal. So they
-//! are not for an ESXi host.
+//! Builds sparse in-memory datastores for tests. They contain only what a reader needs, and lack the allocation bitmaps, hash tables and
+//! journal that ESXi would require.
 //!
-//! | file | job |
+//! | file | purpose |
 //! |---|---|
-//! | `image` | a LUN in memory, and its file |
-//! | `luns` | tables of partitions, and the headers of the volume manager |
-//! | `system` | the header of the file system, the system files, and free space |
+//! | `image` | an in-memory LUN, which can be saved to a file |
+//! | `luns` | partition tables and volume manager headers |
+//! | `system` | the file system header, the system files, and allocation |
 //! | `files` | descriptors, pointer blocks and directories |
-//! | `tables` | what is remembered about both |
-//! | `varied` | one datastore with all forms |
+//! | `tables` | the builder's state for files and system files |
+//! | `varied` | a datastore with every kind of file |
 //!
-//! Invariant: no constant and no function is shared with the reader. Both follow the public descriptions, so each checks the other.
+//! Invariant: no constant or function is shared with the reader. Both follow the public descriptions, so each checks the other.
 
 mod files;
 mod image;
@@ -31,7 +31,7 @@ const SUB_BLOCK: u64 = 2;
 const POINTERS: u64 = 3;
 const DESCRIPTOR: u64 = 4;
 const SECOND_POINTERS: u64 = 5;
-/// What was on the LUN before. No file contains it.
+/// Stale data on the LUN, which no file contains.
 pub const OLD_DATA: &[u8; 16] = b"old data here.. ";
 
 /// How a LUN is partitioned.
@@ -50,13 +50,13 @@ pub enum Partitions {
 pub struct Plan {
     /// 5 or 6.
     pub version: u8,
-    /// Its name. The UUIDs follow from it.
+    /// The label, from which the UUIDs are derived.
     pub label: String,
-    /// Of each LUN.
+    /// The partitioning of every LUN.
     pub partitions: Partitions,
     /// In the order of the volume: the LUN, and the size in units of 256 MiB. The system files take 512 MiB.
     pub extents: Vec<(usize, u64)>,
-    /// At most two blocks of a file are neighbours.
+    /// Fragments files, so that at most two blocks are contiguous.
     pub is_scattered: bool,
 }
 
@@ -83,7 +83,7 @@ pub struct Sample {
     /// The MiB of the volume from which files get their blocks. It may be raised.
     pub next_block: u64,
     plan: Plan,
-    /// Start in the volume, and place.
+    /// The volume offset and the location of each extent.
     extents: Vec<(u64, Location)>,
     /// Large blocks are taken from the end of the volume.
     last_large: u64,
@@ -119,7 +119,7 @@ impl Sample {
         u64::from_le_bytes(bytes)
     }
 
-    /// Changes it.
+    /// Sets a field of one of the [`Self::structures`].
     pub fn set(&mut self, structure: &str, offset: u64, width: usize, value: u64) {
         let (location, _) = self.structures[structure];
         self.luns[location.lun].write(location.at + offset, &value.to_le_bytes()[..width]);
@@ -129,7 +129,7 @@ impl Sample {
         if self.plan.version == 5 { five } else { six }
     }
 
-    /// Of a byte of the volume.
+    /// Maps a volume offset to a LUN.
     fn location(&self, at: u64) -> Location {
         let (start, location) = self.extents[self.extents.partition_point(|(start, _)| *start <= at) - 1];
         Location { at: location.at + at - start, ..location }

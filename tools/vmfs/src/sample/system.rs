@@ -1,11 +1,11 @@
-//! The header of the file system, the system files with their tables, and the places of new blocks and items.
+//! The header of the file system, the system files with their tables, and the allocation of new blocks and items.
 
 use super::{
     DESCRIPTOR, MIB, POINTERS, SECOND_POINTERS, SUB_BLOCK, Sample, fields, put_at,
     tables::{Node, Table},
 };
 
-/// So many descriptors are those of the system.
+/// The number of descriptors that are reserved for system files.
 const FIXED: u64 = 11;
 
 impl Sample {
@@ -66,7 +66,7 @@ impl Sample {
         self.write_structure("file system".into(), self.location(2 * MIB), &head);
     }
 
-    /// Its address, and its place in the volume.
+    /// The address and the volume offset of an item.
     fn item(&self, kind: u64, cluster: u64, index: u64) -> (u64, u64) {
         let table = &self.tables[&kind];
         let group = 0x10000 + cluster / table.per_group * self.group_bytes(table);
@@ -90,7 +90,7 @@ impl Sample {
         1 | self.by_version(block << 6, (block / 512) << 15 | (block % 512) << 51)
     }
 
-    /// The address and the place of a free MiB.
+    /// Allocates one MiB, and returns its address and volume offset.
     pub(super) fn new_block(&mut self) -> (u64, u64) {
         let block = if self.plan.is_scattered { self.next_block ^ 0b10110 } else { self.next_block };
         assert!(block < self.last_large * 512, "the volume is full");
@@ -98,7 +98,7 @@ impl Sample {
         (self.block_address(block), block * MIB)
     }
 
-    /// The same for 512 MiB.
+    /// Allocates a large block of 512 MiB.
     pub(super) fn new_large_block(&mut self) -> (u64, u64) {
         self.last_large -= 1;
         assert!(self.plan.version == 6 && self.next_block + 32 <= self.last_large * 512, "no large block is free");

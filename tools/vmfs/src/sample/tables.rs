@@ -7,7 +7,7 @@ pub(super) struct Node {
     pub(super) at: u64,
     pub(super) kind: u64,
     pub(super) bytes: u64,
-    /// Address and place of the blocks of a small file.
+    /// The addresses and volume offsets of the blocks of a small file.
     pub(super) blocks: Vec<(u64, u64)>,
     /// Of a directory: name, type, address.
     pub(super) names: Vec<(String, u64, u64)>,

@@ -4,7 +4,7 @@ use super::{Block, MIB, Plan, Sample};
 use crate::Extent;
 
 impl Sample {
-    /// Has 1 GiB on LUN 0, 1 GiB on LUN 1, and 2 GiB on LUN 0 again. Also returns its disks, with their pieces.
+    /// Has 1 GiB on LUN 0, 1 GiB on LUN 1, and 2 GiB on LUN 0 again. Also returns its disks, with their extents.
     pub fn varied(version: u8) -> (Self, Vec<(&'static str, Vec<Extent>)>) {
         let mut me = Self::new(Plan { extents: vec![(0, 4), (1, 4), (0, 8)], ..Plan::new(version, "varied") });
         for (name, bytes) in [("vm/tiny", 100), ("vm/small", 5000), ("vm/log", 300_000)] {

@@ -1,4 +1,4 @@
-//! One flipped bit in the metadata gives an error, a missing name or the same pieces. The format has no checksum that is known, so there are
+//! One flipped bit in the metadata gives an error, a missing name or the same extents. The format has no checksum that is known, so there are
 //! three exceptions, which [`cannot_tell`] describes.
 //!
 //! `LUNA_FLIPS` and `LUNA_SEED` set the number of flips and their seed.
@@ -7,7 +7,7 @@ use super::{MIB, find};
 use crate::sample::Sample;
 use crate::{Datastore, Extent};
 
-/// Whether the flip of this bit of a structure may change the pieces of the disk at `path`.
+/// Whether the flip of this bit of a structure may change the extents of the disk at `path`.
 fn cannot_tell(version: u8, structure: &str, bit: u64, path: &str) -> bool {
     let (fields, addresses, width) = if version == 5 { (512, 1024, 32) } else { (4096, 0x1600, 64) };
     let is_own = structure == format!("descriptor {path}");

@@ -1,11 +1,11 @@
-//! `luna import LUN DIR`: copies all files of a volume of format 0, which only the first version of Luna can mount (`luna_fsck::format0`).
+//! `luna import LUN DIR`: copies all files of a format 0 volume, which only the first version of Luna can mount (`luna_fsck::format0`).
 //!
 //! Invariants:
-//! - The LUN is opened read-only. So the old volume stays as it is, also if the import fails.
-//! - A file appears under its name when it is complete, with its attributes and on the new volume (`part`). So an import that was interrupted
-//!   can be started again: it leaves out the files that have their name, size and time already.
-//! - It leaves them out without a look at their content only if no host has mounted the old volume since ([`PROGRESS_XATTR`]). The first version of Luna loses
-//!   the times of overwrites if its host crashes.
+//! - The LUN is opened read-only, so the old volume is unchanged even if the import fails.
+//! - A file appears under its name only when its data and attributes are complete and durable (`part`). An interrupted import can therefore
+//!   be restarted: it skips the files whose name, size and modification time match.
+//! - Such files are skipped without comparing their data only if no host has mounted the old volume since ([`PROGRESS_XATTR`]), because the
+//!   first version of Luna loses the modification times of overwrites in a crash.
 
 use super::part;
 use super::target::{on_luna, require_space};
@@ -32,46 +32,46 @@ use std::{
     time::Instant,
 };
 
-/// Bytes to read at once.
+/// The size of one read from the old volume.
 const CHUNK_BYTES: u64 = 4 << 20;
-/// The incomplete file of an import is hidden under this name. The names of the volume can be too long for it.
+/// All temporary files are named after this, because a real file name may be too long for the added prefix and suffix.
 const TEMPORARY_NAME: &str = "volume";
 
-/// An attribute of the directory while an import into it is not complete. It says which volume the import copies, and what [`Volume::usage`] was when
-/// the first file was copied.
+/// Marks the destination directory while an import is incomplete. The value identifies the source volume, and records [`Volume::usage`] at
+/// the time the first file was copied.
 const PROGRESS_XATTR: &str = "user.luna.import";
 
-/// What happens to a file that has its name, size and time already.
+/// How to treat an existing file whose name, size and modification time match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Existing {
-    /// It is complete.
+    /// The file is known to be complete.
     Skip,
-    /// A host has mounted the old volume since an import has copied it. If its content differs, it is copied again.
+    /// A host has mounted the old volume since the file was copied. Copy it again if its data differs.
     Update,
-    /// It is not known how old it is, and programs may use it already. If its content differs, the import fails.
+    /// The file's origin is unknown, and it may already be in use. Fail if its data differs.
     Keep,
 }
 
 /// A file or directory: its path below the root, and its inode number.
 type Item = (PathBuf, Ino);
 
-/// What is on the old volume.
+/// The inventory of the old volume.
 #[derive(Default)]
 struct Listed {
-    /// All files and directories, each directory in front of its content.
+    /// All files and directories, with each directory before its entries.
     items: Vec<Item>,
     /// How much data must be copied.
     bytes: u64,
-    /// Number of files that have their name, size and time already, and how much data they have.
+    /// The number of files that already exist at the destination, and the size of their data.
     existing_files: u64,
     existing_bytes: u64,
 }
 
-/// What an import needs for each file.
+/// The state that is shared by the copies of all files.
 struct Copier<'a> {
     disk: &'a dyn Disk,
     volume: &'a Volume<'a>,
-    /// Files with several names, and the first of them on the new volume.
+    /// For each inode with hard links, its first path on the new volume.
     linked: BTreeMap<Ino, PathBuf>,
     buffer: AlignedBuf,
     bar: ProgressBar,
@@ -80,7 +80,7 @@ struct Copier<'a> {
     damaged: u64,
 }
 
-/// Copies the files if the source is a volume of format 0. False, and nothing is done, if it is something else.
+/// Copies the files if the source is a format 0 volume. Otherwise does nothing and returns `false`.
 pub(super) fn import(source: &str, target: &Path, force: bool) -> Result<bool> {
     let Some(disk) = open(source) else { return Ok(false) };
     let started = Instant::now();
@@ -131,10 +131,10 @@ pub(super) fn import(source: &str, target: &Path, force: bool) -> Result<bool> {
     Ok(true)
 }
 
-/// Opens the LUN, if a volume of format 0 is on it.
+/// Opens the LUN if it holds a format 0 volume.
 fn open(source: &str) -> Option<Arc<dyn Disk>> {
     let spec: LunSpec = find::lun(source).ok()?.parse().ok()?;
-    // opening a pipe would wait for ever
+    // Opening a FIFO would block forever.
     let may_be_lun = |path: &PathBuf| path.metadata().is_ok_and(|m| m.is_file() || m.file_type().is_block_device());
     if matches!(&spec, LunSpec::Path(path) if !may_be_lun(path)) {
         return None;
@@ -143,7 +143,7 @@ fn open(source: &str) -> Option<Arc<dyn Disk>> {
     matches!(read_superblock(&*disk), Err(SuperblockError::Format0 { .. })).then_some(disk)
 }
 
-/// What happens to the files that are in the directory. `mark`: see [`PROGRESS_XATTR`].
+/// Decides how to treat existing files in `dir`. `mark` is this import's value of [`PROGRESS_XATTR`].
 fn existing(dir: &Path, mark: &str) -> Result<Existing> {
     let mut found = [0; 64];
     let found = match rustix::fs::getxattr(dir, PROGRESS_XATTR, &mut found) {
@@ -159,14 +159,14 @@ fn existing(dir: &Path, mark: &str) -> Result<Existing> {
     })
 }
 
-/// Whether only some blocks of the old volume are damaged or unreadable. Then other files can be copied.
+/// Whether the error affects only some blocks of the old volume, so that other files can still be copied.
 fn is_damage(e: &anyhow::Error) -> bool {
     let unreadable = matches!(e.downcast_ref(), Some(LunError::Io { .. }));
     unreadable || matches!(e.downcast_ref(), Some(Format0Error::Damaged(_) | Format0Error::Lun(LunError::Io { .. })))
 }
 
-/// Whether the file `at` is the one that the import would create. Directories may exist. A file has its time when it is complete; of the others
-/// only the attributes can be missing.
+/// Whether the existing file `at` is the one that the import would create. A regular file gets its modification time only when it is
+/// complete; other types can lack only their attributes.
 fn is_same(at: &Path, found: &Metadata, node: &Node) -> bool {
     let i = &node.fields;
     let time = found.mtime().saturating_mul(1_000_000_000).saturating_add(found.mtime_nsec());
@@ -179,7 +179,7 @@ fn is_same(at: &Path, found: &Metadata, node: &Node) -> bool {
         }
 }
 
-/// Where the data of an extent is in a file of `size` bytes. It is empty if the end is not behind the start.
+/// The start and end of an extent's data in a file of `size` bytes. The range is empty if the extent lies beyond the end of the file.
 fn bytes_of(extent: &Extent, size: u64) -> (u64, u64) {
     (extent.logical.saturating_mul(BLOCK_U64), extent.end().saturating_mul(BLOCK_U64).min(size))
 }
@@ -197,7 +197,7 @@ impl Copier<'_> {
                 let found = to.symlink_metadata().ok();
                 if is_dir(node.fields.mode) {
                     if found.is_some_and(|found| found.is_dir()) {
-                        // it would count as used space
+                        // A leftover temporary file would count as used space.
                         part::remove_old(&to.join(TEMPORARY_NAME))?;
                     }
                     let loops = CheckError::Field { block: ino, what: "number of names of a directory", found: 2 };
@@ -222,7 +222,7 @@ impl Copier<'_> {
         for (path, ino) in items {
             self.try_one(path, |me| me.copy(&dir.join(path), *ino))?;
         }
-        // what was created in a directory has changed its times
+        // Set the directories' attributes last, because creating their entries changed their times.
         for (path, ino) in items.iter().rev() {
             let to = dir.join(path);
             if to.symlink_metadata().is_ok_and(|m| m.is_dir()) {
@@ -232,10 +232,10 @@ impl Copier<'_> {
         File::open(dir)?.sync_all().with_context(|| format!("cannot write {}", dir.display()))
     }
 
-    /// Reports damage of one file, and returns other errors.
+    /// Runs `work` for one file. Damage to that file is reported and counted; any other error is returned.
     fn try_one(&mut self, path: &Path, work: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         match work(self) {
-            // without the LUN, no file can be read
+            // Probe the LUN: if it is unreachable, the error is not specific to this file.
             Err(e) if is_damage(&e) && self.disk.read_at(&mut Block::zeroed().0, 0).is_ok() => {
                 self.damaged += 1;
                 self.bar.suspend(|| eprintln!("luna: cannot read /{}: {}", path.display(), crate::failure::one_line(&e)));
@@ -253,7 +253,7 @@ impl Copier<'_> {
         if let Some(first) = self.linked.get(&ino) {
             return match found {
                 None => Ok(fs::hard_link(first, to)?),
-                // the first name has got a new file
+                // The first link may have been replaced by a new copy.
                 Some(m) if self.existing == Existing::Update && is_same(to, &m, &node) => {
                     fs::remove_file(to)?;
                     Ok(fs::hard_link(first, to)?)
@@ -269,7 +269,7 @@ impl Copier<'_> {
         ensure!(found.is_none_or(|m| is_same(to, &m, &node)), "{} exists and is a different file; choose an empty directory", to.display());
         match i.mode & S_IFMT {
             S_IFDIR => {
-                // its attributes come when it is complete
+                // `copy_all` sets the directory's attributes after its entries exist.
                 return if exists { Ok(()) } else { Ok(fs::create_dir(to)?) };
             }
             S_IFREG if exists => self.update_file(to, &node)?,
@@ -290,7 +290,7 @@ impl Copier<'_> {
         Ok(())
     }
 
-    /// Makes sure that a file that is there has the content of the old one.
+    /// Ensures that an existing file has the same data as the one on the old volume.
     fn update_file(&mut self, to: &Path, node: &Node) -> Result<()> {
         if self.existing == Existing::Skip {
             return Ok(());
@@ -343,7 +343,7 @@ impl Copier<'_> {
         Ok(is_empty(upto, size)?)
     }
 
-    /// Reads data of an extent. `at`: where it is in the file.
+    /// Reads `len` bytes of an extent, starting at the file offset `at`.
     fn read(&mut self, extent: &Extent, at: u64, len: usize) -> Result<&[u8]> {
         let bytes = &mut self.buffer.bytes_mut()[..len.next_multiple_of(BLOCK_BYTES)];
         self.disk.read_at(bytes, extent.physical * BLOCK_U64 + (at - extent.logical * BLOCK_U64))?;
@@ -363,11 +363,11 @@ impl Copier<'_> {
         part::publish(&part, to, replace).map(drop)
     }
 
-    /// Copies what the extent has of the first `size` bytes of the file.
+    /// Copies the part of the extent that lies within the file's `size`.
     fn copy_extent(&mut self, file: &File, extent: &Extent, size: u64) -> Result<()> {
         let (start, end) = bytes_of(extent, size);
         if extent.unwritten() && start < end {
-            // a program has reserved this space
+            // Keep preallocated space preallocated.
             rustix::fs::fallocate(file, FallocateFlags::empty(), start, end - start)?;
             return Ok(());
         }
@@ -379,8 +379,8 @@ impl Copier<'_> {
         Ok(())
     }
 
-    /// Gives the file `to` the owner, extended attributes, permissions and times of the inode, in this order: each step can change what the
-    /// next ones set.
+    /// Sets the owner, extended attributes, permissions and times of `to`. The order matters, because each step can alter what the later
+    /// ones set.
     fn set_attributes(&self, to: &Path, node: &Node) -> Result<()> {
         let i = &node.fields;
         std::os::unix::fs::lchown(to, Some(i.uid), Some(i.gid))?;

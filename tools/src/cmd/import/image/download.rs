@@ -1,7 +1,7 @@
-//! Downloads a file with curl, beside the disk that it becomes.
+//! Downloads an image with curl, to a temporary file next to the destination.
 //!
-//! qemu-img could read a URL by itself. But it needs an additional package and a server that sends parts of a file, and a broken connection
-//! ends the whole import. curl continues where it was interrupted.
+//! qemu-img can read URLs itself, but it needs an extra package and a server that supports range requests, and a dropped connection aborts
+//! the whole import. curl resumes where it was interrupted.
 
 use super::super::{
     part,
@@ -20,14 +20,14 @@ use std::{
     time::Duration,
 };
 
-/// Tries without any progress.
+/// The download fails after this many consecutive attempts without progress.
 const MAX_ATTEMPTS: u32 = 5;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const OPTIONS: [&str; 7] = ["-sS", "--fail", "--location", "--netrc-optional", "--suppress-connect-headers", "--connect-timeout", "20"];
 const CURL_MISSING: &str = "luna import needs curl for a URL; install it (package curl)";
-/// Exit status of curl: the connection failed or broke, or a time limit has expired.
+/// curl's exit codes for a connection that failed, dropped or timed out.
 const CONNECTION_ERRORS: [i32; 10] = [6, 7, 16, 18, 28, 35, 52, 55, 56, 92];
-/// Exit status of curl: the server cannot send the rest of a file.
+/// curl's exit codes for a server that cannot resume a download.
 const CANNOT_RESUME: [i32; 2] = [33, 36];
 
 /// The name of the file at `url`.
@@ -37,8 +37,8 @@ pub(super) fn file_name(url: &str) -> Option<PathBuf> {
     Path::new(path).file_name().map(PathBuf::from)
 }
 
-/// Downloads `url`. If it is the descriptor of a VMDK with one flat file, as on the datastores of ESXi, downloads that file instead.
-/// `true`: the result is such a raw file.
+/// Downloads `url`. If it is a VMDK descriptor with a single flat extent, as on ESXi datastores, downloads that extent instead and returns
+/// `true` to indicate raw data.
 pub(super) fn get(url: &str, disk: &Path) -> Result<(Unfinished, bool)> {
     let part = part::create(disk)?;
     fetch(url, &part, disk)?;
@@ -67,7 +67,7 @@ fn sibling(url: &str, name: &str) -> String {
     format!("{dir}/{}{query}", name.replace('%', "%25").replace(' ', "%20"))
 }
 
-/// The only file that a descriptor names, and its size.
+/// The name and size of the descriptor's only extent, which must be flat.
 fn flat_file(descriptor: &str) -> Result<(String, u64)> {
     let parent = descriptor.lines().find_map(|l| l.trim().strip_prefix("parentCID="));
     ensure!(
@@ -82,19 +82,19 @@ fn flat_file(descriptor: &str) -> Result<(String, u64)> {
     bail!("the disk consists of several files; download them all into one directory, and import the file from there")
 }
 
-/// How a run of curl has ended, with its messages.
+/// The outcome of one run of curl, with its error output.
 enum Outcome {
     Complete,
     Broken(String),
-    /// The server cannot send the rest, or has another file now.
+    /// The server cannot resume, or the file has changed.
     MustRestart(String),
 }
 
-/// What the server says about a file. Some servers send the rest of a newer one although curl asks for the same version.
+/// The response headers that identify a file. Some servers ignore `If-Range` and send the rest of a newer version.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Reply {
     status: u16,
-    /// Length of what it sends now.
+    /// The length of this response's body.
     rest: u64,
     total: Option<u64>,
     tag: Option<String>,
@@ -102,7 +102,7 @@ struct Reply {
 }
 
 impl Reply {
-    /// Whether both can be about the same version of a file.
+    /// Whether both replies can refer to the same version of the file.
     fn fits(&self, other: &Self) -> bool {
         fn is_same<T: PartialEq>(one: Option<&T>, other: Option<&T>) -> bool {
             one.is_none() || other.is_none() || one == other
@@ -114,7 +114,7 @@ impl Reply {
 }
 
 fn fetch(url: &str, part: &Unfinished, disk: &Path) -> Result<()> {
-    // what was downloaded again is no progress: a server without ranges could break each connection at the same place
+    // Only a new maximum length counts as progress, because a server without range support could drop every connection at the same offset.
     let mut tries = 0;
     let mut max_len = 0;
     let mut first = Reply::default();
@@ -137,7 +137,7 @@ fn fetch(url: &str, part: &Unfinished, disk: &Path) -> Result<()> {
     }
 }
 
-/// Runs curl once, which continues at the end of the file. `first`: the reply with which this file began.
+/// Runs curl once, resuming at the end of the temporary file. `first` is the reply to the request that started the file.
 fn run_curl(url: &str, part: &Unfinished, disk: &Path, first: &mut Reply) -> Result<Outcome> {
     let begin = part.file.metadata()?.len();
     if begin > 0 && first.total == Some(begin) {
@@ -146,7 +146,7 @@ fn run_curl(url: &str, part: &Unfinished, disk: &Path, first: &mut Reply) -> Res
     let mut command = with_parent("curl");
     command.args(OPTIONS).args(["--speed-limit", "1", "--speed-time", "60"]);
     command.args(["--continue-at", &begin.to_string(), "--dump-header", "-", "--output"]).arg(part.path());
-    // a weak one may be the same for other bytes
+    // A weak ETag does not guarantee identical bytes.
     if let Some(tag) = first.tag.as_ref().filter(|tag| begin > 0 && tag.starts_with('"')) {
         command.args(["--header", &format!("If-Range: {tag}")]);
     }
@@ -162,7 +162,7 @@ fn run_curl(url: &str, part: &Unfinished, disk: &Path, first: &mut Reply) -> Res
         child.wait()
     };
     if begin > 0 && matches!(reply.status, 206 | 416) {
-        // 416: there is nothing behind this place
+        // Status 416 means that the file has no data at or after this offset.
         let is_complete = reply.status == 416 && reply.total.or(first.total) == Some(begin);
         if !reply.fits(first) || reply.status == 416 {
             end(&mut child)?;
@@ -188,7 +188,7 @@ fn run_curl(url: &str, part: &Unfinished, disk: &Path, first: &mut Reply) -> Res
             break status;
         }
         bar.set_position(part.file.metadata()?.len());
-        // the server may not have said how long it is
+        // The server may not have sent a Content-Length.
         let space = space(disk)?;
         if space.free_bytes < space.reserved_bytes {
             end(&mut child)?;
@@ -208,7 +208,7 @@ fn run_curl(url: &str, part: &Unfinished, disk: &Path, first: &mut Reply) -> Res
     }
 }
 
-/// The last reply of the server: redirects have headers too.
+/// Parses the headers of the final response, skipping those of redirects.
 fn read_header(header: &mut dyn Read) -> Result<Reply> {
     let mut reply = Reply::default();
     for line in BufReader::new(header).lines() {
@@ -233,8 +233,7 @@ fn read_header(header: &mut dyn Read) -> Result<Reply> {
     Ok(reply)
 }
 
-/// A disk in the same directory on the server that was probably made from this one for a snapshot. ESXi and many web servers send a list
-/// of the files.
+/// Looks for a snapshot delta of this disk in the same directory on the server. ESXi and many web servers provide a directory listing.
 fn newer(url: &str) -> Option<String> {
     let (path, query) = url.split_once('?').map_or((url, String::new()), |(path, query)| (path, format!("?{query}")));
     let (dir, name) = path.rsplit_once('/')?;

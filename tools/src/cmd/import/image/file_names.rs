@@ -1,9 +1,9 @@
-//! The files that the text of a VMDK names, if their names are spelled in another way in its directory.
+//! Finds the files of a VMDK whose names are spelled differently in the descriptor and in the directory.
 //!
-//! VMware on Windows writes the text in the encoding of that system, and programs that copy or unpack a disk can change the names of its files.
-//! qemu-img compares bytes, and finds nothing. So it gets a copy of the text in a directory of its own, with links to the files.
+//! VMware on Windows writes the descriptor in the system's encoding, and copy or archive tools can alter file names. qemu-img compares
+//! bytes and would not find the files, so it gets a rewritten descriptor in a temporary directory, with symbolic links to them.
 //!
-//! Invariant: only files in the directory of the VMDK are found.
+//! Invariant: only files in the VMDK's own directory are matched.
 
 use super::{
     super::vmdk,
@@ -23,9 +23,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Characters of the name of a link. Each has up to four bytes, and a name up to 255.
+/// A character takes up to four bytes, and a file name at most 255.
 const MAX_LINK_NAME_CHARS: usize = 50;
-/// Files in the directory that are compared.
+/// At most this many directory entries are compared.
 const MAX_FILES: usize = 1 << 16;
 
 /// The encodings of the systems that VMware runs on, and of programs that pack files there.
@@ -55,7 +55,7 @@ fn encodings() -> [&'static Encoding; 20] {
     ]
 }
 
-/// A name in this encoding. Windows does not distinguish small and capital letters.
+/// Decodes a name and converts it to lowercase, because Windows file names are case-insensitive.
 fn decode_name(name: &[u8], encoding: &'static Encoding) -> Option<String> {
     Some(encoding.decode_without_bom_handling_and_without_replacement(name)?.to_lowercase())
 }
@@ -64,12 +64,12 @@ fn possible_names(name: &[u8]) -> BTreeSet<String> {
     encodings().into_iter().filter_map(|encoding| decode_name(name, encoding)).collect()
 }
 
-/// Whether the name in a text can stand for this file.
+/// Whether `name` from a descriptor matches `file` in any of the encodings.
 pub(super) fn can_mean(name: &[u8], file: &str) -> bool {
     possible_names(name).contains(&file.to_lowercase())
 }
 
-/// The names of other files in a text. `true`: the parent, which has the content from before a snapshot.
+/// The byte ranges of the file names in a descriptor, each with whether it names the parent.
 fn names_in(text: &[u8]) -> Vec<(Range<usize>, bool)> {
     let mut found = Vec::new();
     let mut start = 0;
@@ -87,7 +87,7 @@ fn names_in(text: &[u8]) -> Vec<(Range<usize>, bool)> {
     found
 }
 
-/// The encoding that a text names.
+/// The encoding that a descriptor declares.
 fn declared(text: &[u8]) -> Option<&'static Encoding> {
     let text = String::from_utf8_lossy(text);
     Encoding::for_label(text.split("encoding=\"").nth(1)?.split('"').next()?.as_bytes())
@@ -97,7 +97,7 @@ fn declared(text: &[u8]) -> Option<&'static Encoding> {
 struct Directory {
     path: PathBuf,
     files: Vec<OsString>,
-    /// The files by what their names can mean.
+    /// Indexes into `files`, by each possible decoding of their names.
     by_decoded_name: BTreeMap<String, BTreeSet<usize>>,
 }
 
@@ -112,7 +112,7 @@ impl Directory {
         Ok(Self { path: path.to_owned(), files, by_decoded_name })
     }
 
-    /// The file that a name in the text of `own` means.
+    /// Finds the file that `name` in the descriptor `own` refers to.
     fn find(&self, name: &[u8], encoding: Option<&'static Encoding>, own: &Path) -> Option<PathBuf> {
         let exact = || self.files.iter().find(|file| file.as_bytes() == name);
         let as_declared = || {
@@ -125,7 +125,8 @@ impl Directory {
                 possible_names(name).iter().filter_map(|text| self.by_decoded_name.get(text)).flatten().copied().collect();
             all.first().filter(|_| all.len() == 1).map(|n| &self.files[*n])
         };
-        // VMware calls the parts of web.vmdk web-s001.vmdk, and what has changed the name of one has changed the others
+        // The extents of web.vmdk are named web-s001.vmdk and so on. A tool that altered the descriptor's name altered theirs in the same
+        // way.
         let alike = || {
             let part = name.iter().rposition(|byte| *byte == b'-').filter(|_| !name.is_ascii())?;
             let wanted = [own.file_stem()?.as_bytes(), &name[part..]].concat();
@@ -138,25 +139,26 @@ impl Directory {
     }
 }
 
-/// Copies of texts, with names that qemu-img finds.
+/// Rewritten descriptors, with names that qemu-img can resolve.
 struct Copies {
     scratch: Scratch,
-    /// The files by their names in the copies.
+    /// Maps each link in `scratch` to the original file.
     real: BTreeMap<PathBuf, PathBuf>,
 }
 
 impl Copies {
-    /// A new name for a file.
+    /// Chooses and records the name of a link to `file`.
     fn link(&mut self, file: &Path) -> PathBuf {
         let name = file.file_name().unwrap_or_default().to_string_lossy().replace(['"', ':', '\n', '\r'], "_");
-        // its end, because it gets longer here
+        // Keep only the end of the name, because the conversion and the prefix lengthen it.
         let at = name.char_indices().rev().nth(MAX_LINK_NAME_CHARS - 1).map_or(0, |(at, _)| at);
         let link = self.scratch.path().join(format!("{}-{}", self.real.len(), &name[at..]));
         self.real.insert(link.clone(), file.to_owned());
         link
     }
 
-    /// Writes the text of `file` with other names for the files that it names. `false`: a file is missing, and qemu-img can say which.
+    /// Writes the descriptor `file` to `to`, with its file names replaced by links. Returns `false` if a file is missing and qemu-img can
+    /// report that itself.
     fn copy(&mut self, file: &Path, to: &Path, dir: &Directory) -> Result<bool> {
         ensure!(self.real.len() < MAX_FILES, "{} names too many files", file.display());
         let Some(Descriptor { bytes: text, encoding, is_edited }) = read_descriptor(file)? else {
@@ -169,7 +171,7 @@ impl Copies {
             new.extend_from_slice(&text[done..range.start]);
             done = range.end;
             if name.contains(&b'/') {
-                // a path, which is not changed
+                // A name with a directory is not respelled.
                 new.extend_from_slice(dir.path.join(OsStr::from_bytes(name)).as_os_str().as_bytes());
                 continue;
             }
@@ -197,16 +199,16 @@ impl Copies {
     }
 }
 
-/// The text of a VMDK.
+/// A VMDK descriptor.
 struct Descriptor {
     bytes: Vec<u8>,
-    /// What its names are in, as far as it says that.
+    /// The encoding of the file names, if the descriptor declares one.
     encoding: Option<&'static Encoding>,
-    /// An editor has saved it in a form that qemu-img cannot read: UTF-16, with a byte order mark, or with spaces at the end of lines.
+    /// An editor saved the descriptor in a form that qemu-img cannot read: as UTF-16, with a byte order mark, or with trailing spaces.
     is_edited: bool,
 }
 
-/// The lines without spaces at their ends. `None`: that is what they are.
+/// Strips trailing whitespace from all lines. Returns `None` if there is none.
 fn tidy(text: &[u8]) -> Option<Vec<u8>> {
     let is_untidy = |line: &[u8]| line.contains(&b'\r') || line.ends_with(b" ") || line.ends_with(b"\t");
     let lines: Vec<&[u8]> = text.split(|byte| *byte == b'\n').map(|line| line.strip_suffix(b"\r").unwrap_or(line)).collect();
@@ -214,7 +216,7 @@ fn tidy(text: &[u8]) -> Option<Vec<u8>> {
     lines.iter().copied().any(is_untidy).then(|| lines.iter().map(one).collect::<Vec<_>>().join(&b'\n'))
 }
 
-/// The text of a VMDK; `None` if the file is something else.
+/// Reads a VMDK descriptor. Returns `None` if the file is not one.
 fn read_descriptor(file: &Path) -> Result<Option<Descriptor>> {
     let mut bytes = Vec::new();
     File::open(file)
@@ -230,23 +232,23 @@ fn read_descriptor(file: &Path) -> Result<Option<Descriptor>> {
     Ok(Some(Descriptor { encoding, is_edited: edited.is_some(), bytes: edited.unwrap_or(bytes) }))
 }
 
-/// A VMDK whose files have other names in its text.
+/// A VMDK with a rewritten descriptor.
 pub(super) struct Respelled {
-    /// What qemu-img can read instead.
+    /// The source to pass to qemu-img instead of the original.
     pub(super) source: Source,
     copies: Copies,
 }
 
 impl Respelled {
-    /// The file behind a name in the copy, for messages.
+    /// The original file for a name in the rewritten descriptor, for messages.
     pub(super) fn real<'a>(&'a self, name: &'a str) -> &'a Path {
         self.copies.real.get(Path::new(name)).map_or(Path::new(name), PathBuf::as_path)
     }
 }
 
-/// A copy of a VMDK that names its files as they are spelled in its directory. `None`: it needs none, or it is something else.
+/// Rewrites a descriptor so that its file names resolve. Returns `None` if that is unnecessary, or if the source is not a descriptor.
 ///
-/// Call this only if the caller or the name of the file promises a VMDK: a virtual machine can write such a text to its raw disk.
+/// Call this only if `--format` or the file name implies a VMDK, because a guest can write a descriptor to its raw disk.
 pub(super) fn respell(source: &Source) -> Result<Option<Respelled>> {
     let Some(text) = read_descriptor(&source.file)? else { return Ok(None) };
     let path = source.file.parent().unwrap_or(&source.file);

@@ -1,8 +1,7 @@
-//! Examines a disk image before it is copied.
+//! Inspects a disk image before it is copied.
 //!
-//! `qemu-img convert` succeeds with some images although it copies the wrong content (seen with version 10.0): a VMDK, qcow2 or VDI that is
-//! cut off reads as zeroes from there on, a VHD that contains only the changes of a checkpoint reads as if it were a whole disk, and a
-//! fixed VHD, or anything that is not an image at all, counts as raw.
+//! `qemu-img convert` silently produces wrong data for some images (seen with version 10.0). A truncated VMDK, qcow2 or VDI is padded with
+//! zeros, a differencing VHD is read as if it were a whole disk, and a fixed VHD or a file that is not an image at all is treated as raw.
 
 use super::{
     super::{
@@ -17,20 +16,20 @@ use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 use std::{fs::File, os::unix::fs::FileExt, path::Path};
 
-/// First bytes of the header and of the footer of a VHD.
+/// The magic number of a VHD's header and footer.
 const VHD: &[u8] = b"conectix";
 const VHDX: &[u8] = b"vhdxfile";
-/// First bytes of a disk that its guest has encrypted as a whole. qemu-img would want the password.
+/// The magic number of a disk that its guest has encrypted. qemu-img would ask for the passphrase.
 const LUKS: &[u8] = b"LUKS\xba\xbe";
-/// Identifier of the sector size in the metadata of a VHDX, 8141BF1D-A96F-4709-BA47-F233A8FAAB5F.
+/// The GUID of the logical sector size item in a VHDX's metadata, 8141BF1D-A96F-4709-BA47-F233A8FAAB5F.
 const VHDX_SECTOR: [u8; 16] = [0x1d, 0xbf, 0x41, 0x81, 0x6f, 0xa9, 0x09, 0x47, 0xba, 0x47, 0xf2, 0x33, 0xa8, 0xfa, 0xab, 0x5f];
-/// Identifier of the metadata in the table of a VHDX at 192 KiB, 8B7CA206-4790-4B9A-B8FE-575F050F886E.
+/// The GUID of the metadata region in a VHDX's region table at 192 KiB, 8B7CA206-4790-4B9A-B8FE-575F050F886E.
 const VHDX_METADATA: [u8; 16] = [0x06, 0xa2, 0x7c, 0x8b, 0x90, 0x47, 0x9a, 0x4b, 0xb8, 0xfe, 0x57, 0x5f, 0x05, 0x0f, 0x88, 0x6e];
-/// Type of a VHD that has only the changes against another one; at byte 60 of the footer.
+/// The disk type of a differencing VHD, at byte 60 of the footer.
 const VHD_DIFFERENCING: [u8; 4] = [0, 0, 0, 4];
-/// Programs whose disks end where the cylinders of a VHD end; at byte 28 of the footer.
+/// Creator applications (at byte 28 of the footer) whose VHDs take their size from the CHS geometry.
 const VHD_BY_CYLINDERS: [&[u8]; 2] = [b"vpc ", b"qemu"];
-/// First bytes of images, and their formats.
+/// Magic numbers and their formats.
 const HEADERS: [(&[u8], &str); 7] = [
     (b"QFI\xfb", "qcow2"),
     (b"KDMV", "vmdk"),
@@ -40,22 +39,22 @@ const HEADERS: [(&[u8], &str); 7] = [
     (VHDX, "vhdx"),
     (b"QED\0", "qed"),
 ];
-/// Exit status of `qemu-img check`: the image has no errors; it wastes space; the format has no check.
+/// The exit codes of `qemu-img check` for no errors, only leaked clusters, and a format that has no check.
 const CHECK_PASSED: [Option<i32>; 3] = [Some(0), Some(3), Some(63)];
-/// Endings of files that are never raw disks.
+/// Files with these extensions are never raw images.
 const NOT_RAW: [&str; 11] = ["xva", "vhd", "vhdx", "qcow2", "ova", "avhd", "avhdx", "ovf", "vmx", "vdi", "vma"];
 const COMPRESSED: [&str; 9] = ["gz", "xz", "zst", "bz2", "lz4", "lzo", "zip", "7z", "tgz"];
-/// Longest chain of images with snapshots.
+/// The maximum number of backing files below an image.
 const MAX_BACKING_CHAIN: usize = 256;
 
 /// An image that can be copied.
 pub(super) struct Image {
     node: Value,
-    /// Size of the disk.
+    /// The virtual size.
     pub(super) bytes: u64,
-    /// Space that the disk needs. 0: not known, because the image also stores zeroes.
+    /// The space that the raw image needs, or 0 if that is unknown because the source stores zeros as data.
     pub(super) data_bytes: u64,
-    /// What qemu-img reads, until the copy is over.
+    /// Keeps the rewritten descriptor in place until the copy is done.
     _respelled: Option<Respelled>,
 }
 
@@ -65,13 +64,13 @@ impl Image {
         format!("json:{}", self.node)
     }
 
-    /// What a copy can write before qemu-img reports its progress again, a hundredth of the disk later. `written`: what it has written.
+    /// The most that qemu-img can write before its next progress report, which comes after 1% of the disk. It has `written` bytes so far.
     pub(super) fn before_report(&self, written: u64) -> u64 {
         let left = if self.data_bytes > 0 { self.data_bytes.saturating_sub(written) } else { self.bytes };
         left.min(self.bytes / 100)
     }
 
-    /// Examines the image and its parents. Prints a warning if it is only one state of a disk with snapshots.
+    /// Inspects the image and its backing files. Warns if it is part of a chain of snapshots.
     pub(super) fn inspect(source: &Source, format: Option<&str>) -> Result<Self> {
         let name = &source.name;
         let is_vmdk =
@@ -105,7 +104,7 @@ impl Image {
         Ok(me)
     }
 
-    /// Examines one image without its parents. Also returns what qemu-img says about it, and its parent.
+    /// Inspects a single image. Also returns the output of `qemu-img info`, and the backing file.
     fn examine(source: &Source, format: Option<&str>) -> Result<(Self, Value, Option<Parent>)> {
         let name = &source.name;
         let driver = driver(source, format)?;
@@ -140,7 +139,7 @@ impl Image {
         ensure!(me.bytes > 0, "{name} is empty");
         ensure!(me.bytes >= exact.unwrap_or(0), "{name} has {} bytes, but qemu-img reads only {}", exact.unwrap_or(0), me.bytes);
         references::require_allowed(source, format.is_some() || name_implies(source, found), &info)?;
-        // before the check, which needs the parent
+        // Report a missing parent first, because `qemu-img check` needs it.
         let parent = references::parent(name, &info)?;
         if !source.is_untrusted {
             vmdk::check(name, &source.file, &info)?;
@@ -150,7 +149,7 @@ impl Image {
         Ok((me, info, parent))
     }
 
-    /// Runs a command of qemu-img that replies in JSON.
+    /// Runs a qemu-img subcommand and parses its JSON output.
     fn ask(&self, words: &[&str]) -> Result<Value> {
         let output = qemu_img(&[words, &["--output=json", &self.name()]].concat())?;
         ensure!(output.status.success(), "{}", reason(&String::from_utf8_lossy(&output.stderr)));
@@ -170,7 +169,7 @@ impl Image {
     }
 }
 
-/// The driver of qemu-img for the image. `None`: qemu-img recognizes it.
+/// The QEMU block driver for the image, or `None` to let qemu-img probe it.
 fn driver<'a>(source: &Source, format: Option<&'a str>) -> Result<Option<&'a str>> {
     match format {
         Some("vhd") => Ok(Some("vpc")),
@@ -187,18 +186,18 @@ fn driver<'a>(source: &Source, format: Option<&'a str>) -> Result<Option<&'a str
             }
             Ok(Some("raw"))
         }
-        // qemu-img does not recognize those of a fixed size, which have their header at the end
+        // qemu-img would probe LUKS as an encrypted image, and a fixed VHD, which has only a footer, as raw.
         None if source.head(LUKS.len())? == LUKS => Ok(Some("raw")),
         None => Ok(vhd_footer(source)?.map(|_| "vpc")),
     }
 }
 
-/// The format of an image that begins with these bytes. `None`: it has no header that Luna knows.
+/// The format of an image that starts with `head`, or `None` if it has no known magic number.
 pub(super) fn recognize(head: &[u8]) -> Option<&'static str> {
     HEADERS.iter().find(|(first, _)| head.starts_with(first)).map(|(_, format)| *format)
 }
 
-/// The footer of a VHD, or its copy at the start. `None`: it is none. Fails if the VHD contains only the changes since a checkpoint.
+/// Reads the footer of a VHD, or its copy at the start. Returns `None` for other formats, and fails for a differencing VHD.
 fn vhd_footer(source: &Source) -> Result<Option<[u8; 512]>> {
     let file = File::open(&source.file).with_context(|| format!("cannot read {}", source.name))?;
     for at in [source.offset, (source.offset + source.len).saturating_sub(512)] {
@@ -215,13 +214,13 @@ fn vhd_footer(source: &Source) -> Result<Option<[u8; 512]>> {
     Ok(None)
 }
 
-/// The size of the disk in the footer of a VHD. `None`: its cylinders count.
+/// The virtual size in a VHD's footer, or `None` if the CHS geometry determines the size.
 fn exact_size(footer: &[u8; 512]) -> Option<u64> {
     let bytes = footer[48..56].iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte));
     (!VHD_BY_CYLINDERS.contains(&&footer[28..32])).then_some(bytes)
 }
 
-/// The ending of a file that says that it is an image with a header.
+/// The file's extension, if it implies a format other than raw.
 pub(super) fn implied_format(file: &Path) -> Option<String> {
     let extension = extension(&file.file_name()?.to_string_lossy()).to_lowercase();
     (HEADERS.iter().any(|(_, format)| *format == extension) || NOT_RAW.contains(&&*extension)).then_some(extension)
@@ -249,7 +248,7 @@ fn require_raw(source: &Source) -> Result<()> {
     Ok(())
 }
 
-/// Fails if a VDI is cut off: qemu-img reads zeroes there, and its check does not look.
+/// Fails if a VDI is truncated. qemu-img would pad it with zeros, and its check does not notice.
 fn require_whole_vdi(source: &Source) -> Result<()> {
     let head = source.head(512)?;
     ensure!(head.len() == 512, "{} is truncated; copy it again", source.name);
@@ -277,7 +276,7 @@ fn vhdx_sector(source: &Source) -> Option<u32> {
     number(metadata + number(behind(&VHDX_SECTOR, metadata)?)? as usize)
 }
 
-/// Adds what to do to an error of qemu-img.
+/// Adds advice to an error from qemu-img.
 fn explain(source: &Source, error: &str) -> anyhow::Error {
     let is_vhdx = source.head(VHDX.len()).is_ok_and(|head| head == VHDX);
     let advice = if error.contains("\" lock") {
@@ -296,7 +295,7 @@ fn explain(source: &Source, error: &str) -> anyhow::Error {
     } else {
         ""
     };
-    // the text of qemu-img contains the long name of the image
+    // Drop the JSON file name that qemu-img includes in its message.
     let what = error.rsplit_once("}': ").map_or(error, |(_, what)| what).trim_end_matches('.');
     anyhow::anyhow!("cannot read {}: {what}{advice}", source.name)
 }
@@ -347,7 +346,7 @@ mod tests {
         }
     }
 
-    /// A virtual machine writes the first bytes of its device.
+    /// A guest controls the first bytes of its block device.
     #[test]
     fn a_device_is_raw_and_never_guessed() {
         let path = std::env::temp_dir().join(format!("luna-device-{}", std::process::id()));

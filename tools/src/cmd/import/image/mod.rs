@@ -58,7 +58,7 @@ pub(super) fn run(args: &ImportArgs, disk: &Path) -> Result<()> {
     } else {
         Path::new(&args.source).canonicalize().with_context(|| format!("cannot read {}", args.source))?
     };
-    // a virtual machine can have a tar archive on its disk
+    // A raw image can start with a tar archive that its guest wrote.
     let is_disk = file.metadata().is_ok_and(|m| m.file_type().is_block_device())
         || name.extension().is_some_and(|e| e.eq_ignore_ascii_case("raw") || e.eq_ignore_ascii_case("img"));
     let may_be_ova = format.is_none() && !is_disk;
@@ -72,7 +72,7 @@ pub(super) fn run(args: &ImportArgs, disk: &Path) -> Result<()> {
     import_ova(args, &file, contents, &target, is_dir)
 }
 
-/// `file`: the OVA. `target`: the new disk, or any name in the directory for all disks.
+/// Imports the selected images of the OVA `file`. If `is_dir`, only the directory of `target` is used.
 fn import_ova(args: &ImportArgs, file: &Path, contents: ova::Contents, target: &Path, is_dir: bool) -> Result<()> {
     require_utf8(file)?;
     let ova::Contents { mut disks, missing } = contents;
@@ -114,7 +114,7 @@ fn import_ova(args: &ImportArgs, file: &Path, contents: ova::Contents, target: &
     })
 }
 
-/// The path of the new disk, without symbolic links in its directory.
+/// The path of the new image, with symbolic links in its directory resolved.
 fn target(disk: &Path) -> Result<PathBuf> {
     let dir = disk.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let name = disk.file_name();
@@ -124,19 +124,19 @@ fn target(disk: &Path) -> Result<PathBuf> {
     on_luna(target)
 }
 
-/// Copies one disk.
+/// Imports one image.
 fn import(source: &Source, format: Option<&str>, target: &Path, force: bool) -> Result<()> {
     let started = Instant::now();
     let image = Image::inspect(source, format)?;
     part::remove_old(target)?;
-    // another import may have made it meanwhile
+    // Another import may have created the target in the meantime.
     require_free_name(target, force)?;
     let part = part::create(target)?;
     require_space(&source.name, image.data_bytes, target)?;
     let context = || format!("cannot import {}", source.name);
     part.file.set_len(image.bytes).with_context(context)?;
     copy(&image, &part, target).with_context(context)?;
-    // with blocks of 4 KiB, the last request may have written past the end
+    // With 4 KiB blocks, the last write may have extended the file.
     part.file.set_len(image.bytes).with_context(context)?;
     let used = part::publish(&part, target, force).with_context(context)?;
     let shown = target.display();
@@ -145,10 +145,10 @@ fn import(source: &Source, format: Option<&str>, target: &Path, force: bool) -> 
     Ok(())
 }
 
-/// Runs `qemu-img convert`. Zeroes are not written, because the new file reads as zeroes. On a LUN that answers after 1 ms, writing in any
-/// order (`-W`) takes three quarters of the time; the page cache, more requests and io_uring make no difference.
+/// Runs `qemu-img convert`, which skips zeros because the new file is sparse. At 1 ms of LUN latency, out-of-order writes (`-W`) save a
+/// quarter of the time; the page cache, a higher queue depth and io_uring make no difference.
 fn copy(image: &Image, part: &Unfinished, target: &Path) -> Result<()> {
-    // the whole-file lock of `part` would stop the locks of QEMU
+    // QEMU's image locks would conflict with the whole-file lock of `part`.
     let file = json!({ "driver": "file", "filename": part.path(), "locking": "off" });
     let new = format!("json:{}", json!({ "driver": "raw", "file": file }));
     let mut command = with_parent("qemu-img");
@@ -157,13 +157,13 @@ fn copy(image: &Image, part: &Unfinished, target: &Path) -> Result<()> {
     let bar = ProgressBar::new(10_000).with_style(crate::cmd::bar_style("Importing"));
     let mut out = BufReader::new(child.stdout.take().context("cannot read the output of qemu-img")?);
     let mut word = Vec::new();
-    // "    (12.34/100%)", and a carriage return
+    // Each progress report looks like "    (12.34/100%)" and ends with a carriage return.
     while out.read_until(b'\r', &mut word)? > 0 {
         let percent = std::str::from_utf8(&word).ok().and_then(|t| t.split(['(', '/']).nth(1)?.parse::<f64>().ok());
         bar.set_position(percent.map_or(0, |p| (p * 100.0) as u64));
         word.clear();
         let space = space(target)?;
-        // the next report comes after a hundredth of the image
+        // Leave room for what qemu-img writes before its next report.
         let written = part.file.metadata()?.blocks() * 512;
         if space.free_bytes < space.reserved_bytes.max(image.before_report(written)) {
             let _ = child.kill();

@@ -1,4 +1,4 @@
-//! Finds the disks in an OVA: a tar archive with a description (.ovf) and the disks of a virtual machine.
+//! Finds the disk images in an OVA, which is a tar archive with a VM's OVF descriptor and its images.
 
 use super::{inspect::recognize, ovf};
 use anyhow::{Result, ensure};
@@ -10,30 +10,30 @@ use std::{
     path::Path,
 };
 
-/// A disk in the archive.
+/// A disk image in the archive.
 pub(super) struct Disk {
     pub(super) name: String,
     pub(super) offset: u64,
     pub(super) len: u64,
-    /// It is stored in several files, which qemu-img cannot read.
+    /// The image is split into several archive members, which qemu-img cannot read.
     pub(super) is_split: bool,
 }
 
 /// What is in the archive.
 pub(super) struct Contents {
     pub(super) disks: Vec<Disk>,
-    /// Disks that the description names, and the archive does not have.
+    /// The images that the descriptor references but the archive lacks.
     pub(super) missing: Vec<String>,
 }
 
-/// Endings of disk files. Other files are disks if the description says so, or if they begin like one; oVirt gives them no ending.
+/// The extensions of disk images. oVirt uses none, so a file also counts if the descriptor references it or it has an image header.
 const EXTENSIONS: [&str; 7] = ["vmdk", "vhd", "vhdx", "vdi", "qcow2", "img", "raw"];
-/// Longest description that is read.
+/// At most this much of an OVF descriptor is read.
 const MAX_DESCRIPTOR_BYTES: u64 = 16 << 20;
 
-/// The disks in the archive at `path`. `None`: it is not an archive.
+/// Lists the images in the archive at `path`. Returns `None` if it is not a tar archive.
 pub(super) fn disks(path: &Path) -> Result<Option<Contents>> {
-    // opening a pipe would wait for ever
+    // Opening a FIFO would block forever.
     if !path.is_file() {
         return Ok(None);
     }
@@ -71,7 +71,7 @@ pub(super) fn disks(path: &Path) -> Result<Option<Contents>> {
         let is_whole = entry.header().entry_type().is_file() && !is_sparse;
         files.push((Disk { name, offset: entry.raw_file_position(), len: entry.size(), is_split: false }, is_whole));
     }
-    // the description can be behind the disks
+    // Classify the files in a second pass, because the descriptor can follow the images.
     let mut found = Vec::<Disk>::new();
     for (disk, is_whole) in files {
         let name = &disk.name;
@@ -97,13 +97,13 @@ pub(super) fn disks(path: &Path) -> Result<Option<Contents>> {
         }
     }
     ensure!(!found.is_empty(), "it is an archive without disk images");
-    // some people rename the disks and not the description: then another disk is there for each name
+    // If images were renamed without updating the descriptor, each missing name has an unreferenced image, and nothing is really missing.
     let missing: Vec<String> = named.iter().filter(|name| found.iter().all(|disk| disk.name != **name)).cloned().collect();
     let others = found.iter().filter(|disk| !named.contains(&disk.name)).count();
     Ok(Some(Contents { missing: if missing.len() > others { missing } else { Vec::new() }, disks: found }))
 }
 
-/// In lower case.
+/// The file extension, in lowercase.
 fn extension(name: &str) -> String {
     name.rsplit_once('.').map_or("", |(_, extension)| extension).to_lowercase()
 }

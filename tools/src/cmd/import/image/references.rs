@@ -1,8 +1,8 @@
-//! Files that an image names: its extents, its data file, its parent; and files that were made from it.
+//! The files that an image references (extents, an external data file, a backing file), and newer files that are based on it.
 //!
-//! An image may come from a stranger. The content of a raw disk belongs to a virtual machine, which can write the header of another format
-//! there. Such a header could name any file of this host, and its content would get into the new disk. So a file is read only if `--allow`
-//! names it, or if it is beside an image whose name or `--format` promises such a header.
+//! An image may be untrusted, and a guest can write the header of another format to its raw disk. Such a header could reference any file on
+//! this host and leak its data into the new image. A referenced file is therefore read only if `--allow` permits it, or if it is in the
+//! directory of an image whose format is implied by its name or given with `--format`.
 
 use super::{super::vmdk, file_names, source::Source};
 use anyhow::{Result, bail, ensure};
@@ -14,28 +14,28 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-/// A VMDK has this as the id of its parent if it has none.
+/// The `parentCID` of a VMDK without a parent.
 const NO_PARENT: u64 = 0xffff_ffff;
-/// Files in the directory of an image that are searched for newer ones.
+/// At most this many files per directory are checked for being a newer snapshot delta.
 const MAX_FILES: usize = 4096;
-/// The text of a VMDK, and the name of the parent in a qcow2 image, are in this part of the file.
+/// A VMDK's descriptor and a qcow2 image's backing file name lie within this many bytes of the start.
 pub(super) const HEAD_BYTES: usize = 16 << 10;
 
-/// The image with the content that an image does not have itself.
+/// The backing file of an image.
 pub(super) struct Parent {
     pub(super) file: String,
     pub(super) format: Option<String>,
 }
 
-/// Fails if the image names a file that does not belong to it. `info`: what qemu-img says about it. `is_expected`: its name or the caller
-/// promises this format.
+/// Fails if the image references a file that is not permitted. `info` is the output of `qemu-img info`. `is_expected` means that the file
+/// name or `--format` implies the detected format.
 pub(super) fn require_allowed(source: &Source, is_expected: bool, info: &Value) -> Result<()> {
     let name = &source.name;
     let data = &info["format-specific"]["data"];
     // an extent without a format is in the image itself
     let extents = data["extents"].as_array().into_iter().flatten().filter(|e| e["format"].as_str().is_some_and(|f| !f.is_empty()));
     let sibling: Vec<&str> = extents.map(|e| &e["filename"]).chain([parent_of(info)]).filter_map(Value::as_str).collect();
-    // rare, and nothing else tells the caller about it: so it must always be named
+    // External data files are rare and no other message mentions them, so they always require `--allow`.
     let data_file = data["data-file"].as_str();
     if source.is_untrusted && (data_file.is_some() || !sibling.is_empty()) {
         let others = sibling.into_iter().chain(data_file).collect::<Vec<_>>().join(", ");
@@ -57,9 +57,9 @@ pub(super) fn require_allowed(source: &Source, is_expected: bool, info: &Value) 
 }
 
 impl Source {
-    /// Whether the content of another file may get into the disk.
+    /// Whether the image may reference the file `other`.
     fn allows(&self, other: &str, may_be_beside: bool) -> bool {
-        // not a file for QEMU, but a protocol, such as nbd:// or fat:
+        // QEMU treats a prefix such as nbd:// or fat: as a protocol.
         let is_file = !other.split('/').next().unwrap_or_default().contains(':');
         let dir = self.file.parent().unwrap_or(&self.file);
         let text = Path::new(other);
@@ -72,13 +72,13 @@ impl Source {
     }
 }
 
-/// The files that qemu-img opens to examine an image, in the form of its report. `head`: the first bytes of the image. Opening is too much
-/// for some: a pipe waits for ever, and a watchdog starts.
+/// Lists the files that qemu-img would open to inspect the image that starts with `head`, in the form of `qemu-img info`. They must be
+/// checked first, because merely opening a FIFO blocks forever, and opening a watchdog device arms it.
 pub(super) fn named(head: &[u8]) -> Value {
     const DATA_FILE: u32 = 0x4441_5441;
     let number = |at: usize| Some(u32::from_be_bytes(head.get(at..at.checked_add(4)?)?.try_into().ok()?));
     if head.starts_with(b"QFI\xfb") {
-        // since version 3, the header has its length, and is followed by extensions
+        // From qcow2 version 3 on, the header records its length and is followed by extensions.
         let mut at = if number(4) >= Some(3) { number(100).unwrap_or(0) as usize } else { head.len() };
         while let (Some(kind @ 1..), Some(len)) = (number(at), number(at + 4)) {
             let len = len as usize;
@@ -101,7 +101,7 @@ fn parent_of(info: &Value) -> &Value {
     if info["full-backing-filename"].is_string() { &info["full-backing-filename"] } else { &info["backing-filename"] }
 }
 
-/// The parent of an image that has only the changes against another one. Fails if it is missing.
+/// The backing file of the image, if it has one. Fails if that file is missing.
 pub(super) fn parent(name: &str, info: &Value) -> Result<Option<Parent>> {
     let merge = "delete the snapshots in VMware first ('Delete All'), or copy the whole directory";
     let Some(parent) = parent_of(info).as_str() else {
@@ -116,19 +116,19 @@ pub(super) fn parent(name: &str, info: &Value) -> Result<Option<Parent>> {
     Ok(Some(Parent { file: parent.into(), format: info["backing-filename-format"].as_str().map(str::to_owned) }))
 }
 
-/// Whether a name of QEMU is the path of a file, not an address.
+/// Whether a QEMU file name is a path, as opposed to a URL or a JSON specification.
 pub(super) fn is_path(name: &str) -> bool {
     !name.contains("://") && !name.starts_with("json:")
 }
 
-/// A file beside the image that was made from it, for a snapshot: it has what was written since.
+/// Finds a snapshot delta that is based on the image, and therefore holds newer data.
 pub(super) fn newer(source: &Source) -> Option<PathBuf> {
     if source.is_untrusted || source.is_device {
         return None;
     }
     let dir = source.file.parent()?;
     let head = source.head(HEAD_BYTES).ok()?;
-    // VirtualBox has them in a directory of their own
+    // VirtualBox keeps its deltas in a subdirectory.
     let dirs = [dir.to_owned(), dir.join("Snapshots")].into_iter().filter_map(|dir| dir.read_dir().ok());
     let mut files = dirs.flat_map(|files| files.flatten().take(MAX_FILES)).map(|entry| entry.path());
     files.find(|path| *path != source.file && path.is_file() && (is_made_from(path, &source.file) || is_child(path, &head)))
@@ -149,7 +149,7 @@ fn is_made_from(child: &Path, file: &Path) -> bool {
     let at = child.parent().unwrap_or(child).join(OsStr::from_bytes(parent));
     match at.canonicalize() {
         Ok(found) => found == file || found.parent() == file.parent() && name(&found) == own,
-        // the path on the machine that it comes from
+        // The path refers to the host that the image came from, so compare only the file name.
         Err(_) => {
             let last = parent.rsplit(|byte| matches!(byte, b'/' | b'\\')).next().unwrap_or_default();
             // in some encodings, a character can end with a backslash
@@ -158,7 +158,7 @@ fn is_made_from(child: &Path, file: &Path) -> bool {
     }
 }
 
-/// Whether VirtualBox has made a disk from the one with these first bytes. It writes no names, but identifiers.
+/// Whether `path` is a VirtualBox delta of the image that starts with `parent`. VirtualBox links images by UUID instead of by name.
 fn is_child(path: &Path, parent: &[u8]) -> bool {
     let mut head = vec![0; HEAD_BYTES];
     let Ok(len) = File::open(path).and_then(|f| f.read_at(&mut head, 0)) else { return false };
@@ -166,7 +166,7 @@ fn is_child(path: &Path, parent: &[u8]) -> bool {
     id(parent, false).filter(is_known).is_some_and(|own| id(&head[..len], true) == Some(own))
 }
 
-/// The identifier of a disk, or of its parent, in its first bytes.
+/// Extracts the UUID of an image, or that of its parent, from the image's first bytes.
 fn id(head: &[u8], of_parent: bool) -> Option<&[u8]> {
     let at = |own: usize, parent: usize| if of_parent { parent } else { own };
     if head.get(64..68) == Some(b"\x7f\x10\xda\xbe") {
@@ -180,7 +180,7 @@ fn id(head: &[u8], of_parent: bool) -> Option<&[u8]> {
     head[at..].split(|byte| *byte == b'"').next()
 }
 
-/// The name of its parent in the first bytes of an image.
+/// Extracts the backing file name from an image's first bytes.
 fn parent_in(head: &[u8]) -> Option<&[u8]> {
     const HINT: &[u8] = b"parentFileNameHint=\"";
     if head.starts_with(b"QFI\xfb") {
@@ -277,7 +277,7 @@ mod tests {
         fs::remove_dir_all(&dir).expect("removes the directory");
     }
 
-    /// A pipe would wait for ever.
+    /// Opening a FIFO would block forever.
     #[test]
     fn files_are_known_before_they_are_opened() {
         let names = |head: &[u8]| named(head)["format-specific"]["data"].to_string();

@@ -1,4 +1,4 @@
-//! Where the content of a disk is, and what its names say about its format.
+//! The source of an image import, and what its file names imply about its format.
 
 use super::download;
 use anyhow::{Context, Result, ensure};
@@ -10,19 +10,19 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Where the content of a disk is.
+/// A file, a block device or a member of an OVA that holds a disk image.
 pub(super) struct Source {
-    /// For messages.
+    /// The name to use in messages.
     pub(super) name: String,
-    /// The names of its file in lower case, as given and without symbolic links. Their endings say what it should be.
+    /// The lowercase file names, as given and with symbolic links resolved. Their extensions imply the format.
     pub(super) names: Vec<String>,
     /// The file node for qemu-img.
     pub(super) node: Value,
-    /// It came from elsewhere, so it must not name other files of this machine: their content would get into the disk.
+    /// The image comes from a URL or an OVA, so it must not reference files on this host: their data would leak into the new image.
     pub(super) is_untrusted: bool,
-    /// Its content belongs to a virtual machine, unless the caller says something else.
+    /// A block device is treated as raw data that a guest controls, unless `--format` is given.
     pub(super) is_device: bool,
-    /// Other files and directories whose content may get into the disk.
+    /// The files and directories that the image may reference (`--allow`).
     pub(super) allowed: Vec<PathBuf>,
     /// The file that contains the image.
     pub(super) file: PathBuf,
@@ -37,7 +37,7 @@ impl Source {
         ensure!(!meta.is_dir(), "{name} is a directory; specify the disk image in it");
         require_utf8(file)?;
         let is_device = meta.file_type().is_block_device();
-        // opening a pipe would wait for ever
+        // Opening a FIFO would block forever.
         ensure!(is_device || meta.is_file(), "{name} is neither a file nor a block device");
         let driver = if is_device { "host_device" } else { "file" };
         let mut node = json!({ "driver": driver, "filename": file });
@@ -61,7 +61,7 @@ impl Source {
         })
     }
 
-    /// Up to `len` first bytes of the image.
+    /// Reads up to `len` bytes from the start of the image.
     pub(super) fn head(&self, len: usize) -> Result<Vec<u8>> {
         let mut file = File::open(&self.file).with_context(|| format!("cannot read {}", self.name))?;
         file.seek(SeekFrom::Start(self.offset))?;
@@ -71,7 +71,7 @@ impl Source {
         Ok(head)
     }
 
-    /// The disk `name` in this range of an OVA.
+    /// The image `name`, which occupies `len` bytes at `offset` of an OVA.
     pub(super) fn in_ova(ova: &str, file: &Path, name: &str, offset: u64, len: u64) -> Self {
         // qemu-img wants whole sectors; tar pads each file to them
         let size = len.next_multiple_of(512);
@@ -101,14 +101,14 @@ pub(super) fn extension(name: &str) -> &str {
     name.rsplit_once('.').map_or("", |(_, extension)| extension)
 }
 
-/// The part of a VMDK that a file has, from a name such as `web-flat.vmdk` or `web-s001.vmdk`. Those with `f` are raw.
+/// The extent suffix of a name such as `web-flat.vmdk` or `web-s001.vmdk`. Suffixes that start with `f` denote raw extents.
 pub(super) fn vmdk_part(name: &str) -> Option<&str> {
     let (_, part) = name.strip_suffix(".vmdk")?.rsplit_once('-')?;
     let is_number = part.strip_prefix(['f', 's']).is_some_and(|n| n.len() >= 3 && n.bytes().all(|b| b.is_ascii_digit()));
     (["flat", "delta", "sesparse", "ctk"].contains(&part) || is_number).then_some(part)
 }
 
-/// Whether the name says that the file is an image of this format.
+/// Whether the file name implies this image format.
 pub(super) fn name_implies(source: &Source, format: &str) -> bool {
     let is_same =
         |extension: &str| extension == format || matches!((extension, format), ("vhd", "vpc") | ("qcow", "qcow2") | ("qcow2", "qcow"));
@@ -116,7 +116,7 @@ pub(super) fn name_implies(source: &Source, format: &str) -> bool {
         && source.names.iter().any(|name| is_same(extension(name)))
 }
 
-/// Whether the name of a file says that it is a VMDK with a header or a text.
+/// Whether the file name implies a VMDK with a header or a descriptor, as opposed to a raw extent.
 pub(super) fn is_vmdk(file: &Path) -> bool {
     Source::file(&file.to_string_lossy(), file, false).is_ok_and(|source| name_implies(&source, "vmdk"))
 }

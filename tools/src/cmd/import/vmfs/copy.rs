@@ -1,6 +1,6 @@
-//! Copies the disks of a machine that is off. Gaps cost no read, and blocks of zeroes no space.
+//! Copies the disks of a VM that is powered off. Holes are not read, and blocks of zeros are not written.
 //!
-//! Invariant: no disk gets its name before all are copied, and the old ones are known to be unchanged.
+//! Invariant: no image gets its final name until all are copied and the source disks have been verified as unchanged.
 
 use super::{
     super::{
@@ -28,14 +28,14 @@ use std::{
     time::Instant,
 };
 
-/// Requests in flight. More take the LUNs from the machines that run on them.
+/// The queue depth. A higher one would starve the VMs that use the same LUNs.
 const THREADS: usize = 8;
 const CHUNK_BYTES: u64 = 1 << 20;
 const BLOCK_BYTES: usize = 4096;
-/// The free space is checked after so many bytes.
+/// How much is copied between two checks of the free space.
 const SPACE_CHECK_INTERVAL_BYTES: u64 = 64 * CHUNK_BYTES;
 
-/// Offset in the disk, length, and place.
+/// A range that is copied with one read.
 struct Chunk {
     /// The offset in the image.
     start: u64,
@@ -69,7 +69,7 @@ pub(super) fn run(job: &Job<'_>) -> Result<()> {
         parts.push(part);
     }
     bar.finish_and_clear();
-    // the system files may have grown meanwhile
+    // Reopen the datastores, because their system files may have grown during the copy.
     let now = old_lun::stores(&luns)?;
     for (_, disk) in &disks {
         if let Some(what) = disk::compare(&now, &disk.path, &disk.stamp).change.map(Change::into_text) {
@@ -100,7 +100,7 @@ fn chunks(disk: &Disk) -> impl Iterator<Item = Chunk> {
 }
 
 fn copy(luns: &[OldLun], disk: &Disk, part: &Unfinished, bar: &ProgressBar) -> Result<()> {
-    // whole blocks, so that the last request is aligned too
+    // Round up to whole blocks, so that the last O_DIRECT write is aligned too.
     part.file.set_len(disk.bytes.next_multiple_of(BLOCK_BYTES as u64))?;
     let new = File::options().write(true).custom_flags(libc::O_DIRECT).open(part.path())?;
     let left = Mutex::new(Some(chunks(disk).zip(0..)));

@@ -1,6 +1,6 @@
-//! One disk of a machine: its description, the file with its data, and whether both can be trusted.
+//! One virtual disk of a VM: its descriptor, its flat file, and whether they are safe to import.
 //!
-//! Invariant: a [`Disk`] was read while no ESXi host had it open, and its [`Stamp`] changes when a host writes it.
+//! Invariant: a [`Disk`] was read while no ESXi host had it open, and its [`Stamp`] changes whenever a host writes to it.
 
 use super::{super::vmdk, old_lun::OldDatastore, settings::Settings, text::printable};
 use luna_vmfs::{Error, Extent, File, Kind};
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 use std::{fmt, hash::Hasher};
 
-/// Why a disk cannot be imported. The texts are names of files.
+/// Why a disk cannot be imported. The strings are file names unless noted otherwise.
 #[derive(Debug)]
 pub(super) enum Obstacle {
     InUse(String),
@@ -17,9 +17,9 @@ pub(super) enum Obstacle {
     Encrypted(String),
     Elsewhere(String),
     Missing(String),
-    /// With the reason.
+    /// The file is damaged or unsupported. The second string is the reason.
     Uncertain(String, String),
-    /// The LUN does not answer.
+    /// A read from the LUN failed. The string is the error message.
     Unreadable(String),
 }
 
@@ -40,20 +40,21 @@ impl fmt::Display for Obstacle {
     }
 }
 
-/// The state of a disk on the datastore.
+/// A fingerprint of a disk's state on the datastore. It is stored in migration records, so the field names must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Stamp {
-    /// A hash of all that says what the disk contains. VMware changes a number in the description at the first write after a start.
+    /// A hash of the metadata that identifies the disk's content. VMware changes the CID in the descriptor at the first write after
+    /// power-on.
     pub(super) content: u64,
-    /// Of the lock of its data. It also grows if a host only reads.
+    /// The version of the flat file's lock, which increases even if a host only reads.
     pub(super) lock: u64,
-    /// Seconds since 1970.
+    /// The modification time, in seconds since the Unix epoch.
     pub(super) modified: u64,
 }
 
 #[derive(Debug)]
 pub(super) struct Disk {
-    /// Of its description, in the form `/vmfs/volumes/UUID/...`.
+    /// The path of the descriptor, in the form `/vmfs/volumes/UUID/...`.
     pub(super) path: String,
     pub(super) bytes: u64,
     pub(super) extents: Vec<Extent>,
@@ -63,10 +64,10 @@ pub(super) struct Disk {
 /// A directory: the datastore, and the path from its root.
 type Dir<'a> = (&'a OldDatastore<'a>, &'a str);
 
-/// The datastore of a file that is named in `dir`, and the parts of its path there.
+/// Resolves `name` relative to `dir`, and returns its datastore and its path components.
 fn resolve<'a>(stores: &'a [OldDatastore<'a>], (here, dir): Dir<'a>, name: &'a str) -> Option<(&'a OldDatastore<'a>, Vec<&'a str>)> {
     let (store, dir, name) = match name.strip_prefix("/vmfs/volumes/").and_then(|rest| rest.split_once('/')) {
-        // labels can repeat
+        // Labels need not be unique.
         Some((id, rest)) => match stores.iter().filter(|store| store.uuid() == id || store.label() == id).collect::<Vec<_>>()[..] {
             [store] => (store, "", rest),
             _ => return None,
@@ -96,7 +97,7 @@ fn find(store: &OldDatastore<'_>, parts: &[&str]) -> luna_vmfs::Result<Option<Fi
 }
 
 impl Disk {
-    /// Reads the disk whose description has this name in `dir`.
+    /// Reads the disk whose descriptor is `name`, relative to `dir`.
     pub(super) fn read(stores: &[OldDatastore<'_>], dir: Dir<'_>, name: &str) -> Result<Self, Obstacle> {
         let short = || name.rsplit('/').next().unwrap_or(name).to_owned();
         let uncertain = |why: String| Obstacle::Uncertain(short(), why);
@@ -129,7 +130,7 @@ impl Disk {
             return Err(uncertain(format!("its descriptor does not match its flat file of {} bytes", data.bytes)));
         }
         let extents = data_store.extents(&data).map_err(failed)?;
-        // a host may have opened it while its blocks were read
+        // An ESXi host may have opened the file while its block map was being read.
         let (_, _, reread) = open(own, data_name)?;
         if reread.lock != data.lock {
             return Err(Obstacle::InUse(short()));
@@ -139,12 +140,12 @@ impl Disk {
         Ok(Self { path: format!("/vmfs/volumes/{}/{path}", store.uuid()), bytes: data.bytes, extents, stamp })
     }
 
-    /// What was written.
+    /// The size of the ranges that have been written.
     pub(super) fn data_bytes(&self) -> u64 {
         written(&self.extents)
     }
 
-    /// What a copy is known to need. A thick disk may be full of zeroes, which take no space, so it counts as 0.
+    /// The space that a copy is expected to need. A fully written disk may be mostly zeros, which take no space, so it counts as 0.
     pub(super) fn needed_bytes(&self) -> u64 {
         Some(self.data_bytes()).filter(|data| *data < self.bytes).unwrap_or(0)
     }
@@ -154,7 +155,7 @@ fn written(extents: &[Extent]) -> u64 {
     extents.iter().filter(|extent| extent.location.is_some()).map(|extent| extent.bytes).sum()
 }
 
-/// What the description of the disk `name` says against it.
+/// Checks the descriptor of the disk `name` for features that prevent an import.
 fn obstacle(text: &Settings, name: &str) -> Option<Obstacle> {
     let is_extent = |line: &&str| vmdk::ACCESS.iter().any(|access| line.trim_start().starts_with(access));
     let kind = text.text.lines().find(is_extent).and_then(|line| line.split_whitespace().nth(2)).unwrap_or_default();
@@ -176,7 +177,8 @@ fn obstacle(text: &Settings, name: &str) -> Option<Obstacle> {
     }
 }
 
-/// The same on all hosts and in all releases: names of devices contain it. It does not depend on the order or the partitions of the LUNs.
+/// Computes [`Stamp::content`]. Device names contain this hash, so it must be the same on all hosts and in all releases. It does not depend
+/// on the order or the partitioning of the LUNs.
 fn hash(store: &str, text: &str, data: &File, extents: &[Extent]) -> u64 {
     let mut hasher = SipHasher13::new();
     hasher.write([store, text].concat().as_bytes());
@@ -186,13 +188,13 @@ fn hash(store: &str, text: &str, data: &File, extents: &[Extent]) -> u64 {
     hasher.finish()
 }
 
-/// What has happened to a disk in VMware since it had `stamp`.
+/// What has happened to a disk in VMware since its [`Stamp`] was taken.
 pub(super) enum Change {
     /// A host has had it open, but there is no sign of a write.
     Opened(String),
-    /// It was written, is in use, or is gone.
+    /// The disk was written, is in use, or no longer exists.
     Changed(String),
-    /// Its LUN was not given, or does not answer.
+    /// The disk's LUN was not specified, or is unreachable.
     Unknown(String),
 }
 
@@ -211,7 +213,7 @@ pub(super) struct Comparison {
     pub(super) disk: Option<Disk>,
 }
 
-/// `None`: nothing has happened to the disk at `path`, a [`Disk::path`]. Also returns the disk, if it can be read.
+/// Compares the disk at `path`, a [`Disk::path`], with an earlier `stamp`.
 pub(super) fn compare(stores: &[OldDatastore<'_>], path: &str, stamp: &Stamp) -> Comparison {
     let unreadable = |change| Comparison { change: Some(change), disk: None };
     let name = printable(path.rsplit('/').next().unwrap_or(path));

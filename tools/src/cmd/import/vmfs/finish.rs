@@ -1,7 +1,7 @@
-//! `--finish`: switches a running machine from its overlays to its copies, and removes what `--start-now` has made.
+//! `--finish`: switches a running VM from its overlays to its copies, and removes the overlays and devices.
 //!
-//! QEMU flushes the target of a copy only at the switch. So the order is: pause the machine, wait for the rest of the copy, sync it, take
-//! the name from the overlay, switch, resume. See `progress` for the invariant. The command may end at any step, and be repeated.
+//! QEMU flushes the destination of a block copy only when it pivots. The order is therefore: pause the VM, let the copy catch up, sync it,
+//! rename the overlay, pivot, and resume. See `progress` for the invariant. The command can be killed at any step and repeated.
 
 use super::{
     super::part,
@@ -23,9 +23,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// After this time, QEMU has counted the last writes of a paused machine.
+/// After this delay, QEMU's job progress includes the last writes of a paused VM.
 const PROGRESS_UPDATE_DELAY: Duration = Duration::from_millis(200);
-/// How long a paused machine waits for the rest of its copies.
+/// How long the VM stays paused while its copies catch up.
 const MAX_CATCH_UP_TIME: Duration = Duration::from_secs(10);
 
 pub(super) fn run(job: &Job<'_>) -> Result<()> {
@@ -36,7 +36,7 @@ pub(super) fn run(job: &Job<'_>) -> Result<()> {
         Some(id) => finish_proxmox(job, record, id)?,
         None => finish_libvirt(job, record)?,
     }
-    // without the record, a hidden overlay has no meaning
+    // Remove the record first. While it exists, the renamed overlays are the proof of the switch.
     std::fs::remove_file(&found.path).with_context(|| format!("cannot remove {}", found.path.display()))?;
     sync_parent(&found.path)?;
     for disk in &record.disks {
@@ -57,7 +57,7 @@ pub(super) fn run(job: &Job<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Fails if something has happened to these disks in VMware.
+/// Fails if these disks were opened or changed in VMware, unless `--force` is given.
 fn require_unchanged<'a>(job: &Job<'_>, disks: impl Iterator<Item = &'a MigratingDisk>) -> Result<()> {
     let disks: Vec<_> = disks.collect();
     let changes = || {
@@ -108,7 +108,7 @@ fn finish_libvirt(job: &Job<'_>, record: &Record) -> Result<()> {
                 bail!("{raw} is not complete yet; 'virsh blockjob {name} {}' shows the progress", paste::path(&overlay))
             }
             (Some(Use::Overlay), _) => {
-                // an earlier command may have ended before the switch, and the copy after it
+                // An earlier run may have been killed between the rename and the pivot, and the block copy may have stopped since.
                 rename_if(stage == Stage::Raw, &disk.old_overlay(), &overlay)?;
                 bail!("no copy to {raw} is running; start it, and wait for it to complete: {copy}");
             }
@@ -160,7 +160,7 @@ fn sync(disk: &MigratingDisk) -> Result<()> {
     File::open(&disk.raw).and_then(|file| file.sync_all()).with_context(|| format!("cannot write {}", disk.raw.display()))
 }
 
-/// Waits until the copies have the last writes of the machine, which has just been paused.
+/// Waits until the copies contain the last writes of the VM, which has just been paused.
 fn catch_up(name: &str, disks: &[&MigratingDisk]) -> Result<()> {
     let started = Instant::now();
     std::thread::sleep(PROGRESS_UPDATE_DELAY);
@@ -173,11 +173,11 @@ fn catch_up(name: &str, disks: &[&MigratingDisk]) -> Result<()> {
     Ok(())
 }
 
-/// Switches these disks, whose copies are complete. If it is not certain which file the machine uses, it stays paused.
+/// Switches these disks to their completed copies. If it is uncertain which file the VM uses, the VM stays paused.
 fn switch(name: &str, disks: &[&MigratingDisk]) -> Result<()> {
-    // most of the work, while the machine still runs
+    // Flush most of the data while the VM is still running, to shorten the pause.
     disks.iter().try_for_each(|disk| sync(disk))?;
-    // a machine that is left paused would be resumed by hand, while the names say that it has switched
+    // Ignore signals from here on. Otherwise an administrator might resume the VM on an overlay that is already marked as switched.
     for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP] {
         signal_hook::flag::register(signal, Default::default())?;
     }
@@ -200,7 +200,7 @@ fn switch(name: &str, disks: &[&MigratingDisk]) -> Result<()> {
     for disk in disks {
         match domain.as_ref().map_or(Use::Neither, |domain| disk.use_in(domain)) {
             Use::Raw => continue,
-            // the machine has ended, and both files are equal
+            // The VM has stopped, and both files are identical.
             Use::Neither => {}
             _ => rename_if(disk.stage(None)? == Stage::Raw, &disk.old_overlay(), &disk.overlay())?,
         }

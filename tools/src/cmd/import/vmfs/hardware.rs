@@ -1,10 +1,10 @@
-//! What a `.vmx` file says about the hardware of its machine. The guest has drivers for that, so the new machine gets the same where QEMU has it.
+//! The virtual hardware in a `.vmx` file. The guest has drivers for it, so the new VM gets the same devices wherever QEMU emulates them.
 
 use super::settings::Settings;
 
-/// In the order in which VMware's firmware looks for a system.
+/// The bus types, in the boot order of VMware's firmware.
 const BUSES: [&str; 4] = ["ide", "scsi", "sata", "nvme"];
-/// QEMU's LSI controller has no more targets.
+/// The number of targets that QEMU's LSI controller supports.
 const MAX_LSI_TARGETS: u32 = 8;
 
 /// The kind of controller on the new hypervisor.
@@ -12,16 +12,16 @@ const MAX_LSI_TARGETS: u32 = 8;
 pub(super) enum Controller {
     Pvscsi,
     LsiSas,
-    /// For all others: every system has a driver for it.
+    /// The fallback for all other controllers, because every guest has a SATA driver.
     Sata,
 }
 
-/// The place of a disk in its machine.
+/// Where a disk is attached to its VM.
 #[derive(Clone, Debug)]
 pub(super) struct Slot {
     /// For example `scsi0:1`.
     pub(super) name: String,
-    /// The description of the disk, as the `.vmx` file names it.
+    /// The path of the disk's descriptor, as written in the `.vmx` file.
     pub(super) file: String,
     pub(super) controller: Controller,
     /// The 0 in `scsi0:1`.
@@ -40,7 +40,7 @@ impl Slot {
     }
 }
 
-/// The slots with disks; first the one that the machine starts from.
+/// The slots that hold disks, with the boot disk first.
 pub(super) fn slots(vmx: &Settings) -> Vec<Slot> {
     let slot = |key: &str| {
         let name = key.strip_suffix(".filename")?;
@@ -52,7 +52,7 @@ pub(super) fn slots(vmx: &Settings) -> Vec<Slot> {
         let is_present = vmx.flag(&format!("{name}.present"))? && vmx.flag(&format!("{controller}.present")) != Some(false);
         let controller = match vmx.get(&format!("{controller}.virtualdev")).unwrap_or_default().to_ascii_lowercase().as_str() {
             "pvscsi" => Controller::Pvscsi,
-            // QEMU's UEFI has no driver for it
+            // QEMU's UEFI firmware has no driver for this controller.
             "lsisas1068" if !is_uefi(vmx) && unit < MAX_LSI_TARGETS => Controller::LsiSas,
             _ => Controller::Sata,
         };
@@ -69,29 +69,29 @@ pub(super) fn is_uefi(vmx: &Settings) -> bool {
     vmx.get("firmware").is_some_and(|firmware| firmware.eq_ignore_ascii_case("efi"))
 }
 
-/// A network card.
+/// A virtual network adapter.
 pub(super) struct Nic {
     pub(super) model: &'static str,
     pub(super) address: Option<String>,
-    /// Where it is connected now. `None`: nowhere.
+    /// The bridge or network on the new host, or `None` if the NIC is disconnected.
     pub(super) network: Option<String>,
 }
 
 pub(super) struct Hardware {
     pub(super) memory_mib: u64,
     pub(super) cpus: u64,
-    /// In each socket.
+    /// The number of cores per socket.
     pub(super) cores: u64,
     pub(super) is_uefi: bool,
     pub(super) has_secure_boot: bool,
     pub(super) is_windows: bool,
-    /// As the guest shows it.
+    /// The SMBIOS UUID, as the guest displays it.
     pub(super) uuid: Option<String>,
     pub(super) nics: Vec<Nic>,
 }
 
 impl Hardware {
-    /// `networks`: for the first cards. The others may be of another zone, and are not connected.
+    /// Connects the first NICs to `networks`. The others stay disconnected, because they may belong to a different security zone.
     pub(super) fn of(vmx: &Settings, networks: &[String]) -> Self {
         let present = (0..32).map(|n| format!("ethernet{n}")).filter(|nic| vmx.flag(&format!("{nic}.present")) == Some(true));
         let cpus = vmx.number("numvcpus").unwrap_or(1).max(1);
@@ -107,7 +107,7 @@ impl Hardware {
         }
     }
 
-    /// What the new machine lacks.
+    /// Warnings about the features that the new VM lacks.
     pub(super) fn warnings(&self, vmx: &Settings) -> Vec<String> {
         let is_on = |start: &str| vmx.keys().any(|key| key.starts_with(start) && key.ends_with(".present") && vmx.flag(key) == Some(true));
         let is_shared = vmx.keys().any(|key| key.ends_with(".sharing") && vmx.get(key) == Some("multi-writer"))
@@ -133,7 +133,7 @@ fn nic(vmx: &Settings, name: &str, network: Option<&String>) -> Nic {
     Nic { model: model.unwrap_or("e1000"), address: address.filter(is_address).map(str::to_ascii_lowercase), network }
 }
 
-/// `uuid.bios` has the bytes of the firmware's table. From version 13 of the hardware on, guests read its first three numbers backwards.
+/// `uuid.bios` holds the raw bytes of the SMBIOS table. From hardware version 13 on, guests read its first three fields as little-endian.
 fn uuid(vmx: &Settings) -> Option<String> {
     let bytes = vmx.get("uuid.bios")?.split([' ', '-']).map(|two| u8::from_str_radix(two, 16).ok()).collect::<Option<Vec<_>>>()?;
     let mut bytes: [u8; 16] = bytes.try_into().ok()?;

@@ -1,4 +1,4 @@
-//! The definition of an imported machine for libvirt, and the commands that run it and copy its disks.
+//! Generates the libvirt definition of an imported VM, and the commands that start it and copy its disks.
 
 use super::{
     domain::Domain,
@@ -13,7 +13,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The copy is thin only if the disk of the machine detects zeroes. A machine that loses a LUN is paused.
+/// The block copy stays sparse only with `detect_zeroes`. The error policies pause the VM if it loses a LUN.
 const DRIVER: &str = "cache='none' discard='unmap' detect_zeroes='unmap' error_policy='stop' rerror_policy='stop'";
 const SATA_PORTS: usize = 6;
 
@@ -25,7 +25,7 @@ pub(super) fn has_kvm() -> bool {
     Path::new("/dev/kvm").exists()
 }
 
-/// The lines of a disk that name its files.
+/// The elements of a `<disk>` that select a raw image.
 pub(super) fn raw_source(raw: &Path) -> String {
     format!("      <driver name='qemu' type='raw' {DRIVER}/>\n      <source file='{}'/>\n", path(raw))
 }
@@ -81,7 +81,7 @@ fn is_bridge(name: &str) -> bool {
     !name.contains('/') && Path::new("/sys/class/net").join(name).join("bridge").exists()
 }
 
-/// Fails if a machine with a card in one of these networks could not start on this host.
+/// Fails if one of these bridges or networks does not exist on this host, because the VM could not start.
 pub(super) fn require_networks(names: &[String]) -> Result<()> {
     let Some(wrong) = names.iter().find(|name| !is_bridge(name) && virsh::run(&["net-info", "--network", name]).is_err()) else {
         return Ok(());
@@ -101,14 +101,14 @@ fn nic(nic: &Nic) -> String {
     let (kind, source) = match nic.network.as_deref() {
         Some(name) if is_bridge(name) => ("bridge", format!("<source bridge='{}'/>", escape(name))),
         Some(name) => ("network", format!("<source network='{}'/>", escape(name))),
-        // a device of its own, which leads nowhere
+        // A tap device that is not connected to anything.
         None => ("ethernet", "<link state='down'/>".into()),
     };
     let address = nic.address.as_ref().map(|address| format!("      <mac address='{address}'/>\n")).unwrap_or_default();
     format!("    <interface type='{kind}'>\n{address}      {source}\n      <model type='{}'/>\n    </interface>\n", nic.model)
 }
 
-/// `sources`: of each disk.
+/// Generates the domain XML. `sources` holds the result of [`raw_source`] or [`overlay_source`] for each slot.
 pub(super) fn definition(name: &str, title: &str, hardware: &Hardware, slots: &[&Slot], sources: &[String]) -> String {
     let Hardware { memory_mib, cpus, cores, .. } = hardware;
     let (kind, cpu) = if has_kvm() { ("kvm", " mode='host-model'") } else { ("qemu", "") };
@@ -150,8 +150,11 @@ pub(super) fn definition(name: &str, title: &str, hardware: &Hardware, slots: &[
     )
 }
 
-/// Lets the file of the definition name the disks that have the newest data, and writes the targets of the copies. Returns its path. Other changes
-/// that the administrator has made to it stay.
+/// Points the definition file at the images that have the newest data, writes the destination XML for the block copies, and returns the
+/// definition's path.
+///
+/// Only text that Luna generated is replaced, so the administrator's edits are preserved. An edited disk that uses the wrong image causes a
+/// warning.
 pub(super) fn update(dir: &Path, record: &Record) -> Result<PathBuf> {
     let file = dir.join(format!("{}.xml", super::text::safe_name(&record.name)));
     let old = match std::fs::read_to_string(&file) {
@@ -186,9 +189,10 @@ pub(super) fn run_command(definition: &Path, name: &str) -> String {
     format!("virsh define {} && virsh start {}", paste::path(definition), paste::word(name))
 }
 
-/// It ends when the copy is complete, and does not switch: only `--finish` notes that on the volume, where it survives this host.
+/// The command that copies a disk. It returns when the copy is complete, and does not pivot: only `--finish` records the switch on the
+/// volume, where it survives a failure of this host.
 ///
-/// Without `--synchronous-writes`: QEMU 10.0 damages its memory and crashes if such a copy is cancelled while the guest writes.
+/// `--synchronous-writes` is omitted because QEMU 10.0 corrupts its memory and crashes if such a copy is canceled while the guest writes.
 pub(super) fn copy_command(name: &str, disk: &MigratingDisk) -> String {
     let name = paste::word(name);
     let overlay = paste::path(&disk.overlay());

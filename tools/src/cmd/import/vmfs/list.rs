@@ -1,4 +1,4 @@
-//! Lists the machines of datastores, and says what must be done to each before its import.
+//! Lists the VMs on datastores, with anything that prevents their import. The field names of the rows are JSON keys.
 
 use super::{
     hardware::Hardware,
@@ -22,7 +22,7 @@ struct Row {
     cpus: u64,
     cards: usize,
     disks: Vec<DiskRow>,
-    /// Empty: it is ready.
+    /// Empty if the VM is ready for import.
     obstacles: Vec<String>,
 }
 
@@ -69,7 +69,7 @@ fn cells(row: &Row) -> [String; 7] {
 fn print_table(rows: &[Row]) {
     let mut lines = vec![["VM", "DISKS", "DATA", "FIRMWARE", "MEMORY", "NICS", "STATE"].map(String::from)];
     lines.extend(rows.iter().map(cells));
-    // one machine with many disks must not push all states off the screen
+    // Limit the column widths, so that one VM with many disks does not push all states off the screen.
     let widths: Vec<_> = (0..6).map(|n| lines.iter().map(|line| line[n].chars().count()).max().unwrap_or(0).min(44)).collect();
     for line in &lines {
         println!("{}{}", widths.iter().zip(line).map(|(width, cell)| format!("{cell:width$}  ")).collect::<String>(), line[6]);

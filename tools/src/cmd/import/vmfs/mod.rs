@@ -1,19 +1,20 @@
-//! `luna import vmfs:LUN`: takes virtual machines from a datastore of VMware. The crate `luna-vmfs` says where their files are.
+//! `luna import vmfs:LUN`: imports VMs from a VMFS datastore. The crate `luna-vmfs` locates their files on the LUNs.
 //!
-//! | file | job |
+//! | file | purpose |
 //! |---|---|
 //! | `old_lun` | opens the LUNs |
-//! | `settings` | the text of `.vmx` and `.vmdk` files |
-//! | `vm`, `disk` | finds the machines and their disks, and what prevents an import |
-//! | `list` | prints them |
-//! | `copy` | copies a machine that is off |
-//! | `start`, `finish` | a machine runs from the old LUN while its data is copied; then it switches to the copy |
-//! | `progress` | the files of such a machine, and how far it is |
-//! | `hardware`, `libvirt`, `proxmox` | the same machine on the new hypervisor |
-//! | `job`, `text` | the request for one VM; names from a datastore made safe to print |
-//! | `virsh` | asks and tells libvirt |
+//! | `settings` | parses `.vmx` files and VMDK descriptors |
+//! | `vm`, `disk` | find the VMs and their disks, and anything that prevents an import |
+//! | `list` | lists the VMs |
+//! | `copy` | copies a VM offline |
+//! | `start`, `finish` | run a VM from the old LUN while its data is copied, then switch it to the copy |
+//! | `progress` | the files and the state of such an online migration |
+//! | `hardware`, `libvirt`, `proxmox` | define an equivalent VM on the new hypervisor |
+//! | `job`, `text` | the request for one VM; sanitizing names from a datastore |
+//! | `virsh`, `domain` | run virsh, and parse its domain XML |
 //!
-//! Invariant: the old LUNs are only read. They are opened read-only, get no SCSI command, and their devices refuse writes.
+//! Invariant: the old LUNs are never written. They are opened read-only, Luna sends them no SCSI commands of its own, and the devices that
+//! it maps onto them reject writes.
 
 mod copy;
 mod disk;
@@ -44,7 +45,7 @@ use std::path::{Path, PathBuf};
 
 pub(super) const PREFIX: &str = "vmfs:";
 
-/// Runs the command. `luns`: what follows [`PREFIX`].
+/// Runs the command. `luns` is the part of the source after [`PREFIX`].
 pub(super) fn run(args: &ImportArgs, luns: &str) -> Result<()> {
     ensure!(args.format.is_none() && args.allow.is_empty(), "--format and --allow apply to disk images, not to a datastore");
     let Some(vm) = &args.vmfs.vm else {

@@ -1,4 +1,4 @@
-//! The LUNs of a datastore, opened read-only and without the page cache: a cached block could be older than the shutdown of a machine.
+//! The LUNs of a datastore. They are opened read-only and with O_DIRECT, because a cached block could predate the shutdown of a VM.
 
 use super::text::printable;
 use anyhow::{Context, Result, anyhow, ensure};
@@ -14,7 +14,7 @@ use std::{
     path::Path,
 };
 
-/// Of a request with O_DIRECT, on every device and file system.
+/// An alignment that satisfies O_DIRECT on every device and file system.
 pub(super) const ALIGNMENT: u64 = 4096;
 
 pub(super) type OldDatastore<'a> = Datastore<'a, OldLun>;
@@ -24,7 +24,7 @@ pub(super) struct OldLun {
     name: String,
     pub(super) file: File,
     bytes: u64,
-    /// `None`: it is a file.
+    /// The device number, or `None` for a regular file.
     pub(super) device: Option<Number>,
 }
 
@@ -41,7 +41,7 @@ impl OldLun {
         ensure!(meta.is_file() || meta.file_type().is_block_device(), "{name} is neither a block device nor a file");
         device::check_not_single_path(path)?;
         let mut file = match File::options().read(true).custom_flags(libc::O_DIRECT).open(path) {
-            // a file system in memory
+            // In-memory file systems may not support O_DIRECT.
             Err(e) if e.raw_os_error() == Some(libc::EINVAL) && meta.is_file() => File::open(path),
             opened => opened,
         }
@@ -50,7 +50,7 @@ impl OldLun {
         Ok(Self { name: name.into(), file, bytes, device: (!meta.is_file()).then(|| split_number(meta.rdev())) })
     }
 
-    /// Reads into `buffer`, and returns where the bytes are in it. A partition may begin at any sector.
+    /// Reads an unaligned range through `buffer`, and returns the requested bytes. A partition can start at any sector.
     pub(super) fn read_aligned<'a>(&self, buffer: &'a mut AlignedBuf, at: u64, len: usize) -> io::Result<&'a [u8]> {
         let skip = (at % ALIGNMENT) as usize;
         let mut done = 0;
@@ -83,12 +83,12 @@ impl Lun for OldLun {
     }
 }
 
-/// Opens the LUNs in a list with commas.
+/// Opens a comma-separated list of LUNs.
 pub(super) fn open_all(names: &str) -> Result<Vec<OldLun>> {
     if Path::new(names).exists() { Ok(vec![OldLun::open(names)?]) } else { names.split(',').map(OldLun::open).collect() }
 }
 
-/// The datastores on them.
+/// Opens the datastores on these LUNs, and adds advice to any error.
 pub(super) fn stores(luns: &[OldLun]) -> Result<Vec<OldDatastore<'_>>> {
     Datastore::open_all(luns).map_err(|error| {
         let text = printable(&error.to_string());

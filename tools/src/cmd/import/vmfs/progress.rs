@@ -1,14 +1,14 @@
-//! The files of a machine that is imported, and how far its move has come.
+//! The files of a VM that is being imported, and the state of its online migration.
 //!
-//! | file | exists | job |
+//! | file | exists | purpose |
 //! |---|---|---|
 //! | `.web.vmfs` | from `--start-now` to `--finish` | the [`Record`] |
-//! | `web.qcow2` | until the switch | the overlay: what the machine has written. All else is read from the old LUN |
-//! | `web.raw` | always | the copy. While the overlay exists, it is incomplete or old |
-//! | `.web.qcow2.switched` | for a moment | the overlay after the switch. It says that the copy is the disk now |
+//! | `web.qcow2` | until the switch | the overlay with the VM's writes; everything else is read from the old LUN |
+//! | `web.raw` | always | the copy, which is incomplete or stale while the overlay exists |
+//! | `.web.qcow2.switched` | briefly | the renamed overlay, which marks the copy as the active image |
 //!
-//! Invariant: at any time, and after any failure, these names tell which file has the newest data. The overlay loses its name only while the
-//! machine is paused, and both files are equal and durable. So no definition on any host can start the machine from old data.
+//! Invariant: at any time and after any failure, these names show which file has the newest data. The overlay is renamed only while the VM
+//! is paused and both files are identical and durable. No definition on any host can therefore start the VM from stale data.
 
 use super::{
     disk::{Disk, Stamp},
@@ -31,11 +31,11 @@ use std::{
 const RECORD_EXTENSION: &str = ".vmfs";
 const MAX_RECORD_BYTES: u64 = 1 << 20;
 
-/// The new files.
+/// The paths of the files that an import creates.
 pub(super) struct OutputFiles {
-    /// One for each disk.
+    /// The raw image for each disk.
     pub(super) raws: Vec<PathBuf>,
-    /// For libvirt.
+    /// The libvirt domain XML, or `None` for Proxmox VE.
     pub(super) definition: Option<PathBuf>,
     pub(super) record: PathBuf,
 }
@@ -46,7 +46,7 @@ impl OutputFiles {
         let vmid = job.args.vmfs.vmid;
         let mut raws = Vec::new();
         for (n, (slot, _)) in disks.iter().enumerate() {
-            // disks on several datastores often have one name
+            // Disks on different datastores often have the same file name.
             let is_repeated = disks.iter().filter(|(other, _)| safe_name(other.stem()) == safe_name(slot.stem())).count() > 1;
             raws.push(job.dir.join(match vmid {
                 Some(id) => format!("images/{id}/vm-{id}-disk-{n}.raw"),
@@ -67,7 +67,7 @@ impl OutputFiles {
         std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))
     }
 
-    /// Fails if a machine of this name, or one with disks of these names, is between `--start-now` and `--finish`.
+    /// Fails if a VM with this name, or with these image names, is between `--start-now` and `--finish`.
     pub(super) fn require_no_start(&self, job: &Job<'_>) -> Result<()> {
         ensure!(
             !self.record.exists(),
@@ -82,12 +82,13 @@ impl OutputFiles {
     }
 }
 
-/// What `--start-now` has found and made. It never changes. The hosts that have devices follow it in its file, one on each line.
+/// The immutable record of what `--start-now` found and created. It is stored on the volume as one line of JSON, so the field names must
+/// not change. Each following line names a host that has created devices.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Record {
-    /// In libvirt.
+    /// The name of the libvirt domain.
     pub(super) name: String,
-    /// What `--vm` may say.
+    /// The `--vm` arguments that select this VM.
     pub(super) words: Vec<String>,
     /// The options of the first command.
     pub(super) vmid: Option<u32>,
@@ -98,11 +99,11 @@ pub(super) struct Record {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct MigratingDisk {
-    /// Its [`Disk::path`].
+    /// The [`Disk::path`] of the source.
     pub(super) path: String,
     pub(super) stamp: Stamp,
     pub(super) bytes: u64,
-    /// In /dev/mapper.
+    /// The name of the read-only device in /dev/mapper.
     pub(super) device: String,
     pub(super) raw: PathBuf,
 }
@@ -131,7 +132,7 @@ impl MigratingDisk {
         old_overlay_of(&self.raw)
     }
 
-    /// The target of `virsh blockcopy`.
+    /// The XML file that describes the destination of `virsh blockcopy`.
     pub(super) fn target(&self) -> PathBuf {
         self.raw.with_extension("copy.xml")
     }
@@ -144,7 +145,8 @@ impl MigratingDisk {
         domain.use_of(&self.overlay(), &self.raw)
     }
 
-    /// `vmid`: Proxmox VE switches by itself, and then removes the overlay.
+    /// Derives the stage from the file names. With a `vmid`, a missing overlay is normal: Proxmox VE switches by itself and then removes
+    /// it.
     pub(super) fn stage(&self, vmid: Option<u32>) -> Result<Stage> {
         let exists = |path: PathBuf| path.try_exists().with_context(|| format!("cannot read {}", path.display()));
         match (exists(self.overlay())?, exists(self.old_overlay())?) {
@@ -158,7 +160,7 @@ impl MigratingDisk {
     }
 }
 
-/// A record with its file, which no other command can lock meanwhile.
+/// An online migration in progress. Its record file stays locked, which excludes other commands.
 pub(super) struct Migration {
     pub(super) record: Record,
     pub(super) path: PathBuf,
@@ -167,7 +169,7 @@ pub(super) struct Migration {
 }
 
 impl Migration {
-    /// The move of the machine that the job names. It is found without the old LUN, which may be gone.
+    /// Finds and locks the migration of the job's VM. This does not read the old LUN, which may be gone.
     pub(super) fn find(job: &Job<'_>) -> Result<Option<Self>> {
         let mut found = Vec::new();
         for entry in job.dir.read_dir().with_context(|| format!("cannot list {}", job.dir.display()))? {
@@ -186,7 +188,7 @@ impl Migration {
         let is_locked = flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok() && file.metadata()?.nlink() > 0;
         ensure!(is_locked, "another 'luna import' of {} is running, on this host or another one", job.vm);
         let me = Self { file, ..Self::read(path)? };
-        // others may write the directory, and these files get renamed and removed
+        // Other users may be able to write the record, and the files that it names will be renamed and removed.
         let is_inside = |raw: &Path| raw.starts_with(&job.dir) && !raw.components().any(|part| part.as_os_str() == "..");
         ensure!(me.record.disks.iter().all(|disk| is_inside(&disk.raw)), "{} was created for another directory", me.path.display());
         Ok(Some(me))
@@ -200,7 +202,7 @@ impl Migration {
         Ok(Self { record, path, hosts: text.lines().skip(1).map(super::text::printable).collect(), file })
     }
 
-    /// Notes that this host has devices.
+    /// Records that `host` has created devices for this migration.
     pub(super) fn add_host(&mut self, host: &str) -> Result<()> {
         if !self.hosts.iter().any(|known| known == host) {
             self.file.write_all(format!("{host}\n").as_bytes()).and_then(|()| self.file.sync_all())?;
@@ -209,13 +211,13 @@ impl Migration {
     }
 }
 
-/// Makes the changes of the names in the directory of `file` durable.
+/// Syncs the directory of `file`, to make a rename or removal durable.
 pub(super) fn sync_parent(file: &Path) -> Result<()> {
     let dir = file.parent().unwrap_or(file);
     File::open(dir).and_then(|dir| dir.sync_all()).with_context(|| format!("cannot write {}", dir.display()))
 }
 
-/// Replaces a small file as a whole.
+/// Replaces a small file atomically.
 pub(super) fn write_text(path: &Path, text: &str) -> Result<()> {
     super::super::part::remove_old(path)?;
     let part = super::super::part::create(path)?;

@@ -1,4 +1,4 @@
-//! The definition of an imported machine for Proxmox VE, as a script with one call of `qm create`, and the command that moves a disk.
+//! Generates the `qm create` script that defines an imported VM in Proxmox VE, and the command that moves a disk.
 
 use super::{
     hardware::{Controller, Hardware, Slot},
@@ -12,7 +12,7 @@ const STORAGE_CONFIG: &str = "/etc/pve/storage.cfg";
 const MAX_SCSI_DISKS: usize = 31;
 const MAX_SATA_DISKS: usize = 6;
 
-/// The name of the storage whose directory this is.
+/// The ID of the Proxmox storage whose path is `dir`.
 pub(super) fn storage(dir: &Path) -> Result<String> {
     let text =
         std::fs::read_to_string(STORAGE_CONFIG).with_context(|| format!("--vmid is for Proxmox VE; cannot read {STORAGE_CONFIG}"))?;
@@ -33,7 +33,7 @@ fn storage_in(text: &str, dir: &Path) -> Option<String> {
     None
 }
 
-/// Fails unless `dir` is a storage, and no machine or container has this number.
+/// Fails unless `dir` is a storage and no VM or container has this VMID.
 pub(super) fn require_free(dir: &Path, id: u32) -> Result<()> {
     storage(dir)?;
     let nodes = Path::new("/etc/pve/nodes").read_dir().into_iter().flatten().flatten();
@@ -47,7 +47,8 @@ pub(super) fn script(dir: &Path, id: u32) -> PathBuf {
     dir.join(format!("create-{id}.sh"))
 }
 
-/// `files`: of each disk. Proxmox VE has one kind of SCSI controller for a machine, and none that is LSI SAS.
+/// Generates the script. `files` holds the image for each slot. Proxmox VE allows one type of SCSI controller per VM, and does not offer
+/// LSI SAS.
 pub(super) fn definition(storage: &str, id: u32, name: &str, hardware: &Hardware, slots: &[&Slot], files: &[PathBuf]) -> Result<String> {
     let name: String = name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).collect();
     let name = Some(name.trim_matches('-')).filter(|name| !name.is_empty()).unwrap_or("vm");
@@ -90,7 +91,7 @@ pub(super) fn run_command(dir: &Path, id: u32) -> String {
     format!("sh {} && qm start {id}", paste::path(&script(dir, id)))
 }
 
-/// The slot of the disk is that in the script, if it is still there.
+/// The command that moves a disk. Its slot is taken from the script, if that still exists.
 pub(super) fn copy_command(dir: &Path, id: u32, disk: &MigratingDisk) -> String {
     let text = std::fs::read_to_string(script(dir, id)).unwrap_or_default();
     let file = disk.overlay();

@@ -1,4 +1,4 @@
-//! The text of a `.vmx` file, or of the description of a disk: lines `key = "value"`. Keys are the same in small and capital letters.
+//! Parses the `key = "value"` lines of a `.vmx` file or a VMDK descriptor. Keys are case-insensitive.
 
 use encoding_rs::{Encoding, UTF_8};
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ impl Settings {
         Self { values: text.lines().filter_map(setting).collect(), text: text.into() }
     }
 
-    /// `key` is in small letters. An empty value counts as none.
+    /// Looks up a lowercase `key`. An empty value counts as unset.
     pub(super) fn get(&self, key: &str) -> Option<&str> {
         self.values.get(key).map(String::as_str).filter(|value| !value.is_empty())
     }
@@ -36,7 +36,7 @@ impl Settings {
         self.get(key)?.parse().ok()
     }
 
-    /// `None`: it is not set.
+    /// Looks up a boolean. Returns `None` if it is unset.
     pub(super) fn flag(&self, key: &str) -> Option<bool> {
         self.get(key).map(|value| ["true", "yes", "1"].iter().any(|word| value.eq_ignore_ascii_case(word)))
     }

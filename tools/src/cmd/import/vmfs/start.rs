@@ -1,8 +1,9 @@
-//! `--start-now`: prepares a machine to run from the old LUN. Each disk becomes a read-only device, with an overlay on the Luna volume.
+//! `--start-now`: prepares a VM to run from the old LUN. Each disk becomes a read-only device, with a qcow2 overlay on the Luna volume.
 //!
 //! Invariants:
-//! - The name of a device contains the stamp of its disk. So an overlay never reads another disk, or another state of it, unless `--force` says so.
-//! - A repeated command keeps all files, and makes only what this host lacks.
+//! - A device's name contains the stamp of its disk, so an overlay never reads a different disk or a different state of it, except with
+//!   `--force`.
+//! - Repeating the command keeps all files, and creates only what this host lacks.
 
 use super::{
     super::{
@@ -79,7 +80,7 @@ pub(super) fn run(job: &Job<'_>) -> Result<()> {
     Ok(())
 }
 
-/// The first command for this machine.
+/// Starts a new migration.
 fn begin(job: &Job<'_>, luns: &[OldLun]) -> Result<Record> {
     let stores = old_lun::stores(luns)?;
     let vm = Inventory::on(&stores)?.choose(job.vm)?;
@@ -122,7 +123,7 @@ fn begin(job: &Job<'_>, luns: &[OldLun]) -> Result<Record> {
     Ok(record)
 }
 
-/// Makes all files or none. The record comes last: before that, no command to start the machine was printed.
+/// Creates all files or none. The record is written last, and no start command is printed before it exists.
 fn make_files(job: &Job<'_>, vm: &Vm<'_>, disks: &[(Slot, Disk)], names: &OutputFiles, record: &Record) -> Result<()> {
     names.make_directory()?;
     let mut files = Vec::new();
@@ -148,7 +149,7 @@ fn make_files(job: &Job<'_>, vm: &Vm<'_>, disks: &[(Slot, Disk)], names: &Output
 }
 
 fn make_overlay(part: &Unfinished, disk: &MigratingDisk) -> Result<()> {
-    // the whole-file lock of `part` would stop the locks of QEMU
+    // Create the overlay elsewhere, because QEMU's image locks would conflict with the whole-file lock of `part`.
     let scratch = crate::unfinished::Scratch::create()?;
     let file = scratch.path().join("overlay");
     let device = disk.device_path().display().to_string();
@@ -167,7 +168,7 @@ fn hardware(job: &Job<'_>, vm: &Vm<'_>) -> Hardware {
     Hardware::of(&vm.settings, if args.network.is_empty() { &usual } else { &args.network })
 }
 
-/// Writes the definition of the machine, and returns the command that runs it. `record`: it runs from overlays.
+/// Writes the VM's definition, and returns the command that starts it. With a `record`, the VM runs from overlays.
 pub(super) fn define(job: &Job<'_>, vm: &Vm<'_>, disks: &[(Slot, Disk)], names: &OutputFiles, record: Option<&Record>) -> Result<String> {
     let args = &job.args.vmfs;
     let name = vm.short_name();
@@ -198,7 +199,7 @@ pub(super) fn define(job: &Job<'_>, vm: &Vm<'_>, disks: &[(Slot, Disk)], names: 
     Ok(libvirt::run_command(path, &name))
 }
 
-/// A later command, after a restart or on another host.
+/// Recreates the devices of an existing migration, after a reboot or on another host.
 fn repeat(job: &Job<'_>, luns: &[OldLun], found: &mut Migration) -> Result<()> {
     let record = &found.record;
     let args = job.args;

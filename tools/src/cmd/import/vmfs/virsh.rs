@@ -1,4 +1,4 @@
-//! Asks libvirt what a machine does with its disks, and gives it orders.
+//! Runs virsh to query and control a VM.
 
 use super::domain::Domain;
 use anyhow::{Context, Result, ensure};
@@ -8,12 +8,12 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// Text in XML, as libvirt writes it.
+/// Escapes text for XML in the same way as libvirt.
 pub(super) fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('\'', "&apos;").replace('"', "&quot;")
 }
 
-/// Returns the output. Ctrl-C does not reach the program.
+/// Runs virsh and returns its output. It runs in its own process group, so that Ctrl-C does not interrupt it.
 pub(super) fn run(words: &[&str]) -> Result<String> {
     let output = Command::new("virsh")
         .arg("--quiet")
@@ -29,13 +29,13 @@ pub(super) fn run(words: &[&str]) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// The XML of the machine, if it runs on this host or is paused.
+/// The live definition of the VM, if it is running or paused on this host.
 pub(super) fn running(name: &str) -> Result<Option<Domain>> {
     let is_there = run(&["list", "--name"])?.lines().any(|line| line.trim() == name);
     is_there.then(|| Domain::parse(&run(&["dumpxml", name])?)).transpose()
 }
 
-/// The XML for its next start.
+/// The persistent definition, which applies at the VM's next start.
 pub(super) fn saved(name: &str) -> Result<Domain> {
     Domain::parse(&run(&["dumpxml", "--inactive", name])?)
 }
@@ -44,7 +44,7 @@ pub(super) fn is_paused(name: &str) -> Result<bool> {
     Ok(run(&["domstate", name])?.trim() == "paused")
 }
 
-/// Whether the copy of this overlay has nothing left to do. QEMU counts that ten times a second.
+/// Whether the block copy of this overlay has caught up. QEMU updates the progress ten times per second.
 pub(super) fn is_up_to_date(name: &str, overlay: &Path) -> Result<bool> {
     let job = run(&["blockjob", name, &overlay.display().to_string(), "--raw"])?;
     let number = |key: &str| job.split_whitespace().find_map(|word| word.strip_prefix(key)?.parse::<u64>().ok());

@@ -1,4 +1,4 @@
-//! Finds the virtual machines on datastores, by their `.vmx` files.
+//! Finds the VMs on datastores by searching for `.vmx` files.
 
 use super::{
     disk::{Disk, Obstacle},
@@ -12,21 +12,21 @@ use anyhow::{Context, Result, bail, ensure};
 use luna_vmfs::{Entry, File, Kind, MAX_DIRECTORY_ENTRIES};
 use std::collections::BTreeSet;
 
-/// VMware puts a machine right below the root. Administrators and other products add some levels.
+/// VMware puts a VM's directory directly below the root, but administrators and other products add a few levels.
 const MAX_DEPTH: usize = 4;
-/// Of machines, and of templates.
+/// The extensions of the configuration files of VMs and templates.
 const EXTENSIONS: [&str; 2] = [".vmx", ".vmtx"];
 
 pub(super) struct Vm<'a> {
     pub(super) store: &'a OldDatastore<'a>,
-    /// Of its `.vmx` file, from the root.
+    /// The path of the `.vmx` file, relative to the root of the datastore.
     pub(super) path: String,
-    /// In VMware.
+    /// The display name in VMware.
     pub(super) name: String,
     pub(super) settings: Settings,
 }
 
-/// The machines, and what could not be searched.
+/// The VMs that were found, and errors for the entries that could not be read.
 #[derive(Default)]
 pub(super) struct Inventory<'a> {
     pub(super) vms: Vec<Vm<'a>>,
@@ -45,7 +45,7 @@ impl<'a> Inventory<'a> {
         Ok(found)
     }
 
-    /// `path`: of the directory, with a slash at its end.
+    /// Searches `dir` recursively. Its `path` is empty or ends with a slash.
     fn search(&mut self, store: &'a OldDatastore<'a>, dir: &File, path: &str) -> luna_vmfs::Result<()> {
         // a damaged directory can contain itself
         if path.matches('/').count() > MAX_DEPTH || !self.seen.insert((store.uuid(), dir.id.address)) {
@@ -74,7 +74,7 @@ impl<'a> Inventory<'a> {
                     let name = settings
                         .get("displayname")
                         .map_or(stem.into(), |name| name.replace("%2f", "/").replace("%5c", "\\").replace("%25", "%"));
-                    // XML cannot have these two either
+                    // XML forbids these two characters as well.
                     let name = printable(&name).replace(['\u{fffe}', '\u{ffff}'], "?");
                     self.vms.push(Vm { store, path: path.into(), name, settings });
                 }
@@ -84,13 +84,13 @@ impl<'a> Inventory<'a> {
         Ok(())
     }
 
-    /// What to write behind `--vm` for one of the machines: its name, unless that fits several, or looks like an option.
+    /// The `--vm` argument that selects this VM: its name, or its datastore path if the name is ambiguous or looks like an option.
     pub(super) fn selector_for(&self, vm: &Vm<'_>) -> String {
         let is_clear = !vm.name.starts_with('-') && self.vms.iter().filter(|m| m.matches_name(&vm.name)).count() == 1;
         if is_clear { vm.name.clone() } else { vm.datastore_path() }
     }
 
-    /// The machine that `--vm` means.
+    /// The VM that the `--vm` argument selects.
     pub(super) fn choose(self, word: &str) -> Result<Vm<'a>> {
         let mut matching: Vec<_> = self.vms.into_iter().filter(|m| m.matches_name(word)).collect();
         if matching.len() > 1 {
@@ -111,17 +111,17 @@ impl Vm<'_> {
         self.name == word || self.dir() == word || self.path == word || self.datastore_path() == word
     }
 
-    /// Its `.vmx` file as VMware shows it.
+    /// The path of the `.vmx` file in VMware's notation.
     pub(super) fn datastore_path(&self) -> String {
         format!("[{}] {}", self.store.label(), self.path)
     }
 
-    /// Its name in libvirt, and that of its files.
+    /// The name of the libvirt domain and of its files.
     pub(super) fn short_name(&self) -> String {
         safe_name(&self.name)
     }
 
-    /// All its disks, the one that it starts from first.
+    /// Reads all disks of the VM, with the boot disk first.
     pub(super) fn disks(&self, stores: &[OldDatastore<'_>]) -> Vec<(Slot, Result<Disk, Obstacle>)> {
         let read = |slot: Slot| {
             let disk = Disk::read(stores, (self.store, self.dir()), &slot.file);
@@ -130,7 +130,7 @@ impl Vm<'_> {
         hardware::slots(&self.settings).into_iter().map(read).collect()
     }
 
-    /// What prevents an import of any of its disks.
+    /// A reason why none of the VM's disks can be imported, if there is one.
     pub(super) fn obstacle(&self, disks: &[(Slot, Result<Disk, Obstacle>)]) -> Option<String> {
         let any = |wanted: fn(&Obstacle) -> bool| disks.iter().filter_map(|(_, disk)| disk.as_ref().err()).find(|o| wanted(o));
         let suspended = || "is suspended; resume it in VMware, and shut it down".to_owned();
