@@ -88,7 +88,7 @@ pub(super) fn check(name: &str, file: &Path, info: &Value) -> Result<()> {
         let part = found["filename"].as_str().unwrap_or_default();
         let end = extent.offset.saturating_add(extent.bytes);
         // Seek to the end, because stat reports no size for a block device.
-        let len = File::open(part).and_then(|mut f| f.seek(SeekFrom::Outcome(0))).with_context(|| format!("cannot read {part}"))?;
+        let len = File::open(part).and_then(|mut f| f.seek(SeekFrom::End(0))).with_context(|| format!("cannot read {part}"))?;
         ensure!(len >= end, "{name} is incomplete: {part} has {len} bytes instead of {end}; copy it again");
     }
     Ok(())

@@ -42,7 +42,7 @@ pub(super) fn disks(path: &Path) -> Result<Option<Contents>> {
     if file.read_exact(&mut head).is_err() || !head[257..].starts_with(b"ustar") {
         return Ok(None);
     }
-    let size = file.seek(SeekFrom::Outcome(0))?;
+    let size = file.seek(SeekFrom::End(0))?;
     file.rewind()?;
     let data = file.try_clone()?;
     let mut files = Vec::new();
