@@ -1,13 +1,13 @@
-//! What the bits of an address mean. The lowest three are its type.
+//! Decodes VMFS addresses. The lowest three bits are the address type.
 //!
-//! Invariant: an address with a bit whose meaning is not certain has no meaning here. That includes the bit of copy-on-write.
+//! Invariant: an address is rejected if it has any bit set whose meaning is uncertain, including the copy-on-write bit.
 
 use crate::layout::Layout;
 use crate::record::MIB;
 
-pub(crate) const LARGE_BLOCK: u64 = 512 * MIB;
+pub(crate) const LARGE_BLOCK_BYTES: u64 = 512 * MIB;
 
-/// A system file that is a table of equal things.
+/// A system file that holds an array of fixed-size items.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Table {
     MorePointers,
@@ -16,16 +16,16 @@ pub(crate) enum Table {
     Descriptors,
 }
 
-/// What an address names.
+/// What an address refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Address {
-    /// A block of `bytes` at this offset of the volume. One that `is_unwritten` reads as zeroes, and has old data of other files.
+    /// A block at this offset of the volume. An unwritten block reads as zeros, although the LUN holds stale data of other files there.
     Block { at: u64, bytes: u64, is_unwritten: bool },
-    /// One thing in a table.
+    /// An item in a system file.
     Item { table: Table, cluster: u64, index: u64 },
 }
 
-/// An address from which fields are taken. What is left must be 0.
+/// An address whose fields are cleared as they are extracted. Any bit that remains is unknown.
 struct Bits(u64);
 
 impl Bits {
@@ -35,12 +35,12 @@ impl Bits {
         field
     }
 
-    fn item(&mut self, table: Table, cluster_bits: u32, index: (u32, u32)) -> Address {
-        Address::Item { table, cluster: self.take(6, cluster_bits), index: self.take(index.0, index.1) }
+    fn item(&mut self, table: Table, cluster_bits: u32, (index_shift, index_bits): (u32, u32)) -> Address {
+        Address::Item { table, cluster: self.take(6, cluster_bits), index: self.take(index_shift, index_bits) }
     }
 }
 
-/// `None`: its meaning is not certain.
+/// Returns `None` if the meaning of the address is uncertain.
 pub(crate) fn decode(layout: &Layout, address: u64) -> Option<Address> {
     let mut bits = Bits(address);
     let meaning = match (layout.sizes.version, bits.take(0, 3)) {
@@ -52,12 +52,16 @@ pub(crate) fn decode(layout: &Layout, address: u64) -> Option<Address> {
         }
         (5, 3) => bits.item(Table::Pointers, 22, (28, 4)),
         (5, 5) => bits.item(Table::MorePointers, 22, (28, 4)),
-        (6, 1) => {
-            Address::Block { at: bits.take(15, 17) * LARGE_BLOCK + bits.take(51, 9) * MIB, bytes: MIB, is_unwritten: bits.take(7, 1) == 1 }
+        (6, 1) => Address::Block {
+            at: bits.take(15, 17) * LARGE_BLOCK_BYTES + bits.take(51, 9) * MIB,
+            bytes: MIB,
+            is_unwritten: bits.take(7, 1) == 1,
+        },
+        (6, 7) => {
+            Address::Block { at: bits.take(15, 17) * LARGE_BLOCK_BYTES, bytes: LARGE_BLOCK_BYTES, is_unwritten: bits.take(7, 1) == 1 }
         }
-        (6, 7) => Address::Block { at: bits.take(15, 17) * LARGE_BLOCK, bytes: LARGE_BLOCK, is_unwritten: bits.take(7, 1) == 1 },
         (6, 2) => bits.item(Table::SubBlocks, 36, (56, 8)),
-        // no description has seen a second cluster of these
+        // None of the public descriptions has observed a second cluster in this table.
         (6, 5) => Address::Item { table: Table::MorePointers, cluster: 0, index: bits.take(56, 5) },
         _ => return None,
     };

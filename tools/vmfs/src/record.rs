@@ -1,4 +1,4 @@
-//! A structure that was read from a LUN: its fields, and errors that name its place. All numbers are little-endian.
+//! An on-disk structure, with accessors for its little-endian fields and errors that include its offset.
 
 use crate::error::{Error, Result};
 
@@ -7,16 +7,16 @@ pub(crate) const SECTOR: u64 = 512;
 
 /// A LUN, or a partition of one. ESXi may be changing it, so reads must not come from a cache.
 pub trait Lun {
-    /// What the user calls it.
+    /// The name to use in messages.
     fn name(&self) -> String;
 
-    /// Its size.
+    /// The size of the LUN.
     fn bytes(&self) -> u64;
 
     /// Fills `buffer`. The range is inside the LUN, and need not be aligned.
     ///
     /// # Errors
-    /// Those of the system.
+    /// The read failed.
     fn read_at(&self, buffer: &mut [u8], at: u64) -> std::io::Result<()>;
 }
 
@@ -29,11 +29,11 @@ pub(crate) struct Record {
 }
 
 pub(crate) fn read(lun: &impl Lun, buffer: &mut [u8], at: u64) -> Result<()> {
-    let failed = |cause: String| Error::Io { lun: lun.name(), at, cause };
+    let failed = |error: std::io::Error| Error::Io { lun: lun.name(), at, cause: error.to_string(), errno: error.raw_os_error() };
     if at.checked_add(buffer.len() as u64).is_none_or(|end| end > lun.bytes()) {
-        return Err(failed(format!("it has only {} bytes", lun.bytes())));
+        return Err(failed(std::io::Error::other(format!("it has only {} bytes", lun.bytes()))));
     }
-    lun.read_at(buffer, at).map_err(|e| failed(e.to_string()))
+    lun.read_at(buffer, at).map_err(failed)
 }
 
 impl Record {
@@ -63,15 +63,17 @@ impl Record {
         Error::Unknown { structure: self.structure, at: self.at, what, found }
     }
 
-    /// The bytes before the first zero in a field.
+    /// Reads a NUL-terminated string field.
     pub(crate) fn text(&self, offset: usize, width: usize) -> String {
         String::from_utf8_lossy(self.bytes[offset..offset + width].split(|byte| *byte == 0).next().unwrap_or_default()).into_owned()
     }
 
     /// A UUID as ESXi prints it.
     pub(crate) fn uuid(&self, offset: usize) -> String {
-        let (low, high, random) = (self.number(offset, 4), self.number(offset + 4, 4), self.number(offset + 8, 2));
-        let card: String = self.bytes[offset + 10..offset + 16].iter().map(|byte| format!("{byte:02x}")).collect();
-        format!("{low:08x}-{high:08x}-{random:04x}-{card}")
+        let low = self.number(offset, 4);
+        let high = self.number(offset + 4, 4);
+        let random = self.number(offset + 8, 2);
+        let mac: String = self.bytes[offset + 10..offset + 16].iter().map(|byte| format!("{byte:02x}")).collect();
+        format!("{low:08x}-{high:08x}-{random:04x}-{mac}")
     }
 }

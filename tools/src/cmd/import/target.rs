@@ -1,4 +1,4 @@
-//! The place of a new disk: it must be on a Luna mount, and leave space for the guests.
+//! Checks the destination of an import: it must be on a Luna mount, and enough space must remain for the VMs there.
 
 use super::part;
 use crate::{mounts, size::human};
@@ -8,43 +8,55 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// An import stops before the volume has less free space than this part of its size: a full volume stops all guests.
-const KEPT_PART: u64 = 100;
+/// An import leaves 1% of the volume free, because a full volume pauses all its VMs.
+const RESERVE_DIVISOR: u64 = 100;
 
-/// Time in which the space of a deleted file becomes free, for example of what an interrupted import has left.
-const FREEING: Duration = Duration::from_secs(5);
+/// How long to wait for the space of deleted files, such as the leftovers of an interrupted import, to become free.
+const MAX_RECLAIM_WAIT: Duration = Duration::from_secs(5);
 
-/// The path, if it is on a Luna mount.
+/// Returns `target` if it is on a Luna mount, and fails otherwise.
 pub(super) fn on_luna(target: PathBuf) -> Result<PathBuf> {
     if mounts::above(&target)?.is_some() {
         return Ok(target);
     }
-    // probably the volume is not mounted, and the disk would fill the root file system
+    // The volume is probably not mounted, and the image would fill the root file system.
     let known: Vec<String> = mounts::all_luna()?.iter().map(|m| m.dir.display().to_string()).collect();
-    let existing = if known.is_empty() { "mount the volume first".into() } else { format!("this host has {}", known.join(", ")) };
-    bail!("{} is not on a Luna mount: {existing} ('qemu-img convert' writes to other file systems)", target.display())
+    let existing =
+        if known.is_empty() { "mount the volume first".into() } else { format!("the Luna mounts on this host are {}", known.join(", ")) };
+    bail!("{} is not on a Luna mount: {existing} (for other file systems, use 'qemu-img convert')", target.display())
 }
 
 /// Fails if an import of `needed` bytes would fill the volume.
 pub(super) fn require_space(source: &str, needed: u64, target: &Path) -> Result<()> {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
-        let (free, kept) = space(target)?;
-        let free = free.saturating_sub(kept);
+        let free = space(target)?.usable_bytes();
         if needed <= free {
             return Ok(());
         }
-        let is_final = begun.elapsed() > FREEING;
-        ensure!(!is_final, "{source} has {} of data, and the volume has room for {} only", human(needed), human(free));
-        std::thread::sleep(FREEING / 20);
+        let is_final = started.elapsed() > MAX_RECLAIM_WAIT;
+        ensure!(!is_final, "{source} has {} of data, but the volume has room for only {}", human(needed), human(free));
+        std::thread::sleep(MAX_RECLAIM_WAIT / 20);
     }
 }
 
-/// Free space of the volume, and what an import must leave.
-pub(super) fn space(target: &Path) -> Result<(u64, u64)> {
+pub(super) struct Space {
+    pub(super) free_bytes: u64,
+    /// The part of the free space that an import must leave for the VMs on the volume.
+    pub(super) reserved_bytes: u64,
+}
+
+impl Space {
+    pub(super) fn usable_bytes(&self) -> u64 {
+        self.free_bytes.saturating_sub(self.reserved_bytes)
+    }
+}
+
+/// The space on the volume that holds `target`.
+pub(super) fn space(target: &Path) -> Result<Space> {
     let dir = target.parent().unwrap_or(target);
     let volume = rustix::fs::statvfs(dir).with_context(|| format!("cannot read the free space of {}", dir.display()))?;
-    Ok((volume.f_bavail * volume.f_frsize, volume.f_blocks * volume.f_frsize / KEPT_PART))
+    Ok(Space { free_bytes: volume.f_bavail * volume.f_frsize, reserved_bytes: volume.f_blocks * volume.f_frsize / RESERVE_DIVISOR })
 }
 
 pub(super) fn require_free_name(target: &Path, force: bool) -> Result<()> {

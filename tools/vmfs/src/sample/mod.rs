@@ -1,16 +1,16 @@
-//! Makes datastores for tests, in memory and sparse. They have what a reader needs: no bitmaps of free space, no hash tables, no journal. So they
-//! are not for an ESXi host.
+//! Builds sparse in-memory datastores for tests. They contain only what a reader needs, and lack the allocation bitmaps, hash tables and
+//! journal that ESXi would require.
 //!
-//! | file | job |
+//! | file | purpose |
 //! |---|---|
-//! | `image` | a LUN in memory, and its file |
-//! | `luns` | tables of partitions, and the headers of the volume manager |
-//! | `system` | the header of the file system, the system files, and free space |
+//! | `image` | an in-memory LUN, which can be saved to a file |
+//! | `luns` | partition tables and volume manager headers |
+//! | `system` | the file system header, the system files, and allocation |
 //! | `files` | descriptors, pointer blocks and directories |
-//! | `tables` | what is remembered about both |
-//! | `varied` | one datastore with all forms |
+//! | `tables` | the builder's state for files and system files |
+//! | `varied` | a datastore with every kind of file |
 //!
-//! Invariant: no constant and no function is shared with the reader. Both follow the public descriptions, so each checks the other.
+//! Invariant: no constant or function is shared with the reader. Both follow the public descriptions, so each checks the other.
 
 mod files;
 mod image;
@@ -22,7 +22,7 @@ mod varied;
 pub use files::Block;
 pub use image::Image;
 
-use crate::Place;
+use crate::Location;
 use std::collections::BTreeMap;
 
 const MIB: u64 = 1 << 20;
@@ -31,7 +31,7 @@ const SUB_BLOCK: u64 = 2;
 const POINTERS: u64 = 3;
 const DESCRIPTOR: u64 = 4;
 const SECOND_POINTERS: u64 = 5;
-/// What was on the LUN before. No file contains it.
+/// Stale data on the LUN, which no file contains.
 pub const OLD_DATA: &[u8; 16] = b"old data here.. ";
 
 /// How a LUN is partitioned.
@@ -50,13 +50,13 @@ pub enum Partitions {
 pub struct Plan {
     /// 5 or 6.
     pub version: u8,
-    /// Its name. The UUIDs follow from it.
+    /// The label, from which the UUIDs are derived.
     pub label: String,
-    /// Of each LUN.
+    /// The partitioning of every LUN.
     pub partitions: Partitions,
     /// In the order of the volume: the LUN, and the size in units of 256 MiB. The system files take 512 MiB.
     pub extents: Vec<(usize, u64)>,
-    /// At most two blocks of a file are neighbours.
+    /// Fragments files, so that at most two blocks are contiguous.
     pub is_scattered: bool,
 }
 
@@ -79,12 +79,12 @@ pub struct Sample {
     /// Its LUNs.
     pub luns: Vec<Image>,
     /// Where each structure of the metadata is, and its length. The names are like `extents 0`, `descriptor web/web.vmx`.
-    pub structures: BTreeMap<String, (Place, usize)>,
+    pub structures: BTreeMap<String, (Location, usize)>,
     /// The MiB of the volume from which files get their blocks. It may be raised.
     pub next_block: u64,
     plan: Plan,
-    /// Start in the volume, and place.
-    extents: Vec<(u64, Place)>,
+    /// The volume offset and the location of each extent.
+    extents: Vec<(u64, Location)>,
     /// Large blocks are taken from the end of the volume.
     last_large: u64,
     tables: BTreeMap<u64, tables::Table>,
@@ -95,7 +95,9 @@ impl Sample {
     /// An empty datastore.
     pub fn new(plan: Plan) -> Self {
         let last_large = plan.extents.iter().map(|(_, units)| units).sum::<u64>() / 2;
-        let (structures, tables, files) = Default::default();
+        let structures = BTreeMap::new();
+        let tables = BTreeMap::new();
+        let files = BTreeMap::new();
         let mut me = Self { luns: Vec::new(), structures, next_block: 0, plan, extents: Vec::new(), last_large, tables, files };
         me.write_luns();
         me.write_system();
@@ -111,46 +113,47 @@ impl Sample {
 
     /// A field of one of the [`Self::structures`].
     pub fn get(&self, structure: &str, offset: u64, width: usize) -> u64 {
-        let (place, mut bytes) = (self.structures[structure].0, [0; 8]);
-        self.luns[place.lun].read(&mut bytes[..width], place.at + offset);
+        let (location, _) = self.structures[structure];
+        let mut bytes = [0; 8];
+        self.luns[location.lun].read(&mut bytes[..width], location.at + offset);
         u64::from_le_bytes(bytes)
     }
 
-    /// Changes it.
+    /// Sets a field of one of the [`Self::structures`].
     pub fn set(&mut self, structure: &str, offset: u64, width: usize, value: u64) {
-        let place = self.structures[structure].0;
-        self.luns[place.lun].write(place.at + offset, &value.to_le_bytes()[..width]);
+        let (location, _) = self.structures[structure];
+        self.luns[location.lun].write(location.at + offset, &value.to_le_bytes()[..width]);
     }
 
     fn by_version<T>(&self, five: T, six: T) -> T {
         if self.plan.version == 5 { five } else { six }
     }
 
-    /// Of a byte of the volume.
-    fn place(&self, at: u64) -> Place {
-        let (start, place) = self.extents[self.extents.partition_point(|(start, _)| *start <= at) - 1];
-        Place { at: place.at + at - start, ..place }
+    /// Maps a volume offset to a LUN.
+    fn location(&self, at: u64) -> Location {
+        let (start, location) = self.extents[self.extents.partition_point(|(start, _)| *start <= at) - 1];
+        Location { at: location.at + at - start, ..location }
     }
 
     /// Writes inside one MiB of the volume.
     fn write(&mut self, at: u64, bytes: &[u8]) {
-        let place = self.place(at);
-        self.luns[place.lun].write(place.at, bytes);
+        let location = self.location(at);
+        self.luns[location.lun].write(location.at, bytes);
     }
 
-    fn write_structure(&mut self, name: String, place: Place, bytes: &[u8]) {
-        self.luns[place.lun].write(place.at, bytes);
-        self.structures.insert(name, (place, bytes.len()));
+    fn write_structure(&mut self, name: String, location: Location, bytes: &[u8]) {
+        self.luns[location.lun].write(location.at, bytes);
+        self.structures.insert(name, (location, bytes.len()));
     }
 }
 
 /// `len` bytes with these numbers in them: offset, width, value.
 fn fields(len: usize, numbers: &[(usize, usize, u64)]) -> Vec<u8> {
     let mut bytes = vec![0; len];
-    numbers.iter().for_each(|(at, width, value)| place_in(&mut bytes, *at, &value.to_le_bytes()[..*width]));
+    numbers.iter().for_each(|(at, width, value)| put_at(&mut bytes, *at, &value.to_le_bytes()[..*width]));
     bytes
 }
 
-fn place_in(bytes: &mut [u8], at: usize, part: &[u8]) {
+fn put_at(bytes: &mut [u8], at: usize, part: &[u8]) {
     bytes[at..at + part.len()].copy_from_slice(part);
 }

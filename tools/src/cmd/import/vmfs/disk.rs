@@ -1,14 +1,14 @@
-//! One disk of a machine: its description, the file with its data, and whether both can be trusted.
+//! One virtual disk of a VM: its descriptor, its flat file, and whether they are safe to import.
 //!
-//! Invariant: a [`Disk`] was read while no ESXi host had it open, and its [`Stamp`] changes when a host writes it.
+//! Invariant: a [`Disk`] was read while no ESXi host had it open, and its [`Stamp`] changes whenever a host writes to it.
 
-use super::{super::vmdk, old_lun::Store, settings::Settings, text::shown};
-use luna_vmfs::{Error, File, Kind, Piece};
+use super::{super::vmdk, old_lun::OldDatastore, settings::Settings, text::printable};
+use luna_vmfs::{Error, Extent, File, Kind};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 use std::{fmt, hash::Hasher};
 
-/// Why a disk cannot be imported. The texts are names of files.
+/// Why a disk cannot be imported. The strings are file names unless noted otherwise.
 #[derive(Debug)]
 pub(super) enum Obstacle {
     InUse(String),
@@ -17,56 +17,57 @@ pub(super) enum Obstacle {
     Encrypted(String),
     Elsewhere(String),
     Missing(String),
-    /// With the reason.
+    /// The file is damaged or unsupported. The second string is the reason.
     Uncertain(String, String),
-    /// The LUN does not answer.
+    /// A read from the LUN failed. The string is the error message.
     Unreadable(String),
 }
 
 impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&shown(&match self {
+        f.write_str(&printable(&match self {
             Self::InUse(file) => format!(
-                "is in use: an ESXi host has {file} open; shut the machine down in VMware first, or after a crash of that host, start and stop it there once"
+                "is in use: an ESXi host has {file} open; shut down the VM in VMware first. If that host has crashed, start and stop the VM once"
             ),
-            Self::Snapshots => "has snapshots, or is a linked clone; in VMware, 'Delete All' snapshots or make a full clone".into(),
+            Self::Snapshots => "has snapshots, or is a linked clone; delete all snapshots in VMware, or make a full clone".into(),
             Self::Mapping(file) => format!("{file} is a raw device mapping; map its LUN, and copy it: luna import /dev/mapper/THAT-LUN DIR/NAME.raw"),
-            Self::Encrypted(file) => format!("{file} is encrypted by VMware, or has an I/O filter; give it a storage policy without that"),
-            Self::Elsewhere(file) => format!("{file} is on another datastore; give its LUN too: vmfs:LUN,LUN"),
+            Self::Encrypted(file) => format!("{file} is encrypted by VMware, or has an I/O filter; assign it a storage policy without encryption or filters"),
+            Self::Elsewhere(file) => format!("{file} is on another datastore; add its LUN: vmfs:LUN,LUN"),
             Self::Missing(file) => format!("{file} does not exist"),
-            Self::Uncertain(file, why) => format!("cannot read {file} for certain: {why}; copy it over HTTPS (import.md)"),
+            Self::Uncertain(file, why) => format!("cannot read {file} reliably: {why}; copy it over HTTPS (import.md)"),
             Self::Unreadable(why) => why.clone(),
         }))
     }
 }
 
-/// The state of a disk on the datastore.
+/// A fingerprint of a disk's state on the datastore. It is stored in migration records, so the field names must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Stamp {
-    /// A hash of all that says what the disk contains. VMware changes a number in the description at the first write after a start.
+    /// A hash of the metadata that identifies the disk's content. VMware changes the CID in the descriptor at the first write after
+    /// power-on.
     pub(super) content: u64,
-    /// Of the lock of its data. It also grows if a host only reads.
+    /// The version of the flat file's lock, which increases even if a host only reads.
     pub(super) lock: u64,
-    /// Seconds since 1970.
+    /// The modification time, in seconds since the Unix epoch.
     pub(super) modified: u64,
 }
 
 #[derive(Debug)]
 pub(super) struct Disk {
-    /// Of its description, in the form `/vmfs/volumes/UUID/...`.
+    /// The path of the descriptor, in the form `/vmfs/volumes/UUID/...`.
     pub(super) path: String,
     pub(super) bytes: u64,
-    pub(super) pieces: Vec<Piece>,
+    pub(super) extents: Vec<Extent>,
     pub(super) stamp: Stamp,
 }
 
 /// A directory: the datastore, and the path from its root.
-type Dir<'a> = (&'a Store<'a>, &'a str);
+type Dir<'a> = (&'a OldDatastore<'a>, &'a str);
 
-/// The datastore of a file that is named in `dir`, and the parts of its path there.
-fn resolve<'a>(stores: &'a [Store<'a>], (here, dir): Dir<'a>, name: &'a str) -> Option<(&'a Store<'a>, Vec<&'a str>)> {
+/// Resolves `name` relative to `dir`, and returns its datastore and its path components.
+fn resolve<'a>(stores: &'a [OldDatastore<'a>], (here, dir): Dir<'a>, name: &'a str) -> Option<(&'a OldDatastore<'a>, Vec<&'a str>)> {
     let (store, dir, name) = match name.strip_prefix("/vmfs/volumes/").and_then(|rest| rest.split_once('/')) {
-        // labels can repeat
+        // Labels need not be unique.
         Some((id, rest)) => match stores.iter().filter(|store| store.uuid() == id || store.label() == id).collect::<Vec<_>>()[..] {
             [store] => (store, "", rest),
             _ => return None,
@@ -85,7 +86,7 @@ fn resolve<'a>(stores: &'a [Store<'a>], (here, dir): Dir<'a>, name: &'a str) -> 
     Some((store, parts))
 }
 
-fn find(store: &Store<'_>, parts: &[&str]) -> luna_vmfs::Result<Option<File>> {
+fn find(store: &OldDatastore<'_>, parts: &[&str]) -> luna_vmfs::Result<Option<File>> {
     let mut file = store.root()?;
     for part in parts {
         let entries = if file.kind == Kind::Directory { store.entries(&file)? } else { Vec::new() };
@@ -96,8 +97,8 @@ fn find(store: &Store<'_>, parts: &[&str]) -> luna_vmfs::Result<Option<File>> {
 }
 
 impl Disk {
-    /// Reads the disk whose description has this name in `dir`.
-    pub(super) fn read(stores: &[Store<'_>], dir: Dir<'_>, name: &str) -> Result<Self, Obstacle> {
+    /// Reads the disk whose descriptor is `name`, relative to `dir`.
+    pub(super) fn read(stores: &[OldDatastore<'_>], dir: Dir<'_>, name: &str) -> Result<Self, Obstacle> {
         let short = || name.rsplit('/').next().unwrap_or(name).to_owned();
         let uncertain = |why: String| Obstacle::Uncertain(short(), why);
         let failed = |e: Error| if matches!(e, Error::Io { .. }) { Obstacle::Unreadable(e.to_string()) } else { uncertain(e.to_string()) };
@@ -107,11 +108,12 @@ impl Disk {
             let index = stores.iter().position(|other| std::ptr::eq(other, store)).unwrap_or(0);
             if file.lock.is_held { Err(Obstacle::InUse(short())) } else { Ok((&stores[index], parts.join("/"), file)) }
         };
-        let (store, path, description) = open(dir, name)?;
-        let text = Settings::parse(&store.read(&description).map_err(failed)?);
-        let (extents, own) = (vmdk::extents(&text.text), (store, path.rsplit_once('/').map_or("", |(dir, _)| dir)));
-        let [vmdk::Extent { file: Some(data_name), .. }] = &extents[..] else {
-            return Err(uncertain(format!("its description names {} files instead of one", extents.len())));
+        let (store, path, descriptor) = open(dir, name)?;
+        let text = Settings::parse(&store.read(&descriptor).map_err(failed)?);
+        let declared = vmdk::extents(&text.text);
+        let own = (store, path.rsplit_once('/').map_or("", |(dir, _)| dir));
+        let [vmdk::Extent { file: Some(data_name), .. }] = &declared[..] else {
+            return Err(uncertain(format!("its descriptor names {} files instead of one", declared.len())));
         };
         let (data_store, _, data) = match (open(own, data_name), obstacle(&text, &short())) {
             (Err(in_use @ Obstacle::InUse(_)), _) => return Err(in_use),
@@ -119,36 +121,41 @@ impl Disk {
             (Ok((_, _, data)), _) if data.kind == Kind::Mapping => return Err(Obstacle::Mapping(short())),
             (opened, None) => opened?,
         };
-        if data.kind != Kind::Regular || !extents[0].is_flat || extents[0].offset != 0 || extents[0].bytes != data.bytes || data.bytes == 0
+        if data.kind != Kind::Regular
+            || !declared[0].is_flat
+            || declared[0].offset != 0
+            || declared[0].bytes != data.bytes
+            || data.bytes == 0
         {
-            return Err(uncertain(format!("its description does not name all of a flat file of {} bytes", data.bytes)));
+            return Err(uncertain(format!("its descriptor does not match its flat file of {} bytes", data.bytes)));
         }
-        let pieces = data_store.pieces(&data).map_err(failed)?;
-        // a host may have opened it while its blocks were read
-        if open(own, data_name)?.2.lock != data.lock {
+        let extents = data_store.extents(&data).map_err(failed)?;
+        // An ESXi host may have opened the file while its block map was being read.
+        let (_, _, reread) = open(own, data_name)?;
+        if reread.lock != data.lock {
             return Err(Obstacle::InUse(short()));
         }
-        let content = hash(data_store.uuid(), &text.text, &data, &pieces);
-        let stamp = Stamp { content, lock: data.lock.version, modified: data.modified.max(description.modified) };
-        Ok(Self { path: format!("/vmfs/volumes/{}/{path}", store.uuid()), bytes: data.bytes, pieces, stamp })
+        let content = hash(data_store.uuid(), &text.text, &data, &extents);
+        let stamp = Stamp { content, lock: data.lock.version, modified: data.modified.max(descriptor.modified) };
+        Ok(Self { path: format!("/vmfs/volumes/{}/{path}", store.uuid()), bytes: data.bytes, extents, stamp })
     }
 
-    /// What was written.
+    /// The size of the ranges that have been written.
     pub(super) fn data_bytes(&self) -> u64 {
-        written(&self.pieces)
+        written(&self.extents)
     }
 
-    /// What a copy is known to need. A thick disk may be full of zeroes, which take no space, so it counts as 0.
+    /// The space that a copy is expected to need. A fully written disk may be mostly zeros, which take no space, so it counts as 0.
     pub(super) fn needed_bytes(&self) -> u64 {
         Some(self.data_bytes()).filter(|data| *data < self.bytes).unwrap_or(0)
     }
 }
 
-fn written(pieces: &[Piece]) -> u64 {
-    pieces.iter().filter(|piece| piece.place.is_some()).map(|piece| piece.bytes).sum()
+fn written(extents: &[Extent]) -> u64 {
+    extents.iter().filter(|extent| extent.location.is_some()).map(|extent| extent.bytes).sum()
 }
 
-/// What the description of the disk `name` says against it.
+/// Checks the descriptor of the disk `name` for features that prevent an import.
 fn obstacle(text: &Settings, name: &str) -> Option<Obstacle> {
     let is_extent = |line: &&str| vmdk::ACCESS.iter().any(|access| line.trim_start().starts_with(access));
     let kind = text.text.lines().find(is_extent).and_then(|line| line.split_whitespace().nth(2)).unwrap_or_default();
@@ -162,29 +169,32 @@ fn obstacle(text: &Settings, name: &str) -> Option<Obstacle> {
     } else if text.keys().any(|key| key.contains("encryption")) || text.get("ddb.iofilters").is_some() {
         Some(Obstacle::Encrypted(name.into()))
     } else if !matches!(text.number("version"), Some(1 | 3)) || text.get("parentcid").is_none() {
-        uncertain("its description has no version that is known, or does not say whether it has a parent")
+        uncertain("its descriptor has an unknown version, or does not say whether it has a parent")
     } else if text.get("ddb.logicalsectorsize").is_some_and(|bytes| bytes != "512") {
-        uncertain("its sectors do not have 512 bytes")
+        uncertain("its sector size is not 512 bytes")
     } else {
         None
     }
 }
 
-/// The same on all hosts and in all releases: names of devices contain it. It does not depend on the order or the partitions of the LUNs.
-fn hash(store: &str, text: &str, data: &File, pieces: &[Piece]) -> u64 {
+/// Computes [`Stamp::content`]. Device names contain this hash, so it must be the same on all hosts and in all releases. It does not depend
+/// on the order or the partitioning of the LUNs.
+fn hash(store: &str, text: &str, data: &File, extents: &[Extent]) -> u64 {
     let mut hasher = SipHasher13::new();
     hasher.write([store, text].concat().as_bytes());
-    [data.id.0, data.id.1, data.bytes, data.modified, written(pieces)].iter().for_each(|number| hasher.write(&number.to_le_bytes()));
+    [data.id.address, data.id.generation, data.bytes, data.modified, written(extents)]
+        .iter()
+        .for_each(|number| hasher.write(&number.to_le_bytes()));
     hasher.finish()
 }
 
-/// What has happened to a disk in VMware since it had `stamp`.
+/// What has happened to a disk in VMware since its [`Stamp`] was taken.
 pub(super) enum Change {
     /// A host has had it open, but there is no sign of a write.
     Opened(String),
-    /// It was written, is in use, or is gone.
+    /// The disk was written, is in use, or no longer exists.
     Changed(String),
-    /// Its LUN was not given, or does not answer.
+    /// The disk's LUN was not specified, or is unreachable.
     Unknown(String),
 }
 
@@ -195,23 +205,33 @@ impl Change {
     }
 }
 
-/// `None`: nothing has happened to the disk at `path`, a [`Disk::path`]. Also returns the disk, if it can be read.
-pub(super) fn compare(stores: &[Store<'_>], path: &str, stamp: &Stamp) -> (Option<Change>, Option<Disk>) {
-    let name = shown(path.rsplit('/').next().unwrap_or(path));
+/// The result of [`compare`].
+pub(super) struct Comparison {
+    /// `None` if the disk is untouched.
+    pub(super) change: Option<Change>,
+    /// The disk in its current state, if it can be read.
+    pub(super) disk: Option<Disk>,
+}
+
+/// Compares the disk at `path`, a [`Disk::path`], with an earlier `stamp`.
+pub(super) fn compare(stores: &[OldDatastore<'_>], path: &str, stamp: &Stamp) -> Comparison {
+    let unreadable = |change| Comparison { change: Some(change), disk: None };
+    let name = printable(path.rsplit('/').next().unwrap_or(path));
     let now = match stores.first().ok_or(Obstacle::Elsewhere(path.into())).and_then(|first| Disk::read(stores, (first, ""), path)) {
         Ok(now) => now,
         Err(Obstacle::InUse(_)) => {
-            return (Some(Change::Changed(format!("the machine was started in VMware: a host has {name} open"))), None);
+            return unreadable(Change::Changed(format!("the VM was started in VMware: a host has {name} open")));
         }
-        Err(Obstacle::Snapshots) => return (Some(Change::Changed(format!("{name} has got a snapshot in VMware"))), None),
-        Err(other @ (Obstacle::Elsewhere(_) | Obstacle::Unreadable(_))) => return (Some(Change::Unknown(other.to_string())), None),
-        Err(other) => return (Some(Change::Changed(other.to_string())), None),
+        Err(Obstacle::Snapshots) => return unreadable(Change::Changed(format!("a snapshot of {name} was taken in VMware"))),
+        Err(other @ (Obstacle::Elsewhere(_) | Obstacle::Unreadable(_))) => return unreadable(Change::Unknown(other.to_string())),
+        Err(other) => return unreadable(Change::Changed(other.to_string())),
     };
     let time = jiff::Timestamp::from_second(now.stamp.modified as i64).unwrap_or_default().to_zoned_datetime(jiff::tz::TimeZone::system());
     let change = if now.stamp.content != stamp.content {
-        Some(Change::Changed(format!("the machine was started or changed in VMware: {name} was written at {}", time.strftime("%F %R"))))
+        Some(Change::Changed(format!("the VM was started or changed in VMware: {name} was written at {}", time.strftime("%F %R"))))
     } else {
-        (now.stamp.lock != stamp.lock).then(|| Change::Opened(format!("an ESXi host has opened {name} meanwhile, for a start or a backup")))
+        (now.stamp.lock != stamp.lock)
+            .then(|| Change::Opened(format!("an ESXi host has opened {name} in the meantime, to start or back up the VM")))
     };
-    (change, Some(now))
+    Comparison { change, disk: Some(now) }
 }

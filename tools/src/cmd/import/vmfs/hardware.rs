@@ -1,31 +1,33 @@
-//! What a `.vmx` file says about the hardware of its machine. The guest has drivers for that, so the new machine gets the same where QEMU has it.
+//! The virtual hardware in a `.vmx` file. The guest has drivers for it, so the new VM gets the same devices wherever QEMU emulates them.
 
 use super::settings::Settings;
 
-/// In the order in which VMware's firmware looks for a system.
+/// The bus types, in the boot order of VMware's firmware.
 const BUSES: [&str; 4] = ["ide", "scsi", "sata", "nvme"];
-/// QEMU's LSI controller has no more targets.
-const LSI_TARGETS: u32 = 8;
+/// The number of targets that QEMU's LSI controller supports.
+const MAX_LSI_TARGETS: u32 = 8;
 
 /// The kind of controller on the new hypervisor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Controller {
     Pvscsi,
     LsiSas,
-    /// For all others: every system has a driver for it.
+    /// The fallback for all other controllers, because every guest has a SATA driver.
     Sata,
 }
 
-/// The place of a disk in its machine.
+/// Where a disk is attached to its VM.
 #[derive(Clone, Debug)]
 pub(super) struct Slot {
     /// For example `scsi0:1`.
     pub(super) name: String,
-    /// The description of the disk, as the `.vmx` file names it.
+    /// The path of the disk's descriptor, as written in the `.vmx` file.
     pub(super) file: String,
     pub(super) controller: Controller,
-    /// Of the controller, and of the disk there.
-    pub(super) numbers: (u32, u32),
+    /// The 0 in `scsi0:1`.
+    pub(super) controller_number: u32,
+    /// The 1 in `scsi0:1`.
+    pub(super) unit: u32,
 }
 
 impl Slot {
@@ -38,27 +40,28 @@ impl Slot {
     }
 }
 
-/// The slots with disks; first the one that the machine starts from.
+/// The slots that hold disks, with the boot disk first.
 pub(super) fn slots(vmx: &Settings) -> Vec<Slot> {
     let slot = |key: &str| {
         let name = key.strip_suffix(".filename")?;
         let (controller, unit) = name.split_once(':')?;
         let bus = BUSES.iter().position(|bus| controller.starts_with(bus))?;
-        let numbers = (controller[BUSES[bus].len()..].parse::<u8>().ok()?.into(), unit.parse::<u8>().ok()?.into());
+        let controller_number = u32::from(controller[BUSES[bus].len()..].parse::<u8>().ok()?);
+        let unit = u32::from(unit.parse::<u8>().ok()?);
         let kind = vmx.get(&format!("{name}.devicetype")).unwrap_or_default().to_ascii_lowercase();
         let is_present = vmx.flag(&format!("{name}.present"))? && vmx.flag(&format!("{controller}.present")) != Some(false);
         let controller = match vmx.get(&format!("{controller}.virtualdev")).unwrap_or_default().to_ascii_lowercase().as_str() {
             "pvscsi" => Controller::Pvscsi,
-            // QEMU's UEFI has no driver for it
-            "lsisas1068" if !is_uefi(vmx) && numbers.1 < LSI_TARGETS => Controller::LsiSas,
+            // QEMU's UEFI firmware has no driver for this controller.
+            "lsisas1068" if !is_uefi(vmx) && unit < MAX_LSI_TARGETS => Controller::LsiSas,
             _ => Controller::Sata,
         };
-        let slot = Slot { name: name.into(), file: vmx.get(key)?.into(), controller, numbers };
+        let slot = Slot { name: name.into(), file: vmx.get(key)?.into(), controller, controller_number, unit };
         (is_present && !kind.contains("cdrom") && !kind.contains("passthru")).then_some((bus, slot))
     };
     let first = vmx.get("bios.hddorder").and_then(|order| order.split(',').next()).unwrap_or_default().to_ascii_lowercase();
     let mut all: Vec<_> = vmx.keys().filter_map(slot).collect();
-    all.sort_by_key(|(bus, slot)| (slot.name != first, *bus, slot.numbers));
+    all.sort_by_key(|(bus, slot)| (slot.name != first, *bus, slot.controller_number, slot.unit));
     all.into_iter().map(|(_, slot)| slot).collect()
 }
 
@@ -66,63 +69,60 @@ pub(super) fn is_uefi(vmx: &Settings) -> bool {
     vmx.get("firmware").is_some_and(|firmware| firmware.eq_ignore_ascii_case("efi"))
 }
 
-/// A network card.
-pub(super) struct Card {
+/// A virtual network adapter.
+pub(super) struct Nic {
     pub(super) model: &'static str,
     pub(super) address: Option<String>,
-    /// Where it is connected now. `None`: nowhere.
+    /// The bridge or network on the new host, or `None` if the NIC is disconnected.
     pub(super) network: Option<String>,
 }
 
 pub(super) struct Hardware {
-    pub(super) mib: u64,
+    pub(super) memory_mib: u64,
     pub(super) cpus: u64,
-    /// In each socket.
+    /// The number of cores per socket.
     pub(super) cores: u64,
     pub(super) is_uefi: bool,
     pub(super) has_secure_boot: bool,
     pub(super) is_windows: bool,
-    /// As the guest shows it.
+    /// The SMBIOS UUID, as the guest displays it.
     pub(super) uuid: Option<String>,
-    pub(super) cards: Vec<Card>,
+    pub(super) nics: Vec<Nic>,
 }
 
 impl Hardware {
-    /// `networks`: for the first cards. The others may be of another zone, and are not connected.
+    /// Connects the first NICs to `networks`. The others stay disconnected, because they may belong to a different security zone.
     pub(super) fn of(vmx: &Settings, networks: &[String]) -> Self {
-        let present = (0..32).map(|n| format!("ethernet{n}")).filter(|card| vmx.flag(&format!("{card}.present")) == Some(true));
+        let present = (0..32).map(|n| format!("ethernet{n}")).filter(|nic| vmx.flag(&format!("{nic}.present")) == Some(true));
         let cpus = vmx.number("numvcpus").unwrap_or(1).max(1);
         Self {
-            mib: vmx.number("memsize").unwrap_or(1024),
+            memory_mib: vmx.number("memsize").unwrap_or(1024),
             cpus,
             cores: vmx.number("cpuid.corespersocket").filter(|cores| *cores > 0 && cpus.is_multiple_of(*cores)).unwrap_or(1),
             is_uefi: is_uefi(vmx),
             has_secure_boot: is_uefi(vmx) && vmx.flag("uefi.secureboot.enabled") == Some(true),
             is_windows: vmx.get("guestos").is_some_and(|system| system.to_ascii_lowercase().starts_with("win")),
             uuid: uuid(vmx),
-            cards: present.enumerate().map(|(n, name)| card(vmx, &name, networks.get(n))).collect(),
+            nics: present.enumerate().map(|(n, name)| nic(vmx, &name, networks.get(n))).collect(),
         }
     }
 
-    /// What the new machine lacks.
+    /// Warnings about the features that the new VM lacks.
     pub(super) fn warnings(&self, vmx: &Settings) -> Vec<String> {
         let is_on = |start: &str| vmx.keys().any(|key| key.starts_with(start) && key.ends_with(".present") && vmx.flag(key) == Some(true));
         let is_shared = vmx.keys().any(|key| key.ends_with(".sharing") && vmx.get(key) == Some("multi-writer"))
             || vmx.keys().any(|key| key.ends_with(".sharedbus") && vmx.get(key).is_some_and(|how| !how.eq_ignore_ascii_case("none")));
         let all = [
-            (
-                self.cards.iter().any(|card| card.network.is_none()),
-                "not all network cards are connected; --network is needed once for each",
-            ),
-            (is_on("vtpm"), "the content of its TPM stays in VMware; a disk with BitLocker will ask for its recovery key"),
-            (is_on("pcipassthru"), "its PCI devices are left out"),
-            (is_shared, "it may share disks with other machines; each import makes a disk of its own"),
+            (self.nics.iter().any(|nic| nic.network.is_none()), "not all NICs are connected; pass --network once for each NIC"),
+            (is_on("vtpm"), "its TPM state is not imported; BitLocker will ask for its recovery key"),
+            (is_on("pcipassthru"), "its PCI passthrough devices are not imported"),
+            (is_shared, "it may share disks with other VMs; each import creates a separate copy"),
         ];
         all.into_iter().filter(|(holds, _)| *holds).map(|(_, text)| text.into()).collect()
     }
 }
 
-fn card(vmx: &Settings, name: &str, network: Option<&String>) -> Card {
+fn nic(vmx: &Settings, name: &str, network: Option<&String>) -> Nic {
     let get = |key: &str| vmx.get(&format!("{name}.{key}"));
     let model = ["vmxnet3", "e1000e"].into_iter().find(|model| get("virtualdev").is_some_and(|dev| dev.eq_ignore_ascii_case(model)));
     let is_fixed = get("addresstype").is_some_and(|kind| kind.eq_ignore_ascii_case("static"));
@@ -130,10 +130,10 @@ fn card(vmx: &Settings, name: &str, network: Option<&String>) -> Card {
     let is_address =
         |text: &&str| text.len() == 17 && text.split(':').all(|two| two.len() == 2 && two.bytes().all(|b| b.is_ascii_hexdigit()));
     let network = network.filter(|_| vmx.flag(&format!("{name}.startconnected")) != Some(false)).cloned();
-    Card { model: model.unwrap_or("e1000"), address: address.filter(is_address).map(str::to_ascii_lowercase), network }
+    Nic { model: model.unwrap_or("e1000"), address: address.filter(is_address).map(str::to_ascii_lowercase), network }
 }
 
-/// `uuid.bios` has the bytes of the firmware's table. From version 13 of the hardware on, guests read its first three numbers backwards.
+/// `uuid.bios` holds the raw bytes of the SMBIOS table. From hardware version 13 on, guests read its first three fields as little-endian.
 fn uuid(vmx: &Settings) -> Option<String> {
     let bytes = vmx.get("uuid.bios")?.split([' ', '-']).map(|two| u8::from_str_radix(two, 16).ok()).collect::<Option<Vec<_>>>()?;
     let mut bytes: [u8; 16] = bytes.try_into().ok()?;

@@ -1,8 +1,9 @@
-//! The definition of an imported machine for libvirt, and the commands that run it and copy its disks.
+//! Generates the libvirt definition of an imported VM, and the commands that start it and copy its disks.
 
 use super::{
-    hardware::{Card, Controller, Hardware, Slot},
-    progress::{MovingDisk, Record, Stage, write_text},
+    domain::Domain,
+    hardware::{Controller, Hardware, Nic, Slot},
+    progress::{MigratingDisk, Record, Stage, write_text},
     virsh::{self, escape},
 };
 use anyhow::{Context, Result, bail};
@@ -12,7 +13,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The copy is thin only if the disk of the machine detects zeroes. A machine that loses a LUN is paused.
+/// The block copy stays sparse only with `detect_zeroes`. The error policies pause the VM if it loses a LUN.
 const DRIVER: &str = "cache='none' discard='unmap' detect_zeroes='unmap' error_policy='stop' rerror_policy='stop'";
 const SATA_PORTS: usize = 6;
 
@@ -24,12 +25,12 @@ pub(super) fn has_kvm() -> bool {
     Path::new("/dev/kvm").exists()
 }
 
-/// The lines of a disk that name its files.
+/// The elements of a `<disk>` that select a raw image.
 pub(super) fn raw_source(raw: &Path) -> String {
     format!("      <driver name='qemu' type='raw' {DRIVER}/>\n      <source file='{}'/>\n", path(raw))
 }
 
-pub(super) fn overlay_source(disk: &MovingDisk) -> String {
+pub(super) fn overlay_source(disk: &MigratingDisk) -> String {
     format!(
         "      <driver name='qemu' type='qcow2' {DRIVER}/>
       <source file='{}'/>
@@ -50,7 +51,9 @@ fn device_name(n: usize) -> String {
 }
 
 fn disks(slots: &[&Slot], sources: &[String], is_uefi: bool) -> String {
-    let (mut xml, mut controllers, mut sata) = (String::new(), BTreeMap::new(), 0);
+    let mut xml = String::new();
+    let mut controllers = BTreeMap::new();
+    let mut sata = 0;
     for (n, (slot, source)) in slots.iter().zip(sources).enumerate() {
         let (bus, controller, target, unit) = if slot.controller == Controller::Sata || is_uefi && n == 0 {
             sata += 1;
@@ -58,7 +61,8 @@ fn disks(slots: &[&Slot], sources: &[String], is_uefi: bool) -> String {
         } else {
             // libvirt would fill gaps in the numbers with controllers of its own
             let next = (controllers.len(), if slot.controller == Controller::Pvscsi { "vmpvscsi" } else { "lsisas1068" });
-            ("scsi", controllers.entry(slot.numbers.0).or_insert(next).0, slot.numbers.1, 0)
+            let (index, _) = *controllers.entry(slot.controller_number).or_insert(next);
+            ("scsi", index, slot.unit, 0)
         };
         xml += &format!(
             "    <disk type='file' device='disk'>\n{source}      <target dev='{}' bus='{bus}'/>
@@ -77,7 +81,7 @@ fn is_bridge(name: &str) -> bool {
     !name.contains('/') && Path::new("/sys/class/net").join(name).join("bridge").exists()
 }
 
-/// Fails if a machine with a card in one of these networks could not start on this host.
+/// Fails if one of these bridges or networks does not exist on this host, because the VM could not start.
 pub(super) fn require_networks(names: &[String]) -> Result<()> {
     let Some(wrong) = names.iter().find(|name| !is_bridge(name) && virsh::run(&["net-info", "--network", name]).is_err()) else {
         return Ok(());
@@ -90,23 +94,23 @@ pub(super) fn require_networks(names: &[String]) -> Result<()> {
         .map(|entry| entry.file_name().to_string_lossy().into_owned());
     let bridges = all.filter(|name| is_bridge(name)).collect::<Vec<_>>().join(", ");
     let bridges = if bridges.is_empty() { "it has none" } else { &bridges };
-    bail!("'{wrong}' is neither a bridge of this host ({bridges}) nor a network of libvirt ('virsh net-list'); name one with --network")
+    bail!("'{wrong}' is neither a bridge on this host ({bridges}) nor a libvirt network ('virsh net-list'); specify one with --network")
 }
 
-fn card(card: &Card) -> String {
-    let (kind, source) = match card.network.as_deref() {
+fn nic(nic: &Nic) -> String {
+    let (kind, source) = match nic.network.as_deref() {
         Some(name) if is_bridge(name) => ("bridge", format!("<source bridge='{}'/>", escape(name))),
         Some(name) => ("network", format!("<source network='{}'/>", escape(name))),
-        // a device of its own, which leads nowhere
+        // A tap device that is not connected to anything.
         None => ("ethernet", "<link state='down'/>".into()),
     };
-    let address = card.address.as_ref().map(|address| format!("      <mac address='{address}'/>\n")).unwrap_or_default();
-    format!("    <interface type='{kind}'>\n{address}      {source}\n      <model type='{}'/>\n    </interface>\n", card.model)
+    let address = nic.address.as_ref().map(|address| format!("      <mac address='{address}'/>\n")).unwrap_or_default();
+    format!("    <interface type='{kind}'>\n{address}      {source}\n      <model type='{}'/>\n    </interface>\n", nic.model)
 }
 
-/// `sources`: of each disk.
-pub(super) fn definition((name, title): (&str, &str), hardware: &Hardware, slots: &[&Slot], sources: &[String]) -> String {
-    let Hardware { mib, cpus, cores, .. } = hardware;
+/// Generates the domain XML. `sources` holds the result of [`raw_source`] or [`overlay_source`] for each slot.
+pub(super) fn definition(name: &str, title: &str, hardware: &Hardware, slots: &[&Slot], sources: &[String]) -> String {
+    let Hardware { memory_mib, cpus, cores, .. } = hardware;
     let (kind, cpu) = if has_kvm() { ("kvm", " mode='host-model'") } else { ("qemu", "") };
     let uuid = hardware.uuid.as_ref().map(|uuid| format!("  <uuid>{uuid}</uuid>\n")).unwrap_or_default();
     let keys = if hardware.has_secure_boot { "yes" } else { "no" };
@@ -116,7 +120,7 @@ pub(super) fn definition((name, title): (&str, &str), hardware: &Hardware, slots
         "<domain type='{kind}'>
   <name>{name}</name>
 {uuid}  <title>{}</title>
-  <memory unit='MiB'>{mib}</memory>
+  <memory unit='MiB'>{memory_mib}</memory>
   <vcpu>{cpus}</vcpu>
   <cpu{cpu}>
     <topology sockets='{}' cores='{cores}' threads='1'/>
@@ -142,26 +146,31 @@ pub(super) fn definition((name, title): (&str, &str), hardware: &Hardware, slots
         cpus / cores,
         if hardware.is_windows { "localtime" } else { "utc" },
         disks(slots, sources, hardware.is_uefi),
-        hardware.cards.iter().map(card).collect::<String>(),
+        hardware.nics.iter().map(nic).collect::<String>(),
     )
 }
 
-/// Lets the file of the definition name the disks that have the newest data, and writes the targets of the copies. Returns its path. Other changes
-/// that the administrator has made to it stay.
+/// Points the definition file at the images that have the newest data, writes the destination XML for the block copies, and returns the
+/// definition's path.
+///
+/// Only text that Luna generated is replaced, so the administrator's edits are preserved. An edited disk that uses the wrong image causes a
+/// warning.
 pub(super) fn update(dir: &Path, record: &Record) -> Result<PathBuf> {
-    let file = dir.join(format!("{}.xml", super::text::plain(&record.name)));
+    let file = dir.join(format!("{}.xml", super::text::safe_name(&record.name)));
     let old = match std::fs::read_to_string(&file) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => String::new(),
         read => read.with_context(|| format!("cannot read {}", file.display()))?,
     };
     let mut new = old.clone();
     for disk in &record.disks {
-        let (overlay, raw) = (overlay_source(disk), raw_source(&disk.raw));
+        let overlay = overlay_source(disk);
+        let raw = raw_source(&disk.raw);
         let (from, to, wrong) =
             if disk.stage(None)? == Stage::Raw { (overlay, raw, disk.overlay()) } else { (raw, overlay, disk.raw.clone()) };
         new = new.replace(&from, &to);
-        if new.contains(&format!("'{}'", path(&wrong))) {
-            eprintln!("luna: warning: {} was edited, and names {}; change that disk to:\n{to}", file.display(), wrong.display());
+        // libvirt rejects a file that is not well-formed, so such a file cannot start the wrong image.
+        if Domain::parse(&new).is_ok_and(|domain| domain.has_source(&wrong)) {
+            eprintln!("luna: warning: {} was edited and refers to {}; change that disk to:\n{to}", file.display(), wrong.display());
         }
         if disk.stage(None)? == Stage::Overlay && !disk.target().exists() {
             write_text(
@@ -180,10 +189,13 @@ pub(super) fn run_command(definition: &Path, name: &str) -> String {
     format!("virsh define {} && virsh start {}", paste::path(definition), paste::word(name))
 }
 
-/// It ends when the copy is complete, and does not switch: only `--finish` notes that on the volume, where it survives this host.
+/// The command that copies a disk. It returns when the copy is complete, and does not pivot: only `--finish` records the switch on the
+/// volume, where it survives a failure of this host.
 ///
-/// Without `--synchronous-writes`: QEMU 10.0 damages its memory and crashes if such a copy is cancelled while the guest writes.
-pub(super) fn copy_command(name: &str, disk: &MovingDisk) -> String {
-    let (name, overlay, target) = (paste::word(name), paste::path(&disk.overlay()), paste::path(&disk.target()));
+/// `--synchronous-writes` is omitted because QEMU 10.0 corrupts its memory and crashes if such a copy is canceled while the guest writes.
+pub(super) fn copy_command(name: &str, disk: &MigratingDisk) -> String {
+    let name = paste::word(name);
+    let overlay = paste::path(&disk.overlay());
+    let target = paste::path(&disk.target());
     format!("virsh blockcopy {name} {overlay} --xml {target} --reuse-external --transient-job --wait --verbose")
 }

@@ -1,11 +1,11 @@
-//! `luna import LUN DIR`: copies all files of a volume of format 0, which only the first version of Luna can mount (`luna_fsck::format0`).
+//! `luna import LUN DIR`: copies all files of a format 0 volume, which only the first version of Luna can mount (`luna_fsck::format0`).
 //!
 //! Invariants:
-//! - The LUN is opened read-only. So the old volume stays as it is, also if the import fails.
-//! - A file appears under its name when it is complete, with its attributes and on the new volume (`part`). So an import that was interrupted
-//!   can be started again: it leaves out the files that have their name, size and time already.
-//! - It leaves them out without a look at their content only if no host has mounted the old volume since ([`MARK`]). The first version of Luna loses
-//!   the times of overwrites if its host crashes.
+//! - The LUN is opened read-only, so the old volume is unchanged even if the import fails.
+//! - A file appears under its name only when its data and attributes are complete and durable (`part`). An interrupted import can therefore
+//!   be restarted: it skips the files whose name, size and modification time match.
+//! - Such files are skipped without comparing their data only if no host has mounted the old volume since ([`PROGRESS_XATTR`]), because the
+//!   first version of Luna loses the modification times of overwrites in a crash.
 
 use super::part;
 use super::target::{on_luna, require_space};
@@ -32,46 +32,46 @@ use std::{
     time::Instant,
 };
 
-/// Bytes to read at once.
-const CHUNK: u64 = 4 << 20;
-/// The incomplete file of an import is hidden under this name. The names of the volume can be too long for it.
-const PART: &str = "volume";
+/// The size of one read from the old volume.
+const CHUNK_BYTES: u64 = 4 << 20;
+/// All temporary files are named after this, because a real file name may be too long for the added prefix and suffix.
+const TEMPORARY_NAME: &str = "volume";
 
-/// An attribute of the directory while an import into it is not complete. It says which volume the import copies, and what [`Volume::usage`] was when
-/// the first file was copied.
-const MARK: &str = "user.luna.import";
+/// Marks the destination directory while an import is incomplete. The value identifies the source volume, and records [`Volume::usage`] at
+/// the time the first file was copied.
+const PROGRESS_XATTR: &str = "user.luna.import";
 
-/// What happens to a file that has its name, size and time already.
+/// How to treat an existing file whose name, size and modification time match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Existing {
-    /// It is complete.
+    /// The file is known to be complete.
     Skip,
-    /// A host has mounted the old volume since an import has copied it. If its content differs, it is copied again.
+    /// A host has mounted the old volume since the file was copied. Copy it again if its data differs.
     Update,
-    /// It is not known how old it is, and programs may use it already. If its content differs, the import fails.
+    /// The file's origin is unknown, and it may already be in use. Fail if its data differs.
     Keep,
 }
 
 /// A file or directory: its path below the root, and its inode number.
 type Item = (PathBuf, Ino);
 
-/// What is on the old volume.
+/// The inventory of the old volume.
 #[derive(Default)]
 struct Listed {
-    /// All files and directories, each directory in front of its content.
+    /// All files and directories, with each directory before its entries.
     items: Vec<Item>,
     /// How much data must be copied.
     bytes: u64,
-    /// Number of files that have their name, size and time already, and how much data they have.
-    there: u64,
-    there_bytes: u64,
+    /// The number of files that already exist at the destination, and the size of their data.
+    existing_files: u64,
+    existing_bytes: u64,
 }
 
-/// What an import needs for each file.
+/// The state that is shared by the copies of all files.
 struct Copier<'a> {
     disk: &'a dyn Disk,
     volume: &'a Volume<'a>,
-    /// Files with several names, and the first of them on the new volume.
+    /// For each inode with hard links, its first path on the new volume.
     linked: BTreeMap<Ino, PathBuf>,
     buffer: AlignedBuf,
     bar: ProgressBar,
@@ -80,16 +80,13 @@ struct Copier<'a> {
     damaged: u64,
 }
 
-/// Copies the files if the source is a volume of format 0. False, and nothing is done, if it is something else.
+/// Copies the files if the source is a format 0 volume. Otherwise does nothing and returns `false`.
 pub(super) fn import(source: &str, target: &Path, force: bool) -> Result<bool> {
     let Some(disk) = open(source) else { return Ok(false) };
-    let begun = Instant::now();
-    ensure!(!force, "{source} is a volume of format 0, and --force is only for disks; remove the files that are to be replaced");
+    let started = Instant::now();
+    ensure!(!force, "{source} is a format 0 volume, and --force applies only to disk images; remove the files that you want to replace");
     let shown = target.display();
-    ensure!(
-        target.is_dir(),
-        "{source} is a volume of format 0, and {shown} is no directory for its files; make one first, with 'mkdir -p'"
-    );
+    ensure!(target.is_dir(), "{source} is a format 0 volume, so {shown} must be a directory; create it with 'mkdir -p'");
     let dir = on_luna(target.canonicalize().with_context(|| format!("cannot write to {shown}"))?)?;
     let context = || format!("cannot import {source}");
     let mut volume = Volume::open(&*disk).with_context(context)?;
@@ -98,40 +95,46 @@ pub(super) fn import(source: &str, target: &Path, force: bool) -> Result<bool> {
         bail!("{source} is {usage}; unmount it there first");
     }
     volume.replay().with_context(context)?;
-    let (buffer, bar) = (AlignedBuf::new(CHUNK as usize), ProgressBar::new(1).with_style(crate::cmd::bar_style("Importing")));
+    let buffer = AlignedBuf::new(CHUNK_BYTES as usize);
+    let bar = ProgressBar::new(1).with_style(crate::cmd::bar_style("Importing"));
     let mark = format!("{:032x} {first:08x}", u128::from_be_bytes(volume.id()));
     let existing = existing(&dir, &mark)?;
     let mut copier = Copier { disk: &*disk, volume: &volume, linked: BTreeMap::new(), buffer, bar, existing, damaged: 0 };
-    let Listed { items, bytes, there, there_bytes } = copier.list(&dir)?;
-    require_space(source, bytes, &dir.join(PART))?;
-    if there == 0 {
-        rustix::fs::setxattr(&dir, MARK, mark.as_bytes(), XattrFlags::empty()).with_context(|| format!("cannot write to {shown}"))?;
+    let Listed { items, bytes, existing_files, existing_bytes } = copier.list(&dir)?;
+    require_space(source, bytes, &dir.join(TEMPORARY_NAME))?;
+    if existing_files == 0 {
+        rustix::fs::setxattr(&dir, PROGRESS_XATTR, mark.as_bytes(), XattrFlags::empty())
+            .with_context(|| format!("cannot write to {shown}"))?;
     } else if existing != Existing::Skip {
-        eprintln!("luna: comparing {there} files that are in {shown} already: {source} may have changed since they were copied");
+        eprintln!("luna: comparing {existing_files} files that already exist in {shown}: {source} may have changed since they were copied");
     }
-    copier.bar.set_length((bytes + if existing == Existing::Skip { 0 } else { there_bytes }).max(1));
+    copier.bar.set_length((bytes + if existing == Existing::Skip { 0 } else { existing_bytes }).max(1));
     copier.copy_all(&dir, &items)?;
     copier.bar.finish_and_clear();
     let has_changed = volume.usage()? != first;
-    ensure!(!has_changed, "a host has mounted {source} meanwhile; unmount it there, and import the volume again, into an empty directory");
+    ensure!(
+        !has_changed,
+        "a host mounted {source} during the import; unmount it there, and import the volume again into an empty directory"
+    );
     ensure!(
         copier.damaged == 0,
-        "{} files or directories of {source} cannot be read, and were left out; all others were imported",
+        "{} files or directories of {source} cannot be read and were skipped; all others were imported",
         copier.damaged
     );
-    match rustix::fs::removexattr(&dir, MARK) {
+    match rustix::fs::removexattr(&dir, PROGRESS_XATTR) {
         Ok(()) | Err(Errno::NODATA) => {}
         Err(e) => return Err(e).with_context(|| format!("cannot write to {shown}")),
     }
-    let (count, seconds) = (items.len(), begun.elapsed().as_secs_f64());
+    let count = items.len();
+    let seconds = started.elapsed().as_secs_f64();
     println!("{}: {count} files and directories, {} of data, imported in {seconds:.1} s", dir.display(), human(bytes));
     Ok(true)
 }
 
-/// Opens the LUN, if a volume of format 0 is on it.
+/// Opens the LUN if it holds a format 0 volume.
 fn open(source: &str) -> Option<Arc<dyn Disk>> {
     let spec: LunSpec = find::lun(source).ok()?.parse().ok()?;
-    // opening a pipe would wait for ever
+    // Opening a FIFO would block forever.
     let may_be_lun = |path: &PathBuf| path.metadata().is_ok_and(|m| m.is_file() || m.file_type().is_block_device());
     if matches!(&spec, LunSpec::Path(path) if !may_be_lun(path)) {
         return None;
@@ -140,10 +143,10 @@ fn open(source: &str) -> Option<Arc<dyn Disk>> {
     matches!(read_superblock(&*disk), Err(SuperblockError::Format0 { .. })).then_some(disk)
 }
 
-/// What happens to the files that are in the directory. `mark`: see [`MARK`].
+/// Decides how to treat existing files in `dir`. `mark` is this import's value of [`PROGRESS_XATTR`].
 fn existing(dir: &Path, mark: &str) -> Result<Existing> {
     let mut found = [0; 64];
-    let found = match rustix::fs::getxattr(dir, MARK, &mut found) {
+    let found = match rustix::fs::getxattr(dir, PROGRESS_XATTR, &mut found) {
         Ok(len) => &found[..len],
         Err(Errno::NODATA) => &[],
         Err(e) => return Err(e).with_context(|| format!("cannot read {}", dir.display())),
@@ -156,16 +159,17 @@ fn existing(dir: &Path, mark: &str) -> Result<Existing> {
     })
 }
 
-/// Whether only some blocks of the old volume are damaged or unreadable. Then other files can be copied.
+/// Whether the error affects only some blocks of the old volume, so that other files can still be copied.
 fn is_damage(e: &anyhow::Error) -> bool {
     let unreadable = matches!(e.downcast_ref(), Some(LunError::Io { .. }));
     unreadable || matches!(e.downcast_ref(), Some(Format0Error::Damaged(_) | Format0Error::Lun(LunError::Io { .. })))
 }
 
-/// Whether the file `at` is the one that the import would create. Directories may exist. A file has its time when it is complete; of the others
-/// only the attributes can be missing.
+/// Whether the existing file `at` is the one that the import would create. A regular file gets its modification time only when it is
+/// complete; other types can lack only their attributes.
 fn is_same(at: &Path, found: &Metadata, node: &Node) -> bool {
-    let (i, time) = (&node.fields, found.mtime().saturating_mul(1_000_000_000).saturating_add(found.mtime_nsec()));
+    let i = &node.fields;
+    let time = found.mtime().saturating_mul(1_000_000_000).saturating_add(found.mtime_nsec());
     found.mode() & S_IFMT == i.mode & S_IFMT
         && match i.mode & S_IFMT {
             S_IFDIR => true,
@@ -175,14 +179,15 @@ fn is_same(at: &Path, found: &Metadata, node: &Node) -> bool {
         }
 }
 
-/// Where the data of an extent is in a file of `size` bytes. It is empty if the end is not behind the start.
+/// The start and end of an extent's data in a file of `size` bytes. The range is empty if the extent lies beyond the end of the file.
 fn bytes_of(extent: &Extent, size: u64) -> (u64, u64) {
     (extent.logical.saturating_mul(BLOCK_U64), extent.end().saturating_mul(BLOCK_U64).min(size))
 }
 
 impl Copier<'_> {
     fn list(&mut self, dir: &Path) -> Result<Listed> {
-        let (mut all, mut seen) = (Listed::default(), BTreeSet::new());
+        let mut all = Listed::default();
+        let mut seen = BTreeSet::new();
         let mut queue = VecDeque::from([(PathBuf::new(), self.volume.root())]);
         while let Some((path, ino)) = queue.pop_front() {
             self.try_one(&path, |me| {
@@ -192,18 +197,19 @@ impl Copier<'_> {
                 let found = to.symlink_metadata().ok();
                 if is_dir(node.fields.mode) {
                     if found.is_some_and(|found| found.is_dir()) {
-                        // it would count as used space
-                        part::remove_old(&to.join(PART))?;
+                        // A leftover temporary file would count as used space.
+                        part::remove_old(&to.join(TEMPORARY_NAME))?;
                     }
                     let loops = CheckError::Field { block: ino, what: "number of names of a directory", found: 2 };
                     is_new.then_some(()).ok_or(Format0Error::Damaged(loops))?;
                     let entries = me.volume.entries(&node)?;
                     queue.extend(entries.into_iter().map(|(name, ino)| (path.join(OsStr::from_bytes(&name)), ino)));
                 } else if is_new {
-                    let (is_there, bytes) = (found.is_some_and(|found| is_same(&to, &found, &node)), node.fields.blocks * BLOCK_U64);
-                    let sum = if is_there { &mut all.there_bytes } else { &mut all.bytes };
+                    let exists = found.is_some_and(|found| is_same(&to, &found, &node));
+                    let bytes = node.fields.blocks * BLOCK_U64;
+                    let sum = if exists { &mut all.existing_bytes } else { &mut all.bytes };
                     *sum += bytes;
-                    all.there += u64::from(is_there);
+                    all.existing_files += u64::from(exists);
                 }
                 all.items.push((path.clone(), ino));
                 Ok(())
@@ -216,7 +222,7 @@ impl Copier<'_> {
         for (path, ino) in items {
             self.try_one(path, |me| me.copy(&dir.join(path), *ino))?;
         }
-        // what was created in a directory has changed its times
+        // Set the directories' attributes last, because creating their entries changed their times.
         for (path, ino) in items.iter().rev() {
             let to = dir.join(path);
             if to.symlink_metadata().is_ok_and(|m| m.is_dir()) {
@@ -226,10 +232,10 @@ impl Copier<'_> {
         File::open(dir)?.sync_all().with_context(|| format!("cannot write {}", dir.display()))
     }
 
-    /// Reports damage of one file, and returns other errors.
+    /// Runs `work` for one file. Damage to that file is reported and counted; any other error is returned.
     fn try_one(&mut self, path: &Path, work: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         match work(self) {
-            // without the LUN, no file can be read
+            // Probe the LUN: if it is unreachable, the error is not specific to this file.
             Err(e) if is_damage(&e) && self.disk.read_at(&mut Block::zeroed().0, 0).is_ok() => {
                 self.damaged += 1;
                 self.bar.suspend(|| eprintln!("luna: cannot read /{}: {}", path.display(), crate::failure::one_line(&e)));
@@ -247,28 +253,28 @@ impl Copier<'_> {
         if let Some(first) = self.linked.get(&ino) {
             return match found {
                 None => Ok(fs::hard_link(first, to)?),
-                // the first name has got a new file
+                // The first link may have been replaced by a new copy.
                 Some(m) if self.existing == Existing::Update && is_same(to, &m, &node) => {
                     fs::remove_file(to)?;
                     Ok(fs::hard_link(first, to)?)
                 }
                 Some(m) => {
                     let is_link = first.symlink_metadata()?.ino() == m.ino();
-                    ensure!(is_link, "{} exists, and is another file; choose an empty directory", to.display());
+                    ensure!(is_link, "{} exists and is a different file; choose an empty directory", to.display());
                     Ok(())
                 }
             };
         }
-        let is_there = found.is_some();
-        ensure!(found.is_none_or(|m| is_same(to, &m, &node)), "{} exists, and is another file; choose an empty directory", to.display());
+        let exists = found.is_some();
+        ensure!(found.is_none_or(|m| is_same(to, &m, &node)), "{} exists and is a different file; choose an empty directory", to.display());
         match i.mode & S_IFMT {
             S_IFDIR => {
-                // its attributes come when it is complete
-                return if is_there { Ok(()) } else { Ok(fs::create_dir(to)?) };
+                // `copy_all` sets the directory's attributes after its entries exist.
+                return if exists { Ok(()) } else { Ok(fs::create_dir(to)?) };
             }
-            S_IFREG if is_there => self.update_file(to, &node)?,
+            S_IFREG if exists => self.update_file(to, &node)?,
             S_IFREG => self.copy_file(to, &node, false)?,
-            _ if is_there => self.set_attributes(to, &node)?,
+            _ if exists => self.set_attributes(to, &node)?,
             S_IFLNK => {
                 std::os::unix::fs::symlink(OsStr::from_bytes(node.inline()), to)?;
                 self.set_attributes(to, &node)?;
@@ -284,14 +290,15 @@ impl Copier<'_> {
         Ok(())
     }
 
-    /// Makes sure that a file that is there has the content of the old one.
+    /// Ensures that an existing file has the same data as the one on the old volume.
     fn update_file(&mut self, to: &Path, node: &Node) -> Result<()> {
         if self.existing == Existing::Skip {
             return Ok(());
         }
-        let (shown, is_equal) = (to.display(), self.has_content(to, node)?);
+        let shown = to.display();
+        let is_equal = self.has_content(to, node)?;
         if self.existing == Existing::Keep {
-            ensure!(is_equal, "{shown} exists, and has other content; remove it to import it again, or choose an empty directory");
+            ensure!(is_equal, "{shown} exists and has different content; remove it to import it again, or choose an empty directory");
             return Ok(());
         }
         if !is_equal {
@@ -304,9 +311,11 @@ impl Copier<'_> {
 
     /// Whether the file `to` has the data of the old one. Both have the same size.
     fn has_content(&mut self, to: &Path, node: &Node) -> Result<bool> {
-        let (file, size, inline) = (File::open(to)?, node.fields.size, node.inline());
+        let file = File::open(to)?;
+        let size = node.fields.size;
+        let inline = node.inline();
         let inline = &inline[..inline.len().min(size as usize)];
-        let mut theirs = vec![0; CHUNK.min(size) as usize];
+        let mut theirs = vec![0; CHUNK_BYTES.min(size) as usize];
         file.read_exact_at(&mut theirs[..inline.len()], 0)?;
         if theirs[..inline.len()] != *inline {
             return Ok(false);
@@ -321,8 +330,8 @@ impl Copier<'_> {
             if !is_empty(upto, start.min(size))? {
                 return Ok(false);
             }
-            for at in (start..end).step_by(CHUNK as usize) {
-                let len = (end - at).min(CHUNK) as usize;
+            for at in (start..end).step_by(CHUNK_BYTES as usize) {
+                let len = (end - at).min(CHUNK_BYTES) as usize;
                 file.read_exact_at(&mut theirs[..len], at)?;
                 if self.read(extent, at, len)? != &theirs[..len] {
                     return Ok(false);
@@ -334,7 +343,7 @@ impl Copier<'_> {
         Ok(is_empty(upto, size)?)
     }
 
-    /// Reads data of an extent. `at`: where it is in the file.
+    /// Reads `len` bytes of an extent, starting at the file offset `at`.
     fn read(&mut self, extent: &Extent, at: u64, len: usize) -> Result<&[u8]> {
         let bytes = &mut self.buffer.bytes_mut()[..len.next_multiple_of(BLOCK_BYTES)];
         self.disk.read_at(bytes, extent.physical * BLOCK_U64 + (at - extent.logical * BLOCK_U64))?;
@@ -342,7 +351,7 @@ impl Copier<'_> {
     }
 
     fn copy_file(&mut self, to: &Path, node: &Node, replace: bool) -> Result<()> {
-        let part = part::create(&to.with_file_name(PART))?;
+        let part = part::create(&to.with_file_name(TEMPORARY_NAME))?;
         let size = node.fields.size;
         part.file.set_len(size)?;
         let inline = node.inline();
@@ -354,24 +363,24 @@ impl Copier<'_> {
         part::publish(&part, to, replace).map(drop)
     }
 
-    /// Copies what the extent has of the first `size` bytes of the file.
+    /// Copies the part of the extent that lies within the file's `size`.
     fn copy_extent(&mut self, file: &File, extent: &Extent, size: u64) -> Result<()> {
         let (start, end) = bytes_of(extent, size);
         if extent.unwritten() && start < end {
-            // a program has reserved this space
+            // Keep preallocated space preallocated.
             rustix::fs::fallocate(file, FallocateFlags::empty(), start, end - start)?;
             return Ok(());
         }
-        for at in (start..end).step_by(CHUNK as usize) {
-            let len = (end - at).min(CHUNK) as usize;
+        for at in (start..end).step_by(CHUNK_BYTES as usize) {
+            let len = (end - at).min(CHUNK_BYTES) as usize;
             file.write_all_at(self.read(extent, at, len)?, at)?;
             self.bar.inc(len as u64);
         }
         Ok(())
     }
 
-    /// Gives the file `to` the owner, extended attributes, permissions and times of the inode, in this order: each step can change what the
-    /// next ones set.
+    /// Sets the owner, extended attributes, permissions and times of `to`. The order matters, because each step can alter what the later
+    /// ones set.
     fn set_attributes(&self, to: &Path, node: &Node) -> Result<()> {
         let i = &node.fields;
         std::os::unix::fs::lchown(to, Some(i.uid), Some(i.gid))?;

@@ -1,13 +1,13 @@
-//! The files that the text of a VMDK names, if their names are spelled in another way in its directory.
+//! Finds the files of a VMDK whose names are spelled differently in the descriptor and in the directory.
 //!
-//! VMware on Windows writes the text in the encoding of that system, and programs that copy or unpack a disk can change the names of its files.
-//! qemu-img compares bytes, and finds nothing. So it gets a copy of the text in a directory of its own, with links to the files.
+//! VMware on Windows writes the descriptor in the system's encoding, and copy or archive tools can alter file names. qemu-img compares
+//! bytes and would not find the files, so it gets a rewritten descriptor in a temporary directory, with symbolic links to them.
 //!
-//! Invariant: only files in the directory of the VMDK are found.
+//! Invariant: only files in the VMDK's own directory are matched.
 
 use super::{
+    super::vmdk,
     source::{Source, is_vmdk},
-    vmdk,
 };
 use crate::unfinished::Scratch;
 use anyhow::{Context, Result, bail, ensure};
@@ -23,10 +23,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Characters of the name of a link. Each has up to four bytes, and a name up to 255.
-const LONGEST_NAME: usize = 50;
-/// Files in the directory that are compared.
-const MOST_FILES: usize = 1 << 16;
+/// A character takes up to four bytes, and a file name at most 255.
+const MAX_LINK_NAME_CHARS: usize = 50;
+/// At most this many directory entries are compared.
+const MAX_FILES: usize = 1 << 16;
 
 /// The encodings of the systems that VMware runs on, and of programs that pack files there.
 fn encodings() -> [&'static Encoding; 20] {
@@ -55,23 +55,24 @@ fn encodings() -> [&'static Encoding; 20] {
     ]
 }
 
-/// A name in this encoding. Windows does not distinguish small and capital letters.
-fn reading(name: &[u8], encoding: &'static Encoding) -> Option<String> {
+/// Decodes a name and converts it to lowercase, because Windows file names are case-insensitive.
+fn decode_name(name: &[u8], encoding: &'static Encoding) -> Option<String> {
     Some(encoding.decode_without_bom_handling_and_without_replacement(name)?.to_lowercase())
 }
 
-fn readings(name: &[u8]) -> BTreeSet<String> {
-    encodings().into_iter().filter_map(|encoding| reading(name, encoding)).collect()
+fn possible_names(name: &[u8]) -> BTreeSet<String> {
+    encodings().into_iter().filter_map(|encoding| decode_name(name, encoding)).collect()
 }
 
-/// Whether the name in a text can stand for this file.
+/// Whether `name` from a descriptor matches `file` in any of the encodings.
 pub(super) fn can_mean(name: &[u8], file: &str) -> bool {
-    readings(name).contains(&file.to_lowercase())
+    possible_names(name).contains(&file.to_lowercase())
 }
 
-/// The names of other files in a text. `true`: the parent, which has the content from before a snapshot.
+/// The byte ranges of the file names in a descriptor, each with whether it names the parent.
 fn names_in(text: &[u8]) -> Vec<(Range<usize>, bool)> {
-    let (mut found, mut start) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut start = 0;
     for line in text.split(|byte| matches!(byte, b'\n' | b'\r')) {
         let first = line.split(|byte| matches!(byte, b' ' | b'\t' | b'=')).find(|word| !word.is_empty()).unwrap_or_default();
         let is_parent = first.eq_ignore_ascii_case(b"parentFileNameHint");
@@ -86,7 +87,7 @@ fn names_in(text: &[u8]) -> Vec<(Range<usize>, bool)> {
     found
 }
 
-/// The encoding that a text names.
+/// The encoding that a descriptor declares.
 fn declared(text: &[u8]) -> Option<&'static Encoding> {
     let text = String::from_utf8_lossy(text);
     Encoding::for_label(text.split("encoding=\"").nth(1)?.split('"').next()?.as_bytes())
@@ -96,75 +97,81 @@ fn declared(text: &[u8]) -> Option<&'static Encoding> {
 struct Directory {
     path: PathBuf,
     files: Vec<OsString>,
-    /// The files by what their names can mean.
-    by_reading: BTreeMap<String, BTreeSet<usize>>,
+    /// Indexes into `files`, by each possible decoding of their names.
+    by_decoded_name: BTreeMap<String, BTreeSet<usize>>,
 }
 
 impl Directory {
     fn read(path: &Path) -> Result<Self> {
         let entries = path.read_dir().with_context(|| format!("cannot list {}", path.display()))?;
-        let files: Vec<OsString> = entries.flatten().take(MOST_FILES).map(|entry| entry.file_name()).collect();
-        let mut by_reading = BTreeMap::<String, BTreeSet<usize>>::new();
+        let files: Vec<OsString> = entries.flatten().take(MAX_FILES).map(|entry| entry.file_name()).collect();
+        let mut by_decoded_name = BTreeMap::<String, BTreeSet<usize>>::new();
         for (n, file) in files.iter().enumerate() {
-            readings(file.as_bytes()).into_iter().for_each(|text| _ = by_reading.entry(text).or_default().insert(n));
+            possible_names(file.as_bytes()).into_iter().for_each(|text| _ = by_decoded_name.entry(text).or_default().insert(n));
         }
-        Ok(Self { path: path.to_owned(), files, by_reading })
+        Ok(Self { path: path.to_owned(), files, by_decoded_name })
     }
 
-    /// The file that a name in the text of `own` means.
+    /// Finds the file that `name` in the descriptor `own` refers to.
     fn find(&self, name: &[u8], encoding: Option<&'static Encoding>, own: &Path) -> Option<PathBuf> {
         let exact = || self.files.iter().find(|file| file.as_bytes() == name);
-        let said = || {
-            let wanted = reading(name, encoding?)?;
+        let as_declared = || {
+            let wanted = decode_name(name, encoding?)?;
             let mut all = self.files.iter().filter(|file| file.to_str().is_some_and(|file| file.to_lowercase() == wanted));
             all.next().filter(|_| all.next().is_none())
         };
         let only = || {
-            let all: BTreeSet<usize> = readings(name).iter().filter_map(|text| self.by_reading.get(text)).flatten().copied().collect();
+            let all: BTreeSet<usize> =
+                possible_names(name).iter().filter_map(|text| self.by_decoded_name.get(text)).flatten().copied().collect();
             all.first().filter(|_| all.len() == 1).map(|n| &self.files[*n])
         };
-        // VMware calls the parts of web.vmdk web-s001.vmdk, and what has changed the name of one has changed the others
+        // The extents of web.vmdk are named web-s001.vmdk and so on. A tool that altered the descriptor's name altered theirs in the same
+        // way.
         let alike = || {
             let part = name.iter().rposition(|byte| *byte == b'-').filter(|_| !name.is_ascii())?;
             let wanted = [own.file_stem()?.as_bytes(), &name[part..]].concat();
             self.files.iter().find(|file| file.as_bytes() == wanted)
         };
-        let found = self.path.join(exact().or_else(said).or_else(only).or_else(alike)?);
+        let found = self.path.join(exact().or_else(as_declared).or_else(only).or_else(alike)?);
         // a link could lead out of the directory
         let is_here = found.canonicalize().is_ok_and(|real| real.parent() == Some(&*self.path) && real.is_file());
         is_here.then_some(found)
     }
 }
 
-/// Copies of texts, with names that qemu-img finds.
+/// Rewritten descriptors, with names that qemu-img can resolve.
 struct Copies {
     scratch: Scratch,
-    /// The files by their names in the copies.
+    /// Maps each link in `scratch` to the original file.
     real: BTreeMap<PathBuf, PathBuf>,
 }
 
 impl Copies {
-    /// A new name for a file.
+    /// Chooses and records the name of a link to `file`.
     fn link(&mut self, file: &Path) -> PathBuf {
         let name = file.file_name().unwrap_or_default().to_string_lossy().replace(['"', ':', '\n', '\r'], "_");
-        // its end, because it gets longer here
-        let at = name.char_indices().rev().nth(LONGEST_NAME - 1).map_or(0, |(at, _)| at);
+        // Keep only the end of the name, because the conversion and the prefix lengthen it.
+        let at = name.char_indices().rev().nth(MAX_LINK_NAME_CHARS - 1).map_or(0, |(at, _)| at);
         let link = self.scratch.path().join(format!("{}-{}", self.real.len(), &name[at..]));
         self.real.insert(link.clone(), file.to_owned());
         link
     }
 
-    /// Writes the text of `file` with other names for the files that it names. `false`: a file is missing, and qemu-img can say which.
+    /// Writes the descriptor `file` to `to`, with its file names replaced by links. Returns `false` if a file is missing and qemu-img can
+    /// report that itself.
     fn copy(&mut self, file: &Path, to: &Path, dir: &Directory) -> Result<bool> {
-        ensure!(self.real.len() < MOST_FILES, "{} names too many files", file.display());
-        let Some(Text { bytes: text, encoding, is_edited }) = text_of(file)? else { return Ok(symlink(file, to).map(|()| true)?) };
-        let (mut new, mut done) = (Vec::new(), 0);
+        ensure!(self.real.len() < MAX_FILES, "{} names too many files", file.display());
+        let Some(Descriptor { bytes: text, encoding, is_edited }) = read_descriptor(file)? else {
+            return Ok(symlink(file, to).map(|()| true)?);
+        };
+        let mut new = Vec::new();
+        let mut done = 0;
         for (range, is_parent) in names_in(&text) {
             let name = &text[range.clone()];
             new.extend_from_slice(&text[done..range.start]);
             done = range.end;
             if name.contains(&b'/') {
-                // a path, which is not changed
+                // A name with a directory is not respelled.
                 new.extend_from_slice(dir.path.join(OsStr::from_bytes(name)).as_os_str().as_bytes());
                 continue;
             }
@@ -192,16 +199,16 @@ impl Copies {
     }
 }
 
-/// The text of a VMDK.
-struct Text {
+/// A VMDK descriptor.
+struct Descriptor {
     bytes: Vec<u8>,
-    /// What its names are in, as far as it says that.
+    /// The encoding of the file names, if the descriptor declares one.
     encoding: Option<&'static Encoding>,
-    /// An editor has saved it in a form that qemu-img cannot read: UTF-16, with a byte order mark, or with spaces at the end of lines.
+    /// An editor saved the descriptor in a form that qemu-img cannot read: as UTF-16, with a byte order mark, or with trailing spaces.
     is_edited: bool,
 }
 
-/// The lines without spaces at their ends. `None`: that is what they are.
+/// Strips trailing whitespace from all lines. Returns `None` if there is none.
 fn tidy(text: &[u8]) -> Option<Vec<u8>> {
     let is_untidy = |line: &[u8]| line.contains(&b'\r') || line.ends_with(b" ") || line.ends_with(b"\t");
     let lines: Vec<&[u8]> = text.split(|byte| *byte == b'\n').map(|line| line.strip_suffix(b"\r").unwrap_or(line)).collect();
@@ -209,47 +216,48 @@ fn tidy(text: &[u8]) -> Option<Vec<u8>> {
     lines.iter().copied().any(is_untidy).then(|| lines.iter().map(one).collect::<Vec<_>>().join(&b'\n'))
 }
 
-/// The text of a VMDK; `None` if the file is something else.
-fn text_of(file: &Path) -> Result<Option<Text>> {
+/// Reads a VMDK descriptor. Returns `None` if the file is not one.
+fn read_descriptor(file: &Path) -> Result<Option<Descriptor>> {
     let mut bytes = Vec::new();
     File::open(file)
-        .and_then(|f| f.take(vmdk::LONGEST).read_to_end(&mut bytes))
+        .and_then(|f| f.take(vmdk::MAX_DESCRIPTOR_BYTES).read_to_end(&mut bytes))
         .with_context(|| format!("cannot read {}", file.display()))?;
     let marked = Encoding::for_bom(&bytes).map(|(encoding, _)| encoding.decode(&bytes).0.into_owned().into_bytes());
     let encoding = if marked.is_some() { Some(encoding_rs::UTF_8) } else { declared(&bytes) };
     let text = marked.as_deref().unwrap_or(&bytes);
-    if !vmdk::is_text(text) {
+    if !vmdk::is_descriptor(text) {
         return Ok(None);
     }
     let edited = tidy(text).or(marked);
-    Ok(Some(Text { encoding, is_edited: edited.is_some(), bytes: edited.unwrap_or(bytes) }))
+    Ok(Some(Descriptor { encoding, is_edited: edited.is_some(), bytes: edited.unwrap_or(bytes) }))
 }
 
-/// A VMDK whose files have other names in its text.
+/// A VMDK with a rewritten descriptor.
 pub(super) struct Respelled {
-    /// What qemu-img can read instead.
+    /// The source to pass to qemu-img instead of the original.
     pub(super) source: Source,
     copies: Copies,
 }
 
 impl Respelled {
-    /// The file behind a name in the copy, for messages.
+    /// The original file for a name in the rewritten descriptor, for messages.
     pub(super) fn real<'a>(&'a self, name: &'a str) -> &'a Path {
         self.copies.real.get(Path::new(name)).map_or(Path::new(name), PathBuf::as_path)
     }
 }
 
-/// A copy of a VMDK that names its files as they are spelled in its directory. `None`: it needs none, or it is something else.
+/// Rewrites a descriptor so that its file names resolve. Returns `None` if that is unnecessary, or if the source is not a descriptor.
 ///
-/// Call this only if the caller or the name of the file promises a VMDK: a virtual machine can write such a text to its raw disk.
+/// Call this only if `--format` or the file name implies a VMDK, because a guest can write a descriptor to its raw disk.
 pub(super) fn respell(source: &Source) -> Result<Option<Respelled>> {
-    let Some(text) = text_of(&source.file)? else { return Ok(None) };
+    let Some(text) = read_descriptor(&source.file)? else { return Ok(None) };
     let path = source.file.parent().unwrap_or(&source.file);
     let is_known = |name: &[u8]| std::str::from_utf8(name).is_ok_and(|name| path.join(name).exists());
     if !text.is_edited && names_in(&text.bytes).iter().all(|(range, _)| is_known(&text.bytes[range.clone()])) {
         return Ok(None);
     }
-    let (dir, scratch) = (Directory::read(path)?, Scratch::create().context("cannot create a temporary directory")?);
+    let dir = Directory::read(path)?;
+    let scratch = Scratch::create().context("cannot create a temporary directory")?;
     let to = scratch.path().join("disk.vmdk");
     let mut copies = Copies { scratch, real: BTreeMap::new() };
     if !copies.copy(&source.file, &to, &dir)? {
@@ -259,10 +267,11 @@ pub(super) fn respell(source: &Source) -> Result<Option<Respelled>> {
         name: source.name.clone(),
         names: source.names.clone(),
         node: json!({ "driver": "file", "filename": to }),
-        is_foreign: false,
+        is_untrusted: false,
         is_device: false,
         allowed: source.allowed.iter().chain(copies.real.values()).cloned().collect(),
-        range: (0, to.metadata()?.len()),
+        offset: 0,
+        len: to.metadata()?.len(),
         file: to,
     };
     Ok(Some(Respelled { source, copies }))
@@ -278,7 +287,8 @@ mod tests {
         let scratch = Scratch::create().expect("a directory");
         let dir = scratch.path().canonicalize().expect("a path");
         files.iter().for_each(|name| fs::write(dir.join(OsStr::from_bytes(name)), "x").expect("a file"));
-        let (file, label) = (dir.join(own), encoding.name());
+        let file = dir.join(own);
+        let label = encoding.name();
         let text = format!("# Disk DescriptorFile\nversion=1\nencoding=\"{label}\"\n{text}");
         fs::write(&file, encoding.encode(&text).0).expect("a file");
         let source = Source::file(&file.display().to_string(), &file, false).expect("a source");

@@ -1,34 +1,35 @@
-//! Examines a disk image before it is copied.
+//! Inspects a disk image before it is copied.
 //!
-//! `qemu-img convert` succeeds with some images although it copies the wrong content (seen with version 10.0): a VMDK, qcow2 or VDI that is
-//! cut off reads as zeroes from there on, a VHD that contains only the changes of a checkpoint reads as if it were a whole disk, and a
-//! fixed VHD, or anything that is not an image at all, counts as raw.
+//! `qemu-img convert` silently produces wrong data for some images (seen with version 10.0). A truncated VMDK, qcow2 or VDI is padded with
+//! zeros, a differencing VHD is read as if it were a whole disk, and a fixed VHD or a file that is not an image at all is treated as raw.
 
 use super::{
-    names::{self, Respelled},
-    others::{self, Parent},
-    program::{qemu_img, reason},
-    source::{Source, ending, promises, vmdk_part},
-    vmdk,
+    super::{
+        program::{qemu_img, reason},
+        vmdk,
+    },
+    file_names::{self, Respelled},
+    references::{self, Parent},
+    source::{Source, extension, name_implies, vmdk_part},
 };
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 use std::{fs::File, os::unix::fs::FileExt, path::Path};
 
-/// First bytes of the header and of the footer of a VHD.
+/// The magic number of a VHD's header and footer.
 const VHD: &[u8] = b"conectix";
 const VHDX: &[u8] = b"vhdxfile";
-/// First bytes of a disk that its guest has encrypted as a whole. qemu-img would want the password.
+/// The magic number of a disk that its guest has encrypted. qemu-img would ask for the passphrase.
 const LUKS: &[u8] = b"LUKS\xba\xbe";
-/// Identifier of the sector size in the metadata of a VHDX, 8141BF1D-A96F-4709-BA47-F233A8FAAB5F.
+/// The GUID of the logical sector size item in a VHDX's metadata, 8141BF1D-A96F-4709-BA47-F233A8FAAB5F.
 const VHDX_SECTOR: [u8; 16] = [0x1d, 0xbf, 0x41, 0x81, 0x6f, 0xa9, 0x09, 0x47, 0xba, 0x47, 0xf2, 0x33, 0xa8, 0xfa, 0xab, 0x5f];
-/// Identifier of the metadata in the table of a VHDX at 192 KiB, 8B7CA206-4790-4B9A-B8FE-575F050F886E.
+/// The GUID of the metadata region in a VHDX's region table at 192 KiB, 8B7CA206-4790-4B9A-B8FE-575F050F886E.
 const VHDX_METADATA: [u8; 16] = [0x06, 0xa2, 0x7c, 0x8b, 0x90, 0x47, 0x9a, 0x4b, 0xb8, 0xfe, 0x57, 0x5f, 0x05, 0x0f, 0x88, 0x6e];
-/// Type of a VHD that has only the changes against another one; at byte 60 of the footer.
+/// The disk type of a differencing VHD, at byte 60 of the footer.
 const VHD_DIFFERENCING: [u8; 4] = [0, 0, 0, 4];
-/// Programs whose disks end where the cylinders of a VHD end; at byte 28 of the footer.
+/// Creator applications (at byte 28 of the footer) whose VHDs take their size from the CHS geometry.
 const VHD_BY_CYLINDERS: [&[u8]; 2] = [b"vpc ", b"qemu"];
-/// First bytes of images, and their formats.
+/// Magic numbers and their formats.
 const HEADERS: [(&[u8], &str); 7] = [
     (b"QFI\xfb", "qcow2"),
     (b"KDMV", "vmdk"),
@@ -38,22 +39,22 @@ const HEADERS: [(&[u8], &str); 7] = [
     (VHDX, "vhdx"),
     (b"QED\0", "qed"),
 ];
-/// Exit status of `qemu-img check`: the image has no errors; it wastes space; the format has no check.
-const SOUND: [Option<i32>; 3] = [Some(0), Some(3), Some(63)];
-/// Endings of files that are never raw disks.
+/// The exit codes of `qemu-img check` for no errors, only leaked clusters, and a format that has no check.
+const CHECK_PASSED: [Option<i32>; 3] = [Some(0), Some(3), Some(63)];
+/// Files with these extensions are never raw images.
 const NOT_RAW: [&str; 11] = ["xva", "vhd", "vhdx", "qcow2", "ova", "avhd", "avhdx", "ovf", "vmx", "vdi", "vma"];
 const COMPRESSED: [&str; 9] = ["gz", "xz", "zst", "bz2", "lz4", "lzo", "zip", "7z", "tgz"];
-/// Longest chain of images with snapshots.
-const MOST_PARENTS: usize = 256;
+/// The maximum number of backing files below an image.
+const MAX_BACKING_CHAIN: usize = 256;
 
 /// An image that can be copied.
 pub(super) struct Image {
     node: Value,
-    /// Size of the disk.
+    /// The virtual size.
     pub(super) bytes: u64,
-    /// Space that the disk needs. 0: not known, because the image also stores zeroes.
+    /// The space that the raw image needs, or 0 if that is unknown because the source stores zeros as data.
     pub(super) data_bytes: u64,
-    /// What qemu-img reads, until the copy is over.
+    /// Keeps the rewritten descriptor in place until the copy is done.
     _respelled: Option<Respelled>,
 }
 
@@ -63,38 +64,39 @@ impl Image {
         format!("json:{}", self.node)
     }
 
-    /// What a copy can write before qemu-img reports its progress again, a hundredth of the disk later. `written`: what it has written.
+    /// The most that qemu-img can write before its next progress report, which comes after 1% of the disk. It has `written` bytes so far.
     pub(super) fn before_report(&self, written: u64) -> u64 {
         let left = if self.data_bytes > 0 { self.data_bytes.saturating_sub(written) } else { self.bytes };
         left.min(self.bytes / 100)
     }
 
-    /// Examines the image and its parents. Prints a warning if it is only one state of a disk with snapshots.
+    /// Inspects the image and its backing files. Warns if it is part of a chain of snapshots.
     pub(super) fn inspect(source: &Source, format: Option<&str>) -> Result<Self> {
         let name = &source.name;
-        let is_vmdk = !source.is_foreign && !source.is_device && format.map_or_else(|| promises(source, "vmdk"), |format| format == "vmdk");
-        let respelled = if is_vmdk { names::respell(source)? } else { None };
+        let is_vmdk =
+            !source.is_untrusted && !source.is_device && format.map_or_else(|| name_implies(source, "vmdk"), |format| format == "vmdk");
+        let respelled = if is_vmdk { file_names::respell(source)? } else { None };
         let read = respelled.as_ref().map_or(source, |found| &found.source);
         let (mut me, info, mut next) = Self::examine(read, format)?;
         let real = |file: &str| respelled.as_ref().map_or_else(|| file.into(), |found| found.real(file).to_owned());
         let merged = next.as_ref().map(|parent| real(&parent.file));
-        for _ in 0..MOST_PARENTS {
-            let Some(parent) = next.take().filter(|parent| others::is_path(&parent.file)) else { break };
+        for _ in 0..MAX_BACKING_CHAIN {
+            let Some(parent) = next.take().filter(|parent| references::is_path(&parent.file)) else { break };
             let allowed = read.allowed.clone();
             let above = Source { allowed, ..Source::file(&parent.file, &Path::new(&parent.file).canonicalize()?, false)? };
             (_, _, next) = Self::examine(&above, parent.format.as_deref())?;
         }
-        ensure!(next.is_none(), "{name} has more than {MOST_PARENTS} parents");
+        ensure!(next.is_none(), "{name} has more than {MAX_BACKING_CHAIN} parents");
         if let Some(parent) = merged {
             let parent = parent.display();
             eprintln!(
-                "luna: warning: {name} is one state of a disk with snapshots; it is merged with {parent}. Is it the newest file of the disk?"
+                "luna: warning: {name} is part of a chain of snapshots and is merged with {parent}; make sure that it is the newest file of the disk"
             );
         }
-        if let Some(newer) = others::newer(source) {
+        if let Some(newer) = references::newer(source) {
             let newer = newer.display();
             eprintln!(
-                "luna: warning: {newer} was made from {name}, and has what was written after a snapshot. Is it the newest file of the disk?"
+                "luna: warning: {newer} is based on {name} and holds data written after a snapshot; make sure that you import the newest file of the disk"
             );
         }
         me.data_bytes = me.measure(&info)?;
@@ -102,14 +104,18 @@ impl Image {
         Ok(me)
     }
 
-    /// Examines one image without its parents. Also returns what qemu-img says about it, and its parent.
+    /// Inspects a single image. Also returns the output of `qemu-img info`, and the backing file.
     fn examine(source: &Source, format: Option<&str>) -> Result<(Self, Value, Option<Parent>)> {
         let name = &source.name;
         let driver = driver(source, format)?;
         // qemu-img opens these files when it examines the image
         if driver != Some("raw") {
-            let named = others::named(&source.head(others::HEAD)?);
-            others::require_allowed(source, format.is_some() || promises(source, named["format"].as_str().unwrap_or_default()), &named)?;
+            let named = references::named(&source.head(references::HEAD_BYTES)?);
+            references::require_allowed(
+                source,
+                format.is_some() || name_implies(source, named["format"].as_str().unwrap_or_default()),
+                &named,
+            )?;
         }
         let mut me = Self { node: json!({ "file": source.node }), bytes: 0, data_bytes: 0, _respelled: None };
         if let Some(driver) = driver {
@@ -131,19 +137,19 @@ impl Image {
             require_whole_vdi(source)?;
         }
         ensure!(me.bytes > 0, "{name} is empty");
-        ensure!(me.bytes >= exact.unwrap_or(0), "{name} has {} bytes, and qemu-img reads only {}", exact.unwrap_or(0), me.bytes);
-        others::require_allowed(source, format.is_some() || promises(source, found), &info)?;
-        // before the check, which needs the parent
-        let parent = others::parent(name, &info)?;
-        if !source.is_foreign {
+        ensure!(me.bytes >= exact.unwrap_or(0), "{name} has {} bytes, but qemu-img reads only {}", exact.unwrap_or(0), me.bytes);
+        references::require_allowed(source, format.is_some() || name_implies(source, found), &info)?;
+        // Report a missing parent first, because `qemu-img check` needs it.
+        let parent = references::parent(name, &info)?;
+        if !source.is_untrusted {
             vmdk::check(name, &source.file, &info)?;
         }
         let checked = qemu_img(&["check", "-q", &me.name()])?;
-        ensure!(SOUND.contains(&checked.status.code()), "{name} is damaged or incomplete; copy it again, or see 'qemu-img check'");
+        ensure!(CHECK_PASSED.contains(&checked.status.code()), "{name} is damaged or incomplete; copy it again, or see 'qemu-img check'");
         Ok((me, info, parent))
     }
 
-    /// Runs a command of qemu-img that replies in JSON.
+    /// Runs a qemu-img subcommand and parses its JSON output.
     fn ask(&self, words: &[&str]) -> Result<Value> {
         let output = qemu_img(&[words, &["--output=json", &self.name()]].concat())?;
         ensure!(output.status.success(), "{}", reason(&String::from_utf8_lossy(&output.stderr)));
@@ -163,7 +169,7 @@ impl Image {
     }
 }
 
-/// The driver of qemu-img for the image. `None`: qemu-img recognizes it.
+/// The QEMU block driver for the image, or `None` to let qemu-img probe it.
 fn driver<'a>(source: &Source, format: Option<&'a str>) -> Result<Option<&'a str>> {
     match format {
         Some("vhd") => Ok(Some("vpc")),
@@ -174,34 +180,33 @@ fn driver<'a>(source: &Source, format: Option<&'a str>) -> Result<Option<&'a str
             File::open(&source.file).and_then(|f| f.read_exact_at(&mut head, 0)).with_context(|| format!("cannot read {name}"))?;
             if let Some(found) = recognize(&head) {
                 bail!(
-                    "{name} begins like a {found} image. If a virtual machine wrote that: --format raw; if it is such an image: \
+                    "{name} begins like a {found} image. If it is a raw image and a guest wrote this header, use --format raw; otherwise use \
                      --format {found}"
                 );
             }
             Ok(Some("raw"))
         }
-        // qemu-img does not recognize those of a fixed size, which have their header at the end
+        // qemu-img would probe LUKS as an encrypted image, and a fixed VHD, which has only a footer, as raw.
         None if source.head(LUKS.len())? == LUKS => Ok(Some("raw")),
         None => Ok(vhd_footer(source)?.map(|_| "vpc")),
     }
 }
 
-/// The format of an image that begins with these bytes. `None`: it has no header that Luna knows.
+/// The format of an image that starts with `head`, or `None` if it has no known magic number.
 pub(super) fn recognize(head: &[u8]) -> Option<&'static str> {
     HEADERS.iter().find(|(first, _)| head.starts_with(first)).map(|(_, format)| *format)
 }
 
-/// The footer of a VHD, or its copy at the start. `None`: it is none. Fails if the VHD has only the changes of a checkpoint.
+/// Reads the footer of a VHD, or its copy at the start. Returns `None` for other formats, and fails for a differencing VHD.
 fn vhd_footer(source: &Source) -> Result<Option<[u8; 512]>> {
-    let (offset, len) = source.range;
     let file = File::open(&source.file).with_context(|| format!("cannot read {}", source.name))?;
-    for at in [offset, (offset + len).saturating_sub(512)] {
+    for at in [source.offset, (source.offset + source.len).saturating_sub(512)] {
         let mut header = [0; 512];
         if file.read_exact_at(&mut header, at).is_ok() && header.starts_with(VHD) {
             let name = &source.name;
             ensure!(
                 header[60..64] != VHD_DIFFERENCING,
-                "{name} has only the changes of a checkpoint; delete the checkpoints in Hyper-V first"
+                "{name} contains only the changes since a checkpoint; delete the checkpoints in Hyper-V first"
             );
             return Ok(Some(header));
         }
@@ -209,49 +214,52 @@ fn vhd_footer(source: &Source) -> Result<Option<[u8; 512]>> {
     Ok(None)
 }
 
-/// The size of the disk in the footer of a VHD. `None`: its cylinders count.
+/// The virtual size in a VHD's footer, or `None` if the CHS geometry determines the size.
 fn exact_size(footer: &[u8; 512]) -> Option<u64> {
     let bytes = footer[48..56].iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte));
     (!VHD_BY_CYLINDERS.contains(&&footer[28..32])).then_some(bytes)
 }
 
-/// The ending of a file that says that it is an image with a header.
-pub(super) fn promised(file: &Path) -> Option<String> {
-    let ending = ending(&file.file_name()?.to_string_lossy()).to_lowercase();
-    (HEADERS.iter().any(|(_, format)| *format == ending) || NOT_RAW.contains(&&*ending)).then_some(ending)
+/// The file's extension, if it implies a format other than raw.
+pub(super) fn implied_format(file: &Path) -> Option<String> {
+    let extension = extension(&file.file_name()?.to_string_lossy()).to_lowercase();
+    (HEADERS.iter().any(|(_, format)| *format == extension) || NOT_RAW.contains(&&*extension)).then_some(extension)
 }
 
 /// Fails if a file without a known format is probably not a whole raw disk.
 fn require_raw(source: &Source) -> Result<()> {
     let shown = &source.name;
     for name in &source.names {
-        let (ending, part) = (ending(name), vmdk_part(name));
-        ensure!(part.is_none_or(|part| part == "flat"), "{shown} is one part of a disk; import the .vmdk file that names all parts");
-        ensure!(!COMPRESSED.contains(&ending), "{shown} is compressed; unpack it first");
-        let is_wrong = NOT_RAW.contains(&ending) || ending == "vmdk" && part.is_none();
-        ensure!(!is_wrong, "{shown} is not a disk image, or it is damaged (if it is a raw disk: --format raw)");
+        let extension = extension(name);
+        let part = vmdk_part(name);
+        ensure!(part.is_none_or(|part| part == "flat"), "{shown} is one extent of a VMDK; import the .vmdk descriptor file instead");
+        ensure!(!COMPRESSED.contains(&extension), "{shown} is compressed; unpack it first");
+        let is_wrong = NOT_RAW.contains(&extension) || extension == "vmdk" && part.is_none();
+        ensure!(!is_wrong, "{shown} is not a disk image, or it is damaged (for a raw image, use --format raw)");
     }
-    if !source.is_foreign {
+    if !source.is_untrusted {
         vmdk::require_whole_flat(shown, &source.file)?;
     }
-    let (_, len) = source.range;
+    let len = source.len;
     ensure!(
         len % 512 == 0,
-        "{shown} is cut off, or not a disk image: a disk has whole sectors of 512 bytes (if it is a raw disk: --format raw)"
+        "{shown} is truncated or not a disk image: it does not consist of whole sectors of 512 bytes (for a raw image, use --format raw)"
     );
     Ok(())
 }
 
-/// Fails if a VDI is cut off: qemu-img reads zeroes there, and its check does not look.
+/// Fails if a VDI is truncated. qemu-img would pad it with zeros, and its check does not notice.
 fn require_whole_vdi(source: &Source) -> Result<()> {
     let head = source.head(512)?;
-    ensure!(head.len() == 512, "{} is cut off; copy it again", source.name);
+    ensure!(head.len() == 512, "{} is truncated; copy it again", source.name);
     let number = |at: usize| head[at..at + 4].iter().rev().fold(0, |sum, byte| sum << 8 | u64::from(*byte));
-    let (data, block, allocated) = (number(0x158), number(0x178).max(1), number(0x184));
+    let data = number(0x158);
+    let block = number(0x178).max(1);
+    let allocated = number(0x184);
     // the last block of the disk may be shorter
     let rest = (number(0x170) | number(0x174) << 32) % block;
     let end = (data + allocated * block).saturating_sub(if rest > 0 { block - rest } else { 0 });
-    let (_, len) = source.range;
+    let len = source.len;
     ensure!(len >= end, "{} is incomplete: it has {len} bytes instead of {end}; copy it again", source.name);
     Ok(())
 }
@@ -268,26 +276,26 @@ fn vhdx_sector(source: &Source) -> Option<u32> {
     number(metadata + number(behind(&VHDX_SECTOR, metadata)?)? as usize)
 }
 
-/// Adds what to do to an error of qemu-img.
+/// Adds advice to an error from qemu-img.
 fn explain(source: &Source, error: &str) -> anyhow::Error {
     let is_vhdx = source.head(VHDX.len()).is_ok_and(|head| head == VHDX);
     let advice = if error.contains("\" lock") {
-        "; it is in use: shut the virtual machine down first"
+        "; it is in use: shut down the VM first"
     } else if error.contains("link UUID") || error.contains("parent UUID") {
-        "; it has only the changes since a snapshot: delete the snapshots in VirtualBox, or let 'VBoxManage clonemedium' make a whole disk"
+        "; it contains only the changes since a snapshot: delete the snapshots in VirtualBox, or flatten it with 'VBoxManage clonemedium'"
     } else if error.contains("log that needs to be replayed") {
-        "; the machine was not shut down cleanly: 'qemu-img check -r all FILE' repairs this"
+        "; the VM was not shut down cleanly: 'qemu-img check -r all FILE' repairs this"
     } else if source.names.iter().any(|name| vmdk_part(name).is_some()) {
-        "; it is one part of a disk: import the .vmdk file that names all parts"
+        "; it is one extent of a VMDK: import the .vmdk descriptor file instead"
     } else if is_vhdx && vhdx_sector(source) == Some(4096) {
         "; the disk has sectors of 4096 bytes, which qemu-img cannot read: add a disk with sectors of 512 bytes in Hyper-V, copy the content to \
-         it inside the virtual machine, and import that one"
+         it from within the guest, and import that one"
     } else if is_vhdx {
-        "; it is damaged, or has only the changes of a checkpoint: delete the checkpoints in Hyper-V, and copy it again"
+        "; it is damaged, or contains only the changes since a checkpoint: delete the checkpoints in Hyper-V, and copy it again"
     } else {
         ""
     };
-    // the text of qemu-img contains the long name of the image
+    // Drop the JSON file name that qemu-img includes in its message.
     let what = error.rsplit_once("}': ").map_or(error, |(_, what)| what).trim_end_matches('.');
     anyhow::anyhow!("cannot read {}: {what}{advice}", source.name)
 }
@@ -299,7 +307,7 @@ mod tests {
     fn source(names: &[&str], len: u64) -> Source {
         let file = std::env::current_exe().expect("a path");
         let names = names.iter().map(|name| (*name).to_owned()).collect();
-        Source { names, range: (0, len), ..Source::file("DISK", &file, false).expect("a source") }
+        Source { names, len, ..Source::file("DISK", &file, false).expect("a source") }
     }
 
     #[test]
@@ -309,10 +317,10 @@ mod tests {
             (&["web server"], 1024, ""),
             (&["windows server 2019-flat.vmdk"], 1024, ""),
             (&["web server.vmdk"], 1024, "not a disk image"),
-            (&["web server-000001-sesparse.vmdk"], 1024, "one part"),
+            (&["web server-000001-sesparse.vmdk"], 1024, "one extent"),
             (&["link", "my disk.vhd"], 1024, "not a disk image"),
-            (&["web-f001.vmdk"], 1024, "one part"),
-            (&["web-s001.vmdk"], 1024, "one part"),
+            (&["web-f001.vmdk"], 1024, "one extent"),
+            (&["web-s001.vmdk"], 1024, "one extent"),
             (&["web-frontend.vmdk"], 1024, "not a disk image"),
             (&["web.raw.gz"], 1024, "compressed"),
             (&["web.raw"], 1000, "whole sectors"),
@@ -324,7 +332,7 @@ mod tests {
 
     #[test]
     fn only_a_name_of_the_format_promises_a_header() {
-        for (name, format, promised) in [
+        for (name, format, implied_format) in [
             ("web.qcow2", "qcow2", true),
             ("web.vmdk", "vmdk", true),
             ("web-flat.vmdk", "vmdk", false),
@@ -334,11 +342,11 @@ mod tests {
             ("web", "qcow2", false),
             ("web.vmdk", "qcow2", false),
         ] {
-            assert_eq!(promises(&source(&[name], 0), format), promised, "{name} {format}");
+            assert_eq!(name_implies(&source(&[name], 0), format), implied_format, "{name} {format}");
         }
     }
 
-    /// A virtual machine writes the first bytes of its device.
+    /// A guest controls the first bytes of its block device.
     #[test]
     fn a_device_is_raw_and_never_guessed() {
         let path = std::env::temp_dir().join(format!("luna-device-{}", std::process::id()));

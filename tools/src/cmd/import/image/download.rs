@@ -1,9 +1,9 @@
-//! Downloads a file with curl, beside the disk that it becomes.
+//! Downloads an image with curl, to a temporary file next to the destination.
 //!
-//! qemu-img could read a URL by itself. But it needs an additional package and a server that sends parts of a file, and a broken connection
-//! ends the whole import. curl continues where it was interrupted.
+//! qemu-img can read URLs itself, but it needs an extra package and a server that supports range requests, and a dropped connection aborts
+//! the whole import. curl resumes where it was interrupted.
 
-use super::{
+use super::super::{
     part,
     program::{reason, with_parent},
     target::space,
@@ -20,24 +20,25 @@ use std::{
     time::Duration,
 };
 
-/// Tries without any progress.
-const TRIES: u32 = 5;
-const PAUSE: Duration = Duration::from_secs(2);
+/// The download fails after this many consecutive attempts without progress.
+const MAX_ATTEMPTS: u32 = 5;
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 const OPTIONS: [&str; 7] = ["-sS", "--fail", "--location", "--netrc-optional", "--suppress-connect-headers", "--connect-timeout", "20"];
-const MISSING: &str = "luna import needs curl for a URL; install it (package curl)";
-/// Exit status of curl: the connection failed or broke, or a time limit has expired.
-const BROKEN: [i32; 10] = [6, 7, 16, 18, 28, 35, 52, 55, 56, 92];
-/// Exit status of curl: the server cannot send the rest of a file.
+const CURL_MISSING: &str = "luna import needs curl for a URL; install it (package curl)";
+/// curl's exit codes for a connection that failed, dropped or timed out.
+const CONNECTION_ERRORS: [i32; 10] = [6, 7, 16, 18, 28, 35, 52, 55, 56, 92];
+/// curl's exit codes for a server that cannot resume a download.
 const CANNOT_RESUME: [i32; 2] = [33, 36];
 
 /// The name of the file at `url`.
 pub(super) fn file_name(url: &str) -> Option<PathBuf> {
-    let path = url.split_once("://")?.1.split(['?', '#']).next()?;
-    Path::new(path.split_once('/')?.1).file_name().map(PathBuf::from)
+    let (_, address) = url.split_once("://")?;
+    let (_, path) = address.split(['?', '#']).next()?.split_once('/')?;
+    Path::new(path).file_name().map(PathBuf::from)
 }
 
-/// Downloads `url`. If it is the descriptor of a VMDK with one flat file, as on the datastores of ESXi, downloads that file instead.
-/// `true`: the result is such a raw file.
+/// Downloads `url`. If it is a VMDK descriptor with a single flat extent, as on ESXi datastores, downloads that extent instead and returns
+/// `true` to indicate raw data.
 pub(super) fn get(url: &str, disk: &Path) -> Result<(Unfinished, bool)> {
     let part = part::create(disk)?;
     fetch(url, &part, disk)?;
@@ -49,48 +50,51 @@ pub(super) fn get(url: &str, disk: &Path) -> Result<(Unfinished, bool)> {
     let (flat, wanted) = flat_file(&String::from_utf8_lossy(&head[..len])).with_context(|| format!("cannot import {url}"))?;
     if let Some(newer) = newer(url) {
         eprintln!(
-            "luna: warning: {newer} is beside {url}, and may have what was written after a snapshot. Is it the newest file of the disk?"
+            "luna: warning: {newer} exists next to {url} and may hold data written after a snapshot; make sure that you import the newest file of the disk"
         );
     }
     part.file.set_len(0)?;
-    fetch(&beside(url, &flat), &part, disk)?;
+    fetch(&sibling(url, &flat), &part, disk)?;
     let found = part.file.metadata()?.len();
     ensure!(found >= wanted, "{url} is incomplete: {flat} has {found} bytes instead of {wanted}");
     Ok((part, true))
 }
 
 /// The URL of another file in the same directory.
-fn beside(url: &str, name: &str) -> String {
+fn sibling(url: &str, name: &str) -> String {
     let (path, query) = url.split_once('?').map_or((url, String::new()), |(path, query)| (path, format!("?{query}")));
     let dir = path.rsplit_once('/').map_or(path, |(dir, _)| dir);
     format!("{dir}/{}{query}", name.replace('%', "%25").replace(' ', "%20"))
 }
 
-/// The only file that a descriptor names, and its size.
+/// The name and size of the descriptor's only extent, which must be flat.
 fn flat_file(descriptor: &str) -> Result<(String, u64)> {
     let parent = descriptor.lines().find_map(|l| l.trim().strip_prefix("parentCID="));
-    ensure!(parent.is_none_or(|id| id == "ffffffff"), "it has only the changes since a snapshot; delete the snapshots in VMware first");
+    ensure!(
+        parent.is_none_or(|id| id == "ffffffff"),
+        "it contains only the changes since a snapshot; delete the snapshots in VMware first"
+    );
     if let [vmdk::Extent { bytes, is_flat: true, file: Some(name), offset: 0 }] = &vmdk::extents(descriptor)[..]
         && !name.contains('/')
     {
         return Ok((name.clone(), *bytes));
     }
-    bail!("it describes a disk in several files; download them all into one directory, and import the file from there")
+    bail!("the disk consists of several files; download them all into one directory, and import the file from there")
 }
 
-/// How a run of curl has ended, with its messages.
-enum End {
+/// The outcome of one run of curl, with its error output.
+enum Outcome {
     Complete,
     Broken(String),
-    /// The server cannot send the rest, or has another file now.
+    /// The server cannot resume, or the file has changed.
     MustRestart(String),
 }
 
-/// What the server says about a file. Some servers send the rest of a newer one although curl asks for the same version.
+/// The response headers that identify a file. Some servers ignore `If-Range` and send the rest of a newer version.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Reply {
     status: u16,
-    /// Length of what it sends now.
+    /// The length of this response's body.
     rest: u64,
     total: Option<u64>,
     tag: Option<String>,
@@ -98,7 +102,7 @@ struct Reply {
 }
 
 impl Reply {
-    /// Whether both can be about the same version of a file.
+    /// Whether both replies can refer to the same version of the file.
     fn fits(&self, other: &Self) -> bool {
         fn is_same<T: PartialEq>(one: Option<&T>, other: Option<&T>) -> bool {
             one.is_none() || other.is_none() || one == other
@@ -110,60 +114,62 @@ impl Reply {
 }
 
 fn fetch(url: &str, part: &Unfinished, disk: &Path) -> Result<()> {
-    // what was downloaded again is no progress: a server without ranges could break each connection at the same place
-    let (mut tries, mut most, mut first) = (0, 0, Reply::default());
+    // Only a new maximum length counts as progress, because a server without range support could drop every connection at the same offset.
+    let mut tries = 0;
+    let mut max_len = 0;
+    let mut first = Reply::default();
     loop {
         let errors = match run_curl(url, part, disk, &mut first)? {
-            End::Complete => return Ok(()),
-            End::MustRestart(errors) => {
+            Outcome::Complete => return Ok(()),
+            Outcome::MustRestart(errors) => {
                 part.file.set_len(0)?;
                 errors
             }
-            End::Broken(errors) => {
+            Outcome::Broken(errors) => {
                 let now = part.file.metadata()?.len();
-                tries = if now > most { 0 } else { tries + 1 };
-                most = most.max(now);
+                tries = if now > max_len { 0 } else { tries + 1 };
+                max_len = max_len.max(now);
                 errors
             }
         };
-        ensure!(tries < TRIES, "cannot download {url}: {}", reason(&errors));
-        std::thread::sleep(PAUSE);
+        ensure!(tries < MAX_ATTEMPTS, "cannot download {url}: {}", reason(&errors));
+        std::thread::sleep(RETRY_DELAY);
     }
 }
 
-/// Runs curl once, which continues at the end of the file. `first`: the reply with which this file began.
-fn run_curl(url: &str, part: &Unfinished, disk: &Path, first: &mut Reply) -> Result<End> {
+/// Runs curl once, resuming at the end of the temporary file. `first` is the reply to the request that started the file.
+fn run_curl(url: &str, part: &Unfinished, disk: &Path, first: &mut Reply) -> Result<Outcome> {
     let begin = part.file.metadata()?.len();
     if begin > 0 && first.total == Some(begin) {
-        return Ok(End::Complete);
+        return Ok(Outcome::Complete);
     }
     let mut command = with_parent("curl");
     command.args(OPTIONS).args(["--speed-limit", "1", "--speed-time", "60"]);
     command.args(["--continue-at", &begin.to_string(), "--dump-header", "-", "--output"]).arg(part.path());
-    // a weak one may be the same for other bytes
+    // A weak ETag does not guarantee identical bytes.
     if let Some(tag) = first.tag.as_ref().filter(|tag| begin > 0 && tag.starts_with('"')) {
         command.args(["--header", &format!("If-Range: {tag}")]);
     }
     command.args(["--", url]);
     let started = command.stdin(part.file.try_clone()?).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let mut child = match started {
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => bail!(MISSING),
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => bail!(CURL_MISSING),
         other => other.context("cannot run curl")?,
     };
-    let reply = read_header(&mut child.stdout.take().context("no output of curl")?)?;
+    let reply = read_header(&mut child.stdout.take().context("cannot read the output of curl")?)?;
     let end = |child: &mut std::process::Child| {
         let _ = child.kill();
         child.wait()
     };
     if begin > 0 && matches!(reply.status, 206 | 416) {
-        // 416: there is nothing behind this place
+        // Status 416 means that the file has no data at or after this offset.
         let is_complete = reply.status == 416 && reply.total.or(first.total) == Some(begin);
         if !reply.fits(first) || reply.status == 416 {
             end(&mut child)?;
             return Ok(if is_complete && reply.fits(first) {
-                End::Complete
+                Outcome::Complete
             } else {
-                End::MustRestart("the file on the server has changed".into())
+                Outcome::MustRestart("the file on the server has changed".into())
             });
         }
     }
@@ -171,11 +177,10 @@ fn run_curl(url: &str, part: &Unfinished, disk: &Path, first: &mut Reply) -> Res
     if begin == 0 {
         *first = reply;
     }
-    let (free, kept) = space(disk)?;
-    let free = free.saturating_sub(kept);
+    let free = space(disk)?.usable_bytes();
     if rest > free {
         end(&mut child)?;
-        bail!("{url} has {}, and the volume has room for {} only", human(rest), human(free));
+        bail!("{url} needs {}, but the volume has room for only {}", human(rest), human(free));
     }
     let bar = ProgressBar::new(begin + rest).with_style(bar_style("Downloading"));
     let status = loop {
@@ -183,27 +188,27 @@ fn run_curl(url: &str, part: &Unfinished, disk: &Path, first: &mut Reply) -> Res
             break status;
         }
         bar.set_position(part.file.metadata()?.len());
-        // the server may not have said how long it is
-        let (free, kept) = space(disk)?;
-        if free < kept {
+        // The server may not have sent a Content-Length.
+        let space = space(disk)?;
+        if space.free_bytes < space.reserved_bytes {
             end(&mut child)?;
-            bail!("the volume has only {} left; make space, or let 'luna grow' add some", human(free));
+            bail!("the volume has only {} left; free some space, or add space with 'luna grow'", human(space.free_bytes));
         }
         std::thread::sleep(Duration::from_millis(100));
     };
     bar.finish_and_clear();
     let mut errors = String::new();
-    child.stderr.take().context("no errors of curl")?.read_to_string(&mut errors)?;
+    child.stderr.take().context("cannot read the error output of curl")?.read_to_string(&mut errors)?;
     match status.code() {
-        Some(0) => Ok(End::Complete),
-        Some(127) => bail!(MISSING),
-        Some(status) if BROKEN.contains(&status) => Ok(End::Broken(errors)),
-        Some(status) if CANNOT_RESUME.contains(&status) && begin > 0 => Ok(End::MustRestart(errors)),
+        Some(0) => Ok(Outcome::Complete),
+        Some(127) => bail!(CURL_MISSING),
+        Some(status) if CONNECTION_ERRORS.contains(&status) => Ok(Outcome::Broken(errors)),
+        Some(status) if CANNOT_RESUME.contains(&status) && begin > 0 => Ok(Outcome::MustRestart(errors)),
         _ => bail!("cannot download {url}: {}", reason(&errors)),
     }
 }
 
-/// The last reply of the server: redirects have headers too.
+/// Parses the headers of the final response, skipping those of redirects.
 fn read_header(header: &mut dyn Read) -> Result<Reply> {
     let mut reply = Reply::default();
     for line in BufReader::new(header).lines() {
@@ -228,8 +233,7 @@ fn read_header(header: &mut dyn Read) -> Result<Reply> {
     Ok(reply)
 }
 
-/// A disk in the same directory on the server that was probably made from this one for a snapshot. ESXi and many web servers send a list
-/// of the files.
+/// Looks for a snapshot delta of this disk in the same directory on the server. ESXi and many web servers provide a directory listing.
 fn newer(url: &str) -> Option<String> {
     let (path, query) = url.split_once('?').map_or((url, String::new()), |(path, query)| (path, format!("?{query}")));
     let (dir, name) = path.rsplit_once('/')?;
@@ -242,8 +246,8 @@ fn newer(url: &str) -> Option<String> {
 fn newer_in(list: &str, name: &str) -> Option<String> {
     let stem = format!("{}-", name.strip_suffix(".vmdk")?);
     list.match_indices(&stem).find_map(|(at, _)| {
-        let (number, ending) = list[at + stem.len()..].split_at_checked(6)?;
-        (number.bytes().all(|b| b.is_ascii_digit()) && ending.starts_with(".vmdk")).then(|| format!("{stem}{number}.vmdk"))
+        let (number, extension) = list[at + stem.len()..].split_at_checked(6)?;
+        (number.bytes().all(|b| b.is_ascii_digit()) && extension.starts_with(".vmdk")).then(|| format!("{stem}{number}.vmdk"))
     })
 }
 
@@ -256,7 +260,7 @@ mod tests {
         assert_eq!(file_name("https://esx/folder/web/web.vmdk?dsName=a/b"), Some("web.vmdk".into()));
         assert_eq!(file_name("https://esx"), None);
         assert_eq!(file_name("https://esx/"), None);
-        assert_eq!(beside("https://esx/folder/w/w.vmdk?dsName=a/b", "w 1-flat.vmdk"), "https://esx/folder/w/w%201-flat.vmdk?dsName=a/b");
+        assert_eq!(sibling("https://esx/folder/w/w.vmdk?dsName=a/b", "w 1-flat.vmdk"), "https://esx/folder/w/w%201-flat.vmdk?dsName=a/b");
     }
 
     #[test]

@@ -1,6 +1,6 @@
-//! Finds the disks in an OVA: a tar archive with a description (.ovf) and the disks of a virtual machine.
+//! Finds the disk images in an OVA, which is a tar archive with a VM's OVF descriptor and its images.
 
-use super::image::recognize;
+use super::{inspect::recognize, ovf};
 use anyhow::{Result, ensure};
 use std::{
     collections::BTreeSet,
@@ -10,40 +10,43 @@ use std::{
     path::Path,
 };
 
-/// A disk in the archive.
+/// A disk image in the archive.
 pub(super) struct Disk {
     pub(super) name: String,
     pub(super) offset: u64,
     pub(super) len: u64,
-    /// It is stored in several files, which qemu-img cannot read.
+    /// The image is split into several archive members, which qemu-img cannot read.
     pub(super) is_split: bool,
 }
 
 /// What is in the archive.
 pub(super) struct Contents {
     pub(super) disks: Vec<Disk>,
-    /// Disks that the description names, and the archive does not have.
+    /// The images that the descriptor references but the archive lacks.
     pub(super) missing: Vec<String>,
 }
 
-/// Endings of disk files. Other files are disks if the description says so, or if they begin like one; oVirt gives them no ending.
-const ENDINGS: [&str; 7] = ["vmdk", "vhd", "vhdx", "vdi", "qcow2", "img", "raw"];
-/// Longest description that is read.
-const DESCRIPTION: u64 = 16 << 20;
+/// The extensions of disk images. oVirt uses none, so a file also counts if the descriptor references it or it has an image header.
+const EXTENSIONS: [&str; 7] = ["vmdk", "vhd", "vhdx", "vdi", "qcow2", "img", "raw"];
+/// At most this much of an OVF descriptor is read.
+const MAX_DESCRIPTOR_BYTES: u64 = 16 << 20;
 
-/// The disks in the archive at `path`. `None`: it is not an archive.
+/// Lists the images in the archive at `path`. Returns `None` if it is not a tar archive.
 pub(super) fn disks(path: &Path) -> Result<Option<Contents>> {
-    // opening a pipe would wait for ever
+    // Opening a FIFO would block forever.
     if !path.is_file() {
         return Ok(None);
     }
-    let (mut file, mut head) = (File::open(path)?, [0; 512]);
+    let mut file = File::open(path)?;
+    let mut head = [0; 512];
     if file.read_exact(&mut head).is_err() || !head[257..].starts_with(b"ustar") {
         return Ok(None);
     }
     let size = file.seek(SeekFrom::End(0))?;
     file.rewind()?;
-    let (data, mut files, mut named) = (file.try_clone()?, Vec::new(), BTreeSet::new());
+    let data = file.try_clone()?;
+    let mut files = Vec::new();
+    let mut named = BTreeSet::new();
     for entry in tar::Archive::new(file).entries_with_seek()? {
         let mut entry = entry?;
         let name = entry.path()?.file_name().unwrap_or_default().to_string_lossy().into_owned();
@@ -53,23 +56,28 @@ pub(super) fn disks(path: &Path) -> Result<Option<Contents>> {
         }
         ensure!(
             name != "ova.xml",
-            "it is an XVA of XenServer or XCP-ng; export its disks with 'xe vdi-export format=vhd', and import those"
+            "it is an XVA from XenServer or XCP-ng; export its disks with 'xe vdi-export format=vhd', and import those"
         );
-        if ending(&name) == "ovf" {
+        if extension(&name) == "ovf" {
             let mut text = Vec::new();
-            entry.by_ref().take(DESCRIPTION).read_to_end(&mut text)?;
-            named.extend(named_disks(&String::from_utf8_lossy(&text)));
+            entry.by_ref().take(MAX_DESCRIPTOR_BYTES).read_to_end(&mut text)?;
+            match ovf::disk_files(&text) {
+                Ok(files) => named.extend(files),
+                // The images can still be recognized by their extensions and headers.
+                Err(error) => eprintln!("luna: warning: cannot parse {name} ({error}); check that all disks of the VM are imported"),
+            }
         }
         let is_sparse = entry.pax_extensions()?.into_iter().flatten().flatten().any(|e| e.key_bytes().starts_with(b"GNU.sparse."));
         let is_whole = entry.header().entry_type().is_file() && !is_sparse;
         files.push((Disk { name, offset: entry.raw_file_position(), len: entry.size(), is_split: false }, is_whole));
     }
-    // the description can be behind the disks
+    // Classify the files in a second pass, because the descriptor can follow the images.
     let mut found = Vec::<Disk>::new();
     for (disk, is_whole) in files {
-        let (name, ending) = (&disk.name, ending(&disk.name));
+        let name = &disk.name;
+        let extension = extension(&disk.name);
         // web.vmdk.000000000 and so on
-        if ending.len() == 9 && ending.bytes().all(|b| b.is_ascii_digit()) {
+        if extension.len() == 9 && extension.bytes().all(|b| b.is_ascii_digit()) {
             let name = name[..name.len() - 10].to_owned();
             match found.iter_mut().find(|disk| disk.is_split && disk.name == name) {
                 Some(first) => first.len += disk.len,
@@ -77,64 +85,32 @@ pub(super) fn disks(path: &Path) -> Result<Option<Contents>> {
             }
             continue;
         }
-        let is_disk = |name: &str| named.contains(name) || ENDINGS.contains(&&*self::ending(name));
+        let is_disk = |name: &str| named.contains(name) || EXTENSIONS.contains(&&*self::extension(name));
         ensure!(
-            ending != "gz" || !is_disk(&name[..name.len() - 3]) && !is_disk(name),
-            "{name} in it is compressed; unpack it with tar and gunzip, then import the disk"
+            extension != "gz" || !is_disk(&name[..name.len() - 3]) && !is_disk(name),
+            "{name} is compressed; unpack it with tar and gunzip, then import the image"
         );
         if is_disk(name) || begins_like_a_disk(&data, disk.offset, disk.len) {
             ensure!(is_whole, "{name} is stored in a way that luna cannot read; unpack it with tar");
-            ensure!(disk.offset + disk.len <= size, "it is incomplete: {name} is cut off; copy it again");
+            ensure!(disk.offset + disk.len <= size, "it is incomplete: {name} is truncated; copy it again");
             found.push(disk);
         }
     }
-    ensure!(!found.is_empty(), "it is an archive without disks");
-    // some people rename the disks and not the description: then another disk is there for each name
+    ensure!(!found.is_empty(), "it is an archive without disk images");
+    // If images were renamed without updating the descriptor, each missing name has an unreferenced image, and nothing is really missing.
     let missing: Vec<String> = named.iter().filter(|name| found.iter().all(|disk| disk.name != **name)).cloned().collect();
     let others = found.iter().filter(|disk| !named.contains(&disk.name)).count();
     Ok(Some(Contents { missing: if missing.len() > others { missing } else { Vec::new() }, disks: found }))
 }
 
-/// In lower case.
-fn ending(name: &str) -> String {
-    name.rsplit_once('.').map_or("", |(_, ending)| ending).to_lowercase()
+/// The file extension, in lowercase.
+fn extension(name: &str) -> String {
+    name.rsplit_once('.').map_or("", |(_, extension)| extension).to_lowercase()
 }
 
 fn begins_like_a_disk(archive: &File, offset: u64, len: u64) -> bool {
     let mut head = vec![0; len.min(512) as usize];
     archive.read_exact_at(&mut head, offset).is_ok() && recognize(&head).is_some()
-}
-
-/// The names of the files that a description names as the content of disks: `<Disk ovf:fileRef="file1" .../>` with
-/// `<File ovf:id="file1" ovf:href="web-disk1.vmdk" .../>`. For VirtualBox, a CD is such a disk too.
-fn named_disks(ovf: &str) -> BTreeSet<String> {
-    let text: String =
-        ovf.split("<!--").enumerate().map(|(n, t)| if n == 0 { t } else { t.split_once("-->").map_or("", |(_, t)| t) }).collect();
-    let tags = |wanted: &'static str| {
-        let is_wanted =
-            move |tag: &&str| tag.split([' ', '\t', '\r', '\n', '/', '>']).next().and_then(|name| name.rsplit(':').next()) == Some(wanted);
-        text.split('<').filter(is_wanted)
-    };
-    let file_of = |id: String| {
-        let file = tags("File").find(|tag| attribute(tag, "id").as_ref() == Some(&id)).and_then(|tag| attribute(tag, "href")).unwrap_or(id);
-        file.rsplit('/').next().unwrap_or_default().to_owned()
-    };
-    tags("Disk").filter_map(|tag| attribute(tag, "fileRef")).map(file_of).filter(|name| ending(name) != "iso").collect()
-}
-
-/// The value of an attribute of an XML tag, with any prefix.
-fn attribute(tag: &str, name: &str) -> Option<String> {
-    tag.match_indices(name).find_map(|(at, _)| {
-        tag[..at].ends_with([':', ' ', '\t', '\r', '\n']).then_some(())?;
-        let value = tag[at + name.len()..].trim_start().strip_prefix('=')?.trim_start();
-        let quote = value.chars().next().filter(|c| matches!(c, '"' | '\''))?;
-        let value = value[1..].split(quote).next()?;
-        Some(
-            [("%20", " "), ("&lt;", "<"), ("&gt;", ">"), ("&quot;", "\""), ("&apos;", "'"), ("&amp;", "&")]
-                .iter()
-                .fold(value.to_owned(), |v, (from, to)| v.replace(from, to)),
-        )
-    })
 }
 
 #[cfg(test)]
@@ -162,7 +138,8 @@ mod tests {
         let ovf = br#"<Disk ovf:diskId="id" ovf:fileRef="file1"/><!-- <Disk ovf:fileRef="old"/> --><ovf:Disk ovf:fileRef = 'file2' />
             <Disk ovf:fileRef="file2"/><Disk ovf:capacity="9"/><Disk ovf:fileRef="cd"/><File ovf:href="tools.iso" ovf:id="cd"/>
             <File ovf:href="a%20&amp;.vmdk" ovf:id="file1"/><File ovf:id="file2" ovf:href="disks/3f0c-5a0e"/><File ovf:id="n" ovf:href="nvram"/>"#;
-        let (ovf, qcow2) = (("web.ovf", &ovf[..]), b"QFI\xfb and so on");
+        let ovf = ("web.ovf", &ovf[..]);
+        let qcow2 = b"QFI\xfb and so on";
         let names = |files: &[(&str, &[u8])]| {
             let Contents { disks, missing } = archive(files).expect("an archive").expect("a tar file");
             (disks.iter().map(|d| format!("{} {} {}", d.name, d.len, d.is_split)).collect::<Vec<_>>().join(", "), missing.join(", "))
@@ -173,12 +150,13 @@ mod tests {
             (&[ovf, ("a &.vmdk", b"1")], "a &.vmdk 1 false", "3f0c-5a0e"),
             (&[ovf, ("a &.vmdk", b"1"), ("tools.iso", b"2"), ("notes.gz", b"3")], "a &.vmdk 1 false", "3f0c-5a0e"),
             (&[ovf, ("a &.vmdk.000000000", b"1"), ("a &.vmdk.000000001", b"23"), ("b.vmdk", b"4")], "a &.vmdk 3 true, b.vmdk 1 false", ""),
+            (&[("web.ovf", b"<Envelope>R&D"), ("a.vmdk", b"1")], "a.vmdk 1 false", ""),
             (&[("3f0c7c1e-5a0e", qcow2), ("._a.vmdk", b"1"), ("notes", b"QF")], "3f0c7c1e-5a0e 14 false", ""),
         ] {
             assert_eq!(names(files), (found.to_owned(), missing.to_owned()));
         }
         for (files, wanted) in [
-            (&[ovf][..], "without disks"),
+            (&[ovf][..], "without disk images"),
             (&[("a.vmdk.gz", b"1")], "compressed"),
             (&[("ova.xml", b"<value/>"), ("Ref:7/00000000", b"1")], "XVA"),
         ] {

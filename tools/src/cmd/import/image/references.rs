@@ -1,10 +1,10 @@
-//! Files that an image names: its extents, its data file, its parent; and files that were made from it.
+//! The files that an image references (extents, an external data file, a backing file), and newer files that are based on it.
 //!
-//! An image may come from a stranger. The content of a raw disk belongs to a virtual machine, which can write the header of another format
-//! there. Such a header could name any file of this host, and its content would get into the new disk. So a file is read only if `--allow`
-//! names it, or if it is beside an image whose name or `--format` promises such a header.
+//! An image may be untrusted, and a guest can write the header of another format to its raw disk. Such a header could reference any file on
+//! this host and leak its data into the new image. A referenced file is therefore read only if `--allow` permits it, or if it is in the
+//! directory of an image whose format is implied by its name or given with `--format`.
 
-use super::source::Source;
+use super::{super::vmdk, file_names, source::Source};
 use anyhow::{Result, bail, ensure};
 use serde_json::{Value, json};
 use std::{
@@ -14,54 +14,56 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-/// A VMDK has this as the id of its parent if it has none.
+/// The `parentCID` of a VMDK without a parent.
 const NO_PARENT: u64 = 0xffff_ffff;
-/// Files in the directory of an image that are searched for newer ones.
-const MOST_FILES: usize = 4096;
-/// The text of a VMDK, and the name of the parent in a qcow2 image, are in this part of the file.
-pub(super) const HEAD: usize = 16 << 10;
+/// At most this many files per directory are checked for being a newer snapshot delta.
+const MAX_FILES: usize = 4096;
+/// A VMDK's descriptor and a qcow2 image's backing file name lie within this many bytes of the start.
+pub(super) const HEAD_BYTES: usize = 16 << 10;
 
-/// The image with the content that an image does not have itself.
+/// The backing file of an image.
 pub(super) struct Parent {
     pub(super) file: String,
     pub(super) format: Option<String>,
 }
 
-/// Fails if the image names a file that does not belong to it. `info`: what qemu-img says about it. `is_expected`: its name or the caller
-/// promises this format.
+/// Fails if the image references a file that is not permitted. `info` is the output of `qemu-img info`. `is_expected` means that the file
+/// name or `--format` implies the detected format.
 pub(super) fn require_allowed(source: &Source, is_expected: bool, info: &Value) -> Result<()> {
-    let (name, data) = (&source.name, &info["format-specific"]["data"]);
+    let name = &source.name;
+    let data = &info["format-specific"]["data"];
     // an extent without a format is in the image itself
     let extents = data["extents"].as_array().into_iter().flatten().filter(|e| e["format"].as_str().is_some_and(|f| !f.is_empty()));
-    let beside: Vec<&str> = extents.map(|e| &e["filename"]).chain([parent_of(info)]).filter_map(Value::as_str).collect();
-    // rare, and nothing else tells the caller about it: so it must always be named
-    let apart = data["data-file"].as_str();
-    if source.is_foreign && (apart.is_some() || !beside.is_empty()) {
-        let others = beside.into_iter().chain(apart).collect::<Vec<_>>().join(", ");
-        bail!("{name} has its content in other files ({others}); copy them all into one directory, and import the file from there");
+    let sibling: Vec<&str> = extents.map(|e| &e["filename"]).chain([parent_of(info)]).filter_map(Value::as_str).collect();
+    // External data files are rare and no other message mentions them, so they always require `--allow`.
+    let data_file = data["data-file"].as_str();
+    if source.is_untrusted && (data_file.is_some() || !sibling.is_empty()) {
+        let others = sibling.into_iter().chain(data_file).collect::<Vec<_>>().join(", ");
+        bail!("{name} keeps its data in other files ({others}); copy them all into one directory, and import the file from there");
     }
-    for (other, may_be_beside) in beside.into_iter().map(|file| (file, is_expected)).chain(apart.map(|file| (file, false))) {
+    for (other, may_be_beside) in sibling.into_iter().map(|file| (file, is_expected)).chain(data_file.map(|file| (file, false))) {
         if source.allows(other, may_be_beside) {
             continue;
         }
         let format = info["format"].as_str().unwrap_or_default();
         ensure!(
             is_expected,
-            "{name} begins like a {format} image with content in {other:?}. If a virtual machine wrote that: --format raw; if it is such an \
-             image: --format {format}"
+            "{name} begins like a {format} image that references {other:?}. If it is a raw image and a guest wrote this header, \
+             use --format raw; otherwise use --format {format}"
         );
-        bail!("{name} has content in {other:?}. If this belongs to the disk, name it or its directory with --allow");
+        bail!("{name} references {other:?}. If that file belongs to the image, pass it or its directory to --allow");
     }
     Ok(())
 }
 
 impl Source {
-    /// Whether the content of another file may get into the disk.
+    /// Whether the image may reference the file `other`.
     fn allows(&self, other: &str, may_be_beside: bool) -> bool {
-        // not a file for QEMU, but a protocol, such as nbd:// or fat:
+        // QEMU treats a prefix such as nbd:// or fat: as a protocol.
         let is_file = !other.split('/').next().unwrap_or_default().contains(':');
         let dir = self.file.parent().unwrap_or(&self.file);
-        let (text, found) = (Path::new(other), dir.join(other).canonicalize());
+        let text = Path::new(other);
+        let found = dir.join(other).canonicalize();
         let is_plain = text.components().all(|part| part != Component::ParentDir);
         self.allowed.iter().any(|allowed| {
             let has_found = || found.as_ref().is_ok_and(|found| allowed.canonicalize().is_ok_and(|allowed| found.starts_with(allowed)));
@@ -70,13 +72,13 @@ impl Source {
     }
 }
 
-/// The files that qemu-img opens to examine an image, in the form of its report. `head`: the first bytes of the image. Opening is too much
-/// for some: a pipe waits for ever, and a watchdog starts.
+/// Lists the files that qemu-img would open to inspect the image that starts with `head`, in the form of `qemu-img info`. They must be
+/// checked first, because merely opening a FIFO blocks forever, and opening a watchdog device arms it.
 pub(super) fn named(head: &[u8]) -> Value {
     const DATA_FILE: u32 = 0x4441_5441;
     let number = |at: usize| Some(u32::from_be_bytes(head.get(at..at.checked_add(4)?)?.try_into().ok()?));
     if head.starts_with(b"QFI\xfb") {
-        // since version 3, the header has its length, and is followed by extensions
+        // From qcow2 version 3 on, the header records its length and is followed by extensions.
         let mut at = if number(4) >= Some(3) { number(100).unwrap_or(0) as usize } else { head.len() };
         while let (Some(kind @ 1..), Some(len)) = (number(at), number(at + 4)) {
             let len = len as usize;
@@ -87,10 +89,10 @@ pub(super) fn named(head: &[u8]) -> Value {
         }
         return Value::Null;
     }
-    if !super::vmdk::is_text(head) {
+    if !vmdk::is_descriptor(head) {
         return Value::Null;
     }
-    let extents = super::vmdk::extents(&String::from_utf8_lossy(head));
+    let extents = vmdk::extents(&String::from_utf8_lossy(head));
     let extents: Vec<Value> = extents.iter().filter_map(|e| e.file.as_ref()).map(|f| json!({ "format": "FLAT", "filename": f })).collect();
     json!({ "format": "vmdk", "format-specific": { "data": { "extents": extents } } })
 }
@@ -99,35 +101,36 @@ fn parent_of(info: &Value) -> &Value {
     if info["full-backing-filename"].is_string() { &info["full-backing-filename"] } else { &info["backing-filename"] }
 }
 
-/// The parent of an image that has only the changes against another one. Fails if it is missing.
+/// The backing file of the image, if it has one. Fails if that file is missing.
 pub(super) fn parent(name: &str, info: &Value) -> Result<Option<Parent>> {
     let merge = "delete the snapshots in VMware first ('Delete All'), or copy the whole directory";
     let Some(parent) = parent_of(info).as_str() else {
         let id = info["format-specific"]["data"]["parent-cid"].as_u64().unwrap_or(NO_PARENT);
-        ensure!(id == NO_PARENT, "{name} has only the changes since a snapshot, and does not name its parent; {merge}");
+        ensure!(id == NO_PARENT, "{name} contains only the changes since a snapshot, and does not name its parent; {merge}");
         return Ok(None);
     };
     ensure!(
         !is_path(parent) || Path::new(parent).exists(),
-        "{name} has only the changes since a snapshot, and its parent {parent} is missing; {merge}"
+        "{name} contains only the changes since a snapshot, and its parent {parent} is missing; {merge}"
     );
     Ok(Some(Parent { file: parent.into(), format: info["backing-filename-format"].as_str().map(str::to_owned) }))
 }
 
-/// Whether a name of QEMU is the path of a file, not an address.
+/// Whether a QEMU file name is a path, as opposed to a URL or a JSON specification.
 pub(super) fn is_path(name: &str) -> bool {
     !name.contains("://") && !name.starts_with("json:")
 }
 
-/// A file beside the image that was made from it, for a snapshot: it has what was written since.
+/// Finds a snapshot delta that is based on the image, and therefore holds newer data.
 pub(super) fn newer(source: &Source) -> Option<PathBuf> {
-    if source.is_foreign || source.is_device {
+    if source.is_untrusted || source.is_device {
         return None;
     }
-    let (dir, head) = (source.file.parent()?, source.head(HEAD).ok()?);
-    // VirtualBox has them in a directory of their own
+    let dir = source.file.parent()?;
+    let head = source.head(HEAD_BYTES).ok()?;
+    // VirtualBox keeps its deltas in a subdirectory.
     let dirs = [dir.to_owned(), dir.join("Snapshots")].into_iter().filter_map(|dir| dir.read_dir().ok());
-    let mut files = dirs.flat_map(|files| files.flatten().take(MOST_FILES)).map(|entry| entry.path());
+    let mut files = dirs.flat_map(|files| files.flatten().take(MAX_FILES)).map(|entry| entry.path());
     files.find(|path| *path != source.file && path.is_file() && (is_made_from(path, &source.file) || is_child(path, &head)))
 }
 
@@ -135,34 +138,35 @@ fn is_made_from(child: &Path, file: &Path) -> bool {
     let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     let own = name(file).replace("-flat.vmdk", ".vmdk");
     // Hyper-V: web_5E2B9C1A-....avhdx
-    let (child_name, stem) = (name(child), own.rsplit_once('.').map_or(&*own, |(stem, _)| stem));
+    let child_name = name(child);
+    let stem = own.rsplit_once('.').map_or(&*own, |(stem, _)| stem);
     if child_name.ends_with(".avhdx") || child_name.ends_with(".avhd") {
         return child_name.strip_prefix(stem).is_some_and(|rest| rest.starts_with('_'));
     }
-    let mut head = vec![0; HEAD];
+    let mut head = vec![0; HEAD_BYTES];
     let Ok(len) = File::open(child).and_then(|f| f.read_at(&mut head, 0)) else { return false };
     let Some(parent) = parent_in(&head[..len]).filter(|parent| !parent.is_empty()) else { return false };
     let at = child.parent().unwrap_or(child).join(OsStr::from_bytes(parent));
     match at.canonicalize() {
         Ok(found) => found == file || found.parent() == file.parent() && name(&found) == own,
-        // the path on the machine that it comes from
+        // The path refers to the host that the image came from, so compare only the file name.
         Err(_) => {
             let last = parent.rsplit(|byte| matches!(byte, b'/' | b'\\')).next().unwrap_or_default();
             // in some encodings, a character can end with a backslash
-            super::names::can_mean(last, &own) || super::names::can_mean(parent, &own)
+            file_names::can_mean(last, &own) || file_names::can_mean(parent, &own)
         }
     }
 }
 
-/// Whether VirtualBox has made a disk from the one with these first bytes. It writes no names, but identifiers.
+/// Whether `path` is a VirtualBox delta of the image that starts with `parent`. VirtualBox links images by UUID instead of by name.
 fn is_child(path: &Path, parent: &[u8]) -> bool {
-    let mut head = vec![0; HEAD];
+    let mut head = vec![0; HEAD_BYTES];
     let Ok(len) = File::open(path).and_then(|f| f.read_at(&mut head, 0)) else { return false };
     let is_known = |id: &&[u8]| id.iter().any(|byte| !matches!(byte, 0 | b'0' | b'-'));
     id(parent, false).filter(is_known).is_some_and(|own| id(&head[..len], true) == Some(own))
 }
 
-/// The identifier of a disk, or of its parent, in its first bytes.
+/// Extracts the UUID of an image, or that of its parent, from the image's first bytes.
 fn id(head: &[u8], of_parent: bool) -> Option<&[u8]> {
     let at = |own: usize, parent: usize| if of_parent { parent } else { own };
     if head.get(64..68) == Some(b"\x7f\x10\xda\xbe") {
@@ -176,7 +180,7 @@ fn id(head: &[u8], of_parent: bool) -> Option<&[u8]> {
     head[at..].split(|byte| *byte == b'"').next()
 }
 
-/// The name of its parent in the first bytes of an image.
+/// Extracts the backing file name from an image's first bytes.
 fn parent_in(head: &[u8]) -> Option<&[u8]> {
     const HINT: &[u8] = b"parentFileNameHint=\"";
     if head.starts_with(b"QFI\xfb") {
@@ -184,7 +188,7 @@ fn parent_in(head: &[u8]) -> Option<&[u8]> {
         let len = u32::from_be_bytes(head.get(16..20)?.try_into().ok()?) as usize;
         return head.get(at..at.checked_add(len)?);
     }
-    if !head.starts_with(b"KDMV") && !head.starts_with(super::vmdk::DESCRIPTOR) {
+    if !head.starts_with(b"KDMV") && !head.starts_with(vmdk::DESCRIPTOR) {
         return None;
     }
     let at = head.windows(HINT.len()).position(|bytes| bytes == HINT)? + HINT.len();
@@ -213,18 +217,19 @@ mod tests {
     #[test]
     fn other_files_are_read_only_beside_the_image_or_if_allowed() {
         let (dir, mut source) = scene("allowed");
-        let (beside, secret) = (dir.join("vm/base.vmdk").display().to_string(), dir.join("secret").display().to_string());
+        let sibling = dir.join("vm/base.vmdk").display().to_string();
+        let secret = dir.join("secret").display().to_string();
         let of = |format: &str, data: Value| json!({ "format": format, "format-specific": { "data": data } });
         let extent = |file: &str| of("vmdk", json!({ "extents": [{ "format": "FLAT", "filename": file }] }));
         let backing = |file: &str| json!({ "format": "qcow2", "full-backing-filename": file });
         let data = |file: &str| of("qcow2", json!({ "data-file": file }));
         std::os::unix::fs::symlink(&secret, dir.join("vm/link")).expect("a link");
         for (info, expected, wanted) in [
-            (extent(&beside), true, ""),
-            (backing(&beside), true, ""),
-            (extent(&beside), false, "--format raw"),
-            (backing(&beside), false, "--format raw"),
-            (data(&beside), true, "--allow"),
+            (extent(&sibling), true, ""),
+            (backing(&sibling), true, ""),
+            (extent(&sibling), false, "--format raw"),
+            (backing(&sibling), false, "--format raw"),
+            (data(&sibling), true, "--allow"),
             (extent(&secret), true, "--allow"),
             (backing("../secret"), true, "--allow"),
             (backing("link"), true, "--allow"),
@@ -240,8 +245,8 @@ mod tests {
             assert!(require_allowed(&source, true, &extent(&secret)).is_ok() && require_allowed(&source, true, &data(&secret)).is_ok());
             assert!(require_allowed(&source, true, &backing("/etc/passwd")).is_err());
         }
-        source.is_foreign = true;
-        assert!(require_allowed(&source, true, &extent(&beside)).is_err(), "a foreign image");
+        source.is_untrusted = true;
+        assert!(require_allowed(&source, true, &extent(&sibling)).is_err(), "a foreign image");
         fs::remove_dir_all(&dir).expect("removes the directory");
     }
 
@@ -272,7 +277,7 @@ mod tests {
         fs::remove_dir_all(&dir).expect("removes the directory");
     }
 
-    /// A pipe would wait for ever.
+    /// Opening a FIFO would block forever.
     #[test]
     fn files_are_known_before_they_are_opened() {
         let names = |head: &[u8]| named(head)["format-specific"]["data"].to_string();
