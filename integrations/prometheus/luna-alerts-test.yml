@@ -42,14 +42,14 @@ tests:
           - exp_labels: {severity: critical, instance: a, volume: vms}
             exp_annotations:
               summary: a has stopped using the volume vms
-              description: "Its virtual machines on this volume get errors. Run 'luna status' on this host: it says what to do."
+              description: "VMs on this host that use the volume get I/O errors. Run 'luna status' on the host for the recommended action."
       - eval_time: 20m
         alertname: LunaNoMetrics
         exp_alerts:
           - exp_labels: {severity: critical, instance: b, volume: vms}
             exp_annotations:
-              summary: b reports nothing about the volume vms
-              description: The volume is not mounted there any more, or its daemon does not answer.
+              summary: b has stopped reporting metrics for the volume vms
+              description: The volume is no longer mounted on this host, or its daemon is not responding.
   - name: the free space goes down
     interval: 5m
     input_series:
@@ -68,12 +68,12 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, volume: vms}
             exp_annotations:
-              summary: The volume vms has less than 10 % of free space
-              description: "Virtual machines get write errors when it is full. 'luna disks' shows what uses the space."
+              summary: The volume vms has less than 10% free space
+              description: "VMs will get write errors when it is full. Run 'luna disks' to see what uses the space."
   - name: the job that writes the metrics has stopped
     interval: 1m
     input_series:
-      # the exporter shows the old file for ever
+      # the exporter keeps serving the stale file
       - {series: 'luna_health{instance="a", volume="vms"}', values: '0x30'}
       - {series: 'node_textfile_mtime_seconds{instance="a", file="/var/lib/prometheus/node-exporter/luna.prom"}', values: '0x30'}
       - {series: 'node_textfile_mtime_seconds{instance="b", file="/var/lib/prometheus/node-exporter/luna.prom"}', values: '0+60x30'}
@@ -86,5 +86,5 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: a, file: /var/lib/prometheus/node-exporter/luna.prom}
             exp_annotations:
-              summary: "a has not written metrics of its Luna volumes for 10 minutes"
-              description: "The job that runs 'luna status --metrics' has stopped or hangs. The shown state of the volumes is old."
+              summary: "a has not updated its Luna metrics for 10 minutes"
+              description: "The job that runs 'luna status --metrics' has stopped or is hung, so the reported state is stale."
