@@ -8,7 +8,7 @@ fn demo(args: &[&str]) -> Result<String> {
     let mut all = vec!["demo"];
     all.extend(args);
     let out = run_long(&bin, &all)?.ok("luna demo")?;
-    ensure!(out.out.contains("All of it worked"), "the demo ends with: {}", out.out);
+    ensure!(out.out.contains("All steps passed"), "the demo ends with: {}", out.out);
     // tests/san/cases/demo.sh runs the demo on a kernel with device-mapper
     let has_mapper = std::fs::File::options().read(true).write(true).open("/dev/mapper/control").is_ok();
     let (is_attached, is_file) = (out.out.contains("from /dev/mapper/luna-"), out.out.contains("runs from the file"));

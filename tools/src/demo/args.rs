@@ -4,16 +4,21 @@ use std::path::PathBuf;
 
 /// Arguments of `luna demo`.
 #[derive(Clone, Debug, clap::Args)]
-#[command(after_help = "Examples:
-  luna demo")]
+#[command(
+    after_help = "Runs a whole cluster on this host, with a sparse file as the LUN: creates disk images, migrates a VM between the mounts, \
+takes a snapshot, clones it and replaces the LUN online. Everything is removed afterward unless you specify --keep.
+
+Examples:
+  luna demo"
+)]
 pub struct DemoArgs {
     /// Working directory [default: a new temporary directory]
     #[arg(long)]
     pub dir: Option<PathBuf>,
-    /// Number of hosts, 3 to 16
+    /// Number of simulated hosts, from 3 to 16
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(3..=16))]
     pub hosts: u32,
-    /// At the end, leave everything mounted and running, and print how to stop it
+    /// Leave the cluster running afterward, and print the commands to stop it
     #[arg(long)]
     pub keep: bool,
     /// Migrate a plain writer process even if QEMU is installed

@@ -1,4 +1,4 @@
-//! How the machines of the demo get their disks: as devices of `luna attach`, or as files if this kernel cannot make such devices.
+//! How the VMs of the demo access their images: as devices of `luna attach`, or as files if this kernel cannot make such devices.
 //!
 //! All hosts share one kernel. So a disk that is attached on two hosts has two device names, and only `luna attach` knows them.
 //!
@@ -22,7 +22,7 @@ pub enum Disks {
 }
 
 impl Disks {
-    /// Returns the path that a machine opens for `file`.
+    /// Returns the path that a VM opens for `file`.
     pub fn attach(&mut self, world: &World, file: &Path) -> Result<PathBuf> {
         if matches!(self, Self::Files { .. }) {
             return Ok(file.into());
@@ -43,7 +43,7 @@ impl Disks {
         Ok(file.into())
     }
 
-    /// Undoes [`Self::attach`]. The machine must have ended.
+    /// Undoes [`Self::attach`]. The VM must have exited.
     pub fn detach(&self, world: &World, file: &Path) -> Result<()> {
         if self.are_attached() {
             world.luna(&["detach", &file.display().to_string()])?;
@@ -60,14 +60,14 @@ impl Disks {
         if self.are_attached() { format!(", from {}", disk.display()) } else { String::new() }
     }
 
-    /// Lines that say which way the requests of a machine take, and why.
+    /// Explains which I/O path the VM uses, and why.
     pub fn explain(&self) -> String {
         match self {
             Self::Untried | Self::Attached { warning: None } => String::new(),
             Self::Attached { warning: Some(warning) } => {
-                format!("the disk is attached, but here its requests still go through Luna; 'luna attach' says:\n{warning}")
+                format!("the image is attached, but its I/O still goes through FUSE; 'luna attach' reports:\n{warning}")
             }
-            Self::Files { why } => format!("it runs from the file, not from an attached disk: {why}"),
+            Self::Files { why } => format!("the VM runs from the file, not from an attached image: {why}"),
         }
     }
 }
@@ -80,7 +80,7 @@ fn why_files(error: &str, drivers: &str) -> Option<String> {
     if is_mapper && is_missing && !drivers.split_whitespace().any(|word| word == "device-mapper") {
         return Some("this kernel has no device-mapper (module dm_mod)".into());
     }
-    (is_mapper || error.contains("loop device: /dev/loop")).then(|| format!("'luna attach' has failed: {error}"))
+    (is_mapper || error.contains("loop device: /dev/loop")).then(|| format!("'luna attach' failed: {error}"))
 }
 
 #[cfg(test)]
@@ -96,7 +96,7 @@ mod tests {
             ("/dev/mapper/control: Operation not permitted (os error 1); the kernel needs the module dm_mod", ""),
             ("cannot make a loop device: /dev/loop-control: No such file or directory (os error 2)", ""),
         ] {
-            assert_eq!(why_files(error, drivers), Some(format!("'luna attach' has failed: {error}")));
+            assert_eq!(why_files(error, drivers), Some(format!("'luna attach' failed: {error}")));
         }
         for error in
             ["cannot open disk.raw: No such file or directory (os error 2)", "cannot make a loop device: the loop device has no direct I/O"]

@@ -48,11 +48,14 @@ pub fn check(disk: &Path, announced: u64) -> Result<u64> {
         let good = got == BLOCK && block == record(n);
         if !good {
             let seen = String::from_utf8_lossy(&block[..32]).trim().replace('\0', "");
-            ensure!(n > announced, "record {n} was announced as durable but the disk has '{seen}' there (announced up to {announced})");
+            ensure!(
+                n > announced,
+                "record {n} was acknowledged as durable, but the image has '{seen}' instead (acknowledged up to {announced})"
+            );
             // no record may follow the end: a later one would mean a gap
             for later in n + 1..(n + 256).min(MAX) {
                 let got = file.read_at(&mut block, later * BLOCK as u64)?;
-                ensure!(got < BLOCK || block != record(later), "record {n} is missing but record {later} is there: a gap");
+                ensure!(got < BLOCK || block != record(later), "record {n} is missing but record {later} exists: the image has a gap");
             }
             return Ok(n - 1);
         }

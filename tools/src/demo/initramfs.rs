@@ -55,7 +55,7 @@ fn kernels_in(boot: &Path, modules: &Path) -> Vec<Kernel> {
 /// Writes the initramfs for `kernel` to `out`.
 pub fn build(kernel: &Kernel, out: &Path) -> Result<()> {
     let busybox = ["/bin/busybox", "/usr/bin/busybox"].map(Path::new).into_iter().find(|p| is_static(p));
-    let busybox = busybox.context("no statically linked busybox here; install the package busybox-static")?;
+    let busybox = busybox.context("no statically linked busybox found; install the busybox-static package")?;
     let mut archive = Cpio::default();
     for dir in ["bin", "dev", "proc", "lib", "tmp"] {
         archive.dir(dir);

@@ -41,7 +41,7 @@ impl MachineKind {
             return why("qemu-system-x86_64 is not installed");
         }
         let Some(kernel) = initramfs::find_kernel() else {
-            return why("no kernel for the guest in /boot: install linux-image-amd64, or use make demo in the sources");
+            return why("no guest kernel in /boot: install linux-image-amd64, or run 'make demo' in the source tree");
         };
         let initrd = work.join("initrd");
         match initramfs::build(&kernel, &initrd) {

@@ -1,7 +1,7 @@
-//! `luna demo`: shows a cluster on one machine, with real processes.
+//! `luna demo`: runs a cluster on a single host, with real processes.
 //!
-//! One LUN (a sparse file served by `luna serve`), three hosts (three times `luna mount`) and twelve disk files. A virtual machine
-//! migrates from host to host while the other disks are in use. It runs from an attached disk where the kernel allows that ([`attach`]).
+//! One LUN (a sparse file served by `luna serve`), three hosts (three times `luna mount`) and twelve disk images. A VM
+//! migrates from host to host while the other images are in use. It runs from an attached image where the kernel allows that ([`attach`]).
 //! This file runs the steps in [`steps::STEPS`] and prints their times. [`world::World`] cleans up.
 //!
 //! Invariant: each step verifies what its title says, and the demo fails if one step fails.
@@ -32,9 +32,9 @@ pub fn run(args: &DemoArgs) -> Result<()> {
     let begin = Instant::now();
     let mut state = DemoState::new(args)?;
     let watch = watch::StepWatchdog::start(state.world.hosts.iter().map(|h| h.dir.clone()).collect());
-    println!("Luna demo: {} hosts on this machine, in {}", args.hosts, state.world.dir.display());
+    println!("Luna demo: {} simulated hosts in {}", args.hosts, state.world.dir.display());
     if let machine::MachineKind::Process { why, .. } = &state.kind {
-        println!("No virtual machine ({why}): a plain writer process plays its part.");
+        println!("Cannot run a VM ({why}); using a plain writer process instead.");
     }
     for (n, step) in STEPS.iter().enumerate() {
         stop::check()?;
@@ -47,10 +47,10 @@ pub fn run(args: &DemoArgs) -> Result<()> {
         }
     }
     if args.keep {
-        println!("Everything is still mounted and running. To stop it: {}", state.world.stop_commands());
+        println!("The cluster is still running. To stop it, run: {}", state.world.stop_commands());
         state.world.keep_running();
     }
     drop(state);
-    println!("All of it worked, in {:.1} s.", begin.elapsed().as_secs_f64());
+    println!("All steps passed in {:.1} s.", begin.elapsed().as_secs_f64());
     Ok(())
 }

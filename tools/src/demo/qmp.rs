@@ -47,12 +47,12 @@ impl Qmp {
         line.push('\n');
         self.stream.write_all(line.as_bytes()).with_context(|| format!("cannot send '{command}' to QEMU"))?;
         loop {
-            let mut reply = self.read().with_context(|| format!("QEMU does not reply to '{command}'"))?;
+            let mut reply = self.read().with_context(|| format!("QEMU did not reply to '{command}'"))?;
             if let Some(value) = reply.get_mut("return") {
                 return Ok(value.take());
             }
             if let Some(error) = reply.get("error") {
-                bail!("QEMU rejects '{command}': {}", error["desc"].as_str().unwrap_or("no reason given"));
+                bail!("QEMU rejected '{command}': {}", error["desc"].as_str().unwrap_or("no reason given"));
             }
             // otherwise it is an event
         }
@@ -63,6 +63,6 @@ impl Qmp {
         if self.reader.read_line(&mut line)? == 0 {
             bail!("QEMU closed its control socket");
         }
-        serde_json::from_str(&line).context("the reply of QEMU is not JSON")
+        serde_json::from_str(&line).context("QEMU's reply is not valid JSON")
     }
 }

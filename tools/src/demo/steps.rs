@@ -42,35 +42,35 @@ pub const STEPS: &[Step] = &[
     Step { title: "create a sparse file and serve it as a LUN", run: serve },
     Step { title: "create a file system on the LUN", run: mkfs },
     Step { title: "mount the LUN on every host", run: mount },
-    Step { title: "create 12 virtual disks from all hosts", run: create_disks },
-    Step { title: "every host sees the same disks and the same space", run: compare_hosts },
+    Step { title: "create 12 disk images, spread over all hosts", run: create_disks },
+    Step { title: "check that every host sees the same images and capacity", run: compare_hosts },
     Step { title: "write on one host, read on another", run: write_and_read },
-    Step { title: "keep the other disks in use on every host", run: start_traffic },
-    Step { title: "boot a virtual machine on the first host", run: boot },
-    Step { title: "save it there, resume it on the second host", run: save_and_resume },
-    Step { title: "migrate it live to the third host", run: live_migrate },
-    Step { title: "take a snapshot of its disk while it writes", run: snapshot },
-    Step { title: "its disk has every record that it reported, without a gap", run: check_records },
-    Step { title: "break its disk, and roll it back to the snapshot", run: break_and_roll_back },
-    Step { title: "clone it twice, and run the clones on two hosts", run: run_clones },
-    Step { title: "replace the LUN by another one while it runs", run: replace_lun },
-    Step { title: "the other disks worked all the time", run: stop_traffic },
-    Step { title: "status", run: status },
+    Step { title: "start background I/O on every host", run: start_traffic },
+    Step { title: "boot a VM on the first host", run: boot },
+    Step { title: "save the VM and restore it on the second host", run: save_and_resume },
+    Step { title: "live-migrate the VM to the third host", run: live_migrate },
+    Step { title: "snapshot the image while the VM is writing", run: snapshot },
+    Step { title: "check that all acknowledged records exist, without a gap", run: check_records },
+    Step { title: "corrupt the image and roll it back to the snapshot", run: break_and_roll_back },
+    Step { title: "clone the snapshot twice and boot the clones on two hosts", run: run_clones },
+    Step { title: "replace the LUN online, while the VM is running", run: replace_lun },
+    Step { title: "check that the background I/O never failed", run: stop_traffic },
+    Step { title: "show the status of the volume", run: status },
     Step { title: "unmount on all hosts and check the file system", run: check },
 ];
 
 /// State shared by the steps.
 #[derive(Debug)]
 pub struct DemoState {
-    /// The machine that migrates. Declared before `world`, so it is dropped before the mounts.
+    /// The VM that migrates. Declared before `world`, so it is dropped before the mounts.
     machine: Option<Machine>,
     traffic: Option<Traffic>,
     pub kind: MachineKind,
-    /// How the machines get their disks.
+    /// How the VMs access their images.
     vm_disks: Disks,
     /// The other disks: host number and path relative to the mount point.
     disks: Vec<(usize, String)>,
-    /// Last record that the machine announced.
+    /// Last record that the VM announced.
     announced: u64,
     /// Number of records in the snapshot.
     kept: u64,
@@ -91,7 +91,7 @@ impl DemoState {
         self.world.hosts[host].dir.join(below)
     }
 
-    /// Returns the path that a machine on `host` opens.
+    /// Returns the path that a VM on `host` opens.
     fn attach(&mut self, host: usize, below: &str) -> Result<PathBuf> {
         let file = self.path(host, below);
         self.vm_disks.attach(&self.world, &file)
@@ -102,11 +102,11 @@ impl DemoState {
     }
 
     fn machine(&mut self) -> Result<&mut Machine> {
-        self.machine.as_mut().context("no machine runs")
+        self.machine.as_mut().context("no VM is running")
     }
 }
 
-/// Disk and saved state of the machine, relative to a mount point.
+/// Image and saved state of the VM, relative to a mount point.
 const VM_DISK: &str = "vm-moving/disk.raw";
 const VM_STATE: &str = "vm-moving/state";
 const VM_SNAPSHOT: &str = "vm-moving/disk.raw@before";
@@ -141,7 +141,7 @@ fn mount(s: &mut DemoState) -> Result<String> {
 fn create_disks(s: &mut DemoState) -> Result<String> {
     let hosts = s.world.hosts.len();
     let qcow2 = Command::new("qemu-img").arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok_and(|c| c.success());
-    let progress = bar("disks", 12);
+    let progress = bar("images", 12);
     let (mut thin, mut thick, mut cow) = (0, 0, 0);
     for n in 0..12 {
         let host = n % hosts;
@@ -173,7 +173,7 @@ fn create_disks(s: &mut DemoState) -> Result<String> {
     }
     progress.finish_and_clear();
     let (thin_size, thick_size) = (human(THIN_BYTES), human(THICK_BYTES));
-    let note = if qcow2 { "" } else { " (no qemu-img here: no qcow2 disks)" };
+    let note = if qcow2 { "" } else { " (qcow2 images need qemu-img)" };
     Ok(format!("{thin} thin raw of {thin_size}, {thick} preallocated raw of {thick_size}, {cow} qcow2 of 40.0 GiB{note}"))
 }
 
@@ -218,12 +218,12 @@ fn compare_hosts(s: &mut DemoState) -> Result<String> {
             bail!("{} shows {other:?} where {} shows {mine:?}", host.name, s.world.hosts[0].name);
         }
         ensure!(first.len() == theirs.len(), "{} shows {} files, {} shows {}", host.name, theirs.len(), s.world.hosts[0].name, first.len());
-        ensure!(s.world.plain || space(&host.dir)? == total, "{} sees another size of the volume", host.name);
+        ensure!(s.world.plain || space(&host.dir)? == total, "{} sees a different volume size", host.name);
     }
-    ensure!(first.len() >= 12, "only {} of 12 disks are there", first.len());
+    ensure!(first.len() >= 12, "only {} of 12 images exist", first.len());
     let size: u64 = first.iter().map(|f| f.1).sum();
     let taken: u64 = first.iter().map(|f| f.2).sum();
-    Ok(format!("{} disks of {} together on a volume of {}, taking {}", first.len(), human(size), human(total), human(taken)))
+    Ok(format!("{} images with a total size of {} on a volume of {}; {} allocated", first.len(), human(size), human(total), human(taken)))
 }
 
 fn write_and_read(s: &mut DemoState) -> Result<String> {
@@ -246,12 +246,12 @@ fn write_and_read(s: &mut DemoState) -> Result<String> {
             let from = if chunk % 2 == 0 { &direct } else { &buffered };
             from.read_exact_at(read.bytes_mut(), offset)?;
             let (w, r) = (&s.world.hosts[writer].name, &s.world.hosts[reader].name);
-            ensure!(wrote.bytes() == read.bytes(), "{disk}, offset {offset}: {r} reads other data than {w} wrote");
+            ensure!(wrote.bytes() == read.bytes(), "{disk}, offset {offset}: {r} did not read the data that {w} wrote");
             progress.inc(1);
         }
     }
     progress.finish_and_clear();
-    Ok(format!("{CHUNKS} MiB from each host, read by the next one right after each write"))
+    Ok(format!("{CHUNKS} MiB written on each host, and read back on the next host after every write"))
 }
 
 fn start_traffic(s: &mut DemoState) -> Result<String> {
@@ -260,7 +260,7 @@ fn start_traffic(s: &mut DemoState) -> Result<String> {
     let disks = (0..hosts.len()).filter_map(|h| raw(h).map(|(_, d)| (hosts[h].name.clone(), hosts[h].dir.join(d)))).collect::<Vec<_>>();
     let n = disks.len();
     s.traffic = Some(Traffic::start(disks));
-    Ok(format!("{n} threads that write {} at a time and verify it", human(traffic::UNIT as u64)))
+    Ok(format!("{n} threads, each writing and verifying {} at a time", human(traffic::UNIT as u64)))
 }
 
 fn boot(s: &mut DemoState) -> Result<String> {
@@ -272,14 +272,14 @@ fn boot(s: &mut DemoState) -> Result<String> {
     s.announced = spin("booting", || machine.wait_for(100))?;
     s.machine = Some(machine);
     let taken = fs::metadata(&file)?.blocks() * 512;
-    ensure!(taken < bytes, "{VM_DISK} is not thin: it takes {}", human(taken));
+    ensure!(taken < bytes, "{VM_DISK} is not sparse: {} allocated", human(taken));
     let (host, source, way) = (&s.world.hosts[0].name, s.vm_disks.source(&disk), s.vm_disks.explain());
     let (size, taken, records) = (human(bytes), human(taken), s.announced);
-    Ok(format!("on {host}{source}; it has written {records} records; its thin disk {VM_DISK} takes {taken} of {size}\n{way}"))
+    Ok(format!("on {host}{source}; {records} records written; the sparse image {VM_DISK} has {taken} of {size} allocated\n{way}"))
 }
 
 fn save_and_resume(s: &mut DemoState) -> Result<String> {
-    let machine = s.machine.take().context("no machine runs")?;
+    let machine = s.machine.take().context("no VM is running")?;
     let (state, resumed_state) = (s.path(0, VM_STATE), s.path(1, VM_STATE));
     let last = spin("saving", || machine.save(&state))?;
     let size = fs::metadata(&resumed_state).context("the second host does not see the saved state")?.len();
@@ -296,7 +296,7 @@ fn save_and_resume(s: &mut DemoState) -> Result<String> {
 
 fn live_migrate(s: &mut DemoState) -> Result<String> {
     let before = s.machine()?.announced()?;
-    let machine = s.machine.take().context("no machine runs")?;
+    let machine = s.machine.take().context("no VM is running")?;
     let disk = s.attach(2, VM_DISK)?;
     let (mut machine, last) = spin("migrating", || s.kind.migrate(machine, &s.world.hosts[2].name, &disk))?;
     s.detach(1, VM_DISK)?;
@@ -306,14 +306,14 @@ fn live_migrate(s: &mut DemoState) -> Result<String> {
     let (b, c) = (&s.world.hosts[1].name, &s.world.hosts[2].name);
     let mut report = format!("left {b} after record {last}, now at record {now} on {c}{}", s.vm_disks.source(&disk));
     if s.vm_disks.are_attached() {
-        report += "\nthe disk was attached on both hosts only for the migration, because QEMU's lock of a device counts on one host";
-        report += "\nthe second device has another name because these hosts share one kernel; real hosts use the same name";
+        report += "\nthe image was attached on both hosts only during the migration, because QEMU's device locks are local to a host";
+        report += "\nthe second device has a different name because the demo hosts share a kernel; real hosts use the same name";
     }
     Ok(report)
 }
 
 fn check_records(s: &mut DemoState) -> Result<String> {
-    let machine = s.machine.take().context("no machine runs")?;
+    let machine = s.machine.take().context("no VM is running")?;
     let last = spin("shutting down", || machine.quit())?.max(s.announced);
     let mut found = 0;
     for host in &s.world.hosts {
@@ -321,7 +321,7 @@ fn check_records(s: &mut DemoState) -> Result<String> {
         ensure!(records >= last, "{} sees {records} records of {last}", host.name);
         found = records;
     }
-    Ok(format!("reported: 1 to {last}; found on every host: 1 to {found}"))
+    Ok(format!("acknowledged: 1 to {last}; found on every host: 1 to {found}"))
 }
 
 fn snapshot(s: &mut DemoState) -> Result<String> {
@@ -329,7 +329,7 @@ fn snapshot(s: &mut DemoState) -> Result<String> {
         return Ok("skipped: plain directories".into());
     }
     let path = |below| s.path(0, below).display().to_string();
-    let reported = s.machine.as_ref().context("no machine runs")?.announced()?;
+    let reported = s.machine.as_ref().context("no VM is running")?.announced()?;
     let begin = std::time::Instant::now();
     s.world.luna(&["snapshot", &path(VM_DISK), "--name", "before"])?;
     let took = begin.elapsed().as_millis();
@@ -337,7 +337,7 @@ fn snapshot(s: &mut DemoState) -> Result<String> {
     s.announced = spin("writing", || s.machine()?.wait_for(kept + 100))?;
     s.kept = kept;
     let (here, there) = (&s.world.hosts[0].name, &s.world.hosts[2].name);
-    Ok(format!("made on {here} in {took} ms, while the machine writes on {there}: records 1 to {kept}; the machine is at {}", s.announced))
+    Ok(format!("taken on {here} in {took} ms with the VM on {there}; it holds records 1 to {kept}, and the VM is at {}", s.announced))
 }
 
 fn break_and_roll_back(s: &mut DemoState) -> Result<String> {
@@ -346,14 +346,14 @@ fn break_and_roll_back(s: &mut DemoState) -> Result<String> {
     }
     let disk = s.path(2, VM_DISK);
     File::options().write(true).open(&disk)?.write_all_at(&b"broken! ".repeat(1 << 17), 0)?;
-    let broken = counter::check(&disk, s.kept).err().context("the disk is not broken")?;
+    let broken = counter::check(&disk, s.kept).err().context("the corruption was not detected")?;
     let path = |below| s.path(1, below).display().to_string();
-    let (rollback, mut report) = (["rollback", &path(VM_DISK), &path(VM_SNAPSHOT)], format!("broken: {broken}\n"));
+    let (rollback, mut report) = (["rollback", &path(VM_DISK), &path(VM_SNAPSHOT)], format!("corrupted: {broken}\n"));
     if s.vm_disks.are_attached() {
-        let refusal = s.world.luna(&rollback).err().context("a disk was rolled back while it was attached")?;
+        let refusal = s.world.luna(&rollback).err().context("an image was rolled back while it was attached")?;
         ensure!(refusal.to_string().contains("in use"), refusal);
         s.detach(2, VM_DISK)?;
-        report += &format!("the rollback is refused while {} has the disk attached; detached it\n", s.world.hosts[2].name);
+        report += &format!("the rollback is refused while {} has the image attached, so the demo detached it\n", s.world.hosts[2].name);
     }
     let begin = std::time::Instant::now();
     s.world.luna(&rollback)?;
@@ -385,11 +385,11 @@ fn run_clones(s: &mut DemoState) -> Result<String> {
         s.detach(n, CLONES[n])?;
         // read it on another host
         let found = counter::check(&s.path(2, CLONES[n]), last)?;
-        report += &format!("\n{}{source}: 1 to {}, and its own to {found}", s.world.hosts[n].name, s.kept);
+        report += &format!("\n{}{source}: inherited records 1 to {}, wrote its own up to {found}", s.world.hosts[n].name, s.kept);
     }
     let left = counter::check(&s.path(0, VM_DISK), s.kept)?;
-    ensure!(left == s.kept, "the clones have changed the disk that they came from: it has {left} records");
-    Ok(format!("made in {took} ms{report}"))
+    ensure!(left == s.kept, "the clones modified the original image, which now has {left} records");
+    Ok(format!("cloned in {took} ms{report}"))
 }
 
 fn replace_lun(s: &mut DemoState) -> Result<String> {
@@ -410,7 +410,7 @@ fn replace_lun(s: &mut DemoState) -> Result<String> {
             break;
         }
         progress.set_position(status["done_permille"].as_u64().unwrap_or_default());
-        ensure!(begin.elapsed() < MOVE, "the volume has not moved after {} s", MOVE.as_secs());
+        ensure!(begin.elapsed() < MOVE, "the move to the new LUN did not finish within {} s", MOVE.as_secs());
         std::thread::sleep(std::time::Duration::from_millis(200));
     }
     progress.finish_and_clear();
@@ -425,16 +425,16 @@ fn replace_lun(s: &mut DemoState) -> Result<String> {
     }
     let wrote = during.saturating_sub(before);
     Ok(format!(
-        "moved in {took:.1} s; the machine wrote {wrote} records meanwhile, and went on without the old LUN; found on every host: 1 to {last}"
+        "moved in {took:.1} s; the VM wrote {wrote} records meanwhile, and kept running without the old LUN; found on every host: 1 to {last}"
     ))
 }
 
 fn stop_traffic(s: &mut DemoState) -> Result<String> {
-    let traffic = s.traffic.take().context("no disk was in use")?;
+    let traffic = s.traffic.take().context("no background I/O was running")?;
     let summary = traffic.stop()?;
     ensure!(summary.blocks > 0, "no block was written");
     let bytes = human(summary.blocks * traffic::UNIT as u64);
-    Ok(format!("{bytes} written and verified; the longest write with its check took {} ms", summary.longest.as_millis()))
+    Ok(format!("{bytes} written and verified; the slowest write and read-back took {} ms", summary.longest.as_millis()))
 }
 
 fn status(s: &mut DemoState) -> Result<String> {
@@ -452,7 +452,7 @@ fn check(s: &mut DemoState) -> Result<String> {
         s.world.umount(n)?;
     }
     let (code, out, err) = s.world.luna_code(&["fsck", "-n", &s.world.lun])?;
-    ensure!(code == 0, "fsck -n ended with status {code}: {}", err.lines().chain(out.lines()).next().unwrap_or("no message"));
+    ensure!(code == 0, "fsck -n exited with status {code}: {}", err.lines().chain(out.lines()).next().unwrap_or("no message"));
     if s.world.keep {
         mount(s)?;
     }

@@ -140,9 +140,9 @@ impl Vm {
             match info["status"].as_str() {
                 Some("completed") => return Ok(()),
                 Some("failed" | "cancelled") => {
-                    bail!("QEMU cannot migrate the machine: {}", info["error-desc"].as_str().unwrap_or("no reason given"))
+                    bail!("QEMU cannot migrate the VM: {}", info["error-desc"].as_str().unwrap_or("no reason given"))
                 }
-                _ => ensure!(start.elapsed() < MIGRATE, "the migration takes longer than {} s", MIGRATE.as_secs()),
+                _ => ensure!(start.elapsed() < MIGRATE, "the migration took longer than {} s", MIGRATE.as_secs()),
             }
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -156,7 +156,7 @@ impl Vm {
             match status["status"].as_str() {
                 Some("running") => return Ok(()),
                 Some("inmigrate") => {
-                    ensure!(start.elapsed() < MIGRATE, "loading the saved state takes longer than {} s", MIGRATE.as_secs())
+                    ensure!(start.elapsed() < MIGRATE, "loading the saved state took longer than {} s", MIGRATE.as_secs())
                 }
                 _ => drop(self.qmp.call("cont", json!({}))?),
             }
@@ -169,7 +169,7 @@ impl Vm {
         let start = Instant::now();
         while self.qmp.call("query-status", json!({}))?["status"].as_str() != Some("running") {
             check_alive(&mut self.child, &self.errors)?;
-            ensure!(start.elapsed() < MIGRATE, "the machine does not run on its new host after {} s", MIGRATE.as_secs());
+            ensure!(start.elapsed() < MIGRATE, "the VM is not running on its new host after {} s", MIGRATE.as_secs());
             std::thread::sleep(Duration::from_millis(20));
         }
         Ok(())
@@ -181,7 +181,7 @@ impl Vm {
         let _ = self.qmp.call("quit", json!({}));
         let start = Instant::now();
         while self.child.try_wait()?.is_none() {
-            ensure!(start.elapsed() < Duration::from_secs(20), "QEMU does not end");
+            ensure!(start.elapsed() < Duration::from_secs(20), "QEMU did not exit");
             std::thread::sleep(Duration::from_millis(10));
         }
         Ok(())
@@ -199,7 +199,7 @@ impl Drop for Vm {
 fn check_alive(child: &mut Child, errors: &Path) -> Result<()> {
     if let Some(status) = child.try_wait()? {
         let text = std::fs::read_to_string(errors).unwrap_or_default();
-        bail!("QEMU ended ({status}): {}", text.lines().last().unwrap_or("no error message"));
+        bail!("QEMU exited ({status}): {}", text.lines().last().unwrap_or("no error message"));
     }
     Ok(())
 }

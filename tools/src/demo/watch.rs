@@ -41,7 +41,7 @@ impl StepWatchdog {
                 }
                 let is_stuck = begin.elapsed().saturating_sub(Duration::from_millis(step_ms.load(Ordering::Relaxed))) > STEP;
                 if is_stuck || interrupted.is_some_and(|t| t.elapsed() > INTERRUPTED) {
-                    eprintln!("luna: this step does not end; killing the daemons of all hosts");
+                    eprintln!("luna: this step timed out; killing the daemons of all hosts");
                     dirs.iter().filter_map(|d| control::daemon(d)).for_each(|d| d.kill());
                     return;
                 }

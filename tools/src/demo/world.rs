@@ -52,13 +52,13 @@ impl World {
             Some(d) => {
                 fs::create_dir_all(d).with_context(|| format!("cannot create {}", d.display()))?;
                 let has_entries = fs::read_dir(d)?.next().is_some();
-                ensure!(!has_entries, "{} is not empty; give an empty directory with --dir", d.display());
+                ensure!(!has_entries, "{} is not empty; specify an empty directory with --dir", d.display());
                 d.canonicalize()?
             }
             None => new_temporary()?,
         };
         // the path of a Unix socket has at most 107 bytes
-        ensure!(dir.as_os_str().len() < 80, "the path {} is too long for Unix sockets; give a shorter one with --dir", dir.display());
+        ensure!(dir.as_os_str().len() < 80, "the path {} is too long for Unix sockets; specify a shorter one with --dir", dir.display());
         let host = |n: u32| {
             let name = format!("host-{}", char::from(b'a' + n as u8));
             Host { dir: dir.join(&name), name }
@@ -109,7 +109,7 @@ impl World {
             if start.elapsed() > COMMAND {
                 let _ = child.kill();
                 let _ = child.wait();
-                bail!("luna {} has not ended after {} s", args.join(" "), COMMAND.as_secs());
+                bail!("luna {} did not finish within {} s", args.join(" "), COMMAND.as_secs());
             }
             std::thread::sleep(Duration::from_millis(5));
         };

@@ -85,7 +85,7 @@ impl Writer {
                 if let Some(err) = self.child.stderr.take() {
                     BufReader::new(err).read_line(&mut line)?;
                 }
-                anyhow::bail!("the writer process ended: {}", line.trim());
+                anyhow::bail!("the writer process exited: {}", line.trim());
             }
             ensure!(start.elapsed() < Duration::from_secs(60), "the writer wrote no record after {past} within 60 s; the last one is {n}");
             std::thread::sleep(Duration::from_millis(20));
