@@ -45,7 +45,7 @@ pub fn drop_shared_labels(replies: Vec<&mut Status>) {
     }
 }
 
-/// Joins the metrics of several mounts: the description of each metric must stand only once, before all of its values. Of a volume that is
+/// Joins the metrics of several mounts: the description of each metric must appear only once, before all of its values. Of a volume that is
 /// mounted more than once, the first mount counts.
 pub fn merge(texts: &[String]) -> String {
     let (mut metrics, mut known) = (Vec::<(&str, String)>::new(), HashSet::new());
@@ -116,18 +116,20 @@ impl Collector for Reply {
         let s = &self.status;
         let volume = if s.volume.label.is_empty() { &s.volume.id } else { &s.volume.label }.clone();
         let mut w = Writer { encoder, volume };
-        w.gauge("luna_health", "0 OK, 1 RECOVERING, 2 DEGRADED, 3 STOPPED", Some(self.health.into()))?;
-        let (lease, space, journal) = (s.lease.as_ref(), s.space.as_ref(), s.journal.as_ref());
+        w.gauge("luna_health", "Health of the volume on this host: 0 OK, 1 RECOVERING, 2 DEGRADED, 3 STOPPED", Some(self.health.into()))?;
+        let lease = s.lease.as_ref();
+        let space = s.space.as_ref();
+        let journal = s.journal.as_ref();
         w.gauge(
             "luna_lease_margin_seconds",
-            "Time until this host must stop using the LUN unless it renews its lease",
+            "Time left on this host's lease; I/O is paused when it expires",
             lease.map(|l| l.margin_ms as f64 / 1000.0),
         )?;
         w.gauge("luna_lease_seconds", "Length of the lease", lease.map(|l| l.length_ms as f64 / 1000.0))?;
         w.gauge("luna_space_bytes", "Size of the volume", space.map(|s| s.total_bytes as f64))?;
-        w.gauge("luna_space_free_bytes", "Free space of the volume", space.map(|s| s.free_bytes as f64))?;
-        w.gauge("luna_journal_blocks", "Size of the journal of this host", journal.map(|j| j.total_blocks as f64))?;
-        w.gauge("luna_journal_used_blocks", "Blocks of the journal in use", journal.map(|j| j.used_blocks as f64))?;
+        w.gauge("luna_space_free_bytes", "Free space on the volume", space.map(|s| s.free_bytes as f64))?;
+        w.gauge("luna_journal_blocks", "Size of this host's journal in blocks", journal.map(|j| j.total_blocks as f64))?;
+        w.gauge("luna_journal_used_blocks", "Blocks in use in this host's journal", journal.map(|j| j.used_blocks as f64))?;
         self.hosts(&mut w)?;
         self.disks(&mut w)?;
         for (kind, name, help) in TIMES {
@@ -139,13 +141,13 @@ impl Collector for Reply {
 
 /// The `times` of the status, with the name and the description of the metric.
 const TIMES: [(TimeOf, &str, &str); 7] = [
-    (|t| t.read.as_ref(), "luna_read_seconds", "Reads of programs, from the request to the reply"),
-    (|t| t.write.as_ref(), "luna_write_seconds", "Writes of programs, from the request to the reply"),
-    (|t| t.lock_wait.as_ref(), "luna_lock_wait_seconds", "Waits for locks that this host did not have"),
-    (|t| t.journal_wait.as_ref(), "luna_journal_wait_seconds", "Waits until a change was durable in the journal"),
-    (|t| t.lun_read.as_ref(), "luna_lun_read_seconds", "Reads of the LUN"),
-    (|t| t.lun_write.as_ref(), "luna_lun_write_seconds", "Writes to the LUN that need not be durable at once"),
-    (|t| t.lun_flush.as_ref(), "luna_lun_flush_seconds", "Flushes and durable writes of the LUN"),
+    (|t| t.read.as_ref(), "luna_read_seconds", "Latency of application reads"),
+    (|t| t.write.as_ref(), "luna_write_seconds", "Latency of application writes"),
+    (|t| t.lock_wait.as_ref(), "luna_lock_wait_seconds", "Time spent waiting for locks that this host did not hold"),
+    (|t| t.journal_wait.as_ref(), "luna_journal_wait_seconds", "Time spent waiting for journal commits"),
+    (|t| t.lun_read.as_ref(), "luna_lun_read_seconds", "Latency of reads from the LUN"),
+    (|t| t.lun_write.as_ref(), "luna_lun_write_seconds", "Latency of writes to the LUN, excluding FUA writes"),
+    (|t| t.lun_flush.as_ref(), "luna_lun_flush_seconds", "Latency of flushes and FUA writes to the LUN"),
 ];
 
 impl Reply {
@@ -153,35 +155,35 @@ impl Reply {
         let members = &self.status.members;
         let host = |m: &Member| vec![("host", m.name.clone())];
         let in_state = |state: &str| members.iter().filter(|m| m.state == state).count() as f64;
-        w.gauge("luna_hosts", "Hosts that have mounted the volume", Some(in_state("member")))?;
+        w.gauge("luna_hosts", "Hosts that have the volume mounted", Some(in_state("member")))?;
         let failed = ["evicted", "fenced"].map(|state| (vec![("state", state.to_owned())], in_state(state)));
-        w.family("luna_failed_hosts", "Hosts that failed and are not recovered yet", MetricType::Gauge, failed.into())?;
+        w.family("luna_failed_hosts", "Failed hosts that have not been recovered yet", MetricType::Gauge, failed.into())?;
         let ages = members.iter().filter_map(|m| Some((host(m), m.beat_age_ms? as f64 / 1000.0))).collect();
-        w.family("luna_host_heartbeat_age_seconds", "Time since the last heartbeat of each host", MetricType::Gauge, ages)?;
+        w.family("luna_host_heartbeat_age_seconds", "Time since each host's last heartbeat", MetricType::Gauge, ages)?;
         let others = members.iter().filter(|m| m.state == "member" && m.link != "self");
         let links = others.map(|m| (host(m), f64::from(u8::from(m.link == "tcp")))).collect();
-        w.family("luna_host_connected", "1 if this host has a connection to the other one", MetricType::Gauge, links)
+        w.family("luna_host_connected", "1 if this host has a TCP connection to the other host", MetricType::Gauge, links)
     }
 
-    /// The disks that this host uses.
+    /// The disk images that this host has open.
     fn disks(&self, w: &mut Writer<'_>) -> Result<(), Error> {
         let conflicts = self.status.conflicts.len();
-        w.gauge("luna_disks_with_two_writers", "Disks that several hosts write at the same time", Some(conflicts as f64))?;
+        w.gauge("luna_disks_with_two_writers", "Disk images that several hosts are writing to concurrently", Some(conflicts as f64))?;
         let own = || self.disks.disks.iter().filter(|d| Some(d.slot) == self.status.slot);
         let rows = |value: fn(&OpenDisk) -> Option<u64>| -> Vec<(Labels, f64)> {
             own().filter_map(|d| Some((vec![("disk", d.file.clone().unwrap_or_default())], value(d)? as f64))).collect()
         };
         for (rows, name, help) in [
-            (rows(|d| Some(d.read.count)), "luna_disk_reads", "Reads of a disk by this host since it was opened"),
-            (rows(|d| Some(d.read.bytes)), "luna_disk_read_bytes", "Bytes read from a disk by this host since it was opened"),
-            (rows(|d| Some(d.write.count)), "luna_disk_writes", "Writes to a disk by this host since it was opened"),
-            (rows(|d| Some(d.write.bytes)), "luna_disk_written_bytes", "Bytes written to a disk by this host since it was opened"),
+            (rows(|d| Some(d.read.count)), "luna_disk_reads", "Reads from a disk image since this host opened it"),
+            (rows(|d| Some(d.read.bytes)), "luna_disk_read_bytes", "Bytes read from a disk image since this host opened it"),
+            (rows(|d| Some(d.write.count)), "luna_disk_writes", "Writes to a disk image since this host opened it"),
+            (rows(|d| Some(d.write.bytes)), "luna_disk_written_bytes", "Bytes written to a disk image since this host opened it"),
         ] {
             w.family(name, help, MetricType::Counter, rows)?;
         }
         for (rows, name, help) in [
-            (rows(|d| d.size), "luna_disk_size_bytes", "Size of a disk that this host has open"),
-            (rows(|d| d.allocated), "luna_disk_allocated_bytes", "Space that such a disk uses; it can grow to its size"),
+            (rows(|d| d.size), "luna_disk_size_bytes", "Size of a disk image that this host has open"),
+            (rows(|d| d.allocated), "luna_disk_allocated_bytes", "Space allocated to a disk image that this host has open"),
         ] {
             w.family(name, help, MetricType::Gauge, rows)?;
         }

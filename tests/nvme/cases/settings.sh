@@ -16,7 +16,7 @@ disk=$(readlink /dev/san/h1); echo round-robin >"/sys/block/${disk##*/}/device/i
 is "  and nothing else" "^ \[1\]" findings /dev/san/h1
 set_paths h1 ctrl_loss_tmo 600
 is "doctor names the default ctrl_loss_tmo" "warn +reconnect: .* is 600 s" shown findings /dev/san/h1
-bash -c "$(findings /dev/san/h1 | sed 's/.*Do: //; s/, and connect.*//')" >/dev/null
+bash -c "$(findings /dev/san/h1 | sed 's/.*Action: //; s/, and connect.*//')" >/dev/null
 is "  and its advice helps" "^ \[1\]" findings /dev/san/h1
 
 head -c 1M /dev/zero >/mnt/h1/vm; set_paths h1 fast_io_fail_tmo 5

@@ -67,7 +67,7 @@ is "the hook refuses the page cache" "write cache='none'.*\[1\]" a create /run/c
 must a define /run/vm1.xml
 must a start vm1
 is "the writes of the guest go past Luna" "\[0\]" becomes_direct /srv/vms
-is "  and the status says so" "vm1.raw as /dev/mapper/luna-.*active, direct" luna status /srv/vms
+is "  and the status says so" "vm1.raw as /dev/mapper/luna-.*active, kernel bypass" luna status /srv/vms
 is "a second start is refused" "vm1.raw is in use.*\[1\]" b create /run/vm1.xml
 is "  also with the file as the disk" "Failed to get .* lock.*\[1\]" qemu-io -f raw -c 'write 60M 4k' /mnt/h2/vm1.raw
 must a suspend vm1

@@ -16,7 +16,7 @@ is "it has zeroes, and takes no space" "^0 .0.$" bash -c "cmp -n 16M $D /dev/zer
 guest() { hammer run "$D" /run/state $BLOCKS "${SAN_depth:-8}" "$1" "$((${SAN_pause:-0} / 25))"; }
 is "the guest fills a part" "\[0\]" guest 2
 is "the kernel takes over" "\[0\]" direct "$D"
-is "  and the status says so" "thin.raw as $D, 16.0 MiB, active, direct" luna status /mnt/h1
+is "  and the status says so" "thin.raw as $D, 16.0 MiB, active, kernel bypass" luna status /mnt/h1
 for ((round = 0; round < ${SAN_rounds:-3}; round++)); do
     guest 5 >/run/guest & running=$!
     sleep 1
@@ -45,7 +45,7 @@ is "  are in the file" "\[0\]" bash -c "cmp <(dd if=$D bs=1M skip=19 count=1 ifl
 
 luna limit $F --iops 50 >/dev/null
 is "a limit ends the shortcut" "\[0\]" soon bash -c "! dmsetup table $D | grep delay"
-get "$D" >/dev/null 2>&1; is "  and the status says so" "through the file: the disk has a limit" luna status /mnt/h1
+get "$D" >/dev/null 2>&1; is "  and the status says so" "loop path: the disk has a limit" luna status /mnt/h1
 is "  and a hypervisor gets the file" "has a limit.*\[1\]" luna attach --direct $F
 luna limit $F --iops none >/dev/null
 dd if=/dev/zero of="$D" bs=1M count=32 oflag=direct status=none

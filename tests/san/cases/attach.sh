@@ -21,7 +21,7 @@ D=$(luna attach $F)
 is "blocks that were never written have zeroes" "\[0\]" cmp -n 33554432 $D /dev/zero
 put $D by-device; is "what the device writes is in the file" "^by-device" get $G
 put $G by-file; is "and the opposite" "^by-file" get $D
-active() { local i; for ((i = 0; i < 50; i++)); do luna status /mnt/h1 | grep "disk.*active" && return; sleep 0.2; done; return 1; }
+active() { local i; for ((i = 0; i < 50; i++)); do luna status /mnt/h1 | grep "attached.*active" && return; sleep 0.2; done; return 1; }
 is "the status shows it" "disk.raw as $D, 32.0 MiB, active" active
 
 is "the kernel takes over" "\[0\]" direct $D

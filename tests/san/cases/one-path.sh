@@ -7,7 +7,7 @@ is "doctor finds nothing bad" "\[0\]" luna doctor /mnt/h2
 put /mnt/h2/f before
 san cut h2 b; sleep 20
 is "multipath uses the other path" " A .* F |F .* A " san paths h2
-is "doctor names the path" "bad +paths: .*1 of 2 paths work; failed: (sd|nvme).*\[1\]" luna doctor /dev/san/h2
+is "doctor names the path" "bad +paths: .*1 of 2 paths are up; failed: (sd|nvme).*\[1\]" luna doctor /dev/san/h2
 is "the host is a member" "state +member" luna status /mnt/h2
 is "its files are there" "before" get /mnt/h2/f
 exit $failed

@@ -13,7 +13,7 @@ disk=/dev/san/h2
 if [ -z "${SAN_nvme:-}" ]; then
     is "a map that is mounted cannot be removed" "busy.*\[1\]" dmsetup remove h2
     san remove h2; put /mnt/h2/f waited & waiting=$!
-    is "a map without paths: programs wait" "\[0\]" soon bash -c 'luna status /mnt/h2 | grep "continue when it is back"'
+    is "a map without paths: programs wait" "\[0\]" soon bash -c 'luna status /mnt/h2 | grep "will resume when it returns"'
     san connect h2; wait $waiting
     is "  and continue with its new paths" "^waited" get /mnt/h1/f
     luna umount /mnt/h2; dmsetup remove h2; disk=/dev/san/h2a

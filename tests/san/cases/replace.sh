@@ -18,7 +18,7 @@ is "no writer got an error" "No such file" cat /tmp/errors
 is "one LUN is left" "(/dev/san/h2n|$(readlink /dev/san/h2n)).*\[0\]" luna volume status /mnt/h2
 for h in h1 h2; do is "the last write of $h" "^$(cat /tmp/$h) " get /mnt/h1/$h; done
 is "the attached disk has moved too" "\[0\]" hammer check /mnt/h1/disk /run/state 1024
-is "  and says why it is slow" "through the file: the volume is, or was, on several LUNs" luna status /mnt/h2
+is "  and says why it is slow" "loop path: the volume is, or was, on several LUNs" luna status /mnt/h2
 is "what was there before" "\[0\]" cmp /mnt/h1/f /mnt/h2/f
 is "the old LUN has no reservation" "NO reservation held" san reservation h1
 kill -9 "$(pgrep -f 'mount --daemon /dev/san/h1 ')"

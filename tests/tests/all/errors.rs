@@ -38,7 +38,7 @@ const TABLE: &[(&str, &str, &[&str])] = &[
     ("fsck -y nbd://127.0.0.1:1/x", "nbd://127.0.0.1:1/x", &["cannot be reached"]),
     ("dump vol nonsense", "nonsense", &["superblock, slots, group N"]),
     ("dump vol inode x", "'x'", &["not a number"]),
-    ("dump vol path /none", "/none", &["cannot follow"]),
+    ("dump vol path /none", "/none", &["cannot resolve"]),
     ("serve /no/file --socket s", "/no/file", &["--create SIZE"]),
     ("serve vol --socket /no/dir/s", "/no/dir/s", &["cannot listen", "No such file"]),
     ("serve vol --listen 192.0.2.1:7", "192.0.2.1:7", &["cannot listen", "Cannot assign"]),

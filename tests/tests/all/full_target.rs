@@ -79,7 +79,7 @@ fn only_writes_without_space_wait() -> Result {
         c.ask_status(0).is_ok_and(|status| status.full_luns == [c.lun()])
     })?;
     let said = c.luna(&["status", &c.hosts[0].dir.display().to_string()])?.out;
-    ensure!(said.contains("DEGRADED") && said.contains("no space left for the LUN"), "the status does not say why: {said}");
+    ensure!(said.contains("DEGRADED") && said.contains("out of space for the LUN"), "the status does not say why: {said}");
     let log = fs::read_to_string(c.dir.join("serve.log"))?;
     ensure!(log.contains("the disk of this server is full"), "the server does not say why: {log}");
     // A new name may need space. If it waited, no program could use the directory.
@@ -106,7 +106,7 @@ fn only_writes_without_space_wait() -> Result {
         ensure!(dd.wait()?.success(), "a write got an error");
     }
     wait_until("the LUN has space again", Duration::from_secs(30), || c.ask_status(0).is_ok_and(|status| status.full_luns.is_empty()))?;
-    for told in ["no space left for", "no write waits for space"] {
+    for told in ["out of space for", "no longer waiting for space"] {
         let events = || c.luna(&["events", &c.hosts[0].dir.display().to_string()]);
         wait_until(told, Duration::from_secs(60), || events().is_ok_and(|said| said.out.matches(told).count() == 1))?;
     }
@@ -246,7 +246,7 @@ fn an_unmount_does_not_lose_data_that_waits_for_space() -> Result {
     (0..2).try_for_each(|n| wait_until_full(&c, n))?;
     for n in [0, 1] {
         let listed = c.luna(&["disks", &c.hosts[n].dir.display().to_string()])?.ok("luna disks")?;
-        ensure!(listed.err.contains("only disks in use are listed"), "{}", listed.err);
+        ensure!(listed.err.contains("only open images are listed"), "{}", listed.err);
     }
     let refused = c.luna(&["umount", &c.hosts[0].dir.display().to_string()])?;
     ensure!(refused.code == 1 && refused.err.contains("wait for space on the full LUN") && c.is_mounted(0), "{}", refused.err);

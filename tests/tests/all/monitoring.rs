@@ -11,7 +11,7 @@ use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const DISK: u64 = 32 << 20;
 
@@ -143,7 +143,7 @@ fn the_events_tell_of_a_failed_host() -> Result {
     ensure!(kinds(&dir)? == ["joined", "evicted", "fenced", "recovered"], "{:?}", kinds(&dir)?);
     let text = luna(&["events", &dir])?.ok("events")?.out;
     let last = text.lines().last().unwrap_or_default();
-    ensure!(last.starts_with("20") && last.contains("s after it was evicted"), "a local time and a duration: {text}");
+    ensure!(last.starts_with("20") && last.contains("s after eviction"), "a local time and a duration: {text}");
     // all hosts say that it is missing, also one that was mounted later, until an administrator ends it
     let late = c.add_host()?;
     c.mount(late)?;
@@ -184,7 +184,7 @@ fn the_mount_point_answers_while_the_lun_is_away() -> Result {
         wait_until("the host waits for the LUN", Duration::from_secs(30), || c.is_in(0, "paused"))?;
         let status = c.status(0)?;
         let why = status["problems"][0]["why"].as_str().unwrap_or_default();
-        ensure!(why.contains("has not answered this host for") && why.contains("min they get errors"), "{status}");
+        ensure!(why.contains("has been unreachable from this host for") && why.contains("min I/O will fail"), "{status}");
         ensure!(status["problems"].as_array().is_some_and(|all| all.len() == 1), "another host is blamed: {status}");
         Ok(())
     })();
@@ -284,6 +284,53 @@ fn a_rollback_and_a_full_volume_are_told() -> Result {
     wait_until("the volume is called full", Duration::from_secs(30), || told().contains("the volume is full"))?;
     ensure!(told().contains("host-a rolled back web.raw to web.raw@before") && !told().contains("setting"), "{}", told());
     drop(all);
+    c.finish()
+}
+
+#[test]
+fn snapshots_are_listed_with_their_image_time_and_space() -> Result {
+    const OVERWRITTEN: usize = 4 << 20;
+    let c = Cluster::with("snaplist", Setup { hosts: 2, bytes: 1 << 30, ..Setup::default() })?;
+    let dir = c.hosts[1].dir.display().to_string();
+    let now_ms = || SystemTime::now().duration_since(UNIX_EPOCH).map(|time| time.as_millis() as u64);
+    let snapshot = |image: &str, name: &str| luna(&["snapshot", &c.path(0, image).display().to_string(), "--name", name])?.ok("snapshot");
+    ensure!(json(&["disks", &dir, "--snapshots", "--json"])?["snapshots"] == serde_json::json!([]), "a new volume has snapshots");
+
+    fs::create_dir(c.path(0, "vms"))?;
+    fs::write(c.path(0, "vms/web.raw"), vec![1; DISK as usize])?;
+    let image = File::options().write(true).open(c.path(0, "vms/web.raw"))?;
+    // A snapshot inherits the modification time of its image, which must not be reported as the time it was taken.
+    image.sync_all()?;
+    image.set_modified(UNIX_EPOCH + Duration::from_secs(86_400))?;
+    let start_ms = now_ms()?;
+    snapshot("vms/web.raw", "old")?;
+    image.write_all_at(&vec![2; OVERWRITTEN], 0)?;
+    image.sync_all()?;
+    drop(image);
+    snapshot("vms/web.raw", "new")?;
+    fs::write(c.path(0, "vms/www.raw"), vec![1; 4096])?;
+    snapshot("vms/www.raw", "small")?;
+    fs::remove_file(c.path(0, "vms/www.raw"))?;
+    let end_ms = now_ms()?;
+
+    let listing = json(&["disks", &dir, "--snapshots", "--json"])?;
+    let [old, new] = listing["snapshots"].as_array().map_or(&[][..], Vec::as_slice) else {
+        anyhow::bail!("expected two snapshots: {listing}")
+    };
+    ensure!(old["file"] == "vms/web.raw@old" && new["file"] == "vms/web.raw@new", "the oldest comes first: {listing}");
+    for entry in [old, new] {
+        ensure!(entry["image"] == "vms/web.raw" && entry["size"] == DISK && entry["used"].as_u64() >= Some(DISK), "{entry}");
+        let was_taken_now = entry["taken_ms"].as_u64().is_some_and(|ms| (start_ms - 1000..=end_ms + 1000).contains(&ms));
+        ensure!(was_taken_now, "expected a time from {start_ms} to {end_ms}: {entry}");
+    }
+    let overwritten = Some(OVERWRITTEN as u64);
+    ensure!(old["exclusive"].as_u64() >= overwritten && new["exclusive"].as_u64() < overwritten, "{listing}");
+
+    let text = luna(&["disks", &dir, "--snapshots", "--all"])?.ok("disks --snapshots")?.out;
+    let rows: Vec<Vec<&str>> = text.lines().map(|line| line.split_whitespace().collect()).collect();
+    ensure!(rows.len() == 4 && rows[0] == ["TAKEN", "SIZE", "USED", "EXCLUSIVE", "IMAGE", "SNAPSHOT"], "{text}");
+    ensure!(rows[1][0].starts_with("20") && rows[1].ends_with(&["vms/web.raw", "vms/web.raw@old"]), "{text}");
+    ensure!(rows[3].ends_with(&["-", "vms/www.raw@small"]), "a small snapshot of a deleted image: {text}");
     c.finish()
 }
 

@@ -94,7 +94,10 @@ fn an_unmount_says_if_the_host_could_not_leave() -> Result {
     // the message sends its reader there
     let state = || Ok::<_, anyhow::Error>(c.luna(&["status", &c.lun()])?.ok("status")?.out);
     let (before, name) = (state()?, &c.hosts[0].name);
-    ensure!(before.starts_with("DEGRADED") && before.contains(&format!("{name} did not unmount the volume")), "{before}");
+    ensure!(
+        before.starts_with("DEGRADED") && before.contains(&format!("{name} has stopped writing heartbeats without unmounting")),
+        "{before}"
+    );
     c.mount(0)?;
     c.umount(0)?;
     ensure!(state()?.starts_with("OK"), "{}", state()?);

@@ -414,7 +414,7 @@ fn a_status_names_the_lun_that_is_away() -> Result {
     let text = |command: &[&str]| c.luna(&[command, &[&dir]].concat()).map_or(String::new(), |out| out.out);
     let named = format!("{address} has completed no request");
     wait_until("the LUN is named", LIMIT, || text(&["volume", "status"]).contains(&named))?;
-    let named = format!("{address} has not answered this host");
+    let named = format!("{address} has been unreachable from this host");
     wait_until("the LUN is named when programs wait", LIMIT, || text(&["status"]).contains(&named))?;
     let out = c.luna(&["mkfs", "--yes", "--force", "--force", &c.lun()])?;
     ensure!(out.code != 0 && out.err.contains("host-a may be waiting"), "mkfs on a part of a volume that waits: {}", out.err);

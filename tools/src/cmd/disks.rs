@@ -1,10 +1,11 @@
-//! `luna disks`: every disk file of a volume, which host writes it and how fast, and its space.
+//! `luna disks`: the disk images of a volume with their writers, I/O rates and space usage, or their snapshots.
 //!
 //! The daemon knows the traffic of all hosts by inode (`node/src/state/activity.rs`). This adds the names and the space, as any user of the mount
 //! sees them.
 
 mod deleted;
 mod disk;
+mod snapshots;
 
 use super::versions::attribute::read;
 use crate::{
@@ -12,8 +13,8 @@ use crate::{
     control, mounts,
     size::human,
 };
-use anyhow::{Context, Result};
-use disk::Disk;
+use anyhow::{Context, Result, ensure};
+use disk::{Disk, disk_of};
 use luna_control::{Status, disks::OpenDisk, status::Member};
 use luna_format::attribute::{SPACE, Space};
 use serde_json::json;
@@ -22,27 +23,35 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Smaller files are shown only with `--all`: they are no disks of virtual machines.
-const SMALLEST: u64 = 16 << 20;
+/// Smaller files are unlikely to be disk images, and are listed only with `--all`.
+const MIN_IMAGE_BYTES: u64 = 16 << 20;
 
 /// Arguments of `luna disks`.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "WRITER is the host that writes the disk, SINCE how long ago it began. IOPS, MiB/s and LATENCY are those of the last \
-two seconds, for all hosts together. USED is the space of its data; ALONE is the part that becomes free if only this disk is deleted. \
-SNAPSHOTS are the files DISK@NAME beside it, with the space that belongs to them alone.
+#[command(after_help = "Columns:
+  WRITER, SINCE         the host that is writing to the image, and for how long
+  IOPS, MiB/s, LATENCY  I/O from all hosts during the last two seconds
+  USED                  allocated space, including blocks shared with snapshots and clones
+  EXCLUSIVE             space that would be freed by deleting only this file
+  SNAPSHOTS             the number of files named IMAGE@NAME in the same directory, and their exclusive space
 
-A disk that was deleted while a program uses it is shown as (deleted), with the command that keeps its content.
+An image that was deleted while still open is marked (deleted), and a command to rescue it is printed.
+
+--snapshots lists the files named IMAGE@NAME instead. TAKEN is the file's change time (ctime), so renaming a snapshot or changing its \
+owner or permissions resets it. IMAGE is '-' if the image was deleted or is in another directory.
 
 Examples:
-  luna disks /srv/vms"
-)]
+  luna disks /srv/vms
+  luna disks /srv/vms --snapshots")]
 pub struct DisksArgs {
-    /// Mount point of the volume [default: the only Luna mount of this host]
+    /// Mount point of the volume [default: the only Luna mount on this host]
     pub dir: Option<PathBuf>,
-    /// Also files smaller than 16 MiB, without their traffic
+    /// Include files smaller than 16 MiB, which have no I/O statistics
     #[arg(long, short)]
     pub all: bool,
+    /// List snapshots with their image, the time they were taken, and their space usage
+    #[arg(long)]
+    pub snapshots: bool,
     /// Print JSON
     #[arg(long)]
     pub json: bool,
@@ -56,13 +65,25 @@ pub fn run(args: &DisksArgs) -> Result<()> {
     let _lun = require_lun(&mount, Some(args.patience))?;
     let traffic = control::disks(&mount.dir)?.disks;
     let status = control::status(&mount.dir)?;
-    // of a host without a connection, only the records tell that something waits
+    // For a host that is not connected, only the membership log shows whether its writes may be waiting for space.
     let waits = |m: &&Member| m.data_waits.unwrap_or(m.state == "member" && status.storage_full);
     let waiting: Vec<&str> = status.members.iter().filter(waits).map(|m| m.name.as_str()).collect();
+    let min_bytes = if args.all { 0 } else { MIN_IMAGE_BYTES };
+    let hosts = waiting.join(" and ");
+    let lun = status.full_luns.first().map_or("of this volume", String::as_str);
+    if args.snapshots {
+        ensure!(
+            waiting.is_empty(),
+            "cannot list snapshots: writes from {hosts} are waiting for space on the full LUN {lun}; see 'luna status'"
+        );
+        let (files, _) = scan(&mount.dir, min_bytes)?;
+        snapshots::print(&snapshots::among(&files), args.json);
+        return Ok(());
+    }
     let mut disks = if waiting.is_empty() {
-        all_disks(&mount, &traffic, if args.all { 0 } else { SMALLEST })?
+        all_disks(&mount, &traffic, min_bytes)?
     } else {
-        // the kernel keeps who looks up such a file, with its directory, and even SIGKILL does not end the wait
+        // Looking up a file with waiting writes would block this process and the file's directory, and even SIGKILL would not end the wait.
         disks_in_use(&mount, &traffic)
     };
     disks.iter_mut().for_each(|disk| add_traffic(disk, &traffic, &status));
@@ -74,9 +95,8 @@ pub fn run(args: &DisksArgs) -> Result<()> {
         print!("{}", deleted::explain(&mount.dir, &disks, own.unwrap_or_default()));
     }
     if !waiting.is_empty() {
-        let (hosts, lun) = (waiting.join(" and "), status.full_luns.first().map_or("of this volume", String::as_str));
         eprintln!(
-            "luna: only disks in use are listed: data of {hosts} waits for space on the full LUN {lun}, and keeps who reads its files"
+            "luna: only open images are listed: writes from {hosts} are waiting for space on the full LUN {lun}, so a scan could block"
         );
     }
     Ok(())
@@ -87,20 +107,23 @@ fn disks_in_use(mount: &mounts::Mount, traffic: &[OpenDisk]) -> Vec<Disk> {
     deleted::find(traffic, &BTreeSet::new(), &mount.device).into_iter().map(|disk| Disk { deleted: false, ..disk }).collect()
 }
 
-/// The disks of at least `smallest` bytes, and those that programs use without a name.
-fn all_disks(mount: &mounts::Mount, traffic: &[OpenDisk], smallest: u64) -> Result<Vec<Disk>> {
-    let (mut disks, mut named) = files(&mount.dir, smallest)?;
+/// The images of at least `min_bytes`, and those that are deleted but still open.
+fn all_disks(mount: &mounts::Mount, traffic: &[OpenDisk], min_bytes: u64) -> Result<Vec<Disk>> {
+    let (files, mut named) = scan(&mount.dir, min_bytes)?;
+    let mut disks = fold_snapshots(files);
     if !traffic.iter().all(|file| named.contains(&file.inode)) {
-        // a file may have got another name while they were read
-        named.extend(files(&mount.dir, u64::MAX)?.1);
+        // A file that was renamed during the scan may have been missed.
+        let (_, named_now) = scan(&mount.dir, u64::MAX)?;
+        named.extend(named_now);
         disks.extend(deleted::find(traffic, &named, &mount.device));
     }
     Ok(disks)
 }
 
-/// All files of at least `smallest` bytes, by path, and the inode numbers of all files. Snapshots beside their disk are added to it.
-fn files(root: &Path, smallest: u64) -> Result<(Vec<Disk>, BTreeSet<u64>)> {
-    let (mut found, mut named) = (BTreeMap::<PathBuf, Disk>::new(), BTreeSet::new());
+/// All files of at least `min_bytes`, by path, and the inode numbers of all files.
+fn scan(root: &Path, min_bytes: u64) -> Result<(BTreeMap<PathBuf, Disk>, BTreeSet<u64>)> {
+    let mut found = BTreeMap::new();
+    let mut named = BTreeSet::new();
     let mut directories = vec![root.to_owned()];
     while let Some(dir) = directories.pop() {
         let entries = match std::fs::read_dir(&dir) {
@@ -114,17 +137,31 @@ fn files(root: &Path, smallest: u64) -> Result<(Vec<Disk>, BTreeSet<u64>)> {
             named.insert(about.ino());
             if about.is_dir() {
                 directories.push(entry.path());
-            } else if about.is_file() && about.len() >= smallest {
+            } else if about.is_file() && about.len() >= min_bytes {
                 let path = entry.path();
                 let below = path.strip_prefix(root).unwrap_or(&path).display().to_string();
                 let exclusive = exclusive(&path).unwrap_or(about.blocks() * 512);
+                let ctime_ms = about.ctime() * 1000 + about.ctime_nsec() / 1_000_000;
                 found.insert(
                     path,
-                    Disk { file: below, inode: about.ino(), size: about.len(), used: about.blocks() * 512, exclusive, ..Disk::default() },
+                    Disk {
+                        file: below,
+                        inode: about.ino(),
+                        size: about.len(),
+                        used: about.blocks() * 512,
+                        exclusive,
+                        ctime_ms,
+                        ..Disk::default()
+                    },
                 );
             }
         }
     }
+    Ok((found, named))
+}
+
+/// Replaces the snapshots that are in the same directory as their image by totals in the image's entry.
+fn fold_snapshots(mut found: BTreeMap<PathBuf, Disk>) -> Vec<Disk> {
     let snapshots: Vec<PathBuf> =
         found.keys().filter(|path| disk_of(path).is_some_and(|disk| found.contains_key(&disk))).cloned().collect();
     for path in snapshots {
@@ -133,13 +170,7 @@ fn files(root: &Path, smallest: u64) -> Result<(Vec<Disk>, BTreeSet<u64>)> {
             disk.snapshots_exclusive += snapshot.exclusive;
         }
     }
-    Ok((found.into_values().collect(), named))
-}
-
-/// `DISK` for a path `DISK@NAME`.
-fn disk_of(path: &Path) -> Option<PathBuf> {
-    let name = path.file_name()?.to_str()?;
-    name.split_once('@').filter(|(disk, _)| !disk.is_empty()).map(|(disk, _)| path.with_file_name(disk))
+    found.into_values().collect()
 }
 
 fn exclusive(path: &Path) -> Option<u64> {
@@ -149,7 +180,8 @@ fn exclusive(path: &Path) -> Option<u64> {
 
 /// Adds what the hosts do with the disk.
 fn add_traffic(disk: &mut Disk, traffic: &[OpenDisk], status: &Status) {
-    let (mut count, mut total_us) = (0.0, 0.0);
+    let mut count = 0.0;
+    let mut total_us = 0.0;
     for host in traffic.iter().filter(|t| t.inode == disk.inode) {
         disk.reads_per_s += host.read.per_s;
         disk.writes_per_s += host.write.per_s;
@@ -173,8 +205,8 @@ fn add_traffic(disk: &mut Disk, traffic: &[OpenDisk], status: &Status) {
 fn print(disks: &[Disk]) {
     let width = disks.iter().map(|d| d.writers.join(",").len()).max().unwrap_or(0).max(6);
     println!(
-        "{:<width$}  {:>5}  {:>7}  {:>7}  {:>8}  {:>10}  {:>10}  {:>10}  {:>15}  DISK",
-        "WRITER", "SINCE", "IOPS", "MiB/s", "LATENCY", "SIZE", "USED", "ALONE", "SNAPSHOTS"
+        "{:<width$}  {:>6}  {:>7}  {:>7}  {:>8}  {:>10}  {:>10}  {:>10}  {:>15}  IMAGE",
+        "WRITER", "SINCE", "IOPS", "MiB/s", "LATENCY", "SIZE", "USED", "EXCLUSIVE", "SNAPSHOTS"
     );
     for d in disks {
         let writer = if d.writers.is_empty() { "-".to_owned() } else { d.writers.join(",") };
@@ -182,7 +214,7 @@ fn print(disks: &[Disk]) {
         let iops = d.reads_per_s + d.writes_per_s;
         let latency = if iops > 0.0 { format!("{:.2} ms", d.latency_us / 1000.0) } else { "-".to_owned() };
         println!(
-            "{writer:<width$}  {:>5}  {iops:>7.0}  {:>7.1}  {latency:>8}  {:>10}  {:>10}  {:>10}  {snapshots:>15}  {}{}",
+            "{writer:<width$}  {:>6}  {iops:>7.0}  {:>7.1}  {latency:>8}  {:>10}  {:>10}  {:>10}  {snapshots:>15}  {}{}",
             d.writing_since_ms.map_or("-".to_owned(), age),
             d.bytes_per_s / 1_048_576.0,
             human(d.size),
@@ -200,7 +232,7 @@ fn age(ms: u64) -> String {
     let seconds = now.saturating_sub(ms) / 1000;
     match seconds {
         0..60 => format!("{seconds} s"),
-        60..3600 => format!("{} m", seconds / 60),
+        60..3600 => format!("{} min", seconds / 60),
         3600..172_800 => format!("{} h", seconds / 3600),
         _ => format!("{} d", seconds / 86_400),
     }

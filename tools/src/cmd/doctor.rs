@@ -1,10 +1,10 @@
-//! `luna doctor`: finds settings and states that will hurt, and says what to change. It changes nothing.
+//! `luna doctor`: finds misconfigurations and faults, and recommends a fix for each. It changes nothing.
 //!
 //! [`CHECKS`] is the table of all checks. A check is a function of a [`Scene`]: what this command has found on the host. Unit tests pass a
 //! scene with a small copy of `/sys`, `/proc` and `/dev`.
 //!
 //! Invariants: each check is about something that has a cost, which its findings name. `luna mount` runs the checks of the group `Lun` on
-//! SAN disks. There they read only sysfs, so they do not wait for a LUN that does not reply.
+//! SAN LUNs. There they read only sysfs, so they do not wait for a LUN that does not reply.
 
 mod cluster;
 mod host;
@@ -26,16 +26,16 @@ use std::{
     time::Duration,
 };
 
-/// Time limit for reading a LUN. One without paths never replies.
-const REPLY: Duration = Duration::from_secs(3);
+/// Timeout for reading a LUN, which never responds while all paths are down.
+const LUN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Findings that `luna mount` prints at most.
 const MAX_HINTS: usize = 3;
 
-const HELP: &str = "Prints one line for each finding, with its cost and a command that helps. 'bad' needs action now, 'warn' will hurt in \
-some event. If all is well, it prints only the number of checks. With a directory, it also checks the cluster, as seen from this host: run \
-it on each host. docs/reference/doctor.md lists the checks.
+const HELP: &str = "Prints one line per finding, with its impact and the recommended action, and changes nothing. 'bad' needs action \
+now; 'warn' can cause trouble later. If there are no findings, only the number of checks is printed. For a mount, the cluster is checked \
+as seen from this host, so run the command on every host. docs/reference/doctor.md lists the checks.
 
-Exit status: 0 nothing bad, 1 something is bad.
+The exit status is 1 if any finding is 'bad', and 0 otherwise.
 
 Examples:
   luna doctor                        this host and all its Luna mounts
@@ -47,10 +47,10 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = HELP)]
 pub struct DoctorArgs {
-    /// A mount point or a LUN [default: all Luna mounts of this host]
+    /// A mount point or a LUN [default: all Luna mounts on this host]
     #[arg(value_name = "LUN|DIR")]
     pub target: Option<String>,
-    /// Print all checks as JSON
+    /// Print the results of all checks as JSON
     #[arg(long)]
     pub json: bool,
 }
@@ -60,7 +60,7 @@ pub struct DoctorArgs {
 enum Group {
     /// Always.
     Host,
-    /// For a disk that other machines may write to.
+    /// For a block device that other hosts may write to.
     Lun,
     /// For a LUN that was given.
     Given,
@@ -138,9 +138,10 @@ impl Scene {
 
 /// Runs the command.
 pub fn run(args: &DoctorArgs) -> Result<()> {
-    ensure!(rustix::process::geteuid().is_root(), "luna doctor needs root: it asks the daemons, and reads the state of the disks");
+    ensure!(rustix::process::geteuid().is_root(), "luna doctor needs root to query the daemons and the block devices");
     let mut all = this_host()?.run(&[Group::Host]);
-    let (mut dirs, mut lun) = (Vec::new(), None);
+    let mut dirs = Vec::new();
+    let mut lun = None;
     match args.target.as_deref() {
         None => dirs.extend(mounts::all_luna()?.into_iter().map(|m| m.dir)),
         Some(target) => match mounts::at(Path::new(target))?.filter(mounts::Mount::is_luna) {
@@ -162,7 +163,8 @@ pub fn run(args: &DoctorArgs) -> Result<()> {
         if let LunSpec::Path(path) = &spec {
             ensure!(path.exists(), "{text}: no such device or file");
         }
-        let (lun, given) = (san_disk(&text, true), Some((text, has_format_0(spec))));
+        let lun = san_disk(&text, true);
+        let given = Some((text, has_format_0(spec)));
         all.extend(Scene { root: "/".into(), lun, given, ..Scene::default() }.run(&[Group::Lun, Group::Given]));
     }
     all.sort_by_key(|f| std::cmp::Reverse(f.state));
@@ -181,7 +183,7 @@ pub fn run(args: &DoctorArgs) -> Result<()> {
 fn lines(all: &[Finding]) -> String {
     let found: Vec<&Finding> = all.iter().filter(|f| f.state != State::Ok).collect();
     if found.is_empty() {
-        return format!("{} checks, all well\n", all.len());
+        return format!("{} checks, no problems found\n", all.len());
     }
     found.iter().map(|f| format!("{}\n", line(f))).collect()
 }
@@ -189,7 +191,7 @@ fn lines(all: &[Finding]) -> String {
 fn line(f: &Finding) -> String {
     let state = if f.state == State::Bad { "bad " } else { "warn" };
     let why = if f.why.is_empty() { String::new() } else { format!("; {}", f.why) };
-    format!("{state}  {}: {}: {}{why}. Do: {}", f.check, f.subject, f.found, f.advice)
+    format!("{state}  {}: {}: {}{why}. Action: {}", f.check, f.subject, f.found, f.advice)
 }
 
 /// Prints what is wrong with the LUN of a mount, if it is a SAN disk. Reads only sysfs.
@@ -199,7 +201,7 @@ pub fn print_hints(lun: &str) {
     // a partition or a wrong path is an error of the mount itself
     found.retain(|f| f.state == State::Bad && f.check != "whole-lun");
     found.truncate(MAX_HINTS);
-    found.iter().for_each(|f| eprintln!("luna: {}: {}; {}. Do: {}", f.subject, f.found, f.why, f.advice));
+    found.iter().for_each(|f| eprintln!("luna: {}: {}; {}. Action: {}", f.subject, f.found, f.why, f.advice));
 }
 
 /// What is wrong with a SAN disk, for `luna certify`.
@@ -222,10 +224,10 @@ fn has_format_0(lun: LunSpec) -> bool {
         let disk = luna_label::luns::open(&lun).ok()?;
         sender.send(matches!(read_superblock(&*disk), Err(SuperblockError::Format0 { .. }))).ok()
     });
-    result.recv_timeout(REPLY).unwrap_or(false)
+    result.recv_timeout(LUN_TIMEOUT).unwrap_or(false)
 }
 
-/// `None`: no other machine can write to it, or it is an NBD export. `ask`: also run dmsetup, and ask the LUN.
+/// `None`: no other host can write to it, or it is an NBD export. `ask`: also run dmsetup, and ask the LUN.
 fn san_disk(lun: &str, ask: bool) -> Option<SanDisk> {
     let LunSpec::Path(path) = lun.parse().ok()? else { return None };
     if !device::is_shared_disk(&path) {
@@ -243,7 +245,7 @@ fn san_disk(lun: &str, ask: bool) -> Option<SanDisk> {
 fn forgets_keys(disk: PathBuf) -> bool {
     let (sender, result) = channel();
     std::thread::spawn(move || sender.send(inquiry::forgets_keys(&disk)));
-    result.recv_timeout(REPLY).unwrap_or(false)
+    result.recv_timeout(LUN_TIMEOUT).unwrap_or(false)
 }
 
 impl Mount {

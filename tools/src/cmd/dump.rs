@@ -5,6 +5,7 @@
 
 mod path;
 
+use super::local_time;
 use crate::{
     find::uuid,
     slots::{self, read_block},
@@ -21,18 +22,29 @@ use luna_format::{
 use luna_lun::Disk;
 use std::io::Write;
 
-/// One line of output: a name and a value.
-type Rows = Vec<(String, String)>;
+const NS_PER_S: i64 = 1_000_000_000;
+
+/// One line of output.
+struct Row {
+    key: String,
+    value: String,
+    /// Replaces `value` in text output. JSON keeps the raw timestamp, which scripts may parse.
+    date: Option<String>,
+}
+
+type Rows = Vec<Row>;
 
 /// Arguments of `luna dump`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_help = "Only reads the LUN. Changes that have not been written back from a journal yet are shown only by 'journal N'.
+
+Examples:
   luna dump /dev/mapper/mpatha superblock
   luna dump /dev/mapper/mpatha group 3")]
 pub struct DumpArgs {
     #[arg(value_name = "LUN", help = super::LUN_WITH_DIR_HELP)]
     pub lun: String,
-    /// superblock, slots, group N, inode N, journal N, block N or path P
+    /// The structure to print: superblock, slots, group N, inode N, journal N, block N or path P
     #[arg(required = true, num_args = 1..=2, value_name = "WHAT")]
     pub what: Vec<String>,
     /// Print JSON
@@ -54,17 +66,17 @@ pub fn run(args: &DumpArgs) -> Result<()> {
         ["inode", n] => inode(disk, volume, number(n)?)?,
         ["journal", n] => journal(disk, volume, &sb, number(n)?)?,
         ["path", p] => {
-            let ino = path::resolve(disk, volume, &sb, p.as_bytes()).with_context(|| format!("cannot follow {p}"))?;
+            let ino = path::resolve(disk, volume, &sb, p.as_bytes()).with_context(|| format!("cannot resolve {p}"))?;
             inode(disk, volume, ino)?
         }
         ["block", n] => block_rows(disk, volume, number(n)?)?,
         _ => bail!("cannot dump '{}'; use superblock, slots, group N, inode N, journal N, block N or path P", what.join(" ")),
     };
     let text = if args.json {
-        let map: serde_json::Map<String, serde_json::Value> = rows.into_iter().map(|(k, v)| (k, v.into())).collect();
+        let map: serde_json::Map<String, serde_json::Value> = rows.into_iter().map(|row| (row.key, row.value.into())).collect();
         format!("{}\n", serde_json::Value::Object(map))
     } else {
-        rows.iter().map(|(key, value)| format!("{key:<22}{value}\n")).collect()
+        rows.iter().map(|row| format!("{:<22}{}\n", row.key, row.date.as_ref().unwrap_or(&row.value))).collect()
     };
     match std::io::stdout().write_all(text.as_bytes()) {
         // the reader closed the pipe (`| head`): not an error
@@ -74,7 +86,14 @@ pub fn run(args: &DumpArgs) -> Result<()> {
 }
 
 fn row(rows: &mut Rows, key: impl Into<String>, value: impl std::fmt::Display) {
-    rows.push((key.into(), value.to_string()));
+    rows.push(Row { key: key.into(), value: value.to_string(), date: None });
+}
+
+/// Adds a timestamp: `raw` in JSON, and the local date and time with nanoseconds in text.
+fn time_row(rows: &mut Rows, key: &str, unix_ns: i64, raw: String) {
+    let whole_seconds = local_time::from_unix_ms(unix_ns.div_euclid(NS_PER_S) * 1000);
+    let date = whole_seconds.map(|time| format!("{time}.{:09}", unix_ns.rem_euclid(NS_PER_S)));
+    rows.push(Row { key: key.into(), value: raw, date });
 }
 
 fn superblock(volume: VolumeId, sb: &Superblock) -> Rows {
@@ -97,7 +116,8 @@ fn superblock(volume: VolumeId, sb: &Superblock) -> Rows {
     row(&mut r, "LUN", format!("{} number {}", uuid(&sb.lun_id), sb.lun_number));
     row(&mut r, "root directory", format!("inode {}", sb.root_ino));
     row(&mut r, "orphan directories", format!("inodes from {}", sb.orphan_ino));
-    row(&mut r, "made", format!("{}.{:09} s after 1970", sb.made_ns / 1_000_000_000, sb.made_ns % 1_000_000_000));
+    let made = format!("{}.{:09} s after 1970", sb.made_ns / 1_000_000_000, sb.made_ns % 1_000_000_000);
+    time_row(&mut r, "made", sb.made_ns, made);
     r
 }
 
@@ -136,7 +156,7 @@ fn slot_rows(disk: &dyn Disk, volume: VolumeId, sb: &Superblock) -> Result<Rows>
 
 /// The header of an allocation group.
 fn group(disk: &dyn Disk, volume: VolumeId, sb: &Superblock, n: u64) -> Result<Rows> {
-    ensure!(n < sb.ag_count, "there are groups 0 to {}", sb.ag_count - 1);
+    ensure!(n < sb.ag_count, "group {n} does not exist; the volume has groups 0 to {}", sb.ag_count - 1);
     let (start, len) = sb.ag_region(n);
     let block = read_block(disk, start)?;
     let mut r = header_rows(&block, volume, start, Some(Kind::AgHeader));
@@ -172,9 +192,9 @@ fn inode(disk: &dyn Disk, volume: VolumeId, n: u64) -> Result<Rows> {
     row(&mut r, "uid, gid", format!("{}, {}", i.uid, i.gid));
     row(&mut r, "size", i.size);
     row(&mut r, "blocks", i.blocks);
-    let seconds = |ns: i64| format!("{}.{:09}", ns.div_euclid(1_000_000_000), ns.rem_euclid(1_000_000_000));
+    let seconds = |ns: i64| format!("{}.{:09}", ns.div_euclid(NS_PER_S), ns.rem_euclid(NS_PER_S));
     let times = [("accessed", i.atime_ns), ("modified", i.mtime_ns), ("changed", i.ctime_ns), ("born", i.btime_ns)];
-    times.into_iter().for_each(|(name, ns)| row(&mut r, name, seconds(ns)));
+    times.into_iter().for_each(|(name, ns)| time_row(&mut r, name, ns, seconds(ns)));
     row(&mut r, "generation", i.generation);
     row(&mut r, "flags", format!("{:#x}{}", i.flags, if i.flags & FLAG_ORPHAN != 0 { " (orphan)" } else { "" }));
     row(&mut r, "device", i.rdev);
@@ -223,7 +243,7 @@ fn body(r: &mut Rows, i: &Inode, block: &Block) {
 
 /// The header of a journal, and the block images that a replay would write.
 fn journal(disk: &dyn Disk, volume: VolumeId, sb: &Superblock, n: u64) -> Result<Rows> {
-    ensure!(n < u64::from(sb.slots), "there are slots 0 to {}", sb.slots - 1);
+    ensure!(n < u64::from(sb.slots), "slot {n} does not exist; the volume has slots 0 to {}", sb.slots - 1);
     let (slot, region) = (n as u16, sb.journal_region(n as u16));
     let mut r = header_rows(&read_block(disk, region.0)?, volume, region.0, Some(Kind::JournalHeader));
     row(&mut r, "region", format!("blocks {} to {}", region.0, region.0 + region.1 - 1));
@@ -261,7 +281,7 @@ fn journal(disk: &dyn Disk, volume: VolumeId, sb: &Superblock, n: u64) -> Result
 /// The header and the content of any block.
 fn block_rows(disk: &dyn Disk, volume: VolumeId, n: u64) -> Result<Rows> {
     let total = disk.geometry().size_bytes / BLOCK_U64;
-    ensure!(n < total, "the LUN has blocks 0 to {}", total - 1);
+    ensure!(n < total, "block {n} does not exist; the LUN has blocks 0 to {}", total - 1);
     let block = read_block(disk, n)?;
     let mut r = header_rows(&block, volume, n, None);
     let h = block.header();

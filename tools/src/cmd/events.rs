@@ -1,29 +1,29 @@
-//! `luna events`: what has happened to a volume, in plain words. Reads the membership log from the LUN, so it works after all hosts have
+//! `luna events`: the event history of a volume. Reads the membership log from the LUN, so it works after all hosts have
 //! failed, and shows the same on every host.
 
-use super::tune::in_words;
+use super::{local_time, tune::in_words};
 use crate::{find, mounts, size::human, slots};
 use anyhow::Result;
-use jiff::{Timestamp, tz::TimeZone};
 use luna_format::cluster::*;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-/// Records of one step of an earlier version are not further apart.
+/// Earlier releases write several records for one step, all within this distance.
 const STEP_RECORDS: u64 = 8;
 
 /// Arguments of `luna events`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The events are on the LUN, so they survive all hosts. The LUN has room for about a thousand; the oldest are overwritten.
+    after_help = "Events are stored on the LUN, so every host shows the same history, even after all hosts have failed. The LUN holds \
+about a thousand events; the oldest are overwritten.
 
 Examples:
   luna events /srv/vms
-  luna events /dev/mapper/mpatha   also if no host can mount it"
+  luna events /dev/mapper/mpatha   works even if no host can mount the volume"
 )]
 pub struct EventsArgs {
-    /// A mount point or a LUN [default: the only Luna mount of this host]
+    /// A mount point or a LUN [default: the only Luna mount on this host]
     #[arg(value_name = "DIR|LUN")]
     pub target: Option<String>,
     /// Show only the last N events
@@ -66,15 +66,10 @@ pub fn run(args: &EventsArgs) -> Result<()> {
         return Ok(());
     }
     for e in &events {
-        println!("{}  {}", local_time(e.time_ms), e.text);
+        let time = e.time_ms.and_then(|ms| local_time::from_unix_ms(ms as i64));
+        println!("{:<19}  {}", time.as_deref().unwrap_or("-"), e.text);
     }
     Ok(())
-}
-
-/// The local time, as in a log.
-fn local_time(ms: Option<u64>) -> String {
-    let time = ms.and_then(|ms| Timestamp::from_millisecond(ms as i64).ok());
-    time.map_or_else(|| format!("{:<19}", "-"), |t| t.to_zoned_datetime(TimeZone::system()).strftime("%Y-%m-%d %H:%M:%S").to_string())
 }
 
 /// What the records say about hosts that failed.
@@ -92,7 +87,7 @@ impl Story {
     /// How long after the eviction a record was written, as text.
     fn after(&self, host: (u16, u64), now: Option<u64>) -> String {
         let ms = now.zip(self.evicted.get(&host).copied()).map(|(now, then)| now.saturating_sub(then));
-        ms.map_or(String::new(), |ms| format!(", {:.1} s after it was evicted", ms as f64 / 1000.0))
+        ms.map_or(String::new(), |ms| format!(", {:.1} s after eviction", ms as f64 / 1000.0))
     }
 }
 
@@ -112,7 +107,8 @@ fn is_first_mount(r: &Record) -> bool {
 
 /// The events of one record: one for each host that it concerns.
 fn events_of(r: &Record, story: &mut Story) -> Vec<Event> {
-    let (d, time) = (&r.decision, r.decision.time());
+    let d = &r.decision;
+    let time = d.time();
     let incarnation = |slot: u16| r.slots.get(usize::from(slot)).map_or(0, |s| s.incarnation);
     let by = story.name(d.by, incarnation(d.by));
     let event = |kind, host: String, text: String| Event { record: r.index, time_ms: time, kind, host, by: by.clone(), text };
@@ -142,15 +138,15 @@ fn events_of(r: &Record, story: &mut Story) -> Vec<Event> {
             found
         }
         DECIDE_FENCED => {
-            each(story, "fenced", &|host, id| format!("{host} can write no more ({}){}", fence_method(d.method), story.after(id, time)))
+            each(story, "fenced", &|host, id| format!("{host} was fenced ({}){}", fence_method(d.method), story.after(id, time)))
         }
         DECIDE_RECOVERED => {
-            each(story, "recovered", &|host, id| format!("{host} is recovered: {by} has completed its changes{}", story.after(id, time)))
+            each(story, "recovered", &|host, id| format!("{host} was recovered: {by} replayed its journal{}", story.after(id, time)))
         }
-        DECIDE_TAKEOVER => each(story, "recovery-moved", &|host, _| format!("{by} continues the recovery of {host}")),
+        DECIDE_TAKEOVER => each(story, "recovery-moved", &|host, _| format!("{by} took over the recovery of {host}")),
         DECIDE_SETTING => match &*untext(&d.name) {
             "shape" if d.method == TELLS_GROWTH => vec![],
-            "shape" => vec![event("grown", String::new(), "the volume has grown".into())],
+            "shape" => vec![event("grown", String::new(), "the volume was grown".into())],
             "level" if is_first_mount(r) => vec![],
             key => vec![event("setting", String::new(), format!("{by} changed a setting: {key} {}", in_words(key, d.nonce)))],
         },
@@ -162,51 +158,54 @@ fn events_of(r: &Record, story: &mut Story) -> Vec<Event> {
 /// Kind and text of what a host has noticed or a repair has done.
 fn noticed(r: &Record, story: &Story) -> Option<(&'static str, String)> {
     let d = &r.decision;
-    let (host, subject) = (story.name(d.slot, d.incarnation), untext(&d.name));
+    let host = story.name(d.slot, d.incarnation);
+    let subject = untext(&d.name);
     match d.method {
-        0 if untext(&d.text) == "mkfs" => Some(("made", "luna mkfs has made the volume".into())),
+        0 if untext(&d.text) == "mkfs" => Some(("made", "luna mkfs created the volume".into())),
         0 => Some(untext(&d.text)).filter(|text| !text.is_empty()).map(|text| ("repair", text)),
         EVENT_TWO_WRITERS => {
             let slots = (0..luna_format::MAX_SLOTS).filter(|s| d.nonce >> s & 1 == 1);
             let hosts: Vec<String> = slots.map(|s| story.name(s, r.slots[usize::from(s)].incarnation)).collect();
-            Some(("two-writers", format!("{} write one disk at the same time: {subject}", hosts.join(" and "))))
+            Some(("two-writers", format!("{} wrote to the same image concurrently: {subject}", hosts.join(" and "))))
         }
         EVENT_LUN_AWAY => {
-            Some(("lun-away", format!("{host} could not use the LUN for {:.1} s; its programs waited", d.nonce as f64 / 1000.0)))
+            Some(("lun-away", format!("{host} could not reach the LUN for {:.1} s; its I/O was paused", d.nonce as f64 / 1000.0)))
         }
         EVENT_DAMAGE => Some(("damage", format!("{host} found damaged metadata"))),
         EVENT_LUN_ADDED => Some(("lun-added", format!("{host} added LUN {} ({subject})", d.nonce))),
         EVENT_LUN_LEAVES => {
             let (number, into) = (d.nonce as u32, (d.nonce >> 32).checked_sub(1));
             let text = match into {
-                Some(into) => format!("{host} began to replace LUN {number} ({subject}) by LUN {into}"),
-                None => format!("{host} began to empty LUN {number} ({subject})"),
+                Some(into) => format!("{host} started replacing LUN {number} ({subject}) with LUN {into}"),
+                None => format!("{host} started evacuating LUN {number} ({subject})"),
             };
             Some(("lun-leaves", text))
         }
-        EVENT_LUN_LEFT => Some(("lun-left", format!("LUN {} ({subject}) has left the volume", d.nonce))),
-        EVENT_GROWN => Some(("grown", format!("{host} has grown the volume to {}", human(d.nonce)))),
+        EVENT_LUN_LEFT => Some(("lun-left", format!("LUN {} ({subject}) was removed from the volume", d.nonce))),
+        EVENT_GROWN => Some(("grown", format!("{host} grew the volume to {}", human(d.nonce)))),
         EVENT_ROLLBACK => Some(("rollback", format!("{host} rolled back {subject}"))),
-        EVENT_FULL => Some(("full", format!("the volume is full: a program on {host} got an error"))),
-        EVENT_SPACE => Some(("space", format!("the volume has space again: {} are free", human(d.nonce)))),
-        EVENT_STORAGE_FULL => Some(("storage-full", format!("the storage has no space left for {subject}; writes to new places wait"))),
-        EVENT_STORAGE_SPACE => Some(("storage-space", "no write waits for space on the storage any more".into())),
-        EVENT_FORGET => Some(("forgotten", format!("an administrator on {host} expects {subject} no more"))),
-        EVENT_LABEL if subject.is_empty() => Some(("label", format!("{host} removed the label of the volume"))),
-        EVENT_LABEL => Some(("label", format!("{host} gave the volume the label {subject}"))),
+        EVENT_FULL => Some(("full", format!("the volume is full: a process on {host} got an error"))),
+        EVENT_SPACE => Some(("space", format!("the volume has space again: {} free", human(d.nonce)))),
+        EVENT_STORAGE_FULL => {
+            Some(("storage-full", format!("the backing storage is out of space for {subject}; allocating writes are paused")))
+        }
+        EVENT_STORAGE_SPACE => Some(("storage-space", "writes are no longer waiting for space on the backing storage".into())),
+        EVENT_FORGET => Some(("forgotten", format!("an administrator on {host} cleared the note about the missing host {subject}"))),
+        EVENT_LABEL if subject.is_empty() => Some(("label", format!("{host} removed the volume label"))),
+        EVENT_LABEL => Some(("label", format!("{host} set the volume label to {subject}"))),
         _ => Some(("other", format!("{host}: {}", untext(&d.text)))),
     }
 }
 
 fn fence_method(method: u16) -> &'static str {
     match method {
-        0 => "it has confirmed this itself",
+        0 => "it confirmed that it had stopped writing",
         1 => "the LUN rejects its writes",
-        2 => "the storage target rejects its requests",
-        3 => "it was switched off",
+        2 => "the storage target rejects its I/O",
+        3 => "it was powered off",
         4 => "its lease has expired",
-        5 => "an administrator has confirmed this",
-        _ => "by a method of a newer Luna",
+        5 => "an administrator confirmed that the host is powered off",
+        _ => "by a method that this release does not know",
     }
 }
 
@@ -235,9 +234,9 @@ mod tests {
                 "kvm1 mounted the volume (slot 0)",
                 "kvm2 mounted the volume (slot 1)",
                 "kvm2 failed and was evicted by kvm1: no heartbeat",
-                "kvm2 can write no more (the LUN rejects its writes), 0.5 s after it was evicted",
-                "kvm2 is recovered: kvm1 has completed its changes, 1.0 s after it was evicted",
-                "kvm1 and kvm2 write one disk at the same time: a.raw",
+                "kvm2 was fenced (the LUN rejects its writes), 0.5 s after eviction",
+                "kvm2 was recovered: kvm1 replayed its journal, 1.0 s after eviction",
+                "kvm1 and kvm2 wrote to the same image concurrently: a.raw",
             ]
         );
         assert_eq!(told[2].time_ms, Some(start + 1000));
@@ -261,7 +260,7 @@ mod tests {
         assert_eq!(texts(1, &all), told, "the first host of a new volume sets the level by itself");
         assert_eq!(texts(2, &all)[0], "a changed a setting: level 4");
         // an earlier version
-        assert_eq!(texts(1, &[set("shape", 2, 0), set("shape", 3, 0)]), ["the volume has grown"]);
+        assert_eq!(texts(1, &[set("shape", 2, 0), set("shape", 3, 0)]), ["the volume was grown"]);
         assert!(texts(1, &[set("shape", 2, 1), set("shape", 3, 1)]).is_empty());
     }
 
@@ -270,18 +269,18 @@ mod tests {
         let event = |method, nonce, name| Decision { method, nonce, name: text(name), ..Decision::new(DECIDE_NOTHING, 0, 1, 0) };
         for (method, nonce, name, told) in [
             (EVENT_LUN_ADDED, 1, "/dev/b", "a added LUN 1 (/dev/b)"),
-            (EVENT_LUN_LEAVES, 2 << 32, "/dev/a", "a began to replace LUN 0 (/dev/a) by LUN 1"),
-            (EVENT_LUN_LEAVES, 3, "/dev/c", "a began to empty LUN 3 (/dev/c)"),
-            (EVENT_LUN_LEFT, 0, "/dev/a", "LUN 0 (/dev/a) has left the volume"),
-            (EVENT_GROWN, 4 << 40, "", "a has grown the volume to 4.0 TiB"),
+            (EVENT_LUN_LEAVES, 2 << 32, "/dev/a", "a started replacing LUN 0 (/dev/a) with LUN 1"),
+            (EVENT_LUN_LEAVES, 3, "/dev/c", "a started evacuating LUN 3 (/dev/c)"),
+            (EVENT_LUN_LEFT, 0, "/dev/a", "LUN 0 (/dev/a) was removed from the volume"),
+            (EVENT_GROWN, 4 << 40, "", "a grew the volume to 4.0 TiB"),
             (EVENT_ROLLBACK, 0, "web.raw to web.raw@before", "a rolled back web.raw to web.raw@before"),
-            (EVENT_FULL, 0, "", "the volume is full: a program on a got an error"),
-            (EVENT_SPACE, 9 << 30, "", "the volume has space again: 9.0 GiB are free"),
-            (EVENT_STORAGE_FULL, 0, "/dev/a", "the storage has no space left for /dev/a; writes to new places wait"),
-            (EVENT_STORAGE_SPACE, 0, "", "no write waits for space on the storage any more"),
-            (EVENT_FORGET, 0, "b", "an administrator on a expects b no more"),
-            (EVENT_LABEL, 0, "vms", "a gave the volume the label vms"),
-            (EVENT_LABEL, 0, "", "a removed the label of the volume"),
+            (EVENT_FULL, 0, "", "the volume is full: a process on a got an error"),
+            (EVENT_SPACE, 9 << 30, "", "the volume has space again: 9.0 GiB free"),
+            (EVENT_STORAGE_FULL, 0, "/dev/a", "the backing storage is out of space for /dev/a; allocating writes are paused"),
+            (EVENT_STORAGE_SPACE, 0, "", "writes are no longer waiting for space on the backing storage"),
+            (EVENT_FORGET, 0, "b", "an administrator on a cleared the note about the missing host b"),
+            (EVENT_LABEL, 0, "vms", "a set the volume label to vms"),
+            (EVENT_LABEL, 0, "", "a removed the volume label"),
         ] {
             assert_eq!(texts(1, &[event(method, nonce, name)]), [told]);
         }

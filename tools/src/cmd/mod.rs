@@ -16,6 +16,7 @@ pub mod fsck;
 pub mod grow;
 pub mod import;
 pub mod limit;
+mod local_time;
 pub mod man;
 pub mod mkfs;
 pub mod mount;

@@ -1,4 +1,4 @@
-//! Disks that were deleted while programs use them. Their content is lost when the last of these programs ends, but until then `luna clone`
+//! Images that were deleted while still open. Their data is lost when the last process closes them, but until then `luna clone`
 //! can copy it from `/proc/PID/fd/N`.
 //!
 //! Invariant: nothing here opens a file on the volume.
@@ -79,16 +79,16 @@ pub(super) fn explain(dir: &Path, disks: &[Disk], own: &str) -> String {
             return Some(format!("  luna clone /proc/{pid}/fd/{fd} {new}    # {name}, open in {}\n", word(program)));
         }
         let others: Vec<&str> = disk.open_on.iter().map(String::as_str).filter(|host| *host != own).collect();
-        (!others.is_empty()).then(|| format!("  {}: 'luna disks' on {} shows the command\n", word(&disk.file), others.join(" or ")))
+        (!others.is_empty()).then(|| format!("  {}: run 'luna disks' on {} to get the command\n", word(&disk.file), others.join(" or ")))
     };
     let ways: String = disks.iter().filter(|disk| disk.deleted).filter_map(way).collect();
     if ways.is_empty() {
         return ways;
     }
     format!(
-        "\nThe content of a deleted disk is lost when the last program closes it. To keep it, pause its virtual machine, run the command below, \
-         and only then switch the machine off. What it writes after the command is not in the new disk. To shut it down cleanly: {}, \
-         \"A disk was deleted\"\n{ways}",
+        "\nThe data of a deleted image is lost when the last process closes it. To rescue it, pause its VM, run the command below, \
+         and only then stop the VM. Anything written after the command is not in the new image. For a clean guest shutdown, see {}, \
+         \"An image was deleted\"\n{ways}",
         crate::manual::page("troubleshooting.md")
     )
 }
@@ -138,7 +138,7 @@ mod tests {
         let text = explain(dir, &[disk("a b", &[opener], &["kvm1"]), closed, disk("d", &[], &["kvm1", "kvm2"])], "kvm1");
         let lines: Vec<&str> = text.lines().skip(2).collect();
         let command = "  luna clone /proc/7/fd/9 '/nowhere/a b'    # 'a b', open in qemu";
-        assert_eq!(lines, [command, "  d: 'luna disks' on kvm2 shows the command"]);
+        assert_eq!(lines, [command, "  d: run 'luna disks' on kvm2 to get the command"]);
     }
 
     #[test]

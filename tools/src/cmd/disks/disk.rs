@@ -1,6 +1,7 @@
 //! What `luna disks` shows of one disk.
 
 use serde::Serialize;
+use std::path::{Path, PathBuf};
 
 /// One disk. The field names are the JSON keys.
 #[derive(Debug, Default, Serialize)]
@@ -25,12 +26,15 @@ pub(super) struct Disk {
     pub(super) bytes_per_s: f64,
     /// Average time of a read or write.
     pub(super) latency_us: f64,
-    /// It has no name any more, and ends with the last program that uses it.
+    /// The image was deleted, and is freed when the last process closes it.
     pub(super) deleted: bool,
     /// Hosts that have it open.
     pub(super) open_on: Vec<String>,
     /// Programs of this host that have it open, if it was deleted.
     pub(super) programs: Vec<Opener>,
+    /// The change time of the file, in milliseconds since 1970.
+    #[serde(skip)]
+    pub(super) ctime_ms: i64,
 }
 
 /// A program on this host that has a deleted disk open.
@@ -39,4 +43,10 @@ pub(super) struct Opener {
     pub(super) pid: u32,
     pub(super) fd: u32,
     pub(super) program: String,
+}
+
+/// Returns `IMAGE` for a path `IMAGE@NAME`.
+pub(super) fn disk_of(path: &Path) -> Option<PathBuf> {
+    let name = path.file_name()?.to_str()?;
+    name.split_once('@').filter(|(disk, _)| !disk.is_empty()).map(|(disk, _)| path.with_file_name(disk))
 }

@@ -17,28 +17,28 @@ use std::{
     time::Duration,
 };
 
-/// Time to connect to another host.
-const CONNECT: Duration = Duration::from_secs(1);
-/// What the kernel counts for the requests in flight of one mount.
-const AIO: u64 = 1024;
+/// Timeout for a test connection to another host.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How much of `fs.aio-max-nr` one mount takes.
+const AIO_EVENTS_PER_MOUNT: u64 = 1024;
 /// Directory entries that `leftovers` reads at most.
-const ENTRIES: usize = 10_000;
+const MAX_ENTRIES: usize = 10_000;
 
 fn dir(scene: &Scene) -> String {
     scene.mount.as_ref().map(|m| m.dir.display().to_string()).unwrap_or_default()
 }
 
-/// What `luna status` says, but for the connections between hosts: `network` looks closer.
+/// The problems that `luna status` reports, except network problems, which `network` examines in more detail.
 pub(super) fn state(scene: &Scene) -> Vec<Finding> {
     let dir = dir(scene);
-    // the check dead-mounts reports a daemon that has ended
+    // the check dead-mounts reports a daemon that has exited
     if let Some(Err(e)) = scene.mount.as_ref().filter(|m| m.pid > 0).map(|m| &m.status) {
         return vec![finding(
             State::Bad,
             &dir,
             e,
-            "the state of this mount is not known",
-            "see its log: journalctl -t luna, or /run/luna without systemd",
+            "the state of this mount is unknown",
+            "check the daemon's log: journalctl -t luna (without systemd: /run/luna)",
         )];
     }
     let one = |p: Problem| {
@@ -55,7 +55,7 @@ pub(super) fn fencing(scene: &Scene) -> Vec<Finding> {
         return Vec::new();
     }
     let why = match method {
-        "lease" => "a late write of a failed host may replace newer data, and no check finds this",
+        "lease" => "a delayed write from a failed host could overwrite newer data without being detected",
         _ => "recovery takes longer than with reservations",
     };
     let advice = format!("enable persistent reservations for this LUN on the array ({}), then mount again", page("san.md"));
@@ -67,17 +67,24 @@ pub(super) fn watchdog(scene: &Scene) -> Vec<Finding> {
     if scene.status().setting("fence") != u64::from(FENCE_WATCHDOG) {
         return Vec::new();
     }
-    let (dir, why) = (dir(scene), "this host cannot mount the volume again, because nothing would stop its writes");
+    let dir = dir(scene);
+    let why = "this host cannot mount the volume again, because it could not be fenced";
     if scene.root.join("run/watchdog-mux.sock").exists() {
-        let found = "the service watchdog-mux of Proxmox VE uses the watchdog";
+        let found = "the watchdog is in use by the Proxmox VE service watchdog-mux";
         return vec![finding(State::Bad, &dir, found, why, format!("choose another fencing method ({})", page("san.md")))];
     }
     if !scene.root.join("dev/watchdog").exists() {
-        return vec![finding(State::Bad, &dir, "/dev/watchdog is missing", why, "modprobe the driver of this machine, or softdog")];
+        return vec![finding(
+            State::Bad,
+            &dir,
+            "/dev/watchdog is missing",
+            why,
+            "load this host's watchdog driver, or run: modprobe softdog",
+        )];
     }
     if scene.read("sys/class/watchdog/watchdog0/nowayout") == "1" {
         let advice = "load the driver with nowayout=0";
-        return vec![finding(State::Warn, &dir, "the watchdog cannot be stopped", "an unmount resets this host", advice)];
+        return vec![finding(State::Warn, &dir, "the watchdog cannot be stopped", "unmounting the volume will reset this host", advice)];
     }
     Vec::new()
 }
@@ -85,7 +92,7 @@ pub(super) fn watchdog(scene: &Scene) -> Vec<Finding> {
 /// Hosts without a TCP connection send their messages through the LUN.
 pub(super) fn network(scene: &Scene) -> Vec<Finding> {
     let cut: Vec<&Member> = scene.status().members.iter().filter(|m| m.link == "lun" && m.state == "member" && !m.silent).collect();
-    let connects = |address: &str| address.parse::<SocketAddr>().is_ok_and(|a| TcpStream::connect_timeout(&a, CONNECT).is_ok());
+    let connects = |address: &str| address.parse::<SocketAddr>().is_ok_and(|a| TcpStream::connect_timeout(&a, CONNECT_TIMEOUT).is_ok());
     std::thread::scope(|scope| {
         let tests: Vec<_> = cut.iter().map(|m| scope.spawn(move || m.addr.split(' ').any(connects))).collect();
         cut.iter().zip(tests).map(|(m, test)| unreachable_host(m, test.join().unwrap_or(false))).collect()
@@ -93,16 +100,17 @@ pub(super) fn network(scene: &Scene) -> Vec<Finding> {
 }
 
 fn unreachable_host(member: &Member, connects: bool) -> Finding {
-    let (name, address) = (&member.name, &member.addr);
-    let why = "locks that move between the two hosts take many times longer";
+    let name = &member.name;
+    let address = &member.addr;
+    let why = "locking between the two hosts is much slower";
     if connects {
-        let found = format!("{address} accepts connections, but there is none between the two hosts");
+        let found = format!("{address} accepts connections, but the two hosts are not connected");
         return finding(
             State::Warn,
             name,
             found,
             why,
-            "run this again in a minute; if it stays so, see the logs of both hosts: journalctl -t luna, or /run/luna without systemd",
+            "try again in a minute; if this persists, check the logs on both hosts: journalctl -t luna (without systemd: /run/luna)",
         );
     }
     let port = address.rsplit_once(':').map_or("", |(_, port)| port);
@@ -118,8 +126,9 @@ pub(super) fn versions(scene: &Scene) -> Vec<Finding> {
     if old.is_empty() {
         return Vec::new();
     }
-    let (found, why) = ("it runs an older version of luna than others", "the features of the newer version cannot be enabled");
-    vec![finding(State::Warn, &old.join(", "), found, why, "move its guests away, luna umount, install the new version, luna mount")]
+    let found = "running an older release of Luna than other hosts";
+    let why = "the features of the newer release cannot be enabled";
+    vec![finding(State::Warn, &old.join(", "), found, why, "migrate the VMs away, unmount, install the new release, and mount again")]
 }
 
 /// See `shield.rs`.
@@ -131,57 +140,58 @@ pub(super) fn memory(scene: &Scene) -> Vec<Finding> {
     if is_locked || !has_swap {
         return Vec::new();
     }
-    let why = "if memory is short, the kernel and luna may wait for each other, and the host hangs";
-    let advice = "mount as root and without a limit of locked memory (LimitMEMLOCK=infinity), or switch swap off";
-    vec![finding(State::Warn, &dir(scene), "the memory of its daemon can be swapped out", why, advice)]
+    let why = "under memory pressure, the kernel and the daemon can deadlock and hang the host";
+    let advice = "mount as root with no limit on locked memory (LimitMEMLOCK=infinity), or disable swap";
+    vec![finding(State::Warn, &dir(scene), "the daemon's memory can be swapped out", why, advice)]
 }
 
-/// Block devices are used through Linux AIO, which all programs of the host share.
+/// Block devices are used through Linux AIO, whose limit all processes on the host share.
 pub(super) fn async_io(scene: &Scene) -> Vec<Finding> {
     let number = |file: &str| scene.read(Path::new("proc/sys/fs").join(file)).parse::<u64>().ok();
     let (Some(used), Some(all)) = (number("aio-nr"), number("aio-max-nr")) else { return Vec::new() };
-    if scene.lun.is_none() || used + AIO <= all {
+    if scene.lun.is_none() || used + AIO_EVENTS_PER_MOUNT <= all {
         return Vec::new();
     }
-    let found = format!("programs use {used} of {all} asynchronous requests of the kernel");
-    let why = "the next mount needs a thread for each request, which is slower";
-    vec![finding(State::Warn, "this host", found, why, "sysctl -w fs.aio-max-nr=1048576, and the same line in /etc/sysctl.d")]
+    let found = format!("{used} of the kernel's {all} AIO events are in use");
+    let why = "the next mount will fall back to one thread per I/O, which is slower";
+    vec![finding(State::Warn, "this host", found, why, "sysctl -w fs.aio-max-nr=1048576, and add the setting to /etc/sysctl.d")]
 }
 
-/// Attached disks get the errors that Luna hides from files.
+/// With kernel bypass, guests see the path errors that the daemon would otherwise retry.
 pub(super) fn attached_disks(scene: &Scene) -> Vec<Finding> {
     let Some((lun, _, paths)) = lun::disk(scene).filter(|_| !scene.status().disks.is_empty()) else { return Vec::new() };
     let advice = match (lun.map.contains(" multipath "), lun.map.contains("queue_if_no_path")) {
-        (true, false) => "no_path_retry queue in multipath.conf, then multipathd reconfigure",
-        (false, _) if nvme::fails_fast(&paths) => "echo -1 >/sys/class/nvme/CONTROLLER/fast_io_fail_tmo for each path",
+        (true, false) => "set 'no_path_retry queue' in multipath.conf, then run: multipathd reconfigure",
+        (false, _) if nvme::fails_fast(&paths) => "for each path, run: echo -1 >/sys/class/nvme/CONTROLLER/fast_io_fail_tmo",
         _ => return Vec::new(),
     };
-    let why = "guests of attached disks get errors while all paths are down";
-    vec![finding(State::Warn, &lun.name, "multipath does not queue requests without a path", why, advice)]
+    let why = "VMs on attached images get I/O errors while all paths are down";
+    vec![finding(State::Warn, &lun.name, "multipath does not queue I/O when no path is available", why, advice)]
 }
 
 /// Files that a killed import, snapshot or clone has left. Looks at the top of the volume and one directory below.
 pub(super) fn leftovers(scene: &Scene) -> Vec<Finding> {
     let Some(mount) = scene.mount.as_ref().filter(|_| scene.status().state == "member") else { return Vec::new() };
-    let entries = |dir: &Path| dir.read_dir().into_iter().flatten().flatten().take(ENTRIES).collect::<Vec<_>>();
+    let entries = |dir: &Path| dir.read_dir().into_iter().flatten().flatten().take(MAX_ENTRIES).collect::<Vec<_>>();
     let top = entries(&mount.dir);
-    let below = top.iter().filter(|e| e.file_type().is_ok_and(|t| t.is_dir())).flat_map(|e| entries(&e.path())).take(ENTRIES);
+    let below = top.iter().filter(|e| e.file_type().is_ok_and(|t| t.is_dir())).flat_map(|e| entries(&e.path())).take(MAX_ENTRIES);
     let below: Vec<_> = below.collect();
     let mut found = Vec::new();
     for entry in top.iter().chain(&below) {
-        let (name, path) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let path = entry.path();
         if !(name.starts_with('.') && name.contains(".import-") || crate::cmd::versions::new_file::is_locked_new_file(&name)) {
             continue;
         }
         let is_left = File::open(&path).is_ok_and(|file| flock(&file, FlockOperation::NonBlockingLockShared).is_ok());
         if is_left {
-            let (shown, size) =
-                (path.display().to_string(), entry.metadata().map_or(0, |m| std::os::unix::fs::MetadataExt::blocks(&m) * 512));
-            let why = "no command writes it any more";
+            let shown = path.display().to_string();
+            let size = entry.metadata().map_or(0, |m| std::os::unix::fs::MetadataExt::blocks(&m) * 512);
+            let why = "an interrupted import, snapshot or clone left it behind";
             found.push(finding(
                 State::Warn,
                 &shown,
-                format!("it uses {}", human(size)),
+                format!("this temporary file uses {}", human(size)),
                 why,
                 format!("rm {}", luna_node::paste::path(&path)),
             ));

@@ -19,7 +19,7 @@ pub(super) fn name(scene: &Scene) -> Vec<Finding> {
     if !(name.is_empty() || name == "(none)" || name.starts_with("localhost")) {
         return Vec::new();
     }
-    let why = "only one host of this name can mount a volume";
+    let why = "every host that mounts a volume needs a unique name";
     vec![finding(State::Warn, HOST, format!("the host name is '{name}'"), why, "hostnamectl set-hostname NAME, or mount with --name")]
 }
 
@@ -27,14 +27,15 @@ pub(super) fn clock(scene: &Scene) -> Vec<Finding> {
     if scene.is_clock_right != Some(false) {
         return Vec::new();
     }
-    let why = "the file times of different hosts do not agree, which confuses backups (Luna's leases do not need it)";
+    let why = "file timestamps may differ between hosts, which confuses backup software (leases are not affected)";
     let advice = "apt install chrony, or timedatectl set-ntp true";
-    vec![finding(State::Warn, HOST, "no time daemon keeps the clock right", why, advice)]
+    vec![finding(State::Warn, HOST, "the clock is not synchronized", why, advice)]
 }
 
-/// The control sockets are there.
+/// `/run/luna` holds the control sockets, so it must be writable.
 pub(super) fn run_dir(scene: &Scene) -> Vec<Finding> {
-    let (dir, parent) = (scene.root.join("run/luna"), scene.root.join("run"));
+    let dir = scene.root.join("run/luna");
+    let parent = scene.root.join("run");
     let existing = if dir.exists() { dir } else { parent };
     match access(&existing, Access::WRITE_OK) {
         Ok(()) => Vec::new(),
@@ -48,7 +49,7 @@ pub(super) fn run_dir(scene: &Scene) -> Vec<Finding> {
 /// Names that the kernel gives in the order in which it finds the devices.
 const CHANGING: [&str; 8] = ["sd", "vd", "xvd", "hd", "dm-", "nvme", "nbd", "loop"];
 
-/// A line that mounts whatever has the name at this start of the machine.
+/// Finds fstab entries with a device name that may refer to another LUN after a reboot.
 pub(super) fn fstab(scene: &Scene) -> Vec<Finding> {
     let one = |line: &str| {
         let mut fields = line.split_whitespace();
@@ -59,8 +60,8 @@ pub(super) fn fstab(scene: &Scene) -> Vec<Finding> {
         if !matches!(kind, "luna" | "fuse.luna") || !is_changing {
             return None;
         }
-        let why = "such names can change with each start of the machine, and then another volume is mounted there";
-        let advice = "write LABEL=NAME or UUID=ID instead of the device; 'luna status' shows both in the line 'volume'";
+        let why = "this device name can change at any reboot, and the wrong volume would then be mounted";
+        let advice = "use LABEL=NAME or UUID=ID instead; the 'volume' line of 'luna status' shows both";
         Some(finding(State::Warn, dir, format!("/etc/fstab mounts {device}"), why, advice))
     };
     scene.read("etc/fstab").lines().filter_map(one).collect()
@@ -69,8 +70,8 @@ pub(super) fn fstab(scene: &Scene) -> Vec<Finding> {
 pub(super) fn dead_mounts(scene: &Scene) -> Vec<Finding> {
     let one = |dir: &std::path::PathBuf| {
         let dir = dir.display().to_string();
-        let why = "programs that use it get errors";
-        finding(State::Bad, &dir, "its luna daemon has ended", why, format!("luna umount {dir}, then mount it again"))
+        let why = "processes that use the mount get I/O errors";
+        finding(State::Bad, &dir, "its daemon has exited", why, format!("luna umount {dir}, then mount it again"))
     };
     scene.dead_mounts.iter().map(one).collect()
 }

@@ -28,5 +28,5 @@ pub(super) fn silence(path: &Path) -> Option<(u64, String)> {
     let keep_alive = seconds(path, "kato")?;
     let wait = if keep_alive == 0 { limit } else { limit.min(keep_alive * 3 / 2) };
     let keep_alive = if keep_alive == 0 { "no keep-alive".into() } else { format!("a keep-alive time of {keep_alive} s") };
-    Some((wait, format!("{keep_alive}, and requests time out after {limit} s")))
+    Some((wait, format!("{keep_alive}, and I/O times out after {limit} s")))
 }

@@ -85,7 +85,7 @@ fn a_host_that_is_well_has_no_findings() {
     let (_root, scene) = scene(&[], status());
     let all = scene.run(&ALL);
     assert_eq!(all.len(), CHECKS.len());
-    assert_eq!(lines(&all), format!("{} checks, all well\n", CHECKS.len()));
+    assert_eq!(lines(&all), format!("{} checks, no problems found\n", CHECKS.len()));
 }
 
 #[test]
@@ -193,11 +193,11 @@ fn settings_and_states_of_nvme_lead_to_findings() {
 fn the_paths_of_an_nvme_namespace_are_counted_and_named() {
     let said = |controllers: &[u32], files: &[(&str, &str)]| lines(&nvme_scene(controllers, files).1.run(&ALL));
     for (text, wanted) in [
-        (said(&[0, 12], &[("nvme12/state", "connecting")]), "1 of 2 paths work; failed: nvme0c12n1 (connecting)"),
+        (said(&[0, 12], &[("nvme12/state", "connecting")]), "1 of 2 paths are up; failed: nvme0c12n1 (connecting)"),
         (said(&[0, 1], &[("nvme0/ctrl_loss_tmo", "600"), ("nvme1/ctrl_loss_tmo", "600")]), "/sys/class/nvme/{nvme0,nvme1}/ctrl_loss_tmo"),
         (said(&[3], &[]), "only one path"),
         (said(&[], &[]), "no path"),
-        (said(&[0], &[("nvme0/transport", "pcie")]), "all well"),
+        (said(&[0], &[("nvme0/transport", "pcie")]), "no problems found"),
     ] {
         assert!(text.contains(wanted) && text.lines().count() == 1, "{text}");
     }

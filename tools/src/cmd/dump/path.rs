@@ -27,7 +27,7 @@ pub fn resolve(disk: &dyn Disk, volume: VolumeId, sb: &Superblock, path: &[u8]) 
 
 /// Reads and checks the block at `n`.
 fn read_valid(disk: &dyn Disk, volume: VolumeId, sb: &Superblock, kind: Kind, n: u64, owner: u64) -> Result<Block> {
-    ensure!(n < sb.total_blocks, "block {n} lies outside of the volume");
+    ensure!(n < sb.total_blocks, "block {n} is outside the volume");
     let block = read_block(disk, n)?;
     open(&block, &Expect { kind, volume, block: n, owner: Some(owner) })?;
     Ok(block)
@@ -43,7 +43,7 @@ fn lookup(disk: &dyn Disk, volume: VolumeId, sb: &Superblock, dir: u64, name: &[
         Some(Layout::DirTree) => {
             let (mut node, mut from, mut count) = (block, BODY_AT, usize::from(i.count));
             for level in (0..u16::from(i.depth)).rev() {
-                let child = child(&node, from, count, hash).context("an empty directory node")?;
+                let child = child(&node, from, count, hash).context("a directory node is empty")?;
                 let kind = if level == 0 { Kind::DirLeaf } else { Kind::DirNode };
                 node = read_valid(disk, volume, sb, kind, child, dir)?;
                 (from, count) = (ENTRIES_AT, usize::from(tree::check(&node, level)?.count));
@@ -53,7 +53,7 @@ fn lookup(disk: &dyn Disk, volume: VolumeId, sb: &Superblock, dir: u64, name: &[
         }
         _ => bail!("inode {dir} is not a directory"),
     };
-    let bytes = leaf.0.get(at..at + used).context("a leaf that is too long")?;
+    let bytes = leaf.0.get(at..at + used).context("a directory leaf is longer than its block")?;
     for e in entries(dir, bytes) {
         let e = e?;
         if e.head.hash == hash && e.name == name {

@@ -1,4 +1,5 @@
-//! `luna status`: first line is one word for the state; then, for each problem, what it means and what to do. Then come members, lease, fencing method, space, journal and locks of a mounted volume; for a LUN, its members.
+//! `luna status`: the health of a volume in one word, the cause and remedy of each problem, and then details. For a mount these are the
+//! members, lease, fencing method, space, journal and locks; for a LUN, only the members.
 //!
 //! For a mount point, the daemon of the mount replies with a [`Status`], which is printed as a table. For a LUN, this reads the
 //! superblock, the heartbeats and the membership log. It never writes.
@@ -25,31 +26,33 @@ pub use verdict::{Health, Problem};
 
 /// Arguments of `luna status`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "The first line begins with one word:
-  OK          nothing to do
-  RECOVERING  a host has failed, and the others are recovering its files; this ends by itself
-  DEGRADED    it works, but something needs attention
+#[command(after_help = "The first line starts with the health of the volume:
+  OK          no action is needed
+  RECOVERING  a host has failed and is being recovered automatically
+  DEGRADED    the volume works, but something needs attention
   STOPPED     this host cannot use the volume
-If it is not OK, the next lines say what this means and what to do. The exit status is 0 in all these states. It is 1 if the daemon of a mount
-does not answer; only without DIR, on a host with several mounts, such a mount is listed as STOPPED and the status is 0. With --metrics,
-a daemon that has exited is reported as luna_health 3, and the status is 0.
+The following lines give the cause of each problem and the recommended action.
 
-Programs should read --json: keys are only ever added.
+The exit status is 0 in all four states, and 1 if the daemon of the mount does not respond. There are two exceptions, both with \
+exit status 0: without DIR on a host with several mounts, such a mount is listed as STOPPED, and --metrics reports a daemon that has \
+exited as luna_health 3.
+
+Scripts should use --json, whose keys are stable.
 
 Examples:
   luna status /srv/vms
   luna status --metrics >luna.prom.new; mv luna.prom.new luna.prom")]
 pub struct StatusArgs {
-    /// A mount point (asks the daemon of the mount) or a LUN (reads it) [default: all Luna mounts of this host]
+    /// A mount point, or a LUN to read directly [default: all Luna mounts on this host]
     #[arg(value_name = "DIR|LUN")]
     pub target: Option<String>,
     /// Print JSON
     #[arg(long)]
     pub json: bool,
-    /// Print metrics for Prometheus
+    /// Print metrics in the Prometheus text format
     #[arg(long, conflicts_with = "json")]
     pub metrics: bool,
-    /// End the note that HOST has failed and not returned, on all hosts
+    /// Clear the note that HOST failed and has not returned, on all hosts
     #[arg(long, value_name = "HOST", conflicts_with_all = ["json", "metrics"])]
     pub forget: Option<String>,
 }
@@ -80,7 +83,7 @@ pub fn run(args: &StatusArgs) -> Result<()> {
     }
     for (n, mount) in all.iter().enumerate() {
         println!("{}{}", if n == 0 { "" } else { "\n" }, mount.dir.display());
-        // the others may be well
+        // Keep going, because the other mounts may be healthy.
         if let Err(e) = show(args, &mount.dir) {
             ensure_root(&e)?;
             println!("{}: {}", Health::Stopped, crate::failure::one_line(&e));
@@ -115,12 +118,12 @@ fn all_as_json(all: &[Mount]) -> Result<()> {
 /// What is known about a mount whose daemon does not reply.
 fn without_reply(mount: &Mount, e: &Error) -> (Value, Health, Vec<Problem>) {
     let has_ended = control::daemon(&mount.dir).is_none();
-    let reason = if has_ended { "its daemon has ended".to_owned() } else { crate::failure::one_line(e) };
+    let reason = if has_ended { "its daemon has exited".to_owned() } else { crate::failure::one_line(e) };
     let volume = Volume { lun: mount.source.clone(), luns: vec![mount.source.clone()], ..Volume::default() };
     let report = Status { volume, state: "withdrawn".into(), reason, ..Status::default() };
     let (health, mut problems) = verdict::judge(&report, &mount.dir.display().to_string());
     if !has_ended {
-        problems.iter_mut().for_each(|p| p.action = "see its log: journalctl -t luna, or /run/luna without systemd".into());
+        problems.iter_mut().for_each(|p| p.action = "check the daemon's log: journalctl -t luna (without systemd: /run/luna)".into());
     }
     (report.json_without_daemon(), health, problems)
 }
@@ -129,7 +132,7 @@ fn show(args: &StatusArgs, target: &Path) -> Result<()> {
     let mut name = target.display().to_string();
     // read the mount table first: `is_dir` blocks on a mount that hangs
     let status = if mounts::at(target)?.is_some_and(|m| m.is_luna()) || target.is_dir() {
-        let mount = mounts::luna_at(target).map_err(|e| anyhow!("{e}; or give the LUN"))?;
+        let mount = mounts::luna_at(target).map_err(|e| anyhow!("{e}; or specify the LUN"))?;
         name = mount.dir.display().to_string();
         let reply = control::status(&mount.dir);
         if args.metrics {
@@ -140,7 +143,7 @@ fn show(args: &StatusArgs, target: &Path) -> Result<()> {
             && args.json
             && rustix::process::geteuid().is_root()
         {
-            // programs that watch the state need one; the exit status is that of the error
+            // Monitoring scripts still need a health value. The error below sets the exit status.
             let (status, health, problems) = without_reply(&mount, e);
             println!("{}", with_verdict(status, health, &problems));
         }
@@ -149,15 +152,15 @@ fn show(args: &StatusArgs, target: &Path) -> Result<()> {
         let report = from_lun(&name);
         if let (Err(_), Some(mount)) = (&report, mounts::above(target)?) {
             let dir = mount.dir.display();
-            bail!("{} is a file on the Luna mount {dir}; give the mount: luna status {dir}", target.display());
+            bail!("{} is a file on the Luna mount {dir}; specify the mount point instead: luna status {dir}", target.display());
         }
         let report = report?;
         Reply { json: report.json_without_daemon(), fields: report, unreadable: None }
     };
-    ensure!(!args.metrics, "metrics exist only for mounts, not for a LUN: {name}");
+    ensure!(!args.metrics, "{name} is a LUN, and metrics exist only for mounts; specify a mount point");
     let Reply { fields: report, json, unreadable } = status;
     if let Some(why) = unreadable {
-        bail!("cannot parse the reply of the daemon: {why}");
+        bail!("cannot parse the daemon's reply: {why}");
     }
     let (health, problems) = verdict::judge(&report, &name);
     if args.json {
@@ -174,13 +177,13 @@ fn ensure_root(e: &Error) -> Result<()> {
     Ok(())
 }
 
-/// The metrics of the mount on `dir`. If its daemon has ended, they say so, because missing metrics cause no alert.
+/// The metrics of the mount on `dir`. A daemon that has exited is reported as STOPPED, because missing metrics trigger no alert.
 fn metrics_of(dir: &Path, reply: Result<Reply<Status>>) -> Result<String> {
     let text = reply.and_then(|status| metrics(dir, status));
     let Err(e) = &text else { return text };
     ensure_root(e)?;
     if control::daemon(dir).is_some() {
-        // it is only slow
+        // The daemon is still running, but slow.
         return text;
     }
     // unmounted meanwhile
@@ -276,6 +279,15 @@ fn from_lun(target: &str) -> Result<Status> {
     Ok(Status { volume, state, epoch, members, ..Status::default() })
 }
 
+/// Formats a volume ID as `luna mkfs` prints it. The daemon reports it without dashes.
+fn with_dashes(id: &str) -> String {
+    let is_plain_hex = id.len() == 32 && id.bytes().all(|digit| digit.is_ascii_hexdigit());
+    match u128::from_str_radix(id, 16) {
+        Ok(number) if is_plain_hex => crate::find::uuid(&number.to_be_bytes()),
+        _ => id.to_owned(),
+    }
+}
+
 /// The report as text.
 fn table(r: &Status) -> String {
     let mut t = String::new();
@@ -285,7 +297,7 @@ fn table(r: &Status) -> String {
         }
     };
     let label = if r.volume.label.is_empty() { "(no label)" } else { &r.volume.label };
-    row("volume", format!("{label} {} on {}", r.volume.id, r.volume.lun));
+    row("volume", format!("{label} {} on {}", with_dashes(&r.volume.id), r.volume.lun));
     row("state", r.state.clone());
     let leader = r.members.iter().find(|m| Some(m.slot) == r.leader).map_or("none".into(), |m| m.name.clone());
     if r.epoch > 0 {
@@ -296,7 +308,7 @@ fn table(r: &Status) -> String {
     }
     if let Some(f) = &r.rung {
         let time = format!("a failed host is normally recovered within {:.1} s", f.takeover_ms as f64 / 1000.0);
-        let time = if f.doubt.is_empty() { time.as_str() } else { "a failed host would not be recovered now" };
+        let time = if f.doubt.is_empty() { time.as_str() } else { "a failed host could not be recovered right now" };
         row("fencing", format!("{}; {time}", f.name));
     }
     if let Some(s) = &r.space {
@@ -304,7 +316,7 @@ fn table(r: &Status) -> String {
         row("space", format!("{} of {} in use, {} free", human(used), human(s.total_bytes), human(s.free_bytes)));
     }
     if r.volume.more_bytes > 0 {
-        row("grow", format!("the LUN has {} more than the volume; 'luna grow DIR' adds it", human(r.volume.more_bytes)));
+        row("grow", format!("the LUN has {} more than the volume; run 'luna grow DIR' to use it", human(r.volume.more_bytes)));
     }
     if let Some(j) = &r.journal {
         row("journal", format!("{} of {} blocks in use, sequence {}", j.used_blocks, j.total_blocks, j.sequence));
@@ -314,9 +326,9 @@ fn table(r: &Status) -> String {
     }
     for disk in &r.disks {
         let size = disk.bytes.map_or(String::new(), |bytes| format!("{}, ", human(bytes)));
-        let slow = disk.why_slow.as_ref().filter(|_| disk.state == "active").map(|why| format!(", through the file: {why}"));
-        let way = if disk.direct { ", direct".to_owned() } else { slow.unwrap_or_default() };
-        row("disk", format!("{} as {}, {size}{}{way}", disk.file, disk.device, disk.state));
+        let slow = disk.why_slow.as_ref().filter(|_| disk.state == "active").map(|why| format!(", loop path: {why}"));
+        let way = if disk.direct { ", kernel bypass".to_owned() } else { slow.unwrap_or_default() };
+        row("attached", format!("{} as {}, {size}{}{way}", disk.file, disk.device, disk.state));
     }
     // a withdrawn host has outdated information about the others
     if !r.members.is_empty() && r.reason.is_empty() {
@@ -350,5 +362,13 @@ mod tests {
         let t = table(&r);
         assert!(t.contains("coordinator a") && t.contains("  0*  a "), "{t}");
         assert!(table(&Status::default()).contains("(no label)"));
+    }
+
+    #[test]
+    fn the_uuid_is_shown_with_dashes() {
+        let uuid = "00112233-4455-6677-8899-aabbccddeeff";
+        assert_eq!(with_dashes(&uuid.replace('-', "")), uuid);
+        assert_eq!(with_dashes(uuid), uuid);
+        assert_eq!(with_dashes(""), "");
     }
 }

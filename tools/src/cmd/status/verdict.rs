@@ -1,8 +1,9 @@
-//! Judges a status report: one word, and for each problem what it means and what to do.
+//! Derives the health of a volume from a status report, with the cause and the recommended action for each problem.
 //!
 //! Invariants: a command in `action` can be copied to a shell as it is. `docs/troubleshooting.md` explains each state and each [`Kind`] of
 //! problem (a test compares them).
 
+use crate::cmd::local_time;
 use crate::size::human;
 use luna_control::status::{Conflict, LostHost, Member, SilentLun, Status};
 use luna_format::attribute::SHARED;
@@ -10,8 +11,8 @@ use luna_node::paste::word;
 use serde::Serialize;
 use std::fmt::{self, Write as _};
 
-/// Below this part of the volume, free space is a problem: guests get errors when there is none.
-const LOW_SPACE: f64 = 0.05;
+/// Free space below this fraction of the volume is reported, because guests get write errors once it is full.
+const MIN_FREE_FRACTION: f64 = 0.05;
 
 /// The state of a volume as seen from one host, from good to bad.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -20,9 +21,9 @@ pub enum Health {
     /// Nothing to do.
     #[default]
     Ok,
-    /// A failed host is being recovered. The rest works, and it ends by itself.
+    /// A failed host is being recovered. Everything else works, and no action is needed.
     Recovering,
-    /// It works, but something needs attention.
+    /// The volume works, but something needs attention.
     Degraded,
     /// This host cannot use the volume.
     Stopped,
@@ -64,42 +65,42 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Words that stand in each message of this kind, and in the page that explains it.
+    /// A phrase that occurs in every message of this kind, and in `docs/troubleshooting.md`.
     #[cfg(test)]
     fn words(self) -> &'static str {
         match self {
             Self::Stopped => "this host has stopped using the volume",
-            Self::LunAway => "has not answered this host for",
-            Self::LunSlow => "the programs of this host must wait",
-            Self::StorageFull => "the storage has no space left for",
+            Self::LunAway => "has been unreachable from this host for",
+            Self::LunSlow => "I/O on this host will be paused",
+            Self::StorageFull => "the backing storage is out of space for",
             Self::DamagedSlot => "is damaged, so no host can mount, unmount or be recovered",
             Self::Damage => "this host found damaged metadata",
-            Self::TwoWriters => "at the same time, which destroys its data",
-            Self::BeingFenced => "the others make sure that it can write no more",
-            Self::BeingReplayed => "its unfinished changes are being completed",
-            Self::WriteInStorage => "a write of it may still run in the storage",
+            Self::TwoWriters => "concurrently, which corrupts the image",
+            Self::BeingFenced => "has failed and is being fenced",
+            Self::BeingReplayed => "its journal is being replayed",
+            Self::WriteInStorage => "one of its writes may still be in flight in the storage",
             Self::CannotBeFenced => "failed and cannot be fenced",
-            Self::FenceInDoubt => "the files that it was writing would stay blocked",
-            Self::Silent => "has not written its heartbeat for",
-            Self::NotLeft => "did not unmount the volume and writes no heartbeat",
-            Self::LowSpace => "guests get errors when the volume is full",
+            Self::FenceInDoubt => "the files it was writing would stay blocked",
+            Self::Silent => "has not written a heartbeat for",
+            Self::NotLeft => "has stopped writing heartbeats without unmounting the volume",
+            Self::LowSpace => "guests will get write errors when the volume is full",
             Self::Missing => "it has not mounted the volume since",
-            Self::NoConnection => "messages go through the LUN, which makes locks slow",
-            Self::LossyNetwork => "the network loses messages to",
+            Self::NoConnection => "messages go through the LUN, which slows down locking",
+            Self::LossyNetwork => "the network is dropping messages to",
         }
     }
 
-    /// The section of that page.
+    /// The section of `docs/troubleshooting.md` that explains this kind.
     pub fn section(self) -> &'static str {
         match self {
             Self::Stopped => "This host has stopped",
-            Self::LunAway | Self::LunSlow => "The LUN does not answer",
+            Self::LunAway | Self::LunSlow => "The LUN is unreachable",
             Self::Damage | Self::DamagedSlot => "The volume is damaged",
-            Self::TwoWriters => "Two hosts write one disk",
+            Self::TwoWriters => "Two hosts write to the same image",
             Self::BeingFenced | Self::BeingReplayed | Self::Silent | Self::NotLeft | Self::Missing => "A host has failed",
-            Self::WriteInStorage | Self::CannotBeFenced | Self::FenceInDoubt => "Recovery does not end",
+            Self::WriteInStorage | Self::CannotBeFenced | Self::FenceInDoubt => "Recovery is stuck",
             Self::LowSpace | Self::StorageFull => "The volume is full",
-            Self::NoConnection | Self::LossyNetwork => "It is slow",
+            Self::NoConnection | Self::LossyNetwork => "The network fails",
         }
     }
 }
@@ -109,19 +110,19 @@ impl Kind {
 pub struct Problem {
     pub kind: Kind,
     pub health: Health,
-    /// What it means.
+    /// The cause.
     pub why: String,
-    /// What to do.
+    /// The recommended action.
     #[serde(rename = "do")]
     pub action: String,
 }
 
-/// A host without a connection for a shorter time may have failed or just joined.
+/// A shorter loss of the connection is not reported, because the other host may have just failed or just joined.
 const LINK_DOWN_MS: u64 = 5000;
 /// A host without a connection counts as silent after this time without a heartbeat, and at least four of them. Shorter than [`LINK_DOWN_MS`].
 const GONE_MS: u64 = 4000;
 
-/// The judgement of a report: the worst state, and all problems, the worst first.
+/// Returns the overall health and all problems, the worst first.
 pub fn judge(r: &Status, target: &str) -> (Health, Vec<Problem>) {
     let mut all = without_links(r, target);
     all.extend(links(r));
@@ -129,7 +130,7 @@ pub fn judge(r: &Status, target: &str) -> (Health, Vec<Problem>) {
     (all.first().map_or(Health::Ok, |p| p.health), all)
 }
 
-/// All problems but those of the connections between hosts. `luna doctor` has a check of its own for these.
+/// All problems except network problems, for which `luna doctor` has its own check.
 pub fn without_links(r: &Status, target: &str) -> Vec<Problem> {
     let checks = [
         stopped,
@@ -168,16 +169,17 @@ fn stopped(r: &Status, target: &str) -> Vec<Problem> {
         return Vec::new();
     }
     let why = format!("this host has stopped using the volume: {}", if r.reason.is_empty() { "it was evicted" } else { cause(&r.reason) });
-    let (table, dir) = (std::fs::read_to_string("/etc/fstab").unwrap_or_default(), word(target));
-    let mount = match is_in(&table, target) {
+    let fstab = std::fs::read_to_string("/etc/fstab").unwrap_or_default();
+    let dir = word(target);
+    let mount = match is_in(&fstab, target) {
         true => format!("mount {dir}"),
-        false => format!("luna mount {} {dir}  # and its options", word(r.volume.first_lun())),
+        false => format!("luna mount {} {dir}  # add the original options", word(r.volume.first_lun())),
     };
-    let action = format!("end the programs that use {dir}, then: luna umount {dir}; {mount}");
+    let action = format!("stop the VMs and other processes that use {dir}, then run: luna umount {dir}; {mount}");
     problem(Kind::Stopped, Health::Stopped, why, action)
 }
 
-/// The innermost error. Daemons of earlier versions say around it, once or several times, that this host has withdrawn.
+/// The innermost error. Daemons of earlier releases wrap it, possibly several times, in a message that this host has withdrawn.
 fn cause(reason: &str) -> &str {
     let of_volume =
         reason.strip_prefix("this host has withdrawn from the volume: ").and_then(|r| r.strip_suffix("; unmount and mount again"));
@@ -188,7 +190,7 @@ fn cause(reason: &str) -> &str {
     of_volume.or_else(of_journal).map_or(reason, cause)
 }
 
-/// The LUN that does not answer: what to call it, and its address.
+/// The name to use in messages for the unreachable LUN, and its address.
 fn silent_lun(r: &Status) -> (&str, &str) {
     match r.silent_luns.iter().max_by_key(|lun| lun.ms) {
         Some(SilentLun { lun: Some(lun), .. }) if r.volume.luns.len() > 1 => (lun, lun),
@@ -205,50 +207,54 @@ fn paused(r: &Status, _: &str) -> Vec<Problem> {
         return Vec::new();
     }
     let (lun, address) = silent_lun(r);
-    let since = r.silent_luns.iter().map(|lun| lun.ms).max().map_or("some seconds".into(), time);
+    let since = r.silent_luns.iter().map(|lun| lun.ms).max().map_or("several seconds".into(), time);
     let is_server = address.contains("://");
     let then = match r.silent_luns.iter().filter_map(|lun| lun.errors_in_ms).min() {
-        Some(0) => "programs get errors now, and this host must mount the volume again".into(),
-        Some(ms) => format!("programs wait until it is back. In {} they get errors, and this host must mount the volume again", time(ms)),
-        // a daemon that is older does not count down
-        None if is_server => {
-            "programs wait until it is back. After 10 min they get errors, and this host must mount the volume again".into()
+        Some(0) => "I/O is now failing, and this host must mount the volume again".into(),
+        Some(ms) => {
+            format!("I/O is paused until it returns. In {} I/O will fail, and this host must then mount the volume again", time(ms))
         }
-        None => "programs wait, and continue when it is back".to_owned(),
+        // Daemons of earlier releases do not report the remaining time.
+        None if is_server => {
+            "I/O is paused until it returns. After 10 min I/O will fail, and this host must then mount the volume again".into()
+        }
+        None => "I/O is paused and will resume when it returns".to_owned(),
     };
     let action =
         if is_server { "check the storage target and the network to it" } else { "check the paths: multipath -ll, or nvme list-subsys" };
-    problem(Kind::LunAway, Health::Degraded, format!("{lun} has not answered this host for {since}; {then}"), action.into())
+    problem(Kind::LunAway, Health::Degraded, format!("{lun} has been unreachable from this host for {since}; {then}"), action.into())
 }
 
-/// A heartbeat is due every 0.4 s, so most of the lease is always left.
+/// Heartbeats renew the lease every 0.4 s, so less than 30 % of it remains only if they are late.
 fn late_heartbeats(r: &Status, _: &str) -> Vec<Problem> {
     let Some(lease) = r.lease.as_ref().filter(|l| r.state == "member" && l.margin_ms * 10 < l.length_ms as i64 * 3) else {
         return Vec::new();
     };
-    let (lun, seconds) = (silent_lun(r).0, lease.margin_ms as f64 / 1000.0);
-    let why = format!("{lun} has not answered for some seconds; in {seconds:.0} s, the programs of this host must wait");
-    problem(Kind::LunSlow, Health::Degraded, why, "check the paths to the LUN, and the array".into())
+    let (lun, _) = silent_lun(r);
+    let seconds = lease.margin_ms as f64 / 1000.0;
+    let why = format!("{lun} has not responded for several seconds; I/O on this host will be paused in {seconds:.0} s");
+    problem(Kind::LunSlow, Health::Degraded, why, "check the array and the paths to the LUN".into())
 }
 
-/// The storage below a thin LUN is full. The volume itself may have free space.
+/// The storage behind a thin-provisioned LUN is full. The volume itself may have free space.
 fn full(r: &Status, target: &str) -> Vec<Problem> {
     let Some(address) = r.full_luns.first().map(String::as_str) else { return Vec::new() };
     let lun = if r.volume.luns.len() > 1 { address } else { "the LUN" };
-    let mut why = format!("the storage has no space left for {lun}; writes that need new space wait, and continue when there is some");
+    let mut why = format!("the backing storage is out of space for {lun}; allocating writes are paused until space is available");
     let waiting: Vec<&str> = r.members.iter().filter(|m| m.data_waits == Some(true)).map(|m| m.name.as_str()).collect();
     if !waiting.is_empty() {
-        let _ = write!(why, ". So do programs on other hosts that look at files with new data of {}", waiting.join(" and "));
+        let _ =
+            write!(why, ". Processes on other hosts also block if they access files with pending writes from {}", waiting.join(" and "));
     }
     let action = match address {
-        server if server.contains("://") => "free space on the file system below the NBD server, or enlarge it",
-        device if device.starts_with("/dev/") => "enlarge the thin pool of the array",
-        _ => "free space on the file system of this file, or enlarge it",
+        server if server.contains("://") => "free up space on the backing file system of the NBD server, or extend it",
+        device if device.starts_with("/dev/") => "extend the thin pool on the array",
+        _ => "free up space on the file system that holds the LUN file, or extend it",
     };
     let deleting = match r.discard {
-        Some(true) => ". Deleting disks without snapshots gives space back, too, if the storage supports discard".to_owned(),
-        // this host has mounted without the option discard
-        Some(false) => format!(". To give the space of deleted disks back: luna trim {}", word(target)),
+        Some(true) => ". Deleting images that have no snapshots also frees space, if the storage supports discard".to_owned(),
+        // The volume is mounted without the `discard` option.
+        Some(false) => format!(". To reclaim the space of deleted images, run: luna trim {}", word(target)),
         None => String::new(),
     };
     problem(Kind::StorageFull, Health::Degraded, why, format!("{action}{deleting}"))
@@ -256,12 +262,13 @@ fn full(r: &Status, target: &str) -> Vec<Problem> {
 
 fn damaged_register(r: &Status, _: &str) -> Vec<Problem> {
     let Some(slot) = r.damaged_register else { return Vec::new() };
-    let why = format!("a block of slot {slot} on the LUN is damaged, so no host can mount, unmount or be recovered; the others work on");
+    let why =
+        format!("a block of slot {slot} on the LUN is damaged, so no host can mount, unmount or be recovered; mounted hosts keep working");
     problem(
         Kind::DamagedSlot,
         Health::Degraded,
         why,
-        format!("unmount the volume on all hosts, then: luna fsck -y {}", word(r.volume.first_lun())),
+        format!("unmount the volume on all hosts, then run: luna fsck -y {}", word(r.volume.first_lun())),
     )
 }
 
@@ -270,19 +277,20 @@ fn damage(r: &Status, _: &str) -> Vec<Problem> {
         return Vec::new();
     }
     let why = "this host found damaged metadata".to_owned();
-    let action = format!("unmount the volume on all hosts, then: luna fsck -p {}", word(r.volume.first_lun()));
+    let action = format!("unmount the volume on all hosts, then run: luna fsck -p {}", word(r.volume.first_lun()));
     problem(Kind::Damage, Health::Degraded, why, action)
 }
 
 fn conflicts(r: &Status, target: &str) -> Vec<Problem> {
     let one = |c: &Conflict| {
         let hosts: Vec<String> = c.slots.iter().map(|slot| name(r, *slot)).collect();
-        let (file, hosts) = (word(&format!("{}/{}", target.trim_end_matches('/'), c.file)), hosts.join(" and "));
-        let why = format!("{hosts} write {file} at the same time, which destroys its data");
-        let action = format!("stop the virtual machine on one of them. If it shares the disk on purpose: setfattr -n {SHARED} -v 1 {file}");
+        let file = word(&format!("{}/{}", target.trim_end_matches('/'), c.file));
+        let hosts = hosts.join(" and ");
+        let why = format!("{hosts} are writing to {file} concurrently, which corrupts the image");
+        let action = format!("stop the VM on one of these hosts. If the image is shared on purpose, run: setfattr -n {SHARED} -v 1 {file}");
         Problem { kind: Kind::TwoWriters, health: Health::Degraded, why, action }
     };
-    // a host that is gone writes no more
+    // A host that has left or failed is no longer writing.
     let is_member = |slot: &u16| r.members.iter().any(|m| m.slot == *slot && m.state == "member");
     r.conflicts.iter().filter(|c| c.slots.iter().all(is_member)).map(one).collect()
 }
@@ -290,26 +298,33 @@ fn conflicts(r: &Status, target: &str) -> Vec<Problem> {
 fn failed_hosts(r: &Status, target: &str) -> Vec<Problem> {
     let failed = r.members.iter().filter(|m| m.state == "evicted" || m.state == "fenced");
     let one = |m: &Member| {
-        let (host, error) = (name(r, m.slot), &m.fence_error);
-        let blocked = "Only the files that it was writing are blocked";
-        // Advise `confirm-dead` only if the daemon knows that no write of the host runs in the storage: it would replace newer data.
+        let host = name(r, m.slot);
+        let error = &m.fence_error;
+        let blocked = "Only the files it was writing are blocked";
+        // Recommend `confirm-dead` only if the daemon knows that the host has no write in flight, which could overwrite newer data.
         let (kind, health, why, action) = match m.fence.as_str() {
             _ if m.state == "fenced" => {
-                let why = format!("{host} failed: its unfinished changes are being completed. {blocked}");
+                let why = format!("{host} has failed, and its journal is being replayed. {blocked}");
                 (Kind::BeingReplayed, Health::Recovering, why, "wait".to_owned())
             }
             "may_still_run" => (
                 Kind::WriteInStorage,
                 Health::Recovering,
-                format!("{host} failed, and a write of it may still run in the storage: {error}. Files that it was writing stay blocked"),
-                format!("wait; if it lasts, repair the storage. Do not confirm that {host} is off: the write could destroy newer data"),
+                format!(
+                    "{host} has failed, and one of its writes may still be in flight in the storage: {error}. The files it was writing stay blocked"
+                ),
+                format!(
+                    "wait; if this persists, repair the storage. Do not confirm {host} as dead, even if the host is powered off: \
+                     the write could overwrite newer data"
+                ),
             ),
             "no_method" => (
                 Kind::CannotBeFenced,
                 Health::Degraded,
-                format!("{host} failed and cannot be fenced: {error}. Files that it was writing stay blocked"),
+                format!("{host} has failed and cannot be fenced: {error}. The files it was writing stay blocked"),
                 format!(
-                    "repair the fencing method; or switch {host} off, then: luna confirm-dead {} {} --yes --incarnation {}",
+                    "repair the fencing method. Otherwise, power off the HOST {host} (not just its VMs), and only after you have verified \
+                     that it is powered off, run: luna confirm-dead {} {} --yes --incarnation {}",
                     word(target),
                     m.slot,
                     m.incarnation
@@ -317,8 +332,8 @@ fn failed_hosts(r: &Status, target: &str) -> Vec<Problem> {
             ),
             fence => {
                 let other = r.leader.filter(|leader| fence.is_empty() && Some(*leader) != r.slot).map(|leader| name(r, leader));
-                let action = other.map_or("wait".into(), |other| format!("wait; if it lasts, see what 'luna status' says on {other}"));
-                let why = format!("{host} failed: the others make sure that it can write no more. {blocked}");
+                let action = other.map_or("wait".into(), |other| format!("wait; if this persists, run 'luna status' on {other}"));
+                let why = format!("{host} has failed and is being fenced. {blocked}");
                 (Kind::BeingFenced, Health::Recovering, why, action)
             }
         };
@@ -332,16 +347,18 @@ fn failed_hosts(r: &Status, target: &str) -> Vec<Problem> {
 fn without_daemon(r: &Status) -> Option<(Health, String)> {
     let is_mounted = r.members.iter().any(|m| m.state == "member" && !m.silent);
     r.slot.is_none().then(|| match is_mounted {
-        true => (Health::Recovering, "wait: the hosts that have the volume mounted recover it".into()),
-        false => (Health::Degraded, "mount the volume on any host: that recovers it. Use the LUN for nothing else before that".into()),
+        true => (Health::Recovering, "wait: the hosts that have the volume mounted will recover it".into()),
+        false => {
+            (Health::Degraded, "mount the volume on any host to start recovery. Until then, do not use the LUN for anything else".into())
+        }
     })
 }
 
-/// Only the LUN shows them: the daemons of other hosts evict such a host.
+/// Failed hosts that were never evicted. They occur only in reports read from the LUN, because a running daemon would evict them.
 fn hosts_that_have_not_left(r: &Status, _: &str) -> Vec<Problem> {
     let Some((health, action)) = without_daemon(r) else { return Vec::new() };
     let one = |m: &Member| {
-        let why = format!("{} did not unmount the volume and writes no heartbeat", name(r, m.slot));
+        let why = format!("{} has stopped writing heartbeats without unmounting the volume", name(r, m.slot));
         Problem { kind: Kind::NotLeft, health, why, action: action.clone() }
     };
     r.members.iter().filter(|m| m.silent).map(one).collect()
@@ -349,8 +366,9 @@ fn hosts_that_have_not_left(r: &Status, _: &str) -> Vec<Problem> {
 
 fn silent_hosts(r: &Status, _: &str) -> Vec<Problem> {
     let one = |m: &Member| {
-        let (host, seconds) = (name(r, m.slot), m.beat_age_ms.unwrap_or(0) / 1000);
-        let why = format!("{host} has not written its heartbeat for {seconds} s; the others recover it if it stays silent");
+        let host = name(r, m.slot);
+        let seconds = m.beat_age_ms.unwrap_or(0) / 1000;
+        let why = format!("{host} has not written a heartbeat for {seconds} s; it will be evicted and recovered if it stays silent");
         Problem { kind: Kind::Silent, health: Health::Recovering, why, action: format!("check {host} and its paths to the LUN") }
     };
     // without a slot, the report was read from the LUN: unmounted hosts are not members there
@@ -358,39 +376,45 @@ fn silent_hosts(r: &Status, _: &str) -> Vec<Problem> {
     r.members.iter().filter(|m| is_silent(r, m) && can_know).map(one).collect()
 }
 
-/// A host whose connection and heartbeats have both ended has no problem with its network.
+/// A host that has lost its connection and stopped its heartbeats is reported as silent, not as a network problem.
 fn is_silent(r: &Status, m: &Member) -> bool {
     let limit = GONE_MS.max(r.lease.as_ref().map_or(0, |lease| 4 * lease.beat_ms));
     m.silent || m.state == "member" && m.link == "lun" && m.beat_age_ms.is_some_and(|ms| ms > limit)
 }
 
-/// The target has not confirmed the test of the fence that each mount makes.
+/// The target has not confirmed the fencing test that every mount performs.
 fn fencing(r: &Status, _: &str) -> Vec<Problem> {
     let Some(f) = r.rung.as_ref().filter(|f| !f.doubt.is_empty()) else { return Vec::new() };
-    let why = format!("if a host failed now, the files that it was writing would stay blocked: {}", f.doubt);
-    problem(Kind::FenceInDoubt, Health::Degraded, why, "repair the storage behind the target, if this lasts longer than a minute".into())
+    let why = format!("if a host failed now, the files it was writing would stay blocked: {}", f.doubt);
+    problem(
+        Kind::FenceInDoubt,
+        Health::Degraded,
+        why,
+        "if this persists for more than a minute, repair the storage behind the target".into(),
+    )
 }
 
 fn space(r: &Status, target: &str) -> Vec<Problem> {
-    let Some(s) = r.space.as_ref().filter(|s| (s.free_bytes as f64) < LOW_SPACE * s.total_bytes as f64) else { return Vec::new() };
-    let why = format!("only {} of {} are free; guests get errors when the volume is full", human(s.free_bytes), human(s.total_bytes));
+    let Some(s) = r.space.as_ref().filter(|s| (s.free_bytes as f64) < MIN_FREE_FRACTION * s.total_bytes as f64) else { return Vec::new() };
+    let why =
+        format!("only {} of {} is free; guests will get write errors when the volume is full", human(s.free_bytes), human(s.total_bytes));
     let dir = word(target);
     let action = match r.volume.more_bytes {
-        0 => format!("see what uses the space: luna disks {dir}; or extend the LUN, then: luna grow {dir}"),
-        more => format!("the LUN has {} more: luna grow {dir}", human(more)),
+        0 => format!("find out what uses the space: luna disks {dir}; or extend the LUN, then run: luna grow {dir}"),
+        more => format!("the LUN has {} more than the volume uses; run: luna grow {dir}", human(more)),
     };
     problem(Kind::LowSpace, Health::Degraded, why, action)
 }
 
-/// Not a problem of the volume, but an administrator must not miss it.
+/// Recovered hosts that have not returned. The volume is healthy, but the administrator should know.
 fn lost_hosts(r: &Status, target: &str) -> Vec<Problem> {
     let dir = word(target);
     let one = |h: &LostHost| {
-        let time = jiff::Timestamp::from_millisecond(h.at_ms as i64).ok().filter(|_| h.at_ms > 0);
-        let at = time.map_or(String::new(), |t| t.to_zoned_datetime(jiff::tz::TimeZone::system()).strftime(" at %H:%M on %F").to_string());
-        let why = format!("{} has failed and was recovered{at}; it has not mounted the volume since", h.name);
+        let time = local_time::from_unix_ms(h.at_ms as i64).filter(|_| h.at_ms > 0);
+        let at = time.map_or(String::new(), |time| format!(" at {time}"));
+        let why = format!("{} failed and was recovered{at}; it has not mounted the volume since", h.name);
         let action = format!(
-            "see what happened: luna events {dir}; then mount it there again. If it will not return: luna status {dir} --forget {}",
+            "see what happened: luna events {dir}; then mount the volume on that host again. If the host is gone for good, run: luna status {dir} --forget {}",
             word(&h.name)
         );
         Problem { kind: Kind::Missing, health: Health::Ok, why, action }
@@ -400,15 +424,17 @@ fn lost_hosts(r: &Status, target: &str) -> Vec<Problem> {
 
 fn links(r: &Status) -> Vec<Problem> {
     let one = |m: &Member| {
-        let (host, addr) = (name(r, m.slot), &m.addr);
+        let host = name(r, m.slot);
+        let addr = &m.addr;
         if m.link_loses {
-            let why =
-                format!("the network loses messages to {host}, although it is connected; they go through the LUN, which makes locks slow");
-            let action = format!("see whether the network passes packets of 1280 bytes to it ({addr}): ping -M do -s 1252 ADDRESS");
+            let why = format!("the network is dropping messages to {host}; they go through the LUN instead, which slows down locking");
+            let action = format!("check that 1280-byte packets reach {host} ({addr}): ping -M do -s 1252 ADDRESS");
             return Problem { kind: Kind::LossyNetwork, health: Health::Degraded, why, action };
         }
-        let why = format!("no connection to {host}; messages go through the LUN, which makes locks slow");
-        let action = format!("if it lasts: see whether {host} runs, check the network, and open the TCP port in its firewall ({addr})");
+        let why = format!("no connection to {host}; messages go through the LUN, which slows down locking");
+        let action = format!(
+            "if this persists, check that {host} is up, that the network works, and that its firewall allows the TCP port ({addr})"
+        );
         Problem { kind: Kind::NoConnection, health: Health::Degraded, why, action }
     };
     let is_cut = |m: &&Member| m.link == "lun" && m.link_down_ms.is_none_or(|ms| ms > LINK_DOWN_MS);
@@ -443,7 +469,7 @@ mod tests {
             ),
             (json!({ "lease": { "margin_ms": 3000, "length_ms": 12000 } }), Health::Degraded, "the array"),
             (json!({ "full_luns": ["/dev/mapper/a"] }), Health::Degraded, "thin pool"),
-            (json!({ "full_luns": ["nbd://b/lun"] }), Health::Degraded, "below the NBD server"),
+            (json!({ "full_luns": ["nbd://b/lun"] }), Health::Degraded, "backing file system of the NBD server"),
             (json!({ "damage": true }), Health::Degraded, "luna fsck -p /dev/mapper/a"),
             (json!({ "rung": { "name": "target", "doubt": "cannot store the fence" } }), Health::Degraded, "behind the target"),
             (json!({ "damaged_register": 9 }), Health::Degraded, "luna fsck -y /dev/mapper/a"),
@@ -465,7 +491,7 @@ mod tests {
             assert!(problems.iter().all(|p| p.why.contains(p.kind.words())), "{problems:?}");
         }
         let lossy = json!({ "members": [{ "slot": 1, "name": "b", "state": "member", "link": "lun", "link_loses": true }] });
-        assert!(judged(lossy).1[0].why.contains("loses messages to b"));
+        assert!(judged(lossy).1[0].why.contains("dropping messages to b"));
         // it may have failed a moment ago
         let cut = json!({ "members": [{ "slot": 1, "name": "b", "state": "member", "link": "lun", "link_down_ms": 300 }] });
         assert_eq!(judged(cut), (Health::Ok, Vec::new()));
@@ -489,11 +515,11 @@ mod tests {
             all[0].why.clone()
         };
         let nbd = away(245_000, Some(355_000));
-        assert!(nbd.contains("for 4 min") && nbd.contains("In 5 min they get errors"), "{nbd}");
-        assert!(away(590_000, Some(10_000)).contains("In 10 s they get errors"));
-        assert!(away(601_000, Some(0)).contains("programs get errors now"));
+        assert!(nbd.contains("for 4 min") && nbd.contains("In 5 min I/O will fail"), "{nbd}");
+        assert!(away(590_000, Some(10_000)).contains("In 10 s I/O will fail"));
+        assert!(away(601_000, Some(0)).contains("I/O is now failing"));
         let disk = away(90_000, None);
-        assert!(disk.contains("for 90 s") && !disk.contains("errors"), "{disk}");
+        assert!(disk.contains("for 90 s") && !disk.contains("fail"), "{disk}");
         let (_, all) = judged(json!({ "members": members, "silent_luns": [{ "lun": "x", "ms": 9000 }] }));
         assert!(all.is_empty(), "the pause has not begun: {all:?}");
     }
@@ -502,7 +528,7 @@ mod tests {
     #[test]
     fn programs_are_not_promised_to_continue_if_they_get_errors() {
         let why = |lun: &str| judged(json!({ "state": "paused", "volume": { "lun": lun } })).1[0].why.clone();
-        assert!(why("nbd://x/y").contains("After 10 min they get errors") && why("/dev/mapper/a").contains("continue when it is back"));
+        assert!(why("nbd://x/y").contains("After 10 min I/O will fail") && why("/dev/mapper/a").contains("will resume when it returns"));
     }
 
     /// Regression test: the LUN of a host that had crashed was called OK, also after `luna umount` had sent the administrator there.
@@ -550,7 +576,7 @@ mod tests {
     fn confirm_dead_is_advised_only_if_no_write_can_run_in_the_storage() {
         for (fence, leader, health, action) in [
             ("", 0, Health::Recovering, "wait"),
-            ("", 2, Health::Recovering, "'luna status' says on c"),
+            ("", 2, Health::Recovering, "'luna status' on c"),
             ("done", 2, Health::Recovering, "wait"),
             ("may_still_run", 0, Health::Recovering, "repair the storage"),
             ("no_method", 0, Health::Degraded, "luna confirm-dead /srv/vms 1 --yes --incarnation 7"),
@@ -560,6 +586,7 @@ mod tests {
             assert_eq!((found, all.len()), (health, 1), "{fence}");
             assert!(all[0].action.contains(action), "{fence}: {all:?}");
             assert_eq!(all[0].action.contains("confirm-dead"), fence == "no_method", "{fence}: {all:?}");
+            assert_eq!(all[0].action.contains("verified that it is powered off"), fence == "no_method", "{fence}: {all:?}");
             assert_eq!(all[0].why.contains("no reply"), matches!(fence, "may_still_run" | "no_method"), "{fence}: {all:?}");
             assert!(all[0].why.contains(all[0].kind.words()), "{all:?}");
         }

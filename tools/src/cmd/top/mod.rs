@@ -17,14 +17,14 @@ use std::time::Duration;
 
 /// Arguments of `luna top`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "The keys are those of htop; F1 shows them.
+#[command(after_help = "Keyboard shortcuts follow htop; press F1 to list them.
 
 Examples:
   luna top /srv/vms")]
 pub struct TopArgs {
-    /// Mount point of the volume [default: the only Luna mount of this host]
+    /// Mount point of the volume [default: the only Luna mount on this host]
     pub dir: Option<PathBuf>,
-    /// Time between two updates
+    /// Interval between updates
     #[arg(long, short, value_name = "TIME", default_value = "2s", value_parser = crate::duration::parse)]
     pub delay: Duration,
 }
@@ -32,7 +32,7 @@ pub struct TopArgs {
 /// Runs the command.
 pub fn run(args: &TopArgs) -> Result<()> {
     let mount = mounts::chosen(args.dir.as_deref())?;
-    ensure!(stdout().is_terminal() && stdin().is_terminal(), "luna top needs a terminal; programs use 'luna status --json'");
+    ensure!(stdout().is_terminal() && stdin().is_terminal(), "luna top needs a terminal; in scripts, use 'luna status --json'");
     // an error of the first request is shown as text, not inside the screen
     let first = sample(&mount.dir)?;
     let (sender, samples) = channel();

@@ -12,13 +12,13 @@ use std::time::Instant;
 /// A table on the lower half of the screen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Page {
-    Disks,
+    Images,
     Locks,
     Hosts,
 }
 
 impl Page {
-    pub(super) const ALL: [Self; 3] = [Self::Disks, Self::Locks, Self::Hosts];
+    pub(super) const ALL: [Self; 3] = [Self::Images, Self::Locks, Self::Hosts];
 }
 
 /// A column: its title, its width, and whether the table is sorted by it from the largest number down.
@@ -48,7 +48,7 @@ impl Column {
             Column::number("READ ms", 8),
             Column::number("WRITE ms", 8),
             Column::text("HOST", 12),
-            Column::text("DISK", 0),
+            Column::text("IMAGE", 0),
         ];
         const LOCKS: &[Column] = &[
             Column::number("WAITS/s", 8),
@@ -62,13 +62,13 @@ impl Column {
             Column::number("SLOT", 5),
             Column::text("HOST", 16),
             Column::text("STATE", 10),
-            Column::number("BEAT ms", 8),
+            Column::number("HEARTBEAT ms", 12),
             Column::text("LINK", 5),
             Column::number("IOPS", 8),
             Column::text("ADDRESS", 0),
         ];
         match page {
-            Page::Disks => DISKS,
+            Page::Images => DISKS,
             Page::Locks => LOCKS,
             Page::Hosts => HOSTS,
         }
@@ -100,8 +100,8 @@ impl Sample {
 pub(super) struct Rate {
     pub(super) per_s: f64,
     pub(super) average_ms: f64,
-    /// 99 of 100 requests took no longer than this.
-    pub(super) most_ms: f64,
+    /// The 99th percentile of the latency.
+    pub(super) p99_ms: f64,
 }
 
 /// The state of the screen.
@@ -127,7 +127,7 @@ impl Screen {
             now: first,
             before: None,
             error: None,
-            page: Page::Disks,
+            page: Page::Images,
             sorted_by: 0,
             is_reversed: false,
             row: 0,
@@ -169,21 +169,21 @@ impl Screen {
         if count <= 0.0 {
             return Rate::default();
         }
-        let (mut left, mut most_ms) = (count * 0.99, 0.0);
+        let (mut left, mut p99_ms) = (count * 0.99, 0.0);
         for (n, bucket) in (0..).zip(&new.buckets) {
             left -= *bucket as f64 - old.buckets.get(n as usize).copied().unwrap_or(0) as f64;
             if left <= 0.0 {
-                most_ms = 2_f64.powi(n) / 1000.0;
+                p99_ms = 2_f64.powi(n) / 1000.0;
                 break;
             }
         }
-        Rate { per_s: count / seconds, average_ms: (new.nanos as f64 - old.nanos as f64) / count / 1e6, most_ms }
+        Rate { per_s: count / seconds, average_ms: (new.nanos as f64 - old.nanos as f64) / count / 1e6, p99_ms }
     }
 
     /// The rows of the page, sorted and filtered.
     pub(super) fn rows(&self) -> Vec<Vec<String>> {
         let mut rows = match self.page {
-            Page::Disks => self.now.disks.iter().map(|d| self.disk(d)).collect(),
+            Page::Images => self.now.disks.iter().map(|d| self.disk(d)).collect(),
             Page::Locks => self.now.locks.iter().map(|l| self.lock(l)).collect(),
             Page::Hosts => self.now.status.members.iter().map(|m| self.host(m)).collect::<Vec<_>>(),
         };
@@ -263,6 +263,6 @@ mod tests {
         let mut second = sample(300, 801_000_000, [101, 0, 0, 199]);
         second.at = s.now.at + std::time::Duration::from_secs(2);
         s.add(second);
-        assert_eq!(s.rate(|t| t.read.as_ref()), Rate { per_s: 100.0, average_ms: 4.0, most_ms: 0.008 });
+        assert_eq!(s.rate(|t| t.read.as_ref()), Rate { per_s: 100.0, average_ms: 4.0, p99_ms: 0.008 });
     }
 }

@@ -12,26 +12,26 @@ use ratatui::widgets::{Block, Clear, Paragraph, Row, Table, TableState};
 
 /// The latency table: what it says, the time in the status, indented if it is a part of the first two.
 const LATENCY: [(&str, TimeOf); 7] = [
-    ("reads of this host's programs", |t| t.read.as_ref()),
-    ("writes of this host's programs", |t| t.write.as_ref()),
+    ("application reads", |t| t.read.as_ref()),
+    ("application writes", |t| t.write.as_ref()),
     ("  waiting for locks", |t| t.lock_wait.as_ref()),
     ("  waiting for the journal", |t| t.journal_wait.as_ref()),
     ("LUN: reads", |t| t.lun_read.as_ref()),
     ("LUN: writes", |t| t.lun_write.as_ref()),
-    ("LUN: flushes, durable writes", |t| t.lun_flush.as_ref()),
+    ("LUN: flushes and FUA writes", |t| t.lun_flush.as_ref()),
 ];
 
 const HELP: &str = "Tab  Left  Right    next or previous table
 Up  Down  PgUp  PgDn  Home  End    scroll
-F3  F4  /    show only rows that contain a text; Esc shows all
+F3  F4  /    filter the rows; Esc clears the filter
 F6  >    sort by the next column
-I    reverse the order
-Z    stop and continue the updates
+I    reverse the sort order
+Z    pause or resume updates
 q  F10    quit
 
-The latency above is that of this host. Reads and writes of programs
-include all that Luna and the LUN need for them. The times of the LUN
-also include its work in the background.";
+Latencies are measured on this host. Application reads and writes
+include the time spent in Luna and on the LUN. The LUN rows also
+include background I/O.";
 
 pub(super) fn draw(frame: &mut Frame<'_>, s: &mut Screen) {
     let (health, problems) = s.health();
@@ -76,7 +76,7 @@ fn heading(s: &Screen, health: Health) -> Line<'static> {
     let status = &s.now.status;
     let members = status.members.len();
     let label = if status.volume.label.is_empty() { &status.volume.lun } else { &status.volume.label };
-    let paused = if s.is_paused { "  (paused: Z continues)" } else { "" };
+    let paused = if s.is_paused { "  (paused: press Z to resume)" } else { "" };
     Line::from(vec![
         Span::styled(format!(" {health} "), Style::new().fg(Color::Black).bg(color).add_modifier(Modifier::BOLD)),
         Span::from(format!("  {label} on {}, {members} hosts{paused}", s.dir)),
@@ -87,10 +87,10 @@ fn draw_latency(frame: &mut Frame<'_>, s: &Screen, area: Rect) {
     let rows = LATENCY.iter().map(|(name, kind)| {
         let r = s.rate(*kind);
         let shown = |n: f64, digits: usize| if r.per_s > 0.0 { format!("{n:>9.digits$}") } else { format!("{:>9}", "-") };
-        Row::new([(*name).to_owned(), shown(r.per_s, 0), shown(r.average_ms, 3), shown(r.most_ms, 3)])
+        Row::new([(*name).to_owned(), shown(r.per_s, 0), shown(r.average_ms, 3), shown(r.p99_ms, 3)])
     });
     let widths = [Constraint::Length(31), Constraint::Length(9), Constraint::Length(10), Constraint::Length(9)];
-    let heads = Row::new(["", "  PER SEC", "AVERAGE ms", "  99 % ms"]).bold();
+    let heads = Row::new(["", "  PER SEC", "AVERAGE ms", "   P99 ms"]).bold();
     frame.render_widget(Table::new(rows, widths).header(heads), area);
 }
 
@@ -139,7 +139,7 @@ fn draw_table(frame: &mut Frame<'_>, s: &mut Screen, area: Rect) {
 
 fn draw_footer(frame: &mut Frame<'_>, s: &Screen, area: Rect) {
     if s.typing || !s.filter.is_empty() {
-        let cursor = if s.typing { "_" } else { "  (Esc: show all)" };
+        let cursor = if s.typing { "_" } else { "  (Esc: clear)" };
         return frame.render_widget(Line::from(format!("Filter: {}{cursor}", s.filter)), area);
     }
     let keys = [("F1", "Help"), ("Tab", "Next table"), ("F4", "Filter"), ("F6", "Sort by"), ("F10", "Quit")];
