@@ -63,7 +63,8 @@ pub(crate) fn read_all(disk: &dyn Disk) -> Result<Vec<(u32, Seat)>> {
 
 /// The seats that change within `time`. Returns as soon as there is one.
 pub(crate) fn watch(disk: &dyn Disk, time: Duration) -> Result<Vec<Seat>> {
-    let (begun, first) = (Instant::now(), read_all(disk)?);
+    let begun = Instant::now();
+    let first = read_all(disk)?;
     let is_old = |seat: &Seat| first.iter().any(|(_, old)| (old.id, old.counter) == (seat.id, seat.counter));
     loop {
         std::thread::sleep(BEAT * 3);

@@ -51,7 +51,8 @@ pub(crate) struct Control {
 
 impl Control {
     pub(crate) fn new(patience: Duration) -> Arc<Self> {
-        let (now, progress) = (Instant::now(), Progress::default());
+        let now = Instant::now();
+        let progress = Progress::default();
         let state = State { progress, step: (now, Duration::ZERO, 0.0), findings: Vec::new(), facts: Vec::new(), answered: now, patience };
         Arc::new(Self { gate: LeaseGate::new(), stop: OnceLock::new(), state: Mutex::new(state) })
     }

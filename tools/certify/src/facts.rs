@@ -117,7 +117,8 @@ impl Facts {
 
     fn read_disk(&mut self, dir: &Path, path: &Path) {
         let first = |files: &[&str]| files.iter().map(|file| text(path.join(file))).find(|value| !value.is_empty()).unwrap_or_default();
-        (self.vendor, self.firmware) = (first(&["device/vendor"]), first(&["device/rev", "device/firmware_rev"]));
+        self.vendor = first(&["device/vendor"]);
+        self.firmware = first(&["device/rev", "device/firmware_rev"]);
         self.is_linux_target = self.vendor == LIO || first(&["device/wwid"]).starts_with(LIO_IDENTIFIER);
         self.model = if self.is_linux_target { String::new() } else { first(&["device/model"]) };
         self.physical_sector_bytes = first(&["queue/physical_block_size"]).parse().unwrap_or(0);
@@ -163,8 +164,10 @@ fn map_settings(table: &str) -> Option<Vec<(String, String)>> {
         let count = words.next()?.parse().ok()?;
         Some(words.by_ref().take(count).collect::<Vec<_>>().join(" ")).map(|list| if list.is_empty() { "none".into() } else { list })
     };
-    let (features, handler) = (list()?, list()?);
-    let (groups, selector) = (words.next()?.into(), words.nth(1)?.into());
+    let features = list()?;
+    let handler = list()?;
+    let groups = words.next()?.into();
+    let selector = words.nth(1)?.into();
     let settings = [("features", features), ("hardware_handler", handler), ("path_groups", groups), ("path_selector", selector)];
     Some(settings.map(|(name, value)| (name.to_owned(), value)).into())
 }

@@ -161,7 +161,9 @@ pub struct Finding {
 
 impl Check {
     fn finding(self, result: Grade, found: String, means: &str, change: String) -> Finding {
-        let (area, check, means) = (self.area.into(), self.name.into(), means.into());
+        let area = self.area.into();
+        let check = self.name.into();
+        let means = means.into();
         Finding { area, check, result, found, means, change, figures: BTreeMap::new(), advice: Advice::default() }
     }
 

@@ -72,7 +72,8 @@ impl Host<'_> {
 
     /// Each path of a SAN disk that answers. Other LUNs are opened twice, so an NBD server has two connections. Never empty.
     pub(crate) fn ways(&self) -> Result<Vec<Arc<dyn Disk>>> {
-        let (options, mut ways) = (link::options(false), Vec::<Arc<dyn Disk>>::new());
+        let options = link::options(false);
+        let mut ways = Vec::<Arc<dyn Disk>>::new();
         for path in self.registration.device.as_deref().map(device::reachable_paths).unwrap_or_default() {
             ways.push(Arc::new(FileDisk::open_any(&path, &options)?));
         }

@@ -14,7 +14,8 @@ const SAMPLES: u64 = 512;
 ///
 /// It ends early if another host sets the mark meanwhile: that one has found nothing.
 pub fn foreign_data(disk: &dyn Disk, progress: &mut dyn FnMut(usize, usize)) -> Result<Option<u64>> {
-    let (size, is_marked) = (disk.geometry().size_bytes, mark::is_set(disk)?);
+    let size = disk.geometry().size_bytes;
+    let is_marked = mark::is_set(disk)?;
     let mibs = |from: u64, to: u64| (from..to.min(size)).step_by(MIB as usize).map(|at| (at, MIB.min(size - at) as usize));
     // other formats have their labels at the beginning or at the end
     let mut places: Vec<(u64, usize)> =
@@ -24,7 +25,8 @@ pub fn foreign_data(disk: &dyn Disk, progress: &mut dyn FnMut(usize, usize)) -> 
         let samples = (work_end..size).step_by((size / SAMPLES).max(MIB).next_multiple_of(MIB) as usize);
         places.extend(samples.chain(layout::address_probes(size)).map(|at| (at, BLOCK)).chain(mibs(WORK_AT, work_end)));
     }
-    let (mut buffer, zeroes) = (AlignedBuf::new(MIB as usize), vec![0; MIB as usize]);
+    let mut buffer = AlignedBuf::new(MIB as usize);
+    let zeroes = vec![0; MIB as usize];
     for (n, (at, len)) in places.iter().copied().enumerate() {
         let data = &mut buffer.bytes_mut()[..len];
         disk.read_at(data, at)?;
@@ -75,7 +77,8 @@ mod tests {
 
     #[test]
     fn one_byte_is_found_wherever_a_run_would_write() -> Result<()> {
-        let (size, mut random) = (64 * MIB + 4096, fastrand::Rng::with_seed(1));
+        let size = 64 * MIB + 4096;
+        let mut random = fastrand::Rng::with_seed(1);
         assert_eq!([found(size, false, None)?, found(size, true, None)?], [None; 2]);
         let anywhere: Vec<u64> = (0..30).map(|_| random.u64(3 * MIB..layout::work(size).end)).collect();
         for at in anywhere.into_iter().chain([0, 4096, MIB, size - 1]) {

@@ -41,12 +41,16 @@ impl Times {
         let us = took.as_micros() as u64;
         let cut = us.max(1).ilog2().saturating_sub(5);
         *self.counts.entry(us >> cut << cut).or_default() += 1;
-        (self.requests, self.bytes, self.longest) = (self.requests + 1, self.bytes + bytes as u64, self.longest.max(took));
+        self.requests = self.requests + 1;
+        self.bytes = self.bytes + bytes as u64;
+        self.longest = self.longest.max(took);
     }
 
     fn add(mut self, other: Self) -> Self {
         other.counts.into_iter().for_each(|(us, count)| *self.counts.entry(us).or_default() += count);
-        (self.requests, self.bytes, self.errors) = (self.requests + other.requests, self.bytes + other.bytes, self.errors + other.errors);
+        self.requests = self.requests + other.requests;
+        self.bytes = self.bytes + other.bytes;
+        self.errors = self.errors + other.errors;
         Self { longest: self.longest.max(other.longest), first_error: self.first_error.or(other.first_error), ..self }
     }
 
@@ -72,7 +76,8 @@ pub(crate) fn run<T>(
     mix: &[(Request, usize)],
     meanwhile: impl FnOnce() -> Result<T>,
 ) -> Result<(Times, T)> {
-    let (is_over, begun) = (&AtomicBool::new(false), Instant::now());
+    let is_over = &AtomicBool::new(false);
+    let begun = Instant::now();
     std::thread::scope(|scope| {
         let requests = mix.iter().flat_map(|(request, depth)| std::iter::repeat_n(*request, *depth));
         let threads: Vec<_> = requests.map(|request| scope.spawn(move || repeat((lun, control), range, request, is_over))).collect();
@@ -86,7 +91,9 @@ pub(crate) fn run<T>(
 
 fn repeat((lun, control): (&Lun, &Control), range: &Range<u64>, request: Request, is_over: &AtomicBool) -> Times {
     let (Request::Read(len) | Request::Write(len)) = request else { return repeat_flush((lun, control), range, is_over) };
-    let (mut times, mut random, mut failed_since) = (Times::default(), fastrand::Rng::new(), None);
+    let mut times = Times::default();
+    let mut random = fastrand::Rng::new();
+    let mut failed_since = None;
     let mut data = vec![0; if request == Request::Write(len) { len } else { 0 }];
     random.fill(&mut data);
     let (sender, results) = channel();
@@ -94,7 +101,8 @@ fn repeat((lun, control): (&Lun, &Control), range: &Range<u64>, request: Request
         let at = range.start + random.u64(..(range.end - range.start) / len as u64) * len as u64;
         // an array that stores equal blocks only once must not find any
         data.chunks_exact_mut(BLOCK).for_each(|block| random.fill(&mut block[..8]));
-        let (sender, begun) = (sender.clone(), failed_since.take().unwrap_or_else(Instant::now));
+        let sender = sender.clone();
+        let begun = failed_since.take().unwrap_or_else(Instant::now);
         let done = move |result: luna_lun::Result<()>| drop(sender.send((result, begun.elapsed())));
         if data.is_empty() {
             lun.queue.read(at, len as u32, Box::new(move |result| done(result.map(drop))));
@@ -105,7 +113,8 @@ fn repeat((lun, control): (&Lun, &Control), range: &Range<u64>, request: Request
         match results.recv() {
             Ok((Ok(()), took)) => times.note(took, len),
             Ok((Err(error), took)) => {
-                (failed_since, times.longest) = (Some(begun), times.longest.max(took));
+                failed_since = Some(begun);
+                times.longest = times.longest.max(took);
                 note_error(&mut times, error);
             }
             Err(_) => break,
@@ -118,7 +127,8 @@ fn repeat((lun, control): (&Lun, &Control), range: &Range<u64>, request: Request
 }
 
 fn repeat_flush((lun, control): (&Lun, &Control), range: &Range<u64>, is_over: &AtomicBool) -> Times {
-    let (mut times, mut data) = (Times::default(), [0; BLOCK]);
+    let mut times = Times::default();
+    let mut data = [0; BLOCK];
     while control.gate.wait_until_open().is_ok() {
         fastrand::fill(&mut data);
         let at = range.start + fastrand::u64(..(range.end - range.start) / BLOCK as u64) * BLOCK as u64;

@@ -52,7 +52,9 @@ fn too_late<T>(other: &Seat) -> Result<T> {
 /// Waits for the other hosts. The mark is set.
 pub(crate) fn meet(link: &Link, control: &Control, registration: &Registration, options: &Options) -> Result<Met> {
     let disk = link.disk();
-    let (name, time_ms, wanted) = (options.name.clone(), options.time.as_millis() as u64, options.hosts);
+    let name = options.name.clone();
+    let time_ms = options.time.as_millis() as u64;
+    let wanted = options.hosts;
     let operator = options.operator.as_ref().map(|operator| operator.is_program());
     let own = Seat { version: STEPS_VERSION, id: fastrand::u64(..), name, time_ms, wanted, operator, ..Seat::default() };
     let seen = board::read_all(&*disk)?.into_iter().map(|(place, seat)| (place, (seat, None))).collect();
@@ -67,7 +69,9 @@ pub(crate) fn meet(link: &Link, control: &Control, registration: &Registration, 
 
 impl Meeting<'_> {
     fn wait(&mut self, control: &Control, registration: &Registration) -> Result<Met> {
-        let (begun, mut last_arrival, mut most) = (Instant::now(), Instant::now(), 1);
+        let begun = Instant::now();
+        let mut last_arrival = Instant::now();
+        let mut most = 1;
         loop {
             self.own.counter += 1;
             if control.renew(|| mark::is_set(self.disk))? {
@@ -83,7 +87,8 @@ impl Meeting<'_> {
                 return Ok(met);
             }
             if live.len() > most {
-                (most, last_arrival) = (live.len(), Instant::now());
+                most = live.len();
+                last_arrival = Instant::now();
             }
             let wanted = live.iter().filter_map(|(_, seat)| seat.wanted).max();
             let rest = GRACE.saturating_sub(last_arrival.elapsed());
@@ -151,7 +156,8 @@ impl Meeting<'_> {
         let seat = |(place, id): &(u32, u64)| live.iter().find(|(_, seat)| seat.id == *id).map(|(_, seat)| (*place, seat.clone()));
         let Some(mut members) = roster.iter().map(seat).collect::<Option<Vec<_>>>() else { return Ok(None) };
         let Some(me) = roster.iter().position(|(_, id)| *id == self.own.id) else { return Ok(None) };
-        (members[me].1.roster, members[me].1.has_started) = (roster.clone(), true);
+        members[me].1.roster = roster.clone();
+        members[me].1.has_started = true;
         Ok(Some(Met { members, me }))
     }
 }

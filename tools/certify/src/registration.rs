@@ -68,7 +68,8 @@ impl Registration {
 
     fn register(&self, past: Vec<u64>) -> std::result::Result<(), NoReservation> {
         let (Some(device), Some(claim)) = (&self.device, &self.claim) else { return Ok(()) };
-        let (known, mut tries) = (Keys { past, ..Keys::default() }, 0);
+        let known = Keys { past, ..Keys::default() };
+        let mut tries = 0;
         loop {
             let key = new_key();
             match Reservation::take(device, Arc::clone(claim), key, &known) {

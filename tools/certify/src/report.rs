@@ -57,7 +57,8 @@ impl Report {
             _ => Verdict::Ok,
         };
         let advice = advice(&checks);
-        let (settings, mount_options) = (advice.settings(), advice.mount_options());
+        let settings = advice.settings();
+        let mount_options = advice.mount_options();
         Self { luna: env!("CARGO_PKG_VERSION"), verdict, is_complete, seconds, settings, mount_options, hosts, checks }
     }
 
@@ -92,7 +93,9 @@ mod tests {
     #[test]
     fn only_an_equal_run_clears_a_failure() {
         let earlier = || Certificate { failed: vec!["visibility".into()], hosts: 2, ..Certificate::default() };
-        let (ok, skipped, fails) = (Check::VISIBILITY.ok(""), Check::VISIBILITY.skipped(""), Check::VISIBILITY.fails("", "", ""));
+        let ok = Check::VISIBILITY.ok("");
+        let skipped = Check::VISIBILITY.skipped("");
+        let fails = Check::VISIBILITY.fails("", "", "");
         for (found, hosts, failures) in [(&ok, 2, 0), (&ok, 1, 1), (&skipped, 3, 1), (&fails, 1, 1)] {
             assert_eq!(certificate(std::slice::from_ref(found), hosts, earlier()).failed.len(), failures, "{found:?}, {hosts} hosts");
         }

@@ -44,7 +44,8 @@ pub struct Run {
 impl Run {
     /// Begins. `erase`: the LUN has content, which may be destroyed.
     pub fn start(options: Options, erase: Option<Erase>) -> Self {
-        let (control, (sender, ended)) = (Control::new(patience(options.time)), channel());
+        let control = Control::new(patience(options.time));
+        let (sender, ended) = channel();
         control.say("opening the LUN");
         let shared = Arc::clone(&control);
         std::thread::spawn(move || drop(sender.send(run(&options, &shared, erase))));
@@ -64,7 +65,8 @@ impl Run {
     /// Where the run is.
     pub fn progress(&self) -> Progress {
         let state = self.control.state();
-        let ((begun, planned, part), mut progress) = (state.step, state.progress.clone());
+        let (begun, planned, part) = state.step;
+        let mut progress = state.progress.clone();
         progress.done += part * (begun.elapsed().as_secs_f64() / planned.as_secs_f64().max(1.0)).min(1.0);
         progress.rest = planned.mul_f64(if part > 0.0 { (1.0 - progress.done).max(0.0) / part } else { 0.0 });
         if state.answered.elapsed() > SLOW {
@@ -86,7 +88,9 @@ impl Run {
             // this process was stopped, which says nothing about the LUN
             state.answered = Instant::now();
         }
-        let (silence, patience, has_met) = (state.answered.elapsed(), state.patience, !state.progress.hosts.is_empty());
+        let silence = state.answered.elapsed();
+        let patience = state.patience;
+        let has_met = !state.progress.hosts.is_empty();
         drop(state);
         if has_met {
             self.started.get_or_insert_with(Instant::now);

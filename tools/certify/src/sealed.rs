@@ -45,7 +45,8 @@ mod tests {
 
     #[test]
     fn a_changed_byte_gives_no_other_value() -> Result<()> {
-        let (disk, mut random) = (MemoryDisk::new(1 << 20), fastrand::Rng::with_seed(1));
+        let disk = MemoryDisk::new(1 << 20);
+        let mut random = fastrand::Rng::with_seed(1);
         for _ in 0..2000 {
             let value: String = (0..random.usize(..10_000)).map(|_| random.alphanumeric()).collect();
             let mut bytes = seal(&value);

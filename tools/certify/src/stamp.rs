@@ -25,7 +25,8 @@ impl Stamp {
     /// The version of each sector that was read at this place.
     pub(crate) fn versions(self, data: &[u8], at: u64) -> Vec<Option<u64>> {
         let version = |(sector, at): (&[u8], u64)| {
-            let (version, mut right) = (u64::from_le_bytes(*sector.first_chunk()?), [0; SECTOR]);
+            let version = u64::from_le_bytes(*sector.first_chunk()?);
+            let mut right = [0; SECTOR];
             self.fill(&mut right, at, version);
             (sector == right).then_some(version)
         };
@@ -39,7 +40,8 @@ mod tests {
 
     #[test]
     fn only_a_whole_sector_at_its_place_has_a_version() {
-        let (stamp, at) = (Stamp(7), 1 << 20);
+        let stamp = Stamp(7);
+        let at = 1 << 20;
         let mut data = stamp.data(at, 3 * SECTOR, 4);
         assert_eq!(stamp.versions(&data, at), [Some(4); 3]);
         assert_eq!(stamp.versions(&data, at + 512), [None; 3]);

@@ -48,7 +48,9 @@ impl Team {
 
     /// Writes the heartbeats until this host has left. As in a mount, each one is a read and then a write.
     pub(crate) fn beat(&self) {
-        let (mut begun, mut forced, mut leaving) = (Instant::now(), Instant::now(), None);
+        let mut begun = Instant::now();
+        let mut forced = Instant::now();
+        let mut leaving = None;
         loop {
             let seat = {
                 let mut own = self.own.lock();
@@ -78,7 +80,8 @@ impl Team {
     }
 
     fn write(&self, seat: &Seat, durability: Durability) -> bool {
-        let (disk, place) = (self.link.disk(), self.members[self.me].0);
+        let disk = self.link.disk();
+        let place = self.members[self.me].0;
         let written = match self.control.renew(|| mark::is_set(&*disk)) {
             Ok(true) => board::write(&*disk, place, seat, durability),
             Ok(false) => return false,
@@ -139,9 +142,11 @@ impl Team {
     }
 
     fn wait(&self, host: usize, is_there: impl Fn(&Seat) -> bool) -> Result<Seat> {
-        let ((place, first), mut pause) = (&self.members[host], POLL_MIN);
+        let (place, first) = &self.members[host];
+        let mut pause = POLL_MIN;
         // counted in polls: while the LUN does not answer this host, nothing is known of the other one
-        let (mut counter, mut silence) = (0, Duration::ZERO);
+        let mut counter = 0;
+        let mut silence = Duration::ZERO;
         loop {
             match board::read(&*self.link.disk(), *place).map(|seat| seat.filter(|seat| seat.id == first.id)) {
                 Ok(Some(seat)) if is_there(&seat) => return Ok(seat),

@@ -60,7 +60,8 @@ pub(super) fn while_patient<T>(host: &Host<'_>, step: impl FnOnce() -> Result<T>
     drop(state);
     let result = host.team.sync().and_then(|()| step());
     let mut state = host.control.state();
-    (state.patience, state.answered) = (patience(host.share(100)), Instant::now());
+    state.patience = patience(host.share(100));
+    state.answered = Instant::now();
     result
 }
 
@@ -156,7 +157,8 @@ impl Ledger {
 
     /// Writes the next version, in one of the two ways in which Luna makes data durable.
     fn append(&mut self, host: &Host<'_>) -> luna_lun::Result<()> {
-        let (version, disk) = (self.version + 1, host.disk());
+        let version = self.version + 1;
+        let disk = host.disk();
         if version > RING {
             self.verify(host, version - RING)?;
         }
@@ -168,7 +170,9 @@ impl Ledger {
     }
 
     fn keep(host: &Host<'_>, is_over: &AtomicBool) -> Result<Self> {
-        let (mut me, mut begun, losses) = (Self::default(), Instant::now(), host.link.disk().cache_losses());
+        let mut me = Self::default();
+        let mut begun = Instant::now();
+        let losses = host.link.disk().cache_losses();
         loop {
             let is_last = is_over.load(SeqCst);
             if let Err(error) = me.append(host) {
@@ -238,14 +242,17 @@ fn outlast_restart(host: &Host<'_>, method: &Method, by: usize) -> Result<Vec<Fi
         reservation.check();
         registered.extend(paths.into_iter().filter(|path| reservation.is_registered_as(path, key) == Some(true)));
     }
-    let (paths, refusals, is_over) = (own_paths(host).len(), host.registration.refusals.load(SeqCst), AtomicBool::new(false));
+    let paths = own_paths(host).len();
+    let refusals = host.registration.refusals.load(SeqCst);
+    let is_over = AtomicBool::new(false);
     let (ledger, is_done) = std::thread::scope(|scope| {
         let ledger = scope.spawn(|| Ledger::keep(host, &is_over));
         let is_done = host.control.sleep(NOTICEABLE).and_then(|()| host.team.sync()).and_then(|()| perform(host, by, &Action::Restart));
         is_over.store(true, SeqCst);
         (ledger.join().unwrap_or_else(|_| Ok(Ledger::default())), is_done)
     });
-    let (is_done, ledger) = (is_done?, ledger?);
+    let is_done = is_done?;
+    let ledger = ledger?;
     wait_for_paths(host, paths)?;
     let mut has_lost_key = false;
     if *method == Method::Reservation {

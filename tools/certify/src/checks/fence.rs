@@ -115,7 +115,9 @@ fn client_name(key: u64) -> String {
 }
 
 fn fence_victim(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<Outcome> {
-    let (disk, at, name) = (host.disk(), host.part(round.victim).start, host.team.name(round.victim).to_owned());
+    let disk = host.disk();
+    let at = host.part(round.victim).start;
+    let name = host.team.name(round.victim).to_owned();
     wait_for_writes(host, &*disk, at)?;
     let mut outcome = Outcome::Skipped;
     let mut at_once = Vec::new();
@@ -142,11 +144,14 @@ fn fence_victim(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<Outcome> 
 }
 
 fn wait_for_writes(host: &Host<'_>, disk: &dyn Disk, at: u64) -> Result<()> {
-    let (begun, mut last, mut changes) = (Instant::now(), read(disk, at, BLOCK)?, 0);
+    let begun = Instant::now();
+    let mut last = read(disk, at, BLOCK)?;
+    let mut changes = 0;
     while changes < 2 {
         host.control.sleep(PAUSE)?;
         let now = read(disk, at, BLOCK)?;
-        (changes, last) = (changes + u32::from(now != last), now);
+        changes = changes + u32::from(now != last);
+        last = now;
         if begun.elapsed() > FENCE_TIME {
             return stopped("the writes of the host that is to be fenced do not arrive");
         }
@@ -187,7 +192,8 @@ fn judge_fence(host: &Host<'_>, round: Round<'_>, took: Duration, has_changed: b
         return Ok(vec![late.time("longest_ms", took)]);
     }
     let is_aborted = *round.method == Method::Server || own_key(host)?.2.write_time().is_zero();
-    let (facts, found) = (host.own_facts(), format!("a host is fenced in {}", shown(took)));
+    let facts = host.own_facts();
+    let found = format!("a host is fenced in {}", shown(took));
     let slower = "after a failure, guests wait so much longer for their disks";
     let fence = match (is_aborted, facts.vendor == crate::facts::LIO) {
         (false, true) => Check::FENCE.hurts(
@@ -222,11 +228,14 @@ fn victim_disk(host: &Host<'_>, round: Round<'_>, key: u64) -> luna_lun::Result<
 }
 
 fn be_fenced(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<(Outcome, Vec<Finding>)> {
-    let (disk, is_over, start) = (victim_disk(host, round, key)?, AtomicBool::new(false), host.part(host.me()).start);
+    let disk = victim_disk(host, round, key)?;
+    let is_over = AtomicBool::new(false);
+    let start = host.part(host.me()).start;
     let paths = own_paths(host).len();
     let (outcome, was_away) = std::thread::scope(|scope| {
         for at in (0..WRITERS).map(|n| start + n * WRITE_BYTES as u64) {
-            let (disk, is_over) = (&disk, &is_over);
+            let disk = &disk;
+            let is_over = &is_over;
             scope.spawn(move || keep_writing(&**disk, at, is_over));
         }
         let lost_paths = round.is_cut_off.then(|| scope.spawn(|| loses_paths(host, &is_over)));
@@ -234,7 +243,8 @@ fn be_fenced(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<(Outcome, Ve
         is_over.store(true, SeqCst);
         (outcome, lost_paths.is_none_or(|watcher| watcher.join().unwrap_or(false)))
     });
-    let (outcome, mut found) = (outcome?, Vec::new());
+    let outcome = outcome?;
+    let mut found = Vec::new();
     if matches!(outcome, Outcome::Fenced(_)) {
         found = match (round.is_cut_off, was_away) {
             (false, _) => try_again(host, round, disk, key)?,

@@ -27,7 +27,8 @@ pub(super) fn remark(host: &Host<'_>, check: Check, names: &[&str], loses_data: 
 }
 
 fn same_lun(host: &Host<'_>) -> Finding {
-    let (first, own) = (&host.facts[0], host.own_facts());
+    let first = &host.facts[0];
+    let own = host.own_facts();
     if host.count() == 1 {
         return Check::SAME_LUN.skipped("needs a second host");
     }
@@ -81,7 +82,9 @@ fn cache(host: &Host<'_>) -> Finding {
 }
 
 fn sectors(host: &Host<'_>) -> Result<Finding> {
-    let (facts, disk, stamp) = (host.own_facts(), host.disk(), host.stamp(1));
+    let facts = host.own_facts();
+    let disk = host.disk();
+    let stamp = host.stamp(1);
     let place = (host.part(host.me()).start, (facts.largest_request_bytes.min(8 * MIB) as usize).next_multiple_of(BLOCK));
     write(&*disk, stamp, place, 1)?;
     let physical = match facts.physical_sector_bytes {
@@ -101,7 +104,8 @@ fn sectors(host: &Host<'_>) -> Result<Finding> {
 
 /// A LUN that ignores the upper bits of an address, or is smaller than it says, stores two of these blocks in one place.
 fn addresses(host: &Host<'_>) -> Result<Finding> {
-    let (disk, stamp) = (host.disk(), host.stamp(2));
+    let disk = host.disk();
+    let stamp = host.stamp(2);
     let places: Vec<(u64, usize)> = address_probes(disk.geometry().size_bytes).map(|at| (at, BLOCK)).collect();
     places.iter().rev().try_for_each(|place| write(&*disk, stamp, *place, 1))?;
     disk.flush()?;

@@ -76,7 +76,8 @@ fn registered(host: &Host<'_>, keys: &[Option<u64>]) -> Result<(Method, Vec<Find
         1 => Check::INITIATORS.skipped("needs a second host"),
         _ => Check::INITIATORS.ok("each host has its own"),
     };
-    let (working, all) = (host.registration.device.as_deref().map_or(0, |disk| working_paths(disk).len()), host.own_facts().paths);
+    let working = host.registration.device.as_deref().map_or(0, |disk| working_paths(disk).len());
+    let all = host.own_facts().paths;
     let registration = match paths.len() - has(key) {
         0 if working < all => Check::REGISTRATION.hurts(
             format!("{working} of {all} paths have a key; the others are down or standby"),

@@ -44,10 +44,14 @@ pub(crate) fn run(host: &Host<'_>) -> Result<()> {
         ("a restart of the array", 1, &|host| faults::restart(host, &method)),
         ("removing the test data", 1, &clean_up),
     ];
-    let (total, mut done) = (f64::from(steps.iter().map(|step| step.1).sum::<u32>()), 0.0);
+    let total = f64::from(steps.iter().map(|step| step.1).sum::<u32>());
+    let mut done = 0.0;
     for (name, share, step) in steps {
-        let (mut state, part) = (host.control.state(), f64::from(share) / total);
-        (state.progress.doing, state.progress.done, state.step) = (name.into(), done, (Instant::now(), host.share(share), part));
+        let mut state = host.control.state();
+        let part = f64::from(share) / total;
+        state.progress.doing = name.into();
+        state.progress.done = done;
+        state.step = (Instant::now(), host.share(share), part);
         drop(state);
         step(host)?;
         done += part;
@@ -57,7 +61,8 @@ pub(crate) fn run(host: &Host<'_>) -> Result<()> {
 
 fn clean_up(host: &Host<'_>) -> Result<()> {
     const CHUNK: u64 = 64 << 20;
-    let (disk, part) = (host.disk(), host.part(host.me()));
+    let disk = host.disk();
+    let part = host.part(host.me());
     for at in part.clone().step_by(CHUNK as usize) {
         disk.write_zeroes(at, CHUNK.min(part.end - at))?;
     }

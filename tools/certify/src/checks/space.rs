@@ -51,7 +51,8 @@ fn edges(host: &Host<'_>, range: &Range<u64>) -> Result<[Vec<u8>; 2]> {
 
 /// The first host zeroes, in both ways that a mount does. All hosts have read the old data before.
 fn zeroes(host: &Host<'_>) -> Result<()> {
-    let (disk, start) = (host.disk(), host.work().start);
+    let disk = host.disk();
+    let start = host.work().start;
     let ranges = [start..start + ZERO_BYTES, start + ZERO_BYTES..start + 2 * ZERO_BYTES];
     if host.is_first() {
         ranges.iter().try_for_each(|range| fill(host, 7, range))?;
@@ -60,7 +61,8 @@ fn zeroes(host: &Host<'_>) -> Result<()> {
     read(&*disk, start, 2 * ZERO_BYTES as usize)?;
     let before = [edges(host, &ranges[0])?, edges(host, &ranges[1])?];
     host.team.sync()?;
-    let (begun, len) = (Instant::now(), ZERO_BYTES - 2 * EDGE as u64);
+    let begun = Instant::now();
+    let len = ZERO_BYTES - 2 * EDGE as u64;
     if host.is_first() {
         disk.write_zeroes(inner(&ranges[0]).start, len)?;
         disk.allocate(inner(&ranges[1]).start, len)?;
@@ -91,8 +93,10 @@ fn used_bytes(host: &Host<'_>, range: &Range<u64>) -> Option<u64> {
 
 /// Luna gives a range to a new file as soon as its discard is answered. An array may do the work later.
 fn erases_later_writes(host: &Host<'_>, range: &Range<u64>) -> Result<bool> {
-    let (ways, stamp) = (host.ways()?, host.stamp(10));
-    let (first, last) = (&*ways[0], &*ways[ways.len() - 1]);
+    let ways = host.ways()?;
+    let stamp = host.stamp(10);
+    let first = &*ways[0];
+    let last = &*ways[ways.len() - 1];
     let places = || chunks(range).map(|(at, _)| (at + MIB / 2, BLOCK));
     places().try_for_each(|place| write(first, stamp, place, 1))?;
     first.discard(range.start, range.end - range.start)?;
@@ -104,9 +108,12 @@ fn erases_later_writes(host: &Host<'_>, range: &Range<u64>) -> Result<bool> {
 fn discard(host: &Host<'_>) -> Result<Finding> {
     // some pools have units of hundreds of MiB
     let mib = host.share(100).as_secs().clamp(8, 512).min((host.part(0).end - host.part(0).start) / MIB);
-    let (disk, range) = (host.disk(), host.work().start..host.work().start + mib * MIB);
+    let disk = host.disk();
+    let range = host.work().start..host.work().start + mib * MIB;
     fill(host, 8, &range)?;
-    let (used, before, begun) = (used_bytes(host, &range), edges(host, &range)?, Instant::now());
+    let used = used_bytes(host, &range);
+    let before = edges(host, &range)?;
+    let begun = Instant::now();
     disk.discard(inner(&range).start, mib * MIB - 2 * EDGE as u64)?;
     let took = begun.elapsed();
     disk.flush()?;
@@ -114,7 +121,8 @@ fn discard(host: &Host<'_>) -> Result<Finding> {
         let found = "a discard has changed the blocks beside its range";
         return Ok(Check::DISCARD.fails(found, "deleting one disk damages others", NO_DISCARDS));
     }
-    let (mut zeroes, mut old) = (0, 0);
+    let mut zeroes = 0;
+    let mut old = 0;
     for (at, len) in chunks(&range).skip(1).take(mib as usize - 2) {
         zeroes += u64::from(read(&*disk, at, len)?.iter().all(|byte| *byte == 0));
         old += u64::from(has(&*disk, host.stamp(8), (at, len), 1)?);

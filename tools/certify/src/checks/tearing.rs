@@ -51,12 +51,15 @@ pub(super) fn run(host: &Host<'_>) -> Result<()> {
 
 /// The numbers from 1 on, for a third of the time of this step.
 fn rounds(host: &Host<'_>) -> impl Iterator<Item = u64> + use<> {
-    let (begun, time) = (Instant::now(), host.share(SHARE) / 3);
+    let begun = Instant::now();
+    let time = host.share(SHARE) / 3;
     (1..).take_while(move |round| *round <= MIN_WRITES || begun.elapsed() < time)
 }
 
 fn torn_blocks(host: &Host<'_>, ways: &[Arc<dyn Disk>]) -> Result<Finding> {
-    let (stamp, own, is_over) = (host.stamp(5), (host.part(host.me()).start, BLOCK), AtomicBool::new(false));
+    let stamp = host.stamp(5);
+    let own = (host.part(host.me()).start, BLOCK);
+    let is_over = AtomicBool::new(false);
     write(&*ways[0], stamp, own, 0)?;
     host.team.sync()?;
     let overwrite = || {
@@ -75,7 +78,9 @@ fn torn_blocks(host: &Host<'_>, ways: &[Arc<dyn Disk>]) -> Result<Finding> {
         is_over.store(true, Relaxed);
         (incomplete, reader.join().unwrap_or_else(|_| Ok(Seen::default())))
     });
-    let (incomplete, seen, (pairs, mixed_blocks, mixed_sectors)) = (incomplete?, seen?, collide(host, ways)?);
+    let incomplete = incomplete?;
+    let seen = seen?;
+    let (pairs, mixed_blocks, mixed_sectors) = collide(host, ways)?;
     let beside = format!("{} of {} reads beside a write were torn", seen.torn_blocks, seen.contents);
     let found = format!("completed writes are whole; {beside}; {mixed_blocks} of {pairs} pairs of writes to one block left parts of both");
     let damage = "the file system and the disks of guests are damaged";
@@ -95,7 +100,9 @@ fn torn_blocks(host: &Host<'_>, ways: &[Arc<dyn Disk>]) -> Result<Finding> {
 
 /// Reads the block that the next host overwrites.
 fn watch(host: &Host<'_>, way: &dyn Disk, is_over: &AtomicBool) -> Result<Seen> {
-    let (place, mut seen, mut last) = ((host.part((host.me() + 1) % host.count()).start, BLOCK), Seen::default(), Vec::new());
+    let place = (host.part((host.me() + 1) % host.count()).start, BLOCK);
+    let mut seen = Seen::default();
+    let mut last = Vec::new();
     while !is_over.load(Relaxed) {
         let now = versions(way, host.stamp(5), place)?;
         if now != last {
@@ -110,7 +117,9 @@ fn watch(host: &Host<'_>, way: &dyn Disk, is_over: &AtomicBool) -> Result<Seen> 
 
 /// Writes one block over two paths at the same moment. Returns the number of such pairs, of blocks with parts of both, and of torn sectors.
 fn collide(host: &Host<'_>, ways: &[Arc<dyn Disk>]) -> Result<(u64, u64, u64)> {
-    let (stamp, place, start) = (host.stamp(5), (host.part(host.me()).start + (1 << 20), BLOCK), std::sync::Barrier::new(2));
+    let stamp = host.stamp(5);
+    let place = (host.part(host.me()).start + (1 << 20), BLOCK);
+    let start = std::sync::Barrier::new(2);
     let write_over = |way: &dyn Disk, version| {
         start.wait();
         write(way, stamp, place, version)
@@ -128,9 +137,11 @@ fn collide(host: &Host<'_>, ways: &[Arc<dyn Disk>]) -> Result<(u64, u64, u64)> {
 /// Overwrites one sector between those of all other writers. Returns the number of writes, and of those that were lost.
 fn write_sector(host: &Host<'_>, way: &dyn Disk, writer: usize) -> Result<(u64, u64)> {
     let sector = host.facts.iter().map(|facts| facts.sector_bytes as usize).max().unwrap_or(BLOCK);
-    let (stamp, at) = (host.stamp(6), host.work().start + ((writer * host.count() + host.me()) * sector) as u64);
+    let stamp = host.stamp(6);
+    let at = host.work().start + ((writer * host.count() + host.me()) * sector) as u64;
     // reads have whole blocks
-    let (block, inside) = (at / BLOCK as u64 * BLOCK as u64, at as usize % BLOCK / crate::stamp::SECTOR);
+    let block = at / BLOCK as u64 * BLOCK as u64;
+    let inside = at as usize % BLOCK / crate::stamp::SECTOR;
     rounds(host).try_fold((0, 0), |(writes, lost), version| {
         write(way, stamp, (at, sector), version)?;
         let is_there = || match sector {

@@ -37,7 +37,9 @@ const WRITE_TIME: Duration = Duration::from_secs(5);
 
 /// Writes the part of this host for at most `time`, and returns what was written: a thin LUN reads other places without its disks.
 fn fill(host: &Host<'_>, time: Duration) -> Result<Range<u64>> {
-    let (begun, part, mut data) = (Instant::now(), host.part(host.me()), vec![0; MIB as usize]);
+    let begun = Instant::now();
+    let part = host.part(host.me());
+    let mut data = vec![0; MIB as usize];
     let mut end = part.start;
     while end < part.end && (end < part.start + 4 * MIB || begun.elapsed() < time) {
         fastrand::fill(&mut data);
@@ -85,7 +87,8 @@ pub(super) fn latency(host: &Host<'_>) -> Result<()> {
 }
 
 fn flush(times: &Times) -> Finding {
-    let (median, p99) = (times.percentile(50), times.percentile(99));
+    let median = times.percentile(50);
+    let p99 = times.percentile(99);
     let found = format!("{} after a write, and {} for the slowest hundredth", shown(median), shown(p99));
     let found = match median > SLOW_FLUSH {
         _ if times.requests == 0 => {
@@ -98,7 +101,8 @@ fn flush(times: &Times) -> Finding {
 }
 
 fn queue_depth(host: &Host<'_>, [one, many]: [&Times; 2]) -> Finding {
-    let (one, many) = (one.per_second(one.requests), many.per_second(many.requests));
+    let one = one.per_second(one.requests);
+    let many = many.per_second(many.requests);
     let depth = host.own_facts().queue_depth.map_or(String::new(), |depth| format!("a host may have {depth} requests under way; "));
     let found = Check::QUEUE_DEPTH.ok(format!("{depth}{many:.0} reads a second at depth 128, {one:.0} at depth 1"));
     remark(host, Check::QUEUE_DEPTH, &["queue"], false).unwrap_or(found)
@@ -129,7 +133,8 @@ pub(super) fn full_load(host: &Host<'_>, method: &Method) -> Result<()> {
     let range = fill(host, host.share(LOAD_SHARE) / 10)?;
     let refused = || host.registration.device.as_deref().and_then(facts::refused_commands);
     host.team.sync()?;
-    let (before, _) = (refused(), host.team.take_longest_beat());
+    let before = refused();
+    let _ = host.team.take_longest_beat();
     let times = measure(host, &range, &FULL_LOAD, host.share(LOAD_SHARE) * 9 / 10)?;
     host.team.sync()?;
     let repeated = refused().zip(before).map(|(after, before)| after.saturating_sub(before));

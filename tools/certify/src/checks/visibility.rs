@@ -45,7 +45,9 @@ fn is_stale(disk: &dyn Disk, stamp: Stamp, place: (u64, usize), least: u64) -> R
 }
 
 pub(super) fn run(host: &Host<'_>) -> Result<()> {
-    let (ways, stamp, is_over) = (host.ways()?, host.stamp(4), AtomicBool::new(false));
+    let ways = host.ways()?;
+    let stamp = host.stamp(4);
+    let is_over = AtomicBool::new(false);
     (0..=BLOCKS).try_for_each(|block| write(&*ways[0], stamp, place(host, host.me(), block), 0))?;
     host.team.sync()?;
     let (own, others) = std::thread::scope(|scope| {
@@ -54,9 +56,11 @@ pub(super) fn run(host: &Host<'_>) -> Result<()> {
         is_over.store(true, Relaxed);
         (own, reader.join().unwrap_or_else(|_| Ok(Count::default())))
     });
-    let (own, others) = (own?, others?);
+    let own = own?;
+    let others = others?;
     let pairs = write_then_read(host, &ways)?;
-    let (reads, stale) = (own.reads + others.reads + pairs.reads, own.stale + others.stale + pairs.stale);
+    let reads = own.reads + others.reads + pairs.reads;
+    let stale = own.stale + others.stale + pairs.stale;
     let found = match stale {
         0 if host.count() == 1 && ways.len() == 1 => Check::VISIBILITY.skipped("needs a second host or path"),
         0 => Check::VISIBILITY
@@ -72,9 +76,12 @@ pub(super) fn run(host: &Host<'_>) -> Result<()> {
 
 /// Writes over each path in turn, and reads over all of them.
 fn write_own(host: &Host<'_>, ways: &[Arc<dyn Disk>]) -> Result<Count> {
-    let (begun, stamp, mut count) = (Instant::now(), host.stamp(4), Count::default());
+    let begun = Instant::now();
+    let stamp = host.stamp(4);
+    let mut count = Count::default();
     for version in (1..).take_while(|version| *version <= 4 * BLOCKS || begun.elapsed() < host.share(SHARE) * 2 / 3) {
-        let (block, way) = (place(host, host.me(), version % BLOCKS), &ways[fastrand::usize(..ways.len())]);
+        let block = place(host, host.me(), version % BLOCKS);
+        let way = &ways[fastrand::usize(..ways.len())];
         write(&**way, stamp, block, version)?;
         write(&**way, stamp, place(host, host.me(), BLOCKS), version)?;
         for way in ways {
@@ -86,7 +93,8 @@ fn write_own(host: &Host<'_>, ways: &[Arc<dyn Disk>]) -> Result<Count> {
 }
 
 fn read_others(host: &Host<'_>, ways: &[Arc<dyn Disk>], is_over: &AtomicBool) -> Result<Count> {
-    let (stamp, mut count) = (host.stamp(4), Count::default());
+    let stamp = host.stamp(4);
+    let mut count = Count::default();
     let any = || &*ways[fastrand::usize(..ways.len())];
     for other in (0..host.count()).filter(|other| *other != host.me()).cycle().take_while(|_| !is_over.load(Relaxed)) {
         let Some(newest) = versions(any(), stamp, place(host, other, BLOCKS))?[0] else { continue };
@@ -101,7 +109,9 @@ fn read_others(host: &Host<'_>, ways: &[Arc<dyn Disk>], is_over: &AtomicBool) ->
 
 /// Each host has those as partners whose number differs from its own in one bit. So some pair spans any two groups of hosts.
 fn write_then_read(host: &Host<'_>, ways: &[Arc<dyn Disk>]) -> Result<Count> {
-    let (stamp, bits, mut count) = (host.stamp(11), host.count().next_power_of_two().ilog2(), Count::default());
+    let stamp = host.stamp(11);
+    let bits = host.count().next_power_of_two().ilog2();
+    let mut count = Count::default();
     let passes = ((host.share(SHARE) / 3).as_millis() / (PAUSE * ROUNDS as u32).as_millis()).max(bits.into()) as u64;
     let counter = |owner| place(host, owner, BLOCKS);
     write(&*ways[0], stamp, counter(host.me()), 0)?;
@@ -110,7 +120,9 @@ fn write_then_read(host: &Host<'_>, ways: &[Arc<dyn Disk>]) -> Result<Count> {
         if done == passes {
             break;
         }
-        let (partner, first, mut seen) = (host.me() ^ (1 << (done % u64::from(bits))), pass * ROUNDS + 1, Vec::new());
+        let partner = host.me() ^ (1 << (done % u64::from(bits)));
+        let first = pass * ROUNDS + 1;
+        let mut seen = Vec::new();
         host.team.sync()?;
         // all paths of a host take part in turn, and those of the partner in another order
         let way = &*ways[((pass as usize / bits as usize) >> usize::from(host.me() > partner)) % ways.len()];

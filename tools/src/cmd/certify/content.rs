@@ -13,7 +13,8 @@ use luna_lun::Disk;
 pub(super) fn examine(name: &str) -> Result<Option<String>> {
     require_no_loop(name)?;
     let lun = crate::cmd::open_one(name, true)?;
-    let (disk, unreadable) = (&*lun.disk, || format!("cannot read LUN {name}"));
+    let disk = &*lun.disk;
+    let unreadable = || format!("cannot read LUN {name}");
     // the mark is read again, because another host may have begun meanwhile
     let known = existing_content(disk).with_context(unreadable)?;
     let content = match known.filter(|_| !mark::is_set(disk).unwrap_or(false)) {

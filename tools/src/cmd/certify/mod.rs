@@ -104,7 +104,8 @@ fn time(text: &str) -> Result<Duration, String> {
 /// Runs the command. Returns the exit status.
 pub fn run(args: &CertifyArgs) -> Result<u8> {
     let lun = crate::find::lun(&args.lun)?;
-    let (spec, name) = (lun.parse::<LunSpec>()?, args.name.clone().unwrap_or_else(luna_node::options::host_name));
+    let spec = lun.parse::<LunSpec>()?;
+    let name = args.name.clone().unwrap_or_else(luna_node::options::host_name);
     check_arguments(args, &spec, &name)?;
     let has_content = confirm(args, &lun)?;
     let style = ProgressStyle::with_template("{bar:16} {percent:>3} %  {wide_msg}").unwrap_or_else(|_| ProgressStyle::default_bar());
@@ -115,7 +116,8 @@ pub fn run(args: &CertifyArgs) -> Result<u8> {
         Some(program) => Some(Tracked::new(Arc::new(Program(program.clone())))),
         None => (!args.yes && std::io::stdin().is_terminal()).then(|| Tracked::new(Arc::clone(&person) as _)),
     };
-    let (hosts, remarks) = (args.hosts, super::doctor::remarks(&lun));
+    let hosts = args.hosts;
+    let remarks = super::doctor::remarks(&lun);
     let options = Options { lun: spec, name, hosts, time: args.time, operator: operator.clone().map(|one| one as _), remarks };
     let erase = |disk: &dyn Disk| luna_label::superblock::erase_old_superblocks(disk, &[]);
     eprintln!("luna: this test slows the other LUNs of the array; Ctrl-C stops it");
@@ -123,7 +125,8 @@ pub fn run(args: &CertifyArgs) -> Result<u8> {
     let result = follow(&mut run, &person, &signals);
     operator.iter().for_each(|operator| operator.undo());
     let Some(report) = run.report(result.is_ok()) else { return result.map(|()| 0).with_context(|| format!("cannot certify {lun}")) };
-    let (json, hosts) = (serde_json::to_string_pretty(&report)? + "\n", run.progress().hosts);
+    let json = serde_json::to_string_pretty(&report)? + "\n";
+    let hosts = run.progress().hosts;
     // first: a closed pipe ends this process
     let written = args
         .report
@@ -169,7 +172,8 @@ fn check_arguments(args: &CertifyArgs, spec: &LunSpec, name: &str) -> Result<()>
             "--report {}: this file exists, and is no earlier report; give another name",
             file.display()
         );
-        let (place, access) = (if file.exists() { file } else { dir }, rustix::fs::Access::WRITE_OK);
+        let place = if file.exists() { file } else { dir };
+        let access = rustix::fs::Access::WRITE_OK;
         rustix::fs::access(place, access).map_err(std::io::Error::from).with_context(|| format!("cannot write {}", file.display()))?;
     }
     Ok(())
@@ -219,7 +223,8 @@ impl Signals {
 
 /// Shows the progress until the run ends. Without a terminal, it prints each step.
 fn follow(run: &mut Run, person: &Person, Signals { is_interrupted, is_ended }: &Signals) -> luna_certify::Result<()> {
-    let (bar, mut said) = (&person.bar, String::new());
+    let bar = &person.bar;
+    let mut said = String::new();
     loop {
         if person.is_offering.load(SeqCst) && is_interrupted.swap(false, SeqCst) {
             // the checks before the question shall not be lost

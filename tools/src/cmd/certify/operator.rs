@@ -41,7 +41,9 @@ pub(super) fn width(stream: impl std::os::fd::AsFd) -> Option<usize> {
 
 /// Prints a question and reads the answer. `None`: the terminal was closed, or `gives_up` after waiting for so long.
 pub(super) fn answer(question: &str, gives_up: &dyn Fn(Duration) -> bool) -> Option<String> {
-    let (stdin, mut line, begun) = (std::io::stdin(), String::new(), Instant::now());
+    let stdin = std::io::stdin();
+    let mut line = String::new();
+    let begun = Instant::now();
     let moment = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
     let lines = question.lines().flat_map(|line| super::table::wrap(line, width(std::io::stderr()).unwrap_or(80) - 1));
     tell(&(lines.collect::<Vec<_>>().join("\n") + " "));
@@ -212,9 +214,11 @@ mod tests {
 
     #[test]
     fn only_a_cut_that_is_still_open_is_undone() {
-        let (cut, heal) = (Action::CutHost("a".into()), Action::HealHost("a".into()));
+        let cut = Action::CutHost("a".into());
+        let heal = Action::HealHost("a".into());
         for (answer, asked, done) in [(Ok(true), 1, 2), (Ok(true), 2, 2), (Ok(false), 1, 1), (Err("half done".to_owned()), 1, 2)] {
-            let (fake, both) = (Arc::new(Fake(Mutex::default(), answer)), [cut.clone(), heal.clone()]);
+            let fake = Arc::new(Fake(Mutex::default(), answer));
+            let both = [cut.clone(), heal.clone()];
             let tracked = Tracked::new(Arc::clone(&fake) as _);
             both[..asked].iter().for_each(|action| drop(tracked.perform(action)));
             tracked.undo();

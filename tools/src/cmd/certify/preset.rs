@@ -26,7 +26,8 @@ impl Preset {
 
     /// The compatible features and the settings of the volume.
     pub fn for_volume(&self, is_compatible: bool) -> (u64, Settings) {
-        let (advice, mut settings) = (self.advice(), Settings::default());
+        let advice = self.advice();
+        let mut settings = Settings::default();
         for (key, seconds) in [("lease", advice.lease_s), ("failover", advice.failover_s)] {
             // a value outside the range leaves the default
             let _ = settings.set(key, u64::from(seconds.unwrap_or(0)) * 1000);

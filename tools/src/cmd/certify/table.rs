@@ -14,7 +14,8 @@ const SHORT_S: u64 = 120;
 
 /// `hosts`: their names. `width`: that of the terminal.
 pub(super) fn text(report: &Report, lun: &str, hosts: &[String], width: Option<usize>) -> String {
-    let (mut out, width) = (String::new(), width.unwrap_or(WIDE).clamp(HEAD + 20, WIDE));
+    let mut out = String::new();
+    let width = width.unwrap_or(WIDE).clamp(HEAD + 20, WIDE);
     if let Some(first) = report.hosts.first() {
         let maker = [&first.vendor, &first.model, &first.firmware].map(String::as_str).join(" ");
         let maker = wrap(&maker, usize::MAX).into_iter().map(|maker| maker + ", ").collect::<String>();
@@ -101,7 +102,9 @@ mod tests {
         let long = "some words that must be wrapped ".repeat(6);
         let finding = serde_json::json!({"area": "data", "check": "second-registration", "result": "hurts", "found": long, "means": long, "change": long, "figures": {}});
         let checks = vec![serde_json::from_value(finding).expect("a finding")];
-        let (settings, mount_options, hosts) = (Vec::new(), vec!["discard"], vec![luna_certify::Facts::default()]);
+        let settings = Vec::new();
+        let mount_options = vec!["discard"];
+        let hosts = vec![luna_certify::Facts::default()];
         let report = Report { luna: "", verdict: Verdict::Hurts, is_complete: true, seconds: 1, settings, mount_options, hosts, checks };
         for width in [60, 80, 119, 120, 200] {
             let text = text(&report, "/dev/x", &["a".into()], Some(width));
