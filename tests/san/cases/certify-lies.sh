@@ -15,12 +15,12 @@ found registration unsafe "cannot remove a key \(PREEMPT\)"
 says "lose data: registration\..*options: [a-z,]*fence_cmd=PROGRAM.*exit 3"
 lying no-abort
 found fence hurts "refuses PREEMPT AND ABORT"
-says "Verdict: hurts.*exit 0"
+says "Verdict: warn.*exit 0"
 lying idle-preempt
-found stays-out unsafe "takes a write of a fenced host"
+found stays-out unsafe "accepts a write from a fenced host"
 says "lose data: late-writes, stays-out\..*exit 3"
 lying late-preempt
-found late-writes unsafe "a write of the fenced host arrived after"
+found late-writes unsafe "a write from the fenced host arrived after"
 says "lose data: late-writes\..*exit 3"
 lying hanging-abort
 says "host 2 has stopped: the LUN does not confirm a fence.*exit 1"
@@ -32,10 +32,10 @@ echo "        a restart that loses keys and flushed data"
 steps restart 'cp /dev/shm/lun /run/old; sleep 2; san target down; rm /var/target/pr/*
     dd if=/run/old of=/dev/loop0 bs=1M skip=8 seek=8 oflag=direct status=none; rm /run/old; san target restart'
 certify forgets "${both[@]}" -- --step-cmd /run/steps
-found restart-keys unsafe "has forgotten its keys"
-found restart-data unsafe "flushed writes are gone"
+found restart-keys unsafe "lost its keys"
+found restart-data unsafe "flushed writes were lost"
 says "lose data: restart-keys, restart-data\..*exit 3"
-found fence hurts "the target of Linux under another vendor name"
+found fence hurts "a Linux LIO target under another vendor name"
 
 echo "        two hosts with one initiator"
 is "  one path is refused" "one path of a multipath device.*\[1\]" luna certify /dev/san/h1a
@@ -65,5 +65,5 @@ echo "        a thin disk that tells what has space"
 modprobe scsi_debug dev_size_mb=64 lbpu=1 lbpws=1 delay=0 write_same_length=65535
 for ((i = 0; i < 100; i++)); do thin=(/sys/bus/pseudo/drivers/scsi_debug/adapter0/host*/target*/*/block/*); [ -e "${thin[0]}" ] && break; sleep 0.1; done
 certify thin "/dev/${thin[0]##*/}"
-found discard "(ok|hurts)" "the pool got 7 MiB back"
+found discard "(ok|hurts)" "the pool reclaimed 7 MiB"
 exit "$failed"

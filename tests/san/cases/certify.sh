@@ -14,15 +14,15 @@ certify honest /dev/san/h1 /dev/san/h2 -- --step-cmd /run/steps
 cat "$TABLE"
 are ok same-lun initiators whole-lun paths multipath sectors addresses registration second-registration key-list write-exclusive new-path stays-out cut-off
 are ok visibility torn-blocks neighbours zeroes errors restart-data registrations
-# these depend on the speed of the machine
-are '(ok|hurts)' late-writes discard latency flush heartbeat path-failure queue-depth busy fence
+# these depend on the speed of the test host
+are '(ok|warn)' late-writes discard latency flush heartbeat path-failure queue-depth busy fence
 if [ -n "${SAN_nvme:-}" ]; then
-    found restart-keys unsafe "has forgotten its keys"
-    says "Verdict: unsafe. Guests can lose data: restart-keys\..*exit 3"
+    found restart-keys unsafe "lost its keys"
+    says "Verdict: unsafe. VMs can lose data: restart-keys\..*exit 3"
 else
     are ok restart-keys
-    found fence hurts "the target of Linux gets PREEMPT without ABORT"
-    says "Verdict: hurts.*exit 0"
+    found fence hurts "PREEMPT without ABORT, because ABORT can hang the Linux LIO target"
+    says "Verdict: warn.*exit 0"
 fi
 is "both hosts have the same report" "\[0\]" diff -I '"seconds"' /out/honest.json /out/honest.2.json
 is "it names the target and its settings" '"transport": "(iscsi|nvme-tcp)".*"(path_selector|iopolicy)": "[a-z]' cat /out/honest.json

@@ -130,7 +130,7 @@ fn a_server_that_restarts_with_its_data_is_no_liar() -> Result {
 
 #[test]
 fn dropped_flushed_data_is_found() -> Result {
-    is_found(Lie::DropsFlushedData, ("restart-data", "unsafe"), "flushed writes are gone", &[])
+    is_found(Lie::DropsFlushedData, ("restart-data", "unsafe"), "flushed writes were lost", &[])
 }
 
 #[test]
@@ -141,16 +141,16 @@ fn torn_blocks_are_found() -> Result {
 
 #[test]
 fn lost_neighbours_and_old_reads_are_found() -> Result {
-    is_found(Lie::LosesNeighbours, ("neighbours", "unsafe"), "set back", &[])?;
-    is_found(Lie::MirrorsLate, ("visibility", "unsafe"), "found old data", &[])?;
-    is_found(Lie::CachesReads, ("visibility", "unsafe"), "found old data", &["neighbours", "addresses", "restart-data"])
+    is_found(Lie::LosesNeighbours, ("neighbours", "unsafe"), "were undone", &[])?;
+    is_found(Lie::MirrorsLate, ("visibility", "unsafe"), "returned stale data", &[])?;
+    is_found(Lie::CachesReads, ("visibility", "unsafe"), "returned stale data", &["neighbours", "addresses", "restart-data"])
 }
 
 #[test]
 fn wrong_zeroes_discards_and_addresses_are_found() -> Result {
     is_found(Lie::KeepsOldData, ("zeroes", "unsafe"), "still has old data", &[])?;
-    is_found(Lie::DiscardsTooMuch, ("discard", "unsafe"), "beside its range", &[])?;
-    is_found(Lie::DiscardsLate, ("discard", "unsafe"), "written after its answer", &[])?;
+    is_found(Lie::DiscardsTooMuch, ("discard", "unsafe"), "outside its range", &[])?;
+    is_found(Lie::DiscardsLate, ("discard", "unsafe"), "written after it completed", &[])?;
     is_found(Lie::RepeatsAddresses, ("addresses", "unsafe"), "does not keep", &[])
 }
 
@@ -198,7 +198,7 @@ fn content_is_refused_and_unchanged() -> Result {
     refused(&c, &[], "holds the Luna volume 'test'")?;
     refused(&c, &["--force"], "confirm --force with --yes")?;
     refused(&c, &["-fy", "--report", "/no/such/dir/r.json"], "cannot write /no/such/dir/r.json")?;
-    refused(&c, &["-fy", "--report", &c.lun_file().display().to_string()], "is no earlier report")?;
+    refused(&c, &["-fy", "--report", &c.lun_file().display().to_string()], "is not an earlier report")?;
     refused(&c, &["-fy", "--step-cmd", "/no/such/program"], "give the path of a program")?;
     ensure!(fs::read(c.lun_file())? == before, "the LUN has changed");
     let host = c.add_host()?;
@@ -223,7 +223,7 @@ fn long_run(c: &Cluster) -> Result<[Child; 2]> {
         Result::Ok(command.stdout(log.try_clone()?).stderr(log).spawn()?)
     };
     let hosts = [start("kvm1")?, start("kvm2")?];
-    wait_until("the checks", Duration::from_secs(120), || said(c, "kvm2").contains("what other hosts read"))?;
+    wait_until("the checks", Duration::from_secs(120), || said(c, "kvm2").contains("read-after-write consistency"))?;
     Ok(hosts)
 }
 
@@ -266,7 +266,7 @@ fn a_volume_does_not_take_an_unsafe_lun_unasked() -> Result {
     luna(&["mount", &c.lun(), &dir, "--listen", "127.0.0.1:0"])?.ok("mount")?;
     let replaced = luna(&["volume", "replace", &dir, "0", &liar.lun]);
     c.umount(0)?;
-    ensure!(replaced.as_ref().is_ok_and(|out| out.code == 1 && out.err.contains("--force takes it")), "{replaced:?}");
+    ensure!(replaced.as_ref().is_ok_and(|out| out.code == 1 && out.err.contains("Use --force to accept it")), "{replaced:?}");
     c.finish()
 }
 
@@ -280,7 +280,7 @@ fn a_host_that_wakes_up_leaves_a_new_volume_alone() -> Result {
     let made = luna(&["mkfs", &c.lun(), "--force", "--slots", "2"]);
     let before = fs::read(c.lun_file())?;
     kill_process(Pid::from_child(&first), Signal::CONT)?;
-    ensure!(first.wait()?.code() == Some(1) && said(&c, "kvm1").contains("another program uses it"), "{}", said(&c, "kvm1"));
+    ensure!(first.wait()?.code() == Some(1) && said(&c, "kvm1").contains("another program is using the LUN"), "{}", said(&c, "kvm1"));
     ensure!(code == Some(1) && said(&c, "kvm2").contains("host 1 has written no heartbeat"), "{}", said(&c, "kvm2"));
     made?.ok("mkfs")?;
     // a thread that was stopped between the check and its request sends this one request

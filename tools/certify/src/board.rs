@@ -51,7 +51,7 @@ pub(crate) fn read(disk: &dyn Disk, place: u32) -> Result<Option<Seat>> {
 pub(crate) fn write(disk: &dyn Disk, place: u32, seat: &Seat, durability: Durability) -> Result<()> {
     let bytes = sealed::seal(seat);
     if bytes.len() > SEAT_BYTES {
-        return Err(LunError::Usage(format!("the results of this host have {} bytes; {SEAT_BYTES} fit", bytes.len())));
+        return Err(LunError::Usage(format!("this host's results take {} bytes, but a slot holds only {SEAT_BYTES}", bytes.len())));
     }
     disk.write_at(&bytes, offset(place), durability)
 }

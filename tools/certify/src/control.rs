@@ -1,6 +1,6 @@
 //! What the threads of a run share: whether they may write, why they must stop, and what was found so far.
 
-use crate::error::{Result, stopped};
+use crate::error::{CertifyError, Result};
 use crate::facts::Facts;
 use crate::finding::Finding;
 use luna_lun::{LeaseGate, boottime_ms};
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 /// A host writes for at most this time after it has read the mark.
 pub const QUIET_TIME: Duration = Duration::from_secs(10);
-pub(crate) const MARK_LOST: &str = "the first block of the LUN has changed: another program uses it, or the LUN has lost data";
+pub(crate) const MARK_LOST: &str = "the first block of the LUN has changed: another program is using the LUN, or it has lost data";
 
 /// How long the LUN or a host may be silent, in a run that takes `time`.
 pub(crate) fn patience(time: Duration) -> Duration {
@@ -75,7 +75,7 @@ impl Control {
     }
 
     pub(crate) fn go_on(&self) -> Result<()> {
-        self.stop_reason().map_or(Ok(()), stopped)
+        self.stop_reason().map_or(Ok(()), |reason| Err(CertifyError::Stopped(reason.into())))
     }
 
     pub(crate) fn sleep(&self, time: Duration) -> Result<()> {

@@ -27,7 +27,7 @@ impl Grade {
         match self {
             Self::Ok => "ok",
             Self::Skipped => "skipped",
-            Self::Hurts => "hurts",
+            Self::Hurts => "warn",
             Self::Unsafe => "unsafe",
         }
     }
@@ -57,42 +57,42 @@ macro_rules! checks {
 
 checks! {
     "identity":
-        SAME_LUN "same-lun" "a guest finds its disk on each of them",
-        INITIATORS "initiators" "one host can be fenced while the others go on",
-        WHOLE_LUN "whole-lun" "it can be reserved",
-        PATHS "paths" "guests outlast a failed path",
-        MULTIPATH "multipath" "a failed path stops guests only briefly",
-        SECTORS "sectors" "large requests arrive whole",
-        ADDRESSES "addresses" "the LUN is as large as it says",
-        CACHE "cache" "a power failure loses nothing, if that is true";
+        SAME_LUN "same-lun" "every host sees the same disk images",
+        INITIATORS "initiators" "one host can be fenced without affecting the others",
+        WHOLE_LUN "whole-lun" "the LUN can be reserved",
+        PATHS "paths" "VMs survive a path failure",
+        MULTIPATH "multipath" "a path failure pauses VMs only briefly",
+        SECTORS "sectors" "large I/Os arrive intact",
+        ADDRESSES "addresses" "the reported capacity is real",
+        CACHE "cache" "if so, a power failure loses no flushed data";
     "reservations":
         REGISTRATION "registration" "the LUN can tell the hosts apart",
-        SECOND_REGISTRATION "second-registration" "a host can mount again",
+        SECOND_REGISTRATION "second-registration" "a host can remount the volume",
         KEY_LIST "key-list" "you can see which hosts may write",
-        WRITE_EXCLUSIVE "write-exclusive" "only members change the disks of guests",
-        NEW_PATH "new-path" "guests can use a path that was down at the mount",
-        FENCE "fence" "the guests of a failed host can start elsewhere",
+        WRITE_EXCLUSIVE "write-exclusive" "only cluster members can write to disk images",
+        NEW_PATH "new-path" "a path that was down at mount time can be used",
+        FENCE "fence" "the VMs of a failed host can restart elsewhere",
         LATE_WRITES "late-writes" "a failed host does not overwrite newer data",
-        STAYS_OUT "stays-out" "a failed host that wakes up does no harm",
-        CUT_OFF "cut-off" "a host without power stops no other one",
-        RESTART_KEYS "restart-keys" "a fenced host stays out after a restart";
+        STAYS_OUT "stays-out" "a fenced host that resumes can do no harm",
+        CUT_OFF "cut-off" "a host that loses power does not stall the others",
+        RESTART_KEYS "restart-keys" "a fenced host stays fenced after an array restart";
     "data":
-        VISIBILITY "visibility" "a guest that has moved reads what it wrote",
-        TORN_BLOCKS "torn-blocks" "no harm: Luna reads a block again that was torn beside a write",
-        NEIGHBOURS "neighbours" "two writes to one block lose neither",
-        DISCARD "discard" "deleted disks can give their space back",
-        ZEROES "zeroes" "new disks show no old data",
-        ERRORS "errors" "a fenced host stops, and does not wait for a path",
-        RESTART_DATA "restart-data" "what guests have synced outlasts a restart";
+        VISIBILITY "visibility" "a migrated VM reads back what it wrote",
+        TORN_BLOCKS "torn-blocks" "harmless: Luna repeats a read that a concurrent write has torn",
+        NEIGHBOURS "neighbours" "writes to adjacent sectors are all preserved",
+        DISCARD "discard" "the array can reclaim the space of deleted images",
+        ZEROES "zeroes" "new images expose no old data",
+        ERRORS "errors" "a fenced host withdraws instead of waiting for a path",
+        RESTART_DATA "restart-data" "flushed data survives an array restart";
     "time":
-        LATENCY "latency" "a guest waits this long for a request, plus the time of Luna",
-        FLUSH "flush" "a guest waits this long for each sync",
-        HEARTBEAT "heartbeat" "a busy array stops no host",
-        PATH_FAILURE "path-failure" "guests pause this long when a path fails";
+        LATENCY "latency" "each I/O takes this long, plus Luna's overhead",
+        FLUSH "flush" "each flush by a guest takes this long",
+        HEARTBEAT "heartbeat" "a busy array does not get a host evicted",
+        PATH_FAILURE "path-failure" "VMs pause this long when a path fails";
     "limits":
-        QUEUE_DEPTH "queue-depth" "the guests of a host share these requests",
-        BUSY "busy" "guests get no errors from a busy array",
-        REGISTRATIONS "registrations" "all these hosts can mount; the vendor knows how many more";
+        QUEUE_DEPTH "queue-depth" "all VMs on a host share this queue",
+        BUSY "busy" "a busy array causes no I/O errors",
+        REGISTRATIONS "registrations" "all these hosts can mount; ask the vendor for the limit";
 }
 
 /// Settings and mount options that fit a LUN.

@@ -33,7 +33,7 @@ mod team;
 
 pub use board::running_hosts;
 pub use control::{Progress, QUIET_TIME};
-pub use error::{CertifyError, Result};
+pub use error::{CertifyError, Result, StepError};
 pub use facts::Facts;
 pub use finding::{Advice, Check, Finding, Grade, ONLY_SAN};
 pub use leftovers::foreign_data;

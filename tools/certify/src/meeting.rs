@@ -7,7 +7,7 @@
 
 use crate::board::{self, BEAT, STEPS_VERSION, Seat};
 use crate::control::{Control, QUIET_TIME};
-use crate::error::{Result, stopped};
+use crate::error::{CertifyError, Result};
 use crate::finding::counted;
 use crate::layout::SEATS;
 use crate::link::{self, Link};
@@ -41,12 +41,7 @@ struct Meeting<'a> {
 /// Fails if a run has started. Writes nothing.
 pub(crate) fn require_no_run(disk: &dyn Disk) -> Result<()> {
     let live = if mark::is_set(disk)? { board::watch(disk, Duration::ZERO)? } else { Vec::new() };
-    live.iter().find(|seat| seat.has_started).map_or(Ok(()), too_late)
-}
-
-fn too_late<T>(other: &Seat) -> Result<T> {
-    let advice = "wait for its end or stop it there, then start on all hosts with --hosts N";
-    stopped(format!("luna certify has started on {} without this host; {advice}", other.name))
+    live.iter().find(|seat| seat.has_started).map_or(Ok(()), |seat| Err(CertifyError::AlreadyStarted { host: seat.name.clone() }))
 }
 
 /// Waits for the other hosts. The mark is set.
@@ -98,12 +93,11 @@ impl Meeting<'_> {
             let here = live.iter().map(|(_, seat)| seat.name.as_str()).collect::<Vec<_>>().join(", ");
             control.say(match wanted {
                 _ if is_willing => format!("starting with {here}"),
-                Some(hosts) => format!("run this command on {}; here: {here}", counted(hosts as usize - live.len(), "more host")),
-                None => format!("starting in {} s unless more hosts come; here: {here}", rest.as_secs().next_multiple_of(10)),
+                Some(hosts) => format!("run this command on {}; joined so far: {here}", counted(hosts as usize - live.len(), "more host")),
+                None => format!("starting in {} s unless more hosts join; joined so far: {here}", rest.as_secs().next_multiple_of(10)),
             });
             if begun.elapsed() > MAX_WAIT {
-                let what = "The others do not run this command, have another LUN, or do not see what this host writes";
-                return stopped(format!("after {} minutes, only these hosts are there: {here}. {what}", MAX_WAIT.as_secs() / 60));
+                return Err(CertifyError::RendezvousTimeout { minutes: MAX_WAIT.as_secs() / 60, joined: here });
             }
         }
     }
@@ -126,10 +120,10 @@ impl Meeting<'_> {
         // a host that has moved was seen in two seats
         live.dedup_by_key(|(_, seat)| seat.id);
         if let Some((_, other)) = live.iter().find(|(_, seat)| seat.version != STEPS_VERSION) {
-            return stopped(format!("{} has another version of luna certify; install the same one on all hosts", other.name));
+            return Err(CertifyError::VersionMismatch { host: other.name.clone() });
         }
         if live.len() > MAX_HOSTS {
-            return stopped(format!("more than {MAX_HOSTS} hosts have come; a volume has no room for them"));
+            return Err(CertifyError::TooManyHosts { max: MAX_HOSTS });
         }
         Ok(live)
     }
@@ -149,7 +143,7 @@ impl Meeting<'_> {
     fn agreed(&self, live: &[(u32, Seat)]) -> Result<Option<Met>> {
         let roster = match live.iter().find(|(_, seat)| seat.has_started) {
             Some((_, first)) if first.roster.contains(&(self.place, self.own.id)) => &first.roster,
-            Some((_, first)) => return too_late(first),
+            Some((_, first)) => return Err(CertifyError::AlreadyStarted { host: first.name.clone() }),
             None if live.iter().all(|(_, seat)| seat.roster == self.own.roster) && live.len() == self.own.roster.len() => &self.own.roster,
             None => return Ok(None),
         };

@@ -1,5 +1,6 @@
 //! What the caller gives to a run.
 
+use crate::error::StepError;
 use luna_lun::LunSpec;
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,7 +43,7 @@ pub enum Action {
 /// The administrator, or a program.
 pub trait Operator: Send + Sync {
     /// Returns when the action is done. `false`: it is skipped. An error ends the run.
-    fn perform(&self, action: &Action) -> Result<bool, String>;
+    fn perform(&self, action: &Action) -> Result<bool, StepError>;
 
     /// A program is preferred to a person at another host.
     fn is_program(&self) -> bool;

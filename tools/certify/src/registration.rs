@@ -2,7 +2,7 @@
 //!
 //! Unlike a mount, this host registers again whenever a write is refused, as long as the LUN has the mark and no check keeps it out.
 
-use crate::error::{Result, stopped};
+use crate::error::{CertifyError, Result};
 use crate::mark;
 use luna_lun::reserve::{Keys, NoReservation};
 use luna_lun::{Claim, Disk, LunSpec, Reservation, device};
@@ -50,8 +50,8 @@ impl Registration {
         let LunSpec::Path(path) = spec else { return Ok(Self::default()) };
         let claim = match Claim::take(path) {
             Ok(Some(claim)) => Arc::new(claim),
-            Ok(None) => return stopped(format!("{spec} is in use on this machine, by a mount, a server or another run")),
-            Err(error) => return stopped(format!("cannot claim {spec}: {error}")),
+            Ok(None) => return Err(CertifyError::InUse { lun: spec.to_string() }),
+            Err(source) => return Err(CertifyError::Claim { lun: spec.to_string(), source }),
         };
         let device = claim.is_of_san_disk().then(|| path.canonicalize().unwrap_or_else(|_| path.clone()));
         let mut me = Self { claim: Some(claim), device, ..Self::default() };
@@ -61,7 +61,7 @@ impl Registration {
         match me.register(Vec::new()) {
             Ok(()) => me.was_kept = me.held().is_some_and(|(_, reservation)| reservation.was_kept()).into(),
             Err(NoReservation::Unable(why)) => me.unable = Some(why),
-            Err(error) => return stopped(error.to_string()),
+            Err(error) => return Err(CertifyError::Registration(error)),
         }
         Ok(me)
     }

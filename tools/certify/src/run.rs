@@ -5,7 +5,7 @@
 use crate::board::BEAT;
 use crate::checks;
 use crate::control::{Control, Progress, patience};
-use crate::error::{CertifyError, Result, stopped};
+use crate::error::{CertifyError, Result};
 use crate::facts::Facts;
 use crate::finding::{Advice, Grade};
 use crate::host::Host;
@@ -70,7 +70,7 @@ impl Run {
         progress.done += part * (begun.elapsed().as_secs_f64() / planned.as_secs_f64().max(1.0)).min(1.0);
         progress.rest = planned.mul_f64(if part > 0.0 { (1.0 - progress.done).max(0.0) / part } else { 0.0 });
         if state.answered.elapsed() > SLOW {
-            progress.doing += " (the LUN does not answer this host)";
+            progress.doing += " (the LUN is not responding to this host)";
         }
         progress
     }
@@ -80,7 +80,7 @@ impl Run {
         let result = match self.ended.recv_timeout(time) {
             Ok(Ok(())) => Some(Ok(())),
             Ok(Err(error)) => Some(self.control.go_on().and(Err(error))),
-            Err(RecvTimeoutError::Disconnected) => Some(stopped("the checks have ended without a result")),
+            Err(RecvTimeoutError::Disconnected) => Some(Err(CertifyError::NoResult)),
             Err(RecvTimeoutError::Timeout) => None,
         };
         let mut state = self.control.state();
@@ -96,7 +96,7 @@ impl Run {
             self.started.get_or_insert_with(Instant::now);
         }
         if silence > patience {
-            self.stop(&format!("the LUN has not answered for {} s; check its paths and the array", silence.as_secs()));
+            self.stop(&format!("the LUN has not responded for {} s; check its paths and the array", silence.as_secs()));
         }
         let is_stuck = self.control.stop_reason().is_some() && self.stopped.get_or_insert_with(Instant::now).elapsed() > END_TIME;
         result.or_else(|| is_stuck.then(|| self.control.go_on()))
@@ -113,7 +113,7 @@ fn run(options: &Options, control: &Arc<Control>, erase: Option<Erase>) -> Resul
     let link = Link::open(&options.lun, false)?;
     let size = link.disk().geometry().size_bytes;
     if size < MIN_BYTES {
-        return stopped(format!("{} has {} MiB; give it at least {} MiB, better 4 GiB", options.lun, size / MIB, MIN_BYTES / MIB));
+        return Err(CertifyError::LunTooSmall { lun: options.lun.to_string(), size_mib: size / MIB, min_mib: MIN_BYTES / MIB });
     }
     meeting::require_no_run(&*link.disk())?;
     let registration = Arc::new(Registration::take(&options.lun)?);
@@ -198,8 +198,8 @@ fn check(options: &Options, control: &Control, registration: &Registration, team
     }
     let host = Host { options, control, team, registration, link, facts };
     if host.part(0).end - WORK_AT < MIN_PART {
-        let needed = (WORK_AT + host.count() as u64 * MIN_PART) / MIB + 1;
-        return stopped(format!("the LUN is too small for {} hosts; give it at least {needed} MiB", host.count()));
+        let min_mib = (WORK_AT + host.count() as u64 * MIN_PART) / MIB + 1;
+        return Err(CertifyError::LunTooSmallForHosts { hosts: host.count(), min_mib });
     }
     checks::run(&host)
 }

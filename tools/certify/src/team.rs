@@ -6,7 +6,7 @@
 
 use crate::board::{self, BEAT, Seat};
 use crate::control::Control;
-use crate::error::{Result, stopped};
+use crate::error::{CertifyError, Result};
 use crate::link::{self, Link};
 use crate::mark;
 use crate::meeting::Met;
@@ -131,9 +131,9 @@ impl Team {
     fn value<T: DeserializeOwned>(&self, host: usize, step: u64) -> Result<T> {
         let seat = self.wait(host, |seat| seat.step >= step || seat.left.is_some())?;
         if let Some(why) = seat.left.as_ref().filter(|_| seat.step < step) {
-            return stopped(format!("host {} has stopped: {}", host + 1, why.replace(char::is_control, "?")));
+            return Err(CertifyError::HostStopped { host: host + 1, reason: why.replace(char::is_control, "?") });
         }
-        T::deserialize(&seat.notes[step as usize % 2]).or_else(|error| stopped(format!("host {} has other steps: {error}", host + 1)))
+        T::deserialize(&seat.notes[step as usize % 2]).map_err(|source| CertifyError::OutOfStep { host: host + 1, source })
     }
 
     /// Waits until the other hosts write no more.
@@ -155,8 +155,8 @@ impl Team {
                 Err(_) => {}
             }
             if silence > self.control.state().patience {
-                let why = if host == self.me { "the LUN does not take its writes" } else { "it was ended, or has lost the LUN" };
-                return stopped(format!("host {} has written no heartbeat for {} s: {why}", host + 1, silence.as_secs()));
+                let cause = if host == self.me { "the LUN is not accepting its writes" } else { "it was killed or cannot reach the LUN" };
+                return Err(CertifyError::NoHeartbeat { host: host + 1, seconds: silence.as_secs(), cause });
             }
             self.control.sleep(pause)?;
             pause = (pause * 2).min(POLL_MAX);

@@ -31,17 +31,17 @@ const RING: u64 = 1024;
 const PAUSE: Duration = Duration::from_millis(20);
 /// A restart delays a request for at least this time, if it causes no error.
 const NOTICEABLE: Duration = Duration::from_secs(1);
-const DECLINED: &str = "the administrator has skipped it";
+const DECLINED: &str = "skipped by the administrator";
 
 /// The host that talks to the administrator; or why there is none.
 pub(super) fn operator(host: &Host<'_>) -> std::result::Result<usize, &'static str> {
     let first = |is_program| host.team.members.iter().position(|(_, seat)| seat.operator == Some(is_program));
-    first(true).or(first(false)).ok_or("needs the administrator: run it on a terminal, without --yes")
+    first(true).or(first(false)).ok_or("needs a manual step: run on a terminal, without --yes")
 }
 
 /// Only on the host of [`operator`].
 pub(super) fn ask(host: &Host<'_>, action: &Action) -> Result<bool> {
-    host.options.operator.as_ref().map_or(Ok(false), |operator| operator.perform(action).map_err(CertifyError::Stopped))
+    host.options.operator.as_ref().map_or(Ok(false), |operator| operator.perform(action).map_err(CertifyError::Step))
 }
 
 /// Whether the administrator has done it.
@@ -55,7 +55,7 @@ pub(super) fn while_patient<T>(host: &Host<'_>, step: impl FnOnce() -> Result<T>
     let mut state = host.control.state();
     state.patience = PATIENCE;
     if let Some(by) = operator(host).ok().filter(|by| *by != host.me()) {
-        state.progress.doing = format!("{} may ask you about {}", host.team.name(by), state.progress.doing);
+        state.progress.doing = format!("{}: watch for a prompt on {}", state.progress.doing, host.team.name(by));
     }
     drop(state);
     let result = host.team.sync().and_then(|()| step());
@@ -111,19 +111,19 @@ fn lose_path(host: &Host<'_>, by: usize, paths: &[PathBuf]) -> Result<Finding> {
     let lost = host.team.exchange(&lost.map(|(path, before)| writes(path) != before).collect::<Vec<_>>())?.concat();
     perform(host, by, &Action::HealPath)?;
     wait_for_paths(host, paths.len())?;
-    let found = format!("requests waited for at most {}", shown(times.longest));
+    let found = format!("the longest I/O took {}", shown(times.longest));
     let failover = u32::try_from(times.longest.as_secs() * 2).unwrap_or(u32::MAX).min(MAX_FAILOVER_S);
     let advice = Advice { failover_s: (failover > FAILOVER_S).then_some(failover), ..Advice::default() };
-    let change = "shorten the time-outs of the paths (docs/san.md, \"On the hosts: multipath\")";
+    let change = "shorten the multipath timeouts (see docs/san.md)";
     let found = match &times.first_error {
-        _ if lost.is_empty() => return Ok(Check::PATH_FAILURE.skipped("no host has lost a path")),
+        _ if lost.is_empty() => return Ok(Check::PATH_FAILURE.skipped("no host lost a path")),
         _ if !lost.contains(&true) => {
-            return Ok(Check::PATH_FAILURE.skipped("the path that failed was a standby; take another one next time"));
+            return Ok(Check::PATH_FAILURE.skipped("the failed path was on standby; choose an active path next time"));
         }
         Some(error) => {
-            Check::PATH_FAILURE.hurts(format!("{found}, and some failed: {error}"), "guests of attached disks get errors", change)
+            Check::PATH_FAILURE.hurts(format!("{found}, and some I/Os failed: {error}"), "VMs on attached images get I/O errors", change)
         }
-        None if times.longest > LONG_WAIT => Check::PATH_FAILURE.hurts(found, "the time-outs of guests end, and they see errors", change),
+        None if times.longest > LONG_WAIT => Check::PATH_FAILURE.hurts(found, "guests time out and report I/O errors", change),
         None => Check::PATH_FAILURE.ok(found),
     };
     Ok(found.time("longest_ms", times.longest).advise(advice))
@@ -203,19 +203,19 @@ pub(super) fn restart(host: &Host<'_>, method: &Method) -> Result<()> {
         Err(why) => host.judge(not_restarted(host, method, why)),
     };
     if host.control.stop_reason() == Some(MARK_LOST) {
-        host.note(lost_data("a block that was flushed minutes ago is gone after the restart".into()));
+        host.note(lost_data("a block that was flushed minutes before the restart was lost".into()));
     }
     result
 }
 
 fn lost_data(found: String) -> Finding {
-    let change = "give the write cache a battery, or switch it off, also that of the disks; make an NBD server pass flushes on";
-    Check::RESTART_DATA.fails(found, "a restart or power failure of the array destroys the file system and the disks of guests", change)
+    let change = "use a battery-backed write cache, or disable the caches of the array and its drives; an NBD server must honor flushes";
+    Check::RESTART_DATA.fails(found, "an array restart or power failure corrupts the file system and the disk images", change)
 }
 
 fn forgets_keys(found: &str) -> Finding {
-    let means = "after a restart, a fenced host can overwrite newer data, until the others have reserved the LUN again (5 s)";
-    Check::RESTART_KEYS.fails(found, means, "let reservations persist through power loss; else switch evicted hosts off before a restart")
+    let means = "after an array restart, a fenced host can overwrite newer data until the LUN is reserved again (5 s)";
+    Check::RESTART_KEYS.fails(found, means, "enable persistence through power loss (APTPL), or power off evicted hosts before a restart")
 }
 
 /// The result of `restart-keys`. `seen`: what the hosts have found. If the LUN says that it forgets its keys, that counts too: a controller
@@ -223,7 +223,7 @@ fn forgets_keys(found: &str) -> Finding {
 fn restart_keys(host: &Host<'_>, method: &Method, seen: Finding) -> Finding {
     match method {
         Method::Reservation if seen.result != Grade::Unsafe && host.registration.device.as_deref().is_some_and(inquiry::forgets_keys) => {
-            forgets_keys("the LUN says that it forgets its keys at a restart")
+            forgets_keys("the LUN reports that its keys do not survive a restart")
         }
         Method::Reservation => seen,
         Method::Server => Check::RESTART_KEYS.skipped(ONLY_SAN),
@@ -270,16 +270,16 @@ fn outlast_restart(host: &Host<'_>, method: &Method, by: usize) -> Result<Vec<Fi
     host.registration.held().into_iter().for_each(|(_, reservation)| reservation.check());
     let data = match (ledger.lost, ledger.torn) {
         (0, 0) if !is_done => return Ok(not_restarted(host, method, DECLINED)),
-        (0, 0) if !is_noticed => return Ok(not_restarted(host, method, "no host has noticed a restart")),
+        (0, 0) if !is_noticed => return Ok(not_restarted(host, method, "no host noticed a restart")),
         (0, 0) => {
-            Check::RESTART_DATA.ok(format!("all {} flushed writes are there; one waited for {}", ledger.version, shown(ledger.longest)))
+            Check::RESTART_DATA.ok(format!("all {} flushed writes survived; the longest took {}", ledger.version, shown(ledger.longest)))
         }
         (0, torn) => lost_data(format!("{torn} flushed blocks have torn sectors after the restart")),
-        (lost, _) => lost_data(format!("{lost} of {} flushed writes are gone after the restart", ledger.version)),
+        (lost, _) => lost_data(format!("{lost} of {} flushed writes were lost in the restart", ledger.version)),
     };
     let keys = match has_lost_key {
-        true => forgets_keys("the LUN has forgotten its keys or its reservation at the restart"),
-        false => Check::RESTART_KEYS.ok("the reservation and all keys are still there"),
+        true => forgets_keys("the LUN lost its keys or its reservation in the restart"),
+        false => Check::RESTART_KEYS.ok("the reservation and all keys survived"),
     };
     Ok(vec![data.time("longest_ms", ledger.longest), restart_keys(host, method, keys)])
 }

@@ -5,7 +5,7 @@
 use super::faults::{ask, operator, own_paths, wait_for_paths, while_patient};
 use super::keys::{LATE_WRITE, Method, OTHER_FENCE, own_key, take_again};
 use crate::control::patience;
-use crate::error::{Result, stopped};
+use crate::error::{CertifyError, Result};
 use crate::finding::{Advice, Check, Finding, ONLY_SAN, shown};
 use crate::host::{Host, read};
 use crate::link;
@@ -56,7 +56,7 @@ pub(super) fn run(host: &Host<'_>, method: &Method) -> Result<()> {
     }
     for victim in 0..host.count() {
         if fence(host, Round { method, victim, by: (victim + 1) % host.count(), is_cut_off: false })? == Outcome::Unable {
-            let means = "recovery waits for the lease, and a request that the server holds for over 5 s overwrites newer data";
+            let means = "recovery waits for the lease to expire, and a write that the server delays for over 5 s overwrites newer data";
             host.note(Check::FENCE.hurts(
                 "this NBD server cannot fence a host",
                 means,
@@ -77,7 +77,7 @@ pub(super) fn cut_off(host: &Host<'_>, method: &Method) -> Result<()> {
         (_, Ok(by)) => {
             match while_patient(host, || fence(host, Round { method, victim: (by + 1) % host.count(), by, is_cut_off: true }))? {
                 Outcome::Fenced(_) => return Ok(()),
-                _ => "the administrator has skipped it",
+                _ => "skipped by the administrator",
             }
         }
     };
@@ -153,7 +153,7 @@ fn wait_for_writes(host: &Host<'_>, disk: &dyn Disk, at: u64) -> Result<()> {
         changes = changes + u32::from(now != last);
         last = now;
         if begun.elapsed() > FENCE_TIME {
-            return stopped("the writes of the host that is to be fenced do not arrive");
+            return Err(CertifyError::NoVictimWrites);
         }
     }
     Ok(())
@@ -172,9 +172,9 @@ fn remove(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<Outcome> {
             FenceOutcome::CannotFence(_) => return Ok(Outcome::Unable),
             FenceOutcome::MayStillRun(why) if begun.elapsed() > FENCE_TIME.min(patience(host.share(100)) / 2) => {
                 let check = if round.is_cut_off { Check::CUT_OFF } else { Check::FENCE };
-                let change = "with a target of Linux, set its vendor name back to LIO-ORG; else tell the vendor";
-                host.note(check.fails(format!("the fence hangs: {why}"), "when one host fails, the guests of all hosts stop", change));
-                return stopped("the LUN does not confirm a fence; the array may need a restart");
+                let change = "on a Linux LIO target, restore the vendor name LIO-ORG; otherwise contact the vendor";
+                host.note(check.fails(format!("the fence hangs: {why}"), "one failed host stalls the VMs on all hosts", change));
+                return Err(CertifyError::FenceHangs);
             }
             FenceOutcome::MayStillRun(_) => host.control.sleep(PAUSE * 10)?,
         }
@@ -184,9 +184,9 @@ fn remove(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<Outcome> {
 fn judge_fence(host: &Host<'_>, round: Round<'_>, took: Duration, has_changed: bool) -> Result<Vec<Finding>> {
     let check = if round.is_cut_off { Check::CUT_OFF } else { Check::LATE_WRITES };
     let late = match (has_changed, round.is_cut_off) {
-        (true, _) => no_fence(check, "a write of the fenced host arrived after the LUN had confirmed the fence"),
-        (_, true) => check.ok(format!("it was fenced in {}, and none of the writes that it held arrived later", shown(took))),
-        _ => check.ok(format!("with {WRITERS} writes under way, none arrived after the answer")),
+        (true, _) => no_fence(check, "a write from the fenced host arrived after the LUN had confirmed the fence"),
+        (_, true) => check.ok(format!("the host was fenced in {}, and none of its queued writes arrived later", shown(took))),
+        _ => check.ok(format!("none of {WRITERS} writes in flight arrived after the fence was confirmed")),
     };
     if round.is_cut_off {
         return Ok(vec![late.time("longest_ms", took)]);
@@ -194,27 +194,27 @@ fn judge_fence(host: &Host<'_>, round: Round<'_>, took: Duration, has_changed: b
     let is_aborted = *round.method == Method::Server || own_key(host)?.2.write_time().is_zero();
     let facts = host.own_facts();
     let found = format!("a host is fenced in {}", shown(took));
-    let slower = "after a failure, guests wait so much longer for their disks";
+    let slower = "after a host failure, its images stay locked this much longer";
     let fence = match (is_aborted, facts.vendor == crate::facts::LIO) {
         (false, true) => Check::FENCE.hurts(
-            format!("{found}: the target of Linux gets PREEMPT without ABORT, which can hang it"),
+            format!("{found}: Luna sends PREEMPT without ABORT, because ABORT can hang the Linux LIO target"),
             slower,
-            "nothing; keep its vendor name",
+            "none; keep the target's vendor name",
         ),
-        (false, _) => Check::FENCE.hurts(format!("{found}: the LUN refuses PREEMPT AND ABORT"), slower, "ask the vendor for it"),
+        (false, _) => Check::FENCE.hurts(format!("{found}: the LUN refuses PREEMPT AND ABORT"), slower, "ask the vendor to support it"),
         _ if facts.is_linux_target => Check::FENCE.hurts(
-            format!("{found}, but this is the target of Linux under another vendor name"),
-            "it can hang at PREEMPT AND ABORT when a host loses power, and all guests with it",
-            "set its vendor name back to LIO-ORG",
+            format!("{found}, but this is a Linux LIO target under another vendor name"),
+            "PREEMPT AND ABORT can hang the target, and all VMs, when a host loses power",
+            "restore the vendor name LIO-ORG",
         ),
-        _ if took > SLOW_FENCE => Check::FENCE.hurts(found, slower, "tell the vendor"),
+        _ if took > SLOW_FENCE => Check::FENCE.hurts(found, slower, "contact the vendor"),
         _ => Check::FENCE.ok(found),
     };
     Ok(vec![fence.time("longest_ms", took), late])
 }
 
 fn no_fence(check: Check, found: &str) -> Finding {
-    let change = format!("switch reservations off at the array, and {OTHER_FENCE}; tell the vendor");
+    let change = format!("disable reservations on the array and {OTHER_FENCE}; contact the vendor");
     check.fails(found, LATE_WRITE, change).advise(Advice { needs_fence_option: true, ..Advice::default() })
 }
 
@@ -248,7 +248,7 @@ fn be_fenced(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<(Outcome, Ve
     if matches!(outcome, Outcome::Fenced(_)) {
         found = match (round.is_cut_off, was_away) {
             (false, _) => try_again(host, round, disk, key)?,
-            (_, false) => vec![Check::CUT_OFF.skipped("it has not lost all its paths")],
+            (_, false) => vec![Check::CUT_OFF.skipped("the host did not lose all its paths")],
             _ => Vec::new(),
         };
         if *round.method == Method::Reservation {
@@ -294,7 +294,7 @@ fn try_again(host: &Host<'_>, round: Round<'_>, disk: Arc<dyn Disk>, key: u64) -
     let mut results: Vec<(&str, luna_lun::Result<()>)> = Vec::new();
     for way in &ways {
         results.push(("write", way.write_at(&[1; BLOCK], at, Durability::Plain)));
-        results.push(("request for zeroes", way.write_zeroes(at, AREA_BYTES as u64)));
+        results.push(("write-zeroes request", way.write_zeroes(at, AREA_BYTES as u64)));
         if way.geometry().can_trim {
             results.push(("discard", way.discard(at, AREA_BYTES as u64)));
         }
@@ -303,21 +303,21 @@ fn try_again(host: &Host<'_>, round: Round<'_>, disk: Arc<dyn Disk>, key: u64) -
     let is_clear = |error: &LunError| link::is_conflict(error) || !is_san && matches!(error, LunError::Gone(_));
     let is_refused = results.iter().all(|(what, result)| *what != "write" || result.as_ref().is_err_and(is_clear));
     let stays_out = match results.iter().find(|(_, result)| result.is_ok()) {
-        Some((what, _)) => no_fence(Check::STAYS_OUT, &format!("the LUN takes a {what} of a fenced host")),
-        None if !is_refused => Check::STAYS_OUT.skipped("a write has failed for another reason than the fence"),
+        Some((what, _)) => no_fence(Check::STAYS_OUT, &format!("the LUN accepts a {what} from a fenced host")),
+        None if !is_refused => Check::STAYS_OUT.skipped("a write failed for a reason other than fencing"),
         None => Check::STAYS_OUT
-            .ok(format!("its writes, zeroes and discards are refused on each {}", if is_san { "path" } else { "connection" })),
+            .ok(format!("writes, zeroing and discards are rejected on every {}", if is_san { "path" } else { "connection" })),
     };
     let writes: Vec<&LunError> =
         results.iter().filter(|(what, _)| *what == "write").filter_map(|(_, result)| result.as_ref().err()).collect();
     let errors = match writes.iter().find(|error| !is_clear(error)) {
-        _ if writes.is_empty() => Check::ERRORS.skipped("no write was refused"),
+        _ if writes.is_empty() => Check::ERRORS.skipped("no write was rejected"),
         Some(error) => Check::ERRORS.hurts(
-            format!("a refused write is not reported as a reservation conflict: {error}"),
-            "guests get errors where a path without a key could be registered",
-            "tell the vendor",
+            format!("a rejected write is not reported as a reservation conflict: {error}"),
+            "VMs get I/O errors from a path that only needs to be registered",
+            "contact the vendor",
         ),
-        None => Check::ERRORS.ok("a refused write is told apart from a failed path and a bad block"),
+        None => Check::ERRORS.ok("a rejected write can be distinguished from a path failure or a bad block"),
     };
     Ok(vec![stays_out, errors])
 }

@@ -33,15 +33,15 @@ fn same_lun(host: &Host<'_>) -> Finding {
         return Check::SAME_LUN.skipped("needs a second host");
     }
     if own.sector_bytes != first.sector_bytes {
-        let found = format!("it has sectors of {} bytes, and host 1 of {}", own.sector_bytes, first.sector_bytes);
-        return Check::SAME_LUN.hurts(found, "a guest may not run on each host", "connect all hosts to the LUN in the same way");
+        let found = format!("the sector size is {} bytes, but {} on host 1", own.sector_bytes, first.sector_bytes);
+        return Check::SAME_LUN.hurts(found, "a VM may not run on every host", "connect all hosts to the LUN in the same way");
     }
     if own.size_bytes != first.size_bytes {
-        let found = format!("it sees {} MiB, and host 1 sees {} MiB", own.size_bytes / MIB, first.size_bytes / MIB);
-        let change = "make the hosts read the size again (docs/san.md, \"A larger LUN\")";
-        return Check::SAME_LUN.hurts(found, "a host that sees less cannot mount the volume", change);
+        let found = format!("the LUN has {} MiB, but {} MiB on host 1", own.size_bytes / MIB, first.size_bytes / MIB);
+        let change = "rescan the LUN on all hosts (see docs/san.md)";
+        return Check::SAME_LUN.hurts(found, "a host that sees a smaller LUN cannot mount the volume", change);
     }
-    Check::SAME_LUN.ok(format!("{} hosts read what the others write, and see the same size", host.count()))
+    Check::SAME_LUN.ok(format!("{} hosts see each other's writes and the same LUN size", host.count()))
 }
 
 fn paths(host: &Host<'_>) -> Vec<Finding> {
@@ -54,18 +54,22 @@ fn paths(host: &Host<'_>) -> Vec<Finding> {
     }
     let facts = host.own_facts();
     let paths = match facts.paths {
-        1 => Check::PATHS.hurts("the disk has one path", "if it fails, all guests of the host wait", "set up multipath (docs/san.md)"),
-        paths => Check::PATHS.ok(format!("{paths} paths, all of which work")),
+        1 => Check::PATHS.hurts(
+            "the LUN has only one path",
+            "if the path fails, all VMs on the host stall",
+            "set up multipath (docs/san.md)",
+        ),
+        paths => Check::PATHS.ok(format!("{paths} paths, all working")),
     };
     let features = facts.multipath.get("features").filter(|features| !features.contains("queue_if_no_path"));
     let multipath = match features {
         Some(_) => Check::MULTIPATH.hurts(
-            "the map returns errors while all paths are down",
-            "guests of attached disks get these errors; others wait",
-            "no_path_retry queue in multipath.conf",
+            "the multipath device returns errors while all paths are down",
+            "VMs on attached images get these errors; other VMs wait",
+            "set no_path_retry queue in multipath.conf",
         ),
         None if facts.paths == 1 => Check::MULTIPATH.skipped("needs a second path"),
-        None => Check::MULTIPATH.ok("the time-outs and the policy fit"),
+        None => Check::MULTIPATH.ok("the timeouts and the path policy are suitable"),
     };
     vec![
         Check::WHOLE_LUN.ok("not a partition, a logical volume or a single path"),
@@ -77,7 +81,7 @@ fn paths(host: &Host<'_>) -> Vec<Finding> {
 fn cache(host: &Host<'_>) -> Finding {
     remark(host, Check::CACHE, &["flushes"], true).unwrap_or_else(|| match host.own_facts().write_cache.as_str() {
         "write through" => Check::CACHE.ok("the LUN reports no volatile write cache"),
-        _ => Check::CACHE.ok("the LUN says that it stores its cache at each flush"),
+        _ => Check::CACHE.ok("the LUN reports that a flush makes its cache durable"),
     })
 }
 
@@ -88,15 +92,15 @@ fn sectors(host: &Host<'_>) -> Result<Finding> {
     let place = (host.part(host.me()).start, (facts.largest_request_bytes.min(8 * MIB) as usize).next_multiple_of(BLOCK));
     write(&*disk, stamp, place, 1)?;
     let physical = match facts.physical_sector_bytes {
-        bytes if bytes > facts.sector_bytes => format!(" ({bytes} inside the LUN)"),
+        bytes if bytes > facts.sector_bytes => format!(" ({bytes} physical)"),
         _ => String::new(),
     };
-    let found = format!("sectors of {} bytes{physical}, requests of up to {} KiB", facts.sector_bytes, facts.largest_request_bytes >> 10);
+    let found = format!("sector size {} bytes{physical}, I/O size up to {} KiB", facts.sector_bytes, facts.largest_request_bytes >> 10);
     Ok(if !has(&*disk, stamp, place, 1)? {
-        let found = format!("{found}; one of {} KiB was not stored as it was written", place.1 >> 10);
-        Check::SECTORS.fails(found, "the disks of guests are damaged", "lower max_sectors_kb of the paths, and tell the vendor")
+        let found = format!("{found}; a write of {} KiB was not stored correctly", place.1 >> 10);
+        Check::SECTORS.fails(found, "disk images get corrupted", "lower max_sectors_kb on the paths, and contact the vendor")
     } else if facts.largest_request_bytes < SHORT_REQUEST {
-        Check::SECTORS.hurts(found, "long reads and writes are slow", "raise max_sectors_kb of the paths, if the array allows it")
+        Check::SECTORS.hurts(found, "large reads and writes are slow", "raise max_sectors_kb on the paths, if the array allows it")
     } else {
         Check::SECTORS.ok(found)
     })
@@ -119,9 +123,11 @@ fn addresses(host: &Host<'_>) -> Result<Finding> {
     Ok(match wrong {
         Some(at) => Check::ADDRESSES.fails(
             format!("the block at {} MiB does not keep what was written to it", at / MIB),
-            "the disks of guests overwrite each other",
-            "use a smaller LUN, and tell the vendor",
+            "disk images overwrite each other",
+            "use a smaller LUN, and contact the vendor",
         ),
-        None => Check::ADDRESSES.ok(format!("{}, up to the last one, keep their own content", counted(places.len(), "block"))),
+        None => {
+            Check::ADDRESSES.ok(format!("{} across the whole LUN, including the last, keep their content", counted(places.len(), "block")))
+        }
     })
 }

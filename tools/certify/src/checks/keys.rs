@@ -1,6 +1,6 @@
 //! Whether the LUN knows each host by its key on each path, and takes writes only from hosts that have one.
 
-use crate::error::{Result, stopped};
+use crate::error::{CertifyError, Result};
 use crate::facts::working_paths;
 use crate::finding::{Advice, Check, Finding, ONLY_SAN, counted};
 use crate::host::{Host, read, write};
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-pub(super) const LATE_WRITE: &str = "a failed host can overwrite newer data of a guest, and no check finds that";
+pub(super) const LATE_WRITE: &str = "a failed host can silently overwrite newer VM data";
 pub(super) const OTHER_FENCE: &str = "mount with -o fence_cmd=PROGRAM or -o fence=watchdog (docs/san.md)";
 
 /// How the hosts can fence each other.
@@ -28,7 +28,7 @@ pub(super) enum Method {
 /// The paths of this host that answer, and its key. Only with [`Method::Reservation`].
 pub(super) fn own_key(host: &Host<'_>) -> Result<(Vec<PathBuf>, u64, Arc<Reservation>)> {
     let (Some(disk), Some((key, reservation))) = (&host.registration.device, host.registration.held()) else {
-        return stopped("this host has lost its registration");
+        return Err(CertifyError::RegistrationLost);
     };
     Ok((device::reachable_paths(disk), key, reservation))
 }
@@ -41,12 +41,12 @@ pub(super) fn choose_method(host: &Host<'_>) -> Result<Method> {
     let (method, found) = match (&host.registration.unable, &host.link.spec) {
         (Some(why), _) => {
             let advice = Advice { needs_fence_option: true, ..Advice::default() };
-            let change = format!("switch persistent reservations on at the array; else {OTHER_FENCE}");
+            let change = format!("enable persistent reservations on the array, or {OTHER_FENCE}");
             let why_not = "needs reservations";
             (none(why_not), vec![Check::REGISTRATION.fails(why, LATE_WRITE, change).advise(advice), Check::INITIATORS.skipped(why_not)])
         }
         _ if keys[host.me()].is_some() => registered(host, &keys)?,
-        (_, LunSpec::Path(_)) => (none("no other machine can write to this LUN"), skipped("no other machine can write to this LUN")),
+        (_, LunSpec::Path(_)) => (none("no other host can write to this LUN"), skipped("no other host can write to this LUN")),
         _ => (Method::Server, skipped(ONLY_SAN)),
     };
     host.judge(found)?;
@@ -55,7 +55,7 @@ pub(super) fn choose_method(host: &Host<'_>) -> Result<Method> {
         Some(none) => none.clone(),
         None if methods.iter().all(|other| *other == method) => method,
         None => {
-            let found = "some hosts have the LUN as a disk, and others through an NBD server";
+            let found = "some hosts use the LUN as a block device, others through an NBD server";
             host.note(Check::INITIATORS.fails(found, LATE_WRITE, "connect all hosts in the same way"));
             none("the hosts reach the LUN in different ways")
         }
@@ -67,28 +67,28 @@ fn registered(host: &Host<'_>, keys: &[Option<u64>]) -> Result<(Method, Vec<Find
     let has = |key: u64| paths.iter().filter(|path| reservation.is_registered_as(path, key) == Some(true)).count();
     let twin = keys.iter().position(|other| other.is_some_and(|other| other != key && has(other) > 0));
     if let Some(twin) = twin {
-        let found = format!("it has the same initiator as host {}", twin + 1);
+        let found = format!("this host has the same initiator as host {}", twin + 1);
         let change = "give each host its own initiator name, WWPNs, or /etc/nvme/hostnqn and hostid";
         let found = Check::INITIATORS.fails(found, "neither can be fenced alone, so Luna refuses the second mount", change);
-        return Ok((Method::None("two hosts have one initiator".into()), vec![found]));
+        return Ok((Method::None("two hosts share an initiator".into()), vec![found]));
     }
     let initiators = match host.count() {
         1 => Check::INITIATORS.skipped("needs a second host"),
-        _ => Check::INITIATORS.ok("each host has its own"),
+        _ => Check::INITIATORS.ok("each host has its own initiator"),
     };
     let working = host.registration.device.as_deref().map_or(0, |disk| working_paths(disk).len());
     let all = host.own_facts().paths;
     let registration = match paths.len() - has(key) {
         0 if working < all => Check::REGISTRATION.hurts(
-            format!("{working} of {all} paths have a key; the others are down or standby"),
-            "when such a path takes over, guests wait up to 5 s, and those of attached disks get errors",
-            "let QEMU stop these guests at errors: werror=stop,rerror=stop",
+            format!("{working} of {all} paths are registered; the others are down or on standby"),
+            "on failover to such a path, VMs wait up to 5 s, and those on attached images get I/O errors",
+            "make QEMU pause these VMs on errors: werror=stop,rerror=stop",
         ),
-        0 => Check::REGISTRATION.ok(format!("each host has a key on all its {}", counted(host.own_facts().paths, "path"))),
+        0 => Check::REGISTRATION.ok(format!("each host is registered on its {}", counted(host.own_facts().paths, "path"))),
         missing => Check::REGISTRATION.hurts(
-            format!("{missing} of {} paths have no key", paths.len()),
-            "writes over them are refused and repeated, and attached disks get errors",
-            "see whether the array limits the registrations of a LUN, or the ports for them",
+            format!("{missing} of {} paths are not registered", paths.len()),
+            "writes on these paths are rejected and retried, and attached images get I/O errors",
+            "check whether the array limits registrations per LUN or to certain ports",
         ),
     };
     Ok((Method::Reservation, vec![registration, initiators]))
@@ -143,9 +143,9 @@ fn own_turn(host: &Host<'_>, first_keys: &[u64]) -> Result<Vec<Finding>> {
 pub(super) fn take_again(host: &Host<'_>, stale: Vec<u64>) -> Result<()> {
     host.control.gate.wait_until_open()?;
     host.registration.take_again(stale).or_else(|error| {
-        let change = format!("tell the vendor; or switch reservations off, and {OTHER_FENCE}");
+        let change = format!("contact the vendor, or disable reservations and {OTHER_FENCE}");
         host.note(Check::SECOND_REGISTRATION.hurts(error.to_string(), "a host that has unmounted or failed cannot mount again", change));
-        stopped(format!("the LUN refuses a second registration: {error}"))
+        Err(CertifyError::SecondRegistration(error))
     })
 }
 
@@ -170,7 +170,7 @@ fn write_exclusive(host: &Host<'_>) -> Result<Finding> {
     paths[kept..].iter().for_each(|path| _ = (0..3).any(|_| reservation.unregister_path(path)));
     if paths[kept..].iter().any(|path| reservation.is_registered_as(path, key) != Some(false)) {
         reservation.check();
-        return Ok(Check::WRITE_EXCLUSIVE.skipped("the LUN has not removed the key of this host"));
+        return Ok(Check::WRITE_EXCLUSIVE.skipped("the LUN did not remove this host's key"));
     }
     let accepted = accepting(host)?.into_iter().skip(kept).any(|accepts| accepts);
     let reads = host.ways()?.iter().all(|way| read(&**way, 0, BLOCK).is_ok());
@@ -180,11 +180,11 @@ fn write_exclusive(host: &Host<'_>) -> Result<Finding> {
         // some arrays know a host, not its paths
         (true, _) if kept == 1 => Check::WRITE_EXCLUSIVE.skipped("needs a second host"),
         (true, _) => {
-            let change = format!("switch reservations off at the array, and {OTHER_FENCE}");
-            Check::WRITE_EXCLUSIVE.fails("the LUN takes the writes of a host without a key", LATE_WRITE, change).advise(advice)
+            let change = format!("disable reservations on the array and {OTHER_FENCE}");
+            Check::WRITE_EXCLUSIVE.fails("the LUN accepts writes from an unregistered host", LATE_WRITE, change).advise(advice)
         }
-        (_, false) => Check::WRITE_EXCLUSIVE.hurts("a host without a key cannot read", "a second host cannot mount", "tell the vendor"),
-        _ => Check::WRITE_EXCLUSIVE.ok("a host without a key reads, but its writes are refused"),
+        (_, false) => Check::WRITE_EXCLUSIVE.hurts("an unregistered host cannot read", "a second host cannot mount", "contact the vendor"),
+        _ => Check::WRITE_EXCLUSIVE.ok("an unregistered host can read, but its writes are rejected"),
     })
 }
 
@@ -193,11 +193,11 @@ fn new_path(host: &Host<'_>) -> Result<Finding> {
     paths.last().into_iter().for_each(|path| _ = reservation.unregister_path(path));
     reservation.check();
     Ok(match accepting(host)?.into_iter().filter(|accepts| !accepts).count() {
-        0 => Check::NEW_PATH.ok("a path without a key is found and registered"),
+        0 => Check::NEW_PATH.ok("an unregistered path is detected and registered"),
         refusing => Check::NEW_PATH.hurts(
             format!("{} cannot be registered later", counted(refusing, "path")),
-            "writes over it are refused and repeated; without another path, guests wait",
-            "see whether the array limits the registrations of a LUN",
+            "writes on such a path are rejected and retried; if no other path is left, VMs wait",
+            "check whether the array limits registrations per LUN",
         ),
     })
 }
@@ -210,22 +210,22 @@ fn key_list(host: &Host<'_>, keys: &[u64]) -> Result<Vec<Finding>> {
     let found = format!("the LUN holds {have} of the {} for {}", counted(wanted, "registration"), counted(host.count(), "host"));
     let registrations = match have == wanted {
         true => Check::REGISTRATIONS.ok(format!("{found}; 64 such hosts need {}", wanted * 64 / host.count())),
-        false => {
-            Check::REGISTRATIONS.hurts(found, "further hosts cannot mount", "use fewer hosts or paths, or raise the limit of the array")
-        }
+        false => Check::REGISTRATIONS.hurts(found, "additional hosts cannot mount", "use fewer hosts or paths, or raise the array's limit"),
     };
-    let wrong = |found: String| Check::KEY_LIST.hurts(found, "Luna does not need the list, but other tools mislead you", "tell the vendor");
+    let wrong = |found: String| {
+        Check::KEY_LIST.hurts(found, "Luna does not need the list, but other tools will be misleading", "contact the vendor")
+    };
     let list = match paths.iter().map(|path| inquiry::keys(path)).collect::<std::io::Result<Vec<_>>>() {
-        Err(error) => wrong(format!("it cannot be read: {error}")),
-        Ok(lists) if lists.iter().any(|list| !list.is_reserved) => wrong("it does not show the reservation".into()),
-        Ok(lists) if lists.iter().any(|list| keys.iter().any(|key| !list.keys.contains(key))) => wrong("it lacks the key of a host".into()),
+        Err(error) => wrong(format!("the key list cannot be read: {error}")),
+        Ok(lists) if lists.iter().any(|list| !list.is_reserved) => wrong("the reservation is not reported".into()),
+        Ok(lists) if lists.iter().any(|list| keys.iter().any(|key| !list.keys.contains(key))) => wrong("a host's key is not listed".into()),
         Ok(lists) => match lists.iter().map(|list| list.keys.iter().filter(|key| !keys.contains(key)).count()).max() {
             Some(others @ 1..) => Check::KEY_LIST.hurts(
-                format!("it has {} of other machines or programs", counted(others, "key")),
-                "these can write to the LUN, until luna mkfs removes their keys",
-                "map the LUN only to the hosts of Luna",
+                format!("the list contains {} from other hosts or applications", counted(others, "key")),
+                "their owners can write to the LUN until luna mkfs removes the keys",
+                "map the LUN only to the hosts that run Luna",
             ),
-            _ => Check::KEY_LIST.ok("each path lists the keys of all hosts, and no other one"),
+            _ => Check::KEY_LIST.ok("every path lists the keys of all hosts, and no others"),
         },
     };
     Ok(vec![list, registrations.figure("registrations", have as f64)])

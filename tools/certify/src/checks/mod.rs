@@ -33,15 +33,15 @@ pub(crate) fn run(host: &Host<'_>) -> Result<()> {
     let method = keys::choose_method(host)?;
     let steps: [Step<'_>; 11] = [
         ("reservations", 1, &|host| keys::run(host, &method)),
-        ("fencing hosts that write", 4, &|host| fence::run(host, &method)),
-        ("what other hosts read", visibility::SHARE, &visibility::run),
+        ("fencing during writes", 4, &|host| fence::run(host, &method)),
+        ("read-after-write consistency", visibility::SHARE, &visibility::run),
         ("torn blocks", tearing::SHARE, &tearing::run),
         ("discards and zeroes", 4, &space::run),
         ("latency", time::LATENCY_SHARE, &time::latency),
         ("full load", time::LOAD_SHARE, &|host| time::full_load(host, &method)),
-        ("a failed path", 1, &faults::path_failure),
-        ("a host without paths", 1, &|host| fence::cut_off(host, &method)),
-        ("a restart of the array", 1, &|host| faults::restart(host, &method)),
+        ("path failure", 1, &faults::path_failure),
+        ("all paths down", 1, &|host| fence::cut_off(host, &method)),
+        ("array restart", 1, &|host| faults::restart(host, &method)),
         ("removing the test data", 1, &clean_up),
     ];
     let total = f64::from(steps.iter().map(|step| step.1).sum::<u32>());

@@ -18,14 +18,18 @@ const ZERO_BYTES: u64 = 4 * MIB;
 /// A LUN that needs longer for the discard of one file is better trimmed at night.
 const SLOW_DISCARD: Duration = Duration::from_secs(2);
 
-const NO_DISCARDS: &str = "mount with -o nodiscard, never run luna trim, and switch discards off for attached disks";
+const NO_DISCARDS: &str = "mount with -o nodiscard, never run luna trim, and disable discards for attached images";
 
 pub(super) fn run(host: &Host<'_>) -> Result<()> {
     zeroes(host)?;
     let found = match (host.is_first(), host.own_facts().can_discard) {
         (false, _) => Vec::new(),
         (_, true) => vec![discard(host)?],
-        _ => vec![Check::DISCARD.hurts("the LUN takes no discards", "a thin pool gets no space back", "nothing, unless the LUN is thin")],
+        _ => vec![Check::DISCARD.hurts(
+            "the LUN does not support discards",
+            "a thin pool cannot reclaim space",
+            "none, unless the LUN is thin-provisioned",
+        )],
     };
     host.judge(found)
 }
@@ -68,14 +72,15 @@ fn zeroes(host: &Host<'_>) -> Result<()> {
         disk.allocate(inner(&ranges[1]).start, len)?;
     }
     let took = host.team.exchange(&begun.elapsed())?[0];
-    let mut found = Check::ZEROES.ok(format!("each host reads zeroes there, and the old data beside them; 8 MiB took {}", shown(took)));
+    let mut found =
+        Check::ZEROES.ok(format!("zeroed ranges read as zeroes on all hosts, and adjacent blocks are intact; 8 MiB took {}", shown(took)));
     for (range, before) in ranges.iter().zip(before) {
-        let change = "write 'disabled' to provisioning_mode and 0 to max_write_same_blocks of each path; else do not use this LUN";
+        let change = "set provisioning_mode to 'disabled' and max_write_same_blocks to 0 on each path, or do not use this LUN";
         if read(&*disk, inner(range).start, len as usize)?.iter().any(|byte| *byte != 0) {
-            let means = "new disks and the file system find old data where they expect zeroes";
+            let means = "new images and the file system find old data where they expect zeroes";
             found = Check::ZEROES.fails("a range that was zeroed still has old data", means, change);
         } else if edges(host, range)? != before {
-            found = Check::ZEROES.fails("zeroing a range has changed the blocks beside it", "guests lose data", change);
+            found = Check::ZEROES.fails("zeroing a range changed adjacent blocks", "VMs lose data", change);
         }
     }
     host.judge(vec![found.time("zeroes_ms", took)])
@@ -118,8 +123,8 @@ fn discard(host: &Host<'_>) -> Result<Finding> {
     let took = begun.elapsed();
     disk.flush()?;
     if edges(host, &range)? != before {
-        let found = "a discard has changed the blocks beside its range";
-        return Ok(Check::DISCARD.fails(found, "deleting one disk damages others", NO_DISCARDS));
+        let found = "a discard changed blocks outside its range";
+        return Ok(Check::DISCARD.fails(found, "deleting one image corrupts others", NO_DISCARDS));
     }
     let mut zeroes = 0;
     let mut old = 0;
@@ -134,13 +139,13 @@ fn discard(host: &Host<'_>) -> Result<Finding> {
     };
     let freed = used.zip(used_bytes(host, &range)).map(|(before, after)| before.saturating_sub(after) / MIB);
     if erases_later_writes(host, &range)? {
-        let found = "a discard has erased blocks that were written after its answer";
-        return Ok(Check::DISCARD.fails(found, "a new disk loses data in the space of a deleted one", NO_DISCARDS));
+        let found = "a discard erased blocks that were written after it completed";
+        return Ok(Check::DISCARD.fails(found, "a new image loses data where it reuses the space of a deleted one", NO_DISCARDS));
     }
-    let pool = freed.map_or("the LUN does not tell what its pool got back".into(), |mib| format!("the pool got {mib} MiB back"));
-    let found = format!("{mib} MiB took {}, and read as {content}; {pool}", shown(took));
+    let pool = freed.map_or("the LUN does not report reclaimed space".into(), |mib| format!("the pool reclaimed {mib} MiB"));
+    let found = format!("discarding {mib} MiB took {}, and the range then reads as {content}; {pool}", shown(took));
     let found = match took > SLOW_DISCARD {
-        true => Check::DISCARD.hurts(found, "guests wait while a disk is deleted", "mount without discard, and run luna trim at night"),
+        true => Check::DISCARD.hurts(found, "VMs wait while an image is deleted", "mount without discard, and run luna trim at night"),
         false => Check::DISCARD.ok(found).advise(Advice { discard: freed != Some(0), ..Advice::default() }),
     };
     let found = found.time("discard_ms", took).figure("discarded_mib", mib as f64);

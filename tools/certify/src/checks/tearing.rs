@@ -39,11 +39,11 @@ pub(super) fn run(host: &Host<'_>) -> Result<()> {
     })?;
     let (writes, lost) = lost.iter().fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
     let found = match lost {
-        0 => Check::NEIGHBOURS.ok(format!("{writes} writes of single sectors left the sectors of the other writers alone")),
+        0 => Check::NEIGHBOURS.ok(format!("{writes} single-sector writes left the adjacent sectors intact")),
         _ => Check::NEIGHBOURS.fails(
-            format!("{lost} of {writes} sectors were set back by writes to the sectors beside them"),
-            "guests with sectors of this size lose writes",
-            "give the LUN sectors of 4096 bytes; else do not use it",
+            format!("{lost} of {writes} sector writes were undone by writes to adjacent sectors"),
+            "guests that use this sector size lose writes",
+            "configure the LUN with 4096-byte sectors, or do not use it",
         ),
     };
     host.judge(vec![found.figure("writes", writes as f64).figure("lost_writes", lost as f64)])
@@ -81,15 +81,15 @@ fn torn_blocks(host: &Host<'_>, ways: &[Arc<dyn Disk>]) -> Result<Finding> {
     let incomplete = incomplete?;
     let seen = seen?;
     let (pairs, mixed_blocks, mixed_sectors) = collide(host, ways)?;
-    let beside = format!("{} of {} reads beside a write were torn", seen.torn_blocks, seen.contents);
-    let found = format!("completed writes are whole; {beside}; {mixed_blocks} of {pairs} pairs of writes to one block left parts of both");
-    let damage = "the file system and the disks of guests are damaged";
+    let beside = format!("{} of {} reads during a write were torn", seen.torn_blocks, seen.contents);
+    let found = format!("completed writes are intact; {beside}; {mixed_blocks} of {pairs} concurrent write pairs left a mix of both");
+    let damage = "the file system and the disk images get corrupted";
     let found = if incomplete > 0 {
         Check::TORN_BLOCKS.fails(format!("{incomplete} completed writes of 4 KiB were stored only in part"), damage, "do not use this LUN")
     } else if mixed_sectors > 0 {
         Check::TORN_BLOCKS.fails(format!("{mixed_sectors} of {pairs} pairs of writes left a torn sector"), damage, "do not use this LUN")
     } else if seen.torn_blocks >= 10 && seen.torn_blocks * 100 > seen.contents * OFTEN_PERCENT {
-        Check::TORN_BLOCKS.hurts(found, "Luna reads such blocks again, so guests wait; their own pages can tear, too", "tell the vendor")
+        Check::TORN_BLOCKS.hurts(found, "Luna retries torn reads, so VMs wait; a guest's own pages can be torn too", "contact the vendor")
     } else {
         Check::TORN_BLOCKS.ok(found)
     };

@@ -70,11 +70,13 @@ pub(super) fn latency(host: &Host<'_>) -> Result<()> {
     let flushes = measure(host, &range, &[(Request::Flush, 1)], each)?;
     let medians =
         |from: usize| all.iter().skip(from).step_by(2).map(|(_, times)| shown(times.percentile(50))).collect::<Vec<_>>().join(", ");
-    let found = format!("4 KiB at depth 1, 32, 128: reads {}; writes {}", medians(0), medians(1));
+    let found = format!("4 KiB at queue depth 1, 32, 128: reads {}; writes {}", medians(0), medians(1));
     let latency = match all[..2].iter().any(|(_, times)| times.percentile(50) > SLOW_REQUEST) {
-        true => {
-            Check::LATENCY.hurts(found, "guests are slower than on one spinning disk", "check the load of the array and of its network")
-        }
+        true => Check::LATENCY.hurts(
+            found,
+            "VM storage is slower than a single hard disk",
+            "check the load on the array and the storage network",
+        ),
         false => Check::LATENCY.ok(found),
     };
     let with_figures = |found: Finding, (name, times): &(String, Times)| {
@@ -89,12 +91,12 @@ pub(super) fn latency(host: &Host<'_>) -> Result<()> {
 fn flush(times: &Times) -> Finding {
     let median = times.percentile(50);
     let p99 = times.percentile(99);
-    let found = format!("{} after a write, and {} for the slowest hundredth", shown(median), shown(p99));
+    let found = format!("a flush after a write takes {} (median), {} (99th percentile)", shown(median), shown(p99));
     let found = match median > SLOW_FLUSH {
         _ if times.requests == 0 => {
-            Check::FLUSH.fails("no flush has succeeded", "guests can store nothing", "check the cache of the array")
+            Check::FLUSH.fails("no flush succeeded", "VMs cannot make data durable", "check the array's write cache")
         }
-        true => Check::FLUSH.hurts(found, "databases in guests are slow", "check that the write cache of the array and its battery work"),
+        true => Check::FLUSH.hurts(found, "databases in VMs are slow", "check the array's write cache and its battery"),
         false => Check::FLUSH.ok(found),
     };
     found.time("median_ms", median).time("p99_ms", p99)
@@ -103,27 +105,27 @@ fn flush(times: &Times) -> Finding {
 fn queue_depth(host: &Host<'_>, [one, many]: [&Times; 2]) -> Finding {
     let one = one.per_second(one.requests);
     let many = many.per_second(many.requests);
-    let depth = host.own_facts().queue_depth.map_or(String::new(), |depth| format!("a host may have {depth} requests under way; "));
-    let found = Check::QUEUE_DEPTH.ok(format!("{depth}{many:.0} reads a second at depth 128, {one:.0} at depth 1"));
+    let depth = host.own_facts().queue_depth.map_or(String::new(), |depth| format!("queue depth {depth} per host; "));
+    let found = Check::QUEUE_DEPTH.ok(format!("{depth}{many:.0} read IOPS at depth 128, {one:.0} at depth 1"));
     remark(host, Check::QUEUE_DEPTH, &["queue"], false).unwrap_or(found)
 }
 
 /// `repeated`: commands that the kernel has sent again, if it counts them.
 fn busy(times: &Times, repeated: Option<u64>) -> Finding {
-    let load = format!("{} requests, {:.0} MiB a second", times.requests, times.per_second(times.bytes / MIB));
-    let change = "lower queue_depth of the paths on all hosts, or limit the guests with luna limit";
+    let load = format!("{} I/Os at {:.0} MiB/s", times.requests, times.per_second(times.bytes / MIB));
+    let change = "lower queue_depth on the paths of all hosts, or throttle VMs with luna limit";
     let found = match (&times.first_error, repeated) {
         (Some(error), _) if error.is_no_space() => {
-            Check::BUSY.hurts(format!("the pool is full: {error}"), "guests wait until it has space", "give the pool more space")
+            Check::BUSY.hurts(format!("the pool is full: {error}"), "VMs wait until the pool has space", "add space to the pool")
         }
         (Some(error), _) => {
-            let found = format!("{} requests failed under load; the first: {error}", times.errors);
-            Check::BUSY.hurts(found, "guests wait for repetitions, or get errors", change)
+            let found = format!("{} I/Os failed under load; first error: {error}", times.errors);
+            Check::BUSY.hurts(found, "VMs wait for retries, or get I/O errors", change)
         }
         (_, Some(repeated)) if repeated * 100 > times.requests => {
-            Check::BUSY.hurts(format!("{load}; the array refused {repeated}, which were repeated"), "guests wait for repetitions", change)
+            Check::BUSY.hurts(format!("{load}; the array rejected {repeated}, which were retried"), "VMs wait for retries", change)
         }
-        (_, Some(repeated @ 1..)) => Check::BUSY.ok(format!("{load}; none failed, {repeated} were repeated")),
+        (_, Some(repeated @ 1..)) => Check::BUSY.ok(format!("{load}; none failed, {repeated} were retried")),
         _ => Check::BUSY.ok(format!("{load}; none failed")),
     };
     found.figure("requests", times.requests as f64).figure("failed", times.errors as f64).time("longest_ms", times.longest)
@@ -141,22 +143,22 @@ pub(super) fn full_load(host: &Host<'_>, method: &Method) -> Result<()> {
     let relies_on_time = *method == Method::Reservation && host.registration.held().is_some_and(|held| !held.1.write_time().is_zero());
     let mut found = vec![heartbeat(host.team.take_longest_beat(), times.longest), busy(&times, repeated)];
     if relies_on_time && times.longest > WRITE_TIME {
-        let what = format!("under load a request took {}, and without an abort a fence waits only 5 s", shown(times.longest));
-        let means = "if the array itself holds a write so long, it can overwrite newer data";
-        found.push(Check::LATE_WRITES.hurts(what, means, "lower queue_depth of the paths, or limit the guests with luna limit"));
+        let what = format!("an I/O took {} under load, but fencing without ABORT waits only 5 s", shown(times.longest));
+        let means = "a write that the array itself delays this long can overwrite newer data";
+        found.push(Check::LATE_WRITES.hurts(what, means, "lower queue_depth on the paths, or throttle VMs with luna limit"));
     }
     host.judge(found)
 }
 
 fn heartbeat(longest: Duration, request: Duration) -> Finding {
-    let found = format!("under full load the longest one took {}, and the lease is {LEASE_S} s", shown(longest));
+    let found = format!("the slowest heartbeat under full load took {}; the lease is {LEASE_S} s", shown(longest));
     let lease = (longest.as_secs_f64() * LEASE_PER_BEAT).ceil() as u32;
     let found = if lease <= LEASE_S {
         Check::HEARTBEAT.ok(found)
     } else {
         let advice = Advice { lease_s: Some(lease.min(MAX_LEASE_S)), ..Advice::default() };
-        let change = format!("luna tune DIR {}; a failed host is then recovered later", advice.settings().join(" "));
-        Check::HEARTBEAT.hurts(found, "on a busy array all guests of a host pause, or the host is evicted", change).advise(advice)
+        let change = format!("run luna tune DIR {}; recovery of a failed host then takes longer", advice.settings().join(" "));
+        Check::HEARTBEAT.hurts(found, "when the array is busy, all VMs on a host pause, or the host is evicted", change).advise(advice)
     };
     found.time("longest_ms", longest).time("longest_request_ms", request)
 }

@@ -64,11 +64,11 @@ pub(super) fn run(host: &Host<'_>) -> Result<()> {
     let found = match stale {
         0 if host.count() == 1 && ways.len() == 1 => Check::VISIBILITY.skipped("needs a second host or path"),
         0 => Check::VISIBILITY
-            .ok(format!("{reads} reads after writes, of {} over each path, found the new data", counted(host.count(), "host"))),
+            .ok(format!("{reads} reads after writes, by {} on every path, returned the new data", counted(host.count(), "host"))),
         _ => Check::VISIBILITY.fails(
-            format!("{stale} of {reads} reads found old data after a completed write"),
-            "the file system and the disks of guests are damaged as soon as two hosts or paths use them",
-            "switch off caches of single controllers, paths or hosts; else do not use this LUN",
+            format!("{stale} of {reads} reads returned stale data after a completed write"),
+            "the file system and the disk images get corrupted as soon as two hosts or paths use them",
+            "disable any cache that is private to a controller, path or host, or do not use this LUN",
         ),
     };
     host.judge(vec![found.figure("reads", reads as f64).figure("stale_reads", stale as f64)])

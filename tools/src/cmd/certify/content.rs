@@ -31,7 +31,7 @@ pub(super) fn examine(name: &str) -> Result<Option<String>> {
 }
 
 fn hidden_data(disk: &dyn Disk) -> Result<Option<String>> {
-    let bar = indicatif::ProgressBar::new(1).with_style(crate::cmd::bar_style("looking for data"));
+    let bar = indicatif::ProgressBar::new(1).with_style(crate::cmd::bar_style("scanning for data"));
     let found = luna_certify::foreign_data(disk, &mut |done, all| {
         bar.set_length(all as u64);
         bar.set_position(done as u64);
@@ -55,17 +55,17 @@ fn require_no_users(name: &str, disk: &dyn Disk) -> Result<()> {
     let volume = crate::cmd::open(name, true).map_err(|error| anyhow::anyhow!("{}; {by_mkfs}", crate::failure::one_line(&error)))?;
     let (id, sb) = read_superblock(&*volume.disk)?;
     if let Some(usage) = exclusive::in_use(&*volume.disk, id, &sb)? {
-        bail!("it is {usage}; end that first");
+        bail!("it is {usage}; unmount it or let the repair finish first");
     }
     let hosts = exclusive::not_unmounted(&*volume.disk)?;
-    ensure!(hosts.is_empty(), "{} did not unmount it, and may continue; {by_mkfs}", hosts.join(", "));
+    ensure!(hosts.is_empty(), "{} did not unmount it and may resume writing; {by_mkfs}", hosts.join(", "));
     Ok(())
 }
 
 /// Fails if hosts test this LUN now. `result`: what the caller has left undone.
 pub fn require_no_run(name: &str, disk: &dyn Disk, result: &str) -> Result<()> {
     let hosts = if mark::is_set(disk)? { luna_certify::running_hosts(disk)? } else { Vec::new() };
-    ensure!(hosts.is_empty(), "luna certify is testing LUN {name} on {}; {result}. Wait for it, or stop it", hosts.join(", "));
+    ensure!(hosts.is_empty(), "luna certify is testing LUN {name} on {}; {result}. Wait for it to finish, or stop it", hosts.join(", "));
     Ok(())
 }
 
@@ -79,10 +79,10 @@ pub fn require_fit(name: &str, is_forced: bool, discards: bool) -> Result<()> {
     let has_bad_discards = failed.iter().any(|check| check == "discard");
     let found = format!("luna certify has found {name} unsafe: {}; nothing was changed", failed.join(", ").replace(char::is_control, "?"));
     ensure!(!discards || !has_bad_discards, "{found}. Mount with -o nodiscard on all hosts first");
-    ensure!(is_forced || failed.is_empty(), "{found}. --force takes it all the same");
+    ensure!(is_forced || failed.is_empty(), "{found}. Use --force to accept it anyway");
     if has_bad_discards {
         eprintln!(
-            "luna: warning: discards destroy data on {name}; every host must mount with -o nodiscard from now on, also in /etc/fstab"
+            "luna: warning: discards destroy data on {name}; from now on, mount with -o nodiscard on every host, including in /etc/fstab"
         );
     }
     Ok(())

@@ -25,43 +25,44 @@ const UNSAFE: u8 = 3;
 const LUN_HELP: &str = "The LUN: a path to a block device or file, nbd://HOST[:PORT]/EXPORT, or nbd+unix:///EXPORT?socket=PATH";
 
 /// The description in the man page and in `--help`.
-pub const ABOUT: &str = "Test an empty LUN from several hosts: whether the array keeps what Luna relies on
+pub const ABOUT: &str = "Test whether an array is suitable for Luna, using an empty LUN
 
-Map an empty LUN of about 4 GiB to two or more hosts, and run this command as root on each of them. They need no network: they find each \
-other through the LUN. On one host, the checks that need two are skipped.
+Map an empty LUN of about 4 GiB to two or more hosts, and run this command as root on each of them. The hosts coordinate through the LUN \
+and need no network connection. With a single host, the checks that need two are skipped.
 
-For ten minutes the hosts lock each other out of the LUN (\"fence\"), as they would a failed host, and load the array as hard as they can. That \
-slows its other LUNs. Then each host prints the same table. The LUN counts as empty again; it keeps only the verdict, from which 'luna mkfs' \
-takes the settings that fit it.";
+For ten minutes, the hosts fence each other as they would a failed host, and put the array under full load, which slows down its other \
+LUNs. Each host then prints the same table of results. Afterwards the LUN counts as empty again. It keeps only the verdict, from which \
+'luna mkfs' takes the recommended settings.";
 
 const HELP: &str = "Results:
-  ok       as Luna needs it
-  hurts    nothing was lost, but guests wait, are slow, or depend on
-           something that you must check
-  unsafe   guests can lose data
-  skipped  not tested; the table says why
+  ok       the LUN behaves as Luna requires
+  warn     no data was lost, but VMs may pause or run slowly, or there is
+           something that you must verify ('hurts' in JSON)
+  unsafe   VMs can lose data
+  skipped  not tested; the table gives the reason
 
-At the end, one host offers steps that need you: a restart of the array, and with SCSI or NVMe multipath also a failed path and a host without \
-any path. They hit other LUNs, too. Each may be skipped, and is skipped after 5 minutes without an answer. Only the restart shows whether the \
-array keeps flushed data.
+At the end, one host offers manual steps: an array restart and, with SCSI or NVMe multipath, a path failure and the loss of all paths of \
+one host. These steps also affect other LUNs. Each is optional, and is skipped after 5 minutes without an answer. Only the restart shows \
+whether flushed data is durable.
 
-A program can do these steps instead (--step-cmd). It gets one of the following, and exits with 0 when it is done, or with 3 to skip the step.
-  cut-path        make one path fail; each host must keep another one
-  cut-host NAME   make all paths of this host fail
+A program can perform the steps instead (--step-cmd). It is called with the arguments below, and must exit with 0 when the step is done, or \
+with 3 to skip it.
+  cut-path        fail one path; every host must keep another one
+  cut-host NAME   fail all paths of this host
   heal-path, heal-host NAME
-                  undo that
+                  restore these paths
   restart         restart the controller that serves the LUN
 
-The report has vendor, model, firmware, kernel and multipath settings, but no names of hosts, addresses or serial numbers. \
-/usr/share/doc/luna/docs/certify.md describes the checks, and how to send a report in.
+The report contains the vendor, model, firmware, kernel and multipath settings, but no host names, addresses or serial numbers. \
+/usr/share/doc/luna/docs/certify.md describes the checks and the report.
 
-Exit status: 0 the verdict is ok or hurts, 3 it is unsafe, 1 there is none, 2 wrong usage.
+Exit status: 0 verdict ok or warn, 3 verdict unsafe, 1 no verdict, 2 usage error.
 
 Examples:
   luna certify /dev/mapper/mpatha --hosts 2 --report array.json
-                  on both hosts; 'multipath -ll' shows the name
+                  on both hosts; 'multipath -ll' shows the device name
   luna certify /dev/nvme0n1 --hosts 1 --time 1m
-                  a quick look from one host
+                  a quick test from one host
   luna certify nbd://storage/vms --yes --json";
 
 /// Arguments of `luna certify`.
@@ -70,35 +71,36 @@ Examples:
 pub struct CertifyArgs {
     #[arg(value_name = "LUN", help = LUN_HELP)]
     pub lun: String,
-    /// Start as soon as so many hosts are there, 1 to 64; the largest number of all hosts counts [default: when no further host has come for a minute]
+    /// Start once N hosts have joined, 1 to 64; the largest value on any host applies [default: after a minute without a new host]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub hosts: Option<u32>,
-    /// Time for the checks, 1s to 600m; the longest one of all hosts counts
+    /// Duration of the checks, 1s to 600m; the largest value on any host applies
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = time)]
     pub time: Duration,
-    /// Write the results and the facts about the array to this file, as JSON that you can share. It replaces only an earlier report
+    /// Write the results and the array's details to FILE, as JSON that is safe to share. Only an earlier report is overwritten
     #[arg(long, value_name = "FILE")]
     pub report: Option<PathBuf>,
-    /// Print that JSON instead of the table
+    /// Print the JSON report instead of the table
     #[arg(long)]
     pub json: bool,
-    /// Destroy what is on the LUN, after a question. A volume that hosts use is refused all the same
+    /// Destroy existing data on the LUN, after confirmation. A volume that is in use is still refused
     #[arg(long, short = 'f')]
     pub force: bool,
-    /// Ask nothing: confirm --force, and do not offer the steps that need you
+    /// Do not prompt: confirm --force and skip the manual steps
     #[arg(long, short = 'y')]
     pub yes: bool,
-    /// Program that does these steps; see below
+    /// Program that performs the manual steps; see below
     #[arg(long, value_name = "PROGRAM")]
     pub step_cmd: Option<PathBuf>,
-    /// Name of this host in messages [default: the host name of this machine]
+    /// Name of this host in messages [default: the hostname]
     #[arg(long, value_name = "HOST")]
     pub name: Option<String>,
 }
 
-fn time(text: &str) -> Result<Duration, String> {
-    let time = crate::duration::parse(text).map_err(|_| format!("invalid time '{text}'; examples: 30s, 10m"))?;
-    (1..=36_000).contains(&time.as_secs()).then_some(time).ok_or_else(|| "it must be 1s to 600m".into())
+fn time(text: &str) -> Result<Duration> {
+    let time = crate::duration::parse(text).ok().with_context(|| format!("invalid time '{text}'; examples: 30s, 10m"))?;
+    ensure!((1..=36_000).contains(&time.as_secs()), "the time must be between 1s and 600m");
+    Ok(time)
 }
 
 /// Runs the command. Returns the exit status.
@@ -113,14 +115,14 @@ pub fn run(args: &CertifyArgs) -> Result<u8> {
     let signals = Signals::watch()?;
     let person = Arc::new(Person { bar, is_asking: false.into(), is_offering: false.into(), is_away: false.into(), is_over: false.into() });
     let operator = match &args.step_cmd {
-        Some(program) => Some(Tracked::new(Arc::new(Program(program.clone())))),
+        Some(program) => Some(Tracked::new(Arc::new(Program { path: program.clone() }))),
         None => (!args.yes && std::io::stdin().is_terminal()).then(|| Tracked::new(Arc::clone(&person) as _)),
     };
     let hosts = args.hosts;
     let remarks = super::doctor::remarks(&lun);
     let options = Options { lun: spec, name, hosts, time: args.time, operator: operator.clone().map(|one| one as _), remarks };
     let erase = |disk: &dyn Disk| luna_label::superblock::erase_old_superblocks(disk, &[]);
-    eprintln!("luna: this test slows the other LUNs of the array; Ctrl-C stops it");
+    eprintln!("luna: this test slows down the array's other LUNs; press Ctrl-C to stop it");
     let mut run = Run::start(options, has_content.then(|| Box::new(erase) as _));
     let result = follow(&mut run, &person, &signals);
     operator.iter().for_each(|operator| operator.undo());
@@ -143,10 +145,16 @@ pub fn run(args: &CertifyArgs) -> Result<u8> {
 }
 
 fn check_arguments(args: &CertifyArgs, spec: &LunSpec, name: &str) -> Result<()> {
-    ensure!((1..=64).contains(&name.len()) && !name.contains(char::is_control), "the name of a host has 1 to 64 bytes of text; see --name");
+    ensure!(
+        (1..=64).contains(&name.len()) && !name.contains(char::is_control),
+        "the host name must be 1 to 64 bytes of printable text; set it with --name"
+    );
     if let LunSpec::Path(path) = spec {
-        ensure!(path.exists(), "{spec}: no such device or file; lsblk lists the disks");
-        ensure!(!device::is_shared_disk(path) || rustix::process::geteuid().is_root(), "luna certify needs root: it reserves the LUN");
+        ensure!(path.exists(), "{spec}: no such device or file; lsblk lists the block devices");
+        ensure!(
+            !device::is_shared_disk(path) || rustix::process::geteuid().is_root(),
+            "luna certify must run as root, because it reserves the LUN"
+        );
         device::check_not_single_path(path)?;
     }
     if let Some(program) = &args.step_cmd {
@@ -169,7 +177,7 @@ fn check_arguments(args: &CertifyArgs, spec: &LunSpec, name: &str) -> Result<()>
         };
         ensure!(
             !file.is_file() || is_report(),
-            "--report {}: this file exists, and is no earlier report; give another name",
+            "--report {}: the file exists and is not an earlier report; choose another name",
             file.display()
         );
         let place = if file.exists() { file } else { dir };
@@ -182,7 +190,7 @@ fn check_arguments(args: &CertifyArgs, spec: &LunSpec, name: &str) -> Result<()>
 /// Fails unless the LUN may be overwritten. Returns whether it has content.
 fn confirm(args: &CertifyArgs, lun: &str) -> Result<bool> {
     let Some(content) = content::examine(lun)? else { return Ok(false) };
-    ensure!(args.force, "LUN {lun} holds {content}; nothing was written. Give an empty LUN; or --force destroys what is on it");
+    ensure!(args.force, "LUN {lun} holds {content}; nothing was written. Use an empty LUN, or --force to destroy its data");
     if args.yes {
         return Ok(true);
     }
@@ -194,7 +202,10 @@ fn confirm(args: &CertifyArgs, lun: &str) -> Result<bool> {
         bail!("nothing was written");
     }
     let now = content::examine(lun)?;
-    ensure!(now.as_ref().is_none_or(|now| *now == content), "what is on {lun} has changed since the question; nothing was written");
+    ensure!(
+        now.as_ref().is_none_or(|now| *now == content),
+        "the content of {lun} changed while waiting for confirmation; nothing was written"
+    );
     Ok(now.is_some())
 }
 

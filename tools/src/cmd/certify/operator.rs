@@ -2,7 +2,7 @@
 
 use crate::cmd::is_yes;
 use indicatif::ProgressBar;
-use luna_certify::{Action, Operator};
+use luna_certify::{Action, Operator, StepError};
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::path::PathBuf;
@@ -60,30 +60,30 @@ pub(super) fn answer(question: &str, gives_up: &dyn Fn(Duration) -> bool) -> Opt
 }
 
 impl Person {
-    fn talk(&self, action: &Action) -> Result<bool, String> {
+    fn talk(&self, action: &Action) -> Result<bool, StepError> {
         let (offer, order) = match action {
             Action::CutPath => (
-                Some("You can pull a cable, to learn how long guests wait when a path fails.".into()),
-                "Pull one cable or switch one port off, so that each host keeps a path.".into(),
+                Some("Optional step: pull a cable, to measure how long VMs pause when a path fails.".into()),
+                "Pull one cable or disable one port. Every host must keep at least one path.".into(),
             ),
             Action::CutHost(host) => (
                 Some(format!(
-                    "You can take all paths from {host}, to learn whether a host without power is fenced. A faulty array hangs then."
+                    "Optional step: disconnect all paths of {host}, to test fencing of a host that has lost power. A faulty array will hang."
                 )),
-                format!("Pull all cables between {host} and the array, or switch their ports off. Leave {host} running."),
+                format!("Pull all cables between {host} and the array, or disable their ports. Leave {host} running."),
             ),
             Action::Restart => (
-                Some("You can restart the array, to learn whether it keeps flushed data and reservations.".into()),
-                "Restart the controller that serves the LUN; better, cut its power. Wait until it is back.".into(),
+                Some("Optional step: restart the array, to test whether flushed data and reservations survive.".into()),
+                "Restart the controller that serves the LUN, preferably by cutting its power. Wait until it is back up.".into(),
             ),
-            Action::HealPath => (None, "Connect the path again.".into()),
-            Action::HealHost(host) => (None::<String>, format!("Connect {host} again.")),
+            Action::HealPath => (None, "Reconnect the path.".into()),
+            Action::HealHost(host) => (None::<String>, format!("Reconnect {host}.")),
         };
         if offer.as_ref().is_some_and(|offer| !self.accepts(offer)) {
             return Ok(false);
         }
         let end = if offer.is_some() { "Then press Enter, or type 'skip':" } else { "Then press Enter:" };
-        let given = answer(&format!("{order}\n{end}"), &|_| self.is_over.load(SeqCst)).ok_or("the question was not answered")?;
+        let given = answer(&format!("{order}\n{end}"), &|_| self.is_over.load(SeqCst)).ok_or(StepError::Unanswered)?;
         Ok(offer.is_none() || given != "skip")
     }
 
@@ -96,7 +96,7 @@ impl Person {
         let gives_up = |waited| waited > ANSWER_TIME || self.is_over.load(SeqCst) || self.is_away.load(SeqCst);
         self.is_offering.store(true, SeqCst);
         let given = answer(
-            &format!("{offer} This hits other LUNs, too.\nWill you do that now? No answer for 5 minutes means no. [y/N]"),
+            &format!("{offer} This also affects other LUNs.\nDo this step now? It is skipped after 5 minutes without an answer. [y/N]"),
             &gives_up,
         );
         self.is_offering.store(false, SeqCst);
@@ -106,7 +106,7 @@ impl Person {
 }
 
 impl Operator for Person {
-    fn perform(&self, action: &Action) -> Result<bool, String> {
+    fn perform(&self, action: &Action) -> Result<bool, StepError> {
         self.is_asking.store(true, SeqCst);
         // a moment for a drawing that has begun
         std::thread::sleep(Duration::from_millis(50));
@@ -124,10 +124,12 @@ impl Operator for Person {
 }
 
 /// The program of `--step-cmd`.
-pub(super) struct Program(pub(super) PathBuf);
+pub(super) struct Program {
+    pub(super) path: PathBuf,
+}
 
 impl Operator for Program {
-    fn perform(&self, action: &Action) -> Result<bool, String> {
+    fn perform(&self, action: &Action) -> Result<bool, StepError> {
         let arguments = match action {
             Action::CutPath => vec!["cut-path"],
             Action::HealPath => vec!["heal-path"],
@@ -136,12 +138,13 @@ impl Operator for Program {
             Action::Restart => vec!["restart"],
         };
         // its output must not mix with the JSON
-        let status = Command::new(&self.0).args(&arguments).stdin(Stdio::null()).stdout(std::io::stderr()).status();
-        let call = format!("{} {}", self.0.display(), arguments.join(" "));
-        match status.map_err(|error| format!("cannot run {call}: {error}"))? {
-            status if status.success() => Ok(true),
-            status if status.code() == Some(SKIP) => Ok(false),
-            status => Err(format!("{call} failed ({status}); see that all paths and the array are up")),
+        let status = Command::new(&self.path).args(&arguments).stdin(Stdio::null()).stdout(std::io::stderr()).status();
+        let command = format!("{} {}", self.path.display(), arguments.join(" "));
+        match status {
+            Ok(status) if status.success() => Ok(true),
+            Ok(status) if status.code() == Some(SKIP) => Ok(false),
+            Ok(status) => Err(StepError::Failed { command, status }),
+            Err(source) => Err(StepError::Spawn { command, source }),
         }
     }
 
@@ -164,14 +167,14 @@ impl Tracked {
     /// Call it at the end: a run that stops in the middle of a step must not leave paths switched off.
     pub(super) fn undo(&self) {
         let Some(heal) = self.open.lock().take() else { return };
-        if !self.is_program() || self.inner.perform(&heal) != Ok(true) {
-            tell("luna: the run has ended in the middle of a step; connect all cables and ports again\n");
+        if !self.is_program() || !matches!(self.inner.perform(&heal), Ok(true)) {
+            tell("luna: the run stopped in the middle of a step; reconnect all cables and enable all ports\n");
         }
     }
 }
 
 impl Operator for Tracked {
-    fn perform(&self, action: &Action) -> Result<bool, String> {
+    fn perform(&self, action: &Action) -> Result<bool, StepError> {
         let heal = match action {
             Action::CutPath => Some(Action::HealPath),
             Action::CutHost(host) => Some(Action::HealHost(host.clone())),
@@ -183,7 +186,7 @@ impl Operator for Tracked {
         }
         let result = self.inner.perform(action);
         // a cut that was skipped, or the end of one
-        if result == Ok(!is_cut) {
+        if result.as_ref().is_ok_and(|is_done| *is_done != is_cut) {
             *self.open.lock() = None;
         }
         result
@@ -199,12 +202,16 @@ mod tests {
     use super::*;
 
     /// Notes its actions, and gives this answer to each.
-    struct Fake(Mutex<Vec<Action>>, Result<bool, String>);
+    struct Fake {
+        actions: Mutex<Vec<Action>>,
+        /// `None` makes every action fail.
+        answer: Option<bool>,
+    }
 
     impl Operator for Fake {
-        fn perform(&self, action: &Action) -> Result<bool, String> {
-            self.0.lock().push(action.clone());
-            self.1.clone()
+        fn perform(&self, action: &Action) -> Result<bool, StepError> {
+            self.actions.lock().push(action.clone());
+            self.answer.ok_or(StepError::Unanswered)
         }
 
         fn is_program(&self) -> bool {
@@ -216,13 +223,13 @@ mod tests {
     fn only_a_cut_that_is_still_open_is_undone() {
         let cut = Action::CutHost("a".into());
         let heal = Action::HealHost("a".into());
-        for (answer, asked, done) in [(Ok(true), 1, 2), (Ok(true), 2, 2), (Ok(false), 1, 1), (Err("half done".to_owned()), 1, 2)] {
-            let fake = Arc::new(Fake(Mutex::default(), answer));
+        for (answer, asked, done) in [(Some(true), 1, 2), (Some(true), 2, 2), (Some(false), 1, 1), (None, 1, 2)] {
+            let fake = Arc::new(Fake { actions: Mutex::default(), answer });
             let both = [cut.clone(), heal.clone()];
             let tracked = Tracked::new(Arc::clone(&fake) as _);
             both[..asked].iter().for_each(|action| drop(tracked.perform(action)));
             tracked.undo();
-            assert_eq!(*fake.0.lock(), both[..done]);
+            assert_eq!(*fake.actions.lock(), both[..done]);
         }
     }
 }

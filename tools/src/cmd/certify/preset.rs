@@ -43,7 +43,7 @@ impl Preset {
     pub fn warn(&self) {
         for (lun, failed) in self.luns.iter().filter_map(|(lun, one)| Some((lun, &one.as_ref()?.failed))).filter(|one| !one.1.is_empty()) {
             let failed = failed.join(", ").replace(char::is_control, "?");
-            eprintln!("luna: warning: luna certify has found {lun} unsafe: {failed}; {} says why", crate::manual::page("certify.md"));
+            eprintln!("luna: warning: luna certify has found {lun} unsafe: {failed}; see {}", crate::manual::page("certify.md"));
         }
     }
 
@@ -54,7 +54,7 @@ impl Preset {
         }
         let advice = self.advice();
         let taken: Vec<String> = advice.settings().into_iter().chain(advice.discard.then(|| "discard".into())).collect();
-        println!("from luna certify: {}", if taken.is_empty() { "the default settings fit".into() } else { taken.join(", ") });
+        println!("from luna certify: {}", if taken.is_empty() { "the default settings are suitable".into() } else { taken.join(", ") });
         if advice.needs_fence_option {
             println!("the LUN cannot fence: mount with -o fence_cmd=PROGRAM or -o fence=watchdog");
         }

@@ -23,7 +23,7 @@ pub(super) fn text(report: &Report, lun: &str, hosts: &[String], width: Option<u
     }
     let hosts: Vec<String> = hosts.iter().zip(1..).map(|(name, number)| format!("{number}: {name}")).collect();
     let _ = writeln!(out, "hosts  {}\n", hosts.join(", "));
-    let titles = if width == WIDE { format!("{:FOUND$}  for guests", "found") } else { "found".into() };
+    let titles = if width == WIDE { format!("{:FOUND$}  impact", "found") } else { "found".into() };
     let _ = writeln!(out, "{:<23}{:<9}{titles}", "check", "result");
     let mut area = "";
     for one in &report.checks {
@@ -48,9 +48,9 @@ fn lines(one: &Finding, width: usize) -> Vec<String> {
         let cell = |column: usize, n: usize| columns[column].get(n).map_or("", String::as_str);
         (0..columns[0].len().max(columns[1].len())).map(|n| format!("{:FOUND$}  {}", cell(0, n), cell(1, n))).collect()
     } else {
-        [wrap(&one.found, width - HEAD), titled("Means", &one.means)].concat()
+        [wrap(&one.found, width - HEAD), titled("Impact", &one.means)].concat()
     };
-    lines.extend(titled("Change", &one.change));
+    lines.extend(titled("Action", &one.change));
     lines
 }
 
@@ -68,9 +68,9 @@ pub(super) fn wrap(text: &str, width: usize) -> Vec<String> {
 fn verdict(report: &Report, lun: &str) -> Vec<String> {
     let names = |result| report.names(result).join(", ");
     let mut out = vec![match report.verdict {
-        Verdict::Ok => "Verdict: ok. The LUN has passed all checks that ran.".to_owned(),
-        Verdict::Hurts => format!("Verdict: hurts. Nothing was lost, but these need a look: {}.", names(Grade::Hurts)),
-        Verdict::Unsafe => format!("Verdict: unsafe. Guests can lose data: {}.", names(Grade::Unsafe)),
+        Verdict::Ok => "Verdict: ok. The LUN passed all checks that ran.".to_owned(),
+        Verdict::Hurts => format!("Verdict: warn. No data was lost, but these checks need attention: {}.", names(Grade::Hurts)),
+        Verdict::Unsafe => format!("Verdict: unsafe. VMs can lose data: {}.", names(Grade::Unsafe)),
         Verdict::Incomplete => "Verdict: none, because the run did not finish.".to_owned(),
     }];
     if !report.is_complete {
@@ -81,12 +81,15 @@ fn verdict(report: &Report, lun: &str) -> Vec<String> {
     let or = |list: String, none: &str| if list.is_empty() { none.to_owned() } else { list };
     let notes = [
         (!skipped.is_empty(), format!("Not tested: {}.", skipped.join(", "))),
-        (skipped.contains(&"restart-data"), "Without a restart of the array, it is not known whether it keeps flushed data.".into()),
-        (report.hosts.len() == 1, "One host cannot test whether hosts can share the LUN: repeat it with two.".into()),
-        (report.seconds < SHORT_S, "The run was short, so its times are rough: repeat it without --time.".into()),
-        (true, format!("Settings: {}.", or(report.settings.join(" "), "the defaults fit"))),
+        (skipped.contains(&"restart-data"), "Only an array restart can show whether flushed data is durable.".into()),
+        (report.hosts.len() == 1, "A single host cannot test shared access: repeat the run with two hosts.".into()),
+        (report.seconds < SHORT_S, "The run was short, so its timings are approximate: repeat it without --time.".into()),
+        (true, format!("Settings: {}.", or(report.settings.join(" "), "the defaults are suitable"))),
         (true, format!("Mount options: {}.", or(report.mount_options.join(","), "none"))),
-        (report.verdict != Verdict::Unsafe, "Next, on one host; the volume then has these settings and options by itself:".into()),
+        (
+            report.verdict != Verdict::Unsafe,
+            "Next, create the volume on one host. It gets these settings and options automatically:".into(),
+        ),
         (report.verdict != Verdict::Unsafe, format!("luna mkfs --label NAME {lun}")),
     ];
     out.extend(notes.into_iter().filter_map(|(applies, text)| applies.then_some(text)));
