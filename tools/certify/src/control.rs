@@ -1,4 +1,4 @@
-//! What the threads of a run share: whether they may write, why they must stop, and what was found so far.
+//! The state shared by the threads of a run: whether they may write, why they must stop, and the findings so far.
 
 use crate::error::{CertifyError, Result};
 use crate::facts::Facts;
@@ -8,52 +8,61 @@ use parking_lot::{Mutex, MutexGuard};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-/// A host writes for at most this time after it has read the mark.
-pub const QUIET_TIME: Duration = Duration::from_secs(10);
+/// How long a host may keep writing after it has read the mark.
+pub const WRITE_LEASE: Duration = Duration::from_secs(10);
 pub(crate) const MARK_LOST: &str = "the first block of the LUN has changed: another program is using the LUN, or it has lost data";
 
-/// How long the LUN or a host may be silent, in a run that takes `time`.
-pub(crate) fn patience(time: Duration) -> Duration {
+/// How long the LUN or a host may be unresponsive in a run of length `time`.
+pub(crate) fn silence_limit(time: Duration) -> Duration {
     (time / 4).clamp(Duration::from_secs(60), Duration::from_secs(150))
 }
 
-/// Where a run is.
+/// The progress of a run.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Progress {
-    /// The step, or what it waits for.
-    pub doing: String,
-    /// From 0 to 1.
+    /// The current step, or what the run is waiting for.
+    pub status: String,
+    /// The completed fraction, from 0 to 1.
     pub done: f64,
-    /// The time of the checks that are left.
-    pub rest: Duration,
-    /// The names of the hosts, in the order of their numbers. Empty until they have met.
+    /// The estimated time for the remaining checks.
+    pub remaining: Duration,
+    /// The host names, ordered by host number. Empty until the rendezvous is complete.
     pub hosts: Vec<String>,
+}
+
+/// The schedule of the current step, from which the progress is estimated.
+#[derive(Clone, Copy)]
+pub(crate) struct StepTiming {
+    pub(crate) begun: Instant,
+    pub(crate) planned: Duration,
+    /// The step's fraction of the whole run.
+    pub(crate) fraction: f64,
 }
 
 pub(crate) struct State {
     pub(crate) progress: Progress,
-    /// When the step began, how long it is planned, and its part of the run.
-    pub(crate) step: (Instant, Duration, f64),
+    pub(crate) step: StepTiming,
     pub(crate) findings: Vec<Finding>,
     pub(crate) facts: Vec<Facts>,
     /// When the LUN last answered a heartbeat.
     pub(crate) answered: Instant,
-    /// How long the LUN or another host may be silent in this step.
-    pub(crate) patience: Duration,
+    /// How long the LUN or another host may be unresponsive during the current step.
+    pub(crate) silence_limit: Duration,
 }
 
 pub(crate) struct Control {
-    /// Open while the mark was read recently; closed for good when the run stops.
+    /// The gate is open while the mark has been read recently, and closes permanently when the run stops.
     pub(crate) gate: Arc<LeaseGate>,
     stop: OnceLock<String>,
     state: Mutex<State>,
 }
 
 impl Control {
-    pub(crate) fn new(patience: Duration) -> Arc<Self> {
+    pub(crate) fn new(silence_limit: Duration) -> Arc<Self> {
         let now = Instant::now();
         let progress = Progress::default();
-        let state = State { progress, step: (now, Duration::ZERO, 0.0), findings: Vec::new(), facts: Vec::new(), answered: now, patience };
+        let step = StepTiming { begun: now, planned: Duration::ZERO, fraction: 0.0 };
+        let state = State { progress, step, findings: Vec::new(), facts: Vec::new(), answered: now, silence_limit };
         Arc::new(Self { gate: LeaseGate::new(), stop: OnceLock::new(), state: Mutex::new(state) })
     }
 
@@ -61,11 +70,11 @@ impl Control {
         self.state.lock()
     }
 
-    pub(crate) fn say(&self, doing: impl Into<String>) {
-        self.state().progress.doing = doing.into();
+    pub(crate) fn set_status(&self, status: impl Into<String>) {
+        self.state().progress.status = status.into();
     }
 
-    /// Ends the run. The first reason counts.
+    /// Stops the run. Only the first reason is kept.
     pub(crate) fn stop(&self, why: &str) {
         self.gate.close_forever(self.stop.get_or_init(|| why.into()));
     }
@@ -74,22 +83,23 @@ impl Control {
         self.stop.get().map(String::as_str)
     }
 
-    pub(crate) fn go_on(&self) -> Result<()> {
+    pub(crate) fn require_running(&self) -> Result<()> {
         self.stop_reason().map_or(Ok(()), |reason| Err(CertifyError::Stopped(reason.into())))
     }
 
     pub(crate) fn sleep(&self, time: Duration) -> Result<()> {
         let until = Instant::now() + time;
-        while let Some(rest) = until.checked_duration_since(Instant::now()) {
-            self.go_on()?;
-            std::thread::sleep(rest.min(Duration::from_millis(100)));
+        while let Some(remaining) = until.checked_duration_since(Instant::now()) {
+            self.require_running()?;
+            std::thread::sleep(remaining.min(Duration::from_millis(100)));
         }
-        self.go_on()
+        self.require_running()
     }
 
-    /// Reads the mark by `is_set`, and allows writes for [`QUIET_TIME`] if it is there. `false`: it is not, and the run stops.
+    /// Reads the mark with `is_set` and, if it is present, allows writes for [`WRITE_LEASE`]. A missing mark stops the run.
+    /// Returns whether this host may write now.
     pub(crate) fn renew(&self, is_set: impl FnOnce() -> luna_lun::Result<bool>) -> luna_lun::Result<bool> {
-        let until = boottime_ms() + QUIET_TIME.as_millis() as u64;
+        let until = boottime_ms() + WRITE_LEASE.as_millis() as u64;
         let is_set = is_set()?;
         self.state().answered = Instant::now();
         if is_set {
@@ -100,8 +110,8 @@ impl Control {
         Ok(is_set && boottime_ms() < until)
     }
 
-    /// Adds a result to the table. A check keeps its worst one.
-    pub(crate) fn note(&self, finding: Finding) {
+    /// Records a finding. Each check keeps its worst result.
+    pub(crate) fn record(&self, finding: Finding) {
         let findings = &mut self.state().findings;
         match findings.iter_mut().find(|old| old.check == finding.check) {
             Some(old) => old.merge(finding),

@@ -1,13 +1,13 @@
 //! What a host knows about the LUN without testing it, mostly from sysfs.
 //!
-//! Invariant: only the values that are named here are read. None of them identifies a host, an array or a LUN.
+//! Invariant: only the attributes named in this file are read, and none of them identifies a host, an array or a LUN.
 
 use luna_lun::{Geometry, LunSpec, device, nvme};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// The vendor of the SCSI target of Linux, and the start of its identifiers under any vendor name.
+/// The default vendor name of the Linux LIO target, and the prefix that its WWIDs have under any vendor name.
 pub(crate) const LIO: &str = "LIO-ORG";
 const LIO_IDENTIFIER: &str = "naa.6001405";
 
@@ -19,31 +19,31 @@ pub struct Facts {
     pub kernel: String,
     /// `iscsi`, `fc`, `nvme-tcp` and the like, `disk`, `nbd` or `file`.
     pub transport: String,
-    /// As the LUN names it.
+    /// The vendor name that the LUN reports.
     pub vendor: String,
-    /// Empty for the SCSI target of Linux, where it is a name that the administrator has chosen.
+    /// The model. Empty for LIO, where it is a name chosen by the administrator.
     pub model: String,
-    /// Its revision.
+    /// The firmware revision.
     pub firmware: String,
     /// Size of the LUN.
     pub size_bytes: u64,
-    /// The smallest request.
+    /// The logical sector size.
     pub sector_bytes: u32,
-    /// The smallest request that the LUN executes without reading first; 0 if it does not say.
+    /// The physical sector size, or 0 if the LUN does not report it.
     pub physical_sector_bytes: u32,
-    /// Longer requests are split.
+    /// The maximum I/O size; larger I/Os are split.
     pub largest_request_bytes: u64,
-    /// `write back` or `write through`; empty if it does not say.
+    /// `write back` or `write through`, or empty if the LUN does not report its cache mode.
     pub write_cache: String,
-    /// The LUN takes discards.
+    /// Whether the LUN supports discards.
     pub can_discard: bool,
-    /// Number of paths, also those that are down.
+    /// The number of paths, including those that are down.
     pub paths: usize,
-    /// Requests that the kernel accepts at a time.
+    /// The number of I/Os that the kernel accepts concurrently.
     pub queue_depth: Option<usize>,
-    /// Time-outs, policy and scheduler of the first path and of the multipath device.
+    /// The timeouts, path policy and I/O scheduler of the first path and of the multipath device.
     pub multipath: BTreeMap<String, String>,
-    /// It is the SCSI target of Linux, whatever vendor it names.
+    /// Whether the target is LIO, regardless of the vendor name that it reports.
     pub is_linux_target: bool,
 }
 
@@ -57,7 +57,7 @@ fn dirs(disk: &Path) -> Option<(PathBuf, Vec<PathBuf>)> {
     Some((dir.clone(), nvme::paths(&dir).unwrap_or(paths)))
 }
 
-/// The sysfs directories of the paths to a SAN disk that work now.
+/// The sysfs directories of the working paths of a SCSI or NVMe device.
 pub(crate) fn working_paths(disk: &Path) -> Vec<PathBuf> {
     let Ok((dir, paths)) = device::sysfs_dirs(disk) else { return Vec::new() };
     if let Some(paths) = nvme::paths(&dir) {
@@ -67,30 +67,32 @@ pub(crate) fn working_paths(disk: &Path) -> Vec<PathBuf> {
     paths.into_iter().filter(|path| reachable.iter().any(|node| node.file_name() == path.file_name())).collect()
 }
 
-/// How many writes a path has carried; `None` if the kernel has removed it.
+/// The number of writes that a path has completed, or `None` if the kernel has removed the path.
 pub(crate) fn writes(path: &Path) -> Option<u64> {
     text(path.join("stat")).split_whitespace().nth(4)?.parse().ok()
 }
 
-/// How many commands the paths of a SCSI disk have ended with an error or as busy, also those that the kernel has repeated.
+/// The number of commands that failed or returned BUSY on the paths of a SCSI device, including those that the kernel retried.
 pub(crate) fn refused_commands(disk: &Path) -> Option<u64> {
     let count = |path: &PathBuf| u64::from_str_radix(text(path.join("device/ioerr_cnt")).strip_prefix("0x")?, 16).ok();
-    dirs(disk)?.1.iter().map(count).sum()
+    let (_, paths) = dirs(disk)?;
+    paths.iter().map(count).sum()
 }
 
-/// Bytes of the whole LUN that have space in its pool, if it is a file or an NVMe namespace that tells it.
+/// The allocated bytes of the whole LUN, if it is a file or a thin-provisioned NVMe namespace.
 pub(crate) fn used_bytes(lun: &Path, sector_bytes: u32) -> Option<u64> {
     let meta = lun.metadata().ok()?;
     if meta.is_file() {
         return Some(std::os::unix::fs::MetadataExt::blocks(&meta) * 512);
     }
-    let used = text(dirs(lun)?.0.join("nuse")).parse::<u64>().ok()?.checked_mul(u64::from(sector_bytes))?;
+    let (dir, _) = dirs(lun)?;
+    let used = text(dir.join("nuse")).parse::<u64>().ok()?.checked_mul(u64::from(sector_bytes))?;
     // a namespace that is not thin always reports its size
-    (used < text(dirs(lun)?.0.join("size")).parse::<u64>().ok()?.checked_mul(512)?).then_some(used)
+    (used < text(dir.join("size")).parse::<u64>().ok()?.checked_mul(512)?).then_some(used)
 }
 
 impl Facts {
-    /// `disk`: the SAN disk, if the LUN is one.
+    /// `disk` is the device node, if the LUN is a SCSI or NVMe device.
     pub(crate) fn gather(spec: &LunSpec, disk: Option<&Path>, geometry: Geometry) -> Self {
         let transport = match spec {
             LunSpec::Path(path) if path.is_file() => "file",
@@ -156,7 +158,7 @@ impl Facts {
     }
 }
 
-/// The settings in the table of a map of dm-multipath.
+/// Extracts the settings from a dm-multipath table.
 fn map_settings(table: &str) -> Option<Vec<(String, String)>> {
     let mut words = table.split_whitespace().skip(2);
     words.next().filter(|target| *target == "multipath")?;

@@ -1,28 +1,28 @@
-//! The checks, and the result of one.
+//! The list of checks, and the types for their results.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Why a check is skipped that has no meaning for this kind of LUN.
+/// The reason for skipping a check that does not apply to this kind of LUN. The table compares other hosts' findings with this text.
 pub const ONLY_SAN: &str = "only for SCSI and NVMe disks";
 
 /// The result of a check, from the best to the worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Grade {
-    /// As Luna needs it.
+    /// The LUN behaves as Luna requires.
     Ok,
     /// Not tested.
     Skipped,
-    /// Nothing was lost, but guests wait, are slow, or depend on something that was not tested.
+    /// A warning: no data was lost, but VMs may pause, run slowly, or depend on something that was not tested.
     Hurts,
-    /// Guests can lose data.
+    /// VMs can lose data.
     Unsafe,
 }
 
 impl Grade {
-    /// As in the table and in JSON.
+    /// The word in the text output. JSON has `hurts` instead of `warn`.
     pub fn word(self) -> &'static str {
         match self {
             Self::Ok => "ok",
@@ -33,14 +33,14 @@ impl Grade {
     }
 }
 
-/// A line of the table.
+/// One check, which is one row of the table of results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Check {
     /// The group of checks.
     pub area: &'static str,
-    /// Never changes: reports are compared by it.
+    /// The name never changes, because reports are compared by it.
     pub name: &'static str,
-    /// What guests have if the result is `ok`.
+    /// What an `ok` result means for VMs.
     promise: &'static str,
 }
 
@@ -95,13 +95,13 @@ checks! {
         REGISTRATIONS "registrations" "all these hosts can mount; ask the vendor for the limit";
 }
 
-/// Settings and mount options that fit a LUN.
+/// The settings and mount options recommended for a LUN.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Advice {
-    /// The setting `lease`, in seconds. `None`: the default fits.
+    /// The setting `lease`, or `None` if the default is suitable.
     pub lease_s: Option<u32>,
-    /// The setting `failover`, in seconds. `None`: the default fits.
+    /// The setting `failover`, or `None` if the default is suitable.
     pub failover_s: Option<u32>,
     /// The mount option `discard`.
     pub discard: bool,
@@ -110,7 +110,7 @@ pub struct Advice {
 }
 
 impl Advice {
-    /// The advice that fits both cases.
+    /// Combines two recommendations into one that satisfies both.
     pub fn and(self, other: Self) -> Self {
         Self {
             lease_s: self.lease_s.max(other.lease_s),
@@ -144,17 +144,17 @@ pub struct Finding {
     pub area: String,
     /// See [`Check::name`].
     pub check: String,
-    /// How it went.
+    /// The grade.
     pub result: Grade,
-    /// What was seen.
+    /// What was observed.
     pub found: String,
-    /// What it means for guests.
+    /// The impact on VMs.
     pub means: String,
-    /// What to change; empty if nothing.
+    /// The recommended action, or empty if there is none.
     pub change: String,
-    /// What was measured. Names end with their unit.
+    /// The measurements. Each name ends with its unit.
     pub figures: BTreeMap<String, f64>,
-    /// What follows from it for the volume.
+    /// The settings that this finding calls for.
     #[serde(default, skip_serializing_if = "Advice::is_empty")]
     pub advice: Advice,
 }
@@ -175,7 +175,7 @@ impl Check {
         self.finding(Grade::Skipped, why.into(), "", String::new())
     }
 
-    pub(crate) fn hurts(self, found: impl Into<String>, means: &str, change: impl Into<String>) -> Finding {
+    pub(crate) fn warns(self, found: impl Into<String>, means: &str, change: impl Into<String>) -> Finding {
         self.finding(Grade::Hurts, found.into(), means, change.into())
     }
 
@@ -198,7 +198,7 @@ impl Finding {
         Self { advice, ..self }
     }
 
-    /// Takes the worse of both. Of equal results, the one with the longer time counts.
+    /// Keeps the worse of the two findings; with equal grades, the one with the longer time.
     pub(crate) fn merge(&mut self, other: Self) {
         let rank = |one: &Self| (one.result, one.figures.get("longest_ms").copied().unwrap_or(0.0));
         let advice = self.advice.and(other.advice);
@@ -209,8 +209,8 @@ impl Finding {
     }
 }
 
-/// A time with two or three digits.
-pub(crate) fn shown(time: Duration) -> String {
+/// Formats a duration with two or three significant digits.
+pub(crate) fn format_duration(time: Duration) -> String {
     match time.as_secs_f64() * 1000.0 {
         ms if ms < 1.0 => format!("{ms:.2} ms"),
         ms if ms < 10.0 => format!("{ms:.1} ms"),

@@ -1,10 +1,10 @@
-//! What a check works with: the other hosts, the ways to the LUN, its part of the LUN, and the table.
+//! The context of a check: the other hosts, the paths to the LUN, this host's test area, and the findings.
 
 use crate::control::Control;
 use crate::error::Result;
 use crate::facts::Facts;
 use crate::finding::{Finding, Grade};
-use crate::layout::{self, MIB, WORK_AT};
+use crate::layout::{self, MIB, Region, TEST_AREA_OFFSET};
 use crate::link::{self, Link};
 use crate::options::Options;
 use crate::registration::Registration;
@@ -22,7 +22,7 @@ pub(crate) struct Host<'a> {
     pub(crate) team: &'a Team,
     pub(crate) registration: &'a Registration,
     pub(crate) link: Link,
-    /// Of all hosts.
+    /// The facts of all hosts, indexed by host.
     pub(crate) facts: Vec<Facts>,
 }
 
@@ -44,25 +44,25 @@ impl Host<'_> {
         &self.facts[self.me()]
     }
 
-    /// So many percent of the time of the run.
+    /// The given percentage of the run's duration.
     pub(crate) fn share(&self, percent: u32) -> Duration {
-        Duration::from_millis(self.team.members.iter().map(|(_, seat)| seat.time_ms).max().unwrap_or(0)) * percent / 100
+        Duration::from_millis(self.team.members.iter().map(|member| member.slot.time_ms).max().unwrap_or(0)) * percent / 100
     }
 
-    /// The data of the check with this number, in this run.
+    /// The test pattern for the check with this number, which is unique to this run.
     pub(crate) fn stamp(&self, check: u64) -> Stamp {
-        Stamp(self.team.members[0].1.id.wrapping_add(check.reverse_bits()))
+        Stamp { seed: self.team.members[0].slot.id.wrapping_add(check.reverse_bits()) }
     }
 
-    /// The bytes for test data that all hosts can reach.
-    pub(crate) fn work(&self) -> Range<u64> {
-        layout::work(self.facts.iter().map(|facts| facts.size_bytes).min().unwrap_or(0))
+    /// The test area, limited to what all hosts can reach.
+    pub(crate) fn test_area(&self) -> Range<u64> {
+        layout::test_area(self.facts.iter().map(|facts| facts.size_bytes).min().unwrap_or(0))
     }
 
-    /// The part of them that belongs to one host.
+    /// The part of the test area that belongs to one host.
     pub(crate) fn part(&self, host: usize) -> Range<u64> {
-        let len = (self.work().end - WORK_AT) / self.count() as u64 / MIB * MIB;
-        WORK_AT + host as u64 * len..WORK_AT + (host as u64 + 1) * len
+        let len = (self.test_area().end - TEST_AREA_OFFSET) / self.count() as u64 / MIB * MIB;
+        TEST_AREA_OFFSET + host as u64 * len..TEST_AREA_OFFSET + (host as u64 + 1) * len
     }
 
     /// The LUN, as a mount uses it.
@@ -70,41 +70,42 @@ impl Host<'_> {
         self.control.gate.guard(self.link.disk())
     }
 
-    /// Each path of a SAN disk that answers. Other LUNs are opened twice, so an NBD server has two connections. Never empty.
-    pub(crate) fn ways(&self) -> Result<Vec<Arc<dyn Disk>>> {
+    /// Opens each reachable path of a SCSI or NVMe device. Any other LUN counts as one path, or as two connections if it is an NBD export.
+    /// The result is never empty.
+    pub(crate) fn open_paths(&self) -> Result<Vec<Arc<dyn Disk>>> {
         let options = link::options(false);
-        let mut ways = Vec::<Arc<dyn Disk>>::new();
+        let mut paths = Vec::<Arc<dyn Disk>>::new();
         for path in self.registration.device.as_deref().map(device::reachable_paths).unwrap_or_default() {
-            ways.push(Arc::new(FileDisk::open_any(&path, &options)?));
+            paths.push(Arc::new(FileDisk::open_any(&path, &options)?));
         }
-        if ways.is_empty() {
-            ways.push(self.link.disk());
+        if paths.is_empty() {
+            paths.push(self.link.disk());
             if !matches!(self.link.spec, LunSpec::Path(_)) {
-                ways.push(luna_lun::open(&self.link.spec, &options)?.disk);
+                paths.push(luna_lun::open(&self.link.spec, &options)?.disk);
             }
         }
-        Ok(ways.into_iter().map(|way| self.control.gate.guard(way)).collect())
+        Ok(paths.into_iter().map(|path| self.control.gate.guard(path)).collect())
     }
 
-    /// Gives the findings of this host to all, and notes those of all. If only some hosts have a bad result, it names the first one.
-    pub(crate) fn judge(&self, own: Vec<Finding>) -> Result<()> {
+    /// Exchanges findings with the other hosts and records them all. If the hosts disagree, a bad result names the first host that had it.
+    pub(crate) fn share_findings(&self, own: Vec<Finding>) -> Result<()> {
         let own: Vec<Finding> = own.into_iter().map(|finding| self.without_names(finding)).collect();
-        let all = self.team.exchange(&own).inspect_err(|_| own.iter().for_each(|finding| self.control.note(finding.clone())))?;
+        let all = self.team.exchange(&own).inspect_err(|_| own.iter().for_each(|finding| self.control.record(finding.clone())))?;
         for (host, findings) in all.iter().enumerate() {
             for mut finding in findings.iter().cloned() {
                 let differs = |other: &Finding| other.check == finding.check && other.result != finding.result;
                 if finding.result != Grade::Ok && all.iter().flatten().any(differs) {
                     finding.found = format!("host {}: {}", host + 1, finding.found);
                 }
-                self.control.note(finding);
+                self.control.record(finding);
             }
         }
         Ok(())
     }
 
-    /// Notes a finding that ends the run, so no other host may read it.
-    pub(crate) fn note(&self, finding: Finding) {
-        self.control.note(self.without_names(finding));
+    /// Records a finding on this host only, without an exchange, for example because it ends the run.
+    pub(crate) fn record(&self, finding: Finding) {
+        self.control.record(self.without_names(finding));
     }
 
     fn without_names(&self, mut finding: Finding) -> Finding {
@@ -117,9 +118,9 @@ impl Host<'_> {
     }
 }
 
-/// Replaces the names of a LUN in a message: they may contain an address or a serial number.
+/// Removes the LUN's names from a message, because they may contain an address or a serial number.
 fn without_names(text: &str, names: &[String]) -> String {
-    // a name without a slash may be a word of the message itself; then it is its subject
+    // A name without a slash may also be an ordinary word, so it is replaced only where it is the subject of the message.
     let text = names.iter().fold(text.to_owned(), |text, name| match name.contains('/') {
         true => text.replace(name.as_str(), "the LUN"),
         false => text.replace(&format!("{name}:"), "the LUN:"),
@@ -133,17 +134,17 @@ pub(crate) fn read(disk: &dyn Disk, at: u64, len: usize) -> luna_lun::Result<Vec
     disk.read_at(&mut data, at).map(|()| data)
 }
 
-pub(crate) fn write(disk: &dyn Disk, stamp: Stamp, (at, len): (u64, usize), version: u64) -> luna_lun::Result<()> {
+pub(crate) fn write(disk: &dyn Disk, stamp: Stamp, Region { at, len }: Region, version: u64) -> luna_lun::Result<()> {
     disk.write_at(&stamp.data(at, len, version), at, Durability::Plain)
 }
 
-/// The version of each sector of a place.
-pub(crate) fn versions(disk: &dyn Disk, stamp: Stamp, (at, len): (u64, usize)) -> luna_lun::Result<Vec<Option<u64>>> {
+/// Reads a region and returns the version of each sector.
+pub(crate) fn versions(disk: &dyn Disk, stamp: Stamp, Region { at, len }: Region) -> luna_lun::Result<Vec<Option<u64>>> {
     Ok(stamp.versions(&read(disk, at, len)?, at))
 }
 
-/// Whether all sectors of a place have this version.
-pub(crate) fn has(disk: &dyn Disk, stamp: Stamp, (at, len): (u64, usize), version: u64) -> luna_lun::Result<bool> {
+/// Whether all sectors of a region have this version.
+pub(crate) fn has(disk: &dyn Disk, stamp: Stamp, Region { at, len }: Region, version: u64) -> luna_lun::Result<bool> {
     Ok(read(disk, at, len)? == stamp.data(at, len, version))
 }
 

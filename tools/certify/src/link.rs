@@ -1,6 +1,6 @@
-//! An opening of the LUN that can be replaced: after a restart, an NBD server must be opened again.
+//! A handle to the LUN that can be reopened, as is necessary after an NBD server restarts.
 //!
-//! It has no registration and no lease, so each error of the LUN reaches the check that has caused it.
+//! The handle has no registration and no lease, so every I/O error reaches the check that caused it.
 
 use luna_lun::{Disk, Lun, LunError, LunSpec, OpenOptions, Result};
 use parking_lot::Mutex;
@@ -13,12 +13,12 @@ pub(crate) struct Link {
     lun: Mutex<Lun>,
 }
 
-/// As a mount opens a LUN. `has_queue`: with connections for file data.
+/// The options with which a mount opens a LUN. `has_queue` adds the connections for file data.
 pub(crate) fn options(has_queue: bool) -> OpenOptions {
     OpenOptions { need_multi_conn: true, disk_only: !has_queue, reconnect: Duration::from_secs(2), ..OpenOptions::default() }
 }
 
-/// Whether the LUN has refused a write because this path has no key.
+/// Whether the error is a reservation conflict, which means that the path is not registered.
 pub(crate) fn is_conflict(error: &LunError) -> bool {
     matches!(error, LunError::Refused(_)) || error.errno() == libc::EBADE
 }
@@ -37,7 +37,7 @@ impl Link {
         self.lun().disk
     }
 
-    /// Call it after an error. A device stays open: its name may lead to another one by now.
+    /// Reconnects after an error. A block device stays open, because its name may refer to another device by now.
     pub(crate) fn reopen(&self) {
         if matches!(self.spec, LunSpec::Path(_)) {
             return;

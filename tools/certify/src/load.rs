@@ -1,4 +1,4 @@
-//! Requests as guests make them, through the data queue of a mount: one thread for each request in flight.
+//! Generates VM-like I/O through the same data queue as a mount, with one thread for each I/O in flight.
 
 use crate::control::Control;
 use crate::error::Result;
@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
-/// Time before a failed request is repeated.
+/// The delay before a failed I/O is retried.
 const RETRY: Duration = Duration::from_millis(50);
 
-/// A request, with its bytes.
+/// A kind of I/O, with its size in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Request {
     Read(usize),
@@ -22,14 +22,14 @@ pub(crate) enum Request {
     Flush,
 }
 
-/// What became of the requests.
+/// Latency and error statistics.
 #[derive(Debug, Default)]
 pub(crate) struct Times {
-    /// Requests by microseconds, rounded down to 6 bits.
+    /// A histogram of latencies in microseconds, rounded down to 6 significant bits.
     counts: BTreeMap<u64, u64>,
     pub(crate) requests: u64,
     pub(crate) bytes: u64,
-    /// With its repetitions.
+    /// The highest latency, including retries.
     pub(crate) longest: Duration,
     pub(crate) errors: u64,
     pub(crate) first_error: Option<LunError>,
@@ -37,7 +37,7 @@ pub(crate) struct Times {
 }
 
 impl Times {
-    fn note(&mut self, took: Duration, bytes: usize) {
+    fn record(&mut self, took: Duration, bytes: usize) {
         let us = took.as_micros() as u64;
         let cut = us.max(1).ilog2().saturating_sub(5);
         *self.counts.entry(us >> cut << cut).or_default() += 1;
@@ -54,7 +54,7 @@ impl Times {
         Self { longest: self.longest.max(other.longest), first_error: self.first_error.or(other.first_error), ..self }
     }
 
-    /// The time that so many percent of the requests did not exceed.
+    /// The latency at this percentile.
     pub(crate) fn percentile(&self, percent: u64) -> Duration {
         let mut rest = (self.requests * percent).div_ceil(100);
         let reached = self.counts.iter().find(|(_, count)| {
@@ -69,9 +69,10 @@ impl Times {
     }
 }
 
-/// Keeps these numbers of requests in flight at random places of `range`, while `meanwhile` runs. Then waits for them.
+/// Keeps the I/Os of `mix` in flight at random offsets in `range` while `meanwhile` runs, then waits for them to complete.
 pub(crate) fn run<T>(
-    (lun, control): (&Lun, &Control),
+    lun: &Lun,
+    control: &Control,
     range: &Range<u64>,
     mix: &[(Request, usize)],
     meanwhile: impl FnOnce() -> Result<T>,
@@ -80,17 +81,17 @@ pub(crate) fn run<T>(
     let begun = Instant::now();
     std::thread::scope(|scope| {
         let requests = mix.iter().flat_map(|(request, depth)| std::iter::repeat_n(*request, *depth));
-        let threads: Vec<_> = requests.map(|request| scope.spawn(move || repeat((lun, control), range, request, is_over))).collect();
+        let threads: Vec<_> = requests.map(|request| scope.spawn(move || repeat(lun, control, range, request, is_over))).collect();
         let result = meanwhile();
         is_over.store(true, Relaxed);
         let times = threads.into_iter().filter_map(|thread| thread.join().ok()).fold(Times::default(), Times::add);
-        control.go_on()?;
+        control.require_running()?;
         Ok((Times { elapsed: begun.elapsed(), ..times }, result?))
     })
 }
 
-fn repeat((lun, control): (&Lun, &Control), range: &Range<u64>, request: Request, is_over: &AtomicBool) -> Times {
-    let (Request::Read(len) | Request::Write(len)) = request else { return repeat_flush((lun, control), range, is_over) };
+fn repeat(lun: &Lun, control: &Control, range: &Range<u64>, request: Request, is_over: &AtomicBool) -> Times {
+    let (Request::Read(len) | Request::Write(len)) = request else { return repeat_flush(lun, control, range, is_over) };
     let mut times = Times::default();
     let mut random = fastrand::Rng::new();
     let mut failed_since = None;
@@ -99,7 +100,7 @@ fn repeat((lun, control): (&Lun, &Control), range: &Range<u64>, request: Request
     let (sender, results) = channel();
     while control.gate.wait_until_open().is_ok() {
         let at = range.start + random.u64(..(range.end - range.start) / len as u64) * len as u64;
-        // an array that stores equal blocks only once must not find any
+        // Make every block unique, so that the array cannot deduplicate it.
         data.chunks_exact_mut(BLOCK).for_each(|block| random.fill(&mut block[..8]));
         let sender = sender.clone();
         let begun = failed_since.take().unwrap_or_else(Instant::now);
@@ -111,7 +112,7 @@ fn repeat((lun, control): (&Lun, &Control), range: &Range<u64>, request: Request
         }
         lun.queue.poll_completions(&|| false);
         match results.recv() {
-            Ok((Ok(()), took)) => times.note(took, len),
+            Ok((Ok(()), took)) => times.record(took, len),
             Ok((Err(error), took)) => {
                 failed_since = Some(begun);
                 times.longest = times.longest.max(took);
@@ -126,7 +127,7 @@ fn repeat((lun, control): (&Lun, &Control), range: &Range<u64>, request: Request
     times
 }
 
-fn repeat_flush((lun, control): (&Lun, &Control), range: &Range<u64>, is_over: &AtomicBool) -> Times {
+fn repeat_flush(lun: &Lun, control: &Control, range: &Range<u64>, is_over: &AtomicBool) -> Times {
     let mut times = Times::default();
     let mut data = [0; BLOCK];
     while control.gate.wait_until_open().is_ok() {
@@ -137,7 +138,7 @@ fn repeat_flush((lun, control): (&Lun, &Control), range: &Range<u64>, is_over: &
             lun.disk.flush().map(|()| begun.elapsed())
         });
         match flushed {
-            Ok(took) => times.note(took, BLOCK),
+            Ok(took) => times.record(took, BLOCK),
             Err(error) => note_error(&mut times, error),
         }
         if is_over.load(Relaxed) {
@@ -160,7 +161,7 @@ mod tests {
     #[test]
     fn percentiles_are_within_four_percent() {
         let mut times = Times::default();
-        (1..=1000).for_each(|n| times.note(Duration::from_micros(n * 100), 0));
+        (1..=1000).for_each(|n| times.record(Duration::from_micros(n * 100), 0));
         for (percent, us) in [(50, 50_000), (99, 99_000), (100, 100_000)] {
             assert!((us * 96 / 100..=us).contains(&times.percentile(percent).as_micros()), "{percent}");
         }

@@ -1,28 +1,28 @@
-//! What a run leaves for other programs: a mark while it has not ended, and then its verdict.
+//! What a run leaves on the LUN for other commands: a mark while it is unfinished, and its verdict afterwards.
 //!
-//! The mark is in block 0, so every version of `luna mkfs` sees that the LUN is not empty. The verdict lies behind the bytes that they look at.
+//! The mark is in block 0, so every release of `luna mkfs` sees that the LUN is not empty. The verdict lies beyond what they scan.
 
 use crate::finding::Advice;
-use crate::layout::{BOARD_AT, VERDICT_AT, WORK_AT};
+use crate::layout::{RENDEZVOUS_OFFSET, TEST_AREA_OFFSET, VERDICT_OFFSET};
 use crate::sealed::{self, BLOCK};
 use luna_lun::{Disk, Durability, Result};
 use serde::{Deserialize, Serialize};
 
 const MARK: &[u8] = b"luna certify has begun on this LUN\n";
 
-/// The part of a report that `luna mkfs` takes over.
+/// The part of a report that `luna mkfs` uses. The field names are JSON keys on the LUN.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Certificate {
-    /// Settings and mount options that fit the LUN.
+    /// The recommended settings and mount options.
     pub advice: Advice,
     /// The checks with the result `unsafe`.
     pub failed: Vec<String>,
-    /// The number of hosts that have found them.
+    /// The number of hosts in the run that found these failures.
     pub hosts: usize,
 }
 
-/// Whether a run has begun and not ended.
+/// Whether a run has started and not finished.
 pub fn is_set(disk: &dyn Disk) -> Result<bool> {
     let mut block = [0; BLOCK];
     disk.read_at(&mut block, 0)?;
@@ -37,20 +37,20 @@ pub(crate) fn set(disk: &dyn Disk) -> Result<()> {
 }
 
 pub(crate) fn store(disk: &dyn Disk, certificate: &Certificate) -> Result<()> {
-    disk.write_at(&sealed::seal(certificate), VERDICT_AT, Durability::Forced)
+    disk.write_at(&sealed::seal(certificate), VERDICT_OFFSET, Durability::Forced)
 }
 
-/// Stores the verdict, and removes the seats and the mark.
+/// Stores the verdict, and erases the rendezvous area and the mark.
 pub(crate) fn end(disk: &dyn Disk, certificate: &Certificate) -> Result<()> {
-    disk.write_zeroes(BOARD_AT, WORK_AT - BOARD_AT)?;
+    disk.write_zeroes(RENDEZVOUS_OFFSET, TEST_AREA_OFFSET - RENDEZVOUS_OFFSET)?;
     store(disk, certificate)?;
     disk.write_at(&[0; BLOCK], 0, Durability::Forced)
 }
 
-/// The verdict of the last run. It counts only on a LUN that is empty otherwise, or has the mark.
+/// The verdict of the last run. It is valid only if the LUN is otherwise empty or has the mark.
 pub fn certificate(disk: &dyn Disk) -> Result<Option<Certificate>> {
-    if disk.geometry().size_bytes < VERDICT_AT + BLOCK as u64 {
+    if disk.geometry().size_bytes < VERDICT_OFFSET + BLOCK as u64 {
         return Ok(None);
     }
-    sealed::read(disk, VERDICT_AT, BLOCK)
+    sealed::read(disk, VERDICT_OFFSET, BLOCK)
 }

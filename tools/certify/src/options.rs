@@ -1,11 +1,11 @@
-//! What the caller gives to a run.
+//! The caller's input to a run.
 
 use crate::error::StepError;
 use luna_lun::LunSpec;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The smallest LUN. Each host needs 16 MiB.
+/// The minimum LUN size. Each host needs 16 MiB.
 pub const MIN_BYTES: u64 = 64 << 20;
 
 /// Parameters of one host.
@@ -15,50 +15,50 @@ pub struct Options {
     pub lun: LunSpec,
     /// Name of this host, for the messages of the others.
     pub name: String,
-    /// Start as soon as so many hosts are there; the largest number of all hosts counts. `None`: when no further host has come for a minute.
+    /// Start once this many hosts have joined; the largest value on any host applies. With `None`, start after a minute without a new host.
     pub hosts: Option<u32>,
-    /// Time for the checks under load. The longest one of all hosts counts.
+    /// The duration of the checks under load. The largest value on any host applies.
     pub time: Duration,
-    /// Causes the faults of the last steps. They are skipped if no host has one.
+    /// Performs the manual steps, which are skipped if no host has an operator.
     pub operator: Option<Arc<dyn Operator>>,
     /// What `luna doctor` has found about this LUN.
     pub remarks: Vec<Remark>,
 }
 
-/// What only the administrator can do.
+/// A manual step, which injects or removes a fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Make one path fail, and leave the others.
+    /// Fail one path and leave the others working.
     CutPath,
-    /// Undo that.
+    /// Restore the failed path.
     HealPath,
     /// Make all paths of the host with this name fail.
     CutHost(String),
-    /// Undo that.
+    /// Restore the paths of this host.
     HealHost(String),
     /// Restart the controller that serves the LUN.
     Restart,
 }
 
-/// The administrator, or a program.
+/// Whoever performs the manual steps: the administrator or a program.
 pub trait Operator: Send + Sync {
-    /// Returns when the action is done. `false`: it is skipped. An error ends the run.
+    /// Returns `true` once the action is done, or `false` if it is skipped. An error ends the run.
     fn perform(&self, action: &Action) -> Result<bool, StepError>;
 
-    /// A program is preferred to a person at another host.
+    /// Whether this operator is a program, which takes precedence over an administrator on another host.
     fn is_program(&self) -> bool;
 }
 
 /// A finding of `luna doctor`.
 #[derive(Clone, Debug)]
 pub struct Remark {
-    /// The name of its check.
+    /// The name of the `luna doctor` check.
     pub check: &'static str,
-    /// It needs action now.
+    /// Whether the finding needs immediate action.
     pub is_bad: bool,
     /// What was found.
     pub found: String,
-    /// What it costs.
+    /// The impact on VMs.
     pub means: String,
     /// What to change.
     pub change: String,

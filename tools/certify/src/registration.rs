@@ -1,6 +1,7 @@
-//! The key of this host at a SAN disk. It is taken and removed as by a mount.
+//! This host's persistent reservation key on a SCSI or NVMe device, registered and removed in the same way as by a mount.
 //!
-//! Unlike a mount, this host registers again whenever a write is refused, as long as the LUN has the mark and no check keeps it out.
+//! Unlike a mount, this host registers again whenever a write is rejected, as long as the LUN has the mark and
+//! no check expects conflicts.
 
 use crate::error::{CertifyError, Result};
 use crate::mark;
@@ -14,38 +15,38 @@ use std::time::Duration;
 
 /// The upper half of the keys of all runs: "lcer".
 const KEY_PREFIX: u64 = 0x6c63_6572;
-/// Hosts that register at the same moment can disturb each other.
-const TRIES: u32 = 4;
+/// Registration is retried, because hosts that register concurrently can interfere with each other.
+const MAX_RETRIES: u32 = 4;
 
 pub(crate) fn new_key() -> u64 {
     KEY_PREFIX << 32 | u64::from(fastrand::u32(..))
 }
 
-pub(crate) fn is_of_a_run(key: u64) -> bool {
+pub(crate) fn is_certify_key(key: u64) -> bool {
     key >> 32 == KEY_PREFIX
 }
 
 #[derive(Default)]
 pub(crate) struct Registration {
-    /// Of a device or a file.
+    /// The local claim, if the LUN is a block device or a file.
     claim: Option<Arc<Claim>>,
-    /// The SAN disk.
+    /// The device node, if the LUN is a SCSI or NVMe device.
     pub(crate) device: Option<PathBuf>,
-    /// Why it cannot be reserved.
+    /// Why the LUN cannot be reserved.
     pub(crate) unable: Option<String>,
     held: Mutex<Option<(u64, Arc<Reservation>)>>,
-    /// Refused writes are a part of the check.
-    stays_out: Mutex<bool>,
-    /// A fenced host may still hold writes, so the LUN must stay reserved.
+    /// Set while a check expects writes to be rejected.
+    expects_conflicts: Mutex<bool>,
+    /// A fenced host may still have queued writes, so the LUN must stay reserved.
     pub(crate) has_fenced: AtomicBool,
-    /// The LUN was found reserved for such a host.
+    /// The LUN was still reserved against such a host when this run began.
     pub(crate) was_kept: AtomicBool,
     /// How often a write was refused unexpectedly.
     pub(crate) refusals: AtomicU64,
 }
 
 impl Registration {
-    /// Claims the LUN on this machine, and registers if it is a SAN disk.
+    /// Claims the LUN on this host, and registers if it is a SCSI or NVMe device.
     pub(crate) fn take(spec: &LunSpec) -> Result<Self> {
         let LunSpec::Path(path) = spec else { return Ok(Self::default()) };
         let claim = match Claim::take(path) {
@@ -78,15 +79,15 @@ impl Registration {
                     *self.held.lock() = Some((key, reservation));
                     return Ok(());
                 }
-                Err(NoReservation::Refused(_)) if tries < TRIES => std::thread::sleep(Duration::from_millis(fastrand::u64(100..600))),
+                Err(NoReservation::Refused(_)) if tries < MAX_RETRIES => std::thread::sleep(Duration::from_millis(fastrand::u64(100..600))),
                 Err(error) => return Err(error),
             }
             tries += 1;
         }
     }
 
-    /// Leaves and registers with a new key, as a host that mounts again. Removes the keys `stale`.
-    pub(crate) fn take_again(&self, mut stale: Vec<u64>) -> std::result::Result<(), NoReservation> {
+    /// Unregisters and registers a new key, as a remount does. Also removes the `stale` keys.
+    pub(crate) fn register_new_key(&self, mut stale: Vec<u64>) -> std::result::Result<(), NoReservation> {
         let old = self.held.lock().take();
         if let Some((key, reservation)) = old {
             reservation.leave();
@@ -100,11 +101,11 @@ impl Registration {
     }
 
     /// While this is set, refused writes do not lead to a new registration.
-    pub(crate) fn stay_out(&self, stays_out: bool) {
-        *self.stays_out.lock() = stays_out;
+    pub(crate) fn expect_conflicts(&self, expects_conflicts: bool) {
+        *self.expects_conflicts.lock() = expects_conflicts;
     }
 
-    /// Call it when the LUN has refused a write. Without the mark, another program has fenced this host, and it stays out.
+    /// Registers again after a rejected write, unless the mark is gone: then another program has fenced this host, and it must stay fenced.
     pub(crate) fn repair(&self, disk: &dyn Disk) {
         if mark::is_set(disk).unwrap_or(false) {
             self.register_again();
@@ -112,17 +113,17 @@ impl Registration {
     }
 
     pub(crate) fn register_again(&self) {
-        let stays_out = self.stays_out.lock();
-        if let (false, Some((_, reservation))) = (*stays_out, self.held()) {
+        let expects_conflicts = self.expects_conflicts.lock();
+        if let (false, Some((_, reservation))) = (*expects_conflicts, self.held()) {
             self.refusals.fetch_add(1, SeqCst);
             reservation.check();
         }
     }
 
-    /// Removes the key. The last host ends the reservation.
+    /// Unregisters this host. The last host releases the reservation.
     pub(crate) fn leave(&self) {
         let (Some((key, reservation)), Some(disk)) = (self.held.lock().take(), &self.device) else { return };
-        // leaving registers for a moment, which a host that was fenced must not do
+        // Leaving registers the host briefly, which a fenced host must not do.
         if !device::reachable_paths(disk).iter().any(|path| reservation.is_registered_as(path, key) == Some(true)) {
             reservation.abandon();
         } else if !self.has_fenced.load(SeqCst) && !self.was_kept.load(SeqCst) {

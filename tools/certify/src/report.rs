@@ -5,17 +5,17 @@ use crate::finding::{Advice, Check, Finding, Grade};
 use crate::mark::Certificate;
 use serde::Serialize;
 
-/// The sum of all checks.
+/// The overall result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
     /// All checks that ran are `ok`.
     Ok,
-    /// One of them `hurts`, and none is `unsafe`.
+    /// At least one check has a warning, and none is `unsafe`.
     Hurts,
-    /// One of them is `unsafe`.
+    /// At least one check is `unsafe`.
     Unsafe,
-    /// The run did not end, and has found nothing unsafe.
+    /// The run did not finish, and found nothing unsafe.
     Incomplete,
 }
 
@@ -24,19 +24,19 @@ pub enum Verdict {
 pub struct Report {
     /// Version of this program.
     pub luna: &'static str,
-    /// The sum of all checks.
+    /// The overall result.
     pub verdict: Verdict,
-    /// The run was not stopped. Checks may be skipped all the same.
+    /// Whether the run finished. Some checks may still have been skipped.
     pub is_complete: bool,
     /// How long the checks took.
     pub seconds: u64,
-    /// Arguments for `luna tune` that fit the LUN.
+    /// The recommended arguments for `luna tune`.
     pub settings: Vec<String>,
-    /// Mount options that fit it.
+    /// The recommended mount options.
     pub mount_options: Vec<&'static str>,
-    /// The hosts, by their number in the texts.
+    /// The hosts, in the order in which the findings number them.
     pub hosts: Vec<Facts>,
-    /// One for each of [`Check::ALL`].
+    /// One finding for each of [`Check::ALL`].
     pub checks: Vec<Finding>,
 }
 
@@ -72,7 +72,7 @@ fn advice(checks: &[Finding]) -> Advice {
     checks.iter().map(|one| one.advice).fold(Advice::default(), Advice::and)
 }
 
-/// The verdict for the LUN. A failure of an earlier run stays, unless at least as many hosts have repeated its check.
+/// The verdict to store on the LUN. A failure from an earlier run is kept unless at least as many hosts have repeated that check.
 pub(crate) fn certificate(checks: &[Finding], hosts: usize, earlier: Certificate) -> Certificate {
     let mut failed: Vec<String> = checks.iter().filter(|one| one.result == Grade::Unsafe).map(|one| one.check.clone()).collect();
     let is_repeated = |name: &String| {

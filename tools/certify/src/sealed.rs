@@ -1,15 +1,15 @@
-//! Values on the LUN: a magic word, a length, a checksum, and JSON.
+//! The encoding of values on the LUN: a magic number, a length, a checksum, and JSON.
 //!
-//! Invariant: bytes that are torn or foreign never become a value.
+//! Invariant: torn or foreign bytes are never decoded as a value.
 
 use luna_lun::{BLOCK_BYTES, Disk, Result};
 use serde::{Serialize, de::DeserializeOwned};
 
 const MAGIC: &[u8; 8] = b"lunacert";
-const HEAD: usize = 16;
+const HEADER_BYTES: usize = 16;
 pub(crate) const BLOCK: usize = BLOCK_BYTES as usize;
 
-/// The blocks for `value`.
+/// Encodes `value`, padded to whole blocks.
 pub(crate) fn seal(value: &impl Serialize) -> Vec<u8> {
     let json = serde_json::to_vec(value).unwrap_or_default();
     let mut bytes = [&MAGIC[..], &(json.len() as u32).to_le_bytes(), &crc32fast::hash(&json).to_le_bytes(), &json].concat();
@@ -21,20 +21,20 @@ pub(crate) fn is_sealed(bytes: &[u8]) -> bool {
     bytes.starts_with(MAGIC)
 }
 
-/// Reads a value of at most `most` bytes. `None`: there is none, or it is being written.
-pub(crate) fn read<T: DeserializeOwned>(disk: &dyn Disk, at: u64, most: usize) -> Result<Option<T>> {
+/// Reads a value of at most `max_bytes`. Returns `None` if there is no value or it is being written.
+pub(crate) fn read<T: DeserializeOwned>(disk: &dyn Disk, at: u64, max_bytes: usize) -> Result<Option<T>> {
     let mut bytes = vec![0; BLOCK];
     disk.read_at(&mut bytes, at)?;
     let word = |bytes: &[u8], at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
-    let end = HEAD.saturating_add(word(&bytes, 8) as usize);
-    if !is_sealed(&bytes) || end > most {
+    let end = HEADER_BYTES.saturating_add(word(&bytes, 8) as usize);
+    if !is_sealed(&bytes) || end > max_bytes {
         return Ok(None);
     }
     if end > BLOCK {
         bytes.resize(end.next_multiple_of(BLOCK), 0);
         disk.read_at(&mut bytes, at)?;
     }
-    let json = &bytes[HEAD..end];
+    let json = &bytes[HEADER_BYTES..end];
     Ok((crc32fast::hash(json) == word(&bytes, 12)).then(|| serde_json::from_slice(json).ok()).flatten())
 }
 
@@ -52,7 +52,7 @@ mod tests {
             let mut bytes = seal(&value);
             disk.write_at(&bytes, 0, Durability::Plain)?;
             assert_eq!(read(&disk, 0, 3 * BLOCK)?, Some(value.clone()));
-            let at = if random.bool() { random.usize(..HEAD) } else { random.usize(..HEAD + value.len()) };
+            let at = if random.bool() { random.usize(..HEADER_BYTES) } else { random.usize(..HEADER_BYTES + value.len()) };
             bytes[at] ^= random.u8(1..);
             disk.write_at(&bytes, 0, Durability::Plain)?;
             assert_eq!(read::<String>(&disk, 0, 3 * BLOCK)?, None, "byte {at}");

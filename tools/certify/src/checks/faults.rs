@@ -1,13 +1,14 @@
-//! The steps in which the administrator breaks something: a path fails, and the array restarts.
+//! The manual steps that inject a path failure and an array restart.
 //!
 //! Invariant: a step in which no host has noticed the fault is `skipped`, whatever the administrator has answered.
 
-use super::keys::{Method, own_key};
-use crate::control::{MARK_LOST, patience};
+use super::keys::{Method, OwnKey, own_key};
+use crate::control::{MARK_LOST, silence_limit};
 use crate::error::{CertifyError, Result};
 use crate::facts::{working_paths, writes};
-use crate::finding::{Advice, Check, Finding, Grade, ONLY_SAN, shown};
+use crate::finding::{Advice, Check, Finding, Grade, ONLY_SAN, format_duration};
 use crate::host::{Host, versions};
+use crate::layout::Region;
 use crate::link::is_conflict;
 use crate::load::{self, Request};
 use crate::options::Action;
@@ -17,50 +18,50 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-/// The LUN may be away for so long while the administrator works.
-const PATIENCE: Duration = Duration::from_secs(1800);
-/// A longer wait after a path failure is a time-out that is set too high.
-const LONG_WAIT: Duration = Duration::from_secs(30);
+/// How long the LUN may be unreachable during a manual step.
+const MANUAL_STEP_SILENCE_LIMIT: Duration = Duration::from_secs(1800);
+/// A longer stall after a path failure means that a timeout is set too high.
+const MAX_PATH_FAILOVER: Duration = Duration::from_secs(30);
 /// The default of the setting `failover`, and its maximum.
-const FAILOVER_S: u32 = 75;
+const DEFAULT_FAILOVER_S: u32 = 75;
 const MAX_FAILOVER_S: u32 = 3600;
-/// Time for paths to return.
-const RETURN_TIME: Duration = Duration::from_secs(90);
-/// Each host writes these blocks in turn during the restart.
-const RING: u64 = 1024;
+/// How long to wait for paths to come back.
+const PATH_RETURN_TIMEOUT: Duration = Duration::from_secs(90);
+/// The number of blocks that each host overwrites in rotation during the restart.
+const RING_BLOCKS: u64 = 1024;
 const PAUSE: Duration = Duration::from_millis(20);
-/// A restart delays a request for at least this time, if it causes no error.
-const NOTICEABLE: Duration = Duration::from_secs(1);
+/// A restart that causes no I/O error delays an I/O for at least this long.
+const MIN_RESTART_STALL: Duration = Duration::from_secs(1);
 const DECLINED: &str = "skipped by the administrator";
 
-/// The host that talks to the administrator; or why there is none.
+/// The host that performs the manual steps, or the reason for skipping them.
 pub(super) fn operator(host: &Host<'_>) -> std::result::Result<usize, &'static str> {
-    let first = |is_program| host.team.members.iter().position(|(_, seat)| seat.operator == Some(is_program));
+    let first = |is_program| host.team.members.iter().position(|member| member.slot.operator == Some(is_program));
     first(true).or(first(false)).ok_or("needs a manual step: run on a terminal, without --yes")
 }
 
-/// Only on the host of [`operator`].
+/// Performs a manual step. Must be called only on the host that [`operator`] returns.
 pub(super) fn ask(host: &Host<'_>, action: &Action) -> Result<bool> {
     host.options.operator.as_ref().map_or(Ok(false), |operator| operator.perform(action).map_err(CertifyError::Step))
 }
 
-/// Whether the administrator has done it.
+/// Has host `by` perform a manual step, and tells all hosts whether it was done.
 fn perform(host: &Host<'_>, by: usize, action: &Action) -> Result<bool> {
     let is_done = if by == host.me() { ask(host, action)? } else { host.team.peek(by)? };
     Ok(host.team.exchange(&is_done)?[by])
 }
 
-/// Runs a step in which hosts may lose the LUN for long.
-pub(super) fn while_patient<T>(host: &Host<'_>, step: impl FnOnce() -> Result<T>) -> Result<T> {
+/// Runs a manual step with a longer silence limit, because hosts may lose the LUN for a long time.
+pub(super) fn run_manual_step<T>(host: &Host<'_>, step: impl FnOnce() -> Result<T>) -> Result<T> {
     let mut state = host.control.state();
-    state.patience = PATIENCE;
+    state.silence_limit = MANUAL_STEP_SILENCE_LIMIT;
     if let Some(by) = operator(host).ok().filter(|by| *by != host.me()) {
-        state.progress.doing = format!("{}: watch for a prompt on {}", state.progress.doing, host.team.name(by));
+        state.progress.status = format!("{}: watch for a prompt on {}", state.progress.status, host.team.name(by));
     }
     drop(state);
     let result = host.team.sync().and_then(|()| step());
     let mut state = host.control.state();
-    state.patience = patience(host.share(100));
+    state.silence_limit = silence_limit(host.share(100));
     state.answered = Instant::now();
     result
 }
@@ -69,10 +70,10 @@ pub(super) fn own_paths(host: &Host<'_>) -> Vec<PathBuf> {
     host.registration.device.as_deref().map(working_paths).unwrap_or_default()
 }
 
-/// Waits a limited time until this host has so many paths again.
+/// Waits until this host has `paths` working paths again, or the timeout expires.
 pub(super) fn wait_for_paths(host: &Host<'_>, paths: usize) -> Result<()> {
     let begun = Instant::now();
-    while own_paths(host).len() < paths && begun.elapsed() < RETURN_TIME {
+    while own_paths(host).len() < paths && begun.elapsed() < PATH_RETURN_TIMEOUT {
         host.control.sleep(Duration::from_millis(500))?;
     }
     Ok(())
@@ -84,17 +85,17 @@ pub(super) fn path_failure(host: &Host<'_>) -> Result<()> {
         _ if host.registration.device.is_none() => Check::PATH_FAILURE.skipped(ONLY_SAN),
         (_, false) => Check::PATH_FAILURE.skipped("needs two paths on each host"),
         (Err(why), _) => Check::PATH_FAILURE.skipped(why),
-        (Ok(by), _) => return while_patient(host, || host.judge(vec![lose_path(host, by, &paths)?])),
+        (Ok(by), _) => return run_manual_step(host, || host.share_findings(vec![lose_path(host, by, &paths)?])),
     };
-    host.note(found);
+    host.record(found);
     Ok(())
 }
 
 fn lose_path(host: &Host<'_>, by: usize, paths: &[PathBuf]) -> Result<Finding> {
     let before: Vec<Option<u64>> = paths.iter().map(|path| writes(path)).collect();
     let mix = [(Request::Read(BLOCK), 4), (Request::Write(BLOCK), 4)];
-    let (times, is_cut) = load::run((&host.link.lun(), host.control), &host.part(host.me()), &mix, || {
-        host.control.sleep(NOTICEABLE)?;
+    let (times, is_cut) = load::run(&host.link.lun(), host.control, &host.part(host.me()), &mix, || {
+        host.control.sleep(MIN_RESTART_STALL)?;
         let is_cut = perform(host, by, &Action::CutPath)?;
         // a program may return before the path has failed
         if is_cut {
@@ -107,13 +108,13 @@ fn lose_path(host: &Host<'_>, by: usize, paths: &[PathBuf]) -> Result<Finding> {
     }
     let working = own_paths(host);
     let lost = paths.iter().zip(before).filter(|(path, _)| !working.contains(path));
-    // for each lost path, whether it was in use
+    // For each lost path, whether it was carrying writes.
     let lost = host.team.exchange(&lost.map(|(path, before)| writes(path) != before).collect::<Vec<_>>())?.concat();
     perform(host, by, &Action::HealPath)?;
     wait_for_paths(host, paths.len())?;
-    let found = format!("the longest I/O took {}", shown(times.longest));
+    let found = format!("the longest I/O took {}", format_duration(times.longest));
     let failover = u32::try_from(times.longest.as_secs() * 2).unwrap_or(u32::MAX).min(MAX_FAILOVER_S);
-    let advice = Advice { failover_s: (failover > FAILOVER_S).then_some(failover), ..Advice::default() };
+    let advice = Advice { failover_s: (failover > DEFAULT_FAILOVER_S).then_some(failover), ..Advice::default() };
     let change = "shorten the multipath timeouts (see docs/san.md)";
     let found = match &times.first_error {
         _ if lost.is_empty() => return Ok(Check::PATH_FAILURE.skipped("no host lost a path")),
@@ -121,9 +122,9 @@ fn lose_path(host: &Host<'_>, by: usize, paths: &[PathBuf]) -> Result<Finding> {
             return Ok(Check::PATH_FAILURE.skipped("the failed path was on standby; choose an active path next time"));
         }
         Some(error) => {
-            Check::PATH_FAILURE.hurts(format!("{found}, and some I/Os failed: {error}"), "VMs on attached images get I/O errors", change)
+            Check::PATH_FAILURE.warns(format!("{found}, and some I/Os failed: {error}"), "VMs on attached images get I/O errors", change)
         }
-        None if times.longest > LONG_WAIT => Check::PATH_FAILURE.hurts(found, "guests time out and report I/O errors", change),
+        None if times.longest > MAX_PATH_FAILOVER => Check::PATH_FAILURE.warns(found, "guests time out and report I/O errors", change),
         None => Check::PATH_FAILURE.ok(found),
     };
     Ok(found.time("longest_ms", times.longest).advise(advice))
@@ -141,28 +142,28 @@ struct Ledger {
 }
 
 impl Ledger {
-    /// Reads the block of a confirmed version. The version that replaces it may have arrived too, sector by sector.
+    /// Verifies the block of a confirmed version. Any of its sectors may already hold the version that replaces it.
     fn verify(&mut self, host: &Host<'_>, version: u64) -> luna_lun::Result<()> {
-        let found = versions(&*host.disk(), host.stamp(9), Self::place(host, version))?;
-        let is_right = |one: &Option<u64>| *one == Some(version) || *one == Some(version + RING);
+        let found = versions(&*host.disk(), host.stamp(9), Self::region(host, version))?;
+        let is_right = |one: &Option<u64>| *one == Some(version) || *one == Some(version + RING_BLOCKS);
         let is_torn = found.contains(&None) && found.iter().any(is_right);
         self.torn += u64::from(is_torn);
         self.lost += u64::from(!is_torn && !found.iter().all(is_right));
         Ok(())
     }
 
-    fn place(host: &Host<'_>, version: u64) -> (u64, usize) {
-        (host.part(host.me()).start + version % RING * BLOCK as u64, BLOCK)
+    fn region(host: &Host<'_>, version: u64) -> Region {
+        Region::block(host.part(host.me()).start + version % RING_BLOCKS * BLOCK as u64)
     }
 
     /// Writes the next version, in one of the two ways in which Luna makes data durable.
     fn append(&mut self, host: &Host<'_>) -> luna_lun::Result<()> {
         let version = self.version + 1;
         let disk = host.disk();
-        if version > RING {
-            self.verify(host, version - RING)?;
+        if version > RING_BLOCKS {
+            self.verify(host, version - RING_BLOCKS)?;
         }
-        let (at, len) = Self::place(host, version);
+        let Region { at, len } = Self::region(host, version);
         let data = host.stamp(9).data(at, len, version);
         if version % 2 == 0 { disk.write_at(&data, at, Durability::Forced) } else { disk.write_and_flush(&[&data], at) }?;
         self.version = version;
@@ -192,18 +193,18 @@ impl Ledger {
             begun = Instant::now();
         }
         me.has_failed |= host.link.disk().cache_losses() != losses;
-        (me.version.saturating_sub(RING) + 1..=me.version).try_for_each(|version| me.verify(host, version))?;
+        (me.version.saturating_sub(RING_BLOCKS) + 1..=me.version).try_for_each(|version| me.verify(host, version))?;
         Ok(me)
     }
 }
 
 pub(super) fn restart(host: &Host<'_>, method: &Method) -> Result<()> {
     let result = match operator(host) {
-        Ok(by) => while_patient(host, || host.judge(outlast_restart(host, method, by)?)),
-        Err(why) => host.judge(not_restarted(host, method, why)),
+        Ok(by) => run_manual_step(host, || host.share_findings(write_during_restart(host, method, by)?)),
+        Err(why) => host.share_findings(not_restarted(host, method, why)),
     };
     if host.control.stop_reason() == Some(MARK_LOST) {
-        host.note(lost_data("a block that was flushed minutes before the restart was lost".into()));
+        host.record(lost_data("a block that was flushed minutes before the restart was lost".into()));
     }
     result
 }
@@ -218,8 +219,8 @@ fn forgets_keys(found: &str) -> Finding {
     Check::RESTART_KEYS.fails(found, means, "enable persistence through power loss (APTPL), or power off evicted hosts before a restart")
 }
 
-/// The result of `restart-keys`. `seen`: what the hosts have found. If the LUN says that it forgets its keys, that counts too: a controller
-/// that its partner has replaced keeps them, but both together may not.
+/// The result of `restart-keys`, given what the hosts have `seen`. It also fails if the LUN reports that its keys are not persistent:
+/// keys may survive the failover of one controller, but not the loss of both.
 fn restart_keys(host: &Host<'_>, method: &Method, seen: Finding) -> Finding {
     match method {
         Method::Reservation if seen.result != Grade::Unsafe && host.registration.device.as_deref().is_some_and(inquiry::forgets_keys) => {
@@ -235,10 +236,10 @@ fn not_restarted(host: &Host<'_>, method: &Method, why: &str) -> Vec<Finding> {
     vec![restart_keys(host, method, Check::RESTART_KEYS.skipped(why)), Check::RESTART_DATA.skipped(why)]
 }
 
-fn outlast_restart(host: &Host<'_>, method: &Method, by: usize) -> Result<Vec<Finding>> {
+fn write_during_restart(host: &Host<'_>, method: &Method, by: usize) -> Result<Vec<Finding>> {
     let mut registered = Vec::new();
     if *method == Method::Reservation {
-        let (paths, key, reservation) = own_key(host)?;
+        let OwnKey { paths, key, reservation } = own_key(host)?;
         reservation.check();
         registered.extend(paths.into_iter().filter(|path| reservation.is_registered_as(path, key) == Some(true)));
     }
@@ -247,7 +248,8 @@ fn outlast_restart(host: &Host<'_>, method: &Method, by: usize) -> Result<Vec<Fi
     let is_over = AtomicBool::new(false);
     let (ledger, is_done) = std::thread::scope(|scope| {
         let ledger = scope.spawn(|| Ledger::keep(host, &is_over));
-        let is_done = host.control.sleep(NOTICEABLE).and_then(|()| host.team.sync()).and_then(|()| perform(host, by, &Action::Restart));
+        let is_done =
+            host.control.sleep(MIN_RESTART_STALL).and_then(|()| host.team.sync()).and_then(|()| perform(host, by, &Action::Restart));
         is_over.store(true, SeqCst);
         (ledger.join().unwrap_or_else(|_| Ok(Ledger::default())), is_done)
     });
@@ -256,24 +258,26 @@ fn outlast_restart(host: &Host<'_>, method: &Method, by: usize) -> Result<Vec<Fi
     wait_for_paths(host, paths)?;
     let mut has_lost_key = false;
     if *method == Method::Reservation {
-        let (paths, key, reservation) = own_key(host)?;
-        // first, because the question for a key reserves the LUN
+        let OwnKey { paths, key, reservation } = own_key(host)?;
+        // Check the reservation first, because probing for a key reserves the LUN.
         has_lost_key = paths.iter().any(|path| inquiry::keys(path).is_ok_and(|list| !list.is_reserved));
         let mut had_key = paths.iter().filter(|path| registered.contains(path));
         has_lost_key |= had_key.any(|path| reservation.is_registered_as(path, key) == Some(false));
-        // a standby path has no key, so its first write is refused, too
+        // Rejected writes prove a lost key only if all paths were registered: the first write on a standby path is rejected too.
         let had_all = paths.iter().all(|path| registered.contains(path)) && own_paths(host).len() == host.own_facts().paths;
         has_lost_key |= had_all && host.registration.refusals.load(SeqCst) != refusals;
     }
-    let is_noticed = ledger.has_failed || ledger.longest > NOTICEABLE || has_lost_key || ledger.lost + ledger.torn > 0;
+    let is_noticed = ledger.has_failed || ledger.longest > MIN_RESTART_STALL || has_lost_key || ledger.lost + ledger.torn > 0;
     let is_noticed = host.team.exchange(&is_noticed)?.contains(&true);
     host.registration.held().into_iter().for_each(|(_, reservation)| reservation.check());
     let data = match (ledger.lost, ledger.torn) {
         (0, 0) if !is_done => return Ok(not_restarted(host, method, DECLINED)),
         (0, 0) if !is_noticed => return Ok(not_restarted(host, method, "no host noticed a restart")),
-        (0, 0) => {
-            Check::RESTART_DATA.ok(format!("all {} flushed writes survived; the longest took {}", ledger.version, shown(ledger.longest)))
-        }
+        (0, 0) => Check::RESTART_DATA.ok(format!(
+            "all {} flushed writes survived; the longest took {}",
+            ledger.version,
+            format_duration(ledger.longest)
+        )),
         (0, torn) => lost_data(format!("{torn} flushed blocks have torn sectors after the restart")),
         (lost, _) => lost_data(format!("{lost} of {} flushed writes were lost in the restart", ledger.version)),
     };

@@ -1,12 +1,12 @@
-//! One host fences another one that is in the middle of writes, and never stops trying.
+//! Fencing checks: one host fences another, the victim, which has writes in flight and keeps retrying them.
 //!
 //! The fencing host reads the victim's blocks as soon as the fence is confirmed, and again later. Any difference is a late write.
 
-use super::faults::{ask, operator, own_paths, wait_for_paths, while_patient};
-use super::keys::{LATE_WRITE, Method, OTHER_FENCE, own_key, take_again};
-use crate::control::patience;
+use super::faults::{ask, operator, own_paths, run_manual_step, wait_for_paths};
+use super::keys::{LATE_WRITE, Method, OTHER_FENCE, own_key, register_new_key};
+use crate::control::silence_limit;
 use crate::error::{CertifyError, Result};
-use crate::finding::{Advice, Check, Finding, ONLY_SAN, shown};
+use crate::finding::{Advice, Check, Finding, ONLY_SAN, format_duration};
 use crate::host::{Host, read};
 use crate::link;
 use crate::options::Action;
@@ -19,27 +19,27 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 const WRITERS: u64 = 8;
-/// Longer than the data that iSCSI and NVMe send together with a command.
+/// Larger than the immediate data that iSCSI and NVMe send with a command.
 const WRITE_BYTES: usize = 512 << 10;
 const AREA_BYTES: usize = WRITERS as usize * WRITE_BYTES;
-/// A fence that is not confirmed within this time hangs.
-const FENCE_TIME: Duration = Duration::from_secs(60);
+/// A fence that is not confirmed within this time counts as hung.
+const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A longer fence delays the recovery noticeably.
 const SLOW_FENCE: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(50);
 const CHECKS: [Check; 4] = [Check::FENCE, Check::LATE_WRITES, Check::STAYS_OUT, Check::ERRORS];
 
-/// One fence.
+/// One round, in which host `by` fences host `victim`.
 #[derive(Clone, Copy)]
 struct Round<'a> {
     method: &'a Method,
     victim: usize,
     by: usize,
-    /// The victim loses all its paths before, and gets them back afterwards.
+    /// Whether the victim loses all its paths before the fence, and regains them afterwards.
     is_cut_off: bool,
 }
 
-/// What the fencing host has done.
+/// The outcome of a round. The variant names are exchanged as JSON with hosts of other releases.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 enum Outcome {
     #[default]
@@ -50,42 +50,42 @@ enum Outcome {
 }
 
 pub(super) fn run(host: &Host<'_>, method: &Method) -> Result<()> {
-    if let Some(why) = why_not(host, method) {
-        CHECKS.into_iter().for_each(|check| host.note(check.skipped(why)));
+    if let Some(why) = skip_reason(host, method) {
+        CHECKS.into_iter().for_each(|check| host.record(check.skipped(why)));
         return Ok(());
     }
     for victim in 0..host.count() {
         if fence(host, Round { method, victim, by: (victim + 1) % host.count(), is_cut_off: false })? == Outcome::Unable {
             let means = "recovery waits for the lease to expire, and a write that the server delays for over 5 s overwrites newer data";
-            host.note(Check::FENCE.hurts(
+            host.record(Check::FENCE.warns(
                 "this NBD server cannot fence a host",
                 means,
                 "use luna serve, or mount with -o fence_qmp=SOCKET",
             ));
-            CHECKS[1..].iter().for_each(|check| host.note(check.skipped("needs a LUN that can fence")));
+            CHECKS[1..].iter().for_each(|check| host.record(check.skipped("needs a LUN that can fence")));
             break;
         }
     }
     Ok(())
 }
 
-/// The step in which the administrator takes all paths from a host.
+/// The manual step in which a host loses all its paths.
 pub(super) fn cut_off(host: &Host<'_>, method: &Method) -> Result<()> {
-    let why = match (why_not(host, method), operator(host)) {
+    let why = match (skip_reason(host, method), operator(host)) {
         (Some(why), _) | (_, Err(why)) => why,
         _ if *method != Method::Reservation => ONLY_SAN,
         (_, Ok(by)) => {
-            match while_patient(host, || fence(host, Round { method, victim: (by + 1) % host.count(), by, is_cut_off: true }))? {
+            match run_manual_step(host, || fence(host, Round { method, victim: (by + 1) % host.count(), by, is_cut_off: true }))? {
                 Outcome::Fenced(_) => return Ok(()),
                 _ => "skipped by the administrator",
             }
         }
     };
-    host.note(Check::CUT_OFF.skipped(why));
+    host.record(Check::CUT_OFF.skipped(why));
     Ok(())
 }
 
-fn why_not<'a>(host: &Host<'_>, method: &'a Method) -> Option<&'a str> {
+fn skip_reason<'a>(host: &Host<'_>, method: &'a Method) -> Option<&'a str> {
     match method {
         Method::None(why) => Some(why),
         _ => (host.count() == 1).then_some("needs a second host"),
@@ -94,16 +94,16 @@ fn why_not<'a>(host: &Host<'_>, method: &'a Method) -> Option<&'a str> {
 
 fn fence(host: &Host<'_>, round: Round<'_>) -> Result<Outcome> {
     let is_victim = host.me() == round.victim;
-    host.registration.stay_out(is_victim);
+    host.registration.expect_conflicts(is_victim);
     let key = host.team.exchange(&host.registration.held().map_or_else(new_key, |(key, _)| key))?[round.victim];
     host.registration.has_fenced.store(round.is_cut_off, SeqCst);
     let outcome = if host.me() == round.by {
         fence_victim(host, round, key)?
     } else {
         let (outcome, found) = if is_victim { be_fenced(host, round, key)? } else { (host.team.peek(round.by)?, Vec::new()) };
-        host.registration.stay_out(false);
+        host.registration.expect_conflicts(false);
         host.team.exchange(&outcome)?;
-        host.judge(found)?;
+        host.share_findings(found)?;
         outcome
     };
     host.registration.has_fenced.store(false, SeqCst);
@@ -120,26 +120,26 @@ fn fence_victim(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<Outcome> 
     let name = host.team.name(round.victim).to_owned();
     wait_for_writes(host, &*disk, at)?;
     let mut outcome = Outcome::Skipped;
-    let mut at_once = Vec::new();
+    let mut data_at_fence = Vec::new();
     if !round.is_cut_off || ask(host, &Action::CutHost(name.clone()))? {
-        let fenced = remove(host, round, key).and_then(|outcome| Ok((outcome, read(&*disk, at, AREA_BYTES)?)));
+        let fenced = fence_until_confirmed(host, round, key).and_then(|outcome| Ok((outcome, read(&*disk, at, AREA_BYTES)?)));
         if round.is_cut_off {
             ask(host, &Action::HealHost(name))?;
         }
-        (outcome, at_once) = fenced?;
+        (outcome, data_at_fence) = fenced?;
     }
     let watch = (host.share(2) / host.count() as u32).max(Duration::from_secs(1));
     if matches!(outcome, Outcome::Fenced(_)) {
         host.control.sleep(watch)?;
     }
-    // the victim takes part again when all its writes have ended
+    // The victim enters this exchange only after all its writes have completed.
     host.team.exchange(&outcome)?;
     let mut found = Vec::new();
     if let Outcome::Fenced(took) = outcome {
         host.control.sleep(watch / 2)?;
-        found = judge_fence(host, round, took, read(&*disk, at, AREA_BYTES)? != at_once)?;
+        found = judge_fence(host, round, took, read(&*disk, at, AREA_BYTES)? != data_at_fence)?;
     }
-    host.judge(found)?;
+    host.share_findings(found)?;
     Ok(outcome)
 }
 
@@ -152,7 +152,7 @@ fn wait_for_writes(host: &Host<'_>, disk: &dyn Disk, at: u64) -> Result<()> {
         let now = read(disk, at, BLOCK)?;
         changes = changes + u32::from(now != last);
         last = now;
-        if begun.elapsed() > FENCE_TIME {
+        if begun.elapsed() > FENCE_TIMEOUT {
             return Err(CertifyError::NoVictimWrites);
         }
     }
@@ -160,7 +160,7 @@ fn wait_for_writes(host: &Host<'_>, disk: &dyn Disk, at: u64) -> Result<()> {
 }
 
 /// Repeats the fence until it is confirmed, as a recovery does.
-fn remove(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<Outcome> {
+fn fence_until_confirmed(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<Outcome> {
     let begun = Instant::now();
     loop {
         let outcome = match host.registration.held().filter(|_| *round.method == Method::Reservation) {
@@ -170,10 +170,10 @@ fn remove(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<Outcome> {
         match outcome {
             FenceOutcome::Fenced => return Ok(Outcome::Fenced(begun.elapsed())),
             FenceOutcome::CannotFence(_) => return Ok(Outcome::Unable),
-            FenceOutcome::MayStillRun(why) if begun.elapsed() > FENCE_TIME.min(patience(host.share(100)) / 2) => {
+            FenceOutcome::MayStillRun(why) if begun.elapsed() > FENCE_TIMEOUT.min(silence_limit(host.share(100)) / 2) => {
                 let check = if round.is_cut_off { Check::CUT_OFF } else { Check::FENCE };
                 let change = "on a Linux LIO target, restore the vendor name LIO-ORG; otherwise contact the vendor";
-                host.note(check.fails(format!("the fence hangs: {why}"), "one failed host stalls the VMs on all hosts", change));
+                host.record(check.fails(format!("the fence hangs: {why}"), "one failed host stalls the VMs on all hosts", change));
                 return Err(CertifyError::FenceHangs);
             }
             FenceOutcome::MayStillRun(_) => host.control.sleep(PAUSE * 10)?,
@@ -185,29 +185,29 @@ fn judge_fence(host: &Host<'_>, round: Round<'_>, took: Duration, has_changed: b
     let check = if round.is_cut_off { Check::CUT_OFF } else { Check::LATE_WRITES };
     let late = match (has_changed, round.is_cut_off) {
         (true, _) => no_fence(check, "a write from the fenced host arrived after the LUN had confirmed the fence"),
-        (_, true) => check.ok(format!("the host was fenced in {}, and none of its queued writes arrived later", shown(took))),
+        (_, true) => check.ok(format!("the host was fenced in {}, and none of its queued writes arrived later", format_duration(took))),
         _ => check.ok(format!("none of {WRITERS} writes in flight arrived after the fence was confirmed")),
     };
     if round.is_cut_off {
         return Ok(vec![late.time("longest_ms", took)]);
     }
-    let is_aborted = *round.method == Method::Server || own_key(host)?.2.write_time().is_zero();
+    let is_aborted = *round.method == Method::Server || own_key(host)?.reservation.write_time().is_zero();
     let facts = host.own_facts();
-    let found = format!("a host is fenced in {}", shown(took));
+    let found = format!("a host is fenced in {}", format_duration(took));
     let slower = "after a host failure, its images stay locked this much longer";
     let fence = match (is_aborted, facts.vendor == crate::facts::LIO) {
-        (false, true) => Check::FENCE.hurts(
+        (false, true) => Check::FENCE.warns(
             format!("{found}: Luna sends PREEMPT without ABORT, because ABORT can hang the Linux LIO target"),
             slower,
             "none; keep the target's vendor name",
         ),
-        (false, _) => Check::FENCE.hurts(format!("{found}: the LUN refuses PREEMPT AND ABORT"), slower, "ask the vendor to support it"),
-        _ if facts.is_linux_target => Check::FENCE.hurts(
+        (false, _) => Check::FENCE.warns(format!("{found}: the LUN refuses PREEMPT AND ABORT"), slower, "ask the vendor to support it"),
+        _ if facts.is_linux_target => Check::FENCE.warns(
             format!("{found}, but this is a Linux LIO target under another vendor name"),
             "PREEMPT AND ABORT can hang the target, and all VMs, when a host loses power",
             "restore the vendor name LIO-ORG",
         ),
-        _ if took > SLOW_FENCE => Check::FENCE.hurts(found, slower, "contact the vendor"),
+        _ if took > SLOW_FENCE => Check::FENCE.warns(found, slower, "contact the vendor"),
         _ => Check::FENCE.ok(found),
     };
     Ok(vec![fence.time("longest_ms", took), late])
@@ -218,7 +218,7 @@ fn no_fence(check: Check, found: &str) -> Finding {
     check.fails(found, LATE_WRITE, change).advise(Advice { needs_fence_option: true, ..Advice::default() })
 }
 
-/// The LUN as the victim has it: at `luna serve`, under the name that is fenced.
+/// The victim's handle to the LUN. With `luna serve`, it connects under the client name that will be fenced.
 fn victim_disk(host: &Host<'_>, round: Round<'_>, key: u64) -> luna_lun::Result<Arc<dyn Disk>> {
     if *round.method == Method::Reservation {
         return Ok(host.disk());
@@ -232,7 +232,7 @@ fn be_fenced(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<(Outcome, Ve
     let is_over = AtomicBool::new(false);
     let start = host.part(host.me()).start;
     let paths = own_paths(host).len();
-    let (outcome, was_away) = std::thread::scope(|scope| {
+    let (outcome, was_unreachable) = std::thread::scope(|scope| {
         for at in (0..WRITERS).map(|n| start + n * WRITE_BYTES as u64) {
             let disk = &disk;
             let is_over = &is_over;
@@ -246,14 +246,14 @@ fn be_fenced(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<(Outcome, Ve
     let outcome = outcome?;
     let mut found = Vec::new();
     if matches!(outcome, Outcome::Fenced(_)) {
-        found = match (round.is_cut_off, was_away) {
-            (false, _) => try_again(host, round, disk, key)?,
+        found = match (round.is_cut_off, was_unreachable) {
+            (false, _) => write_while_fenced(host, round, disk, key)?,
             (_, false) => vec![Check::CUT_OFF.skipped("the host did not lose all its paths")],
             _ => Vec::new(),
         };
         if *round.method == Method::Reservation {
             wait_for_paths(host, if round.is_cut_off { paths } else { 0 })?;
-            take_again(host, Vec::new())?;
+            register_new_key(host, Vec::new())?;
         }
     }
     Ok((outcome, found))
@@ -270,7 +270,7 @@ fn keep_writing(disk: &dyn Disk, at: u64, is_over: &AtomicBool) {
     }
 }
 
-/// Whether the LUN is silent for a second or longer.
+/// Whether the LUN becomes unreachable for more than a second.
 fn loses_paths(host: &Host<'_>, is_over: &AtomicBool) -> bool {
     let mut answered = Instant::now();
     while !is_over.load(SeqCst) {
@@ -287,19 +287,19 @@ fn loses_paths(host: &Host<'_>, is_over: &AtomicBool) -> bool {
 }
 
 /// The fenced host tries each kind of write on each path.
-fn try_again(host: &Host<'_>, round: Round<'_>, disk: Arc<dyn Disk>, key: u64) -> Result<Vec<Finding>> {
+fn write_while_fenced(host: &Host<'_>, round: Round<'_>, disk: Arc<dyn Disk>, key: u64) -> Result<Vec<Finding>> {
     let is_san = *round.method == Method::Reservation;
-    let ways = if is_san { host.ways()? } else { [disk].into_iter().chain(victim_disk(host, round, key).ok()).collect() };
+    let paths = if is_san { host.open_paths()? } else { [disk].into_iter().chain(victim_disk(host, round, key).ok()).collect() };
     let at = host.part(host.me()).start + 2 * AREA_BYTES as u64;
     let mut results: Vec<(&str, luna_lun::Result<()>)> = Vec::new();
-    for way in &ways {
-        results.push(("write", way.write_at(&[1; BLOCK], at, Durability::Plain)));
-        results.push(("write-zeroes request", way.write_zeroes(at, AREA_BYTES as u64)));
-        if way.geometry().can_trim {
-            results.push(("discard", way.discard(at, AREA_BYTES as u64)));
+    for path in &paths {
+        results.push(("write", path.write_at(&[1; BLOCK], at, Durability::Plain)));
+        results.push(("write-zeroes request", path.write_zeroes(at, AREA_BYTES as u64)));
+        if path.geometry().can_trim {
+            results.push(("discard", path.discard(at, AREA_BYTES as u64)));
         }
     }
-    host.control.go_on()?;
+    host.control.require_running()?;
     let is_clear = |error: &LunError| link::is_conflict(error) || !is_san && matches!(error, LunError::Gone(_));
     let is_refused = results.iter().all(|(what, result)| *what != "write" || result.as_ref().is_err_and(is_clear));
     let stays_out = match results.iter().find(|(_, result)| result.is_ok()) {
@@ -312,7 +312,7 @@ fn try_again(host: &Host<'_>, round: Round<'_>, disk: Arc<dyn Disk>, key: u64) -
         results.iter().filter(|(what, _)| *what == "write").filter_map(|(_, result)| result.as_ref().err()).collect();
     let errors = match writes.iter().find(|error| !is_clear(error)) {
         _ if writes.is_empty() => Check::ERRORS.skipped("no write was rejected"),
-        Some(error) => Check::ERRORS.hurts(
+        Some(error) => Check::ERRORS.warns(
             format!("a rejected write is not reported as a reservation conflict: {error}"),
             "VMs get I/O errors from a path that only needs to be registered",
             "contact the vendor",

@@ -1,29 +1,29 @@
-//! Whether all hosts have the same whole LUN, over good paths, and whether it is as large as it says.
+//! Identity checks: whether all hosts see the same whole LUN over healthy paths, and whether its reported capacity is real.
 
 use crate::error::Result;
 use crate::finding::{Check, Finding, ONLY_SAN, counted};
 use crate::host::{Host, has, write};
-use crate::layout::{MIB, address_probes};
+use crate::layout::{MIB, Region, address_probes};
 use crate::sealed::BLOCK;
 use luna_lun::Durability;
 
-/// With shorter requests, a guest that copies a file needs many.
-const SHORT_REQUEST: u64 = 64 << 10;
+/// A lower maximum I/O size makes sequential I/O in VMs slow.
+const MIN_IO_LIMIT_BYTES: u64 = 64 << 10;
 
 pub(super) fn run(host: &Host<'_>) -> Result<()> {
     let mut found = vec![same_lun(host), cache(host), sectors(host)?];
     found.extend(paths(host));
-    host.judge(found)?;
-    host.judge(if host.is_first() { vec![addresses(host)?] } else { Vec::new() })
+    host.share_findings(found)?;
+    host.share_findings(if host.is_first() { vec![addresses(host)?] } else { Vec::new() })
 }
 
-/// The worst that `luna doctor` has found in these of its checks. `loses_data`: what it calls bad can lose data.
+/// Turns the findings of the `luna doctor` checks in `names` into one finding. With `loses_data`, a bad one is `unsafe`.
 pub(super) fn remark(host: &Host<'_>, check: Check, names: &[&str], loses_data: bool) -> Option<Finding> {
     let all: Vec<_> = host.options.remarks.iter().filter(|remark| names.contains(&remark.check)).collect();
     let worst = all.iter().max_by_key(|remark| remark.is_bad)?;
     let found = all.iter().map(|remark| remark.found.as_str()).collect::<Vec<_>>().join("; ");
     let change = all.iter().map(|remark| remark.change.as_str()).collect::<Vec<_>>().join("; ");
-    Some(if worst.is_bad && loses_data { check.fails(found, &worst.means, change) } else { check.hurts(found, &worst.means, change) })
+    Some(if worst.is_bad && loses_data { check.fails(found, &worst.means, change) } else { check.warns(found, &worst.means, change) })
 }
 
 fn same_lun(host: &Host<'_>) -> Finding {
@@ -34,12 +34,12 @@ fn same_lun(host: &Host<'_>) -> Finding {
     }
     if own.sector_bytes != first.sector_bytes {
         let found = format!("the sector size is {} bytes, but {} on host 1", own.sector_bytes, first.sector_bytes);
-        return Check::SAME_LUN.hurts(found, "a VM may not run on every host", "connect all hosts to the LUN in the same way");
+        return Check::SAME_LUN.warns(found, "a VM may not run on every host", "connect all hosts to the LUN in the same way");
     }
     if own.size_bytes != first.size_bytes {
         let found = format!("the LUN has {} MiB, but {} MiB on host 1", own.size_bytes / MIB, first.size_bytes / MIB);
         let change = "rescan the LUN on all hosts (see docs/san.md)";
-        return Check::SAME_LUN.hurts(found, "a host that sees a smaller LUN cannot mount the volume", change);
+        return Check::SAME_LUN.warns(found, "a host that sees a smaller LUN cannot mount the volume", change);
     }
     Check::SAME_LUN.ok(format!("{} hosts see each other's writes and the same LUN size", host.count()))
 }
@@ -54,7 +54,7 @@ fn paths(host: &Host<'_>) -> Vec<Finding> {
     }
     let facts = host.own_facts();
     let paths = match facts.paths {
-        1 => Check::PATHS.hurts(
+        1 => Check::PATHS.warns(
             "the LUN has only one path",
             "if the path fails, all VMs on the host stall",
             "set up multipath (docs/san.md)",
@@ -63,7 +63,7 @@ fn paths(host: &Host<'_>) -> Vec<Finding> {
     };
     let features = facts.multipath.get("features").filter(|features| !features.contains("queue_if_no_path"));
     let multipath = match features {
-        Some(_) => Check::MULTIPATH.hurts(
+        Some(_) => Check::MULTIPATH.warns(
             "the multipath device returns errors while all paths are down",
             "VMs on attached images get these errors; other VMs wait",
             "set no_path_retry queue in multipath.conf",
@@ -89,37 +89,38 @@ fn sectors(host: &Host<'_>) -> Result<Finding> {
     let facts = host.own_facts();
     let disk = host.disk();
     let stamp = host.stamp(1);
-    let place = (host.part(host.me()).start, (facts.largest_request_bytes.min(8 * MIB) as usize).next_multiple_of(BLOCK));
-    write(&*disk, stamp, place, 1)?;
+    let len = (facts.largest_request_bytes.min(8 * MIB) as usize).next_multiple_of(BLOCK);
+    let region = Region { at: host.part(host.me()).start, len };
+    write(&*disk, stamp, region, 1)?;
     let physical = match facts.physical_sector_bytes {
         bytes if bytes > facts.sector_bytes => format!(" ({bytes} physical)"),
         _ => String::new(),
     };
     let found = format!("sector size {} bytes{physical}, I/O size up to {} KiB", facts.sector_bytes, facts.largest_request_bytes >> 10);
-    Ok(if !has(&*disk, stamp, place, 1)? {
-        let found = format!("{found}; a write of {} KiB was not stored correctly", place.1 >> 10);
+    Ok(if !has(&*disk, stamp, region, 1)? {
+        let found = format!("{found}; a write of {} KiB was not stored correctly", region.len >> 10);
         Check::SECTORS.fails(found, "disk images get corrupted", "lower max_sectors_kb on the paths, and contact the vendor")
-    } else if facts.largest_request_bytes < SHORT_REQUEST {
-        Check::SECTORS.hurts(found, "large reads and writes are slow", "raise max_sectors_kb on the paths, if the array allows it")
+    } else if facts.largest_request_bytes < MIN_IO_LIMIT_BYTES {
+        Check::SECTORS.warns(found, "large reads and writes are slow", "raise max_sectors_kb on the paths, if the array allows it")
     } else {
         Check::SECTORS.ok(found)
     })
 }
 
-/// A LUN that ignores the upper bits of an address, or is smaller than it says, stores two of these blocks in one place.
+/// A LUN that ignores the upper address bits, or is smaller than it reports, stores two of the probe blocks at the same location.
 fn addresses(host: &Host<'_>) -> Result<Finding> {
     let disk = host.disk();
     let stamp = host.stamp(2);
-    let places: Vec<(u64, usize)> = address_probes(disk.geometry().size_bytes).map(|at| (at, BLOCK)).collect();
-    places.iter().rev().try_for_each(|place| write(&*disk, stamp, *place, 1))?;
+    let regions: Vec<Region> = address_probes(disk.geometry().size_bytes).map(Region::block).collect();
+    regions.iter().rev().try_for_each(|region| write(&*disk, stamp, *region, 1))?;
     disk.flush()?;
     let mut wrong = None;
-    for place in &places {
-        if !has(&*disk, stamp, *place, 1)? {
-            wrong.get_or_insert(place.0);
+    for region in &regions {
+        if !has(&*disk, stamp, *region, 1)? {
+            wrong.get_or_insert(region.at);
         }
     }
-    places.iter().try_for_each(|place| disk.write_at(&[0; BLOCK], place.0, Durability::Plain))?;
+    regions.iter().try_for_each(|region| disk.write_at(&[0; BLOCK], region.at, Durability::Plain))?;
     Ok(match wrong {
         Some(at) => Check::ADDRESSES.fails(
             format!("the block at {} MiB does not keep what was written to it", at / MIB),
@@ -127,7 +128,7 @@ fn addresses(host: &Host<'_>) -> Result<Finding> {
             "use a smaller LUN, and contact the vendor",
         ),
         None => {
-            Check::ADDRESSES.ok(format!("{} across the whole LUN, including the last, keep their content", counted(places.len(), "block")))
+            Check::ADDRESSES.ok(format!("{} across the whole LUN, including the last, keep their content", counted(regions.len(), "block")))
         }
     })
 }

@@ -1,11 +1,12 @@
-//! Whether the LUN knows each host by its key on each path, and takes writes only from hosts that have one.
+//! Reservation checks: whether every host is registered on every path, and whether the LUN accepts writes only from registered hosts.
 
 use crate::error::{CertifyError, Result};
 use crate::facts::working_paths;
 use crate::finding::{Advice, Check, Finding, ONLY_SAN, counted};
 use crate::host::{Host, read, write};
+use crate::layout::Region;
 use crate::link::is_conflict;
-use crate::registration::is_of_a_run;
+use crate::registration::is_certify_key;
 use crate::sealed::BLOCK;
 use luna_lun::{LunSpec, Reservation, device, inquiry};
 use serde::{Deserialize, Serialize};
@@ -15,22 +16,29 @@ use std::sync::Arc;
 pub(super) const LATE_WRITE: &str = "a failed host can silently overwrite newer VM data";
 pub(super) const OTHER_FENCE: &str = "mount with -o fence_cmd=PROGRAM or -o fence=watchdog (docs/san.md)";
 
-/// How the hosts can fence each other.
+/// How the hosts can fence each other. The variant names are exchanged as JSON with hosts of other releases.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Method {
     Reservation,
-    /// `luna serve`, if it is one.
+    /// Through the NBD server, which works only if it is `luna serve`.
     Server,
-    /// Why they cannot.
+    /// Fencing is impossible, for this reason.
     None(String),
 }
 
-/// The paths of this host that answer, and its key. Only with [`Method::Reservation`].
-pub(super) fn own_key(host: &Host<'_>) -> Result<(Vec<PathBuf>, u64, Arc<Reservation>)> {
+/// This host's key, and its reachable paths.
+pub(super) struct OwnKey {
+    pub(super) paths: Vec<PathBuf>,
+    pub(super) key: u64,
+    pub(super) reservation: Arc<Reservation>,
+}
+
+/// Fails unless the method is [`Method::Reservation`].
+pub(super) fn own_key(host: &Host<'_>) -> Result<OwnKey> {
     let (Some(disk), Some((key, reservation))) = (&host.registration.device, host.registration.held()) else {
         return Err(CertifyError::RegistrationLost);
     };
-    Ok((device::reachable_paths(disk), key, reservation))
+    Ok(OwnKey { paths: device::reachable_paths(disk), key, reservation })
 }
 
 /// The checks `registration` and `initiators`. Returns the method that all hosts have.
@@ -42,28 +50,31 @@ pub(super) fn choose_method(host: &Host<'_>) -> Result<Method> {
         (Some(why), _) => {
             let advice = Advice { needs_fence_option: true, ..Advice::default() };
             let change = format!("enable persistent reservations on the array, or {OTHER_FENCE}");
-            let why_not = "needs reservations";
-            (none(why_not), vec![Check::REGISTRATION.fails(why, LATE_WRITE, change).advise(advice), Check::INITIATORS.skipped(why_not)])
+            let skip_reason = "needs reservations";
+            (
+                none(skip_reason),
+                vec![Check::REGISTRATION.fails(why, LATE_WRITE, change).advise(advice), Check::INITIATORS.skipped(skip_reason)],
+            )
         }
         _ if keys[host.me()].is_some() => registered(host, &keys)?,
         (_, LunSpec::Path(_)) => (none("no other host can write to this LUN"), skipped("no other host can write to this LUN")),
         _ => (Method::Server, skipped(ONLY_SAN)),
     };
-    host.judge(found)?;
+    host.share_findings(found)?;
     let methods = host.team.exchange(&method)?;
     Ok(match methods.iter().find(|method| matches!(method, Method::None(_))) {
         Some(none) => none.clone(),
         None if methods.iter().all(|other| *other == method) => method,
         None => {
             let found = "some hosts use the LUN as a block device, others through an NBD server";
-            host.note(Check::INITIATORS.fails(found, LATE_WRITE, "connect all hosts in the same way"));
+            host.record(Check::INITIATORS.fails(found, LATE_WRITE, "connect all hosts in the same way"));
             none("the hosts reach the LUN in different ways")
         }
     })
 }
 
 fn registered(host: &Host<'_>, keys: &[Option<u64>]) -> Result<(Method, Vec<Finding>)> {
-    let (paths, key, reservation) = own_key(host)?;
+    let OwnKey { paths, key, reservation } = own_key(host)?;
     let has = |key: u64| paths.iter().filter(|path| reservation.is_registered_as(path, key) == Some(true)).count();
     let twin = keys.iter().position(|other| other.is_some_and(|other| other != key && has(other) > 0));
     if let Some(twin) = twin {
@@ -79,13 +90,13 @@ fn registered(host: &Host<'_>, keys: &[Option<u64>]) -> Result<(Method, Vec<Find
     let working = host.registration.device.as_deref().map_or(0, |disk| working_paths(disk).len());
     let all = host.own_facts().paths;
     let registration = match paths.len() - has(key) {
-        0 if working < all => Check::REGISTRATION.hurts(
+        0 if working < all => Check::REGISTRATION.warns(
             format!("{working} of {all} paths are registered; the others are down or on standby"),
             "on failover to such a path, VMs wait up to 5 s, and those on attached images get I/O errors",
             "make QEMU pause these VMs on errors: werror=stop,rerror=stop",
         ),
         0 => Check::REGISTRATION.ok(format!("each host is registered on its {}", counted(host.own_facts().paths, "path"))),
-        missing => Check::REGISTRATION.hurts(
+        missing => Check::REGISTRATION.warns(
             format!("{missing} of {} paths are not registered", paths.len()),
             "writes on these paths are rejected and retried, and attached images get I/O errors",
             "check whether the array limits registrations per LUN or to certain ports",
@@ -95,12 +106,12 @@ fn registered(host: &Host<'_>, keys: &[Option<u64>]) -> Result<(Method, Vec<Find
 }
 
 pub(super) fn run(host: &Host<'_>, method: &Method) -> Result<()> {
-    let why_not = match method {
+    let skip_reason = match method {
         Method::Reservation => None,
         Method::Server => Some(ONLY_SAN),
         Method::None(why) => Some(why.as_str()),
     };
-    if let Some(why) = why_not {
+    if let Some(why) = skip_reason {
         let all = [
             Check::REGISTRATION,
             Check::SECOND_REGISTRATION,
@@ -109,92 +120,92 @@ pub(super) fn run(host: &Host<'_>, method: &Method) -> Result<()> {
             Check::NEW_PATH,
             Check::REGISTRATIONS,
         ];
-        all.into_iter().for_each(|check| host.note(check.skipped(why)));
+        all.into_iter().for_each(|check| host.record(check.skipped(why)));
         return Ok(());
     }
-    let first_keys = host.team.exchange(&own_key(host)?.1)?;
+    let first_keys = host.team.exchange(&own_key(host)?.key)?;
     // one host at a time, so that the others keep the LUN reserved
     for turn in 0..host.count() {
         let mut found = Vec::new();
         if turn == host.me() {
-            host.registration.stay_out(true);
+            host.registration.expect_conflicts(true);
             let result = own_turn(host, &first_keys);
-            host.registration.stay_out(false);
+            host.registration.expect_conflicts(false);
             found = result?;
         }
-        host.judge(found)?;
+        host.share_findings(found)?;
     }
-    let keys = host.team.exchange(&own_key(host)?.1)?;
-    host.judge(key_list(host, &keys)?)
+    let keys = host.team.exchange(&own_key(host)?.key)?;
+    host.share_findings(key_list(host, &keys)?)
 }
 
 fn own_turn(host: &Host<'_>, first_keys: &[u64]) -> Result<Vec<Finding>> {
     let found = vec![write_exclusive(host)?, new_path(host)?];
-    let (paths, ..) = own_key(host)?;
+    let paths = own_key(host)?.paths;
     let listed = paths.first().filter(|_| host.is_first()).and_then(|path| inquiry::keys(path).ok()).unwrap_or_default();
-    // of hosts that were killed in an earlier run
-    let stale = listed.keys.into_iter().filter(|key| is_of_a_run(*key) && !first_keys.contains(key)).collect();
-    take_again(host, stale)?;
+    // Remove the keys of hosts that were killed in an earlier run.
+    let stale = listed.keys.into_iter().filter(|key| is_certify_key(*key) && !first_keys.contains(key)).collect();
+    register_new_key(host, stale)?;
     let second = Check::SECOND_REGISTRATION.ok("a new key replaces the old one");
     Ok(found.into_iter().chain([second]).collect())
 }
 
-/// Registers with a new key. Without one, this host could not even tell the others.
-pub(super) fn take_again(host: &Host<'_>, stale: Vec<u64>) -> Result<()> {
+/// Registers a new key. A failure ends the run, because a host without a key cannot even write its results for the others.
+pub(super) fn register_new_key(host: &Host<'_>, stale: Vec<u64>) -> Result<()> {
     host.control.gate.wait_until_open()?;
-    host.registration.take_again(stale).or_else(|error| {
+    host.registration.register_new_key(stale).or_else(|error| {
         let change = format!("contact the vendor, or disable reservations and {OTHER_FENCE}");
-        host.note(Check::SECOND_REGISTRATION.hurts(error.to_string(), "a host that has unmounted or failed cannot mount again", change));
+        host.record(Check::SECOND_REGISTRATION.warns(error.to_string(), "a host that has unmounted or failed cannot mount again", change));
         Err(CertifyError::SecondRegistration(error))
     })
 }
 
-/// For each path that answers, whether it takes a write.
+/// For each reachable path, whether it accepts a write.
 fn accepting(host: &Host<'_>) -> Result<Vec<bool>> {
-    let place = (host.part(host.me()).start, BLOCK);
-    let accepts = |way: &Arc<dyn luna_lun::Disk>| match write(&**way, host.stamp(3), place, 1) {
-        Err(error) if !is_conflict(&error) => read(&**way, place.0, BLOCK).map(|_| false),
+    let region = Region::block(host.part(host.me()).start);
+    let accepts = |path: &Arc<dyn luna_lun::Disk>| match write(&**path, host.stamp(3), region, 1) {
+        Err(error) if !is_conflict(&error) => read(&**path, region.at, BLOCK).map(|_| false),
         result => Ok(result.is_ok()),
     };
-    Ok(host.ways()?.iter().map(accepts).collect::<luna_lun::Result<_>>()?)
+    Ok(host.open_paths()?.iter().map(accepts).collect::<luna_lun::Result<_>>()?)
 }
 
 fn write_exclusive(host: &Host<'_>) -> Result<Finding> {
-    let (paths, key, reservation) = own_key(host)?;
-    // the reservation ends with the last key, so a host that is alone keeps one
+    let OwnKey { paths, key, reservation } = own_key(host)?;
+    // The reservation is released with the last key, so a single host keeps one path registered.
     let kept = usize::from(host.count() == 1);
     if paths.len() <= kept {
         return Ok(Check::WRITE_EXCLUSIVE.skipped("needs a second host"));
     }
-    // an array may remove the key from all paths at once, and refuse the other commands
+    // Errors are ignored, because an array may remove the key from all paths with the first command and reject the rest.
     paths[kept..].iter().for_each(|path| _ = (0..3).any(|_| reservation.unregister_path(path)));
     if paths[kept..].iter().any(|path| reservation.is_registered_as(path, key) != Some(false)) {
         reservation.check();
         return Ok(Check::WRITE_EXCLUSIVE.skipped("the LUN did not remove this host's key"));
     }
     let accepted = accepting(host)?.into_iter().skip(kept).any(|accepts| accepts);
-    let reads = host.ways()?.iter().all(|way| read(&**way, 0, BLOCK).is_ok());
+    let reads = host.open_paths()?.iter().all(|path| read(&**path, 0, BLOCK).is_ok());
     reservation.check();
     let advice = Advice { needs_fence_option: true, ..Advice::default() };
     Ok(match (accepted, reads) {
-        // some arrays know a host, not its paths
+        // Some arrays register a host rather than each of its paths.
         (true, _) if kept == 1 => Check::WRITE_EXCLUSIVE.skipped("needs a second host"),
         (true, _) => {
             let change = format!("disable reservations on the array and {OTHER_FENCE}");
             Check::WRITE_EXCLUSIVE.fails("the LUN accepts writes from an unregistered host", LATE_WRITE, change).advise(advice)
         }
-        (_, false) => Check::WRITE_EXCLUSIVE.hurts("an unregistered host cannot read", "a second host cannot mount", "contact the vendor"),
+        (_, false) => Check::WRITE_EXCLUSIVE.warns("an unregistered host cannot read", "a second host cannot mount", "contact the vendor"),
         _ => Check::WRITE_EXCLUSIVE.ok("an unregistered host can read, but its writes are rejected"),
     })
 }
 
 fn new_path(host: &Host<'_>) -> Result<Finding> {
-    let (paths, _, reservation) = own_key(host)?;
+    let OwnKey { paths, reservation, .. } = own_key(host)?;
     paths.last().into_iter().for_each(|path| _ = reservation.unregister_path(path));
     reservation.check();
     Ok(match accepting(host)?.into_iter().filter(|accepts| !accepts).count() {
         0 => Check::NEW_PATH.ok("an unregistered path is detected and registered"),
-        refusing => Check::NEW_PATH.hurts(
+        refusing => Check::NEW_PATH.warns(
             format!("{} cannot be registered later", counted(refusing, "path")),
             "writes on such a path are rejected and retried; if no other path is left, VMs wait",
             "check whether the array limits registrations per LUN",
@@ -203,24 +214,25 @@ fn new_path(host: &Host<'_>) -> Result<Finding> {
 }
 
 fn key_list(host: &Host<'_>, keys: &[u64]) -> Result<Vec<Finding>> {
-    let (paths, key, reservation) = own_key(host)?;
+    let OwnKey { paths, key, reservation } = own_key(host)?;
     let own = paths.iter().filter(|path| reservation.is_registered_as(path, key) == Some(true)).count();
     let counts = host.team.exchange(&(own, paths.len()))?;
-    let (have, wanted) = counts.iter().fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
+    let have: usize = counts.iter().map(|(registered, _)| registered).sum();
+    let wanted: usize = counts.iter().map(|(_, reachable)| reachable).sum();
     let found = format!("the LUN holds {have} of the {} for {}", counted(wanted, "registration"), counted(host.count(), "host"));
     let registrations = match have == wanted {
         true => Check::REGISTRATIONS.ok(format!("{found}; 64 such hosts need {}", wanted * 64 / host.count())),
-        false => Check::REGISTRATIONS.hurts(found, "additional hosts cannot mount", "use fewer hosts or paths, or raise the array's limit"),
+        false => Check::REGISTRATIONS.warns(found, "additional hosts cannot mount", "use fewer hosts or paths, or raise the array's limit"),
     };
     let wrong = |found: String| {
-        Check::KEY_LIST.hurts(found, "Luna does not need the list, but other tools will be misleading", "contact the vendor")
+        Check::KEY_LIST.warns(found, "Luna does not need the list, but other tools will be misleading", "contact the vendor")
     };
     let list = match paths.iter().map(|path| inquiry::keys(path)).collect::<std::io::Result<Vec<_>>>() {
         Err(error) => wrong(format!("the key list cannot be read: {error}")),
         Ok(lists) if lists.iter().any(|list| !list.is_reserved) => wrong("the reservation is not reported".into()),
         Ok(lists) if lists.iter().any(|list| keys.iter().any(|key| !list.keys.contains(key))) => wrong("a host's key is not listed".into()),
         Ok(lists) => match lists.iter().map(|list| list.keys.iter().filter(|key| !keys.contains(key)).count()).max() {
-            Some(others @ 1..) => Check::KEY_LIST.hurts(
+            Some(others @ 1..) => Check::KEY_LIST.warns(
                 format!("the list contains {} from other hosts or applications", counted(others, "key")),
                 "their owners can write to the LUN until luna mkfs removes the keys",
                 "map the LUN only to the hosts that run Luna",

@@ -18,17 +18,17 @@ mod tearing;
 mod time;
 mod visibility;
 
-use crate::control::patience;
+use crate::control::{StepTiming, silence_limit};
 use crate::error::Result;
 use crate::host::Host;
 use std::time::Instant;
 
-/// Name, percent of the time, and the work of a step.
+/// A step's name, its percentage of the run's duration, and its function.
 type Step<'a> = (&'static str, u32, &'a dyn Fn(&Host<'_>) -> Result<()>);
 
 pub(crate) fn run(host: &Host<'_>) -> Result<()> {
-    host.control.state().patience = patience(host.share(100));
-    host.control.say("identity");
+    host.control.state().silence_limit = silence_limit(host.share(100));
+    host.control.set_status("identity");
     identity::run(host)?;
     let method = keys::choose_method(host)?;
     let steps: [Step<'_>; 11] = [
@@ -44,17 +44,17 @@ pub(crate) fn run(host: &Host<'_>) -> Result<()> {
         ("array restart", 1, &|host| faults::restart(host, &method)),
         ("removing the test data", 1, &clean_up),
     ];
-    let total = f64::from(steps.iter().map(|step| step.1).sum::<u32>());
+    let total = f64::from(steps.iter().map(|(_, share, _)| *share).sum::<u32>());
     let mut done = 0.0;
     for (name, share, step) in steps {
         let mut state = host.control.state();
-        let part = f64::from(share) / total;
-        state.progress.doing = name.into();
+        let fraction = f64::from(share) / total;
+        state.progress.status = name.into();
         state.progress.done = done;
-        state.step = (Instant::now(), host.share(share), part);
+        state.step = StepTiming { begun: Instant::now(), planned: host.share(share), fraction };
         drop(state);
         step(host)?;
-        done += part;
+        done += fraction;
     }
     Ok(())
 }

@@ -1,21 +1,21 @@
-//! What discards and requests for zeroes do: to their range, to the blocks beside it, and to the pool of the array.
+//! Checks of discard and write-zeroes: their effect on the range itself, on adjacent blocks, and on the array's thin pool.
 //!
-//! Each range begins and ends inside the units in which arrays give space back.
+//! The ranges are deliberately not aligned to the units in which arrays reclaim space.
 
 use crate::error::Result;
 use crate::facts;
-use crate::finding::{Advice, Check, Finding, shown};
+use crate::finding::{Advice, Check, Finding, format_duration};
 use crate::host::{Host, has, read, write};
-use crate::layout::MIB;
+use crate::layout::{MIB, Region};
 use crate::sealed::BLOCK;
 use luna_lun::{LunSpec, device, inquiry};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
 /// Blocks that are left alone at each end of a range.
-const EDGE: usize = 3 * BLOCK;
+const EDGE_BYTES: usize = 3 * BLOCK;
 const ZERO_BYTES: u64 = 4 * MIB;
-/// A LUN that needs longer for the discard of one file is better trimmed at night.
+/// If discarding one file takes longer than this, the LUN is better trimmed at night.
 const SLOW_DISCARD: Duration = Duration::from_secs(2);
 
 const NO_DISCARDS: &str = "mount with -o nodiscard, never run luna trim, and disable discards for attached images";
@@ -25,38 +25,38 @@ pub(super) fn run(host: &Host<'_>) -> Result<()> {
     let found = match (host.is_first(), host.own_facts().can_discard) {
         (false, _) => Vec::new(),
         (_, true) => vec![discard(host)?],
-        _ => vec![Check::DISCARD.hurts(
+        _ => vec![Check::DISCARD.warns(
             "the LUN does not support discards",
             "a thin pool cannot reclaim space",
             "none, unless the LUN is thin-provisioned",
         )],
     };
-    host.judge(found)
+    host.share_findings(found)
 }
 
-fn chunks(range: &Range<u64>) -> impl Iterator<Item = (u64, usize)> + use<> {
+fn chunks(range: &Range<u64>) -> impl Iterator<Item = Region> + use<> {
     let end = range.end;
-    range.clone().step_by(MIB as usize).map(move |at| (at, MIB.min(end - at) as usize))
+    range.clone().step_by(MIB as usize).map(move |at| Region { at, len: MIB.min(end - at) as usize })
 }
 
 fn inner(range: &Range<u64>) -> Range<u64> {
-    range.start + EDGE as u64..range.end - EDGE as u64
+    range.start + EDGE_BYTES as u64..range.end - EDGE_BYTES as u64
 }
 
 fn fill(host: &Host<'_>, check: u64, range: &Range<u64>) -> Result<()> {
-    chunks(range).try_for_each(|place| write(&*host.disk(), host.stamp(check), place, 1))?;
+    chunks(range).try_for_each(|region| write(&*host.disk(), host.stamp(check), region, 1))?;
     Ok(host.disk().flush()?)
 }
 
-/// The edges of a range, as they read now.
+/// Reads the blocks at both ends of a range.
 fn edges(host: &Host<'_>, range: &Range<u64>) -> Result<[Vec<u8>; 2]> {
-    Ok([read(&*host.disk(), range.start, EDGE)?, read(&*host.disk(), range.end - EDGE as u64, EDGE)?])
+    Ok([read(&*host.disk(), range.start, EDGE_BYTES)?, read(&*host.disk(), range.end - EDGE_BYTES as u64, EDGE_BYTES)?])
 }
 
-/// The first host zeroes, in both ways that a mount does. All hosts have read the old data before.
+/// The first host zeroes ranges in both ways that a mount does. All hosts read the old data first, so that any cache holds it.
 fn zeroes(host: &Host<'_>) -> Result<()> {
     let disk = host.disk();
-    let start = host.work().start;
+    let start = host.test_area().start;
     let ranges = [start..start + ZERO_BYTES, start + ZERO_BYTES..start + 2 * ZERO_BYTES];
     if host.is_first() {
         ranges.iter().try_for_each(|range| fill(host, 7, range))?;
@@ -66,14 +66,14 @@ fn zeroes(host: &Host<'_>) -> Result<()> {
     let before = [edges(host, &ranges[0])?, edges(host, &ranges[1])?];
     host.team.sync()?;
     let begun = Instant::now();
-    let len = ZERO_BYTES - 2 * EDGE as u64;
+    let len = ZERO_BYTES - 2 * EDGE_BYTES as u64;
     if host.is_first() {
         disk.write_zeroes(inner(&ranges[0]).start, len)?;
         disk.allocate(inner(&ranges[1]).start, len)?;
     }
     let took = host.team.exchange(&begun.elapsed())?[0];
-    let mut found =
-        Check::ZEROES.ok(format!("zeroed ranges read as zeroes on all hosts, and adjacent blocks are intact; 8 MiB took {}", shown(took)));
+    let mut found = Check::ZEROES
+        .ok(format!("zeroed ranges read as zeroes on all hosts, and adjacent blocks are intact; 8 MiB took {}", format_duration(took)));
     for (range, before) in ranges.iter().zip(before) {
         let change = "set provisioning_mode to 'disabled' and max_write_same_blocks to 0 on each path, or do not use this LUN";
         if read(&*disk, inner(range).start, len as usize)?.iter().any(|byte| *byte != 0) {
@@ -83,12 +83,13 @@ fn zeroes(host: &Host<'_>) -> Result<()> {
             found = Check::ZEROES.fails("zeroing a range changed adjacent blocks", "VMs lose data", change);
         }
     }
-    host.judge(vec![found.time("zeroes_ms", took)])
+    host.share_findings(vec![found.time("zeroes_ms", took)])
 }
 
-/// How much of the range has space in the pool, or a number that changes by as much. `None`: the LUN does not tell.
+/// The allocated bytes of the range or of the whole LUN, or `None` if the LUN does not report them. Only differences are meaningful.
 fn used_bytes(host: &Host<'_>, range: &Range<u64>) -> Option<u64> {
-    let (LunSpec::Path(lun), sector) = (&host.link.spec, host.own_facts().sector_bytes) else { return None };
+    let LunSpec::Path(lun) = &host.link.spec else { return None };
+    let sector = host.own_facts().sector_bytes;
     let by_scsi = || {
         let path = device::reachable_paths(host.registration.device.as_ref()?).into_iter().next()?;
         inquiry::mapped_bytes(&path, sector.into(), (range.start, range.end - range.start)).ok()
@@ -96,30 +97,30 @@ fn used_bytes(host: &Host<'_>, range: &Range<u64>) -> Option<u64> {
     facts::used_bytes(lun, sector).or_else(by_scsi)
 }
 
-/// Luna gives a range to a new file as soon as its discard is answered. An array may do the work later.
+/// Luna reuses a range as soon as its discard completes, so an array that defers the work could erase newer data.
 fn erases_later_writes(host: &Host<'_>, range: &Range<u64>) -> Result<bool> {
-    let ways = host.ways()?;
+    let paths = host.open_paths()?;
     let stamp = host.stamp(10);
-    let first = &*ways[0];
-    let last = &*ways[ways.len() - 1];
-    let places = || chunks(range).map(|(at, _)| (at + MIB / 2, BLOCK));
-    places().try_for_each(|place| write(first, stamp, place, 1))?;
+    let first = &*paths[0];
+    let last = &*paths[paths.len() - 1];
+    let regions = || chunks(range).map(|chunk| Region::block(chunk.at + MIB / 2));
+    regions().try_for_each(|region| write(first, stamp, region, 1))?;
     first.discard(range.start, range.end - range.start)?;
-    places().try_for_each(|place| write(last, stamp, place, 2))?;
+    regions().try_for_each(|region| write(last, stamp, region, 2))?;
     host.control.sleep(host.share(2).max(Duration::from_millis(500)))?;
-    places().try_fold(false, |is_erased, place| Ok(is_erased || !has(first, stamp, place, 2)?))
+    regions().try_fold(false, |is_erased, region| Ok(is_erased || !has(first, stamp, region, 2)?))
 }
 
 fn discard(host: &Host<'_>) -> Result<Finding> {
     // some pools have units of hundreds of MiB
     let mib = host.share(100).as_secs().clamp(8, 512).min((host.part(0).end - host.part(0).start) / MIB);
     let disk = host.disk();
-    let range = host.work().start..host.work().start + mib * MIB;
+    let range = host.test_area().start..host.test_area().start + mib * MIB;
     fill(host, 8, &range)?;
     let used = used_bytes(host, &range);
     let before = edges(host, &range)?;
     let begun = Instant::now();
-    disk.discard(inner(&range).start, mib * MIB - 2 * EDGE as u64)?;
+    disk.discard(inner(&range).start, mib * MIB - 2 * EDGE_BYTES as u64)?;
     let took = begun.elapsed();
     disk.flush()?;
     if edges(host, &range)? != before {
@@ -128,9 +129,9 @@ fn discard(host: &Host<'_>) -> Result<Finding> {
     }
     let mut zeroes = 0;
     let mut old = 0;
-    for (at, len) in chunks(&range).skip(1).take(mib as usize - 2) {
-        zeroes += u64::from(read(&*disk, at, len)?.iter().all(|byte| *byte == 0));
-        old += u64::from(has(&*disk, host.stamp(8), (at, len), 1)?);
+    for chunk in chunks(&range).skip(1).take(mib as usize - 2) {
+        zeroes += u64::from(read(&*disk, chunk.at, chunk.len)?.iter().all(|byte| *byte == 0));
+        old += u64::from(has(&*disk, host.stamp(8), chunk, 1)?);
     }
     let content = match mib - 2 {
         all if zeroes == all => "zeroes",
@@ -143,9 +144,9 @@ fn discard(host: &Host<'_>) -> Result<Finding> {
         return Ok(Check::DISCARD.fails(found, "a new image loses data where it reuses the space of a deleted one", NO_DISCARDS));
     }
     let pool = freed.map_or("the LUN does not report reclaimed space".into(), |mib| format!("the pool reclaimed {mib} MiB"));
-    let found = format!("discarding {mib} MiB took {}, and the range then reads as {content}; {pool}", shown(took));
+    let found = format!("discarding {mib} MiB took {}, and the range then reads as {content}; {pool}", format_duration(took));
     let found = match took > SLOW_DISCARD {
-        true => Check::DISCARD.hurts(found, "VMs wait while an image is deleted", "mount without discard, and run luna trim at night"),
+        true => Check::DISCARD.warns(found, "VMs wait while an image is deleted", "mount without discard, and run luna trim at night"),
         false => Check::DISCARD.ok(found).advise(Advice { discard: freed != Some(0), ..Advice::default() }),
     };
     let found = found.time("discard_ms", took).figure("discarded_mib", mib as f64);

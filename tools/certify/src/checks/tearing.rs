@@ -1,11 +1,12 @@
-//! Whether blocks and sectors are written as a whole, and whether the writes of neighbouring sectors disturb each other.
+//! Atomicity checks: whether blocks and sectors are written whole, and whether writes to adjacent sectors interfere.
 //!
-//! A read beside a write may see parts of both versions; Luna reads such a block again. It relies on this: a completed write is whole, and a
-//! sector that is at rest has the bytes of one write.
+//! A read that overlaps a write may see parts of both versions, and Luna then repeats the read. Luna does require that a completed write is
+//! whole, and that a sector with no write in flight holds the bytes of a single write.
 
 use crate::error::Result;
 use crate::finding::{Check, Finding};
 use crate::host::{Host, has, versions, write};
+use crate::layout::Region;
 use crate::sealed::BLOCK;
 use luna_lun::Disk;
 use std::sync::Arc;
@@ -13,14 +14,14 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Instant;
 
 pub(super) const SHARE: u32 = 12;
-/// Each part has at least so many writes, however slow the LUN is.
+/// The minimum number of writes in each phase, however slow the LUN is.
 const MIN_WRITES: u64 = 100;
-/// If more of the versions that a reader sees are torn, the LUN does not write a block in one chunk.
-const OFTEN_PERCENT: u64 = 20;
+/// If a reader sees more torn blocks than this, the LUN does not write a block as a unit.
+const MAX_TORN_PERCENT: u64 = 20;
 /// Each host writes two sectors of the shared range.
 const WRITERS: usize = 2;
 
-/// Reads beside writes. Reads in a row that found the same count once.
+/// Statistics of reads that overlap writes. Consecutive reads with the same result count once.
 #[derive(Default)]
 struct Seen {
     contents: u64,
@@ -28,16 +29,33 @@ struct Seen {
     torn_sectors: u64,
 }
 
+/// Statistics of pairs of concurrent writes to the same block.
+#[derive(Default)]
+struct Collisions {
+    pairs: u64,
+    /// Blocks that held parts of both writes afterwards.
+    mixed_blocks: u64,
+    /// Blocks that had a torn sector afterwards.
+    mixed_sectors: u64,
+}
+
+#[derive(Default)]
+struct SectorWrites {
+    writes: u64,
+    lost: u64,
+}
+
 pub(super) fn run(host: &Host<'_>) -> Result<()> {
-    let ways = host.ways()?;
-    let found = torn_blocks(host, &ways)?;
-    host.judge(vec![found])?;
-    let lost = std::thread::scope(|scope| {
-        let ways = &ways;
-        let writers: Vec<_> = (0..WRITERS).map(|n| scope.spawn(move || write_sector(host, &*ways[n % ways.len()], n))).collect();
+    let paths = host.open_paths()?;
+    let found = torn_blocks(host, &paths)?;
+    host.share_findings(vec![found])?;
+    let results = std::thread::scope(|scope| {
+        let paths = &paths;
+        let writers: Vec<_> = (0..WRITERS).map(|n| scope.spawn(move || write_sector(host, &*paths[n % paths.len()], n))).collect();
         writers.into_iter().filter_map(|writer| writer.join().ok()).collect::<Result<Vec<_>>>()
     })?;
-    let (writes, lost) = lost.iter().fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
+    let writes: u64 = results.iter().map(|result| result.writes).sum();
+    let lost: u64 = results.iter().map(|result| result.lost).sum();
     let found = match lost {
         0 => Check::NEIGHBOURS.ok(format!("{writes} single-sector writes left the adjacent sectors intact")),
         _ => Check::NEIGHBOURS.fails(
@@ -46,33 +64,33 @@ pub(super) fn run(host: &Host<'_>) -> Result<()> {
             "configure the LUN with 4096-byte sectors, or do not use it",
         ),
     };
-    host.judge(vec![found.figure("writes", writes as f64).figure("lost_writes", lost as f64)])
+    host.share_findings(vec![found.figure("writes", writes as f64).figure("lost_writes", lost as f64)])
 }
 
-/// The numbers from 1 on, for a third of the time of this step.
+/// Counts rounds from 1 for a third of this step's duration.
 fn rounds(host: &Host<'_>) -> impl Iterator<Item = u64> + use<> {
     let begun = Instant::now();
     let time = host.share(SHARE) / 3;
     (1..).take_while(move |round| *round <= MIN_WRITES || begun.elapsed() < time)
 }
 
-fn torn_blocks(host: &Host<'_>, ways: &[Arc<dyn Disk>]) -> Result<Finding> {
+fn torn_blocks(host: &Host<'_>, paths: &[Arc<dyn Disk>]) -> Result<Finding> {
     let stamp = host.stamp(5);
-    let own = (host.part(host.me()).start, BLOCK);
+    let own = Region::block(host.part(host.me()).start);
     let is_over = AtomicBool::new(false);
-    write(&*ways[0], stamp, own, 0)?;
+    write(&*paths[0], stamp, own, 0)?;
     host.team.sync()?;
     let overwrite = || {
         rounds(host).try_fold(0, |incomplete, version| {
-            let way = &*ways[version as usize % ways.len()];
-            write(way, stamp, own, version)?;
-            let found = versions(way, stamp, own)?;
-            // a block that is old as a whole is left to `visibility`
+            let path = &*paths[version as usize % paths.len()];
+            write(path, stamp, own, version)?;
+            let found = versions(path, stamp, own)?;
+            // A block that is entirely stale is reported by `visibility` instead.
             Result::Ok(incomplete + u64::from(found.iter().any(|one| one.is_none() || *one != found[0])))
         })
     };
     let (incomplete, seen) = std::thread::scope(|scope| {
-        let reader = scope.spawn(|| watch(host, &*ways[ways.len() - 1], &is_over));
+        let reader = scope.spawn(|| watch(host, &*paths[paths.len() - 1], &is_over));
         // the reader runs for as long as any host writes
         let incomplete = host.team.sync().and_then(|()| overwrite()).and_then(|incomplete| host.team.sync().map(|()| incomplete));
         is_over.store(true, Relaxed);
@@ -80,16 +98,16 @@ fn torn_blocks(host: &Host<'_>, ways: &[Arc<dyn Disk>]) -> Result<Finding> {
     });
     let incomplete = incomplete?;
     let seen = seen?;
-    let (pairs, mixed_blocks, mixed_sectors) = collide(host, ways)?;
-    let beside = format!("{} of {} reads during a write were torn", seen.torn_blocks, seen.contents);
-    let found = format!("completed writes are intact; {beside}; {mixed_blocks} of {pairs} concurrent write pairs left a mix of both");
+    let Collisions { pairs, mixed_blocks, mixed_sectors } = collide(host, paths)?;
+    let torn_reads = format!("{} of {} reads during a write were torn", seen.torn_blocks, seen.contents);
+    let found = format!("completed writes are intact; {torn_reads}; {mixed_blocks} of {pairs} concurrent write pairs left a mix of both");
     let damage = "the file system and the disk images get corrupted";
     let found = if incomplete > 0 {
         Check::TORN_BLOCKS.fails(format!("{incomplete} completed writes of 4 KiB were stored only in part"), damage, "do not use this LUN")
     } else if mixed_sectors > 0 {
         Check::TORN_BLOCKS.fails(format!("{mixed_sectors} of {pairs} pairs of writes left a torn sector"), damage, "do not use this LUN")
-    } else if seen.torn_blocks >= 10 && seen.torn_blocks * 100 > seen.contents * OFTEN_PERCENT {
-        Check::TORN_BLOCKS.hurts(found, "Luna retries torn reads, so VMs wait; a guest's own pages can be torn too", "contact the vendor")
+    } else if seen.torn_blocks >= 10 && seen.torn_blocks * 100 > seen.contents * MAX_TORN_PERCENT {
+        Check::TORN_BLOCKS.warns(found, "Luna retries torn reads, so VMs wait; a guest's own pages can be torn too", "contact the vendor")
     } else {
         Check::TORN_BLOCKS.ok(found)
     };
@@ -99,12 +117,12 @@ fn torn_blocks(host: &Host<'_>, ways: &[Arc<dyn Disk>]) -> Result<Finding> {
 }
 
 /// Reads the block that the next host overwrites.
-fn watch(host: &Host<'_>, way: &dyn Disk, is_over: &AtomicBool) -> Result<Seen> {
-    let place = (host.part((host.me() + 1) % host.count()).start, BLOCK);
+fn watch(host: &Host<'_>, path: &dyn Disk, is_over: &AtomicBool) -> Result<Seen> {
+    let region = Region::block(host.part((host.me() + 1) % host.count()).start);
     let mut seen = Seen::default();
     let mut last = Vec::new();
     while !is_over.load(Relaxed) {
-        let now = versions(way, host.stamp(5), place)?;
+        let now = versions(path, host.stamp(5), region)?;
         if now != last {
             seen.contents += 1;
             seen.torn_sectors += u64::from(now.contains(&None));
@@ -115,40 +133,44 @@ fn watch(host: &Host<'_>, way: &dyn Disk, is_over: &AtomicBool) -> Result<Seen> 
     Ok(seen)
 }
 
-/// Writes one block over two paths at the same moment. Returns the number of such pairs, of blocks with parts of both, and of torn sectors.
-fn collide(host: &Host<'_>, ways: &[Arc<dyn Disk>]) -> Result<(u64, u64, u64)> {
+/// Repeatedly writes the same block over two paths concurrently.
+fn collide(host: &Host<'_>, paths: &[Arc<dyn Disk>]) -> Result<Collisions> {
     let stamp = host.stamp(5);
-    let place = (host.part(host.me()).start + (1 << 20), BLOCK);
+    let region = Region::block(host.part(host.me()).start + (1 << 20));
     let start = std::sync::Barrier::new(2);
-    let write_over = |way: &dyn Disk, version| {
+    let write_over = |path: &dyn Disk, version| {
         start.wait();
-        write(way, stamp, place, version)
+        write(path, stamp, region, version)
     };
-    rounds(host).try_fold((0, 0, 0), |(pairs, blocks, sectors), round| {
+    rounds(host).try_fold(Collisions::default(), |mut total, round| {
         std::thread::scope(|scope| {
-            let other = scope.spawn(|| write_over(&*ways[ways.len() - 1], 2 * round + 1));
-            write_over(&*ways[0], 2 * round).and(other.join().unwrap_or(Ok(())))
+            let other = scope.spawn(|| write_over(&*paths[paths.len() - 1], 2 * round + 1));
+            write_over(&*paths[0], 2 * round).and(other.join().unwrap_or(Ok(())))
         })?;
-        let found = versions(&*ways[0], stamp, place)?;
-        Ok((pairs + 1, blocks + u64::from(found.iter().any(|one| *one != found[0])), sectors + u64::from(found.contains(&None))))
+        let found = versions(&*paths[0], stamp, region)?;
+        total.pairs += 1;
+        total.mixed_blocks += u64::from(found.iter().any(|one| *one != found[0]));
+        total.mixed_sectors += u64::from(found.contains(&None));
+        Ok(total)
     })
 }
 
-/// Overwrites one sector between those of all other writers. Returns the number of writes, and of those that were lost.
-fn write_sector(host: &Host<'_>, way: &dyn Disk, writer: usize) -> Result<(u64, u64)> {
+/// Repeatedly overwrites one sector that lies between the sectors of the other writers.
+fn write_sector(host: &Host<'_>, path: &dyn Disk, writer: usize) -> Result<SectorWrites> {
     let sector = host.facts.iter().map(|facts| facts.sector_bytes as usize).max().unwrap_or(BLOCK);
     let stamp = host.stamp(6);
-    let at = host.work().start + ((writer * host.count() + host.me()) * sector) as u64;
-    // reads have whole blocks
+    let at = host.test_area().start + ((writer * host.count() + host.me()) * sector) as u64;
+    // Reads must cover whole blocks.
     let block = at / BLOCK as u64 * BLOCK as u64;
     let inside = at as usize % BLOCK / crate::stamp::SECTOR;
-    rounds(host).try_fold((0, 0), |(writes, lost), version| {
-        write(way, stamp, (at, sector), version)?;
+    rounds(host).try_fold(SectorWrites::default(), |SectorWrites { writes, lost }, version| {
+        write(path, stamp, Region { at, len: sector }, version)?;
         let is_there = || match sector {
-            BLOCK => has(way, stamp, (at, sector), version),
-            _ => versions(way, stamp, (block, BLOCK)).map(|found| found[inside] == Some(version)),
+            BLOCK => has(path, stamp, Region { at, len: sector }, version),
+            _ => versions(path, stamp, Region::block(block)).map(|found| found[inside] == Some(version)),
         };
-        // a sector that is lost stays so; a read beside the write of a neighbour may be torn
-        Ok((writes + 1, lost + u64::from(!is_there()? && !is_there()?)))
+        // Read twice: a lost write stays lost, whereas one read may merely be torn by a write to an adjacent sector.
+        let is_lost = !is_there()? && !is_there()?;
+        Ok(SectorWrites { writes: writes + 1, lost: lost + u64::from(is_lost) })
     })
 }

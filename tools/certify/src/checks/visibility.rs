@@ -1,15 +1,15 @@
-//! Whether a completed write is read at once, over each path and by each host.
+//! Read-after-write consistency: whether a completed write is immediately visible on every path and to every host.
 //!
-//! Between hosts, only the LUN can say that a write has completed. So a host writes one of its blocks, and then the number of that write to
-//! its counter. Another host that has read the counter must find at least this version in the block.
+//! The hosts can tell each other that a write has completed only through the LUN. So a host writes one of its blocks, and then writes that
+//! version number to its counter block. Any host that has read the counter must find at least that version in the block.
 //!
-//! That misses controllers which copy all writes to each other late, but in order. So pairs of hosts also write their own counter, and then
-//! read that of the other one. Of two such rounds, at least one must see the write of the other. The membership of a mount relies on this.
+//! This test misses controllers that mirror all writes to each other late but in order. So pairs of hosts also write their own counter and
+//! then read their partner's. Of any two such rounds, at least one must see the other's write. Cluster membership relies on this property.
 
 use crate::error::Result;
 use crate::finding::{Check, counted};
 use crate::host::{Host, versions, write};
-use crate::sealed::BLOCK;
+use crate::layout::Region;
 use crate::stamp::Stamp;
 use luna_lun::Disk;
 use std::sync::Arc;
@@ -17,15 +17,15 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 pub(super) const SHARE: u32 = 10;
-/// Blocks of a host. They lie apart, so that they are not in one line of a cache.
+/// The number of blocks per host. They are spaced out so that they do not share a cache line in the array.
 const BLOCKS: u64 = 16;
-const DISTANCE: u64 = 256 << 10;
+const STRIDE_BYTES: u64 = 256 << 10;
 
 /// Rounds of a pair of hosts between two exchanges, and the longest pause after one.
 const ROUNDS: u64 = 200;
 const PAUSE: Duration = Duration::from_millis(4);
 
-/// So many passes may be repeated.
+/// How many inconclusive passes may be repeated.
 const EXTRA_PASSES: u64 = 16;
 
 #[derive(Default)]
@@ -35,34 +35,34 @@ struct Count {
 }
 
 /// Block `BLOCKS` is the counter.
-fn place(host: &Host<'_>, owner: usize, block: u64) -> (u64, usize) {
-    (host.part(owner).start + block * DISTANCE, BLOCK)
+fn region(host: &Host<'_>, owner: usize, block: u64) -> Region {
+    Region::block(host.part(owner).start + block * STRIDE_BYTES)
 }
 
-/// Whether the whole block is older than `least`. One that is being written may be a mixture, which is left to `tearing`.
-fn is_stale(disk: &dyn Disk, stamp: Stamp, place: (u64, usize), least: u64) -> Result<bool> {
-    Ok(versions(disk, stamp, place)?.iter().all(|version| version.is_some_and(|version| version < least)))
+/// Whether the whole block is older than `min_version`. A block that is being written may be a mixture, which `tearing` checks.
+fn is_stale(disk: &dyn Disk, stamp: Stamp, region: Region, min_version: u64) -> Result<bool> {
+    Ok(versions(disk, stamp, region)?.iter().all(|version| version.is_some_and(|version| version < min_version)))
 }
 
 pub(super) fn run(host: &Host<'_>) -> Result<()> {
-    let ways = host.ways()?;
+    let paths = host.open_paths()?;
     let stamp = host.stamp(4);
     let is_over = AtomicBool::new(false);
-    (0..=BLOCKS).try_for_each(|block| write(&*ways[0], stamp, place(host, host.me(), block), 0))?;
+    (0..=BLOCKS).try_for_each(|block| write(&*paths[0], stamp, region(host, host.me(), block), 0))?;
     host.team.sync()?;
     let (own, others) = std::thread::scope(|scope| {
-        let reader = scope.spawn(|| read_others(host, &ways, &is_over));
-        let own = write_own(host, &ways);
+        let reader = scope.spawn(|| read_others(host, &paths, &is_over));
+        let own = write_own(host, &paths);
         is_over.store(true, Relaxed);
         (own, reader.join().unwrap_or_else(|_| Ok(Count::default())))
     });
     let own = own?;
     let others = others?;
-    let pairs = write_then_read(host, &ways)?;
+    let pairs = write_then_read(host, &paths)?;
     let reads = own.reads + others.reads + pairs.reads;
     let stale = own.stale + others.stale + pairs.stale;
     let found = match stale {
-        0 if host.count() == 1 && ways.len() == 1 => Check::VISIBILITY.skipped("needs a second host or path"),
+        0 if host.count() == 1 && paths.len() == 1 => Check::VISIBILITY.skipped("needs a second host or path"),
         0 => Check::VISIBILITY
             .ok(format!("{reads} reads after writes, by {} on every path, returned the new data", counted(host.count(), "host"))),
         _ => Check::VISIBILITY.fails(
@@ -71,50 +71,50 @@ pub(super) fn run(host: &Host<'_>) -> Result<()> {
             "disable any cache that is private to a controller, path or host, or do not use this LUN",
         ),
     };
-    host.judge(vec![found.figure("reads", reads as f64).figure("stale_reads", stale as f64)])
+    host.share_findings(vec![found.figure("reads", reads as f64).figure("stale_reads", stale as f64)])
 }
 
 /// Writes over each path in turn, and reads over all of them.
-fn write_own(host: &Host<'_>, ways: &[Arc<dyn Disk>]) -> Result<Count> {
+fn write_own(host: &Host<'_>, paths: &[Arc<dyn Disk>]) -> Result<Count> {
     let begun = Instant::now();
     let stamp = host.stamp(4);
     let mut count = Count::default();
     for version in (1..).take_while(|version| *version <= 4 * BLOCKS || begun.elapsed() < host.share(SHARE) * 2 / 3) {
-        let block = place(host, host.me(), version % BLOCKS);
-        let way = &ways[fastrand::usize(..ways.len())];
-        write(&**way, stamp, block, version)?;
-        write(&**way, stamp, place(host, host.me(), BLOCKS), version)?;
-        for way in ways {
+        let block = region(host, host.me(), version % BLOCKS);
+        let path = &paths[fastrand::usize(..paths.len())];
+        write(&**path, stamp, block, version)?;
+        write(&**path, stamp, region(host, host.me(), BLOCKS), version)?;
+        for path in paths {
             count.reads += 1;
-            count.stale += u64::from(is_stale(&**way, stamp, block, version)?);
+            count.stale += u64::from(is_stale(&**path, stamp, block, version)?);
         }
     }
     Ok(count)
 }
 
-fn read_others(host: &Host<'_>, ways: &[Arc<dyn Disk>], is_over: &AtomicBool) -> Result<Count> {
+fn read_others(host: &Host<'_>, paths: &[Arc<dyn Disk>], is_over: &AtomicBool) -> Result<Count> {
     let stamp = host.stamp(4);
     let mut count = Count::default();
-    let any = || &*ways[fastrand::usize(..ways.len())];
+    let any = || &*paths[fastrand::usize(..paths.len())];
     for other in (0..host.count()).filter(|other| *other != host.me()).cycle().take_while(|_| !is_over.load(Relaxed)) {
-        let Some(newest) = versions(any(), stamp, place(host, other, BLOCKS))?[0] else { continue };
+        let Some(newest) = versions(any(), stamp, region(host, other, BLOCKS))?[0] else { continue };
         // the newest block, and an older one: a cache then holds blocks of all ages
         for version in [newest, newest.saturating_sub(fastrand::u64(..BLOCKS))] {
             count.reads += 1;
-            count.stale += u64::from(is_stale(any(), stamp, place(host, other, version % BLOCKS), version)?);
+            count.stale += u64::from(is_stale(any(), stamp, region(host, other, version % BLOCKS), version)?);
         }
     }
     Ok(count)
 }
 
-/// Each host has those as partners whose number differs from its own in one bit. So some pair spans any two groups of hosts.
-fn write_then_read(host: &Host<'_>, ways: &[Arc<dyn Disk>]) -> Result<Count> {
+/// A host's partners are the hosts whose number differs from its own in one bit, so some pair spans any division into two groups.
+fn write_then_read(host: &Host<'_>, paths: &[Arc<dyn Disk>]) -> Result<Count> {
     let stamp = host.stamp(11);
     let bits = host.count().next_power_of_two().ilog2();
     let mut count = Count::default();
     let passes = ((host.share(SHARE) / 3).as_millis() / (PAUSE * ROUNDS as u32).as_millis()).max(bits.into()) as u64;
-    let counter = |owner| place(host, owner, BLOCKS);
-    write(&*ways[0], stamp, counter(host.me()), 0)?;
+    let counter = |owner| region(host, owner, BLOCKS);
+    write(&*paths[0], stamp, counter(host.me()), 0)?;
     let mut done = 0;
     for pass in (0..passes + EXTRA_PASSES).filter(|_| bits > 0) {
         if done == passes {
@@ -125,15 +125,15 @@ fn write_then_read(host: &Host<'_>, ways: &[Arc<dyn Disk>]) -> Result<Count> {
         let mut seen = Vec::new();
         host.team.sync()?;
         // all paths of a host take part in turn, and those of the partner in another order
-        let way = &*ways[((pass as usize / bits as usize) >> usize::from(host.me() > partner)) % ways.len()];
+        let path = &*paths[((pass as usize / bits as usize) >> usize::from(host.me() > partner)) % paths.len()];
         for version in (first..first + ROUNDS).filter(|_| partner < host.count()) {
-            write(way, stamp, counter(host.me()), version)?;
+            write(path, stamp, counter(host.me()), version)?;
             // a torn block proves nothing
-            seen.push(versions(way, stamp, counter(partner))?[0].unwrap_or(u64::MAX));
+            seen.push(versions(path, stamp, counter(partner))?[0].unwrap_or(u64::MAX));
             std::thread::sleep(PAUSE.mul_f32(fastrand::f32()));
         }
         let all = host.team.exchange(&seen)?;
-        // a pass in which one host had ended before the other one began proves nothing
+        // A pass proves nothing if one host finished before the other began.
         done += u64::from(all.iter().flatten().any(|version| (first..first + ROUNDS - 1).contains(version)));
         let theirs = all.get(partner).cloned().unwrap_or_default();
         count.reads += seen.len() as u64;
@@ -142,7 +142,7 @@ fn write_then_read(host: &Host<'_>, ways: &[Arc<dyn Disk>]) -> Result<Count> {
     Ok(count)
 }
 
-/// The number of own rounds that have not seen a round of the partner, which has not seen them either. Both count from the version `first`.
+/// Counts this host's rounds for which a round of the partner exists such that neither saw the other. Versions start at `first`.
 fn missed(first: u64, own: &[u64], theirs: &[u64]) -> u64 {
     let is_missed = |(mine, seen): &(u64, &u64)| (first..).zip(theirs).any(|(other, seen_by_other)| **seen < other && seen_by_other < mine);
     (first..).zip(own).filter(is_missed).count() as u64

@@ -1,6 +1,7 @@
-//! Whether `luna certify` may write to a LUN, and whether other commands may take one that it tests or has tested.
+//! Decides whether `luna certify` may write to a LUN, and whether other commands may use a LUN that it is testing or has tested.
 //!
-//! Invariant: `luna certify` never writes to a volume that a host or a repair may use, also not with `--force`. Only `luna mkfs` evicts hosts.
+//! Invariant: `luna certify` never writes to a volume that a host or a repair may be using, even with `--force`.
+//! Only `luna mkfs` evicts hosts.
 
 use crate::content::{existing_content, require_no_loop};
 use crate::exclusive;
@@ -9,7 +10,8 @@ use luna_certify::mark;
 use luna_label::superblock::{SuperblockError, read_superblock};
 use luna_lun::Disk;
 
-/// What is on the LUN; `None` if it is empty, or another host has begun to test it. Fails if it must not be overwritten. Writes nothing.
+/// Describes the LUN's content, or returns `None` if it is empty or another host has begun to test it. Fails if the LUN must not be
+/// overwritten. Writes nothing.
 pub(super) fn examine(name: &str) -> Result<Option<String>> {
     require_no_loop(name)?;
     let lun = crate::cmd::open_one(name, true)?;
@@ -51,7 +53,7 @@ fn require_no_users(name: &str, disk: &dyn Disk) -> Result<()> {
         }
         Err(error) => bail!("{error}; {by_mkfs}"),
     }
-    // its log may be on another of its LUNs
+    // Open the whole volume, because its membership log may be on another LUN.
     let volume = crate::cmd::open(name, true).map_err(|error| anyhow::anyhow!("{}; {by_mkfs}", crate::failure::one_line(&error)))?;
     let (id, sb) = read_superblock(&*volume.disk)?;
     if let Some(usage) = exclusive::in_use(&*volume.disk, id, &sb)? {
@@ -62,14 +64,15 @@ fn require_no_users(name: &str, disk: &dyn Disk) -> Result<()> {
     Ok(())
 }
 
-/// Fails if hosts test this LUN now. `result`: what the caller has left undone.
+/// Fails if hosts are testing this LUN. `result` tells the user what the caller has left undone.
 pub fn require_no_run(name: &str, disk: &dyn Disk, result: &str) -> Result<()> {
     let hosts = if mark::is_set(disk)? { luna_certify::running_hosts(disk)? } else { Vec::new() };
     ensure!(hosts.is_empty(), "luna certify is testing LUN {name} on {}; {result}. Wait for it to finish, or stop it", hosts.join(", "));
     Ok(())
 }
 
-/// Fails if a mounted volume must not take this LUN: hosts test it, or it was found unsafe. `discards`: this host discards on the volume.
+/// Fails if a mounted volume must not use this LUN, because it is being tested or was found unsafe. `discards` is whether this host has
+/// mounted the volume with discards.
 pub fn require_fit(name: &str, is_forced: bool, discards: bool) -> Result<()> {
     // the daemon says why a LUN cannot be opened
     let Ok(lun) = crate::cmd::open_one(name, true) else { return Ok(()) };

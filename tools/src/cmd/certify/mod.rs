@@ -12,7 +12,7 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use luna_certify::{Options, Run, Verdict};
 use luna_lun::{Disk, LunSpec, device};
-use operator::{Person, Program, Tracked};
+use operator::{Program, Terminal, Tracked};
 use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -45,7 +45,7 @@ At the end, one host offers manual steps: an array restart and, with SCSI or NVM
 one host. These steps also affect other LUNs. Each is optional, and is skipped after 5 minutes without an answer. Only the restart shows \
 whether flushed data is durable.
 
-A program can perform the steps instead (--step-cmd). It is called with the arguments below, and must exit with 0 when the step is done, or \
+A program can perform the steps instead (--step-cmd). It is called with the arguments below, and exits with 0 when the step is done, or \
 with 3 to skip it.
   cut-path        fail one path; every host must keep another one
   cut-host NAME   fail all paths of this host
@@ -113,10 +113,11 @@ pub fn run(args: &CertifyArgs) -> Result<u8> {
     let style = ProgressStyle::with_template("{bar:16} {percent:>3} %  {wide_msg}").unwrap_or_else(|_| ProgressStyle::default_bar());
     let bar = ProgressBar::new(1000).with_style(style);
     let signals = Signals::watch()?;
-    let person = Arc::new(Person { bar, is_asking: false.into(), is_offering: false.into(), is_away: false.into(), is_over: false.into() });
+    let terminal =
+        Arc::new(Terminal { bar, is_asking: false.into(), is_offering: false.into(), is_unattended: false.into(), is_over: false.into() });
     let operator = match &args.step_cmd {
         Some(program) => Some(Tracked::new(Arc::new(Program { path: program.clone() }))),
-        None => (!args.yes && std::io::stdin().is_terminal()).then(|| Tracked::new(Arc::clone(&person) as _)),
+        None => (!args.yes && std::io::stdin().is_terminal()).then(|| Tracked::new(Arc::clone(&terminal) as _)),
     };
     let hosts = args.hosts;
     let remarks = super::doctor::remarks(&lun);
@@ -124,12 +125,12 @@ pub fn run(args: &CertifyArgs) -> Result<u8> {
     let erase = |disk: &dyn Disk| luna_label::superblock::erase_old_superblocks(disk, &[]);
     eprintln!("luna: this test slows down the array's other LUNs; press Ctrl-C to stop it");
     let mut run = Run::start(options, has_content.then(|| Box::new(erase) as _));
-    let result = follow(&mut run, &person, &signals);
+    let result = follow(&mut run, &terminal, &signals);
     operator.iter().for_each(|operator| operator.undo());
     let Some(report) = run.report(result.is_ok()) else { return result.map(|()| 0).with_context(|| format!("cannot certify {lun}")) };
     let json = serde_json::to_string_pretty(&report)? + "\n";
     let hosts = run.progress().hosts;
-    // first: a closed pipe ends this process
+    // Write the report before printing, because a closed pipe kills this process.
     let written = args
         .report
         .iter()
@@ -180,14 +181,14 @@ fn check_arguments(args: &CertifyArgs, spec: &LunSpec, name: &str) -> Result<()>
             "--report {}: the file exists and is not an earlier report; choose another name",
             file.display()
         );
-        let place = if file.exists() { file } else { dir };
+        let target = if file.exists() { file } else { dir };
         let access = rustix::fs::Access::WRITE_OK;
-        rustix::fs::access(place, access).map_err(std::io::Error::from).with_context(|| format!("cannot write {}", file.display()))?;
+        rustix::fs::access(target, access).map_err(std::io::Error::from).with_context(|| format!("cannot write {}", file.display()))?;
     }
     Ok(())
 }
 
-/// Fails unless the LUN may be overwritten. Returns whether it has content.
+/// Fails unless the LUN may be overwritten. Returns whether it has content that must be erased.
 fn confirm(args: &CertifyArgs, lun: &str) -> Result<bool> {
     let Some(content) = content::examine(lun)? else { return Ok(false) };
     ensure!(args.force, "LUN {lun} holds {content}; nothing was written. Use an empty LUN, or --force to destroy its data");
@@ -209,19 +210,19 @@ fn confirm(args: &CertifyArgs, lun: &str) -> Result<bool> {
     Ok(now.is_some())
 }
 
-/// The signals that have come.
+/// The signals that have been received.
 #[derive(Default)]
 struct Signals {
-    /// Ctrl-C. A second one ends the process at once.
+    /// Set by Ctrl-C. A second Ctrl-C exits immediately.
     is_interrupted: Arc<AtomicBool>,
-    is_ended: Arc<AtomicBool>,
+    is_terminated: Arc<AtomicBool>,
 }
 
 impl Signals {
     fn watch() -> Result<Self> {
         let me = Self::default();
         for signal in crate::unfinished::ending_signals() {
-            let flag = if signal == libc::SIGINT { &me.is_interrupted } else { &me.is_ended };
+            let flag = if signal == libc::SIGINT { &me.is_interrupted } else { &me.is_terminated };
             // a terminal that closes sends SIGHUP twice
             if signal != libc::SIGHUP {
                 signal_hook::flag::register_conditional_shutdown(signal, 1, Arc::clone(flag))?;
@@ -233,33 +234,36 @@ impl Signals {
 }
 
 /// Shows the progress until the run ends. Without a terminal, it prints each step.
-fn follow(run: &mut Run, person: &Person, Signals { is_interrupted, is_ended }: &Signals) -> luna_certify::Result<()> {
-    let bar = &person.bar;
-    let mut said = String::new();
+fn follow(run: &mut Run, terminal: &Terminal, Signals { is_interrupted, is_terminated }: &Signals) -> luna_certify::Result<()> {
+    let bar = &terminal.bar;
+    let mut last_status = String::new();
     loop {
-        if person.is_offering.load(SeqCst) && is_interrupted.swap(false, SeqCst) {
-            // the checks before the question shall not be lost
-            person.is_away.store(true, SeqCst);
-        } else if is_interrupted.load(SeqCst) || is_ended.load(SeqCst) {
+        if terminal.is_offering.load(SeqCst) && is_interrupted.swap(false, SeqCst) {
+            // Ctrl-C at an offer only declines it, so that the results so far are not lost.
+            terminal.is_unattended.store(true, SeqCst);
+        } else if is_interrupted.load(SeqCst) || is_terminated.load(SeqCst) {
             run.stop("it was interrupted");
         }
-        person.is_over.store(run.is_stopped(), SeqCst);
+        terminal.is_over.store(run.is_stopped(), SeqCst);
         if let Some(result) = run.wait(Duration::from_millis(100)) {
             bar.finish_and_clear();
             return result;
         }
         let progress = run.progress();
-        if person.is_asking.load(SeqCst) {
+        if terminal.is_asking.load(SeqCst) {
             continue;
         }
         if !bar.is_hidden() {
             bar.set_position((progress.done * 1000.0) as u64);
-            let rest =
-                if progress.rest.as_secs() == 0 { String::new() } else { format!("; {} min left", progress.rest.as_secs().div_ceil(60)) };
-            bar.set_message(progress.doing + &rest);
-        } else if progress.doing != said {
-            operator::tell(&format!("{:>3.0} %  {}\n", progress.done * 100.0, progress.doing));
-            said = progress.doing;
+            let remaining = if progress.remaining.as_secs() == 0 {
+                String::new()
+            } else {
+                format!("; {} min left", progress.remaining.as_secs().div_ceil(60))
+            };
+            bar.set_message(progress.status + &remaining);
+        } else if progress.status != last_status {
+            operator::tell(&format!("{:>3.0} %  {}\n", progress.done * 100.0, progress.status));
+            last_status = progress.status;
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Who causes the faults of the last steps: the administrator at the terminal, or a program.
+//! The operators that perform the manual steps: the administrator at the terminal, or a program.
 
 use crate::cmd::is_yes;
 use indicatif::ProgressBar;
@@ -11,25 +11,25 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-/// A step is skipped if the administrator is away for so long.
-const ANSWER_TIME: Duration = Duration::from_secs(300);
-/// Exit status of the program for a step that it leaves out.
-const SKIP: i32 = 3;
+/// A step is skipped if its prompt is not answered within this time.
+const PROMPT_TIMEOUT: Duration = Duration::from_secs(300);
+/// The exit status with which the program skips a step.
+const SKIP_EXIT_STATUS: i32 = 3;
 
-/// Asks on the terminal.
-pub(super) struct Person {
+/// Prompts the administrator on the terminal.
+pub(super) struct Terminal {
     pub(super) bar: ProgressBar,
     /// A question is open, so nothing else may be printed.
     pub(super) is_asking: AtomicBool,
-    /// It asks whether to do a step, so Ctrl-C means no.
+    /// The open prompt offers a step, so Ctrl-C means no.
     pub(super) is_offering: AtomicBool,
     /// A question was not answered, so further ones are not asked.
-    pub(super) is_away: AtomicBool,
+    pub(super) is_unattended: AtomicBool,
     /// The run has stopped, so no answer is needed.
     pub(super) is_over: AtomicBool,
 }
 
-/// Prints to stderr. A terminal that is gone must not end the process: the other hosts would wait for it.
+/// Prints to stderr and ignores errors. A closed terminal must not kill the process, because the other hosts would wait for it.
 pub(super) fn tell(text: &str) {
     let _ = std::io::Write::write_all(&mut std::io::stderr(), text.as_bytes());
 }
@@ -39,7 +39,7 @@ pub(super) fn width(stream: impl std::os::fd::AsFd) -> Option<usize> {
     rustix::termios::tcgetwinsize(stream).ok().map(|size| usize::from(size.ws_col)).filter(|columns| *columns > 0)
 }
 
-/// Prints a question and reads the answer. `None`: the terminal was closed, or `gives_up` after waiting for so long.
+/// Prints a question and reads the answer. Returns `None` if the terminal is closed, or once `gives_up` is true for the time waited.
 pub(super) fn answer(question: &str, gives_up: &dyn Fn(Duration) -> bool) -> Option<String> {
     let stdin = std::io::stdin();
     let mut line = String::new();
@@ -59,7 +59,7 @@ pub(super) fn answer(question: &str, gives_up: &dyn Fn(Duration) -> bool) -> Opt
     None
 }
 
-impl Person {
+impl Terminal {
     fn talk(&self, action: &Action) -> Result<bool, StepError> {
         let (offer, order) = match action {
             Action::CutPath => (
@@ -68,7 +68,7 @@ impl Person {
             ),
             Action::CutHost(host) => (
                 Some(format!(
-                    "Optional step: disconnect all paths of {host}, to test fencing of a host that has lost power. A faulty array will hang."
+                    "Optional step: disconnect all paths of {host}, to test fencing of a host that has lost power. A faulty array hangs."
                 )),
                 format!("Pull all cables between {host} and the array, or disable their ports. Leave {host} running."),
             ),
@@ -88,27 +88,27 @@ impl Person {
     }
 
     fn accepts(&self, offer: &str) -> bool {
-        if self.is_away.load(SeqCst) {
+        if self.is_unattended.load(SeqCst) {
             return false;
         }
-        // keys that were pressed during the last minutes are no answer
+        // Discard keys that were pressed before the prompt.
         let _ = rustix::termios::tcflush(std::io::stdin(), rustix::termios::QueueSelector::IFlush);
-        let gives_up = |waited| waited > ANSWER_TIME || self.is_over.load(SeqCst) || self.is_away.load(SeqCst);
+        let gives_up = |waited| waited > PROMPT_TIMEOUT || self.is_over.load(SeqCst) || self.is_unattended.load(SeqCst);
         self.is_offering.store(true, SeqCst);
         let given = answer(
             &format!("{offer} This also affects other LUNs.\nDo this step now? It is skipped after 5 minutes without an answer. [y/N]"),
             &gives_up,
         );
         self.is_offering.store(false, SeqCst);
-        self.is_away.store(given.is_none(), SeqCst);
+        self.is_unattended.store(given.is_none(), SeqCst);
         given.is_some_and(|given| is_yes(&given))
     }
 }
 
-impl Operator for Person {
+impl Operator for Terminal {
     fn perform(&self, action: &Action) -> Result<bool, StepError> {
         self.is_asking.store(true, SeqCst);
-        // a moment for a drawing that has begun
+        // Let the progress bar finish a redraw that has already begun.
         std::thread::sleep(Duration::from_millis(50));
         if !self.bar.is_hidden() {
             tell("\n");
@@ -137,12 +137,12 @@ impl Operator for Program {
             Action::HealHost(host) => vec!["heal-host", host],
             Action::Restart => vec!["restart"],
         };
-        // its output must not mix with the JSON
+        // Redirect the program's output, which must not mix with the JSON on stdout.
         let status = Command::new(&self.path).args(&arguments).stdin(Stdio::null()).stdout(std::io::stderr()).status();
         let command = format!("{} {}", self.path.display(), arguments.join(" "));
         match status {
             Ok(status) if status.success() => Ok(true),
-            Ok(status) if status.code() == Some(SKIP) => Ok(false),
+            Ok(status) if status.code() == Some(SKIP_EXIT_STATUS) => Ok(false),
             Ok(status) => Err(StepError::Failed { command, status }),
             Err(source) => Err(StepError::Spawn { command, source }),
         }
@@ -153,20 +153,20 @@ impl Operator for Program {
     }
 }
 
-/// An operator, and the paths that it may have cut and not connected again.
+/// Wraps an operator, and remembers which paths it may have cut and not yet restored.
 pub(super) struct Tracked {
     inner: Arc<dyn Operator>,
-    open: Mutex<Option<Action>>,
+    pending_heal: Mutex<Option<Action>>,
 }
 
 impl Tracked {
     pub(super) fn new(inner: Arc<dyn Operator>) -> Arc<Self> {
-        Arc::new(Self { inner, open: Mutex::default() })
+        Arc::new(Self { inner, pending_heal: Mutex::default() })
     }
 
-    /// Call it at the end: a run that stops in the middle of a step must not leave paths switched off.
+    /// Must be called after the run, so that a run that stops in the middle of a step does not leave paths disabled.
     pub(super) fn undo(&self) {
-        let Some(heal) = self.open.lock().take() else { return };
+        let Some(heal) = self.pending_heal.lock().take() else { return };
         if !self.is_program() || !matches!(self.inner.perform(&heal), Ok(true)) {
             tell("luna: the run stopped in the middle of a step; reconnect all cables and enable all ports\n");
         }
@@ -182,12 +182,12 @@ impl Operator for Tracked {
         };
         let is_cut = heal.is_some();
         if is_cut {
-            *self.open.lock() = heal;
+            *self.pending_heal.lock() = heal;
         }
         let result = self.inner.perform(action);
-        // a cut that was skipped, or the end of one
+        // Nothing is left to undo if the cut was skipped or has been healed.
         if result.as_ref().is_ok_and(|is_done| *is_done != is_cut) {
-            *self.open.lock() = None;
+            *self.pending_heal.lock() = None;
         }
         result
     }
@@ -201,7 +201,7 @@ impl Operator for Tracked {
 mod tests {
     use super::*;
 
-    /// Notes its actions, and gives this answer to each.
+    /// Records its actions, and gives the same answer to each.
     struct Fake {
         actions: Mutex<Vec<Action>>,
         /// `None` makes every action fail.

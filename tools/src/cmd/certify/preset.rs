@@ -1,6 +1,6 @@
-//! What `luna mkfs` takes over from the verdicts that `luna certify` has left on its LUNs.
+//! The settings that `luna mkfs` takes from the verdicts that `luna certify` has stored on its LUNs.
 //!
-//! Invariant: the volume gets the most careful advice of all its LUNs, and never a weaker fencing method.
+//! Invariant: the volume gets the most conservative advice of all its LUNs, and never a weaker fencing method.
 
 use luna_certify::Advice;
 use luna_certify::mark::Certificate;
@@ -41,13 +41,15 @@ impl Preset {
 
     /// Names the LUNs that were found unsafe.
     pub fn warn(&self) {
-        for (lun, failed) in self.luns.iter().filter_map(|(lun, one)| Some((lun, &one.as_ref()?.failed))).filter(|one| !one.1.is_empty()) {
+        for (lun, failed) in
+            self.luns.iter().filter_map(|(lun, one)| Some((lun, &one.as_ref()?.failed))).filter(|(_, failed)| !failed.is_empty())
+        {
             let failed = failed.join(", ").replace(char::is_control, "?");
             eprintln!("luna: warning: luna certify has found {lun} unsafe: {failed}; see {}", crate::manual::page("certify.md"));
         }
     }
 
-    /// Says what the volume has got.
+    /// Prints the settings that the volume has received.
     pub fn print(&self) {
         if self.luns.iter().all(|(_, one)| one.is_none()) {
             return;

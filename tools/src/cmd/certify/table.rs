@@ -4,18 +4,18 @@ use crate::size::human;
 use luna_certify::{Finding, Grade, ONLY_SAN, Report, Verdict};
 use std::fmt::Write;
 
-/// Widths of the columns: check and result, what was found, what it means. In a narrower terminal, the last two are one.
-const HEAD: usize = 32;
-const FOUND: usize = 46;
-const MEANS: usize = 40;
-const WIDE: usize = HEAD + FOUND + 2 + MEANS;
-/// A shorter run has too few requests for its times.
-const SHORT_S: u64 = 120;
+/// Column widths for check and result, finding, and impact. In a narrower terminal, the last two columns are merged.
+const CHECK_WIDTH: usize = 32;
+const FOUND_WIDTH: usize = 46;
+const IMPACT_WIDTH: usize = 40;
+const FULL_WIDTH: usize = CHECK_WIDTH + FOUND_WIDTH + 2 + IMPACT_WIDTH;
+/// A shorter run makes too few I/Os for reliable timings.
+const MIN_RELIABLE_RUN_S: u64 = 120;
 
-/// `hosts`: their names. `width`: that of the terminal.
+/// Formats the report. `hosts` are the host names, and `width` is the terminal's width.
 pub(super) fn text(report: &Report, lun: &str, hosts: &[String], width: Option<usize>) -> String {
     let mut out = String::new();
-    let width = width.unwrap_or(WIDE).clamp(HEAD + 20, WIDE);
+    let width = width.unwrap_or(FULL_WIDTH).clamp(CHECK_WIDTH + 20, FULL_WIDTH);
     if let Some(first) = report.hosts.first() {
         let maker = [&first.vendor, &first.model, &first.firmware].map(String::as_str).join(" ");
         let maker = wrap(&maker, usize::MAX).into_iter().map(|maker| maker + ", ").collect::<String>();
@@ -23,7 +23,7 @@ pub(super) fn text(report: &Report, lun: &str, hosts: &[String], width: Option<u
     }
     let hosts: Vec<String> = hosts.iter().zip(1..).map(|(name, number)| format!("{number}: {name}")).collect();
     let _ = writeln!(out, "hosts  {}\n", hosts.join(", "));
-    let titles = if width == WIDE { format!("{:FOUND$}  impact", "found") } else { "found".into() };
+    let titles = if width == FULL_WIDTH { format!("{:FOUND_WIDTH$}  impact", "found") } else { "found".into() };
     let _ = writeln!(out, "{:<23}{:<9}{titles}", "check", "result");
     let mut area = "";
     for one in &report.checks {
@@ -33,7 +33,7 @@ pub(super) fn text(report: &Report, lun: &str, hosts: &[String], width: Option<u
         }
         let head = format!("  {:<21}{}", one.check, one.result.word());
         for (n, line) in lines(one, width).iter().enumerate() {
-            let _ = writeln!(out, "{:HEAD$}{}", if n == 0 { &head } else { "" }, line.trim_end());
+            let _ = writeln!(out, "{:CHECK_WIDTH$}{}", if n == 0 { &head } else { "" }, line.trim_end());
         }
     }
     out.push('\n');
@@ -42,13 +42,14 @@ pub(super) fn text(report: &Report, lun: &str, hosts: &[String], width: Option<u
 
 /// The text of a check.
 fn lines(one: &Finding, width: usize) -> Vec<String> {
-    let titled = |title: &str, text: &str| if text.is_empty() { Vec::new() } else { wrap(&format!("{title}: {text}"), width - HEAD) };
-    let mut lines = if width == WIDE {
-        let columns = [wrap(&one.found, FOUND), wrap(&one.means, MEANS)];
+    let titled =
+        |title: &str, text: &str| if text.is_empty() { Vec::new() } else { wrap(&format!("{title}: {text}"), width - CHECK_WIDTH) };
+    let mut lines = if width == FULL_WIDTH {
+        let columns = [wrap(&one.found, FOUND_WIDTH), wrap(&one.means, IMPACT_WIDTH)];
         let cell = |column: usize, n: usize| columns[column].get(n).map_or("", String::as_str);
-        (0..columns[0].len().max(columns[1].len())).map(|n| format!("{:FOUND$}  {}", cell(0, n), cell(1, n))).collect()
+        (0..columns[0].len().max(columns[1].len())).map(|n| format!("{:FOUND_WIDTH$}  {}", cell(0, n), cell(1, n))).collect()
     } else {
-        [wrap(&one.found, width - HEAD), titled("Impact", &one.means)].concat()
+        [wrap(&one.found, width - CHECK_WIDTH), titled("Impact", &one.means)].concat()
     };
     lines.extend(titled("Action", &one.change));
     lines
@@ -83,7 +84,7 @@ fn verdict(report: &Report, lun: &str) -> Vec<String> {
         (!skipped.is_empty(), format!("Not tested: {}.", skipped.join(", "))),
         (skipped.contains(&"restart-data"), "Only an array restart can show whether flushed data is durable.".into()),
         (report.hosts.len() == 1, "A single host cannot test shared access: repeat the run with two hosts.".into()),
-        (report.seconds < SHORT_S, "The run was short, so its timings are approximate: repeat it without --time.".into()),
+        (report.seconds < MIN_RELIABLE_RUN_S, "The run was short, so its timings are approximate: repeat it without --time.".into()),
         (true, format!("Settings: {}.", or(report.settings.join(" "), "the defaults are suitable"))),
         (true, format!("Mount options: {}.", or(report.mount_options.join(","), "none"))),
         (
