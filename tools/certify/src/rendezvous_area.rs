@@ -86,3 +86,19 @@ pub(crate) fn watch(disk: &dyn Disk, time: Duration) -> Result<Vec<Slot>> {
 pub fn running_hosts(disk: &dyn Disk) -> Result<Vec<String>> {
     Ok(watch(disk, WRITE_LEASE + HEARTBEAT_INTERVAL * 3)?.into_iter().map(|slot| slot.name).collect())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A renamed field would silently get its default on a host of another release.
+    #[test]
+    fn a_slot_keeps_its_stored_names() {
+        let stored = serde_json::json!({
+            "version": 1, "id": 2, "counter": 3, "name": "a", "time_ms": 4, "wanted": 5, "operator": true,
+            "roster": [[6, 2]], "has_started": true, "step": 7, "notes": [8, 9], "left": "done",
+        });
+        let slot: Slot = serde_json::from_value(stored.clone()).expect("a slot");
+        assert_eq!(serde_json::json!(slot), stored);
+    }
+}
