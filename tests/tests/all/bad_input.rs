@@ -180,7 +180,7 @@ fn damage_found_by_a_host_is_recorded() -> Result {
     ensure!(c.status(n)?["damage"] == true, "the status does not report the damage");
     c.umount(n)?;
     let out = short(&c)?;
-    ensure!(out.code == 4 && out.err.contains("met damaged metadata"), "{}: {}{}", out.code, out.out, out.err);
+    ensure!(out.code == 4 && out.err.contains("encountered damaged metadata"), "{}: {}{}", out.code, out.out, out.err);
     c.luna(&["fsck", "-y", &c.lun()])?;
     let out = short(&c)?;
     ensure!(out.code == 0 && !out.err.contains("damaged"), "{}: {}{}", out.code, out.out, out.err);

@@ -151,7 +151,7 @@ fn a_server_that_fails_leaves_no_file() -> Result {
     let c = Cluster::with("serve", Setup { hosts: 0, bytes: 1 << 30, ..Setup::default() })?;
     let (lun, socket) = (c.dir.join("new.img").display().to_string(), c.dir.join("new.sock").display().to_string());
     let missing = c.dir.join("missing/new.sock").display().to_string();
-    says(&c.luna(&["serve", &lun, "--create", "100", "--socket", &socket])?, &["too few"])?;
+    says(&c.luna(&["serve", &lun, "--create", "100", "--socket", &socket])?, &["too small for a LUN"])?;
     says(&c.luna(&["serve", &lun, "--create", "1gb", "--socket", &missing])?, &["cannot listen"])?;
     let names = fs::read_dir(&c.dir)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect::<Result<Vec<_>>>()?;
     ensure!(!names.iter().any(|name| name.starts_with("new")), "left: {names:?}");

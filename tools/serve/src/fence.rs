@@ -248,7 +248,7 @@ impl Registry {
         }
         if state.is_unsaved {
             self.save(&state.minimum).map_err(|error| {
-                tracing::error!(%error, name, incarnation, path = %self.path.display(), "cannot store a fence; it ends with this process");
+                tracing::error!(%error, name, incarnation, path = %self.path.display(), "cannot store a fence; it will be lost when this server exits");
                 LunError::Refused(format!("cannot store the fence of {name} in {}: {error}", self.path.display()))
             })?;
             state.is_unsaved = false;

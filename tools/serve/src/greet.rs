@@ -206,7 +206,7 @@ impl Handshake<'_> {
     fn set_timeout(&self) -> io::Result<()> {
         let left = self.until.saturating_duration_since(Instant::now());
         if left.is_zero() {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "the handshake takes too long"));
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "the handshake timed out"));
         }
         self.stream.set_timeout(Some(left))
     }

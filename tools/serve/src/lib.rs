@@ -284,7 +284,7 @@ fn fence_file(options: &ServeOptions, lun: &File) -> Result<PathBuf> {
         Ok(false) => Ok(path),
         Ok(true) => {
             let text = format!("{} would be lost at a reboot, and fenced hosts could connect again", path.display());
-            Err(refused(&options.file, &format!("{text}; give a file on a disk with --fence-file FILE")))
+            Err(refused(&options.file, &format!("{text}; specify a file on persistent storage with --fence-file FILE")))
         }
         Err(error) => Err(refused(dir, &format!("cannot be examined: {error}"))),
     }

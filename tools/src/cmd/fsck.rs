@@ -37,22 +37,22 @@ const MAX_LINES: u64 = 1000;
 
 /// Arguments of `luna fsck`.
 #[derive(Clone, Debug, clap::Args)]
-#[command(after_help = "Exit status, as fsck(8): 0 no errors, 1 errors repaired, 4 errors left, 8 operational error, 16 wrong usage.
+#[command(after_help = "Exit status, as fsck(8): 0 no errors, 1 errors repaired, 4 errors left, 8 operational error, 16 usage error.
 
 Examples:
-  luna fsck -n LABEL=vms      check, also while hosts use it
-  luna fsck -n /srv/vms       the same, by the mount point
-  luna fsck -p LABEL=vms      repair what loses nothing")]
+  luna fsck -n LABEL=vms      check, even while the volume is mounted
+  luna fsck -n /srv/vms       the same, given the mount point
+  luna fsck -p LABEL=vms      repair only if nothing would be lost")]
 pub struct FsckArgs {
     #[arg(value_name = "LUN", help = super::LUN_WITH_DIR_HELP)]
     pub lun: String,
-    /// Check only, never write. If a mounted volume has errors, all hosts stop changing metadata for up to 10 s while it checks again
+    /// Check only, never write. If a mounted volume has errors, its metadata is frozen for up to 10 s for a second check
     #[arg(short = 'n', conflicts_with_all = ["preen", "yes"])]
     pub no_write: bool,
     /// Repair only if all repairs are safe (no data loss, no choice); otherwise change nothing. Waits while another host repairs the volume
     #[arg(short = 'p', visible_short_alias = 'a', conflicts_with = "yes")]
     pub preen: bool,
-    /// Repair all errors; prints what each repair loses
+    /// Repair all errors, and print what each repair loses
     #[arg(short = 'y')]
     pub yes: bool,
     /// Print the result as JSON
@@ -84,7 +84,7 @@ fn check(args: &FsckArgs) -> Result<u8> {
         let (summary, findings) = check_volume(args, disk, !args.json)?;
         return Ok(report(args, &summary, &findings));
     };
-    anyhow::ensure!(args.no_write, "{} is {usage}; end that first, or check the volume in use with -n", args.lun);
+    anyhow::ensure!(args.no_write, "{} is {usage}; use -n to check a volume that is in use", args.lun);
     check_mounted(args, disk, &id, &usage)
 }
 

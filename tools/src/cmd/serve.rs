@@ -42,13 +42,13 @@ pub struct ServeArgs {
     /// Unix socket for the commands ping, clients, fence NAME INCARNATION
     #[arg(long, value_name = "PATH")]
     pub control: Option<PathBuf>,
-    /// Delay each reply by this time, for example 1ms or 200us. Requests overlap: this adds latency, not a queue
+    /// Delay each reply by this time, for example 1ms or 200us. This adds latency, but I/Os still run concurrently
     #[arg(long, value_name = "TIME", default_value = "0", value_parser = crate::duration::parse)]
     pub delay: Duration,
-    /// Delay of flushes and forced writes, for example 5ms [default: the value of --delay]
+    /// Delay of flushes and FUA writes, for example 5ms [default: the value of --delay]
     #[arg(long, value_name = "TIME", value_parser = crate::duration::parse)]
     pub flush_delay: Option<Duration>,
-    /// File that stores the fences; they must survive a reboot [default: FILE.fence]
+    /// File that records fenced hosts; it must survive a reboot [default: FILE.fence]
     #[arg(long, value_name = "FILE")]
     pub fence_file: Option<PathBuf>,
     /// For tests: keep up to MIB of unflushed writes in memory; the control command power-cut SEED loses some of them
@@ -85,7 +85,7 @@ pub fn run(args: &ServeArgs) -> Result<()> {
     let server = Arc::new(server.with_context(|| format!("cannot serve {}", args.file.display()))?);
     println!("listening on {}", server.spec());
     // A log on the same disk has its first block from here on, also when the disk is full.
-    tracing::info!(file = %args.file.display(), "serves a LUN");
+    tracing::info!(file = %args.file.display(), "serving a LUN");
     let mut signals = signal_hook::iterator::Signals::new([libc::SIGTERM, libc::SIGINT, libc::SIGHUP])?;
     let stopper = Arc::clone(&server);
     std::thread::Builder::new().name("signals".into()).spawn(move || {
@@ -109,7 +109,7 @@ fn create(path: &Path, bytes: u64) -> Result<bool> {
     if path.exists() {
         return Ok(false);
     }
-    ensure!(bytes >= luna_format::BLOCK_U64, "{}: {bytes} bytes are too few for a LUN; give a size like 64G", context());
+    ensure!(bytes >= luna_format::BLOCK_U64, "{}: {bytes} bytes is too small for a LUN; specify a size such as 64G", context());
     let file = match File::options().write(true).create_new(true).open(path) {
         Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => return Ok(false),
         file => file.with_context(context)?,

@@ -12,9 +12,9 @@ use luna_fsck::check::{Code, Quick, quick};
 pub struct WreckArgs {
     #[arg(value_name = "LUN", help = super::LUN_HELP)]
     pub lun: String,
-    /// What to damage: a code of docs/reference/fsck.md
+    /// The damage to cause: a code from docs/reference/fsck.md
     pub code: String,
-    /// Selects one of the places that can be damaged
+    /// Seed that selects the location to damage
     #[arg(long, default_value_t = 0)]
     pub seed: u64,
     /// Confirm that this damages the volume
@@ -33,7 +33,7 @@ pub fn run(args: &WreckArgs) -> Result<()> {
     let lun = super::open_volume(&args.lun)?;
     let (id, sb) = luna_label::superblock::read_superblock(&*lun.disk)?;
     if let Some(usage) = exclusive::in_use(&*lun.disk, id, &sb)? {
-        bail!("{} is {usage}; end that first", args.lun);
+        bail!("{} is {usage}; unmount it or let the repair finish first", args.lun);
     }
     if let Quick::InUse(_) = quick(&*lun.disk)? {
         bail!("{}: a host did not unmount; first mount and unmount the volume, or repair it", args.lun);

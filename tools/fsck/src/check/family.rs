@@ -205,8 +205,10 @@ pub(crate) fn contradictions(reader: &Reader<'_>, id: VolumeId, family: &Family)
         }
         let of_origin = family.get(&i.origin).map(fields);
         if i.own_from > i.birth || of_origin.is_some_and(|o| o.birth >= i.own_from) {
-            let text =
-                format!("expected own blocks from {} on to have numbers above those of its origin, and up to {}", i.own_from, i.birth);
+            let text = format!(
+                "expected own blocks from {} on to have birth generations above those of its origin, and up to {}",
+                i.own_from, i.birth
+            );
             out.push((Code::V01, *ino, text));
         }
         let mapped = match family.get(ino) {

@@ -38,7 +38,7 @@ pub fn quick(disk: &dyn Disk) -> Result<Quick> {
     volume::check_journals(&mut check)?;
     let met_damage = check.met_damage;
     drop(check);
-    let reason = reason.or_else(|| met_damage.map(|slot| format!("a host in slot {slot} met damaged metadata")));
+    let reason = reason.or_else(|| met_damage.map(|slot| format!("a host in slot {slot} encountered damaged metadata")));
     Ok(match reason {
         _ if members > 0 => Quick::InUse(members),
         Some(why) => Quick::Look(why),

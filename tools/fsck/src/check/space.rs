@@ -146,7 +146,7 @@ fn check_bitmap(c: &mut Check<'_>, n: usize) {
                 out.push((Code::G07, format!("expected no block of free segment {s} in use, found {set}")));
             }
             Some(SegmentType::Gone) if set < to - from && c.sb.has_map() => {
-                out.push((Code::G07, format!("expected all blocks of segment {s}, which has no place, in use, found {set}")));
+                out.push((Code::G07, format!("expected all blocks of segment {s}, which is not mapped to a LUN, in use, found {set}")));
             }
             Some(SegmentType::Data) if set == 0 => {
                 out.push((Code::G08, format!("expected data segment {s} to be free or in use, found it empty")));
@@ -179,7 +179,7 @@ impl Check<'_> {
             let g = &self.space.groups[n as usize];
             let end = (start + len).min(g.start + g.blocks);
             if end <= at {
-                let text = format!("expected blocks of group {n}, found block {at} behind its end");
+                let text = format!("expected blocks of group {n}, found block {at} beyond its end");
                 self.add_finding(Code::U02, place(self).at_block(at), text);
                 return false;
             }

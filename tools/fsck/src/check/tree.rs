@@ -214,7 +214,7 @@ impl Check<'_> {
                 report(
                     self,
                     Code::E03,
-                    format!("expected 1 to {MAX_LEN} blocks below the greatest size, found extent {n} of {len} at {}", e.logical),
+                    format!("expected 1 to {MAX_LEN} blocks below the maximum file size, found extent {n} of {len} at {}", e.logical),
                 );
                 tally.broken = true;
                 continue;
@@ -228,7 +228,7 @@ impl Check<'_> {
             }
             if e.flags & EXTENT_UNKNOWN != 0 || e.birth() > i.birth {
                 let text = format!(
-                    "expected no flags but {EXTENT_UNWRITTEN} and birth numbers up to {}, found {:#x} in extent {n}",
+                    "expected no flags but {EXTENT_UNWRITTEN} and birth generations up to {}, found {:#x} in extent {n}",
                     i.birth, e.flags
                 );
                 report(self, Code::E04, text);

@@ -64,7 +64,7 @@ impl Check<'_> {
     pub(super) fn check_inherited(&mut self, ino: Ino, start: BlockNo, len: u64) {
         let free = self.space.count_free(&self.sb, start, len);
         if free > 0 {
-            let text = format!("expected {len} lent blocks from {start} in use, found {free} marked free");
+            let text = format!("expected {len} shared blocks from {start} in use, found {free} marked free");
             let place = self.place(ino).at_block(start);
             self.add_finding(Code::V02, place, text);
         }

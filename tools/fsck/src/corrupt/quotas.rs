@@ -28,7 +28,7 @@ pub(crate) fn missing(w: &mut Injector) -> InjectResult {
 pub(crate) fn inherited(w: &mut Injector) -> InjectResult {
     let Some(n) = w.pick(|n| n.inode.quota != 0 && n.inode.family == 0) else { return Ok(None) };
     w.edit_inode(n.ino, |i| i.inherited += 3)?;
-    Ok(Some(format!("the lent blocks of inode {}", n.ino)))
+    Ok(Some(format!("the shared block count of inode {}", n.ino)))
 }
 
 /// Changes the directory of a quota.

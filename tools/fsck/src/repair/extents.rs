@@ -115,7 +115,7 @@ impl Repair<'_> {
         for (n, e) in all.iter().enumerate() {
             let inside = e.key >= bounds.0 && bounds.1.is_none_or(|h| e.key < h);
             if n > 0 && !(inside && (n == 1 || all[n - 1].key < e.key)) {
-                self.report_extent_error(c, Code::E07, ino, ino, "the tree is written again with ascending keys");
+                self.report_extent_error(c, Code::E07, ino, ino, "the tree is rebuilt with ascending keys");
             }
             let lost = "the part of the file below this node (it reads as zeroes)";
             if !self.space.can_be_meta(e.child) {
@@ -132,8 +132,8 @@ impl Repair<'_> {
                     self.did(Did::lost(
                         code,
                         place,
-                        format!("kept as far as its extents are possible ({text})"),
-                        "possibly parts of the file; compare it with a copy",
+                        format!("its valid extents are kept ({text})"),
+                        "possibly parts of the file; compare it with a backup",
                     ));
                 }
                 BlockState::Invalid(code, text) => {
@@ -159,7 +159,7 @@ impl Repair<'_> {
         let count = match check(b, level) {
             Ok(h) => h.count as usize,
             Err(_) => {
-                self.report_extent_error(c, Code::E06, ino, block, "the possible entries of a malformed node are kept");
+                self.report_extent_error(c, Code::E06, ino, block, "the valid entries of a malformed node are kept");
                 let raw = b.view::<luna_format::tree::NodeHeader>(luna_format::HEADER_BYTES).map_or(0, |h| h.count as usize);
                 if raw > cap { cap } else { raw }
             }
@@ -190,7 +190,7 @@ impl Repair<'_> {
                 continue;
             }
             if !self.sb.is_in_groups(e.physical, len) {
-                drop_extent(self, c, Code::E02, format!("extent {n} of {len} blocks at {} leads outside of the groups", e.logical));
+                drop_extent(self, c, Code::E02, format!("extent {n} of {len} blocks at {} points outside of the groups", e.logical));
                 continue;
             }
             if e.flags & !known != 0 {

@@ -110,14 +110,14 @@ impl Repair<'_> {
             let found = if d.is_broken { Vec::new() } else { contradictions(self.io.reader(), self.io.volume(), &inodes)?.findings };
             d.is_broken |= !found.is_empty();
             for (code, ino, text) in found {
-                self.did(Did::new(code, self.place(ino), format!("the versions are written again ({text})")));
+                self.did(Did::new(code, self.place(ino), format!("the snapshots and clones are rebuilt ({text})")));
             }
             let nodes = d.nodes.iter().filter_map(|(block, node)| node.as_ref().map(|_| *block));
             let all: Vec<BlockNo> = nodes.chain(d.lists.iter().copied()).collect();
             d.metadata = all.iter().copied().filter(|block| self.space.claim_meta(*block)).collect();
             if d.metadata.len() < all.len() {
                 d.is_broken = true;
-                self.did(Did::new(Code::U01, self.place(family), "the versions are written again: a block has another owner"));
+                self.did(Did::new(Code::U01, self.place(family), "the snapshots and clones are rebuilt: a block has another owner"));
             }
             out.push(d);
         }
@@ -208,7 +208,7 @@ impl Repair<'_> {
             let is_inside = e.key >= low && high.is_none_or(|h| e.key < h);
             if n > 0 && !(is_inside && (n == 1 || all[n - 1].key < e.key)) {
                 d.is_broken = true;
-                self.did(Did::new(Code::E07, self.place(v.ino), "the tree is written again with ascending keys"));
+                self.did(Did::new(Code::E07, self.place(v.ino), "the tree is rebuilt with ascending keys"));
             }
             let bounds = (if n == 0 { low } else { e.key }, all.get(n + 1).map(|x| x.key).or(high));
             if !seen.insert(e.child) || !self.read_node(d, v.ino, e.child, level - 1)? {
@@ -241,7 +241,7 @@ impl Repair<'_> {
     fn check_births(&mut self, d: &mut Disk, ino: Ino, most: u32, newest: u32) {
         if newest > most {
             d.is_broken = true;
-            self.did(Did::new(Code::E04, self.place(ino), "extents with an impossible birth number get a new one"));
+            self.did(Did::new(Code::E04, self.place(ino), "extents with an invalid birth generation get a new one"));
         }
     }
 
@@ -268,8 +268,8 @@ impl Repair<'_> {
             BlockState::Valid => {}
             BlockState::Suspect(code, text) => {
                 (d.is_broken, is_suspect) = (true, true);
-                let text = format!("kept as far as its extents are possible ({text})");
-                self.did(Did::lost(code, place.clone(), text, "possibly parts of the file; compare it with a copy"));
+                let text = format!("its valid extents are kept ({text})");
+                self.did(Did::lost(code, place.clone(), text, "possibly parts of the file; compare it with a backup"));
             }
             BlockState::Invalid(code, text) => {
                 self.did(Did::lost(code, place, text, lost));
@@ -308,7 +308,7 @@ impl Repair<'_> {
         }
         if at != 0 || last != i.dropped_last {
             d.is_broken = true;
-            self.did(Did::new(Code::V03, self.place(ino), "the list of dropped blocks is written again"));
+            self.did(Did::new(Code::V03, self.place(ino), "the deadlist is rebuilt"));
         }
         Ok(())
     }
@@ -352,7 +352,7 @@ impl Repair<'_> {
     fn break_family(&mut self, d: &mut Disk, block: BlockNo) {
         d.is_broken = true;
         let place = self.place(d.family).at_block(block);
-        self.did(Did::new(Code::U01, place, "the versions are written again: the block has another owner"));
+        self.did(Did::new(Code::U01, place, "the snapshots and clones are rebuilt: the block has another owner"));
     }
 }
 

@@ -74,7 +74,7 @@ impl Repair<'_> {
             o.leaves = theirs;
             if blocks > 0 && o.ino != 0 {
                 let place = self.place(o.ino);
-                self.did(Did::new(Code::V04, place, format!("{blocks} blocks come back from a version that was made from it")));
+                self.did(Did::new(Code::V04, place, format!("{blocks} blocks are restored from one of its children")));
             }
         }
     }
@@ -122,7 +122,7 @@ impl Repair<'_> {
             (i.atime_ns, i.mtime_ns, i.ctime_ns, i.btime_ns) = (now, now, now, now);
         });
         let name = format!("#{old}").into_bytes();
-        let text = format!("the lost snapshot is lost+found/#{old} now, with what the versions made from it still have of it");
+        let text = format!("the lost snapshot is restored as lost+found/#{old}, from the blocks that its children still share");
         self.did(Did::lost(Code::V01, place_of(old), text, "its name"));
         self.lost_names.push(NameRecord { hash: 0, name, ino, generation, kind: (S_IFREG >> 12) as u8 });
         self.created.insert(ino);

@@ -93,7 +93,7 @@ impl Repair<'_> {
         if i.entries > COUNT_MAX || i.blocks > COUNT_MAX {
             // both are counted again where it matters
             (i.entries, i.blocks) = (0, 0);
-            changes.push((Code::I01, "the number of entries or blocks is impossible".into()));
+            changes.push((Code::I01, "the number of entries or blocks is invalid".into()));
         }
         if i.flags & !FLAGS != 0 {
             i.flags &= FLAGS;
@@ -243,7 +243,7 @@ impl Repair<'_> {
 fn valid_attributes(b: &Block) -> (Vec<u8>, Option<(Code, &'static str)>) {
     let used = b.view::<u64>(USED_AT).copied().unwrap_or(0);
     let sane = (1..=RECORDS_BYTES as u64).contains(&used);
-    let mut wrong = (!sane).then_some((Code::I07, "the length was impossible"));
+    let mut wrong = (!sane).then_some((Code::I07, "the length was invalid"));
     let bytes = &b.0[RECORDS_AT..RECORDS_AT + if sane { used as usize } else { RECORDS_BYTES }];
     let (mut at, mut out, mut names) = (0, Vec::new(), Vec::<&[u8]>::new());
     while at < bytes.len() {
@@ -262,7 +262,7 @@ fn valid_attributes(b: &Block) -> (Vec<u8>, Option<(Code, &'static str)>) {
         at += len;
     }
     if sane && at < bytes.len() {
-        wrong = Some((Code::I07, "records behind a malformed one are dropped"));
+        wrong = Some((Code::I07, "records after a malformed one are dropped"));
     }
     (out, wrong)
 }

@@ -30,16 +30,16 @@ pub(super) fn repair_journals(io: &mut BlockIo<'_>, id: VolumeId, sb: &Superbloc
             Ok(plan) => plan,
             Err(JournalError::Lun { source, .. }) => return Err(source.into()),
             Err(JournalError::BadImage { block, .. }) => {
-                recreate(io, did, Code::J02, &format!("created again, empty: an image is not a valid block {block}"), all)?;
+                recreate(io, did, Code::J02, &format!("recreated empty: an image is not a valid block {block}"), all)?;
                 continue;
             }
             Err(JournalError::Check(e)) => {
                 let (code, text) = describe_check_error(&e);
-                recreate(io, did, code, &format!("created again, empty ({text})"), all)?;
+                recreate(io, did, code, &format!("recreated empty ({text})"), all)?;
                 continue;
             }
             Err(e) => {
-                recreate(io, did, Code::J03, &format!("created again, empty ({e})"), all)?;
+                recreate(io, did, Code::J03, &format!("recreated empty ({e})"), all)?;
                 continue;
             }
         };

@@ -90,6 +90,6 @@ fn add_record(disk: &dyn Disk, text: &str, which: &dyn Fn(&SlotState) -> bool, c
 pub(super) fn copies(disk: &dyn Disk, did: &mut dyn FnMut(Did)) -> Result<(), RepairError> {
     Ok(make_equal(disk, &mut |block, damaged| {
         let code = if damaged { Code::S01 } else { Code::S02 };
-        did(Did::new(code, Place::block(block), "written again from the newest valid copy"));
+        did(Did::new(code, Place::block(block), "rewritten from the newest valid copy"));
     })?)
 }

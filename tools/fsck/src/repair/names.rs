@@ -55,7 +55,7 @@ impl Repair<'_> {
                 } else {
                     "a list of deleted files; they are freed"
                 };
-                self.did(Did::lost(code, self.place(ino), format!("created again, empty ({text})"), what));
+                self.did(Did::lost(code, self.place(ino), format!("recreated empty ({text})"), what));
                 b = Block::zeroed();
                 changed = true;
             }
@@ -144,7 +144,7 @@ impl Repair<'_> {
                 self.current = Some((r.ino, d.ino, r.name.clone().into()));
                 let was = r.clone();
                 let keep = match (block, d.role) {
-                    (None, _) => self.drop_name(Code::D07, d.ino, &r, "leads to no inode"),
+                    (None, _) => self.drop_name(Code::D07, d.ino, &r, "points to no inode"),
                     (Some(b), Role::OrphanDir(slot)) => self.keep_orphan(slot, &mut r, &b)?,
                     (Some(b), _) => self.keep_name(d.ino, &mut r, &b)?,
                 };
@@ -214,7 +214,7 @@ impl Repair<'_> {
             }
         };
         if view(b).mode == 0 && !suspect {
-            self.drop_name(Code::I06, dir, r, "leads to a freed inode");
+            self.drop_name(Code::I06, dir, r, "points to a freed inode");
             return None;
         }
         Some(suspect)
@@ -233,10 +233,10 @@ impl Repair<'_> {
                     i.mode = kind | (i.mode & 0o7777);
                 }
             });
-            let text = "kept as far as its fields are possible, although its checksum is wrong";
-            self.did(Did::lost(Code::B01, self.place(r.ino), text, "possibly parts of its content; compare it with a copy"));
+            let text = "its valid fields are kept, although its checksum is wrong";
+            self.did(Did::lost(Code::B01, self.place(r.ino), text, "possibly parts of its content; compare it with a backup"));
         } else if view(&b).generation != r.generation {
-            self.drop_name(Code::D08, dir, r, "leads to another generation of its inode");
+            self.drop_name(Code::D08, dir, r, "points to another generation of its inode");
             return Ok(None);
         }
         let Some(mut fixed) = self.repair_fields(r.ino, &b, Some(r.kind))? else {
@@ -256,7 +256,7 @@ impl Repair<'_> {
     /// Decides whether a name in a directory is kept.
     fn keep_name(&mut self, dir: Ino, r: &mut NameRecord, b: &Block) -> Result<bool, RepairError> {
         if (0..self.sb.slots as Slot).any(|s| self.sb.orphan_dir(s) == r.ino) {
-            return Ok(self.drop_name(Code::D12, dir, r, "leads to an orphan directory, which has no name"));
+            return Ok(self.drop_name(Code::D12, dir, r, "points to an orphan directory, which has no name"));
         }
         let Some(suspect) = self.check_target(dir, r, b) else { return Ok(false) };
         if self.space.is_inode_seen(r.ino) {
@@ -277,7 +277,7 @@ impl Repair<'_> {
         let Ok(b) = self.planned_inode(r.ino) else { return false };
         let i = view(&b);
         if i.generation != r.generation {
-            return self.drop_name(Code::D08, dir, r, "leads to another generation of its inode");
+            return self.drop_name(Code::D08, dir, r, "points to another generation of its inode");
         }
         if is_dir(i.mode) {
             return self.drop_name(Code::D12, dir, r, "a directory has one name");

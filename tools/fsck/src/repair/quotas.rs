@@ -32,9 +32,9 @@ pub(super) fn write(io: &mut BlockIo<'_>, sb: &Superblock, fixes: &QuotaFixes, d
         });
         io.seal_and_write(*ino, Kind::Inode, *ino, b)?;
         let (code, text) = if loses_quota {
-            (Code::Q02, "counts for no quota".into())
+            (Code::Q02, "no longer charged to a quota".into())
         } else {
-            (Code::Q03, format!("others lend {inherited} of its blocks"))
+            (Code::Q03, format!("{inherited} of its blocks are inherited"))
         };
         did(Did::new(code, place_of(*ino), text));
     }
@@ -74,12 +74,7 @@ impl Repair<'_> {
             return Ok(false);
         }
         edit(inode, |i| (i.quota, i.flags) = (0, i.flags & !FLAG_QUOTA));
-        self.did(Did::lost(
-            Code::Q04,
-            self.place(dir),
-            "the directory has no quota any more",
-            "its limits; set them again with luna quota",
-        ));
+        self.did(Did::lost(Code::Q04, self.place(dir), "the directory's quota is removed", "its limits; set them again with luna quota"));
         Ok(true)
     }
 }

@@ -76,7 +76,7 @@ impl Repair<'_> {
         for (n, e) in all.iter().enumerate() {
             let inside = e.key >= bounds.0 && bounds.1.is_none_or(|h| e.key < h);
             if n > 0 && !(inside && (n == 1 || all[n - 1].key < e.key)) {
-                self.report_directory_error(c, Code::D06, dir, dir, "the tree is written again with ascending keys");
+                self.report_directory_error(c, Code::D06, dir, dir, "the tree is rebuilt with ascending keys");
             }
             if !self.space.can_be_meta(e.child) {
                 self.report_directory_error(c, Code::D05, dir, dir, "a child outside of the groups is dropped");

@@ -465,7 +465,7 @@ fn report_bitmap_errors(g: &Group, n: u64, was_uninit: bool, done: &mut Vec<Did>
         done.push(Did::new(Code::G05, place.clone(), "the group's own blocks are marked in use"));
     }
     if !was_uninit && bits::find(used, g.blocks, (g.own - 1) * BITS_PER_BITMAP, false).is_some() {
-        done.push(Did::new(Code::G06, place.clone(), "the bits behind the end are set"));
+        done.push(Did::new(Code::G06, place.clone(), "the bits beyond the end are set"));
     }
     let runs = |a: &[u64], b: &[u64]| {
         let (mut at, mut all) = (g.own, Vec::new());
