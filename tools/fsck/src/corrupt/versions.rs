@@ -25,7 +25,7 @@ pub(crate) fn inherited_block_free(w: &mut Injector) -> InjectResult {
     let inherited = (0..n.inode.count as usize).filter_map(extent).find(|e| e.birth() < n.inode.own_from);
     let Some(e) = inherited else { return Ok(None) };
     set_bit(w, e.physical, false)?;
-    Ok(Some(format!("block {}, which inode {} borrows, is marked free", e.physical, n.ino)))
+    Ok(Some(format!("block {}, which inode {} inherits, is marked free", e.physical, n.ino)))
 }
 
 /// Sets the length of an entry in a list of dropped blocks to 0.
@@ -49,5 +49,5 @@ fn edit_list(w: &mut Injector, change: impl FnOnce(&mut Vec<Entry>)) -> InjectRe
         change(&mut entries);
         dropped::write(b, header.next, &entries);
     })?;
-    Ok(Some(format!("the list of dropped blocks of inode {}", n.ino)))
+    Ok(Some(format!("the deadlist of inode {}", n.ino)))
 }
