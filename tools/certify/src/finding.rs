@@ -1,46 +1,46 @@
-//! The checks, and the result of one.
+//! The list of checks, and the types for their results.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Why a check is skipped that has no meaning for this kind of LUN.
+/// The reason for skipping a check that does not apply to this kind of LUN. The table compares other hosts' findings with this text.
 pub const ONLY_SAN: &str = "only for SCSI and NVMe disks";
 
 /// The result of a check, from the best to the worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Grade {
-    /// As Luna needs it.
+    /// The LUN behaves as Luna requires.
     Ok,
     /// Not tested.
     Skipped,
-    /// Nothing was lost, but guests wait, are slow, or depend on something that was not tested.
+    /// A warning: no data was lost, but VMs may pause, run slowly, or depend on something that was not tested.
     Hurts,
-    /// Guests can lose data.
+    /// VMs can lose data.
     Unsafe,
 }
 
 impl Grade {
-    /// As in the table and in JSON.
+    /// The word in the text output. JSON has `hurts` instead of `warn`.
     pub fn word(self) -> &'static str {
         match self {
             Self::Ok => "ok",
             Self::Skipped => "skipped",
-            Self::Hurts => "hurts",
+            Self::Hurts => "warn",
             Self::Unsafe => "unsafe",
         }
     }
 }
 
-/// A line of the table.
+/// One check, which is one row of the table of results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Check {
     /// The group of checks.
     pub area: &'static str,
-    /// Never changes: reports are compared by it.
+    /// The name never changes, because reports are compared by it.
     pub name: &'static str,
-    /// What guests have if the result is `ok`.
+    /// What an `ok` result means for VMs.
     promise: &'static str,
 }
 
@@ -57,51 +57,51 @@ macro_rules! checks {
 
 checks! {
     "identity":
-        SAME_LUN "same-lun" "a guest finds its disk on each of them",
-        INITIATORS "initiators" "one host can be fenced while the others go on",
-        WHOLE_LUN "whole-lun" "it can be reserved",
-        PATHS "paths" "guests outlast a failed path",
-        MULTIPATH "multipath" "a failed path stops guests only briefly",
-        SECTORS "sectors" "large requests arrive whole",
-        ADDRESSES "addresses" "the LUN is as large as it says",
-        CACHE "cache" "a power failure loses nothing, if that is true";
+        SAME_LUN "same-lun" "every host sees the same disk images",
+        INITIATORS "initiators" "one host can be fenced without affecting the others",
+        WHOLE_LUN "whole-lun" "the LUN can be reserved",
+        PATHS "paths" "VMs survive a path failure",
+        MULTIPATH "multipath" "a path failure pauses VMs only briefly",
+        SECTORS "sectors" "large I/Os arrive intact",
+        ADDRESSES "addresses" "the reported capacity is real",
+        CACHE "cache" "if so, a power failure loses no flushed data";
     "reservations":
         REGISTRATION "registration" "the LUN can tell the hosts apart",
-        SECOND_REGISTRATION "second-registration" "a host can mount again",
+        SECOND_REGISTRATION "second-registration" "a host can remount the volume",
         KEY_LIST "key-list" "you can see which hosts may write",
-        WRITE_EXCLUSIVE "write-exclusive" "only members change the disks of guests",
-        NEW_PATH "new-path" "guests can use a path that was down at the mount",
-        FENCE "fence" "the guests of a failed host can start elsewhere",
+        WRITE_EXCLUSIVE "write-exclusive" "only cluster members can write to disk images",
+        NEW_PATH "new-path" "a path that was down at mount time can be used",
+        FENCE "fence" "the VMs of a failed host can restart elsewhere",
         LATE_WRITES "late-writes" "a failed host does not overwrite newer data",
-        STAYS_OUT "stays-out" "a failed host that wakes up does no harm",
-        CUT_OFF "cut-off" "a host without power stops no other one",
-        RESTART_KEYS "restart-keys" "a fenced host stays out after a restart";
+        STAYS_OUT "stays-out" "a fenced host that resumes can do no harm",
+        CUT_OFF "cut-off" "a host that loses power does not stall the others",
+        RESTART_KEYS "restart-keys" "a fenced host stays fenced after an array restart";
     "data":
-        VISIBILITY "visibility" "a guest that has moved reads what it wrote",
-        TORN_BLOCKS "torn-blocks" "no harm: Luna reads a block again that was torn beside a write",
-        NEIGHBOURS "neighbours" "two writes to one block lose neither",
-        DISCARD "discard" "deleted disks can give their space back",
-        ZEROES "zeroes" "new disks show no old data",
-        ERRORS "errors" "a fenced host stops, and does not wait for a path",
-        RESTART_DATA "restart-data" "what guests have synced outlasts a restart";
+        VISIBILITY "visibility" "a migrated VM reads back what it wrote",
+        TORN_BLOCKS "torn-blocks" "harmless: Luna repeats a read that a concurrent write has torn",
+        NEIGHBOURS "neighbours" "writes to adjacent sectors are all preserved",
+        DISCARD "discard" "the array can reclaim the space of deleted images",
+        ZEROES "zeroes" "new images expose no old data",
+        ERRORS "errors" "a fenced host withdraws instead of waiting for a path",
+        RESTART_DATA "restart-data" "flushed data survives an array restart";
     "time":
-        LATENCY "latency" "a guest waits this long for a request, plus the time of Luna",
-        FLUSH "flush" "a guest waits this long for each sync",
-        HEARTBEAT "heartbeat" "a busy array stops no host",
-        PATH_FAILURE "path-failure" "guests pause this long when a path fails";
+        LATENCY "latency" "each I/O takes this long, plus Luna's overhead",
+        FLUSH "flush" "each flush by a guest takes this long",
+        HEARTBEAT "heartbeat" "a busy array does not get a host evicted",
+        PATH_FAILURE "path-failure" "VMs pause this long when a path fails";
     "limits":
-        QUEUE_DEPTH "queue-depth" "the guests of a host share these requests",
-        BUSY "busy" "guests get no errors from a busy array",
-        REGISTRATIONS "registrations" "all these hosts can mount; the vendor knows how many more";
+        QUEUE_DEPTH "queue-depth" "all VMs on a host share this queue",
+        BUSY "busy" "a busy array causes no I/O errors",
+        REGISTRATIONS "registrations" "all these hosts can mount; ask the vendor for the limit";
 }
 
-/// Settings and mount options that fit a LUN.
+/// The settings and mount options recommended for a LUN.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Advice {
-    /// The setting `lease`, in seconds. `None`: the default fits.
+    /// The setting `lease`, or `None` if the default is suitable.
     pub lease_s: Option<u32>,
-    /// The setting `failover`, in seconds. `None`: the default fits.
+    /// The setting `failover`, or `None` if the default is suitable.
     pub failover_s: Option<u32>,
     /// The mount option `discard`.
     pub discard: bool,
@@ -110,7 +110,7 @@ pub struct Advice {
 }
 
 impl Advice {
-    /// The advice that fits both cases.
+    /// Combines two recommendations into one that satisfies both.
     pub fn and(self, other: Self) -> Self {
         Self {
             lease_s: self.lease_s.max(other.lease_s),
@@ -144,24 +144,26 @@ pub struct Finding {
     pub area: String,
     /// See [`Check::name`].
     pub check: String,
-    /// How it went.
+    /// The grade.
     pub result: Grade,
-    /// What was seen.
+    /// What was observed.
     pub found: String,
-    /// What it means for guests.
+    /// The impact on VMs.
     pub means: String,
-    /// What to change; empty if nothing.
+    /// The recommended action, or empty if there is none.
     pub change: String,
-    /// What was measured. Names end with their unit.
+    /// The measurements. Each name ends with its unit.
     pub figures: BTreeMap<String, f64>,
-    /// What follows from it for the volume.
+    /// The settings that this finding calls for.
     #[serde(default, skip_serializing_if = "Advice::is_empty")]
     pub advice: Advice,
 }
 
 impl Check {
     fn finding(self, result: Grade, found: String, means: &str, change: String) -> Finding {
-        let (area, check, means) = (self.area.into(), self.name.into(), means.into());
+        let area = self.area.into();
+        let check = self.name.into();
+        let means = means.into();
         Finding { area, check, result, found, means, change, figures: BTreeMap::new(), advice: Advice::default() }
     }
 
@@ -173,7 +175,7 @@ impl Check {
         self.finding(Grade::Skipped, why.into(), "", String::new())
     }
 
-    pub(crate) fn hurts(self, found: impl Into<String>, means: &str, change: impl Into<String>) -> Finding {
+    pub(crate) fn warns(self, found: impl Into<String>, means: &str, change: impl Into<String>) -> Finding {
         self.finding(Grade::Hurts, found.into(), means, change.into())
     }
 
@@ -196,7 +198,7 @@ impl Finding {
         Self { advice, ..self }
     }
 
-    /// Takes the worse of both. Of equal results, the one with the longer time counts.
+    /// Keeps the worse of the two findings; with equal grades, the one with the longer time.
     pub(crate) fn merge(&mut self, other: Self) {
         let rank = |one: &Self| (one.result, one.figures.get("longest_ms").copied().unwrap_or(0.0));
         let advice = self.advice.and(other.advice);
@@ -207,8 +209,8 @@ impl Finding {
     }
 }
 
-/// A time with two or three digits.
-pub(crate) fn shown(time: Duration) -> String {
+/// Formats a duration with two or three significant digits.
+pub(crate) fn format_duration(time: Duration) -> String {
     match time.as_secs_f64() * 1000.0 {
         ms if ms < 1.0 => format!("{ms:.2} ms"),
         ms if ms < 10.0 => format!("{ms:.1} ms"),

@@ -18,46 +18,51 @@ mod tearing;
 mod time;
 mod visibility;
 
-use crate::control::patience;
+use crate::control::{StepTiming, silence_limit};
 use crate::error::Result;
 use crate::host::Host;
 use std::time::Instant;
 
-/// Name, percent of the time, and the work of a step.
+/// A step's name, its percentage of the run's duration, and its function.
 type Step<'a> = (&'static str, u32, &'a dyn Fn(&Host<'_>) -> Result<()>);
 
 pub(crate) fn run(host: &Host<'_>) -> Result<()> {
-    host.control.state().patience = patience(host.share(100));
-    host.control.say("identity");
+    host.control.state().silence_limit = silence_limit(host.share(100));
+    host.control.set_status("identity");
     identity::run(host)?;
     let method = keys::choose_method(host)?;
     let steps: [Step<'_>; 11] = [
         ("reservations", 1, &|host| keys::run(host, &method)),
-        ("fencing hosts that write", 4, &|host| fence::run(host, &method)),
-        ("what other hosts read", visibility::SHARE, &visibility::run),
+        ("fencing during writes", 4, &|host| fence::run(host, &method)),
+        ("read-after-write consistency", visibility::SHARE, &visibility::run),
         ("torn blocks", tearing::SHARE, &tearing::run),
         ("discards and zeroes", 4, &space::run),
         ("latency", time::LATENCY_SHARE, &time::latency),
         ("full load", time::LOAD_SHARE, &|host| time::full_load(host, &method)),
-        ("a failed path", 1, &faults::path_failure),
-        ("a host without paths", 1, &|host| fence::cut_off(host, &method)),
-        ("a restart of the array", 1, &|host| faults::restart(host, &method)),
+        ("path failure", 1, &faults::path_failure),
+        ("all paths down", 1, &|host| fence::cut_off(host, &method)),
+        ("array restart", 1, &|host| faults::restart(host, &method)),
         ("removing the test data", 1, &clean_up),
     ];
-    let (total, mut done) = (f64::from(steps.iter().map(|step| step.1).sum::<u32>()), 0.0);
+    let total = f64::from(steps.iter().map(|(_, share, _)| *share).sum::<u32>());
+    let mut done = 0.0;
     for (name, share, step) in steps {
-        let (mut state, part) = (host.control.state(), f64::from(share) / total);
-        (state.progress.doing, state.progress.done, state.step) = (name.into(), done, (Instant::now(), host.share(share), part));
+        let mut state = host.control.state();
+        let fraction = f64::from(share) / total;
+        state.progress.status = name.into();
+        state.progress.done = done;
+        state.step = StepTiming { begun: Instant::now(), planned: host.share(share), fraction };
         drop(state);
         step(host)?;
-        done += part;
+        done += fraction;
     }
     Ok(())
 }
 
 fn clean_up(host: &Host<'_>) -> Result<()> {
     const CHUNK: u64 = 64 << 20;
-    let (disk, part) = (host.disk(), host.part(host.me()));
+    let disk = host.disk();
+    let part = host.part(host.me());
     for at in part.clone().step_by(CHUNK as usize) {
         disk.write_zeroes(at, CHUNK.min(part.end - at))?;
     }

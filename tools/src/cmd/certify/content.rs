@@ -1,6 +1,7 @@
-//! Whether `luna certify` may write to a LUN, and whether other commands may take one that it tests or has tested.
+//! Decides whether `luna certify` may write to a LUN, and whether other commands may use a LUN that it is testing or has tested.
 //!
-//! Invariant: `luna certify` never writes to a volume that a host or a repair may use, also not with `--force`. Only `luna mkfs` evicts hosts.
+//! Invariant: `luna certify` never writes to a volume that a host or a repair may be using, even with `--force`.
+//! Only `luna mkfs` evicts hosts.
 
 use crate::content::{existing_content, require_no_loop};
 use crate::exclusive;
@@ -9,11 +10,13 @@ use luna_certify::mark;
 use luna_label::superblock::{SuperblockError, read_superblock};
 use luna_lun::Disk;
 
-/// What is on the LUN; `None` if it is empty, or another host has begun to test it. Fails if it must not be overwritten. Writes nothing.
+/// Describes the LUN's content, or returns `None` if it is empty or another host has begun to test it. Fails if the LUN must not be
+/// overwritten. Writes nothing.
 pub(super) fn examine(name: &str) -> Result<Option<String>> {
     require_no_loop(name)?;
     let lun = crate::cmd::open_one(name, true)?;
-    let (disk, unreadable) = (&*lun.disk, || format!("cannot read LUN {name}"));
+    let disk = &*lun.disk;
+    let unreadable = || format!("cannot read LUN {name}");
     // the mark is read again, because another host may have begun meanwhile
     let known = existing_content(disk).with_context(unreadable)?;
     let content = match known.filter(|_| !mark::is_set(disk).unwrap_or(false)) {
@@ -37,7 +40,7 @@ fn is_under_test(disk: &dyn Disk) -> Result<bool> {
 }
 
 fn hidden_data(disk: &dyn Disk) -> Result<Option<String>> {
-    let bar = indicatif::ProgressBar::new(1).with_style(crate::cmd::bar_style("looking for data"));
+    let bar = indicatif::ProgressBar::new(1).with_style(crate::cmd::bar_style("scanning for data"));
     let found = luna_certify::foreign_data(disk, &mut |done, all| {
         bar.set_length(all as u64);
         bar.set_position(done as u64);
@@ -57,25 +60,26 @@ fn require_no_users(name: &str, disk: &dyn Disk) -> Result<()> {
         }
         Err(error) => bail!("{error}; {by_mkfs}"),
     }
-    // its log may be on another of its LUNs
+    // Open the whole volume, because its membership log may be on another LUN.
     let volume = crate::cmd::open(name, true).map_err(|error| anyhow::anyhow!("{}; {by_mkfs}", crate::failure::one_line(&error)))?;
     let (id, sb) = read_superblock(&*volume.disk)?;
     if let Some(usage) = exclusive::in_use(&*volume.disk, id, &sb)? {
-        bail!("it is {usage}; end that first");
+        bail!("it is {usage}; unmount it or let the repair finish first");
     }
     let hosts = exclusive::not_unmounted(&*volume.disk)?;
-    ensure!(hosts.is_empty(), "{} did not unmount it, and may continue; {by_mkfs}", hosts.join(", "));
+    ensure!(hosts.is_empty(), "{} did not unmount it and may resume writing; {by_mkfs}", hosts.join(", "));
     Ok(())
 }
 
-/// Fails if hosts test this LUN now. `result`: what the caller has left undone.
+/// Fails if hosts are testing this LUN. `result` tells the user what the caller has left undone.
 pub fn require_no_run(name: &str, disk: &dyn Disk, result: &str) -> Result<()> {
     let hosts = if mark::is_set(disk)? { luna_certify::running_hosts(disk)? } else { Vec::new() };
-    ensure!(hosts.is_empty(), "luna certify is testing LUN {name} on {}; {result}. Wait for it, or stop it", hosts.join(", "));
+    ensure!(hosts.is_empty(), "luna certify is testing LUN {name} on {}; {result}. Wait for it to finish, or stop it", hosts.join(", "));
     Ok(())
 }
 
-/// Fails if a mounted volume must not take this LUN: hosts test it, or it was found unsafe. `discards`: this host discards on the volume.
+/// Fails if a mounted volume must not use this LUN, because it is being tested or was found unsafe. `discards` is whether this host has
+/// mounted the volume with discards.
 pub fn require_fit(name: &str, is_forced: bool, discards: bool) -> Result<()> {
     // the daemon says why a LUN cannot be opened
     let Ok(lun) = crate::cmd::open_one(name, true) else { return Ok(()) };
@@ -85,10 +89,10 @@ pub fn require_fit(name: &str, is_forced: bool, discards: bool) -> Result<()> {
     let has_bad_discards = failed.iter().any(|check| check == "discard");
     let found = format!("luna certify has found {name} unsafe: {}; nothing was changed", failed.join(", ").replace(char::is_control, "?"));
     ensure!(!discards || !has_bad_discards, "{found}. Mount with -o nodiscard on all hosts first");
-    ensure!(is_forced || failed.is_empty(), "{found}. --force takes it all the same");
+    ensure!(is_forced || failed.is_empty(), "{found}. Use --force to accept it anyway");
     if has_bad_discards {
         eprintln!(
-            "luna: warning: discards destroy data on {name}; every host must mount with -o nodiscard from now on, also in /etc/fstab"
+            "luna: warning: discards destroy data on {name}; from now on, mount with -o nodiscard on every host, including in /etc/fstab"
         );
     }
     Ok(())

@@ -12,7 +12,7 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use luna_certify::{Options, Run, Verdict};
 use luna_lun::{Disk, LunSpec, device};
-use operator::{Person, Program, Tracked};
+use operator::{Program, Terminal, Tracked};
 use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,43 +25,44 @@ const UNSAFE: u8 = 3;
 const LUN_HELP: &str = "The LUN: a path to a block device or file, nbd://HOST[:PORT]/EXPORT, or nbd+unix:///EXPORT?socket=PATH";
 
 /// The description in the man page and in `--help`.
-pub const ABOUT: &str = "Test an empty LUN from several hosts: whether the array keeps what Luna relies on
+pub const ABOUT: &str = "Test whether an array is suitable for Luna, using an empty LUN
 
-Map an empty LUN of about 4 GiB to two or more hosts, and run this command as root on each of them. They need no network: they find each \
-other through the LUN. On one host, the checks that need two are skipped.
+Map an empty LUN of about 4 GiB to two or more hosts, and run this command as root on each of them. The hosts coordinate through the LUN \
+and need no network connection. With a single host, the checks that need two are skipped.
 
-For ten minutes the hosts lock each other out of the LUN (\"fence\"), as they would a failed host, and load the array as hard as they can. That \
-slows its other LUNs. Then each host prints the same table. The LUN counts as empty again; it keeps only the verdict, from which 'luna mkfs' \
-takes the settings that fit it.";
+For ten minutes, the hosts fence each other as they would a failed host, and put the array under full load, which slows down its other \
+LUNs. Each host then prints the same table of results. Afterwards the LUN counts as empty again. It keeps only the verdict, from which \
+'luna mkfs' takes the recommended settings.";
 
 const HELP: &str = "Results:
-  ok       as Luna needs it
-  hurts    nothing was lost, but guests wait, are slow, or depend on
-           something that you must check
-  unsafe   guests can lose data
-  skipped  not tested; the table says why
+  ok       the LUN behaves as Luna requires
+  warn     no data was lost, but VMs may pause or run slowly, or there is
+           something that you must verify ('hurts' in JSON)
+  unsafe   VMs can lose data
+  skipped  not tested; the table gives the reason
 
-At the end, one host offers steps that need you: a restart of the array, and with SCSI or NVMe multipath also a failed path and a host without \
-any path. They hit other LUNs, too. Each may be skipped, and is skipped after 5 minutes without an answer. Only the restart shows whether the \
-array keeps flushed data.
+At the end, one host offers manual steps: an array restart and, with SCSI or NVMe multipath, a path failure and the loss of all paths of \
+one host. These steps also affect other LUNs. Each is optional, and is skipped after 5 minutes without an answer. Only the restart shows \
+whether flushed data is durable.
 
-A program can do these steps instead (--step-cmd). It gets one of the following, and exits with 0 when it is done, or with 3 to skip the step.
-  cut-path        make one path fail; each host must keep another one
-  cut-host NAME   make all paths of this host fail
+A program can perform the steps instead (--step-cmd). It is called with the arguments below, and exits with 0 when the step is done, or \
+with 3 to skip it.
+  cut-path        fail one path; every host must keep another one
+  cut-host NAME   fail all paths of this host
   heal-path, heal-host NAME
-                  undo that
+                  restore these paths
   restart         restart the controller that serves the LUN
 
-The report has vendor, model, firmware, kernel and multipath settings, but no names of hosts, addresses or serial numbers. \
-/usr/share/doc/luna/docs/certify.md describes the checks, and how to send a report in.
+The report contains the vendor, model, firmware, kernel and multipath settings, but no host names, addresses or serial numbers. \
+/usr/share/doc/luna/docs/certify.md describes the checks and the report.
 
-Exit status: 0 the verdict is ok or hurts, 3 it is unsafe, 1 there is none, 2 wrong usage.
+Exit status: 0 verdict ok or warn, 3 verdict unsafe, 1 no verdict, 2 usage error.
 
 Examples:
   luna certify /dev/mapper/mpatha --hosts 2 --report array.json
-                  on both hosts; 'multipath -ll' shows the name
+                  on both hosts; 'multipath -ll' shows the device name
   luna certify /dev/nvme0n1 --hosts 1 --time 1m
-                  a quick look from one host
+                  a quick test from one host
   luna certify nbd://storage/vms --yes --json";
 
 /// Arguments of `luna certify`.
@@ -70,61 +71,66 @@ Examples:
 pub struct CertifyArgs {
     #[arg(value_name = "LUN", help = LUN_HELP)]
     pub lun: String,
-    /// Start as soon as so many hosts are there, 1 to 64; the largest number of all hosts counts [default: when no further host has come for a minute]
+    /// Start once N hosts have joined, 1 to 64; the largest value on any host applies [default: after a minute without a new host]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub hosts: Option<u32>,
-    /// Time for the checks, 1s to 600m; the longest one of all hosts counts
+    /// Duration of the checks, 1s to 600m; the largest value on any host applies
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = time)]
     pub time: Duration,
-    /// Write the results and the facts about the array to this file, as JSON that you can share. It replaces only an earlier report
+    /// Write the results and the array's details to FILE, as JSON that is safe to share. Only an earlier report is overwritten
     #[arg(long, value_name = "FILE")]
     pub report: Option<PathBuf>,
-    /// Print that JSON instead of the table
+    /// Print the JSON report instead of the table
     #[arg(long)]
     pub json: bool,
-    /// Destroy what is on the LUN, after a question. A volume that hosts use is refused all the same
+    /// Destroy existing data on the LUN, after confirmation. A volume that is in use is still refused
     #[arg(long, short = 'f')]
     pub force: bool,
-    /// Ask nothing: confirm --force, and do not offer the steps that need you
+    /// Do not prompt: confirm --force and skip the manual steps
     #[arg(long, short = 'y')]
     pub yes: bool,
-    /// Program that does these steps; see below
+    /// Program that performs the manual steps; see below
     #[arg(long, value_name = "PROGRAM")]
     pub step_cmd: Option<PathBuf>,
-    /// Name of this host in messages [default: the host name of this machine]
+    /// Name of this host in messages [default: the hostname]
     #[arg(long, value_name = "HOST")]
     pub name: Option<String>,
 }
 
-fn time(text: &str) -> Result<Duration, String> {
-    let time = crate::duration::parse(text).map_err(|_| format!("invalid time '{text}'; examples: 30s, 10m"))?;
-    (1..=36_000).contains(&time.as_secs()).then_some(time).ok_or_else(|| "it must be 1s to 600m".into())
+fn time(text: &str) -> Result<Duration> {
+    let time = crate::duration::parse(text).ok().with_context(|| format!("invalid time '{text}'; examples: 30s, 10m"))?;
+    ensure!((1..=36_000).contains(&time.as_secs()), "the time must be between 1s and 600m");
+    Ok(time)
 }
 
 /// Runs the command. Returns the exit status.
 pub fn run(args: &CertifyArgs) -> Result<u8> {
     let lun = crate::find::lun(&args.lun)?;
-    let (spec, name) = (lun.parse::<LunSpec>()?, args.name.clone().unwrap_or_else(luna_node::options::host_name));
+    let spec = lun.parse::<LunSpec>()?;
+    let name = args.name.clone().unwrap_or_else(luna_node::options::host_name);
     check_arguments(args, &spec, &name)?;
     let has_content = confirm(args, &lun)?;
     let style = ProgressStyle::with_template("{bar:16} {percent:>3} %  {wide_msg}").unwrap_or_else(|_| ProgressStyle::default_bar());
     let bar = ProgressBar::new(1000).with_style(style);
     let signals = Signals::watch()?;
-    let person = Arc::new(Person { bar, is_asking: false.into(), is_offering: false.into(), is_away: false.into(), is_over: false.into() });
+    let terminal =
+        Arc::new(Terminal { bar, is_asking: false.into(), is_offering: false.into(), is_unattended: false.into(), is_over: false.into() });
     let operator = match &args.step_cmd {
-        Some(program) => Some(Tracked::new(Arc::new(Program(program.clone())))),
-        None => (!args.yes && std::io::stdin().is_terminal()).then(|| Tracked::new(Arc::clone(&person) as _)),
+        Some(program) => Some(Tracked::new(Arc::new(Program { path: program.clone() }))),
+        None => (!args.yes && std::io::stdin().is_terminal()).then(|| Tracked::new(Arc::clone(&terminal) as _)),
     };
-    let (hosts, remarks) = (args.hosts, super::doctor::remarks(&lun));
+    let hosts = args.hosts;
+    let remarks = super::doctor::remarks(&lun);
     let options = Options { lun: spec, name, hosts, time: args.time, operator: operator.clone().map(|one| one as _), remarks };
     let erase = |disk: &dyn Disk| luna_label::superblock::erase_old_superblocks(disk, &[]);
-    eprintln!("luna: this test slows the other LUNs of the array; Ctrl-C stops it");
+    eprintln!("luna: this test slows down the array's other LUNs; press Ctrl-C to stop it");
     let mut run = Run::start(options, has_content.then(|| Box::new(erase) as _));
-    let result = follow(&mut run, &person, &signals);
+    let result = follow(&mut run, &terminal, &signals);
     operator.iter().for_each(|operator| operator.undo());
     let Some(report) = run.report(result.is_ok()) else { return result.map(|()| 0).with_context(|| format!("cannot certify {lun}")) };
-    let (json, hosts) = (serde_json::to_string_pretty(&report)? + "\n", run.progress().hosts);
-    // first: a closed pipe ends this process
+    let json = serde_json::to_string_pretty(&report)? + "\n";
+    let hosts = run.progress().hosts;
+    // Write the report before printing, because a closed pipe kills this process.
     let written = args
         .report
         .iter()
@@ -140,10 +146,16 @@ pub fn run(args: &CertifyArgs) -> Result<u8> {
 }
 
 fn check_arguments(args: &CertifyArgs, spec: &LunSpec, name: &str) -> Result<()> {
-    ensure!((1..=64).contains(&name.len()) && !name.contains(char::is_control), "the name of a host has 1 to 64 bytes of text; see --name");
+    ensure!(
+        (1..=64).contains(&name.len()) && !name.contains(char::is_control),
+        "the host name must be 1 to 64 bytes of printable text; set it with --name"
+    );
     if let LunSpec::Path(path) = spec {
-        ensure!(path.exists(), "{spec}: no such device or file; lsblk lists the disks");
-        ensure!(!device::is_shared_disk(path) || rustix::process::geteuid().is_root(), "luna certify needs root: it reserves the LUN");
+        ensure!(path.exists(), "{spec}: no such device or file; lsblk lists the block devices");
+        ensure!(
+            !device::is_shared_disk(path) || rustix::process::geteuid().is_root(),
+            "luna certify must run as root, because it reserves the LUN"
+        );
         device::check_not_single_path(path)?;
     }
     if let Some(program) = &args.step_cmd {
@@ -166,19 +178,20 @@ fn check_arguments(args: &CertifyArgs, spec: &LunSpec, name: &str) -> Result<()>
         };
         ensure!(
             !file.is_file() || is_report(),
-            "--report {}: this file exists, and is no earlier report; give another name",
+            "--report {}: the file exists and is not an earlier report; choose another name",
             file.display()
         );
-        let (place, access) = (if file.exists() { file } else { dir }, rustix::fs::Access::WRITE_OK);
-        rustix::fs::access(place, access).map_err(std::io::Error::from).with_context(|| format!("cannot write {}", file.display()))?;
+        let target = if file.exists() { file } else { dir };
+        let access = rustix::fs::Access::WRITE_OK;
+        rustix::fs::access(target, access).map_err(std::io::Error::from).with_context(|| format!("cannot write {}", file.display()))?;
     }
     Ok(())
 }
 
-/// Fails unless the LUN may be overwritten. Returns whether it has content.
+/// Fails unless the LUN may be overwritten. Returns whether it has content that must be erased.
 fn confirm(args: &CertifyArgs, lun: &str) -> Result<bool> {
     let Some(content) = content::examine(lun)? else { return Ok(false) };
-    ensure!(args.force, "LUN {lun} holds {content}; nothing was written. Give an empty LUN; or --force destroys what is on it");
+    ensure!(args.force, "LUN {lun} holds {content}; nothing was written. Use an empty LUN, or --force to destroy its data");
     if args.yes {
         return Ok(true);
     }
@@ -190,23 +203,26 @@ fn confirm(args: &CertifyArgs, lun: &str) -> Result<bool> {
         bail!("nothing was written");
     }
     let now = content::examine(lun)?;
-    ensure!(now.as_ref().is_none_or(|now| *now == content), "what is on {lun} has changed since the question; nothing was written");
+    ensure!(
+        now.as_ref().is_none_or(|now| *now == content),
+        "the content of {lun} changed while waiting for confirmation; nothing was written"
+    );
     Ok(now.is_some())
 }
 
-/// The signals that have come.
+/// The signals that have been received.
 #[derive(Default)]
 struct Signals {
-    /// Ctrl-C. A second one ends the process at once.
+    /// Set by Ctrl-C. A second Ctrl-C exits immediately.
     is_interrupted: Arc<AtomicBool>,
-    is_ended: Arc<AtomicBool>,
+    is_terminated: Arc<AtomicBool>,
 }
 
 impl Signals {
     fn watch() -> Result<Self> {
         let me = Self::default();
         for signal in crate::unfinished::ending_signals() {
-            let flag = if signal == libc::SIGINT { &me.is_interrupted } else { &me.is_ended };
+            let flag = if signal == libc::SIGINT { &me.is_interrupted } else { &me.is_terminated };
             // a terminal that closes sends SIGHUP twice
             if signal != libc::SIGHUP {
                 signal_hook::flag::register_conditional_shutdown(signal, 1, Arc::clone(flag))?;
@@ -218,32 +234,36 @@ impl Signals {
 }
 
 /// Shows the progress until the run ends. Without a terminal, it prints each step.
-fn follow(run: &mut Run, person: &Person, Signals { is_interrupted, is_ended }: &Signals) -> luna_certify::Result<()> {
-    let (bar, mut said) = (&person.bar, String::new());
+fn follow(run: &mut Run, terminal: &Terminal, Signals { is_interrupted, is_terminated }: &Signals) -> luna_certify::Result<()> {
+    let bar = &terminal.bar;
+    let mut last_status = String::new();
     loop {
-        if person.is_offering.load(SeqCst) && is_interrupted.swap(false, SeqCst) {
-            // the checks before the question shall not be lost
-            person.is_away.store(true, SeqCst);
-        } else if is_interrupted.load(SeqCst) || is_ended.load(SeqCst) {
+        if terminal.is_offering.load(SeqCst) && is_interrupted.swap(false, SeqCst) {
+            // Ctrl-C at an offer only declines it, so that the results so far are not lost.
+            terminal.is_unattended.store(true, SeqCst);
+        } else if is_interrupted.load(SeqCst) || is_terminated.load(SeqCst) {
             run.stop("it was interrupted");
         }
-        person.is_over.store(run.is_stopped(), SeqCst);
+        terminal.is_over.store(run.is_stopped(), SeqCst);
         if let Some(result) = run.wait(Duration::from_millis(100)) {
             bar.finish_and_clear();
             return result;
         }
         let progress = run.progress();
-        if person.is_asking.load(SeqCst) {
+        if terminal.is_asking.load(SeqCst) {
             continue;
         }
         if !bar.is_hidden() {
             bar.set_position((progress.done * 1000.0) as u64);
-            let rest =
-                if progress.rest.as_secs() == 0 { String::new() } else { format!("; {} min left", progress.rest.as_secs().div_ceil(60)) };
-            bar.set_message(progress.doing + &rest);
-        } else if progress.doing != said {
-            operator::tell(&format!("{:>3.0} %  {}\n", progress.done * 100.0, progress.doing));
-            said = progress.doing;
+            let remaining = if progress.remaining.as_secs() == 0 {
+                String::new()
+            } else {
+                format!("; {} min left", progress.remaining.as_secs().div_ceil(60))
+            };
+            bar.set_message(progress.status + &remaining);
+        } else if progress.status != last_status {
+            operator::tell(&format!("{:>3.0} %  {}\n", progress.done * 100.0, progress.status));
+            last_status = progress.status;
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Who causes the faults of the last steps: the administrator at the terminal, or a program.
+//! The operators that perform the manual steps: the administrator at the terminal, or a program.
 
 use crate::cmd::is_yes;
 use indicatif::ProgressBar;
-use luna_certify::{Action, Operator};
+use luna_certify::{Action, Operator, StepError};
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::path::PathBuf;
@@ -11,25 +11,25 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-/// A step is skipped if the administrator is away for so long.
-const ANSWER_TIME: Duration = Duration::from_secs(300);
-/// Exit status of the program for a step that it leaves out.
-const SKIP: i32 = 3;
+/// A step is skipped if its prompt is not answered within this time.
+const PROMPT_TIMEOUT: Duration = Duration::from_secs(300);
+/// The exit status with which the program skips a step.
+const SKIP_EXIT_STATUS: i32 = 3;
 
-/// Asks on the terminal.
-pub(super) struct Person {
+/// Prompts the administrator on the terminal.
+pub(super) struct Terminal {
     pub(super) bar: ProgressBar,
     /// A question is open, so nothing else may be printed.
     pub(super) is_asking: AtomicBool,
-    /// It asks whether to do a step, so Ctrl-C means no.
+    /// The open prompt offers a step, so Ctrl-C means no.
     pub(super) is_offering: AtomicBool,
     /// A question was not answered, so further ones are not asked.
-    pub(super) is_away: AtomicBool,
+    pub(super) is_unattended: AtomicBool,
     /// The run has stopped, so no answer is needed.
     pub(super) is_over: AtomicBool,
 }
 
-/// Prints to stderr. A terminal that is gone must not end the process: the other hosts would wait for it.
+/// Prints to stderr and ignores errors. A closed terminal must not kill the process, because the other hosts would wait for it.
 pub(super) fn tell(text: &str) {
     let _ = std::io::Write::write_all(&mut std::io::stderr(), text.as_bytes());
 }
@@ -39,9 +39,11 @@ pub(super) fn width(stream: impl std::os::fd::AsFd) -> Option<usize> {
     rustix::termios::tcgetwinsize(stream).ok().map(|size| usize::from(size.ws_col)).filter(|columns| *columns > 0)
 }
 
-/// Prints a question and reads the answer. `None`: the terminal was closed, or `gives_up` after waiting for so long.
+/// Prints a question and reads the answer. Returns `None` if the terminal is closed, or once `gives_up` is true for the time waited.
 pub(super) fn answer(question: &str, gives_up: &dyn Fn(Duration) -> bool) -> Option<String> {
-    let (stdin, mut line, begun) = (std::io::stdin(), String::new(), Instant::now());
+    let stdin = std::io::stdin();
+    let mut line = String::new();
+    let begun = Instant::now();
     let moment = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
     let lines = question.lines().flat_map(|line| super::table::wrap(line, width(std::io::stderr()).unwrap_or(80) - 1));
     tell(&(lines.collect::<Vec<_>>().join("\n") + " "));
@@ -57,56 +59,56 @@ pub(super) fn answer(question: &str, gives_up: &dyn Fn(Duration) -> bool) -> Opt
     None
 }
 
-impl Person {
-    fn talk(&self, action: &Action) -> Result<bool, String> {
+impl Terminal {
+    fn talk(&self, action: &Action) -> Result<bool, StepError> {
         let (offer, order) = match action {
             Action::CutPath => (
-                Some("You can pull a cable, to learn how long guests wait when a path fails.".into()),
-                "Pull one cable or switch one port off, so that each host keeps a path.".into(),
+                Some("Optional step: pull a cable, to measure how long VMs pause when a path fails.".into()),
+                "Pull one cable or disable one port. Every host must keep at least one path.".into(),
             ),
             Action::CutHost(host) => (
                 Some(format!(
-                    "You can take all paths from {host}, to learn whether a host without power is fenced. A faulty array hangs then."
+                    "Optional step: disconnect all paths of {host}, to test fencing of a host that has lost power. A faulty array hangs."
                 )),
-                format!("Pull all cables between {host} and the array, or switch their ports off. Leave {host} running."),
+                format!("Pull all cables between {host} and the array, or disable their ports. Leave {host} running."),
             ),
             Action::Restart => (
-                Some("You can restart the array, to learn whether it keeps flushed data and reservations.".into()),
-                "Restart the controller that serves the LUN; better, cut its power. Wait until it is back.".into(),
+                Some("Optional step: restart the array, to test whether flushed data and reservations survive.".into()),
+                "Restart the controller that serves the LUN, preferably by cutting its power. Wait until it is back up.".into(),
             ),
-            Action::HealPath => (None, "Connect the path again.".into()),
-            Action::HealHost(host) => (None::<String>, format!("Connect {host} again.")),
+            Action::HealPath => (None, "Reconnect the path.".into()),
+            Action::HealHost(host) => (None::<String>, format!("Reconnect {host}.")),
         };
         if offer.as_ref().is_some_and(|offer| !self.accepts(offer)) {
             return Ok(false);
         }
         let end = if offer.is_some() { "Then press Enter, or type 'skip':" } else { "Then press Enter:" };
-        let given = answer(&format!("{order}\n{end}"), &|_| self.is_over.load(SeqCst)).ok_or("the question was not answered")?;
+        let given = answer(&format!("{order}\n{end}"), &|_| self.is_over.load(SeqCst)).ok_or(StepError::Unanswered)?;
         Ok(offer.is_none() || given != "skip")
     }
 
     fn accepts(&self, offer: &str) -> bool {
-        if self.is_away.load(SeqCst) {
+        if self.is_unattended.load(SeqCst) {
             return false;
         }
-        // keys that were pressed during the last minutes are no answer
+        // Discard keys that were pressed before the prompt.
         let _ = rustix::termios::tcflush(std::io::stdin(), rustix::termios::QueueSelector::IFlush);
-        let gives_up = |waited| waited > ANSWER_TIME || self.is_over.load(SeqCst) || self.is_away.load(SeqCst);
+        let gives_up = |waited| waited > PROMPT_TIMEOUT || self.is_over.load(SeqCst) || self.is_unattended.load(SeqCst);
         self.is_offering.store(true, SeqCst);
         let given = answer(
-            &format!("{offer} This hits other LUNs, too.\nWill you do that now? No answer for 5 minutes means no. [y/N]"),
+            &format!("{offer} This also affects other LUNs.\nDo this step now? It is skipped after 5 minutes without an answer. [y/N]"),
             &gives_up,
         );
         self.is_offering.store(false, SeqCst);
-        self.is_away.store(given.is_none(), SeqCst);
+        self.is_unattended.store(given.is_none(), SeqCst);
         given.is_some_and(|given| is_yes(&given))
     }
 }
 
-impl Operator for Person {
-    fn perform(&self, action: &Action) -> Result<bool, String> {
+impl Operator for Terminal {
+    fn perform(&self, action: &Action) -> Result<bool, StepError> {
         self.is_asking.store(true, SeqCst);
-        // a moment for a drawing that has begun
+        // Let the progress bar finish a redraw that has already begun.
         std::thread::sleep(Duration::from_millis(50));
         if !self.bar.is_hidden() {
             tell("\n");
@@ -122,10 +124,12 @@ impl Operator for Person {
 }
 
 /// The program of `--step-cmd`.
-pub(super) struct Program(pub(super) PathBuf);
+pub(super) struct Program {
+    pub(super) path: PathBuf,
+}
 
 impl Operator for Program {
-    fn perform(&self, action: &Action) -> Result<bool, String> {
+    fn perform(&self, action: &Action) -> Result<bool, StepError> {
         let arguments = match action {
             Action::CutPath => vec!["cut-path"],
             Action::HealPath => vec!["heal-path"],
@@ -133,13 +137,14 @@ impl Operator for Program {
             Action::HealHost(host) => vec!["heal-host", host],
             Action::Restart => vec!["restart"],
         };
-        // its output must not mix with the JSON
-        let status = Command::new(&self.0).args(&arguments).stdin(Stdio::null()).stdout(std::io::stderr()).status();
-        let call = format!("{} {}", self.0.display(), arguments.join(" "));
-        match status.map_err(|error| format!("cannot run {call}: {error}"))? {
-            status if status.success() => Ok(true),
-            status if status.code() == Some(SKIP) => Ok(false),
-            status => Err(format!("{call} failed ({status}); see that all paths and the array are up")),
+        // Redirect the program's output, which must not mix with the JSON on stdout.
+        let status = Command::new(&self.path).args(&arguments).stdin(Stdio::null()).stdout(std::io::stderr()).status();
+        let command = format!("{} {}", self.path.display(), arguments.join(" "));
+        match status {
+            Ok(status) if status.success() => Ok(true),
+            Ok(status) if status.code() == Some(SKIP_EXIT_STATUS) => Ok(false),
+            Ok(status) => Err(StepError::Failed { command, status }),
+            Err(source) => Err(StepError::Spawn { command, source }),
         }
     }
 
@@ -148,28 +153,28 @@ impl Operator for Program {
     }
 }
 
-/// An operator, and the paths that it may have cut and not connected again.
+/// Wraps an operator, and remembers which paths it may have cut and not yet restored.
 pub(super) struct Tracked {
     inner: Arc<dyn Operator>,
-    open: Mutex<Option<Action>>,
+    pending_heal: Mutex<Option<Action>>,
 }
 
 impl Tracked {
     pub(super) fn new(inner: Arc<dyn Operator>) -> Arc<Self> {
-        Arc::new(Self { inner, open: Mutex::default() })
+        Arc::new(Self { inner, pending_heal: Mutex::default() })
     }
 
-    /// Call it at the end: a run that stops in the middle of a step must not leave paths switched off.
+    /// Must be called after the run, so that a run that stops in the middle of a step does not leave paths disabled.
     pub(super) fn undo(&self) {
-        let Some(heal) = self.open.lock().take() else { return };
-        if !self.is_program() || self.inner.perform(&heal) != Ok(true) {
-            tell("luna: the run has ended in the middle of a step; connect all cables and ports again\n");
+        let Some(heal) = self.pending_heal.lock().take() else { return };
+        if !self.is_program() || !matches!(self.inner.perform(&heal), Ok(true)) {
+            tell("luna: the run stopped in the middle of a step; reconnect all cables and enable all ports\n");
         }
     }
 }
 
 impl Operator for Tracked {
-    fn perform(&self, action: &Action) -> Result<bool, String> {
+    fn perform(&self, action: &Action) -> Result<bool, StepError> {
         let heal = match action {
             Action::CutPath => Some(Action::HealPath),
             Action::CutHost(host) => Some(Action::HealHost(host.clone())),
@@ -177,12 +182,12 @@ impl Operator for Tracked {
         };
         let is_cut = heal.is_some();
         if is_cut {
-            *self.open.lock() = heal;
+            *self.pending_heal.lock() = heal;
         }
         let result = self.inner.perform(action);
-        // a cut that was skipped, or the end of one
-        if result == Ok(!is_cut) {
-            *self.open.lock() = None;
+        // Nothing is left to undo if the cut was skipped or has been healed.
+        if result.as_ref().is_ok_and(|is_done| *is_done != is_cut) {
+            *self.pending_heal.lock() = None;
         }
         result
     }
@@ -196,13 +201,17 @@ impl Operator for Tracked {
 mod tests {
     use super::*;
 
-    /// Notes its actions, and gives this answer to each.
-    struct Fake(Mutex<Vec<Action>>, Result<bool, String>);
+    /// Records its actions, and gives the same answer to each.
+    struct Fake {
+        actions: Mutex<Vec<Action>>,
+        /// `None` makes every action fail.
+        answer: Option<bool>,
+    }
 
     impl Operator for Fake {
-        fn perform(&self, action: &Action) -> Result<bool, String> {
-            self.0.lock().push(action.clone());
-            self.1.clone()
+        fn perform(&self, action: &Action) -> Result<bool, StepError> {
+            self.actions.lock().push(action.clone());
+            self.answer.ok_or(StepError::Unanswered)
         }
 
         fn is_program(&self) -> bool {
@@ -212,13 +221,15 @@ mod tests {
 
     #[test]
     fn only_a_cut_that_is_still_open_is_undone() {
-        let (cut, heal) = (Action::CutHost("a".into()), Action::HealHost("a".into()));
-        for (answer, asked, done) in [(Ok(true), 1, 2), (Ok(true), 2, 2), (Ok(false), 1, 1), (Err("half done".to_owned()), 1, 2)] {
-            let (fake, both) = (Arc::new(Fake(Mutex::default(), answer)), [cut.clone(), heal.clone()]);
+        let cut = Action::CutHost("a".into());
+        let heal = Action::HealHost("a".into());
+        for (answer, asked, done) in [(Some(true), 1, 2), (Some(true), 2, 2), (Some(false), 1, 1), (None, 1, 2)] {
+            let fake = Arc::new(Fake { actions: Mutex::default(), answer });
+            let both = [cut.clone(), heal.clone()];
             let tracked = Tracked::new(Arc::clone(&fake) as _);
             both[..asked].iter().for_each(|action| drop(tracked.perform(action)));
             tracked.undo();
-            assert_eq!(*fake.0.lock(), both[..done]);
+            assert_eq!(*fake.actions.lock(), both[..done]);
         }
     }
 }

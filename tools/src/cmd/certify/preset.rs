@@ -1,6 +1,6 @@
-//! What `luna mkfs` takes over from the verdicts that `luna certify` has left on its LUNs.
+//! The settings that `luna mkfs` takes from the verdicts that `luna certify` has stored on its LUNs.
 //!
-//! Invariant: the volume gets the most careful advice of all its LUNs, and never a weaker fencing method.
+//! Invariant: the volume gets the most conservative advice of all its LUNs, and never a weaker fencing method.
 
 use luna_certify::Advice;
 use luna_certify::mark::Certificate;
@@ -26,7 +26,8 @@ impl Preset {
 
     /// The compatible features and the settings of the volume.
     pub fn for_volume(&self, is_compatible: bool) -> (u64, Settings) {
-        let (advice, mut settings) = (self.advice(), Settings::default());
+        let advice = self.advice();
+        let mut settings = Settings::default();
         for (key, seconds) in [("lease", advice.lease_s), ("failover", advice.failover_s)] {
             // a value outside the range leaves the default
             let _ = settings.set(key, u64::from(seconds.unwrap_or(0)) * 1000);
@@ -40,20 +41,22 @@ impl Preset {
 
     /// Names the LUNs that were found unsafe.
     pub fn warn(&self) {
-        for (lun, failed) in self.luns.iter().filter_map(|(lun, one)| Some((lun, &one.as_ref()?.failed))).filter(|one| !one.1.is_empty()) {
+        for (lun, failed) in
+            self.luns.iter().filter_map(|(lun, one)| Some((lun, &one.as_ref()?.failed))).filter(|(_, failed)| !failed.is_empty())
+        {
             let failed = failed.join(", ").replace(char::is_control, "?");
-            eprintln!("luna: warning: luna certify has found {lun} unsafe: {failed}; {} says why", crate::manual::page("certify.md"));
+            eprintln!("luna: warning: luna certify has found {lun} unsafe: {failed}; see {}", crate::manual::page("certify.md"));
         }
     }
 
-    /// Says what the volume has got.
+    /// Prints the settings that the volume has received.
     pub fn print(&self) {
         if self.luns.iter().all(|(_, one)| one.is_none()) {
             return;
         }
         let advice = self.advice();
         let taken: Vec<String> = advice.settings().into_iter().chain(advice.discard.then(|| "discard".into())).collect();
-        println!("from luna certify: {}", if taken.is_empty() { "the default settings fit".into() } else { taken.join(", ") });
+        println!("from luna certify: {}", if taken.is_empty() { "the default settings are suitable".into() } else { taken.join(", ") });
         if advice.needs_fence_option {
             println!("the LUN cannot fence: mount with -o fence_cmd=PROGRAM or -o fence=watchdog");
         }

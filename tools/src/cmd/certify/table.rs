@@ -4,17 +4,18 @@ use crate::size::human;
 use luna_certify::{Finding, Grade, ONLY_SAN, Report, Verdict};
 use std::fmt::Write;
 
-/// Widths of the columns: check and result, what was found, what it means. In a narrower terminal, the last two are one.
-const HEAD: usize = 32;
-const FOUND: usize = 46;
-const MEANS: usize = 40;
-const WIDE: usize = HEAD + FOUND + 2 + MEANS;
-/// A shorter run has too few requests for its times.
-const SHORT_S: u64 = 120;
+/// Column widths for check and result, finding, and impact. In a narrower terminal, the last two columns are merged.
+const CHECK_WIDTH: usize = 32;
+const FOUND_WIDTH: usize = 46;
+const IMPACT_WIDTH: usize = 40;
+const FULL_WIDTH: usize = CHECK_WIDTH + FOUND_WIDTH + 2 + IMPACT_WIDTH;
+/// A shorter run makes too few I/Os for reliable timings.
+const MIN_RELIABLE_RUN_S: u64 = 120;
 
-/// `hosts`: their names. `width`: that of the terminal.
+/// Formats the report. `hosts` are the host names, and `width` is the terminal's width.
 pub(super) fn text(report: &Report, lun: &str, hosts: &[String], width: Option<usize>) -> String {
-    let (mut out, width) = (String::new(), width.unwrap_or(WIDE).clamp(HEAD + 20, WIDE));
+    let mut out = String::new();
+    let width = width.unwrap_or(FULL_WIDTH).clamp(CHECK_WIDTH + 20, FULL_WIDTH);
     if let Some(first) = report.hosts.first() {
         let maker = [&first.vendor, &first.model, &first.firmware].map(String::as_str).join(" ");
         let maker = wrap(&maker, usize::MAX).into_iter().map(|maker| maker + ", ").collect::<String>();
@@ -22,7 +23,7 @@ pub(super) fn text(report: &Report, lun: &str, hosts: &[String], width: Option<u
     }
     let hosts: Vec<String> = hosts.iter().zip(1..).map(|(name, number)| format!("{number}: {name}")).collect();
     let _ = writeln!(out, "hosts  {}\n", hosts.join(", "));
-    let titles = if width == WIDE { format!("{:FOUND$}  for guests", "found") } else { "found".into() };
+    let titles = if width == FULL_WIDTH { format!("{:FOUND_WIDTH$}  impact", "found") } else { "found".into() };
     let _ = writeln!(out, "{:<23}{:<9}{titles}", "check", "result");
     let mut area = "";
     for one in &report.checks {
@@ -32,7 +33,7 @@ pub(super) fn text(report: &Report, lun: &str, hosts: &[String], width: Option<u
         }
         let head = format!("  {:<21}{}", one.check, one.result.word());
         for (n, line) in lines(one, width).iter().enumerate() {
-            let _ = writeln!(out, "{:HEAD$}{}", if n == 0 { &head } else { "" }, line.trim_end());
+            let _ = writeln!(out, "{:CHECK_WIDTH$}{}", if n == 0 { &head } else { "" }, line.trim_end());
         }
     }
     out.push('\n');
@@ -41,15 +42,16 @@ pub(super) fn text(report: &Report, lun: &str, hosts: &[String], width: Option<u
 
 /// The text of a check.
 fn lines(one: &Finding, width: usize) -> Vec<String> {
-    let titled = |title: &str, text: &str| if text.is_empty() { Vec::new() } else { wrap(&format!("{title}: {text}"), width - HEAD) };
-    let mut lines = if width == WIDE {
-        let columns = [wrap(&one.found, FOUND), wrap(&one.means, MEANS)];
+    let titled =
+        |title: &str, text: &str| if text.is_empty() { Vec::new() } else { wrap(&format!("{title}: {text}"), width - CHECK_WIDTH) };
+    let mut lines = if width == FULL_WIDTH {
+        let columns = [wrap(&one.found, FOUND_WIDTH), wrap(&one.means, IMPACT_WIDTH)];
         let cell = |column: usize, n: usize| columns[column].get(n).map_or("", String::as_str);
-        (0..columns[0].len().max(columns[1].len())).map(|n| format!("{:FOUND$}  {}", cell(0, n), cell(1, n))).collect()
+        (0..columns[0].len().max(columns[1].len())).map(|n| format!("{:FOUND_WIDTH$}  {}", cell(0, n), cell(1, n))).collect()
     } else {
-        [wrap(&one.found, width - HEAD), titled("Means", &one.means)].concat()
+        [wrap(&one.found, width - CHECK_WIDTH), titled("Impact", &one.means)].concat()
     };
-    lines.extend(titled("Change", &one.change));
+    lines.extend(titled("Action", &one.change));
     lines
 }
 
@@ -67,9 +69,9 @@ pub(super) fn wrap(text: &str, width: usize) -> Vec<String> {
 fn verdict(report: &Report, lun: &str) -> Vec<String> {
     let names = |result| report.names(result).join(", ");
     let mut out = vec![match report.verdict {
-        Verdict::Ok => "Verdict: ok. The LUN has passed all checks that ran.".to_owned(),
-        Verdict::Hurts => format!("Verdict: hurts. Nothing was lost, but these need a look: {}.", names(Grade::Hurts)),
-        Verdict::Unsafe => format!("Verdict: unsafe. Guests can lose data: {}.", names(Grade::Unsafe)),
+        Verdict::Ok => "Verdict: ok. The LUN passed all checks that ran.".to_owned(),
+        Verdict::Hurts => format!("Verdict: warn. No data was lost, but these checks need attention: {}.", names(Grade::Hurts)),
+        Verdict::Unsafe => format!("Verdict: unsafe. VMs can lose data: {}.", names(Grade::Unsafe)),
         Verdict::Incomplete => "Verdict: none, because the run did not finish.".to_owned(),
     }];
     if !report.is_complete {
@@ -80,12 +82,15 @@ fn verdict(report: &Report, lun: &str) -> Vec<String> {
     let or = |list: String, none: &str| if list.is_empty() { none.to_owned() } else { list };
     let notes = [
         (!skipped.is_empty(), format!("Not tested: {}.", skipped.join(", "))),
-        (skipped.contains(&"restart-data"), "Without a restart of the array, it is not known whether it keeps flushed data.".into()),
-        (report.hosts.len() == 1, "One host cannot test whether hosts can share the LUN: repeat it with two.".into()),
-        (report.seconds < SHORT_S, "The run was short, so its times are rough: repeat it without --time.".into()),
-        (true, format!("Settings: {}.", or(report.settings.join(" "), "the defaults fit"))),
+        (skipped.contains(&"restart-data"), "Only an array restart can show whether flushed data is durable.".into()),
+        (report.hosts.len() == 1, "A single host cannot test shared access: repeat the run with two hosts.".into()),
+        (report.seconds < MIN_RELIABLE_RUN_S, "The run was short, so its timings are approximate: repeat it without --time.".into()),
+        (true, format!("Settings: {}.", or(report.settings.join(" "), "the defaults are suitable"))),
         (true, format!("Mount options: {}.", or(report.mount_options.join(","), "none"))),
-        (report.verdict != Verdict::Unsafe, "Next, on one host; the volume then has these settings and options by itself:".into()),
+        (
+            report.verdict != Verdict::Unsafe,
+            "Next, create the volume on one host. It gets these settings and options automatically:".into(),
+        ),
         (report.verdict != Verdict::Unsafe, format!("luna mkfs --label NAME {lun}")),
     ];
     out.extend(notes.into_iter().filter_map(|(applies, text)| applies.then_some(text)));
@@ -101,7 +106,9 @@ mod tests {
         let long = "some words that must be wrapped ".repeat(6);
         let finding = serde_json::json!({"area": "data", "check": "second-registration", "result": "hurts", "found": long, "means": long, "change": long, "figures": {}});
         let checks = vec![serde_json::from_value(finding).expect("a finding")];
-        let (settings, mount_options, hosts) = (Vec::new(), vec!["discard"], vec![luna_certify::Facts::default()]);
+        let settings = Vec::new();
+        let mount_options = vec!["discard"];
+        let hosts = vec![luna_certify::Facts::default()];
         let report = Report { luna: "", verdict: Verdict::Hurts, is_complete: true, seconds: 1, settings, mount_options, hosts, checks };
         for width in [60, 80, 119, 120, 200] {
             let text = text(&report, "/dev/x", &["a".into()], Some(width));
