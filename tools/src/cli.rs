@@ -10,80 +10,81 @@ use std::path::PathBuf;
 /// What `luna --version` prints after the name.
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("LUNA_COMMIT"), ")");
 
-/// Clustered shared-disk file system for virtual-machine disk files: many hosts mount one LUN.
+/// Luna is a cluster file system for VM disk images on shared storage.
 ///
-/// Create the file system once with `luna mkfs`, then run `luna mount` on every host. No other configuration is needed:
-/// the hosts find each other through the LUN.
+/// Create a volume once with `luna mkfs`, then run `luna mount` on every host. No cluster configuration is needed, because the hosts
+/// discover each other through the LUN.
 #[derive(Debug, Parser)]
-#[command(name = "luna", version = VERSION, max_term_width = 100, disable_help_subcommand = true)]
+#[command(name = "luna", version = VERSION, max_term_width = 100)]
+#[command(after_help = "Run 'luna help COMMAND' for the options of a command, with examples.")]
 pub struct Cli {
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// The subcommands.
+/// The subcommands. Each visible one also belongs to a group in `help.rs`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Test an empty LUN from several hosts: whether the array keeps what Luna relies on
+    /// Test an empty LUN from several hosts to verify that the array is safe for Luna
     #[command(long_about = cmd::certify::ABOUT)]
     Certify(cmd::certify::CertifyArgs),
-    /// Create a file system on a LUN
+    /// Create a volume on one or more LUNs
     Mkfs(cmd::mkfs::MkfsArgs),
-    /// Mount the file system of a LUN on this host
+    /// Mount a volume on this host
     Mount(cmd::mount::MountArgs),
-    /// Unmount, and wait until this host has left the cluster
+    /// Unmount a volume and leave its cluster
     #[command(visible_alias = "unmount")]
     Umount(cmd::umount::UmountArgs),
-    /// Check a file system; repair it if no host has mounted it
+    /// Check a volume, or repair an unmounted one
     Fsck(cmd::fsck::FsckArgs),
-    /// Show whether all is well, and what to do if not; then hosts, lease, fencing method, space, journal and locks
+    /// Show the health of a volume and its hosts, and how to fix any problem
     Status(cmd::status::StatusArgs),
-    /// Show all disks: which host writes them, how fast, and their space
+    /// List disk images with their writers, I/O rates and space usage
     #[command(visible_alias = "list")]
     Disks(cmd::disks::DisksArgs),
-    /// Show what happens now: latency, the busiest disks, contested locks and hosts
+    /// Show live latency, the busiest images and lock contention
     Top(cmd::top::TopArgs),
-    /// Show what has happened: hosts that joined, failed and were recovered, and problems that were noticed
+    /// Show the event history: joins, failures, recoveries and detected problems
     Events(cmd::events::EventsArgs),
-    /// Confirm that an evicted host is switched off, if no fencing method works
+    /// Confirm that a failed host is powered off, when it cannot be fenced
     ConfirmDead(cmd::confirm_dead::ConfirmDeadArgs),
-    /// Keep the present content of disks as read-only files, while they are in use
+    /// Create read-only snapshots of disk images, even while VMs use them
     Snapshot(cmd::snapshot::SnapshotArgs),
-    /// Make writable disks with the content of another disk or a snapshot, at once and whatever the size
+    /// Create writable copy-on-write clones of an image or a snapshot
     Clone(cmd::clone::CloneArgs),
-    /// Give a disk the content of a snapshot
+    /// Revert an image to a snapshot
     Rollback(cmd::rollback::RollbackArgs),
-    /// Copy what a disk has in common with others, so that it shares nothing, while it is in use
+    /// Make a clone independent by copying its shared blocks, online
     Split(cmd::split::SplitArgs),
-    /// Show which parts of a disk have changed since a snapshot, for incremental backups
+    /// List the ranges that changed since a snapshot, for incremental backups
     Diff(cmd::diff::DiffArgs),
-    /// Show how much space disks and snapshots use alone, and together with others
+    /// Show the exclusive and shared space of images and snapshots
     Du(cmd::du::DuArgs),
-    /// Show or set how many requests and MiB a second a disk may read and write
+    /// Show or set the IOPS and throughput limits of an image (QoS)
     Limit(cmd::limit::LimitArgs),
-    /// Show or set how much the files below a directory may use
+    /// Show or set directory quotas
     Quota(cmd::quota::QuotaArgs),
-    /// Make a block device of a disk file, which the kernel serves without Luna
+    /// Make an image available as a block device that bypasses FUSE
     Attach(cmd::attach::AttachArgs),
-    /// End what 'luna attach' has started
+    /// Remove the block device of an attached image
     Detach(cmd::detach::DetachArgs),
-    /// Grow the volume to the size of its LUN, while all hosts use it
+    /// Grow a volume online after its LUN has been extended
     Grow(cmd::grow::GrowArgs),
-    /// Give the space of free blocks back to the LUN
+    /// Discard free blocks, so that a thin-provisioned LUN can reclaim them
     Trim(cmd::trim::TrimArgs),
-    /// Show, add, replace and remove the LUNs of a volume, while all hosts use it
+    /// List, add, replace or remove the LUNs of a volume, online
     Volume(cmd::volume::VolumeArgs),
-    /// Show or change the settings that apply to all hosts of a volume
+    /// Show or change the cluster-wide settings of a volume
     Tune(cmd::tune::TuneArgs),
-    /// Copy a disk of VMware, Hyper-V or QEMU to a Luna mount, or move a machine from a VMFS datastore
+    /// Import a VMware, Hyper-V or QEMU image, or migrate a VM from a VMFS datastore
     Import(cmd::import::ImportArgs),
-    /// Find what is wrong with this host, its LUN and its cluster, and say what to change
+    /// Check the configuration of this host, its LUNs and its cluster
     Doctor(cmd::doctor::DoctorArgs),
     /// Print on-disk structures
     Dump(cmd::dump::DumpArgs),
-    /// Serve a file as a shared LUN over NBD
+    /// Export a file as a shared LUN over NBD
     Serve(cmd::serve::ServeArgs),
-    /// Demonstrate Luna on this machine: one LUN, several hosts, a virtual machine that migrates
+    /// Run a local demo with several simulated hosts and a live-migrating VM
     Demo(demo::args::DemoArgs),
     /// Write the man pages into a directory
     #[command(hide = true)]
@@ -91,16 +92,16 @@ pub enum Command {
         /// The directory; created if missing
         dir: PathBuf,
     },
-    /// Print the completion of the command line for a shell
+    /// Print a shell completion script
     #[command(hide = true)]
     Completions {
         /// The shell
         shell: clap_complete::Shell,
     },
-    /// Damage one structure of a volume, to test that fsck finds and repairs it
+    /// Corrupt one structure of a volume, to test that fsck finds and repairs it
     #[command(hide = true)]
     Wreck(cmd::wreck::WreckArgs),
-    /// Print the type, label and id of a volume as udev properties
+    /// Print the type, label and UUID of a volume as udev properties
     #[command(hide = true)]
     Udev {
         /// The device
@@ -114,10 +115,10 @@ pub enum Command {
         /// The LUN
         lun: PathBuf,
     },
-    /// Make the loop device of an attached disk, for the daemon
+    /// Create the loop device of an attached image, on behalf of the daemon
     #[command(hide = true, name = luna_node::disks::loop_path::COMMAND)]
     LoopDevice(cmd::attach::LoopDeviceArgs),
-    /// Serve the metrics of a mount on the socket that is the standard input
+    /// Serve the metrics of a mount on the listening socket passed as standard input
     #[command(hide = true)]
     ServeMetrics {
         /// The mount point

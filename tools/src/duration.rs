@@ -1,23 +1,40 @@
-//! Parses durations on the command line: `5ms`, `200us`, `1.5s`.
+//! Parses durations on the command line: `200us`, `1.5s`, `2min`, `1h30m`, or a bare number of seconds.
 
 use std::time::Duration;
 
-/// Parses a number with `us`, `ms`, `s` or `m`; `0` needs no unit.
+/// Parses a bare number as seconds, or one or more numbers with units, which are added up.
 pub fn parse(text: &str) -> Result<Duration, String> {
-    let invalid = || format!("invalid time '{text}'; examples: 200us, 5ms, 1.5s");
-    let t = text.trim();
-    let digits = t.find(|c: char| !(c.is_ascii_digit() || c == '.')).unwrap_or(t.len());
-    let (number, unit) = t.split_at(digits);
-    let value: f64 = number.parse().map_err(|_| invalid())?;
-    let seconds = match unit.trim() {
-        "us" => value / 1e6,
-        "ms" => value / 1e3,
-        "s" => value,
-        "m" => value * 60.0,
-        "" if value == 0.0 => 0.0,
-        _ => return Err(invalid()),
-    };
-    Duration::try_from_secs_f64(seconds).map_err(|_| invalid())
+    total_seconds(text.trim())
+        .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok())
+        .ok_or_else(|| format!("invalid time '{text}'; examples: 5ms, 1.5s, 2min, 1h30m"))
+}
+
+fn total_seconds(text: &str) -> Option<f64> {
+    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
+    if text.chars().all(is_numeric) {
+        return text.parse().ok();
+    }
+    let mut total = 0.0;
+    let mut rest = text;
+    while !rest.is_empty() {
+        let (number, after_number) = rest.split_at(rest.find(|c| !is_numeric(c)).unwrap_or(rest.len()));
+        let (unit, after_unit) = after_number.split_at(after_number.find(is_numeric).unwrap_or(after_number.len()));
+        total += to_seconds(number.parse().ok()?, unit.trim())?;
+        rest = after_unit;
+    }
+    Some(total)
+}
+
+/// The unit names follow systemd.time(7).
+fn to_seconds(value: f64, unit: &str) -> Option<f64> {
+    match unit {
+        "us" | "usec" => Some(value / 1e6),
+        "ms" | "msec" => Some(value / 1e3),
+        "s" | "sec" | "secs" | "second" | "seconds" => Some(value),
+        "m" | "min" | "mins" | "minute" | "minutes" => Some(value * 60.0),
+        "h" | "hr" | "hour" | "hours" => Some(value * 3600.0),
+        _ => None,
+    }
 }
 
 #[cfg(test)]
@@ -25,11 +42,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn units_are_required() {
-        for (text, time) in [("0", 0), ("200us", 200), ("5ms", 5_000), ("1.5 s", 1_500_000), ("2m", 120_000_000)] {
-            assert_eq!(parse(text), Ok(Duration::from_micros(time)), "{text}");
+    fn earlier_spellings_keep_their_meaning() {
+        for (text, micros) in
+            [("0", 0), ("0.0", 0), ("200us", 200), ("5ms", 5_000), (" 1.5 s ", 1_500_000), (".5s", 500_000), ("2m", 120_000_000)]
+        {
+            assert_eq!(parse(text), Ok(Duration::from_micros(micros)), "{text}");
         }
-        for text in ["", "5", "ms", "-1ms", "1h", "1..2s", "1e9s"] {
+    }
+
+    #[test]
+    fn usual_spellings_are_accepted() {
+        for (text, seconds) in [("2", 2), ("90sec", 90), ("2min", 120), ("1h", 3600), ("1.5 hours", 5400), ("1h30m", 5400), ("1m 5s", 65)] {
+            assert_eq!(parse(text), Ok(Duration::from_secs(seconds)), "{text}");
+        }
+        assert_eq!(parse("0.5"), Ok(Duration::from_millis(500)));
+    }
+
+    #[test]
+    fn malformed_and_ambiguous_times_are_rejected() {
+        for text in ["", ".", "ms", "-1", "-1ms", "1..2s", "1e9s", "inf", "1h30", "1 2", "1h-5m", "1M", "5é", "99999999999999999999h"] {
             assert!(parse(text).is_err(), "{text}");
         }
     }

@@ -22,6 +22,7 @@ mod exclusive;
 mod failure;
 mod find;
 mod guard;
+mod help;
 mod helper;
 mod http;
 mod journal;
@@ -47,7 +48,7 @@ const _: () = assert!(
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-use clap::Parser;
+use clap::{CommandFactory, FromArgMatches};
 use cli::{Cli, Command};
 use failure::finish;
 use std::{ffi::OsString, path::Path, process::ExitCode};
@@ -67,7 +68,8 @@ fn main() -> ExitCode {
 
 /// Parses and runs a `luna` command line. Returns the exit code.
 fn luna(args: &[OsString]) -> u8 {
-    let cli = match Cli::try_parse_from(args) {
+    let matches = help::with_groups(Cli::command()).try_get_matches_from(args);
+    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(e) => {
             let _ = e.print();
@@ -142,7 +144,7 @@ mod interface_tests;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::CommandFactory;
+    use clap::Parser;
 
     #[test]
     fn the_command_line_definition_is_valid() {
@@ -156,6 +158,8 @@ mod tests {
             "luna mount nbd://h:1/e /mnt --name a --listen 127.0.0.1:0 -o ro,discard --foreground --log /x",
             "luna certify /dev/x --hosts 3 --time 2m --report r.json --json --force --yes --step-cmd /bin/x",
             "luna umount /mnt",
+            "luna umount -f /mnt",
+            "luna umount -fl /mnt",
             "luna unmount /mnt",
             "luna fsck /dev/x -n --json",
             "luna fsck /dev/x -p",
@@ -166,6 +170,8 @@ mod tests {
             "luna disks /mnt --all --wait",
             "luna list",
             "luna top /mnt -d 500ms",
+            "luna top -d 2",
+            "luna certify /dev/x --hosts 2 --time 1h30m",
             "luna status /mnt --metrics",
             "luna status /mnt --forget kvm2",
             "luna events /dev/x -n 20 --json",

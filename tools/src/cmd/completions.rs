@@ -1,4 +1,4 @@
-//! `luna completions SHELL`: prints the completion of the command line for a shell, from the definitions in [`crate::cli`].
+//! `luna completions SHELL`: prints a shell completion script, from the definitions in [`crate::cli`].
 
 use crate::cli::Cli;
 use clap::CommandFactory;
@@ -9,6 +9,6 @@ pub fn run(shell: Shell) {
     let all = Cli::command();
     // the generators would also offer hidden commands
     let shown = all.get_subcommands().filter(|command| !command.is_hide_set()).cloned();
-    let mut luna = clap::Command::new("luna").version(env!("CARGO_PKG_VERSION")).disable_help_subcommand(true).subcommands(shown);
+    let mut luna = clap::Command::new("luna").version(env!("CARGO_PKG_VERSION")).subcommands(shown);
     clap_complete::generate(shell, &mut luna, "luna", &mut std::io::stdout());
 }

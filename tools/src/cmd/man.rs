@@ -26,8 +26,11 @@ pub fn run(dir: &Path) -> Result<()> {
 
 fn write(dir: &Path, command: clap::Command, name: &str) -> Result<()> {
     let path = dir.join(format!("{name}.8"));
-    let (mut page, notes) = (Vec::new(), command.get_after_help().map(ToString::to_string));
-    // the last sections are made here: the crate joins the lines of tables and examples
+    let mut page = Vec::new();
+    let notes = command.get_after_help().map(ToString::to_string);
+    // `luna help` has no page of its own to refer to.
+    let command = command.disable_help_subcommand(true);
+    // The text below the options is rendered here, because clap_mangen would join the lines of tables and examples.
     clap_mangen::Man::new(command.after_help(clap::builder::Resettable::Reset))
         .section("8")
         .source("luna")
@@ -41,7 +44,8 @@ fn write(dir: &Path, command: clap::Command, name: &str) -> Result<()> {
 /// form.
 fn sections(text: &str) -> String {
     let lines: Vec<&str> = text.lines().collect();
-    let (mut out, mut is_table) = (String::from(".SH NOTES\n"), false);
+    let mut out = String::from(".SH NOTES\n");
+    let mut is_table = false;
     for (n, line) in lines.iter().enumerate() {
         let is_indented = |line: &str| line.starts_with("  ");
         if is_indented(line) != is_table {

@@ -42,6 +42,7 @@ pub struct SnapshotArgs {
 
 /// Runs the command.
 pub fn run(args: &SnapshotArgs) -> Result<()> {
+    reject_list_subcommand(&args.disks)?;
     let name = args.name.clone().unwrap_or_else(now);
     ensure!(!name.is_empty() && !name.contains('/'), "invalid name '{name}' of a snapshot: it must not be empty, and have no '/'");
     let count = args.disks.len();
@@ -50,6 +51,13 @@ pub fn run(args: &SnapshotArgs) -> Result<()> {
     let result = make_snapshots(args, &name);
     new_file::remove_left(args.disks.iter().map(|disk| args.dir.as_deref().unwrap_or(dir_of(disk))));
     result
+}
+
+/// Other tools have a `snapshot list` subcommand. Here `list` would be a file name, so point to the right command unless that file exists.
+fn reject_list_subcommand(images: &[PathBuf]) -> Result<()> {
+    let means_list = images.first().is_some_and(|first| first == Path::new("list") && first.symlink_metadata().is_err());
+    ensure!(!means_list, "there is no image named 'list'; to list snapshots, run 'luna disks --snapshots'");
+    Ok(())
 }
 
 fn make_snapshots<'a>(args: &'a SnapshotArgs, name: &str) -> Result<()> {
@@ -92,4 +100,20 @@ fn make_snapshots<'a>(args: &'a SnapshotArgs, name: &str) -> Result<()> {
 /// Date and time, as the name of a snapshot.
 fn now() -> String {
     jiff::Timestamp::now().strftime("%Y-%m-%d-%H%M%SZ").to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn snapshot_list_points_to_the_right_command() {
+        let check = |line: &str| reject_list_subcommand(&line.split(' ').map(PathBuf::from).collect::<Vec<_>>());
+        for line in ["list", "list /srv/vms"] {
+            assert!(check(line).is_err_and(|e| e.to_string().contains("luna disks --snapshots")), "{line}");
+        }
+        for line in ["/srv/vms/list", "web.raw list"] {
+            assert!(check(line).is_ok(), "{line}");
+        }
+    }
 }

@@ -196,6 +196,10 @@ mod tests {
     #[test]
     fn settings_are_parsed() {
         assert_eq!(parse("lease=30s").expect("reads"), ("lease", 30_000));
+        assert_eq!(parse("lease=30").expect("reads"), ("lease", 30_000));
+        assert_eq!(parse("lease=2min").expect("reads"), ("lease", 120_000));
+        assert_eq!(parse("beat=400ms").expect("reads"), ("beat", 400));
+        assert_eq!(parse("failover=1h").expect("reads"), ("failover", 3_600_000));
         assert_eq!(parse("failover=default").expect("reads"), ("failover", 0));
         assert_eq!(parse("fence=lease").expect("reads"), ("fence", 1));
         let changes = Changes::parse(["label=vms", "level=4"].into_iter()).expect("reads");

@@ -53,8 +53,8 @@ pub struct UmountArgs {
     /// Detach the mount now, even if programs still use it
     #[arg(long, short)]
     pub lazy: bool,
-    /// Also if data waits for space on a full LUN: it is lost. With --lazy, end the requests of programs with errors, like 'umount -f'
-    #[arg(long)]
+    /// Unmount even if data is waiting for space on a full LUN; that data is lost. With --lazy, also fail all I/O of processes that use the mount
+    #[arg(long, short)]
     pub force: bool,
 }
 

@@ -1,0 +1,84 @@
+//! The layout of `luna --help`: the commands in groups.
+//!
+//! clap prints subcommands as a single list, so the grouped list goes into its help template. Only the grouping is declared here; names,
+//! aliases and summaries come from the command definitions.
+
+use clap::Command;
+use std::fmt::Write;
+
+struct Group {
+    heading: &'static str,
+    commands: &'static [&'static str],
+}
+
+const GROUPS: [Group; 5] = [
+    Group { heading: "Volumes", commands: &["mkfs", "mount", "umount", "grow", "trim", "volume", "tune"] },
+    Group { heading: "Disk images", commands: &["import", "attach", "detach", "limit", "quota"] },
+    Group { heading: "Snapshots and clones", commands: &["snapshot", "clone", "rollback", "diff", "du", "split"] },
+    Group { heading: "Monitoring and repair", commands: &["status", "disks", "top", "events", "doctor", "fsck", "confirm-dead"] },
+    Group { heading: "Testing and debugging", commands: &["certify", "serve", "demo", "dump"] },
+];
+
+/// Makes the help of the top-level command list its subcommands in groups.
+pub fn with_groups(luna: Command) -> Command {
+    let header = *luna.get_styles().get_header();
+    let literal = *luna.get_styles().get_literal();
+    let width = GROUPS.iter().flat_map(|group| group.commands).map(|name| name.len()).max().unwrap_or(0);
+    let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
+    for group in &GROUPS {
+        let _ = writeln!(template, "\n{header}{}:{header:#}", group.heading);
+        for command in group.commands.iter().filter_map(|name| luna.find_subcommand(name)) {
+            let _ = writeln!(template, "  {literal}{:<width$}{literal:#}  {}", command.get_name(), summary(command));
+        }
+    }
+    let _ = write!(template, "\n{header}Options:{header:#}\n{{options}}{{after-help}}");
+    luna.help_template(template)
+}
+
+fn summary(command: &Command) -> String {
+    let mut text = command.get_about().map(ToString::to_string).unwrap_or_default();
+    for alias in command.get_visible_aliases() {
+        let _ = write!(text, " [alias: {alias}]");
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::Cli;
+    use clap::CommandFactory;
+
+    fn help_for(line: &str) -> String {
+        let outcome = with_groups(Cli::command()).try_get_matches_from(line.split(' ')).expect_err(line);
+        assert_eq!(outcome.exit_code(), 0, "{line}: {outcome}");
+        outcome.to_string()
+    }
+
+    #[test]
+    fn every_visible_command_is_in_exactly_one_group() {
+        let luna = Cli::command();
+        let mut visible: Vec<&str> = luna.get_subcommands().filter(|command| !command.is_hide_set()).map(Command::get_name).collect();
+        let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|group| group.commands).copied().collect();
+        visible.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(grouped, visible);
+    }
+
+    #[test]
+    fn the_overview_shows_the_groups_and_fits_into_100_columns() {
+        for line in ["luna help", "luna --help", "luna -h"] {
+            let text = help_for(line);
+            assert!(text.contains("\nSnapshots and clones:\n  snapshot      Create read-only snapshots"), "{text}");
+            assert!(text.contains("[alias: unmount]") && text.contains("--version") && !text.contains("wreck"), "{text}");
+            assert!(text.lines().all(|row| row.len() <= 100), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_help_command_is_the_same_as_the_flag() {
+        for command in ["mount", "fsck", "volume replace"] {
+            assert_eq!(help_for(&format!("luna help {command}")), help_for(&format!("luna {command} --help")));
+        }
+    }
+}
