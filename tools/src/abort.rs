@@ -31,7 +31,7 @@ pub fn on_panic() {
             std::thread::sleep(Duration::from_secs(1));
             std::process::abort()
         });
-        let _ = writeln!(std::io::stderr(), "luna: internal error, this process ends: {text} (thread {thread}, {place})");
+        let _ = writeln!(std::io::stderr(), "luna: internal error, aborting: {text} (thread {thread}, {place})");
         let trace = Backtrace::capture();
         if trace.status() == BacktraceStatus::Captured {
             let _ = writeln!(std::io::stderr(), "{trace}");
@@ -64,9 +64,6 @@ mod tests {
         assert_eq!(ended.status.signal(), Some(libc::SIGABRT), "{out}{err}");
         assert!(!ended.status.core_dumped() && !out.contains("went on"), "{out}{err}");
         assert_eq!(err.lines().count(), 1, "{err}");
-        assert!(
-            err.starts_with("luna: internal error, this process ends: two different; records (thread luna-beats, tools/src/abort.rs:"),
-            "{err}"
-        );
+        assert!(err.starts_with("luna: internal error, aborting: two different; records (thread luna-beats, tools/src/abort.rs:"), "{err}");
     }
 }

@@ -1,5 +1,5 @@
-//! Whether the LUNs of a mount answer. While one is away, the kernel keeps every program that needs it, and even SIGKILL does not end the wait.
-//! So a command asks the daemon first.
+//! Checks that the LUNs of a mount respond. While a LUN is unreachable, every process that needs it blocks in the kernel, and not even
+//! SIGKILL ends the wait. Commands therefore ask the daemon before they touch the volume.
 //!
 //! Invariant: nothing here reads from the volume. Only root can ask the daemon; the commands of other users start without this check.
 
@@ -17,13 +17,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Interval of the questions while a command waits for the LUN.
+/// Polling interval while a command waits for the LUN.
 const TICK: Duration = Duration::from_millis(300);
 
-/// What to do while the LUN is away.
+/// What to do while the LUN is unreachable.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct Patience {
-    /// If the LUN does not answer, wait for it; Ctrl-C ends the wait. Without this option, the command ends at once
+    /// If the LUN is unreachable, wait for it instead of failing; press Ctrl-C to stop waiting
     #[arg(long)]
     pub wait: bool,
 }
@@ -43,12 +43,14 @@ fn silent_lun(dir: &Path) -> Result<Option<(String, Duration)>> {
 /// Fails if a LUN of the mount does not answer, or waits for it. Keep the result as long as the command uses the volume: if the LUN goes away
 /// meanwhile, it says so. `patience`: `None` if the command cannot wait.
 pub fn require_lun(mount: &Mount, patience: Option<Patience>) -> Result<Reminder> {
-    let (dir, begun, mut is_told) = (mount.dir.clone(), Instant::now(), false);
+    let dir = mount.dir.clone();
+    let begun = Instant::now();
+    let mut is_told = false;
     while let Some((lun, silence)) = silent_lun(&dir)? {
         let what = format!("{lun} has not answered for {} s", silence.as_secs());
         let Some(Patience { wait: true }) = patience else {
-            let how = if patience.is_some() { "; --wait waits for it" } else { "" };
-            bail!("{what}, so nothing was done; check the paths to it with 'luna status {}'{how}", path(&dir));
+            let how = if patience.is_some() { ", or use --wait to wait for it" } else { "" };
+            bail!("{what}, so nothing was done; check its paths with 'luna status {}'{how}", path(&dir));
         };
         if !is_told {
             eprintln!("luna: {what}; waiting for it");
@@ -57,7 +59,7 @@ pub fn require_lun(mount: &Mount, patience: Option<Patience>) -> Result<Reminder
         std::thread::sleep(TICK);
     }
     if is_told {
-        eprintln!("luna: it answers again, after {} s", begun.elapsed().as_secs());
+        eprintln!("luna: the LUN is reachable again after {} s", begun.elapsed().as_secs());
     }
     Ok(Reminder::new(move || {
         // the daemon needs some seconds to know it
@@ -66,7 +68,9 @@ pub fn require_lun(mount: &Mount, patience: Option<Patience>) -> Result<Reminder
                 std::thread::sleep(3 * TICK);
                 continue;
             };
-            return eprintln!("luna: {lun} does not answer; waiting for it. What has begun may take effect even if you end this command");
+            return eprintln!(
+                "luna: {lun} is unreachable; waiting for it. The operation may still take effect even if you interrupt this command"
+            );
         }
     }))
 }

@@ -24,7 +24,7 @@ pub fn existing_content(disk: &dyn Disk) -> Result<Option<String>> {
     Ok(probe::probe(&head).or(other).map(str::to_owned))
 }
 
-/// Fails if the LUN is a file that this machine uses through a loop device.
+/// Fails if the LUN is a file that this host uses through a loop device.
 pub fn require_no_loop(name: &str) -> Result<()> {
     match luna_lun::device::busy_loop(std::path::Path::new(name)) {
         Some(device) => bail!("{name} is in use through {}; unmount that first", device.display()),

@@ -30,9 +30,9 @@ use std::{
 };
 
 /// Time limit of a reply.
-const REPLY: Duration = Duration::from_secs(10);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit of a reply for which the daemon has nothing to do. Without it, the command goes on.
-const AT_ONCE: Duration = Duration::from_secs(2);
+const QUICK_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state of the mount on `dir`.
 pub fn status(dir: &Path) -> Result<Reply<Status>> {
@@ -43,12 +43,14 @@ pub fn status(dir: &Path) -> Result<Reply<Status>> {
 pub fn disks(dir: &Path) -> Result<Disks> {
     let reply = ask(dir, &Command::Disks)?;
     // an empty list would say that no disk is in use
-    reply.unreadable.map_or(Ok(reply.fields), |why| bail!("cannot read the disks that the daemon of {} reports: {why}", dir.display()))
+    reply
+        .unreadable
+        .map_or(Ok(reply.fields), |why| bail!("cannot parse the list of images that the daemon of {} reports: {why}", dir.display()))
 }
 
 /// Sends a command to the daemon of the mount on `dir`. Returns its reply; an error that it reports is an error here.
 pub fn ask<T: DeserializeOwned + Default>(dir: &Path, command: &Command) -> Result<Reply<T>> {
-    ask_with_timeout(dir, command, REPLY)
+    ask_with_timeout(dir, command, REPLY_TIMEOUT)
 }
 
 /// [`ask`] with another time limit.
@@ -96,16 +98,16 @@ fn connect(dir: &Path) -> Result<UnixStream> {
     };
     let stream = UnixStream::connect(&path).or_else(by_earlier).map_err(|e| match e.kind() {
         // others cannot even see whether there is a daemon
-        _ if !geteuid().is_root() => anyhow!("only root can ask the daemon of {}: run this as root", dir.display()),
+        _ if !geteuid().is_root() => anyhow!("only root can query the daemon of {}: run this as root", dir.display()),
         ErrorKind::ConnectionRefused => anyhow!(
-            "the daemon of {} has ended, and programs have lost their files there: end them, run 'luna umount {}', then mount again",
+            "the daemon of {} has exited; stop the processes that use the mount, run 'luna umount {}', then mount again",
             dir.display(),
             luna_node::paste::path(dir)
         ),
         _ => anyhow!("cannot connect to the daemon of {} at {}: {e}", dir.display(), path.display()),
     })?;
-    stream.set_read_timeout(Some(REPLY))?;
-    stream.set_write_timeout(Some(REPLY))?;
+    stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
+    stream.set_write_timeout(Some(REPLY_TIMEOUT))?;
     Ok(stream)
 }
 
@@ -125,7 +127,7 @@ pub fn freeze(dir: &Path, limit: Duration) -> Result<Freeze> {
     match Reply::<Frozen>::parse(&reply) {
         Ok(reply) if reply.frozen => Ok(Freeze { stream }),
         Err(AskError::Failed(error)) => bail!("{}: {error}", dir.display()),
-        _ => bail!("the daemon of {} cannot freeze the volume: it is another version of luna", dir.display()),
+        _ => bail!("the daemon of {} cannot freeze the volume: it runs a different version of luna", dir.display()),
     }
 }
 
@@ -159,7 +161,7 @@ impl Farewell {
     /// Asks the daemon of the mount on `dir`. Call it before the unmount. `None`: the daemon is older and does not know the question.
     pub fn ask(dir: &Path) -> Option<Self> {
         let stream = connect(dir).ok()?;
-        stream.set_read_timeout(Some(AT_ONCE)).ok()?;
+        stream.set_read_timeout(Some(QUICK_REPLY_TIMEOUT)).ok()?;
         send(&stream, &Command::AwaitLeave).ok()?;
         let mut stream = BufReader::new(stream);
         match next_line(&mut stream) {
@@ -177,7 +179,7 @@ impl Farewell {
             self.had_stopped = stopped;
             reply = next_line(&mut self.stream);
         }
-        let ended = || "its daemon ended before that".to_owned();
+        let ended = || "its daemon exited first".to_owned();
         let (trouble, lost_bytes) = match reply {
             Some(Leaving::Ended { left, why, lost_bytes }) => ((!left).then(|| why.unwrap_or_else(ended)), lost_bytes),
             Some(Leaving::Unknown(_)) => (None, 0),
@@ -247,6 +249,6 @@ mod tests {
         // a busy daemon, and an older one
         assert_eq!(parting("{\"waits\":true,\"stopped\":true}\n{\"left\":true}\n"), ends(0, None, true));
         assert_eq!(parting("{\"error\":\"unknown command\"}\n"), ends(0, None, false));
-        assert_eq!(parting(""), ends(0, Some("its daemon ended before that"), false));
+        assert_eq!(parting(""), ends(0, Some("its daemon exited first"), false));
     }
 }

@@ -43,7 +43,7 @@ const LUN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The reservation key of this process.
 pub static KEY: std::sync::LazyLock<u64> = std::sync::LazyLock::new(|| fastrand::u64(1..));
 
-/// The clock of this machine (CLOCK_BOOTTIME).
+/// The clock of this host (CLOCK_BOOTTIME).
 struct Time;
 
 impl Clock for Time {
@@ -196,16 +196,19 @@ pub fn require_unmounted(disk: &dyn Disk, lun: &str, (id, sb): (VolumeId, &Super
 pub fn mark_under_repair(disk: &dyn Disk, lun: &str, warn: &dyn Fn(&str), did: &mut dyn FnMut(Did)) -> Result<bool> {
     let (id, sb) = luna_label::superblock::read_superblock_to_write(disk)?;
     let level = slots::newest_record(disk, id, &sb)?.map_or(0, |r| r.settings.level);
-    ensure!(level <= FEATURE_LEVEL, "{lun} uses feature level {level}, this luna knows up to {FEATURE_LEVEL}; repair it with a newer one");
+    ensure!(
+        level <= FEATURE_LEVEL,
+        "{lun} uses feature level {level}, but this version of luna supports only up to {FEATURE_LEVEL}; repair it with a newer version"
+    );
     let was_marked = luna_label::superblock::is_marked(disk)?;
     let first = beats(disk)?;
     require_unmounted(disk, lun, (id, &sb))?;
     let suspects = not_unmounted(disk)?;
     if !suspects.is_empty() {
         let (hosts, ms) = (suspects.join(", "), silence_ms(disk)?);
-        warn(&format!("not unmounted by {hosts}; waiting {}.{} s, until they can write no more", ms / 1000, ms % 1000 / 100));
+        warn(&format!("not unmounted by {hosts}; waiting {}.{} s until they can no longer write", ms / 1000, ms % 1000 / 100));
         if !stays_silent(disk, &first)? {
-            bail!("{lun} is in use by a host of {hosts}; unmount it there first, or check it with -n");
+            bail!("{lun} is in use by one of these hosts: {hosts}; unmount it there first, or check it with -n");
         }
     }
     // an interrupted repair has no slot, so no record lists it: fence it here, or a write that its kernel still holds may replace the mark

@@ -1,6 +1,6 @@
 //! Finds a LUN by the label or id of the volume on it: `LABEL=` and `UUID=`, as in fstab.
 //!
-//! Searches all block devices of the machine, except the single paths of a multipath device. Invariant: if two LUNs match, both are
+//! Searches all block devices of this host, except the single paths of a multipath device. Invariant: if two LUNs match, both are
 //! rejected, unless both are parts of one volume. When an array copies a LUN, the copy has the same id, but it is not the volume that the
 //! other hosts use.
 
@@ -58,18 +58,18 @@ fn chosen(text: &str, found: &[(PathBuf, Volume)], are_different: &dyn Fn(&[Stri
     let volumes: BTreeSet<_> = found.iter().map(|(_, volume)| volume.0).collect();
     match names.as_slice() {
         [one] => Ok(one.clone()),
-        [] => bail!("no block device of this machine holds a Luna volume with {text}; see 'lsblk', and scan for the LUN"),
+        [] => bail!("no block device on this host holds a Luna volume with {text}; check 'lsblk' and rescan for the LUN"),
         _ if volumes.len() > 1 => bail!(
-            "{} are different volumes with {text}; give one of them as UUID=ID, and another label with 'luna tune DIR label=NAME'",
+            "{} are different volumes with {text}; select one with UUID=ID, and relabel it with 'luna tune DIR label=NAME'",
             found.iter().map(|(path, volume)| format!("{} (UUID={})", path.display(), uuid(&volume.0))).collect::<Vec<_>>().join(" and ")
         ),
         // LUNs of one volume, each with an identity of its own
         [first, ..] if are_different(&names) => Ok(first.clone()),
-        many => bail!("{} all hold {text}: all but one are copies; give the device itself", many.join(" and ")),
+        many => bail!("{} all hold {text}: all but one are copies; specify the device by its path", many.join(" and ")),
     }
 }
 
-/// The block devices of this machine with another volume that has this label. `own`: the id of the volume, with or without `-`.
+/// The block devices of this host with another volume that has this label. `own`: the id of the volume, with or without `-`.
 pub fn others_with(label: &str, own: &str) -> Result<Vec<String>> {
     if label.is_empty() {
         return Ok(Vec::new());
@@ -81,7 +81,7 @@ pub fn others_with(label: &str, own: &str) -> Result<Vec<String>> {
 
 /// Fails if a volume must not have this label.
 pub fn check_label(label: &str) -> Result<()> {
-    ensure!(label.len() <= 63, "the label has {} bytes, at most 63 are allowed", label.len());
+    ensure!(label.len() <= 63, "the label is {} bytes long, but at most 63 are allowed", label.len());
     let is_plain = !label.contains(char::is_control) && label.trim_matches(|c: char| c.is_whitespace() || "\"'".contains(c)) == label;
     ensure!(is_plain, "the label {label:?} begins or ends with a space or a quote, or has a control character; mount(8) could not find it");
     Ok(())

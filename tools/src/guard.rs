@@ -51,7 +51,7 @@ pub fn start(dir: &Path, lun: &luna_lun::LunSpec) -> Option<Guard> {
     if let Err(e) = &started {
         tracing::warn!(
             error = format!("{e:#}"),
-            "cannot start the guard process; if this daemon is killed, programs that use the mount may hang"
+            "cannot start the cleanup process; if this daemon is killed, processes that use the mount may hang"
         );
     }
     started.ok()
@@ -60,7 +60,7 @@ pub fn start(dir: &Path, lun: &luna_lun::LunSpec) -> Option<Guard> {
 fn try_start(dir: &Path, lun: &luna_lun::LunSpec) -> Result<Guard> {
     let mount = crate::mounts::at(dir)?.filter(crate::mounts::Mount::is_luna).context("the mount is gone")?;
     let abort = mount.control_file("abort", OFlags::WRONLY).context("cannot open the FUSE connection's control file")?;
-    let mut command = Command::new(std::env::current_exe().context("cannot find this program")?);
+    let mut command = Command::new(std::env::current_exe().context("cannot find the luna executable")?);
     command.args(["guard", &std::process::id().to_string(), &lun.to_string()]);
     let process = command.stdin(abort.try_clone()?).stdout(Stdio::null()).spawn().context("cannot start a process")?;
     let lun = luna_lun::san_disk_number(Path::new(&lun.to_string()));

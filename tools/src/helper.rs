@@ -166,7 +166,7 @@ fn parse_fsck(args: &[OsString]) -> Result<FsckArgs, String> {
     let chosen = [call.no_write, call.preen, call.yes].iter().filter(|f| **f).count();
     match (call.lun.is_empty(), chosen) {
         (true, _) => Err("no LUN given".into()),
-        (_, 2..) => Err("-n, -p and -y exclude each other".into()),
+        (_, 2..) => Err("-n, -p and -y are mutually exclusive".into()),
         _ => Ok(call),
     }
 }

@@ -1,4 +1,4 @@
-//! Where the documentation lies on this machine, for messages that name a page.
+//! Where the documentation is installed on this host, for messages that name a page.
 
 use std::path::Path;
 

@@ -99,8 +99,8 @@ pub fn chosen(dir: Option<&Path>) -> Result<Mount> {
         let names: Vec<String> = all.iter().map(|m| m.dir.display().to_string()).collect();
         return match (all.pop(), names.len()) {
             (Some(mount), 1) => Ok(mount),
-            (None, _) => bail!("there is no Luna mount on this host; 'luna mount LUN DIR' makes one"),
-            _ => bail!("there are several Luna mounts on this host; give one of them: {}", names.join(", ")),
+            (None, _) => bail!("there is no Luna mount on this host; mount a volume with 'luna mount LUN DIR'"),
+            _ => bail!("there are several Luna mounts on this host; specify one of them: {}", names.join(", ")),
         };
     };
     luna_at(dir)

@@ -1,4 +1,4 @@
-//! Keeps the daemon of a mount running while the machine is short of memory.
+//! Keeps the daemon of a mount running while the host is short of memory.
 //!
 //! The kernel may have to write dirty pages through this daemon before it can free memory. If the daemon itself waited for free memory,
 //! both would wait forever. So its memory is never swapped out, its allocations never wait for a file system, and the OOM killer spares

@@ -14,7 +14,7 @@ pub fn parse(text: &str) -> Result<u64, String> {
     };
     // 1,500G: some people write the thousands like that, and others the fraction
     if number.split_once(',').is_some_and(|(_, fraction)| fraction.len() == 3) {
-        return Err(format!("'{text}' can mean two sizes: write it without a comma"));
+        return Err(format!("size '{text}' is ambiguous; write it without a comma"));
     }
     let value: f64 = number.replacen(',', ".", 1).parse().map_err(|_| invalid())?;
     let bytes = value * (1u64 << shift) as f64;
@@ -66,6 +66,6 @@ mod tests {
         for text in ["", "x", "12Q", "G", "1..5G", "-1", "99999P", "1,5,0G", "1,5.0G", "10i", "10Gbit", "10 G B", "5é"] {
             assert!(parse(text).is_err(), "{text}");
         }
-        assert!(parse("1,500G").is_err_and(|e| e.contains("two sizes")));
+        assert!(parse("1,500G").is_err_and(|e| e.contains("ambiguous")));
     }
 }

@@ -29,7 +29,7 @@ if [ -n "${SAN_nvme:-}" ]; then
     is "  which continues" "\[0\]" put /mnt/h1/f alone
     san remove h2; san connect h2
 fi
-is "one disk has one mount on a machine" "in use on this machine.*\[1\]" one_line luna mount /dev/san/h1 /mnt/h2 --name again
+is "one disk has one mount on a machine" "in use on this host.*\[1\]" one_line luna mount /dev/san/h1 /mnt/h2 --name again
 is "by label: not found" "no block device.*LABEL=vms.*\[1\]" one_line luna mount LABEL=vms /mnt/h2
 id=$(luna dump /dev/san/h1 superblock --json | sed -n 's/.*"volume": *"\([^"]*\)".*/\1/p'); [ -n "$id" ] || id=$(luna status /dev/san/h1 | sed -n 's/.*) \([0-9a-f-]*\) on.*/\1/p')
 is "by id: several devices have it, so they are copies" "$(device h1) and .*$(device h2) all hold UUID.*\[1\]" one_line luna mount "UUID=$id" /mnt/h2

@@ -44,8 +44,8 @@ fn snapshots_by_name_and_the_way_back() -> Result {
     let beside = luna_tests::run_in(&c.dir, &luna_tests::luna_bin().display().to_string(), &["diff", &disk, "before"])?;
     ensure!(beside == changed, "a directory with the name of the snapshot matters");
     says(&c.luna(&["diff", &disk, &format!("{disk}@before")])?, &["the snapshot comes first"])?;
-    says(&c.luna(&["rollback", &format!("{disk}@before"), &disk])?, &["the disk comes first"])?;
-    says(&c.luna(&["rollback", &disk, "after"])?, &["web.raw@after", "it has before"])?;
+    says(&c.luna(&["rollback", &format!("{disk}@before"), &disk])?, &["the image comes first"])?;
+    says(&c.luna(&["rollback", &disk, "after"])?, &["web.raw@after", "its snapshots are: before"])?;
     fs::remove_file(&disk)?;
     let out = c.luna(&["rollback", &disk, "before"])?;
     says(&out, &["does not exist", "luna clone"])?;

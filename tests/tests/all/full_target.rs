@@ -249,11 +249,11 @@ fn an_unmount_does_not_lose_data_that_waits_for_space() -> Result {
         ensure!(listed.err.contains("only disks in use are listed"), "{}", listed.err);
     }
     let refused = c.luna(&["umount", &c.hosts[0].dir.display().to_string()])?;
-    ensure!(refused.code == 1 && refused.err.contains("wait for space on the full LUN") && c.is_mounted(0), "{}", refused.err);
+    ensure!(refused.code == 1 && refused.err.contains("waiting for space on the full LUN") && c.is_mounted(0), "{}", refused.err);
     let lazy = c.luna(&["umount", "--lazy", &c.hosts[0].dir.display().to_string()])?;
     ensure!(lazy.code == 1 && c.is_mounted(0), "{}", lazy.err);
     let forced = c.luna(&["umount", "--force", &c.hosts[0].dir.display().to_string()])?;
-    ensure!(forced.code == 4 && forced.err.contains("are lost"), "{}: {}", forced.code, forced.err);
+    ensure!(forced.code == 4 && forced.err.contains("was lost"), "{}: {}", forced.code, forced.err);
     tool("mount", &["-o", "remount,size=300m", &disk.0.display().to_string()])?;
     c.mount(0)?;
     fs::write(&big, &data)?;

@@ -104,7 +104,7 @@ fn directories_do_not_carry_their_files_past_a_limit() -> Result {
     log.sync_all()?;
     ensure!(log.metadata()?.len() > 25 * MIB as u64, "{} bytes were written", log.metadata()?.len());
     drop(log);
-    for (dir, options, reason) in [("", &["--size", "1G"][..], "whole volume"), ("outside", &["--remove"], "no quota of its own")] {
+    for (dir, options, reason) in [("", &["--size", "1G"][..], "root of the volume"), ("outside", &["--remove"], "no quota of its own")] {
         let out = c.luna(&[&["quota", &c.path(0, dir).display().to_string()], options].concat())?;
         ensure!(out.code == 1 && out.err.contains(reason) && out.err.lines().count() == 1, "{}", out.err);
     }

@@ -412,7 +412,7 @@ fn a_status_names_the_lun_that_is_away() -> Result {
     fs::rename(&hidden, &socket)?;
     drop(more);
     let text = |command: &[&str]| c.luna(&[command, &[&dir]].concat()).map_or(String::new(), |out| out.out);
-    let named = format!("{address} has completed no request");
+    let named = format!("{address} has completed no I/O");
     wait_until("the LUN is named", LIMIT, || text(&["volume", "status"]).contains(&named))?;
     let named = format!("{address} has not answered this host");
     wait_until("the LUN is named when programs wait", LIMIT, || text(&["status"]).contains(&named))?;
@@ -423,7 +423,7 @@ fn a_status_names_the_lun_that_is_away() -> Result {
     // on a busy machine, a heartbeat can take longer than the status accepts
     wait_until("no LUN is named any more", LIMIT, || {
         let said = text(&["volume", "status"]);
-        !said.is_empty() && !said.contains("no request")
+        !said.is_empty() && !said.contains("no I/O")
     })?;
     // a LUN whose volume is gone can be used again
     c.umount_all()?;

@@ -1,4 +1,4 @@
-//! `luna attach`: a disk file as a block device that the kernel serves. The daemon does the work (`node/src/commands/attach/mod.rs`).
+//! `luna attach`: makes a disk image available as a block device that bypasses FUSE. The daemon does the work (`node/src/commands/attach/mod.rs`).
 
 use crate::{away::require_lun_of, control, mounts};
 use anyhow::{Context, Result, bail, ensure};
@@ -13,23 +13,24 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
 /// Arguments of `luna attach`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Prints the path of the device, which is the same on every host. Open it without a cache (QEMU: host_device with cache=none). \
-Several hosts can attach a disk at the same time, so a virtual machine can migrate between them. It could also start on two \
-hosts: Proxmox VE and Luna's hook for libvirt prevent that.
+    after_help = "Prints the path of the device, which is the same on every host. Open it without caching (in QEMU: host_device with \
+cache=none). An image can be attached on several hosts at the same time, which allows live migration. Attaching does not prevent a VM from \
+being started on two hosts; Proxmox VE and Luna's libvirt hook do.
 
-The file may be thin and have snapshots. If the LUN is a disk with persistent reservations, the kernel reads and overwrites written blocks \
-at the speed of the LUN. All other requests go through the file. Run the command again after the file has grown.
+The image may be thin-provisioned and have snapshots. If the LUN is a block device with persistent reservations, reads and overwrites of \
+written blocks bypass FUSE and run at the speed of the LUN. All other I/O goes through FUSE. Run the command again after enlarging the image.
 
 Examples:
   luna attach /srv/vms/web.raw"
 )]
 pub struct AttachArgs {
-    /// The disk file on a Luna mount
+    /// The disk image, on a Luna mount
+    #[arg(value_name = "IMAGE")]
     pub file: PathBuf,
-    /// Fail unless the kernel can serve the disk, multipath queues requests, and the LUN takes discards
+    /// Fail unless kernel bypass is possible, multipath queues I/O, and the LUN supports discard
     #[arg(long)]
     pub direct: bool,
-    /// Only print the device, or nothing if the file is not attached on this host
+    /// Only print the device, or nothing if the image is not attached on this host
     #[arg(long, conflicts_with = "direct")]
     pub show: bool,
 }
@@ -60,7 +61,7 @@ pub(super) fn inode_of(device: &str) -> Option<u64> {
     device.split('-').nth(2)?.parse().ok()
 }
 
-/// Arguments of the process that makes the loop device of an attached disk.
+/// Arguments of the process that makes the loop device of an attached image.
 #[derive(Debug, clap::Args)]
 pub struct LoopDeviceArgs {
     /// The mount point
@@ -109,7 +110,7 @@ pub fn run(args: &AttachArgs) -> Result<()> {
                 let bar = bar.get_or_insert_with(|| ProgressBar::new(bytes).with_style(super::bar_style("writing zeroes")));
                 bar.set_position(prepared_bytes);
             }
-            None => bail!("cannot parse the reply of the daemon: {}", reply.json),
+            None => bail!("cannot parse the daemon's reply: {}", reply.json),
         }
     }
 }

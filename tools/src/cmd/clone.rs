@@ -1,4 +1,4 @@
-//! `luna clone`: new disks with the content of a disk or a snapshot. They share its blocks ([`super::versions`]).
+//! `luna clone`: new images with the content of an image or a snapshot. They share its blocks ([`super::versions`]).
 
 use super::versions::{
     names::dir_of,
@@ -11,12 +11,14 @@ use std::path::PathBuf;
 
 /// Arguments of `luna clone`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:
+#[command(after_help = "A clone is created instantly, whatever its size. It shares its blocks with the source until they are overwritten.
+
+Examples:
   luna clone /srv/vms/template.raw /srv/vms/web1.raw /srv/vms/web2.raw")]
 pub struct CloneArgs {
-    /// A disk, which may be in use, or a snapshot
+    /// A disk image, which may be in use, or a snapshot
     pub source: PathBuf,
-    /// The new disks, on the same mount
+    /// The clones to create, on the same mount
     #[arg(required = true)]
     pub targets: Vec<PathBuf>,
     #[command(flatten)]
@@ -30,7 +32,7 @@ pub fn run(args: &CloneArgs) -> Result<()> {
     let mut last = None;
     let result = args.targets.iter().try_for_each(|target| {
         let mut file = NewFile::create("clone", &source, target.clone())?;
-        // a new token for each: it ends soon
+        // Tokens expire quickly, so each clone gets a new one.
         file.fill("clone", &source.token()?, "", std::slice::from_ref(&args.source))?;
         file.give_rights(&source)?;
         file.publish()?;
@@ -38,7 +40,7 @@ pub fn run(args: &CloneArgs) -> Result<()> {
         NewFile::keep([file]);
         Ok(())
     });
-    // also those before one that failed
+    // If one clone failed, the earlier ones must still be made durable.
     let result = last.map_or(Ok(()), |target| make_durable(target)).and(result);
     new_file::remove_left(args.targets.iter().map(|target| dir_of(target)));
     result

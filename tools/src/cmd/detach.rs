@@ -12,7 +12,8 @@ use std::path::{Path, PathBuf};
   luna detach /srv/vms/web.raw
   luna detach /dev/mapper/luna-3f9a01c7-21532")]
 pub struct DetachArgs {
-    /// The disk file, or its device
+    /// The disk image, or its block device
+    #[arg(value_name = "IMAGE")]
     pub file: PathBuf,
 }
 
@@ -31,5 +32,5 @@ fn find_device(device: &Path) -> Result<(PathBuf, u64)> {
         Some((mount.dir, inode_of(&disks.iter().find(|disk| Path::new(&disk.device) == device)?.device)?))
     };
     let found = mounts::all_luna()?.into_iter().find_map(has_it);
-    found.with_context(|| format!("{} is no attached disk of this host; 'luna status' lists them", device.display()))
+    found.with_context(|| format!("{} is not an attached image on this host; 'luna status' lists the attached images", device.display()))
 }

@@ -1,4 +1,4 @@
-//! `luna diff`: the ranges in which a disk differs from one of its snapshots. The daemon compares (`fs/src/mount/sharing.rs`).
+//! `luna diff`: the ranges in which an image differs from one of its snapshots. The daemon compares (`fs/src/mount/sharing.rs`).
 
 use super::versions::{
     attribute::{read, token},
@@ -15,19 +15,20 @@ use std::path::{Path, PathBuf};
 /// Arguments of `luna diff`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Prints the offset and the length of each range in bytes, and 'data', or 'zero' if it reads as zeroes now. The time depends \
-on how much has changed, not on the size of the disk.
+    after_help = "Prints one line per changed range: its offset and length in bytes, followed by 'data', or by 'zero' if it now reads as \
+zeros. The run time depends on the amount of change, not on the size of the image.
 
-For an incremental backup, make a new snapshot and compare it with that of the last backup. Read the ranges from the new snapshot. Set the \
-size of the backup to the size of the new snapshot first. Then the old snapshot can be deleted.
+For an incremental backup, take a new snapshot and compare it with the snapshot of the previous backup. Resize the backup to the size of the \
+new snapshot, then copy the changed ranges from that snapshot. Afterwards you can delete the old snapshot.
 
 Examples:
   luna diff /srv/vms/web.raw@monday /srv/vms/web.raw@tuesday"
 )]
 pub struct DiffArgs {
-    /// The older content: a snapshot, or for DISK@NAME beside the disk, NAME
+    /// The older snapshot: its path, or just NAME for IMAGE@NAME in the image's directory
     pub snapshot: PathBuf,
-    /// The newer content: the disk, a later snapshot, or a clone
+    /// What to compare it with: the image, a later snapshot, or a clone
+    #[arg(value_name = "IMAGE")]
     pub disk: PathBuf,
     /// Print JSON
     #[arg(long)]
@@ -94,13 +95,15 @@ fn for_each_range(old: &Path, new: &Path, size: u64, each: &mut dyn FnMut(Range)
     while from != "end" {
         let page = read(new, &format!("{DIFF}{token}:{from}")).map_err(|e| match e.downcast_ref() {
             Some(&Errno::INVAL) => {
-                anyhow::anyhow!("{} is not a snapshot of {}, or of a disk that it was cloned from", old.display(), new.display())
+                anyhow::anyhow!("{} is not a snapshot of {}, or of an image that it was cloned from", old.display(), new.display())
             }
             Some(&Errno::STALE) => {
                 let (old, new) = (old.display(), new.display());
-                anyhow::anyhow!("{old} and {new} are not on the same mount, or the permissions of {old} have changed meanwhile")
+                anyhow::anyhow!("{old} and {new} are not on the same mount, or the permissions of {old} have changed in the meantime")
             }
-            Some(&Errno::NOSPC) => anyhow::anyhow!("the newest data of {} waits for space on a full LUN: see 'luna status'", new.display()),
+            Some(&Errno::NOSPC) => {
+                anyhow::anyhow!("recent writes to {} are waiting for space on a full LUN; see 'luna status'", new.display())
+            }
             _ => e,
         })?;
         for line in std::str::from_utf8(&page)?.lines() {

@@ -1,4 +1,4 @@
-//! `luna du`: the space that a file uses alone, and together with other versions. The daemon counts (`fs/src/mount/sharing.rs`).
+//! `luna du`: the exclusive and the shared space of images and snapshots. The daemon counts (`fs/src/mount/sharing.rs`).
 
 use super::versions::attribute::read;
 use crate::{away::require_lun_of, size::human};
@@ -10,17 +10,17 @@ use std::path::PathBuf;
 /// Arguments of `luna du`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "EXCLUSIVE becomes free if this file alone is deleted now. SHARED is what the file has in common with other disks and \
-snapshots. If two snapshots are deleted, more can become free than the sum.
+    after_help = "EXCLUSIVE is the space that deleting only this file would free. SHARED is the space that it shares with other images and \
+snapshots. Deleting several snapshots can free more than the sum of their exclusive space.
 
 Examples:
   luna du /srv/vms/web.raw /srv/vms/web.raw@*"
 )]
 pub struct DuArgs {
-    /// Disks and snapshots
-    #[arg(required = true, value_name = "DISK")]
+    /// Disk images and snapshots
+    #[arg(required = true, value_name = "IMAGE")]
     pub files: Vec<PathBuf>,
-    /// Print JSON, in bytes
+    /// Print JSON, with sizes in bytes
     #[arg(long)]
     pub json: bool,
 }
@@ -32,7 +32,7 @@ pub fn run(args: &DuArgs) -> Result<()> {
     for file in &args.files {
         let size = file.metadata().with_context(|| format!("cannot read {}", file.display()))?.len();
         let text = String::from_utf8(read(file, SPACE)?)?;
-        let space = Space::parse(&text).with_context(|| format!("cannot parse the reply of the luna daemon: {text}"))?;
+        let space = Space::parse(&text).with_context(|| format!("cannot parse the daemon's reply: {text}"))?;
         rows.push((file.display().to_string(), size, space.exclusive, space.shared));
     }
     if args.json {

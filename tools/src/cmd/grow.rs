@@ -12,14 +12,14 @@ const TIMEOUT: Duration = Duration::from_secs(180);
 /// Arguments of `luna grow`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Extend the LUN on the array first. Every host then reads the new size by itself. If a host does not see it, the command \
-names this host and changes nothing. Guests keep running.
+    after_help = "Extend the LUN on the array first. Each host then reads the new size automatically. If a host does not see it, the \
+command names that host and changes nothing. VMs keep running.
 
 Examples:
   luna grow /srv/vms"
 )]
 pub struct GrowArgs {
-    /// Mount point of the volume [default: the only Luna mount of this host]
+    /// Mount point of the volume [default: the only Luna mount on this host]
     pub dir: Option<PathBuf>,
     /// Print JSON
     #[arg(long)]
@@ -37,11 +37,12 @@ pub fn run(args: &GrowArgs) -> Result<()> {
         println!("{}", reply.json);
         return Ok(());
     }
-    let (before, now) = (reply.before_bytes, reply.bytes);
+    let before = reply.before_bytes;
+    let now = reply.bytes;
     if now > before {
-        println!("{} has {}, {} more than before", dir.display(), human(now), human(now - before));
+        println!("{} is now {}, {} more than before", dir.display(), human(now), human(now - before));
     } else {
-        println!("{} already has {}, the size of the LUN on this host", dir.display(), human(now));
+        println!("{} is already {}, the size of the LUN on this host", dir.display(), human(now));
         println!("If the LUN is larger on the array, rescan it on this host: {}, \"A larger LUN\"", page("san.md"));
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! `luna limit`: how many requests and bytes a second a disk may read and write. The limit is an extended attribute of the file, and the
+//! `luna limit`: the IOPS and throughput limits of an image (QoS). The limit is an extended attribute of the file, and the
 //! daemon of each host follows it (`fs/src/file/limit.rs`).
 
 use crate::{away::require_lun_of, mounts};
@@ -9,33 +9,34 @@ use serde_json::json;
 use std::path::{Path, PathBuf};
 
 /// Higher numbers limit nothing.
-const MOST: u32 = 10_000_000;
+const MAX_RATE: u32 = 10_000_000;
 
 /// Explains the command below its options.
-const HELP: &str = "Without options, shows the limits. They are stored with the file, and apply within a second on every host that has \
-it open, also while a virtual machine uses it. Each host counts for itself: if two hosts write one disk, each may use the whole limit. \
-Snapshots and clones start without limits. Only root can use this command.
+const HELP: &str = "Without options, shows the current limits. Limits are stored with the image and take effect within a second on every \
+host that has it open, even while a VM is running. They apply per host: if two hosts use the same image, each gets the full limit. \
+Snapshots and clones start without limits. This command requires root.
 
-An attached disk (luna attach) with a limit sends all its requests through the file.
+An attached image (see 'luna attach') that has a limit does not use kernel bypass; all of its I/O goes through FUSE.
 
 Examples:
   luna limit /srv/vms/web.raw --iops 500 --mibs 50
   luna limit /srv/vms/web.raw --mibs none
   luna limit /srv/vms/web.raw";
 
-/// `none` on the command line. Some people expect that 0 stops a disk, so that is explained.
+/// `none` on the command line. Some people expect that 0 blocks all I/O, so that is explained.
 const NONE: u32 = u32::MAX;
 
 /// Arguments of `luna limit`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub struct LimitArgs {
-    /// The disk file
+    /// The disk image
+    #[arg(value_name = "IMAGE")]
     pub disk: PathBuf,
-    /// Reads and writes per second, together; 'none' or 0 removes this limit
+    /// Maximum IOPS, reads and writes combined; 'none' or 0 removes this limit
     #[arg(long, value_name = "N", value_parser = parse)]
     pub iops: Option<u32>,
-    /// MiB per second, read and written together; 'none' or 0 removes this limit
+    /// Maximum throughput in MiB/s, reads and writes combined; 'none' or 0 removes this limit
     #[arg(long, value_name = "N", value_parser = parse)]
     pub mibs: Option<u32>,
     /// Print JSON
@@ -45,7 +46,7 @@ pub struct LimitArgs {
 
 /// Parses a rate; 0 and [`NONE`] are no limit.
 fn parse(text: &str) -> Result<u32, String> {
-    let number = if text == "none" { Some(NONE) } else { text.parse().ok().filter(|n| *n <= MOST) };
+    let number = if text == "none" { Some(NONE) } else { text.parse().ok().filter(|n| *n <= MAX_RATE) };
     number.ok_or_else(|| format!("'{text}' is not a limit; examples: 500, none"))
 }
 
@@ -60,7 +61,7 @@ fn describe(limit: Limit) -> String {
 pub fn run(args: &LimitArgs) -> Result<()> {
     let shown = args.disk.display();
     // for other users, the kernel hides the attribute
-    ensure!(rustix::process::geteuid().is_root(), "only root can see and set the limits of {shown}");
+    ensure!(rustix::process::geteuid().is_root(), "only root can view or set the limits of {shown}");
     let _lun = require_lun_of(&args.disk, None)?;
     let disk = args.disk.canonicalize().with_context(|| format!("cannot find {shown}"))?;
     ensure!(mounts::above(&disk)?.is_some(), "{shown} is not on a Luna mount");

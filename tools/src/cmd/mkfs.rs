@@ -25,7 +25,7 @@ use std::{
 };
 
 /// If more time has passed since the checks, they are repeated before the first write. A volume does not use a new LUN sooner.
-const SOON: Duration = Duration::from_millis(500);
+const MAX_CHECK_AGE: Duration = Duration::from_millis(500);
 
 /// Arguments of `luna mkfs`.
 #[derive(Debug, clap::Args)]
@@ -35,22 +35,23 @@ const SOON: Duration = Duration::from_millis(500);
 pub struct MkfsArgs {
     #[arg(value_name = "LUN", help = super::LUN_HELP)]
     pub lun: String,
-    /// Further LUNs, for one volume over all of them
+    /// Additional LUNs, for a volume that spans several
     #[arg(value_name = "LUN")]
     pub more: Vec<String>,
-    /// Files use the LUNs in turns, MiB by MiB, so that one disk file gets the bandwidth of all
+    /// Stripe data across the LUNs in units of 1 MiB, so that a single image gets their combined throughput
     #[arg(long, requires = "more")]
     pub stripe: bool,
-    /// Label of the volume, up to 63 bytes
+    /// Volume label, up to 63 bytes
     #[arg(long, short = 'L', default_value = "")]
     pub label: String,
-    /// How many hosts can mount the volume at the same time, 1 to 64
+    /// Maximum number of hosts that can mount the volume at the same time, 1 to 64; cannot be changed later
     #[arg(long, short = 'N', default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub slots: u32,
-    /// Let hosts with older versions of Luna mount it. Then it has no snapshots and quotas until 'luna tune DIR level=N' allows them
+    /// Allow older versions of Luna to mount the volume. Snapshots and quotas stay disabled until you run 'luna tune DIR level=N'
     #[arg(long)]
     pub compatible: bool,
-    /// Overwrite a LUN that holds other data. Twice: also a Luna volume that hosts have mounted; they are evicted first. Three times: also a part of a volume that is lost, but whose hosts did not unmount it
+    /// Overwrite a LUN that holds other data. Specify twice to overwrite even a mounted Luna volume, after evicting its hosts. Specify three
+    /// times to overwrite a LUN of an incomplete volume that its hosts never unmounted
     #[arg(long, short = 'f', action = clap::ArgAction::Count)]
     pub force: u8,
     /// Do not ask for confirmation
@@ -63,7 +64,8 @@ pub fn run(args: &MkfsArgs) -> Result<()> {
     crate::find::check_label(&args.label)?;
     let names = std::iter::once(&args.lun).chain(&args.more).map(|name| crate::find::lun(name)).collect::<Result<Vec<_>>>()?;
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    let (mut found, began) = (examine(args, &names)?, Instant::now());
+    let mut found = examine(args, &names)?;
+    let began = Instant::now();
     found.preset.warn();
     confirm(args, &names.join(" and "), &found)?;
     found = examine_again(args, &names, found, began)?;
@@ -122,7 +124,7 @@ fn examine(args: &MkfsArgs, names: &[&str]) -> Result<Contents> {
                 found.used.extend(usage.map(|usage| ((*name).to_owned(), usage)));
             }
             Users::NoHost => {
-                let what = "which no host uses there; nothing was written; --force overwrites it";
+                let what = "but that volume does not use this LUN; nothing was written; use --force to overwrite it";
                 ensure!(args.force > 0, "LUN {name} holds {content}, {what}");
                 found.unused.push((*name).to_owned());
             }
@@ -137,19 +139,22 @@ fn examine(args: &MkfsArgs, names: &[&str]) -> Result<Contents> {
 fn require_no_certify(args: &MkfsArgs, lun: &str, disk: &dyn Disk) -> Result<String> {
     let content = "an unfinished run of luna certify";
     super::certify::content::require_no_run(lun, disk, "nothing was written")?;
-    ensure!(args.force > 0, "LUN {lun} holds {content}; nothing was written. Run it again for a verdict; or --force overwrites it");
+    ensure!(
+        args.force > 0,
+        "LUN {lun} holds {content}; nothing was written. Run it again to get a verdict, or use --force to overwrite it"
+    );
     Ok(content.into())
 }
 
 /// Looks again if time has passed: a host may have mounted what is there, or a volume may have taken one of the LUNs.
 fn examine_again(args: &MkfsArgs, names: &[&str], found: Contents, since: Instant) -> Result<Contents> {
-    if since.elapsed() <= SOON {
+    if since.elapsed() <= MAX_CHECK_AGE {
         return Ok(found);
     }
     let now = examine(args, names)?;
     // evicted hosts still count as not unmounted
     let is_same = now.texts == found.texts && now.used.iter().all(|(name, _)| found.used.iter().any(|one| one.0 == *name));
-    let what = "what is on them has changed since this command began, so nothing was overwritten; try again";
+    let what = "the content has changed since this command started, so nothing was overwritten; try again";
     ensure!(is_same, "{}: {what}", names.join(" and "));
     Ok(now)
 }
@@ -160,7 +165,7 @@ enum Users {
     OfVolume(VolumeLuns),
     /// A volume has left this LUN, or was about to take it.
     NoHost,
-    /// It is a part of a volume that cannot be used with it on this machine, so there may be no log.
+    /// It is a part of a volume that cannot be used with it on this host, so there may be no log.
     NotKnown(LunsError),
 }
 
@@ -173,10 +178,10 @@ fn users(lun: &str, disk: &dyn Disk) -> Result<Users> {
     })
 }
 
-/// Fails if hosts may use this LUN, or if `--force` is missing. `why`: its volume cannot be used with it on this machine. So this looks at
+/// Fails if hosts may use this LUN, or if `--force` is missing. `why`: its volume cannot be used with it on this host. So this looks at
 /// nothing else: hosts write their heartbeats to all LUNs of a volume.
 fn require_force_alone(args: &MkfsArgs, (lun, content): (&str, &str), disk: &dyn Disk, why: &LunsError) -> Result<()> {
-    let refused = |usage: &str| format!("LUN {lun} holds a part of {content}{usage}; nothing was written");
+    let refused = |usage: &str| format!("LUN {lun} holds part of {content}{usage}; nothing was written");
     if let Ok((id, sb)) = superblock::read_superblock(disk) {
         if let Some(usage) = exclusive::in_use(disk, id, &sb)? {
             bail!("{}. Unmount it there first", refused(&format!(", {usage}")));
@@ -184,14 +189,14 @@ fn require_force_alone(args: &MkfsArgs, (lun, content): (&str, &str), disk: &dyn
         // without one of its LUNs, a volume waits, and then its hosts write no heartbeats to the others
         let beats = slots::beats(disk, id, &sb)?;
         let waiting: Vec<String> = beats.iter().filter(|(_, b)| b.state != BEAT_FREE).map(|(_, b)| untext(&b.name)).collect();
-        let advice = "If the volume is lost, unmount it there or switch these hosts off, then --force --force --force overwrites it";
+        let advice = "If the volume is lost, unmount it there or power off these hosts, then use --force --force --force to overwrite it";
         ensure!(
             !matches!(why, LunsError::Missing { .. }) || waiting.is_empty() || args.force > 2,
             "{}. {advice}",
             refused(&format!(", other parts are missing, and {} may be waiting for them", waiting.join(", ")))
         );
     }
-    ensure!(args.force > 1, "{}. {why}. If no host uses or repairs it, --force --force overwrites it", refused(""));
+    ensure!(args.force > 1, "{}. {why}. If no host is using or repairing it, use --force --force to overwrite it", refused(""));
     Ok(())
 }
 
@@ -203,7 +208,7 @@ fn require_force(args: &MkfsArgs, lun: &str, disk: &dyn Disk, content: &str) -> 
         Ok(found) => found,
         // no host can mount a volume with a damaged superblock
         Err(SuperblockError::Damaged { .. } | SuperblockError::Foreign { .. }) => {
-            ensure!(args.force > 0, "{}; --force overwrites it", refused(""));
+            ensure!(args.force > 0, "{}; use --force to overwrite it", refused(""));
             return Ok(None);
         }
         Err(e @ SuperblockError::Lun(_)) => return Err(e.into()),
@@ -213,12 +218,12 @@ fn require_force(args: &MkfsArgs, lun: &str, disk: &dyn Disk, content: &str) -> 
             if let Some(usage) = usage {
                 bail!("{}. Unmount it there first", refused(&format!(", {usage}")));
             }
-            ensure!(args.force > 1, "{e}; nothing was written. If its files are not needed, --force --force overwrites it");
+            ensure!(args.force > 1, "{e}; nothing was written. If its files are not needed, use --force --force to overwrite it");
             return Ok(None);
         }
         // this version cannot read the volume, so it cannot tell whether hosts have it mounted
         Err(e) => {
-            ensure!(args.force > 1, "{e}; nothing was written. If no host uses it, --force --force overwrites it");
+            ensure!(args.force > 1, "{e}; nothing was written. If no host uses it, use --force --force to overwrite it");
             return Ok(None);
         }
     };
@@ -227,10 +232,10 @@ fn require_force(args: &MkfsArgs, lun: &str, disk: &dyn Disk, content: &str) -> 
     ensure!(repairer.is_none(), "{}; wait for the repair or stop it", refused(&format!(", being repaired right now by {host}")));
     let in_use = exclusive::mounted(disk, id, &sb)?;
     if let Some(usage) = &in_use {
-        let advice = "unmount it there; or evict these hosts and overwrite it with --force --force";
+        let advice = "unmount it there, or evict these hosts and overwrite it with --force --force";
         ensure!(args.force > 1, "{}; {advice}", refused(&format!(", {usage}")));
     }
-    ensure!(args.force > 0, "{}; --force overwrites it", refused(""));
+    ensure!(args.force > 0, "{}; use --force to overwrite it", refused(""));
     let suspended = exclusive::not_unmounted(disk)?;
     Ok(in_use.or_else(|| (!suspended.is_empty()).then(|| format!("not unmounted by {}", suspended.join(", ")))))
 }
@@ -294,7 +299,7 @@ fn make(args: &MkfsArgs, luns: &[(Lun, String)], preset: &Preset) -> Result<()> 
     if !others.is_empty() {
         let (label, others) = (&args.label, others.join(", "));
         eprintln!(
-            "luna: warning: another volume has this label too ({others}), so LABEL={label} finds none of them; 'luna tune DIR label=NAME' changes it"
+            "luna: warning: another volume has this label too ({others}), so LABEL={label} is ambiguous; change it with 'luna tune DIR label=NAME'"
         );
     }
     Ok(())

@@ -41,11 +41,10 @@ use luna_lun::reserve::{Keys, NoReservation};
 use luna_lun::{Claim, Lun, LunSpec, OpenOptions, Reminder, Reservation, device};
 use std::sync::Arc;
 
-const LUN_HELP: &str = "The LUN: a path to a block device or file, LABEL=name, UUID=id, nbd://HOST[:PORT]/EXPORT, \
-or nbd+unix:///EXPORT?socket=PATH";
+const LUN_HELP: &str = "The LUN: a block device or file, LABEL=name, UUID=id, nbd://HOST[:PORT]/EXPORT or nbd+unix:///EXPORT?socket=PATH";
 
-const LUN_WITH_DIR_HELP: &str = "The LUN: a path to a block device or file, LABEL=name, UUID=id, nbd://HOST[:PORT]/EXPORT, \
-or nbd+unix:///EXPORT?socket=PATH; or the mount point of the volume on this host";
+const LUN_WITH_DIR_HELP: &str = "The volume's mount point on this host, or its LUN: a block device or file, LABEL=name, UUID=id, \
+nbd://HOST[:PORT]/EXPORT or nbd+unix:///EXPORT?socket=PATH";
 
 /// Opens the volume on a LUN given on the command line, with all its LUNs. To write to a block device, claims it first.
 pub fn open(text: &str, read_only: bool) -> Result<Lun> {
@@ -107,7 +106,7 @@ pub fn open_volume(text: &str) -> Result<Lun> {
     open(text, false)
 }
 
-/// Registers this process at a disk that other machines may write to. The LUN then rejects the writes of all other hosts, so the caller
+/// Registers this process with a LUN that other hosts may write to. The LUN then rejects the writes of all other hosts, so the caller
 /// must know that no host uses it. The reservation stays until hosts have mounted the volume and the last one unmounts, because the
 /// kernels of fenced hosts may still hold writes.
 fn register(spec: &LunSpec) -> Result<Option<Arc<Reservation>>> {
@@ -116,7 +115,7 @@ fn register(spec: &LunSpec) -> Result<Option<Arc<Reservation>>> {
         return Ok(None);
     }
     let claim = Claim::take(path).with_context(|| format!("cannot claim {}", path.display()))?;
-    let claim = claim.with_context(|| format!("{} is in use on this machine; see lsblk", path.display()))?;
+    let claim = claim.with_context(|| format!("{} is in use on this host; see lsblk", path.display()))?;
     match Reservation::take(path, Arc::new(claim), *crate::exclusive::KEY, &Keys::default()) {
         Ok(reservation) => Ok(Some(reservation)),
         Err(NoReservation::Unable(_)) => Ok(None),

@@ -62,45 +62,44 @@ const IGNORED: [&str; 33] = [
 ];
 
 const MOUNT_HELP: &str = "Mount options:
-  ro                 mount read-only
-  discard, nodiscard discard freed blocks on the LUN, or not (default: only if 'luna certify' has
-                     advised it before 'luna mkfs')
-  sync               appended data is not buffered
-                     (default: data appended to a file may stay in memory for
-                     a second, unless the program syncs or closes the file)
-  dirsync            a changed directory is durable when the call returns: create,
-                     rename, link, remove
-  suid, dev          honour set-user-id bits, device nodes (default: ignore them)
+  ro                 Mount read-only
+  discard, nodiscard Whether to discard freed blocks on the LUN (default: only if 'luna certify'
+                     recommended it before 'luna mkfs')
+  sync               Do not buffer appended data (default: it may stay in memory for a second,
+                     unless the application syncs or closes the file)
+  dirsync            Make create, rename, link and unlink durable before they return
+  suid, dev          Honor set-user-ID bits and device nodes (default: ignore them)
+  noexec             Do not allow execution of binaries on the volume
+  nosymfollow        Do not follow symbolic links
   name=HOST, listen=ADDR:PORT, log=FILE
-                     the same as --name, --listen, --log
-  metrics=ADDR:PORT  serve metrics for Prometheus at http://ADDR:PORT/metrics
-  fence_cmd=PROGRAM  program that switches a failed host off, called with its slot, host name and
-                     incarnation. Exit status 0 confirms that the host is off. It is also called
-                     when only the luna daemon of a host crashed, 1 s after its last heartbeat
-  fence_qmp=SOCKET   QMP socket of the qemu-storage-daemon that serves the LUN; each host then gets
-                     an export of its own, and deleting this export fences the host
-  lun=LUN            another LUN of the volume, if this host does not find it itself; may be
-                     repeated
+                     Same as --name, --listen and --log
+  metrics=ADDR:PORT  Serve Prometheus metrics at http://ADDR:PORT/metrics
+  lun=LUN            Another LUN of the volume, if it is not found automatically; may be repeated
+  fence_cmd=PROGRAM  Program that powers off a failed host. It receives the slot, host name and
+                     incarnation, and must exit with 0 only if the host is off. It also runs if
+                     only the host's luna daemon has crashed, 1 s after the last heartbeat
+  fence_qmp=SOCKET   QMP socket of the qemu-storage-daemon that serves the LUN. Each host then gets
+                     its own export, and is fenced by deleting that export
   fence=watchdog, fence=lease
-                     how to fence on a disk without reservations, see below
-  noexec, nosymfollow
-                     start no programs from the volume, follow no symbolic links
-The options that mount(8) and fstab use, such as noatime or _netdev, are accepted and ignored.
+                     How to fence on a LUN without persistent reservations; see below
+Generic mount(8) and fstab options, such as noatime and _netdev, are accepted and ignored.
 
 Fencing on block devices:
-The kernel of a failed host may keep a write for minutes, for example while all paths are down, and send it after the other hosts have \
-recovered. This write would replace newer data, and fsck cannot detect that. Therefore every host registers at the LUN (persistent \
-reservations), and the LUN rejects the writes of a failed host. If the disk has no reservations and other machines may be attached to it, \
-luna mounts it only with one of these options:
-  fence_cmd=PROGRAM  on every host
-  fence=watchdog     /dev/watchdog resets a host whose lease has expired
-  fence=lease        accept the risk that a late write replaces newer data
-The last two become settings of the volume (see 'luna tune --help'). Loop devices and NBD exports need none of them.
+The kernel of a failed host can hold a write for minutes, for example while all paths are down, and send it after the host has been \
+recovered. Such a late write would overwrite newer data, and fsck could not detect it. Luna therefore uses persistent reservations, with \
+which the array rejects writes from a failed host. If a LUN does not support them and may be shared with other hosts, you must choose one \
+of these options:
+  fence_cmd=PROGRAM  Power off the failed host; set this on every host
+  fence=watchdog     Let /dev/watchdog reset a host whose lease has expired
+  fence=lease        Accept the risk that a late write overwrites newer data
+The last two are stored as volume settings (see 'luna tune --help'). Loop devices and NBD exports need none of these options.
 
 Examples:
   luna mount LABEL=vms /srv/vms
   mount -t luna -o discard /dev/mapper/mpatha /srv/vms
-  LABEL=vms  /srv/vms  luna  discard,_netdev  0  0        a line of /etc/fstab";
+
+To mount at boot, in /etc/fstab:
+  LABEL=vms  /srv/vms  luna  discard,_netdev,x-systemd.mount-timeout=10min  0  0";
 
 /// Arguments of `luna mount`.
 #[derive(Clone, Debug, clap::Args)]
@@ -110,19 +109,19 @@ pub struct MountArgs {
     pub lun: String,
     /// The mount point
     pub dir: PathBuf,
-    /// Name of this host in the cluster [default: the host name of this machine]
+    /// Name of this host in the cluster [default: the system's host name]
     #[arg(long, value_name = "HOST")]
     pub name: Option<String>,
-    /// Address on which the other hosts connect to this one [default: all addresses, a free port]
+    /// Address to listen on for connections from other hosts [default: all addresses, any free port]
     #[arg(long, value_name = "ADDR:PORT")]
     pub listen: Option<String>,
-    /// Mount options, separated by commas; see below
+    /// Comma-separated mount options; see below
     #[arg(short = 'o', value_name = "OPTS", value_delimiter = ',')]
     pub options: Vec<String>,
     /// Stay in the foreground
     #[arg(long)]
     pub foreground: bool,
-    /// Log file [default: the journal of systemd; without systemd, a file in /run/luna]
+    /// Log file [default: the systemd journal; without systemd, a file in /run/luna]
     #[arg(long, value_name = "FILE")]
     pub log: Option<PathBuf>,
     /// Run as the daemon that `luna mount` starts: report readiness on stdout
@@ -141,9 +140,9 @@ pub struct Settings {
     pub sync: bool,
     /// `dirsync`: changes of directories are durable when the call returns.
     pub dirsync: bool,
-    /// `suid`: honour set-user-id bits (off by default).
+    /// `suid`: honor set-user-id bits (off by default).
     pub suid: bool,
-    /// `dev`: honour device nodes (off by default).
+    /// `dev`: honor device nodes (off by default).
     pub dev: bool,
     /// `noexec`: programs on the volume cannot be started.
     pub noexec: bool,
@@ -159,11 +158,11 @@ pub struct Settings {
     pub log: Option<PathBuf>,
     /// `metrics=`: where to serve metrics.
     pub metrics: Option<SocketAddr>,
-    /// `fence_cmd=`: a program that switches a failed host off.
+    /// `fence_cmd=`: a program that powers off a failed host.
     pub fence_cmd: Option<PathBuf>,
     /// `fence=lease`: accept fencing by time alone, on any device.
     pub fence_lease: bool,
-    /// `fence=watchdog`: the watchdog of this machine resets it when its lease has expired.
+    /// `fence=watchdog`: the watchdog resets this host when its lease has expired.
     pub fence_watchdog: bool,
     /// `fence_qmp=`: the control socket of the `qemu-storage-daemon` that serves the LUN.
     pub fence_qmp: Option<PathBuf>,
@@ -178,7 +177,9 @@ pub fn settings(options: &[String]) -> Result<Settings> {
             Some(("name", v)) => s.name = Some(v.into()),
             Some(("listen", v)) => s.listen = Some(v.into()),
             Some(("log", v)) => s.log = Some(v.into()),
-            Some(("metrics", v)) => s.metrics = Some(v.parse().with_context(|| format!("metrics={v}: give ADDR:PORT, as 127.0.0.1:9810"))?),
+            Some(("metrics", v)) => {
+                s.metrics = Some(v.parse().with_context(|| format!("metrics={v}: expected ADDR:PORT, for example 127.0.0.1:9810"))?)
+            }
             Some(("fence_qmp", v)) => s.fence_qmp = Some(v.into()),
             Some(("fence_cmd", v)) => s.fence_cmd = Some(v.into()),
             Some(("fence", "lease")) => s.fence_lease = true,
@@ -199,7 +200,7 @@ pub fn settings(options: &[String]) -> Result<Settings> {
                 "nosymfollow" => s.nosymfollow = true,
                 "symfollow" => s.nosymfollow = false,
                 "dirsync" => s.dirsync = true,
-                "remount" => bail!("a mount cannot change its options while it is used: unmount it with 'luna umount', and mount it again"),
+                "remount" => bail!("remount is not supported; to change options, unmount the volume with 'luna umount' and mount it again"),
                 _ if IGNORED.contains(&word) || word.starts_with("x-") => {}
                 _ => bail!("unknown mount option '{word}'; see 'luna mount --help'"),
             },
@@ -216,22 +217,25 @@ pub fn run(mut args: MountArgs) -> Result<()> {
     settings.listen = args.listen.take().or(settings.listen);
     settings.log = args.log.take().or(settings.log);
     let name = settings.name.get_or_insert_with(luna_node::options::host_name);
-    ensure!(!name.is_empty() && name.len() <= 63, "invalid host name '{name}': it must have 1 to 63 bytes; choose one with --name");
+    ensure!(!name.is_empty() && name.len() <= 63, "invalid host name '{name}': it must be 1 to 63 bytes long; choose one with --name");
     ensure!(
         !name.chars().any(|c| c.is_control() || c.is_whitespace() || c == '#'),
         "invalid host name '{name}': it contains a space, a control character or '#'; choose one with --name"
     );
     if let Some(program) = &settings.fence_cmd {
-        ensure!(program.is_absolute(), "fence_cmd={}: give the absolute path of a program", program.display());
+        ensure!(program.is_absolute(), "fence_cmd={}: specify the absolute path of a program", program.display());
         ensure!(program.is_file(), "fence_cmd={}: there is no such program", program.display());
     }
     if let Some(socket) = &settings.fence_qmp {
         let shown = socket.display();
-        ensure!(socket.is_absolute() && socket.exists(), "fence_qmp={shown}: give the absolute path of a qemu-storage-daemon's QMP socket");
+        ensure!(
+            socket.is_absolute() && socket.exists(),
+            "fence_qmp={shown}: specify the absolute path of a qemu-storage-daemon's QMP socket"
+        );
         ensure!(args.lun.starts_with("nbd"), "fence_qmp={shown}: the LUN must be an NBD export of that qemu-storage-daemon");
     }
     if let Some(listen) = &settings.listen {
-        ensure!(listen.parse::<std::net::SocketAddr>().is_ok(), "--listen {listen}: give ADDR:PORT, for example 10.0.0.1:7000");
+        ensure!(listen.parse::<std::net::SocketAddr>().is_ok(), "--listen {listen}: expected ADDR:PORT, for example 10.0.0.1:7000");
     }
     require_order(&args)?;
     args.lun = crate::find::lun(&args.lun)?;
@@ -245,11 +249,11 @@ pub fn run(mut args: MountArgs) -> Result<()> {
     let shown = args.dir.display();
     ensure!(
         !has_no_daemon,
-        "the daemon of the old mount on {shown} has ended; end the programs that use it, run 'luna umount {}', then mount again",
+        "the daemon of the old mount on {shown} has exited; stop the processes that use the mount, run 'luna umount {}', then mount again",
         luna_node::paste::path(&args.dir)
     );
     args.dir = args.dir.canonicalize().map_err(|e| {
-        let advice = if e.kind() == ErrorKind::NotFound { "; make the mount point first, with 'mkdir -p'" } else { "" };
+        let advice = if e.kind() == ErrorKind::NotFound { "; create the mount point with 'mkdir -p'" } else { "" };
         anyhow::anyhow!("cannot mount on {}: {e}{advice}", args.dir.display())
     })?;
     ensure!(args.dir.is_dir(), "cannot mount on {}: not a directory", args.dir.display());
@@ -275,13 +279,13 @@ fn require_order(args: &MountArgs) -> Result<()> {
         let is_name = name.contains("://") || name.starts_with("LABEL=") || name.starts_with("UUID=");
         is_name || kind.is_ok_and(|kind| kind.is_block_device() || kind.is_file())
     };
-    ensure!(!is_dir || !is_lun(), "{} is no LUN but a directory; the LUN comes first: luna mount LUN DIR", args.lun);
+    ensure!(!is_dir || !is_lun(), "{} is a directory, not a LUN; the LUN comes first: luna mount LUN DIR", args.lun);
     Ok(())
 }
 
 /// Starts the daemon and waits until it is ready or has failed.
 fn start_daemon(args: &MountArgs, settings: &Settings) -> Result<()> {
-    let program = std::env::current_exe().context("cannot find this program")?;
+    let program = std::env::current_exe().context("cannot find the luna executable")?;
     let mut command = systemd::daemon_command(&program, &args.dir);
     let log = log_to(&mut command, args, settings)?;
     command.args(["mount", "--daemon"]).arg(&args.lun).arg(&args.dir);
@@ -299,7 +303,7 @@ fn start_daemon(args: &MountArgs, settings: &Settings) -> Result<()> {
     let mut out = child.stdout.take().map(BufReader::new);
     while let Some(out) = &mut out {
         line.clear();
-        out.read_line(&mut line).context("cannot read the reply of the daemon")?;
+        out.read_line(&mut line).context("cannot read the daemon's reply")?;
         let Some(why) = line.strip_prefix(WAITS) else { break };
         eprintln!("luna: {}: {}", args.lun, why.trim_end());
     }
@@ -307,7 +311,7 @@ fn start_daemon(args: &MountArgs, settings: &Settings) -> Result<()> {
         "ready" => Ok(()),
         "" => {
             let status = child.wait()?;
-            bail!("cannot mount {} on {}: the daemon ended ({status}); see {log}", args.lun, args.dir.display())
+            bail!("cannot mount {} on {}: the daemon exited ({status}); see {log}", args.lun, args.dir.display())
         }
         error => {
             let _ = child.wait();
@@ -345,7 +349,7 @@ fn run_daemon(args: &MountArgs, settings: &Settings) -> Result<()> {
     // it may have ended before that
     let out = std::io::stdout();
     let is_heard = poll(&mut [PollFd::new(&out, PollFlags::empty())], Some(&Timespec::default()))? == 0;
-    ensure!(is_heard, "the command that started this daemon has ended");
+    ensure!(is_heard, "the command that started this daemon has exited");
     let started = mount(args, settings, |why| println!("{WAITS}{why}"));
     let _ = rustix::process::set_parent_process_death_signal(None);
     let host = match started {
@@ -371,7 +375,7 @@ fn run_in_foreground(args: &MountArgs, settings: &Settings) -> Result<()> {
     };
     let host = mount(args, settings, report)?;
     // eprintln would end the daemon if its messages are not read
-    let _ = writeln!(std::io::stderr(), "luna: {} is mounted on {}; unmount with Ctrl-C", args.lun, args.dir.display());
+    let _ = writeln!(std::io::stderr(), "luna: {} is mounted on {}; press Ctrl-C to unmount", args.lun, args.dir.display());
     systemd::report(&args.dir);
     let ended = wait_for_unmount(args, host);
     // the thread that reports may have had no time for it
@@ -412,7 +416,7 @@ fn mount(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Result<Moun
     let host = luna_node::mount(options).with_context(|| format!("cannot mount {} on {}", args.lun, args.dir.display()))?;
     let guard = crate::guard::start(&args.dir, host.lun());
     if let Some(Err(error)) = metrics.map(|listener| super::serve_metrics::start(listener, &args.dir)) {
-        tracing::warn!(%error, "no metrics");
+        tracing::warn!(%error, "cannot serve metrics");
     }
     systemd::mark_as_network(&args.dir);
     Ok((host, earlier_sockets::Link::new(&args.dir), guard))

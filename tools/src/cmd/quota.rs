@@ -14,15 +14,16 @@ use std::path::{Path, PathBuf};
 
 /// No limit.
 const NONE: u64 = u64::MAX;
-/// Walks through a tree in which programs create files all the time.
-const ATTEMPTS: u32 = 20;
+/// How often to walk a tree in which processes keep creating files, before giving up.
+const MAX_ATTEMPTS: u32 = 20;
 
 /// Explains the command below its options.
-const HELP: &str = "Without options, shows the quota that applies to the directory, and those of the directories below it. \
-A quota counts what the files really use, on all hosts together: a snapshot or clone only what it does not share. When it is used up, \
-writes and new files fail as on a full volume. df shows the quota in such a directory.
+const HELP: &str = "Without options, shows the quota that applies to the directory and all quotas below it. A quota counts allocated \
+space across all hosts; a snapshot or clone counts only the blocks that it does not share. When the limit is reached, allocating writes and \
+new files fail with ENOSPC. Inside the directory, df reports the quota.
 
-Files move into a quota with their blocks. Directories are copied by mv, as between two file systems. Only root can use this command.
+A file that is moved into a quota counts toward it from then on. mv copies directories, as it does between file systems. This command \
+requires root.
 
 Examples:
   luna quota /srv/vms/alice --size 500G --files 1000
@@ -35,10 +36,10 @@ Examples:
 pub struct QuotaArgs {
     /// The directory
     pub dir: PathBuf,
-    /// Most space that the files may use, such as 500G; 'none' removes this limit
+    /// Space limit, for example 500G; 'none' removes this limit
     #[arg(long, value_parser = parse_size)]
     pub size: Option<u64>,
-    /// Most files and directories; 'none' removes this limit
+    /// Maximum number of files and directories; 'none' removes this limit
     #[arg(long, value_name = "N", value_parser = parse_count)]
     pub files: Option<u64>,
     /// Remove the quota of the directory
@@ -109,7 +110,7 @@ impl Quota {
 /// Runs `luna quota`.
 pub fn run(args: &QuotaArgs) -> Result<()> {
     let shown = args.dir.display();
-    ensure!(rustix::process::geteuid().is_root(), "only root can see and set quotas");
+    ensure!(rustix::process::geteuid().is_root(), "only root can view or set quotas");
     let _lun = require_lun_of(&args.dir, None)?;
     let dir = args.dir.canonicalize().with_context(|| format!("cannot find {shown}"))?;
     let mount = mounts::above(&dir)?.with_context(|| format!("{shown} is not on a Luna mount"))?;
@@ -121,11 +122,9 @@ pub fn run(args: &QuotaArgs) -> Result<()> {
         return remove(&dir);
     }
     if args.size.is_some() || args.files.is_some() {
-        ensure!(dir != mount.dir, "a quota for the whole volume would be its size; name a directory below {shown}");
+        ensure!(dir != mount.dir, "cannot set a quota on the root of the volume; specify a directory below {shown}");
         if let Some(bytes @ 1..BLOCK_U64) = args.size {
-            eprintln!(
-                "luna: warning: {bytes} bytes are less than a block, so nothing can be written there; a size needs a unit, as in {bytes}G"
-            );
+            eprintln!("luna: warning: {bytes} bytes is less than a block, so nothing can be written there; did you mean {bytes}G?");
         }
         set(&dir, own.as_ref(), [args.size.map(|bytes| if bytes == NONE { NONE } else { bytes / BLOCK_U64 }), args.files])?;
     }
@@ -171,7 +170,7 @@ fn set(dir: &Path, own: Option<&Quota>, new: [Option<u64>; 2]) -> Result<()> {
         Err(Errno::OPNOTSUPP) => {
             let mount = mounts::above(dir)?.map_or_else(|| PathBuf::from("DIR"), |m| m.dir);
             bail!(
-                "quotas are switched off on this volume. 'luna tune {} level=3' allows them; older versions of luna cannot mount it then",
+                "quotas are disabled on this volume; enable them with 'luna tune {} level=3', after which older versions of luna cannot mount it",
                 luna_node::paste::path(&mount)
             )
         }
@@ -180,14 +179,14 @@ fn set(dir: &Path, own: Option<&Quota>, new: [Option<u64>; 2]) -> Result<()> {
     if own.is_some_and(|q| !q.is_counting) {
         return Ok(());
     }
-    let quota = read(dir)?.with_context(|| format!("the quota of {shown} was removed meanwhile"))?;
+    let quota = read(dir)?.with_context(|| format!("the quota of {shown} was removed in the meantime"))?;
     join_all(dir, (quota.id, quota.dir))?;
     write(dir, "counted").with_context(|| format!("cannot set the quota of {shown}"))
 }
 
 fn remove(dir: &Path) -> Result<()> {
     let above = dir.parent().map_or(Ok(None), read)?.map_or((0, 0), |q| (q.id, q.dir));
-    for _ in 0..ATTEMPTS {
+    for _ in 0..MAX_ATTEMPTS {
         join_all(dir, above)?;
         match write(dir, "remove") {
             // a program has created a file in the directory meanwhile
@@ -196,7 +195,7 @@ fn remove(dir: &Path) -> Result<()> {
         }
     }
     bail!(
-        "other files still count for the quota of {}: programs create some all the time, or they have a second name (hard link) elsewhere",
+        "cannot remove the quota of {}: files still count toward it, because processes keep creating them or they have hard links elsewhere",
         dir.display()
     )
 }
@@ -249,7 +248,8 @@ fn read(file: &Path) -> Result<Option<Quota>> {
         Ok(len) => {
             let text = String::from_utf8_lossy(&value[..len]);
             Ok(Some(
-                Quota::parse(&text).with_context(|| format!("the daemon of {} has another version than this command", file.display()))?,
+                Quota::parse(&text)
+                    .with_context(|| format!("the daemon of {} runs a different version of luna than this command", file.display()))?,
             ))
         }
         Err(Errno::NODATA | Errno::OPNOTSUPP | Errno::NOENT) => Ok(None),

@@ -1,4 +1,4 @@
-//! `luna rollback`: gives a disk the content of one of its snapshots ([`super::versions`]).
+//! `luna rollback`: reverts an image to one of its snapshots ([`super::versions`]).
 
 use super::versions::{
     attribute::explain,
@@ -14,15 +14,17 @@ use std::path::{Path, PathBuf};
 /// Arguments of `luna rollback`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "No program may have DISK open. Its present content is lost; make a snapshot of it first to keep it. Other snapshots stay.
+    after_help = "The image must not be open or attached on any host. Its current content is lost, so take a snapshot first if you want \
+to keep it. Other snapshots are not affected.
 
 Examples:
   luna rollback /srv/vms/web.raw /srv/vms/web.raw@before-upgrade"
 )]
 pub struct RollbackArgs {
-    /// The disk file
+    /// The disk image
+    #[arg(value_name = "IMAGE")]
     pub disk: PathBuf,
-    /// A snapshot of this disk, or of another one: its path, or for DISK@NAME beside the disk, NAME
+    /// A snapshot of this or another image: its path, or just NAME for IMAGE@NAME in the image's directory
     pub snapshot: PathBuf,
     #[command(flatten)]
     pub patience: Patience,
@@ -31,18 +33,20 @@ pub struct RollbackArgs {
 /// Runs the command.
 pub fn run(args: &RollbackArgs) -> Result<()> {
     let _lun = require_lun_of(&args.disk, Some(args.patience))?;
-    let (disk, snapshot) = (&args.disk, &snapshot_of(&args.disk, &args.snapshot).unwrap_or_else(|| args.snapshot.clone()));
+    let disk = &args.disk;
+    let snapshot = &snapshot_of(disk, &args.snapshot).unwrap_or_else(|| args.snapshot.clone());
     let context = || format!("cannot roll {} back to {}", disk.display(), snapshot.display());
     let source = Source::open(snapshot).map_err(|e| {
         let others = snapshots_of(disk);
-        let known = if others.is_empty() { String::new() } else { format!("; it has {}", others.join(", ")) };
+        let known = if others.is_empty() { String::new() } else { format!("; its snapshots are: {}", others.join(", ")) };
         anyhow::anyhow!("{}{known}", crate::failure::one_line(&e.context(format!("cannot roll {} back", disk.display()))))
     })?;
-    let (shown, kept) = (disk.display(), snapshot.display());
+    let shown = disk.display();
+    let kept = snapshot.display();
     if look_up(disk).is_err_and(|e| e == Errno::NOENT) {
-        bail!("{shown} does not exist; to make it with the content of {kept}: luna clone {kept} {shown}");
+        bail!("{shown} does not exist; to create it from {kept}, run: luna clone {kept} {shown}");
     }
-    ensure!(!is_snapshot_beside(disk, snapshot), "{shown} is a snapshot; the disk comes first: luna rollback {kept} {shown}");
+    ensure!(!is_snapshot_beside(disk, snapshot), "{shown} is a snapshot; the image comes first: luna rollback {kept} {shown}");
     let token = source.token()?;
     source.require_mount_of(disk).with_context(context)?;
     let done = set(disk, "rollback", &token);

@@ -17,7 +17,7 @@ pub fn listen(address: SocketAddr) -> anyhow::Result<TcpListener> {
 /// Starts the process that replies to the requests. It is not a thread of the daemon: an error in it must not end the mount. Call this from the
 /// main thread, because the process ends together with the thread that started it.
 pub fn start(listener: TcpListener, dir: &Path) -> anyhow::Result<()> {
-    let mut command = Command::new(std::env::current_exe().context("cannot find this program")?);
+    let mut command = Command::new(std::env::current_exe().context("cannot find the luna executable")?);
     command.arg("serve-metrics").arg(dir).stdin(OwnedFd::from(listener)).stdout(Stdio::null());
     command.spawn().map(drop).context("cannot start the process that serves metrics")
 }

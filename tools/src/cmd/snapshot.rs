@@ -1,4 +1,4 @@
-//! `luna snapshot`: read-only versions of one or several disks, all of the same moment ([`super::versions`]).
+//! `luna snapshot`: read-only snapshots of one or more images, taken at the same instant ([`super::versions`]).
 
 use super::versions::{
     names::dir_of,
@@ -12,28 +12,29 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Disks that can have their snapshots at the same moment, as the daemon allows.
-const MAX_DISKS: usize = 32;
+/// The daemon's limit on the number of images in one atomic snapshot.
+const MAX_IMAGES: usize = 32;
 
 /// Arguments of `luna snapshot`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Makes the file DISK@NAME for each DISK, and prints its path. It is read like any other file, and removed with rm. It \
-takes no space until the disk changes. The snapshots of several disks (up to 32) have the content of the same moment; if one of them \
-fails, none is made.
+    after_help = "Creates the file IMAGE@NAME for each IMAGE and prints its path. A snapshot is crash-consistent and takes no space until \
+the image changes. Read it like any other file, delete it with rm, and list all snapshots with 'luna disks --snapshots'.
+
+Snapshots of several images (up to 32) are taken atomically: they capture the same instant, and if one fails, none is created.
 
 Examples:
   luna snapshot /srv/vms/web.raw --name before-upgrade
   luna snapshot /srv/vms/db-data.raw /srv/vms/db-log.raw"
 )]
 pub struct SnapshotArgs {
-    /// The disk files, on a Luna mount
-    #[arg(required = true)]
+    /// The disk images, on a Luna mount
+    #[arg(required = true, value_name = "IMAGE")]
     pub disks: Vec<PathBuf>,
-    /// Name of the snapshot; default: date and time (UTC)
+    /// Name of the snapshot [default: the date and time in UTC]
     #[arg(long)]
     pub name: Option<String>,
-    /// Directory for the snapshots, on the same mount; default: that of the disk
+    /// Directory for the snapshots, on the same mount [default: the image's directory]
     #[arg(long)]
     pub dir: Option<PathBuf>,
     #[command(flatten)]
@@ -44,9 +45,9 @@ pub struct SnapshotArgs {
 pub fn run(args: &SnapshotArgs) -> Result<()> {
     reject_list_subcommand(&args.disks)?;
     let name = args.name.clone().unwrap_or_else(now);
-    ensure!(!name.is_empty() && !name.contains('/'), "invalid name '{name}' of a snapshot: it must not be empty, and have no '/'");
+    ensure!(!name.is_empty() && !name.contains('/'), "invalid snapshot name '{name}': it must not be empty or contain '/'");
     let count = args.disks.len();
-    ensure!(count <= MAX_DISKS, "{count} disks are too many for one moment: the limit is {MAX_DISKS}");
+    ensure!(count <= MAX_IMAGES, "cannot snapshot {count} images atomically: the limit is {MAX_IMAGES}");
     let _lun = args.disks.first().map(|disk| require_lun_of(disk, Some(args.patience))).transpose()?;
     let result = make_snapshots(args, &name);
     new_file::remove_left(args.disks.iter().map(|disk| args.dir.as_deref().unwrap_or(dir_of(disk))));
@@ -61,13 +62,14 @@ fn reject_list_subcommand(images: &[PathBuf]) -> Result<()> {
 }
 
 fn make_snapshots<'a>(args: &'a SnapshotArgs, name: &str) -> Result<()> {
-    let (mut files, count) = (Vec::new(), args.disks.len());
+    let mut files = Vec::new();
+    let count = args.disks.len();
     let open = |(n, disk): (usize, &'a PathBuf)| {
         Source::open(disk).map_err(|e| {
             // luna snapshot DISK --name before upgrade
             let is_word = n > 0 && args.name.is_some() && disk.components().count() == 1 && disk.symlink_metadata().is_err();
             let advice = format!("; a name with a space needs quotes: --name '{name} {}'", disk.display());
-            anyhow::anyhow!("cannot make the snapshot {name}: {}{}", crate::failure::one_line(&e), if is_word { &advice } else { "" })
+            anyhow::anyhow!("cannot create the snapshot {name}: {}{}", crate::failure::one_line(&e), if is_word { &advice } else { "" })
         })
     };
     // all of them before the first file is made
@@ -79,7 +81,7 @@ fn make_snapshots<'a>(args: &'a SnapshotArgs, name: &str) -> Result<()> {
         files.push((NewFile::create("snapshot", &source, target)?, source));
     }
     let devices = files.iter().map(|(file, _)| file.device()).collect::<Result<BTreeSet<u64>>>()?;
-    ensure!(devices.len() <= 1, "disks on several mounts cannot have snapshots at one moment; run the command for each mount");
+    ensure!(devices.len() <= 1, "cannot snapshot images on several mounts atomically; run the command for each mount");
     if let [(file, source)] = &files[..] {
         file.fill("snapshot", &source.token()?, "", &args.disks)?;
     } else if let Some(((last, source), others)) = files.split_last() {

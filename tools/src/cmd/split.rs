@@ -1,4 +1,4 @@
-//! `luna split`: copies what a disk borrows from other versions, so that it depends on none of them ([`super::versions`]).
+//! `luna split`: copies the blocks that an image inherits, so that it no longer depends on other versions ([`super::versions`]).
 
 use super::versions::attribute::read;
 use crate::{away::require_lun_of, size::human};
@@ -14,15 +14,16 @@ use std::{
 /// Arguments of `luna split`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The disk then needs space for all of its content. The space of a template or a snapshot that was deleted becomes free \
-when the last disk that was made from it is split, deleted or overwritten. The command can be interrupted and repeated. A virtual machine \
-can use the disk meanwhile, on any host.
+    after_help = "Afterwards the image needs space for all of its data. The space of a deleted template or snapshot is freed once every \
+image derived from it has been split, deleted or overwritten. You can interrupt the command and run it again, and a VM on any host can keep \
+using the image.
 
 Examples:
   luna split /srv/vms/web1.raw"
 )]
 pub struct SplitArgs {
-    /// The disk file
+    /// The disk image
+    #[arg(value_name = "IMAGE")]
     pub disk: PathBuf,
 }
 
@@ -31,7 +32,7 @@ pub fn run(args: &SplitArgs) -> Result<()> {
     let disk = &args.disk;
     let _lun = require_lun_of(disk, None)?;
     let context = || format!("cannot split {}", disk.display());
-    let bar = ProgressBar::new(disk.metadata().with_context(context)?.len()).with_style(super::bar_style("Copying"));
+    let bar = ProgressBar::new(disk.metadata().with_context(context)?.len()).with_style(super::bar_style("copying"));
     require_space(disk)?;
     let mut at = "0".to_owned();
     loop {
@@ -45,15 +46,15 @@ pub fn run(args: &SplitArgs) -> Result<()> {
         bar.set_position(at.parse::<u64>().map_or(u64::MAX, |block| block.saturating_mul(4096)).min(bar.length().unwrap_or(0)));
         let begun = Instant::now();
         let done = rustix::fs::setxattr(disk, MAKE, format!("split {at}").as_bytes(), XattrFlags::empty());
-        // programs that use the disk get half of the time: they wait during the call
+        // I/O to the image is blocked during the call, so leave it half of the time.
         std::thread::sleep(begun.elapsed());
         match done {
             Ok(()) if is_end => break,
             Ok(()) => {}
             // A snapshot or a rollback came in between. Older daemons say EAGAIN, and the kernel makes EOPNOTSUPP of it.
             Err(Errno::STALE | Errno::OPNOTSUPP) => at = "0".to_owned(),
-            Err(Errno::NOSPC) => bail!("{}: the volume is full; make space and run the command again, it continues", context()),
-            Err(Errno::INVAL) => bail!("{}: it is not a disk; snapshots cannot be split", context()),
+            Err(Errno::NOSPC) => bail!("{}: the volume is full; free up space, then run the command again to resume", context()),
+            Err(Errno::INVAL) => bail!("{}: it is not a disk image; snapshots cannot be split", context()),
             Err(e) => return Err(e).with_context(context),
         }
     }
@@ -61,12 +62,18 @@ pub fn run(args: &SplitArgs) -> Result<()> {
     Ok(())
 }
 
-/// Fails if the copy of what a disk borrows would fill the volume.
+/// Fails if copying the shared blocks would fill the volume.
 fn require_space(disk: &Path) -> Result<()> {
     let space = String::from_utf8(read(disk, SPACE)?)?;
-    let borrowed = Space::parse(&space).map_or(0, |space| space.shared);
+    let shared_bytes = Space::parse(&space).map_or(0, |space| space.shared);
     let volume = rustix::fs::statvfs(disk)?;
     let free = volume.f_bavail * volume.f_frsize;
-    ensure!(borrowed < free, "{} borrows {}, and the volume has only {} free", disk.display(), human(borrowed), human(free));
+    ensure!(
+        shared_bytes < free,
+        "cannot split {}: it shares {}, but the volume has only {} free",
+        disk.display(),
+        human(shared_bytes),
+        human(free)
+    );
     Ok(())
 }

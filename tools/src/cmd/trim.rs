@@ -1,5 +1,5 @@
-//! `luna trim`: gives the space of free blocks back to the LUN. The daemon does the work step by step (`fs/src/volume/trim.rs`), so this command
-//! can be ended at any time.
+//! `luna trim`: discards the free blocks of a volume. The daemon does the work step by step (`fs/src/volume/trim.rs`), so this command
+//! can be interrupted at any time.
 
 use crate::{away::require_lun, control, mounts, size::human};
 use anyhow::Result;
@@ -10,14 +10,13 @@ use std::{path::PathBuf, time::Duration};
 
 /// Arguments of `luna trim`.
 #[derive(Debug, Args)]
-#[command(after_help = "A LUN that gets its space as it is used keeps the blocks of files that were removed on mounts without the option \
-discard, and of the data that was on it before the volume. This command gives them back. One host does it for all, and the guests keep \
-running.
+#[command(after_help = "A thin-provisioned LUN keeps the blocks of files that were deleted on a mount without the discard option, and \
+of any data that it held before the volume was created. This command discards those blocks. Run it on one host; VMs keep running.
 
 Examples:
   luna trim /srv/vms")]
 pub struct TrimArgs {
-    /// Mount point of the volume [default: the only Luna mount of this host]
+    /// Mount point of the volume [default: the only Luna mount on this host]
     pub dir: Option<PathBuf>,
     /// Print JSON
     #[arg(long)]
@@ -25,26 +24,27 @@ pub struct TrimArgs {
 }
 
 /// Time limit for a step. It may wait for the recovery of a failed host.
-const STEP: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Runs the command.
 pub fn run(args: &TrimArgs) -> Result<()> {
     let mount = mounts::chosen(args.dir.as_deref())?;
     let _lun = require_lun(&mount, None)?;
-    let bar = indicatif::ProgressBar::new(1).with_style(super::bar_style("giving back"));
-    let (mut bytes, mut place) = (0, Some((0, 0)));
-    while let Some((group, segment)) = place {
-        let done = control::ask_recent::<Trimmed>(&mount.dir, &Command::Trim { group, segment }, STEP)?;
+    let bar = indicatif::ProgressBar::new(1).with_style(super::bar_style("trimming"));
+    let mut bytes = 0;
+    let mut position = Some((0, 0));
+    while let Some((group, segment)) = position {
+        let done = control::ask_recent::<Trimmed>(&mount.dir, &Command::Trim { group, segment }, STEP_TIMEOUT)?;
         bytes += done.bytes;
         bar.set_length(done.groups);
         bar.set_position(done.next.map_or(0, |(group, _)| group));
-        place = done.next;
+        position = done.next;
     }
     bar.finish_and_clear();
     if args.json {
         println!("{}", json!({ "free_bytes": bytes }));
     } else {
-        println!("{}: the storage was told that it need not keep {} of free space", mount.dir.display(), human(bytes));
+        println!("{}: {} trimmed", mount.dir.display(), human(bytes));
     }
     Ok(())
 }

@@ -18,19 +18,19 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const TUNE_HELP: &str = "Settings, with their defaults:
-  fence=exact      how failed hosts are fenced on a disk without reservations. exact: by fence_cmd.
-                   lease: by time alone; a late write of a failed host may replace newer data
-  lease=12s        a host that is silent for longer is evicted and recovered, unless 'failover'
-                   applies
-  failover=75s     the same for a host on a SAN that still answers on the network: its paths may be
-                   failing over. On other LUNs, lease applies
-  beat=400ms       interval of the heartbeats on the LUN; at most 1/15 of the lease
-  level=4          feature level. After an upgrade, raise it when all hosts run the new version, to
-                   use its features. It cannot be lowered, and older versions then cannot mount the
-                   volume
-  label=           label of the volume, for LABEL= in fstab and on the command line; up to 63 bytes.
-                   Without a name, the volume has none
-The value 'default' resets a setting, except level and label. Settings are stored on the LUN and reach every host within 1 s.
+  fence=exact      How to fence on a LUN without persistent reservations. 'exact' uses fence_cmd.
+                   'lease' only waits, so a late write from a failed host may overwrite newer data
+  lease=12s        A host without a heartbeat for this long is evicted and recovered, unless
+                   'failover' applies
+  failover=75s     Path failover timeout: replaces the lease for a SAN host that still responds on
+                   the network, because its paths may be failing over. Not used on other LUNs
+  beat=400ms       Heartbeat interval; at most 1/15 of the lease
+  level=4          Feature level. Raise it once all hosts have been upgraded, to enable new features.
+                   It cannot be lowered, and older versions can then no longer mount the volume
+  label=           Volume label for LABEL= in fstab and on the command line; up to 63 bytes.
+                   An empty value removes the label
+Write times as 400ms, 30s, 2min or 1h; a bare number means seconds. The value 'default' resets any setting except level and label. Settings \
+are stored on the LUN and reach every host within 1 s.
 
 Examples:
   luna tune /srv/vms
@@ -41,9 +41,9 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = TUNE_HELP)]
 pub struct TuneArgs {
-    /// Mount point of the volume [default: the only Luna mount of this host]
+    /// Mount point of the volume [default: the only Luna mount on this host]
     pub dir: Option<PathBuf>,
-    /// Settings to change, for example lease=30s; without any, prints the settings
+    /// Settings to change, for example lease=30s. If none is given, the current settings are printed
     #[arg(value_name = "KEY=VALUE")]
     pub settings: Vec<String>,
     /// Print JSON
@@ -54,11 +54,12 @@ pub struct TuneArgs {
 }
 
 /// Time limit for a new label: the daemon may wait for a command of another host.
-const LABEL: Duration = Duration::from_secs(60);
+const LABEL_TIMEOUT: Duration = Duration::from_secs(60);
 const FENCES: [(&str, u32); 3] = [("exact", FENCE_EXACT), ("lease", FENCE_LEASE), ("watchdog", FENCE_WATCHDOG)];
 
-/// systemd ends a mount after 90 s. Some seconds are needed to recover the failed hosts.
-const SYSTEMD_MS: u64 = 80_000;
+/// systemd aborts a mount after 90 s by default, and recovering the failed hosts takes a few of those seconds.
+const MAX_MOUNT_WAIT_MS: u64 = 80_000;
+
 /// What the arguments ask for.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Changes<'a> {
@@ -86,7 +87,7 @@ pub fn run(args: &TuneArgs) -> Result<()> {
     let mount = mounts::chosen(args.dir.as_deref().filter(|_| only.is_none()))?;
     let mut changes = Changes::parse(only.into_iter().chain(args.settings.iter().map(String::as_str)))?;
     let is_change = changes != Changes::default();
-    // a change of which the daemon knows takes effect later, also if this command has ended
+    // Check the LUN first: a change that has reached the daemon takes effect later, even if this command has exited.
     let _lun = is_change.then(|| require_lun(&mount, Some(args.patience))).transpose()?;
     let status = || control::status(&mount.dir);
     // check all new values together before the first change
@@ -109,7 +110,7 @@ pub fn run(args: &TuneArgs) -> Result<()> {
         control::ask::<status::Settings>(&mount.dir, &Command::Set { key: key.into(), value })?;
     }
     if let Some(label) = changes.label {
-        control::ask_recent::<Labeled>(&mount.dir, &Command::Label(label.into()), LABEL)?;
+        control::ask_recent::<Labeled>(&mount.dir, &Command::Label(label.into()), LABEL_TIMEOUT)?;
     }
     let status = status()?;
     if is_change {
@@ -136,7 +137,7 @@ fn show(status: &Status, is_json: bool) {
         }
     }
     let possible = status.members.iter().filter_map(|m| m.level).min().unwrap_or(1);
-    println!("level={} (all hosts can use {possible})", status.setting("level").max(1));
+    println!("level={} (all hosts support level {possible})", status.setting("level").max(1));
     println!("label={}", status.volume.label);
 }
 
@@ -151,12 +152,12 @@ pub fn in_words(key: &str, value: u64) -> String {
     }
 }
 
-/// A mount waits until failed hosts can write no more, or until one without paths to the LUN has had its time. systemd is less patient.
+/// A mount waits until failed hosts can no longer write, or for the path failover timeout. Either can exceed systemd's mount timeout.
 fn warn_of_long_mounts(timing: &Timing) {
     let ms = timing.wait.max(timing.failover);
-    if ms > SYSTEMD_MS {
+    if ms > MAX_MOUNT_WAIT_MS {
         eprintln!(
-            "luna: after a failure, a mount may now wait for {} s; see that x-systemd.mount-timeout in /etc/fstab is longer (systemd's default: 90 s)",
+            "luna: after a failure, a mount may now wait for {} s; make sure that x-systemd.mount-timeout in /etc/fstab is longer (systemd's default: 90 s)",
             ms.div_ceil(1000)
         );
     }
@@ -180,7 +181,7 @@ fn parse(text: &str) -> Result<(&str, u32)> {
         ("fence", word) => FENCES.iter().find(|f| f.0 == word).with_context(|| format!("fence must be exact or lease, not '{word}'"))?.1,
         ("lease" | "failover" | "beat", "default") => 0,
         ("lease" | "failover" | "beat", time) => {
-            let time = duration::parse(time).map_err(|_| anyhow::anyhow!("{key}: invalid time '{time}'; examples: 30s, 2m, default"))?;
+            let time = duration::parse(time).map_err(|_| anyhow::anyhow!("{key}: invalid time '{time}'; examples: 30s, 2min, default"))?;
             u32::try_from(time.as_millis()).ok().filter(|ms| *ms > 0).with_context(|| range(key))?
         }
         ("level", level) => level.parse().with_context(|| format!("level: '{level}' is not a number; example: 2"))?,

@@ -22,13 +22,13 @@ use std::{
 };
 
 /// Time limit for the daemon to leave the cluster and end.
-const LEAVE: Duration = Duration::from_secs(60);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// After `--lazy`: a daemon that runs longer than this is still used by programs.
-const LEAVE_UNUSED: Duration = Duration::from_secs(2);
+/// After `--lazy`: a daemon that runs longer than this is still serving processes.
+const LAZY_LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A LUN counts as full for some seconds after it has got space.
-const GET_SPACE: Duration = Duration::from_secs(4);
+const SPACE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Exit status: unmounted, but this host could not leave the cluster.
 const NOT_LEFT: u8 = 3;
@@ -38,19 +38,24 @@ pub const LOST: u8 = 4;
 
 /// Arguments of `luna umount`.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "Exit status: 0 unmounted, and this host has left the cluster or was STOPPED ('luna status'); 3 unmounted, but it could not \
-leave. A host that was STOPPED or could not leave must be recovered by the other hosts or the next mount: do not use the LUN for anything else \
-before that. 4 unmounted, but a full LUN has not taken all data. 1 not unmounted, or the daemon still runs.
+#[command(after_help = "Returns once this host has written its data and left the cluster.
+
+Exit status:
+  0  Unmounted; this host has left the cluster, or was already STOPPED (see 'luna status')
+  1  Not unmounted, or the daemon is still running
+  3  Unmounted, but this host could not leave the cluster
+  4  Unmounted, but data was lost because a LUN is full
+
+A host that was STOPPED or could not leave must be recovered, by the other hosts or by the next mount. Do not use the LUN for anything else \
+until then.
 
 Examples:
   luna umount /srv/vms
-  luna umount --lazy /srv/vms"
-)]
+  luna umount --lazy /srv/vms")]
 pub struct UmountArgs {
     /// The mount point
     pub dir: PathBuf,
-    /// Detach the mount now, even if programs still use it
+    /// Detach the mount now, even if processes are still using it
     #[arg(long, short)]
     pub lazy: bool,
     /// Unmount even if data is waiting for space on a full LUN; that data is lost. With --lazy, also fail all I/O of processes that use the mount
@@ -63,50 +68,56 @@ pub fn run(args: &UmountArgs) -> Result<u8> {
     let shown = args.dir.display();
     let Some(mount) = mounts::at(&args.dir)? else { bail!("{shown} is not mounted") };
     ensure!(mount.is_luna(), "{shown} is not a Luna mount but {}; use umount", mount.kind);
-    let is_well = args.force && control::status(&mount.dir).is_ok_and(|status| status.state == "member");
+    let is_member = args.force && control::status(&mount.dir).is_ok_and(|status| status.state == "member");
     if !args.force {
         ensure_written(&mount.dir)?;
-    } else if is_well {
+    } else if is_member {
         if args.lazy {
             // the kernel would end the requests of their programs, too
-            detach_disks(&mount.dir).with_context(|| format!("'umount -i -f -l {}' takes no care of this", path(&mount.dir)))?;
+            detach_disks(&mount.dir)
+                .with_context(|| format!("cannot detach the attached images ('umount -i -f -l {}' skips this step)", path(&mount.dir)))?;
             send_mapped_pages(&mount);
         }
         // what the LUN can take is not lost
         let _ = ensure_written(&mount.dir);
     }
     // before unmounting: the daemon removes its control socket when it leaves
-    let (daemon, farewell) = (control::daemon(&mount.dir), control::Farewell::ask(&mount.dir));
+    let daemon = control::daemon(&mount.dir);
+    let farewell = control::Farewell::ask(&mount.dir);
     // the kernel ends the connection first, and only then finds that the mount is in use
-    let flags = [(args.lazy, UnmountFlags::DETACH), (args.force && (args.lazy || !is_well), UnmountFlags::FORCE)];
+    let flags = [(args.lazy, UnmountFlags::DETACH), (args.force && (args.lazy || !is_member), UnmountFlags::FORCE)];
     let flags = flags.into_iter().filter(|(is_set, _)| *is_set).fold(UnmountFlags::NOFOLLOW, |all, (_, flag)| all | flag);
     let mut result = unmount(&mount.dir, flags);
     let mut note = "";
     if result == Err(Errno::BUSY) && detach_disks(&mount.dir)? {
         result = unmount(&mount.dir, flags);
-        note = " (its disks are detached now: run 'luna attach' again to use them)";
+        note = " (its images are now detached; run 'luna attach' again to use them)";
     }
     match result {
         Ok(()) => {}
         Err(Errno::BUSY) => {
-            let way = if args.force { "end their requests with errors with --force --lazy" } else { "detach it with --lazy" };
-            bail!("{shown} is in use; find the programs with 'fuser -vm {}', or {way}{note}", path(&mount.dir))
+            let way = if args.force { "fail their I/O with --force --lazy" } else { "detach it with --lazy" };
+            bail!("{shown} is in use; find the processes with 'fuser -vm {}', or {way}{note}", path(&mount.dir))
         }
         Err(Errno::PERM) => return unprivileged(&mount.dir).map(|()| 0),
         Err(e) => return Err(e).with_context(|| format!("cannot unmount {shown}")),
     }
     match daemon {
         Some(daemon) if !args.lazy || args.force => {
-            ensure!(daemon.wait(LEAVE)?, "{shown} is unmounted, but its daemon (process {}) has not left the cluster yet", daemon.pid())
+            ensure!(
+                daemon.wait(LEAVE_TIMEOUT)?,
+                "{shown} is unmounted, but its daemon (process {}) has not left the cluster yet",
+                daemon.pid()
+            )
         }
         None => {
-            not_left(&mount, "its daemon had ended before, or cannot be reached");
+            not_left(&mount, "its daemon had already exited, or cannot be reached");
             return Ok(NOT_LEFT);
         }
-        Some(daemon) if !daemon.wait(LEAVE_UNUSED)? => {
+        Some(daemon) if !daemon.wait(LAZY_LEAVE_TIMEOUT)? => {
             let pid = daemon.pid();
             eprintln!(
-                "luna: {shown} is detached; programs still use it, and this host leaves the cluster when the last one ends (process {pid})"
+                "luna: {shown} is detached; it is still in use, and this host will leave the cluster when the last user exits (daemon process {pid})"
             );
             return Ok(0);
         }
@@ -118,13 +129,14 @@ pub fn run(args: &UmountArgs) -> Result<u8> {
 /// The exit status when the daemon has ended.
 fn judge(parting: &control::Parting, mount: &mounts::Mount) -> u8 {
     // the next command that 'luna status' has advised is a new mount, which recovers this host
-    let stopped = parting.had_stopped.then_some("it had stopped using the volume before");
+    let stopped = parting.had_stopped.then_some("it had already stopped using the volume");
     if let Some(why) = &parting.trouble {
         not_left(mount, stopped.unwrap_or(why));
     }
     if parting.lost_bytes > 0 {
-        let (dir, lost) = (mount.dir.display(), human(parting.lost_bytes));
-        eprintln!("luna: {dir} is unmounted, but {lost} that programs had written are lost: the LUN has not taken them");
+        let dir = mount.dir.display();
+        let lost = human(parting.lost_bytes);
+        eprintln!("luna: {dir} is unmounted, but {lost} of written data was lost: it could not be stored on the LUN");
         return LOST;
     }
     if parting.trouble.is_none() || parting.had_stopped { 0 } else { NOT_LEFT }
@@ -132,32 +144,35 @@ fn judge(parting: &control::Parting, mount: &mounts::Mount) -> u8 {
 
 fn not_left(mount: &mounts::Mount, why: &str) {
     eprintln!(
-        "luna: {} is unmounted, but this host could not leave the cluster: {why}. If they have not yet, the other hosts recover it \
-         within seconds, or else the next mount. Use the LUN for nothing else before this shows that it is done: luna status {}",
+        "luna: {} is unmounted, but this host could not leave the cluster: {why}. The other hosts will recover it within seconds, or else \
+         the next mount will. Do not use the LUN for anything else until this command shows that recovery is complete: luna status {}",
         mount.dir.display(),
         word(&mount.source)
     );
 }
 
-/// Waits until what programs have written is on the LUN. Fails if that has no space for it. The programs have ended since, so nothing else would
-/// tell of the loss. At a shutdown, the LUN goes away next, and with it what other files could still write.
+/// Waits until all written data is on the LUN, and fails if the LUN has no space for it: the writers have exited, so nothing else would
+/// report the loss. During a shutdown it does not fail, because the LUN is disconnected next and data of other files would be lost too.
 fn ensure_written(dir: &Path) -> Result<()> {
     let begun = Instant::now();
     loop {
         let Ok(status) = control::status(dir) else { return Ok(()) };
-        let (waits, full) = (status.unwritten_bytes, status.full_luns.first());
+        let waits = status.unwritten_bytes;
+        let full = status.full_luns.first();
         // a daemon of an earlier version does not say it, and then names only the LUNs that are full for this host
         let waits_for_space =
             status.unreadable.is_some() || status.members.iter().any(|m| Some(m.slot) == status.slot && m.data_waits != Some(false));
         if waits == 0 {
             return Ok(());
         }
-        if begun.elapsed() > GET_SPACE {
+        if begun.elapsed() > SPACE_TIMEOUT {
             let Some(lun) = full.filter(|_| waits_for_space && !is_shutdown()) else { return Ok(()) };
-            let (shown, waits, pasted) = (dir.display(), human(waits), path(dir));
+            let shown = dir.display();
+            let unwritten = human(waits);
+            let pasted = path(dir);
             bail!(
-                "{shown} has {waits} that wait for space on the full LUN {lun}: make room there, or lose this data with \
-                 'luna umount --force {pasted}', and with --lazy if programs wait, too"
+                "{shown} has {unwritten} of data waiting for space on the full LUN {lun}: free up space on the storage, or discard the data \
+                 with 'luna umount --force {pasted}' (add --lazy if processes are blocked)"
             );
         }
         std::thread::sleep(Duration::from_millis(20));
@@ -167,28 +182,30 @@ fn ensure_written(dir: &Path) -> Result<()> {
 /// Makes the kernel send the pages that running programs have changed through a mapping. A forced unmount would drop them, and the daemon would
 /// not know. On a full LUN the call ends only with the mount, so it has a thread.
 fn send_mapped_pages(mount: &mounts::Mount) {
-    let (dir, (done, is_done), begun) = (mount.dir.clone(), mpsc::channel(), Instant::now());
+    let dir = mount.dir.clone();
+    let (done, is_done) = mpsc::channel();
+    let begun = Instant::now();
     std::thread::spawn(move || done.send(File::open(dir).map(rustix::fs::syncfs)));
-    let _ = is_done.recv_timeout(GET_SPACE);
+    let _ = is_done.recv_timeout(SPACE_TIMEOUT);
     // the call need not wait until the daemon has read them
     let Ok(waiting) = mount.control_file("waiting", OFlags::RDONLY) else { return };
     let mut digit = [0];
-    while waiting.read_exact_at(&mut digit, 0).is_ok() && digit != *b"0" && begun.elapsed() < GET_SPACE {
+    while waiting.read_exact_at(&mut digit, 0).is_ok() && digit != *b"0" && begun.elapsed() < SPACE_TIMEOUT {
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
-/// Whether this machine is being shut down.
+/// Whether this host is shutting down.
 fn is_shutdown() -> bool {
     let asked = Command::new("systemctl").arg("is-system-running").output();
     asked.is_ok_and(|said| said.stdout.starts_with(b"stopping"))
 }
 
-/// Ends what `luna attach` has started. Fails if a program uses such a disk. `false`: there is none.
+/// Detaches all attached images, and fails if one is in use. Returns `false` if there are none.
 fn detach_disks(dir: &Path) -> Result<bool> {
     let has_disks = control::status(dir).is_ok_and(|status| !status.disks.is_empty());
     if has_disks {
-        control::ask_with_timeout::<Detached>(dir, &luna_control::Command::DetachAll, LEAVE)?;
+        control::ask_with_timeout::<Detached>(dir, &luna_control::Command::DetachAll, LEAVE_TIMEOUT)?;
     }
     Ok(has_disks)
 }

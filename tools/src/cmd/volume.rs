@@ -20,7 +20,7 @@ const TICK: Duration = Duration::from_millis(300);
 
 /// Arguments of `luna volume`.
 #[derive(Debug, Args)]
-#[command(after_help = "A volume can lie on up to 32 LUNs. Virtual machines run on while LUNs are added, replaced and removed.
+#[command(after_help = "A volume can span up to 32 LUNs. VMs keep running while LUNs are added, replaced and removed.
 
 Examples:
   luna volume status /srv/vms
@@ -34,16 +34,16 @@ pub struct VolumeArgs {
 /// What `luna volume` does.
 #[derive(Debug, Subcommand)]
 pub enum VolumeCommand {
-    /// Show the LUNs of the volume, and what moves between them
+    /// List the LUNs of the volume and show the progress of a migration
     #[command(after_help = "Examples:\n  luna volume status /srv/vms")]
     Status {
-        /// Mount point of the volume [default: the only Luna mount of this host]
+        /// Mount point of the volume [default: the only Luna mount on this host]
         dir: Option<PathBuf>,
         /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Add LUNs, for more space. Each host must see them; otherwise the command names it, and changes nothing
+    /// Add LUNs for more space; every host must be able to see them
     #[command(after_help = "Examples:\n  luna volume add /srv/vms /dev/mapper/mpathb")]
     Add {
         /// Mount point of the volume
@@ -51,20 +51,20 @@ pub enum VolumeCommand {
         /// The new LUNs
         #[arg(value_name = "LUN", required = true)]
         luns: Vec<String>,
-        /// Files use the new LUNs, two or more, in turns, MiB by MiB, so that one disk file gets the bandwidth of all
+        /// Stripe data across the new LUNs (two or more) in units of 1 MiB, so that a single image gets their combined throughput
         #[arg(long)]
         stripe: bool,
-        /// Destroy other data on them; take LUNs that 'luna certify' has found unsafe
+        /// Use the LUNs even if they hold other data, which is destroyed, or if 'luna certify' found them unsafe
         #[arg(long, short = 'f')]
         force: bool,
         /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Move everything from one LUN to another one, for example to a new storage array
+    /// Migrate all data from one LUN to another, for example to replace an array
     #[command(
-        after_help = "The move goes on if this command ends. If the host that copies fails, another one continues. Remove the old LUN from the \
-hosts only when 'luna volume status' no longer lists it.
+        after_help = "The migration continues if this command is interrupted. If the host that is copying fails, another host takes over. \
+Do not unmap the old LUN until 'luna volume status' no longer lists it.
 
 Examples:
   luna volume replace /srv/vms /dev/mapper/mpatha /dev/mapper/mpathc
@@ -73,31 +73,31 @@ Examples:
     Replace {
         /// Mount point of the volume
         dir: PathBuf,
-        /// The old LUN: its number in 'luna volume status', or its present address on this host
+        /// The old LUN: its number in 'luna volume status', or its current address on this host
         old: String,
         /// The new LUN
         new: String,
-        /// Destroy other data on the new LUN; take one that 'luna certify' has found unsafe
+        /// Use the new LUN even if it holds other data, which is destroyed, or if 'luna certify' found it unsafe
         #[arg(long, short = 'f')]
         force: bool,
-        /// Do not wait for the end
+        /// Return without waiting for the migration to finish
         #[arg(long)]
         background: bool,
         /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Empty a LUN and let it go. The other LUNs need room for what it holds
+    /// Remove a LUN after migrating its data to the remaining LUNs
     #[command(after_help = "Examples:\n  luna volume remove --dry-run /srv/vms /dev/mapper/mpathb")]
     Remove {
         /// Mount point of the volume
         dir: PathBuf,
-        /// The LUN: its number in 'luna volume status', or its present address on this host
+        /// The LUN: its number in 'luna volume status', or its current address on this host
         lun: String,
-        /// Only say whether it can be removed
+        /// Only check whether the LUN can be removed
         #[arg(long)]
         dry_run: bool,
-        /// Do not wait for the end
+        /// Return without waiting for the migration to finish
         #[arg(long)]
         background: bool,
         /// Print JSON
@@ -120,7 +120,8 @@ pub fn run(args: &VolumeArgs) -> Result<()> {
         }
         VolumeCommand::Replace { dir, old, new, force, background, json } => {
             let (dir, _lun) = to_change(dir)?;
-            let (new, lun) = (absolute(new)?, chosen(&dir, old)?);
+            let new = absolute(new)?;
+            let lun = chosen(&dir, old)?;
             require_fit(&dir, &new, *force)?;
             let status = ask(&dir, LunCommand::Replace { old: word(&lun), new: new.clone(), force: *force })?;
             eprintln!("luna: replacing {} with {new}", title(&lun));
@@ -132,7 +133,8 @@ pub fn run(args: &VolumeArgs) -> Result<()> {
             let command = LunCommand::Remove { lun: word(&lun), dry_run: *dry_run };
             if *dry_run && !*json {
                 let room = ask::<Room>(&dir, command)?;
-                let (needed, free) = (human(room.needed_bytes), human(room.free_bytes));
+                let needed = human(room.needed_bytes);
+                let free = human(room.free_bytes);
                 println!("{} can be removed: {needed} would move, the other LUNs have room for {free}", title(&lun));
             } else if *dry_run {
                 let mut room = ask::<Room>(&dir, command)?.json;
@@ -175,27 +177,27 @@ fn absolute(lun: &str) -> Result<String> {
 fn chosen(dir: &Path, lun: &str) -> Result<Reply<Lun>> {
     let status = ask::<Luns>(dir, LunCommand::Status)?;
     let address = if lun.parse::<u32>().is_ok() { lun.to_owned() } else { absolute(lun)? };
-    ensure!(!status.luns.is_empty(), "cannot parse the reply of the daemon: {}", status.json);
+    ensure!(!status.luns.is_empty(), "cannot parse the daemon's reply: {}", status.json);
     if status.luns.iter().all(|l| l.id.is_some()) {
         return ask(dir, LunCommand::Find(address));
     }
     // an earlier daemon: it would also take the names that other hosts have given to the LUNs
     let number = address.parse().or_else(|_| number_at(dir, &address, &status.luns))?;
     let found = status.luns.iter().position(|l| l.number == number).map(|at| Reply::new(status.json["luns"][at].clone()));
-    found.with_context(|| format!("{lun} is no LUN of this volume; 'luna volume status' lists them with their numbers"))
+    found.with_context(|| format!("{lun} is not a LUN of this volume; 'luna volume status' lists the LUNs and their numbers"))
 }
 
 /// The number of the LUN at this address, by what lies there.
 fn number_at(dir: &Path, address: &str, known: &[Lun]) -> Result<usize> {
     let mut spec: LunSpec = address.parse()?;
     if let LunSpec::Path(path) = &mut spec {
-        *path = path.canonicalize().with_context(|| format!("cannot find {address}; give the number of the LUN"))?;
+        *path = path.canonicalize().with_context(|| format!("cannot find {address}; specify the LUN by its number"))?;
     }
     let (id, ..) = newest_superblock(&*luns::open(&spec)?)?;
     let is_same = control::status(dir)?.volume.id == crate::find::uuid(&id).replace('-', "");
     let others: Vec<LunSpec> = known.iter().filter_map(|l| l.lun.as_ref()?.parse().ok()).collect();
     let number = luns::find(&spec, &others)?.specs.iter().position(|lun| lun.as_ref() == Some(&spec)).filter(|_| is_same);
-    number.with_context(|| format!("{address} is no LUN of this volume; 'luna volume status' lists them with their numbers"))
+    number.with_context(|| format!("{address} is not a LUN of this volume; 'luna volume status' lists the LUNs and their numbers"))
 }
 
 /// By what the daemon finds the same LUN again: its identity, or its number if the daemon is an earlier one.
@@ -204,7 +206,8 @@ fn word(lun: &Lun) -> String {
 }
 
 fn title(lun: &Lun) -> String {
-    let (size, address) = (human(lun.bytes), lun.lun.as_deref().unwrap_or_default());
+    let size = human(lun.bytes);
+    let address = lun.lun.as_deref().unwrap_or_default();
     format!("LUN {} ({size}, {address} on this host)", lun.number)
 }
 
@@ -246,13 +249,14 @@ fn show(status: &Reply<Luns>, json: bool) {
         println!("{:>3}  {:>10}  {:>10}  {:<13}  {address}", lun.number, human(lun.bytes), human(lun.data_bytes), lun.state);
     }
     for lun in status.map.iter().flat_map(|map| &map.silent_luns) {
-        let (address, silence) = (lun.lun.as_deref().unwrap_or_default(), time(lun.ms / 1000));
-        println!("{address} has completed no request of this host for {silence}; check it and the paths to it");
+        let address = lun.lun.as_deref().unwrap_or_default();
+        let silence = time(lun.ms / 1000);
+        println!("{address} has completed no I/O from this host for {silence}; check the LUN and its paths");
     }
     if let Some(progress) = status.moving() {
         let done = progress.done_permille as f64 / 10.0;
         let left = progress.seconds_left.map_or(String::new(), |s| format!(", about {} left", time(s)));
-        println!("moving: {done:.1} % done{left}; all hosts can use the volume meanwhile");
+        println!("moving: {done:.1} % done{left}; the volume remains online");
         if !progress.waits_for.is_empty() {
             println!("waiting for {}", progress.waits_for.join(", "));
         }

@@ -39,19 +39,21 @@ pub fn explain(e: Errno, target: &Path, source: &Path, used: &[PathBuf]) -> anyh
             let mount = mounts::above(target).ok().flatten().map_or_else(|| PathBuf::from("DIR"), |m| m.dir);
             let dir = luna_node::paste::path(&mount);
             anyhow::anyhow!(
-                "snapshots are switched off on this volume. 'luna tune {dir} level=2' allows them; older versions of luna cannot mount it then"
+                "snapshots are disabled on this volume; enable them with 'luna tune {dir} level=2', after which older versions of luna cannot mount it"
             )
         }
-        Errno::NOSPC => anyhow::anyhow!("no space is left, or the newest data of {from} waits for some: see 'luna status'"),
-        Errno::STALE => anyhow::anyhow!("{from} was removed, or its owner or permissions have changed meanwhile; run the command again"),
+        Errno::NOSPC => anyhow::anyhow!("no space is left, or recent writes to {from} are waiting for space; see 'luna status'"),
+        Errno::STALE => {
+            anyhow::anyhow!("{from} was removed, or its owner or permissions have changed in the meantime; run the command again")
+        }
         Errno::BUSY => {
             let names: Vec<_> = used.iter().map(|file| file.display().to_string()).collect();
             let hosts = hosts_that_write(used);
             let on = if hosts.is_empty() { String::new() } else { format!(" on {}", hosts.join(" and ")) };
-            anyhow::anyhow!("{} is in use{on}: end the program that has it open, or detach it if it is attached", names.join(" or "))
+            anyhow::anyhow!("{} is in use{on}: stop the process that has it open, or detach it if it is attached", names.join(" or "))
         }
         Errno::INVAL => {
-            anyhow::anyhow!("{from} or {to} does not qualify: only regular files have snapshots, and only snapshots can be restored")
+            anyhow::anyhow!("{from} or {to} has the wrong type: only regular files can have snapshots, and only snapshots can be restored")
         }
         e => e.into(),
     }

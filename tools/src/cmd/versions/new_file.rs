@@ -36,11 +36,11 @@ pub struct NewFile<'a> {
 impl<'a> NewFile<'a> {
     pub fn create(what: &'static str, source: &Source<'a>, target: PathBuf) -> Result<Self> {
         let (mount, source) = (source.require_mount_of(dir_of(&target)), source.path);
-        let context = format!("cannot make the {what} {} of {}", target.display(), source.display());
+        let context = format!("cannot create the {what} {} of {}", target.display(), source.display());
         mount.context(context.clone())?;
         // the name can still be taken by another program until the file gets it
         if target.symlink_metadata().is_ok() {
-            bail!("{context}: it exists already; choose another name, or delete it with rm");
+            bail!("{context}: it already exists; choose another name, or delete it with rm");
         }
         for _ in 0..ATTEMPTS {
             let hidden = target.with_file_name(format!("{HIDDEN}{:016x}{LOCKED}", fastrand::u64(..)));
@@ -48,7 +48,7 @@ impl<'a> NewFile<'a> {
                 return Ok(Self { what, source, target, file });
             }
         }
-        bail!("{context}: other commands remove its file; try again")
+        bail!("{context}: other commands keep removing its temporary file; try again")
     }
 
     pub fn target(&self) -> &Path {
@@ -60,7 +60,7 @@ impl<'a> NewFile<'a> {
     }
 
     fn context(&self) -> String {
-        format!("cannot make the {} {} of {}", self.what, self.target.display(), self.source.display())
+        format!("cannot create the {} {} of {}", self.what, self.target.display(), self.source.display())
     }
 
     /// `used`: the files that must not be attached. The content is durable after [`make_durable`].

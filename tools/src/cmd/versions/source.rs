@@ -21,7 +21,7 @@ impl<'a> Source<'a> {
         let shown = path.display();
         let node = look_up(path).with_context(|| format!("cannot read {shown}"))?;
         let is_dir = FileType::from_raw_mode(attributes(&node)?.stx_mode.into()) == FileType::Directory;
-        ensure!(!is_dir, "{shown} is a directory; give the disk files in it");
+        ensure!(!is_dir, "{shown} is a directory; specify the disk images in it");
         Ok(Self { path, node })
     }
 
@@ -31,7 +31,7 @@ impl<'a> Source<'a> {
         let device = |node: &OwnedFd| attributes(node).map(|a| (a.stx_dev_major, a.stx_dev_minor));
         let shown = other.display();
         let found = look_up(other).and_then(|node| device(&node)).with_context(|| format!("cannot find {shown}"))?;
-        ensure!(found == device(&self.node)?, "{shown} is not on the same mount; to copy a disk elsewhere, copy a snapshot of it");
+        ensure!(found == device(&self.node)?, "{shown} is not on the same mount; to copy an image elsewhere, copy a snapshot of it");
         Ok(())
     }
 
