@@ -1,4 +1,4 @@
-//! The list of inherited blocks that a version of a disk maps no longer (`docs/snapshots.md`). When that version owns them, it frees them.
+//! The list of inherited blocks that a version of a disk maps no longer (`docs/internals/snapshots.md`). When that version owns them, it frees them.
 
 use crate::{BLOCK_BYTES, Block, HEADER_BYTES};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};

@@ -1,5 +1,5 @@
 //! Versions of a disk: snapshots and clones. They share blocks without reference counts, and without locks between them
-//! (`docs/snapshots.md`; `tests/model/src/versions.rs` is a model of these rules).
+//! (`docs/internals/snapshots.md`; `tests/model/src/versions.rs` is a model of these rules).
 //!
 //! Each data block and tree node has the birth number of the version that allocated it. A version owns what was born at or after its
 //! `own_from`. The rest is inherited by its origin, the frozen version whose content it had first.

@@ -100,7 +100,7 @@ impl Fs {
         }
     }
 
-    /// `docs/snapshots.md` has the rules for each deletion.
+    /// `docs/internals/snapshots.md` has the rules for each deletion.
     fn count_space(self: &Arc<Self>, ino: Ino) -> Result<(u64, u64), FsError> {
         let i = self.version(ino)?;
         let attributes = |i: &Inode| u64::from(i.xattr_block != 0);

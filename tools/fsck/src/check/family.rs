@@ -1,4 +1,4 @@
-//! Compares the versions of one disk with each other (`docs/snapshots.md`): who was made from whom, and whether each version borrows or has
+//! Compares the versions of one disk with each other (`docs/internals/snapshots.md`): who was made from whom, and whether each version borrows or has
 //! dropped exactly the blocks that its origin has.
 //!
 //! Blocks are compared as sums, and each tree node is read once, however many versions share it. So the time depends on the metadata that

@@ -1,4 +1,4 @@
-//! Checks snapshots and clones (`docs/snapshots.md`): who was made from whom, the blocks that a version borrows, and those that it has
+//! Checks snapshots and clones (`docs/internals/snapshots.md`): who was made from whom, the blocks that a version borrows, and those that it has
 //! dropped.
 //!
 //! Each block has one owner, as on a volume without versions: a version claims what it owns. What it borrows is claimed by the owner.

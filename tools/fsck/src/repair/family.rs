@@ -1,4 +1,4 @@
-//! Repairs the versions of a disk: snapshots and clones that share blocks (`docs/snapshots.md`).
+//! Repairs the versions of a disk: snapshots and clones that share blocks (`docs/internals/snapshots.md`).
 //!
 //! The files of a family are compared as the check does it (`check::family`). If they do not contradict each other, and no block has another
 //! owner, nothing is changed. Otherwise the whole family gets one new form: for each version the repair decides which blocks it has, from the
