@@ -43,8 +43,10 @@ pub enum NodeError {
         /// The slot of the other machine.
         slot: luna_format::Slot,
     },
-    /// The device is in use on this host.
-    #[error("the device is in use on this host: mounted (Luna mounts it only once), or part of a device map, an array or swap; see lsblk")]
+    /// The device is in use on this machine.
+    #[error(
+        "the device is in use on this machine: mounted (Luna mounts it only once), or part of a device map, an array or swap; see lsblk"
+    )]
     InUse,
     /// The disk has no reservations, and no other fencing method was configured.
     #[error(

@@ -98,7 +98,7 @@ Examples:
   luna mount LABEL=vms /srv/vms
   mount -t luna -o discard /dev/mapper/mpatha /srv/vms
 
-To mount at boot, in /etc/fstab:
+To mount the volume at boot, add a line like this to /etc/fstab:
   LABEL=vms  /srv/vms  luna  discard,_netdev,x-systemd.mount-timeout=10min  0  0";
 
 /// Arguments of `luna mount`.

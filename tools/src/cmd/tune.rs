@@ -25,7 +25,7 @@ const TUNE_HELP: &str = "Settings, with their defaults:
   failover=75s     Path failover timeout: replaces the lease for a SAN host that still responds on
                    the network, because its paths may be failing over. Not used on other LUNs
   beat=400ms       Heartbeat interval; at most 1/15 of the lease
-  level=4          Feature level. Raise it once all hosts have been upgraded, to enable new features.
+  level=4          Feature level. Raise it after upgrading all hosts, to enable new features.
                    It cannot be lowered, and older versions can then no longer mount the volume
   label=           Volume label for LABEL= in fstab and on the command line; up to 63 bytes.
                    An empty value removes the label
