@@ -24,7 +24,7 @@ pub fn on_panic() {
         let place = info.location().map(|l| format!("{}:{}", l.file(), l.line())).unwrap_or_default();
         let thread = std::thread::current().name().unwrap_or("unnamed").to_owned();
         let text = text.replace('\n', "; ");
-        // no core dump: while the kernel writes one, mount and connections stay open, and programs and other hosts wait
+        // no core dump: while the kernel writes one, mount and connections stay open, and processes and other hosts wait
         let _ = rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
         // the messages may never get through, if another thread waits for the reader of stderr
         let _ = std::thread::Builder::new().spawn(|| {
@@ -60,7 +60,8 @@ mod tests {
         let name = "abort::tests::a_panic_of_one_thread_ends_the_process";
         let mut child = Command::new(me);
         let ended = child.args(["--exact", name, "--nocapture"]).env(CHILD, "1").env("RUST_BACKTRACE", "0").output().expect("a child");
-        let (out, err) = (String::from_utf8_lossy(&ended.stdout), String::from_utf8_lossy(&ended.stderr));
+        let out = String::from_utf8_lossy(&ended.stdout);
+        let err = String::from_utf8_lossy(&ended.stderr);
         assert_eq!(ended.status.signal(), Some(libc::SIGABRT), "{out}{err}");
         assert!(!ended.status.core_dumped() && !out.contains("went on"), "{out}{err}");
         assert_eq!(err.lines().count(), 1, "{err}");

@@ -33,14 +33,14 @@ fn silent_lun(dir: &Path) -> Result<Option<(String, Duration)>> {
     let is_silence = |e: &Error| matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut);
     let status = match control::status(dir) {
         Err(e) if e.downcast_ref().is_some_and(is_silence) => return Err(e),
-        // a host that was evicted gets errors at once
+        // a host that was evicted gets errors immediately
         status => status.ok().filter(|status| status.state != "withdrawn").unwrap_or_default(),
     };
     let silent = status.fields.silent_luns.into_iter().next();
     Ok(silent.map(|silent| (silent.lun.unwrap_or_else(|| "LUN".into()), Duration::from_millis(silent.ms))))
 }
 
-/// Fails if a LUN of the mount does not answer, or waits for it. Keep the result as long as the command uses the volume: if the LUN goes away
+/// Fails if a LUN of the mount does not answer, or waits for it. Keep the result as long as the command uses the volume: if the LUN becomes unreachable
 /// meanwhile, it says so. `patience`: `None` if the command cannot wait.
 pub fn require_lun(mount: &Mount, patience: Option<Patience>) -> Result<Reminder> {
     let dir = mount.dir.clone();

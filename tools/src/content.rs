@@ -5,7 +5,7 @@ use anyhow::{Result, bail};
 use luna_label::content::{Found, identify};
 use luna_lun::Disk;
 
-/// Describes the data on the LUN. `None` if nothing is recognised.
+/// Describes the data on the LUN. `None` if nothing is recognized.
 pub fn existing_content(disk: &dyn Disk) -> Result<Option<String>> {
     let found = identify(disk)?;
     if let Found::Luna(volume) = found {

@@ -39,10 +39,10 @@ pub fn status(dir: &Path) -> Result<Reply<Status>> {
     ask(dir, &Command::Status)
 }
 
-/// The disks that all hosts have open on the volume of the mount on `dir`.
+/// The images that all hosts have open on the volume of the mount on `dir`.
 pub fn disks(dir: &Path) -> Result<Disks> {
     let reply = ask(dir, &Command::Disks)?;
-    // an empty list would say that no disk is in use
+    // an empty list would say that no image is in use
     reply
         .unreadable
         .map_or(Ok(reply.fields), |why| bail!("cannot parse the list of images that the daemon of {} reports: {why}", dir.display()))
@@ -70,7 +70,7 @@ pub fn ask_with_timeout<T: DeserializeOwned + Default>(dir: &Path, command: &Com
         Err(AskError::Failed(error)) => bail!("{}: {error}", dir.display()),
         Err(e @ (AskError::Empty | AskError::NotJson(_))) => {
             if matches!(e, AskError::Empty) {
-                // fails if the daemon has ended
+                // fails if the daemon has exited
                 connect(dir)?;
             }
             bail!("the daemon of {} does not know the command '{command}'", dir.display())
@@ -146,10 +146,10 @@ pub struct Farewell {
     had_stopped: bool,
 }
 
-/// How a daemon has ended.
+/// How a daemon has exited.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Parting {
-    /// Data of programs that it could not write.
+    /// Data of processes that it could not write.
     pub lost_bytes: u64,
     /// Why this host could not leave the cluster. `None`: it has left.
     pub trouble: Option<String>,
@@ -172,7 +172,7 @@ impl Farewell {
         }
     }
 
-    /// Call it when the daemon has ended.
+    /// Call it when the daemon has exited.
     pub fn result(mut self) -> Parting {
         let mut reply = next_line(&mut self.stream);
         if let Some(Leaving::Waits { stopped, .. }) = reply {
@@ -222,7 +222,7 @@ impl Daemon {
         let _ = pidfd_send_signal(&self.fd, Signal::KILL);
     }
 
-    /// Waits until the process has ended. `false` if it still runs after `limit`.
+    /// Waits until the process has exited. `false` if it still runs after `limit`.
     pub fn wait(&self, limit: Duration) -> Result<bool> {
         let time = limit.try_into().context("the time limit is too large")?;
         let mut fds = [PollFd::new(&self.fd, PollFlags::IN)];

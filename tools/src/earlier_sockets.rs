@@ -56,7 +56,8 @@ fn is_server_of(mount: &Mount, table: &[Mount], command: &[u8]) -> bool {
 
 /// Other mounts with the same name. The first version had the type `fuse`.
 fn others<'t>(mount: &Mount, table: &'t [Mount]) -> impl Iterator<Item = &'t Mount> {
-    let (name, device) = (earlier_socket(&mount.dir), mount.device.clone());
+    let name = earlier_socket(&mount.dir);
+    let device = mount.device.clone();
     table.iter().filter(move |m| matches!(&*m.kind, "fuse.luna" | "fuse") && m.device != device && earlier_socket(&m.dir) == name)
 }
 
@@ -83,7 +84,8 @@ impl Link {
     /// Makes the link for the mount on `dir`. `None`: another mount has this name too, or the link cannot be made.
     pub fn new(dir: &Path) -> Option<Self> {
         remove_dead_links(Path::new(DIR));
-        let (mount, table) = (mounts::at(dir).ok()??, mounts::table().ok()?);
+        let mount = mounts::at(dir).ok()??;
+        let table = mounts::table().ok()?;
         let mut link =
             Self { path: earlier_socket(&mount.dir), target: luna_node::commands::control::socket_path(&mount.device), made: None };
         link.place(others(&mount, &table).any(|_| true)).then_some(link)
@@ -125,7 +127,8 @@ mod tests {
 
     #[test]
     fn a_daemon_answers_only_for_its_own_mount() {
-        let (a, b) = (mount("/srv/vms-a", "0:50"), mount("/srv/vms/a", "0:51"));
+        let a = mount("/srv/vms-a", "0:50");
+        let b = mount("/srv/vms/a", "0:51");
         assert_eq!(earlier_socket(&a.dir), earlier_socket(&b.dir));
         let table = || vec![mount("/srv/vms-a", "0:50"), mount("/srv/vms/a", "0:51"), mount("/srv/other", "0:52")];
         let command = b"/usr/sbin/luna\0mount\0--daemon\0/dev/dm-1\0/srv/vms/a\0";

@@ -118,7 +118,7 @@ pub fn run_exclusively<T>(lun: &Lun, name: &str, work: impl FnOnce(&dyn Disk) ->
     })
 }
 
-/// Stops the threads when dropped, also if `work` panics.
+/// Stops the threads when dropped, even if `work` panics.
 struct StopThreads<'a>(&'a AtomicBool, Vec<std::thread::Thread>);
 
 impl Drop for StopThreads<'_> {
@@ -176,7 +176,8 @@ fn beats(disk: &dyn Disk) -> Result<Beats> {
 /// Names of the hosts that did not unmount and were not fenced. Such a host may be suspended and continue later.
 pub fn not_unmounted(disk: &dyn Disk) -> Result<Vec<String>> {
     let (id, sb) = luna_label::superblock::read_superblock(disk)?;
-    let (beats, record) = (beats(disk)?, slots::newest_record(disk, id, &sb)?);
+    let beats = beats(disk)?;
+    let record = slots::newest_record(disk, id, &sb)?;
     let slots = record.iter().flat_map(|r| r.slots.iter().enumerate());
     let taken = slots.filter(|(_, s)| matches!(s.state, SLOT_MEMBER | SLOT_JOINED | SLOT_EVICTED));
     let name = |slot| beats.iter().find(|b| usize::from(b.0) == slot).map_or_else(|| format!("slot {slot}"), |b| untext(&b.1.name));
@@ -205,7 +206,8 @@ pub fn mark_under_repair(disk: &dyn Disk, lun: &str, warn: &dyn Fn(&str), did: &
     require_unmounted(disk, lun, (id, &sb))?;
     let suspects = not_unmounted(disk)?;
     if !suspects.is_empty() {
-        let (hosts, ms) = (suspects.join(", "), silence_ms(disk)?);
+        let hosts = suspects.join(", ");
+        let ms = silence_ms(disk)?;
         warn(&format!("not unmounted by {hosts}; waiting {}.{} s until they can no longer write", ms / 1000, ms % 1000 / 100));
         if !stays_silent(disk, &first)? {
             bail!("{lun} is in use by one of these hosts: {hosts}; unmount it there first, or check it with -n");
@@ -216,7 +218,8 @@ pub fn mark_under_repair(disk: &dyn Disk, lun: &str, warn: &dyn Fn(&str), did: &
     mark::mark(disk, true, did)?;
     mark::fence_members(disk)?;
     fence_others(disk, lun)?;
-    let (mut seen, mut waits) = (first, 0);
+    let mut seen = first;
+    let mut waits = 0;
     loop {
         let now = beats(disk)?;
         if now == seen {
@@ -265,7 +268,7 @@ pub fn fence_others(disk: &dyn Disk, lun: &str) -> Result<()> {
     fence_others_at(disk, lun, &|first| Ok(luna_label::luns::find(first, &[])?.specs.into_iter().flatten().collect()))
 }
 
-/// The same at this LUN only, also if others of its volume are missing.
+/// The same at this LUN only, even if others of its volume are missing.
 pub fn fence_others_here(disk: &dyn Disk, lun: &str) -> Result<()> {
     fence_others_at(disk, lun, &|first| Ok(vec![first.clone()]))
 }
@@ -298,7 +301,8 @@ pub fn silence_ms(disk: &dyn Disk) -> Result<u64> {
     let (id, sb) = luna_label::superblock::read_superblock(disk)?;
     let mut settings = slots::newest_record(disk, id, &sb)?.map_or_else(Settings::default, |r| r.settings);
     let longest = slots::beats(disk, id, &sb)?.iter().map(|(_, b)| b.lease_ms).max().unwrap_or(0);
-    let (own, announced) = (luna_node::options::silence_ms(&settings), settings.set("lease", u64::from(longest)));
+    let own = luna_node::options::silence_ms(&settings);
+    let announced = settings.set("lease", u64::from(longest));
     Ok(if announced { own.max(luna_node::options::silence_ms(&settings)) } else { own })
 }
 

@@ -1,14 +1,15 @@
 //! The guard process: aborts the FUSE connection of a mount after its daemon was killed.
 //!
 //! When a daemon thread invalidates the page cache, the kernel waits for pages that another request of the same mount has locked. If the
-//! daemon is killed at that moment, this thread cannot end. The daemon then stays a zombie with `/dev/fuse` open, and every program that
-//! uses the mount hangs until the machine restarts. So a second, small process aborts the connection when the main thread of the daemon
-//! has ended.
+//! daemon is killed at that moment, this thread cannot end. The daemon then stays a zombie with `/dev/fuse` open, and every process that
+//! uses the mount hangs until the host restarts. So a second, small process aborts the connection when the main thread of the daemon
+//! has exited.
 //!
 //! The kernel notifies the guard (PR_SET_PDEATHSIG). A pipe would not work, because the zombie keeps its file descriptors open. The guard
 //! does not help if it is killed together with the daemon, for example with the control group of a service.
 //!
-//! The guard also removes the link to the control socket, and ends attached disks (`luna attach`). Otherwise their guests would use the LUN without any lock.
+//! The guard also removes the link to the control socket, and stops attached images (`luna attach`). Otherwise their guests
+//! would use the LUN without any lock.
 
 use anyhow::{Context, Result};
 use luna_lun::mapper::left;
@@ -26,13 +27,13 @@ pub struct Guard {
     process: Child,
     /// The control file that aborts the connection.
     abort: File,
-    /// The LUN, if it is a disk of a SAN.
+    /// The LUN, if it is a SAN block device.
     lun: Option<u64>,
 }
 
 impl Guard {
     /// Ends the guard, so that no process of this mount is left when the daemon ends. Call it when the daemon serves nothing any more. The
-    /// guard stays while attached disks could not be stopped.
+    /// guard stays while attached images could not be stopped.
     pub fn dismiss(mut self) {
         if self.lun.is_some_and(luna_lun::has_left_devices) {
             return;
@@ -72,7 +73,8 @@ pub fn run(daemon: u32, lun: &Path) -> Result<()> {
     // ignore signals sent to all luna processes: the daemon handles them and unmounts
     let mut signals = signal_hook::iterator::Signals::new([libc::SIGUSR1, libc::SIGTERM, libc::SIGINT, libc::SIGHUP])?;
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::USR1))?;
-    let (number, started) = (luna_lun::san_disk_number(lun), start_time(daemon));
+    let number = luna_lun::san_disk_number(lun);
+    let started = start_time(daemon);
     // a guest may lose its disk below. The log needs a thread, and a daemon often ends when there is no memory for one
     let _log = crate::log::start(None, ("LUNA_LUN", lun));
     while is_alive(daemon) {
@@ -89,7 +91,7 @@ pub fn run(daemon: u32, lun: &Path) -> Result<()> {
     }
 }
 
-/// When the process with this ID was started, in ticks since the start of the machine. Also of a zombie.
+/// When the process with this ID was started, in ticks since the start of the host. Also of a zombie.
 fn start_time(pid: u32) -> Option<String> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     Some(stat.rsplit_once(") ")?.1.split(' ').nth(19)?.to_owned())

@@ -92,7 +92,7 @@ pub fn umount(args: &[OsString]) -> u8 {
 fn umount_status(ended: anyhow::Result<u8>) -> u8 {
     match ended {
         Ok(cmd::umount::LOST) => MOUNT_FAILED,
-        // umount(8) has done what it is for, also if this host could not leave the cluster; the message says so
+        // umount(8) has done what it is for, even if this host could not leave the cluster; the message says so
         Ok(_) => 0,
         Err(e) => {
             eprintln!("umount.fuse.luna: {}", crate::failure::one_line(&e));
@@ -102,7 +102,9 @@ fn umount_status(ended: anyhow::Result<u8>) -> u8 {
 }
 
 fn parse_umount(args: &[OsString]) -> Result<UmountArgs, String> {
-    let (mut dirs, mut lazy, mut force) = (Vec::new(), false, false);
+    let mut dirs = Vec::new();
+    let mut lazy = false;
+    let mut force = false;
     let mut words = args.iter().skip(1);
     while let Some(word) = words.next() {
         match word.to_string_lossy().as_ref() {

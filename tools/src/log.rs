@@ -48,7 +48,8 @@ pub struct Log(Option<WorkerGuard>);
 
 impl Drop for Log {
     fn drop(&mut self) {
-        let (guard, (done, ended)) = (self.0.take(), channel());
+        let guard = self.0.take();
+        let (done, ended) = channel();
         // if the log takes no lines, the guard says so on stdout, which may be the same full pipe
         let end = move || {
             drop(guard);
@@ -103,7 +104,8 @@ impl RateLimited {
 
     /// Number of lines that were dropped since the last call.
     fn dropped(&self) -> usize {
-        let (mut reported, dropped) = (self.reported.lock(), self.dropped.dropped_lines());
+        let mut reported = self.reported.lock();
+        let dropped = self.dropped.dropped_lines();
         dropped - std::mem::replace(&mut *reported, dropped)
     }
 }
@@ -179,7 +181,7 @@ mod tests {
         });
         drop(guard);
         let text = String::from_utf8(tape.lock().clone()).expect("text");
-        // on a slow machine the loop may take several windows
+        // on a slow host the loop may take several windows
         let windows = 1 + (begun.elapsed().as_secs() / WINDOW.as_secs()) as usize;
         assert!((100..=100 * windows).contains(&text.matches("storm").count()), "{text}");
         assert!(text.contains("another statement"));

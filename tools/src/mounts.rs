@@ -45,7 +45,8 @@ impl Mount {
     /// Opens a file of the kernel about the FUSE connection of this mount, such as `abort`.
     pub fn control_file(&self, name: &str, access: OFlags) -> Result<File> {
         let path = format!("{}/{name}", self.device.split_once(':').context("a device without ':'")?.1);
-        let (flags, mode) = (access | OFlags::CLOEXEC, Mode::empty());
+        let flags = access | OFlags::CLOEXEC;
+        let mode = Mode::empty();
         if let Ok(file) = rustix::fs::open(format!("{CONNECTIONS}/{path}"), flags, mode) {
             return Ok(file.into());
         }
@@ -64,7 +65,8 @@ pub fn table() -> Result<Vec<Mount>> {
 
 /// The topmost mount on the mount point `dir`.
 pub fn at(dir: &Path) -> Result<Option<Mount>> {
-    let (mut want, mut table) = (absolute(dir)?, table()?);
+    let mut want = absolute(dir)?;
+    let mut table = table()?;
     for _ in 0..MAX_LINKS {
         // no match for this text: resolve symbolic links in the parent path only, because `dir` itself may be a mount that hangs
         let resolved = match (want.parent(), want.file_name()) {

@@ -1,7 +1,7 @@
-//! Recognises other file systems, volume managers, partition tables and disk images, so that mkfs does not overwrite them by accident.
+//! Recognizes other file systems, volume managers, partition tables and disk images, so that mkfs does not overwrite them by accident.
 //!
 //! Most formats have a magic value at a fixed offset and are in a table; MBR partition tables and ZFS need code. Unknown formats are not
-//! recognised.
+//! recognized.
 
 /// Number of bytes from the start of the LUN that [`probe`] needs.
 pub const HEAD_BYTES: usize = (1 << 20) + 8192;

@@ -19,7 +19,7 @@ const STATUS: Duration = Duration::from_secs(2);
 
 /// The command that starts the program `luna` as the daemon of a mount on `dir`.
 ///
-/// systemd ends all processes of a service or a login session with it. At a shutdown, it stops sessions at once, while virtual machines
+/// systemd ends all processes of a service or a login session with it. At a shutdown, it stops sessions immediately, while VMs
 /// still run. The daemon therefore gets a scope of its own. This scope has no dependencies, so nothing stops it: the daemon ends after the
 /// unmount. A daemon that systemd starts for a line in fstab stays with its mount unit, which does not stop it either.
 pub fn daemon_command(luna: &Path, dir: &Path) -> Command {

@@ -1,7 +1,7 @@
 //! Files that a command fills under a hidden name, before they get the name that the user has given.
 //!
 //! Invariants:
-//! - Each is locked (flock, which Luna applies on all hosts) until its last writer has ended. So every host can tell whether it is left over.
+//! - Each is locked (flock, which Luna applies on all hosts) until its last writer has exited. So every host can tell whether it is left over.
 //! - If the command fails or gets a signal, it is removed. After a SIGKILL or a power failure it stays, and a later command removes it.
 
 use parking_lot::Mutex;
@@ -147,7 +147,8 @@ mod tests {
     #[test]
     fn a_file_is_left_over_only_without_its_writer() {
         let scratch = Scratch::create().expect("a directory");
-        let (hidden, target) = (scratch.path().join(".hidden"), scratch.path().join("disk"));
+        let hidden = scratch.path().join(".hidden");
+        let target = scratch.path().join("disk");
         let mut one = Unfinished::create(hidden.clone(), 0o600).expect("a file").expect("it is not removed");
         assert!(is_own(&hidden) && take_left(&hidden).is_none(), "its writer still runs");
         one.rename(&target).expect("a name");

@@ -52,9 +52,10 @@ pub fn run(args: &DiffArgs) -> Result<()> {
     }
 }
 
-/// The snapshot and the disk that the user means. Also accepts the NAME of a snapshot `DISK@NAME`, on either side, as `luna rollback` does.
+/// The snapshot and the image that the user means. Also accepts the NAME of a snapshot `IMAGE@NAME`, on either side, as `luna rollback` does.
 fn chosen(args: &DiffArgs) -> (PathBuf, PathBuf) {
-    let (one, other) = (&args.snapshot, &args.disk);
+    let one = &args.snapshot;
+    let other = &args.disk;
     for (disk, name) in [(one, other), (other, one)] {
         if let Some(snapshot) = snapshot_of(disk, name).filter(|snapshot| snapshot.exists()) {
             return (snapshot, disk.clone());
@@ -66,10 +67,12 @@ fn chosen(args: &DiffArgs) -> (PathBuf, PathBuf) {
 fn print_differences(args: &DiffArgs) -> Result<()> {
     let _lun = require_lun_of(&args.snapshot, None)?;
     let (snapshot, disk) = &chosen(args);
-    let (old, new) = (snapshot.display(), disk.display());
+    let old = snapshot.display();
+    let new = disk.display();
     ensure!(!is_snapshot_beside(disk, snapshot), "{new} is older than {old}; the snapshot comes first: luna diff {new} {old}");
     let size = disk.metadata().with_context(|| format!("cannot read {new}"))?.len();
-    let (mut out, mut is_first) = (BufWriter::new(stdout().lock()), true);
+    let mut out = BufWriter::new(stdout().lock());
+    let mut is_first = true;
     if args.json {
         write!(out, "{{\"size\":{size},\"ranges\":[")?;
     }
@@ -91,14 +94,16 @@ fn print_differences(args: &DiffArgs) -> Result<()> {
 /// Calls `each` for the ranges that differ, in order. The daemon sends them in pages.
 fn for_each_range(old: &Path, new: &Path, size: u64, each: &mut dyn FnMut(Range) -> Result<()>) -> Result<()> {
     let token = String::from_utf8(token(old)?)?;
-    let (mut from, mut last) = ("0".to_owned(), None::<Range>);
+    let mut from = "0".to_owned();
+    let mut last = None::<Range>;
     while from != "end" {
         let page = read(new, &format!("{DIFF}{token}:{from}")).map_err(|e| match e.downcast_ref() {
             Some(&Errno::INVAL) => {
                 anyhow::anyhow!("{} is not a snapshot of {}, or of an image that it was cloned from", old.display(), new.display())
             }
             Some(&Errno::STALE) => {
-                let (old, new) = (old.display(), new.display());
+                let old = old.display();
+                let new = new.display();
                 anyhow::anyhow!("{old} and {new} are not on the same mount, or the permissions of {old} have changed in the meantime")
             }
             Some(&Errno::NOSPC) => {
@@ -112,7 +117,8 @@ fn for_each_range(old: &Path, new: &Path, size: u64, each: &mut dyn FnMut(Range)
                 line.clone_into(&mut from);
                 continue;
             };
-            let (offset, length) = (offset.parse::<u64>()?, length.parse::<u64>()?);
+            let offset = offset.parse::<u64>()?;
+            let length = length.parse::<u64>()?;
             let range = Range { offset, length: length.min(size.saturating_sub(offset)), has_data: kind == "data" };
             match &mut last {
                 Some(last) if last.offset + last.length == offset && last.has_data == range.has_data => last.length += range.length,

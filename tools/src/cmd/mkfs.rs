@@ -297,7 +297,8 @@ fn make(args: &MkfsArgs, luns: &[(Lun, String)], preset: &Preset) -> Result<()> 
     preset.print();
     let others = crate::find::others_with(&args.label, &uuid(&options.volume)).unwrap_or_default();
     if !others.is_empty() {
-        let (label, others) = (&args.label, others.join(", "));
+        let label = &args.label;
+        let others = others.join(", ");
         eprintln!(
             "luna: warning: another volume has this label too ({others}), so LABEL={label} is ambiguous; change it with 'luna tune DIR label=NAME'"
         );

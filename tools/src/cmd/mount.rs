@@ -144,7 +144,7 @@ pub struct Settings {
     pub suid: bool,
     /// `dev`: honor device nodes (off by default).
     pub dev: bool,
-    /// `noexec`: programs on the volume cannot be started.
+    /// `noexec`: processes on the volume cannot be started.
     pub noexec: bool,
     /// `nosymfollow`: symbolic links are not followed.
     pub nosymfollow: bool,
@@ -275,7 +275,8 @@ pub fn run(mut args: MountArgs) -> Result<()> {
 fn require_order(args: &MountArgs) -> Result<()> {
     let is_dir = !args.lun.contains("://") && !args.lun.contains('=') && Path::new(&args.lun).is_dir();
     let is_lun = || {
-        let (name, kind) = (args.dir.to_string_lossy(), args.dir.metadata().map(|meta| meta.file_type()));
+        let name = args.dir.to_string_lossy();
+        let kind = args.dir.metadata().map(|meta| meta.file_type());
         let is_name = name.contains("://") || name.starts_with("LABEL=") || name.starts_with("UUID=");
         is_name || kind.is_ok_and(|kind| kind.is_block_device() || kind.is_file())
     };
@@ -346,7 +347,7 @@ fn run_daemon(args: &MountArgs, settings: &Settings) -> Result<()> {
     let _log = log::start(None, ("LUNA_MOUNT", &args.dir));
     // Ctrl-C during the mount ends only the parent; without this signal the daemon would still mount the volume
     let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM));
-    // it may have ended before that
+    // it may have exited before that
     let out = std::io::stdout();
     let is_heard = poll(&mut [PollFd::new(&out, PollFlags::empty())], Some(&Timespec::default()))? == 0;
     ensure!(is_heard, "the command that started this daemon has exited");

@@ -189,7 +189,7 @@ fn remove(dir: &Path) -> Result<()> {
     for _ in 0..MAX_ATTEMPTS {
         join_all(dir, above)?;
         match write(dir, "remove") {
-            // a program has created a file in the directory meanwhile
+            // a process has created a file in the directory meanwhile
             Err(Errno::BUSY) => {}
             done => return done.with_context(|| format!("cannot remove the quota of {}", dir.display())),
         }

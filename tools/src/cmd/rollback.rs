@@ -53,7 +53,7 @@ pub fn run(args: &RollbackArgs) -> Result<()> {
     done.map_err(|e| explain(e, disk, snapshot, std::slice::from_ref(disk))).with_context(context)
 }
 
-/// The names of the snapshots beside a disk.
+/// The names of the snapshots in the directory of an image.
 fn snapshots_of(disk: &Path) -> Vec<String> {
     let start = format!("{}@", disk.file_name().unwrap_or_default().to_string_lossy());
     let files = dir_of(disk).read_dir().into_iter().flatten().flatten();

@@ -1,6 +1,6 @@
 //! `luna udev DEVICE`: prints type, label and id of a Luna volume as udev properties.
 //!
-//! The udev rule `61-luna.rules` runs this for every device that blkid does not recognise. So `lsblk -f`, `/dev/disk/by-label` and
+//! The udev rule `61-luna.rules` runs this for every device that blkid does not recognize. So `lsblk -f`, `/dev/disk/by-label` and
 //! `mount LABEL=` work, and other tools do not treat the LUN as empty.
 
 use anyhow::{Context, Result};

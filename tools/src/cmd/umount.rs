@@ -73,7 +73,7 @@ pub fn run(args: &UmountArgs) -> Result<u8> {
         ensure_written(&mount.dir)?;
     } else if is_member {
         if args.lazy {
-            // the kernel would end the requests of their programs, too
+            // A forced unmount would also fail the I/O of processes that use attached images.
             detach_disks(&mount.dir)
                 .with_context(|| format!("cannot detach the attached images ('umount -i -f -l {}' skips this step)", path(&mount.dir)))?;
             send_mapped_pages(&mount);
@@ -126,7 +126,7 @@ pub fn run(args: &UmountArgs) -> Result<u8> {
     Ok(farewell.map_or(0, |farewell| judge(&farewell.result(), &mount)))
 }
 
-/// The exit status when the daemon has ended.
+/// The exit status when the daemon has exited.
 fn judge(parting: &control::Parting, mount: &mounts::Mount) -> u8 {
     // the next command that 'luna status' has advised is a new mount, which recovers this host
     let stopped = parting.had_stopped.then_some("it had already stopped using the volume");
@@ -179,8 +179,8 @@ fn ensure_written(dir: &Path) -> Result<()> {
     }
 }
 
-/// Makes the kernel send the pages that running programs have changed through a mapping. A forced unmount would drop them, and the daemon would
-/// not know. On a full LUN the call ends only with the mount, so it has a thread.
+/// Makes the kernel write back pages that were dirtied through mmap. A forced unmount would drop them without the daemon noticing. On a
+/// full LUN, syncfs blocks until the unmount, so it runs in its own thread.
 fn send_mapped_pages(mount: &mounts::Mount) {
     let dir = mount.dir.clone();
     let (done, is_done) = mpsc::channel();

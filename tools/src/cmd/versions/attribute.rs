@@ -33,7 +33,8 @@ pub fn read_as(shown: &Path, file: &Path, name: &str) -> Result<Vec<u8>> {
 
 /// `used`: the files that must not be in use.
 pub fn explain(e: Errno, target: &Path, source: &Path, used: &[PathBuf]) -> anyhow::Error {
-    let (to, from) = (target.display(), source.display());
+    let to = target.display();
+    let from = source.display();
     match e {
         Errno::OPNOTSUPP => {
             let mount = mounts::above(target).ok().flatten().map_or_else(|| PathBuf::from("DIR"), |m| m.dir);

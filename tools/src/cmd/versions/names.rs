@@ -1,8 +1,8 @@
-//! The names of snapshots: `DISK@NAME`, beside the disk.
+//! The names of snapshots: `IMAGE@NAME`, in the directory of the image.
 
 use std::path::{Path, PathBuf};
 
-/// `DISK@NAME`, if the second argument is only the NAME, as for `luna snapshot --name`.
+/// `IMAGE@NAME`, if the second argument is only the NAME, as for `luna snapshot --name`.
 pub fn snapshot_of(disk: &Path, name: &Path) -> Option<PathBuf> {
     let mut beside = disk.to_owned().into_os_string();
     beside.push("@");
@@ -10,10 +10,11 @@ pub fn snapshot_of(disk: &Path, name: &Path) -> Option<PathBuf> {
     (name.components().count() == 1 && !name.is_file()).then(|| beside.into())
 }
 
-/// Whether `file` is called `DISK@NAME`, and `disk` is no snapshot itself.
+/// Whether `file` is called `IMAGE@NAME`, and `disk` is no snapshot itself.
 pub fn is_snapshot_beside(file: &Path, disk: &Path) -> bool {
     let name = |path: &Path| path.file_name().unwrap_or_default().as_encoded_bytes().to_owned();
-    let (file_name, disk_name) = (name(file), name(disk));
+    let file_name = name(file);
+    let disk_name = name(disk);
     let is_own = file_name.strip_prefix(&disk_name[..]).is_some_and(|rest| rest.starts_with(b"@"));
     is_own && file.parent() == disk.parent() && !disk_name.contains(&b'@')
 }

@@ -1,7 +1,7 @@
 //! The file of a new snapshot or clone.
 //!
 //! It has a hidden name until it is complete: after a crash, no empty file looks like a snapshot. A snapshot under a hidden name would keep all
-//! that its disk overwrites, so each command removes those that others have left in the same directory.
+//! that its image overwrites, so each command removes those that others have left in the same directory.
 
 use super::{attribute::explain, names::dir_of, source::Source};
 use crate::unfinished::{Unfinished, take_left};
@@ -35,10 +35,11 @@ pub struct NewFile<'a> {
 
 impl<'a> NewFile<'a> {
     pub fn create(what: &'static str, source: &Source<'a>, target: PathBuf) -> Result<Self> {
-        let (mount, source) = (source.require_mount_of(dir_of(&target)), source.path);
+        let mount = source.require_mount_of(dir_of(&target));
+        let source = source.path;
         let context = format!("cannot create the {what} {} of {}", target.display(), source.display());
         mount.context(context.clone())?;
-        // the name can still be taken by another program until the file gets it
+        // the name can still be taken by another process until the file gets it
         if target.symlink_metadata().is_ok() {
             bail!("{context}: it already exists; choose another name, or delete it with rm");
         }
@@ -121,7 +122,7 @@ pub fn remove_left<'a>(dirs: impl Iterator<Item = &'a Path>) {
     }
 }
 
-/// Whether a command of an earlier version that has changed its file then, in seconds since 1970, has ended.
+/// Whether a command of an earlier version that has changed its file then, in seconds since 1970, has exited.
 fn is_over(changed: i64, now: SystemTime) -> bool {
     let changed = SystemTime::UNIX_EPOCH + Duration::from_secs(changed.max(0).cast_unsigned());
     now.duration_since(changed).is_ok_and(|age| age > EARLIER)

@@ -9,8 +9,8 @@ use std::{
     path::Path,
 };
 
-/// The file whose content others get. It is looked up once: if a program on another host writes it, each request for its attributes takes a
-/// lock from that program.
+/// The file whose content others get. It is looked up once: if a process on another host writes it, each request for its attributes takes a
+/// lock from that process.
 pub struct Source<'a> {
     pub path: &'a Path,
     node: OwnedFd,
