@@ -1,10 +1,10 @@
-//! The log of a daemon, in a file, on stderr or in the [`journal`](crate::journal), with a rate limit for each log statement. An error in
+//! The log of a daemon, in a file, on stderr or in the [`journal`](crate::journald), with a rate limit for each log statement. An error in
 //! a loop cannot fill the disk or hide earlier lines.
 //!
 //! Invariant: no thread waits for the log, and no error of it ends the process. Threads that log may hold locks which heartbeats need. A thread
 //! of its own writes the lines; those that do not fit into its queue, or that cannot be written, are counted.
 
-use crate::journal::Journal;
+use crate::journald::Journal;
 use crate::log_rate::{Admission, RateLimit};
 use parking_lot::Mutex;
 use std::{

@@ -10,7 +10,6 @@
 #![allow(unreachable_pub, reason = "a binary exports nothing: pub is for its other modules")]
 
 mod abort;
-mod away;
 mod cli;
 mod cmd;
 mod content;
@@ -25,15 +24,16 @@ mod guard;
 mod help;
 mod helper;
 mod http;
-mod journal;
+mod journald;
 mod log;
 mod log_rate;
+mod lun_check;
 mod manual;
 mod metrics;
 mod mounts;
+mod oom;
 mod probe;
 mod runtime_dir;
-mod shield;
 mod size;
 mod slots;
 mod systemd;

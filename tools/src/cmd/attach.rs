@@ -1,6 +1,6 @@
 //! `luna attach`: makes a disk image available as a block device that bypasses FUSE. The daemon does the work (`node/src/commands/attach/mod.rs`).
 
-use crate::{away::require_lun_of, control, mounts};
+use crate::{control, lun_check::require_lun_of, mounts};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
 use luna_control::{Command, disks::Attachment};

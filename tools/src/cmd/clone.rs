@@ -5,7 +5,7 @@ use super::versions::{
     new_file::{self, NewFile, make_durable},
     source::Source,
 };
-use crate::away::{Patience, require_lun_of};
+use crate::lun_check::{Patience, require_lun_of};
 use anyhow::Result;
 use std::path::PathBuf;
 

@@ -4,7 +4,7 @@ use super::versions::{
     attribute::{read, token},
     names::{is_snapshot_beside, snapshot_of},
 };
-use crate::away::require_lun_of;
+use crate::lun_check::require_lun_of;
 use anyhow::{Context, Result, ensure};
 use luna_format::attribute::DIFF;
 use rustix::io::Errno;

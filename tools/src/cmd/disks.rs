@@ -8,8 +8,9 @@ mod disk;
 
 use super::versions::attribute::read;
 use crate::{
-    away::{Patience, require_lun},
-    control, mounts,
+    control,
+    lun_check::{Patience, require_lun},
+    mounts,
     size::human,
 };
 use anyhow::{Context, Result};

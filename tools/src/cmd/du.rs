@@ -1,7 +1,7 @@
 //! `luna du`: the exclusive and the shared space of images and snapshots. The daemon counts (`fs/src/mount/sharing.rs`).
 
 use super::versions::attribute::read;
-use crate::{away::require_lun_of, size::human};
+use crate::{lun_check::require_lun_of, size::human};
 use anyhow::{Context, Result};
 use luna_format::attribute::{SPACE, Space};
 use serde_json::json;

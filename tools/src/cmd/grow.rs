@@ -1,6 +1,6 @@
 //! `luna grow`: grows the volume to the size of its LUN. The daemon does the work (`node/src/luns/grow.rs`).
 
-use crate::{away::require_lun, control, manual::page, mounts, size::human};
+use crate::{control, lun_check::require_lun, manual::page, mounts, size::human};
 use anyhow::Result;
 use luna_control::{Command, reply::Grown};
 use std::path::PathBuf;

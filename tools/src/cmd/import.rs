@@ -21,7 +21,7 @@ mod vmdk;
 mod vmfs;
 mod volume;
 
-use crate::{away::require_lun_of, size::human, unfinished::Unfinished};
+use crate::{lun_check::require_lun_of, size::human, unfinished::Unfinished};
 use anyhow::{Context, Result, bail, ensure};
 pub use args::ImportArgs;
 use image::Image;

@@ -1,7 +1,7 @@
 //! `luna limit`: the IOPS and throughput limits of an image (QoS). The limit is an extended attribute of the file, and the
 //! daemon of each host follows it (`fs/src/file/limit.rs`).
 
-use crate::{away::require_lun_of, mounts};
+use crate::{lun_check::require_lun_of, mounts};
 use anyhow::{Context, Result, bail, ensure};
 use luna_format::attribute::{LIMIT, Limit};
 use rustix::{fs::XattrFlags, io::Errno};

@@ -8,7 +8,7 @@
 //! The work of the daemon is in the crate `node`.
 
 use crate::runtime_dir;
-use crate::{earlier_sockets, guard::Guard, journal, log, mounts, systemd};
+use crate::{earlier_sockets, guard::Guard, journald, log, mounts, systemd};
 use anyhow::{Context, Result, bail, ensure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::{
@@ -325,7 +325,7 @@ fn start_daemon(args: &MountArgs, settings: &Settings) -> Result<()> {
 /// Returns where to find the log.
 fn log_to(daemon: &mut Command, args: &MountArgs, settings: &Settings) -> Result<String> {
     if settings.log.is_none()
-        && let Some((stderr, variable)) = journal::stderr()
+        && let Some((stderr, variable)) = journald::stderr()
     {
         daemon.stderr(stderr).envs(variable);
         return Ok("'journalctl -t luna'".into());
@@ -389,7 +389,7 @@ type Mounted = (luna_node::MountedHost, Option<earlier_sockets::Link>, Option<Gu
 
 /// Mounts the volume in this process. `report` gets the reason while mounting takes long.
 fn mount(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Result<Mounted> {
-    crate::shield::raise();
+    crate::oom::protect();
     let lun = args.lun.parse()?;
     let mut options = luna_node::MountOptions::new(lun, args.dir.clone());
     options.commit = env!("LUNA_COMMIT");

@@ -3,7 +3,7 @@
 //!
 //! Invariant: a directory is counted before its names are read. New files take the quota of their directory, so none is missed.
 
-use crate::{away::require_lun_of, mounts, size};
+use crate::{lun_check::require_lun_of, mounts, size};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
 use luna_format::{BLOCK_U64, attribute::QUOTA};

@@ -5,7 +5,7 @@ use super::versions::{
     names::{dir_of, is_snapshot_beside, snapshot_of},
     source::{Source, look_up},
 };
-use crate::away::{Patience, require_lun_of};
+use crate::lun_check::{Patience, require_lun_of};
 use anyhow::{Context, Result, bail, ensure};
 use luna_format::attribute::MAKE;
 use rustix::{fs::XattrFlags, io::Errno};

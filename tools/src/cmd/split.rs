@@ -1,7 +1,7 @@
 //! `luna split`: copies the blocks that an image inherits, so that it no longer depends on other versions ([`super::versions`]).
 
 use super::versions::attribute::read;
-use crate::{away::require_lun_of, size::human};
+use crate::{lun_check::require_lun_of, size::human};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
 use luna_format::attribute::{INHERITED, MAKE, SPACE, Space};

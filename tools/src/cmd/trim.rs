@@ -1,7 +1,7 @@
 //! `luna trim`: discards the free blocks of a volume. The daemon does the work step by step (`fs/src/volume/trim.rs`), so this command
 //! can be interrupted at any time.
 
-use crate::{away::require_lun, control, mounts, size::human};
+use crate::{control, lun_check::require_lun, mounts, size::human};
 use anyhow::Result;
 use clap::Args;
 use luna_control::{Command, reply::Trimmed};

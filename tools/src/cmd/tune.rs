@@ -3,7 +3,7 @@
 //!
 //! Invariant: all values are checked against their ranges before the first one is changed.
 
-use crate::away::{Patience, require_lun};
+use crate::lun_check::{Patience, require_lun};
 use crate::{control, duration, find, mounts};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;

@@ -1,7 +1,7 @@
 //! `luna volume`: shows, adds, replaces and removes the LUNs of a volume while all hosts use it. The daemon does the work
 //! (`node/src/luns/changes.rs`, `node/src/luns/mover.rs`); this command shows how far it is.
 
-use crate::{away::require_lun, control, mounts, size::human};
+use crate::{control, lun_check::require_lun, mounts, size::human};
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use luna_control::volume::{Lun, Luns, Room};

@@ -122,7 +122,7 @@ pub(super) fn versions(scene: &Scene) -> Vec<Finding> {
     vec![finding(State::Warn, &old.join(", "), found, why, "move its guests away, luna umount, install the new version, luna mount")]
 }
 
-/// See `shield.rs`.
+/// See `oom.rs`.
 pub(super) fn memory(scene: &Scene) -> Vec<Finding> {
     let Some(mount) = scene.mount.as_ref().filter(|m| m.pid > 0) else { return Vec::new() };
     let status = scene.read(format!("proc/{}/status", mount.pid));

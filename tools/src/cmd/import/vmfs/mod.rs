@@ -35,7 +35,7 @@ use super::{
     args::{ImportArgs, VmfsArgs},
     target::on_luna,
 };
-use crate::away::require_lun_of;
+use crate::lun_check::require_lun_of;
 use anyhow::{Context, Result, ensure};
 use job::Job;
 use luna_node::paste;

@@ -8,7 +8,7 @@ use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::process::configure_io_flusher_behavior;
 
 /// Protects the calling thread and all threads that it starts later.
-pub fn raise() {
+pub fn protect() {
     // ONFAULT locks a page when it is first used; otherwise the kernel would lock the whole stack of each thread
     let memory = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT);
     let steps = [
