@@ -5,7 +5,7 @@ use anyhow::{Result, bail};
 use luna_label::content::{Found, identify};
 use luna_lun::Disk;
 
-/// Describes the data on the LUN. `None` if nothing is recognised.
+/// Describes the data on the LUN. `None` if nothing is recognized.
 pub fn existing_content(disk: &dyn Disk) -> Result<Option<String>> {
     let found = identify(disk)?;
     if let Found::Luna(volume) = found {
@@ -24,7 +24,7 @@ pub fn existing_content(disk: &dyn Disk) -> Result<Option<String>> {
     Ok(probe::probe(&head).or(other).map(str::to_owned))
 }
 
-/// Fails if the LUN is a file that this machine uses through a loop device.
+/// Fails if the LUN is a file that this host uses through a loop device.
 pub fn require_no_loop(name: &str) -> Result<()> {
     match luna_lun::device::busy_loop(std::path::Path::new(name)) {
         Some(device) => bail!("{name} is in use through {}; unmount that first", device.display()),

@@ -43,7 +43,7 @@ const LUN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The reservation key of this process.
 pub static KEY: std::sync::LazyLock<u64> = std::sync::LazyLock::new(|| fastrand::u64(1..));
 
-/// The clock of this machine (CLOCK_BOOTTIME).
+/// The clock of this host (CLOCK_BOOTTIME).
 struct Time;
 
 impl Clock for Time {
@@ -118,7 +118,7 @@ pub fn run_exclusively<T>(lun: &Lun, name: &str, work: impl FnOnce(&dyn Disk) ->
     })
 }
 
-/// Stops the threads when dropped, also if `work` panics.
+/// Stops the threads when dropped, even if `work` panics.
 struct StopThreads<'a>(&'a AtomicBool, Vec<std::thread::Thread>);
 
 impl Drop for StopThreads<'_> {
@@ -176,7 +176,8 @@ fn beats(disk: &dyn Disk) -> Result<Beats> {
 /// Names of the hosts that did not unmount and were not fenced. Such a host may be suspended and continue later.
 pub fn not_unmounted(disk: &dyn Disk) -> Result<Vec<String>> {
     let (id, sb) = luna_label::superblock::read_superblock(disk)?;
-    let (beats, record) = (beats(disk)?, slots::newest_record(disk, id, &sb)?);
+    let beats = beats(disk)?;
+    let record = slots::newest_record(disk, id, &sb)?;
     let slots = record.iter().flat_map(|r| r.slots.iter().enumerate());
     let taken = slots.filter(|(_, s)| matches!(s.state, SLOT_MEMBER | SLOT_JOINED | SLOT_EVICTED));
     let name = |slot| beats.iter().find(|b| usize::from(b.0) == slot).map_or_else(|| format!("slot {slot}"), |b| untext(&b.1.name));
@@ -196,16 +197,20 @@ pub fn require_unmounted(disk: &dyn Disk, lun: &str, (id, sb): (VolumeId, &Super
 pub fn mark_under_repair(disk: &dyn Disk, lun: &str, warn: &dyn Fn(&str), did: &mut dyn FnMut(Did)) -> Result<bool> {
     let (id, sb) = luna_label::superblock::read_superblock_to_write(disk)?;
     let level = slots::newest_record(disk, id, &sb)?.map_or(0, |r| r.settings.level);
-    ensure!(level <= FEATURE_LEVEL, "{lun} uses feature level {level}, this luna knows up to {FEATURE_LEVEL}; repair it with a newer one");
+    ensure!(
+        level <= FEATURE_LEVEL,
+        "{lun} uses feature level {level}, but this version of luna supports only up to {FEATURE_LEVEL}; repair it with a newer version"
+    );
     let was_marked = luna_label::superblock::is_marked(disk)?;
     let first = beats(disk)?;
     require_unmounted(disk, lun, (id, &sb))?;
     let suspects = not_unmounted(disk)?;
     if !suspects.is_empty() {
-        let (hosts, ms) = (suspects.join(", "), silence_ms(disk)?);
-        warn(&format!("not unmounted by {hosts}; waiting {}.{} s, until they can write no more", ms / 1000, ms % 1000 / 100));
+        let hosts = suspects.join(", ");
+        let ms = silence_ms(disk)?;
+        warn(&format!("not unmounted by {hosts}; waiting {}.{} s until they can no longer write", ms / 1000, ms % 1000 / 100));
         if !stays_silent(disk, &first)? {
-            bail!("{lun} is in use by a host of {hosts}; unmount it there first, or check it with -n");
+            bail!("{lun} is in use by one of these hosts: {hosts}; unmount it there first, or check it with -n");
         }
     }
     // an interrupted repair has no slot, so no record lists it: fence it here, or a write that its kernel still holds may replace the mark
@@ -213,7 +218,8 @@ pub fn mark_under_repair(disk: &dyn Disk, lun: &str, warn: &dyn Fn(&str), did: &
     mark::mark(disk, true, did)?;
     mark::fence_members(disk)?;
     fence_others(disk, lun)?;
-    let (mut seen, mut waits) = (first, 0);
+    let mut seen = first;
+    let mut waits = 0;
     loop {
         let now = beats(disk)?;
         if now == seen {
@@ -262,7 +268,7 @@ pub fn fence_others(disk: &dyn Disk, lun: &str) -> Result<()> {
     fence_others_at(disk, lun, &|first| Ok(luna_label::luns::find(first, &[])?.specs.into_iter().flatten().collect()))
 }
 
-/// The same at this LUN only, also if others of its volume are missing.
+/// The same at this LUN only, even if others of its volume are missing.
 pub fn fence_others_here(disk: &dyn Disk, lun: &str) -> Result<()> {
     fence_others_at(disk, lun, &|first| Ok(vec![first.clone()]))
 }
@@ -295,7 +301,8 @@ pub fn silence_ms(disk: &dyn Disk) -> Result<u64> {
     let (id, sb) = luna_label::superblock::read_superblock(disk)?;
     let mut settings = slots::newest_record(disk, id, &sb)?.map_or_else(Settings::default, |r| r.settings);
     let longest = slots::beats(disk, id, &sb)?.iter().map(|(_, b)| b.lease_ms).max().unwrap_or(0);
-    let (own, announced) = (luna_node::options::silence_ms(&settings), settings.set("lease", u64::from(longest)));
+    let own = luna_node::options::silence_ms(&settings);
+    let announced = settings.set("lease", u64::from(longest));
     Ok(if announced { own.max(luna_node::options::silence_ms(&settings)) } else { own })
 }
 

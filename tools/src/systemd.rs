@@ -1,4 +1,4 @@
-//! What a mount and systemd tell each other. On a machine without systemd, nothing here has an effect. `docs/install.md` describes the
+//! What a mount and systemd tell each other. On a host without systemd, nothing here has an effect. `docs/install.md` describes the
 //! order of a shutdown; `tests/tests/all/systemd.rs` boots systemd and checks it.
 //!
 //! systemd gets no watchdog messages: a daemon that waits for its LUN is healthy, and must not be killed for that.
@@ -19,7 +19,7 @@ const STATUS: Duration = Duration::from_secs(2);
 
 /// The command that starts the program `luna` as the daemon of a mount on `dir`.
 ///
-/// systemd ends all processes of a service or a login session with it. At a shutdown, it stops sessions at once, while virtual machines
+/// systemd ends all processes of a service or a login session with it. At a shutdown, it stops sessions immediately, while VMs
 /// still run. The daemon therefore gets a scope of its own. This scope has no dependencies, so nothing stops it: the daemon ends after the
 /// unmount. A daemon that systemd starts for a line in fstab stays with its mount unit, which does not stop it either.
 pub fn daemon_command(luna: &Path, dir: &Path) -> Command {

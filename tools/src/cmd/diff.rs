@@ -1,10 +1,10 @@
-//! `luna diff`: the ranges in which a disk differs from one of its snapshots. The daemon compares (`fs/src/mount/sharing.rs`).
+//! `luna diff`: the ranges in which an image differs from one of its snapshots. The daemon compares (`fs/src/mount/sharing.rs`).
 
 use super::versions::{
     attribute::{read, token},
     names::{is_snapshot_beside, snapshot_of},
 };
-use crate::away::require_lun_of;
+use crate::lun_check::require_lun_of;
 use anyhow::{Context, Result, ensure};
 use luna_format::attribute::DIFF;
 use rustix::io::Errno;
@@ -15,19 +15,20 @@ use std::path::{Path, PathBuf};
 /// Arguments of `luna diff`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Prints the offset and the length of each range in bytes, and 'data', or 'zero' if it reads as zeroes now. The time depends \
-on how much has changed, not on the size of the disk.
+    after_help = "Prints one line per changed range: its offset and length in bytes, followed by 'data', or by 'zero' if it now reads as \
+zeros. The run time depends on the amount of change, not on the size of the image.
 
-For an incremental backup, make a new snapshot and compare it with that of the last backup. Read the ranges from the new snapshot. Set the \
-size of the backup to the size of the new snapshot first. Then the old snapshot can be deleted.
+For an incremental backup, take a new snapshot and compare it with the snapshot of the previous backup. Resize the backup to the size of the \
+new snapshot, then copy the changed ranges from that snapshot. Afterwards you can delete the old snapshot.
 
 Examples:
   luna diff /srv/vms/web.raw@monday /srv/vms/web.raw@tuesday"
 )]
 pub struct DiffArgs {
-    /// The older content: a snapshot, or for DISK@NAME beside the disk, NAME
+    /// The older snapshot: its path, or just NAME for IMAGE@NAME in the image's directory
     pub snapshot: PathBuf,
-    /// The newer content: the disk, a later snapshot, or a clone
+    /// What to compare it with: the image, a later snapshot, or a clone
+    #[arg(value_name = "IMAGE")]
     pub disk: PathBuf,
     /// Print JSON
     #[arg(long)]
@@ -51,9 +52,10 @@ pub fn run(args: &DiffArgs) -> Result<()> {
     }
 }
 
-/// The snapshot and the disk that the user means. Also accepts the NAME of a snapshot `DISK@NAME`, on either side, as `luna rollback` does.
+/// The snapshot and the image that the user means. Also accepts the NAME of a snapshot `IMAGE@NAME`, on either side, as `luna rollback` does.
 fn chosen(args: &DiffArgs) -> (PathBuf, PathBuf) {
-    let (one, other) = (&args.snapshot, &args.disk);
+    let one = &args.snapshot;
+    let other = &args.disk;
     for (disk, name) in [(one, other), (other, one)] {
         if let Some(snapshot) = snapshot_of(disk, name).filter(|snapshot| snapshot.exists()) {
             return (snapshot, disk.clone());
@@ -65,10 +67,12 @@ fn chosen(args: &DiffArgs) -> (PathBuf, PathBuf) {
 fn print_differences(args: &DiffArgs) -> Result<()> {
     let _lun = require_lun_of(&args.snapshot, None)?;
     let (snapshot, disk) = &chosen(args);
-    let (old, new) = (snapshot.display(), disk.display());
+    let old = snapshot.display();
+    let new = disk.display();
     ensure!(!is_snapshot_beside(disk, snapshot), "{new} is older than {old}; the snapshot comes first: luna diff {new} {old}");
     let size = disk.metadata().with_context(|| format!("cannot read {new}"))?.len();
-    let (mut out, mut is_first) = (BufWriter::new(stdout().lock()), true);
+    let mut out = BufWriter::new(stdout().lock());
+    let mut is_first = true;
     if args.json {
         write!(out, "{{\"size\":{size},\"ranges\":[")?;
     }
@@ -90,17 +94,21 @@ fn print_differences(args: &DiffArgs) -> Result<()> {
 /// Calls `each` for the ranges that differ, in order. The daemon sends them in pages.
 fn for_each_range(old: &Path, new: &Path, size: u64, each: &mut dyn FnMut(Range) -> Result<()>) -> Result<()> {
     let token = String::from_utf8(token(old)?)?;
-    let (mut from, mut last) = ("0".to_owned(), None::<Range>);
+    let mut from = "0".to_owned();
+    let mut last = None::<Range>;
     while from != "end" {
         let page = read(new, &format!("{DIFF}{token}:{from}")).map_err(|e| match e.downcast_ref() {
             Some(&Errno::INVAL) => {
-                anyhow::anyhow!("{} is not a snapshot of {}, or of a disk that it was cloned from", old.display(), new.display())
+                anyhow::anyhow!("{} is not a snapshot of {}, or of an image that it was cloned from", old.display(), new.display())
             }
             Some(&Errno::STALE) => {
-                let (old, new) = (old.display(), new.display());
-                anyhow::anyhow!("{old} and {new} are not on the same mount, or the permissions of {old} have changed meanwhile")
+                let old = old.display();
+                let new = new.display();
+                anyhow::anyhow!("{old} and {new} are not on the same mount, or the permissions of {old} have changed in the meantime")
             }
-            Some(&Errno::NOSPC) => anyhow::anyhow!("the newest data of {} waits for space on a full LUN: see 'luna status'", new.display()),
+            Some(&Errno::NOSPC) => {
+                anyhow::anyhow!("recent writes to {} are waiting for space on a full LUN; see 'luna status'", new.display())
+            }
             _ => e,
         })?;
         for line in std::str::from_utf8(&page)?.lines() {
@@ -109,7 +117,8 @@ fn for_each_range(old: &Path, new: &Path, size: u64, each: &mut dyn FnMut(Range)
                 line.clone_into(&mut from);
                 continue;
             };
-            let (offset, length) = (offset.parse::<u64>()?, length.parse::<u64>()?);
+            let offset = offset.parse::<u64>()?;
+            let length = length.parse::<u64>()?;
             let range = Range { offset, length: length.min(size.saturating_sub(offset)), has_data: kind == "data" };
             match &mut last {
                 Some(last) if last.offset + last.length == offset && last.has_data == range.has_data => last.length += range.length,

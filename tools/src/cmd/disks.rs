@@ -9,8 +9,9 @@ mod snapshots;
 
 use super::versions::attribute::read;
 use crate::{
-    away::{Patience, require_lun},
-    control, mounts,
+    control,
+    lun_check::{Patience, require_lun},
+    mounts,
     size::human,
 };
 use anyhow::{Context, Result, ensure};

@@ -18,7 +18,7 @@ mod target;
 mod vmdk;
 mod vmfs;
 
-use crate::away::require_lun_of;
+use crate::lun_check::require_lun_of;
 use anyhow::{Result, ensure};
 pub use args::ImportArgs;
 use std::path::Path;

@@ -9,8 +9,8 @@ use std::{
     path::Path,
 };
 
-/// The file whose content others get. It is looked up once: if a program on another host writes it, each request for its attributes takes a
-/// lock from that program.
+/// The file whose content others get. It is looked up once: if a process on another host writes it, each request for its attributes takes a
+/// lock from that process.
 pub struct Source<'a> {
     pub path: &'a Path,
     node: OwnedFd,
@@ -21,7 +21,7 @@ impl<'a> Source<'a> {
         let shown = path.display();
         let node = look_up(path).with_context(|| format!("cannot read {shown}"))?;
         let is_dir = FileType::from_raw_mode(attributes(&node)?.stx_mode.into()) == FileType::Directory;
-        ensure!(!is_dir, "{shown} is a directory; give the disk files in it");
+        ensure!(!is_dir, "{shown} is a directory; specify the disk images in it");
         Ok(Self { path, node })
     }
 
@@ -31,7 +31,7 @@ impl<'a> Source<'a> {
         let device = |node: &OwnedFd| attributes(node).map(|a| (a.stx_dev_major, a.stx_dev_minor));
         let shown = other.display();
         let found = look_up(other).and_then(|node| device(&node)).with_context(|| format!("cannot find {shown}"))?;
-        ensure!(found == device(&self.node)?, "{shown} is not on the same mount; to copy a disk elsewhere, copy a snapshot of it");
+        ensure!(found == device(&self.node)?, "{shown} is not on the same mount; to copy an image elsewhere, copy a snapshot of it");
         Ok(())
     }
 
