@@ -123,7 +123,7 @@ pub enum FsError {
     #[error("not an open file handle")]
     BadHandle,
     /// EBUSY.
-    #[error("a program has the file open")]
+    #[error("a process has the file open")]
     Busy,
     /// EAGAIN.
     #[error("resource temporarily unavailable")]
@@ -149,7 +149,7 @@ pub enum FsError {
     #[error("{0}")]
     Lun(#[from] luna_lun::LunError),
     /// EIO: data that was buffered could not be written.
-    #[error("data that was written before is lost; the log says why")]
+    #[error("previously written data was lost; see the log for the cause")]
     Lost,
     /// EIO: this host has withdrawn.
     #[error("this host has withdrawn from the volume: {0}; unmount and mount again")]

@@ -35,7 +35,7 @@ const ERASED_AT_ONCE: u64 = 256;
 #[derive(Debug, thiserror::Error)]
 pub enum LunsError {
     /// The volume is elsewhere now.
-    #[error("{lun}: the volume has left this LUN; it was on {now} then; use a LUN that 'luna volume status' lists on another host")]
+    #[error("{lun}: the volume has left this LUN and moved to {now}; use a LUN that 'luna volume status' lists on another host")]
     Left {
         /// Name of the LUN.
         lun: String,
@@ -64,7 +64,7 @@ pub enum LunsError {
         age: &'static str,
     },
     /// This host sees a LUN smaller than the others do.
-    #[error("{lun} has {have} bytes on this host, and the volume uses {want}; rescan it on this host, or give it its size back")]
+    #[error("{lun} has {have} bytes on this host, and the volume uses {want}; rescan it on this host, or restore its original size")]
     Small {
         /// Name of the LUN.
         lun: String,

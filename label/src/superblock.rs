@@ -13,7 +13,7 @@ use luna_lun::{Disk, Durability, LunError};
 #[derive(Debug, thiserror::Error)]
 pub enum SuperblockError {
     /// The LUN is empty or holds something else.
-    #[error("{lun}: not a Luna volume (found {what}); if its data is not needed, `luna mkfs` makes one")]
+    #[error("{lun}: not a Luna volume (found {what}); if its data is not needed, create a volume with `luna mkfs`")]
     Foreign {
         /// Name of the LUN.
         lun: String,
@@ -50,7 +50,7 @@ pub enum SuperblockError {
     },
     /// The LUN is smaller than the volume.
     #[error(
-        "{lun}: the volume has {volume} bytes but the LUN only {lun_bytes}; give the LUN its size back, or rescan the device on this host"
+        "{lun}: the volume has {volume} bytes but the LUN only {lun_bytes}; restore the LUN's original size, or rescan it on this host"
     )]
     Shrunk {
         /// Name of the LUN.

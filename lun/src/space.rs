@@ -52,7 +52,7 @@ impl Shortage {
 
     fn report(&self, lun: &dyn Disk) {
         if self.note() {
-            tracing::error!(lun = lun.describe(), "the storage has no space left for this thin LUN; writes wait until it has");
+            tracing::error!(lun = lun.describe(), "the storage has no space left for this thin-provisioned LUN; writes wait for space");
         }
     }
 }

@@ -22,7 +22,7 @@ const SET_TIMEOUT: libc::Ioctl = 0xc004_5706_u32 as libc::Ioctl;
 const GET_TIMEOUT: libc::Ioctl = 0x8004_5707_u32 as libc::Ioctl;
 /// `WDIOF_MAGICCLOSE`: closing the device stops the watchdog only after a `V`.
 const MAGIC_CLOSE: u32 = 0x0100;
-/// `WDIOF_ALARMONLY`: the watchdog does not reset the machine, but raises an alarm.
+/// `WDIOF_ALARMONLY`: the watchdog does not reset the host, but raises an alarm.
 const ALARM_ONLY: u32 = 0x0400;
 /// With a shorter time, a thread that feeds a little late would reset a healthy machine.
 const SHORTEST: u32 = 4;
@@ -38,10 +38,10 @@ impl Watchdog {
     /// Starts it. From now on it resets the machine if it is not fed for `seconds`, or for a shorter time that the driver supports.
     ///
     /// # Errors
-    /// There is no watchdog, another program uses it, or it does not do what its user relies on.
+    /// There is no watchdog, another process uses it, or it does not do what its user relies on.
     pub fn start(path: &Path, seconds: u32) -> io::Result<Self> {
         let device = File::options().write(true).open(path).map_err(|e| match e.raw_os_error() {
-            Some(libc::EBUSY) => io::Error::new(e.kind(), "another program uses it (on Proxmox VE always watchdog-mux)"),
+            Some(libc::EBUSY) => io::Error::new(e.kind(), "another process uses it (on Proxmox VE always watchdog-mux)"),
             _ => e,
         })?;
         let checked = support(&device).and_then(check_support).and_then(|()| set_time(&device, seconds));
@@ -80,7 +80,7 @@ fn check_support(options: u32) -> io::Result<()> {
         return Err(io::Error::other("its driver stops when this process is killed (no WDIOF_MAGICCLOSE); load another one, or softdog"));
     }
     if options & ALARM_ONLY != 0 {
-        return Err(io::Error::other("its driver raises an alarm and does not reset the machine; load another one, or softdog"));
+        return Err(io::Error::other("its driver raises an alarm and does not reset the host; load another one, or softdog"));
     }
     Ok(())
 }

@@ -19,7 +19,7 @@ pub enum NodeError {
         lun: String,
     },
     /// The LUN is smaller than the volume on it.
-    #[error("the volume has {want} bytes but the LUN only {have}; give the LUN its size back, or check that it is the right LUN")]
+    #[error("the volume has {want} bytes but the LUN only {have}; restore the LUN's original size, or check that it is the right LUN")]
     TooSmall {
         /// Bytes of the volume.
         want: u64,
@@ -34,8 +34,8 @@ pub enum NodeError {
     Reserved(String),
     /// Another machine with the identity of this one has mounted the volume.
     #[error(
-        "host name {name} is already mounted from slot {slot}, by a machine with the same identity; unmount it there. If one is a copy of the \
-         other, give it a host name, an /etc/machine-id and an initiator of its own"
+        "host name {name} is already mounted from slot {slot}, by a host with the same identity; unmount it there. If one is a clone of \
+         the other, give it its own host name, /etc/machine-id and initiator"
     )]
     Copied {
         /// The host name.
@@ -44,15 +44,13 @@ pub enum NodeError {
         slot: luna_format::Slot,
     },
     /// The device is in use on this machine.
-    #[error(
-        "the device is in use on this machine: mounted (Luna mounts it only once), or part of a device map, an array or swap; see lsblk"
-    )]
+    #[error("the device is in use on this host: mounted (Luna mounts it only once), or used by device-mapper, RAID or swap; see lsblk")]
     InUse,
     /// The disk has no reservations, and no other fencing method was configured.
     #[error(
         "{0}; a failed host could then be fenced only by time, and a late write of its kernel could replace newer data, \
-         which fsck does not detect; give -o fence_cmd=PROGRAM to switch the host off, or -o fence=watchdog to reset it; \
-         or accept the risk with -o fence=lease, for example for a disk that only this machine uses"
+         which fsck does not detect; give -o fence_cmd=PROGRAM to power the host off, or -o fence=watchdog to reset it; \
+         or accept the risk with -o fence=lease, for example for a device that only this host uses"
     )]
     LeaseOnly(String),
     /// Another process serves the file as a LUN.

@@ -151,7 +151,17 @@ impl<S: ReplaySite> Replayer<S> {
         let (Replay { slot, incarnation, .. }, started) = (replay, self.site.now_ms());
         let result = self.replay_now(replay);
         match &result {
-            Ok(report) => tracing::info!(slot, incarnation, ms = self.site.now_ms() - started, ?report, "journal replayed"),
+            Ok(report) => tracing::info!(
+                slot,
+                incarnation,
+                ms = self.site.now_ms() - started,
+                records = report.records,
+                blocks = report.images,
+                written = report.written,
+                already_current = report.current,
+                torn = report.torn,
+                "journal replayed"
+            ),
             Err(e) => tracing::error!(slot, incarnation, error = %e, "journal replay failed; trying again"),
         }
         if result.is_err() {

@@ -40,7 +40,7 @@ impl Core {
         if let Some((slot, true)) = same {
             let name = &self.cfg.name;
             let reason = format!(
-                "host name {name} is already mounted from slot {slot}; unmount it there (after a lazy unmount: end the programs that \
+                "host name {name} is already mounted from slot {slot}; unmount it there (after a lazy unmount: stop the processes that \
                  still use it), or mount with another name (option name=)"
             );
             return self.refuse(reason, out);

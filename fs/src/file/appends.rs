@@ -168,7 +168,7 @@ impl FileIo {
             Err(e) if self.volume.may_wait_for_space(&e) => return false,
             Err(FsError::WouldBlock) if wait == Wait::No => return false,
             Err(e) => {
-                tracing::error!(ino = inode.ino, offset = chunk.at, error = %e, "data that a program has appended is lost");
+                tracing::error!(ino = inode.ino, offset = chunk.at, error = %e, "data that a process appended was lost");
                 // before the buffer closes, or an fsync in between would succeed
                 self.losses.add(inode.ino, inode.generation.load(Ordering::Acquire), &e);
                 let mut s = appends.state.lock();

@@ -219,7 +219,7 @@ fn start_watcher(fs: &Fs, waiters: &Arc<LockWaiters>) {
     };
     if std::thread::Builder::new().name("luna-locks".to_owned()).spawn(watcher).is_err() {
         waiters.has_watcher.store(false, Ordering::Release);
-        tracing::warn!("cannot start the thread that checks for signals; programs that wait for a file lock cannot be interrupted");
+        tracing::warn!("cannot start the thread that checks for signals; processes waiting for a file lock cannot be interrupted");
     }
 }
 

@@ -307,7 +307,7 @@ pub(crate) fn require_empty(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
 pub(crate) fn require_disk(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
     let i = inode::get(tx, ino)?;
     let is_disk = i.mode & S_IFMT == S_IFREG && i.flags & FLAG_FROZEN == 0 && i.children == 0;
-    if is_disk { Ok(()) } else { Err(FsError::Invalid("not a disk that can have snapshots").into()) }
+    if is_disk { Ok(()) } else { Err(FsError::Invalid("this file cannot have snapshots").into()) }
 }
 
 /// The present content of disk `ino` becomes the frozen version `target`, an empty file. The disk goes on as a version made from it. Before,
@@ -376,7 +376,7 @@ fn replace(tx: &mut Tx<'_>, ino: Ino, target: Ino) -> Step<()> {
 pub(crate) fn leave(tx: &mut Tx<'_>, ino: Ino, target: Ino) -> Step<()> {
     let i = inode::get(tx, ino)?;
     if i.has_known_inherited() && i.inherited > 0 {
-        return Err(FsError::Damaged { ino, what: "number of lent blocks" }.into());
+        return Err(FsError::Damaged { ino, what: "number of inherited blocks" }.into());
     }
     replace(tx, ino, target)?;
     if i.has_known_inherited() {

@@ -181,7 +181,7 @@ impl Fs {
         announced.retain(|_, (since, _)| now.saturating_sub(*since) < ANNOUNCED);
         let (_, pairs) = announced.entry(group).or_insert_with(|| (now, Vec::new()));
         if pairs.len() == MAX_DISKS {
-            return Err(FsError::Invalid("too many disks"));
+            return Err(FsError::Invalid("too many images"));
         }
         pairs.push((disk, target));
         Ok(())

@@ -91,7 +91,7 @@ impl Target {
         let what = spec.to_string();
         let (stream, offer) = dial(spec, &what, options, &[]).map_err(|error| match refuse_no_export(error) {
             LunError::Io { source, .. } => {
-                let text = format!("{what}: the server cannot be reached: {source}; check that it runs, and the address");
+                let text = format!("{what}: the server cannot be reached: {source}; check the address, and that the server is running");
                 LunError::io("connect", 0, std::io::Error::new(source.kind(), text))
             }
             other => other,
@@ -265,7 +265,7 @@ impl Target {
             if Instant::now() + pause >= deadline {
                 let seconds = self.options.reconnect.as_secs();
                 return Err(self.give_up(LunError::Gone(format!(
-                    "{}: the LUN went away and did not come back within {seconds} s ({error}); check the server, then mount again",
+                    "{}: the LUN became unreachable and did not come back within {seconds} s ({error}); check the server, then mount again",
                     self.what
                 ))));
             }
@@ -297,7 +297,7 @@ impl Target {
 
     /// A new connection has replaced a broken one.
     fn note_reconnected(&self) {
-        tracing::warn!(lun = %self.what, "connection to the LUN re-made");
+        tracing::warn!(lun = %self.what, "reconnected to the LUN");
         if !self.has_token {
             self.replaced.fetch_add(1, Ordering::SeqCst);
             self.lost.fetch_or(self.has_unflushed(), Ordering::SeqCst);
@@ -492,7 +492,7 @@ fn check_export(what: &str, options: &OpenOptions, geometry: &Geometry) -> Resul
     }
     if !geometry.can_flush && !geometry.read_only && !options.read_only {
         return refused(
-            "the server cannot be told to store its cache (SEND_FLUSH), so it could lose synced data in a power failure; \
+            "the server does not support cache flushes (SEND_FLUSH), so it could lose synced data in a power failure; \
              for nbd-server, set 'flush = true' for this export",
         );
     }

@@ -131,7 +131,7 @@ impl Fence {
         let gone = self.key_gone_at.ok_or(why)?;
         if self.in_flight > 0 {
             let what = "the LUN rejects new writes of the host, but has not answered PREEMPT AND ABORT";
-            let advice = "an earlier write may still run there; if it lasts, restart the target (docs/san.md)";
+            let advice = "an earlier write may still be in flight there; if this persists, restart the target (docs/san.md)";
             return Err(format!("{what} for {} s: {advice}", self.begun.elapsed().as_secs()));
         }
         Ok(Removal::Since(gone))
@@ -147,7 +147,7 @@ impl Removal {
             Self::Since(gone) => {
                 std::thread::sleep(by.paths.write_time().saturating_sub(gone.elapsed()));
                 let ms = gone.elapsed().as_millis();
-                tracing::info!(%lun, ms, "the key of the host is gone, and its earlier writes had this time to end");
+                tracing::info!(%lun, ms, "the key of the host is gone, and its earlier writes have had time to complete");
             }
         }
         FenceOutcome::Fenced

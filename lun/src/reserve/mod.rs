@@ -150,7 +150,7 @@ impl Reservation {
         for (theirs, name) in &known.others {
             if reachable.iter().any(|path| me.paths.run(path, PrCommand::Reserve(*theirs)) == PrOutcome::Done) {
                 let what = "reaches this LUN through the same initiator as this host, so one could not be fenced without the other";
-                let advice = "give each host an initiator of its own (iSCSI inside the virtual machine, or NPIV; NVMe: /etc/nvme/hostid)";
+                let advice = "give each host its own initiator (iSCSI inside the VM, or NPIV; NVMe: /etc/nvme/hostid)";
                 return Err(NoReservation::Shared(format!("{shown}: {name} {what}; {advice}"), *theirs));
             }
         }
@@ -488,8 +488,8 @@ impl std::fmt::Debug for Reservation {
 
 /// The message for a LUN with a foreign reservation.
 pub(crate) fn reserved_by_others(lun: &dyn std::fmt::Display) -> String {
-    let what = "is reserved by others in a way that Luna does not use (another cluster, or a backup program)";
-    format!("{lun} {what}; see 'sg_persist -r {lun}' (NVMe: 'nvme resv-report -e {lun}'), and end it there")
+    let what = "is reserved by others in a way that Luna does not use (another cluster, or backup software)";
+    format!("{lun} {what}; see 'sg_persist -r {lun}' (NVMe: 'nvme resv-report -e {lun}'), and release the reservation there")
 }
 
 /// The reason for another fencing method if the LUN can be reserved, but could fence no host.

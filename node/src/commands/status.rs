@@ -95,7 +95,7 @@ fn trim(mount: &MountState, group: u64, segment: u64) -> Result<Trimmed, String>
     if mount.is_leaving() {
         return Err("the volume is being unmounted; run the command on another host".into());
     }
-    let done = volume.trim((group, segment)).map_err(|e| format!("cannot give space back: {e}"))?;
+    let done = volume.trim((group, segment)).map_err(|e| format!("cannot trim the volume: {e}"))?;
     Ok(Trimmed { bytes: done.bytes, next: done.next, groups: volume.sb().ag_count })
 }
 
@@ -109,15 +109,15 @@ fn confirm_dead(mount: &MountState, slot: &str, accepts_data_loss: bool) -> Resu
     let Some(&(slot, incarnation)) = waiting.iter().find(|(s, _)| s.to_string() == slot.trim()) else {
         let all: Vec<String> = waiting.iter().map(|(s, i)| format!("slot {s} incarnation {i}")).collect();
         let text =
-            if all.is_empty() { "no host waits to be fenced".to_owned() } else { format!("waiting to be fenced: {}", all.join(", ")) };
-        return Err(format!("the host in slot {slot} does not wait to be fenced; {text}"));
+            if all.is_empty() { "no host is waiting to be fenced".to_owned() } else { format!("waiting to be fenced: {}", all.join(", ")) };
+        return Err(format!("the host in slot {slot} is not waiting to be fenced; {text}"));
     };
     if let Err(why) = mount.fencer.check_confirmation(slot, incarnation)
         && !accepts_data_loss
     {
         return Err(why);
     }
-    tracing::warn!(slot, incarnation, accepts_data_loss, "the operator has confirmed that this host is off");
+    tracing::warn!(slot, incarnation, accepts_data_loss, "the operator has confirmed that the failed host is powered off");
     // requests that the target received before the host was switched off may take effect for up to D
     std::thread::sleep(Duration::from_millis(mount.fencer.timing.request_ms));
     let result = Ok(luna_cluster::FenceMethod::Operator);
@@ -314,7 +314,7 @@ fn forget(mount: &MountState, host: &str) -> Result<Forgotten, String> {
     let known = lost();
     if !known.iter().any(|name| name == host) {
         let others = if known.is_empty() { "no host is missing".into() } else { format!("missing: {}", known.join(", ")) };
-        return Err(format!("'{host}' is no host that has failed and not returned; {others}"));
+        return Err(format!("'{host}' is not a failed host that is still missing; {others}"));
     }
     tell(mount, EVENT_FORGET, 0, host, "a failed host will not return");
     if !is_soon(&|| !lost().iter().any(|name| name == host)) {

@@ -164,7 +164,7 @@ impl Attachment {
                     let was_here = |b: &Beat| host_id(&untext(&b.name)) == b.host_id;
                     if !last.iter().any(|(_, b)| has_key(b) && was_here(b)) {
                         // another machine: its silence does not prove that it has failed, and it could not be fenced
-                        let advice = format!("If this machine was reinstalled and the other host was this machine: luna fsck -y {lun}");
+                        let advice = format!("If that was this host before it was reinstalled, run: luna fsck -y {lun}");
                         return Err(NodeError::Reserved(format!("{why}. {advice}")));
                     }
                     // an earlier mount of this machine under another host name: its key is an old key of this machine
@@ -199,7 +199,7 @@ impl Attachment {
                     // also before this host may write anything: joining may take longer than the watchdog's time limit
                     let may_run = h.register().is_open() || h.inspect(|c, _, _| c.is_harmless());
                     if may_run && let Err(e) = w.feed() {
-                        tracing::error!(error = %e, "cannot feed the watchdog; it will reset this machine");
+                        tracing::error!(error = %e, "cannot feed the watchdog; it will reset this host");
                     }
                 });
             };

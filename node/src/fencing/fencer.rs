@@ -32,7 +32,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 /// What an administrator can do if no fencing method works.
-const REPAIR_FENCING: &str = "repair the fencing method, or switch the host off and run: luna confirm-dead DIR SLOT --yes";
+const REPAIR_FENCING: &str = "repair the fencing method, or power the host off and run: luna confirm-dead DIR SLOT --yes";
 /// What to do if a write of the failed host is still in flight inside the target: a confirmation would let it destroy data.
 const REPAIR_STORAGE: &str = "repair the storage behind the target; do not confirm that the host is off before that";
 
@@ -233,7 +233,7 @@ impl Fencer {
         match self.last_result(slot, incarnation) {
             Some(Ok(_) | Err(FenceFailure::NoMethod(_))) => Ok(()),
             Some(Err(FenceFailure::MayStillRun(why))) => {
-                Err(format!("a write of the host in slot {slot} may still run in the storage: {why}; {REPAIR_STORAGE}"))
+                Err(format!("a write from the host in slot {slot} may still be in flight in the storage: {why}; {REPAIR_STORAGE}"))
             }
             Some(Err(FenceFailure::Settled | FenceFailure::Stopped)) | None => {
                 let by = self.host.inspect(|c, _, view| {
@@ -241,7 +241,7 @@ impl Fencer {
                     view.and_then(|v| v.members.iter().find(is_coordinator)).map(|m| m.name.clone())
                 });
                 let by = by.unwrap_or_else(|| "the coordinator".into());
-                Err(format!("fencing the host in slot {slot} has not ended; wait, then do what 'luna status' says on {by}"))
+                Err(format!("fencing the host in slot {slot} has not finished; wait, then do what 'luna status' says on {by}"))
             }
         }
     }
@@ -308,7 +308,7 @@ impl Fencer {
         let name = self.host.inspect(|c, _, _| c.name_of(slot, incarnation));
         if may == SwitchOff::Now {
             let failed = |what: String| FenceFailure::NoMethod(format!("fence_cmd {} for slot {slot} ({name}): {what}", program.display()));
-            tracing::warn!(slot, name, program = %program.display(), "switching the failed host off");
+            tracing::warn!(slot, name, program = %program.display(), "powering off the failed host");
             let mut running =
                 Program::start(program, [slot.to_string(), name.clone(), incarnation.to_string()]).map_err(|e| failed(e.to_string()))?;
             match watch(&mut running, &ask).map_err(failed)? {
@@ -324,12 +324,12 @@ impl Fencer {
             SwitchOff::Settled => Err(FenceFailure::Settled),
             // the machine has restarted, or the new process could claim the disk only when the last request of the old one was over
             SwitchOff::IsBack if by_time.is_ok() || self.claims_disks && !self.target.excludes_lease() => {
-                tracing::info!(slot, name, "the failed host has mounted the volume again, so it is not switched off");
+                tracing::info!(slot, name, "the failed host has mounted the volume again, so it is not powered off");
                 Ok(FenceMethod::Lease)
             }
             SwitchOff::IsBack | SwitchOff::NameIsTaken => by_time.clone().map_err(|_| {
-                let why = "runs again, or another machine has its name, so fence_cmd is not called";
-                FenceFailure::NoMethod(format!("{name} {why}; writes of the failed process may still be on the way"))
+                let why = "is running again, or another host has its name, so fence_cmd is not called";
+                FenceFailure::NoMethod(format!("{name} {why}; writes of the failed process may still be in flight"))
             }),
             SwitchOff::Stopped | SwitchOff::Now | SwitchOff::Wait => Err(FenceFailure::Stopped),
         }

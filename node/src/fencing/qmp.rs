@@ -146,7 +146,7 @@ impl FenceTarget for Exports {
 /// The message for an error of the control socket.
 fn unanswered(target_name: &str, error: &io::Error) -> String {
     let why = if error.kind() == io::ErrorKind::WouldBlock {
-        "no answer; it waits for a request, or another program uses this socket".into()
+        "no answer; it waits for a request, or another process uses this socket".into()
     } else {
         error.to_string()
     };

@@ -50,7 +50,7 @@ pub(crate) fn watch(running: &mut Program, ask: &dyn Fn() -> SwitchOff) -> Resul
             Some(status) if status.success() => return Ok(None),
             Some(status) if matches!(status.code(), Some(126 | 127)) => return Err(format!("it cannot be started ({status})")),
             Some(status) => return Err(status.to_string()),
-            None if begun.elapsed() >= TIME => return Err(format!("it did not end within {} s", TIME.as_secs())),
+            None if begun.elapsed() >= TIME => return Err(format!("it did not exit within {} s", TIME.as_secs())),
             None => {}
         }
         let answer = ask();

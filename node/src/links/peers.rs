@@ -331,7 +331,7 @@ impl Peers {
                 is_unanswered = unanswered_ms.is_some();
                 let is_mute = due.is_quiet && unanswered_ms >= Some(MUTE_MS);
                 if p.link.set_mute(is_mute) {
-                    tracing::debug!(slot, is_mute, "the machine of the peer acknowledges nothing, or does so again");
+                    tracing::debug!(slot, is_mute, "the peer has stopped or resumed acknowledging TCP packets");
                     self.events.link(*slot, p.incarnation, if is_mute { LinkState::Mute } else { LinkState::Up });
                     has_news = true;
                 }
@@ -342,7 +342,7 @@ impl Peers {
                 }
                 if is_stalled {
                     p.link.bar(now);
-                    let advice = "see whether the network between the hosts passes packets of 1280 bytes";
+                    let advice = "check that the network between the hosts passes packets of 1280 bytes";
                     tracing::warn!(slot, advice, "a host is connected, but acknowledges no messages; they go through the LUN for a while");
                 }
             }
@@ -446,7 +446,7 @@ impl Peers {
         if !ended_by_peer(&ended) {
             conn.give_up();
         }
-        tracing::debug!(slot = theirs.slot, %ended, "connection to a peer ended");
+        tracing::debug!(slot = theirs.slot, %ended, "connection to a peer closed");
         if let Err(r) = report_end(ended) {
             self.counters.refused.note(&r, &format_args!("slot {} incarnation {}", theirs.slot, theirs.incarnation));
         }
@@ -510,7 +510,7 @@ impl Peers {
 fn check_key(p: &Peer, theirs: &Hello, key: &LinkKey) -> Result<bool, Refused> {
     let who = format_args!("slot {} incarnation {}", theirs.slot, theirs.incarnation);
     if p.incarnation > theirs.incarnation {
-        return Err(Refused::new(Reason::Stale, format!("{who} has ended; the slot has incarnation {}", p.incarnation)));
+        return Err(Refused::new(Reason::Stale, format!("{who} is no longer mounted; the slot has incarnation {}", p.incarnation)));
     }
     match p.key.filter(|_| p.incarnation == theirs.incarnation) {
         None => Ok(false),

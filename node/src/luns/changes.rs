@@ -112,7 +112,7 @@ fn find(mount: &MountState, lun: &str) -> Result<Lun, String> {
     }
     let number = chosen_lun::find(mount, &map, lun)?;
     let found = status(mount)?.luns.into_iter().find(|l| l.number == number);
-    found.ok_or_else(|| "the LUNs of the volume change at this moment; try again".into())
+    found.ok_or_else(|| "the LUNs of the volume are being changed; try again".into())
 }
 
 pub(crate) const BUSY: &str = "the volume is being grown or moved to other LUNs; 'luna volume status' shows when it is done";
@@ -261,7 +261,7 @@ impl Change<'_> {
             Found::Luna(Some((id, _))) if id == self.mount.volume_id && self.data.map().is_none() => return Err(already_part(text)),
             Found::Other(_) if is_rival => ("the label of another volume that is about to take it".into(), false),
             Found::Other(what) => (what.to_owned(), true),
-            Found::Luna(None) => ("a Luna volume that is damaged or newer than this program".into(), false),
+            Found::Luna(None) => ("a Luna volume that is damaged or newer than this version of luna".into(), false),
             Found::Luna(Some((id, label))) => {
                 let (_, _, sb) = newest_superblock(disk).map_err(|e| e.to_string())?;
                 let name = if label.is_empty() { String::new() } else { format!(" '{label}'") };
@@ -273,7 +273,8 @@ impl Change<'_> {
             (true, true) => Ok(()),
             (true, false) => Err(format!("{text} holds {what}; --force destroys it")),
             (false, _) => Err(format!(
-                "{text} holds {what}, and hosts may use it. If none does: 'luna mkfs --force {}' makes an empty volume of it, which --force takes",
+                "{text} holds {what}, and hosts may use it. If none does: 'luna mkfs --force {}' turns it into an empty volume, \
+                 which --force accepts",
                 paste::word(text)
             )),
         }
@@ -346,7 +347,7 @@ impl Change<'_> {
         for lun in new {
             let (spec, [open, _]) = (&lun.held.spec, lun.open.get().ok_or("the LUN is not open")?);
             if !is_prepared(&*open.disk, self.mount.volume_id, sb, lun.entry.id).map_err(|e| e.to_string())? {
-                return Err(format!("{spec} is the same LUN as another one of this command, or another volume takes it at this moment"));
+                return Err(format!("{spec} is the same LUN as another one of this command, or is being added to another volume"));
             }
         }
         Ok(())
@@ -371,7 +372,7 @@ impl Change<'_> {
 
     fn add(&self, luns: &[String], stripe: bool, force: bool) -> Result<Luns, String> {
         if stripe && luns.len() < 2 {
-            return Err("--stripe needs two or more new LUNs, which files then use in turns; nothing was changed".into());
+            return Err("--stripe needs two or more new LUNs to stripe across; nothing was changed".into());
         }
         let map = self.map()?;
         let mut new = Vec::new();

@@ -34,7 +34,7 @@ pub(crate) fn find(mount: &MountState, map: &Map, text: &str) -> Result<usize, S
         at_address(text, (mount.volume_id, map), &|n| mount.luns.get(n).map(|lun| (lun.spec.clone(), lun.id)))?
     };
     let number = number.filter(|n| map.luns.get(*n).is_some_and(|lun| lun.state == LUN_USED));
-    number.ok_or_else(|| format!("{text} is no LUN of this volume; 'luna volume status' lists them with their numbers"))
+    number.ok_or_else(|| format!("{text} is not a LUN of this volume; 'luna volume status' lists them with their numbers"))
 }
 
 /// The number of the LUN at this address. `held`: address on this host, and identity, of the LUN with a number.

@@ -29,7 +29,7 @@ const SIGN: Duration = Duration::from_secs(5);
 /// For so long, no attached disk gets a shortcut on a host that has been asked. The map is valid before that, or never.
 const KEPT_FREE_MS: u64 = 90_000;
 /// Why a host cannot use a map yet.
-pub(crate) const DISKS_USE_LUN: &str = "requests of attached disks do not end; check the paths to the LUN, and try again";
+pub(crate) const DISKS_USE_LUN: &str = "I/O to attached images is not completing; check the paths to the LUN, and try again";
 const TICK: Duration = Duration::from_millis(10);
 /// Interval for looking for a LUN. It can mean to read all devices.
 const SEARCH: Duration = Duration::from_millis(500);

@@ -195,7 +195,7 @@ pub(crate) type OpenLun = [Lun; 2];
 
 /// Opens the connections to a LUN that this host has claimed. [`close_unused`] gives it up, if no map names it.
 pub(crate) fn hold_lun(mount: &MountState, number: usize, lun: Arc<HeldLun>) -> Result<OpenLun, String> {
-    let Some(member_id) = mount.member_id.get() else { return Err("this host is no member yet".into()) };
+    let Some(member_id) = mount.member_id.get() else { return Err("this host is not a member yet".into()) };
     lun.attachment.start_watchers(&mount.host, &mount.cluster_disk, mount.context).map_err(|e| e.to_string())?;
     let gated = lun.open(&mount.options, *member_id, Some(Arc::clone(mount.host.gate()))).map_err(|e| e.to_string())?;
     let plain = lun.open(&mount.options, *member_id, None).map_err(|e| e.to_string())?;
@@ -205,7 +205,7 @@ pub(crate) fn hold_lun(mount: &MountState, number: usize, lun: Arc<HeldLun>) -> 
 
 /// Requests of this host can go to the LUN from now on, as a map says. A volume without a map would take it for a part of its only LUN.
 pub(crate) fn use_lun(mount: &MountState, number: usize, [gated, plain]: OpenLun) -> Result<(), String> {
-    let Some(data) = mount.data.get() else { return Err("this host is no member yet".into()) };
+    let Some(data) = mount.data.get() else { return Err("this host is not a member yet".into()) };
     mount.cluster_disk.span().set_lun(number, Some(plain));
     data.set_lun(number, Some(gated));
     Ok(())

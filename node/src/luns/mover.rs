@@ -39,7 +39,7 @@ use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 use zerocopy::FromZeros;
 
-const LEAVES: &str = "this host leaves the volume; another one goes on";
+const LEAVES: &str = "this host is leaving the volume; another host will continue the move";
 /// Interval for checking whether something has to move.
 pub(crate) const IDLE: Duration = Duration::from_millis(300);
 /// Interval for checking whether all hosts use a map.
@@ -167,7 +167,7 @@ impl<'m> Mover<'m> {
                 self.write_labels(&next)?;
             }
             if !self.publish(&next, copied_at)? {
-                tracing::info!("a host has failed while pieces were copied; copying them again");
+                tracing::info!("a host failed while chunks were being copied; copying them again");
                 continue;
             }
             // they are not in the map any more
@@ -366,7 +366,7 @@ impl<'m> Mover<'m> {
 
     /// Opens connections whose writes do not wait for space.
     pub(crate) fn connect(&self, lun: &HeldLun) -> Result<Lun, String> {
-        let member_id = self.mount.member_id.get().ok_or("this host is no member yet")?;
+        let member_id = self.mount.member_id.get().ok_or("this host is not a member yet")?;
         lun.open_impatient(&self.mount.options, *member_id, self.mount.host.gate()).map_err(|e| e.to_string())
     }
 
@@ -388,7 +388,7 @@ impl<'m> Mover<'m> {
             match self.copy_step((&*from.disk, &*to.disk), part, at..at + len / BLOCK_U64) {
                 Ok(more) => busy += more,
                 Err(error) if error.is_no_space() => {
-                    return Err(format!("{} has no space left; the move goes on when it has some", to.disk.describe()));
+                    return Err(format!("{} has no space left; the move continues when space is available", to.disk.describe()));
                 }
                 Err(error) => {
                     let text = format!("cannot copy from {} to {}: {error}", from.disk.describe(), to.disk.describe());

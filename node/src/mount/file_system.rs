@@ -117,9 +117,9 @@ fn provide_space(mount: &MountState, beats: &Arc<Span>, (id, region, slot): (Vol
     let (disk, begun) = (gate.guard_at_once(Arc::clone(beats) as _), now_ms());
     match luna_journal::provide_space(&*disk, id, region, slot) {
         Ok(false) => {}
-        Ok(true) => tracing::info!(ms = now_ms() - begun, "the journal of this slot has its space on the LUN now"),
+        Ok(true) => tracing::info!(ms = now_ms() - begun, "the journal of this slot is now fully provisioned on the LUN"),
         Err(error) => {
-            tracing::warn!(%error, "the journal has no space of its own on the LUN; when the LUN is full, all changes of this host wait")
+            tracing::warn!(%error, "the journal is not fully provisioned; if the LUN runs out of space, all changes on this host will wait")
         }
     }
 }

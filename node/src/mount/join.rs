@@ -151,10 +151,10 @@ pub(super) fn join(mount: &MountState, joined: &Receiver<JoinResult>, settings: 
         let seconds = |ms: u64| ms.div_ceil(1000);
         if !cut_off.is_empty() {
             let (names, seconds) = (cut_off.join(", "), seconds(away_ms));
-            (mount.options.report)(&format!("{names} still runs, but does not reach the LUN; waiting up to {seconds} s for its paths"));
+            (mount.options.report)(&format!("{names} is still running, but cannot reach the LUN; waiting up to {seconds} s for its paths"));
         } else if !hosts.is_empty() {
             let (names, seconds) = (hosts.join(", "), seconds(wait_ms));
-            (mount.options.report)(&format!("{names} did not unmount; waiting up to {seconds} s, until they can write no more"));
+            (mount.options.report)(&format!("{names} did not unmount; waiting up to {seconds} s, until they can no longer write"));
         }
     }
     match early.or_else(|_| joined.recv_timeout(timeout)) {

@@ -43,7 +43,7 @@ pub(super) fn leave(mount: &MountState, left: &Receiver<()>) -> Result<(), &'sta
         }
         // also the end after an eviction
         let is_out = mount.running.get().is_none_or(|r| r.volume.check_active().is_ok());
-        return if is_out { Ok(()) } else { Err("the other hosts have evicted it before") };
+        return if is_out { Ok(()) } else { Err("the other hosts had already evicted it") };
     }
     tracing::warn!("the journal is not clean, or writes are in flight; the other hosts will fence and recover this host");
     Err("not all of its changes are on the LUN, or the LUN may still complete one of its writes")

@@ -130,7 +130,7 @@ fn reject_if_under_repair(o: &MountOptions, disk: &dyn Disk) -> Result<(), NodeE
 /// `luna mkfs`, or another volume, may have taken the LUN since this host has read what is on it.
 fn reject_if_replaced(disk: &dyn Disk, volume: VolumeId) -> Result<(), NodeError> {
     let is_same = luna_label::superblock::read_superblock(disk)?.0 == volume;
-    if is_same { Ok(()) } else { Err(NodeError::Refused("another volume was made on this LUN at this moment; mount it again".into())) }
+    if is_same { Ok(()) } else { Err(NodeError::Refused("this LUN was reformatted during the mount; mount it again".into())) }
 }
 
 impl MountedHost {

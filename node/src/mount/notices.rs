@@ -58,7 +58,7 @@ pub(super) fn manage(mount: &Arc<MountState>, notices: &Receiver<Notice>, joined
     }
 }
 
-/// After an eviction: announces in the last heartbeat that no request of this host is in flight. Then the other hosts need not wait until
+/// After an eviction: announces in the last heartbeat that this host has no I/O in flight. Then the other hosts need not wait until
 /// its lease has expired. The lease gate is closed, so no new requests are sent. If it is not certain that all requests have completed,
 /// nothing is announced.
 fn announce_drained(mount: &Arc<MountState>) {
@@ -77,7 +77,7 @@ fn announce_drained(mount: &Arc<MountState>) {
                 s.copies_are_over(),
             ];
             if is_quiet && disks == [true; 5] {
-                tracing::info!("no request of this host is in flight; telling the other hosts");
+                tracing::info!("this host has no I/O in flight; telling the other hosts");
                 return s.host.post(RouterInput::Cluster(cluster::Input::Drained));
             }
             std::thread::sleep(TICK);

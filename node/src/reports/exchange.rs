@@ -87,7 +87,7 @@ fn find_conflicts(mount: &MountState, fs: &Fs, me: Slot, is_short: bool) {
             continue;
         }
         let path = mount.activity.path(ino).unwrap_or_else(|| format!("inode {ino}"));
-        tracing::warn!(path, ?slots, "two hosts write one disk: its data is being destroyed, unless it is shared on purpose");
+        tracing::warn!(path, ?slots, "two hosts are writing to one image: this corrupts it, unless it is shared on purpose");
         if slots.first() == Some(&me) && mount.activity.conflicts.lock().len() < MAX_EVENTS {
             let bits = slots.iter().fold(0, |all, slot| all | 1 << slot);
             tell(mount, EVENT_TWO_WRITERS, bits, &path, "two hosts write one disk");

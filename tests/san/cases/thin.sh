@@ -13,8 +13,8 @@ mkdir -p /mnt/h1; is "mount" "\[0\]" luna mount /dev/mapper/thin /mnt/h1 --name 
 put /mnt/h1/small before
 head -c 400M /dev/urandom >/dev/shm/random
 dd if=/dev/shm/random of=/mnt/h1/big bs=1M oflag=direct status=none & writer=$!
-for ((i = 0; i < 300; i++)); do grep -q "no space left for this thin LUN" /run/luna/*.log && break; sleep 0.2; done
-is "the log says that the pool is full" "no space left for this thin LUN" cat /run/luna/*.log
+for ((i = 0; i < 300; i++)); do grep -q "no space left for this thin-provisioned LUN" /run/luna/*.log && break; sleep 0.2; done
+is "the log says that the pool is full" "no space left for this thin-provisioned LUN" cat /run/luna/*.log
 sleep 15
 is "longer than the lease: the writer waits" "\[0\]" kill -0 $writer
 is "writes that need no space still work" "\[0\]" timeout 10 bash -c 'printf %-4096s after | dd of=/mnt/h1/small bs=4096 count=1 oflag=direct conv=notrunc status=none'

@@ -19,7 +19,7 @@ for h in h1 h2; do luna mount /dev/san/$h /mnt/$h --name $h || failed=1; done
 luna umount /mnt/h2
 san unregister h2
 keys=$(san keys h1)
-is "a copy of a running machine is refused" "by a machine with the same identity.*\[1\]" one_line luna mount /dev/san/h2 /mnt/h2 --name h1
+is "a copy of a running machine is refused" "by a host with the same identity.*\[1\]" one_line luna mount /dev/san/h2 /mnt/h2 --name h1
 is "before it has touched a reservation key" "^ \[0\]" diff <(echo "$keys") <(san keys h1)
 if [ -n "${SAN_nvme:-}" ]; then
     san remove h2; san connect h2 h1
@@ -29,7 +29,7 @@ if [ -n "${SAN_nvme:-}" ]; then
     is "  which continues" "\[0\]" put /mnt/h1/f alone
     san remove h2; san connect h2
 fi
-is "one disk has one mount on a machine" "in use on this machine.*\[1\]" one_line luna mount /dev/san/h1 /mnt/h2 --name again
+is "one disk has one mount on a machine" "in use on this host.*\[1\]" one_line luna mount /dev/san/h1 /mnt/h2 --name again
 is "by label: not found" "no block device.*LABEL=vms.*\[1\]" one_line luna mount LABEL=vms /mnt/h2
 id=$(luna dump /dev/san/h1 superblock --json | sed -n 's/.*"volume": *"\([^"]*\)".*/\1/p'); [ -n "$id" ] || id=$(luna status /dev/san/h1 | sed -n 's/.*) \([0-9a-f-]*\) on.*/\1/p')
 is "by id: several devices have it, so they are copies" "$(device h1) and .*$(device h2) all hold UUID.*\[1\]" one_line luna mount "UUID=$id" /mnt/h2
@@ -56,7 +56,7 @@ san resize $((${SAN_size%G} / 2))G; san rescan
 put /mnt/h1/f still
 is "the LUN shrinks under a mount: the remaining part still works" "^still" get /mnt/h1/f
 is "umount" "\[0\]" luna umount /mnt/h1
-is "a LUN that shrank is not mounted" "give the LUN its size back.*\[1\]" one_line luna mount /dev/san/h1 /mnt/h1 --name h1
+is "a LUN that shrank is not mounted" "restore the LUN's original size.*\[1\]" one_line luna mount /dev/san/h1 /mnt/h1 --name h1
 san resize "$SAN_size"; san rescan
 is "the LUN has its old size again: it can be mounted" "\[0\]" luna mount /dev/san/h1 /mnt/h1 --name h1
 is "and has the data of the remaining part" "^still" get /mnt/h1/f

@@ -261,7 +261,7 @@ fn without_a_fence_only_locks_of_the_failed_host_are_blocked() -> Result {
     mine.write_all_at(io::Aligned::pattern(4096, 1).bytes(), 0)?;
     let dir = c.hosts[0].dir.display().to_string();
     let early = c.luna(&["confirm-dead", &dir, "1", "--yes"])?;
-    ensure!(early.code != 0 && early.err.contains("no host waits to be fenced"), "{early:?}");
+    ensure!(early.code != 0 && early.err.contains("no host is waiting to be fenced"), "{early:?}");
     c.signal(1, Signal::KILL)?;
     let (found, blocked) = (AtomicBool::new(false), c.path(0, "d/f"));
     std::thread::scope(|scope| -> Result {

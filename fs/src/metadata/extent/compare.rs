@@ -29,7 +29,7 @@ pub struct Change {
 pub fn compare(tx: &mut Tx<'_>, old: Ino, new: Ino, pos: u64) -> Step<(Vec<Change>, Option<u64>)> {
     let (i, j) = (inode::get(tx, old)?, inode::get(tx, new)?);
     if i.family(old) != j.family(new) {
-        return Err(FsError::Invalid("not versions of one disk").into());
+        return Err(FsError::Invalid("not snapshots or clones of the same image").into());
     }
     let end = j.size.div_ceil(BLOCK_U64);
     let is_inline = |i: &Inode| i.layout == Layout::Inline as u8;

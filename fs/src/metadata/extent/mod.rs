@@ -535,7 +535,7 @@ pub fn adopt(tx: &mut Tx<'_>, ino: Ino, start: u64, len: u64) -> Step<()> {
     }
     let is_complete = new.iter().map(|e| u64::from(e.len)).sum::<u64>() == len;
     if !is_complete && map_all(tx, ino, start, start + len)?.iter().any(|r| matches!(r.kind, RunKind::Inherited(_))) {
-        return Err(FsError::Damaged { ino, what: "a write to lent data has lost its place" }.into());
+        return Err(FsError::Damaged { ino, what: "a copy-on-write has lost its allocated blocks" }.into());
     }
     Ok(())
 }
@@ -561,7 +561,9 @@ pub(crate) fn blank_inherited(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64, b
         pos = run.logical + run.len;
         if matches!(run.kind, RunKind::Inherited(_)) {
             let place = map(tx, ino, STAGED + run.logical, run.len, 1)?.pop().filter(|p| p.kind.place().is_some());
-            let Some(place) = place else { return Err(FsError::Damaged { ino, what: "lent data has no new place" }.into()) };
+            let Some(place) = place else {
+                return Err(FsError::Damaged { ino, what: "no blocks are allocated for a copy-on-write" }.into());
+            };
             for e in take(tx, ino, place.logical, place.logical + place.len)? {
                 replace(tx, ino, &e)?;
             }

@@ -114,7 +114,7 @@ fn rejected_luns_have_a_reason() {
     assert_eq!(identify(&torn).unwrap(), Found::Luna(None));
     let small = MemoryDisk::new(512 << 20);
     small.write_at(&read_block(&disk, 0).0, 0, Durability::Plain).unwrap();
-    assert!(text(&small).contains("size back"), "{}", text(&small));
+    assert!(text(&small).contains("original size"), "{}", text(&small));
 }
 
 #[test]
