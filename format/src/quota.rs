@@ -10,7 +10,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 /// The limit of what is not limited. Such a quota only counts.
 pub const NO_LIMIT: i64 = 1 << 60;
 /// All amounts are between the negative and the positive value of this.
-pub const MOST: i64 = 1 << 61;
+pub const MAX_AMOUNT: i64 = 1 << 61;
 
 /// A number of blocks and a number of files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
@@ -25,7 +25,7 @@ pub struct Amount {
 impl Amount {
     /// Whether both numbers are in bounds.
     pub fn is_possible(self) -> bool {
-        [self.blocks, self.files].into_iter().all(|n| (-MOST..=MOST).contains(&n))
+        [self.blocks, self.files].into_iter().all(|n| (-MAX_AMOUNT..=MAX_AMOUNT).contains(&n))
     }
 
     fn each(self, other: Self, f: impl Fn(i64, i64) -> i64) -> Self {
@@ -119,7 +119,7 @@ mod tests {
             assert!(read(&b).is_err(), "byte {at}");
             b.0[at..at + 8].fill(0);
         }
-        b.0[72..80].copy_from_slice(&(MOST + 1).to_le_bytes());
+        b.0[72..80].copy_from_slice(&(MAX_AMOUNT + 1).to_le_bytes());
         assert!(read_grant(&b).is_err());
     }
 

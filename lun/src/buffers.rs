@@ -12,7 +12,7 @@ use crate::AlignedBuf;
 /// Maximum bytes of all spare buffers: 64 requests of 1 MiB.
 const KEEP_BYTES: usize = 64 << 20;
 /// Size of the smallest buffers. Each list has buffers of twice the size of the list before.
-const SMALLEST: usize = 4096;
+const MIN_BUFFER_BYTES: usize = 4096;
 /// Number of lists. The last one has buffers of 1 MiB. Longer ones are not kept.
 const LISTS: usize = 9;
 
@@ -30,7 +30,7 @@ struct Spare {
 
 /// The list for buffers of `len` bytes.
 fn list_of(len: usize) -> usize {
-    (len.max(SMALLEST).next_power_of_two() / SMALLEST).ilog2() as usize
+    (len.max(MIN_BUFFER_BYTES).next_power_of_two() / MIN_BUFFER_BYTES).ilog2() as usize
 }
 
 impl Buffers {
@@ -46,7 +46,7 @@ impl Buffers {
             return buffer;
         }
         drop(spare);
-        AlignedBuf::new(SMALLEST << list)
+        AlignedBuf::new(MIN_BUFFER_BYTES << list)
     }
 
     /// Keeps a buffer of [`Self::take`] for reuse.

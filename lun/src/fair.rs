@@ -1,7 +1,7 @@
 //! Keeps a virtual machine with many large requests from stopping the others of its host.
 //!
 //! A LUN answers its requests more or less in order. If one disk always has 128 requests of 1 MiB in flight, every request of another disk
-//! waits for 128 MiB. So the large requests of a disk may have only [`MOST`] bytes in flight together. The rest waits here.
+//! waits for 128 MiB. So the large requests of a disk may have only [`MAX_IN_FLIGHT_BYTES`] bytes in flight together. The rest waits here.
 //!
 //! Invariants:
 //! * A small request goes to the LUN at once, and costs one comparison.
@@ -19,7 +19,7 @@ use crate::{DataQueue, Durability, ReadDone, WriteDone};
 /// Requests of so many bytes are large. Hundreds of smaller ones delay others less than a single moment of a busy processor.
 const LARGE: usize = 64 << 10;
 /// Bytes that the large requests of one disk may have in flight before the next one. Enough for 8 GB/s from a LUN that answers after 1 ms.
-const MOST: u64 = 8 << 20;
+const MAX_IN_FLIGHT_BYTES: u64 = 8 << 20;
 
 enum Request {
     Read { offset: u64, len: u32, done: ReadDone },
@@ -106,7 +106,7 @@ impl Shared {
     fn admit(&self, disk: u64, bytes: u64) -> bool {
         let mut disks = self.disks.lock();
         let state = disks.entry(disk).or_default();
-        let may_start = state.waiting.is_empty() && state.in_flight < MOST;
+        let may_start = state.waiting.is_empty() && state.in_flight < MAX_IN_FLIGHT_BYTES;
         if may_start {
             state.in_flight += bytes;
         }
@@ -159,7 +159,7 @@ impl Shared {
         loop {
             let mut disks = self.disks.lock();
             let Some(state) = disks.get_mut(&disk).filter(|state| !state.is_starting) else { return };
-            let next = if state.in_flight < MOST { state.waiting.pop_front() } else { None };
+            let next = if state.in_flight < MAX_IN_FLIGHT_BYTES { state.waiting.pop_front() } else { None };
             let Some(request) = next else {
                 if state.in_flight == 0 {
                     disks.remove(&disk);

@@ -13,7 +13,7 @@ const PARTS: u32 = 16;
 /// The time that need not have passed yet. So a few of them on a quiet machine change nothing.
 const ADVANCE: Duration = Duration::from_millis(100);
 /// Longest time for one yield: the process may have been stopped.
-const LONGEST: Duration = Duration::from_secs(1);
+const MAX_YIELD_PENALTY: Duration = Duration::from_secs(1);
 
 /// The time, in microseconds, from which the lost turns so far are a small part.
 pub(crate) struct LostTurns(AtomicU64);
@@ -26,7 +26,7 @@ impl LostTurns {
     /// A yield that took `took` has ended `now`. Of two threads that say this at once, one may be missed.
     pub(crate) fn note_yield(&self, took: Duration, now: Duration) {
         if took > LOST {
-            let until = self.until().max(now) + (took * PARTS).min(LONGEST);
+            let until = self.until().max(now) + (took * PARTS).min(MAX_YIELD_PENALTY);
             self.0.store(until.as_micros() as u64, Ordering::Relaxed);
         }
     }

@@ -19,11 +19,11 @@ const SMALL: usize = 64 << 10;
 struct Score(AtomicI32);
 
 impl Score {
-    const MOST: i32 = 16;
+    const MAX_MAGNITUDE: i32 = 16;
 
     fn note(&self, took: Duration) {
         let old = self.0.load(Ordering::Relaxed);
-        let new = if took <= QUICK { (old + 1).min(Self::MOST) } else { (old - 4).max(-Self::MOST) };
+        let new = if took <= QUICK { (old + 1).min(Self::MAX_MAGNITUDE) } else { (old - 4).max(-Self::MAX_MAGNITUDE) };
         if new != old {
             self.0.store(new, Ordering::Relaxed);
         }

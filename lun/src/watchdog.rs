@@ -25,7 +25,7 @@ const MAGIC_CLOSE: u32 = 0x0100;
 /// `WDIOF_ALARMONLY`: the watchdog does not reset the host, but raises an alarm.
 const ALARM_ONLY: u32 = 0x0400;
 /// With a shorter time, a thread that feeds a little late would reset a healthy machine.
-const SHORTEST: u32 = 4;
+const MIN_TIMEOUT_SECS: u32 = 4;
 
 /// A running watchdog.
 #[derive(Debug)]
@@ -106,13 +106,13 @@ fn exchange_int(device: &File, request: libc::Ioctl, value: &mut libc::c_int) ->
 /// `set` asks for a time, and returns the one that counts from now on.
 fn choose_time(seconds: u32, set: &mut dyn FnMut(u32) -> io::Result<i32>) -> io::Result<()> {
     let mut time = 0;
-    for wanted in (SHORTEST..=seconds).rev() {
+    for wanted in (MIN_TIMEOUT_SECS..=seconds).rev() {
         time = set(wanted)?;
-        if u32::try_from(time).is_ok_and(|t| (SHORTEST..=seconds).contains(&t)) {
+        if u32::try_from(time).is_ok_and(|t| (MIN_TIMEOUT_SECS..=seconds).contains(&t)) {
             return Ok(());
         }
     }
-    Err(io::Error::other(format!("its time limit is {time} s and cannot be set to {SHORTEST} to {seconds} s")))
+    Err(io::Error::other(format!("its time limit is {time} s and cannot be set to {MIN_TIMEOUT_SECS} to {seconds} s")))
 }
 
 #[cfg(test)]

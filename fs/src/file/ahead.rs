@@ -14,7 +14,7 @@ use super::pages::InodeAccess;
 use crate::error::{FsError, Step};
 use crate::metadata::extent::{self, RunKind};
 use crate::metadata::inode;
-use crate::metadata::transaction::{ENOUGH_CHANGED, Tx};
+use crate::metadata::transaction::{MAX_CHANGED_BLOCKS, Tx};
 use crate::volume::Wait;
 use luna_format::inode::{FLAG_FROZEN, FLAG_PREALLOCATED, Inode, Layout, STAGED};
 use luna_format::{BLOCK_U64, Ino};
@@ -69,7 +69,7 @@ fn free_unwritten(tx: &mut Tx<'_>, ino: Ino, from: u64) -> Step<Option<u64>> {
     let runs = extent::map(tx, ino, from, end - from, RUNS)?;
     for run in runs.iter().filter(|r| matches!(r.kind, RunKind::Unwritten(_))) {
         let next = extent::punch(tx, ino, run.logical, run.logical + run.len, PUNCH_STEP)?;
-        if next.is_some() || tx.changed() >= ENOUGH_CHANGED {
+        if next.is_some() || tx.changed() >= MAX_CHANGED_BLOCKS {
             return Ok(next.or(Some(run.logical + run.len)));
         }
     }
@@ -98,7 +98,7 @@ impl FileIo {
 mod tests {
     use super::*;
     use crate::file::OpenFile;
-    use crate::file::growth::{Ahead, MOST};
+    use crate::file::growth::{Ahead, MAX_PREALLOC_BLOCKS};
     use crate::file::tests::{fresh, make, mounted, mounted_slowly, open, replayed, write};
     use crate::mount::Fs;
     use luna_lun::Disk;
@@ -119,7 +119,7 @@ mod tests {
         let parallel = Ahead::default();
         assert_eq!([0, 20, 40, 60].map(|n| parallel.grow(0, (n, n + 20))), [0, 5, 10, 15]);
         // no more than the limit, and after a truncation from the beginning
-        assert_eq!(parallel.grow(1 << 20, (1 << 20, (1 << 20) + 1)), MOST);
+        assert_eq!(parallel.grow(1 << 20, (1 << 20, (1 << 20) + 1)), MAX_PREALLOC_BLOCKS);
         parallel.cut(10);
         assert_eq!((parallel.grow(10, (10, 20)), parallel.0.lock().from), (0, u64::MAX));
     }

@@ -17,7 +17,7 @@ use std::sync::Arc;
 /// Bytes copied per step.
 const STEP: u64 = 1 << 20;
 /// Bytes copied per call, so that the program can handle signals between two calls.
-const MOST: u64 = 64 << 20;
+const MAX_BYTES_PER_CALL: u64 = 64 << 20;
 
 impl FileIo {
     /// Copies up to `len` bytes and returns how many were copied. Waits for locks.
@@ -27,7 +27,7 @@ impl FileIo {
         (to, mut target): (&OpenFile, u64),
         len: u64,
     ) -> Result<u64, FsError> {
-        let mut left = len.min(MOST);
+        let mut left = len.min(MAX_BYTES_PER_CALL);
         let mut copied = 0;
         while left > 0 {
             match self.copy_step((from, at), (to, target), left.min(STEP)) {

@@ -21,9 +21,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Sleep of the worker thread. With a high limit, it starts several requests each time; the burst that a limit allows makes up for that.
-const SHORTEST: Duration = Duration::from_millis(1);
+const MIN_SLEEP: Duration = Duration::from_millis(1);
 /// After this time it notices a new limit, a disk whose first request waits, or an invalidation.
-const LONGEST: Duration = Duration::from_millis(10);
+const MAX_SLEEP: Duration = Duration::from_millis(10);
 
 impl FileIo {
     /// [`Self::read`], as soon as the limit of the disk allows it.
@@ -78,7 +78,7 @@ impl FileIo {
     fn start_delayed(self: &Arc<Self>) -> bool {
         let now = self.now_for_limits();
         let is_over = self.is_over.load(Ordering::Acquire) || self.volume.check_active().is_err();
-        let (mut all, mut sleep) = (Vec::new(), LONGEST);
+        let (mut all, mut sleep) = (Vec::new(), MAX_SLEEP);
         let mut disks = self.delayed.lock();
         disks.0.retain(|inode| {
             let (mut ready, is_invalidating) = (Vec::new(), inode.pages.is_invalidating());
@@ -99,7 +99,7 @@ impl FileIo {
             });
         }
         if goes_on {
-            self.volume.sleep(sleep.max(SHORTEST));
+            self.volume.sleep(sleep.max(MIN_SLEEP));
         }
         goes_on
     }

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 /// A program that has written at most this many blocks in a row gets none in advance.
 const EXACT: u64 = (64 << 10) / BLOCK_U64;
 /// Limit of the blocks that a growing file gets in advance (8 MiB).
-pub(super) const MOST: u64 = 2048;
+pub(super) const MAX_PREALLOC_BLOCKS: u64 = 2048;
 
 /// What a growing file has got in advance. All numbers are blocks of the file.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ impl Ahead {
             s.row = first;
         }
         let written = first - s.row;
-        let more = if written > EXACT { (written / 4).min(MOST) } else { 0 };
+        let more = if written > EXACT { (written / 4).min(MAX_PREALLOC_BLOCKS) } else { 0 };
         s.upto = s.upto.max(last + more);
         s.from = if more > 0 { s.from.min(last) } else { s.from };
         more

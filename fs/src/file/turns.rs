@@ -6,9 +6,9 @@
 use std::sync::atomic::AtomicU8;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// So many reads in a row were followed by a write before the next one requests EX.
-const ENOUGH: u8 = 2;
-/// The host has written since the last read that had to wait for the lock. The other bits count the turns, up to [`ENOUGH`].
+/// After this many consecutive reads that were each followed by a write, the next read requests EX.
+const MIN_TURNS_FOR_EX: u8 = 2;
+/// The host has written since the last read that had to wait for the lock. The other bits count the turns, up to [`MIN_TURNS_FOR_EX`].
 const WRITTEN: u8 = 0x80;
 
 /// The last reads and writes of one file on this host.
@@ -26,13 +26,13 @@ impl Turns {
     /// A read must wait for the lock. Returns whether a write will probably follow it.
     pub(super) fn note_waiting_read(&self) -> bool {
         let last = self.0.load(Relaxed);
-        let turns = if last & WRITTEN == 0 { 0 } else { ((last & !WRITTEN) + 1).min(ENOUGH) };
+        let turns = if last & WRITTEN == 0 { 0 } else { ((last & !WRITTEN) + 1).min(MIN_TURNS_FOR_EX) };
         self.0.store(turns, Relaxed);
-        turns == ENOUGH
+        turns == MIN_TURNS_FOR_EX
     }
 
     /// Whether this host has had its turn, so that the next holder of the lock probably writes too.
     pub(crate) fn is_over(&self) -> bool {
-        self.0.load(Relaxed) == WRITTEN | ENOUGH
+        self.0.load(Relaxed) == WRITTEN | MIN_TURNS_FOR_EX
     }
 }

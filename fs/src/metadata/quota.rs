@@ -22,7 +22,7 @@ use luna_format::{BLOCK_U64, Block, BlockNo, CheckError, HEADER_BYTES, Ino, Kind
 use std::collections::BTreeMap;
 
 /// A slot gets at least this much at once, if the quota has it: 64 MiB and 64 files. Otherwise each allocation would need the lock of the limits.
-const LEAST: Amount = Amount { blocks: (64 << 20) / BLOCK_U64 as i64, files: 64 };
+const MIN_GRANT: Amount = Amount { blocks: (64 << 20) / BLOCK_U64 as i64, files: 64 };
 /// It gets this part of what is free.
 const PART: i64 = 16;
 
@@ -99,7 +99,7 @@ pub(crate) fn settle(tx: &mut Tx<'_>) -> Step<()> {
         if missing != Amount::default() {
             let (obeys, mut given) = (tx.obeys_quotas, None);
             change_limits(tx, quota, |q| {
-                let least = if obeys { LEAST } else { Amount::default() };
+                let least = if obeys { MIN_GRANT } else { Amount::default() };
                 let blocks = share(missing.blocks, q.free.blocks, least.blocks);
                 let files = share(missing.files, q.free.files, least.files);
                 given = blocks.zip(files).map(|(blocks, files)| Amount { blocks, files }).or((!obeys).then_some(missing));

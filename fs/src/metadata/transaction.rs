@@ -37,8 +37,8 @@ pub struct Staged {
     pub base: u64,
 }
 
-/// A transaction with this many changed blocks is large enough.
-pub const ENOUGH_CHANGED: usize = 48;
+/// Long operations end a transaction once it has changed this many blocks. The limit is soft: the last step may exceed it.
+pub const MAX_CHANGED_BLOCKS: usize = 48;
 
 /// What a committed transaction has changed, for the caches of open files and for the reaper.
 #[derive(Clone, Debug, PartialEq, Eq)]

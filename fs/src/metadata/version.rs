@@ -15,7 +15,7 @@
 use crate::error::{Fetch, FsError, Step};
 use crate::metadata::change_time::stamp;
 use crate::metadata::rule::Rule;
-use crate::metadata::transaction::{ENOUGH_CHANGED, Effect, Tx};
+use crate::metadata::transaction::{Effect, MAX_CHANGED_BLOCKS, Tx};
 use crate::metadata::{alloc, inode, lock_names};
 use luna_dlm::Mode;
 use luna_format::dropped::{self, ENTRIES, Entry};
@@ -170,7 +170,7 @@ pub(crate) fn sweep(tx: &mut Tx<'_>, ino: Ino, from: SweepPosition) -> Step<Opti
     let (mut kept, mut rest) = (Vec::with_capacity(entries.len()), entries.as_slice());
     while let Some((e, later)) = rest.split_first() {
         if v.owns(e.birth()) || tx.meta.disabled.contains(Rule::SweepOwnOnly) {
-            if tx.changed() >= ENOUGH_CHANGED {
+            if tx.changed() >= MAX_CHANGED_BLOCKS {
                 kept.extend_from_slice(rest);
                 dropped::write(tx.change(v.list_block(at))?, header.next, &kept);
                 return Ok(Some(SweepPosition { at, before, own_from: Some(own_from) }));

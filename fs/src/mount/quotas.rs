@@ -12,7 +12,7 @@ use crate::volume::{Needs, RunResult, Totals, Wait, statfs};
 use luna_dlm::Mode;
 use luna_format::attribute;
 use luna_format::inode::{FLAG_QUOTA, is_dir};
-use luna_format::quota::{Amount, MOST, NO_LIMIT};
+use luna_format::quota::{Amount, MAX_AMOUNT, NO_LIMIT};
 use luna_format::{BlockNo, Ino, Slot};
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,7 @@ const PAGE: usize = 256;
 pub(crate) const QUOTA: &[u8] = attribute::QUOTA.as_bytes();
 
 fn limit_of(text: &str) -> Option<i64> {
-    if text == "none" { Some(NO_LIMIT) } else { text.parse().ok().filter(|n| (0..MOST / 2).contains(n)) }
+    if text == "none" { Some(NO_LIMIT) } else { text.parse().ok().filter(|n| (0..MAX_AMOUNT / 2).contains(n)) }
 }
 
 /// `None`: the file was removed meanwhile, or its number has another use.

@@ -7,7 +7,7 @@ use crate::metadata::inode;
 use crate::op::{self, Cred};
 use crate::testkit::hosts::{hosts, quiet_hosts};
 use luna_format::inode::FLAG_SWEEP;
-use luna_format::quota::MOST;
+use luna_format::quota::MAX_AMOUNT;
 use luna_format::{BLOCK_U64, Ino, attribute};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, mpsc};
@@ -102,8 +102,8 @@ fn a_quota_limit_must_be_in_range() {
     let fs = &hosts[0].fs;
     let dir = mkdir(fs, fs.volume.sb().root_ino, "limited");
     let set = |blocks: i64| fs.change_quota(dir, format!("limit {blocks} none").as_bytes(), &|| true);
-    set(MOST / 2 - 1).expect("the largest limit");
-    assert!(matches!(set(MOST / 2), Err(FsError::Invalid(_))));
+    set(MAX_AMOUNT / 2 - 1).expect("the largest limit");
+    assert!(matches!(set(MAX_AMOUNT / 2), Err(FsError::Invalid(_))));
     assert!(matches!(set(-1), Err(FsError::Invalid(_))));
 }
 

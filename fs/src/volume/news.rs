@@ -12,7 +12,7 @@ use crate::volume::Volume;
 use zerocopy::{FromBytes, IntoBytes};
 
 /// Maximum number of groups in a message, so that it fits into one block of a mailbox.
-const MOST: usize = 100;
+const MAX_GROUPS_PER_MESSAGE: usize = 100;
 
 /// Returns the changes since the last call, as messages for all other members. Also allows searches in groups again
 /// whose lock another host has taken.
@@ -22,7 +22,7 @@ pub fn take_news(vol: &Volume) -> Vec<Vec<u8>> {
         hints.retry_lost();
         std::mem::take(&mut hints.news).into_values().collect()
     };
-    news.chunks(MOST).map(|some| some.as_bytes().to_vec()).collect()
+    news.chunks(MAX_GROUPS_PER_MESSAGE).map(|some| some.as_bytes().to_vec()).collect()
 }
 
 /// Applies a message from another host.

@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 /// Most segments of one step: 1 GiB.
 const STEP: u64 = 1024;
 /// Shorter runs of free blocks stay on the LUN: 64 KiB. Few arrays give space back in smaller chunks, and each run is a request.
-const LEAST: u64 = 16;
+const MIN_DISCARD_BLOCKS: u64 = 16;
 
 /// The result of one step.
 #[derive(Clone, Copy, Debug)]
@@ -54,7 +54,7 @@ impl Volume {
     /// Like [`Volume::trim`].
     pub fn trim_segments(&self, ag: u64, segments: Range<u64>) -> Result<Trimmed, FsError> {
         let (runs, end) = self.run(|tx| {
-            let (runs, end) = unused(tx, ag, segments.clone(), LEAST)?;
+            let (runs, end) = unused(tx, ag, segments.clone(), MIN_DISCARD_BLOCKS)?;
             // without changes, a transaction that has come this far is not repeated
             let in_flight = |len| PendingFree { len, sequence: 0, trim: true, discarding: true };
             runs.iter().for_each(|(start, len)| add_pending_free(tx.meta, tx.sb, *start, in_flight(*len)));
@@ -180,7 +180,7 @@ mod tests {
     fn a_step_has_few_requests_and_a_flush_follows() {
         let (kit, watch) = kit_watched(1 << 30, 2);
         let (start, _) = kit.vol.run(|tx| alloc::data(tx, None, 12_800, 12_800)).unwrap();
-        let holes: Vec<_> = (0..400).map(|n| (start + 32 * n + 8, LEAST)).collect();
+        let holes: Vec<_> = (0..400).map(|n| (start + 32 * n + 8, MIN_DISCARD_BLOCKS)).collect();
         holes.iter().for_each(|(at, len)| kit.vol.run(|tx| alloc::free_data(tx, *at, *len)).unwrap());
         kit.vol.reclaim_all().unwrap();
         watch.take();

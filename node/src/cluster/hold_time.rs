@@ -17,7 +17,7 @@
 //! the delayed BAST is dropped here: the lock manager sends a new one for each request that the new mode blocks.
 //!
 //! Invariants:
-//! - A BAST is delayed by at most [`LONGEST`].
+//! - A BAST is delayed by at most [`MAX_HOLD_TIME`].
 //! - No BAST is delayed while this host itself has requested another mode of the name. It could not use the lock, and the other request may be
 //!   first in the queue.
 
@@ -28,7 +28,7 @@ use std::thread::ThreadId;
 use std::time::{Duration, Instant};
 
 /// Longest holding time. Other hosts wait for it.
-const LONGEST: Duration = Duration::from_millis(100);
+const MAX_HOLD_TIME: Duration = Duration::from_millis(100);
 /// Holding time, as a multiple of the time that the last release took. The next holder must also wait for messages and read the metadata again,
 /// which takes about as long as the release.
 const RELEASES: u32 = 8;
@@ -89,7 +89,7 @@ impl HoldTimes {
         }
         let usage = self.0.entry(*name).or_insert_with(|| Usage::new(now));
         usage.last_bast = now;
-        let due = usage.granted + (usage.release_time * RELEASES).min(LONGEST);
+        let due = usage.granted + (usage.release_time * RELEASES).min(MAX_HOLD_TIME);
         if !usage.competes || usage.requested || due <= now {
             usage.releasing.get_or_insert(now);
             return false;
@@ -295,7 +295,7 @@ mod tests {
         c.request(&name, Mode::Ex, false);
         c.0.granted(&name, c.1);
         assert!(c.bast(&name));
-        assert_eq!(c.0.next_due(), Some(c.1 + LONGEST));
+        assert_eq!(c.0.next_due(), Some(c.1 + MAX_HOLD_TIME));
     }
 
     #[test]
@@ -346,7 +346,7 @@ mod tests {
         c.compete(&name);
         assert!(c.bast(&name));
         c.0.granted(&name, c.1);
-        assert!(c.0.take_due(c.1 + LONGEST).is_empty());
+        assert!(c.0.take_due(c.1 + MAX_HOLD_TIME).is_empty());
     }
 
     #[test]

@@ -20,7 +20,7 @@ use luna_label::superblock::newest_superblock;
 use luna_lun::{Disk, Durability};
 
 /// The longest label. A zero ends it.
-const MOST: usize = 63;
+const MAX_LABEL_BYTES: usize = 63;
 
 /// Executes the command `label`. Returns the reply.
 pub(crate) fn set(mount: &MountState, label: &str) -> Result<Labeled, String> {
@@ -29,8 +29,8 @@ pub(crate) fn set(mount: &MountState, label: &str) -> Result<Labeled, String> {
 
 fn change(mount: &MountState, label: &str) -> Result<(), String> {
     let v = mount.volume().ok_or("this host is not a member yet; try again")?;
-    if label.len() > MOST || label.contains(char::is_control) {
-        return Err(format!("a label has up to {MOST} bytes, and no control characters"));
+    if label.len() > MAX_LABEL_BYTES || label.contains(char::is_control) {
+        return Err(format!("a label has up to {MAX_LABEL_BYTES} bytes, and no control characters"));
     }
     if mount.options.read_only {
         return Err("the volume is mounted read-only on this host; use another host".into());

@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// Maximum number of events in an hour that programs of this host have caused.
-const MOST: usize = 50;
+const MAX_EVENTS_PER_HOUR: usize = 50;
 const HOUR: Duration = Duration::from_secs(3600);
 /// By then, a host knows what others have allocated and freed.
 const SETTLED: Duration = Duration::from_secs(30);
@@ -123,7 +123,7 @@ impl Watch {
 
     fn may_tell(&mut self) -> bool {
         self.told.retain(|at| at.elapsed() < HOUR);
-        let may = self.told.len() < MOST;
+        let may = self.told.len() < MAX_EVENTS_PER_HOUR;
         if may {
             self.told.push_back(Instant::now());
         }
@@ -152,7 +152,7 @@ mod tests {
     #[test]
     fn programs_cannot_fill_the_log() {
         let mut watch = Watch::default();
-        assert_eq!((0..1000).filter(|_| watch.may_tell()).count(), MOST);
+        assert_eq!((0..1000).filter(|_| watch.may_tell()).count(), MAX_EVENTS_PER_HOUR);
     }
 
     #[test]

@@ -30,7 +30,7 @@ use crate::file::open_inode::OpenInode;
 use crate::file::payload::WriteData;
 use crate::metadata::extent::{self, Run, RunKind};
 use crate::metadata::rule::Rule;
-use crate::metadata::transaction::{ENOUGH_CHANGED, Tx};
+use crate::metadata::transaction::{MAX_CHANGED_BLOCKS, Tx};
 use crate::metadata::{inode, lock_names};
 use crate::volume::{Needs, RunResult, Wait, forget_groups};
 use luna_dlm::Mode;
@@ -203,7 +203,7 @@ impl FileIo {
 
     /// Blocks that a transaction for several writes may change. The journals of the simulator are short.
     fn transaction_limit(&self) -> usize {
-        (self.volume.journal.max_transaction() / 8).clamp(1, ENOUGH_CHANGED as u64) as usize
+        (self.volume.journal.max_transaction() / 8).clamp(1, MAX_CHANGED_BLOCKS as u64) as usize
     }
 
     /// Writes without the others. So only the write that causes an error gets it, and a volume that is nearly full is searched for each.

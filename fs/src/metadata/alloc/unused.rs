@@ -12,7 +12,7 @@ use std::ops::Range;
 type Runs = Vec<(BlockNo, u64)>;
 
 /// A search ends with the segment in which it has found this many runs. Each is a request, and other hosts may wait for the group.
-const ENOUGH: usize = 64;
+const MAX_RUNS_PER_SEARCH: usize = 64;
 
 /// The free runs of at least `least` blocks in these segments of group `ag`, whose content is not needed. Without what this host has prepared for
 /// metadata, and what is kept for it. Also returns the first segment that was not searched.
@@ -22,7 +22,7 @@ pub(crate) fn unused(tx: &mut Tx<'_>, ag: u64, mut segments: Range<u64>, least: 
     let is_new = g.h.flags & AG_BITMAP_UNINIT != 0;
     let (mut runs, mut run) = (Runs::new(), 0..0);
     for n in segments.start..segments.end.min(g.segments()) {
-        if runs.len() >= ENOUGH {
+        if runs.len() >= MAX_RUNS_PER_SEARCH {
             segments.end = n;
             break;
         }

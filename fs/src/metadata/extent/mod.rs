@@ -23,7 +23,7 @@ mod tree;
 pub use compare::{Change, compare, same_until};
 
 use crate::error::{FsError, Step, Stop};
-use crate::metadata::transaction::{ENOUGH_CHANGED, Effect, Tx};
+use crate::metadata::transaction::{Effect, MAX_CHANGED_BLOCKS, Tx};
 use crate::metadata::version::Version;
 use crate::metadata::{alloc, inode};
 use luna_format::inode::{BODY_AT, EXTENT_UNWRITTEN, Extent, FLAGS, INLINE_EXTENTS, Inode, Layout, MAX_SIZE, ROOT_ENTRIES, STAGED};
@@ -32,7 +32,7 @@ use luna_format::tree::{ENTRIES_AT, Entry, LEAF_EXTENTS, NODE_ENTRIES, NodeHeade
 use luna_format::{BLOCK_U64, Block, BlockNo, CheckError, HEADER_BYTES, Ino, Kind};
 
 /// Maximum number of holes that one call of [`allocate`] fills.
-const ENOUGH_HOLES: usize = 64;
+const MAX_HOLES_PER_CALL: usize = 64;
 /// Runs that are read at a time.
 const MANY_RUNS: usize = 64;
 /// One call of [`allocate`] examines about this many blocks of a file that is part of a snapshot or clone.
@@ -255,7 +255,7 @@ pub fn blank(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64, budget: usize) -> 
         changed.iter().for_each(|e| report(tx, ino, e));
         left = left.saturating_sub(changed.len().max(1));
         pos = stop;
-        if pos < end && (left == 0 || tx.changed() >= ENOUGH_CHANGED) {
+        if pos < end && (left == 0 || tx.changed() >= MAX_CHANGED_BLOCKS) {
             return Ok(Some(pos));
         }
     }
@@ -296,7 +296,7 @@ fn unmap(tx: &mut Tx<'_>, ino: Ino, (start, end): (u64, u64), budget: usize, eac
         }
         left = left.saturating_sub(taken.len().max(1));
         pos = upto;
-        if pos < end && (left == 0 || tx.changed() >= ENOUGH_CHANGED) {
+        if pos < end && (left == 0 || tx.changed() >= MAX_CHANGED_BLOCKS) {
             return Ok(Some(pos));
         }
     }
@@ -320,7 +320,7 @@ fn take_from_leaf(
         }
         pos = stop;
         taken.extend(chunk);
-        if tx.changed() >= ENOUGH_CHANGED {
+        if tx.changed() >= MAX_CHANGED_BLOCKS {
             break;
         }
     }
@@ -402,7 +402,7 @@ pub fn allocate(tx: &mut Tx<'_>, ino: Ino, start: u64, len: u64, want_total: u64
                 continue;
             }
         };
-        if filled >= ENOUGH_HOLES || (filled > 0 && tx.changed() >= ENOUGH_CHANGED) {
+        if filled >= MAX_HOLES_PER_CALL || (filled > 0 && tx.changed() >= MAX_CHANGED_BLOCKS) {
             return Ok(gap.start);
         }
         if gap.before.is_none() {
@@ -450,7 +450,7 @@ pub(crate) fn drop_inherited_zeroes(tx: &mut Tx<'_>, ino: Ino, start: u64, end: 
             (list.iter().find(is_inherited).map(|e| edit::part(e, pos, end)), next.unwrap_or(end))
         })?;
         match found {
-            Some(_) if tx.changed() >= ENOUGH_CHANGED => return Ok(pos),
+            Some(_) if tx.changed() >= MAX_CHANGED_BLOCKS => return Ok(pos),
             Some(e) => _ = punch(tx, ino, e.logical, e.end(), 1)?,
             // the rest is for the next call: a transaction must not read thousands of leaves
             None if next - start >= MANY_BLOCKS => return Ok(next.min(end)),
@@ -545,7 +545,7 @@ pub(crate) fn stage_all(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Step
     let runs = map(tx, ino, start, end - start, MANY_RUNS)?;
     for run in runs.iter().filter(|r| matches!(r.kind, RunKind::Inherited(_))) {
         let upto = allocate(tx, ino, STAGED + run.logical, run.len, end - run.logical)? - STAGED;
-        if upto < run.logical + run.len || tx.changed() >= ENOUGH_CHANGED {
+        if upto < run.logical + run.len || tx.changed() >= MAX_CHANGED_BLOCKS {
             return Ok(Some(upto).filter(|at| *at < end));
         }
     }
@@ -569,7 +569,7 @@ pub(crate) fn blank_inherited(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64, b
             }
             pos = run.logical + place.len;
         }
-        if pos >= end || tx.changed() >= ENOUGH_CHANGED {
+        if pos >= end || tx.changed() >= MAX_CHANGED_BLOCKS {
             break;
         }
     }
@@ -603,7 +603,7 @@ fn replace(tx: &mut Tx<'_>, ino: Ino, place: &Extent) -> Step<()> {
 pub fn discard(tx: &mut Tx<'_>, ino: Ino, budget: usize) -> Step<bool> {
     let mut left = budget.max(1);
     while matches!(Layout::from_u8(inode::get(tx, ino)?.layout), Some(Layout::Extents | Layout::ExtentTree)) {
-        if left == 0 || tx.changed() >= ENOUGH_CHANGED {
+        if left == 0 || tx.changed() >= MAX_CHANGED_BLOCKS {
             return Ok(false);
         }
         let Some(mut leaf) = tree::load_first(tx, ino)? else {
@@ -611,7 +611,7 @@ pub fn discard(tx: &mut Tx<'_>, ino: Ino, budget: usize) -> Step<bool> {
             continue;
         };
         let mut freed = 0;
-        while let Some(e) = leaf.extents.get(freed).filter(|_| freed < left && tx.changed() < ENOUGH_CHANGED) {
+        while let Some(e) = leaf.extents.get(freed).filter(|_| freed < left && tx.changed() < MAX_CHANGED_BLOCKS) {
             leaf.version.drop_data(tx, e.physical, e.len, e.birth())?;
             freed += 1;
         }
