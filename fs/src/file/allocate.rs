@@ -238,9 +238,9 @@ pub(super) fn convert_runs(tx: &mut Tx<'_>, ino: Ino, runs: &[Run]) -> Step<()> 
     Ok(())
 }
 
-/// Updates the inode after a write: times, the file size if it grew, and set-id bits and capabilities if `kill`.
-pub(super) fn update_inode_after_write(tx: &mut Tx<'_>, ino: Ino, grown: Option<u64>, kill: bool) -> Step<()> {
-    if kill {
+/// Updates the inode after a write: times, the file size if it grew, and set-id bits and capabilities if `kill_priv`.
+pub(super) fn update_inode_after_write(tx: &mut Tx<'_>, ino: Ino, grown: Option<u64>, kill_priv: bool) -> Step<()> {
+    if kill_priv {
         kill_privileges(tx, ino)?;
         tx.effect(Effect::Inode(ino));
     }

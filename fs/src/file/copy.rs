@@ -55,7 +55,7 @@ impl FileIo {
             if left == 0 {
                 return Ok(0);
             }
-            let empty = !mapping.small && !mapping.runs().is_empty() && mapping.runs().iter().all(|r| r.kind.data().is_none());
+            let empty = !mapping.is_inline && !mapping.runs().is_empty() && mapping.runs().iter().all(|r| r.kind.data().is_none());
             (left, empty)
         };
         let (n, empty) = source;

@@ -46,7 +46,7 @@ impl FileIo {
     ) {
         let len = data.len() as u64;
         // A write-back does not wait: an unmount waits for it, and if that takes too long, the data is lost. It is charged.
-        if self.may_start(&file.inode, len, || options.page) {
+        if self.may_start(&file.inode, len, || options.is_writeback) {
             return self.write(file, offset, data, options, reply);
         }
         let (io, theirs, data) = (Arc::clone(self), Arc::clone(file), WriteData::Request(data).into_copy());

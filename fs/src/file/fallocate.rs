@@ -80,7 +80,7 @@ impl FileIo {
         keep: bool,
         wait: Wait,
     ) -> Result<Option<()>, FsError> {
-        if self.map_range(inode, access, 0, 1)?.small && !self.inline_to_extents(inode, access, wait)? {
+        if self.map_range(inode, access, 0, 1)?.is_inline && !self.inline_to_extents(inode, access, wait)? {
             return Ok(None);
         }
         if !self.allocate_all(inode, access, (offset / BLOCK_U64, end.div_ceil(BLOCK_U64)), false, wait)? {
@@ -162,7 +162,7 @@ impl FileIo {
         keep_space: bool,
         wait: Wait,
     ) -> Result<Option<()>, FsError> {
-        if self.map_range(inode, access, 0, 1)?.small {
+        if self.map_range(inode, access, 0, 1)?.is_inline {
             // an inode has room for its body, and no more
             if !keep_space || end <= BODY_BYTES as u64 {
                 return self.zero_inline(inode, access, offset, end, wait);

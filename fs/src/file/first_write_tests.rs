@@ -1,4 +1,4 @@
-//! First writes of a file, many at a time, on a slow LUN that completes them in any order.
+//! Allocating writes to a file, many at a time, on a slow LUN that completes them in any order.
 
 use super::tests::{fresh, make, mounted, mounted_slowly, open, power_cut, recorded, replayed};
 use super::{FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, OpenFile, WriteOptions};

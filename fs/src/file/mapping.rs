@@ -37,9 +37,9 @@ pub(crate) struct FileMapping {
     /// The data, if it is in the inode. May be shorter than `size`: the rest is zero.
     pub(crate) inline: Option<Vec<u8>>,
     /// The file has no blocks: its data is in the inode, or it has none.
-    pub(crate) small: bool,
+    pub(crate) is_inline: bool,
     /// An unprivileged write must clear set-id bits or capabilities.
-    pub(crate) kill: bool,
+    pub(crate) kill_priv: bool,
     /// The runs of the range.
     pub(crate) coverage: Coverage,
 }
@@ -60,11 +60,17 @@ impl FileIo {
     /// The mapping of blocks `start..end` (not empty), if it is cached. Never waits.
     pub(crate) fn cached_mapping(inode: &OpenInode, start: u64, end: u64) -> Option<FileMapping> {
         let v = inode.cache.read();
-        if !v.loaded || v.small {
+        if !v.loaded || v.is_inline {
             return None;
         }
         let coverage = v.extents.lookup(start, end);
-        (coverage != Coverage::Unknown).then_some(FileMapping { size: v.size, inline: None, small: false, kill: v.kill, coverage })
+        (coverage != Coverage::Unknown).then_some(FileMapping {
+            size: v.size,
+            inline: None,
+            is_inline: false,
+            kill_priv: v.kill_priv,
+            coverage,
+        })
     }
 
     /// The mapping of blocks `start..end` (not empty). Reads the metadata if it is not cached, so it may wait for the disk, but not for
@@ -91,7 +97,7 @@ impl FileIo {
                 return Err(FsError::Invalid("not a regular file").into());
             }
             inode.must_sweep.fetch_or(i.flags & FLAG_SWEEP != 0, Ordering::AcqRel);
-            let kill = i.mode & 0o6000 != 0 || super::mtime::has_capability(tx, inode.ino, &i)?;
+            let kill_priv = i.mode & 0o6000 != 0 || super::mtime::has_capability(tx, inode.ino, &i)?;
             inode.limiter.set(Limit::of(tx, inode.ino, &i)?);
             let inline = match Layout::from_u8(i.layout) {
                 Some(Layout::Inline) => Some(inode::body(tx, inode.ino)?[..i.inline_len as usize].to_vec()),
@@ -103,7 +109,7 @@ impl FileIo {
             let hole = Run { logical: from, len, kind: RunKind::Hole };
             let runs = if blocks { extent::map(tx, inode.ino, from, len, MAX_RUNS)? } else { vec![hole] };
             let mut v = inode.cache.write();
-            (v.loaded, v.size, v.small, v.kill) = (true, i.size, !blocks, kill);
+            (v.loaded, v.size, v.is_inline, v.kill_priv) = (true, i.size, !blocks, kill_priv);
             let coverage = if !blocks {
                 clip(&hole, start, end).map_or(Coverage::Unknown, Coverage::One)
             } else if load == Load::Part {
@@ -113,7 +119,7 @@ impl FileIo {
                 runs.iter().for_each(|r| v.extents.insert(r));
                 v.extents.lookup(start, end)
             };
-            Ok(FileMapping { size: i.size, inline, small: !blocks, kill, coverage })
+            Ok(FileMapping { size: i.size, inline, is_inline: !blocks, kill_priv, coverage })
         })?;
         match ran {
             Some((mapping, _)) => Ok(mapping),

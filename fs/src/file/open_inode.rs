@@ -17,7 +17,7 @@ use super::pool::Pool;
 use super::reserve::{HostReserve, Reserve};
 use super::turns::Turns;
 use super::usage::{FileUsage, TransferTimes};
-use super::write::pending::FirstWrites;
+use super::write::pending::AllocatingWrites;
 use crate::error::FsError;
 use crate::metadata::lock_names;
 use crate::volume::waiter;
@@ -36,9 +36,9 @@ pub(crate) struct InodeCache {
     pub(crate) loaded: bool,
     pub(crate) size: u64,
     /// The file has no blocks: its data is in the inode, or it has none.
-    pub(crate) small: bool,
+    pub(crate) is_inline: bool,
     /// An unprivileged write must clear set-id bits or capabilities.
-    pub(crate) kill: bool,
+    pub(crate) kill_priv: bool,
     /// Cached extents. Valid even if `loaded` is false.
     pub(crate) extents: ExtentCache,
 }
@@ -91,10 +91,10 @@ pub(crate) struct OpenInode {
     pub(crate) pages: Arc<PageCache>,
     /// Data that programs have appended and that is not on the LUN.
     pub(crate) appends: AppendBuffer,
-    /// Places for the next first writes.
+    /// Blocks reserved for the next copy-on-writes.
     pub(super) reserve: Reserve,
-    /// First writes in progress.
-    pub(super) first_writes: FirstWrites,
+    /// Allocating writes in progress.
+    pub(super) allocating_writes: AllocatingWrites,
     /// What programs read and write.
     pub(crate) usage: Arc<FileUsage>,
     /// The limit of the disk (`luna limit`), and the requests that wait for it.
@@ -141,7 +141,7 @@ impl OpenInode {
             version_turn: Turn::new((), waiter(threads)),
             awaited: AtomicU32::new(0),
             reserve: own.0,
-            first_writes: FirstWrites::default(),
+            allocating_writes: AllocatingWrites::default(),
             usage: own.1,
             limiter: Limiter::default(),
         }

@@ -1,4 +1,4 @@
-//! Limits the space that is reserved next to first writes after a snapshot.
+//! Limits the space that is reserved ahead of copy-on-writes after a snapshot.
 //!
 //! A write to inherited data needs a new place. Its neighbours get places too, because a program will probably write them soon: that keeps the
 //! extents long, and saves a transaction for each of these writes. But a guest that writes here and there would soon reserve the size of its

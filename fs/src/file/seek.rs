@@ -105,7 +105,7 @@ impl FileIo {
     fn find_cached(inode: &OpenInode, start: u64, data: bool) -> Option<(u64, Result<u64, u64>)> {
         let v = inode.cache.read();
         let found = v.extents.find(start, |kind| kind.data().is_some() == data);
-        (v.loaded && !v.small && found != Err(start)).then_some((v.size, found))
+        (v.loaded && !v.is_inline && found != Err(start)).then_some((v.size, found))
     }
 }
 
@@ -113,7 +113,7 @@ impl FileMapping {
     /// The first block with data (or hole, if not `data`) from block `start` on, where the mapping begins. If there is none, the block where the
     /// search must continue.
     fn find(&self, start: u64, data: bool) -> Result<u64, u64> {
-        if self.small {
+        if self.is_inline {
             // a hole begins with a block, as in larger files
             let end = self.inline.as_ref().map_or(0, |b| (b.len() as u64).div_ceil(BLOCK_U64));
             return match (data, start < end) {

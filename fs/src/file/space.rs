@@ -5,7 +5,7 @@
 //! Invariants:
 //! - A request waits here without a thread, so hundreds of them stop no other disk of this host.
 //! - A write waits without any lock, unless its data is on the LUN already and only its transaction needs space. The write-back of a mapped page
-//!   keeps the inode lock ([`InodeAccess::for_wait`](super::pages::InodeAccess::for_wait)). A first write can also wait in the data queue, with
+//!   keeps the inode lock ([`InodeAccess::for_wait`](super::pages::InodeAccess::for_wait)). An allocating write can also wait in the data queue, with
 //!   its locks. It gives them up when a thread of this host or another host needs them (`FileIo::end_waits_for_space`).
 //! - Nothing waits for ever: when this host is evicted, or its lease cannot come back, the next try fails.
 

@@ -110,7 +110,7 @@ fn an_unmount_writes_mapped_pages_or_tells_of_them() {
     for is_lost in [false, true] {
         let (thin, fs, f) = almost_full(libc::O_RDWR);
         let (done, answers) = channel();
-        let options = WriteOptions { page: true, ..WriteOptions::default() };
+        let options = WriteOptions { is_writeback: true, ..WriteOptions::default() };
         fs.io.write(&f, BLOCK_U64, &[7; 4096], options, move |got: Result<u32, FsError>| drop(done.send(got)));
         assert_eq!((fs.unwritten_bytes(), fs.io.has_appended()), (4096, false));
         let theirs = Arc::clone(&fs);
@@ -133,7 +133,7 @@ fn another_host_waits_for_a_page_that_waits_for_space() {
     assert!(fs.kernel.invalidate.set(Box::new(|_, _, _| Ok(()))).is_ok());
     let f = fill(fs, is_full, libc::O_RDWR);
     let ((done, answers), (theirs, reads)) = (channel(), channel());
-    let options = WriteOptions { page: true, ..WriteOptions::default() };
+    let options = WriteOptions { is_writeback: true, ..WriteOptions::default() };
     fs.io.write(&f, BLOCK_U64, &[7; 4096], options, move |got: Result<u32, FsError>| drop(done.send(got)));
     let (other, ino) = (Arc::clone(&hosts[1].fs), f.inode.ino);
     std::thread::spawn(move || {

@@ -25,7 +25,7 @@ use std::sync::Arc;
 struct NewSize {
     size: u64,
     /// Also clear set-id bits and capabilities.
-    kill: bool,
+    kill_priv: bool,
     /// The size is set, but the LUN had no space to free the blocks behind it. Another host may have written there since.
     is_set: Cell<bool>,
 }
@@ -121,15 +121,15 @@ impl FileIo {
         f(&all)
     }
 
-    /// Sets the file size. `kill`: also clears set-id bits and capabilities. `None`: it would have to wait, but `wait` is [`Wait::No`].
-    pub(crate) fn truncate(&self, inode: &Arc<OpenInode>, size: u64, kill: bool, wait: Wait) -> Result<Option<()>, FsError> {
+    /// Sets the file size. `kill_priv`: also clears set-id bits and capabilities. `None`: it would have to wait, but `wait` is [`Wait::No`].
+    pub(crate) fn truncate(&self, inode: &Arc<OpenInode>, size: u64, kill_priv: bool, wait: Wait) -> Result<Option<()>, FsError> {
         let _no_appends = (wait == Wait::Yes).then(|| self.cut_stuck_appends(inode, size));
-        let new = NewSize { size, kill, is_set: Cell::new(false) };
+        let new = NewSize { size, kill_priv, is_set: Cell::new(false) };
         self.change_with_ex(inode, wait, |access| self.truncate_exclusive(inode, access, &new, wait))
     }
 
     fn truncate_exclusive(&self, inode: &Arc<OpenInode>, access: &InodeAccess, new: &NewSize, wait: Wait) -> Result<Option<()>, FsError> {
-        let NewSize { size, kill, .. } = *new;
+        let NewSize { size, kill_priv, .. } = *new;
         if new.is_set.get() {
             return Ok(self.free_rest(inode, access, wait)?.then_some(()));
         }
@@ -137,14 +137,14 @@ impl FileIo {
             return Err(FsError::TooBig);
         }
         let old = self.map_range(inode, access, 0, 1)?;
-        if size > old.size && !old.small && !self.zero_gap(inode, access, old.size, size.div_ceil(BLOCK_U64), wait)? {
+        if size > old.size && !old.is_inline && !self.zero_gap(inode, access, old.size, size.div_ceil(BLOCK_U64), wait)? {
             return Ok(None);
         }
-        if !self.set_size(inode, access, size, kill, wait)? {
+        if !self.set_size(inode, access, size, kill_priv, wait)? {
             return Ok(None);
         }
         new.is_set.set(true);
-        if size <= old.size && !old.small {
+        if size <= old.size && !old.is_inline {
             if !self.free_past_end(inode, access, wait)? {
                 return Ok(None);
             }
@@ -160,7 +160,7 @@ impl FileIo {
             let end = extent::end_of_allocation(tx, inode.ino)?;
             if from < end { extent::punch_written(tx, inode.ino, from, end, PUNCH_STEP) } else { Ok(None) }
         };
-        Ok(now.small
+        Ok(now.is_inline
             || self.run_in_steps(inode, access, wait, now.size.div_ceil(BLOCK_U64), written)? && self.free_past_end(inode, access, wait)?)
     }
 
@@ -172,12 +172,12 @@ impl FileIo {
     pub(crate) fn resize<T>(
         self: &Arc<Self>,
         inode: OpenInodeRef,
-        (size, kill): (u64, bool),
+        (size, kill_priv): (u64, bool),
         first: impl Fn(&mut Tx<'_>) -> Step<()> + Send + 'static,
         then: impl Fn(&mut Tx<'_>) -> Step<T> + Send + 'static,
         done: impl FnOnce(Result<T, FsError>) + Send + 'static,
     ) {
-        self.resize_to(inode, NewSize { size, kill, is_set: Cell::new(false) }, first, then, done);
+        self.resize_to(inode, NewSize { size, kill_priv, is_set: Cell::new(false) }, first, then, done);
     }
 
     fn resize_to<T>(
@@ -226,7 +226,7 @@ impl FileIo {
         Ok(self.transact(inode, access, Wait::Yes, then)?.ok_or(FsError::WouldBlock)?.0)
     }
 
-    fn set_size(&self, inode: &OpenInode, access: &InodeAccess, size: u64, kill: bool, wait: Wait) -> Result<bool, FsError> {
+    fn set_size(&self, inode: &OpenInode, access: &InodeAccess, size: u64, kill_priv: bool, wait: Wait) -> Result<bool, FsError> {
         let ino = inode.ino;
         let ran = self.transact(inode, access, wait, |tx| {
             let i = inode::get(tx, ino)?;
@@ -235,7 +235,7 @@ impl FileIo {
                 inode::body_mut(tx, ino)?[size as usize..].fill(0);
                 inode::update(tx, ino, |i| i.inline_len = size as u32)?;
             }
-            if kill {
+            if kill_priv {
                 kill_privileges(tx, ino)?;
             }
             let now = tx.now_ns;
@@ -255,7 +255,7 @@ impl FileIo {
         if end <= mapping.size {
             return Ok(Some(()));
         }
-        let clean = mapping.small || self.zero_gap(inode, access, mapping.size, end.div_ceil(BLOCK_U64), wait)?;
+        let clean = mapping.is_inline || self.zero_gap(inode, access, mapping.size, end.div_ceil(BLOCK_U64), wait)?;
         Ok((clean && self.set_size(inode, access, end, false, wait)?).then_some(()))
     }
 }

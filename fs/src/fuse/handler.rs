@@ -153,14 +153,14 @@ impl Filesystem for FuseHandler {
         };
         if let Some(size) = size {
             let inode = self.fs.inodes.get_or_insert(ino, &self.fs.volume.locks);
-            let kill = cred.uid != 0;
+            let kill_priv = cred.uid != 0;
             let first = move |tx: &mut Tx<'_>| known.check_generation(tx, ino);
             let fs = Arc::clone(&self.fs);
             let then = move |tx: &mut Tx<'_>| {
                 let a = if set == SetAttr::default() { op::getattr(tx, ino)? } else { op::setattr(tx, ino, &set, &cred)? };
                 Ok(fs.with_pending_writes(a))
             };
-            return self.fs.io.resize(inode, (size, kill), first, then, done);
+            return self.fs.io.resize(inode, (size, kill_priv), first, then, done);
         }
         request.run_work(
             RunOn::FuseThread,
@@ -362,17 +362,17 @@ impl Filesystem for FuseHandler {
         reply: ReplyWrite,
     ) {
         let request = self.begin();
-        let page = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
+        let is_writeback = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         // the flags of this write: fcntl(2) may have changed those of open(2), and RWF_DSYNC counts for one write only
         let OpenMode { sync, append, .. } = OpenMode::from_flags(flags.0);
         // the offset of an append is not known yet
-        if !page && is_misaligned(flags, data.len() as u64 | if append { 0 } else { offset }) {
+        if !is_writeback && is_misaligned(flags, data.len() as u64 | if append { 0 } else { offset }) {
             return reply.error(Errno::EINVAL);
         }
         let file = request.file(fh).filter(|f| f.ino() == to_ino(ino, self.root));
         let Some(file) = file else { return reply.error(Errno::EBADF) };
-        let kill = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
-        let options = WriteOptions { page, kill, sync, append: Some(append) };
+        let kill_priv = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
+        let options = WriteOptions { is_writeback, kill_priv, sync, append: Some(append) };
         let timer = file.inode.usage.begin();
         self.fs.io.write_within_limit(&file, offset, data, options, move |got: Result<u32, FsError>| match got {
             Ok(n) => timer.write(n, || reply.written(n)),

@@ -116,7 +116,7 @@ impl Listener for CommitObserver {
                         let mut v = n.cache.write();
                         v.extents.remove(start, end);
                         // a small file has blocks now, or its size may have changed: load it again
-                        v.loaded &= !v.small;
+                        v.loaded &= !v.is_inline;
                     }
                 }
                 Effect::Mapped { ino, start, len, at, written } => {
@@ -125,7 +125,7 @@ impl Listener for CommitObserver {
                         let mut v = n.cache.write();
                         v.extents.insert(&Run { logical: start, len, kind });
                         // a small file has blocks now: load it again
-                        v.loaded &= !v.small;
+                        v.loaded &= !v.is_inline;
                     }
                 }
                 Effect::Inode(ino) | Effect::Unlinked(ino) => {

@@ -1,4 +1,4 @@
-//! Takes a write into the append buffer of its file (`file/appends.rs`). Never waits.
+//! Copies a write into the append buffer of its file (`file/appends.rs`). Never blocks.
 
 use super::pending::{PendingWrite, WriteReply};
 use super::plan::is_for_buffer;
@@ -15,11 +15,11 @@ use luna_format::inode::{BODY_BYTES, MAX_SIZE};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Limit for all files of a mount. Beyond it, writes are not buffered.
-const MANY_OF_ALL: u64 = 256 << 20;
+/// The limit on buffered data across all files of a mount. Above it, writes are not buffered.
+const MAX_BUFFERED_BYTES: u64 = 256 << 20;
 
 impl FileIo {
-    /// Allocates the blocks and copies the data, if the write is an append and needs nothing that is missing.
+    /// Allocates the blocks and copies the data, if the write is an append and every lock and block that it needs is available.
     pub(super) fn try_buffer(&self, inode: &Arc<OpenInode>, request: &WriteRequest, data: &[u8]) -> Option<(InodeAccess, PutResult)> {
         let cached_size = || Some(inode.cache.read()).filter(|c| c.loaded && self.frozen.load(Ordering::Acquire) == 0).map(|c| c.size);
         let end = || match inode.appends.end() {
@@ -38,22 +38,22 @@ impl FileIo {
             None => self.map_range(inode, &access, 0, 1).ok()?.size,
         };
         let pos = if request.append { end } else { request.offset };
-        let upto = pos.checked_add(data.len() as u64).filter(|upto| *upto <= MAX_SIZE)?;
-        if self.appended.load(Ordering::Acquire) > MANY_OF_ALL {
+        let write_end = pos.checked_add(data.len() as u64).filter(|write_end| *write_end <= MAX_SIZE)?;
+        if self.appended.load(Ordering::Acquire) > MAX_BUFFERED_BYTES {
             return None;
         }
         let (first, last) = blocks_of(pos, data.len() as u64);
         if !Self::cached_mapping(inode, first, last).is_some_and(|m| m.is_allocated()) {
-            if self.map_range(inode, &access, first, last).ok()?.small {
-                // small files stay in their inode
-                let is_new = end == 0 && upto > BODY_BYTES as u64;
-                if !is_new || !self.inline_to_extents(inode, &access, Wait::No).ok()? {
+            if self.map_range(inode, &access, first, last).ok()?.is_inline {
+                // Small files stay inline. Only an empty file whose first write is too large for the inode is converted here.
+                let outgrows_inode = end == 0 && write_end > BODY_BYTES as u64;
+                if !outgrows_inode || !self.inline_to_extents(inode, &access, Wait::No).ok()? {
                     return None;
                 }
             }
             self.allocate_range(inode, &access, end, (first, last), Wait::No).ok()??;
         }
-        if request.kill && inode.cache.read().kill {
+        if request.kill_priv && inode.cache.read().kill_priv {
             return None;
         }
         inode.note_write(self.volume.now_ns());
@@ -61,7 +61,7 @@ impl FileIo {
         Some((access, put))
     }
 
-    /// Replies at once, or if the buffer is full, when a chunk of it is written.
+    /// Replies immediately, unless the buffer is full; then the reply waits until part of the buffer has been written.
     pub(super) fn reply_buffered(
         self: &Arc<Self>,
         inode: &Arc<OpenInode>,
@@ -72,8 +72,9 @@ impl FileIo {
         if put.starts {
             self.write_full_chunks(Arc::clone(inode));
         }
-        let (len, reply) = (write.request.len, write.reply);
-        let reply = move |got: Result<(), FsError>| reply(got.map(|()| len));
+        let len = write.request.len;
+        let reply = write.reply;
+        let reply = move |result: Result<(), FsError>| reply(result.map(|()| len));
         if let Some(reply) = if put.is_full { inode.appends.delay(reply) } else { Some(reply) } {
             reply(Ok(()));
         }

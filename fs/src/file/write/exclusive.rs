@@ -1,7 +1,7 @@
-//! Writes for which one thread does all steps: it allocates blocks, writes the data, and marks the blocks as written. Also small files and parts of
-//! blocks. Each function returns `None` or `false` if it would have to wait, but `wait` is [`Wait::No`]; the write can be repeated then.
+//! Blocking writes, in which one thread allocates the blocks, writes the data and marks the blocks as written. This path also handles inline
+//! files and partial blocks. A function returns `None` or `false` if it would have to block under [`Wait::No`]; the write can then be retried.
 //!
-//! Invariant: the caller has EX.
+//! Invariant: the caller holds EX.
 
 use super::request::WriteRequest;
 use crate::error::FsError;
@@ -21,7 +21,7 @@ use luna_lun::{AlignedBuf, Durability};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// One attempt of such a write.
+/// The context of one attempt at a blocking write.
 pub(super) struct Steps<'a> {
     pub(super) io: &'a FileIo,
     pub(super) inode: &'a Arc<OpenInode>,
@@ -31,7 +31,7 @@ pub(super) struct Steps<'a> {
 }
 
 impl Steps<'_> {
-    /// Writes whole blocks inside a file of `size` bytes, of which some are holes or unwritten. The caller has the shared I/O lock.
+    /// Writes whole blocks inside a file of `size` bytes, of which some are holes or unwritten. The caller holds the shared I/O lock.
     pub(super) fn fill_holes(&self, size: u64, data: &[u8]) -> Result<Option<u32>, FsError> {
         Ok(self.write_blocks(size, self.request.offset, data)?.then_some(self.request.len))
     }
@@ -43,42 +43,45 @@ impl Steps<'_> {
         let probe = io.map_range(inode, access, request.offset / BLOCK_U64, request.offset / BLOCK_U64 + 1)?;
         let size = probe.size;
         let pos = if request.append { size } else { request.offset };
-        let limit = if request.page { size } else { MAX_SIZE };
+        let limit = if request.is_writeback { size } else { MAX_SIZE };
         if pos >= limit {
-            // the kernel may write back mapped pages past the end of the file: ignore that data
-            return if request.page { Ok(Some(request.len)) } else { Err(FsError::TooBig) };
+            // The kernel may write back mapped pages past the end of the file; that data is discarded.
+            return if request.is_writeback { Ok(Some(request.len)) } else { Err(FsError::TooBig) };
         }
         let data = &data[..data.len().min((limit - pos) as usize)];
-        let (end, (first, last)) = (pos + data.len() as u64, blocks_of(pos, data.len() as u64));
-        let is_done = if probe.small && end.max(size) <= BODY_BYTES as u64 {
+        let end = pos + data.len() as u64;
+        let (first, last) = blocks_of(pos, data.len() as u64);
+        let is_done = if probe.is_inline && end.max(size) <= BODY_BYTES as u64 {
             self.write_inline(pos, data)?
         } else {
-            (!probe.small || io.inline_to_extents(inode, access, wait)?)
+            (!probe.is_inline || io.inline_to_extents(inode, access, wait)?)
                 && (end <= size || io.zero_gap(inode, access, size, first, wait)?)
                 && io.copy_inherited(inode, access, (first, last), wait)?
                 && self.write_blocks(size, pos, data)?
         };
-        Ok(is_done.then_some(if request.page { request.len } else { data.len() as u32 }))
+        Ok(is_done.then_some(if request.is_writeback { request.len } else { data.len() as u32 }))
     }
 
     /// Writes `data` at `pos` of a file of `size` bytes. None of its blocks is inherited.
     fn write_blocks(&self, size: u64, pos: u64, data: &[u8]) -> Result<bool, FsError> {
         let Self { io, inode, access, request, wait } = *self;
-        let (ino, end) = (inode.ino, pos + data.len() as u64);
+        let ino = inode.ino;
+        let end = pos + data.len() as u64;
         let Some(runs) = io.allocate_range(inode, access, size, blocks_of(pos, data.len() as u64), wait)? else { return Ok(false) };
         let merged = if (pos | end).is_multiple_of(BLOCK_U64) { None } else { Some(self.merge_partial_blocks(&runs, size, pos, data)?) };
         io.write_runs(ino, &runs, merged.as_ref().map_or(data, AlignedBuf::bytes), Durability::Plain)?;
-        let kill = request.kill && inode.cache.read().kill;
+        let kill_priv = request.kill_priv && inode.cache.read().kill_priv;
         let ran = io.transact(inode, access, wait, |tx| {
             convert_runs(tx, ino, &runs)?;
-            update_inode_after_write(tx, ino, (end > size).then_some(end), kill)
+            update_inode_after_write(tx, ino, (end > size).then_some(end), kill_priv)
         })?;
         inode.recently_written.fetch_or(ran.is_some(), Ordering::Relaxed);
-        self.sync_if_asked(ran.map(|((), seq)| seq))
+        self.sync_if_requested(ran.map(|((), seq)| seq))
     }
 
-    /// Ends a write whose last transaction is in the journal batch `seq`, if it has run.
-    fn sync_if_asked(&self, seq: Option<Sequence>) -> Result<bool, FsError> {
+    /// Makes journal batch `seq`, which holds the write's last transaction, durable if the write is synchronous. Returns `false` if `seq` is
+    /// `None`, which means that the transaction did not run.
+    fn sync_if_requested(&self, seq: Option<Sequence>) -> Result<bool, FsError> {
         seq.filter(|_| self.request.sync).map_or(Ok(()), |seq| self.io.volume.sync_to(seq))?;
         Ok(seq.is_some())
     }
@@ -106,27 +109,31 @@ impl Steps<'_> {
         Ok(buf)
     }
 
-    /// A write to a small file that stays in its inode.
+    /// Writes to a file whose data stays inline in its inode.
     fn write_inline(&self, pos: u64, data: &[u8]) -> Result<bool, FsError> {
         let Self { io, inode, access, request, wait } = *self;
         let ino = inode.ino;
-        let (from, to) = (pos as usize, pos as usize + data.len());
+        let from = pos as usize;
+        let to = pos as usize + data.len();
         let ran = io.transact(inode, access, wait, |tx| {
             let i = inode::get(tx, ino)?;
             Version::of(ino, &i).check_writable()?;
             if !matches!(Layout::from_u8(i.layout), Some(Layout::Empty | Layout::Inline)) {
-                // it has become a clone of another file meanwhile
+                // The file has become a clone of another file in the meantime.
                 return Ok(false);
             }
-            let have = if i.layout == Layout::Inline as u8 { i.inline_len as usize } else { 0 };
+            let old_len = if i.layout == Layout::Inline as u8 { i.inline_len as usize } else { 0 };
             let body = inode::body_mut(tx, ino)?;
-            if from > have {
-                body[have..from].fill(0);
+            if from > old_len {
+                body[old_len..from].fill(0);
             }
             body[from..to].copy_from_slice(data);
-            inode::update(tx, ino, |i| (i.layout, i.inline_len) = (Layout::Inline as u8, have.max(to) as u32))?;
-            update_inode_after_write(tx, ino, Some((to as u64).max(i.size)), request.kill).map(|()| true)
+            inode::update(tx, ino, |i| {
+                i.layout = Layout::Inline as u8;
+                i.inline_len = old_len.max(to) as u32;
+            })?;
+            update_inode_after_write(tx, ino, Some((to as u64).max(i.size)), request.kill_priv).map(|()| true)
         })?;
-        self.sync_if_asked(ran.filter(|(is_inline, _)| *is_inline).map(|(_, seq)| seq))
+        self.sync_if_requested(ran.filter(|(is_inline, _)| *is_inline).map(|(_, seq)| seq))
     }
 }

@@ -1,5 +1,5 @@
-//! Writes to a file that is attached as a block device. The flushes of its guest may not reach this process (`FlushBypass`). Then a change of the
-//! map is answered only when it is durable.
+//! Writes to an attached image. With kernel bypass, the guest's flushes may not reach the daemon (`FlushBypass`). In that case, a write that
+//! changes the extent map is acknowledged only when the change is durable.
 
 use super::pending::{BoxedReply, WriteReply};
 use crate::file::io::FileIo;
@@ -15,14 +15,15 @@ impl FileIo {
         seq.filter(|_| !self.disabled.contains(Rule::JournalBeforeGuestReply))
     }
 
-    /// The reply of a write to an attached file.
+    /// Wraps the reply of a write to an attached image, so that it waits for the journal if necessary.
     pub(super) fn reply_for_guest(self: &Arc<Self>, inode: &Arc<OpenInode>, reply: impl WriteReply) -> BoxedReply {
-        let (io, inode) = (Arc::clone(self), Arc::clone(inode));
-        Box::new(move |got| match io.awaited_for_guest(&inode).filter(|_| got.is_ok()) {
-            None => reply(got),
+        let io = Arc::clone(self);
+        let inode = Arc::clone(inode);
+        Box::new(move |result| match io.awaited_for_guest(&inode).filter(|_| result.is_ok()) {
+            None => reply(result),
             Some(seq) => {
                 let volume = Arc::clone(&io.volume);
-                io.pool.spawn_transaction(move || reply(volume.sync_records_to(seq).and(got)));
+                io.pool.spawn_transaction(move || reply(volume.sync_records_to(seq).and(result)));
             }
         })
     }

@@ -1,18 +1,18 @@
-//! Writes. `plan.rs` decides what kind of write a request is, and each kind has an executor: `buffer.rs`, `overwrite.rs`, `first.rs`,
-//! `exclusive.rs`. This file takes a write from stage to stage until one of them can run.
+//! The write path. `plan.rs` classifies a request, and each kind of write has an executor: `buffer.rs`, `overwrite.rs`, `allocating.rs` or
+//! `exclusive.rs`. This file moves a write from stage to stage until an executor can run.
 //!
 //! Invariants:
 //! - An extent is marked as written only after the LUN has completed the write of its data (R9). Otherwise a crash would show old data.
-//! - A write that changes a part of a block has the exclusive I/O lock, unless the LUN can write this part alone. So has one that changes
-//!   the file size, unless it is a first write. Otherwise two of them could lose data.
+//! - A partial-block write holds the exclusive I/O lock, unless the LUN can write those sectors without a read-modify-write. So does a write
+//!   that changes the file size, unless it is an allocating write. Otherwise two concurrent writes could lose data.
 //! - A synchronous write returns when the data and the metadata that leads to it are durable.
 //! - O_APPEND writes at the size that is read under EX, not at the offset from the kernel.
-//! - A write-back of mapped pages never makes a file longer.
+//! - A write-back of mapped pages never extends a file.
 //! - The data is copied only when it leaves the thread of the request.
 
+mod allocating;
 mod buffer;
 mod exclusive;
-mod first;
 mod guest;
 mod overwrite;
 pub(super) mod pending;
@@ -32,18 +32,18 @@ use exclusive::Steps;
 use luna_dlm::Mode;
 use luna_format::BLOCK_U64;
 use luna_lun::{Parts, lane};
-use pending::{BoxedReply, NoPages, PendingWrite, WriteReply};
+use pending::{BoxedReply, Guards, NoPages, PendingWrite, WriteReply};
 use plan::{Known, Plan, Stage, plan};
 use request::{SECTOR, WriteOptions, WriteRequest};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-/// How an attempt has ended.
+/// The outcome of one attempt at a write.
 enum Attempt {
-    /// Number of bytes written. `None`: the next stage must repeat it.
+    /// The number of bytes written, or `None` if the next stage must retry the write.
     Ended(Option<u32>),
-    /// It has what the executor of [`Plan::Submit`] or [`Plan::FirstWrite`] keeps until the reply.
+    /// The write can be submitted. The executor of [`Plan::Submit`] or [`Plan::AllocatingWrite`] holds these guards until the reply.
     Ready(Plan, NoPages, SharedGuard, FileMapping),
 }
 
@@ -53,17 +53,33 @@ impl FileIo {
         if data.is_empty() {
             return reply(Ok(0));
         }
-        let (WriteOptions { page, kill, .. }, how, len) = (options, file.how, data.len() as u32);
-        let (append, sync) = (options.append.unwrap_or(how.append) && !page, how.sync || options.sync);
-        let (shared, all) = (!page && (how.direct || !how.read), offset | u64::from(len));
-        let is_aligned = || all.is_multiple_of(SECTOR) && all.is_multiple_of(u64::from(self.volume.disk.geometry().block_bytes));
-        let has_whole_sectors = shared && !append && (all.is_multiple_of(BLOCK_U64) || is_aligned());
-        let request = WriteRequest { offset, len, append, sync, direct: how.direct, page, kill, shared, has_whole_sectors, alone: false };
+        let WriteOptions { is_writeback, kill_priv, .. } = options;
+        let flags = file.how;
+        let len = data.len() as u32;
+        let append = options.append.unwrap_or(flags.append) && !is_writeback;
+        let sync = flags.sync || options.sync;
+        let allows_concurrent_writers = !is_writeback && (flags.direct || !flags.read);
+        let alignment_bits = offset | u64::from(len);
+        let is_sector_aligned =
+            || alignment_bits.is_multiple_of(SECTOR) && alignment_bits.is_multiple_of(u64::from(self.volume.disk.geometry().block_bytes));
+        let has_whole_sectors = allows_concurrent_writers && !append && (alignment_bits.is_multiple_of(BLOCK_U64) || is_sector_aligned());
+        let request = WriteRequest {
+            offset,
+            len,
+            append,
+            sync,
+            direct: flags.direct,
+            is_writeback,
+            kill_priv,
+            allows_concurrent_writers,
+            has_whole_sectors,
+            unbatched: false,
+        };
         let data = WriteData::Request(data);
-        if page {
+        if is_writeback {
             return self.start(&file.inode, PendingWrite { request, data, reply: self.count_pages(u64::from(len), reply) });
         }
-        if !shared {
+        if !allows_concurrent_writers {
             file.inode.turns.note_write();
         }
         if file.inode.bypass.attachments.has_any() {
@@ -72,17 +88,17 @@ impl FileIo {
         self.start(&file.inode, PendingWrite { request, data, reply });
     }
 
-    /// Counts the data of a write-back until its reply. Older kernels regard the pages as clean before that, and no program may wait for them. So an
-    /// unmount learns of them only from this count.
+    /// Counts the bytes of a page write-back until its reply. Older kernels consider the pages clean before the reply, and there may be no
+    /// process waiting for them, so this count is the only way for an unmount to know that they are in flight.
     fn count_pages(self: &Arc<Self>, len: u64, reply: impl WriteReply) -> impl WriteReply {
         self.pages.fetch_add(len, Ordering::AcqRel);
         let io = Arc::clone(self);
-        move |got| {
-            if got.is_err() && io.volume.is_ending() {
+        move |result| {
+            if result.is_err() && io.volume.is_ending() {
                 io.lost_at_end.fetch_add(len, Ordering::AcqRel);
             }
             io.pages.fetch_sub(len, Ordering::AcqRel);
-            reply(got);
+            reply(result);
         }
     }
 
@@ -91,7 +107,7 @@ impl FileIo {
         if let Some(buffered) = self.try_buffer(inode, request, write.data.bytes()) {
             return self.reply_buffered(inode, buffered, write);
         }
-        let mode = if request.shared { Mode::Cw } else { Mode::Ex };
+        let mode = if request.allows_concurrent_writers { Mode::Cw } else { Mode::Ex };
         match request.is_whole().then(|| inode.try_access(mode, request.page_use())).flatten() {
             Some(access) => self.run_stage(inode, write, access, Stage::Fast),
             None => self.continue_with_ex(inode, write),
@@ -104,19 +120,19 @@ impl FileIo {
         match inode.try_access(Mode::Ex, request.page_use()) {
             Some(access) if self.may_block(request.durability()) => self.run_stage(inode, write, access, Stage::Quick),
             Some(access) => self.run_stage(inode, write, access, Stage::Queued),
-            None => self.continue_on_worker(inode, write, (mode, None)),
+            None => self.continue_on_worker(inode, write, mode, None),
         }
     }
 
-    /// Ends a write, gives it to an executor that ends it, or passes it to the next stage.
+    /// Completes a write, hands it to an asynchronous executor, or passes it to the next stage.
     fn run_stage(self: &Arc<Self>, inode: &Arc<OpenInode>, write: PendingWrite<'_, impl WriteReply>, access: InodeAccess, stage: Stage) {
         let attempt = || self.attempt(inode, &access, &write.request, write.data.bytes(), stage);
         match (if stage == Stage::Quick { lane::briefly(attempt) } else { attempt() }, stage) {
             (Ok(Attempt::Ready(Plan::Submit, no_pages, io_guard, mapping)), _) => {
-                self.submit_overwrite(inode, write.lock((no_pages, access, io_guard)), &mapping);
+                self.submit_overwrite(inode, write.lock(Guards { no_pages, access, io_guard }), &mapping);
             }
             (Ok(Attempt::Ready(_, no_pages, io_guard, mapping)), _) => {
-                self.start_first_write(inode, write.lock((no_pages, access, io_guard)), &mapping);
+                self.start_allocating_write(inode, write.lock(Guards { no_pages, access, io_guard }), &mapping);
                 if stage == Stage::Worker {
                     self.poll_completions();
                 }
@@ -127,19 +143,19 @@ impl FileIo {
                 drop(access);
                 self.continue_with_ex(inode, write);
             }
-            // It keeps the lock. This attempt may have written a part; without the lock another host could write there in between, and the next
-            // attempt would overwrite that.
-            (_, Stage::Queued | Stage::Quick) => self.continue_on_worker(inode, write, (Mode::Ex, Some(access))),
+            // The write keeps the inode lock, because this attempt may have written some of the data. Without the lock, another host could
+            // write to that range in between, and the retry would overwrite the newer data.
+            (_, Stage::Queued | Stage::Quick) => self.continue_on_worker(inode, write, Mode::Ex, Some(access)),
             (Err(_), Stage::Worker) => self.continue_when_space(inode, write, access.for_wait()),
             (Ok(_), Stage::Worker) => {
                 let kept = access.for_wait();
                 drop(access);
-                self.continue_on_worker(inode, write, (Mode::Ex, kept));
+                self.continue_on_worker(inode, write, Mode::Ex, kept);
             }
         }
     }
 
-    /// Takes the other locks of a write, and plans it. Runs the executor if that is one for which this thread waits.
+    /// Takes the remaining locks of a write and plans it. A synchronous executor runs here, on the calling thread.
     fn attempt(
         &self,
         inode: &Arc<OpenInode>,
@@ -150,34 +166,39 @@ impl FileIo {
     ) -> Result<Attempt, FsError> {
         const LATER: Result<Attempt, FsError> = Ok(Attempt::Ended(None));
         self.volume.check_active()?;
-        let (wait, mode) = (if stage == Stage::Worker { Wait::Yes } else { Wait::No }, access.mode());
-        let waits = matches!(stage, Stage::Quick | Stage::Worker);
+        let wait = if stage == Stage::Worker { Wait::Yes } else { Wait::No };
+        let mode = access.mode();
+        let may_block = matches!(stage, Stage::Quick | Stage::Worker);
         let (no_pages, had_pages) = match NoPages::try_take(&inode.pages, request) {
             Some(no_pages) => (no_pages, false),
             None if wait == Wait::Yes && mode == Mode::Ex => (NoPages(Some(inode.pages.direct_write())), true),
             None => return LATER,
         };
-        let mut shared = None;
+        let mut locked_mapping = None;
         if request.is_whole() {
             let Some(io_guard) = self.lock_shared_with(inode, wait) else { return LATER };
             let (first, last) = request.blocks();
-            let mapping = if waits { Some(self.map_range(inode, access, first, last)?) } else { Self::cached_mapping(inode, first, last) };
+            let mapping =
+                if may_block { Some(self.map_range(inode, access, first, last)?) } else { Self::cached_mapping(inode, first, last) };
             let Some(mapping) = mapping else { return LATER };
-            shared = Some((io_guard, mapping));
+            locked_mapping = Some((io_guard, mapping));
         }
         let needs_journal = &|| request.sync && self.last_change_to_sync(inode).is_some();
-        let plan = plan(request, &Known { stage, mode, had_pages, mapping: shared.as_ref().map(|s| &s.1), needs_journal });
+        let plan =
+            plan(request, &Known { stage, mode, had_pages, mapping: locked_mapping.as_ref().map(|(_, mapping)| mapping), needs_journal });
         if !matches!(plan, Plan::Submit | Plan::Later) {
             self.counters.slow.fetch_add(1, Ordering::Relaxed);
             inode.bypass.changes.fetch_add(u64::from(plan != Plan::Overwrite), Ordering::Relaxed);
         }
         let steps = Steps { io: self, inode, access, request, wait };
-        let written = match (plan, shared) {
-            (Plan::Submit | Plan::FirstWrite, Some((io_guard, mapping))) => return Ok(Attempt::Ready(plan, no_pages, io_guard, mapping)),
+        let written = match (plan, locked_mapping) {
+            (Plan::Submit | Plan::AllocatingWrite, Some((io_guard, mapping))) => {
+                return Ok(Attempt::Ready(plan, no_pages, io_guard, mapping));
+            }
             (Plan::Overwrite, Some((_io_guard, mapping))) => Some(self.overwrite(inode, request, &mapping, data)?),
             (Plan::FillHoles, Some((_io_guard, mapping))) => steps.fill_holes(mapping.size, data)?,
-            (Plan::Exclusive, shared) => {
-                drop(shared);
+            (Plan::Exclusive, locked_mapping) => {
+                drop(locked_mapping);
                 steps.write_exclusive(data)?
             }
             _ => None,
@@ -185,66 +206,76 @@ impl FileIo {
         Ok(Attempt::Ended(written))
     }
 
-    /// `kept` is the inode lock, if the write has it already; otherwise `mode` is requested. If that comes after the end of the mount, the write fails
-    /// (see [`Self::has_ended`]).
+    /// Retries a write on a worker thread. `kept` is the inode lock if the write already holds it; otherwise the lock is requested in `mode`.
+    /// If the lock is granted only after the unmount, the write fails (see [`Self::has_ended`]).
     fn continue_on_worker(
         self: &Arc<Self>,
         inode: &Arc<OpenInode>,
         write: PendingWrite<'_, impl WriteReply>,
-        (mode, kept): (Mode, Option<InodeAccess>),
+        mode: Mode,
+        kept: Option<InodeAccess>,
     ) {
-        let (io, on, is_new, page_use) = (Arc::clone(self), Arc::clone(inode), kept.is_none(), write.request.page_use());
+        let io = Arc::clone(self);
+        let job_inode = Arc::clone(inode);
+        let needs_lock = kept.is_none();
+        let page_use = write.request.page_use();
         let write = write.with_copy();
         let job = move |access: Result<InodeAccess, FsError>| match access {
-            Ok(_) if is_new && io.has_ended() => (write.reply)(Err(FsError::ended())),
-            Ok(access) if io.has_stuck_appends(&on) => io.continue_when_space(&on, write, access.for_wait()),
-            Ok(access) => io.run_stage(&on, write, access, Stage::Worker),
+            Ok(_) if needs_lock && io.has_ended() => (write.reply)(Err(FsError::ended())),
+            Ok(access) if io.has_stuck_appends(&job_inode) => io.continue_when_space(&job_inode, write, access.for_wait()),
+            Ok(access) => io.run_stage(&job_inode, write, access, Stage::Worker),
             Err(e) => (write.reply)(Err(e)),
         };
         if let Some(access) = kept.or_else(|| inode.try_access(mode, page_use)) {
             return self.pool.spawn_disk(move || job(Ok(access)));
         }
         self.counters.parked.fetch_add(1, Ordering::Relaxed);
-        let (volume, begun) = (Arc::clone(&self.volume), Instant::now());
+        let volume = Arc::clone(&self.volume);
+        let parked_at = Instant::now();
         inode.park(&self.pool, mode, page_use, move |access| {
-            volume.waits.lock.note(begun.elapsed());
+            volume.waits.lock.note(parked_at.elapsed());
             job(access);
         });
     }
 
-    /// Repeats a write for which the LUN had no space, until the mount ends. It keeps no lock but `kept` meanwhile (see [`InodeAccess::for_wait`]):
-    /// other hosts and changes of the extents go on.
+    /// Retries a write for which the LUN had no space, until it succeeds or the volume is unmounted. While it waits, the write holds no lock
+    /// other than `kept` (see [`InodeAccess::for_wait`]), so that it blocks neither other hosts nor changes to the extents.
     fn continue_when_space(self: &Arc<Self>, inode: &Arc<OpenInode>, write: PendingWrite<'_, impl WriteReply>, kept: Option<InodeAccess>) {
-        let (io, inode, write) = (Arc::clone(self), Arc::clone(inode), write.with_copy());
+        let io = Arc::clone(self);
+        let inode = Arc::clone(inode);
+        let write = write.with_copy();
         self.when_space(move || {
-            if io.has_ended() { (write.reply)(Err(FsError::ended())) } else { io.continue_on_worker(&inode, write, (Mode::Ex, kept)) }
+            if io.has_ended() { (write.reply)(Err(FsError::ended())) } else { io.continue_on_worker(&inode, write, Mode::Ex, kept) }
         });
     }
 
-    /// Writes the parts of `request` for which the LUN had no space, one after the other. Then replies that all of it is written.
+    /// Writes the parts of `request` for which the LUN had no space, one at a time, and then replies with the full length.
     fn write_rest(
         self: &Arc<Self>,
         inode: &Arc<OpenInode>,
         kept: Option<InodeAccess>,
-        (request, mut rest): (WriteRequest, Parts),
+        request: WriteRequest,
+        mut rest: Parts,
         reply: BoxedReply,
     ) {
         let Some((start, data)) = rest.pop() else { return reply(Ok(request.len)) };
-        let (io, on, also) = (Arc::clone(self), Arc::clone(inode), kept.as_ref().and_then(InodeAccess::for_wait));
-        let next = move |got: Result<u32, FsError>| match got {
-            Ok(_) => io.write_rest(&on, also, (request, rest), reply),
+        let io = Arc::clone(self);
+        let job_inode = Arc::clone(inode);
+        let next_kept = kept.as_ref().and_then(InodeAccess::for_wait);
+        let next = move |result: Result<u32, FsError>| match result {
+            Ok(_) => io.write_rest(&job_inode, next_kept, request, rest, reply),
             Err(e) => reply(Err(e)),
         };
         let request = WriteRequest { offset: request.offset + start as u64, len: data.len() as u32, ..request };
         self.continue_when_space(inode, PendingWrite { request, data: WriteData::Request(&data), reply: next }, kept);
     }
 
-    /// A write by the daemon itself. May wait, but not for space on the LUN. The caller has EX.
+    /// Performs a write on behalf of the daemon itself. It may block, but does not wait for space on the LUN. The caller holds EX.
     pub(super) fn write_internal(&self, inode: &Arc<OpenInode>, access: &InodeAccess, offset: u64, data: &[u8]) -> Result<u32, FsError> {
         if self.has_ended() {
             return Err(FsError::ended());
         }
-        let request = WriteRequest { offset, len: data.len() as u32, alone: true, ..WriteRequest::default() };
+        let request = WriteRequest { offset, len: data.len() as u32, unbatched: true, ..WriteRequest::default() };
         match self.attempt(inode, access, &request, data, Stage::Worker)? {
             Attempt::Ended(Some(n)) => Ok(n),
             _ => Err(FsError::WouldBlock),

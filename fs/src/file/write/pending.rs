@@ -1,5 +1,5 @@
-//! The owners of a write: one until an executor takes it, one from then until the reply. And the first writes of a file that wait for the same
-//! transaction.
+//! The states of a write in progress: [`PendingWrite`] until an executor takes it, and [`LockedWrite`] from then until the reply. This module
+//! also has the queues in which the allocating writes of a file wait for a batch transaction.
 
 use super::request::WriteRequest;
 use crate::error::FsError;
@@ -21,9 +21,9 @@ pub(super) type BoxedReply = Box<dyn FnOnce(Result<u32, FsError>) + Send>;
 pub(super) struct NoPages(#[expect(dead_code, reason = "a guard: only its drop matters")] pub(super) Option<DirectWrite>);
 
 impl NoPages {
-    /// `None`: the file has pages.
+    /// Returns `None` if the file has cached pages.
     pub(super) fn try_take(pages: &Arc<PageCache>, request: &WriteRequest) -> Option<Self> {
-        if request.page { Some(Self(None)) } else { pages.try_direct_write().map(|guard| Self(Some(guard))) }
+        if request.is_writeback { Some(Self(None)) } else { pages.try_direct_write().map(|guard| Self(Some(guard))) }
     }
 }
 
@@ -35,18 +35,23 @@ pub(super) struct PendingWrite<'a, R> {
 }
 
 impl<'a, R> PendingWrite<'a, R> {
-    /// For another thread.
+    /// Copies the data, so that the write can move to another thread.
     pub(super) fn with_copy(self) -> PendingWrite<'static, R> {
         PendingWrite { request: self.request, data: self.data.into_copy(), reply: self.reply }
     }
 
-    /// For an executor that replies when the LUN has answered. It needs the data only until it is submitted.
+    /// Attaches the locks for an asynchronous executor. The data is returned separately, because it is needed only until submission.
     pub(super) fn lock(self, guards: Guards) -> (LockedWrite<R>, WriteData<'a>) {
         (LockedWrite { request: self.request, guards, reply: self.reply }, self.data)
     }
 }
 
-type Guards = (NoPages, InodeAccess, SharedGuard);
+/// The locks of a write. They are released in the order of the fields.
+pub(super) struct Guards {
+    pub(super) no_pages: NoPages,
+    pub(super) access: InodeAccess,
+    pub(super) io_guard: SharedGuard,
+}
 
 /// A write with the locks that it keeps until the reply.
 pub(super) struct LockedWrite<R> {
@@ -57,55 +62,63 @@ pub(super) struct LockedWrite<R> {
 
 impl<R: WriteReply> LockedWrite<R> {
     pub(super) fn access(&self) -> &InodeAccess {
-        &self.guards.1
+        &self.guards.access
     }
 
     /// Sends the reply, then drops the locks.
-    pub(super) fn finish(self, got: Result<(), FsError>) {
-        (self.reply)(got.map(|()| self.request.len));
+    pub(super) fn finish(self, result: Result<(), FsError>) {
+        (self.reply)(result.map(|()| self.request.len));
         drop(self.guards);
     }
 }
 
 /// A write of whole blocks, of which some were never written.
-pub(super) type FirstWrite = LockedWrite<BoxedReply>;
+pub(super) type AllocatingWrite = LockedWrite<BoxedReply>;
 
-/// Maximum writes in one transaction.
-const MANY: usize = 32;
+/// The maximum number of writes in one transaction.
+const MAX_BATCH_WRITES: usize = 32;
 
 /// Writes that wait for the same kind of transaction. One thread at a time takes them.
-pub(super) struct WaitingWrites<T>(Mutex<(VecDeque<T>, bool)>);
+pub(super) struct WaitingWrites<T> {
+    queue: Mutex<Queue<T>>,
+}
+
+struct Queue<T> {
+    writes: VecDeque<T>,
+    /// A worker is draining the queue, or is about to start.
+    has_worker: bool,
+}
 
 impl<T> Default for WaitingWrites<T> {
     fn default() -> Self {
-        Self(Mutex::default())
+        Self { queue: Mutex::new(Queue { writes: VecDeque::new(), has_worker: false }) }
     }
 }
 
 impl<T> WaitingWrites<T> {
-    /// Adds a write. Returns `true` if no thread takes them: the caller must start one.
+    /// Adds a write. Returns `true` if the queue has no worker, in which case the caller must start one.
     pub(super) fn push(&self, write: T) -> bool {
-        let mut waiting = self.0.lock();
-        waiting.0.push_back(write);
-        !std::mem::replace(&mut waiting.1, true)
+        let mut queue = self.queue.lock();
+        queue.writes.push_back(write);
+        !std::mem::replace(&mut queue.has_worker, true)
     }
 
-    /// Takes some writes, oldest first. If there is none, the thread must not come back.
+    /// Takes a batch of writes, oldest first. After an empty batch the worker must stop, because the next `push` starts a new one.
     pub(super) fn take(&self) -> Vec<T> {
-        let mut waiting = self.0.lock();
-        let count = waiting.0.len().min(MANY);
-        waiting.1 = count > 0;
-        waiting.0.drain(..count).collect()
+        let mut queue = self.queue.lock();
+        let count = queue.writes.len().min(MAX_BATCH_WRITES);
+        queue.has_worker = count > 0;
+        queue.writes.drain(..count).collect()
     }
 }
 
-/// The first writes of one file.
+/// The queued allocating writes of one file.
 #[derive(Default)]
-pub(crate) struct FirstWrites {
-    /// They need blocks.
-    pub(super) unallocated: WaitingWrites<(FirstWrite, WriteData<'static>)>,
-    /// Their data is on the LUN.
-    pub(super) unconverted: WaitingWrites<(FirstWrite, Vec<Run>)>,
+pub(crate) struct AllocatingWrites {
+    /// Writes that are waiting for blocks.
+    pub(super) unallocated: WaitingWrites<(AllocatingWrite, WriteData<'static>)>,
+    /// Writes whose data is on the LUN, but whose blocks are not yet marked as written.
+    pub(super) unconverted: WaitingWrites<(AllocatingWrite, Vec<Run>)>,
     /// Locks that the last allocation needed.
     pub(super) needs: Mutex<Needs>,
 }

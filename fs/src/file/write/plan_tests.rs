@@ -1,6 +1,6 @@
 //! One test for each row of the table in `plan.rs`.
 
-use super::plan::Plan::{Exclusive, FillHoles, FirstWrite, Later, Overwrite, Submit};
+use super::plan::Plan::{AllocatingWrite, Exclusive, FillHoles, Later, Overwrite, Submit};
 use super::plan::{Known, Plan, Stage, is_for_buffer, plan};
 use super::request::WriteRequest;
 use crate::file::extent_cache::Coverage;
@@ -14,7 +14,7 @@ fn case(size: u64, kinds: &[RunKind]) -> (WriteRequest, FileMapping) {
     let runs: Vec<Run> = (0..).zip(kinds).map(|(logical, kind)| Run { logical, len: 1, kind: *kind }).collect();
     let request = WriteRequest { len: 4096 * runs.len() as u32, ..WriteRequest::default() };
     let coverage = if let [run] = runs[..] { Coverage::One(run) } else { Coverage::Many(runs) };
-    (request, FileMapping { size, inline: None, small: false, kill: false, coverage })
+    (request, FileMapping { size, inline: None, is_inline: false, kill_priv: false, coverage })
 }
 
 /// The plans of all stages.
@@ -24,9 +24,14 @@ fn plans((request, mapping): &(WriteRequest, FileMapping), mode: Mode, needs_jou
         .map(|stage| plan(request, &Known { stage, mode, had_pages: false, mapping, needs_journal: &|| needs_journal }))
 }
 
-fn with(mut case: (WriteRequest, FileMapping), change: fn(&mut WriteRequest, &mut FileMapping)) -> [Plan; 4] {
-    change(&mut case.0, &mut case.1);
-    plans(&case, Mode::Ex, false)
+fn with((mut request, mut mapping): (WriteRequest, FileMapping), change: fn(&mut WriteRequest, &mut FileMapping)) -> [Plan; 4] {
+    change(&mut request, &mut mapping);
+    plans(&(request, mapping), Mode::Ex, false)
+}
+
+fn set_sectors(request: &mut WriteRequest, len: u32) {
+    request.len = len;
+    request.has_whole_sectors = true;
 }
 
 #[test]
@@ -35,7 +40,9 @@ fn data_at_the_end_is_buffered() {
     assert_eq!([9, 10, 11].map(|offset| is_for_buffer(&at(offset), || Some((10, false)))), [false, true, false]);
     assert_eq!([9, 10, 11].map(|offset| is_for_buffer(&at(offset), || Some((10, true)))), [true, true, false]);
     assert!(is_for_buffer(&at(11), || None) && is_for_buffer(&WriteRequest { append: true, ..at(0) }, || Some((10, false))));
-    for other in [WriteRequest { sync: true, ..at(0) }, WriteRequest { page: true, ..at(0) }, WriteRequest { direct: true, ..at(0) }] {
+    for other in
+        [WriteRequest { sync: true, ..at(0) }, WriteRequest { is_writeback: true, ..at(0) }, WriteRequest { direct: true, ..at(0) }]
+    {
         assert!(!is_for_buffer(&other, || None), "{other:?}");
     }
 }
@@ -45,22 +52,22 @@ fn written_blocks_are_overwritten() {
     let all = [Submit, Submit, Overwrite, Overwrite];
     assert_eq!(plans(&case(4096, &[Written(9)]), Mode::Cw, false), all);
     assert_eq!(plans(&case(8192, &[Written(9), Written(5)]), Mode::Ex, false), all);
-    assert_eq!(with(case(512, &[Written(9)]), |r, _| (r.len, r.has_whole_sectors) = (512, true)), all);
-    assert_eq!(with(case(4096, &[Written(9)]), |r, _| r.kill = true), all, "the file has no bits to clear");
+    assert_eq!(with(case(512, &[Written(9)]), |r, _| set_sectors(r, 512)), all);
+    assert_eq!(with(case(4096, &[Written(9)]), |r, _| r.kill_priv = true), all, "the file has no bits to clear");
 }
 
 #[test]
 fn new_blocks_are_first_writes() {
     for kind in [Hole, Unwritten(7)] {
-        assert_eq!(plans(&case(4096, &[Written(9), kind]), Mode::Ex, false), [Later, FirstWrite, Exclusive, FirstWrite]);
+        assert_eq!(plans(&case(4096, &[Written(9), kind]), Mode::Ex, false), [Later, AllocatingWrite, Exclusive, AllocatingWrite]);
     }
-    assert_eq!(plans(&case(4096, &[Inherited(7)]), Mode::Ex, false), [Later, FirstWrite, Exclusive, FirstWrite]);
+    assert_eq!(plans(&case(4096, &[Inherited(7)]), Mode::Ex, false), [Later, AllocatingWrite, Exclusive, AllocatingWrite]);
 }
 
 #[test]
 fn a_thread_that_waits_fills_holes_itself() {
-    assert_eq!(plans(&case(8192, &[Written(9), Hole]), Mode::Ex, false), [Later, FirstWrite, FillHoles, FirstWrite]);
-    assert_eq!(with(case(4096, &[Hole]), |r, _| r.alone = true), [Later, Later, FillHoles, FillHoles]);
+    assert_eq!(plans(&case(8192, &[Written(9), Hole]), Mode::Ex, false), [Later, AllocatingWrite, FillHoles, AllocatingWrite]);
+    assert_eq!(with(case(4096, &[Hole]), |r, _| r.unbatched = true), [Later, Later, FillHoles, FillHoles]);
     let (request, mapping) = case(4096, &[Hole]);
     let known = Known { stage: Stage::Worker, mode: Mode::Ex, had_pages: true, mapping: Some(&mapping), needs_journal: &|| false };
     assert_eq!(plan(&request, &known), FillHoles);
@@ -72,13 +79,17 @@ fn everything_else_is_exclusive() {
     let written = || case(8192, &[Written(9), Written(5)]);
     assert_eq!(with(written(), |r, _| r.len = 100), all);
     assert_eq!(with(written(), |r, _| r.append = true), all);
-    assert_eq!(with(written(), |r, m| (r.kill, m.kill) = (true, true)), all);
-    assert_eq!(with(written(), |r, _| (r.len, r.has_whole_sectors) = (4608, true)), all, "sectors of two runs");
+    let clears_set_id: fn(&mut WriteRequest, &mut FileMapping) = |request, mapping| {
+        request.kill_priv = true;
+        mapping.kill_priv = true;
+    };
+    assert_eq!(with(written(), clears_set_id), all);
+    assert_eq!(with(written(), |r, _| set_sectors(r, 4608)), all, "sectors of two runs");
     assert_eq!(with(written(), |_, m| m.size = 4096), all, "a block that a crash has left behind the end");
     assert_eq!(with(case(100, &[Written(9), Hole]), |_, _| ()), all, "the last block is not full");
-    assert_eq!(with(case(0, &[Hole]), |r, _| r.page = true), all, "pages make no file longer");
-    assert_eq!(with(case(0, &[Hole]), |_, m| m.small = true), all);
-    assert_eq!(with(case(4096, &[Inherited(7)]), |r, _| r.alone = true), all);
+    assert_eq!(with(case(0, &[Hole]), |r, _| r.is_writeback = true), all, "pages make no file longer");
+    assert_eq!(with(case(0, &[Hole]), |_, m| m.is_inline = true), all);
+    assert_eq!(with(case(4096, &[Inherited(7)]), |r, _| r.unbatched = true), all);
 }
 
 #[test]

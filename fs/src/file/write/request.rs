@@ -1,4 +1,4 @@
-//! What a program asks for with one write, apart from the data.
+//! The parameters of one write request, without its data.
 
 use crate::file::blocks_of;
 use crate::file::pages::PageUse;
@@ -12,12 +12,12 @@ pub(crate) const SECTOR: u64 = 512;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WriteOptions {
     /// A write-back of mapped pages, not a write(2).
-    pub page: bool,
+    pub is_writeback: bool,
     /// The write must clear set-id bits and capabilities (unprivileged user).
-    pub kill: bool,
-    /// It is durable when it returns (RWF_DSYNC), also if the handle was opened without O_SYNC.
+    pub kill_priv: bool,
+    /// The write is durable when it returns (RWF_DSYNC), even if the handle was opened without O_SYNC.
     pub sync: bool,
-    /// Whether the handle has O_APPEND at this moment: fcntl(2) can change it. `None`: as it was opened.
+    /// Whether the handle has O_APPEND now, since fcntl(2) can change the flag. With `None`, the flag from open(2) applies.
     pub append: Option<bool>,
 }
 
@@ -29,34 +29,40 @@ pub(super) struct WriteRequest {
     pub(super) append: bool,
     pub(super) sync: bool,
     pub(super) direct: bool,
-    pub(super) page: bool,
-    pub(super) kill: bool,
+    pub(super) is_writeback: bool,
+    pub(super) kill_priv: bool,
     /// Overwriting allocated blocks needs only CW, so several hosts can do it at the same time.
-    pub(super) shared: bool,
-    /// Whole blocks of the LUN, which can be smaller than those of the file system. Then the LUN keeps the rest of a block.
+    pub(super) allows_concurrent_writers: bool,
+    /// The write covers whole sectors of the LUN, which can be smaller than file system blocks. The LUN preserves the rest of the block.
     pub(super) has_whole_sectors: bool,
-    /// Not together with other writes: their transaction has failed, or the caller waits for this one.
-    pub(super) alone: bool,
+    /// The write must not be batched, because the transaction of its batch failed or because the caller is waiting for it.
+    pub(super) unbatched: bool,
 }
 
 impl WriteRequest {
-    /// Whether it has whole blocks, at an offset that is known.
+    /// Whether the write covers whole blocks at a known offset. The offset of an append is not known yet.
     pub(super) fn has_whole_blocks(&self) -> bool {
         !self.append && (self.offset | u64::from(self.len)).is_multiple_of(BLOCK_U64)
     }
 
-    /// Whether the LUN can write it without a read.
+    /// Whether the write needs no read-modify-write.
     pub(super) fn is_whole(&self) -> bool {
         self.has_whole_sectors || self.has_whole_blocks()
     }
 
-    /// First and last + 1 block.
+    /// The first block of the write, and the block after its last one.
     pub(super) fn blocks(&self) -> (u64, u64) {
         blocks_of(self.offset, u64::from(self.len))
     }
 
+    /// The block after the last one that the write touches.
+    pub(super) fn end_block(&self) -> u64 {
+        let (_, end) = self.blocks();
+        end
+    }
+
     pub(super) fn page_use(&self) -> PageUse {
-        if self.page { PageUse::WriteBack } else { PageUse::None }
+        if self.is_writeback { PageUse::WriteBack } else { PageUse::None }
     }
 
     pub(super) fn durability(&self) -> Durability {

@@ -576,7 +576,7 @@ pub(crate) fn blank_inherited(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64, b
     Ok(Some(pos).filter(|at| *at < end))
 }
 
-/// Maps the blocks of a place to it. One change of the leaf: this is a part of each first write after a snapshot.
+/// Maps the blocks of a place to it. One change of the leaf: this is part of every copy-on-write.
 fn replace(tx: &mut Tx<'_>, ino: Ino, place: &Extent) -> Step<()> {
     let birth = inode::get(tx, ino)?.birth;
     let new = Extent { logical: place.logical - STAGED, ..*place }.born(birth);

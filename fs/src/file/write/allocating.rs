@@ -1,0 +1,356 @@
+//! Allocating writes: writes of whole blocks that are holes, allocated but unwritten, or inherited from a snapshot (copy-on-write). VMs write
+//! most blocks of a thin-provisioned image in this way.
+//!
+//! An allocating write needs two transactions: one allocates the blocks, and the other marks them as written. Each transaction serves a batch
+//! of writes to the file, and no thread waits for the LUN between the two:
+//!
+//! | step | thread |
+//! |---|---|
+//! | allocate the blocks, submit the data | one worker per file; the caller only submits, if the blocks are allocated already |
+//! | the LUN completes the data | the one that receives the completion |
+//! | mark the blocks as written, reply | another worker per file |
+//!
+//! Invariants:
+//! - Blocks are marked as written only after the LUN has completed their data, and after that completion was recorded for the next flush (R9).
+//! - A write holds its locks until its reply, so truncation, hole punching and the release of the inode lock wait for it.
+//! - Only this module relocates data under the shared I/O lock. The kernel may be reading an attached image, so it is notified first.
+//! - Extending writes run concurrently. The size grows to cover every completed write; the range of a write that is still in flight reads
+//!   as zeroes until it completes.
+
+use super::pending::{AllocatingWrite, Guards, LockedWrite, PendingWrite, WriteReply};
+use super::request::WriteRequest;
+use crate::error::FsError;
+use crate::file::ahead::range_to_allocate;
+use crate::file::allocate::{convert_runs, update_inode_after_write};
+use crate::file::blocks_of;
+use crate::file::extent_cache::clip;
+use crate::file::io::FileIo;
+use crate::file::mapping::FileMapping;
+use crate::file::open_inode::OpenInode;
+use crate::file::payload::WriteData;
+use crate::metadata::extent::{self, Run, RunKind};
+use crate::metadata::rule::Rule;
+use crate::metadata::transaction::{MAX_CHANGED_BLOCKS, Tx};
+use crate::metadata::{inode, lock_names};
+use crate::volume::{Needs, RunResult, Wait, forget_groups};
+use luna_dlm::Mode;
+use luna_format::inode::STAGED;
+use luna_format::{BLOCK_U64, Ino};
+use luna_journal::Sequence;
+use luna_lun::{Durability, Parts};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// The maximum number of allocation group locks that are remembered for the next allocation.
+const MAX_REMEMBERED_GROUPS: usize = 4;
+
+impl FileIo {
+    /// Starts an allocating write, given the mapping of its range. Never blocks.
+    pub(super) fn start_allocating_write(
+        self: &Arc<Self>,
+        inode: &Arc<OpenInode>,
+        (write, data): (LockedWrite<impl WriteReply>, WriteData<'_>),
+        mapping: &FileMapping,
+    ) {
+        let write = AllocatingWrite { request: write.request, guards: write.guards, reply: Box::new(write.reply) };
+        if let Some(runs) = cached_destinations(inode, mapping) {
+            inode.reserve.take(runs.iter().filter(|r| matches!(r.kind, RunKind::Staged(_))).map(|r| r.len).sum());
+            return self.submit_allocating_write(inode, write, runs, data.bytes());
+        }
+        if inode.allocating_writes.unallocated.push((write, data.into_copy())) {
+            let io = Arc::clone(self);
+            let inode = Arc::clone(inode);
+            self.pool.spawn_transaction(move || io.run_allocation_worker(&inode));
+        }
+    }
+
+    fn submit_allocating_write(self: &Arc<Self>, inode: &Arc<OpenInode>, mut write: AllocatingWrite, runs: Vec<Run>, data: &[u8]) {
+        let io = Arc::clone(self);
+        let inode = Arc::clone(inode);
+        let ino = inode.ino;
+        let destinations = runs.clone();
+        if self.disabled.contains(Rule::ReplyAfterMapping) {
+            std::mem::replace(&mut write.reply, Box::new(drop))(Ok(write.request.len));
+        }
+        // No conversion is needed if another write has filled these blocks in the meantime.
+        let needs_conversion = runs.iter().any(|r| matches!(r.kind, RunKind::Unwritten(_) | RunKind::Staged(_)));
+        if !needs_conversion {
+            inode.note_write(self.volume.now_ns());
+        }
+        self.submit_runs(ino, &destinations, data, Durability::Plain, move |result| {
+            let (write, runs) = match result {
+                Ok(rest) => io.defer_rest(&inode, write, runs, rest),
+                Err(e) => return write.finish(Err(e)),
+            };
+            if runs.is_empty() || !needs_conversion && !write.request.sync {
+                return write.finish(Ok(()));
+            }
+            if !needs_conversion {
+                let seq = io.volume.last_change(&lock_names::inode(ino)).unwrap_or(0);
+                return io.finish_allocating_writes(ino, vec![write], seq);
+            }
+            if inode.allocating_writes.unconverted.push((write, runs)) {
+                let job = Arc::clone(&io);
+                io.pool.spawn_transaction(move || job.run_conversion_worker(&inode));
+            }
+        });
+    }
+
+    /// Removes the parts of a write for which the LUN had no space. They are retried once the other parts are complete and the locks are released.
+    fn defer_rest(
+        self: &Arc<Self>,
+        inode: &Arc<OpenInode>,
+        mut write: AllocatingWrite,
+        mut runs: Vec<Run>,
+        rest: Parts,
+    ) -> (AllocatingWrite, Vec<Run>) {
+        if !rest.is_empty() {
+            for (start, data) in &rest {
+                // the LUN divides a request of whole blocks into whole blocks
+                let (first, last) = blocks_of(write.request.offset + *start as u64, data.len() as u64);
+                runs = runs.iter().flat_map(|run| [clip(run, 0, first), clip(run, last, u64::MAX)]).flatten().collect();
+            }
+            let io = Arc::clone(self);
+            let inode = Arc::clone(inode);
+            let kept = write.access().for_wait();
+            let request = write.request;
+            let reply = std::mem::replace(&mut write.reply, Box::new(drop));
+            write.reply = Box::new(move |result| match result {
+                Ok(_) => io.write_rest(&inode, kept, request, rest, reply),
+                Err(e) => reply(Err(e)),
+            });
+        }
+        (write, runs)
+    }
+
+    /// The worker that allocates blocks for the queued writes of a file and submits their data.
+    fn run_allocation_worker(self: &Arc<Self>, inode: &Arc<OpenInode>) {
+        let mut needs = std::mem::take(&mut *inode.allocating_writes.needs.lock());
+        loop {
+            // Forget groups whose lock has moved to another host, so that this host does not take them back.
+            needs.retain(|name, mode| self.volume.locks.mode(name).covers(*mode));
+            if needs.len() > MAX_REMEMBERED_GROUPS {
+                needs.clear();
+            }
+            // Store the locks before checking the queue: once it is empty, another worker may start immediately.
+            (*inode.allocating_writes.needs.lock()).clone_from(&needs);
+            let mut batch = inode.allocating_writes.unallocated.take();
+            if batch.is_empty() {
+                break;
+            }
+            if self.has_transfers() {
+                // The next transaction may block, so another thread must receive the completions of the writes already submitted.
+                let io = Arc::clone(self);
+                self.pool.spawn_disk(move || io.poll_completions());
+            }
+            while !batch.is_empty() {
+                match self.allocate_batch(inode, &batch, &mut needs) {
+                    Ok(runs) => {
+                        for ((write, data), runs) in batch.drain(..runs.len()).zip(runs) {
+                            self.submit_allocating_write(inode, write, runs, data.bytes());
+                        }
+                    }
+                    Err(_) => {
+                        forget_groups(&mut needs);
+                        batch.drain(..).for_each(|(write, data)| self.retry_unbatched(inode, write, data));
+                    }
+                }
+                self.volume.queue.send_buffered();
+            }
+        }
+        self.poll_completions();
+    }
+
+    /// Allocates blocks for a prefix of `batch` in one transaction, and returns the runs of each write in that prefix. The result is empty if the
+    /// first write needs more than one transaction.
+    fn allocate_batch(
+        &self,
+        inode: &OpenInode,
+        batch: &[(AllocatingWrite, WriteData<'static>)],
+        needs: &mut Needs,
+    ) -> Result<Vec<Vec<Run>>, FsError> {
+        let Some(held) = batch.first().map(|(w, _)| w.access().held_locks(&inode.handle)) else { return Ok(Vec::new()) };
+        let ino = inode.ino;
+        let limit = self.transaction_limit();
+        let ahead = inode.reserve.may_grow(|| {
+            let (_, free) = self.volume.space();
+            free
+        });
+        let mut reserved = 0;
+        let ran = self.volume.run_given(&held, needs, Wait::Yes, |tx| {
+            reserved = 0;
+            let size = inode::get(tx, ino)?.size;
+            let mut all = Vec::with_capacity(batch.len());
+            for (write, _) in batch {
+                if !all.is_empty() && tx.changed() >= limit {
+                    break;
+                }
+                let (first, last) = write.request.blocks();
+                let mut runs = extent::places(tx, ino, first, last)?;
+                if runs.iter().any(|r| r.kind == RunKind::Hole) {
+                    let (from, to) = range_to_allocate(inode, size, write.request.blocks());
+                    extent::allocate(tx, ino, from, to - from, to.max(size.div_ceil(BLOCK_U64)))?;
+                }
+                if !has_destinations(&runs) {
+                    reserved += extent::stage(tx, ino, &runs, ahead)?;
+                    runs = extent::places(tx, ino, first, last)?;
+                    // The last close frees the staged blocks that were not used.
+                    inode.allocated_ahead.fetch_or(runs.iter().any(|r| matches!(r.kind, RunKind::Staged(_))), Ordering::AcqRel);
+                }
+                if !has_destinations(&runs) {
+                    break;
+                }
+                all.push(runs);
+            }
+            Ok(all)
+        })?;
+        match ran {
+            RunResult::Done(runs, _) => {
+                inode.reserve.add(reserved);
+                Ok(runs)
+            }
+            RunResult::WouldWait => Err(FsError::WouldBlock),
+        }
+    }
+
+    /// The number of blocks that a batch transaction may change. It depends on the journal size because the simulator's journals are small.
+    fn transaction_limit(&self) -> usize {
+        (self.volume.journal.max_transaction() / 8).clamp(1, MAX_CHANGED_BLOCKS as u64) as usize
+    }
+
+    /// Retries a write outside its batch. This way only the write that caused an error fails, and each write gets its own search for free space
+    /// on a nearly full volume.
+    fn retry_unbatched(self: &Arc<Self>, inode: &Arc<OpenInode>, write: AllocatingWrite, data: WriteData<'static>) {
+        let AllocatingWrite { request, guards: Guards { no_pages, access, io_guard }, reply } = write;
+        // The next attempt takes both guards again, and would deadlock if they were still held.
+        drop((no_pages, io_guard));
+        let request = WriteRequest { unbatched: true, ..request };
+        self.continue_on_worker(inode, PendingWrite { request, data, reply }, Mode::Ex, Some(access));
+    }
+
+    /// The worker that marks the blocks of completed writes as written.
+    fn run_conversion_worker(self: &Arc<Self>, inode: &Arc<OpenInode>) {
+        loop {
+            let batch = inode.allocating_writes.unconverted.take();
+            if batch.is_empty() || !self.convert_all(inode, batch) {
+                return;
+            }
+        }
+    }
+
+    /// Marks the blocks of these writes as written. Returns `false` if the conversion has to wait for space on the LUN; another job then
+    /// finishes this batch and continues with the queue.
+    fn convert_all(self: &Arc<Self>, inode: &Arc<OpenInode>, mut batch: Vec<(AllocatingWrite, Vec<Run>)>) -> bool {
+        while !batch.is_empty() {
+            let converted = self.convert_batch(inode, &batch).or_else(|e| {
+                // Any write of the batch may have caused the failure, so retry the first one on its own.
+                if batch.len() > 1 { self.convert_batch(inode, &batch[..1]) } else { Err(e) }
+            });
+            match converted {
+                Ok((count, seq)) => self.finish_allocating_writes(inode.ino, batch.drain(..count).map(|(w, _)| w).collect(), seq),
+                Err(e) if self.volume.may_wait_for_space(&e) => {
+                    // Try a different write first next time: it may not need a new tree node.
+                    batch.rotate_left(1);
+                    self.convert_later(Arc::clone(inode), batch);
+                    return false;
+                }
+                Err(e) => {
+                    let (write, _runs) = batch.remove(0);
+                    write.finish(Err(e));
+                }
+            }
+            inode.recently_written.store(true, Ordering::Relaxed);
+        }
+        true
+    }
+
+    fn convert_later(self: &Arc<Self>, inode: Arc<OpenInode>, batch: Vec<(AllocatingWrite, Vec<Run>)>) {
+        let io = Arc::clone(self);
+        self.when_space(move || {
+            let job = Arc::clone(&io);
+            io.pool.spawn_transaction(move || {
+                if job.convert_all(&inode, batch) {
+                    job.run_conversion_worker(&inode);
+                }
+            });
+        });
+    }
+
+    /// Marks the blocks of some of these writes as written, in one transaction. Returns how many writes are complete (0: call again).
+    fn convert_batch(&self, inode: &Arc<OpenInode>, batch: &[(AllocatingWrite, Vec<Run>)]) -> Result<(usize, Sequence), FsError> {
+        let Some(access) = batch.first().map(|(w, _)| w.access()) else { return Ok((0, 0)) };
+        let ino = inode.ino;
+        let limit = self.transaction_limit();
+        let body = |tx: &mut Tx<'_>| {
+            let size = inode::get(tx, ino)?.size;
+            let old_end = size.div_ceil(BLOCK_U64);
+            let mut count = 0;
+            let mut end = old_end;
+            for (write, runs) in batch {
+                if count > 0 && tx.changed() >= limit {
+                    break;
+                }
+                if write.request.end_block() > end {
+                    // Written blocks past the end of the file are left over from a crash during truncation.
+                    let is_clean = !extent::map_all(tx, ino, end, write.request.end_block())?.iter().any(|r| r.kind.data().is_some());
+                    match (is_clean, count) {
+                        (true, _) => end = write.request.end_block(),
+                        (false, 0) => return Ok((0, Some((size, write.request.end_block())))),
+                        (false, _) => break,
+                    }
+                }
+                convert_runs(tx, ino, runs)?;
+                count += 1;
+            }
+            update_inode_after_write(tx, ino, (end > old_end).then_some(end * BLOCK_U64), false)?;
+            Ok((count, None))
+        };
+        let ran = inode.bypass.move_blocks(batch.iter().flat_map(|(_, runs)| runs), || self.transact(inode, access, Wait::Yes, body))?;
+        let ((count, gap), seq) = ran.ok_or(FsError::WouldBlock)?;
+        if let Some((size, end)) = gap {
+            self.zero_gap(inode, access, size, end, Wait::Yes)?;
+        }
+        Ok((count, seq))
+    }
+
+    /// Replies to completed writes. The replies to synchronous writes wait until journal batch `seq` is durable.
+    fn finish_allocating_writes(self: &Arc<Self>, ino: Ino, writes: Vec<AllocatingWrite>, seq: Sequence) {
+        let (sync, plain): (Vec<_>, Vec<_>) = writes.into_iter().partition(|w| w.request.sync);
+        plain.into_iter().for_each(|w| w.finish(Ok(())));
+        if !sync.is_empty() {
+            let io = Arc::clone(self);
+            self.pool.spawn_transaction(move || {
+                let failed = io.volume.sync_file_to(ino, seq).err().map(|e| e.to_string());
+                sync.into_iter().for_each(|w| w.finish(failed.clone().map_or(Ok(()), |e| Err(FsError::Withdrawn(e)))));
+            });
+        }
+    }
+}
+
+/// The runs to which new data goes, if every run of `mapping` has an allocated destination in the cache. The staged blocks of a copy-on-write
+/// remain valid while the caller holds the I/O lock, or until another write has filled the same blocks.
+fn cached_destinations(inode: &OpenInode, mapping: &FileMapping) -> Option<Vec<Run>> {
+    let mut all = Vec::new();
+    for run in mapping.runs() {
+        match run.kind {
+            RunKind::Hole => return None,
+            RunKind::Inherited(_) => {
+                let from = STAGED + run.logical;
+                let staged = inode.cache.read().extents.lookup(from, from + run.len).runs();
+                if staged.is_empty() {
+                    return None;
+                }
+                for r in staged {
+                    let RunKind::Unwritten(at) = r.kind else { return None };
+                    all.push(Run { logical: r.logical - STAGED, len: r.len, kind: RunKind::Staged(at) });
+                }
+            }
+            _ => all.push(run),
+        }
+    }
+    (!all.is_empty()).then_some(all)
+}
+
+fn has_destinations(runs: &[Run]) -> bool {
+    runs.iter().all(|r| r.kind.place().is_some())
+}
