@@ -1,4 +1,4 @@
-//! Known deviations from the conformance suites, with their reasons. This is the table "Conformance" in `docs/reference/semantics.md`; a test
+//! Known deviations from the conformance suites, with their reasons. This is the table "Known deviations" in `docs/internals/conformance.md`; a test
 //! compares both.
 //!
 //! Invariant: a case is skipped only if it is listed here.
@@ -54,26 +54,26 @@ pub const ALL: &[Deviation] = &[
     row(
         Suite::Pjdfstest,
         "*::erofs_named",
-        "its remount does not quote the source, which has `?` and `=`; asked in `conformance.rs` instead",
+        "its remount does not quote the source, which has `?` and `=`; checked in `conformance.rs` instead",
     ),
     row(Suite::Pjdfstest, "*::erofs_new_file", "the same"),
     row(Suite::Pjdfstest, "link::link_count_max", "pathconf(3) knows no limit of links for FUSE, so the suite does not try"),
-    row(Suite::StressNg, "bind-mount", "ends at once on every file system in a container: it needs a mount namespace of its own"),
+    row(Suite::StressNg, "bind-mount", "exits immediately on every file system in a container: it needs a mount namespace of its own"),
     row(Suite::StressNg, "binderfs", "a file system of the kernel, not a test of one; not in every kernel"),
     row(
         Suite::StressNg,
         "fanotify",
-        "marks every mount of the machine, also those of other tests whose daemons are stopped or dead, and waits for them",
+        "marks every mount on the host, even those of other tests whose daemons are stopped or dead, and waits for them",
     ),
-    row(Suite::StressNg, "fiemap", "FUSE does not pass FS_IOC_FIEMAP on; SEEK_HOLE and SEEK_DATA tell the same"),
-    row(Suite::StressNg, "getdent", "walks every mount of the machine, as fanotify; other stressors list directories of the mount"),
-    row(Suite::StressNg, "io", "sync(2) waits for every mount of the machine, as fanotify; iomix and sync-file sync files of the mount"),
+    row(Suite::StressNg, "fiemap", "FUSE does not pass FS_IOC_FIEMAP on; SEEK_HOLE and SEEK_DATA give the same information"),
+    row(Suite::StressNg, "getdent", "walks every mount on the host, like fanotify; other stressors list directories of the mount"),
+    row(Suite::StressNg, "io", "sync(2) waits for every mount on the host, like fanotify; iomix and sync-file sync files of the mount"),
     row(Suite::StressNg, "verity", "FS_IOC_ENABLE_VERITY is not supported"),
-    row(Suite::Locks, "flock beside fcntl: *", "both share one space: fuser does not tell which of the two was asked for"),
+    row(Suite::Locks, "flock beside fcntl: *", "both share one space: fuser does not report which of the two was requested"),
     row(
         Suite::Coherence,
         "zero range × SEEK_HOLE",
-        "blocks that fallocate zeroed are told as a hole, on ext4 as data; lseek(2) leaves it open",
+        "blocks that fallocate zeroed are reported as a hole, on ext4 as data; lseek(2) leaves it open",
     ),
 ];
 
@@ -88,7 +88,7 @@ pub fn excuse(suite: Suite, name: &str) -> Option<&'static str> {
 }
 
 impl Deviation {
-    /// The row of this deviation in `docs/reference/semantics.md`.
+    /// The row of this deviation in `docs/internals/conformance.md`.
     pub fn line(&self) -> String {
         let suite = match self.suite {
             Suite::Pjdfstest => "pjdfstest",
@@ -108,11 +108,11 @@ mod tests {
     /// The document must list exactly the deviations in the code.
     #[test]
     fn the_document_and_the_table_agree() {
-        let text = include_str!("../../docs/reference/semantics.md");
-        let list = text.split("| suite | case | reason |").nth(1).expect("the list in docs/reference/semantics.md");
+        let text = include_str!("../../docs/internals/conformance.md");
+        let list = text.split("| suite | case | reason |").nth(1).expect("the list in docs/internals/conformance.md");
         let told: Vec<&str> = list.lines().filter(|l| l.starts_with("| ")).collect();
         let known: Vec<String> = ALL.iter().map(Deviation::line).collect();
-        assert_eq!(told, known, "docs/reference/semantics.md, Conformance");
+        assert_eq!(told, known, "docs/internals/conformance.md");
     }
 
     #[test]
