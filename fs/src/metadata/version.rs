@@ -15,7 +15,7 @@
 use crate::error::{Fetch, FsError, Step};
 use crate::metadata::change_time::stamp;
 use crate::metadata::rule::Rule;
-use crate::metadata::transaction::{ENOUGH_CHANGED, Effect, Tx};
+use crate::metadata::transaction::{Effect, MAX_CHANGED_BLOCKS, Tx};
 use crate::metadata::{alloc, inode, lock_names};
 use luna_dlm::Mode;
 use luna_format::dropped::{self, ENTRIES, Entry};
@@ -170,7 +170,7 @@ pub(crate) fn sweep(tx: &mut Tx<'_>, ino: Ino, from: SweepPosition) -> Step<Opti
     let (mut kept, mut rest) = (Vec::with_capacity(entries.len()), entries.as_slice());
     while let Some((e, later)) = rest.split_first() {
         if v.owns(e.birth()) || tx.meta.disabled.contains(Rule::SweepOwnOnly) {
-            if tx.changed() >= ENOUGH_CHANGED {
+            if tx.changed() >= MAX_CHANGED_BLOCKS {
                 kept.extend_from_slice(rest);
                 dropped::write(tx.change(v.list_block(at))?, header.next, &kept);
                 return Ok(Some(SweepPosition { at, before, own_from: Some(own_from) }));
@@ -307,7 +307,7 @@ pub(crate) fn require_empty(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
 pub(crate) fn require_disk(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
     let i = inode::get(tx, ino)?;
     let is_disk = i.mode & S_IFMT == S_IFREG && i.flags & FLAG_FROZEN == 0 && i.children == 0;
-    if is_disk { Ok(()) } else { Err(FsError::Invalid("not a disk that can have snapshots").into()) }
+    if is_disk { Ok(()) } else { Err(FsError::Invalid("this file cannot have snapshots").into()) }
 }
 
 /// The present content of disk `ino` becomes the frozen version `target`, an empty file. The disk goes on as a version made from it. Before,
@@ -376,7 +376,7 @@ fn replace(tx: &mut Tx<'_>, ino: Ino, target: Ino) -> Step<()> {
 pub(crate) fn leave(tx: &mut Tx<'_>, ino: Ino, target: Ino) -> Step<()> {
     let i = inode::get(tx, ino)?;
     if i.has_known_inherited() && i.inherited > 0 {
-        return Err(FsError::Damaged { ino, what: "number of lent blocks" }.into());
+        return Err(FsError::Damaged { ino, what: "number of inherited blocks" }.into());
     }
     replace(tx, ino, target)?;
     if i.has_known_inherited() {
