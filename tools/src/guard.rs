@@ -11,7 +11,7 @@
 //! The guard also removes the link to the control socket, and ends attached disks (`luna attach`). Otherwise their guests would use the LUN without any lock.
 
 use anyhow::{Context, Result};
-use luna_lun::mapper::left;
+use luna_lun::mapper::stale;
 use rustix::fs::OFlags;
 use std::{
     fs::File,
@@ -85,7 +85,7 @@ pub fn run(daemon: u32, lun: &Path) -> Result<()> {
     let is_alive = || started.is_some() && start_time(daemon) == started;
     match number {
         Some(number) => Ok(luna_lun::stop_left_devices(number, is_alive)?),
-        None => left::stop_all(left::owner_of_process(daemon)).map_err(anyhow::Error::msg),
+        None => stale::stop_all(stale::owner_of_process(daemon)).map_err(anyhow::Error::msg),
     }
 }
 

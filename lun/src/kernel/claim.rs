@@ -10,7 +10,7 @@
 //! the fence as soon as this process registers its reservation key.
 
 use super::device;
-use super::mapper::{Number, left, split_number};
+use super::mapper::{Number, split_number, stale};
 use parking_lot::Mutex;
 use std::fs::File;
 use std::io;
@@ -59,7 +59,7 @@ impl Claim {
             return if ours { Self::with(path, file, None).map(Some) } else { Ok(None) };
         }
         let Some(lock) = lock(path.metadata()?.rdev())? else { return Ok(None) };
-        left::stop_all(split_number(path.metadata()?.rdev())).map_err(io::Error::other)?;
+        stale::stop_all(split_number(path.metadata()?.rdev())).map_err(io::Error::other)?;
         open_exclusively(path)?.map(|lun| Self::with(path, lun, Some(lock))).transpose()
     }
 
@@ -108,7 +108,7 @@ pub fn san_disk_number(lun: &Path) -> Option<u64> {
 
 /// Whether devices that [`stop_left_devices`] would stop are over this LUN, as far as this can be known.
 pub fn has_left_devices(number: u64) -> bool {
-    left::has_any(split_number(number))
+    stale::has_any(split_number(number))
 }
 
 /// Stops the devices over a LUN that a killed process has left, and repeats this until there is none: while all paths are down, it fails.
@@ -117,7 +117,7 @@ pub fn has_left_devices(number: u64) -> bool {
 pub fn stop_left_devices(number: u64, is_alive: impl Fn() -> bool) -> io::Result<()> {
     while has_left_devices(number) {
         let claim = lock(number)?;
-        if (claim.is_some() || is_alive()) && left::stop_all(split_number(number)).is_ok() {
+        if (claim.is_some() || is_alive()) && stale::stop_all(split_number(number)).is_ok() {
             break;
         }
         drop(claim);

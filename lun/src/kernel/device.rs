@@ -49,7 +49,7 @@ pub fn all() -> std::io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(Path::new(SYSFS).join("class/block"))? {
         let dir = entry?.path();
-        let is_attached_disk = |dir: &PathBuf| read_text(dir.join("dm/uuid")).starts_with(mapper::PREFIX);
+        let is_attached_disk = |dir: &PathBuf| read_text(dir.join("dm/uuid")).starts_with(mapper::UUID_PREFIX);
         let is_of_a_guest = is_attached_disk(&dir) || super::loop_device::is_ours(&dir);
         if read_text(dir.join("size")) == "0" || is_of_a_guest || !entries(&dir.join("holders")).iter().all(is_attached_disk) {
             continue;

@@ -1,18 +1,27 @@
-//! Lends the claim of the LUN to device-mapper. The kernel gives a block device to one exclusive user, so the claim goes back and forth.
+//! Lends the daemon's claim on the LUN to device-mapper. The kernel allows only one exclusive opener of a block device, so the daemon gives up
+//! its claim while any table refers to the LUN, and takes it again afterwards.
 
 use luna_lun::Claim;
 use parking_lot::Mutex;
 use std::sync::Arc;
 
-/// The claim of the LUN, and how many disks need it.
+/// The claim on the LUN, with a count of the images that have borrowed it.
 pub(crate) struct Lender {
     pub(crate) claim: Arc<Claim>,
-    /// The loans, and whether another program has opened the LUN exclusively.
-    state: Mutex<(usize, bool)>,
+    state: Mutex<State>,
 }
 
-/// While it exists, tables may refer to the LUN.
-pub(crate) struct Loan(Arc<Lender>);
+#[derive(Default)]
+struct State {
+    loans: usize,
+    /// The last attempt to reclaim the LUN failed, and has been logged.
+    is_claim_lost: bool,
+}
+
+/// Tables may refer to the LUN for as long as this value exists.
+pub(crate) struct Loan {
+    lender: Arc<Lender>,
+}
 
 impl Lender {
     pub(crate) fn new(claim: Arc<Claim>) -> Arc<Self> {
@@ -21,29 +30,29 @@ impl Lender {
 
     pub(crate) fn lend(self: &Arc<Self>) -> Loan {
         let mut state = self.state.lock();
-        state.0 += 1;
+        state.loans += 1;
         self.claim.hand_over();
-        Loan(Arc::clone(self))
+        Loan { lender: Arc::clone(self) }
     }
 
-    /// Claims the LUN again, unless it is inherited or claimed. Returns `false` if another program has it, perhaps only for a moment.
-    pub(crate) fn claim_again(&self) -> bool {
+    /// Reclaims the LUN, unless the claim is on loan or already held. Returns `false` if another process holds it, perhaps only briefly.
+    pub(crate) fn reclaim(&self) -> bool {
         let mut state = self.state.lock();
-        let result = if state.0 > 0 { Ok(true) } else { self.claim.take_back() };
-        let was_lost = std::mem::replace(&mut state.1, !matches!(result, Ok(true)));
+        let result = if state.loans > 0 { Ok(true) } else { self.claim.take_back() };
+        let was_lost = std::mem::replace(&mut state.is_claim_lost, !matches!(result, Ok(true)));
         match result {
             Ok(true) => {}
             _ if was_lost => {}
-            Ok(false) => tracing::error!("another program has opened the LUN exclusively; end it: it may destroy data"),
-            Err(e) => tracing::error!(error = %e, "cannot claim the LUN again"),
+            Ok(false) => tracing::error!("another process has opened the LUN exclusively; stop it, because it may destroy data"),
+            Err(e) => tracing::error!(error = %e, "cannot reclaim the LUN"),
         }
-        !state.1
+        !state.is_claim_lost
     }
 }
 
 impl Drop for Loan {
     fn drop(&mut self) {
-        self.0.state.lock().0 -= 1;
-        self.0.claim_again();
+        self.lender.state.lock().loans -= 1;
+        self.lender.reclaim();
     }
 }

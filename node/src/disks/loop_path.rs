@@ -1,10 +1,12 @@
-//! The loop device of an attached disk. A child process sets it up: a daemon that waits for its own mount could not end when it is killed.
+//! The loop device of an attached image. A helper process sets it up, because a daemon that is blocked on its own mount cannot exit when it is
+//! killed.
 //!
-//! The child opens the file through a copy of the mount that is in no mount table. So the loop device does not make the mount point busy.
+//! The helper opens the image through a detached clone of the mount (`open_tree`), so the loop device does not keep the mount point busy.
 
+use crate::disks::error::AttachError;
 use luna_format::Ino;
 use luna_lun::loop_device;
-use luna_lun::mapper::{self, Chunk, split_number};
+use luna_lun::mapper::{self, Segment, split_number};
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::OpenTreeFlags;
 use std::fs::File;
@@ -15,105 +17,104 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// The hidden command of `luna` that calls [`serve`].
+/// The hidden `luna` subcommand that calls [`serve`].
 pub const COMMAND: &str = "loop-device";
 
-/// Begins the line of a child that has succeeded.
-const MADE: &str = "\0";
+/// The helper prints one line: this prefix and the device's path, or else an error message.
+const SUCCESS_PREFIX: &str = "\0";
 
-/// The file for a loop device.
+/// The image that backs a loop device.
 #[derive(Debug)]
-pub struct Wanted<'a> {
+pub struct BackingFile<'a> {
     /// The mount point.
     pub dir: &'a Path,
-    /// The file below it.
+    /// The image's path relative to the mount point.
     pub path: &'a str,
-    /// `MAJOR:MINOR` of its file system.
+    /// The `MAJOR:MINOR` of the mount.
     pub file_system: &'a str,
-    /// Its inode number.
+    /// The image's inode number.
     pub ino: Ino,
-    /// The size of a sector.
+    /// The logical block size of the loop device.
     pub sector_bytes: u32,
 }
 
-/// A loop device. It ends when this value is dropped and no table uses it. Then another file can get its number.
+/// An open loop device. The kernel frees it once this value is dropped and no table refers to it, and may then reuse its number.
 pub(crate) struct LoopPath {
-    _open: File,
-    /// All of the device.
-    pub(crate) whole: Chunk,
+    _device: File,
+    /// The whole device.
+    pub(crate) segment: Segment,
 }
 
 impl LoopPath {
-    /// Waits for other hosts.
-    pub(crate) fn open(wanted: &Wanted<'_>) -> Result<Self, String> {
-        // this also finds the program after an upgrade has replaced its file
+    /// Sets up a loop device. May wait for other hosts.
+    pub(crate) fn open(backing: &BackingFile<'_>) -> Result<Self, AttachError> {
+        // /proc/self/exe works even after an upgrade has replaced the binary.
         let mut command = Command::new("/proc/self/exe");
-        command.arg0("luna").args([COMMAND, "--"]).arg(wanted.dir).args([wanted.path, wanted.file_system]);
-        command.args([wanted.ino.to_string(), wanted.sector_bytes.to_string()]);
+        command.arg0("luna").args([COMMAND, "--"]).arg(backing.dir).args([backing.path, backing.file_system]);
+        command.args([backing.ino.to_string(), backing.sector_bytes.to_string()]);
         let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
-        let mut child = child.map_err(|e| format!("cannot start a process: {e}"))?;
-        let said = child.stdout.take().and_then(|said| BufReader::new(said).lines().next()?.ok());
-        let way = Self::take(said.as_deref().unwrap_or("the process for its loop device has failed"));
-        // closes its input first
+        let mut child = child.map_err(AttachError::HelperSpawn)?;
+        let reply = child.stdout.take().and_then(|stdout| BufReader::new(stdout).lines().next()?.ok());
+        let loop_path = Self::from_reply(reply.as_deref().unwrap_or("the helper process for the loop device failed"));
+        // `wait` closes the helper's stdin, which makes it exit.
         let _ = child.wait();
-        way
+        loop_path
     }
 
-    fn take(said: &str) -> Result<Self, String> {
-        let path = said.strip_prefix(MADE).ok_or(said)?;
-        let (open, meta) =
-            File::open(path).and_then(|open| open.metadata().map(|meta| (open, meta))).map_err(|e| format!("{path}: {e}"))?;
-        let device = split_number(meta.rdev());
-        let sectors = mapper::property(device, "size").filter(|sectors| *sectors > 0).ok_or("its loop device has no size")?;
-        Ok(Self { _open: open, whole: Chunk { sectors, device, at: 0 } })
+    fn from_reply(reply: &str) -> Result<Self, AttachError> {
+        let path = reply.strip_prefix(SUCCESS_PREFIX).ok_or_else(|| AttachError::Helper(reply.to_owned()))?;
+        let open_error = |cause| AttachError::Io { action: "open", path: path.into(), cause };
+        let file = File::open(path).map_err(open_error)?;
+        let device = split_number(file.metadata().map_err(open_error)?.rdev());
+        let sectors = mapper::property(device, "size").filter(|sectors| *sectors > 0).ok_or(AttachError::LoopSize)?;
+        Ok(Self { _device: file, segment: Segment { sectors, device, offset: 0 } })
     }
 }
 
-/// Runs as the child process. Prints the path of the device or an error, and keeps the device until its input ends.
-pub fn serve(wanted: &Wanted<'_>) {
-    let made = open(wanted)
-        .and_then(|file| loop_device::create(&file, wanted.sector_bytes).map_err(|e| format!("cannot make a loop device: {e}")));
-    match &made {
-        Ok((_, path)) => println!("{MADE}{path}"),
-        Err(why) => println!("{why}"),
+/// The body of the helper process. Prints the device's path or an error, then keeps the device open until stdin is closed.
+pub fn serve(backing: &BackingFile<'_>) {
+    let created = open(backing).and_then(|file| loop_device::create(&file, backing.sector_bytes).map_err(AttachError::LoopSetup));
+    match &created {
+        Ok(device) => println!("{SUCCESS_PREFIX}{}", device.path),
+        Err(error) => println!("{error}"),
     }
     let _ = std::io::stdin().read(&mut [0]);
 }
 
-fn open(wanted: &Wanted<'_>) -> Result<File, String> {
-    let Wanted { dir, path, sector_bytes, .. } = *wanted;
-    let copy = rustix::mount::open_tree(rustix::fs::CWD, dir, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC);
-    let copy = copy.map_err(|e| format!("cannot open {}: {e}", dir.display()))?;
-    // without opening it: its owner may have put something else under that name
+fn open(backing: &BackingFile<'_>) -> Result<File, AttachError> {
+    let BackingFile { dir, path, sector_bytes, .. } = *backing;
+    let mount = rustix::mount::open_tree(rustix::fs::CWD, dir, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC);
+    let mount = mount.map_err(|e| AttachError::Io { action: "open", path: dir.into(), cause: e.into() })?;
+    // O_PATH checks the file without really opening it. Its owner may have put something else under that name.
     let find = |name: PathBuf| {
-        let file = File::from(rustix::fs::openat(&copy, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()).ok()?);
+        let file = File::from(rustix::fs::openat(&mount, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()).ok()?);
         let meta = file.metadata().ok()?;
         let (major, minor) = split_number(meta.dev());
         let file_system = format!("{major}:{minor}");
-        (meta.is_file() && (meta.ino(), &*file_system) == (wanted.ino, wanted.file_system)).then(|| (OwnedFd::from(file), meta.len()))
+        (meta.is_file() && (meta.ino(), &*file_system) == (backing.ino, backing.file_system)).then(|| (OwnedFd::from(file), meta.len()))
     };
-    let found = names(dir, path).into_iter().find_map(find);
-    let (found, size) = found.ok_or_else(|| format!("it is not {} any more; try again", dir.join(path).display()))?;
+    let found = candidate_paths(dir, path).into_iter().find_map(find);
+    let (found, size) = found.ok_or_else(|| AttachError::Renamed(dir.join(path)))?;
     if size == 0 {
-        return Err(format!("{path} is empty; give it a size first: truncate -s SIZE FILE"));
+        return Err(AttachError::Empty(path.to_owned()));
     }
     if !size.is_multiple_of(sector_bytes.into()) {
-        return Err(format!("the size of {path} is {size}, not a multiple of {sector_bytes}; round it up first: truncate -s %4096 FILE"));
+        return Err(AttachError::UnalignedSize { path: path.to_owned(), size, sector_bytes });
     }
     let file = File::options().read(true).write(true).custom_flags(libc::O_DIRECT).open(format!("/proc/self/fd/{}", found.as_raw_fd()));
-    file.map_err(|e| format!("cannot open {path}: {e}"))
+    file.map_err(|cause| AttachError::Io { action: "open", path: path.into(), cause })
 }
 
-/// The names below `dir` for which `path` may stand. On the control socket, bytes that are no UTF-8 are replaced.
-fn names(dir: &Path, path: &str) -> Vec<PathBuf> {
-    path.split('/').fold(vec![PathBuf::new()], |above, part| {
-        let below = |above: &PathBuf| -> Vec<PathBuf> {
+/// The paths below `dir` that `path` may denote. There can be several, because the control socket replaces bytes that are not valid UTF-8.
+fn candidate_paths(dir: &Path, path: &str) -> Vec<PathBuf> {
+    path.split('/').fold(vec![PathBuf::new()], |parent, part| {
+        let below = |parent: &PathBuf| -> Vec<PathBuf> {
             if !part.contains(char::REPLACEMENT_CHARACTER) {
-                return vec![above.join(part)];
+                return vec![parent.join(part)];
             }
-            let all = std::fs::read_dir(dir.join(above)).into_iter().flatten().flatten().map(|entry| entry.file_name());
-            all.filter(|name| name.to_string_lossy() == part).map(|name| above.join(name)).collect()
+            let all = std::fs::read_dir(dir.join(parent)).into_iter().flatten().flatten().map(|entry| entry.file_name());
+            all.filter(|name| name.to_string_lossy() == part).map(|name| parent.join(name)).collect()
         };
-        above.iter().flat_map(below).collect()
+        parent.iter().flat_map(below).collect()
     })
 }

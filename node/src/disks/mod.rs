@@ -1,24 +1,28 @@
-//! Files that are block devices (`luna attach`). The kernel serves the blocks that stay where they are; all other requests go through a loop
-//! device to the file.
+//! Attached images: disk images that `luna attach` has made available as block devices.
+//!
+//! A *direct mapping* sends I/O for blocks with a stable location straight to the LUN. All other I/O takes the *loop path*, through a loop
+//! device and FUSE.
 //!
 //! | file | job |
 //! |---|---|
-//! | `table` | the attached disks of a mount |
-//! | `attached_disk` | one of them: its steps and its end |
-//! | `pace` | decides when a step is worth its cost |
-//! | `route` | where the device of the guest leads |
-//! | `shortcut` | the devices that lead past this process, made from one reading of the map |
-//! | `layout` | their tables |
-//! | `loop_path` | the loop device |
+//! | `table` | the attached images of a mount |
+//! | `attached_disk` | the life cycle of one attached image |
+//! | `pace` | decides when remapping is worth its cost |
+//! | `route` | switches the guest's device between the loop path and a direct mapping |
+//! | `direct_mapping` | the devices that bypass the daemon |
+//! | `layout` | computes their tables from the image's extents |
+//! | `loop_path` | sets up the loop device |
 //! | `loan` | lets device-mapper claim the LUN |
+//! | `error` | the errors of all of these |
 //!
-//! The commands, and the thread that watches the disks, are in `commands::attach`.
+//! The commands and the watcher thread are in `commands::attach`.
 
 pub(crate) mod attached_disk;
+mod direct_mapping;
+pub mod error;
 pub mod layout;
 pub(crate) mod loan;
 pub mod loop_path;
 pub(crate) mod pace;
 pub mod route;
-mod shortcut;
 pub(crate) mod table;

@@ -1,63 +1,75 @@
-//! Decides when a step of an attached disk is worth its cost. No I/O, no clock. Only speed and free space depend on it.
+//! Decides when a step of an attached image is worth its cost. No I/O and no clock. Only performance and free space depend on these decisions.
 //!
-//! | step | when |
-//! |---|---|
-//! | a shortcut | enough requests that were no first writes have come through the file to pay for it, and the disk has rested |
-//! | a new shortcut | the same, if the map has changed; at most once a second, and for at most a twentieth of the time |
-//! | flushes through the file | first writes are frequent: each would wait for the journal |
-//! | leave the shortcut | it was taken back; or the guest discards, and only the file gives that space to the volume |
+//! - An image gets a direct mapping once enough I/O, not counting allocating writes, has taken the loop path to pay for it, and its backoff has
+//!   expired.
+//! - The mapping is rebuilt under the same conditions if the extents have changed, at most once per second and for at most 5% of the time.
+//! - Flushes take the loop path while allocating writes are frequent, because each of those would otherwise wait for the journal.
+//! - The mapping is removed after it was revoked, and while the guest discards: only a discard on the loop path returns space to the volume.
 
 use crate::disks::route::Flushes;
 use luna_fs::file::Served;
 use std::time::Duration;
 
-const SECOND: Duration = Duration::from_secs(1);
-/// Requests through the file that cost about as much as a shortcut, and the chunks that cost as much as one more request.
-const ENOUGH: i64 = 128;
-const CHUNKS_PER_REQUEST: usize = 50;
-/// A first write counts as a change when it begins, and as a request when it ends.
-const IN_FLIGHT: i64 = 128;
-/// Rest after a shortcut was left. It doubles up to a second, and is short again after [`PEACE`].
-const MIN_REST: Duration = Duration::from_millis(50);
-const PEACE: Duration = Duration::from_secs(10);
-/// Rest after an error, and the longest one between two shortcuts.
-const MAX_REST: Duration = Duration::from_secs(30);
-/// Steps and discards may each take this part of the time.
-const SHARE: u32 = 20;
-/// First writes in a second from which on flushes go through the file, and below which they go to the LUN again.
-const MANY_CHANGES: u64 = 16;
-const FEW_CHANGES: u64 = 4;
-/// After a discard, more are expected for this time. Time for them is saved up to the second value.
-const DISCARD_WAIT: Duration = Duration::from_secs(2);
-const DISCARD_TIME: Duration = Duration::from_secs(60);
+/// Building a direct mapping costs about as much as this many I/Os on the loop path, so wait for that many.
+const MIN_IOS_BEFORE_REMAP: i64 = 128;
+/// Mapping this many segments costs about as much as one more I/O.
+const SEGMENTS_PER_IO: usize = 50;
+/// An allocating write counts as a change when it starts, but as an I/O only when it completes. The difference can reach this value.
+const MAX_WRITES_IN_FLIGHT: i64 = 128;
+/// The delay before an unmapped image is mapped again. It doubles each time, up to [`MAX_BACKOFF`].
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+/// The backoff returns to its minimum if the previous unmapping was at least this long ago.
+const BACKOFF_RESET: Duration = Duration::from_secs(10);
+/// The delay after a failed step.
+const ERROR_BACKOFF: Duration = Duration::from_secs(30);
+/// The delay before a failed unmapping is retried.
+const STUCK_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MIN_REMAP_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_REMAP_INTERVAL: Duration = Duration::from_secs(30);
+/// Remapping and discards may each take one part in this many of the elapsed time.
+const TIME_BUDGET_DIVISOR: u32 = 20;
+/// The interval over which allocating writes are counted.
+const CHANGE_WINDOW: Duration = Duration::from_secs(1);
+/// At this many allocating writes per window, flushes switch to the loop path.
+const CHANGES_HIGH_WATERMARK: u64 = 16;
+/// Below this many allocating writes per window, flushes switch back to the LUN.
+const CHANGES_LOW_WATERMARK: u64 = 4;
+/// After a discard, the image stays on the loop path for this long, because more discards are likely.
+const DISCARD_HOLD: Duration = Duration::from_secs(2);
+/// The longest burst of discards for which unused time budget can accumulate.
+const MAX_DISCARD_DEBT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    Build(Flushes),
+    Remap(Flushes),
     SendFlushes(Flushes),
-    Leave,
+    Unmap,
 }
 
-/// How a step has ended.
+/// The result of a step.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Outcome {
-    /// The disk has a new shortcut with so many chunks, which took so long.
-    Built(usize, Duration),
-    Sent,
-    Left,
-    /// The disk has left its shortcut after an error.
+    /// The image has a new direct mapping.
+    Remapped {
+        segments: usize,
+        took: Duration,
+    },
+    FlushesRerouted,
+    Unmapped,
+    /// The step failed, and the direct mapping was removed.
     Failed,
-    /// It could not leave.
+    /// The direct mapping could not be removed.
     Stuck,
 }
 
-/// What is known of a disk at one moment.
+/// The state of an image at one moment.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Seen {
+pub(crate) struct Sample {
     pub(crate) now: Duration,
     pub(crate) served: Served,
-    /// Discards that went to the LUN since the last look.
-    pub(crate) discards: u64,
+    /// The discards that went straight to the LUN since the previous sample.
+    pub(crate) direct_discards: u64,
     pub(crate) is_direct: bool,
     pub(crate) may_be_direct: bool,
 }
@@ -65,105 +77,131 @@ pub(crate) struct Seen {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum State {
     #[default]
-    Slow,
+    LoopPath,
     Direct(Flushes),
     Stuck,
 }
 
+/// The current [`CHANGE_WINDOW`].
 #[derive(Debug, Default)]
-pub(crate) struct Pace {
+struct Window {
+    start: Duration,
+    changes_at_start: u64,
+    changes_at_previous_start: u64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Pacer {
     state: State,
-    /// A step is being made.
+    /// The step in progress.
     step: Option<Step>,
-    last: Seen,
-    /// Requests through the file that a new shortcut would probably have served, less its price in chunks.
-    needless: i64,
-    /// Changes that the shortcut certainly has.
-    mapped: u64,
+    last: Sample,
+    /// I/Os on the loop path that a new direct mapping would probably have served, minus the cost of its segments.
+    avoidable_ios: i64,
+    /// The number of changes that the direct mapping is known to include.
+    mapped_changes: u64,
     not_before: Duration,
-    rest: Duration,
-    left_at: Duration,
-    /// When this second began, and the changes at the beginning of it and of the one before.
-    second: (Duration, u64, u64),
+    backoff: Duration,
+    unmapped_at: Duration,
+    window: Window,
     has_many_changes: bool,
     discards_until: Duration,
-    /// Time that the disk was slow for discards, less its share.
+    /// The time spent on the loop path because of discards, minus the budget for it.
     discard_debt: Duration,
 }
 
-impl Pace {
-    /// The step to make now. [`Self::ended`] must follow it.
-    pub(crate) fn look(&mut self, seen: Seen) -> Option<Step> {
-        self.note(seen);
+impl Pacer {
+    /// Returns the step to run now. The caller must report its outcome to [`Self::finish_step`].
+    pub(crate) fn next_step(&mut self, sample: Sample) -> Option<Step> {
+        let last = std::mem::replace(&mut self.last, sample);
+        self.track_ios(&sample, &last);
+        self.track_discards(&sample, &last);
         if self.step.is_some() {
             return None;
         }
         let flushes = if self.has_many_changes { Flushes::ToFile } else { Flushes::ToLun };
-        let may_be_direct = seen.may_be_direct && seen.now >= self.discards_until;
-        let is_worth = self.needless >= ENOUGH && seen.now >= self.not_before;
+        let may_be_direct = sample.may_be_direct && sample.now >= self.discards_until;
+        let is_worthwhile = self.avoidable_ios >= MIN_IOS_BEFORE_REMAP && sample.now >= self.not_before;
         self.step = match self.state {
-            State::Slow => (may_be_direct && is_worth).then_some(Step::Build(flushes)),
-            State::Stuck => (seen.now >= self.not_before).then_some(Step::Leave),
-            State::Direct(_) if !may_be_direct || !seen.is_direct => Some(Step::Leave),
-            State::Direct(_) if is_worth && seen.served.changes > self.mapped => Some(Step::Build(flushes)),
-            State::Direct(now) => (now != flushes).then_some(Step::SendFlushes(flushes)),
+            State::LoopPath => (may_be_direct && is_worthwhile).then_some(Step::Remap(flushes)),
+            State::Stuck => (sample.now >= self.not_before).then_some(Step::Unmap),
+            State::Direct(_) if !may_be_direct || !sample.is_direct => Some(Step::Unmap),
+            State::Direct(_) if is_worthwhile && sample.served.changes > self.mapped_changes => Some(Step::Remap(flushes)),
+            State::Direct(current) => (current != flushes).then_some(Step::SendFlushes(flushes)),
         };
-        if matches!(self.step, Some(Step::Build(_))) {
-            // the newest ones may still be in flight
-            self.mapped = self.second.2;
+        if matches!(self.step, Some(Step::Remap(_))) {
+            // More recent changes may still be in flight, so the new mapping may miss them.
+            self.mapped_changes = self.window.changes_at_previous_start;
         }
         self.step
     }
 
-    fn note(&mut self, seen: Seen) {
-        let (Seen { now, served, .. }, last) = (seen, std::mem::replace(&mut self.last, seen));
-        let requests = served.requests.saturating_sub(last.served.requests) as i64;
+    fn track_ios(&mut self, sample: &Sample, last: &Sample) {
+        let Sample { now, served, .. } = *sample;
+        let ios = served.requests.saturating_sub(last.served.requests) as i64;
         let changes = served.changes.saturating_sub(last.served.changes) as i64;
-        self.needless = (self.needless + requests - changes).max(self.needless.min(-IN_FLIGHT));
-        let recent = served.changes.saturating_sub(self.second.1);
-        self.has_many_changes |= recent >= MANY_CHANGES;
-        if now >= self.second.0 + SECOND {
-            self.has_many_changes &= recent >= FEW_CHANGES;
-            self.second = (now, served.changes, self.second.1);
-        }
-        self.discard_debt = self.discard_debt.saturating_sub(now.saturating_sub(last.now) / SHARE);
-        let longer = (now + DISCARD_WAIT).saturating_sub(self.discards_until.max(now));
-        // a burst that could not be followed to its end is not begun
-        let limit = if now < self.discards_until { DISCARD_TIME } else { DISCARD_TIME - DISCARD_WAIT };
-        if (seen.discards > 0 || served.discards > last.served.discards) && self.discard_debt + longer <= limit {
-            (self.discards_until, self.discard_debt) = (now + DISCARD_WAIT, self.discard_debt + longer);
+        self.avoidable_ios = (self.avoidable_ios + ios - changes).max(self.avoidable_ios.min(-MAX_WRITES_IN_FLIGHT));
+        let recent_changes = served.changes.saturating_sub(self.window.changes_at_start);
+        self.has_many_changes |= recent_changes >= CHANGES_HIGH_WATERMARK;
+        if now >= self.window.start + CHANGE_WINDOW {
+            self.has_many_changes &= recent_changes >= CHANGES_LOW_WATERMARK;
+            self.window = Window { start: now, changes_at_start: served.changes, changes_at_previous_start: self.window.changes_at_start };
         }
     }
 
-    /// Whether the last step has left the disk in a shortcut.
+    fn track_discards(&mut self, sample: &Sample, last: &Sample) {
+        let now = sample.now;
+        self.discard_debt = self.discard_debt.saturating_sub(now.saturating_sub(last.now) / TIME_BUDGET_DIVISOR);
+        let extension = (now + DISCARD_HOLD).saturating_sub(self.discards_until.max(now));
+        // Starting a new hold needs extra budget, so that a burst of discards is not cut off right after it begins.
+        let limit = if now < self.discards_until { MAX_DISCARD_DEBT } else { MAX_DISCARD_DEBT - DISCARD_HOLD };
+        let has_discarded = sample.direct_discards > 0 || sample.served.discards > last.served.discards;
+        if has_discarded && self.discard_debt + extension <= limit {
+            self.discards_until = now + DISCARD_HOLD;
+            self.discard_debt += extension;
+        }
+    }
+
+    /// Whether the image had a direct mapping after the last step.
     pub(crate) fn is_direct(&self) -> bool {
         matches!(self.state, State::Direct(_))
     }
 
-    /// The step has ended.
-    pub(crate) fn ended(&mut self, now: Duration, outcome: Outcome) {
+    /// Records the outcome of the step in progress.
+    pub(crate) fn finish_step(&mut self, now: Duration, outcome: Outcome) {
         let step = self.step.take();
-        self.set(now, step, outcome);
+        self.record(now, step, outcome);
     }
 
-    /// The disk has left its shortcut without a step, or could not.
-    pub(crate) fn interrupted(&mut self, now: Duration, outcome: Outcome) {
-        self.set(now, None, outcome);
+    /// Records an attempt to unmap the image outside a step.
+    pub(crate) fn interrupt(&mut self, now: Duration, outcome: Outcome) {
+        self.record(now, None, outcome);
     }
 
-    fn set(&mut self, now: Duration, step: Option<Step>, outcome: Outcome) {
+    fn record(&mut self, now: Duration, step: Option<Step>, outcome: Outcome) {
         match (outcome, step) {
-            (Outcome::Built(chunks, took), Some(Step::Build(flushes))) => {
-                (self.state, self.needless) = (State::Direct(flushes), -((chunks / CHUNKS_PER_REQUEST) as i64));
-                self.not_before = now + (took * SHARE).clamp(SECOND, MAX_REST);
+            (Outcome::Remapped { segments, took }, Some(Step::Remap(flushes))) => {
+                self.state = State::Direct(flushes);
+                self.avoidable_ios = -((segments / SEGMENTS_PER_IO) as i64);
+                self.not_before = now + (took * TIME_BUDGET_DIVISOR).clamp(MIN_REMAP_INTERVAL, MAX_REMAP_INTERVAL);
             }
-            (Outcome::Sent, Some(Step::SendFlushes(flushes))) => self.state = State::Direct(flushes),
-            (Outcome::Left, _) => {
-                self.rest = if now >= self.left_at + PEACE { MIN_REST } else { (2 * self.rest).clamp(MIN_REST, SECOND) };
-                (self.state, self.needless, self.left_at, self.not_before) = (State::Slow, self.needless.min(0), now, now + self.rest);
+            (Outcome::FlushesRerouted, Some(Step::SendFlushes(flushes))) => self.state = State::Direct(flushes),
+            (Outcome::Unmapped, _) => {
+                let was_quiet = now >= self.unmapped_at + BACKOFF_RESET;
+                self.backoff = if was_quiet { MIN_BACKOFF } else { (2 * self.backoff).clamp(MIN_BACKOFF, MAX_BACKOFF) };
+                self.state = State::LoopPath;
+                self.avoidable_ios = self.avoidable_ios.min(0);
+                self.unmapped_at = now;
+                self.not_before = now + self.backoff;
             }
-            (Outcome::Failed, _) => (self.state, self.not_before) = (State::Slow, now + MAX_REST),
-            _ => (self.state, self.not_before) = (State::Stuck, now + SECOND),
+            (Outcome::Failed, _) => {
+                self.state = State::LoopPath;
+                self.not_before = now + ERROR_BACKOFF;
+            }
+            _ => {
+                self.state = State::Stuck;
+                self.not_before = now + STUCK_RETRY_DELAY;
+            }
         }
     }
 }
@@ -174,30 +212,33 @@ mod tests {
 
     const TICK: Duration = Duration::from_millis(10);
 
-    /// A disk whose steps take no time.
+    /// An image whose steps take no time.
     #[derive(Default)]
     struct Disk {
-        pace: Pace,
-        seen: Seen,
+        pacer: Pacer,
+        sample: Sample,
         direct_ticks: u32,
     }
 
     impl Disk {
-        /// In each tick, so many requests come through the file, so many of them first writes.
+        /// In each tick, `requests` I/Os take the loop path, of which `changes` are allocating writes.
         fn run(&mut self, ticks: u32, (requests, changes): (u64, u64), discards: u64) -> Vec<Step> {
             let tick = |_| {
-                let Self { pace, seen, .. } = self;
-                (seen.now, seen.discards, seen.may_be_direct) = (seen.now + TICK, discards, true);
-                seen.served = Served { requests: seen.served.requests + requests, changes: seen.served.changes + changes, discards: 0 };
-                self.direct_ticks += u32::from(seen.is_direct);
-                let step = pace.look(*seen)?;
-                seen.is_direct = step != Step::Leave;
+                let Self { pacer, sample, .. } = self;
+                sample.now += TICK;
+                sample.direct_discards = discards;
+                sample.may_be_direct = true;
+                sample.served =
+                    Served { requests: sample.served.requests + requests, changes: sample.served.changes + changes, discards: 0 };
+                self.direct_ticks += u32::from(sample.is_direct);
+                let step = pacer.next_step(*sample)?;
+                sample.is_direct = step != Step::Unmap;
                 let outcome = match step {
-                    Step::Build(_) => Outcome::Built(10, TICK),
-                    Step::SendFlushes(_) => Outcome::Sent,
-                    Step::Leave => Outcome::Left,
+                    Step::Remap(_) => Outcome::Remapped { segments: 10, took: TICK },
+                    Step::SendFlushes(_) => Outcome::FlushesRerouted,
+                    Step::Unmap => Outcome::Unmapped,
                 };
-                pace.ended(seen.now, outcome);
+                pacer.finish_step(sample.now, outcome);
                 Some(step)
             };
             (0..ticks).filter_map(tick).collect()
@@ -210,7 +251,7 @@ mod tests {
         assert_eq!(disk.run(1000, (0, 0), 0), []);
         assert_eq!(disk.run(1000, (50, 50), 0), []);
         assert_eq!(disk.run(300, (0, 0), 0), []);
-        assert_eq!(disk.run(10, (50, 0), 0), [Step::Build(Flushes::ToLun)]);
+        assert_eq!(disk.run(10, (50, 0), 0), [Step::Remap(Flushes::ToLun)]);
         assert_eq!(disk.run(1000, (0, 0), 0), []);
         assert_eq!(disk.run(1000, (50, 0), 0), [], "reads of holes");
     }
@@ -221,12 +262,12 @@ mod tests {
         disk.run(3, (50, 0), 0);
         assert_eq!(disk.run(500, (1, 1), 0), [Step::SendFlushes(Flushes::ToFile)]);
         assert_eq!(disk.run(500, (0, 0), 0), [Step::SendFlushes(Flushes::ToLun)]);
-        assert_eq!(disk.run(10, (50, 0), 0), [Step::Build(Flushes::ToLun)], "the new blocks are used");
+        assert_eq!(disk.run(10, (50, 0), 0), [Step::Remap(Flushes::ToLun)], "the new blocks are used");
     }
 
     #[test]
     fn a_map_that_changes_all_the_time_is_followed_once_a_second() {
-        assert_eq!(Disk::default().run(1000, (50, 1), 0).iter().filter(|step| matches!(step, Step::Build(_))).count(), 10);
+        assert_eq!(Disk::default().run(1000, (50, 1), 0).iter().filter(|step| matches!(step, Step::Remap(_))).count(), 10);
     }
 
     #[test]
@@ -234,8 +275,8 @@ mod tests {
         let mut disk = Disk::default();
         let mut builds = 0;
         for _ in 0..1000 {
-            builds += disk.run(1, (200, 0), 0).iter().filter(|step| matches!(step, Step::Build(_))).count();
-            disk.seen.is_direct = false;
+            builds += disk.run(1, (200, 0), 0).iter().filter(|step| matches!(step, Step::Remap(_))).count();
+            disk.sample.is_direct = false;
         }
         assert!((10..=15).contains(&builds), "{builds}");
     }
@@ -244,8 +285,8 @@ mod tests {
     fn discards_go_through_the_file_but_not_for_ever() {
         let mut disk = Disk::default();
         disk.run(10, (50, 0), 0);
-        assert_eq!(disk.run(3000, (50, 0), 1), [Step::Leave]);
-        assert_eq!(disk.run(300, (50, 0), 0), [Step::Build(Flushes::ToLun)]);
+        assert_eq!(disk.run(3000, (50, 0), 1), [Step::Unmap]);
+        assert_eq!(disk.run(300, (50, 0), 0), [Step::Remap(Flushes::ToLun)]);
         disk.direct_ticks = 0;
         disk.run(360_000, (50, 0), 1);
         assert!(disk.direct_ticks > 330_000, "{}", disk.direct_ticks);

@@ -1,212 +1,213 @@
-//! Where the device of a guest leads: to the loop device on its file, or into a shortcut. No threads and no clock, so the simulator runs it too.
+//! Switches the guest's device between the loop path and a direct mapping. There are no threads and no clock here, so the simulator runs this
+//! code too.
 //!
-//! One thread at a time makes the *steps* [`Route::build`], [`Route::send_flushes`], [`Route::leave`] and [`Route::grow`]. They wait for requests
-//! through the file, and those may wait for [`Route::take_back`]. So another thread must call that.
+//! [`Route::remap`], [`Route::send_flushes`], [`Route::unmap`] and [`Route::grow`] are *steps*, and only one thread at a time runs a step. A step
+//! waits for I/O on the loop path, which may in turn wait for [`Route::revoke`]. `revoke` must therefore be called from another thread.
 //!
-//! Invariant: while flushes may go straight to the LUN, the route has a [`FlushBypass`].
+//! Invariant: while flushes may go straight to the LUN, the route holds a [`FlushBypass`].
 
-use crate::disks::layout::{Layout, Target};
-pub use crate::disks::shortcut::Create;
-use crate::disks::shortcut::{Access, Regions, Shortcut};
+pub use crate::disks::direct_mapping::CreateDevice;
+use crate::disks::direct_mapping::{Access, DirectMapping, EntryDevices, Regions};
+use crate::disks::error::AttachError;
+use crate::disks::layout::{Layout, LunDevice};
 use luna_fs::error::FsError;
 use luna_fs::file::{AttachedFile, FlushBypass, MoveWatcher};
-use luna_lun::mapper::{Chunk, Counters, Device, Number, Table};
+use luna_lun::mapper::{Counters, Device, MapperError, Segment, Table};
 use luna_lun::{Turn, Waiter, WritePermit};
 use parking_lot::Mutex;
 use std::sync::Arc;
 
-/// Where the flushes of a guest go while its disk has a shortcut.
+/// Where a guest's flushes go while its image has a direct mapping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flushes {
-    /// Straight to the LUN. Each first write waits for the journal instead.
+    /// Straight to the LUN. In exchange, every allocating write waits for the journal.
     ToLun,
-    /// Through the file.
+    /// Through the loop path.
     ToFile,
 }
 
-/// Why a step has failed. [`Route::leave`] must follow.
+/// Why a step failed. The caller must then call [`Route::unmap`].
 #[derive(Debug)]
 pub enum StepError {
-    /// Others need the file or the LUN at the moment, or the file has no data.
+    /// The image or the LUN is contended at the moment, or the image has no written blocks.
     Later,
-    /// The text says why.
-    Failed(String),
+    /// The kernel or the file system returned an error.
+    Failed(AttachError),
 }
 
-impl From<String> for StepError {
-    fn from(why: String) -> Self {
-        Self::Failed(why)
+impl From<MapperError> for StepError {
+    fn from(error: MapperError) -> Self {
+        Self::Failed(error.into())
     }
 }
 
 impl From<FsError> for StepError {
     fn from(error: FsError) -> Self {
-        if matches!(error, FsError::WouldBlock) { Self::Later } else { Self::Failed(error.to_string()) }
+        if matches!(error, FsError::WouldBlock) { Self::Later } else { Self::Failed(error.into()) }
     }
 }
 
-/// The devices of a shortcut to which the device of the guest leads.
+/// The devices that the guest's device may refer to while it uses a direct mapping.
 #[derive(Clone, Copy)]
-struct Entries {
-    reads: Number,
-    writes: Number,
-    lun: Target,
+struct DirectDevices {
+    entry: EntryDevices,
+    lun: LunDevice,
 }
 
-struct Way {
+struct State {
     /// The whole loop device.
-    slow: Chunk,
-    /// `None`: the device of the guest leads to `slow`, and nowhere else.
-    entries: Option<Entries>,
-    bypass: Option<FlushBypass>,
+    loop_segment: Segment,
+    /// `None` if the guest's device maps to nothing but `loop_segment`.
+    direct: Option<DirectDevices>,
+    flush_bypass: Option<FlushBypass>,
 }
 
-/// The ways of one attached disk.
+/// The I/O routing of one attached image.
 pub struct Route {
     file: AttachedFile,
+    /// The guest's device.
     top: Arc<dyn Device>,
-    create: Box<Create>,
-    way: Turn<Way>,
-    /// Oldest first. There are two while one replaces the other.
-    shortcuts: Mutex<Vec<Arc<Shortcut>>>,
+    create: Box<CreateDevice>,
+    state: Turn<State>,
+    /// Oldest first. There are two mappings while one replaces the other.
+    mappings: Mutex<Vec<Arc<DirectMapping>>>,
     waiter: Option<Waiter>,
 }
 
 impl Route {
-    /// `top`, the device of the guest, leads to `slow`, the whole loop device, which the caller must keep. `waiter`: see [`Turn`].
-    pub fn new(file: AttachedFile, (top, slow): (Arc<dyn Device>, Chunk), create: Box<Create>, waiter: Option<Waiter>) -> Self {
-        let way = Turn::new(Way { slow, entries: None, bypass: None }, waiter.clone());
-        Self { file, top, create, way, shortcuts: Mutex::default(), waiter }
+    /// `top` is the guest's device. It must map to `loop_segment`, the whole loop device, which the caller keeps open. For `waiter`, see [`Turn`].
+    pub fn new(file: AttachedFile, top: Arc<dyn Device>, loop_segment: Segment, create: Box<CreateDevice>, waiter: Option<Waiter>) -> Self {
+        let state = Turn::new(State { loop_segment, direct: None, flush_bypass: None }, waiter.clone());
+        Self { file, top, create, state, mappings: Mutex::default(), waiter }
     }
 
-    /// The file.
+    /// The image file.
     pub fn file(&self) -> &AttachedFile {
         &self.file
     }
 
-    /// Makes a shortcut from the present map, instead of the old one. Returns the number of its chunks. Waits for other hosts.
+    /// Builds a direct mapping from the current extents, and replaces the old one. Returns the number of segments. May wait for other hosts.
     ///
-    /// `permit` is called before a table refers to the LUN.
+    /// `permit` is called before any new table refers to the LUN.
     ///
     /// # Errors
     /// See [`StepError`].
-    pub fn build(
+    pub fn remap(
         &self,
-        lun: Target,
+        lun: LunDevice,
         flushes: Flushes,
         permit: impl FnOnce() -> Result<Option<WritePermit>, StepError>,
     ) -> Result<usize, StepError> {
-        let mut way = self.way.take();
-        let regions = Arc::new(Regions::new(way.slow.sectors));
+        let mut state = self.state.take();
+        let regions = Arc::new(Regions::new(state.loop_segment.sectors));
         let mut file = self.file.passthrough(&(Arc::clone(&regions) as Arc<dyn MoveWatcher>))?;
-        let layout = Layout::new(&file.take_runs(), way.slow, lun.granule);
-        if layout.chunks() == 0 || file.is_wanted() {
+        let layout = Layout::new(&file.take_runs(), state.loop_segment, lun.min_io_blocks);
+        if layout.segment_count() == 0 || file.is_wanted() {
             return Err(StepError::Later);
         }
-        let access = Access { file, lun: permit()?, counted: Counters::default() };
-        let new = Arc::new(Shortcut::begin((access, layout, regions), lun.device, &*self.create, self.waiter.clone())?);
-        self.shortcuts.lock().push(Arc::clone(&new));
-        let (reads, writes) = new.complete(&*self.create)?;
-        self.lead_to(&mut way, Entries { reads, writes, lun }, flushes)?;
-        self.end_oldest(1)?;
-        Ok(new.chunks())
+        let access = Access { file, lun: permit()?, reported: Counters::default() };
+        let new = Arc::new(DirectMapping::new(access, layout, regions, lun.device, &*self.create, self.waiter.clone())?);
+        self.mappings.lock().push(Arc::clone(&new));
+        let entry = new.create_upper_devices(&*self.create)?;
+        self.activate(&mut state, DirectDevices { entry, lun }, flushes)?;
+        self.remove_mappings(1)?;
+        Ok(new.segment_count())
     }
 
-    /// Changes the way of the flushes.
+    /// Changes where flushes go.
     ///
     /// # Errors
     /// See [`StepError`].
     pub fn send_flushes(&self, flushes: Flushes) -> Result<(), StepError> {
-        let mut way = self.way.take();
-        way.entries.map_or(Ok(()), |entries| self.lead_to(&mut way, entries, flushes))
+        let mut state = self.state.take();
+        state.direct.map_or(Ok(()), |direct| self.activate(&mut state, direct, flushes))
     }
 
-    fn lead_to(&self, way: &mut Way, entries: Entries, flushes: Flushes) -> Result<(), StepError> {
-        // the kernel wants the device for flushes to be as large as the disk
-        let flushes = if entries.lun.sectors < way.slow.sectors { Flushes::ToFile } else { flushes };
-        if flushes == Flushes::ToLun && way.bypass.is_none() {
-            way.bypass = Some(self.file.bypass_flushes()?);
+    /// Points the guest's device at a direct mapping.
+    fn activate(&self, state: &mut State, direct: DirectDevices, flushes: Flushes) -> Result<(), StepError> {
+        let sectors = state.loop_segment.sectors;
+        // The kernel requires the flush device to be at least as large as the image.
+        let flushes = if direct.lun.sectors < sectors { Flushes::ToFile } else { flushes };
+        if flushes == Flushes::ToLun && state.flush_bypass.is_none() {
+            state.flush_bypass = Some(self.file.bypass_flushes()?);
         }
-        way.entries = Some(entries);
-        let (Entries { reads, writes, lun }, sectors) = (entries, way.slow.sectors);
-        self.top.swap(&Table::Split {
-            sectors,
-            reads,
-            writes,
-            flushes: if flushes == Flushes::ToLun { lun.device } else { way.slow.device },
-        })?;
+        state.direct = Some(direct);
+        let EntryDevices { reads, writes } = direct.entry;
+        let flush_device = if flushes == Flushes::ToLun { direct.lun.device } else { state.loop_segment.device };
+        self.top.swap(&Table::Split { sectors, reads, writes, flushes: flush_device })?;
         if flushes == Flushes::ToFile {
-            way.bypass = None;
+            state.flush_bypass = None;
         }
         Ok(())
     }
 
-    /// Sends all requests through the file, and ends all shortcuts. Then no device uses the LUN.
+    /// Sends all I/O through the loop path, and removes all direct mappings. Afterwards, no device refers to the LUN.
     ///
     /// # Errors
-    /// The kernel has refused a table. Call it again.
-    pub fn leave(&self) -> Result<(), String> {
-        let mut way = self.way.take();
-        if way.entries.is_some() {
-            self.top.swap(&Table::Linear(vec![way.slow])).or_else(|e| if self.top.is_gone() { Ok(()) } else { Err(e) })?;
+    /// The kernel rejected a table. The caller must retry.
+    pub fn unmap(&self) -> Result<(), MapperError> {
+        let mut state = self.state.take();
+        if state.direct.is_some() {
+            self.top.swap(&Table::Linear(vec![state.loop_segment])).or_else(|e| if self.top.is_gone() { Ok(()) } else { Err(e) })?;
         }
-        (way.entries, way.bypass) = (None, None);
-        self.end_oldest(0)
+        state.direct = None;
+        state.flush_bypass = None;
+        self.remove_mappings(0)
     }
 
-    /// After [`Self::leave`]: uses this loop device from now on. It lies on the same file.
+    /// Switches to a larger loop device on the same image. Call [`Self::unmap`] first.
     ///
     /// # Errors
-    /// The kernel has refused the table.
-    pub fn grow(&self, slow: Chunk) -> Result<(), String> {
-        let mut way = self.way.take();
-        self.top.swap(&Table::Linear(vec![slow]))?;
-        way.slow = slow;
+    /// The kernel rejected the table.
+    pub fn grow(&self, loop_segment: Segment) -> Result<(), MapperError> {
+        let mut state = self.state.take();
+        self.top.swap(&Table::Linear(vec![loop_segment]))?;
+        state.loop_segment = loop_segment;
         Ok(())
     }
 
-    /// After [`Self::leave`]: lets the device go on if an administrator has suspended it.
+    /// Resumes the guest's device after an administrator has suspended it. Call [`Self::unmap`] first.
     ///
     /// # Errors
-    /// The kernel has refused the table.
-    pub fn resume(&self) -> Result<(), String> {
-        let way = self.way.take();
-        self.top.swap(&Table::Linear(vec![way.slow]))
+    /// The kernel rejected the table.
+    pub fn resume(&self) -> Result<(), MapperError> {
+        let state = self.state.take();
+        self.top.swap(&Table::Linear(vec![state.loop_segment]))
     }
 
-    /// Ends all shortcuts but the newest `kept`.
-    fn end_oldest(&self, kept: usize) -> Result<(), String> {
-        for old in self.all().iter().rev().skip(kept) {
-            old.end()?;
-            self.shortcuts.lock().retain(|other| !Arc::ptr_eq(other, old));
+    /// Removes all direct mappings except the newest `keep`.
+    fn remove_mappings(&self, keep: usize) -> Result<(), MapperError> {
+        for old in self.mappings().iter().rev().skip(keep) {
+            old.remove()?;
+            self.mappings.lock().retain(|other| !Arc::ptr_eq(other, old));
         }
         Ok(())
     }
 
-    fn all(&self) -> Vec<Arc<Shortcut>> {
-        self.shortcuts.lock().clone()
+    fn mappings(&self) -> Vec<Arc<DirectMapping>> {
+        self.mappings.lock().clone()
     }
 
-    /// Whether the kernel may use blocks of the file on the LUN.
+    /// Whether the kernel may access the image's blocks on the LUN.
     pub fn is_direct(&self) -> bool {
-        self.shortcuts.lock().iter().any(|shortcut| shortcut.has_access())
+        self.mappings.lock().iter().any(|mapping| mapping.has_access())
     }
 
-    /// Whether others wait for [`Self::take_back`]. Ask it often.
-    pub fn is_wanted(&self) -> bool {
-        self.all().iter().any(|shortcut| shortcut.is_wanted())
+    /// Whether something is waiting for [`Self::revoke`]. The caller must poll this frequently.
+    pub fn needs_revoke(&self) -> bool {
+        self.mappings().iter().any(|mapping| mapping.needs_revoke())
     }
 
-    /// Lets those who wait use the file. The guest goes on through it. Waits only for the LUN.
+    /// Revokes the kernel's direct access, so that waiters can use the image. The guest continues on the loop path. Waits only for the LUN.
     ///
     /// # Errors
-    /// The kernel has refused a table. Call it again.
-    pub fn take_back(&self) -> Result<(), String> {
-        self.all().iter().try_for_each(|shortcut| shortcut.take_back())
+    /// The kernel rejected a table. The caller must retry.
+    pub fn revoke(&self) -> Result<(), MapperError> {
+        self.mappings().iter().try_for_each(|mapping| mapping.revoke())
     }
 
-    /// Tells the file what the kernel has served since the last call. Returns the number of discards among it. Never waits.
-    pub fn count(&self) -> u64 {
-        self.all().iter().map(|shortcut| shortcut.count()).sum()
+    /// Reports the direct I/O since the last call to the file system. Returns the number of new discards. Never blocks.
+    pub fn report_io(&self) -> u64 {
+        self.mappings().iter().map(|mapping| mapping.report_io()).sum()
     }
 }

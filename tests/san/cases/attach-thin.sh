@@ -45,7 +45,7 @@ is "  are in the file" "\[0\]" bash -c "cmp <(dd if=$D bs=1M skip=19 count=1 ifl
 
 luna limit $F --iops 50 >/dev/null
 is "a limit ends the shortcut" "\[0\]" soon bash -c "! dmsetup table $D | grep delay"
-get "$D" >/dev/null 2>&1; is "  and the status says so" "through the file: the disk has a limit" luna status /mnt/h1
+get "$D" >/dev/null 2>&1; is "  and the status says so" "through the file: the image has a limit" luna status /mnt/h1
 is "  and a hypervisor gets the file" "has a limit.*\[1\]" luna attach --direct $F
 luna limit $F --iops none >/dev/null
 dd if=/dev/zero of="$D" bs=1M count=32 oflag=direct status=none

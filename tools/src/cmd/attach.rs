@@ -78,7 +78,7 @@ pub struct LoopDeviceArgs {
 /// Runs as the child process of the daemon.
 pub fn make_loop_device(args: &LoopDeviceArgs) {
     let LoopDeviceArgs { dir, path, file_system, ino, sector_bytes } = args;
-    loop_path::serve(&loop_path::Wanted { dir, path, file_system, ino: *ino, sector_bytes: *sector_bytes });
+    loop_path::serve(&loop_path::BackingFile { dir, path, file_system, ino: *ino, sector_bytes: *sector_bytes });
 }
 
 /// Runs the command.

@@ -1,10 +1,12 @@
-//! One device of device-mapper: creates it, changes its table, removes it.
+//! Creates a device-mapper device, replaces its table and removes it.
 //!
-//! Invariant: the uuid of each device starts with [`PREFIX`], so a later process finds what this one has left.
+//! Invariant: the UUID of every device created here starts with [`UUID_PREFIX`], so that a later process can find stale devices.
 
-use super::call::{self, Header, Kind};
+use super::error::MapperError;
+use super::ioctl::{DM_DEFERRED_REMOVE, DM_SKIP_LOCKFS_FLAG, DM_STATUS_TABLE_FLAG, DM_SUSPEND_FLAG, DmIoctl, UDEV_NO_SCAN};
 use super::table::{Number, Table};
 use crate::kernel::nvme;
+use linux_raw_sys::ioctl::{DM_DEV_CREATE, DM_DEV_REMOVE, DM_DEV_STATUS, DM_DEV_SUSPEND, DM_TABLE_STATUS};
 use rustix::fs::{CWD, FileType, Mode};
 use std::fs::File;
 use std::io;
@@ -13,61 +15,60 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-/// First part of the uuid of each device.
-pub const PREFIX: &str = "LUNA-";
-/// Time for udev to create the node of a new device.
-const UDEV_TIME: Duration = Duration::from_secs(2);
-/// For the udev rules of device-mapper: the event comes from the owner of the device, and no program may look into it.
-pub(super) const NO_SCAN: u32 = 0x4e << 16;
+/// The start of the UUID of every device that belongs to an attached image.
+pub const UUID_PREFIX: &str = "LUNA-";
+/// How long to wait for udev to create a new device's node.
+const UDEV_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_REGIONS_PER_MESSAGE: usize = 256;
 
-/// What a device has done since it exists.
+/// The I/O statistics of a device since its creation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Number, bytes and total nanoseconds of reads.
+    /// The count, bytes and total nanoseconds of reads.
     pub reads: [u64; 3],
-    /// The same of writes.
+    /// The count, bytes and total nanoseconds of writes.
     pub writes: [u64; 3],
-    /// Number of discards.
+    /// The count of discards.
     pub discards: u64,
 }
 
-/// A device of the kernel, or of a simulated one.
+/// A device-mapper device, real or simulated.
 pub trait Device: Send + Sync {
-    /// The number by which tables refer to it.
+    /// The number by which tables refer to the device.
     fn number(&self) -> Number;
 
-    /// Waits for the requests in flight, and goes on with this table. New requests wait meanwhile.
+    /// Waits for the I/O in flight, then activates `table`. New I/O is queued in the meantime.
     ///
     /// # Errors
-    /// The device goes on with its old table, or stands still with one of the two until a call succeeds.
-    fn swap(&self, table: &Table) -> Result<(), String>;
+    /// The device either keeps running with its old table, or stays suspended with one of the two tables until a later call succeeds.
+    fn swap(&self, table: &Table) -> Result<(), MapperError>;
 
-    /// Sends these regions of a [`Table::Switch`] to its second device. Waits for no request.
+    /// Moves these regions of a [`Table::Switch`] to its second path. Does not wait for I/O.
     ///
     /// # Errors
-    /// The kernel has no memory.
-    fn divert(&self, regions: &[u64]) -> Result<(), String>;
+    /// The kernel is out of memory.
+    fn divert(&self, regions: &[u64]) -> Result<(), MapperError>;
 
-    /// `None`: the kernel does not tell.
+    /// The device's statistics, or `None` if they cannot be read.
     fn counters(&self) -> Option<Counters>;
 
-    /// Whether it is certain that the device does not exist. An administrator may have removed it.
+    /// Whether the device is known not to exist. An administrator may have removed it.
     fn is_gone(&self) -> bool;
 
-    /// Removes the device, now or when no program or device uses it any more.
+    /// Removes the device now, or on its last close if it is in use.
     fn remove_when_closed(&self);
 }
 
-/// What the kernel says about a device.
+/// The result of `DM_DEV_STATUS`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Status {
-    /// A program or another device uses it.
+    /// A process or another device has the device open.
     pub is_open: bool,
-    /// Its requests wait.
+    /// The device is suspended, and queues its I/O.
     pub is_suspended: bool,
 }
 
-/// A device of device-mapper. Dropping this value changes nothing. It is found by its uuid: an administrator can change its name.
+/// A handle to a device-mapper device. Dropping it does not remove the device. Ioctls use the UUID, because an administrator can rename a device.
 #[derive(Debug)]
 pub struct MappedDevice {
     name: String,
@@ -77,16 +78,16 @@ pub struct MappedDevice {
 }
 
 impl MappedDevice {
-    /// Creates a device. `id` is never used again on this machine.
+    /// Creates a device and activates `table`. The caller must never reuse `id` on this host.
     ///
     /// # Errors
-    /// The name exists, a program uses a device of the table exclusively, or the kernel lacks a module.
-    pub fn create(name: &str, id: &str, table: &Table) -> Result<Self, String> {
-        let uuid = format!("{PREFIX}{id}");
-        let made = Header::new(name, &uuid).call(Kind::Create).map_err(|e| format!("cannot create the device {name}: {e}"))?;
-        let device = Self { name: name.to_owned(), uuid, number: made.number(), stat: OnceLock::new() };
+    /// The name is taken, a device in the table is open exclusively, or a kernel module is missing.
+    pub fn create(name: &str, id: &str, table: &Table) -> Result<Self, MapperError> {
+        let uuid = format!("{UUID_PREFIX}{id}");
+        let created = DmIoctl::new(name, &uuid).call(DM_DEV_CREATE).map_err(MapperError::ioctl("create", name))?;
+        let device = Self { name: name.to_owned(), uuid, number: created.number(), stat: OnceLock::new() };
         let started = device.swap(table).and_then(|()| match table {
-            // a new switch uses its devices in turns
+            // dm-switch initially assigns regions to its paths round-robin, so map all of them to the first path.
             Table::Switch { sectors, region, .. } if sectors > region => {
                 device.set_regions(&format!(" 0:0 R1,{:x}", (sectors - 1) / region))
             }
@@ -96,26 +97,28 @@ impl MappedDevice {
         Ok(device)
     }
 
-    /// The device with this name. `None`: there is none.
+    /// Looks up a device by name.
     ///
     /// # Errors
-    /// The kernel does not tell.
+    /// `DM_DEV_STATUS` failed.
     pub fn find(name: &str) -> io::Result<Option<Self>> {
-        let found = if_exists(Header::new(name, "").call(Kind::Status))?;
+        let found = if_exists(DmIoctl::new(name, "").call(DM_DEV_STATUS))?;
         Ok(found.map(|found| Self { name: name.to_owned(), uuid: found.uuid(), number: found.number(), stat: OnceLock::new() }))
     }
 
-    /// Its uuid without [`PREFIX`]. `None`: Luna has not made it.
+    /// The UUID without [`UUID_PREFIX`], or `None` if the device does not belong to an attached image.
     pub fn id(&self) -> Option<&str> {
-        self.uuid.strip_prefix(PREFIX)
+        self.uuid.strip_prefix(UUID_PREFIX)
     }
 
-    fn header(&self) -> Header {
-        Header::new("", &self.uuid)
+    fn header(&self) -> DmIoctl {
+        DmIoctl::new("", &self.uuid)
     }
 
-    fn set_regions(&self, words: &str) -> Result<(), String> {
-        self.header().message(&format!("set_region_mappings{words}")).map_err(|e| format!("cannot set the regions of {}: {e}", self.name))
+    fn set_regions(&self, mappings: &str) -> Result<(), MapperError> {
+        self.header()
+            .message(&format!("set_region_mappings{mappings}"))
+            .map_err(MapperError::ioctl("set the region mappings of", &self.name))
     }
 
     /// The device node.
@@ -123,53 +126,58 @@ impl MappedDevice {
         Path::new("/dev/mapper").join(&self.name)
     }
 
-    /// Waits until [`Self::path`] leads to the device. Makes the node if udev does not.
+    fn dev_t(&self) -> u64 {
+        let (major, minor) = self.number;
+        rustix::fs::makedev(major, minor)
+    }
+
+    /// Waits until [`Self::path`] refers to this device. Creates the node if udev does not.
     ///
     /// # Errors
-    /// The node cannot be made.
-    pub fn make_node(&self) -> Result<(), String> {
-        let (path, number, begun) = (self.path(), rustix::fs::makedev(self.number.0, self.number.1), Instant::now());
+    /// The node cannot be created.
+    pub fn make_node(&self) -> Result<(), MapperError> {
+        let path = self.path();
+        let number = self.dev_t();
+        let begun = Instant::now();
         let has_node = || path.metadata().is_ok_and(|meta| meta.rdev() == number);
-        while !has_node() && Path::new("/run/udev/control").exists() && begun.elapsed() < UDEV_TIME {
+        while !has_node() && Path::new("/run/udev/control").exists() && begun.elapsed() < UDEV_TIMEOUT {
             std::thread::sleep(Duration::from_millis(5));
         }
         if has_node() {
             return Ok(());
         }
-        // that of an older device with this name
+        // An earlier device with the same name may have left its node behind.
         let _ = std::fs::remove_file(&path);
         let made = rustix::fs::mknodat(CWD, &path, FileType::BlockDevice, Mode::RUSR | Mode::WUSR, number);
-        made.or_else(|e| if has_node() { Ok(()) } else { Err(format!("cannot make {}: {e}", path.display())) })
+        made.or_else(|e| if has_node() { Ok(()) } else { Err(MapperError::DeviceNode { path: path.clone(), cause: e.into() }) })
     }
 
-    /// `None`: the device does not exist.
+    /// The device's status, or `None` if it does not exist.
     ///
     /// # Errors
-    /// The kernel does not tell.
+    /// `DM_DEV_STATUS` failed.
     pub fn status(&self) -> io::Result<Option<Status>> {
-        let answer = if_exists(self.header().call(Kind::Status))?;
-        Ok(answer.map(|a| Status { is_open: a.open_count > 0, is_suspended: a.flags & call::IS_SUSPENDED != 0 }))
+        let result = if_exists(self.header().call(DM_DEV_STATUS))?;
+        Ok(result.map(|reply| Status { is_open: reply.open_count > 0, is_suspended: reply.flags & DM_SUSPEND_FLAG != 0 }))
     }
 
-    /// Whether a program may have it open.
+    /// Whether the device is open. Returns `true` if that cannot be determined.
     pub fn is_open(&self) -> bool {
         self.status().map_or(true, |status| status.is_some_and(|s| s.is_open))
     }
 
-    /// Removes the device. Succeeds also if it does not exist.
+    /// Removes the device. Succeeds even if it does not exist.
     ///
     /// # Errors
-    /// A program has it open.
+    /// The device is open.
     pub fn remove(&self) -> io::Result<()> {
         self.remove_with(0)
     }
 
     fn remove_with(&self, flags: u32) -> io::Result<()> {
-        if_exists(self.header().with_flags(flags, NO_SCAN).call(Kind::Remove))?;
-        // udev removes only its own links. Another device will get this number.
-        let is_ours = |meta: std::fs::Metadata| {
-            meta.file_type().is_block_device() && meta.rdev() == rustix::fs::makedev(self.number.0, self.number.1)
-        };
+        if_exists(self.header().with_flags(flags, UDEV_NO_SCAN).call(DM_DEV_REMOVE))?;
+        // udev removes only its own links. A node from `make_node` must go too, because the kernel will reuse the device number.
+        let is_ours = |meta: std::fs::Metadata| meta.file_type().is_block_device() && meta.rdev() == self.dev_t();
         if self.path().symlink_metadata().is_ok_and(is_ours) {
             let _ = std::fs::remove_file(self.path());
         }
@@ -182,22 +190,17 @@ impl Device for MappedDevice {
         self.number
     }
 
-    fn swap(&self, table: &Table) -> Result<(), String> {
-        self.header().load(table.lines()).map_err(|e| {
-            let module = match table {
-                Table::Switch { .. } => "; does the kernel have the module dm-switch?",
-                Table::Split { .. } => "; does the kernel have the module dm-delay?",
-                Table::Linear(_) | Table::Error(_) => "",
-            };
-            format!("the kernel refuses a table for {}: {e}{module}", self.name)
-        })?;
-        let resumed = self.header().with_flags(call::NO_FREEZE, NO_SCAN).call(Kind::Resume);
-        resumed.map(drop).map_err(|e| format!("cannot give {} its new table: {e}", self.name))
+    fn swap(&self, table: &Table) -> Result<(), MapperError> {
+        let loaded = self.header().load_table(table.targets());
+        loaded.map_err(|cause| MapperError::TableLoad { name: self.name.clone(), module: table.module(), cause })?;
+        // Without `DM_SUSPEND_FLAG`, `DM_DEV_SUSPEND` suspends the device, swaps the tables and resumes it.
+        let resumed = self.header().with_flags(DM_SKIP_LOCKFS_FLAG, UDEV_NO_SCAN).call(DM_DEV_SUSPEND);
+        resumed.map(drop).map_err(MapperError::ioctl("activate the new table of", &self.name))
     }
 
-    fn divert(&self, regions: &[u64]) -> Result<(), String> {
-        let words = |some: &[u64]| some.iter().map(|region| format!(" {region:x}:1")).collect::<String>();
-        regions.chunks(256).try_for_each(|some| self.set_regions(&words(some)))
+    fn divert(&self, regions: &[u64]) -> Result<(), MapperError> {
+        let mappings = |batch: &[u64]| batch.iter().map(|region| format!(" {region:x}:1")).collect::<String>();
+        regions.chunks(MAX_REGIONS_PER_MESSAGE).try_for_each(|batch| self.set_regions(&mappings(batch)))
     }
 
     fn counters(&self) -> Option<Counters> {
@@ -214,8 +217,8 @@ impl Device for MappedDevice {
     }
 
     fn remove_when_closed(&self) {
-        if let Err(error) = self.remove_with(call::WHEN_CLOSED) {
-            tracing::warn!(device = self.name, %error, "cannot remove a device of an attached disk");
+        if let Err(error) = self.remove_with(DM_DEFERRED_REMOVE) {
+            tracing::warn!(device = self.name, %error, "cannot remove a device of an attached image");
         }
     }
 }
@@ -230,22 +233,22 @@ fn sysfs_dir((major, minor): Number) -> PathBuf {
     format!("/sys/dev/block/{major}:{minor}").into()
 }
 
-fn if_exists(answer: io::Result<Header>) -> io::Result<Option<Header>> {
-    answer.map(Some).or_else(|e| if e.raw_os_error() == Some(libc::ENXIO) { Ok(None) } else { Err(e) })
+fn if_exists(result: io::Result<DmIoctl>) -> io::Result<Option<DmIoctl>> {
+    result.map(Some).or_else(|e| if e.raw_os_error() == Some(libc::ENXIO) { Ok(None) } else { Err(e) })
 }
 
-/// A number of a block device in /sys, such as `size` or `queue/minimum_io_size`.
+/// Reads a numeric sysfs attribute of a block device, such as `size` or `queue/minimum_io_size`.
 pub fn property(device: Number, name: &str) -> Option<u64> {
     std::fs::read_to_string(sysfs_dir(device).join(name)).ok()?.trim().parse().ok()
 }
 
-/// Whether this is a multipath device that returns errors while it has no path.
+/// Whether this is a multipath device that fails I/O instead of queuing it while all paths are down.
 pub fn fails_without_paths(device: Number) -> bool {
     if let Some(paths) = nvme::paths(&sysfs_dir(device)) {
         return nvme::fails_fast(&paths);
     }
-    let answer = Header::of_number(device).with_flags(call::TEXT_OF_TABLE, 0).call_with(Kind::Table, &[0; 1 << 14]);
-    let text = answer.map(|(_, data)| String::from_utf8_lossy(&data).into_owned()).unwrap_or_default();
+    let result = DmIoctl::by_number(device).with_flags(DM_STATUS_TABLE_FLAG, 0).call_with(DM_TABLE_STATUS, &[0; 1 << 14]);
+    let text = result.map(|(_, data)| String::from_utf8_lossy(&data).into_owned()).unwrap_or_default();
     text.contains("multipath\0") && !text.contains("queue_if_no_path")
 }
 

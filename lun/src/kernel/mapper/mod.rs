@@ -1,18 +1,21 @@
-//! Block devices that device-mapper makes of other ones, for `luna attach` and `luna import`.
+//! Device-mapper devices, for `luna attach` and `luna import`.
 //!
 //! | file | job |
 //! |---|---|
-//! | `table` | where a device sends its requests |
-//! | `call` | the calls of the kernel |
-//! | `device` | one device |
-//! | `left` | finds and stops the devices that a killed process has left |
-//! | `view` | a read-only device of parts of other ones, for `luna import` |
+//! | `table` | the tables that Luna loads |
+//! | `ioctl` | the kernel interface |
+//! | `device` | creates, reloads and removes one device |
+//! | `stale` | finds and stops the devices that a killed daemon has left behind |
+//! | `view` | a read-only device assembled from ranges of other devices, for `luna import` |
+//! | `error` | the errors of all of these |
 
-mod call;
 mod device;
-pub mod left;
+mod error;
+mod ioctl;
+pub mod stale;
 mod table;
 pub mod view;
 
-pub use device::{Counters, Device, MappedDevice, PREFIX, Status, fails_without_paths, property};
-pub use table::{Chunk, Number, Table, split_number};
+pub use device::{Counters, Device, MappedDevice, Status, UUID_PREFIX, fails_without_paths, property};
+pub use error::MapperError;
+pub use table::{Number, Segment, Table, split_number};

@@ -1,78 +1,108 @@
-//! The tables of device-mapper that Luna uses: where a device sends each request. Sizes and offsets are in sectors of 512 bytes.
+//! The device-mapper tables that Luna uses. Sizes and offsets are in 512-byte sectors.
 
-/// Major and minor number of a block device.
+/// The major and minor number of a block device.
 pub type Number = (u32, u32);
 
-/// The two parts of a device number as `stat` reports it.
+/// Splits a `dev_t` into its major and minor number.
 pub fn split_number(number: u64) -> Number {
     (rustix::fs::major(number), rustix::fs::minor(number))
 }
 
-/// A part of a device that lies on another device.
+/// A range of a device that maps linearly to another device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Chunk {
-    /// Its length.
+pub struct Segment {
+    /// The length of the range.
     pub sectors: u64,
-    /// The device below.
+    /// The underlying device.
     pub device: Number,
-    /// Where it begins there.
-    pub at: u64,
+    /// The start of the range on the underlying device.
+    pub offset: u64,
 }
 
-/// What a device does with its requests.
+/// Where a device sends its I/O.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Table {
-    /// Chunks, one after the other.
-    Linear(Vec<Chunk>),
-    /// Each region leads to the first device, until [`Device::divert`](crate::mapper::Device::divert) sends it to the second one. Needs `dm-switch`.
+    /// A concatenation of segments.
+    Linear(Vec<Segment>),
+    /// Each region maps to the first path until [`Device::divert`](crate::mapper::Device::divert) moves it to the second. Needs `dm-switch`.
     Switch {
-        /// Size of the device.
+        /// The size of the device.
         sectors: u64,
-        /// Size of a region.
+        /// The size of a region.
         region: u64,
-        /// The two devices.
-        ways: [Number; 2],
+        /// The two underlying devices.
+        paths: [Number; 2],
     },
-    /// Each kind of request has its own device. Needs `dm-delay`. A flush is sent once, however many chunks the other two devices have.
+    /// Sends reads, writes and flushes to separate devices, using `dm-delay` with no delay. A flush is sent once, however many segments the
+    /// other two devices have.
     Split {
-        /// Size of the device.
+        /// The size of the device.
         sectors: u64,
-        /// For reads.
+        /// The device for reads.
         reads: Number,
-        /// For writes and discards.
+        /// The device for writes and discards.
         writes: Number,
-        /// For flushes.
+        /// The device for flushes.
         flushes: Number,
     },
-    /// All requests to a device of this size fail.
+    /// A device of this size that fails all I/O.
     Error(u64),
 }
 
+/// One line of a table, as `dmsetup table` prints it but without the start sector.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Target {
+    pub(super) sectors: u64,
+    pub(super) target_type: &'static str,
+    pub(super) params: String,
+}
+
+impl Target {
+    pub(super) fn linear(segment: &Segment) -> Self {
+        Self { sectors: segment.sectors, target_type: "linear", params: format!("{} {}", format_number(&segment.device), segment.offset) }
+    }
+}
+
+fn format_number((major, minor): &Number) -> String {
+    format!("{major}:{minor}")
+}
+
 impl Table {
-    /// These chunks. Empty ones are left out, and neighbours are joined.
-    pub fn linear(chunks: impl IntoIterator<Item = Chunk>) -> Self {
-        let mut joined: Vec<Chunk> = Vec::new();
-        for chunk in chunks.into_iter().filter(|chunk| chunk.sectors > 0) {
-            match joined.last_mut() {
-                Some(last) if last.device == chunk.device && last.at + last.sectors == chunk.at => last.sectors += chunk.sectors,
-                _ => joined.push(chunk),
+    /// Builds a linear table. Drops empty segments and merges contiguous ones.
+    pub fn linear(segments: impl IntoIterator<Item = Segment>) -> Self {
+        let mut merged: Vec<Segment> = Vec::new();
+        for segment in segments.into_iter().filter(|segment| segment.sectors > 0) {
+            match merged.last_mut() {
+                Some(last) if last.device == segment.device && last.offset + last.sectors == segment.offset => {
+                    last.sectors += segment.sectors
+                }
+                _ => merged.push(segment),
             }
         }
-        Self::Linear(joined)
+        Self::Linear(merged)
     }
 
-    /// The lines for the kernel: length, name of the target, arguments.
-    pub(super) fn lines(&self) -> Vec<(u64, &'static str, String)> {
-        let text = |(major, minor): &Number| format!("{major}:{minor}");
+    pub(super) fn targets(&self) -> Vec<Target> {
         match self {
-            Self::Linear(chunks) => chunks.iter().map(|p| (p.sectors, "linear", format!("{} {}", text(&p.device), p.at))).collect(),
-            Self::Switch { sectors, region, ways: [first, second] } => {
-                vec![(*sectors, "switch", format!("2 {region} 0 {} 0 {} 0", text(first), text(second)))]
+            Self::Linear(segments) => segments.iter().map(Target::linear).collect(),
+            Self::Switch { sectors, region, paths: [first, second] } => {
+                let params = format!("2 {region} 0 {} 0 {} 0", format_number(first), format_number(second));
+                vec![Target { sectors: *sectors, target_type: "switch", params }]
             }
             Self::Split { sectors, reads, writes, flushes } => {
-                vec![(*sectors, "delay", format!("{} 0 0 {} 0 0 {} 0 0", text(reads), text(writes), text(flushes)))]
+                let params = format!("{} 0 0 {} 0 0 {} 0 0", format_number(reads), format_number(writes), format_number(flushes));
+                vec![Target { sectors: *sectors, target_type: "delay", params }]
             }
-            Self::Error(sectors) => vec![(*sectors, "error", String::new())],
+            Self::Error(sectors) => vec![Target { sectors: *sectors, target_type: "error", params: String::new() }],
+        }
+    }
+
+    /// The kernel module that the table needs in addition to `dm_mod`.
+    pub(super) fn module(&self) -> Option<&'static str> {
+        match self {
+            Self::Switch { .. } => Some("dm-switch"),
+            Self::Split { .. } => Some("dm-delay"),
+            Self::Linear(_) | Self::Error(_) => None,
         }
     }
 }
@@ -83,9 +113,9 @@ mod tests {
 
     #[test]
     fn only_neighbours_on_one_device_are_joined() {
-        let chunk = |(sectors, minor, at)| Chunk { sectors, device: (253, minor), at };
-        let table = Table::linear([(16, 7, 800), (24, 7, 816), (0, 7, 5), (8, 3, 840), (8, 3, 856)].map(chunk));
-        let wanted = [(40, "253:7 800"), (8, "253:3 840"), (8, "253:3 856")];
-        assert_eq!(table.lines(), wanted.map(|(sectors, text)| (sectors, "linear", text.to_owned())));
+        let segment = |(sectors, minor, offset)| Segment { sectors, device: (253, minor), offset };
+        let table = Table::linear([(16, 7, 800), (24, 7, 816), (0, 7, 5), (8, 3, 840), (8, 3, 856)].map(segment));
+        let expected = [(40, "253:7 800"), (8, "253:3 840"), (8, "253:3 856")];
+        assert_eq!(table.targets(), expected.map(|(sectors, params)| Target { sectors, target_type: "linear", params: params.to_owned() }));
     }
 }

@@ -1,7 +1,9 @@
-//! The commands for attached disks (`crate::disks`). This file has `attach`.
+//! The commands for attached images (`crate::disks`). This file implements `attach`.
 //!
-//! Invariants: a disk gets a shortcut only if the LUN rejects the writes of a fenced host, because the kernel does not notice that the lease has
-//! expired (`obstacles`). While a program has a disk open, the file system cannot be unmounted (`watcher`).
+//! Invariants:
+//! - An image gets a direct mapping only if the LUN rejects the writes of a fenced host, because the kernel does not notice that the lease has
+//!   expired (`obstacles`).
+//! - While a process has an image's device open, the file system cannot be unmounted (`watcher`).
 
 mod detach;
 mod obstacles;
@@ -11,107 +13,126 @@ mod watcher;
 pub(crate) use detach::{detach, end_all};
 
 use crate::disks::attached_disk::{AttachedDisk, HAS_LIMIT};
-use crate::disks::loop_path::{LoopPath, Wanted};
+use crate::disks::error::AttachError;
+use crate::disks::loop_path::{BackingFile, LoopPath};
 use crate::state::MountState;
 use luna_control::disks::Attachment;
 use luna_control::status;
 use luna_format::Ino;
 use luna_fs::file::OpenFile;
 use luna_fs::mount::Fs;
-use luna_lun::mapper::{Device, MappedDevice, Number, left};
+use luna_lun::mapper::{Device, MappedDevice, MapperError, Number, stale};
 use std::path::Path;
 use std::sync::Arc;
 
-/// Executes `attach INODE PATH`. `only_direct`: fails unless the guest gains by the device; see `obstacles`.
-pub(crate) fn attach(mount: &Arc<MountState>, ino: Ino, path: &str, only_direct: bool) -> Result<Attachment, String> {
-    let fs = mount.fs().ok_or("this host is not a member yet; try again")?;
+struct Attached {
+    disk: Arc<AttachedDisk>,
+    /// The current size of the image, which may be smaller than its device.
+    image_bytes: u64,
+}
+
+/// Executes `attach INODE PATH`. With `only_direct`, fails unless the guest would benefit from the device; see `obstacles`.
+pub(crate) fn attach(mount: &Arc<MountState>, ino: Ino, path: &str, only_direct: bool) -> Result<Attachment, AttachError> {
+    let fs = mount.fs().ok_or(AttachError::NotMember)?;
     if mount.options.read_only {
-        return Err("the volume is mounted read-only".into());
+        return Err(AttachError::ReadOnly);
     }
-    if only_direct && let Some(why) = obstacles::for_shortcuts(mount).or_else(|| obstacles::for_guests(mount)) {
-        return Err(why);
+    if only_direct && let Some(why) = obstacles::for_bypass(mount).or_else(|| obstacles::for_guests(mount)) {
+        return Err(AttachError::NoBypass(why));
     }
-    let file = fs.open_wait(ino, libc::O_WRONLY | libc::O_DIRECT).map_err(|e| format!("cannot open {path}: {e}"))?;
-    let mut file = Some(file);
-    let disk = attach_open(mount, fs, &mut file, (ino, path), only_direct);
+    let file = fs.open_wait(ino, libc::O_WRONLY | libc::O_DIRECT);
+    let mut file = Some(file.map_err(|cause| AttachError::Image { action: "open", path: path.to_owned(), cause })?);
+    let attached = attach_open(mount, fs, &mut file, ino, path, only_direct);
     if let Some(file) = file {
         fs.close_file(file);
     }
-    let (disk, bytes) = disk?;
-    let warning =
-        obstacles::for_shortcuts(mount).or_else(|| disk.obstacle()).map(|why| format!("the device is no faster than the file: {why}"));
-    let is_shorter = || "the file is shorter than its device, which keeps its size until it is detached".to_owned();
-    let warning = (bytes < disk.bytes()).then(is_shorter).or(warning);
+    let Attached { disk, image_bytes } = attached?;
+    let obstacle = obstacles::for_bypass(mount).or_else(|| disk.obstacle());
+    let warning = if image_bytes < disk.bytes() {
+        Some("the image is smaller than its device, which keeps its size until it is detached".to_owned())
+    } else {
+        obstacle.map(|why| format!("kernel bypass is not available, so the device is no faster than the image file: {why}"))
+    };
     Ok(Attachment::Done { device: disk.device.path().display().to_string(), bytes: disk.bytes(), warning })
 }
 
-/// `file` is taken if the disk keeps it. Also returns its size.
+/// Attaches an open image, or grows its device if it is already attached. Takes `file` if a new attachment keeps it open.
 fn attach_open(
     mount: &Arc<MountState>,
     fs: &Arc<Fs>,
     file: &mut Option<Arc<OpenFile>>,
-    (ino, path): (Ino, &str),
+    ino: Ino,
+    path: &str,
     only_direct: bool,
-) -> Result<(Arc<AttachedDisk>, u64), String> {
-    let attached = fs.attach(file.as_deref().ok_or("no file")?).map_err(|e| format!("cannot read {path}: {e}"))?;
+) -> Result<Attached, AttachError> {
+    let attached = fs.attach(file.as_deref().ok_or(AttachError::NotAttached)?);
+    let attached = attached.map_err(|cause| AttachError::Image { action: "read", path: path.to_owned(), cause })?;
     if only_direct && attached.has_limit() {
-        return Err(HAS_LIMIT.into());
+        return Err(AttachError::NoBypass(HAS_LIMIT.into()));
     }
-    let file_system = mount.disks.file_system.get().ok_or("the volume is not mounted yet; try again")?;
+    let file_system = mount.disks.file_system.get().ok_or(AttachError::NotMounted)?;
     let sector_bytes = fs.volume.disk.geometry().block_bytes;
-    // before `changes` is locked: this waits for other hosts
-    let slow = LoopPath::open(&Wanted { dir: &mount.options.dir, path, file_system, ino, sector_bytes })?;
-    let bytes = slow.whole.sectors * 512;
+    // Setting up the loop device may wait for other hosts, so do it before locking `changes`.
+    let loop_path = LoopPath::open(&BackingFile { dir: &mount.options.dir, path, file_system, ino, sector_bytes })?;
+    let image_bytes = loop_path.segment.sectors * 512;
     let change = mount.disks.changes.lock();
     let table = mount.disks.table.lock();
     if table.is_closed {
-        return Err("the volume was unmounted".into());
+        return Err(AttachError::Unmounted);
     }
-    let known = table.disks.get(&ino).map(Arc::clone);
+    let existing = table.disks.get(&ino).map(Arc::clone);
     drop(table);
-    if let Some(disk) = known {
+    if let Some(disk) = existing {
         drop(change);
         if disk.device.is_gone() {
-            return Err("the disk is being detached; try again".into());
+            return Err(AttachError::Detaching);
         }
-        return disk.grow(slow).map(|()| (disk, bytes));
+        disk.grow(loop_path)?;
+        return Ok(Attached { disk, image_bytes });
     }
-    let (volume, owner) = (mount.volume_id.iter().map(|b| format!("{b:02x}")).collect::<String>(), mount.disks.owner());
-    // a new uuid each time, so that nothing acts on the device of a later attachment
-    let id = format!("{volume}-{ino}-{}-{}-{:x}", owner.0, owner.1, luna_lun::boottime_ms());
-    let disk = Arc::new(AttachedDisk::create((path, device_name(&volume, ino, owner)?, id), slow, (file, attached))?);
-    let (mut table, theirs) = (mount.disks.table.lock(), Arc::clone(mount));
-    table.is_watched = table.is_watched || threads::spawn("luna-disks", move || watcher::watch(&theirs));
+    let volume: String = mount.volume_id.iter().map(|b| format!("{b:02x}")).collect();
+    let owner = mount.disks.owner();
+    let (major, minor) = owner;
+    // Each attachment gets a new UUID, so that a late operation cannot hit the device of a later attachment.
+    let id = format!("{volume}-{ino}-{major}-{minor}-{:x}", luna_lun::boottime_ms());
+    let name = device_name(&volume, ino, owner)?;
+    let disk = Arc::new(AttachedDisk::create(path, name, id, loop_path, file, attached)?);
+    let mut table = mount.disks.table.lock();
+    let watched_mount = Arc::clone(mount);
+    table.is_watched = table.is_watched || threads::spawn("luna-disks", move || watcher::watch(&watched_mount));
     if !table.is_watched {
         drop(table);
-        return disk.end(fs).and(Err("cannot start a thread".into()));
+        disk.force_detach(fs)?;
+        return Err(AttachError::NoWatcher);
     }
-    tracing::info!(path, device = %disk.device.path().display(), "attached a disk");
+    tracing::info!(path, device = %disk.device.path().display(), "attached an image");
     table.disks.insert(ino, Arc::clone(&disk));
-    Ok((disk, bytes))
+    Ok(Attached { disk, image_bytes })
 }
 
-/// A name for the device. It depends only on the file: virtual machines migrate, and must find the same disk under it on each host.
-fn device_name(volume: &str, ino: Ino, me: Number) -> Result<String, String> {
+/// Chooses the device's name. It depends only on the image, because a migrating VM must find its disk under the same name on every host.
+fn device_name(volume: &str, ino: Ino, own: Number) -> Result<String, AttachError> {
     let name = format!("luna-{}-{ino}", &volume[..8]);
-    let has_ended =
-        |owner: Number| owner == me || owner == left::owner_of_process(owner.1) && !Path::new(&format!("/proc/{}", owner.1)).exists();
-    // if the volume is mounted twice on this machine, both may attach the file
-    for next in std::iter::once(name.clone()).chain((2..).map(|n| format!("{name}-{n}"))) {
-        let Some(other) = MappedDevice::find(&next).map_err(|e| e.to_string())? else { return Ok(next) };
+    let is_stale = |owner: Number| {
+        let (_, pid) = owner;
+        owner == own || owner == stale::owner_of_process(pid) && !Path::new(&format!("/proc/{pid}")).exists()
+    };
+    // If the volume is mounted twice on this host, both mounts may attach the image. The later one gets a numbered name.
+    for candidate in std::iter::once(name.clone()).chain((2..).map(|n| format!("{name}-{n}"))) {
+        let Some(other) = MappedDevice::find(&candidate).map_err(MapperError::Io)? else { return Ok(candidate) };
         let Some(id) = other.id().filter(|id| id.starts_with(&format!("{volume}-{ino}-"))) else { break };
-        if left::owner(id).is_some_and(has_ended) {
-            let is_open = |_| format!("{} of an earlier mount still exists; end the program that has it open", other.path().display());
-            return other.remove().map(|()| next).map_err(is_open);
+        if stale::owner(id).is_some_and(is_stale) {
+            other.remove().map_err(|cause| AttachError::StaleDevice { device: other.path(), cause })?;
+            return Ok(candidate);
         }
     }
-    Err(format!("another device has the name {name}; remove it"))
+    Err(AttachError::NameTaken(name))
 }
 
-/// The disks for `luna status`.
+/// The attached images, for `luna status`.
 pub(crate) fn status(mount: &MountState) -> Vec<status::AttachedDisk> {
     let disks = mount.disks.all();
     let has_failed = mount.volume().is_none_or(|volume| volume.check_active().is_err());
-    let obstacle = if disks.is_empty() { None } else { obstacles::for_shortcuts(mount) };
+    let obstacle = if disks.is_empty() { None } else { obstacles::for_bypass(mount) };
     disks.iter().map(|(_, disk)| disk.status(has_failed, obstacle.as_deref())).collect()
 }

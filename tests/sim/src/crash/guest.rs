@@ -11,9 +11,9 @@ use luna_format::BLOCK_BYTES;
 use luna_fs::file::{FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, OpenFile};
 use luna_fs::metadata::rule::Rule;
 use luna_fs::{Fs, FsError, op};
-use luna_lun::mapper::{Chunk, Counters, Device, Number, Table};
+use luna_lun::mapper::{Counters, Device, MapperError, Number, Segment, Table};
 use luna_lun::{Disk, Durability, Waiter};
-use luna_node::disks::layout::Target;
+use luna_node::disks::layout::LunDevice;
 use luna_node::disks::route::{Route, StepError};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -56,7 +56,7 @@ struct MappedDevice {
 }
 
 fn add_device(tables: &Tables, table: &Table, broken: Option<Broken>) -> Arc<dyn Device> {
-    let is_packed = matches!(table, Table::Linear(chunks) if chunks.iter().any(|chunk| chunk.device == LUN));
+    let is_packed = matches!(table, Table::Linear(segments) if segments.iter().any(|segment| segment.device == LUN));
     let mut all = tables.lock();
     all.push(table.clone());
     Arc::new(MappedDevice {
@@ -71,7 +71,7 @@ impl Device for MappedDevice {
         (MAPPER, self.minor as u32)
     }
 
-    fn swap(&self, table: &Table) -> Result<(), String> {
+    fn swap(&self, table: &Table) -> Result<(), MapperError> {
         if !self.keeps_table {
             self.tables.lock()[self.minor] = table.clone();
         }
@@ -79,7 +79,7 @@ impl Device for MappedDevice {
     }
 
     /// Only reads pass a switch, and this guest does not read.
-    fn divert(&self, _: &[u64]) -> Result<(), String> {
+    fn divert(&self, _: &[u64]) -> Result<(), MapperError> {
         Ok(())
     }
 
@@ -125,28 +125,28 @@ impl Guest {
             _ => {}
         }
         let file = fs.open_wait(work::lookup(fs, DISK)?, libc::O_RDWR | libc::O_DIRECT)?;
-        let slow = Chunk { sectors: fs.run(|tx| op::getattr(tx, file.ino()))?.size / SECTOR as u64, device: LOOP, at: 0 };
+        let slow = Segment { sectors: fs.run(|tx| op::getattr(tx, file.ino()))?.size / SECTOR as u64, device: LOOP, offset: 0 };
         let tables = Tables::default();
         let (top, theirs) = (add_device(&tables, &Table::Linear(vec![slow]), None), Arc::clone(&tables));
         let create = Box::new(move |_: &str, table: &Table| Ok(add_device(&theirs, table, broken)));
-        let route = Route::new(fs.attach(&file)?, (top, slow), create, Some(waiter));
+        let route = Route::new(fs.attach(&file)?, top, slow, create, Some(waiter));
         Ok(Self { fs: Arc::clone(fs), lun, tables, route, file, broken, counts })
     }
 
     pub(super) fn detach(self) -> Result<(), String> {
-        self.route.leave()?;
+        self.route.unmap().map_err(|e| e.to_string())?;
         drop(self.route);
         self.fs.close_file(self.file);
         Ok(())
     }
 
     pub(super) fn is_wanted(&self) -> bool {
-        self.route.is_wanted()
+        self.route.needs_revoke()
     }
 
     pub(super) fn take_back(&self) -> Result<(), String> {
         self.counts.lock().take_backs += 1;
-        self.route.take_back()
+        self.route.revoke().map_err(|e| e.to_string())
     }
 
     /// Performs an operation, on the device if it is one for that.
@@ -160,16 +160,16 @@ impl Guest {
     }
 
     pub(super) fn step(&self, step: RouteStep) -> Result<(), FsError> {
-        let lun = Target { device: LUN, sectors: SIZE / SECTOR as u64, granule: 1 };
+        let lun = LunDevice { device: LUN, sectors: SIZE / SECTOR as u64, min_io_blocks: 1 };
         let done = match step {
-            RouteStep::Build(flushes) => self.route.build(lun, flushes, || Ok(None)).map(drop),
+            RouteStep::Build(flushes) => self.route.remap(lun, flushes, || Ok(None)).map(drop),
             RouteStep::SendFlushes(flushes) => self.route.send_flushes(flushes),
-            RouteStep::TakeBack => self.route.take_back().map_err(StepError::Failed),
+            RouteStep::TakeBack => self.route.revoke().map_err(StepError::from),
             RouteStep::Leave => Err(StepError::Later),
         };
         match done {
             Ok(()) => Ok(()),
-            Err(StepError::Later) => self.route.leave().map_err(failed),
+            Err(StepError::Later) => self.route.unmap().map_err(failed),
             Err(StepError::Failed(why)) => Err(failed(why)),
         }
     }
@@ -187,13 +187,13 @@ impl Guest {
         }
         match self.table(device) {
             Table::Split { writes, .. } => self.write(writes, at, bytes),
-            Table::Linear(chunks) => {
+            Table::Linear(segments) => {
                 let mut start = 0;
-                for chunk in chunks {
-                    let end = start + chunk.sectors as usize * SECTOR;
+                for segment in segments {
+                    let end = start + segment.sectors as usize * SECTOR;
                     let (from, to) = (at.max(start), (at + bytes.len()).min(end));
                     if from < to {
-                        self.write(chunk.device, chunk.at as usize * SECTOR + from - start, &bytes[from - at..to - at])?;
+                        self.write(segment.device, segment.offset as usize * SECTOR + from - start, &bytes[from - at..to - at])?;
                     }
                     start = end;
                 }

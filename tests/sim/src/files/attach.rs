@@ -24,8 +24,8 @@ use luna_fs::file::OpenFile;
 use luna_fs::metadata::lock_names;
 use luna_fs::{FsError, op};
 use luna_lun::Waiter;
-use luna_lun::mapper::{Chunk, Number, Table};
-use luna_node::disks::layout::Target;
+use luna_lun::mapper::{MapperError, Number, Segment, Table};
+use luna_node::disks::layout::LunDevice;
 use luna_node::disks::route::{Flushes, Route, StepError};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -71,10 +71,10 @@ impl GuestContext {
     fn attach(&self, root: Ino, session: u64, file: &Arc<OpenFile>, rng: &mut Rng) -> Result<(), FsError> {
         let attached = self.fs.attach(file)?;
         let kernel = Kernel::new(self.clone(), (Arc::clone(file), session), rng.u64(..));
-        let slow = Chunk { sectors: CELLS as u64, device: LOOP, at: 0 };
+        let slow = Segment { sectors: CELLS as u64, device: LOOP, offset: 0 };
         let (device, maker) = (kernel.add(&Table::Linear(vec![slow])), Arc::clone(&kernel));
         let (top, waiter): (Number, Waiter) = (device.number(), Arc::new(wait));
-        let route = Route::new(attached, (device, slow), Box::new(move |_: &str, table: &Table| maker.create(table)), Some(waiter));
+        let route = Route::new(attached, device, slow, Box::new(move |_: &str, table: &Table| maker.create(table)), Some(waiter));
         let programs = rng.usize(2..4);
         let (users, is_detached) = (AtomicUsize::new(programs + 1), AtomicBool::new(false));
         let disk = Arc::new(Attachment { host: self.clone(), session, ino: file.ino(), kernel, top, route, users, is_detached });
@@ -108,7 +108,8 @@ impl Attachment {
         self.host.report(JobReport::Device(what));
     }
 
-    fn fail(&self, why: &str) {
+    fn fail(&self, why: impl ToString) {
+        let why = why.to_string();
         if why != REFUSED {
             self.host.report(JobReport::Failed(format!("attached disk {}: {why}", self.ino)));
         }
@@ -195,7 +196,7 @@ impl Attachment {
             if done.is_err() {
                 self.leave();
             }
-            self.route.count();
+            self.route.report_io();
             pause(Pause::Sleep(rng.u64(1..30)));
         }
         self.leave();
@@ -206,9 +207,13 @@ impl Attachment {
         let (before, mut is_fold) = (self.last_change(), false);
         let permit = || {
             is_fold = self.route.is_direct();
-            if self.is_durable(before) { Ok(None) } else { Err(StepError::Failed("the kernel gets a map that is not durable".into())) }
+            if self.is_durable(before) {
+                Ok(None)
+            } else {
+                Err(MapperError::Io(std::io::Error::other("the kernel gets a map that is not durable")).into())
+            }
         };
-        self.route.build(Target { device: LUN, sectors: super::SIZE / CELL as u64, granule: 1 }, flushes, permit)?;
+        self.route.remap(LunDevice { device: LUN, sectors: super::SIZE / CELL as u64, min_io_blocks: 1 }, flushes, permit)?;
         if is_fold {
             self.report(DeviceReport::Folded);
         }
@@ -216,8 +221,8 @@ impl Attachment {
     }
 
     fn leave(&self) {
-        while let Err(why) = self.route.leave() {
-            self.fail(&why);
+        while let Err(why) = self.route.unmap() {
+            self.fail(why);
             pause(Pause::Sleep(1));
         }
         if self.kernel.device_count() != 1 {
@@ -227,14 +232,14 @@ impl Attachment {
 
     fn run_taker(&self, rng: &mut Rng) {
         let is_detached = || self.is_detached.load(Ordering::Relaxed);
-        let is_wanted = || self.route.is_wanted() || self.route.is_direct() && self.host.disk.closed.load(Ordering::Relaxed);
+        let is_wanted = || self.route.needs_revoke() || self.route.is_direct() && self.host.disk.closed.load(Ordering::Relaxed);
         while !is_detached() {
             wait(&|| is_wanted() || is_detached());
             if rng.bool() {
                 pause(Pause::Sleep(rng.u64(1..10)));
             }
             if is_wanted() {
-                self.route.take_back().map_or_else(|why| self.fail(&why), |()| self.report(DeviceReport::TakenBack));
+                self.route.revoke().map_or_else(|why| self.fail(why), |()| self.report(DeviceReport::TakenBack));
             }
         }
     }

@@ -1,6 +1,6 @@
 //! The block devices that the kernel of a host has for one attached disk: device-mapper, the loop device on the file, and the LUN.
 //!
-//! A request runs on a stack until it is complete. It is split where the chunks of a table end, and the parts run at the same time. The
+//! A request runs on a stack until it is complete. It is split where the segments of a table end, and the parts run at the same time. The
 //! loop device calls the production file system. Requests to the LUN need no lease: only a fence stops them.
 
 use super::guest::{GuestContext, newest};
@@ -11,7 +11,7 @@ use crate::Broken;
 use fastrand::Rng;
 use luna_fs::FsError;
 use luna_fs::file::{FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, OpenFile};
-use luna_lun::mapper::{Chunk, Counters, Device, Number, Table};
+use luna_lun::mapper::{Counters, Device, MapperError, Number, Segment, Table};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -54,20 +54,20 @@ impl Request {
         Self { action, at: from as u64, sectors: (to - from) as u64, origin: from as u64, whole_end: to as u64, other_way: None }
     }
 
-    /// Its part in a chunk that begins at `start`, and the device for that part.
-    fn part(&self, start: u64, chunk: Chunk) -> Option<(Number, Self)> {
-        let (from, to) = (self.at.max(start), (self.at + self.sectors).min(start + chunk.sectors));
+    /// Its part in a segment that begins at `start`, and the device for that part.
+    fn part(&self, start: u64, segment: Segment) -> Option<(Number, Self)> {
+        let (from, to) = (self.at.max(start), (self.at + self.sectors).min(start + segment.sectors));
         let (skipped, sectors) = (from - self.at, to.checked_sub(from).filter(|n| *n > 0)?);
         let action = match &self.action {
             Action::Write(bytes) => Action::Write(bytes[skipped as usize * CELL..][..sectors as usize * CELL].to_vec()),
             other => other.clone(),
         };
-        Some((chunk.device, Self { action, at: chunk.at + from - start, sectors, origin: self.origin + skipped, ..*self }))
+        Some((segment.device, Self { action, at: segment.offset + from - start, sectors, origin: self.origin + skipped, ..*self }))
     }
 
-    fn split(&self, chunks: &[Chunk]) -> Vec<(Number, Self)> {
-        let starts = chunks.iter().scan(0, |end, chunk| Some(std::mem::replace(end, *end + chunk.sectors)));
-        starts.zip(chunks).filter_map(|(start, chunk)| self.part(start, *chunk)).collect()
+    fn split(&self, segments: &[Segment]) -> Vec<(Number, Self)> {
+        let starts = segments.iter().scan(0, |end, segment| Some(std::mem::replace(end, *end + segment.sectors)));
+        starts.zip(segments).filter_map(|(start, segment)| self.part(start, *segment)).collect()
     }
 }
 
@@ -84,12 +84,12 @@ impl Mapped {
     fn parts(&self, request: &Request, broken: Option<Broken>) -> Vec<(Number, Request)> {
         let whole = |device| vec![(device, request.clone())];
         match (&self.table, &request.action) {
-            (Table::Linear(chunks), Action::Flush) => chunks.iter().flat_map(|chunk| whole(chunk.device)).collect(),
-            (Table::Linear(chunks), _) => request.split(chunks),
-            (&Table::Switch { sectors, region, ways }, _) => {
-                let chunk = |n| Chunk { sectors: region, device: ways[usize::from(self.diverted.contains(&n))], at: n * region };
-                let regions: Vec<Chunk> = (0..sectors.div_ceil(region)).map(chunk).collect();
-                Request { other_way: Some(ways[1]), ..request.clone() }.split(&regions)
+            (Table::Linear(segments), Action::Flush) => segments.iter().flat_map(|segment| whole(segment.device)).collect(),
+            (Table::Linear(segments), _) => request.split(segments),
+            (&Table::Switch { sectors, region, paths }, _) => {
+                let segment = |n| Segment { sectors: region, device: paths[usize::from(self.diverted.contains(&n))], offset: n * region };
+                let regions: Vec<Segment> = (0..sectors.div_ceil(region)).map(segment).collect();
+                Request { other_way: Some(paths[1]), ..request.clone() }.split(&regions)
             }
             (Table::Split { reads, .. }, Action::Read) => whole(*reads),
             (Table::Split { flushes, .. }, Action::Flush) => whole(if broken == Some(Broken::FlushesPastTheFile) { LUN } else { *flushes }),
@@ -110,7 +110,7 @@ impl Mapped {
 
     /// Whether it has the data of a disk on the LUN.
     fn is_packed(&self) -> bool {
-        matches!(&self.table, Table::Linear(chunks) if chunks.iter().any(|chunk| chunk.device == LUN))
+        matches!(&self.table, Table::Linear(segments) if segments.iter().any(|segment| segment.device == LUN))
     }
 }
 
@@ -139,9 +139,9 @@ impl Kernel {
     }
 
     /// Makes a device. That takes time, and may fail.
-    pub(super) fn create(self: &Arc<Self>, table: &Table) -> Result<Arc<dyn Device>, String> {
+    pub(super) fn create(self: &Arc<Self>, table: &Table) -> Result<Arc<dyn Device>, MapperError> {
         self.hesitate(2);
-        if self.one_of(REFUSE_EACH) { Err(REFUSED.into()) } else { Ok(self.add(table)) }
+        if self.one_of(REFUSE_EACH) { Err(std::io::Error::other(REFUSED).into()) } else { Ok(self.add(table)) }
     }
 
     /// Number of the devices that were not removed.
@@ -268,7 +268,7 @@ impl Device for SimDevice {
         self.number
     }
 
-    fn swap(&self, table: &Table) -> Result<(), String> {
+    fn swap(&self, table: &Table) -> Result<(), MapperError> {
         let (kernel, number) = (&self.kernel, self.number);
         let broken = kernel.host.broken.filter(|_| kernel.with(number, |d| d.is_packed()));
         kernel.hesitate(3);
@@ -281,10 +281,10 @@ impl Device for SimDevice {
             kernel.with(number, |d| (d.table, d.is_suspended) = (table.clone(), fails));
             kernel.hesitate(3);
         }
-        if fails { Err(REFUSED.into()) } else { Ok(()) }
+        if fails { Err(std::io::Error::other(REFUSED).into()) } else { Ok(()) }
     }
 
-    fn divert(&self, regions: &[u64]) -> Result<(), String> {
+    fn divert(&self, regions: &[u64]) -> Result<(), MapperError> {
         if !regions.is_empty() && self.kernel.host.broken != Some(Broken::DivertsNothing) {
             self.kernel.with(self.number, |d| d.diverted.extend(regions));
             self.kernel.report(DeviceReport::Diverted);

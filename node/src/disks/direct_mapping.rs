@@ -1,0 +1,195 @@
+//! The devices that bypass the daemon, built from the image's extents at one moment. Their tables do not track later changes to the extents;
+//! a new direct mapping replaces them instead.
+//!
+//! ```text
+//! reads  -> switch -> read     owned and inherited blocks -> packed -> LUN
+//!              |               all other blocks -> loop device
+//!              v  regions in which an inherited block has moved
+//! writes ->  write             owned blocks -> packed
+//!                              all other blocks -> loop device
+//! ```
+//!
+//! Invariants:
+//! - While the packed device maps to the LUN, the direct mapping holds its [`Access`].
+//! - [`DirectMapping::revoke`] waits only for the LUN, because I/O on the loop path may be waiting for the revocation.
+
+use crate::disks::layout::{Layout, SECTORS_PER_BLOCK};
+use luna_fs::file::{MoveWatcher, Passthrough};
+use luna_fs::metadata::extent::Run;
+use luna_lun::mapper::{Counters, Device, MapperError, Number, Table, stale};
+use luna_lun::{Turn, Waiter, WritePermit};
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+/// The region size of the switch. Large images get larger regions, to stay near [`MAX_REGIONS`].
+const MIN_REGION_SECTORS: u64 = 2048;
+const MAX_REGIONS: u64 = 1 << 24;
+const DIVERT_RETRY_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Creates one device of a direct mapping. The string is its role, which becomes the suffix of its name.
+pub type CreateDevice = dyn Fn(&str, &Table) -> Result<Arc<dyn Device>, MapperError> + Send + Sync;
+
+/// The permissions that the kernel needs to access an image's blocks on the LUN.
+pub(super) struct Access {
+    pub(super) file: Passthrough,
+    pub(super) lun: Option<WritePermit>,
+    /// The packed device's counters when they were last reported to the file system.
+    pub(super) reported: Counters,
+}
+
+/// Tracks the regions in which inherited blocks have moved since the extents were read.
+pub(super) struct Regions {
+    sectors: u64,
+    region_sectors: u64,
+    moved: Mutex<Moved>,
+    /// The switch could not be updated, so the direct mapping must be revoked.
+    is_stuck: AtomicBool,
+}
+
+#[derive(Default)]
+struct Moved {
+    regions: BTreeSet<u64>,
+    /// The switch device. It has diverted every region in `regions`.
+    switch: Option<Arc<dyn Device>>,
+}
+
+/// The devices through which I/O enters a direct mapping.
+#[derive(Clone, Copy)]
+pub(super) struct EntryDevices {
+    pub(super) reads: Number,
+    pub(super) writes: Number,
+}
+
+pub(super) struct DirectMapping {
+    /// Locked while the packed device's table is replaced.
+    access: Turn<Option<Access>>,
+    has_access: AtomicBool,
+    layout: Layout,
+    regions: Arc<Regions>,
+    packed: Arc<dyn Device>,
+    /// The devices stacked on `packed`, from the bottom up.
+    upper: Mutex<Vec<Arc<dyn Device>>>,
+}
+
+impl Regions {
+    pub(super) fn new(sectors: u64) -> Self {
+        let region_sectors = (sectors / MAX_REGIONS).next_power_of_two().max(MIN_REGION_SECTORS);
+        Self { sectors, region_sectors, moved: Mutex::default(), is_stuck: AtomicBool::new(false) }
+    }
+
+    fn use_switch(&self, switch: &Arc<dyn Device>) -> Result<(), MapperError> {
+        let mut moved = self.moved.lock();
+        switch.divert(&moved.regions.iter().copied().collect::<Vec<_>>())?;
+        moved.switch = Some(Arc::clone(switch));
+        Ok(())
+    }
+
+    fn try_divert(&self, runs: &[Run]) -> Result<(), MapperError> {
+        let mut moved = self.moved.lock();
+        let regions_of = |run: &Run| {
+            let start = run.logical * SECTORS_PER_BLOCK;
+            let end = ((run.logical + run.len) * SECTORS_PER_BLOCK).min(self.sectors);
+            start / self.region_sectors..end.div_ceil(self.region_sectors)
+        };
+        let new: Vec<u64> = runs.iter().flat_map(regions_of).filter(|region| !moved.regions.contains(region)).collect();
+        moved.switch.as_ref().map_or(Ok(()), |switch| switch.divert(&new))?;
+        moved.regions.extend(new);
+        Ok(())
+    }
+}
+
+impl MoveWatcher for Regions {
+    fn before_move(&self, runs: &[Run]) {
+        // This loop ends at the latest when the direct mapping is revoked, which clears `switch`.
+        while let Err(error) = self.try_divert(runs) {
+            if !self.is_stuck.swap(true, Ordering::AcqRel) {
+                tracing::warn!(%error, "an attached image temporarily falls back to the loop path");
+            }
+            std::thread::sleep(DIVERT_RETRY_INTERVAL);
+        }
+    }
+}
+
+impl DirectMapping {
+    /// Creates the packed device. From then on, the caller must call [`Self::remove`] before it drops the mapping.
+    pub(super) fn new(
+        access: Access,
+        layout: Layout,
+        regions: Arc<Regions>,
+        lun: Number,
+        create: &CreateDevice,
+        waiter: Option<Waiter>,
+    ) -> Result<Self, MapperError> {
+        let packed = create(stale::LUN_SUFFIX, &layout.packed_on_lun(lun))?;
+        Ok(Self { access: Turn::new(Some(access), waiter), has_access: true.into(), layout, regions, packed, upper: Mutex::default() })
+    }
+
+    /// Creates the devices above the packed device.
+    pub(super) fn create_upper_devices(&self, create: &CreateDevice) -> Result<EntryDevices, MapperError> {
+        let add = |role, table: Table| create(role, &table).inspect(|device| self.upper.lock().push(Arc::clone(device)));
+        let writes = add("write", self.layout.whole_image(self.packed.number(), false))?.number();
+        if !self.layout.has_inherited() {
+            return Ok(EntryDevices { reads: writes, writes });
+        }
+        let paths = [add("read", self.layout.whole_image(self.packed.number(), true))?.number(), writes];
+        match add("switch", Table::Switch { sectors: self.regions.sectors, region: self.regions.region_sectors, paths }) {
+            Ok(switch) => self.regions.use_switch(&switch).map(|()| EntryDevices { reads: switch.number(), writes }),
+            Err(error) => {
+                tracing::warn!(%error, "an attached image uses the loop path to read blocks that it shares with snapshots");
+                Ok(EntryDevices { reads: writes, writes })
+            }
+        }
+    }
+
+    pub(super) fn segment_count(&self) -> usize {
+        self.layout.segment_count()
+    }
+
+    pub(super) fn has_access(&self) -> bool {
+        self.has_access.load(Ordering::Acquire)
+    }
+
+    /// Whether something is waiting for [`Self::revoke`].
+    pub(super) fn needs_revoke(&self) -> bool {
+        let is_wanted = |access: &Access| access.file.is_wanted() || access.lun.as_ref().is_some_and(WritePermit::is_wanted);
+        let is_stuck = self.regions.is_stuck.load(Ordering::Acquire);
+        self.has_access() && (is_stuck || self.access.try_take().is_some_and(|access| access.as_ref().is_some_and(is_wanted)))
+    }
+
+    /// Reports the direct I/O since the last call to the file system. Returns the number of new discards. Never blocks.
+    pub(super) fn report_io(&self) -> u64 {
+        self.access.try_take().and_then(|mut access| access.as_mut().map(|access| self.report_io_locked(access))).unwrap_or(0)
+    }
+
+    fn report_io_locked(&self, access: &mut Access) -> u64 {
+        let Some(now) = self.packed.counters() else { return 0 };
+        let before = std::mem::replace(&mut access.reported, now);
+        let delta = |now: [u64; 3], before: [u64; 3]| [0, 1, 2].map(|n| now[n].saturating_sub(before[n]));
+        access.file.note_transfers(delta(now.reads, before.reads), delta(now.writes, before.writes));
+        now.discards.saturating_sub(before.discards)
+    }
+
+    /// Redirects the packed device to the loop device, and releases the [`Access`].
+    pub(super) fn revoke(&self) -> Result<(), MapperError> {
+        let mut held = self.access.take();
+        let Some(access) = held.as_mut() else { return Ok(()) };
+        self.packed.swap(&self.layout.packed_on_loop()).or_else(|e| if self.packed.is_gone() { Ok(()) } else { Err(e) })?;
+        self.report_io_locked(access);
+        self.regions.moved.lock().switch = None;
+        self.has_access.store(false, Ordering::Release);
+        *held = None;
+        Ok(())
+    }
+
+    /// Revokes the mapping and removes its devices. The guest's device must no longer refer to them.
+    pub(super) fn remove(&self) -> Result<(), MapperError> {
+        self.revoke()?;
+        self.regions.moved.lock().switch = None;
+        let upper = std::mem::take(&mut *self.upper.lock());
+        upper.iter().rev().chain([&self.packed]).for_each(|device| device.remove_when_closed());
+        Ok(())
+    }
+}
