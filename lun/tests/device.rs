@@ -60,7 +60,7 @@ fn a_loop_device_is_a_lun() {
         assert!(back[2 << 20..3 << 20].iter().all(|b| *b == 0) && back[3 << 20..] == data[7 << 20..]);
         let alone = OpenOptions { exclusive: true, ..OpenOptions::default() };
         let error = FileDisk::open(device.as_ref(), &alone).err().unwrap().to_string();
-        assert!(error.contains(&device) && error.contains("in use on this machine"), "{error}");
+        assert!(error.contains(&device) && error.contains("in use on this host"), "{error}");
         let mut served = ServeOptions::new(&device, Listen::Unix(path.with_extension("sock")));
         served.fence_file = Some(path.with_extension("fence"));
         assert!(luna_serve::start(served).err().unwrap().to_string().contains(&device));

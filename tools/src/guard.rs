@@ -34,7 +34,7 @@ impl Guard {
     /// Ends the guard, so that no process of this mount is left when the daemon ends. Call it when the daemon serves nothing any more. The
     /// guard stays while attached disks could not be stopped.
     pub fn dismiss(mut self) {
-        if self.lun.is_some_and(luna_lun::has_left_devices) {
+        if self.lun.is_some_and(luna_lun::has_stale_devices) {
             return;
         }
         // the guard would do this, too
@@ -84,7 +84,7 @@ pub fn run(daemon: u32, lun: &Path) -> Result<()> {
     // another process can get its ID
     let is_alive = || started.is_some() && start_time(daemon) == started;
     match number {
-        Some(number) => Ok(luna_lun::stop_left_devices(number, is_alive)?),
+        Some(number) => Ok(luna_lun::stop_stale_devices(number, is_alive)?),
         None => stale::stop_all(stale::owner_of_process(daemon)).map_err(anyhow::Error::msg),
     }
 }

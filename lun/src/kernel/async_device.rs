@@ -1,17 +1,16 @@
-//! Plain reads and writes of a block device, many at the same time, without a thread for each.
+//! Concurrent reads and non-FUA writes on a block device, through Linux AIO.
 //!
-//! The submitting thread hands a request to the kernel. One thread, `luna-aio`, receives the results, runs the completions, and hands over
-//! the requests that had to wait because the device was full. Measured on LUNs of 1 and 5 ms: a thread for each request costs 2 to 3 times
-//! the processor time, and at 128 requests in flight gives half to four fifths of the rate.
+//! The submitting thread passes an I/O to the kernel. One completion thread, `luna-aio`, reaps the results, runs the callbacks, and submits the
+//! I/Os that had to wait because the device's queue was full. On LUNs with 1 ms and 5 ms latency, a thread per I/O was measured to cost 2 to 3
+//! times the CPU time, and to reach 50% to 80% of the IOPS at queue depth 128.
 //!
-//! Anything unusual is left to [`Threads`], which runs the request through the [`Disk`](crate::Disk) of the LUN: no lease, a registration
-//! in progress, a full device, an error. That disk waits, repeats and decides. So a request is judged in one place, and works without AIO.
+//! Every unusual case falls back to [`Threads`], which runs the I/O through the LUN's [`Disk`](crate::Disk): no lease, a registration in
+//! progress, a full queue or an error. That disk does the waiting and retrying, so errors are handled in one place, and AIO is optional.
 //!
 //! **Invariants.**
-//! * The lease is checked immediately before the system call that hands a request over. The request counts as in flight before that check.
-//! * A write is counted in the [`Reservation`] until the device has ended it.
-//! * The submitting thread never waits. Some devices (multipath maps) cannot refuse a request when they are full. For them a worker thread
-//!   calls the kernel.
+//! * The lease is checked immediately before the system call that submits an I/O. The I/O counts as in flight from before that check.
+//! * A write is counted in the [`Reservation`] until the device has completed it.
+//! * The submitting thread never blocks. Some devices (multipath maps) do not support `RWF_NOWAIT`, so a worker thread submits their I/O.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -29,27 +28,27 @@ use crate::pace::TimedDisk;
 use crate::reserve::WriteInFlight;
 use crate::{DataQueue, Disk, Durability, LeaseGate, ReadDone, Reservation, WriteDone};
 
-/// The longest request that goes this way, in bytes. Many devices accept no more at once, and a full device would refuse all chunks.
-pub(crate) const MAX_BYTES: usize = 128 << 10;
-/// Interval at which the receiving thread checks the lease. Requests that wait for a full device must fail when this host is evicted.
-const CHECK: Duration = Duration::from_secs(1);
+/// The largest I/O that uses AIO. Many devices would split a larger one, and a full device would then reject all of its parts.
+pub(crate) const MAX_IO_BYTES: usize = 128 << 10;
+/// How often the completion thread checks the lease. I/O that is waiting for a full device must fail when this host is evicted.
+const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 thread_local! {
-    static IS_RECEIVER: Cell<bool> = const { Cell::new(false) };
+    static IS_COMPLETION_THREAD: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether this thread receives the results of a device. It must not wait for a disk, or all completions would wait too.
-pub(crate) fn is_receiver() -> bool {
-    IS_RECEIVER.get()
+/// Whether this is a completion thread. Such a thread must not block on a disk, because that would delay all completions.
+pub(crate) fn is_completion_thread() -> bool {
+    IS_COMPLETION_THREAD.get()
 }
 
-/// The device, and what must be asked before each request.
+/// The device, with the lease and the reservation that must be checked before each I/O.
 pub(crate) struct Device {
     pub(crate) file: Arc<FileDisk>,
     pub(crate) pace: Arc<TimedDisk>,
     pub(crate) gate: Option<Arc<LeaseGate>>,
     pub(crate) reservation: Option<Arc<Reservation>>,
-    /// Maximum requests in flight.
+    /// The queue depth.
     pub(crate) depth: usize,
 }
 
@@ -68,7 +67,7 @@ struct Request {
 struct State {
     in_flight: usize,
     waiting: VecDeque<Box<Transfer<Request>>>,
-    /// A worker thread hands over the waiting requests.
+    /// A worker thread is submitting the waiting I/Os.
     has_worker: bool,
 }
 
@@ -77,25 +76,27 @@ struct Shared {
     device: Device,
     threads: Arc<Threads>,
     state: Mutex<State>,
-    /// The device cannot refuse a request when it is full.
+    /// The device does not support `RWF_NOWAIT`, so submitting may block.
     may_wait: AtomicBool,
     stop: AtomicBool,
 }
 
-/// When it is dropped, the requests in flight still complete.
+/// An AIO queue. I/O in flight still completes after the queue is dropped.
 pub(crate) struct AsyncDevice {
     shared: Arc<Shared>,
 }
 
 impl AsyncDevice {
-    /// Starts the receiving thread. `None`: this kernel or container has no AIO left for us.
+    /// Starts the completion thread. Returns `None` if AIO is not available on this host or in this container.
     pub(crate) fn start(device: Device, threads: Arc<Threads>) -> Option<Self> {
-        let aio =
-            Aio::new(device.depth).inspect_err(|error| tracing::info!(%error, "no Linux AIO; each LUN request uses a thread")).ok()?;
-        let (may_wait, stop) = (AtomicBool::new(false), AtomicBool::new(false));
+        let aio = Aio::new(device.depth)
+            .inspect_err(|error| tracing::info!(%error, "Linux AIO is not available; using a thread for each I/O"))
+            .ok()?;
+        let may_wait = AtomicBool::new(false);
+        let stop = AtomicBool::new(false);
         let shared = Arc::new(Shared { aio, device, threads, state: Mutex::default(), may_wait, stop });
-        let receiver = Arc::clone(&shared);
-        std::thread::Builder::new().name("luna-aio".into()).spawn(move || receiver.receive()).ok()?;
+        let reaper = Arc::clone(&shared);
+        std::thread::Builder::new().name("luna-aio".into()).spawn(move || reaper.reap_completions()).ok()?;
         Some(Self { shared })
     }
 
@@ -105,10 +106,10 @@ impl AsyncDevice {
         let context = Request { done, begun: Instant::now(), write: None };
         let transfer = Transfer { buffer, len, offset, is_write, context };
         if offset.saturating_add(len as u64) > self.shared.device.file.geometry().size_bytes {
-            return self.shared.repeat(transfer);
+            return self.shared.retry_on_thread(transfer);
         }
         self.shared.state.lock().waiting.push_back(Box::new(transfer));
-        self.shared.start_waiting();
+        self.shared.submit_waiting();
     }
 
     pub(crate) fn is_drained(&self) -> bool {
@@ -124,8 +125,8 @@ impl Drop for AsyncDevice {
 }
 
 impl Shared {
-    /// Hands over the waiting requests, as far as the device is not full.
-    fn start_waiting(self: &Arc<Self>) {
+    /// Submits waiting I/Os until the queue depth is reached.
+    fn submit_waiting(self: &Arc<Self>) {
         if !self.may_wait.load(Ordering::Relaxed) {
             while let Some(transfer) = self.next(false) {
                 self.hand_over(transfer, false);
@@ -145,7 +146,7 @@ impl Shared {
         }
     }
 
-    /// The next request to hand over. It counts as in flight from now on.
+    /// Takes the next I/O to submit. It counts as in flight from now on.
     fn next(&self, is_worker: bool) -> Option<Box<Transfer<Request>>> {
         let mut state = self.state.lock();
         let next = if state.in_flight < self.device.depth { state.waiting.pop_front() } else { None };
@@ -160,21 +161,21 @@ impl Shared {
         if let (true, Some(reservation)) = (transfer.is_write, &self.device.reservation) {
             transfer.context.write = reservation.try_begin_write();
             if transfer.context.write.is_none() {
-                return self.leave_to_threads(*transfer);
+                return self.fall_back_to_threads(*transfer);
             }
         }
         if !self.has_lease() {
-            return self.leave_to_threads(*transfer);
+            return self.fall_back_to_threads(*transfer);
         }
-        // nothing may come between the check of the lease and this call
+        // Nothing may come between the lease check and this call.
         if let Err((error, transfer)) = self.aio.submit(self.device.file.as_fd(), transfer, may_wait) {
-            self.note_refusal(&error);
-            self.leave_to_threads(*transfer);
+            self.detect_missing_nowait(&error);
+            self.fall_back_to_threads(*transfer);
         }
     }
 
-    /// Linux before 6.5 takes a request that must not wait for a multipath device, and refuses it only in its result.
-    fn note_refusal(&self, error: &std::io::Error) {
+    /// Detects a device without `RWF_NOWAIT`. Before Linux 6.5, a multipath device accepts such an I/O and reports the error only on completion.
+    fn detect_missing_nowait(&self, error: &std::io::Error) {
         if error.raw_os_error() == Some(libc::EOPNOTSUPP) {
             self.may_wait.store(true, Ordering::Relaxed);
         }
@@ -184,14 +185,14 @@ impl Shared {
         self.device.gate.as_ref().is_none_or(|gate| gate.is_open())
     }
 
-    /// Ends a request here, and runs it through the disk.
-    fn leave_to_threads(&self, mut transfer: Transfer<Request>) {
+    /// Stops counting an I/O as in flight, and passes it to the worker threads.
+    fn fall_back_to_threads(&self, mut transfer: Transfer<Request>) {
         transfer.context.write = None;
         self.state.lock().in_flight -= 1;
-        self.repeat(transfer);
+        self.retry_on_thread(transfer);
     }
 
-    fn repeat(&self, transfer: Transfer<Request>) {
+    fn retry_on_thread(&self, transfer: Transfer<Request>) {
         let Transfer { buffer, len, offset, context, .. } = transfer;
         match context.done {
             Done::Read(done) => {
@@ -202,16 +203,16 @@ impl Shared {
         }
     }
 
-    /// Runs in its own thread until the queue is dropped and all requests are complete.
-    fn receive(self: &Arc<Self>) {
-        IS_RECEIVER.set(true);
+    /// The body of the completion thread. Returns once the queue has been dropped and all I/O has completed.
+    fn reap_completions(self: &Arc<Self>) {
+        IS_COMPLETION_THREAD.set(true);
         loop {
-            for (transfer, result) in self.aio.wait(CHECK) {
+            for (transfer, result) in self.aio.wait(LEASE_CHECK_INTERVAL) {
                 self.complete(*transfer, result);
             }
             if !self.has_lease() {
                 let waiting = std::mem::take(&mut self.state.lock().waiting);
-                waiting.into_iter().for_each(|transfer| self.repeat(*transfer));
+                waiting.into_iter().for_each(|transfer| self.retry_on_thread(*transfer));
             }
             let state = self.state.lock();
             if self.stop.load(Ordering::Acquire) && state.in_flight == 0 && state.waiting.is_empty() {
@@ -223,13 +224,13 @@ impl Shared {
     fn complete(self: &Arc<Self>, mut transfer: Transfer<Request>, result: std::io::Result<usize>) {
         transfer.context.write = None;
         self.state.lock().in_flight -= 1;
-        self.start_waiting();
+        self.submit_waiting();
         if !matches!(result, Ok(count) if count == transfer.len) {
-            tracing::debug!(?result, offset = transfer.offset, "a request did not complete; the disk repeats it");
+            tracing::debug!(?result, offset = transfer.offset, "an asynchronous I/O failed or was short; retrying it on a worker thread");
             if let Err(error) = &result {
-                self.note_refusal(error);
+                self.detect_missing_nowait(error);
             }
-            return self.repeat(transfer);
+            return self.retry_on_thread(transfer);
         }
         let Transfer { buffer, len, context, .. } = transfer;
         self.device.pace.note(len, Durability::Plain, context.begun.elapsed());
@@ -284,7 +285,8 @@ mod tests {
         std::fs::write(&path, vec![0; BLOCKS as usize * 4096]).unwrap();
         // with dirty pages in the cache, the kernel would refuse each request
         std::fs::File::open(&path).and_then(|file| file.sync_all()).unwrap();
-        let (gate, reservation) = (LeaseGate::new(), Some(Reservation::fake(&path)));
+        let gate = LeaseGate::new();
+        let reservation = Some(Reservation::fake(&path));
         gate.open_until(crate::boottime_ms() + 600_000);
         let options = OpenOptions { read_only, gate: Some(Arc::clone(&gate)), reservation, ..OpenOptions::default() };
         let file = Arc::new(FileDisk::open(&path, &options).unwrap());
@@ -296,8 +298,9 @@ mod tests {
     impl Rig {
         fn new(name: &str, depth: usize, read_only: bool) -> Self {
             let (file, device, disk) = open(name, depth, read_only);
-            let (gate, reservation) = (device.gate.clone().unwrap(), device.reservation.clone().unwrap());
-            let device = AsyncDevice::start(device, Threads::new(disk, 8, None)).expect("this machine has AIO");
+            let gate = device.gate.clone().unwrap();
+            let reservation = device.reservation.clone().unwrap();
+            let device = AsyncDevice::start(device, Threads::new(disk, 8, None)).expect("this host has AIO");
             let (done, answers) = channel();
             Self { file, device, gate, reservation, done, answers }
         }
@@ -308,7 +311,8 @@ mod tests {
         }
 
         fn write(&self, block: u64, byte: u8) {
-            let (mut buffer, done) = (AlignedBuf::new(4096), self.done.clone());
+            let mut buffer = AlignedBuf::new(4096);
+            let done = self.done.clone();
             buffer.bytes_mut().fill(byte);
             let done = move |result: Result<()>| done.send((block, result.map(|()| Vec::new()))).unwrap();
             self.device.submit(buffer, 4096, block * 4096, Done::Write(Box::new(done)));

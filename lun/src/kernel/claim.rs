@@ -1,13 +1,13 @@
-//! The claim of a LUN on this machine: at most one process uses it directly.
+//! The claim on a LUN, which limits who on this host may access it directly.
 //!
-//! * A file may be used by several hosts of this machine, but not beside `luna serve`, which could not fence them.
-//! * A disk of a SAN may be used by one mount of this machine. A reservation belongs to the machine, so it would fence two mounts together.
+//! * A file may be shared by several mounts on this host, but not with `luna serve`, which could not fence them.
+//! * A SAN device may be used by only one mount per host. A reservation applies to the whole host, so it would fence two mounts together.
 //!
-//! The kernel gives a block device to one exclusive user. Device-mapper is another one. So while attached disks (`luna attach`) lead to the LUN, their
-//! devices claim the LUN instead of this process, and a lock on a file in `/run/luna` excludes other Luna processes all the time.
+//! The kernel allows one exclusive opener per block device, and device-mapper counts as one. While attached images (`luna attach`) are mapped to
+//! the LUN, their devices hold the exclusive open instead of this process. A lock file in `/run/luna` keeps other Luna processes out at all times.
 //!
-//! Invariant: a process that has the claim has stopped all devices that an earlier process had attached. Otherwise their writes would pass
-//! the fence as soon as this process registers its reservation key.
+//! Invariant: a process that holds the claim has stopped all devices that an earlier process had attached. Otherwise their writes would get
+//! past the fence as soon as this process registers its reservation key.
 
 use super::device;
 use super::mapper::{Number, split_number, stale};
@@ -20,34 +20,34 @@ use std::time::{Duration, Instant};
 
 const RUN_DIR: &str = "/run/luna";
 /// Interval between two attempts to stop devices.
-const RETRY: Duration = Duration::from_secs(1);
-/// Time for an earlier Luna process to end, for example after a lazy unmount.
-const ENDING: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long to wait for an earlier Luna process to exit, for example after a lazy unmount.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The claim of a file or device. Lasts until it is dropped.
+/// The claim on a file or device. Dropping it releases the claim.
 #[derive(Debug)]
 pub struct Claim {
-    /// Without symbolic links: udev may let one lead to a copy of the LUN later.
+    /// The canonical path, because udev may later point a symbolic link at a copy of the LUN.
     path: PathBuf,
     number: u64,
-    /// The open LUN. For a disk of a SAN it is open exclusively, or not at all while attached disks claim it.
+    /// The open LUN. A SAN device is opened with `O_EXCL`, and is closed while device-mapper holds it.
     lun: Mutex<Option<File>>,
     lock: Option<File>,
 }
 
 impl Claim {
-    /// Claims the file or device at `path` for a host that uses it directly. `None`: another program has it.
+    /// Claims the file or device at `path` for direct access. Returns `None` if another process holds it.
     ///
     /// # Errors
-    /// The device cannot be opened, or disks that an earlier process had attached cannot be stopped.
+    /// The device cannot be opened, or the stale devices of an earlier process cannot be stopped.
     pub fn take(path: &Path) -> io::Result<Option<Self>> {
         let begun = Instant::now();
         loop {
             let claim = Self::try_take(path)?;
-            if claim.is_some() || !device::is_shared_disk(path) || begun.elapsed() > ENDING {
+            if claim.is_some() || !device::is_shared_disk(path) || begun.elapsed() > EXIT_TIMEOUT {
                 return Ok(claim);
             }
-            std::thread::sleep(ENDING / 100);
+            std::thread::sleep(EXIT_TIMEOUT / 100);
         }
     }
 
@@ -78,17 +78,17 @@ impl Claim {
         split_number(self.number)
     }
 
-    /// Whether it is that of a disk of a SAN.
+    /// Whether the LUN is a SAN device.
     pub fn is_of_san_disk(&self) -> bool {
         self.lock.is_some()
     }
 
-    /// Lets device-mapper claim the LUN. Until it has done so, another program could.
+    /// Closes the LUN so that device-mapper can open it exclusively. Until that happens, another process could do so.
     pub fn hand_over(&self) {
         *self.lun.lock() = None;
     }
 
-    /// Claims the LUN again, unless it is claimed already or device-mapper still uses it. `false`: another program uses it.
+    /// Reopens the LUN exclusively, unless it is already open. Returns `false` if another process or device-mapper still holds it.
     ///
     /// # Errors
     /// The device cannot be opened.
@@ -101,27 +101,28 @@ impl Claim {
     }
 }
 
-/// The device number of a disk of a SAN. The guard of a process reads it at the start: the path may be gone later.
+/// The device number of a SAN device. The daemon's cleanup process reads it at startup, because the path may disappear later.
 pub fn san_disk_number(lun: &Path) -> Option<u64> {
     device::is_shared_disk(lun).then(|| lun.metadata().ok().map(|meta| meta.rdev())).flatten()
 }
 
-/// Whether devices that [`stop_left_devices`] would stop are over this LUN, as far as this can be known.
-pub fn has_left_devices(number: u64) -> bool {
+/// Whether this LUN may have devices that [`stop_stale_devices`] would stop.
+pub fn has_stale_devices(number: u64) -> bool {
     stale::has_any(split_number(number))
 }
 
-/// Stops the devices over a LUN that a killed process has left, and repeats this until there is none: while all paths are down, it fails.
-/// `is_alive`: whether something of that process still exists, and may have the claim. While another process has it, only waits: that one has
-/// stopped the old devices, or ends without success.
-pub fn stop_left_devices(number: u64, is_alive: impl Fn() -> bool) -> io::Result<()> {
-    while has_left_devices(number) {
+/// Stops the devices that a killed daemon has left on a LUN. Retries until none is left, because stopping fails while all paths are down.
+///
+/// `is_alive` tells whether a remnant of that daemon still exists and may hold the claim. While a different process holds the claim, this function
+/// only waits: that process either stops the stale devices itself or fails.
+pub fn stop_stale_devices(number: u64, is_alive: impl Fn() -> bool) -> io::Result<()> {
+    while has_stale_devices(number) {
         let claim = lock(number)?;
         if (claim.is_some() || is_alive()) && stale::stop_all(split_number(number)).is_ok() {
             break;
         }
         drop(claim);
-        std::thread::sleep(RETRY);
+        std::thread::sleep(RETRY_INTERVAL);
     }
     Ok(())
 }
@@ -133,7 +134,7 @@ fn open_exclusively(path: &Path) -> io::Result<Option<File>> {
     }
 }
 
-/// Excludes the other Luna processes of this machine from the device with this number. `None`: one of them uses it.
+/// Locks other Luna processes on this host out of the device with this number. Returns `None` if one of them holds the lock.
 fn lock(number: u64) -> io::Result<Option<File>> {
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(RUN_DIR)?;
     let (major, minor) = split_number(number);

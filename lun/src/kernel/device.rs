@@ -1,10 +1,13 @@
-//! Properties of block devices, from sysfs: whether other machines can write to a device, and which other devices it belongs to.
+//! Reads the properties of block devices from sysfs: whether other hosts can write to a device, and which other devices it is part of.
 //!
-//! A device that sysfs does not describe counts as shared with other machines. If this is wrong, an administrator must set one option. The
-//! opposite mistake would destroy data. Tests pass another sysfs root, with devices that this machine does not have.
+//! A device that sysfs does not describe is assumed to be shared with other hosts. If that is wrong, an administrator has to set one option,
+//! whereas the opposite mistake would destroy data. Tests pass a fake sysfs root.
 
 use super::mapper;
 use crate::AlignedBuf;
+use linux_raw_sys::general::{
+    CEPH_SUPER_MAGIC, CIFS_SUPER_MAGIC, FUSE_SUPER_MAGIC, NFS_SUPER_MAGIC, OCFS2_SUPER_MAGIC, SMB2_SUPER_MAGIC, V9FS_MAGIC,
+};
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::channel;
@@ -12,16 +15,60 @@ use std::time::{Duration, Instant};
 
 /// Where the kernel describes its devices.
 const SYSFS: &str = "/sys";
-/// `f_type` of file systems whose files other machines can write to: NFS, SMB 1 and 2, Ceph, GFS2, OCFS2, 9P, Lustre, GPFS; and FUSE, as it
-/// does not tell whether it is one (GlusterFS, sshfs, virtiofs and others are).
-const NETWORK: [u32; 10] =
-    [0x6969, 0xff53_4d42, 0xfe53_4d42, 0x00c3_6400, 0x0116_1970, 0x7461_636f, 0x0102_1997, 0x0bd0_0bd0, 0x4750_4653, 0x6573_5546];
+const GFS2_MAGIC: u32 = 0x0116_1970;
+const LUSTRE_SUPER_MAGIC: u32 = 0x0bd0_0bd0;
+const GPFS_SUPER_MAGIC: u32 = 0x4750_4653;
+/// The `f_type` of file systems whose files other hosts can write to. FUSE is included because it may be one of them (GlusterFS, sshfs, virtiofs).
+const SHARED_FILE_SYSTEMS: [u32; 10] = [
+    NFS_SUPER_MAGIC,
+    CIFS_SUPER_MAGIC,
+    SMB2_SUPER_MAGIC,
+    CEPH_SUPER_MAGIC,
+    GFS2_MAGIC,
+    OCFS2_SUPER_MAGIC,
+    V9FS_MAGIC,
+    LUSTRE_SUPER_MAGIC,
+    GPFS_SUPER_MAGIC,
+    FUSE_SUPER_MAGIC,
+];
 
-/// A path counts as reachable if it completes a read within this time. A reservation registers the others later, after a conflict.
-const PROBE_TIME: Duration = Duration::from_secs(1);
+/// A path counts as reachable if it completes a read within this time. Slower paths are registered later, after a reservation conflict.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Whether only this machine can write to the file or block device at `path`. True for a file on a local file system, and for a device that
-/// the kernel makes from such a file or from memory. Never true for a disk, because nothing shows how many machines are attached to it.
+/// Why the paths to a LUN cannot be listed.
+#[derive(Debug, thiserror::Error)]
+pub enum PathsError {
+    /// The device is a single path of a multipath map.
+    #[error("{} is one path of /dev/mapper/{map}", device.display())]
+    SinglePath {
+        /// The device as the caller named it.
+        device: PathBuf,
+        /// The name of the multipath map.
+        map: String,
+    },
+    /// The device is a partition, a logical volume or a RAID array.
+    #[error("{} is a part of a LUN; only a whole LUN can be reserved", .0.display())]
+    NotWholeLun(PathBuf),
+    /// The device has no directory in sysfs.
+    #[error("cannot find {} in /sys: {cause}", device.display())]
+    NotInSysfs {
+        /// The device as the caller named it.
+        device: PathBuf,
+        /// The kernel's error.
+        cause: std::io::Error,
+    },
+    /// A device node or a sysfs directory could not be examined.
+    #[error("{}: {cause}", path.display())]
+    Io {
+        /// The node or directory.
+        path: PathBuf,
+        /// The kernel's error.
+        cause: std::io::Error,
+    },
+}
+
+/// Whether only this host can write to the file or block device at `path`. This is true of a file on a local file system, and of a device that is
+/// backed by such a file or by memory. It is never true of a physical disk, because nothing shows how many hosts are connected to it.
 pub fn is_private(path: &Path) -> bool {
     let Ok(meta) = path.metadata() else { return false };
     if !meta.file_type().is_block_device() {
@@ -43,25 +90,26 @@ pub fn busy_loop(path: &Path) -> Option<PathBuf> {
     devices.find(is_busy)
 }
 
-/// The block devices of this machine, without those that belong to another device (paths of a multipath device, members of an array), and
-/// without the attached disks of guests ([`crate::mapper`]): these may contain volumes of their own.
+/// Lists this host's block devices. Omits components of other devices (multipath paths, RAID members), and the devices of attached images
+/// ([`crate::mapper`]), in which guests may keep volumes of their own.
 pub fn all() -> std::io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(Path::new(SYSFS).join("class/block"))? {
         let dir = entry?.path();
-        let is_attached_disk = |dir: &PathBuf| read_text(dir.join("dm/uuid")).starts_with(mapper::UUID_PREFIX);
-        let is_of_a_guest = is_attached_disk(&dir) || super::loop_device::is_ours(&dir);
-        if read_text(dir.join("size")) == "0" || is_of_a_guest || !entries(&dir.join("holders")).iter().all(is_attached_disk) {
+        let is_attached_image = |dir: &PathBuf| read_text(dir.join("dm/uuid")).starts_with(mapper::UUID_PREFIX);
+        let belongs_to_guest = is_attached_image(&dir) || super::loop_device::is_ours(&dir);
+        if read_text(dir.join("size")) == "0" || belongs_to_guest || !entries(&dir.join("holders")).iter().all(is_attached_image) {
             continue;
         }
-        let (map, name) = (read_text(dir.join("dm/name")), dir.file_name().unwrap_or_default().to_string_lossy().replace('!', "/"));
+        let map = read_text(dir.join("dm/name"));
+        let name = dir.file_name().unwrap_or_default().to_string_lossy().replace('!', "/");
         found.push(if map.is_empty() { Path::new("/dev").join(name) } else { Path::new("/dev/mapper").join(map) });
     }
     found.sort();
     Ok(found)
 }
 
-/// Whether `path` is a block device that other machines may write to.
+/// Whether `path` is a block device that other hosts may write to.
 pub fn is_shared_disk(path: &Path) -> bool {
     path.metadata().is_ok_and(|meta| meta.file_type().is_block_device()) && !is_private(path)
 }
@@ -70,14 +118,14 @@ pub fn is_shared_disk(path: &Path) -> bool {
 ///
 /// # Errors
 /// The device is not a whole LUN. A reservation would also lock out the users of the rest.
-pub(crate) fn paths(path: &Path) -> Result<Vec<PathBuf>, String> {
-    let shown = path.display();
+pub(crate) fn paths(path: &Path) -> Result<Vec<PathBuf>, PathsError> {
     if let Some(map) = multipath_map(path) {
-        return Err(format!("{shown} is one path of /dev/mapper/{map}"));
+        return Err(PathsError::SinglePath { device: path.into(), map });
     }
-    let meta = path.metadata().map_err(|e| format!("{shown}: {e}"))?;
-    let dir = sysfs_link(Path::new(SYSFS), meta.rdev()).canonicalize().map_err(|e| format!("{shown} is not described in /sys: {e}"))?;
-    let names = disks_of(&dir).ok_or_else(|| format!("{shown} is a part of a LUN; only a whole LUN can be reserved"))?;
+    let meta = path.metadata().map_err(|cause| PathsError::Io { path: path.into(), cause })?;
+    let link = sysfs_link(Path::new(SYSFS), meta.rdev());
+    let dir = link.canonicalize().map_err(|cause| PathsError::NotInSysfs { device: path.into(), cause })?;
+    let names = disks_of(&dir).ok_or_else(|| PathsError::NotWholeLun(path.into()))?;
     Ok(names.iter().map(|name| Path::new("/dev").join(name.replace('!', "/"))).collect())
 }
 
@@ -85,11 +133,11 @@ pub(crate) fn paths(path: &Path) -> Result<Vec<PathBuf>, String> {
 ///
 /// # Errors
 /// The device is not a whole LUN.
-pub fn sysfs_dirs(path: &Path) -> Result<(PathBuf, Vec<PathBuf>), String> {
+pub fn sysfs_dirs(path: &Path) -> Result<(PathBuf, Vec<PathBuf>), PathsError> {
     let class = Path::new(SYSFS).join("class/block");
-    let resolve = |dir: PathBuf| dir.canonicalize().map_err(|e| format!("{}: {e}", dir.display()));
+    let resolve = |dir: PathBuf| dir.canonicalize().map_err(|cause| PathsError::Io { path: dir.clone(), cause });
     let disks = paths(path)?.into_iter().map(|disk| resolve(class.join(disk.file_name().unwrap_or_default())));
-    let number = path.metadata().map_err(|e| format!("{}: {e}", path.display()))?.rdev();
+    let number = path.metadata().map_err(|cause| PathsError::Io { path: path.into(), cause })?.rdev();
     Ok((resolve(sysfs_link(Path::new(SYSFS), number))?, disks.collect::<Result<_, _>>()?))
 }
 
@@ -98,7 +146,7 @@ pub fn sysfs_dirs(path: &Path) -> Result<(PathBuf, Vec<PathBuf>), String> {
 pub fn reachable_paths(device: &Path) -> Vec<PathBuf> {
     let paths = paths(device).unwrap_or_default();
     let (sender, results) = channel();
-    let until = Instant::now() + PROBE_TIME;
+    let until = Instant::now() + PROBE_TIMEOUT;
     for (n, path) in paths.iter().cloned().enumerate() {
         let sender = sender.clone();
         let probe = move || sender.send((n, can_read(&path))).unwrap_or_default();
@@ -119,13 +167,13 @@ fn can_read(path: &Path) -> bool {
     disk.is_ok_and(|disk| disk.read_exact_at(block.bytes_mut(), 0).is_ok())
 }
 
-/// The vendor that the LUN behind this disk names; empty if it is no SCSI disk.
+/// The SCSI vendor string of this disk. It is empty for other kinds of device.
 pub(crate) fn vendor(disk: &Path) -> String {
     read_text(Path::new(SYSFS).join("class/block").join(disk.file_name().unwrap_or_default()).join("device/vendor"))
 }
 
-/// Makes the kernel read the size of the LUN at `path` again over each path that answers, and multipathd resize the map. If this fails, the
-/// device keeps its old size, and the caller sees that. Paths that do not answer are skipped: the kernel would set their size to 0.
+/// Rescans the size of the LUN at `path` on each reachable path, and asks multipathd to resize the map. If this fails, the device keeps its old
+/// size, which the caller will notice. Unreachable paths are skipped, because the kernel would set their size to 0.
 pub(crate) fn rescan(path: &Path) {
     for disk in reachable_paths(path) {
         let dir = Path::new("/sys/class/block").join(disk.file_name().unwrap_or_default());
@@ -147,9 +195,10 @@ fn disks_of(dir: &Path) -> Option<Vec<String>> {
     if parts.is_empty() {
         return (!dir.join("partition").exists()).then(|| vec![name(dir)]);
     }
-    // a multipath map by its name, or because all its disks have the same identity and the size of the map
+    // A multipath map is recognized by its UUID, or because all its disks have the same WWID and the same size as the map.
     let named = read_text(dir.join("dm/uuid")).starts_with("mpath-");
-    let (size, identity) = (read_text(dir.join("size")), read_text(parts[0].join("device/wwid")));
+    let size = read_text(dir.join("size"));
+    let identity = read_text(parts[0].join("device/wwid"));
     let same =
         |part: &PathBuf| !identity.is_empty() && read_text(part.join("device/wwid")) == identity && read_text(part.join("size")) == size;
     (named || parts.iter().all(same)).then(|| parts.iter().map(|part| name(part)).collect())
@@ -161,7 +210,7 @@ fn read_text(path: PathBuf) -> String {
 }
 
 fn is_on_network(file: &Path) -> bool {
-    rustix::fs::statfs(file).is_ok_and(|fs| NETWORK.contains(&(fs.f_type as u32)))
+    rustix::fs::statfs(file).is_ok_and(|fs| SHARED_FILE_SYSTEMS.contains(&(fs.f_type as u32)))
 }
 
 /// The sysfs link of the device with this device number.
@@ -174,7 +223,7 @@ fn disk_dir(sysfs: &Path, number: u64) -> Option<PathBuf> {
     whole_disk(&sysfs_link(sysfs, number))
 }
 
-/// Resolves a sysfs link to the directory of a whole disk, also if it leads to a partition.
+/// Resolves a sysfs link to the directory of a whole disk, even if it points to a partition.
 fn whole_disk(link: &Path) -> Option<PathBuf> {
     let dir = link.canonicalize().ok()?;
     if dir.join("partition").exists() { dir.parent().map(Path::to_path_buf) } else { Some(dir) }
@@ -193,23 +242,26 @@ fn is_private_disk(dir: &Path) -> bool {
     !parts.is_empty() && parts.iter().all(|part| whole_disk(part).is_some_and(|dir| is_private_disk(&dir)))
 }
 
-/// Tells whether the kernel has removed a block device that this process keeps open. No other device gets its number meanwhile.
+/// Detects that the kernel has removed a block device. This process keeps the device open, so its number cannot be reused.
 #[derive(Debug)]
-pub(crate) struct Presence(PathBuf);
+pub(crate) struct Presence {
+    sysfs_link: PathBuf,
+}
 
 impl Presence {
-    /// `None`: sysfs does not describe the device with this number, so its removal cannot be seen.
+    /// Returns `None` if sysfs does not describe the device with this number, so that its removal cannot be detected.
     pub(crate) fn of(number: u64) -> Option<Self> {
         Self::at(sysfs_link(Path::new(SYSFS), number))
     }
 
     pub(super) fn at(link: PathBuf) -> Option<Self> {
-        link.symlink_metadata().is_ok().then_some(Self(link))
+        link.symlink_metadata().is_ok().then_some(Self { sysfs_link: link })
     }
 
-    /// False if sysfs itself is gone, or cannot be read.
+    /// Whether the device was removed. Returns `false` if sysfs itself is unmounted or unreadable.
     pub(crate) fn is_removed(&self) -> bool {
-        self.0.symlink_metadata().is_err_and(|e| e.kind() == std::io::ErrorKind::NotFound) && self.0.parent().is_some_and(Path::is_dir)
+        self.sysfs_link.symlink_metadata().is_err_and(|e| e.kind() == std::io::ErrorKind::NotFound)
+            && self.sysfs_link.parent().is_some_and(Path::is_dir)
     }
 }
 
@@ -218,18 +270,18 @@ pub(crate) fn is_read_only(number: u64) -> bool {
     std::fs::read_to_string(sysfs_link(Path::new(SYSFS), number).join("ro")).is_ok_and(|text| text.trim_end() == "1")
 }
 
-/// Whether the block device with this number takes discards.
+/// Whether the block device with this number supports discard.
 pub(crate) fn can_discard(number: u64) -> bool {
     disk_dir(Path::new(SYSFS), number).is_none_or(|dir| read_text(dir.join("queue/discard_max_bytes")) != "0")
 }
 
-/// How many requests the kernel accepts for the block device at `path` before it makes the submitter wait. `None`: not known.
+/// How many I/Os the kernel queues for the block device at `path` before it blocks the submitter (`nr_requests`), if known.
 pub fn queue_length(path: &Path) -> Option<usize> {
     let meta = path.metadata().ok().filter(|meta| meta.file_type().is_block_device())?;
     queue_length_of(&disk_dir(Path::new(SYSFS), meta.rdev())?)
 }
 
-/// A map without a queue of its own passes its requests on, so the shortest queue below it counts.
+/// A map without a queue of its own forwards its I/O, so the shortest underlying queue is the limit.
 fn queue_length_of(disk: &Path) -> Option<usize> {
     if let Some(paths) = super::nvme::paths(disk) {
         return paths.iter().filter_map(|path| queue_length_of(path)).min();
@@ -241,7 +293,7 @@ fn queue_length_of(disk: &Path) -> Option<usize> {
 /// Checks that `path` is not a single path of a multipath device.
 ///
 /// # Errors
-/// It is one. Its users would bypass the multipath map.
+/// The device is a single path. Using it would bypass the multipath map.
 pub fn check_not_single_path(path: &Path) -> crate::Result<()> {
     let refused = |map| format!("{}: one path of a multipath device; give /dev/mapper/{map} instead", path.display());
     multipath_map(path).map_or(Ok(()), |map| Err(crate::LunError::Refused(refused(map))))
@@ -361,7 +413,8 @@ mod tests {
         assert_eq!(length(8, 1), Some(64), "a partition has the queue of its disk");
         assert_eq!(length(253, 1), Some(64), "a map over a loop device and a partition");
         assert_eq!(length(253, 2), Some(2048), "a map with its own queue");
-        let (subsystem, disk) = (root.join("devices/nvme-subsys0"), root.join("devices/nvme0n1"));
+        let subsystem = root.join("devices/nvme-subsys0");
+        let disk = root.join("devices/nvme0n1");
         for (path, requests) in [("nvme0/nvme0c0n1", "127\n"), ("nvme1/nvme0c1n1", "31\n"), ("nvme1/nvme0c1n2", "15\n")] {
             create_dir_all(subsystem.join(path).join("queue")).unwrap();
             write(subsystem.join(path).join("queue/nr_requests"), requests).unwrap();
@@ -376,7 +429,7 @@ mod tests {
     #[test]
     fn only_local_files_and_memory_are_private() {
         let root = fake_sysfs("private");
-        for (number, private, what) in [
+        for ((major, minor), private, what) in [
             ((7, 0), true, "a loop device over a local file"),
             ((252, 0), true, "memory"),
             ((8, 0), false, "a disk"),
@@ -386,7 +439,7 @@ mod tests {
             ((253, 2), false, "a map without paths"),
             ((9, 9), false, "a device that is not in sysfs"),
         ] {
-            let found = disk_dir(&root, rustix::fs::makedev(number.0, number.1)).is_some_and(|dir| is_private_disk(&dir));
+            let found = disk_dir(&root, rustix::fs::makedev(major, minor)).is_some_and(|dir| is_private_disk(&dir));
             assert_eq!(found, private, "{what}");
         }
         assert!(is_private(&std::env::temp_dir()), "a local file");

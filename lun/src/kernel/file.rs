@@ -4,7 +4,7 @@
 //! visible to each other. Without O_DIRECT the page cache is used, and a warning is logged; a shared mount refuses such a file.
 //! Unaligned buffers are copied through a page-aligned buffer of the thread.
 //!
-//! Invariant: `Ok` for a forced write or a flush means that the kernel reported the data as stored on the medium. Opening does not lock
+//! Invariant: `Ok` for a FUA write or a flush means that the kernel reported the data as stored on the medium. Opening does not lock
 //! the file (`Claim::take` does). A file that has grown is used in full only after `Disk::refresh_size`.
 
 use std::fs::{File, OpenOptions as FsOptions};
@@ -15,27 +15,28 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use linux_raw_sys::ioctl::BLKDISCARD;
 use rustix::io::Errno;
 
+use super::failed_flushes::FailedFlushes;
 use crate::chunks::{DISCARD_CHUNK, for_each_chunk};
 use crate::gate::InFlight;
-use crate::refused::{Refused, refused_flushes};
 use crate::syscall::{is_unsupported, punch, retry, write_once, zero_range};
 use crate::{AlignedBuf, BLOCK_BYTES, Disk, Durability, Geometry, LunError, OpenOptions, Result, check_range};
 
-/// Memory alignment for O_DIRECT. Before Linux 6.0 this is the logical block size of the disk, also for a file: up to 4096 bytes (4Kn
+/// Memory alignment for O_DIRECT. Before Linux 6.0 this is the logical block size of the disk, even for a file: up to 4096 bytes (4Kn
 /// disks). With a smaller alignment the call fails with EINVAL.
 const MEMORY_ALIGN: usize = 4096;
-/// Size of the bounce buffer, in bytes.
-const BOUNCE: usize = 1 << 20;
+/// The largest size of a thread's bounce buffer.
+const MAX_BOUNCE_BYTES: usize = 1 << 20;
 /// Bytes of zeroes written per call if the LUN cannot zero a range itself.
-const ZERO_CHUNK: u64 = 1 << 20;
+const ZERO_CHUNK_BYTES: u64 = 1 << 20;
 
 /// An open file or block device.
 pub struct FileDisk {
     file: File,
     path: PathBuf,
-    /// As found at open. `size_bytes` below replaces the size in it.
+    /// The geometry at the time of opening. Its size is superseded by `size_bytes`.
     geometry: Geometry,
     size_bytes: AtomicU64,
     /// Size of the volume, see [`Disk::refresh_size`].
@@ -44,10 +45,9 @@ pub struct FileDisk {
     device: bool,
     /// Writes, flushes and discards in flight.
     in_flight: AtomicU64,
-    /// Only for a regular file: refused flushes, of all openings of it, and how many there were when this one began. For a device, `SanDisk`
-    /// counts them.
-    refused: Option<(Arc<Refused>, u64)>,
-    /// Writes need a lease, so they are not those of the cluster.
+    /// The failed flushes of a regular file. For a block device, `SanDisk` tracks them.
+    failed_flushes: Option<FailedFlushes>,
+    /// Writes need a lease, which means that this handle is not the one for the cluster area.
     has_gate: bool,
 }
 
@@ -70,7 +70,7 @@ impl FileDisk {
         Self::open_any(path, options)
     }
 
-    /// Like [`Self::open`], also for a single path of a multipath device. Only for a caller that tests this path, and has claimed the device.
+    /// Like [`Self::open`], but accepts a single path of a multipath device. The caller must have claimed the device, and may only test the path.
     pub fn open_any(path: &Path, options: &OpenOptions) -> Result<Self> {
         let (file, direct) = open_file(path, options)?;
         let failed = |source: io::Error| LunError::Refused(format!("{}: cannot be examined: {source}", path.display()));
@@ -83,7 +83,7 @@ impl FileDisk {
             let size = device_size(&file).map_err(failed)?;
             (size, rustix::fs::ioctl_blksszget(&file).map_err(|e| failed(e.into()))?)
         } else {
-            // a file on a disk with larger blocks accepts no smaller direct writes
+            // The file may be on a 4Kn disk, which rejects smaller direct writes.
             (meta.len(), if direct { BLOCK_BYTES as u32 } else { 512 })
         };
         if u64::from(block_bytes) > BLOCK_BYTES {
@@ -95,17 +95,22 @@ impl FileDisk {
         }
         let read_only = device && super::device::is_read_only(meta.rdev());
         if read_only && options.need_multi_conn {
-            return Err(LunError::Refused(format!("{}: read-only; a mount writes to it, also with -o ro", path.display())));
+            return Err(LunError::Refused(format!("{}: read-only; a mount must write to the LUN, even with -o ro", path.display())));
         }
         let can_trim = !device || super::device::can_discard(meta.rdev());
         let geometry = Geometry { block_bytes, can_trim, read_only: read_only || options.read_only, ..Geometry::able(size_bytes) };
-        let (size_bytes, needed) = (AtomicU64::new(size_bytes), AtomicU64::new(size_bytes));
-        let refused = (!device).then(|| refused_flushes(path)).map(|refused| {
-            let before = refused.count.load(Ordering::SeqCst);
-            (refused, before)
-        });
-        let (path, in_flight, has_gate) = (path.to_owned(), AtomicU64::new(0), options.gate.is_some());
-        Ok(Self { file, path, geometry, size_bytes, needed, direct, device, in_flight, refused, has_gate })
+        Ok(Self {
+            file,
+            path: path.to_owned(),
+            geometry,
+            size_bytes: AtomicU64::new(size_bytes),
+            needed: AtomicU64::new(size_bytes),
+            direct,
+            device,
+            in_flight: AtomicU64::new(0),
+            failed_flushes: (!device).then(|| FailedFlushes::of(path)),
+            has_gate: options.gate.is_some(),
+        })
     }
 
     /// Whether this is a block device, not a regular file.
@@ -150,29 +155,29 @@ impl FileDisk {
         Ok(())
     }
 
-    /// Runs `write` with the durability that its system calls must have. A forced write to a device is a plain one and then one flush: with
+    /// Runs `write` with the durability that its system calls must have. A FUA write to a device is a plain write and one flush, because with
     /// RWF_DSYNC the kernel sends a flush for each call, and a second one if the device has no FUA.
     fn force(&self, durability: Durability, write: impl FnOnce(Durability) -> Result<()>) -> Result<()> {
         if durability == Durability::Plain {
             return write(durability);
         }
         if !self.device {
-            return self.believe(write(durability));
+            return self.check_flush_result(write(durability));
         }
         write(Durability::Plain)?;
         self.flush()
     }
 
-    /// Passes on the result of a flush or a forced write to a regular file. After a failed one, none succeeds until the file is opened again: the
-    /// disk below may have dropped what it could not store, and reports that once. The blocks of the cluster, which need no lease, are not
-    /// concerned: each of them is written together with its flush.
-    fn believe(&self, result: Result<()>) -> Result<()> {
-        let Some((refused, before)) = &self.refused else { return result };
+    /// Checks the result of a flush or a FUA write on a regular file. After one has failed, none succeeds until the file is reopened, because the
+    /// underlying disk may have dropped data and reports that only once. The cluster area, which needs no lease, is exempt: each of its blocks
+    /// is written together with its own flush.
+    fn check_flush_result(&self, result: Result<()>) -> Result<()> {
+        let Some(failed_flushes) = &self.failed_flushes else { return result };
         match &result {
             Err(error) if matches!(error, LunError::Io { op: "flush", .. }) || error.errno() == libc::EIO => {
-                refused.count.fetch_add(1, Ordering::SeqCst);
+                failed_flushes.record();
             }
-            Ok(()) if self.has_gate && refused.count.load(Ordering::SeqCst) != *before => {
+            Ok(()) if self.has_gate && failed_flushes.any_since_open() => {
                 return Err(LunError::Gone(format!("{}: the disk could not store all completed writes; mount again", self.describe())));
             }
             _ => {}
@@ -183,16 +188,17 @@ impl FileDisk {
     /// Writes through the bounce buffer. A vectored direct write needs each part aligned, and they rarely are.
     fn write_copied(&self, bufs: &[&[u8]], offset: u64, durability: Durability) -> Result<()> {
         BOUNCE_BUFFER.with_borrow_mut(|bounce| {
-            bounce.grow(bufs.iter().map(|part| part.len()).sum::<usize>().min(BOUNCE));
-            let (mut at, mut filled) = (offset, 0);
+            bounce.grow(bufs.iter().map(|part| part.len()).sum::<usize>().min(MAX_BOUNCE_BYTES));
+            let mut at = offset;
+            let mut filled = 0;
             for part in bufs {
                 let mut part = *part;
                 while !part.is_empty() {
-                    let count = part.len().min(BOUNCE - filled);
+                    let count = part.len().min(MAX_BOUNCE_BYTES - filled);
                     bounce.bytes_mut()[filled..filled + count].copy_from_slice(&part[..count]);
                     filled += count;
                     part = &part[count..];
-                    if filled == BOUNCE {
+                    if filled == MAX_BOUNCE_BYTES {
                         self.write_raw(&bounce.bytes()[..filled], at, durability).map_err(|source| self.write_error(at, source))?;
                         at += filled as u64;
                         filled = 0;
@@ -203,11 +209,11 @@ impl FileDisk {
         })
     }
 
-    /// The error of a failed write. A device returns ENOSPC also for a write behind its end.
+    /// Converts the error of a failed write. A block device returns `ENOSPC` for a write beyond its end, too.
     fn write_error(&self, offset: u64, source: io::Error) -> LunError {
         let size = || device_size(&self.file).unwrap_or(u64::MAX);
         if self.device && source.raw_os_error() == Some(libc::ENOSPC) && size() <= offset {
-            return LunError::Refused(format!("{}: byte {offset} is behind the end of the LUN; restore its size", self.describe()));
+            return LunError::Refused(format!("{}: byte {offset} is beyond the end of the LUN; restore its size", self.describe()));
         }
         LunError::io("write", offset, source)
     }
@@ -218,8 +224,8 @@ impl FileDisk {
         self.check(offset, len)?;
         for_each_chunk(offset, len, DISCARD_CHUNK, |at, count| match clear(&self.file, at, count) {
             Err(error) if is_unsupported(error) => {
-                let zeroes = AlignedBuf::new(ZERO_CHUNK.min(count) as usize);
-                for_each_chunk(at, count, ZERO_CHUNK, |at, count| {
+                let zeroes = AlignedBuf::new(ZERO_CHUNK_BYTES.min(count) as usize);
+                for_each_chunk(at, count, ZERO_CHUNK_BYTES, |at, count| {
                     self.write_raw(&zeroes.bytes()[..count as usize], at, Durability::Plain)
                         .map_err(|source| LunError::io("write zeroes", at, source))
                 })
@@ -236,7 +242,9 @@ fn open_file(path: &Path, options: &OpenOptions) -> Result<(File, bool)> {
         |flags: i32| FsOptions::new().read(true).write(!options.read_only).custom_flags(flags | claim | libc::O_CLOEXEC).open(path);
     let failed = |source: io::Error| {
         let why = match source.raw_os_error() {
-            Some(libc::EBUSY) => "in use on this machine (mounted, or part of a map, an array or swap); see lsblk".to_owned(),
+            Some(libc::EBUSY) => {
+                "in use on this host (mounted, used as swap, or part of a device-mapper or RAID device); see lsblk".to_owned()
+            }
             _ => format!("cannot be opened: {source}"),
         };
         LunError::Refused(format!("{}: {why}", path.display()))
@@ -264,14 +272,12 @@ fn device_size(file: &File) -> io::Result<u64> {
 
 /// Discards a range of a block device. Fails if the device does not support it.
 fn device_discard(file: &File, offset: u64, len: u64) -> io::Result<()> {
-    /// `_IO(0x12, 119)`, the same on every architecture Linux runs on here.
-    const BLKDISCARD: libc::Ioctl = 0x1277;
     let range: [u64; 2] = [offset, len];
     use std::os::fd::AsRawFd;
     // SAFETY: the descriptor is open for the whole call, and BLKDISCARD reads exactly two u64 from the pointer, which points
     // at a live array of two u64; it keeps no reference to it.
-    let answer = unsafe { libc::ioctl(file.as_fd().as_raw_fd(), BLKDISCARD, range.as_ptr()) };
-    if answer == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    let result = unsafe { libc::ioctl(file.as_fd().as_raw_fd(), BLKDISCARD as libc::Ioctl, range.as_ptr()) };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 impl Disk for FileDisk {
@@ -289,7 +295,7 @@ impl Disk for FileDisk {
         if needed > 0 {
             self.needed.store(needed, Ordering::Release);
         }
-        // Never below the size of the volume: requests behind the end of a shrunken LUN must reach the kernel, for the right error.
+        // Never below the size of the volume: I/O beyond the end of a shrunken LUN must reach the kernel to get the right error.
         self.size_bytes.store(size.max(self.needed.load(Ordering::Acquire)), Ordering::Release);
         Ok(size)
     }
@@ -298,7 +304,7 @@ impl Disk for FileDisk {
         self.path.display().to_string()
     }
 
-    /// A system call returns only when its request is over, so it is enough to count the calls.
+    /// A system call returns only when its I/O has completed, so it is enough to count the calls.
     fn is_drained(&self) -> bool {
         self.in_flight.load(Ordering::Acquire) == 0
     }
@@ -309,9 +315,9 @@ impl Disk for FileDisk {
             return self.read_raw(buf, offset).map_err(|source| LunError::io("read", offset, source));
         }
         BOUNCE_BUFFER.with_borrow_mut(|bounce| {
-            bounce.grow(buf.len().min(BOUNCE));
+            bounce.grow(buf.len().min(MAX_BOUNCE_BYTES));
             let mut at = offset;
-            for part in buf.chunks_mut(BOUNCE) {
+            for part in buf.chunks_mut(MAX_BOUNCE_BYTES) {
                 let through = &mut bounce.bytes_mut()[..part.len()];
                 self.read_raw(through, at).map_err(|source| LunError::io("read", at, source))?;
                 part.copy_from_slice(through);
@@ -340,7 +346,7 @@ impl Disk for FileDisk {
 
     fn flush(&self) -> Result<()> {
         let _counted = InFlight::with(&self.in_flight);
-        self.believe(retry(|| rustix::fs::fdatasync(&self.file)).map_err(|source| LunError::io("flush", 0, source)))
+        self.check_flush_result(retry(|| rustix::fs::fdatasync(&self.file)).map_err(|source| LunError::io("flush", 0, source)))
     }
 
     fn discard(&self, offset: u64, len: u64) -> Result<()> {
@@ -400,21 +406,22 @@ mod tests {
         std::fs::remove_file(path).unwrap();
     }
 
-    /// A forced write of one file can meet the error that concerns all others.
+    /// A FUA write through one handle can receive an error that affects all other handles.
     #[test]
     fn after_a_failed_flush_none_succeeds() {
         let path = scratch("refused", 1 << 20);
         let gate = crate::LeaseGate::new();
         let open = |gate| FileDisk::open(&path, &OpenOptions { gate, ..OpenOptions::default() }).unwrap();
-        let (data, cluster) = (open(Some(Arc::clone(&gate))), open(None));
+        let data = open(Some(Arc::clone(&gate)));
+        let cluster = open(None);
         let forced = |disk: &FileDisk| disk.write_at(&[1; 4096], 0, Durability::Forced);
         let full = LunError::io("write", 0, io::Error::from_raw_os_error(libc::ENOSPC));
-        assert!(data.believe(Err(full)).is_err() && data.flush().is_ok(), "a write without space loses nothing");
+        assert!(data.check_flush_result(Err(full)).is_err() && data.flush().is_ok(), "a write without space loses nothing");
         let failed = force_once(
             |durability| if durability == Durability::Forced { Err(io::Error::from_raw_os_error(libc::ENOSPC)) } else { Ok(4096) },
             || Ok(()),
         );
-        assert!(cluster.believe(failed.map(drop).map_err(|source| LunError::io("write", 0, source))).is_err());
+        assert!(cluster.check_flush_result(failed.map(drop).map_err(|source| LunError::io("write", 0, source))).is_err());
         assert!(data.flush().is_err() && forced(&data).is_err() && data.write_at(&[1; 4096], 0, Durability::Plain).is_ok());
         assert!(cluster.flush().is_ok() && forced(&cluster).is_ok() && open(Some(gate)).flush().is_ok());
         std::fs::remove_file(path).unwrap();

@@ -1,17 +1,18 @@
-//! A LUN that the kernel reaches: a file or a block device.
+//! LUNs that are accessed through the kernel: files and block devices.
 //!
 //! | files | job |
 //! |---|---|
-//! | `file`, `san` | the [`Disk`]: system calls on the calling thread; `san` repeats them while a SAN disk is away |
-//! | `path`, `async_device`, `aio`, `threads` | the data queue: in the submitting thread, by Linux AIO, or in worker threads |
-//! | `device`, `claim` | block devices of this machine: their properties, and which process uses one |
-//! | `passthrough`, `inquiry` | SCSI and NVMe commands that the kernel has no call for |
-//! | `mapper`, `loop_device` | devices over parts of other ones, and over a file |
+//! | `file`, `san`, `failed_flushes` | the [`Disk`], with system calls on the calling thread; `san` retries them while the LUN is unreachable |
+//! | `path`, `async_device`, `aio`, `threads` | the data queue, which runs I/O inline, through Linux AIO or on worker threads |
+//! | `device`, `nvme`, `claim` | the properties of this host's block devices, and which process owns one |
+//! | `passthrough`, `inquiry` | SCSI and NVMe commands for which the block layer has no interface |
+//! | `mapper`, `loop_device` | device-mapper and loop devices |
 
 mod aio;
 pub(crate) mod async_device;
 pub(crate) mod claim;
 pub mod device;
+mod failed_flushes;
 pub mod file;
 pub mod inquiry;
 pub mod loop_device;
@@ -47,10 +48,11 @@ pub(crate) fn open(
     let pace = Arc::new(TimedDisk::new(Arc::new(san::SanDisk::new(Arc::clone(&file) as _, options).shared(path).watched(presence))));
     let disk = guard(Arc::clone(&pace) as _);
     let depth = path::depth(device::queue_length(path));
-    // The queue repeats requests that fail, so it must not send them itself if the caller wants to decide that.
-    let can_repeat = file.is_direct() && options.resend_ok.is_none();
-    let (gate, reservation) = (options.gate.clone(), options.reservation.clone());
-    let device = can_repeat.then_some(async_device::Device { file, pace, gate, reservation, depth });
+    // The AIO queue retries failed I/O, so it cannot be used if the caller wants to decide about each retry.
+    let can_retry = file.is_direct() && options.resend_ok.is_none();
+    let gate = options.gate.clone();
+    let reservation = options.reservation.clone();
+    let device = can_retry.then_some(async_device::Device { file, pace, gate, reservation, depth });
     let queue = Arc::new(path::PathQueue::new(Arc::clone(&disk), depth, device, shortage));
     Ok(Lun { disk, queue, reservation: options.reservation.clone() })
 }

@@ -1,15 +1,16 @@
-//! The multipath of the NVMe driver, as sysfs shows it.
+//! Native NVMe multipath, as sysfs shows it.
 //!
-//! The `device` of the disk `nvme0n1` is then the subsystem, with a link to each controller. A controller has the hidden disk `nvme0c1n1` for
-//! its path, whose `device` is the controller. Paths have no device files; a reservation needs none, because it belongs to the host.
+//! The `device` link of a multipath namespace such as `nvme0n1` points to the subsystem, which links to each controller. Each controller has a
+//! hidden disk for its path, such as `nvme0c1n1`, whose `device` is the controller. Paths have no device nodes. Reservations need none, because
+//! NVMe registers the host and not the path.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Time for the driver to read the size of a namespace.
-const SCAN_TIME: Duration = Duration::from_secs(1);
+/// How long to wait for the driver to read the size of a namespace.
+const RESCAN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The sysfs directories of the paths of the disk with the sysfs directory `disk`. `None`: it is no multipath device of the NVMe driver.
+/// The sysfs directories of a namespace's paths, given its own sysfs directory. Returns `None` if it is not a native NVMe multipath device.
 pub fn paths(disk: &Path) -> Option<Vec<PathBuf>> {
     if !disk.join("device/iopolicy").exists() {
         return None;
@@ -25,26 +26,27 @@ pub fn paths(disk: &Path) -> Option<Vec<PathBuf>> {
     Some(paths)
 }
 
-/// Makes the controllers of this disk read its size, if it is an NVMe namespace. They do so in the background and do not report the end, so this
-/// waits until the size changes, at most for [`SCAN_TIME`].
+/// Makes the controllers of an NVMe namespace reread its size. They do so in the background and do not report completion, so this function
+/// waits until the size changes, for at most [`RESCAN_TIMEOUT`].
 pub(crate) fn rescan(disk: &Path) {
     let size = || std::fs::read(disk.join("size")).ok();
-    let (before, mut is_scanning) = (size(), false);
+    let before = size();
+    let mut is_scanning = false;
     for path in paths(disk).unwrap_or_else(|| vec![disk.to_owned()]) {
         is_scanning |= std::fs::write(path.join("device/rescan_controller"), "1").is_ok();
     }
-    let until = Instant::now() + SCAN_TIME;
+    let until = Instant::now() + RESCAN_TIMEOUT;
     while is_scanning && size() == before && Instant::now() < until {
-        std::thread::sleep(SCAN_TIME / 50);
+        std::thread::sleep(RESCAN_TIMEOUT / 50);
     }
 }
 
-/// A time of the controller of this path in seconds, such as `ctrl_loss_tmo`; `None` if it is off.
+/// A timeout of this path's controller in seconds, such as `ctrl_loss_tmo`, or `None` if it is off.
 pub fn seconds(path: &Path, setting: &str) -> Option<u64> {
     std::fs::read_to_string(path.join("device").join(setting)).ok()?.trim().parse().ok()
 }
 
-/// Whether requests fail while all these paths are down. One controller without `fast_io_fail_tmo` makes them wait.
+/// Whether I/O fails while all these paths are down. It is queued instead if any controller has `fast_io_fail_tmo` off.
 pub fn fails_fast(paths: &[PathBuf]) -> bool {
     !paths.is_empty() && paths.iter().all(|path| seconds(path, "fast_io_fail_tmo").is_some())
 }

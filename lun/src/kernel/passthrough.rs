@@ -1,119 +1,125 @@
-//! Commands that go past the block layer, to a SCSI disk or an NVMe namespace.
+//! Passthrough commands, which bypass the block layer to reach a SCSI disk or an NVMe namespace.
 
+use linux_raw_sys::ioctl::{NVME_IOCTL_ID, NVME_IOCTL_IO_CMD};
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
 
-/// `NVME_IOCTL_ID`, `_IO('N', 0x40)`.
-const NVME_ID: libc::Ioctl = 0x4e40;
-/// `NVME_IOCTL_IO_CMD`, `_IOWR('N', 0x43, struct nvme_passthru_cmd)`.
-const NVME_IO_COMMAND: u32 = 3 << 30 | (size_of::<NvmeCommand>() as u32) << 16 | 0x4e43;
+// From `scsi/sg.h`, which neither libc nor linux-raw-sys covers.
 const SG_IO: libc::Ioctl = 0x2285;
-const FROM_DEVICE: i32 = -3;
-const SCSI_TIME_MS: u32 = 10_000;
-/// A path reports each event (a reset, a lost registration) in place of the answer to one command.
-const SCSI_TRIES: usize = 8;
+const SG_DXFER_FROM_DEV: i32 = -3;
+const SCSI_TIMEOUT_MS: u32 = 10_000;
+/// Each pending unit attention, such as a reset or a lost registration, fails one command on its path.
+const MAX_SCSI_ATTEMPTS: usize = 8;
 const UNIT_ATTENTION: u8 = 6;
 
-/// The number of an NVMe namespace; `None` for other disks.
+/// The ID of an NVMe namespace, or `None` for other devices.
 pub(crate) fn nvme_namespace(disk: &File) -> Option<u32> {
     // SAFETY: the descriptor is open for the whole call, and this request has no argument.
-    let answer = unsafe { libc::ioctl(disk.as_raw_fd(), NVME_ID) };
-    u32::try_from(answer).ok().filter(|number| *number > 0)
+    let result = unsafe { libc::ioctl(disk.as_raw_fd(), NVME_IOCTL_ID as libc::Ioctl) };
+    u32::try_from(result).ok().filter(|number| *number > 0)
 }
 
 /// `struct nvme_passthru_cmd` of `linux/nvme_ioctl.h`.
 #[repr(C)]
 #[derive(Default)]
 pub(crate) struct NvmeCommand {
-    /// The lowest byte is the opcode.
-    opcode: u32,
-    namespace: u32,
-    words_2_3: [u32; 2],
+    /// Command dword 0, which the kernel splits into `opcode` (the low byte), `flags` and `rsvd1`.
+    cdw0: u32,
+    nsid: u32,
+    cdw2_3: [u32; 2],
     metadata: u64,
-    data: u64,
-    metadata_bytes: u32,
-    data_bytes: u32,
-    words_10_11: [u32; 2],
-    words_12_15: [u32; 4],
+    addr: u64,
+    metadata_len: u32,
+    data_len: u32,
+    cdw10_11: [u32; 2],
+    cdw12_15: [u32; 4],
     timeout_ms: u32,
     result: u32,
 }
 
+// The ioctl number encodes the size of the struct that the kernel accesses.
+const _: () = assert!(size_of::<NvmeCommand>() == (NVME_IOCTL_IO_CMD >> 16 & 0x1fff) as usize);
+
 impl NvmeCommand {
-    pub(crate) fn new(opcode: u32, words_10_11: [u32; 2]) -> Self {
-        Self { opcode, words_10_11, ..Self::default() }
+    pub(crate) fn new(opcode: u32, cdw10_11: [u32; 2]) -> Self {
+        Self { cdw0: opcode, cdw10_11, ..Self::default() }
     }
 
-    /// Sends the command to a namespace, with `data` or for it. Returns its status.
+    /// Sends the command to a namespace, with `data` as its input or output buffer. Returns the NVMe status.
     pub(crate) fn send(mut self, disk: &File, data: &mut [u8]) -> io::Result<u32> {
-        self.namespace = nvme_namespace(disk).ok_or(io::ErrorKind::Unsupported)?;
-        (self.data, self.data_bytes) = (data.as_mut_ptr() as u64, u32::try_from(data.len()).map_err(io::Error::other)?);
+        self.nsid = nvme_namespace(disk).ok_or(io::ErrorKind::Unsupported)?;
+        self.addr = data.as_mut_ptr() as u64;
+        self.data_len = u32::try_from(data.len()).map_err(io::Error::other)?;
         // SAFETY: the descriptor is open for the whole call. The kernel reads and writes the live command, whose size is in the request number.
-        // It reads or writes only the bytes of `data`, which the caller has inherited for the call. It keeps no reference to them.
-        let answer = unsafe { libc::ioctl(disk.as_raw_fd(), NVME_IO_COMMAND as libc::Ioctl, std::ptr::from_mut(&mut self)) };
-        if answer < 0 { Err(io::Error::last_os_error()) } else { Ok(answer as u32) }
+        // It reads or writes only the bytes of `data`, which is borrowed for the call. It keeps no reference to them.
+        let result = unsafe { libc::ioctl(disk.as_raw_fd(), NVME_IOCTL_IO_CMD as libc::Ioctl, std::ptr::from_mut(&mut self)) };
+        if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result as u32) }
     }
 }
 
 /// `struct sg_io_hdr` of `scsi/sg.h`.
 #[repr(C)]
 #[derive(Default)]
-struct ScsiCommand {
-    interface: i32,
-    direction: i32,
-    command_bytes: u8,
-    sense_bytes: u8,
-    vectors: u16,
-    data_bytes: u32,
-    data: usize,
-    command: usize,
-    sense: usize,
-    timeout_ms: u32,
+struct SgIoHdr {
+    interface_id: i32,
+    dxfer_direction: i32,
+    cmd_len: u8,
+    mx_sb_len: u8,
+    iovec_count: u16,
+    dxfer_len: u32,
+    dxferp: usize,
+    cmdp: usize,
+    sbp: usize,
+    timeout: u32,
     flags: u32,
-    id: i32,
-    user: usize,
+    pack_id: i32,
+    usr_ptr: usize,
     status: u8,
-    other_status: [u8; 3],
+    masked_status: u8,
+    msg_status: u8,
+    sb_len_wr: u8,
     host_status: u16,
     driver_status: u16,
-    rest: i32,
-    duration_ms: u32,
+    resid: i32,
+    duration: u32,
     info: u32,
 }
 
 /// Sends a SCSI command that returns data.
 pub(crate) fn scsi_read(disk: &File, command: &[u8], reply: &mut [u8]) -> io::Result<()> {
-    for _ in 0..SCSI_TRIES {
+    for _ in 0..MAX_SCSI_ATTEMPTS {
         let mut sense = [0_u8; 32];
-        let mut request = ScsiCommand {
-            interface: i32::from(b'S'),
-            direction: FROM_DEVICE,
-            command_bytes: u8::try_from(command.len()).map_err(io::Error::other)?,
-            sense_bytes: sense.len() as u8,
-            data_bytes: u32::try_from(reply.len()).map_err(io::Error::other)?,
-            data: reply.as_mut_ptr() as usize,
-            command: command.as_ptr() as usize,
-            sense: sense.as_mut_ptr() as usize,
-            timeout_ms: SCSI_TIME_MS,
-            ..ScsiCommand::default()
+        let mut request = SgIoHdr {
+            interface_id: i32::from(b'S'),
+            dxfer_direction: SG_DXFER_FROM_DEV,
+            cmd_len: u8::try_from(command.len()).map_err(io::Error::other)?,
+            mx_sb_len: sense.len() as u8,
+            dxfer_len: u32::try_from(reply.len()).map_err(io::Error::other)?,
+            dxferp: reply.as_mut_ptr() as usize,
+            cmdp: command.as_ptr() as usize,
+            sbp: sense.as_mut_ptr() as usize,
+            timeout: SCSI_TIMEOUT_MS,
+            ..SgIoHdr::default()
         };
         // SAFETY: the kernel reads and writes the live request, which has the layout of sg_io_hdr. It reads `command`, and writes to `reply` and
         // `sense`, each within the length in the request. All of them outlive the call, and the kernel keeps no reference to them.
         if unsafe { libc::ioctl(disk.as_raw_fd(), SG_IO, std::ptr::from_mut(&mut request)) } < 0 {
             return Err(io::Error::last_os_error());
         }
-        // sense data has two formats
+        // The sense key is in byte 1 of descriptor-format sense data (0x72, 0x73), and in byte 2 of the fixed format.
         let key = if sense[0] & 0x7e == 0x72 { sense[1] } else { sense[2] } & 0xf;
         match (request.status, request.host_status) {
             (0, 0) => return Ok(()),
             _ if key == UNIT_ATTENTION => {}
             (status, host) => {
-                return Err(io::Error::other(format!("the disk refuses the command (status {status}, sense key {key}, adapter {host})")));
+                return Err(io::Error::other(format!(
+                    "the LUN rejected the command (status {status}, sense key {key}, host status {host})"
+                )));
             }
         }
     }
-    Err(io::Error::other("the disk reports one event after the other"))
+    Err(io::Error::other("the LUN keeps reporting unit attentions"))
 }
 
 #[cfg(test)]
@@ -123,6 +129,6 @@ mod tests {
     #[test]
     fn commands_have_the_size_that_the_kernel_expects() {
         assert_eq!(size_of::<NvmeCommand>(), 72, "as in linux/nvme_ioctl.h");
-        assert_eq!(size_of::<ScsiCommand>(), if size_of::<usize>() == 8 { 88 } else { 64 }, "as in scsi/sg.h");
+        assert_eq!(size_of::<SgIoHdr>(), if size_of::<usize>() == 8 { 88 } else { 64 }, "as in scsi/sg.h");
     }
 }

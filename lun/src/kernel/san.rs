@@ -1,8 +1,8 @@
-//! Retries the requests of a block device on a SAN. The LUN may be unreachable for a while, and this host may be fenced.
+//! Retries I/O on a SAN block device. The LUN may be unreachable for a while, and this host may be fenced.
 //!
-//! The kernel fails a request when it has given it up: no path for too long, a rejected command, a bad block. Most of these errors must not
-//! end the use of the volume. If the whole LUN is unreachable, requests wait. If one block is bad, the caller gets the error. A reservation
-//! conflict means that this host was fenced, or that a path has no registration.
+//! The kernel fails an I/O once it has given up on it: after too long without a path, a rejected command or a bad block. Most of these errors
+//! must not take the volume down. If the whole LUN is unreachable, I/O waits. If one block is bad, the caller gets the error. A reservation
+//! conflict means that this host was fenced, or that a path is not registered.
 //!
 //! | errno | meaning | action |
 //! |---|---|---|
@@ -11,19 +11,21 @@
 //! | `ENOSPC` | the array has no space for this thin LUN | return the error: the callers wait ([`crate::space`]) |
 //! | any other | failed path, timeout, unspecified I/O error | wait while the LUN is unreachable; else retry, then return the error |
 //! | any of the last three, from a flush | the target could not store its write cache | return the error, unless the LUN is unreachable |
-//! | any, after the kernel has removed the device | `ctrl_loss_tmo` or `dev_loss_tmo` is over. The LUN can return only as another device | a permanent error |
+//! | any, after the kernel has removed the device | `ctrl_loss_tmo` or `dev_loss_tmo` has expired; the LUN can return only as a new device | a permanent error |
 //!
-//! **A refused flush is not repeated.** The target may have dropped what it could not store, and report that only once: the next flush would
-//! confirm data that is lost. So from then on, the file system cannot make anything durable here, until the LUN is opened again. This holds
-//! for all openings of this process, because the flush of any of them may be the one that gets the error. It also holds for a flush that
-//! ends while another one is examined: the target may have reported the loss to that one.
+//! **A flush that the target has rejected is never retried.** The target may have dropped the data that it could not store, and may report that
+//! only once, so the next flush would confirm lost data. From then on, nothing can be made durable until the LUN is reopened. This applies to
+//! all handles in this process, because any of them may be the one that receives the error. It also applies to a flush that succeeds while
+//! another one's failure is being examined, because the target may have reported the loss to that other flush.
 //!
-//! Invariants: a request that waited, here or for a registration, is sent only with a valid lease ([`crate::LeaseGate`]). Without a gate
-//! nothing waits: the caller gets the error. A failed request is over: the kernel has aborted it, or its session has ended. Retries have no
-//! time limit of their own.
+//! Invariants:
+//! - An I/O that has waited, here or for a registration, is sent only with a valid lease ([`crate::LeaseGate`]). Without a gate nothing waits,
+//!   and the caller gets the error.
+//! - A failed I/O is no longer in flight: the kernel has aborted it, or its session has ended.
+//! - Retries have no timeout of their own.
 
 use super::device::Presence;
-use crate::refused::{Refused, refused_flushes};
+use super::failed_flushes::FailedFlushes;
 use crate::reserve::{self, FenceCheck, Reservation};
 use crate::{BLOCK_BYTES, Disk, Durability, Geometry, LeaseGate, LunError, OpenOptions, Result};
 use std::path::Path;
@@ -31,47 +33,53 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Delay between two tries.
-const PAUSE: Duration = Duration::from_millis(250);
-/// Retries of a request that fails while block 0 of the LUN can be read.
-const TRIES: u32 = 5;
+/// The delay between two attempts.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// How often to retry an I/O that fails although block 0 of the LUN is readable.
+const MAX_RETRIES: u32 = 5;
 
-/// A block device whose requests are retried.
+/// A block device whose I/O is retried.
 pub(crate) struct SanDisk {
     inner: Arc<dyn Disk>,
     gate: Option<Arc<LeaseGate>>,
     reservation: Option<Arc<Reservation>>,
-    /// Whether a write may be sent again here after a reservation conflict. If not, the caller checks first whether it still should write.
+    /// Whether a write may be sent again here after a reservation conflict. If not, the caller first checks whether the write is still valid.
     may_resend: bool,
     is_unreachable: AtomicBool,
     presence: Option<Presence>,
     /// A request has failed, and the kernel had removed the device.
     is_removed: AtomicBool,
-    /// Refused flushes, of all openings of the device, and how many there were when this one began.
-    refused: (Arc<Refused>, u64),
+    failed_flushes: FailedFlushes,
+}
+
+/// The result of one attempt at an I/O.
+struct Attempt {
+    /// The generation of the registration under which a write was sent, or 0 if no registration was involved.
+    generation: u64,
+    result: Result<()>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 enum Cause {
     Reservation,
-    /// A bad block, a rejected command, or no space: others succeed.
-    OnlyThis,
+    /// A bad block, a rejected command, or no space. Other I/O still succeeds.
+    SingleIo,
     /// A flush failed. If the LUN can be reached, the target has refused it.
     Flush,
     Unknown,
 }
 
 impl Cause {
-    /// `None`: the error does not come from the device.
+    /// Returns `None` if the error did not come from the device.
     fn of(error: &LunError) -> Option<Self> {
         let LunError::Io { op, source, .. } = error else { return None };
         Some(match source.raw_os_error()? {
             libc::EBADE => Self::Reservation,
-            // no reply, which is not a refusal
+            // The target did not reply, so it has not rejected anything.
             libc::ENOLINK | libc::ETIMEDOUT => Self::Unknown,
             libc::EINVAL | libc::EPERM | libc::EACCES | libc::EBADF => return None,
             _ if *op == "flush" => Self::Flush,
-            libc::ENODATA | libc::EILSEQ | libc::EREMOTEIO | libc::ENOSPC => Self::OnlyThis,
+            libc::ENODATA | libc::EILSEQ | libc::EREMOTEIO | libc::ENOSPC => Self::SingleIo,
             _ => Self::Unknown,
         })
     }
@@ -83,26 +91,24 @@ fn is_flush(error: &LunError) -> bool {
 
 impl SanDisk {
     pub(crate) fn new(inner: Arc<dyn Disk>, options: &OpenOptions) -> Self {
-        let (gate, reservation) = (options.gate.clone(), options.reservation.clone());
-        let (may_resend, is_unreachable) = (options.resend_ok.is_none(), AtomicBool::new(false));
         Self {
             inner,
-            gate,
-            reservation,
-            may_resend,
-            is_unreachable,
+            gate: options.gate.clone(),
+            reservation: options.reservation.clone(),
+            may_resend: options.resend_ok.is_none(),
+            is_unreachable: AtomicBool::new(false),
             presence: None,
             is_removed: AtomicBool::new(false),
-            refused: (Arc::default(), 0),
+            failed_flushes: FailedFlushes::default(),
         }
     }
 
-    /// Ends the wait for the device when the kernel removes it.
+    /// Makes waiting I/O fail when the kernel removes the device.
     pub(crate) fn watched(self, presence: Option<Presence>) -> Self {
         Self { presence, ..self }
     }
 
-    /// Call it after a failed request.
+    /// Checks, after a failed I/O, whether the kernel has removed the device.
     fn check_not_removed(&self) -> Result<()> {
         if self.presence.as_ref().is_some_and(Presence::is_removed) {
             self.is_removed.store(true, Ordering::Relaxed);
@@ -111,34 +117,32 @@ impl SanDisk {
     }
 
     fn removal(&self) -> Option<LunError> {
-        let why = "and a mount cannot continue on the disk that appears later. Connect the LUN again; its device may get another name";
+        let why = "and a mount cannot switch to the device that replaces it. Reconnect the LUN; its device may get a different name";
         let error = || LunError::Gone(format!("the kernel has removed the disk {}, {why}", self.inner.describe()));
         self.is_removed.load(Ordering::Relaxed).then(error)
     }
 
-    /// Learns of the flushes that other openings of `device` have sent.
+    /// Shares the record of failed flushes with the other handles of `device`.
     pub(crate) fn shared(self, device: &Path) -> Self {
-        let refused = refused_flushes(device);
-        let before = refused.count.load(Ordering::SeqCst);
-        Self { refused: (refused, before), ..self }
+        Self { failed_flushes: FailedFlushes::of(device), ..self }
     }
 
     fn read(&self, mut request: impl FnMut() -> Result<()>) -> Result<()> {
-        self.retry(|| (0, request()))
+        self.retry(|| Attempt { generation: 0, result: request() })
     }
 
     fn write(&self, mut request: impl FnMut() -> Result<()>) -> Result<()> {
-        let Some(reservation) = &self.reservation else { return self.retry(|| (0, request())) };
+        let Some(reservation) = &self.reservation else { return self.retry(|| Attempt { generation: 0, result: request() }) };
         self.retry(|| {
             loop {
-                // the lease may have expired while this host registered
+                // The lease may have expired while this host was registering.
                 let (generation, result) = reservation.write(|| if self.has_lease() { request().map(Some) } else { Ok(None) });
                 match result {
                     Ok(None) => {}
-                    other => return (generation, other.map(drop)),
+                    other => return Attempt { generation, result: other.map(drop) },
                 }
                 if let Some(Err(error)) = self.gate.as_ref().map(|gate| gate.wait_until_open()) {
-                    return (generation, Err(error));
+                    return Attempt { generation, result: Err(error) };
                 }
             }
         })
@@ -148,16 +152,16 @@ impl SanDisk {
         self.gate.as_ref().is_none_or(|gate| gate.is_open())
     }
 
-    /// Repeats a request until it succeeds, or fails with an error for the caller. The number is the generation of the registration.
-    fn retry(&self, mut request: impl FnMut() -> (u64, Result<()>)) -> Result<()> {
+    /// Retries an I/O until it succeeds, or fails with an error that the caller must handle.
+    fn retry(&self, mut request: impl FnMut() -> Attempt) -> Result<()> {
         let mut tries = 0;
         loop {
-            let (generation, result) = request();
+            let Attempt { generation, result } = request();
             let Err(error) = result else {
                 self.log_change(None);
                 return Ok(());
             };
-            // first: a removed disk may have the size 0, and then its errors are those of a full LUN
+            // Check this first: a removed device may have size 0, and then returns the same errors as a full LUN.
             self.check_not_removed()?;
             let Some(cause) = Cause::of(&error) else { return Err(error) };
             match cause {
@@ -168,7 +172,7 @@ impl SanDisk {
                     Some(FenceCheck::Unknown) => {}
                     None => return Err(LunError::Refused(reserve::reserved_by_others(&self.inner.describe()))),
                 },
-                Cause::OnlyThis => return Err(error),
+                Cause::SingleIo => return Err(error),
                 Cause::Flush if self.has_refused(&error) => return Err(error),
                 Cause::Flush => {
                     self.wait_until_reachable(error)?;
@@ -178,7 +182,7 @@ impl SanDisk {
                 Cause::Unknown if !self.is_reachable() => tries = 0,
                 Cause::Unknown => {
                     tries += 1;
-                    if tries > TRIES {
+                    if tries > MAX_RETRIES {
                         if is_flush(&error) {
                             self.note_refused(&error);
                         }
@@ -188,17 +192,17 @@ impl SanDisk {
             }
             let Some(gate) = &self.gate else { return Err(error) };
             self.log_change(Some(&error));
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(RETRY_DELAY);
             gate.wait_until_open()?;
         }
     }
 
-    /// Waits until the LUN is back. So a flush that is sent then, and fails, was refused: it did not meet the end of the failure.
+    /// Waits until the LUN is reachable again. A flush that fails after that was rejected by the target, and was not a victim of the outage.
     fn wait_until_reachable(&self, error: LunError) -> Result<()> {
         let Some(gate) = &self.gate else { return Err(error) };
         self.log_change(Some(&error));
         loop {
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(RETRY_DELAY);
             self.check_not_removed()?;
             gate.wait_until_open()?;
             if self.is_reachable() {
@@ -209,7 +213,7 @@ impl SanDisk {
 
     /// Whether the target has answered a flush with this error. A device without paths returns EIO, or ENODEV while it is being removed.
     fn has_refused(&self, error: &LunError) -> bool {
-        let _question = self.refused.0.open_questions.read();
+        let _question = self.failed_flushes.shared.open_questions.read();
         let is_answer = matches!(error.errno(), libc::ENODATA | libc::EILSEQ | libc::EREMOTEIO | libc::ENOSPC) || self.is_reachable();
         if is_answer {
             self.note_refused(error);
@@ -218,21 +222,20 @@ impl SanDisk {
     }
 
     fn note_refused(&self, error: &LunError) {
-        self.refused.0.count.fetch_add(1, Ordering::SeqCst);
+        self.failed_flushes.record();
         tracing::error!(lun = self.inner.describe(), %error, "the LUN could not store its write cache; completed writes may be lost");
     }
 
-    /// Sends a request that includes a flush. It makes nothing durable if a flush was refused since the LUN was opened. The blocks of the
-    /// cluster, which need no lease, are not concerned: each of them is written together with its flush.
+    /// Sends an I/O that includes a flush. It fails if any flush was rejected since the LUN was opened. The cluster area, which needs no lease, is
+    /// exempt: each of its blocks is written together with its own flush.
     fn store(&self, request: impl FnMut() -> Result<()>) -> Result<()> {
         self.write(request)?;
-        let (refused, before) = &self.refused;
         if self.gate.is_none() {
             return Ok(());
         }
-        // another flush may have failed before this one
-        drop(refused.open_questions.write());
-        if refused.count.load(Ordering::SeqCst) == *before {
+        // Wait until the failures of earlier flushes have been examined.
+        drop(self.failed_flushes.shared.open_questions.write());
+        if !self.failed_flushes.any_since_open() {
             return Ok(());
         }
         Err(LunError::Gone(format!("{}: the LUN could not store all completed writes; mount again", self.inner.describe())))
@@ -255,8 +258,8 @@ impl SanDisk {
             Some(e) if Cause::of(e) == Some(Cause::Reservation) => {
                 tracing::warn!(lun, "reservation conflict: writes wait until this host knows whether it was fenced");
             }
-            Some(e) => tracing::warn!(lun, error = %e, "the LUN does not answer; requests wait for it"),
-            None => tracing::info!(lun, "the LUN answers; requests go on"),
+            Some(e) => tracing::warn!(lun, error = %e, "the LUN is unreachable; I/O is waiting for it"),
+            None => tracing::info!(lun, "the LUN is reachable again; I/O resumes"),
         }
     }
 }
@@ -351,7 +354,7 @@ mod tests {
         OpenOptions { gate: Some(gate), ..OpenOptions::default() }
     }
 
-    /// The LUN was away for a moment, and its volatile cache may be empty now. A repeated flush alone would then confirm a lost write.
+    /// The LUN was unreachable for a moment, and its volatile cache may be empty now. A repeated flush alone would then confirm a lost write.
     #[test]
     fn a_write_with_a_flush_is_repeated_as_a_whole() {
         // the flush fails, and so does the first read of block 0 after it
@@ -376,8 +379,9 @@ mod tests {
             let (log, faulty) = failing(move |at| at == u64::from(n > 0));
             let name = PathBuf::from(format!("refuses-{n}"));
             let open = |options: &OpenOptions| SanDisk::new(Arc::clone(&faulty), options).shared(&name);
-            let (cluster, data) = (open(&OpenOptions::default()), open(&with_lease()));
-            // also if an opening for the blocks of the cluster gets the error
+            let cluster = open(&OpenOptions::default());
+            let data = open(&with_lease());
+            // even if the handle for the cluster area gets the error
             assert_eq!(first(&cluster).expect_err("refused").errno(), libc::EIO);
             assert!(!log.log().contains(&Event::Flush), "it was repeated");
             assert!(requests.iter().all(|next| next(&data).is_err()), "a later flush confirms lost data");
@@ -389,7 +393,8 @@ mod tests {
     /// The target has dropped data and reported that to the first flush, so the second one succeeds there.
     #[test]
     fn a_flush_beside_a_refused_one_fails_too() {
-        let ((asks, question), (answer, answers)) = (channel(), channel());
+        let (asks, question) = channel();
+        let (answer, answers) = channel();
         let answers = Mutex::new(answers);
         let rule = move |n, operation| {
             if matches!(operation, Operation::Read { .. }) {
@@ -409,7 +414,7 @@ mod tests {
         });
     }
 
-    /// Regression test: requests waited for ever, and the status promised that they would continue.
+    /// Regression test: requests waited forever, and the status promised that they would continue.
     #[test]
     fn requests_do_not_wait_for_a_removed_disk() {
         let dir = std::env::temp_dir().join(format!("luna-removed-{}", std::process::id()));
@@ -418,7 +423,7 @@ mod tests {
         for request in requests {
             std::fs::create_dir_all(&link).unwrap();
             let gone = link.clone();
-            // the disk is only away at first
+            // the disk is only unreachable at first
             let (_, faulty) = failing(move |n| n != 3 || std::fs::remove_dir(&gone).is_ok());
             let disk = SanDisk::new(faulty, &with_lease()).watched(Presence::at(link.clone()));
             assert!(disk.permanent_error().is_none());
@@ -437,7 +442,7 @@ mod tests {
             let disk = SanDisk::new(failing(|_| true).1, &OpenOptions::default());
             let flush = || Err(LunError::io("flush", 0, std::io::Error::from_raw_os_error(errno)));
             assert_eq!(disk.store(flush).expect_err("failed").errno(), errno);
-            assert_eq!(disk.refused.0.count.load(Ordering::SeqCst) > 0, has_refused, "errno {errno}");
+            assert_eq!(disk.failed_flushes.any_since_open(), has_refused, "errno {errno}");
         }
     }
 }

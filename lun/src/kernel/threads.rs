@@ -1,4 +1,4 @@
-//! Runs the requests of a file or a block device in worker threads.
+//! Runs the I/O of a file or a block device on worker threads.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
@@ -6,20 +6,20 @@ use std::sync::{Arc, Weak};
 use crate::space::{Line, Refused, Resend, Shortage};
 use crate::{AlignedBuf, Disk, Durability, InlineQueue, Workers, WriteDone};
 
-/// Runs requests in worker threads.
+/// A pool of worker threads for one disk.
 pub(crate) struct Threads {
     pub(crate) inline: InlineQueue,
     workers: Workers,
-    /// Writes that wait for space. `None`: they fail.
+    /// The writes that are waiting for space on a full LUN. If this is `None`, such writes fail.
     pub(crate) line: Option<Arc<Line>>,
 }
 
 impl Threads {
-    /// At most `most` threads for `disk`, which must not wait for space. With `shortage`, the writes without space wait here.
-    pub(crate) fn new(disk: Arc<dyn Disk>, most: usize, shortage: Option<Arc<Shortage>>) -> Arc<Self> {
+    /// `disk` must not wait for space itself. With `shortage`, writes that fail for lack of space are queued here.
+    pub(crate) fn new(disk: Arc<dyn Disk>, max_threads: usize, shortage: Option<Arc<Shortage>>) -> Arc<Self> {
         Arc::new_cyclic(|me: &Weak<Self>| {
             let line = shortage.map(|shortage| Line::new(Arc::clone(&disk), me.clone() as Weak<dyn Resend>, shortage));
-            Self { inline: InlineQueue::new(disk), workers: Workers::new("luna-path", most), line }
+            Self { inline: InlineQueue::new(disk), workers: Workers::new("luna-path", max_threads), line }
         })
     }
 
@@ -41,7 +41,7 @@ impl Threads {
         });
     }
 
-    /// Writes in this thread.
+    /// Writes on the calling thread.
     pub(crate) fn write_here(&self, offset: u64, data: &[u8], durability: Durability, done: WriteDone) {
         match (self.inline.disk.write_at(data, offset, durability), &self.line) {
             (Err(error), Some(line)) if error.is_no_space() => line.wait(Refused { offset, data: data.to_vec(), durability, done }),
@@ -49,7 +49,7 @@ impl Threads {
         }
     }
 
-    /// A buffer with this content.
+    /// Copies `data` into an aligned buffer from the pool.
     pub(crate) fn copy(&self, data: &[u8]) -> AlignedBuf {
         let mut copy = self.inline.buffers.take(data.len());
         copy.bytes_mut()[..data.len()].copy_from_slice(data);

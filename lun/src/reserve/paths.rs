@@ -41,7 +41,7 @@ pub(super) struct DevicePaths(pub(super) Arc<Claim>);
 
 impl Paths for DevicePaths {
     fn all(&self) -> Result<Vec<PathBuf>, String> {
-        device::paths(self.0.path())
+        device::paths(self.0.path()).map_err(|e| e.to_string())
     }
 
     fn reachable(&self) -> Vec<PathBuf> {

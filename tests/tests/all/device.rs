@@ -117,7 +117,7 @@ fn a_disk_in_use_is_left_alone() -> Result {
     fs::write(l.dir.join("mnt/file"), "x")?;
     tool("sync", &["-f", &l.mnt()])?;
     let before = l.head()?;
-    refused(&l, "mkfs over a mounted ext4", &l.luna("mkfs DEV --yes --force --force")?, &[&l.device, "in use on this machine"], &before)?;
+    refused(&l, "mkfs over a mounted ext4", &l.luna("mkfs DEV --yes --force --force")?, &[&l.device, "in use on this host"], &before)?;
     tool("umount", &[l.mnt()])?;
     tool("e2fsck", &["-f", "-n", &l.device])?;
 
@@ -125,7 +125,7 @@ fn a_disk_in_use_is_left_alone() -> Result {
     let before = l.head()?;
     let claim = fs::OpenOptions::new().read(true).custom_flags(libc::O_EXCL).open(&l.device)?;
     for writer in ["mkfs DEV --yes --force --force", "fsck -y DEV", "wreck DEV D07 --yes"] {
-        refused(&l, writer, &l.luna(writer)?, &[&l.device, "in use on this machine"], &before)?;
+        refused(&l, writer, &l.luna(writer)?, &[&l.device, "in use on this host"], &before)?;
     }
     for reader in ["fsck -n DEV", "fsck -p DEV", "status DEV", "dump DEV superblock"] {
         l.luna(reader)?.ok(reader)?;

@@ -231,7 +231,7 @@ fn san_disk(lun: &str, ask: bool) -> Option<SanDisk> {
     if !device::is_shared_disk(&path) {
         return None;
     }
-    let dirs = device::sysfs_dirs(&path);
+    let dirs = device::sysfs_dirs(&path).map_err(|e| e.to_string());
     let name = dirs.as_ref().map(|(dir, _)| text(&dir.join("dm/name"))).unwrap_or_default();
     let dmsetup =
         |what: &&str| Some(String::from_utf8_lossy(&Command::new("dmsetup").args([*what, &name]).output().ok()?.stdout).into_owned());
