@@ -12,7 +12,6 @@ use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use linux_raw_sys::ioctl::BLKDISCARD;
@@ -378,6 +377,7 @@ mod tests {
     use super::*;
     use crate::syscall::force_once;
     use std::os::unix::fs::MetadataExt;
+    use std::sync::Arc;
 
     fn scratch(name: &str, len: u64) -> PathBuf {
         let path = std::env::temp_dir().join(format!("luna-lun-{}-{name}", std::process::id()));

@@ -39,7 +39,7 @@ pub(crate) struct NvmeCommand {
 }
 
 // The ioctl number encodes the size of the struct that the kernel accesses.
-const _: () = assert!(size_of::<NvmeCommand>() == (NVME_IOCTL_IO_CMD >> 16 & 0x1fff) as usize);
+const _: () = assert!(size_of::<NvmeCommand>() == ((NVME_IOCTL_IO_CMD >> 16) & 0x1fff) as usize);
 
 impl NvmeCommand {
     pub(crate) fn new(opcode: u32, cdw10_11: [u32; 2]) -> Self {
