@@ -214,7 +214,7 @@ impl Report {
         }
         let _ = writeln!(
             out,
-            "| O_DIRECT, NBD, 0 ms | bare LUN | memory door | limit | bare door | door/limit | our mount | mount/door | mount/limit |"
+            "| O_DIRECT, NBD, 0 ms | bare LUN | FUSE alone | limit | pass-through | pass-through/limit | Luna | Luna/pass-through | mount/limit |"
         );
         let _ = writeln!(out, "|---|---|---|---|---|---|---|---|---|");
         for job in Limits::jobs() {
