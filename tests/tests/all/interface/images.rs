@@ -54,6 +54,7 @@ fn commands_for_disk_images_are_as_listed() -> Result {
     observer.record_exit("images", "luna diff SNAPSHOT IMAGE", "they differ")?;
     for (source, line) in [
         ("diff", "luna diff SNAPSHOT IMAGE"),
+        ("disks --snapshots", "luna disks DIR --snapshots"),
         ("du", "luna du IMAGE SNAPSHOT"),
         ("limit", "luna limit IMAGE --iops 500 --mibs 20"),
         ("quota", "luna quota SUBDIR --size 1G --files 100"),

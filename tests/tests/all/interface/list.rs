@@ -48,7 +48,7 @@ const PREFIXES: &[(Part, &[&str])] = &[
     (Part::Fsck, &["exit fsck:", "json dump ", "json fsck:"]),
     (Part::FullLun, &["exit full-lun:"]),
     (Part::Helpers, &["exit helper:", "flag fsck.luna:", "flag mount.luna:", "flag umount.fuse.luna:"]),
-    (Part::Images, &["exit images:", "json diff:", "json disks:", "json du:", "json limit:", "json quota:"]),
+    (Part::Images, &["exit images:", "json diff:", "json disks --snapshots:", "json disks:", "json du:", "json limit:", "json quota:"]),
     (Part::Import, &["exit import:", "json import:"]),
     (Part::Make, &["make "]),
     (Part::Metrics, &["metric "]),
