@@ -73,6 +73,10 @@ pub fn mount(world: &mut World, binary: &Path, lun: &str, name: &str) -> anyhow:
     let path = world.dir.join(format!("{name}.log"));
     let mut command = Command::new(binary);
     command.args(["mount", lun]).arg(&dir).args(["--name", name, "--listen", "127.0.0.1:0", "--foreground"]);
+    if lun.starts_with("/dev/") {
+        // The slow block devices are loop devices on a FUSE file, which Luna treats as a shared LUN without reservations.
+        command.args(["-o", "fence=lease"]);
+    }
     let daemon = world.start(command.stdout(Stdio::null()).stderr(File::create(&path)?))?;
     world.mounted(&dir);
     let mounted = world.wait(daemon, "luna mount", || world::is_fuse(&dir) && std::fs::metadata(&dir).is_ok());
