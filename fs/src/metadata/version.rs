@@ -307,7 +307,7 @@ pub(crate) fn require_empty(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
 pub(crate) fn require_disk(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
     let i = inode::get(tx, ino)?;
     let is_disk = i.mode & S_IFMT == S_IFREG && i.flags & FLAG_FROZEN == 0 && i.children == 0;
-    if is_disk { Ok(()) } else { Err(FsError::Invalid("this file cannot have snapshots").into()) }
+    if is_disk { Ok(()) } else { Err(FsError::Invalid("not an image that can have snapshots").into()) }
 }
 
 /// The present content of disk `ino` becomes the frozen version `target`, an empty file. The disk goes on as a version made from it. Before,
