@@ -41,16 +41,16 @@ impl Times {
         let us = took.as_micros() as u64;
         let cut = us.max(1).ilog2().saturating_sub(5);
         *self.counts.entry(us >> cut << cut).or_default() += 1;
-        self.requests = self.requests + 1;
-        self.bytes = self.bytes + bytes as u64;
+        self.requests += 1;
+        self.bytes += bytes as u64;
         self.longest = self.longest.max(took);
     }
 
     fn add(mut self, other: Self) -> Self {
         other.counts.into_iter().for_each(|(us, count)| *self.counts.entry(us).or_default() += count);
-        self.requests = self.requests + other.requests;
-        self.bytes = self.bytes + other.bytes;
-        self.errors = self.errors + other.errors;
+        self.requests += other.requests;
+        self.bytes += other.bytes;
+        self.errors += other.errors;
         Self { longest: self.longest.max(other.longest), first_error: self.first_error.or(other.first_error), ..self }
     }
 

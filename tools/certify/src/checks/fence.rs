@@ -150,7 +150,7 @@ fn wait_for_writes(host: &Host<'_>, disk: &dyn Disk, at: u64) -> Result<()> {
     while changes < 2 {
         host.control.sleep(PAUSE)?;
         let now = read(disk, at, BLOCK)?;
-        changes = changes + u32::from(now != last);
+        changes += u32::from(now != last);
         last = now;
         if begun.elapsed() > FENCE_TIMEOUT {
             return Err(CertifyError::NoVictimWrites);

@@ -153,10 +153,10 @@ fn own_turn(host: &Host<'_>, first_keys: &[u64]) -> Result<Vec<Finding>> {
 /// Registers a new key. A failure ends the run, because a host without a key cannot even write its results for the others.
 pub(super) fn register_new_key(host: &Host<'_>, stale: Vec<u64>) -> Result<()> {
     host.control.gate.wait_until_open()?;
-    host.registration.register_new_key(stale).or_else(|error| {
+    host.registration.register_new_key(stale).map_err(|error| {
         let change = format!("contact the vendor, or disable reservations and {OTHER_FENCE}");
         host.record(Check::SECOND_REGISTRATION.warns(error.to_string(), "a host that has unmounted or failed cannot mount again", change));
-        Err(CertifyError::SecondRegistration(error))
+        CertifyError::SecondRegistration(error)
     })
 }
 

@@ -242,7 +242,7 @@ fn require_raw(source: &Source) -> Result<()> {
     }
     let len = source.len;
     ensure!(
-        len % 512 == 0,
+        len.is_multiple_of(512),
         "{shown} is truncated or not a disk image: it does not consist of whole sectors of 512 bytes (for a raw image, use --format raw)"
     );
     Ok(())
