@@ -16,7 +16,8 @@ pub const UNKNOWN: &str = "unknown command";
 pub const NOT_ATTACHED: &str = "this file is not attached on this host";
 
 const KNOWN: &str = "status, locks, contested, disks, manager, grow, await-leave, confirm-dead SLOT, freeze MS, set KEY VALUE, label NAME, \
-forget HOST, trim GROUP SEGMENT, attach INODE PATH, attach-direct INODE PATH, detach INODE, volume COMMAND";
+forget HOST, trim GROUP SEGMENT, attach INODE PATH, attach-direct INODE PATH, attach-with OPTIONS INODE PATH, detach INODE, \
+volume COMMAND";
 
 /// A request to the daemon. Instead of the reply that is named here, each can get a [`Failure`](crate::reply::Failure).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,13 +73,8 @@ pub enum Command {
         ino: u64,
         /// Its path below the mount point.
         path: String,
-    },
-    /// The same, but only if the kernel can serve the disk, multipath queues requests, and the LUN takes discards.
-    AttachDirect {
-        /// Inode number of the file.
-        ino: u64,
-        /// Its path below the mount point.
-        path: String,
+        /// How to attach it.
+        options: AttachOptions,
     },
     /// Removes the block device of the file with this inode number. Reply: [`Detached`](crate::disks::Detached).
     Detach(u64),
@@ -86,6 +82,34 @@ pub enum Command {
     DetachAll,
     /// Shows or changes the LUNs of the volume.
     Volume(LunCommand),
+}
+
+/// The options of `luna attach`. They are sent as a comma-separated list after `attach-with`, which daemons of earlier releases reject.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct AttachOptions {
+    /// Fail unless kernel bypass is possible.
+    pub direct: bool,
+    /// Overwrites bypass the file system too. Only a new device can get this mode.
+    pub bypass_writes: bool,
+}
+
+impl AttachOptions {
+    fn words(self) -> Vec<&'static str> {
+        [self.direct.then_some("direct"), self.bypass_writes.then_some("bypass-writes")].into_iter().flatten().collect()
+    }
+
+    /// An option of a later release is reported like an unknown command, so that the client advises a remount.
+    fn parse(list: &str) -> Result<Self, String> {
+        let mut options = Self::default();
+        for word in list.split(',') {
+            match word {
+                "direct" => options.direct = true,
+                "bypass-writes" => options.bypass_writes = true,
+                _ => return Err(format!("{UNKNOWN} 'attach-with {word}'")),
+            }
+        }
+        Ok(options)
+    }
 }
 
 /// What follows `volume`. Its words are separated by tabs. A LUN of the volume is given as `id=ID`, by its number, or by its address.
@@ -140,8 +164,11 @@ impl fmt::Display for Command {
             Self::Label(label) => write!(f, "label {label}"),
             Self::Forget(host) => write!(f, "forget {host}"),
             Self::Trim { group, segment } => write!(f, "trim {group} {segment}"),
-            Self::Attach { ino, path } => write!(f, "attach {ino} {path}"),
-            Self::AttachDirect { ino, path } => write!(f, "attach-direct {ino} {path}"),
+            Self::Attach { ino, path, options } => match options.words()[..] {
+                [] => write!(f, "attach {ino} {path}"),
+                ["direct"] => write!(f, "attach-direct {ino} {path}"),
+                ref words => write!(f, "attach-with {} {ino} {path}", words.join(",")),
+            },
             Self::Detach(ino) => write!(f, "detach {ino}"),
             Self::DetachAll => f.write_str("detach all"),
             Self::Volume(command) => write!(f, "volume {command}"),
@@ -181,10 +208,11 @@ impl FromStr for Command {
                 let [group, segment] = numbers[..] else { return Err(format!("'{place}' is not GROUP SEGMENT")) };
                 Self::Trim { group, segment }
             }
-            (name @ ("attach" | "attach-direct"), Some(words)) => {
-                let file = words.split_once(' ').and_then(|(ino, path)| Some((ino.parse().ok()?, path.into())));
-                let (ino, path) = file.ok_or("attach needs an inode number and a path")?;
-                if name == "attach" { Self::Attach { ino, path } } else { Self::AttachDirect { ino, path } }
+            ("attach", Some(image)) => parse_attach(image, AttachOptions::default())?,
+            ("attach-direct", Some(image)) => parse_attach(image, AttachOptions { direct: true, ..AttachOptions::default() })?,
+            ("attach-with", Some(words)) => {
+                let (options, image) = words.split_once(' ').unwrap_or((words, ""));
+                parse_attach(image, AttachOptions::parse(options)?)?
             }
             ("detach", Some("all")) => Self::DetachAll,
             ("detach", Some(ino)) => Self::Detach(ino.parse().map_err(|_| NOT_ATTACHED)?),
@@ -192,6 +220,13 @@ impl FromStr for Command {
             _ => return Err(format!("{UNKNOWN} '{line}'; the commands are {KNOWN}")),
         })
     }
+}
+
+/// Parses `INODE PATH`.
+fn parse_attach(image: &str, options: AttachOptions) -> Result<Command, &'static str> {
+    let command =
+        image.split_once(' ').and_then(|(ino, path)| Some(Command::Attach { ino: ino.parse().ok()?, path: path.into(), options }));
+    command.ok_or("attach needs an inode number and a path")
 }
 
 impl fmt::Display for LunCommand {
@@ -240,6 +275,8 @@ mod tests {
         let add = |stripe, force| Command::Volume(LunCommand::Add { luns: vec!["/dev/a b".into(), "nbd://c".into()], stripe, force });
         let replace = |force| Command::Volume(LunCommand::Replace { old: "id=0a".into(), new: "/dev/b".into(), force });
         let remove = |dry_run| Command::Volume(LunCommand::Remove { lun: "1".into(), dry_run });
+        let attach = |options| Command::Attach { ino: 7, path: "vms/a b.raw".into(), options };
+        let plain = AttachOptions::default();
         for (command, line) in [
             (Command::Status, "status"),
             (Command::Locks, "locks"),
@@ -256,8 +293,10 @@ mod tests {
             (Command::Label(String::new()), "label "),
             (Command::Forget("kvm2".into()), "forget kvm2"),
             (Command::Trim { group: 4, segment: 9 }, "trim 4 9"),
-            (Command::Attach { ino: 7, path: "vms/a b.raw".into() }, "attach 7 vms/a b.raw"),
-            (Command::AttachDirect { ino: 7, path: "a.raw".into() }, "attach-direct 7 a.raw"),
+            (attach(plain), "attach 7 vms/a b.raw"),
+            (attach(AttachOptions { direct: true, ..plain }), "attach-direct 7 vms/a b.raw"),
+            (attach(AttachOptions { bypass_writes: true, ..plain }), "attach-with bypass-writes 7 vms/a b.raw"),
+            (attach(AttachOptions { direct: true, bypass_writes: true }), "attach-with direct,bypass-writes 7 vms/a b.raw"),
             (Command::Detach(7), "detach 7"),
             (Command::DetachAll, "detach all"),
             (Command::Volume(LunCommand::Status), "volume status"),
@@ -288,6 +327,8 @@ mod tests {
             ("set lease x", "invalid setting 'lease x'"),
             ("trim 4", "'4' is not GROUP SEGMENT"),
             ("attach a.raw", "attach needs an inode number and a path"),
+            ("attach-with direct", "attach needs an inode number and a path"),
+            ("attach-with direct,future 7 a.raw", "unknown command 'attach-with future'"),
             ("detach a.raw", NOT_ATTACHED),
             ("volume add\t-", "the commands are: status; "),
         ] {

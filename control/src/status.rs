@@ -277,6 +277,8 @@ pub struct AttachedDisk {
     pub direct: bool,
     /// Why it cannot be direct.
     pub why_slow: Option<String>,
+    /// It was attached with `--bypass-writes`.
+    pub bypass_writes: bool,
 }
 
 /// A disk that several hosts write.

@@ -60,9 +60,8 @@ pub(crate) fn answer(mount: &Arc<MountState>, line: &str, client: &UnixStream) -
         Command::Label(label) => reply::line(crate::commands::label::set(mount, &label)),
         Command::Forget(host) => reply::line(forget(mount, &host)),
         Command::Trim { group, segment } => reply::line(trim(mount, group, segment)),
-        Command::Attach { ino, path } => reply::line(crate::commands::attach::attach(mount, ino, &path, false).map_err(|e| e.to_string())),
-        Command::AttachDirect { ino, path } => {
-            reply::line(crate::commands::attach::attach(mount, ino, &path, true).map_err(|e| e.to_string()))
+        Command::Attach { ino, path, options } => {
+            reply::line(crate::commands::attach::attach(mount, ino, &path, options).map_err(|e| e.to_string()))
         }
         Command::Detach(ino) => reply::line(crate::commands::attach::detach(mount, Some(ino)).map_err(|e| e.to_string())),
         Command::DetachAll => reply::line(crate::commands::attach::detach(mount, None).map_err(|e| e.to_string())),

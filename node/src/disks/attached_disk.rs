@@ -59,6 +59,8 @@ pub(crate) struct AttachedDisk {
     /// The image's path relative to the mount point, as the user gave it.
     pub(crate) path: String,
     pub(crate) device: Arc<MappedDevice>,
+    /// Overwrites bypass the file system too. Fixed for the life of the device.
+    pub(crate) bypass_writes: bool,
     route: Route,
     resources: Mutex<Resources>,
     pacer: Mutex<Pacer>,
@@ -80,6 +82,7 @@ impl AttachedDisk {
         loop_path: LoopPath,
         file: &mut Option<Arc<OpenFile>>,
         attached: AttachedFile,
+        bypass_writes: bool,
     ) -> Result<Self, MapperError> {
         let loop_segment = loop_path.segment;
         let device = Arc::new(MappedDevice::create(&name, &id, &Table::Linear(vec![loop_segment]))?);
@@ -94,6 +97,7 @@ impl AttachedDisk {
             path: path.to_owned(),
             route: Route::new(attached, Arc::clone(&device) as _, loop_segment, Box::new(create), None),
             device,
+            bypass_writes,
             resources: Mutex::new(Resources { file: file.take(), loop_path: Some(loop_path), loan: None }),
             pacer: Mutex::default(),
             attached_at: Instant::now(),
@@ -122,6 +126,7 @@ impl AttachedDisk {
             bytes: Some(self.bytes()),
             direct: self.route.is_direct() && self.pacer.lock().is_direct(),
             why_slow: mount_obstacle.map(str::to_owned).or_else(|| self.obstacle()),
+            bypass_writes: self.bypass_writes,
         }
     }
 

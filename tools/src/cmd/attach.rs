@@ -3,7 +3,7 @@
 use crate::{control, lun_check::require_lun_of, mounts};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
-use luna_control::{Command, disks::Attachment};
+use luna_control::{Command, command::AttachOptions, disks::Attachment};
 use luna_node::disks::loop_path;
 use std::{os::unix::fs::MetadataExt, path::Path, path::PathBuf, time::Duration};
 
@@ -17,21 +17,28 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
 cache=none). An image can be attached on several hosts at the same time, which allows live migration. Attaching does not prevent a VM from \
 being started on two hosts; Proxmox VE and Luna's libvirt hook do.
 
-The image may be thin-provisioned and have snapshots. If the LUN is a block device with persistent reservations, reads and overwrites of \
-written blocks bypass FUSE and run at the speed of the LUN. All other I/O goes through FUSE. Run the command again after enlarging the image.
+The image may be thin-provisioned and have snapshots. If the LUN is a block device with persistent reservations, reads of written blocks \
+bypass FUSE and run at the speed of the LUN. Writes and discards go through FUSE. Run the command again after enlarging the image.
+
+With --bypass-writes, overwrites of written blocks bypass FUSE too. Such a device does not support discard, and a write can fail when a path \
+to the LUN is added, so the VM must pause on write errors (in QEMU: werror=stop). A device keeps its mode until it is detached.
 
 Examples:
-  luna attach /srv/vms/web.raw"
+  luna attach /srv/vms/web.raw
+  luna attach --bypass-writes /srv/vms/db.raw"
 )]
 pub struct AttachArgs {
     /// The disk image, on a Luna mount
     #[arg(value_name = "IMAGE")]
     pub file: PathBuf,
-    /// Fail unless kernel bypass is possible, multipath queues I/O, and the LUN supports discard
+    /// Fail unless kernel bypass is possible
     #[arg(long)]
     pub direct: bool,
+    /// Let overwrites bypass FUSE too; the device then does not support discard, and the VM needs werror=stop
+    #[arg(long)]
+    pub bypass_writes: bool,
     /// Only print the device, or nothing if the image is not attached on this host
-    #[arg(long, conflicts_with = "direct")]
+    #[arg(long, conflicts_with_all = ["direct", "bypass_writes"])]
     pub show: bool,
 }
 
@@ -92,7 +99,8 @@ pub fn run(args: &AttachArgs) -> Result<()> {
         return Ok(());
     }
     let Disk { ino, path, .. } = disk;
-    let command = if args.direct { Command::AttachDirect { ino, path } } else { Command::Attach { ino, path } };
+    let options = AttachOptions { direct: args.direct, bypass_writes: args.bypass_writes };
+    let command = Command::Attach { ino, path, options };
     let mut bar: Option<ProgressBar> = None;
     loop {
         let reply = control::ask_recent(&disk.mount, &command, TIMEOUT);

@@ -16,6 +16,7 @@ use crate::disks::attached_disk::{AttachedDisk, HAS_LIMIT};
 use crate::disks::error::AttachError;
 use crate::disks::loop_path::{BackingFile, LoopPath};
 use crate::state::MountState;
+use luna_control::command::AttachOptions;
 use luna_control::disks::Attachment;
 use luna_control::status;
 use luna_format::Ino;
@@ -25,24 +26,29 @@ use luna_lun::mapper::{Device, MappedDevice, MapperError, Number, stale};
 use std::path::Path;
 use std::sync::Arc;
 
+/// The warning for `--bypass-writes` on an existing device that lacks this mode.
+const KEEPS_MODE: &str = "the image is already attached without --bypass-writes; detach it first to change that";
+
 struct Attached {
     disk: Arc<AttachedDisk>,
     /// The current size of the image, which may be smaller than its device.
     image_bytes: u64,
 }
 
-/// Executes `attach INODE PATH`. With `only_direct`, fails unless the guest would benefit from the device; see `obstacles`.
-pub(crate) fn attach(mount: &Arc<MountState>, ino: Ino, path: &str, only_direct: bool) -> Result<Attachment, AttachError> {
+/// Executes `attach INODE PATH`. With `options.direct`, fails unless the guest would benefit from the device; see `obstacles`.
+pub(crate) fn attach(mount: &Arc<MountState>, ino: Ino, path: &str, options: AttachOptions) -> Result<Attachment, AttachError> {
     let fs = mount.fs().ok_or(AttachError::NotMember)?;
     if mount.options.read_only {
         return Err(AttachError::ReadOnly);
     }
-    if only_direct && let Some(why) = obstacles::for_bypass(mount).or_else(|| obstacles::for_guests(mount)) {
+    if options.direct
+        && let Some(why) = obstacles::for_bypass(mount).or_else(|| obstacles::for_guests(mount))
+    {
         return Err(AttachError::NoBypass(why));
     }
     let file = fs.open_wait(ino, libc::O_WRONLY | libc::O_DIRECT);
     let mut file = Some(file.map_err(|cause| AttachError::Image { action: "open", path: path.to_owned(), cause })?);
-    let attached = attach_open(mount, fs, &mut file, ino, path, only_direct);
+    let attached = attach_open(mount, fs, &mut file, ino, path, options);
     if let Some(file) = file {
         fs.close_file(file);
     }
@@ -53,6 +59,8 @@ pub(crate) fn attach(mount: &Arc<MountState>, ino: Ino, path: &str, only_direct:
     } else {
         obstacle.map(|why| format!("kernel bypass is not available, so the device is no faster than the image file: {why}"))
     };
+    let mode_warning = (options.bypass_writes && !disk.bypass_writes).then(|| KEEPS_MODE.to_owned());
+    let warning = warning.into_iter().chain(mode_warning).reduce(|first, second| format!("{first}; {second}"));
     Ok(Attachment::Done { device: disk.device.path().display().to_string(), bytes: disk.bytes(), warning })
 }
 
@@ -63,11 +71,11 @@ fn attach_open(
     file: &mut Option<Arc<OpenFile>>,
     ino: Ino,
     path: &str,
-    only_direct: bool,
+    options: AttachOptions,
 ) -> Result<Attached, AttachError> {
     let attached = fs.attach(file.as_deref().ok_or(AttachError::NotAttached)?);
     let attached = attached.map_err(|cause| AttachError::Image { action: "read", path: path.to_owned(), cause })?;
-    if only_direct && attached.has_limit() {
+    if options.direct && attached.has_limit() {
         return Err(AttachError::NoBypass(HAS_LIMIT.into()));
     }
     let file_system = mount.disks.file_system.get().ok_or(AttachError::NotMounted)?;
@@ -96,7 +104,7 @@ fn attach_open(
     // Each attachment gets a new UUID, so that a late operation cannot hit the device of a later attachment.
     let id = format!("{volume}-{ino}-{major}-{minor}-{:x}", luna_lun::boottime_ms());
     let name = device_name(&volume, ino, owner)?;
-    let disk = Arc::new(AttachedDisk::create(path, name, id, loop_path, file, attached)?);
+    let disk = Arc::new(AttachedDisk::create(path, name, id, loop_path, file, attached, options.bypass_writes)?);
     let mut table = mount.disks.table.lock();
     let watched_mount = Arc::clone(mount);
     table.is_watched = table.is_watched || threads::spawn("luna-disks", move || watcher::watch(&watched_mount));
