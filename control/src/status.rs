@@ -279,6 +279,8 @@ pub struct AttachedDisk {
     pub why_slow: Option<String>,
     /// It was attached with `--bypass-writes`.
     pub bypass_writes: bool,
+    /// For how long its direct mapping has been about to end. Other hosts and processes that need the image wait for that.
+    pub revoking_ms: Option<u64>,
 }
 
 /// A disk that several hosts write.

@@ -62,7 +62,7 @@ pub use aligned::AlignedBuf;
 pub use fair::FairQueue;
 pub use gate::{LeaseGate, boottime_ms};
 pub use join::Join;
-pub use kernel::claim::{Claim, has_stale_devices, san_disk_number, stop_stale_devices};
+pub use kernel::claim::Claim;
 pub use kernel::{device, file, inquiry, loop_device, mapper, nvme};
 pub use nbd::connection::NbdQueue;
 pub use nbd::fence::client_fence;

@@ -19,7 +19,11 @@ use std::{
     io::Write,
     path::Path,
     process::{Child, Command, Stdio},
+    time::Duration,
 };
+
+/// The interval between two attempts to stop the devices of attached images.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The guard of a mount, as its daemon sees it.
 #[derive(Debug)]
@@ -27,15 +31,13 @@ pub struct Guard {
     process: Child,
     /// The control file that aborts the connection.
     abort: File,
-    /// The LUN, if it is a SAN block device.
-    lun: Option<u64>,
 }
 
 impl Guard {
     /// Ends the guard, so that no process of this mount is left when the daemon ends. Call it when the daemon serves nothing any more. The
     /// guard stays while attached images could not be stopped.
     pub fn dismiss(mut self) {
-        if self.lun.is_some_and(luna_lun::has_stale_devices) {
+        if stale::has_any(stale::owner_of_process(std::process::id())) {
             return;
         }
         // the guard would do this, too
@@ -64,8 +66,7 @@ fn try_start(dir: &Path, lun: &luna_lun::LunSpec) -> Result<Guard> {
     let mut command = Command::new(std::env::current_exe().context("cannot find the luna executable")?);
     command.args(["guard", &std::process::id().to_string(), &lun.to_string()]);
     let process = command.stdin(abort.try_clone()?).stdout(Stdio::null()).spawn().context("cannot start a process")?;
-    let lun = luna_lun::san_disk_number(Path::new(&lun.to_string()));
-    Ok(Guard { process, abort, lun })
+    Ok(Guard { process, abort })
 }
 
 /// Runs as the guard process; stdin is the control file that aborts the connection.
@@ -73,8 +74,7 @@ pub fn run(daemon: u32, lun: &Path) -> Result<()> {
     // ignore signals sent to all luna processes: the daemon handles them and unmounts
     let mut signals = signal_hook::iterator::Signals::new([libc::SIGUSR1, libc::SIGTERM, libc::SIGINT, libc::SIGHUP])?;
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::USR1))?;
-    let number = luna_lun::san_disk_number(lun);
-    let started = start_time(daemon);
+    let owner = stale::owner_of_process(daemon);
     // a guest may lose its disk below. The log needs a thread, and a daemon often ends when there is no memory for one
     let _log = crate::log::start(None, ("LUNA_LUN", lun));
     while is_alive(daemon) {
@@ -83,18 +83,11 @@ pub fn run(daemon: u32, lun: &Path) -> Result<()> {
     // fails after a normal unmount, because the connection no longer exists
     let _ = File::from(rustix::io::dup(std::io::stdin())?).write_all(b"1");
     crate::earlier_sockets::remove_dead_links(Path::new(crate::runtime_dir::DIR));
-    // another process can get its ID
-    let is_alive = || started.is_some() && start_time(daemon) == started;
-    match number {
-        Some(number) => Ok(luna_lun::stop_stale_devices(number, is_alive)?),
-        None => stale::stop_all(stale::owner_of_process(daemon)).map_err(anyhow::Error::msg),
+    // Stopping fails while all paths are down. A thread of the daemon that was inside an ioctl may also have created one more device.
+    while stale::stop_all(owner).is_err() || stale::has_any(owner) {
+        std::thread::sleep(RETRY_INTERVAL);
     }
-}
-
-/// When the process with this ID was started, in ticks since the start of the host. Also of a zombie.
-fn start_time(pid: u32) -> Option<String> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    Some(stat.rsplit_once(") ")?.1.split(' ').nth(19)?.to_owned())
+    Ok(())
 }
 
 /// Whether the main thread of the process still runs.
@@ -102,17 +95,4 @@ fn is_alive(pid: u32) -> bool {
     let Ok(stat) = std::fs::read_to_string(format!("/proc/{pid}/stat")) else { return false };
     // "PID (NAME) STATE ..."; the name may contain any character, so search from the end
     stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X']))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_process_is_known_by_its_start() {
-        let started = start_time(std::process::id()).expect("this process");
-        assert!(started.parse::<u64>().is_ok_and(|ticks| ticks > 0), "{started}");
-        assert_ne!(start_time(1), Some(started));
-        assert_eq!(start_time(u32::MAX), None);
-    }
 }

@@ -1,5 +1,5 @@
 //! The state of one lock name on this host: the granted mode, the holds and the waiters. Decides what to do next, but
-//! calls neither hooks nor wakers.
+//! calls neither hooks nor the wakers of waiters.
 //!
 //! Invariant: `fast_path` contains the mode that a caller may take without the mutex. It changes only under the mutex.
 //! A thread that restricts it reads the hold counts *afterwards*; a thread that takes a hold raises its count *before*
@@ -7,8 +7,9 @@
 //! downgrade.
 
 use std::collections::VecDeque;
-use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering::Relaxed, Ordering::SeqCst};
+use std::sync::{OnceLock, Weak};
+use std::task::Waker;
 
 use parking_lot::Mutex;
 
@@ -122,6 +123,8 @@ pub(super) struct Entry<C, W> {
     /// Used since the last call of `LockCache::shrink`.
     pub(super) used: AtomicBool,
     idle_age: AtomicU32,
+    /// See `Handle::set_holder`.
+    pub(super) holder: OnceLock<Waker>,
     pub(super) state: Mutex<EntryState<W>>,
 }
 
@@ -136,6 +139,7 @@ impl<C, W> Entry<C, W> {
             handles: AtomicU32::new(0),
             used: AtomicBool::new(true),
             idle_age: AtomicU32::new(0),
+            holder: OnceLock::new(),
             state: Mutex::new(EntryState::new()),
         }
     }
@@ -171,6 +175,9 @@ impl<C, W> Entry<C, W> {
     /// Sets the mode that callers may take without the mutex. The caller has locked the mutex.
     pub(super) fn set_fast_path(&self, mode: Mode, notify: bool) {
         self.fast_path.store(mode as u8 | if notify { NOTIFY } else { 0 }, SeqCst);
+        if let Some(holder) = self.holder.get().filter(|_| self.live_above(mode) > 0) {
+            holder.wake_by_ref();
+        }
     }
 
     /// Number of holds that `mode` does not cover.

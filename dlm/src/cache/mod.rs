@@ -239,6 +239,17 @@ impl Handle {
     pub fn available_mode(&self) -> Mode {
         self.entry.fast_mode()
     }
+
+    /// Registers a thread that keeps a hold indefinitely. It is woken whenever [`Self::available_mode`] falls below the mode of a hold. The first
+    /// waker stays for as long as the name is cached. It is called under a mutex, so it must neither block nor call into the cache.
+    pub fn set_holder(&self, holder: &std::task::Waker) {
+        self.entry.holder.get_or_init(|| holder.clone());
+    }
+
+    /// Wakes the thread of [`Self::set_holder`], if there is one.
+    pub fn wake_holder(&self) {
+        self.entry.holder.get().into_iter().for_each(std::task::Waker::wake_by_ref);
+    }
 }
 
 impl std::fmt::Debug for Handle {

@@ -262,7 +262,7 @@ impl FileIo {
     /// Waits for exclusive access to the file, after writing its append buffer.
     pub(super) fn lock_exclusive<'a>(&self, inode: &'a Arc<OpenInode>) -> ExclusiveGuard<'a> {
         let _no_appends = self.stop_appends(inode);
-        inode.io_lock.lock_exclusive(&|| self.end_waits_for_space())
+        inode.io_lock.lock_exclusive(&|| self.end_waits_for_space(), &|| inode.handle.wake_holder())
     }
 
     /// Like [`Self::lock_shared`]. `None`: it would have to wait, but `wait` is [`Wait::No`].

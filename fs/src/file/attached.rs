@@ -12,9 +12,11 @@ use super::pages::InodeAccess;
 use super::passthrough::Passthrough;
 use crate::error::FsError;
 use crate::metadata::lock_names;
+use crate::volume::Wait;
 use luna_dlm::Mode;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::task::Waker;
 
 /// An attached file. It must exist before the first request of the device, and the file must stay open until it is dropped.
 pub struct AttachedFile {
@@ -45,13 +47,19 @@ impl AttachedFile {
         Ok(Self { io: Arc::clone(io), inode: Arc::clone(&file.inode), _counted: file.inode.bypass.attachments.add() })
     }
 
-    /// Waits until the kernel may use the blocks of the file. `watcher` learns of the inherited blocks that move later.
+    /// `waker` is woken when somebody starts to wait for the end of a [`Passthrough`]. It must not block.
+    pub fn wake_when_wanted(&self, waker: &Waker) {
+        self.inode.handle.set_holder(waker);
+    }
+
+    /// Lets the kernel use the blocks of the file. `watcher` learns of the inherited blocks that move later. With [`Wait::No`], it does not wait
+    /// for the file's locks.
     ///
     /// # Errors
     /// `WouldBlock`: others needed the file before its map was read. Or this host has withdrawn, or the file cannot be read.
-    pub fn passthrough(&self, watcher: &Arc<dyn MoveWatcher>) -> Result<Passthrough, FsError> {
+    pub fn passthrough(&self, watcher: &Arc<dyn MoveWatcher>, wait: Wait) -> Result<Passthrough, FsError> {
         self.inode.bypass.watch(watcher);
-        self.io.passthrough(&self.inode)
+        self.io.passthrough(&self.inode, wait)
     }
 
     /// Waits for the journal.

@@ -120,11 +120,13 @@ impl IoLock {
     /// Waits for exclusive access. New shared access is refused meanwhile. Call it through `FileIo`, which first writes buffered appends.
     ///
     /// `is_stuck`: whether transfers may wait for something that may never come. It ends those that it can end. While others are left, new shared
-    /// access is possible from time to time.
-    pub(super) fn lock_exclusive(&self, is_stuck: &dyn Fn() -> bool) -> ExclusiveGuard<'_> {
+    /// access is possible from time to time. `on_contention` is called once [`Self::is_wanted`] is true, if there are shared guards to wait for.
+    pub(super) fn lock_exclusive(&self, is_stuck: &dyn Fn() -> bool, on_contention: &dyn Fn()) -> ExclusiveGuard<'_> {
         loop {
             let writer = self.writer.take();
-            self.state.fetch_or(EXCLUSIVE, Ordering::AcqRel);
+            if self.state.fetch_or(EXCLUSIVE, Ordering::AcqRel) != 0 {
+                on_contention();
+            }
             if self.wait_until_alone(is_stuck) {
                 return ExclusiveGuard { lock: self, _writer: writer };
             }
@@ -182,7 +184,7 @@ mod tests {
         let inside = Arc::new(AtomicBool::new(false));
         let (g, i) = (Arc::clone(&lock), Arc::clone(&inside));
         let t = std::thread::spawn(move || {
-            let _guard = g.lock_exclusive(&|| false);
+            let _guard = g.lock_exclusive(&|| false, &|| ());
             i.store(true, Ordering::SeqCst);
             std::thread::sleep(std::time::Duration::from_millis(30));
             i.store(false, Ordering::SeqCst);
@@ -204,7 +206,7 @@ mod tests {
         let lock = Arc::new(IoLock::default());
         let stuck = lock.try_lock_shared().expect("open");
         let theirs = Arc::clone(&lock);
-        let waits = std::thread::spawn(move || drop(theirs.lock_exclusive(&|| true)));
+        let waits = std::thread::spawn(move || drop(theirs.lock_exclusive(&|| true, &|| ())));
         while !lock.is_wanted() {
             std::thread::yield_now();
         }
@@ -227,7 +229,7 @@ mod tests {
                 std::thread::spawn(move || {
                     for k in 0..2000 {
                         if (k + n) % 3 == 0 {
-                            let _guard = lock.lock_exclusive(&|| false);
+                            let _guard = lock.lock_exclusive(&|| false, &|| ());
                             *sum.try_lock().expect("exclusive access") += 1;
                         } else {
                             let _guard = lock.lock_shared();

@@ -331,6 +331,7 @@ impl PageCache {
         }
         self.update_word(&s);
         self.changed.notify_all();
+        self.handle.wake_holder();
         let mode = if matches!(p.page_use, PageUse::Fill(..)) { s.required_mode() } else { Mode::Ex };
         let for_grant = s.invalidation.is_none() && !waits_for_writes;
         drop(s);

@@ -3,7 +3,8 @@
 //!
 //! For other hosts and programs, a [`Passthrough`] is an overwrite with O_DIRECT that stays in flight: it has the inode lock in CW, shared
 //! access to the file, and keeps pages out of the page cache. So any number of hosts can have one for the same file. All that needs more
-//! than CW waits for it. Its owner must therefore call [`Passthrough::is_wanted`] often, and end it when the result is true.
+//! than CW waits for it. Its owner must therefore end it when [`Passthrough::is_wanted`] is true, and is woken for that
+//! (`AttachedFile::wake_when_wanted`).
 //!
 //! Invariants: until it is dropped, the written blocks in [`Passthrough::take_runs`] keep their place. An inherited block moves only after the watchers of the
 //! file were told (`bypass.rs`), and its old place keeps the data. This mapping is durable: otherwise a power failure could lose data that the guest
@@ -78,12 +79,15 @@ impl Drop for Passthrough {
 }
 
 impl FileIo {
-    /// Waits until the kernel may use the blocks of a file.
-    pub(super) fn passthrough(self: &Arc<Self>, inode: &Arc<OpenInode>) -> Result<Passthrough, FsError> {
+    /// Lets the kernel use the blocks of a file.
+    pub(super) fn passthrough(self: &Arc<Self>, inode: &Arc<OpenInode>, wait: Wait) -> Result<Passthrough, FsError> {
         let name = lock_names::inode(inode.ino);
         let withdrawn = |e: luna_dlm::LockError| FsError::Withdrawn(e.to_string());
         let (hold, no_pages) = loop {
             self.volume.check_active()?;
+            if wait == Wait::No {
+                break inode.handle.try_hold(Mode::Cw).zip(inode.pages.try_direct_write()).ok_or(FsError::WouldBlock)?;
+            }
             let hold = self.volume.locks.hold(&name, Mode::Cw).map_err(withdrawn)?;
             if let Some(no_pages) = inode.pages.try_direct_write() {
                 break (hold, no_pages);
@@ -99,7 +103,7 @@ impl FileIo {
             drop((no_pages, exclusive));
         };
         let access = InodeAccess::Held(hold);
-        let io_guard = self.lock_shared(inode);
+        let io_guard = self.lock_shared_with(inode, wait).ok_or(FsError::WouldBlock)?;
         // reads the limit of the disk
         let blocks = self.map_from(inode, &access, 0)?.size / BLOCK_U64;
         let mut made = Passthrough {

@@ -19,8 +19,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 const RUN_DIR: &str = "/run/luna";
-/// Interval between two attempts to stop devices.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for an earlier Luna process to exit, for example after a lazy unmount.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -59,7 +57,7 @@ impl Claim {
             return if ours { Self::with(path, file, None).map(Some) } else { Ok(None) };
         }
         let Some(lock) = lock(path.metadata()?.rdev())? else { return Ok(None) };
-        stale::stop_all(split_number(path.metadata()?.rdev())).map_err(io::Error::other)?;
+        stale::stop_all_on(split_number(path.metadata()?.rdev())).map_err(io::Error::other)?;
         open_exclusively(path)?.map(|lun| Self::with(path, lun, Some(lock))).transpose()
     }
 
@@ -99,32 +97,6 @@ impl Claim {
         }
         Ok(lun.is_some())
     }
-}
-
-/// The device number of a SAN device. The daemon's cleanup process reads it at startup, because the path may disappear later.
-pub fn san_disk_number(lun: &Path) -> Option<u64> {
-    device::is_shared_disk(lun).then(|| lun.metadata().ok().map(|meta| meta.rdev())).flatten()
-}
-
-/// Whether this LUN may have devices that [`stop_stale_devices`] would stop.
-pub fn has_stale_devices(number: u64) -> bool {
-    stale::has_any(split_number(number))
-}
-
-/// Stops the devices that a killed daemon has left on a LUN. Retries until none is left, because stopping fails while all paths are down.
-///
-/// `is_alive` tells whether a remnant of that daemon still exists and may hold the claim. While a different process holds the claim, this function
-/// only waits: that process either stops the stale devices itself or fails.
-pub fn stop_stale_devices(number: u64, is_alive: impl Fn() -> bool) -> io::Result<()> {
-    while has_stale_devices(number) {
-        let claim = lock(number)?;
-        if (claim.is_some() || is_alive()) && stale::stop_all(split_number(number)).is_ok() {
-            break;
-        }
-        drop(claim);
-        std::thread::sleep(RETRY_INTERVAL);
-    }
-    Ok(())
 }
 
 fn open_exclusively(path: &Path) -> io::Result<Option<File>> {

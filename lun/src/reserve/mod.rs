@@ -28,11 +28,12 @@ use fence::{COMMAND_TIME, Fence, Registration, remove_key};
 use order::{PrCommand, PrOutcome};
 use parking_lot::Mutex;
 use paths::{DevicePaths, Paths};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::channel;
 use std::sync::{Arc, OnceLock};
+use std::task::Waker;
 use std::time::Duration;
 use writes::Writes;
 
@@ -119,6 +120,8 @@ pub struct Reservation {
     was_kept: bool,
     /// Stopped while this host registers.
     writes: Arc<Writes>,
+    /// The paths that had the key when they last answered.
+    paths_with_key: Mutex<BTreeSet<PathBuf>>,
     /// A key was registered, so leaving must remove it.
     has_registered: AtomicBool,
     /// Grows each time this host has registered again.
@@ -216,6 +219,7 @@ impl Reservation {
             may_end: AtomicBool::new(false),
             was_kept: false,
             writes: Arc::default(),
+            paths_with_key: Mutex::default(),
             has_registered: AtomicBool::new(false),
             generation: AtomicU64::new(0),
             is_unconfirmed: AtomicBool::new(false),
@@ -273,6 +277,8 @@ impl Reservation {
                 PrOutcome::Conflict | PrOutcome::KeyNotFound => error = NoReservation::Refused(format!("{shown} refused the registration")),
             }
         }
+        // A path that is unreachable now may have lost the key as well.
+        *self.paths_with_key.lock() = done.iter().cloned().collect();
         if done.is_empty() {
             return Err(error);
         }
@@ -344,9 +350,21 @@ impl Reservation {
         self.writes.try_begin().filter(|_| self.may_write())
     }
 
-    /// Lets the kernel write past this process. `None`: this host must not write, or not yet; try again later.
-    pub fn permit_writes(&self) -> Option<WritePermit> {
+    /// Lets the kernel write past this process. `None`: this host must not write, or not yet; try again later. `holder` is woken when
+    /// [`WritePermit::is_wanted`] becomes true, and must not block.
+    pub fn permit_writes(&self, holder: &Waker) -> Option<WritePermit> {
+        self.writes.set_holder(holder);
         self.try_begin_write().map(WritePermit)
+    }
+
+    /// A path that may lack this host's key, if there is one. Multipath uses a path as soon as it is up, and the LUN then rejects its writes.
+    /// Sends no command.
+    pub fn path_without_key(&self) -> Option<PathBuf> {
+        let all = self.paths.all().unwrap_or_else(|_| vec![self.device.clone()]);
+        let mut paths_with_key = self.paths_with_key.lock();
+        // The kernel may give the name of a removed path to a new one.
+        paths_with_key.retain(|path| all.contains(path));
+        all.into_iter().find(|path| !paths_with_key.contains(path))
     }
 
     fn may_write(&self) -> bool {
@@ -415,7 +433,11 @@ impl Reservation {
         // without any registration, some arrays return another error than a conflict
         let is_lost = |path: PathBuf| {
             let paths = Arc::clone(&self.paths);
-            let outcome = run_with_timeout(COMMAND_TIME, move || paths.run(&path, PrCommand::Reserve(key)));
+            let tested = path.clone();
+            let outcome = run_with_timeout(COMMAND_TIME, move || paths.run(&tested, PrCommand::Reserve(key)));
+            if outcome == Some(PrOutcome::Done) {
+                self.paths_with_key.lock().insert(path);
+            }
             matches!(outcome, Some(PrOutcome::Conflict | PrOutcome::Unsupported(_)))
         };
         if self.end_reason().is_none() && self.paths.reachable().into_iter().any(is_lost) {

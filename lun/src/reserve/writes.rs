@@ -5,6 +5,7 @@
 //! Invariant: while a [`Stopped`] exists, no write is in flight.
 
 use std::sync::Arc;
+use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
@@ -13,6 +14,8 @@ use parking_lot::{Condvar, Mutex};
 struct State {
     in_flight: usize,
     is_stopped: bool,
+    /// Woken when writes are stopped. Its thread owns writes that end only when it is asked.
+    holder: Option<Waker>,
 }
 
 #[derive(Default)]
@@ -53,6 +56,10 @@ impl Writes {
         Some(WriteInFlight(Arc::clone(self)))
     }
 
+    pub(super) fn set_holder(&self, holder: &Waker) {
+        self.state.lock().holder = Some(holder.clone());
+    }
+
     /// Stops new writes, and waits for those in flight. `None`: one is still in flight after `limit`; then writes continue.
     pub(super) fn stop(&self, limit: Duration) -> Option<Stopped<'_>> {
         let until = Instant::now() + limit;
@@ -61,6 +68,7 @@ impl Writes {
             return None;
         }
         state.is_stopped = true;
+        state.holder.iter().for_each(Waker::wake_by_ref);
         let stopped = Stopped(self);
         let late = self.changed.wait_while_until(&mut state, |state| state.in_flight > 0, until).timed_out() && state.in_flight > 0;
         drop(state);

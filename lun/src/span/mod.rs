@@ -62,6 +62,27 @@ impl Era {
     }
 }
 
+/// Keeps a map in use, like a request that stays in flight: [`Span::is_settled`] is false from the next change until this is dropped.
+pub struct MapPin(Arc<Era>);
+
+impl MapPin {
+    /// The map. `None`: the volume has always been on one LUN.
+    pub fn map(&self) -> Option<&Arc<Map>> {
+        self.0.map.as_ref()
+    }
+
+    /// Whether the map or the set of open LUNs has changed, so that the pin must be dropped.
+    pub fn is_outdated(&self) -> bool {
+        self.0.span.upgrade().is_none_or(|span| !Arc::ptr_eq(&span.era.read(), &self.0))
+    }
+}
+
+impl std::fmt::Debug for MapPin {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("MapPin").field(&self.0.map).finish()
+    }
+}
+
 /// Where a part of a request lies, in bytes.
 #[derive(Clone, Copy)]
 struct Chunk {
@@ -146,6 +167,11 @@ impl Span {
     /// The map by which new requests are sent.
     pub fn map(&self) -> Option<Arc<Map>> {
         self.era.read().map.clone()
+    }
+
+    /// Pins the current map, for I/O that the kernel sends to the LUNs by itself.
+    pub fn pin_map(&self) -> MapPin {
+        MapPin(self.era())
     }
 
     /// The open LUN with this number.

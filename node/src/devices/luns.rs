@@ -6,6 +6,7 @@
 use crate::cluster::blocks::ClusterDisk;
 use crate::cluster::host::Host;
 use crate::devices::claim::{Attachment, ClusterContext, MembershipScan};
+use crate::devices::loan::Lender;
 use crate::error::NodeError;
 use crate::fencing::fencer;
 use crate::fencing::target::FenceTarget;
@@ -34,6 +35,8 @@ pub(crate) struct HeldLun {
     /// Identity, as in the map.
     pub(crate) id: [u8; 16],
     pub(crate) attachment: Attachment,
+    /// The claim, if the LUN is a SAN device.
+    pub(crate) lender: Option<Arc<Lender>>,
     target: Arc<dyn FenceTarget>,
     /// What an NBD server must have on it at each new connection: set when it has a label.
     identity: luna_lun::LunIdentity,
@@ -57,6 +60,7 @@ impl HeldLun {
         Ok(Arc::new(Self {
             spec: spec.clone(),
             id,
+            lender: attachment.claim.clone().filter(|claim| claim.is_of_san_disk()).map(Lender::new),
             attachment,
             target,
             identity: Arc::default(),
@@ -227,7 +231,7 @@ impl HeldLuns {
         self.luns.read().get(&number).cloned()
     }
 
-    fn all(&self) -> Vec<Arc<HeldLun>> {
+    pub(crate) fn all(&self) -> Vec<Arc<HeldLun>> {
         self.luns.read().values().cloned().collect()
     }
 

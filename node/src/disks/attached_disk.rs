@@ -3,6 +3,7 @@
 //! The direct mapping is revoked, and the guest continues on the loop path, in these cases:
 //! - Another host, or a process on this host, needs a lock stronger than CW on the image.
 //! - This host registers with the LUN again. No write may pass between the registration and the membership check.
+//! - The volume's map changes, or one of the mount's obstacles to kernel bypass appears.
 //! - This host was evicted or has withdrawn. The loop path then fails all I/O.
 //!
 //! If the daemon is killed, its cleanup process makes the device fail all I/O. On a SAN, so does the next [`Claim`](luna_lun::Claim) of the LUN
@@ -10,21 +11,22 @@
 //!
 //! Invariant: [`AttachedDisk::uses_lun`] becomes true before any table refers to the LUN, and stays true until none does.
 
+use crate::devices::luns::HeldLuns;
 use crate::disks::error::AttachError;
-use crate::disks::layout::LunDevice;
-use crate::disks::loan::{Lender, Loan};
+use crate::disks::guest_device::{self, BaseDevice};
 use crate::disks::loop_path::LoopPath;
+use crate::disks::lun_access::LunAccess;
 use crate::disks::pace::{Outcome, Pacer, Sample, Step};
-use crate::disks::route::{Route, StepError};
+use crate::disks::route::{Bypass, Permit, Route, StepError};
 use luna_control::status;
-use luna_format::BLOCK_U64;
 use luna_fs::file::{AttachedFile, OpenFile};
 use luna_fs::mount::Fs;
-use luna_lun::Reservation;
-use luna_lun::mapper::{self, Device, MappedDevice, MapperError, Table, stale};
+use luna_lun::mapper::{Device, MappedDevice, MapperError, Table, stale};
+use luna_lun::span::Span;
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::task::Waker;
 use std::time::{Duration, Instant};
 
 /// How long a command waits for a running step.
@@ -36,11 +38,15 @@ const MAX_REMOVE_ATTEMPTS: u32 = 4;
 
 /// Why an image with a QoS limit gets no direct mapping.
 pub(crate) const HAS_LIMIT: &str = "the image has a limit ('luna limit'), which only the daemon can enforce";
+/// Why an image with [`Bypass::Nothing`] gets no direct mapping.
+pub(crate) const NO_DM_DELAY: &str = "the kernel lacks the module dm-delay; install it, then detach the image and attach it again";
 
 /// The parts of the mount that a direct mapping needs.
 pub(crate) struct BypassContext<'a> {
-    pub(crate) lender: &'a Arc<Lender>,
-    pub(crate) reservation: &'a Reservation,
+    pub(crate) volume: &'a Span,
+    pub(crate) luns: &'a HeldLuns,
+    /// Wakes the watcher thread.
+    pub(crate) waker: &'a Waker,
     /// Whether the mount allows direct mappings. It is called after [`AttachedDisk::uses_lun`] has become true.
     pub(crate) is_allowed: &'a dyn Fn() -> bool,
 }
@@ -49,9 +55,7 @@ pub(crate) struct BypassContext<'a> {
 struct Resources {
     /// Keeps the image open. `None` once the image is detached.
     file: Option<Arc<OpenFile>>,
-    /// Keeps the loop device alive. The direct mapping of an image without holes may not refer to it.
     loop_path: Option<LoopPath>,
-    loan: Option<Loan>,
 }
 
 /// A disk image that is available as a block device.
@@ -61,7 +65,10 @@ pub(crate) struct AttachedDisk {
     pub(crate) device: Arc<MappedDevice>,
     /// Overwrites bypass the file system too. Fixed for the life of the device.
     pub(crate) bypass_writes: bool,
+    base: BaseDevice,
     route: Route,
+    /// Set while tables may refer to the LUNs. Only steps change it.
+    lun_access: Mutex<Option<LunAccess>>,
     resources: Mutex<Resources>,
     pacer: Mutex<Pacer>,
     attached_at: Instant,
@@ -69,6 +76,8 @@ pub(crate) struct AttachedDisk {
     /// The error message of the last step, for `luna status`.
     last_error: Mutex<Option<String>>,
     uses_lun: AtomicBool,
+    /// Since when others have been waiting for [`Self::revoke`].
+    wanted_since: Mutex<Option<Instant>>,
     /// A thread is running [`Self::revoke`].
     pub(crate) is_revoking: AtomicBool,
 }
@@ -84,9 +93,10 @@ impl AttachedDisk {
         attached: AttachedFile,
         bypass_writes: bool,
     ) -> Result<Self, MapperError> {
-        let loop_segment = loop_path.segment;
-        let device = Arc::new(MappedDevice::create(&name, &id, &Table::Linear(vec![loop_segment]))?);
-        device.make_node().inspect_err(|_| device.remove_when_closed())?;
+        let base = BaseDevice::create(&name, &id, loop_path.segment, !bypass_writes)?;
+        let loop_segment = base.segment(loop_path.segment.sectors);
+        let wanted = if bypass_writes { Bypass::ReadsAndWrites } else { Bypass::Reads };
+        let (device, bypass) = guest_device::create(&name, &id, loop_segment, wanted).inspect_err(|_| base.device.remove_when_closed())?;
         // Names are never reused, because another process may still have a device of an older mapping open.
         let serial = AtomicU64::new(luna_lun::boottime_ms() << 10);
         let create = move |role: &str, table: &Table| {
@@ -95,15 +105,18 @@ impl AttachedDisk {
         };
         Ok(Self {
             path: path.to_owned(),
-            route: Route::new(attached, Arc::clone(&device) as _, loop_segment, Box::new(create), None),
+            route: Route::new(attached, bypass, Arc::clone(&device) as _, loop_segment, Box::new(create), None),
             device,
             bypass_writes,
-            resources: Mutex::new(Resources { file: file.take(), loop_path: Some(loop_path), loan: None }),
+            base,
+            lun_access: Mutex::default(),
+            resources: Mutex::new(Resources { file: file.take(), loop_path: Some(loop_path) }),
             pacer: Mutex::default(),
             attached_at: Instant::now(),
             sectors: loop_segment.sectors.into(),
             last_error: Mutex::default(),
             uses_lun: false.into(),
+            wanted_since: Mutex::default(),
             is_revoking: false.into(),
         })
     }
@@ -114,10 +127,19 @@ impl AttachedDisk {
 
     /// Why this image has no direct mapping, apart from reasons that apply to the whole mount.
     pub(crate) fn obstacle(&self) -> Option<String> {
-        self.route.file().has_limit().then(|| HAS_LIMIT.to_owned()).or_else(|| self.last_error.lock().clone())
+        self.fixed_obstacle().map(str::to_owned).or_else(|| self.last_error.lock().clone())
     }
 
-    /// The image's entry in `luna status`. `mount_obstacle` is the reason why no image of this mount has a direct mapping.
+    fn fixed_obstacle(&self) -> Option<&'static str> {
+        if self.route.bypass() == Bypass::Nothing { Some(NO_DM_DELAY) } else { self.route.file().has_limit().then_some(HAS_LIMIT) }
+    }
+
+    /// Whether neither the image nor a change of the volume's map prevents a direct mapping.
+    pub(crate) fn may_be_direct(&self) -> bool {
+        self.fixed_obstacle().is_none() && !self.lun_access.lock().as_ref().is_some_and(LunAccess::is_outdated)
+    }
+
+    /// The image's entry in `luna status`. `mount_obstacle` is the reason why no image like it has a direct mapping on this mount.
     pub(crate) fn status(&self, has_failed: bool, mount_obstacle: Option<&str>) -> status::AttachedDisk {
         status::AttachedDisk {
             file: self.path.clone(),
@@ -127,6 +149,7 @@ impl AttachedDisk {
             direct: self.route.is_direct() && self.pacer.lock().is_direct(),
             why_slow: mount_obstacle.map(str::to_owned).or_else(|| self.obstacle()),
             bypass_writes: self.bypass_writes,
+            revoking_ms: self.wanted_since.lock().map(|since| since.elapsed().as_millis() as u64),
         }
     }
 
@@ -142,21 +165,34 @@ impl AttachedDisk {
 
     /// Revokes the direct mapping, so that waiters can use the image. Waits only for the LUN.
     pub(crate) fn revoke(&self) {
-        if let Err(error) = self.route.revoke() {
-            tracing::warn!(path = self.path, %error, "cannot revoke the direct mapping of an attached image; others are waiting for the image");
-            std::thread::sleep(RETRY_DELAY);
+        let is_first_attempt = self.wanted_since.lock().is_none();
+        self.wanted_since.lock().get_or_insert_with(Instant::now);
+        match self.route.revoke() {
+            Ok(()) => *self.wanted_since.lock() = None,
+            Err(error) => {
+                if is_first_attempt {
+                    tracing::warn!(path = self.path, %error, "cannot revoke the direct mapping of an attached image; others are waiting for the image");
+                }
+                std::thread::sleep(RETRY_DELAY);
+            }
         }
     }
 
-    /// Returns the step that is due, which the caller must pass to [`Self::step`] or cancel with [`Self::skip_step`]. With `read_counters`, first
-    /// reads the kernel's I/O statistics. Never blocks.
-    pub(crate) fn next_step(&self, is_allowed: bool, read_counters: bool) -> Option<Step> {
-        let file = self.route.file();
-        let direct_discards = if read_counters { self.route.report_io() } else { 0 };
+    /// Reports the direct I/O since the last call to the file system. Returns whether there was any. Never blocks.
+    pub(crate) fn report_io(&self) -> bool {
+        self.route.report_io()
+    }
+
+    /// Whether the daemon has served I/O for the image since the last call of [`Self::next_step`].
+    pub(crate) fn has_used_loop_path(&self) -> bool {
+        self.pacer.lock().has_served_since(self.route.file().served())
+    }
+
+    /// Returns the step that is due, which the caller must pass to [`Self::step`] or cancel with [`Self::skip_step`]. Never blocks.
+    pub(crate) fn next_step(&self, may_be_direct: bool) -> Option<Step> {
         let mut pacer = self.pacer.lock();
-        let may_be_direct = is_allowed && !file.has_limit();
         let now = self.attached_at.elapsed();
-        pacer.next_step(Sample { now, served: file.served(), direct_discards, is_direct: self.route.is_direct(), may_be_direct })
+        pacer.next_step(Sample { now, served: self.route.file().served(), is_direct: self.route.is_direct(), may_be_direct })
     }
 
     /// Cancels a step for which no thread could be started.
@@ -165,49 +201,69 @@ impl AttachedDisk {
     }
 
     /// Runs a step. May wait for other hosts, and for I/O on the loop path.
-    pub(crate) fn step(&self, step: Step, context: Option<&BypassContext<'_>>) {
-        let mut resources = self.resources.lock();
+    pub(crate) fn step(&self, step: Step, context: &BypassContext<'_>) {
+        let resources = self.resources.lock();
         let begun = Instant::now();
-        let result = match (step, context.filter(|_| resources.file.is_some())) {
-            (Step::Remap(flushes), Some(context)) => {
-                let device = context.lender.claim.device_number();
-                let sectors = mapper::property(device, "size").unwrap_or(0);
-                let min_io_bytes = mapper::property(device, "queue/minimum_io_size").unwrap_or(0);
-                let permit = || {
-                    self.uses_lun.store(true, SeqCst);
-                    let permit = context.reservation.permit_writes().filter(|_| (context.is_allowed)()).ok_or(StepError::Later)?;
-                    resources.loan.get_or_insert_with(|| context.lender.lend());
-                    Ok(Some(permit))
-                };
-                let lun = LunDevice { device, sectors, min_io_blocks: min_io_bytes / BLOCK_U64 };
-                self.route.remap(lun, flushes, permit).map(|segments| Outcome::Remapped { segments, took: begun.elapsed() })
+        let result = match step {
+            _ if resources.file.is_none() => Err(StepError::Later),
+            Step::Remap(flushes) => {
+                self.route.file().wake_when_wanted(context.waker);
+                let segments = self.route.remap(flushes, || self.permit(context).ok_or(StepError::Later));
+                segments.map(|segments| Outcome::Remapped { segments, took: begun.elapsed() })
             }
-            (Step::SendFlushes(flushes), Some(_)) => self.route.send_flushes(flushes).map(|()| Outcome::FlushesRerouted),
-            _ => Err(StepError::Later),
+            Step::SendFlushes(flushes) => self.route.send_flushes(flushes).map(|()| Outcome::FlushesRerouted),
+            Step::Unmap => Err(StepError::Later),
         };
         *self.last_error.lock() = if let Err(StepError::Failed(error)) = &result { Some(error.to_string()) } else { None };
-        let outcome = result.unwrap_or_else(|error| match (self.unmap(&mut resources), error) {
+        let outcome = result.unwrap_or_else(|error| self.recover(error, context));
+        tracing::debug!(path = self.path, ?step, ?outcome, took = ?begun.elapsed(), "finished a step of an attached image");
+        self.pacer.lock().finish_step(self.attached_at.elapsed(), outcome);
+    }
+
+    fn permit(&self, context: &BypassContext<'_>) -> Option<Permit> {
+        self.uses_lun.store(true, SeqCst);
+        if self.lun_access.lock().is_none() {
+            let access = LunAccess::take(context.volume, context.luns)?;
+            *self.lun_access.lock() = Some(access);
+        }
+        let permit = self.lun_access.lock().as_ref()?.permit(context.waker);
+        permit.filter(|_| (context.is_allowed)())
+    }
+
+    /// Returns to a known state after a step that did not succeed.
+    fn recover(&self, error: StepError, context: &BypassContext<'_>) -> Outcome {
+        if matches!(error, StepError::Stalled) && self.route.is_mapped() {
+            return Outcome::Stalled;
+        }
+        // After an error, the guest's device may be suspended.
+        let is_urgent = matches!(error, StepError::Failed(_)) || !self.may_be_direct() || !(context.is_allowed)();
+        match (self.unmap(is_urgent), error) {
+            (Err(MapperError::DrainTimeout(_)), _) | (Ok(()), StepError::Stalled) => Outcome::Stalled,
             (Err(_), _) => Outcome::Stuck,
             (Ok(()), StepError::Later) => Outcome::Unmapped,
             (Ok(()), StepError::Failed(why)) => {
                 tracing::warn!(path = self.path, %why, "an attached image falls back to the loop path");
                 Outcome::Failed
             }
-        });
-        tracing::debug!(path = self.path, ?step, ?outcome, took = ?begun.elapsed(), "finished a step of an attached image");
-        self.pacer.lock().finish_step(self.attached_at.elapsed(), outcome);
+        }
     }
 
-    fn unmap(&self, resources: &mut Resources) -> Result<(), MapperError> {
-        self.route.unmap().inspect_err(|error| tracing::warn!(path = self.path, %error, "an attached image is still mapped to the LUN"))?;
-        resources.loan = None;
+    /// The caller has locked `resources`.
+    fn unmap(&self, is_urgent: bool) -> Result<(), MapperError> {
+        self.route
+            .unmap(is_urgent)
+            .inspect_err(|error| tracing::warn!(path = self.path, %error, "an attached image is still mapped to the LUN"))?;
+        // Reclaiming a LUN opens it, so the lock is released first.
+        let access = self.lun_access.lock().take();
+        drop(access);
+        *self.wanted_since.lock() = None;
         self.uses_lun.store(false, SeqCst);
         Ok(())
     }
 
     /// Calls [`Self::unmap`] outside a step, and tells the pacer.
-    fn interrupt(&self, resources: &mut Resources) -> Result<(), MapperError> {
-        let result = self.unmap(resources);
+    fn interrupt(&self, _resources: &mut Resources) -> Result<(), MapperError> {
+        let result = self.unmap(true);
         self.pacer.lock().interrupt(self.attached_at.elapsed(), if result.is_ok() { Outcome::Unmapped } else { Outcome::Stuck });
         result
     }
@@ -228,22 +284,28 @@ impl AttachedDisk {
         }
         if segment.sectors > self.sectors.load(SeqCst) {
             self.interrupt(&mut resources)?;
-            self.route.grow(segment)?;
-            self.sectors.store(segment.sectors, SeqCst);
+            self.base.switch_to(segment)?;
             resources.loop_path = Some(loop_path);
+            self.route.grow(self.base.segment(segment.sectors))?;
+            self.sectors.store(segment.sectors, SeqCst);
         }
         Ok(())
     }
 
     /// Whether an administrator has removed or suspended the device, so that [`Self::repair`] is due. Never blocks.
     pub(crate) fn needs_repair(&self) -> bool {
-        self.resources.try_lock().is_some_and(|_resources| self.device.status().is_ok_and(|status| status.is_none_or(|s| s.is_suspended)))
+        let is_broken = |device: &MappedDevice| device.status().is_ok_and(|status| status.is_none_or(|status| status.is_suspended));
+        self.resources.try_lock().is_some_and(|_resources| is_broken(&self.device) || is_broken(&self.base.device))
     }
 
     /// Resumes a suspended device. Returns `false` if the device is gone and the image has been closed.
     pub(crate) fn repair(&self, fs: &Arc<Fs>) -> bool {
         let Some(mut resources) = self.resources.try_lock() else { return true };
         if !self.device.is_gone() && resources.file.is_some() {
+            let is_base_suspended = self.base.device.status().is_ok_and(|status| status.is_some_and(|status| status.is_suspended));
+            if let Some(loop_path) = resources.loop_path.as_ref().filter(|_| is_base_suspended) {
+                let _ = self.base.switch_to(loop_path.segment);
+            }
             let _ = self.interrupt(&mut resources).and_then(|()| self.route.resume());
             return true;
         }
@@ -284,6 +346,7 @@ impl AttachedDisk {
 
     fn close(&self, resources: &mut Resources, fs: &Arc<Fs>) -> Result<(), MapperError> {
         self.interrupt(resources)?;
+        self.base.device.remove_when_closed();
         resources.loop_path = None;
         if let Some(file) = resources.file.take() {
             fs.close_file(file);

@@ -11,9 +11,11 @@
 //!
 //! Invariants:
 //! - While the packed device maps to the LUN, the direct mapping holds its [`Access`].
-//! - [`DirectMapping::revoke`] waits only for the LUN, because I/O on the loop path may be waiting for the revocation.
+//! - [`DirectMapping::revoke`] waits only for the LUN, because I/O on the loop path may be waiting for the revocation. Its table
+//!   is loaded in advance, so that it cannot fail for lack of memory.
 
-use crate::disks::layout::{Layout, SECTORS_PER_BLOCK};
+use crate::disks::layout::Layout;
+use crate::disks::placement::{Placement, SECTORS_PER_BLOCK};
 use luna_fs::file::{MoveWatcher, Passthrough};
 use luna_fs::metadata::extent::Run;
 use luna_lun::mapper::{Counters, Device, MapperError, Number, Table, stale};
@@ -35,7 +37,8 @@ pub type CreateDevice = dyn Fn(&str, &Table) -> Result<Arc<dyn Device>, MapperEr
 /// The permissions that the kernel needs to access an image's blocks on the LUN.
 pub(super) struct Access {
     pub(super) file: Passthrough,
-    pub(super) lun: Option<WritePermit>,
+    /// One for each LUN.
+    pub(super) luns: Vec<WritePermit>,
     /// The packed device's counters when they were last reported to the file system.
     pub(super) reported: Counters,
 }
@@ -61,6 +64,8 @@ struct Moved {
 pub(super) struct EntryDevices {
     pub(super) reads: Number,
     pub(super) writes: Number,
+    /// `None` if the LUNs are smaller than the image. The kernel requires the flush device to be at least as large.
+    pub(super) flushes: Option<Number>,
 }
 
 pub(super) struct DirectMapping {
@@ -70,7 +75,7 @@ pub(super) struct DirectMapping {
     layout: Layout,
     regions: Arc<Regions>,
     packed: Arc<dyn Device>,
-    /// The devices stacked on `packed`, from the bottom up.
+    /// The other devices, from the bottom up.
     upper: Mutex<Vec<Arc<dyn Device>>>,
 }
 
@@ -119,27 +124,33 @@ impl DirectMapping {
         access: Access,
         layout: Layout,
         regions: Arc<Regions>,
-        lun: Number,
+        packed_table: &Table,
         create: &CreateDevice,
         waiter: Option<Waiter>,
     ) -> Result<Self, MapperError> {
-        let packed = create(stale::LUN_SUFFIX, &layout.packed_on_lun(lun))?;
+        let packed = create(stale::LUN_SUFFIX, packed_table)?;
         Ok(Self { access: Turn::new(Some(access), waiter), has_access: true.into(), layout, regions, packed, upper: Mutex::default() })
     }
 
-    /// Creates the devices above the packed device.
-    pub(super) fn create_upper_devices(&self, create: &CreateDevice) -> Result<EntryDevices, MapperError> {
+    /// Prepares the revocation, and creates the devices that the guest's device refers to.
+    pub(super) fn create_upper_devices(&self, placement: &Placement, create: &CreateDevice) -> Result<EntryDevices, MapperError> {
+        self.packed.preload(&self.layout.packed_on_loop())?;
         let add = |role, table: Table| create(role, &table).inspect(|device| self.upper.lock().push(Arc::clone(device)));
+        let flushes = match placement.single_lun() {
+            _ if placement.total_sectors() < self.regions.sectors => None,
+            Some(lun) => Some(lun.device),
+            None => Some(add("flush", placement.all_luns())?.number()),
+        };
         let writes = add("write", self.layout.whole_image(self.packed.number(), false))?.number();
         if !self.layout.has_inherited() {
-            return Ok(EntryDevices { reads: writes, writes });
+            return Ok(EntryDevices { reads: writes, writes, flushes });
         }
         let paths = [add("read", self.layout.whole_image(self.packed.number(), true))?.number(), writes];
         match add("switch", Table::Switch { sectors: self.regions.sectors, region: self.regions.region_sectors, paths }) {
-            Ok(switch) => self.regions.use_switch(&switch).map(|()| EntryDevices { reads: switch.number(), writes }),
+            Ok(switch) => self.regions.use_switch(&switch).map(|()| EntryDevices { reads: switch.number(), writes, flushes }),
             Err(error) => {
                 tracing::warn!(%error, "an attached image uses the loop path to read blocks that it shares with snapshots");
-                Ok(EntryDevices { reads: writes, writes })
+                Ok(EntryDevices { reads: writes, writes, flushes })
             }
         }
     }
@@ -154,29 +165,29 @@ impl DirectMapping {
 
     /// Whether something is waiting for [`Self::revoke`].
     pub(super) fn needs_revoke(&self) -> bool {
-        let is_wanted = |access: &Access| access.file.is_wanted() || access.lun.as_ref().is_some_and(WritePermit::is_wanted);
+        let is_wanted = |access: &Access| access.file.is_wanted() || access.luns.iter().any(WritePermit::is_wanted);
         let is_stuck = self.regions.is_stuck.load(Ordering::Acquire);
         self.has_access() && (is_stuck || self.access.try_take().is_some_and(|access| access.as_ref().is_some_and(is_wanted)))
     }
 
-    /// Reports the direct I/O since the last call to the file system. Returns the number of new discards. Never blocks.
-    pub(super) fn report_io(&self) -> u64 {
-        self.access.try_take().and_then(|mut access| access.as_mut().map(|access| self.report_io_locked(access))).unwrap_or(0)
+    /// Reports the direct I/O since the last call to the file system. Returns whether there was any. Never blocks.
+    pub(super) fn report_io(&self) -> bool {
+        self.access.try_take().is_some_and(|mut access| access.as_mut().is_some_and(|access| self.report_io_locked(access)))
     }
 
-    fn report_io_locked(&self, access: &mut Access) -> u64 {
-        let Some(now) = self.packed.counters() else { return 0 };
+    fn report_io_locked(&self, access: &mut Access) -> bool {
+        let Some(now) = self.packed.counters() else { return false };
         let before = std::mem::replace(&mut access.reported, now);
         let delta = |now: [u64; 3], before: [u64; 3]| [0, 1, 2].map(|n| now[n].saturating_sub(before[n]));
         access.file.note_transfers(delta(now.reads, before.reads), delta(now.writes, before.writes));
-        now.discards.saturating_sub(before.discards)
+        now != before
     }
 
     /// Redirects the packed device to the loop device, and releases the [`Access`].
     pub(super) fn revoke(&self) -> Result<(), MapperError> {
         let mut held = self.access.take();
         let Some(access) = held.as_mut() else { return Ok(()) };
-        self.packed.swap(&self.layout.packed_on_loop()).or_else(|e| if self.packed.is_gone() { Ok(()) } else { Err(e) })?;
+        self.packed.swap_preloaded(&|| self.layout.packed_on_loop()).or_else(|e| if self.packed.is_gone() { Ok(()) } else { Err(e) })?;
         self.report_io_locked(access);
         self.regions.moved.lock().switch = None;
         self.has_access.store(false, Ordering::Release);

@@ -1,29 +1,18 @@
 //! Computes the tables of a direct mapping from an image's extents. No I/O.
 //!
-//! The *packed* device concatenates the directly mapped extents without gaps. None of its I/O can therefore wait for the file system.
+//! The *packed* device concatenates the directly mapped extents, and no I/O ever reaches its padding. None of its I/O can therefore wait for the
+//! file system.
 
-use luna_format::BLOCK_U64;
+use crate::disks::placement::{Placement, SECTORS_PER_BLOCK, STRIPE_UNIT_BLOCKS};
 use luna_fs::metadata::extent::{Run, RunKind};
-use luna_lun::mapper::{Number, Segment, Table};
+use luna_lun::mapper::{Number, Segment, Stripe, Table};
 
-pub(super) const SECTORS_PER_BLOCK: u64 = BLOCK_U64 / 512;
 /// A segment costs the kernel about 150 bytes per table. If an image has more extents than this, the shortest ones stay on the loop path.
 const MAX_SEGMENTS: usize = 100_000;
 /// The kernel logs a line for each segment that is not aligned to the LUN's minimum I/O size. Above this count, extents are trimmed to fit.
 const MAX_MISALIGNED_SEGMENTS: usize = 8;
 
-/// The LUN below a direct mapping.
-#[derive(Clone, Copy, Debug)]
-pub struct LunDevice {
-    /// The LUN's block device.
-    pub device: Number,
-    /// The LUN's size.
-    pub sectors: u64,
-    /// The LUN's `minimum_io_size`, in file system blocks.
-    pub min_io_blocks: u64,
-}
-
-/// Written blocks that are contiguous both in the image and on the LUN. All numbers are in blocks.
+/// Written blocks that are contiguous both in the image and on the volume. All numbers are in blocks.
 #[derive(Clone, Copy, Debug)]
 struct Extent {
     logical: u64,
@@ -56,14 +45,19 @@ pub(super) struct Layout {
     extents: Vec<Extent>,
     /// The whole image on the loop device.
     loop_segment: Segment,
+    /// Each extent starts at a multiple of this many blocks in the packed device. A device with a striped target has the stripe unit as its
+    /// minimum I/O size, and the kernel would log a line for each segment above it that is not aligned to that.
+    packed_alignment: u64,
 }
 
 impl Layout {
-    pub(super) fn new(runs: &[Run], loop_segment: Segment, alignment: u64) -> Self {
-        Self::with_limit(runs, loop_segment, alignment.max(1), MAX_SEGMENTS)
+    pub(super) fn new(runs: &[Run], loop_segment: Segment, placement: &Placement) -> Self {
+        // A striped extent needs up to 18 targets, and the kernel accepts a million.
+        Self::with_limit(runs, loop_segment, placement, if placement.is_striped() { MAX_SEGMENTS / 2 } else { MAX_SEGMENTS })
     }
 
-    fn with_limit(runs: &[Run], loop_segment: Segment, alignment: u64, max_segments: usize) -> Self {
+    fn with_limit(runs: &[Run], loop_segment: Segment, placement: &Placement, max_segments: usize) -> Self {
+        let alignment = placement.min_io_blocks();
         let blocks = loop_segment.sectors / SECTORS_PER_BLOCK;
         let mut extents: Vec<Extent> = Vec::new();
         for run in runs.iter().filter(|run| run.logical < blocks) {
@@ -87,7 +81,8 @@ impl Layout {
             extents.sort_unstable_by_key(|extent| extent.logical);
         }
         extents.shrink_to_fit();
-        Self { extents, loop_segment }
+        let may_be_striped = placement.is_striped() && extents.iter().any(|extent| extent.len >= 2 * STRIPE_UNIT_BLOCKS);
+        Self { extents, loop_segment, packed_alignment: if may_be_striped { STRIPE_UNIT_BLOCKS } else { 1 } }
     }
 
     pub(super) fn segment_count(&self) -> usize {
@@ -98,22 +93,32 @@ impl Layout {
         self.extents.iter().any(|extent| extent.is_inherited)
     }
 
-    /// The table of the packed device while it has direct access.
-    pub(super) fn packed_on_lun(&self, lun: Number) -> Table {
-        let segment =
-            |extent: &Extent| Segment { sectors: extent.len * SECTORS_PER_BLOCK, device: lun, offset: extent.physical * SECTORS_PER_BLOCK };
-        Table::linear(self.extents.iter().map(segment))
+    /// The table of the packed device while it has direct access. `None` if an extent does not have exactly one location.
+    pub(super) fn packed_on_luns(&self, placement: &Placement) -> Option<Table> {
+        let mut stripes = Vec::new();
+        for extent in &self.extents {
+            placement.append(&mut stripes, extent.physical, extent.len)?;
+            stripes.extend(Some(self.padding(extent)).filter(|padding| padding.sectors > 0).map(Stripe::Linear));
+        }
+        Some(Table::Striped(stripes))
     }
 
     /// The table of the packed device after a revocation: the same blocks, through the loop device.
     pub(super) fn packed_on_loop(&self) -> Table {
         let segment =
             |extent: &Extent| self.loop_range(extent.logical * SECTORS_PER_BLOCK, (extent.logical + extent.len) * SECTORS_PER_BLOCK);
-        Table::linear(self.extents.iter().map(segment))
+        Table::linear(self.extents.iter().flat_map(|extent| [segment(extent), self.padding(extent)]))
+    }
+
+    fn padding(&self, extent: &Extent) -> Segment {
+        self.loop_range(0, (extent.len.next_multiple_of(self.packed_alignment) - extent.len) * SECTORS_PER_BLOCK)
     }
 
     /// A table for the whole image. Owned blocks map to the packed device, and so do inherited blocks if `with_inherited` is set. All other blocks
     /// map to the loop device.
+    ///
+    /// One more block of the loop device follows the end of the image. The kernel derives a device's abilities from the devices in its table, and
+    /// they must not depend on whether the image has holes.
     pub(super) fn whole_image(&self, packed: Number, with_inherited: bool) -> Table {
         let mut segments = Vec::new();
         let mut mapped_to = 0;
@@ -125,9 +130,11 @@ impl Layout {
                 segments.extend([self.loop_range(mapped_to, start), Segment { sectors, device: packed, offset: packed_offset }]);
                 mapped_to = start + sectors;
             }
-            packed_offset += sectors;
+            packed_offset += sectors + self.padding(extent).sectors;
         }
-        Table::linear(segments.into_iter().chain([self.loop_range(mapped_to, self.loop_segment.sectors)]))
+        Table::linear(
+            segments.into_iter().chain([self.loop_range(mapped_to, self.loop_segment.sectors), self.loop_range(0, SECTORS_PER_BLOCK)]),
+        )
     }
 
     fn loop_range(&self, start: u64, end: u64) -> Segment {
@@ -138,27 +145,25 @@ impl Layout {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disks::placement::LunDevice;
+    use crate::disks::placement::tests::{self as placements, START, locate, random_placement};
 
-    const LUN: Number = (8, 0);
     const LOOP: Number = (7, 0);
     const PACKED: Number = (254, 0);
 
-    fn follow(table: &Table, mut sector: u64) -> (Number, u64) {
-        let Table::Linear(segments) = table else { panic!("{table:?}") };
-        for segment in segments {
-            if sector < segment.sectors {
-                return (segment.device, segment.offset + sector);
-            }
-            sector -= segment.sectors;
+    fn stripes(table: Table) -> Vec<Stripe> {
+        match table {
+            Table::Linear(segments) => segments.into_iter().map(Stripe::Linear).collect(),
+            Table::Striped(stripes) => stripes,
+            other => panic!("{other:?}"),
         }
-        panic!("past the end");
     }
 
-    fn random_runs(rng: &mut fastrand::Rng) -> Vec<Run> {
+    fn random_runs(rng: &mut fastrand::Rng, max_len: u64) -> Vec<Run> {
         let mut logical = 0;
-        let mut at = 100;
+        let mut at = START;
         let run = |_| {
-            let len = rng.u64(1..12);
+            let len = rng.u64(1..max_len);
             at += rng.u64(..2) * rng.u64(..9) + len;
             let start = at - len;
             let kind = [RunKind::Hole, RunKind::Unwritten(start), RunKind::Written(start), RunKind::Inherited(start)][rng.usize(..4)];
@@ -172,26 +177,38 @@ mod tests {
     fn each_sector_leads_to_its_place_on_the_lun_or_in_the_file() {
         for seed in 0..300 {
             let mut rng = fastrand::Rng::with_seed(seed);
-            let runs = random_runs(&mut rng);
-            let sectors = rng.u64(1..3500);
-            let alignment = [1, 1, 4][rng.usize(..3)];
+            let lun = LunDevice { device: (8, 0), sectors: 1 << 20, min_io_blocks: [1, 1, 4][rng.usize(..3)] };
+            let has_several_luns = seed % 3 == 0;
+            let placement = if has_several_luns { random_placement(&mut rng) } else { Placement { map: None, luns: [(0, lun)].into() } };
+            let scale = if has_several_luns { 85 } else { 1 };
+            let runs = random_runs(&mut rng, 12 * scale);
+            let sectors = rng.u64(8..3500 * scale);
+            let alignment = placement.min_io_blocks();
             let max_segments = [5, 100][rng.usize(..2)];
-            let layout = Layout::with_limit(&runs, Segment { sectors, device: LOOP, offset: 0 }, alignment, max_segments);
+            let layout = Layout::with_limit(&runs, Segment { sectors, device: LOOP, offset: 0 }, &placement, max_segments);
             assert!(layout.segment_count() <= max_segments);
             assert!(layout.extents.iter().filter(|extent| !extent.physical.is_multiple_of(alignment)).count() <= MAX_MISALIGNED_SEGMENTS);
-            let to_lun = layout.packed_on_lun(LUN);
-            let to_file = layout.packed_on_loop();
+            let to_lun = stripes(layout.packed_on_luns(&placement).expect("every block has a location"));
+            let to_file = stripes(layout.packed_on_loop());
+            let size = |table: &[Stripe]| table.iter().map(Stripe::sectors).sum::<u64>();
+            assert_eq!(size(&to_lun), size(&to_file));
+            let has_striped_target = to_lun.iter().any(|stripe| matches!(stripe, Stripe::Members(_)));
             for with_inherited in [false, true] {
-                let whole = layout.whole_image(PACKED, with_inherited);
-                assert!(matches!(&whole, Table::Linear(segments) if segments.iter().map(|p| p.sectors).sum::<u64>() == sectors));
-                for sector in (0..sectors).step_by(3) {
+                let whole = stripes(layout.whole_image(PACKED, with_inherited));
+                assert_eq!(size(&whole), sectors + SECTORS_PER_BLOCK);
+                let is_misaligned = |stripe: &Stripe| matches!(stripe, Stripe::Linear(s) if s.device == PACKED && s.offset % 2048 != 0);
+                assert!(!(has_striped_target && whole.iter().any(is_misaligned)), "{seed}");
+                for sector in (0..sectors).step_by(3 * scale as usize) {
                     let run = runs.iter().find(|r| (r.logical..r.logical + r.len).contains(&(sector / SECTORS_PER_BLOCK)));
                     let location = run.filter(|_| sector / SECTORS_PER_BLOCK < sectors / SECTORS_PER_BLOCK).and_then(|r| match r.kind {
                         RunKind::Inherited(_) if !with_inherited => None,
-                        kind => kind.data().map(|at| (LUN, at * SECTORS_PER_BLOCK + sector - r.logical * SECTORS_PER_BLOCK)),
+                        kind => kind.data().map(|at| locate(&placement, at * SECTORS_PER_BLOCK + sector - r.logical * SECTORS_PER_BLOCK)),
                     });
-                    match follow(&whole, sector) {
-                        (PACKED, at) => assert_eq!((Some(follow(&to_lun, at)), follow(&to_file, at)), (location, (LOOP, sector)), "{seed}"),
+                    match placements::follow(&whole, sector) {
+                        (PACKED, at) => {
+                            assert_eq!(Some(placements::follow(&to_lun, at)), location, "{seed}");
+                            assert_eq!(placements::follow(&to_file, at), (LOOP, sector), "{seed}");
+                        }
                         other => assert!(
                             other == (LOOP, sector) && (location.is_none() || (alignment, max_segments) != (1, 100)),
                             "{seed} {sector}"

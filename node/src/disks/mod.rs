@@ -12,17 +12,23 @@
 //! | `direct_mapping` | the devices that bypass the daemon |
 //! | `layout` | computes their tables from the image's extents |
 //! | `loop_path` | sets up the loop device |
-//! | `loan` | lets device-mapper claim the LUN |
+//! | `placement` | translates addresses of the volume into ranges of its LUNs |
+//! | `lun_access` | lets device-mapper use the LUNs |
+//! | `guest_device` | the devices that last as long as the attachment |
+//! | `doorbell` | wakes the watcher thread |
 //! | `error` | the errors of all of these |
 //!
 //! The commands and the watcher thread are in `commands::attach`.
 
 pub(crate) mod attached_disk;
 mod direct_mapping;
+pub(crate) mod doorbell;
 pub mod error;
-pub mod layout;
-pub(crate) mod loan;
+mod guest_device;
+mod layout;
 pub mod loop_path;
+pub(crate) mod lun_access;
 pub(crate) mod pace;
+pub mod placement;
 pub mod route;
 pub(crate) mod table;

@@ -1,10 +1,10 @@
-//! Decides when a step of an attached image is worth its cost. No I/O and no clock. Only performance and free space depend on these decisions.
+//! Decides when a step of an attached image is worth its cost. No I/O and no clock. Only performance depends on these decisions.
 //!
 //! - An image gets a direct mapping once enough I/O, not counting allocating writes, has taken the loop path to pay for it, and its backoff has
 //!   expired.
 //! - The mapping is rebuilt under the same conditions if the extents have changed, at most once per second and for at most 5% of the time.
 //! - Flushes take the loop path while allocating writes are frequent, because each of those would otherwise wait for the journal.
-//! - The mapping is removed after it was revoked, and while the guest discards: only a discard on the loop path returns space to the volume.
+//! - The mapping is removed after it was revoked, and is not rebuilt while the guest discards, because each discard would revoke it.
 
 use crate::disks::route::Flushes;
 use luna_fs::file::Served;
@@ -27,7 +27,9 @@ const ERROR_BACKOFF: Duration = Duration::from_secs(30);
 const STUCK_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MIN_REMAP_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_REMAP_INTERVAL: Duration = Duration::from_secs(30);
-/// Remapping and discards may each take one part in this many of the elapsed time.
+/// The delay after a step that gave up because it held up the guest.
+const STALL_BACKOFF: Duration = Duration::from_secs(10);
+/// Remapping may take one part in this many of the elapsed time.
 const TIME_BUDGET_DIVISOR: u32 = 20;
 /// The interval over which allocating writes are counted.
 const CHANGE_WINDOW: Duration = Duration::from_secs(1);
@@ -37,8 +39,6 @@ const CHANGES_HIGH_WATERMARK: u64 = 16;
 const CHANGES_LOW_WATERMARK: u64 = 4;
 /// After a discard, the image stays on the loop path for this long, because more discards are likely.
 const DISCARD_HOLD: Duration = Duration::from_secs(2);
-/// The longest burst of discards for which unused time budget can accumulate.
-const MAX_DISCARD_DEBT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
@@ -57,6 +57,8 @@ pub(crate) enum Outcome {
     },
     FlushesRerouted,
     Unmapped,
+    /// The step gave up, and nothing has changed.
+    Stalled,
     /// The step failed, and the direct mapping was removed.
     Failed,
     /// The direct mapping could not be removed.
@@ -68,8 +70,6 @@ pub(crate) enum Outcome {
 pub(crate) struct Sample {
     pub(crate) now: Duration,
     pub(crate) served: Served,
-    /// The discards that went straight to the LUN since the previous sample.
-    pub(crate) direct_discards: u64,
     pub(crate) is_direct: bool,
     pub(crate) may_be_direct: bool,
 }
@@ -106,8 +106,8 @@ pub(crate) struct Pacer {
     window: Window,
     has_many_changes: bool,
     discards_until: Duration,
-    /// The time spent on the loop path because of discards, minus the budget for it.
-    discard_debt: Duration,
+    /// Until then, only steps that are not a matter of speed are taken.
+    stalled_until: Duration,
 }
 
 impl Pacer {
@@ -115,13 +115,15 @@ impl Pacer {
     pub(crate) fn next_step(&mut self, sample: Sample) -> Option<Step> {
         let last = std::mem::replace(&mut self.last, sample);
         self.track_ios(&sample, &last);
-        self.track_discards(&sample, &last);
-        if self.step.is_some() {
+        if sample.served.discards > last.served.discards {
+            self.discards_until = sample.now + DISCARD_HOLD;
+        }
+        if self.step.is_some() || sample.may_be_direct && sample.now < self.stalled_until {
             return None;
         }
         let flushes = if self.has_many_changes { Flushes::ToFile } else { Flushes::ToLun };
-        let may_be_direct = sample.may_be_direct && sample.now >= self.discards_until;
-        let is_worthwhile = self.avoidable_ios >= MIN_IOS_BEFORE_REMAP && sample.now >= self.not_before;
+        let may_be_direct = sample.may_be_direct;
+        let is_worthwhile = self.avoidable_ios >= MIN_IOS_BEFORE_REMAP && sample.now >= self.not_before.max(self.discards_until);
         self.step = match self.state {
             State::LoopPath => (may_be_direct && is_worthwhile).then_some(Step::Remap(flushes)),
             State::Stuck => (sample.now >= self.not_before).then_some(Step::Unmap),
@@ -149,17 +151,9 @@ impl Pacer {
         }
     }
 
-    fn track_discards(&mut self, sample: &Sample, last: &Sample) {
-        let now = sample.now;
-        self.discard_debt = self.discard_debt.saturating_sub(now.saturating_sub(last.now) / TIME_BUDGET_DIVISOR);
-        let extension = (now + DISCARD_HOLD).saturating_sub(self.discards_until.max(now));
-        // Starting a new hold needs extra budget, so that a burst of discards is not cut off right after it begins.
-        let limit = if now < self.discards_until { MAX_DISCARD_DEBT } else { MAX_DISCARD_DEBT - DISCARD_HOLD };
-        let has_discarded = sample.direct_discards > 0 || sample.served.discards > last.served.discards;
-        if has_discarded && self.discard_debt + extension <= limit {
-            self.discards_until = now + DISCARD_HOLD;
-            self.discard_debt += extension;
-        }
+    /// Whether the daemon has served I/O for the image since the last sample.
+    pub(crate) fn has_served_since(&self, served: Served) -> bool {
+        self.last.served != served
     }
 
     /// Whether the image had a direct mapping after the last step.
@@ -194,6 +188,7 @@ impl Pacer {
                 self.unmapped_at = now;
                 self.not_before = now + self.backoff;
             }
+            (Outcome::Stalled, _) => self.stalled_until = now + STALL_BACKOFF,
             (Outcome::Failed, _) => {
                 self.state = State::LoopPath;
                 self.not_before = now + ERROR_BACKOFF;
@@ -217,7 +212,6 @@ mod tests {
     struct Disk {
         pacer: Pacer,
         sample: Sample,
-        direct_ticks: u32,
     }
 
     impl Disk {
@@ -226,11 +220,12 @@ mod tests {
             let tick = |_| {
                 let Self { pacer, sample, .. } = self;
                 sample.now += TICK;
-                sample.direct_discards = discards;
                 sample.may_be_direct = true;
-                sample.served =
-                    Served { requests: sample.served.requests + requests, changes: sample.served.changes + changes, discards: 0 };
-                self.direct_ticks += u32::from(sample.is_direct);
+                sample.served.requests += requests;
+                sample.served.changes += changes;
+                sample.served.discards += discards;
+                // A discard needs the exclusive I/O lock.
+                sample.is_direct &= discards == 0;
                 let step = pacer.next_step(*sample)?;
                 sample.is_direct = step != Step::Unmap;
                 let outcome = match step {
@@ -282,13 +277,19 @@ mod tests {
     }
 
     #[test]
-    fn discards_go_through_the_file_but_not_for_ever() {
+    fn the_mapping_is_not_rebuilt_during_a_burst_of_discards() {
         let mut disk = Disk::default();
         disk.run(10, (50, 0), 0);
         assert_eq!(disk.run(3000, (50, 0), 1), [Step::Unmap]);
         assert_eq!(disk.run(300, (50, 0), 0), [Step::Remap(Flushes::ToLun)]);
-        disk.direct_ticks = 0;
-        disk.run(360_000, (50, 0), 1);
-        assert!(disk.direct_ticks > 330_000, "{}", disk.direct_ticks);
+    }
+
+    #[test]
+    fn after_a_stall_only_necessary_steps_are_taken() {
+        let mut disk = Disk::default();
+        disk.run(10, (50, 0), 0);
+        disk.pacer.interrupt(disk.sample.now, Outcome::Stalled);
+        assert_eq!(disk.run(500, (50, 1), 0), []);
+        assert_eq!(disk.pacer.next_step(Sample { may_be_direct: false, ..disk.sample }), Some(Step::Unmap));
     }
 }

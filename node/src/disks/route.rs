@@ -4,18 +4,60 @@
 //! [`Route::remap`], [`Route::send_flushes`], [`Route::unmap`] and [`Route::grow`] are *steps*, and only one thread at a time runs a step. A step
 //! waits for I/O on the loop path, which may in turn wait for [`Route::revoke`]. `revoke` must therefore be called from another thread.
 //!
-//! Invariant: while flushes may go straight to the LUN, the route holds a [`FlushBypass`].
+//! Invariants:
+//! - While flushes may go straight to the LUN, the route holds a [`FlushBypass`].
+//! - Every table of the guest's device has the same target type and leads to the loop device, so the device's abilities never change. QEMU and
+//!   the kernel ask only once, when the device is opened, whether it supports `NOWAIT`, discard or write-zeroes.
+//! - A step that only gains speed holds up the guest for at most [`MAX_STALL`].
 
 pub use crate::disks::direct_mapping::CreateDevice;
 use crate::disks::direct_mapping::{Access, DirectMapping, EntryDevices, Regions};
 use crate::disks::error::AttachError;
-use crate::disks::layout::{Layout, LunDevice};
+use crate::disks::layout::Layout;
+use crate::disks::placement::Placement;
 use luna_fs::error::FsError;
 use luna_fs::file::{AttachedFile, FlushBypass, MoveWatcher};
+use luna_fs::volume::Wait;
 use luna_lun::mapper::{Counters, Device, MapperError, Segment, Table};
 use luna_lun::{Turn, Waiter, WritePermit};
 use parking_lot::Mutex;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// Switching tables waits for all I/O in flight, and queues new I/O meanwhile. One write that is waiting for space or for a failed host must not
+/// stop the whole guest that way.
+pub const MAX_STALL: Duration = Duration::from_secs(1);
+
+/// The I/O that a direct mapping may serve. This is fixed for the life of the guest's device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Bypass {
+    /// None, because the kernel lacks `dm-delay`.
+    Nothing,
+    /// Reads. Device-mapper cannot tell discards from writes, and only the file system can return their space, so both take the loop path.
+    Reads,
+    /// Reads and overwrites. The device must not offer discard.
+    ReadsAndWrites,
+}
+
+impl Bypass {
+    /// The table of the guest's device while it has no direct mapping.
+    pub fn loop_table(self, loop_segment: Segment) -> Table {
+        let Segment { sectors, device, .. } = loop_segment;
+        match self {
+            Self::Nothing => Table::Linear(vec![loop_segment]),
+            Self::Reads | Self::ReadsAndWrites => Table::Split { sectors, reads: device, writes: device, flushes: device },
+        }
+    }
+}
+
+/// The permission to build a direct mapping.
+#[derive(Debug)]
+pub struct Permit {
+    /// Where the volume's blocks are. It must remain valid until [`Route::unmap`] has succeeded.
+    pub placement: Placement,
+    /// One for each LUN.
+    pub luns: Vec<WritePermit>,
+}
 
 /// Where a guest's flushes go while its image has a direct mapping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,18 +68,20 @@ pub enum Flushes {
     ToFile,
 }
 
-/// Why a step failed. The caller must then call [`Route::unmap`].
+/// Why a step failed. Except after [`StepError::Stalled`], the caller must then call [`Route::unmap`].
 #[derive(Debug)]
 pub enum StepError {
     /// The image or the LUN is contended at the moment, or the image has no written blocks.
     Later,
+    /// The guest's I/O in flight took longer than [`MAX_STALL`]. Nothing has changed.
+    Stalled,
     /// The kernel or the file system returned an error.
     Failed(AttachError),
 }
 
 impl From<MapperError> for StepError {
     fn from(error: MapperError) -> Self {
-        Self::Failed(error.into())
+        if matches!(error, MapperError::DrainTimeout(_)) { Self::Stalled } else { Self::Failed(error.into()) }
     }
 }
 
@@ -47,24 +91,18 @@ impl From<FsError> for StepError {
     }
 }
 
-/// The devices that the guest's device may refer to while it uses a direct mapping.
-#[derive(Clone, Copy)]
-struct DirectDevices {
-    entry: EntryDevices,
-    lun: LunDevice,
-}
-
 struct State {
     /// The whole loop device.
     loop_segment: Segment,
-    /// `None` if the guest's device maps to nothing but `loop_segment`.
-    direct: Option<DirectDevices>,
+    /// The devices that the guest's device may refer to. `None` if it maps to nothing but `loop_segment`.
+    direct: Option<EntryDevices>,
     flush_bypass: Option<FlushBypass>,
 }
 
 /// The I/O routing of one attached image.
 pub struct Route {
     file: AttachedFile,
+    bypass: Bypass,
     /// The guest's device.
     top: Arc<dyn Device>,
     create: Box<CreateDevice>,
@@ -75,10 +113,23 @@ pub struct Route {
 }
 
 impl Route {
-    /// `top` is the guest's device. It must map to `loop_segment`, the whole loop device, which the caller keeps open. For `waiter`, see [`Turn`].
-    pub fn new(file: AttachedFile, top: Arc<dyn Device>, loop_segment: Segment, create: Box<CreateDevice>, waiter: Option<Waiter>) -> Self {
+    /// `top` is the guest's device, with the table [`Bypass::loop_table`]. `loop_segment` is the whole loop device, or a device that maps it, which
+    /// the caller keeps open. For `waiter`, see [`Turn`].
+    pub fn new(
+        file: AttachedFile,
+        bypass: Bypass,
+        top: Arc<dyn Device>,
+        loop_segment: Segment,
+        create: Box<CreateDevice>,
+        waiter: Option<Waiter>,
+    ) -> Self {
         let state = Turn::new(State { loop_segment, direct: None, flush_bypass: None }, waiter.clone());
-        Self { file, top, create, state, mappings: Mutex::default(), waiter }
+        Self { file, bypass, top, create, state, mappings: Mutex::default(), waiter }
+    }
+
+    /// The I/O that a direct mapping may serve.
+    pub fn bypass(&self) -> Bypass {
+        self.bypass
     }
 
     /// The image file.
@@ -92,24 +143,30 @@ impl Route {
     ///
     /// # Errors
     /// See [`StepError`].
-    pub fn remap(
-        &self,
-        lun: LunDevice,
-        flushes: Flushes,
-        permit: impl FnOnce() -> Result<Option<WritePermit>, StepError>,
-    ) -> Result<usize, StepError> {
+    pub fn remap(&self, flushes: Flushes, permit: impl FnOnce() -> Result<Permit, StepError>) -> Result<usize, StepError> {
         let mut state = self.state.take();
         let regions = Arc::new(Regions::new(state.loop_segment.sectors));
-        let mut file = self.file.passthrough(&(Arc::clone(&regions) as Arc<dyn MoveWatcher>))?;
-        let layout = Layout::new(&file.take_runs(), state.loop_segment, lun.min_io_blocks);
-        if layout.segment_count() == 0 || file.is_wanted() {
+        // A step that waited for another host would keep the old mapping's devices on the LUNs, and that host may be waiting for a new LUN.
+        let wait = if state.direct.is_some() { Wait::No } else { Wait::Yes };
+        let mut file = self.file.passthrough(&(Arc::clone(&regions) as Arc<dyn MoveWatcher>), wait)?;
+        let runs = file.take_runs();
+        if runs.iter().all(|run| run.kind.data().is_none()) || file.is_wanted() {
             return Err(StepError::Later);
         }
-        let access = Access { file, lun: permit()?, reported: Counters::default() };
-        let new = Arc::new(DirectMapping::new(access, layout, regions, lun.device, &*self.create, self.waiter.clone())?);
+        let Permit { placement, luns } = permit()?;
+        let layout = Layout::new(&runs, state.loop_segment, &placement);
+        drop(runs);
+        let packed_table = layout.packed_on_luns(&placement).filter(|_| layout.segment_count() > 0).ok_or(StepError::Later)?;
+        let access = Access { file, luns, reported: Counters::default() };
+        let new = Arc::new(DirectMapping::new(access, layout, regions, &packed_table, &*self.create, self.waiter.clone())?);
+        drop(packed_table);
         self.mappings.lock().push(Arc::clone(&new));
-        let entry = new.create_upper_devices(&*self.create)?;
-        self.activate(&mut state, DirectDevices { entry, lun }, flushes)?;
+        let entry = new.create_upper_devices(&placement, &*self.create)?;
+        let activated = self.activate(&mut state, entry, flushes);
+        if matches!(activated, Err(StepError::Stalled)) {
+            self.remove_mapping(&new)?;
+        }
+        activated?;
         self.remove_mappings(1)?;
         Ok(new.segment_count())
     }
@@ -124,44 +181,56 @@ impl Route {
     }
 
     /// Points the guest's device at a direct mapping.
-    fn activate(&self, state: &mut State, direct: DirectDevices, flushes: Flushes) -> Result<(), StepError> {
-        let sectors = state.loop_segment.sectors;
-        // The kernel requires the flush device to be at least as large as the image.
-        let flushes = if direct.lun.sectors < sectors { Flushes::ToFile } else { flushes };
-        if flushes == Flushes::ToLun && state.flush_bypass.is_none() {
+    fn activate(&self, state: &mut State, entry: EntryDevices, flushes: Flushes) -> Result<(), StepError> {
+        let Segment { sectors, device: loop_device, .. } = state.loop_segment;
+        let flush_to_luns = entry.flushes.filter(|_| flushes == Flushes::ToLun);
+        let had_flush_bypass = state.flush_bypass.is_some();
+        if flush_to_luns.is_some() && !had_flush_bypass {
             state.flush_bypass = Some(self.file.bypass_flushes()?);
         }
-        state.direct = Some(direct);
-        let EntryDevices { reads, writes } = direct.entry;
-        let flush_device = if flushes == Flushes::ToLun { direct.lun.device } else { state.loop_segment.device };
-        self.top.swap(&Table::Split { sectors, reads, writes, flushes: flush_device })?;
-        if flushes == Flushes::ToFile {
+        let old_entry = state.direct.replace(entry);
+        let writes = if self.bypass == Bypass::ReadsAndWrites { entry.writes } else { loop_device };
+        let table = Table::Split { sectors, reads: entry.reads, writes, flushes: flush_to_luns.unwrap_or(loop_device) };
+        let swapped = self.top.swap_within(&table, MAX_STALL).map_err(StepError::from);
+        let needs_flush_bypass = match swapped {
+            Ok(()) => flush_to_luns.is_some(),
+            Err(StepError::Stalled) => {
+                state.direct = old_entry;
+                had_flush_bypass
+            }
+            // The device may have either table.
+            Err(_) => true,
+        };
+        if !needs_flush_bypass {
             state.flush_bypass = None;
         }
-        Ok(())
+        swapped
     }
 
-    /// Sends all I/O through the loop path, and removes all direct mappings. Afterwards, no device refers to the LUN.
+    /// Sends all I/O through the loop path, and removes all direct mappings. Afterwards, no device refers to the LUN. Unless it
+    /// `is_urgent`, the step gives up after [`MAX_STALL`].
     ///
     /// # Errors
-    /// The kernel rejected a table. The caller must retry.
-    pub fn unmap(&self) -> Result<(), MapperError> {
+    /// The kernel rejected a table, or the step gave up. The caller must retry.
+    pub fn unmap(&self, is_urgent: bool) -> Result<(), MapperError> {
         let mut state = self.state.take();
         if state.direct.is_some() {
-            self.top.swap(&Table::Linear(vec![state.loop_segment])).or_else(|e| if self.top.is_gone() { Ok(()) } else { Err(e) })?;
+            let table = self.bypass.loop_table(state.loop_segment);
+            let swapped = if is_urgent { self.top.swap(&table) } else { self.top.swap_within(&table, MAX_STALL) };
+            swapped.or_else(|e| if self.top.is_gone() { Ok(()) } else { Err(e) })?;
         }
         state.direct = None;
         state.flush_bypass = None;
         self.remove_mappings(0)
     }
 
-    /// Switches to a larger loop device on the same image. Call [`Self::unmap`] first.
+    /// Enlarges the guest's device to `loop_segment`. Call [`Self::unmap`] first.
     ///
     /// # Errors
     /// The kernel rejected the table.
     pub fn grow(&self, loop_segment: Segment) -> Result<(), MapperError> {
         let mut state = self.state.take();
-        self.top.swap(&Table::Linear(vec![loop_segment]))?;
+        self.top.swap(&self.bypass.loop_table(loop_segment))?;
         state.loop_segment = loop_segment;
         Ok(())
     }
@@ -172,16 +241,23 @@ impl Route {
     /// The kernel rejected the table.
     pub fn resume(&self) -> Result<(), MapperError> {
         let state = self.state.take();
-        self.top.swap(&Table::Linear(vec![state.loop_segment]))
+        self.top.swap(&self.bypass.loop_table(state.loop_segment))
     }
 
     /// Removes all direct mappings except the newest `keep`.
     fn remove_mappings(&self, keep: usize) -> Result<(), MapperError> {
-        for old in self.mappings().iter().rev().skip(keep) {
-            old.remove()?;
-            self.mappings.lock().retain(|other| !Arc::ptr_eq(other, old));
-        }
+        self.mappings().iter().rev().skip(keep).try_for_each(|old| self.remove_mapping(old))
+    }
+
+    fn remove_mapping(&self, mapping: &Arc<DirectMapping>) -> Result<(), MapperError> {
+        mapping.remove()?;
+        self.mappings.lock().retain(|other| !Arc::ptr_eq(other, mapping));
         Ok(())
+    }
+
+    /// Whether there is a direct mapping, even a revoked one.
+    pub fn is_mapped(&self) -> bool {
+        !self.mappings.lock().is_empty()
     }
 
     fn mappings(&self) -> Vec<Arc<DirectMapping>> {
@@ -193,7 +269,7 @@ impl Route {
         self.mappings.lock().iter().any(|mapping| mapping.has_access())
     }
 
-    /// Whether something is waiting for [`Self::revoke`]. The caller must poll this frequently.
+    /// Whether something is waiting for [`Self::revoke`].
     pub fn needs_revoke(&self) -> bool {
         self.mappings().iter().any(|mapping| mapping.needs_revoke())
     }
@@ -206,8 +282,8 @@ impl Route {
         self.mappings().iter().try_for_each(|mapping| mapping.revoke())
     }
 
-    /// Reports the direct I/O since the last call to the file system. Returns the number of new discards. Never blocks.
-    pub fn report_io(&self) -> u64 {
-        self.mappings().iter().map(|mapping| mapping.report_io()).sum()
+    /// Reports the direct I/O since the last call to the file system. Returns whether there was any. Never blocks.
+    pub fn report_io(&self) -> bool {
+        self.mappings().iter().filter(|mapping| mapping.report_io()).count() > 0
     }
 }

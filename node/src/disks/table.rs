@@ -1,10 +1,9 @@
 //! The table of a mount's attached images. `commands::attach` adds and removes entries.
 
 use crate::disks::attached_disk::AttachedDisk;
-use crate::disks::loan::Lender;
-use luna_format::Ino;
-use luna_lun::Claim;
-use luna_lun::mapper::{Number, stale};
+use crate::disks::doorbell::Doorbell;
+use luna_format::{Ino, VolumeId};
+use luna_lun::mapper::stale;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -18,26 +17,34 @@ pub(crate) struct Table {
     pub(crate) is_closed: bool,
 }
 
+/// The start of the IDs of a volume's devices.
+pub(crate) fn id_prefix(volume: VolumeId) -> String {
+    volume.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Removes the devices that a killed daemon has left of this volume. Those that could reach a LUN were already stopped when it was claimed.
+pub(crate) fn remove_stale_devices(volume: VolumeId) {
+    if let Err(error) = stale::stop_all_of_volume(&id_prefix(volume)) {
+        tracing::warn!(%error, "cannot remove the devices of a previous mount");
+    }
+}
+
 /// The attached images of one mount.
+#[derive(Default)]
 pub(crate) struct AttachedDisks {
     /// Held while an image is being attached. That is slow, so it is a separate lock from `table`.
     pub(crate) changes: Mutex<()>,
     pub(crate) table: Mutex<Table>,
-    /// The claim on the LUN, if the LUN is a SAN device.
-    pub(crate) lender: Option<Arc<Lender>>,
+    /// Wakes the watcher thread. Created with the first attachment.
+    pub(crate) doorbell: OnceLock<Arc<Doorbell>>,
     /// The `major:minor` of the FUSE mount.
     pub(crate) file_system: OnceLock<String>,
 }
 
 impl AttachedDisks {
-    pub(crate) fn new(claim: Option<Arc<Claim>>) -> Self {
-        let lender = claim.filter(|claim| claim.is_of_san_disk()).map(Lender::new);
-        Self { changes: Mutex::default(), table: Mutex::default(), lender, file_system: OnceLock::new() }
-    }
-
-    /// The owner that is recorded in the IDs of this mount's devices; see [`stale`].
-    pub(crate) fn owner(&self) -> Number {
-        self.lender.as_ref().map_or(stale::owner_of_process(std::process::id()), |lender| lender.claim.device_number())
+    /// Makes the watcher thread look at all images now.
+    pub(crate) fn wake_watcher(&self) {
+        self.doorbell.get().into_iter().for_each(|doorbell| doorbell.ring());
     }
 
     pub(crate) fn all(&self) -> Vec<(Ino, Arc<AttachedDisk>)> {
@@ -50,6 +57,7 @@ impl AttachedDisks {
         if table.disks.get(&ino).is_some_and(|disk| Arc::ptr_eq(disk, detached)) {
             table.disks.remove(&ino);
         }
+        self.wake_watcher();
     }
 
     /// Whether I/O to any attached image may reach the LUN without passing through the daemon.

@@ -1,12 +1,11 @@
 //! Before a volume gets its first map, asks the other hosts whether they could use it.
 //!
-//! There is no way back from that map: earlier versions of Luna cannot mount the volume any more, and its attached disks are slow. So a
-//! command that has to fail, because the kernel of a host still uses the LUN for attached disks or the host does not see the new LUN, must find out before.
+//! There is no way back from that map: earlier versions of Luna cannot mount the volume any more. So a command that has to fail because a
+//! host does not see the new LUN must find that out first. Hosts of earlier releases also stop kernel bypass when they are asked.
 //!
 //! The messages go the way of the activity reports. A host that ignores them, because it is an earlier version or has no TCP connection, is
 //! not waited for. It can still refuse the map later (`crate::luns::map`). Cost: three small messages for each host, once in the life of a volume.
 
-use crate::cluster::host::now_ms;
 use crate::links::wire::{Packet, encode_packet};
 use crate::state::MountState;
 use crate::state::questions::Answer;
@@ -16,7 +15,6 @@ use luna_label::luns::{locate, open};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use zerocopy::FromZeros;
 
@@ -26,10 +24,6 @@ pub(crate) const OPEN: Duration = Duration::from_secs(30);
 pub(crate) const MARK: [u8; 11] = [0xff; 11];
 /// After this time without a sign that it has the question, a host is not waited for.
 const SIGN: Duration = Duration::from_secs(5);
-/// For so long, no attached disk gets a shortcut on a host that has been asked. The map is valid before that, or never.
-const KEPT_FREE_MS: u64 = 90_000;
-/// Why a host cannot use a map yet.
-pub(crate) const DISKS_USE_LUN: &str = "I/O to attached images is not completing; check the paths to the LUN, and try again";
 const TICK: Duration = Duration::from_millis(10);
 /// Interval for looking for a LUN. It can mean to read all devices.
 const SEARCH: Duration = Duration::from_millis(500);
@@ -55,9 +49,8 @@ pub(crate) fn not_seen(host: &str, lun: &str) -> String {
     format!("{host} does not see {lun}, or sees it smaller; the volume does not use it. {advice}")
 }
 
-/// Fails if a host could not use a map with these LUNs. After this, no attached disk has a shortcut until [`end`].
+/// Fails if a host could not use a map with these LUNs. The caller must call [`end`] afterwards.
 pub(crate) fn ask(mount: &MountState, luns: &[LunEntry], check: &dyn Fn() -> Result<(), String>) -> Result<(), String> {
-    keep_free(mount);
     let number = fastrand::u64(1..);
     *mount.questions.asked.lock() = (number, BTreeMap::new());
     let wanted = luns.iter().map(|l| Wanted { id: l.id, blocks: l.blocks, name: l.name() }).collect();
@@ -65,10 +58,7 @@ pub(crate) fn ask(mount: &MountState, luns: &[LunEntry], check: &dyn Fn() -> Res
     let begun = Instant::now();
     loop {
         let answers = mount.questions.asked.lock().1.clone();
-        let mut waits = mount.disks.use_lun();
-        if waits && begun.elapsed() > OPEN {
-            return Err(DISKS_USE_LUN.into());
-        }
+        let mut waits = false;
         // if the connection of a host breaks, its answer can be lost
         for (slot, name) in others.iter().filter(|(slot, _)| mount.peers.is_up(*slot)) {
             match answers.get(slot) {
@@ -92,16 +82,9 @@ pub(crate) fn ask(mount: &MountState, luns: &[LunEntry], check: &dyn Fn() -> Res
     }
 }
 
-/// Attached disks may get shortcuts again, if the volume has no map.
+/// Lets hosts of earlier releases resume kernel bypass, if the volume has no map.
 pub(crate) fn end(mount: &MountState) {
-    mount.questions.free_until_ms.store(0, Ordering::SeqCst);
     send_to_all(mount, &Message::Question(0, Vec::new()));
-}
-
-/// Ends the shortcuts of the attached disks soon, and allows no new ones for a while.
-fn keep_free(mount: &MountState) {
-    // first this, then `use_lun`: a disk that gets a shortcut does it the other way round
-    mount.questions.free_until_ms.store(now_ms() + KEPT_FREE_MS, Ordering::SeqCst);
 }
 
 /// Returns slot and name of the hosts that have a connection to this one.
@@ -122,9 +105,8 @@ fn send(mount: &MountState, to: Slot, message: &Message) {
 pub(crate) fn receive(mount: &Arc<MountState>, from: Slot, bytes: &[u8]) -> bool {
     let Some(message) = bytes.strip_prefix(&MARK) else { return false };
     match postcard::from_bytes(message) {
-        Ok(Message::Question(_, luns)) if luns.is_empty() => mount.questions.free_until_ms.store(0, Ordering::SeqCst),
+        Ok(Message::Question(_, luns)) if luns.is_empty() => {}
         Ok(Message::Question(number, luns)) => {
-            keep_free(mount);
             send(mount, from, &Message::Answer(number, Answer::Searches));
             let mount = Arc::clone(mount);
             // reading the devices takes long; without a thread, the other host goes on after its time limit
@@ -148,9 +130,8 @@ fn search(mount: &MountState, luns: &[Wanted]) -> Answer {
     loop {
         let mut lacks = luns.iter().map(|lun| (lun, sees(mount, lun)));
         match lacks.find(|(_, seen)| *seen != Ok(true)) {
-            None if !mount.disks.use_lun() => return Answer::Yes,
+            None => return Answer::Yes,
             _ if begun.elapsed() < OPEN && !mount.is_stopping() => std::thread::sleep(SEARCH),
-            None => return Answer::No(DISKS_USE_LUN.into()),
             Some((lun, Ok(_))) => return Answer::Lacks(lun.name.clone()),
             Some((_, Err(why))) => return Answer::No(why),
         }

@@ -100,8 +100,6 @@ fn adopt(mount: &MountState, data: &Arc<Span>, now: Option<&Map>, valid: &MapSta
     let next = read_map(&*beats, mount.volume_id, &mount.sb, valid).map_err(|e| e.to_string())?;
     let follows = match now {
         Some(now) => now.may_follow(&next),
-        // no disk gets a new shortcut now
-        None if mount.disks.use_lun() => return Err(crate::luns::first_map::DISKS_USE_LUN.into()),
         None => {
             // the volume may have grown since it was mounted
             let (_, _, sb) = newest_superblock(&**data).map_err(|e| e.to_string())?;
@@ -127,6 +125,8 @@ fn adopt(mount: &MountState, data: &Arc<Span>, now: Option<&Map>, valid: &MapSta
     let (next, begun) = (Arc::new(next), now_ms());
     beats.adopt(Arc::clone(&next));
     data.adopt(Arc::clone(&next));
+    // Direct mappings pin the earlier map.
+    mount.disks.wake_watcher();
     let is_settled = || beats.is_settled() && data.is_settled();
     while !is_settled() && !mount.is_stopping() {
         std::thread::sleep(Duration::from_millis(1));

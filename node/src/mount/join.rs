@@ -81,8 +81,7 @@ pub(super) fn start_cluster(
         takeovers: Takeovers::new(fencer.clone(), Arc::clone(&cluster_disk), (volume_id, sb)),
         fencer,
         cluster_disk,
-        reservation: luns.first().and_then(|lun| lun.attachment.reservation.clone()),
-        disks: AttachedDisks::new(luns.first().and_then(|lun| lun.attachment.claim.clone())),
+        disks: AttachedDisks::default(),
         luns: Arc::clone(luns),
         data: OnceLock::new(),
         shape: AtomicU32::new(0),
@@ -194,7 +193,7 @@ pub(super) fn reconnect_with_name(
 pub(super) fn store_fence_setting(mount: &MountState, settings: &Settings) {
     let o = &mount.options;
     let value = if o.fence_watchdog { FENCE_WATCHDOG } else { FENCE_LEASE };
-    if (o.fence_watchdog || o.fence_lease) && mount.fencer.is_shared_disk && mount.reservation.is_none() && settings.fence != value {
+    if (o.fence_watchdog || o.fence_lease) && mount.fencer.is_shared_disk && !mount.luns.has_reservation() && settings.fence != value {
         mount.host.post(RouterInput::Cluster(cluster::Input::Set { key: "fence", value }));
     }
 }

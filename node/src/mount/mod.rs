@@ -78,6 +78,7 @@ fn mount_once(mut options: MountOptions) -> Result<MountedHost, NodeError> {
     let nonce = fastrand::u64(1..);
     let at = ClusterContext { layout: cluster::ClusterLayout::of(volume_id, &sb), nonce };
     let held = ReleaseOnDrop(HeldLuns::take(&options, (&volume, sb.lun_id), (&*first, &found), at)?);
+    crate::disks::table::remove_stale_devices(volume_id);
     if held.0.has_reservation() {
         options.timing.away_ms = FAILOVER.as_millis() as u64;
     }

@@ -31,8 +31,8 @@ use luna_format::{Incarnation, Slot, VolumeId};
 use luna_fs::Volume;
 use luna_fs::mount::Fs;
 use luna_fs::volume::reaper::Reaper;
+use luna_lun::Lun;
 use luna_lun::span::Span;
-use luna_lun::{Lun, Reservation};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -58,7 +58,6 @@ pub(crate) struct MountState {
     pub(crate) fencer: Fencer,
     pub(crate) cluster_disk: Arc<ClusterDisk>,
     pub(crate) takeovers: Takeovers,
-    pub(crate) reservation: Option<Arc<Reservation>>,
     /// The LUNs of the volume.
     pub(crate) luns: Arc<HeldLuns>,
     /// The volume with the client name of this slot, after JOIN.

@@ -2,11 +2,14 @@
 //!
 //! Invariant: the UUID of every device created here starts with [`UUID_PREFIX`], so that a later process can find stale devices.
 
+use super::deadline::Deadline;
 use super::error::MapperError;
-use super::ioctl::{DM_DEFERRED_REMOVE, DM_SKIP_LOCKFS_FLAG, DM_STATUS_TABLE_FLAG, DM_SUSPEND_FLAG, DmIoctl, UDEV_NO_SCAN};
+use super::ioctl::{
+    DM_DEFERRED_REMOVE, DM_INACTIVE_PRESENT_FLAG, DM_SKIP_LOCKFS_FLAG, DM_STATUS_TABLE_FLAG, DM_SUSPEND_FLAG, DmIoctl, UDEV_NO_SCAN,
+};
 use super::table::{Number, Table};
 use crate::kernel::nvme;
-use linux_raw_sys::ioctl::{DM_DEV_CREATE, DM_DEV_REMOVE, DM_DEV_STATUS, DM_DEV_SUSPEND, DM_TABLE_STATUS};
+use linux_raw_sys::ioctl::{DM_DEV_CREATE, DM_DEV_REMOVE, DM_DEV_STATUS, DM_DEV_SUSPEND, DM_TABLE_CLEAR, DM_TABLE_STATUS};
 use rustix::fs::{CWD, FileType, Mode};
 use std::fs::File;
 use std::io;
@@ -28,8 +31,6 @@ pub struct Counters {
     pub reads: [u64; 3],
     /// The count, bytes and total nanoseconds of writes.
     pub writes: [u64; 3],
-    /// The count of discards.
-    pub discards: u64,
 }
 
 /// A device-mapper device, real or simulated.
@@ -42,6 +43,30 @@ pub trait Device: Send + Sync {
     /// # Errors
     /// The device either keeps running with its old table, or stays suspended with one of the two tables until a later call succeeds.
     fn swap(&self, table: &Table) -> Result<(), MapperError>;
+
+    /// Like [`Self::swap`], but queues new I/O for at most `limit`.
+    ///
+    /// # Errors
+    /// As for `swap`. [`MapperError::DrainTimeout`]: the I/O in flight took longer, and the device runs with its old table.
+    fn swap_within(&self, table: &Table, _limit: Duration) -> Result<(), MapperError> {
+        self.swap(table)
+    }
+
+    /// Loads the table for [`Self::swap_preloaded`], which then neither opens a device nor allocates a table. I/O is not affected.
+    ///
+    /// # Errors
+    /// The kernel rejected the table.
+    fn preload(&self, _table: &Table) -> Result<(), MapperError> {
+        Ok(())
+    }
+
+    /// Like [`Self::swap`], with the table of [`Self::preload`]. `table` builds it again if the kernel no longer has it.
+    ///
+    /// # Errors
+    /// As for `swap`.
+    fn swap_preloaded(&self, table: &dyn Fn() -> Table) -> Result<(), MapperError> {
+        self.swap(&table())
+    }
 
     /// Moves these regions of a [`Table::Switch`] to its second path. Does not wait for I/O.
     ///
@@ -113,6 +138,21 @@ impl MappedDevice {
 
     fn header(&self) -> DmIoctl {
         DmIoctl::new("", &self.uuid)
+    }
+
+    /// Activates the loaded table. Without `DM_SUSPEND_FLAG`, `DM_DEV_SUSPEND` suspends the device, swaps the tables and resumes it.
+    fn activate(&self) -> Result<(), MapperError> {
+        let resumed = self.header().with_flags(DM_SKIP_LOCKFS_FLAG, UDEV_NO_SCAN).call(DM_DEV_SUSPEND);
+        resumed.map(drop).map_err(MapperError::ioctl("activate the new table of", &self.name))
+    }
+
+    /// Turns off discard for this device, and so for every table that is loaded over it later. Some kernels undo this at the next swap.
+    ///
+    /// # Errors
+    /// sysfs rejected the setting.
+    pub fn disable_discard(&self) -> Result<(), MapperError> {
+        let written = std::fs::write(sysfs_dir(self.number).join("queue/discard_max_bytes"), "0");
+        written.map_err(MapperError::ioctl("turn off discard for", &self.name))
     }
 
     fn set_regions(&self, mappings: &str) -> Result<(), MapperError> {
@@ -191,11 +231,31 @@ impl Device for MappedDevice {
     }
 
     fn swap(&self, table: &Table) -> Result<(), MapperError> {
+        self.preload(table)?;
+        self.activate()
+    }
+
+    fn swap_within(&self, table: &Table, limit: Duration) -> Result<(), MapperError> {
+        self.preload(table)?;
+        let begun = Instant::now();
+        let deadline = Deadline::after(limit)?;
+        let activated = self.activate();
+        drop(deadline);
+        let Err(error) = activated else { return Ok(()) };
+        // Kernels differ in the error that they return for an interrupted suspend, and in whether they keep the loaded table.
+        let is_cleared = self.header().call(DM_TABLE_CLEAR).is_ok_and(|reply| reply.flags & DM_SUSPEND_FLAG == 0);
+        Err(if is_cleared && begun.elapsed() >= limit { MapperError::DrainTimeout(limit) } else { error })
+    }
+
+    fn preload(&self, table: &Table) -> Result<(), MapperError> {
         let loaded = self.header().load_table(table.targets());
-        loaded.map_err(|cause| MapperError::TableLoad { name: self.name.clone(), module: table.module(), cause })?;
-        // Without `DM_SUSPEND_FLAG`, `DM_DEV_SUSPEND` suspends the device, swaps the tables and resumes it.
-        let resumed = self.header().with_flags(DM_SKIP_LOCKFS_FLAG, UDEV_NO_SCAN).call(DM_DEV_SUSPEND);
-        resumed.map(drop).map_err(MapperError::ioctl("activate the new table of", &self.name))
+        loaded.map_err(|cause| MapperError::TableLoad { name: self.name.clone(), module: table.module(), cause })
+    }
+
+    fn swap_preloaded(&self, table: &dyn Fn() -> Table) -> Result<(), MapperError> {
+        // `dmsetup clear` and a failed swap drop the loaded table. A resume would then succeed without changing anything.
+        let is_loaded = self.header().call(DM_DEV_STATUS).is_ok_and(|reply| reply.flags & DM_INACTIVE_PRESENT_FLAG != 0);
+        if is_loaded { self.activate() } else { self.swap(&table()) }
     }
 
     fn divert(&self, regions: &[u64]) -> Result<(), MapperError> {
@@ -225,8 +285,8 @@ impl Device for MappedDevice {
 
 fn parse_counters(stat: &str) -> Option<Counters> {
     let fields: Vec<u64> = stat.split_whitespace().map_while(|field| field.parse().ok()).collect();
-    let &[reads, _, read, reading_ms, writes, _, written, writing_ms, _, _, _, discards, ..] = &fields[..] else { return None };
-    Some(Counters { reads: [reads, read * 512, reading_ms * 1_000_000], writes: [writes, written * 512, writing_ms * 1_000_000], discards })
+    let &[reads, _, read, reading_ms, writes, _, written, writing_ms, ..] = &fields[..] else { return None };
+    Some(Counters { reads: [reads, read * 512, reading_ms * 1_000_000], writes: [writes, written * 512, writing_ms * 1_000_000] })
 }
 
 fn sysfs_dir((major, minor): Number) -> PathBuf {
@@ -259,7 +319,7 @@ mod tests {
     #[test]
     fn counters_are_read_from_the_fields_of_the_kernel() {
         let counters = parse_counters("  3 1 24 2   5 0 80 7  0 9 9  11 0 88 1  4 2\n");
-        assert_eq!(counters, Some(Counters { reads: [3, 12288, 2_000_000], writes: [5, 40960, 7_000_000], discards: 11 }));
+        assert_eq!(counters, Some(Counters { reads: [3, 12288, 2_000_000], writes: [5, 40960, 7_000_000] }));
         assert_eq!(parse_counters("3 1 24"), None);
     }
 }

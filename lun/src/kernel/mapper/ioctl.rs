@@ -16,6 +16,7 @@ const CONTROL: &str = "/dev/mapper/control";
 pub(super) const DM_READONLY_FLAG: u32 = 1 << 0;
 pub(super) const DM_SUSPEND_FLAG: u32 = 1 << 1;
 pub(super) const DM_STATUS_TABLE_FLAG: u32 = 1 << 4;
+pub(super) const DM_INACTIVE_PRESENT_FLAG: u32 = 1 << 6;
 /// Do not freeze a file system on the device. Freezing would write to it.
 pub(super) const DM_SKIP_LOCKFS_FLAG: u32 = 1 << 10;
 pub(super) const DM_DEFERRED_REMOVE: u32 = 1 << 17;

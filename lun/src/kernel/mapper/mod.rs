@@ -5,10 +5,12 @@
 //! | `table` | the tables that Luna loads |
 //! | `ioctl` | the kernel interface |
 //! | `device` | creates, reloads and removes one device |
+//! | `deadline` | interrupts an ioctl that takes too long |
 //! | `stale` | finds and stops the devices that a killed daemon has left behind |
 //! | `view` | a read-only device assembled from ranges of other devices, for `luna import` |
 //! | `error` | the errors of all of these |
 
+mod deadline;
 mod device;
 mod error;
 mod ioctl;
@@ -18,4 +20,4 @@ pub mod view;
 
 pub use device::{Counters, Device, MappedDevice, Status, UUID_PREFIX, fails_without_paths, property};
 pub use error::MapperError;
-pub use table::{Number, Segment, Table, split_number};
+pub use table::{Number, STRIPE_UNIT_SECTORS, Segment, Stripe, Table, split_number};

@@ -1,7 +1,8 @@
 //! Finds and stops the devices that a killed daemon has left behind.
 //!
-//! A device's ID starts with `VOLUME-INODE-MAJOR-MINOR-`. The last two numbers name its *owner*. On a SAN, the owner is the LUN's block device,
-//! which only one process per host can claim. Otherwise the numbers are 0 and the daemon's PID.
+//! A device's ID starts with `VOLUME-INODE-A-B-`. The last two numbers name its *owner*, the daemon: they are derived from its start time and its
+//! PID. Earlier releases used 0 and the PID, or on a SAN the major and minor number of the LUN. A LUN cannot be the owner any more, because a
+//! volume may leave it while its images are attached.
 //!
 //! Invariant: no function here waits without a timeout.
 
@@ -9,26 +10,54 @@ use super::device::{Device, MappedDevice, UUID_PREFIX, property};
 use super::error::MapperError;
 use super::ioctl;
 use super::table::{Number, Table};
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The ID of a device that maps data to the LUN ends with this suffix.
 pub const LUN_SUFFIX: &str = "lun";
 /// How long to wait for a device's in-flight I/O.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const SYSFS: &str = "/sys/class/block";
+/// Major numbers have 12 bits, so the first number of an owner that is a process starts here.
+const MIN_START_TIME: u32 = 1 << 12;
+/// The devices that do not map data to the LUN are stopped in batches of this size.
+const MAX_CONCURRENT_STOPS: usize = 16;
+
+/// The UUIDs of the devices for which a thread is waiting in the kernel. Retries must not pile up more threads while all paths are down.
+static STOPPING: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 struct StaleDevice {
-    device: MappedDevice,
+    device: Arc<MappedDevice>,
     /// The device's table still refers to other devices.
     is_live: bool,
 }
 
-/// The owner of the devices that a process creates when its LUN is not on a SAN.
+/// The owner of the devices that the process with this PID creates. The start time tells it from a later process with the same PID.
 pub fn owner_of_process(pid: u32) -> Number {
-    (0, pid)
+    let start_ticks = process_stat(pid).and_then(|fields| fields.get(19)?.parse::<u64>().ok());
+    (start_ticks.map_or(0, |ticks| MIN_START_TIME + (ticks % (1 << 31)) as u32), pid)
+}
+
+/// The fields of `/proc/PID/stat` after the name, which may contain any character.
+fn process_stat(pid: u32) -> Option<Vec<String>> {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    Some(stat.rsplit_once(") ")?.1.split(' ').map(str::to_owned).collect())
+}
+
+/// Whether this owner is a process that has exited. False if that cannot be determined.
+pub fn has_exited(owner: Number) -> bool {
+    let (start_time, pid) = owner;
+    if (1..MIN_START_TIME).contains(&start_time) {
+        return false;
+    }
+    let Some(fields) = process_stat(pid) else { return matches!(Path::new(&format!("/proc/{pid}")).try_exists(), Ok(false)) };
+    let (current_start_time, _) = owner_of_process(pid);
+    let is_reused = start_time != 0 && current_start_time != 0 && current_start_time != start_time;
+    is_reused || fields.first().is_some_and(|state| state == "Z" || state == "X")
 }
 
 /// Extracts the owner from a device's ID.
@@ -37,7 +66,7 @@ pub fn owner(id: &str) -> Option<Number> {
     numbers.next()?.zip(numbers.next()?)
 }
 
-/// Lists the devices of an owner. Those that map data to the LUN come first.
+/// Lists the devices of an owner.
 fn devices_of(wanted: Number) -> io::Result<Vec<StaleDevice>> {
     let mut found = Vec::new();
     for dir in entries(Path::new(SYSFS))? {
@@ -45,42 +74,92 @@ fn devices_of(wanted: Number) -> io::Result<Vec<StaleDevice>> {
             let name = text(&dir.join("dm/name"))?;
             let is_live = !entries(&dir.join("slaves"))?.is_empty();
             let device = if name.is_empty() { None } else { MappedDevice::find(&name)? };
-            found.extend(device.filter(|device| device.id().and_then(owner) == Some(wanted)).map(|device| StaleDevice { device, is_live }));
+            let device = device.filter(|device| device.id().and_then(owner) == Some(wanted));
+            found.extend(device.map(|device| StaleDevice { device: Arc::new(device), is_live }));
         }
     }
-    found.sort_by_key(|stale| !stale.device.id().is_some_and(|id| id.ends_with(LUN_SUFFIX)));
     Ok(found)
 }
 
 /// Whether any device of this owner may still pass I/O to another device.
-pub(crate) fn has_any(owner: Number) -> bool {
+pub fn has_any(owner: Number) -> bool {
     devices_of(owner).map_or(true, |devices| devices.iter().any(|stale| stale.is_live))
+}
+
+/// Stops and removes what earlier daemons have left on a LUN. The caller holds the LUN's lock file, so no running daemon uses it.
+///
+/// # Errors
+/// I/O is still in flight.
+pub(crate) fn stop_all_on(lun: Number) -> Result<(), MapperError> {
+    let (major, minor) = lun;
+    let holders = entries(Path::new(&format!("/sys/dev/block/{major}:{minor}/holders"))).map_err(MapperError::Sysfs)?;
+    // A running daemon whose volume has left the LUN may still have a device on it that is waiting to be removed.
+    stop_exited_owners(&holders, "")?;
+    stop_all(lun)
+}
+
+/// Stops and removes the devices of this volume whose daemon has exited. `volume` is the start of their IDs.
+///
+/// # Errors
+/// I/O is still in flight.
+pub fn stop_all_of_volume(volume: &str) -> Result<(), MapperError> {
+    stop_exited_owners(&entries(Path::new(SYSFS)).map_err(MapperError::Sysfs)?, volume)?;
+    remove_empty(&|id| id.starts_with(volume) && owner(id).is_some_and(has_exited));
+    Ok(())
+}
+
+/// Calls [`stop_all`] for the owners of these sysfs directories, if they have exited and the device's ID starts with `prefix`.
+fn stop_exited_owners(dirs: &[PathBuf], prefix: &str) -> Result<(), MapperError> {
+    let mut owners = BTreeSet::new();
+    for dir in dirs {
+        let uuid = text(&dir.join("dm/uuid")).map_err(MapperError::Sysfs)?;
+        owners.extend(uuid.strip_prefix(UUID_PREFIX).filter(|id| id.starts_with(prefix)).and_then(owner));
+    }
+    owners.into_iter().filter(|owner| has_exited(*owner)).try_for_each(stop_all)
 }
 
 /// Stops and removes all devices of this owner. Afterwards, none of their I/O can reach the LUN.
 ///
 /// # Errors
-/// I/O is still in flight.
-pub fn stop_all(owner: Number) -> Result<(), MapperError> {
-    for StaleDevice { device, is_live } in devices_of(owner).map_err(MapperError::Sysfs)? {
-        let path = device.path();
-        let device = Arc::new(device);
-        if is_live {
-            stop(&device).map_err(|cause| MapperError::Stale { path: path.clone(), cause: Box::new(cause) })?;
-            tracing::warn!(device = %path.display(), "stopped a device that a previous daemon had attached; its guest now gets I/O errors");
-        }
-        device.remove_when_closed();
-    }
-    remove_empty(owner);
+/// I/O is still in flight. Every device that maps data to the LUN is then at least suspended.
+pub fn stop_all(wanted: Number) -> Result<(), MapperError> {
+    let devices = devices_of(wanted).map_err(MapperError::Sysfs)?;
+    let maps_data = |stale: &StaleDevice| stale.device.id().is_some_and(|id| id.ends_with(LUN_SUFFIX));
+    let (on_lun, others): (Vec<_>, Vec<_>) = devices.into_iter().partition(maps_data);
+    stop_together(&on_lun)?;
+    others.chunks(MAX_CONCURRENT_STOPS).try_for_each(stop_together)?;
+    remove_empty(&|id| owner(id) == Some(wanted));
     Ok(())
 }
 
+/// Starts to stop all these devices before it waits for any of them, and removes those that have stopped. Returns the first error.
+fn stop_together(devices: &[StaleDevice]) -> Result<(), MapperError> {
+    let until = Instant::now() + DRAIN_TIMEOUT;
+    let started: Vec<_> = devices.iter().map(|stale| stale.is_live.then(|| Stopping::start(&stale.device))).collect();
+    let mut result = Ok(());
+    for (StaleDevice { device, .. }, stopping) in devices.iter().zip(started) {
+        match stopping.map(|stopping| stopping?.wait(until)) {
+            Some(Err(cause)) => {
+                result = result.and(Err(MapperError::Stale { path: device.path(), cause: Box::new(cause) }));
+                continue;
+            }
+            Some(Ok(())) if !device.path().to_string_lossy().contains('.') => {
+                let path = device.path();
+                tracing::warn!(device = %path.display(), "stopped a device that a previous daemon had attached; its guest now gets I/O errors");
+            }
+            Some(Ok(())) | None => {}
+        }
+        device.remove_when_closed();
+    }
+    result
+}
+
 /// Removes the devices that never got a table. They pass no I/O and sysfs does not show them, but their names remain taken.
-fn remove_empty(wanted: Number) {
+fn remove_empty(is_wanted: &dyn Fn(&str) -> bool) {
     let all = if Path::new("/sys/class/misc/device-mapper").exists() { ioctl::list_devices().unwrap_or_default() } else { Vec::new() };
     let empty = all.into_iter().filter(|listed| property(listed.number, "size").unwrap_or(0) == 0);
     let found = empty.filter_map(|listed| MappedDevice::find(&listed.name).ok().flatten());
-    found.filter(|device| device.id().and_then(owner) == Some(wanted)).for_each(|device| device.remove_when_closed());
+    found.filter(|device| device.id().is_some_and(is_wanted)).for_each(|device| device.remove_when_closed());
 }
 
 /// Replaces a device's table with the `error` target. Queued and future I/O fails, and the underlying devices are released.
@@ -88,14 +167,39 @@ fn remove_empty(wanted: Number) {
 /// # Errors
 /// I/O is still in flight. The device stops when that I/O completes.
 pub fn stop(device: &Arc<MappedDevice>) -> Result<(), MapperError> {
-    let thread_device = Arc::clone(device);
-    let (sender, receiver) = mpsc::channel();
-    let table = Table::Error(property(device.number(), "size").unwrap_or(0).max(1));
-    // The ioctl has no timeout, so it runs on a thread that can be abandoned.
-    let thread = std::thread::Builder::new().name("luna-stop".into()).spawn(move || drop(sender.send(thread_device.swap(&table))));
-    thread.map_err(MapperError::Spawn)?;
-    let stopped = receiver.recv_timeout(DRAIN_TIMEOUT).unwrap_or(Err(MapperError::DrainTimeout(DRAIN_TIMEOUT)));
-    stopped.or_else(|e| if device.is_gone() { Ok(()) } else { Err(e) })
+    Stopping::start(device)?.wait(Instant::now() + DRAIN_TIMEOUT)
+}
+
+/// A device that is being stopped. The ioctl has no timeout, so it runs on a thread that can be abandoned.
+struct Stopping {
+    device: Arc<MappedDevice>,
+    result: mpsc::Receiver<Result<(), MapperError>>,
+}
+
+impl Stopping {
+    fn start(device: &Arc<MappedDevice>) -> Result<Self, MapperError> {
+        if !STOPPING.lock().insert(device.uuid.clone()) {
+            return Err(MapperError::DrainTimeout(DRAIN_TIMEOUT));
+        }
+        let thread_device = Arc::clone(device);
+        let (sender, result) = mpsc::channel();
+        let table = Table::Error(property(device.number(), "size").unwrap_or(0).max(1));
+        let stop = move || {
+            let stopped = thread_device.swap(&table);
+            STOPPING.lock().remove(&thread_device.uuid);
+            let _ = sender.send(stopped);
+        };
+        if let Err(error) = std::thread::Builder::new().name("luna-stop".into()).spawn(stop) {
+            STOPPING.lock().remove(&device.uuid);
+            return Err(MapperError::Spawn(error));
+        }
+        Ok(Self { device: Arc::clone(device), result })
+    }
+
+    fn wait(self, until: Instant) -> Result<(), MapperError> {
+        let stopped = self.result.recv_timeout(until.saturating_duration_since(Instant::now()));
+        stopped.unwrap_or(Err(MapperError::DrainTimeout(DRAIN_TIMEOUT))).or_else(|e| if self.device.is_gone() { Ok(()) } else { Err(e) })
+    }
 }
 
 fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
@@ -124,7 +228,25 @@ mod tests {
     #[test]
     fn the_owner_is_read_from_the_ids_of_all_releases() {
         assert_eq!(owner("3f9a01c7-21532-254-3-1a2b"), Some((254, 3)));
-        assert_eq!(owner("3f9a01c7-21532-0-977-1a2b-12-lun"), Some(owner_of_process(977)));
+        assert_eq!(owner("3f9a01c7-21532-0-977-1a2b-12-lun"), Some((0, 977)));
         assert_eq!([owner("3f9a01c7-21532-254"), owner("a-b-c-d-e")], [None; 2]);
+    }
+
+    #[test]
+    fn only_a_process_that_has_exited_is_a_stale_owner() {
+        let mut child = std::process::Command::new("sleep").arg("100").spawn().expect("sleep");
+        let child_owner = owner_of_process(child.id());
+        let (start_time, pid) = child_owner;
+        assert!(start_time >= MIN_START_TIME);
+        assert!(!has_exited(child_owner) && !has_exited((0, pid)));
+        assert!(has_exited((start_time + 1, pid)), "an earlier process with this PID");
+        child.kill().expect("kill");
+        while !has_exited(child_owner) {
+            std::thread::yield_now();
+        }
+        assert_eq!(owner_of_process(pid), child_owner, "a zombie");
+        child.wait().expect("wait");
+        assert!(has_exited(child_owner) && has_exited((0, pid)));
+        assert!(!has_exited((254, pid)), "a LUN");
     }
 }

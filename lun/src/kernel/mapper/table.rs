@@ -19,11 +19,50 @@ pub struct Segment {
     pub offset: u64,
 }
 
+/// The stripe unit of a [`Stripe`] with several members: 1 MiB.
+pub const STRIPE_UNIT_SECTORS: u64 = 2048;
+
+/// A range of a device that is striped over other devices, or maps linearly to one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Stripe {
+    /// A single member.
+    Linear(Segment),
+    /// Members of equal length, which take turns every [`STRIPE_UNIT_SECTORS`]. Their length is a multiple of that.
+    Members(Box<[Segment]>),
+}
+
+impl Stripe {
+    /// The length of the range.
+    pub fn sectors(&self) -> u64 {
+        match self {
+            Self::Linear(segment) => segment.sectors,
+            Self::Members(members) => members.iter().map(|member| member.sectors).sum(),
+        }
+    }
+
+    fn target(&self) -> Target {
+        match self {
+            Self::Linear(segment) => Target::linear(segment),
+            Self::Members(members) => {
+                let devices: String =
+                    members.iter().map(|member| format!(" {} {}", format_number(&member.device), member.offset)).collect();
+                Target {
+                    sectors: self.sectors(),
+                    target_type: "striped",
+                    params: format!("{} {STRIPE_UNIT_SECTORS}{devices}", members.len()),
+                }
+            }
+        }
+    }
+}
+
 /// Where a device sends its I/O.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Table {
     /// A concatenation of segments.
     Linear(Vec<Segment>),
+    /// A concatenation of striped and linear ranges.
+    Striped(Vec<Stripe>),
     /// Each region maps to the first path until [`Device::divert`](crate::mapper::Device::divert) moves it to the second. Needs `dm-switch`.
     Switch {
         /// The size of the device.
@@ -85,6 +124,7 @@ impl Table {
     pub(super) fn targets(&self) -> Vec<Target> {
         match self {
             Self::Linear(segments) => segments.iter().map(Target::linear).collect(),
+            Self::Striped(stripes) => stripes.iter().map(Stripe::target).collect(),
             Self::Switch { sectors, region, paths: [first, second] } => {
                 let params = format!("2 {region} 0 {} 0 {} 0", format_number(first), format_number(second));
                 vec![Target { sectors: *sectors, target_type: "switch", params }]
@@ -102,7 +142,7 @@ impl Table {
         match self {
             Self::Switch { .. } => Some("dm-switch"),
             Self::Split { .. } => Some("dm-delay"),
-            Self::Linear(_) | Self::Error(_) => None,
+            Self::Linear(_) | Self::Striped(_) | Self::Error(_) => None,
         }
     }
 }

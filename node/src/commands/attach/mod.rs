@@ -13,8 +13,10 @@ mod watcher;
 pub(crate) use detach::{detach, end_all};
 
 use crate::disks::attached_disk::{AttachedDisk, HAS_LIMIT};
+use crate::disks::doorbell::Doorbell;
 use crate::disks::error::AttachError;
 use crate::disks::loop_path::{BackingFile, LoopPath};
+use crate::disks::table;
 use crate::state::MountState;
 use luna_control::command::AttachOptions;
 use luna_control::disks::Attachment;
@@ -23,7 +25,7 @@ use luna_format::Ino;
 use luna_fs::file::OpenFile;
 use luna_fs::mount::Fs;
 use luna_lun::mapper::{Device, MappedDevice, MapperError, Number, stale};
-use std::path::Path;
+use obstacles::Obstacles;
 use std::sync::Arc;
 
 /// The warning for `--bypass-writes` on an existing device that lacks this mode.
@@ -41,10 +43,11 @@ pub(crate) fn attach(mount: &Arc<MountState>, ino: Ino, path: &str, options: Att
     if mount.options.read_only {
         return Err(AttachError::ReadOnly);
     }
+    let obstacles = Obstacles::find(mount);
     if options.direct
-        && let Some(why) = obstacles::for_bypass(mount).or_else(|| obstacles::for_guests(mount))
+        && let Some(why) = obstacles.for_image(options.bypass_writes)
     {
-        return Err(AttachError::NoBypass(why));
+        return Err(AttachError::NoBypass(why.to_owned()));
     }
     let file = fs.open_wait(ino, libc::O_WRONLY | libc::O_DIRECT);
     let mut file = Some(file.map_err(|cause| AttachError::Image { action: "open", path: path.to_owned(), cause })?);
@@ -53,7 +56,7 @@ pub(crate) fn attach(mount: &Arc<MountState>, ino: Ino, path: &str, options: Att
         fs.close_file(file);
     }
     let Attached { disk, image_bytes } = attached?;
-    let obstacle = obstacles::for_bypass(mount).or_else(|| disk.obstacle());
+    let obstacle = obstacles.for_image(disk.bypass_writes).map(str::to_owned).or_else(|| disk.obstacle());
     let warning = if image_bytes < disk.bytes() {
         Some("the image is smaller than its device, which keeps its size until it is detached".to_owned())
     } else {
@@ -98,16 +101,19 @@ fn attach_open(
         disk.grow(loop_path)?;
         return Ok(Attached { disk, image_bytes });
     }
-    let volume: String = mount.volume_id.iter().map(|b| format!("{b:02x}")).collect();
-    let owner = mount.disks.owner();
-    let (major, minor) = owner;
+    let doorbell = doorbell(mount)?;
+    let volume = table::id_prefix(mount.volume_id);
+    let owner = stale::owner_of_process(std::process::id());
+    let (start_time, pid) = owner;
     // Each attachment gets a new UUID, so that a late operation cannot hit the device of a later attachment.
-    let id = format!("{volume}-{ino}-{major}-{minor}-{:x}", luna_lun::boottime_ms());
+    let id = format!("{volume}-{ino}-{start_time}-{pid}-{:x}", luna_lun::boottime_ms());
     let name = device_name(&volume, ino, owner)?;
     let disk = Arc::new(AttachedDisk::create(path, name, id, loop_path, file, attached, options.bypass_writes)?);
     let mut table = mount.disks.table.lock();
     let watched_mount = Arc::clone(mount);
-    table.is_watched = table.is_watched || threads::spawn("luna-disks", move || watcher::watch(&watched_mount));
+    doorbell.watch_node(&disk.device.path());
+    doorbell.ring();
+    table.is_watched = table.is_watched || threads::spawn("luna-disks", move || watcher::watch(&watched_mount, &doorbell));
     if !table.is_watched {
         drop(table);
         disk.force_detach(fs)?;
@@ -118,13 +124,15 @@ fn attach_open(
     Ok(Attached { disk, image_bytes })
 }
 
+fn doorbell(mount: &MountState) -> Result<Arc<Doorbell>, MapperError> {
+    let doorbell = mount.disks.doorbell.get().cloned().map_or_else(Doorbell::new, Ok)?;
+    Ok(Arc::clone(mount.disks.doorbell.get_or_init(|| doorbell)))
+}
+
 /// Chooses the device's name. It depends only on the image, because a migrating VM must find its disk under the same name on every host.
 fn device_name(volume: &str, ino: Ino, own: Number) -> Result<String, AttachError> {
     let name = format!("luna-{}-{ino}", &volume[..8]);
-    let is_stale = |owner: Number| {
-        let (_, pid) = owner;
-        owner == own || owner == stale::owner_of_process(pid) && !Path::new(&format!("/proc/{pid}")).exists()
-    };
+    let is_stale = |owner: Number| owner == own || stale::has_exited(owner);
     // If the volume is mounted twice on this host, both mounts may attach the image. The later one gets a numbered name.
     for candidate in std::iter::once(name.clone()).chain((2..).map(|n| format!("{name}-{n}"))) {
         let Some(other) = MappedDevice::find(&candidate).map_err(MapperError::Io)? else { return Ok(candidate) };
@@ -141,6 +149,6 @@ fn device_name(volume: &str, ino: Ino, own: Number) -> Result<String, AttachErro
 pub(crate) fn status(mount: &MountState) -> Vec<status::AttachedDisk> {
     let disks = mount.disks.all();
     let has_failed = mount.volume().is_none_or(|volume| volume.check_active().is_err());
-    let obstacle = if disks.is_empty() { None } else { obstacles::for_bypass(mount) };
-    disks.iter().map(|(_, disk)| disk.status(has_failed, obstacle.as_deref())).collect()
+    let obstacles = if disks.is_empty() { Obstacles::default() } else { Obstacles::find(mount) };
+    disks.iter().map(|(_, disk)| disk.status(has_failed, obstacles.for_image(disk.bypass_writes))).collect()
 }

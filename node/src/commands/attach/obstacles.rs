@@ -1,38 +1,71 @@
 //! The reasons why a mount cannot use kernel bypass. Its images can still be attached, but all their I/O then takes the loop path.
 
+use crate::disks::lun_access::ReservedLun;
+use crate::disks::placement::is_moving;
 use crate::fencing::fencer::FenceCapability;
 use crate::state::MountState;
 use luna_lun::mapper;
 
-/// Why this mount must not have direct mappings, if there is a reason.
-pub(super) fn for_bypass(mount: &MountState) -> Option<String> {
-    let capability = mount.fencer.capability.get().copied();
-    if capability != Some(FenceCapability::Reservation) || mount.reservation.is_none() || mount.disks.lender.is_none() {
-        let method = capability.map_or("unknown", |c| c.title().1);
-        let why = "the kernel would keep writing after this host has lost its lease, and only persistent reservations stop such writes";
-        return Some(format!("the fencing method of this LUN is '{method}'; {why}"));
-    }
-    if mount.host.inspect(|c, _, _| c.map().version) > 0 {
-        return Some("the volume is, or was, on several LUNs, and a direct mapping cannot follow data that moves between them".into());
-    }
-    quick_check(mount)
+/// Why the images of a mount must not have direct mappings, if there is a reason.
+#[derive(Debug, Default)]
+pub(super) struct Obstacles {
+    for_all: Option<String>,
+    /// For devices that offer discard, which are those without `--bypass-writes`.
+    for_discard: Option<String>,
+    for_writes: Option<String>,
 }
 
-/// The checks of [`for_bypass`] that are cheap enough for every tick of the watcher.
-pub(super) fn quick_check(mount: &MountState) -> Option<String> {
-    if mount.questions.keep_disks_away() {
-        return Some("'luna volume' is adding a LUN".into());
+impl Obstacles {
+    /// Reads sysfs and the multipath tables, but sends no I/O.
+    pub(super) fn find(mount: &MountState) -> Self {
+        let luns = match reserved_luns(mount) {
+            Ok(luns) => luns,
+            Err(why) => return Self { for_all: Some(why), ..Self::default() },
+        };
+        Self {
+            for_all: has_stopped(mount).or_else(|| luns.iter().find_map(fails_without_paths)),
+            for_discard: luns.iter().find_map(lacks_discard),
+            for_writes: luns.iter().find_map(has_path_without_key),
+        }
     }
+
+    /// The obstacle for an image that is attached with or without `--bypass-writes`.
+    pub(super) fn for_image(&self, bypass_writes: bool) -> Option<&str> {
+        self.for_all.as_deref().or(if bypass_writes { self.for_writes.as_deref() } else { self.for_discard.as_deref() })
+    }
+}
+
+/// The check of [`Obstacles::find`] that is cheap enough for every tick of the watcher.
+pub(super) fn has_stopped(mount: &MountState) -> Option<String> {
     mount.volume().and_then(|volume| volume.check_active().err()).map(|e| e.to_string())
 }
 
-/// Why a guest would be worse off with a direct mapping than with the image file, if there is a reason.
-pub(super) fn for_guests(mount: &MountState) -> Option<String> {
-    let lun = mount.disks.lender.as_ref()?.claim.device_number();
-    if mapper::fails_without_paths(lun) {
-        let advice = "set 'no_path_retry queue' in multipath.conf (NVMe: turn off fast_io_fail_tmo)";
-        return Some(format!("the guest would get I/O errors while all paths are down; {advice}"));
-    }
-    let supports_discard = mapper::property(lun, "queue/discard_max_bytes").is_some_and(|bytes| bytes > 0);
-    (!supports_discard).then(|| "the LUN does not support discard, so the guest could not return space to the volume".into())
+fn reserved_luns(mount: &MountState) -> Result<Vec<ReservedLun>, String> {
+    let capability = mount.fencer.capability.get().copied();
+    let map = mount.data.get().and_then(|volume| volume.map());
+    let luns = ReservedLun::all(&mount.luns, map.as_deref()).filter(|_| capability == Some(FenceCapability::Reservation));
+    let Some(luns) = luns else {
+        let why = "the kernel would keep writing after this host has lost its lease, and only persistent reservations stop such writes";
+        return Err(match capability {
+            Some(FenceCapability::Reservation) => format!("a LUN of the volume is not reserved; {why}"),
+            other => format!("the fencing method of this LUN is '{}'; {why}", other.map_or("unknown", |c| c.title().1)),
+        });
+    };
+    if map.as_deref().is_some_and(is_moving) { Err("data is moving between LUNs ('luna volume status')".into()) } else { Ok(luns) }
+}
+
+fn fails_without_paths(lun: &ReservedLun) -> Option<String> {
+    let advice = "set 'no_path_retry queue' in multipath.conf (NVMe: turn off fast_io_fail_tmo)";
+    mapper::fails_without_paths(lun.device()).then(|| format!("the guest would get I/O errors while all paths are down; {advice}"))
+}
+
+/// A device supports discard only if all devices below it do, even those that get nothing but reads.
+fn lacks_discard(lun: &ReservedLun) -> Option<String> {
+    let has_discard = mapper::property(lun.device(), "queue/discard_max_bytes").is_some_and(|bytes| bytes > 0);
+    (!has_discard).then(|| format!("{} does not support discard, so the guest could not return space to the volume", lun.name))
+}
+
+fn has_path_without_key(lun: &ReservedLun) -> Option<String> {
+    let path = lun.reservation.path_without_key()?;
+    Some(format!("the path {} of {} does not have this host's reservation key yet, and would reject writes", path.display(), lun.name))
 }

@@ -13,8 +13,8 @@ use luna_fs::metadata::rule::Rule;
 use luna_fs::{Fs, FsError, op};
 use luna_lun::mapper::{Counters, Device, MapperError, Number, Segment, Table};
 use luna_lun::{Disk, Durability, Waiter};
-use luna_node::disks::layout::LunDevice;
-use luna_node::disks::route::{Route, StepError};
+use luna_node::disks::placement::{LunDevice, Placement};
+use luna_node::disks::route::{Bypass, Permit, Route, StepError};
 use parking_lot::Mutex;
 use std::sync::Arc;
 
@@ -56,6 +56,7 @@ struct MappedDevice {
 }
 
 fn add_device(tables: &Tables, table: &Table, broken: Option<Broken>) -> Arc<dyn Device> {
+    let table = &crate::files::without_stripes(table);
     let is_packed = matches!(table, Table::Linear(segments) if segments.iter().any(|segment| segment.device == LUN));
     let mut all = tables.lock();
     all.push(table.clone());
@@ -127,14 +128,14 @@ impl Guest {
         let file = fs.open_wait(work::lookup(fs, DISK)?, libc::O_RDWR | libc::O_DIRECT)?;
         let slow = Segment { sectors: fs.run(|tx| op::getattr(tx, file.ino()))?.size / SECTOR as u64, device: LOOP, offset: 0 };
         let tables = Tables::default();
-        let (top, theirs) = (add_device(&tables, &Table::Linear(vec![slow]), None), Arc::clone(&tables));
+        let (top, theirs) = (add_device(&tables, &Bypass::ReadsAndWrites.loop_table(slow), None), Arc::clone(&tables));
         let create = Box::new(move |_: &str, table: &Table| Ok(add_device(&theirs, table, broken)));
-        let route = Route::new(fs.attach(&file)?, top, slow, create, Some(waiter));
+        let route = Route::new(fs.attach(&file)?, Bypass::ReadsAndWrites, top, slow, create, Some(waiter));
         Ok(Self { fs: Arc::clone(fs), lun, tables, route, file, broken, counts })
     }
 
     pub(super) fn detach(self) -> Result<(), String> {
-        self.route.unmap().map_err(|e| e.to_string())?;
+        self.route.unmap(true).map_err(|e| e.to_string())?;
         drop(self.route);
         self.fs.close_file(self.file);
         Ok(())
@@ -161,15 +162,16 @@ impl Guest {
 
     pub(super) fn step(&self, step: RouteStep) -> Result<(), FsError> {
         let lun = LunDevice { device: LUN, sectors: SIZE / SECTOR as u64, min_io_blocks: 1 };
+        let permit = || Ok(Permit { placement: Placement { map: None, luns: [(0, lun)].into() }, luns: Vec::new() });
         let done = match step {
-            RouteStep::Build(flushes) => self.route.remap(lun, flushes, || Ok(None)).map(drop),
+            RouteStep::Build(flushes) => self.route.remap(flushes, permit).map(drop),
             RouteStep::SendFlushes(flushes) => self.route.send_flushes(flushes),
             RouteStep::TakeBack => self.route.revoke().map_err(StepError::from),
             RouteStep::Leave => Err(StepError::Later),
         };
         match done {
-            Ok(()) => Ok(()),
-            Err(StepError::Later) => self.route.unmap().map_err(failed),
+            Ok(()) | Err(StepError::Stalled) => Ok(()),
+            Err(StepError::Later) => self.route.unmap(true).map_err(failed),
             Err(StepError::Failed(why)) => Err(failed(why)),
         }
     }

@@ -25,8 +25,8 @@ use luna_fs::metadata::lock_names;
 use luna_fs::{FsError, op};
 use luna_lun::Waiter;
 use luna_lun::mapper::{MapperError, Number, Segment, Table};
-use luna_node::disks::layout::LunDevice;
-use luna_node::disks::route::{Flushes, Route, StepError};
+use luna_node::disks::placement::{LunDevice, Placement};
+use luna_node::disks::route::{Bypass, Flushes, Permit, Route, StepError};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -72,9 +72,11 @@ impl GuestContext {
         let attached = self.fs.attach(file)?;
         let kernel = Kernel::new(self.clone(), (Arc::clone(file), session), rng.u64(..));
         let slow = Segment { sectors: CELLS as u64, device: LOOP, offset: 0 };
-        let (device, maker) = (kernel.add(&Table::Linear(vec![slow])), Arc::clone(&kernel));
+        let bypass = if rng.u8(0..5) == 0 { Bypass::Reads } else { Bypass::ReadsAndWrites };
+        let device = kernel.add(&bypass.loop_table(slow));
+        let maker = Arc::clone(&kernel);
         let (top, waiter): (Number, Waiter) = (device.number(), Arc::new(wait));
-        let route = Route::new(attached, device, slow, Box::new(move |_: &str, table: &Table| maker.create(table)), Some(waiter));
+        let route = Route::new(attached, bypass, device, slow, Box::new(move |_: &str, table: &Table| maker.create(table)), Some(waiter));
         let programs = rng.usize(2..4);
         let (users, is_detached) = (AtomicUsize::new(programs + 1), AtomicBool::new(false));
         let disk = Arc::new(Attachment { host: self.clone(), session, ino: file.ino(), kernel, top, route, users, is_detached });
@@ -193,7 +195,7 @@ impl Attachment {
             if let Err(StepError::Failed(why)) = &done {
                 self.fail(why);
             }
-            if done.is_err() {
+            if done.is_err_and(|error| !matches!(error, StepError::Stalled)) {
                 self.leave();
             }
             self.route.report_io();
@@ -208,12 +210,13 @@ impl Attachment {
         let permit = || {
             is_fold = self.route.is_direct();
             if self.is_durable(before) {
-                Ok(None)
+                let lun = LunDevice { device: LUN, sectors: super::SIZE / CELL as u64, min_io_blocks: 1 };
+                Ok(Permit { placement: Placement { map: None, luns: [(0, lun)].into() }, luns: Vec::new() })
             } else {
                 Err(MapperError::Io(std::io::Error::other("the kernel gets a map that is not durable")).into())
             }
         };
-        self.route.remap(LunDevice { device: LUN, sectors: super::SIZE / CELL as u64, min_io_blocks: 1 }, flushes, permit)?;
+        self.route.remap(flushes, permit)?;
         if is_fold {
             self.report(DeviceReport::Folded);
         }
@@ -221,7 +224,7 @@ impl Attachment {
     }
 
     fn leave(&self) {
-        while let Err(why) = self.route.unmap() {
+        while let Err(why) = self.route.unmap(true) {
             self.fail(why);
             pause(Pause::Sleep(1));
         }

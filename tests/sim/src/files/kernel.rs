@@ -11,7 +11,7 @@ use crate::Broken;
 use fastrand::Rng;
 use luna_fs::FsError;
 use luna_fs::file::{FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, OpenFile};
-use luna_lun::mapper::{Counters, Device, MapperError, Number, Segment, Table};
+use luna_lun::mapper::{Counters, Device, MapperError, Number, Segment, Stripe, Table};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,6 +23,8 @@ const MAPPER: u32 = 254;
 pub(super) const REFUSED: &str = "the kernel has no memory";
 /// One of this many calls fails.
 const REFUSE_EACH: u8 = 50;
+/// One of this many swaps with a time limit gives up.
+const STALL_EACH: u8 = 12;
 
 /// The result of a request: the bytes of a read. There are too few if the file has shrunk.
 pub(super) type Reply = Result<Vec<u8>, FsError>;
@@ -71,6 +73,15 @@ impl Request {
     }
 }
 
+/// The same table as a linear one. Simulated volumes with attached images have one LUN.
+pub(crate) fn without_stripes(table: &Table) -> Table {
+    let segment = |stripe: &Stripe| match stripe {
+        Stripe::Linear(segment) => *segment,
+        Stripe::Members(_) => panic!("a striped target on a volume with one LUN"),
+    };
+    if let Table::Striped(stripes) = table { Table::linear(stripes.iter().map(segment)) } else { table.clone() }
+}
+
 /// The state of a device of device-mapper.
 struct Mapped {
     table: Table,
@@ -95,6 +106,7 @@ impl Mapped {
             (Table::Split { flushes, .. }, Action::Flush) => whole(if broken == Some(Broken::FlushesPastTheFile) { LUN } else { *flushes }),
             (Table::Split { writes, .. }, _) => whole(*writes),
             (Table::Error(_), _) => Vec::new(),
+            (Table::Striped(_), _) => unreachable!("converted when the device was made"),
         }
     }
 
@@ -133,8 +145,8 @@ impl Kernel {
     /// Makes a device at once.
     pub(super) fn add(self: &Arc<Self>, table: &Table) -> Arc<dyn Device> {
         let mut devices = self.devices.lock();
-        let (table, diverted, counters) = (table.clone(), BTreeSet::new(), Counters::default());
-        devices.push(Some(Mapped { table, diverted, in_flight: 0, is_suspended: false, counters }));
+        let table = without_stripes(table);
+        devices.push(Some(Mapped { table, diverted: BTreeSet::new(), in_flight: 0, is_suspended: false, counters: Counters::default() }));
         Arc::new(SimDevice { kernel: Arc::clone(self), number: (MAPPER, devices.len() as u32 - 1) })
     }
 
@@ -282,6 +294,16 @@ impl Device for SimDevice {
             kernel.hesitate(3);
         }
         if fails { Err(std::io::Error::other(REFUSED).into()) } else { Ok(()) }
+    }
+
+    fn swap_within(&self, table: &Table, limit: std::time::Duration) -> Result<(), MapperError> {
+        if !self.kernel.one_of(STALL_EACH) {
+            return self.swap(table);
+        }
+        self.kernel.with(self.number, |d| d.is_suspended = true);
+        self.kernel.hesitate(1);
+        self.kernel.with(self.number, |d| d.is_suspended = false);
+        Err(MapperError::DrainTimeout(limit))
     }
 
     fn divert(&self, regions: &[u64]) -> Result<(), MapperError> {

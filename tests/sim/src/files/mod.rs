@@ -43,6 +43,8 @@ mod two_luns;
 mod versions;
 mod work;
 
+pub(crate) use kernel::without_stripes;
+
 use luna_format::VolumeId;
 
 /// Size of the LUN: the smallest that can hold a volume.

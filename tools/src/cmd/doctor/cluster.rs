@@ -157,7 +157,7 @@ pub(super) fn async_io(scene: &Scene) -> Vec<Finding> {
     vec![finding(State::Warn, "this host", found, why, "sysctl -w fs.aio-max-nr=1048576, and add the setting to /etc/sysctl.d")]
 }
 
-/// With kernel bypass, guests see the path errors that the daemon would otherwise retry.
+/// With kernel bypass, guests would see the path errors that the daemon would otherwise retry.
 pub(super) fn attached_disks(scene: &Scene) -> Vec<Finding> {
     let Some((lun, _, paths)) = lun::disk(scene).filter(|_| !scene.status().disks.is_empty()) else { return Vec::new() };
     let advice = match (lun.map.contains(" multipath "), lun.map.contains("queue_if_no_path")) {
@@ -165,7 +165,7 @@ pub(super) fn attached_disks(scene: &Scene) -> Vec<Finding> {
         (false, _) if nvme::fails_fast(&paths) => "for each path, run: echo -1 >/sys/class/nvme/CONTROLLER/fast_io_fail_tmo",
         _ => return Vec::new(),
     };
-    let why = "VMs on attached images get I/O errors while all paths are down";
+    let why = "attached images get no kernel bypass, because their VMs would get I/O errors while all paths are down";
     vec![finding(State::Warn, &lun.name, "multipath does not queue I/O when no path is available", why, advice)]
 }
 

@@ -51,6 +51,7 @@ pub enum Kind {
     DamagedSlot,
     Damage,
     TwoWriters,
+    BypassStuck,
     BeingFenced,
     BeingReplayed,
     WriteInStorage,
@@ -76,6 +77,7 @@ impl Kind {
             Self::DamagedSlot => "is damaged, so no host can mount, unmount or be recovered",
             Self::Damage => "this host found damaged metadata",
             Self::TwoWriters => "concurrently, which corrupts the image",
+            Self::BypassStuck => "others that need the image are waiting",
             Self::BeingFenced => "has failed and is being fenced",
             Self::BeingReplayed => "its journal is being replayed",
             Self::WriteInStorage => "one of its writes may still be in flight in the storage",
@@ -94,7 +96,7 @@ impl Kind {
     pub fn section(self) -> &'static str {
         match self {
             Self::Stopped => "This host has stopped",
-            Self::LunAway | Self::LunSlow => "The LUN is unreachable",
+            Self::LunAway | Self::LunSlow | Self::BypassStuck => "The LUN is unreachable",
             Self::Damage | Self::DamagedSlot => "The volume is damaged",
             Self::TwoWriters => "Two hosts write to the same image",
             Self::BeingFenced | Self::BeingReplayed | Self::Silent | Self::NotLeft | Self::Missing => "A host has failed",
@@ -121,6 +123,8 @@ pub struct Problem {
 const LINK_DOWN_MS: u64 = 5000;
 /// A host without a connection counts as silent after this time without a heartbeat, and at least four of them. Shorter than [`LINK_DOWN_MS`].
 const GONE_MS: u64 = 4000;
+/// Ending kernel bypass for an image normally takes milliseconds.
+const STUCK_BYPASS_MS: u64 = 3000;
 
 /// Returns the overall health and all problems, the worst first.
 pub fn judge(r: &Status, target: &str) -> (Health, Vec<Problem>) {
@@ -140,6 +144,7 @@ pub fn without_links(r: &Status, target: &str) -> Vec<Problem> {
         damaged_register,
         damage,
         conflicts,
+        stuck_bypass,
         failed_hosts,
         silent_hosts,
         hosts_that_have_not_left,
@@ -293,6 +298,17 @@ fn conflicts(r: &Status, target: &str) -> Vec<Problem> {
     // A host that has left or failed is no longer writing.
     let is_member = |slot: &u16| r.members.iter().any(|m| m.slot == *slot && m.state == "member");
     r.conflicts.iter().filter(|c| c.slots.iter().all(is_member)).map(one).collect()
+}
+
+fn stuck_bypass(r: &Status, target: &str) -> Vec<Problem> {
+    let one = |disk: &luna_control::status::AttachedDisk| {
+        let waited = time(disk.revoking_ms.filter(|ms| *ms >= STUCK_BYPASS_MS)?);
+        let file = word(&format!("{}/{}", target.trim_end_matches('/'), disk.file));
+        let why = format!("kernel bypass for {file} could not be ended for {waited}, so others that need the image are waiting");
+        let action = "check the paths to the LUN with 'multipath -ll', and read this mount's log".to_owned();
+        Some(Problem { kind: Kind::BypassStuck, health: Health::Degraded, why, action })
+    };
+    r.disks.iter().filter_map(one).collect()
 }
 
 fn failed_hosts(r: &Status, target: &str) -> Vec<Problem> {
@@ -470,6 +486,8 @@ mod tests {
             (json!({ "lease": { "margin_ms": 3000, "length_ms": 12000 } }), Health::Degraded, "the array"),
             (json!({ "full_luns": ["/dev/mapper/a"] }), Health::Degraded, "thin pool"),
             (json!({ "full_luns": ["nbd://b/lun"] }), Health::Degraded, "backing file system of the NBD server"),
+            (json!({ "disks": [{ "file": "a.raw", "revoking_ms": 20 }] }), Health::Ok, ""),
+            (json!({ "disks": [{ "file": "a.raw", "revoking_ms": 9000 }] }), Health::Degraded, "multipath -ll"),
             (json!({ "damage": true }), Health::Degraded, "luna fsck -p /dev/mapper/a"),
             (json!({ "rung": { "name": "target", "doubt": "cannot store the fence" } }), Health::Degraded, "behind the target"),
             (json!({ "damaged_register": 9 }), Health::Degraded, "luna fsck -y /dev/mapper/a"),
