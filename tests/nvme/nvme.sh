@@ -6,7 +6,7 @@
 # Variables SAN_... are also set in the guest. After SAN_limit seconds the guest lists what its programs wait for, and ends with status 124.
 set -euo pipefail
 LAB=$(cd "$(dirname "$0")" && pwd) NVME=${NVME:-/tmp/nvme}
-# The target has reservations from Linux 6.13 on. The guest gets the current kernel of this suite.
+# The target has reservations from Linux 6.13 on. The guest gets the current kernel of this suite, or the package NVME_kernel.
 SUITE=${NVME_suite:-trixie-backports}
 PACKAGES=(nvme-cli libnvme1 libjson-c5 dmsetup libdevmapper1.02.1)
 MODULES=(virtio_pci 9pnet_virtio 9p overlay configfs nvme-tcp nvmet-tcp dummy fuse loop dm-mod dm-delay dm-switch)
@@ -26,7 +26,7 @@ download_kernel() {
     local from=(-o "Dir::Etc::sourcelist=$PWD/sources.list" -o Dir::Etc::sourceparts=- -o "Dir::State::lists=$PWD/lists"
         -o Dir::State::status=/dev/null -o Dir::Cache::pkgcache= -o Dir::Cache::srcpkgcache= -o APT::Sandbox::User=root)
     apt-get "${from[@]}" -qq update
-    image=$(apt-cache "${from[@]}" depends linux-image-amd64 | sed -n 's/^ *Depends: \(linux-image-[0-9].*\)/\1/p')
+    image=${NVME_kernel:-$(apt-cache "${from[@]}" depends linux-image-amd64 | sed -n 's/^ *Depends: \(linux-image-[0-9].*\)/\1/p')}
     [ -n "$image" ] || die "$SUITE has no kernel"
     # Newer kernels have their files in other packages.
     mapfile -t packages < <(apt-cache "${from[@]}" depends "$image" | sed -En 's/^ *Depends: (linux-(base|binary|modules)-[0-9].*)/\1/p')

@@ -22,7 +22,7 @@ kill_when() {
             select undef, undef, undef, 0.005;
             @maps = grep /^dm-/, entries "/sys/block";
             ($seen, @packed) = ("@maps", grep { (job())[0] eq "lun" } @maps) if $seen ne "@maps";
-            $is_back = grep /^loop/, map entries("/sys/block/$_/slaves"), @packed;
+            $is_back = grep { !grep { /^(dm-|nvme)/ && (job())[0] ne "base" } entries "/sys/block/$_/slaves" } @packed;
             $came = $moment =~ /built/ ? $had_none && @packed : $moment =~ /replaced/ ? @packed > 1 : $moment =~ /back/ ? $is_back : @packed && !$is_back;
         }
         select undef, undef, undef, $moment =~ /use/ ? rand 0.2 : rand 0.01;
@@ -50,7 +50,8 @@ lunas
 hits=0
 for ((round = 0; round < ${SAN_rounds:-4} && !failed; round++)); do
     rm -rf /run/s /run/state /run/stop; mkdir /run/s
-    truncate -s 9M $F; D=$(luna attach $F)
+    truncate -s 9M $F; D=$(luna attach --bypass-writes $F)
+    uuid=$(dmsetup info -c --noheadings -o uuid "$D")
     hammer run "$D" /run/state $BLOCKS 8 1 >/dev/null && direct "$D" || failed=1
     cp /run/state /run/s/0.before; cp /run/state /run/s/0.after; touch /run/s/0.made; luna snapshot $F --name 0 >/dev/null
     daemon=$(pgrep -f 'mount --daemon /dev/san/h1 ') victims=("$daemon") who="the daemon"
@@ -67,14 +68,14 @@ for ((round = 0; round < ${SAN_rounds:-4} && !failed; round++)); do
     is "  the other host overwrites the disk" "\[0\]" dd if=/run/new of=$G bs=1M oflag=direct conv=notrunc,fsync status=none
     umount -l /mnt/h1
     # what a kill between the first two calls for a device leaves
-    dmsetup create luna-empty --notable --uuid "LUNA-0-0-$(stat -L -c %Hr-%Lr /dev/san/h1)-0"
+    dmsetup create luna-empty --notable --uuid "${uuid%-*}-0"
     is "  the host mounts again" "\[0\]" timeout 60 luna mount /dev/san/h1 /mnt/h1 --name h1
     is "  the old guest gets errors, and has read nothing wrong" " 0 wrong, [1-9][0-9]* errors" soon grep errors /run/guest
     sleep 1; is "  it still writes" "\[0\]" kill $old
     wait $old $guest 2>/dev/null
     is "  and nothing of it arrives" "\[0\]" has_new $G
     is "  snapshots are whole: $(compgen -G "$G@*" | wc -l)" "\[0\]" are_whole
-    is "  the disk is attached again" "$D.*\[0\]" soon luna attach $F
+    is "  the disk is attached again" "$D.*\[0\]" soon luna attach --bypass-writes $F
     is "  becomes direct" "\[0\]" direct "$D"
     is "  and has the new data" "\[0\]" has_new "$D"
     is "  detach" "\[0\]" luna detach $F

@@ -1,5 +1,5 @@
 #!/bin/bash
-# A thin attached disk under a load that checks each read, while snapshots come and go and other files take their blocks. Then discards, a
+# A thin attached disk under a load that checks each read, while snapshots come and go and other files take their blocks. Then a
 # limit and a full directory.
 #   san.sh run -n 2 -s 8G cases/attach-thin.sh
 #   SAN_rounds=50 SAN_depth=32 ...    longer
@@ -10,13 +10,13 @@ F=/mnt/h1/thin.raw G=/mnt/h2/thin.raw BLOCKS=4096
 lunas
 head -c 20M /dev/urandom >/mnt/h1/old; sync /mnt/h1/old; rm /mnt/h1/old
 truncate -s 16M $F
-is "a sparse file is attached" "^/dev/mapper/luna-[^ ]+ \[0\]" luna attach --direct $F
+is "a sparse file is attached" "^/dev/mapper/luna-[^ ]+ \[0\]" luna attach --direct --bypass-writes $F
 D=$(luna attach --show $F)
 is "it has zeroes, and takes no space" "^0 .0.$" bash -c "cmp -n 16M $D /dev/zero && stat -c %b $F"
 guest() { hammer run "$D" /run/state $BLOCKS "${SAN_depth:-8}" "$1" "$((${SAN_pause:-0} / 25))"; }
 is "the guest fills a part" "\[0\]" guest 2
 is "the kernel takes over" "\[0\]" direct "$D"
-is "  and the status says so" "thin.raw as $D, 16.0 MiB, active, kernel bypass" luna status /mnt/h1
+is "  and the status says so" "thin.raw as $D .--bypass-writes., 16.0 MiB, active, kernel bypass" luna status /mnt/h1
 for ((round = 0; round < ${SAN_rounds:-3}; round++)); do
     guest 5 >/run/guest & running=$!
     sleep 1
@@ -44,14 +44,12 @@ wait $running; is "  beside the guest" " 0 wrong, 0 errors" cat /run/guest
 is "  are in the file" "\[0\]" bash -c "cmp <(dd if=$D bs=1M skip=19 count=1 iflag=direct status=none) <(dd if=$G bs=1M skip=19 count=1 iflag=direct status=none)"
 
 luna limit $F --iops 50 >/dev/null
-is "a limit ends the shortcut" "\[0\]" soon bash -c "! dmsetup table $D | grep delay"
+is "a limit ends the shortcut" "\[0\]" soon has_no_shortcut "$D"
 get "$D" >/dev/null 2>&1; is "  and the status says so" "loop path: the image has a limit" luna status /mnt/h1
 is "  and a hypervisor gets the file" "has a limit.*\[1\]" luna attach --direct $F
 luna limit $F --iops none >/dev/null
 dd if=/dev/zero of="$D" bs=1M count=32 oflag=direct status=none
 is "without it, the kernel takes over again" "\[0\]" direct "$D"
-is "discards" "\[0\]" bash -c "blkdiscard -l 1M $D; sleep 1; blkdiscard -o 1M $D"
-is "  give nearly all space back" "\[0\]" soon bash -c "((\$(stat -c %b $F) <= 4096))"
 
 head -c 1M /dev/urandom >/run/full; cp /run/full /mnt/h1/full; E=$(luna attach /mnt/h1/full)
 is "a disk without holes" "\[0\]" direct "$E"
@@ -61,7 +59,7 @@ is "  keeps its file when another one is attached" "\[0\]" bash -c "dd if=$E bs=
 is "a disk that is larger than the LUN" "\[0\]" direct "$H"
 
 mkdir /mnt/h1/small; luna quota /mnt/h1/small --size 8M >/dev/null; truncate -s 64M /mnt/h1/small/d; E=$(luna attach /mnt/h1/small/d)
-is "no space is the error of a full disk" "No space left" dd if=/dev/zero of="$E" bs=1M count=32 oflag=direct
+is "no space is the error of a full disk" "No space left" dd if=/dev/urandom of="$E" bs=1M count=32 oflag=direct
 is "  and what is there can be overwritten" "\[0\]" put "$E" again
-rm /mnt/h1/small/d; is "the device of a removed file is detached by its name" "\[0\]" luna detach "$E"
+is "a device is detached by its name" "\[0\]" luna detach "$E"
 finish

@@ -9,7 +9,7 @@ is "mkfs" "\[0\]" luna mkfs -y -f --slots 2 /dev/san/h1
 # both hosts are one machine here, which sees the new LUN several times, so each must be told which device is its own
 for h in h1 h2; do mkdir -p /mnt/$h; is "mount $h" "\[0\]" luna mount /dev/san/$h /mnt/$h --name $h -o lun=/dev/san/${h}n; done
 head -c 100M /dev/urandom >/mnt/h1/f
-head -c 4M /dev/zero >/mnt/h2/disk; D=$(luna attach /mnt/h2/disk); is "the kernel of the other host serves a disk" "\[0\]" direct "$D"
+head -c 4M /dev/zero >/mnt/h2/disk; D=$(luna attach --bypass-writes /mnt/h2/disk); is "the kernel of the other host serves a disk" "\[0\]" direct "$D"
 (while [ ! -e /tmp/stop ]; do hammer run "$D" /run/state 1024 2 1 "${SAN_pause:-0}" >/dev/null || echo disk >>/tmp/errors; done) &
 for h in h1 h2; do (n=0; while [ ! -e /tmp/stop ]; do put /mnt/$h/$h $((n += 1)) || { echo "$h" >>/tmp/errors; exit; }; echo $n >/tmp/$h; pause; done) & done
 is "the volume moves" "\[0\]" luna volume replace /mnt/h1 /dev/san/h1 /dev/san/h1n
@@ -18,9 +18,13 @@ is "no writer got an error" "No such file" cat /tmp/errors
 is "one LUN is left" "(/dev/san/h2n|$(readlink /dev/san/h2n)).*\[0\]" luna volume status /mnt/h2
 for h in h1 h2; do is "the last write of $h" "^$(cat /tmp/$h) " get /mnt/h1/$h; done
 is "the attached disk has moved too" "\[0\]" hammer check /mnt/h1/disk /run/state 1024
-is "  and says why it is slow" "loop path: the volume is, or was, on several LUNs" luna status /mnt/h2
+is "  and the kernel serves it again" "\[0\]" direct "$D"
+is "  from the new LUN" "-lun: [0-9 ]+linear $(stat -L -c %Hr:%Lr /dev/san/h2n) " dmsetup table
 is "what was there before" "\[0\]" cmp /mnt/h1/f /mnt/h2/f
 is "the old LUN has no reservation" "NO reservation held" san reservation h1
+is "  and takes a new volume" "\[0\]" soon luna mkfs -y -f --slots 1 /dev/san/h2
+is "  which does not disturb the attached disk" " 0 wrong, 0 errors" hammer run "$D" /run/state 1024 2 1
+[ ! -e /dev/mapper/h2 ] || is "  its map can be removed, as by multipath -f" "\[0\]" dmsetup remove h2
 kill -9 "$(pgrep -f 'mount --daemon /dev/san/h1 ')"
 is "the other host continues" "\[0\]" bash -c 'echo y >/mnt/h2/h1'
 is "the killed host is fenced at the new LUN" "EBADE" pr /dev/san/h1n write 1048576 1
