@@ -32,6 +32,7 @@ END
 
 "$tree/integrations/install.sh" "$binary" /usr "$PWD/debian/luna"
 install -D -m 644 "$tree/integrations/proxmox/LunaPlugin.pm" debian/luna-proxmox/usr/share/perl5/PVE/Storage/Custom/LunaPlugin.pm
+install -D -m 644 -t debian/luna-proxmox/usr/share/perl5/PVE/Storage/Custom/Luna "$tree"/integrations/proxmox/lib/PVE/Storage/Custom/Luna/*.pm
 install -D -m 644 "$tree/docs/proxmox.md" debian/luna-proxmox/usr/share/doc/luna-proxmox/proxmox.md
 # The program contains libraries whose licences ask for their text. Each text appears once, after the names of its libraries.
 awk -F'"' '/^name/ { name = $2 } /^version/ { print name "-" $2 }' "$tree/Cargo.lock" | while read -r library; do

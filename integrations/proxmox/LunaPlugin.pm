@@ -9,6 +9,8 @@ package PVE::Storage::Custom::LunaPlugin;
 # root file system of the host, and the disk would be missing on the other hosts.
 #
 # QEMU gets a raw disk as a block device (luna attach) where that is safe, and otherwise as a file. All other programs get the file.
+#
+# Invariant: activating the storage, its status and its listings never block on the mount, because pvestatd serves the whole node.
 
 use strict;
 use warnings;
@@ -16,9 +18,12 @@ use warnings;
 use File::Basename qw(basename dirname);
 use File::Path qw(make_path);
 use File::stat ();
-use Time::HiRes ();
 
-use PVE::ProcFSTools;
+use PVE::Storage::Custom::Luna::Child qw(run_in_child);
+use PVE::Storage::Custom::Luna::Command qw(is_too_old luna);
+use PVE::Storage::Custom::Luna::Devices qw(attach attach_with_bypass detach device_of);
+use PVE::Storage::Custom::Luna::Drives qw(drives_using is_hard_disk is_hot_plugged uses_io_uring why_file_only);
+use PVE::Storage::Custom::Luna::Mount qw(assert_usable daemon_status mount_point);
 use PVE::Storage::DirPlugin;
 use PVE::Storage::Plugin;
 use PVE::Tools qw(run_command);
@@ -28,15 +33,20 @@ use base qw(PVE::Storage::DirPlugin);
 # The newest version of the storage interface that this plugin was written for.
 use constant API_VERSION => 15;
 
-# The control sockets of the mounts are in this directory.
-our $RUN_DIR = '/run/luna';
+# From this version on, activate_volume gets hints.
+use constant MIN_API_WITH_HINTS => 13;
 
-# Where the program may be installed. Tests replace the list.
-our @PROGRAMS = qw(/usr/sbin/luna /usr/local/sbin/luna);
+# How long activation and status wait for the mount. After this time, the daemon knows whether a LUN is unreachable.
+our $PROBE_TIMEOUT_S = 3;
 
-# The program that prints the settings of LVM, and the directory with the configurations of all nodes. Tests replace them.
-our $LVMCONFIG = '/sbin/lvmconfig';
-our $NODES_DIR = '/etc/pve/nodes';
+# How long a listing may make no progress: longer than the recovery of a failed host, but shorter than the web interface waits.
+our $LIST_TIMEOUT_S = 25;
+
+# Whether the caller needs all formats that an image may have, and not only those that are offered for new images.
+our $NEEDS_ALL_FORMATS = 0;
+
+# The volumes that this process has activated in order to start a VM.
+my %is_starting;
 
 # All hosts see the same volume, so the administrator need not set 'shared'.
 push @PVE::Storage::Plugin::SHARED_STORAGE, 'luna' if !grep { $_ eq 'luna' } @PVE::Storage::Plugin::SHARED_STORAGE;
@@ -53,15 +63,32 @@ sub type {
     return 'luna';
 }
 
+# Proxmox VE keeps the plugindata that it reads here, to check the option 'format' and to list images.
+sub register {
+    my ($class) = @_;
+
+    local $NEEDS_ALL_FORMATS = 1;
+    return $class->SUPER::register();
+}
+
+# The web interface preselects qcow2 if a storage offers it, but only raw images get Luna's snapshots, clones and kernel bypass.
+# Proxmox VE 8 reads the offered formats from here, and later versions from get_formats.
 sub plugindata {
     return {
         content => [
             { images => 1, rootdir => 1, vztmpl => 1, iso => 1, backup => 1, snippets => 1, none => 1, import => 1 },
             { images => 1, rootdir => 1 },
         ],
-        format => [{ raw => 1, qcow2 => 1, vmdk => 1 }, 'raw'],
+        format => [{ raw => 1, $NEEDS_ALL_FORMATS ? (qcow2 => 1, vmdk => 1) : () }, 'raw'],
         'sensitive-properties' => {},
     };
+}
+
+sub get_formats {
+    my ($class, $scfg, $storeid) = @_;
+
+    my $default = $scfg->{format} || 'raw';
+    return { default => $default, valid => { $class->plugindata()->{format}->[0]->%*, $default => 1 } };
 }
 
 # Only new properties may be listed here. A property that two plugins define stops the whole storage layer.
@@ -72,6 +99,11 @@ sub properties {
             type => 'boolean',
             default => 1,
         },
+        'luna-accept-write-errors' => {
+            description => 'Use block devices even for drives without werror=stop. Guests may get write errors when a path is added.',
+            type => 'boolean',
+            default => 0,
+        },
     };
 }
 
@@ -80,80 +112,89 @@ sub options {
     my ($class) = @_;
 
     my %options = $class->SUPER::options()->%*;
-    # the volume is always shared, and always a mount; its snapshots are no chains of files
-    delete @options{qw(shared is_mountpoint snapshot-as-volume-chain)};
-    return { %options, 'luna-direct' => { optional => 1 } };
+    # Luna's snapshots are not chains of files. 'shared' and 'is_mountpoint' are accepted, but always apply.
+    delete $options{'snapshot-as-volume-chain'};
+    return { %options, map { $_ => { optional => 1 } } keys $class->properties()->%* };
+}
+
+# The configuration for inherited methods.
+sub as_dir {
+    my ($scfg) = @_;
+
+    # Preallocating the metadata of a large qcow2 image takes longer than Proxmox VE waits for an allocation or a resize.
+    my %config = (preallocation => 'off', %$scfg);
+    # The plugin has its own check, which also allows a subdirectory of the mount.
+    delete $config{is_mountpoint};
+    return \%config;
 }
 
 # The mount
 
-# Returns the mount point if the path of the storage is on a Luna mount, and undef if not. Compares names only, so it cannot hang.
-sub mount_point {
-    my ($scfg, $cache) = @_;
+# Runs code that reads the mount, and returns a reference to its results, or undef if it is stuck. Dies if the volume becomes unusable.
+sub without_blocking {
+    my ($storeid, $scfg, %job) = @_;
 
-    my $path = $scfg->{path};
-    $cache->{mountdata} //= PVE::ProcFSTools::parse_proc_mounts();
-    my ($dir, $type) = ('', '');
-    for my $mount ($cache->{mountdata}->@*) {
-        my $at = $mount->[1] eq '/' ? '' : $mount->[1];
-        # of two mounts on one directory, the later one is visible
-        ($dir, $type) = ($at, $mount->[2]) if length($at) >= length($dir) && "$path/" =~ m!^\Q$at\E/!;
-    }
-    ($dir) = $dir =~ m!^(.*)$!s; # untaint
-    # a mount of the first version has the type 'fuse', like those of other programs; its control socket shows that it is a Luna mount. A
-    # link is there for a mount with the type 'fuse.luna', perhaps on another directory.
-    my $socket = "$RUN_DIR/" . ($dir =~ s!^/!!r =~ s!/!-!gr) . '.sock';
-    return $type eq 'fuse.luna' || ($type eq 'fuse' && -S $socket && !-l $socket) ? $dir : undef;
+    my $check = sub { assert_usable($storeid, $scfg) if defined(mount_point($scfg)) };
+    return run_in_child(%job, name => "$job{name}$scfg->{path}", check => $check);
 }
 
-sub assert_mounted {
-    my ($scfg, $storeid, $cache) = @_;
+# The check of the mount is here, and not in check_connection. That method can give a reason only by dying, and a migration calls it on
+# the source node: HA could then no longer move a stopped guest away from a node that has lost the volume.
+sub activate_storage {
+    my ($class, $storeid, $scfg, $cache) = @_;
 
-    my $dir = mount_point($scfg, $cache);
-    die "storage '$storeid' is offline: no Luna volume is mounted on '$scfg->{path}'\n" if !defined($dir);
-    return $dir;
+    # before the inherited method, which creates directories
+    assert_usable($storeid, $scfg, $cache);
+    # If this is stuck although the volume is usable, it waits for the recovery of another host. That must not prevent the start of a VM.
+    my $create_directories = sub { $class->SUPER::activate_storage($storeid, as_dir($scfg), $cache); return };
+    without_blocking($storeid, $scfg, name => 'activate', code => $create_directories, timeout_s => $PROBE_TIMEOUT_S);
+    return;
 }
 
 sub status {
     my ($class, $storeid, $scfg, $cache) = @_;
 
-    return undef if !defined(mount_point($scfg, $cache));
-    return $class->SUPER::status($storeid, $scfg, $cache);
+    my $dir = mount_point($scfg, $cache);
+    return undef if !defined($dir);
+    my $space = assert_usable($storeid, $scfg, $cache)->{space};
+    # A subdirectory may have a quota, which only the mount reports.
+    if ($scfg->{path} ne $dir) {
+        my $measure = sub { $class->SUPER::status($storeid, as_dir($scfg), $cache) };
+        my $status = without_blocking($storeid, $scfg, name => 'df', code => $measure, timeout_s => $PROBE_TIMEOUT_S);
+        return @$status if $status && $status->[0];
+    }
+    return ($space->{total_bytes}, $space->{free_bytes}, $space->{total_bytes} - $space->{free_bytes}, 1);
 }
 
-sub activate_storage {
-    my ($class, $storeid, $scfg, $cache) = @_;
+sub listing {
+    my ($storeid, $scfg, $code) = @_;
 
-    # before the inherited method, which creates directories
-    assert_mounted($scfg, $storeid, $cache);
-    return $class->SUPER::activate_storage($storeid, $scfg, $cache);
+    local $NEEDS_ALL_FORMATS = 1;
+    my $results = without_blocking($storeid, $scfg, name => 'list', code => $code, timeout_s => $LIST_TIMEOUT_S)
+        or die "cannot list storage '$storeid': '$scfg->{path}' does not respond; see 'luna status', and try again\n";
+    return $results->[0];
+}
+
+sub list_volumes {
+    my ($class, $storeid, $scfg, @rest) = @_;
+
+    return listing($storeid, $scfg, sub { $class->SUPER::list_volumes($storeid, $scfg, @rest) });
+}
+
+sub list_images {
+    my ($class, $storeid, $scfg, @rest) = @_;
+
+    return listing($storeid, $scfg, sub { $class->SUPER::list_images($storeid, $scfg, @rest) });
 }
 
 # The identifier of the volume: the same on all hosts, and different for each volume.
 sub get_identity {
     my ($class, $scfg, $storeid) = @_;
 
-    my $dir = assert_mounted($scfg, $storeid);
-    my $json = '';
-    luna(['status', '--json', $dir], outfunc => sub { $json .= shift }, timeout => 5);
-    require JSON::PP;
-    return JSON::PP::decode_json($json)->{volume}->{id};
+    return daemon_status($storeid, $scfg)->{volume}->{id};
 }
 
 # Helpers for disks
-
-sub luna {
-    my ($args, %options) = @_;
-
-    my ($program) = grep { -x $_ } @PROGRAMS;
-    die "the program luna is not installed; looked for @PROGRAMS\n" if !$program;
-    my $message = '';
-    eval { run_command([$program, @$args], outfunc => sub { }, errfunc => sub { $message .= "$_[0]\n" }, %options) };
-    # the message of luna says more than that of run_command: it names the files, and what to do
-    die($message || $@) if $@;
-    warn $message if $message;
-    return;
-}
 
 sub is_raw {
     my ($class, $volname) = @_;
@@ -194,152 +235,74 @@ sub move_disk {
 
 # Disks as block devices
 
-# Runs 'luna attach' with these arguments, and returns the device that it prints, if any.
-sub attach {
-    my (@args) = @_;
+# Only the start of a VM passes this hint.
+sub activate_volume {
+    my ($class, $storeid, $scfg, $volname, $snapname, $cache, $hints, @rest) = @_;
 
-    my $device;
-    # the match also untaints the name
-    luna(['attach', @args], outfunc => sub { $device = $1 if $_[0] =~ m!^(/dev/mapper/luna-[\w-]+)$! }, timeout => 30);
-    return $device;
+    $is_starting{"$storeid:$volname"} = $hints && $hints->{'plugin-may-deactivate-volume'} if !$snapname;
+    return $class->SUPER::activate_volume($storeid, $scfg, $volname, $snapname, $cache, $hints, @rest);
 }
 
-# Whether the file is attached on this node. A version of luna without --show has no --direct either, so it has attached nothing.
-sub is_attached {
-    my ($path) = @_;
+# Writes a line to the task log. Standard output is reserved for the result of commands such as 'qm showcmd'.
+sub log_note {
+    my ($line) = @_;
 
-    return !!eval { attach('--show', $path) };
-}
-
-sub is_device {
-    my ($path) = @_;
-
-    return -b $path;
-}
-
-# Removes the device of a file on this node, if it has one. Dies if a program keeps the device open.
-sub detach {
-    my ($path) = @_;
-
-    my $error;
-    # the kernel may close the device a moment after QEMU has ended
-    for (1 .. 5) {
-        return if !is_attached($path) || eval { luna(['detach', $path], timeout => 30); 1 };
-        $error = $@;
-        Time::HiRes::sleep(0.2);
-    }
-    die $error;
-}
-
-# The drives of a virtual machine's configuration that have this volume, with pending changes and without snapshots: each a hash of its
-# options, with its 'key' (scsi0) and the 'lock' of the virtual machine.
-sub drives_in {
-    my ($config, $volid) = @_;
-
-    my ($is_current, $lock, @drives) = (1, '');
-    for my $line (split(/\n/, $config)) {
-        $is_current = lc($1) eq 'pending' if $line =~ m/^\[(.*)\]\s*$/;
-        my ($key, $value) = $line =~ m/^([a-z]\w*):\s*(.*?)\s*$/;
-        next if !$is_current || !defined($key);
-        $lock = $value if $key eq 'lock';
-        next if $key !~ m/^(?:ide|sata|scsi|virtio|efidisk|tpmstate)\d+$/;
-        my %options = map { m/^([^=]+)=(.*)$/ ? ($1 => $2) : (file => $_) } split(/,/, $value);
-        push @drives, { %options, key => $key } if ($options{file} // $options{volume} // '') eq $volid;
-    }
-    return map { +{ %$_, lock => $lock } } @drives;
-}
-
-# Proxmox VE does not tell a plugin for which drive it asks. So this reads all virtual machines: a disk may be in one that does not own
-# it, and the configuration of a migrating one is still on the other node.
-sub drives_with {
-    my ($volid) = @_;
-
-    my @drives;
-    for my $path (glob("$NODES_DIR/*/qemu-server/*.conf")) {
-        open(my $file, '<', $path) or die "cannot read '$path' - $!\n";
-        my $config = do { local $/; <$file> } // die "cannot read '$path' - $!\n";
-        close($file);
-        push @drives, drives_in($config, $volid) if index($config, $volid) >= 0;
-    }
-    return @drives;
-}
-
-# Whether the volume is a hard disk of a virtual machine. Dies if it is one that must not be a device.
-#
-# The target of a mirror job and the fleecing image of a backup are in no drive, so their cache mode is unknown.
-sub is_hard_disk {
-    my ($volid) = @_;
-
-    my @drives = drives_with($volid);
-    return 0 if !@drives || $volid =~ m/-cloudinit\.raw$/;
-    for my $drive (@drives) {
-        return 0 if $drive->{key} =~ m/^(?:efidisk|tpmstate)/ || ($drive->{media} // '') eq 'cdrom';
-        # a live restore or import writes the whole disk, also its zeroes
-        return 0 if $drive->{lock} eq 'create';
-        # the page cache of a device does not notice what is written to the file, or on another node
-        die "$drive->{key} has cache=$drive->{cache}\n" if ($drive->{cache} // 'none') !~ m/^(?:none|directsync)$/;
-    }
-    return 1;
-}
-
-# Whether a filter of LVM rejects the device with these names. For each name the first pattern that matches counts, and one accepted
-# name is enough for LVM to use the device.
-sub filter_rejects {
-    my ($patterns, @names) = @_;
-
-    my %verdicts;
-    for my $name (@names) {
-        for my $pattern (@$patterns) {
-            my ($verdict, $regex) = $pattern =~ m/^([ar]).(.*).$/ or die "cannot understand '$pattern' in global_filter of LVM\n";
-            next if $name !~ m/(?:$regex)/;
-            $verdicts{$verdict} = 1;
-            last;
-        }
-    }
-    return $verdicts{r} && !$verdicts{a};
-}
-
-# Dies if LVM on this node would look into the devices of a disk. It would take the guest's volume groups for its own, and could
-# activate or change them.
-sub assert_hidden_from_lvm {
-    return if !-x $LVMCONFIG;
-    my $setting = '';
-    my $command = [$LVMCONFIG, '--typeconfig', 'full', 'devices/global_filter'];
-    run_command($command, outfunc => sub { $setting .= shift }, errfunc => sub { }, timeout => 10);
-    my @patterns = map { s/\\([\\"])/$1/gr } $setting =~ m/"((?:[^"\\]|\\.)*)"/g;
-    # two examples of each kind, so that a pattern for one certain device is not enough
-    for my $n (10, 287) {
-        my @mapper = ("/dev/mapper/luna-3f9a01c7-$n", "/dev/dm-$n", "/dev/block/252:$n", "/dev/disk/by-id/dm-name-luna-3f9a01c7-$n");
-        my @loop = ("/dev/loop$n", "/dev/block/7:$n", "/dev/disk/by-diskseq/$n", "/dev/disk/by-id/lvm-pv-uuid-$n");
-        next if filter_rejects(\@patterns, @mapper) && filter_rejects(\@patterns, @loop);
-        die "global_filter of LVM does not reject /dev/mapper/luna-* and /dev/loop*; see /usr/share/doc/luna-proxmox/proxmox.md\n";
-    }
+    print STDERR "$line\n";
     return;
 }
 
+# Attaches an image for these drives, and returns the device. If they must use the file, it logs the reason and returns nothing.
+sub attach_for {
+    my ($storeid, $scfg, $volid, $path, @drives) = @_;
+
+    # First the reason that no setting can change, so that nobody is advised to edit drives or LVM's filter in vain.
+    my $fencing = daemon_status($storeid, $scfg)->{rung}->{name} // 'unknown';
+    my @reasons = $fencing eq 'reservation' ? () : "kernel bypass needs persistent reservations, but the fencing method is '$fencing'";
+    push @reasons, grep { $_ } map { why_file_only($_, $scfg->{'luna-accept-write-errors'}) } @drives;
+    if (@reasons) {
+        log_note("$volid is used as a file: $reasons[0]");
+        return;
+    }
+    my $device = attach_with_bypass($path);
+    if (my ($drive) = grep { uses_io_uring($_) } @drives) {
+        log_note("$volid uses kernel bypass; set aio=native on $drive->{key}, because io_uring hands each request to a worker thread");
+    }
+    return $device;
+}
+
+# Returns the device that QEMU is to use for a raw image, or nothing for the file.
+sub choose_device {
+    my ($class, $storeid, $scfg, $volname) = @_;
+
+    my $volid = "$storeid:$volname";
+    my $path = $class->filesystem_path($scfg, $volname);
+    # The target of a mirror job and the fleecing image of a backup are in no drive, so their settings are unknown.
+    my @drives = drives_using($volid);
+    return if !@drives || grep { !is_hard_disk($_) } @drives;
+
+    my $is_start = $is_starting{$volid} || $class->api() < MIN_API_WITH_HINTS;
+    my $is_hot_plug = grep { is_hot_plugged($_) } @drives;
+    return attach_for($storeid, $scfg, $volid, $path, @drives) if $is_start || $is_hot_plug;
+
+    # 'qm showcmd' asks too, and nothing would remove a device that is created for it.
+    return if grep { why_file_only($_, $scfg->{'luna-accept-write-errors'}) } @drives;
+    return device_of($path);
+}
+
 # The disk is attached here and not in activate_volume. Proxmox VE also activates disks for containers, for qemu-img and for machine
-# versions that open the file, and often does not deactivate them. An attached disk cannot be rolled back on any node.
+# versions that open the file, and often does not deactivate them.
 sub qemu_blockdev_options {
     my ($class, $scfg, $storeid, $volname, $machine_version, $options) = @_;
 
     my $file = $class->SUPER::qemu_blockdev_options($scfg, $storeid, $volname, $machine_version, $options);
     return $file if !($scfg->{'luna-direct'} // 1) || defined($options->{'snapshot-name'});
     my $is_base = ($class->parse_volname($volname))[5];
-    return $file if $is_base || !$class->is_raw($volname);
+    return $file if $is_base || !$class->is_raw($volname) || $volname =~ m/-cloudinit\.raw$/;
 
-    my $device;
-    my $is_done = eval {
-        if (is_hard_disk("$storeid:$volname")) {
-            assert_hidden_from_lvm();
-            $device = attach('--direct', scalar($class->filesystem_path($scfg, $volname)));
-            die "luna attach has made no device\n" if !$device || !is_device($device);
-        }
-        1;
-    };
-    if (!$is_done) {
+    my $device = eval { $class->choose_device($storeid, $scfg, $volname) };
+    if ($@) {
         my ($reason) = $@ =~ m/^(?:error: )?(.*)/i;
-        warn "$storeid:$volname is used as a file, which is slower than a block device: $reason\n";
-        return $file;
+        warn "$storeid:$volname is used as a file: $reason\n";
     }
     return $device ? { driver => 'host_device', filename => $device } : $file;
 }
@@ -349,6 +312,7 @@ sub deactivate_volume {
     my ($class, $storeid, $scfg, $volname, $snapname, @rest) = @_;
 
     if (!$snapname && $class->is_raw($volname)) {
+        delete $is_starting{"$storeid:$volname"};
         # no error: another virtual machine may have the same disk
         eval { detach(scalar($class->filesystem_path($scfg, $volname))); 1 } or warn $@;
     }
@@ -363,7 +327,7 @@ sub volume_resize {
         my $path = $class->filesystem_path($scfg, $volname);
         if (!$running) {
             detach($path);
-        } elsif (is_attached($path)) {
+        } elsif (device_of($path)) {
             my $stat = File::stat::stat($path) or die "stat '$path' failed - $!\n";
             die "cannot shrink '$path' while it is in use\n" if $size < $stat->size;
             truncate($path, $size) or die "resize of '$path' failed - $!\n";
@@ -371,7 +335,7 @@ sub volume_resize {
             eval { attach($path); 1 } or die "'$path' has grown, but the virtual machine sees that only after its next start: $@";
         }
     }
-    return $class->SUPER::volume_resize($scfg, $storeid, $volname, $size, $running, $snapname, @rest);
+    return $class->SUPER::volume_resize(as_dir($scfg), $storeid, $volname, $size, $running, $snapname, @rest);
 }
 
 # Disks
@@ -385,6 +349,14 @@ sub filesystem_path {
     return wantarray ? ($path, $vmid, $vtype) : $path;
 }
 
+sub alloc_image {
+    my ($class, $storeid, $scfg, $vmid, $format, @rest) = @_;
+
+    # Proxmox VE asks for a directory if a container disk has the size 0, although the format is not offered. It would never be listed.
+    die "storage '$storeid' cannot hold a container disk of size 0 (format subvol); specify a size\n" if $format eq 'subvol';
+    return $class->SUPER::alloc_image($storeid, as_dir($scfg), $vmid, $format, @rest);
+}
+
 sub free_image {
     my ($class, $storeid, $scfg, $volname, $is_base, $format) = @_;
 
@@ -394,7 +366,7 @@ sub free_image {
     detach($path);
     # snapshots first: without their disk nothing would ever delete them
     for my $snapshot (values snapshots($path)->%*) {
-        unlink($snapshot) or die "unlink '$snapshot' failed - $!\n";
+        unlink($snapshot) or $!{ENOENT} or die "unlink '$snapshot' failed - $!\n";
     }
     # not as a template: 'dir' would call chattr, which Luna does not support
     return $class->SUPER::free_image($storeid, $scfg, $volname, 0, $format);
@@ -458,6 +430,11 @@ sub volume_rollback_is_possible {
     return $class->SUPER::volume_rollback_is_possible($scfg, $storeid, $volname, $snap, $blockers) if !$class->is_raw($volname);
     my $path = $class->filesystem_path($scfg, $volname, $snap);
     die "can't rollback, snapshot '$snap' does not exist on '$volname'\n" if !-e $path;
+    # Proxmox VE rolls the disks back one by one, and undoes nothing if one fails. So this must fail now if another node uses the image.
+    # Users on this node do not count, because the VM is stopped only after this call.
+    return 1 if eval { luna(['rollback', '--dry-run', scalar($class->filesystem_path($scfg, $volname)), $path]); 1 };
+    die $@ if !is_too_old($@);
+    warn "cannot check whether another node uses '$volname', because luna on this node is too old\n";
     return 1;
 }
 
@@ -475,7 +452,11 @@ sub volume_snapshot_delete {
 
     return $class->SUPER::volume_snapshot_delete($scfg, $storeid, $volname, $snap, $running) if !$class->is_raw($volname);
     my $path = $class->filesystem_path($scfg, $volname, $snap);
-    unlink($path) or die "unlink '$path' failed - $!\n";
+    return undef if unlink($path);
+    die "unlink '$path' failed - $!\n" if !$!{ENOENT};
+    # An error would leave the guest locked. But without the mount, every snapshot seems to be missing.
+    assert_usable($storeid, $scfg) if !-e $class->filesystem_path($scfg, $volname);
+    warn "snapshot '$path' was already deleted\n";
     return undef;
 }
 
@@ -490,6 +471,33 @@ sub volume_snapshot_info {
         $info->{$name} = { id => $stat->ino, timestamp => $stat->ctime, 'virtual-size' => $stat->size };
     }
     return $info;
+}
+
+# A snapshot of a raw image is a file, so it can be exported like an image.
+sub exports_snapshot {
+    my ($class, $volname, $snapshot, $base_snapshot, $with_snapshots) = @_;
+
+    return $class->is_raw($volname) && defined($snapshot) && !defined($base_snapshot) && !$with_snapshots;
+}
+
+sub volume_export_formats {
+    my ($class, $scfg, $storeid, $volname, @selection) = @_;
+
+    return ('raw+size') if $class->exports_snapshot($volname, @selection);
+    return $class->SUPER::volume_export_formats($scfg, $storeid, $volname, @selection);
+}
+
+sub volume_export {
+    my ($class, $scfg, $storeid, $stream, $volname, $format, @selection) = @_;
+
+    return $class->SUPER::volume_export($scfg, $storeid, $stream, $volname, $format, @selection)
+        if $format ne 'raw+size' || !$class->exports_snapshot($volname, @selection);
+    my ($snapshot) = @selection;
+    my $path = $class->filesystem_path($scfg, $volname, $snapshot);
+    my $stat = File::stat::stat($path) or die "cannot export '$path' - $!\n";
+    PVE::Storage::Plugin::write_common_header($stream, $stat->size);
+    run_command(['dd', "if=$path", 'bs=1M', 'status=none'], output => '>&' . fileno($stream));
+    return;
 }
 
 # Containers mount a raw disk in the kernel of the host, which has newer data in memory than the disk file.
@@ -521,6 +529,8 @@ sub volume_has_feature {
     # a clone of a raw disk is a raw disk
     my $formats = $feature eq 'clone' ? $opts->{valid_target_formats} : undef;
     return 0 if $formats && !grep { $_ eq 'raw' } @$formats;
+    # Only containers pass formats. Proxmox VE freezes a container for a snapshot, but not for a clone, which would lack the newest data.
+    return 0 if $formats && $running && !$snapname;
     my $is_base = ($class->parse_volname($volname))[5];
     return $FEATURES->{$feature}->{ $snapname ? 'snap' : $is_base ? 'base' : 'current' };
 }

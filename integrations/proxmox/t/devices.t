@@ -21,12 +21,16 @@ my $dir = tempdir(CLEANUP => 1);
 local $ENV{LUNA_DEVICES} = "$dir/devices";
 {
     no warnings qw(once redefine);
-    @PVE::Storage::Custom::LunaPlugin::PROGRAMS = ("$here/t/lib/luna");
-    $PVE::Storage::Custom::LunaPlugin::LVMCONFIG = "$dir/lvmconfig";
-    $PVE::Storage::Custom::LunaPlugin::NODES_DIR = "$dir/nodes";
-    *PVE::Storage::Custom::LunaPlugin::is_device = sub { !-e "$dir/devices/no-node" };
+    @PVE::Storage::Custom::Luna::Command::PROGRAMS = ("$here/t/lib/luna");
+    $PVE::Storage::Custom::Luna::Child::RUN_DIR = $dir;
+    $PVE::Storage::Custom::Luna::Devices::LVMCONFIG = "$dir/lvmconfig";
+    $PVE::Storage::Custom::Luna::Drives::NODES_DIR = "$dir/nodes";
+    $PVE::Storage::Custom::Luna::Drives::PID_DIR = "$dir/pids";
+    *PVE::Storage::Custom::Luna::Devices::is_device = sub { !-e "$dir/devices/no-node" };
+    *PVE::ProcFSTools::parse_proc_mounts = sub { [['lun', $dir, 'fuse.luna']] };
 }
 my $warnings;
+my $notes;
 local $SIG{__WARN__} = sub { $warnings .= shift };
 
 my $scfg = { path => "$dir/disks", type => 'luna' };
@@ -52,10 +56,17 @@ sub get {
     return $text;
 }
 
-sub configure {
+sub configure_exactly {
     my ($text) = @_;
 
     return put('nodes/a/qemu-server/100.conf', "$text\n");
+}
+
+# Gives each drive the option that a device requires.
+sub configure {
+    my ($text) = @_;
+
+    return configure_exactly($text =~ s/(vms:.*)$/$1,werror=stop/gmr);
 }
 
 sub set_filter {
@@ -67,19 +78,39 @@ sub set_filter {
 
 # A node with one virtual machine and its disk.
 sub start_again {
-    remove_tree(map { "$dir/$_" } qw(devices disks nodes lvmconfig));
+    remove_tree(map { "$dir/$_" } qw(devices disks nodes pids lvmconfig));
     make_path("$dir/devices");
     $plugin->alloc_image('vms', $scfg, 100, 'raw', undef, 1024);
-    configure("scsi0: vms:$disk,discard=on,size=1M");
+    configure("scsi0: vms:$disk,size=1M");
     $warnings = '';
     return;
 }
 
-sub blockdev {
+# Asks for QEMU's options, and collects what is written to the task log.
+sub ask {
     my ($volname, $options, $config) = @_;
 
     $warnings = '';
-    return $plugin->qemu_blockdev_options($config // $scfg, 'vms', $volname // $disk, '10.0', $options // { hints => {} });
+    open(my $stderr, '>&', \*STDERR) or die "cannot duplicate STDERR - $!\n";
+    open(STDERR, '>', "$dir/notes") or die "cannot redirect STDERR - $!\n";
+    my $blockdev = $plugin->qemu_blockdev_options($config // $scfg, 'vms', $volname // $disk, '10.0', $options // { hints => {} });
+    open(STDERR, '>&', $stderr) or die "cannot restore STDERR - $!\n";
+    $notes = get("$dir/notes");
+    return $blockdev;
+}
+
+# The calls for one drive when a VM starts.
+sub blockdev {
+    my ($volname, @rest) = @_;
+
+    $plugin->activate_volume('vms', $scfg, $volname // $disk, undef, {}, { 'plugin-may-deactivate-volume' => 1 });
+    return ask($volname, @rest);
+}
+
+# The calls for one drive in 'qm showcmd' and in a hot-plug.
+sub driver_without_start {
+    $plugin->activate_volume('vms', $scfg, $disk, undef, {});
+    return ask()->{driver};
 }
 
 sub driver {
@@ -117,6 +148,67 @@ subtest 'start and stop' => sub {
     is($warnings, '', 'volumes without a device need nothing');
 };
 
+subtest 'only a start or a hot-plug creates a device' => sub {
+    start_again();
+    is(driver_without_start(), 'file', 'qm showcmd of a stopped VM');
+    configure("[PENDING]\nscsi1: vms:$disk");
+    is(driver_without_start(), 'file', 'the same with a pending drive');
+    is(devices() . $notes . $warnings, '0', 'no device is left, and nothing is printed');
+    put('pids/100.pid', "$$\n");
+    is(driver_without_start(), 'host_device', 'a hot-plug');
+    configure("scsi1: vms:$disk");
+    is(ask()->{driver}, 'host_device', 'qm showcmd of a running VM shows its device');
+
+    start_again();
+    no warnings 'once';
+    local *PVE::Storage::APIVER = sub { 12 };
+    is(driver_without_start(), 'host_device', 'Proxmox VE 9.0 passes no hints, so every request may be a start');
+};
+
+subtest 'no risk is accepted for the user' => sub {
+    start_again();
+    my $accepting = { %$scfg, 'luna-accept-write-errors' => 1 };
+    my %advice = (
+        'size=1M' => 'werror=stop',
+        'werror=enospc' => 'werror=stop',
+        'werror=stop,discard=on' => 'discard=ignore',
+        'discard=on,cache=writeback' => 'cache=none,discard=ignore,werror=stop',
+    );
+    for my $options (sort keys %advice) {
+        configure_exactly("scsi0: vms:$disk,$options");
+        is(driver(), 'file', $options);
+        like($notes, qr/^vms:\Q$disk\E is used as a file: scsi0 .* set $advice{$options} on the drive\n\z/, 'one line says what to set');
+        is($warnings, '', 'it is not a warning');
+    }
+    configure_exactly("scsi0: vms:$disk,discard=on");
+    is(driver($disk, {}, $accepting), 'file', 'luna-accept-write-errors does not waive discard');
+    is(devices(), 0, 'nothing was attached');
+    configure_exactly("scsi0: vms:$disk,discard=ignore");
+    is(driver($disk, {}, $accepting), 'host_device', 'luna-accept-write-errors waives werror=stop');
+    like($notes, qr/^[^\n]*set aio=native on scsi0[^\n]*\n\z/, 'io_uring, the default, gets advice');
+    configure("scsi0: vms:$disk,aio=native");
+    is(driver() . $notes, 'host_device', 'aio=native gets none');
+};
+
+subtest 'a node without reservations is not told to change settings' => sub {
+    start_again();
+    put('devices/status', '{"state":"member","rung":{"name":"lease"}}');
+    set_filter('"a|.*|"');
+    configure_exactly("scsi0: vms:$disk");
+    is(driver(), 'file', 'the file');
+    like($notes . $warnings, qr/^[^\n]*needs persistent reservations, but the fencing method is 'lease'\n\z/, 'the reason');
+};
+
+subtest 'the configuration of another VM moves meanwhile' => sub {
+    start_again();
+    # A link without a target is listed, but cannot be opened.
+    symlink('gone', "$dir/nodes/a/qemu-server/099.conf") or die "cannot create a link - $!\n";
+    is(driver(), 'host_device', 'the VM was destroyed');
+    put('nodes/b/qemu-server/099.conf', "scsi0: vms:$disk,cache=unsafe\n");
+    my $config = PVE::Storage::Custom::Luna::Drives::read_config("$dir/nodes/a/qemu-server/099.conf", '099');
+    like($config, qr/cache=unsafe/, 'a VM that has migrated is found on its new node');
+};
+
 subtest 'drives that get the device' => sub {
     start_again();
     for my $config (
@@ -138,7 +230,7 @@ subtest 'drives that get the file' => sub {
     for my $mode (qw(writeback writethrough unsafe)) {
         configure("scsi0: vms:$disk,cache=$mode");
         is_deeply(blockdev(), { driver => 'file', filename => $path }, $mode);
-        like($warnings, qr/^vms:\Q$disk\E is used as a file.*: scsi0 has cache=$mode\n\z/, 'one line says why');
+        like($notes, qr/^vms:\Q$disk\E is used as a file: scsi0 has cache=$mode;.*\n\z/, 'one line says why');
     }
     for my $config (
         "scsi0: vms:$disk\n[PENDING]\nscsi0: vms:$disk,cache=writeback",
@@ -146,6 +238,7 @@ subtest 'drives that get the file' => sub {
         "tpmstate0: vms:$disk",
         "ide2: vms:$disk,media=cdrom",
         "scsi0: vms:$disk\nlock: create",
+        "scsi0: vms:$disk\nlock: backup",
         "unused0: vms:$disk",
         "#scsi0: vms:$disk\n[special:fleecing]\nfleecing-images: vms:$disk",
         "scsi0: local:$disk",
@@ -156,18 +249,19 @@ subtest 'drives that get the file' => sub {
     configure("scsi0: vms:$disk");
     is(driver($disk, { 'snapshot-name' => 's1' }), 'file', 'a snapshot');
     is(driver($disk, {}, { %$scfg, 'luna-direct' => 0 }), 'file', 'luna-direct 0');
-    put('nodes/b/qemu-server/200.conf', "scsi5: vms:$disk,cache=writeback\n");
+    put('nodes/b/qemu-server/200.conf', "scsi5: vms:$disk,cache=writeback,werror=stop\n");
     is(driver(), 'file', 'another virtual machine has the disk with a cache');
     for my $name (qw(vm-100-disk-1.qcow2 base-100-disk-2.raw vm-100-cloudinit.raw)) {
         configure('scsi0: vms:' . $plugin->alloc_image('vms', $scfg, 100, 'raw', $name, 1024));
         is(driver("100/$name"), 'file', $name);
-        is($warnings, '', 'without a warning');
+        is($notes . $warnings, '', 'without a message');
     }
     is(devices(), 0, 'nothing was attached');
 };
 
 subtest 'the file after any failure' => sub {
-    my %reasons = (slow => 'the LUN has no reservation', old => "unexpected argument '--direct' found", 'no-node' => 'made no device');
+    my $upgrade = 'upgrade it, and mount the volume again';
+    my %reasons = (slow => 'multipath does not queue I/O', old => $upgrade, previous => $upgrade, 'no-node' => 'made no device');
     for my $case (sort keys %reasons) {
         start_again();
         put("devices/$case");
@@ -177,6 +271,24 @@ subtest 'the file after any failure' => sub {
         $plugin->free_image('vms', $scfg, $disk);
         ok(!-e $path && !devices(), 'the disk can be deleted');
     }
+};
+
+subtest 'a failed query does not mean that there is no device' => sub {
+    start_again();
+    blockdev();
+    put('devices/mute');
+    $plugin->deactivate_volume('vms', $scfg, $disk);
+    like($warnings, qr/cannot tell whether .* is attached: .*does not reply/, 'a stop warns');
+    ok(!eval { $plugin->volume_resize($scfg, 'vms', $disk, 2 << 20, 1); 1 }, 'QEMU is not told of a size that the device lacks');
+    ok(!eval { $plugin->free_image('vms', $scfg, $disk); 1 } && -e $path, 'the image is not deleted under its device');
+};
+
+subtest 'a rollback with a release that cannot check other nodes' => sub {
+    start_again();
+    $plugin->volume_snapshot($scfg, 'vms', $disk, 's1');
+    put('devices/previous');
+    ok($plugin->volume_rollback_is_possible($scfg, 'vms', $disk, 's1'), 'remains possible');
+    like($warnings, qr/cannot check whether another node uses/, 'with a warning');
 };
 
 subtest 'the filter of LVM' => sub {

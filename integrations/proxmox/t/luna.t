@@ -25,7 +25,7 @@ require "$here/LunaPlugin.pm";
 my $plugin = 'PVE::Storage::Custom::LunaPlugin';
 {
     no warnings 'once';
-    @PVE::Storage::Custom::LunaPlugin::PROGRAMS = ($luna);
+    @PVE::Storage::Custom::Luna::Command::PROGRAMS = ($luna);
 }
 
 my $dir = tempdir(CLEANUP => 1);

@@ -10,6 +10,7 @@ CONF=/etc/pve/nodes/one/qemu-server/100.conf
 # plugin CODE ARGUMENT...: prints the value of Perl code, in which $p is the plugin and $s the configuration of the storage
 plugin() {
     perl -I"$REPO/integrations/proxmox/t/lib" -e 'require shift; $p = "PVE::Storage::Custom::LunaPlugin"; $s = { path => "/srv/vms" };
+        @PVE::Storage::Custom::Luna::Command::PROGRAMS = map "$_/luna", split /:/, $ENV{PATH};
         print eval shift; die $@ if $@' "$REPO/integrations/proxmox/LunaPlugin.pm" "$@"
 }
 volume() { sed -n "/^--$1\$/{n;s/^vms://;s/,.*//;p}" "$CONF"; }

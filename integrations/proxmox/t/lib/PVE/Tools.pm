@@ -17,7 +17,7 @@ sub run_command {
     my ($out, $err) = map { File::Temp->new() } 1 .. 2;
     my $pid = fork() // die "fork failed - $!\n";
     if (!$pid) {
-        open(STDOUT, '>&', $out);
+        open(STDOUT, '>&', $options{output} ? $options{output} =~ s/^>&//r : $out);
         open(STDERR, '>&', $err);
         eval { exec { $command->[0] } @$command };
         print STDERR $@ || "$!\n";

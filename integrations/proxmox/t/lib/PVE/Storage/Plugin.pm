@@ -8,7 +8,24 @@ use warnings;
 use File::Basename qw(dirname);
 use File::Path qw(make_path);
 
+use PVE::ProcFSTools;
+use PVE::Tools qw(run_command);
+
 our @SHARED_STORAGE = ('nfs');
+
+# The plugindata as it was at the registration.
+our $REGISTERED;
+
+sub register {
+    my ($class) = @_;
+
+    $REGISTERED = $class->plugindata();
+    return;
+}
+
+sub check_connection {
+    return 1;
+}
 
 sub parse_volname {
     my ($class, $volname) = @_;
@@ -42,11 +59,20 @@ sub path {
 sub list_images {
     my ($class, $storeid, $scfg, $vmid) = @_;
 
+    my $formats = $class->get_formats($scfg, $storeid)->{valid};
     my @found;
     for my $path (glob($class->get_subdir($scfg, 'images') . '/*/*')) {
-        push @found, { volid => "$storeid:$1", vmid => $2 } if $path =~ m!/((\d+)/[^/]+\.(?:raw|qcow2))$! && (!$vmid || $vmid eq $2);
+        my ($volname, $owner, $format) = $path =~ m!/((\d+)/[^/]+\.(\w+))$! or next;
+        next if !$formats->{$format} || ($vmid && $vmid ne $owner);
+        push @found, { volid => "$storeid:$volname", vmid => $owner, size => -s $path };
     }
     return \@found;
+}
+
+sub list_volumes {
+    my ($class, $storeid, $scfg, $vmid) = @_;
+
+    return $class->list_images($storeid, $scfg, $vmid);
 }
 
 sub find_free_diskname {
@@ -63,6 +89,11 @@ sub alloc_image {
     my $volname = "$vmid/" . ($name || $class->find_free_diskname($storeid, $scfg, $vmid, $format));
     my $path = $class->filesystem_path($scfg, $volname);
     make_path(dirname($path));
+    if ($format eq 'qcow2') {
+        my $preallocation = $scfg->{preallocation} // 'metadata';
+        run_command(['qemu-img', 'create', '-q', '-f', 'qcow2', '-o', "preallocation=$preallocation", $path, "${size}K"]);
+        return $volname;
+    }
     open(my $file, '>', $path) or die "cannot create '$path' - $!\n";
     truncate($file, $size * 1024) or die "cannot resize '$path' - $!\n";
     return $volname;
@@ -97,7 +128,28 @@ sub qemu_blockdev_options {
 }
 
 sub activate_volume {
+    my ($class, $storeid, $scfg, $volname, $snapname) = @_;
+
+    -e $class->filesystem_path($scfg, $volname, $snapname) or die "volume '$storeid:$volname' does not exist\n";
     return;
+}
+
+sub map_volume {
+    my ($class, $storeid, $scfg, $volname, $snapname) = @_;
+
+    return scalar($class->path($scfg, $volname, $storeid, $snapname));
+}
+
+sub volume_size_info {
+    my ($class, $scfg, $storeid, $volname) = @_;
+
+    return -s $class->filesystem_path($scfg, $volname);
+}
+
+sub write_common_header {
+    my ($stream, $size) = @_;
+
+    return syswrite($stream, pack('Q<', $size));
 }
 
 sub deactivate_volume {
@@ -107,17 +159,24 @@ sub deactivate_volume {
 sub activate_storage {
     my ($class, $storeid, $scfg) = @_;
 
+    my $is_mounted = grep { $_->[1] eq $scfg->{path} } PVE::ProcFSTools::parse_proc_mounts()->@*;
+    die "'$scfg->{path}' is not a mount point\n" if $scfg->{is_mountpoint} && !$is_mounted;
     make_path($class->get_subdir($scfg, 'images'));
     return;
 }
 
 sub status {
-    return (2, 1, 1, 1);
+    my ($class, $storeid, $scfg) = @_;
+
+    my @bytes;
+    run_command(['df', '-B1', '--output=size,avail,used', $scfg->{path}], outfunc => sub { @bytes = $_[0] =~ m/(\d+)/g });
+    return (@bytes, 1);
 }
 
 for my $method (
     qw(create_base clone_image rename_volume volume_snapshot volume_rollback_is_possible volume_snapshot_rollback),
     qw(volume_snapshot_delete volume_snapshot_info volume_qemu_snapshot_method volume_has_feature),
+    qw(volume_export volume_export_formats),
 ) {
     no strict 'refs';
     *$method = sub { return "inherited $method" };

@@ -1,0 +1,144 @@
+#!/usr/bin/perl -T
+
+# The status and the listings of a node whose LUN is unreachable, or that was evicted. Needs root and LUNA_BIN.
+#
+# A call passes if it returns while the fault lasts. Only the alarm would end a fault earlier, and it fails the test.
+
+use strict;
+use warnings;
+
+use JSON::PP qw(decode_json);
+use POSIX ();
+use Test::More;
+use Time::HiRes qw(sleep);
+
+use Node qw(luna_or_skip run temporary_dir);
+
+use constant PATIENCE_S => 120;
+
+local $ENV{PATH} = '/usr/sbin:/usr/bin:/sbin:/bin';
+my $luna = luna_or_skip();
+my $dir = temporary_dir();
+my $stopped;
+
+# Unlike the test, this process cannot get stuck on the mount. It continues a stopped process if the test has not done so in time.
+my $rescuer;
+
+sub stop_process {
+    ($stopped) = @_;
+
+    kill('STOP', $stopped) or die "cannot stop process $stopped - $!\n";
+    $rescuer = fork() // die "cannot start a process - $!\n";
+    return if $rescuer;
+    sleep(PATIENCE_S);
+    kill('CONT', $stopped);
+    return POSIX::_exit(0);
+}
+
+# Returns whether the fault has lasted until now.
+sub continue_process {
+    return 0 if !$stopped;
+    kill('KILL', $rescuer);
+    waitpid($rescuer, 0);
+    kill('CONT', $stopped);
+    $stopped = undef;
+    return $? != 0;
+}
+
+sub error_of {
+    my ($code) = @_;
+
+    return eval { $code->(); 1 } ? 'no error' : $@;
+}
+
+sub wait_until {
+    my ($what, $code) = @_;
+
+    my $deadline = time() + PATIENCE_S;
+    until (eval { $code->() }) {
+        die "timed out waiting until $what: $@\n" if time() > $deadline;
+        sleep(0.3);
+    }
+    return;
+}
+
+sub status_of {
+    my ($name) = @_;
+
+    return decode_json(run($luna, 'status', '--json', "$dir/$name"));
+}
+
+# The other processes that have a file open whose path satisfies a condition.
+sub holders {
+    my ($is_wanted) = @_;
+
+    my %pids = map { m!^/proc/(\d+)/! ? ($1 => 1) : () } grep { $is_wanted->(readlink($_) // '') } glob('/proc/[0-9]*/fd/*');
+    return grep { $_ != $$ } keys %pids;
+}
+
+# setpriv makes the server exit with the test, which is after the END block that unmounts.
+my $server = fork() // die "cannot start a process - $!\n";
+if (!$server) {
+    open(STDOUT, '>', "$dir/server.log");
+    open(STDERR, '>&', \*STDOUT);
+    exec('setpriv', '--pdeathsig', 'KILL', $luna, 'serve', "$dir/lun", '--create', '4G', '--socket', "$dir/nbd", '--export', 'vms')
+        or POSIX::_exit(127);
+}
+
+END {
+    local $? = $?;
+    continue_process();
+}
+
+wait_until('the server listens', sub { -S "$dir/nbd" });
+my $lun = "nbd+unix:///vms?socket=$dir/nbd";
+run($luna, 'mkfs', '-N', 2, '--yes', $lun);
+my $one = Node->mount('one', $lun);
+my $two = Node->mount('two', $lun);
+
+subtest 'the LUN is unreachable' => sub {
+    ok(($one->status())[3], 'active at first');
+    # Node one must now read the directories from the LUN.
+    my $vm = $two->create(100, 1024);
+    pipe(my $reader, my $writer) or die "cannot create a pipe - $!\n";
+    stop_process($server);
+
+    my $reason = qr/^storage 'vms' is offline: .*(?:has not answered|has been unreachable)/;
+    like(error_of(sub { $one->call('list_volumes', undef, ['images']) }), $reason, 'a listing that has begun gives up');
+    like(error_of(sub { $one->call('list_volumes', undef, ['images']) }), qr/does not respond|$reason/, 'so does the next') for 1 .. 2;
+    cmp_ok(scalar(holders(sub { $_[0] =~ m!^\Q$dir\E/.*\.stuck$! })), '<=', 1, 'stuck processes do not pile up');
+    my $pipe = readlink('/proc/self/fd/' . fileno($writer));
+    is_deeply([grep { $_ != $rescuer } holders(sub { $_[0] eq $pipe })], [], 'they hold no file of the caller');
+    like(error_of(sub { $one->status() }), $reason, 'the status gives the reason');
+    like(error_of(sub { $one->list() }), $reason, 'so does pvesm list');
+    ok(continue_process(), 'all calls returned during the outage');
+
+    wait_until('the storage is back', sub { ($one->status())[3] && $one->list() && ($two->status())[3] });
+    is_deeply($one->list(), $vm->{disks}, 'afterwards the listing works');
+};
+
+subtest 'the node is evicted' => sub {
+    my $vm = $one->create(101, 1024);
+    run($luna, 'tune', "$dir/two", 'lease=6s');
+    my ($daemon) = holders(sub { $_[0] eq "$dir/one.log" });
+    stop_process($daemon);
+    {
+        no warnings 'once';
+        local $PVE::Storage::Custom::Luna::Mount::STATUS_TIMEOUT_S = 1;
+        like(error_of(sub { $one->status() }), qr/is offline: the luna daemon of \S+ does not reply/, 'a daemon that hangs');
+    }
+    wait_until('node one is recovered', sub { status_of('two')->{members}->@* == 1 });
+    ok(continue_process(), 'the status returned while the daemon hung');
+    wait_until('node one knows it', sub { status_of('one')->{health} eq 'STOPPED' });
+
+    my $reason = qr/^storage 'vms' is offline: this host has stopped using the volume: .*luna umount/;
+    like(error_of(sub { $one->status() }), $reason, 'the status gives the reason, and says what to do');
+    like(error_of(sub { $one->start($vm) }), $reason, 'so does the start of a VM');
+    is(error_of(sub { $one->migrate($vm, $two) }), 'no error', 'HA can move the stopped VM away');
+    is(error_of(sub { $two->start($vm) }), 'no error', 'and start it on the other node');
+    $two->stop($vm);
+};
+
+$_->unmount() for $one, $two;
+
+done_testing();
