@@ -36,7 +36,7 @@ use constant API_VERSION => 15;
 # From this version on, activate_volume gets hints.
 use constant MIN_API_WITH_HINTS => 13;
 
-# How long activation and status wait for the mount. After this time, the daemon knows whether a LUN is unreachable.
+# How long activation and status wait for the mount before they go on without it.
 our $PROBE_TIMEOUT_S = 3;
 
 # How long a listing may make no progress: longer than the recovery of a failed host, but shorter than the web interface waits.

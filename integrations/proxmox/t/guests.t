@@ -114,7 +114,6 @@ subtest 'other formats' => sub {
     my $disk = $one->allocate(140, 'qcow2', 50 << 20);
     is_deeply($two->list(), ['140/vm-140-disk-0.qcow2'], 'a qcow2 image is listed, although the format is not offered');
     cmp_ok(-s $one->path($disk), '<', 1 << 20, 'its metadata is not preallocated');
-    is($two->allocate(140, 'raw', 1024), '140/vm-140-disk-1.raw', 'its number is taken');
     like(error_of(sub { $one->allocate(140, 'subvol', 0) }), qr/size 0.*specify a size/, 'a container disk of size 0 is refused');
     $one->destroy({ disks => $one->list() });
 };

@@ -23,6 +23,7 @@ delete @ENV{qw(IFS CDPATH ENV BASH_ENV)};
 my ($here) = getcwd() =~ m/^(.*)$/;
 require "$here/LunaPlugin.pm";
 my $plugin = 'PVE::Storage::Custom::LunaPlugin';
+$plugin->register();
 {
     no warnings 'once';
     @PVE::Storage::Custom::Luna::Command::PROGRAMS = ($luna);

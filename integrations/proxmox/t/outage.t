@@ -2,7 +2,7 @@
 
 # The status and the listings of a node whose LUN is unreachable, or that was evicted. Needs root and LUNA_BIN.
 #
-# A call passes if it returns while the fault lasts. Only the alarm would end a fault earlier, and it fails the test.
+# A call passes if it returns while the fault lasts. Only the rescuer would end a fault earlier, which fails the test.
 
 use strict;
 use warnings;
@@ -19,29 +19,30 @@ use constant PATIENCE_S => 120;
 local $ENV{PATH} = '/usr/sbin:/usr/bin:/sbin:/bin';
 my $luna = luna_or_skip();
 my $dir = temporary_dir();
-my $stopped;
+my @stopped;
 
-# Unlike the test, this process cannot get stuck on the mount. It continues a stopped process if the test has not done so in time.
+# Unlike the test, this process cannot get stuck on the mount. It continues the stopped processes if the test has not done so in time.
 my $rescuer;
 
-sub stop_process {
-    ($stopped) = @_;
+sub stop_processes {
+    my (@pids) = @_;
 
-    kill('STOP', $stopped) or die "cannot stop process $stopped - $!\n";
+    @stopped = @pids;
+    kill('STOP', @stopped) or die "cannot stop the processes '@stopped' - $!\n";
     $rescuer = fork() // die "cannot start a process - $!\n";
     return if $rescuer;
     sleep(PATIENCE_S);
-    kill('CONT', $stopped);
+    kill('CONT', @stopped);
     return POSIX::_exit(0);
 }
 
 # Returns whether the fault has lasted until now.
-sub continue_process {
-    return 0 if !$stopped;
+sub continue_processes {
+    return 0 if !@stopped;
     kill('KILL', $rescuer);
     waitpid($rescuer, 0);
-    kill('CONT', $stopped);
-    $stopped = undef;
+    kill('CONT', @stopped);
+    @stopped = ();
     return $? != 0;
 }
 
@@ -87,7 +88,7 @@ if (!$server) {
 
 END {
     local $? = $?;
-    continue_process();
+    continue_processes();
 }
 
 wait_until('the server listens', sub { -S "$dir/nbd" });
@@ -101,7 +102,7 @@ subtest 'the LUN is unreachable' => sub {
     # Node one must now read the directories from the LUN.
     my $vm = $two->create(100, 1024);
     pipe(my $reader, my $writer) or die "cannot create a pipe - $!\n";
-    stop_process($server);
+    stop_processes($server);
 
     my $reason = qr/^storage 'vms' is offline: .*(?:has not answered|has been unreachable)/;
     like(error_of(sub { $one->call('list_volumes', undef, ['images']) }), $reason, 'a listing that has begun gives up');
@@ -111,7 +112,7 @@ subtest 'the LUN is unreachable' => sub {
     is_deeply([grep { $_ != $rescuer } holders(sub { $_[0] eq $pipe })], [], 'they hold no file of the caller');
     like(error_of(sub { $one->status() }), $reason, 'the status gives the reason');
     like(error_of(sub { $one->list() }), $reason, 'so does pvesm list');
-    ok(continue_process(), 'all calls returned during the outage');
+    ok(continue_processes(), 'all calls returned during the outage');
 
     wait_until('the storage is back', sub { ($one->status())[3] && $one->list() && ($two->status())[3] });
     is_deeply($one->list(), $vm->{disks}, 'afterwards the listing works');
@@ -120,15 +121,14 @@ subtest 'the LUN is unreachable' => sub {
 subtest 'the node is evicted' => sub {
     my $vm = $one->create(101, 1024);
     run($luna, 'tune', "$dir/two", 'lease=6s');
-    my ($daemon) = holders(sub { $_[0] eq "$dir/one.log" });
-    stop_process($daemon);
+    stop_processes(holders(sub { $_[0] eq "$dir/one.log" }));
     {
         no warnings 'once';
         local $PVE::Storage::Custom::Luna::Mount::STATUS_TIMEOUT_S = 1;
         like(error_of(sub { $one->status() }), qr/is offline: the luna daemon of \S+ does not reply/, 'a daemon that hangs');
     }
     wait_until('node one is recovered', sub { status_of('two')->{members}->@* == 1 });
-    ok(continue_process(), 'the status returned while the daemon hung');
+    ok(continue_processes(), 'the status returned while the daemon hung');
     wait_until('node one knows it', sub { status_of('one')->{health} eq 'STOPPED' });
 
     my $reason = qr/^storage 'vms' is offline: this host has stopped using the volume: .*luna umount/;
