@@ -23,9 +23,10 @@ delete @ENV{qw(IFS CDPATH ENV BASH_ENV)};
 my ($here) = getcwd() =~ m/^(.*)$/;
 require "$here/LunaPlugin.pm";
 my $plugin = 'PVE::Storage::Custom::LunaPlugin';
+$plugin->register();
 {
     no warnings 'once';
-    @PVE::Storage::Custom::LunaPlugin::PROGRAMS = ($luna);
+    @PVE::Storage::Custom::Luna::Command::PROGRAMS = ($luna);
 }
 
 my $dir = tempdir(CLEANUP => 1);
