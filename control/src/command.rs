@@ -91,11 +91,26 @@ pub struct AttachOptions {
     pub direct: bool,
     /// Overwrites bypass the file system too. Only a new device can get this mode.
     pub bypass_writes: bool,
+    /// Lock the image against other writers until it is detached.
+    pub lock: Option<LockMode>,
+}
+
+/// The value of `luna attach --lock`. Once granted, both kinds refuse the same writers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LockMode {
+    /// Fail if the image is already locked.
+    Exclusive,
+    /// Join those who have locked the image.
+    Shared,
 }
 
 impl AttachOptions {
     fn words(self) -> Vec<&'static str> {
-        [self.direct.then_some("direct"), self.bypass_writes.then_some("bypass-writes")].into_iter().flatten().collect()
+        let lock = self.lock.map(|mode| match mode {
+            LockMode::Exclusive => "lock=exclusive",
+            LockMode::Shared => "lock=shared",
+        });
+        [self.direct.then_some("direct"), self.bypass_writes.then_some("bypass-writes"), lock].into_iter().flatten().collect()
     }
 
     /// An option of a later release is reported like an unknown command, so that the client advises a remount.
@@ -105,6 +120,8 @@ impl AttachOptions {
             match word {
                 "direct" => options.direct = true,
                 "bypass-writes" => options.bypass_writes = true,
+                "lock=exclusive" => options.lock = Some(LockMode::Exclusive),
+                "lock=shared" => options.lock = Some(LockMode::Shared),
                 _ => return Err(format!("{UNKNOWN} 'attach-with {word}'")),
             }
         }
@@ -277,6 +294,7 @@ mod tests {
         let remove = |dry_run| Command::Volume(LunCommand::Remove { lun: "1".into(), dry_run });
         let attach = |options| Command::Attach { ino: 7, path: "vms/a b.raw".into(), options };
         let plain = AttachOptions::default();
+        let all = AttachOptions { direct: true, bypass_writes: true, lock: Some(LockMode::Exclusive) };
         for (command, line) in [
             (Command::Status, "status"),
             (Command::Locks, "locks"),
@@ -296,7 +314,8 @@ mod tests {
             (attach(plain), "attach 7 vms/a b.raw"),
             (attach(AttachOptions { direct: true, ..plain }), "attach-direct 7 vms/a b.raw"),
             (attach(AttachOptions { bypass_writes: true, ..plain }), "attach-with bypass-writes 7 vms/a b.raw"),
-            (attach(AttachOptions { direct: true, bypass_writes: true }), "attach-with direct,bypass-writes 7 vms/a b.raw"),
+            (attach(AttachOptions { lock: Some(LockMode::Shared), ..plain }), "attach-with lock=shared 7 vms/a b.raw"),
+            (attach(all), "attach-with direct,bypass-writes,lock=exclusive 7 vms/a b.raw"),
             (Command::Detach(7), "detach 7"),
             (Command::DetachAll, "detach all"),
             (Command::Volume(LunCommand::Status), "volume status"),

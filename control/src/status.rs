@@ -279,6 +279,8 @@ pub struct AttachedDisk {
     pub why_slow: Option<String>,
     /// It was attached with `--bypass-writes`.
     pub bypass_writes: bool,
+    /// The attachment holds the lock of `--lock`.
+    pub locked: bool,
 }
 
 /// A disk that several hosts write.

@@ -78,7 +78,8 @@ pub fn ask_with_timeout<T: DeserializeOwned + Default>(dir: &Path, command: &Com
     }
 }
 
-/// [`ask_with_timeout`] for a command that the daemon of an earlier version does not know. Its error then says what to do.
+/// [`ask_with_timeout`] for a command that the daemon of an earlier version does not know. Its error then says what to do. The libvirt
+/// hook matches that message.
 pub fn ask_recent<T: DeserializeOwned + Default>(dir: &Path, command: &Command, timeout: Duration) -> Result<Reply<T>> {
     match ask_with_timeout(dir, command, timeout) {
         Err(e) if e.to_string().contains(UNKNOWN) => {

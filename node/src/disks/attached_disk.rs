@@ -16,6 +16,7 @@ use crate::disks::loan::{Lender, Loan};
 use crate::disks::loop_path::LoopPath;
 use crate::disks::pace::{Outcome, Pacer, Sample, Step};
 use crate::disks::route::{Route, StepError};
+use crate::disks::write_lock::LockSlot;
 use luna_control::status;
 use luna_format::BLOCK_U64;
 use luna_fs::file::{AttachedFile, OpenFile};
@@ -71,6 +72,7 @@ pub(crate) struct AttachedDisk {
     uses_lun: AtomicBool,
     /// A thread is running [`Self::revoke`].
     pub(crate) is_revoking: AtomicBool,
+    pub(crate) write_lock: LockSlot,
 }
 
 impl AttachedDisk {
@@ -105,6 +107,7 @@ impl AttachedDisk {
             last_error: Mutex::default(),
             uses_lun: false.into(),
             is_revoking: false.into(),
+            write_lock: LockSlot::default(),
         })
     }
 
@@ -127,6 +130,7 @@ impl AttachedDisk {
             direct: self.route.is_direct() && self.pacer.lock().is_direct(),
             why_slow: mount_obstacle.map(str::to_owned).or_else(|| self.obstacle()),
             bypass_writes: self.bypass_writes,
+            locked: self.write_lock.is_locked(),
         }
     }
 
@@ -286,6 +290,7 @@ impl AttachedDisk {
         self.interrupt(resources)?;
         resources.loop_path = None;
         if let Some(file) = resources.file.take() {
+            self.write_lock.close();
             fs.close_file(file);
             tracing::info!(path = self.path, "detached an image");
         }

@@ -1,5 +1,6 @@
 //! Errors of attached images. Each message includes its cause, because it is sent over the control socket as one line.
 
+use luna_dlm::posix::PosixError;
 use luna_fs::error::FsError;
 use luna_lun::mapper::MapperError;
 use std::io;
@@ -90,6 +91,18 @@ pub enum AttachError {
     /// A concurrent command has detached the image, or is doing so.
     #[error("the image is being detached; try again")]
     Detaching,
+    /// Somebody else holds a lock that conflicts with `--lock`.
+    #[error("the image is in use by a VM, a process or a locked attachment, on this host or another; 'luna disks' shows where")]
+    Locked,
+    /// The lock of `--lock` could not be requested.
+    #[error("cannot lock the image: {0}")]
+    Lock(PosixError),
+    /// A new user of an existing device has not accepted the risk of its mode.
+    #[error("the image is already attached with --bypass-writes, which this user of it does not accept; detach it first")]
+    BypassesWrites,
+    /// The image is a snapshot.
+    #[error("snapshots cannot be attached; use the file itself, or attach a clone of it ('luna clone')")]
+    Snapshot,
     /// The image is not attached.
     #[error("{}", luna_control::command::NOT_ATTACHED)]
     NotAttached,

@@ -12,6 +12,7 @@
 //! | `direct_mapping` | the devices that bypass the daemon |
 //! | `layout` | computes their tables from the image's extents |
 //! | `loop_path` | sets up the loop device |
+//! | `write_lock` | keeps a second writer away from an attached image |
 //! | `loan` | lets device-mapper claim the LUN |
 //! | `error` | the errors of all of these |
 //!
@@ -26,3 +27,4 @@ pub mod loop_path;
 pub(crate) mod pace;
 pub mod route;
 pub(crate) mod table;
+pub(crate) mod write_lock;

@@ -1,14 +1,17 @@
-//! `docs/use/libvirt.md`, command by command, on two simulated hosts: a guest moves between them, and never loses a write.
+//! `docs/use/libvirt.md`, command by command, on two simulated hosts: a guest moves between them, and never loses a write. Also the refusals
+//! of `luna attach` on which the hook relies; those that need device-mapper are in `tests/san/cases/attach-libvirt.sh`.
 //!
 //! `tests/hosts/setup.sh` has unpacked the libvirt of this Debian release, and that of its backports if it is another one.
 
 use anyhow::{Context, ensure};
 use luna_tests::{
-    Result,
+    Cluster, Result,
     machine::{Machines, layers},
+    posix::{Mode, file_lock, flock},
     recipe::Recipe,
     tool, wait_until,
 };
+use rustix::fs::FlockOperation;
 use std::{
     fs::{self, File},
     os::unix::fs::{FileExt, MetadataExt},
@@ -172,4 +175,32 @@ fn libvirt_that_knows_shared_filesystems() -> Result {
 #[ignore = "make test-release runs it"]
 fn older_libvirt() -> Result {
     run_with(|version| version < KNOWS_SHARED, OLDER, NEWER)
+}
+
+#[test]
+fn attach_refuses_a_snapshot_and_an_image_that_another_host_has_locked() -> Result {
+    let cluster = Cluster::new("attach-lock")?;
+    let refuses = |name: &str, reason: &str| -> Result {
+        let output = cluster.luna(&["attach", "--lock", "exclusive", &cluster.path(1, name).display().to_string()])?;
+        ensure!(output.out.is_empty() && output.err.contains(reason), "expected '{reason}': {output:?}");
+        Ok(())
+    };
+    let image = cluster.path(0, "vm.raw");
+    File::create(&image)?.set_len(1 << 20)?;
+    cluster.luna(&["snapshot", &image.display().to_string(), "--name", "old"])?.ok("snapshot")?;
+    refuses("vm.raw@old", "snapshots cannot be attached")?;
+
+    // A QEMU that only reads the image, but allows no writer. The refused request has locked the other byte by then.
+    let holder = File::options().read(true).write(true).open(&image)?;
+    ensure!(file_lock(&holder, Mode::Shared, (201, 1))?, "the byte is already locked");
+    refuses("vm.raw", "the image is in use")?;
+    wait_until("the release of the refused lock", Duration::from_secs(20), || {
+        file_lock(&holder, Mode::Exclusive, (0, 0)).unwrap_or(false)
+    })?;
+
+    // The hook of the previous release.
+    ensure!(file_lock(&holder, Mode::Unlock, (0, 0))? && flock(&holder, FlockOperation::NonBlockingLockShared)?, "flock is refused");
+    refuses("vm.raw", "the image is in use")?;
+    drop(holder);
+    cluster.finish()
 }

@@ -3,7 +3,8 @@
 use crate::{control, lun_check::require_lun_of, mounts};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
-use luna_control::{Command, command::AttachOptions, disks::Attachment};
+use luna_control::command::{AttachOptions, LockMode};
+use luna_control::{Command, disks::Attachment};
 use luna_node::disks::loop_path;
 use std::{os::unix::fs::MetadataExt, path::Path, path::PathBuf, time::Duration};
 
@@ -14,8 +15,11 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Prints the path of the device, which is the same on every host. Open it without caching (in QEMU: host_device with \
-cache=none). An image can be attached on several hosts at the same time, which allows live migration. Attaching does not prevent a VM from \
-being started on two hosts; Proxmox VE and Luna's libvirt hook do.
+cache=none). An image can be attached on several hosts at the same time, which allows live migration. Snapshots cannot be attached.
+
+Only --lock prevents a VM from being started twice. Until the image is detached, it refuses '--lock exclusive', and a QEMU that opens the file \
+for writing, on every host. Use 'exclusive' to start a VM, and 'shared' on the destination of a live migration. With --lock, the command also \
+fails if the device already exists with --bypass-writes and you omit that option.
 
 The image may be thin-provisioned and have snapshots. If the LUN is a block device with persistent reservations, reads of written blocks \
 bypass FUSE and run at the speed of the LUN. Writes and discards go through FUSE. Run the command again after enlarging the image.
@@ -25,7 +29,7 @@ to the LUN is added, so the VM must pause on write errors (in QEMU: werror=stop)
 
 Examples:
   luna attach /srv/vms/web.raw
-  luna attach --bypass-writes /srv/vms/db.raw"
+  luna attach --lock exclusive --bypass-writes /srv/vms/db.raw"
 )]
 pub struct AttachArgs {
     /// The disk image, on a Luna mount
@@ -37,9 +41,21 @@ pub struct AttachArgs {
     /// Let overwrites bypass FUSE too; the device then does not support discard, and the VM needs werror=stop
     #[arg(long)]
     pub bypass_writes: bool,
+    /// Lock the image against other writers on all hosts until it is detached
+    #[arg(long, value_name = "MODE")]
+    pub lock: Option<Lock>,
     /// Only print the device, or nothing if the image is not attached on this host
-    #[arg(long, conflicts_with_all = ["direct", "bypass_writes"])]
+    #[arg(long, conflicts_with_all = ["direct", "bypass_writes", "lock"])]
     pub show: bool,
+}
+
+/// The value of `--lock`.
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub enum Lock {
+    /// Fail if the image is already locked
+    Exclusive,
+    /// Share the lock with those who hold it
+    Shared,
 }
 
 /// A file on a Luna mount.
@@ -99,7 +115,11 @@ pub fn run(args: &AttachArgs) -> Result<()> {
         return Ok(());
     }
     let Disk { ino, path, .. } = disk;
-    let options = AttachOptions { direct: args.direct, bypass_writes: args.bypass_writes };
+    let lock = args.lock.map(|lock| match lock {
+        Lock::Exclusive => LockMode::Exclusive,
+        Lock::Shared => LockMode::Shared,
+    });
+    let options = AttachOptions { direct: args.direct, bypass_writes: args.bypass_writes, lock };
     let command = Command::Attach { ino, path, options };
     let mut bar: Option<ProgressBar> = None;
     loop {

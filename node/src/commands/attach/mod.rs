@@ -15,11 +15,13 @@ pub(crate) use detach::{detach, end_all};
 use crate::disks::attached_disk::{AttachedDisk, HAS_LIMIT};
 use crate::disks::error::AttachError;
 use crate::disks::loop_path::{BackingFile, LoopPath};
+use crate::disks::write_lock::WriteLock;
 use crate::state::MountState;
-use luna_control::command::AttachOptions;
+use luna_control::command::{AttachOptions, LockMode};
 use luna_control::disks::Attachment;
 use luna_control::status;
 use luna_format::Ino;
+use luna_fs::error::FsError;
 use luna_fs::file::OpenFile;
 use luna_fs::mount::Fs;
 use luna_lun::mapper::{Device, MappedDevice, MapperError, Number, stale};
@@ -47,7 +49,10 @@ pub(crate) fn attach(mount: &Arc<MountState>, ino: Ino, path: &str, options: Att
         return Err(AttachError::NoBypass(why));
     }
     let file = fs.open_wait(ino, libc::O_WRONLY | libc::O_DIRECT);
-    let mut file = Some(file.map_err(|cause| AttachError::Image { action: "open", path: path.to_owned(), cause })?);
+    let mut file = Some(file.map_err(|cause| match cause {
+        FsError::ReadOnly | FsError::Permission => AttachError::Snapshot,
+        cause => AttachError::Image { action: "open", path: path.to_owned(), cause },
+    })?);
     let attached = attach_open(mount, fs, &mut file, ino, path, options);
     if let Some(file) = file {
         fs.close_file(file);
@@ -80,7 +85,8 @@ fn attach_open(
     }
     let file_system = mount.disks.file_system.get().ok_or(AttachError::NotMounted)?;
     let sector_bytes = fs.volume.disk.geometry().block_bytes;
-    // Setting up the loop device may wait for other hosts, so do it before locking `changes`.
+    // Locking the image and setting up the loop device may wait for other hosts, so do both before locking `changes`.
+    let lock = options.lock.map(|mode| WriteLock::acquire(&fs.posix, ino, mode)).transpose()?;
     let loop_path = LoopPath::open(&BackingFile { dir: &mount.options.dir, path, file_system, ino, sector_bytes })?;
     let image_bytes = loop_path.segment.sectors * 512;
     let change = mount.disks.changes.lock();
@@ -95,7 +101,9 @@ fn attach_open(
         if disk.device.is_gone() {
             return Err(AttachError::Detaching);
         }
+        admit_user(&disk, options)?;
         disk.grow(loop_path)?;
+        disk.write_lock.keep(lock)?;
         return Ok(Attached { disk, image_bytes });
     }
     let volume: String = mount.volume_id.iter().map(|b| format!("{b:02x}")).collect();
@@ -105,6 +113,7 @@ fn attach_open(
     let id = format!("{volume}-{ino}-{major}-{minor}-{:x}", luna_lun::boottime_ms());
     let name = device_name(&volume, ino, owner)?;
     let disk = Arc::new(AttachedDisk::create(path, name, id, loop_path, file, attached, options.bypass_writes)?);
+    disk.write_lock.keep(lock)?;
     let mut table = mount.disks.table.lock();
     let watched_mount = Arc::clone(mount);
     table.is_watched = table.is_watched || threads::spawn("luna-disks", move || watcher::watch(&watched_mount));
@@ -116,6 +125,16 @@ fn attach_open(
     tracing::info!(path, device = %disk.device.path().display(), "attached an image");
     table.disks.insert(ino, Arc::clone(&disk));
     Ok(Attached { disk, image_bytes })
+}
+
+/// Checks that an existing device suits the new user that `--lock` announces. Without that option, the command only grows the device.
+fn admit_user(disk: &AttachedDisk, options: AttachOptions) -> Result<(), AttachError> {
+    match options.lock {
+        // The device was attached without a lock, so only its open count reveals a writer.
+        Some(LockMode::Exclusive) if disk.device.is_open() => Err(disk.in_use()),
+        Some(_) if disk.bypass_writes && !options.bypass_writes => Err(AttachError::BypassesWrites),
+        _ => Ok(()),
+    }
 }
 
 /// Chooses the device's name. It depends only on the image, because a migrating VM must find its disk under the same name on every host.

@@ -329,7 +329,8 @@ fn table(r: &Status) -> String {
         let slow = disk.why_slow.as_ref().filter(|_| disk.state == "active").map(|why| format!(", loop path: {why}"));
         let way = if disk.direct { ", kernel bypass".to_owned() } else { slow.unwrap_or_default() };
         let mode = if disk.bypass_writes { " (--bypass-writes)" } else { "" };
-        row("attached", format!("{} as {}{mode}, {size}{}{way}", disk.file, disk.device, disk.state));
+        let lock = if disk.locked { "locked, " } else { "" };
+        row("attached", format!("{} as {}{mode}, {size}{lock}{}{way}", disk.file, disk.device, disk.state));
     }
     // a withdrawn host has outdated information about the others
     if !r.members.is_empty() && r.reason.is_empty() {

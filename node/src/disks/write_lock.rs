@@ -1,0 +1,185 @@
+//! The lock of `luna attach --lock`, which keeps a second writer away from an attached image.
+//!
+//! QEMU's locks on a block device count on one host only. So the attachment holds, on the image file, the two byte-range locks that QEMU would
+//! hold for a writable disk. They are in the same table as the locks of applications, so they exclude a QEMU that opens the file, and a flock(2)
+//! on it, on every host. QEMU's other bytes stay free, so that `qemu-img convert -U` can read the image.
+//!
+//! The lock belongs to the attachment rather than to its loop device, which is replaced when the image grows, and which the kernel closes some
+//! time after the detach.
+//!
+//! Invariant: a [`LockMode::Exclusive`] lock is granted only while nobody else holds either byte.
+
+use crate::disks::error::AttachError;
+use luna_control::command::LockMode;
+use luna_dlm::posix::{Op, PosixError, Space};
+use luna_dlm::{Name, PosixClient};
+use luna_format::Ino;
+use luna_fs::metadata::lock_names;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+/// QEMU holds a read lock on this byte while it may write: `RAW_LOCK_PERM_BASE` plus the bit number of `BLK_PERM_WRITE`.
+const WRITES_BYTE: u64 = 101;
+/// QEMU holds a read lock on this byte while it allows no other writer: `RAW_LOCK_SHARED_BASE` plus the same bit number.
+const FORBIDS_WRITES_BYTE: u64 = 201;
+
+/// A conflict may be brief: locks are released asynchronously after a close or a detach, and an exclusive request holds write locks for a moment.
+const MAX_ATTEMPTS: u32 = 5;
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// The owners of applications are 64-bit values that the kernel has scrambled, so small numbers do not collide with them.
+static NEXT_OWNER: AtomicU64 = AtomicU64::new(1);
+
+/// The locks on one image. Dropping this value releases them without blocking.
+pub(crate) struct WriteLock {
+    client: Arc<PosixClient>,
+    name: Name,
+    owner: u64,
+}
+
+impl WriteLock {
+    /// Locks the image. May wait for the recovery of another host.
+    pub(crate) fn acquire(client: &Arc<PosixClient>, ino: Ino, mode: LockMode) -> Result<Self, AttachError> {
+        let mut attempts = 1;
+        loop {
+            match Self::try_acquire(client, ino, mode) {
+                Ok(lock) => return Ok(lock),
+                Err(PosixError::WouldBlock) if attempts < MAX_ATTEMPTS => std::thread::sleep(RETRY_DELAY),
+                Err(PosixError::WouldBlock) => return Err(AttachError::Locked),
+                Err(cause) => return Err(AttachError::Lock(cause)),
+            }
+            attempts += 1;
+        }
+    }
+
+    fn try_acquire(client: &Arc<PosixClient>, ino: Ino, mode: LockMode) -> Result<Self, PosixError> {
+        let lock = Self { client: Arc::clone(client), name: lock_names::posix(ino), owner: NEXT_OWNER.fetch_add(1, Ordering::Relaxed) };
+        if mode == LockMode::Exclusive {
+            // Write locks test and set in one step, so exactly one of two racing hosts wins. They are then downgraded without a gap.
+            lock.set_bytes(true)?;
+        }
+        lock.set_bytes(false)?;
+        Ok(lock)
+    }
+
+    fn set_bytes(&self, is_write: bool) -> Result<(), PosixError> {
+        let set = |byte| self.client.setlk(&self.name, self.owner, byte, byte, is_write, false, std::process::id());
+        [WRITES_BYTE, FORBIDS_WRITES_BYTE].into_iter().try_for_each(set)
+    }
+}
+
+impl Drop for WriteLock {
+    fn drop(&mut self) {
+        // This fails only if this host has withdrawn, and then the other hosts remove its locks.
+        self.client.start(&self.name, Op::release_owner(Space::Range, self.client.owner(self.owner)), Box::new(drop));
+    }
+}
+
+#[derive(Default)]
+enum SlotState {
+    #[default]
+    Unlocked,
+    Locked {
+        _lock: WriteLock,
+    },
+    Closed,
+}
+
+/// Holds the lock of an attachment from the first `--lock` until the detach.
+#[derive(Default)]
+pub(crate) struct LockSlot {
+    state: Mutex<SlotState>,
+}
+
+impl LockSlot {
+    /// Keeps `lock`, if there is one. Both modes end up holding the same bytes, so it can replace an earlier lock.
+    pub(crate) fn keep(&self, lock: Option<WriteLock>) -> Result<(), AttachError> {
+        let Some(lock) = lock else { return Ok(()) };
+        let mut state = self.state.lock();
+        if matches!(*state, SlotState::Closed) {
+            return Err(AttachError::Detaching);
+        }
+        *state = SlotState::Locked { _lock: lock };
+        Ok(())
+    }
+
+    pub(crate) fn is_locked(&self) -> bool {
+        matches!(*self.state.lock(), SlotState::Locked { .. })
+    }
+
+    /// Releases the lock for good. Call this only when the device can no longer write.
+    pub(crate) fn close(&self) {
+        *self.state.lock() = SlotState::Closed;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::Barrier;
+
+    const INO: Ino = 7;
+    const APPLICATION: u64 = u64::MAX;
+
+    fn try_lock(client: &Arc<PosixClient>, mode: LockMode) -> Option<WriteLock> {
+        WriteLock::try_acquire(client, INO, mode).ok()
+    }
+
+    fn locked_bytes(client: &PosixClient) -> Vec<u64> {
+        let is_locked = |byte: &u64| client.getlk(&lock_names::posix(INO), APPLICATION, *byte, *byte, true).expect("a reply").is_some();
+        (0..300).filter(is_locked).collect()
+    }
+
+    #[test]
+    fn a_shared_lock_joins_an_exclusive_one_and_outlasts_it() {
+        let client = PosixClient::local();
+        let source = try_lock(&client, LockMode::Exclusive).expect("the first lock");
+        assert_eq!(locked_bytes(&client), [101, 201]);
+        assert!(try_lock(&client, LockMode::Exclusive).is_none());
+        let destination = try_lock(&client, LockMode::Shared).expect("a shared lock");
+        drop(source);
+        assert!(try_lock(&client, LockMode::Exclusive).is_none());
+        drop(destination);
+        assert!(locked_bytes(&client).is_empty());
+    }
+
+    #[test]
+    fn either_byte_refuses_an_exclusive_lock_which_then_leaves_nothing() {
+        for byte in [101, 201] {
+            let client = PosixClient::local();
+            client.setlk(&lock_names::posix(INO), APPLICATION, byte, byte, false, false, 1).expect("the lock of QEMU");
+            assert!(try_lock(&client, LockMode::Exclusive).is_none());
+            assert!(locked_bytes(&client).is_empty());
+        }
+    }
+
+    #[test]
+    fn exactly_one_of_several_racing_requests_wins() {
+        let client = PosixClient::local();
+        let start = Barrier::new(4);
+        let race = || {
+            start.wait();
+            try_lock(&client, LockMode::Exclusive)
+        };
+        for _ in 0..50 {
+            let locks = std::thread::scope(|scope| [(); 4].map(|()| scope.spawn(race)).map(|thread| thread.join().expect("no panic")));
+            assert_eq!(locks.iter().flatten().count(), 1);
+        }
+    }
+
+    #[test]
+    fn a_slot_keeps_its_lock_until_it_is_closed() {
+        let client = PosixClient::local();
+        let slot = LockSlot::default();
+        for lock in [Some(LockMode::Exclusive), None, Some(LockMode::Shared)] {
+            slot.keep(lock.and_then(|mode| try_lock(&client, mode))).expect("an open slot");
+            assert!(slot.is_locked());
+            assert_eq!(locked_bytes(&client), [101, 201]);
+        }
+        slot.close();
+        assert!(matches!(slot.keep(try_lock(&client, LockMode::Exclusive)), Err(AttachError::Detaching)));
+        assert!(!slot.is_locked() && locked_bytes(&client).is_empty());
+    }
+}
