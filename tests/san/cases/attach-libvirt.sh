@@ -26,6 +26,7 @@ route() {
 becomes_direct() { local i way; for ((i = 0; i < 30; i++)); do way=$(route "$1") || return; [ "$way" != "past Luna" ] || return 0; done; return 1; }
 detached() { local device; device=$(luna attach --show "$1/vm1.raw") && [ -z "$device" ]; }
 nothing_left() { no_device && ! compgen -G '/dev/luna/*' && ! compgen -G '/run/luna/libvirt/*'; }
+locks_file() { flock --nonblock "$1" true; }
 
 install_packages
 mount_both
@@ -42,6 +43,32 @@ is "  but has not looked into it or its parts" "\[1\]" bash -c 'udevadm info --e
 is "detach" "\[0\]" luna detach "$D"
 is "  removes all nodes" "\[0\]" soon no_device
 
+IN_USE='the image is in use.*\[1\]'
+E=/srv/vms/ext4.raw
+D=$(luna attach $E)
+exec {open}<"$D"
+is "an open device without a lock gets no exclusive one" "is in use; stop.*\[1\]" luna attach --lock exclusive $E
+exec {open}<&-
+is "  which leaves the image unlocked" "\[0\]" soon locks_file /mnt/h2/ext4.raw
+is "a closed one does" "\[0\]" luna attach --lock exclusive $E
+is "  but only once" "$IN_USE" luna attach --lock exclusive $E
+is "  the device keeps its mode" "already attached without --bypass-writes.*\[0\]" luna attach --bypass-writes $E
+truncate -s 16M $E
+is "  it grows" "\[0\]" luna attach $E
+is "  and stays locked" "$IN_USE" luna attach --lock exclusive /mnt/h2/ext4.raw
+is "  also against the flock of an earlier hook" "\[1\]" locks_file /mnt/h2/ext4.raw
+must luna detach $E
+luna attach --lock exclusive --bypass-writes $E >/run/race-1 2>&1 &
+racer=$!
+luna attach --lock exclusive --bypass-writes /mnt/h2/ext4.raw >/run/race-2 2>&1
+wait $racer
+D=$(grep -h ^/dev/mapper/ /run/race-?)
+is "one of two racing hosts wins" "^1 \[0\]" grep -c . <<<"$D"
+[[ $(</run/race-1) == "$D"* ]] || E=/mnt/h2/ext4.raw
+is "  a user who does not accept its mode is refused" "already attached with --bypass-writes.*\[1\]" luna attach --lock shared $E
+must luna detach "$D"
+is "  the lock ends with the attachment" "\[0\]" soon locks_file /mnt/h2/ext4.raw
+
 start_a
 start_b
 must make_disk
@@ -54,7 +81,7 @@ cat >/run/vm1.xml <<END
   <features><acpi/></features>
   <devices>
     <disk type='block' device='disk'>
-      <driver name='qemu' type='raw' cache='none' io='native' discard='unmap' error_policy='stop' rerror_policy='stop'/>
+      <driver name='qemu' type='raw' cache='none' io='native' error_policy='stop' rerror_policy='stop'/>
       <source dev='/dev/luna$F'/>
       <target dev='vda' bus='virtio'/>
     </disk>
@@ -67,18 +94,24 @@ is "the hook refuses the page cache" "write cache='none'.*\[1\]" a create /run/c
 must a define /run/vm1.xml
 must a start vm1
 is "the writes of the guest go past Luna" "\[0\]" becomes_direct /srv/vms
-is "  and the status says so" "vm1.raw as /dev/mapper/luna-.*active, kernel bypass" luna status /srv/vms
-is "a second start is refused" "vm1.raw is in use.*\[1\]" b create /run/vm1.xml
+is "  and the status says so" "vm1.raw as /dev/mapper/luna-.*--bypass-writes.*locked, active, kernel bypass" luna status /srv/vms
+is "a second start is refused" "$IN_USE" b create /run/vm1.xml
 is "  also with the file as the disk" "Failed to get .* lock.*\[1\]" qemu-io -f raw -c 'write 60M 4k' /mnt/h2/vm1.raw
+sed '/<uuid>/d; s/<name>vm1/<name>vm2/' /run/vm1.xml >/run/vm2.xml
+is "  and under another name on the same host" "$IN_USE" a create /run/vm2.xml
+is "qemu-img can read it with -U" "\[0\]" qemu-img dd -U -f raw bs=4k count=1 if=/mnt/h2/vm1.raw of=/run/copy
+must a migrate --offline --persistent vm1 "$B"
+is "an offline migration keeps the mark" "luna:incoming" b dumpxml vm1
+is "  but a start after it is refused" "$IN_USE" b start vm1
 must a suspend vm1
-is "  and while the first one is paused" "vm1.raw is in use.*\[1\]" b create /run/vm1.xml
+is "a second start is refused while the first one is paused" "$IN_USE" b create /run/vm1.xml
 must a resume vm1
 is "  which leaves no device there" "\[0\]" soon detached /mnt/h2
 
 is "migration" "\[0\]" a migrate --live --persistent --undefinesource vm1 "$B" tcp://127.0.0.1
 is "  the old host has no device" "\[0\]" soon detached /srv/vms
 is "  the writes go past Luna on the new one" "\[0\]" becomes_direct /mnt/h2
-is "  the lock has moved too" "vm1.raw is in use.*\[1\]" a create /run/vm1.xml
+is "  the lock has moved too" "$IN_USE" a create /run/vm1.xml
 is "and back" "\[0\]" b migrate --live --persistent --undefinesource vm1 "$A" tcp://127.0.0.1
 is "  past Luna" "\[0\]" becomes_direct /srv/vms
 
@@ -107,6 +140,30 @@ is "start after it" "\[0\]" a start vm1
 is "  the guest writes" "\[0\]" route /srv/vms
 must a destroy vm1
 is "  it was the second boot of this content" "^2 [0-9]+ \[0\]" shown written $F
+
+must a start vm1
+must a migrate --live vm1 "$B" tcp://127.0.0.1
+b dumpxml vm1 >/run/migrated.xml
+is "a migrated VM keeps the mark" "\[0\]" grep -q luna:incoming /run/migrated.xml
+must b save vm1 /run/vm1.saved
+must a start vm1
+is "  but its saved state does not count as a migration" "$IN_USE" b restore /run/vm1.saved
+is "  nor does a copy of its XML" "$IN_USE" b create /run/migrated.xml
+must b define /run/migrated.xml
+is "  nor a definition made from it" "$IN_USE" b start vm1
+is "  which does not hinder a migration" "\[0\]" a migrate --live vm1 "$B" tcp://127.0.0.1
+must b managedsave vm1
+must a start vm1
+is "  nor does a managed save count" "$IN_USE" b start vm1
+kill "$(</run/a.pid)"
+must soon test ! -e /run/a.pid
+libvirtd --pid-file /run/a.pid >>/out/libvirtd-a.log 2>&1 &
+must soon a version
+is "the VM survives a restart of libvirt" "running" a domstate vm1
+is "  and so does its lock" "$IN_USE" b start vm1
+must a destroy vm1
+is "the saved VM starts once the image is free" "\[0\]" b start vm1
+must b destroy vm1
 
 end_b
 is "umount h1, while libvirt runs" "\[0\]" luna umount /srv/vms
