@@ -281,6 +281,8 @@ pub struct AttachedDisk {
     pub bypass_writes: bool,
     /// For how long its direct mapping has been about to end. Other hosts and processes that need the image wait for that.
     pub revoking_ms: Option<u64>,
+    /// The attachment holds the lock of `--lock`.
+    pub locked: bool,
 }
 
 /// A disk that several hosts write.

@@ -18,6 +18,7 @@ use crate::disks::loop_path::LoopPath;
 use crate::disks::lun_access::LunAccess;
 use crate::disks::pace::{Outcome, Pacer, Sample, Step};
 use crate::disks::route::{Bypass, Permit, Route, StepError};
+use crate::disks::write_lock::LockSlot;
 use luna_control::status;
 use luna_fs::file::{AttachedFile, OpenFile};
 use luna_fs::mount::Fs;
@@ -80,6 +81,7 @@ pub(crate) struct AttachedDisk {
     wanted_since: Mutex<Option<Instant>>,
     /// A thread is running [`Self::revoke`].
     pub(crate) is_revoking: AtomicBool,
+    pub(crate) write_lock: LockSlot,
 }
 
 impl AttachedDisk {
@@ -118,6 +120,7 @@ impl AttachedDisk {
             uses_lun: false.into(),
             wanted_since: Mutex::default(),
             is_revoking: false.into(),
+            write_lock: LockSlot::default(),
         })
     }
 
@@ -150,6 +153,7 @@ impl AttachedDisk {
             why_slow: mount_obstacle.map(str::to_owned).or_else(|| self.obstacle()),
             bypass_writes: self.bypass_writes,
             revoking_ms: self.wanted_since.lock().map(|since| since.elapsed().as_millis() as u64),
+            locked: self.write_lock.is_locked(),
         }
     }
 
@@ -349,6 +353,7 @@ impl AttachedDisk {
         self.base.device.remove_when_closed();
         resources.loop_path = None;
         if let Some(file) = resources.file.take() {
+            self.write_lock.close();
             fs.close_file(file);
             tracing::info!(path = self.path, "detached an image");
         }

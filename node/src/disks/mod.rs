@@ -16,6 +16,7 @@
 //! | `lun_access` | lets device-mapper use the LUNs |
 //! | `guest_device` | the devices that last as long as the attachment |
 //! | `doorbell` | wakes the watcher thread |
+//! | `write_lock` | keeps a second writer away from an attached image |
 //! | `error` | the errors of all of these |
 //!
 //! The commands and the watcher thread are in `commands::attach`.
@@ -32,3 +33,4 @@ pub(crate) mod pace;
 pub mod placement;
 pub mod route;
 pub(crate) mod table;
+pub(crate) mod write_lock;
