@@ -25,7 +25,8 @@ run_case thin -n 1 -s 4G
 for name in late-write one-path faults attach power-loss repairs trouble no-reservations removed; do
     run_case $name -s 2G
 done
-for name in attach-thin attach-two attach-paths attach-killed; do
+run_case attach-qemu -n 1 -s 2G
+for name in attach-thin attach-revoke attach-two attach-paths attach-killed; do
     SAN_moves=12 SAN_stay=5 run_case $name -s 8G
 done
 SAN_features=0 run_case faults -s 2G

@@ -20,6 +20,14 @@ SAN_rounds=20 run_case power-loss -n 2 -s 16G
 for name in attach-thin attach-two attach-paths attach-killed attach-libvirt removed; do
     SAN_rounds=20 run_case $name -n 2 -s 8G
 done
+run_case attach-qemu -n 1 -s 2G
+run_case attach-new-path -n 1 -s 2G
+for name in attach-two attach-paths attach-killed; do
+    SAN_luns=2 SAN_moves=20 run_case $name -n 2 -s 4G
+done
+SAN_luns=2 SAN_attached=1 run_case late-write -n 2 -s 4G
+SAN_luns=2 SAN_attached=1 run_case faults -n 2 -s 4G
+SAN_luns=2 run_case attach-linear -n 3 -s 4G
 SAN_rounds=20 run_case demo -n 1 -s 8G
 SAN_rounds=20 run_case together -n 3 -s 8G
 SAN_rounds=20 run_case attach-many -n 1 -s 8G -m 1280M

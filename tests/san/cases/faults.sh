@@ -4,9 +4,21 @@
 #   SAN_times=5,20,60,300 san.sh run -n 2 -s 16G cases/faults.sh     long
 #   SAN_pause=20 ...                 milliseconds between two writes, if other programs need the machine
 #   SAN_features=0 san.sh run ...    without queue_if_no_path: the kernel returns errors when the last path has failed
+#   SAN_attached=1 ...               the programs write to attached images, with kernel bypass
 . check
+. disks
 writers=()
-writer() { load write "/mnt/$1/disk-$1" "/run/state-$1" "${SAN_pause:-0}" 2>>"/run/errors-$1" & writers+=($!); }
+# disk HOST: what its program writes to
+disk() {
+    [ -n "${SAN_attached:-}" ] || { echo "/mnt/$1/disk-$1"; return; }
+    [ -e "/mnt/$1/disk-$1" ] || head -c 8M /dev/zero >"/mnt/$1/disk-$1"
+    luna attach --bypass-writes "/mnt/$1/disk-$1"
+}
+writer() {
+    local path; path=$(disk "$1")
+    [ -z "${SAN_attached:-}" ] || is "  $1 has kernel bypass" "\[0\]" soon direct "$path"
+    load write "$path" "/run/state-$1" "${SAN_pause:-0}" 2>>"/run/errors-$1" & writers+=($!)
+}
 begin() { writers=(); for ((n = 1; n <= SAN_hosts; n++)); do writer h$n; done; sleep 1; }
 count() { od -An -tu8 -N8 "/run/state-$1" | tr -d ' '; }
 # Waits until every writer has made progress, at most 60 s.

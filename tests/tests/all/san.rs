@@ -99,9 +99,21 @@ fn the_kernel_serves_an_attached_disk_while_others_change_its_file() -> Result {
     case(2, "attach", &[("SAN_size", "8G")])
 }
 
+/// The volume is striped over two LUNs.
 #[test]
 fn a_thin_attached_disk_has_snapshots_under_load() -> Result {
-    case(2, "attach-thin", &[("SAN_size", "8G"), ("SAN_rounds", "2")])
+    case(2, "attach-thin", &[("SAN_size", "4G"), ("SAN_rounds", "2"), ("SAN_luns", "2")])
+}
+
+/// `make san` also runs the other I/O engines, and a newer kernel.
+#[test]
+fn qemu_uses_attached_images_with_io_uring() -> Result {
+    case(1, "attach-qemu", &[("SAN_size", "2G"), ("SAN_engines", "io_uring")])
+}
+
+#[test]
+fn nothing_on_the_host_holds_up_a_direct_mapping() -> Result {
+    case(2, "attach-revoke", &[("SAN_size", "2G")])
 }
 
 #[test]
