@@ -4,34 +4,46 @@
 #   tests/san/long.sh [SECONDS,...]     how long each fault lasts; by default 5,20,60,300
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-export SAN=$PWD/target/san SAN_luna=$PWD/target/release/luna
+export SAN_luna=${SAN_luna:-$PWD/target/release/luna}
+cases=tests/san/cases
 
-# run_case NAME OPTION...
-run_case() { tests/san/san.sh run "${@:2}" "tests/san/cases/$1.sh"; }
+# These cases mostly wait, so they run beside the others. Multipath queues I/O while all paths are down (SAN_features=1), or returns errors.
+waiting_cases() {
+    for queues in 1 0; do
+        echo "SAN_pause=20 SAN_features=$queues SAN_times=$1 san -n 2 -s 16G $cases/faults.sh"
+    done
+}
 
-# with multipath that queues I/O while all paths are down, and with multipath that returns errors
-for queues in 1 0; do
-    SAN_features=$queues SAN_times=${1:-5,20,60,300} run_case faults -n 2 -s 16G
-done
-SAN_killed=1 run_case late-write -n 2 -s 16G
-SAN_attached=1 run_case late-write -n 2 -s 16G
-SAN_killed=1 SAN_attached=1 run_case late-write -n 2 -s 16G
-SAN_rounds=20 run_case power-loss -n 2 -s 16G
-for name in attach-thin attach-two attach-paths attach-killed attach-libvirt removed; do
-    SAN_rounds=20 run_case $name -n 2 -s 8G
-done
-run_case attach-qemu -n 1 -s 2G
-run_case attach-new-path -n 1 -s 2G
-for name in attach-two attach-paths attach-killed; do
-    SAN_luns=2 SAN_moves=20 run_case $name -n 2 -s 4G
-done
-SAN_luns=2 SAN_attached=1 run_case late-write -n 2 -s 4G
-SAN_luns=2 SAN_attached=1 run_case faults -n 2 -s 4G
-SAN_luns=2 run_case attach-linear -n 3 -s 4G
-SAN_rounds=20 run_case demo -n 1 -s 8G
-SAN_rounds=20 run_case together -n 3 -s 8G
-SAN_rounds=20 run_case attach-many -n 1 -s 8G -m 1280M
-SAN_nbd='' run_case attach-linear -n 3 -s 8G
-SAN_nbd='' run_case attach-soak -n 3 -s 8G
-SAN_nbd=1 run_case attach-soak -n 3 -s 8G
-tests/nextest.sh run --run-ignored only -E 'test(/^san::a_machine_that_leaves_vmware/)'
+other_cases() {
+    local name
+    echo "SAN_rounds=20 san -n 2 -s 16G $cases/power-loss.sh"
+    for name in attach-thin attach-two attach-paths attach-killed attach-libvirt removed; do
+        echo "SAN_rounds=20 san -n 2 -s 8G $cases/$name.sh"
+    done
+    for name in attach-two attach-paths attach-killed; do
+        echo "SAN_luns=2 SAN_moves=20 san -n 2 -s 4G $cases/$name.sh"
+    done
+    cat <<LIST
+SAN_luns=2 SAN_attached=1 SAN_pause=20 san -n 2 -s 4G $cases/faults.sh
+SAN_luns=2 SAN_attached=1 san -n 2 -s 4G $cases/late-write.sh
+SAN_luns=2 san -n 3 -s 4G $cases/attach-linear.sh
+san -n 3 -s 8G $cases/attach-linear.sh
+san -n 3 -s 8G $cases/attach-soak.sh
+SAN_nbd=1 san -n 3 -s 8G $cases/attach-soak.sh
+SAN_rounds=20 san -n 1 -s 8G $cases/demo.sh
+SAN_rounds=20 san -n 3 -s 8G $cases/together.sh
+SAN_killed=1 san -n 2 -s 16G $cases/late-write.sh
+SAN_attached=1 san -n 2 -s 16G $cases/late-write.sh
+SAN_killed=1 SAN_attached=1 san -n 2 -s 16G $cases/late-write.sh
+san -n 1 -s 8G -m 1280M $cases/attach-many.sh
+san -n 1 -s 2G $cases/attach-qemu.sh
+san -n 1 -s 2G $cases/attach-new-path.sh
+LIST
+}
+
+status=0
+waiting_cases "${1:-5,20,60,300}" | tests/san/cases.sh 2 &
+other_cases | tests/san/cases.sh "$(nproc)" || status=1
+tests/nextest.sh run --run-ignored only -E 'test(/^san::a_machine_that_leaves_vmware/)' || status=1
+wait $! || status=1
+exit $status
