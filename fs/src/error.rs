@@ -154,8 +154,8 @@ pub enum FsError {
     /// EIO: this host has withdrawn.
     #[error("this host has withdrawn from the volume: {0}; unmount and mount again")]
     Withdrawn(String),
-    /// EROFS.
-    #[error("mounted read-only")]
+    /// EROFS. Applications such as losetup(8) retry read-only after this error, but not after EPERM.
+    #[error("a snapshot is read-only; clone it to get a writable image")]
     ReadOnly,
 }
 

@@ -49,7 +49,7 @@ impl Disks {
                 let new: Vec<(u64, Pair, String)> = new.collect();
                 fs.snapshot(&new.iter().map(|(disk, new, _)| (*disk, new.ino)).collect::<Vec<_>>()).expect("snapshot");
                 for (_, new, name) in new {
-                    assert!(matches!(fs.open_wait(new.ino, libc::O_RDWR), Err(FsError::Permission)), "a snapshot is open for writing");
+                    assert!(matches!(fs.open_wait(new.ino, libc::O_RDWR), Err(FsError::ReadOnly)), "a snapshot is open for writing");
                     self.snapshots.push((name, new));
                 }
             }

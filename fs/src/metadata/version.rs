@@ -60,7 +60,7 @@ impl Version {
 
     /// Fails if the extents must not change.
     pub(crate) fn check_writable(&self) -> Step<()> {
-        if self.is_frozen && !self.is_dying { Err(FsError::Permission.into()) } else { Ok(()) }
+        if self.is_frozen && !self.is_dying { Err(FsError::ReadOnly.into()) } else { Ok(()) }
     }
 
     fn list_block(&self, block: BlockNo) -> Fetch {

@@ -27,7 +27,7 @@ impl Fs {
         }
         if how.write && inode.is_frozen.load(Ordering::Acquire) {
             self.remove_open(inode);
-            return Err(FsError::Permission);
+            return Err(FsError::ReadOnly);
         }
         if how.can_map_writable() && !inode.pages.try_add_mapper() {
             if wait == Wait::No {

@@ -2,8 +2,8 @@
 
 use anyhow::{Context, ensure};
 use luna_tests::creds::become_user;
-use luna_tests::{Cluster, Result, Setup, io, luna_bin, wait_until};
-use rustix::fs::{FallocateFlags, XattrFlags, fallocate, getxattr, setxattr, statvfs};
+use luna_tests::{Cluster, Result, Setup, io, luna_bin, tool, wait_until};
+use rustix::fs::{FallocateFlags, OFlags, XattrFlags, fallocate, getxattr, setxattr, statvfs};
 use rustix::io::Errno;
 use rustix::process::Signal;
 use std::collections::BTreeSet;
@@ -614,4 +614,32 @@ fn work_until_killed(c: &Cluster, host: usize, round: usize, blocks: &mut [u64])
         }
     }
     Ok((made, removed, None))
+}
+
+/// Proxmox VE backs up a container through a loop device on its snapshot, and does not ask for a read-only one. losetup(8) retries read-only
+/// only after EROFS or EACCES.
+#[test]
+fn a_snapshot_refuses_changes_like_a_read_only_file_system() -> Result {
+    let c = Cluster::with("versions-erofs", Setup { hosts: 1, ..Setup::default() })?;
+    let image = names(&c, 0, "image");
+    let snapshot = names(&c, 0, "image@backup");
+    let content = vec![7; 1 << 20];
+    fs::write(&image, &content)?;
+    c.luna(&["snapshot", "--name", "backup", &image])?.ok("snapshot")?;
+    // O_TRUNC on a read-only handle reaches the daemon as truncate(2) does.
+    for flags in [OFlags::WRONLY, OFlags::RDWR, OFlags::WRONLY | OFlags::APPEND | OFlags::CREATE, OFlags::RDONLY | OFlags::TRUNC] {
+        let opened = rustix::fs::open(&snapshot, flags, rustix::fs::Mode::empty()).map(drop);
+        ensure!(opened == Err(Errno::ROFS), "open with {flags:?}: {opened:?}");
+    }
+    if fs::File::options().write(true).open("/dev/loop-control").is_ok() {
+        let device = tool("losetup", &["--find", "--show", &snapshot])?;
+        let is_read_only = tool("blockdev", &["--getro", device.trim()]);
+        let read = fs::read(device.trim());
+        tool("losetup", &["--detach", device.trim()])?;
+        ensure!(is_read_only?.trim() == "1" && read? == content, "the loop device is writable or has other data");
+    } else {
+        luna_prerequisite::missing("a loop device", luna_prerequisite::RUN_AS_ROOT);
+    }
+    ensure!(fs::read(&snapshot)? == content, "the snapshot has changed");
+    c.finish()
 }

@@ -369,7 +369,7 @@ pub(super) fn sync(fs: &Arc<Fs>, o: Op, how: Sync) -> Result<bool, FsError> {
     if mode & op::S_IFMT == op::S_IFREG {
         let synced = match with_file(fs, path, libc::O_RDWR, |f| fs.fsync(f)) {
             // a snapshot
-            Err(FsError::Permission) => with_file(fs, path, libc::O_RDONLY, |f| fs.fsync(f)),
+            Err(FsError::ReadOnly) => with_file(fs, path, libc::O_RDONLY, |f| fs.fsync(f)),
             other => other,
         };
         synced.map(|()| true)

@@ -166,7 +166,7 @@ impl GuestContext {
         let session = self.id();
         let file = match self.fs.open_wait(ino, flags) {
             Ok(f) => f,
-            Err(FsError::Permission) if flags & libc::O_ACCMODE != libc::O_RDONLY => {
+            Err(FsError::ReadOnly) if flags & libc::O_ACCMODE != libc::O_RDONLY => {
                 self.report(JobReport::Version(VersionReport::NotOpened(ino)));
                 return self.session(ino, flags & !libc::O_ACCMODE, calls);
             }
@@ -191,7 +191,7 @@ impl GuestContext {
         let (id, ino, fs) = (self.id(), file.ino(), &self.fs);
         let end = |happened: bool| self.report(JobReport::End(id, happened, newest(fs, ino)));
         let failed = |e: &FsError| match e {
-            FsError::Permission => self.report(JobReport::Version(VersionReport::NotChanged(id))),
+            FsError::ReadOnly => self.report(JobReport::Version(VersionReport::NotChanged(id))),
             e => _ = self.errno(&(c, ino), e),
         };
         match *c {
