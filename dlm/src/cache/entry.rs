@@ -56,6 +56,8 @@ pub(super) enum RequestKind {
     Queue,
     /// Deny the request if another host uses the name.
     NoQueue,
+    /// Like `NoQueue`, but the holds of this host stay, and its callers keep the granted mode meanwhile.
+    Upgrade,
     /// A read that must not disturb a writer: request PR with `noqueue`; if that is denied, request CR.
     Read,
     /// A read whose request for PR was denied.
@@ -379,11 +381,12 @@ impl<W> EntryState<W> {
                 self.serve_waiters(entry, wakes);
                 continue;
             }
-            entry.set_fast_path(Mode::Nl, true);
+            let is_upgrade = first.kind == RequestKind::Upgrade;
+            entry.set_fast_path(if is_upgrade { self.granted } else { Mode::Nl }, !is_upgrade);
             if self.requested.is_some() {
                 return Step::Done;
             }
-            if entry.live() > 0 {
+            if !is_upgrade && entry.live() > 0 {
                 if first.kind == RequestKind::NoQueue {
                     wakes.extend(self.waiters.pop_front().map(|w| (w.waker, w.mode, Err(LockError::WouldBlock))));
                     continue;
@@ -392,7 +395,7 @@ impl<W> EntryState<W> {
             }
             let (mode, noqueue) = match first.kind {
                 RequestKind::Read => (self.granted.join(Mode::Pr), true),
-                kind => (self.granted.join(first.mode), kind == RequestKind::NoQueue),
+                kind => (self.granted.join(first.mode), is_upgrade || kind == RequestKind::NoQueue),
             };
             self.requested = Some((mode, noqueue));
             return Step::Request { mode, noqueue };

@@ -13,7 +13,7 @@
 //! - Waiters of a grant get their holds before the host downgrades again. So every transfer of a lock makes progress.
 //! - An upgrade first waits until all local holds are dropped; new callers queue. So a host can always downgrade, even
 //!   while its own request is queued. **A thread that has a PR hold and waits for EX on the same name waits for itself:
-//!   drop the PR hold first.**
+//!   drop the PR hold first.** Only [`LockCache::try_upgrade`] keeps the holds: its request is never queued.
 //!
 //! | event | cached lock is sufficient | what happens |
 //! |---|---|---|
@@ -419,6 +419,15 @@ impl LockCache {
     /// `WouldBlock`, `Withdrawn`.
     pub fn try_want(self: &Arc<Self>, name: &Name, mode: Mode) -> Result<Hold, LockError> {
         self.wait_for_hold(name, mode, RequestKind::NoQueue, Duration::MAX, &mut || {})
+    }
+
+    /// Like [`Self::try_want`] for EX, but the holds of this host do not prevent it, and no caller here waits because of
+    /// it. For background work on a name that may be in use without a pause.
+    ///
+    /// # Errors
+    /// `WouldBlock`, `Withdrawn`.
+    pub fn try_upgrade(self: &Arc<Self>, name: &Name) -> Result<Hold, LockError> {
+        self.wait_for_hold(name, Mode::Ex, RequestKind::Upgrade, Duration::MAX, &mut || {})
     }
 
     /// The manager granted `mode`.

@@ -51,6 +51,42 @@ fn an_upgrade_waits_for_local_holds_and_new_callers_queue() {
     assert_eq!(holds[0].mode(), Mode::Ex);
 }
 
+/// Passes each request to the test, which answers it.
+struct Requests(std::sync::mpsc::Sender<(Mode, bool)>);
+
+impl Requester for Requests {
+    fn lock(&self, _: Name, mode: Mode, noqueue: bool) {
+        self.0.send((mode, noqueue)).expect("the test receives");
+    }
+    fn release(&self, _: Name, _: Mode, _: Mode, _: Option<ValueBlock>) {}
+    fn busy(&self, _: Name, _: Mode) {}
+    fn failed(&self, reason: &str) {
+        panic!("{reason}");
+    }
+}
+
+#[test]
+fn a_tried_upgrade_disturbs_no_local_caller() {
+    let (sender, requests) = std::sync::mpsc::channel();
+    let cache = LockCache::new(Arc::new(Requests(sender)));
+    cache.granted(&name(1), Mode::Cw, ValueBlock::default());
+    let _permanent = cache.try_hold(&name(1), Mode::Cw).expect("granted");
+    for is_granted in [false, true] {
+        std::thread::scope(|scope| {
+            let upgrade = scope.spawn(|| cache.try_upgrade(&name(1)).map(|hold| hold.mode()));
+            assert_eq!(requests.recv(), Ok((Mode::Ex, true)));
+            let is_available = cache.try_hold(&name(1), Mode::Cw).is_some();
+            if is_granted {
+                cache.granted(&name(1), Mode::Ex, ValueBlock::default());
+            } else {
+                cache.denied(&name(1), Mode::Ex);
+            }
+            assert!(is_available, "a caller has to wait for the reply of the manager");
+            assert_eq!(upgrade.join().expect("joins").ok(), is_granted.then_some(Mode::Ex));
+        });
+    }
+}
+
 #[test]
 fn shrink_releases_idle_locks_and_keeps_used_ones() {
     let cache = LockCache::local();
