@@ -122,25 +122,29 @@ fn direct_writers_of_one_file_send_no_messages() {
         f.write_all_at(one.bytes(), 0).expect("warm");
         f.write_all_at(one.bytes(), 8192).expect("warm");
     }
-    let before: Vec<_> = h.iter().map(Mounted::counts).collect();
-    std::thread::scope(|s| {
-        for (n, f) in files.iter().enumerate() {
-            let one = &one;
-            s.spawn(move || {
-                let mut back = Aligned::new(4096, 0);
-                for i in 0..300u64 {
-                    let at = ((i * 131 % 1024) * 2 + n as u64) * 4096;
-                    f.write_all_at(one.bytes(), at).expect("write");
-                    f.read_exact_at(back.bytes_mut(), at).expect("read");
-                    assert_eq!(back.bytes(), one.bytes());
-                }
-            });
-        }
-    });
-    for (m, before) in h.iter().zip(&before) {
-        let after = m.counts();
-        assert_eq!((after.lock_requests - before.lock_requests, after.transactions - before.transactions), (0, 0));
-    }
+    let is_silent = |_| {
+        let before: Vec<_> = h.iter().map(Mounted::counts).collect();
+        std::thread::scope(|s| {
+            for (n, f) in files.iter().enumerate() {
+                let one = &one;
+                s.spawn(move || {
+                    let mut back = Aligned::new(4096, 0);
+                    for i in 0..300u64 {
+                        let at = ((i * 131 % 1024) * 2 + n as u64) * 4096;
+                        f.write_all_at(one.bytes(), at).expect("write");
+                        f.read_exact_at(back.bytes_mut(), at).expect("read");
+                        assert_eq!(back.bytes(), one.bytes());
+                    }
+                });
+            }
+        });
+        h.iter()
+            .map(Mounted::counts)
+            .zip(before)
+            .all(|(after, before)| (after.lock_requests, after.transactions) == (before.lock_requests, before.transactions))
+    };
+    // Each host tries once in the background to store the time of its first write, which can disturb two passes.
+    assert!((0..5).any(is_silent), "overwrites cause lock requests or transactions");
     // the other host must see the time of an overwrite
     let old = h[1].dir.join("image").metadata().expect("stat").modified().expect("mtime");
     std::thread::sleep(Duration::from_millis(20));

@@ -147,6 +147,8 @@ fn a_steady_overwrite_runs_no_transaction() {
     let mut back = common::Aligned::new(4096, 0);
     f.write_all_at(one.bytes(), 4096).expect("warm");
     f.read_exact_at(back.bytes_mut(), 4096).expect("warm");
+    // The first background round after a write stores its time, and the next one does so only 30 s later.
+    m.fs.round(&mut luna_fs::mount::Rounds::default(), std::time::Duration::ZERO).expect("round");
     let before = m.counts();
     for i in 0..1000u64 {
         f.write_all_at(one.bytes(), (i * 7919 % 4096) * 4096).expect("overwrite");

@@ -42,6 +42,7 @@ impl AttachedFile {
         let hold = io.volume.locks.hold(file.inode.handle.name(), Mode::Cr).map_err(|e| FsError::Withdrawn(e.to_string()))?;
         // reads the limit of the disk
         io.map_from(&file.inode, &InodeAccess::Held(hold), 0)?;
+        file.inode.bypass.has_old_mtime.store(true, Relaxed);
         Ok(Self { io: Arc::clone(io), inode: Arc::clone(&file.inode), _counted: file.inode.bypass.attachments.add() })
     }
 

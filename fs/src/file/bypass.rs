@@ -2,7 +2,7 @@
 
 use crate::metadata::extent::{Run, RunKind};
 use luna_lun::{Turn, Waiter};
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Weak};
 
 /// Learns that inherited blocks get a new place.
@@ -19,6 +19,8 @@ pub(crate) struct Bypass {
     pub(super) passthroughs: Count,
     /// Flushes of a guest do not reach this process.
     pub(super) flush_bypasses: Count,
+    /// No write has stored a modification time since the file was attached.
+    pub(super) has_old_mtime: AtomicBool,
     /// Writes that were no overwrites, and ranges that were zeroed.
     pub(super) changes: AtomicU64,
     /// Holes that were punched.
@@ -57,6 +59,7 @@ impl Bypass {
             attachments: Count::default(),
             passthroughs: Count::default(),
             flush_bypasses: Count::default(),
+            has_old_mtime: AtomicBool::new(false),
             changes: AtomicU64::new(0),
             discards: AtomicU64::new(0),
             watchers: Turn::new(Vec::new(), waiter),

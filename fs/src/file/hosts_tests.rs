@@ -367,7 +367,7 @@ fn list_file(host: &Host, name: &str, ino: Ino) -> Attr {
 /// current times.
 #[test]
 fn reading_attributes_takes_no_lock_from_a_writer() {
-    let hosts = hosts(2, |_| None);
+    let hosts = quiet_hosts(2);
     let (writer, other) = (&hosts[0], &hosts[1]);
     let ino = create(writer, "disk");
     let f = open(writer, ino, libc::O_RDWR | libc::O_DIRECT);

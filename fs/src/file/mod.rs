@@ -73,6 +73,8 @@ mod first_write_tests;
 #[cfg(test)]
 mod hosts_tests;
 #[cfg(test)]
+mod mtime_tests;
+#[cfg(test)]
 mod passthrough_tests;
 #[cfg(test)]
 mod seek_tests;

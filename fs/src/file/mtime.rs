@@ -1,7 +1,12 @@
 //! Modification times of data writes, which reach the inode later; and work after the last close of a file.
 //!
-//! Invariant: a pending time is stored only if it is newer than the inode's change time. Otherwise it would replace a time that a program
-//! has set after the write. If a host fails, the times of overwrites without an fsync(2) are lost.
+//! Invariants:
+//! - A pending time is stored only if it is newer than the inode's change time. Otherwise it would replace a time that a program has set
+//!   after the write.
+//! - The background round stores a pending time at once, and then at most every [`STORE_INTERVAL`]. If a host fails, only the times since
+//!   then are lost.
+//! - Storing a time in the background neither waits for the transfers of this host nor delays them, and leaves the cached size and extents
+//!   valid. So it works under a `Passthrough`, and does not revoke it. It fails while another host uses the file.
 //!
 //! A pending time travels to the other hosts in the value block of the lock. Each change of the inode stores it (`Tx::change`).
 
@@ -9,7 +14,7 @@ use super::io::FileIo;
 use super::pages::InodeAccess;
 use crate::error::{FsError, Step};
 use crate::file::open_inode::{OpenInode, OpenInodeRef};
-use crate::metadata::transaction::{Effect, LockModes, Tx};
+use crate::metadata::transaction::{LockModes, Tx};
 use crate::metadata::{change_time, extent, inode, lock_names};
 use crate::volume::{Needs, RunResult, Wait, forget_groups};
 use luna_dlm::{Mode, ValueBlock};
@@ -21,6 +26,9 @@ use std::time::Duration;
 
 /// Extents freed per transaction.
 pub(super) const PUNCH_STEP: usize = 512;
+
+/// The longest time until a pending modification time is stored, and the shortest between two attempts for one file.
+const STORE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Whether the file has capabilities, which a write must remove.
 pub(crate) fn has_capability(tx: &mut Tx<'_>, ino: Ino, i: &Inode) -> Step<bool> {
@@ -49,7 +57,6 @@ fn store_mtime(tx: &mut Tx<'_>, ino: Ino, pending: i64) -> Step<()> {
     let now = tx.now_ns;
     if i.nlink > 0 && change_time::is_newer(pending, i.ctime_ns, now) {
         inode::update(tx, ino, |i| change_time::store_mtime(i, pending, now))?;
-        tx.effect(Effect::Inode(ino));
     }
     Ok(())
 }
@@ -124,21 +131,33 @@ impl FileIo {
         Ok(())
     }
 
-    /// Stores the modification time of a file that is open here and that no program writes any more. Takes EX from other hosts, on a worker
-    /// thread. The time is otherwise only in the value block of the lock, and lost when no host has the lock.
-    ///
-    /// Gives up if EX is not free: while a request waits, all other use of the file on this host waits behind it. If a failed host has the
-    /// lock, that would be until its recovery.
-    pub(crate) fn write_idle_mtime(self: &std::sync::Arc<Self>, inode: OpenInodeRef) {
-        let io = std::sync::Arc::clone(self);
-        self.pool.spawn(move || {
-            let name = lock_names::inode(inode.ino);
-            let Ok(hold) = io.volume.locks.try_want(&name, Mode::Ex) else { return };
-            let given = LockModes::from([(name, hold.mode())]);
-            if let Err(e) = io.write_mtime_with(&inode, &given, Needs::new(), Wait::Yes) {
-                tracing::debug!(ino = inode.ino, error = %e, "cannot store the modification time of an idle file");
-            }
-        });
+    /// Called once a second, with the time since the mount: stores the pending modification time, unless that was tried within the last
+    /// [`STORE_INTERVAL`]. Does not wait for other hosts.
+    pub(crate) fn write_mtime_if_due(self: &Arc<Self>, inode: OpenInodeRef, now: Duration) -> Result<(), FsError> {
+        if now < *inode.mtime_due.lock() {
+            return Ok(());
+        }
+        let has_ex = inode.handle.available_mode() == Mode::Ex;
+        if has_ex && !self.write_mtime(&inode, Wait::No)? {
+            return Ok(());
+        }
+        *inode.mtime_due.lock() = now + STORE_INTERVAL;
+        if !has_ex {
+            let io = Arc::clone(self);
+            self.pool.spawn(move || io.upgrade_and_write_mtime(&inode));
+        }
+        Ok(())
+    }
+
+    /// Gives up if another host uses the file: a queued request would revoke its direct mapping, and would stop all use of the file on this
+    /// host until it is granted. If a failed host has the lock, that would be until its recovery.
+    fn upgrade_and_write_mtime(&self, inode: &OpenInode) {
+        let name = lock_names::inode(inode.ino);
+        let Ok(hold) = self.volume.locks.try_upgrade(&name) else { return self.publish_mtime(inode) };
+        let given = LockModes::from([(name, hold.mode())]);
+        if let Err(e) = self.write_mtime_with(inode, &given, Needs::new(), Wait::Yes) {
+            tracing::debug!(ino = inode.ino, error = %e, "cannot store the modification time of an open file");
+        }
     }
 
     /// After the last close on this host: writes buffered appends, stores the modification time, and frees the blocks that were allocated in

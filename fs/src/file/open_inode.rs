@@ -28,6 +28,7 @@ use parking_lot::{Mutex, RwLock};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
+use std::time::Duration;
 
 /// Cached size and mapping of an inode.
 #[derive(Debug, Default)]
@@ -65,6 +66,8 @@ pub(crate) struct OpenInode {
     pub(crate) cache: RwLock<InodeCache>,
     /// Time of the newest data write that is not stored in the inode yet, in ns since 1970; 0: none.
     pub(crate) pending_mtime: AtomicI64,
+    /// The time since the mount from which the background round stores `pending_mtime` again.
+    pub(super) mtime_due: Mutex<Duration>,
     /// Written since the last background round.
     pub(crate) recently_written: AtomicBool,
     /// Marks the lock as in use while a program writes the file.
@@ -126,6 +129,7 @@ impl OpenInode {
             io_lock: Arc::new(IoLock::with_runtime(threads.clone())),
             cache: RwLock::default(),
             pending_mtime: AtomicI64::new(0),
+            mtime_due: Mutex::default(),
             recently_written: AtomicBool::new(false),
             pin: Mutex::default(),
             turns: Turns::default(),

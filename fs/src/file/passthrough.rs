@@ -66,6 +66,8 @@ impl Passthrough {
         self.inode.usage.add_passed(reads, writes);
         if writes[0] > 0 {
             self.inode.note_write(self.io.volume.now_ns());
+            // The periodic flush of the LUN runs only after writes that it knows of.
+            self.io.volume.note_data_write_of(self.inode.ino);
         }
     }
 }

@@ -12,13 +12,13 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-const BLOCKS: u64 = 40;
+pub(super) const BLOCKS: u64 = 40;
 
 const BLOCK: [u8; BLOCK_U64 as usize] = [7; BLOCK_U64 as usize];
 
 /// Notes the blocks that move.
 #[derive(Default)]
-struct Moves(Mutex<Vec<u64>>);
+pub(super) struct Moves(pub(super) Mutex<Vec<u64>>);
 
 impl MoveWatcher for Moves {
     fn before_move(&self, runs: &[Run]) {
@@ -26,37 +26,37 @@ impl MoveWatcher for Moves {
     }
 }
 
-fn create(host: &Host, name: &str) -> u64 {
+pub(super) fn create(host: &Host, name: &str) -> u64 {
     let root = host.fs.volume.sb().root_ino;
     host.fs.run(|tx| op::create(tx, root, name.as_bytes(), 0o644, 0, &Cred::default())).expect("create").ino
 }
 
 /// A thin file whose first block is written, open as the daemon opens an attached disk.
-fn disk(host: &Host) -> Arc<OpenFile> {
+pub(super) fn disk(host: &Host) -> Arc<OpenFile> {
     let file = open(host, create(host, "disk"));
     host.fs.ftruncate(&file, BLOCKS * BLOCK_U64).expect("truncate");
     write(host, &file, 0);
     file
 }
 
-fn write(host: &Host, file: &OpenFile, block: u64) {
+pub(super) fn write(host: &Host, file: &OpenFile, block: u64) {
     host.fs.pwrite(file, block * BLOCK_U64, &BLOCK, |_| ()).expect("write");
 }
 
-fn passthrough(host: &Host, file: &OpenFile) -> Passthrough {
+pub(super) fn passthrough(host: &Host, file: &OpenFile) -> Passthrough {
     let watcher: Arc<dyn MoveWatcher> = Arc::new(Moves::default());
     host.fs.attach(file).expect("attach").passthrough(&watcher).expect("access")
 }
 
-fn map_is_durable(host: &Host, file: &OpenFile) -> bool {
+pub(super) fn map_is_durable(host: &Host, file: &OpenFile) -> bool {
     host.fs.volume.last_change(&lock_names::inode(file.ino())).is_none_or(|seq| seq <= host.fs.volume.journal.durable())
 }
 
-fn open(host: &Host, ino: u64) -> Arc<OpenFile> {
+pub(super) fn open(host: &Host, ino: u64) -> Arc<OpenFile> {
     host.fs.open(ino, OpenMode::from_flags(libc::O_WRONLY | libc::O_DIRECT), Wait::Yes).expect("open").expect("waited")
 }
 
-fn until(what: &str, mut is_true: impl FnMut() -> bool) {
+pub(super) fn until(what: &str, mut is_true: impl FnMut() -> bool) {
     let begun = Instant::now();
     while !is_true() {
         assert!(begun.elapsed() < Duration::from_secs(20), "{what}");

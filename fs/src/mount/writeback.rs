@@ -24,7 +24,7 @@ pub struct Rounds {
 const FLUSH_EVERY: Duration = Duration::from_secs(5);
 /// Longest time that metadata stays dirty.
 const WRITE_BACK_EVERY: Duration = Duration::from_secs(5);
-/// Longest time until a pending modification time is stored.
+/// Longest time until hosts that share a file exchange their modification times.
 const TIMES_EVERY: Duration = Duration::from_secs(30);
 /// Names kept in the lock cache.
 const LOCK_NAMES: usize = 12_288;
@@ -68,21 +68,7 @@ impl Fs {
             }
         }
         self.sweep_rest();
-        if now.saturating_sub(r.last_times) >= TIMES_EVERY {
-            r.last_times = now;
-            for n in self.inodes.all() {
-                let is_idle = n.pin.lock().is_none() && n.pending_mtime.load(Ordering::Acquire) != 0;
-                if n.handle.available_mode() == Mode::Ex {
-                    self.io.write_mtime(&n, Wait::No)?;
-                } else if is_idle && let Some(inode) = self.inodes.get_used(n.ino) {
-                    self.io.write_idle_mtime(inode);
-                } else {
-                    self.io.publish_mtime(&n);
-                    // other hosts may write the file, too: release the lock, so that the next stat gets their times
-                    n.handle.release_after_use();
-                }
-            }
-        }
+        self.update_times(r, now)?;
         v.journal.store_damage().map_err(|e| v.journal_failed(&e))?;
         let running = v.journal.running();
         v.journal.flush_to(running).map_err(|e| v.journal_failed(&e))?;
@@ -101,6 +87,27 @@ impl Fs {
         self.reclaim_soon();
         v.meta.lock().evict(CACHE_BLOCKS);
         v.locks.shrink(LOCK_NAMES);
+        Ok(())
+    }
+
+    /// Stores pending modification times, and exchanges them with the other hosts that use the same files.
+    fn update_times(&self, r: &mut Rounds, now: Duration) -> Result<(), FsError> {
+        let is_exchange_due = now.saturating_sub(r.last_times) >= TIMES_EVERY;
+        if is_exchange_due {
+            r.last_times = now;
+        }
+        for n in self.inodes.all() {
+            let is_pending = n.pending_mtime.load(Ordering::Acquire) != 0;
+            let is_idle = is_pending && n.pin.lock().is_none();
+            if is_exchange_due && !is_idle && n.handle.available_mode() != Mode::Ex {
+                self.io.publish_mtime(&n);
+                // other hosts may write the file, too: release the lock, so that the next stat gets their times
+                n.handle.release_after_use();
+            }
+            if is_pending && let Some(inode) = self.inodes.get_used(n.ino) {
+                self.io.write_mtime_if_due(inode, now)?;
+            }
+        }
         Ok(())
     }
 

@@ -1,18 +1,39 @@
 //! Writes to an attached image. With kernel bypass, the guest's flushes may not reach the daemon (`FlushBypass`). In that case, a write that
 //! changes the extent map is acknowledged only when the change is durable.
+//!
+//! Invariant: a new modification time is durable before the first write of an attachment changes any data. Otherwise a backup that compares
+//! times would skip the image after a crash.
 
 use super::pending::{BoxedReply, WriteReply};
+use crate::error::FsError;
 use crate::file::io::FileIo;
 use crate::file::open_inode::OpenInode;
+use crate::file::pages::InodeAccess;
+use crate::metadata::change_time::stamp;
+use crate::metadata::inode;
 use crate::metadata::rule::Rule;
+use crate::volume::Wait;
 use luna_journal::Sequence;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 impl FileIo {
     /// The journal batch that a change of the file must wait for before its reply.
     pub(in crate::file) fn awaited_for_guest(&self, inode: &OpenInode) -> Option<Sequence> {
         let seq = inode.bypass.flush_bypasses.has_any().then(|| self.last_change_to_sync(inode)).flatten();
         seq.filter(|_| !self.disabled.contains(Rule::JournalBeforeGuestReply))
+    }
+
+    /// Stores the current time as the modification time, and waits for the journal. The caller holds EX.
+    pub(super) fn store_first_mtime(&self, inode: &OpenInode, access: &InodeAccess) -> Result<(), FsError> {
+        let ran = self.transact(inode, access, Wait::Yes, |tx| {
+            let now = tx.now_ns;
+            inode::update(tx, inode.ino, |i| i.mtime_ns = stamp(i, now))
+        })?;
+        let ((), seq) = ran.ok_or(FsError::WouldBlock)?;
+        self.volume.sync_records_to(seq)?;
+        inode.bypass.has_old_mtime.store(false, Ordering::Release);
+        Ok(())
     }
 
     /// Wraps the reply of a write to an attached image, so that it waits for the journal if necessary.

@@ -74,6 +74,7 @@ impl FileIo {
             allows_concurrent_writers,
             has_whole_sectors,
             unbatched: false,
+            is_attached: !is_writeback && file.inode.bypass.attachments.has_any(),
         };
         let data = WriteData::Request(data);
         if is_writeback {
@@ -82,7 +83,7 @@ impl FileIo {
         if !allows_concurrent_writers {
             file.inode.turns.note_write();
         }
-        if file.inode.bypass.attachments.has_any() {
+        if request.is_attached {
             return self.start(&file.inode, PendingWrite { request, data, reply: self.reply_for_guest(&file.inode, reply) });
         }
         self.start(&file.inode, PendingWrite { request, data, reply });
@@ -186,6 +187,12 @@ impl FileIo {
         let needs_journal = &|| request.sync && self.last_change_to_sync(inode).is_some();
         let plan =
             plan(request, &Known { stage, mode, had_pages, mapping: locked_mapping.as_ref().map(|(_, mapping)| mapping), needs_journal });
+        if request.is_attached && plan != Plan::Later && inode.bypass.has_old_mtime.load(Ordering::Acquire) {
+            if stage != Stage::Worker || mode != Mode::Ex {
+                return LATER;
+            }
+            self.store_first_mtime(inode, access)?;
+        }
         if !matches!(plan, Plan::Submit | Plan::Later) {
             self.counters.slow.fetch_add(1, Ordering::Relaxed);
             inode.bypass.changes.fetch_add(u64::from(plan != Plan::Overwrite), Ordering::Relaxed);

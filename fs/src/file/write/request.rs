@@ -37,6 +37,8 @@ pub(super) struct WriteRequest {
     pub(super) has_whole_sectors: bool,
     /// The write must not be batched, because the transaction of its batch failed or because the caller is waiting for it.
     pub(super) unbatched: bool,
+    /// The file is attached as a block device on this host.
+    pub(super) is_attached: bool,
 }
 
 impl WriteRequest {
