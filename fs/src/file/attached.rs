@@ -14,12 +14,14 @@ use crate::error::FsError;
 use crate::metadata::lock_names;
 use luna_dlm::Mode;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// An attached file. It must exist before the first request of the device, and the file must stay open until it is dropped.
 pub struct AttachedFile {
     io: Arc<FileIo>,
     inode: Arc<OpenInode>,
+    /// The highest [`Served::requests`] so far.
+    requests: AtomicU64,
     _counted: Counted,
 }
 
@@ -29,7 +31,7 @@ pub struct FlushBypass(#[expect(dead_code, reason = "a guard: only its drop matt
 /// What this process has done for a file since it was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Served {
-    /// Reads and writes.
+    /// Reads and writes, except zeroes that left holes as they were: no direct mapping could serve those, and they outdate none.
     pub requests: u64,
     /// Writes that were no overwrites, and ranges that were zeroed.
     pub changes: u64,
@@ -43,7 +45,12 @@ impl AttachedFile {
         // reads the limit of the disk
         io.map_from(&file.inode, &InodeAccess::Held(hold), 0)?;
         file.inode.bypass.has_old_mtime.store(true, Relaxed);
-        Ok(Self { io: Arc::clone(io), inode: Arc::clone(&file.inode), _counted: file.inode.bypass.attachments.add() })
+        Ok(Self {
+            io: Arc::clone(io),
+            inode: Arc::clone(&file.inode),
+            requests: AtomicU64::new(0),
+            _counted: file.inode.bypass.attachments.add(),
+        })
     }
 
     /// Waits until the kernel may use the blocks of the file. `watcher` learns of the inherited blocks that move later.
@@ -69,7 +76,10 @@ impl AttachedFile {
     /// The counters of this process.
     pub fn served(&self) -> Served {
         let bypass = &self.inode.bypass;
-        Served { requests: self.inode.usage.served(), changes: bypass.changes.load(Relaxed), discards: bypass.discards.load(Relaxed) }
+        // A sparse write is counted when it starts, but as a request only when it ends, so the difference alone could decrease.
+        let requests = self.inode.usage.served().saturating_sub(bypass.sparse_writes.load(Relaxed));
+        let requests = self.requests.fetch_max(requests, Relaxed).max(requests);
+        Served { requests, changes: bypass.changes.load(Relaxed), discards: bypass.discards.load(Relaxed) }
     }
 
     /// Whether the disk had a limit (`luna limit`) when its inode was last read.

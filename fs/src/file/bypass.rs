@@ -5,7 +5,7 @@ use luna_lun::{Turn, Waiter};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Weak};
 
-/// Learns that inherited blocks get a new place.
+/// Learns that inherited blocks get a new place, or become holes.
 pub trait MoveWatcher: Send + Sync {
     /// From the return on, no new read of these blocks may go to their old place. Must not wait for requests to the file.
     fn before_move(&self, runs: &[Run]);
@@ -23,6 +23,8 @@ pub(crate) struct Bypass {
     pub(super) has_old_mtime: AtomicBool,
     /// Writes that were no overwrites, and ranges that were zeroed.
     pub(super) changes: AtomicU64,
+    /// Writes of zeroes that left the holes in their range as they were.
+    pub(super) sparse_writes: AtomicU64,
     /// Holes that were punched.
     pub(super) discards: AtomicU64,
     /// Locked from a notice until its transaction has ended.
@@ -61,6 +63,7 @@ impl Bypass {
             flush_bypasses: Count::default(),
             has_old_mtime: AtomicBool::new(false),
             changes: AtomicU64::new(0),
+            sparse_writes: AtomicU64::new(0),
             discards: AtomicU64::new(0),
             watchers: Turn::new(Vec::new(), waiter),
         }
@@ -73,9 +76,9 @@ impl Bypass {
         watchers.push(Arc::downgrade(watcher));
     }
 
-    /// Tells the watchers of the inherited blocks among `runs`, then calls `change`, which gives them their new places.
+    /// Tells the watchers of the inherited blocks among `runs`, then calls `change`, which gives them their new places or makes holes of them.
     pub(super) fn move_blocks<'a, T>(&self, runs: impl Iterator<Item = &'a Run>, change: impl FnOnce() -> T) -> T {
-        let moved: Vec<Run> = runs.filter(|run| matches!(run.kind, RunKind::Staged(_))).copied().collect();
+        let moved: Vec<Run> = runs.filter(|run| matches!(run.kind, RunKind::Staged(_) | RunKind::Inherited(_))).copied().collect();
         if moved.is_empty() {
             return change();
         }

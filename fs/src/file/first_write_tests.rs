@@ -45,7 +45,7 @@ fn is_written(fs: &Arc<Fs>, f: &OpenFile, block: u64) -> bool {
 }
 
 /// Ends the mount, and checks the volume.
-fn end(fs: &Arc<Fs>, disk: &dyn Disk) {
+pub(super) fn end(fs: &Arc<Fs>, disk: &dyn Disk) {
     fs.shutdown().expect("shutdown");
     fs.volume.journal.close().expect("clean");
     let mut wrong = Vec::new();

@@ -86,3 +86,5 @@ mod stuck_tests;
 mod tests;
 #[cfg(test)]
 mod versions_tests;
+#[cfg(test)]
+mod zeroes_tests;

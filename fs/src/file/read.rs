@@ -8,6 +8,7 @@ use super::io::FileIo;
 use super::io_lock::SharedGuard;
 use super::mapping::FileMapping;
 use super::pages::{InodeAccess, PageUse};
+use super::payload::ZEROES;
 use crate::error::FsError;
 use crate::file::OpenFile;
 use crate::file::open_inode::OpenInode;
@@ -19,9 +20,6 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
-
-/// The reply for a hole.
-static ZEROES: [u8; 1 << 20] = [0; 1 << 20];
 
 /// Receives the data or an error.
 pub(crate) trait ReadReply: FnOnce(Result<&[u8], FsError>) + Send + 'static {}

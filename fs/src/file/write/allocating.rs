@@ -13,7 +13,7 @@
 //! Invariants:
 //! - Blocks are marked as written only after the LUN has completed their data, and after that completion was recorded for the next flush (R9).
 //! - A write holds its locks until its reply, so truncation, hole punching and the release of the inode lock wait for it.
-//! - Only this module relocates data under the shared I/O lock. The kernel may be reading an attached image, so it is notified first.
+//! - Only this module and `zeroes.rs` relocate data under the shared I/O lock. The kernel may be reading an attached image, so it is notified first.
 //! - Extending writes run concurrently. The size grows to cover every completed write; the range of a write that is still in flight reads
 //!   as zeroes until it completes.
 

@@ -5,6 +5,7 @@
 //! times would skip the image after a crash.
 
 use super::pending::{BoxedReply, WriteReply};
+use super::request::WriteRequest;
 use crate::error::FsError;
 use crate::file::io::FileIo;
 use crate::file::open_inode::OpenInode;
@@ -36,16 +37,17 @@ impl FileIo {
         Ok(())
     }
 
-    /// Wraps the reply of a write to an attached image, so that it waits for the journal if necessary.
-    pub(super) fn reply_for_guest(self: &Arc<Self>, inode: &Arc<OpenInode>, reply: impl WriteReply) -> BoxedReply {
+    /// Wraps the reply of a write to an attached image, so that it waits for the journal if necessary. Zeroes that were not written depend
+    /// on the journal too: their hole may come from a discard that a crash would undo.
+    pub(super) fn reply_for_guest(self: &Arc<Self>, inode: &Arc<OpenInode>, request: &WriteRequest, reply: impl WriteReply) -> BoxedReply {
         let io = Arc::clone(self);
         let inode = Arc::clone(inode);
-        Box::new(move |result| match io.awaited_for_guest(&inode).filter(|_| result.is_ok()) {
-            None => reply(result),
-            Some(seq) => {
-                let volume = Arc::clone(&io.volume);
-                io.pool.spawn_transaction(move || reply(volume.sync_records_to(seq).and(result)));
-            }
+        let needs_durable_holes = request.is_sparse && request.sync;
+        Box::new(move |result| {
+            let awaited = if needs_durable_holes { io.last_change_to_sync(&inode) } else { io.awaited_for_guest(&inode) };
+            let Some(seq) = awaited.filter(|_| result.is_ok()) else { return reply(result) };
+            let volume = Arc::clone(&io.volume);
+            io.pool.spawn_transaction(move || reply(volume.sync_records_to(seq).and(result)));
         })
     }
 }

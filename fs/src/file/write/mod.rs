@@ -1,5 +1,5 @@
-//! The write path. `plan.rs` classifies a request, and each kind of write has an executor: `buffer.rs`, `overwrite.rs`, `allocating.rs` or
-//! `exclusive.rs`. This file moves a write from stage to stage until an executor can run.
+//! The write path. `plan.rs` classifies a request, and each kind of write has an executor: `buffer.rs`, `overwrite.rs`, `allocating.rs`,
+//! `zeroes.rs` or `exclusive.rs`. This file moves a write from stage to stage until an executor can run.
 //!
 //! Invariants:
 //! - An extent is marked as written only after the LUN has completed the write of its data (R9). Otherwise a crash would show old data.
@@ -18,6 +18,7 @@ mod overwrite;
 pub(super) mod pending;
 mod plan;
 pub(super) mod request;
+mod zeroes;
 
 use super::OpenFile;
 use super::io::FileIo;
@@ -25,7 +26,7 @@ use super::io_lock::SharedGuard;
 use super::mapping::FileMapping;
 use super::open_inode::OpenInode;
 use super::pages::InodeAccess;
-use super::payload::WriteData;
+use super::payload::{WriteData, is_zeroes};
 use crate::error::FsError;
 use crate::volume::Wait;
 use exclusive::Steps;
@@ -43,7 +44,7 @@ use std::time::Instant;
 enum Attempt {
     /// The number of bytes written, or `None` if the next stage must retry the write.
     Ended(Option<u32>),
-    /// The write can be submitted. The executor of [`Plan::Submit`] or [`Plan::AllocatingWrite`] holds these guards until the reply.
+    /// The write can be submitted. The executor of [`Plan::Submit`], [`Plan::AllocatingWrite`] or [`Plan::SkipHoles`] takes these guards.
     Ready(Plan, NoPages, SharedGuard, FileMapping),
 }
 
@@ -63,6 +64,8 @@ impl FileIo {
         let is_sector_aligned =
             || alignment_bits.is_multiple_of(SECTOR) && alignment_bits.is_multiple_of(u64::from(self.volume.disk.geometry().block_bytes));
         let has_whole_sectors = allows_concurrent_writers && !append && (alignment_bits.is_multiple_of(BLOCK_U64) || is_sector_aligned());
+        let is_attached = !is_writeback && file.inode.bypass.attachments.has_any();
+        let is_sparse = is_attached && flags.direct && has_whole_sectors && is_zeroes(data);
         let request = WriteRequest {
             offset,
             len,
@@ -74,9 +77,10 @@ impl FileIo {
             allows_concurrent_writers,
             has_whole_sectors,
             unbatched: false,
-            is_attached: !is_writeback && file.inode.bypass.attachments.has_any(),
+            is_attached,
+            is_sparse,
         };
-        let data = WriteData::Request(data);
+        let data = if is_sparse { WriteData::Zeroes(data.len()) } else { WriteData::Request(data) };
         if is_writeback {
             return self.start(&file.inode, PendingWrite { request, data, reply: self.count_pages(u64::from(len), reply) });
         }
@@ -84,7 +88,7 @@ impl FileIo {
             file.inode.turns.note_write();
         }
         if request.is_attached {
-            return self.start(&file.inode, PendingWrite { request, data, reply: self.reply_for_guest(&file.inode, reply) });
+            return self.start(&file.inode, PendingWrite { request, data, reply: self.reply_for_guest(&file.inode, &request, reply) });
         }
         self.start(&file.inode, PendingWrite { request, data, reply });
     }
@@ -132,8 +136,12 @@ impl FileIo {
             (Ok(Attempt::Ready(Plan::Submit, no_pages, io_guard, mapping)), _) => {
                 self.submit_overwrite(inode, write.lock(Guards { no_pages, access, io_guard }), &mapping);
             }
-            (Ok(Attempt::Ready(_, no_pages, io_guard, mapping)), _) => {
-                self.start_allocating_write(inode, write.lock(Guards { no_pages, access, io_guard }), &mapping);
+            (Ok(Attempt::Ready(plan, no_pages, io_guard, mapping)), _) => {
+                let (write, data) = write.lock(Guards { no_pages, access, io_guard });
+                match plan {
+                    Plan::SkipHoles => self.write_zeroes_over_data(inode, write, &mapping),
+                    _ => self.start_allocating_write(inode, (write, data), &mapping),
+                }
                 if stage == Stage::Worker {
                     self.poll_completions();
                 }
@@ -187,20 +195,26 @@ impl FileIo {
         let needs_journal = &|| request.sync && self.last_change_to_sync(inode).is_some();
         let plan =
             plan(request, &Known { stage, mode, had_pages, mapping: locked_mapping.as_ref().map(|(_, mapping)| mapping), needs_journal });
-        if request.is_attached && plan != Plan::Later && inode.bypass.has_old_mtime.load(Ordering::Acquire) {
+        if request.is_attached && !matches!(plan, Plan::SkipHoles | Plan::Later) && inode.bypass.has_old_mtime.load(Ordering::Acquire) {
             if stage != Stage::Worker || mode != Mode::Ex {
                 return LATER;
             }
             self.store_first_mtime(inode, access)?;
         }
-        if !matches!(plan, Plan::Submit | Plan::Later) {
+        if plan == Plan::SkipHoles {
+            inode.bypass.sparse_writes.fetch_add(1, Ordering::Relaxed);
+        } else if !matches!(plan, Plan::Submit | Plan::Later) {
             self.counters.slow.fetch_add(1, Ordering::Relaxed);
             inode.bypass.changes.fetch_add(u64::from(plan != Plan::Overwrite), Ordering::Relaxed);
         }
         let steps = Steps { io: self, inode, access, request, wait };
         let written = match (plan, locked_mapping) {
-            (Plan::Submit | Plan::AllocatingWrite, Some((io_guard, mapping))) => {
+            (Plan::Submit | Plan::AllocatingWrite | Plan::SkipHoles, Some((io_guard, mapping))) => {
                 return Ok(Attempt::Ready(plan, no_pages, io_guard, mapping));
+            }
+            (Plan::PunchInherited, Some((io_guard, mapping))) => {
+                let mapping = self.punch_inherited(inode, access, request, &mapping)?;
+                return Ok(Attempt::Ready(Plan::SkipHoles, no_pages, io_guard, mapping));
             }
             (Plan::Overwrite, Some((_io_guard, mapping))) => Some(self.overwrite(inode, request, &mapping, data)?),
             (Plan::FillHoles, Some((_io_guard, mapping))) => steps.fill_holes(mapping.size, data)?,

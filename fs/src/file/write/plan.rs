@@ -4,13 +4,15 @@
 //! |---|---|---|
 //! | application data at the end of the file or in its append buffer; not synchronous, not O_DIRECT | [`is_for_buffer`] | EX, append |
 //! | whole blocks or sectors, all written, inside the size, no set-id bits to clear | `Submit`, `Overwrite` | CW or EX, shared |
+//! | only zeroes for an attached image, inside the size, no whole block inherited | `SkipHoles` | CW or EX, shared |
+//! | as above, but some whole blocks are inherited | `PunchInherited` | EX, shared |
 //! | whole blocks, some unwritten or inherited (copy-on-write); the file grows only from a block boundary | `AllocatingWrite` | EX, shared |
 //! | as above, but inside the size, not inherited, and unbatched on a thread that may block | `FillHoles` | EX, shared |
 //! | everything else | `Exclusive` | EX, exclusive |
 //! | the write needs a stronger lock, or a thread that may block | `Later` | |
 
 use super::request::WriteRequest;
-use crate::file::extent_cache::Coverage;
+use crate::file::extent_cache::{Coverage, clip};
 use crate::file::mapping::FileMapping;
 use crate::metadata::extent::{Run, RunKind};
 use luna_dlm::Mode;
@@ -51,6 +53,10 @@ pub(super) enum Plan {
     Submit,
     /// A blocking overwrite: the thread waits for the LUN, and then for the journal if necessary.
     Overwrite,
+    /// Zeroes, of which only the parts over existing data are written, as separate writes.
+    SkipHoles,
+    /// Zeroes that first turn inherited blocks into holes, on a worker thread, and then continue as [`Plan::SkipHoles`].
+    PunchInherited,
     /// An asynchronous allocating write or copy-on-write, batched with other writes to the file.
     AllocatingWrite,
     /// A blocking allocating write inside the file, under the shared I/O lock.
@@ -71,14 +77,24 @@ pub(super) fn is_for_buffer(request: &WriteRequest, end: impl FnOnce() -> Option
 pub(super) fn plan(request: &WriteRequest, known: &Known<'_>) -> Plan {
     let may_block = matches!(known.stage, Stage::Quick | Stage::Worker);
     // Writing inline data or clearing set-id bits modifies the inode, so those writes take the exclusive path.
-    let mapping = known.mapping.filter(|m| !(m.is_inline || request.kill_priv && m.kill_priv));
-    let inside = mapping.filter(|m| request.offset + u64::from(request.len) <= m.size);
+    let keeps_mode = known.mapping.filter(|m| !(request.kill_priv && m.kill_priv));
+    let mapping = keeps_mode.filter(|m| !m.is_inline);
+    let is_inside = |m: &&FileMapping| request.offset + u64::from(request.len) <= m.size;
+    let inside = mapping.filter(is_inside);
     let may_batch = !request.unbatched && !known.had_pages && known.stage != Stage::Quick;
     if inside.is_some_and(|m| is_overwrite(request, m)) {
         match may_block {
             true => Plan::Overwrite,
             false if (known.needs_journal)() => Plan::Later,
             false => Plan::Submit,
+        }
+    } else if request.is_sparse
+        && let Some(mapping) = keeps_mode.filter(is_inside)
+    {
+        match inherited_whole_blocks(request, mapping).next() {
+            None => Plan::SkipHoles,
+            Some(_) if known.stage == Stage::Worker && known.mode == Mode::Ex => Plan::PunchInherited,
+            Some(_) => Plan::Later,
         }
     } else if known.stage == Stage::Fast || known.mode != Mode::Ex {
         Plan::Later
@@ -91,6 +107,13 @@ pub(super) fn plan(request: &WriteRequest, known: &Known<'_>) -> Plan {
     } else {
         Plan::Exclusive
     }
+}
+
+/// The inherited blocks that the write covers completely.
+pub(super) fn inherited_whole_blocks(request: &WriteRequest, mapping: &FileMapping) -> impl Iterator<Item = Run> {
+    let first = request.offset.div_ceil(BLOCK_U64);
+    let end = (request.offset + u64::from(request.len)) / BLOCK_U64;
+    mapping.runs().into_iter().filter(|run| matches!(run.kind, RunKind::Inherited(_))).filter_map(move |run| clip(&run, first, end))
 }
 
 fn is_written(run: &Run) -> bool {

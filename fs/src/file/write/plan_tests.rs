@@ -1,6 +1,6 @@
 //! One test for each row of the table in `plan.rs`.
 
-use super::plan::Plan::{AllocatingWrite, Exclusive, FillHoles, Later, Overwrite, Submit};
+use super::plan::Plan::{AllocatingWrite, Exclusive, FillHoles, Later, Overwrite, PunchInherited, SkipHoles, Submit};
 use super::plan::{Known, Plan, Stage, is_for_buffer, plan};
 use super::request::WriteRequest;
 use crate::file::extent_cache::Coverage;
@@ -96,4 +96,17 @@ fn everything_else_is_exclusive() {
 fn a_write_waits_for_a_stronger_lock_or_another_thread() {
     assert_eq!(plans(&case(4096, &[Hole]), Mode::Cw, false), [Later; 4]);
     assert_eq!(plans(&case(4096, &[Written(9)]), Mode::Ex, true), [Later, Later, Overwrite, Overwrite]);
+}
+
+#[test]
+fn zeroes_for_an_attached_image_need_ex_only_for_inherited_blocks() {
+    let sparse = |size, kinds: &[RunKind], mode| {
+        let (request, mapping) = case(size, kinds);
+        plans(&(WriteRequest { is_sparse: true, ..request }, mapping), mode, false)
+    };
+    assert_eq!(sparse(1 << 20, &[Hole, Unwritten(5), Written(9)], Mode::Cw), [SkipHoles; 4]);
+    assert_eq!(sparse(1 << 20, &[Written(9)], Mode::Cw), [Submit, Submit, Overwrite, Overwrite]);
+    assert_eq!(sparse(1 << 20, &[Hole, Inherited(5)], Mode::Cw), [Later; 4]);
+    assert_eq!(sparse(1 << 20, &[Hole, Inherited(5)], Mode::Ex), [Later, Later, Later, PunchInherited]);
+    assert_eq!(sparse(0, &[Hole], Mode::Ex), [Later, AllocatingWrite, Exclusive, AllocatingWrite], "the file grows");
 }

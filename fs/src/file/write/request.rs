@@ -39,6 +39,8 @@ pub(super) struct WriteRequest {
     pub(super) unbatched: bool,
     /// The file is attached as a block device on this host.
     pub(super) is_attached: bool,
+    /// The write consists of zeroes, and must not allocate blocks for them (`zeroes.rs`).
+    pub(super) is_sparse: bool,
 }
 
 impl WriteRequest {
