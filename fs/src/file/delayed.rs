@@ -12,7 +12,6 @@ use super::OpenFile;
 use super::io::FileIo;
 use super::limiter::{DelayedRequest, Job};
 use super::open_inode::OpenInode;
-use super::payload::WriteData;
 use super::read::ReadReply;
 use super::write::pending::WriteReply;
 use super::write::request::WriteOptions;
@@ -49,7 +48,9 @@ impl FileIo {
         if self.may_start(&file.inode, len, || options.is_writeback) {
             return self.write(file, offset, data, options, reply);
         }
-        let (io, theirs, data) = (Arc::clone(self), Arc::clone(file), WriteData::Request(data).into_copy());
+        let io = Arc::clone(self);
+        let theirs = Arc::clone(file);
+        let data = self.copies.copy(data);
         self.delay(&file.inode, len, false, Box::new(move || io.write(&theirs, offset, data.bytes(), options, reply)));
     }
 

@@ -3,6 +3,7 @@
 //! Invariant: the data path uses nothing else of the mounted file system. Its entry points are methods of [`FileIo`]; each system call has
 //! its own file.
 
+use super::copy_pool::{Admission, CopyPool};
 use super::counters::Counters;
 use super::losses::{CacheLosses, Losses};
 use super::open_inode::OpenInode;
@@ -35,6 +36,8 @@ pub(crate) struct FileIo {
     pub(super) counters: Arc<Counters>,
     /// The LUN's queue, shared fairly between the files.
     pub(super) queue: FairQueue,
+    /// Memory for the data of writes that leave the thread of their request.
+    pub(crate) copies: Arc<CopyPool>,
     /// Asynchronous LUN requests without a completion.
     pub(super) in_flight: AtomicU32,
     /// `/dev/fuse`: readable when another request waits. Not set until the file system is mounted.
@@ -70,6 +73,7 @@ impl FileIo {
             volume,
             pool,
             counters,
+            copies: Arc::default(),
             in_flight: AtomicU32::new(0),
             fuse_fd: OnceLock::new(),
             lanes: Arc::default(),
@@ -99,6 +103,17 @@ impl FileIo {
             RunResult::Done(value, seq) => Some((value, seq)),
             RunResult::WouldWait => None,
         })
+    }
+
+    /// Admits the copy of a write that waits only for the LUN. Only a FUSE thread is held back, because that delays new requests. Any other
+    /// thread has the data in memory already, and may be the one that ends other writes.
+    pub(super) fn admit_copy(&self, len: usize) -> Option<Admission> {
+        let poll_elsewhere = || {
+            // On an NBD connection, the FUSE thread is also the one that sends requests and receives completions.
+            let volume = Arc::clone(&self.volume);
+            self.pool.spawn_disk(move || volume.queue.poll_completions(&|| false));
+        };
+        lane::is_lane().then(|| self.copies.admit(len, poll_elsewhere)).flatten()
     }
 
     /// Calls `start` later, when the LUN may have space (`space.rs`). It must not wait: it starts a job.

@@ -24,6 +24,7 @@ mod appends;
 mod attached;
 mod bypass;
 mod copy;
+mod copy_pool;
 mod counters;
 mod delayed;
 mod fallocate;

@@ -1,6 +1,7 @@
 //! The data of a write, as a part of the request or as a copy.
 
-use luna_lun::AlignedBuf;
+use super::copy_pool::{Admission, CopyPool, PooledCopy};
+use std::sync::Arc;
 
 /// As many zeroes as the largest request has bytes.
 pub(super) static ZEROES: [u8; 1 << 20] = [0; 1 << 20];
@@ -14,8 +15,7 @@ pub(super) enum WriteData<'a> {
     Request(&'a [u8]),
     /// So many zeroes. They need no copy.
     Zeroes(usize),
-    /// So many bytes at the beginning of a page-aligned buffer.
-    Copy(AlignedBuf, usize),
+    Copy(PooledCopy, Option<Admission>),
 }
 
 impl WriteData<'_> {
@@ -23,20 +23,27 @@ impl WriteData<'_> {
         match self {
             Self::Request(data) => data,
             Self::Zeroes(len) => &ZEROES[..*len],
-            Self::Copy(buf, len) => &buf.bytes()[..*len],
+            Self::Copy(copy, _) => copy.bytes(),
         }
     }
 
-    /// For use after the request.
-    pub(super) fn into_copy(self) -> WriteData<'static> {
+    /// For use after the request. If a copy is needed, `admit` is called first, with its length.
+    pub(super) fn into_copy(self, pool: &Arc<CopyPool>, admit: impl FnOnce(usize) -> Option<Admission>) -> WriteData<'static> {
         match self {
             Self::Request(data) => {
-                let mut buf = AlignedBuf::new(data.len());
-                buf.bytes_mut()[..data.len()].copy_from_slice(data);
-                WriteData::Copy(buf, data.len())
+                let admission = admit(data.len());
+                WriteData::Copy(pool.copy(data), admission)
             }
             Self::Zeroes(len) => WriteData::Zeroes(len),
-            Self::Copy(buf, len) => WriteData::Copy(buf, len),
+            Self::Copy(copy, admission) => WriteData::Copy(copy, admission),
+        }
+    }
+
+    /// Takes the admission of a copy, so that it can outlive the data.
+    pub(super) fn take_admission(&mut self) -> Option<Admission> {
+        match self {
+            Self::Copy(_, admission) => admission.take(),
+            Self::Request(_) | Self::Zeroes(_) => None,
         }
     }
 }

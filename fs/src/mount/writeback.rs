@@ -6,7 +6,6 @@ use super::Fs;
 use crate::error::FsError;
 use crate::file::open_inode::OpenInode;
 use crate::metadata::cache::{CACHE_BLOCKS, MANY_DIRTY};
-use crate::volume::Wait;
 use luna_dlm::Mode;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -51,6 +50,7 @@ impl Fs {
     /// One round of background write-back. `now` is the time since the mount. Does not wait for other hosts.
     pub fn round(self: &Arc<Self>, r: &mut Rounds, now: Duration) -> Result<(), FsError> {
         let v = &self.volume;
+        self.io.copies.trim();
         v.check_active()?;
         self.io.follow_failures();
         // a write that waits for space has the lock of its file, and keeps its pages out of the cache

@@ -55,16 +55,22 @@ impl FileIo {
         let write = AllocatingWrite { request: write.request, guards: write.guards, reply: Box::new(write.reply) };
         if let Some(runs) = cached_destinations(inode, mapping) {
             inode.reserve.take(runs.iter().filter(|r| matches!(r.kind, RunKind::Staged(_))).map(|r| r.len).sum());
-            return self.submit_allocating_write(inode, write, runs, data.bytes());
+            return self.submit_allocating_write(inode, write, runs, data);
         }
-        if inode.allocating_writes.unallocated.push((write, data.into_copy())) {
+        if inode.allocating_writes.unallocated.push((write, data.into_copy(&self.copies, |len| self.admit_copy(len)))) {
             let io = Arc::clone(self);
             let inode = Arc::clone(inode);
             self.pool.spawn_transaction(move || io.run_allocation_worker(&inode));
         }
     }
 
-    fn submit_allocating_write(self: &Arc<Self>, inode: &Arc<OpenInode>, mut write: AllocatingWrite, runs: Vec<Run>, data: &[u8]) {
+    fn submit_allocating_write(
+        self: &Arc<Self>,
+        inode: &Arc<OpenInode>,
+        mut write: AllocatingWrite,
+        runs: Vec<Run>,
+        mut data: WriteData<'_>,
+    ) {
         let io = Arc::clone(self);
         let inode = Arc::clone(inode);
         let ino = inode.ino;
@@ -77,7 +83,9 @@ impl FileIo {
         if !needs_conversion {
             inode.note_write(self.volume.now_ns());
         }
-        self.submit_runs(ino, &destinations, data, Durability::Plain, move |result| {
+        let admission = data.take_admission();
+        self.submit_runs(ino, &destinations, data.bytes(), Durability::Plain, move |result| {
+            drop(admission);
             let (write, runs) = match result {
                 Ok(rest) => io.defer_rest(&inode, write, runs, rest),
                 Err(e) => return write.finish(Err(e)),
@@ -147,7 +155,7 @@ impl FileIo {
                 match self.allocate_batch(inode, &batch, &mut needs) {
                     Ok(runs) => {
                         for ((write, data), runs) in batch.drain(..runs.len()).zip(runs) {
-                            self.submit_allocating_write(inode, write, runs, data.bytes());
+                            self.submit_allocating_write(inode, write, runs, data);
                         }
                     }
                     Err(_) => {

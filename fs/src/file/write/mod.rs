@@ -240,14 +240,15 @@ impl FileIo {
         let job_inode = Arc::clone(inode);
         let needs_lock = kept.is_none();
         let page_use = write.request.page_use();
-        let write = write.with_copy();
+        let access = kept.or_else(|| inode.try_access(mode, page_use));
+        let write = write.with_copy(&self.copies, |len| access.as_ref().and_then(|_| self.admit_copy(len)));
         let job = move |access: Result<InodeAccess, FsError>| match access {
             Ok(_) if needs_lock && io.has_ended() => (write.reply)(Err(FsError::ended())),
             Ok(access) if io.has_stuck_appends(&job_inode) => io.continue_when_space(&job_inode, write, access.for_wait()),
             Ok(access) => io.run_stage(&job_inode, write, access, Stage::Worker),
             Err(e) => (write.reply)(Err(e)),
         };
-        if let Some(access) = kept.or_else(|| inode.try_access(mode, page_use)) {
+        if let Some(access) = access {
             return self.pool.spawn_disk(move || job(Ok(access)));
         }
         self.counters.parked.fetch_add(1, Ordering::Relaxed);
@@ -264,7 +265,7 @@ impl FileIo {
     fn continue_when_space(self: &Arc<Self>, inode: &Arc<OpenInode>, write: PendingWrite<'_, impl WriteReply>, kept: Option<InodeAccess>) {
         let io = Arc::clone(self);
         let inode = Arc::clone(inode);
-        let write = write.with_copy();
+        let write = write.with_copy(&self.copies, |_| None);
         self.when_space(move || {
             if io.has_ended() { (write.reply)(Err(FsError::ended())) } else { io.continue_on_worker(&inode, write, Mode::Ex, kept) }
         });

@@ -3,6 +3,7 @@
 
 use super::request::WriteRequest;
 use crate::error::FsError;
+use crate::file::copy_pool::{Admission, CopyPool};
 use crate::file::io_lock::SharedGuard;
 use crate::file::pages::{DirectWrite, InodeAccess, PageCache};
 use crate::file::payload::WriteData;
@@ -35,9 +36,9 @@ pub(super) struct PendingWrite<'a, R> {
 }
 
 impl<'a, R> PendingWrite<'a, R> {
-    /// Copies the data, so that the write can move to another thread.
-    pub(super) fn with_copy(self) -> PendingWrite<'static, R> {
-        PendingWrite { request: self.request, data: self.data.into_copy(), reply: self.reply }
+    /// Copies the data, so that the write can move to another thread. See [`WriteData::into_copy`].
+    pub(super) fn with_copy(self, pool: &Arc<CopyPool>, admit: impl FnOnce(usize) -> Option<Admission>) -> PendingWrite<'static, R> {
+        PendingWrite { request: self.request, data: self.data.into_copy(pool, admit), reply: self.reply }
     }
 
     /// Attaches the locks for an asynchronous executor. The data is returned separately, because it is needed only until submission.
