@@ -24,6 +24,7 @@ mod appends;
 mod attached;
 mod bypass;
 mod copy;
+mod copy_pool;
 mod counters;
 mod delayed;
 mod fallocate;
@@ -73,6 +74,8 @@ mod first_write_tests;
 #[cfg(test)]
 mod hosts_tests;
 #[cfg(test)]
+mod mtime_tests;
+#[cfg(test)]
 mod passthrough_tests;
 #[cfg(test)]
 mod seek_tests;
@@ -84,3 +87,5 @@ mod stuck_tests;
 mod tests;
 #[cfg(test)]
 mod versions_tests;
+#[cfg(test)]
+mod zeroes_tests;

@@ -53,7 +53,7 @@ pub(crate) fn attach(mount: &Arc<MountState>, ino: Ino, path: &str, options: Att
     }
     let file = fs.open_wait(ino, libc::O_WRONLY | libc::O_DIRECT);
     let mut file = Some(file.map_err(|cause| match cause {
-        FsError::ReadOnly | FsError::Permission => AttachError::Snapshot,
+        FsError::ReadOnly => AttachError::Snapshot,
         cause => AttachError::Image { action: "open", path: path.to_owned(), cause },
     })?);
     let attached = attach_open(mount, fs, &mut file, ino, path, options);
