@@ -42,6 +42,7 @@ test | test-all | bench)
     want xz xz-utils
     want python3 python3
     want fio fio
+    want lvmconfig lvm2
     ;;
 esac
 case $what in

@@ -166,8 +166,8 @@ pub fn parse(table: &[u8]) -> Vec<Mount> {
     table.split(|b| *b == b'\n').filter_map(line).collect()
 }
 
-/// Decodes the octal escapes of the kernel, such as `\040` for a space.
-fn unescape(field: &[u8]) -> Vec<u8> {
+/// Decodes the octal escapes of the mount table and of fstab, such as `\040` for a space.
+pub fn unescape(field: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(field.len());
     let mut i = 0;
     while i < field.len() {

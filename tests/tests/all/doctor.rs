@@ -23,11 +23,37 @@ fn a_mount_that_is_well_is_called_well_and_a_dead_one_is_found() -> Result {
     let mounted = c.try_mount(n)?.ok("mount")?;
     ensure!(mounted.err.is_empty(), "a mount without findings is not silent: {}", mounted.err);
     let all = doctor(&c, n)?;
-    ensure!(all.len() > 8 && all.iter().all(|f| f["state"] == "ok"), "findings on a new mount: {all:?}");
+    let found: Vec<&Value> = all.iter().filter(|f| f["state"] != "ok").collect();
+    ensure!(all.len() > 8 && found.len() == 1, "findings on a new mount: {all:?}");
+    let line = format!("{} {} luna ", c.lun(), c.hosts[n].dir.display());
+    let suggests_line = found[0]["do"].as_str().is_some_and(|advice| advice.contains(&line));
+    ensure!(found[0]["check"] == "boot-mount" && found[0]["state"] == "warn" && suggests_line, "a mount without an fstab line: {found:?}");
 
     c.signal(0, Signal::KILL)?;
     let is_dead = |f: &Value| f["check"] == "dead-mounts" && f["do"].as_str().is_some_and(|d| d.contains("luna umount"));
     wait_until("the dead mount is found", Duration::from_secs(20), || doctor(&c, 0).is_ok_and(|all| all.iter().any(is_dead)))?;
     c.remount(0)?;
+    c.finish()
+}
+
+#[test]
+fn an_unreachable_lun_does_not_block_the_command() -> Result {
+    let mut c = Cluster::with("doctor-outage", Setup { hosts: 1, ..Setup::default() })?;
+    c.luna(&["tune", &c.hosts[0].dir.display().to_string(), "lease=60s"])?.ok("tune")?;
+    let n = c.add_host()?;
+    let cable = c.own_cable(n)?;
+    c.mount(n)?;
+    // The other host has these directories in its cache, so listing them needs the LUN.
+    std::fs::create_dir_all(c.path(0, "images/100"))?;
+    cable.cut();
+    // With a request that waits for the LUN, the command would return only after the repair below.
+    let all = doctor(&c, n);
+    let is_still_member = c.is_in(n, "member");
+    cable.heal();
+    let all = all?;
+    ensure!(is_still_member, "the command returned only after the host had lost its lease: {all:?}");
+    ensure!(all.iter().any(|f| f["state"] != "ok" && f["check"] != "boot-mount"), "no finding about the outage: {all:?}");
+    // The abandoned search keeps the mount busy until the LUN has answered it.
+    wait_until("the host is unmounted", Duration::from_secs(60), || c.umount(n).is_ok())?;
     c.finish()
 }

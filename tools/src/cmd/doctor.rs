@@ -6,10 +6,14 @@
 //! Invariants: each check is about something that has a cost, which its findings name. `luna mount` runs the checks of the group `Lun` on
 //! SAN LUNs. There they read only sysfs, so they do not wait for a LUN that does not reply.
 
+mod boot;
 mod cluster;
 mod host;
+mod limited;
 mod lun;
+mod lvm;
 mod nvme;
+mod proxmox;
 mod scene;
 
 use crate::{control, find, mounts};
@@ -85,7 +89,11 @@ const CHECKS: &[Check] = &[
     check("clock", Group::Host, host::clock),
     check("run-dir", Group::Host, host::run_dir),
     check("dead-mounts", Group::Host, host::dead_mounts),
-    check("fstab", Group::Host, host::fstab),
+    check("fstab", Group::Host, boot::fstab),
+    check("lvm-filter", Group::Host, lvm::filter),
+    check("proxmox-plugin", Group::Host, proxmox::plugin),
+    check("proxmox-storage", Group::Host, proxmox::storage),
+    check("proxmox-kernel", Group::Host, proxmox::kernel),
     check("whole-lun", Group::Lun, lun::is_whole),
     check("paths", Group::Lun, lun::paths),
     check("path-timeouts", Group::Lun, lun::timeouts),
@@ -104,6 +112,8 @@ const CHECKS: &[Check] = &[
     check("async-io", Group::Mount, cluster::async_io),
     check("attached-disks", Group::Mount, cluster::attached_disks),
     check("leftovers", Group::Mount, cluster::leftovers),
+    check("boot-mount", Group::Mount, boot::boot_mount),
+    check("on-evict", Group::Mount, boot::on_evict),
 ];
 
 impl Scene {
@@ -139,7 +149,6 @@ impl Scene {
 /// Runs the command.
 pub fn run(args: &DoctorArgs) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "luna doctor needs root to query the daemons and the block devices");
-    let mut all = this_host()?.run(&[Group::Host]);
     let mut dirs = Vec::new();
     let mut lun = None;
     match args.target.as_deref() {
@@ -150,6 +159,7 @@ pub fn run(args: &DoctorArgs) -> Result<()> {
             None => lun = Some(find::lun(target)?),
         },
     }
+    let mut all = Scene { is_lun_given: lun.is_some(), ..this_host()? }.run(&[Group::Host]);
     for dir in dirs {
         let mount = Mount::look_at(&dir);
         let luns = mount.status.as_ref().map(|status| status.volume.addresses()).unwrap_or_default();
@@ -256,5 +266,7 @@ impl Mount {
     }
 }
 
+#[cfg(test)]
+mod platform_tests;
 #[cfg(test)]
 mod tests;

@@ -1,7 +1,7 @@
 //! Checks of a mount and its cluster, mostly from the reply of the daemon to `status`.
 
 use super::{
-    lun, nvme,
+    limited, lun, nvme,
     scene::{Finding, Scene, State, finding},
 };
 use crate::cmd::status::{self, Health, Problem};
@@ -11,9 +11,12 @@ use luna_control::status::Member;
 use luna_format::cluster::FENCE_WATCHDOG;
 use rustix::fs::{FlockOperation, flock};
 use std::{
+    ffi::OsStr,
     fs::File,
     net::{SocketAddr, TcpStream},
+    os::unix::{ffi::OsStrExt, fs::MetadataExt},
     path::Path,
+    process::Command,
     time::Duration,
 };
 
@@ -21,8 +24,8 @@ use std::{
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How much of `fs.aio-max-nr` one mount takes.
 const AIO_EVENTS_PER_MOUNT: u64 = 1024;
-/// Directory entries that `leftovers` reads at most.
-const MAX_ENTRIES: usize = 10_000;
+/// How long `leftovers` waits for its search, which blocks while the LUN is unreachable.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn dir(scene: &Scene) -> String {
     scene.mount.as_ref().map(|m| m.dir.display().to_string()).unwrap_or_default()
@@ -171,31 +174,25 @@ pub(super) fn attached_disks(scene: &Scene) -> Vec<Finding> {
 
 /// Files that a killed import, snapshot or clone has left. Looks at the top of the volume and one directory below.
 pub(super) fn leftovers(scene: &Scene) -> Vec<Finding> {
-    let Some(mount) = scene.mount.as_ref().filter(|_| scene.status().state == "member") else { return Vec::new() };
-    let entries = |dir: &Path| dir.read_dir().into_iter().flatten().flatten().take(MAX_ENTRIES).collect::<Vec<_>>();
-    let top = entries(&mount.dir);
-    let below = top.iter().filter(|e| e.file_type().is_ok_and(|t| t.is_dir())).flat_map(|e| entries(&e.path())).take(MAX_ENTRIES);
-    let below: Vec<_> = below.collect();
-    let mut found = Vec::new();
-    for entry in top.iter().chain(&below) {
-        let name = entry.file_name().to_string_lossy().into_owned();
-        let path = entry.path();
-        if !(name.starts_with('.') && name.contains(".import-") || crate::cmd::versions::new_file::is_locked_new_file(&name)) {
-            continue;
+    let is_usable = scene.status().state == "member" && scene.status().silent_luns.is_empty();
+    let Some(mount) = scene.mount.as_ref().filter(|_| is_usable) else { return Vec::new() };
+    let mut find = Command::new("find");
+    find.arg(&mount.dir).args(["-mindepth", "1", "-maxdepth", "2", "-name", ".*", "-print0"]);
+    let Some(hidden) = limited::output(&mut find, SEARCH_TIMEOUT) else {
+        let found = format!("the search for temporary files did not finish within {} s", SEARCH_TIMEOUT.as_secs());
+        let why = "the LUN may be unreachable or overloaded";
+        return vec![finding(State::Warn, &dir(scene), found, why, "check 'luna status', then run 'luna doctor' again")];
+    };
+    let leftover = |path: &Path| {
+        let name = path.file_name()?.to_string_lossy();
+        if !(name.contains(".import-") || crate::cmd::versions::new_file::is_locked_new_file(&name)) {
+            return None;
         }
-        let is_left = File::open(&path).is_ok_and(|file| flock(&file, FlockOperation::NonBlockingLockShared).is_ok());
-        if is_left {
-            let shown = path.display().to_string();
-            let size = entry.metadata().map_or(0, |m| std::os::unix::fs::MetadataExt::blocks(&m) * 512);
-            let why = "an interrupted import, snapshot or clone left it behind";
-            found.push(finding(
-                State::Warn,
-                &shown,
-                format!("this temporary file uses {}", human(size)),
-                why,
-                format!("rm {}", luna_node::paste::path(&path)),
-            ));
-        }
-    }
-    found
+        // a command that is still running holds a lock on its file
+        let file = File::open(path).ok().filter(|file| flock(file, FlockOperation::NonBlockingLockShared).is_ok())?;
+        let found = format!("this temporary file uses {}", human(file.metadata().map_or(0, |m| m.blocks() * 512)));
+        let why = "an interrupted import, snapshot or clone left it behind";
+        Some(finding(State::Warn, &path.display().to_string(), found, why, format!("rm {}", luna_node::paste::path(path))))
+    };
+    hidden.split(|byte| *byte == 0).map(|path| Path::new(OsStr::from_bytes(path))).filter_map(leftover).collect()
 }

@@ -1,9 +1,7 @@
 //! Checks of this host, whether or not it has a mount.
 
-use super::scene::{Finding, Scene, State, finding};
+use super::scene::{Finding, HOST, Scene, State, finding};
 use rustix::fs::{Access, access};
-
-const HOST: &str = "this host";
 
 /// Without `/dev/fuse` nothing can be mounted.
 pub(super) fn fuse(scene: &Scene) -> Vec<Finding> {
@@ -44,27 +42,6 @@ pub(super) fn run_dir(scene: &Scene) -> Vec<Finding> {
             vec![finding(State::Bad, HOST, found, "no volume can be mounted", "run luna as root, and mount a tmpfs on /run")]
         }
     }
-}
-
-/// Names that the kernel gives in the order in which it finds the devices.
-const CHANGING: [&str; 8] = ["sd", "vd", "xvd", "hd", "dm-", "nvme", "nbd", "loop"];
-
-/// Finds fstab entries with a device name that may refer to another LUN after a reboot.
-pub(super) fn fstab(scene: &Scene) -> Vec<Finding> {
-    let one = |line: &str| {
-        let mut fields = line.split_whitespace();
-        let (device, dir, kind) = (fields.next()?, fields.next()?, fields.next()?);
-        let name = device.strip_prefix("/dev/")?;
-        // "/dev/vdata/lun" is a logical volume, whose name does not change
-        let is_changing = !name.contains('/') && CHANGING.iter().any(|start| name.starts_with(start));
-        if !matches!(kind, "luna" | "fuse.luna") || !is_changing {
-            return None;
-        }
-        let why = "this device name can change at any reboot, and the wrong volume would then be mounted";
-        let advice = "use LABEL=NAME or UUID=ID instead; the 'volume' line of 'luna status' shows both";
-        Some(finding(State::Warn, dir, format!("/etc/fstab mounts {device}"), why, advice))
-    };
-    scene.read("etc/fstab").lines().filter_map(one).collect()
 }
 
 pub(super) fn dead_mounts(scene: &Scene) -> Vec<Finding> {

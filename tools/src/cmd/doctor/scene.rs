@@ -7,6 +7,9 @@ use std::{
     sync::LazyLock,
 };
 
+/// The subject of a finding about the host itself.
+pub(super) const HOST: &str = "this host";
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum State {
@@ -44,6 +47,8 @@ pub(super) struct Scene {
     pub(super) is_clock_right: Option<bool>,
     /// Mount points whose daemon has ended.
     pub(super) dead_mounts: Vec<PathBuf>,
+    /// Whether the command was given a LUN instead of a mount.
+    pub(super) is_lun_given: bool,
     pub(super) lun: Option<SanDisk>,
     /// The LUN that was given, and whether its volume has format 0.
     pub(super) given: Option<(String, bool)>,

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use std::path::PathBuf;
 
 /// A directory like `/`, which is removed at the end.
-struct Root(PathBuf);
+pub(super) struct Root(pub(super) PathBuf);
 
 impl Drop for Root {
     fn drop(&mut self) {
@@ -21,7 +21,8 @@ const WELL: &[(&str, &str)] = &[
     ("run/luna/x", ""),
     (
         "etc/fstab",
-        "# /dev/sdb /old luna\n/dev/sda1 / ext4\nLABEL=vms /srv/vms luna _netdev\n/dev/mapper/mpatha /srv/b luna\n/dev/disk/by-id/x /c luna\n/dev/vdata/lun /d luna",
+        "# /dev/sdb /old luna\n/dev/sda1 / ext4\nLABEL=vms ROOT/mnt luna discard,_netdev,x-systemd.mount-timeout=10min\n\
+         /dev/mapper/mpatha /srv/b luna noauto\n/dev/disk/by-id/x /c luna noauto\n/dev/vdata/lun /d luna noauto",
     ),
     ("proc/sys/kernel/hostname", "kvm1"),
     ("proc/sys/fs/aio-nr", "2048"),
@@ -46,19 +47,19 @@ fn member(slot: u16, name: &str) -> Value {
     json!({ "slot": slot, "name": name, "state": "member", "silent": false, "link": "tcp", "level": 2, "addr": "10.0.0.1:7000" })
 }
 
-fn status() -> Value {
+pub(super) fn status() -> Value {
     json!({
         "slot": 0, "state": "member", "damage": false, "settings": { "fence": 0 }, "rung": { "number": 1, "name": "reservation" }, "disks": [],
         "space": { "total_bytes": 1000, "free_bytes": 500 }, "members": [member(0, "kvm1"), member(1, "kvm2")],
     })
 }
 
-fn scene(files: &[(&str, &str)], status: Value) -> (Root, Scene) {
+pub(super) fn scene(files: &[(&str, &str)], status: Value) -> (Root, Scene) {
     let root = std::env::temp_dir().join(format!("luna-doctor-{}-{:x}", std::process::id(), fastrand::u64(..)));
     for (path, text) in WELL.iter().chain(files) {
         let path = root.join(path);
         std::fs::create_dir_all(path.parent().expect("a directory")).expect("a directory");
-        std::fs::write(path, format!("{text}\n")).expect("a file");
+        std::fs::write(path, format!("{text}\n").replace("ROOT", &root.to_string_lossy())).expect("a file");
     }
     std::fs::create_dir_all(root.join("mnt")).expect("a directory");
     let devices = root.join("sys/devices");
@@ -69,14 +70,13 @@ fn scene(files: &[(&str, &str)], status: Value) -> (Root, Scene) {
     let lun = SanDisk { name: "/dev/mapper/mpatha".into(), dirs: Ok((devices.join("virtual/dm-0"), paths)), map, forgets_keys: false };
     let mount = Mount { dir: root.join("mnt"), status: Ok(serde_json::from_value(status).expect("a status")), pid: 77 };
     let given = Some((lun.name.clone(), false));
-    let scene =
-        Scene { root: root.clone(), is_clock_right: Some(true), dead_mounts: Vec::new(), lun: Some(lun), given, mount: Some(mount) };
+    let scene = Scene { root: root.clone(), is_clock_right: Some(true), lun: Some(lun), given, mount: Some(mount), ..Scene::default() };
     (Root(root), scene)
 }
 
-const ALL: [Group; 4] = [Group::Host, Group::Lun, Group::Given, Group::Mount];
+pub(super) const ALL: [Group; 4] = [Group::Host, Group::Lun, Group::Given, Group::Mount];
 
-fn found(scene: &Scene) -> Vec<(&'static str, State)> {
+pub(super) fn found(scene: &Scene) -> Vec<(&'static str, State)> {
     scene.run(&ALL).into_iter().filter(|f| f.state != State::Ok).map(|f| (f.check, f.state)).collect()
 }
 
@@ -105,7 +105,7 @@ fn files_of_the_kernel_lead_to_findings() {
         ("proc/sys/fs/aio-nr", "65500", "async-io", State::Warn),
         ("mnt/vms/.web.raw.import-0a", "", "leftovers", State::Warn),
         ("mnt/vms/.luna-new-0a.part", "", "leftovers", State::Warn),
-        ("etc/fstab", "/dev/dm-3 /srv/vms luna discard,_netdev 0 0", "fstab", State::Warn),
+        ("etc/fstab", "/dev/dm-3 ROOT/mnt luna discard,_netdev,x-systemd.mount-timeout=10min 0 0", "fstab", State::Warn),
     ] {
         let (_root, scene) = scene(&[(file, text)], status());
         assert_eq!(found(&scene), [(check, state)], "{file}: {text}");
