@@ -12,7 +12,7 @@
 # Open-ended tests: soak, busy, linear, rounds, fuzz. make deny checks the dependencies.
 SHELL := /bin/bash
 export PATH := $(PATH):$(HOME)/.cargo/bin
-.PHONY: demo test test-all test-release test-esxi built packages tests rest doc bench soak busy linear san rounds model-large fuzz lint fix build deny setup-% install deb repo
+.PHONY: demo test test-all test-release test-esxi test-proxmox built packages tests rest doc bench soak busy linear san rounds model-large fuzz lint fix build deny setup-% install deb repo
 
 setup-%:
 	@tests/setup.sh $*
@@ -61,6 +61,10 @@ test-release:
 # Reads datastores that ESXi has written. They are not in the repository: LUNA_VMFS names their directory (docs/internals/testing.md).
 test-esxi: setup-test built
 	tests/nextest.sh run --run-ignored only -E 'test(=vmfs::volumes_that_esxi_has_made_are_read)'
+
+# Runs luna-proxmox-selftest over ssh on a real cluster: LUNA_PVE=node1,node2 (docs/proxmox-selftest.md).
+test-proxmox: setup-test built
+	tests/nextest.sh run --run-ignored only -E 'test(=proxmox_selftest::a_real_cluster_passes)'
 
 packages:
 	$(TIMED) "other packages" nice tests/setup.sh test-all

@@ -26,8 +26,9 @@ run() {
 
 promises=$(sed '/^\(#.*\)*$/d' tests/promises | paste -sd '|')
 quick="not package(luna-tests) or test(/^(cycles|docs|setup|supply|tidy)::/) or test(/^interface::/) - test(/full_lun/) or test(/^($promises)\$/)"
-# `make test-esxi` and `make san` run the two exceptions.
+# `make test-esxi`, `make san` and `make test-proxmox` run the exceptions.
 slow='package(luna-tests) - test(=vmfs::volumes_that_esxi_has_made_are_read) - test(/^san::a_machine_that_leaves_vmware/)'
+slow+=' - test(=proxmox_selftest::a_real_cluster_passes)'
 
 case ${1:-} in
 build) build ;;

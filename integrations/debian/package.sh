@@ -33,6 +33,12 @@ END
 "$tree/integrations/install.sh" "$binary" /usr "$PWD/debian/luna"
 install -D -m 644 "$tree/integrations/proxmox/LunaPlugin.pm" debian/luna-proxmox/usr/share/perl5/PVE/Storage/Custom/LunaPlugin.pm
 install -D -m 644 "$tree/docs/proxmox.md" debian/luna-proxmox/usr/share/doc/luna-proxmox/proxmox.md
+selftest=$tree/integrations/proxmox/selftest
+install -D "$selftest/luna-proxmox-selftest" debian/luna-proxmox/usr/sbin/luna-proxmox-selftest
+cp -r "$selftest/lib/Luna" debian/luna-proxmox/usr/share/perl5/
+install -m 644 "$tree/docs/proxmox-selftest.md" debian/luna-proxmox/usr/share/doc/luna-proxmox/
+install -d debian/luna-proxmox/usr/share/man/man8
+pod2man --section 8 --center Luna --release "luna $version" "$selftest/luna-proxmox-selftest" debian/luna-proxmox/usr/share/man/man8/luna-proxmox-selftest.8
 # The program contains libraries whose licences ask for their text. Each text appears once, after the names of its libraries.
 awk -F'"' '/^name/ { name = $2 } /^version/ { print name "-" $2 }' "$tree/Cargo.lock" | while read -r library; do
     find "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/"$library" -maxdepth 1 -type f 2>/dev/null || true

@@ -44,6 +44,26 @@ umount /srv/vms
 ! pidof luna || fail "umount has not waited for all processes of the mount: $(ps -C luna -o pid,stat,args)"
 fsck -t luna /shared/lun -n
 
+echo "== the package for Proxmox VE, without Proxmox VE"
+remove_plugin() {
+    dpkg --force-depends --install /shared/old/luna-proxmox_1-1_all.deb >&2
+    luna-proxmox-selftest --help >&2 || fail "the self-test does not start"
+    [ -e /usr/share/man/man8/luna-proxmox-selftest.8.gz ] || fail "no manual page luna-proxmox-selftest"
+    # an upgrade keeps the plugin, so it must not warn
+    dpkg --force-depends --install /shared/old/luna-proxmox_1-1_all.deb >/tmp/upgrade 2>&1
+    ! grep storage.cfg /tmp/upgrade >&2 || fail "an upgrade of luna-proxmox warns"
+    dpkg --purge luna-proxmox >/tmp/removal 2>&1 || fail "luna-proxmox cannot be removed: $(cat /tmp/removal)"
+}
+remove_plugin
+mkdir /etc/pve
+printf 'dir: luna\n\tpath /srv/vms\n\n#luna: old\n' >/etc/pve/storage.cfg
+remove_plugin
+! grep storage.cfg /tmp/removal || fail "the removal warns without a storage of the type luna"
+printf '\nluna: vms\n\tpath /srv/vms\n' >>/etc/pve/storage.cfg
+remove_plugin
+grep -q 'warning: /etc/pve/storage.cfg' /tmp/removal && grep -qx '  vms' /tmp/removal || fail "the removal does not warn: $(cat /tmp/removal)"
+rm -r /etc/pve /tmp/upgrade /tmp/removal
+
 echo "== purge"
 apt-get -q -y purge luna
 # dpkg and apt keep notes of their own, and this script has changed fstab

@@ -44,6 +44,7 @@ mod posix_locks;
 mod postgres;
 mod power_cut;
 mod proxmox;
+mod proxmox_selftest;
 mod qemu_img;
 mod qemu_io;
 mod quotas;
