@@ -9,6 +9,9 @@ const MAX_FREEZE_MS: u64 = 30_000;
 /// Follows the slot in `confirm-dead`.
 const ACCEPT_DATA_LOSS: &str = " accept-data-loss";
 
+/// Follows the inode number in `image-users`.
+const DETACH_HERE: &str = " detach-here";
+
 /// Begins the error for a command that the daemon does not know.
 pub const UNKNOWN: &str = "unknown command";
 
@@ -16,7 +19,7 @@ pub const UNKNOWN: &str = "unknown command";
 pub const NOT_ATTACHED: &str = "this file is not attached on this host";
 
 const KNOWN: &str = "status, locks, contested, disks, manager, grow, await-leave, confirm-dead SLOT, freeze MS, set KEY VALUE, label NAME, \
-forget HOST, trim GROUP SEGMENT, attach INODE PATH, attach-direct INODE PATH, detach INODE, volume COMMAND";
+forget HOST, trim GROUP SEGMENT, attach INODE PATH, attach-direct INODE PATH, detach INODE, image-users INODE, volume COMMAND";
 
 /// A request to the daemon. Instead of the reply that is named here, each can get a [`Failure`](crate::reply::Failure).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -84,6 +87,14 @@ pub enum Command {
     Detach(u64),
     /// Removes all block devices, or none if a program has one of them open. Reply: [`Detached`](crate::disks::Detached).
     DetachAll,
+    /// Makes the other hosts drop their idle attachments of an image, and finds the hosts that still use it. Reply:
+    /// [`ImageUsers`](crate::disks::ImageUsers).
+    ImageUsers {
+        /// Inode number of the image.
+        ino: u64,
+        /// This host drops its idle attachment too.
+        detach_here: bool,
+    },
     /// Shows or changes the LUNs of the volume.
     Volume(LunCommand),
 }
@@ -144,6 +155,7 @@ impl fmt::Display for Command {
             Self::AttachDirect { ino, path } => write!(f, "attach-direct {ino} {path}"),
             Self::Detach(ino) => write!(f, "detach {ino}"),
             Self::DetachAll => f.write_str("detach all"),
+            Self::ImageUsers { ino, detach_here } => write!(f, "image-users {ino}{}", if *detach_here { DETACH_HERE } else { "" }),
             Self::Volume(command) => write!(f, "volume {command}"),
         }
     }
@@ -188,6 +200,11 @@ impl FromStr for Command {
             }
             ("detach", Some("all")) => Self::DetachAll,
             ("detach", Some(ino)) => Self::Detach(ino.parse().map_err(|_| NOT_ATTACHED)?),
+            ("image-users", Some(words)) => {
+                let ino = words.strip_suffix(DETACH_HERE).unwrap_or(words);
+                let ino = ino.parse().map_err(|_| format!("'{ino}' is not an inode number"))?;
+                Self::ImageUsers { ino, detach_here: words.ends_with(DETACH_HERE) }
+            }
             ("volume", Some(words)) => Self::Volume(words.parse()?),
             _ => return Err(format!("{UNKNOWN} '{line}'; the commands are {KNOWN}")),
         })
@@ -260,6 +277,8 @@ mod tests {
             (Command::AttachDirect { ino: 7, path: "a.raw".into() }, "attach-direct 7 a.raw"),
             (Command::Detach(7), "detach 7"),
             (Command::DetachAll, "detach all"),
+            (Command::ImageUsers { ino: 7, detach_here: false }, "image-users 7"),
+            (Command::ImageUsers { ino: 7, detach_here: true }, "image-users 7 detach-here"),
             (Command::Volume(LunCommand::Status), "volume status"),
             (Command::Volume(LunCommand::Find("/dev/a".into())), "volume find\t/dev/a"),
             (add(false, false), "volume add\t-\t/dev/a b\tnbd://c"),

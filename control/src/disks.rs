@@ -1,4 +1,4 @@
-//! The replies to `disks`, `attach` and `detach`.
+//! The replies to `disks`, `attach`, `detach` and `image-users`.
 
 use serde::{Deserialize, Serialize};
 
@@ -79,4 +79,18 @@ pub enum Attachment {
 pub struct Detached {
     /// Number of block devices that were removed.
     pub detached: u64,
+}
+
+/// The reply to `image-users`.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct ImageUsers {
+    /// The image is open or attached on this host.
+    pub is_open_here: bool,
+    /// It is open on another host. If `hosts` is empty, that is one of `unknown_hosts`.
+    pub is_open_elsewhere: bool,
+    /// The names of the other hosts that have it open.
+    pub hosts: Vec<String>,
+    /// The names of the hosts that did not answer, and may have it open.
+    pub unknown_hosts: Vec<String>,
 }

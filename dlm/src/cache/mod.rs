@@ -446,6 +446,12 @@ impl LockCache {
         }
     }
 
+    /// How often other hosts have asked for this lock, or callers have waited for it, since it entered the cache.
+    #[must_use]
+    pub fn contests(&self, name: &Name) -> u64 {
+        self.existing(name).map_or(0, |entry| entry.state.lock().contests)
+    }
+
     /// See [`Hooks::expect_release`].
     pub fn expect_release(&self, name: &Name) {
         let hooks = Arc::clone(&self.hooks.read());

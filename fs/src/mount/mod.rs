@@ -7,6 +7,7 @@ mod direct;
 mod find_path;
 mod lock_release;
 mod open_close;
+mod open_elsewhere;
 #[cfg(test)]
 mod quota_tests;
 mod quota_use;
@@ -20,6 +21,7 @@ pub(crate) mod versions;
 mod writeback;
 mod writeback_thread;
 
+pub use open_elsewhere::DetachIdle;
 pub use writeback::Rounds;
 
 use crate::error::{FsError, Step};
@@ -74,6 +76,8 @@ pub struct Fs {
     pub feature_level: std::sync::OnceLock<Box<dyn Fn() -> u32 + Send + Sync>>,
     /// Whether a host is being recovered or the LUN is away, so that some locks may take long.
     pub is_disturbed: std::sync::OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+    /// Called once by a rollback that finds its image open.
+    pub detach_idle: std::sync::OnceLock<DetachIdle>,
     /// Files whose dropped blocks must still be freed.
     pub(crate) unswept: parking_lot::Mutex<Vec<crate::file::open_inode::OpenInodeRef>>,
     /// Owner for the next lock of a snapshot command.
@@ -203,6 +207,7 @@ impl Fs {
             io,
             feature_level: std::sync::OnceLock::new(),
             is_disturbed: std::sync::OnceLock::new(),
+            detach_idle: std::sync::OnceLock::new(),
             unswept: parking_lot::Mutex::default(),
             next_owner: std::sync::atomic::AtomicU64::new(1),
             hand_overs: parking_lot::Mutex::default(),

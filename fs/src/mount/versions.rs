@@ -162,6 +162,7 @@ impl Fs {
                 done.truncate(ROLLBACKS);
                 return Ok(());
             }
+            ["check-rollback", token] => return self.check_rollback(self.file(ino)?, source(token)?),
             ["split", from] => return self.copy_inherited(ino, from.parse().map_err(|_| WRONG)?),
             ["split", "end", proof] => return self.leave_versions(ino, proof),
             _ => return Err(WRONG),
@@ -311,13 +312,22 @@ impl Fs {
     pub(crate) fn roll_back_file(self: &Arc<Self>, to: File, snapshot: File) -> Result<(), FsError> {
         self.require_level()?;
         let (disk, from) = (to.ino, snapshot.ino);
-        let end = self.volume.monotonic() + CLOSING;
+        let mut end = self.volume.monotonic() + CLOSING;
+        let mut detach_idle = self.detach_idle.get();
         let seq = loop {
             let change = self.change_at_rest(AtRest { disks: &[disk], new: &[], closed: Some(disk) }, |tx| {
                 require_same(tx, &[to, snapshot])?;
                 let hidden = orphan::create(tx, disk)?;
                 version::roll_back(tx, disk, from, hidden)
             });
+            if matches!(change, Err(FsError::Busy))
+                && let Some(detach) = detach_idle.take()
+            {
+                // A rollback that would fail anyway must not cost any host its attachment.
+                self.check_rollback(to, snapshot)?;
+                detach(disk);
+                end = self.volume.monotonic() + CLOSING;
+            }
             match change {
                 // the kernel reports a close(2) later
                 Err(FsError::Busy) if self.volume.monotonic() < end => self.volume.sleep(Duration::from_millis(10)),
@@ -325,6 +335,17 @@ impl Fs {
             }
         };
         self.finish([disk], seq)
+    }
+
+    /// Fails if these files do not qualify for a rollback. Changes nothing, and does not check whether the image is open.
+    fn check_rollback(&self, image: File, snapshot: File) -> Result<(), FsError> {
+        self.require_level()?;
+        self.run_reading([image.ino, snapshot.ino], |tx| {
+            require_same(tx, &[image, snapshot])?;
+            version::require_disk(tx, image.ino)?;
+            let is_snapshot = inode::get(tx, snapshot.ino)?.flags & FLAG_FROZEN != 0;
+            if is_snapshot { Ok(()) } else { Err(FsError::Invalid("not a snapshot").into()) }
+        })
     }
 
     fn forget_attributes(&self, changed: impl IntoIterator<Item = Ino>) {

@@ -5,5 +5,6 @@
 pub(crate) mod attach;
 pub mod control;
 mod grow;
+pub(crate) mod image_users;
 mod label;
 pub mod status;

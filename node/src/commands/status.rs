@@ -66,6 +66,7 @@ pub(crate) fn answer(mount: &Arc<MountState>, line: &str, client: &UnixStream) -
         }
         Command::Detach(ino) => reply::line(crate::commands::attach::detach(mount, Some(ino)).map_err(|e| e.to_string())),
         Command::DetachAll => reply::line(crate::commands::attach::detach(mount, None).map_err(|e| e.to_string())),
+        Command::ImageUsers { ino, detach_here } => reply::line(crate::commands::image_users::find(mount, ino, detach_here)),
         Command::Volume(command) => crate::luns::changes::answer(mount, &command),
     }
 }

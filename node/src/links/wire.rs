@@ -17,6 +17,8 @@ use std::sync::Arc;
 pub const MAX_FRAME: usize = 32 << 20;
 /// Longest payload that fits into a frame.
 pub const MAX_PAYLOAD: usize = MAX_FRAME - 64;
+/// Begins a [`Packet::Activity`] that belongs to `commands::image_users`. Earlier releases take it for a damaged report and ignore it.
+pub(crate) const IMAGE_USERS_MARK: [u8; 11] = [0xfe; 11];
 /// The wire version in which messages are written. All hosts of a volume can read it, because it belongs to the volume's feature level.
 /// `docs/internals/format.md` says when it changes.
 pub const WIRE_VERSION: u32 = 4;
@@ -144,6 +146,7 @@ pub fn encode_packet(p: &Packet) -> Vec<u8> {
 /// A message as it goes through a mailbox: without an activity report, which would fill it. Its number must still arrive.
 pub(crate) fn for_mail(payload: &Arc<[u8]>) -> Arc<[u8]> {
     match decode_packet(payload) {
+        Some(Packet::Activity(bytes)) if bytes.starts_with(&IMAGE_USERS_MARK) => Arc::clone(payload),
         Some(Packet::Activity(_)) => encode_packet(&Packet::Activity(Vec::new())).into(),
         _ => Arc::clone(payload),
     }
@@ -234,6 +237,8 @@ mod tests {
         let space: Arc<[u8]> = encode_packet(&Packet::Space(vec![7; 9000])).into();
         assert!(for_mail(&report).len() < 10 && matches!(decode_packet(&for_mail(&report)), Some(Packet::Activity(b)) if b.is_empty()));
         assert_eq!(for_mail(&space), space);
+        let question: Arc<[u8]> = encode_packet(&Packet::Activity([&IMAGE_USERS_MARK[..], &[0, 1, 2]].concat())).into();
+        assert_eq!(for_mail(&question), question);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use luna_cluster as cluster;
 use luna_dlm::{LockCache, PosixClient};
 use luna_format::{BlockNo, Incarnation, Slot, VolumeId};
 use luna_fs::fuse::{FuseMount, FuseOptions};
-use luna_fs::mount::Fs;
+use luna_fs::mount::{DetachIdle, Fs};
 use luna_fs::volume::reaper::Reaper;
 use luna_fs::{Volume, VolumeConfig};
 use luna_journal::Journal;
@@ -55,6 +55,7 @@ pub(super) fn start_fs(
     let wake = Arc::clone(&reaper);
     let fs = Fs::new(Arc::clone(&volume), Arc::clone(&posix), Arc::new(move |ino| wake.wake(ino)));
     ask_the_cluster(&fs, mount);
+    let _ = fs.detach_idle.set(detach_idle(mount));
     if mount.options.write_through {
         fs.write_through();
     }
@@ -93,6 +94,16 @@ pub(super) fn start_fs(
         Control::start(fuse.device(), Arc::new(move |line: &str, client: &UnixStream| crate::commands::status::answer(&s, line, client)));
     let control = control.map_err(NodeError::system("cannot open the control socket in /run/luna"))?;
     Ok((fuse, control))
+}
+
+/// What a rollback does when it finds its image open. The rollback itself notices whether this has helped.
+fn detach_idle(mount: &Arc<MountState>) -> DetachIdle {
+    let mount = Arc::downgrade(mount);
+    Box::new(move |ino| {
+        if let Some(mount) = mount.upgrade() {
+            let _ = crate::commands::image_users::find(&mount, ino, true);
+        }
+    })
 }
 
 fn fuse_options(o: &MountOptions) -> FuseOptions {

@@ -17,6 +17,7 @@ use crate::options::{self, MountOptions};
 use crate::state::MountState;
 use crate::state::activity::Activity;
 use crate::state::departure::Departure;
+use crate::state::inquiries::Inquiries;
 use crate::state::known_label::KnownLabel;
 use crate::state::questions::Questions;
 use crate::takeover::Takeovers;
@@ -90,6 +91,7 @@ pub(super) fn start_cluster(
         growing: Mutex::default(),
         trimming: Mutex::default(),
         questions: Questions::default(),
+        inquiries: Inquiries::default(),
         progress: Mutex::default(),
         copying: Mutex::default(),
         context: at,

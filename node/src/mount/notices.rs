@@ -4,6 +4,7 @@
 
 use super::threads::{TICK, spawn};
 use crate::cluster::host::{Notice, RouterInput, now_ms};
+use crate::commands::image_users;
 use crate::luns::first_map;
 use crate::state::MountState;
 use crate::takeover;
@@ -32,7 +33,7 @@ pub(super) fn manage(mount: &Arc<MountState>, notices: &Receiver<Notice>, joined
                 }
             }
             Notice::Activity(slot, incarnation, news) => {
-                if !first_map::receive(mount, slot, &news) {
+                if !first_map::receive(mount, slot, &news) && !image_users::receive(mount, slot, &news) {
                     mount.activity.receive((slot, incarnation), &news);
                 }
             }

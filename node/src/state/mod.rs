@@ -6,6 +6,7 @@
 pub(crate) mod activity;
 pub(crate) mod departure;
 pub(crate) mod health;
+pub(crate) mod inquiries;
 pub(crate) mod known_label;
 pub(crate) mod progress;
 pub(crate) mod questions;
@@ -20,6 +21,7 @@ use crate::links::peers::Peers;
 use crate::options::MountOptions;
 use crate::state::activity::Activity;
 use crate::state::departure::Departure;
+use crate::state::inquiries::Inquiries;
 use crate::state::known_label::KnownLabel;
 use crate::state::progress::Progress;
 use crate::state::questions::Questions;
@@ -74,6 +76,8 @@ pub(crate) struct MountState {
     pub(crate) trimming: Mutex<()>,
     /// What hosts ask each other before the volume gets its first map.
     pub(crate) questions: Questions,
+    /// What this host asks the others about the use of images.
+    pub(crate) inquiries: Inquiries,
     /// How far a move to other LUNs is.
     pub(crate) progress: Mutex<Progress>,
     /// The connections by which this host copies chunks to other LUNs.

@@ -4,8 +4,10 @@ use super::versions::{
     attribute::explain,
     names::{dir_of, is_snapshot_beside, snapshot_of},
     source::{Source, look_up},
+    users,
 };
 use crate::lun_check::{Patience, require_lun_of};
+use crate::{control, mounts};
 use anyhow::{Context, Result, bail, ensure};
 use luna_format::attribute::MAKE;
 use rustix::{fs::XattrFlags, io::Errno};
@@ -14,8 +16,8 @@ use std::path::{Path, PathBuf};
 /// Arguments of `luna rollback`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The image must not be open or attached on any host. Its current content is lost, so take a snapshot first if you want \
-to keep it. Other snapshots are not affected.
+    after_help = "No process on any host may have the image or its attached device open. Attachments that no process has open are removed, on all \
+hosts. The image's current content is lost, so take a snapshot first if you want to keep it. Other snapshots are not affected.
 
 Examples:
   luna rollback /srv/vms/web.raw /srv/vms/web.raw@before-upgrade"
@@ -26,6 +28,10 @@ pub struct RollbackArgs {
     pub disk: PathBuf,
     /// A snapshot of this or another image: its path, or just NAME for IMAGE@NAME in the image's directory
     pub snapshot: PathBuf,
+    /// Change no image; fail if the rollback would be refused after this host's processes have closed the image. Removes idle attachments on
+    /// other hosts, and needs root
+    #[arg(long)]
+    pub dry_run: bool,
     #[command(flatten)]
     pub patience: Patience,
 }
@@ -49,8 +55,63 @@ pub fn run(args: &RollbackArgs) -> Result<()> {
     ensure!(!is_snapshot_beside(disk, snapshot), "{shown} is a snapshot; the image comes first: luna rollback {kept} {shown}");
     let token = source.token()?;
     source.require_mount_of(disk).with_context(context)?;
-    let done = set(disk, "rollback", &token);
-    done.map_err(|e| explain(e, disk, snapshot, std::slice::from_ref(disk))).with_context(context)
+    let done = if args.dry_run { dry_run(disk, snapshot, &token) } else { roll_back(disk, snapshot, &token) };
+    done.with_context(context)
+}
+
+fn roll_back(image: &Path, snapshot: &Path, token: &[u8]) -> Result<()> {
+    let Err(errno) = set(image, "rollback", token) else { return Ok(()) };
+    // Only root can ask the daemon for the hosts.
+    if errno == Errno::BUSY
+        && let Ok(users) = users::find(image, false)
+    {
+        let here = users.found.is_open_here.then(|| this_host(image));
+        let places: Vec<String> = here.into_iter().chain(users::other_hosts(&users.found)).collect();
+        if !places.is_empty() {
+            return Err(in_use(image, &places.join(" and ")));
+        }
+    }
+    Err(explain(errno, image, snapshot, &[image.to_owned()]))
+}
+
+fn dry_run(image: &Path, snapshot: &Path, token: &[u8]) -> Result<()> {
+    let checked = set(image, "check-rollback", token);
+    let users = users::find(image, false);
+    // A daemon of an earlier release rejects the check itself.
+    let is_unchecked = checked == Err(Errno::INVAL) && users.as_ref().is_ok_and(|users| users.is_from_reports);
+    if !is_unchecked {
+        checked.map_err(|errno| explain(errno, image, snapshot, &[image.to_owned()]))?;
+    }
+    let users = users?.found;
+    if let Some(hosts) = users::other_hosts(&users) {
+        return Err(in_use(image, &hosts));
+    }
+    let shown = image.display();
+    if is_unchecked {
+        println!("this host's daemon is of an earlier release of luna, so the rollback of {shown} could be checked only in part");
+    } else if users.unknown_hosts.is_empty() {
+        println!("no other host has {shown} in use");
+    } else {
+        let hosts = users.unknown_hosts.join(" and ");
+        println!(
+            "no answer from {hosts} (an earlier release of luna, or a failed host); the rollback fails if {shown} is open or attached there"
+        );
+    }
+    if users.is_open_here {
+        println!("{shown} is open or attached on this host; the rollback needs all processes to close it first");
+    }
+    Ok(())
+}
+
+/// The name of this host in the cluster.
+fn this_host(image: &Path) -> String {
+    let status = mounts::holding(image).ok().flatten().and_then(|mount| control::status(&mount.dir).ok()).unwrap_or_default();
+    let own = status.members.iter().find(|member| Some(member.slot) == status.slot);
+    own.map_or_else(|| "this host".into(), |member| member.name.clone())
+}
+
+fn in_use(image: &Path, hosts: &str) -> anyhow::Error {
+    anyhow::anyhow!("{} is in use on {hosts}: stop the process that has it open, or detach it if it is attached", image.display())
 }
 
 /// The names of the snapshots in the directory of an image.

@@ -6,11 +6,13 @@
 //! - While a process has an image's device open, the file system cannot be unmounted (`watcher`).
 
 mod detach;
+mod idle;
 mod obstacles;
 mod threads;
 mod watcher;
 
 pub(crate) use detach::{detach, end_all};
+pub(crate) use idle::detach_if_idle;
 
 use crate::disks::attached_disk::{AttachedDisk, HAS_LIMIT};
 use crate::disks::error::AttachError;

@@ -39,6 +39,7 @@ pub(super) fn watch(mount: &Arc<MountState>) {
             }
             drop(table);
             check_devices(mount, &disks, &is_detaching);
+            super::idle::follow_deletions(mount);
         }
         let is_allowed_now = is_allowed && obstacles::quick_check(mount).is_none();
         let poll_ticks = disks.len().div_ceil(MAX_POLLS_PER_TICK).max(1);

@@ -58,8 +58,10 @@ fn extended_attributes_are_as_listed() -> Result {
     }
     let clone = cluster.path(0, "clone");
     let snapshot_token = read(&cluster.path(0, "snapshot"), TOKEN)?;
-    write(&clone, MAKE, &format!("rollback {snapshot_token}"))?;
-    observer.record(format!("attribute {MAKE} accepts 'rollback TOKEN'"));
+    for verb in ["check-rollback", "rollback"] {
+        write(&clone, MAKE, &format!("{verb} {snapshot_token}"))?;
+        observer.record(format!("attribute {MAKE} accepts '{verb} TOKEN'"));
+    }
     observer.record(format!("attribute {INHERITED}BLOCK reads '{}'", form(&read(&clone, &format!("{INHERITED}0"))?)));
 
     file.write_all_at(io::Aligned::pattern(4096, 2).bytes(), 0)?;

@@ -4,6 +4,7 @@
 //! - The child process that copies the data inherits the file's lock.
 //! - The file is renamed to its final name only after its data is durable.
 
+use crate::cmd::versions::users;
 use crate::unfinished::{Unfinished, is_own, take_left};
 use crate::{control, mounts};
 use anyhow::{Context, Result, ensure};
@@ -69,13 +70,17 @@ pub(super) fn remove_old(disk: &Path) -> Result<()> {
 /// QEMU locks its images, but Proxmox VE disables that, so this also asks the daemon which hosts have the image open for writing. The
 /// daemon tracks images of 16 MiB or more, with a delay of up to two seconds.
 pub(super) fn require_unused(disk: &Path) -> Result<File> {
+    // Idle attachments do not count. The reports below may still list those that this removes.
+    let is_closed = users::find(disk, true).is_ok_and(|users| {
+        !users.is_from_reports && !users.found.is_open_here && !users.found.is_open_elsewhere && users.found.unknown_hosts.is_empty()
+    });
     // Open read-only, or this handle would count as a writer below.
     let file = File::open(disk).with_context(|| format!("cannot replace {}", disk.display()))?;
     let is_free = flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok();
     let mount = mounts::above(disk)?.with_context(|| format!("{} is no longer on a Luna mount", disk.display()))?;
     let all = control::disks(&mount.dir)?;
     let ino = file.metadata()?.ino();
-    let is_open = all.disks.iter().any(|d| d.inode == ino && d.writers > 0);
+    let is_open = !is_closed && all.disks.iter().any(|d| d.inode == ino && d.writers > 0);
     ensure!(is_free && !is_open, "{} is in use; stop the VM that uses it, then try again", disk.display());
     Ok(file)
 }

@@ -7,3 +7,4 @@ pub mod attribute;
 pub mod names;
 pub mod new_file;
 pub mod source;
+pub mod users;

@@ -1,0 +1,26 @@
+//! The state of `commands::image_users` and `commands::attach::idle`.
+
+use luna_format::{Ino, Slot};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
+
+/// What a host says about its use of an image. The order of the variants is part of the wire format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ImageUse {
+    /// The host has the question, and will answer again.
+    Checking,
+    Closed,
+    Open,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Inquiries {
+    /// The answers to each open question of this host, by the question's number.
+    pub(crate) answers: Mutex<BTreeMap<u64, BTreeMap<Slot, ImageUse>>>,
+    /// For each attached image, how often its open lock had been contested when its inode was last read.
+    pub(crate) reviewed_contests: Mutex<BTreeMap<Ino, u64>>,
+    /// A thread is reading such inodes.
+    pub(crate) is_reviewing: AtomicBool,
+}
