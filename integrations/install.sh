@@ -10,6 +10,9 @@ share=$root$prefix/share lib=$root$prefix/lib
 install -D "$binary" "$root$prefix/sbin/luna"
 # names that mkfs(8), fsck(8), mount(8) and umount(8) run; the last one is the type that the mount table has
 for name in mkfs.luna fsck.luna mount.luna umount.fuse.luna; do ln -sf luna "$root$prefix/sbin/$name"; done
+# the program for the mount option on_evict
+install -d "$root$prefix/libexec/luna"
+ln -sf ../../sbin/luna "$root$prefix/libexec/luna/stop-vms"
 
 install -d "$lib/udev/rules.d"
 sed "s|@SBIN@|$prefix/sbin|" tools/61-luna.rules >"$lib/udev/rules.d/61-luna.rules"

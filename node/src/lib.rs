@@ -37,3 +37,4 @@ pub mod takeover;
 pub use error::NodeError;
 pub use mount::{MountedHost, mount};
 pub use options::MountOptions;
+pub use state::ending::Ending;

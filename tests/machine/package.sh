@@ -22,6 +22,7 @@ luna status /srv/vms
 for page in luna luna-mount mkfs.luna mount.luna fsck.luna umount.fuse.luna; do [ -e /usr/share/man/man8/$page.8.gz ] || fail "no manual page $page"; done
 bash -c '. /usr/share/bash-completion/completions/luna && complete -p luna' || fail "no completion"
 luna --version
+/usr/libexec/luna/stop-vms --version
 
 echo "== upgrade under a running mount"
 daemon=$(pidof luna)

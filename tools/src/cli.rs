@@ -115,6 +115,9 @@ pub enum Command {
         /// The LUN
         lun: PathBuf,
     },
+    /// Wait until a mount is lost, then run its on_evict program
+    #[command(hide = true, name = crate::on_evict::COMMAND)]
+    OnEvict(crate::on_evict::RunnerArgs),
     /// Create the loop device of an attached image, on behalf of the daemon
     #[command(hide = true, name = luna_node::disks::loop_path::COMMAND)]
     LoopDevice(cmd::attach::LoopDeviceArgs),

@@ -98,7 +98,7 @@ fn start_time(pid: u32) -> Option<String> {
 }
 
 /// Whether the main thread of the process still runs.
-fn is_alive(pid: u32) -> bool {
+pub fn is_alive(pid: u32) -> bool {
     let Ok(stat) = std::fs::read_to_string(format!("/proc/{pid}/stat")) else { return false };
     // "PID (NAME) STATE ..."; the name may contain any character, so search from the end
     stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X']))

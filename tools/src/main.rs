@@ -2,7 +2,7 @@
 //!
 //! Each command is one file in [`cmd`] with a function `run`; the other crates do the work. The binary can also be called as
 //! `mkfs.luna`, `fsck.luna`, `mount.luna` and `umount.fuse.luna`, so `mkfs -t luna`, `fsck -t luna`, `mount -t luna`, lines in fstab and
-//! `umount` work ([`helper`] translates their options).
+//! `umount` work ([`helper`] translates their options). Called as `stop-vms`, it is a program for the mount option `on_evict`.
 //!
 //! Invariant: the exit status is 0 on success, 1 if the operation failed, 2 on wrong usage (fsck and the mount helper use the
 //! codes of fsck(8) and mount(8); umount and certify also have 3). An error is one line on stderr: what failed, on what, and what to do.
@@ -31,11 +31,13 @@ mod lun_check;
 mod manual;
 mod metrics;
 mod mounts;
+mod on_evict;
 mod oom;
 mod probe;
 mod runtime_dir;
 mod size;
 mod slots;
+mod stop_vms;
 mod systemd;
 mod unfinished;
 
@@ -62,6 +64,7 @@ fn main() -> ExitCode {
         Some("umount.fuse.luna") => helper::umount(&args),
         Some("fsck.luna") => helper::fsck(&args),
         Some("mkfs.luna") => helper::mkfs(&args),
+        Some("stop-vms") => stop_vms::main(&args),
         _ => luna(&args),
     })
 }
@@ -123,6 +126,7 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::Serve(a) => cmd::serve::run(&a),
         Command::Demo(a) => demo::run(&a),
         Command::Guard { daemon, lun } => guard::run(daemon, &lun),
+        Command::OnEvict(a) => on_evict::run(&a),
         Command::LoopDevice(a) => {
             cmd::attach::make_loop_device(&a);
             Ok(())

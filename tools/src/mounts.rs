@@ -166,8 +166,14 @@ pub fn parse(table: &[u8]) -> Vec<Mount> {
     table.split(|b| *b == b'\n').filter_map(line).collect()
 }
 
+/// Parses a device number in the form `MAJOR:MINOR`.
+pub fn parse_number(text: &str) -> Option<luna_lun::mapper::Number> {
+    let (major, minor) = text.trim().split_once(':')?;
+    major.parse().ok().zip(minor.parse().ok())
+}
+
 /// Decodes the octal escapes of the kernel, such as `\040` for a space.
-fn unescape(field: &[u8]) -> Vec<u8> {
+pub fn unescape(field: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(field.len());
     let mut i = 0;
     while i < field.len() {

@@ -22,3 +22,10 @@ pub fn protect() {
         }
     }
 }
+
+/// Drops the protection that the calling thread has inherited from the daemon, so that the programs it starts do not get it.
+pub fn unprotect() {
+    // These fail only where `protect` has failed too.
+    let _ = configure_io_flusher_behavior(false);
+    let _ = std::fs::write("/proc/self/oom_score_adj", "0");
+}

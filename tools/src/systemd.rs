@@ -25,14 +25,20 @@ const STATUS: Duration = Duration::from_secs(2);
 pub fn daemon_command(luna: &Path, dir: &Path) -> Command {
     let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let is_in_mount_unit = groups.lines().any(|group| group.ends_with(".mount"));
+    let in_scope = scope_command(luna, &format!("Luna on {}", dir.display())).filter(|_| !is_in_mount_unit);
+    in_scope.unwrap_or_else(|| Command::new(luna))
+}
+
+/// The command that starts `luna` in a scope of its own, which has no dependencies. `None` if systemd cannot be asked for one.
+pub fn scope_command(luna: &Path, description: &str) -> Option<Command> {
     // the socket is missing in containers and in a chroot, where systemd-run would fail
-    if is_in_mount_unit || !rustix::process::geteuid().is_root() || !Path::new("/run/systemd/private").exists() {
-        return Command::new(luna);
+    if !rustix::process::geteuid().is_root() || !Path::new("/run/systemd/private").exists() {
+        return None;
     }
     let mut command = Command::new("systemd-run");
     command.args(["--scope", "--quiet", "--collect", "--slice=system.slice", "--property=DefaultDependencies=no"]);
-    command.arg(format!("--description=Luna on {}", dir.display())).arg("--").arg(luna);
-    command
+    command.arg(format!("--description={description}")).arg("--").arg(luna);
+    Some(command)
 }
 
 /// Marks the mount on `dir` as a network file system, like the option `_netdev` of mount(8).

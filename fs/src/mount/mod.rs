@@ -21,7 +21,6 @@ pub(crate) mod versions;
 mod writeback;
 mod writeback_thread;
 
-pub use open_elsewhere::DetachIdle;
 pub use writeback::Rounds;
 
 use crate::error::{FsError, Step};
@@ -51,6 +50,9 @@ const LAST_WAIT: Duration = Duration::from_secs(30);
 
 /// Called with an orphan that is not open on this host any more. Must be fast: it is called under the metadata mutex.
 pub type WakeReaper = Arc<dyn Fn(Ino) + Send + Sync>;
+
+/// Makes all hosts drop their idle attachments of an image. May wait for them.
+pub type DetachIdle = Box<dyn Fn(Ino) + Send + Sync>;
 
 /// One mounted file system.
 pub struct Fs {

@@ -11,9 +11,6 @@ use luna_format::Ino;
 use luna_format::inode::FLAG_SWEEP;
 use std::sync::Arc;
 
-/// Closes the handles of an image that no process uses, on all hosts. May wait for them.
-pub type DetachIdle = Box<dyn Fn(Ino) + Send + Sync>;
-
 impl Fs {
     /// Whether another host has the file open, or had it open when it failed and is not recovered yet. Returns `None` if the file is open on
     /// this host, because the open lock cannot tell then.

@@ -69,7 +69,7 @@ pub fn create(file: &File, sector_bytes: u32) -> io::Result<LoopDevice> {
 }
 
 /// Whether the device with the sysfs directory `dir` was made by [`create`].
-pub(crate) fn is_ours(dir: &Path) -> bool {
+pub fn is_ours(dir: &Path) -> bool {
     std::fs::read_to_string(dir.join("loop/sizelimit")).is_ok_and(|limit| limit.trim().parse() == Ok(MARK))
 }
 

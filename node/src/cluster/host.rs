@@ -252,7 +252,10 @@ impl Host {
             RouterOutput::Send { to, packet } => peers.send(to, wire::encode_packet(&packet)),
             RouterOutput::SetMe(slot, incarnation) => peers.set_me(slot, incarnation),
             RouterOutput::UpdatePeer(slot, incarnation, addresses, key) => peers.update_peer(slot, incarnation, &addresses, &key),
-            RouterOutput::RemovePeer(slot, incarnation) => peers.remove_peer(slot, incarnation),
+            RouterOutput::RemovePeer(slot, incarnation) => {
+                peers.send_last(slot, incarnation, wire::dismissal(slot, incarnation));
+                peers.remove_peer(slot, incarnation);
+            }
             _ => {}
         }
     }

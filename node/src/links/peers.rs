@@ -243,6 +243,15 @@ impl Peers {
         }
     }
 
+    /// Sends a message without delay if this incarnation is connected, before its connection is closed.
+    pub(crate) fn send_last(&self, to: Slot, incarnation: Incarnation, payload: Vec<u8>) {
+        let conn = self.table.lock().get(&to).filter(|p| p.incarnation == incarnation).and_then(|p| p.link.connections().last().cloned());
+        if let Some(conn) = conn {
+            self.send(to, payload);
+            conn.release();
+        }
+    }
+
     /// Whether there is a connection to `slot`.
     pub fn is_up(&self, slot: Slot) -> bool {
         self.table.lock().get(&slot).is_some_and(|p| !p.link.connections().is_empty())

@@ -19,6 +19,8 @@ pub const MAX_FRAME: usize = 32 << 20;
 pub const MAX_PAYLOAD: usize = MAX_FRAME - 64;
 /// Begins a [`Packet::Activity`] that belongs to `commands::image_users`. Earlier releases take it for a damaged report and ignore it.
 pub(crate) const IMAGE_USERS_MARK: [u8; 11] = [0xfe; 11];
+/// Begins a [`Packet::Activity`] that belongs to `mount::dismissal`. Earlier releases ignore it in the same way.
+pub(crate) const DISMISSAL_MARK: [u8; 11] = [0xfd; 11];
 /// The wire version in which messages are written. All hosts of a volume can read it, because it belongs to the volume's feature level.
 /// `docs/internals/format.md` says when it changes.
 pub const WIRE_VERSION: u32 = 4;
@@ -141,6 +143,12 @@ mod bytes {
 /// Encodes a packet.
 pub fn encode_packet(p: &Packet) -> Vec<u8> {
     postcard::to_stdvec(p).unwrap_or_default()
+}
+
+/// The last message to a host that is no longer a member.
+pub(crate) fn dismissal(slot: Slot, incarnation: Incarnation) -> Vec<u8> {
+    let member = postcard::to_stdvec(&(slot, incarnation)).unwrap_or_default();
+    encode_packet(&Packet::Activity([&DISMISSAL_MARK[..], &member].concat()))
 }
 
 /// A message as it goes through a mailbox: without an activity report, which would fill it. Its number must still arrive.

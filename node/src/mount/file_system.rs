@@ -6,6 +6,7 @@ use crate::commands::control::Control;
 use crate::error::NodeError;
 use crate::links::mail::Mail;
 use crate::options::MountOptions;
+use crate::state::ending::Ending;
 use crate::state::{MountState, RunningFs};
 use crossbeam_channel::unbounded;
 use luna_cluster as cluster;
@@ -64,9 +65,11 @@ pub(super) fn start_fs(
     }
     locks.set_hooks(fs.hooks());
     let host = Arc::clone(&mount.host);
+    let ending = Arc::clone(&mount.ending);
     volume.on_withdraw(Box::new(move |reason| {
         host.queue(RouterInput::Cluster(cluster::Input::Withdraw { reason: reason.to_owned() }));
         host.wake();
+        ending.set(Ending::Lost(reason.to_owned()));
     }));
     let running = RunningFs { volume: Arc::clone(&volume), fs: Arc::clone(&fs), reaper: Arc::clone(&reaper), posix };
     let _ = mount.running.set(running);

@@ -100,6 +100,7 @@ pub(super) fn start_cluster(
         running: OnceLock::new(),
         stop: AtomicBool::new(false),
         departure: Departure::default(),
+        ending: Arc::default(),
         options,
     });
     let (joined, left) = start_threads(&mount, disk_rx, notice_rx)?;

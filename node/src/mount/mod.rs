@@ -10,6 +10,7 @@
 //! being repaired: it checks the repair mark before it joins, and again when its own heartbeat is on the LUN, so that it or the repair
 //! sees the other.
 
+mod dismissal;
 mod file_system;
 mod join;
 mod leave;
@@ -24,6 +25,7 @@ use crate::devices::luns::{self, HeldLuns, ReleaseOnDrop};
 use crate::error::NodeError;
 use crate::options::{self, MountOptions};
 use crate::state::MountState;
+use crate::state::ending::Ending;
 use crossbeam_channel::Receiver;
 use file_system::start_fs;
 use join::{join, reconnect_with_name, start_cluster, store_fence_setting, use_newest_level};
@@ -142,6 +144,7 @@ impl MountedHost {
         spawn("luna-patience", move || limit_unmount_time(&s, &f, &over))?;
         // Whatever ended the session: what this host has in memory must still reach the LUN.
         let ended = fuse.join().map_err(NodeError::system("a FUSE thread failed"));
+        mount.ending.set(ended.as_ref().map_or_else(|error| Ending::Lost(error.to_string()), |()| Ending::Unmounted));
         // another mount may have its device number from here on
         drop(control);
         let started = now_ms();
@@ -164,6 +167,16 @@ impl MountedHost {
         fuse.end();
         tracing::info!(ms = now_ms() - started, "left the volume");
         ended
+    }
+
+    /// Calls `listener` once, when the volume is unmounted or this host has lost it. For a loss, `listener` must not block.
+    pub fn on_ending(&self, listener: impl FnOnce(Ending) + Send + 'static) {
+        self.mount.ending.listen(Box::new(listener));
+    }
+
+    /// The owner in the IDs of this mount's attached devices; see [`luna_lun::mapper::stale`].
+    pub fn device_owner(&self) -> luna_lun::mapper::Number {
+        self.mount.disks.owner()
     }
 
     /// The file system, to unmount it.

@@ -2,6 +2,7 @@
 //!
 //! The orders of a takeover wait in the same queue as the other notices, so that none overtakes a new epoch or the eviction of this host.
 
+use super::dismissal;
 use super::threads::{TICK, spawn};
 use crate::cluster::host::{Notice, RouterInput, now_ms};
 use crate::commands::image_users;
@@ -33,7 +34,8 @@ pub(super) fn manage(mount: &Arc<MountState>, notices: &Receiver<Notice>, joined
                 }
             }
             Notice::Activity(slot, incarnation, news) => {
-                if !first_map::receive(mount, slot, &news) && !image_users::receive(mount, slot, &news) {
+                let receivers = [first_map::receive, image_users::receive, dismissal::receive];
+                if !receivers.iter().any(|receive| receive(mount, slot, &news)) {
                     mount.activity.receive((slot, incarnation), &news);
                 }
             }

@@ -342,6 +342,7 @@ mod tests {
     fn other_messages_are_no_reports() {
         assert!(postcard::from_bytes::<Report>(&[&crate::luns::first_map::MARK[..], &[0; 99]].concat()).is_err());
         assert!(postcard::from_bytes::<Report>(&[&crate::links::wire::IMAGE_USERS_MARK[..], &[0; 99]].concat()).is_err());
+        assert!(postcard::from_bytes::<Report>(&[&crate::links::wire::DISMISSAL_MARK[..], &[0; 99]].concat()).is_err());
         assert!(postcard::from_bytes::<Report>(&[0; 99]).is_ok());
     }
 

@@ -5,6 +5,7 @@
 
 pub(crate) mod activity;
 pub(crate) mod departure;
+pub(crate) mod ending;
 pub(crate) mod health;
 pub(crate) mod inquiries;
 pub(crate) mod known_label;
@@ -21,6 +22,7 @@ use crate::links::peers::Peers;
 use crate::options::MountOptions;
 use crate::state::activity::Activity;
 use crate::state::departure::Departure;
+use crate::state::ending::FirstEnding;
 use crate::state::inquiries::Inquiries;
 use crate::state::known_label::KnownLabel;
 use crate::state::progress::Progress;
@@ -90,6 +92,7 @@ pub(crate) struct MountState {
     pub(crate) running: OnceLock<RunningFs>,
     pub(crate) stop: AtomicBool,
     pub(crate) departure: Departure,
+    pub(crate) ending: Arc<FirstEnding>,
 }
 
 impl MountState {

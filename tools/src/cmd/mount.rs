@@ -8,7 +8,7 @@
 //! The work of the daemon is in the crate `node`.
 
 use crate::runtime_dir;
-use crate::{earlier_sockets, guard::Guard, journald, log, mounts, systemd};
+use crate::{earlier_sockets, guard::Guard, journald, log, mounts, on_evict, systemd};
 use anyhow::{Context, Result, bail, ensure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::{
@@ -75,6 +75,9 @@ const MOUNT_HELP: &str = "Mount options:
                      Same as --name, --listen and --log
   metrics=ADDR:PORT  Serve Prometheus metrics at http://ADDR:PORT/metrics
   lun=LUN            Another LUN of the volume, if it is not found automatically; may be repeated
+  on_evict=PROGRAM   Program to run when this host has lost the volume for good. It receives the
+                     mount point and the reason. /usr/libexec/luna/stop-vms kills the VMs that use
+                     the volume, so that HA restarts them, and mounts it again from /etc/fstab
   fence_cmd=PROGRAM  Program that powers off a failed host. It receives the slot, host name and
                      incarnation, and must exit with 0 only if the host is off. It also runs if
                      only the host's luna daemon has crashed, 1 s after the last heartbeat
@@ -158,6 +161,8 @@ pub struct Settings {
     pub log: Option<PathBuf>,
     /// `metrics=`: where to serve metrics.
     pub metrics: Option<SocketAddr>,
+    /// `on_evict=`: a program that runs when this host has lost the volume.
+    pub on_evict: Option<PathBuf>,
     /// `fence_cmd=`: a program that powers off a failed host.
     pub fence_cmd: Option<PathBuf>,
     /// `fence=lease`: accept fencing by time alone, on any device.
@@ -180,6 +185,7 @@ pub fn settings(options: &[String]) -> Result<Settings> {
             Some(("metrics", v)) => {
                 s.metrics = Some(v.parse().with_context(|| format!("metrics={v}: expected ADDR:PORT, for example 127.0.0.1:9810"))?)
             }
+            Some(("on_evict", v)) => s.on_evict = Some(v.into()),
             Some(("fence_qmp", v)) => s.fence_qmp = Some(v.into()),
             Some(("fence_cmd", v)) => s.fence_cmd = Some(v.into()),
             Some(("fence", "lease")) => s.fence_lease = true,
@@ -259,6 +265,9 @@ pub fn run(mut args: MountArgs) -> Result<()> {
     ensure!(args.dir.is_dir(), "cannot mount on {}: not a directory", args.dir.display());
     if mounts::at(&args.dir)?.is_some_and(|m| m.is_luna()) {
         bail!("{} is already a Luna mount; unmount it first with 'luna umount'", args.dir.display());
+    }
+    if let Some(program) = &settings.on_evict {
+        on_evict::check(program, &args.dir)?;
     }
     match (args.daemon, args.foreground) {
         (true, _) => run_daemon(&args, &settings),
@@ -414,8 +423,14 @@ fn mount(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Result<Moun
     options.fence_qmp.clone_from(&settings.fence_qmp);
     options.more_luns = settings.more_luns.iter().map(|lun| Ok(crate::find::lun(lun)?.parse()?)).collect::<Result<_>>()?;
     let metrics = settings.metrics.map(super::serve_metrics::listen).transpose()?;
+    // The stderr of a background daemon is already its log.
+    let log = settings.log.as_deref().filter(|_| !args.daemon);
+    let runner = settings.on_evict.as_deref().map(|program| on_evict::Runner::start(program, &args.dir, log)).transpose()?;
     let host = luna_node::mount(options).with_context(|| format!("cannot mount {} on {}", args.lun, args.dir.display()))?;
     let guard = crate::guard::start(&args.dir, host.lun());
+    if let Some(runner) = runner {
+        runner.arm(&host);
+    }
     if let Some(Err(error)) = metrics.map(|listener| super::serve_metrics::start(listener, &args.dir)) {
         tracing::warn!(%error, "cannot serve metrics");
     }

@@ -1,0 +1,37 @@
+//! Lets a host that cannot reach the LUN learn of its eviction from the other hosts.
+//!
+//! A host normally reads its eviction in the membership log. Without the LUN it cannot, and its VMs would hang until the LUN returns, although
+//! they can never resume. So each host sends a last message before it closes its connection to a former member (`cluster::host`).
+//!
+//! Invariant: the message only ever makes its receiver withdraw, which is safe at any time. Fencing does not depend on it.
+
+use super::threads::spawn;
+use crate::links::wire::DISMISSAL_MARK;
+use crate::state::MountState;
+use luna_format::{Incarnation, Slot};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A host that can read the LUN finds its eviction within this time, together with the cause.
+const READ_LOG_DELAY: Duration = Duration::from_secs(3);
+
+/// Handles a message from another host without blocking. Returns `false` if it is not a dismissal.
+pub(super) fn receive(mount: &Arc<MountState>, from: Slot, bytes: &[u8]) -> bool {
+    let Some(message) = bytes.strip_prefix(&DISMISSAL_MARK) else { return false };
+    let Ok(dismissed) = postcard::from_bytes::<(Slot, Incarnation)>(message) else { return true };
+    // Without `on_evict`, nothing would stop the VMs, and waiting serves them no worse than I/O errors.
+    if mount.member_id.get() != Some(&dismissed) || !mount.ending.is_awaited() {
+        return true;
+    }
+    let mount = Arc::clone(mount);
+    let withdraw = move || {
+        std::thread::sleep(READ_LOG_DELAY);
+        if let Some(volume) = mount.volume().filter(|_| !mount.is_leaving()) {
+            volume.withdraw(&format!("this host was evicted while it could not reach the LUN, as the host in slot {from} reports"));
+        }
+    };
+    if let Err(error) = spawn("luna-dismissed", withdraw) {
+        tracing::warn!(%error, "another host reports that this host was evicted");
+    }
+    true
+}

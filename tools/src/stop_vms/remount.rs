@@ -1,0 +1,145 @@
+//! Replaces the lost mount with a new one, from its line in fstab.
+
+use super::output::say;
+use crate::cmd::umount::{self, UmountArgs};
+use crate::mounts::{self, Mount, parse_number};
+use anyhow::{Context, Result, bail, ensure};
+use luna_lun::mapper::Number;
+use std::{
+    ffi::OsString,
+    os::unix::ffi::OsStringExt,
+    path::{Path, PathBuf},
+    process::Command,
+    time::{Duration, Instant},
+};
+
+/// With the delays below, the attempts span about a quarter of an hour.
+const MAX_ATTEMPTS: u32 = 20;
+/// The delay after the first attempt. It doubles after each further one.
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// A mount waits indefinitely for a LUN whose I/O is queued. All attempts together end after this time.
+const TIME_LIMIT: Duration = Duration::from_secs(3600);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The times of the earlier remounts, in milliseconds since boot. The new daemon inherits this variable, and passes it to its `on_evict` program.
+const REMOUNTED_AT: &str = "LUNA_REMOUNTED_AT";
+/// A volume that is lost again after each mount would otherwise restart its VMs forever.
+const MAX_REMOUNTS_PER_HOUR: usize = 3;
+const HOUR_MS: u64 = 3_600_000;
+
+/// A line of fstab with the type `luna`.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct FstabEntry {
+    source: OsString,
+    dir: PathBuf,
+    options: OsString,
+}
+
+/// The line of a mount. Like mount(8), this reads the file that `LIBMOUNT_FSTAB` names, if it is set.
+pub(super) fn fstab_entry(mount: &Mount) -> Result<Option<FstabEntry>> {
+    let path = PathBuf::from(std::env::var_os("LIBMOUNT_FSTAB").unwrap_or_else(|| "/etc/fstab".into()));
+    let text = match std::fs::read(&path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        text => text.with_context(|| format!("cannot read {}", path.display()))?,
+    };
+    Ok(parse_fstab(&text).into_iter().find(|entry| mounts::at(&entry.dir).is_ok_and(|found| found.as_ref() == Some(mount))))
+}
+
+fn parse_fstab(text: &[u8]) -> Vec<FstabEntry> {
+    let parse_line = |line: &[u8]| {
+        let words = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
+        let mut fields = words.map(mounts::unescape);
+        let mut source = fields.next().filter(|source| !source.starts_with(b"#"))?;
+        // LABEL="vms" is the same as LABEL=vms.
+        source.retain(|byte| *byte != b'"');
+        let dir = OsString::from_vec(fields.next()?).into();
+        fields.next().filter(|kind| kind == b"luna")?;
+        let options = OsString::from_vec(fields.next().unwrap_or_else(|| b"defaults".into()));
+        Some(FstabEntry { source: OsString::from_vec(source), dir, options })
+    };
+    text.split(|byte| *byte == b'\n').filter_map(parse_line).collect()
+}
+
+/// The times in `list` that are less than an hour before `now_ms`.
+fn recent_remounts(list: &str, now_ms: u64) -> Vec<u64> {
+    list.split(' ').filter_map(|time| time.parse().ok()).filter(|time| now_ms.saturating_sub(*time) < HOUR_MS).collect()
+}
+
+/// Whether a daemon serves this mount and has not withdrawn. The device number cannot tell, because a new mount may get that of the lost one.
+pub(super) fn is_usable(mount: &Mount) -> bool {
+    crate::control::status(&mount.dir).is_ok_and(|status| status.state != "withdrawn" && status.reason.is_empty())
+}
+
+/// Unmounts the mount with the device number `lost` from `dir`, and mounts `entry` there.
+pub(super) fn remount(dir: &Path, lost: Number, entry: &FstabEntry) -> Result<()> {
+    let shown = dir.display();
+    let earlier = recent_remounts(&std::env::var(REMOUNTED_AT).unwrap_or_default(), luna_lun::boottime_ms());
+    ensure!(
+        earlier.len() < MAX_REMOUNTS_PER_HOUR,
+        "{shown} was already mounted again {} times within an hour, so it stays as it is; fix the cause, then unmount and mount it",
+        earlier.len()
+    );
+    if mounts::at(dir)?.is_some_and(|mount| parse_number(&mount.device) == Some(lost) && !is_usable(&mount)) {
+        // The daemon may outlive the time limit of the unmount. The attempts below then fail until it has exited.
+        if let Err(error) = umount::run(&UmountArgs { dir: dir.to_owned(), lazy: true, force: true }) {
+            say(&crate::failure::one_line(&error));
+        }
+    }
+    let deadline = Instant::now() + TIME_LIMIT;
+    let mut delay = MIN_RETRY_DELAY;
+    for attempt in 1..=MAX_ATTEMPTS {
+        if let Some(mount) = mounts::at(dir)?.filter(Mount::is_luna) {
+            ensure!(is_usable(&mount), "{shown} is still mounted; run 'luna umount --lazy' on it, and mount it again");
+            say(&format!("{shown} was mounted again by someone else"));
+            return Ok(());
+        }
+        if try_mount(dir, entry, &earlier, deadline)? {
+            say(&format!("mounted {shown} again"));
+            return Ok(());
+        }
+        if attempt == MAX_ATTEMPTS || Instant::now() + delay >= deadline {
+            break;
+        }
+        say(&format!("attempt {attempt} of {MAX_ATTEMPTS} to mount {shown} has failed; trying again in {} s", delay.as_secs()));
+        std::thread::sleep(delay);
+        delay = (delay * 2).min(MAX_RETRY_DELAY);
+    }
+    bail!("cannot mount {shown} again; fix the cause, then run 'mount {}'", luna_node::paste::path(dir))
+}
+
+/// Runs `luna mount`, which prints its own errors. Returns whether it has succeeded before the deadline.
+fn try_mount(dir: &Path, entry: &FstabEntry, earlier: &[u64], deadline: Instant) -> Result<bool> {
+    let times: Vec<String> = earlier.iter().copied().chain([luna_lun::boottime_ms()]).map(|time| time.to_string()).collect();
+    let mut command = Command::new(std::env::current_exe().context("cannot find the luna executable")?);
+    command.arg("mount").arg("-o").arg(&entry.options).arg("--").arg(&entry.source).arg(dir).env(REMOUNTED_AT, times.join(" "));
+    let mut child = command.spawn().context("cannot run 'luna mount'")?;
+    while Instant::now() < deadline {
+        if let Some(status) = child.try_wait()? {
+            return Ok(status.success());
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    // Its daemon gives up when the command exits. The command itself may be unable to exit, so it is not waited for.
+    child.kill()?;
+    Ok(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_luna_lines_of_fstab_count() {
+        let text = b"# LABEL=old /srv/vms luna ro 0 0\n/dev/sda1 / ext4 defaults 0 1\n\n\
+            \tLABEL=\"vms\"  /srv/my\\040vms\tluna discard,_netdev 0 0\n/dev/mapper/b /srv/b luna\n/dev/mapper/c /srv/c\n";
+        let entry = |source: &str, dir: &str, options: &str| FstabEntry { source: source.into(), dir: dir.into(), options: options.into() };
+        assert_eq!(parse_fstab(text), [entry("LABEL=vms", "/srv/my vms", "discard,_netdev"), entry("/dev/mapper/b", "/srv/b", "defaults")]);
+    }
+
+    #[test]
+    fn remounts_are_forgotten_after_an_hour() {
+        assert_eq!(recent_remounts("5 1000 2000", HOUR_MS + 500), [1000, 2000]);
+        assert!(recent_remounts("", 7).is_empty());
+    }
+}
