@@ -47,6 +47,8 @@ is "a deleted image is detached on the same host" "\[0\]" soon is_gone "$E"
 sleep 2; is "the open device of a replaced image stays" "^kept" get "$D"
 exec 7<&-; is "  until it is closed" "\[0\]" soon is_gone "$D"
 is "an image that still has a name stays attached" "\[0\]" test -e "$L"
+truncate -s 1M /run/source.raw; truncate -s 32M $F; D=$(luna attach $F); sleep 3
+is "an import replaces an image that is attached but idle" "\[0\]" luna import --force /run/source.raw $G
 
 cp /bin/sleep /run/qemu-system-sleep
 /run/qemu-system-sleep 600 <"$L" & affected=$!

@@ -33,7 +33,7 @@ for ((round = 0; round < ${SAN_rounds:-3}; round++)); do
 done
 is "another host finds all in the file" "\[0\]" hammer check $G /run/state $BLOCKS
 is "other files are unharmed" "\[0\]" bash -c 'for f in /run/other*; do cmp "$f" "/mnt/h1/${f##*/}" || exit; done'
-is "a rollback is refused" "in use.*\[1\]" luna rollback $F "$F@s$((round - 1))"
+is "a rollback is refused while the device is open" "in use.*\[1\]" luna rollback $F "$F@s$((round - 1))" 7<"$D"
 rm "$F"@*
 
 truncate -s 32M $F; is "the disk grows" "\[0\]" luna attach $F
@@ -63,5 +63,5 @@ is "a disk that is larger than the LUN" "\[0\]" direct "$H"
 mkdir /mnt/h1/small; luna quota /mnt/h1/small --size 8M >/dev/null; truncate -s 64M /mnt/h1/small/d; E=$(luna attach /mnt/h1/small/d)
 is "no space is the error of a full disk" "No space left" dd if=/dev/zero of="$E" bs=1M count=32 oflag=direct
 is "  and what is there can be overwritten" "\[0\]" put "$E" again
-rm /mnt/h1/small/d; is "the device of a removed file is detached by its name" "\[0\]" luna detach "$E"
+rm /mnt/h1/small/d; is "the device of a removed file is detached" "\[0\]" soon test ! -e "$E"
 finish

@@ -34,7 +34,7 @@ is "the machine has a device open" "\[0\]" soon machine_has_device
 ended "the demo works" "All steps passed.*status 0"
 is "  it says that requests go through Luna, and why" "still goes through FUSE.*fencing method" cat $TOLD
 is "  the machine has migrated to a second device" "\[0\]" grep 'on host-c, from /dev/mapper/luna-.*-[0-9]*-2$' $TOLD
-is "  the rollback has waited for the detach" "\[0\]" grep "rollback is refused" $TOLD
+is "  the rollback has waited for the close" "\[0\]" grep "rollback is refused" $TOLD
 is "  the clones have run from devices" "^2 " grep -c '^ *host-[ab], from /dev/mapper/luna-' $TOLD
 
 start; after 9

@@ -350,10 +350,11 @@ fn break_and_roll_back(s: &mut DemoState) -> Result<String> {
     let path = |below| s.path(1, below).display().to_string();
     let (rollback, mut report) = (["rollback", &path(VM_DISK), &path(VM_SNAPSHOT)], format!("corrupted: {broken}\n"));
     if s.vm_disks.are_attached() {
-        let refusal = s.world.luna(&rollback).err().context("an image was rolled back while it was attached")?;
+        let device = File::open(s.vm_disks.attach(&s.world, &disk)?)?;
+        let refusal = s.world.luna(&rollback).err().context("an image was rolled back while its device was open")?;
         ensure!(refusal.to_string().contains("in use"), refusal);
-        s.detach(2, VM_DISK)?;
-        report += &format!("the rollback is refused while {} has the image attached, so the demo detached it\n", s.world.hosts[2].name);
+        drop(device);
+        report += &format!("the rollback is refused while {} has the image's device open, so the demo closed it\n", s.world.hosts[2].name);
     }
     let begin = std::time::Instant::now();
     s.world.luna(&rollback)?;
