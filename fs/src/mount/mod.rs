@@ -7,6 +7,7 @@ mod direct;
 mod find_path;
 mod lock_release;
 mod open_close;
+mod open_elsewhere;
 #[cfg(test)]
 mod quota_tests;
 mod quota_use;
@@ -50,6 +51,9 @@ const LAST_WAIT: Duration = Duration::from_secs(30);
 /// Called with an orphan that is not open on this host any more. Must be fast: it is called under the metadata mutex.
 pub type WakeReaper = Arc<dyn Fn(Ino) + Send + Sync>;
 
+/// Makes all hosts drop their idle attachments of an image. May wait for them.
+pub type DetachIdle = Box<dyn Fn(Ino) + Send + Sync>;
+
 /// One mounted file system.
 pub struct Fs {
     /// Runs operations on metadata.
@@ -74,6 +78,8 @@ pub struct Fs {
     pub feature_level: std::sync::OnceLock<Box<dyn Fn() -> u32 + Send + Sync>>,
     /// Whether a host is being recovered or the LUN is away, so that some locks may take long.
     pub is_disturbed: std::sync::OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+    /// Called once by a rollback that finds its image open.
+    pub detach_idle: std::sync::OnceLock<DetachIdle>,
     /// Files whose dropped blocks must still be freed.
     pub(crate) unswept: parking_lot::Mutex<Vec<crate::file::open_inode::OpenInodeRef>>,
     /// Owner for the next lock of a snapshot command.
@@ -203,6 +209,7 @@ impl Fs {
             io,
             feature_level: std::sync::OnceLock::new(),
             is_disturbed: std::sync::OnceLock::new(),
+            detach_idle: std::sync::OnceLock::new(),
             unswept: parking_lot::Mutex::default(),
             next_owner: std::sync::atomic::AtomicU64::new(1),
             hand_overs: parking_lot::Mutex::default(),

@@ -6,13 +6,14 @@ use crate::commands::control::Control;
 use crate::error::NodeError;
 use crate::links::mail::Mail;
 use crate::options::MountOptions;
+use crate::state::ending::Ending;
 use crate::state::{MountState, RunningFs};
 use crossbeam_channel::unbounded;
 use luna_cluster as cluster;
 use luna_dlm::{LockCache, PosixClient};
 use luna_format::{BlockNo, Incarnation, Slot, VolumeId};
 use luna_fs::fuse::{FuseMount, FuseOptions};
-use luna_fs::mount::Fs;
+use luna_fs::mount::{DetachIdle, Fs};
 use luna_fs::volume::reaper::Reaper;
 use luna_fs::{Volume, VolumeConfig};
 use luna_journal::Journal;
@@ -55,6 +56,7 @@ pub(super) fn start_fs(
     let wake = Arc::clone(&reaper);
     let fs = Fs::new(Arc::clone(&volume), Arc::clone(&posix), Arc::new(move |ino| wake.wake(ino)));
     ask_the_cluster(&fs, mount);
+    let _ = fs.detach_idle.set(detach_idle(mount));
     if mount.options.write_through {
         fs.write_through();
     }
@@ -63,9 +65,11 @@ pub(super) fn start_fs(
     }
     locks.set_hooks(fs.hooks());
     let host = Arc::clone(&mount.host);
+    let ending = Arc::clone(&mount.ending);
     volume.on_withdraw(Box::new(move |reason| {
         host.queue(RouterInput::Cluster(cluster::Input::Withdraw { reason: reason.to_owned() }));
         host.wake();
+        ending.set(Ending::Lost(reason.to_owned()));
     }));
     let running = RunningFs { volume: Arc::clone(&volume), fs: Arc::clone(&fs), reaper: Arc::clone(&reaper), posix };
     let _ = mount.running.set(running);
@@ -93,6 +97,16 @@ pub(super) fn start_fs(
         Control::start(fuse.device(), Arc::new(move |line: &str, client: &UnixStream| crate::commands::status::answer(&s, line, client)));
     let control = control.map_err(NodeError::system("cannot open the control socket in /run/luna"))?;
     Ok((fuse, control))
+}
+
+/// What a rollback does when it finds its image open. The rollback itself notices whether this has helped.
+fn detach_idle(mount: &Arc<MountState>) -> DetachIdle {
+    let mount = Arc::downgrade(mount);
+    Box::new(move |ino| {
+        if let Some(mount) = mount.upgrade() {
+            let _ = crate::commands::image_users::find(&mount, ino, true);
+        }
+    })
 }
 
 fn fuse_options(o: &MountOptions) -> FuseOptions {

@@ -49,6 +49,7 @@ pub(super) fn watch(mount: &Arc<MountState>, doorbell: &Arc<Doorbell>) {
                 return;
             }
             check_devices(mount, &disks, &is_detaching);
+            super::idle::follow_deletions(mount);
         }
         let has_stopped = obstacles::has_stopped(mount).is_some();
         for (_, disk) in &disks {
