@@ -106,13 +106,15 @@ pub struct AttachOptions {
     pub lock: Option<LockMode>,
 }
 
-/// The value of `luna attach --lock`. Once granted, both kinds refuse the same writers.
+/// The value of `luna attach --lock`. Once granted, all kinds refuse the same writers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LockMode {
     /// Fail if the image is already locked.
     Exclusive,
     /// Join those who have locked the image.
     Shared,
+    /// For an image that is only read. Fail if it is locked for writing.
+    Read,
 }
 
 impl AttachOptions {
@@ -120,6 +122,7 @@ impl AttachOptions {
         let lock = self.lock.map(|mode| match mode {
             LockMode::Exclusive => "lock=exclusive",
             LockMode::Shared => "lock=shared",
+            LockMode::Read => "lock=read",
         });
         [self.direct.then_some("direct"), self.bypass_writes.then_some("bypass-writes"), lock].into_iter().flatten().collect()
     }
@@ -133,6 +136,7 @@ impl AttachOptions {
                 "bypass-writes" => options.bypass_writes = true,
                 "lock=exclusive" => options.lock = Some(LockMode::Exclusive),
                 "lock=shared" => options.lock = Some(LockMode::Shared),
+                "lock=read" => options.lock = Some(LockMode::Read),
                 _ => return Err(format!("{UNKNOWN} 'attach-with {word}'")),
             }
         }

@@ -210,7 +210,10 @@ subtest 'a backing file' => sub {
     my %overlay = (disk => "type='file'", driver => "type='qcow2' cache='none' error_policy='stop'");
     ok(hook('vm1', 'prepare', disk('', %overlay, source => $chain)), 'prepare');
     is(readlink("$links$web"), device_of($web), 'the link');
-    is(options_of($web), '--lock shared', 'it is only read');
+    is(options_of($web), '--lock read', 'it is only read');
+    hook('writer', 'prepare', disk($data));
+    ok(!hook('reader', 'prepare', disk('', %overlay, source => $chain =~ s/\Q$web/$data/r)), 'it is refused while a VM writes to it');
+    hook($_, 'release') for 'reader', 'writer';
     my $store = "<source file='/top.qcow2'>\n        <dataStore type='block'>\n          <source dev='$links$data'/>\n        </dataStore>\n      </source>";
     hook('vm2', 'prepare', disk('', %overlay, source => $store));
     is(options_of($data), '--lock exclusive --bypass-writes', 'unlike the data file of a qcow2 image');
@@ -226,7 +229,7 @@ subtest 'writes bypass the file system only if the disk accepts that' => sub {
         ['--lock exclusive --bypass-writes', disk($web, driver => $pauses)],
         ['--lock exclusive --bypass-writes', disk($web, driver => "$pauses discard='ignore'")],
         ['--lock shared --bypass-writes', with_element(disk($web, driver => $pauses), 'shareable')],
-        ['--lock shared', with_element(disk($web, driver => $pauses), 'readonly')],
+        ['--lock read', with_element(disk($web, driver => $pauses), 'readonly')],
     ) {
         my ($options, $disk) = @$_;
         hook('vm1', 'prepare', with_element(disk('', source => "<source file='/cd.iso'/>"), 'readonly'), $disk, disk($data));

@@ -7,7 +7,9 @@
 //! The lock belongs to the attachment rather than to its loop device, which is replaced when the image grows, and which the kernel closes some
 //! time after the detach.
 //!
-//! Invariant: a [`LockMode::Exclusive`] lock is granted only while nobody else holds either byte.
+//! Invariants:
+//! - A [`LockMode::Exclusive`] lock is granted only while nobody else holds either byte.
+//! - A [`LockMode::Read`] lock holds only the byte that forbids writes, and is granted only while nobody holds the other one.
 
 use crate::disks::error::AttachError;
 use luna_control::command::LockMode;
@@ -56,6 +58,12 @@ impl WriteLock {
 
     fn try_acquire(client: &Arc<PosixClient>, ino: Ino, mode: LockMode) -> Result<Self, PosixError> {
         let lock = Self { client: Arc::clone(client), name: lock_names::posix(ino), owner: NEXT_OWNER.fetch_add(1, Ordering::Relaxed) };
+        if mode == LockMode::Read {
+            client.setlk(&lock.name, lock.owner, FORBIDS_WRITES_BYTE, FORBIDS_WRITES_BYTE, false, false, std::process::id())?;
+            // The libvirt hook of earlier releases locks the whole file, for readers and writers alike.
+            let writer = client.getlk(&lock.name, lock.owner, WRITES_BYTE, WRITES_BYTE, true)?.filter(|other| other.start > 0);
+            return if writer.is_some() { Err(PosixError::WouldBlock) } else { Ok(lock) };
+        }
         if mode == LockMode::Exclusive {
             // Write locks test and set in one step, so exactly one of two racing hosts wins. They are then downgraded without a gap.
             lock.set_bytes(true)?;
@@ -94,7 +102,7 @@ pub(crate) struct LockSlot {
 }
 
 impl LockSlot {
-    /// Keeps `lock`, if there is one. Both modes end up holding the same bytes, so it can replace an earlier lock.
+    /// Keeps `lock`, if there is one. It can replace an earlier lock, because a read lock is never granted beside another kind.
     pub(crate) fn keep(&self, lock: Option<WriteLock>) -> Result<(), AttachError> {
         let Some(lock) = lock else { return Ok(()) };
         let mut state = self.state.lock();
@@ -153,6 +161,17 @@ mod tests {
             assert!(try_lock(&client, LockMode::Exclusive).is_none());
             assert!(locked_bytes(&client).is_empty());
         }
+    }
+
+    #[test]
+    fn readers_share_an_image_with_each_other_but_not_with_a_writer() {
+        let client = PosixClient::local();
+        let writer = try_lock(&client, LockMode::Exclusive).expect("the first lock");
+        assert!(try_lock(&client, LockMode::Read).is_none());
+        drop(writer);
+        let _readers = [(); 2].map(|()| try_lock(&client, LockMode::Read).expect("a read lock"));
+        assert_eq!(locked_bytes(&client), [201]);
+        assert!(try_lock(&client, LockMode::Exclusive).is_none());
     }
 
     #[test]

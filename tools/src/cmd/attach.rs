@@ -56,6 +56,8 @@ pub enum Lock {
     Exclusive,
     /// Share the lock with those who hold it
     Shared,
+    /// For a read-only disk or a backing file: fail if the image is locked for writing
+    Read,
 }
 
 /// A file on a Luna mount.
@@ -118,6 +120,7 @@ pub fn run(args: &AttachArgs) -> Result<()> {
     let lock = args.lock.map(|lock| match lock {
         Lock::Exclusive => LockMode::Exclusive,
         Lock::Shared => LockMode::Shared,
+        Lock::Read => LockMode::Read,
     });
     let options = AttachOptions { direct: args.direct, bypass_writes: args.bypass_writes, lock };
     let command = Command::Attach { ino, path, options };
