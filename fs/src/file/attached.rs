@@ -12,7 +12,6 @@ use super::pages::InodeAccess;
 use super::passthrough::Passthrough;
 use crate::error::FsError;
 use crate::metadata::lock_names;
-use crate::volume::Wait;
 use luna_dlm::Mode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -60,14 +59,13 @@ impl AttachedFile {
         self.inode.handle.set_holder(waker);
     }
 
-    /// Lets the kernel use the blocks of the file. `watcher` learns of the inherited blocks that move later. With [`Wait::No`], it does not wait
-    /// for the file's locks.
+    /// Waits until the kernel may use the blocks of the file. `watcher` learns of the inherited blocks that move later.
     ///
     /// # Errors
     /// `WouldBlock`: others needed the file before its map was read. Or this host has withdrawn, or the file cannot be read.
-    pub fn passthrough(&self, watcher: &Arc<dyn MoveWatcher>, wait: Wait) -> Result<Passthrough, FsError> {
+    pub fn passthrough(&self, watcher: &Arc<dyn MoveWatcher>) -> Result<Passthrough, FsError> {
         self.inode.bypass.watch(watcher);
-        self.io.passthrough(&self.inode, wait)
+        self.io.passthrough(&self.inode)
     }
 
     /// Waits for the journal.

@@ -81,15 +81,12 @@ impl Drop for Passthrough {
 }
 
 impl FileIo {
-    /// Lets the kernel use the blocks of a file.
-    pub(super) fn passthrough(self: &Arc<Self>, inode: &Arc<OpenInode>, wait: Wait) -> Result<Passthrough, FsError> {
+    /// Waits until the kernel may use the blocks of a file.
+    pub(super) fn passthrough(self: &Arc<Self>, inode: &Arc<OpenInode>) -> Result<Passthrough, FsError> {
         let name = lock_names::inode(inode.ino);
         let withdrawn = |e: luna_dlm::LockError| FsError::Withdrawn(e.to_string());
         let (hold, no_pages) = loop {
             self.volume.check_active()?;
-            if wait == Wait::No {
-                break inode.handle.try_hold(Mode::Cw).zip(inode.pages.try_direct_write()).ok_or(FsError::WouldBlock)?;
-            }
             let hold = self.volume.locks.hold(&name, Mode::Cw).map_err(withdrawn)?;
             if let Some(no_pages) = inode.pages.try_direct_write() {
                 break (hold, no_pages);
@@ -105,7 +102,7 @@ impl FileIo {
             drop((no_pages, exclusive));
         };
         let access = InodeAccess::Held(hold);
-        let io_guard = self.lock_shared_with(inode, wait).ok_or(FsError::WouldBlock)?;
+        let io_guard = self.lock_shared(inode);
         // reads the limit of the disk
         let blocks = self.map_from(inode, &access, 0)?.size / BLOCK_U64;
         let mut made = Passthrough {

@@ -45,7 +45,7 @@ pub(super) fn write(host: &Host, file: &OpenFile, block: u64) {
 
 pub(super) fn passthrough(host: &Host, file: &OpenFile) -> Passthrough {
     let watcher: Arc<dyn MoveWatcher> = Arc::new(Moves::default());
-    host.fs.attach(file).expect("attach").passthrough(&watcher, Wait::Yes).expect("access")
+    host.fs.attach(file).expect("attach").passthrough(&watcher).expect("access")
 }
 
 pub(super) fn map_is_durable(host: &Host, file: &OpenFile) -> bool {
@@ -113,7 +113,7 @@ fn the_kernel_learns_of_each_lent_block_that_moves() {
     (1..4).for_each(|block| write(host, &file, block));
     host.fs.snapshot(&[(file.ino(), create(host, "snapshot"))]).expect("snapshot");
     let (attached, moves) = (host.fs.attach(&file).expect("attach"), Arc::new(Moves::default()));
-    let mut access = attached.passthrough(&(Arc::clone(&moves) as _), Wait::Yes).expect("access");
+    let mut access = attached.passthrough(&(Arc::clone(&moves) as _)).expect("access");
     assert!(matches!(access.take_runs()[0].kind, RunKind::Inherited(_)));
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| [2, 2, 9, 0].map(|block| write(host, &file, block)));

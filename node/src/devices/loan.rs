@@ -50,6 +50,12 @@ impl Lender {
     }
 }
 
+impl std::fmt::Debug for Loan {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Loan").field(&self.lender.claim).finish()
+    }
+}
+
 impl Drop for Loan {
     fn drop(&mut self) {
         self.lender.state.lock().loans -= 1;

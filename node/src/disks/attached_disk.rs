@@ -15,14 +15,14 @@ use crate::devices::luns::HeldLuns;
 use crate::disks::error::AttachError;
 use crate::disks::guest_device::{self, BaseDevice};
 use crate::disks::loop_path::LoopPath;
-use crate::disks::lun_access::LunAccess;
+use crate::disks::lun_access;
 use crate::disks::pace::{Outcome, Pacer, Sample, Step};
 use crate::disks::route::{Bypass, Permit, Route, StepError};
 use crate::disks::write_lock::LockSlot;
 use luna_control::status;
 use luna_fs::file::{AttachedFile, OpenFile};
 use luna_fs::mount::Fs;
-use luna_lun::mapper::{Device, MappedDevice, MapperError, Table, stale};
+use luna_lun::mapper::{self, Device, MappedDevice, MapperError, Table, stale};
 use luna_lun::span::Span;
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
@@ -39,6 +39,8 @@ const MAX_REMOVE_ATTEMPTS: u32 = 4;
 
 /// Why an image with a QoS limit gets no direct mapping.
 pub(crate) const HAS_LIMIT: &str = "the image has a limit ('luna limit'), which only the daemon can enforce";
+/// Why an image has no direct mapping after [`Outcome::Stalled`].
+const STALLED: &str = "some of its I/O was taking over a second; kernel bypass will be tried again";
 /// Why an image with [`Bypass::Nothing`] gets no direct mapping.
 pub(crate) const NO_DM_DELAY: &str = "the kernel lacks the module dm-delay; install it, then detach the image and attach it again";
 
@@ -66,10 +68,10 @@ pub(crate) struct AttachedDisk {
     pub(crate) device: Arc<MappedDevice>,
     /// Overwrites bypass the file system too. Fixed for the life of the device.
     pub(crate) bypass_writes: bool,
+    /// The device's logical block size, which is fixed too.
+    pub(crate) sector_bytes: u32,
     base: BaseDevice,
     route: Route,
-    /// Set while tables may refer to the LUNs. Only steps change it.
-    lun_access: Mutex<Option<LunAccess>>,
     resources: Mutex<Resources>,
     pacer: Mutex<Pacer>,
     attached_at: Instant,
@@ -110,8 +112,8 @@ impl AttachedDisk {
             route: Route::new(attached, bypass, Arc::clone(&device) as _, loop_segment, Box::new(create), None),
             device,
             bypass_writes,
+            sector_bytes: mapper::property(loop_segment.device, "queue/logical_block_size").unwrap_or(512) as u32,
             base,
-            lun_access: Mutex::default(),
             resources: Mutex::new(Resources { file: file.take(), loop_path: Some(loop_path) }),
             pacer: Mutex::default(),
             attached_at: Instant::now(),
@@ -137,9 +139,9 @@ impl AttachedDisk {
         if self.route.bypass() == Bypass::Nothing { Some(NO_DM_DELAY) } else { self.route.file().has_limit().then_some(HAS_LIMIT) }
     }
 
-    /// Whether neither the image nor a change of the volume's map prevents a direct mapping.
+    /// Whether nothing about the image itself prevents a direct mapping.
     pub(crate) fn may_be_direct(&self) -> bool {
-        self.fixed_obstacle().is_none() && !self.lun_access.lock().as_ref().is_some_and(LunAccess::is_outdated)
+        self.fixed_obstacle().is_none()
     }
 
     /// The image's entry in `luna status`. `mount_obstacle` is the reason why no image like it has a direct mapping on this mount.
@@ -164,7 +166,7 @@ impl AttachedDisk {
 
     /// Whether [`Self::revoke`] is due.
     pub(crate) fn needs_revoke(&self, is_allowed: bool) -> bool {
-        self.uses_lun() && if is_allowed { self.route.needs_revoke() } else { self.route.is_direct() }
+        self.uses_lun() && (self.route.needs_revoke() || !is_allowed && self.route.is_direct())
     }
 
     /// Revokes the direct mapping, so that waiters can use the image. Waits only for the LUN.
@@ -219,28 +221,26 @@ impl AttachedDisk {
             Step::Unmap => Err(StepError::Later),
         };
         *self.last_error.lock() = if let Err(StepError::Failed(error)) = &result { Some(error.to_string()) } else { None };
-        let outcome = result.unwrap_or_else(|error| self.recover(error, context));
+        let outcome = result.unwrap_or_else(|error| self.recover(error));
+        if matches!(outcome, Outcome::Stalled) {
+            *self.last_error.lock() = Some(STALLED.to_owned());
+        }
         tracing::debug!(path = self.path, ?step, ?outcome, took = ?begun.elapsed(), "finished a step of an attached image");
         self.pacer.lock().finish_step(self.attached_at.elapsed(), outcome);
     }
 
     fn permit(&self, context: &BypassContext<'_>) -> Option<Permit> {
         self.uses_lun.store(true, SeqCst);
-        if self.lun_access.lock().is_none() {
-            let access = LunAccess::take(context.volume, context.luns)?;
-            *self.lun_access.lock() = Some(access);
-        }
-        let permit = self.lun_access.lock().as_ref()?.permit(context.waker);
-        permit.filter(|_| (context.is_allowed)())
+        lun_access::permit(context.volume, context.luns, context.waker).filter(|_| (context.is_allowed)())
     }
 
     /// Returns to a known state after a step that did not succeed.
-    fn recover(&self, error: StepError, context: &BypassContext<'_>) -> Outcome {
+    fn recover(&self, error: StepError) -> Outcome {
         if matches!(error, StepError::Stalled) && self.route.is_mapped() {
             return Outcome::Stalled;
         }
         // After an error, the guest's device may be suspended.
-        let is_urgent = matches!(error, StepError::Failed(_)) || !self.may_be_direct() || !(context.is_allowed)();
+        let is_urgent = matches!(error, StepError::Failed(_));
         match (self.unmap(is_urgent), error) {
             (Err(MapperError::DrainTimeout(_)), _) | (Ok(()), StepError::Stalled) => Outcome::Stalled,
             (Err(_), _) => Outcome::Stuck,
@@ -257,9 +257,6 @@ impl AttachedDisk {
         self.route
             .unmap(is_urgent)
             .inspect_err(|error| tracing::warn!(path = self.path, %error, "an attached image is still mapped to the LUN"))?;
-        // Reclaiming a LUN opens it, so the lock is released first.
-        let access = self.lun_access.lock().take();
-        drop(access);
         *self.wanted_since.lock() = None;
         self.uses_lun.store(false, SeqCst);
         Ok(())

@@ -7,12 +7,14 @@
 //!              v  regions in which an inherited block has moved
 //! writes ->  write             owned blocks -> packed
 //!                              all other blocks -> loop device
+//! flushes -> flush             all LUNs
 //! ```
 //!
 //! Invariants:
 //! - While the packed device maps to the LUN, the direct mapping holds its [`Access`].
-//! - [`DirectMapping::revoke`] waits only for the LUN, because I/O on the loop path may be waiting for the revocation. Its table
-//!   is loaded in advance, so that it cannot fail for lack of memory.
+//! - While the packed device or the flush device maps to a LUN, the direct mapping holds its [`LunHold`].
+//! - [`DirectMapping::revoke`] waits only for the LUN, because I/O on the loop path may be waiting for the revocation. Its tables
+//!   are loaded in advance, so that it cannot fail for lack of memory.
 
 use crate::disks::layout::Layout;
 use crate::disks::placement::{Placement, SECTORS_PER_BLOCK};
@@ -43,6 +45,12 @@ pub(super) struct Access {
     pub(super) reported: Counters,
 }
 
+/// Keeps the [`Placement`] of a direct mapping valid, and its LUNs available to device-mapper.
+pub trait LunHold: Send + Sync + std::fmt::Debug {
+    /// Whether a new map of the volume is waiting for this value to be dropped.
+    fn is_outdated(&self) -> bool;
+}
+
 /// Tracks the regions in which inherited blocks have moved since the extents were read.
 pub(super) struct Regions {
     sectors: u64,
@@ -64,8 +72,21 @@ struct Moved {
 pub(super) struct EntryDevices {
     pub(super) reads: Number,
     pub(super) writes: Number,
-    /// `None` if the LUNs are smaller than the image. The kernel requires the flush device to be at least as large.
     pub(super) flushes: Option<Number>,
+}
+
+/// The tables that refer to the LUNs.
+pub(super) struct LunTables {
+    packed: Table,
+    flush: Option<Table>,
+}
+
+impl LunTables {
+    /// `None` if no extent can be mapped, or one does not have exactly one location.
+    pub(super) fn new(layout: &Layout, placement: &Placement, image_sectors: u64) -> Option<Self> {
+        let packed = layout.packed_on_luns(placement).filter(|_| layout.segment_count() > 0)?;
+        Some(Self { packed, flush: (placement.total_sectors() >= image_sectors).then(|| placement.all_luns()) })
+    }
 }
 
 pub(super) struct DirectMapping {
@@ -75,7 +96,10 @@ pub(super) struct DirectMapping {
     layout: Layout,
     regions: Arc<Regions>,
     packed: Arc<dyn Device>,
-    /// The other devices, from the bottom up.
+    /// `None` if the LUNs are smaller than the image. The kernel requires the flush device to be at least as large.
+    flush: Option<Arc<dyn Device>>,
+    lun_hold: Mutex<Option<Box<dyn LunHold>>>,
+    /// The devices stacked on `packed`, from the bottom up.
     upper: Mutex<Vec<Arc<dyn Device>>>,
 }
 
@@ -119,28 +143,41 @@ impl MoveWatcher for Regions {
 }
 
 impl DirectMapping {
-    /// Creates the packed device. From then on, the caller must call [`Self::remove`] before it drops the mapping.
+    /// Creates the devices that refer to the LUNs. From then on, the caller must call [`Self::remove`] before it drops the mapping.
     pub(super) fn new(
         access: Access,
+        lun_hold: Box<dyn LunHold>,
+        tables: LunTables,
         layout: Layout,
         regions: Arc<Regions>,
-        packed_table: &Table,
         create: &CreateDevice,
         waiter: Option<Waiter>,
     ) -> Result<Self, MapperError> {
-        let packed = create(stale::LUN_SUFFIX, packed_table)?;
-        Ok(Self { access: Turn::new(Some(access), waiter), has_access: true.into(), layout, regions, packed, upper: Mutex::default() })
+        let create_revocable = |role, table: &Table, revoked: Table| {
+            let device = create(role, table)?;
+            device.preload(&revoked).inspect_err(|_| device.remove_when_closed())?;
+            Ok::<_, MapperError>(device)
+        };
+        let packed = create_revocable(stale::LUN_SUFFIX, &tables.packed, layout.packed_on_loop())?;
+        let flush = tables.flush.map(|table| create_revocable("flush", &table, layout.all_on_loop())).transpose();
+        let flush = flush.inspect_err(|_| packed.remove_when_closed())?;
+        let access = Turn::new(Some(access), waiter);
+        Ok(Self {
+            access,
+            has_access: true.into(),
+            layout,
+            regions,
+            packed,
+            flush,
+            lun_hold: Mutex::new(Some(lun_hold)),
+            upper: Mutex::default(),
+        })
     }
 
-    /// Prepares the revocation, and creates the devices that the guest's device refers to.
-    pub(super) fn create_upper_devices(&self, placement: &Placement, create: &CreateDevice) -> Result<EntryDevices, MapperError> {
-        self.packed.preload(&self.layout.packed_on_loop())?;
+    /// Creates the devices above the packed device.
+    pub(super) fn create_upper_devices(&self, create: &CreateDevice) -> Result<EntryDevices, MapperError> {
         let add = |role, table: Table| create(role, &table).inspect(|device| self.upper.lock().push(Arc::clone(device)));
-        let flushes = match placement.single_lun() {
-            _ if placement.total_sectors() < self.regions.sectors => None,
-            Some(lun) => Some(lun.device),
-            None => Some(add("flush", placement.all_luns())?.number()),
-        };
+        let flushes = self.flush.as_ref().map(|flush| flush.number());
         let writes = add("write", self.layout.whole_image(self.packed.number(), false))?.number();
         if !self.layout.has_inherited() {
             return Ok(EntryDevices { reads: writes, writes, flushes });
@@ -167,7 +204,12 @@ impl DirectMapping {
     pub(super) fn needs_revoke(&self) -> bool {
         let is_wanted = |access: &Access| access.file.is_wanted() || access.luns.iter().any(WritePermit::is_wanted);
         let is_stuck = self.regions.is_stuck.load(Ordering::Acquire);
-        self.has_access() && (is_stuck || self.access.try_take().is_some_and(|access| access.as_ref().is_some_and(is_wanted)))
+        self.has_outdated_hold()
+            || self.has_access() && (is_stuck || self.access.try_take().is_some_and(|access| access.as_ref().is_some_and(is_wanted)))
+    }
+
+    fn has_outdated_hold(&self) -> bool {
+        self.lun_hold.lock().as_ref().is_some_and(|hold| hold.is_outdated())
     }
 
     /// Reports the direct I/O since the last call to the file system. Returns whether there was any. Never blocks.
@@ -183,24 +225,42 @@ impl DirectMapping {
         now != before
     }
 
-    /// Redirects the packed device to the loop device, and releases the [`Access`].
+    /// Redirects the packed device to the loop device, and releases the [`Access`]. If the volume's map has changed, does the same with the flush
+    /// device and the [`LunHold`]. The new map then need not wait for I/O on the loop path, which may be waiting for the space of a new LUN.
     pub(super) fn revoke(&self) -> Result<(), MapperError> {
         let mut held = self.access.take();
-        let Some(access) = held.as_mut() else { return Ok(()) };
-        self.packed.swap_preloaded(&|| self.layout.packed_on_loop()).or_else(|e| if self.packed.is_gone() { Ok(()) } else { Err(e) })?;
-        self.report_io_locked(access);
-        self.regions.moved.lock().switch = None;
-        self.has_access.store(false, Ordering::Release);
-        *held = None;
+        if let Some(access) = held.as_mut() {
+            self.redirect(&*self.packed, &|| self.layout.packed_on_loop())?;
+            self.report_io_locked(access);
+            self.regions.moved.lock().switch = None;
+            self.has_access.store(false, Ordering::Release);
+            *held = None;
+        }
+        if self.has_outdated_hold() {
+            self.flush.iter().try_for_each(|flush| self.redirect(&**flush, &|| self.layout.all_on_loop()))?;
+            self.release_luns();
+        }
         Ok(())
+    }
+
+    fn redirect(&self, device: &dyn Device, table: &dyn Fn() -> Table) -> Result<(), MapperError> {
+        device.swap_preloaded(self.layout.loop_device(), table).or_else(|e| if device.is_gone() { Ok(()) } else { Err(e) })
+    }
+
+    fn release_luns(&self) {
+        // Reclaiming a LUN opens it, so the mutex is unlocked first.
+        let hold = self.lun_hold.lock().take();
+        drop(hold);
     }
 
     /// Revokes the mapping and removes its devices. The guest's device must no longer refer to them.
     pub(super) fn remove(&self) -> Result<(), MapperError> {
         self.revoke()?;
         self.regions.moved.lock().switch = None;
+        let _no_revocation = self.access.take();
         let upper = std::mem::take(&mut *self.upper.lock());
-        upper.iter().rev().chain([&self.packed]).for_each(|device| device.remove_when_closed());
+        upper.iter().rev().chain([&self.packed]).chain(&self.flush).for_each(|device| device.remove_when_closed());
+        self.release_luns();
         Ok(())
     }
 }

@@ -110,6 +110,15 @@ impl Layout {
         Table::linear(self.extents.iter().flat_map(|extent| [segment(extent), self.padding(extent)]))
     }
 
+    /// A table that sends all I/O to the loop device.
+    pub(super) fn all_on_loop(&self) -> Table {
+        Table::Linear(vec![self.loop_segment])
+    }
+
+    pub(super) fn loop_device(&self) -> Number {
+        self.loop_segment.device
+    }
+
     fn padding(&self, extent: &Extent) -> Segment {
         self.loop_range(0, (extent.len.next_multiple_of(self.packed_alignment) - extent.len) * SECTORS_PER_BLOCK)
     }

@@ -6,7 +6,7 @@
 use crate::devices::loan::{Lender, Loan};
 use crate::devices::luns::HeldLuns;
 use crate::disks::placement::{LunDevice, Placement, is_moving};
-use crate::disks::route::Permit;
+use crate::disks::route::{LunHold, Permit};
 use luna_format::BLOCK_U64;
 use luna_format::map::Map;
 use luna_lun::Reservation;
@@ -41,36 +41,31 @@ impl ReservedLun {
 }
 
 /// Tables may refer to the volume's LUNs for as long as this value exists.
-pub(super) struct LunAccess {
-    luns: Vec<ReservedLun>,
+#[derive(Debug)]
+struct LunAccess {
     _loans: Vec<Loan>,
     /// Dropped last, so that the LUNs have been reclaimed before the volume can leave one of them.
     pin: MapPin,
 }
 
-impl LunAccess {
-    /// `None` if data is moving, or a LUN is not reserved.
-    pub(super) fn take(volume: &Span, held: &HeldLuns) -> Option<Self> {
-        let pin = volume.pin_map();
-        let map = pin.map().map(Arc::as_ref);
-        let luns = ReservedLun::all(held, map).filter(|_| !map.is_some_and(is_moving))?;
-        Some(Self { _loans: luns.iter().map(|lun| lun.lender.lend()).collect(), luns, pin })
-    }
-
-    /// Whether a newer map is waiting for this value to be dropped.
-    pub(super) fn is_outdated(&self) -> bool {
+impl LunHold for LunAccess {
+    fn is_outdated(&self) -> bool {
         self.pin.is_outdated()
     }
+}
 
-    /// `None` if the map is outdated, or this host must not write to a LUN at the moment. `holder` is woken when the permit must end.
-    pub(super) fn permit(&self, holder: &Waker) -> Option<Permit> {
-        let describe = |lun: &ReservedLun| {
-            let device = lun.device();
-            let property = |name| mapper::property(device, name).unwrap_or(0);
-            (lun.number, LunDevice { device, sectors: property("size"), min_io_blocks: property("queue/minimum_io_size") / BLOCK_U64 })
-        };
-        let placement = Placement { map: self.pin.map().cloned(), luns: self.luns.iter().map(describe).collect() };
-        let luns = self.luns.iter().map(|lun| lun.reservation.permit_writes(holder)).collect::<Option<_>>()?;
-        (!self.is_outdated()).then_some(Permit { placement, luns })
-    }
+/// `None` if data is moving, or this host must not write to a LUN at the moment. `holder` is woken when the permit must end.
+pub(super) fn permit(volume: &Span, held: &HeldLuns, holder: &Waker) -> Option<Permit> {
+    let pin = volume.pin_map();
+    let map = pin.map().cloned();
+    let luns = ReservedLun::all(held, map.as_deref()).filter(|_| !map.as_deref().is_some_and(is_moving))?;
+    let write_permits = luns.iter().map(|lun| lun.reservation.permit_writes(holder)).collect::<Option<_>>()?;
+    let describe = |lun: &ReservedLun| {
+        let device = lun.device();
+        let property = |name| mapper::property(device, name).unwrap_or(0);
+        (lun.number, LunDevice { device, sectors: property("size"), min_io_blocks: property("queue/minimum_io_size") / BLOCK_U64 })
+    };
+    let placement = Placement { map, luns: luns.iter().map(describe).collect() };
+    let hold = Box::new(LunAccess { _loans: luns.iter().map(|lun| lun.lender.lend()).collect(), pin });
+    Some(Permit { placement, hold, luns: write_permits })
 }

@@ -106,7 +106,6 @@ pub(crate) struct Pacer {
     window: Window,
     has_many_changes: bool,
     discards_until: Duration,
-    /// Until then, only steps that are not a matter of speed are taken.
     stalled_until: Duration,
 }
 
@@ -118,7 +117,7 @@ impl Pacer {
         if sample.served.discards > last.served.discards {
             self.discards_until = sample.now + DISCARD_HOLD;
         }
-        if self.step.is_some() || sample.may_be_direct && sample.now < self.stalled_until {
+        if self.step.is_some() || sample.now < self.stalled_until {
             return None;
         }
         let flushes = if self.has_many_changes { Flushes::ToFile } else { Flushes::ToLun };
@@ -285,11 +284,11 @@ mod tests {
     }
 
     #[test]
-    fn after_a_stall_only_necessary_steps_are_taken() {
+    fn after_a_stall_no_step_is_taken_for_a_while() {
         let mut disk = Disk::default();
         disk.run(10, (50, 0), 0);
         disk.pacer.interrupt(disk.sample.now, Outcome::Stalled);
         assert_eq!(disk.run(500, (50, 1), 0), []);
-        assert_eq!(disk.pacer.next_step(Sample { may_be_direct: false, ..disk.sample }), Some(Step::Unmap));
+        assert!(!disk.run(600, (50, 1), 0).is_empty());
     }
 }

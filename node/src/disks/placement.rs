@@ -43,11 +43,6 @@ impl Placement {
         self.map.as_ref().is_some_and(|map| map.entries.iter().any(|entry| entry.first.stripe > 0))
     }
 
-    /// The only LUN, if there is just one.
-    pub(super) fn single_lun(&self) -> Option<LunDevice> {
-        self.luns.values().next().copied().filter(|_| self.luns.len() == 1)
-    }
-
     /// A table that passes each flush on to every LUN, once.
     pub(super) fn all_luns(&self) -> Table {
         let whole =

@@ -10,14 +10,13 @@
 //!   the kernel ask only once, when the device is opened, whether it supports `NOWAIT`, discard or write-zeroes.
 //! - A step that only gains speed holds up the guest for at most [`MAX_STALL`].
 
-pub use crate::disks::direct_mapping::CreateDevice;
-use crate::disks::direct_mapping::{Access, DirectMapping, EntryDevices, Regions};
+use crate::disks::direct_mapping::{Access, DirectMapping, EntryDevices, LunTables, Regions};
+pub use crate::disks::direct_mapping::{CreateDevice, LunHold};
 use crate::disks::error::AttachError;
 use crate::disks::layout::Layout;
 use crate::disks::placement::Placement;
 use luna_fs::error::FsError;
 use luna_fs::file::{AttachedFile, FlushBypass, MoveWatcher};
-use luna_fs::volume::Wait;
 use luna_lun::mapper::{Counters, Device, MapperError, Segment, Table};
 use luna_lun::{Turn, Waiter, WritePermit};
 use parking_lot::Mutex;
@@ -53,8 +52,10 @@ impl Bypass {
 /// The permission to build a direct mapping.
 #[derive(Debug)]
 pub struct Permit {
-    /// Where the volume's blocks are. It must remain valid until [`Route::unmap`] has succeeded.
+    /// Where the volume's blocks are.
     pub placement: Placement,
+    /// Keeps `placement` valid.
+    pub hold: Box<dyn LunHold>,
     /// One for each LUN.
     pub luns: Vec<WritePermit>,
 }
@@ -146,22 +147,19 @@ impl Route {
     pub fn remap(&self, flushes: Flushes, permit: impl FnOnce() -> Result<Permit, StepError>) -> Result<usize, StepError> {
         let mut state = self.state.take();
         let regions = Arc::new(Regions::new(state.loop_segment.sectors));
-        // A step that waited for another host would keep the old mapping's devices on the LUNs, and that host may be waiting for a new LUN.
-        let wait = if state.direct.is_some() { Wait::No } else { Wait::Yes };
-        let mut file = self.file.passthrough(&(Arc::clone(&regions) as Arc<dyn MoveWatcher>), wait)?;
+        let mut file = self.file.passthrough(&(Arc::clone(&regions) as Arc<dyn MoveWatcher>))?;
         let runs = file.take_runs();
         if runs.iter().all(|run| run.kind.data().is_none()) || file.is_wanted() {
             return Err(StepError::Later);
         }
-        let Permit { placement, luns } = permit()?;
+        let Permit { placement, hold, luns } = permit()?;
         let layout = Layout::new(&runs, state.loop_segment, &placement);
         drop(runs);
-        let packed_table = layout.packed_on_luns(&placement).filter(|_| layout.segment_count() > 0).ok_or(StepError::Later)?;
+        let tables = LunTables::new(&layout, &placement, state.loop_segment.sectors).ok_or(StepError::Later)?;
         let access = Access { file, luns, reported: Counters::default() };
-        let new = Arc::new(DirectMapping::new(access, layout, regions, &packed_table, &*self.create, self.waiter.clone())?);
-        drop(packed_table);
+        let new = Arc::new(DirectMapping::new(access, hold, tables, layout, regions, &*self.create, self.waiter.clone())?);
         self.mappings.lock().push(Arc::clone(&new));
-        let entry = new.create_upper_devices(&placement, &*self.create)?;
+        let entry = new.create_upper_devices(&*self.create)?;
         let activated = self.activate(&mut state, entry, flushes);
         if matches!(activated, Err(StepError::Stalled)) {
             self.remove_mapping(&new)?;

@@ -117,6 +117,11 @@ fn nothing_on_the_host_holds_up_a_direct_mapping() -> Result {
 }
 
 #[test]
+fn idle_attachments_yield_to_other_hosts() -> Result {
+    case(2, "attach-idle", &[("SAN_size", "2G")])
+}
+
+#[test]
 fn what_an_administrator_can_meet_on_a_san() -> Result {
     case(2, "trouble", &[])
 }

@@ -60,11 +60,12 @@ pub trait Device: Send + Sync {
         Ok(())
     }
 
-    /// Like [`Self::swap`], with the table of [`Self::preload`]. `table` builds it again if the kernel no longer has it.
+    /// Like [`Self::swap`], with the table of [`Self::preload`], which refers to no device but `below`. `table` builds it again if the kernel
+    /// no longer has it.
     ///
     /// # Errors
     /// As for `swap`.
-    fn swap_preloaded(&self, table: &dyn Fn() -> Table) -> Result<(), MapperError> {
+    fn swap_preloaded(&self, _below: Number, table: &dyn Fn() -> Table) -> Result<(), MapperError> {
         self.swap(&table())
     }
 
@@ -144,6 +145,12 @@ impl MappedDevice {
     fn activate(&self) -> Result<(), MapperError> {
         let resumed = self.header().with_flags(DM_SKIP_LOCKFS_FLAG, UDEV_NO_SCAN).call(DM_DEV_SUSPEND);
         resumed.map(drop).map_err(MapperError::ioctl("activate the new table of", &self.name))
+    }
+
+    fn refers_only_to(&self, other: Number) -> bool {
+        let Ok(other_dir) = sysfs_dir(other).canonicalize() else { return false };
+        let is_other = |entry: io::Result<std::fs::DirEntry>| entry.is_ok_and(|entry| Some(&*entry.file_name()) == other_dir.file_name());
+        std::fs::read_dir(sysfs_dir(self.number).join("slaves")).is_ok_and(|slaves| slaves.map(is_other).eq([true]))
     }
 
     /// Turns off discard for this device, and so for every table that is loaded over it later. Some kernels undo this at the next swap.
@@ -252,10 +259,11 @@ impl Device for MappedDevice {
         loaded.map_err(|cause| MapperError::TableLoad { name: self.name.clone(), module: table.module(), cause })
     }
 
-    fn swap_preloaded(&self, table: &dyn Fn() -> Table) -> Result<(), MapperError> {
+    fn swap_preloaded(&self, below: Number, table: &dyn Fn() -> Table) -> Result<(), MapperError> {
         // `dmsetup clear` and a failed swap drop the loaded table. A resume would then succeed without changing anything.
         let is_loaded = self.header().call(DM_DEV_STATUS).is_ok_and(|reply| reply.flags & DM_INACTIVE_PRESENT_FLAG != 0);
-        if is_loaded { self.activate() } else { self.swap(&table()) }
+        // `dmsetup resume` may have activated it already. Another swap would then wait for I/O to `below`, which may be waiting for this call.
+        if is_loaded || self.refers_only_to(below) { self.activate() } else { self.swap(&table()) }
     }
 
     fn divert(&self, regions: &[u64]) -> Result<(), MapperError> {

@@ -1,7 +1,7 @@
 //! Finds and stops the devices that a killed daemon has left behind.
 //!
-//! A device's ID starts with `VOLUME-INODE-A-B-`. The last two numbers name its *owner*, the daemon: they are derived from its start time and its
-//! PID. Earlier releases used 0 and the PID, or on a SAN the major and minor number of the LUN. A LUN cannot be the owner any more, because a
+//! A device's ID starts with `VOLUME-INODE-A-B-`. The last two numbers name its *owner*, the daemon: they are derived from its PID namespace, start
+//! time and PID. Earlier releases used 0 and the PID, or on a SAN the major and minor number of the LUN. A LUN cannot be the owner any more, because a
 //! volume may leave it while its images are attached.
 //!
 //! Invariant: no function here waits without a timeout.
@@ -13,6 +13,7 @@ use super::table::{Number, Table};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
@@ -24,6 +25,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const SYSFS: &str = "/sys/class/block";
 /// Major numbers have 12 bits, so the first number of an owner that is a process starts here.
 const MIN_START_TIME: u32 = 1 << 12;
+/// That number has this many bits of the start time, and above them [`NAMESPACE_BITS`] of the PID namespace's inode number.
+const START_TIME_BITS: u32 = 20;
+const NAMESPACE_BITS: u32 = 11;
 /// The devices that do not map data to the LUN are stopped in batches of this size.
 const MAX_CONCURRENT_STOPS: usize = 16;
 
@@ -39,7 +43,11 @@ struct StaleDevice {
 /// The owner of the devices that the process with this PID creates. The start time tells it from a later process with the same PID.
 pub fn owner_of_process(pid: u32) -> Number {
     let start_ticks = process_stat(pid).and_then(|fields| fields.get(19)?.parse::<u64>().ok());
-    (start_ticks.map_or(0, |ticks| MIN_START_TIME + (ticks % (1 << 31)) as u32), pid)
+    (start_ticks.map_or(0, |ticks| MIN_START_TIME + (own_namespace() << START_TIME_BITS) + (ticks % (1 << START_TIME_BITS)) as u32), pid)
+}
+
+fn own_namespace() -> u32 {
+    std::fs::metadata("/proc/self/ns/pid").map_or(0, |namespace| namespace.ino() % (1 << NAMESPACE_BITS)) as u32
 }
 
 /// The fields of `/proc/PID/stat` after the name, which may contain any character.
@@ -48,10 +56,15 @@ fn process_stat(pid: u32) -> Option<Vec<String>> {
     Some(stat.rsplit_once(") ")?.1.split(' ').map(str::to_owned).collect())
 }
 
+/// Whether this owner is a process in another PID namespace, such as a container. `/proc` cannot tell whether it is running.
+fn is_foreign((start_time, _): Number) -> bool {
+    start_time.checked_sub(MIN_START_TIME).is_some_and(|bits| bits >> START_TIME_BITS != own_namespace())
+}
+
 /// Whether this owner is a process that has exited. False if that cannot be determined.
 pub fn has_exited(owner: Number) -> bool {
     let (start_time, pid) = owner;
-    if (1..MIN_START_TIME).contains(&start_time) {
+    if (1..MIN_START_TIME).contains(&start_time) || is_foreign(owner) {
         return false;
     }
     let Some(fields) = process_stat(pid) else { return matches!(Path::new(&format!("/proc/{pid}")).try_exists(), Ok(false)) };
@@ -94,7 +107,7 @@ pub(crate) fn stop_all_on(lun: Number) -> Result<(), MapperError> {
     let (major, minor) = lun;
     let holders = entries(Path::new(&format!("/sys/dev/block/{major}:{minor}/holders"))).map_err(MapperError::Sysfs)?;
     // A running daemon whose volume has left the LUN may still have a device on it that is waiting to be removed.
-    stop_exited_owners(&holders, "")?;
+    owners_of(&holders, "")?.into_iter().filter(|owner| has_exited(*owner) || is_foreign(*owner)).try_for_each(stop_all)?;
     stop_all(lun)
 }
 
@@ -103,19 +116,22 @@ pub(crate) fn stop_all_on(lun: Number) -> Result<(), MapperError> {
 /// # Errors
 /// I/O is still in flight.
 pub fn stop_all_of_volume(volume: &str) -> Result<(), MapperError> {
-    stop_exited_owners(&entries(Path::new(SYSFS)).map_err(MapperError::Sysfs)?, volume)?;
-    remove_empty(&|id| id.starts_with(volume) && owner(id).is_some_and(has_exited));
+    // The owners of earlier releases do not name their namespace.
+    let is_stale = |owner @ (start_time, _): Number| start_time >= MIN_START_TIME && has_exited(owner);
+    let all = entries(Path::new(SYSFS)).map_err(MapperError::Sysfs)?;
+    owners_of(&all, volume)?.into_iter().filter(|owner| is_stale(*owner)).try_for_each(stop_all)?;
+    remove_empty(&|id| id.starts_with(volume) && owner(id).is_some_and(is_stale));
     Ok(())
 }
 
-/// Calls [`stop_all`] for the owners of these sysfs directories, if they have exited and the device's ID starts with `prefix`.
-fn stop_exited_owners(dirs: &[PathBuf], prefix: &str) -> Result<(), MapperError> {
+/// The owners of the devices with these sysfs directories whose IDs start with `prefix`.
+fn owners_of(dirs: &[PathBuf], prefix: &str) -> Result<BTreeSet<Number>, MapperError> {
     let mut owners = BTreeSet::new();
     for dir in dirs {
         let uuid = text(&dir.join("dm/uuid")).map_err(MapperError::Sysfs)?;
         owners.extend(uuid.strip_prefix(UUID_PREFIX).filter(|id| id.starts_with(prefix)).and_then(owner));
     }
-    owners.into_iter().filter(|owner| has_exited(*owner)).try_for_each(stop_all)
+    Ok(owners)
 }
 
 /// Stops and removes all devices of this owner. Afterwards, none of their I/O can reach the LUN.
@@ -239,7 +255,7 @@ mod tests {
         let (start_time, pid) = child_owner;
         assert!(start_time >= MIN_START_TIME);
         assert!(!has_exited(child_owner) && !has_exited((0, pid)));
-        assert!(has_exited((start_time + 1, pid)), "an earlier process with this PID");
+        assert!(has_exited((start_time ^ 1, pid)), "an earlier process with this PID");
         child.kill().expect("kill");
         while !has_exited(child_owner) {
             std::thread::yield_now();
@@ -248,5 +264,6 @@ mod tests {
         child.wait().expect("wait");
         assert!(has_exited(child_owner) && has_exited((0, pid)));
         assert!(!has_exited((254, pid)), "a LUN");
+        assert!(!has_exited((MIN_START_TIME + ((own_namespace() ^ 1) << START_TIME_BITS), pid)), "a process in a container");
     }
 }

@@ -49,7 +49,8 @@ pub(crate) fn attach(mount: &Arc<MountState>, ino: Ino, path: &str, options: Att
     }
     let obstacles = Obstacles::find(mount);
     if options.direct
-        && let Some(why) = obstacles.for_image(options.bypass_writes)
+        && let Some(why) =
+            existing(mount, ino).map_or_else(|| obstacles.for_new_image(options.bypass_writes), |disk| obstacles.for_image(&disk))
     {
         return Err(AttachError::NoBypass(why.to_owned()));
     }
@@ -63,7 +64,7 @@ pub(crate) fn attach(mount: &Arc<MountState>, ino: Ino, path: &str, options: Att
         fs.close_file(file);
     }
     let Attached { disk, image_bytes } = attached?;
-    let obstacle = obstacles.for_image(disk.bypass_writes).map(str::to_owned).or_else(|| disk.obstacle());
+    let obstacle = obstacles.for_image(&disk).map(str::to_owned).or_else(|| disk.obstacle());
     let warning = if image_bytes < disk.bytes() {
         Some("the image is smaller than its device, which keeps its size until it is detached".to_owned())
     } else {
@@ -89,7 +90,7 @@ fn attach_open(
         return Err(AttachError::NoBypass(HAS_LIMIT.into()));
     }
     let file_system = mount.disks.file_system.get().ok_or(AttachError::NotMounted)?;
-    let sector_bytes = fs.volume.disk.geometry().block_bytes;
+    let sector_bytes = existing(mount, ino).map_or_else(|| fs.volume.disk.geometry().block_bytes, |disk| disk.sector_bytes);
     // Locking the image and setting up the loop device may wait for other hosts, so do both before locking `changes`.
     let lock = options.lock.map(|mode| WriteLock::acquire(&fs.posix, ino, mode)).transpose()?;
     let loop_path = LoopPath::open(&BackingFile { dir: &mount.options.dir, path, file_system, ino, sector_bytes })?;
@@ -135,6 +136,10 @@ fn attach_open(
     Ok(Attached { disk, image_bytes })
 }
 
+fn existing(mount: &MountState, ino: Ino) -> Option<Arc<AttachedDisk>> {
+    mount.disks.table.lock().disks.get(&ino).cloned()
+}
+
 fn doorbell(mount: &MountState) -> Result<Arc<Doorbell>, MapperError> {
     let doorbell = mount.disks.doorbell.get().cloned().map_or_else(Doorbell::new, Ok)?;
     Ok(Arc::clone(mount.disks.doorbell.get_or_init(|| doorbell)))
@@ -171,5 +176,5 @@ pub(crate) fn status(mount: &MountState) -> Vec<status::AttachedDisk> {
     let disks = mount.disks.all();
     let has_failed = mount.volume().is_none_or(|volume| volume.check_active().is_err());
     let obstacles = if disks.is_empty() { Obstacles::default() } else { Obstacles::find(mount) };
-    disks.iter().map(|(_, disk)| disk.status(has_failed, obstacles.for_image(disk.bypass_writes))).collect()
+    disks.iter().map(|(_, disk)| disk.status(has_failed, obstacles.for_image(disk))).collect()
 }

@@ -1,10 +1,13 @@
 //! The reasons why a mount cannot use kernel bypass. Its images can still be attached, but all their I/O then takes the loop path.
 
+use crate::disks::attached_disk::AttachedDisk;
 use crate::disks::lun_access::ReservedLun;
 use crate::disks::placement::is_moving;
 use crate::fencing::fencer::FenceCapability;
 use crate::state::MountState;
 use luna_lun::mapper;
+
+const SMALL_SECTOR_BYTES: u32 = 512;
 
 /// Why the images of a mount must not have direct mappings, if there is a reason.
 #[derive(Debug, Default)]
@@ -13,6 +16,8 @@ pub(super) struct Obstacles {
     /// For devices that offer discard, which are those without `--bypass-writes`.
     for_discard: Option<String>,
     for_writes: Option<String>,
+    /// For devices that were attached before the volume got a LUN with 4 KiB sectors. The kernel would enlarge their sectors.
+    for_small_sectors: Option<String>,
 }
 
 impl Obstacles {
@@ -26,11 +31,17 @@ impl Obstacles {
             for_all: has_stopped(mount).or_else(|| luns.iter().find_map(fails_without_paths)),
             for_discard: luns.iter().find_map(lacks_discard),
             for_writes: luns.iter().find_map(has_path_without_key),
+            for_small_sectors: luns.iter().find_map(has_large_sectors),
         }
     }
 
-    /// The obstacle for an image that is attached with or without `--bypass-writes`.
-    pub(super) fn for_image(&self, bypass_writes: bool) -> Option<&str> {
+    /// The obstacle for an attached image.
+    pub(super) fn for_image(&self, disk: &AttachedDisk) -> Option<&str> {
+        self.for_new_image(disk.bypass_writes).or(self.for_small_sectors.as_deref().filter(|_| disk.sector_bytes == SMALL_SECTOR_BYTES))
+    }
+
+    /// The obstacle for an image that is about to be attached, with or without `--bypass-writes`.
+    pub(super) fn for_new_image(&self, bypass_writes: bool) -> Option<&str> {
         self.for_all.as_deref().or(if bypass_writes { self.for_writes.as_deref() } else { self.for_discard.as_deref() })
     }
 }
@@ -63,6 +74,11 @@ fn fails_without_paths(lun: &ReservedLun) -> Option<String> {
 fn lacks_discard(lun: &ReservedLun) -> Option<String> {
     let has_discard = mapper::property(lun.device(), "queue/discard_max_bytes").is_some_and(|bytes| bytes > 0);
     (!has_discard).then(|| format!("{} does not support discard, so the guest could not return space to the volume", lun.name))
+}
+
+fn has_large_sectors(lun: &ReservedLun) -> Option<String> {
+    let bytes = mapper::property(lun.device(), "queue/logical_block_size").filter(|bytes| *bytes > SMALL_SECTOR_BYTES.into())?;
+    Some(format!("{} has sectors of {bytes} bytes, but the device was attached with smaller ones", lun.name))
 }
 
 fn has_path_without_key(lun: &ReservedLun) -> Option<String> {

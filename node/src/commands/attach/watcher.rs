@@ -53,7 +53,7 @@ pub(super) fn watch(mount: &Arc<MountState>, doorbell: &Arc<Doorbell>) {
         }
         let has_stopped = obstacles::has_stopped(mount).is_some();
         for (_, disk) in &disks {
-            let may_be_direct = !has_stopped && obstacles.for_image(disk.bypass_writes).is_none() && disk.may_be_direct();
+            let may_be_direct = !has_stopped && obstacles.for_image(disk).is_none() && disk.may_be_direct();
             let is_busy = revoke_if_due(disk, may_be_direct) || may_be_direct && disk.has_used_loop_path();
             if is_busy {
                 busy_until = now + BUSY_TIME;
@@ -112,7 +112,7 @@ fn start_step_if_due(mount: &Arc<MountState>, disk: &Arc<AttachedDisk>, may_be_d
     let thread_disk = Arc::clone(disk);
     let waker = waker.clone();
     let work = move || {
-        let is_allowed = &|| Obstacles::find(&mount).for_image(thread_disk.bypass_writes).is_none();
+        let is_allowed = &|| Obstacles::find(&mount).for_image(&thread_disk).is_none();
         thread_disk.step(step, &BypassContext { volume: &volume, luns: &mount.luns, waker: &waker, is_allowed });
         // Somebody may have begun to wait for the new mapping before the watcher could see it.
         waker.wake_by_ref();

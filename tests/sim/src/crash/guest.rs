@@ -162,7 +162,13 @@ impl Guest {
 
     pub(super) fn step(&self, step: RouteStep) -> Result<(), FsError> {
         let lun = LunDevice { device: LUN, sectors: SIZE / SECTOR as u64, min_io_blocks: 1 };
-        let permit = || Ok(Permit { placement: Placement { map: None, luns: [(0, lun)].into() }, luns: Vec::new() });
+        let permit = || {
+            Ok(Permit {
+                placement: Placement { map: None, luns: [(0, lun)].into() },
+                hold: Box::new(crate::files::MapHold::default()),
+                luns: Vec::new(),
+            })
+        };
         let done = match step {
             RouteStep::Build(flushes) => self.route.remap(flushes, permit).map(drop),
             RouteStep::SendFlushes(flushes) => self.route.send_flushes(flushes),
@@ -226,7 +232,7 @@ impl Guest {
 
     pub(super) fn flush(&self) -> Result<(), FsError> {
         match self.table(TOP) {
-            Table::Split { flushes, .. } if flushes == LUN || self.broken == Some(Broken::FlushesPastTheFile) => {
+            Table::Split { flushes, .. } if flushes != LOOP || self.broken == Some(Broken::FlushesPastTheFile) => {
                 self.counts.lock().direct_flushes += 1;
                 self.lun.flush().map_err(failed)
             }

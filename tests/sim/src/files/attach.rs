@@ -26,7 +26,7 @@ use luna_fs::{FsError, op};
 use luna_lun::Waiter;
 use luna_lun::mapper::{MapperError, Number, Segment, Table};
 use luna_node::disks::placement::{LunDevice, Placement};
-use luna_node::disks::route::{Bypass, Flushes, Permit, Route, StepError};
+use luna_node::disks::route::{Bypass, Flushes, LunHold, Permit, Route, StepError};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -97,6 +97,16 @@ impl GuestContext {
         disk.spawn(rng, Attachment::run_taker);
         wait(&|| Arc::strong_count(&disk) == 1);
         Ok(())
+    }
+}
+
+/// Says whether the volume has a new map.
+#[derive(Debug, Default)]
+pub(crate) struct MapHold(Arc<AtomicBool>);
+
+impl LunHold for MapHold {
+    fn is_outdated(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
     }
 }
 
@@ -190,7 +200,7 @@ impl Attachment {
                 0 => Err(StepError::Later),
                 1..4 => self.route.send_flushes(flushes),
                 4..8 if self.route.is_direct() => Ok(()),
-                _ => self.build(flushes),
+                _ => self.build(flushes, rng.u8(0..10) == 0),
             };
             if let Err(StepError::Failed(why)) = &done {
                 self.fail(why);
@@ -205,18 +215,24 @@ impl Attachment {
         self.is_detached.store(true, Ordering::Relaxed);
     }
 
-    fn build(&self, flushes: Flushes) -> Result<(), StepError> {
+    fn build(&self, flushes: Flushes, map_changes: bool) -> Result<(), StepError> {
         let (before, mut is_fold) = (self.last_change(), false);
+        let is_outdated = Arc::new(AtomicBool::new(false));
         let permit = || {
             is_fold = self.route.is_direct();
             if self.is_durable(before) {
                 let lun = LunDevice { device: LUN, sectors: super::SIZE / CELL as u64, min_io_blocks: 1 };
-                Ok(Permit { placement: Placement { map: None, luns: [(0, lun)].into() }, luns: Vec::new() })
+                Ok(Permit {
+                    placement: Placement { map: None, luns: [(0, lun)].into() },
+                    hold: Box::new(MapHold(Arc::clone(&is_outdated))),
+                    luns: Vec::new(),
+                })
             } else {
                 Err(MapperError::Io(std::io::Error::other("the kernel gets a map that is not durable")).into())
             }
         };
         self.route.remap(flushes, permit)?;
+        is_outdated.store(map_changes, Ordering::Relaxed);
         if is_fold {
             self.report(DeviceReport::Folded);
         }

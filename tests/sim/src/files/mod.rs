@@ -43,6 +43,7 @@ mod two_luns;
 mod versions;
 mod work;
 
+pub(crate) use attach::MapHold;
 pub(crate) use kernel::without_stripes;
 
 use luna_format::VolumeId;
