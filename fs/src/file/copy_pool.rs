@@ -6,8 +6,9 @@
 //! A FUSE request arrives with its data and cannot be handed back. The only back-pressure is therefore to read the next request later.
 //!
 //! Invariants:
-//! - Large writes that are copied on their way to the LUN have at most [`MAX_ADMITTED_BYTES`] together, as long as they make progress. They
-//!   count until the LUN has completed them, because its queue keeps a copy too.
+//! - Large writes on their way to the LUN have at most [`MAX_ADMITTED_BYTES`] together, as long as they make progress. They count until their
+//!   reply, even without a copy from this pool, because the LUN's queue keeps one too. Only direct overwrites of files that are not attached
+//!   are exempt, so that the fast path stays free of this mutex.
 //! - No thread waits here for longer than [`MAX_WAIT`], so the pool cannot cause a deadlock. After that time, the admitted writes are
 //!   considered stuck (on a freeze, a quota or an unreachable LUN) and stop counting, so that they do not slow down other files.
 //! - A write that is known to wait for another host, for space or for its QoS limit is copied without admission. Only the queue depth of its

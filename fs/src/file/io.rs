@@ -105,9 +105,9 @@ impl FileIo {
         })
     }
 
-    /// Admits the copy of a write that waits only for the LUN. Only a FUSE thread is held back, because that delays new requests. Any other
+    /// Admits a write that waits only for the LUN. Only a FUSE thread is held back, because that delays new requests. Any other
     /// thread has the data in memory already, and may be the one that ends other writes.
-    pub(super) fn admit_copy(&self, len: usize) -> Option<Admission> {
+    pub(super) fn admit_write(&self, len: usize) -> Option<Admission> {
         let poll_elsewhere = || {
             // On an NBD connection, the FUSE thread is also the one that sends requests and receives completions.
             let volume = Arc::clone(&self.volume);

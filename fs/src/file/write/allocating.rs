@@ -45,7 +45,7 @@ use std::sync::atomic::Ordering;
 const MAX_REMEMBERED_GROUPS: usize = 4;
 
 impl FileIo {
-    /// Starts an allocating write, given the mapping of its range. Never blocks.
+    /// Starts an allocating write, given the mapping of its range. Never blocks. Its guards contain its admission.
     pub(super) fn start_allocating_write(
         self: &Arc<Self>,
         inode: &Arc<OpenInode>,
@@ -55,22 +55,16 @@ impl FileIo {
         let write = AllocatingWrite { request: write.request, guards: write.guards, reply: Box::new(write.reply) };
         if let Some(runs) = cached_destinations(inode, mapping) {
             inode.reserve.take(runs.iter().filter(|r| matches!(r.kind, RunKind::Staged(_))).map(|r| r.len).sum());
-            return self.submit_allocating_write(inode, write, runs, data);
+            return self.submit_allocating_write(inode, write, runs, data.bytes());
         }
-        if inode.allocating_writes.unallocated.push((write, data.into_copy(&self.copies, |len| self.admit_copy(len)))) {
+        if inode.allocating_writes.unallocated.push((write, data.into_copy(&self.copies, |_| None))) {
             let io = Arc::clone(self);
             let inode = Arc::clone(inode);
             self.pool.spawn_transaction(move || io.run_allocation_worker(&inode));
         }
     }
 
-    fn submit_allocating_write(
-        self: &Arc<Self>,
-        inode: &Arc<OpenInode>,
-        mut write: AllocatingWrite,
-        runs: Vec<Run>,
-        mut data: WriteData<'_>,
-    ) {
+    fn submit_allocating_write(self: &Arc<Self>, inode: &Arc<OpenInode>, mut write: AllocatingWrite, runs: Vec<Run>, data: &[u8]) {
         let io = Arc::clone(self);
         let inode = Arc::clone(inode);
         let ino = inode.ino;
@@ -83,9 +77,7 @@ impl FileIo {
         if !needs_conversion {
             inode.note_write(self.volume.now_ns());
         }
-        let admission = data.take_admission();
-        self.submit_runs(ino, &destinations, data.bytes(), Durability::Plain, move |result| {
-            drop(admission);
+        self.submit_runs(ino, &destinations, data, Durability::Plain, move |result| {
             let (write, runs) = match result {
                 Ok(rest) => io.defer_rest(&inode, write, runs, rest),
                 Err(e) => return write.finish(Err(e)),
@@ -155,7 +147,7 @@ impl FileIo {
                 match self.allocate_batch(inode, &batch, &mut needs) {
                     Ok(runs) => {
                         for ((write, data), runs) in batch.drain(..runs.len()).zip(runs) {
-                            self.submit_allocating_write(inode, write, runs, data);
+                            self.submit_allocating_write(inode, write, runs, data.bytes());
                         }
                     }
                     Err(_) => {
@@ -229,9 +221,9 @@ impl FileIo {
     /// Retries a write outside its batch. This way only the write that caused an error fails, and each write gets its own search for free space
     /// on a nearly full volume.
     fn retry_unbatched(self: &Arc<Self>, inode: &Arc<OpenInode>, write: AllocatingWrite, data: WriteData<'static>) {
-        let AllocatingWrite { request, guards: Guards { no_pages, access, io_guard }, reply } = write;
+        let AllocatingWrite { request, guards: Guards { no_pages, access, io_guard, admission }, reply } = write;
         // The next attempt takes both guards again, and would deadlock if they were still held.
-        drop((no_pages, io_guard));
+        drop((no_pages, io_guard, admission));
         let request = WriteRequest { unbatched: true, ..request };
         self.continue_on_worker(inode, PendingWrite { request, data, reply }, Mode::Ex, Some(access));
     }

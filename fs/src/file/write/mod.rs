@@ -130,15 +130,22 @@ impl FileIo {
     }
 
     /// Completes a write, hands it to an asynchronous executor, or passes it to the next stage.
-    fn run_stage(self: &Arc<Self>, inode: &Arc<OpenInode>, write: PendingWrite<'_, impl WriteReply>, access: InodeAccess, stage: Stage) {
+    fn run_stage(
+        self: &Arc<Self>,
+        inode: &Arc<OpenInode>,
+        mut write: PendingWrite<'_, impl WriteReply>,
+        access: InodeAccess,
+        stage: Stage,
+    ) {
         let attempt = || self.attempt(inode, &access, &write.request, write.data.bytes(), stage);
         match (if stage == Stage::Quick { lane::briefly(attempt) } else { attempt() }, stage) {
-            (Ok(Attempt::Ready(Plan::Submit, no_pages, io_guard, mapping)), _) => {
-                self.submit_overwrite(inode, write.lock(Guards { no_pages, access, io_guard }), &mapping);
-            }
             (Ok(Attempt::Ready(plan, no_pages, io_guard, mapping)), _) => {
-                let (write, data) = write.lock(Guards { no_pages, access, io_guard });
+                // The LUN's queue copies the data too, so a write that needs no copy here counts as well.
+                let is_limited = plan == Plan::AllocatingWrite || plan == Plan::Submit && write.request.is_attached;
+                let admission = write.data.take_admission().or_else(|| is_limited.then(|| self.admit_write(write.request.len as usize))?);
+                let (write, data) = write.lock(Guards { no_pages, access, io_guard, admission });
                 match plan {
+                    Plan::Submit => self.submit_overwrite(inode, (write, data), &mapping),
                     Plan::SkipHoles => self.write_zeroes_over_data(inode, write, &mapping),
                     _ => self.start_allocating_write(inode, (write, data), &mapping),
                 }
@@ -241,7 +248,7 @@ impl FileIo {
         let needs_lock = kept.is_none();
         let page_use = write.request.page_use();
         let access = kept.or_else(|| inode.try_access(mode, page_use));
-        let write = write.with_copy(&self.copies, |len| access.as_ref().and_then(|_| self.admit_copy(len)));
+        let write = write.with_copy(&self.copies, |len| access.as_ref().and_then(|_| self.admit_write(len)));
         let job = move |access: Result<InodeAccess, FsError>| match access {
             Ok(_) if needs_lock && io.has_ended() => (write.reply)(Err(FsError::ended())),
             Ok(access) if io.has_stuck_appends(&job_inode) => io.continue_when_space(&job_inode, write, access.for_wait()),

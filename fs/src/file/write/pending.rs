@@ -52,6 +52,8 @@ pub(super) struct Guards {
     pub(super) no_pages: NoPages,
     pub(super) access: InodeAccess,
     pub(super) io_guard: SharedGuard,
+    /// The share of the write in the mount's limit on buffered write data.
+    pub(super) admission: Option<Admission>,
 }
 
 /// A write with the locks that it keeps until the reply.

@@ -59,9 +59,9 @@ impl FileIo {
         if parts.is_empty() {
             return write.finish(Ok(()));
         }
-        let LockedWrite { request, guards: Guards { no_pages, access, io_guard }, reply } = write;
+        let LockedWrite { request, guards: Guards { no_pages, access, io_guard, admission }, reply } = write;
         // Each part takes its own guards, and may need the exclusive I/O lock.
-        drop((no_pages, io_guard));
+        drop((no_pages, io_guard, admission));
         let whole = Arc::new(Mutex::new(Some(DividedWrite { parts_left: parts.len(), result: Ok(request.len), reply: Box::new(reply) })));
         for part in parts {
             let len = (part.end - part.start) as u32;
