@@ -20,6 +20,7 @@ mod earlier_sockets;
 mod exclusive;
 mod failure;
 mod find;
+mod fstab;
 mod guard;
 mod help;
 mod helper;

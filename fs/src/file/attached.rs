@@ -14,7 +14,7 @@ use crate::error::FsError;
 use crate::metadata::lock_names;
 use luna_dlm::Mode;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, Ordering::Acquire, Ordering::Relaxed};
 use std::task::Waker;
 
 /// An attached file. It must exist before the first request of the device, and the file must stay open until it is dropped.
@@ -66,6 +66,19 @@ impl AttachedFile {
     pub fn passthrough(&self, watcher: &Arc<dyn MoveWatcher>) -> Result<Passthrough, FsError> {
         self.inode.bypass.watch(watcher);
         self.io.passthrough(&self.inode)
+    }
+
+    /// Makes a new modification time durable, unless a write has already done so. Call this before writes may bypass the daemon, and without a
+    /// [`Passthrough`] that only the calling thread could end. Waits for other hosts.
+    ///
+    /// # Errors
+    /// This host has withdrawn.
+    pub fn store_first_mtime(&self) -> Result<(), FsError> {
+        if !self.inode.bypass.has_old_mtime.load(Acquire) {
+            return Ok(());
+        }
+        let hold = self.io.volume.locks.hold(self.inode.handle.name(), Mode::Ex).map_err(|e| FsError::Withdrawn(e.to_string()))?;
+        self.io.store_first_mtime(&self.inode, &InodeAccess::Held(hold))
     }
 
     /// Waits for the journal.

@@ -146,6 +146,9 @@ impl Route {
     /// See [`StepError`].
     pub fn remap(&self, flushes: Flushes, permit: impl FnOnce() -> Result<Permit, StepError>) -> Result<usize, StepError> {
         let mut state = self.state.take();
+        if self.bypass == Bypass::ReadsAndWrites {
+            self.file.store_first_mtime()?;
+        }
         let regions = Arc::new(Regions::new(state.loop_segment.sectors));
         let mut file = self.file.passthrough(&(Arc::clone(&regions) as Arc<dyn MoveWatcher>))?;
         let runs = file.take_runs();

@@ -7,8 +7,9 @@
 F=/mnt/h1/disk G=/mnt/h2/disk
 lunas
 daemon=$(pgrep -f 'mount --daemon /dev/san/h1 ')
-head -c 2M /dev/urandom >$F; D=$(luna attach --bypass-writes $F); loop=$(loop_of $F)
+head -c 2M /dev/urandom >$F; touch -d 2020-01-01 $F; D=$(luna attach --bypass-writes $F); loop=$(loop_of $F)
 is "an image without holes has kernel bypass" "\[0\]" direct "$D"
+is "  and a new modification time before its first write" "^20(2[1-9]|[3-9])" stat -c %y $G
 is "  its loop device stays claimed" "busy" perl -MFcntl -e 'sysopen F, shift, O_RDONLY | O_EXCL or die $!' "/dev/${loop##*/}"
 packed=$(dmsetup ls | grep -o '^luna-.*-lun')
 is "  the table for the revocation is already loaded" "LIVE & INACTIVE" dmsetup info "$packed"

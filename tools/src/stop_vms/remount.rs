@@ -2,12 +2,11 @@
 
 use super::output::say;
 use crate::cmd::umount::{self, UmountArgs};
+use crate::fstab::{self, FstabEntry};
 use crate::mounts::{self, Mount, parse_number};
 use anyhow::{Context, Result, bail, ensure};
 use luna_lun::mapper::Number;
 use std::{
-    ffi::OsString,
-    os::unix::ffi::OsStringExt,
     path::{Path, PathBuf},
     process::Command,
     time::{Duration, Instant},
@@ -28,14 +27,6 @@ const REMOUNTED_AT: &str = "LUNA_REMOUNTED_AT";
 const MAX_REMOUNTS_PER_HOUR: usize = 3;
 const HOUR_MS: u64 = 3_600_000;
 
-/// A line of fstab with the type `luna`.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct FstabEntry {
-    source: OsString,
-    dir: PathBuf,
-    options: OsString,
-}
-
 /// The line of a mount. Like mount(8), this reads the file that `LIBMOUNT_FSTAB` names, if it is set.
 pub(super) fn fstab_entry(mount: &Mount) -> Result<Option<FstabEntry>> {
     let path = PathBuf::from(std::env::var_os("LIBMOUNT_FSTAB").unwrap_or_else(|| "/etc/fstab".into()));
@@ -43,22 +34,7 @@ pub(super) fn fstab_entry(mount: &Mount) -> Result<Option<FstabEntry>> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         text => text.with_context(|| format!("cannot read {}", path.display()))?,
     };
-    Ok(parse_fstab(&text).into_iter().find(|entry| mounts::at(&entry.dir).is_ok_and(|found| found.as_ref() == Some(mount))))
-}
-
-fn parse_fstab(text: &[u8]) -> Vec<FstabEntry> {
-    let parse_line = |line: &[u8]| {
-        let words = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
-        let mut fields = words.map(mounts::unescape);
-        let mut source = fields.next().filter(|source| !source.starts_with(b"#"))?;
-        // LABEL="vms" is the same as LABEL=vms.
-        source.retain(|byte| *byte != b'"');
-        let dir = OsString::from_vec(fields.next()?).into();
-        fields.next().filter(|kind| kind == b"luna")?;
-        let options = OsString::from_vec(fields.next().unwrap_or_else(|| b"defaults".into()));
-        Some(FstabEntry { source: OsString::from_vec(source), dir, options })
-    };
-    text.split(|byte| *byte == b'\n').filter_map(parse_line).collect()
+    Ok(fstab::parse(&text).into_iter().find(|entry| mounts::at(&entry.dir).is_ok_and(|found| found.as_ref() == Some(mount))))
 }
 
 /// The times in `list` that are less than an hour before `now_ms`.
@@ -128,14 +104,6 @@ fn try_mount(dir: &Path, entry: &FstabEntry, earlier: &[u64], deadline: Instant)
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_luna_lines_of_fstab_count() {
-        let text = b"# LABEL=old /srv/vms luna ro 0 0\n/dev/sda1 / ext4 defaults 0 1\n\n\
-            \tLABEL=\"vms\"  /srv/my\\040vms\tluna discard,_netdev 0 0\n/dev/mapper/b /srv/b luna\n/dev/mapper/c /srv/c\n";
-        let entry = |source: &str, dir: &str, options: &str| FstabEntry { source: source.into(), dir: dir.into(), options: options.into() };
-        assert_eq!(parse_fstab(text), [entry("LABEL=vms", "/srv/my vms", "discard,_netdev"), entry("/dev/mapper/b", "/srv/b", "defaults")]);
-    }
 
     #[test]
     fn remounts_are_forgotten_after_an_hour() {

@@ -26,7 +26,7 @@ impl FileIo {
     }
 
     /// Stores the current time as the modification time, and waits for the journal. The caller holds EX.
-    pub(super) fn store_first_mtime(&self, inode: &OpenInode, access: &InodeAccess) -> Result<(), FsError> {
+    pub(in crate::file) fn store_first_mtime(&self, inode: &OpenInode, access: &InodeAccess) -> Result<(), FsError> {
         let ran = self.transact(inode, access, Wait::Yes, |tx| {
             let now = tx.now_ns;
             inode::update(tx, inode.ino, |i| i.mtime_ns = stamp(i, now))

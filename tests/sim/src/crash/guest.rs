@@ -223,7 +223,8 @@ impl Guest {
 
     fn write_file(&self, at: u64, bytes: &[u8]) -> Result<(), FsError> {
         self.counts.lock().slow_writes += 1;
-        if bytes.iter().all(|b| *b == 0) {
+        // Zeroes stand for a discard, or in every other place for the pages of zeroes that the kernel writes.
+        if bytes.iter().all(|b| *b == 0) && (at / BLOCK_BYTES as u64).is_multiple_of(2) {
             return self.fs.fallocate_wait(&self.file, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE, at, bytes.len() as u64);
         }
         let written = self.fs.pwrite(&self.file, at, bytes, |_| ())?;

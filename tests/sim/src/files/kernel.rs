@@ -228,6 +228,10 @@ impl Kernel {
             Action::Read => return fs.pread(file, offset, len as u32, |_| ()),
             Action::Write(bytes) if u64::from(self.write_file(request, bytes)?) == len => {}
             Action::Write(_) => return Err(FsError::Invalid("a short write")),
+            // The kernel writes pages of zeroes. The other half of these requests stand for discards.
+            Action::WriteZeroes if self.one_of(2) && fs.run(|tx| luna_fs::op::getattr(tx, file.ino()))?.size >= offset + len => {
+                fs.pwrite(file, offset, &vec![0; len as usize], |_| ())?;
+            }
             Action::WriteZeroes => fs.fallocate_wait(file, FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE, offset, len)?,
             Action::Flush => fs.fsync(file)?,
         }

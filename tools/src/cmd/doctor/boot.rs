@@ -6,6 +6,7 @@ use super::{
     proxmox,
     scene::{Finding, Scene, State, finding, text},
 };
+use crate::fstab::FstabEntry;
 use crate::{manual::page, mounts};
 use std::path::{Path, PathBuf};
 
@@ -35,15 +36,12 @@ impl FstabLine {
 }
 
 fn fstab_lines(scene: &Scene) -> Vec<FstabLine> {
-    let decode = |field: &str| String::from_utf8_lossy(&mounts::unescape(field.as_bytes())).into_owned();
-    let parse = |line: &str| {
-        let mut fields = line.split_whitespace().map(decode);
-        let device = fields.next().filter(|device| !device.starts_with('#'))?;
-        let dir = fields.next()?;
-        fields.next().filter(|kind| kind == "luna" || kind == "fuse.luna")?;
-        Some(FstabLine { device, dir, options: fields.next().unwrap_or_default() })
+    let as_text = |entry: FstabEntry| FstabLine {
+        device: entry.source.to_string_lossy().into_owned(),
+        dir: entry.dir.to_string_lossy().into_owned(),
+        options: entry.options.to_string_lossy().into_owned(),
     };
-    scene.read("etc/fstab").lines().filter_map(parse).collect()
+    crate::fstab::parse(scene.read("etc/fstab").as_bytes()).into_iter().map(as_text).collect()
 }
 
 /// Finds fstab lines that may mount the wrong volume, or mount it too late for the VMs.

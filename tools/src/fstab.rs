@@ -1,0 +1,40 @@
+//! The lines of `/etc/fstab` that mount Luna volumes.
+
+use crate::mounts;
+use std::{ffi::OsString, os::unix::ffi::OsStringExt, path::PathBuf};
+
+/// One such line.
+#[derive(Debug, PartialEq, Eq)]
+pub struct FstabEntry {
+    pub source: OsString,
+    pub dir: PathBuf,
+    pub options: OsString,
+}
+
+pub fn parse(text: &[u8]) -> Vec<FstabEntry> {
+    let parse_line = |line: &[u8]| {
+        let words = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
+        let mut fields = words.map(mounts::unescape);
+        let mut source = fields.next().filter(|source| !source.starts_with(b"#"))?;
+        // LABEL="vms" is the same as LABEL=vms.
+        source.retain(|byte| *byte != b'"');
+        let dir = OsString::from_vec(fields.next()?).into();
+        fields.next().filter(|kind| kind == b"luna" || kind == b"fuse.luna")?;
+        let options = OsString::from_vec(fields.next().unwrap_or_else(|| b"defaults".into()));
+        Some(FstabEntry { source: OsString::from_vec(source), dir, options })
+    };
+    text.split(|byte| *byte == b'\n').filter_map(parse_line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_luna_lines_of_fstab_count() {
+        let text = b"# LABEL=old /srv/vms luna ro 0 0\n/dev/sda1 / ext4 defaults 0 1\n\n\
+            \tLABEL=\"vms\"  /srv/my\\040vms\tluna discard,_netdev 0 0\n/dev/mapper/b /srv/b fuse.luna\n/dev/mapper/c /srv/c\n";
+        let entry = |source: &str, dir: &str, options: &str| FstabEntry { source: source.into(), dir: dir.into(), options: options.into() };
+        assert_eq!(parse(text), [entry("LABEL=vms", "/srv/my vms", "discard,_netdev"), entry("/dev/mapper/b", "/srv/b", "defaults")]);
+    }
+}
