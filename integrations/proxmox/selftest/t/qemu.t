@@ -68,6 +68,12 @@ like(($vm->differences('scsi0', "$dir/scsi1", $vm->{disks}))[0], qr/^lacks mark 
 like(($vm->differences('scsi0', "$dir/none", $vm->{disks}))[0], qr/^cannot be read: .*No such file/, 'a missing file is noticed');
 is_deeply([$vm->differences('scsi0', "$dir/scsi0", { size => 2 * $size, marks => {} })], ['has 128 MiB instead of 256 MiB'], 'so is the size');
 
+my $read_calls = sub { (do { local @ARGV = "/proc/$pid/io"; join('', readline()) } =~ m/^syscr: (\d+)/m)[0] };
+my $calls_before = $read_calls->();
+ok(eval { $vm->with_export(sub { $vm->read_repeatedly($_[0]->{scsi0}) }); 1 }, 'a mark is read repeatedly') or diag($@);
+cmp_ok($read_calls->() - $calls_before, '>=', 128, 'QEMU does not merge or cache these reads');
+ok(!eval { $vm->read_repeatedly("$dir/none"); 1 }, 'reads that fail are noticed');
+
 is($vm->monitor('qemu-io -d scsi0 "read -P 7 1M 64k"'), '', 'the monitor does not report a wrong pattern');
 like($vm->monitor('info status'), qr/^VM status: paused/, 'it reports the state');
 ok(!eval { $vm->write_mark($size); 1 }, 'a write beyond the end fails');

@@ -62,4 +62,13 @@ subtest '--clean' => sub {
     is_deeply($trial->foreign_commands(), [], 'no other guest was touched');
 };
 
+subtest '--clean with an unfinished guest that has no tag' => sub {
+    my $trial = Trial->new(900000009 => { config => { lock => 'clone' } })->run(args => 'vms --clean --yes');
+    is($trial->{status}, 1, 'exit status');
+    like($trial->{err}, qr/^error: guest 900000009 was left alone, because it is unfinished/m, 'it is named');
+    is($trial->{out}, '', 'no success is reported');
+    is_deeply($trial->leftovers(), [900000009], 'it is not destroyed');
+    unlike($trial->{commands}, qr/ (?:qm|pct) /, 'or changed');
+};
+
 done_testing();

@@ -49,9 +49,31 @@ subtest 'a rollback that stops halfway' => sub {
     my $trial = Trial->new()->run(args => $ALL, faults => 'no-bypass half-rollback no-copies silent-resize');
     is($trial->results(), '......FFFF.', 'results') or diag($trial->{out}, $trial->{err});
     like($trial->{out}, qr/^# pve2: kernel bypass is not tested, .*: no reservations$/m, 'a file with a reason passes');
-    like($trial->{out}, qr/^# after the refused rollback, scsi0 of VM \d+ lacks mark 2/m, 'the changed disk is named');
+    like($trial->{out}, qr/^# after the refused rollback, scsi0 of VM \d+ lacks mark 3/m, 'the changed disk is named');
+    like($trial->{out}, qr/^# guest \d+ is still locked \(rollback\)$/m, 'and the lock');
+    unlike($trial->{out}, qr/were left unchanged/, 'the disks are not called unchanged');
     like($trial->{out}, qr/^# the file system of container \d+ grew by 0 MiB/m, 'a resize that fails silently is noticed');
     is_deeply($trial->leftovers(), [], 'the locked VM is destroyed');
+};
+
+subtest 'a rollback that is refused' => sub {
+    my $trial = Trial->new()->run(args => 'vms --yes --other pve2', faults => 'refuses-rollback no-copies');
+    is($trial->results(), '......FFFs.', 'results') or diag($trial->{out}, $trial->{err});
+    like($trial->{out}, qr/^not ok 7 .*\n.*\n#   the disk is in use on pve1\n# The disks were left unchanged\.$/m, 'the reason and the state of the disks');
+};
+
+subtest 'kernel bypass' => sub {
+    my $never = qr/got no kernel bypass on pve\d within 0 s: multipath does not queue I\/O$/m;
+    for my $case (
+        { fault => 'never-direct-pve1', results => '..FssssFFs.', says => $never },
+        { fault => 'never-direct-pve2', results => '....FssFFs.', says => $never },
+        { fault => 'wrong-mapping', results => '..FssssFFs.', says => qr/^# with kernel bypass on pve1, .*scsi0 of VM \d+ lacks mark 1 /m },
+        { fault => 'direct-loses-writes', results => '..FssssFFs.', says => qr/^# with kernel bypass on pve1, .*scsi0 of VM \d+ lacks mark 2 /m },
+    ) {
+        my $trial = Trial->new()->run(args => 'vms --yes --other pve2', faults => "$case->{fault} no-copies");
+        is($trial->results(), $case->{results}, $case->{fault}) or diag($trial->{out}, $trial->{err});
+        like($trial->{out}, $case->{says}, 'message');
+    }
 };
 
 subtest 'devices' => sub {

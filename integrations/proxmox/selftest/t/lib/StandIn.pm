@@ -49,6 +49,17 @@ sub path_of {
     return "$DIR/$storage/images/$name";
 }
 
+# Whether an attached image has kernel bypass on this node. It starts after 128 reads of written blocks (docs/attach.md).
+sub is_direct {
+    my ($path) = @_;
+
+    return !$FAULT{"never-direct-$NODE"} && grep { path_of($_) eq $path && $STATE->{attached}->{$NODE}->{$_}->{reads} >= 128 } attached();
+}
+
+sub attached {
+    return keys $STATE->{attached}->{$NODE}->%*;
+}
+
 sub guest {
     my ($id, $type) = @_;
 
@@ -107,7 +118,8 @@ sub luna {
         my %text = (subject => 'this host', found => 'it is not set', why => 'it matters', do => 'set it');
         return json([map { +{ %text, check => $_, state => $FAULT{"$_-$NODE"} ? 'warn' : 'ok' } } @checks]);
     }
-    my @disks = map { +{ file => s/^vms:/images\//r } } keys $STATE->{attached}->{$NODE}->%*;
+    my $why_slow = $FAULT{"never-direct-$NODE"} ? 'multipath does not queue I/O' : undef;
+    my @disks = map { +{ file => s/^vms:/images\//r, direct => is_direct(path_of($_)) ? 1 : 0, why_slow => $why_slow } } attached();
     my $free_bytes = (1 << 40) - ($FAULT{'loses-space'} && $STATE->{has_destroyed} ? 100 << 20 : 0);
     return json({ volume => { id => $FAULT{"other-volume-$NODE"} ? 'b2' : 'a1' }, disks => \@disks, space => { free_bytes => $free_bytes } });
 }
@@ -121,18 +133,21 @@ sub ssh {
     return dispatch(map { s/'([^']*)'|\\(.)/$1 \/\/ $2/ger } $line =~ m/((?:'[^']*'|\\.|[^ '\\])+)/g);
 }
 
-# qemu-io with the commands 'length' and 'read -P'. An NBD export of the stand-in is read from the file behind it.
+# qemu-io with the commands 'length' and 'read'. An NBD export of the stand-in is read from the file behind it.
 sub qemu_io {
     my (@args) = @_;
 
-    my $path = $STATE->{exports}->{"$NODE $args[-1]"} // $args[-1];
+    my $exported = $STATE->{exports}->{"$NODE $args[-1]"};
+    my $path = $exported // $args[-1];
+    my ($device) = map { $STATE->{attached}->{$NODE}->{$_} } grep { $exported && path_of($_) eq $path } attached();
     open(my $file, '<', $path) or die "qemu-io: can't open device $path: $!\n";
     my $output = ((-s $file) >> 20) . " MiB\n";
     for my $command (@args) {
-        my ($byte, $offset, $length) = $command =~ m/^read -q -P (\d+) (\d+) (\d+)$/ or next;
-        sysseek($file, $offset, 0);
+        my ($byte, $offset, $length) = $command =~ m/^read -q (?:-P (\d+) )?(\d+) (\d+)$/ or next;
+        sysseek($file, $device && $FAULT{'wrong-mapping'} && is_direct($path) ? 0 : $offset, 0);
         sysread($file, my $data, $length);
-        $output .= "Pattern verification failed at offset $offset, $length bytes\n" if $data ne chr($byte) x $length;
+        $device->{reads}++ if $device && $data =~ m/^[^\0]/;
+        $output .= "Pattern verification failed at offset $offset, $length bytes\n" if defined($byte) && $data ne chr($byte) x $length;
     }
     close($file);
     return $output if $output !~ m/failed/;

@@ -104,7 +104,7 @@ sub find_own {
         my $id = $entry->{vmid};
         next if $id < MIN_ID || ($ids && !$is_wanted{$id});
         if (!grep { $_ eq TAG } split(/[;, ]/, $entry->{tags} // '')) {
-            my $may_be_unfinished = $ids && ($entry->{lock} // '') =~ m/^(?:create|clone)$/;
+            my $may_be_unfinished = ($entry->{lock} // '') =~ m/^(?:create|clone)$/;
             push @errors, "guest $id was left alone, because it is unfinished and has no tag; check it, and destroy it\n" if $may_be_unfinished;
             next;
         }

@@ -13,8 +13,11 @@ use warnings;
 
 use parent 'Luna::Selftest::Guest';
 
-use constant { MIB => 1 << 20, BLOCK_BYTES => 64 << 10, MAX_MARKS => 8 };
+use constant { MIB => 1 << 20, BLOCK_BYTES => 64 << 10, MAX_MARKS => 10 };
 use constant { DISK_BYTES => 128 * MIB, GROWTH_BYTES => 64 * MIB };
+
+# One round of reads is more than the 128 after which kernel bypass starts.
+use constant { READS_PER_ROUND => 160, READ_BYTES => 4096 };
 
 # The plugin gives QEMU a block device for the first drive, and the file for the second.
 use constant DRIVES => qw(scsi0 scsi1);
@@ -116,15 +119,34 @@ sub verify_images {
     return;
 }
 
-# Checks the disks as the running QEMU sees them.
-sub verify_running {
-    my ($self, $when) = @_;
+# Calls a function with the NBD URL of each drive of the running QEMU.
+sub with_export {
+    my ($self, $use) = @_;
 
     my $socket = "$SOCKET_DIR/luna-selftest-$self->{id}.sock";
     $self->monitor_quietly("nbd_server_start unix:$socket");
     $self->monitor_quietly("nbd_server_add drive-$_") for DRIVES;
-    $self->verify_images($when, $self->{disks}, map { $_ => "nbd+unix:///drive-$_?socket=$socket" } DRIVES);
+    $use->({ map { $_ => "nbd+unix:///drive-$_?socket=$socket" } DRIVES });
     return $self->monitor_quietly('nbd_server_stop');
+}
+
+# Checks the disks as the running QEMU sees them.
+sub verify_running {
+    my ($self, $when) = @_;
+
+    return $self->with_export(sub { $self->verify_images($when, $self->{disks}, $_[0]->%*) });
+}
+
+# Reads the start of the first mark many times from an image, which is a path or an NBD URL.
+sub read_repeatedly {
+    my ($self, $image) = @_;
+
+    my @reads = ('-c', sprintf('read -q %d %d', MIB, READ_BYTES)) x READS_PER_ROUND;
+    my $result = $self->{node}->attempt(qw(qemu-io -r -U -f raw -t none), @reads, $image);
+    return if !$result->{error};
+    # the error itself begins with the very long command line
+    my ($reason) = $result->{all} =~ m/(\S.*)/;
+    die "cannot read $image on $self->{node}->{name}: " . ($reason // 'qemu-io failed or timed out without a message') . "\n";
 }
 
 # The files of the drives, as a hash.

@@ -83,7 +83,7 @@ sub start {
     $guest->{is_running} = 1;
     for my $drive (grep { $config->{$_} =~ m/werror=stop/ && $config->{$_} !~ m/discard=on/ } drives($config)) {
         warn volume($config, $drive) . " is used as a file: no reservations\n" if $FAULT->{'no-bypass'};
-        $StandIn::STATE->{attached}->{ $guest->{node} }->{ volume($config, $drive) } = 1 if !$FAULT->{'no-bypass'} && !$FAULT->{'silent-file'};
+        $StandIn::STATE->{attached}->{ $guest->{node} }->{ volume($config, $drive) } = { reads => 0 } if !$FAULT->{'no-bypass'} && !$FAULT->{'silent-file'};
     }
     return '';
 }

@@ -22,6 +22,7 @@ sub run {
     my $path_of = sub { StandIn::path_of($guest->{config}->{ $_[0] } =~ s/,.*//r) };
     return "VM status: running\r\n" if $command eq 'info status';
     if (my ($drive, $byte, $offset, $length) = $command =~ m/^qemu-io -d (scsi\d) "write -P (\d+) (\d+) (\d+)"$/) {
+        return '' if $StandIn::FAULT{'direct-loses-writes'} && StandIn::is_direct($path_of->($drive));
         # like QEMU, it says nothing about a write that fails
         write_at($path_of->($drive), $offset, chr($byte) x $length) if $offset + $length <= -s $path_of->($drive);
     } elsif ($command =~ m/^nbd_server_start unix:(.*)/) {

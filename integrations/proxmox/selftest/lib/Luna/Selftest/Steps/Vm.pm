@@ -20,7 +20,35 @@ sub reason_for_file {
     return $reason;
 }
 
-# Checks that the node of the VM has a device for the first drive or a reason why not, and that there is no other device anywhere.
+# Why an attached volume has no kernel bypass on a node. Returns nothing if it has.
+sub reason_for_no_bypass {
+    my ($node, $volume) = @_;
+
+    my ($disk) = grep { basename($_->{file}) eq basename($volume) } $node->luna_status()->{disks}->@*;
+    return 'it is no longer attached' if !$disk;
+    return $disk->{direct} ? () : $disk->{why_slow} // "'luna status' gives no reason";
+}
+
+# A new device sends all I/O through the file, so marks test kernel bypass only after enough reads have started it. The VM must have a mark.
+sub check_bypass {
+    my ($vm, $volume) = @_;
+
+    my $node = $vm->{node};
+    my $reason;
+    $vm->with_export(sub {
+        my ($url_of) = @_;
+
+        ($reason) = Luna::Selftest::Command::settle(sub {
+            $vm->read_repeatedly($url_of->{scsi0});
+            return reason_for_no_bypass($node, $volume);
+        });
+    });
+    die "$volume got no kernel bypass on $node->{name} within $Luna::Selftest::Command::SETTLE_SECONDS s: $reason\n" if defined($reason);
+    return if eval { $vm->write_mark(); 1 };
+    die $@ eq Luna::Selftest::Command::INTERRUPTION ? $@ : "with kernel bypass on $node->{name}, $@";
+}
+
+# Checks that the first drive has working kernel bypass or a reason why it is a file, and that there is no other device anywhere.
 sub check_devices {
     my ($test, $vm, $log) = @_;
 
@@ -38,6 +66,7 @@ sub check_devices {
         my @left = Luna::Selftest::Command::settle(sub { $other->attached_images($vm->{id}) });
         die "$other->{name} has attached @left, but the VM runs on $node->{name}\n" if @left;
     }
+    check_bypass($vm, $volume) if @attached;
     return;
 }
 
@@ -57,6 +86,7 @@ sub start {
     my $vm = Luna::Selftest::Vm->create($test, @firmware, '--ide2', "$storage:cloudinit");
     my $log = $vm->run('start');
     assert_running($vm, 'after its start');
+    $vm->write_mark();
     check_devices($test, $vm, $log);
     $test->{vm} = $vm;
     return;
@@ -106,6 +136,15 @@ sub rollback {
     return $vm->verify_running('after the rollback with RAM');
 }
 
+# The error of a check, or an empty string.
+sub error_of {
+    my ($check) = @_;
+
+    return '' if eval { $check->(); 1 };
+    die $@ if $@ eq Luna::Selftest::Command::INTERRUPTION;
+    return $@;
+}
+
 # 'qm showcmd' and an offline migration deactivate no disks. A device that they leave on one node could stop a rollback on the other halfway.
 sub rollback_elsewhere {
     my ($test) = @_;
@@ -114,12 +153,10 @@ sub rollback_elsewhere {
     $vm->run('stop');
     $vm->run('showcmd');
     $vm->migrate($test->{other}) if $test->{other};
-    if (!eval { $vm->run('rollback', 'disks-only'); 1 }) {
-        my $error = $@;
-        die $error if $error eq Luna::Selftest::Command::INTERRUPTION;
-        eval { $vm->verify_files('after the refused rollback'); $vm->assert_unlocked(); 1 } or die "$error$@";
-        $test->{report}->note("the rollback was refused before it changed a disk: $error");
-        return;
+    if (my $refusal = error_of(sub { $vm->run('rollback', 'disks-only') })) {
+        my $damage = error_of(sub { $vm->verify_files('after the refused rollback') });
+        my $state = $damage ? "The disks have changed, or cannot be checked:\n$damage" : "The disks were left unchanged.\n";
+        die "the rollback failed, although nothing should hold the disks: $refusal$state" . error_of(sub { $vm->assert_unlocked() });
     }
     $vm->{disks} = $vm->{snapshots}->{'disks-only'};
     $vm->assert_unlocked();
