@@ -132,21 +132,22 @@ impl FileIo {
     }
 
     /// Called once a second, with the time since the mount: stores the pending modification time, unless that was tried within the last
-    /// [`STORE_INTERVAL`]. Does not wait for other hosts.
-    pub(crate) fn write_mtime_if_due(self: &Arc<Self>, inode: OpenInodeRef, now: Duration) -> Result<(), FsError> {
+    /// [`STORE_INTERVAL`]. Does not wait for other hosts. An error concerns only this file, so it must not end the background round.
+    pub(crate) fn write_mtime_if_due(self: &Arc<Self>, inode: OpenInodeRef, now: Duration) {
         if now < *inode.mtime_due.lock() {
-            return Ok(());
+            return;
         }
         let has_ex = inode.handle.available_mode() == Mode::Ex;
-        if has_ex && !self.write_mtime(&inode, Wait::No)? {
-            return Ok(());
+        match has_ex.then(|| self.write_mtime(&inode, Wait::No)) {
+            Some(Ok(false)) => return,
+            Some(Err(e)) => tracing::warn!(ino = inode.ino, error = %e, "cannot store the modification time of an open file"),
+            Some(Ok(true)) | None => {}
         }
         *inode.mtime_due.lock() = now + STORE_INTERVAL;
         if !has_ex {
             let io = Arc::clone(self);
             self.pool.spawn(move || io.upgrade_and_write_mtime(&inode));
         }
-        Ok(())
     }
 
     /// Gives up if another host uses the file: a queued request would revoke its direct mapping, and would stop all use of the file on this

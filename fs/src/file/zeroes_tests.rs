@@ -194,7 +194,7 @@ fn zeroes_may_overlap_copy_on_writes_in_flight() {
             }
         }
         drop(reply);
-        assert_eq!(replies.iter().map(|result| result.expect("write")).count() as u64, 3 * BLOCKS);
+        assert_eq!(replies.iter().filter(Result::is_ok).count() as u64, 3 * BLOCKS);
         assert!(content(&fs, &file).chunks(4096).all(|block| block == [0; 4096] || block == [2; 4096]), "round {round}");
     }
     fs.close(file);

@@ -68,7 +68,7 @@ impl Fs {
             }
         }
         self.sweep_rest();
-        self.update_times(r, now)?;
+        self.update_times(r, now);
         v.journal.store_damage().map_err(|e| v.journal_failed(&e))?;
         let running = v.journal.running();
         v.journal.flush_to(running).map_err(|e| v.journal_failed(&e))?;
@@ -91,7 +91,7 @@ impl Fs {
     }
 
     /// Stores pending modification times, and exchanges them with the other hosts that use the same files.
-    fn update_times(&self, r: &mut Rounds, now: Duration) -> Result<(), FsError> {
+    fn update_times(&self, r: &mut Rounds, now: Duration) {
         let is_exchange_due = now.saturating_sub(r.last_times) >= TIMES_EVERY;
         if is_exchange_due {
             r.last_times = now;
@@ -105,10 +105,9 @@ impl Fs {
                 n.handle.release_after_use();
             }
             if is_pending && let Some(inode) = self.inodes.get_used(n.ino) {
-                self.io.write_mtime_if_due(inode, now)?;
+                self.io.write_mtime_if_due(inode, now);
             }
         }
-        Ok(())
     }
 
     /// Makes freed blocks usable: at once, or on a worker thread if they must be discarded on the LUN first.
