@@ -18,11 +18,11 @@ const SYSFS: &str = "/sys/class/block";
 pub(super) struct Devices(BTreeSet<Number>);
 
 impl Devices {
-    /// `owner` is the one in the UUIDs of the mount's attached images. `table` is this host's mount table.
-    pub(super) fn of_mount(mount: Number, owner: Number, table: &[Mount]) -> Self {
-        let mut numbers = BTreeSet::from([mount]);
+    /// `mount` is `None` if another file system may have its number by now. `owner` is the one in the UUIDs of the mount's attached images. `table` is this host's mount table.
+    pub(super) fn of_mount(mount: Option<Number>, owner: Number, table: &[Mount]) -> Self {
+        let mut numbers = BTreeSet::from_iter(mount);
         let mut pending = entries(Path::new(SYSFS));
-        pending.retain(|dir| attached_by(dir) == Some(owner) || loop_backed_by(dir, table) == Some(mount));
+        pending.retain(|dir| attached_by(dir) == Some(owner) || mount.is_some() && loop_backed_by(dir, table) == mount);
         while let Some(dir) = pending.pop() {
             let number = fs::read_to_string(dir.join("dev")).ok().and_then(|text| parse_number(&text));
             if number.is_some_and(|number| numbers.insert(number)) {

@@ -66,7 +66,8 @@ fn run(args: &StopVms) -> Result<()> {
     // Open this first, because the kernel reuses the device number once the mount is gone.
     let abort = open_abort_file(mount_device);
     let table = mounts::table()?;
-    let devices = Devices::of_mount(mount_device, device_owner, &table);
+    let is_reused = lost.is_none() && table.iter().any(|mount| parse_number(&mount.device) == Some(mount_device));
+    let devices = Devices::of_mount(Some(mount_device).filter(|_| !is_reused), device_owner, &table);
     let mut guests = guests::find(&devices, &table)?;
     if guests.is_empty() {
         say(&format!("no VM or container uses {shown}"));
@@ -79,7 +80,7 @@ fn run(args: &StopVms) -> Result<()> {
     }
     let fstab_entry = lost.as_ref().map(remount::fstab_entry);
     wait_for_exit(&mut guests);
-    if !guests.is_empty() {
+    if !guests.is_empty() && !is_reused {
         // Even SIGKILL does not end the wait for a request that the daemon has received. Aborting the FUSE connection does.
         let aborted = abort.and_then(|mut file| Ok(file.write_all(b"1")?));
         if let Err(error) = aborted {
