@@ -93,4 +93,6 @@ pub struct ImageUsers {
     pub hosts: Vec<String>,
     /// The names of the hosts that did not answer, and may have it open.
     pub unknown_hosts: Vec<String>,
+    /// Those of `unknown_hosts` that have failed and are not recovered yet.
+    pub failed_hosts: Vec<String>,
 }

@@ -64,7 +64,10 @@ pub(crate) fn find(mount: &MountState, ino: Ino, detach_here: bool) -> Result<Im
             Some(ImageUse::Closed) => {}
             Some(ImageUse::Open) => users.hosts.push(host.name),
             _ if is_reported() => users.hosts.push(host.name),
-            _ => users.unknown_hosts.push(host.name),
+            _ => {
+                users.failed_hosts.extend(host.has_failed.then(|| host.name.clone()));
+                users.unknown_hosts.push(host.name);
+            }
         }
     }
     users.is_open_elsewhere = open_lock_says == Some(true) || !users.hosts.is_empty();

@@ -20,7 +20,7 @@ use luna_fs::metadata::lock_names;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// QEMU holds a read lock on this byte while it may write: `RAW_LOCK_PERM_BASE` plus the bit number of `BLK_PERM_WRITE`.
 const WRITES_BYTE: u64 = 101;
@@ -91,6 +91,7 @@ enum SlotState {
     Unlocked,
     Locked {
         _lock: WriteLock,
+        since: Instant,
     },
     Closed,
 }
@@ -109,12 +110,17 @@ impl LockSlot {
         if matches!(*state, SlotState::Closed) {
             return Err(AttachError::Detaching);
         }
-        *state = SlotState::Locked { _lock: lock };
+        *state = SlotState::Locked { _lock: lock, since: Instant::now() };
         Ok(())
     }
 
     pub(crate) fn is_locked(&self) -> bool {
-        matches!(*self.state.lock(), SlotState::Locked { .. })
+        self.locked_for().is_some()
+    }
+
+    /// The time since the last `--lock`.
+    pub(crate) fn locked_for(&self) -> Option<Duration> {
+        if let SlotState::Locked { since, .. } = *self.state.lock() { Some(since.elapsed()) } else { None }
     }
 
     /// Releases the lock for good. Call this only when the device can no longer write.

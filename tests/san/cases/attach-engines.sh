@@ -1,7 +1,7 @@
 #!/bin/bash
 # The speed of an attached image with Linux AIO and with io_uring, in turns with the bare LUN that is used in the same way.
 #   SAN_windows=200 san.sh run -n 1 -s 2G cases/attach-engines.sh        also nvme.sh, and with SAN_luns=2
-# shellcheck disable=SC1091
+# shellcheck disable=SC1091,SC2034
 . check
 . disks
 echo "        Linux $(uname -r)"

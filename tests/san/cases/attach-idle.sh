@@ -24,7 +24,9 @@ is "  the open device still works" "^new" get "$D"
 E=$(luna attach $G); exec 7<&- 8<"$E"
 is "a dry run passes while the VM runs on this host" "no other host.*on this host.*\[0\]" luna rollback --dry-run $G s
 is "  and has dropped only the idle device" "\[0\]" test ! -e "$D" -a -e "$E"
-exec 8<&-; D=$(luna attach $F)
+exec 8<&-; D=$(luna attach --lock exclusive $F)
+is "a VM that is just starting keeps its device" "in use on h1:.*\[1\]" luna rollback --dry-run $G s
+luna detach $F; D=$(luna attach $F)
 is "a rollback drops the idle devices of both hosts" "\[0\]" luna rollback $G s
 is "  and has restored the content" "^old" get $F
 is "  no device is left" "\[0\]" soon no_device

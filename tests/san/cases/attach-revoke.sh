@@ -1,7 +1,7 @@
 #!/bin/bash
 # Nothing on the host can keep a direct mapping from being revoked, no step stops a guest for long, and an image at rest costs nothing.
 #   san.sh run -n 2 -s 2G cases/attach-revoke.sh
-# shellcheck disable=SC1091,SC2016,SC2317
+# shellcheck disable=SC1091,SC2016,SC2034,SC2317
 . check
 . disks
 F=/mnt/h1/disk G=/mnt/h2/disk

@@ -63,12 +63,12 @@ fn a_host_of_the_previous_release_is_not_taken_for_idle() -> Result {
     // Now the open lock cannot tell either.
     let own = File::open(cluster.path(0, "vm.raw"))?;
     let unsure = dry_run(0)?.ok("a dry run that cannot know")?;
-    ensure!(unsure.out.starts_with("no answer from host-b"), "{}", unsure.out);
+    ensure!(unsure.err.starts_with("no answer from host-b"), "{}", unsure.err);
     drop((own, reader));
 
     // The package was upgraded, but the volume was not mounted again.
     let partial = dry_run(old_host)?.ok("a dry run with the old daemon")?;
-    ensure!(partial.out.contains("checked only in part"), "{}", partial.out);
+    ensure!(partial.err.contains("checked only in part"), "{}", partial.err);
     ensure!(fs::read_to_string(cluster.path(0, "vm.raw"))? == "new", "a dry run has changed the image");
     cluster.finish()
 }

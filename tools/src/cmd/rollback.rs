@@ -65,8 +65,8 @@ fn roll_back(image: &Path, snapshot: &Path, token: &[u8]) -> Result<()> {
     if errno == Errno::BUSY
         && let Ok(users) = users::find(image, false)
     {
-        let here = users.found.is_open_here.then(|| this_host(image));
-        let places: Vec<String> = here.into_iter().chain(users::other_hosts(&users.found)).collect();
+        let here = users.is_open_here.then(|| this_host(image));
+        let places: Vec<String> = here.into_iter().chain(users::other_hosts(&users)).collect();
         if !places.is_empty() {
             return Err(in_use(image, &places.join(" and ")));
         }
@@ -76,26 +76,27 @@ fn roll_back(image: &Path, snapshot: &Path, token: &[u8]) -> Result<()> {
 
 fn dry_run(image: &Path, snapshot: &Path, token: &[u8]) -> Result<()> {
     let checked = set(image, "check-rollback", token);
-    let users = users::find(image, false);
-    // A daemon of an earlier release rejects the check itself.
-    let is_unchecked = checked == Err(Errno::INVAL) && users.as_ref().is_ok_and(|users| users.is_from_reports);
+    // A daemon of an earlier release rejects the check itself. Asking any other one for the users removes idle attachments, which a rollback
+    // that fails anyway must not do.
+    let is_unchecked = checked == Err(Errno::INVAL) && users::is_daemon_too_old(image);
     if !is_unchecked {
         checked.map_err(|errno| explain(errno, image, snapshot, &[image.to_owned()]))?;
     }
-    let users = users?.found;
+    let users = users::find(image, false)?;
     if let Some(hosts) = users::other_hosts(&users) {
         return Err(in_use(image, &hosts));
     }
     let shown = image.display();
+    if let Some(host) = users.failed_hosts.first() {
+        bail!("{host} has failed and may have had {shown} open; try again when it has been recovered ('luna status')");
+    }
     if is_unchecked {
-        println!("this host's daemon is of an earlier release of luna, so the rollback of {shown} could be checked only in part");
+        eprintln!("this host's daemon is of an earlier release of luna, so the rollback of {shown} could be checked only in part");
     } else if users.unknown_hosts.is_empty() {
         println!("no other host has {shown} in use");
     } else {
         let hosts = users.unknown_hosts.join(" and ");
-        println!(
-            "no answer from {hosts} (an earlier release of luna, or a failed host); the rollback fails if {shown} is open or attached there"
-        );
+        eprintln!("no answer from {hosts} (probably an earlier release of luna); the rollback fails if {shown} is open or attached there");
     }
     if users.is_open_here {
         println!("{shown} is open or attached on this host; the rollback needs all processes to close it first");

@@ -38,7 +38,8 @@ fn troubled_replies() -> Vec<Value> {
     let paused = json!({ "slot": 0, "state": "paused" });
     let withdrawn = json!({ "slot": 0, "state": "withdrawn" });
     let read_from_lun = json!({ "members": [{ "state": "member", "silent": true }] });
-    vec![host, paused, withdrawn, read_from_lun]
+    let stuck_bypass = json!({ "slot": 0, "disks": [{ "revoking_ms": 9000 }] });
+    vec![host, paused, withdrawn, read_from_lun, stuck_bypass]
 }
 
 fn observe_problems(facts: &mut Facts) {

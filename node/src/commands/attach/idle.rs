@@ -11,6 +11,10 @@ use luna_format::Ino;
 use luna_fs::mount::Fs;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// `luna attach --lock` announces a VM, whose QEMU opens the device a moment later. For this long, the attachment counts as in use.
+const START_TIME: Duration = Duration::from_secs(60);
 
 /// An attached image whose inode another host may have changed.
 struct Suspect {
@@ -23,7 +27,8 @@ struct Suspect {
 /// Detaches the image if it is attached and its device is not open. Returns whether it did. `why` is for the log.
 pub(crate) fn detach_if_idle(mount: &MountState, fs: &Arc<Fs>, ino: Ino, why: &str) -> bool {
     let disk = mount.disks.table.lock().disks.get(&ino).map(Arc::clone);
-    disk.is_some_and(|disk| detach_disk_if_idle(mount, fs, ino, &disk, why))
+    let is_starting = |disk: &AttachedDisk| disk.write_lock.locked_for().is_some_and(|time| time < START_TIME);
+    disk.is_some_and(|disk| !is_starting(&disk) && detach_disk_if_idle(mount, fs, ino, &disk, why))
 }
 
 fn detach_disk_if_idle(mount: &MountState, fs: &Arc<Fs>, ino: Ino, disk: &Arc<AttachedDisk>, why: &str) -> bool {

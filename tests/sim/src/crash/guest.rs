@@ -130,7 +130,10 @@ impl Guest {
         let tables = Tables::default();
         let (top, theirs) = (add_device(&tables, &Bypass::ReadsAndWrites.loop_table(slow), None), Arc::clone(&tables));
         let create = Box::new(move |_: &str, table: &Table| Ok(add_device(&theirs, table, broken)));
-        let route = Route::new(fs.attach(&file)?, Bypass::ReadsAndWrites, top, slow, create, Some(waiter));
+        let attached = fs.attach(&file)?;
+        // Otherwise the first mapping of one host would revoke that of the other.
+        attached.store_first_mtime()?;
+        let route = Route::new(attached, Bypass::ReadsAndWrites, top, slow, create, Some(waiter));
         Ok(Self { fs: Arc::clone(fs), lun, tables, route, file, broken, counts })
     }
 

@@ -71,9 +71,8 @@ pub(super) fn remove_old(disk: &Path) -> Result<()> {
 /// daemon tracks images of 16 MiB or more, with a delay of up to two seconds.
 pub(super) fn require_unused(disk: &Path) -> Result<File> {
     // Idle attachments do not count. The reports below may still list those that this removes.
-    let is_closed = users::find(disk, true).is_ok_and(|users| {
-        !users.is_from_reports && !users.found.is_open_here && !users.found.is_open_elsewhere && users.found.unknown_hosts.is_empty()
-    });
+    let is_closed = !users::is_daemon_too_old(disk)
+        && users::find(disk, true).is_ok_and(|users| !users.is_open_here && !users.is_open_elsewhere && users.unknown_hosts.is_empty());
     // Open read-only, or this handle would count as a writer below.
     let file = File::open(disk).with_context(|| format!("cannot replace {}", disk.display()))?;
     let is_free = flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok();

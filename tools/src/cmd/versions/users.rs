@@ -10,24 +10,26 @@ use std::{path::Path, time::Duration};
 /// The daemon waits for this host's attachment and then for the other hosts.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The users of an image, and how they were found.
-pub struct Users {
-    pub found: ImageUsers,
-    /// This host's daemon is of an earlier release. It has asked nobody, and knows only the large images that were in use a few seconds ago.
-    pub is_from_reports: bool,
-}
-
-/// Finds the users of an image. This host keeps an idle attachment of its own, unless `detach_here` is set. Only root may ask.
-pub fn find(image: &Path, detach_here: bool) -> Result<Users> {
+/// Finds the users of an image. This host keeps an idle attachment of its own, unless `detach_here` is set. Only root may ask. A daemon of an
+/// earlier release asks nobody, and knows only the large images that were in use a few seconds ago.
+pub fn find(image: &Path, detach_here: bool) -> Result<ImageUsers> {
     let shown = image.display();
     let mount = mounts::holding(image)?.with_context(|| format!("{shown} is not on a Luna mount"))?;
     let stat = look_up(image).and_then(|node| rustix::fs::statx(node, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::INO));
     let ino = stat.with_context(|| format!("cannot find {shown}"))?.stx_ino;
     match control::ask_with_timeout::<ImageUsers>(&mount.dir, &Command::ImageUsers { ino, detach_here }, TIMEOUT) {
-        Ok(reply) => Ok(Users { found: reply.fields, is_from_reports: false }),
-        Err(e) if e.to_string().contains(UNKNOWN) => Ok(Users { found: from_reports(&mount.dir, ino)?, is_from_reports: true }),
+        Ok(reply) => Ok(reply.fields),
+        Err(e) if e.to_string().contains(UNKNOWN) => from_reports(&mount.dir, ino),
         Err(e) => Err(e),
     }
+}
+
+/// Whether the daemon that serves an image does not know the question.
+pub fn is_daemon_too_old(image: &Path) -> bool {
+    // No file has the inode number 0, so no attachment is affected.
+    let question = Command::ImageUsers { ino: 0, detach_here: false };
+    let Ok(Some(mount)) = mounts::holding(image) else { return false };
+    control::ask_with_timeout::<ImageUsers>(&mount.dir, &question, TIMEOUT).is_err_and(|e| e.to_string().contains(UNKNOWN))
 }
 
 fn from_reports(dir: &Path, ino: u64) -> Result<ImageUsers> {
