@@ -109,6 +109,7 @@ impl Runner {
     /// Tells the runner that the volume is mounted, and later how the mount ends.
     pub fn arm(self, host: &MountedHost) {
         let Self { mut process, mut messages } = self;
+        tracing::info!("the on_evict program will run if this host loses the volume");
         let (start_time, pid) = host.device_owner();
         send(
             &mut messages,

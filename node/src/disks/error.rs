@@ -91,14 +91,14 @@ pub enum AttachError {
     /// A concurrent command has detached the image, or is doing so.
     #[error("the image is being detached; try again")]
     Detaching,
-    /// Somebody else holds a lock that conflicts with `--lock`.
-    #[error("the image is in use by a VM, a process or a locked attachment, on this host or another; 'luna disks' shows where")]
-    Locked,
+    /// Somebody on the named host holds a lock that conflicts with `--lock`.
+    #[error("the image is in use on {0}, by a VM, a process or a locked attachment; stop it or run 'luna detach' there")]
+    Locked(String),
     /// The lock of `--lock` could not be requested.
     #[error("cannot lock the image: {0}")]
     Lock(PosixError),
     /// A new user of an existing device has not accepted the risk of its mode.
-    #[error("the image is already attached with --bypass-writes, which this user of it does not accept; detach it first")]
+    #[error("the image is already attached with --bypass-writes; add that option too, or detach the image first")]
     BypassesWrites,
     /// The image is a snapshot.
     #[error("snapshots cannot be attached; use the file itself, or attach a clone of it ('luna clone')")]

@@ -15,7 +15,7 @@ use crate::disks::error::AttachError;
 use luna_control::command::LockMode;
 use luna_dlm::posix::{Op, PosixError, Space};
 use luna_dlm::{Name, PosixClient};
-use luna_format::Ino;
+use luna_format::{Ino, Slot};
 use luna_fs::metadata::lock_names;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -42,14 +42,23 @@ pub(crate) struct WriteLock {
 }
 
 impl WriteLock {
-    /// Locks the image. May wait for the recovery of another host.
-    pub(crate) fn acquire(client: &Arc<PosixClient>, ino: Ino, mode: LockMode) -> Result<Self, AttachError> {
+    /// Locks the image. May wait for the recovery of another host. `name_of` returns the name of the host in a slot.
+    pub(crate) fn acquire(
+        client: &Arc<PosixClient>,
+        ino: Ino,
+        mode: LockMode,
+        name_of: impl Fn(Slot) -> Option<String>,
+    ) -> Result<Self, AttachError> {
         let mut attempts = 1;
         loop {
             match Self::try_acquire(client, ino, mode) {
                 Ok(lock) => return Ok(lock),
                 Err(PosixError::WouldBlock) if attempts < MAX_ATTEMPTS => std::thread::sleep(RETRY_DELAY),
-                Err(PosixError::WouldBlock) => return Err(AttachError::Locked),
+                Err(PosixError::WouldBlock) => {
+                    let holder = |byte| client.getlk(&lock_names::posix(ino), 0, byte, byte, true).ok().flatten();
+                    let host = holder(WRITES_BYTE).or_else(|| holder(FORBIDS_WRITES_BYTE)).and_then(|lock| name_of(lock.owner.slot));
+                    return Err(AttachError::Locked(host.unwrap_or_else(|| "this host or another".into())));
+                }
                 Err(cause) => return Err(AttachError::Lock(cause)),
             }
             attempts += 1;

@@ -26,6 +26,7 @@ is "a dry run passes while the VM runs on this host" "no other host.*on this hos
 is "  and has dropped only the idle device" "\[0\]" test ! -e "$D" -a -e "$E"
 exec 8<&-; D=$(luna attach --lock exclusive $F)
 is "a VM that is just starting keeps its device" "in use on h1:.*\[1\]" luna rollback --dry-run $G s
+is "  and a refused lock names its host" "in use on h1,.*\[1\]" luna attach --lock exclusive $G
 luna detach $F; D=$(luna attach $F)
 is "a rollback drops the idle devices of both hosts" "\[0\]" luna rollback $G s
 is "  and has restored the content" "^old" get $F

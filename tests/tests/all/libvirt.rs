@@ -193,14 +193,14 @@ fn attach_refuses_a_snapshot_and_an_image_that_another_host_has_locked() -> Resu
     // A QEMU that only reads the image, but allows no writer. The refused request has locked the other byte by then.
     let holder = File::options().read(true).write(true).open(&image)?;
     ensure!(file_lock(&holder, Mode::Shared, (201, 1))?, "the byte is already locked");
-    refuses("vm.raw", "the image is in use")?;
+    refuses("vm.raw", "the image is in use on host-")?;
     wait_until("the release of the refused lock", Duration::from_secs(20), || {
         file_lock(&holder, Mode::Exclusive, (0, 0)).unwrap_or(false)
     })?;
 
     // The hook of the previous release.
     ensure!(file_lock(&holder, Mode::Unlock, (0, 0))? && flock(&holder, FlockOperation::NonBlockingLockShared)?, "flock is refused");
-    refuses("vm.raw", "the image is in use")?;
+    refuses("vm.raw", "the image is in use on host-")?;
     drop(holder);
     cluster.finish()
 }

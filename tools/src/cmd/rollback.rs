@@ -93,13 +93,13 @@ fn dry_run(image: &Path, snapshot: &Path, token: &[u8]) -> Result<()> {
     if is_unchecked {
         eprintln!("this host's daemon is of an earlier release of luna, so the rollback of {shown} could be checked only in part");
     } else if users.unknown_hosts.is_empty() {
-        println!("no other host has {shown} in use");
+        println!("no other host has {shown} in use; any idle attachments there have been removed");
     } else {
         let hosts = users.unknown_hosts.join(" and ");
         eprintln!("no answer from {hosts} (probably an earlier release of luna); the rollback fails if {shown} is open or attached there");
     }
     if users.is_open_here {
-        println!("{shown} is open or attached on this host; the rollback needs all processes to close it first");
+        println!("{shown} is open or attached on this host; the rollback removes an idle attachment, but fails if a process has it open");
     }
     Ok(())
 }

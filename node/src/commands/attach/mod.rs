@@ -34,6 +34,9 @@ use std::sync::Arc;
 
 /// The warning for `--bypass-writes` on an existing device that lacks this mode.
 const KEEPS_MODE: &str = "the image is already attached without --bypass-writes; detach it first to change that";
+/// The warning for the opposite case.
+const KEEPS_BYPASS: &str =
+    "the image is already attached with --bypass-writes, so it has no discard and needs werror=stop; detach it first to change that";
 
 struct Attached {
     disk: Arc<AttachedDisk>,
@@ -59,6 +62,7 @@ pub(crate) fn attach(mount: &Arc<MountState>, ino: Ino, path: &str, options: Att
         FsError::ReadOnly => AttachError::Snapshot,
         cause => AttachError::Image { action: "open", path: path.to_owned(), cause },
     })?);
+    let old_bytes = existing(mount, ino).map(|disk| disk.bytes());
     let attached = attach_open(mount, fs, &mut file, ino, path, options);
     if let Some(file) = file {
         fs.close_file(file);
@@ -70,7 +74,12 @@ pub(crate) fn attach(mount: &Arc<MountState>, ino: Ino, path: &str, options: Att
     } else {
         obstacle.map(|why| format!("kernel bypass is not available, so the device is no faster than the image file: {why}"))
     };
-    let mode_warning = (options.bypass_writes && !disk.bypass_writes).then(|| KEEPS_MODE.to_owned());
+    let mode_warning = match (options.bypass_writes, disk.bypass_writes) {
+        (true, false) => Some(KEEPS_MODE.to_owned()),
+        // A resize needs no options.
+        (false, true) if old_bytes == Some(disk.bytes()) => Some(KEEPS_BYPASS.to_owned()),
+        _ => None,
+    };
     let warning = warning.into_iter().chain(mode_warning).reduce(|first, second| format!("{first}; {second}"));
     Ok(Attachment::Done { device: disk.device.path().display().to_string(), bytes: disk.bytes(), warning })
 }
@@ -92,7 +101,9 @@ fn attach_open(
     let file_system = mount.disks.file_system.get().ok_or(AttachError::NotMounted)?;
     let sector_bytes = existing(mount, ino).map_or_else(|| fs.volume.disk.geometry().block_bytes, |disk| disk.sector_bytes);
     // Locking the image and setting up the loop device may wait for other hosts, so do both before locking `changes`.
-    let lock = options.lock.map(|mode| WriteLock::acquire(&fs.posix, ino, mode)).transpose()?;
+    let name_of =
+        |slot| mount.host.inspect(|_, _, view| Some(view.as_ref()?.members.iter().find(|member| member.slot == slot)?.name.clone()));
+    let lock = options.lock.map(|mode| WriteLock::acquire(&fs.posix, ino, mode, name_of)).transpose()?;
     let loop_path = LoopPath::open(&BackingFile { dir: &mount.options.dir, path, file_system, ino, sector_bytes })?;
     let image_bytes = loop_path.segment.sectors * 512;
     let change = mount.disks.changes.lock();
