@@ -18,6 +18,7 @@ use warnings;
 use File::Basename qw(basename dirname);
 use File::Path qw(make_path);
 use File::stat ();
+use IO::Handle ();
 
 use PVE::Storage::Custom::Luna::Child qw(run_in_child);
 use PVE::Storage::Custom::Luna::Command qw(is_too_old luna);
@@ -219,6 +220,18 @@ sub snapshots {
     return \%found;
 }
 
+# Proxmox VE records a new name or size in the configuration at once. Another node must find it even if this one fails the next moment.
+# The change has been made by now, so an error is only a warning.
+sub make_durable {
+    my ($path) = @_;
+
+    for my $name ($path, dirname($path)) {
+        my $handle;
+        warn "sync '$name' failed - $!\n" if !(open($handle, '<', $name) && $handle->sync() && close($handle));
+    }
+    return;
+}
+
 # Renames a disk and then its snapshots. After the first rename the caller must learn the new name, so later errors only warn.
 sub move_disk {
     my ($from, $to) = @_;
@@ -230,6 +243,7 @@ sub move_disk {
     for my $name (sort keys %$snapshots) {
         rename($snapshots->{$name}, "$to\@$name") or warn "rename '$snapshots->{$name}' to '$to\@$name' failed - $!\n";
     }
+    make_durable($to);
     return;
 }
 
@@ -335,7 +349,9 @@ sub volume_resize {
             eval { attach($path); 1 } or die "'$path' has grown, but the virtual machine sees that only after its next start: $@";
         }
     }
-    return $class->SUPER::volume_resize(as_dir($scfg), $storeid, $volname, $size, $running, $snapname, @rest);
+    my $result = $class->SUPER::volume_resize(as_dir($scfg), $storeid, $volname, $size, $running, $snapname, @rest);
+    make_durable(scalar($class->filesystem_path($scfg, $volname)));
+    return $result;
 }
 
 # Disks
@@ -354,7 +370,9 @@ sub alloc_image {
 
     # Proxmox VE asks for a directory if a container disk has the size 0, although the format is not offered. It would never be listed.
     die "storage '$storeid' cannot hold a container disk of size 0 (format subvol); specify a size\n" if $format eq 'subvol';
-    return $class->SUPER::alloc_image($storeid, as_dir($scfg), $vmid, $format, @rest);
+    my $volname = $class->SUPER::alloc_image($storeid, as_dir($scfg), $vmid, $format, @rest);
+    make_durable(scalar($class->filesystem_path($scfg, $volname)));
+    return $volname;
 }
 
 sub free_image {
@@ -398,6 +416,7 @@ sub clone_image {
     luna(['clone', $source, $path]);
     # a clone has the permissions of its source, and a template cannot be written; these are the permissions of a new disk
     chmod(0640, $path) or die "chmod '$path' failed - $!\n";
+    make_durable($path);
     return $new_volname;
 }
 

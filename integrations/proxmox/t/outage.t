@@ -119,9 +119,11 @@ subtest 'the LUN is unreachable' => sub {
 };
 
 subtest 'the node is evicted' => sub {
-    my $vm = $one->create(101, 1024);
     run($luna, 'tune', "$dir/two", 'lease=6s');
-    stop_processes(holders(sub { $_[0] eq "$dir/one.log" }));
+    my @daemon = holders(sub { $_[0] eq "$dir/one.log" });
+    # The node fails right after the disk was created, which is now in the VM's configuration.
+    my $vm = $one->create(101, 1024);
+    stop_processes(@daemon);
     {
         no warnings 'once';
         local $PVE::Storage::Custom::Luna::Mount::STATUS_TIMEOUT_S = 1;
