@@ -38,6 +38,7 @@ SAN_killed=1 SAN_attached=1 san -n 2 -s 16G $cases/late-write.sh
 san -n 1 -s 8G -m 1280M $cases/attach-many.sh
 san -n 1 -s 2G $cases/attach-qemu.sh
 san -n 1 -s 2G $cases/attach-new-path.sh
+san -n 1 -s 2G $cases/attach-add-lun.sh
 LIST
 }
 

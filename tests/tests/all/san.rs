@@ -112,11 +112,13 @@ fn qemu_uses_attached_images_with_io_uring() -> Result {
 }
 
 #[test]
+#[ignore = "make test-release runs it"]
 fn nothing_on_the_host_holds_up_a_direct_mapping() -> Result {
     case(2, "attach-revoke", &[("SAN_size", "2G")])
 }
 
 #[test]
+#[ignore = "make test-release runs it"]
 fn idle_attachments_yield_to_other_hosts() -> Result {
     case(2, "attach-idle", &[("SAN_size", "2G")])
 }
