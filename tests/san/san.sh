@@ -39,12 +39,14 @@ run() {
     cpu=$((cpu % cpus))
     ! taskset -c "$cpu" true 2>/dev/null || pin=(taskset -c "$cpu")
     for o in "${!SAN_@}"; do words+=("san.${o#SAN_}=${!o}"); done
-    # SIGALRM is ignored until the kernel of the guest handles it.
-    (trap '' ALRM; export LD_PRELOAD=$SAN/bin/xstate.so; exec "${pin[@]}" setsid "$SAN/pkg/usr/bin/linux.uml" mem="$mem" root=none rootfstype=hostfs rootflags=/ ro quiet loglevel=1 \
+    # SIGALRM is ignored from the fork until the kernel of the guest handles it.
+    trap '' ALRM
+    (export LD_PRELOAD=$SAN/bin/xstate.so; exec "${pin[@]}" setsid "$SAN/pkg/usr/bin/linux.uml" mem="$mem" root=none rootfstype=hostfs rootflags=/ ro quiet loglevel=1 \
         init="$LAB/guest/init" con=null con0=null,fd:1 umid="san$$" \
         "san.lab=$LAB" "san.pkg=$SAN/pkg" "san.bin=$SAN/bin" "san.out=$out" "san.hosts=$hosts" "san.size=$size" \
         "${words[@]}" "san.script=$(realpath "$1")" </dev/null >"$out/console" 2>&1 8>&-) &
     pid=$!
+    trap - ALRM
     # The processes of the guest are children of its kernel, in one process group.
     trap 'kill -KILL -- -$pid 2>/dev/null || :' EXIT
     trap 'exit 124' TERM INT
