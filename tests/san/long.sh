@@ -39,6 +39,7 @@ san -n 1 -s 8G -m 1280M $cases/attach-many.sh
 san -n 1 -s 2G $cases/attach-qemu.sh
 san -n 1 -s 2G $cases/attach-new-path.sh
 san -n 1 -s 2G $cases/attach-add-lun.sh
+san -n 1 -s 2G $cases/attach-proxmox.sh
 LIST
 }
 
