@@ -2,7 +2,7 @@
 //!
 //! A separate process, the *runner*, is started with the mount and waits for the daemon's messages. It has its own session and systemd scope,
 //! so it outlives the daemon and the daemon's unit. If the daemon exits without a last message, it has crashed or was killed. As for the
-//! [guard](crate::guard), the kernel reports that with a signal, because a killed daemon can keep the pipe open.
+//! [`guard`], the kernel reports that with a signal, because a killed daemon can keep the pipe open.
 //!
 //! Invariants: only the runner starts the program, and at most once. It never accesses the mount.
 

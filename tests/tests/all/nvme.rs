@@ -6,6 +6,7 @@ use super::san::{Guest, case_in};
 use luna_tests::Result;
 
 #[test]
+#[ignore = "make test-release runs it"]
 fn hosts_share_a_namespace_and_a_killed_one_is_fenced() -> Result {
     case_in(&Guest { name: "nvme", made: "initrd" }, 2, "short", &[("SAN_size", "1G")])
 }

@@ -129,6 +129,7 @@ fn what_an_administrator_can_meet_on_a_san() -> Result {
 }
 
 #[test]
+#[ignore = "make test-release runs it"]
 fn a_volume_grows_with_its_lun_when_all_hosts_see_it() -> Result {
     case(2, "grow", &[("SAN_size", "8G")])
 }
@@ -149,6 +150,7 @@ fn a_disk_that_cannot_refuse_a_host_wants_a_watchdog() -> Result {
 }
 
 #[test]
+#[ignore = "make test-release runs it"]
 fn the_target_of_linux_is_certified() -> Result {
     case(2, "certify", &[("SAN_size", "128M")])
 }
