@@ -1,4 +1,4 @@
-//! `/usr/libexec/luna/stop-vms`, a program for the mount option [`on_evict`](crate::on_evict). It kills the VMs and containers that use the
+//! `/usr/libexec/luna/stop-vms`, a program for the mount option [`on_evict`]. It kills the VMs and containers that use the
 //! lost mount, so that a cluster manager can restart them, and then mounts the volume again.
 //!
 //! Invariants: no VM or container is killed unless it uses the lost mount. Nothing waits for that mount without a time limit.
