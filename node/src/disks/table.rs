@@ -47,6 +47,10 @@ impl AttachedDisks {
         self.doorbell.get().into_iter().for_each(|doorbell| doorbell.ring());
     }
 
+    pub(crate) fn get(&self, ino: Ino) -> Option<Arc<AttachedDisk>> {
+        self.table.lock().disks.get(&ino).cloned()
+    }
+
     pub(crate) fn all(&self) -> Vec<(Ino, Arc<AttachedDisk>)> {
         self.table.lock().disks.iter().map(|(ino, disk)| (*ino, Arc::clone(disk))).collect()
     }

@@ -26,7 +26,7 @@ struct Suspect {
 
 /// Detaches the image if it is attached and its device is not open. Returns whether it did. `why` is for the log.
 pub(crate) fn detach_if_idle(mount: &MountState, fs: &Arc<Fs>, ino: Ino, why: &str) -> bool {
-    let disk = mount.disks.table.lock().disks.get(&ino).map(Arc::clone);
+    let disk = mount.disks.get(ino);
     let is_starting = |disk: &AttachedDisk| disk.write_lock.locked_for().is_some_and(|time| time < START_TIME);
     disk.is_some_and(|disk| !is_starting(&disk) && detach_disk_if_idle(mount, fs, ino, &disk, why))
 }

@@ -53,7 +53,7 @@ pub(crate) fn attach(mount: &Arc<MountState>, ino: Ino, path: &str, options: Att
     let obstacles = Obstacles::find(mount);
     if options.direct
         && let Some(why) =
-            existing(mount, ino).map_or_else(|| obstacles.for_new_image(options.bypass_writes), |disk| obstacles.for_image(&disk))
+            mount.disks.get(ino).map_or_else(|| obstacles.for_new_image(options.bypass_writes), |disk| obstacles.for_image(&disk))
     {
         return Err(AttachError::NoBypass(why.to_owned()));
     }
@@ -62,7 +62,7 @@ pub(crate) fn attach(mount: &Arc<MountState>, ino: Ino, path: &str, options: Att
         FsError::ReadOnly => AttachError::Snapshot,
         cause => AttachError::Image { action: "open", path: path.to_owned(), cause },
     })?);
-    let old_bytes = existing(mount, ino).map(|disk| disk.bytes());
+    let old_bytes = mount.disks.get(ino).map(|disk| disk.bytes());
     let attached = attach_open(mount, fs, &mut file, ino, path, options);
     if let Some(file) = file {
         fs.close_file(file);
@@ -99,7 +99,7 @@ fn attach_open(
         return Err(AttachError::NoBypass(HAS_LIMIT.into()));
     }
     let file_system = mount.disks.file_system.get().ok_or(AttachError::NotMounted)?;
-    let sector_bytes = existing(mount, ino).map_or_else(|| fs.volume.disk.geometry().block_bytes, |disk| disk.sector_bytes);
+    let sector_bytes = mount.disks.get(ino).map_or_else(|| fs.volume.disk.geometry().block_bytes, |disk| disk.sector_bytes);
     // Locking the image and setting up the loop device may wait for other hosts, so do both before locking `changes`.
     let name_of =
         |slot| mount.host.inspect(|_, _, view| Some(view.as_ref()?.members.iter().find(|member| member.slot == slot)?.name.clone()));
@@ -145,10 +145,6 @@ fn attach_open(
     tracing::info!(path, device = %disk.device.path().display(), "attached an image");
     table.disks.insert(ino, Arc::clone(&disk));
     Ok(Attached { disk, image_bytes })
-}
-
-fn existing(mount: &MountState, ino: Ino) -> Option<Arc<AttachedDisk>> {
-    mount.disks.table.lock().disks.get(&ino).cloned()
 }
 
 fn doorbell(mount: &MountState) -> Result<Arc<Doorbell>, MapperError> {
