@@ -43,6 +43,7 @@ test | test-all | bench)
     want python3 python3
     want fio fio
     want lvmconfig lvm2
+    want sfdisk fdisk
     ;;
 esac
 case $what in

@@ -1,9 +1,11 @@
 //! Says what is on a LUN, for the commands that overwrite one.
 
 use crate::{find::uuid, probe};
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use luna_label::content::{Found, identify};
 use luna_lun::Disk;
+use nix::fcntl::{FcntlArg, fcntl};
+use std::{fs::File, os::unix::fs::FileTypeExt, path::Path};
 
 /// Describes the data on the LUN. `None` if nothing is recognized.
 pub fn existing_content(disk: &dyn Disk) -> Result<Option<String>> {
@@ -24,10 +26,20 @@ pub fn existing_content(disk: &dyn Disk) -> Result<Option<String>> {
     Ok(probe::probe(&head).or(other).map(str::to_owned))
 }
 
-/// Fails if the LUN is a file that this host uses through a loop device.
+/// Fails if this host uses the LUN through a loop device, or if a program such as QEMU has locked it.
 pub fn require_no_loop(name: &str) -> Result<()> {
-    match luna_lun::device::busy_loop(std::path::Path::new(name)) {
-        Some(device) => bail!("{name} is in use through {}; unmount that first", device.display()),
-        None => Ok(()),
+    let path = Path::new(name);
+    if let Some(device) = luna_lun::device::busy_loop(path) {
+        bail!("{name} is in use through {}; unmount that first", device.display());
     }
+    let is_lun = path.metadata().is_ok_and(|meta| meta.is_file() || meta.file_type().is_block_device());
+    let is_locked = is_lun && File::open(path).is_ok_and(|file| has_lock(&file));
+    ensure!(!is_locked, "{name} is locked by another program, such as QEMU; nothing was written. 'fuser -v' shows which one");
+    Ok(())
+}
+
+/// rustix cannot do this test: it rejects the process ID -1, which the kernel reports for the open file description locks of QEMU.
+fn has_lock(file: &File) -> bool {
+    let mut whole_file = libc::flock { l_type: libc::F_WRLCK as _, l_whence: libc::SEEK_SET as _, l_start: 0, l_len: 0, l_pid: 0 };
+    fcntl(file, FcntlArg::F_OFD_GETLK(&mut whole_file)).is_ok() && i32::from(whole_file.l_type) != libc::F_UNLCK
 }

@@ -28,6 +28,11 @@ TABLE=/out/hanging-abort.2.txt; found fence unsafe "the fence hangs"
 is "  mkfs warns of it" "unsafe: fence[,;].*\[0\]" luna mkfs -y -f /dev/san/h1
 is "  --force overwrites that volume" "\[0\]" luna certify /dev/san/h1 --hosts 1 --time 1s --force --yes
 
+echo "        a restart after which one path has no key, while the reservation stays"
+steps restart 'sleep 2; pr /dev/san/h2b replace 0; sleep 2'
+certify new-session "${both[@]}" -- --step-cmd /run/steps
+found restart-keys hurts "a path had to register again"
+
 echo "        a restart that loses keys and flushed data"
 steps restart 'cp /dev/shm/lun /run/old; sleep 2; san target down; rm /var/target/pr/*
     dd if=/run/old of=/dev/loop0 bs=1M skip=8 seek=8 oflag=direct status=none; rm /run/old; san target restart'

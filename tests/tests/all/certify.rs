@@ -214,6 +214,57 @@ fn content_is_refused_and_unchanged() -> Result {
     c.finish()
 }
 
+fn is_refused(lun: &str, options: &[&str], words: &str) -> Result {
+    let out = certify(lun, 1, options)?.remove(0);
+    ensure!(out.code == 1 && out.err.contains(words) && out.err.contains("nothing was written"), "{options:?}: {out:?}");
+    Ok(())
+}
+
+/// sfdisk keeps the first bytes of a disk as boot code, and with them the mark of an interrupted run.
+#[test]
+fn a_partition_table_written_after_an_interrupted_run_is_content() -> Result {
+    let c = empty_lun("certify-marked", Kind::Luna)?;
+    let lun = c.dir.join("plain.img");
+    let file = File::create(&lun)?;
+    file.set_len(64 << 20)?;
+    file.write_all_at(b"luna certify has begun on this LUN\n", 0)?;
+    let lun = lun.display().to_string();
+    run("sh", &["-c", "echo start=4MiB | sfdisk -q \"$0\"", &lun])?.ok("sfdisk")?;
+    is_refused(&lun, &[], "MBR partition table")?;
+    c.discard();
+    Ok(())
+}
+
+#[test]
+fn force_does_not_overwrite_a_lun_that_somebody_uses() -> Result {
+    let c = empty_lun("certify-used", Kind::Luna)?;
+    let path = c.dir.join("plain.img");
+    let file = File::create(&path)?;
+    file.set_len(64 << 20)?;
+    file.write_all_at(b"XFSB", 0)?;
+    let lun = path.display().to_string();
+
+    let mut qemu = Command::new("qemu-io").args(["-f", "raw", &lun]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+    // The prompt appears once the image is open.
+    std::io::Read::read_exact(qemu.stdout.as_mut().context("no pipe")?, &mut [0])?;
+    is_refused(&lun, &["-fy"], "locked by another program")?;
+    let mkfs = luna(&["mkfs", "--force", "--yes", &lun])?;
+    ensure!(mkfs.code != 0 && mkfs.err.contains("locked by another program"), "{mkfs:?}");
+    qemu.wait()?;
+
+    // A heartbeat at the place where VMFS has it.
+    std::thread::scope(|scope| {
+        let refusal = scope.spawn(|| is_refused(&lun, &["-fy"], "its content has just changed"));
+        for count in (1_u64..).take_while(|_| !refusal.is_finished()) {
+            file.write_all_at(&count.to_le_bytes(), 21 << 20)?;
+            std::thread::sleep(Duration::from_millis(200));
+        }
+        refusal.join().ok().context("the thread panicked")?
+    })?;
+    c.discard();
+    Ok(())
+}
+
 /// Starts a long run on two hosts, and returns when they check.
 fn long_run(c: &Cluster) -> Result<[Child; 2]> {
     let start = |name: &str| {

@@ -22,11 +22,12 @@ pub struct Certificate {
     pub hosts: usize,
 }
 
-/// Whether a run has started and not finished.
+/// Whether a run has started and not finished. The mark counts only if the rest of its block is empty, because `sfdisk` and other tools
+/// keep it as boot code when they write a partition table.
 pub fn is_set(disk: &dyn Disk) -> Result<bool> {
     let mut block = [0; BLOCK];
     disk.read_at(&mut block, 0)?;
-    Ok(block.starts_with(MARK))
+    Ok(block.strip_prefix(MARK).is_some_and(|rest| rest.iter().all(|byte| *byte == 0)))
 }
 
 /// Sets the mark.

@@ -256,18 +256,20 @@ fn write_during_restart(host: &Host<'_>, method: &Method, by: usize) -> Result<V
     let is_done = is_done?;
     let ledger = ledger?;
     wait_for_paths(host, paths)?;
+    let mut has_lost_reservation = false;
     let mut has_lost_key = false;
     if *method == Method::Reservation {
         let OwnKey { paths, key, reservation } = own_key(host)?;
         // Check the reservation first, because probing for a key reserves the LUN.
-        has_lost_key = paths.iter().any(|path| inquiry::keys(path).is_ok_and(|list| !list.is_reserved));
+        has_lost_reservation = paths.iter().any(|path| inquiry::keys(path).is_ok_and(|list| !list.is_reserved));
         let mut had_key = paths.iter().filter(|path| registered.contains(path));
-        has_lost_key |= had_key.any(|path| reservation.is_registered_as(path, key) == Some(false));
+        has_lost_key = had_key.any(|path| reservation.is_registered_as(path, key) == Some(false));
         // Rejected writes prove a lost key only if all paths were registered: the first write on a standby path is rejected too.
         let had_all = paths.iter().all(|path| registered.contains(path)) && own_paths(host).len() == host.own_facts().paths;
         has_lost_key |= had_all && host.registration.refusals.load(SeqCst) != refusals;
     }
-    let is_noticed = ledger.has_failed || ledger.longest > MIN_RESTART_STALL || has_lost_key || ledger.lost + ledger.torn > 0;
+    let is_noticed =
+        ledger.has_failed || ledger.longest > MIN_RESTART_STALL || has_lost_reservation || has_lost_key || ledger.lost + ledger.torn > 0;
     let is_noticed = host.team.exchange(&is_noticed)?.contains(&true);
     host.registration.held().into_iter().for_each(|(_, reservation)| reservation.check());
     let data = match (ledger.lost, ledger.torn) {
@@ -281,9 +283,17 @@ fn write_during_restart(host: &Host<'_>, method: &Method, by: usize) -> Result<V
         (0, torn) => lost_data(format!("{torn} flushed blocks have torn sectors after the restart")),
         (lost, _) => lost_data(format!("{lost} of {} flushed writes were lost in the restart", ledger.version)),
     };
-    let keys = match has_lost_key {
-        true => forgets_keys("the LUN lost its keys or its reservation in the restart"),
-        false => Check::RESTART_KEYS.ok("the reservation and all keys survived"),
+    let keys = if has_lost_reservation {
+        forgets_keys("the LUN lost its keys or its reservation in the restart")
+    } else if has_lost_key {
+        // The reservation still keeps fenced hosts out. A new iSCSI session can have another identity, and therefore no key.
+        Check::RESTART_KEYS.warns(
+            "the reservation survived, but a path had to register again",
+            "VMs that use --bypass-writes pause after an array restart",
+            "give such VMs werror=stop, and resume them after a restart",
+        )
+    } else {
+        Check::RESTART_KEYS.ok("the reservation and all keys survived")
     };
     Ok(vec![data.time("longest_ms", ledger.longest), restart_keys(host, method, keys)])
 }

@@ -14,6 +14,7 @@ use luna_lun::Disk;
 /// overwritten. Writes nothing.
 pub(super) fn examine(name: &str) -> Result<Option<String>> {
     require_no_loop(name)?;
+    super::users::require_not_mounted(name)?;
     let lun = crate::cmd::open_one(name, true)?;
     let disk = &*lun.disk;
     let unreadable = || format!("cannot read LUN {name}");
@@ -36,7 +37,11 @@ pub(super) fn examine(name: &str) -> Result<Option<String>> {
 }
 
 fn is_under_test(disk: &dyn Disk) -> Result<bool> {
-    Ok(mark::is_set(disk)? && !luna_certify::running_hosts(disk)?.is_empty())
+    Ok(!testing_hosts(disk)?.is_empty())
+}
+
+fn testing_hosts(disk: &dyn Disk) -> Result<Vec<String>> {
+    Ok(if mark::is_set(disk)? { luna_certify::running_hosts(disk)? } else { Vec::new() })
 }
 
 fn hidden_data(disk: &dyn Disk) -> Result<Option<String>> {
@@ -73,7 +78,7 @@ fn require_no_users(name: &str, disk: &dyn Disk) -> Result<()> {
 
 /// Fails if hosts are testing this LUN. `result` tells the user what the caller has left undone.
 pub fn require_no_run(name: &str, disk: &dyn Disk, result: &str) -> Result<()> {
-    let hosts = if mark::is_set(disk)? { luna_certify::running_hosts(disk)? } else { Vec::new() };
+    let hosts = testing_hosts(disk)?;
     ensure!(hosts.is_empty(), "luna certify is testing LUN {name} on {}; {result}. Wait for it to finish, or stop it", hosts.join(", "));
     Ok(())
 }

@@ -6,6 +6,7 @@ pub mod content;
 mod operator;
 pub mod preset;
 mod table;
+mod users;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
@@ -83,7 +84,7 @@ pub struct CertifyArgs {
     /// Print the JSON report instead of the table
     #[arg(long)]
     pub json: bool,
-    /// Destroy existing data on the LUN, after confirmation. A volume that is in use is still refused
+    /// Destroy existing data on the LUN, after confirmation. A LUN that is in use is still refused
     #[arg(long, short = 'f')]
     pub force: bool,
     /// Do not prompt: confirm --force and skip the manual steps
@@ -192,13 +193,14 @@ fn check_arguments(args: &CertifyArgs, spec: &LunSpec, name: &str) -> Result<()>
 fn confirm(args: &CertifyArgs, lun: &str) -> Result<bool> {
     let Some(content) = content::examine(lun)? else { return Ok(false) };
     ensure!(args.force, "LUN {lun} holds {content}; nothing was written. Use an empty LUN, or --force to destroy its data");
+    ensure!(
+        args.yes || std::io::stdin().is_terminal(),
+        "LUN {lun} holds {content}; nothing was written. Without a terminal, confirm --force with --yes"
+    );
+    users::require_no_writer(lun)?;
     if args.yes {
         return Ok(true);
     }
-    ensure!(
-        std::io::stdin().is_terminal(),
-        "LUN {lun} holds {content}; nothing was written. Without a terminal, confirm --force with --yes"
-    );
     if !operator::answer(&format!("{lun} holds {content}. Destroy it? [y/N]"), &|_| false).is_some_and(|answer| super::is_yes(&answer)) {
         bail!("nothing was written");
     }
