@@ -39,4 +39,4 @@ install -d "$share/bash-completion/completions" "$share/zsh/$zsh" "$share/fish/v
 install -d "$share/doc/luna/examples"
 for page in README.md $(find docs -name '*.md' -o -name '*.svg'); do install -D -m 644 "$page" "$share/doc/luna/$page"; done
 install -m 644 integrations/prometheus/luna-alerts.yml integrations/grafana/luna-volume.json "$share/doc/luna/examples/"
-sed -n '/^defaults {/,/^}/p' docs/san.md >"$share/doc/luna/examples/multipath.conf"
+sed -n '/^\(defaults\|overrides\) {/,/^}/p' docs/san.md >"$share/doc/luna/examples/multipath.conf"

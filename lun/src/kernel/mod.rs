@@ -6,7 +6,7 @@
 //! | `path`, `async_device`, `aio`, `threads` | the data queue, which runs I/O inline, through Linux AIO or on worker threads |
 //! | `device`, `nvme`, `claim` | the properties of this host's block devices, and which process owns one |
 //! | `passthrough`, `inquiry` | SCSI and NVMe commands for which the block layer has no interface |
-//! | `mapper`, `loop_device` | device-mapper and loop devices |
+//! | `mapper`, `multipathd`, `loop_device` | device-mapper, the multipath daemon and loop devices |
 
 mod aio;
 pub(crate) mod async_device;
@@ -17,6 +17,7 @@ pub mod file;
 pub mod inquiry;
 pub mod loop_device;
 pub mod mapper;
+pub mod multipathd;
 pub mod nvme;
 pub(crate) mod passthrough;
 pub(crate) mod path;

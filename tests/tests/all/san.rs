@@ -124,6 +124,12 @@ fn idle_attachments_yield_to_other_hosts() -> Result {
 }
 
 #[test]
+#[ignore = "make test-release runs it"]
+fn a_real_multipathd_is_asked_whether_it_queues() -> Result {
+    case(1, "multipathd", &[("SAN_size", "1G")])
+}
+
+#[test]
 fn what_an_administrator_can_meet_on_a_san() -> Result {
     case(2, "trouble", &[])
 }

@@ -248,7 +248,8 @@ fn san_disk(lun: &str, ask: bool) -> Option<SanDisk> {
     let dmsetup =
         |what: &&str| Some(String::from_utf8_lossy(&Command::new("dmsetup").args([*what, &name]).output().ok()?.stdout).into_owned());
     let map = if ask && !name.is_empty() { ["table", "status"].iter().filter_map(dmsetup).collect() } else { String::new() };
-    Some(SanDisk { name: lun.into(), dirs, map, forgets_keys: ask && forgets_keys(path) })
+    let has_retry_limit = ask && luna_lun::multipathd::gives_up_at(&path);
+    Some(SanDisk { name: lun.into(), dirs, map, has_retry_limit, forgets_keys: ask && forgets_keys(path) })
 }
 
 /// False if the LUN does not reply in time.

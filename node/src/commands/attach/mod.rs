@@ -50,7 +50,7 @@ pub(crate) fn attach(mount: &Arc<MountState>, ino: Ino, path: &str, options: Att
     if mount.options.read_only {
         return Err(AttachError::ReadOnly);
     }
-    let obstacles = Obstacles::find(mount);
+    let obstacles = Obstacles::find_now(mount);
     if options.direct
         && let Some(why) =
             mount.disks.get(ino).map_or_else(|| obstacles.for_new_image(options.bypass_writes), |disk| obstacles.for_image(&disk))

@@ -5,7 +5,7 @@ use crate::disks::lun_access::ReservedLun;
 use crate::disks::placement::is_moving;
 use crate::fencing::fencer::FenceCapability;
 use crate::state::MountState;
-use luna_lun::mapper;
+use luna_lun::{mapper, multipathd};
 
 const SMALL_SECTOR_BYTES: u32 = 512;
 
@@ -33,6 +33,13 @@ impl Obstacles {
             for_writes: luns.iter().find_map(has_path_without_key),
             for_small_sectors: luns.iter().find_map(has_large_sectors),
         }
+    }
+
+    /// Like [`Self::find`], but waits for multipathd's current settings, which the administrator may just have changed.
+    pub(super) fn find_now(mount: &MountState) -> Self {
+        let gives_up = reserved_luns(mount).unwrap_or_default().iter().any(|lun| multipathd::gives_up(lun.device()));
+        let found = Self::find(mount);
+        Self { for_all: found.for_all.or_else(|| gives_up.then(does_not_queue)), ..found }
     }
 
     /// The obstacle for an attached image.
@@ -66,8 +73,11 @@ fn reserved_luns(mount: &MountState) -> Result<Vec<ReservedLun>, String> {
 }
 
 fn fails_without_paths(lun: &ReservedLun) -> Option<String> {
-    let advice = "set 'no_path_retry queue' in multipath.conf (NVMe: turn off fast_io_fail_tmo)";
-    mapper::fails_without_paths(lun.device()).then(|| format!("the guest would get I/O errors while all paths are down; {advice}"))
+    (mapper::fails_without_paths(lun.device()) || multipathd::last_known_to_give_up(lun.device())).then(does_not_queue)
+}
+
+fn does_not_queue() -> String {
+    format!("the guest would get I/O errors while all paths are down; {} (NVMe: turn off fast_io_fail_tmo)", multipathd::QUEUE_ADVICE)
 }
 
 /// A device supports discard only if all devices below it do, even those that get nothing but reads.

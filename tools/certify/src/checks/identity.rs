@@ -5,7 +5,7 @@ use crate::finding::{Check, Finding, ONLY_SAN, counted};
 use crate::host::{Host, has, write};
 use crate::layout::{MIB, Region, address_probes};
 use crate::sealed::BLOCK;
-use luna_lun::Durability;
+use luna_lun::{Durability, multipathd};
 
 /// A lower maximum I/O size makes sequential I/O in VMs slow.
 const MIN_IO_LIMIT_BYTES: u64 = 64 << 10;
@@ -61,15 +61,17 @@ fn paths(host: &Host<'_>) -> Vec<Finding> {
         ),
         paths => Check::PATHS.ok(format!("{paths} paths, all working")),
     };
-    let features = facts.multipath.get("features").filter(|features| !features.contains("queue_if_no_path"));
-    let multipath = match features {
-        Some(_) => Check::MULTIPATH.warns(
-            "the multipath device returns errors while all paths are down",
-            "VMs on attached images get these errors; other VMs wait",
-            "set no_path_retry queue in multipath.conf",
-        ),
-        None if facts.paths == 1 => Check::MULTIPATH.skipped("needs a second path"),
-        None => Check::MULTIPATH.ok("the timeouts and the path policy are suitable"),
+    let never_queues = facts.multipath.get("features").is_some_and(|features| !features.contains("queue_if_no_path"));
+    let multipath = if never_queues || host.registration.device.as_deref().is_some_and(multipathd::gives_up_at) {
+        Check::MULTIPATH.warns(
+            "the multipath device returns errors if all paths stay down",
+            "attached images get no kernel bypass",
+            multipathd::QUEUE_ADVICE,
+        )
+    } else if facts.paths == 1 {
+        Check::MULTIPATH.skipped("needs a second path")
+    } else {
+        Check::MULTIPATH.ok("the timeouts and the path policy are suitable")
     };
     vec![
         Check::WHOLE_LUN.ok("not a partition, a logical volume or a single path"),

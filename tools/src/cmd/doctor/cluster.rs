@@ -163,13 +163,13 @@ pub(super) fn async_io(scene: &Scene) -> Vec<Finding> {
 /// With kernel bypass, guests would see the path errors that the daemon would otherwise retry.
 pub(super) fn attached_disks(scene: &Scene) -> Vec<Finding> {
     let Some((lun, _, paths)) = lun::disk(scene).filter(|_| !scene.status().disks.is_empty()) else { return Vec::new() };
-    let advice = match (lun.map.contains(" multipath "), lun.map.contains("queue_if_no_path")) {
-        (true, false) => "set 'no_path_retry queue' in multipath.conf, then run: multipathd reconfigure",
+    let advice = match (lun.map.contains(" multipath "), lun.map.contains("queue_if_no_path") && !lun.has_retry_limit) {
+        (true, false) => luna_lun::multipathd::QUEUE_ADVICE,
         (false, _) if nvme::fails_fast(&paths) => "for each path, run: echo -1 >/sys/class/nvme/CONTROLLER/fast_io_fail_tmo",
         _ => return Vec::new(),
     };
     let why = "attached images get no kernel bypass, because their VMs would get I/O errors while all paths are down";
-    vec![finding(State::Warn, &lun.name, "multipath does not queue I/O when no path is available", why, advice)]
+    vec![finding(State::Warn, &lun.name, "multipath does not keep queueing I/O while all paths are down", why, advice)]
 }
 
 /// Files that a killed import, snapshot or clone has left. Looks at the top of the volume and one directory below.

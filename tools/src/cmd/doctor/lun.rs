@@ -114,12 +114,13 @@ pub(super) fn timeouts(scene: &Scene) -> Vec<Finding> {
                 let setting = "'node.session.timeo.replacement_timeout = 5' in /etc/iscsi/iscsid.conf";
                 (
                     format!("sys/class/iscsi_session/{session}/recovery_tmo"),
-                    format!("set 'fast_io_fail_tmo 5' in multipath.conf, or {setting}"),
+                    format!("set 'fast_io_fail_tmo 5' in the overrides section of multipath.conf; without multipathd, {setting}"),
                 )
             }
-            Some(Transport::FibreChannel(port)) => {
-                (format!("sys/class/fc_remote_ports/{port}/fast_io_fail_tmo"), "set 'fast_io_fail_tmo 5' in multipath.conf".to_owned())
-            }
+            Some(Transport::FibreChannel(port)) => (
+                format!("sys/class/fc_remote_ports/{port}/fast_io_fail_tmo"),
+                "set 'fast_io_fail_tmo 5' in the overrides section of multipath.conf".to_owned(),
+            ),
             None => continue,
         };
         let value = scene.read(&file);

@@ -63,6 +63,8 @@ pub(super) struct SanDisk {
     pub(super) dirs: Result<(PathBuf, Vec<PathBuf>), String>,
     /// Table and status of the multipath map, from dmsetup; empty if they are not known.
     pub(super) map: String,
+    /// multipathd stops queueing I/O after a number of retries, which the table does not show.
+    pub(super) has_retry_limit: bool,
     /// It has keys, and says that a restart loses them.
     pub(super) forgets_keys: bool,
 }

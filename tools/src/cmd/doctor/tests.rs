@@ -67,7 +67,13 @@ pub(super) fn scene(files: &[(&str, &str)], status: Value) -> (Root, Scene) {
     let map =
         "0 8 multipath 1 queue_if_no_path 0 1 1 service-time 0 2 2 8:16 1 1 8:32 1 1\n0 8 multipath 2 0 0 0 1 1 A 0 2 0 8:16 A 0 8:32 A 0 "
             .into();
-    let lun = SanDisk { name: "/dev/mapper/mpatha".into(), dirs: Ok((devices.join("virtual/dm-0"), paths)), map, forgets_keys: false };
+    let lun = SanDisk {
+        name: "/dev/mapper/mpatha".into(),
+        dirs: Ok((devices.join("virtual/dm-0"), paths)),
+        map,
+        has_retry_limit: false,
+        forgets_keys: false,
+    };
     let mount = Mount { dir: root.join("mnt"), status: Ok(serde_json::from_value(status).expect("a status")), pid: 77 };
     let given = Some((lun.name.clone(), false));
     let scene = Scene { root: root.clone(), is_clock_right: Some(true), lun: Some(lun), given, mount: Some(mount), ..Scene::default() };
@@ -155,8 +161,13 @@ fn nvme_scene(controllers: &[u32], files: &[(&str, &str)]) -> (Root, Scene) {
         link(&format!("nvme{n}"), &format!("nvme{n}/nvme0c{n}n1/device"));
     }
     let disk = nvme.join("subsystem/nvme0n1");
-    scene.lun =
-        Some(SanDisk { name: "/dev/nvme0n1".into(), dirs: Ok((disk.clone(), vec![disk])), map: String::new(), forgets_keys: false });
+    scene.lun = Some(SanDisk {
+        name: "/dev/nvme0n1".into(),
+        dirs: Ok((disk.clone(), vec![disk])),
+        map: String::new(),
+        has_retry_limit: false,
+        forgets_keys: false,
+    });
     (root, scene)
 }
 
@@ -210,8 +221,13 @@ fn missing_devices_lead_to_findings() {
     scene.is_clock_right = Some(false);
     scene.dead_mounts.push("/old".into());
     assert_eq!(found(&scene), [("fuse", State::Bad), ("clock", State::Warn), ("dead-mounts", State::Bad)]);
-    scene.lun =
-        Some(SanDisk { name: "/dev/sda1".into(), dirs: Err("it is a part of a LUN".into()), map: String::new(), forgets_keys: false });
+    scene.lun = Some(SanDisk {
+        name: "/dev/sda1".into(),
+        dirs: Err("it is a part of a LUN".into()),
+        map: String::new(),
+        has_retry_limit: false,
+        forgets_keys: false,
+    });
     assert_eq!(found(&scene)[3..], [("whole-lun", State::Bad)]);
 }
 
@@ -240,6 +256,9 @@ fn replies_of_the_daemon_lead_to_findings() {
     with_disk["disks"] = disk;
     with_disk["settings"]["fence"] = json!(FENCE_WATCHDOG);
     let (root, mut scene) = scene(&[("sys/class/watchdog/watchdog0/nowayout", "1")], with_disk);
+    scene.lun.as_mut().expect("a LUN").has_retry_limit = true;
+    assert_eq!(found(&scene), [("watchdog", State::Warn), ("attached-disks", State::Warn)]);
+    scene.lun.as_mut().expect("a LUN").has_retry_limit = false;
     scene.lun.as_mut().expect("a LUN").map = "0 8 multipath 0 0 1 1".into();
     assert_eq!(found(&scene), [("watchdog", State::Warn), ("attached-disks", State::Warn)]);
     std::fs::remove_file(root.0.join("dev/watchdog")).expect("it was there");
