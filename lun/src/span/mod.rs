@@ -11,6 +11,8 @@
 //! * Writes to the same blocks of a chunk with two places run one after the other. Otherwise the places could differ for ever.
 //! * A flush covers all LUNs.
 
+mod barrier;
+mod blocked;
 mod copy;
 mod line;
 mod luns;
@@ -27,6 +29,8 @@ use smallvec::SmallVec;
 use crate::gate::InFlight;
 use crate::space::{is_recalled, take_back};
 use crate::{BLOCK_BYTES, Disk, Durability, FenceOutcome, Geometry, Lun, LunError, Result};
+pub use barrier::WriteBarrier;
+use blocked::BlockedWrites;
 pub use copy::{Copied, copy, copy_with_space};
 use line::Line;
 pub use line::Wait;
@@ -37,11 +41,13 @@ struct Era {
     map: Option<Arc<Map>>,
     luns: Arc<Luns>,
     span: Weak<Span>,
+    /// No write is sent in this era: see [`WriteBarrier`].
+    is_frozen: bool,
 }
 
 impl Era {
-    fn new(map: Option<Arc<Map>>, luns: Vec<Option<Lun>>, span: Weak<Span>) -> Arc<Self> {
-        Arc::new(Self { map, luns: Luns::new(luns), span })
+    fn new(map: Option<Arc<Map>>, luns: Vec<Option<Lun>>, span: Weak<Span>, is_frozen: bool) -> Arc<Self> {
+        Arc::new(Self { map, luns: Luns::new(luns), span, is_frozen })
     }
 
     fn lun(&self, number: usize) -> Result<&Lun> {
@@ -71,7 +77,7 @@ impl MapPin {
         self.0.map.as_ref()
     }
 
-    /// Whether the map or the set of open LUNs has changed, so that the pin must be dropped.
+    /// Whether the map, the set of open LUNs or the [`WriteBarrier`] has changed, so that the pin must be dropped.
     pub fn is_outdated(&self) -> bool {
         self.0.span.upgrade().is_none_or(|span| !Arc::ptr_eq(&span.era.read(), &self.0))
     }
@@ -120,6 +126,7 @@ pub struct Span {
     /// Requests that are sent in several steps.
     in_steps: Arc<AtomicU64>,
     line: Arc<Line>,
+    blocked: BlockedWrites,
     /// How a call waits for another one, if it must not block its thread.
     wait: OnceLock<Wait>,
     /// Since when a synchronous write to each LUN is under way or has failed. 0: the last one was successful. Reads do not count: an array
@@ -140,10 +147,11 @@ impl Span {
 
     fn with(map: Option<Arc<Map>>, luns: Vec<Option<Lun>>) -> Arc<Self> {
         Arc::new_cyclic(|me| Self {
-            era: RwLock::new(Era::new(map, luns, Weak::clone(me))),
+            era: RwLock::new(Era::new(map, luns, Weak::clone(me), false)),
             earlier: Mutex::default(),
             in_steps: Arc::default(),
             line: Arc::default(),
+            blocked: BlockedWrites::default(),
             wait: OnceLock::new(),
             silent_since: Default::default(),
         })
@@ -186,13 +194,15 @@ impl Span {
         let mut luns = era.luns.by_number.clone();
         luns.resize(luns.len().max(number + 1), None);
         luns[number] = lun;
-        self.change(&mut era, |old| Era::new(old.map.clone(), luns, Weak::clone(&old.span)));
+        self.change(&mut era, |old| Era::new(old.map.clone(), luns, Weak::clone(&old.span), old.is_frozen));
     }
 
     /// From now on, requests are sent by this map. The LUNs that it uses must be open.
     pub fn adopt(&self, map: Arc<Map>) {
         let mut era = self.era.write();
-        self.change(&mut era, |old| Arc::new(Era { map: Some(map), luns: Arc::clone(&old.luns), span: Weak::clone(&old.span) }));
+        self.change(&mut era, |old| {
+            Arc::new(Era { map: Some(map), luns: Arc::clone(&old.luns), span: Weak::clone(&old.span), is_frozen: old.is_frozen })
+        });
     }
 
     fn change(&self, era: &mut Arc<Era>, next: impl FnOnce(&Era) -> Arc<Era>) {
@@ -277,7 +287,7 @@ impl Span {
 
     /// Runs `work` for each place of each part of the range, in the order in which they must be written.
     fn at_places(&self, offset: u64, len: u64, work: &mut dyn FnMut(&Lun, u64, usize, usize) -> Result<()>) -> Result<()> {
-        let era = self.era();
+        let era = self.era_for_write();
         let Some(map) = &era.map else { return self.ask(&era, 0, |lun| work(lun, offset, 0, len as usize)) };
         let _counted = InFlight::with(&self.in_steps);
         let mut done = 0;
@@ -304,7 +314,7 @@ impl Span {
     }
 
     fn write_parts(&self, bufs: &[&[u8]], offset: u64, durability: Durability) -> Result<()> {
-        let era = self.era();
+        let era = self.era_for_write();
         if let Some((lun, at)) = Self::one_place(&era, offset, bufs)? {
             return era.lun(lun)?.disk.write_vectored_at(bufs, at, durability);
         }
@@ -314,7 +324,7 @@ impl Span {
     }
 
     fn write_parts_and_flush(&self, bufs: &[&[u8]], offset: u64) -> Result<()> {
-        let era = self.era();
+        let era = self.era_for_write();
         let Some(map) = &era.map else { return era.lun(0)?.disk.write_and_flush(bufs, offset) };
         // the disk can repeat both parts if its target has lost its cache between them
         if let Some((number, at)) = Self::one_place(&era, offset, bufs)? {
@@ -450,7 +460,9 @@ impl Disk for Span {
     }
 
     fn is_quick(&self, durability: Durability) -> bool {
-        self.era().all().all(|lun| lun.disk.is_quick(durability))
+        let era = self.era();
+        // A thread that must not wait for long would otherwise send a synchronous write into a barrier.
+        !era.is_frozen && era.all().all(|lun| lun.disk.is_quick(durability))
     }
 
     fn is_full(&self) -> bool {

@@ -173,6 +173,10 @@ impl DataQueue for Span {
 
     fn write(&self, offset: u64, data: &[u8], durability: Durability, done: WriteDone) {
         let era = self.era();
+        if era.is_frozen {
+            drop(era);
+            return self.write_after_barrier(offset, data, durability, done);
+        }
         let all = era.map.as_ref().map(|map| chunks(map, offset, data.len() as u64)).transpose();
         let (number, at) = match all.as_ref().map(|all| all.as_deref()) {
             Ok(None) => (0, offset),
