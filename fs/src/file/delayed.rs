@@ -46,12 +46,12 @@ impl FileIo {
         let len = data.len() as u64;
         // A write-back does not wait: an unmount waits for it, and if that takes too long, the data is lost. It is charged.
         if self.may_start(&file.inode, len, || options.is_writeback) {
-            return self.write(file, offset, data, options, reply);
+            return self.write_through_gate(file, offset, data, options, reply);
         }
         let io = Arc::clone(self);
         let theirs = Arc::clone(file);
         let data = self.copies.copy(data);
-        self.delay(&file.inode, len, false, Box::new(move || io.write(&theirs, offset, data.bytes(), options, reply)));
+        self.delay(&file.inode, len, false, Box::new(move || io.write_through_gate(&theirs, offset, data.bytes(), options, reply)));
     }
 
     fn may_start(&self, inode: &OpenInode, bytes: u64, must_run: impl FnOnce() -> bool) -> bool {

@@ -49,6 +49,9 @@ impl FileIo {
         if len == 0 {
             return Err(FsError::Invalid("length of fallocate"));
         }
+        if wait == Wait::Yes {
+            self.wait_at_gate();
+        }
         let keep = mode & FALLOC_KEEP_SIZE != 0;
         let bypass = &inode.bypass;
         (if mode & FALLOC_PUNCH_HOLE != 0 { &bypass.discards } else { &bypass.changes }).fetch_add(1, Ordering::Relaxed);

@@ -5,6 +5,7 @@
 
 use super::copy_pool::{Admission, CopyPool};
 use super::counters::Counters;
+use super::limiter::Job;
 use super::losses::{CacheLosses, Losses};
 use super::open_inode::OpenInode;
 use super::pages::InodeAccess;
@@ -28,6 +29,8 @@ use std::time::{Duration, Instant};
 pub(crate) const FROZEN_HERE: u32 = 1;
 /// Another host freezes the metadata.
 pub(crate) const FROZEN_ELSEWHERE: u32 = 2;
+/// `luna freeze` holds back the writes of applications (`write_gate.rs`).
+pub(crate) const FROZEN_FOR_COPY: u32 = 4;
 
 /// Reads, writes and changes files.
 pub(crate) struct FileIo {
@@ -46,8 +49,10 @@ pub(crate) struct FileIo {
     pub(crate) lanes: Arc<Lanes>,
     /// Whether appended data is buffered.
     pub(crate) buffers_appends: AtomicBool,
-    /// Why the metadata may be frozen, so that no data is buffered: [`FROZEN_HERE`], [`FROZEN_ELSEWHERE`].
+    /// Why the metadata may be frozen, so that no data is buffered: [`FROZEN_HERE`], [`FROZEN_ELSEWHERE`], [`FROZEN_FOR_COPY`].
     pub(crate) frozen: AtomicU32,
+    /// The writes that wait because of [`FROZEN_FOR_COPY`].
+    pub(super) gated_writes: Mutex<Vec<Job>>,
     /// Bytes in the append buffers of all files.
     pub(super) appended: AtomicU64,
     /// Bytes of mapped pages that the kernel has sent, and that are not on the LUN yet.
@@ -79,6 +84,7 @@ impl FileIo {
             lanes: Arc::default(),
             buffers_appends: AtomicBool::new(true),
             frozen: AtomicU32::new(0),
+            gated_writes: Mutex::default(),
             appended: AtomicU64::new(0),
             pages: AtomicU64::new(0),
             lost_at_end: AtomicU64::new(0),

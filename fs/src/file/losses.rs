@@ -34,6 +34,11 @@ struct Files {
 pub(crate) struct Losses(Mutex<Files>);
 
 impl Losses {
+    /// The number of losses since the mount.
+    pub(crate) fn count(&self) -> u64 {
+        self.0.lock().count
+    }
+
     pub(super) fn add(&self, ino: Ino, generation: u64, e: &FsError) {
         let mut files = self.0.lock();
         files.count += 1;

@@ -45,6 +45,7 @@ mod truncate;
 mod turns;
 mod usage;
 mod write;
+mod write_gate;
 
 pub use attached::{AttachedFile, FlushBypass, Served};
 pub use bypass::MoveWatcher;

@@ -97,7 +97,7 @@ impl FileIo {
     }
 
     /// `given` and `needs`: see `Volume::run_given`.
-    fn write_mtime_with(&self, inode: &OpenInode, given: &LockModes, mut needs: Needs, wait: Wait) -> Result<bool, FsError> {
+    pub(super) fn write_mtime_with(&self, inode: &OpenInode, given: &LockModes, mut needs: Needs, wait: Wait) -> Result<bool, FsError> {
         let pending = inode.pending_mtime.load(Ordering::Acquire);
         if pending == 0 {
             return Ok(true);
@@ -167,6 +167,9 @@ impl FileIo {
         self.close_appends(inode);
         if let Err(e) = self.write_mtime(inode, Wait::Yes) {
             tracing::debug!(ino = inode.ino, error = %e, "cannot store the modification time at close");
+        }
+        if inode.allocated_ahead.load(Ordering::Acquire) {
+            self.wait_at_gate();
         }
         // what a copy has past its end can be as large as the source, so it is worth taking the lock from another host
         let is_worth_waiting = inode.is_cut_clone.swap(false, Ordering::AcqRel);

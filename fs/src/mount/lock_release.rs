@@ -157,7 +157,11 @@ impl Fs {
             }
             // A host that may still write, or that takes turns with another, keeps the time in memory, and the value block shows it to the others.
             // Storing it would cost a journal record, a home block and a flush for each transfer between two writers.
-            if !(to == Mode::Nl && inode.as_ref().is_some_and(|n| n.turns.is_over())) {
+            // During `luna freeze`, storing it would make the other host wait for the thaw.
+            if !inode
+                .as_ref()
+                .is_some_and(|n| to == Mode::Nl && n.turns.is_over() || self.volume.freeze.is_quiesced.load(Ordering::Acquire))
+            {
                 self.io.write_mtime_on_release(ino, inode.as_deref().map(|n| &**n), &held)?;
             }
         }

@@ -8,6 +8,7 @@ mod find_path;
 mod lock_release;
 mod open_close;
 mod open_elsewhere;
+mod quiesce;
 #[cfg(test)]
 mod quota_tests;
 mod quota_use;
@@ -21,6 +22,7 @@ pub(crate) mod versions;
 mod writeback;
 mod writeback_thread;
 
+pub use quiesce::HeldWrites;
 pub use writeback::Rounds;
 
 use crate::error::{FsError, Step};

@@ -72,6 +72,10 @@ impl Volume {
 
     /// Waits until this host may change metadata. May return too early, so the caller must check again.
     pub(crate) fn wait_for_thaw(&self) -> Result<(), FsError> {
+        // Each restart would take the locks of the operation away from readers on other hosts.
+        while self.freeze.is_quiesced.load(Ordering::Acquire) {
+            self.sleep(PAUSE);
+        }
         if self.freeze.check_allowed().is_ok() {
             return Ok(());
         }
@@ -99,7 +103,8 @@ impl Volume {
         self.flush_changes()
     }
 
-    fn flush_changes(&self) -> Result<(), FsError> {
+    /// Waits for the running changes, and makes all changes durable in the journal.
+    pub(crate) fn flush_changes(&self) -> Result<(), FsError> {
         // An operation that read the flags before they were set has committed when this mutex is free.
         drop(self.meta.lock());
         self.sync_all()

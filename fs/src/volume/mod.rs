@@ -106,12 +106,14 @@ pub(crate) struct Freeze {
     pub(crate) lock_missing: AtomicBool,
     /// This host has frozen the volume.
     pub(crate) frozen_here: AtomicBool,
+    /// This host takes part in `luna freeze` (`mount/quiesce.rs`).
+    pub(crate) is_quiesced: AtomicBool,
 }
 
 impl Freeze {
     /// Returns `Stop::Frozen` if operations must not change metadata now.
     pub(crate) fn check_allowed(&self) -> Step<()> {
-        let frozen = self.frozen_here.load(Ordering::Acquire) || self.lock_missing.load(Ordering::Acquire);
+        let frozen = [&self.frozen_here, &self.lock_missing, &self.is_quiesced].iter().any(|flag| flag.load(Ordering::Acquire));
         if frozen { Err(Stop::Frozen) } else { Ok(()) }
     }
 }
