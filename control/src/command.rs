@@ -6,6 +6,9 @@ use std::str::FromStr;
 /// Longest freeze. Guests report I/O errors if a write takes one or two minutes.
 const MAX_FREEZE_MS: u64 = 30_000;
 
+/// The longest time limit of `luna freeze`.
+pub const MAX_VOLUME_FREEZE_MS: u64 = 60_000;
+
 /// Follows the slot in `confirm-dead`.
 const ACCEPT_DATA_LOSS: &str = " accept-data-loss";
 
@@ -20,7 +23,7 @@ pub const NOT_ATTACHED: &str = "this file is not attached on this host";
 
 const KNOWN: &str = "status, locks, contested, disks, manager, grow, await-leave, confirm-dead SLOT, freeze MS, set KEY VALUE, label NAME, \
 forget HOST, trim GROUP SEGMENT, attach INODE PATH, attach-direct INODE PATH, attach-with OPTIONS INODE PATH, detach INODE, \
-image-users INODE, volume COMMAND";
+image-users INODE, freeze-volume MS, sync, volume COMMAND";
 
 /// A request to the daemon. Instead of the reply that is named here, each can get a [`Failure`](crate::reply::Failure).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,6 +55,14 @@ pub enum Command {
         /// Time limit.
         ms: u64,
     },
+    /// Flushes all hosts and stops their writes, until the client sends a byte or disconnects. Replies: [`Flushed`](crate::reply::Flushed) when
+    /// the volume is frozen, [`VolumeThawed`](crate::reply::VolumeThawed) at the end.
+    FreezeVolume {
+        /// Time limit.
+        ms: u64,
+    },
+    /// Makes everything durable that applications on any host have written. Reply: [`Flushed`](crate::reply::Flushed).
+    Sync,
     /// Changes a setting of the volume. Reply: [`Settings`](crate::status::Settings).
     Set {
         /// Name of the setting.
@@ -192,6 +203,8 @@ impl fmt::Display for Command {
                 write!(f, "confirm-dead {slot}{}", if *accepts_data_loss { ACCEPT_DATA_LOSS } else { "" })
             }
             Self::Freeze { ms } => write!(f, "freeze {ms}"),
+            Self::FreezeVolume { ms } => write!(f, "freeze-volume {ms}"),
+            Self::Sync => f.write_str("sync"),
             Self::Set { key, value } => write!(f, "set {key} {value}"),
             Self::Label(label) => write!(f, "label {label}"),
             Self::Forget(host) => write!(f, "forget {host}"),
@@ -226,10 +239,9 @@ impl FromStr for Command {
                 let (slot, accepts_data_loss) = words.strip_suffix(ACCEPT_DATA_LOSS).map_or((words, false), |slot| (slot, true));
                 Self::ConfirmDead { slot: slot.into(), accepts_data_loss }
             }
-            ("freeze", Some(ms)) => {
-                let limit = ms.trim().parse().ok().filter(|ms| (1..=MAX_FREEZE_MS).contains(ms));
-                Self::Freeze { ms: limit.ok_or_else(|| format!("a freeze lasts 1 to {MAX_FREEZE_MS} ms, not '{ms}'"))? }
-            }
+            ("freeze", Some(ms)) => Self::Freeze { ms: parse_freeze_limit(ms, MAX_FREEZE_MS)? },
+            ("freeze-volume", Some(ms)) => Self::FreezeVolume { ms: parse_freeze_limit(ms, MAX_VOLUME_FREEZE_MS)? },
+            ("sync", None) => Self::Sync,
             ("set", Some(words)) => words
                 .split_once(' ')
                 .and_then(|(key, value)| Some(Self::Set { key: key.into(), value: value.trim().parse().ok()? }))
@@ -258,6 +270,11 @@ impl FromStr for Command {
             _ => return Err(format!("{UNKNOWN} '{line}'; the commands are {KNOWN}")),
         })
     }
+}
+
+fn parse_freeze_limit(ms: &str, max_ms: u64) -> Result<u64, String> {
+    let limit = ms.trim().parse().ok().filter(|ms| (1..=max_ms).contains(ms));
+    limit.ok_or_else(|| format!("a freeze lasts 1 to {max_ms} ms, not '{ms}'"))
 }
 
 /// Parses `INODE PATH`.
@@ -327,6 +344,8 @@ mod tests {
             (Command::ConfirmDead { slot: "3".into(), accepts_data_loss: false }, "confirm-dead 3"),
             (Command::ConfirmDead { slot: "3".into(), accepts_data_loss: true }, "confirm-dead 3 accept-data-loss"),
             (Command::Freeze { ms: 30_000 }, "freeze 30000"),
+            (Command::FreezeVolume { ms: 60_000 }, "freeze-volume 60000"),
+            (Command::Sync, "sync"),
             (Command::Set { key: "lease".into(), value: 12_000 }, "set lease 12000"),
             (Command::Label("my vms".into()), "label my vms"),
             (Command::Label(String::new()), "label "),

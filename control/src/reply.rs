@@ -53,6 +53,26 @@ pub struct Thawed {
     pub expired: bool,
 }
 
+/// The reply to `sync`, and the first reply to `freeze-volume`.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Flushed {
+    /// The names of all members.
+    pub hosts: Vec<String>,
+}
+
+/// The second reply to `freeze-volume`.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct VolumeThawed {
+    /// No host has changed the volume between the first reply and the client's byte.
+    pub held: bool,
+    /// How long writers have waited.
+    pub frozen_ms: u64,
+    /// Why the freeze has not held.
+    pub reason: Option<String>,
+}
+
 /// The reply to `label`.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]

@@ -64,6 +64,8 @@ pub struct Status {
     pub discard: Option<bool>,
     /// The slot whose damaged Paxos register prevents all decisions about members.
     pub damaged_register: Option<u16>,
+    /// Set while `luna freeze` makes the writers of this host wait.
+    pub freeze: Option<Freeze>,
     /// The counters of this host.
     pub counters: Option<Counters>,
     /// How long its requests took.
@@ -94,7 +96,7 @@ impl Status {
     /// What `luna status --json` prints if it has read the LUN, or the daemon does not reply.
     pub fn json_without_daemon(&self) -> Value {
         let mut json = json!(self);
-        remove(&mut json, &["timing", "settings", "storage_full", "unwritten_bytes", "times"]);
+        remove(&mut json, &["timing", "settings", "storage_full", "unwritten_bytes", "times", "freeze"]);
         (0..self.members.len()).for_each(|n| remove(&mut json["members"][n], &["level"]));
         json["counters"] = json!({});
         json
@@ -115,6 +117,18 @@ fn remove(object: &mut Value, keys: &[&str]) {
     if let Some(all) = object.as_object_mut() {
         all.retain(|key, _| !keys.contains(&key.as_str()));
     }
+}
+
+/// A freeze in progress.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Freeze {
+    /// The host on which `luna freeze` is running.
+    pub by: String,
+    /// How long writers have been waiting.
+    pub ms: u64,
+    /// When `ms` reaches this value, the host thaws by itself.
+    pub limit_ms: u64,
 }
 
 /// What the volume is called, and where it lies.

@@ -176,6 +176,11 @@ pub const EVENT_STORAGE_SPACE: u16 = 13;
 pub const TELLS_GROWTH: u16 = 1;
 /// Event: the volume has got the label `name`.
 pub const EVENT_LABEL: u16 = 16;
+/// Event: the host has frozen the volume and thawed it again. The low half of `nonce` is the duration in milliseconds, and the high half the number
+/// of such events that the host has omitted since its previous one.
+pub const EVENT_FREEZE: u16 = 19;
+/// Event: a freeze has ended early, for the reason in `name`. `nonce` is as in [`EVENT_FREEZE`].
+pub const EVENT_FREEZE_BROKEN: u16 = 20;
 
 /// What a record decides: the value that Disk Paxos chooses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, FromBytes, IntoBytes, Immutable, KnownLayout)]

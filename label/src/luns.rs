@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 /// Time limit for reading the labels of all devices. A device without a working path never replies.
 const SEARCH: Duration = Duration::from_secs(3);
 /// The heartbeats of a host on two LUNs can differ by those that were in flight when it failed. If they differ by more, one LUN is old.
-const IN_FLIGHT: u64 = 50;
+pub const IN_FLIGHT: u64 = 50;
 /// How long to wait for the next heartbeat of a live host.
 const NEXT_BEAT: Duration = Duration::from_secs(1);
 

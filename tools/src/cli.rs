@@ -72,6 +72,8 @@ pub enum Command {
     Grow(cmd::grow::GrowArgs),
     /// Discard free blocks, so that a thin-provisioned LUN can reclaim them
     Trim(cmd::trim::TrimArgs),
+    /// Flush and freeze a volume on all hosts while a command takes an array snapshot
+    Freeze(cmd::freeze::FreezeArgs),
     /// List, add, replace or remove the LUNs of a volume, online
     Volume(cmd::volume::VolumeArgs),
     /// Show or change the cluster-wide settings of a volume

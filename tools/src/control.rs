@@ -89,7 +89,8 @@ pub fn ask_recent<T: DeserializeOwned + Default>(dir: &Path, command: &Command, 
     }
 }
 
-fn connect(dir: &Path) -> Result<UnixStream> {
+/// Connects to the daemon of the mount on `dir`, for a command with several replies.
+pub fn connect(dir: &Path) -> Result<UnixStream> {
     let mount = mounts::at(dir)?.with_context(|| format!("{} is not mounted", dir.display()))?;
     let path = luna_node::commands::control::socket_path(&mount.device);
     let by_earlier = |e: Error| match e.kind() {

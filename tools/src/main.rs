@@ -5,7 +5,7 @@
 //! `umount` work ([`helper`] translates their options). Called as `stop-vms`, it is a program for the mount option `on_evict`.
 //!
 //! Invariant: the exit status is 0 on success, 1 if the operation failed, 2 on wrong usage (fsck and the mount helper use the
-//! codes of fsck(8) and mount(8); umount and certify also have 3). An error is one line on stderr: what failed, on what, and what to do.
+//! codes of fsck(8) and mount(8); umount and certify also have 3; freeze passes on that of its command). An error is one line on stderr: what failed, on what, and what to do.
 
 #![allow(unreachable_pub, reason = "a binary exports nothing: pub is for its other modules")]
 
@@ -89,17 +89,18 @@ fn luna(args: &[OsString]) -> u8 {
         Command::Fsck(a) => cmd::fsck::run(&a),
         Command::Certify(a) => cmd::certify::run(&a).unwrap_or_else(|e| finish(Err(e))),
         Command::Umount(a) => cmd::umount::run(&a).unwrap_or_else(|e| finish(Err(e))),
+        Command::Freeze(a) => cmd::freeze::run(&a).unwrap_or_else(|e| finish(Err(e))),
         other => finish(run(other)),
     }
 }
 
-/// Runs the commands with exit codes 0, 1 and 2: all but fsck, umount and certify.
+/// Runs the commands with exit codes 0, 1 and 2: all but fsck, umount, certify and freeze.
 fn run(command: Command) -> anyhow::Result<()> {
     match command {
         Command::Mkfs(a) => cmd::mkfs::run(&a),
         Command::Mount(a) => cmd::mount::run(a),
         Command::ConfirmDead(a) => cmd::confirm_dead::run(&a),
-        Command::Fsck(_) | Command::Umount(_) | Command::Certify(_) => {
+        Command::Fsck(_) | Command::Umount(_) | Command::Certify(_) | Command::Freeze(_) => {
             unreachable!("the caller runs these, which have their own exit codes")
         }
         Command::Status(a) => cmd::status::run(&a),

@@ -53,6 +53,7 @@ fn change(mount: &MountState, label: &str) -> Result<(), String> {
         let has_front = |n: usize| map.front.places().any(|place| usize::from(place.lun) == n);
         for n in map.used_luns().filter(|n| !has_front(*n)) {
             let lun = data.lun(n).ok_or("a LUN is not open")?;
+            let _no_freeze = data.pin_for_write();
             relabel(&*lun.disk, id, label).map_err(|e| format!("{}: {e}; try again", lun.disk.describe()))?;
         }
     }

@@ -56,6 +56,8 @@ pub(crate) fn answer(mount: &Arc<MountState>, line: &str, client: &UnixStream) -
         }
         Command::ConfirmDead { slot, accepts_data_loss } => reply::line(confirm_dead(mount, &slot, accepts_data_loss)),
         Command::Freeze { ms } => reply::line(freeze(mount, Duration::from_millis(ms), client)),
+        Command::FreezeVolume { ms } => reply::line(crate::commands::freeze::freeze(mount, Duration::from_millis(ms), client)),
+        Command::Sync => reply::line(crate::commands::freeze::sync(mount, client)),
         Command::Set { key, value } => reply::line(set(mount, &key, value)),
         Command::Label(label) => reply::line(crate::commands::label::set(mount, &label)),
         Command::Forget(host) => reply::line(forget(mount, &host)),
@@ -239,6 +241,7 @@ fn status(mount: &MountState) -> Status {
         discard: Some(mount.options.discards(sb)),
         storage_full: mount.host.inspect(|c, _, _| c.is_storage_full()),
         damaged_register: mount.host.inspect(|c, _, _| c.blocking_register(now_ms())),
+        freeze: mount.freezes.status(),
         ..Status::default()
     };
     if let Some(v) = mount.volume() {

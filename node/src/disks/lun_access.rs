@@ -54,9 +54,9 @@ impl LunHold for LunAccess {
     }
 }
 
-/// `None` if data is moving, or this host must not write to a LUN at the moment. `holder` is woken when the permit must end.
+/// `None` if data is moving, the volume is frozen, or this host must not write to a LUN at the moment. `holder` is woken when the permit must end.
 pub(super) fn permit(volume: &Span, held: &HeldLuns, holder: &Waker) -> Option<Permit> {
-    let pin = volume.pin_map();
+    let pin = Some(volume.pin_map()).filter(|pin| !pin.is_frozen())?;
     let map = pin.map().cloned();
     let luns = ReservedLun::all(held, map.as_deref()).filter(|_| !map.as_deref().is_some_and(is_moving))?;
     let write_permits = luns.iter().map(|lun| lun.reservation.permit_writes(holder)).collect::<Option<_>>()?;

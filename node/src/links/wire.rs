@@ -21,6 +21,8 @@ pub const MAX_PAYLOAD: usize = MAX_FRAME - 64;
 pub(crate) const IMAGE_USERS_MARK: [u8; 11] = [0xfe; 11];
 /// Begins a [`Packet::Activity`] that belongs to `mount::dismissal`. Earlier releases ignore it in the same way.
 pub(crate) const DISMISSAL_MARK: [u8; 11] = [0xfd; 11];
+/// Begins a [`Packet::Activity`] that belongs to `commands::freeze`. Earlier releases ignore it in the same way.
+pub(crate) const FREEZE_MARK: [u8; 11] = [0xf9; 11];
 /// The wire version in which messages are written. All hosts of a volume can read it, because it belongs to the volume's feature level.
 /// `docs/internals/format.md` says when it changes.
 pub const WIRE_VERSION: u32 = 4;
@@ -154,7 +156,7 @@ pub(crate) fn dismissal(slot: Slot, incarnation: Incarnation) -> Vec<u8> {
 /// A message as it goes through a mailbox: without an activity report, which would fill it. Its number must still arrive.
 pub(crate) fn for_mail(payload: &Arc<[u8]>) -> Arc<[u8]> {
     match decode_packet(payload) {
-        Some(Packet::Activity(bytes)) if bytes.starts_with(&IMAGE_USERS_MARK) => Arc::clone(payload),
+        Some(Packet::Activity(bytes)) if bytes.starts_with(&IMAGE_USERS_MARK) || bytes.starts_with(&FREEZE_MARK) => Arc::clone(payload),
         Some(Packet::Activity(_)) => encode_packet(&Packet::Activity(Vec::new())).into(),
         _ => Arc::clone(payload),
     }
@@ -247,6 +249,8 @@ mod tests {
         assert_eq!(for_mail(&space), space);
         let question: Arc<[u8]> = encode_packet(&Packet::Activity([&IMAGE_USERS_MARK[..], &[0, 1, 2]].concat())).into();
         assert_eq!(for_mail(&question), question);
+        let freeze: Arc<[u8]> = encode_packet(&Packet::Activity([&FREEZE_MARK[..], &[0, 1, 2]].concat())).into();
+        assert_eq!(for_mail(&freeze), freeze);
     }
 
     #[test]

@@ -180,6 +180,7 @@ impl<'m> Mover<'m> {
     fn erase_left(&self, lun: Arc<HeldLun>, map: &Arc<Map>) {
         // a host that is about to join may send one more heartbeat to it
         std::thread::sleep(LAST_BEAT);
+        self.mount.freezes.wait_until_inactive();
         let (volume, id) = (self.mount.volume_id, lun.id);
         // it may have another use by now
         let is_own = move |disk: &dyn Disk| {
@@ -223,6 +224,7 @@ impl<'m> Mover<'m> {
     pub(crate) fn write_labels(&self, map: &Map) -> Result<(), String> {
         for n in map.used_luns() {
             let lun = self.data.lun(n).ok_or_else(|| format!("LUN {n} is not open on this host"))?;
+            let _no_freeze = self.data.pin_for_write();
             write_label(&*lun.disk, self.mount.volume_id, map, Some(n)).map_err(|e| e.to_string())?;
         }
         Ok(())
@@ -236,6 +238,8 @@ impl<'m> Mover<'m> {
             return Err(format!("version {} of the map cannot follow the present one", next.version));
         }
         self.wait_for_hosts(None)?;
+        // The record of a new map would break a freeze.
+        mount.freezes.wait_until_inactive();
         let digest = write_map(&**self.data, mount.volume_id, &mount.sb, next).map_err(|e| format!("cannot write the map: {e}"))?;
         // a host that is about to join uses the front, and writes its heartbeats to all LUNs in use; it must read the map again
         let is_given_up = |now: &Map| (0..now.luns.len()).any(|n| now.luns[n].is_used() && !next.luns[n].is_used());
@@ -407,6 +411,8 @@ impl<'m> Mover<'m> {
 
     /// Copies some blocks. If the old LUN cannot read them, only those that are in use. Returns the number of busy blocks.
     fn copy_step(&self, (from, to): (&dyn Disk, &dyn Disk), part: &Part, blocks: Range<BlockNo>) -> Result<u64, LunError> {
+        // The copy has its own connections, past the write barrier of a freeze.
+        let _no_freeze = self.data.pin_for_write();
         let address = |place: Place, block: BlockNo| (u64::from(place.mib) << 20) + block * BLOCK_U64;
         // all hosts write to the front, also when the new LUN is thin and full
         let copy = if part.chunk.is_none() { copy_with_space } else { copy };

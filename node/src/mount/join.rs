@@ -17,6 +17,7 @@ use crate::options::{self, MountOptions};
 use crate::state::MountState;
 use crate::state::activity::Activity;
 use crate::state::departure::Departure;
+use crate::state::freeze::Freezes;
 use crate::state::inquiries::Inquiries;
 use crate::state::known_label::KnownLabel;
 use crate::state::questions::Questions;
@@ -91,6 +92,7 @@ pub(super) fn start_cluster(
         trimming: Mutex::default(),
         questions: Questions::default(),
         inquiries: Inquiries::default(),
+        freezes: Freezes::default(),
         progress: Mutex::default(),
         copying: Mutex::default(),
         context: at,

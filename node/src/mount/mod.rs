@@ -148,6 +148,7 @@ impl MountedHost {
         mount.ending.set(ended.as_ref().map_or_else(|error| Ending::Lost(error.to_string()), |()| Ending::Unmounted));
         // another mount may have its device number from here on
         drop(control);
+        crate::commands::freeze::wait_before_unmount(&mount);
         let started = now_ms();
         attach::end_all(&mount);
         if let Some(r) = mount.running.get()

@@ -5,7 +5,7 @@
 use super::dismissal;
 use super::threads::{TICK, spawn};
 use crate::cluster::host::{Notice, RouterInput, now_ms};
-use crate::commands::image_users;
+use crate::commands::{freeze, image_users};
 use crate::luns::first_map;
 use crate::state::MountState;
 use crate::takeover;
@@ -34,7 +34,7 @@ pub(super) fn manage(mount: &Arc<MountState>, notices: &Receiver<Notice>, joined
                 }
             }
             Notice::Activity(slot, incarnation, news) => {
-                let receivers = [first_map::receive, image_users::receive, dismissal::receive];
+                let receivers = [first_map::receive, image_users::receive, dismissal::receive, freeze::receive];
                 if !receivers.iter().any(|receive| receive(mount, slot, &news)) {
                     mount.activity.receive((slot, incarnation), &news);
                 }

@@ -343,6 +343,7 @@ mod tests {
         assert!(postcard::from_bytes::<Report>(&[&crate::luns::first_map::MARK[..], &[0; 99]].concat()).is_err());
         assert!(postcard::from_bytes::<Report>(&[&crate::links::wire::IMAGE_USERS_MARK[..], &[0; 99]].concat()).is_err());
         assert!(postcard::from_bytes::<Report>(&[&crate::links::wire::DISMISSAL_MARK[..], &[0; 99]].concat()).is_err());
+        assert!(postcard::from_bytes::<Report>(&[&crate::links::wire::FREEZE_MARK[..], &[0; 99]].concat()).is_err());
         assert!(postcard::from_bytes::<Report>(&[0; 99]).is_ok());
     }
 

@@ -6,6 +6,7 @@
 pub(crate) mod activity;
 pub(crate) mod departure;
 pub(crate) mod ending;
+pub(crate) mod freeze;
 pub(crate) mod health;
 pub(crate) mod inquiries;
 pub(crate) mod known_label;
@@ -23,6 +24,7 @@ use crate::options::MountOptions;
 use crate::state::activity::Activity;
 use crate::state::departure::Departure;
 use crate::state::ending::FirstEnding;
+use crate::state::freeze::Freezes;
 use crate::state::inquiries::Inquiries;
 use crate::state::known_label::KnownLabel;
 use crate::state::progress::Progress;
@@ -79,6 +81,8 @@ pub(crate) struct MountState {
     pub(crate) questions: Questions,
     /// What this host asks the others about the use of images.
     pub(crate) inquiries: Inquiries,
+    /// What this host does for `luna freeze`.
+    pub(crate) freezes: Freezes,
     /// How far a move to other LUNs is.
     pub(crate) progress: Mutex<Progress>,
     /// The connections by which this host copies chunks to other LUNs.

@@ -193,7 +193,18 @@ fn noticed(r: &Record, story: &Story) -> Option<(&'static str, String)> {
         EVENT_FORGET => Some(("forgotten", format!("an administrator on {host} cleared the note about the missing host {subject}"))),
         EVENT_LABEL if subject.is_empty() => Some(("label", format!("{host} removed the volume label"))),
         EVENT_LABEL => Some(("label", format!("{host} set the volume label to {subject}"))),
+        EVENT_FREEZE => Some(("freeze", format!("{host} froze the volume and thawed it {}", freeze_duration(d.nonce)))),
+        EVENT_FREEZE_BROKEN => Some(("freeze-broken", format!("a freeze by {host} ended early, {}: {subject}", freeze_duration(d.nonce)))),
         _ => Some(("other", format!("{host}: {}", untext(&d.text)))),
+    }
+}
+
+/// Describes the value of [`EVENT_FREEZE`].
+fn freeze_duration(value: u64) -> String {
+    let duration = format!("after {:.1} s", f64::from(value as u32) / 1000.0);
+    match value >> 32 {
+        0 => duration,
+        omitted => format!("{duration} ({omitted} more since the previous such event)"),
     }
 }
 
@@ -274,6 +285,8 @@ mod tests {
             (EVENT_LUN_LEFT, 0, "/dev/a", "LUN 0 (/dev/a) was removed from the volume"),
             (EVENT_GROWN, 4 << 40, "", "a grew the volume to 4.0 TiB"),
             (EVENT_ROLLBACK, 0, "web.raw to web.raw@before", "a rolled back web.raw to web.raw@before"),
+            (EVENT_FREEZE, 20 << 32 | 1500, "", "a froze the volume and thawed it after 1.5 s (20 more since the previous such event)"),
+            (EVENT_FREEZE_BROKEN, 300, "b joined the cluster", "a freeze by a ended early, after 0.3 s: b joined the cluster"),
             (EVENT_FULL, 0, "", "the volume is full: a process on a got an error"),
             (EVENT_SPACE, 9 << 30, "", "the volume has space again: 9.0 GiB free"),
             (EVENT_STORAGE_FULL, 0, "/dev/a", "the backing storage is out of space for /dev/a; allocating writes are paused"),

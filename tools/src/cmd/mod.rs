@@ -12,6 +12,7 @@ pub mod doctor;
 pub mod du;
 pub mod dump;
 pub mod events;
+pub mod freeze;
 pub mod fsck;
 pub mod grow;
 pub mod import;

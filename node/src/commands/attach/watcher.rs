@@ -52,13 +52,17 @@ pub(super) fn watch(mount: &Arc<MountState>, doorbell: &Arc<Doorbell>) {
             super::idle::follow_deletions(mount);
         }
         let has_stopped = obstacles::has_stopped(mount).is_some();
+        let is_frozen = mount.freezes.is_active();
         for (_, disk) in &disks {
             let may_be_direct = !has_stopped && obstacles.for_image(disk).is_none() && disk.may_be_direct();
             let is_busy = revoke_if_due(disk, may_be_direct) || may_be_direct && disk.has_used_loop_path();
             if is_busy {
                 busy_until = now + BUSY_TIME;
             }
-            start_step_if_due(mount, disk, may_be_direct, &waker);
+            // A step waits for the guest's writes, and holds up its reads meanwhile.
+            if !is_frozen {
+                start_step_if_due(mount, disk, may_be_direct, &waker);
+            }
         }
         if now >= next_poll {
             next_poll = now + BUSY_TICK * (disks.len() / MAX_POLLS_PER_TICK) as u32;

@@ -55,7 +55,7 @@ const PREFIXES: &[(Part, &[&str])] = &[
     (Part::MountOptions, &["mount-option "]),
     (Part::RareOutput, &["json certify (", "value certify result:", "value certify verdict:", "value doctor check (", "value status "]),
     (Part::Status, &["exit general:", "json status DIR:", "json status LUN:", "json tune:", "tune "]),
-    (Part::Volume, &["json events:", "json grow:", "json trim:", "json volume ", "value events kind:"]),
+    (Part::Volume, &["exit freeze:", "json events:", "json freeze", "json grow:", "json trim:", "json volume ", "value events kind:"]),
 ];
 
 impl Part {

@@ -5,7 +5,7 @@
 
 use luna_control::Status;
 use luna_control::counters::{Latency, Times};
-use luna_control::status::{AttachedDisk, Conflict, Fencing, Journal, Lease, LockCounts, LostHost, Member, SilentLun, Space};
+use luna_control::status::{AttachedDisk, Conflict, Fencing, Freeze, Journal, Lease, LockCounts, LostHost, Member, SilentLun, Space};
 use luna_control::volume::{Lun, Luns, MapState, Progress, Role};
 use serde_json::{Value, json};
 
@@ -68,6 +68,7 @@ pub(super) fn status() -> Value {
         full_luns: vec![String::new()],
         discard: Some(false),
         damaged_register: Some(0),
+        freeze: Some(Freeze::default()),
         times: Some(times()),
         ..Status::default()
     };

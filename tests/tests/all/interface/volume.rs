@@ -6,9 +6,10 @@ use super::samples;
 use luna_tests::{Kind, Result, Server};
 use serde_json::Value;
 use std::fs::File;
+use std::path::Path;
 
 /// The events that this test causes. A busy machine may add others, such as `lun-away`.
-const CAUSED_EVENTS: [&str; 7] = ["joined", "left", "setting", "label", "lun-added", "lun-leaves", "lun-left"];
+const CAUSED_EVENTS: [&str; 9] = ["freeze", "freeze-broken", "joined", "left", "setting", "label", "lun-added", "lun-leaves", "lun-left"];
 
 fn observe_events(observer: &mut Observer) -> Result {
     let has_last_event = |log: &Value| elements(&log["events"]).any(|event| event["kind"] == "left");
@@ -16,6 +17,21 @@ fn observe_events(observer: &mut Observer) -> Result {
     let caused: Value = elements(&log["events"]).filter(|event| CAUSED_EVENTS.iter().any(|kind| event["kind"] == *kind)).cloned().collect();
     observer.record_values("events", &caused, "kind");
     observer.record_keys("events", &[log]);
+    Ok(())
+}
+
+fn observe_freeze(observer: &mut Observer, file: &Path) -> Result {
+    let flushed = observer.json("luna freeze DIR")?;
+    observer.record_keys("freeze", &[flushed]);
+    observer.define("FILE", file);
+    let held = observer.record_exit("freeze", "luna freeze DIR --timeout 60s --json -- true", "")?;
+    let broken = observer.record_exit("freeze", "luna freeze DIR --timeout 2s --json -- touch FILE", "the time limit expires")?;
+    observer.record_keys("freeze -- COMMAND", &[serde_json::from_str(&held.out)?, serde_json::from_str(&broken.out)?]);
+    for line in
+        ["luna freeze DIR -- false", "luna freeze DIR -- MISSING", "luna freeze MISSING -- true", "luna freeze DIR --timeout 1h -- true"]
+    {
+        observer.record_exit("freeze", line, "")?;
+    }
     Ok(())
 }
 
@@ -31,6 +47,7 @@ fn volume_commands_and_events_are_as_listed() -> Result {
         observer.define(name, &server.lun);
         servers.push(server);
     }
+    observe_freeze(&mut observer, &cluster.path(0, "file"))?;
     observer.output("luna tune DIR lease=30s label=vms")?;
     for (source, line) in [
         ("grow", "luna grow DIR"),

@@ -230,6 +230,13 @@ fn heading(r: &Status, health: Health, problems: &[Problem]) -> String {
     let space = r.space.as_ref().map_or(String::new(), |s| format!(", {} of {} free", human(s.free_bytes), human(s.total_bytes)));
     let hosts = if r.slot.is_none() { r.state.clone() } else { format!("{hosts} host{}{space}", if hosts == 1 { "" } else { "s" }) };
     let mut t = format!("{health}: {name}, {hosts}\n");
+    if let Some(freeze) = &r.freeze {
+        let seconds = |ms: u64| ms as f64 / 1000.0;
+        let elapsed = seconds(freeze.ms);
+        let left = seconds(freeze.limit_ms.saturating_sub(freeze.ms));
+        let _ =
+            writeln!(t, "{:<10}by {} for {elapsed:.1} s ('luna freeze'); writes wait for at most {left:.1} s more", "frozen", freeze.by);
+    }
     for p in problems {
         let kind = if p.health == Health::Ok { "note" } else { "why" };
         let _ = writeln!(t, "{kind:<10}{}\n{:<10}{}", p.why, "do", p.action);
