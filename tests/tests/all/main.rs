@@ -20,6 +20,7 @@ mod exerciser;
 mod faults;
 mod fencing;
 mod foreign;
+mod freeze;
 mod full_target;
 mod full_volume;
 mod git;

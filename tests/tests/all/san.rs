@@ -140,6 +140,12 @@ fn a_volume_moves_to_another_lun_and_hosts_are_fenced_there() -> Result {
 }
 
 #[test]
+#[ignore = "make test-release runs it"]
+fn a_freeze_stops_kernel_bypass_and_flushes_attached_images() -> Result {
+    case(2, "freeze", &[("SAN_size", "256M")])
+}
+
+#[test]
 fn writes_wait_while_the_pool_of_a_thin_lun_is_full() -> Result {
     case(1, "thin", &[])
 }
