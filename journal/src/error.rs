@@ -37,6 +37,9 @@ pub enum JournalError {
         /// The first error.
         cause: String,
     },
+    /// The journal was made by [`crate::Journal::read_only`].
+    #[error("the volume is mounted read-only")]
+    ReadOnly,
     /// The journal must be replayed before it can be opened.
     #[error("journal of slot {slot} is dirty (incarnation {incarnation}): it must be replayed before it is opened")]
     Dirty {

@@ -7,6 +7,7 @@
 //! * [`Plan`] is the replay. `plan` reads the log and writes nothing. `Plan::replay` writes an image if its home block is
 //!   permanently torn or has a smaller version (rule R5), then flushes, then marks the log clean (R8). A second replay
 //!   changes nothing.
+//! * [`Overlay`] replays all journals in memory, for a mount that never writes.
 //!
 //! Invariants
 //! 1. A record is written once: incarnation, sequence and position together never repeat. Otherwise replay could take
@@ -25,6 +26,7 @@
 mod data;
 mod error;
 mod layout;
+mod overlay;
 mod proof;
 mod replay;
 mod space;
@@ -33,6 +35,7 @@ mod writer;
 pub use data::DataMark;
 pub use error::{JournalError, Result};
 pub use layout::{Image, Region, blocks_for};
+pub use overlay::Overlay;
 pub use proof::{Fenced, ReplayProof};
 pub use replay::{Gap, HeaderInfo, InFlightWrites, Plan, Report, clear_damage, inspect, plan};
 pub use space::provide_space;

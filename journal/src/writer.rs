@@ -111,6 +111,7 @@ pub struct Journal {
     disk: Arc<dyn Disk>,
     region: Region,
     incarnation: Incarnation,
+    is_read_only: bool,
     data: DataFlushes,
     reserved: Arc<AtomicU64>,
     state: Mutex<State>,
@@ -165,6 +166,22 @@ impl Journal {
         let reach = reach(&region, h.tail, h.tail);
         let new = JournalHeader { incarnation, state: STATE_DIRTY, reach, ..h };
         write_header(&*disk, &region, &new, version + 1)?;
+        Ok(Self::with_header(disk, region, &new, version + 1))
+    }
+
+    /// A journal that refuses all transactions, and neither reads nor writes its region.
+    pub fn read_only(disk: Arc<dyn Disk>, volume: VolumeId, region: (BlockNo, u64), slot: Slot) -> Self {
+        let region = Region { volume, slot, start: region.0, len: region.1 };
+        let header = JournalHeader { tail_sequence: 1, ..JournalHeader::new_zeroed() };
+        Self { is_read_only: true, ..Self::with_header(disk, region, &header, 0) }
+    }
+
+    /// Whether this journal was made by [`Self::read_only`].
+    pub fn is_read_only(&self) -> bool {
+        self.is_read_only
+    }
+
+    fn with_header(disk: Arc<dyn Disk>, region: Region, h: &JournalHeader, header_version: u64) -> Self {
         let state = State {
             batch: BTreeMap::new(),
             needs_data: 0,
@@ -174,9 +191,9 @@ impl Journal {
             retired: h.tail_sequence - 1,
             head: h.tail,
             tail: h.tail,
-            on_disk: h.tail..reach,
+            on_disk: h.tail..h.reach,
             live: VecDeque::new(),
-            header_version: version + 1,
+            header_version,
             is_writing: false,
             closed: false,
             poison: None,
@@ -184,16 +201,17 @@ impl Journal {
             stored_damage: h.damage,
             stats: Stats { headers: 1, ring_blocks: region.ring(), ..Stats::default() },
         };
-        Ok(Self {
+        Self {
             disk,
             region,
-            incarnation,
+            incarnation: h.incarnation,
+            is_read_only: false,
             data: DataFlushes::default(),
             reserved: Arc::new(AtomicU64::new(0)),
             state: Mutex::new(state),
             done: Condvar::new(),
             waiter: None,
-        })
+        }
     }
 
     /// Makes waiting threads block through `waiter` (the simulator's).
@@ -385,7 +403,7 @@ impl Journal {
     /// note from there.
     pub fn store_damage(&self) -> Result<()> {
         let is_stored = |s: &State| s.stored_damage == s.damage;
-        if is_stored(&self.state.lock()) {
+        if self.is_read_only || is_stored(&self.state.lock()) {
             return Ok(());
         }
         let s = self.wait_until_idle()?;
@@ -444,6 +462,9 @@ impl Journal {
 
     /// Returns an error if `images` more images do not fit.
     fn check_space(&self, s: &State, images: u64) -> Result<()> {
+        if self.is_read_only {
+            return Err(JournalError::ReadOnly);
+        }
         self.check_usable(s)?;
         let (slot, limit, free) = (self.region.slot, self.max_transaction(), self.count_free(s));
         if images > limit {
