@@ -98,7 +98,10 @@ impl FileIo {
             }
             inode.must_sweep.fetch_or(i.flags & FLAG_SWEEP != 0, Ordering::AcqRel);
             let kill_priv = i.mode & 0o6000 != 0 || super::mtime::has_capability(tx, inode.ino, &i)?;
-            inode.limiter.set(Limit::of(tx, inode.ino, &i)?);
+            // On a standalone mount, a limit would slow down a restore, and could not be lifted.
+            if !self.volume.is_read_only() {
+                inode.limiter.set(Limit::of(tx, inode.ino, &i)?);
+            }
             let inline = match Layout::from_u8(i.layout) {
                 Some(Layout::Inline) => Some(inode::body(tx, inode.ino)?[..i.inline_len as usize].to_vec()),
                 _ => None,

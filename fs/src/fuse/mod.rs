@@ -47,11 +47,22 @@ pub struct FuseOptions {
     pub allow_other: bool,
     /// Source in the mount table.
     pub source: String,
+    /// Type in the mount table. It must begin with `fuse.`.
+    pub fs_type: &'static str,
 }
 
 impl Default for FuseOptions {
     fn default() -> Self {
-        Self { suid: false, dev: false, exec: true, follow: true, read_only: false, allow_other: true, source: "luna".to_owned() }
+        Self {
+            suid: false,
+            dev: false,
+            exec: true,
+            follow: true,
+            read_only: false,
+            allow_other: true,
+            source: "luna".to_owned(),
+            fs_type: "fuse.luna",
+        }
     }
 }
 
@@ -116,7 +127,7 @@ fn mount_kernel(dir: &Path, opts: &FuseOptions) -> io::Result<OwnedFd> {
         (opts.read_only, MountFlags::RDONLY),
     ];
     let flags = flags.into_iter().filter(|(is_set, _)| *is_set).fold(MountFlags::empty(), |all, (_, flag)| all | flag);
-    rustix::mount::mount(opts.source.as_str(), dir, c"fuse.luna", flags, CString::new(data)?.as_c_str())?;
+    rustix::mount::mount(opts.source.as_str(), dir, opts.fs_type, flags, CString::new(data)?.as_c_str())?;
     Ok(connection)
 }
 

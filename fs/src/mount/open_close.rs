@@ -25,7 +25,7 @@ impl Fs {
         if !self.add_open(&inode, wait)? {
             return Ok(None);
         }
-        if how.write && inode.is_frozen.load(Ordering::Acquire) {
+        if how.write && (inode.is_frozen.load(Ordering::Acquire) || self.volume.is_read_only()) {
             self.remove_open(inode);
             return Err(FsError::ReadOnly);
         }

@@ -94,6 +94,8 @@ impl Fs {
         let begun = Instant::now();
         loop {
             match self.count_space(ino) {
+                // Nothing will ever finish the deletion of the snapshot.
+                Err(FsError::WouldBlock) if self.volume.is_read_only() => return Err(FsError::ReadOnly),
                 Err(FsError::WouldBlock) if begun.elapsed() < SWEEPING => self.volume.sleep(Duration::from_millis(50)),
                 other => return other,
             }

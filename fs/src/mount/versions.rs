@@ -522,6 +522,9 @@ impl Fs {
     /// Frees what a disk has dropped, if it owns that since a snapshot was deleted. On a worker thread.
     pub(super) fn sweep_soon(self: &Arc<Self>, inode: OpenInodeRef) {
         inode.must_sweep.store(false, Ordering::Release);
+        if self.volume.is_read_only() {
+            return;
+        }
         let fs = Arc::clone(self);
         self.pool.spawn(move || {
             let swept = fs.sweep_disk(&inode).unwrap_or_else(|error| {

@@ -217,6 +217,11 @@ impl Volume {
         Ok(Self::new(VolumeConfig { sb, id, slot, epoch: incarnation, disk, queue, journal, locks, discard: true }))
     }
 
+    /// Whether nothing can be changed, as on a standalone mount. The kernel's flag is not enough, because root can clear it with a remount.
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.journal.is_read_only()
+    }
+
     /// Returns the current layout of the volume.
     pub fn sb(&self) -> Arc<Superblock> {
         Arc::clone(&self.shape.read())

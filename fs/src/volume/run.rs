@@ -396,6 +396,7 @@ impl Volume {
         let sequence = match appended {
             Ok(s) => s,
             Err(JournalError::Full { .. }) => return Err(Stop::Journal),
+            Err(JournalError::ReadOnly) => return Err(FsError::ReadOnly.into()),
             Err(e) => {
                 self.withdraw(&e.to_string());
                 return Err(FsError::Withdrawn(e.to_string()).into());
