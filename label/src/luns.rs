@@ -137,6 +137,15 @@ pub fn open(spec: &LunSpec) -> Result<Arc<dyn Disk>, LunError> {
 
 /// Finds all LUNs of the volume on `first`. `more` are addresses that the user has given for the others.
 pub fn find(first: &LunSpec, more: &[LunSpec]) -> Result<VolumeLuns, LunsError> {
+    find_with(first, more, true)
+}
+
+/// Like [`find`], but opens no LUN other than `first` and `more`. For a copy of a volume, whose labels lead to the LUNs of the original.
+pub fn find_named(first: &LunSpec, more: &[LunSpec]) -> Result<VolumeLuns, LunsError> {
+    find_with(first, more, false)
+}
+
+fn find_with(first: &LunSpec, more: &[LunSpec], may_search: bool) -> Result<VolumeLuns, LunsError> {
     let disk = open(first)?;
     let Some(label) = label(&*disk)? else {
         if let Ok((id, _, sb)) = newest_superblock(&*disk)
@@ -148,7 +157,7 @@ pub fn find(first: &LunSpec, more: &[LunSpec]) -> Result<VolumeLuns, LunsError> 
         }
         return Ok(VolumeLuns { map: None, specs: vec![Some(first.clone())] });
     };
-    let mut search = Search { first: Some(first.clone()), more, devices: None };
+    let mut search = Search { first: Some(first.clone()), more, may_search, devices: None };
     let Some(map) = valid_map(&mut search, first, disk, label)? else {
         return Ok(VolumeLuns { map: None, specs: vec![Some(first.clone())] });
     };
@@ -225,7 +234,7 @@ fn valid_map(search: &mut Search<'_>, first: &LunSpec, disk: Arc<dyn Disk>, foun
 
 /// The address of this LUN on this machine. `more` are addresses to try first.
 pub fn locate(entry: &LunEntry, more: &[LunSpec]) -> Result<Option<LunSpec>, LunsError> {
-    Search { first: None, more, devices: None }.lun(entry)
+    Search { first: None, more, may_search: true, devices: None }.lun(entry)
 }
 
 /// Reads the newest record and the map that it names; also returns the index of the record. `disk`: a LUN with the front, or the whole volume.
@@ -443,6 +452,8 @@ fn age(front: Option<&Beat>, there: Option<&Beat>, since: u32, newest: u64) -> A
 struct Search<'a> {
     first: Option<LunSpec>,
     more: &'a [LunSpec],
+    /// Whether to look beyond `first` and `more`.
+    may_search: bool,
     /// All block devices with a label; read when they are needed.
     devices: Option<Vec<(PathBuf, [u8; 16])>>,
 }
@@ -453,6 +464,9 @@ impl Search<'_> {
         let has_id = |spec: &&LunSpec| open(spec).ok().and_then(|d| label(&*d).ok()?).is_some_and(|l| l.id() == Some(entry.id));
         if let Some(given) = self.first.iter().chain(self.more).find(has_id) {
             return Ok(Some(given.clone()));
+        }
+        if !self.may_search {
+            return Ok(None);
         }
         let known: Option<LunSpec> = entry.name().parse().ok();
         if let Some(known) = known.as_ref().filter(|spec| !matches!(spec, LunSpec::Path(path) if !path.is_file())) {
