@@ -16,7 +16,7 @@ pub struct Status {
     pub volume: Volume,
     /// Slot of the host that replied; `None` if the LUN was read.
     pub slot: Option<u16>,
-    /// `member`, `paused` or `withdrawn`.
+    /// `member`, `paused`, `withdrawn` or `standalone`.
     pub state: String,
     /// Of the program that serves the mount. Empty if it is older.
     pub version: String,
@@ -68,6 +68,19 @@ pub struct Status {
     pub counters: Option<Counters>,
     /// How long its requests took.
     pub times: Option<Times>,
+    /// Only a standalone mount has this key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub standalone: Option<Standalone>,
+}
+
+/// What a standalone mount has replayed in memory.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Standalone {
+    /// The hosts whose journals were dirty.
+    pub replayed_hosts: Vec<String>,
+    /// The number of blocks from these journals that the daemon holds in memory.
+    pub replayed_blocks: u64,
 }
 
 impl Status {

@@ -18,6 +18,12 @@ pub enum NodeError {
         /// The LUN.
         lun: String,
     },
+    /// The LUN can only be read, so this host cannot join the cluster.
+    #[error("{lun} is read-only; mount it with '-o ro' to read its files, or make it writable")]
+    ReadOnly {
+        /// The LUN.
+        lun: String,
+    },
     /// The LUN is smaller than the volume on it.
     #[error("the volume has {want} bytes but the LUN only {have}; restore the LUN's original size, or check that it is the right LUN")]
     TooSmall {

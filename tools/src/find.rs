@@ -93,15 +93,17 @@ pub fn lun_or_mount(text: &str) -> Result<String> {
     let Some(mount) = (if is_path { mounts::at(Path::new(text))? } else { None }).filter(Mount::is_luna) else {
         return Ok(text.to_owned());
     };
-    Ok(lun_of(mount))
+    lun_of(mount)
 }
 
 /// A LUN of the volume of this mount. The one from which it was mounted may have left the volume, so it counts only if the daemon cannot be asked.
-pub fn lun_of(mount: Mount) -> String {
+pub fn lun_of(mount: Mount) -> Result<String> {
+    // The caller may write to the LUN, and would search for the other LUNs, which could be those of the original volume.
+    ensure!(!mount.is_standalone(), "{} is a standalone mount; specify its LUN instead: {}", mount.dir.display(), mount.source);
     let status = control::status(&mount.dir).inspect_err(|e| {
         eprintln!("luna: warning: reading {}, which may have left the volume since the mount, because {e}", mount.source);
     });
-    status.ok().and_then(|status| status.volume.addresses().into_iter().next()).unwrap_or(mount.source)
+    Ok(status.ok().and_then(|status| status.volume.addresses().into_iter().next()).unwrap_or(mount.source))
 }
 
 /// Whether each device has the label of another LUN.

@@ -33,13 +33,18 @@ pub struct Mount {
 
 impl Mount {
     /// Whether this is a Luna mount: its type is `fuse.luna`; or it is `fuse`, as the first version mounted, and the mount has a control
-    /// socket.
+    /// socket. A standalone mount counts too.
     pub fn is_luna(&self) -> bool {
         let has_socket = || {
             let path = crate::runtime_dir::earlier_socket(&self.dir);
             path.exists() && !path.is_symlink()
         };
-        self.kind == "fuse.luna" || (self.kind == "fuse" && has_socket())
+        self.kind == "fuse.luna" || self.is_standalone() || (self.kind == "fuse" && has_socket())
+    }
+
+    /// Whether this is a standalone mount. It has the UUID and the label of a volume, but is usually a snapshot of it.
+    pub fn is_standalone(&self) -> bool {
+        self.kind == luna_node::mount::standalone::FS_TYPE
     }
 
     /// Opens a file of the kernel about the FUSE connection of this mount, such as `abort`.
@@ -94,10 +99,14 @@ pub fn luna_at(dir: &Path) -> Result<Mount> {
     bail!("{} is not a Luna mount; {existing}", dir.display())
 }
 
-/// The Luna mount on `dir`; without `dir`, the only one of this host.
+/// The Luna mount on `dir`; without `dir`, the only one of this host. Standalone mounts count only if there is no other, so that a restore
+/// does not break scripts.
 pub fn chosen(dir: Option<&Path>) -> Result<Mount> {
     let Some(dir) = dir else {
-        let mut all = all_luna()?;
+        let mut all = all_members()?;
+        if all.is_empty() {
+            all = all_luna()?;
+        }
         let names: Vec<String> = all.iter().map(|m| m.dir.display().to_string()).collect();
         return match (all.pop(), names.len()) {
             (Some(mount), 1) => Ok(mount),
@@ -111,6 +120,11 @@ pub fn chosen(dir: Option<&Path>) -> Result<Mount> {
 /// All Luna mounts of this host.
 pub fn all_luna() -> Result<Vec<Mount>> {
     Ok(table()?.into_iter().filter(Mount::is_luna).collect())
+}
+
+/// All Luna mounts of this host except the standalone ones.
+pub fn all_members() -> Result<Vec<Mount>> {
+    Ok(all_luna()?.into_iter().filter(|mount| !mount.is_standalone()).collect())
 }
 
 /// The Luna mount that contains a path.

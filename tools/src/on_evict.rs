@@ -98,6 +98,12 @@ impl Runner {
         started.with_context(|| format!("on_evict={}: cannot start the process that would run it", program.display()))
     }
 
+    /// Ends a runner that was never armed. It exits when its input is closed.
+    pub fn dismiss(mut self) {
+        drop(self.messages);
+        let _ = self.process.wait();
+    }
+
     fn wait_until_ready(mut process: Child) -> Result<Self> {
         let reply = process.stdout.take().and_then(|stdout| BufReader::new(stdout).lines().next()?.ok());
         match process.stdin.take().filter(|_| reply.as_deref() == Some(READY)) {

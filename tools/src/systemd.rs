@@ -118,6 +118,9 @@ fn summary(status: &Status) -> String {
         _ if state == "paused" => ": waiting for the LUN".into(),
         _ => String::new(),
     };
+    if status.standalone.is_some() {
+        return format!("{state}{why}");
+    }
     let hosts = status.members.len();
     let hosts = if hosts == 1 { "1 host".into() } else { format!("{hosts} hosts") };
     let free = status.space.as_ref().map_or(String::new(), |space| format!(", {} free", human(space.free_bytes)));

@@ -109,7 +109,7 @@ fn detach_idle(mount: &Arc<MountState>) -> DetachIdle {
     })
 }
 
-fn fuse_options(o: &MountOptions) -> FuseOptions {
+pub(super) fn fuse_options(o: &MountOptions) -> FuseOptions {
     FuseOptions {
         suid: !o.nosuid,
         dev: !o.nodev,

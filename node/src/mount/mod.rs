@@ -5,6 +5,7 @@
 //! Unmounting is the reverse. The journal is closed clean before the LEAVE record is written.
 //!
 //! This file has the order. The steps are in `join`, `file_system` and `leave`; `notices` executes what the router reports meanwhile.
+//! [`standalone`] is the other kind of mount, which joins no cluster.
 //!
 //! Invariants: before this host is a member, it writes only heartbeats, registers, records and replays. It does not mount a volume that is
 //! being repaired: it checks the repair mark before it joins, and again when its own heartbeat is on the LUN, so that it or the repair
@@ -15,7 +16,9 @@ mod file_system;
 mod join;
 mod leave;
 mod notices;
+pub mod standalone;
 mod threads;
+pub mod writable;
 
 use crate::cluster::host::now_ms;
 use crate::commands::attach;
@@ -73,6 +76,8 @@ fn mount_once(mut options: MountOptions) -> Result<MountedHost, NodeError> {
     let (report, name) = (options.report, options.source.clone());
     let reminder = Reminder::new(move || report(&format!("waiting for {name}: no reply; check its paths")));
     let volume = luns::find(&options)?;
+    // The caller has checked the first LUN, before the search for the others could fail.
+    volume.specs.iter().flatten().filter(|spec| **spec != options.lun).try_for_each(|spec| writable::require_writable(spec, report))?;
     let first = volume.span(&mut |_, spec| luns::open(&options, spec, OpenOptions::default()))?;
     let (volume_id, sb) = luna_label::superblock::read_superblock_to_write(&*first)?;
     let found = claim::scan_members(&*first, volume_id, &sb, &options.name)?;

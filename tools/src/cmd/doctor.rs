@@ -162,6 +162,12 @@ pub fn run(args: &DoctorArgs) -> Result<()> {
     let mut all = Scene { is_lun_given: lun.is_some(), ..this_host()? }.run(&[Group::Host]);
     for dir in dirs {
         let mount = Mount::look_at(&dir);
+        if mounts::at(&dir)?.is_some_and(|mount| mount.is_standalone()) {
+            // The other checks are about running VMs: paths, fencing, the cluster, and mounting at boot.
+            let found = cluster::state(&Scene { root: "/".into(), mount: Some(mount), ..Scene::default() });
+            all.extend(found.into_iter().map(|finding| Finding { check: "state", ..finding }));
+            continue;
+        }
         let luns = mount.status.as_ref().map(|status| status.volume.addresses()).unwrap_or_default();
         let mut luns = luns.iter().filter_map(|lun| san_disk(lun, true));
         let first = Scene { root: "/".into(), lun: luns.next(), mount: Some(mount), ..Scene::default() };

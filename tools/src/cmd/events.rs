@@ -54,7 +54,7 @@ pub fn run(args: &EventsArgs) -> Result<()> {
     let is_lun = |t: &str| matches!(mounts::at(Path::new(t)), Ok(None)) && !Path::new(t).is_dir();
     let lun = match target.filter(|t| is_lun(t)) {
         Some(lun) => lun.to_owned(),
-        None => find::lun_of(mounts::chosen(target.map(Path::new))?),
+        None => find::lun_of(mounts::chosen(target.map(Path::new))?)?,
     };
     let lun = super::open(&lun, true)?;
     let (id, sb) = luna_label::superblock::read_superblock(&*lun.disk)?;

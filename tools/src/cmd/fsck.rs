@@ -159,7 +159,7 @@ fn check_mounted(args: &FsckArgs, disk: &dyn Disk, id: &luna_format::VolumeId, u
 fn mounted_here(id: &luna_format::VolumeId) -> Option<PathBuf> {
     let id = crate::find::uuid(id).replace('-', "");
     let is_volume = |dir: &PathBuf| control::status(dir).is_ok_and(|s| s.volume.id == id);
-    mounts::all_luna().ok()?.into_iter().map(|m| m.dir).find(is_volume)
+    mounts::all_members().ok()?.into_iter().map(|m| m.dir).find(is_volume)
 }
 
 fn progress_bar() -> indicatif::ProgressBar {

@@ -10,6 +10,8 @@
 use crate::runtime_dir;
 use crate::{earlier_sockets, guard::Guard, journald, log, mounts, on_evict, systemd};
 use anyhow::{Context, Result, bail, ensure};
+use luna_node::mount::{standalone, writable::require_writable};
+use luna_node::{MountOptions, NodeError};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::{
     fs::OpenOptions,
@@ -62,7 +64,11 @@ const IGNORED: [&str; 33] = [
 ];
 
 const MOUNT_HELP: &str = "Mount options:
-  ro                 Mount read-only
+  ro                 Mount read-only, as a member of the cluster. If the LUN is read-only, this
+                     falls back to standalone
+  standalone         Mount read-only without ever writing to the LUN or joining the cluster, for
+                     example to restore an image from an array snapshot. No host may be using the
+                     LUN. Specify all other LUNs of the snapshot with lun=
   discard, nodiscard Whether to discard freed blocks on the LUN (default: only if 'luna certify'
                      recommended it before 'luna mkfs')
   sync               Do not buffer appended data (default: it may stay in memory for a second,
@@ -100,6 +106,7 @@ The last two are stored as volume settings (see 'luna tune --help'). Loop device
 Examples:
   luna mount LABEL=vms /srv/vms
   mount -t luna -o discard /dev/mapper/mpatha /srv/vms
+  luna mount /dev/mapper/snapshot /mnt/restore -o standalone
 
 To mount the volume at boot, add a line like this to /etc/fstab:
   LABEL=vms  /srv/vms  luna  discard,_netdev,x-systemd.mount-timeout=10min  0  0";
@@ -137,6 +144,8 @@ pub struct MountArgs {
 pub struct Settings {
     /// `ro`.
     pub read_only: bool,
+    /// `standalone`: never write to the LUN, and join no cluster.
+    pub standalone: bool,
     /// `discard`, `nodiscard`: whether to discard freed blocks on the LUN.
     pub discard: Option<bool>,
     /// `sync`: appended data is not buffered.
@@ -193,6 +202,7 @@ pub fn settings(options: &[String]) -> Result<Settings> {
             Some((key, _)) if key.starts_with("x-") || ["comment", "user", "helper", "uhelper"].contains(&key) => {}
             None => match word {
                 "ro" => s.read_only = true,
+                "standalone" => s.standalone = true,
                 "discard" => s.discard = Some(true),
                 "nodiscard" => s.discard = Some(false),
                 "sync" => s.sync = true,
@@ -274,7 +284,9 @@ pub fn run(mut args: MountArgs) -> Result<()> {
         (false, true) => run_in_foreground(&args, &settings),
         (false, false) => {
             let started = start_daemon(&args, &settings);
-            super::doctor::print_hints(&args.lun);
+            if !settings.standalone {
+                super::doctor::print_hints(&args.lun);
+            }
             started
         }
     }
@@ -393,14 +405,48 @@ fn run_in_foreground(args: &MountArgs, settings: &Settings) -> Result<()> {
     ended
 }
 
-/// A mounted volume, how commands of an earlier version find its control socket, and its guard process.
-type Mounted = (luna_node::MountedHost, Option<earlier_sockets::Link>, Option<Guard>);
+/// A mounted volume and its guard process.
+struct Mounted {
+    kind: MountKind,
+    guard: Option<Guard>,
+}
+
+enum MountKind {
+    /// With the link by which commands of an earlier version find the control socket.
+    Member(luna_node::MountedHost, Option<earlier_sockets::Link>),
+    Standalone(standalone::StandaloneMount),
+}
+
+/// Why `-o ro` falls back to a standalone mount after this error. `None`: it does not.
+fn fallback_cause(error: &NodeError) -> Option<&'static str> {
+    match error {
+        NodeError::ReadOnly { .. } => Some("the LUN is read-only"),
+        _ => None,
+    }
+}
 
 /// Mounts the volume in this process. `report` gets the reason while mounting takes long.
 fn mount(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Result<Mounted> {
-    crate::oom::protect();
+    let options = mount_options(args, settings, report)?;
+    if !settings.standalone {
+        let joined = mount_as_member(args, settings, options.clone());
+        let error = joined.as_ref().err().filter(|_| settings.read_only);
+        let Some(cause) = error.and_then(|error| fallback_cause(error.downcast_ref()?)) else { return joined };
+        report(&format!("{cause}, so this is a standalone mount: it joins no cluster and never writes"));
+    }
+    let mounted = standalone::mount(&options).with_context(|| cannot_mount(args))?;
+    let guard = crate::guard::start(&args.dir, &options.lun);
+    systemd::mark_as_network(&args.dir);
+    Ok(Mounted { kind: MountKind::Standalone(mounted), guard })
+}
+
+fn cannot_mount(args: &MountArgs) -> String {
+    format!("cannot mount {} on {}", args.lun, args.dir.display())
+}
+
+fn mount_options(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Result<MountOptions> {
     let lun = args.lun.parse()?;
-    let mut options = luna_node::MountOptions::new(lun, args.dir.clone());
+    let mut options = MountOptions::new(lun, args.dir.clone());
     options.commit = env!("LUNA_COMMIT");
     if let Some(name) = &settings.name {
         options.name.clone_from(name);
@@ -422,11 +468,24 @@ fn mount(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Result<Moun
     options.fence_watchdog = settings.fence_watchdog;
     options.fence_qmp.clone_from(&settings.fence_qmp);
     options.more_luns = settings.more_luns.iter().map(|lun| Ok(crate::find::lun(lun)?.parse()?)).collect::<Result<_>>()?;
+    Ok(options)
+}
+
+fn mount_as_member(args: &MountArgs, settings: &Settings, options: MountOptions) -> Result<Mounted> {
+    // This comes first, because the original of a read-only snapshot may be mounted here with the same ports.
+    require_writable(&options.lun, options.report).with_context(|| cannot_mount(args))?;
+    crate::oom::protect();
     let metrics = settings.metrics.map(super::serve_metrics::listen).transpose()?;
     // The stderr of a background daemon is already its log.
     let log = settings.log.as_deref().filter(|_| !args.daemon);
     let runner = settings.on_evict.as_deref().map(|program| on_evict::Runner::start(program, &args.dir, log)).transpose()?;
-    let host = luna_node::mount(options).with_context(|| format!("cannot mount {} on {}", args.lun, args.dir.display()))?;
+    let host = match luna_node::mount(options) {
+        Ok(host) => host,
+        Err(error) => {
+            runner.into_iter().for_each(on_evict::Runner::dismiss);
+            return Err(error).context(cannot_mount(args));
+        }
+    };
     let guard = crate::guard::start(&args.dir, host.lun());
     if let Some(runner) = runner {
         runner.arm(&host);
@@ -435,15 +494,22 @@ fn mount(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Result<Moun
         tracing::warn!(%error, "cannot serve metrics");
     }
     systemd::mark_as_network(&args.dir);
-    Ok((host, earlier_sockets::Link::new(&args.dir), guard))
+    Ok(Mounted { kind: MountKind::Member(host, earlier_sockets::Link::new(&args.dir)), guard })
 }
 
 /// Serves the mount until it is unmounted: by umount(8), `luna umount` or a signal.
-fn wait_for_unmount(args: &MountArgs, (host, _link, guard): Mounted) -> Result<()> {
+fn wait_for_unmount(args: &MountArgs, Mounted { kind, guard }: Mounted) -> Result<()> {
     let mut signals = signal_hook::iterator::Signals::new([libc::SIGTERM, libc::SIGINT, libc::SIGHUP])?;
-    let file_system = host.file_system();
+    let file_system = match &kind {
+        MountKind::Member(host, _) => host.file_system(),
+        MountKind::Standalone(mounted) => mounted.file_system(),
+    };
     std::thread::Builder::new().name("signals".into()).spawn(move || signals.forever().for_each(|_| file_system.end()))?;
-    host.wait().with_context(|| format!("unmounting {}", args.dir.display()))?;
+    let ended = match kind {
+        MountKind::Member(host, _link) => host.wait(),
+        MountKind::Standalone(mounted) => mounted.wait(),
+    };
+    ended.with_context(|| format!("unmounting {}", args.dir.display()))?;
     guard.into_iter().for_each(Guard::dismiss);
     Ok(())
 }

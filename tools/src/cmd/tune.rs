@@ -137,7 +137,8 @@ fn show(status: &Status, is_json: bool) {
         }
     }
     let possible = status.members.iter().filter_map(|m| m.level).min().unwrap_or(1);
-    println!("level={} (all hosts support level {possible})", status.setting("level").max(1));
+    let support = if status.standalone.is_some() { String::new() } else { format!(" (all hosts support level {possible})") };
+    println!("level={}{support}", status.setting("level").max(1));
     println!("label={}", status.volume.label);
 }
 

@@ -68,6 +68,9 @@ pub fn run(args: &UmountArgs) -> Result<u8> {
     let shown = args.dir.display();
     let Some(mount) = mounts::at(&args.dir)? else { bail!("{shown} is not mounted") };
     ensure!(mount.is_luna(), "{shown} is not a Luna mount but {}; use umount", mount.kind);
+    if mount.is_standalone() {
+        return unmount_standalone(args, &mount).map(|()| 0);
+    }
     let is_member = args.force && control::status(&mount.dir).is_ok_and(|status| status.state == "member");
     if !args.force {
         ensure_written(&mount.dir)?;
@@ -124,6 +127,29 @@ pub fn run(args: &UmountArgs) -> Result<u8> {
         _ => {}
     }
     Ok(farewell.map_or(0, |farewell| judge(&farewell.result(), &mount)))
+}
+
+/// A standalone mount has nothing to write and no cluster to leave.
+fn unmount_standalone(args: &UmountArgs, mount: &mounts::Mount) -> Result<()> {
+    let shown = args.dir.display();
+    let daemon = control::daemon(&mount.dir);
+    let mut flags = UnmountFlags::NOFOLLOW;
+    flags.set(UnmountFlags::DETACH, args.lazy);
+    // A forced unmount aborts the connection even if the mount then turns out to be in use.
+    flags.set(UnmountFlags::FORCE, args.lazy && args.force);
+    match unmount(&mount.dir, flags) {
+        Ok(()) => {}
+        Err(Errno::BUSY) => bail!("{shown} is in use; find the processes with 'fuser -vm {}', or detach it with --lazy", path(&mount.dir)),
+        Err(Errno::PERM) => return unprivileged(&mount.dir),
+        Err(e) => return Err(e).with_context(|| format!("cannot unmount {shown}")),
+    }
+    // The next command of a script may remove the device, which the daemon keeps open.
+    if let Some(daemon) = daemon
+        && !daemon.wait(LAZY_LEAVE_TIMEOUT)?
+    {
+        eprintln!("luna: {shown} is unmounted; its LUN stays open until the last user exits (daemon process {})", daemon.pid());
+    }
+    Ok(())
 }
 
 /// The exit status when the daemon has exited.

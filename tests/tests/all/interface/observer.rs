@@ -14,7 +14,7 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Detaches all Luna mounts that are not below the directory `$1`, then runs the other arguments as a command.
 const HIDE_OTHER_MOUNTS: &str = r#"
-findmnt --raw --noheadings --types fuse.luna --output TARGET | tac | while read -r escaped; do
+findmnt --raw --noheadings --types fuse.luna,fuse.luna.standalone --output TARGET | tac | while read -r escaped; do
     printf -v target %b "$escaped"
     [[ $target == "$1"/* ]] || umount --internal-only --no-canonicalize --no-mtab --lazy "$target"
 done

@@ -3,6 +3,7 @@
 use super::list::Part;
 use super::observer::{Observer, small_cluster};
 use super::samples;
+use luna_control::status::{Standalone, Status};
 use luna_tests::{Result, io};
 use serde_json::json;
 use std::os::unix::fs::FileExt;
@@ -53,7 +54,9 @@ fn observe_status(observer: &mut Observer) -> Result {
     status["counters"].as_object_mut().into_iter().for_each(|counters| counters.clear());
     status["problems"].as_array_mut().into_iter().for_each(Vec::clear);
     let after_failures = json!({ "reason": sample["reason"], "members": [sample["members"][1]] });
-    observer.record_keys("status DIR", &[status, after_failures]);
+    let standalone = Standalone { replayed_hosts: vec![String::new()], replayed_blocks: 0 };
+    let standalone = json!(Status { standalone: Some(standalone), ..Status::default() });
+    observer.record_keys("status DIR", &[status, after_failures, json!({ "standalone": standalone["standalone"] })]);
 
     let mut status = observer.json("luna status LUN")?;
     status["problems"].as_array_mut().into_iter().for_each(Vec::clear);

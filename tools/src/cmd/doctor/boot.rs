@@ -68,6 +68,10 @@ pub(super) fn fstab(scene: &Scene) -> Vec<Finding> {
                 "add the option _netdev, then run: systemctl daemon-reload",
             );
         }
+        // It waits for no failed host, and no VM depends on it.
+        if line.has("standalone") {
+            continue;
+        }
         if !line.has("x-systemd.mount-timeout") {
             warn(
                 "its line in /etc/fstab lacks x-systemd.mount-timeout",

@@ -74,7 +74,7 @@ pub(super) fn storage(scene: &Scene) -> Vec<Finding> {
     let is_on_luna = |s: &Storage| {
         // Of two mounts on one directory, `max_by_key` returns the later one, which is the visible one.
         let above = table.iter().filter(|mount| Path::new(&s.path).starts_with(&mount.dir));
-        above.max_by_key(|mount| mount.dir.as_os_str().len()).is_some_and(mounts::Mount::is_luna)
+        above.max_by_key(|mount| mount.dir.as_os_str().len()).is_some_and(|mount| mount.is_luna() && !mount.is_standalone())
     };
     // Checking a LUN is the step before its first mount, so a missing mount is no fault then.
     let state = if scene.is_lun_given { State::Warn } else { State::Bad };

@@ -71,6 +71,7 @@ pub fn run(args: &StatusArgs) -> Result<()> {
         return all_as_json(&all);
     }
     if args.metrics && !all.is_empty() {
+        let all = mounts::all_members()?;
         let mut replies: Vec<_> = all.iter().map(|mount| control::status(&mount.dir)).collect();
         crate::metrics::drop_shared_labels(replies.iter_mut().flatten().map(|reply| &mut reply.fields).collect());
         let (texts, errors): (Vec<_>, Vec<_>) =
@@ -134,6 +135,8 @@ fn show(args: &StatusArgs, target: &Path) -> Result<()> {
     let status = if mounts::at(target)?.is_some_and(|m| m.is_luna()) || target.is_dir() {
         let mount = mounts::luna_at(target).map_err(|e| anyhow!("{e}; or specify the LUN"))?;
         name = mount.dir.display().to_string();
+        // They would have the same labels as those of the original volume.
+        ensure!(!args.metrics || !mount.is_standalone(), "{name} is a standalone mount, which has no metrics");
         let reply = control::status(&mount.dir);
         if args.metrics {
             print!("{}", metrics_of(&mount.dir, reply)?);
@@ -228,7 +231,11 @@ fn heading(r: &Status, health: Health, problems: &[Problem]) -> String {
     let hosts = r.members.iter().filter(|m| m.state == "member").count();
     let name = if r.volume.label.is_empty() { &r.volume.lun } else { &r.volume.label };
     let space = r.space.as_ref().map_or(String::new(), |s| format!(", {} of {} free", human(s.free_bytes), human(s.total_bytes)));
-    let hosts = if r.slot.is_none() { r.state.clone() } else { format!("{hosts} host{}{space}", if hosts == 1 { "" } else { "s" }) };
+    let hosts = match r.slot {
+        _ if r.standalone.is_some() => "standalone mount (read-only, not in a cluster)".into(),
+        None => r.state.clone(),
+        Some(_) => format!("{hosts} host{}{space}", if hosts == 1 { "" } else { "s" }),
+    };
     let mut t = format!("{health}: {name}, {hosts}\n");
     for p in problems {
         let kind = if p.health == Health::Ok { "note" } else { "why" };
@@ -299,6 +306,10 @@ fn table(r: &Status) -> String {
     let label = if r.volume.label.is_empty() { "(no label)" } else { &r.volume.label };
     row("volume", format!("{label} {} on {}", with_dashes(&r.volume.id), r.volume.lun));
     row("state", r.state.clone());
+    if let Some(s) = r.standalone.as_ref().filter(|s| !s.replayed_hosts.is_empty()) {
+        let bytes = human(s.replayed_blocks.saturating_mul(luna_format::BLOCK_U64));
+        row("journals", format!("replayed in memory ({bytes}) for {}", s.replayed_hosts.join(", ")));
+    }
     let leader = r.members.iter().find(|m| Some(m.slot) == r.leader).map_or("none".into(), |m| m.name.clone());
     if r.epoch > 0 {
         row("epoch", format!("{}, coordinator {leader}", r.epoch));

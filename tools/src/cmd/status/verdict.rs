@@ -136,6 +136,9 @@ pub fn judge(r: &Status, target: &str) -> (Health, Vec<Problem>) {
 
 /// All problems except network problems, for which `luna doctor` has its own check.
 pub fn without_links(r: &Status, target: &str) -> Vec<Problem> {
+    if r.standalone.is_some() {
+        return standalone(r, target);
+    }
     let checks = [
         stopped,
         paused,
@@ -153,6 +156,22 @@ pub fn without_links(r: &Status, target: &str) -> Vec<Problem> {
         lost_hosts,
     ];
     checks.iter().flat_map(|check| check(r, target)).collect()
+}
+
+/// A standalone mount has no cluster, needs no free space, and cannot repair its volume.
+fn standalone(r: &Status, target: &str) -> Vec<Problem> {
+    let mut all = Vec::new();
+    if !r.reason.is_empty() {
+        let why = format!("this host has stopped using the volume: {}", r.reason);
+        let action = format!("run: luna umount {}; then mount a snapshot that nothing writes to", word(target));
+        all.extend(problem(Kind::Stopped, Health::Stopped, why, action));
+    }
+    if r.damage {
+        let why = "this host found damaged metadata, or an earlier mount did; some files may be unreadable".to_owned();
+        let action = "use another snapshot, or make a writable copy of the LUN and repair it with 'luna fsck -y'".to_owned();
+        all.extend(problem(Kind::Damage, Health::Degraded, why, action));
+    }
+    all
 }
 
 fn problem(kind: Kind, health: Health, why: String, action: String) -> Vec<Problem> {
