@@ -38,8 +38,12 @@ impl Golden {
 
     /// Mounts the volume and compares its content with the list.
     fn holds(&self, below: &str) -> Result {
+        self.holds_with("rw", below)
+    }
+
+    fn holds_with(&self, options: &str, below: &str) -> Result {
         let mnt = self.dir.join("mnt").display().to_string();
-        self.luna("mount", &["LUN", &mnt, "--name", "later"])?.ok("luna mount")?;
+        self.luna("mount", &["LUN", &mnt, "--name", "later", "-o", options])?.ok("luna mount")?;
         let look = "find . -printf '%y %m %p %l\\n' | sort && find . -type f -print0 | sort -z | xargs -0 -r cksum";
         let found = run("sh", &["-c", &format!("cd '{mnt}/{below}' && export LC_ALL=C.UTF-8 && {look}")]);
         let sorted = |text: &str| {
@@ -52,7 +56,8 @@ impl Golden {
         self.luna("umount", &[&mnt])?.ok("luna umount")?;
         ensure!(sorted(&found?.out) == sorted(&self.list), "the content of {} has changed", self.dir.display());
         if let Err(e) = written {
-            ensure!(e.raw_os_error() == Some(28), "writing to it: {e}");
+            let expected = if options == "standalone" { Errno::ROFS } else { Errno::NOSPC };
+            ensure!(Errno::from_io_error(&e) == Some(expected), "writing to it: {e}");
         }
         Ok(())
     }
@@ -85,6 +90,7 @@ fn volumes_of_every_released_format() -> Result {
         if !is_dirty {
             mounted.is_clean().with_context(what)?;
         }
+        mounted.holds_with("standalone", below).with_context(what)?;
         mounted.holds(below).with_context(what)?;
         mounted.is_clean().with_context(what)?;
         let repaired = Golden::unpack(image, "repaired")?;

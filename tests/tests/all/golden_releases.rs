@@ -1,6 +1,7 @@
 //! Volumes that earlier releases wrote, with two LUNs, snapshots, clones, a quota and an I/O limit, open with all their content and remain
 //! usable. `tests/golden/releases/make.sh` created them, and recorded a manifest of each with the binary that wrote it.
 
+use crate::standalone::kit::MountPoint;
 use anyhow::{Context, anyhow, ensure};
 use luna_format::cluster::FEATURE_LEVEL;
 use luna_tests::{Cluster, Result, Setup, copied_machine::tree, luna_bin, run, tool, wait_until};
@@ -261,6 +262,25 @@ fn dirty_volumes_are_recovered_by_a_mount() -> Result {
 #[test]
 fn dirty_volumes_are_recovered_by_fsck() -> Result {
     check_all_releases("dirty", FirstUse::Repair)
+}
+
+#[test]
+fn volumes_mount_standalone_with_all_their_content() -> Result {
+    for (release, state) in releases()?.iter().flat_map(|release| [(release, "clean"), (release, "dirty")]) {
+        let manifest = read_manifest(release, state)?;
+        let luns = UnpackedLuns::new(release, state)?;
+        let before = tool("cksum", &luns.paths)?;
+        let mount = MountPoint::new(Path::new(&luns.paths[0]).parent().context("no directory")?)?;
+        mount.mount(&luns.paths[0], &format!("standalone,lun={}", luns.paths[1]))?;
+        let found: Value = serde_json::from_str(&tool("python3", &[&releases_dir().join("describe.py"), &mount.dir])?)?;
+        ensure_contains(&manifest["files"], &found["files"], &format!("the {state} volume of {release}: files"))?;
+        let quota = luna_json(&["quota", &mount.dir.join("tenant").display().to_string()])?;
+        let quota = serde_json::from_str(&quota.to_string().replace(&format!("{}/", mount.dir.display()), "/"))?;
+        ensure_contains(&manifest["commands"]["quota"], &quota, &format!("the {state} volume of {release}: quota"))?;
+        mount.umount()?;
+        ensure!(tool("cksum", &luns.paths)? == before, "the {state} volume of {release} has changed");
+    }
+    Ok(())
 }
 
 /// All `COMPAT_*` constants of the superblock. They are read from the source, so that a new one cannot be overlooked.

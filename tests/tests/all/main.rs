@@ -61,6 +61,7 @@ mod slow_lun;
 mod soak;
 mod sparse;
 mod sqlite;
+mod standalone;
 mod supply;
 mod systemd;
 mod targets;
