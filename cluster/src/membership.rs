@@ -133,7 +133,7 @@ impl Membership {
                 let is_next = d.nonce == version + 1 && self.record.settings.level >= MAP_LEVEL;
                 is_next && self.dead().is_empty() && last_evict <= d.incarnation
             }
-            DECIDE_SETTING => self.record.settings.clone().set(&untext(&d.name), d.nonce),
+            DECIDE_SETTING => self.record.allows_setting(&untext(&d.name), d.nonce),
             _ => true,
         }
     }
@@ -144,7 +144,7 @@ impl Membership {
         let members = self.member_bits();
         (r.index, r.prev, r.decision) = (r.index + 1, self.chain, *d);
         if d.kind == DECIDE_SETTING {
-            r.settings.store(&untext(&d.name), d.nonce);
+            r.store_setting(&untext(&d.name), d.nonce);
         } else if self.fits(layout, d) {
             let index = r.index;
             match d.kind {

@@ -20,7 +20,7 @@ pub const NOT_ATTACHED: &str = "this file is not attached on this host";
 
 const KNOWN: &str = "status, locks, contested, disks, manager, grow, await-leave, confirm-dead SLOT, freeze MS, set KEY VALUE, label NAME, \
 forget HOST, trim GROUP SEGMENT, attach INODE PATH, attach-direct INODE PATH, attach-with OPTIONS INODE PATH, detach INODE, \
-image-users INODE, volume COMMAND";
+image-users INODE, retained, undelete INODE GENERATION [PATH], purge INODE GENERATION, volume COMMAND";
 
 /// A request to the daemon. Instead of the reply that is named here, each can get a [`Failure`](crate::reply::Failure).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,6 +90,24 @@ pub enum Command {
         ino: u64,
         /// This host drops its idle attachment too.
         detach_here: bool,
+    },
+    /// Lists the deleted images that can be restored. Reply: [`Retained`](crate::retained::Retained).
+    Retained,
+    /// Restores a retained image. Reply: [`Handled`](crate::retained::Handled).
+    Undelete {
+        /// Its inode number.
+        ino: u64,
+        /// Its generation.
+        generation: u64,
+        /// A new path below the mount point. It is sent in hexadecimal digits, because it may hold any bytes.
+        to: Option<Vec<u8>>,
+    },
+    /// Frees a retained image. Reply: [`Handled`](crate::retained::Handled).
+    Purge {
+        /// Its inode number.
+        ino: u64,
+        /// Its generation.
+        generation: u64,
     },
     /// Shows or changes the LUNs of the volume.
     Volume(LunCommand),
@@ -204,6 +222,12 @@ impl fmt::Display for Command {
             Self::Detach(ino) => write!(f, "detach {ino}"),
             Self::DetachAll => f.write_str("detach all"),
             Self::ImageUsers { ino, detach_here } => write!(f, "image-users {ino}{}", if *detach_here { DETACH_HERE } else { "" }),
+            Self::Retained => f.write_str("retained"),
+            Self::Undelete { ino, generation, to } => {
+                write!(f, "undelete {ino} {generation} ")?;
+                to.iter().flatten().try_for_each(|byte| write!(f, "{byte:02x}"))
+            }
+            Self::Purge { ino, generation } => write!(f, "purge {ino} {generation}"),
             Self::Volume(command) => write!(f, "volume {command}"),
         }
     }
@@ -254,9 +278,29 @@ impl FromStr for Command {
                 let ino = ino.parse().map_err(|_| format!("'{ino}' is not an inode number"))?;
                 Self::ImageUsers { ino, detach_here: words.ends_with(DETACH_HERE) }
             }
+            ("retained", None) => Self::Retained,
+            (name @ ("undelete" | "purge"), Some(words)) => {
+                parse_retained(name, words).ok_or_else(|| format!("invalid request '{line}'"))?
+            }
             ("volume", Some(words)) => Self::Volume(words.parse()?),
             _ => return Err(format!("{UNKNOWN} '{line}'; the commands are {KNOWN}")),
         })
+    }
+}
+
+/// Parses what follows `undelete` or `purge`.
+fn parse_retained(name: &str, words: &str) -> Option<Command> {
+    let mut words = words.splitn(3, ' ');
+    let ino = words.next()?.parse().ok()?;
+    let generation = words.next()?.parse().ok()?;
+    match (name, words.next()) {
+        ("purge", None) => Some(Command::Purge { ino, generation }),
+        ("undelete", None) => Some(Command::Undelete { ino, generation, to: None }),
+        ("undelete", Some(hex)) => {
+            let bytes = (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok());
+            Some(Command::Undelete { ino, generation, to: Some(bytes.collect::<Option<_>>()?) })
+        }
+        _ => None,
     }
 }
 
@@ -341,6 +385,10 @@ mod tests {
             (Command::DetachAll, "detach all"),
             (Command::ImageUsers { ino: 7, detach_here: false }, "image-users 7"),
             (Command::ImageUsers { ino: 7, detach_here: true }, "image-users 7 detach-here"),
+            (Command::Retained, "retained"),
+            (Command::Undelete { ino: 7, generation: 2, to: None }, "undelete 7 2 "),
+            (Command::Undelete { ino: 7, generation: 2, to: Some(b"a/\n\xff".to_vec()) }, "undelete 7 2 612f0aff"),
+            (Command::Purge { ino: 7, generation: 2 }, "purge 7 2"),
             (Command::Volume(LunCommand::Status), "volume status"),
             (Command::Volume(LunCommand::Find("/dev/a".into())), "volume find\t/dev/a"),
             (add(false, false), "volume add\t-\t/dev/a b\tnbd://c"),
@@ -371,6 +419,7 @@ mod tests {
             ("attach a.raw", "attach needs an inode number and a path"),
             ("attach-with direct", "attach needs an inode number and a path"),
             ("attach-with direct,future 7 a.raw", "unknown command 'attach-with future'"),
+            ("undelete 7 2 6", "invalid request"),
             ("detach a.raw", NOT_ATTACHED),
             ("volume add\t-", "the commands are: status; "),
         ] {

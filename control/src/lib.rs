@@ -7,7 +7,7 @@
 //! | [`command`] | the commands, and their text |
 //! | [`client`] | [`ask`], and the [`Reply`] that it returns |
 //! | [`reply`] | how the daemon writes a reply, and the small replies |
-//! | [`status`], [`counters`], [`disks`], [`locks`], [`volume`] | the larger replies |
+//! | [`status`], [`counters`], [`disks`], [`locks`], [`retained`], [`volume`] | the larger replies |
 //!
 //! The commands that other users than root can give are extended attributes: see `luna_format::attribute`.
 //!
@@ -21,6 +21,7 @@ pub mod counters;
 pub mod disks;
 pub mod locks;
 pub mod reply;
+pub mod retained;
 pub mod status;
 pub mod volume;
 

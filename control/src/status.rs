@@ -233,8 +233,10 @@ pub struct Fencing {
 pub struct Space {
     /// Its size.
     pub total_bytes: u64,
-    /// What is free.
+    /// What is free, including `retained_bytes`.
     pub free_bytes: u64,
+    /// What deleted images occupy until their space is needed.
+    pub retained_bytes: u64,
 }
 
 /// The journal of one host.

@@ -177,6 +177,16 @@ pub const TELLS_GROWTH: u16 = 1;
 /// Event: the volume has got the label `name`.
 pub const EVENT_LABEL: u16 = 16;
 
+/// Event: the host has deleted a disk image. `name` is the end of its path. `nonce` is its size in bytes, and has the
+/// [`Cause`](crate::retained::Cause) from bit [`IMAGE_CAUSE_SHIFT`] on.
+pub const EVENT_IMAGE_DELETED: u16 = 21;
+/// See [`EVENT_IMAGE_DELETED`].
+pub const IMAGE_CAUSE_SHIFT: u32 = 61;
+/// Event: the host has deleted `nonce` further images, which have no event of their own.
+pub const EVENT_IMAGES_DELETED: u16 = 22;
+/// Event: a retained image was freed before it expired, because its space was needed. `name` is the end of its path.
+pub const EVENT_RETAINED_FREED: u16 = 23;
+
 /// What a record decides: the value that Disk Paxos chooses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
@@ -309,15 +319,40 @@ pub struct Record {
     pub settings: Settings,
     /// 3872: the map that is valid after this record.
     pub map: MapState,
+    /// 3912: the setting [`RETENTION_KEY`]: how long deleted images are retained; 0 = not at all.
+    pub retention_seconds: u64,
 }
 const _: () = assert!(HEADER_BYTES + size_of::<Record>() <= BLOCK_BYTES);
 const _: () = assert!(std::mem::offset_of!(Record, settings) == 3848 - 64);
+const _: () = assert!(std::mem::offset_of!(Record, retention_seconds) == 3912 - 64);
 const _: () = assert!(std::mem::offset_of!(Record, slots) == 264 - 64);
 
 impl Record {
     /// The state before record 1: all slots are free.
     pub fn genesis() -> Self {
         Self::new_zeroed()
+    }
+
+    /// Like [`Settings::get`], including the setting that is stored outside of [`Settings`].
+    pub fn setting(&self, key: &str) -> Option<u32> {
+        if key == RETENTION_KEY { u32::try_from(self.retention_seconds).ok() } else { self.settings.get(key) }
+    }
+
+    /// Whether a host may propose this setting.
+    pub fn allows_setting(&self, key: &str, value: u64) -> bool {
+        if key == RETENTION_KEY {
+            return self.settings.level >= RETENTION_LEVEL && value <= u64::from(MAX_RETENTION_SECONDS);
+        }
+        self.settings.clone().set(key, value)
+    }
+
+    /// Applies a SETTING record. Below [`RETENTION_LEVEL`], hosts of earlier releases must compute the same record, and they do not know
+    /// [`RETENTION_KEY`].
+    pub fn store_setting(&mut self, key: &str, value: u64) {
+        if key == RETENTION_KEY && self.settings.level >= RETENTION_LEVEL {
+            self.retention_seconds = value;
+        }
+        self.settings.store(key, value);
     }
 }
 
@@ -361,7 +396,14 @@ pub struct Settings {
 /// | 2 | snapshots and clones: the fields `birth` to `dropped_last` of an inode, birth numbers in extents and tree nodes, `Kind::Dropped` |
 /// | 3 | quotas: the fields `quota` and `inherited` of an inode, `Kind::Quota`, `Kind::Grant` |
 /// | 4 | volumes over several LUNs: `map::Map`, the decision MAP, `Record::map` |
-pub const FEATURE_LEVEL: u32 = 4;
+/// | 5 | undelete: `FLAG_RETAINED` with its entries and notes, `Record::retention_seconds` |
+pub const FEATURE_LEVEL: u32 = 5;
+/// Level from which on a volume may retain deleted images.
+pub const RETENTION_LEVEL: u32 = 5;
+/// The name of the setting that is stored in [`Record::retention_seconds`].
+pub const RETENTION_KEY: &str = "undelete";
+/// Its highest value: 365 days.
+pub const MAX_RETENTION_SECONDS: u32 = 365 * 86_400;
 /// Level from which on a volume may have a map.
 pub const MAP_LEVEL: u32 = 4;
 

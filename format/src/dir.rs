@@ -63,6 +63,19 @@ pub fn orphan_entry_name(ino: Ino) -> [u8; 16] {
     name
 }
 
+/// What precedes the inode number in the name of a retained image.
+const RETAINED_PREFIX: &[u8] = b"retained-";
+
+/// Name of a retained image in an orphan directory.
+pub fn retained_entry_name(ino: Ino) -> Vec<u8> {
+    [RETAINED_PREFIX, &orphan_entry_name(ino)].concat()
+}
+
+/// Whether this entry of an orphan directory is a retained image.
+pub fn is_retained_entry(name: &[u8]) -> bool {
+    name.starts_with(RETAINED_PREFIX)
+}
+
 /// One parsed entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Dirent<'a> {

@@ -6,6 +6,7 @@
 //! Invariant: `count` and `inline_len` fit the body. [`check`] verifies this, so readers of the body need no further
 //! checks.
 
+use crate::dir::{orphan_entry_name, retained_entry_name};
 use crate::{BLOCK_BYTES, Block, COUNT_MAX, CheckError, HEADER_BYTES};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
 
@@ -56,8 +57,11 @@ pub const FLAG_SWEEP: u32 = 16;
 pub const FLAG_QUOTA: u32 = 32;
 /// Inode flag of a snapshot or clone: [`Inode::inherited`] is right. Older versions of Luna did not count.
 pub const FLAG_COUNTED: u32 = 64;
+/// Inode flag, only with [`FLAG_ORPHAN`] and only of a regular file: a deleted image that is kept for `luna undelete` ([`crate::retained`]).
+pub const FLAG_RETAINED: u32 = 128;
 /// All flags that are defined.
-pub const FLAGS: u32 = FLAG_ORPHAN | FLAG_REAPING | FLAG_PREALLOCATED | FLAG_FROZEN | FLAG_SWEEP | FLAG_QUOTA | FLAG_COUNTED;
+pub const FLAGS: u32 =
+    FLAG_ORPHAN | FLAG_REAPING | FLAG_PREALLOCATED | FLAG_FROZEN | FLAG_SWEEP | FLAG_QUOTA | FLAG_COUNTED | FLAG_RETAINED;
 
 /// What the body of an inode holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -175,6 +179,11 @@ impl Inode {
     /// Whether it is known how many of its blocks other versions lend.
     pub fn has_known_inherited(&self) -> bool {
         self.family == 0 || self.flags & FLAG_COUNTED != 0
+    }
+
+    /// Its name in an orphan directory. `ino` is the number of this inode.
+    pub fn orphan_entry_name(&self, ino: crate::Ino) -> Vec<u8> {
+        if self.flags & FLAG_RETAINED != 0 { retained_entry_name(ino) } else { orphan_entry_name(ino).to_vec() }
     }
 
     /// The owner in the headers of its tree nodes. `ino` is the number of this inode.
@@ -303,7 +312,7 @@ mod tests {
 
     #[test]
     fn an_inode_without_versions_keeps_its_other_flags_and_fields() {
-        let flags = FLAG_ORPHAN | FLAG_REAPING | FLAG_PREALLOCATED | FLAG_QUOTA;
+        let flags = FLAG_ORPHAN | FLAG_REAPING | FLAG_PREALLOCATED | FLAG_QUOTA | FLAG_RETAINED;
         let plain = Inode { flags, size: 9, quota: 10, ..Inode::empty() };
         let snapshot = Inode {
             flags: FLAGS,

@@ -20,6 +20,7 @@ pub mod inode;
 pub mod journal;
 pub mod map;
 pub mod quota;
+pub mod retained;
 pub mod superblock;
 pub mod tree;
 pub mod xattr;

@@ -86,6 +86,9 @@ pub enum FsError {
     /// ENOSPC.
     #[error("no space left on the volume")]
     NoSpace,
+    /// ENOSPC for a caller that cannot wait. Others release their locks and try again (`volume::shortage`).
+    #[error("the space of a deleted image is still being freed; try again")]
+    SpaceComing,
     /// EFBIG.
     #[error("file too large")]
     TooBig,
@@ -184,7 +187,7 @@ impl FsError {
             Self::IsDir => libc::EISDIR,
             Self::OtherQuota => libc::EXDEV,
             Self::NotEmpty => libc::ENOTEMPTY,
-            Self::NoSpace => libc::ENOSPC,
+            Self::NoSpace | Self::SpaceComing => libc::ENOSPC,
             Self::TooBig => libc::EFBIG,
             Self::NameTooLong => libc::ENAMETOOLONG,
             Self::Invalid(_) => libc::EINVAL,

@@ -60,6 +60,8 @@ pub enum Command {
     Diff(cmd::diff::DiffArgs),
     /// Show the exclusive and shared space of images and snapshots
     Du(cmd::du::DuArgs),
+    /// List, restore or purge deleted disk images
+    Undelete(cmd::undelete::UndeleteArgs),
     /// Show or set the IOPS and throughput limits of an image (QoS)
     Limit(cmd::limit::LimitArgs),
     /// Show or set directory quotas

@@ -33,7 +33,18 @@ fn to_seconds(value: f64, unit: &str) -> Option<f64> {
         "s" | "sec" | "secs" | "second" | "seconds" => Some(value),
         "m" | "min" | "mins" | "minute" | "minutes" => Some(value * 60.0),
         "h" | "hr" | "hour" | "hours" => Some(value * 3600.0),
+        "d" | "day" | "days" => Some(value * 86_400.0),
         _ => None,
+    }
+}
+
+/// Formats seconds in the largest unit that leaves no fraction, so that [`parse`] reads the same time. One day is `24h`.
+pub fn in_whole_units(seconds: u64) -> String {
+    match seconds {
+        172_800.. if seconds.is_multiple_of(86_400) => format!("{}d", seconds / 86_400),
+        _ if seconds.is_multiple_of(3600) => format!("{}h", seconds / 3600),
+        _ if seconds.is_multiple_of(60) => format!("{}min", seconds / 60),
+        _ => format!("{seconds}s"),
     }
 }
 

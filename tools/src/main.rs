@@ -120,6 +120,7 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::Attach(a) => cmd::attach::run(&a),
         Command::Detach(a) => cmd::detach::run(&a),
         Command::Grow(a) => cmd::grow::run(&a),
+        Command::Undelete(a) => cmd::undelete::run(&a),
         Command::Trim(a) => cmd::trim::run(&a),
         Command::Volume(a) => cmd::volume::run(&a),
         Command::Tune(a) => cmd::tune::run(&a),

@@ -128,6 +128,7 @@ impl Collector for Reply {
         w.gauge("luna_lease_seconds", "Length of the lease", lease.map(|l| l.length_ms as f64 / 1000.0))?;
         w.gauge("luna_space_bytes", "Size of the volume", space.map(|s| s.total_bytes as f64))?;
         w.gauge("luna_space_free_bytes", "Free space on the volume", space.map(|s| s.free_bytes as f64))?;
+        w.gauge("luna_space_retained_bytes", "Part of the free space that deleted images occupy", space.map(|s| s.retained_bytes as f64))?;
         w.gauge("luna_journal_blocks", "Size of this host's journal in blocks", journal.map(|j| j.total_blocks as f64))?;
         w.gauge("luna_journal_used_blocks", "Blocks in use in this host's journal", journal.map(|j| j.used_blocks as f64))?;
         self.hosts(&mut w)?;

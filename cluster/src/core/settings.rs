@@ -12,11 +12,21 @@ fn event_record(event: &Event, me: (Slot, Incarnation)) -> Decision {
 }
 
 impl Core {
+    /// How long deleted images are retained; 0 if they are not.
+    pub fn retention_seconds(&self) -> u32 {
+        self.m.record.setting(RETENTION_KEY).unwrap_or(MAX_RETENTION_SECONDS)
+    }
+
+    /// Whether an event of this host is not in the log yet.
+    pub fn has_queued_events(&self) -> bool {
+        !self.events.is_empty()
+    }
+
     /// The setting that this host wants to change.
     pub(super) fn setting_decision(&mut self) -> Option<Decision> {
         if let (Some((key, value)), Some((s, i))) = (self.wanted_setting, self.me) {
             let d = Decision { name: text(key), nonce: u64::from(value), method: TELLS_GROWTH, ..Decision::new(DECIDE_SETTING, s, i, s) };
-            if self.m.record.settings.get(key) != Some(value) && self.m.fits(&self.cfg.layout, &d) {
+            if self.m.record.setting(key) != Some(value) && self.m.fits(&self.cfg.layout, &d) {
                 return Some(d);
             }
             self.wanted_setting = None;

@@ -12,9 +12,10 @@ use crate::error::{FsError, Step};
 use crate::metadata::change_time::stamp;
 use crate::metadata::extent::{self, Run, RunKind};
 use crate::metadata::inode;
+use crate::metadata::retained::MIN_IMAGE_BYTES;
 use crate::metadata::transaction::Tx;
 use crate::metadata::version::Version;
-use crate::volume::Wait;
+use crate::volume::{SPACE_PAUSE, Wait};
 use luna_format::inode::{BODY_BYTES, FLAG_PREALLOCATED, Layout, MAX_SIZE};
 use luna_format::{BLOCK_U64, Ino};
 use luna_lun::AlignedBuf;
@@ -53,7 +54,12 @@ impl FileIo {
         let bypass = &inode.bypass;
         (if mode & FALLOC_PUNCH_HOLE != 0 { &bypass.discards } else { &bypass.changes }).fetch_add(1, Ordering::Relaxed);
         let done = match mode & !FALLOC_KEEP_SIZE {
-            0 => self.with_ex(inode, wait, |access| self.preallocate(inode, access, offset, end, keep, wait)),
+            0 => loop {
+                match self.with_ex(inode, wait, |access| self.preallocate(inode, access, offset, end, keep, wait)) {
+                    Err(FsError::SpaceComing) => self.volume.sleep(SPACE_PAUSE),
+                    result => break result,
+                }
+            },
             FALLOC_PUNCH_HOLE if keep => self.change_with_ex(inode, wait, |access| {
                 let size = self.map_range(inode, access, 0, 1)?.size;
                 self.zero_range(inode, access, offset, end.min(size.next_multiple_of(BLOCK_U64).max(offset)), false, wait)
@@ -107,6 +113,9 @@ impl FileIo {
         self.free_all_ahead(inode, access)?;
         let found = self.find_holes(inode, access, (from, to))?;
         let inherited = if replaces_inherited { found.inherited } else { 0 };
+        if self.exceeds_quota_anyway(inode, access, found.blocks + inherited)? {
+            return Err(FsError::NoSpace);
+        }
         if !self.volume.has_room(found.blocks + inherited)? {
             return Err(self.volume.refuse());
         }
@@ -116,7 +125,7 @@ impl FileIo {
             inode.allocated_ahead.store(true, Ordering::Release);
             got = self.run_in_steps(inode, access, wait, from, |tx, at| extent::stage_all(tx, inode.ino, at, to));
         }
-        if matches!(&got, Err(e) if matches!(e, FsError::NoSpace) || e.is_lun_full()) {
+        if matches!(&got, Err(e) if matches!(e, FsError::NoSpace | FsError::SpaceComing) || e.is_lun_full()) {
             // a quota has less, another host was faster, or the LUN has no space for metadata
             if inherited > 0 {
                 self.free_all_staged(inode, access)?;
@@ -126,6 +135,16 @@ impl FileIo {
             }
         }
         got
+    }
+
+    /// Whether a large request would exceed its quota even after it has cost all retained images there. Small ones are not checked, because that
+    /// disturbs the other hosts.
+    fn exceeds_quota_anyway(&self, inode: &OpenInode, access: &InodeAccess, blocks: u64) -> Result<bool, FsError> {
+        if blocks < MIN_IMAGE_BYTES / BLOCK_U64 || !self.volume.may_have_retained() {
+            return Ok(false);
+        }
+        let quota = self.transact(inode, access, Wait::Yes, |tx| Ok(inode::get(tx, inode.ino)?.quota))?;
+        self.volume.exceeds_quota_anyway(quota.map_or(0, |(quota, _)| quota), blocks)
     }
 
     fn find_holes(&self, inode: &OpenInode, access: &InodeAccess, (from, to): (u64, u64)) -> Result<Holes, FsError> {

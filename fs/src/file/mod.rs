@@ -39,6 +39,7 @@ mod passthrough;
 mod payload;
 mod read;
 mod reserve;
+mod retain;
 mod seek;
 mod space;
 mod truncate;
@@ -85,6 +86,8 @@ mod space_tests;
 mod stuck_tests;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod undelete_tests;
 #[cfg(test)]
 mod versions_tests;
 #[cfg(test)]

@@ -18,7 +18,7 @@ use crate::metadata::transaction::{LockModes, Tx};
 use crate::metadata::{change_time, extent, inode, lock_names};
 use crate::volume::{Needs, RunResult, Wait, forget_groups};
 use luna_dlm::{Mode, ValueBlock};
-use luna_format::inode::{FLAG_PREALLOCATED, Inode, Layout, STAGED};
+use luna_format::inode::{FLAG_PREALLOCATED, FLAG_RETAINED, Inode, Layout, STAGED};
 use luna_format::{BLOCK_U64, Ino};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -55,7 +55,8 @@ pub(super) fn kill_privileges(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
 fn store_mtime(tx: &mut Tx<'_>, ino: Ino, pending: i64) -> Step<()> {
     let i = inode::get(tx, ino)?;
     let now = tx.now_ns;
-    if i.nlink > 0 && change_time::is_newer(pending, i.ctime_ns, now) {
+    // The retention period of a deleted image starts again with each write.
+    if (i.nlink > 0 || i.flags & FLAG_RETAINED != 0) && change_time::is_newer(pending, i.ctime_ns, now) {
         inode::update(tx, ino, |i| change_time::store_mtime(i, pending, now))?;
     }
     Ok(())

@@ -136,6 +136,12 @@ impl FileIo {
         if size > MAX_SIZE {
             return Err(FsError::TooBig);
         }
+        if size == 0 && !self.volume.retention_period().is_zero() {
+            if wait != Wait::Yes {
+                return Ok(None);
+            }
+            self.retain_content(inode, access)?;
+        }
         let old = self.map_range(inode, access, 0, 1)?;
         if size > old.size && !old.is_inline && !self.zero_gap(inode, access, old.size, size.div_ceil(BLOCK_U64), wait)? {
             return Ok(None);

@@ -90,6 +90,9 @@ pub struct MetadataCache {
     freed_dirty: BTreeMap<BlockNo, (Arc<Block>, Sequence, Sequence)>,
     /// Hosts with older versions may use the volume. So new versions of disks do not count how many of their blocks are inherited.
     pub(crate) ignores_inherited: bool,
+    /// The name of this host, if deleted images are retained.
+    pub(crate) retaining_host: Option<String>,
+    pub(crate) name_hints: super::name_hints::NameHints,
     /// The LUN may be thin: the first metadata of a group gets its space there before the group is used.
     pub(crate) provides_space: bool,
     /// The LUN has no space now: the present transaction must do without a new metadata segment, and without a group that was never used.

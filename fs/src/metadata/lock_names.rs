@@ -31,6 +31,8 @@ pub enum Class {
     Shape = 10,
     /// A block of a quota: its limits, or what a slot may still use. An allocation needs it last.
     Quota = 11,
+    /// Two locks per volume, for freeing retained images (`volume::shortage`). Not taken in lock order.
+    Retention = 12,
 }
 
 fn name(class: Class, n: u64) -> Name {
@@ -58,6 +60,16 @@ pub fn shape() -> Name {
 /// Lock of a block of a quota.
 pub fn quota(block: BlockNo) -> Name {
     name(Class::Quota, block)
+}
+
+/// Permission to free a retained image for its space.
+pub fn free_retained() -> Name {
+    name(Class::Retention, 0)
+}
+
+/// Held by a host while it frees more space in the background, after it has freed a retained clone.
+pub fn space_coming() -> Name {
+    name(Class::Retention, 1)
 }
 
 /// Permission to move directories.
@@ -88,7 +100,7 @@ pub fn posix(ino: Ino) -> Name {
 /// Returns class and number of a name; `None` if it is not a name of this file system.
 pub fn split(n: &Name) -> Option<(Class, u64)> {
     use Class::*;
-    let all = [Rename, Inode, Open, Group, Posix, Freeze, Space, Shape, Quota];
+    let all = [Rename, Inode, Open, Group, Posix, Freeze, Space, Shape, Quota, Retention];
     let class = all.into_iter().find(|c| *c as u8 == n.0[0])?;
     Some((class, u64::from_be_bytes(n.0[8..].try_into().ok()?)))
 }

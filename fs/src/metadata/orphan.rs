@@ -13,7 +13,6 @@ use crate::error::{FsError, Step, Stop};
 use crate::metadata::transaction::{Effect, Tx};
 use crate::metadata::{alloc, dir, extent, inode, lock_names, quota, version, xattr};
 use luna_dlm::Mode;
-use luna_format::dir::orphan_entry_name;
 use luna_format::inode::{FLAG_ORPHAN, FLAG_QUOTA, Inode, Layout, S_IFREG};
 use luna_format::{HEADER_BYTES, Ino, Slot};
 
@@ -25,7 +24,7 @@ pub(crate) fn mark_orphan(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
     let i = inode::get(tx, ino)?;
     let slot = tx.slot;
     let target = dir::Target { ino, generation: i.generation, kind: (i.mode >> 12) as u8 };
-    dir::insert(tx, tx.sb.orphan_dir(slot), &orphan_entry_name(ino), &target)?;
+    dir::insert(tx, tx.sb.orphan_dir(slot), &i.orphan_entry_name(ino), &target)?;
     inode::update(tx, ino, |i| (i.flags, i.orphan_slot) = (i.flags | FLAG_ORPHAN, u32::from(slot)))?;
     tx.effect(Effect::Orphan(ino));
     Ok(())
@@ -68,7 +67,7 @@ pub(crate) fn free(tx: &mut Tx<'_>, ino: Ino, i: &Inode) -> Step<()> {
     if i.orphan_slot >= tx.sb.slots {
         return Err(FsError::Damaged { ino, what: "orphan with an invalid slot" }.into());
     }
-    match dir::remove(tx, list, &orphan_entry_name(ino)) {
+    match dir::remove(tx, list, &i.orphan_entry_name(ino)) {
         Ok(_) => {}
         Err(Stop::Error(FsError::NotFound)) => {
             tracing::warn!(ino, slot = i.orphan_slot, "an orphan is missing in its orphan directory; freeing it anyway")

@@ -80,6 +80,15 @@ pub enum Effect {
     Orphan(Ino),
     /// The inode was freed.
     Freed(Ino),
+    /// A disk image lost its last name, or its content was retained before a truncation.
+    ImageDeleted {
+        /// Its path below the root of the volume.
+        path: Vec<u8>,
+        /// Its size.
+        bytes: u64,
+        /// How it was lost.
+        cause: luna_format::retained::Cause,
+    },
 }
 
 /// Locks that an operation holds, with their modes.
@@ -109,6 +118,8 @@ pub struct Tx<'a> {
     pub(crate) reveals_data: bool,
     /// The transaction wants space, so it fails if a quota is used up.
     pub(crate) obeys_quotas: bool,
+    /// An earlier run found no free blocks, and all groups were surveyed since. So [`Stop::Full`] means that the volume is full.
+    pub(crate) has_surveyed: bool,
     /// A quota that the transaction removes; 0: none.
     pub(crate) removed_quota: BlockNo,
     /// Locks that were requested but are not needed after all. The driver releases them.
@@ -143,6 +154,7 @@ impl<'a> Tx<'a> {
             effects: Vec::new(),
             reveals_data: false,
             obeys_quotas: false,
+            has_surveyed: false,
             removed_quota: 0,
             unneeded: Vec::new(),
             ahead: Vec::new(),

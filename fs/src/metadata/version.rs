@@ -320,6 +320,16 @@ pub fn freeze(tx: &mut Tx<'_>, ino: Ino, target: Ino) -> Step<()> {
     borrow(tx, ino, target)
 }
 
+/// The empty inode `target` takes the content of image `ino` and its place among the versions, and is writable. The image becomes empty. The
+/// caller prepares it as for [`freeze`].
+pub(crate) fn move_content(tx: &mut Tx<'_>, ino: Ino, target: Ino) -> Step<()> {
+    detach(tx, ino, target)?;
+    inode::update(tx, target, |i| i.flags &= !FLAG_FROZEN)?;
+    let empty = Content { body: Box::new([0; BODY_BYTES]), of: Inode { mtime_ns: tx.now_ns, ..Inode::empty() }, blocks: 0 };
+    empty.store(tx, ino)?;
+    inode::update(tx, ino, |i| i.inherited = 0)
+}
+
 /// Moves the content of disk `ino` into the empty inode `target`, which is frozen then.
 fn detach(tx: &mut Tx<'_>, ino: Ino, target: Ino) -> Step<()> {
     tx.need(lock_names::inode(ino), Mode::Ex)?;

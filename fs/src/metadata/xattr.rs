@@ -54,6 +54,11 @@ fn records<'t>(tx: &'t mut Tx<'_>, ino: Ino, i: &Inode) -> Step<&'t [u8]> {
 /// Returns the value of an attribute.
 pub fn get(tx: &mut Tx<'_>, ino: Ino, name: &[u8]) -> Step<Vec<u8>> {
     check_name(name)?;
+    get_unchecked(tx, ino, name)
+}
+
+/// Like [`get`], even for a name that applications may not use.
+pub(crate) fn get_unchecked(tx: &mut Tx<'_>, ino: Ino, name: &[u8]) -> Step<Vec<u8>> {
     let i = inode::get(tx, ino)?;
     let bytes = records(tx, ino, &i)?;
     let found = entries(i.xattr_block, bytes)?.into_iter().find(|(n, _)| *n == name);
@@ -65,7 +70,7 @@ pub fn list(tx: &mut Tx<'_>, ino: Ino) -> Step<Vec<u8>> {
     let i = inode::get(tx, ino)?;
     let bytes = records(tx, ino, &i)?;
     let mut out = Vec::new();
-    for (name, _) in entries(i.xattr_block, bytes)? {
+    for (name, _) in entries(i.xattr_block, bytes)?.into_iter().filter(|(name, _)| *name != luna_format::retained::NOTE) {
         out.extend_from_slice(name);
         out.push(0);
     }
@@ -75,6 +80,11 @@ pub fn list(tx: &mut Tx<'_>, ino: Ino) -> Step<Vec<u8>> {
 /// Sets an attribute. Fails with ENOSPC if the attributes of the inode no longer fit into one block.
 pub fn set(tx: &mut Tx<'_>, ino: Ino, name: &[u8], value: &[u8], flags: u32) -> Step<()> {
     check_name(name)?;
+    set_unchecked(tx, ino, name, value, flags)
+}
+
+/// Like [`set`], even for a name that applications may not use.
+pub(crate) fn set_unchecked(tx: &mut Tx<'_>, ino: Ino, name: &[u8], value: &[u8], flags: u32) -> Step<()> {
     if flags & !(CREATE | REPLACE) != 0 {
         return Err(FsError::Invalid("setxattr flags").into());
     }
@@ -97,6 +107,11 @@ pub fn set(tx: &mut Tx<'_>, ino: Ino, name: &[u8], value: &[u8], flags: u32) -> 
 /// Removes an attribute. The block is freed with the last attribute.
 pub fn remove(tx: &mut Tx<'_>, ino: Ino, name: &[u8]) -> Step<()> {
     check_name(name)?;
+    remove_unchecked(tx, ino, name)
+}
+
+/// Like [`remove`], even for a name that applications may not use.
+pub(crate) fn remove_unchecked(tx: &mut Tx<'_>, ino: Ino, name: &[u8]) -> Step<()> {
     tx.need(lock_names::inode(ino), Mode::Ex)?;
     let i = inode::get(tx, ino)?;
     let (out, there) = copy_without(tx, ino, &i, name)?;
@@ -104,6 +119,14 @@ pub fn remove(tx: &mut Tx<'_>, ino: Ino, name: &[u8]) -> Step<()> {
         return Err(FsError::NoAttribute.into());
     }
     store(tx, ino, &i, &out)
+}
+
+/// Gives inode `to` the attributes of inode `from`, instead of its own.
+pub(crate) fn copy_all(tx: &mut Tx<'_>, from: Ino, to: Ino) -> Step<()> {
+    let source = inode::get(tx, from)?;
+    let all = records(tx, from, &source)?.to_vec();
+    let target = inode::get(tx, to)?;
+    store(tx, to, &target, &all)
 }
 
 fn copy_without(tx: &mut Tx<'_>, ino: Ino, i: &Inode, name: &[u8]) -> Step<(Vec<u8>, bool)> {

@@ -16,11 +16,14 @@ pub(crate) mod sharing;
 mod split;
 #[cfg(test)]
 mod tests;
+mod undelete;
 mod version_state;
 pub(crate) mod versions;
 mod writeback;
 mod writeback_thread;
 
+pub use crate::metadata::retained::MIN_IMAGE_BYTES;
+pub use undelete::{RetainedImage, UndeleteError};
 pub use writeback::Rounds;
 
 use crate::error::{FsError, Step};
@@ -34,16 +37,14 @@ use crate::metadata::extent::{Run, RunKind};
 use crate::metadata::transaction::{Effect, Tx};
 use crate::op::{self, Attr};
 use crate::volume::freeze::FreezeGuard;
-use crate::volume::{Listener, Volume, Wait};
+use crate::volume::{ImageEvent, ImageEvents, Listener, Volume, Wait};
 use luna_dlm::PosixClient;
+use luna_format::retained::printable;
 use luna_format::{BLOCK_U64, Ino};
 use luna_lun::lane::Lanes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-
-/// Smaller files are no disks of virtual machines. Hosts share some on purpose, for example the lease files of sanlock.
-pub const MIN_IMAGE_BYTES: u64 = 16 << 20;
 
 /// For so long an unmount waits for space on a full LUN. Then appended data that is not on the LUN is lost.
 const LAST_WAIT: Duration = Duration::from_secs(30);
@@ -101,6 +102,7 @@ pub struct Fs {
 struct CommitObserver {
     inodes: Arc<OpenInodes>,
     losses: Arc<Losses>,
+    image_events: Arc<ImageEvents>,
     wake_reaper: WakeReaper,
     signal: Arc<writeback_thread::WakeSignal>,
 }
@@ -154,6 +156,9 @@ impl Listener for CommitObserver {
                         (self.wake_reaper)(ino);
                     }
                 }
+                Effect::ImageDeleted { ref path, bytes, cause } => {
+                    self.image_events.push(ImageEvent::Deleted { path: printable(path), bytes, cause });
+                }
                 Effect::Freed(ino) => {
                     self.losses.forget(ino, true);
                     if let Some(n) = self.inodes.find(ino) {
@@ -192,6 +197,7 @@ impl Fs {
         volume.listen(Arc::new(CommitObserver {
             inodes: Arc::clone(&inodes),
             losses: Arc::clone(&io.losses),
+            image_events: Arc::clone(&volume.image_events),
             wake_reaper: Arc::clone(&wake_reaper),
             signal: Arc::clone(&signal),
         }));

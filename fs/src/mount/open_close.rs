@@ -78,7 +78,7 @@ impl Fs {
                 // count the handle under the metadata mutex: the reaper of this host checks it there (`Listener::is_open`)
                 let mut o = inode.opens.lock();
                 o.total += u32::from(hold.is_some());
-                o.orphan |= i.nlink == 0;
+                o.orphan = i.nlink == 0;
                 drop(o);
                 Ok(hold)
             };

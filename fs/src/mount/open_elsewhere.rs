@@ -45,9 +45,13 @@ impl Fs {
     /// The inode cannot be read.
     pub fn review_open_file(self: &Arc<Self>, ino: Ino) -> Result<bool, FsError> {
         let Some(open) = self.inodes.get_used(ino) else { return Ok(false) };
-        let stored = self.run_reading([ino], |tx| inode::get(tx, ino))?;
+        let stored = self.run_reading([ino], |tx| {
+            let stored = inode::get(tx, ino)?;
+            // Inside the transaction, so that a deletion cannot come in between. `luna undelete` may have given the file a name again.
+            open.opens.lock().orphan = stored.nlink == 0;
+            Ok(stored)
+        })?;
         let is_deleted = stored.nlink == 0;
-        open.opens.lock().orphan |= is_deleted;
         if !is_deleted && stored.flags & FLAG_SWEEP != 0 {
             self.sweep_soon(open);
         }

@@ -8,7 +8,7 @@ pub(crate) use super::quota_use::QuotaUse;
 use crate::error::FsError;
 use crate::metadata::dir::Target;
 use crate::metadata::{dir, inode, lock_names, quota, version};
-use crate::volume::{Needs, RunResult, Totals, Wait, statfs};
+use crate::volume::{Needs, RunResult, Totals, Wait};
 use luna_dlm::Mode;
 use luna_format::attribute;
 use luna_format::inode::{FLAG_QUOTA, is_dir};
@@ -78,6 +78,8 @@ impl Fs {
         for slot in 0..self.volume.sb().slots as Slot {
             used = used - self.run(|tx| quota::read_grant(tx, quota, slot))?;
         }
+        // retained images are given up when their space is needed
+        let used = used - self.volume.retained_in_quota(quota).min(used.max(Amount::default()));
         Ok(QuotaUse { quota, dir: q.dir, limit: q.limit, used, is_counting: q.is_counting != 0 })
     }
 
@@ -197,7 +199,7 @@ impl Fs {
 
     /// What `df` shows for a file, from memory if possible. `None`: the answer needs the LUN or other hosts; then ask [`Self::refresh_space`].
     pub(crate) fn space_shown(self: &Arc<Self>, ino: Ino) -> Option<SpaceShown> {
-        let volume = SpaceShown::of_volume(statfs(&self.volume));
+        let volume = SpaceShown::of_volume(self.volume.available());
         if !self.has_quotas() || ino == self.volume.sb().root_ino {
             return Some(volume);
         }
@@ -230,7 +232,7 @@ impl Fs {
 
     /// What `df` shows for a file. May wait for other hosts.
     pub(crate) fn refresh_space(&self, ino: Ino) -> Result<SpaceShown, FsError> {
-        let volume = SpaceShown::of_volume(statfs(&self.volume));
+        let volume = SpaceShown::of_volume(self.volume.available());
         let quota = self.run_reading([ino], |tx| Ok(inode::get(tx, ino)?.quota))?;
         if quota == 0 {
             return Ok(volume);

@@ -67,6 +67,7 @@ impl Fs {
                 self.sweep_soon(inode);
             }
         }
+        self.start_retention_round();
         self.sweep_rest();
         self.update_times(r, now);
         v.journal.store_damage().map_err(|e| v.journal_failed(&e))?;

@@ -4,7 +4,7 @@ use super::attr::{Attr, getattr};
 use super::is_dir;
 use crate::error::{FsError, Step, Stop};
 use crate::metadata::transaction::Tx;
-use crate::metadata::{dir, inode, lock_names};
+use crate::metadata::{dir, inode, lock_names, retained};
 use luna_dlm::Mode;
 use luna_format::Ino;
 use luna_format::dir::NAME_MAX;
@@ -31,6 +31,9 @@ pub fn lookup(tx: &mut Tx<'_>, parent: Ino, name: &[u8]) -> Step<Attr> {
             let i = linked_inode(tx, t.ino)?;
             if i.generation != t.generation {
                 return Err(FsError::Damaged { ino: t.ino, what: "a name refers to an earlier file with this inode number" }.into());
+            }
+            if is_dir(i.mode) || retained::is_image(&i) {
+                tx.meta.name_hints.insert(t.ino, parent, name);
             }
             Ok(Attr::of(t.ino, &i))
         }

@@ -14,6 +14,7 @@ use crate::metadata::transaction::{Effect, Tx};
 use crate::metadata::{inode, lock_names, quota};
 use luna_dlm::Mode;
 use luna_format::Ino;
+use luna_format::retained::Cause;
 
 /// `renameat2` flag: fail with EEXIST if the new name exists.
 pub const RENAME_NOREPLACE: u32 = 1;
@@ -97,7 +98,7 @@ fn move_entry(tx: &mut Tx<'_>, from: Location<'_>, to: Location<'_>, source: &Ta
         Some(_) if source_dir && !target_dir => return Err(FsError::NotDir.into()),
         Some(_) if !source_dir && target_dir => return Err(FsError::IsDir.into()),
         Some(t) if target_dir => unlink_dir(tx, t.ino)?,
-        Some(t) => unlink_file(tx, t.ino)?,
+        Some(t) => unlink_file(tx, t.ino, to.parent, to.name, Cause::Replaced)?,
         None => {}
     }
     if moves && !target_dir && inode::get(tx, to.parent)?.nlink >= LINK_MAX {

@@ -5,10 +5,11 @@ use super::{S_IFDIR, is_dir, parent_for_change};
 use crate::error::{FsError, Step};
 use crate::metadata::change_time::stamp;
 use crate::metadata::transaction::{Effect, Tx};
-use crate::metadata::{dir, inode, lock_names, orphan, quota};
+use crate::metadata::{dir, inode, lock_names, orphan, quota, retained};
 use luna_dlm::Mode;
 use luna_format::Ino;
 use luna_format::inode::FLAG_QUOTA;
+use luna_format::retained::Cause;
 
 const KIND_DIR: u8 = (S_IFDIR >> 12) as u8;
 
@@ -20,7 +21,7 @@ pub fn unlink(tx: &mut Tx<'_>, parent: Ino, name: &[u8]) -> Step<()> {
     if t.kind == KIND_DIR {
         return Err(FsError::IsDir.into());
     }
-    unlink_file(tx, t.ino)?;
+    unlink_file(tx, t.ino, parent, name, Cause::Deleted)?;
     dir::remove(tx, parent, name)?;
     Ok(())
 }
@@ -44,8 +45,8 @@ pub fn rmdir(tx: &mut Tx<'_>, parent: Ino, name: &[u8]) -> Step<()> {
     inode::update(tx, parent, |p| p.nlink = p.nlink.saturating_sub(1))
 }
 
-/// Decrements the link count of a file. The caller removes the directory entry.
-pub(super) fn unlink_file(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
+/// Decrements the link count of a file. The caller removes or replaces the directory entry, `name` in `parent`.
+pub(super) fn unlink_file(tx: &mut Tx<'_>, ino: Ino, parent: Ino, name: &[u8], cause: Cause) -> Step<()> {
     tx.need(lock_names::inode(ino), Mode::Ex)?;
     let i = linked_inode(tx, ino)?;
     if is_dir(i.mode) || i.nlink == 0 {
@@ -58,7 +59,7 @@ pub(super) fn unlink_file(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
     })?;
     if i.nlink == 1 {
         tx.effect(Effect::Inode(ino));
-        return orphan::mark_orphan(tx, ino);
+        return if retained::is_image(&i) { retained::delete_image(tx, ino, parent, name, cause) } else { orphan::mark_orphan(tx, ino) };
     }
     tx.effect(Effect::Unlinked(ino));
     Ok(())

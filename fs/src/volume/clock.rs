@@ -20,7 +20,7 @@ impl Volume {
         self.runtime.as_ref().map_or_else(|| START.elapsed(), |m| Duration::from_nanos(m.now_ns()))
     }
 
-    fn wall_ns(&self) -> i64 {
+    pub(super) fn wall_ns(&self) -> i64 {
         self.runtime.as_ref().map_or_else(crate::volume::wall_ns, |m| m.now_ns()) as i64
     }
 

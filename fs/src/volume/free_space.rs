@@ -39,13 +39,10 @@ impl Volume {
         (t.blocks, t.free)
     }
 
-    /// Whether the volume has this many free blocks for data. If not, this host has looked for what others have freed, and has waited for removed
-    /// files.
+    /// Whether the volume has this many free blocks for data. If not, this host has looked for what others have freed, has waited for removed
+    /// files, and has given up retained images if that helps.
     pub(crate) fn has_room(&self, blocks: u64) -> Result<bool, FsError> {
-        let is_enough = || {
-            let t = statfs(self);
-            t.free.saturating_sub(t.free_meta) >= blocks
-        };
+        let is_enough = || self.free_data_blocks() >= blocks;
         if is_enough() {
             return Ok(true);
         }
@@ -54,13 +51,13 @@ impl Volume {
             self.wait_for_removed_files()?;
             self.refresh_free_space()?;
         }
-        Ok(is_enough())
+        Ok(is_enough() || self.may_have_retained() && self.free_retained_until(blocks, true)?)
     }
 
     /// Whether a request that has failed may be repeated until the LUN has space. Only a mount waits: its lease gate ends a wait that has no hope.
     pub(crate) fn may_wait_for_space(&self, error: &FsError) -> bool {
         let is_in_time = || self.space_waits_end.get().is_none_or(|end| self.monotonic() < *end);
-        error.is_lun_full() && self.meta.lock().provides_space && is_in_time()
+        (matches!(error, FsError::SpaceComing) || error.is_lun_full() && self.meta.lock().provides_space) && is_in_time()
     }
 
     /// Repeats a request until the LUN has space for it. In between it must have no lock that other programs or hosts need.

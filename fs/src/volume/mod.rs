@@ -10,21 +10,29 @@ mod fault_injection;
 mod fetch;
 mod free_space;
 pub mod freeze;
+mod image_events;
+mod inventory;
 mod news;
 mod parallel;
 mod quota;
 pub mod reaper;
 mod reclaim;
 mod removed_files;
+mod retention;
+mod retention_state;
 mod run;
 mod runtime;
+mod shortage;
 mod survey;
 mod trim;
 mod unflushed;
 
 pub(crate) use free_space::SPACE_PAUSE;
 pub use free_space::{Totals, statfs};
+pub use image_events::ImageEvent;
+pub(crate) use image_events::ImageEvents;
 pub use news::{apply_news, queue_all_news, take_news};
+pub(crate) use retention::Freed;
 pub use run::{Needs, RunResult, Wait};
 pub(crate) use run::{PATIENCE, forget_groups};
 pub use runtime::Runtime;
@@ -166,6 +174,8 @@ pub struct Volume {
     full_quota: Mutex<Option<(luna_format::BlockNo, Duration)>>,
     /// Removed files whose space is not free yet.
     pub(crate) removed: Arc<removed_files::RemovedFiles>,
+    pub(crate) retention: retention_state::RetentionState,
+    pub(crate) image_events: Arc<ImageEvents>,
     /// When the last request stops waiting for space on a full LUN; unset while the volume is mounted.
     space_waits_end: OnceLock<Duration>,
     /// Number of operations that have found no free blocks.
@@ -244,6 +254,8 @@ impl Volume {
             meta: Mutex::new(MetadataCache::new(u64::from(p.slot) * p.sb.ag_count / u64::from(p.sb.slots.max(1)), p.sb.ag_count)),
             writeback: Turn::new((), waiter.clone()),
             request_threads: Workers::new("luna-meta", AT_ONCE - 1),
+            retention: retention_state::RetentionState::new(waiter.clone()),
+            image_events: Arc::default(),
             zeroing: Turn::new((), waiter),
             unflushed: unflushed::UnflushedWrites::new(),
             reclaiming: AtomicBool::new(false),

@@ -4,6 +4,7 @@
 //! if the slots that are free have too little.
 
 use super::Volume;
+use super::retention_state::Shortage;
 use crate::error::FsError;
 use crate::metadata::transaction::LockModes;
 use crate::metadata::{lock_names, quota};
@@ -19,11 +20,32 @@ const FULL: Duration = Duration::from_secs(1);
 const TRIES: u32 = 20;
 
 impl Volume {
+    /// Like [`Self::collect_or_wait`], and then gives up the retained images of the quota. `holds_files`: the operation's caller keeps locks.
+    pub(super) fn find_quota_space(
+        &self,
+        quota: BlockNo,
+        tries: &mut u32,
+        retained: &mut Shortage,
+        holds_files: bool,
+    ) -> Result<(), FsError> {
+        if *tries == 0 {
+            retained.seen_changes = self.retention_changes();
+        }
+        match self.collect_or_wait(quota, tries) {
+            Err(FsError::NoSpace) if self.relieve_or_wait(retained, Some(quota), holds_files)? => {
+                *tries = 0;
+                *self.full_quota.lock() = None;
+                Ok(())
+            }
+            result => result,
+        }
+    }
+
     /// Looks for space of a quota, so that an operation can run again. `tries`: how often it has called this; 0 at first.
     ///
     /// # Errors
     /// `NoSpace`: the quota is used up.
-    pub(super) fn find_quota_space(&self, quota: BlockNo, tries: &mut u32) -> Result<(), FsError> {
+    fn collect_or_wait(&self, quota: BlockNo, tries: &mut u32) -> Result<(), FsError> {
         let is_full = |(full, since): (BlockNo, Duration)| full == quota && self.monotonic().saturating_sub(since) < FULL;
         *tries += 1;
         match *tries {

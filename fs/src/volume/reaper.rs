@@ -16,7 +16,8 @@ use crate::metadata::version::{self, SweepPosition};
 use crate::metadata::{dir, inode, lock_names};
 use crate::volume::{Needs, RunResult, Volume, Wait};
 use luna_dlm::{LockError, Mode};
-use luna_format::inode::{FLAG_REAPING, FLAG_SWEEP};
+use luna_format::dir::is_retained_entry;
+use luna_format::inode::{FLAG_REAPING, FLAG_RETAINED, FLAG_SWEEP};
 use luna_format::{Ino, Slot};
 use parking_lot::{Condvar, Mutex};
 use std::collections::{BTreeSet, VecDeque};
@@ -41,6 +42,8 @@ pub enum Reaped {
     InUse,
     /// The inode is not an orphan, or no longer.
     NotOrphan,
+    /// It is a deleted image that is kept for `luna undelete`.
+    Retained,
 }
 
 /// Result of a sweep.
@@ -60,25 +63,28 @@ pub struct Sweep {
 /// file, as on a local file system.
 pub fn reap(vol: &Volume, ino: Ino) -> Result<Reaped, FsError> {
     let children = run_exclusively(vol, ino, |tx| {
-        let Some(i) = get_orphan(tx, ino)? else { return Ok(None) };
+        let Some(i) = get_orphan(tx, ino)? else { return Ok(Err(Reaped::NotOrphan)) };
+        if i.flags & (FLAG_RETAINED | FLAG_REAPING) == FLAG_RETAINED {
+            return Ok(Err(Reaped::Retained));
+        }
         if i.flags & FLAG_REAPING == 0 && i.children == 0 {
             // a sweep that is in progress ends
             inode::update(tx, ino, |i| i.flags = i.flags & !FLAG_SWEEP | FLAG_REAPING)?;
         }
-        Ok(Some(i.children))
+        Ok(Ok(i.children))
     })?;
     match children {
         None => return Ok(Reaped::InUse),
-        Some(None) => return Ok(Reaped::NotOrphan),
-        Some(Some(0)) => {}
-        Some(Some(1)) => {
+        Some(Err(spared)) => return Ok(spared),
+        Some(Ok(0)) => {}
+        Some(Ok(1)) => {
             if let Some(hand_over) = vol.hand_over.get() {
                 hand_over(ino);
             }
             return Ok(Reaped::InUse);
         }
         // its content lives on in several versions that were made from it
-        Some(Some(_)) => return Ok(Reaped::InUse),
+        Some(Ok(_)) => return Ok(Reaped::InUse),
     }
     free_marked(vol, ino)
 }
@@ -124,7 +130,7 @@ pub(crate) fn free_marked(vol: &Volume, ino: Ino) -> Result<Reaped, FsError> {
 /// The open lock sorts after all other locks of the operation. So this function never waits while it holds the open
 /// lock: it drops the lock, gets what is missing, and tries again. Meanwhile no host can open the inode, because
 /// [`FLAG_REAPING`] is set.
-fn run_exclusively<T>(vol: &Volume, ino: Ino, mut body: impl FnMut(&mut Tx<'_>) -> Step<T>) -> Result<Option<T>, FsError> {
+pub(super) fn run_exclusively<T>(vol: &Volume, ino: Ino, mut body: impl FnMut(&mut Tx<'_>) -> Step<T>) -> Result<Option<T>, FsError> {
     let mut needs = Needs::new();
     for attempt in 0..ATTEMPTS {
         let hold = match vol.locks.try_want(&lock_names::open(ino), Mode::Ex) {
@@ -146,16 +152,18 @@ fn run_exclusively<T>(vol: &Volume, ino: Ino, mut body: impl FnMut(&mut Tx<'_>) 
     Ok(None)
 }
 
-/// Frees all orphans of `slot` that no host has open. Called at mount, and for a failed host after its journal was
-/// replayed.
+/// Frees all orphans of `slot` that no host has open, and its retained images that have expired. Called at mount, and for a
+/// failed host after its journal was replayed.
 pub fn sweep(vol: &Volume, slot: Slot) -> Result<Sweep, FsError> {
     let (mut after, mut done) = (0, Sweep::default());
+    let mut has_retained = vol.may_have_retained();
     loop {
         let page = vol.run(|tx| dir::list(tx, tx.sb.orphan_dir(slot), after, PAGE))?;
-        for e in &page {
+        has_retained |= page.iter().any(|e| is_retained_entry(&e.name));
+        for e in page.iter().filter(|e| !is_retained_entry(&e.name)) {
             match reap(vol, e.target.ino) {
                 Ok(Reaped::Freed) => done.freed += 1,
-                Ok(Reaped::InUse) => done.in_use += 1,
+                Ok(Reaped::InUse | Reaped::Retained) => done.in_use += 1,
                 Ok(Reaped::NotOrphan) => remove_stale_entry(vol, slot, e)?,
                 Err(e @ FsError::Withdrawn(_)) => return Err(e),
                 Err(error) => {
@@ -167,9 +175,13 @@ pub fn sweep(vol: &Volume, slot: Slot) -> Result<Sweep, FsError> {
         }
         match page.last() {
             Some(last) => after = last.hash,
-            None => return Ok(done),
+            None => break,
         }
     }
+    if has_retained {
+        done.freed += vol.expire_retained(slot)?;
+    }
+    Ok(done)
 }
 
 /// Removes a list entry that refers to no orphan. Checks the entry again under the lock.
@@ -326,7 +338,8 @@ impl Reaper {
         while let Some(job) = self.next(due) {
             let result = match job {
                 Some(Job::Inode(ino)) => {
-                    let reaped = reap(vol, ino).map(|_| ());
+                    let reaped =
+                        reap(vol, ino).and_then(|reaped| if reaped == Reaped::Retained { vol.restart_retention(ino) } else { Ok(()) });
                     self.removed.done.fetch_add(1, Ordering::AcqRel);
                     reaped
                 }

@@ -11,6 +11,7 @@
 //!   could depend on changes that a crash has lost.
 
 use super::Volume;
+use super::retention_state::Shortage;
 use crate::error::{Fetch, FsError, Step, Stop};
 use crate::metadata::alloc::add_pending_free;
 use crate::metadata::cache::{MetadataCache, PendingFree, needs_writeback};
@@ -135,6 +136,7 @@ impl Volume {
     fn run_until_done(&self, given: &LockModes, needs: &mut Needs, wait: Wait, body: Body<'_>) -> Result<RunResult<()>, FsError> {
         let (mut held, mut unneeded, mut survey, mut waited) = (Held::new(), Vec::new(), None, false);
         let (mut ahead, mut quota_tries, mut shortage) = (Vec::new(), 0, None);
+        let mut retained = Shortage::default();
         for attempt in 0..MAX_RUNS {
             self.check_active()?;
             if wait != Wait::Yes && attempt == FEW_RUNS {
@@ -146,6 +148,10 @@ impl Volume {
             }
             let mut lock_modes: LockModes = held.iter().map(|(n, (m, _))| (*n, *m)).collect();
             lock_modes.extend(given.iter().map(|(n, m)| (*n, *m)));
+            let body = &mut |tx: &mut Tx<'_>| {
+                tx.has_surveyed = survey.is_some();
+                body(tx)
+            };
             let ended = self.run_once(&lock_modes, &|| self.freeze.check_allowed(), shortage.is_some(), body, (&mut unneeded, &mut ahead));
             for name in unneeded.drain(..) {
                 held.remove(&name);
@@ -163,7 +169,13 @@ impl Volume {
                     (survey, waited) = (None, true);
                 }
                 Stop::Error(e) => return Err(e),
-                Stop::Full if surveyed => return Err(shortage.unwrap_or_else(|| self.refuse())),
+                Stop::Full if surveyed => {
+                    release_groups(&mut held, needs);
+                    if shortage.is_some() || !self.relieve_or_wait(&mut retained, None, !given.is_empty())? {
+                        return Err(shortage.unwrap_or_else(|| self.refuse()));
+                    }
+                    survey = None;
+                }
                 Stop::Block(_) if wait == Wait::No && !lane::may_wait_for(&*self.disk, Durability::Plain) => {
                     return Ok(RunResult::WouldWait);
                 }
@@ -177,7 +189,7 @@ impl Volume {
                 Stop::Full | Stop::Quota(_) if wait != Wait::Yes => return Ok(RunResult::WouldWait),
                 Stop::Quota(quota) => {
                     release_groups(&mut held, needs);
-                    self.find_quota_space(quota, &mut quota_tries)?;
+                    self.find_quota_space(quota, &mut quota_tries, &mut retained, !given.is_empty())?;
                 }
                 Stop::Frozen if wait != Wait::Yes && !self.may_change_now() => return Ok(RunResult::WouldWait),
                 Stop::Frozen if wait != Wait::Yes => {}
@@ -192,6 +204,7 @@ impl Volume {
                     release_groups(&mut held, needs);
                     // what was freed may give the LUN space
                     (survey, shortage) = (Some(self.trim_steps()), None);
+                    retained.seen_changes = self.retention_changes();
                     self.refresh_free_space()?;
                 }
                 Stop::Frozen => {

@@ -8,3 +8,4 @@ mod grow;
 pub(crate) mod image_users;
 mod label;
 pub mod status;
+mod undelete;

@@ -8,6 +8,8 @@
 //! Invariant: a freeze ends by itself after its time limit.
 
 use crate::cluster::host::now_ms;
+use crate::commands::undelete;
+use crate::reports::deletions::follow_retention;
 use crate::reports::history::tell;
 use crate::state::MountState;
 use crate::state::activity::VERSION;
@@ -18,7 +20,7 @@ use luna_control::disks::Disks;
 use luna_control::locks::{Contested, ContestedLock, Lock, Locks, Manager};
 use luna_control::reply::{self, Confirmed, Forgotten, Frozen, Thawed, Trimmed};
 use luna_control::status::{self, Fencing, Journal, Lease, LockCounts, LostHost, Member, Space, Status, Timing};
-use luna_format::cluster::{EVENT_FORGET, Settings};
+use luna_format::cluster::{EVENT_FORGET, RETENTION_KEY, Settings};
 use luna_format::{Incarnation, Slot};
 use luna_fs::error::FsError;
 use luna_fs::metadata::lock_names;
@@ -66,6 +68,9 @@ pub(crate) fn answer(mount: &Arc<MountState>, line: &str, client: &UnixStream) -
         Command::Detach(ino) => reply::line(crate::commands::attach::detach(mount, Some(ino)).map_err(|e| e.to_string())),
         Command::DetachAll => reply::line(crate::commands::attach::detach(mount, None).map_err(|e| e.to_string())),
         Command::ImageUsers { ino, detach_here } => reply::line(crate::commands::image_users::find(mount, ino, detach_here)),
+        Command::Retained => reply::line(undelete::list(mount)),
+        Command::Undelete { ino, generation, to } => reply::line(undelete::restore(mount, ino, generation, to.as_deref())),
+        Command::Purge { ino, generation } => reply::line(undelete::purge(mount, ino, generation)),
         Command::Volume(command) => crate::luns::changes::answer(mount, &command),
     }
 }
@@ -206,7 +211,7 @@ fn members(mount: &MountState) -> Vec<Member> {
 }
 
 fn status(mount: &MountState) -> Status {
-    let (t, settings) = mount.host.inspect(|c, _, _| (*c.timing(), *c.settings()));
+    let t = mount.host.inspect(|c, _, _| *c.timing());
     let members = members(mount);
     let (epoch, leader, gate, lost) = mount.host.inspect(|c, _, _| (c.epoch(), c.coordinator(), c.lease_state(), c.lost_hosts()));
     let lost = lost.into_iter().map(|(name, at_ms)| LostHost { name, at_ms }).collect();
@@ -229,7 +234,7 @@ fn status(mount: &MountState) -> Status {
         lease: Some(Lease { margin_ms, length_ms: t.lease_ms, beat_ms: t.beat_ms }),
         timing: Timing { lease: t.lease_ms, failover: t.away_ms, beat: t.beat_ms, wait: t.wait_ms() },
         rung: Some(fencing(mount)),
-        settings: by_name(&settings),
+        settings: by_name(mount),
         disks: crate::commands::attach::status(mount),
         conflicts: mount.activity.conflicts(),
         lost,
@@ -254,11 +259,11 @@ fn status(mount: &MountState) -> Status {
 fn add_volume(mount: &MountState, v: &luna_fs::Volume, out: &mut Status) {
     let j = v.journal.stats();
     let (blocks, dirty) = v.meta_counts();
-    let space = v.space();
+    let space = v.available();
     let (volume, lun) = (v.sb(), v.disk.geometry().size_bytes);
     out.volume.more_bytes = luna_format::geometry::gain_bytes(&volume, lun);
     out.damage = v.journal.has_met_damage();
-    out.space = Some(Space { total_bytes: space.0 * 4096, free_bytes: space.1 * 4096 });
+    out.space = Some(Space { total_bytes: space.blocks * 4096, free_bytes: space.free * 4096, retained_bytes: v.retained_blocks() * 4096 });
     out.journal = Some(Journal { total_blocks: j.ring_blocks, used_blocks: j.used_blocks, sequence: v.journal.running() });
     let mastered = mount.host.inspect(|_, d, _| d.map_or(0, luna_dlm::Core::mastered));
     let (held, waiting) = v.locks.count();
@@ -268,8 +273,10 @@ fn add_volume(mount: &MountState, v: &luna_fs::Volume, out: &mut Status) {
 }
 
 /// The settings of the volume, for a reply.
-fn by_name(settings: &Settings) -> status::Settings {
-    Settings::KEYS.iter().map(|(key, ..)| ((*key).to_owned(), json!(settings.get(key)))).collect()
+fn by_name(mount: &MountState) -> status::Settings {
+    let (settings, retention_seconds) = mount.host.inspect(|c, _, _| (*c.settings(), c.retention_seconds()));
+    let others = Settings::KEYS.iter().map(|(key, ..)| ((*key).to_owned(), json!(settings.get(key))));
+    others.chain([(RETENTION_KEY.to_owned(), json!(retention_seconds))]).collect()
 }
 
 /// Changes a setting of the volume for all hosts, and waits until this host has read it.
@@ -284,18 +291,23 @@ fn set(mount: &MountState, key: &str, value: u32) -> Result<status::Settings, St
         let now = mount.host.inspect(|c, _, _| c.settings().level).max(1);
         // it is never lowered, because files may use it; what the caller wants to allow is allowed
         if value <= now {
-            return Ok(by_name(&mount.host.inspect(|c, _, _| *c.settings())));
+            return Ok(by_name(mount));
         }
     }
     let settings = || mount.host.inspect(|c, _, _| *c.settings());
-    let Some(key) = Settings::KEYS.iter().map(|k| k.0).find(|k| *k == key && settings().set(k, u64::from(value))) else {
-        return Err(format!("invalid setting '{key} {value}'"));
+    let key = if key == RETENTION_KEY {
+        undelete::check_setting(mount, value)?;
+        RETENTION_KEY
+    } else {
+        let valid = Settings::KEYS.iter().map(|k| k.0).find(|k| *k == key && settings().set(k, u64::from(value)));
+        valid.ok_or_else(|| format!("invalid setting '{key} {value}'"))?
     };
     mount.host.post(crate::cluster::host::RouterInput::Cluster(luna_cluster::Input::Set { key, value }));
-    if !is_soon(&|| settings().get(key) == Some(value)) {
+    if !is_soon(&|| by_name(mount).get(key) == Some(&json!(value))) {
         return Err("the setting was not stored in time; it may still take effect: check it later with 'luna tune'".into());
     }
-    Ok(by_name(&settings()))
+    follow_retention(mount);
+    Ok(by_name(mount))
 }
 
 /// Waits until a record has changed what `is_done` looks at. `false`: not in time.

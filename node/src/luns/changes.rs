@@ -451,6 +451,14 @@ impl Change<'_> {
         let room = next.free_places() + chunks_of(&map, &unused, |n| n != from);
         let bytes = |chunks: u64| chunks * map.chunk_blocks() * BLOCK_U64;
         if needed > room {
+            let missing_blocks = (needed - room) * map.chunk_blocks();
+            let retained_blocks = self.volume.count_retained_blocks().map_err(|e| e.to_string())?;
+            if is_dry_run && retained_blocks >= missing_blocks {
+                return Ok(Removal::Possible(Room { needed_bytes: bytes(needed), free_bytes: bytes(room) + retained_blocks * BLOCK_U64 }));
+            }
+            if !is_dry_run && self.volume.gain_from_retained(missing_blocks).map_err(|e| e.to_string())? {
+                return self.remove(&from.to_string(), false);
+            }
             let (needed, room) = (human(bytes(needed)), human(bytes(room)));
             return Err(format!(
                 "{lun} cannot be removed: {needed} have to move, and the other LUNs have room for {room}; add a LUN first"

@@ -73,6 +73,7 @@ pub(super) fn start_fs(
     }));
     let running = RunningFs { volume: Arc::clone(&volume), fs: Arc::clone(&fs), reaper: Arc::clone(&reaper), posix };
     let _ = mount.running.set(running);
+    crate::reports::deletions::follow_retention(mount);
     let s = Arc::clone(mount);
     spawn("luna-size", move || crate::luns::grow::follow_size(&s))?;
     let s = Arc::clone(mount);

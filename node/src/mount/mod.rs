@@ -155,6 +155,7 @@ impl MountedHost {
         {
             tracing::error!(error = %e, "write-back failed during unmount");
         }
+        crate::reports::deletions::flush(&mount);
         mount.departure.tell(leave(&mount, &left), mount.fs().map_or(0, |fs| fs.lost_bytes()));
         done.store(true, Ordering::Release);
         stop_threads(&mount);

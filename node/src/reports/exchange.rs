@@ -3,6 +3,7 @@
 //! Invariant: nothing here is needed for correct data. A lost report only makes a number older.
 
 use crate::links::wire::{Packet, encode_packet};
+use crate::reports::deletions;
 use crate::reports::history::{Watch, tell};
 use crate::state::MountState;
 use crate::state::activity::{Conflict, Report, Shortage, VERSION, unix_ms};
@@ -54,6 +55,8 @@ pub(crate) fn run(mount: &MountState) {
                 return;
             }
             std::thread::sleep(ROUND / 20);
+            deletions::follow_retention(mount);
+            deletions::report(mount, false);
             // soon, because the next command may be an unmount, and nothing waits for an event
             if let Some(fs) = mount.fs().filter(|fs| !fs.rolled_back.lock().is_empty()) {
                 watch.look(mount, fs);

@@ -10,7 +10,7 @@ use luna_cluster::{Event, Input};
 use luna_format::cluster::{EVENT_DAMAGE, EVENT_FULL, EVENT_ROLLBACK, EVENT_SPACE, EVENT_STORAGE_FULL, EVENT_STORAGE_SPACE, TEXT_BYTES};
 use luna_format::{BLOCK_U64, Incarnation, Slot};
 use luna_fs::mount::Fs;
-use luna_fs::volume::{Totals, statfs};
+use luna_fs::volume::Totals;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -79,7 +79,7 @@ impl Watch {
         let was_refused = std::mem::replace(&mut self.refusals, refusals) != refusals;
         let since = is_full.then(|| self.full_since.unwrap_or_else(Instant::now));
         self.full_since = since;
-        let space = statfs(&fs.volume);
+        let space = fs.volume.available();
         if was_refused && !is_full && !has_part(&space, 100) && self.may_tell() {
             tell(mount, EVENT_FULL, 0, "", "the volume is full");
         }

@@ -165,7 +165,9 @@ pub fn run_over(
     let summary = make(&*span, o, sb, progress)?;
     let digest = luns::write_map(&*span, o.volume, &sb, &map)?;
     // the first record says that the map is valid
-    let settings = Settings { level: MAP_LEVEL.max(settings.level), ..settings };
+    // the first host raises the level only in a volume without records
+    let level = if compat & luna_format::superblock::COMPAT_NEWEST_LEVEL != 0 { cluster::FEATURE_LEVEL } else { MAP_LEVEL };
+    let settings = Settings { level: level.max(settings.level), ..settings };
     let state = MapState { version: map.version, digest, ..MapState::default() };
     write_first_record(&*span, o, &sb, settings, state)?;
     span.flush()?;

@@ -93,6 +93,10 @@ pub fn run(args: &DisksArgs) -> Result<()> {
     } else {
         print(&disks);
         let own = status.slot.and_then(|slot| status.member(slot)).map(|member| member.name.as_str());
+        if status.setting(luna_format::cluster::RETENTION_KEY) > 0 && disks.iter().any(|disk| disk.deleted) {
+            let dir = luna_node::paste::path(&mount.dir);
+            println!("\nIf 'luna undelete {dir}' lists a deleted image, restore it with that command; its VM can keep running. Otherwise:");
+        }
         print!("{}", deleted::explain(&mount.dir, &disks, own.unwrap_or_default()));
     }
     if !waiting.is_empty() {

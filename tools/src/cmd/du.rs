@@ -1,11 +1,11 @@
 //! `luna du`: the exclusive and the shared space of images and snapshots. The daemon counts (`fs/src/mount/sharing.rs`).
 
 use super::versions::attribute::read;
-use crate::{lun_check::require_lun_of, size::human};
+use crate::{control, lun_check::require_lun_of, mounts, size::human};
 use anyhow::{Context, Result};
 use luna_format::attribute::{SPACE, Space};
 use serde_json::json;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Arguments of `luna du`.
 #[derive(Debug, clap::Args)]
@@ -44,5 +44,16 @@ pub fn run(args: &DuArgs) -> Result<()> {
     for (file, size, exclusive, shared) in rows {
         println!("{:>11} {:>11} {:>11}  {file}", human(size), human(exclusive), human(shared));
     }
+    if let Some(line) = args.files.first().and_then(|file| retained_space(file)) {
+        println!("{line}");
+    }
     Ok(())
+}
+
+/// The space of deleted images, which no file accounts for. `None` if there is none, or if the caller may not ask the daemon.
+fn retained_space(file: &Path) -> Option<String> {
+    let mount = mounts::holding(file).ok()??;
+    let bytes = control::status(&mount.dir).ok()?.space.as_ref()?.retained_bytes;
+    let dir = luna_node::paste::path(&mount.dir);
+    (bytes > 0).then(|| format!("\nDeleted images occupy another {} until it is needed; 'luna undelete {dir}' lists them.", human(bytes)))
 }

@@ -5,6 +5,7 @@ use super::{local_time, tune::in_words};
 use crate::{find, mounts, size::human, slots};
 use anyhow::Result;
 use luna_format::cluster::*;
+use luna_format::retained::Cause;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -184,6 +185,13 @@ fn noticed(r: &Record, story: &Story) -> Option<(&'static str, String)> {
         EVENT_LUN_LEFT => Some(("lun-left", format!("LUN {} ({subject}) was removed from the volume", d.nonce))),
         EVENT_GROWN => Some(("grown", format!("{host} grew the volume to {}", human(d.nonce)))),
         EVENT_ROLLBACK => Some(("rollback", format!("{host} rolled back {subject}"))),
+        EVENT_IMAGE_DELETED => {
+            let cause = Cause::from_u8((d.nonce >> IMAGE_CAUSE_SHIFT) as u8).unwrap_or(Cause::Deleted);
+            let size = human(d.nonce & ((1 << IMAGE_CAUSE_SHIFT) - 1));
+            Some(("image-deleted", format!("{host} {} the image {subject} ({size})", cause.verb())))
+        }
+        EVENT_IMAGES_DELETED => Some(("images-deleted", format!("{host} deleted more images: {}; its log has their names", d.nonce))),
+        EVENT_RETAINED_FREED => Some(("retained-freed", format!("{host} freed the retained image {subject}, because space was short"))),
         EVENT_FULL => Some(("full", format!("the volume is full: a process on {host} got an error"))),
         EVENT_SPACE => Some(("space", format!("the volume has space again: {} free", human(d.nonce)))),
         EVENT_STORAGE_FULL => {

@@ -32,6 +32,7 @@ pub mod trim;
 pub mod tune;
 pub mod udev;
 pub mod umount;
+pub mod undelete;
 pub mod versions;
 pub mod volume;
 pub mod wreck;

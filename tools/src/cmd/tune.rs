@@ -12,7 +12,7 @@ use luna_control::{
     reply::Labeled,
     status::{self, Timing},
 };
-use luna_format::cluster::{FENCE_EXACT, FENCE_LEASE, FENCE_WATCHDOG, Settings};
+use luna_format::cluster::{FENCE_EXACT, FENCE_LEASE, FENCE_WATCHDOG, MAX_RETENTION_SECONDS, RETENTION_KEY, Settings};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -25,7 +25,9 @@ const TUNE_HELP: &str = "Settings, with their defaults:
   failover=75s     Path failover timeout: replaces the lease for a SAN host that still responds on
                    the network, because its paths may be failing over. Not used on other LUNs
   beat=400ms       Heartbeat interval; at most 1/15 of the lease
-  level=4          Feature level. Raise it after upgrading all hosts, to enable new features.
+  undelete=off     How long deleted disk images are kept for 'luna undelete', for example 24h or 7d.
+                   Needs level 5. 'off' frees the images that are kept now
+  level=5          Feature level. Raise it after upgrading all hosts, to enable new features.
                    It cannot be lowered, and older versions can then no longer mount the volume
   label=           Volume label for LABEL= in fstab and on the command line; up to 63 bytes.
                    An empty value removes the label
@@ -97,15 +99,20 @@ pub fn run(args: &TuneArgs) -> Result<()> {
         let _ = settings.set(key, before.setting(key));
     }
     for (key, value) in &changes.settings {
-        ensure!(*key == "level" || settings.set(key, u64::from(*value)), "{}", range(key));
+        ensure!(
+            *key != RETENTION_KEY || before.settings.contains_key(RETENTION_KEY),
+            "{} is served by an earlier version of luna, which has no undelete; unmount and mount the volume, then try again",
+            mount.dir.display()
+        );
+        ensure!(matches!(*key, "level" | RETENTION_KEY) || settings.set(key, u64::from(*value)), "{}", range(key));
     }
     if let Some(label) = changes.label {
         find::check_label(label)?;
         let others = find::others_with(label, &before.volume.id)?;
         ensure!(others.is_empty(), "another volume has the label '{label}': {}; choose another one", others.join(", "));
     }
-    // only the daemon can check the level, so that comes first: a refused one must change nothing
-    changes.settings.sort_by_key(|(key, _)| *key != "level");
+    // only the daemon can check the level, so that comes first, and then what depends on it: a refused one must change nothing
+    changes.settings.sort_by_key(|(key, _)| (*key != "level", *key != RETENTION_KEY));
     for (key, value) in changes.settings {
         control::ask::<status::Settings>(&mount.dir, &Command::Set { key: key.into(), value })?;
     }
@@ -136,6 +143,7 @@ fn show(status: &Status, is_json: bool) {
             (ms, _) => println!("{key}={}", time(ms)),
         }
     }
+    println!("{RETENTION_KEY}={}", in_words(RETENTION_KEY, status.setting(RETENTION_KEY)));
     let possible = status.members.iter().filter_map(|m| m.level).min().unwrap_or(1);
     println!("level={} (all hosts support level {possible})", status.setting("level").max(1));
     println!("label={}", status.volume.label);
@@ -148,6 +156,8 @@ pub fn in_words(key: &str, value: u64) -> String {
         "lease" | "failover" | "beat" if value == 0 => "default".to_owned(),
         "lease" | "failover" | "beat" if value.is_multiple_of(1000) => format!("{} s", value / 1000),
         "lease" | "failover" | "beat" => format!("{value} ms"),
+        RETENTION_KEY if value == 0 => "off".to_owned(),
+        RETENTION_KEY => duration::in_whole_units(value),
         _ => value.to_string(),
     }
 }
@@ -170,7 +180,7 @@ fn range(key: &str) -> String {
     format!("{key} must be {} s to {} s{also}; nothing was changed", f64::from(min) / 1000.0, f64::from(max) / 1000.0)
 }
 
-/// Converts `KEY=VALUE` to the numbers that the daemon expects; times in milliseconds.
+/// Converts `KEY=VALUE` to the numbers that the daemon expects; times in milliseconds, but `undelete` in seconds.
 fn parse(text: &str) -> Result<(&str, u32)> {
     let (key, value) = text.split_once('=').with_context(|| format!("'{text}' is not KEY=VALUE"))?;
     let number = match (key, value) {
@@ -184,8 +194,14 @@ fn parse(text: &str) -> Result<(&str, u32)> {
             let time = duration::parse(time).map_err(|_| anyhow::anyhow!("{key}: invalid time '{time}'; examples: 30s, 2min, default"))?;
             u32::try_from(time.as_millis()).ok().filter(|ms| *ms > 0).with_context(|| range(key))?
         }
+        (RETENTION_KEY, "off" | "default" | "0") => 0,
+        (RETENTION_KEY, time) => {
+            let seconds = duration::parse(time).ok().and_then(|time| u32::try_from(time.as_secs()).ok());
+            let valid = seconds.filter(|seconds| (1..=MAX_RETENTION_SECONDS).contains(seconds));
+            valid.with_context(|| format!("undelete must be off, or a time from 1s to 365d such as 24h, not '{time}'"))?
+        }
         ("level", level) => level.parse().with_context(|| format!("level: '{level}' is not a number; example: 2"))?,
-        _ => bail!("unknown setting '{key}'; the settings are fence, lease, failover, beat, level and label"),
+        _ => bail!("unknown setting '{key}'; the settings are fence, lease, failover, beat, undelete, level and label"),
     };
     Ok((key, number))
 }
@@ -203,9 +219,13 @@ mod tests {
         assert_eq!(parse("failover=1h").expect("reads"), ("failover", 3_600_000));
         assert_eq!(parse("failover=default").expect("reads"), ("failover", 0));
         assert_eq!(parse("fence=lease").expect("reads"), ("fence", 1));
+        assert_eq!(parse("undelete=7d").expect("reads"), ("undelete", 604_800));
+        assert_eq!(parse("undelete=off").expect("reads"), ("undelete", 0));
         let changes = Changes::parse(["label=vms", "level=4"].into_iter()).expect("reads");
         assert_eq!(changes, Changes { settings: vec![("level", 4)], label: Some("vms") });
-        for bad in ["lease", "lease=x", "lease=0", "size=3s", "fence=none", "fence=watchdog"] {
+        for bad in
+            ["lease", "lease=x", "lease=0", "size=3s", "fence=none", "fence=watchdog", "undelete=on", "undelete=5ms", "undelete=366d"]
+        {
             assert!(parse(bad).is_err(), "{bad}");
         }
     }

@@ -3,7 +3,7 @@
 use super::tree::Tally;
 use super::{Check, Code, Result};
 use luna_format::ag::SegmentType;
-use luna_format::inode::{BODY_AT, FLAG_REAPING, FLAGS, Inode, Layout, S_IFDIR, S_IFLNK, S_IFMT, S_IFREG, is_known_type};
+use luna_format::inode::{BODY_AT, FLAG_REAPING, FLAG_RETAINED, FLAGS, Inode, Layout, S_IFDIR, S_IFLNK, S_IFMT, S_IFREG, is_known_type};
 use luna_format::xattr::{RECORDS_AT, RECORDS_BYTES, USED_AT};
 use luna_format::{Block, BlockNo, CheckError, Ino, Kind, xattr};
 
@@ -38,6 +38,13 @@ impl Check<'_> {
         }
         if i.flags & !FLAGS != 0 {
             self.add_finding(Code::I03, place.clone(), format!("expected no flags but {FLAGS:#x}, found {:#x}", i.flags));
+        }
+        if i.flags & FLAG_RETAINED != 0 && kind != S_IFREG {
+            self.add_finding(
+                Code::I03,
+                place.clone(),
+                format!("expected flag {FLAG_RETAINED} only on a regular file, found mode {:#o}", i.mode),
+            );
         }
         if (i.family == 0 || kind != S_IFREG) && *i != i.without_versions() {
             self.add_finding(Code::V01, place.clone(), "expected no fields of a snapshot or clone, found some");

@@ -10,8 +10,8 @@ use super::read::Fetched;
 use super::tree::{Bounds, Tally, Tree, items};
 use super::{Check, Code, Place, Result};
 use luna_format::ag::SegmentType;
-use luna_format::dir::{Dirent, entries, hash, orphan_entry_name, record_bytes};
-use luna_format::inode::{BODY_AT, FLAG_ORPHAN, FLAG_REAPING, Inode, Layout, S_IFDIR, is_dir};
+use luna_format::dir::{Dirent, entries, hash, record_bytes};
+use luna_format::inode::{BODY_AT, FLAG_ORPHAN, FLAG_REAPING, FLAG_RETAINED, Inode, Layout, S_IFDIR, is_dir};
 use luna_format::tree::{ENTRIES_AT, Entry};
 use luna_format::{Block, BlockNo, Ino, Kind, Slot};
 
@@ -131,7 +131,7 @@ impl Check<'_> {
                 self.add_finding(Code::D09, place.clone(), format!("expected type {:#o}, found {kind:#o} in the name", i.mode >> 12));
             }
         }
-        let orphan = i.flags & (FLAG_ORPHAN | FLAG_REAPING) != 0;
+        let orphan = i.flags & (FLAG_ORPHAN | FLAG_REAPING | FLAG_RETAINED) != 0;
         match r.role {
             Role::Orphan(slot) => self.check_orphan(r, i, slot),
             _ if orphan || i.nlink == 0 => {
@@ -156,8 +156,8 @@ impl Check<'_> {
         if i.nlink != 0 {
             self.add_finding(Code::P04, place.clone(), format!("expected 0 links, found {}", i.nlink));
         }
-        if r.name != orphan_entry_name(r.ino) {
-            let (expected, found) = (orphan_entry_name(r.ino).escape_ascii().to_string(), r.name.escape_ascii().to_string());
+        if r.name != i.orphan_entry_name(r.ino) {
+            let (expected, found) = (i.orphan_entry_name(r.ino).escape_ascii().to_string(), r.name.escape_ascii().to_string());
             self.add_finding(Code::P06, place.clone(), format!("expected '{expected}', found '{found}'"));
         }
         if is_dir(i.mode) && i.entries != 0 {

@@ -7,7 +7,9 @@ use super::plan::{Body, Chunk, FamilyPlan, Leaf, NameRecord, Part, Planned};
 use super::report::{Did, RepairError};
 use super::round::Repair;
 use crate::check::Code;
-use luna_format::inode::{Extent, FLAG_FROZEN, FLAG_ORPHAN, FLAG_PREALLOCATED, FLAG_REAPING, Inode, Layout, S_IFMT, S_IFREG, STAGED};
+use luna_format::inode::{
+    Extent, FLAG_FROZEN, FLAG_ORPHAN, FLAG_PREALLOCATED, FLAG_REAPING, FLAG_RETAINED, Inode, Layout, S_IFMT, S_IFREG, STAGED,
+};
 use luna_format::{Block, Ino};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::rc::Rc;
@@ -260,7 +262,7 @@ fn in_order(d: Disk) -> Vec<Planned> {
         }
         let size = children.iter().map(|k| all[*k].fields.size).max().unwrap_or(0);
         let of = all[children[0]].fields;
-        let flags = of.flags & !(FLAG_ORPHAN | FLAG_PREALLOCATED) | FLAG_FROZEN;
+        let flags = of.flags & !(FLAG_ORPHAN | FLAG_RETAINED | FLAG_PREALLOCATED) | FLAG_FROZEN;
         let fields = Inode { size, flags, orphan_slot: 0, mode: S_IFREG | of.mode & !S_IFMT, ..of };
         let new = all.len();
         children.iter().for_each(|k| all[*k].origin = Some(new));

@@ -8,8 +8,8 @@ use super::report::{Did, RepairError};
 use super::round::Repair;
 use crate::check::{Code, Place};
 use luna_format::inode::{
-    BODY_AT, BODY_BYTES, Extent, FLAGS, INLINE_EXTENTS, Inode, Layout, MAX_DEPTH, MAX_SIZE, ROOT_ENTRIES, S_IFDIR, S_IFLNK, S_IFMT,
-    S_IFREG, is_known_type,
+    BODY_AT, BODY_BYTES, Extent, FLAG_RETAINED, FLAGS, INLINE_EXTENTS, Inode, Layout, MAX_DEPTH, MAX_SIZE, ROOT_ENTRIES, S_IFDIR, S_IFLNK,
+    S_IFMT, S_IFREG, is_known_type,
 };
 use luna_format::tree::{Entry, NodeHeader};
 use luna_format::xattr::{RECORDS_AT, RECORDS_BYTES, USED_AT, XattrHead, record_bytes};
@@ -95,8 +95,9 @@ impl Repair<'_> {
             (i.entries, i.blocks) = (0, 0);
             changes.push((Code::I01, "the number of entries or blocks is invalid".into()));
         }
-        if i.flags & !FLAGS != 0 {
-            i.flags &= FLAGS;
+        let allowed_flags = if i.mode & S_IFMT == S_IFREG { FLAGS } else { FLAGS & !FLAG_RETAINED };
+        if i.flags & !allowed_flags != 0 {
+            i.flags &= allowed_flags;
             changes.push((Code::I03, format!("flags are {:#x}, not {:#x}", i.flags, old.flags)));
         }
         if (i.family == 0 || i.mode & S_IFMT != S_IFREG) && i != i.without_versions() {

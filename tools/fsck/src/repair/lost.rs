@@ -1,20 +1,21 @@
 //! Gives lost inodes (in use, but without a name) a name in `lost+found`.
 //!
 //! A lost directory keeps its content. So first come the directories whose parent is not lost, then the other directories (their parent
-//! does not list them, or they form a loop), then files. Deleted files that are in no orphan directory are freed.
+//! does not list them, or they form a loop), then files. Deleted files that are in no orphan directory are freed,
+//! unless they are retained images.
 //!
 //! Invariant: lost inodes are repaired like inodes with a name. Their new names are on the LUN before any directory that held the old ones
 //! is changed (see `apply`).
 
 use super::block_io::BlockState;
 use super::inodes::{edit, place_of, view};
-use super::names::{LOST_FOUND, holds_names};
+use super::names::{LOST_FOUND, ORPHAN_FLAGS, holds_names};
 use super::plan::{Body, Dir, NameRecord, Role};
 use super::report::{Did, RepairError};
 use super::round::Repair;
 use crate::check::Code;
 use luna_format::dir::hash;
-use luna_format::inode::{FLAG_ORPHAN, FLAG_REAPING, Inode, Layout, S_IFDIR, is_dir};
+use luna_format::inode::{FLAG_ORPHAN, FLAG_REAPING, FLAG_RETAINED, Inode, Layout, S_IFDIR, is_dir};
 use luna_format::{Block, BlockNo, Ino, Kind};
 use std::collections::BTreeSet;
 
@@ -91,7 +92,8 @@ impl Repair<'_> {
         if i.mode == 0 || self.space.is_inode_seen(block) {
             return None;
         }
-        if i.flags & FLAG_ORPHAN != 0 && i.nlink == 0 && i.children == 0 && !holds_names(&i) {
+        let is_restorable = i.flags & (FLAG_RETAINED | FLAG_REAPING) == FLAG_RETAINED;
+        if i.flags & FLAG_ORPHAN != 0 && !is_restorable && i.nlink == 0 && i.children == 0 && !holds_names(&i) {
             self.did(Did::new(Code::U07, place_of(block), "deleted, but in no orphan directory: freed"));
             return None;
         }
@@ -114,8 +116,7 @@ impl Repair<'_> {
         let name = format!("#{ino}").into_bytes();
         self.did(Did::new(Code::U07, place_of(ino), format!("named lost+found/#{ino}; mode {:#o}, {} bytes", i.mode, i.size)));
         edit(&mut fixed.block, |i| {
-            (i.flags, i.orphan_slot, i.nlink) =
-                (i.flags & !(FLAG_ORPHAN | FLAG_REAPING), 0, if is_dir(i.mode) { i.nlink.max(2) } else { 1 })
+            (i.flags, i.orphan_slot, i.nlink) = (i.flags & !ORPHAN_FLAGS, 0, if is_dir(i.mode) { i.nlink.max(2) } else { 1 })
         });
         fixed.changed |= suspect || view(&fixed.block) != i;
         if is_dir(i.mode) {

@@ -73,7 +73,7 @@ fn add_record(disk: &dyn Disk, text: &str, which: &dyn Fn(&SlotState) -> bool, c
     decision.text = cluster::text(text);
     let now = std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64);
     let decision = decision.at(now);
-    let mut r = Record { index, prev, view_epoch: index, decision, slots: old.slots, settings: old.settings, map: old.map };
+    let mut r = Record { index, prev, view_epoch: index, decision, ..old };
     if r.map.version > 0 {
         // a failed host may have written to one place of a chunk and not to the other
         r.map.last_evict = index;

@@ -12,12 +12,13 @@ use super::records::DirContent;
 use super::report::{Did, RepairError};
 use super::round::Repair;
 use crate::check::Code;
-use luna_format::dir::orphan_entry_name;
-use luna_format::inode::{FLAG_ORPHAN, FLAG_REAPING, Inode, Layout, S_IFDIR, S_IFMT, S_IFREG, is_dir, is_known_type};
+use luna_format::inode::{FLAG_ORPHAN, FLAG_REAPING, FLAG_RETAINED, Inode, Layout, S_IFDIR, S_IFMT, S_IFREG, is_dir, is_known_type};
 use luna_format::{Block, Ino, Kind, Slot};
 
 /// Number of inodes to read at once.
 const BATCH: usize = 512;
+/// The flags that an inode with a name must not have.
+pub(super) const ORPHAN_FLAGS: u32 = FLAG_ORPHAN | FLAG_REAPING | FLAG_RETAINED;
 /// Name of the directory for lost inodes.
 pub(super) const LOST_FOUND: &[u8] = b"lost+found";
 
@@ -53,7 +54,7 @@ impl Repair<'_> {
                 let what = if role == Role::Tree {
                     "the names in the root; their files are in lost+found"
                 } else {
-                    "a list of deleted files; they are freed"
+                    "a list of deleted files; they are freed, and retained images are in lost+found"
                 };
                 self.did(Did::lost(code, self.place(ino), format!("recreated empty ({text})"), what));
                 b = Block::zeroed();
@@ -89,9 +90,9 @@ impl Repair<'_> {
         changed |= self.repair_attributes(ino, &mut block)?;
         changed |= self.repair_quota(ino, &mut block)?;
         let i = view(&block);
-        if d.role != Role::Orphan && (i.flags & (FLAG_ORPHAN | FLAG_REAPING) != 0 || i.nlink == 0) {
+        if d.role != Role::Orphan && (i.flags & ORPHAN_FLAGS != 0 || i.nlink == 0) {
             self.did(Did::new(Code::P01, self.place(ino), "no longer an orphan, because it has a name"));
-            edit(&mut block, |i| (i.flags, i.orphan_slot, i.nlink) = (i.flags & !(FLAG_ORPHAN | FLAG_REAPING), 0, i.nlink.max(1)));
+            edit(&mut block, |i| (i.flags, i.orphan_slot, i.nlink) = (i.flags & !ORPHAN_FLAGS, 0, i.nlink.max(1)));
             changed = true;
         }
         if is_dir(i.mode) {
@@ -315,7 +316,7 @@ impl Repair<'_> {
             report(Code::P04, format!("0 links, not {}", raw.nlink));
         }
         edit(&mut fixed.block, |i| (i.flags, i.orphan_slot, i.nlink) = (i.flags | FLAG_ORPHAN, u32::from(slot), 0));
-        let right = orphan_entry_name(r.ino).to_vec();
+        let right = view(&fixed.block).orphan_entry_name(r.ino);
         if r.name != right {
             self.did(Did::new(Code::P06, self.place(r.ino), "the entry is renamed to the inode number"));
             r.hash = luna_format::dir::hash(&self.sb.hash_key, &right);

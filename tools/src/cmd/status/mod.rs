@@ -314,6 +314,9 @@ fn table(r: &Status) -> String {
     if let Some(s) = &r.space {
         let used = s.total_bytes.saturating_sub(s.free_bytes);
         row("space", format!("{} of {} in use, {} free", human(used), human(s.total_bytes), human(s.free_bytes)));
+        if s.retained_bytes > 0 {
+            row("undelete", format!("deleted images occupy {} of the free space until it is needed", human(s.retained_bytes)));
+        }
     }
     if r.volume.more_bytes > 0 {
         row("grow", format!("the LUN has {} more than the volume; run 'luna grow DIR' to use it", human(r.volume.more_bytes)));

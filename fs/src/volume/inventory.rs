@@ -1,0 +1,235 @@
+//! What this host knows about the retained images of all slots: their age and their space.
+//!
+//! Invariant: the inventory is a cache. An image is freed only after its inode was compared with its entry, under the lock of the inode.
+
+use luna_format::quota::Amount;
+use luna_format::{BlockNo, Ino, Slot};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// A host trusts the wall clock only for images that it has watched for this long. By then, NTP has corrected a clock that was wrong at boot.
+const MIN_WATCHED: Duration = Duration::from_secs(600);
+
+/// The version that an image was made from, if that has no name either. It owns the blocks that its children share.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DeletedOrigin {
+    pub(super) ino: Ino,
+    pub(super) children: u32,
+    pub(super) blocks: u64,
+    pub(super) quota: BlockNo,
+}
+
+/// A deleted origin, and how many of its children are retained.
+#[derive(Clone, Copy, Debug)]
+struct OriginUse {
+    origin: DeletedOrigin,
+    retained_children: u32,
+}
+
+impl OriginUse {
+    /// What only retained images still need of it.
+    fn pinned(&self) -> Amount {
+        if self.retained_children >= self.origin.children {
+            Amount { blocks: self.origin.blocks as i64, files: 1 }
+        } else {
+            Amount::default()
+        }
+    }
+}
+
+/// A retained image that no host had open when it was inspected.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Image {
+    pub(super) generation: u64,
+    pub(super) slot: Slot,
+    /// Its change time, at which the retention period starts: the deletion, or a later write or close.
+    pub(super) changed_ns: i64,
+    /// The blocks that it owns.
+    pub(super) blocks: u64,
+    /// An upper bound of what freeing it gains, including the blocks of deleted snapshots that only it still needs.
+    pub(super) max_gain_blocks: u64,
+    pub(super) quota: BlockNo,
+    pub(super) deleted_origin: Option<DeletedOrigin>,
+    /// It has an origin or a deadlist, so the number of its blocks can still change.
+    pub(super) shares_blocks: bool,
+    /// Freeing has begun.
+    pub(super) is_reaping: bool,
+    /// When this host first saw this change time, on the monotonic clock.
+    pub(super) first_seen: Duration,
+    /// Its age at that moment, by the wall clock.
+    pub(super) first_age: Duration,
+}
+
+impl Image {
+    /// The time since `changed_ns`; zero if that is in the future.
+    pub(super) fn age(changed_ns: i64, wall_ns: i64) -> Duration {
+        Duration::from_nanos(u64::try_from(wall_ns.saturating_sub(changed_ns)).unwrap_or(0))
+    }
+
+    /// Whether the retention period is over. A step of the wall clock cannot shorten it, and a change time in the future cannot extend it
+    /// for ever.
+    pub(super) fn has_expired(&self, period: Duration, monotonic: Duration, wall_ns: i64) -> bool {
+        let watched = monotonic.saturating_sub(self.first_seen);
+        let age = (self.first_age + watched).min(Self::age(self.changed_ns, wall_ns));
+        watched >= period || watched >= MIN_WATCHED && age >= period
+    }
+
+    pub(super) fn occupies(&self, quota: BlockNo) -> bool {
+        self.quota == quota || self.deleted_origin.is_some_and(|origin| origin.quota == quota)
+    }
+}
+
+/// Changes whenever an orphan directory does: its change time and its number of entries.
+pub(super) type ListingStamp = (i64, u64);
+
+/// The retained images in one orphan directory, including the open ones.
+#[derive(Debug, Default)]
+pub(super) struct Listing {
+    pub(super) stamp: ListingStamp,
+    /// The generation of each inode.
+    pub(super) generations: BTreeMap<Ino, u64>,
+}
+
+/// The images, with indexes and sums that are updated on each change.
+#[derive(Debug, Default)]
+pub(super) struct Inventory {
+    pub(super) listings: BTreeMap<Slot, Listing>,
+    images: BTreeMap<Ino, Image>,
+    by_age: BTreeSet<(i64, Ino)>,
+    by_quota: BTreeMap<BlockNo, Amount>,
+    origins: BTreeMap<Ino, OriginUse>,
+    total: Amount,
+    max_gain_blocks: u64,
+}
+
+impl Inventory {
+    pub(super) fn images(&self) -> &BTreeMap<Ino, Image> {
+        &self.images
+    }
+
+    pub(super) fn oldest_first(&self) -> impl Iterator<Item = (Ino, Image)> {
+        self.by_age.iter().map(|(_, ino)| (*ino, self.images[ino]))
+    }
+
+    /// The blocks that the images own, and those of deleted origins that only they need, including the inodes.
+    pub(super) fn blocks(&self) -> u64 {
+        (self.total.blocks + self.total.files) as u64
+    }
+
+    pub(super) fn max_gain_blocks(&self) -> u64 {
+        self.max_gain_blocks
+    }
+
+    /// What the images count for a quota.
+    pub(super) fn charged_to(&self, quota: BlockNo) -> Amount {
+        self.by_quota.get(&quota).copied().unwrap_or_default()
+    }
+
+    /// Adds or updates an image. An unchanged one keeps the time for which it has been watched.
+    pub(super) fn insert(&mut self, ino: Ino, mut image: Image) {
+        if let Some(old) = self.remove(ino).filter(|old| old.generation == image.generation && old.changed_ns == image.changed_ns) {
+            image.first_seen = old.first_seen;
+            image.first_age = old.first_age;
+        }
+        self.by_age.insert((image.changed_ns, ino));
+        self.charge(image.quota, Amount { blocks: image.blocks as i64, files: 1 });
+        self.count_child(&image, 1);
+        self.max_gain_blocks += image.max_gain_blocks;
+        self.images.insert(ino, image);
+    }
+
+    pub(super) fn remove(&mut self, ino: Ino) -> Option<Image> {
+        let image = self.images.remove(&ino)?;
+        self.by_age.remove(&(image.changed_ns, ino));
+        self.charge(image.quota, Amount { blocks: -(image.blocks as i64), files: -1 });
+        self.count_child(&image, -1);
+        self.max_gain_blocks -= image.max_gain_blocks;
+        Some(image)
+    }
+
+    fn charge(&mut self, quota: BlockNo, change: Amount) {
+        self.total += change;
+        let sum = self.charged_to(quota) + change;
+        if sum == Amount::default() {
+            self.by_quota.remove(&quota);
+        } else {
+            self.by_quota.insert(quota, sum);
+        }
+    }
+
+    /// Changes the number of retained children of an image's deleted origin.
+    fn count_child(&mut self, image: &Image, change: i32) {
+        let Some(origin) = image.deleted_origin else { return };
+        let before = self.origins.remove(&origin.ino);
+        if let Some(before) = before {
+            self.charge(before.origin.quota, Amount::default() - before.pinned());
+        }
+        let retained_children = before.map_or(0, |before| before.retained_children).saturating_add_signed(change);
+        if retained_children > 0 {
+            let after = OriginUse { origin, retained_children };
+            self.charge(origin.quota, after.pinned());
+            self.origins.insert(origin.ino, after);
+        }
+    }
+
+    /// Removes the images that their slot no longer lists.
+    pub(super) fn remove_unlisted(&mut self) {
+        let listed_generation = |ino: &Ino, image: &Image| self.listings.get(&image.slot)?.generations.get(ino).copied();
+        let unlisted = self.images.iter().filter(|(ino, image)| listed_generation(ino, image) != Some(image.generation));
+        let unlisted: Vec<Ino> = unlisted.map(|(ino, _)| *ino).collect();
+        for ino in unlisted {
+            self.remove(ino);
+        }
+    }
+
+    /// The images that a slot lists, but that are new or were open when they were last inspected.
+    pub(super) fn uninspected(&self, slot: Slot) -> Vec<Ino> {
+        let listed = self.listings.get(&slot).into_iter().flat_map(|listing| listing.generations.keys());
+        listed.filter(|ino| !self.images.contains_key(ino)).copied().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: Duration = Duration::from_secs(3600);
+    const DAY: Duration = Duration::from_secs(86_400);
+    const DELETED_NS: i64 = 1_800_000_000_000_000_000;
+
+    /// Whether an image that is kept for a day has expired. The wall clock showed `first_hours` after its deletion when this host first saw
+    /// it, and shows `hours` now.
+    fn has_expired(first_hours: i64, watched: Duration, hours: i64) -> bool {
+        let wall_ns = |hours: i64| DELETED_NS + hours * 3_600_000_000_000;
+        let image = Image {
+            generation: 1,
+            slot: 0,
+            changed_ns: DELETED_NS,
+            blocks: 1,
+            max_gain_blocks: 1,
+            quota: 0,
+            deleted_origin: None,
+            shares_blocks: false,
+            is_reaping: false,
+            first_seen: HOUR,
+            first_age: Image::age(DELETED_NS, wall_ns(first_hours)),
+        };
+        image.has_expired(DAY, HOUR + watched, wall_ns(hours))
+    }
+
+    #[test]
+    fn time_while_no_host_was_mounted_counts() {
+        assert!(!has_expired(20, HOUR * 3, 23));
+        assert!(has_expired(20, HOUR * 4, 24));
+        assert!(has_expired(100, MIN_WATCHED, 100));
+    }
+
+    #[test]
+    fn a_wrong_clock_neither_shortens_the_period_nor_makes_it_endless() {
+        assert!(!has_expired(0, HOUR, 9000), "the clock has jumped ahead");
+        assert!(!has_expired(9000, Duration::from_secs(60), 9000), "the host has just booted with a wrong clock");
+        assert!(!has_expired(9000, HOUR, 2), "that clock was corrected");
+        assert!(!has_expired(-9000, HOUR * 23, -9000));
+        assert!(has_expired(-9000, DAY, -9000), "the deletion seems to be in the future");
+    }
+}

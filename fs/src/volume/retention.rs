@@ -1,0 +1,323 @@
+//! Finds the retained images (`metadata::retained`), and frees those that have expired or are purged.
+//!
+//! An image expires in the sweep of its orphan directory. That is done by the host in the slot, which normally deleted the image by the same
+//! clock, or by the first member if the slot is unused.
+//!
+//! Invariant: a thread that may hold the lock of a file locks a retained image only after it has found it closed on all hosts. The writer
+//! of an open one may be waiting for space too, with the lock of that image.
+
+use super::inventory::{DeletedOrigin, Image, Listing};
+use super::reaper::{Reaped, free_marked, reap, run_exclusively};
+use super::{ImageEvent, Totals, Volume, statfs};
+use crate::error::{FsError, Step, Stop};
+use crate::metadata::change_time::stamp;
+use crate::metadata::transaction::Tx;
+use crate::metadata::{dir, inode, orphan, retained};
+use luna_format::dir::is_retained_entry;
+use luna_format::inode::{FLAG_REAPING, FLAG_RETAINED, FLAG_SWEEP, Inode};
+use luna_format::quota::Amount;
+use luna_format::retained::printable;
+use luna_format::{BlockNo, Ino, Slot};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Directory entries read per transaction.
+const PAGE: usize = 256;
+/// Attempts to find an image closed. Another host that inspects it has its open lock for a moment, too.
+const OPEN_ATTEMPTS: u32 = 3;
+/// Attempts to free a marked image while the journal is full, or while other hosts need the same locks.
+const FREE_ATTEMPTS: u32 = 100;
+const PAUSE: Duration = Duration::from_millis(5);
+
+/// The result of an attempt to free a retained image.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Freed {
+    Done {
+        path: String,
+        /// Its origin was deleted before, and frees more blocks in the background now.
+        releases_origin: bool,
+    },
+    /// A host has the image open.
+    InUse,
+    /// It was restored or freed meanwhile.
+    NotRetained,
+    /// It is newer than the inventory said.
+    Changed,
+}
+
+impl Volume {
+    /// Sets how long deleted images are retained; zero turns retention off. `host` is the name of this host, for their notes.
+    pub fn set_retention(&self, period: Duration, host: &str) {
+        let mut current = self.retention.period.lock();
+        if current.replace(period) != Some(period) {
+            self.meta.lock().retaining_host = (!period.is_zero()).then(|| host.to_owned());
+        }
+    }
+
+    /// How long deleted images are retained; zero if they are not.
+    pub fn retention_period(&self) -> Duration {
+        self.retention.period.lock().unwrap_or_default()
+    }
+
+    /// Whether the volume can have retained images. If not, they cost neither a lock nor a read.
+    pub(crate) fn may_have_retained(&self) -> bool {
+        !self.retention_period().is_zero() || !self.retention.inventory.lock().images().is_empty()
+    }
+
+    /// The blocks of the retained images that no host has open, as of a few seconds ago.
+    pub fn retained_blocks(&self) -> u64 {
+        self.retention.inventory.lock().blocks()
+    }
+
+    /// Like [`Self::retained_blocks`], but up to date. May wait for other hosts.
+    ///
+    /// # Errors
+    /// This host has withdrawn.
+    pub fn count_retained_blocks(&self) -> Result<u64, FsError> {
+        if self.may_have_retained() {
+            self.refresh_retained()?;
+        }
+        Ok(self.retained_blocks())
+    }
+
+    /// What these images count for a quota.
+    pub(crate) fn retained_in_quota(&self, quota: BlockNo) -> Amount {
+        self.retention.inventory.lock().charged_to(quota)
+    }
+
+    /// Like [`statfs`], but counts the blocks of retained images as free, because they are given up when they are needed.
+    pub fn available(&self) -> Totals {
+        let totals = statfs(self);
+        Totals { free: (totals.free + self.retained_blocks()).min(totals.blocks).max(totals.free), ..totals }
+    }
+
+    /// Logs what has happened to disk images since the last call, and returns the events for the membership log. `is_last`: the mount is ending.
+    pub fn take_image_events(&self, is_last: bool) -> Vec<ImageEvent> {
+        self.image_events.take_reports(self.monotonic(), is_last)
+    }
+
+    /// The inode numbers and generations of the retained images that a slot lists.
+    pub(crate) fn list_retained(&self, slot: Slot) -> Result<BTreeMap<Ino, u64>, FsError> {
+        let mut found = BTreeMap::new();
+        let mut after = 0;
+        loop {
+            let page = self.run(|tx| dir::list(tx, tx.sb.orphan_dir(slot), after, PAGE))?;
+            let Some(last) = page.last() else { return Ok(found) };
+            after = last.hash;
+            let retained = page.iter().filter(|entry| is_retained_entry(&entry.name));
+            found.extend(retained.map(|entry| (entry.target.ino, entry.target.generation)));
+        }
+    }
+
+    /// Updates the inventory for all slots. A directory that has not changed costs no I/O and no message.
+    pub(crate) fn refresh_retained(&self) -> Result<(), FsError> {
+        let slots: Vec<Slot> = (0..self.sb().slots as Slot).collect();
+        self.refresh_slots(&slots)?;
+        *self.retention.refreshed_at.lock() = Some(self.monotonic());
+        Ok(())
+    }
+
+    /// Whether the inventory of the other slots is older than this.
+    pub(super) fn is_inventory_older(&self, age: Duration) -> bool {
+        self.retention.refreshed_at.lock().is_none_or(|then| self.monotonic().saturating_sub(then) >= age)
+    }
+
+    fn refresh_slots(&self, slots: &[Slot]) -> Result<(), FsError> {
+        for slot in slots {
+            skip_damage(self.relist(*slot))?;
+        }
+        self.retention.inventory.lock().remove_unlisted();
+        for slot in slots {
+            let uninspected = self.retention.inventory.lock().uninspected(*slot);
+            for ino in uninspected {
+                let image = skip_damage(self.run_if_closed(ino, |tx| self.inspect(tx, ino)))?;
+                self.update_inventory(ino, image.flatten().flatten());
+            }
+        }
+        Ok(())
+    }
+
+    /// Updates the inventory for the slot of this host, if its orphan directory has changed.
+    pub(super) fn refresh_own_slot(&self) -> Result<(), FsError> {
+        if self.relist(self.slot)? { self.refresh_slots(&[self.slot]) } else { Ok(()) }
+    }
+
+    /// Reads the orphan directory of a slot again if it has changed. Returns whether it has.
+    fn relist(&self, slot: Slot) -> Result<bool, FsError> {
+        let directory = self.run(|tx| inode::get(tx, tx.sb.orphan_dir(slot)))?;
+        let stamp = (directory.ctime_ns, directory.entries);
+        if self.retention.inventory.lock().listings.get(&slot).is_some_and(|listing| listing.stamp == stamp) {
+            return Ok(false);
+        }
+        let generations = self.list_retained(slot)?;
+        self.retention.inventory.lock().listings.insert(slot, Listing { stamp, generations });
+        Ok(true)
+    }
+
+    /// Counts the blocks of clones again: they inherit those of deleted snapshots. The caller must hold no lock.
+    pub(super) fn recount_shared_images(&self) -> Result<(), FsError> {
+        let shared: Vec<Ino> =
+            self.retention.inventory.lock().oldest_first().filter(|(_, image)| image.shares_blocks).map(|(ino, _)| ino).collect();
+        for ino in shared {
+            let image = skip_damage(self.run(|tx| self.inspect(tx, ino)))?;
+            self.update_inventory(ino, image.flatten());
+        }
+        Ok(())
+    }
+
+    fn update_inventory(&self, ino: Ino, image: Option<Image>) {
+        let mut inventory = self.retention.inventory.lock();
+        match image {
+            Some(image) => inventory.insert(ino, image),
+            None => drop(inventory.remove(ino)),
+        }
+    }
+
+    /// The inventory entry for an inode; `None` if it is not retained.
+    fn inspect(&self, tx: &mut Tx<'_>, ino: Ino) -> Step<Option<Image>> {
+        let i = match inode::get(tx, ino) {
+            Ok(i) if i.flags & FLAG_RETAINED != 0 => i,
+            Ok(_) | Err(Stop::Error(FsError::Stale)) => return Ok(None),
+            Err(stop) => return Err(stop),
+        };
+        let origin = deleted_origin(tx, &i)?;
+        // Damaged counters must not overflow the sums.
+        let volume_blocks = tx.sb.total_blocks;
+        let owned = |i: &Inode| if i.has_known_inherited() { i.blocks.saturating_add_signed(-i.inherited).min(volume_blocks) } else { 0 };
+        let summarize =
+            |origin: Inode| DeletedOrigin { ino: i.origin, children: origin.children, blocks: owned(&origin), quota: origin.quota };
+        Ok(Some(Image {
+            generation: i.generation,
+            slot: i.orphan_slot as Slot,
+            changed_ns: i.ctime_ns,
+            blocks: owned(&i),
+            max_gain_blocks: (owned(&i).max(i.blocks) + origin.map_or(0, |origin| origin.blocks) + 1).min(volume_blocks),
+            quota: i.quota,
+            deleted_origin: origin.map(summarize),
+            shares_blocks: i.origin != 0 || i.dropped_first != 0,
+            is_reaping: i.flags & FLAG_REAPING != 0,
+            first_seen: self.monotonic(),
+            first_age: Image::age(i.ctime_ns, self.wall_ns()),
+        }))
+    }
+
+    /// Runs an operation while no host has the image open. `None` if one has.
+    fn run_if_closed<T>(&self, ino: Ino, mut body: impl FnMut(&mut Tx<'_>) -> Step<T>) -> Result<Option<T>, FsError> {
+        for _ in 0..OPEN_ATTEMPTS {
+            if self.is_open(ino) {
+                break;
+            }
+            if let Some(value) = run_exclusively(self, ino, &mut body)? {
+                return Ok(Some(value));
+            }
+            self.sleep(PAUSE);
+        }
+        Ok(None)
+    }
+
+    /// Starts the retention period again after the last close. A VM may run on a deleted image for weeks before anybody notices.
+    pub(super) fn restart_retention(&self, ino: Ino) -> Result<(), FsError> {
+        let image = self.run_if_closed(ino, |tx| {
+            let now = tx.now_ns;
+            if orphan::get_orphan(tx, ino)?.is_some_and(|i| i.flags & FLAG_RETAINED != 0) {
+                inode::update(tx, ino, |i| stamp(i, now))?;
+            }
+            self.inspect(tx, ino)
+        })?;
+        self.update_inventory(ino, image.flatten());
+        Ok(())
+    }
+
+    /// Frees the expired images of a slot, and those whose freeing a crash has interrupted. Returns how many it has freed.
+    pub(super) fn expire_retained(&self, slot: Slot) -> Result<u64, FsError> {
+        self.refresh_slots(&[slot])?;
+        let period = *self.retention.period.lock();
+        let is_due = |image: &Image| image.is_reaping || period.is_some_and(|p| image.has_expired(p, self.monotonic(), self.wall_ns()));
+        let due: Vec<(Ino, Image)> =
+            self.retention.inventory.lock().oldest_first().filter(|(_, image)| image.slot == slot && is_due(image)).collect();
+        let mut count = 0;
+        for (ino, image) in due {
+            if let Some(Freed::Done { path, .. }) = skip_damage(self.free_retained(ino, image.generation, Some(image.changed_ns)))? {
+                tracing::info!(path, "a retained image has expired");
+                count += 1;
+            }
+        }
+        Ok(count)
+    }
+
+    /// Frees a retained image, unless it is open, or its change time differs from `changed_ns`.
+    pub(crate) fn free_retained(&self, ino: Ino, generation: u64, changed_ns: Option<i64>) -> Result<Freed, FsError> {
+        let mut origin = 0;
+        let mut newer = None;
+        let marked = self.run_if_closed(ino, |tx| {
+            let Some(i) = retained::get(tx, ino, generation)? else { return Ok(Freed::NotRetained) };
+            if i.flags & FLAG_REAPING == 0 && changed_ns.is_some_and(|expected| expected != i.ctime_ns) {
+                newer = self.inspect(tx, ino)?;
+                return Ok(Freed::Changed);
+            }
+            let path = retained::read_note(tx, ino)?.map_or_else(|| format!("inode {ino}"), |note| printable(&note.path()));
+            let releases_origin = deleted_origin(tx, &i)?.is_some_and(|origin| origin.children <= 2);
+            origin = i.origin;
+            begin_freeing(tx, ino, &i)?;
+            Ok(Freed::Done { path, releases_origin })
+        });
+        self.update_inventory(ino, newer);
+        let outcome = marked?.unwrap_or(Freed::InUse);
+        if let Freed::Done { releases_origin, .. } = outcome {
+            self.finish_freeing(ino)?;
+            if releases_origin {
+                reap(self, origin)?;
+            }
+        }
+        Ok(outcome)
+    }
+
+    /// If this does not succeed, the next sweep of the image's slot continues.
+    fn finish_freeing(&self, ino: Ino) -> Result<(), FsError> {
+        for _ in 0..FREE_ATTEMPTS {
+            if free_marked(self, ino)? != Reaped::InUse {
+                break;
+            }
+            self.write_back_all()?;
+            self.sleep(PAUSE);
+        }
+        // The inventory may have picked it up again meanwhile.
+        self.update_inventory(ino, None);
+        Ok(())
+    }
+
+    /// Forgets an image that was restored.
+    pub(crate) fn forget_retained(&self, ino: Ino) {
+        self.update_inventory(ino, None);
+    }
+}
+
+/// The version that an image was made from, if that has no name either.
+fn deleted_origin(tx: &mut Tx<'_>, i: &Inode) -> Step<Option<Inode>> {
+    if i.origin == 0 {
+        return Ok(None);
+    }
+    Ok(Some(inode::get(tx, i.origin)?).filter(|origin| origin.nlink == 0))
+}
+
+/// After this transaction, the image can no longer be opened or restored. It keeps its entry, because a new one might need a block.
+fn begin_freeing(tx: &mut Tx<'_>, ino: Ino, i: &Inode) -> Step<()> {
+    if i.children == 0 {
+        return inode::update(tx, ino, |i| i.flags = i.flags & !FLAG_SWEEP | FLAG_REAPING);
+    }
+    // It was made a snapshot through an open descriptor, and other versions still need its blocks.
+    retained::unlist(tx, ino, i)?;
+    orphan::mark_orphan(tx, ino)
+}
+
+/// Turns an error into `None` unless this host has withdrawn, so that one damaged image does not keep the space of all others.
+pub(super) fn skip_damage<T>(result: Result<T, FsError>) -> Result<Option<T>, FsError> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(error @ FsError::Withdrawn(_)) => Err(error),
+        Err(error) => {
+            tracing::debug!(%error, "cannot read or free a retained image; skipping it");
+            Ok(None)
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! What a mount remembers about the retention of deleted images.
+
+use super::inventory::Inventory;
+use luna_dlm::Hold;
+use luna_lun::{Turn, Waiter};
+use parking_lot::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::time::Duration;
+
+/// This host has freed a clone, and the blocks of its deleted origin are being handed over to another image.
+pub(super) struct HandOverWait {
+    /// Tells the other hosts that space is coming.
+    pub(super) _hold: Hold,
+    pub(super) since: Duration,
+}
+
+/// One operation's search for space among the retained images.
+#[derive(Debug, Default)]
+pub(super) struct Shortage {
+    /// The value of [`RetentionState::changes`] when the operation last looked for space.
+    pub(super) seen_changes: u64,
+    /// How many blocks are missing, if that is known. No image is freed for a request that would fail anyway.
+    pub(super) missing_blocks: u64,
+    /// How often it has looked again since it last freed an image.
+    pub(super) looks: u32,
+}
+
+/// The state of `retention.rs` and `shortage.rs`.
+pub(crate) struct RetentionState {
+    /// How long images are retained; zero if they are not. `None` until the cluster has told this host, and nothing expires until then.
+    pub(super) period: Mutex<Option<Duration>>,
+    pub(super) inventory: Mutex<Inventory>,
+    /// When the orphan directories of all slots were last read.
+    pub(super) refreshed_at: Mutex<Option<Duration>>,
+    /// Taken by the one thread that frees an image for its space.
+    pub(super) freeing: Turn<()>,
+    /// Increases whenever an image was freed for its space, or may have been by another host.
+    pub(super) changes: AtomicU64,
+    pub(super) hand_over: Mutex<Option<HandOverWait>>,
+    /// The free blocks at the last background round.
+    pub(super) last_free_blocks: AtomicU64,
+    /// A background round is queued or running.
+    pub(crate) has_round: AtomicBool,
+}
+
+impl RetentionState {
+    pub(super) fn new(waiter: Option<Waiter>) -> Self {
+        Self {
+            period: Mutex::default(),
+            inventory: Mutex::default(),
+            refreshed_at: Mutex::default(),
+            freeing: Turn::new((), waiter),
+            changes: AtomicU64::new(0),
+            hand_over: Mutex::default(),
+            last_free_blocks: AtomicU64::new(0),
+            has_round: AtomicBool::new(false),
+        }
+    }
+}
