@@ -133,6 +133,18 @@ populate() {
     sleep 5
 }
 
+# Leaves a deleted image whose directory is gone, and the former content of a truncated one. Early releases lack the command.
+retain_images() {
+    "$luna" undelete --help >/dev/null 2>&1 || return 0
+    "$luna" tune "$a" undelete=365d >/dev/null
+    mkdir -m 750 "$a/gone"
+    write_blocks "$a/gone/deleted.raw" retained 4096 8
+    write_blocks "$a/truncated.raw" retained 4096 8
+    sha256sum <"$a/truncated.raw" | jq -R '{retained: {paths: ["gone/deleted.raw", "truncated.raw"], sha256: .[:64]}}' >"$work/retained.part"
+    rm -r "$a/gone"
+    : >"$a/truncated.raw"
+}
+
 # The test checks these values in the unpacked volume, too.
 describe_features() {
     local bits
@@ -181,6 +193,7 @@ make_clean_volume() {
     "$luna" volume add "$a" "${luns[1]}" >/dev/null
     populate
     rm "$a/filler"
+    retain_images
     store_manifest clean
     unmount_hosts "$a" "$b"
     store_luns clean
@@ -237,6 +250,7 @@ make_dirty_volume() {
     write_blocks "$a/deleted.raw" deleted 0 512
     exec {open_file}<"$a/deleted.raw"
     rm "$a/deleted.raw"
+    retain_images
     mkdir "$a/late"
     keep_busy >"$work/synced" 2>/dev/null &
     scatter "$a/clone.raw" before-crash 60

@@ -197,6 +197,19 @@ fn check_volume_is_usable(cluster: &Cluster, manifest: &Value) -> Result {
     ensure_contains(&untouched_files(manifest), &untouched_files(&found), "after deleting the old snapshots, files")
 }
 
+/// Restores the retained images, which volumes have from feature level 5 on.
+fn check_retained_images(cluster: &Cluster, manifest: &Value) -> Result {
+    let retained = &manifest["retained"];
+    for path in retained["paths"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+        let path = cluster.path(0, path).display().to_string();
+        let _ = fs::remove_file(&path);
+        cluster.luna(&["undelete", &path])?.ok("luna undelete")?;
+        let checksum = tool("sha256sum", &[&path])?;
+        ensure!(checksum.split(' ').next() == retained["sha256"].as_str(), "{path} has the wrong content after it was restored");
+    }
+    Ok(())
+}
+
 /// The program that opens a volume first, and so replays its journals.
 #[derive(Clone, Copy, PartialEq)]
 enum FirstUse {
@@ -230,6 +243,7 @@ fn check_volume(release: &str, state: &str, first_use: FirstUse) -> Result {
     }
     check_quota_is_enforced(&cluster)?;
     check_volume_is_usable(&cluster, &manifest)?;
+    check_retained_images(&cluster, &manifest)?;
     cluster.finish()
 }
 

@@ -65,6 +65,7 @@ mod supply;
 mod systemd;
 mod targets;
 mod tidy;
+mod undelete;
 mod unlinked_open;
 mod upgrade;
 mod versions;

@@ -190,7 +190,7 @@ fn noticed(r: &Record, story: &Story) -> Option<(&'static str, String)> {
             let size = human(d.nonce & ((1 << IMAGE_CAUSE_SHIFT) - 1));
             Some(("image-deleted", format!("{host} {} the image {subject} ({size})", cause.verb())))
         }
-        EVENT_IMAGES_DELETED => Some(("images-deleted", format!("{host} deleted more images: {}; its log has their names", d.nonce))),
+        EVENT_IMAGES_DELETED => Some(("images-deleted", format!("{host} deleted more images: {}; see its log", d.nonce))),
         EVENT_RETAINED_FREED => Some(("retained-freed", format!("{host} freed the retained image {subject}, because space was short"))),
         EVENT_FULL => Some(("full", format!("the volume is full: a process on {host} got an error"))),
         EVENT_SPACE => Some(("space", format!("the volume has space again: {} free", human(d.nonce)))),

@@ -34,6 +34,21 @@ fn observe_disks(cluster: &Cluster, observer: &mut Observer) -> Result {
     Ok(())
 }
 
+fn observe_undelete(cluster: &Cluster, observer: &mut Observer) -> Result {
+    observer.record_exit("images", "luna tune DIR undelete=24h", "")?;
+    for name in ["vm.raw", "clone.raw"] {
+        fs::remove_file(cluster.path(0, name))?;
+    }
+    let is_closed = |listing: &Value| elements(&listing["images"]).all(|image| !image["expires_ms"].is_null());
+    let listing = observer.json_when("luna undelete DIR", "closed images", is_closed)?;
+    observer.record_keys("undelete DIR", &[listing]);
+    for (source, line) in [("undelete IMAGE", "luna undelete IMAGE"), ("undelete --purge", "luna undelete CLONE --purge")] {
+        let document = observer.json(line)?;
+        observer.record_keys(source, &[document]);
+    }
+    observer.record_exit("images", "luna undelete CLONE", "it is not retained").map(drop)
+}
+
 #[test]
 fn commands_for_disk_images_are_as_listed() -> Result {
     let cluster = small_cluster("if-images", 1)?;
@@ -68,6 +83,7 @@ fn commands_for_disk_images_are_as_listed() -> Result {
     {
         observer.record_exit("images", line, "")?;
     }
+    observe_undelete(&cluster, &mut observer)?;
     cluster.finish()?;
     observer.check(Part::Images)
 }

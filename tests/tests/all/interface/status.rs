@@ -8,7 +8,9 @@ use serde_json::json;
 use std::os::unix::fs::FileExt;
 
 /// Each one is valid after those before it.
-const SETTINGS: [&str; 10] = [
+const SETTINGS: [&str; 12] = [
+    "undelete=7d",
+    "undelete=off",
     "lease=30s",
     "beat=500ms",
     "failover=2m",
