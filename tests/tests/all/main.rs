@@ -67,6 +67,7 @@ mod supply;
 mod systemd;
 mod targets;
 mod tidy;
+mod undelete;
 mod unlinked_open;
 mod upgrade;
 mod versions;
