@@ -150,6 +150,7 @@ pub struct Core {
     election: Election,
     recovery: Recovery,
     turns: Turns,
+    doubts: Doubts,
     /// Whether `Output::Joined` was sent.
     announced: bool,
     /// When an hour began, and the number of long pauses since.
@@ -218,6 +219,7 @@ impl Core {
             election: Election::default(),
             recovery: Recovery::default(),
             turns: Turns::default(),
+            doubts: Doubts::default(),
             announced: false,
             pauses: (0, 0),
             own_beats: OwnBeats::default(),
@@ -470,6 +472,7 @@ impl Core {
                 self.monitor.fences_exactly();
             }
             Input::WatchdogRuns => self.fence_flags |= FENCED_BY_WATCHDOG,
+            Input::Doubts(doubts) => self.doubts = doubts,
             Input::LeaveRequested => {
                 self.leave_requested = true;
                 if matches!(self.phase, Phase::Joining(_) | Phase::Claiming(_) | Phase::Claimed(..)) {

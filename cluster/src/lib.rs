@@ -58,6 +58,7 @@ mod core;
 mod heartbeats;
 mod links;
 mod membership;
+pub mod origin;
 mod paxos;
 mod raft_group;
 mod types;
@@ -65,6 +66,6 @@ mod types;
 pub use crate::core::{Core, MAP_CHANGED};
 pub use membership::{newest_record, owns_slot};
 pub use types::{
-    ClusterLayout, Config, Event, FailedHost, FenceMethod, Input, KnownSize, LeaseState, LinkState, Member, Ms, Msg, Output, SwitchOff,
-    Takeover, TakeoverStep, Timing, Token, View, WATCHDOG_MS, WireVersions,
+    ClusterLayout, Config, Doubts, Event, FailedHost, FenceMethod, Input, KnownSize, LeaseState, LinkState, Member, Ms, Msg, Output,
+    Spared, SwitchOff, Takeover, TakeoverStep, Timing, Token, View, WATCHDOG_MS, WireVersions,
 };

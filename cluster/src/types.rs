@@ -310,6 +310,26 @@ pub struct Event {
     pub line: &'static str,
 }
 
+/// A member that the LUN listed before this host joined.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Spared {
+    /// Its slot.
+    pub slot: Slot,
+    /// Its incarnation.
+    pub incarnation: Incarnation,
+    /// The counter in its heartbeat at that time, if it had one.
+    pub counter: Option<u64>,
+}
+
+/// What a host must not do, because its LUN may be a copy ([`crate::origin`]).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Doubts {
+    /// Members that may be alive on the original. None of them is powered off unless it has written another heartbeat to this LUN.
+    pub spared: Vec<Spared>,
+    /// The host joins only if a member admits it. Heartbeats also change on a replica, but no member reads one.
+    pub needs_admission: bool,
+}
+
 /// An event for the core.
 #[derive(Clone, Debug)]
 pub enum Input {
@@ -413,6 +433,8 @@ pub enum Input {
     TimeOfDay(u64),
     /// A watchdog resets this machine when its lease ends. Send it before [`Input::Start`].
     WatchdogRuns,
+    /// The LUN may be a copy. Send it before [`Input::Start`].
+    Doubts(Doubts),
     /// This host wants to leave. The caller then stops the file system and closes the journal.
     LeaveRequested,
     /// The journal of this host is closed and clean: it may leave.
@@ -447,6 +469,8 @@ pub enum SwitchOff {
     IsBack,
     /// No: another machine has its name now.
     NameIsTaken,
+    /// No: it may be alive on another LUN, of which this one is a copy ([`Doubts`]).
+    Spared,
     /// No: it is fenced, or has reported that none of its requests is in flight.
     Settled,
     /// No: this host has no lease, or the other one was never evicted and is back.

@@ -115,6 +115,8 @@ pub enum Kind {
     MapEntries = 20,
     /// Says which volume a LUN belongs to.
     Label = 21,
+    /// The identifiers of the device that holds the original of a LUN.
+    Identity = 22,
 }
 
 impl Kind {
@@ -143,6 +145,7 @@ impl Kind {
             Map,
             MapEntries,
             Label,
+            Identity,
         ]
         .into_iter()
         .find(|k| *k as u16 == n)
@@ -325,6 +328,14 @@ pub fn seal(b: &mut Block, s: &Stamp) {
 /// Updates only the checksum, after a change by hand. For tools that damage blocks on purpose; all other code calls [`seal`].
 pub fn reseal(b: &mut Block) {
     let crc = checksum(b);
+    b.0[..4].copy_from_slice(&crc.to_le_bytes());
+}
+
+/// Gives a block to another volume. A wrong checksum stays wrong, so damage is neither hidden nor made worse.
+pub fn restamp(b: &mut Block, volume: VolumeId) {
+    let error = b.header().crc ^ checksum(b);
+    b.0[std::mem::offset_of!(Header, volume)..][..volume.len()].copy_from_slice(&volume);
+    let crc = checksum(b) ^ error;
     b.0[..4].copy_from_slice(&crc.to_le_bytes());
 }
 

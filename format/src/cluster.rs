@@ -176,6 +176,10 @@ pub const EVENT_STORAGE_SPACE: u16 = 13;
 pub const TELLS_GROWTH: u16 = 1;
 /// Event: the volume has got the label `name`.
 pub const EVENT_LABEL: u16 = 16;
+/// Event: the volume was made from a copy of the volume whose identity is in `host_id`.
+pub const EVENT_RESIGNATURED: u16 = 17;
+/// Event: an administrator has declared these LUNs the original, and the earlier members were dropped.
+pub const EVENT_DECLARED_ORIGINAL: u16 = 18;
 
 /// What a record decides: the value that Disk Paxos chooses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, FromBytes, IntoBytes, Immutable, KnownLayout)]

@@ -16,6 +16,7 @@ pub mod cluster;
 pub mod dir;
 pub mod dropped;
 pub mod geometry;
+pub mod identity;
 pub mod inode;
 pub mod journal;
 pub mod map;

@@ -19,12 +19,14 @@ pub const COMPAT_DISCARD: u64 = 1 << 1;
 pub const INCOMPAT_MAP: u64 = 1 << 1;
 /// Incompatible feature: a repair is running or was interrupted. No host may mount the volume; `luna fsck -y` completes the repair.
 pub const INCOMPAT_REPAIR: u64 = 1 << 2;
+/// Incompatible feature: `luna resignature` is running or was interrupted, so the blocks carry two volume identities.
+pub const INCOMPAT_RESIGNATURE: u64 = 1 << 3;
 /// Address of the heartbeat of a running repair (`cluster::RepairBeat`); all zero if no repair is running.
 pub const REPAIR_BEAT_BLOCK: BlockNo = 1;
 /// Address of the first heartbeat of the last repair that got exclusive use of the volume.
 pub const REPAIR_HOLDER_BLOCK: BlockNo = 2;
 /// Incompatible features that this program supports. Bit 0 is reserved for snapshots.
-pub const KNOWN_INCOMPAT: u64 = INCOMPAT_REPAIR | INCOMPAT_MAP;
+pub const KNOWN_INCOMPAT: u64 = INCOMPAT_REPAIR | INCOMPAT_MAP | INCOMPAT_RESIGNATURE;
 /// Read-only compatible features that this program supports.
 pub const KNOWN_RO_COMPAT: u64 = 0;
 /// Checksum type: CRC-32 as in Ethernet and zlib (polynomial 0x04C11DB7).

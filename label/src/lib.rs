@@ -6,6 +6,8 @@
 //! |---|---|
 //! | [`content`] | says what is on a LUN |
 //! | [`luns`] | finds all LUNs of a volume; reads and writes their labels and the map |
+//! | [`identity`], [`devices`] | tell the original of a LUN from a copy |
+//! | [`heartbeats`] | watches whether members write to a LUN |
 //! | [`superblock`] | reads the newest superblock, and the mark of a repair in it |
 //! | [`copies`] | writes the superblock |
 //! | [`groups`] | writes empty allocation groups, for a volume that is made or grows |
@@ -17,8 +19,11 @@
 
 pub mod content;
 pub mod copies;
+pub mod devices;
 pub mod format0;
 pub mod groups;
+pub mod heartbeats;
+pub mod identity;
 pub mod luns;
 mod signature;
 pub mod superblock;

@@ -4,14 +4,18 @@
 //! change with each start of a machine. The labels also say where the other LUNs were. That is only a hint: the newest membership record
 //! decides which map is valid.
 //!
-//! An array can copy a LUN, and the copy has the same label. So [`find`] rejects two devices with one identity, and a LUN that is older or
-//! newer than the others: each host writes its heartbeats to all LUNs, to the one with the front last.
+//! An array can copy a LUN, and the copy has the same label. So [`find`] takes either originals or copies ([`crate::identity`]), never both.
+//! Where the devices do not show which they are, it rejects two devices with one identity, and a LUN that is older or newer than the others:
+//! each host writes its heartbeats to all LUNs, to the one with the front last.
 
+use crate::heartbeats::read as beats;
+use crate::identity::{self, Mismatch, Origin};
 use crate::superblock::{SuperblockError, erase_old_superblocks, newest_superblock};
-use luna_format::cluster::{self, BEAT_FREE, Beat, MapState, Record, digest, read_beat};
+use luna_format::cluster::{self, BEAT_FREE, Beat, MapState, Record, digest};
+use luna_format::identity::{IDENTITY_BLOCK, VolumeLun};
 use luna_format::map::{LABEL_BLOCK, LABEL_COPY_BLOCK, LAST_COPY_BLOCK, Label, LunEntry, MAX_LUNS, Map, is_lun};
 use luna_format::superblock::Superblock;
-use luna_format::{BLOCK_U64, Block, BlockNo, CheckError, Slot, VolumeId};
+use luna_format::{BLOCK_U64, Block, BlockNo, CheckError, VolumeId};
 use luna_lun::span::Span;
 use luna_lun::{Disk, Durability, Lun, LunError, LunSpec, OpenOptions, device};
 use std::cmp::Ordering;
@@ -43,7 +47,7 @@ pub enum LunsError {
         now: String,
     },
     /// LUNs are missing.
-    #[error("the volume is on {count} LUNs, and this host does not find {missing}; connect the LUN, or name it with '-o lun=PATH'")]
+    #[error("the volume is on {count} LUNs, and this host does not find {missing}; connect the LUN, or give mount or fsck '-o lun=PATH'")]
     Missing {
         /// Number of LUNs.
         count: usize,
@@ -51,10 +55,21 @@ pub enum LunsError {
         missing: String,
     },
     /// Two devices have the same label.
-    #[error(
-        "{0} have the same content: all but one are copies, made by the array; hide the copies, or name the LUN itself with '-o lun=PATH'"
-    )]
+    #[error("{0} have the same content: all but one are copies, made by the array; hide the copies, or give mount or fsck '-o lun=PATH'")]
     Twice(String),
+    /// Some LUNs are copies, and others are originals.
+    #[error(
+        "{copy} is a copy ({mismatch}), whereas {original} is an original; connect the missing LUN, or give mount or fsck '-o lun=PATH'; \
+         if the copy replaces its original, run 'luna resignature --original' with all LUNs of the volume"
+    )]
+    Mixed {
+        /// Name of a copy.
+        copy: String,
+        /// Why it is one.
+        mismatch: Mismatch,
+        /// Name of an original.
+        original: String,
+    },
     /// A LUN has another age than the others.
     #[error("{lun} is {age} than the other LUNs of the volume: it is a copy, or was restored; the volume cannot be used with it")]
     Age {
@@ -137,6 +152,31 @@ pub fn open(spec: &LunSpec) -> Result<Arc<dyn Disk>, LunError> {
 
 /// Finds all LUNs of the volume on `first`. `more` are addresses that the user has given for the others.
 pub fn find(first: &LunSpec, more: &[LunSpec]) -> Result<VolumeLuns, LunsError> {
+    let found = find_even_if_mixed(first, more)?;
+    if found.map.is_none() {
+        return Ok(found);
+    }
+    let origins: Vec<(&LunSpec, Origin)> = found.specs.iter().flatten().map(|spec| (spec, origin(spec))).collect();
+    let original = origins.iter().find(|(_, origin)| *origin == Origin::Original);
+    if let (Some((copy, Origin::Copy(mismatch))), Some((original, _))) = (origins.iter().find(|(_, origin)| origin.is_copy()), original) {
+        return Err(LunsError::Mixed { copy: copy.to_string(), mismatch: mismatch.clone(), original: original.to_string() });
+    }
+    Ok(found)
+}
+
+/// Judges a LUN that has a label.
+fn origin(spec: &LunSpec) -> Origin {
+    let found = identity::of_device(spec);
+    let judge = || {
+        let disk = open(spec).ok()?;
+        let label = label(&*disk).ok()??;
+        Some(identity::origin(&*disk, VolumeLun { volume: label.volume, lun_id: label.id()? }, &found))
+    };
+    if found.is_empty() { Origin::Unknown } else { judge().unwrap_or(Origin::Unknown) }
+}
+
+/// Like [`find`], but accepts copies together with originals, if they have the same age.
+pub fn find_even_if_mixed(first: &LunSpec, more: &[LunSpec]) -> Result<VolumeLuns, LunsError> {
     let disk = open(first)?;
     let Some(label) = label(&*disk)? else {
         if let Ok((id, _, sb)) = newest_superblock(&*disk)
@@ -279,7 +319,7 @@ fn newest_record(disk: &dyn Disk, volume: VolumeId, sb: &Superblock) -> Result<O
 
 /// Whether the volume on this LUN is as `mkfs` has made it. Each host that mounts it writes to the front.
 pub fn was_never_mounted(lun: &dyn Disk, sb: &Superblock) -> Result<bool, LunError> {
-    is_front_empty(lun, sb, &[])
+    is_front_empty(lun, sb, &[IDENTITY_BLOCK])
 }
 
 /// Whether all blocks of the front are zero, but the superblock and these.
@@ -320,7 +360,7 @@ pub fn is_prepared(lun: &dyn Disk, volume: VolumeId, sb: &Superblock, id: [u8; 1
     let first = &read(lun, 0, 1)?[0];
     Ok((first.is_zero() || first.header().volume == volume)
         && label(lun)?.and_then(|label| label.id()) == Some(id)
-        && is_front_empty(lun, sb, &[LABEL_COPY_BLOCK, LABEL_BLOCK])?)
+        && is_front_empty(lun, sb, &[IDENTITY_BLOCK, LABEL_COPY_BLOCK, LABEL_BLOCK])?)
 }
 
 /// Writes the label of a LUN; `None`: the volume has left it, and everything else in its front is erased.
@@ -342,6 +382,12 @@ pub fn write_label(lun: &dyn Disk, volume: VolumeId, map: &Map, number: Option<u
 /// The blocks before the chunks that are the same wherever the front is.
 pub fn front_without_label(map: &Map) -> impl Iterator<Item = Range<BlockNo>> + use<> {
     [0..LABEL_COPY_BLOCK, LAST_COPY_BLOCK..LABEL_BLOCK, LABEL_BLOCK + 1..map.start].into_iter()
+}
+
+/// The blocks that move with the front. Like its label, the device record stays on each LUN.
+pub fn moving_front(map: &Map) -> impl Iterator<Item = Range<BlockNo>> + use<> {
+    let around = |blocks: Range<BlockNo>| [blocks.start..blocks.end.min(IDENTITY_BLOCK), blocks.start.max(IDENTITY_BLOCK + 1)..blocks.end];
+    front_without_label(map).flat_map(around).filter(|blocks| !blocks.is_empty())
 }
 
 impl VolumeLuns {
@@ -391,11 +437,6 @@ impl VolumeLuns {
         }
         Ok(())
     }
-}
-
-fn beats(disk: &dyn Disk, volume: VolumeId, sb: &Superblock) -> Result<Vec<Option<Beat>>, LunError> {
-    let blocks = read(disk, sb.beat_start, u64::from(sb.slots))?;
-    Ok((0..).zip(&blocks).map(|(s, b): (Slot, _)| read_beat(b, volume, sb.beat_start + u64::from(s), s).ok().flatten()).collect())
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -459,7 +500,15 @@ impl Search<'_> {
             return Ok(Some(known).filter(has_id).cloned());
         }
         let devices = self.devices.get_or_insert_with(labels_of_devices);
-        let found: Vec<&PathBuf> = devices.iter().filter(|(_, id)| *id == entry.id).map(|(path, _)| path).collect();
+        let mut found: Vec<&PathBuf> = devices.iter().filter(|(_, id)| *id == entry.id).map(|(path, _)| path).collect();
+        if found.len() > 1 {
+            let wants_copy = self.first.as_ref().is_some_and(|first| origin(first).is_copy());
+            let fits = |path: &&PathBuf| origin(&LunSpec::Path((*path).clone())).is_copy() == wants_copy;
+            let fitting: Vec<&PathBuf> = found.iter().copied().filter(fits).collect();
+            if !fitting.is_empty() {
+                found = fitting;
+            }
+        }
         match found.as_slice() {
             [] => Ok(None),
             [one] => Ok(Some(LunSpec::Path((*one).clone()))),

@@ -48,6 +48,9 @@ pub enum SuperblockError {
         /// What is newer.
         what: CheckError,
     },
+    /// The volume has the mark of a resignature.
+    #[error("{0}: `luna resignature` is running or was interrupted; wait for it, or run it again with the same LUNs")]
+    Resignature(String),
     /// The LUN is smaller than the volume.
     #[error(
         "{lun}: the volume has {volume} bytes but the LUN only {lun_bytes}; restore the LUN's original size, or rescan it on this host"
@@ -146,6 +149,7 @@ fn search_result(
         (Some((.., sb)), _) if !sb.has_map() && sb.total_blocks * BLOCK_U64 > lun_bytes => {
             Err(SuperblockError::Shrunk { lun: disk.describe(), volume: sb.total_blocks * BLOCK_U64, lun_bytes })
         }
+        (Some((.., sb)), _) if sb.next_volume().is_some() => Err(SuperblockError::Resignature(disk.describe())),
         (Some(newest), None) => Ok(newest),
         (Some((id, version, sb)), Some(e)) => {
             // if the LUN has grown, its last block is not a copy; this is not damage

@@ -63,7 +63,7 @@ pub use fair::FairQueue;
 pub use gate::{LeaseGate, boottime_ms};
 pub use join::Join;
 pub use kernel::claim::Claim;
-pub use kernel::{device, file, inquiry, loop_device, mapper, nvme};
+pub use kernel::{device, file, identity, inquiry, loop_device, mapper, nvme};
 pub use nbd::connection::NbdQueue;
 pub use nbd::fence::client_fence;
 pub use nbd::wire;

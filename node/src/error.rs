@@ -43,6 +43,19 @@ pub enum NodeError {
         /// The slot of the other machine.
         slot: luna_format::Slot,
     },
+    /// The LUN is an array snapshot, a clone or a replica of a LUN of the volume.
+    #[error(
+        "{lun}: {finding}. To read files from it, mount it with -o ro or -o standalone; to make it a separate volume, run \
+         'luna resignature {arguments}'; if it replaces the original, run 'luna resignature --original {arguments}'"
+    )]
+    Copy {
+        /// The LUN.
+        lun: String,
+        /// That it is a copy, and what shows it.
+        finding: String,
+        /// All LUNs of the copy, quoted for a shell.
+        arguments: String,
+    },
     /// The device is in use on this machine.
     #[error("the device is in use on this host: mounted (Luna mounts it only once), or used by device-mapper, RAID or swap; see lsblk")]
     InUse,

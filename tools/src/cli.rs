@@ -74,6 +74,8 @@ pub enum Command {
     Trim(cmd::trim::TrimArgs),
     /// List, add, replace or remove the LUNs of a volume, online
     Volume(cmd::volume::VolumeArgs),
+    /// Make an array snapshot or a replica a separate volume, or the original
+    Resignature(cmd::resignature::ResignatureArgs),
     /// Show or change the cluster-wide settings of a volume
     Tune(cmd::tune::TuneArgs),
     /// Import a VMware, Hyper-V or QEMU image, or migrate a VM from a VMFS datastore

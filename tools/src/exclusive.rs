@@ -96,18 +96,22 @@ pub fn is_busy(e: &anyhow::Error) -> bool {
 /// Those of `work`; [`RepairLockError::Busy`], before any write, if another host repairs the volume.
 pub fn run_exclusively<T>(lun: &Lun, name: &str, work: impl FnOnce(&dyn Disk) -> Result<T>) -> Result<T> {
     let (id, _) = luna_label::superblock::read_superblock(&*lun.disk)?;
+    with_repair_lock(lun, id, name, |gate| work(&*gate.guard(Arc::clone(&lun.disk))))
+}
+
+/// Like [`run_exclusively`], for work that has its own disks. It must put each of them behind the gate that it gets.
+pub fn with_repair_lock<T>(lun: &Lun, id: VolumeId, name: &str, work: impl FnOnce(&Arc<LeaseGate>) -> Result<T>) -> Result<T> {
     let nonce = u128::from(fastrand::u64(..)) << 64 | u128::from(*KEY);
     let (hold, until) = RepairLock::acquire(&*lun.disk, &Time, Times::USUAL, id, (&luna_node::options::host_name(), nonce.to_le_bytes()))
         .with_context(|| format!("cannot repair {name}"))?;
     let gate = LeaseGate::new();
     gate.open_until(until);
-    let guarded = gate.guard(Arc::clone(&lun.disk));
     let is_done = AtomicBool::new(false);
     std::thread::scope(|s| {
         let heartbeat = s.spawn(|| write_heartbeats(hold, &gate, &is_done));
         let watcher = lun.reservation.as_ref().map(|r| s.spawn(|| check_registration(r, &is_done)).thread().clone());
         let stop = StopThreads(&is_done, watcher.into_iter().chain([heartbeat.thread().clone()]).collect());
-        let result = work(&*guarded);
+        let result = work(&gate);
         drop(stop);
         if let Ok(Some(hold)) = heartbeat.join()
             && let Err(e) = hold.release()
@@ -192,9 +196,21 @@ pub fn require_unmounted(disk: &dyn Disk, lun: &str, (id, sb): (VolumeId, &Super
     Ok(())
 }
 
+/// The LUNs that a command takes over.
+pub struct Target<'a> {
+    /// Their name in messages.
+    pub name: &'a str,
+    /// Their addresses. Hosts are fenced only there: on a copy, another search could find a LUN of the original.
+    pub specs: &'a [LunSpec],
+    /// All are copies, so the members that they list have never written to them.
+    pub is_copy: bool,
+}
+
 /// Steps 2 to 6 of the file header. When this returns, no host uses the volume. True if the repair mark was set before, by a repair that
-/// did not finish. `lun` is the name for messages.
-pub fn mark_under_repair(disk: &dyn Disk, lun: &str, warn: &dyn Fn(&str), did: &mut dyn FnMut(Did)) -> Result<bool> {
+/// did not finish.
+pub fn mark_under_repair(disk: &dyn Disk, target: &Target<'_>, warn: &dyn Fn(&str), did: &mut dyn FnMut(Did)) -> Result<bool> {
+    let lun = target.name;
+    let fence_others = || fence_others_at(disk, lun, &|| Ok(target.specs.to_vec()));
     let (id, sb) = luna_label::superblock::read_superblock_to_write(disk)?;
     let level = slots::newest_record(disk, id, &sb)?.map_or(0, |r| r.settings.level);
     ensure!(
@@ -205,7 +221,7 @@ pub fn mark_under_repair(disk: &dyn Disk, lun: &str, warn: &dyn Fn(&str), did: &
     let first = beats(disk)?;
     require_unmounted(disk, lun, (id, &sb))?;
     let suspects = not_unmounted(disk)?;
-    if !suspects.is_empty() {
+    if !suspects.is_empty() && !target.is_copy {
         let hosts = suspects.join(", ");
         let ms = silence_ms(disk)?;
         warn(&format!("not unmounted by {hosts}; waiting {}.{} s until they can no longer write", ms / 1000, ms % 1000 / 100));
@@ -214,10 +230,10 @@ pub fn mark_under_repair(disk: &dyn Disk, lun: &str, warn: &dyn Fn(&str), did: &
         }
     }
     // an interrupted repair has no slot, so no record lists it: fence it here, or a write that its kernel still holds may replace the mark
-    fence_others(disk, lun)?;
+    fence_others()?;
     mark::mark(disk, true, did)?;
     mark::fence_members(disk)?;
-    fence_others(disk, lun)?;
+    fence_others()?;
     let mut seen = first;
     let mut waits = 0;
     loop {
@@ -236,7 +252,7 @@ pub fn mark_under_repair(disk: &dyn Disk, lun: &str, warn: &dyn Fn(&str), did: &
         seen = now;
         if stays_silent(disk, &seen)? {
             mark::fence_members(disk)?;
-            fence_others(disk, lun)?;
+            fence_others()?;
         }
     }
     Ok(was_marked)
@@ -265,15 +281,15 @@ pub fn evict_all(disk: &dyn Disk, lun: &str) -> Result<()> {
 /// those of the hosts that did not unmount the volume. Waiting for W is not enough: a host may be stopped just before it writes its
 /// heartbeat, or its kernel may hold a write for longer.
 pub fn fence_others(disk: &dyn Disk, lun: &str) -> Result<()> {
-    fence_others_at(disk, lun, &|first| Ok(luna_label::luns::find(first, &[])?.specs.into_iter().flatten().collect()))
+    fence_others_at(disk, lun, &|| Ok(luna_label::luns::find(&lun.parse()?, &[])?.specs.into_iter().flatten().collect()))
 }
 
 /// The same at this LUN only, even if others of its volume are missing.
 pub fn fence_others_here(disk: &dyn Disk, lun: &str) -> Result<()> {
-    fence_others_at(disk, lun, &|first| Ok(vec![first.clone()]))
+    fence_others_at(disk, lun, &|| Ok(vec![lun.parse()?]))
 }
 
-fn fence_others_at(disk: &dyn Disk, lun: &str, luns: &dyn Fn(&LunSpec) -> Result<Vec<LunSpec>>) -> Result<()> {
+fn fence_others_at(disk: &dyn Disk, lun: &str, luns: &dyn Fn() -> Result<Vec<LunSpec>>) -> Result<()> {
     let fenced = |outcome| match outcome {
         FenceOutcome::MayStillRun(why) => bail!("{lun}: hosts that may still hold writes cannot be fenced: {why}; try again"),
         FenceOutcome::Fenced | FenceOutcome::CannotFence(_) => Ok(()),
@@ -289,7 +305,7 @@ fn fence_others_at(disk: &dyn Disk, lun: &str, luns: &dyn Fn(&LunSpec) -> Result
         // a LUN of several: the log may be on another one, but the heartbeats are on each
         hosts.extend(slots::beats(disk, volume, &sb)?.into_iter().map(|(slot, beat)| (slot, beat.incarnation)));
     }
-    let luns = luns(&lun.parse()?)?;
+    let luns = luns()?;
     let fence =
         |spec| hosts.iter().try_for_each(|(slot, incarnation)| fenced(client_fence(spec, &client_name(&volume, *slot), *incarnation)));
     luns.iter().try_for_each(fence)

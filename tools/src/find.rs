@@ -1,8 +1,8 @@
 //! Finds a LUN by the label or id of the volume on it: `LABEL=` and `UUID=`, as in fstab.
 //!
-//! Searches all block devices of this host, except the single paths of a multipath device. Invariant: if two LUNs match, both are
-//! rejected, unless both are parts of one volume. When an array copies a LUN, the copy has the same id, but it is not the volume that the
-//! other hosts use.
+//! Searches all block devices of this host, except the single paths of a multipath device. When an array copies a LUN, the copy has the
+//! same id, but it is not the volume that the other hosts use. Invariant: if two LUNs match, the original is taken. If their devices do not
+//! show which one that is, both are rejected, unless both are parts of one volume.
 
 use crate::{
     control,
@@ -10,6 +10,7 @@ use crate::{
 };
 use anyhow::{Context, Result, bail, ensure};
 use luna_label::content::{Found, identify};
+use luna_label::identity::Origin;
 use luna_lun::{LunSpec, OpenOptions, device};
 use std::{
     collections::BTreeSet,
@@ -43,7 +44,22 @@ pub fn lun(text: &str) -> Result<String> {
     };
     let mut found: Vec<(PathBuf, Volume)> = volumes()?.into_iter().filter(|(_, v)| matches(v)).collect();
     found.sort();
+    if found.len() > 1 {
+        found = without_copies(found, &|path| luna_label::devices::origin(&LunSpec::Path(path.to_owned())));
+    }
     chosen(text, &found, &are_different)
+}
+
+/// Keeps of each volume the devices that are most likely its originals. If there are only copies they stay, so that a mount can say so.
+fn without_copies(found: Vec<(PathBuf, Volume)>, origin: &dyn Fn(&Path) -> Origin) -> Vec<(PathBuf, Volume)> {
+    let doubt = |path: &Path| match origin(path) {
+        Origin::Original | Origin::InUse => 0,
+        Origin::Unknown => 1,
+        Origin::Copy(_) => 2,
+    };
+    let ranked: Vec<_> = found.into_iter().map(|(path, volume)| (doubt(&path), path, volume)).collect();
+    let is_best = |doubt: u8, volume: &Volume| ranked.iter().all(|(other_doubt, _, other)| other != volume || *other_doubt >= doubt);
+    ranked.iter().filter(|(doubt, _, volume)| is_best(*doubt, volume)).map(|(_, path, volume)| (path.clone(), volume.clone())).collect()
 }
 
 /// The value of a tag without the quotes that fstab allows around it.
@@ -154,6 +170,23 @@ mod tests {
         assert!(find(&[device("/dev/a", 1), device("/dev/b", 1)], false).contains("copies"));
         assert!(find(&[device("/dev/a", 1), device("/dev/b", 2)], true).contains("different volumes"), "the wrong one would be mounted");
         assert!(find(&[], false).contains("no block device"));
+    }
+
+    #[test]
+    fn the_original_wins_over_its_copies() {
+        let origin = |path: &Path| match path.to_str() {
+            Some("original") => Origin::Original,
+            Some("mounted") => Origin::InUse,
+            Some("loop") => Origin::Unknown,
+            _ => Origin::Copy(luna_label::identity::Mismatch { found: Vec::new(), recorded: Vec::new() }),
+        };
+        let kept = |devices: &[(&str, u8)]| -> Vec<String> {
+            let found = devices.iter().map(|(name, id)| (PathBuf::from(name), ([*id; 16], "vms".to_owned()))).collect();
+            without_copies(found, &origin).iter().map(|(path, _)| path.display().to_string()).collect()
+        };
+        assert_eq!(kept(&[("copy", 1), ("loop", 1), ("original", 1)]), ["original"]);
+        assert_eq!(kept(&[("mounted", 1), ("original", 1)]), ["mounted", "original"], "an earlier release uses the copy");
+        assert_eq!(kept(&[("copy", 2), ("original", 1)]), ["copy", "original"], "the label is ambiguous");
     }
 
     #[test]

@@ -12,7 +12,7 @@ struct Group {
 }
 
 const GROUPS: [Group; 5] = [
-    Group { heading: "Volumes", commands: &["mkfs", "mount", "umount", "grow", "trim", "volume", "tune"] },
+    Group { heading: "Volumes", commands: &["mkfs", "mount", "umount", "grow", "trim", "volume", "resignature", "tune"] },
     Group { heading: "Disk images", commands: &["import", "attach", "detach", "limit", "quota"] },
     Group { heading: "Snapshots and clones", commands: &["snapshot", "clone", "rollback", "diff", "du", "split"] },
     Group { heading: "Monitoring and repair", commands: &["status", "disks", "top", "events", "doctor", "fsck", "confirm-dead"] },

@@ -122,6 +122,7 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::Grow(a) => cmd::grow::run(&a),
         Command::Trim(a) => cmd::trim::run(&a),
         Command::Volume(a) => cmd::volume::run(&a),
+        Command::Resignature(a) => cmd::resignature::run(&a),
         Command::Tune(a) => cmd::tune::run(&a),
         Command::Udev { device } => cmd::udev::run(&device),
         Command::Serve(a) => cmd::serve::run(&a),

@@ -58,6 +58,10 @@ impl Core {
         }
         let t = &self.cfg.timing;
         let alive = members.iter().any(|(s, _)| self.monitor.owner_silent_ms(*s) < self.wait_ms(*s) || self.monitor.may_return(*s, t));
+        if !alive && self.doubts.needs_admission {
+            return self
+                .refuse("this LUN may be a copy: its device is not the recorded one, and no member has admitted this host".into(), out);
+        }
         if !alive {
             return self.claim(out);
         }

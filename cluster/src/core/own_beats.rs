@@ -43,6 +43,8 @@ pub(super) struct OwnBeats {
     count: u64,
     /// Time of the newest one.
     sent: u64,
+    /// Time of the newest one whose write has succeeded.
+    pub(super) written: u64,
     /// Time of the newest one that is durable in the slot of this host.
     pub(super) durable: u64,
     /// When the next one must be durable; 0 before the first one.
@@ -79,6 +81,7 @@ impl OwnBeats {
 
     /// The write of a heartbeat has succeeded. `is_quick`: the kernel had no reason to send it twice.
     pub(super) fn succeeded(&mut self, token: Token, role: Role, is_quick: bool) {
+        self.written = self.written.max(self.unsettled.get(&token).map_or(0, |sent| sent.time));
         if let Some(sent) = self.unsettled.get(&token).filter(|sent| sent.is_forced && role == Role::Member) {
             self.durable = self.durable.max(sent.time);
         }

@@ -39,6 +39,11 @@ impl Core {
         self.monitor.last_sign_ms(slot).map(|at| now_ms.saturating_sub(at))
     }
 
+    /// [`Beat::sent_ms`] of the newest heartbeat of this host whose write has succeeded; 0 before the first one.
+    pub fn last_written_heartbeat_ms(&self) -> Ms {
+        self.own_beats.written
+    }
+
     /// The slot of the coordinator in this epoch; `None` while raft has no leader.
     pub fn coordinator(&self) -> Option<Slot> {
         self.election.leader()

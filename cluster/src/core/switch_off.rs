@@ -92,9 +92,19 @@ impl Core {
         if let Some(is_same_machine) = self.is_back(slot, incarnation) {
             return if is_same_machine { SwitchOff::IsBack } else { SwitchOff::NameIsTaken };
         }
+        if self.is_spared(slot, incarnation) {
+            return SwitchOff::Spared;
+        }
         let has_turn =
             if has_slot { self.turns.0.get(&(slot, incarnation)) == Some(&Turn::Has) } else { self.other_switching_off(slot).is_none() };
         if has_turn { SwitchOff::Now } else { SwitchOff::Wait }
+    }
+
+    /// Whether the failed host was listed before this one joined, and has not been seen to write to this LUN.
+    fn is_spared(&self, slot: Slot, incarnation: Incarnation) -> bool {
+        let counter = self.monitor.beat_of(slot, incarnation).map(|beat| beat.counter);
+        let is_unseen = |spared: &Spared| counter.is_none() || counter == spared.counter;
+        self.doubts.spared.iter().any(|spared| spared.slot == slot && spared.incarnation == incarnation && is_unseen(spared))
     }
 
     /// Whether a host with the name of this failed one runs again, here or elsewhere: the program would switch it off. The value says whether it

@@ -678,7 +678,7 @@ impl World {
             (SwitchOff::Now, Some(_)) => None,
             (SwitchOff::Wait, None) => return self.ask_for_program(host, life, who),
             (SwitchOff::IsBack | SwitchOff::Settled, _) => Some(Ok(FenceMethod::Lease)),
-            (SwitchOff::NameIsTaken | SwitchOff::Stopped | SwitchOff::Wait, _) => Some(Err(format!("{may:?}"))),
+            (SwitchOff::NameIsTaken | SwitchOff::Spared | SwitchOff::Stopped | SwitchOff::Wait, _) => Some(Err(format!("{may:?}"))),
         };
         let Some(result) = input else {
             return self.at(10, Event::Program { host, life, who, begun: begun.or(Some(self.now)) });

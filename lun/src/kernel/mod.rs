@@ -5,6 +5,7 @@
 //! | `file`, `san`, `failed_flushes` | the [`Disk`], with system calls on the calling thread; `san` retries them while the LUN is unreachable |
 //! | `path`, `async_device`, `aio`, `threads` | the data queue, which runs I/O inline, through Linux AIO or on worker threads |
 //! | `device`, `nvme`, `claim` | the properties of this host's block devices, and which process owns one |
+//! | `identity` | the identifiers of a device, which a copy of its LUN does not share |
 //! | `passthrough`, `inquiry` | SCSI and NVMe commands for which the block layer has no interface |
 //! | `mapper`, `loop_device` | device-mapper and loop devices |
 
@@ -14,6 +15,7 @@ pub(crate) mod claim;
 pub mod device;
 mod failed_flushes;
 pub mod file;
+pub mod identity;
 pub mod inquiry;
 pub mod loop_device;
 pub mod mapper;

@@ -324,6 +324,10 @@ impl Events for Host {
         self.queue(RouterInput::DeliverNonMember(payload));
     }
 
+    fn last_written_heartbeat_ms(&self) -> u64 {
+        self.inspect(|core, _, _| core.last_written_heartbeat_ms())
+    }
+
     fn events_ready(&self) {
         if self.inbox.lock().len() > MAX_INBOX {
             // wait for the thread that processes the queue: it releases this mutex when the queue is empty

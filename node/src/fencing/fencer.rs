@@ -331,6 +331,12 @@ impl Fencer {
                 let why = "is running again, or another host has its name, so fence_cmd is not called";
                 FenceFailure::NoMethod(format!("{name} {why}; writes of the failed process may still be in flight"))
             }),
+            SwitchOff::Spared => {
+                let why =
+                    "has not written to this LUN since this host mounted it, and may be using another one, so fence_cmd is not called";
+                tracing::warn!(slot, "{name} {why}");
+                by_time.clone().map_err(|_| FenceFailure::NoMethod(format!("{name} {why}")))
+            }
             SwitchOff::Stopped | SwitchOff::Now | SwitchOff::Wait => Err(FenceFailure::Stopped),
         }
     }

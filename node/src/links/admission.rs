@@ -9,6 +9,7 @@ use crate::links::conn::{self, Conn, Incoming};
 use crate::links::dial::{Attempts, DeadlineStream};
 use crate::links::noise::{self, LinkKey};
 use crate::links::peers::{DialTarget, MemberId, NO_SLOT, Peers, report_end};
+use crate::links::question;
 use crate::links::refusal::{Reason, Refused};
 use crate::links::wire::{Frame, FrameRef, Hello, MAX_FRAME, WIRE_VERSION};
 use luna_format::Slot;
@@ -103,6 +104,11 @@ pub(crate) async fn accept(peers: &Arc<Peers>, mut stream: TcpStream) -> Result<
     let handshake = noise::hear_async(&peers.keys, &mut socket, take_turn(peers)).await?;
     let (slot, incarnation, wanted) = (handshake.claim.slot, handshake.claim.incarnation, handshake.claim.to_slot);
     let me = peers.member_id();
+    if question::is_asked(&handshake.claim) && me.0 != NO_SLOT {
+        take_turn(peers).await;
+        let answer = hello(peers, NO_SLOT, peers.events.last_written_heartbeat_ms());
+        return handshake.answer_async(&mut socket, &answer).await.map(drop);
+    }
     if wanted != me.0 || slot == me.0 || me.0 == NO_SLOT {
         return Err(Refused::new(Reason::Place, format!("slot {slot} wants slot {wanted}; this host has {}", me.0)));
     }

@@ -5,6 +5,7 @@
 //! | [`peers`], [`link`], [`conn`], [`wire`], [`mail`] | the messages, and the ways that they take |
 //! | [`network`], `listener`, `dial`, `admission`, `polling` | the thread that runs all connections: accepts, opens and authenticates them |
 //! | [`noise`], [`refusal`] | encrypt connections, count the refused ones |
+//! | `question` | asks a host for its last heartbeat, before this one joins |
 
 mod admission;
 pub mod conn;
@@ -16,5 +17,6 @@ pub mod network;
 pub mod noise;
 pub mod peers;
 mod polling;
+pub(crate) mod question;
 pub mod refusal;
 pub mod wire;

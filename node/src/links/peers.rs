@@ -45,6 +45,10 @@ pub trait Events: Send + Sync {
     fn unknown_host(&self, slot: Slot);
     /// A message of a host without a slot.
     fn non_member(&self, payload: Vec<u8>);
+    /// The time in this host's newest heartbeat whose write has succeeded, for `question`; 0 if unknown. Called without a mutex.
+    fn last_written_heartbeat_ms(&self) -> u64 {
+        0
+    }
     /// Called after one or more of the other methods, without a mutex: process the events now.
     fn events_ready(&self);
 }

@@ -53,7 +53,7 @@ pub struct Hello {
     pub incarnation: Incarnation,
     /// The slot that the sender expects at the other end.
     pub to_slot: Slot,
-    /// Number of the last message received from the other side. Only later ones are sent again.
+    /// Number of the last message received from the other side. Only later ones are sent again. `question` has another use for it.
     pub received: u64,
 }
 

@@ -31,6 +31,7 @@ use luna_fs::Volume;
 use luna_fs::metadata::{alloc, lock_names};
 use luna_label::content::{Found, has_only_blocks_of, identify};
 use luna_label::copies;
+use luna_label::devices::record_original;
 use luna_label::luns::{finish, is_prepared, label, prepare, was_never_mounted, write_label};
 use luna_label::superblock::newest_superblock;
 use luna_lun::span::Span;
@@ -324,7 +325,9 @@ impl Change<'_> {
             let open = lun.open.get().cloned().ok_or("the LUN is not open")?;
             // another volume may have taken it while the hosts adopted the first map
             self.check_labels(std::slice::from_ref(lun), sb)?;
-            finish(&*self.mover.connect(&lun.held)?.disk, self.mount.volume_id, sb).map_err(|e| e.to_string())?;
+            let disk = self.mover.connect(&lun.held)?.disk;
+            finish(&*disk, self.mount.volume_id, sb).map_err(|e| e.to_string())?;
+            record_original(&*disk, &lun.held.spec).map_err(|e| e.to_string())?;
             use_lun(self.mount, lun.number, open)?;
         }
         self.publish(&known)?;

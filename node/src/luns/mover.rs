@@ -26,7 +26,7 @@ use luna_format::{BLOCK_U64, BlockNo};
 use luna_fs::Volume;
 use luna_fs::file::Counters;
 use luna_fs::metadata::alloc;
-use luna_label::luns::{front_without_label, label, write_label, write_map};
+use luna_label::luns::{label, moving_front, write_label, write_map};
 use luna_lun::span::{Span, copy, copy_with_space};
 use luna_lun::{Disk, Lun, LunError};
 use parking_lot::Mutex;
@@ -350,7 +350,7 @@ impl<'m> Mover<'m> {
             }
         }
         if map.front.is_filling() {
-            parts.extend(front_without_label(map).map(|blocks| Part { chunk: None, entry: map.front, blocks }));
+            parts.extend(moving_front(map).map(|blocks| Part { chunk: None, entry: map.front, blocks }));
         }
         Ok(parts)
     }

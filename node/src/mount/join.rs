@@ -49,6 +49,7 @@ pub(super) fn start_cluster(
     unnamed: Arc<Span>,
     listener: TcpListener,
     luns: &Arc<HeldLuns>,
+    doubts: cluster::Doubts,
 ) -> Result<Started, NodeError> {
     let addresses = options::announced(&listener).map_err(NodeError::system("cannot find the addresses of this host"))?;
     let keys = Keys::new(volume_id, &sb.link_secret).map_err(NodeError::system("cannot generate encryption keys"))?;
@@ -104,6 +105,7 @@ pub(super) fn start_cluster(
     });
     let (joined, left) = start_threads(&mount, disk_rx, notice_rx)?;
     host.post(RouterInput::Cluster(cluster::Input::TimeOfDay(crate::state::activity::unix_ms())));
+    host.post(RouterInput::Cluster(cluster::Input::Doubts(doubts)));
     host.post(RouterInput::Cluster(cluster::Input::Start));
     Ok((mount, joined, left))
 }

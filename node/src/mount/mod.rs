@@ -1,8 +1,8 @@
 //! Mounts and unmounts a volume: starts and stops all parts of a host in the right order.
 //!
-//! Mounting: open the LUN, read the superblock, listen for other hosts, join the cluster (this may include the recovery of failed hosts),
-//! open the LUN again under the client name of this slot, test fencing, open the journal, start the file system, mount through FUSE.
-//! Unmounting is the reverse. The journal is closed clean before the LEAVE record is written.
+//! Mounting: open the LUN, read the superblock, refuse a copy (`origin`), listen for other hosts, join the cluster (this may include the
+//! recovery of failed hosts), open the LUN again under the client name of this slot, test fencing, open the journal, start the file system,
+//! mount through FUSE. Unmounting is the reverse. The journal is closed clean before the LEAVE record is written.
 //!
 //! This file has the order. The steps are in `join`, `file_system` and `leave`; `notices` executes what the router reports meanwhile.
 //!
@@ -14,7 +14,9 @@ mod dismissal;
 mod file_system;
 mod join;
 mod leave;
+pub mod members;
 mod notices;
+mod origin;
 mod threads;
 
 use crate::cluster::host::now_ms;
@@ -75,11 +77,13 @@ fn mount_once(mut options: MountOptions) -> Result<MountedHost, NodeError> {
     let volume = luns::find(&options)?;
     let first = volume.span(&mut |_, spec| luns::open(&options, spec, OpenOptions::default()))?;
     let (volume_id, sb) = luna_label::superblock::read_superblock_to_write(&*first)?;
-    let found = claim::scan_members(&*first, volume_id, &sb, &options.name)?;
     drop(reminder);
+    let provenance = origin::examine(&options, &volume, &first, volume_id, &sb)?;
+    let found = claim::scan_members(&*first, volume_id, &sb, &options.name)?;
     let nonce = fastrand::u64(1..);
     let at = ClusterContext { layout: cluster::ClusterLayout::of(volume_id, &sb), nonce };
     let held = ReleaseOnDrop(HeldLuns::take(&options, (&volume, sb.lun_id), (&*first, &found), at)?);
+    provenance.require_fencing(&options, &held.0)?;
     crate::disks::table::remove_stale_devices(volume_id);
     if held.0.has_reservation() {
         options.timing.away_ms = FAILOVER.as_millis() as u64;
@@ -91,7 +95,8 @@ fn mount_once(mut options: MountOptions) -> Result<MountedHost, NodeError> {
         return Err(NodeError::TooSmall { want, have });
     }
     let listener = options::listen(options.listen).map_err(NodeError::system("cannot listen for other hosts (--listen)"))?;
-    let (mount, joined, left) = start_cluster(options, (volume_id, sb, nonce), Arc::clone(&unnamed), listener, &held.0)?;
+    let (mount, joined, left) =
+        start_cluster(options, (volume_id, sb, nonce), Arc::clone(&unnamed), listener, &held.0, provenance.doubts())?;
     let (slot, incarnation) = match join(&mount, &joined, &found.settings) {
         Ok(member_id) => member_id,
         Err(e) => {
@@ -104,6 +109,7 @@ fn mount_once(mut options: MountOptions) -> Result<MountedHost, NodeError> {
     let started = reject_if_under_repair(&mount.options, &*unnamed)
         .and_then(|()| reject_if_replaced(&*unnamed, mount.volume_id))
         .and_then(|()| reconnect_with_name(&mount, &unnamed, (slot, incarnation)))
+        .inspect(|(data, _)| provenance.record(data))
         .and_then(|(data, beats)| start_fs(&mount, &data, &beats, slot, incarnation));
     match started {
         Ok((fuse, control)) => {

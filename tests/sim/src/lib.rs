@@ -19,12 +19,14 @@
 //! | crash states | [`crash`] |
 //! | cost of up to 64 hosts | [`scale`] |
 //! | busy hosts, and a machine without power | [`power`] |
+//! | copies of the LUN, and a host that mounts them | [`copies`] |
 //!
 //! Not simulated: `PosixClient` and byte-range locks, the kernel's page cache, the bytes of mailbox blocks, clock drift. The module
 //! `peers` of `node` owns sockets and threads, so `world/net.rs` replaces it.
 #![forbid(unsafe_code)]
 
 mod check;
+pub mod copies;
 pub mod crash;
 mod files;
 mod locks;
@@ -140,11 +142,15 @@ pub enum Broken {
     PassesAMapInMemory,
     /// Power only: a process that gets no processor time counts as a machine without power.
     TakesBusyForDead,
+    /// Copies only: a host powers off the members that it has found on its LUN, although it has never seen them write there.
+    PowersOffFromACopy,
+    /// Copies only: any member that answers without writing to the LUN proves a copy.
+    TakesLostPathsForACopy,
 }
 
 impl Broken {
     /// All rules.
-    pub const ALL: [Self; 49] = [
+    pub const ALL: [Self; 51] = [
         Self::DropsEarlyLockMessages,
         Self::DeliversTwice,
         Self::WritesThroughAShutGate,
@@ -194,6 +200,8 @@ impl Broken {
         Self::SyncsNoDirectWrites,
         Self::PassesAMapInMemory,
         Self::TakesBusyForDead,
+        Self::PowersOffFromACopy,
+        Self::TakesLostPathsForACopy,
     ];
 }
 

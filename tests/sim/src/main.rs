@@ -69,6 +69,8 @@ enum Which {
     Crash,
     /// Busy hosts on a slow LUN, with production timing; then a machine loses power
     Power,
+    /// The array copies the LUN during the faults, and another host mounts the copy
+    Copies,
     Both,
 }
 
@@ -86,8 +88,14 @@ fn main() -> anyhow::Result<()> {
     if args.world == Which::Power {
         return power(first, args.seeds, broken(&args)?);
     }
+    if args.world == Which::Copies {
+        for seed in first..first + args.seeds {
+            let visits = luna_sim::copies::run(seed, broken(&args)?).inspect_err(|v| eprintln!("{}", v.tail))?;
+            println!("seed {seed}: {visits:?}");
+        }
+    }
     for (files, name) in [(false, "locks"), (true, "fs")] {
-        let wanted = args.world == Which::Both || (args.world == Which::Fs) == files;
+        let wanted = args.world == Which::Both || args.world == if files { Which::Fs } else { Which::Locks };
         if wanted && !(files && args.calm) {
             world(&args, first, files, name)?;
         }

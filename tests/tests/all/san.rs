@@ -130,6 +130,12 @@ fn what_an_administrator_can_meet_on_a_san() -> Result {
 
 #[test]
 #[ignore = "make test-release runs it"]
+fn a_copy_with_another_wwid_is_refused_and_resignatured() -> Result {
+    case(2, "copy", &[("SAN_size", "1G")])
+}
+
+#[test]
+#[ignore = "make test-release runs it"]
 fn a_volume_grows_with_its_lun_when_all_hosts_see_it() -> Result {
     case(2, "grow", &[("SAN_size", "8G")])
 }

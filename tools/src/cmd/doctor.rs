@@ -20,6 +20,7 @@ use crate::{control, find, mounts};
 use anyhow::{Result, ensure};
 use clap::Args;
 use luna_certify::Remark;
+use luna_label::identity::{Mismatch, Origin};
 use luna_label::superblock::{SuperblockError, read_superblock};
 use luna_lun::{LunSpec, device, inquiry};
 use scene::{Finding, Mount, SanDisk, Scene, State, finding, text};
@@ -103,6 +104,7 @@ const CHECKS: &[Check] = &[
     check("keys", Group::Lun, lun::keys),
     check("queue", Group::Lun, lun::queue),
     check("format", Group::Given, lun::format),
+    check("copy", Group::Given, lun::copy),
     check("state", Group::Mount, cluster::state),
     check("fencing", Group::Mount, cluster::fencing),
     check("watchdog", Group::Mount, cluster::watchdog),
@@ -174,8 +176,9 @@ pub fn run(args: &DoctorArgs) -> Result<()> {
             ensure!(path.exists(), "{text}: no such device or file");
         }
         let lun = san_disk(&text, true);
+        let mismatch = mismatch(spec.clone());
         let given = Some((text, has_format_0(spec)));
-        all.extend(Scene { root: "/".into(), lun, given, ..Scene::default() }.run(&[Group::Lun, Group::Given]));
+        all.extend(Scene { root: "/".into(), lun, given, mismatch, ..Scene::default() }.run(&[Group::Lun, Group::Given]));
     }
     all.sort_by_key(|f| std::cmp::Reverse(f.state));
     if args.json {
@@ -235,6 +238,13 @@ fn has_format_0(lun: LunSpec) -> bool {
         sender.send(matches!(read_superblock(&*disk), Err(SuperblockError::Format0 { .. }))).ok()
     });
     result.recv_timeout(LUN_TIMEOUT).unwrap_or(false)
+}
+
+/// Why the LUN is a copy. `None` if it is not, or does not reply in time.
+fn mismatch(lun: LunSpec) -> Option<Mismatch> {
+    let (sender, result) = channel();
+    std::thread::spawn(move || sender.send(luna_label::devices::origin(&lun)));
+    if let Ok(Origin::Copy(mismatch)) = result.recv_timeout(LUN_TIMEOUT) { Some(mismatch) } else { None }
 }
 
 /// `None`: no other host can write to it, or it is an NBD export. `ask`: also run dmsetup, and ask the LUN.

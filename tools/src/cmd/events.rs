@@ -193,6 +193,8 @@ fn noticed(r: &Record, story: &Story) -> Option<(&'static str, String)> {
         EVENT_FORGET => Some(("forgotten", format!("an administrator on {host} cleared the note about the missing host {subject}"))),
         EVENT_LABEL if subject.is_empty() => Some(("label", format!("{host} removed the volume label"))),
         EVENT_LABEL => Some(("label", format!("{host} set the volume label to {subject}"))),
+        EVENT_RESIGNATURED => Some(("resignatured", format!("this volume was made from a copy of volume {}", find::uuid(&d.host_id)))),
+        EVENT_DECLARED_ORIGINAL => Some(("declared-original", "an administrator declared these LUNs the original".into())),
         _ => Some(("other", format!("{host}: {}", untext(&d.text)))),
     }
 }

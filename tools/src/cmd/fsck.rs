@@ -13,7 +13,8 @@ use crate::{control, exclusive, mounts, size::human};
 use anyhow::{Context, Result};
 use luna_fsck::check::{self, CheckOptions, Code, Finding, Place, Progress, Quick, Severity, Summary};
 use luna_fsck::repair::{self, Did, Event, Level, Outcome, RepairError, RepairOptions};
-use luna_lun::Disk;
+use luna_label::identity::Origin;
+use luna_lun::{Disk, LunSpec};
 use serde_json::json;
 use std::{io::Write, path::PathBuf, time::Duration};
 
@@ -55,9 +56,21 @@ pub struct FsckArgs {
     /// Repair all errors, and print what each repair loses
     #[arg(short = 'y')]
     pub yes: bool,
+    /// Another LUN of the volume, if it is not found automatically; may be repeated
+    #[arg(short = 'o', value_name = "lun=LUN", value_delimiter = ',', value_parser = parse_lun_option)]
+    pub more_luns: Vec<LunSpec>,
     /// Print the result as JSON
     #[arg(long)]
     pub json: bool,
+}
+
+fn parse_lun_option(option: &str) -> Result<LunSpec> {
+    Ok(crate::find::lun(option.strip_prefix("lun=").context("the only option is lun=LUN")?)?.parse()?)
+}
+
+/// The addresses of all LUNs of the volume.
+fn addresses(args: &FsckArgs) -> Result<Vec<LunSpec>> {
+    Ok(super::find_luns(&args.lun, &args.more_luns)?.specs.into_iter().flatten().collect())
 }
 
 /// Runs the command. Returns the exit code.
@@ -74,7 +87,12 @@ pub fn run(args: &FsckArgs) -> u8 {
 
 fn check(args: &FsckArgs) -> Result<u8> {
     let repairs = args.preen || args.yes;
-    let lun = super::open(&args.lun, true)?;
+    let lun = super::open_with(&args.lun, &args.more_luns, true)?;
+    for spec in addresses(args)? {
+        if let Origin::Copy(mismatch) = luna_label::devices::origin(&spec) {
+            eprintln!("luna: {spec} is a copy: {mismatch}; it can be checked and repaired, but needs 'luna resignature' to be mounted");
+        }
+    }
     let disk = &*lun.disk;
     if repairs {
         return repair_when_free(args, disk);
@@ -97,7 +115,7 @@ fn repair_when_free(args: &FsckArgs, disk: &dyn Disk) -> Result<u8> {
         {
             return Ok(code);
         }
-        let own = super::open_volume(&args.lun)?;
+        let own = super::open_volume(&args.lun, &args.more_luns)?;
         match exclusive::run_exclusively(&own, &args.lun, |disk| repair_volume(args, disk)) {
             // when several hosts boot at the same time, one repairs and the others wait
             Err(e) if args.preen && (exclusive::is_busy(&e) || repairer()?.is_some()) => {
@@ -186,7 +204,8 @@ fn repair_volume(args: &FsckArgs, disk: &dyn Disk) -> Result<u8> {
         done.push(d);
     };
     let warn = |text: &str| bar.suspend(|| eprintln!("luna: {}: {text}", args.lun));
-    let was_marked = exclusive::mark_under_repair(disk, &args.lun, &warn, &mut note)?;
+    let target = exclusive::Target { name: &args.lun, specs: &addresses(args)?, is_copy: false };
+    let was_marked = exclusive::mark_under_repair(disk, &target, &warn, &mut note)?;
     let progress = |p: Progress| show_progress(&bar, p);
     let now_ns = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, |d| d.as_nanos() as i64);
     let level = if args.yes { Level::All } else { Level::Safe };

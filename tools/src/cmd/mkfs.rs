@@ -282,6 +282,10 @@ fn make(args: &MkfsArgs, luns: &[(Lun, String)], preset: &Preset) -> Result<()> 
     let names: Vec<&str> = luns.iter().map(|l| l.1.as_str()).collect();
     let names = names.join(" and ");
     let made = made.with_context(|| format!("cannot create a file system on {names}"))?;
+    for (lun, name) in luns {
+        luna_label::devices::record_original(&*lun.disk, &name.parse()?)
+            .with_context(|| format!("cannot record the identity of {name}"))?;
+    }
     let sb = &made.sb;
     let journal = human(sb.journal_blocks * luna_format::BLOCK_U64);
     let label = if args.label.is_empty() { "no label" } else { &args.label };
@@ -307,7 +311,7 @@ fn make(args: &MkfsArgs, luns: &[(Lun, String)], preset: &Preset) -> Result<()> 
 }
 
 /// Random bytes for ids and secrets.
-fn random<const N: usize>() -> Result<[u8; N]> {
+pub(super) fn random<const N: usize>() -> Result<[u8; N]> {
     let mut bytes = [0; N];
     std::fs::File::open("/dev/urandom").and_then(|mut f| f.read_exact(&mut bytes)).context("cannot read /dev/urandom")?;
     Ok(bytes)

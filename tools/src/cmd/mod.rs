@@ -21,6 +21,7 @@ pub mod man;
 pub mod mkfs;
 pub mod mount;
 pub mod quota;
+pub mod resignature;
 pub mod rollback;
 pub mod serve;
 pub mod serve_metrics;
@@ -49,13 +50,21 @@ nbd://HOST[:PORT]/EXPORT or nbd+unix:///EXPORT?socket=PATH";
 
 /// Opens the volume on a LUN given on the command line, with all its LUNs. To write to a block device, claims it first.
 pub fn open(text: &str, read_only: bool) -> Result<Lun> {
+    open_with(text, &[], read_only)
+}
+
+/// Like [`open`]. `more` are addresses that the user has given for the other LUNs.
+pub fn open_with(text: &str, more: &[LunSpec], read_only: bool) -> Result<Lun> {
     let text = &crate::find::lun(text)?;
-    let found = {
-        let name = text.clone();
-        let _reminder = Reminder::new(move || eprintln!("luna: waiting for {name}: no reply; check its paths"));
-        luna_label::luns::find(&text.parse()?, &[]).with_context(|| format!("cannot open LUN {text}"))?
-    };
-    open_found(&found, text, read_only)
+    open_found(&find_luns(text, more)?, text, read_only)
+}
+
+/// Finds all LUNs of the volume on a LUN given on the command line.
+pub fn find_luns(text: &str, more: &[LunSpec]) -> Result<VolumeLuns> {
+    let text = crate::find::lun(text)?;
+    let name = text.clone();
+    let _reminder = Reminder::new(move || eprintln!("luna: waiting for {name}: no reply; check its paths"));
+    luna_label::luns::find(&text.parse()?, more).with_context(|| format!("cannot open LUN {text}"))
 }
 
 /// Opens the volume whose LUNs were found from `text`.
@@ -94,17 +103,17 @@ pub fn open_one(text: &str, read_only: bool) -> Result<Lun> {
 
 /// Opens a volume for writing; fails if a host has it mounted. The check must come first: on a SAN disk, opening for writing makes the LUN
 /// reject the writes of all other hosts.
-pub fn open_volume(text: &str) -> Result<Lun> {
+pub fn open_volume(text: &str, more: &[LunSpec]) -> Result<Lun> {
     let text = &crate::find::lun(text)?;
     if let LunSpec::Path(path) = text.parse()?
         && device::is_shared_disk(&path)
     {
         device::check_not_single_path(&path)?;
-        let lun = open(text, true)?;
+        let lun = open_with(text, more, true)?;
         let (id, sb) = luna_label::superblock::read_superblock(&*lun.disk)?;
         crate::exclusive::require_unmounted(&*lun.disk, text, (id, &sb))?;
     }
-    open(text, false)
+    open_with(text, more, false)
 }
 
 /// Registers this process with a LUN that other hosts may write to. The LUN then rejects the writes of all other hosts, so the caller

@@ -1,7 +1,8 @@
 //! `luna udev DEVICE`: prints type, label and id of a Luna volume as udev properties.
 //!
 //! The udev rule `61-luna.rules` runs this for every device that blkid does not recognize. So `lsblk -f`, `/dev/disk/by-label` and
-//! `mount LABEL=` work, and other tools do not treat the LUN as empty.
+//! `mount LABEL=` work, and other tools do not treat the LUN as empty. A copy of a LUN gets only the type, because it must not take
+//! the links of the original.
 
 use anyhow::{Context, Result};
 use std::path::Path;
@@ -10,7 +11,11 @@ use std::path::Path;
 pub fn run(device: &Path) -> Result<()> {
     let (id, label) = crate::find::volume_on(device.to_owned()).context("no Luna volume on this device")?;
     let uuid = crate::find::uuid(&id);
-    println!("ID_FS_TYPE=luna\nID_FS_USAGE=filesystem\nID_FS_UUID={uuid}\nID_FS_UUID_ENC={uuid}");
+    println!("ID_FS_TYPE=luna\nID_FS_USAGE=filesystem");
+    if luna_label::devices::origin(&luna_lun::LunSpec::Path(device.to_owned())).is_copy() {
+        return Ok(());
+    }
+    println!("ID_FS_UUID={uuid}\nID_FS_UUID_ENC={uuid}");
     if !label.is_empty() {
         println!("ID_FS_LABEL={}\nID_FS_LABEL_ENC={}", encoded(&label, |_| "_".into()), encoded(&label, |byte| format!("\\x{byte:02x}")));
     }

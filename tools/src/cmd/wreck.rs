@@ -30,7 +30,7 @@ pub fn run(args: &WreckArgs) -> Result<()> {
     if !args.yes {
         bail!("this damages the volume on {}; confirm with --yes", args.lun);
     }
-    let lun = super::open_volume(&args.lun)?;
+    let lun = super::open_volume(&args.lun, &[])?;
     let (id, sb) = luna_label::superblock::read_superblock(&*lun.disk)?;
     if let Some(usage) = exclusive::in_use(&*lun.disk, id, &sb)? {
         bail!("{} is {usage}; unmount it or let the repair finish first", args.lun);

@@ -32,6 +32,7 @@ pub(crate) enum Part {
     Metrics,
     MountOptions,
     RareOutput,
+    Resignature,
     Status,
     Volume,
 }
@@ -54,6 +55,7 @@ const PREFIXES: &[(Part, &[&str])] = &[
     (Part::Metrics, &["metric "]),
     (Part::MountOptions, &["mount-option "]),
     (Part::RareOutput, &["json certify (", "value certify result:", "value certify verdict:", "value doctor check (", "value status "]),
+    (Part::Resignature, &["exit resignature:", "json resignature:"]),
     (Part::Status, &["exit general:", "json status DIR:", "json status LUN:", "json tune:", "tune "]),
     (Part::Volume, &["json events:", "json grow:", "json trim:", "json volume ", "value events kind:"]),
 ];

@@ -38,6 +38,12 @@ pub(super) fn format(scene: &Scene) -> Vec<Finding> {
     vec![finding(State::Bad, lun, "its volume has format 0", "no host can mount it", advice)]
 }
 
+pub(super) fn copy(scene: &Scene) -> Vec<Finding> {
+    let (Some((lun, _)), Some(mismatch)) = (&scene.given, &scene.mismatch) else { return Vec::new() };
+    let advice = "mount it with -o standalone to read files, or run 'luna resignature' on it; see 'luna help resignature'";
+    vec![finding(State::Bad, lun, format!("this LUN is a copy: {mismatch}"), "no host can mount it for writing", advice)]
+}
+
 /// Why the kernel does not use this path.
 fn path_failure(scene: &Scene, lun: &SanDisk, path: &Path) -> Option<String> {
     let state = text(&path.join("device/state"));

@@ -52,6 +52,8 @@ pub(super) struct Scene {
     pub(super) lun: Option<SanDisk>,
     /// The LUN that was given, and whether its volume has format 0.
     pub(super) given: Option<(String, bool)>,
+    /// Why the LUN that was given is a copy.
+    pub(super) mismatch: Option<luna_label::identity::Mismatch>,
     pub(super) mount: Option<Mount>,
 }
 
