@@ -1,8 +1,10 @@
 #!/bin/bash
 # The array copies a mounted LUN to a second one with another WWID. The copy is refused, becomes a volume of its own, and replaces the original.
 #   san.sh run -n 2 -s 1G cases/copy.sh
+# shellcheck source=tests/san/guest/check
 . check
 # All hosts are one machine here, so LABEL= would see each LUN once per host. This runs a command that sees only the given devices.
+# shellcheck disable=SC2317 # called through is
 seeing() {
     local devices=$1 device links=()
     shift
@@ -15,6 +17,12 @@ copy_lun() {
     kill -STOP "$daemon"
     cp --sparse=always /dev/shm/lun /dev/shm/copy
     kill -CONT "$daemon"
+}
+# From now on, the paths of this map report the WWID naa.5001020304050607.
+disguise() {
+    local path
+    printf '\0\203\0\14\1\3\0\10\120\1\2\3\4\5\6\7' >/tmp/page
+    for path in "/sys/dev/block/$(stat -L -c %Hr:%Lr "/dev/san/$1")"/slaves/*; do mount --bind /tmp/page "$path/device/vpd_pg83"; done
 }
 printf '#!/bin/sh\necho "$@" >>/tmp/powered-off\n' >/tmp/fence
 chmod +x /tmp/fence
@@ -52,8 +60,7 @@ is "the new volume is an original" "is the original, not a copy.*\[1\]" luna res
 is "  and clean" "clean.*\[0\]" luna fsck -n /dev/san/h2n
 
 # A host that sees other identifiers on the LUN in use is admitted, and they are recorded.
-printf '\0\203\0\14\1\3\0\10\120\1\2\3\4\5\6\7' >/tmp/page
-for path in a b; do mount --bind /tmp/page "/sys/block/$(basename "$(readlink /dev/san/h2$path)")/device/vpd_pg83"; done
+disguise h2
 is "a host with other identifiers joins" "\[0\]" luna mount /dev/san/h2 /mnt/h2 --name h2
 is "umount" "\[0\]" luna umount /mnt/h2
 is "  and they are recorded beside the first" "naa.5001020304050607.naa.6001405" \
@@ -78,5 +85,17 @@ is "a LUN without a record is not mounted beside its original" "is a copy of .*\
 dd if=/dev/zero of=/dev/shm/copy bs=4k seek=3 count=1 conv=notrunc status=none
 is "a LUN that is alone learns its identity" "\[0\]" seeing h2n sh -c "luna mount /dev/san/h2n /mnt/copy --name h2 && luna umount /mnt/copy"
 is "  at the next mount" "is the original, not a copy" luna resignature /dev/san/h2n
+
+# A volume on two LUNs. h2n stands for a copy of the second one.
+is "mkfs" "\[0\]" luna mkfs -y -f --slots 1 /dev/san/h1
+is "an empty second LUN" "\[0\]" luna mkfs -y -f --slots 1 /dev/san/h1n
+is "mount" "\[0\]" luna mount /dev/san/h1 /mnt/h1 --name h1
+is "volume add" "\[0\]" luna volume add --force /mnt/h1 /dev/san/h1n
+is "umount" "\[0\]" luna umount /mnt/h1
+disguise h2n
+is "an original and a copy are never mixed" "h2n is a copy .*whereas .*\[1\]" seeing "h1 h2n" luna mount /dev/san/h1 /mnt/h1 --name h1
+is "the search takes the original" "mapper/h1n" seeing "h1 h1n h2n" sh -c "luna mount /dev/san/h1 /mnt/h1 --name h1 &&
+    luna volume status /mnt/h1 && luna volume remove /mnt/h1 0 && luna umount /mnt/h1"
+is "the record stays when the front moves to its LUN" "h2n is a copy: " luna fsck -n /dev/san/h2n
 is "no host was powered off" "No such file" cat /tmp/powered-off
 exit "$failed"

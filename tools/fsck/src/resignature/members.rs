@@ -70,7 +70,12 @@ fn append(disk: &dyn Disk, volume: VolumeId, sb: &Superblock, decision: Decision
     }
     let index = record.index + 1;
     record = Record { index, view_epoch: index, decision, ..record };
-    record.slots.iter_mut().for_each(|slot| free(slot, index));
+    for (number, slot) in (0..sb.slots as Slot).zip(&mut record.slots) {
+        // The journal is ahead of the record if the log was damaged. It would then reject the next host in this slot.
+        let admitted = luna_journal::inspect(disk, volume, sb.journal_region(number), number)?.incarnation;
+        slot.incarnation = slot.incarnation.max(admitted.saturating_sub(1));
+        free(slot, index);
+    }
     if record.map.version > 0 {
         // A member may have written to only one location of a moving chunk.
         record.map.last_evict = index;
