@@ -176,6 +176,10 @@ pub const EVENT_STORAGE_SPACE: u16 = 13;
 pub const TELLS_GROWTH: u16 = 1;
 /// Event: the volume has got the label `name`.
 pub const EVENT_LABEL: u16 = 16;
+/// Event: the volume was made from a copy of the volume whose identity is in `host_id`.
+pub const EVENT_RESIGNATURED: u16 = 17;
+/// Event: an administrator has declared these LUNs the original, and the earlier members were dropped.
+pub const EVENT_DECLARED_ORIGINAL: u16 = 18;
 /// Event: the host has frozen the volume and thawed it again. The low half of `nonce` is the duration in milliseconds, and the high half the number
 /// of such events that the host has omitted since its previous one.
 pub const EVENT_FREEZE: u16 = 19;

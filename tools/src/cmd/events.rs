@@ -203,6 +203,8 @@ fn noticed(r: &Record, story: &Story) -> Option<(&'static str, String)> {
         EVENT_LABEL => Some(("label", format!("{host} set the volume label to {subject}"))),
         EVENT_FREEZE => Some(("freeze", format!("{host} froze the volume and thawed it {}", freeze_duration(d.nonce)))),
         EVENT_FREEZE_BROKEN => Some(("freeze-broken", format!("a freeze by {host} ended early, {}: {subject}", freeze_duration(d.nonce)))),
+        EVENT_RESIGNATURED => Some(("resignatured", format!("this volume was made from a copy of volume {}", find::uuid(&d.host_id)))),
+        EVENT_DECLARED_ORIGINAL => Some(("declared-original", "an administrator declared these LUNs the original".into())),
         _ => Some(("other", format!("{host}: {}", untext(&d.text)))),
     }
 }
