@@ -50,6 +50,8 @@ pub struct MountOptions {
     pub fence_lease: bool,
     /// On such a device, fence by lease together with a watchdog on each machine. Becomes a setting of the volume.
     pub fence_watchdog: bool,
+    /// Whether to fence with PREEMPT AND ABORT. `None` leaves the choice to [`luna_lun::reserve`].
+    pub preempt_abort: Option<bool>,
     /// QMP socket of the `qemu-storage-daemon` that serves the LUN.
     pub fence_qmp: Option<PathBuf>,
     /// Timing of the cluster. All hosts of a volume must use the same values.
@@ -87,6 +89,7 @@ impl MountOptions {
             fence_cmd: None,
             fence_lease: false,
             fence_watchdog: false,
+            preempt_abort: None,
             fence_qmp: None,
             timing: luna_cluster::Timing::default(),
             commit: "",

@@ -8,6 +8,7 @@ use crate::AlignedBuf;
 use linux_raw_sys::general::{
     CEPH_SUPER_MAGIC, CIFS_SUPER_MAGIC, FUSE_SUPER_MAGIC, NFS_SUPER_MAGIC, OCFS2_SUPER_MAGIC, SMB2_SUPER_MAGIC, V9FS_MAGIC,
 };
+use std::io;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::channel;
@@ -32,8 +33,10 @@ const SHARED_FILE_SYSTEMS: [u32; 10] = [
     FUSE_SUPER_MAGIC,
 ];
 
-/// A path counts as reachable if it completes a read within this time. Slower paths are registered later, after a reservation conflict.
+/// How long to wait for the other paths to a LUN after one has replied.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a rescan waits for the first path. The hosts have 30 s to see a new size.
+const RESCAN_PATH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why the paths to a LUN cannot be listed.
 #[derive(Debug, thiserror::Error)]
@@ -141,41 +144,59 @@ pub fn sysfs_dirs(path: &Path) -> Result<(PathBuf, Vec<PathBuf>), PathsError> {
     Ok((resolve(sysfs_link(Path::new(SYSFS), number))?, disks.collect::<Result<_, _>>()?))
 }
 
-/// The paths to the LUN at `device` that complete a read now. Tests all paths in parallel, so that an
-/// unreachable one does not delay the others.
+/// The paths to the LUN at `device` that complete a read now. This excludes standby paths, and takes about a second if all paths are down.
 pub fn reachable_paths(device: &Path) -> Vec<PathBuf> {
-    let paths = paths(device).unwrap_or_default();
-    let (sender, results) = channel();
-    let until = Instant::now() + PROBE_TIMEOUT;
-    for (n, path) in paths.iter().cloned().enumerate() {
+    readable_paths(device, PROBE_TIMEOUT)
+}
+
+fn readable_paths(device: &Path, timeout: Duration) -> Vec<PathBuf> {
+    let replies = ask_paths(paths(device).unwrap_or_default(), timeout, read_first_block);
+    replies.into_iter().filter_map(|(path, reply)| reply.is_ok().then_some(path)).collect()
+}
+
+/// Runs `ask` on all paths in parallel, and returns the results that arrive in time, in the order of `paths`.
+///
+/// The first reply may take until `timeout`, because a busy array is slow on all its paths. The other paths then get as long again, and at
+/// least [`PROBE_TIMEOUT`], so that an unreachable one causes little delay. "Not implemented" is a reply too; other errors are not.
+pub(crate) fn ask_paths<T: Send + 'static>(
+    paths: Vec<PathBuf>,
+    timeout: Duration,
+    ask: fn(&Path) -> io::Result<T>,
+) -> Vec<(PathBuf, io::Result<T>)> {
+    let (sender, receiver) = channel();
+    let begun = Instant::now();
+    for (index, path) in paths.iter().cloned().enumerate() {
         let sender = sender.clone();
-        let probe = move || sender.send((n, can_read(&path))).unwrap_or_default();
+        let probe = move || sender.send((index, ask(&path))).unwrap_or_default();
         let _ = std::thread::Builder::new().name("luna-path-test".into()).spawn(probe);
     }
     drop(sender);
-    let mut reachable = vec![false; paths.len()];
-    for _ in 0..paths.len() {
-        let Ok((n, is_reachable)) = results.recv_timeout(until.saturating_duration_since(Instant::now())) else { break };
-        reachable[n] = is_reachable;
+    let mut results: Vec<_> = paths.iter().map(|_| None).collect();
+    let mut limit_after_reply = None;
+    while let Ok((index, result)) = receiver.recv_timeout(limit_after_reply.unwrap_or(timeout).saturating_sub(begun.elapsed())) {
+        if !matches!(&result, Err(error) if error.kind() != io::ErrorKind::Unsupported) {
+            let took = begun.elapsed();
+            limit_after_reply.get_or_insert(took + took.max(PROBE_TIMEOUT));
+        }
+        results[index] = Some(result);
     }
-    paths.into_iter().zip(reachable).filter_map(|(path, is_reachable)| is_reachable.then_some(path)).collect()
+    paths.into_iter().zip(results).filter_map(|(path, result)| Some((path, result?))).collect()
 }
 
-fn can_read(path: &Path) -> bool {
+fn read_first_block(path: &Path) -> io::Result<()> {
     let mut block = AlignedBuf::new(4096);
-    let disk = std::fs::File::options().read(true).custom_flags(libc::O_DIRECT).open(path);
-    disk.is_ok_and(|disk| disk.read_exact_at(block.bytes_mut(), 0).is_ok())
+    std::fs::File::options().read(true).custom_flags(libc::O_DIRECT).open(path)?.read_exact_at(block.bytes_mut(), 0)
 }
 
-/// The SCSI vendor string of this disk. It is empty for other kinds of device.
-pub(crate) fn vendor(disk: &Path) -> String {
-    read_text(Path::new(SYSFS).join("class/block").join(disk.file_name().unwrap_or_default()).join("device/vendor"))
+/// A sysfs attribute of the SCSI device behind this disk, such as `vendor` or `wwid`. It is empty if the device has none.
+pub(crate) fn scsi_attribute(disk: &Path, name: &str) -> String {
+    read_text(Path::new(SYSFS).join("class/block").join(disk.file_name().unwrap_or_default()).join("device").join(name))
 }
 
 /// Rescans the size of the LUN at `path` on each reachable path, and asks multipathd to resize the map. If this fails, the device keeps its old
 /// size, which the caller will notice. Unreachable paths are skipped, because the kernel would set their size to 0.
 pub(crate) fn rescan(path: &Path) {
-    for disk in reachable_paths(path) {
+    for disk in readable_paths(path, RESCAN_PATH_TIMEOUT) {
         let dir = Path::new("/sys/class/block").join(disk.file_name().unwrap_or_default());
         let _ = std::fs::write(dir.join("device/rescan"), "1");
         super::nvme::rescan(&dir);
@@ -205,7 +226,7 @@ fn disks_of(dir: &Path) -> Option<Vec<String>> {
 }
 
 /// The content of a sysfs file; empty if it does not exist.
-fn read_text(path: PathBuf) -> String {
+pub(super) fn read_text(path: PathBuf) -> String {
     std::fs::read_to_string(path).unwrap_or_default().trim_end().to_owned()
 }
 
@@ -357,6 +378,20 @@ mod tests {
             symlink(devices.join(map), devices.join(disk).join("holders").join(map)).unwrap();
         }
         root
+    }
+
+    /// Regression test: a mount on a busy array failed with "no path to it answers".
+    #[test]
+    fn a_slow_first_path_is_waited_for() {
+        let ask = |path: &Path| {
+            if path == Path::new("failed") {
+                return Err(io::Error::other("the path is down"));
+            }
+            std::thread::sleep(PROBE_TIMEOUT + PROBE_TIMEOUT / 5);
+            Ok(())
+        };
+        let replies = ask_paths(vec!["failed".into(), "slow".into()], Duration::from_secs(600), ask);
+        assert_eq!(replies.iter().map(|(_, reply)| reply.is_ok()).collect::<Vec<_>>(), [false, true]);
     }
 
     #[test]

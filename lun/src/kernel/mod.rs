@@ -6,6 +6,7 @@
 //! | `path`, `async_device`, `aio`, `threads` | the data queue, which runs I/O inline, through Linux AIO or on worker threads |
 //! | `device`, `nvme`, `claim` | the properties of this host's block devices, and which process owns one |
 //! | `passthrough`, `inquiry` | SCSI and NVMe commands for which the block layer has no interface |
+//! | `write_cache` | makes the kernel send flushes if it has missed the write cache of a LUN |
 //! | `mapper`, `loop_device` | device-mapper and loop devices |
 
 mod aio;
@@ -22,6 +23,7 @@ pub(crate) mod passthrough;
 pub(crate) mod path;
 mod san;
 mod threads;
+pub(crate) mod write_cache;
 
 use std::path::Path;
 use std::sync::Arc;

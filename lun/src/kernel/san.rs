@@ -170,7 +170,7 @@ impl SanDisk {
                     Some(FenceCheck::NotFenced) => return Err(error),
                     Some(FenceCheck::Fenced(why)) => return Err(LunError::Gone(why)),
                     Some(FenceCheck::Unknown) => {}
-                    None => return Err(LunError::Refused(reserve::reserved_by_others(&self.inner.describe()))),
+                    None => return Err(LunError::Refused(reserve::reserved_without_key(&self.inner.describe()))),
                 },
                 Cause::SingleIo => return Err(error),
                 Cause::Flush if self.has_refused(&error) => return Err(error),

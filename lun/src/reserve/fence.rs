@@ -5,7 +5,7 @@
 //! | command | answered when | then the host is fenced |
 //! |---|---|---|
 //! | PREEMPT AND ABORT | the last write is aborted | at once |
-//! | PREEMPT, for LUNs that refuse the first one or hang at it ([`Paths::can_abort`]) | the key is gone | after [`Paths::write_time`] |
+//! | PREEMPT, for LUNs that refuse the first one or hang at it ([`super::abort`]) | the key is gone | after [`Paths::write_time`] |
 //!
 //! A command that does not find the key proves nothing. An earlier command may still be aborting writes: its path has stopped answering, or it
 //! came from a host that has failed since.
@@ -14,7 +14,7 @@
 //! and no command of this host is in flight. Without this, a late write of the fenced host could overwrite new data.
 
 use super::order::{PrCommand, PrOutcome};
-use super::paths::Paths;
+use super::paths::{Paths, SURVEY_TIME};
 use crate::FenceOutcome;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
 /// Time for a command over one path before the next path is tried. The array needs it to abort the writes of the fenced host.
-pub(super) const COMMAND_TIME: Duration = Duration::from_secs(10);
+const COMMAND_TIME: Duration = Duration::from_secs(10);
 /// Time for the command over the first path, before the other paths are tested and used.
 const FIRST_PATH_TIME: Duration = Duration::from_millis(300);
 
@@ -112,12 +112,12 @@ impl Fence {
         while self.key_gone_at.is_none() {
             match self.next_outcome(time) {
                 Some(PrOutcome::Done) => return Ok(Removal::Aborted),
-                Some(PrOutcome::PathFailed(e) | PrOutcome::Unsupported(e)) => why = e,
+                Some(PrOutcome::PathFailed(e) | PrOutcome::Refused(e) | PrOutcome::Unsupported(e)) => why = e,
                 Some(PrOutcome::Conflict) => why = "this host itself is not registered at the LUN any more".into(),
                 Some(PrOutcome::KeyNotFound) => break,
                 None => {}
             }
-            let Some(path) = others.get_or_insert_with(|| by.paths.reachable().into_iter()).next() else { break };
+            let Some(path) = others.get_or_insert_with(|| by.paths.survey(SURVEY_TIME).paths().into_iter()).next() else { break };
             self.start(by, path, victim);
             time = COMMAND_TIME;
         }

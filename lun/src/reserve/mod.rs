@@ -8,35 +8,49 @@
 //! the key, or the array lost its registrations) does this in order:
 //!
 //! 1. wait until none of its writes is in flight,
-//! 2. register,
-//! 3. read the membership log, and write again only if the log still lists this host.
+//! 2. read the membership log, and stop if it no longer lists this host,
+//! 3. register,
+//! 4. read the log again, and write only if it still lists this host.
 //!
-//! A host is removed from the log before its key is removed. So either step 3 finds the eviction, or the
+//! A host is removed from the log before its key is removed. So either step 4 finds the eviction, or the
 //! fence comes later and removes the new registration.
 //!
+//! | file | job |
+//! |---|---|
+//! | `take`, `watch` | the first registration; noticing that a key is missing, and registering again |
+//! | `fence`, `abort` | removing the key of another host; which targets get PREEMPT AND ABORT |
+//! | `known_paths` | which paths have the key, and whether they share their keys |
+//! | `paths`, `order` | the paths to a LUN, and the commands |
+//!
 //! Invariants: a key belongs to one process and is never used again. This process has the only claim on the device on this machine
-//! ([`Claim`]; the kernel grants it only when the last request of an earlier process is over).
+//! ([`crate::Claim`]; the kernel grants it only when the last request of an earlier process is over).
 
+mod abort;
 mod fence;
+mod known_paths;
 mod order;
 mod paths;
 mod probe;
+mod take;
+mod watch;
 mod writes;
 
-use crate::{Claim, FenceOutcome, LunError, Result};
-use fence::{COMMAND_TIME, Fence, Registration, remove_key};
+use crate::{FenceOutcome, LunError, Result};
+use fence::{Fence, Registration, remove_key};
+use known_paths::KnownPaths;
 use order::{PrCommand, PrOutcome};
 use parking_lot::Mutex;
-use paths::{DevicePaths, Paths};
-use std::collections::{BTreeMap, BTreeSet};
+use paths::{Paths, SURVEY_TIME};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::channel;
 use std::sync::{Arc, OnceLock};
 use std::task::Waker;
 use std::time::Duration;
 use writes::Writes;
 
+pub use abort::{NoAbort, is_linux_target};
+pub use take::Policy;
 pub(crate) use writes::WriteInFlight;
 
 /// In PREEMPT: the keys of all other hosts.
@@ -54,7 +68,7 @@ pub type StillListed = Box<dyn Fn() -> std::result::Result<bool, String> + Send 
 /// Why the LUN could not be reserved.
 #[derive(Debug, thiserror::Error)]
 pub enum NoReservation {
-    /// The device does not support reservations.
+    /// The device cannot fence hosts with reservations, and is not reserved. The hosts may use another method.
     #[error("{0}")]
     Unable(String),
     /// The device supports reservations, but this attempt failed.
@@ -70,7 +84,7 @@ pub enum NoReservation {
 pub struct Keys {
     /// Keys and names of other hosts. None of these keys may be registered for this machine.
     pub others: Vec<(u64, String)>,
-    /// Keys of earlier processes of this machine. [`Claim`] has waited for their last requests.
+    /// Keys of earlier processes of this machine. [`crate::Claim`] has waited for their last requests.
     pub past: Vec<u64>,
     /// Names of running hosts that write without a key. If the LUN is reserved, their writes fail.
     pub without: Vec<String>,
@@ -110,8 +124,10 @@ pub struct Reservation {
     paths: Arc<dyn Paths>,
     key: u64,
     past: Vec<u64>,
-    /// The LUN aborts the writes of a host when it removes the key.
-    aborts: bool,
+    /// Why a fence does not abort the writes of the host. `None`: it does.
+    no_abort: Option<NoAbort>,
+    /// The LUN has confirmed that it can remove a key.
+    is_tested: AtomicBool,
     /// Unfinished fences, by key.
     fences: Mutex<BTreeMap<u64, Fence>>,
     /// The reservation may end when this host leaves.
@@ -120,8 +136,7 @@ pub struct Reservation {
     was_kept: bool,
     /// Stopped while this host registers.
     writes: Arc<Writes>,
-    /// The paths that had the key when they last answered.
-    paths_with_key: Mutex<BTreeSet<PathBuf>>,
+    known_paths: Mutex<KnownPaths>,
     /// A key was registered, so leaving must remove it.
     has_registered: AtomicBool,
     /// Grows each time this host has registered again.
@@ -134,92 +149,19 @@ pub struct Reservation {
 }
 
 impl Reservation {
-    /// Registers `key` over all reachable paths of the LUN at `device`, and reserves the LUN for registered hosts. `claim` comes from
-    /// [`Claim`].
-    ///
-    /// # Errors
-    /// The device does not support reservations, the LUN is reserved in another way, or running hosts have no key.
-    pub fn take(device: &Path, claim: Arc<Claim>, key: u64, known: &Keys) -> std::result::Result<Arc<Self>, NoReservation> {
-        Self::take_over(device, Arc::new(DevicePaths(claim)), key, known)
-    }
-
-    fn take_over(device: &Path, paths: Arc<dyn Paths>, key: u64, known: &Keys) -> std::result::Result<Arc<Self>, NoReservation> {
-        paths.all().map_err(NoReservation::Unable)?;
-        // A member that takes another LUN finds its present key in the record. Removing that would fence this host itself.
-        let mut me = Self::unregistered(device, paths, key, known.past.iter().copied().filter(|old| *old != key).collect());
-        let shown = device.display();
-        // RESERVE with a foreign key succeeds only if the initiator of this machine is registered with that key
-        let reachable = if known.others.is_empty() { Vec::new() } else { me.paths.reachable() };
-        for (theirs, name) in &known.others {
-            if reachable.iter().any(|path| me.paths.run(path, PrCommand::Reserve(*theirs)) == PrOutcome::Done) {
-                let what = "reaches this LUN through the same initiator as this host, so one could not be fenced without the other";
-                let advice = "give each host its own initiator (iSCSI inside the VM, or NPIV; NVMe: /etc/nvme/hostid)";
-                return Err(NoReservation::Shared(format!("{shown}: {name} {what}; {advice}"), *theirs));
-            }
-        }
-        let registered = me.register(None)?;
-        if !known.without.is_empty() {
-            // the LUN can be reserved. It is not yet, or these hosts could not write, so this registration protects nothing
-            me.has_registered.store(false, Ordering::Release);
-            let can_remove = registered.first().map(|path| me.paths.run(path, PrCommand::Preempt(key, UNUSED)));
-            registered.iter().for_each(|path| drop(me.paths.run(path, PrCommand::Unregister(key))));
-            return Err(match can_remove {
-                Some(PrOutcome::Unsupported(e)) => NoReservation::Unable(cannot_remove(&shown, &e)),
-                _ => NoReservation::Refused(written_without_key(&known.without.join(", "))),
-            });
-        }
-        let path = me.reserve(&registered)?;
-        me.aborts =
-            me.paths.can_abort() && !matches!(me.paths.run(path, PrCommand::PreemptAndAbort(key, UNUSED)), PrOutcome::Unsupported(_));
-        // Remove the keys of earlier processes. One may remain on a path that is unreachable now, and would let this process write over
-        // that path after it was fenced. This also tests whether the array can remove keys at all.
-        for old in me.past.clone().into_iter().chain([PARKED]).filter(|old| *old != 0) {
-            match remove_key(&*me.paths, path, (key, old), me.aborts) {
-                PrOutcome::Done => me.was_kept |= old == PARKED,
-                PrOutcome::KeyNotFound => {}
-                PrOutcome::Unsupported(e) => {
-                    let refuses = |path: &PathBuf| matches!(me.paths.run(path, PrCommand::Preempt(key, UNUSED)), PrOutcome::Unsupported(_));
-                    if registered.iter().all(refuses) {
-                        // hosts will use another method, and must be able to write
-                        me.may_end();
-                    }
-                    return Err(NoReservation::Unable(cannot_remove(&shown, &e)));
-                }
-                PrOutcome::PathFailed(e) => {
-                    return Err(NoReservation::Refused(format!("{shown}: cannot remove an old key: {e}; try again")));
-                }
-                PrOutcome::Conflict => return Err(NoReservation::Refused(reserved_by_others(&shown))),
-            }
-        }
-        Ok(Arc::new(me))
-    }
-
-    /// Reserves the LUN for registered hosts. Returns the path that did it.
-    fn reserve<'a>(&self, registered: &'a [PathBuf]) -> std::result::Result<&'a Path, NoReservation> {
-        let shown = self.device.display();
-        let mut error = NoReservation::Refused(reserved_by_others(&shown));
-        for path in registered {
-            match self.paths.run(path, PrCommand::Reserve(self.key)) {
-                PrOutcome::Done => return Ok(path),
-                PrOutcome::Unsupported(e) => error = NoReservation::Unable(format!("{shown} cannot be reserved for several hosts: {e}")),
-                PrOutcome::Conflict | PrOutcome::KeyNotFound | PrOutcome::PathFailed(_) => {}
-            }
-        }
-        Err(error)
-    }
-
     fn unregistered(device: &Path, paths: Arc<dyn Paths>, key: u64, past: Vec<u64>) -> Self {
         Self {
             device: device.to_owned(),
             paths,
             key,
             past,
-            aborts: false,
+            no_abort: None,
+            is_tested: AtomicBool::new(false),
             fences: Mutex::default(),
             may_end: AtomicBool::new(false),
             was_kept: false,
             writes: Arc::default(),
-            paths_with_key: Mutex::default(),
+            known_paths: Mutex::default(),
             has_registered: AtomicBool::new(false),
             generation: AtomicU64::new(0),
             is_unconfirmed: AtomicBool::new(false),
@@ -231,8 +173,8 @@ impl Reservation {
     /// A reservation that sends no command, because the file at `path` is no device.
     #[cfg(test)]
     pub(crate) fn fake(path: &Path) -> Arc<Self> {
-        let claim = Arc::new(Claim::take(path).expect("a file").expect("not in use"));
-        Arc::new(Self::unregistered(path, Arc::new(DevicePaths(claim)), 1, Vec::new()))
+        let claim = Arc::new(crate::Claim::take(path).expect("a file").expect("not in use"));
+        Arc::new(Self::unregistered(path, Arc::new(paths::DevicePaths(claim)), 1, Vec::new()))
     }
 
     /// Stops writes, as while this host registers.
@@ -259,36 +201,6 @@ impl Reservation {
         }
     }
 
-    /// Registers the key over all reachable paths except `but`, and returns the paths that accepted it. Waits for each command: a
-    /// registration that took effect later could undo a fence.
-    fn register(&self, but: Option<&Path>) -> std::result::Result<Vec<PathBuf>, NoReservation> {
-        let shown = self.device.display();
-        let (mut done, mut error) = (Vec::new(), NoReservation::Refused(format!("cannot register at {shown}: no path to it answers")));
-        let tried: Vec<PathBuf> = self.paths.reachable().into_iter().filter(|path| Some(&**path) != but).collect();
-        for path in &tried {
-            match self.paths.run(path, PrCommand::Register(self.key)) {
-                PrOutcome::Done => done.push(path.clone()),
-                PrOutcome::Unsupported(e) => {
-                    let needed = "persistent reservations with \"persist through power loss\"";
-                    error =
-                        NoReservation::Unable(format!("{shown} cannot be reserved: {e} ('sg_persist -c' shows whether it has {needed})"));
-                }
-                PrOutcome::PathFailed(e) => error = NoReservation::Refused(format!("cannot register at {shown}: {e}")),
-                PrOutcome::Conflict | PrOutcome::KeyNotFound => error = NoReservation::Refused(format!("{shown} refused the registration")),
-            }
-        }
-        // A path that is unreachable now may have lost the key as well.
-        *self.paths_with_key.lock() = done.iter().cloned().collect();
-        if done.is_empty() {
-            return Err(error);
-        }
-        for path in tried.iter().filter(|path| !done.contains(path)) {
-            tracing::warn!(path = %path.display(), %error, "this host is not registered on a path; writes that take it are refused and repeated");
-        }
-        self.has_registered.store(true, Ordering::Release);
-        Ok(done)
-    }
-
     /// Fences the host with this key. After [`FenceOutcome::Fenced`], none of its writes takes effect.
     pub fn fence(&self, key: u64) -> FenceOutcome {
         if key == ALL_KEYS {
@@ -298,24 +210,59 @@ impl Reservation {
         let done = fence.run(self.registration(), key);
         if done != FenceOutcome::Fenced {
             self.fences.lock().insert(key, fence);
+            return done;
         }
-        done
+        self.confirm_on_all_paths()
     }
 
-    /// Tests whether the LUN would fence a host now, with a key that no host has.
-    pub fn test(&self) -> FenceOutcome {
-        let unsure = |why: String| FenceOutcome::MayStillRun(why);
-        let Some(path) = self.paths.reachable().into_iter().next() else { return unsure("no path to the LUN answers".into()) };
-        match remove_key(&*self.paths, &path, (self.key, UNUSED), self.aborts) {
-            PrOutcome::Done | PrOutcome::KeyNotFound => FenceOutcome::Fenced,
-            PrOutcome::Conflict => unsure("this host is not registered at the LUN".into()),
-            PrOutcome::PathFailed(why) | PrOutcome::Unsupported(why) => unsure(why),
+    /// A key was removed over one path. That is a fence only if all paths share their keys, so this examines any that are new.
+    fn confirm_on_all_paths(&self) -> FenceOutcome {
+        let all = self.paths.all().unwrap_or_default();
+        let is_known = self.known_paths.lock().all_share_keys(&all);
+        if !is_known {
+            self.survey();
         }
+        self.why_not_enforced().map_or(FenceOutcome::Fenced, FenceOutcome::CannotFence)
+    }
+
+    fn why_not_enforced(&self) -> Option<String> {
+        self.known_paths.lock().why_not_enforced(&self.device)
+    }
+
+    /// Tests whether the LUN would fence a host now, with a key that no host has. After the first success, it sends no more commands.
+    pub fn test(&self) -> FenceOutcome {
+        if let Some(why) = self.why_not_enforced() {
+            return FenceOutcome::CannotFence(why);
+        }
+        if self.is_tested.load(Ordering::Acquire) {
+            return FenceOutcome::Fenced;
+        }
+        let mut why = "no path to the LUN answers".to_owned();
+        for path in self.paths.survey(SURVEY_TIME).paths() {
+            match remove_key(&*self.paths, &path, (self.key, UNUSED), self.aborts()) {
+                PrOutcome::Done | PrOutcome::KeyNotFound => {
+                    self.is_tested.store(true, Ordering::Release);
+                    return FenceOutcome::Fenced;
+                }
+                PrOutcome::Conflict => why = "this host is not registered at the LUN".into(),
+                PrOutcome::PathFailed(error) | PrOutcome::Refused(error) | PrOutcome::Unsupported(error) => why = error,
+            }
+        }
+        FenceOutcome::MayStillRun(why)
+    }
+
+    /// Why a fence is a PREEMPT without ABORT on this LUN. `None`: it is a PREEMPT AND ABORT.
+    pub fn no_abort(&self) -> Option<NoAbort> {
+        self.no_abort
+    }
+
+    fn aborts(&self) -> bool {
+        self.no_abort.is_none()
     }
 
     /// How much longer a fence takes because the LUN aborts no writes.
     pub fn write_time(&self) -> Duration {
-        if self.aborts { Duration::ZERO } else { self.paths.write_time() }
+        if self.aborts() { Duration::ZERO } else { self.paths.write_time() }
     }
 
     /// Fences all other hosts that ever registered. Only for a caller with exclusive use of the volume. A running host that mounts the
@@ -326,10 +273,11 @@ impl Reservation {
         };
         let removed = Fence::default().remove(self.registration(), ALL_KEYS);
         // that has also removed the key from the other paths of this host
-        let registered = self.register(None).map_err(|e| e.to_string());
+        let registered = self.register(None).map(drop);
         drop(alone);
-        match removed.and_then(|removal| registered.map(|_| removal)) {
-            Ok(removal) => removal.wait(self.registration()),
+        match removed.and_then(|removal| registered.map(|()| removal)).map(|removal| removal.wait(self.registration())) {
+            Ok(FenceOutcome::Fenced) => self.confirm_on_all_paths(),
+            Ok(outcome) => outcome,
             Err(why) => FenceOutcome::MayStillRun(why),
         }
     }
@@ -361,88 +309,11 @@ impl Reservation {
     /// Sends no command.
     pub fn path_without_key(&self) -> Option<PathBuf> {
         let all = self.paths.all().unwrap_or_else(|_| vec![self.device.clone()]);
-        let mut paths_with_key = self.paths_with_key.lock();
-        // The kernel may give the name of a removed path to a new one.
-        paths_with_key.retain(|path| all.contains(path));
-        all.into_iter().find(|path| !paths_with_key.contains(path))
+        self.known_paths.lock().first_without_key(all)
     }
 
     fn may_write(&self) -> bool {
         !self.is_unconfirmed.load(Ordering::Acquire) && self.end_reason.get().is_none()
-    }
-
-    /// Finds the reason for a reservation conflict. Either this host was fenced, or a path is not registered (it is new, or the array has
-    /// lost its registrations). In the second case it registers again. `generation` is that of the refused write.
-    pub(crate) fn examine(&self, generation: u64) -> FenceCheck {
-        let Some(_alone) = self.writes.stop(DRAIN_TIME) else { return FenceCheck::Unknown };
-        if let Some(why) = self.end_reason.get() {
-            return FenceCheck::Fenced(why.clone());
-        }
-        if self.generation.load(Ordering::Acquire) != generation {
-            return FenceCheck::NotFenced;
-        }
-        self.is_unconfirmed.store(true, Ordering::Release);
-        let (registered, listed) = match &*self.still_listed.lock() {
-            Some(ask) => {
-                let Ok(registered) = self.register(None) else { return FenceCheck::Unknown };
-                (registered, ask())
-            }
-            None => self.register_without_log(),
-        };
-        match listed {
-            Ok(true) if registered.iter().any(|path| self.has_key(path)) => {
-                self.generation.fetch_add(1, Ordering::AcqRel);
-                self.is_unconfirmed.store(false, Ordering::Release);
-                let (lun, paths) = (self.device.display(), registered.len());
-                tracing::warn!(%lun, paths, "the LUN had lost this host's registration on some path; it is registered again");
-                FenceCheck::NotFenced
-            }
-            Ok(false) => {
-                self.unregister();
-                let why = format!("this host was fenced: {} refuses its writes", self.device.display());
-                FenceCheck::Fenced(self.end_reason.get_or_init(|| why).clone())
-            }
-            Ok(true) | Err(_) => FenceCheck::Unknown,
-        }
-    }
-
-    /// Like [`Self::register`], for a program that is not a member, so the log does not list it. A fence removes the key from all paths.
-    /// So if one path still has the key, this process was not fenced, and may register on the other paths. If no reachable path has it,
-    /// an unreachable one still may; then the result is unknown.
-    fn register_without_log(&self) -> (Vec<PathBuf>, std::result::Result<bool, String>) {
-        let reachable = self.paths.reachable();
-        let Some(witness) = reachable.iter().find(|path| self.has_key(path)).cloned() else {
-            let is_all = self.paths.all().is_ok_and(|all| all.len() == reachable.len());
-            return (Vec::new(), if is_all { Ok(false) } else { Err("a path is unreachable".into()) });
-        };
-        let _ = self.register(Some(&witness));
-        let still = self.has_key(&witness);
-        (vec![witness], Ok(still))
-    }
-
-    /// Whether this path is registered with the key of this process.
-    fn has_key(&self, path: &Path) -> bool {
-        self.paths.run(path, PrCommand::Reserve(self.key)) == PrOutcome::Done
-    }
-
-    /// Checks that this host is registered on each reachable path and that the LUN is reserved; repairs both. Call it regularly: an array
-    /// that has lost its reservations accepts the writes of all hosts, so no error would show it.
-    pub fn check(&self) {
-        let generation = self.generation.load(Ordering::Acquire);
-        let key = self.key;
-        // without any registration, some arrays return another error than a conflict
-        let is_lost = |path: PathBuf| {
-            let paths = Arc::clone(&self.paths);
-            let tested = path.clone();
-            let outcome = run_with_timeout(COMMAND_TIME, move || paths.run(&tested, PrCommand::Reserve(key)));
-            if outcome == Some(PrOutcome::Done) {
-                self.paths_with_key.lock().insert(path);
-            }
-            matches!(outcome, Some(PrOutcome::Conflict | PrOutcome::Unsupported(_)))
-        };
-        if self.end_reason().is_none() && self.paths.reachable().into_iter().any(is_lost) {
-            let _ = self.examine(generation);
-        }
     }
 
     /// Why this host may never write again: it was fenced, or it has left. `None`: it may write.
@@ -470,7 +341,15 @@ impl Reservation {
         if !self.has_registered.load(Ordering::Acquire) {
             return;
         }
-        let reachable = self.paths.reachable();
+        let mut survey = self.paths.survey(SURVEY_TIME);
+        // This host was fenced, or another cluster has taken the LUN. Registering below would undo that.
+        if survey.is_reserved_without(self.key) {
+            return;
+        }
+        if survey.lists(self.key) {
+            survey.reports.retain(|report| report.lists(self.key));
+        }
+        let reachable = survey.paths();
         let run_on_all = |command| reachable.iter().for_each(|path| drop(self.paths.run(path, command)));
         // In both cases, an unreachable path must lose the key, too. The next process of this machine could write over it after it was fenced.
         if self.may_end.load(Ordering::Acquire) {
@@ -481,18 +360,36 @@ impl Reservation {
                 with_key()
             };
             if let Some(path) = with_key().or_else(registered) {
-                remove_key(&*self.paths, path, (self.key, PARKED), self.aborts);
-                remove_key(&*self.paths, path, (self.key, self.key), self.aborts);
+                remove_key(&*self.paths, path, (self.key, PARKED), self.aborts());
+                self.remove_own_key(path);
             }
             run_on_all(PrCommand::Unregister(self.key));
         } else if let Some(path) = reachable.first() {
             run_on_all(PrCommand::Register(PARKED));
-            remove_key(&*self.paths, path, (PARKED, self.key), self.aborts);
+            remove_key(&*self.paths, path, (PARKED, self.key), self.aborts());
         }
     }
 
+    /// Removes this host's key from all other paths, with a command over `path`.
+    fn remove_own_key(&self, path: &Path) {
+        if remove_key(&*self.paths, path, (self.key, self.key), self.aborts()).refusal().is_none() {
+            return;
+        }
+        // FreeBSD's CTL does not let a key preempt itself, so this path takes another one for a moment.
+        let substitute = !self.key;
+        if self.paths.run(path, PrCommand::Register(substitute)) == PrOutcome::Done {
+            remove_key(&*self.paths, path, (substitute, self.key), self.aborts());
+            self.paths.run(path, PrCommand::Unregister(substitute));
+        }
+    }
+
+    /// Whether this path is registered with the key of this process. If so, the LUN is reserved afterwards.
+    fn has_key(&self, path: &Path) -> bool {
+        self.paths.run(path, PrCommand::Reserve(self.key)) == PrOutcome::Done
+    }
+
     fn registration(&self) -> Registration<'_> {
-        Registration { device: &self.device, paths: &self.paths, key: self.key, past: &self.past, aborts: self.aborts }
+        Registration { device: &self.device, paths: &self.paths, key: self.key, past: &self.past, aborts: self.aborts() }
     }
 }
 
@@ -509,28 +406,18 @@ impl std::fmt::Debug for Reservation {
 }
 
 /// The message for a LUN with a foreign reservation.
-pub(crate) fn reserved_by_others(lun: &dyn std::fmt::Display) -> String {
+fn reserved_by_others(lun: &dyn std::fmt::Display) -> String {
     let what = "is reserved by others in a way that Luna does not use (another cluster, or backup software)";
     format!("{lun} {what}; see 'sg_persist -r {lun}' (NVMe: 'nvme resv-report -e {lun}'), and release the reservation there")
 }
 
-/// The reason for another fencing method if the LUN can be reserved, but could fence no host.
-fn cannot_remove(lun: &dyn std::fmt::Display, error: &str) -> String {
-    format!("{lun} supports reservations, but cannot remove a key (PREEMPT): {error}")
+/// The message for a reservation conflict of a process that has no key. The reservation may be that of running Luna hosts.
+pub(crate) fn reserved_without_key(lun: &dyn std::fmt::Display) -> String {
+    let what = "is reserved by others, and rejects the writes of this host, which has no key";
+    format!("{lun} {what}; 'sg_persist -k {lun}' (NVMe: 'nvme resv-report -e {lun}') shows who has one. This host needs reservations too")
 }
 
-/// The message for a LUN that `hosts` use without a reservation.
-fn written_without_key(hosts: &str) -> String {
-    let why = format!("if this host reserved it, the writes of {hosts} would fail");
-    format!("{hosts} has the volume mounted without a reservation of the LUN; {why}. Unmount it there, and mount it again")
-}
-
-/// Runs `work` in a thread of its own. `None`: it takes longer than `time`; the thread continues.
-fn run_with_timeout<T: Send + 'static>(time: Duration, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    let (sender, result) = channel();
-    std::thread::Builder::new().name("luna-reserve".into()).spawn(move || drop(sender.send(work()))).ok()?;
-    result.recv_timeout(time).ok()
-}
-
+#[cfg(test)]
+mod fake;
 #[cfg(test)]
 mod tests;

@@ -10,9 +10,11 @@
 //! | a conflict | 0x18 | 0x18, and 0x83 in the lower bits with kernels before 6.5 |
 //!
 //! Invariant: [`PrOutcome::Done`] means that the device has executed the command. The kernel itself requests that registrations survive a
-//! power failure of the array (APTPL).
+//! power failure of the array (APTPL). A registration goes without this, as a passthrough command, only if the LUN has refused it and also
+//! reports that it lacks the capability: in SCSI, one such registration turns persistence off for the keys of all hosts.
 
-use crate::kernel::passthrough::{NvmeCommand, nvme_namespace};
+use crate::kernel::inquiry;
+use crate::kernel::passthrough::{self, NvmeCommand, nvme_namespace};
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
@@ -35,6 +37,11 @@ const EVENT_TIME: Duration = Duration::from_secs(2);
 pub(super) enum PrCommand {
     /// Registers the key for this path, in place of any other one.
     Register(u64),
+    /// The same, but fails if the LUN refuses APTPL.
+    RegisterPersistently(u64),
+    /// Sends a REGISTER for this key, which no path has, and so changes nothing. Unlike an ioctl, it tells a LUN that does not implement the
+    /// command ([`PrOutcome::Unsupported`]) from one that is busy.
+    TestRegister(u64),
     /// Removes the registration of this path, which has this key.
     Unregister(u64),
     /// Reserves the LUN: only registered paths may write. This path must be registered with the key. May be repeated.
@@ -56,14 +63,27 @@ pub(super) enum PrOutcome {
     KeyNotFound,
     /// The command did not reach the LUN over this path.
     PathFailed(String),
-    /// The device does not support the command.
+    /// The device has rejected the command. It may be busy, or not support it: the kernel reports most reasons with the same status.
+    Refused(String),
+    /// The device or the kernel calls the command invalid.
     Unsupported(String),
 }
 
-/// A call of `linux/pr.h`, or an NVMe command.
+impl PrOutcome {
+    /// Why the device has rejected the command, if it has done so with anything but a reservation conflict.
+    pub(super) fn refusal(&self) -> Option<&str> {
+        match self {
+            Self::Refused(why) | Self::Unsupported(why) => Some(why),
+            Self::Done | Self::Conflict | Self::KeyNotFound | Self::PathFailed(_) => None,
+        }
+    }
+}
+
+/// A call of `linux/pr.h`, or a passthrough command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Call {
     Register { old: u64, new: u64, ignores_old: bool },
+    RegisterWithoutAptpl { old: u64, new: u64, ignores_old: bool },
     Reserve(u64),
     Preempt { mine: u64, victim: u64, aborts: bool },
     NvmeUnregister(u64),
@@ -76,24 +96,34 @@ pub(super) trait Device {
 
     /// The type of the reservation, if this is an NVMe namespace; 0 if it is not reserved.
     fn nvme_reservation(&self) -> Option<u8>;
+
+    /// Whether the LUN reports that it cannot keep its keys through a power loss. False if it does not reply.
+    fn lacks_aptpl(&self) -> bool;
 }
 
 impl PrCommand {
-    /// Executes the command over the path `disk`, which is open for writing. Waits for the device.
+    /// Executes the command over the path `disk`. Waits for the device.
     pub(super) fn run(self, disk: &dyn Device) -> PrOutcome {
         let send = |call| send(disk, call);
-        let register = |old, new| send(Call::Register { old, new, ignores_old: true });
+        let register = |old, new, ignores_old| {
+            let outcome = send(Call::Register { old, new, ignores_old });
+            if outcome.refusal().is_some() && !matches!(self, Self::RegisterPersistently(_)) && disk.lacks_aptpl() {
+                return send(Call::RegisterWithoutAptpl { old, new, ignores_old });
+            }
+            outcome
+        };
         match self {
-            Self::Register(key) => match register(0, key) {
-                PrOutcome::Conflict if disk.nvme_reservation().is_some() => register(ANY_KEY, key),
+            Self::Register(key) | Self::RegisterPersistently(key) => match register(0, key, true) {
+                PrOutcome::Conflict if disk.nvme_reservation().is_some() => register(ANY_KEY, key, true),
                 outcome => outcome,
             },
+            Self::TestRegister(key) => send(Call::RegisterWithoutAptpl { old: key, new: key, ignores_old: false }),
             Self::Unregister(key) if disk.nvme_reservation().is_some() => send(Call::NvmeUnregister(key)),
-            Self::Unregister(_) => register(0, 0),
+            Self::Unregister(_) => register(0, 0, true),
             Self::Reserve(key) => match send(Call::Reserve(key)) {
                 // fails unless this host has the key, and changes nothing
                 PrOutcome::Conflict if disk.nvme_reservation().is_some_and(|kind| u32::from(kind) == ALL_REGISTRANTS) => {
-                    send(Call::Register { old: key, new: key, ignores_old: false })
+                    register(key, key, false)
                 }
                 outcome => outcome,
             },
@@ -129,7 +159,7 @@ fn decode_status(code: u32) -> PrOutcome {
         0 => PrOutcome::Done,
         _ if code & 0xff == 0x18 || code & 0x7ff == 0x83 => PrOutcome::Conflict,
         _ if code >= 0x10000 => PrOutcome::PathFailed(format!("the path failed (status 0x{code:x})")),
-        _ => PrOutcome::Unsupported(format!("the device refused the command (status 0x{code:x})")),
+        _ => PrOutcome::Refused(format!("the device refused the command (status 0x{code:x})")),
     }
 }
 
@@ -164,6 +194,14 @@ impl Device for File {
                 let flags = if ignores_old { IGNORE_KEY } else { 0 };
                 ioctl(self, 0xc8, &Registration { old_key: old, new_key: new, flags, pad: 0 })
             }
+            Call::RegisterWithoutAptpl { old, new, ignores_old } if nvme_namespace(self).is_some() => {
+                let mut keys = [old.to_le_bytes(), new.to_le_bytes()].concat();
+                let action = if old == 0 { NVME_REGISTER } else { NVME_REPLACE };
+                // As in the kernel's own command, but CPTPL is 0: leave the persistence as it is.
+                let flags = if ignores_old { NVME_IGNORE_EXISTING_KEY } else { 0 };
+                NvmeCommand::new(RESERVATION_REGISTER, [action | flags, 0]).send(self, &mut keys)
+            }
+            Call::RegisterWithoutAptpl { old, new, ignores_old } => scsi_register(self, old, new, ignores_old),
             Call::Reserve(key) => ioctl(self, 0xc9, &Reservation { key, kind, flags: 0 }),
             Call::Preempt { mine, victim, aborts } => {
                 ioctl(self, if aborts { 0xcc } else { 0xcb }, &Preemption { old_key: mine, new_key: victim, kind, flags: 0 })
@@ -171,7 +209,7 @@ impl Device for File {
             Call::NvmeUnregister(key) => {
                 let mut keys = [0; 16];
                 keys[..8].copy_from_slice(&key.to_le_bytes());
-                NvmeCommand::new(RESERVATION_REGISTER, [UNREGISTER, 0]).send(self, &mut keys)
+                NvmeCommand::new(RESERVATION_REGISTER, [NVME_UNREGISTER, 0]).send(self, &mut keys)
             }
         }
     }
@@ -185,6 +223,22 @@ impl Device for File {
             [1, 0].into_iter().any(|form| matches!(NvmeCommand::new(RESERVATION_REPORT, [15, form]).send(self, &mut report), Ok(0)));
         Some(if is_read { report[4] } else { 0 })
     }
+
+    fn lacks_aptpl(&self) -> bool {
+        inquiry::can_persist_keys(self).is_ok_and(|can_persist| !can_persist)
+    }
+}
+
+/// Sends REGISTER, or REGISTER AND IGNORE EXISTING KEY, without APTPL. The result has the form of the ioctl's in a recent kernel.
+fn scsi_register(disk: &File, old: u64, new: u64, ignores_old: bool) -> io::Result<u32> {
+    let action = if ignores_old { SCSI_REGISTER_AND_IGNORE_EXISTING_KEY } else { SCSI_REGISTER };
+    let mut parameters = [old.to_be_bytes(), new.to_be_bytes(), [0; 8]].concat();
+    let command = [PERSISTENT_RESERVE_OUT, action, 0, 0, 0, 0, 0, 0, parameters.len() as u8, 0];
+    let result = passthrough::scsi_write(disk, &command, &mut parameters)?;
+    if result.is_unsupported() {
+        return Err(io::Error::from_raw_os_error(libc::EOPNOTSUPP));
+    }
+    Ok(u32::from(result.host_status) << 16 | u32::from(result.status))
 }
 
 /// `_IOW('p', number, T)`.
@@ -198,8 +252,15 @@ fn ioctl<T>(disk: &File, number: u32, argument: &T) -> io::Result<u32> {
 
 const RESERVATION_REGISTER: u32 = 0x0d;
 const RESERVATION_REPORT: u32 = 0x0e;
-/// Action of [`RESERVATION_REGISTER`].
-const UNREGISTER: u32 = 1;
+// The actions and a flag of Reservation Register.
+const NVME_REGISTER: u32 = 0;
+const NVME_UNREGISTER: u32 = 1;
+const NVME_REPLACE: u32 = 2;
+const NVME_IGNORE_EXISTING_KEY: u32 = 1 << 3;
+
+const PERSISTENT_RESERVE_OUT: u8 = 0x5f;
+const SCSI_REGISTER: u8 = 0;
+const SCSI_REGISTER_AND_IGNORE_EXISTING_KEY: u8 = 6;
 
 #[cfg(test)]
 mod tests {
@@ -210,7 +271,7 @@ mod tests {
         assert_eq!(decode_status(0), PrOutcome::Done);
         assert!([0x18, 0x118, 0x4083].map(decode_status).iter().all(|o| *o == PrOutcome::Conflict));
         assert!([0x10000, 0xe0000, 0xf0000].map(decode_status).iter().all(|o| matches!(o, PrOutcome::PathFailed(_))));
-        assert!(matches!(decode_status(2), PrOutcome::Unsupported(_)));
+        assert!(matches!(decode_status(2), PrOutcome::Refused(_)));
     }
 
     #[test]

@@ -1,205 +1,37 @@
-//! Hosts at an array in memory, which executes the calls of `linux/pr.h` as SCSI disks, the target of Linux (LIO) and NVMe namespaces do.
+//! Hosts that register, fence and leave at the array of [`super::fake`].
 
-use super::order::{Call, Device};
+use super::fake::{Array, Gateway, Kind, WRITE_TIME};
+use super::order::Call;
 use super::*;
-use std::io;
 use std::time::Instant;
 
-/// Paths of each host.
-const PATHS: usize = 2;
-const WRITE_TIME: Duration = Duration::from_millis(20);
-const CONFLICT: u32 = 0x18;
+const RESERVABLE: [Kind; 7] = [Kind::Scsi, Kind::Lio, Kind::NoAbort, Kind::Ctl, Kind::OldNvme, Kind::Nvme, Kind::Spdk];
+const WITHOUT_APTPL: [Kind; 2] = [Kind::Ctl, Kind::Spdk];
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
-    Scsi,
-    Lio,
-    /// An NVMe namespace, with the kernel of a host before 6.5, or a newer one.
-    OldNvme,
-    Nvme,
-    /// An array that refuses PREEMPT AND ABORT.
-    NoAbort,
-    /// One that refuses PREEMPT, too.
-    NoPreempt,
-    /// One that can be reserved for one host only.
-    OneHost,
-    /// A virtual disk without reservations.
-    Simple,
+// The keys of Luna processes, which look random, and of another cluster.
+const A: u64 = 0x9d3c_71e5_a842_6b01;
+const B: u64 = A + 1;
+const C: u64 = A + 2;
+const D: u64 = A + 3;
+const FOREIGN: u64 = 0x3abe_0001;
+
+/// A host that the membership log lists until the returned flag is cleared.
+fn member(array: &Arc<Array>, host: usize, key: u64) -> (Arc<Reservation>, Arc<AtomicBool>) {
+    let reservation = array.take(host, key, &Keys::default()).expect("reservable");
+    let is_listed = Arc::new(AtomicBool::new(true));
+    let flag = Arc::clone(&is_listed);
+    reservation.listed_by(Box::new(move || Ok(flag.load(Ordering::Acquire))));
+    (reservation, is_listed)
 }
 
-const RESERVABLE: [Kind; 5] = [Kind::Scsi, Kind::Lio, Kind::NoAbort, Kind::OldNvme, Kind::Nvme];
-
-/// A host over one of its paths. An NVMe namespace knows only the host.
-type Nexus = (usize, usize);
-
-#[derive(Default)]
-struct State {
-    keys: BTreeMap<Nexus, u64>,
-    /// The one that has reserved the LUN. For SCSI, all registered ones hold the reservation, but LIO remembers one.
-    holder: Option<Nexus>,
-    calls: Vec<Call>,
-    /// This host lost power in the middle of a write.
-    half_written: Option<usize>,
-    hangs: bool,
+fn is_registration(call: &Call) -> bool {
+    matches!(call, Call::Register { new: 1.., .. } | Call::RegisterWithoutAptpl { new: 1.., .. })
 }
 
-struct Array {
-    kind: Kind,
-    state: Mutex<State>,
-}
-
-impl Array {
-    fn new(kind: Kind) -> Arc<Self> {
-        Arc::new(Self { kind, state: Mutex::default() })
-    }
-
-    fn is_nvme(&self) -> bool {
-        matches!(self.kind, Kind::OldNvme | Kind::Nvme)
-    }
-
-    /// A process of the host registers and reserves.
-    fn take(self: &Arc<Self>, host: usize, key: u64, known: &Keys) -> std::result::Result<Arc<Reservation>, NoReservation> {
-        Reservation::take_over(Path::new("/dev/array"), Arc::new(Initiator { array: Arc::clone(self), host }), key, known)
-    }
-
-    /// Whether the array accepts writes of the host over all its paths.
-    fn serves(&self, host: usize) -> bool {
-        let state = self.state.lock();
-        let paths = if self.is_nvme() { 1 } else { PATHS };
-        state.holder.is_none() || (0..paths).all(|path| state.keys.contains_key(&(host, path)))
-    }
-
-    fn keys(&self) -> Vec<u64> {
-        self.state.lock().keys.values().copied().collect()
-    }
-}
-
-impl State {
-    fn remove(&mut self, victims: &[Nexus], by: Nexus) {
-        self.keys.retain(|nexus, _| !victims.contains(nexus));
-        if self.holder.is_some_and(|holder| victims.contains(&holder)) {
-            self.holder = if self.keys.contains_key(&by) { Some(by) } else { self.keys.keys().next().copied() };
-        }
-    }
-
-    fn register(&mut self, me: Nexus, (old, new): (u64, u64), ignores_old: bool) -> bool {
-        let fits = ignores_old || self.keys.get(&me).copied().unwrap_or(0) == old;
-        if fits && new == 0 {
-            self.remove(&[me], me);
-        } else if fits {
-            self.keys.insert(me, new);
-        }
-        fits
-    }
-
-    /// As `nvme_pr_register` of the host and `nvmet_pr_register` of the target do. The key 0 is a key like any other.
-    fn register_nvme(&mut self, me: Nexus, (old, new): (u64, u64), ignores_old: bool, is_old: bool) -> bool {
-        let fits = match self.keys.get(&me) {
-            None => old == 0 || !is_old && ignores_old,
-            Some(key) if old == 0 => *key == new,
-            Some(key) => ignores_old || *key == old,
-        };
-        if fits {
-            self.keys.insert(me, new);
-        }
-        fits
-    }
-
-    fn preempt(&mut self, me: Nexus, (mine, victim): (u64, u64), (kind, aborts): (Kind, bool)) -> bool {
-        let is_nvme = matches!(kind, Kind::OldNvme | Kind::Nvme);
-        let is_victim = |(nexus, key): &(&Nexus, &u64)| match victim {
-            0 => **nexus != me,
-            _ => **key == victim && (is_nvme || **nexus != me),
-        };
-        let victims: Vec<Nexus> = self.keys.iter().filter(is_victim).map(|(nexus, _)| *nexus).collect();
-        if self.keys.get(&me) != Some(&mine) || victims.is_empty() {
-            return false;
-        }
-        let waits_for = self.half_written.filter(|host| self.holder.is_some_and(|holder| holder.0 == *host && victims.contains(&holder)));
-        self.hangs |= kind == Kind::Lio && aborts && victim != 0 && waits_for.is_some();
-        self.remove(&victims, me);
-        true
-    }
-}
-
-struct Initiator {
-    array: Arc<Array>,
-    host: usize,
-}
-
-struct OnePath<'a>(&'a Array, Nexus);
-
-impl Device for OnePath<'_> {
-    fn call(&self, call: Call) -> io::Result<u32> {
-        let (kind, me) = (self.0.kind, self.1);
-        if kind == Kind::Simple {
-            return Err(io::Error::from_raw_os_error(libc::EOPNOTSUPP));
-        }
-        let mut state = self.0.state.lock();
-        state.calls.push(call);
-        let is_refused = match call {
-            Call::Preempt { aborts, .. } => kind == Kind::NoPreempt || kind == Kind::NoAbort && aborts,
-            Call::Reserve(_) => kind == Kind::OneHost,
-            _ => false,
-        };
-        if is_refused {
-            // CHECK CONDITION
-            return Ok(2);
-        }
-        let fits = match call {
-            Call::Register { old, new, ignores_old } if self.0.is_nvme() => {
-                state.register_nvme(me, (old, new), ignores_old, kind == Kind::OldNvme)
-            }
-            Call::Register { old, new, ignores_old } => state.register(me, (old, new), ignores_old),
-            Call::Reserve(key) => {
-                let may = state.keys.get(&me) == Some(&key) && (!self.0.is_nvme() || state.holder.is_none_or(|holder| holder == me));
-                if may {
-                    state.holder.get_or_insert(me);
-                }
-                may
-            }
-            Call::Preempt { mine, victim, aborts } => state.preempt(me, (mine, victim), (kind, aborts)),
-            Call::NvmeUnregister(key) => {
-                let is_mine = state.keys.get(&me) == Some(&key);
-                if is_mine {
-                    state.remove(&[me], me);
-                }
-                is_mine
-            }
-        };
-        Ok(match kind {
-            _ if fits => 0,
-            Kind::OldNvme => 0x4083,
-            _ => CONFLICT,
-        })
-    }
-
-    fn nvme_reservation(&self) -> Option<u8> {
-        self.0.is_nvme().then(|| if self.0.state.lock().holder.is_some() { 5 } else { 0 })
-    }
-}
-
-impl Paths for Initiator {
-    fn all(&self) -> std::result::Result<Vec<PathBuf>, String> {
-        let paths = if self.array.is_nvme() { 1 } else { PATHS };
-        Ok((0..paths).map(|path| PathBuf::from(path.to_string())).collect())
-    }
-
-    fn reachable(&self) -> Vec<PathBuf> {
-        self.all().expect("a whole LUN")
-    }
-
-    fn run(&self, path: &Path, command: PrCommand) -> PrOutcome {
-        let path = path.to_str().and_then(|name| name.parse().ok()).expect("one of `all`");
-        command.run(&OnePath(&self.array, (self.host, path)))
-    }
-
-    fn can_abort(&self) -> bool {
-        self.array.kind != Kind::Lio
-    }
-
-    fn write_time(&self) -> Duration {
-        WRITE_TIME
+fn refusal(result: std::result::Result<Arc<Reservation>, NoReservation>) -> String {
+    match result {
+        Err(NoReservation::Refused(why)) => why,
+        other => panic!("not refused: {other:?}"),
     }
 }
 
@@ -213,23 +45,23 @@ fn hosts_mount_unmount_fence_and_mount_again() {
     for kind in RESERVABLE {
         let array = Array::new(kind);
         let other = |key| Keys { others: vec![(key, "a".into())], ..Keys::default() };
-        let first = array.take(0, 1, &Keys::default()).expect("the first host");
-        let second = array.take(1, 2, &other(1)).expect("the second host");
+        let first = array.take(0, A, &Keys::default()).expect("the first host");
+        let second = array.take(1, B, &other(A)).expect("the second host");
         assert!(array.serves(0) && array.serves(1) && !array.serves(2), "{kind:?}");
         drop(first);
-        let first = array.take(0, 3, &past(&[1])).unwrap_or_else(|e| panic!("{kind:?}: mounts again: {e}"));
+        let first = array.take(0, C, &past(&[A])).unwrap_or_else(|e| panic!("{kind:?}: mounts again: {e}"));
         assert!(array.serves(0) && first.test() == FenceOutcome::Fenced, "{kind:?}");
-        assert_eq!(second.fence(3), FenceOutcome::Fenced, "{kind:?}");
+        assert_eq!(second.fence(C), FenceOutcome::Fenced, "{kind:?}");
         assert!(!array.serves(0) && array.serves(1), "{kind:?}: {:?}", array.keys());
         // its process was killed, and has removed nothing
         first.has_registered.store(false, Ordering::Release);
         drop(first);
-        let first = array.take(0, 4, &past(&[1, 3])).expect("after the fence");
+        let first = array.take(0, D, &past(&[A, C])).expect("after the fence");
         assert!(array.serves(0), "{kind:?}");
         for last in [first, second] {
             last.may_end();
         }
-        assert!(array.keys().is_empty() && array.state.lock().holder.is_none(), "{kind:?}: {:?}", array.keys());
+        assert!(array.keys().is_empty() && !array.is_reserved(), "{kind:?}: {:?}", array.keys());
     }
 }
 
@@ -237,8 +69,8 @@ fn hosts_mount_unmount_fence_and_mount_again() {
 fn a_lun_stays_reserved_when_a_fenced_host_has_not_returned() {
     for kind in RESERVABLE {
         let array = Array::new(kind);
-        let (first, second) = (array.take(0, 1, &Keys::default()).expect("free"), array.take(1, 2, &Keys::default()).expect("free"));
-        assert_eq!(second.fence(1), FenceOutcome::Fenced, "{kind:?}");
+        let (first, second) = (array.take(0, A, &Keys::default()).expect("free"), array.take(1, B, &Keys::default()).expect("free"));
+        assert_eq!(second.fence(A), FenceOutcome::Fenced, "{kind:?}");
         drop(second);
         assert!(!array.serves(0), "{kind:?}: its kernel may still hold writes");
         first.has_registered.store(false, Ordering::Release);
@@ -250,14 +82,18 @@ fn a_lun_stays_reserved_when_a_fenced_host_has_not_returned() {
 fn a_host_that_lost_power_in_a_write_is_fenced_without_an_abort_at_lio() {
     for (kind, aborts) in [(Kind::Lio, false), (Kind::Scsi, true)] {
         let array = Array::new(kind);
-        let dead = array.take(0, 1, &Keys::default()).expect("free");
-        let by = array.take(1, 2, &Keys::default()).expect("free");
-        array.state.lock().half_written = Some(0);
+        let dead = array.take(0, A, &Keys::default()).expect("free");
+        let by = array.take(1, B, &Keys::default()).expect("free");
+        array.state.lock().gateways[0].half_written = Some(0);
         let begun = Instant::now();
-        assert_eq!(by.fence(1), FenceOutcome::Fenced, "{kind:?}");
+        assert_eq!(by.fence(A), FenceOutcome::Fenced, "{kind:?}");
         assert!(aborts || begun.elapsed() >= WRITE_TIME, "writes that the target had received may still run");
         let state = array.state.lock();
-        assert!(!state.hangs && state.calls.contains(&Call::Preempt { mine: 2, victim: 1, aborts }), "{kind:?}: {:?}", state.calls);
+        assert!(
+            !state.gateways[0].hangs && state.calls.contains(&Call::Preempt { mine: B, victim: A, aborts }),
+            "{kind:?}: {:?}",
+            state.calls
+        );
         drop(state);
         dead.has_registered.store(false, Ordering::Release);
     }
@@ -267,38 +103,38 @@ fn a_host_that_lost_power_in_a_write_is_fenced_without_an_abort_at_lio() {
 #[test]
 fn a_lun_is_not_reserved_while_hosts_write_without_a_key() {
     let known = Keys { without: vec!["a".into()], ..Keys::default() };
-    for kind in RESERVABLE {
+    for kind in RESERVABLE.into_iter().filter(|kind| !WITHOUT_APTPL.contains(kind)) {
         let array = Array::new(kind);
-        let refused = array.take(1, 2, &known).err();
+        let refused = array.take(1, B, &known).err();
         assert!(
             matches!(&refused, Some(NoReservation::Refused(why)) if why.contains("the writes of a would fail")),
             "{kind:?}: {refused:?}"
         );
         assert!(array.serves(0) && array.keys().is_empty(), "{kind:?}: {:?}", array.keys());
     }
-    let Err(NoReservation::Unable(why)) = Array::new(Kind::Simple).take(1, 2, &known) else { panic!("another method is possible") };
-    assert!(why.contains("persist through power loss"), "an array without this refuses in the same way: {why}");
+    let Err(NoReservation::Unable(why)) = Array::new(Kind::Simple).take(1, B, &known) else { panic!("another method is possible") };
+    assert!(why.contains("cannot be reserved"), "{why}");
 }
 
 /// Hosts use another method there, so none of them may lock the others out.
 #[test]
 fn a_lun_that_could_fence_no_host_is_not_reserved() {
-    for kind in [Kind::NoPreempt, Kind::OneHost] {
+    for kind in [Kind::NoPreempt, Kind::OneHost, Kind::Tgt, Kind::TwoGateways, Kind::LioWithoutDirectory, Kind::ListsOnly] {
         let array = Array::new(kind);
-        assert!(matches!(array.take(0, 1, &Keys::default()), Err(NoReservation::Unable(_))), "{kind:?}");
-        assert!(array.serves(0) && array.serves(1), "{kind:?}: {:?}", array.keys());
+        assert!(matches!(array.take(0, A, &Keys::default()), Err(NoReservation::Unable(_))), "{kind:?}");
+        assert!(array.keys().is_empty() && !array.is_reserved(), "{kind:?}: {:?}", array.keys());
     }
     let known = Keys { without: vec!["a".into()], ..Keys::default() };
-    assert!(matches!(Array::new(Kind::NoPreempt).take(1, 2, &known), Err(NoReservation::Unable(_))), "the second host");
+    assert!(matches!(Array::new(Kind::NoPreempt).take(1, B, &known), Err(NoReservation::Unable(_))), "the second host");
 }
 
 /// A host that claims the volume removes all keys at once. LIO does not abort the writes then, and other LUNs cannot.
 #[test]
 fn writes_that_are_not_aborted_get_time_to_end() {
-    for (kind, waits) in [(Kind::Lio, true), (Kind::NoAbort, true), (Kind::Scsi, false)] {
+    for (kind, waits) in [(Kind::Lio, true), (Kind::NoAbort, true), (Kind::Ctl, true), (Kind::Scsi, false)] {
         let array = Array::new(kind);
-        let dead = array.take(0, 1, &Keys::default()).expect("free");
-        let by = array.take(1, 2, &Keys::default()).expect("free");
+        let dead = array.take(0, A, &Keys::default()).expect("free");
+        let by = array.take(1, B, &Keys::default()).expect("free");
         assert_eq!(by.write_time() > Duration::ZERO, waits, "{kind:?}: the status tells it");
         let begun = Instant::now();
         assert_eq!(by.fence_others(), FenceOutcome::Fenced, "{kind:?}");
@@ -312,10 +148,10 @@ fn writes_that_are_not_aborted_get_time_to_end() {
 fn hosts_with_one_initiator_are_found() {
     for kind in RESERVABLE {
         let array = Array::new(kind);
-        let _first = array.take(0, 1, &Keys::default()).expect("free");
-        let copy = array.take(0, 2, &Keys { others: vec![(1, "a".into())], ..Keys::default() });
-        assert!(matches!(copy, Err(NoReservation::Shared(_, 1))), "{kind:?}");
-        assert_eq!(array.keys().iter().filter(|key| **key != 1).count(), 0, "{kind:?}: its key was not touched");
+        let _first = array.take(0, A, &Keys::default()).expect("free");
+        let copy = array.take(0, B, &Keys { others: vec![(A, "a".into())], ..Keys::default() });
+        assert!(matches!(copy, Err(NoReservation::Shared(_, A))), "{kind:?}");
+        assert_eq!(array.keys().iter().filter(|key| **key != A).count(), 0, "{kind:?}: its key was not touched");
     }
 }
 
@@ -324,12 +160,12 @@ fn hosts_with_one_initiator_are_found() {
 fn hosts_that_leave_together_do_not_remove_each_other() {
     for kind in RESERVABLE {
         let array = Array::new(kind);
-        let [earlier, first, second] = [0, 1, 2].map(|host| array.take(host, 1 + host as u64, &Keys::default()).expect("free"));
+        let [earlier, first, second] = [0, 1, 2].map(|host| array.take(host, A + host as u64, &Keys::default()).expect("free"));
         drop(earlier);
         array.state.lock().calls.clear();
         first.may_end();
         drop(first);
-        assert!(array.keys().iter().all(|key| *key == 3) && array.serves(2), "{kind:?}: {:?}", array.keys());
+        assert!(array.keys().iter().all(|key| *key == C) && array.serves(2), "{kind:?}: {:?}", array.keys());
         let calls = array.state.lock().calls.clone();
         assert!(!calls.iter().any(|call| matches!(call, Call::Register { new: PARKED, .. })), "{kind:?}: {calls:?}");
         drop(second);
@@ -340,36 +176,276 @@ fn hosts_that_leave_together_do_not_remove_each_other() {
 fn a_host_does_not_remove_its_present_key() {
     for kind in RESERVABLE {
         let array = Array::new(kind);
-        let _host = array.take(0, 2, &past(&[1, 2])).unwrap_or_else(|e| panic!("{kind:?}: {e}"));
+        let _host = array.take(0, B, &past(&[A, B])).unwrap_or_else(|e| panic!("{kind:?}: {e}"));
         assert!(array.serves(0) && !array.serves(1), "{kind:?}: {:?}", array.keys());
     }
 }
 
-/// The path with the key has failed, and a standby path has taken over.
+/// The path with the key has failed, and another path has taken over.
 #[test]
 fn a_host_that_leaves_removes_its_key_from_a_path_that_is_down() {
-    struct OnlySecond(Initiator);
-    impl Paths for OnlySecond {
-        fn all(&self) -> std::result::Result<Vec<PathBuf>, String> {
-            self.0.all()
-        }
-        fn reachable(&self) -> Vec<PathBuf> {
-            vec!["1".into()]
-        }
-        fn run(&self, path: &Path, command: PrCommand) -> PrOutcome {
-            self.0.run(path, command)
-        }
-        fn can_abort(&self) -> bool {
-            true
-        }
-    }
-    for may_end in [true, false] {
-        let array = Array::new(Kind::Scsi);
-        let paths = Arc::new(OnlySecond(Initiator { array: Arc::clone(&array), host: 0 }));
-        let host = Reservation::take_over(Path::new("/dev/array"), paths, 1, &Keys::default()).expect("free");
-        array.state.lock().keys = BTreeMap::from([((0, 0), 1)]);
+    for (kind, may_end) in [(Kind::Scsi, true), (Kind::Scsi, false), (Kind::Ctl, true), (Kind::Ctl, false)] {
+        let array = Array::new(kind);
+        array.set_down(&[1]);
+        let host = array.take(0, A, &Keys::default()).expect("free");
+        array.set_down(&[0]);
         host.may_end.store(may_end, Ordering::Release);
         drop(host);
-        assert_eq!(array.keys(), if may_end { vec![] } else { vec![PARKED] });
+        assert_eq!(array.keys(), if may_end { vec![] } else { vec![PARKED] }, "{kind:?}");
+    }
+}
+
+#[test]
+fn an_idle_host_only_reads_the_keys_even_while_others_come_and_go() {
+    for kind in RESERVABLE {
+        let array = Array::new(kind);
+        let (host, _) = member(&array, 0, A);
+        assert_eq!(host.test(), FenceOutcome::Fenced);
+        for key in [B, C] {
+            drop(array.take(1, key, &Keys::default()).expect("a second host"));
+            array.take_calls();
+            host.check();
+            assert_eq!(host.test(), FenceOutcome::Fenced);
+            assert_eq!(array.take_calls(), [], "{kind:?}");
+        }
+    }
+}
+
+#[test]
+fn the_check_repairs_every_kind_of_loss() {
+    type Loss = fn(&mut Gateway);
+    let losses: [(&str, Loss); 4] = [
+        ("all keys", |gateway| *gateway = Gateway::default()),
+        ("the reservation", |gateway| gateway.holder = None),
+        ("the key of one path", |gateway| _ = gateway.keys.remove(&(0, 1))),
+        ("a restart gives one path a new identity", |gateway| {
+            gateway.keys.remove(&(0, 1));
+            gateway.keys.insert((0, 9), A);
+            gateway.generation = 0;
+        }),
+    ];
+    for (what, lose) in losses {
+        let array = Array::new(Kind::Scsi);
+        let (host, _) = member(&array, 0, A);
+        lose(&mut array.state.lock().gateways[0]);
+        host.check();
+        assert!(array.serves(0) && !array.serves(1), "{what}: {:x?}", array.keys());
+        array.take_calls();
+        host.check();
+        assert_eq!(array.take_calls(), [], "{what}");
+        assert_eq!(host.fence(B), FenceOutcome::Fenced, "{what}");
+    }
+}
+
+#[test]
+fn a_path_that_comes_up_later_gets_the_key_and_flushes() {
+    let array = Array::new(Kind::Scsi);
+    array.set_down(&[1]);
+    let (host, _) = member(&array, 0, A);
+    assert_eq!(host.path_without_key(), Some("1".into()));
+    assert_eq!(host.fence(B), FenceOutcome::Fenced, "a dead path does not block a recovery");
+    array.set_down(&[]);
+    host.check();
+    assert!(array.serves(0) && host.path_without_key().is_none());
+    assert_eq!(array.state.lock().flushed_paths.len(), 2);
+}
+
+#[test]
+fn a_path_that_keeps_refusing_the_key_is_tried_less_often() {
+    let array = Array::new(Kind::Scsi);
+    array.set_busy(|path, call| path == 1 && is_registration(&call));
+    let (host, _) = member(&array, 0, A);
+    let registers = || {
+        host.check();
+        array.take_calls().iter().any(is_registration)
+    };
+    assert!((2..20).contains(&(0..100).filter(|_| registers()).count()));
+    array.set_busy(|_, _| false);
+    assert!((0..20).any(|_| registers()) && array.serves(0));
+}
+
+#[test]
+fn a_fenced_host_notices_it_and_never_registers_again() {
+    type Event = fn(&Reservation);
+    let events: [Event; 3] = [|host| host.check(), |host| _ = host.examine(0), |host| host.leave()];
+    for kind in RESERVABLE {
+        for (event, is_member) in events.into_iter().flat_map(|event| [(event, true), (event, false)]) {
+            let array = Array::new(kind);
+            let (victim, is_listed) = member(&array, 0, A);
+            if !is_member {
+                *victim.still_listed.lock() = None;
+            }
+            let (other, _) = member(&array, 1, B);
+            is_listed.store(false, Ordering::Release);
+            array.state.lock().gateways[0].keys.retain(|_, key| *key != A);
+            array.state.lock().gateways[0].holder = Some((1, 0));
+            array.take_calls();
+            event(&victim);
+            assert!(victim.end_reason().is_some(), "{kind:?}");
+            drop(victim);
+            assert!(!array.take_calls().iter().any(is_registration) && !array.serves(0), "{kind:?}");
+            drop(other);
+        }
+    }
+}
+
+#[test]
+fn a_host_that_is_evicted_while_it_registers_removes_its_key_again() {
+    let array = Array::new(Kind::Scsi);
+    let (victim, is_listed) = member(&array, 0, A);
+    let (other, _) = member(&array, 1, B);
+    assert_eq!(other.fence(A), FenceOutcome::Fenced);
+    victim.listed_by(Box::new(move || Ok(is_listed.swap(false, Ordering::AcqRel))));
+    assert!(matches!(victim.examine(0), FenceCheck::Fenced(_)));
+    assert_eq!(array.keys(), [B, B]);
+}
+
+#[test]
+fn a_gateway_that_appears_later_ends_the_enforced_fence() {
+    for checks_first in [true, false] {
+        let array = Array::new(Kind::TwoGateways);
+        array.set_down(&[1]);
+        let (host, _) = member(&array, 0, A);
+        assert_eq!(host.test(), FenceOutcome::Fenced);
+        array.set_down(&[]);
+        if checks_first {
+            host.check();
+        }
+        for outcome in [host.fence(B), host.test(), host.fence_others()] {
+            assert!(matches!(&outcome, FenceOutcome::CannotFence(why) if why.contains("do not share")), "{outcome:?}");
+        }
+        assert!(array.serves(0) && host.path_without_key().is_some());
+        assert!(array.state.lock().gateways[1].keys.is_empty(), "a key there would make the gateways look alike");
+    }
+}
+
+/// The host cannot tell this from an array that has lost its keys, until it sees both paths.
+#[test]
+fn a_failover_to_an_unknown_path_is_in_doubt_until_the_old_one_returns() {
+    for kind in [Kind::TwoGateways, Kind::Scsi] {
+        let array = Array::new(kind);
+        array.set_down(&[1]);
+        let (host, _) = member(&array, 0, A);
+        array.set_down(&[0]);
+        if kind == Kind::Scsi {
+            array.state.lock().gateways[0] = Gateway::default();
+        }
+        host.check();
+        assert!(matches!(host.fence(B), FenceOutcome::CannotFence(_)), "{kind:?}");
+        array.set_down(&[]);
+        host.check();
+        assert!(array.serves(0), "{kind:?}");
+        assert_eq!(host.fence(B) == FenceOutcome::Fenced, kind == Kind::Scsi, "{kind:?}");
+    }
+}
+
+#[test]
+fn a_reserved_lun_allows_no_other_fencing_method() {
+    let array = Array::new(Kind::TwoGateways);
+    array.set_down(&[1]);
+    let _first = member(&array, 0, A);
+    array.set_down(&[]);
+    assert!(refusal(array.take(1, B, &Keys::default())).contains("do not share"));
+    assert_eq!(array.keys(), [A]);
+}
+
+#[test]
+fn a_busy_array_is_never_taken_for_one_without_reservations() {
+    let policy = Policy { has_other_method: true, ..Policy::default() };
+    for has_host in [false, true] {
+        let array = Array::new(Kind::Scsi);
+        let _first = has_host.then(|| member(&array, 0, A));
+        let before = array.keys();
+        array.set_busy(|_, call| matches!(call, Call::Register { .. }));
+        let why = refusal(array.take_with(1, B, &Keys::default(), policy));
+        assert!(why.contains(&format!("the LUN has {}", before.len())), "{why}");
+        assert_eq!(array.keys(), before, "a registration without APTPL would turn it off for all hosts");
+    }
+}
+
+#[test]
+fn each_command_of_a_mount_may_be_refused_for_a_moment() {
+    type Filter = fn(Call) -> bool;
+    let commands: [Filter; 4] = [
+        |call| matches!(call, Call::Register { .. }),
+        |call| matches!(call, Call::Reserve(_)),
+        |call| matches!(call, Call::Preempt { aborts: false, .. }),
+        |call| matches!(call, Call::Preempt { aborts: true, .. }),
+    ];
+    for is_hit in commands {
+        let array = Array::new(Kind::Scsi);
+        // A command is sent 9 times if it gets this status, and there are two paths.
+        let mut refusals = 0..18;
+        array.set_busy(move |_, call| is_hit(call) && refusals.next().is_some());
+        let host = array.take(0, A, &Keys::default()).expect("the array has recovered");
+        assert!(array.serves(0) && !array.serves(1) && host.no_abort().is_none());
+    }
+}
+
+#[test]
+fn a_lun_that_is_not_ready_has_not_lost_a_key() {
+    let array = Array::new(Kind::Scsi);
+    let host = array.take(0, A, &Keys::default()).expect("free");
+    array.set_busy(|_, _| true);
+    assert_eq!(host.is_registered_as(Path::new("0"), A), None);
+    assert_eq!(host.is_registered_as(Path::new("0"), B), Some(false), "the key is not listed");
+    assert_eq!(host.examine(0), FenceCheck::Unknown);
+    array.set_busy(|_, _| false);
+    assert_eq!(host.examine(0), FenceCheck::NotFenced);
+}
+
+/// Hosts of earlier releases cannot register at such a LUN, and use another method.
+#[test]
+fn a_lun_without_aptpl_is_not_reserved_if_another_method_is_in_use() {
+    let with_method = Policy { has_other_method: true, ..Policy::default() };
+    let beside_host = Keys { without: vec!["a".into()], ..Keys::default() };
+    for kind in WITHOUT_APTPL {
+        let array = Array::new(kind);
+        assert!(matches!(array.take_with(0, A, &Keys::default(), with_method), Err(NoReservation::Unable(_))), "{kind:?}");
+        assert!(matches!(array.take(0, A, &beside_host), Err(NoReservation::Unable(_))), "{kind:?}");
+        let first = array.take(0, A, &Keys::default()).expect("without another method");
+        assert_eq!(first.no_abort(), Some(NoAbort::NotTrusted));
+        let _second = array.take_with(1, B, &Keys::default(), with_method).expect("the LUN is reserved now");
+        assert!(array.serves(1) && !array.serves(2), "{kind:?}");
+    }
+}
+
+#[test]
+fn the_keys_of_another_cluster_are_never_touched() {
+    let tool = Policy { removes_stray_keys: true, ..Policy::default() };
+    for (is_reserved, has_other_type) in [(true, true), (true, false), (false, false)] {
+        let array = Array::new(Kind::Scsi);
+        let keys = BTreeMap::from([((0, 0), FOREIGN), ((0, 1), FOREIGN), ((1, 0), FOREIGN + 1)]);
+        array.state.lock().gateways[0] = Gateway { keys, holder: is_reserved.then_some((1, 0)), has_other_type, ..Gateway::default() };
+        let why = refusal(array.take(0, A, &Keys::default()));
+        assert!(why.contains(if has_other_type { "reserved by others" } else { "0x3abe0001" }), "{why}");
+        assert_eq!(array.take_calls(), []);
+        assert_eq!(array.take_with(0, A, &Keys::default(), tool).is_ok(), !is_reserved, "mkfs and fsck remove keys that are left over");
+    }
+}
+
+#[test]
+fn a_running_host_does_not_register_at_a_lun_that_another_cluster_has_taken() {
+    let array = Array::new(Kind::Scsi);
+    let (host, _) = member(&array, 0, A);
+    let keys = BTreeMap::from([((0, 0), FOREIGN)]);
+    array.state.lock().gateways[0] = Gateway { keys, holder: Some((0, 0)), has_other_type: true, ..Gateway::default() };
+    host.check();
+    drop(host);
+    assert_eq!(array.keys(), [FOREIGN]);
+}
+
+#[test]
+fn a_failed_mount_leaves_the_keys_as_they_were() {
+    for is_parked in [false, true] {
+        let array = Array::new(Kind::Scsi);
+        if is_parked {
+            drop(array.take(0, A, &Keys::default()).expect("free"));
+        }
+        let before = array.keys();
+        array.set_busy(|_, call| matches!(call, Call::Preempt { victim: C, .. }));
+        assert!(refusal(array.take(0, B, &past(&[C]))).contains("cannot remove an old key"));
+        assert_eq!(array.keys(), before);
+        assert_eq!(array.is_reserved(), is_parked);
     }
 }

@@ -20,7 +20,7 @@ use luna_cluster as cluster;
 use luna_format::cluster::*;
 use luna_format::superblock::Superblock;
 use luna_format::{Block, Slot, VolumeId};
-use luna_lun::reserve::{Keys, NoReservation};
+use luna_lun::reserve::{Keys, NoReservation, Policy};
 use luna_lun::{Claim, Disk, LunSpec, Reservation, Watchdog, device};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -108,6 +108,17 @@ fn check_live_hosts(disk: &dyn Disk, found: &MembershipScan, me: &str, at: Clust
     }
 }
 
+/// Returns the names of live members that the storage fences. This host may be unable to read their keys, for example through a virtual disk.
+/// The result is empty if this host is a member already and adds a LUN, because the heartbeats say nothing about that one.
+fn live_hosts_with_key(disk: &dyn Disk, found: &MembershipScan, at: ClusterContext) -> Result<Vec<String>, NodeError> {
+    let mut fenced = beats(disk, &at.layout)?;
+    if fenced.iter().any(|(_, b)| b.nonce == at.nonce) {
+        return Ok(Vec::new());
+    }
+    fenced.retain(|(slot, b)| found.owners.contains(&(*slot, b.nonce)) && b.target_fence & FENCED_AT_TARGET != 0);
+    Ok(changed_beats(disk, &at.layout, &fenced)?.iter().map(|(_, b)| untext(&b.name)).collect())
+}
+
 fn beats(disk: &dyn Disk, layout: &cluster::ClusterLayout) -> Result<Vec<(Slot, Beat)>, NodeError> {
     let blocks = blocks::read(disk, layout.beat_start, u64::from(layout.slots)).map_err(NodeError::Log)?;
     let read = |(slot, b): (Slot, &Block)| Some((slot, read_beat(b, layout.volume, layout.beat(slot), slot).ok()??));
@@ -151,8 +162,9 @@ impl Attachment {
             let _ = found.without_key.set(check_live_hosts(disk, found, &o.name, at)?);
         }
         let mut keys = Keys { without: found.without_key.get().cloned().unwrap_or_default(), ..found.keys.clone() };
+        let policy = Policy { preempt_abort: o.preempt_abort, has_other_method: has_other_method(o, &found.settings), ..Policy::default() };
         loop {
-            match Reservation::take(path, Arc::clone(&claim), at.nonce, &keys) {
+            match Reservation::take_with(path, Arc::clone(&claim), at.nonce, &keys, policy) {
                 Ok(reservation) => me.reservation = Some(reservation),
                 Err(NoReservation::Refused(why)) => return Err(NodeError::Reserved(why)),
                 Err(NoReservation::Shared(why, key)) => {
@@ -173,6 +185,13 @@ impl Attachment {
                     continue;
                 }
                 Err(NoReservation::Unable(why)) => {
+                    // With a second method, the volume may have moved to this LUN after these hosts had announced their keys.
+                    let has_second_method = o.fence_cmd.is_some() || found.settings.fence != FENCE_EXACT;
+                    let fenced = if has_second_method { Vec::new() } else { live_hosts_with_key(disk, found, at)? };
+                    if !fenced.is_empty() {
+                        let what = format!("But the LUN fences {}, and would reject the writes of a host without a key", fenced.join(", "));
+                        return Err(NodeError::Reserved(format!("{why}. {what}; connect this host to the LUN in the same way")));
+                    }
                     me.watchdog = without_reservation((o, lun), &found.settings, why, has_watchdog)?.map(Arc::new)
                 }
             }
@@ -245,6 +264,11 @@ impl Drop for Attachment {
     }
 }
 
+/// Whether the administrator has chosen a fencing method for LUNs without reservations.
+fn has_other_method(o: &MountOptions, settings: &Settings) -> bool {
+    o.fence_cmd.is_some() || o.fence_lease || o.fence_watchdog || settings.fence != FENCE_EXACT
+}
+
 /// Chooses the fencing method on a shared disk without reservations; fails if none was configured. The lease alone is not enough there: it
 /// assumes that a write reaches the disk within seconds or never, but the kernel of a failed host may send a write after the recovery.
 fn without_reservation(
@@ -253,7 +277,7 @@ fn without_reservation(
     why: String,
     has_watchdog: bool,
 ) -> Result<Option<Watchdog>, NodeError> {
-    if o.fence_cmd.is_none() && !o.fence_lease && !o.fence_watchdog && settings.fence == FENCE_EXACT {
+    if !has_other_method(o, settings) {
         return Err(NodeError::LeaseOnly(why));
     }
     tracing::info!(why, "cannot reserve this LUN; using another fencing method");

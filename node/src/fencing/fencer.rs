@@ -164,8 +164,8 @@ impl Fencer {
             }
             outcome => {
                 self.note_test(outcome);
-                // a registration is checked all the time
-                self.test_again(slot, earlier, (!is_reservation).then_some(TEST_SELDOM));
+                // Testing a reservation again costs no command, and shows a new path that does not share the keys.
+                self.test_again(slot, earlier, if is_reservation { TEST_AGAIN } else { TEST_SELDOM });
                 if is_reservation { FenceCapability::Reservation } else { FenceCapability::Target }
             }
         };
@@ -195,13 +195,13 @@ impl Fencer {
         *doubt = why;
     }
 
-    /// Repeats the test. `seldom`: the interval after the target has confirmed it; `None`: then it ends.
-    fn test_again(&self, slot: Slot, incarnation: Incarnation, seldom: Option<Duration>) {
+    /// Repeats the test. `seldom`: the interval after the target has confirmed it.
+    fn test_again(&self, slot: Slot, incarnation: Incarnation, seldom: Duration) {
         let me = self.clone();
         let work = move || {
             let mut asked = Instant::now();
-            let interval = || if me.doubt.lock().is_some() { Some(TEST_AGAIN) } else { seldom };
-            while let Some(interval) = interval().filter(|_| !me.host.is_stopping()) {
+            while !me.host.is_stopping() {
+                let interval = if me.doubt.lock().is_some() { TEST_AGAIN } else { seldom };
                 std::thread::sleep(TEST_TICK);
                 if asked.elapsed() >= interval {
                     me.note_test(me.target.test(slot, incarnation));

@@ -7,10 +7,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// The default vendor name of the Linux LIO target, and the prefix that its WWIDs have under any vendor name.
-pub(crate) const LIO: &str = "LIO-ORG";
-const LIO_IDENTIFIER: &str = "naa.6001405";
-
 /// One host and its view of the LUN. The field names are the JSON keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -121,7 +117,7 @@ impl Facts {
         let first = |files: &[&str]| files.iter().map(|file| text(path.join(file))).find(|value| !value.is_empty()).unwrap_or_default();
         self.vendor = first(&["device/vendor"]);
         self.firmware = first(&["device/rev", "device/firmware_rev"]);
-        self.is_linux_target = self.vendor == LIO || first(&["device/wwid"]).starts_with(LIO_IDENTIFIER);
+        self.is_linux_target = luna_lun::reserve::is_linux_target(&self.vendor, &first(&["device/wwid"]));
         self.model = if self.is_linux_target { String::new() } else { first(&["device/model"]) };
         self.physical_sector_bytes = first(&["queue/physical_block_size"]).parse().unwrap_or(0);
         self.largest_request_bytes = first(&["queue/max_sectors_kb"]).parse().map_or(self.largest_request_bytes, |kib: u64| kib << 10);

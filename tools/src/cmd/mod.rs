@@ -38,7 +38,7 @@ pub mod wreck;
 
 use anyhow::{Context, Result, bail, ensure};
 use luna_label::luns::VolumeLuns;
-use luna_lun::reserve::{Keys, NoReservation};
+use luna_lun::reserve::{Keys, NoReservation, Policy};
 use luna_lun::{Claim, Lun, LunSpec, OpenOptions, Reminder, Reservation, device};
 use std::sync::Arc;
 
@@ -117,7 +117,8 @@ fn register(spec: &LunSpec) -> Result<Option<Arc<Reservation>>> {
     }
     let claim = Claim::take(path).with_context(|| format!("cannot claim {}", path.display()))?;
     let claim = claim.with_context(|| format!("{} is in use on this host; see lsblk", path.display()))?;
-    match Reservation::take(path, Arc::new(claim), *crate::exclusive::KEY, &Keys::default()) {
+    let policy = Policy { removes_stray_keys: true, ..Policy::default() };
+    match Reservation::take_with(path, Arc::new(claim), *crate::exclusive::KEY, &Keys::default(), policy) {
         Ok(reservation) => Ok(Some(reservation)),
         Err(NoReservation::Unable(_)) => Ok(None),
         Err(NoReservation::Refused(why) | NoReservation::Shared(why, _)) => bail!(why),

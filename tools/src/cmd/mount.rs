@@ -85,6 +85,9 @@ const MOUNT_HELP: &str = "Mount options:
                      its own export, and is fenced by deleting that export
   fence=watchdog, fence=lease
                      How to fence on a LUN without persistent reservations; see below
+  preempt_abort=auto|yes|no
+                     Whether to fence with PREEMPT AND ABORT, or with PREEMPT and a wait of 5 s.
+                     The default, auto, avoids ABORT on targets that hang at it or ignore it
 Generic mount(8) and fstab options, such as noatime and _netdev, are accepted and ignored.
 
 Fencing on block devices:
@@ -169,6 +172,8 @@ pub struct Settings {
     pub fence_lease: bool,
     /// `fence=watchdog`: the watchdog resets this host when its lease has expired.
     pub fence_watchdog: bool,
+    /// `preempt_abort=`: whether to fence with PREEMPT AND ABORT; `None` is `auto`.
+    pub preempt_abort: Option<bool>,
     /// `fence_qmp=`: the control socket of the `qemu-storage-daemon` that serves the LUN.
     pub fence_qmp: Option<PathBuf>,
 }
@@ -190,6 +195,9 @@ pub fn settings(options: &[String]) -> Result<Settings> {
             Some(("fence_cmd", v)) => s.fence_cmd = Some(v.into()),
             Some(("fence", "lease")) => s.fence_lease = true,
             Some(("fence", "watchdog")) => s.fence_watchdog = true,
+            Some(("preempt_abort", "auto")) => s.preempt_abort = None,
+            Some(("preempt_abort", "yes")) => s.preempt_abort = Some(true),
+            Some(("preempt_abort", "no")) => s.preempt_abort = Some(false),
             Some((key, _)) if key.starts_with("x-") || ["comment", "user", "helper", "uhelper"].contains(&key) => {}
             None => match word {
                 "ro" => s.read_only = true,
@@ -420,6 +428,7 @@ fn mount(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Result<Moun
     options.fence_cmd.clone_from(&settings.fence_cmd);
     options.fence_lease = settings.fence_lease;
     options.fence_watchdog = settings.fence_watchdog;
+    options.preempt_abort = settings.preempt_abort;
     options.fence_qmp.clone_from(&settings.fence_qmp);
     options.more_luns = settings.more_luns.iter().map(|lun| Ok(crate::find::lun(lun)?.parse()?)).collect::<Result<_>>()?;
     let metrics = settings.metrics.map(super::serve_metrics::listen).transpose()?;
@@ -470,7 +479,7 @@ mod tests {
         let hardened = settings(&words("dev,suid,exec,symfollow,nodev,nosuid,noexec,nosymfollow")).expect("all known");
         assert_eq!(hardened, Settings { noexec: true, nosymfollow: true, ..Settings::default() }, "the last one counts");
         assert!(settings(&words("fence=lease")).expect("all known").fence_lease);
-        for bad in ["disc", "name", "size=3", "fence=none", "remount"] {
+        for bad in ["disc", "name", "size=3", "fence=none", "preempt_abort=1", "remount"] {
             assert!(settings(&words(bad)).is_err(), "{bad}");
         }
     }

@@ -12,6 +12,7 @@ use crate::link;
 use crate::options::Action;
 use crate::registration::new_key;
 use crate::sealed::BLOCK;
+use luna_lun::reserve::NoAbort;
 use luna_lun::{Disk, Durability, FenceOutcome, LunError, OpenOptions, client_fence};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -172,7 +173,7 @@ fn fence_until_confirmed(host: &Host<'_>, round: Round<'_>, key: u64) -> Result<
             FenceOutcome::CannotFence(_) => return Ok(Outcome::Unable),
             FenceOutcome::MayStillRun(why) if begun.elapsed() > FENCE_TIMEOUT.min(silence_limit(host.share(100)) / 2) => {
                 let check = if round.is_cut_off { Check::CUT_OFF } else { Check::FENCE };
-                let change = "on a Linux LIO target, restore the vendor name LIO-ORG; otherwise contact the vendor";
+                let change = "mount with -o preempt_abort=no, and contact the vendor";
                 host.record(check.fails(format!("the fence hangs: {why}"), "one failed host stalls the VMs on all hosts", change));
                 return Err(CertifyError::FenceHangs);
             }
@@ -191,22 +192,12 @@ fn judge_fence(host: &Host<'_>, round: Round<'_>, took: Duration, has_changed: b
     if round.is_cut_off {
         return Ok(vec![late.time("longest_ms", took)]);
     }
-    let is_aborted = *round.method == Method::Server || own_key(host)?.reservation.write_time().is_zero();
-    let facts = host.own_facts();
+    let no_abort = if *round.method == Method::Server { None } else { own_key(host)?.reservation.no_abort() };
     let found = format!("a host is fenced in {}", format_duration(took));
     let slower = "after a host failure, its images stay locked this much longer";
-    let fence = match (is_aborted, facts.vendor == crate::facts::LIO) {
-        (false, true) => Check::FENCE.warns(
-            format!("{found}: Luna sends PREEMPT without ABORT, because ABORT can hang the Linux LIO target"),
-            slower,
-            "none; keep the target's vendor name",
-        ),
-        (false, _) => Check::FENCE.warns(format!("{found}: the LUN refuses PREEMPT AND ABORT"), slower, "ask the vendor to support it"),
-        _ if facts.is_linux_target => Check::FENCE.warns(
-            format!("{found}, but this is a Linux LIO target under another vendor name"),
-            "PREEMPT AND ABORT can hang the target, and all VMs, when a host loses power",
-            "restore the vendor name LIO-ORG",
-        ),
+    let fence = match no_abort {
+        Some(why @ NoAbort::Refused) => Check::FENCE.warns(format!("{found}: {why}"), slower, "ask the vendor to support it"),
+        Some(why) => Check::FENCE.warns(format!("{found}: Luna sends PREEMPT without ABORT, because {why}"), slower, "none"),
         _ if took > SLOW_FENCE => Check::FENCE.warns(found, slower, "contact the vendor"),
         _ => Check::FENCE.ok(found),
     };
