@@ -35,7 +35,6 @@ certify forgets "${both[@]}" -- --step-cmd /run/steps
 found restart-keys unsafe "lost its keys"
 found restart-data unsafe "flushed writes were lost"
 says "lose data: restart-keys, restart-data\..*exit 3"
-found fence hurts "a Linux LIO target under another vendor name"
 
 echo "        two hosts with one initiator"
 is "  one path is refused" "one path of a multipath device.*\[1\]" luna certify /dev/san/h1a

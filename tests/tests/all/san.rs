@@ -67,7 +67,7 @@ pub(crate) fn case_in(guest: &Guest, hosts: u32, script: &str, settings: &[(&str
     Ok(())
 }
 
-/// With another vendor name, Luna treats the target as a disk array, and uses PREEMPT AND ABORT.
+/// With another vendor name and WWID, Luna treats the target as a disk array, and uses PREEMPT AND ABORT.
 #[test]
 fn a_killed_host_is_fenced_by_reservation() -> Result {
     case(3, "takeover", &[("SAN_vendor", "ARRAY")])
@@ -147,6 +147,30 @@ fn writes_wait_while_the_pool_of_a_thin_lun_is_full() -> Result {
 #[test]
 fn a_disk_that_cannot_refuse_a_host_wants_a_watchdog() -> Result {
     case(2, "no-reservations", &[])
+}
+
+#[test]
+#[ignore = "make test-release runs it"]
+fn reservations_cope_with_the_quirks_of_other_arrays() -> Result {
+    case(2, "quirks", &[("SAN_size", "2G"), ("SAN_vendor", "NAS")])
+}
+
+#[test]
+#[ignore = "make test-release runs it"]
+fn standby_paths_get_a_key() -> Result {
+    case(2, "standby", &[("SAN_size", "2G")])
+}
+
+#[test]
+#[ignore = "make test-release runs it"]
+fn gateways_with_separate_keys_do_not_count_as_a_fence() -> Result {
+    case(2, "gateways", &[("SAN_size", "2G")])
+}
+
+#[test]
+#[ignore = "make test-release runs it"]
+fn tgt_counts_as_a_target_without_reservations() -> Result {
+    case(2, "tgt", &[("SAN_size", "2G")])
 }
 
 #[test]
