@@ -8,6 +8,7 @@
 //! | `identity` | the identifiers of a device, which a copy of its LUN does not share |
 //! | `passthrough`, `inquiry` | SCSI and NVMe commands for which the block layer has no interface |
 //! | `mapper`, `multipathd`, `loop_device` | device-mapper, the multipath daemon and loop devices |
+//! | `write_cache` | makes the kernel send flushes if it has missed the write cache of a LUN |
 
 mod aio;
 pub(crate) mod async_device;
@@ -25,6 +26,7 @@ pub(crate) mod passthrough;
 pub(crate) mod path;
 mod san;
 mod threads;
+pub(crate) mod write_cache;
 
 use std::path::Path;
 use std::sync::Arc;
