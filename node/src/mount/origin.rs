@@ -4,8 +4,8 @@
 //! fence the hosts of the original because their heartbeats stand still.
 //!
 //! Invariants: [`examine`] writes and registers nothing. A mount that is read-only, or not sure of its LUNs, powers off none of the members
-//! that it has found there until it has seen their heartbeats change. An identity is recorded only by a member, and only if no other host can
-//! be using another device as this LUN.
+//! that it has found there until it has seen their heartbeats change. The exception is a host that is itself one of these members. An identity
+//! is recorded only by a member, and only if no other host can be using another device as this LUN.
 
 use super::members::{Activity, Listed, Members};
 use crate::devices::luns::HeldLuns;
@@ -80,18 +80,22 @@ pub(super) fn examine(
     };
 
     // Members that did not unmount may be alive on the original, out of reach of this host.
-    let mut may_record = is_live || members.listed.is_empty();
+    let may_record = is_live || members.listed.is_empty();
+    let mut has_twin = false;
     if !is_live {
         for twin in unrecorded.iter().flat_map(|own| twins(own.lun, &own.identifiers)) {
             if twin.is_live || twin.is_recorded {
                 return Err(refusal(format!("this LUN is a copy of {}", twin.path.display())));
             }
-            may_record = false;
+            has_twin = true;
         }
     }
-    unrecorded.retain(|own| may_record && !own.identifiers.is_empty());
+    unrecorded.retain(|own| may_record && !has_twin && !own.identifiers.is_empty());
     let must_fence_exactly = !is_live && members.settings.fence == FENCE_EXACT;
-    let spared = if is_verified && !options.read_only { Vec::new() } else { members.listed };
+    // After a power failure of the whole cluster, its hosts must come back unattended. Backup hosts and a second site are never listed.
+    let own_id = host_id(&options.name);
+    let is_restarting = !needs_admission && !has_twin && members.listed.iter().any(|member| member.host_id == own_id);
+    let spared = if (is_verified || is_restarting) && !options.read_only { Vec::new() } else { members.listed };
     Ok(Provenance { arguments, to_record: unrecorded, spared, needs_admission, must_fence_exactly })
 }
 
@@ -136,7 +140,7 @@ impl Provenance {
         let reason = if options.read_only { "the mount is read-only" } else { "nothing shows that this LUN is the original" };
         Err(NodeError::Fence(format!(
             "{} did not unmount the volume, and fence_cmd is not called because {reason}; to read files, mount with -o standalone; if this \
-             is the original, power these hosts off and run 'luna resignature --original {}'",
+             is the original, mount it on one of these hosts first, or power them off and run 'luna resignature --original {}'",
             hosts.join(", "),
             self.arguments
         )))

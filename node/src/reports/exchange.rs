@@ -56,7 +56,10 @@ pub(crate) fn run(mount: &MountState) {
             }
             std::thread::sleep(ROUND / 20);
             deletions::follow_retention(mount);
-            deletions::report(mount, false);
+            // A new record would break the freeze of a volume on several LUNs.
+            if !mount.freezes.is_active() {
+                deletions::report(mount, false);
+            }
             // soon, because the next command may be an unmount, and nothing waits for an event
             if let Some(fs) = mount.fs().filter(|fs| !fs.rolled_back.lock().is_empty()) {
                 watch.look(mount, fs);

@@ -41,6 +41,9 @@ put /mnt/h1/day friday
 is "the copy is refused" "is a copy: its device is $both.*resignature --original.*\[1\]" \
     luna mount /dev/san/h2n /mnt/copy --name h2 -o fence_cmd=/tmp/fence
 is "  before any registration" "NO registered" sg_persist -k /dev/san/h2n
+is "-o ro falls back to a standalone mount" "appears to be a copy.*\[0\]" luna mount /dev/san/h2n /mnt/copy --name h2 -o ro,fence_cmd=/tmp/fence
+is "  with the old data" "^monday " get /mnt/copy/day
+is "umount" "\[0\]" luna umount /mnt/copy
 is "doctor says so" "bad +copy: .*$both.*\[1\]" luna doctor /dev/san/h2n
 is "fsck says so" "is a copy: its device is $both" luna fsck -n /dev/san/h2n
 is "udev makes no links to it" "ID_FS_USAGE=filesystem \[0\]" luna udev /dev/san/h2n
@@ -98,4 +101,16 @@ is "the search takes the original" "mapper/h1n" seeing "h1 h1n h2n" sh -c "luna 
     luna volume status /mnt/h1 && luna volume remove /mnt/h1 0 && luna umount /mnt/h1"
 is "the record stays when the front moves to its LUN" "h2n is a copy: " luna fsck -n /dev/san/h2n
 is "no host was powered off" "No such file" cat /tmp/powered-off
+
+# Devices without an identity and without reservations, after a power failure of all hosts.
+san refuse reservations
+: >/tmp/no-page
+for path in /sys/block/sd*; do mount --bind /tmp/no-page "$path/device/vpd_pg83"; done
+is "mkfs" "\[0\]" luna mkfs -y -f --slots 3 /dev/san/h1
+for host in h1 h2; do is "mount" "\[0\]" luna mount /dev/san/$host /mnt/$host --name $host -o fence_cmd=/tmp/fence; done
+pkill -9 -f 'mount --daemon /dev/san/h[12] '
+umount -l /mnt/h1 /mnt/h2
+is "a new host powers nobody off" "fence_cmd is not called.*\[1\]" luna mount /dev/san/h1 /mnt/h1 --name backup -o fence_cmd=/tmp/fence
+is "a member restarts the cluster unattended" "\[0\]" luna mount /dev/san/h1 /mnt/h1 --name h1 -o fence_cmd=/tmp/fence
+is "  and fences the other one" "^1 h2 " cat /tmp/powered-off
 exit "$failed"

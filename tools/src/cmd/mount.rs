@@ -64,8 +64,8 @@ const IGNORED: [&str; 33] = [
 ];
 
 const MOUNT_HELP: &str = "Mount options:
-  ro                 Mount read-only, as a member of the cluster. If the LUN is read-only, this
-                     falls back to standalone
+  ro                 Mount read-only, as a member of the cluster. If the LUN is read-only or a
+                     copy, this falls back to standalone
   standalone         Mount read-only without ever writing to the LUN or joining the cluster, for
                      example to restore an image from an array snapshot. No host may be using the
                      LUN. Specify all other LUNs of the snapshot with lun=
@@ -429,6 +429,7 @@ enum MountKind {
 fn fallback_cause(error: &NodeError) -> Option<&'static str> {
     match error {
         NodeError::ReadOnly { .. } => Some("the LUN is read-only"),
+        NodeError::Copy { .. } => Some("the LUN appears to be a copy"),
         _ => None,
     }
 }
