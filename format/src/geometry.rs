@@ -4,10 +4,12 @@ use crate::{BLOCK_U64, BlockNo, ag, superblock::*};
 
 /// Possible sizes of the region that is reserved for the map of a volume on several LUNs. The map has room for thirty
 /// times the size of the new volume, or for 250 TiB.
-const MAP_BLOCKS: [u64; 7] = [256, 512, 1024, 2048, 4096, 8192, 16384];
+pub const MAP_BLOCKS: [u64; 7] = [256, 512, 1024, 2048, 4096, 8192, 16384];
 /// Address of the first heartbeat block.
 const FIRST_BEAT: BlockNo = 8;
 const LOG_BLOCKS: u64 = 1024;
+/// Maximum length of a journal in blocks: 64 MiB.
+pub const MAX_JOURNAL_BLOCKS: u64 = 16384;
 
 /// Minimum size of a LUN in bytes: 64 MiB.
 pub const MIN_BYTES: u64 = 64 << 20;
@@ -35,7 +37,7 @@ pub fn plan(bytes: u64, slots: u32) -> Option<Superblock> {
     sb.journal_start = (sb.copy_block + 1).next_multiple_of(chunk);
 
     // all journals together take an eighth of the volume, each 1 to 64 MiB
-    sb.journal_blocks = (total / 8 / n).clamp(256, 16384);
+    sb.journal_blocks = (total / 8 / n).clamp(256, MAX_JOURNAL_BLOCKS);
     sb.ag_start = (sb.journal_start + n * sb.journal_blocks).next_multiple_of(chunk);
     let usable = (total - 1).checked_sub(sb.ag_start).map(|u| u / chunk * chunk).filter(|u| *u >= 8 * ag::SEGMENT_BLOCKS)?;
     // 1 GiB groups; longer ones for volumes above 16 TiB; at least 4 groups on small volumes
@@ -47,6 +49,46 @@ pub fn plan(bytes: u64, slots: u32) -> Option<Superblock> {
     sb.orphan_ino = sb.root_ino + 1;
     sb.check(0).ok()?;
     Some(sb)
+}
+
+/// The choices that [`plan`] makes. All addresses follow from them, and none of them changes when the volume grows.
+#[derive(Clone, Copy, Debug)]
+pub struct Shape {
+    /// See [`Superblock::slots`].
+    pub slots: u32,
+    /// See [`Superblock::map_blocks`].
+    pub map_blocks: u64,
+    /// See [`Superblock::chunk_shift`].
+    pub chunk_shift: u32,
+    /// See [`Superblock::journal_blocks`].
+    pub journal_blocks: u64,
+    /// See [`Superblock::ag_blocks`].
+    pub group_blocks: u64,
+}
+
+impl Shape {
+    /// The first block of the journals.
+    pub fn journal_start(&self) -> BlockNo {
+        let mut sb = Superblock { slots: self.slots, map_blocks: self.map_blocks, ..Superblock::empty() };
+        place_front(&mut sb);
+        (sb.copy_block + 1).next_multiple_of(1 << self.chunk_shift)
+    }
+}
+
+/// The layout of a volume of this shape that has grown to `blocks`; `None` if there is no such volume.
+pub fn of_shape(shape: &Shape, blocks: u64) -> Option<Superblock> {
+    let Shape { slots, map_blocks, chunk_shift, journal_blocks, group_blocks } = *shape;
+    if !(256..=MAX_JOURNAL_BLOCKS).contains(&journal_blocks) || group_blocks == 0 {
+        return None;
+    }
+    let template = plan(blocks.checked_mul(BLOCK_U64)?, slots)?;
+    let mut sb = Superblock { map_blocks, chunk_shift, journal_blocks, ag_blocks: group_blocks, ..template };
+    place_front(&mut sb);
+    sb.journal_start = shape.journal_start();
+    sb.ag_start = (sb.journal_start + u64::from(slots) * journal_blocks).next_multiple_of(1 << chunk_shift);
+    sb.root_ino = sb.ag_start + 1 + sb.bitmaps();
+    sb.orphan_ino = sb.root_ino + 1;
+    with_size(&sb, blocks)
 }
 
 /// Number of groups in `usable` blocks. Leaves out a last group of less than 4 segments.

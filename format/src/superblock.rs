@@ -1,7 +1,7 @@
 //! The superblock: identity of the volume and addresses of all its regions.
 //!
 //! There are three copies: in the first block, in front of the journals and in the last block. One is enough to use the
-//! volume.
+//! volume. `group_copy.rs` describes further ones for repairs.
 //!
 //! Invariant: a superblock that [`read`] returns has passed [`Superblock::check`]: all regions are inside the volume,
 //! in order and without overlap. Code that computes addresses relies on this. `geometry.rs` chooses the sizes.
@@ -104,7 +104,7 @@ pub struct Superblock {
     pub lun_number: u32,
     /// 376: identity of the LUN on which the volume was made, different from the identity of the volume.
     pub lun_id: [u8; 16],
-    /// 392: zero.
+    /// 392: zero, except for the protective MBR at 446 to 511 (`mbr.rs`).
     pub reserved: [u8; 3704],
 }
 const _: () = assert!(size_of::<Superblock>() == BLOCK_BYTES - 64);

@@ -3,9 +3,10 @@
 use luna_format::VolumeId;
 use luna_lun::{Disk, LunError};
 
+use crate::head::Head;
 use crate::luns::label;
 use crate::signature::signature;
-use crate::superblock::{SuperblockError, read_superblock};
+use crate::superblock::{SuperblockError, read_superblock, search};
 
 /// What is on a LUN. `luna mkfs` asks before it overwrites anything but [`Self::Nothing`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,6 +33,21 @@ pub fn identify(disk: &dyn Disk) -> Result<Found, LunError> {
         Err(SuperblockError::Foreign { .. }) => Ok(signature(disk, None)?.map_or(Found::Nothing, Found::Other)),
         Err(_) => Ok(Found::Luna(None)),
     }
+}
+
+/// The identity and label of the volume that this LUN offers to udev and `LABEL=`. A LUN that was wiped or formatted offers none, although
+/// [`identify`] still finds its volume. This is quicker on LUNs without a volume.
+pub fn offered_volume(disk: &dyn Disk) -> Result<Option<(VolumeId, String)>, LunError> {
+    if matches!(search(disk), Err(SuperblockError::Foreign { .. })) || Head::read(disk).is_ok_and(Head::is_given_up) {
+        return Ok(None);
+    }
+    Ok(if let Found::Luna(volume) = identify(disk)? { volume } else { None })
+}
+
+/// The start of a LUN that holds a volume or the remains of one; `None` for any other LUN, and for a format that this release cannot mount.
+pub fn head_of_volume(disk: &dyn Disk) -> Result<Option<Head>, LunError> {
+    let is_volume = matches!(read_superblock(disk), Ok(_) | Err(SuperblockError::Damaged { .. }));
+    is_volume.then(|| Head::read(disk)).transpose()
 }
 
 /// Whether the beginning of the LUN has nothing but blocks of `volume`.

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use luna_format::group_copy::{self, GroupCopy};
 use luna_format::superblock::Superblock;
 use luna_format::{BLOCK_U64, Block, BlockNo, HEADER_BYTES, Kind, Stamp, VolumeId, ag};
 use luna_lun::{Disk, Durability, LunError};
@@ -69,6 +70,9 @@ pub fn header_block(volume: VolumeId, sb: &Superblock, n: u64) -> Block {
         *h = group_header(sb, n);
     }
     ag::set_segment(&mut b.0, 0, ag::SegmentType::Meta);
+    if group_copy::belongs_in(sb, n) {
+        GroupCopy::initial(sb).write(&mut b);
+    }
     seal(volume, &mut b, Kind::AgHeader, sb.ag_region(n).0, n);
     b
 }

@@ -5,6 +5,10 @@
 //! | module | job |
 //! |---|---|
 //! | [`content`] | says what is on a LUN |
+//! | [`probe`] | recognizes other formats by their signatures |
+//! | [`head`] | says whether another program has erased or claimed the start of a volume's LUN |
+//! | [`traces`] | finds and erases the group headers of a volume whose superblock is lost |
+//! | [`map_backup`] | reads and writes the backups of the map |
 //! | [`luns`] | finds all LUNs of a volume; reads and writes their labels and the map |
 //! | [`superblock`] | reads the newest superblock, and the mark of a repair in it |
 //! | [`copies`] | writes the superblock |
@@ -19,6 +23,10 @@ pub mod content;
 pub mod copies;
 pub mod format0;
 pub mod groups;
+pub mod head;
 pub mod luns;
+pub mod map_backup;
+pub mod probe;
 mod signature;
 pub mod superblock;
+pub mod traces;

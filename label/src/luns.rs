@@ -7,11 +7,12 @@
 //! An array can copy a LUN, and the copy has the same label. So [`find`] rejects two devices with one identity, and a LUN that is older or
 //! newer than the others: each host writes its heartbeats to all LUNs, to the one with the front last.
 
+use crate::head::erase_backup_gpt;
 use crate::superblock::{SuperblockError, erase_old_superblocks, newest_superblock};
 use luna_format::cluster::{self, BEAT_FREE, Beat, MapState, Record, digest, read_beat};
 use luna_format::map::{LABEL_BLOCK, LABEL_COPY_BLOCK, LAST_COPY_BLOCK, Label, LunEntry, MAX_LUNS, Map, is_lun};
 use luna_format::superblock::Superblock;
-use luna_format::{BLOCK_U64, Block, BlockNo, CheckError, Slot, VolumeId};
+use luna_format::{BLOCK_U64, Block, BlockNo, CheckError, Slot, VolumeId, mbr};
 use luna_lun::span::Span;
 use luna_lun::{Disk, Durability, Lun, LunError, LunSpec, OpenOptions, device};
 use std::cmp::Ordering;
@@ -77,10 +78,10 @@ pub enum LunsError {
     #[error("{0}: the server has another LUN at this address")]
     Other(String),
     /// The volume has a map, and neither copy of the label is readable.
-    #[error("{0} belongs to a volume over several LUNs, but its label is damaged; restore this LUN from a snapshot or backup")]
+    #[error("{0} belongs to a volume over several LUNs, but its label is damaged; run `luna fsck -n` to see what can be recovered")]
     Label(String),
     /// No valid map was found.
-    #[error("the map of the volume is damaged: {0}; restore the LUNs from a snapshot or backup")]
+    #[error("the map of the volume is damaged: {0}; run `luna fsck -n` to see what can be recovered")]
     Damaged(#[from] CheckError),
     /// The membership log, which names the map, is not usable.
     #[error("the membership log of the volume cannot be used: {0}")]
@@ -277,6 +278,12 @@ fn newest_record(disk: &dyn Disk, volume: VolumeId, sb: &Superblock) -> Result<O
     cluster::newest_record(&read(disk, sb.log_start, sb.log_blocks)?, volume, sb).map_err(LunsError::Log)
 }
 
+/// Whether this LUN has a superblock, but no membership record.
+pub fn is_log_empty(lun: &dyn Disk) -> Result<bool, LunsError> {
+    let Ok((volume, _, sb)) = newest_superblock(lun) else { return Ok(false) };
+    Ok(newest_record(lun, volume, &sb)?.is_none())
+}
+
 /// Whether the volume on this LUN is as `mkfs` has made it. Each host that mounts it writes to the front.
 pub fn was_never_mounted(lun: &dyn Disk, sb: &Superblock) -> Result<bool, LunError> {
     is_front_empty(lun, sb, &[])
@@ -310,7 +317,8 @@ pub fn prepare(lun: &dyn Disk, volume: VolumeId, map: &Map, number: usize) -> Re
 /// Writes the superblock to a prepared LUN, so that other programs, and `luna mkfs`, recognise it. The other LUNs of the volume must have labels:
 /// otherwise a host that looks for the volume takes one of them for a copy.
 pub fn finish(lun: &dyn Disk, volume: VolumeId, sb: &Superblock) -> Result<(), LunError> {
-    lun.write_at(&sb.seal(volume, 0, 1).0, 0, Durability::Plain)?;
+    erase_backup_gpt(lun)?;
+    lun.write_at(&mbr::added_to(sb).seal(volume, 0, 1).0, 0, Durability::Plain)?;
     lun.flush()
 }
 

@@ -4,7 +4,10 @@
 //! rejected.
 
 use crate::format0;
+use crate::head::erase_backup_gpt;
 use crate::signature::signature;
+use crate::traces::{self, Grid};
+use luna_format::map::{LABEL_BLOCK, Label};
 use luna_format::superblock::{self, Superblock};
 use luna_format::{BLOCK_U64, Block, BlockNo, CheckError, Kind, VolumeId, geometry};
 use luna_lun::{Disk, Durability, LunError};
@@ -20,13 +23,16 @@ pub enum SuperblockError {
         /// What is on the LUN.
         what: &'static str,
     },
-    /// The LUN holds blocks of Luna, but no valid superblock copy. A repair needs one: only it says where the volume's regions are.
-    #[error("{lun}: all superblock copies are damaged ({first}), and luna cannot repair that; restore the LUN from a snapshot or backup")]
+    /// The LUN holds blocks of Luna, but no valid superblock copy. A repair can rebuild one from the allocation groups.
+    #[error(
+        "{lun}: holds a Luna volume whose superblock is damaged or was overwritten ({found}); do not write to it, and run \
+         `luna fsck -n {lun}` to see what can be recovered"
+    )]
     Damaged {
         /// Name of the LUN.
         lun: String,
-        /// What is wrong with the first copy that was read.
-        first: CheckError,
+        /// What is there instead of the first copy.
+        found: String,
     },
     /// The volume has the format before the first one that hosts can mount.
     #[error(
@@ -73,6 +79,9 @@ pub fn read_superblock(disk: &dyn Disk) -> Result<(VolumeId, Superblock), Superb
 /// Like [`read_superblock`], but also returns the version of the copy.
 pub fn newest_superblock(disk: &dyn Disk) -> Result<(VolumeId, u64, Superblock), SuperblockError> {
     match search(disk) {
+        Err(SuperblockError::Foreign { lun, what }) if has_remains(disk)? => {
+            Err(SuperblockError::Damaged { lun, found: format!("found {what}") })
+        }
         // the kernel may still know the size from before the LUN grew
         Err(SuperblockError::Shrunk { lun_bytes, .. }) if disk.refresh_size(true, 0).is_ok_and(|now| now > lun_bytes) => search(disk),
         found => found,
@@ -96,7 +105,17 @@ pub fn is_marked(disk: &dyn Disk) -> Result<bool, SuperblockError> {
     Ok(read_superblock(disk)?.1.is_under_repair())
 }
 
-fn search(disk: &dyn Disk) -> Result<(VolumeId, u64, Superblock), SuperblockError> {
+/// Whether a LUN without a superblock still holds parts of a volume. One that a volume has left, or is only about to use, does not.
+fn has_remains(disk: &dyn Disk) -> Result<bool, LunError> {
+    let mut block = Block::zeroed();
+    if disk.geometry().size_bytes > LABEL_BLOCK * BLOCK_U64 {
+        disk.read_at(&mut block.0, LABEL_BLOCK * BLOCK_U64)?;
+    }
+    Label::read(&block).map_or_else(|| traces::has_traces(disk), |label| Ok(label.number.is_some() && !label.is_only_known()))
+}
+
+/// Reads only the places of the superblock copies, so an overwritten volume is [`SuperblockError::Foreign`].
+pub(crate) fn search(disk: &dyn Disk) -> Result<(VolumeId, u64, Superblock), SuperblockError> {
     let lun_bytes = disk.geometry().size_bytes;
     let blocks = lun_bytes / BLOCK_U64;
     let mut best: Option<(VolumeId, u64, Superblock)> = None;
@@ -159,7 +178,7 @@ fn search_result(
                 SuperblockError::Shrunk { lun: disk.describe(), volume: sb.total_blocks * BLOCK_U64, lun_bytes }
             }
             (Some((id, sb)), _) => SuperblockError::Format0 { lun: disk.describe(), id, label: sb.label_text() },
-            (None, Some(first)) if looks_like_luna => SuperblockError::Damaged { lun: disk.describe(), first },
+            (None, Some(first)) if looks_like_luna => SuperblockError::Damaged { lun: disk.describe(), found: first.to_string() },
             (None, _) => SuperblockError::Foreign { lun: disk.describe(), what: signature(disk, None)?.unwrap_or("nothing") },
         }),
     }
@@ -171,10 +190,13 @@ fn candidates(blocks: u64) -> Vec<BlockNo> {
     [0, blocks.saturating_sub(1)].into_iter().chain(middle).collect()
 }
 
-/// Erases all superblock copies of an earlier volume that [`read_superblock`] could find, and clears the places of the new ones.
+/// Erases all superblock copies of an earlier volume that [`read_superblock`] could find, and clears the places of the new ones. Also
+/// erases its group headers, from which a repair could rebuild it, and the backup of a GPT.
 pub fn erase_old_superblocks(disk: &dyn Disk, new: &[BlockNo]) -> Result<(), LunError> {
     let mut b = Block::zeroed();
     let blocks = disk.geometry().size_bytes / BLOCK_U64;
+    disk.read_at(&mut b.0, 0)?;
+    let old_groups = superblock::read(&b, 0).ok().map(|(volume, _, sb)| Grid::of(volume, &sb));
     for block in candidates(blocks).into_iter().chain(format0::middle_copies(blocks)) {
         disk.read_at(&mut b.0, block * BLOCK_U64)?;
         if b.header().magic == luna_format::MAGIC && b.header().kind == Kind::Superblock as u16 {
@@ -184,5 +206,10 @@ pub fn erase_old_superblocks(disk: &dyn Disk, new: &[BlockNo]) -> Result<(), Lun
     for block in new {
         disk.write_at(&Block::zeroed().0, block * BLOCK_U64, Durability::Plain)?;
     }
+    erase_backup_gpt(disk)?;
+    // A volume that can still be mounted must keep its groups.
+    disk.flush()?;
+    old_groups.map_or(Ok(()), |groups| groups.erase(disk))?;
+    traces::erase(disk)?;
     disk.flush()
 }

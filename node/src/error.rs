@@ -18,6 +18,14 @@ pub enum NodeError {
         /// The LUN.
         lun: String,
     },
+    /// Another program has overwritten or wiped the start of a LUN.
+    #[error("{lun}: {change}; if the Luna volume on it is still needed, run `luna fsck -n {lun}` to see what can be recovered")]
+    Overwritten {
+        /// The LUN.
+        lun: String,
+        /// What has happened to it.
+        change: String,
+    },
     /// The LUN is smaller than the volume on it.
     #[error("the volume has {want} bytes but the LUN only {have}; restore the LUN's original size, or check that it is the right LUN")]
     TooSmall {

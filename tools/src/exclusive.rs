@@ -19,7 +19,7 @@ use luna_format::cluster::{Beat, FEATURE_LEVEL, SLOT_EVICTED, SLOT_FREE, SLOT_JO
 use luna_format::superblock::Superblock;
 use luna_fsck::format0;
 use luna_fsck::repair::repair_lock::{self, Clock, RepairLock, RepairLockError, Times};
-use luna_fsck::repair::{Did, mark};
+use luna_fsck::repair::{Did, log, mark};
 use luna_lun::{Disk, FenceOutcome, LeaseGate, Lun, LunSpec, Reservation, boottime_ms, client_fence};
 use luna_node::fencing::target::client_name;
 use std::sync::Arc;
@@ -96,6 +96,11 @@ pub fn is_busy(e: &anyhow::Error) -> bool {
 /// Those of `work`; [`RepairLockError::Busy`], before any write, if another host repairs the volume.
 pub fn run_exclusively<T>(lun: &Lun, name: &str, work: impl FnOnce(&dyn Disk) -> Result<T>) -> Result<T> {
     let (id, _) = luna_label::superblock::read_superblock(&*lun.disk)?;
+    run_exclusively_on(lun, id, name, work)
+}
+
+/// Like [`run_exclusively`], for the LUN with the front of a volume whose superblock may be lost.
+pub fn run_exclusively_on<T>(lun: &Lun, id: VolumeId, name: &str, work: impl FnOnce(&dyn Disk) -> Result<T>) -> Result<T> {
     let nonce = u128::from(fastrand::u64(..)) << 64 | u128::from(*KEY);
     let (hold, until) = RepairLock::acquire(&*lun.disk, &Time, Times::USUAL, id, (&luna_node::options::host_name(), nonce.to_le_bytes()))
         .with_context(|| format!("cannot repair {name}"))?;
@@ -204,7 +209,10 @@ pub fn mark_under_repair(disk: &dyn Disk, lun: &str, warn: &dyn Fn(&str), did: &
     let was_marked = luna_label::superblock::is_marked(disk)?;
     let first = beats(disk)?;
     require_unmounted(disk, lun, (id, &sb))?;
-    let suspects = not_unmounted(disk)?;
+    let mut suspects = not_unmounted(disk)?;
+    if slots::newest_record(disk, id, &sb)?.is_none() && !log::are_journals_clean(disk, id, &sb)? {
+        suspects.push("the hosts of the lost membership log".into());
+    }
     if !suspects.is_empty() {
         let hosts = suspects.join(", ");
         let ms = silence_ms(disk)?;

@@ -9,7 +9,7 @@ use crate::{
     mounts::{self, Mount},
 };
 use anyhow::{Context, Result, bail, ensure};
-use luna_label::content::{Found, identify};
+use luna_label::content::offered_volume;
 use luna_lun::{LunSpec, OpenOptions, device};
 use std::{
     collections::BTreeSet,
@@ -120,7 +120,7 @@ pub fn volume_on(path: PathBuf) -> Option<Volume> {
         // 'luna volume add' has prepared it, and nothing of the volume is there
         return None;
     }
-    if let Ok(Found::Luna(volume)) = identify(&*lun.disk) { volume } else { None }
+    offered_volume(&*lun.disk).ok()?
 }
 
 /// The Luna volumes on all block devices. One thread reads each device, because a read of a device without paths may never end.

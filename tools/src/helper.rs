@@ -133,7 +133,7 @@ pub fn fsck(args: &[OsString]) -> u8 {
 }
 
 fn parse_fsck(args: &[OsString]) -> Result<FsckArgs, String> {
-    let mut call = FsckArgs { lun: String::new(), no_write: false, preen: false, yes: false, json: false };
+    let mut call = FsckArgs::default();
     let mut words = args.iter().skip(1).map(|a| a.to_string_lossy().into_owned()).peekable();
     while let Some(word) = words.next() {
         if word == "--json" {

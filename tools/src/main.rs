@@ -34,7 +34,6 @@ mod metrics;
 mod mounts;
 mod on_evict;
 mod oom;
-mod probe;
 mod runtime_dir;
 mod size;
 mod slots;

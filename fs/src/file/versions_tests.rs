@@ -310,7 +310,7 @@ fn a_repaired_volume_works_as_before() {
             let codes = [Code::V01, Code::V03, Code::V04, Code::V02];
             let made = codes.iter().filter(|code| corrupt::run(disk.clone(), **code, rng.u64(..)).is_ok()).count();
             assert!(made > 0 || round == 0, "seed {seed}: nothing was damaged");
-            let options = RepairOptions { level: Level::All, now_ns: 1, progress: None };
+            let options = RepairOptions { level: Level::All, now_ns: 1, is_clustered: false, progress: None };
             let outcome = repair::run(&*disk, &options, &mut |_| ()).expect("repair");
             assert!(
                 outcome.refused.is_none() && outcome.after.is_clean() && (outcome.repairs > 0 || made == 0),

@@ -2,6 +2,7 @@
 
 use crate::luns::changes::{BUSY, use_larger_luns};
 use crate::luns::grow::use_new_size;
+use crate::luns::protect;
 use crate::state::MountState;
 use luna_control::reply::Grown;
 use luna_dlm::Mode;
@@ -24,7 +25,7 @@ fn grow_volume(mount: &MountState, v: &Arc<Volume>) -> Result<(), String> {
         return Err(BUSY.into());
     }
     // the cluster lock below belongs to the host, so it does not exclude another thread of this host
-    let Some(_thread) = mount.growing.try_lock() else {
+    let Some(_thread) = mount.growing.try_lock_for(protect::MAX_UPDATE_TIME) else {
         return Err("this host is already growing the volume; 'luna status' shows when it is done".into());
     };
     let _cluster = v.locks.hold(&lock_names::shape(), Mode::Ex).map_err(|e| e.to_string())?;
@@ -32,7 +33,7 @@ fn grow_volume(mount: &MountState, v: &Arc<Volume>) -> Result<(), String> {
         return Err("the volume is mounted read-only on this host; use another host".into());
     }
     if let Some(data) = mount.data.get().filter(|data| data.map().is_some()) {
-        return use_larger_luns(mount, v, data);
+        return use_larger_luns(mount, v, data).inspect(|()| protect::update(mount));
     }
-    use_new_size(mount, v)
+    use_new_size(mount, v).inspect(|()| protect::update(mount))
 }

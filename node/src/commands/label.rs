@@ -7,6 +7,7 @@
 
 use crate::cluster::host::RouterInput;
 use crate::luns::changes::BUSY;
+use crate::luns::protect;
 use crate::state::MountState;
 use luna_cluster::{Event, Input};
 use luna_control::reply::Labeled;
@@ -35,7 +36,7 @@ fn change(mount: &MountState, label: &str) -> Result<(), String> {
     if mount.options.read_only {
         return Err("the volume is mounted read-only on this host; use another host".into());
     }
-    let _thread = mount.growing.try_lock().ok_or(BUSY)?;
+    let _thread = mount.growing.try_lock_for(protect::MAX_UPDATE_TIME).ok_or(BUSY)?;
     let _cluster = v.locks.hold(&lock_names::shape(), Mode::Ex).map_err(|e| e.to_string())?;
     let data = mount.data.get().ok_or("this host is not a member yet; try again")?;
     let map = data.map();
@@ -59,6 +60,7 @@ fn change(mount: &MountState, label: &str) -> Result<(), String> {
     let event = Event { kind: EVENT_LABEL, value: 0, subject: label.to_owned(), line: "the volume has got another label" };
     mount.host.post(RouterInput::Cluster(Input::Event(event)));
     mount.label.set(label);
+    protect::update(mount);
     Ok(())
 }
 

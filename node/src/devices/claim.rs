@@ -61,7 +61,7 @@ pub(crate) struct MembershipScan {
     pub(crate) is_new: bool,
     keys: Keys,
     /// Slots with an owner, and the nonces of the owners.
-    owners: Vec<(Slot, u64)>,
+    pub(crate) owners: Vec<(Slot, u64)>,
     /// The result of [`check_live_hosts`].
     without_key: OnceLock<Vec<String>>,
 }

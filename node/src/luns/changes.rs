@@ -11,6 +11,7 @@ use crate::luns::first_map::{self, OPEN, not_seen};
 use crate::luns::grow;
 use crate::luns::map::{OpenLun, close_unused, hold_lun, use_lun};
 use crate::luns::mover::Mover;
+use crate::luns::protect;
 use crate::paste;
 use crate::reports::history::tell;
 use crate::state::MountState;
@@ -137,7 +138,7 @@ fn change<T>(mount: &MountState, work: impl FnOnce(&Change<'_>) -> Result<T, Str
     }
     let _thread = mount.growing.try_lock_for(OPEN).ok_or(BUSY)?;
     let _cluster = volume.locks.hold(&lock_names::shape(), Mode::Ex).map_err(|e| e.to_string())?;
-    work(&Change { mount, volume, data, mover: Mover::new(mount, volume, data) })
+    work(&Change { mount, volume, data, mover: Mover::new(mount, volume, data) }).inspect(|_| protect::update(mount))
 }
 
 /// A LUN of the command line that this host has claimed.

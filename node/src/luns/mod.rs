@@ -6,6 +6,7 @@
 //! | `background`, `mover` | move the content between them |
 //! | `map` | each host follows the valid map |
 //! | `grow` | uses the space of a LUN that has grown |
+//! | `protect` | keeps the protective MBR and the backups of the superblock and the map up to date |
 
 pub(crate) mod background;
 pub(crate) mod changes;
@@ -14,3 +15,4 @@ pub(crate) mod first_map;
 pub(crate) mod grow;
 pub(crate) mod map;
 mod mover;
+pub(crate) mod protect;

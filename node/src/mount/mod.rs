@@ -15,6 +15,7 @@ mod file_system;
 mod join;
 mod leave;
 mod notices;
+mod overwritten;
 mod threads;
 
 use crate::cluster::host::now_ms;
@@ -76,6 +77,7 @@ fn mount_once(mut options: MountOptions) -> Result<MountedHost, NodeError> {
     let first = volume.span(&mut |_, spec| luns::open(&options, spec, OpenOptions::default()))?;
     let (volume_id, sb) = luna_label::superblock::read_superblock_to_write(&*first)?;
     let found = claim::scan_members(&*first, volume_id, &sb, &options.name)?;
+    overwritten::reject(&options, &first, volume_id, &sb, &found)?;
     drop(reminder);
     let nonce = fastrand::u64(1..);
     let at = ClusterContext { layout: cluster::ClusterLayout::of(volume_id, &sb), nonce };
@@ -111,6 +113,7 @@ fn mount_once(mut options: MountOptions) -> Result<MountedHost, NodeError> {
             if found.is_new && sb.compat & COMPAT_NEWEST_LEVEL != 0 {
                 use_newest_level(&mount);
             }
+            start_protection(&mount);
             Ok(MountedHost { mount, fuse: Arc::new(fuse), left, control, luns: held })
         }
         Err(e) => {
@@ -120,6 +123,16 @@ fn mount_once(mut options: MountOptions) -> Result<MountedHost, NodeError> {
             stop_watchdog_when_idle(&mount);
             Err(e)
         }
+    }
+}
+
+/// Starts `luns::protect`, and waits briefly for its first pass, so that even a short mount protects the volume.
+fn start_protection(mount: &Arc<MountState>) {
+    let (first_pass, has_ended) = crossbeam_channel::bounded(0);
+    let state = Arc::clone(mount);
+    match spawn("luna-protect", move || crate::luns::protect::follow(&state, first_pass)) {
+        Ok(()) => has_ended.recv_timeout(crate::luns::protect::MAX_UPDATE_TIME).unwrap_or_default(),
+        Err(error) => tracing::warn!(%error, "the protective MBR and the backups of the superblock will not be updated"),
     }
 }
 

@@ -39,6 +39,7 @@ mod netns;
 mod nvme;
 mod on_evict;
 mod operations;
+mod overwritten;
 mod package;
 mod posix_cases;
 mod posix_locks;

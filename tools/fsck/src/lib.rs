@@ -11,5 +11,6 @@ pub mod corrupt;
 pub mod format0;
 pub mod mkfs;
 pub mod repair;
+pub mod rescue;
 #[cfg(test)]
 mod testkit;

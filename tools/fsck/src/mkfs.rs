@@ -10,7 +10,7 @@ use luna_format::cluster::{self, DECIDE_NOTHING, Decision, MAP_LEVEL, MapState, 
 use luna_format::inode::{BODY_AT, Inode, Layout};
 use luna_format::map::Map;
 use luna_format::superblock::{INCOMPAT_MAP, Superblock};
-use luna_format::{BLOCK_U64, Block, HEADER_BYTES, Ino, Kind, VolumeId, ag, geometry};
+use luna_format::{BLOCK_U64, Block, HEADER_BYTES, Ino, Kind, VolumeId, ag, geometry, mbr};
 use luna_label::groups::{group_header, header_block, in_parallel, seal, write_header};
 use luna_label::luns;
 use luna_label::superblock::erase_old_superblocks;
@@ -199,7 +199,7 @@ fn plan_size(o: &MkfsOptions, bytes: u64) -> Option<Result<Superblock, MkfsError
     if o.label.len() > 64 {
         return Some(Err(MkfsError::Label(o.label.len())));
     }
-    let mut sb = geometry::plan(bytes, o.slots)?;
+    let mut sb = mbr::added_to(&geometry::plan(bytes, o.slots)?);
     sb.label[..o.label.len()].copy_from_slice(o.label.as_bytes());
     sb.hash_key = o.hash_key;
     sb.link_secret = o.link_secret;

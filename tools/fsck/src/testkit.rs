@@ -3,6 +3,7 @@
 //! Invariant: after [`Kit::crash`] only the content of the disk is left.
 
 use crate::mkfs::{self, MkfsOptions};
+use luna_format::cluster::{Record, newest_record};
 use luna_format::superblock::Superblock;
 use luna_format::{BLOCK_U64, Block, BlockNo, Kind, Slot, Stamp, VolumeId, seal};
 use luna_fs::Volume;
@@ -39,6 +40,22 @@ pub(crate) fn kit_on_a_longer_lun(bytes: u64, lun: u64, slots: u32) -> Kit {
     let sb = mkfs::plan(&MemoryDisk::new(bytes), &options).expect("plan");
     mkfs::make(&*disk, &options, sb, &mut |_, _| {}).expect("mkfs");
     mount(disk, 0, 1)
+}
+
+/// Mounts each slot with the incarnation that the membership log gives to its next host, and reads the root directory.
+pub(crate) fn assert_every_slot_mounts(what: &str, disk: &MemoryDisk) {
+    let disk = Arc::new(disk.snapshot());
+    let (volume, sb) = read_superblock(&*disk).expect("superblock");
+    assert!(!sb.is_under_repair(), "{what}: the repair mark is set");
+    let read = |address| luna_label::format0::read(&*disk, address).expect("read");
+    let log: Vec<Block> = (sb.log_start..sb.log_start + sb.log_blocks).map(read).collect();
+    let record = newest_record(&log, volume, &sb).expect("a log").unwrap_or_else(Record::genesis);
+    for slot in 0..sb.slots as Slot {
+        let incarnation = record.slots[usize::from(slot)].incarnation + 1;
+        let mounted = Volume::standalone(disk.clone(), (volume, sb), slot, incarnation);
+        let mounted = mounted.unwrap_or_else(|error| panic!("{what}: slot {slot} does not mount: {error}"));
+        mounted.run(|tx| luna_fs::metadata::inode::get(tx, sb.root_ino)).unwrap_or_else(|error| panic!("{what}: no root: {error}"));
+    }
 }
 
 /// Writes a block of slot 0 with a layout that only a newer version knows.

@@ -15,6 +15,7 @@ mod lvm;
 mod nvme;
 mod proxmox;
 mod scene;
+mod signature;
 
 use crate::{control, find, mounts};
 use anyhow::{Result, ensure};
@@ -68,6 +69,8 @@ enum Group {
     Lun,
     /// For a LUN that was given.
     Given,
+    /// For a LUN that was given, and for a mount.
+    Volume,
     /// For a mount.
     Mount,
 }
@@ -103,6 +106,7 @@ const CHECKS: &[Check] = &[
     check("keys", Group::Lun, lun::keys),
     check("queue", Group::Lun, lun::queue),
     check("format", Group::Given, lun::format),
+    check("signature", Group::Volume, signature::check),
     check("state", Group::Mount, cluster::state),
     check("fencing", Group::Mount, cluster::fencing),
     check("watchdog", Group::Mount, cluster::watchdog),
@@ -122,6 +126,7 @@ impl Scene {
             Group::Host => true,
             Group::Lun => self.lun.is_some(),
             Group::Given => self.given.is_some(),
+            Group::Volume => self.given.is_some() || self.mount.is_some(),
             Group::Mount => self.mount.is_some(),
         }
     }
@@ -163,9 +168,10 @@ pub fn run(args: &DoctorArgs) -> Result<()> {
     for dir in dirs {
         let mount = Mount::look_at(&dir);
         let luns = mount.status.as_ref().map(|status| status.volume.addresses()).unwrap_or_default();
+        let signatures = signature::read(&luns, LUN_TIMEOUT);
         let mut luns = luns.iter().filter_map(|lun| san_disk(lun, true));
-        let first = Scene { root: "/".into(), lun: luns.next(), mount: Some(mount), ..Scene::default() };
-        all.extend(first.run(&[Group::Lun, Group::Mount]));
+        let first = Scene { root: "/".into(), lun: luns.next(), mount: Some(mount), signatures, ..Scene::default() };
+        all.extend(first.run(&[Group::Lun, Group::Volume, Group::Mount]));
         luns.for_each(|lun| all.extend(Scene { root: "/".into(), lun: Some(lun), ..Scene::default() }.run(&[Group::Lun])));
     }
     if let Some(text) = lun {
@@ -174,8 +180,9 @@ pub fn run(args: &DoctorArgs) -> Result<()> {
             ensure!(path.exists(), "{text}: no such device or file");
         }
         let lun = san_disk(&text, true);
+        let signatures = signature::read(std::slice::from_ref(&text), LUN_TIMEOUT);
         let given = Some((text, has_format_0(spec)));
-        all.extend(Scene { root: "/".into(), lun, given, ..Scene::default() }.run(&[Group::Lun, Group::Given]));
+        all.extend(Scene { root: "/".into(), lun, given, signatures, ..Scene::default() }.run(&[Group::Lun, Group::Given, Group::Volume]));
     }
     all.sort_by_key(|f| std::cmp::Reverse(f.state));
     if args.json {

@@ -5,14 +5,16 @@
 //!
 //! - `-n` only checks. If a mounted volume has findings, it checks again while the metadata is frozen on all hosts.
 //! - `-p` (at boot) does a quick check first, and a full check only if that finds a reason. It repairs only if all repairs are safe.
-//! - `-y` makes all repairs.
+//! - `-y` makes all repairs. Only it takes back a LUN that was overwritten (`fsck_rescue`).
 //!
 //! Invariant: with `-n` the LUN is opened read-only. Otherwise nothing is written before no host uses the volume (`exclusive`).
 
+use super::fsck_rescue;
 use crate::{control, exclusive, mounts, size::human};
 use anyhow::{Context, Result};
 use luna_fsck::check::{self, CheckOptions, Code, Finding, Place, Progress, Quick, Severity, Summary};
 use luna_fsck::repair::{self, Did, Event, Level, Outcome, RepairError, RepairOptions};
+use luna_fsck::rescue::Rescue;
 use luna_lun::Disk;
 use serde_json::json;
 use std::{io::Write, path::PathBuf, time::Duration};
@@ -36,7 +38,7 @@ const POLL: Duration = Duration::from_secs(1);
 const MAX_LINES: u64 = 1000;
 
 /// Arguments of `luna fsck`.
-#[derive(Clone, Debug, clap::Args)]
+#[derive(Clone, Debug, Default, clap::Args)]
 #[command(after_help = "Exit status, as fsck(8): 0 no errors, 1 errors repaired, 4 errors left, 8 operational error, 16 usage error.
 
 Examples:
@@ -55,6 +57,15 @@ pub struct FsckArgs {
     /// Repair all errors, and print what each repair loses
     #[arg(short = 'y')]
     pub yes: bool,
+    /// With -y, recover the volume without asking, even if its LUN now holds another file system or cannot be verified
+    #[arg(long, requires = "yes")]
+    pub force: bool,
+    /// Another LUN of the volume, whose start was overwritten; can be repeated
+    #[arg(long = "lun", value_name = "LUN")]
+    pub overwritten_luns: Vec<String>,
+    /// The volume to recover, if an overwritten LUN holds the remains of several
+    #[arg(long, value_name = "UUID", value_parser = fsck_rescue::parse_uuid)]
+    pub uuid: Option<luna_format::VolumeId>,
     /// Print the result as JSON
     #[arg(long)]
     pub json: bool,
@@ -74,13 +85,27 @@ pub fn run(args: &FsckArgs) -> u8 {
 
 fn check(args: &FsckArgs) -> Result<u8> {
     let repairs = args.preen || args.yes;
+    let mut rescued = Rescued::default();
+    if let Some(rescue) = fsck_rescue::plan(&args.lun, &args.overwritten_luns, args.uuid)? {
+        rescued.findings = rescue.steps.iter().map(|step| step.finding.clone()).collect();
+        if !args.json {
+            rescued.findings.iter().for_each(|finding| line(finding));
+        }
+        if let Some(code) = take_back(args, &rescue, &rescued.findings)? {
+            return Ok(code);
+        }
+        rescued.repairs = rescue.steps.into_iter().filter(|_| args.yes).map(|step| step.repair).collect();
+    }
     let lun = super::open(&args.lun, true)?;
     let disk = &*lun.disk;
     if repairs {
-        return repair_when_free(args, disk);
+        return repair_when_free(args, disk, &rescued);
     }
     let (id, sb) = luna_label::superblock::read_superblock(disk)?;
     let Some(usage) = exclusive::in_use(disk, id, &sb)? else {
+        if sb.is_under_repair() {
+            eprintln!("luna: {}: a repair was interrupted; no host can mount the volume until `luna fsck -y` has finished it", args.lun);
+        }
         let (summary, findings) = check_volume(args, disk, !args.json)?;
         return Ok(report(args, &summary, &findings));
     };
@@ -88,8 +113,46 @@ fn check(args: &FsckArgs) -> Result<u8> {
     check_mounted(args, disk, &id, &usage)
 }
 
+/// What was found and repaired before the volume could be opened.
+#[derive(Default)]
+struct Rescued {
+    findings: Vec<Finding>,
+    repairs: Vec<Did>,
+}
+
+/// Handles a volume that was overwritten. Returns the exit code, or `None` if the ordinary check or repair follows.
+fn take_back(args: &FsckArgs, rescue: &Rescue, found: &[Finding]) -> Result<Option<u8>> {
+    let with_found = |mut summary: Summary| {
+        found.iter().for_each(|finding| *summary.counts.entry(finding.code).or_default() += 1);
+        summary
+    };
+    if !args.yes && !args.preen {
+        if !args.json {
+            for Did { code, text, lost, .. } in rescue.steps.iter().map(|step| &step.repair) {
+                let lost = lost.as_ref().map(|lost| format!("; lost: {lost}")).unwrap_or_default();
+                line(&format_args!("{code} would be repaired by -y: {text}{lost}"));
+            }
+            rescue.doubts.iter().for_each(|doubt| line(&format_args!("-y would ask first: {doubt}")));
+        }
+        let (summary, findings) = check_volume(args, &*rescue.preview, !args.json)?;
+        return Ok(Some(report(args, &with_found(summary), &[found, &findings].concat())));
+    }
+    let refusal = if args.yes {
+        fsck_rescue::refusal(rescue, args.force)?
+    } else if super::open(&args.lun, true).is_ok_and(|lun| matches!(check::quick(&*lun.disk), Ok(Quick::InUse(_)))) {
+        return Ok(None);
+    } else {
+        Some("a LUN was overwritten or wiped; if the volume is still needed, run `luna fsck -y`".into())
+    };
+    if refusal.is_none() {
+        return fsck_rescue::write(rescue, &args.lun).map(|()| None);
+    }
+    let outcome = Outcome { after: with_found(Summary::default()), refused: refusal, ..Outcome::default() };
+    Ok(Some(report_repair(args, &outcome, found, &[])))
+}
+
 /// Repairs the volume. With `-p`, waits while another host repairs it, and then starts again with the quick check. `disk` is read-only.
-fn repair_when_free(args: &FsckArgs, disk: &dyn Disk) -> Result<u8> {
+fn repair_when_free(args: &FsckArgs, disk: &dyn Disk, rescued: &Rescued) -> Result<u8> {
     let repairer = || luna_label::superblock::read_superblock(disk).map_err(Into::into).and_then(|(id, _)| exclusive::repairer(disk, id));
     loop {
         if args.preen
@@ -98,7 +161,7 @@ fn repair_when_free(args: &FsckArgs, disk: &dyn Disk) -> Result<u8> {
             return Ok(code);
         }
         let own = super::open_volume(&args.lun)?;
-        match exclusive::run_exclusively(&own, &args.lun, |disk| repair_volume(args, disk)) {
+        match exclusive::run_exclusively(&own, &args.lun, |disk| repair_volume(args, disk, rescued)) {
             // when several hosts boot at the same time, one repairs and the others wait
             Err(e) if args.preen && (exclusive::is_busy(&e) || repairer()?.is_some()) => {
                 eprintln!("luna: {}; waiting until that is done", crate::failure::one_line(&e));
@@ -173,9 +236,10 @@ fn show_progress(bar: &indicatif::ProgressBar, p: Progress) {
 }
 
 /// Checks and repairs the volume. The caller is the only repair (`exclusive`).
-fn repair_volume(args: &FsckArgs, disk: &dyn Disk) -> Result<u8> {
+fn repair_volume(args: &FsckArgs, disk: &dyn Disk, rescued: &Rescued) -> Result<u8> {
     let bar = progress_bar();
-    let (mut findings, mut done): (Vec<Finding>, Vec<Did>) = (Vec::new(), Vec::new());
+    let mut findings = rescued.findings.clone();
+    let mut done: Vec<Did> = Vec::new();
     let print = |text: &dyn std::fmt::Display| {
         if !args.json {
             bar.suspend(|| line(text));
@@ -185,12 +249,13 @@ fn repair_volume(args: &FsckArgs, disk: &dyn Disk) -> Result<u8> {
         print(&d);
         done.push(d);
     };
+    rescued.repairs.iter().cloned().for_each(&mut note);
     let warn = |text: &str| bar.suspend(|| eprintln!("luna: {}: {text}", args.lun));
     let was_marked = exclusive::mark_under_repair(disk, &args.lun, &warn, &mut note)?;
     let progress = |p: Progress| show_progress(&bar, p);
     let now_ns = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, |d| d.as_nanos() as i64);
     let level = if args.yes { Level::All } else { Level::Safe };
-    let options = RepairOptions { level, now_ns, progress: Some(&progress) };
+    let options = RepairOptions { level, now_ns, is_clustered: true, progress: Some(&progress) };
     let result = repair::run(disk, &options, &mut |e| match e {
         Event::Found(f) => {
             print(&f);
@@ -257,7 +322,7 @@ fn check_volume(args: &FsckArgs, disk: &dyn Disk, print: bool) -> Result<(Summar
     let bar = progress_bar();
     let progress = |p: Progress| show_progress(&bar, p);
     let mut findings: Vec<Finding> = Vec::new();
-    let options = CheckOptions { progress: Some(&progress), max_per_code: MAX_LINES, ..CheckOptions::default() };
+    let options = CheckOptions { progress: Some(&progress), max_per_code: MAX_LINES, is_clustered: true, ..CheckOptions::default() };
     let summary = check::run(disk, &options, &mut |f| {
         if print {
             bar.suspend(|| line(&f));

@@ -307,7 +307,7 @@ fn make(args: &MkfsArgs, luns: &[(Lun, String)], preset: &Preset) -> Result<()> 
 }
 
 /// Random bytes for ids and secrets.
-fn random<const N: usize>() -> Result<[u8; N]> {
+pub(super) fn random<const N: usize>() -> Result<[u8; N]> {
     let mut bytes = [0; N];
     std::fs::File::open("/dev/urandom").and_then(|mut f| f.read_exact(&mut bytes)).context("cannot read /dev/urandom")?;
     Ok(bytes)

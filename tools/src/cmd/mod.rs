@@ -13,6 +13,7 @@ pub mod du;
 pub mod dump;
 pub mod events;
 pub mod fsck;
+mod fsck_rescue;
 pub mod grow;
 pub mod import;
 pub mod limit;

@@ -32,9 +32,10 @@ use crate::metadata::cache::MetadataCache;
 use crate::metadata::group_hints::SpaceRequest;
 use crate::metadata::lock_names;
 use crate::metadata::transaction::Tx;
-use group::{Group, corrupt};
+use group::{Group, corrupt, header_fetch};
 use luna_dlm::Mode;
 use luna_format::ag::{self, AG_BITMAP_UNINIT, AgHeader, SegmentType};
+use luna_format::group_copy::GroupCopy;
 use luna_format::superblock::Superblock;
 use luna_format::{Block, BlockNo, HEADER_BYTES, Kind};
 use std::collections::BTreeSet;
@@ -178,6 +179,14 @@ pub fn extend(tx: &mut Tx<'_>, ag: u64) -> Step<()> {
     // These blocks count as freed: hosts that know that the volume is full must search again.
     tx.need(lock_names::space(), Mode::Cw)?;
     Group::load(tx, ag)?.extend(tx)
+}
+
+/// Stores a superblock copy in the header of group `ag`, which must be one of [`luna_format::group_copy::groups`].
+pub fn store_superblock_copy(tx: &mut Tx<'_>, ag: u64, copy: &GroupCopy) -> Step<()> {
+    // This locks the group and checks its header.
+    Group::load(tx, ag)?;
+    copy.write(tx.change(header_fetch(tx.sb, ag))?);
+    Ok(())
 }
 
 /// Whether each segment of group `ag` is free and usable (`true, false`), or has no place on a LUN (`false, true`).

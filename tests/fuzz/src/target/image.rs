@@ -42,7 +42,7 @@ pub fn fsck(script: &[u8]) {
 pub fn repair(script: &[u8]) {
     let scene = Scene::get();
     let disk = scene.disk(damage(scene, ImageArea::All, script));
-    let options = RepairOptions { level: Level::All, now_ns: 1, progress: None };
+    let options = RepairOptions { level: Level::All, now_ns: 1, is_clustered: false, progress: None };
     let mut said = 0;
     let Ok(out) = repair::run(&disk, &options, &mut |e| match e {
         Event::Found(f) => said += f.to_string().len(),

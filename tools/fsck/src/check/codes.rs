@@ -184,6 +184,8 @@ codes! {
     Q04 Error "quota of a directory malformed": Ask(Walk);
     S01 Error "superblock copy damaged": Safe(Copies);
     S02 Minor "superblock copies differ": Safe(Copies);
+    S03 Error "superblock copies at both ends are lost": Ask(Copies);
+    S04 Error "start of a LUN was overwritten or wiped": Ask(Copies);
     U01 Error "block owned twice": Ask(Files);
     U02 Error "block in use is marked free": Safe(Groups);
     U03 Minor "data blocks belong to no file": Safe(Groups);

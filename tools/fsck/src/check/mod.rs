@@ -65,6 +65,9 @@ pub struct Progress {
 pub struct CheckOptions<'a> {
     /// Check the volume as it will be after replay of the dirty journals.
     pub overlay_journals: bool,
+    /// Hosts have mounted the volume only as members of its cluster, so a used journal without a membership record is damage. False for
+    /// the volumes of tests that mount without a cluster.
+    pub is_clustered: bool,
     /// Maximum number of findings to report per code; further ones are only counted.
     pub max_per_code: u64,
     /// Called when the check makes progress.
@@ -73,7 +76,7 @@ pub struct CheckOptions<'a> {
 
 impl Default for CheckOptions<'_> {
     fn default() -> Self {
-        Self { overlay_journals: true, max_per_code: 1000, progress: None }
+        Self { overlay_journals: true, is_clustered: false, max_per_code: 1000, progress: None }
     }
 }
 

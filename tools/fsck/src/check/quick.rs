@@ -30,7 +30,7 @@ pub fn quick(disk: &dyn Disk) -> Result<Quick> {
         (Code::J05 | Code::C07, _) | (_, Severity::Minor | Severity::Error) => drop(reason.get_or_insert(f.to_string())),
         _ => {}
     };
-    let options = CheckOptions { overlay_journals: false, ..CheckOptions::default() };
+    let options = CheckOptions { overlay_journals: false, is_clustered: true, ..CheckOptions::default() };
     let mut check = Check::new(disk, (id, sb), &options, &mut on_finding);
     debug_assert_eq!(PASSES[2].name, "journals");
     volume::check_superblocks(&mut check)?;

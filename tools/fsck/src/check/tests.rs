@@ -600,12 +600,14 @@ fn a_damaged_record_in_a_journal_is_found() {
 #[test]
 fn the_quick_check_detects_dirty_and_used_volumes() {
     let (kit, _) = world();
+    assert!(matches!(quick(&*kit.disk).unwrap(), Quick::Look(why) if why.starts_with("J06")), "a used journal without a record");
+    crate::repair::log::continue_log(&*kit.disk, VOLUME, &kit.sb(), 1, None).unwrap();
     assert_eq!(quick(&*kit.disk).unwrap(), Quick::Clean);
     let dirty = kit_of(64 << 20, 1);
     assert!(matches!(quick(&*dirty.disk).unwrap(), Quick::Look(_)));
-    let mut r = record(1);
+    let mut r = record(5);
     r.slots[0].state = cluster::SLOT_MEMBER;
-    let at = kit.sb().log_start + 1;
+    let at = kit.sb().log_start + 5;
     write(&kit.disk, at, &cluster::seal_record(&r, VOLUME, at));
     assert_eq!(quick(&*kit.disk).unwrap(), Quick::InUse(1));
 }

@@ -4,7 +4,7 @@
 
 use super::finding::describe_check_error;
 use super::{Check, Code, Place, Result, finding};
-use luna_format::cluster::SLOT_FREE;
+use luna_format::cluster::{Record, SLOT_FREE};
 use luna_format::{BlockNo, Slot, peek, superblock};
 use luna_journal::{JournalError, Plan, ReplayProof};
 use std::collections::BTreeMap;
@@ -77,15 +77,18 @@ fn report_bad_journal(c: &mut Check<'_>, slot: Slot, e: JournalError) -> Result<
 }
 
 fn check_journal(c: &mut Check<'_>, slot: Slot, plan: &Plan) -> Result<()> {
+    // With an empty log, the next host begins as if the slot had never been used.
+    let unused = c.options.is_clustered.then(|| Record::genesis().slots[0]);
+    let state = c.record.as_ref().map(|record| record.slots[usize::from(slot)]).or(unused);
     if plan.is_clean() {
-        let next = c.record.as_ref().map(|r| r.slots[usize::from(slot)].incarnation + 1);
+        let next = state.map(|state| state.incarnation + 1);
         if let Some(next) = next.filter(|n| plan.incarnation() > *n) {
             let text = format!("expected a journal for incarnation {next}, found one that admits {} and later ones", plan.incarnation());
             c.add_finding(Code::J06, Place::slot(slot), text);
         }
         return Ok(());
     }
-    if c.record.as_ref().is_some_and(|r| r.slots[usize::from(slot)].state == SLOT_FREE) {
+    if state.is_some_and(|state| state.state == SLOT_FREE) {
         let text = format!("expected a clean journal, found incarnation {} with {} records", plan.incarnation(), plan.records());
         c.add_finding(Code::J04, Place::slot(slot), text);
     }

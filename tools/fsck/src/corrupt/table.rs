@@ -95,6 +95,8 @@ injections! {
     Q04 Made(quotas::other_directory, &[]);
     S01 Made(blocks::copy_gone, &[]);
     S02 Made(blocks::copy_old, &[]);
+    S03 Cannot("it is found before the volume is opened; overwrite both ends of the LUN");
+    S04 Cannot("it is found before the volume is opened; use wipefs or sfdisk");
     U01 Made(files::shared, &[U03]);
     U02 Made(groups::used_marked_free, &[]);
     U03 Made(groups::data_leak, &[]);

@@ -110,7 +110,7 @@ fn rejected_luns_have_a_reason() {
         b.0[2000] ^= 1;
         torn.write_at(&b.0, block * BLOCK_U64, Durability::Plain).unwrap();
     }
-    assert!(text(&torn).contains("backup"), "{}", text(&torn));
+    assert!(text(&torn).contains("luna fsck -n"), "{}", text(&torn));
     assert_eq!(identify(&torn).unwrap(), Found::Luna(None));
     let small = MemoryDisk::new(512 << 20);
     small.write_at(&read_block(&disk, 0).0, 0, Durability::Plain).unwrap();

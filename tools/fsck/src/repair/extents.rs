@@ -243,6 +243,7 @@ impl Repair<'_> {
     /// Claims the blocks of one extent, and decides for each part of it: keep, copy, or hole.
     pub(super) fn claim_extent(&mut self, ino: Ino, e: Extent, suspect: bool, broken: &mut bool, parts: &mut Vec<NewExtent>) {
         let hole = "that part of the file (it reads as zeroes)";
+        self.report_overwritten_data(ino, &e);
         let Some(runs) = self.space.claim_blocks(e.physical, u64::from(e.len)) else {
             *broken = true;
             let text = format!("{} blocks are dropped: files have {MAX_CLAIM_FACTOR} times as many blocks as there are", e.len);

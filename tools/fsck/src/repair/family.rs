@@ -326,6 +326,7 @@ impl Repair<'_> {
             return Ok(());
         }
         for v in d.versions.iter().filter(|v| v.fields.flags & FLAG_REAPING == 0) {
+            v.leaves.iter().flat_map(|leaf| leaf.iter()).for_each(|extent| self.report_overwritten_data(v.ino, extent));
             let data: u64 = v.leaves.iter().flat_map(|l| l.iter()).map(|e| u64::from(e.len)).sum();
             let counted = data + v.nodes + u64::from(v.fields.xattr_block != 0);
             if counted != v.fields.blocks {

@@ -24,6 +24,7 @@ mod family_plan;
 mod family_write;
 mod inodes;
 mod journals;
+pub mod log;
 mod lost;
 pub mod mark;
 mod names;
@@ -42,7 +43,7 @@ mod tests;
 pub use options::{Level, RepairOptions};
 pub use report::{Did, RepairError};
 
-use crate::check::{self, CheckOptions, Code, Finding, FsckError, Summary};
+use crate::check::{self, CheckOptions, Code, Finding, FsckError, Place, Summary};
 use block_io::BlockIo;
 use luna_lun::Disk;
 use round::one_round;
@@ -93,7 +94,7 @@ fn reason_not_repairable(s: &Summary) -> Option<String> {
 
 /// Repairs the volume on `disk`. No host has it mounted, and none can mount it (see [`mark`]).
 pub fn run(disk: &dyn Disk, options: &RepairOptions<'_>, tell: &mut dyn FnMut(Event)) -> Result<Outcome, RepairError> {
-    let check_options = CheckOptions { progress: options.progress, ..CheckOptions::default() };
+    let check_options = CheckOptions { progress: options.progress, is_clustered: options.is_clustered, ..CheckOptions::default() };
     let before = check::run(disk, &check_options, &mut |f| tell(Event::Found(f)))?;
     let mut out = Outcome { after: before.clone(), before, ..Outcome::default() };
     out.refused = reason_not_repairable(&out.before);
@@ -119,6 +120,13 @@ pub fn run(disk: &dyn Disk, options: &RepairOptions<'_>, tell: &mut dyn FnMut(Ev
     };
     let mut io = BlockIo::new(disk, id, sb.total_blocks);
     mark::copies(disk, &mut did)?;
+    let newest = slots::newest_record(&io, id, &sb)?;
+    if (options.is_clustered || newest.is_some()) && log::has_lost_records(disk, id, &sb, newest.as_ref())? {
+        let repair = Did::new(Code::J06, Place::block(sb.log_start), "the membership log continues after the records that it has lost");
+        did(Did { lost: newest.is_none().then(|| log::LOST_WITH_LOG.into()), ..repair });
+        log::continue_log(disk, id, &sb, options.now_ns, None)?;
+        io.written += 1;
+    }
     slots::repair_slots(&mut io, id, &sb, &mut did)?;
     journals::repair_journals(&mut io, id, &sb, &mut did)?;
     out.written += io.written;

@@ -18,6 +18,8 @@ pub struct RepairOptions<'a> {
     pub level: Level,
     /// Current time in nanoseconds since 1970, for a new `lost+found`.
     pub now_ns: i64,
+    /// See [`crate::check::CheckOptions::is_clustered`].
+    pub is_clustered: bool,
     /// Called when the repair makes progress.
     pub progress: Option<&'a dyn Fn(Progress)>,
 }

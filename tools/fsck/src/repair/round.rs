@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use luna_format::inode::Extent;
 use luna_format::superblock::Superblock;
 use luna_format::{Block, BlockNo, Ino, Kind, VolumeId};
 use luna_lun::Disk;
@@ -11,7 +12,7 @@ use super::options::RepairOptions;
 use super::plan::{Body, Dir, FamilyPlan, NameRecord, Plan};
 use super::report::{Did, RepairError};
 use super::space::SpaceRebuild;
-use crate::check::{Place, Progress};
+use crate::check::{Code, Place, Progress};
 
 /// State of one round: what was read, and what will be written.
 pub(super) struct Repair<'a> {
@@ -48,6 +49,8 @@ pub(super) struct Repair<'a> {
     pub(super) lost_found: Option<Ino>,
     /// Entries that `lost+found` will get.
     pub(super) lost_names: Vec<NameRecord>,
+    /// Files that were reported because they have data in an overwritten group.
+    pub(super) maybe_overwritten: BTreeSet<Ino>,
 }
 
 impl Repair<'_> {
@@ -77,6 +80,15 @@ impl Repair<'_> {
         }
         let text: Vec<String> = parts.iter().rev().map(|p| p.escape_ascii().to_string()).collect();
         Place { ino: Some(ino), path: (at == self.sb.root_ino).then(|| format!("/{}", text.join("/"))), ..Place::default() }
+    }
+
+    /// Reports a file that has written data in a group whose header was overwritten. Data has no checksum, so the damage cannot be measured.
+    pub(super) fn report_overwritten_data(&mut self, ino: Ino, extent: &Extent) {
+        let Some(group) = self.space.overwritten_group(extent.physical).filter(|_| !extent.unwritten()) else { return };
+        if self.maybe_overwritten.insert(ino) {
+            let text = format!("the file is kept, but it has data in group {group}, whose start was overwritten");
+            self.did(Did::lost(Code::B02, self.place(ino), text, "possibly parts of its content; compare it with a backup"));
+        }
     }
 
     /// The block of an inode, including planned changes.
@@ -135,6 +147,7 @@ pub(super) fn one_round<'a>(
         written_first: BTreeSet::new(),
         lost_found: None,
         lost_names: Vec::new(),
+        maybe_overwritten: BTreeSet::new(),
     };
     r.run_round()?;
     Ok(r.io.written)

@@ -10,8 +10,9 @@ use super::block_io::{BlockIo, BlockState};
 use super::report::{Did, RepairError};
 use crate::check::{Code, MAX_CLAIM_FACTOR, Place, bits, is_not_extended_yet};
 use luna_format::ag::{self, AG_BITMAP_UNINIT, AgHeader, BITS_PER_BITMAP, SEGMENT_BLOCKS, SegmentType};
+use luna_format::group_copy::{self, COPY_AT};
 use luna_format::superblock::Superblock;
-use luna_format::{BLOCK_U64, Block, BlockNo, HEADER_BYTES, Kind};
+use luna_format::{BLOCK_U64, Block, BlockNo, HEADER_BYTES, Kind, MAGIC};
 
 type Bits = Option<Box<[u64]>>;
 
@@ -20,6 +21,10 @@ struct Group {
     blocks: u64,
     own: u64,
     has_map: bool,
+    /// The header is not even a damaged block of Luna.
+    is_overwritten: bool,
+    /// The header has room for a superblock copy, which a new header must keep.
+    has_copy: bool,
     /// The old header. `None` if it is invalid.
     header: Option<Box<Block>>,
     /// The old bitmap. `None` if it is invalid. If it was never written, only the group's own blocks are set.
@@ -251,6 +256,11 @@ impl SpaceRebuild {
         None
     }
 
+    /// The group that contains `block`, if another program has overwritten its header.
+    pub(super) fn overwritten_group(&self, block: BlockNo) -> Option<u64> {
+        self.sb.ag_of(block).filter(|n| self.groups.get(*n as usize).is_some_and(|g| g.is_overwritten))
+    }
+
     pub(super) fn group_count(&self) -> usize {
         self.groups.len()
     }
@@ -344,10 +354,24 @@ pub(super) enum Claim {
 fn read_group(io: &mut BlockIo<'_>, sb: &Superblock, n: u64) -> Result<Group, RepairError> {
     let (start, blocks) = sb.ag_region(n);
     let own = 1 + sb.bitmaps();
-    let mut g = Group { start, blocks, own, has_map: sb.has_map(), header: None, used: None, reached: None, meta: None, inodes: None };
+    let b = io.read_block(start)?;
+    let is_overwritten = b.header().magic != MAGIC;
+    let has_copy = group_copy::belongs_in(sb, n);
+    let mut g = Group {
+        start,
+        blocks,
+        own,
+        has_map: sb.has_map(),
+        is_overwritten,
+        has_copy,
+        header: None,
+        used: None,
+        reached: None,
+        meta: None,
+        inodes: None,
+    };
     bits::set(bits_mut(&mut g.meta, blocks), 0, own);
     bits::set(bits_mut(&mut g.reached, blocks), 0, own);
-    let b = io.read_block(start)?;
     let sound = matches!(io.classify(&b, Kind::AgHeader, start, n), BlockState::Valid);
     let h = b.view::<AgHeader>(HEADER_BYTES).copied().filter(|h| sound && h.flags & !AG_BITMAP_UNINIT == 0);
     if let Some(h) = h {
@@ -380,6 +404,9 @@ fn read_group(io: &mut BlockIo<'_>, sb: &Superblock, n: u64) -> Result<Group, Re
 fn header_of(g: &Group, n: u64, io: &BlockIo<'_>) -> Block {
     let old = g.header.as_ref().and_then(|b| b.view::<AgHeader>(HEADER_BYTES).copied());
     let mut b = Block::zeroed();
+    if let Some(old) = g.header.as_ref().filter(|_| g.has_copy) {
+        b.0[COPY_AT..].copy_from_slice(&old.0[COPY_AT..]);
+    }
     let mut free_meta = 0;
     let count = |from, to| g.reached.as_deref().map_or(0, |w| bits::count(w, from, to));
     for s in 0..g.segments() {

@@ -4,7 +4,7 @@
 use super::*;
 use crate::check::{Repair as How, Severity};
 use crate::corrupt::{self, Injection, Injector};
-use crate::testkit::{kit_of, kit_on_a_longer_lun, write_newer};
+use crate::testkit::{VOLUME, assert_every_slot_mounts, kit_of, kit_on_a_longer_lun, write_newer};
 use luna_format::dir::entries;
 use luna_format::inode::{BODY_AT, Extent, Layout, is_dir};
 use luna_format::quota::Amount;
@@ -101,6 +101,8 @@ fn volume() -> Arc<MemoryDisk> {
             }
         }
     }
+    // Hosts in a cluster leave a membership record, which the mount above has not done.
+    log::continue_log(&*kit.disk, VOLUME, &kit.sb(), 1, None).unwrap();
     assert_clean("the volume of the tests", &*kit.disk, &[]);
     kit.disk.clone()
 }
@@ -233,7 +235,7 @@ fn check_codes(disk: &dyn Disk) -> (Summary, BTreeSet<Code>) {
 
 fn repair(disk: &dyn Disk, level: Level) -> (Outcome, Vec<Did>) {
     let mut done = Vec::new();
-    let out = run(disk, &RepairOptions { level, now_ns: 1, progress: None }, &mut |e| {
+    let out = run(disk, &RepairOptions { level, now_ns: 1, is_clustered: true, progress: None }, &mut |e| {
         if let Event::Did(d) = e {
             done.push(d);
         }
@@ -299,6 +301,7 @@ fn each_damage_is_found_and_repaired_and_nothing_else_changes() {
                 wrong.push(format!("{what}: {:?}, left {left:#?} after {lines:#?}", out.refused));
                 continue;
             }
+            assert_every_slot_mounts(&what, &disk);
             if !done.iter().any(|d| allowed.contains(&d.code)) {
                 wrong.push(format!("{what}: no repair reported for it: {done:?}"));
             }
@@ -315,6 +318,22 @@ fn each_damage_is_found_and_repaired_and_nothing_else_changes() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+/// Regression: with an empty log, the repair said "clean", and the next host could not open its journal.
+#[test]
+fn every_slot_mounts_after_the_membership_log_is_lost() {
+    for is_unmounted in [true, false] {
+        let kit = kit_of(64 << 20, 2).remount();
+        if is_unmounted {
+            kit.vol.journal.close().unwrap();
+        }
+        let disk = kit.disk.snapshot();
+        disk.write_zeroes(0, 1 << 20).unwrap();
+        let (out, done) = repair(&disk, Level::All);
+        assert_eq!(out.refused, None, "{done:#?}");
+        assert_every_slot_mounts("a lost log", &disk);
+    }
 }
 
 /// Regression: such blocks counted as damaged, and the repair said that it had cleared them.
@@ -351,6 +370,7 @@ fn the_safe_level_makes_only_repairs_without_loss() {
         } else if safe {
             assert_clean(&what, &*disk, &done);
             assert_eq!(out.refused, None, "{what}");
+            assert_every_slot_mounts(&what, &disk);
             assert!(done.iter().all(|d| d.lost.is_none()), "{what}: {done:?}");
             assert_eq!(count_changes(&before, &snapshot_content(&disk)).1, 0, "{what}");
         } else {
@@ -380,6 +400,7 @@ fn a_repair_can_be_interrupted_after_any_write() {
             RecordingDisk::replay(&log[..*n], &*disk).unwrap();
             let (_, done) = repair(&*disk, Level::All);
             assert_clean(&format!("{code} cut off after {n}"), &*disk, &done);
+            assert_every_slot_mounts(&format!("{code} cut off after {n}"), &disk);
             let got = snapshot_content(&disk);
             let (paths, inodes) = count_changes(&want, &got);
             assert_eq!((paths, inodes), (0, 0), "{code} cut off after {n} of {}: {done:#?}", log.len());
@@ -537,7 +558,7 @@ fn a_repair_of_random_damage_ends_clean_or_refused() {
             damage_randomly(&disk, &old, seed);
         }
         let mut done = Vec::new();
-        let result = run(&*disk, &RepairOptions { level: Level::All, now_ns: 1, progress: None }, &mut |e| {
+        let result = run(&*disk, &RepairOptions { level: Level::All, now_ns: 1, is_clustered: true, progress: None }, &mut |e| {
             if let Event::Did(d) = e {
                 done.push(d);
             }
@@ -547,6 +568,7 @@ fn a_repair_of_random_damage_ends_clean_or_refused() {
             Ok(out) => {
                 assert_eq!(out.refused, None, "seed {seed}: {:#?}", done.iter().map(ToString::to_string).collect::<Vec<_>>());
                 assert_clean(&format!("seed {seed}"), &*disk, &done);
+                assert_every_slot_mounts(&format!("seed {seed}"), &disk);
             }
             Err(RepairError::Check(FsckError::Super(_))) => {}
             Err(e) => panic!("seed {seed}: {e}"),

@@ -53,6 +53,14 @@ pub(super) struct Scene {
     /// The LUN that was given, and whether its volume has format 0.
     pub(super) given: Option<(String, bool)>,
     pub(super) mount: Option<Mount>,
+    /// The LUNs of the given or mounted volume.
+    pub(super) signatures: Vec<Signature>,
+}
+
+/// What other programs find at the start of a volume's LUN.
+pub(super) struct Signature {
+    pub(super) lun: String,
+    pub(super) head: luna_label::head::Head,
 }
 
 /// A disk that other machines may write to.

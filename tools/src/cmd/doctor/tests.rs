@@ -74,7 +74,7 @@ pub(super) fn scene(files: &[(&str, &str)], status: Value) -> (Root, Scene) {
     (Root(root), scene)
 }
 
-pub(super) const ALL: [Group; 4] = [Group::Host, Group::Lun, Group::Given, Group::Mount];
+pub(super) const ALL: [Group; 5] = [Group::Host, Group::Lun, Group::Given, Group::Volume, Group::Mount];
 
 pub(super) fn found(scene: &Scene) -> Vec<(&'static str, State)> {
     scene.run(&ALL).into_iter().filter(|f| f.state != State::Ok).map(|f| (f.check, f.state)).collect()

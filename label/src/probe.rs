@@ -6,6 +6,10 @@
 /// Number of bytes from the start of the LUN that [`probe`] needs.
 pub const HEAD_BYTES: usize = (1 << 20) + 8192;
 
+pub(crate) const GPT: &str = "a GPT partition table";
+pub(crate) const LVM: &str = "an LVM2 physical volume";
+pub(crate) const MBR: &str = "an MBR partition table";
+
 /// Name, byte offset, magic value.
 const SIGNATURES: &[(&str, usize, &[u8])] = &[
     ("an ext2/3/4 file system", 0x438, &[0x53, 0xef]),
@@ -17,15 +21,15 @@ const SIGNATURES: &[(&str, usize, &[u8])] = &[
     ("a FAT file system", 0x36, b"FAT16   "),
     ("a FAT file system", 0x52, b"FAT32   "),
     ("a ReFS file system", 3, b"ReFS\0\0\0\0"),
-    ("an LVM2 physical volume", 0x18, b"LVM2 001"),
-    ("an LVM2 physical volume", 0x218, b"LVM2 001"),
-    ("an LVM2 physical volume", 0x418, b"LVM2 001"),
-    ("an LVM2 physical volume", 0x618, b"LVM2 001"),
+    (LVM, 0x18, b"LVM2 001"),
+    (LVM, 0x218, b"LVM2 001"),
+    (LVM, 0x418, b"LVM2 001"),
+    (LVM, 0x618, b"LVM2 001"),
     ("swap space", 4086, b"SWAPSPACE2"),
     ("swap space", 4086, b"SWAP-SPACE"),
     ("a suspended system's image", 4086, b"S1SUSPEND"),
-    ("a GPT partition table", 512, b"EFI PART"),
-    ("a GPT partition table", 4096, b"EFI PART"),
+    (GPT, 512, b"EFI PART"),
+    (GPT, 4096, b"EFI PART"),
     ("a qcow2 image", 0, b"QFI\xfb"),
     ("a VMDK image", 0, b"KDMV"),
     ("a VHD image", 0, b"conectix"),
@@ -61,7 +65,7 @@ pub fn probe(head: &[u8]) -> Option<&'static str> {
     }
     // check this last: boot sectors of file systems end with the same two bytes
     if at(510, &[0x55, 0xaa]) && (0..4).any(|n| head[446 + 16 * n + 4] != 0) {
-        return Some("an MBR partition table");
+        return Some(MBR);
     }
     None
 }
