@@ -5,6 +5,10 @@
 //! | module | job |
 //! |---|---|
 //! | [`content`] | says what is on a LUN |
+//! | [`probe`] | recognizes other formats by their signatures |
+//! | [`head`] | says whether another program has erased or claimed the start of a volume's LUN |
+//! | [`traces`] | finds and erases the group headers of a volume whose superblock is lost |
+//! | [`map_backup`] | reads and writes the backups of the map |
 //! | [`luns`] | finds all LUNs of a volume; reads and writes their labels and the map |
 //! | [`identity`], [`devices`] | tell the original of a LUN from a copy |
 //! | [`heartbeats`] | watches whether members write to a LUN |
@@ -22,8 +26,12 @@ pub mod copies;
 pub mod devices;
 pub mod format0;
 pub mod groups;
+pub mod head;
 pub mod heartbeats;
 pub mod identity;
 pub mod luns;
+pub mod map_backup;
+pub mod probe;
 mod signature;
 pub mod superblock;
+pub mod traces;

@@ -18,6 +18,7 @@ mod leave;
 pub mod members;
 mod notices;
 mod origin;
+mod overwritten;
 pub mod standalone;
 mod threads;
 pub mod writable;
@@ -85,6 +86,7 @@ fn mount_once(mut options: MountOptions) -> Result<MountedHost, NodeError> {
     drop(reminder);
     let provenance = origin::examine(&options, &volume, &first, volume_id, &sb)?;
     let found = claim::scan_members(&*first, volume_id, &sb, &options.name)?;
+    overwritten::reject(&options, &first, volume_id, &sb, &found)?;
     let nonce = fastrand::u64(1..);
     let at = ClusterContext { layout: cluster::ClusterLayout::of(volume_id, &sb), nonce };
     let held = ReleaseOnDrop(HeldLuns::take(&options, (&volume, sb.lun_id), (&*first, &found), at)?);
@@ -122,6 +124,7 @@ fn mount_once(mut options: MountOptions) -> Result<MountedHost, NodeError> {
             if found.is_new && sb.compat & COMPAT_NEWEST_LEVEL != 0 {
                 use_newest_level(&mount);
             }
+            start_protection(&mount);
             Ok(MountedHost { mount, fuse: Arc::new(fuse), left, control, luns: held })
         }
         Err(e) => {
@@ -131,6 +134,16 @@ fn mount_once(mut options: MountOptions) -> Result<MountedHost, NodeError> {
             stop_watchdog_when_idle(&mount);
             Err(e)
         }
+    }
+}
+
+/// Starts `luns::protect`, and waits briefly for its first pass, so that even a short mount protects the volume.
+fn start_protection(mount: &Arc<MountState>) {
+    let (first_pass, has_ended) = crossbeam_channel::bounded(0);
+    let state = Arc::clone(mount);
+    match spawn("luna-protect", move || crate::luns::protect::follow(&state, first_pass)) {
+        Ok(()) => has_ended.recv_timeout(crate::luns::protect::MAX_UPDATE_TIME).unwrap_or_default(),
+        Err(error) => tracing::warn!(%error, "the protective MBR and the backups of the superblock will not be updated"),
     }
 }
 

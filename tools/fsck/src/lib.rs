@@ -11,6 +11,7 @@ pub mod corrupt;
 pub mod format0;
 pub mod mkfs;
 pub mod repair;
+pub mod rescue;
 pub mod resignature;
 #[cfg(test)]
 mod testkit;

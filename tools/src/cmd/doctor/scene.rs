@@ -55,6 +55,14 @@ pub(super) struct Scene {
     /// Why the LUN that was given is a copy.
     pub(super) mismatch: Option<luna_label::identity::Mismatch>,
     pub(super) mount: Option<Mount>,
+    /// The LUNs of the given or mounted volume.
+    pub(super) signatures: Vec<Signature>,
+}
+
+/// What other programs find at the start of a volume's LUN.
+pub(super) struct Signature {
+    pub(super) lun: String,
+    pub(super) head: luna_label::head::Head,
 }
 
 /// A disk that other machines may write to.
