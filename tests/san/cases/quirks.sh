@@ -58,6 +58,12 @@ mount_on h1
 for device in h1 h1a h1b; do is "  after the mount, $device does" "^write back" cat "$(sysfs /dev/san/$device)/queue/write_cache"; done
 luna umount /mnt/h1
 
+echo "        a Linux target that cannot store its keys"
+mv /var/target/pr /var/target/away
+is "the mount names the cause, and offers other methods" "create the directory /var/target/pr.*fence_cmd.*\[1\]" mount_on h1
+is "  no key is left" "^ \[0\]" keys_of /dev/san/h2a
+mv /var/target/away /var/target/pr
+
 echo "        no APTPL"
 is "another method stays in use" "\[0\]" lying no-aptpl mount_on h1 -o fence_cmd=/bin/true
 is "  and leaves the LUN to hosts of earlier releases" "NO reservation" san reservation h2
