@@ -27,7 +27,8 @@ struct Stored {
     version: u64,
     level: u32,
     flags: u32,
-    zero: [u8; 40],
+    retention_seconds: u32,
+    zero: [u8; 36],
     /// Bytes 64 to 511 of the superblock.
     fields: [u8; FIELD_BYTES],
 }
@@ -42,6 +43,8 @@ pub struct GroupCopy {
     pub version: u64,
     /// The feature level, which is otherwise stored only in the membership log.
     pub level: u32,
+    /// The setting `undelete`. If it were lost with the log, the next mount would free all retained images.
+    pub retention_seconds: u32,
     /// Whether the volume is on one LUN with every block at its own address, so that it can be read without a map.
     pub is_linear: bool,
 }
@@ -50,7 +53,7 @@ impl GroupCopy {
     /// The copy for a volume that no host has mounted yet.
     pub fn initial(sb: &Superblock) -> Self {
         let level = if sb.compat & COMPAT_NEWEST_LEVEL == 0 { 1 } else { FEATURE_LEVEL };
-        Self { sb: *sb, version: 1, level, is_linear: !sb.has_map() }
+        Self { sb: *sb, version: 1, level, retention_seconds: 0, is_linear: !sb.has_map() }
     }
 
     /// The copy in this valid group header, if it has one. The caller must check the superblock before it uses its addresses.
@@ -58,7 +61,8 @@ impl GroupCopy {
         let stored = header.view::<Stored>(COPY_AT).filter(|stored| stored.magic == MAGIC)?;
         let mut sb = Superblock::empty();
         sb.as_mut_bytes()[..FIELD_BYTES].copy_from_slice(&stored.fields);
-        Some(Self { sb, version: stored.version, level: stored.level, is_linear: stored.flags & FLAG_LINEAR != 0 })
+        let Stored { version, level, retention_seconds, flags, .. } = *stored;
+        Some(Self { sb, version, level, retention_seconds, is_linear: flags & FLAG_LINEAR != 0 })
     }
 
     /// Stores the copy in the header of one of the [`groups`]. The caller seals the block.
@@ -67,7 +71,8 @@ impl GroupCopy {
         let mut fields = [0; FIELD_BYTES];
         fields.copy_from_slice(&sb.as_bytes()[..FIELD_BYTES]);
         let flags = if self.is_linear { FLAG_LINEAR } else { 0 };
-        let stored = Stored { magic: MAGIC, version: self.version, level: self.level, flags, zero: [0; 40], fields };
+        let Self { version, level, retention_seconds, .. } = *self;
+        let stored = Stored { magic: MAGIC, version, level, flags, retention_seconds, zero: [0; 36], fields };
         header.0[COPY_AT..].copy_from_slice(stored.as_bytes());
     }
 

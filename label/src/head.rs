@@ -12,7 +12,10 @@ const SECTOR_SIZES: [usize; 2] = [512, 4096];
 /// Length of the usual GPT partition array: 128 entries of 128 bytes.
 const GPT_ENTRIES_BYTES: usize = 128 * 128;
 /// The location of the volume group's description in the header of LVM's first metadata area. It is zero until the PV joins a group.
-const LVM_GROUP_LOCATION: std::ops::Range<usize> = 4096 + 40..4096 + 56;
+const LVM_GROUP_LOCATION: std::ops::Range<usize> = 4096 + 40..4096 + 64;
+/// The magic of that header. A PV can also belong to a group without having a metadata area.
+const LVM_AREA_MAGIC: &[u8] = b" LVM2 x[5A%r0N*>";
+const LVM_AREA_MAGIC_AT: usize = 4096 + 4;
 
 /// What the start of a LUN holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,7 +57,12 @@ impl Head {
 
     /// Whether the LUN looks as if the administrator had given up its volume.
     pub fn is_given_up(self) -> bool {
-        matches!(self, Self::Wiped | Self::Claimed { may_hold_data: true, .. })
+        matches!(self, Self::Wiped | Self::Claimed { .. })
+    }
+
+    /// Whether another program may have stored data on the LUN.
+    pub fn may_hold_foreign_data(self) -> bool {
+        matches!(self, Self::Claimed { may_hold_data: true, .. })
     }
 
     /// What another program has done, as a sentence about the LUN. `None` if there is no sign of one.
@@ -85,7 +93,7 @@ fn may_hold_data(what: &str, start: &[u8]) -> bool {
     };
     match what {
         GPT => !SECTOR_SIZES.into_iter().any(is_empty_gpt),
-        LVM => !is_zero(LVM_GROUP_LOCATION),
+        LVM => !(start.get(LVM_AREA_MAGIC_AT..).is_some_and(|area| area.starts_with(LVM_AREA_MAGIC)) && is_zero(LVM_GROUP_LOCATION)),
         _ => true,
     }
 }

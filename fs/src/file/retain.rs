@@ -32,6 +32,7 @@ impl FileIo {
                     return Ok(());
                 }
                 Err(FsError::WouldBlock) => self.volume.sleep(PAUSE),
+                Err(FsError::SpaceComing) => return Err(FsError::SpaceComing),
                 // Truncating must work on a full volume, where the content would be given up anyway.
                 Err(error) if error.errno() == libc::ENOSPC => return Ok(()),
                 Err(error) => return Err(error),

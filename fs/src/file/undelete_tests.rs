@@ -408,7 +408,8 @@ fn a_repair_keeps_retained_images_and_rescues_an_unlisted_one() {
     assert_eq!(codes, ["P01", "U07"]);
     fs.shutdown().expect("shutdown");
     fs.volume.journal.close().expect("close");
-    let outcome = repair::run(&*disk, &RepairOptions { level: Level::All, now_ns: 1, progress: None }, &mut |_| ()).expect("repair");
+    let outcome = repair::run(&*disk, &RepairOptions { is_clustered: false, level: Level::All, now_ns: 1, progress: None }, &mut |_| ())
+        .expect("repair");
     assert!(outcome.refused.is_none() && outcome.after.is_clean(), "{outcome:?}");
     let (_, fs) = replayed(disk);
     assert_eq!(paths(&fs), ["kept"]);

@@ -37,6 +37,7 @@ struct Inputs {
     map_version: u64,
     superblock_version: u32,
     level: u32,
+    retention_seconds: u32,
     label: String,
 }
 
@@ -59,7 +60,9 @@ pub(crate) fn follow(mount: &MountState, first_pass: Sender<()>) {
     while !mount.options.read_only && !mount.is_leaving() && !mount.host.gate().is_closed_forever() {
         let settings = mount.host.inspect(|cluster, _, _| *cluster.settings());
         let map_version = data.map().map_or(0, |map| map.version);
-        let inputs = Inputs { map_version, superblock_version: settings.shape, level: settings.level, label: mount.label.text(&mount.sb) };
+        let retention_seconds = mount.host.inspect(|cluster, _, _| cluster.retention_seconds());
+        let label = mount.label.text(&mount.sb);
+        let inputs = Inputs { map_version, superblock_version: settings.shape, level: settings.level, retention_seconds, label };
         if done.as_ref() != Some(&inputs) && Instant::now() >= next_try {
             match try_update(mount, volume, data) {
                 Ok(true) => done = Some(inputs),
@@ -106,7 +109,9 @@ fn try_update(mount: &MountState, volume: &Volume, data: &Span) -> Result<bool> 
 fn current_copy(mount: &MountState, data: &Span) -> Result<GroupCopy> {
     let (_, version, sb) = newest_superblock(data)?;
     let level = mount.host.inspect(|cluster, _, _| cluster.settings().level).max(1);
-    Ok(GroupCopy { sb: mbr::added_to(&sb), version, level, is_linear: data.map().is_none_or(|map| map_backup::is_linear(&map)) })
+    let retention_seconds = mount.host.inspect(|cluster, _, _| cluster.retention_seconds());
+    let is_linear = data.map().is_none_or(|map| map_backup::is_linear(&map));
+    Ok(GroupCopy { sb: mbr::added_to(&sb), version, level, retention_seconds, is_linear })
 }
 
 fn missing(mount: &MountState, data: &Span, copy: &GroupCopy) -> Result<Vec<Task>> {

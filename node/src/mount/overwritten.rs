@@ -21,8 +21,8 @@ pub(super) fn reject(
     for lun in (0..MAX_LUNS).filter_map(|number| luns.lun(number)) {
         // An unreadable first block is only a damaged superblock copy.
         let Ok(head) = Head::read(&*lun.disk) else { continue };
-        // A volume that still has members was wiped by mistake, and the mount restores its signature.
-        let is_mistake = head == Head::Wiped && !scan.owners.is_empty();
+        // A volume that still has members was wiped or labeled by mistake.
+        let is_mistake = !head.may_hold_foreign_data() && !scan.owners.is_empty();
         if let Some(change) = head.change().filter(|_| head.is_given_up() && !is_mistake) {
             return Err(NodeError::Overwritten { lun: lun.disk.describe(), change });
         }

@@ -152,6 +152,28 @@ fn a_mounted_volume_is_not_rebuilt() -> Result {
 }
 
 #[test]
+fn retained_images_outlast_the_loss_of_the_membership_log() -> Result {
+    let cluster = volume_by(&luna_bin(), "retained", GIB, 1)?;
+    let dir = cluster.hosts[0].dir.display().to_string();
+    let image = cluster.path(0, "disk");
+    cluster.mount(0)?;
+    cluster.luna(&["tune", &dir, "undelete=7d"])?.ok("luna tune")?;
+    write_image(&image, 1)?;
+    File::options().write(true).open(&image)?.set_len(16 * MIB)?;
+    fs::remove_file(&image)?;
+    // The copies in the group headers follow a setting in the background, and a new label at once.
+    cluster.luna(&["tune", &dir, "label=other"])?.ok("luna tune")?;
+    cluster.umount(0)?;
+    overwrite_both_ends(&cluster.lun_file(), 20 * MIB)?;
+    expect(cluster.luna(&["fsck", "-y", &cluster.lun()])?, 1, "clean after")?;
+    cluster.mount(0)?;
+    expect(cluster.luna(&["tune", &dir])?, 0, "undelete=7d")?;
+    cluster.luna(&["undelete", &image.display().to_string()])?.ok("luna undelete")?;
+    expect_image(&image, 1)?;
+    cluster.finish()
+}
+
+#[test]
 fn a_wiped_or_reused_lun_is_not_taken_back_unasked() -> Result {
     let cluster = volume_by(&luna_bin(), "wiped", GIB, 1)?;
     let lun = cluster.lun();
@@ -166,9 +188,14 @@ fn a_wiped_or_reused_lun_is_not_taken_back_unasked() -> Result {
     tool("wipefs", &["--all", "--force", &file])?;
     expect(cluster.luna(&["udev", &file])?, 1, "no Luna volume")?;
     expect(cluster.try_mount(0)?, 1, "erased with wipefs")?;
+    expect(cluster.luna(&["resignature", &lun])?, 1, "erased with wipefs")?;
     expect(cluster.luna(&["fsck", "-p", &lun])?, 4, "nothing was changed")?;
     expect(cluster.luna(&["fsck", "-y", &lun])?, 1, "S04 repaired")?;
     ensure!(has_mbr(&cluster.lun_file())?, "the repair has not restored the protective MBR");
+
+    tool("sh", &["-c", "echo 'label: gpt' | sfdisk -q \"$0\"", &file])?;
+    expect(cluster.try_mount(0)?, 1, "overwritten with a GPT partition table")?;
+    expect(cluster.luna(&["fsck", "-y", &lun])?, 1, "S04 repaired")?;
 
     tool("mkfs.ext4", &["-q", "-F", "-E", "nodiscard", &file, "32M"])?;
     let before = modified(&cluster.lun_file())?;

@@ -142,6 +142,12 @@ fn a_copy_with_another_wwid_is_refused_and_resignatured() -> Result {
 
 #[test]
 #[ignore = "make test-release runs it"]
+fn an_overwritten_lun_is_recovered_on_a_multipath_device() -> Result {
+    case(2, "overwritten", &[("SAN_size", "2G")])
+}
+
+#[test]
+#[ignore = "make test-release runs it"]
 fn a_volume_grows_with_its_lun_when_all_hosts_see_it() -> Result {
     case(2, "grow", &[("SAN_size", "8G")])
 }

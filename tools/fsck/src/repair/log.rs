@@ -10,6 +10,7 @@ use super::block_io::BlockIo;
 use super::report::RepairError;
 use super::slots::newest_record;
 use luna_format::cluster::{self, DECIDE_NOTHING, Decision, MAP_LEVEL, MapState, Record};
+use luna_format::group_copy::GroupCopy;
 use luna_format::superblock::Superblock;
 use luna_format::{BLOCK_U64, Slot, VolumeId};
 use luna_journal::{HeaderInfo, JournalError};
@@ -20,7 +21,7 @@ use luna_lun::{Disk, Durability};
 const MAX_PLAUSIBLE: u64 = 1 << 40;
 
 /// What is lost with the whole log.
-pub(crate) const LOST_WITH_LOG: &str = "the event history, and the settings of 'luna tune'";
+pub(crate) const LOST_WITH_LOG: &str = "the event history, and the settings of 'luna tune' except level and undelete";
 
 /// The header of each slot's journal; `None` if it is damaged.
 fn journal_headers(disk: &dyn Disk, volume: VolumeId, sb: &Superblock) -> Result<Vec<Option<HeaderInfo>>, RepairError> {
@@ -56,8 +57,10 @@ pub(crate) fn continue_log(
     let io = BlockIo::new(disk, volume, sb.total_blocks);
     let old = newest_record(&io, volume, sb)?;
     let now_seconds = u64::try_from(now_ns / 1_000_000_000).unwrap_or(0);
-    let Record { settings, retention_seconds, .. } = old.unwrap_or_else(Record::genesis);
-    let mut record = Record { settings, retention_seconds, ..Record::genesis() };
+    let copy = Grid::of(volume, sb).newest_copy(disk)?;
+    // What is left of the log may be old. Too long a period costs nothing, whereas too short a one frees retained images.
+    let retention_seconds = old.map(|old| old.retention_seconds).max(copy.map(|copy| copy.retention_seconds.into())).unwrap_or(0);
+    let mut record = Record { settings: old.unwrap_or_else(Record::genesis).settings, retention_seconds, ..Record::genesis() };
     let mut last_epoch = old.map_or(0, |old| old.index);
     for (slot, header) in (0..).zip(journal_headers(disk, volume, sb)?) {
         let address = sb.beat_start + u64::from(slot);
@@ -79,7 +82,7 @@ pub(crate) fn continue_log(
         // A failed host may have written to one location of a moving chunk and not to the other.
         record.map.last_evict = record.index;
     }
-    record.settings.level = feature_level(disk, volume, sb, old.as_ref())?;
+    record.settings.level = feature_level(sb, copy.as_ref(), old.as_ref());
     let text = cluster::text("repair: the membership log had lost records");
     record.decision = Decision { text, ..Decision::new(DECIDE_NOTHING, 0, 0, 0) }.at(now_seconds * 1000);
     let address = sb.log_start + record.index % sb.log_blocks;
@@ -88,8 +91,7 @@ pub(crate) fn continue_log(
 }
 
 /// The feature level for the new record. Releases that write no copies into group headers know no level above [`MAP_LEVEL`].
-fn feature_level(disk: &dyn Disk, volume: VolumeId, sb: &Superblock, old: Option<&Record>) -> Result<u32, RepairError> {
-    let copied = Grid::of(volume, sb).newest_copy(disk)?.map(|copy| copy.level);
-    let level = copied.max(old.map(|old| old.settings.level)).unwrap_or(MAP_LEVEL);
-    Ok(if sb.has_map() { level.max(MAP_LEVEL) } else { level })
+fn feature_level(sb: &Superblock, copy: Option<&GroupCopy>, old: Option<&Record>) -> u32 {
+    let level = copy.map(|copy| copy.level).max(old.map(|old| old.settings.level)).unwrap_or(MAP_LEVEL);
+    if sb.has_map() { level.max(MAP_LEVEL) } else { level }
 }

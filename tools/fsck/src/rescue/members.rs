@@ -9,7 +9,7 @@ use luna_format::map::{Label, LunEntry, Map};
 use luna_format::superblock::{self, Superblock};
 use luna_format::{BLOCK_U64, Slot, VolumeId, geometry};
 use luna_label::superblock::newest_superblock;
-use luna_label::{luns, map_backup, traces};
+use luna_label::{devices, luns, map_backup, traces};
 use luna_lun::{Disk, Lun, LunError, LunSpec, OpenOptions};
 use std::sync::Arc;
 use std::time::Duration;
@@ -101,13 +101,16 @@ impl Survey {
     }
 
     /// Adds the LUNs with these labels or, if there is none, whatever is now at the address where a LUN was last seen.
+    /// The rescue of a copy must not write to the original, nor the other way round.
     fn add_luns(&mut self, entries: &[LunEntry]) -> Result<(), RescueError> {
+        let is_copy = |spec: &LunSpec| devices::origin(spec).is_copy();
+        let wants_copy = self.candidates.iter().any(|candidate| candidate.is_named && is_copy(&candidate.spec));
         for entry in entries.iter().filter(|entry| entry.is_used()) {
             if self.candidates.iter().any(|candidate| candidate.is(entry)) {
                 continue;
             }
             let spec = luns::locate(entry, &[])?.or_else(|| entry.name().parse().ok());
-            let spec = spec.filter(|spec| self.candidates.iter().all(|candidate| candidate.spec != *spec));
+            let spec = spec.filter(|spec| is_copy(spec) == wants_copy && self.candidates.iter().all(|candidate| candidate.spec != *spec));
             self.candidates.extend(spec.and_then(|spec| Candidate::open(&spec, false).ok()));
         }
         Ok(())

@@ -31,7 +31,8 @@ pub fn plan(lun: &LunSpec, others: &[LunSpec], options: &RescueOptions) -> Resul
         Ok(found) if found.map.is_some() => {
             for spec in found.specs.iter().flatten() {
                 if Head::read(&*luns::open(spec)?).is_ok_and(|head| head.change().is_some()) {
-                    return several_luns::plan(&named, options);
+                    let all: Vec<LunSpec> = found.specs.iter().flatten().cloned().collect();
+                    return several_luns::plan(&all, options);
                 }
             }
             Ok(None)
@@ -53,6 +54,8 @@ pub fn plan(lun: &LunSpec, others: &[LunSpec], options: &RescueOptions) -> Resul
         Err(LunsError::Missing { .. } | LunsError::Label(_) | LunsError::Damaged(_) | LunsError::Superblock(_)) => {
             several_luns::plan(&named, options)
         }
+        // The search has taken a copy in place of a named LUN that has lost its label.
+        Err(LunsError::Mixed { .. }) if !others.is_empty() => several_luns::plan(&named, options),
         Err(_) => Ok(None),
     }
 }

@@ -21,12 +21,14 @@ pub use error::ResignatureError;
 pub use members::drop_members;
 
 use blocks::{read_block, write_durably};
-use luna_format::cluster::{self, DECIDE_NOTHING, Decision, EVENT_RESIGNATURED, MapState, Record};
+use luna_format::cluster::{self, DECIDE_NOTHING, Decision, EVENT_RESIGNATURED, MAX_RETENTION_SECONDS, MapState, Record};
+use luna_format::group_copy::{self, GroupCopy};
 use luna_format::identity::VolumeLun;
 use luna_format::map::{LABEL_BLOCK, LABEL_COPY_BLOCK, LUN_NONE, MAX_LUNS, Map, name_field};
 use luna_format::superblock::{self, INCOMPAT_REPAIR, Superblock};
 use luna_format::{Block, VolumeId};
 use luna_label::luns::{self, LunsError};
+use luna_label::map_backup;
 use luna_label::superblock::newest_superblock;
 use luna_lun::span::Span;
 use luna_lun::{Disk, Lun, LunError};
@@ -158,6 +160,7 @@ impl Unfinished {
         for (device, number) in devices.iter().zip(&self.numbers) {
             self.write_identity(device, *number, map.as_ref(), &sb)?;
         }
+        self.write_group_copies(&*span, map.as_ref(), &sb)?;
 
         let seal = |address| sb.seal(self.new_volume, address, self.version + 1);
         for address in sb.copies().into_iter().filter(|address| *address != 0) {
@@ -199,13 +202,36 @@ impl Unfinished {
         write_durably(span, address, &cluster::seal_record(&record, self.new_volume, address))
     }
 
-    /// Writes the label and the device record of one LUN.
+    /// The superblock copies in the group headers have the label and the secret of the original. A write may tear, but the headers were valid
+    /// at the beginning, and each sector is right in either version. So the next attempt seals them again.
+    fn write_group_copies(&self, span: &dyn Disk, map: Option<&Map>, sb: &Superblock) -> Result<(), LunError> {
+        let copy = GroupCopy {
+            sb: *sb,
+            version: self.version + 1,
+            level: self.record.settings.level.max(1),
+            retention_seconds: u32::try_from(self.record.retention_seconds).unwrap_or(MAX_RETENTION_SECONDS),
+            is_linear: map.is_none_or(map_backup::is_linear),
+        };
+        for group in group_copy::groups(sb) {
+            let (address, _) = sb.ag_region(group);
+            let mut header = read_block(span, address)?;
+            copy.write(&mut header);
+            luna_format::block::reseal(&mut header);
+            write_durably(span, address, &header)?;
+        }
+        Ok(())
+    }
+
+    /// Writes the label and the device record of one LUN, and its backup of the map.
     fn write_identity(&self, device: &Device, number: usize, map: Option<&Map>, sb: &Superblock) -> Result<(), LunError> {
         let disk = &*device.disk;
         match map {
             Some(map) => luns::write_label(disk, self.new_volume, map, Some(number))?,
             // An interrupted 'luna volume add' may have left a label.
             None => [LABEL_COPY_BLOCK, LABEL_BLOCK].into_iter().try_for_each(|address| write_durably(disk, address, &Block::zeroed()))?,
+        }
+        if let Some(map) = map.filter(|map| !map.is_moving() && usize::from(map.front.first.lun) != number) {
+            map_backup::write(disk, self.new_volume, sb, map)?;
         }
         let lun = VolumeLun { volume: self.new_volume, lun_id: map.map_or(sb.lun_id, |map| map.luns[number].id) };
         luna_label::identity::record(disk, lun, &device.identifiers)

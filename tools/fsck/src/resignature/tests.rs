@@ -91,6 +91,10 @@ fn assert_is_new_volume(devices: &[Device], old: &Superblock, inodes: u64) {
         assert_eq!(luna_label::identity::recorded(&*device.disk, lun), device.identifiers);
     }
     assert_eq!(inodes_if_clean(devices), inodes);
+    let volume = open(devices).expect("the new volume");
+    let (_, sb) = read_superblock(&*volume).expect("a superblock");
+    let copy = luna_label::traces::Grid::of(NEW_VOLUME, &sb).newest_copy(&*volume).expect("a read").expect("a copy in a group header");
+    assert!(copy.sb.label_text() == "new" && copy.sb.link_secret == sb.link_secret, "a group header has the secret of the original");
 }
 
 /// Runs until the power fails during change number `cut`, counted over all LUNs. Each write since the last flush of its LUN is then lost,
