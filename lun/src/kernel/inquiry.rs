@@ -20,7 +20,8 @@ const IDENTIFY: u32 = 0x06;
 const RESCAP_OFFSET: usize = 31;
 /// The NVMe status codes "invalid command opcode" and "invalid field in command".
 const NVME_NOT_IMPLEMENTED: [u32; 2] = [1, 2];
-const NVME_DO_NOT_RETRY: u32 = 0x4000;
+/// The reply to a Reservation Report in the format that the controller does not use.
+const NVME_HOST_ID_INCONSISTENT: u32 = 0x18;
 /// The largest entry of an NVMe Reservation Report. The header has the same size.
 const NVME_EXTENDED_ENTRY_BYTES: usize = 64;
 const SERVICE_ACTION_IN_16: u8 = 0x9e;
@@ -135,7 +136,7 @@ fn nvme_report(disk: &File) -> io::Result<Option<NvmeReport>> {
         if status == 0 {
             return Ok(Some(NvmeReport { data, is_extended }));
         }
-        if status & NVME_DO_NOT_RETRY == 0 && !NVME_NOT_IMPLEMENTED.contains(&(status & 0x7ff)) {
+        if status & 0x7ff != NVME_HOST_ID_INCONSISTENT && !NVME_NOT_IMPLEMENTED.contains(&(status & 0x7ff)) {
             temporary_status = Some(status);
         }
     }

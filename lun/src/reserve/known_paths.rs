@@ -61,12 +61,14 @@ pub(super) struct KnownPaths {
     paths: BTreeMap<PathBuf, PathState>,
     /// This path has the key at a gateway of its own, so no list of keys proves anything from now on.
     separate_with_key: Option<PathBuf>,
+    /// This path led to a gateway of its own when it was removed.
+    removed_separate: Option<PathBuf>,
 }
 
 impl KnownPaths {
     /// Forgets the paths that were removed or replaced, and notes which ones have not replied.
     pub(super) fn note_survey(&mut self, all: &[PathBuf], survey: &Survey) {
-        self.paths.retain(|path, _| all.contains(path));
+        self.forget_removed(all);
         for (path, state) in &mut self.paths {
             if !survey.reports.iter().any(|report| report.path == *path) {
                 // It may come back with a new session, which the target does not know.
@@ -77,6 +79,17 @@ impl KnownPaths {
             let state = self.state(&report.path);
             if state.node != report.node {
                 *state = PathState { node: report.node, ..PathState::default() };
+            }
+        }
+    }
+
+    /// A separate gateway is remembered, because the other hosts may still have a path to it.
+    fn forget_removed(&mut self, all: &[PathBuf]) {
+        for (path, state) in std::mem::take(&mut self.paths) {
+            if all.contains(&path) {
+                self.paths.insert(path, state);
+            } else if state.sharing == Sharing::Separate {
+                self.removed_separate.get_or_insert(path);
             }
         }
     }
@@ -167,7 +180,7 @@ impl KnownPaths {
     /// One of `all` paths that may lack the key, or on which the key protects nothing.
     pub(super) fn first_without_key(&mut self, all: Vec<PathBuf>) -> Option<PathBuf> {
         // The kernel may give the name of a removed path to a new one.
-        self.paths.retain(|path, _| all.contains(path));
+        self.forget_removed(&all);
         let has_key = |path: &PathBuf| self.paths.get(path).is_some_and(|state| state.has_key && state.sharing != Sharing::Separate);
         all.into_iter().find(|path| !has_key(path)).or_else(|| self.separate_with_key.clone())
     }
@@ -175,7 +188,7 @@ impl KnownPaths {
     /// Why removing a key over one path does not fence a host. A path that has never replied counts as absent.
     pub(super) fn why_not_enforced(&self, device: &Path) -> Option<String> {
         let find = |sharing| self.paths.iter().find(|(_, state)| state.sharing == sharing).map(|(path, _)| path);
-        if let Some(path) = self.separate_with_key.as_ref().or_else(|| find(Sharing::Separate)) {
+        if let Some(path) = self.separate_with_key.as_ref().or(self.removed_separate.as_ref()).or_else(|| find(Sharing::Separate)) {
             return Some(separate_keys(device, path));
         }
         let path = find(Sharing::Doubtful)?.display();
@@ -187,4 +200,18 @@ impl KnownPaths {
 pub(super) fn separate_keys(device: &Path, path: &Path) -> String {
     let what = format!("the paths of {} do not share their reservation keys", device.display());
     format!("{what} ({} does not list a key that another path has), so a fenced host could write through another gateway", path.display())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removing_the_path_to_a_separate_gateway_does_not_restore_the_fence() {
+        let mut known = KnownPaths::default();
+        known.set_sharing(Path::new("sda"), Sharing::Shared);
+        known.set_sharing(Path::new("sdb"), Sharing::Separate);
+        known.note_survey(&["sda".into()], &Survey::default());
+        assert!(known.why_not_enforced(Path::new("mpatha")).is_some_and(|why| why.contains("sdb")));
+    }
 }

@@ -126,6 +126,8 @@ pub struct Reservation {
     past: Vec<u64>,
     /// Why a fence does not abort the writes of the host. `None`: it does.
     no_abort: Option<NoAbort>,
+    /// The LUN has refused APTPL.
+    loses_keys: bool,
     /// The LUN has confirmed that it can remove a key.
     is_tested: AtomicBool,
     /// Unfinished fences, by key.
@@ -156,6 +158,7 @@ impl Reservation {
             key,
             past,
             no_abort: None,
+            loses_keys: false,
             is_tested: AtomicBool::new(false),
             fences: Mutex::default(),
             may_end: AtomicBool::new(false),
@@ -254,6 +257,11 @@ impl Reservation {
     /// Why a fence is a PREEMPT without ABORT on this LUN. `None`: it is a PREEMPT AND ABORT.
     pub fn no_abort(&self) -> Option<NoAbort> {
         self.no_abort
+    }
+
+    /// Whether a restart of the array undoes a fence, because the LUN cannot store its keys.
+    pub fn loses_keys(&self) -> bool {
+        self.loses_keys
     }
 
     fn aborts(&self) -> bool {

@@ -85,6 +85,7 @@ impl Reservation {
             }
             return Err(error);
         }
+        taker.reservation.loses_keys = taker.refuses_aptpl;
         if taker.refuses_aptpl {
             let effect = "so a fenced host can write after a restart of the array, until the LUN is reserved again";
             tracing::warn!(lun = %device.display(), "the LUN cannot keep its reservation keys through a power loss (APTPL), {effect}");
@@ -216,10 +217,11 @@ impl Taker<'_> {
         Ok(())
     }
 
-    /// Registers over one path. Later attempts use the same one: a key at two gateways would look like a shared one.
+    /// Registers over one path. Later attempts use the same one, or one that lists the key: a key at two gateways would look like a shared one.
     fn register_first_path(&mut self, survey: &Survey) -> Result<PathBuf, Failure> {
         let key = self.reservation.key;
-        let candidates = self.registered.first().map_or_else(|| survey.paths(), |first| vec![first.clone()]);
+        let sharing = survey.reports.iter().filter(|report| report.lists(key)).map(|report| report.path.clone());
+        let candidates = self.registered.first().map_or_else(|| survey.paths(), |first| sharing.chain([first.clone()]).collect());
         let mut failure = self.busy(survey, "no path to it answers");
         for path in candidates {
             let mut outcome = self.run(&path, PrCommand::RegisterPersistently(key));
@@ -233,7 +235,7 @@ impl Taker<'_> {
             }
             let is_done = outcome == PrOutcome::Done;
             let is_registered = is_done || self.reservation.paths.survey(SURVEY_TIME).lists(key);
-            if is_registered && self.registered.is_empty() {
+            if is_registered && !self.registered.contains(&path) {
                 self.registered.push(path.clone());
             }
             if is_done {

@@ -3,6 +3,7 @@
 //! Invariant: as long as nothing changes, the LUN gets only PERSISTENT RESERVE IN. On some targets, each PERSISTENT RESERVE OUT holds up all I/O
 //! until the keys are on stable storage, even if it changes nothing.
 
+use super::fence::remove_key;
 use super::known_paths::{Sharing, Step, separate_keys};
 use super::order::{PrCommand, PrOutcome};
 use super::paths::{Report, SURVEY_TIME, Survey};
@@ -237,6 +238,10 @@ impl Reservation {
         }
         if survey.count(|key| key != self.key) == 0 {
             return self.unregister();
+        }
+        // This also reaches the paths that are down.
+        if let Some(path) = survey.paths().iter().find(|path| self.has_key(path)) {
+            remove_key(&*self.paths, path, (self.key, self.key), self.aborts());
         }
         for path in survey.paths() {
             self.paths.run(&path, PrCommand::Unregister(self.key));

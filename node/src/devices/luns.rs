@@ -342,6 +342,10 @@ impl FenceTarget for HeldLuns {
         self.in_use().iter().any(|lun| lun.target.excludes_lease())
     }
 
+    fn forgets_fences(&self) -> bool {
+        self.in_use().iter().any(|lun| lun.target.forgets_fences())
+    }
+
     fn more_time(&self) -> Duration {
         self.in_use().iter().map(|lun| lun.target.more_time()).max().unwrap_or_default()
     }

@@ -257,7 +257,10 @@ impl Fencer {
         let (key, is_member) = self.host.inspect(|c, _, _| (c.nonce_of(slot, incarnation), c.me().is_some()));
         let others = if is_member || !is_proof { None } else { self.target.fence_others() };
         let mut lost = None;
+        let mut is_fenced_until_restart = false;
         match others.unwrap_or_else(|| self.target.fence(slot, incarnation, key)) {
+            // the program makes the fence last beyond a restart of the array
+            FenceOutcome::Fenced if is_proof && self.program.is_some() && self.target.forgets_fences() => is_fenced_until_restart = true,
             FenceOutcome::Fenced if is_proof => return Ok(if lasts { self.target.method() } else { FenceMethod::Reservation }),
             // the host itself reported that none of its requests is in flight, and removed its registration
             FenceOutcome::MayStillRun(_) if self.host.inspect(|c, _, _| c.has_withdrawn(slot, incarnation)) => {
@@ -283,6 +286,7 @@ impl Fencer {
             _ => false,
         });
         let by_time = match lost {
+            _ if is_fenced_until_restart => Ok(FenceMethod::Reservation),
             _ if is_accepted => Ok(FenceMethod::Lease),
             Some(why) => Err(FenceFailure::NoMethod(why)),
             None if !self.is_shared_disk => Ok(FenceMethod::Lease),
@@ -447,6 +451,28 @@ mod tests {
         assert_eq!(fence(cannot.clone(), None, false), Ok(FenceMethod::Lease));
         assert!(fence(cannot.clone(), None, true).is_err(), "a disk of a SAN");
         assert_eq!(fence(cannot, Some("/bin/true"), true), Ok(FenceMethod::Command));
+    }
+
+    #[test]
+    fn the_program_also_runs_if_the_lun_cannot_store_its_keys() {
+        struct Forgetful;
+        impl FenceTarget for Forgetful {
+            fn enter(&self, _: Slot, _: Incarnation) -> Result<(LunSpec, Option<String>), String> {
+                Err("not used by this test".into())
+            }
+
+            fn fence(&self, _: Slot, _: Incarnation, _: u64) -> FenceOutcome {
+                FenceOutcome::Fenced
+            }
+
+            fn forgets_fences(&self) -> bool {
+                true
+            }
+        }
+        for (program, method) in [(None, FenceMethod::Target), (Some("/bin/true"), FenceMethod::Command)] {
+            let fencer = Fencer { target: Arc::new(Forgetful), ..fencer(FenceOutcome::Fenced, program, true) };
+            assert_eq!(fencer.attempt(1, 1, true), Ok(method));
+        }
     }
 
     /// Such a host registers again. An answer of the LUN that comes later would count as the fence after its eviction.

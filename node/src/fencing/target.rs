@@ -52,6 +52,11 @@ pub trait FenceTarget: Send + Sync {
         false
     }
 
+    /// Whether a restart of the target undoes a fence.
+    fn forgets_fences(&self) -> bool {
+        false
+    }
+
     /// How much longer than usual this target needs for a fence.
     fn more_time(&self) -> Duration {
         Duration::ZERO
@@ -116,6 +121,10 @@ impl FenceTarget for Reserved {
 
     fn method(&self) -> FenceMethod {
         FenceMethod::Reservation
+    }
+
+    fn forgets_fences(&self) -> bool {
+        self.reservation.loses_keys()
     }
 
     fn more_time(&self) -> Duration {

@@ -241,8 +241,10 @@ fn force_does_not_overwrite_a_lun_that_somebody_uses() -> Result {
     let path = c.dir.join("plain.img");
     let file = File::create(&path)?;
     file.set_len(64 << 20)?;
-    file.write_all_at(b"XFSB", 0)?;
     let lun = path.display().to_string();
+    // The LUN once held a volume, and still has two copies of its superblock.
+    luna(&["mkfs", "--slots", "1", &lun])?.ok("mkfs")?;
+    file.write_all_at(b"XFSB", 0)?;
 
     let mut qemu = Command::new("qemu-io").args(["-f", "raw", &lun]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
     // The prompt appears once the image is open.

@@ -88,10 +88,12 @@ fn registered(host: &Host<'_>, keys: &[Option<u64>]) -> Result<(Method, Vec<Find
         _ => Check::INITIATORS.ok("each host has its own initiator"),
     };
     let working = host.registration.device.as_deref().map_or(0, |disk| working_paths(disk).len());
+    // A standby path has a key although it cannot be read. NVMe has one registration for all paths.
+    let with_key = working.max(reservation.registered_paths().len());
     let all = host.own_facts().paths;
     let registration = match paths.len() - has(key) {
-        0 if working < all => Check::REGISTRATION.warns(
-            format!("{working} of {all} paths are registered; the others are down or on standby"),
+        0 if with_key < all => Check::REGISTRATION.warns(
+            format!("{with_key} of {all} paths are registered; the others are down"),
             "on failover to such a path, VMs wait up to 5 s, and those on attached images get I/O errors",
             "make QEMU pause these VMs on errors: werror=stop,rerror=stop",
         ),
@@ -224,9 +226,7 @@ fn key_list(host: &Host<'_>, keys: &[u64]) -> Result<Vec<Finding>> {
         true => Check::REGISTRATIONS.ok(format!("{found}; 64 such hosts need {}", wanted * 64 / host.count())),
         false => Check::REGISTRATIONS.warns(found, "additional hosts cannot mount", "use fewer hosts or paths, or raise the array's limit"),
     };
-    let wrong = |found: String| {
-        Check::KEY_LIST.warns(found, "Luna does not need the list, but other tools will be misleading", "contact the vendor")
-    };
+    let wrong = |found: String| Check::KEY_LIST.warns(found, "hosts may be unable to mount, or to notice a lost key", "contact the vendor");
     let list = match paths.iter().map(|path| inquiry::keys(path)).collect::<std::io::Result<Vec<_>>>() {
         Err(error) => wrong(format!("the key list cannot be read: {error}")),
         Ok(lists) if lists.iter().any(|list| !list.is_reserved) => wrong("the reservation is not reported".into()),

@@ -2,6 +2,7 @@
 
 use anyhow::{Result, ensure};
 use luna_certify::mark;
+use luna_label::head::Head;
 use luna_lun::{AlignedBuf, Disk, device};
 use std::fs::File;
 use std::hash::{DefaultHasher, Hasher};
@@ -36,8 +37,8 @@ pub(super) fn require_not_mounted(name: &str) -> Result<()> {
 pub(super) fn require_no_writer(name: &str) -> Result<()> {
     let lun = crate::cmd::open_one(name, true)?;
     let disk = &*lun.disk;
-    if luna_label::superblock::read_superblock(disk).is_ok() {
-        // The heartbeats of a Luna volume have been checked already.
+    if matches!(Head::read(disk)?, Head::Superblock { .. }) {
+        // The heartbeats of a Luna volume have been checked already. Its other superblock copies also survive a new use of the LUN.
         return Ok(());
     }
     eprintln!("luna: watching {name} for {} s, to see whether another host writes to it", WATCH_TIME.as_secs());
