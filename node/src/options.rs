@@ -50,6 +50,8 @@ pub struct MountOptions {
     pub fence_lease: bool,
     /// On such a device, fence by lease together with a watchdog on each machine. Becomes a setting of the volume.
     pub fence_watchdog: bool,
+    /// The administrator vouches that a LUN without a recorded identity is no copy, so `fence_cmd` may power off its silent members.
+    pub trust_lun: bool,
     /// Whether to fence with PREEMPT AND ABORT. `None` leaves the choice to [`luna_lun::reserve`].
     pub preempt_abort: Option<bool>,
     /// QMP socket of the `qemu-storage-daemon` that serves the LUN.
@@ -89,6 +91,7 @@ impl MountOptions {
             fence_cmd: None,
             fence_lease: false,
             fence_watchdog: false,
+            trust_lun: false,
             preempt_abort: None,
             fence_qmp: None,
             timing: luna_cluster::Timing::default(),

@@ -47,10 +47,18 @@ pub fn lun(text: &str) -> Result<String> {
     if found.len() > 1 {
         found = without_copies(found, &|path| luna_label::devices::origin(&LunSpec::Path(path.to_owned())));
     }
-    chosen(text, &found, &are_different)
+    let lun = chosen(text, &found, &are_different)?;
+    // Otherwise a line in fstab with `ro` would serve old data while the original is missing.
+    if let Origin::Copy(mismatch) = luna_label::devices::origin(&LunSpec::Path(lun.clone().into())) {
+        bail!(
+            "this host sees only a copy of {text}, {lun} ({mismatch}); connect the original. To read files from the copy, mount its \
+             device with -o standalone; if it replaces the original, run 'luna resignature --original {lun}'"
+        );
+    }
+    Ok(lun)
 }
 
-/// Keeps of each volume the devices that are most likely its originals. If there are only copies they stay, so that a mount can say so.
+/// Keeps of each volume the devices that are most likely its originals. If there are only copies they stay, so that the error can say so.
 fn without_copies(found: Vec<(PathBuf, Volume)>, origin: &dyn Fn(&Path) -> Origin) -> Vec<(PathBuf, Volume)> {
     let doubt = |path: &Path| match origin(path) {
         Origin::Original | Origin::InUse => 0,

@@ -38,8 +38,10 @@ impl Listed {
 pub enum Activity {
     /// A member writes its heartbeats to this LUN.
     Here,
-    /// There are none, they do not answer, or they have lost their paths.
+    /// There are none, or they do not answer.
     Silent,
+    /// The host with this name runs, but has completed no heartbeat since the one on this LUN: it has lost its paths.
+    Stalled(String),
     /// The host with this name runs, and it is not known where it writes.
     Unclear(String),
     /// The host with this name writes its heartbeats to another LUN.
@@ -92,7 +94,8 @@ impl<'a> Members<'a> {
             }
             let verdicts = answers.into_iter().map(|(member, answer)| (inquiry.judge(answer, &now), member.name()));
             match verdicts.max() {
-                None | Some((Verdict::NoEvidence, _)) => return Ok(Activity::Silent),
+                None => return Ok(Activity::Silent),
+                Some((Verdict::NoEvidence, name)) => return Ok(Activity::Stalled(name)),
                 Some((Verdict::Copy, name)) => return Ok(Activity::Elsewhere(name)),
                 Some((Verdict::Unclear, name)) if round >= MIN_ROUNDS && Instant::now() >= deadline => return Ok(Activity::Unclear(name)),
                 Some((Verdict::Unclear, name)) if round == MIN_ROUNDS => on_wait(&name),

@@ -84,9 +84,11 @@ fn mount_once(mut options: MountOptions) -> Result<MountedHost, NodeError> {
     let first = volume.span(&mut |_, spec| luns::open(&options, spec, OpenOptions::default()))?;
     let (volume_id, sb) = luna_label::superblock::read_superblock_to_write(&*first)?;
     drop(reminder);
-    let provenance = origin::examine(&options, &volume, &first, volume_id, &sb)?;
+    let provenance = origin::examine(&options, &volume, &first, volume_id, &sb);
     let found = claim::scan_members(&*first, volume_id, &sb, &options.name)?;
+    // A copy that now has another use must not get the advice to resignature it.
     overwritten::reject(&options, &first, volume_id, &sb, &found)?;
+    let provenance = provenance?;
     let nonce = fastrand::u64(1..);
     let at = ClusterContext { layout: cluster::ClusterLayout::of(volume_id, &sb), nonce };
     let held = ReleaseOnDrop(HeldLuns::take(&options, (&volume, sb.lun_id), (&*first, &found), at)?);

@@ -4,7 +4,7 @@
 //! fence the hosts of the original because their heartbeats stand still.
 //!
 //! Invariants: [`examine`] writes and registers nothing. A mount that is read-only, or not sure of its LUNs, powers off none of the members
-//! that it has found there until it has seen their heartbeats change. The exception is a host that is itself one of these members. An identity
+//! that it has found there until it has seen their heartbeats change. An identity
 //! is recorded only by a member, and only if no other host can be using another device as this LUN.
 
 use super::members::{Activity, Listed, Members};
@@ -69,14 +69,15 @@ pub(super) fn examine(
     let is_verified = unrecorded.is_empty();
 
     let members = Members::read(span, volume, sb)?;
-    let is_live = match activity(options, &members, is_verified)? {
+    let activity = activity(options, &members, is_verified)?;
+    let is_live = match &activity {
         Activity::Elsewhere(host) => return Err(refusal(format!("this LUN is a copy: {host} writes its heartbeats to another one"))),
         Activity::Unclear(host) if !is_verified => {
             let finding = format!("this LUN may be a copy: {host} is running, but its heartbeats do not arrive here");
             return Err(refusal(format!("{finding} (if it has only lost its paths, restore them or unmount the volume there)")));
         }
         Activity::Here => true,
-        Activity::Silent | Activity::Unclear(_) => false,
+        Activity::Silent | Activity::Stalled(_) | Activity::Unclear(_) => false,
     };
 
     // Members that did not unmount may be alive on the original, out of reach of this host.
@@ -92,10 +93,9 @@ pub(super) fn examine(
     }
     unrecorded.retain(|own| may_record && !has_twin && !own.identifiers.is_empty());
     let must_fence_exactly = !is_live && members.settings.fence == FENCE_EXACT;
-    // After a power failure of the whole cluster, its hosts must come back unattended. Backup hosts and a second site are never listed.
-    let own_id = host_id(&options.name);
-    let is_restarting = !needs_admission && !has_twin && members.listed.iter().any(|member| member.host_id == own_id);
-    let spared = if (is_verified || is_restarting) && !options.read_only { Vec::new() } else { members.listed };
+    // Some targets give a copy the identifiers of the original, so a member that is running elsewhere outweighs them.
+    let is_trusted = (is_verified || options.trust_lun && !needs_admission) && !matches!(activity, Activity::Unclear(_));
+    let spared = if is_trusted && !options.read_only { Vec::new() } else { members.listed };
     Ok(Provenance { arguments, to_record: unrecorded, spared, needs_admission, must_fence_exactly })
 }
 
@@ -137,10 +137,14 @@ impl Provenance {
         if hosts.is_empty() {
             return Ok(());
         }
-        let reason = if options.read_only { "the mount is read-only" } else { "nothing shows that this LUN is the original" };
+        let (reason, option) = if options.read_only {
+            ("the mount is read-only", "mount it read-write")
+        } else {
+            ("nothing shows that this LUN is the original", "mount with -o trust_lun")
+        };
         Err(NodeError::Fence(format!(
             "{} did not unmount the volume, and fence_cmd is not called because {reason}; to read files, mount with -o standalone; if this \
-             is the original, mount it on one of these hosts first, or power them off and run 'luna resignature --original {}'",
+             is the original, {option}, or power these hosts off and run 'luna resignature --original {}'",
             hosts.join(", "),
             self.arguments
         )))

@@ -44,6 +44,7 @@ is "  before any registration" "NO registered" sg_persist -k /dev/san/h2n
 is "-o ro falls back to a standalone mount" "appears to be a copy.*\[0\]" luna mount /dev/san/h2n /mnt/copy --name h2 -o ro,fence_cmd=/tmp/fence
 is "  with the old data" "^monday " get /mnt/copy/day
 is "umount" "\[0\]" luna umount /mnt/copy
+is "LABEL= never takes a copy" "only a copy.*\[1\]" seeing h2n luna mount LABEL=vms /mnt/copy --name h2 -o ro
 is "doctor says so" "bad +copy: .*$both.*\[1\]" luna doctor /dev/san/h2n
 is "fsck says so" "is a copy: its device is $both" luna fsck -n /dev/san/h2n
 is "udev makes no links to it" "ID_FS_USAGE=filesystem \[0\]" luna udev /dev/san/h2n
@@ -110,7 +111,7 @@ is "mkfs" "\[0\]" luna mkfs -y -f --slots 3 /dev/san/h1
 for host in h1 h2; do is "mount" "\[0\]" luna mount /dev/san/$host /mnt/$host --name $host -o fence_cmd=/tmp/fence; done
 pkill -9 -f 'mount --daemon /dev/san/h[12] '
 umount -l /mnt/h1 /mnt/h2
-is "a new host powers nobody off" "fence_cmd is not called.*\[1\]" luna mount /dev/san/h1 /mnt/h1 --name backup -o fence_cmd=/tmp/fence
-is "a member restarts the cluster unattended" "\[0\]" luna mount /dev/san/h1 /mnt/h1 --name h1 -o fence_cmd=/tmp/fence
+is "a mount powers nobody off" "fence_cmd is not called.*trust_lun.*\[1\]" luna mount /dev/san/h1 /mnt/h1 --name h1 -o fence_cmd=/tmp/fence
+is "with trust_lun, it restarts the cluster" "\[0\]" luna mount /dev/san/h1 /mnt/h1 --name h1 -o fence_cmd=/tmp/fence,trust_lun
 is "  and fences the other one" "^1 h2 " cat /tmp/powered-off
 exit "$failed"

@@ -118,6 +118,9 @@ fn a_host_without_paths_does_not_make_the_original_a_copy() -> Result {
     let cable = cluster.own_cable(0)?;
     cluster.mount(0)?;
     cable.cut();
+    let [replica] = copy(&cluster, [&cluster.lun_file()])?;
+    let failover = cluster.luna(&["resignature", "--original", &replica])?;
+    ensure!(failover.code == 1 && failover.err.contains("nothing was written"), "a second site while the first one waits: {failover:?}");
     mount_second_host(&cluster, &cluster.lun())?.ok("mounting the original")?;
     ensure!(fs::read_to_string(cluster.path(1, "day"))? == "monday");
     cluster.kill(0)?;

@@ -91,6 +91,8 @@ const MOUNT_HELP: &str = "Mount options:
                      its own export, and is fenced by deleting that export
   fence=watchdog, fence=lease
                      How to fence on a LUN without persistent reservations; see below
+  trust_lun          Let fence_cmd power off the hosts that did not unmount, even if the LUN has no
+                     WWID to show that it is no copy. Needed to restart unattended on such a LUN
   preempt_abort=auto|yes|no
                      Whether to fence with PREEMPT AND ABORT, or with PREEMPT and a wait of 5 s.
                      The default, auto, avoids ABORT on targets that hang at it or ignore it
@@ -181,6 +183,8 @@ pub struct Settings {
     pub fence_lease: bool,
     /// `fence=watchdog`: the watchdog resets this host when its lease has expired.
     pub fence_watchdog: bool,
+    /// `trust_lun`: the LUN is no copy, although its device does not show that.
+    pub trust_lun: bool,
     /// `preempt_abort=`: whether to fence with PREEMPT AND ABORT; `None` is `auto`.
     pub preempt_abort: Option<bool>,
     /// `fence_qmp=`: the control socket of the `qemu-storage-daemon` that serves the LUN.
@@ -211,6 +215,7 @@ pub fn settings(options: &[String]) -> Result<Settings> {
             None => match word {
                 "ro" => s.read_only = true,
                 "standalone" => s.standalone = true,
+                "trust_lun" => s.trust_lun = true,
                 "discard" => s.discard = Some(true),
                 "nodiscard" => s.discard = Some(false),
                 "sync" => s.sync = true,
@@ -475,6 +480,7 @@ fn mount_options(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Res
     options.fence_cmd.clone_from(&settings.fence_cmd);
     options.fence_lease = settings.fence_lease;
     options.fence_watchdog = settings.fence_watchdog;
+    options.trust_lun = settings.trust_lun;
     options.preempt_abort = settings.preempt_abort;
     options.fence_qmp.clone_from(&settings.fence_qmp);
     options.more_luns = settings.more_luns.iter().map(|lun| Ok(crate::find::lun(lun)?.parse()?)).collect::<Result<_>>()?;

@@ -10,6 +10,7 @@ use luna_format::VolumeId;
 use luna_format::superblock::Superblock;
 use luna_fsck::check::{self, CheckOptions};
 use luna_fsck::resignature::{self, Device, Signature, Unfinished};
+use luna_label::head::Head;
 use luna_label::identity::{self, Origin};
 use luna_label::luns::{self, VolumeLuns};
 use luna_label::{devices, superblock};
@@ -108,6 +109,11 @@ fn span(found: &VolumeLuns, devices: &[Device]) -> Result<Arc<Span>> {
 }
 
 fn start(args: &ResignatureArgs, specs: &[LunSpec], names: &str, read_only: &[Device]) -> Result<Outcome> {
+    for device in read_only {
+        if let Some(change) = Head::read(&*device.disk).ok().and_then(Head::change) {
+            bail!("{0}: {change}; nothing was written. If the Luna volume on it is still needed, run 'luna fsck -n {0}'", device.name);
+        }
+    }
     let search = if args.original { luns::find_even_if_mixed } else { luns::find };
     let found = search(&specs[0], &specs[1..]).with_context(|| format!("cannot open the volume on {names} (give all its LUNs)"))?;
     let disk = span(&found, read_only)?;
@@ -168,6 +174,7 @@ fn require_original_gone(disk: &dyn Disk, copies: &[Device], volume: VolumeId, s
         Activity::Silent => Ok(()),
         Activity::Here => bail!("a host has just mounted this LUN; nothing was written"),
         Activity::Elsewhere(host) => bail!("{host} still uses the original; {risk}. {advice}"),
+        Activity::Stalled(host) => bail!("{host} is waiting for the original, and resumes if it returns; {risk}. {advice}"),
         Activity::Unclear(host) => bail!("{host} is running, and may still use the original; {risk}. {advice}"),
     }
 }

@@ -31,12 +31,13 @@ use crate::options::MountOptions;
 use crate::state::activity::VERSION;
 use luna_control::status::{self, Status};
 use luna_dlm::{LockCache, PosixClient};
-use luna_format::cluster::Settings;
+use luna_format::cluster::{RETENTION_KEY, Settings};
 use luna_fs::fuse::{FuseMount, FuseOptions};
 use luna_fs::{Fs, Volume, VolumeConfig};
 use luna_journal::Journal;
 use luna_lun::Lun;
 use open::OpenVolume;
+use serde_json::json;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
@@ -104,13 +105,14 @@ fn fixed_status(opened: &OpenVolume, options: &MountOptions) -> Status {
         slots: opened.sb.slots,
         more_bytes: 0,
     };
+    let settings = Settings::KEYS.iter().map(|(key, ..)| ((*key).to_owned(), json!(opened.settings.get(key))));
     Status {
         volume,
         state: "standalone".into(),
         version: VERSION.into(),
         commit: options.commit.into(),
         damage: opened.has_damage_flag,
-        settings: Settings::KEYS.iter().map(|(key, ..)| ((*key).to_owned(), serde_json::json!(opened.settings.get(key)))).collect(),
+        settings: settings.chain([(RETENTION_KEY.to_owned(), json!(opened.retention_seconds))]).collect(),
         standalone: Some(opened.replayed.clone()),
         ..Status::default()
     }

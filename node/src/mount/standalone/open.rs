@@ -16,6 +16,7 @@ use luna_format::map::Map;
 use luna_format::superblock::Superblock;
 use luna_format::{BLOCK_U64, Block, VolumeId};
 use luna_journal::Overlay;
+use luna_label::head::Head;
 use luna_label::luns::{self, LunsError};
 use luna_label::superblock::read_superblock;
 use luna_lun::span::Span;
@@ -38,6 +39,7 @@ pub(super) struct OpenVolume {
     pub(super) sb: Superblock,
     pub(super) map: Option<Arc<Map>>,
     pub(super) settings: Settings,
+    pub(super) retention_seconds: u64,
     /// The addresses of its LUNs.
     pub(super) luns: Vec<String>,
     pub(super) replayed: Standalone,
@@ -49,6 +51,7 @@ struct Content {
     id: VolumeId,
     sb: Superblock,
     settings: Settings,
+    retention_seconds: u64,
     overlay: Overlay,
 }
 
@@ -64,6 +67,9 @@ pub(super) fn open(options: &MountOptions) -> Result<OpenVolume, StandaloneError
     let (id, sb) = read_superblock(&*span)?;
     let mut witnesses = BTreeMap::new();
     for (number, lun) in (0..found.specs.len()).filter_map(|number| Some((number, span.lun(number)?))) {
+        if let Some(change) = Head::read(&*lun.disk).ok().and_then(Head::change) {
+            report(&format!("warning: {}: {change}; files may be damaged without any error", lun.disk.describe()));
+        }
         witnesses.insert(number, Witness::new(lun.disk, id, &sb)?);
     }
     drop(reminder);
@@ -75,7 +81,7 @@ pub(super) fn open(options: &MountOptions) -> Result<OpenVolume, StandaloneError
     let content = read_content(&span);
     // A host that has mounted the volume meanwhile makes a journal look damaged, so its error comes first.
     require_unchanged(&witnesses)?;
-    let Content { id, sb, settings, overlay } = content?;
+    let Content { id, sb, settings, retention_seconds, overlay } = content?;
 
     if let Some(seconds) = found.map.as_ref().and_then(|map| seconds_between_luns(map, &beats, &witnesses)) {
         report(&format!(
@@ -87,7 +93,7 @@ pub(super) fn open(options: &MountOptions) -> Result<OpenVolume, StandaloneError
     let has_damage_flag = overlay.has_damage_flag();
     let luns = found.specs.iter().flatten().map(LunSpec::to_string).collect();
     let view = Arc::new(View::new(span, witnesses, overlay));
-    Ok(OpenVolume { view, id, sb, map: found.map, settings, luns, replayed, has_damage_flag })
+    Ok(OpenVolume { view, id, sb, map: found.map, settings, retention_seconds, luns, replayed, has_damage_flag })
 }
 
 /// Each LUN is opened several times, and udev may point a symbolic link at the original in between.
@@ -131,7 +137,8 @@ fn read_content(span: &Span) -> Result<Content, StandaloneError> {
     if settings.level > FEATURE_LEVEL {
         return Err(StandaloneError::Level { level: settings.level, supported: FEATURE_LEVEL });
     }
-    Ok(Content { id, sb, settings, overlay: Overlay::load(span, id, &sb)? })
+    let retention_seconds = record.map_or(0, |record| record.retention_seconds);
+    Ok(Content { id, sb, settings, retention_seconds, overlay: Overlay::load(span, id, &sb)? })
 }
 
 /// How far apart the LUNs were captured, judging by the heartbeats that each host writes to all of them. `None`: at the same moment.
