@@ -366,8 +366,8 @@ mod tests {
     #[test]
     fn a_daemon_sends_the_keys_that_apply() {
         let json = status().json_of_daemon();
-        let always = "commit conflicts damaged_register discard disks epoch full_luns leader lease lost members rung settings silent_luns slot state \
-            storage_full timing unwritten_bytes version volume";
+        let always = "commit conflicts damaged_register discard disks epoch freeze full_luns leader lease lost members rung settings silent_luns \
+            slot state storage_full timing unwritten_bytes version volume";
         assert_eq!(keys(&json), always);
         assert_eq!(keys(&json["volume"]), "id label lun luns slots");
         let live = "addr beat_age_ms commit data_waits incarnation level link link_down_ms link_loses name silent slot state version";

@@ -61,6 +61,9 @@ pub struct FsckArgs {
     /// Another LUN of the volume, if it is not found automatically or its start was overwritten; may be repeated
     #[arg(short = 'o', value_name = "lun=LUN", value_delimiter = ',', value_parser = parse_lun_option)]
     pub more_luns: Vec<LunSpec>,
+    /// The same as -o lun=LUN
+    #[arg(long = "lun", value_name = "LUN", value_parser = parse_lun)]
+    pub named_luns: Vec<LunSpec>,
     /// With -y, recover the volume without asking, even if its LUN now holds another file system or cannot be verified
     #[arg(long, requires = "yes")]
     pub force: bool,
@@ -73,7 +76,11 @@ pub struct FsckArgs {
 }
 
 fn parse_lun_option(option: &str) -> Result<LunSpec> {
-    Ok(crate::find::lun(option.strip_prefix("lun=").context("the only option is lun=LUN")?)?.parse()?)
+    parse_lun(option.strip_prefix("lun=").context("the only option is lun=LUN")?)
+}
+
+fn parse_lun(text: &str) -> Result<LunSpec> {
+    Ok(crate::find::lun(text)?.parse()?)
 }
 
 /// The addresses of all LUNs of the volume.
@@ -83,7 +90,7 @@ fn addresses(args: &FsckArgs) -> Result<Vec<LunSpec>> {
 
 /// Runs the command. Returns the exit code.
 pub fn run(args: &FsckArgs) -> u8 {
-    let by_lun = |lun| check(&FsckArgs { lun, ..args.clone() });
+    let by_lun = |lun| check(&FsckArgs { lun, more_luns: [&args.more_luns[..], &args.named_luns].concat(), ..args.clone() });
     match crate::find::lun_or_mount(&args.lun).and_then(by_lun) {
         Ok(code) => code,
         Err(e) => {

@@ -279,7 +279,7 @@ fn damaged_inodes_are_found() {
         }),
         case("layout", &[I01], |k, w| edit_inode(&k.disk, w.file, |i| i.layout = 77)),
         case("mode", &[I02, D09], |k, w| edit_inode(&k.disk, w.file, |i| i.mode = 0o170_644)),
-        case("flags", &[I03], |k, w| edit_inode(&k.disk, w.file, |i| i.flags = 0x80)),
+        case("flags", &[I03], |k, w| edit_inode(&k.disk, w.file, |i| i.flags = 1 << 30)),
         case("size of a link", &[I04], |k, w| edit_inode(&k.disk, w.link, |i| i.size += 1)),
         case("size of a directory", &[I04], |k, w| edit_inode(&k.disk, w.small_dir, |i| i.size += 8)),
         case("blocks", &[I05], |k, w| edit_inode(&k.disk, w.file, |i| i.blocks += 1)),

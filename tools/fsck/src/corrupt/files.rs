@@ -114,7 +114,7 @@ pub(crate) fn mode(w: &mut Injector) -> InjectResult {
 /// Sets an unknown inode flag.
 pub(crate) fn flags(w: &mut Injector) -> InjectResult {
     let Some(n) = file(w) else { return Ok(None) };
-    w.edit_inode(n.ino, |i| i.flags |= 0x80)?;
+    w.edit_inode(n.ino, |i| i.flags |= 1 << 30)?;
     Ok(Some(format!("the flags of inode {}", n.ino)))
 }
 
