@@ -1,5 +1,7 @@
 //! Replay in memory gives the same blocks as replay on the LUN, and a read-only journal never writes.
 
+#![allow(clippy::unwrap_used)] // a test may
+
 mod common;
 
 use common::{DISK_BYTES, HOME, VOLUME, block, image, read, write};

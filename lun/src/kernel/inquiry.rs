@@ -115,7 +115,7 @@ fn reserve_in(disk: &File, action: u8) -> io::Result<Vec<u8>> {
     };
     let reply = read(REPLY_BYTES as u16)?;
     let is_truncated = action == READ_KEYS && big_endian(&reply[4..8]) + 8 > REPLY_BYTES as u64;
-    if is_truncated { read(u16::MAX & !7) } else { Ok(reply) }
+    if is_truncated { read(u16::MAX - 7) } else { Ok(reply) }
 }
 
 /// Requests the reservation report in both formats, because a controller accepts only one. Returns `None` if `disk` is not an NVMe namespace.
