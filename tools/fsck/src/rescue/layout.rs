@@ -4,7 +4,8 @@
 //! the LUN had at `luna mkfs`. So this tries every layout that `luna mkfs` can produce, and drops those that a surviving block
 //! contradicts. Of the rest, it takes the one that leaves the least unexplained.
 
-use super::plan::{header_of, read_block, scan};
+use super::plan::{header_of, scan};
+use crate::raw_blocks::read_block;
 use luna_format::geometry::{self, MAP_BLOCKS, MAX_JOURNAL_BLOCKS, Shape};
 use luna_format::inode::{Inode, is_dir};
 use luna_format::superblock::{CHUNK_SHIFTS, Superblock};

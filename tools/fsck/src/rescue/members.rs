@@ -3,7 +3,8 @@
 //! Invariants: a map is used only if no heartbeat names a newer one. A LUN without a label is accepted only if it has a group header where
 //! the map expects one, or if the administrator has named it and confirms that.
 
-use super::plan::{PlannedLun, RescueError, read_block};
+use super::plan::{PlannedLun, RescueError};
+use crate::raw_blocks::read_block;
 use luna_format::cluster::{self, Beat, Record};
 use luna_format::map::{Label, LunEntry, Map};
 use luna_format::superblock::{self, Superblock};

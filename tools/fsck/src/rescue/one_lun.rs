@@ -2,8 +2,9 @@
 
 use super::layout;
 use super::overlay::Overlay;
-use super::plan::{PlannedLun, Remains, Rescue, RescueError, RescueOptions, Step, read_block};
+use super::plan::{PlannedLun, Remains, Rescue, RescueError, RescueOptions, Step};
 use crate::check::Code;
+use crate::raw_blocks::read_block;
 use crate::repair::log::{LOST_WITH_LOG, continue_log, has_lost_records};
 use crate::repair::{self, Event, Level, RepairOptions};
 use luna_format::superblock::{INCOMPAT_MAP, INCOMPAT_REPAIR, Superblock};

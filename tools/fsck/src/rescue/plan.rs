@@ -2,6 +2,7 @@
 
 use super::overlay::Overlay;
 use crate::check::{Code, Finding, Place};
+use crate::raw_blocks::read_block;
 use crate::repair::{Did, RepairError};
 use luna_format::superblock::{REPAIR_HOLDER_BLOCK, Superblock};
 use luna_format::{BLOCK_BYTES, BLOCK_U64, Block, BlockNo, CheckError, HEADER_BYTES, Header, MAGIC, VolumeId};
@@ -182,12 +183,6 @@ pub struct Rescue {
     pub steps: Vec<Step>,
     /// Reasons why the rescue may destroy something. The administrator must confirm it if there are any.
     pub doubts: Vec<String>,
-}
-
-pub(super) fn read_block(disk: &dyn Disk, address: BlockNo) -> Result<Block, LunError> {
-    let mut block = Block::zeroed();
-    disk.read_at(&mut block.0, address * BLOCK_U64)?;
-    Ok(block)
 }
 
 /// Calls `visit` with the address and the bytes of each block in the region.

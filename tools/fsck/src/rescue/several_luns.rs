@@ -4,8 +4,9 @@
 //! the ordinary repair continues, and no host mounts the volume in between.
 
 use super::members::{Member, Survey};
-use super::plan::{Rescue, RescueError, RescueOptions, Step, read_block};
+use super::plan::{Rescue, RescueError, RescueOptions, Step};
 use crate::check::Code;
+use crate::raw_blocks::read_block;
 use crate::repair::log::{LOST_WITH_LOG, continue_log};
 use luna_format::cluster::MapState;
 use luna_format::map::{MAX_LUNS, Map};

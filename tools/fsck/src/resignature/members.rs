@@ -2,8 +2,8 @@
 //!
 //! Invariant: a slot is free only after its journal is clean, so a crash leaves what a host or a repair can recover.
 
-use super::blocks::{read_block, write_durably};
 use super::error::ResignatureError;
+use crate::raw_blocks::{read_block, write_durably};
 use luna_format::cluster::{self, DECIDE_NOTHING, Decision, EVENT_DECLARED_ORIGINAL, FEATURE_LEVEL, Record, SlotState};
 use luna_format::superblock::{COMPAT_NEWEST_LEVEL, Superblock};
 use luna_format::{BLOCK_BYTES, BLOCK_U64, Block, Epoch, Slot, VolumeId};

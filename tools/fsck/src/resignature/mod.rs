@@ -10,7 +10,6 @@
 //! the front, the newest old record and the old map, until its last write replaces that first block. The caller ensures that no host uses
 //! the volume.
 
-mod blocks;
 mod error;
 mod members;
 mod restamp;
@@ -20,7 +19,7 @@ mod tests;
 pub use error::ResignatureError;
 pub use members::drop_members;
 
-use blocks::{read_block, write_durably};
+use crate::raw_blocks::{read_block, write_durably};
 use luna_format::cluster::{self, DECIDE_NOTHING, Decision, EVENT_RESIGNATURED, MAX_RETENTION_SECONDS, MapState, Record};
 use luna_format::group_copy::{self, GroupCopy};
 use luna_format::identity::VolumeLun;

@@ -4,8 +4,8 @@
 //!
 //! Invariant: only the first sector of a block changes, so a torn write leaves it valid for one of the two volumes.
 
-use super::blocks::read_block;
 use super::error::ResignatureError;
+use crate::raw_blocks::read_block;
 use luna_format::ag::{self, SEGMENT_BLOCKS, SegmentType};
 use luna_format::superblock::Superblock;
 use luna_format::{BLOCK_BYTES, BLOCK_U64, Block, BlockNo, Expect, Kind, MAGIC, Slot, VolumeId};
