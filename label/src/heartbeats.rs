@@ -30,10 +30,15 @@ pub fn has_member_written(before: &[Option<Beat>], after: &[Option<Beat>]) -> bo
     before.iter().zip(after).any(|(old, new)| old != new && new.as_ref().is_some_and(is_of_member))
 }
 
-/// Waits for up to 2.5 heartbeat periods until a member has written since `before` was read, and returns whether one has.
+/// How long it takes until a running host with this heartbeat period must have written again: 2.5 periods, within limits.
+pub fn watch_time(period_ms: u64) -> Duration {
+    Duration::from_millis((period_ms * 5 / 2).clamp(MIN_WATCH_MS, MAX_WATCH_MS))
+}
+
+/// Waits for up to [`watch_time`] until a member has written since `before` was read, and returns whether one has.
 pub fn wait_for_member(disk: &dyn Disk, volume: VolumeId, sb: &Superblock, before: &[Option<Beat>]) -> Result<bool, LunError> {
     let period_ms = before.iter().flatten().map(|beat| u64::from(beat.beat_ms)).max().unwrap_or(0);
-    let deadline = Instant::now() + Duration::from_millis((period_ms * 5 / 2).clamp(MIN_WATCH_MS, MAX_WATCH_MS));
+    let deadline = Instant::now() + watch_time(period_ms);
     loop {
         // The last read must begin after the deadline, even on a slow LUN.
         let is_last = Instant::now() >= deadline;

@@ -17,18 +17,15 @@ use luna_format::superblock::Superblock;
 use luna_format::{BLOCK_U64, Block, VolumeId};
 use luna_journal::Overlay;
 use luna_label::head::Head;
+use luna_label::heartbeats;
 use luna_label::luns::{self, LunsError};
 use luna_label::superblock::read_superblock;
 use luna_lun::span::Span;
 use luna_lun::{Disk, LunSpec, OpenOptions, Reminder};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 use zerocopy::IntoBytes;
 
-/// The limits of the wait for a heartbeat, which is two and a half of their periods.
-const MIN_WATCH_MS: u64 = 500;
-const MAX_WATCH_MS: u64 = 20_000;
 /// On LUNs that were captured at the same moment, the heartbeats of a host differ only by those that were in flight.
 const MAX_BEATS_IN_FLIGHT: u64 = 2;
 
@@ -110,7 +107,7 @@ fn is_mounted(beat: &Beat) -> bool {
 /// Waits until every host that is still running must have written another heartbeat.
 fn wait_for_heartbeats(beats: &[Option<Beat>]) {
     if let Some(period_ms) = beats.iter().flatten().filter(|beat| is_mounted(beat)).map(|beat| u64::from(beat.beat_ms)).max() {
-        std::thread::sleep(Duration::from_millis((period_ms * 5 / 2).clamp(MIN_WATCH_MS, MAX_WATCH_MS)));
+        std::thread::sleep(heartbeats::watch_time(period_ms));
     }
 }
 
