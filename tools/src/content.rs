@@ -30,7 +30,7 @@ pub fn existing_content(disk: &dyn Disk) -> Result<Option<String>> {
 }
 
 /// Fails if this host uses the LUN through a loop device, or if a program such as QEMU has locked it.
-pub fn require_no_loop(name: &str) -> Result<()> {
+pub fn require_unused_here(name: &str) -> Result<()> {
     let path = Path::new(name);
     if let Some(device) = luna_lun::device::busy_loop(path) {
         bail!("{name} is in use through {}; unmount that first", device.display());

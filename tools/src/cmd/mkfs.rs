@@ -5,7 +5,7 @@
 
 use super::certify::preset::Preset;
 use crate::{
-    content::{existing_content, require_no_loop},
+    content::{existing_content, require_unused_here},
     exclusive,
     find::uuid,
     size::human,
@@ -106,7 +106,7 @@ fn examine(args: &MkfsArgs, names: &[&str]) -> Result<Contents> {
     let mut found = Contents::default();
     for (n, name) in names.iter().enumerate() {
         ensure!(!names[..n].contains(name), "{name} is given twice");
-        require_no_loop(name)?;
+        require_unused_here(name)?;
         let lun = super::open_one(name, true)?;
         found.bytes += lun.disk.geometry().size_bytes;
         let unreadable = || format!("cannot read LUN {name}");

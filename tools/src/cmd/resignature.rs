@@ -76,7 +76,7 @@ pub fn run(args: &ResignatureArgs) -> Result<()> {
 /// The address of a LUN as other hosts can find it in the map.
 fn address(text: &str) -> Result<LunSpec> {
     let name = find::lun(text)?;
-    crate::content::require_no_loop(&name)?;
+    crate::content::require_unused_here(&name)?;
     Ok(match name.parse()? {
         LunSpec::Path(path) => LunSpec::Path(std::path::absolute(path)?),
         url => url,

@@ -3,7 +3,7 @@
 //! Invariant: `luna certify` never writes to a volume that a host or a repair may be using, even with `--force`.
 //! Only `luna mkfs` evicts hosts.
 
-use crate::content::{existing_content, require_no_loop};
+use crate::content::{existing_content, require_unused_here};
 use crate::exclusive;
 use anyhow::{Context, Result, bail, ensure};
 use luna_certify::mark;
@@ -13,7 +13,7 @@ use luna_lun::Disk;
 /// Describes the LUN's content, or returns `None` if it is empty or another host has begun to test it. Fails if the LUN must not be
 /// overwritten. Writes nothing.
 pub(super) fn examine(name: &str) -> Result<Option<String>> {
-    require_no_loop(name)?;
+    require_unused_here(name)?;
     super::users::require_not_mounted(name)?;
     let lun = crate::cmd::open_one(name, true)?;
     let disk = &*lun.disk;
