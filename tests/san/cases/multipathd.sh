@@ -1,5 +1,6 @@
 #!/bin/bash
 # A real multipathd with its built-in table of arrays, on LUNs that carry the names of real ones. Needs one host.
+# shellcheck source=tests/san/guest/check
 . check
 target=/sys/kernel/config/target
 portals=("$target"/iscsi/iqn*/tpgt_*)
@@ -31,6 +32,7 @@ udevadm trigger -c add -s block -y 'sd*'
 udevadm settle -t 60
 
 maps() { multipathd show maps raw format '%s|%N|%Q|%n' 2>/dev/null | grep -v LIO-ORG; }
+# shellcheck disable=SC2317 # called through within
 all_maps_are() { [ "$(maps | grep -cE "\|2\|($1)\|")" = ${#models[@]} ]; }
 printf 'defaults {\n find_multipaths yes\n no_path_retry queue\n}\n' >/etc/multipath.conf
 setsid multipathd -d </dev/null >/out/multipathd.log 2>&1 &
