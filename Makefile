@@ -120,7 +120,7 @@ rounds: setup-test-all built
 SAN_TIMES ?= 5,20,60,300
 san: setup-test-all built
 	cargo build --release --locked -p luna -p luna-tests
-	$(LIST_SKIPPED) bash -c 'tests/san/long.sh $(SAN_TIMES) && tests/nvme/long.sh'
+	$(LIST_SKIPPED) bash -c 'tests/san/long.sh $(SAN_TIMES); san=$$?; tests/nvme/long.sh && exit $$san'
 
 # The models of the protocol at larger sizes; `make test` runs the small sizes. Needs a minute and a few gigabytes of memory.
 model-large: setup-build

@@ -8,19 +8,26 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 run_case() {
-    local words variables=() output status=0 begun=$SECONDS
+    local words variables=() output status begun=$SECONDS
     read -ra words <<<"$1"
     while [[ ${words[0]} == *=* ]]; do
         variables+=("${words[0]}")
         words=("${words[@]:1}")
     done
-    output=$(env "${variables[@]}" "tests/${words[0]}/${words[0]}.sh" run "${words[@]:1}" 2>&1) || status=$?
-    printf '== %s: exit status %d after %d s\n%s\n' "$1" $status $((SECONDS - begun)) "$output"
+    # Status 125 means that the guest's own kernel crashed or hung, so nothing was tested. tests/tests/all/san.rs also boots again then.
+    for _ in 1 2 3; do
+        status=0
+        output=$(env "${variables[@]}" "tests/${words[0]}/${words[0]}.sh" run "${words[@]:1}" 2>&1) || status=$?
+        printf '== %s: exit status %d after %d s\n%s\n' "$1" $status $((SECONDS - begun)) "$output"
+        [ $status = 125 ] || break
+    done
     [ $status = 0 ] || echo "$1" >>"$failures"
 }
 
 failures=$(mktemp)
 trap 'rm "$failures"' EXIT
+# A case that hangs must not keep the others from running. The longest one takes half an hour.
+export SAN_limit=${SAN_limit:-3000}
 export failures SAN=${SAN:-$PWD/target/san} NVME=${NVME:-$PWD/target/nvme}
 export -f run_case
 # shellcheck disable=SC2016
