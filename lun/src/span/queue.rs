@@ -85,39 +85,49 @@ impl Span {
     }
 
     fn write_in_steps(&self, era: &Arc<Era>, (offset, data): (u64, &[u8]), all: &[Chunk], durability: Durability, done: WriteDone) {
+        if let [chunk] = all {
+            // Each recall passes `done` to this function again. Wrapping it would make the chain of completions longer every time.
+            let done = self.counted(None, era.following(offset, durability, done));
+            return self.write_chunk(era, *chunk, (offset, data), durability, Box::new(done));
+        }
         // each part keeps its own era, because it can go on by a newer map
         let join = Join::new(all.len(), self.counted(None, done));
         let mut start = 0;
         for chunk in all.iter().copied() {
-            let bytes = &data[start..start + chunk.len];
-            let range = offset + start as u64..offset + (start + chunk.len) as u64;
-            let entry = chunk.part.entry;
-            let done = era.following(range.start, durability, join.part(start));
+            let at = offset + start as u64;
+            let done = era.following(at, durability, join.part(start));
+            self.write_chunk(era, chunk, (at, &data[start..start + chunk.len]), durability, done);
             start += chunk.len;
-            if entry.second.flags == 0 {
-                era.write(entry.first, &chunk, bytes, durability, done);
-                continue;
-            }
-            let (data, era) = (Arc::new(bytes.to_vec()), Arc::clone(era));
-            let run = move |turn| {
-                let (next, copy) = (Arc::clone(&era), Arc::clone(&data));
-                let second = move |result: Result<()>| {
-                    let _receives = Receives::at_least_other();
-                    let end = move |result| {
-                        let _receives = Receives::at_least_other();
-                        // the next write to these blocks begins here
-                        drop(turn);
-                        done(result);
-                    };
-                    match result {
-                        Ok(()) => next.write_whole(entry.second, chunk, copy, durability, Box::new(end)),
-                        Err(error) => end(Err(error)),
-                    }
-                };
-                era.write_whole(entry.first, chunk, data, durability, Box::new(second));
-            };
-            self.line.enter(range, Box::new(run));
         }
+    }
+
+    /// Writes to each place of one chunk, one after the other.
+    fn write_chunk(&self, era: &Arc<Era>, chunk: Chunk, (offset, bytes): (u64, &[u8]), durability: Durability, done: WriteDone) {
+        let entry = chunk.part.entry;
+        if entry.second.flags == 0 {
+            return era.write(entry.first, &chunk, bytes, durability, done);
+        }
+        let data = Arc::new(bytes.to_vec());
+        let era = Arc::clone(era);
+        let run = move |turn| {
+            let next = Arc::clone(&era);
+            let copy = Arc::clone(&data);
+            let second = move |result: Result<()>| {
+                let _receives = Receives::at_least_other();
+                let end = move |result| {
+                    let _receives = Receives::at_least_other();
+                    // the next write to these blocks begins here
+                    drop(turn);
+                    done(result);
+                };
+                match result {
+                    Ok(()) => next.write_whole(entry.second, chunk, copy, durability, Box::new(end)),
+                    Err(error) => end(Err(error)),
+                }
+            };
+            era.write_whole(entry.first, chunk, data, durability, Box::new(second));
+        };
+        self.line.enter(offset..offset + bytes.len() as u64, Box::new(run));
     }
 
     fn read_in_parts(&self, era: &Arc<Era>, all: &[Chunk], len: usize, done: ReadDone) {

@@ -185,6 +185,23 @@ fn a_write_over_two_pieces_can_be_given_back() {
     );
 }
 
+/// Every new map recalls the writes that wait for space. A nested completion for each recall would overflow the stack after a long move.
+#[test]
+fn a_recalled_write_counts_once() {
+    let mut rig = rig();
+    rig.span.set_lun(0, Some(space::tests::open(space::tests::ThinDisk::over(Arc::clone(&rig.luns[0])))));
+    let next = rig.map.advanced(3).expect("moves");
+    rig.adopt(next);
+    let chunk = rig.map.entries.iter().position(|entry| entry.is_filling()).expect("a chunk has two places") as u64;
+    let at = (rig.map.start + chunk * rig.map.chunk_blocks() + 5) * BLOCK_BYTES;
+    rig.span.write(at, &[1; 4096], Durability::Plain, Box::new(drop));
+    for _ in 0..10 {
+        rig.adopt(rig.map.next());
+    }
+    // The last recall may still be in progress, and then both attempts count.
+    assert!((1..=2).contains(&rig.span.in_steps.load(Ordering::SeqCst)), "{:?}", rig.span.in_steps);
+}
+
 #[test]
 fn a_request_over_several_parts_is_one_request() {
     let mut rig = rig();
