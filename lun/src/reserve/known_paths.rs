@@ -61,7 +61,7 @@ pub(super) struct KnownPaths {
     paths: BTreeMap<PathBuf, PathState>,
     /// This path has the key at a gateway of its own, so no list of keys proves anything from now on.
     separate_with_key: Option<PathBuf>,
-    /// This path led to a gateway of its own when it was removed.
+    /// This path led to a gateway of its own when it was removed or replaced.
     removed_separate: Option<PathBuf>,
 }
 
@@ -77,8 +77,12 @@ impl KnownPaths {
         }
         for report in &survey.reports {
             let state = self.state(&report.path);
-            if state.node != report.node {
-                *state = PathState { node: report.node, ..PathState::default() };
+            if state.node == report.node {
+                continue;
+            }
+            let replaced = std::mem::replace(state, PathState { node: report.node, ..PathState::default() });
+            if replaced.sharing == Sharing::Separate {
+                self.removed_separate.get_or_insert_with(|| report.path.clone());
             }
         }
     }
@@ -212,6 +216,16 @@ mod tests {
         known.set_sharing(Path::new("sda"), Sharing::Shared);
         known.set_sharing(Path::new("sdb"), Sharing::Separate);
         known.note_survey(&["sda".into()], &Survey::default());
+        assert!(known.why_not_enforced(Path::new("mpatha")).is_some_and(|why| why.contains("sdb")));
+    }
+
+    #[test]
+    fn a_separate_gateway_is_remembered_when_its_device_node_is_replaced() {
+        let survey = |node| Survey { reports: vec![Report { path: "sdb".into(), node, list: Default::default() }], errors: Vec::new() };
+        let mut known = KnownPaths::default();
+        known.note_survey(&["sdb".into()], &survey(1));
+        known.set_sharing(Path::new("sdb"), Sharing::Separate);
+        known.note_survey(&["sdb".into()], &survey(2));
         assert!(known.why_not_enforced(Path::new("mpatha")).is_some_and(|why| why.contains("sdb")));
     }
 }
