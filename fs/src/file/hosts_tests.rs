@@ -134,7 +134,11 @@ fn an_fsync_fails_if_the_writer_has_failed_since_the_cache_was_lost() {
     let ino = create(a, "f");
     let (f, g) = (open(a, ino, libc::O_RDWR | libc::O_DIRECT), open(b, ino, libc::O_RDWR | libc::O_DIRECT));
     write(b, &g, 0, &[1; 8192]);
-    let second = |n| a.fs.round(&mut Rounds::default(), Duration::from_secs(n)).expect("round");
+    let second = |n| {
+        // A worker thread would store this time at some later moment, and take the lock from the other host for that.
+        f.inode.pending_mtime.store(0, Ordering::SeqCst);
+        a.fs.round(&mut Rounds::default(), Duration::from_secs(n)).expect("round");
+    };
     let mut index = 0;
     for (fails_before, fails_after, is_lost) in [(false, false, false), (true, false, false), (false, true, true), (true, true, true)] {
         let mut fail = |really| {
