@@ -70,8 +70,7 @@ packages:
 	$(TIMED) "other packages" nice tests/setup.sh test-all
 
 tests:
-	$(TIMED) "quick tests" tests/nextest.sh quick
-	$(TIMED) "all other tests" tests/nextest.sh rest
+	$(TIMED) "quick tests" tests/nextest.sh quick; quick=$$?; $(TIMED) "all other tests" tests/nextest.sh rest && exit $$quick
 
 # All tests that `make test` leaves out and `make test-all` runs.
 rest: built
