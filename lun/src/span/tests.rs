@@ -190,9 +190,10 @@ fn a_write_over_two_pieces_can_be_given_back() {
 fn a_recalled_write_counts_once() {
     let mut rig = rig();
     rig.span.set_lun(0, Some(space::tests::open(space::tests::ThinDisk::over(Arc::clone(&rig.luns[0])))));
-    let next = rig.map.advanced(3).expect("moves");
+    // The first chunks of this LUN have space.
+    let next = rig.map.advanced(30).expect("moves");
     rig.adopt(next);
-    let chunk = rig.map.entries.iter().position(|entry| entry.is_filling()).expect("a chunk has two places") as u64;
+    let chunk = rig.map.entries.iter().rposition(|entry| entry.is_filling()).expect("a chunk has two places") as u64;
     let at = (rig.map.start + chunk * rig.map.chunk_blocks() + 5) * BLOCK_BYTES;
     rig.span.write(at, &[1; 4096], Durability::Plain, Box::new(drop));
     for _ in 0..10 {
