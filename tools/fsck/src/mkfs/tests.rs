@@ -217,3 +217,15 @@ fn damaged_maps_and_luns_that_were_left_are_recognized() {
     assert!(!has_only_blocks_of(lun, &options.volume).expect("a LUN"), "something newer is there");
     std::fs::remove_dir_all(&dir).expect("the directory");
 }
+
+#[test]
+fn large_volumes_have_no_inode_in_their_first_256_mib() {
+    for bytes in [16 << 30, (17 << 30) + 4096, 32 << 30, 100 << 30, 128 << 30, 64 << 40] {
+        for slots in 1..=64 {
+            let sb = plan_size(&options(slots), bytes).unwrap().unwrap();
+            assert!(sb.ag_start * BLOCK_U64 >= 256 << 20, "{bytes} bytes, {slots} slots");
+            assert_eq!(sb.root_ino, sb.ag_start + 1 + sb.bitmaps());
+        }
+    }
+    assert_eq!(plan_size(&options(1), 1 << 30).unwrap().unwrap().ag_start, geometry::plan(1 << 30, 1).unwrap().ag_start);
+}
