@@ -12,6 +12,9 @@ use luna_format::superblock::{self, Superblock};
 use luna_format::{BLOCK_U64, Block, BlockNo, CheckError, Kind, VolumeId, geometry};
 use luna_lun::{Disk, Durability, LunError};
 
+/// What [`SuperblockError::Foreign`] has found on a LUN without a known format.
+const NO_SIGNATURE: &str = "nothing";
+
 /// Why no superblock was read.
 #[derive(Debug, thiserror::Error)]
 pub enum SuperblockError {
@@ -31,7 +34,7 @@ pub enum SuperblockError {
     Damaged {
         /// Name of the LUN.
         lun: String,
-        /// What is there instead of the first copy.
+        /// What is there instead of the first copy, or else what is left.
         found: String,
     },
     /// The volume has the format before the first one that hosts can mount.
@@ -83,7 +86,8 @@ pub fn read_superblock(disk: &dyn Disk) -> Result<(VolumeId, Superblock), Superb
 pub fn newest_superblock(disk: &dyn Disk) -> Result<(VolumeId, u64, Superblock), SuperblockError> {
     match search(disk) {
         Err(SuperblockError::Foreign { lun, what }) if has_remains(disk)? => {
-            Err(SuperblockError::Damaged { lun, found: format!("found {what}") })
+            let found = if what == NO_SIGNATURE { "other parts of the volume have survived".into() } else { format!("found {what}") };
+            Err(SuperblockError::Damaged { lun, found })
         }
         // the kernel may still know the size from before the LUN grew
         Err(SuperblockError::Shrunk { lun_bytes, .. }) if disk.refresh_size(true, 0).is_ok_and(|now| now > lun_bytes) => search(disk),
@@ -183,7 +187,7 @@ fn search_result(
             }
             (Some((id, sb)), _) => SuperblockError::Format0 { lun: disk.describe(), id, label: sb.label_text() },
             (None, Some(first)) if looks_like_luna => SuperblockError::Damaged { lun: disk.describe(), found: first.to_string() },
-            (None, _) => SuperblockError::Foreign { lun: disk.describe(), what: signature(disk, None)?.unwrap_or("nothing") },
+            (None, _) => SuperblockError::Foreign { lun: disk.describe(), what: signature(disk, None)?.unwrap_or(NO_SIGNATURE) },
         }),
     }
 }

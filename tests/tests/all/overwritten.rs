@@ -119,6 +119,55 @@ fn the_drill_succeeds_for_all_releases_sizes_and_states() -> Result {
     Ok(())
 }
 
+/// The journals, the root directory and the inode of an image are overwritten, but not its data.
+#[test]
+fn fsck_says_what_an_overwrite_has_destroyed() -> Result {
+    let cluster = volume_by(&luna_bin(), "destroyed", 128 * MIB, 2)?;
+    let lun = cluster.lun();
+    cluster.mount(0)?;
+    let inode = write_image(&cluster.path(0, "gone"), 1)?;
+    cluster.umount(0)?;
+    let file = File::options().read(true).write(true).open(cluster.lun_file())?;
+    let mut first = luna_format::Block::zeroed();
+    file.read_exact_at(&mut first.0, 0)?;
+    let (_, _, sb) = luna_format::superblock::read(&first, 0)?;
+    let journals = (0..2).map(|slot| sb.journal_region(slot).0);
+    journals.chain([sb.root_ino, inode]).try_for_each(|block| file.write_all_at(&[0; 4096], block * 4096))?;
+
+    let before = modified(&cluster.lun_file())?;
+    let checked = expect(cluster.luna(&["fsck", "-n", &lun])?, 4, "would be freed by -y")?;
+    ensure!(modified(&cluster.lun_file())? == before, "fsck -n has written to the LUN");
+    let repaired = expect(cluster.luna(&["fsck", "-y", &lun])?, 1, "1.0 MiB of data without an owner")?.out;
+    let forecast = checked.out.rsplit_once("-y would leave ").map(|(_, size)| size);
+    ensure!(forecast.is_some_and(|size| repaired.ends_with(size)), "{}\n{repaired}", checked.out);
+    ensure!(repaired.contains("does not appear in lost+found") && !repaired.contains("are in lost+found"), "{repaired}");
+    ensure!(repaired.lines().any(|line| line.starts_with("U03 repaired") && line.contains("lost:")), "{repaired}");
+    ensure!(repaired.matches("written back").count() == 1 && repaired.contains("if a host was mounted there"), "{repaired}");
+    cluster.finish()
+}
+
+/// No metadata in the groups is damaged, so only the partition table tells which images may be.
+#[test]
+fn images_in_a_foreign_partition_are_listed_by_path() -> Result {
+    let cluster = volume_by(&luna_bin(), "partition", 128 * MIB, 1)?;
+    let lun = cluster.dir.join("copy.img").display().to_string();
+    cluster.mount(0)?;
+    fs::create_dir(cluster.path(0, "vm"))?;
+    write_image(&cluster.path(0, "vm/disk"), 1)?;
+    cluster.umount(0)?;
+    tool("cp", &["--sparse=always", &cluster.lun_file().display().to_string(), &lun])?;
+    for (table, is_listed) in
+        [("label: dos\n2048,8M", false), ("label: gpt\n2048,8M", false), ("label: gpt\n2048,+", true), ("label: dos\n2048,+", true)]
+    {
+        tool("sh", &["-c", "echo \"$1\" | sfdisk -q \"$0\"", &lun, table])?;
+        let checked = expect(cluster.luna(&["fsck", "-n", &lun])?, 4, "File data has no checksums")?.out;
+        ensure!(checked.contains("/vm/disk: the file is kept, but is possibly damaged") == is_listed, "{table}: {checked}");
+    }
+    let repaired = expect(cluster.luna(&["fsck", "-y", "--force", "--json", &lun])?, 1, "File data has no checksums")?.out;
+    ensure!(repaired.matches(r#""path":"/vm/disk""#).count() == 1 && !repaired.contains("lost+found"), "{repaired}");
+    cluster.finish()
+}
+
 /// `luna serve` still refuses the incarnations that the lost log had given out.
 #[test]
 fn every_slot_mounts_after_the_first_mib_is_zeroed() -> Result {

@@ -10,6 +10,7 @@ pub mod check;
 pub mod corrupt;
 pub mod format0;
 pub mod mkfs;
+pub mod partitions;
 mod raw_blocks;
 pub mod repair;
 pub mod rescue;

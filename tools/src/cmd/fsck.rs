@@ -9,16 +9,18 @@
 //!
 //! Invariant: with `-n` the LUN is opened read-only. Otherwise nothing is written before no host uses the volume (`exclusive`).
 
+use super::fsck_overwrite::{self, Preview};
 use super::fsck_rescue;
 use crate::{control, exclusive, mounts, size::human};
 use anyhow::{Context, Result};
 use luna_fsck::check::{self, CheckOptions, Code, Finding, Place, Progress, Quick, Severity, Summary};
+use luna_fsck::partitions::ForeignPartitions;
 use luna_fsck::repair::{self, Did, Event, Level, Outcome, RepairError, RepairOptions};
 use luna_fsck::rescue::Rescue;
 use luna_label::identity::Origin;
 use luna_lun::{Disk, LunSpec};
 use serde_json::json;
-use std::{io::Write, path::PathBuf, time::Duration};
+use std::{io::Write, path::PathBuf, sync::Arc, time::Duration};
 
 /// fsck(8): no errors.
 pub const CLEAN: u8 = 0;
@@ -111,6 +113,9 @@ fn check(args: &FsckArgs) -> Result<u8> {
         if let Some(code) = take_back(args, &rescue, &rescued.findings)? {
             return Ok(code);
         }
+        if args.yes {
+            rescued.partitions = rescue.partitions;
+        }
         rescued.repairs = rescue.steps.into_iter().filter(|_| args.yes).map(|step| step.repair).collect();
     }
     let lun = super::open_with(&args.lun, &args.more_luns, true)?;
@@ -129,7 +134,8 @@ fn check(args: &FsckArgs) -> Result<u8> {
             eprintln!("luna: {}: a repair was interrupted; no host can mount the volume until `luna fsck -y` has finished it", args.lun);
         }
         let (summary, findings) = check_volume(args, disk, !args.json)?;
-        return Ok(report(args, &summary, &findings));
+        let preview = preview_repair(args, &lun.disk, &summary, &ForeignPartitions::default());
+        return Ok(report(args, &summary, &findings, preview.as_ref()));
     };
     anyhow::ensure!(args.no_write, "{} is {usage}; use -n to check a volume that is in use", args.lun);
     check_mounted(args, disk, &id, &usage)
@@ -140,6 +146,20 @@ fn check(args: &FsckArgs) -> Result<u8> {
 struct Rescued {
     findings: Vec<Finding>,
     repairs: Vec<Did>,
+    partitions: ForeignPartitions,
+}
+
+/// What `-y` would leave of a volume that shows signs of an overwrite.
+fn preview_repair(args: &FsckArgs, disk: &Arc<dyn Disk>, summary: &Summary, partitions: &ForeignPartitions) -> Option<Preview> {
+    if !is_overwritten(summary) {
+        return None;
+    }
+    let explain = |error: &anyhow::Error| eprintln!("luna: {}: cannot tell what -y would recover: {error:#}", args.lun);
+    fsck_overwrite::preview(disk, partitions).inspect_err(explain).ok()
+}
+
+fn is_overwritten(summary: &Summary) -> bool {
+    summary.counts.keys().copied().any(fsck_overwrite::is_sign)
 }
 
 /// Handles a volume that was overwritten. Returns the exit code, or `None` if the ordinary check or repair follows.
@@ -157,7 +177,9 @@ fn take_back(args: &FsckArgs, rescue: &Rescue, found: &[Finding]) -> Result<Opti
             rescue.doubts.iter().for_each(|doubt| line(&format_args!("-y would ask first: {doubt}")));
         }
         let (summary, findings) = check_volume(args, &*rescue.preview, !args.json)?;
-        return Ok(Some(report(args, &with_found(summary), &[found, &findings].concat())));
+        let summary = with_found(summary);
+        let preview = preview_repair(args, &rescue.preview, &summary, &rescue.partitions);
+        return Ok(Some(report(args, &summary, &[found, &findings].concat(), preview.as_ref())));
     }
     let refusal = if args.yes {
         fsck_rescue::refusal(rescue, args.force)?
@@ -237,7 +259,7 @@ fn check_mounted(args: &FsckArgs, disk: &dyn Disk, id: &luna_format::VolumeId, u
     if !args.json {
         findings.iter().for_each(|f| line(f));
     }
-    Ok(report(args, &summary, &findings))
+    Ok(report(args, &summary, &findings, None))
 }
 
 /// The mount point of the volume on this host.
@@ -279,7 +301,7 @@ fn repair_volume(args: &FsckArgs, disk: &dyn Disk, rescued: &Rescued) -> Result<
     let now_ns = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, |d| d.as_nanos() as i64);
     let level = if args.yes { Level::All } else { Level::Safe };
     let options = RepairOptions { level, now_ns, is_clustered: true, progress: Some(&progress) };
-    let result = repair::run(disk, &options, &mut |e| match e {
+    let result = repair::run_after_rescue(disk, &options, &rescued.partitions, &mut |e| match e {
         Event::Found(f) => {
             print(&f);
             findings.push(f);
@@ -322,11 +344,23 @@ fn report_repair(args: &FsckArgs, out: &Outcome, findings: &[Finding], done: &[D
     value["repairs"] = done.iter().map(one).collect();
     value["refused"] = json!(out.refused);
     value["rounds"] = json!(out.rounds);
+    let mut codes = findings.iter().map(|finding| finding.code).chain(done.iter().map(|repair| repair.code));
+    if codes.any(fsck_overwrite::is_sign) {
+        warn(args, &mut value, &fsck_overwrite::warnings(&out.losses, true));
+    }
     print_result(args, &value, &text);
     match (&out.refused, done.is_empty()) {
         (Some(_), _) => LEFT,
         (None, true) => CLEAN,
         (None, false) => CORRECTED,
+    }
+}
+
+/// Prints the warnings, or adds them to the JSON report. They go to stdout, so that a saved log has them.
+fn warn(args: &FsckArgs, report: &mut serde_json::Value, warnings: &[String]) {
+    report["warnings"] = json!(warnings);
+    if !args.json {
+        warnings.iter().for_each(|warning| line(&format_args!("warning: {warning}")));
     }
 }
 
@@ -357,15 +391,28 @@ fn check_volume(args: &FsckArgs, disk: &dyn Disk, print: bool) -> Result<(Summar
 }
 
 /// Prints the result of a check. Returns the exit code.
-fn report(args: &FsckArgs, summary: &Summary, findings: &[Finding]) -> u8 {
+fn report(args: &FsckArgs, summary: &Summary, findings: &[Finding], preview: Option<&Preview>) -> u8 {
     let (errors, minor) = (summary.of(Severity::Error), summary.of(Severity::Minor));
     let verdict = if summary.is_clean() { "clean".to_owned() } else { format!("{errors} errors, {minor} minor findings") };
-    let text = format!("{}: {verdict}; {}", args.lun, size_of(summary));
+    let text = match preview {
+        Some(preview) => format!("{}: {verdict}; -y would leave {}", args.lun, size_of(&preview.after)),
+        None if is_overwritten(summary) => format!("{}: {verdict}; reachable without a repair: {}", args.lun, size_of(summary)),
+        None => format!("{}: {verdict}; {}", args.lun, size_of(summary)),
+    };
     if !args.json {
         let more = summary.counts.iter().filter(|(_, n)| **n > MAX_LINES);
         more.for_each(|(code, n)| line(&format_args!("{code}: {n} findings in total, the first {MAX_LINES} are listed")));
+        preview.iter().flat_map(|preview| &preview.lines).for_each(|loss| line(loss));
     }
-    print_result(args, &as_json(args, summary, findings), &text);
+    let mut value = as_json(args, summary, findings);
+    if let Some(Preview { after, lines, .. }) = preview {
+        value["preview"] = json!({ "inodes": after.inodes, "directories": after.directories, "reached": after.reached, "losses": lines });
+    }
+    if is_overwritten(summary) {
+        let losses = preview.map(|preview| preview.losses).unwrap_or_default();
+        warn(args, &mut value, &fsck_overwrite::warnings(&losses, false));
+    }
+    print_result(args, &value, &text);
     if summary.is_clean() { CLEAN } else { LEFT }
 }
 
@@ -380,7 +427,7 @@ fn as_json(args: &FsckArgs, s: &Summary, findings: &[Finding]) -> serde_json::Va
     let counts: serde_json::Map<String, serde_json::Value> = s.counts.iter().map(|(c, n)| (c.as_str().to_owned(), json!(n))).collect();
     json!({
         "lun": args.lun, "clean": s.is_clean(), "checked": "long", "directories": s.directories, "inodes": s.inodes,
-        "orphans": s.orphans, "blocks": s.blocks, "reached": s.reached, "counts": counts,
+        "orphans": s.orphans, "blocks": s.blocks, "reached": s.reached, "counts": counts, "warnings": [],
         "findings": findings.iter().map(|f| placed(f.code, &f.place, &f.text)).collect::<Vec<_>>(),
     })
 }

@@ -14,6 +14,7 @@ pub mod dump;
 pub mod events;
 pub mod freeze;
 pub mod fsck;
+mod fsck_overwrite;
 mod fsck_rescue;
 pub mod grow;
 pub mod import;

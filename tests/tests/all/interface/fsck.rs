@@ -64,6 +64,12 @@ fn fsck_and_dump_are_as_listed() -> Result {
     observer.record_exit("fsck", "fsck.luna -n LUN", "errors are found")?;
     fsck(&mut observer, "-p", "a repair would lose data")?;
     fsck(&mut observer, "-y", "errors are repaired")?;
+    // A lost superblock copy is a sign of an overwrite, which adds warnings and a preview of the losses.
+    for code in ["C02", "S01"] {
+        observer.output(&format!("luna wreck LUN {code} --yes"))?;
+    }
+    fsck(&mut observer, "-n", "errors are found")?;
+    fsck(&mut observer, "-y", "errors are repaired")?;
     observer.record_keys("fsck", &reports);
     cluster.finish()?;
     observer.check(Part::Fsck)

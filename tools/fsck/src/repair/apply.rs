@@ -46,7 +46,7 @@ impl Repair<'_> {
             self.io.seal_and_write(ino, Kind::Inode, ino, block)?;
         }
         self.io.flush()?;
-        let said = self.space.write(&mut self.io)?;
+        let said = self.space.write(&mut self.io, self.overwrite.losses)?;
         said.into_iter().for_each(|d: Did| self.did(d));
         self.io.flush()
     }

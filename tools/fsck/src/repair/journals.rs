@@ -15,6 +15,9 @@ use luna_lun::Disk;
 /// Replays or creates again the journals of all slots.
 pub(super) fn repair_journals(io: &mut BlockIo<'_>, id: VolumeId, sb: &Superblock, did: &mut dyn FnMut(Did)) -> Result<(), RepairError> {
     let newest = super::slots::newest_record(io, id, sb)?;
+    // An unreadable journal does not tell whether it was ever used, so this is said only once.
+    let mut possible_loss =
+        Some("if a host was mounted there, or in another slot with an unreadable journal, the changes that it had not written back");
     for slot in 0..sb.slots as Slot {
         let (region, place) = (sb.journal_region(slot), Place::slot(slot));
         let next = newest.map_or(1, |r| r.slots[usize::from(slot)].incarnation + 1);
@@ -25,21 +28,21 @@ pub(super) fn repair_journals(io: &mut BlockIo<'_>, id: VolumeId, sb: &Superbloc
             io.written += 1;
             Journal::reset(io.disk(), id, region, slot, next, version)
         };
-        let all = Some("what its host had acknowledged and not written back");
         let mut plan = match luna_journal::plan(io.disk(), id, region, sb.homes(), slot, ReplayProof::FirstMount) {
             Ok(plan) => plan,
             Err(JournalError::Lun { source, .. }) => return Err(source.into()),
             Err(JournalError::BadImage { block, .. }) => {
-                recreate(io, did, Code::J02, &format!("recreated empty: an image is not a valid block {block}"), all)?;
+                let lost = Some("what its host had acknowledged and not written back");
+                recreate(io, did, Code::J02, &format!("recreated empty: an image is not a valid block {block}"), lost)?;
                 continue;
             }
             Err(JournalError::Check(e)) => {
                 let (code, text) = describe_check_error(&e);
-                recreate(io, did, code, &format!("recreated empty ({text})"), all)?;
+                recreate(io, did, code, &format!("recreated empty ({text})"), possible_loss.take())?;
                 continue;
             }
             Err(e) => {
-                recreate(io, did, Code::J03, &format!("recreated empty ({e})"), all)?;
+                recreate(io, did, Code::J03, &format!("recreated empty ({e})"), possible_loss.take())?;
                 continue;
             }
         };

@@ -9,7 +9,7 @@
 
 use super::block_io::BlockState;
 use super::inodes::{edit, place_of, view};
-use super::names::{LOST_FOUND, ORPHAN_FLAGS, holds_names};
+use super::names::{LOST_FOUND, ORPHAN_FLAGS, holds_names, needs_path};
 use super::plan::{Body, Dir, NameRecord, Role};
 use super::report::{Did, RepairError};
 use super::round::Repair;
@@ -122,6 +122,8 @@ impl Repair<'_> {
         if is_dir(i.mode) {
             edit(&mut fixed.block, |i| i.parent = dir);
             fixed.changed = true;
+        }
+        if needs_path(&i) {
             self.paths.insert(ino, (dir, name.clone().into()));
         }
         self.lost_names.push(NameRecord { hash: 0, name, ino, generation: i.generation, kind: (i.mode >> 12) as u8 });

@@ -41,12 +41,13 @@ mod space;
 mod tests;
 
 pub use options::{Level, RepairOptions};
-pub use report::{Did, RepairError};
+pub use report::{Did, Losses, RepairError};
 
 use crate::check::{self, CheckOptions, Code, Finding, FsckError, Place, Summary};
+use crate::partitions::ForeignPartitions;
 use block_io::BlockIo;
 use luna_lun::Disk;
-use round::one_round;
+use round::{Overwrite, one_round};
 
 /// Maximum number of rounds. One is enough for all known damage; a second one repairs what only the first one made visible.
 const ROUNDS: u32 = 6;
@@ -73,6 +74,8 @@ pub struct Outcome {
     pub written: u64,
     /// Number of rounds.
     pub rounds: u32,
+    /// What is known about files that are gone.
+    pub losses: Losses,
     /// Why not everything was repaired. `None` if the volume is clean.
     pub refused: Option<String>,
 }
@@ -94,6 +97,16 @@ fn reason_not_repairable(s: &Summary) -> Option<String> {
 
 /// Repairs the volume on `disk`. No host has it mounted, and none can mount it (see [`mark`]).
 pub fn run(disk: &dyn Disk, options: &RepairOptions<'_>, tell: &mut dyn FnMut(Event)) -> Result<Outcome, RepairError> {
+    run_after_rescue(disk, options, &ForeignPartitions::default(), tell)
+}
+
+/// Like [`run`], and also reports the files that have data in `partitions`, even if all metadata is intact.
+pub fn run_after_rescue(
+    disk: &dyn Disk,
+    options: &RepairOptions<'_>,
+    partitions: &ForeignPartitions,
+    tell: &mut dyn FnMut(Event),
+) -> Result<Outcome, RepairError> {
     let check_options = CheckOptions { progress: options.progress, is_clustered: options.is_clustered, ..CheckOptions::default() };
     let before = check::run(disk, &check_options, &mut |f| tell(Event::Found(f)))?;
     let mut out = Outcome { after: before.clone(), before, ..Outcome::default() };
@@ -109,7 +122,7 @@ pub fn run(disk: &dyn Disk, options: &RepairOptions<'_>, tell: &mut dyn FnMut(Ev
         return Ok(out);
     }
     let (id, sb) = luna_label::superblock::read_superblock(disk).map_err(FsckError::from)?;
-    if out.before.is_clean() && !dirty {
+    if out.before.is_clean() && !dirty && partitions.is_empty() {
         journals::clear_damage(disk, id, &sb)?;
         return Ok(out);
     }
@@ -131,24 +144,26 @@ pub fn run(disk: &dyn Disk, options: &RepairOptions<'_>, tell: &mut dyn FnMut(Ev
     journals::repair_journals(&mut io, id, &sb, &mut did)?;
     out.written += io.written;
     let mut left = Vec::new();
+    let mut unreported = Some(partitions).filter(|partitions| !partitions.is_empty());
     loop {
         left.clear();
         let fixes;
         (out.after, fixes) = check::run_for_repair(disk, &check_options, &mut |f| left.push(f))?;
-        if out.after.is_clean() || out.rounds == ROUNDS {
+        if (out.after.is_clean() && unreported.is_none()) || out.rounds == ROUNDS {
             break;
         }
         out.rounds += 1;
-        let written = if quotas::are_only_wrong(&out.after) {
+        let partitions = unreported.take();
+        let written = if partitions.is_none() && quotas::are_only_wrong(&out.after) {
             let mut io = BlockIo::new(disk, id, sb.total_blocks);
             quotas::write(&mut io, &sb, &fixes, &mut did)?;
             io.written
         } else {
-            one_round(disk, id, &sb, options, &mut did)?
+            one_round(disk, id, &sb, options, Overwrite { partitions, losses: &mut out.losses }, &mut did)?
         };
         out.written += written;
         // another check would find the same
-        if written == 0 {
+        if written == 0 && partitions.is_none() {
             break;
         }
     }

@@ -51,12 +51,15 @@ impl Repair<'_> {
         let (mut suspect, mut changed) = (false, false);
         match self.io.classify(&b, Kind::Inode, ino, ino) {
             BlockState::Invalid(code, text) => {
-                let what = if role == Role::Tree {
-                    "the names in the root; their files are in lost+found"
+                let lost = if role == Role::Tree {
+                    Some("the names in the root, and every file whose inode was destroyed too; the others move to lost+found")
                 } else {
-                    "a list of deleted files; they are freed, and retained images are in lost+found"
+                    let is_first = !std::mem::replace(&mut self.has_lost_orphan_list, true);
+                    is_first.then_some(
+                        "any deleted files in this or another recreated list; retained images with an intact inode move to lost+found",
+                    )
                 };
-                self.did(Did::lost(code, self.place(ino), format!("recreated empty ({text})"), what));
+                self.did(Did { lost: lost.map(str::to_owned), ..Did::new(code, self.place(ino), format!("recreated empty ({text})")) });
                 b = Block::zeroed();
                 changed = true;
             }
@@ -265,9 +268,10 @@ impl Repair<'_> {
         }
         let Some(fixed) = self.repair_new_inode(dir, r, b, suspect)? else { return Ok(false) };
         let i = view(&fixed.block);
-        if is_dir(i.mode) {
+        if needs_path(&i) {
             self.paths.insert(r.ino, (dir, r.name.clone().into()));
-        } else if i.nlink != 1 && i.nlink != 0 {
+        }
+        if !is_dir(i.mode) && i.nlink != 1 && i.nlink != 0 {
             self.links.insert(r.ino, (i.nlink, 1));
         }
         self.claim_inode(r.ino, fixed, false, Dir { ino: r.ino, role: Role::Tree, suspect }, dir)?;
@@ -338,6 +342,11 @@ impl Repair<'_> {
         }
         Ok(())
     }
+}
+
+/// Whether steps after the walk may report this inode. The names of small files are not kept, to save memory.
+pub(super) fn needs_path(i: &Inode) -> bool {
+    is_dir(i.mode) || i.family != 0 || matches!(Layout::from_u8(i.layout), Some(Layout::Extents | Layout::ExtentTree))
 }
 
 /// Whether an inode is a directory with entries.

@@ -97,7 +97,7 @@ impl Repair<'_> {
                 BlockState::Invalid(code, text) => {
                     c.broken = true;
                     let place = self.place(dir).at_block(e.child);
-                    self.did(Did::lost(code, place, text, "the names in this node; their files are in lost+found"));
+                    self.did(Did::lost(code, place, text, "the names in this node; files whose inodes are intact move to lost+found"));
                     continue;
                 }
             }

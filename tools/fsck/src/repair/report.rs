@@ -40,6 +40,17 @@ impl std::fmt::Display for Did {
     }
 }
 
+/// What a repair knows about files that are gone without a trace.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Losses {
+    /// Whether metadata in the groups was destroyed, which may have included inodes.
+    pub has_lost_metadata: bool,
+    /// Data blocks that were in use, belonged to no surviving file, and were freed.
+    pub ownerless_blocks: u64,
+    /// Groups that had lost their bitmap, so that their data without an owner cannot be counted.
+    pub uncounted_groups: u64,
+}
+
 /// Why a repair stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum RepairError {

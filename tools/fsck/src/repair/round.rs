@@ -10,9 +10,17 @@ use luna_lun::Disk;
 use super::block_io::BlockIo;
 use super::options::RepairOptions;
 use super::plan::{Body, Dir, FamilyPlan, NameRecord, Plan};
-use super::report::{Did, RepairError};
+use super::report::{Did, Losses, RepairError};
 use super::space::SpaceRebuild;
 use crate::check::{Code, Place, Progress};
+use crate::partitions::ForeignPartitions;
+
+/// What is known about an overwrite, beyond one round.
+pub(super) struct Overwrite<'a> {
+    /// Foreign partitions whose files have not been reported yet.
+    pub(super) partitions: Option<&'a ForeignPartitions>,
+    pub(super) losses: &'a mut Losses,
+}
 
 /// State of one round: what was read, and what will be written.
 pub(super) struct Repair<'a> {
@@ -24,7 +32,7 @@ pub(super) struct Repair<'a> {
     pub(super) report: &'a mut dyn FnMut(Did),
     /// Do not report repairs: a directory is read for the second time.
     pub(super) is_silent: bool,
-    /// Parent and name of each directory, for paths.
+    /// Parent and name of each directory and of each file that may have extents, for paths.
     pub(super) paths: BTreeMap<Ino, (Ino, Box<[u8]>)>,
     pub(super) current: Option<(Ino, Ino, Box<[u8]>)>,
     pub(super) queue: VecDeque<Dir>,
@@ -49,13 +57,17 @@ pub(super) struct Repair<'a> {
     pub(super) lost_found: Option<Ino>,
     /// Entries that `lost+found` will get.
     pub(super) lost_names: Vec<NameRecord>,
-    /// Files that were reported because they have data in an overwritten group.
+    pub(super) overwrite: Overwrite<'a>,
+    /// Whether the loss of a list of deleted files was reported.
+    pub(super) has_lost_orphan_list: bool,
+    /// Files that were reported as possibly damaged.
     pub(super) maybe_overwritten: BTreeSet<Ino>,
 }
 
 impl Repair<'_> {
     pub(super) fn did(&mut self, d: Did) {
         if !self.is_silent {
+            self.overwrite.losses.has_lost_metadata |= d.lost.is_some();
             (self.report)(d);
         }
     }
@@ -82,13 +94,24 @@ impl Repair<'_> {
         Place { ino: Some(ino), path: (at == self.sb.root_ino).then(|| format!("/{}", text.join("/"))), ..Place::default() }
     }
 
-    /// Reports a file that has written data in a group whose header was overwritten. Data has no checksum, so the damage cannot be measured.
+    /// Reports a file that has written data in a foreign partition, or in a group whose header was overwritten. Data has no checksum, so the
+    /// damage cannot be measured.
     pub(super) fn report_overwritten_data(&mut self, ino: Ino, extent: &Extent) {
-        let Some(group) = self.space.overwritten_group(extent.physical).filter(|_| !extent.unwritten()) else { return };
-        if self.maybe_overwritten.insert(ino) {
-            let text = format!("the file is kept, but it has data in group {group}, whose start was overwritten");
-            self.did(Did::lost(Code::B02, self.place(ino), text, "possibly parts of its content; compare it with a backup"));
+        if extent.unwritten() || self.maybe_overwritten.contains(&ino) {
+            return;
         }
+        let (code, location) = if self.overwrite.partitions.is_some_and(|all| all.overlap(extent.physical, u64::from(extent.len))) {
+            (Code::S04, "a partition that another program has created".to_owned())
+        } else if let Some(group) = self.space.overwritten_group(extent.physical) {
+            (Code::B02, format!("group {group}, whose start was overwritten"))
+        } else {
+            return;
+        };
+        self.maybe_overwritten.insert(ino);
+        let text = format!("the file is kept, but is possibly damaged, because it has data in {location}");
+        let repair = Did::lost(code, self.place(ino), text, "possibly parts of its content; compare it with a backup");
+        // This is no loss of metadata, so it does not go through `did`.
+        (self.report)(repair);
     }
 
     /// The block of an inode, including planned changes.
@@ -121,10 +144,12 @@ pub(super) fn one_round<'a>(
     id: VolumeId,
     sb: &Superblock,
     options: &'a RepairOptions<'a>,
+    overwrite: Overwrite<'a>,
     did: &'a mut dyn FnMut(Did),
 ) -> Result<u64, RepairError> {
     let mut io = BlockIo::new(disk, id, sb.total_blocks);
     let space = SpaceRebuild::read(&mut io, sb)?;
+    overwrite.losses.has_lost_metadata |= space.has_overwritten_group();
     let mut r = Repair {
         io,
         sb: *sb,
@@ -147,6 +172,8 @@ pub(super) fn one_round<'a>(
         written_first: BTreeSet::new(),
         lost_found: None,
         lost_names: Vec::new(),
+        overwrite,
+        has_lost_orphan_list: false,
         maybe_overwritten: BTreeSet::new(),
     };
     r.run_round()?;

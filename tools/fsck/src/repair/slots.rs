@@ -43,7 +43,7 @@ pub(super) fn repair_slots(io: &mut BlockIo<'_>, id: VolumeId, sb: &Superblock, 
             Ok(Some(p)) if p.instance > newest + 1 => (Code::C09, format!("it is at record {}, the log at {newest}", p.instance)),
             Ok(_) => continue,
         };
-        did(Did::lost(code, place(px), format!("cleared ({text})"), "a decision on which no host has acted"));
+        did(Did::lost(code, place(px), format!("cleared ({text})"), "at most a decision on which no host has acted"));
         io.write_sealed(px, &Block::zeroed())?;
     }
     io.flush()

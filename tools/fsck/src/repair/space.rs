@@ -7,7 +7,7 @@
 //! old state uses it (`pending_free`). So the old content of an object is intact until its inode is written.
 
 use super::block_io::{BlockIo, BlockState};
-use super::report::{Did, RepairError};
+use super::report::{Did, Losses, RepairError};
 use crate::check::{Code, MAX_CLAIM_FACTOR, Place, bits, is_not_extended_yet};
 use luna_format::ag::{self, AG_BITMAP_UNINIT, AgHeader, BITS_PER_BITMAP, SEGMENT_BLOCKS, SegmentType};
 use luna_format::group_copy::{self, COPY_AT};
@@ -261,6 +261,10 @@ impl SpaceRebuild {
         self.sb.ag_of(block).filter(|n| self.groups.get(*n as usize).is_some_and(|g| g.is_overwritten))
     }
 
+    pub(super) fn has_overwritten_group(&self) -> bool {
+        self.groups.iter().any(|group| group.is_overwritten)
+    }
+
     pub(super) fn group_count(&self) -> usize {
         self.groups.len()
     }
@@ -320,7 +324,7 @@ impl SpaceRebuild {
     }
 
     /// Rebuilds headers and bitmaps from the blocks in use, and writes those that change. Returns the repairs.
-    pub(super) fn write(&mut self, io: &mut BlockIo<'_>) -> Result<Vec<Did>, RepairError> {
+    pub(super) fn write(&mut self, io: &mut BlockIo<'_>, losses: &mut Losses) -> Result<Vec<Did>, RepairError> {
         for block in std::mem::take(&mut self.pending_free) {
             if let Some((g, rel)) = self.at(block) {
                 let blocks = g.blocks;
@@ -330,7 +334,7 @@ impl SpaceRebuild {
         }
         let mut done = Vec::new();
         for n in 0..self.groups.len() {
-            write_group(io, &self.groups[n], n as u64, &mut done)?;
+            write_group(io, &self.groups[n], n as u64, losses, &mut done)?;
         }
         Ok(done)
     }
@@ -440,12 +444,12 @@ fn header_of(g: &Group, n: u64, io: &BlockIo<'_>) -> Block {
     b
 }
 
-fn write_group(io: &mut BlockIo<'_>, g: &Group, n: u64, done: &mut Vec<Did>) -> Result<(), RepairError> {
+fn write_group(io: &mut BlockIo<'_>, g: &Group, n: u64, losses: &mut Losses, done: &mut Vec<Did>) -> Result<(), RepairError> {
     let header = header_of(g, n, io);
     let initialised = header.view::<AgHeader>(HEADER_BYTES).is_some_and(|h| h.flags & AG_BITMAP_UNINIT == 0);
     let was_uninit =
         g.header.as_ref().and_then(|b| b.view::<AgHeader>(HEADER_BYTES).copied()).is_some_and(|h| h.flags & AG_BITMAP_UNINIT != 0);
-    report_bitmap_errors(g, n, was_uninit, done);
+    report_bitmap_errors(g, n, was_uninit, losses, done);
     report_header_errors(g, n, &header, done);
     if initialised {
         for m in 1..g.own {
@@ -481,9 +485,10 @@ fn bitmap_word(g: &Group, at: u64) -> u64 {
 }
 
 /// Reports the errors in the old bitmap.
-fn report_bitmap_errors(g: &Group, n: u64, was_uninit: bool, done: &mut Vec<Did>) {
+fn report_bitmap_errors(g: &Group, n: u64, was_uninit: bool, losses: &mut Losses, done: &mut Vec<Did>) {
     let place = Place::group(n);
     let Some(used) = g.used.as_deref() else {
+        losses.uncounted_groups += 1;
         return done.push(Did::new(Code::B01, place, "bitmap rebuilt from the blocks in use"));
     };
     let none = bits::words(g.blocks);
@@ -520,10 +525,13 @@ fn report_bitmap_errors(g: &Group, n: u64, was_uninit: bool, done: &mut Vec<Did>
             leaks[kind] += 1;
         }
     }
+    losses.ownerless_blocks += leaks[1];
     for (n, code, what) in [(leaks[0], Code::G07, "blocks"), (leaks[1], Code::U03, "data blocks"), (leaks[2], Code::U04, "metadata blocks")]
     {
         if n > 0 {
-            done.push(Did::new(code, place.clone(), format!("{n} {what} without an owner are marked free")));
+            let may_be_files = code == Code::U03 && losses.has_lost_metadata;
+            let lost = may_be_files.then(|| "their content, which may have belonged to files whose metadata was destroyed".to_owned());
+            done.push(Did { lost, ..Did::new(code, place.clone(), format!("{n} {what} without an owner are marked free")) });
         }
     }
 }

@@ -21,7 +21,13 @@ pub use plan::{PlannedLun, Remains, Rescue, RescueError, RescueOptions, Step};
 
 use luna_label::head::Head;
 use luna_label::luns::{self, LunsError};
-use luna_lun::LunSpec;
+use luna_lun::{Disk, LunSpec};
+use std::sync::Arc;
+
+/// A view of `disk` that keeps all writes in memory, on which a repair can be tried.
+pub fn scratch_view(disk: Arc<dyn Disk>) -> impl Disk {
+    overlay::Overlay::new(disk)
+}
 
 /// Plans the rescue of the volume on `lun`. `others` are further LUNs of it, which may have lost their labels. `None` if no rescue is
 /// needed, or if the volume cannot be opened for another reason, which the caller finds when it tries.

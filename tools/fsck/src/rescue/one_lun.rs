@@ -4,6 +4,7 @@ use super::layout;
 use super::overlay::Overlay;
 use super::plan::{PlannedLun, Remains, Rescue, RescueError, RescueOptions, Step};
 use crate::check::Code;
+use crate::partitions::ForeignPartitions;
 use crate::raw_blocks::read_block;
 use crate::repair::log::{LOST_WITH_LOG, continue_log, has_lost_records};
 use crate::repair::{self, Event, Level, RepairOptions};
@@ -41,7 +42,8 @@ fn take_back(draft: PlannedLun, volume: VolumeId, sb: &Superblock, version: u64)
     draft.write_superblock(volume, sb, version)?;
     let step = Step::new(Code::S04, format!("{}: {change}", draft.name), "the LUN is taken back for the volume".into(), None);
     let doubts = draft.doubt().into_iter().collect();
-    Ok(Some(Rescue { volume, sb: *sb, preview: Arc::clone(&draft.planned) as _, luns: vec![draft], steps: vec![step], doubts }))
+    let partitions = ForeignPartitions::on_one_lun(&draft.name, &*draft.actual)?;
+    Ok(Some(Rescue { volume, sb: *sb, preview: Arc::clone(&draft.planned) as _, luns: vec![draft], steps: vec![step], doubts, partitions }))
 }
 
 fn rebuild(draft: PlannedLun, options: &RescueOptions) -> Result<Option<Rescue>, RescueError> {
@@ -80,7 +82,9 @@ fn rebuild(draft: PlannedLun, options: &RescueOptions) -> Result<Option<Rescue>,
     let finding = format!("{} has no superblock copy at either end{cause}, but the volume's allocation groups have survived", draft.name);
     let action = format!("{}: {} groups, {} slots", recovered.source, sb.ag_count, sb.slots);
     let lost = (!recovered.lost.is_empty()).then(|| recovered.lost.join("; "));
-    Ok(Some(Rescue { volume, sb, preview, luns: vec![draft], steps: vec![Step::new(Code::S03, finding, action, lost)], doubts }))
+    let steps = vec![Step::new(Code::S03, finding, action, lost)];
+    let partitions = ForeignPartitions::on_one_lun(&draft.name, disk)?;
+    Ok(Some(Rescue { volume, sb, preview, luns: vec![draft], steps, doubts, partitions }))
 }
 
 /// The volume to rescue. If there are several, the LUN alone cannot tell which is the right one: the headers of a volume that was formatted

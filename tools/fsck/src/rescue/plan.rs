@@ -2,6 +2,7 @@
 
 use super::overlay::Overlay;
 use crate::check::{Code, Finding, Place};
+use crate::partitions::ForeignPartitions;
 use crate::raw_blocks::read_block;
 use crate::repair::{Did, RepairError};
 use luna_format::superblock::{REPAIR_HOLDER_BLOCK, Superblock};
@@ -183,6 +184,8 @@ pub struct Rescue {
     pub steps: Vec<Step>,
     /// Reasons why the rescue may destroy something. The administrator must confirm it if there are any.
     pub doubts: Vec<String>,
+    /// The partitions that other programs have created. The writes erase their tables.
+    pub partitions: ForeignPartitions,
 }
 
 /// Calls `visit` with the address and the bytes of each block in the region.

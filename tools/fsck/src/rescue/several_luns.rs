@@ -6,6 +6,7 @@
 use super::members::{Member, Survey};
 use super::plan::{Rescue, RescueError, RescueOptions, Step};
 use crate::check::Code;
+use crate::partitions::ForeignPartitions;
 use crate::raw_blocks::read_block;
 use crate::repair::log::{LOST_WITH_LOG, continue_log};
 use luna_format::cluster::MapState;
@@ -66,8 +67,13 @@ pub(super) fn plan(named: &[LunSpec], options: &RescueOptions) -> Result<Option<
         write_label(&*member.candidate.draft.planned, volume, &map, Some(member.number))?;
     }
     let doubts = members.iter().flat_map(doubts).collect();
+    let mut partitions = ForeignPartitions::with_map(map);
+    for member in &members {
+        let draft = &member.candidate.draft;
+        partitions.add_lun(member.number, &draft.name, &*draft.actual)?;
+    }
     let luns = members.into_iter().map(|member| member.candidate.draft).collect();
-    Ok(Some(Rescue { volume, sb: marked, preview, luns, steps, doubts }))
+    Ok(Some(Rescue { volume, sb: marked, preview, luns, steps, doubts, partitions }))
 }
 
 fn is_overwritten(member: &Member) -> bool {

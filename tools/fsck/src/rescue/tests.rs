@@ -89,7 +89,7 @@ fn the_copy_in_a_group_header_restores_the_whole_superblock() {
         overwrite_ends(&*disk, 200 * MIB);
         assert_eq!(identify(&*disk).unwrap(), Found::Luna(None), "{lun_bytes}");
         let error = read_superblock(&*disk).unwrap_err().to_string();
-        assert!(error.contains("luna fsck") && !error.contains("mkfs"), "{error}");
+        assert!(error.contains("luna fsck") && !error.contains("mkfs") && !error.contains("nothing"), "{error}");
         let used_bytes = disk.used_bytes();
         let rescue = planned(&disk, &OPTIONS).unwrap().unwrap();
         assert_eq!(Superblock { incompat: 0, ..rescue.sb }, sb, "{lun_bytes}");
@@ -100,9 +100,13 @@ fn the_copy_in_a_group_header_restores_the_whole_superblock() {
 #[test]
 fn the_layout_is_rebuilt_from_the_blocks_that_survive() {
     // The size at mkfs, the size of the LUN, whether the volume has grown to it, and the slots.
-    for (bytes, lun_bytes, has_grown, slots) in
-        [(GIB + 7 * MIB, GIB + 7 * MIB, false, 5), (900 * MIB, 3 * GIB, true, 7), (GIB, 5 * GIB, false, 3), (6 * GIB, 30 * GIB, true, 2)]
-    {
+    for (bytes, lun_bytes, has_grown, slots) in [
+        (GIB + 7 * MIB, GIB + 7 * MIB, false, 5),
+        (900 * MIB, 3 * GIB, true, 7),
+        (GIB, 5 * GIB, false, 3),
+        (6 * GIB, 30 * GIB, true, 2),
+        (16 * GIB, 16 * GIB, false, 2),
+    ] {
         let disk = Arc::new(MemoryDisk::new(lun_bytes));
         let made = format(&*disk, bytes, slots, VOLUME);
         let sb = if has_grown { grow(&*disk, &made) } else { made };
