@@ -34,6 +34,9 @@ pub const INHERITED: &str = "user.luna.lent:";
 /// Reading it returns a [`Space`].
 pub const SPACE: &str = "user.luna.space";
 
+/// With a byte offset behind it, at first 0: an [`ExtentReport`] about the file from there on.
+pub const EXTENTS: &str = "user.luna.extents:";
+
 /// Reading this extended attribute returns the quota for which a file counts: `id dir blocks files used-blocks used-files is-counting`, with `none`
 /// instead of a limit that does not exist. Writing it does one of these:
 /// - `limit BLOCKS FILES`: the directory gets a quota, or new limits.
@@ -71,6 +74,73 @@ impl Space {
 impl fmt::Display for Space {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.exclusive, self.shared)
+    }
+}
+
+/// How a file, or a part of it, lies on the volume.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Fragmentation {
+    /// Ranges of data that are contiguous both in the file and on the volume.
+    pub extents: u64,
+    /// Data, without holes and unwritten blocks.
+    pub data_bytes: u64,
+    /// The LUN requests that reading all the data in aligned requests of 1 MiB takes.
+    pub read_requests: u64,
+    /// Those of them that `luna defrag` would save.
+    pub avoidable_requests: u64,
+    /// The data that it would copy.
+    pub fragmented_bytes: u64,
+    /// The part of it that a snapshot or a template shares. Copying it takes that much more space, and it counts as changed afterwards.
+    pub shared_bytes: u64,
+}
+
+impl std::ops::AddAssign for Fragmentation {
+    fn add_assign(&mut self, other: Self) {
+        self.extents += other.extents;
+        self.data_bytes += other.data_bytes;
+        self.read_requests += other.read_requests;
+        self.avoidable_requests += other.avoidable_requests;
+        self.fragmented_bytes += other.fragmented_bytes;
+        self.shared_bytes += other.shared_bytes;
+    }
+}
+
+/// The value of [`EXTENTS`]: `snapshot` or `file`, the next offset or `end`, and the numbers of a [`Fragmentation`] in their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ExtentReport {
+    /// A snapshot cannot be defragmented.
+    pub is_snapshot: bool,
+    /// The offset for the next call; `None` at the end of the file.
+    pub next: Option<u64>,
+    /// The part of the file up to there.
+    pub found: Fragmentation,
+}
+
+impl ExtentReport {
+    /// Reads the value. Ignores further words, so that a later version can add some.
+    pub fn parse(text: &str) -> Option<Self> {
+        let mut words = text.split(' ');
+        let is_snapshot = words.next()? == "snapshot";
+        let next = Some(words.next()?).filter(|word| *word != "end").map(str::parse).transpose().ok()?;
+        let mut number = || words.next()?.parse().ok();
+        let found = Fragmentation {
+            extents: number()?,
+            data_bytes: number()?,
+            read_requests: number()?,
+            avoidable_requests: number()?,
+            fragmented_bytes: number()?,
+            shared_bytes: number()?,
+        };
+        Some(Self { is_snapshot, next, found })
+    }
+}
+
+impl fmt::Display for ExtentReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kind = if self.is_snapshot { "snapshot" } else { "file" };
+        let next = self.next.map_or_else(|| "end".to_owned(), |offset| offset.to_string());
+        let Fragmentation { extents, data_bytes, read_requests, avoidable_requests, fragmented_bytes, shared_bytes } = self.found;
+        write!(f, "{kind} {next} {extents} {data_bytes} {read_requests} {avoidable_requests} {fragmented_bytes} {shared_bytes}")
     }
 }
 

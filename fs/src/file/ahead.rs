@@ -6,6 +6,9 @@
 //! The last close frees what was not written, past the end of the file and inside. Inside, such blocks look like those that a program has requested
 //! with fallocate(2). So the file remembers where the first ones are. They are freed before a program of this host makes such a request. When another
 //! host can make one, they are forgotten, and stay.
+//!
+//! A write into a hole of a large file allocates the whole chunk around it. A snapshot would keep the unwritten rest for nothing, and the image
+//! would allocate it again. So that rest is freed before each snapshot, as far as this host remembers it.
 
 use super::io::FileIo;
 use super::mtime::PUNCH_STEP;
@@ -18,10 +21,17 @@ use crate::metadata::transaction::{MAX_CHANGED_BLOCKS, Tx};
 use crate::volume::Wait;
 use luna_format::inode::{FLAG_FROZEN, FLAG_PREALLOCATED, Inode, Layout, STAGED};
 use luna_format::{BLOCK_U64, Ino};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// Holes in large files are allocated in chunks of this many blocks (1 MiB), to keep the extents long.
 pub(super) const CHUNK: u64 = 256;
+/// While an image has a snapshot, a write that is shorter than this many blocks (64 KiB) is rounded up only to this size.
+const CLUSTER: u64 = 16;
+/// A file remembers at most this many chunks with a rounded allocation, in about 0.3 MiB of memory.
+const MAX_ROUNDED_CHUNKS: usize = 1 << 14;
+/// Writes wait while the rest of this many chunks is freed.
+const CHUNKS_PER_STEP: usize = 32;
 /// Files of at least this size are large.
 const LARGE: u64 = 64 << 20;
 /// Runs that one transaction looks at.
@@ -36,7 +46,15 @@ pub(super) fn range_to_allocate(inode: &OpenInode, size: u64, (first, last): (u6
         inode.allocated_ahead.fetch_or(more > 0, Ordering::AcqRel);
         (first, last + more)
     } else if size >= LARGE {
-        ((first / CHUNK) * CHUNK, last.next_multiple_of(CHUNK).min(end))
+        let is_shared = inode.cache.read().extents.writable_from > 0;
+        let unit = if is_shared && last - first < CLUSTER { CLUSTER } else { CHUNK };
+        let rounded = &mut inode.ahead.0.lock().rounded;
+        if rounded.len() >= MAX_ROUNDED_CHUNKS {
+            // A file that is written in sequence has filled that one by now.
+            rounded.pop_first();
+        }
+        rounded.extend([first, last].into_iter().filter(|edge| !edge.is_multiple_of(unit)).map(|edge| edge / CHUNK));
+        (first / unit * unit, last.next_multiple_of(unit).min(end))
     } else {
         (first, last)
     }
@@ -63,12 +81,17 @@ fn free_unwritten(tx: &mut Tx<'_>, ino: Ino, from: u64) -> Step<Option<u64>> {
         return Ok(None);
     }
     let end = extent::end_of_allocation(tx, ino)?.min(STAGED);
+    free_unwritten_in(tx, ino, from, end)
+}
+
+/// Frees some of the blocks in `from..end` that were allocated in advance and never written. Returns where to continue.
+fn free_unwritten_in(tx: &mut Tx<'_>, ino: Ino, from: u64, end: u64) -> Step<Option<u64>> {
     if from >= end {
         return Ok(None);
     }
     let runs = extent::map(tx, ino, from, end - from, RUNS)?;
     for run in runs.iter().filter(|r| matches!(r.kind, RunKind::Unwritten(_))) {
-        let next = extent::punch(tx, ino, run.logical, run.logical + run.len, PUNCH_STEP)?;
+        let next = extent::punch_unused(tx, ino, run.logical, run.logical + run.len, PUNCH_STEP)?;
         if next.is_some() || tx.changed() >= MAX_CHANGED_BLOCKS {
             return Ok(next.or(Some(run.logical + run.len)));
         }
@@ -90,6 +113,31 @@ impl FileIo {
     /// Like [`Self::free_ahead`], until all are free. A program is about to request blocks.
     pub(super) fn free_all_ahead(&self, inode: &OpenInode, access: &InodeAccess) -> Result<(), FsError> {
         while !self.free_ahead(inode, access)? {}
+        // Unwritten blocks there may be the requested ones from now on.
+        inode.ahead.0.lock().rounded.clear();
+        Ok(())
+    }
+
+    /// Frees the unwritten rest of rounded allocations before a snapshot, while programs write the file. This only saves space, so it ends
+    /// when `goes_on` returns false, and leaves out what it could free only by making writes wait for another host.
+    pub(crate) fn free_rounding(&self, inode: &Arc<OpenInode>, goes_on: &dyn Fn() -> bool) -> Result<(), FsError> {
+        // A guest that keeps writing must not keep this going.
+        let steps = inode.ahead.0.lock().rounded.len().div_ceil(CHUNKS_PER_STEP);
+        for _ in (0..steps).take_while(|_| goes_on()) {
+            self.with_ex(inode, Wait::Yes, |access| {
+                for _ in 0..CHUNKS_PER_STEP {
+                    let Some(chunk) = inode.ahead.0.lock().rounded.pop_first() else { break };
+                    self.run_in_steps(inode, access, Wait::ForLun, chunk * CHUNK, |tx, from| {
+                        let i = inode::get(tx, inode.ino)?;
+                        let has_blocks = matches!(Layout::from_u8(i.layout), Some(Layout::Extents | Layout::ExtentTree));
+                        let end = i.size.div_ceil(BLOCK_U64).min((chunk + 1) * CHUNK);
+                        if has_blocks { free_unwritten_in(tx, inode.ino, from, end) } else { Ok(None) }
+                    })?;
+                }
+                Ok(Some(()))
+            })?;
+            inode.handle.finished();
+        }
         Ok(())
     }
 }
@@ -102,7 +150,6 @@ mod tests {
     use crate::file::tests::{fresh, make, mounted, mounted_slowly, open, replayed, write};
     use crate::mount::Fs;
     use luna_lun::Disk;
-    use std::sync::Arc;
     use std::time::Duration;
 
     #[test]

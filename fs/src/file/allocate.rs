@@ -118,27 +118,26 @@ impl FileIo {
                 let (mut needs, end) = (Needs::new(), inherited.logical + inherited.len);
                 // the last close frees the places that were not used
                 inode.allocated_ahead.store(true, Ordering::Release);
-                let (mut is_full, mut reserved) = (false, 0);
-                let ahead = inode.reserve.may_grow(|| self.volume.space().1);
+                let mut is_full = false;
                 let places = loop {
                     let places = run(&mut needs, &mut |tx| {
                         let runs = extent::places(tx, ino, inherited.logical, end)?;
-                        reserved = extent::stage(tx, ino, &runs, ahead && !is_full)?;
+                        extent::stage(tx, ino, &runs)?;
                         extent::places(tx, ino, inherited.logical, end)
                     });
                     match places {
                         Ok(Some(places)) if places.iter().all(|r| r.kind.place().is_some()) => break places,
                         Ok(_) => {}
-                        // the neighbours of earlier writes have places that may never be used
+                        // the spare extent may never be used
                         Err(FsError::NoSpace) if !std::mem::replace(&mut is_full, true) => self.free_all_staged(inode, access)?,
                         Err(e) => return Err(e),
                     }
                 };
-                inode.reserve.add(reserved);
                 let mut data = AlignedBuf::new((inherited.len * BLOCK_U64) as usize);
                 self.volume.disk.read_at(data.bytes_mut(), inherited.kind.data().unwrap_or(0) * BLOCK_U64)?;
                 self.write_runs(ino, &places, data.bytes(), Durability::Plain)?;
                 run(&mut needs, &mut |tx| convert_runs(tx, ino, &places).map(|()| Vec::new()))?;
+                self.note_fragmentation(inode, places.iter());
             }
         }
         Ok(true)
@@ -232,6 +231,7 @@ pub(super) fn convert_runs(tx: &mut Tx<'_>, ino: Ino, runs: &[Run]) -> Step<()> 
         match r.kind {
             RunKind::Unwritten(_) => extent::convert(tx, ino, r.logical, r.len)?,
             RunKind::Staged(_) => extent::adopt(tx, ino, r.logical, r.len)?,
+            RunKind::Spare { at, slot } => extent::adopt_spare(tx, ino, r.logical..r.logical + r.len, slot, at)?,
             RunKind::Hole | RunKind::Written(_) | RunKind::Inherited(_) => {}
         }
     }

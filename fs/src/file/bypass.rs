@@ -78,7 +78,8 @@ impl Bypass {
 
     /// Tells the watchers of the inherited blocks among `runs`, then calls `change`, which gives them their new places or makes holes of them.
     pub(super) fn move_blocks<'a, T>(&self, runs: impl Iterator<Item = &'a Run>, change: impl FnOnce() -> T) -> T {
-        let moved: Vec<Run> = runs.filter(|run| matches!(run.kind, RunKind::Staged(_) | RunKind::Inherited(_))).copied().collect();
+        let moved: Vec<Run> =
+            runs.filter(|run| matches!(run.kind, RunKind::Staged(_) | RunKind::Spare { .. } | RunKind::Inherited(_))).copied().collect();
         if moved.is_empty() {
             return change();
         }

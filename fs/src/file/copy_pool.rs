@@ -6,24 +6,23 @@
 //! A FUSE request arrives with its data and cannot be handed back. The only back-pressure is therefore to read the next request later.
 //!
 //! Invariants:
-//! - Large writes on their way to the LUN have at most [`MAX_ADMITTED_BYTES`] together, as long as they make progress. They count until their
+//! - Large writes on their way to the LUN stay within their share of the [`CacheBudget`], as long as they make progress. They count until their
 //!   reply, even without a copy from this pool, because the LUN's queue keeps one too. Only direct overwrites of files that are not attached
 //!   are exempt, so that the fast path stays free of this mutex.
 //! - No thread waits here for longer than [`MAX_WAIT`], so the pool cannot cause a deadlock. After that time, the admitted writes are
 //!   considered stuck (on a freeze, a quota or an unreachable LUN) and stop counting, so that they do not slow down other files.
 //! - A write that is known to wait for another host, for space or for its QoS limit is copied without admission. Only the queue depth of its
 //!   application limits those copies.
-//! - Unused buffers have at most [`MAX_ADMITTED_BYTES`], and at most [`MAX_RESERVE_BYTES`] after an interval without copies.
+//! - Unused buffers have the same limit, and keep at most [`MAX_RESERVE_BYTES`] after an interval without copies.
 
+use crate::budget::CacheBudget;
 use luna_lun::AlignedBuf;
 use memmap2::MmapMut;
 use parking_lot::{Condvar, Mutex};
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-/// Twice what `FairQueue` lets one image have in flight, so that a single image never leaves the LUN idle.
-const MAX_ADMITTED_BYTES: usize = 16 << 20;
 /// Smaller writes need no admission: a full queue of them is small too, and their latency matters most.
 const MIN_ADMITTED_BYTES: usize = 64 << 10;
 /// A working LUN completes one of the admitted writes much sooner than this.
@@ -36,6 +35,8 @@ const MIN_BUFFER_BYTES: usize = 4096;
 /// The write buffers of one mount.
 #[derive(Default)]
 pub(crate) struct CopyPool {
+    /// Unset: the default, of which writes get twice what `FairQueue` lets one image have in flight. So one image never leaves the LUN idle.
+    pub(crate) budget: OnceLock<CacheBudget>,
     spare: Mutex<Spare>,
     admitted: Mutex<Admitted>,
     has_room: Condvar,
@@ -78,13 +79,23 @@ enum Buffer {
 }
 
 impl CopyPool {
+    fn max_bytes(&self) -> usize {
+        self.budget.get().copied().unwrap_or_default().write_copy_bytes()
+    }
+
+    /// The bytes of admitted writes and of unused buffers.
+    pub(crate) fn used_bytes(&self) -> usize {
+        let admitted = self.admitted.lock().bytes;
+        admitted + self.spare.lock().bytes
+    }
+
     /// Waits until a write of `bytes` fits within the limit, but at most for [`MAX_WAIT`]. Calls `before_waiting` first if it has to wait.
     pub(super) fn admit(self: &Arc<Self>, bytes: usize, before_waiting: impl FnOnce()) -> Option<Admission> {
         (bytes >= MIN_ADMITTED_BYTES).then(|| self.admit_within(bytes, MAX_WAIT, before_waiting))
     }
 
     fn admit_within(self: &Arc<Self>, bytes: usize, max_wait: Duration, before_waiting: impl FnOnce()) -> Admission {
-        let is_full = |admitted: &mut Admitted| admitted.bytes + bytes > MAX_ADMITTED_BYTES;
+        let is_full = |admitted: &mut Admitted| admitted.bytes + bytes > self.max_bytes();
         let mut admitted = self.admitted.lock();
         if is_full(&mut admitted) {
             parking_lot::MutexGuard::unlocked(&mut admitted, before_waiting);
@@ -150,7 +161,7 @@ impl Drop for PooledCopy {
     fn drop(&mut self) {
         let Buffer::Mapped(mapping) = std::mem::replace(&mut self.buffer, Buffer::Heap(AlignedBuf::empty())) else { return };
         let mut spare = self.pool.spare.lock();
-        if spare.bytes + mapping.len() <= MAX_ADMITTED_BYTES {
+        if spare.bytes + mapping.len() <= self.pool.max_bytes() {
             spare.bytes += mapping.len();
             spare.by_size.entry(mapping.len()).or_default().push(mapping);
         }
@@ -172,6 +183,7 @@ mod tests {
     use super::*;
 
     const MIB: usize = 1 << 20;
+    const MAX_ADMITTED_BYTES: usize = 16 * MIB;
 
     fn fill(pool: &Arc<CopyPool>) -> Vec<Admission> {
         (0..MAX_ADMITTED_BYTES / MIB).filter_map(|_| pool.admit(MIB, || panic!("there is room"))).collect()

@@ -164,7 +164,7 @@ impl FileIo {
                         }
                     }
                     RunKind::Inherited(_) => found.inherited += run.len,
-                    RunKind::Written(_) | RunKind::Unwritten(_) | RunKind::Staged(_) => {}
+                    RunKind::Written(_) | RunKind::Unwritten(_) | RunKind::Staged(_) | RunKind::Spare { .. } => {}
                 }
             }
         }

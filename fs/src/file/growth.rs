@@ -2,6 +2,7 @@
 
 use luna_format::BLOCK_U64;
 use parking_lot::Mutex;
+use std::collections::BTreeSet;
 
 /// A program that has written at most this many blocks in a row gets none in advance.
 const EXACT: u64 = (64 << 10) / BLOCK_U64;
@@ -17,6 +18,8 @@ pub(super) struct State {
     upto: u64,
     /// No block before this one was allocated in advance; [`u64::MAX`]: none was, as far as is known.
     pub(super) from: u64,
+    /// The chunks inside the file in which an allocation was rounded up. Their unwritten blocks are freed before a snapshot.
+    pub(super) rounded: BTreeSet<u64>,
 }
 
 #[derive(Debug)]
@@ -24,7 +27,7 @@ pub(crate) struct Ahead(pub(super) Mutex<State>);
 
 impl Default for Ahead {
     fn default() -> Self {
-        Self(Mutex::new(State { row: 0, upto: 0, from: u64::MAX }))
+        Self(Mutex::new(State { row: 0, upto: 0, from: u64::MAX, rounded: BTreeSet::new() }))
     }
 }
 
@@ -53,6 +56,8 @@ impl Ahead {
 
     /// Another host can change the file. From now on, blocks that were never written may be there because a program has requested them.
     pub(crate) fn forget(&self) {
-        self.0.lock().from = u64::MAX;
+        let mut s = self.0.lock();
+        s.from = u64::MAX;
+        s.rounded.clear();
     }
 }

@@ -7,7 +7,7 @@ use super::copy_pool::{Admission, CopyPool};
 use super::counters::Counters;
 use super::limiter::Job;
 use super::losses::{CacheLosses, Losses};
-use super::open_inode::OpenInode;
+use super::open_inode::{OpenInode, OpenInodes};
 use super::pages::InodeAccess;
 use super::pool::Pool;
 use super::space::SpaceLine;
@@ -37,6 +37,9 @@ pub(crate) struct FileIo {
     pub(super) volume: Arc<Volume>,
     pub(super) pool: Arc<Pool>,
     pub(super) counters: Arc<Counters>,
+    pub(super) inodes: Arc<OpenInodes>,
+    /// Whether fragmented windows of images are noted for the background job.
+    pub(crate) defragments: AtomicBool,
     /// The LUN's queue, shared fairly between the files.
     pub(super) queue: FairQueue,
     /// Memory for the data of writes that leave the thread of their request.
@@ -72,12 +75,14 @@ pub(crate) struct FileIo {
 
 impl FileIo {
     /// Without `/dev/fuse`, until the file system is mounted.
-    pub(crate) fn new(volume: Arc<Volume>, pool: Arc<Pool>, counters: Arc<Counters>) -> Self {
+    pub(crate) fn new(volume: Arc<Volume>, pool: Arc<Pool>, counters: Arc<Counters>, inodes: Arc<OpenInodes>) -> Self {
         Self {
             queue: FairQueue::new(Arc::clone(&volume.queue)),
             volume,
             pool,
             counters,
+            inodes,
+            defragments: AtomicBool::new(true),
             copies: Arc::default(),
             in_flight: AtomicU32::new(0),
             fuse_fd: OnceLock::new(),

@@ -31,7 +31,8 @@ const LOOKS: u32 = 3;
 pub(crate) struct IoLock {
     /// Number of shared guards, [`EXCLUSIVE`] and [`APPENDS`].
     state: AtomicU32,
-    writer: Turn<()>,
+    /// Counts the exclusive guards that have been granted.
+    writer: Turn<u64>,
     signal: Mutex<()>,
     no_sharers: Condvar,
     /// In the simulator: replaces the condition variable.
@@ -51,14 +52,26 @@ pub(crate) struct SharedGuard(Arc<IoLock>);
 /// Exclusive access. Stays on the thread that took it.
 pub(crate) struct ExclusiveGuard<'a> {
     lock: &'a IoLock,
-    _writer: MutexGuard<'a, ()>,
+    writer: MutexGuard<'a, u64>,
+}
+
+impl<'a> ExclusiveGuard<'a> {
+    fn new(lock: &'a IoLock, mut writer: MutexGuard<'a, u64>) -> Self {
+        *writer += 1;
+        Self { lock, writer }
+    }
+
+    /// The number of this guard. The next one has the next number.
+    pub(super) fn number(&self) -> u64 {
+        *self.writer
+    }
 }
 
 impl IoLock {
     /// With `threads`, callers wait through it instead of blocking their thread.
     pub(crate) fn with_runtime(threads: Option<Arc<dyn Threads>>) -> Self {
         let waiter = waiter(threads);
-        Self { writer: Turn::new((), waiter.clone()), waiter, ..Self::default() }
+        Self { writer: Turn::new(0, waiter.clone()), waiter, ..Self::default() }
     }
 
     /// Shared access, unless a thread has exclusive access or waits for it, or there are buffered appends.
@@ -114,7 +127,7 @@ impl IoLock {
     pub(crate) fn try_lock_exclusive(&self) -> Option<ExclusiveGuard<'_>> {
         let writer = self.writer.try_take()?;
         self.state.compare_exchange(0, EXCLUSIVE, Ordering::AcqRel, Ordering::Acquire).ok()?;
-        Some(ExclusiveGuard { lock: self, _writer: writer })
+        Some(ExclusiveGuard::new(self, writer))
     }
 
     /// Waits for exclusive access. New shared access is refused meanwhile. Call it through `FileIo`, which first writes buffered appends.
@@ -128,7 +141,7 @@ impl IoLock {
                 on_contention();
             }
             if self.wait_until_alone(is_stuck) {
-                return ExclusiveGuard { lock: self, _writer: writer };
+                return ExclusiveGuard::new(self, writer);
             }
             self.state.fetch_and(!EXCLUSIVE, Ordering::AcqRel);
             drop(writer);

@@ -2,17 +2,21 @@
 //!
 //! Invariant: the result is stored in the open inode before the metadata mutex is released. So no transaction can change it in between.
 
-use super::extent_cache::{Coverage, clip};
+use super::extent_cache::Coverage;
 use super::io::FileIo;
 use super::limit::Limit;
 use super::pages::InodeAccess;
-use crate::error::FsError;
+use crate::error::{FsError, Step};
 use crate::file::open_inode::OpenInode;
 use crate::metadata::extent::{self, Run, RunKind};
 use crate::metadata::inode;
+use crate::metadata::rule::Rule;
+use crate::metadata::transaction::Tx;
+use crate::metadata::version::Version;
 use crate::volume::Wait;
 use luna_format::BLOCK_U64;
 use luna_format::inode::{FLAG_SWEEP, Layout, MAX_SIZE, S_IFMT, S_IFREG};
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 
 /// Runs read per transaction: those of one leaf of the extent tree, and of the next one if the range continues there.
@@ -107,27 +111,48 @@ impl FileIo {
                 _ => None,
             };
             let blocks = matches!(Layout::from_u8(i.layout), Some(Layout::Extents | Layout::ExtentTree));
-            let (from, to) = if blocks && load == Load::Around { extent::leaf_around(tx, inode.ino, start)? } else { (start, end) };
-            let len = to.max(end) - from;
-            let hole = Run { logical: from, len, kind: RunKind::Hole };
-            let runs = if blocks { extent::map(tx, inode.ino, from, len, MAX_RUNS)? } else { vec![hole] };
             let mut v = inode.cache.write();
+            if !v.has_family || !self.disabled.contains(Rule::RefreshCachedOwnership) {
+                v.extents.writable_from = Version::of(inode.ino, &i).writable_from();
+            }
             (v.loaded, v.size, v.is_inline, v.kill_priv) = (true, i.size, !blocks, kill_priv);
-            let coverage = if !blocks {
-                clip(&hole, start, end).map_or(Coverage::Unknown, Coverage::One)
-            } else if load == Load::Part {
-                v.extents.insert_if_room(&runs);
-                Coverage::Many(runs)
-            } else {
-                runs.iter().for_each(|r| v.extents.insert(r));
-                v.extents.lookup(start, end)
+            v.has_family = i.family != 0;
+            drop(v);
+            let coverage = match blocks {
+                true => self.load_runs_into_cache(tx, inode, start..end, load)?,
+                false => Coverage::One(Run { logical: start, len: end - start, kind: RunKind::Hole }),
             };
             Ok(FileMapping { size: i.size, inline, is_inline: !blocks, kill_priv, coverage })
         })?;
+        self.inodes.trim_extent_caches();
         match ran {
             Some((mapping, _)) => Ok(mapping),
             None if luna_lun::lane::is_lane() => Err(FsError::WouldBlock),
             None => Err(FsError::Invalid("mapping a file needed another lock")),
         }
+    }
+
+    fn load_runs_into_cache(&self, tx: &mut Tx<'_>, inode: &OpenInode, blocks: Range<u64>, load: Load) -> Step<Coverage> {
+        let cached = || inode.cache.read().extents.lookup(blocks.start, blocks.end);
+        // After a snapshot, only the fields of the inode were missing.
+        if let Some(coverage) = (load != Load::Part).then(cached).filter(|coverage| *coverage != Coverage::Unknown) {
+            return Ok(coverage);
+        }
+        let (from, to) = if load == Load::Around { extent::leaf_around(tx, inode.ino, blocks.start)? } else { (blocks.start, blocks.end) };
+        let mut stored = Vec::new();
+        extent::walk(tx, inode.ino, from..to.max(blocks.end), load == Load::Part, |run| {
+            stored.push(run);
+            stored.len() < MAX_RUNS
+        })?;
+        let mut cache = inode.cache.write();
+        cache.extents.insert(&stored);
+        let loaded: Vec<Run> = stored.iter().map(|run| run.seen_by(cache.extents.writable_from)).collect();
+        // This is looked up before the lock is released, because another thread may evict it.
+        let coverage = (load != Load::Part).then(|| cache.extents.lookup(blocks.start, blocks.end));
+        drop(cache);
+        if inode.writers.load(Ordering::Acquire) > 0 {
+            self.note_fragmentation(inode, loaded.iter().filter(|run| matches!(run.kind, RunKind::Written(_))));
+        }
+        Ok(coverage.unwrap_or(Coverage::Many(loaded)))
     }
 }

@@ -28,6 +28,7 @@ mod copy_pool;
 mod counters;
 mod delayed;
 mod fallocate;
+pub(crate) mod fragmentation;
 mod fsync;
 mod growth;
 mod limit;
@@ -38,10 +39,12 @@ mod mtime;
 mod passthrough;
 mod payload;
 mod read;
-mod reserve;
+pub(crate) mod relocate;
+pub(crate) mod relocation_state;
 mod retain;
 mod seek;
 mod space;
+mod spare;
 mod truncate;
 mod turns;
 mod usage;
@@ -70,7 +73,13 @@ pub(crate) fn blocks_of(offset: u64, len: u64) -> (u64, u64) {
 }
 
 #[cfg(test)]
+mod aged_image;
+#[cfg(test)]
+mod aging_tests;
+#[cfg(test)]
 mod appends_tests;
+#[cfg(test)]
+mod defrag_tests;
 #[cfg(test)]
 mod first_write_tests;
 #[cfg(test)]

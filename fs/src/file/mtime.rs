@@ -87,7 +87,7 @@ fn punch_staged(tx: &mut Tx<'_>, ino: Ino) -> Step<bool> {
     let i = inode::get(tx, ino)?;
     let has_blocks = i.family != 0 && matches!(Layout::from_u8(i.layout), Some(Layout::Extents | Layout::ExtentTree));
     let end = if has_blocks { extent::end_of_allocation(tx, ino)? } else { 0 };
-    Ok(end <= STAGED || extent::punch(tx, ino, STAGED, end, PUNCH_STEP)?.is_none())
+    Ok(end <= STAGED || extent::punch_unused(tx, ino, STAGED, end, PUNCH_STEP)?.is_none())
 }
 
 impl FileIo {
@@ -215,7 +215,7 @@ impl FileIo {
     pub(crate) fn free_staged(&self, inode: &OpenInode, access: &InodeAccess, wait: Wait) -> Result<bool, FsError> {
         let are_all_free = self.free_some_staged(inode.ino, &access.held_locks(&inode.handle), wait)? == Some(true);
         if are_all_free {
-            inode.reserve.clear();
+            inode.spare.clear();
         }
         Ok(are_all_free)
     }
@@ -237,7 +237,7 @@ impl FileIo {
             inode.handle.finished();
             match freed.flatten() {
                 Some(true) => {
-                    inode.reserve.clear();
+                    inode.spare.clear();
                     break;
                 }
                 Some(false) => {}

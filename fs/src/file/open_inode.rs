@@ -14,34 +14,44 @@ use super::io_lock::IoLock;
 use super::limiter::Limiter;
 use super::pages::{InodeAccess, Kernel, PageCache, PageUse};
 use super::pool::Pool;
-use super::reserve::{HostReserve, Reserve};
+use super::relocation_state::{FragmentedWindows, WriteTracker};
+use super::spare::{HostSpares, Spare};
 use super::turns::Turns;
 use super::usage::{FileUsage, TransferTimes};
 use super::write::pending::AllocatingWrites;
+use crate::budget::CacheBudget;
 use crate::error::FsError;
 use crate::metadata::lock_names;
+use crate::metadata::transaction::SweepLimit;
 use crate::volume::waiter;
 use luna_dlm::{Handle, Hold, LockCache, Mode, Pin, Threads};
 use luna_format::Ino;
 use luna_lun::Turn;
 use parking_lot::{Mutex, RwLock};
 use std::collections::HashMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+
+/// The I/O of a file waits while this many of its extents are evicted, which takes about 0.1 ms.
+const EXTENTS_PER_EVICTION: usize = 1024;
 
 /// Cached size and mapping of an inode.
 #[derive(Debug, Default)]
 pub(crate) struct InodeCache {
-    /// The fields below, except `extents`, are valid.
+    /// The fields below are valid, unless they say otherwise.
     pub(crate) loaded: bool,
     pub(crate) size: u64,
     /// The file has no blocks: its data is in the inode, or it has none.
     pub(crate) is_inline: bool,
     /// An unprivileged write must clear set-id bits or capabilities.
     pub(crate) kill_priv: bool,
+    /// The file has had a snapshot or a clone, or is one.
+    pub(super) has_family: bool,
     /// Cached extents. Valid even if `loaded` is false.
     pub(crate) extents: ExtentCache,
+    /// Where the next sweep can end. Valid even if `loaded` is false.
+    pub(crate) sweep_limit: Option<SweepLimit>,
 }
 
 /// How often the inode is open on this host.
@@ -95,7 +105,11 @@ pub(crate) struct OpenInode {
     /// Data that programs have appended and that is not on the LUN.
     pub(crate) appends: AppendBuffer,
     /// Blocks reserved for the next copy-on-writes.
-    pub(super) reserve: Reserve,
+    pub(super) spare: Spare,
+    /// What automatic defragmentation has yet to do.
+    pub(crate) fragmented: FragmentedWindows,
+    /// The writes during a step of a defragmentation.
+    pub(super) write_tracker: WriteTracker,
     /// Allocating writes in progress.
     pub(super) allocating_writes: AllocatingWrites,
     /// What programs read and write.
@@ -112,22 +126,17 @@ impl std::fmt::Debug for OpenInode {
 }
 
 impl OpenInode {
-    fn new(
-        ino: Ino,
-        locks: &Arc<LockCache>,
-        threads: Option<Arc<dyn Threads>>,
-        kernel: Arc<Kernel>,
-        own: (Reserve, Arc<FileUsage>),
-    ) -> Self {
+    fn new(ino: Ino, locks: &Arc<LockCache>, mount: &OpenInodes) -> Self {
+        let threads = mount.threads.clone();
         let handle = Arc::new(locks.handle(&lock_names::inode(ino)));
         Self {
             ino,
             generation: AtomicU64::new(0),
-            pages: Arc::new(PageCache::new(ino, Arc::clone(&handle), kernel)),
+            pages: Arc::new(PageCache::new(ino, Arc::clone(&handle), Arc::clone(&mount.kernel))),
             handle,
             appends: AppendBuffer::with_runtime(threads.clone()),
             io_lock: Arc::new(IoLock::with_runtime(threads.clone())),
-            cache: RwLock::default(),
+            cache: RwLock::new(InodeCache { extents: ExtentCache::new(Arc::clone(&mount.cached_extents)), ..InodeCache::default() }),
             pending_mtime: AtomicI64::new(0),
             mtime_due: Mutex::default(),
             recently_written: AtomicBool::new(false),
@@ -144,9 +153,11 @@ impl OpenInode {
             bypass: Bypass::new(waiter(threads.clone())),
             version_turn: Turn::new((), waiter(threads)),
             awaited: AtomicU32::new(0),
-            reserve: own.0,
+            spare: Spare::new(Arc::clone(&mount.spares)),
+            fragmented: FragmentedWindows::default(),
+            write_tracker: WriteTracker::default(),
             allocating_writes: AllocatingWrites::default(),
-            usage: own.1,
+            usage: FileUsage::new(Arc::clone(&mount.times)),
             limiter: Limiter::default(),
         }
     }
@@ -188,6 +199,15 @@ impl OpenInode {
         let mut v = self.cache.write();
         v.loaded = false;
         v.extents.clear();
+        v.sweep_limit = None;
+        drop(v);
+        // Whichever host uses the file next finds them again.
+        self.fragmented.clear();
+    }
+
+    /// Whether the file is attached as a block device on this host.
+    pub(crate) fn is_attached(&self) -> bool {
+        self.bypass.attachments.has_any()
     }
 
     /// Records the time of a data write, to be stored in the inode later.
@@ -209,7 +229,11 @@ pub(crate) struct OpenInodes {
     /// In the simulator: replaces the threads of the system.
     threads: Option<Arc<dyn Threads>>,
     kernel: Arc<Kernel>,
-    reserve: Arc<HostReserve>,
+    spares: Arc<HostSpares>,
+    /// The number of runs in all extent caches.
+    cached_extents: Arc<AtomicUsize>,
+    /// Unset: the default.
+    pub(crate) budget: OnceLock<CacheBudget>,
     times: Arc<TransferTimes>,
     table: RwLock<HashMap<Ino, (Arc<OpenInode>, u32)>>,
 }
@@ -249,16 +273,13 @@ impl std::fmt::Debug for OpenInodes {
 impl OpenInodes {
     /// An empty table. With `threads`, the I/O locks of its inodes wait through it.
     pub(crate) fn with_runtime(threads: Option<Arc<dyn Threads>>, kernel: Arc<Kernel>) -> Self {
-        Self { threads, kernel, reserve: Arc::default(), times: Arc::default(), table: RwLock::default() }
+        Self { threads, kernel, ..Self::default() }
     }
 
     /// The inode, added to the table if it is not there.
     pub(crate) fn get_or_insert(self: &Arc<Self>, ino: Ino, locks: &Arc<LockCache>) -> OpenInodeRef {
         let mut t = self.table.write();
-        let reserve = || Reserve::new(Arc::clone(&self.reserve));
-        let usage = || FileUsage::new(Arc::clone(&self.times));
-        let new = || Arc::new(OpenInode::new(ino, locks, self.threads.clone(), Arc::clone(&self.kernel), (reserve(), usage())));
-        let (inode, uses) = t.entry(ino).or_insert_with(|| (new(), 0));
+        let (inode, uses) = t.entry(ino).or_insert_with(|| (Arc::new(OpenInode::new(ino, locks, self)), 0));
         *uses += 1;
         OpenInodeRef { inode: Arc::clone(inode), inodes: Arc::clone(self) }
     }
@@ -274,6 +295,22 @@ impl OpenInodes {
     /// The inode, if it is in use.
     pub(crate) fn find(&self, ino: Ino) -> Option<Arc<OpenInode>> {
         self.table.read().get(&ino).map(|(n, _)| Arc::clone(n))
+    }
+
+    pub(crate) fn cached_extents(&self) -> usize {
+        self.cached_extents.load(Ordering::Relaxed)
+    }
+
+    /// Evicts from the largest extent caches until all of them fit the budget. So one fragmented image cannot take the maps of the others.
+    /// The caller must not have locked any of them.
+    pub(crate) fn trim_extent_caches(&self) {
+        while self.cached_extents() > self.budget.get().copied().unwrap_or_default().extents() {
+            let inodes: Vec<Arc<OpenInode>> = self.table.read().values().map(|(inode, _)| Arc::clone(inode)).collect();
+            let largest = inodes.iter().max_by_key(|inode| (inode.cache.read().extents.len(), inode.ino));
+            if largest.is_none_or(|inode| inode.cache.write().extents.evict(EXTENTS_PER_EVICTION) == 0) {
+                return;
+            }
+        }
     }
 
     /// Times of all transfers.

@@ -103,6 +103,10 @@ impl FileIo {
         };
         let access = InodeAccess::Held(hold);
         let io_guard = self.lock_shared(inode);
+        // A defragmentation must see every write.
+        if inode.write_tracker.is_active() {
+            return Err(FsError::WouldBlock);
+        }
         // reads the limit of the disk
         let blocks = self.map_from(inode, &access, 0)?.size / BLOCK_U64;
         let mut made = Passthrough {

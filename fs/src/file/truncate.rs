@@ -62,7 +62,7 @@ impl FileIo {
 
     /// Writes what was appended to the file. Fails if the LUN has no space for it. No data is buffered until the result is dropped: the caller takes
     /// the I/O lock next, and would wait for space there.
-    fn require_appends<'a>(&self, inode: &'a Arc<OpenInode>) -> Result<Refusal<'a>, FsError> {
+    pub(super) fn require_appends<'a>(&self, inode: &'a Arc<OpenInode>) -> Result<Refusal<'a>, FsError> {
         let refusal = inode.appends.refuse();
         if self.has_stuck_appends(inode) { Err(FsError::data_without_space()) } else { Ok(refusal) }
     }

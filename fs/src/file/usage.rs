@@ -77,7 +77,7 @@ impl FileUsage {
     }
 
     /// Number of reads and writes that this process has answered.
-    pub(super) fn served(&self) -> u64 {
+    pub(crate) fn served(&self) -> u64 {
         self.reads.count.load(Relaxed) + self.writes.count.load(Relaxed)
     }
 

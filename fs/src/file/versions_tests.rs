@@ -1,5 +1,6 @@
 //! Snapshots, clones and rollbacks of files under random operations, compared with byte arrays.
 
+use super::aged_image::defragment;
 use super::tests::{Pair, fresh, make, mounted, mounted_slowly, open, power_cut, recorded, replayed, step, write};
 use crate::error::FsError;
 use crate::metadata::rule::Rule;
@@ -39,7 +40,8 @@ impl Disks {
     fn change(&mut self, fs: &Arc<Fs>, rng: &mut fastrand::Rng) {
         let name = self.name();
         let count = self.live.len() + self.snapshots.len();
-        match rng.u8(..10) {
+        match rng.u8(..11) {
+            10 if !self.live.is_empty() => _ = defragment(fs, self.live[rng.usize(..self.live.len())].1.ino),
             0..4 if count < 10 && !self.live.is_empty() => {
                 // sometimes two at one moment, perhaps of the same disk
                 let new = (0..rng.usize(1..3)).map(|n| {
@@ -176,7 +178,7 @@ fn check_differences(fs: &Arc<Fs>, old: &Pair, new: &Pair) {
 }
 
 /// Frees all that was deleted before. That takes several rounds: deleting one version may leave another one with a single relative.
-fn reap(fs: &Arc<Fs>) {
+pub(super) fn reap(fs: &Arc<Fs>) {
     let mut before = None;
     while before != Some(fs.volume.space().1) || !fs.unswept.lock().is_empty() {
         before = Some(fs.volume.space().1);
@@ -220,7 +222,7 @@ fn scatter(fs: &Arc<Fs>, pair: &mut Pair, rng: &mut fastrand::Rng, fill: u8) {
 }
 
 /// Checks the volume. Returns the number of files that are part of a snapshot or clone.
-fn assert_clean(fs: &Arc<Fs>, disk: &MemoryDisk, seed: u64) -> u64 {
+pub(super) fn assert_clean(fs: &Arc<Fs>, disk: &MemoryDisk, seed: u64) -> u64 {
     fs.volume.checkpoint().expect("checkpoint");
     let mut found = Vec::new();
     let options = CheckOptions { overlay_journals: false, ..CheckOptions::default() };
@@ -562,7 +564,7 @@ fn check_promises(fs: &Arc<Fs>, promises: &[Promise], cut: usize, seed: u64) {
 }
 
 /// Blocks may be left over after a crash, and the next fsck frees them.
-fn assert_no_errors(fs: &Arc<Fs>, disk: &MemoryDisk, seed: u64, cut: usize) {
+pub(super) fn assert_no_errors(fs: &Arc<Fs>, disk: &MemoryDisk, seed: u64, cut: usize) {
     fs.volume.checkpoint().expect("checkpoint");
     let mut found = Vec::new();
     let options = CheckOptions { overlay_journals: false, ..CheckOptions::default() };

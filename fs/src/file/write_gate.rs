@@ -74,7 +74,7 @@ impl FileIo {
     }
 
     /// Blocks a worker thread that is about to lock a file in order to change it.
-    pub(super) fn wait_at_gate(&self) {
+    pub(crate) fn wait_at_gate(&self) {
         while self.is_gate_closed() {
             self.volume.sleep(POLL_INTERVAL);
         }

@@ -9,6 +9,8 @@
 //!
 //! The cache does no I/O. `volume` reads blocks and writes them back.
 
+use crate::budget::CacheBudget;
+use crate::metadata::discards::DiscardBacklog;
 use crate::metadata::group_hints::Hints;
 use crate::metadata::lock_names::{self, Class};
 use crate::metadata::rule::DisabledRules;
@@ -21,11 +23,6 @@ use std::sync::Arc;
 
 /// More dirty blocks than this are written back at once.
 pub(crate) const MANY_DIRTY: usize = 4096;
-/// Maximum number of metadata blocks that stay in memory (24 MiB).
-pub(crate) const CACHE_BLOCKS: usize = 6144;
-/// Numbers of dirty and of cached blocks that wake the write-back thread before its next period. Creating files can add
-/// tens of MiB in one second.
-const URGENT: (usize, usize) = (MANY_DIRTY, CACHE_BLOCKS + CACHE_BLOCKS / 4);
 
 /// A metadata block in the cache.
 #[derive(Clone, Debug)]
@@ -61,9 +58,7 @@ pub struct PendingFree {
     pub len: u64,
     /// Journal batch of the freeing transaction. `MAX` while the run is being zeroed.
     pub sequence: Sequence,
-    /// The run must be discarded on the LUN before reuse.
-    pub trim: bool,
-    /// The discard is in flight.
+    /// A discard of the run is in flight.
     pub discarding: bool,
 }
 
@@ -75,6 +70,9 @@ pub struct MetadataCache {
     dirty: BTreeSet<BlockNo>,
     /// Runs that are free but not usable yet, by their first block.
     pub pending_free: BTreeMap<BlockNo, PendingFree>,
+    pub(crate) discards: DiscardBacklog,
+    /// The number of blocks above which clean ones are evicted.
+    pub(crate) max_blocks: usize,
     /// What this host knows about free space in all groups.
     pub hints: Hints,
     /// The group in which this host allocates first.
@@ -107,10 +105,10 @@ pub struct MetadataCache {
     tick: u64,
 }
 
-/// Whether the write-back thread must run now instead of at its next period.
+/// Whether the write-back thread must run now instead of at its next period. Creating files can add tens of MiB in one second.
 pub(crate) fn needs_writeback(meta: &MetadataCache) -> bool {
     let (cached, dirty) = meta.counts();
-    dirty > URGENT.0 || cached > URGENT.1
+    dirty > MANY_DIRTY || cached > meta.max_blocks + meta.max_blocks / 8
 }
 
 /// A read of a metadata block that is in flight. Pass it to [`MetadataCache::fetch_end`].
@@ -120,7 +118,7 @@ pub struct Fetching(u64);
 impl MetadataCache {
     /// An empty cache for a volume with `groups` groups. This host allocates in `home_group` first.
     pub fn new(home_group: u64, groups: u64) -> Self {
-        Self { home_group, hints: Hints::of(groups), ..Self::default() }
+        Self { home_group, hints: Hints::of(groups), max_blocks: CacheBudget::default().metadata_blocks(), ..Self::default() }
     }
 
     /// The cached block. Counts as a use.
@@ -308,9 +306,14 @@ impl MetadataCache {
 
     /// Drops the clean blocks of a lock.
     pub(crate) fn drop_clean(&mut self, lock: &Name) {
+        self.drop_clean_except(lock, None);
+    }
+
+    /// Drops the clean blocks of a lock, except those of one kind.
+    pub(crate) fn drop_clean_except(&mut self, lock: &Name, kept: Option<Kind>) {
         let all: Vec<BlockNo> = self.by_lock.get(lock).into_iter().flatten().copied().collect();
         for b in all {
-            if self.blocks.get(&b).is_some_and(|c| c.dirty.is_none()) {
+            if self.blocks.get(&b).is_some_and(|c| c.dirty.is_none() && Some(c.kind) != kept) {
                 self.remove_from_lock(lock, b);
                 self.drop_block(b);
             }
@@ -326,7 +329,7 @@ impl MetadataCache {
         }
     }
 
-    /// If more than `limit` blocks are cached, evicts the least recently used clean ones until about half of `limit`
+    /// If more than `limit` blocks are cached, evicts the least recently used clean ones until three quarters of `limit`
     /// remain.
     pub fn evict(&mut self, limit: usize) {
         if self.blocks.len() <= limit {
@@ -335,7 +338,7 @@ impl MetadataCache {
         let mut clean: Vec<(u64, BlockNo, Name)> =
             self.blocks.iter().filter(|(_, c)| c.dirty.is_none()).map(|(b, c)| (c.used, *b, c.lock)).collect();
         clean.sort_unstable_by_key(|(used, b, _)| (*used, *b));
-        let drop = (self.blocks.len() - limit / 2).min(clean.len());
+        let drop = (self.blocks.len() - (limit - limit / 4)).min(clean.len());
         for (_, b, lock) in clean.into_iter().take(drop) {
             self.remove_from_lock(&lock, b);
             self.drop_block(b);

@@ -11,6 +11,7 @@ pub mod alloc;
 pub mod cache;
 pub(crate) mod change_time;
 pub mod dir;
+pub(crate) mod discards;
 pub mod extent;
 pub(crate) mod group_hints;
 pub mod inode;

@@ -37,6 +37,18 @@ pub enum Rule {
     FlushDirectWritesOnFsync,
     /// The kernel only receives an extent map that is durable.
     MapDurableBeforeBypass,
+    /// A segment in the backlog is discarded only if it is still free.
+    DiscardOnlyFreeSegments,
+    /// After a snapshot, the cached extents of the image count as shared.
+    RefreshCachedOwnership,
+    /// Of two concurrent copy-on-writes to one block, only the first to complete changes the mapping.
+    FirstCopyOnWriteWins,
+    /// A defragmentation leaves the blocks alone that were written while it copied them.
+    KeepBlocksWrittenDuringMove,
+    /// A defragmentation gives up if another operation has had the image to itself during the copy.
+    AbandonInterruptedMove,
+    /// The copy of a defragmentation is durable before the mapping that leads to it.
+    FlushBeforeMove,
 }
 
 /// The set of rules that a test has switched off.

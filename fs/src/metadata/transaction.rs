@@ -16,11 +16,12 @@ use crate::error::{Fetch, FsError, Step, Stop};
 use crate::metadata::cache::MetadataCache;
 use crate::metadata::{change_time, lock_names};
 use luna_dlm::{Mode, Name};
-use luna_format::inode::Inode;
+use luna_format::inode::{Extent, Inode};
 use luna_format::superblock::Superblock;
 use luna_format::{Block, BlockNo, HEADER_BYTES, Ino, Kind};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::ops::Range;
 
 /// A block that the transaction has changed.
 #[derive(Debug)]
@@ -40,6 +41,14 @@ pub struct Staged {
 /// Long operations end a transaction once it has changed this many blocks. The limit is soft: the last step may exceed it.
 pub const MAX_CHANGED_BLOCKS: usize = 48;
 
+/// The last block of a deadlist that a sweep must read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SweepLimit {
+    pub(crate) block: BlockNo,
+    /// The limit is valid only for a version with this `own_from`.
+    pub(crate) own_from: u32,
+}
+
 /// What a committed transaction has changed, for the caches of open files and for the reaper.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
@@ -56,14 +65,15 @@ pub enum Effect {
     Mapped {
         /// The file.
         ino: Ino,
-        /// First logical block.
-        start: u64,
-        /// Number of blocks.
-        len: u64,
-        /// First block on the volume.
-        at: BlockNo,
-        /// They contain data.
-        written: bool,
+        /// The blocks and their location.
+        extent: Extent,
+    },
+    /// The deadlist of this version has nothing to free behind a certain block.
+    SweepLimit {
+        /// The version.
+        ino: Ino,
+        /// That block. `None`: the whole list must be read.
+        limit: Option<SweepLimit>,
     },
     /// Attributes or size of this inode changed.
     Inode(Ino),
@@ -112,6 +122,8 @@ pub struct Tx<'a> {
     pending_mtime: &'a dyn Fn(Ino) -> i64,
     pub(crate) staged: BTreeMap<BlockNo, Staged>,
     pub(crate) freed: Vec<(BlockNo, u64, bool)>,
+    /// Segments that held data and have become free.
+    pub(crate) emptied: Vec<Range<BlockNo>>,
     pub(crate) typed_segments: Vec<BlockNo>,
     pub(crate) effects: Vec<Effect>,
     /// See [`Tx::reveal_data`].
@@ -150,6 +162,7 @@ impl<'a> Tx<'a> {
             pending_mtime,
             staged: BTreeMap::new(),
             freed: Vec::new(),
+            emptied: Vec::new(),
             typed_segments: Vec::new(),
             effects: Vec::new(),
             reveals_data: false,
@@ -245,10 +258,9 @@ impl<'a> Tx<'a> {
         self.staged.get(&block).map(|s| s.base + 1).or_else(|| self.meta.get(block).map(|c| c.image.header().version)).unwrap_or(0)
     }
 
-    /// Blocks that this transaction frees. They must not be reused until it is durable. `trim`: discard them on the
-    /// LUN.
-    pub fn note_freed(&mut self, start: BlockNo, len: u64, trim: bool) {
-        self.freed.push((start, len, trim));
+    /// Blocks that this transaction frees. They must not be reused until it is durable.
+    pub fn note_freed(&mut self, start: BlockNo, len: u64, is_data: bool) {
+        self.freed.push((start, len, is_data));
     }
 
     /// Reports a change to the rest of the host after the commit.

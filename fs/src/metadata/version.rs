@@ -15,11 +15,13 @@
 use crate::error::{Fetch, FsError, Step};
 use crate::metadata::change_time::stamp;
 use crate::metadata::rule::Rule;
-use crate::metadata::transaction::{Effect, MAX_CHANGED_BLOCKS, Tx};
+use crate::metadata::transaction::{Effect, MAX_CHANGED_BLOCKS, SweepLimit, Tx};
 use crate::metadata::{alloc, inode, lock_names};
 use luna_dlm::Mode;
 use luna_format::dropped::{self, ENTRIES, Entry};
-use luna_format::inode::{BODY_BYTES, FLAG_COUNTED, FLAG_FROZEN, FLAG_REAPING, FLAG_SWEEP, Inode, Layout, MAX_BIRTH, S_IFMT, S_IFREG};
+use luna_format::inode::{
+    BODY_BYTES, FLAG_COUNTED, FLAG_FROZEN, FLAG_REAPING, FLAG_RETAINED, FLAG_SWEEP, Inode, Layout, MAX_BIRTH, S_IFMT, S_IFREG,
+};
 use luna_format::{BlockNo, Ino, Kind};
 
 /// What the blocks of a file need to know about it.
@@ -55,7 +57,12 @@ impl Version {
 
     /// Whether a thing with this birth number may be changed in place.
     pub(crate) fn may_change(&self, birth: u32) -> bool {
-        self.owns(birth) && (!self.is_frozen || self.is_dying)
+        birth >= self.writable_from()
+    }
+
+    /// The lowest birth number of things that may be changed in place.
+    pub(crate) fn writable_from(&self) -> u32 {
+        if self.is_frozen && !self.is_dying { u32::MAX } else { self.own_from }
     }
 
     /// Fails if the extents must not change.
@@ -150,6 +157,14 @@ pub(crate) struct SweepPosition {
     before: BlockNo,
     /// `own_from` of the version at the start. If another snapshot was deleted since, there is more to free.
     own_from: Option<u32>,
+    limit: Option<SweepLimit>,
+}
+
+impl SweepPosition {
+    /// The beginning of the list, for a sweep that can end at `limit`.
+    pub(crate) fn until(limit: Option<SweepLimit>) -> Self {
+        Self { limit, ..Self::default() }
+    }
 }
 
 /// Frees what the version has dropped and owns by now, in one block of its list. Returns the next position; `None`: all is done. Before the
@@ -173,7 +188,7 @@ pub(crate) fn sweep(tx: &mut Tx<'_>, ino: Ino, from: SweepPosition) -> Step<Opti
             if tx.changed() >= MAX_CHANGED_BLOCKS {
                 kept.extend_from_slice(rest);
                 dropped::write(tx.change(v.list_block(at))?, header.next, &kept);
-                return Ok(Some(SweepPosition { at, before, own_from: Some(own_from) }));
+                return Ok(Some(SweepPosition { at, before, own_from: Some(own_from), ..from }));
             }
             v.free_entry(tx, e)?;
         } else if !v.is_dying {
@@ -212,7 +227,11 @@ pub(crate) fn sweep(tx: &mut Tx<'_>, ino: Ino, from: SweepPosition) -> Step<Opti
         })?;
         return Ok(None);
     }
-    Ok(Some(SweepPosition { at: header.next, before, own_from: Some(own_from) }))
+    if from.limit == Some(SweepLimit { block: at, own_from: i.own_from }) {
+        inode::update(tx, ino, end)?;
+        return Ok(None);
+    }
+    Ok(Some(SweepPosition { at: header.next, before, own_from: Some(own_from), ..from }))
 }
 
 /// Counts what [`sweep`] would free, from the same blocks of the list.
@@ -288,7 +307,7 @@ impl Content {
             (i.layout, i.depth, i.count, i.inline_len) = (self.of.layout, self.of.depth, self.of.count, self.of.inline_len);
             (i.size, i.mtime_ns, i.blocks) = (self.of.size, self.of.mtime_ns, self.blocks + u64::from(i.xattr_block != 0));
         })?;
-        tx.effect(Effect::Unmapped { ino, start: 0, end: u64::MAX });
+        tx.effect(content_replaced(ino));
         tx.effect(Effect::Inode(ino));
         Ok(())
     }
@@ -317,7 +336,40 @@ pub(crate) fn require_disk(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
 /// `WouldBlock`: the tree is not written back.
 pub fn freeze(tx: &mut Tx<'_>, ino: Ino, target: Ino) -> Step<()> {
     detach(tx, ino, target)?;
-    borrow(tx, ino, target)
+    borrow(tx, ino, target)?;
+    // The image has got the same tree back, so its cached extents stay valid.
+    tx.effects.retain(|effect| *effect != content_replaced(ino));
+    Ok(())
+}
+
+/// The effect of a transaction that gives an inode another extent tree.
+pub(crate) fn content_replaced(ino: Ino) -> Effect {
+    Effect::Unmapped { ino, start: 0, end: u64::MAX }
+}
+
+/// The deleted version whose content image `ino` still has unchanged, if there is one. A clone can then share it too.
+pub(crate) fn unchanged_hidden_origin(tx: &mut Tx<'_>, ino: Ino) -> Step<Option<Ino>> {
+    let origin = inode::get(tx, ino)?.origin;
+    if origin == 0 {
+        return Ok(None);
+    }
+    // Only EX, so that it can be cloned without a restart.
+    tx.need(lock_names::inode(origin), Mode::Ex)?;
+    let image = Content::read(tx, ino)?;
+    let hidden = Content::read(tx, origin)?;
+    let shape = |i: &Inode| (i.layout, i.depth, i.count, i.inline_len, i.size, i.mtime_ns, i.quota);
+    let is_hidden = hidden.of.nlink == 0 && hidden.of.flags & (FLAG_REAPING | FLAG_RETAINED) == 0;
+    Ok((is_hidden && shape(&image.of) == shape(&hidden.of) && image.body == hidden.body).then_some(origin))
+}
+
+/// Lets a file that has never had a snapshot map blocks beyond [`luna_format::inode::STAGED`]. It is then like one whose only snapshot was
+/// deleted.
+pub(crate) fn found_family(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
+    if inode::get(tx, ino)?.family != 0 {
+        return Ok(());
+    }
+    inode::update(tx, ino, |i| (i.family, i.birth) = (ino, i.birth.max(1)))?;
+    set_inherited(tx, ino, (!tx.meta.ignores_inherited).then_some(0))
 }
 
 /// The empty inode `target` takes the content of image `ino` and its place among the versions, and is writable. The image becomes empty. The
@@ -478,8 +530,11 @@ pub(crate) fn hand_over(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
     let owned = i.blocks as i64 - i.inherited - i64::from(i.xattr_block != 0);
     let inherited = Some(k.inherited - owned).filter(|_| i.has_known_inherited() && k.has_known_inherited());
     set_inherited(tx, child, inherited)?;
-    // what the child maps is its own now: open files read the mapping again
-    tx.effect(Effect::Unmapped { ino: child, start: 0, end: u64::MAX });
+    // What the deleted version had dropped is still inherited, unless it had a sweep of its own to do. That list can be as long as all that
+    // a linked clone has ever overwritten. Only its first block is read, so that it can be merged with the one before it.
+    let limit = (i.dropped_first != 0 && i.flags & FLAG_SWEEP == 0).then_some(SweepLimit { block: i.dropped_first, own_from: i.own_from });
+    tx.effect(Effect::SweepLimit { ino: child, limit });
+    // The extents of the child stay. An open file learns from the inode which of them it owns now.
     tx.effect(Effect::Inode(child));
     Ok(())
 }

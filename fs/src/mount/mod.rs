@@ -3,6 +3,7 @@
 //! Invariant: reads and writes do not use [`Fs`] itself, only the parts that `FileIo` has. All that may wait runs on worker threads.
 
 mod copy;
+mod defrag;
 mod direct;
 mod find_path;
 mod lock_release;
@@ -24,10 +25,12 @@ mod writeback;
 mod writeback_thread;
 
 pub use crate::metadata::retained::MIN_IMAGE_BYTES;
+pub use defrag::{DefragCounts, DefragStep};
 pub use quiesce::HeldWrites;
 pub use undelete::{RetainedImage, UndeleteError};
 pub use writeback::Rounds;
 
+use crate::budget::{CacheBudget, CacheUse};
 use crate::error::{FsError, Step};
 use crate::file::io::FROZEN_HERE;
 use crate::file::open_inode::OpenInodes;
@@ -35,7 +38,7 @@ use crate::file::pages::Kernel;
 use crate::file::pool::Pool;
 use crate::file::{Counters, DiskUsage, FileIo, HandleTable, Losses, TransferTimes};
 use crate::metadata::change_time;
-use crate::metadata::extent::{Run, RunKind};
+use crate::metadata::extent::StoredRun;
 use crate::metadata::transaction::{Effect, Tx};
 use crate::op::{self, Attr};
 use crate::volume::freeze::FreezeGuard;
@@ -89,6 +92,7 @@ pub struct Fs {
     next_owner: std::sync::atomic::AtomicU64,
     /// Deleted snapshots whose blocks are being given to other versions.
     hand_overs: parking_lot::Mutex<version_state::HandOvers>,
+    auto_defrag: defrag::AutoDefrag,
     quotas_shown: parking_lot::Mutex<quota_use::Shown>,
     /// Snapshots that will be made at one moment.
     announced: parking_lot::Mutex<version_state::Announced>,
@@ -129,11 +133,15 @@ impl Listener for CommitObserver {
                         v.loaded &= !v.is_inline;
                     }
                 }
-                Effect::Mapped { ino, start, len, at, written } => {
+                Effect::SweepLimit { ino, limit } => {
                     if let Some(n) = self.inodes.find(ino) {
-                        let kind = if written { RunKind::Written(at) } else { RunKind::Unwritten(at) };
+                        n.cache.write().sweep_limit = limit;
+                    }
+                }
+                Effect::Mapped { ino, extent } => {
+                    if let Some(n) = self.inodes.find(ino) {
                         let mut v = n.cache.write();
-                        v.extents.insert(&Run { logical: start, len, kind });
+                        v.extents.insert(&[StoredRun::of(&extent)]);
                         // a small file has blocks now: load it again
                         v.loaded &= !v.is_inline;
                     }
@@ -195,7 +203,7 @@ impl Fs {
         let kernel = Arc::new(Kernel::new(Arc::clone(&pool), Arc::clone(&counters)));
         let inodes = Arc::new(OpenInodes::with_runtime(threads, Arc::clone(&kernel)));
         let signal = Arc::<writeback_thread::WakeSignal>::default();
-        let io = Arc::new(FileIo::new(Arc::clone(&volume), Arc::clone(&pool), Arc::clone(&counters)));
+        let io = Arc::new(FileIo::new(Arc::clone(&volume), Arc::clone(&pool), Arc::clone(&counters), Arc::clone(&inodes)));
         volume.listen(Arc::new(CommitObserver {
             inodes: Arc::clone(&inodes),
             losses: Arc::clone(&io.losses),
@@ -221,6 +229,7 @@ impl Fs {
             unswept: parking_lot::Mutex::default(),
             next_owner: std::sync::atomic::AtomicU64::new(1),
             hand_overs: parking_lot::Mutex::default(),
+            auto_defrag: defrag::AutoDefrag::default(),
             quotas_shown: parking_lot::Mutex::default(),
             announced: parking_lot::Mutex::default(),
             rolled_back: parking_lot::Mutex::default(),
@@ -344,6 +353,20 @@ impl Fs {
     pub fn disable_rule(&self, rule: crate::metadata::rule::Rule) {
         self.io.disabled.insert(rule);
         self.volume.meta.lock().disabled.insert(rule);
+    }
+
+    /// Limits the memory of the caches. Only the first call has an effect.
+    pub fn set_cache_budget(&self, budget: CacheBudget) {
+        let budget = *self.inodes.budget.get_or_init(|| budget);
+        let _ = self.io.copies.budget.set(budget);
+        self.volume.meta.lock().max_blocks = budget.metadata_blocks();
+    }
+
+    /// How much memory the caches use.
+    pub fn cache_use(&self) -> CacheUse {
+        let (metadata_blocks, _) = self.volume.meta_counts();
+        let budget = self.inodes.budget.get().copied().unwrap_or_default();
+        CacheUse::of(budget, self.inodes.cached_extents(), metadata_blocks, self.io.copies.used_bytes())
     }
 
     /// Writes have reached the LUN when they return, also those that extend a file.

@@ -11,14 +11,15 @@ use crate::metadata::version::{self, SweepCount};
 use crate::metadata::{extent, inode, lock_names};
 use crate::volume::{Needs, RunResult, Wait};
 use luna_dlm::Mode;
-use luna_format::attribute;
-use luna_format::inode::{FLAG_REAPING, FLAG_SWEEP, Inode};
+use luna_format::attribute::{self, ExtentReport, Fragmentation};
+use luna_format::inode::{FLAG_FROZEN, FLAG_REAPING, FLAG_SWEEP, Inode};
 use luna_format::{BLOCK_U64, Ino};
 use std::fmt::Write;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const DIFF: &[u8] = attribute::DIFF.as_bytes();
+const EXTENTS: &[u8] = attribute::EXTENTS.as_bytes();
 const INHERITED: &[u8] = attribute::INHERITED.as_bytes();
 const SPACE: &[u8] = attribute::SPACE.as_bytes();
 
@@ -31,7 +32,7 @@ const SWEEPING: Duration = Duration::from_secs(30);
 
 /// Whether [`Fs::report`] has the value of this extended attribute.
 pub(crate) fn is_report(name: &[u8]) -> bool {
-    name == SPACE || name.starts_with(DIFF) || name.starts_with(INHERITED)
+    name == SPACE || name.starts_with(DIFF) || name.starts_with(EXTENTS) || name.starts_with(INHERITED)
 }
 
 fn position(next: Option<u64>) -> String {
@@ -39,7 +40,7 @@ fn position(next: Option<u64>) -> String {
 }
 
 impl Fs {
-    /// The value of [`DIFF`], [`INHERITED`] or [`SPACE`]. `caller`: the user ID.
+    /// The value of [`DIFF`], [`EXTENTS`], [`INHERITED`] or [`SPACE`]. `caller`: the user ID.
     pub(crate) fn report(self: &Arc<Self>, ino: Ino, name: &[u8], caller: u32) -> Result<Vec<u8>, FsError> {
         const WRONG: FsError = FsError::Invalid("the name of an attribute");
         let number = |text: &str| text.parse::<u64>().map_err(|_| WRONG);
@@ -47,6 +48,8 @@ impl Fs {
         let text = if let Some(since) = after(DIFF) {
             let (token, from) = since.rsplit_once(':').ok_or(WRONG)?;
             self.changes(self.owner_of(token, caller)?.0, ino, number(from)?)?
+        } else if let Some(offset) = after(EXTENTS) {
+            self.extent_report(ino, number(offset)?)?.to_string()
         } else if let Some(from) = after(INHERITED) {
             match number(from)? {
                 0 => self.search_inherited(ino)?.map_or_else(|proof| format!("end {proof}"), |at| at.to_string()),
@@ -66,6 +69,21 @@ impl Fs {
             RunResult::Done(value, _) => Ok(value),
             RunResult::WouldWait => Err(FsError::WouldBlock),
         }
+    }
+
+    fn extent_report(&self, ino: Ino, offset: u64) -> Result<ExtentReport, FsError> {
+        let is_snapshot = self.run_reading([ino], |tx| Ok(inode::get(tx, ino)?.flags & FLAG_FROZEN != 0))?;
+        let mut report = ExtentReport { is_snapshot, next: Some(offset), found: Fragmentation::default() };
+        let begun = Instant::now();
+        while let Some(offset) = report.next {
+            let (found, next) = self.fragmentation(ino, offset)?;
+            report.found += found;
+            report.next = next;
+            if begun.elapsed() >= TIME {
+                break;
+            }
+        }
+        Ok(report)
     }
 
     fn changes(&self, old: File, new: Ino, from: u64) -> Result<String, FsError> {

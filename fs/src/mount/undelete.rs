@@ -175,7 +175,8 @@ impl Fs {
         match self.volume.free_retained(ino, generation, None)? {
             Freed::Done { path, .. } => {
                 tracing::info!(path, "a retained image was purged");
-                Ok(self.volume.reclaim_all()?)
+                self.volume.reclaim_all()?;
+                Ok(self.volume.discard_backlog()?)
             }
             Freed::InUse => Err(UndeleteError::InUse),
             Freed::NotRetained | Freed::Changed => Err(UndeleteError::NotRetained),

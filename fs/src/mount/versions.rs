@@ -21,9 +21,9 @@ use crate::metadata::{inode, orphan};
 use crate::volume::{Needs, RunResult, Wait};
 use luna_dlm::posix::PosixError;
 use luna_dlm::{LockError, Mode, Name};
-use luna_format::Ino;
 use luna_format::attribute;
 use luna_format::inode::{FLAG_FROZEN, FLAG_SWEEP, Inode};
+use luna_format::{Ino, Kind};
 use luna_journal::Sequence;
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;
@@ -79,6 +79,16 @@ fn use_of(ino: Ino) -> Name {
 
 fn refused(e: PosixError) -> FsError {
     if matches!(e, PosixError::Withdrawn) { FsError::Withdrawn(e.to_string()) } else { FsError::Busy }
+}
+
+/// Creates a snapshot without a name, which stays as long as it has clones.
+fn freeze_as_hidden(tx: &mut Tx<'_>, image: Ino) -> Step<Ino> {
+    let hidden = orphan::create(tx, image)?;
+    let changed_ns = inode::get(tx, image)?.ctime_ns;
+    version::freeze(tx, image, hidden)?;
+    // The source was only read. With a new change time, tar would report that it has changed, and backups would read it again.
+    inode::update(tx, image, |i| i.ctime_ns = changed_ns)?;
+    Ok(hidden)
 }
 
 /// The files of a change that needs them at rest.
@@ -198,7 +208,7 @@ impl Fs {
     }
 
     /// Runs `f` while no host of an earlier release has one of the disks attached: its kernel would go on overwriting blocks that are inherited.
-    fn while_detached<T>(&self, disks: &[Ino], f: impl FnOnce() -> Result<T, FsError>) -> Result<T, FsError> {
+    pub(super) fn while_detached<T>(&self, disks: &[Ino], f: impl FnOnce() -> Result<T, FsError>) -> Result<T, FsError> {
         // several threads and hosts may do this at the same time
         let owner = self.next_owner.fetch_add(1, Ordering::Relaxed);
         let lock = |ino: &Ino| self.posix.setlk(&use_of(*ino), owner, 0, u64::from(u16::MAX), false, false, 0).map_err(refused);
@@ -210,7 +220,7 @@ impl Fs {
         result
     }
 
-    fn require_level(&self) -> Result<(), FsError> {
+    pub(super) fn require_level(&self) -> Result<(), FsError> {
         match self.feature_level.get() {
             Some(level) if level() < LEVEL => Err(FsError::NotSupported("snapshots: the volume has feature level 1")),
             _ => Ok(()),
@@ -283,11 +293,10 @@ impl Fs {
             let mut hidden = 0;
             let fork = |tx: &mut Tx<'_>| {
                 require_same(tx, &[source, new])?;
-                hidden = orphan::create(tx, from)?;
-                let changed_ns = inode::get(tx, from)?.ctime_ns;
-                version::freeze(tx, from, hidden)?;
-                // The source was only read. With a new change time, tar would report that it has changed, and backups would read it again.
-                inode::update(tx, from, |i| i.ctime_ns = changed_ns)?;
+                hidden = match version::unchanged_hidden_origin(tx, from)? {
+                    Some(origin) => origin,
+                    None => freeze_as_hidden(tx, from)?,
+                };
                 require_empty(tx, target)?;
                 version::borrow(tx, target, hidden)?;
                 then(tx)
@@ -394,6 +403,8 @@ impl Fs {
         let _turn = dying.take_version_turn();
         for _ in 0..ATTEMPTS {
             let Some(child) = self.run(successor)?.map(|i| i.successor) else { break };
+            // This keeps the limit of the sweep in memory until the sweep starts.
+            let heir = self.inodes.get_or_insert(child, &self.volume.locks);
             let change = self.change_at_rest(AtRest { disks: &[child], new: &[], closed: Some(ino) }, |tx| {
                 let Some(i) = successor(tx)?.filter(|i| i.successor == child) else { return Err(FsError::Stale.into()) };
                 version::hand_over(tx, ino)?;
@@ -404,7 +415,7 @@ impl Fs {
                 Err(FsError::Stale) if !self.stopping.load(Ordering::Acquire) => {}
                 // if another host has the disk open, that host sweeps it
                 Ok(_) if self.volume.is_open(child) || self.volume.locks.try_want(&lock_names::open(child), Mode::Ex).is_ok() => {
-                    self.sweep_soon(self.inodes.get_or_insert(child, &self.volume.locks));
+                    self.sweep_soon(heir);
                     break;
                 }
                 // the next sweep of the orphans tries again
@@ -454,7 +465,11 @@ impl Fs {
                     continue;
                 }
                 let end = self.volume.monotonic() + FREEING;
-                self.io.free_staged_beside_writes(inode, &|| self.volume.monotonic() < end && !self.stopping.load(Ordering::Acquire))?;
+                let goes_on = || self.volume.monotonic() < end && !self.stopping.load(Ordering::Acquire);
+                if !new.is_empty() {
+                    self.io.free_rounding(inode, &goes_on)?;
+                }
+                self.io.free_staged_beside_writes(inode, &goes_on)?;
                 self.volume.write_back(inode.handle.name())?;
                 self.volume.flush_data_of(inode.ino)?;
             }
@@ -500,12 +515,16 @@ impl Fs {
             }
             let ran = self.volume.run_given(&held, needs, Wait::ForLun, |tx| {
                 tx.reveal_data();
-                change(tx)
+                change(tx)?;
+                Ok(inodes.iter().map(|inode| tx.effects.contains(&version::content_replaced(inode.ino))).collect::<Vec<bool>>())
             });
             match ran {
-                Ok(RunResult::Done((), seq)) => {
-                    // the files may have other trees now, whose nodes can lie where older ones were
-                    inodes.iter().for_each(|inode| self.volume.meta.lock().drop_clean(inode.handle.name()));
+                Ok(RunResult::Done(has_new_tree, seq)) => {
+                    for (inode, has_new_tree) in inodes.iter().zip(has_new_tree) {
+                        // The nodes of another tree can lie where older ones were, and the deadlist may belong to another version now.
+                        let kept = (!has_new_tree).then_some(Kind::ExtentNode);
+                        self.volume.meta.lock().drop_clean_except(inode.handle.name(), kept);
+                    }
                     Ok(Some(seq))
                 }
                 Ok(RunResult::WouldWait) | Err(FsError::WouldBlock) => Ok(None),
@@ -557,7 +576,9 @@ impl Fs {
             let hold = self.volume.locks.hold(&name, Mode::Ex).map_err(|e| FsError::Withdrawn(e.to_string()))?;
             let given = LockModes::from([(name, hold.mode())]);
             // another host may have changed the list meanwhile
-            let (end, mut at, mut has_freed) = (self.volume.monotonic() + SWEEP_TIME, SweepPosition::default(), false);
+            let mut at = SweepPosition::until(inode.cache.read().sweep_limit);
+            let end = self.volume.monotonic() + SWEEP_TIME;
+            let mut has_freed = false;
             while !has_freed || self.volume.monotonic() < end {
                 if self.stopping.load(Ordering::Acquire) || inode.awaited.load(Ordering::Acquire) > 0 {
                     return Ok(false);

@@ -5,7 +5,7 @@
 use super::Fs;
 use crate::error::FsError;
 use crate::file::open_inode::OpenInode;
-use crate::metadata::cache::{CACHE_BLOCKS, MANY_DIRTY};
+use crate::metadata::cache::MANY_DIRTY;
 use luna_dlm::Mode;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -86,7 +86,12 @@ impl Fs {
             r.last_write_back = now;
         }
         self.reclaim_soon();
-        v.meta.lock().evict(CACHE_BLOCKS);
+        self.start_auto_defrag();
+        self.inodes.trim_extent_caches();
+        let mut meta = v.meta.lock();
+        let limit = meta.max_blocks;
+        meta.evict(limit);
+        drop(meta);
         v.locks.shrink(LOCK_NAMES);
         Ok(())
     }
@@ -111,16 +116,18 @@ impl Fs {
         }
     }
 
-    /// Makes freed blocks usable: at once, or on a worker thread if they must be discarded on the LUN first.
+    /// Makes freed blocks usable, and starts a worker thread for the backlog of discards.
     pub(crate) fn reclaim_soon(self: &Arc<Self>) {
         let v = &self.volume;
-        if v.reclaim_at_once() && !v.reclaiming.swap(true, Ordering::AcqRel) {
+        v.reclaim_at_once();
+        let has_backlog = v.meta.lock().discards.blocks() > 0;
+        if has_backlog && !v.is_discarding.swap(true, Ordering::AcqRel) {
             let fs = Arc::clone(self);
             self.pool.spawn(move || {
-                if let Err(e) = fs.volume.reclaim(None) {
-                    tracing::debug!(error = %e, "cannot reclaim freed blocks; trying again later");
+                if let Err(e) = fs.volume.discard_in_background() {
+                    tracing::debug!(error = %e, "cannot discard freed blocks; trying again later");
                 }
-                fs.volume.reclaiming.store(false, Ordering::Release);
+                fs.volume.is_discarding.store(false, Ordering::Release);
             });
         }
     }

@@ -29,9 +29,10 @@ const TURN: usize = 512;
 const NEIGHBOURS: usize = 256;
 
 impl Volume {
-    /// Writes back all dirty metadata, frees the journal space, and makes all freed blocks usable.
+    /// Writes back all dirty metadata, frees the journal space, makes all freed blocks usable, and discards what it can.
     pub fn checkpoint(&self) -> Result<(), FsError> {
         self.write_back_all()?;
+        self.discard_backlog()?;
         self.reclaim(None)
     }
 
@@ -66,7 +67,7 @@ impl Volume {
         }
         let turn = self.writeback.take();
         self.write_back_lock(name, group)?;
-        // Release the turn first: other locks must not wait for the discards of this group.
+        // Release the turn first: other locks must not wait for the discards that are in flight in this group.
         drop(turn);
         let Some((start, len)) = group else { return Ok(()) };
         let freed = self.meta.lock().pending_free.range(start..start + len).map(|(_, b)| b.sequence).max();

@@ -131,7 +131,7 @@ impl Volume {
             if !may_zero(&mut meta, &self.sb(), start, len) {
                 return Ok(());
             }
-            let run = PendingFree { len, sequence: Sequence::MAX, trim: false, discarding: false };
+            let run = PendingFree { len, sequence: Sequence::MAX, discarding: false };
             add_pending_free(&mut meta, &self.sb(), start, run);
         }
         // with space on a thin LUN: otherwise all metadata of this host would wait for it later

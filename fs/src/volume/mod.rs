@@ -5,6 +5,7 @@
 
 pub mod checkpoint;
 mod clock;
+mod discard;
 #[cfg(feature = "fault-injection")]
 mod fault_injection;
 mod fetch;
@@ -27,6 +28,7 @@ mod survey;
 mod trim;
 mod unflushed;
 
+pub use discard::DiscardCounts;
 pub(crate) use free_space::SPACE_PAUSE;
 pub use free_space::{Totals, statfs};
 pub use image_events::ImageEvent;
@@ -164,7 +166,7 @@ pub struct Volume {
     pub(crate) zeroing: Turn<()>,
     unflushed: unflushed::UnflushedWrites,
     /// A thread that discards freed blocks is queued or running.
-    pub(crate) reclaiming: AtomicBool,
+    pub(crate) is_discarding: AtomicBool,
     pub(crate) freeze: Freeze,
     listener: OnceLock<Arc<dyn Listener>>,
     withdrawn: OnceLock<String>,
@@ -265,7 +267,7 @@ impl Volume {
             image_events: Arc::default(),
             zeroing: Turn::new((), waiter),
             unflushed: unflushed::UnflushedWrites::new(),
-            reclaiming: AtomicBool::new(false),
+            is_discarding: AtomicBool::new(false),
             freeze: Freeze::default(),
             listener: OnceLock::new(),
             withdrawn: OnceLock::new(),

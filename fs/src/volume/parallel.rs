@@ -1,4 +1,4 @@
-//! Sends several metadata requests to the LUN at the same time.
+//! Sends several blocking requests to the LUN at the same time.
 
 use super::AT_ONCE;
 use crate::volume::Volume;
@@ -33,7 +33,7 @@ impl<F: Fn(usize)> Requests<F> {
 impl Volume {
     /// Calls `request` with the numbers below `count`, on this thread and on up to [`AT_ONCE`] - 1 others. Returns when all calls have
     /// returned.
-    pub(super) fn send_at_once(&self, count: usize, request: impl Fn(usize) + Send + Sync + 'static) {
+    pub(crate) fn send_at_once(&self, count: usize, request: impl Fn(usize) + Send + Sync + 'static) {
         if count == 0 {
             return;
         }

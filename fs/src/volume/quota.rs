@@ -81,7 +81,7 @@ impl Volume {
             let lock = lock_names::quota(luna_format::quota::grant(quota, slot));
             let hold = match wait {
                 Wait::Yes | Wait::ForLun => None,
-                Wait::No => match self.want_slot(&lock)? {
+                Wait::No | Wait::Never => match self.want_slot(&lock)? {
                     None => continue,
                     hold => hold,
                 },

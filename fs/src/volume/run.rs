@@ -48,6 +48,8 @@ pub enum Wait {
     /// Return [`RunResult::WouldWait`] if a lock is not cached on this host, or if more than reading a block is needed.
     /// On a FUSE thread also if reading a block takes longer than passing the request to a worker thread.
     No,
+    /// As [`Wait::No`], but do not read a block either. For a thread that receives completions from the LUN.
+    Never,
 }
 
 /// Result of a run.
@@ -176,6 +178,7 @@ impl Volume {
                     }
                     survey = None;
                 }
+                Stop::Block(_) | Stop::Zero { .. } if wait == Wait::Never => return Ok(RunResult::WouldWait),
                 Stop::Block(_) if wait == Wait::No && !lane::may_wait_for(&*self.disk, Durability::Plain) => {
                     return Ok(RunResult::WouldWait);
                 }
@@ -362,12 +365,13 @@ impl Volume {
         unneeded.append(&mut tx.unneeded);
         *ahead = std::mem::take(&mut tx.ahead);
         done?;
-        let Tx { staged, freed, typed_segments, effects, reveals_data, .. } = tx;
+        let Tx { staged, freed, emptied, typed_segments, effects, reveals_data, .. } = tx;
         let changes = !staged.is_empty();
         if changes {
             allowed()?;
         }
         let sequence = self.commit(&mut meta, staged, &freed, reveals_data)?;
+        emptied.into_iter().filter(|_| self.discard).for_each(|blocks| meta.discards.add(blocks, sequence));
         for segment in &typed_segments {
             meta.zeroed.remove(segment);
         }
@@ -419,14 +423,14 @@ impl Volume {
         for (block, image, kind, lock) in sealed {
             meta.update(block, image, kind, lock, sequence);
         }
-        for (start, len, trim) in freed {
+        for (start, len, is_data) in freed {
             // Drop freed blocks from the cache, except those that this transaction wrote again (cleared inodes).
-            if !*trim {
+            if !*is_data {
                 (*start..start + len).filter(|b| !kept.contains(b)).for_each(|b| meta.drop_freed(b));
                 // If it was a snapshot, other versions own the tree nodes that were read under its lock, and may change them.
                 (*start..start + len).for_each(|b| meta.drop_clean(&lock_names::inode(b)));
             }
-            let run = PendingFree { len: *len, sequence, trim: *trim && self.discard, discarding: false };
+            let run = PendingFree { len: *len, sequence, discarding: false };
             add_pending_free(meta, &self.sb(), *start, run);
         }
         Ok(sequence)

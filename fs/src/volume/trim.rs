@@ -2,11 +2,10 @@
 //! was on the LUN before the volume.
 //!
 //! A step searches a part of one group, so that no other host waits long for this group. The found blocks cannot be allocated before they are
-//! discarded: they count as freed blocks whose discard is in flight (`reclaim.rs`). So the release of the lock of their group waits for it.
+//! discarded: they count as freed blocks whose discard is in flight (`discard.rs`). So the release of the lock of their group waits for it.
 
 use crate::error::FsError;
-use crate::metadata::alloc::{add_pending_free, remove_pending_free, unused};
-use crate::metadata::cache::PendingFree;
+use crate::metadata::alloc::unused;
 use crate::volume::Volume;
 use luna_format::BLOCK_U64;
 use luna_format::ag::SEGMENT_BLOCKS;
@@ -56,17 +55,12 @@ impl Volume {
         let (runs, end) = self.run(|tx| {
             let (runs, end) = unused(tx, ag, segments.clone(), MIN_DISCARD_BLOCKS)?;
             // without changes, a transaction that has come this far is not repeated
-            let in_flight = |len| PendingFree { len, sequence: 0, trim: true, discarding: true };
-            runs.iter().for_each(|(start, len)| add_pending_free(tx.meta, tx.sb, *start, in_flight(*len)));
-            self.trim_steps.fetch_add(u64::from(!runs.is_empty()), Ordering::AcqRel);
+            self.begin_discards(tx, &runs);
             Ok((runs, end))
         })?;
-        let (sb, mut bytes, mut result) = (self.sb(), 0, Ok(()));
-        for (start, len) in runs {
-            result = result.and_then(|()| self.discard_bytes(start * BLOCK_U64, len * BLOCK_U64));
-            bytes += len * BLOCK_U64;
-            remove_pending_free(&mut self.meta.lock(), &sb, start);
-        }
+        let bytes = runs.iter().map(|(_, len)| len * BLOCK_U64).sum();
+        let result = self.send_discards(&runs);
+        let sb = self.sb();
         let next = if end < sb.ag_region(ag).1.div_ceil(SEGMENT_BLOCKS) { (ag, end) } else { (ag + 1, 0) };
         result.map(|()| Trimmed { bytes, next: (next.0 < sb.ag_count).then_some(next) })
     }

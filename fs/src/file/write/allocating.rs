@@ -1,8 +1,9 @@
 //! Allocating writes: writes of whole blocks that are holes, allocated but unwritten, or inherited from a snapshot (copy-on-write). VMs write
 //! most blocks of a thin-provisioned image in this way.
 //!
-//! An allocating write needs two transactions: one allocates the blocks, and the other marks them as written. Each transaction serves a batch
-//! of writes to the file, and no thread waits for the LUN between the two:
+//! An allocating write needs blocks before its data is sent, and a transaction that marks them as written afterwards. Most writes find their
+//! blocks allocated already: holes are filled in chunks (`ahead.rs`), and a copy-on-write takes them from the spare extent (`spare.rs`). Each
+//! transaction serves a batch of writes to the file, and no thread waits for the LUN in between:
 //!
 //! | step | thread |
 //! |---|---|
@@ -10,10 +11,12 @@
 //! | the LUN completes the data | the one that receives the completion |
 //! | mark the blocks as written, reply | another worker per file |
 //!
+//! A write that is alone has no batch to wait for. It first tries each transaction on the thread where it is, without waiting for anything.
+//!
 //! Invariants:
 //! - Blocks are marked as written only after the LUN has completed their data, and after that completion was recorded for the next flush (R9).
 //! - A write holds its locks until its reply, so truncation, hole punching and the release of the inode lock wait for it.
-//! - Only this module and `zeroes.rs` relocate data under the shared I/O lock. The kernel may be reading an attached image, so it is notified first.
+//! - Only this module and `zeroes.rs` remap data under the shared I/O lock. The kernel may be reading an attached image, so it is notified first.
 //! - Extending writes run concurrently. The size grows to cover every completed write; the range of a write that is still in flight reads
 //!   as zeroes until it completes.
 
@@ -34,7 +37,6 @@ use crate::metadata::transaction::{MAX_CHANGED_BLOCKS, Tx};
 use crate::metadata::{inode, lock_names};
 use crate::volume::{Needs, RunResult, Wait, forget_groups};
 use luna_dlm::Mode;
-use luna_format::inode::STAGED;
 use luna_format::{BLOCK_U64, Ino};
 use luna_journal::Sequence;
 use luna_lun::{Durability, Parts};
@@ -53,8 +55,12 @@ impl FileIo {
         mapping: &FileMapping,
     ) {
         let write = AllocatingWrite { request: write.request, guards: write.guards, reply: Box::new(write.reply) };
-        if let Some(runs) = cached_destinations(inode, mapping) {
-            inode.reserve.take(runs.iter().filter(|r| matches!(r.kind, RunKind::Staged(_))).map(|r| r.len).sum());
+        let allocate_here = || {
+            let mut needs = inode.allocating_writes.needs.try_lock().filter(|_| !self.has_transfers())?.clone();
+            needs.retain(|name, mode| self.volume.locks.mode(name).covers(*mode));
+            self.allocate_batch(inode, &[&write], &mut needs, Wait::Never).ok()?.pop()
+        };
+        if let Some(runs) = destinations(inode, &mapping.runs()).or_else(allocate_here) {
             return self.submit_allocating_write(inode, write, runs, data.bytes());
         }
         if inode.allocating_writes.unallocated.push((write, data.into_copy(&self.copies, |_| None))) {
@@ -68,16 +74,16 @@ impl FileIo {
         let io = Arc::clone(self);
         let inode = Arc::clone(inode);
         let ino = inode.ino;
-        let destinations = runs.clone();
+        let submitted = runs.clone();
         if self.disabled.contains(Rule::ReplyAfterMapping) {
             std::mem::replace(&mut write.reply, Box::new(drop))(Ok(write.request.len));
         }
         // No conversion is needed if another write has filled these blocks in the meantime.
-        let needs_conversion = runs.iter().any(|r| matches!(r.kind, RunKind::Unwritten(_) | RunKind::Staged(_)));
+        let needs_conversion = runs.iter().any(|r| matches!(r.kind, RunKind::Unwritten(_) | RunKind::Spare { .. }));
         if !needs_conversion {
             inode.note_write(self.volume.now_ns());
         }
-        self.submit_runs(ino, &destinations, data, Durability::Plain, move |result| {
+        self.submit_runs(ino, &submitted, data, Durability::Plain, move |result| {
             let (write, runs) = match result {
                 Ok(rest) => io.defer_rest(&inode, write, runs, rest),
                 Err(e) => return write.finish(Err(e)),
@@ -89,9 +95,33 @@ impl FileIo {
                 let seq = io.volume.last_change(&lock_names::inode(ino)).unwrap_or(0);
                 return io.finish_allocating_writes(ino, vec![write], seq);
             }
-            if inode.allocating_writes.unconverted.push((write, runs)) {
-                let job = Arc::clone(&io);
-                io.pool.spawn_transaction(move || job.run_conversion_worker(&inode));
+            io.start_conversion(inode, write, runs);
+        });
+    }
+
+    /// Marks the blocks of a write as written, whose data has just been completed. Never blocks.
+    fn start_conversion(self: &Arc<Self>, inode: Arc<OpenInode>, write: AllocatingWrite, runs: Vec<Run>) {
+        let queue = &inode.allocating_writes.unconverted;
+        let io = Arc::clone(self);
+        // The write itself still counts. Moving the blocks of an attached image reloads its direct mapping, which takes a worker.
+        let is_alone = self.in_flight.load(Ordering::Acquire) == 1 && !inode.bypass.attachments.has_any();
+        if !is_alone || !queue.try_become_worker() {
+            if queue.push((write, runs)) {
+                self.pool.spawn_transaction(move || io.run_conversion_worker(&inode));
+            }
+            return;
+        }
+        let mut batch = vec![(write, runs)];
+        if let Ok((1, seq)) = self.convert_batch(&inode, &batch, Wait::Never) {
+            inode.recently_written.store(true, Ordering::Relaxed);
+            self.finish_allocating_writes(inode.ino, batch.drain(..).map(|(write, _)| write).collect(), seq);
+            if !queue.has_more() {
+                return;
+            }
+        }
+        self.pool.spawn_transaction(move || {
+            if io.convert_all(&inode, batch) {
+                io.run_conversion_worker(&inode);
             }
         });
     }
@@ -144,7 +174,8 @@ impl FileIo {
                 self.pool.spawn_disk(move || io.poll_completions());
             }
             while !batch.is_empty() {
-                match self.allocate_batch(inode, &batch, &mut needs) {
+                let writes: Vec<&AllocatingWrite> = batch.iter().map(|(write, _)| write).collect();
+                match self.allocate_batch(inode, &writes, &mut needs, Wait::Yes) {
                     Ok(runs) => {
                         for ((write, data), runs) in batch.drain(..runs.len()).zip(runs) {
                             self.submit_allocating_write(inode, write, runs, data.bytes());
@@ -162,59 +193,55 @@ impl FileIo {
     }
 
     /// Allocates blocks for a prefix of `batch` in one transaction, and returns the runs of each write in that prefix. The result is empty if the
-    /// first write needs more than one transaction.
+    /// first write needs more than one transaction, or if other writes have used up the spare extent in the meantime.
     fn allocate_batch(
         &self,
         inode: &OpenInode,
-        batch: &[(AllocatingWrite, WriteData<'static>)],
+        batch: &[&AllocatingWrite],
         needs: &mut Needs,
+        wait: Wait,
     ) -> Result<Vec<Vec<Run>>, FsError> {
-        let Some(held) = batch.first().map(|(w, _)| w.access().held_locks(&inode.handle)) else { return Ok(Vec::new()) };
+        let Some(held) = batch.first().map(|write| write.access().held_locks(&inode.handle)) else { return Ok(Vec::new()) };
         let ino = inode.ino;
         let limit = self.transaction_limit();
-        let ahead = inode.reserve.may_grow(|| {
-            let (_, free) = self.volume.space();
-            free
-        });
-        let mut reserved = 0;
-        let ran = self.volume.run_given(&held, needs, Wait::Yes, |tx| {
-            reserved = 0;
-            let size = inode::get(tx, ino)?.size;
+        let (_, free_blocks) = self.volume.space();
+        let mut ahead = None;
+        let ran = self.volume.run_given(&held, needs, wait, |tx| {
+            let i = inode::get(tx, ino)?;
             let mut all = Vec::with_capacity(batch.len());
-            for (write, _) in batch {
+            for write in batch {
                 if !all.is_empty() && tx.changed() >= limit {
                     break;
                 }
                 let (first, last) = write.request.blocks();
-                let mut runs = extent::places(tx, ino, first, last)?;
-                if runs.iter().any(|r| r.kind == RunKind::Hole) {
-                    let (from, to) = range_to_allocate(inode, size, write.request.blocks());
-                    extent::allocate(tx, ino, from, to - from, to.max(size.div_ceil(BLOCK_U64)))?;
+                let mut runs = extent::map_all(tx, ino, first, last)?;
+                if has_holes(&runs) {
+                    let (from, to) = range_to_allocate(inode, i.size, (first, last));
+                    extent::allocate(tx, ino, from, to - from, to.max(i.size.div_ceil(BLOCK_U64)))?;
+                    runs = extent::map_all(tx, ino, first, last)?;
                 }
-                if !has_destinations(&runs) {
-                    reserved += extent::stage(tx, ino, &runs, ahead)?;
-                    runs = extent::places(tx, ino, first, last)?;
-                    // The last close frees the staged blocks that were not used.
-                    inode.allocated_ahead.fetch_or(runs.iter().any(|r| matches!(r.kind, RunKind::Staged(_))), Ordering::AcqRel);
-                }
-                if !has_destinations(&runs) {
+                if has_holes(&runs) {
                     break;
                 }
                 all.push(runs);
             }
+            let inherited: u64 = all.iter().flatten().filter(|run| matches!(run.kind, RunKind::Inherited(_))).map(|run| run.len).sum();
+            if inherited > 0 && !inode.spare.covers(&inode.cache.read().extents, inherited) {
+                let ahead = *ahead.get_or_insert_with(|| inode.spare.plan_ahead(free_blocks, i.quota != 0));
+                // The last close frees the spare blocks that were not used.
+                inode.allocated_ahead.store(true, Ordering::Release);
+                extent::allocate_spare(tx, ino, inode.spare.upcoming(inherited + ahead))?;
+            }
             Ok(all)
         })?;
         match ran {
-            RunResult::Done(runs, _) => {
-                inode.reserve.add(reserved);
-                Ok(runs)
-            }
+            RunResult::Done(all, _) => Ok(all.iter().map_while(|runs| destinations(inode, runs)).collect()),
             RunResult::WouldWait => Err(FsError::WouldBlock),
         }
     }
 
     /// The number of blocks that a batch transaction may change. It depends on the journal size because the simulator's journals are small.
-    fn transaction_limit(&self) -> usize {
+    pub(in crate::file) fn transaction_limit(&self) -> usize {
         (self.volume.journal.max_transaction() / 8).clamp(1, MAX_CHANGED_BLOCKS as u64) as usize
     }
 
@@ -242,9 +269,9 @@ impl FileIo {
     /// finishes this batch and continues with the queue.
     fn convert_all(self: &Arc<Self>, inode: &Arc<OpenInode>, mut batch: Vec<(AllocatingWrite, Vec<Run>)>) -> bool {
         while !batch.is_empty() {
-            let converted = self.convert_batch(inode, &batch).or_else(|e| {
+            let converted = self.convert_batch(inode, &batch, Wait::Yes).or_else(|e| {
                 // Any write of the batch may have caused the failure, so retry the first one on its own.
-                if batch.len() > 1 { self.convert_batch(inode, &batch[..1]) } else { Err(e) }
+                if batch.len() > 1 { self.convert_batch(inode, &batch[..1], Wait::Yes) } else { Err(e) }
             });
             match converted {
                 Ok((count, seq)) => self.finish_allocating_writes(inode.ino, batch.drain(..count).map(|(w, _)| w).collect(), seq),
@@ -277,7 +304,12 @@ impl FileIo {
     }
 
     /// Marks the blocks of some of these writes as written, in one transaction. Returns how many writes are complete (0: call again).
-    fn convert_batch(&self, inode: &Arc<OpenInode>, batch: &[(AllocatingWrite, Vec<Run>)]) -> Result<(usize, Sequence), FsError> {
+    fn convert_batch(
+        &self,
+        inode: &Arc<OpenInode>,
+        batch: &[(AllocatingWrite, Vec<Run>)],
+        wait: Wait,
+    ) -> Result<(usize, Sequence), FsError> {
         let Some(access) = batch.first().map(|(w, _)| w.access()) else { return Ok((0, 0)) };
         let ino = inode.ino;
         let limit = self.transaction_limit();
@@ -305,11 +337,12 @@ impl FileIo {
             update_inode_after_write(tx, ino, (end > old_end).then_some(end * BLOCK_U64), false)?;
             Ok((count, None))
         };
-        let ran = inode.bypass.move_blocks(batch.iter().flat_map(|(_, runs)| runs), || self.transact(inode, access, Wait::Yes, body))?;
+        let ran = inode.bypass.move_blocks(batch.iter().flat_map(|(_, runs)| runs), || self.transact(inode, access, wait, body))?;
         let ((count, gap), seq) = ran.ok_or(FsError::WouldBlock)?;
-        if let Some((size, end)) = gap {
-            self.zero_gap(inode, access, size, end, Wait::Yes)?;
+        if let Some((size, end)) = gap.filter(|_| wait == Wait::Yes) {
+            self.zero_gap(inode, access, size, end, wait)?;
         }
+        self.note_fragmentation(inode, batch[..count].iter().flat_map(|(_, runs)| runs));
         Ok((count, seq))
     }
 
@@ -327,30 +360,12 @@ impl FileIo {
     }
 }
 
-/// The runs to which new data goes, if every run of `mapping` has an allocated destination in the cache. The staged blocks of a copy-on-write
-/// remain valid while the caller holds the I/O lock, or until another write has filled the same blocks.
-fn cached_destinations(inode: &OpenInode, mapping: &FileMapping) -> Option<Vec<Run>> {
-    let mut all = Vec::new();
-    for run in mapping.runs() {
-        match run.kind {
-            RunKind::Hole => return None,
-            RunKind::Inherited(_) => {
-                let from = STAGED + run.logical;
-                let staged = inode.cache.read().extents.lookup(from, from + run.len).runs();
-                if staged.is_empty() {
-                    return None;
-                }
-                for r in staged {
-                    let RunKind::Unwritten(at) = r.kind else { return None };
-                    all.push(Run { logical: r.logical - STAGED, len: r.len, kind: RunKind::Staged(at) });
-                }
-            }
-            _ => all.push(run),
-        }
-    }
-    (!all.is_empty()).then_some(all)
+/// The runs to which new data goes, if none of `runs` is a hole and the spare extent has room for the inherited ones. Its blocks remain valid
+/// while the caller holds the I/O lock.
+fn destinations(inode: &OpenInode, runs: &[Run]) -> Option<Vec<Run>> {
+    if runs.is_empty() || has_holes(runs) { None } else { inode.spare.assign(&inode.cache.read().extents, runs) }
 }
 
-fn has_destinations(runs: &[Run]) -> bool {
-    runs.iter().all(|r| r.kind.place().is_some())
+fn has_holes(runs: &[Run]) -> bool {
+    runs.iter().any(|run| run.kind == RunKind::Hole)
 }

@@ -194,6 +194,7 @@ impl FileIo {
         if request.is_whole() {
             let Some(io_guard) = self.lock_shared_with(inode, wait) else { return LATER };
             let (first, last) = request.blocks();
+            inode.write_tracker.note_write(first..last);
             let mapping =
                 if may_block { Some(self.map_range(inode, access, first, last)?) } else { Self::cached_mapping(inode, first, last) };
             let Some(mapping) = mapping else { return LATER };

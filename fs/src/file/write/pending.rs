@@ -106,6 +106,18 @@ impl<T> WaitingWrites<T> {
         !std::mem::replace(&mut queue.has_worker, true)
     }
 
+    /// For the worker: stops it if the queue is empty. Returns whether it must go on.
+    pub(super) fn has_more(&self) -> bool {
+        let mut queue = self.queue.lock();
+        queue.has_worker = !queue.writes.is_empty();
+        queue.has_worker
+    }
+
+    /// Makes the caller the worker, if the queue has none.
+    pub(super) fn try_become_worker(&self) -> bool {
+        !std::mem::replace(&mut self.queue.lock().has_worker, true)
+    }
+
     /// Takes a batch of writes, oldest first. After an empty batch the worker must stop, because the next `push` starts a new one.
     pub(super) fn take(&self) -> Vec<T> {
         let mut queue = self.queue.lock();

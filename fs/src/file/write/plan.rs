@@ -81,7 +81,9 @@ pub(super) fn plan(request: &WriteRequest, known: &Known<'_>) -> Plan {
     let mapping = keeps_mode.filter(|m| !m.is_inline);
     let is_inside = |m: &&FileMapping| request.offset + u64::from(request.len) <= m.size;
     let inside = mapping.filter(is_inside);
-    let may_batch = !request.unbatched && !known.had_pages && known.stage != Stage::Quick;
+    let has_inherited = |m: &FileMapping| m.runs().iter().any(|r| matches!(r.kind, RunKind::Inherited(_)));
+    // A blocking copy-on-write would read the old data first, however quick the LUN is.
+    let may_batch = || !request.unbatched && !known.had_pages && (known.stage != Stage::Quick || mapping.is_some_and(has_inherited));
     if inside.is_some_and(|m| is_overwrite(request, m)) {
         match may_block {
             true => Plan::Overwrite,
@@ -98,11 +100,11 @@ pub(super) fn plan(request: &WriteRequest, known: &Known<'_>) -> Plan {
         }
     } else if known.stage == Stage::Fast || known.mode != Mode::Ex {
         Plan::Later
-    } else if may_batch && mapping.is_some_and(|m| is_allocating_write(request, m)) {
+    } else if may_batch() && mapping.is_some_and(|m| is_allocating_write(request, m)) {
         Plan::AllocatingWrite
     } else if !may_block {
         Plan::Later
-    } else if request.has_whole_blocks() && inside.is_some_and(|m| !m.runs().iter().any(|r| matches!(r.kind, RunKind::Inherited(_)))) {
+    } else if request.has_whole_blocks() && inside.is_some_and(|m| !has_inherited(m)) {
         Plan::FillHoles
     } else {
         Plan::Exclusive

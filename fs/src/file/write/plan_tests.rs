@@ -61,7 +61,7 @@ fn new_blocks_are_first_writes() {
     for kind in [Hole, Unwritten(7)] {
         assert_eq!(plans(&case(4096, &[Written(9), kind]), Mode::Ex, false), [Later, AllocatingWrite, Exclusive, AllocatingWrite]);
     }
-    assert_eq!(plans(&case(4096, &[Inherited(7)]), Mode::Ex, false), [Later, AllocatingWrite, Exclusive, AllocatingWrite]);
+    assert_eq!(plans(&case(4096, &[Inherited(7)]), Mode::Ex, false), [Later, AllocatingWrite, AllocatingWrite, AllocatingWrite]);
 }
 
 #[test]

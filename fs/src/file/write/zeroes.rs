@@ -5,7 +5,7 @@
 //! |---|---|
 //! | holes and unwritten blocks | nothing: no exclusive lock, no transaction, no free space and no new modification time |
 //! | written blocks of the file itself | an ordinary overwrite |
-//! | whole inherited blocks | they become holes, unless a place for their copy-on-write is allocated already |
+//! | whole inherited blocks | they become holes |
 //! | other inherited blocks | an ordinary copy-on-write |
 //!
 //! Invariants:
@@ -15,8 +15,7 @@
 //! - The hole is durable before the reply if the write is synchronous, or if flushes bypass the file (`guest.rs`).
 //! - Inherited blocks are unmapped under the shared I/O lock, like those that a copy-on-write replaces: a direct mapping is notified first,
 //!   and the old blocks keep their data for the reads in flight.
-//! - A block with a staged place is never unmapped, because a copy-on-write may be in flight. Its conversion expects the inherited block,
-//!   and would otherwise free a block that a third write has meanwhile been given for the hole.
+//! - A copy-on-write that is in flight to such a block finds it no longer inherited, and counts as the earlier write (`extent::adopt_spare`).
 
 use super::pending::{BoxedReply, Guards, LockedWrite, PendingWrite, WriteReply};
 use super::plan::inherited_whole_blocks;
@@ -83,7 +82,7 @@ impl FileIo {
     ) -> Result<FileMapping, FsError> {
         let runs: Vec<Run> = inherited_whole_blocks(request, mapping).collect();
         if let (Some(first), Some(last)) = (runs.first(), runs.last()) {
-            let step = |tx: &mut Tx<'_>, from| punch_first_unstaged(tx, inode.ino, from, last.logical + last.len);
+            let step = |tx: &mut Tx<'_>, from| punch_first_inherited(tx, inode.ino, from, last.logical + last.len);
             inode.bypass.move_blocks(runs.iter(), || self.run_in_steps(inode, access, Wait::Yes, first.logical, step))?;
             inode.recently_written.store(true, Ordering::Relaxed);
         }
@@ -92,10 +91,10 @@ impl FileIo {
     }
 }
 
-/// Unmaps the first inherited run in `start..end` that has no staged place. Returns where the next transaction must continue.
-fn punch_first_unstaged(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Step<Option<u64>> {
-    let places = extent::places(tx, ino, start, end)?;
-    let Some(run) = places.iter().find(|run| matches!(run.kind, RunKind::Inherited(_))) else { return Ok(None) };
+/// Unmaps the first inherited run in `start..end`. Returns where the next transaction must continue.
+fn punch_first_inherited(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Step<Option<u64>> {
+    let runs = extent::map_all(tx, ino, start, end)?;
+    let Some(run) = runs.iter().find(|run| matches!(run.kind, RunKind::Inherited(_))) else { return Ok(None) };
     let run_end = run.logical + run.len;
     let next = extent::punch(tx, ino, run.logical, run_end, PUNCH_STEP)?.unwrap_or(run_end);
     update_inode_after_write(tx, ino, None, false)?;

@@ -18,6 +18,7 @@ use luna_dlm::Mode;
 use luna_format::ag::{self, AG_BITMAP_UNINIT, AgHeader, BITS_PER_BITMAP, SEGMENT_BLOCKS, SEGMENTS_AT, SegmentType};
 use luna_format::superblock::Superblock;
 use luna_format::{Block, BlockNo, CheckError, HEADER_BYTES, Kind};
+use std::ops::Range;
 
 /// Number of 64-bit words in a bitmap block.
 pub(super) const WORDS: usize = (BITS_PER_BITMAP / 64) as usize;
@@ -256,24 +257,28 @@ impl Group {
         self.save(tx)
     }
 
-    /// Frees `[rel, rel + len)` in Data segments. Segments that become empty become Free.
-    pub(super) fn free_data(&mut self, tx: &mut Tx<'_>, rel: u64, len: u64) -> Step<()> {
+    /// Frees `[rel, rel + len)` in Data segments. Segments that become empty become Free; returns their blocks on the volume.
+    pub(super) fn free_data(&mut self, tx: &mut Tx<'_>, rel: u64, len: u64) -> Step<Option<Range<BlockNo>>> {
         let (first, last) = (rel / SEGMENT_BLOCKS, (rel + len - 1) / SEGMENT_BLOCKS);
         let mut types = self.types(tx)?;
         if let Some(n) = (first..=last).find(|n| ag::segment(&types.0, *n) != SegmentType::Data) {
             return Err(corrupt(self.start, "data freed in a segment that holds none", n));
         }
         self.mark(tx, rel, len, false)?;
+        let mut emptied: Option<Range<BlockNo>> = None;
         for n in first..=last {
             // Segments between the first and the last one were freed completely.
             if (n != first && n != last) || self.is_empty(tx, n)? {
                 ag::set_segment(&mut types.0, n, SegmentType::Free);
+                let (from, to) = self.segment_range(n);
+                emptied = Some(emptied.map_or(self.start + from, |blocks| blocks.start)..self.start + to);
             }
         }
         self.save_types(tx, &types)?;
         self.h.free += len;
         self.check_free()?;
-        self.save(tx)
+        self.save(tx)?;
+        Ok(emptied)
     }
 
     /// Takes the Free segments `[first, end)` out of use, because they lose their place on a LUN; or, with `is_back`, makes them Free again.

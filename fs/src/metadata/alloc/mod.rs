@@ -25,7 +25,7 @@ mod unused;
 
 pub(crate) use group::{check_header, is_cached};
 pub(crate) use pending_free::{add_pending_free, remove_pending_free};
-pub(crate) use unused::unused;
+pub(crate) use unused::{free_segments, unused};
 
 use crate::error::{FsError, Step, Stop};
 use crate::metadata::cache::MetadataCache;
@@ -134,6 +134,43 @@ pub fn data_with_room(tx: &mut Tx<'_>, goal: Option<BlockNo>, want: u64, min: u6
     search_volume(tx, first, SpaceRequest::Data(min), |tx, ag| allocate_from_group(tx, ag, wanted))
 }
 
+/// Allocates `len` adjacent data blocks, at most a segment, for data that can also stay where it is. A long run gets an empty segment if
+/// possible, so that it frees a whole one later. `None`: this host knows of no such run; that starts no survey and is no ENOSPC.
+pub(crate) fn contiguous_data(tx: &mut Tx<'_>, goal: Option<BlockNo>, len: u64) -> Step<Option<BlockNo>> {
+    tx.obeys_quotas = true;
+    if len > ag::SEGMENT_BLOCKS / 2 {
+        let own = tx.own_groups();
+        let first = goal.and_then(|b| tx.sb.ag_of(b)).filter(|ag| own.contains(ag) || !tx.meta.hints.is_lock_lost(*ag));
+        let request = SpaceRequest::Data(ag::SEGMENT_BLOCKS);
+        let mut take = |tx: &mut Tx<'_>, ag| allocate_in_empty_segment(tx, ag, goal, len);
+        let mut seen = BTreeSet::new();
+        let mut found = search_near(tx, first, request, &mut seen, &mut take)?;
+        if found.is_none() && own.len() < MAX_CANDIDATES {
+            found = search_all(tx, request, &mut seen, &mut take)?;
+        }
+        if found.is_some() {
+            return Ok(found);
+        }
+    }
+    match data(tx, goal, len, len) {
+        Ok((start, _)) => Ok(Some(start)),
+        Err(Stop::Full) => Ok(None),
+        Err(stop) => Err(stop),
+    }
+}
+
+fn allocate_in_empty_segment(tx: &mut Tx<'_>, ag: u64, goal: Option<BlockNo>, len: u64) -> Step<Option<BlockNo>> {
+    let mut g = Group::load(tx, ag)?;
+    if g.h.free - g.h.free_meta < ag::SEGMENT_BLOCKS || g.is_out_of_reach(tx) {
+        return Ok(None);
+    }
+    g.init_bitmaps(tx)?;
+    let from = goal.filter(|b| tx.sb.ag_of(*b) == Some(ag)).map_or(0, |b| b - g.start);
+    let Some(rel) = search::find_empty_segment(tx, &g, from)? else { return Ok(None) };
+    g.allocate_data(tx, rel, len)?;
+    Ok(Some(g.start + rel))
+}
+
 /// What to search for. `least`: shorter runs do not count. `room`: preferred length of the free run.
 #[derive(Clone, Copy)]
 struct DataRequest {
@@ -237,6 +274,15 @@ pub fn place(tx: &mut Tx<'_>, start: BlockNo, len: u64, is_back: bool) -> Step<b
 
 /// Frees data blocks. The run may cross segments and groups.
 pub fn free_data(tx: &mut Tx<'_>, start: BlockNo, len: u64) -> Step<()> {
+    free_run(tx, start, len, true)
+}
+
+/// Like [`free_data`], for blocks that were never written and therefore need no discard.
+pub(crate) fn free_unused(tx: &mut Tx<'_>, start: BlockNo, len: u64) -> Step<()> {
+    free_run(tx, start, len, false)
+}
+
+fn free_run(tx: &mut Tx<'_>, start: BlockNo, len: u64, needs_discard: bool) -> Step<()> {
     let end = start.checked_add(len).ok_or_else(|| corrupt(start, "length of a freed run", len))?;
     tx.need(lock_names::space(), Mode::Cw)?;
     let mut at = start;
@@ -245,7 +291,8 @@ pub fn free_data(tx: &mut Tx<'_>, start: BlockNo, len: u64) -> Step<()> {
         let (first, blocks) = tx.sb.ag_region(ag);
         let stop = end.min(first + blocks);
         let mut g = Group::load(tx, ag)?;
-        g.free_data(tx, at - first, stop - at)?;
+        let emptied = g.free_data(tx, at - first, stop - at)?;
+        tx.emptied.extend(emptied.filter(|_| needs_discard));
         at = stop;
     }
     tx.note_freed(start, len, true);

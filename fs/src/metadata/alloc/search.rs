@@ -126,6 +126,19 @@ pub(super) fn find_data(tx: &mut Tx<'_>, g: &Group, view: &DataView, from: u64, 
     Ok(f.best)
 }
 
+/// The first block of a whole, empty segment for data: the next one from `from` on, or else one before it.
+pub(super) fn find_empty_segment(tx: &mut Tx<'_>, g: &Group, from: u64) -> Step<Option<u64>> {
+    let view = DataView::new(tx, g)?;
+    let count = g.h.blocks / SEGMENT_BLOCKS;
+    let first = from.div_ceil(SEGMENT_BLOCKS).min(count);
+    let is_empty = |n: &u64| {
+        let (from, to) = g.segment_range(*n);
+        let is_free = ag::segment(&view.types.0, *n) == SegmentType::Free && view.usable(*n);
+        is_free && next_pending_free(tx, g.start + from, g.start + to).is_none()
+    };
+    Ok((first..count).chain(0..first).find(is_empty).map(|n| n * SEGMENT_BLOCKS))
+}
+
 /// Passes the free blocks of `[from, to)` to the finder. Returns `true` when the search is complete.
 fn scan(tx: &mut Tx<'_>, g: &Group, view: &DataView, f: &mut Finder, (from, to): (u64, u64)) -> Step<bool> {
     let (mut at, mut bits) = (from, Bits::default());

@@ -492,7 +492,7 @@ fn space_that_this_host_frees_is_found_again() {
     fill(&kit, 3, 0);
     free_segments(&kit, 3, 500, 1);
     let start = kit.sb().ag_region(3).0 + 500 * SEGMENT_BLOCKS;
-    let zeroing = crate::metadata::cache::PendingFree { len: SEGMENT_BLOCKS, sequence: u64::MAX, trim: false, discarding: false };
+    let zeroing = crate::metadata::cache::PendingFree { len: SEGMENT_BLOCKS, sequence: u64::MAX, discarding: false };
     super::add_pending_free(&mut kit.vol.meta.lock(), &kit.sb(), start, zeroing);
     assert_eq!(group(make(&kit, root, 1).unwrap()), last);
     remove_pending_free(&mut kit.vol.meta.lock(), &kit.sb(), start);

@@ -3,9 +3,10 @@
 use super::group::{Group, next_pending_free};
 use super::search::{Bits, DataView};
 use crate::error::Step;
+use crate::metadata::rule::Rule;
 use crate::metadata::transaction::Tx;
 use luna_format::BlockNo;
-use luna_format::ag::AG_BITMAP_UNINIT;
+use luna_format::ag::{self, AG_BITMAP_UNINIT, SEGMENT_BLOCKS, SegmentType};
 use std::ops::Range;
 
 /// Free runs: first block and length.
@@ -52,7 +53,27 @@ pub(crate) fn unused(tx: &mut Tx<'_>, ag: u64, mut segments: Range<u64>, least: 
     Ok((runs, segments.end))
 }
 
-/// Adds the usable parts of a free run. Blocks that were freed just now are given back by [`crate::volume::Volume::reclaim`].
+/// The runs of empty segments within `blocks` of group `ag` that nothing else is using. Reads only the header of the group.
+pub(crate) fn free_segments(tx: &mut Tx<'_>, ag: u64, blocks: Range<BlockNo>) -> Step<Runs> {
+    let g = Group::load(tx, ag)?;
+    let types = g.types(tx)?;
+    let mut runs = Runs::new();
+    for n in (blocks.start - g.start) / SEGMENT_BLOCKS..(blocks.end - g.start).div_ceil(SEGMENT_BLOCKS).min(g.segments()) {
+        let (from, to) = g.segment_range(n);
+        let start = g.start + from;
+        let is_free = ag::segment(&types.0, n) == SegmentType::Free || tx.meta.disabled.contains(Rule::DiscardOnlyFreeSegments);
+        if !is_free || tx.meta.zeroed.contains_key(&start) || next_pending_free(tx, start, g.start + to).is_some() {
+            continue;
+        }
+        match runs.last_mut() {
+            Some((first, len)) if *first + *len == start => *len += to - from,
+            _ => runs.push((start, to - from)),
+        }
+    }
+    Ok(runs)
+}
+
+/// Adds the usable parts of a free run.
 fn close(tx: &Tx<'_>, start: BlockNo, run: Range<u64>, least: u64, runs: &mut Runs) {
     let (mut at, end) = (start + run.start, start + run.end);
     while at < end {

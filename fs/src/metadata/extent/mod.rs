@@ -16,20 +16,24 @@ mod compare;
 #[cfg(test)]
 mod crash_tests;
 mod edit;
+mod staging;
 #[cfg(test)]
 mod tests;
 mod tree;
 
 pub use compare::{Change, compare, same_until};
+pub(crate) use staging::{RELOCATION, SPARE, adopt_spare, allocate_spare, blank_inherited, move_data, stage_all};
+pub use staging::{adopt, places, stage};
 
 use crate::error::{FsError, Step, Stop};
 use crate::metadata::transaction::{Effect, MAX_CHANGED_BLOCKS, Tx};
 use crate::metadata::version::Version;
 use crate::metadata::{alloc, inode};
-use luna_format::inode::{BODY_AT, EXTENT_UNWRITTEN, Extent, FLAGS, INLINE_EXTENTS, Inode, Layout, MAX_SIZE, ROOT_ENTRIES, STAGED};
+use luna_format::inode::{BODY_AT, EXTENT_UNWRITTEN, Extent, FLAGS, INLINE_EXTENTS, Inode, Layout, MAX_SIZE, ROOT_ENTRIES};
 use luna_format::superblock::Superblock;
 use luna_format::tree::{ENTRIES_AT, Entry, LEAF_EXTENTS, NODE_ENTRIES, NodeHeader};
 use luna_format::{BLOCK_U64, Block, BlockNo, CheckError, HEADER_BYTES, Ino, Kind};
+use std::ops::Range;
 
 /// Maximum number of holes that one call of [`allocate`] fills.
 const MAX_HOLES_PER_CALL: usize = 64;
@@ -37,8 +41,6 @@ const MAX_HOLES_PER_CALL: usize = 64;
 const MANY_RUNS: usize = 64;
 /// One call of [`allocate`] examines about this many blocks of a file that is part of a snapshot or clone.
 const MANY_BLOCKS: u64 = 1 << 18;
-/// New places for inherited data are allocated in aligned chunks of this many blocks.
-const UNIT: u64 = 64;
 /// If at most this many unmapped blocks are between a new extent and its neighbour, the same number of blocks stays
 /// free between them on the volume. When the hole is filled later, the file is still contiguous.
 const KEEP_DISTANCE: u64 = 1 << 14;
@@ -56,6 +58,13 @@ pub enum RunKind {
     Inherited(BlockNo),
     /// The new place for a write to inherited data. Only in the result of [`places`].
     Staged(BlockNo),
+    /// The new location of a copy-on-write, in the spare extent of the file. Never part of a mapping.
+    Spare {
+        /// First block on the volume.
+        at: BlockNo,
+        /// The position of that block in the spare extent.
+        slot: u32,
+    },
 }
 
 impl RunKind {
@@ -63,14 +72,14 @@ impl RunKind {
     pub fn data(self) -> Option<BlockNo> {
         match self {
             Self::Written(at) | Self::Inherited(at) => Some(at),
-            Self::Hole | Self::Unwritten(_) | Self::Staged(_) => None,
+            Self::Hole | Self::Unwritten(_) | Self::Staged(_) | Self::Spare { .. } => None,
         }
     }
 
     /// Where a write of whole blocks goes, if it needs no allocation.
     pub(crate) fn place(self) -> Option<BlockNo> {
         match self {
-            Self::Written(at) | Self::Unwritten(at) | Self::Staged(at) => Some(at),
+            Self::Written(at) | Self::Unwritten(at) | Self::Staged(at) | Self::Spare { at, .. } => Some(at),
             Self::Hole | Self::Inherited(_) => None,
         }
     }
@@ -129,52 +138,89 @@ fn check_entries(list: &[Entry], sb: &Superblock) -> Option<(&'static str, u64)>
     keys.windows(2).find(|w| w[0].key >= w[1].key).map(|w| ("order of keys", w[1].key))
 }
 
-fn kind_of(v: Version, e: &Extent) -> RunKind {
-    match (v.may_change(e.birth()), e.unwritten()) {
-        (true, true) => RunKind::Unwritten(e.physical),
-        (true, false) => RunKind::Written(e.physical),
-        (false, true) => RunKind::Hole,
-        (false, false) => RunKind::Inherited(e.physical),
+/// An extent or a hole as the tree has it. Unlike a [`Run`], it stays true when a snapshot is created or deleted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct StoredRun {
+    pub(crate) logical: u64,
+    pub(crate) len: u64,
+    /// First block on the volume; 0 for a hole, because that block is the superblock.
+    pub(crate) physical: BlockNo,
+    /// As in [`Extent::flags`].
+    pub(crate) flags: u32,
+}
+
+impl StoredRun {
+    pub(crate) fn hole(logical: u64, len: u64) -> Self {
+        Self { logical, len, physical: 0, flags: 0 }
     }
+
+    pub(crate) fn of(e: &Extent) -> Self {
+        Self { logical: e.logical, len: u64::from(e.len), physical: e.physical, flags: e.flags }
+    }
+
+    pub(crate) fn end(&self) -> u64 {
+        self.logical + self.len
+    }
+
+    /// The part within `start..end`, which must overlap this run.
+    pub(crate) fn part(&self, start: u64, end: u64) -> Self {
+        let logical = start.max(self.logical);
+        let physical = if self.physical == 0 { 0 } else { self.physical + (logical - self.logical) };
+        Self { logical, len: end.min(self.end()) - logical, physical, flags: self.flags }
+    }
+
+    /// What the run is to a version with this [`Version::writable_from`].
+    pub(crate) fn seen_by(&self, writable_from: u32) -> Run {
+        let extent = Extent { logical: self.logical, physical: self.physical, len: 0, flags: self.flags };
+        let kind = match (extent.birth() >= writable_from, extent.unwritten()) {
+            _ if self.physical == 0 => RunKind::Hole,
+            (true, true) => RunKind::Unwritten(self.physical),
+            (true, false) => RunKind::Written(self.physical),
+            (false, true) => RunKind::Hole,
+            (false, false) => RunKind::Inherited(self.physical),
+        };
+        Run { logical: self.logical, len: self.len, kind }
+    }
+}
+
+/// Passes the extents and holes of `blocks` to `visit`, until it returns `false`. `is_scan`: the next leaves will be needed too.
+pub(crate) fn walk(tx: &mut Tx<'_>, ino: Ino, blocks: Range<u64>, is_scan: bool, mut visit: impl FnMut(StoredRun) -> bool) -> Step<()> {
+    let mut next_block = Some(blocks.start);
+    while let Some(pos) = next_block.filter(|pos| *pos < blocks.end) {
+        if is_scan {
+            tree::expect_scan(tx, ino, pos)?;
+        }
+        next_block = tree::with_leaf(tx, ino, pos, |list, _, next| {
+            let stop = blocks.end.min(next.unwrap_or(u64::MAX));
+            let mut at = pos;
+            for e in list[list.partition_point(|e| e.end() <= pos)..].iter().take_while(|e| e.logical < stop) {
+                let e = edit::part(e, pos, stop);
+                if e.logical > at && !visit(StoredRun::hole(at, e.logical - at)) || !visit(StoredRun::of(&e)) {
+                    return None;
+                }
+                at = e.end();
+            }
+            (at == stop || visit(StoredRun::hole(at, stop - at))).then_some(stop)
+        })?;
+    }
+    Ok(())
 }
 
 /// Returns the state of `[start, start + len)` as runs without gaps. Stops after `max_runs` runs.
 pub fn map(tx: &mut Tx<'_>, ino: Ino, start: u64, len: u64, max_runs: usize) -> Step<Vec<Run>> {
-    let end = start.saturating_add(len);
-    let v = Version::of(ino, &inode::get(tx, ino)?);
-    let (mut pos, mut runs) = (start, Vec::new());
-    // Read one run more than requested: the last one may continue in the next leaf.
-    while pos < end && runs.len() <= max_runs {
-        if max_runs > MANY_RUNS {
-            tree::expect_scan(tx, ino, pos)?;
-        }
-        pos = tree::with_leaf(tx, ino, pos, |list, _, next| {
-            let stop = end.min(next.unwrap_or(u64::MAX));
-            let mut at = pos;
-            for e in &list[list.partition_point(|e| e.end() <= pos)..] {
-                if e.logical >= stop || runs.len() > max_runs {
-                    break;
-                }
-                if e.logical > at {
-                    push(&mut runs, Run { logical: at, len: e.logical - at, kind: RunKind::Hole });
-                }
-                let e = edit::part(e, pos, stop);
-                push(&mut runs, Run { logical: e.logical, len: u64::from(e.len), kind: kind_of(v, &e) });
-                at = e.end();
-            }
-            if at < stop && runs.len() <= max_runs {
-                push(&mut runs, Run { logical: at, len: stop - at, kind: RunKind::Hole });
-                at = stop;
-            }
-            at
-        })?;
-    }
+    let writable_from = Version::of(ino, &inode::get(tx, ino)?).writable_from();
+    let mut runs = Vec::new();
+    walk(tx, ino, start..start.saturating_add(len), max_runs > MANY_RUNS, |run| {
+        push(&mut runs, run.seen_by(writable_from));
+        // Read one run more than requested: the last one may continue in the next leaf.
+        runs.len() <= max_runs
+    })?;
     runs.truncate(max_runs);
     Ok(runs)
 }
 
 /// Adds a run. Merges it with the last one if possible.
-fn push(runs: &mut Vec<Run>, r: Run) {
+pub(crate) fn push(runs: &mut Vec<Run>, r: Run) {
     if let Some(last) = runs.last_mut() {
         let goes_on = match (last.kind, r.kind) {
             (RunKind::Hole, RunKind::Hole) => true,
@@ -219,7 +265,7 @@ pub fn insert(tx: &mut Tx<'_>, ino: Ino, e: Extent) -> Step<()> {
 
 /// Reports where blocks are from now on.
 fn report(tx: &mut Tx<'_>, ino: Ino, e: &Extent) {
-    tx.effect(Effect::Mapped { ino, start: e.logical, len: u64::from(e.len), at: e.physical, written: !e.unwritten() });
+    tx.effect(Effect::Mapped { ino, extent: *e });
 }
 
 /// Marks the unwritten blocks in `[start, start + len)` as written.
@@ -279,6 +325,14 @@ type OnExtent<'a> = dyn FnMut(&mut Tx<'_>, Version, &Extent) -> Step<()> + 'a;
 /// in a new transaction. `None`: complete.
 pub fn punch(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64, budget: usize) -> Step<Option<u64>> {
     unmap(tx, ino, (start, end), budget, &mut |tx, version, e| version.drop_data(tx, e.physical, e.len, e.birth()))
+}
+
+/// Like [`punch`], for blocks that were allocated in advance. They have never held data, so the LUN gets no discard for them.
+pub(crate) fn punch_unused(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64, budget: usize) -> Step<Option<u64>> {
+    unmap(tx, ino, (start, end), budget, &mut |tx, version, e| match e.unwritten() && version.owns(e.birth()) {
+        true => alloc::free_unused(tx, e.physical, u64::from(e.len)),
+        false => version.drop_data(tx, e.physical, e.len, e.birth()),
+    })
 }
 
 /// Like [`punch`], with `each` instead of freeing the blocks.
@@ -460,18 +514,6 @@ pub(crate) fn drop_inherited_zeroes(tx: &mut Tx<'_>, ino: Ino, start: u64, end: 
     Ok(end)
 }
 
-/// Unmaps `start..end` without freeing its blocks. Returns the extents.
-fn take(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Step<Vec<Extent>> {
-    let (mut from, mut all) = (Some(start), Vec::new());
-    while let Some(pos) = from {
-        from = unmap(tx, ino, (pos, end), usize::MAX, &mut |_, _, e| {
-            all.push(*e);
-            Ok(())
-        })?;
-    }
-    Ok(all)
-}
-
 /// All runs of `start..end`.
 pub fn map_all(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Step<Vec<Run>> {
     let (mut pos, mut all) = (start, Vec::new());
@@ -481,121 +523,6 @@ pub fn map_all(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Step<Vec<Run>
         all.extend(runs);
     }
     Ok(all)
-}
-
-/// Where a write of the whole blocks `start..end` goes. A run is a [`RunKind::Hole`] or [`RunKind::Inherited`] if it has no place yet:
-/// [`allocate`] and [`stage`].
-pub fn places(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Step<Vec<Run>> {
-    let mut all = Vec::new();
-    for run in map_all(tx, ino, start, end)? {
-        let RunKind::Inherited(old) = run.kind else {
-            push(&mut all, run);
-            continue;
-        };
-        for new in map_all(tx, ino, STAGED + run.logical, STAGED + run.logical + run.len)? {
-            let logical = new.logical - STAGED;
-            let kind = new.kind.place().map_or(RunKind::Inherited(old + (logical - run.logical)), RunKind::Staged);
-            push(&mut all, Run { logical, len: new.len, kind });
-        }
-    }
-    Ok(all)
-}
-
-/// Allocates new places for the inherited data in a result of [`places`]; `ahead`: also for its neighbours. Some may be missing at the end; then call
-/// both again, in a new transaction. Returns about how many blocks the neighbours got.
-pub fn stage(tx: &mut Tx<'_>, ino: Ino, runs: &[Run], ahead: bool) -> Step<u64> {
-    let unit = if ahead { UNIT } else { 1 };
-    let mut more = 0;
-    for run in runs.iter().filter(|r| matches!(r.kind, RunKind::Inherited(_))) {
-        let (from, to) = (run.logical / unit * unit, (run.logical + run.len).next_multiple_of(unit));
-        // one place for neighbours whose data is in different places
-        let inherited = map(tx, ino, from, to - from, MANY_RUNS)?.into_iter().filter(|r| matches!(r.kind, RunKind::Inherited(_)));
-        let mut ranges = Vec::<(u64, u64)>::new();
-        for r in inherited {
-            match ranges.last_mut() {
-                Some((_, end)) if *end == r.logical => *end += r.len,
-                _ => ranges.push((r.logical, r.logical + r.len)),
-            }
-        }
-        for (start, end) in ranges {
-            allocate(tx, ino, STAGED + start, end - start, end - start)?;
-            more += end - start;
-        }
-        more = more.saturating_sub(run.len);
-    }
-    Ok(more)
-}
-
-/// The data of the blocks `start..start + len` is at its new place. It replaces the inherited data there. If another write has done that already,
-/// it has taken the place too.
-pub fn adopt(tx: &mut Tx<'_>, ino: Ino, start: u64, len: u64) -> Step<()> {
-    let new = take(tx, ino, STAGED + start, STAGED + start + len)?;
-    for e in &new {
-        replace(tx, ino, &Extent { flags: 0, ..*e })?;
-    }
-    let is_complete = new.iter().map(|e| u64::from(e.len)).sum::<u64>() == len;
-    if !is_complete && map_all(tx, ino, start, start + len)?.iter().any(|r| matches!(r.kind, RunKind::Inherited(_))) {
-        return Err(FsError::Damaged { ino, what: "a copy-on-write has lost its allocated blocks" }.into());
-    }
-    Ok(())
-}
-
-/// Allocates new places for all inherited data in `[start, end)`. The data stays as it is. The result is that of [`punch`].
-pub(crate) fn stage_all(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Step<Option<u64>> {
-    let runs = map(tx, ino, start, end - start, MANY_RUNS)?;
-    for run in runs.iter().filter(|r| matches!(r.kind, RunKind::Inherited(_))) {
-        let upto = allocate(tx, ino, STAGED + run.logical, run.len, end - run.logical)? - STAGED;
-        if upto < run.logical + run.len || tx.changed() >= MAX_CHANGED_BLOCKS {
-            return Ok(Some(upto).filter(|at| *at < end));
-        }
-    }
-    Ok(runs.last().map(|r| r.logical + r.len).filter(|at| *at < end))
-}
-
-/// Makes the inherited data in `[start, end)` read as zeroes: the places from [`stage_all`] replace it, without data. So this needs no space for data.
-/// `budget` and the result are those of [`punch`].
-pub(crate) fn blank_inherited(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64, budget: usize) -> Step<Option<u64>> {
-    let mut pos = start;
-    for _ in 0..budget.max(1) {
-        let Some(run) = map(tx, ino, pos, end - pos, 1)?.pop() else { return Ok(None) };
-        pos = run.logical + run.len;
-        if matches!(run.kind, RunKind::Inherited(_)) {
-            let place = map(tx, ino, STAGED + run.logical, run.len, 1)?.pop().filter(|p| p.kind.place().is_some());
-            let Some(place) = place else {
-                return Err(FsError::Damaged { ino, what: "no blocks are allocated for a copy-on-write" }.into());
-            };
-            for e in take(tx, ino, place.logical, place.logical + place.len)? {
-                replace(tx, ino, &e)?;
-            }
-            pos = run.logical + place.len;
-        }
-        if pos >= end || tx.changed() >= MAX_CHANGED_BLOCKS {
-            break;
-        }
-    }
-    Ok(Some(pos).filter(|at| *at < end))
-}
-
-/// Maps the blocks of a place to it. One change of the leaf: this is part of every copy-on-write.
-fn replace(tx: &mut Tx<'_>, ino: Ino, place: &Extent) -> Step<()> {
-    let birth = inode::get(tx, ino)?.birth;
-    let new = Extent { logical: place.logical - STAGED, ..*place }.born(birth);
-    let mut pos = new.logical;
-    while pos < new.end() {
-        let mut leaf = tree::load(tx, ino, pos)?;
-        let stop = new.end().min(leaf.next.unwrap_or(u64::MAX));
-        for old in edit::cut(&mut leaf.extents, pos, stop, usize::MAX).0 {
-            leaf.version.drop_data(tx, old.physical, old.len, old.birth())?;
-        }
-        edit::insert(&mut leaf.extents, edit::part(&new, pos, stop));
-        tree::store(tx, leaf)?;
-        pos = stop;
-    }
-    if !new.unwritten() {
-        tx.reveal_data();
-    }
-    report(tx, ino, &new);
-    Ok(())
 }
 
 /// Frees what a version owns that is being deleted, about `budget` extents per call. Returns whether all is done. Inherited nodes are not read

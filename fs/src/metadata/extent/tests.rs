@@ -66,7 +66,7 @@ pub(super) fn blocks_of(runs: &[Run]) -> Blocks {
             RunKind::Hole => continue,
             RunKind::Written(p) => (p, true),
             RunKind::Unwritten(p) => (p, false),
-            RunKind::Inherited(_) | RunKind::Staged(_) => panic!("these files have no versions"),
+            RunKind::Inherited(_) | RunKind::Staged(_) | RunKind::Spare { .. } => panic!("these files have no versions"),
         };
         out.extend((0..r.len).map(|i| (r.logical + i, (first + i, written))));
     }

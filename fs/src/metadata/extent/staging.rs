@@ -1,0 +1,197 @@
+//! Gives data a new location. The new blocks are first mapped as unwritten beyond every possible file size, so a crash cannot leak them, and
+//! are moved to their real offset once they hold the data.
+//!
+//! | logical blocks | used by |
+//! |---|---|
+//! | [`STAGED`] + the real offset | copy-on-write under the exclusive I/O lock |
+//! | from [`SPARE`] on | concurrent copy-on-writes, which take the next blocks of this spare extent whatever their offset |
+//! | from [`RELOCATION`] on | defragmentation |
+//!
+//! Every release frees all three before a snapshot and after the last close. Only files with a `family` may have them.
+
+use super::{MANY_RUNS, Run, RunKind, allocate, edit, map, map_all, push, report, tree, unmap, walk};
+use crate::error::{FsError, Step};
+use crate::metadata::inode;
+use crate::metadata::rule::Rule;
+use crate::metadata::transaction::{MAX_CHANGED_BLOCKS, Tx};
+use luna_format::inode::{EXTENT_UNWRITTEN, Extent, MAX_SIZE, STAGED};
+use luna_format::{BLOCK_U64, BlockNo, Ino};
+use std::ops::Range;
+
+/// The logical block of slot 0 of the spare extent.
+pub(crate) const SPARE: u64 = STAGED + (1 << 47);
+/// The first logical block for the copies of a defragmentation, behind the last slot.
+pub(crate) const RELOCATION: u64 = SPARE + (1 << 33);
+// `luna fsck` of every release accepts extents up to here.
+const _: () = assert!(RELOCATION + (1 << 33) < STAGED + MAX_SIZE / BLOCK_U64);
+
+/// Unmaps `start..end` without freeing its blocks. Returns the extents.
+fn take(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Step<Vec<Extent>> {
+    let (mut from, mut all) = (Some(start), Vec::new());
+    while let Some(pos) = from {
+        from = unmap(tx, ino, (pos, end), usize::MAX, &mut |_, _, e| {
+            all.push(*e);
+            Ok(())
+        })?;
+    }
+    Ok(all)
+}
+
+/// Where a write of the whole blocks `start..end` goes. A run is a [`RunKind::Hole`] or [`RunKind::Inherited`] if it has no place yet:
+/// [`allocate`] and [`stage`].
+pub fn places(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Step<Vec<Run>> {
+    let mut all = Vec::new();
+    for run in map_all(tx, ino, start, end)? {
+        let RunKind::Inherited(old) = run.kind else {
+            push(&mut all, run);
+            continue;
+        };
+        for new in map_all(tx, ino, STAGED + run.logical, STAGED + run.logical + run.len)? {
+            let logical = new.logical - STAGED;
+            let kind = new.kind.place().map_or(RunKind::Inherited(old + (logical - run.logical)), RunKind::Staged);
+            push(&mut all, Run { logical, len: new.len, kind });
+        }
+    }
+    Ok(all)
+}
+
+/// Allocates new places for the inherited data in a result of [`places`]. Some may be missing at the end; then call both again, in a new
+/// transaction.
+pub fn stage(tx: &mut Tx<'_>, ino: Ino, runs: &[Run]) -> Step<()> {
+    for run in runs.iter().filter(|r| matches!(r.kind, RunKind::Inherited(_))) {
+        allocate(tx, ino, STAGED + run.logical, run.len, run.len)?;
+    }
+    Ok(())
+}
+
+/// The data of the blocks `start..start + len` is at its new place. It replaces the inherited data there. If another write has done that already,
+/// it has taken the place too.
+pub fn adopt(tx: &mut Tx<'_>, ino: Ino, start: u64, len: u64) -> Step<()> {
+    let new = take(tx, ino, STAGED + start, STAGED + start + len)?;
+    for e in &new {
+        replace(tx, ino, Extent { logical: e.logical - STAGED, flags: 0, ..*e })?;
+    }
+    let is_complete = new.iter().map(|e| u64::from(e.len)).sum::<u64>() == len;
+    if !is_complete && map_all(tx, ino, start, start + len)?.iter().any(|r| matches!(r.kind, RunKind::Inherited(_))) {
+        return Err(FsError::Damaged { ino, what: "a copy-on-write has lost its allocated blocks" }.into());
+    }
+    Ok(())
+}
+
+/// Allocates new places for all inherited data in `[start, end)`. The data stays as it is. The result is that of [`punch`].
+pub(crate) fn stage_all(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Step<Option<u64>> {
+    let runs = map(tx, ino, start, end - start, MANY_RUNS)?;
+    for run in runs.iter().filter(|r| matches!(r.kind, RunKind::Inherited(_))) {
+        let upto = allocate(tx, ino, STAGED + run.logical, run.len, end - run.logical)? - STAGED;
+        if upto < run.logical + run.len || tx.changed() >= MAX_CHANGED_BLOCKS {
+            return Ok(Some(upto).filter(|at| *at < end));
+        }
+    }
+    Ok(runs.last().map(|r| r.logical + r.len).filter(|at| *at < end))
+}
+
+/// Makes the inherited data in `[start, end)` read as zeroes: the places from [`stage_all`] replace it, without data. So this needs no space for data.
+/// `budget` and the result are those of [`punch`].
+pub(crate) fn blank_inherited(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64, budget: usize) -> Step<Option<u64>> {
+    let mut pos = start;
+    for _ in 0..budget.max(1) {
+        let Some(run) = map(tx, ino, pos, end - pos, 1)?.pop() else { return Ok(None) };
+        pos = run.logical + run.len;
+        if matches!(run.kind, RunKind::Inherited(_)) {
+            let place = map(tx, ino, STAGED + run.logical, run.len, 1)?.pop().filter(|p| p.kind.place().is_some());
+            let Some(place) = place else {
+                return Err(FsError::Damaged { ino, what: "no blocks are allocated for a copy-on-write" }.into());
+            };
+            for e in take(tx, ino, place.logical, place.logical + place.len)? {
+                replace(tx, ino, Extent { logical: e.logical - STAGED, ..e })?;
+            }
+            pos = run.logical + place.len;
+        }
+        if pos >= end || tx.changed() >= MAX_CHANGED_BLOCKS {
+            break;
+        }
+    }
+    Ok(Some(pos).filter(|at| *at < end))
+}
+
+/// Maps `new` over blocks that are all mapped, and drops their old location. One change of the leaf: this is part of every copy-on-write.
+fn replace(tx: &mut Tx<'_>, ino: Ino, new: Extent) -> Step<()> {
+    let new = new.born(inode::get(tx, ino)?.birth);
+    let mut pos = new.logical;
+    while pos < new.end() {
+        let mut leaf = tree::load(tx, ino, pos)?;
+        let stop = new.end().min(leaf.next.unwrap_or(u64::MAX));
+        for old in edit::cut(&mut leaf.extents, pos, stop, usize::MAX).0 {
+            leaf.version.drop_data(tx, old.physical, old.len, old.birth())?;
+        }
+        edit::insert(&mut leaf.extents, edit::part(&new, pos, stop));
+        tree::store(tx, leaf)?;
+        pos = stop;
+    }
+    if !new.unwritten() {
+        tx.reveal_data();
+    }
+    report(tx, ino, &new);
+    Ok(())
+}
+
+/// Allocates the missing ones of these slots of the spare extent, as far as one transaction can, and reports the others again: the cache of
+/// the file may not have them.
+pub(crate) fn allocate_spare(tx: &mut Tx<'_>, ino: Ino, slots: Range<u64>) -> Step<()> {
+    let len = slots.end - slots.start;
+    let mut present = Vec::new();
+    walk(tx, ino, SPARE + slots.start..SPARE + slots.end, false, |run| {
+        if run.physical != 0 {
+            present.push(Extent { logical: run.logical, physical: run.physical, len: run.len as u32, flags: run.flags });
+        }
+        true
+    })?;
+    present.iter().for_each(|extent| report(tx, ino, extent));
+    allocate(tx, ino, SPARE + slots.start, len, len).map(drop)
+}
+
+/// The data of a copy-on-write to `blocks` is in the spare extent, from `slot` and block `at` of the volume on. It replaces what is still
+/// inherited there.
+///
+/// A block that is no longer inherited was changed by a write that was in flight at the same time, so this one may count as the earlier of
+/// the two. Replacing that block would free it under the reads and overwrites that have begun since.
+pub(crate) fn adopt_spare(tx: &mut Tx<'_>, ino: Ino, blocks: Range<u64>, slot: u32, at: BlockNo) -> Step<()> {
+    let replaces_all = tx.meta.disabled.contains(Rule::FirstCopyOnWriteWins);
+    let mut inherited = Vec::<Range<u64>>::new();
+    for run in map_all(tx, ino, blocks.start, blocks.end)? {
+        match inherited.last_mut() {
+            _ if !matches!(run.kind, RunKind::Inherited(_)) && !replaces_all => {}
+            Some(last) if last.end == run.logical => last.end += run.len,
+            _ => inherited.push(run.logical..run.logical + run.len),
+        }
+    }
+    for part in inherited {
+        let offset = part.start - blocks.start;
+        let new = Extent { logical: part.start, physical: at + offset, len: (part.end - part.start) as u32, flags: 0 };
+        move_into_place(tx, ino, SPARE + u64::from(slot) + offset, new)?;
+    }
+    Ok(())
+}
+
+/// Replaces `old`, adjacent runs without holes, with their copy at block `at` of the volume, which is mapped from logical block `copy` on.
+/// Changes nothing if the file no longer has exactly these runs. Returns whether it has moved them.
+pub(crate) fn move_data(tx: &mut Tx<'_>, ino: Ino, old: &[Run], copy: u64, at: BlockNo) -> Step<bool> {
+    let (Some(first), Some(last)) = (old.first(), old.last()) else { return Ok(false) };
+    let end = last.logical + last.len;
+    if map_all(tx, ino, first.logical, end)? != old {
+        return Ok(false);
+    }
+    let flags = if first.kind.data().is_some() { 0 } else { EXTENT_UNWRITTEN };
+    move_into_place(tx, ino, copy, Extent { logical: first.logical, physical: at, len: (end - first.logical) as u32, flags })?;
+    Ok(true)
+}
+
+/// Moves the blocks of `new` from logical block `from` to their real offset.
+fn move_into_place(tx: &mut Tx<'_>, ino: Ino, from: u64, new: Extent) -> Step<()> {
+    let taken = take(tx, ino, from, from + u64::from(new.len))?;
+    let is_there = taken.iter().all(|e| e.physical == new.physical + (e.logical - from));
+    if !is_there || taken.iter().map(|e| e.len).sum::<u32>() != new.len {
+        return Err(FsError::Damaged { ino, what: "the new location of data is no longer allocated" }.into());
+    }
+    replace(tx, ino, new)
+}
