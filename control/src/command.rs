@@ -22,8 +22,9 @@ pub const UNKNOWN: &str = "unknown command";
 pub const NOT_ATTACHED: &str = "this file is not attached on this host";
 
 const KNOWN: &str = "status, locks, contested, disks, manager, grow, await-leave, confirm-dead SLOT, freeze MS, set KEY VALUE, label NAME, \
-forget HOST, trim GROUP SEGMENT, attach INODE PATH, attach-direct INODE PATH, attach-with OPTIONS INODE PATH, detach INODE, \
-image-users INODE, freeze-volume MS, sync, retained, undelete INODE GENERATION [PATH], purge INODE GENERATION, volume COMMAND";
+forget HOST, trim GROUP SEGMENT, defrag INODE OFFSET, attach INODE PATH, attach-direct INODE PATH, attach-with OPTIONS INODE PATH, \
+detach INODE, image-users INODE, freeze-volume MS, sync, retained, undelete INODE GENERATION [PATH], purge INODE GENERATION, \
+volume COMMAND";
 
 /// A request to the daemon. Instead of the reply that is named here, each can get a [`Failure`](crate::reply::Failure).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,6 +81,13 @@ pub enum Command {
         group: u64,
         /// The segment in this group.
         segment: u64,
+    },
+    /// Defragments a part of an image. Reply: [`Defragmented`](crate::reply::Defragmented).
+    Defrag {
+        /// Inode number of the image.
+        ino: u64,
+        /// The byte at which this part begins.
+        offset: u64,
     },
     /// Makes a block device of a file. Reply: [`Attachment`](crate::disks::Attachment).
     Attach {
@@ -227,6 +235,7 @@ impl fmt::Display for Command {
             Self::Label(label) => write!(f, "label {label}"),
             Self::Forget(host) => write!(f, "forget {host}"),
             Self::Trim { group, segment } => write!(f, "trim {group} {segment}"),
+            Self::Defrag { ino, offset } => write!(f, "defrag {ino} {offset}"),
             Self::Attach { ino, path, options } => match options.words()[..] {
                 [] => write!(f, "attach {ino} {path}"),
                 ["direct"] => write!(f, "attach-direct {ino} {path}"),
@@ -277,6 +286,10 @@ impl FromStr for Command {
                 let [group, segment] = numbers[..] else { return Err(format!("'{place}' is not GROUP SEGMENT")) };
                 Self::Trim { group, segment }
             }
+            ("defrag", Some(part)) => part
+                .split_once(' ')
+                .and_then(|(ino, offset)| Some(Self::Defrag { ino: ino.parse().ok()?, offset: offset.parse().ok()? }))
+                .ok_or_else(|| format!("'{part}' is not INODE OFFSET"))?,
             ("attach", Some(image)) => parse_attach(image, AttachOptions::default())?,
             ("attach-direct", Some(image)) => parse_attach(image, AttachOptions { direct: true, ..AttachOptions::default() })?,
             ("attach-with", Some(words)) => {
@@ -395,6 +408,7 @@ mod tests {
             (Command::Label(String::new()), "label "),
             (Command::Forget("kvm2".into()), "forget kvm2"),
             (Command::Trim { group: 4, segment: 9 }, "trim 4 9"),
+            (Command::Defrag { ino: 7, offset: 1 << 20 }, "defrag 7 1048576"),
             (attach(plain), "attach 7 vms/a b.raw"),
             (attach(AttachOptions { direct: true, ..plain }), "attach-direct 7 vms/a b.raw"),
             (attach(AttachOptions { bypass_writes: true, ..plain }), "attach-with bypass-writes 7 vms/a b.raw"),
@@ -435,6 +449,7 @@ mod tests {
             ("freeze 30001", "a freeze lasts 1 to 30000 ms, not '30001'"),
             ("set lease x", "invalid setting 'lease x'"),
             ("trim 4", "'4' is not GROUP SEGMENT"),
+            ("defrag 7 -1", "'7 -1' is not INODE OFFSET"),
             ("attach a.raw", "attach needs an inode number and a path"),
             ("attach-with direct", "attach needs an inode number and a path"),
             ("attach-with direct,future 7 a.raw", "unknown command 'attach-with future'"),

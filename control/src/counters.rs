@@ -70,6 +70,30 @@ pub struct FileCounters {
     pub lane_takeovers: u64,
     /// How often a thread that reads FUSE requests had to wait. It should be 0.
     pub lane_waits: u64,
+    /// Free space that is still to be discarded.
+    #[serde(default)]
+    pub discard_backlog_bytes: u64,
+    /// Free space that was not discarded, because the backlog was full or the LUN refused.
+    #[serde(default)]
+    pub discard_skipped_bytes: u64,
+    /// Parts of images that wait for automatic defragmentation.
+    #[serde(default)]
+    pub defrag_backlog_bytes: u64,
+    /// Data that defragmentation has moved.
+    #[serde(default)]
+    pub defrag_moved_bytes: u64,
+    /// The mount option `cache`.
+    #[serde(default)]
+    pub cache_budget_bytes: u64,
+    /// The memory of the extent maps of open files.
+    #[serde(default)]
+    pub cache_extent_bytes: u64,
+    /// The memory of cached metadata blocks.
+    #[serde(default)]
+    pub cache_metadata_bytes: u64,
+    /// The memory of the data of writes in progress, and of their unused buffers.
+    #[serde(default)]
+    pub cache_write_bytes: u64,
 }
 
 /// Counters of one link, for `luna status --json`.

@@ -101,6 +101,16 @@ pub struct Trimmed {
     pub groups: u64,
 }
 
+/// The reply to `defrag`.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Defragmented {
+    /// Data that has a new location.
+    pub moved_bytes: u64,
+    /// The offset for the next request. `None`: this was the last part.
+    pub next: Option<u64>,
+}
+
 /// The replies to `await-leave`.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(untagged)]

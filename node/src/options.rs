@@ -3,6 +3,7 @@
 //! There is no configuration file: the other hosts read this host's addresses in its heartbeat on the LUN.
 
 use luna_format::superblock::{COMPAT_DISCARD, Superblock};
+pub use luna_fs::budget::CacheBudget;
 use luna_lun::LunSpec;
 use nix::net::if_::InterfaceFlags;
 use rustix::net::sockopt::ipv6_v6only;
@@ -31,6 +32,10 @@ pub struct MountOptions {
     pub write_through: bool,
     /// A changed directory is durable when the call returns.
     pub dirsync: bool,
+    /// Defragment images in the background.
+    pub auto_defrag: bool,
+    /// The memory for extent maps, metadata blocks and the data of writes.
+    pub cache: CacheBudget,
     /// Ignore set-user-id bits on the volume.
     pub nosuid: bool,
     /// Ignore device nodes on the volume.
@@ -82,6 +87,8 @@ impl MountOptions {
             discard: None,
             write_through: false,
             dirsync: false,
+            auto_defrag: true,
+            cache: CacheBudget::default(),
             nosuid: true,
             nodev: true,
             noexec: false,

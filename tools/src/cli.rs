@@ -56,6 +56,8 @@ pub enum Command {
     Rollback(cmd::rollback::RollbackArgs),
     /// Make a clone independent by copying its shared blocks, online
     Split(cmd::split::SplitArgs),
+    /// Make the data of disk images contiguous again, online
+    Defrag(cmd::defrag::DefragArgs),
     /// List the ranges that changed since a snapshot, for incremental backups
     Diff(cmd::diff::DiffArgs),
     /// Show the exclusive and shared space of images and snapshots

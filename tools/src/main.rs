@@ -113,6 +113,7 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::Clone(a) => cmd::clone::run(&a),
         Command::Rollback(a) => cmd::rollback::run(&a),
         Command::Split(a) => cmd::split::run(&a),
+        Command::Defrag(a) => cmd::defrag::run(&a),
         Command::Diff(a) => cmd::diff::run(&a),
         Command::Du(a) => cmd::du::run(&a),
         Command::Limit(a) => cmd::limit::run(&a),

@@ -4,6 +4,7 @@
 
 pub(crate) mod attach;
 pub mod control;
+mod defrag;
 pub(crate) mod freeze;
 mod grow;
 pub(crate) mod image_users;

@@ -64,6 +64,7 @@ pub(crate) fn answer(mount: &Arc<MountState>, line: &str, client: &UnixStream) -
         Command::Label(label) => reply::line(crate::commands::label::set(mount, &label)),
         Command::Forget(host) => reply::line(forget(mount, &host)),
         Command::Trim { group, segment } => reply::line(trim(mount, group, segment)),
+        Command::Defrag { ino, offset } => reply::line(crate::commands::defrag::step(mount, ino, offset)),
         Command::Attach { ino, path, options } => {
             reply::line(crate::commands::attach::attach(mount, ino, &path, options).map_err(|e| e.to_string()))
         }
@@ -374,6 +375,9 @@ fn counters(mount: &MountState, v: &luna_fs::Volume, blocks: usize, dirty: usize
     let (lock_epoch, lock_open, lock_view_ms) = mount.host.inspect(|_, d, _| d.map_or((0, false, 0), luna_dlm::Core::status));
     let files = mount.fs().map(|fs| {
         let (f, (lane_takeovers, lane_waits)) = (&fs.counters, fs.lanes.counts());
+        let discards = fs.volume.discard_counts();
+        let defrag = fs.defrag_counts();
+        let cache = fs.cache_use();
         FileCounters {
             io_fast: f.fast.load(Relaxed),
             io_slow: f.slow.load(Relaxed),
@@ -382,6 +386,14 @@ fn counters(mount: &MountState, v: &luna_fs::Volume, blocks: usize, dirty: usize
             revokes: f.revokes.load(Relaxed),
             lane_takeovers,
             lane_waits,
+            discard_backlog_bytes: discards.backlog_bytes,
+            discard_skipped_bytes: discards.skipped_bytes,
+            defrag_backlog_bytes: defrag.backlog_bytes,
+            defrag_moved_bytes: defrag.moved_bytes,
+            cache_budget_bytes: cache.budget_bytes,
+            cache_extent_bytes: cache.extent_bytes,
+            cache_metadata_bytes: cache.metadata_bytes,
+            cache_write_bytes: cache.write_copy_bytes,
         }
     });
     Counters {

@@ -63,6 +63,10 @@ pub(super) fn start_fs(
     if mount.options.dirsync {
         fs.sync_names();
     }
+    if !mount.options.auto_defrag {
+        fs.disable_auto_defrag();
+    }
+    fs.set_cache_budget(mount.options.cache);
     locks.set_hooks(fs.hooks());
     let host = Arc::clone(&mount.host);
     let ending = Arc::clone(&mount.ending);

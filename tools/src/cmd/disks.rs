@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Smaller files are unlikely to be disk images, and are listed only with `--all`.
-const MIN_IMAGE_BYTES: u64 = 16 << 20;
+pub(super) const MIN_IMAGE_BYTES: u64 = 16 << 20;
 
 /// Arguments of `luna disks`.
 #[derive(Debug, clap::Args)]

@@ -8,6 +8,7 @@
 
 mod boot;
 mod cluster;
+mod fragmentation;
 mod host;
 mod limited;
 mod lun;
@@ -118,6 +119,7 @@ const CHECKS: &[Check] = &[
     check("async-io", Group::Mount, cluster::async_io),
     check("attached-disks", Group::Mount, cluster::attached_disks),
     check("leftovers", Group::Mount, cluster::leftovers),
+    check("fragmentation", Group::Mount, fragmentation::check),
     check("boot-mount", Group::Mount, boot::boot_mount),
     check("on-evict", Group::Mount, boot::on_evict),
 ];

@@ -1,10 +1,11 @@
 //! `luna du`: the exclusive and the shared space of images and snapshots. The daemon counts (`fs/src/mount/sharing.rs`).
 
+use super::fragmentation::{requests_per_mib, survey};
 use super::versions::attribute::read;
 use crate::{control, lun_check::require_lun_of, mounts, size::human};
 use anyhow::{Context, Result};
-use luna_format::attribute::{SPACE, Space};
-use serde_json::json;
+use luna_format::attribute::{Fragmentation, SPACE, Space};
+use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
 /// Arguments of `luna du`.
@@ -20,9 +21,32 @@ pub struct DuArgs {
     /// Disk images and snapshots
     #[arg(required = true, value_name = "IMAGE")]
     pub files: Vec<PathBuf>,
+    /// Also count the extents, and the LUN requests that reading 1 MiB takes. This reads the whole extent tree
+    #[arg(long)]
+    pub extents: bool,
     /// Print JSON, with sizes in bytes
     #[arg(long)]
     pub json: bool,
+}
+
+struct Row {
+    file: String,
+    size: u64,
+    space: Space,
+    /// Only with `--extents`.
+    layout: Option<Fragmentation>,
+}
+
+impl Row {
+    fn to_json(&self) -> Value {
+        let mut row = json!({ "file": self.file, "size": self.size, "exclusive": self.space.exclusive, "shared": self.space.shared });
+        if let Some(layout) = self.layout {
+            row["extents"] = layout.extents.into();
+            row["data_bytes"] = layout.data_bytes.into();
+            row["read_requests"] = layout.read_requests.into();
+        }
+        row
+    }
 }
 
 /// Runs the command.
@@ -33,16 +57,22 @@ pub fn run(args: &DuArgs) -> Result<()> {
         let size = file.metadata().with_context(|| format!("cannot read {}", file.display()))?.len();
         let text = String::from_utf8(read(file, SPACE)?)?;
         let space = Space::parse(&text).with_context(|| format!("cannot parse the daemon's reply: {text}"))?;
-        rows.push((file.display().to_string(), size, space.exclusive, space.shared));
+        let layout = args.extents.then(|| survey(file, |_| ())).transpose()?.map(|report| report.found);
+        rows.push(Row { file: file.display().to_string(), size, space, layout });
     }
     if args.json {
-        let row = |(file, size, exclusive, shared)| json!({ "file": file, "size": size, "exclusive": exclusive, "shared": shared });
-        println!("{}", rows.into_iter().map(row).collect::<serde_json::Value>());
+        println!("{}", rows.iter().map(Row::to_json).collect::<Value>());
         return Ok(());
     }
-    println!("{:>11} {:>11} {:>11}  FILE", "SIZE", "EXCLUSIVE", "SHARED");
-    for (file, size, exclusive, shared) in rows {
-        println!("{:>11} {:>11} {:>11}  {file}", human(size), human(exclusive), human(shared));
+    let more = if args.extents { format!(" {:>9} {:>9}", "EXTENTS", "READS/MiB") } else { String::new() };
+    println!("{:>11} {:>11} {:>11}{more}  FILE", "SIZE", "EXCLUSIVE", "SHARED");
+    for Row { file, size, space, layout } in rows {
+        let columns = |layout: Fragmentation| {
+            let requests = requests_per_mib(layout.read_requests, layout.data_bytes).map_or_else(|| "-".to_owned(), |n| format!("{n:.1}"));
+            format!(" {:>9} {requests:>9}", layout.extents)
+        };
+        let more = layout.map(columns).unwrap_or_default();
+        println!("{:>11} {:>11} {:>11}{more}  {file}", human(size), human(space.exclusive), human(space.shared));
     }
     if let Some(line) = args.files.first().and_then(|file| retained_space(file)) {
         println!("{line}");

@@ -11,6 +11,7 @@ use crate::runtime_dir;
 use crate::{earlier_sockets, guard::Guard, journald, log, mounts, on_evict, systemd};
 use anyhow::{Context, Result, bail, ensure};
 use luna_node::mount::{standalone, writable::require_writable};
+use luna_node::options::CacheBudget;
 use luna_node::{MountOptions, NodeError};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::{
@@ -74,6 +75,9 @@ const MOUNT_HELP: &str = "Mount options:
   sync               Do not buffer appended data (default: it may stay in memory for a second,
                      unless the application syncs or closes the file)
   dirsync            Make create, rename, link and unlink durable before they return
+  noautodefrag       Do not defragment images in the background. Snapshots then take less space,
+                     but sequential reads become slower over time (default: autodefrag)
+  cache=SIZE         Memory for extent maps, metadata and the data of writes (default: 128M)
   suid, dev          Honor set-user-ID bits and device nodes (default: ignore them)
   noexec             Do not allow execution of binaries on the volume
   nosymfollow        Do not follow symbolic links
@@ -157,6 +161,10 @@ pub struct Settings {
     pub sync: bool,
     /// `dirsync`: changes of directories are durable when the call returns.
     pub dirsync: bool,
+    /// `noautodefrag`: images are not defragmented in the background.
+    pub noautodefrag: bool,
+    /// `cache=SIZE`: the memory for caches.
+    pub cache: CacheBudget,
     /// `suid`: honor set-user-id bits (off by default).
     pub suid: bool,
     /// `dev`: honor device nodes (off by default).
@@ -203,6 +211,7 @@ pub fn settings(options: &[String]) -> Result<Settings> {
             Some(("metrics", v)) => {
                 s.metrics = Some(v.parse().with_context(|| format!("metrics={v}: expected ADDR:PORT, for example 127.0.0.1:9810"))?)
             }
+            Some(("cache", v)) => s.cache = cache_budget(v)?,
             Some(("on_evict", v)) => s.on_evict = Some(v.into()),
             Some(("fence_qmp", v)) => s.fence_qmp = Some(v.into()),
             Some(("fence_cmd", v)) => s.fence_cmd = Some(v.into()),
@@ -229,6 +238,8 @@ pub fn settings(options: &[String]) -> Result<Settings> {
                 "nosymfollow" => s.nosymfollow = true,
                 "symfollow" => s.nosymfollow = false,
                 "dirsync" => s.dirsync = true,
+                "autodefrag" => s.noautodefrag = false,
+                "noautodefrag" => s.noautodefrag = true,
                 "remount" => bail!("remount is not supported; to change options, unmount the volume with 'luna umount' and mount it again"),
                 _ if IGNORED.contains(&word) || word.starts_with("x-") => {}
                 _ => bail!("unknown mount option '{word}'; see 'luna mount --help'"),
@@ -237,6 +248,12 @@ pub fn settings(options: &[String]) -> Result<Settings> {
         }
     }
     Ok(s)
+}
+
+fn cache_budget(text: &str) -> Result<CacheBudget> {
+    let bytes = crate::size::parse(text).map_err(|error| anyhow::anyhow!("cache={text}: {error}"))?;
+    CacheBudget::new(bytes)
+        .with_context(|| format!("cache={text} is too small; the minimum is {}", crate::size::human(CacheBudget::MIN_BYTES)))
 }
 
 /// Runs the command.
@@ -473,6 +490,8 @@ fn mount_options(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Res
     options.discard = settings.discard;
     options.write_through = settings.sync;
     options.dirsync = settings.dirsync;
+    options.auto_defrag = !settings.noautodefrag;
+    options.cache = settings.cache;
     options.nosuid = !settings.suid;
     options.nodev = !settings.dev;
     options.noexec = settings.noexec;
@@ -545,6 +564,9 @@ mod tests {
         assert_eq!((s.name.as_deref(), s.listen.as_deref()), (Some("kvm1"), Some("10.0.0.1:7000")));
         assert!(settings(&words("ro,suid,dev")).expect("all known").read_only);
         assert_eq!(settings(&words("dirsync")).expect("all known"), Settings { dirsync: true, ..Settings::default() });
+        let tuned = settings(&words("noautodefrag,cache=1G")).expect("all known");
+        assert_eq!((tuned.noautodefrag, tuned.cache.bytes()), (true, 1 << 30));
+        assert!(settings(&words("cache=1M")).is_err_and(|error| error.to_string().contains("the minimum is 64")));
         // what mount(8) passes on, whatever the file system
         let general = "defaults,atime,noatime,diratime,nodiratime,relatime,norelatime,strictatime,nostrictatime,lazytime,nolazytime,iversion,noiversion,\
             mand,nomand,silent,loud,sub,nosub,sync,async,user=root,nouser,users,nousers,owner,noowner,group,nogroup,uhelper=x,helper=y,comment=a b";

@@ -58,7 +58,7 @@ pub struct StandaloneMount {
 /// Mounts a volume standalone, and ignores all options that concern the cluster. Returns when the directory is usable.
 pub fn mount(options: &MountOptions) -> Result<StandaloneMount, StandaloneError> {
     let opened = open::open(options)?;
-    let fs = start_file_system(&opened)?;
+    let fs = start_file_system(&opened, options)?;
     let fuse_options = FuseOptions { read_only: true, fs_type: FS_TYPE, ..fuse_options(options) };
     let fuse = luna_fs::fuse::mount(&fs, &options.dir, &fuse_options).map_err(NodeError::system("cannot mount through FUSE"))?;
     let status = fixed_status(&opened, options);
@@ -69,7 +69,7 @@ pub fn mount(options: &MountOptions) -> Result<StandaloneMount, StandaloneError>
     Ok(StandaloneMount { fuse: Arc::new(fuse), control })
 }
 
-fn start_file_system(opened: &OpenVolume) -> Result<Arc<Fs>, NodeError> {
+fn start_file_system(opened: &OpenVolume, options: &MountOptions) -> Result<Arc<Fs>, NodeError> {
     let OpenVolume { id, sb, settings, .. } = *opened;
     let Lun { disk, queue, .. } = Lun::inline(Arc::clone(&opened.view) as _);
     // The slot only names a journal, which is never touched.
@@ -86,6 +86,7 @@ fn start_file_system(opened: &OpenVolume) -> Result<Arc<Fs>, NodeError> {
     let fs = Fs::new(Arc::clone(&volume), PosixClient::local(), Arc::new(|_| ()));
     let _ = fs.feature_level.set(Box::new(move || settings.level));
     fs.follow_level();
+    fs.set_cache_budget(options.cache);
     locks.set_hooks(fs.hooks());
     let (done, is_done) = crossbeam_channel::bounded(1);
     spawn("luna-space", move || {

@@ -54,9 +54,11 @@ const PREFIXES: &[(Part, &[&str])] = &[
         &[
             "json undelete",
             "exit images:",
+            "json defrag:",
             "json diff:",
             "json disks --snapshots:",
             "json disks:",
+            "json du --extents:",
             "json du:",
             "json limit:",
             "json quota:",

@@ -4,6 +4,7 @@
 //! For a mount point, the daemon of the mount replies with a [`Status`], which is printed as a table. For a LUN, this reads the
 //! superblock, the heartbeats and the membership log. It never writes.
 
+mod background;
 mod verdict;
 
 use crate::{
@@ -335,6 +336,9 @@ fn table(r: &Status) -> String {
         if s.retained_bytes > 0 {
             row("undelete", format!("deleted images occupy {} of the free space until it is needed", human(s.retained_bytes)));
         }
+    }
+    if let Some(files) = r.counters.as_ref().and_then(|counters| counters.files.as_ref()) {
+        background::rows(files).into_iter().for_each(|(name, text)| row(name, text));
     }
     if r.volume.more_bytes > 0 {
         row("grow", format!("the LUN has {} more than the volume; run 'luna grow DIR' to use it", human(r.volume.more_bytes)));

@@ -61,7 +61,7 @@ pub fn explain(e: Errno, target: &Path, source: &Path, used: &[PathBuf]) -> anyh
 }
 
 /// Names of the hosts that have one of these files open for writing, as far as the daemon knows.
-fn hosts_that_write(files: &[PathBuf]) -> Vec<String> {
+pub fn hosts_that_write(files: &[PathBuf]) -> Vec<String> {
     let Some(mount) = files.first().and_then(|file| mounts::above(file).ok()?) else { return Vec::new() };
     let (Ok(traffic), Ok(status)) = (control::disks(&mount.dir), control::status(&mount.dir)) else { return Vec::new() };
     let inodes: Vec<u64> = files.iter().filter_map(|file| Some(file.metadata().ok()?.ino())).collect();
