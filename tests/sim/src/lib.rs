@@ -118,6 +118,14 @@ pub enum Broken {
     SnapshotsBeforeTheTree,
     /// Versions only: a command returns before the snapshot is durable.
     SnapshotsInMemory,
+    /// Versions only: after a snapshot, the cached extents of the image still count as its own.
+    KeepsCachedOwnership,
+    /// Versions only: a defragmentation maps its copy even of blocks that were written meanwhile.
+    MovesOverNewerWrites,
+    /// Versions only: a defragmentation continues after another operation has had the image to itself.
+    MovesAfterAnInterruption,
+    /// Versions only: the mapping to the copy of a defragmentation can become durable before the copy.
+    MovesBeforeTheFlush,
     /// LUNs only: hosts do not write to the place to which a chunk is being copied.
     WritesToOnePlace,
     /// LUNs only: a copy is not compared with what hosts have written meanwhile.
@@ -150,7 +158,7 @@ pub enum Broken {
 
 impl Broken {
     /// All rules.
-    pub const ALL: [Self; 51] = [
+    pub const ALL: [Self; 55] = [
         Self::DropsEarlyLockMessages,
         Self::DeliversTwice,
         Self::WritesThroughAShutGate,
@@ -188,6 +196,10 @@ impl Broken {
         Self::WritesDuringSnapshots,
         Self::SnapshotsBeforeTheTree,
         Self::SnapshotsInMemory,
+        Self::KeepsCachedOwnership,
+        Self::MovesOverNewerWrites,
+        Self::MovesAfterAnInterruption,
+        Self::MovesBeforeTheFlush,
         Self::WritesToOnePlace,
         Self::CopiesWithoutACheck,
         Self::TakesARefusalForInability,

@@ -55,8 +55,10 @@ fn random_seeds_with_one_request_at_a_time() {
 #[test]
 fn versions_keep_their_content() {
     let seeds = std::env::var("LUNA_SEEDS").ok().and_then(|s| s.parse().ok()).unwrap_or(40);
-    let versions: u64 = (1..=seeds).map(|seed| expect_no_violation(with_versions(seed)).files.versions).sum();
-    assert!(versions > 3 * seeds, "too quiet: {versions}");
+    let all: Vec<Stats> = (1..=seeds).map(|seed| expect_no_violation(with_versions(seed)).files).collect();
+    let versions: u64 = all.iter().map(|stats| stats.versions).sum();
+    let defrags: u64 = all.iter().map(|stats| stats.defrags).sum();
+    assert!(versions > 3 * seeds && defrags > seeds, "too quiet: {versions} versions, {defrags} defragmentations");
 }
 
 /// The volume is on two LUNs, and its chunks move between them all the time. All faults are enabled.
@@ -175,6 +177,14 @@ fn broken_rules_for_versions_are_noticed() {
     assert!(notice(Broken::NotesNothingDropped, 40).contains("fsck"));
     assert!(notice(Broken::LosesTheListOfDropped, 40).contains("fsck"));
     // crash.rs notices `SnapshotsInMemory` sooner
+}
+
+#[test]
+fn broken_rules_for_defragmentation_are_noticed() {
+    for broken in [Broken::KeepsCachedOwnership, Broken::MovesOverNewerWrites, Broken::MovesAfterAnInterruption] {
+        first_violation_of(with_versions, broken, 1, 100);
+    }
+    // crash.rs notices `MovesBeforeTheFlush` sooner
 }
 
 #[test]

@@ -256,6 +256,7 @@ impl Recorder {
         let got = self.run.hosts.run_on(h, |fs| {
             fs.volume.sync_all()?;
             fs.volume.reclaim(None)?;
+            fs.volume.discard_backlog()?;
             fs.volume.checkpoint()
         })?;
         self.note_death();

@@ -62,6 +62,8 @@ pub(super) enum Op {
     Clone(Path, Path),
     /// The second file gets the content of the first one, a snapshot.
     Rollback(Path, Path),
+    /// Moves the data of a file, without changing it.
+    Defrag(Path),
     /// A write to the device of [`DISK`]: offset and length.
     GuestWrite(u64, usize),
     /// A request to write zeroes there.
@@ -155,6 +157,7 @@ pub(super) const VERSION_OPS: &[Op] = &[
     Op::Rollback("snap", "foo"),
     Op::Rollback("snap", "A/foo"),
     Op::Unlink("snap"),
+    Op::Defrag("foo"),
 ];
 
 /// More operations that create this volume: `foo` borrows some of its blocks from its snapshot, and has replaced others.
@@ -239,6 +242,7 @@ impl Op {
             | Self::Symlink(p)
             | Self::Unlink(p)
             | Self::Rmdir(p)
+            | Self::Defrag(p)
             | Self::SetX(p)
             | Self::RemoveX(p)
             | Self::Link(_, p)
@@ -346,6 +350,7 @@ pub(super) fn perform(fs: &Arc<Fs>, o: Op, tag: u32) -> Result<(), FsError> {
         Op::Snapshot(p, q) => fs.snapshot(&[(lookup(fs, p)?, lookup(fs, q)?)]),
         Op::Clone(p, q) => fs.clone_disk(lookup(fs, p)?, lookup(fs, q)?),
         Op::Rollback(p, q) => fs.roll_back(lookup(fs, q)?, lookup(fs, p)?),
+        Op::Defrag(p) => fs.defragment(lookup(fs, p)?, 0).map(drop),
         Op::GuestWrite(..) | Op::GuestZero(..) | Op::Route(_) => Err(FsError::Invalid("the disk is not attached")),
     }
 }

@@ -72,6 +72,7 @@ impl GuestContext {
         match work {
             Work::Name(op) => drop(self.name(op)),
             Work::Session(ino, flags, calls) => self.session(ino, flags, &calls),
+            Work::Defrag(ino) => self.defragment(ino),
             Work::Freeze(ms) => self.freeze(ms),
             Work::Version(what, source, to, name) => self.make_version(what, source, to, name),
             Work::Disk(root, name, seed) => self.use_disk(root, name, seed),
@@ -322,7 +323,7 @@ impl World {
         }
         let mut all = vec![work];
         // Two to four programs of one host use a file at the same time.
-        if let Work::Session(file, ..) = all[0]
+        if let Work::Session(file, ..) | Work::Defrag(file) = all[0]
             && self.setup.at_once > 1
             && self.rng.bool()
         {

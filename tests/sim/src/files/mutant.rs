@@ -46,6 +46,10 @@ pub(crate) fn version_rule(broken: Broken) -> Option<Rule> {
         Broken::WritesDuringSnapshots => Rule::KeepWritesAway,
         Broken::SnapshotsBeforeTheTree => Rule::WriteTreeBefore,
         Broken::SnapshotsInMemory => Rule::SyncAtEnd,
+        Broken::KeepsCachedOwnership => Rule::RefreshCachedOwnership,
+        Broken::MovesOverNewerWrites => Rule::KeepBlocksWrittenDuringMove,
+        Broken::MovesAfterAnInterruption => Rule::AbandonInterruptedMove,
+        Broken::MovesBeforeTheFlush => Rule::FlushBeforeMove,
         _ => return None,
     })
 }

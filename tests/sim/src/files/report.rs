@@ -98,6 +98,8 @@ pub(crate) enum Make {
 /// Reports of guests that make versions.
 #[derive(Debug)]
 pub(crate) enum VersionReport {
+    /// A defragmentation has moved data.
+    Defragmented,
     /// The command with this number starts: the second file gets the content of the first one.
     Begins(u64, Make, File, File),
     /// It ended.

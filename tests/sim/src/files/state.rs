@@ -81,6 +81,8 @@ pub struct Stats {
     pub late_writes: u64,
     /// Snapshots, clones and rollbacks that succeeded.
     pub versions: u64,
+    /// Defragmentations that moved data.
+    pub defrags: u64,
     /// Maps that became valid, and chunks that were copied.
     pub maps: u64,
     /// See `maps`.

@@ -79,6 +79,18 @@ impl GuestContext {
         }
     }
 
+    /// The oracle is not told, because no content may change.
+    pub(crate) fn defragment(&self, ino: Ino) {
+        let writes = [9, 2, 5].map(|block| Call::Write(block * 8, block * 8 + 8));
+        self.session(ino, libc::O_RDWR | libc::O_DIRECT, &writes);
+        match self.fs.defragment(ino, 0) {
+            Ok(step) if step.moved_bytes > 0 => self.report(JobReport::Version(VersionReport::Defragmented)),
+            // a snapshot, or no file any more
+            Ok(_) | Err(FsError::Invalid("not an image that can have snapshots")) => {}
+            Err(e) => _ = self.errno(&("defrag", ino), &e),
+        }
+    }
+
     /// Allocates many single blocks behind the end of the data, so that the file has a tree of extents.
     pub(crate) fn scatter(&self, file: &std::sync::Arc<luna_fs::file::OpenFile>) -> Result<(), FsError> {
         let first = (CELLS * super::oracle::data::CELL) as u64;
@@ -117,6 +129,7 @@ impl World {
                 drop(medium);
                 self.read_elsewhere(i, file.0);
             }
+            VersionReport::Defragmented => f.stats.defrags += 1,
             VersionReport::NotOpened(ino) => {
                 let file = f.oracle.names.last_generation(ino).map(|generation| (ino, generation));
                 if let Some(file) = file.filter(|file| member && !f.oracle.data.is_snapshot(*file)) {

@@ -30,6 +30,8 @@ pub(crate) enum Work {
     Sync,
     /// Makes a version of the first file: in a directory, with this name. A rollback changes the second file.
     Version(Make, Ino, Ino, String),
+    /// Overwrites some blocks of a file, so that it is fragmented if they were shared, and defragments it.
+    Defrag(Ino),
     /// Freezes the metadata for this many ms.
     Freeze(u64),
     /// Attaches the file with this name in a directory. The number is the seed of all that happens to its device.
@@ -171,7 +173,8 @@ pub(crate) fn choose_version(rng: &mut Rng, root: Ino, dirs: &[Ino], files: &[In
     }
     let (file, other) = (files[rng.usize(0..files.len())], files[rng.usize(0..files.len())]);
     let all = Call::Read(0, CELLS);
-    match rng.u8(0..20) {
+    match rng.u8(0..24) {
+        20.. => Work::Defrag(file),
         0..5 => Work::Version(Make::Snapshot, file, dir, name),
         5..7 => Work::Version(Make::Clone, file, dir, name),
         7 | 8 => Work::Version(Make::Rollback, file, other, name),
