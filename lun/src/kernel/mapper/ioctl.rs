@@ -23,6 +23,8 @@ pub(super) const DM_DEFERRED_REMOVE: u32 = 1 << 17;
 const DM_NAME_LEN: usize = 128;
 const DM_UUID_LEN: usize = 129;
 const DM_MAX_TYPE_NAME: usize = 16;
+/// Enough for a linear target with its parameters, so that the buffer of a large table need not grow.
+const USUAL_TARGET_BYTES: usize = 64;
 
 // The udev flags of `libdevmapper.h`. They are passed in the upper half of `event_nr`.
 const DM_UDEV_FLAGS_SHIFT: u32 = 16;
@@ -104,34 +106,42 @@ impl DmIoctl {
     }
 
     /// Issues a `DM_*` command. Returns the header and the payload as the kernel has left them.
-    pub(super) fn call_with(mut self, command: u32, payload: &[u8]) -> io::Result<(Self, Vec<u8>)> {
-        self.data_start = size_of::<Self>() as u32;
-        self.data_size = u32::try_from(size_of::<Self>() + payload.len()).map_err(io::Error::other)?;
+    pub(super) fn call_with(self, command: u32, payload: &[u8]) -> io::Result<(Self, Vec<u8>)> {
         let mut bytes = [self.as_bytes(), payload].concat();
+        let reply = self.call_in_place(command, &mut bytes)?;
+        Ok((reply, bytes.split_off(size_of::<Self>())))
+    }
+
+    /// Issues a `DM_*` command. `bytes` has room for the header, followed by the payload.
+    fn call_in_place(mut self, command: u32, bytes: &mut [u8]) -> io::Result<Self> {
+        self.data_start = size_of::<Self>() as u32;
+        self.data_size = u32::try_from(bytes.len()).map_err(io::Error::other)?;
+        bytes[..size_of::<Self>()].copy_from_slice(self.as_bytes());
         // SAFETY: the kernel reads and writes at most `data_size` bytes, which is the length of the buffer.
         if unsafe { libc::ioctl(control()?.as_raw_fd(), command as libc::Ioctl, bytes.as_mut_ptr()) } < 0 {
             return Err(io::Error::last_os_error());
         }
-        let payload = bytes.split_off(size_of::<Self>());
-        self.as_mut_bytes().copy_from_slice(&bytes);
-        Ok((self, payload))
+        self.as_mut_bytes().copy_from_slice(&bytes[..size_of::<Self>()]);
+        Ok(self)
     }
 
     /// Loads the device's inactive table. I/O keeps using the active table until the device is resumed.
-    pub(super) fn load_table(mut self, targets: Vec<Target>) -> io::Result<()> {
-        let mut payload = Vec::new();
+    pub(super) fn load_table(mut self, targets: impl IntoIterator<Item = Target>) -> io::Result<()> {
+        let targets = targets.into_iter();
+        let mut bytes = Vec::with_capacity(size_of::<Self>() + targets.size_hint().0 * USUAL_TARGET_BYTES);
+        bytes.resize(size_of::<Self>(), 0);
         let mut sector_start = 0;
         for Target { sectors, target_type, params } in targets {
             let size = (size_of::<DmTargetSpec>() + params.len() + 1).next_multiple_of(8);
-            let end = payload.len() + size;
+            let end = bytes.len() + size;
             let spec = DmTargetSpec { sector_start, length: sectors, status: 0, next: size as u32, target_type: to_c_string(target_type) };
-            payload.extend_from_slice(spec.as_bytes());
-            payload.extend_from_slice(params.as_bytes());
-            payload.resize(end, 0);
+            bytes.extend_from_slice(spec.as_bytes());
+            bytes.extend_from_slice(params.as_bytes());
+            bytes.resize(end, 0);
             sector_start += sectors;
             self.target_count += 1;
         }
-        self.call_with(DM_TABLE_LOAD, &payload).map(drop)
+        self.call_in_place(DM_TABLE_LOAD, &mut bytes).map(drop)
     }
 
     /// Sends a message to the target at sector 0 (`struct dm_target_msg`).

@@ -1,5 +1,7 @@
 //! The device-mapper tables that Luna uses. Sizes and offsets are in 512-byte sectors.
 
+use std::iter::once;
+
 /// The major and minor number of a block device.
 pub type Number = (u32, u32);
 
@@ -121,19 +123,20 @@ impl Table {
         Self::Linear(merged)
     }
 
-    pub(super) fn targets(&self) -> Vec<Target> {
+    /// The lines of the table. They are produced one at a time, because a table can have hundreds of thousands.
+    pub(super) fn targets(&self) -> Box<dyn Iterator<Item = Target> + '_> {
         match self {
-            Self::Linear(segments) => segments.iter().map(Target::linear).collect(),
-            Self::Striped(stripes) => stripes.iter().map(Stripe::target).collect(),
+            Self::Linear(segments) => Box::new(segments.iter().map(Target::linear)),
+            Self::Striped(stripes) => Box::new(stripes.iter().map(Stripe::target)),
             Self::Switch { sectors, region, paths: [first, second] } => {
                 let params = format!("2 {region} 0 {} 0 {} 0", format_number(first), format_number(second));
-                vec![Target { sectors: *sectors, target_type: "switch", params }]
+                Box::new(once(Target { sectors: *sectors, target_type: "switch", params }))
             }
             Self::Split { sectors, reads, writes, flushes } => {
                 let params = format!("{} 0 0 {} 0 0 {} 0 0", format_number(reads), format_number(writes), format_number(flushes));
-                vec![Target { sectors: *sectors, target_type: "delay", params }]
+                Box::new(once(Target { sectors: *sectors, target_type: "delay", params }))
             }
-            Self::Error(sectors) => vec![Target { sectors: *sectors, target_type: "error", params: String::new() }],
+            Self::Error(sectors) => Box::new(once(Target { sectors: *sectors, target_type: "error", params: String::new() })),
         }
     }
 
@@ -156,6 +159,9 @@ mod tests {
         let segment = |(sectors, minor, offset)| Segment { sectors, device: (253, minor), offset };
         let table = Table::linear([(16, 7, 800), (24, 7, 816), (0, 7, 5), (8, 3, 840), (8, 3, 856)].map(segment));
         let expected = [(40, "253:7 800"), (8, "253:3 840"), (8, "253:3 856")];
-        assert_eq!(table.targets(), expected.map(|(sectors, params)| Target { sectors, target_type: "linear", params: params.to_owned() }));
+        assert_eq!(
+            table.targets().collect::<Vec<_>>(),
+            expected.map(|(sectors, params)| Target { sectors, target_type: "linear", params: params.to_owned() })
+        );
     }
 }
