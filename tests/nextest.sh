@@ -34,7 +34,7 @@ case ${1:-} in
 build) build ;;
 quick) run --profile quick -E "$quick" ;;
 rest) run --profile rest -E "not ($quick)" ;;
-slow) run --profile slow --run-ignored only -E "$slow or package(luna-fs)" ;;
+slow) run --profile slow --run-ignored only -E "$slow or package(luna-fs) or package(luna-node)" ;;
 run) run "${@:2}" ;;
 *)
     echo "usage: tests/nextest.sh build | quick | rest | slow | run OPTION..." >&2

@@ -10,6 +10,7 @@ use super::io::FileIo;
 use super::open_inode::OpenInode;
 use super::pages::InodeAccess;
 use super::passthrough::Passthrough;
+use super::region_counts::RegionCounts;
 use crate::error::FsError;
 use crate::metadata::lock_names;
 use luna_dlm::Mode;
@@ -62,7 +63,7 @@ impl AttachedFile {
     /// Waits until the kernel may use the blocks of the file. `watcher` learns of the inherited blocks that move later.
     ///
     /// # Errors
-    /// `WouldBlock`: others needed the file before its map was read. Or this host has withdrawn, or the file cannot be read.
+    /// `WouldBlock`: others need the file. Or this host has withdrawn, or the file cannot be read.
     pub fn passthrough(&self, watcher: &Arc<dyn MoveWatcher>) -> Result<Passthrough, FsError> {
         self.inode.bypass.watch(watcher);
         self.io.passthrough(&self.inode)
@@ -99,6 +100,16 @@ impl AttachedFile {
         let requests = self.inode.usage.served().saturating_sub(bypass.sparse_writes.load(Relaxed));
         let requests = self.requests.fetch_max(requests, Relaxed).max(requests);
         Served { requests, changes: bypass.changes.load(Relaxed), discards: bypass.discards.load(Relaxed) }
+    }
+
+    /// The reads and writes that the kernel has served, as far as [`Passthrough::note_transfers`] has reported them.
+    pub fn bypassed_requests(&self) -> u64 {
+        self.inode.usage.bypassed()
+    }
+
+    /// Counts the reads and writes of this process in `counts`, until that is dropped or replaced.
+    pub fn count_regions(&self, counts: &Arc<RegionCounts>) {
+        self.inode.usage.count_regions(counts);
     }
 
     /// Whether the disk had a limit (`luna limit`) when its inode was last read.

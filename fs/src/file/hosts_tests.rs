@@ -164,7 +164,7 @@ fn an_fsync_fails_if_the_writer_has_failed_since_the_cache_was_lost() {
         a.fs.close(later);
     }
     // the disk of a guest: this host writes it, and has lost nothing
-    f.inode.usage.begin().write(0, || ());
+    f.inode.usage.begin(0).write(0, || ());
     a.tap.losses.fetch_add(1, Ordering::SeqCst);
     failure.fetch_add(1, Ordering::SeqCst);
     a.fs.fsync(&f).expect("another host has failed");

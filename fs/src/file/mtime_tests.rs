@@ -125,8 +125,8 @@ fn direct_writes_are_flushed_after_a_while() {
     let hosts = quiet_hosts(1);
     let host = &hosts[0];
     let file = disk(host);
-    let mut access = passthrough(host, &file);
-    let RunKind::Written(at) = access.take_runs()[0].kind else { panic!("not written") };
+    let access = passthrough(host, &file);
+    let RunKind::Written(at) = access.runs()[0].kind else { panic!("not written") };
     // The first write also causes a journal record, which may flush the LUN.
     for second in [6, 12] {
         host.fs.volume.disk.write_at(&[1; 4096], at * BLOCK_U64, Durability::Plain).expect("write");

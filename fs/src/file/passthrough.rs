@@ -6,7 +6,7 @@
 //! than CW waits for it. Its owner must therefore end it when [`Passthrough::is_wanted`] is true, and is woken for that
 //! (`AttachedFile::wake_when_wanted`).
 //!
-//! Invariants: until it is dropped, the written blocks in [`Passthrough::take_runs`] keep their place. An inherited block moves only after the watchers of the
+//! Invariants: until it is dropped, the written blocks from [`Passthrough::read_runs`] keep their place. An inherited block moves only after the watchers of the
 //! file were told (`bypass.rs`), and its old place keeps the data. This mapping is durable: otherwise a power failure could lose data that the guest
 //! has flushed.
 
@@ -33,7 +33,8 @@ const MAX_RUNS: usize = 256;
 pub struct Passthrough {
     io: Arc<FileIo>,
     inode: Arc<OpenInode>,
-    runs: Vec<Run>,
+    /// The whole blocks of the file.
+    blocks: u64,
     _counted: Counted,
     _no_pages: DirectWrite,
     _io_guard: SharedGuard,
@@ -49,10 +50,35 @@ impl std::fmt::Debug for Passthrough {
 }
 
 impl Passthrough {
-    /// The mapping of the whole blocks of the file, in order and without gaps. Addresses are blocks of the LUN. Only the first call has it: it can
-    /// be large.
-    pub fn take_runs(&mut self) -> Vec<Run> {
-        std::mem::take(&mut self.runs)
+    /// Passes the mapping of the whole blocks of the file to `visit`, in order and without gaps, and makes it durable. Addresses are blocks of the
+    /// LUN. The kernel may use them only after this call has succeeded.
+    ///
+    /// # Errors
+    /// `WouldBlock`: others needed the file before its map was read. Or this host has withdrawn, or the file cannot be read.
+    pub fn read_runs(&self, mut visit: impl FnMut(Run)) -> Result<(), FsError> {
+        let mut next_block = 0;
+        while next_block < self.blocks {
+            if self.is_wanted() {
+                return Err(FsError::WouldBlock);
+            }
+            for run in self.io.load_runs(&self.inode, &self.access, next_block)? {
+                next_block = run.logical + run.len;
+                visit(run);
+            }
+        }
+        if !self.io.disabled.contains(Rule::MapDurableBeforeBypass) {
+            let volume = &self.io.volume;
+            volume.sync_records_to(volume.last_change(&lock_names::inode(self.inode.ino)).unwrap_or(0))?;
+        }
+        Ok(())
+    }
+
+    /// All runs of [`Self::read_runs`].
+    #[cfg(test)]
+    pub(super) fn runs(&self) -> Vec<Run> {
+        let mut runs = Vec::new();
+        self.read_runs(|run| runs.push(run)).expect("the map can be read");
+        runs
     }
 
     /// Whether this permission must end: another host or a program on this host waits for that, or the file may have got a limit.
@@ -109,26 +135,16 @@ impl FileIo {
         }
         // reads the limit of the disk
         let blocks = self.map_from(inode, &access, 0)?.size / BLOCK_U64;
-        let mut made = Passthrough {
+        Ok(Passthrough {
             io: Arc::clone(self),
             inode: Arc::clone(inode),
-            runs: Vec::new(),
+            blocks,
             _counted: inode.bypass.passthroughs.add(),
             _no_pages: no_pages,
             _io_guard: io_guard,
             _pin: inode.handle.pin(),
             access,
-        };
-        while let Some(from) = Some(made.runs.last().map_or(0, |r| r.logical + r.len)).filter(|from| *from < blocks) {
-            if made.is_wanted() {
-                return Err(FsError::WouldBlock);
-            }
-            made.runs.extend(self.load_runs(inode, &made.access, from)?);
-        }
-        if !self.disabled.contains(Rule::MapDurableBeforeBypass) {
-            self.volume.sync_records_to(self.volume.last_change(&name).unwrap_or(0))?;
-        }
-        Ok(made)
+        })
     }
 
     /// The runs of the whole blocks after `from`, at most [`MAX_RUNS`].

@@ -71,7 +71,7 @@ fn the_map_is_durable_when_flushes_do_not_reach_the_file() {
     let host = &hosts[0];
     let file = disk(host);
     assert!(!map_is_durable(host, &file));
-    drop(passthrough(host, &file));
+    passthrough(host, &file).runs();
     assert!(map_is_durable(host, &file), "a map that the kernel gets");
     let attached = host.fs.attach(&file).expect("attach");
     write(host, &file, 1);
@@ -94,7 +94,7 @@ fn an_fsync_flushes_what_the_kernel_may_have_written() {
     let host = &hosts[0];
     let file = disk(host);
     let mut access = Some(passthrough(host, &file));
-    let RunKind::Written(at) = access.as_mut().expect("access").take_runs()[0].kind else { panic!("not written") };
+    let RunKind::Written(at) = access.as_ref().expect("access").runs()[0].kind else { panic!("not written") };
     for ends in [false, false, true] {
         host.fs.volume.disk.write_at(&BLOCK, at * BLOCK_U64, Durability::Plain).expect("write");
         access.take_if(|_| ends);
@@ -113,8 +113,8 @@ fn the_kernel_learns_of_each_lent_block_that_moves() {
     (1..4).for_each(|block| write(host, &file, block));
     host.fs.snapshot(&[(file.ino(), create(host, "snapshot"))]).expect("snapshot");
     let (attached, moves) = (host.fs.attach(&file).expect("attach"), Arc::new(Moves::default()));
-    let mut access = attached.passthrough(&(Arc::clone(&moves) as _)).expect("access");
-    assert!(matches!(access.take_runs()[0].kind, RunKind::Inherited(_)));
+    let access = attached.passthrough(&(Arc::clone(&moves) as _)).expect("access");
+    assert!(matches!(access.runs()[0].kind, RunKind::Inherited(_)));
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| [2, 2, 9, 0].map(|block| write(host, &file, block)));
         let mut access = Some(access);
@@ -152,7 +152,7 @@ fn several_hosts_have_access_until_one_changes_the_file() {
                 change.is_finished()
             });
         });
-        assert_eq!(passthrough(b, &theirs).take_runs().iter().map(|run| run.len).sum::<u64>(), size);
+        assert_eq!(passthrough(b, &theirs).runs().iter().map(|run| run.len).sum::<u64>(), size);
     }
     a.fs.close(mine);
     b.fs.close(theirs);

@@ -2,9 +2,11 @@
 //!
 //! Invariant: the data path only adds numbers, after it has sent the reply.
 
+use super::region_counts::RegionCounts;
 use luna_lun::latency::Latency;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use parking_lot::RwLock;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 /// Times of all transfers of this mount, from the request of the kernel to the reply.
@@ -34,6 +36,10 @@ pub(crate) struct FileUsage {
     /// The reads and writes that the kernel has served itself.
     passed: [Transfers; 2],
     times: Arc<TransferTimes>,
+    /// Set only for an attached image whose direct mapping cannot hold all extents.
+    region_counts: RwLock<Weak<RegionCounts>>,
+    /// Spares all other files the lock of `region_counts`.
+    has_region_counts: AtomicBool,
 }
 
 /// How much a host reads and writes a file that is open there. All numbers grow while the file is open.
@@ -54,6 +60,7 @@ pub struct DiskUsage {
 /// Measures one transfer.
 pub(crate) struct TransferTimer {
     usage: Arc<FileUsage>,
+    offset: u64,
     begun: Instant,
 }
 
@@ -73,7 +80,30 @@ impl Transfers {
 impl FileUsage {
     pub(crate) fn new(times: Arc<TransferTimes>) -> Arc<Self> {
         let (reads, writes, passed) = Default::default();
-        Arc::new(Self { reads, writes, first_write_ms: AtomicU64::new(0), passed, times })
+        Arc::new(Self {
+            reads,
+            writes,
+            first_write_ms: AtomicU64::new(0),
+            passed,
+            times,
+            region_counts: RwLock::default(),
+            has_region_counts: false.into(),
+        })
+    }
+
+    /// Counts the transfers in `counts` too, as long as it exists.
+    pub(super) fn count_regions(&self, counts: &Arc<RegionCounts>) {
+        *self.region_counts.write() = Arc::downgrade(counts);
+        self.has_region_counts.store(true, Relaxed);
+    }
+
+    fn region_counts(&self) -> Option<Arc<RegionCounts>> {
+        if self.has_region_counts.load(Relaxed) { self.region_counts.read().upgrade() } else { None }
+    }
+
+    /// Number of reads and writes that the kernel has served itself.
+    pub(super) fn bypassed(&self) -> u64 {
+        self.passed.iter().map(|transfers| transfers.count.load(Relaxed)).sum()
     }
 
     /// Number of reads and writes that this process has answered.
@@ -103,9 +133,9 @@ impl FileUsage {
         self.first_write_ms.load(Relaxed) != 0
     }
 
-    /// Starts to measure a transfer.
-    pub(crate) fn begin(self: &Arc<Self>) -> TransferTimer {
-        TransferTimer { usage: Arc::clone(self), begun: Instant::now() }
+    /// Starts to measure a transfer at this byte offset.
+    pub(crate) fn begin(self: &Arc<Self>, offset: u64) -> TransferTimer {
+        TransferTimer { usage: Arc::clone(self), offset, begun: Instant::now() }
     }
 
     pub(crate) fn report(&self, ino: luna_format::Ino, writers: u32) -> DiskUsage {
@@ -127,6 +157,9 @@ impl TransferTimer {
         reply();
         self.usage.reads.add(1, bytes as u64, took.as_nanos() as u64);
         self.usage.times.read.note(took);
+        if let Some(counts) = self.usage.region_counts() {
+            counts.note_read(self.offset);
+        }
     }
 
     /// Sends the reply of a write of `bytes` bytes with `reply`, and counts the write.
@@ -136,5 +169,8 @@ impl TransferTimer {
         self.usage.writes.add(1, bytes.into(), took.as_nanos() as u64);
         self.usage.times.write.note(took);
         self.usage.note_write();
+        if let Some(counts) = self.usage.region_counts() {
+            counts.note_write(self.offset);
+        }
     }
 }

@@ -43,7 +43,7 @@ fn zeroes_over_holes_and_unwritten_blocks_change_nothing() {
         let attached = host.fs.attach(&file).expect("attach");
         let transactions = host.fs.volume.journal.stats().transactions;
         for bytes in [BLOCK_U64..SIZE, BLOCK_U64 + 512..BLOCK_U64 + 1024, 7 * BLOCK_U64 + 512..9 * BLOCK_U64 + 512] {
-            let timer = file.inode.usage.begin();
+            let timer = file.inode.usage.begin(0);
             write_zeroes(&host.fs, &file, bytes);
             timer.write(0, || ());
         }

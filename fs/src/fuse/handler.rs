@@ -340,7 +340,7 @@ impl Filesystem for FuseHandler {
         let page = lock_owner.is_none();
         let is_refused = !page && is_misaligned(flags, offset | u64::from(size));
         let Some(file) = request.file(fh) else { return reply.error(Errno::EBADF) };
-        let timer = file.inode.usage.begin();
+        let timer = file.inode.usage.begin(offset);
         self.fs.io.read_within_limit(&file, offset, size, page, move |got: Result<&[u8], FsError>| match got {
             // At the end of a file there is nothing to read, and no error: programs read on until then, also if it is no multiple of 512.
             Ok(bytes) if is_refused && !bytes.is_empty() => reply.error(Errno::EINVAL),
@@ -373,7 +373,7 @@ impl Filesystem for FuseHandler {
         let Some(file) = file else { return reply.error(Errno::EBADF) };
         let kill_priv = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
         let options = WriteOptions { is_writeback, kill_priv, sync, append: Some(append) };
-        let timer = file.inode.usage.begin();
+        let timer = file.inode.usage.begin(offset);
         self.fs.io.write_within_limit(&file, offset, data, options, move |got: Result<u32, FsError>| match got {
             Ok(n) => timer.write(n, || reply.written(n)),
             Err(e) => reply.error(errno(&e)),

@@ -71,7 +71,7 @@ fn disk_usage_lists_large_files_that_are_read_or_open_for_writing() {
     let written = open_with_size("written", MIN_IMAGE_BYTES, libc::O_RDWR);
     let reader = open_with_size("read", MIN_IMAGE_BYTES, libc::O_RDONLY);
     // The FUSE layer counts the reads, so the test has to do it here.
-    reader.inode.usage.begin().read(4096, || ());
+    reader.inode.usage.begin(0).read(4096, || ());
     let _idle = open_with_size("idle", MIN_IMAGE_BYTES, libc::O_RDONLY);
     let small = open_with_size("small", MIN_IMAGE_BYTES - 1, libc::O_RDWR);
     // A read loads the size of a file.

@@ -196,9 +196,10 @@ impl AttachedDisk {
 
     /// Returns the step that is due, which the caller must pass to [`Self::step`] or cancel with [`Self::skip_step`]. Never blocks.
     pub(crate) fn next_step(&self, may_be_direct: bool) -> Option<Step> {
+        let remap_gain = self.route.remap_gain();
         let mut pacer = self.pacer.lock();
         let now = self.attached_at.elapsed();
-        pacer.next_step(Sample { now, served: self.route.file().served(), is_direct: self.route.is_direct(), may_be_direct })
+        pacer.next_step(Sample { now, served: self.route.file().served(), is_direct: self.route.is_direct(), may_be_direct, remap_gain })
     }
 
     /// Cancels a step for which no thread could be started.

@@ -18,6 +18,7 @@
 
 use crate::disks::layout::Layout;
 use crate::disks::placement::{Placement, SECTORS_PER_BLOCK};
+use crate::disks::selection::Extent;
 use luna_fs::file::{MoveWatcher, Passthrough};
 use luna_fs::metadata::extent::Run;
 use luna_lun::mapper::{Counters, Device, MapperError, Number, Table, stale};
@@ -84,7 +85,7 @@ pub(super) struct LunTables {
 impl LunTables {
     /// `None` if no extent can be mapped, or one does not have exactly one location.
     pub(super) fn new(layout: &Layout, placement: &Placement, image_sectors: u64) -> Option<Self> {
-        let packed = layout.packed_on_luns(placement).filter(|_| layout.segment_count() > 0)?;
+        let packed = layout.packed_on_luns(placement).filter(|_| !layout.extents().is_empty())?;
         Some(Self { packed, flush: (placement.total_sectors() >= image_sectors).then(|| placement.all_luns()) })
     }
 }
@@ -192,8 +193,8 @@ impl DirectMapping {
         }
     }
 
-    pub(super) fn segment_count(&self) -> usize {
-        self.layout.segment_count()
+    pub(super) fn extents(&self) -> &[Extent] {
+        self.layout.extents()
     }
 
     pub(super) fn has_access(&self) -> bool {

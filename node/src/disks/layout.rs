@@ -4,40 +4,8 @@
 //! file system.
 
 use crate::disks::placement::{Placement, SECTORS_PER_BLOCK, STRIPE_UNIT_BLOCKS};
-use luna_fs::metadata::extent::{Run, RunKind};
+use crate::disks::selection::Extent;
 use luna_lun::mapper::{Number, Segment, Stripe, Table};
-
-/// A segment costs the kernel about 150 bytes per table. If an image has more extents than this, the shortest ones stay on the loop path.
-const MAX_SEGMENTS: usize = 100_000;
-/// The kernel logs a line for each segment that is not aligned to the LUN's minimum I/O size. Above this count, extents are trimmed to fit.
-const MAX_MISALIGNED_SEGMENTS: usize = 8;
-
-/// Written blocks that are contiguous both in the image and on the volume. All numbers are in blocks.
-#[derive(Clone, Copy, Debug)]
-struct Extent {
-    logical: u64,
-    physical: u64,
-    len: u64,
-    is_inherited: bool,
-}
-
-impl Extent {
-    fn is_continued_by(&self, next: &Self) -> bool {
-        self.logical + self.len == next.logical && self.physical + self.len == next.physical && self.is_inherited == next.is_inherited
-    }
-
-    fn is_aligned(&self, alignment: u64) -> bool {
-        self.physical.is_multiple_of(alignment) && self.len.is_multiple_of(alignment)
-    }
-
-    /// Shrinks the extent to its aligned part, which may be empty.
-    fn trim(&mut self, alignment: u64) {
-        let skipped = self.physical.next_multiple_of(alignment) - self.physical;
-        self.logical += skipped;
-        self.physical += skipped;
-        self.len = self.len.saturating_sub(skipped) / alignment * alignment;
-    }
-}
 
 /// The extents of an image that are mapped directly.
 #[derive(Debug)]
@@ -51,42 +19,13 @@ pub(super) struct Layout {
 }
 
 impl Layout {
-    pub(super) fn new(runs: &[Run], loop_segment: Segment, placement: &Placement) -> Self {
-        // A striped extent needs up to 18 targets, and the kernel accepts a million.
-        Self::with_limit(runs, loop_segment, placement, if placement.is_striped() { MAX_SEGMENTS / 2 } else { MAX_SEGMENTS })
-    }
-
-    fn with_limit(runs: &[Run], loop_segment: Segment, placement: &Placement, max_segments: usize) -> Self {
-        let alignment = placement.min_io_blocks();
-        let blocks = loop_segment.sectors / SECTORS_PER_BLOCK;
-        let mut extents: Vec<Extent> = Vec::new();
-        for run in runs.iter().filter(|run| run.logical < blocks) {
-            let Some(physical) = run.kind.data() else { continue };
-            let len = run.len.min(blocks - run.logical);
-            let extent = Extent { logical: run.logical, physical, len, is_inherited: matches!(run.kind, RunKind::Inherited(_)) };
-            match extents.last_mut() {
-                Some(last) if last.is_continued_by(&extent) => last.len += len,
-                _ => extents.push(extent),
-            }
-        }
-        if extents.iter().filter(|extent| !extent.is_aligned(alignment)).count() > MAX_MISALIGNED_SEGMENTS {
-            extents.retain_mut(|extent| {
-                extent.trim(alignment);
-                extent.len > 0
-            });
-        }
-        if extents.len() > max_segments {
-            extents.select_nth_unstable_by_key(max_segments, |extent| std::cmp::Reverse(extent.len));
-            extents.truncate(max_segments);
-            extents.sort_unstable_by_key(|extent| extent.logical);
-        }
-        extents.shrink_to_fit();
+    pub(super) fn new(extents: Vec<Extent>, loop_segment: Segment, placement: &Placement) -> Self {
         let may_be_striped = placement.is_striped() && extents.iter().any(|extent| extent.len >= 2 * STRIPE_UNIT_BLOCKS);
         Self { extents, loop_segment, packed_alignment: if may_be_striped { STRIPE_UNIT_BLOCKS } else { 1 } }
     }
 
-    pub(super) fn segment_count(&self) -> usize {
-        self.extents.len()
+    pub(super) fn extents(&self) -> &[Extent] {
+        &self.extents
     }
 
     pub(super) fn has_inherited(&self) -> bool {
@@ -154,8 +93,10 @@ impl Layout {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disks::placement::LunDevice;
-    use crate::disks::placement::tests::{self as placements, START, locate, random_placement};
+    use crate::disks::heat::Traffic;
+    use crate::disks::placement::tests::{self as placements, START, locate, one_lun, random_placement};
+    use crate::disks::selection::{MAX_MISALIGNED_SEGMENTS, Selector};
+    use luna_fs::metadata::extent::{Run, RunKind};
 
     const LOOP: Number = (7, 0);
     const PACKED: Number = (254, 0);
@@ -186,16 +127,19 @@ mod tests {
     fn each_sector_leads_to_its_place_on_the_lun_or_in_the_file() {
         for seed in 0..300 {
             let mut rng = fastrand::Rng::with_seed(seed);
-            let lun = LunDevice { device: (8, 0), sectors: 1 << 20, min_io_blocks: [1, 1, 4][rng.usize(..3)] };
+            let min_io_blocks = [1, 1, 4][rng.usize(..3)];
             let has_several_luns = seed % 3 == 0;
-            let placement = if has_several_luns { random_placement(&mut rng) } else { Placement { map: None, luns: [(0, lun)].into() } };
+            let placement = if has_several_luns { random_placement(&mut rng) } else { one_lun(min_io_blocks) };
             let scale = if has_several_luns { 85 } else { 1 };
             let runs = random_runs(&mut rng, 12 * scale);
             let sectors = rng.u64(8..3500 * scale);
             let alignment = placement.min_io_blocks();
             let max_segments = [5, 100][rng.usize(..2)];
-            let layout = Layout::with_limit(&runs, Segment { sectors, device: LOOP, offset: 0 }, &placement, max_segments);
-            assert!(layout.segment_count() <= max_segments);
+            let mut selector = Selector::new(max_segments, true);
+            let mut selection = selector.begin(sectors / SECTORS_PER_BLOCK, Traffic::default());
+            runs.iter().for_each(|run| selection.add(*run));
+            let layout = Layout::new(selection.finish(&placement), Segment { sectors, device: LOOP, offset: 0 }, &placement);
+            assert!(layout.extents.len() <= max_segments);
             assert!(layout.extents.iter().filter(|extent| !extent.physical.is_multiple_of(alignment)).count() <= MAX_MISALIGNED_SEGMENTS);
             let to_lun = stripes(layout.packed_on_luns(&placement).expect("every block has a location"));
             let to_file = stripes(layout.packed_on_loop());

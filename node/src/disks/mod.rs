@@ -10,7 +10,9 @@
 //! | `pace` | decides when remapping is worth its cost |
 //! | `route` | switches the guest's device between the loop path and a direct mapping |
 //! | `direct_mapping` | the devices that bypass the daemon |
-//! | `layout` | computes their tables from the image's extents |
+//! | `selection` | chooses the extents that they map |
+//! | `heat` | estimates where the I/O goes, if not all extents fit |
+//! | `layout` | computes their tables from the chosen extents |
 //! | `loop_path` | sets up the loop device |
 //! | `placement` | translates addresses of the volume into ranges of its LUNs |
 //! | `lun_access` | lets device-mapper use the LUNs |
@@ -26,11 +28,15 @@ mod direct_mapping;
 pub(crate) mod doorbell;
 pub mod error;
 mod guest_device;
+mod heat;
 mod layout;
 pub mod loop_path;
 pub(crate) mod lun_access;
 pub(crate) mod pace;
 pub mod placement;
 pub mod route;
+mod selection;
+#[cfg(test)]
+mod share_tests;
 pub(crate) mod table;
 pub(crate) mod write_lock;

@@ -3,17 +3,18 @@
 //! - An image gets a direct mapping once enough I/O, not counting allocating writes, has taken the loop path to pay for it, and its backoff has
 //!   expired.
 //! - The mapping is rebuilt under the same conditions if the extents have changed, at most once per second and for at most 5% of the time.
+//!   A mapping that cannot hold all extents is rebuilt only if `heat` expects a gain, and then even if they have not changed.
 //! - Flushes take the loop path while allocating writes are frequent, because each of those would otherwise wait for the journal.
 //! - The mapping is removed after it was revoked, and is not rebuilt while the guest discards, because each discard would revoke it.
 
+use crate::disks::heat::RemapGain;
 use crate::disks::route::Flushes;
+use crate::disks::selection::SEGMENTS_PER_IO;
 use luna_fs::file::Served;
 use std::time::Duration;
 
 /// Building a direct mapping costs about as much as this many I/Os on the loop path, so wait for that many.
 const MIN_IOS_BEFORE_REMAP: i64 = 128;
-/// Mapping this many segments costs about as much as one more I/O.
-const SEGMENTS_PER_IO: usize = 50;
 /// An allocating write counts as a change when it starts, but as an I/O only when it completes. The difference can reach this value.
 const MAX_WRITES_IN_FLIGHT: i64 = 128;
 /// The delay before an unmapped image is mapped again. It doubles each time, up to [`MAX_BACKOFF`].
@@ -72,6 +73,7 @@ pub(crate) struct Sample {
     pub(crate) served: Served,
     pub(crate) is_direct: bool,
     pub(crate) may_be_direct: bool,
+    pub(crate) remap_gain: RemapGain,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -123,11 +125,16 @@ impl Pacer {
         let flushes = if self.has_many_changes { Flushes::ToFile } else { Flushes::ToLun };
         let may_be_direct = sample.may_be_direct;
         let is_worthwhile = self.avoidable_ios >= MIN_IOS_BEFORE_REMAP && sample.now >= self.not_before.max(self.discards_until);
+        let would_gain = match sample.remap_gain {
+            RemapGain::Nothing => false,
+            RemapGain::IfChanged => sample.served.changes > self.mapped_changes,
+            RemapGain::Likely => true,
+        };
         self.step = match self.state {
             State::LoopPath => (may_be_direct && is_worthwhile).then_some(Step::Remap(flushes)),
             State::Stuck => (sample.now >= self.not_before).then_some(Step::Unmap),
             State::Direct(_) if !may_be_direct || !sample.is_direct => Some(Step::Unmap),
-            State::Direct(_) if is_worthwhile && sample.served.changes > self.mapped_changes => Some(Step::Remap(flushes)),
+            State::Direct(_) if is_worthwhile && would_gain => Some(Step::Remap(flushes)),
             State::Direct(current) => (current != flushes).then_some(Step::SendFlushes(flushes)),
         };
         if matches!(self.step, Some(Step::Remap(_))) {

@@ -114,6 +114,11 @@ pub(super) mod tests {
     pub(in crate::disks) const START: u64 = 2 * STRIPE_UNIT_BLOCKS;
     const CHUNK_MIB: u32 = 8;
 
+    /// A volume that has always had one LUN.
+    pub(in crate::disks) fn one_lun(min_io_blocks: u64) -> Placement {
+        Placement { map: None, luns: [(0, LunDevice { device: (8, 0), sectors: 1 << 20, min_io_blocks })].into() }
+    }
+
     /// A volume of 32 chunks in random locations on 8 LUNs, in stripes of random width.
     pub(in crate::disks) fn random_placement(rng: &mut fastrand::Rng) -> Placement {
         let mut free: Vec<(u8, u32)> = (0..8).flat_map(|lun| (0..6).map(move |n| (lun, 2 + n * CHUNK_MIB))).collect();

@@ -13,8 +13,10 @@
 use crate::disks::direct_mapping::{Access, DirectMapping, EntryDevices, LunTables, Regions};
 pub use crate::disks::direct_mapping::{CreateDevice, LunHold};
 use crate::disks::error::AttachError;
+use crate::disks::heat::{RemapGain, Traffic};
 use crate::disks::layout::Layout;
-use crate::disks::placement::Placement;
+use crate::disks::placement::{Placement, SECTORS_PER_BLOCK};
+use crate::disks::selection::{MAX_SEGMENTS, Selector};
 use luna_fs::error::FsError;
 use luna_fs::file::{AttachedFile, FlushBypass, MoveWatcher};
 use luna_lun::mapper::{Counters, Device, MapperError, Segment, Table};
@@ -98,6 +100,7 @@ struct State {
     /// The devices that the guest's device may refer to. `None` if it maps to nothing but `loop_segment`.
     direct: Option<EntryDevices>,
     flush_bypass: Option<FlushBypass>,
+    selector: Selector,
 }
 
 /// The I/O routing of one attached image.
@@ -124,7 +127,8 @@ impl Route {
         create: Box<CreateDevice>,
         waiter: Option<Waiter>,
     ) -> Self {
-        let state = Turn::new(State { loop_segment, direct: None, flush_bypass: None }, waiter.clone());
+        let selector = Selector::new(MAX_SEGMENTS, bypass == Bypass::ReadsAndWrites);
+        let state = Turn::new(State { loop_segment, direct: None, flush_bypass: None, selector }, waiter.clone());
         Self { file, bypass, top, create, state, mappings: Mutex::default(), waiter }
     }
 
@@ -150,14 +154,15 @@ impl Route {
             self.file.store_first_mtime()?;
         }
         let regions = Arc::new(Regions::new(state.loop_segment.sectors));
-        let mut file = self.file.passthrough(&(Arc::clone(&regions) as Arc<dyn MoveWatcher>))?;
-        let runs = file.take_runs();
-        if runs.iter().all(|run| run.kind.data().is_none()) || file.is_wanted() {
+        let file = self.file.passthrough(&(Arc::clone(&regions) as Arc<dyn MoveWatcher>))?;
+        let blocks = state.loop_segment.sectors / SECTORS_PER_BLOCK;
+        let mut selection = state.selector.begin(blocks, self.traffic());
+        file.read_runs(|run| selection.add(run))?;
+        if selection.is_empty() || file.is_wanted() {
             return Err(StepError::Later);
         }
         let Permit { placement, hold, luns } = permit()?;
-        let layout = Layout::new(&runs, state.loop_segment, &placement);
-        drop(runs);
+        let layout = Layout::new(selection.finish(&placement), state.loop_segment, &placement);
         let tables = LunTables::new(&layout, &placement, state.loop_segment.sectors).ok_or(StepError::Later)?;
         let access = Access { file, luns, reported: Counters::default() };
         let new = Arc::new(DirectMapping::new(access, hold, tables, layout, regions, &*self.create, self.waiter.clone())?);
@@ -169,7 +174,21 @@ impl Route {
         }
         activated?;
         self.remove_mappings(1)?;
-        Ok(new.segment_count())
+        if let Some(counts) = state.selector.note_active(new.extents(), self.traffic()) {
+            self.file.count_regions(counts);
+        }
+        Ok(new.extents().len())
+    }
+
+    fn traffic(&self) -> Traffic {
+        Traffic { hits: self.file.bypassed_requests(), misses: self.file.served().requests }
+    }
+
+    /// What [`Self::remap`] would gain over the active mapping. Never blocks.
+    pub(crate) fn remap_gain(&self) -> RemapGain {
+        // After a revocation, all I/O takes the loop path, which says nothing about the choice of extents.
+        let state = self.state.try_take().filter(|_| self.is_direct());
+        state.map_or(RemapGain::Nothing, |mut state| state.selector.remap_gain(self.traffic()))
     }
 
     /// Changes where flushes go.
