@@ -230,10 +230,7 @@ impl Cluster {
 
     /// Reads the status of host `n` without starting a program: see [`Server::start_late`].
     pub fn ask_status(&self, n: usize) -> Result<Reply<Status>> {
-        let name = self.hosts[n].dir.display().to_string().trim_matches('/').replace('/', "-");
-        let stream = UnixStream::connect(format!("/run/luna/{name}.sock"))?;
-        stream.set_read_timeout(Some(Duration::from_secs(5)))?;
-        Ok(luna_control::ask(stream, &luna_control::Command::Status)?)
+        ask_status_of(&self.hosts[n].dir)
     }
 
     /// Number of hosts in the list of members that host `n` has. `None`: its status cannot be read.
@@ -423,6 +420,14 @@ impl Cluster {
         ensure!(out.code == 0, "fsck -n ended with {}: {}{}", out.code, out.out, out.err);
         Ok(())
     }
+}
+
+/// Reads the status of the mount at `dir` from its control socket.
+pub(crate) fn ask_status_of(dir: &Path) -> Result<Reply<Status>> {
+    let name = dir.display().to_string().trim_matches('/').replace('/', "-");
+    let stream = UnixStream::connect(format!("/run/luna/{name}.sock"))?;
+    stream.set_read_timeout(Some(Duration::from_secs(5)))?;
+    Ok(luna_control::ask(stream, &luna_control::Command::Status)?)
 }
 
 /// Process ids of the daemons with a mount point below `dir`.

@@ -11,6 +11,7 @@ mod cluster;
 mod proc;
 mod server;
 
+pub mod aging;
 pub mod attached;
 pub mod cases;
 pub mod copied_machine;
@@ -35,13 +36,23 @@ pub use cluster::{Cluster, Host, Rescue, Setup};
 pub use proc::{Output, have, run, run_in, run_long, tool, wait_until};
 pub use server::{Kind, Server};
 
-use std::path::PathBuf;
+use std::{path::PathBuf, sync::OnceLock};
 
 /// Result of a test. An error says what was expected and what was found.
 pub type Result<T = ()> = anyhow::Result<T>;
 
+static SELECTED_BIN: OnceLock<PathBuf> = OnceLock::new();
+
+/// Makes `path` the binary under test for the rest of this process, whatever `$LUNA_BIN` says.
+pub fn select_luna_bin(path: PathBuf) -> Result {
+    SELECTED_BIN.set(path).map_err(|path| anyhow::anyhow!("cannot select {}: another binary is already under test", path.display()))
+}
+
 /// Path of the binary under test.
 pub fn luna_bin() -> PathBuf {
+    if let Some(selected) = SELECTED_BIN.get() {
+        return selected.clone();
+    }
     if let Some(named) = std::env::var_os("LUNA_BIN") {
         return named.into();
     }

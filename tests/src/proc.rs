@@ -113,6 +113,13 @@ fn text(file: &mut File) -> Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
+/// A memory figure of a process, such as `VmRSS`, from `/proc/PID/status`. `None`: the process has exited.
+pub(crate) fn memory_bytes(pid: i32, field: &str) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let value = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))?;
+    Some(value.split_whitespace().next()?.parse::<u64>().ok()? * 1024)
+}
+
 /// Waits until `done` returns true. After `limit`, returns an error with `what` in it.
 pub fn wait_until(what: &str, limit: Duration, mut done: impl FnMut() -> bool) -> Result {
     let begin = Instant::now();

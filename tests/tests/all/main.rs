@@ -1,5 +1,6 @@
 //! All tests with real processes in one program: it links once. Each module has its own subject; `test(/^fencing::/)` selects one.
 
+mod aging;
 mod array_copies;
 mod bad_input;
 mod beside;

@@ -1,0 +1,93 @@
+//! Daily snapshots must not make a volume slow or wasteful. These tests run the workloads of `luna-bench age` at a small size, and assert counts.
+
+use anyhow::{Context, ensure};
+use luna_tests::{
+    Result,
+    aging::{
+        self, Autodefrag, BLOCK_BYTES, MIB,
+        workload::{Scattered, Year},
+    },
+    have,
+};
+use std::{collections::BTreeSet, fs::File};
+
+const SEED: u64 = 1;
+const QCOW2_CLUSTER_BYTES: u64 = 64 << 10;
+
+fn has_loop_devices() -> bool {
+    let is_usable = File::options().write(true).open("/dev/loop-control").is_ok();
+    if !is_usable {
+        luna_prerequisite::missing("a loop device", luna_prerequisite::RUN_AS_ROOT);
+    }
+    is_usable
+}
+
+#[test]
+fn copy_on_write_causes_almost_no_discards() -> Result {
+    if !has_loop_devices() {
+        return Ok(());
+    }
+    let discards = aging::discards_per_write(&Scattered { image_bytes: 16 * MIB, days: 1, writes_per_day: 2000, seed: SEED })?;
+    println!("{discards} discards per copy-on-write");
+    ensure!(discards < 0.01, "{discards} discards per copy-on-write");
+    Ok(())
+}
+
+#[test]
+fn daily_snapshots_fragment_neither_the_image_nor_the_free_space() -> Result {
+    if !has_loop_devices() {
+        return Ok(());
+    }
+    let year = Year { lun_bytes: 512 * MIB, image_bytes: 20 * MIB, days: 20, writes_per_day: 200, seed: SEED };
+    let figures = aging::age_for_a_year(&year, Autodefrag::Default)?;
+    println!("{figures:?}");
+    ensure!(figures.new_requests_per_mib >= 1.0, "the reads of the LUN are not counted: {figures:?}");
+    ensure!(figures.aged_requests_per_mib <= 16.0, "the image is fragmented: {figures:?}");
+    ensure!(figures.long_run_share >= 0.9, "the free space is fragmented: {figures:?}");
+    let defragmented = figures.defragmented_requests_per_mib.context("there is no luna defrag")?;
+    ensure!(defragmented <= 2.0, "luna defrag has left the image fragmented: {figures:?}");
+    Ok(())
+}
+
+#[test]
+fn a_thin_image_with_snapshots_needs_no_more_space_than_qcow2() -> Result {
+    if !has_loop_devices() {
+        return Ok(());
+    }
+    let workload = Scattered { image_bytes: 128 * MIB, days: 7, writes_per_day: 125, seed: SEED };
+    // After each snapshot, qcow2 allocates a new cluster for every cluster that is written.
+    let clusters = |blocks: &Vec<u64>| blocks.iter().map(|block| block * BLOCK_BYTES / QCOW2_CLUSTER_BYTES).collect::<BTreeSet<_>>().len();
+    let qcow2_bytes = workload.daily_blocks().iter().map(clusters).sum::<usize>() as u64 * QCOW2_CLUSTER_BYTES;
+    let bytes = aging::thin_space_bytes(&workload)?;
+    println!("{bytes} bytes; qcow2 needs {qcow2_bytes}");
+    ensure!(bytes >= workload.writes() as u64 * BLOCK_BYTES, "{bytes} bytes cannot hold what was written");
+    ensure!(bytes <= qcow2_bytes, "the image and its snapshots use {bytes} bytes, but qcow2 needs only {qcow2_bytes}");
+    Ok(())
+}
+
+#[test]
+fn a_snapshot_keeps_the_extent_map_in_memory() -> Result {
+    if !has_loop_devices() {
+        return Ok(());
+    }
+    let tree_reads = aging::tree_reads_per_io(&Scattered { image_bytes: 16 * MIB, days: 1, writes_per_day: 1000, seed: SEED }, 200)?;
+    ensure!(tree_reads == 0.0, "{tree_reads} reads of the extent tree per I/O after a snapshot");
+    Ok(())
+}
+
+#[test]
+fn the_work_of_seeking_data_and_holes_grows_linearly() -> Result {
+    if !has_loop_devices() {
+        return Ok(());
+    }
+    if !have("qemu-img") {
+        luna_prerequisite::missing("qemu-img", "install qemu-utils");
+        return Ok(());
+    }
+    let small = aging::map_work(300, SEED)?;
+    let large = aging::map_work(3000, SEED)?;
+    println!("{small:?} for 300 extents, {large:?} for 3,000");
+    ensure!(large.transactions <= 12 * small.transactions, "ten times the extents: {large:?} instead of {small:?}");
+    ensure!(large.lun_reads <= 12 * small.lun_reads, "ten times the extents: {large:?} instead of {small:?}");
+    Ok(())
+}
