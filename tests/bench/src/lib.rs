@@ -10,6 +10,7 @@
 //!
 //! This is not a test: a missed bar is printed, and the exit status is 0 unless the bare LUN or ext4 failed.
 
+pub mod age;
 pub mod bare_fuse;
 pub mod calls;
 pub mod check;

@@ -12,7 +12,7 @@ use clap::builder::PossibleValuesParser;
 use clap::{Args, Parser, Subcommand};
 use luna_bench::report::Limits;
 use luna_bench::site::Kind;
-use luna_bench::{bare_fuse, check, luns, raw, run, takeover, versions};
+use luna_bench::{age, bare_fuse, check, luns, raw, run, takeover, versions};
 use luna_lun::LunSpec;
 use luna_serve::{Listen, ServeOptions};
 
@@ -44,6 +44,8 @@ enum Command {
         #[command(flatten)]
         common: CommonArgs,
     },
+    /// Ages volumes with daily snapshots, and compares them with qcow2 on ext4 (needs root, fio, the QEMU tools and the ext4 tools)
+    Age(AgeArgs),
     /// Measures what several LUNs cost, and moves a volume under a guest (needs root)
     Luns {
         /// `device` for block devices in memory, and latencies of LUNs over NBD
@@ -128,6 +130,25 @@ struct CommonArgs {
 }
 
 #[derive(Args)]
+struct AgeArgs {
+    /// Source of the offsets that the guests read and write
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Use about a tenth of the sizes; the goals apply to the full sizes
+    #[arg(long)]
+    quick: bool,
+    /// Run only these measurements [default: all]
+    #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = PossibleValuesParser::new(age::names()))]
+    only: Vec<String>,
+    /// The `luna` binary to measure, which may be of an earlier release [default: the one beside this program]
+    #[arg(long, value_name = "FILE")]
+    luna: Option<PathBuf>,
+    /// Also write the figures as JSON
+    #[arg(long, value_name = "FILE")]
+    json: Option<PathBuf>,
+}
+
+#[derive(Args)]
 struct RunArgs {
     /// Short rounds, for one row in a few seconds, with more noise
     #[arg(long)]
@@ -194,6 +215,7 @@ fn command(command: Command) -> anyhow::Result<()> {
         Command::Versions { latency, common: CommonArgs { rounds, luna, medium } } => {
             versions::run(&versions::Plan { latencies_ms: latency, rounds, time: Duration::from_millis(600), luna, medium })
         }
+        Command::Age(AgeArgs { seed, quick, only, luna, json }) => age::run(&age::Plan { seed, is_quick: quick, only, luna, json }),
         Command::Luns { kinds, common: CommonArgs { rounds, luna, medium } } => {
             luns::run(&luns::Plan { kinds, rounds, time: Duration::from_secs(2), luna, medium })
         }

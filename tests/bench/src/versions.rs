@@ -44,9 +44,9 @@ pub struct Plan {
 }
 
 /// A mount and its binary.
-struct Host<'a> {
-    luna: &'a Path,
-    dir: &'a Path,
+pub(crate) struct Host<'a> {
+    pub(crate) luna: &'a Path,
+    pub(crate) dir: &'a Path,
 }
 
 impl Host<'_> {
@@ -57,7 +57,7 @@ impl Host<'_> {
     }
 
     /// Makes a snapshot of `disk`, as this host sees it. Returns the milliseconds.
-    fn snapshot(&self, disk: &str, name: &str) -> anyhow::Result<f64> {
+    pub(crate) fn snapshot(&self, disk: &str, name: &str) -> anyhow::Result<f64> {
         self.luna(&["snapshot", "--name", name], &[&self.dir.join(disk)])
     }
 
@@ -70,7 +70,7 @@ impl Host<'_> {
 }
 
 /// Creates a file with data in the range of the jobs.
-fn filled(path: &Path) -> anyhow::Result<()> {
+pub(crate) fn filled(path: &Path) -> anyhow::Result<()> {
     let file = File::create_new(path)?;
     fill(&file)?;
     Ok(file.sync_all()?)
@@ -176,9 +176,9 @@ fn command(plan: &Plan, host: &Host<'_>) -> anyhow::Result<String> {
 }
 
 /// Operations per second of one job on each file, in turns.
-fn rates(plan: &Plan, job: Job, files: &[&Path]) -> anyhow::Result<Vec<f64>> {
+pub(crate) fn rates(time: Duration, job: Job, files: &[&Path]) -> anyhow::Result<Vec<f64>> {
     let tasks: Vec<Task> = files.iter().map(|f| Task::new(job, Target::Path(f.into()))).collect();
-    fio::run(&tasks, plan.time)?.into_iter().map(|rate| rate.context("fio failed")).collect()
+    fio::run(&tasks, time)?.into_iter().map(|rate| rate.context("fio failed")).collect()
 }
 
 fn first_overwrites(plan: &Plan, host: &Host<'_>) -> anyhow::Result<String> {
@@ -188,7 +188,7 @@ fn first_overwrites(plan: &Plan, host: &Host<'_>) -> anyhow::Result<String> {
     for n in 0..plan.rounds {
         host.snapshot("first", &n.to_string())?;
         File::create(&thin)?.set_len(SPAN_BYTES)?;
-        let rates = rates(plan, RANDOM[3], &[&disk, &thin])?;
+        let rates = rates(plan.time, RANDOM[3], &[&disk, &thin])?;
         ratios.push(rates[0] / rates[1]);
         std::fs::remove_file(&thin)?;
     }
@@ -212,7 +212,7 @@ fn after_many(plan: &Plan, host: &Host<'_>) -> anyhow::Result<Vec<(String, Strin
     for job in &RANDOM[..4] {
         let mut ratios = Vec::new();
         for _ in 0..plan.rounds {
-            let rates = rates(plan, *job, &[&old, &plain])?;
+            let rates = rates(plan.time, *job, &[&old, &plain])?;
             ratios.push(rates[0] / rates[1]);
         }
         rows.push((format!("{} after 100 snapshots, of a disk without", job.title), format!("{:.2}", median(&ratios).unwrap_or(f64::NAN))));
@@ -232,10 +232,10 @@ fn deletion(plan: &Plan, host: &Host<'_>) -> anyhow::Result<String> {
             (0..SPAN_BYTES >> 20).try_for_each(|at| file.write_all_at(&vec![k; 1 << 20], at << 20))?;
             file.sync_all()?;
         }
-        let before = rates(plan, RANDOM[3], &[&disk])?[0];
+        let before = rates(plan.time, RANDOM[3], &[&disk])?[0];
         let snapshots = (0..4).map(|k| host.dir.join(format!("busy@{n}-{k}")));
         let during = std::thread::scope(|scope| {
-            let load = scope.spawn(|| rates(plan, RANDOM[3], &[&disk]));
+            let load = scope.spawn(|| rates(plan.time, RANDOM[3], &[&disk]));
             // fio needs this time to start
             std::thread::sleep(Duration::from_millis(500));
             snapshots.clone().for_each(|s| drop(std::fs::remove_file(s)));
