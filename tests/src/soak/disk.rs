@@ -1,6 +1,6 @@
-//! Job of the soak test: the disk of a virtual machine. Random 4 KiB writes with O_DIRECT, flushes, discards, snapshots by copying, and
-//! moves to other hosts. The guest of an attached disk uses its block device instead of the file, and most of its snapshots are those of
-//! `luna snapshot`. When it moves, both hosts have the disk attached for a while, as in a live migration.
+//! Job of the soak test: the disk of a virtual machine. Random 4 KiB writes with O_DIRECT, flushes, discards, snapshots by copying or by
+//! `luna snapshot`, and moves to other hosts. The guest of an attached disk uses its block device instead of the file. When it moves, both
+//! hosts have the disk attached for a while, as in a live migration.
 //!
 //! Each write has a unique stamp, and blocks are always verified completely. For each block, the job knows the current stamp and the
 //! others that are possible after a crash: those written since the last completed flush.
@@ -54,6 +54,11 @@ pub(super) struct Disk {
     tally: Tally,
 }
 
+/// File name of the image of job number `id`.
+pub(super) fn image_name(id: u64) -> String {
+    format!("disk-{id}.img")
+}
+
 fn direct(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).create(true).truncate(false).custom_flags(libc::O_DIRECT).open(path)
 }
@@ -81,7 +86,7 @@ impl Disk {
     }
 
     fn name(&self) -> String {
-        format!("disk-{}.img", self.id)
+        image_name(self.id)
     }
 
     fn open_file(&self) -> io::Result<&File> {
@@ -223,7 +228,8 @@ impl Disk {
         }
         self.stamp += 1;
         let name = format!("{}@{}", self.name(), self.stamp);
-        let is_made = if self.attaches && self.rng.u8(..4) > 0 { self.freeze()? } else { self.copy(&name)? };
+        let copies_in_four = if self.attaches { 1 } else { 2 };
+        let is_made = if self.rng.u8(..4) >= copies_in_four { self.freeze()? } else { self.copy(&name)? };
         if !is_made {
             return Ok(());
         }

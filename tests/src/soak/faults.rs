@@ -4,6 +4,8 @@
 //! |---|---|
 //! | a worker moves to another host | no |
 //! | `kill -9` of a host, and a new mount later | on that host |
+//! | `luna defrag` of an image in use | no |
+//! | the same, and `kill -9` of its host | on that host |
 //! | SIGSTOP until the host is evicted, then SIGCONT | on that host |
 //! | SIGSTOP for a few seconds | no |
 //! | no connection to the target until the host is evicted | on that host |
@@ -20,16 +22,21 @@
 //!
 //! Invariant: after a fault, all hosts are members, and all workers work.
 
-use super::{Conductor, Options, pilot::WorkerState};
+use super::{Conductor, Options, SURVIVOR, pilot::WorkerState};
 use crate::{Result, memory::Memory};
 use anyhow::ensure;
 use rustix::process::Signal;
-use std::time::{Duration, Instant};
+use std::{
+    ops::Range,
+    time::{Duration, Instant},
+};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Fault {
     Move,
     Kill,
+    Defrag,
+    KillDuringDefrag,
     StopLong,
     StopShort,
     CutLong,
@@ -47,6 +54,8 @@ pub(super) enum Fault {
 const ODDS: &[(Fault, u32)] = &[
     (Fault::Move, 12),
     (Fault::Kill, 4),
+    (Fault::Defrag, 6),
+    (Fault::KillDuringDefrag, 3),
     (Fault::StopLong, 2),
     (Fault::StopShort, 3),
     (Fault::CutLong, 2),
@@ -91,14 +100,17 @@ fn seconds(rng: &mut fastrand::Rng, from: u64, to: u64) -> Duration {
 impl Conductor {
     /// Injects `fault` on a random host, ends it, and waits until work continues.
     pub(super) fn inject(&mut self, fault: Fault) -> Result {
-        // Host 0 is never killed or evicted, so its daemon runs long enough to show growth.
-        let ends = matches!(fault, Fault::Kill | Fault::StopLong | Fault::CutLong | Fault::Power);
-        let host = self.rng.usize(usize::from(ends)..self.cluster.hosts.len());
+        let ends_daemon =
+            matches!(fault, Fault::Kill | Fault::KillDuringDefrag | Fault::StopLong | Fault::CutLong | Fault::Power | Fault::Umount);
+        let first_host = if ends_daemon { SURVIVOR + 1 } else { 0 };
+        let host = self.rng.usize(first_host..self.cluster.hosts.len());
         self.say(&format!("{fault:?} {}", self.cluster.hosts[host].name));
         *self.faults.entry(format!("{fault:?}")).or_insert(0) += 1;
         match fault {
             Fault::Move => self.migrate()?,
             Fault::Kill => self.kill(host)?,
+            Fault::Defrag => self.defragment(host)?,
+            Fault::KillDuringDefrag => self.kill_during_defrag(host)?,
             Fault::StopLong => self.evict(host, Cause::Stopped)?,
             Fault::CutLong => self.evict(host, Cause::Cut)?,
             Fault::StopShort => {
@@ -162,7 +174,7 @@ impl Conductor {
         self.send(worker, host)
     }
 
-    fn kill(&mut self, host: usize) -> Result {
+    pub(super) fn kill(&mut self, host: usize) -> Result {
         self.usable[host] = false;
         self.may_fail[host] = true;
         self.cluster.signal(host, Signal::KILL)?;
@@ -173,9 +185,8 @@ impl Conductor {
         self.mount(host)
     }
 
-    /// Unmounts a host while the others work, and mounts it again.
-    fn leave(&mut self, host: usize) -> Result {
-        self.usable[host] = false;
+    /// Moves the workers of `host` to other hosts.
+    fn evacuate(&mut self, host: usize) -> Result {
         let others: Vec<usize> = (0..self.cluster.hosts.len()).filter(|n| *n != host).collect();
         for worker in 0..self.workers.len() {
             if self.workers[worker].uses(host) {
@@ -183,7 +194,13 @@ impl Conductor {
                 self.send(worker, next)?;
             }
         }
-        self.wait_until_unused(host)?;
+        self.wait_until_unused(host)
+    }
+
+    /// Unmounts a host while the others work, and mounts it again.
+    fn leave(&mut self, host: usize) -> Result {
+        self.usable[host] = false;
+        self.evacuate(host)?;
         self.cluster.umount(host)?;
         let away = seconds(&mut self.rng, 0, if self.short { 1 } else { 10 });
         self.run_for(away)?;
@@ -249,13 +266,17 @@ impl Conductor {
         Ok(())
     }
 
-    /// Stops all workers, unmounts all hosts, runs `fsck -n`, which must find nothing, and starts everything again.
-    pub(super) fn offline_check(&mut self) -> Result {
-        self.stop_all()?;
+    /// Stops all workers, unmounts all hosts but the survivor, runs `fsck -n`, which must find nothing, and starts everything again.
+    pub(super) fn check_volume(&mut self) -> Result {
+        // A paused worker leaves its image attached, and only an unmount would detach it.
+        self.evacuate(SURVIVOR)?;
+        self.pause_workers()?;
+        let others = SURVIVOR + 1..self.cluster.hosts.len();
+        self.unmount(others.clone())?;
         self.cluster.fsck()?;
         self.checks += 1;
         self.say("fsck -n found nothing");
-        (0..self.cluster.hosts.len()).try_for_each(|n| self.mount(n))?;
+        others.into_iter().try_for_each(|n| self.mount(n))?;
         for worker in 0..self.workers.len() {
             let host = self.rng.usize(..self.cluster.hosts.len());
             self.send(worker, host)?;
@@ -263,19 +284,22 @@ impl Conductor {
         self.wait_for_progress("a check")
     }
 
-    /// Stops all workers and unmounts all hosts.
-    pub(super) fn stop_all(&mut self) -> Result {
+    /// Makes all workers sync and close their files.
+    pub(super) fn pause_workers(&mut self) -> Result {
         for p in &mut self.workers {
             p.pause()?;
         }
-        self.wait_for("all stop", PROGRESS_LIMIT, |s| s.workers.iter().all(|p| p.state == WorkerState::Paused))?;
+        self.wait_for("all stop", PROGRESS_LIMIT, |s| s.workers.iter().all(|p| p.state == WorkerState::Paused))
+    }
+
+    pub(super) fn unmount(&self, hosts: Range<usize>) -> Result {
         // Other programs of this machine may look at the mount points and keep them busy for a moment.
         let begun = Instant::now();
-        while let Err(e) = self.cluster.umount_all() {
+        while let Err(e) = hosts.clone().filter(|n| self.cluster.is_mounted(*n)).try_for_each(|n| self.cluster.umount(n)) {
             ensure!(begun.elapsed() < EVICTION, "{e:#}");
             std::thread::sleep(Duration::from_millis(500));
         }
-        ensure!((0..self.cluster.hosts.len()).all(|n| !self.cluster.is_mounted(n)), "a host is still mounted");
+        ensure!(hosts.into_iter().all(|n| !self.cluster.is_mounted(n)), "a host is still mounted");
         Ok(())
     }
 }

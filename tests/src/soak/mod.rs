@@ -2,13 +2,15 @@
 //!
 //! This process, the conductor, has the server of the LUN, three mounts with a separate connection each, and some worker processes
 //! (`worker`): disks that are written, flushed, copied and moved (`disk`), and directories with small files (`churn`). It injects
-//! faults (`faults`), moves workers from failed hosts to others, stops everything from time to time for `fsck -n`, and records memory,
-//! threads and descriptors of every daemon (`watch`). Where the kernel can attach disks, some workers use theirs through its block device.
+//! faults (`faults`), defragments the disks (`defrag`), moves workers from failed hosts to others, pauses them from time to time for `fsck -n`,
+//! and records memory, threads and descriptors of every daemon (`watch`).
+//! Where the kernel can attach disks, some workers use theirs through its block device.
 //!
 //! Invariants: an error of a worker is an error of the test, unless its host was just killed or evicted. The conductor has no files of
 //! a mount open. All time limits are one minute or more, so a slow machine does not exceed them.
 
 mod churn;
+mod defrag;
 mod disk;
 mod faults;
 mod pilot;
@@ -25,6 +27,7 @@ use crate::{
     proxy::Proxy,
 };
 use anyhow::{Context, bail, ensure};
+use defrag::DefragCounts;
 use faults::Fault;
 use pilot::{WorkerHandle, WorkerState};
 use serde_json::{Value, json};
@@ -35,9 +38,11 @@ use std::{
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
-use watch::Watch;
+use watch::{Survivor, Watch};
 
 const HOSTS: usize = 3;
+/// The first host is never killed, evicted or unmounted, so its daemon shows how memory develops over the whole run.
+const SURVIVOR: usize = 0;
 const LUN_BYTES: u64 = 8 << 30;
 /// Space for the LUN, which is sparse, and for the logs.
 const DISK_BYTES: u64 = 4 << 30;
@@ -75,6 +80,8 @@ pub(crate) struct Conductor {
     refused: u64,
     rng: fastrand::Rng,
     watch: Watch,
+    survivor: Survivor,
+    defrags: DefragCounts,
     faults: BTreeMap<String, u64>,
     checks: u64,
     short: bool,
@@ -129,6 +136,7 @@ impl Conductor {
             }
             cluster.mount(n)?;
         }
+        let survivor = Survivor::new(&cluster.hosts[SURVIVOR].name, cluster.recorded_pid(SURVIVOR)?)?;
         let mut rng = fastrand::Rng::with_seed(options.seed);
         let short = options.time.is_none();
         let guest = if can_attach() { "attached" } else { "disk" };
@@ -147,6 +155,8 @@ impl Conductor {
             refused: 0,
             rng,
             watch: Watch::new(),
+            survivor,
+            defrags: DefragCounts::default(),
             faults: BTreeMap::new(),
             checks: 0,
             short,
@@ -162,7 +172,7 @@ impl Conductor {
         }
         self.wait_for_progress("the start")?;
         match options.time {
-            None => [Fault::Move, Fault::CutShort, Fault::Target, Fault::Full, Fault::Umount, Fault::Power]
+            None => [Fault::Move, Fault::CutShort, Fault::Target, Fault::Full, Fault::Umount, Fault::KillDuringDefrag, Fault::Power]
                 .into_iter()
                 .filter(|f| f.is_possible(options))
                 .try_for_each(|f| self.inject(f))?,
@@ -175,7 +185,9 @@ impl Conductor {
         }
         self.wait_for_progress("the last move")?;
         self.check_lanes()?;
-        self.stop_all()?;
+        self.pause_workers()?;
+        self.survivor.sample()?;
+        self.unmount(0..HOSTS)?;
         self.cluster.fsck()?;
         self.checks += 1;
         Ok(())
@@ -188,7 +200,7 @@ impl Conductor {
             self.run_for(calm)?;
             self.check_lanes()?;
             if checked.elapsed() > options.check_every {
-                self.offline_check()?;
+                self.check_volume()?;
                 checked = Instant::now();
             }
             let fault = Fault::draw(&mut self.rng, options);
@@ -234,6 +246,7 @@ impl Conductor {
         if self.sampled.elapsed() > Duration::from_secs(if self.short { 1 } else { 5 }) {
             self.sampled = Instant::now();
             self.sample();
+            self.survivor.sample()?;
         }
         if self.reported.elapsed() > Duration::from_secs(60) {
             self.reported = Instant::now();
@@ -301,12 +314,14 @@ impl Conductor {
             "operations": self.sum(|p| p.tally.ops),
             "verified_bytes": self.sum(|p| p.tally.verified),
             "snapshots": self.sum(|p| p.tally.snapshots),
+            "defrags": { "completed": self.defrags.completed, "interrupted": self.defrags.interrupted },
             "attached_bytes": traffic.bytes,
             "attached_percent_past_luna": traffic.direct_percent(),
             "refused_names": self.refused,
             "arrivals": self.sum(|p| p.arrivals),
             "faults": self.faults,
             "fsck_runs": self.checks,
+            "memory": self.survivor.report(),
             "daemons": self.watch.report(),
         })
     }

@@ -1,6 +1,9 @@
 //! The conductor's handle of a worker process: the commands to it, and its last output.
 
-use super::worker::{Tally, read_tally};
+use super::{
+    disk::image_name,
+    worker::{Tally, read_tally},
+};
 use crate::Result;
 use anyhow::Context;
 use std::{
@@ -28,6 +31,8 @@ pub(super) enum WorkerState {
 pub(super) struct WorkerHandle {
     /// Name in messages.
     pub(super) name: String,
+    /// File name of its image, if it is a guest.
+    pub(super) image: Option<String>,
     /// The host that it uses.
     pub(super) state: WorkerState,
     /// The host that it leaves, during a move.
@@ -62,6 +67,7 @@ impl WorkerHandle {
         let name = format!("{kind} {id}");
         Ok(Self {
             name,
+            image: (kind != "churn").then(|| image_name(id)),
             state: WorkerState::Paused,
             from: None,
             tally: Tally::default(),

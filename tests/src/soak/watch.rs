@@ -3,6 +3,8 @@
 //! Growth is the slope of a line through the samples. The first quarter of the lifetime (at most two minutes) is left out, because
 //! caches fill then. Growth is reported only for long lifetimes, peaks for all.
 
+use crate::{Result, proc::memory_bytes};
+use anyhow::Context;
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, fs, time::Instant};
 
@@ -29,6 +31,38 @@ pub(super) struct Life {
 pub(super) struct Watch {
     begun: Instant,
     lives: BTreeMap<i32, Life>,
+}
+
+/// The resident memory of the daemon that lives for the whole run.
+#[derive(Debug)]
+pub(super) struct Survivor {
+    host: String,
+    pid: i32,
+    start_bytes: u64,
+    peak_bytes: u64,
+    last_bytes: u64,
+}
+
+impl Survivor {
+    /// Takes the first sample, before any work.
+    pub(super) fn new(host: &str, pid: i32) -> Result<Self> {
+        let mut survivor = Self { host: host.to_owned(), pid, start_bytes: 0, peak_bytes: 0, last_bytes: 0 };
+        survivor.sample()?;
+        survivor.start_bytes = survivor.last_bytes;
+        Ok(survivor)
+    }
+
+    /// Fails if the daemon has exited. The peak is the kernel's high-water mark, so it includes the time between samples.
+    pub(super) fn sample(&mut self) -> Result {
+        let read = |field| memory_bytes(self.pid, field).with_context(|| format!("the daemon of {} has exited", self.host));
+        self.last_bytes = read("VmRSS")?;
+        self.peak_bytes = read("VmHWM")?.max(self.peak_bytes);
+        Ok(())
+    }
+
+    pub(super) fn report(&self) -> Value {
+        json!({ "host": self.host, "start_mib": self.start_bytes >> 20, "peak_mib": self.peak_bytes >> 20, "end_mib": self.last_bytes >> 20 })
+    }
 }
 
 fn read_sample(pid: i32, at_s: f64) -> Option<Sample> {

@@ -1,5 +1,5 @@
 //! The short form of the soak test: three hosts with disks and small files, a move, a lost connection, a restarted target, a full one, a host
-//! that leaves, one without power. Everything is verified. `make soak HOURS=h` runs it for hours.
+//! that leaves, one that is killed during `luna defrag`, one without power. Everything is verified. `make soak HOURS=h` runs it for hours.
 
 use anyhow::ensure;
 use luna_tests::{Result, run};
