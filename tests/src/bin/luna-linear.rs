@@ -39,7 +39,10 @@ fn main() -> Result<ExitCode> {
         report.wrong.iter().for_each(|wrong| println!("WRONG: {wrong}"));
         if report.traffic.bytes > 0 {
             let (blocks, direct) = (report.traffic.bytes / 4096, report.traffic.direct_percent());
-            println!("seed {seed}: {blocks} blocks through attached disks, {direct}% of them past Luna; {} snapshots", report.snapshots);
+            println!("seed {seed}: {blocks} blocks through attached disks, {direct}% of them past Luna");
+        }
+        if report.snapshots > 0 {
+            println!("seed {seed}: {} snapshots, {} runs of luna defrag", report.snapshots, report.defrags);
         }
         println!("seed {seed}: {} operations, {}", report.operations, if report.wrong.is_empty() { "held" } else { "FAILED" });
         if !report.wrong.is_empty() {

@@ -102,8 +102,10 @@ pub struct Report {
     pub operations: usize,
     /// What went through attached disks.
     pub traffic: Traffic,
-    /// Number of their snapshots.
+    /// Number of snapshots of images.
     pub snapshots: usize,
+    /// How often `luna defrag` ran.
+    pub defrags: usize,
     /// The errors, each with its proof.
     pub wrong: Vec<String>,
 }

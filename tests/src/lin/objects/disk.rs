@@ -1,7 +1,9 @@
-//! Registers that are blocks of one thin disk. Some hosts have attached it, the others use only its file.
+//! Registers that are blocks of one image. For the kind `attached`, some hosts have attached it; all others use only its file.
 //!
-//! Every second block is seldom written. After a snapshot it stays inherited for a while, so that the kernel reads it at its old place until a
-//! write moves it.
+//! Groups of four registers lie alternately in holes and in written data, which copy-on-write fragments and `luna defrag` rewrites.
+//!
+//! Every second block of an attached image is seldom written. After a snapshot it stays inherited for a while, so that the kernel reads it at
+//! its old place until a write moves it.
 
 use super::{At, Object, Step};
 use crate::{io::Aligned, lin::log::Done};
@@ -14,6 +16,8 @@ use std::{
 
 /// Name of the kind, and of the file.
 pub(in crate::lin) const DISK: &str = "attached";
+/// Name of the kind that no host attaches, and of its file.
+pub(in crate::lin) const IMAGE: &str = "image";
 /// Variable in the environment of a worker: the device of the disk on its host.
 pub(in crate::lin) const DEVICE: &str = "LUNA_LINEAR_DEVICE";
 
@@ -34,9 +38,25 @@ const fn one_write_in<const N: usize>() -> [&'static str; N] {
 }
 
 pub(super) fn prepare(path: &Path, n: usize) -> io::Result<()> {
-    let file = File::options().write(true).create(true).truncate(false).open(path.with_file_name(DISK))?;
+    extend(&path.with_file_name(DISK), n, n % 8 >= 4)
+}
+
+pub(super) fn prepare_image(path: &Path, n: usize) -> io::Result<()> {
+    extend(&path.with_file_name(IMAGE), n, n % 8 < 4)
+}
+
+/// Appends the range of register `n` to an image, as written zeros or as a hole.
+fn extend(image: &Path, n: usize, is_written: bool) -> io::Result<()> {
+    let file = File::options().write(true).create(true).truncate(false).open(image)?;
     file.set_len((n as u64 + 1) * STRIDE)?;
+    if is_written {
+        file.write_all_at(&vec![0; STRIDE as usize], n as u64 * STRIDE)?;
+    }
     file.sync_all()
+}
+
+pub(super) fn open_image(path: &Path, n: usize) -> Box<dyn Object> {
+    Box::new(Block { paths: [path.with_file_name(IMAGE), PathBuf::new()], n, verbs: FILE, files: [None, None], last: 0 })
 }
 
 pub(super) fn open(path: &Path, n: usize) -> Box<dyn Object> {
