@@ -56,7 +56,8 @@ struct Measurement {
 }
 
 /// These measure times, so nothing else runs beside them.
-const TIMED: &[Measurement] = &[Measurement { name: "wait", run: guest_waits }, Measurement { name: "speed", run: speed::rows }];
+const TIMED: &[Measurement] =
+    &[Measurement { name: "wait", run: guest_waits }, Measurement { name: "speed", run: |plan| speed::rows(plan.is_quick) }];
 const COUNTED: &[Measurement] = &[
     Measurement { name: "discards", run: discards },
     Measurement { name: "thin", run: thin_space },

@@ -11,8 +11,8 @@ use anyhow::Context;
 use luna_tests::aging::{BLOCK_BYTES, wait_for_rest};
 use luna_tests::{luna_bin, tool};
 
+use super::qcow2;
 use super::table::{Cell, Row, Unit};
-use super::{Plan, qcow2};
 use crate::fio::{Job, RANDOM, SPAN_BYTES};
 use crate::report::median;
 use crate::site::{Kind, Site};
@@ -36,9 +36,9 @@ struct Comparison {
     qcow2: anyhow::Result<Vec<Rates>>,
 }
 
-pub(super) fn rows(plan: &Plan) -> Vec<Row> {
+pub(super) fn rows(is_quick: bool) -> Vec<Row> {
     let jobs = [RANDOM[1], RANDOM[3]];
-    let comparisons = compare(plan, &jobs);
+    let comparisons = compare(is_quick, &jobs);
     let mut rows = Vec::new();
     for (index, job) in jobs.iter().enumerate() {
         let mut add = |key: &str, kind: &str, rate: fn(&Rates) -> f64| {
@@ -58,10 +58,10 @@ pub(super) fn rows(plan: &Plan) -> Vec<Row> {
     rows
 }
 
-fn compare(plan: &Plan, jobs: &[Job]) -> anyhow::Result<Vec<Comparison>> {
+fn compare(is_quick: bool, jobs: &[Job]) -> anyhow::Result<Vec<Comparison>> {
     let luna = luna_bin();
-    let rounds = if plan.is_quick { 1 } else { 3 };
-    let time = Duration::from_millis(if plan.is_quick { 250 } else { 400 });
+    let rounds = if is_quick { 1 } else { 3 };
+    let time = Duration::from_millis(if is_quick { 250 } else { 400 });
     let mut world = World::new(Path::new("/dev/shm"))?;
     let mut missing = Vec::new();
     let mut site = Site::start(&mut world, LATENCY_MS, &[Kind::Device], std::slice::from_ref(&luna), &mut missing)?;
