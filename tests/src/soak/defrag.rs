@@ -15,7 +15,7 @@ use std::{
 
 /// Time limit for one command.
 const MAX_DURATION: Duration = Duration::from_secs(120);
-/// A rate at which the command is still copying when its host is killed.
+/// A rate at which the command is still running when its host is killed.
 const SLOW_RATE: &str = "1M";
 
 /// How the commands of a run have ended.
@@ -50,8 +50,12 @@ impl Conductor {
     /// Kills `host` while it defragments an image, and then lets a random host complete the work.
     pub(super) fn kill_during_defrag(&mut self, host: usize) -> Result {
         let image = self.draw_image()?;
-        let mut defrag = self.start_defrag(host, &image, &["--rate", SLOW_RATE])?;
-        let delay = Duration::from_millis(self.rng.u64(200..1500));
+        // A throttled command is usually killed between two steps, and one at full speed can be killed in the middle of a copy.
+        let is_throttled = self.rng.bool();
+        let rate = if is_throttled { SLOW_RATE } else { "0" };
+        let delay_ms = if is_throttled { 200..1500 } else { 10..100 };
+        let delay = Duration::from_millis(self.rng.u64(delay_ms));
+        let mut defrag = self.start_defrag(host, &image, &["--rate", rate])?;
         self.run_for(delay)?;
         if let Some(status) = defrag.child.try_wait()? {
             ensure!(status.success(), "luna defrag failed on a healthy host: {status}: {}", fs::read_to_string(&defrag.log)?);
