@@ -255,6 +255,14 @@ impl FileIo {
         Ok(ran.is_some())
     }
 
+    /// Makes the range between the end of the file and block `upto` read as zeroes once the file has grown over it. Keeps the size, and all that the
+    /// file has from that block on. The caller has EX and the exclusive I/O lock.
+    pub(crate) fn clear_up_to(&self, inode: &Arc<OpenInode>, access: &InodeAccess, upto: u64) -> Result<(), FsError> {
+        let mapping = self.map_range(inode, access, 0, 1)?;
+        let is_clear = mapping.is_inline || self.zero_gap(inode, access, mapping.size, upto, Wait::Yes)?;
+        if is_clear { Ok(()) } else { Err(FsError::WouldBlock) }
+    }
+
     /// Extends the file to `end`, if it is shorter.
     pub(super) fn grow(&self, inode: &Arc<OpenInode>, access: &InodeAccess, end: u64, wait: Wait) -> Result<Option<()>, FsError> {
         let mapping = self.map_range(inode, access, 0, 1)?;

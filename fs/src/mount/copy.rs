@@ -1,18 +1,18 @@
-//! copy_file_range(2). A copy of a whole disk that no program writes becomes a clone of it: `cp` takes no time and no space.
+//! copy_file_range(2). A copy of a whole image that no process writes becomes a clone of it, so `cp` moves no data and needs no space.
 //!
-//! The kernel asks for at most 4 GiB at a time. So the first call makes the new file a clone that ends where the call ends. Each later call finds
-//! that the two files share the next blocks too, and moves the end. If a program writes the source by then, its data is copied.
+//! A copy arrives in several calls: the kernel asks for at most 4 GiB at a time, and `cp` makes one call for each range of data in a sparse image.
+//! The first call makes the new file a clone that ends where the call ends; the rest of the image is hidden past the end of the file. Each later
+//! call finds that the two files share the next blocks too, and moves the end. Blocks that have changed in the source by then are copied.
 //!
-//! A program that copies only a part of a disk gets a copy. A clone would use the space of the whole disk, until the last close frees what lies
-//! past the end.
+//! A process that copies only a part of an image gets a copy, as far as the first call reveals that. A clone would use the space of the whole
+//! image, until the last close frees what lies past the end.
 //!
-//! Invariant: the target never shows more than what was copied. What it has past its end reads as zeroes when the file grows in another way, as
-//! in any file.
+//! Invariant: the target never shows more than what was copied. Hidden data reads as zeroes if a call skips it or the file grows in another way.
 
 use super::Fs;
 use super::versions::File;
 use crate::error::{FsError, Step};
-use crate::file::OpenFile;
+use crate::file::{OpenFile, Search};
 use crate::metadata::change_time::stamp;
 use crate::metadata::extent;
 use crate::metadata::transaction::{Effect, Tx};
@@ -69,33 +69,53 @@ impl Fs {
         self.io.copy_range((from, at), (to, target), len)
     }
 
-    /// Returns how many bytes the target has more now; 0: the data must be copied.
+    /// Returns how many bytes of `part` the target shares now; 0: the data must be copied.
     fn share(self: &Arc<Self>, from: &OpenFile, to: &OpenFile, part: Part) -> Result<u64, FsError> {
-        let Part { source, target, at, end, may_want_more } = part;
+        let Part { source, target, at, end, .. } = part;
         let (s, t) = self.run_reading([source, target], |tx| Ok((inode::get(tx, source)?, inode::get(tx, target)?)))?;
         let has_blocks = |i: &Inode| matches!(Layout::from_u8(i.layout), Some(Layout::Extents | Layout::ExtentTree));
-        if at >= s.size || end < s.size && !may_want_more {
+        if at >= s.size {
             return Ok(0);
         }
-        if t.origin != 0 && t.family == s.family(source) && at == t.size {
+        if t.origin != 0 && t.family == s.family(source) && at >= t.size {
             return self.extend_clone(from, to, part);
         }
         let is_new = t.size == 0 && t.layout == Layout::Empty as u8 && t.birth == 0 && t.family == 0 && t.mode & 0o6000 == 0;
-        if at > 0 || !is_new || !has_blocks(&s) || s.blocks < SMALL || !self.may_clone(from, &s, &t)? {
+        if !is_new
+            || !has_blocks(&s)
+            || s.blocks < SMALL
+            || !self.may_clone(from, &s, &t)?
+            || !self.begins_whole_copy(from, s.size, part)?
+        {
             return Ok(0);
         }
+        // The source may get data in its leading hole before it is cloned. So such a clone starts with all of its content hidden.
+        let visible_end = if at == 0 { end } else { 0 };
         let mut size = 0;
         self.clone_file(File::new(source, s.generation), File::new(target, t.generation), |tx| {
             let now = tx.now_ns;
             size = inode::update(tx, target, |i| {
-                (i.size, i.mtime_ns) = (i.size.min(end), stamp(i, now));
+                (i.size, i.mtime_ns) = (i.size.min(visible_end), stamp(i, now));
                 i.size
             })?;
             Ok(())
         })?;
         to.inode.is_cut_clone.store(size < s.size, Ordering::Release);
         to.inode.allocated_ahead.fetch_or(size < s.size, Ordering::AcqRel);
-        Ok(size)
+        if at == 0 { Ok(size) } else { self.extend_clone(from, to, part) }
+    }
+
+    /// Whether `part` looks like the first call of a process that copies the whole file: only holes precede it, and it ends where the file or a
+    /// range of data ends. A wrong guess never affects the content of the copy.
+    fn begins_whole_copy(&self, file: &OpenFile, size: u64, part: Part) -> Result<bool, FsError> {
+        let next_data = |offset| match self.io.seek(&file.inode, Search { offset, data: true }, Wait::Yes, &|| true) {
+            Err(FsError::NoSuchOffset) => Ok(size),
+            found => found?.ok_or(FsError::WouldBlock),
+        };
+        if part.at > 0 && next_data(0)? < part.at {
+            return Ok(false);
+        }
+        Ok(part.may_want_more || part.end >= size || next_data(part.end)? > part.end && next_data(part.end - 1)? < part.end)
     }
 
     /// Whether the side effects of a clone on its source are acceptable for a mere copy. A snapshot does not change when it is cloned.
@@ -135,6 +155,7 @@ impl Fs {
         let mut needs = Needs::from([(lock_names::inode(part.source), Mode::Cr)]);
         for _ in 0..ATTEMPTS {
             let done = self.io.with_ex(&to.inode, Wait::Yes, |access| {
+                self.io.clear_up_to(&to.inode, access, part.at / BLOCK_U64)?;
                 let ran = self.volume.run_given(&access.held_locks(&to.inode.handle), &mut needs, Wait::ForLun, |tx| extend(tx, part))?;
                 Ok(if let RunResult::Done(n, _) = ran { Some(n) } else { None })
             })?;
@@ -149,10 +170,11 @@ impl Fs {
     }
 }
 
+/// The caller has cleared the range between the end of the target and `at`, and has held the locks of the target since.
 fn extend(tx: &mut Tx<'_>, Part { source, target, at, end, .. }: Part) -> Step<u64> {
     let (s, t) = (inode::get(tx, source)?, inode::get(tx, target)?);
     let end = end.min(s.size);
-    if t.family != s.family(source) || t.size != at || at >= end {
+    if t.family != s.family(source) || t.size > at || at >= end {
         return Ok(0);
     }
     let Some(same) = extent::same_until(tx, [source, target], at / BLOCK_U64, end.div_ceil(BLOCK_U64))? else { return Ok(0) };

@@ -2,7 +2,9 @@
 
 use anyhow::{Context, ensure};
 use luna_tests::{Cluster, Result, Setup, io, tool, wait_until};
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{FallocateFlags, SeekFrom, copy_file_range, fallocate, seek};
+use rustix::io::Errno;
+use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -19,8 +21,12 @@ struct Space {
 
 /// Runs `cp image NAME` on a host, and returns the space of the copy.
 fn cp(c: &Cluster, host: usize, name: &str) -> Result<Space> {
+    tool("cp", &[&c.path(host, "image"), &c.path(host, name)])?;
+    space(c, host, name)
+}
+
+fn space(c: &Cluster, host: usize, name: &str) -> Result<Space> {
     let copy = c.path(host, name);
-    tool("cp", &[&c.path(host, "image"), &copy])?;
     let report: serde_json::Value = serde_json::from_str(&c.luna(&["du", "--json", &copy.display().to_string()])?.ok("luna du")?.out)?;
     let bytes = |key: &str| report[0][key].as_u64().with_context(|| format!("no '{key}' in {report}"));
     Ok(Space { exclusive: bytes("exclusive")?, shared: bytes("shared")? })
@@ -116,5 +122,151 @@ fn cp_copies_the_data_of_small_files_and_into_another_quota() -> Result {
         let space = cp(&c, 0, copy)?;
         ensure!((space.shared > 0) == is_clone, "{copy}: {space:?}");
     }
+    c.finish()
+}
+
+/// Makes the system calls with which `cp` 9.7 copies a sparse file. Debian 12 has version 9.1, which reads and writes such files instead.
+struct SparseCopy {
+    source: fs::File,
+    target: fs::File,
+    position: u64,
+    /// Later versions also punch each hole that they skip.
+    punches_holes: bool,
+}
+
+impl SparseCopy {
+    fn start(c: &Cluster, host: usize, name: &str) -> Result<Self> {
+        let source = fs::File::open(c.path(host, "image"))?;
+        let target = fs::File::create_new(c.path(host, name))?;
+        Ok(Self { source, target, position: 0, punches_holes: false })
+    }
+
+    /// Copies the next range of data. Returns `false` if there is none.
+    fn step(&mut self) -> Result<bool> {
+        let start = match seek(&self.source, SeekFrom::Data(self.position)) {
+            Err(Errno::NXIO) => return Ok(false),
+            found => found?,
+        };
+        let end = seek(&self.source, SeekFrom::Hole(start))?;
+        self.skip_to(start)?;
+        self.copy(start..end)?;
+        Ok(true)
+    }
+
+    fn copy(&mut self, range: Range<u64>) -> Result {
+        self.position = range.start;
+        while self.position < range.end {
+            let left = (range.end - self.position) as usize;
+            let mut from = self.position;
+            let copied = copy_file_range(&self.source, Some(&mut from), &self.target, Some(&mut self.position), left)?;
+            ensure!(copied > 0, "the source ends at {from}");
+        }
+        Ok(())
+    }
+
+    fn skip_to(&self, offset: u64) -> Result {
+        if self.punches_holes && offset > self.position {
+            punch(&self.target, self.position..offset)?;
+        }
+        Ok(())
+    }
+
+    fn finish(mut self) -> Result {
+        while self.step()? {}
+        let size = self.source.metadata()?.len();
+        if self.position < size {
+            self.target.set_len(size)?;
+        }
+        self.skip_to(size)
+    }
+}
+
+fn punch(file: &fs::File, range: Range<u64>) -> Result {
+    Ok(fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, range.start, range.end - range.start)?)
+}
+
+const THIN_BYTES: u64 = 16 * MIB;
+const THIN_DATA: [Range<u64>; 4] = [MIB..2 * MIB, 4 * MIB..5 * MIB, 7 * MIB..8 * MIB, 10 * MIB..11 * MIB];
+
+/// Creates `image` with data in these ranges, and returns its content.
+fn thin_image(c: &Cluster, ranges: &[Range<u64>]) -> Result<Vec<u8>> {
+    let image = fs::File::create(c.path(0, "image"))?;
+    image.set_len(THIN_BYTES)?;
+    for range in ranges {
+        let len = (range.end - range.start) as usize;
+        image.write_all_at(&io::Aligned::pattern(len.next_multiple_of(4096), range.start + 1).bytes()[..len], range.start)?;
+    }
+    drop(image);
+    wait_for_close(c)?;
+    Ok(fs::read(c.path(0, "image"))?)
+}
+
+#[test]
+fn cp_clones_a_thin_image() -> Result {
+    let c = Cluster::with("cp-thin", Setup { hosts: 2, bytes: 2 << 30, ..Setup::default() })?;
+    // More extents than an inode holds, with data in the first block and in a partial last one.
+    let scattered: Vec<_> = (0..200).map(|n| n * 8192..n * 8192 + 4096).chain(std::iter::once(THIN_BYTES..THIN_BYTES + 100)).collect();
+    for (layout, ranges) in [("holes-at-both-ends", &THIN_DATA[..]), ("scattered", &scattered)] {
+        let content = thin_image(&c, ranges)?;
+        for (host, punches_holes) in [(0, false), (1, true)] {
+            let name = format!("{layout}-{host}");
+            SparseCopy { punches_holes, ..SparseCopy::start(&c, host, &name)? }.finish()?;
+            let space = space(&c, host, &name)?;
+            ensure!(space.exclusive < 64 << 10 && space.shared >= 200 * 4096, "{name} is not a clone: {space:?}");
+            ensure!(fs::read(c.path(1 - host, &name))? == content, "{name} has other data");
+        }
+        fs::remove_file(c.path(0, "image"))?;
+    }
+    c.finish()
+}
+
+#[test]
+fn cp_of_a_thin_image_shows_only_what_was_copied() -> Result {
+    let c = Cluster::with("cp-part", Setup { hosts: 2, bytes: 2 << 30, ..Setup::default() })?;
+    let content = thin_image(&c, &THIN_DATA)?;
+    let check = |name: &str, size: u64, copied: &[Range<u64>]| -> Result {
+        let mut expected = vec![0; size as usize];
+        for range in copied.iter().map(|range| range.start as usize..range.end as usize) {
+            expected[range.clone()].copy_from_slice(&content[range]);
+        }
+        ensure!(fs::read(c.path(1, name))? == expected, "{name} does not consist of {copied:?}");
+        Ok(())
+    };
+
+    // The first call shows that these processes want only a part.
+    for (name, range) in [("half", MIB..MIB + MIB / 2), ("second", 4 * MIB..5 * MIB), ("into-hole", MIB..3 * MIB)] {
+        SparseCopy::start(&c, 0, name)?.copy(range.clone())?;
+        ensure!(space(&c, 0, name)?.shared == 0, "{name} is a clone");
+        check(name, range.end, &[range])?;
+    }
+
+    let mut killed = SparseCopy::start(&c, 0, "killed")?;
+    killed.step()?;
+    killed.step()?;
+    ensure!(space(&c, 0, "killed")?.shared >= 4 * MIB, "the rest of the image is not hidden in the copy");
+    check("killed", 5 * MIB, &THIN_DATA[..2])?;
+    drop(killed);
+    let is_freed = || fs::metadata(c.path(0, "killed")).is_ok_and(|metadata| metadata.blocks() * 512 <= 2 * MIB);
+    wait_until("the last close has freed the hidden rest", Duration::from_secs(60), is_freed)?;
+
+    // Hidden data is skipped by a call, and then by a new size that another host sets.
+    let mut skipping = SparseCopy::start(&c, 0, "skipping")?;
+    skipping.step()?;
+    skipping.copy(THIN_DATA[2].clone())?;
+    fs::File::options().write(true).open(c.path(1, "skipping"))?.set_len(THIN_BYTES)?;
+    check("skipping", THIN_BYTES, &[THIN_DATA[0].clone(), THIN_DATA[2].clone()])?;
+    drop(skipping);
+
+    // The source changes ahead of the copy: a range is punched, a hole is filled, and a block is overwritten.
+    let mut overtaken = SparseCopy::start(&c, 0, "overtaken")?;
+    overtaken.step()?;
+    let image = fs::File::options().write(true).open(c.path(1, "image"))?;
+    punch(&image, THIN_DATA[1].clone())?;
+    for offset in [9 * MIB, 10 * MIB + 4096] {
+        image.write_all_at(&[7; 4096], offset)?;
+    }
+    drop(image);
+    overtaken.finish()?;
+    ensure!(fs::read(c.path(1, "overtaken"))? == fs::read(c.path(1, "image"))?, "the copy has old data of its source");
     c.finish()
 }
