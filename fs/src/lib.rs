@@ -8,12 +8,11 @@
 //! - [`volume`] runs operations: takes locks, restarts, commits. Also checkpoint, freeze, reaper and free space.
 //! - [`op`] has one file for each operation on names and attributes.
 //! - [`metadata`] has cached blocks, transactions, the allocator, inodes, extents and directories. No I/O, no threads, no clock.
-//! - [`error`] says what ends or restarts an operation, and [`budget`] how much memory the caches may use.
+//! - [`error`] says what ends or restarts an operation.
 //!
 //! Invariant: a 4 KiB overwrite of an allocated block sends no message, writes no journal record, and waits for no other overwrite.
 #![forbid(unsafe_code)]
 
-pub mod budget;
 pub mod error;
 pub mod file;
 pub mod fuse;

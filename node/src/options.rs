@@ -3,7 +3,7 @@
 //! There is no configuration file: the other hosts read this host's addresses in its heartbeat on the LUN.
 
 use luna_format::superblock::{COMPAT_DISCARD, Superblock};
-pub use luna_fs::budget::CacheBudget;
+pub use luna_fs::metadata::budget::CacheBudget;
 use luna_lun::LunSpec;
 use nix::net::if_::InterfaceFlags;
 use rustix::net::sockopt::ipv6_v6only;

@@ -1,9 +1,9 @@
 //! What snapshots cost later: discards, reads of the extent tree, space and memory.
 
-use super::aged_image::{Image, MIB, has_content, settle, watched_mount};
+use super::image_for_tests::{Image, MIB, has_content, settle, watched_mount};
 use super::tests::{make, seek_to, write};
 use super::versions_tests::assert_clean;
-use crate::budget::CacheBudget;
+use crate::metadata::budget::CacheBudget;
 use crate::metadata::extent::{RunKind, StoredRun};
 use crate::metadata::rule::Rule;
 use crate::metadata::{alloc, inode, lock_names};

@@ -15,7 +15,7 @@
 //!   application limits those copies.
 //! - Unused buffers have the same limit, and keep at most [`MAX_RESERVE_BYTES`] after an interval without copies.
 
-use crate::budget::CacheBudget;
+use crate::metadata::budget::CacheBudget;
 use luna_lun::AlignedBuf;
 use memmap2::MmapMut;
 use parking_lot::{Condvar, Mutex};

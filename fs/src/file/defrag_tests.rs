@@ -1,6 +1,6 @@
 //! Defragmentation, in the background and on request, beside writes and crashes.
 
-use super::aged_image::{Image, MIB, defragment, has_content, settle, watched_mount};
+use super::image_for_tests::{Image, MIB, defragment, has_content, settle, watched_mount};
 use super::tests::{fresh, make, mounted, mounted_slowly, power_cut, recorded, replayed, write};
 use super::versions_tests::{assert_clean, assert_no_errors};
 use crate::error::FsError;

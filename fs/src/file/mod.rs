@@ -75,8 +75,6 @@ pub(crate) fn blocks_of(offset: u64, len: u64) -> (u64, u64) {
 }
 
 #[cfg(test)]
-mod aged_image;
-#[cfg(test)]
 mod aging_tests;
 #[cfg(test)]
 mod appends_tests;
@@ -86,6 +84,8 @@ mod defrag_tests;
 mod first_write_tests;
 #[cfg(test)]
 mod hosts_tests;
+#[cfg(test)]
+mod image_for_tests;
 #[cfg(test)]
 mod mtime_tests;
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Snapshots, clones and rollbacks of files under random operations, compared with byte arrays.
 
-use super::aged_image::defragment;
+use super::image_for_tests::defragment;
 use super::tests::{Pair, fresh, make, mounted, mounted_slowly, open, power_cut, recorded, replayed, step, write};
 use crate::error::FsError;
 use crate::metadata::rule::Rule;

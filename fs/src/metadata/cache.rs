@@ -9,7 +9,7 @@
 //!
 //! The cache does no I/O. `volume` reads blocks and writes them back.
 
-use crate::budget::CacheBudget;
+use crate::metadata::budget::CacheBudget;
 use crate::metadata::discards::DiscardBacklog;
 use crate::metadata::group_hints::Hints;
 use crate::metadata::lock_names::{self, Class};

@@ -8,6 +8,7 @@
 //! something is missing, the function returns a [`Stop`](crate::Stop), and `volume::run` gets it.
 
 pub mod alloc;
+pub mod budget;
 pub mod cache;
 pub(crate) mod change_time;
 pub mod dir;

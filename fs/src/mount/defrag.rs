@@ -14,9 +14,8 @@ use crate::metadata::{inode, quota, version};
 use luna_dlm::Mode;
 use luna_format::attribute::Fragmentation;
 use luna_format::{BLOCK_U64, Ino};
-use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 const WINDOW_BYTES: u64 = WINDOW_BLOCKS * BLOCK_U64;
@@ -31,15 +30,6 @@ const MAX_STEPS_PER_TURN: usize = 64;
 /// Each step ends the direct mapping of an attached image, so those get their turn only this often, and a longer one.
 const ATTACHED_INTERVAL: Duration = Duration::from_secs(600);
 const MAX_STEPS_PER_ATTACHED_TURN: usize = 512;
-
-/// The state of the background job.
-#[derive(Debug, Default)]
-pub(super) struct AutoDefrag {
-    is_running: AtomicBool,
-    /// When attached images get their next turn, as time of the volume's monotonic clock.
-    attached_due: Mutex<Duration>,
-    moved_blocks: AtomicU64,
-}
 
 /// What `luna status` shows about defragmentation on this host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -4,6 +4,7 @@
 
 mod copy;
 mod defrag;
+mod defrag_state;
 mod direct;
 mod find_path;
 mod lock_release;
@@ -30,13 +31,13 @@ pub use quiesce::HeldWrites;
 pub use undelete::{RetainedImage, UndeleteError};
 pub use writeback::Rounds;
 
-use crate::budget::{CacheBudget, CacheUse};
 use crate::error::{FsError, Step};
 use crate::file::io::FROZEN_HERE;
 use crate::file::open_inode::OpenInodes;
 use crate::file::pages::Kernel;
 use crate::file::pool::Pool;
 use crate::file::{Counters, DiskUsage, FileIo, HandleTable, Losses, TransferTimes};
+use crate::metadata::budget::{CacheBudget, CacheUse};
 use crate::metadata::change_time;
 use crate::metadata::extent::StoredRun;
 use crate::metadata::transaction::{Effect, Tx};
@@ -92,7 +93,7 @@ pub struct Fs {
     next_owner: std::sync::atomic::AtomicU64,
     /// Deleted snapshots whose blocks are being given to other versions.
     hand_overs: parking_lot::Mutex<version_state::HandOvers>,
-    auto_defrag: defrag::AutoDefrag,
+    auto_defrag: defrag_state::AutoDefrag,
     quotas_shown: parking_lot::Mutex<quota_use::Shown>,
     /// Snapshots that will be made at one moment.
     announced: parking_lot::Mutex<version_state::Announced>,
@@ -229,7 +230,7 @@ impl Fs {
             unswept: parking_lot::Mutex::default(),
             next_owner: std::sync::atomic::AtomicU64::new(1),
             hand_overs: parking_lot::Mutex::default(),
-            auto_defrag: defrag::AutoDefrag::default(),
+            auto_defrag: defrag_state::AutoDefrag::default(),
             quotas_shown: parking_lot::Mutex::default(),
             announced: parking_lot::Mutex::default(),
             rolled_back: parking_lot::Mutex::default(),

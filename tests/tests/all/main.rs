@@ -13,6 +13,7 @@ mod conformance;
 mod control_sockets;
 mod cp;
 mod cycles;
+mod defrag;
 mod demo;
 mod device;
 mod docs;

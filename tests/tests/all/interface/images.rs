@@ -71,6 +71,8 @@ fn commands_for_disk_images_are_as_listed() -> Result {
         ("diff", "luna diff SNAPSHOT IMAGE"),
         ("disks --snapshots", "luna disks DIR --snapshots"),
         ("du", "luna du IMAGE SNAPSHOT"),
+        ("du --extents", "luna du IMAGE --extents"),
+        ("defrag", "luna defrag IMAGE"),
         ("limit", "luna limit IMAGE --iops 500 --mibs 20"),
         ("quota", "luna quota SUBDIR --size 1G --files 100"),
     ] {
@@ -78,6 +80,8 @@ fn commands_for_disk_images_are_as_listed() -> Result {
         observer.record_keys(source, &[document]);
     }
     drop(image);
+    observer.record_exit("images", "luna defrag IMAGE", "")?;
+    observer.record_exit("images", "luna defrag SNAPSHOT", "")?;
     for line in
         ["luna rollback CLONE SNAPSHOT", "luna split CLONE", "luna snapshot MISSING", "luna du MISSING", "luna limit IMAGE --iops many"]
     {
