@@ -206,7 +206,7 @@ fn cp_clones_a_thin_image() -> Result {
     let c = Cluster::with("cp-thin", Setup { hosts: 2, bytes: 2 << 30, ..Setup::default() })?;
     // More extents than an inode holds, with data in the first block and in a partial last one.
     let scattered: Vec<_> = (0..200).map(|n| n * 8192..n * 8192 + 4096).chain(std::iter::once(THIN_BYTES..THIN_BYTES + 100)).collect();
-    for (layout, ranges) in [("holes-at-both-ends", &THIN_DATA[..]), ("scattered", &scattered)] {
+    for (layout, ranges) in [("holes-at-both-ends", &THIN_DATA[..]), ("scattered", &scattered[..])] {
         let content = thin_image(&c, ranges)?;
         for (host, punches_holes) in [(0, false), (1, true)] {
             let name = format!("{layout}-{host}");
