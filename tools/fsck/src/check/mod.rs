@@ -4,8 +4,8 @@
 //! a queue, without recursion. A block or directory that is reached twice is reported and not entered again. So a check ends on any
 //! content. The images in dirty journals replace the home blocks in memory, so a crashed volume is checked as it will be after replay.
 //!
-//! Memory: two bits per block of the volume (in use, reached), one more in groups with inodes, a few bytes for each directory and each file
-//! with several names, and the images in dirty journals that are not written back yet.
+//! Memory: three bitmaps per group (in use, reached, inodes), which are small unless the group is fragmented; a few bytes for each directory
+//! and each file with several names; and the images in dirty journals that are not written back yet.
 //!
 //! Invariants
 //! 1. A finding has a permanent [`Code`], a place, and the expected and the found value.

@@ -4,9 +4,10 @@
 //! already has an owner. The counters of a group are checked last: a counter that matches the reached blocks is right, and then the bitmap
 //! is wrong.
 
+use super::bits::{Bitmap, Overlap};
 use super::read::Fetched;
 use super::space_state::{Group, MAX_CLAIM_FACTOR};
-use super::{Check, Code, Place, Result, bits};
+use super::{Check, Code, Place, Result};
 use luna_format::ag::{AG_BITMAP_UNINIT, AgHeader, BITS_PER_BITMAP, SEGMENT_BLOCKS, SEGMENTS_AT, SegmentType};
 use luna_format::{BLOCK_BYTES, Block, BlockNo, HEADER_BYTES, Kind};
 
@@ -29,13 +30,12 @@ pub(super) fn read_groups(c: &mut Check<'_>) -> Result<()> {
             if check_header(c, n as u64, &mut g, &fetched) {
                 maps.extend((1..g.own).map(|m| (n, m)));
             }
-            let own = g.own;
-            bits::set(g.reached_mut(), 0, own);
+            g.reached.set(0, g.own);
             c.summary.blocks += g.blocks;
             for from in (0..g.blocks).step_by(SEGMENT_BLOCKS as usize) {
                 if g.segment_of(from) == Some(SegmentType::Gone) && c.sb.has_map() {
                     let to = (from + SEGMENT_BLOCKS).min(g.blocks);
-                    bits::set(g.reached_mut(), from, to);
+                    g.reached.set(from, to);
                     c.summary.blocks -= to - from;
                 }
             }
@@ -80,17 +80,17 @@ fn check_header(c: &mut Check<'_>, n: u64, g: &mut Group, fetched: &Fetched) -> 
     g.types = b.0[SEGMENTS_AT..SEGMENTS_AT + g.segments().div_ceil(4) as usize].to_vec();
     segment_types(c, n, g);
     if h.flags & AG_BITMAP_UNINIT == 0 {
-        g.used = Some(bits::words(bitmaps * BITS_PER_BITMAP));
+        g.used = Some(Bitmap::default());
         g.known = true;
         return true;
     }
-    let mut used = bits::words(bitmaps * BITS_PER_BITMAP);
-    bits::set(&mut used, 0, g.own);
-    bits::set(&mut used, g.blocks, bitmaps * BITS_PER_BITMAP);
+    let mut used = Bitmap::default();
+    used.set(0, g.own);
+    used.set(g.blocks, bitmaps * BITS_PER_BITMAP);
     if n == 0 {
         let orphans = c.sb.orphan_ino - g.start;
-        bits::set(&mut used, c.sb.root_ino - g.start, c.sb.root_ino - g.start + 1);
-        bits::set(&mut used, orphans, orphans + u64::from(c.sb.slots));
+        used.set(c.sb.root_ino - g.start, c.sb.root_ino - g.start + 1);
+        used.set(orphans, orphans + u64::from(c.sb.slots));
     }
     (g.used, g.known) = (Some(used), true);
     false
@@ -117,10 +117,8 @@ fn read_bitmaps(c: &mut Check<'_>, batch: &[(usize, u64)]) -> Result<()> {
             g.known = false;
             continue;
         };
-        let words = b.0[HEADER_BYTES..].chunks_exact(8).map(|w| u64::from_le_bytes(w.try_into().unwrap_or([0; 8])));
-        let at = ((m - 1) * BITS_PER_BITMAP / 64) as usize;
-        if let Some(used) = g.used.as_deref_mut() {
-            used[at..].iter_mut().zip(words).for_each(|(to, from)| *to = from);
+        if let Some(used) = &mut g.used {
+            used.load((m - 1) * BITS_PER_BITMAP, &b.0[HEADER_BYTES..]);
         }
     }
     Ok(())
@@ -129,18 +127,18 @@ fn read_bitmaps(c: &mut Check<'_>, batch: &[(usize, u64)]) -> Result<()> {
 /// Checks the bitmap of a group as far as possible without the owners of blocks.
 fn check_bitmap(c: &mut Check<'_>, n: usize) {
     let g = &c.space.groups[n];
-    let (Some(used), true) = (g.used.as_deref(), g.known) else { return };
+    let (Some(used), true) = (g.used.as_ref(), g.known) else { return };
     let (blocks, own, place) = (g.blocks, g.own, Place::group(n as u64));
     let mut out: Vec<(Code, String)> = Vec::new();
-    if let Some(rel) = bits::find(used, 0, own, false) {
+    if let Some(rel) = used.find(0, own, false) {
         out.push((Code::G05, format!("expected the first {own} bits set, found bit {rel} clear")));
     }
-    if let Some(rel) = bits::find(used, blocks, (own - 1) * BITS_PER_BITMAP, false) {
+    if let Some(rel) = used.find(blocks, (own - 1) * BITS_PER_BITMAP, false) {
         out.push((Code::G06, format!("expected all bits from {blocks} on set, found bit {rel} clear")));
     }
     for s in 0..g.segments() {
         let (from, to) = (s * SEGMENT_BLOCKS, ((s + 1) * SEGMENT_BLOCKS).min(blocks));
-        let set = bits::count(used, from, to);
+        let set = used.count(from, to);
         match g.segment_of(from) {
             Some(SegmentType::Free) if set > 0 => {
                 out.push((Code::G07, format!("expected no block of free segment {s} in use, found {set}")));
@@ -154,7 +152,7 @@ fn check_bitmap(c: &mut Check<'_>, n: usize) {
             _ => {}
         }
     }
-    c.space.expected += bits::count(used, 0, blocks);
+    c.space.expected += used.count(0, blocks);
     for (code, text) in out {
         c.add_finding(code, place.clone(), text);
     }
@@ -192,10 +190,10 @@ impl Check<'_> {
     fn claim_in_group(&mut self, n: usize, from: BlockNo, to: BlockNo, kind: SegmentType, place: &dyn Fn(&Self) -> Place) -> bool {
         let g = &mut self.space.groups[n];
         let (start, rel_from, rel_to) = (g.start, from - g.start, to - g.start);
-        let (twice, first) = bits::set(g.reached_mut(), rel_from, rel_to);
+        let Overlap { count: twice, first } = g.reached.set(rel_from, rel_to);
         let g = &self.space.groups[n];
-        let free = g.used.as_deref().filter(|_| g.known && twice == 0);
-        let clear = free.map_or(0, |used| rel_to - rel_from - bits::count(used, rel_from, rel_to));
+        let free = g.used.as_ref().filter(|_| g.known && twice == 0);
+        let clear = free.map_or(0, |used| rel_to - rel_from - used.count(rel_from, rel_to));
         let segments = rel_from / SEGMENT_BLOCKS..=(rel_to - 1) / SEGMENT_BLOCKS;
         let wrong = segments.clone().find_map(|s| g.segment_of(s * SEGMENT_BLOCKS).filter(|t| *t != kind).map(|t| (s, t)));
         self.space.claimed += to - from - twice;
@@ -247,15 +245,15 @@ pub(super) fn compare_with_owners(c: &mut Check<'_>) -> Result<()> {
 
 fn check_counters(c: &mut Check<'_>, n: usize) {
     let g = &c.space.groups[n];
-    let (Some(counted), Some(used), true) = (g.counted, g.used.as_deref(), g.known) else { return };
-    let free = |words: &[u64]| {
-        let all = g.blocks - bits::count(words, 0, g.blocks);
+    let (Some(counted), Some(used), true) = (g.counted, g.used.as_ref(), g.known) else { return };
+    let free = |bitmap: &Bitmap| {
+        let all = g.blocks - bitmap.count(0, g.blocks);
         let segment = |s: u64| (s * SEGMENT_BLOCKS, ((s + 1) * SEGMENT_BLOCKS).min(g.blocks));
         let metas = (0..g.segments()).map(segment).filter(|(from, _)| g.segment_of(*from) == Some(SegmentType::Meta));
-        (all, metas.map(|(from, to)| to - from - bits::count(words, from, to)).sum::<u64>())
+        (all, metas.map(|(from, to)| to - from - bitmap.count(from, to)).sum::<u64>())
     };
     let by_bits = free(used);
-    let by_walk = g.reached.as_deref().filter(|_| !c.incomplete).map(free);
+    let by_walk = (!c.incomplete).then(|| free(&g.reached));
     let right = |pick: fn((u64, u64)) -> u64| pick(counted) == pick(by_bits) || by_walk.is_some_and(|w| pick(w) == pick(counted));
     let (all_right, meta_right) = (right(|f| f.0), right(|f| f.1));
     if !all_right {

@@ -1,6 +1,6 @@
 //! What a check knows about the space of each allocation group.
 
-use super::bits;
+use super::bits::Bitmap;
 use luna_format::BlockNo;
 use luna_format::ag::{SEGMENT_BLOCKS, SegmentType};
 use luna_format::superblock::Superblock;
@@ -15,18 +15,28 @@ pub(super) struct Group {
     /// Segment types, two bits each, as in the header. Empty if the header is unreadable.
     pub(super) types: Vec<u8>,
     /// The bitmap. Valid only if `known` is true.
-    pub(super) used: Option<Box<[u64]>>,
+    pub(super) used: Option<Bitmap>,
     /// The header and all bitmap blocks are readable.
     pub(super) known: bool,
-    pub(super) reached: Option<Box<[u64]>>,
-    pub(super) inodes: Option<Box<[u64]>>,
+    pub(super) reached: Bitmap,
+    pub(super) inodes: Bitmap,
 }
 
 impl Group {
     pub(super) fn new(sb: &Superblock, n: u64) -> Self {
         let (start, blocks) = sb.ag_region(n);
         let own = 1 + sb.bitmaps();
-        Self { start, blocks, own, counted: None, types: Vec::new(), used: None, known: false, reached: None, inodes: None }
+        Self {
+            start,
+            blocks,
+            own,
+            counted: None,
+            types: Vec::new(),
+            used: None,
+            known: false,
+            reached: Bitmap::default(),
+            inodes: Bitmap::default(),
+        }
     }
 
     pub(super) fn segments(&self) -> u64 {
@@ -45,21 +55,9 @@ impl Group {
         })
     }
 
-    pub(super) fn reached_mut(&mut self) -> &mut [u64] {
-        let blocks = self.blocks;
-        self.reached.get_or_insert_with(|| bits::words(blocks))
-    }
-
     /// Finds the first run of blocks, from `rel` on, that are marked in use but were not reached.
     pub(super) fn unreached(&self, rel: u64) -> Option<(u64, u64)> {
-        let used = self.used.as_deref()?;
-        match self.reached.as_deref() {
-            Some(reached) => bits::only_in(used, reached, rel.max(self.own), self.blocks),
-            None => {
-                let from = bits::find(used, rel.max(self.own), self.blocks, true)?;
-                Some((from, bits::find(used, from, self.blocks, false).unwrap_or(self.blocks)))
-            }
-        }
+        self.used.as_ref()?.only_in(&self.reached, rel.max(self.own), self.blocks)
     }
 }
 
@@ -87,7 +85,7 @@ impl SpaceCheck {
             if end <= at {
                 break;
             }
-            let used = g.used.as_deref().filter(|_| g.known).map_or(end - at, |used| bits::count(used, at - g.start, end - g.start));
+            let used = g.used.as_ref().filter(|_| g.known).map_or(end - at, |used| used.count(at - g.start, end - g.start));
             (at, free) = (end, free + (end - at - used));
         }
         free
@@ -97,11 +95,7 @@ impl SpaceCheck {
     pub(super) fn is_seen_again(&mut self, sb: &Superblock, block: BlockNo) -> bool {
         let Some(g) = sb.ag_of(block).and_then(|n| self.groups.get_mut(n as usize)) else { return true };
         let rel = block - g.start;
-        let blocks = g.blocks;
-        if rel >= blocks {
-            return true;
-        }
-        bits::set(g.inodes.get_or_insert_with(|| bits::words(blocks)), rel, rel + 1).0 != 0
+        rel >= g.blocks || g.inodes.set(rel, rel + 1).count != 0
     }
 }
 

@@ -8,13 +8,12 @@
 
 use super::block_io::{BlockIo, BlockState};
 use super::report::{Did, Losses, RepairError};
-use crate::check::{Code, MAX_CLAIM_FACTOR, Place, bits, is_not_extended_yet};
+use crate::check::bits::Bitmap;
+use crate::check::{Code, MAX_CLAIM_FACTOR, Place, is_not_extended_yet};
 use luna_format::ag::{self, AG_BITMAP_UNINIT, AgHeader, BITS_PER_BITMAP, SEGMENT_BLOCKS, SegmentType};
 use luna_format::group_copy::{self, COPY_AT};
 use luna_format::superblock::Superblock;
 use luna_format::{BLOCK_U64, Block, BlockNo, HEADER_BYTES, Kind, MAGIC};
-
-type Bits = Option<Box<[u64]>>;
 
 struct Group {
     start: BlockNo,
@@ -28,20 +27,12 @@ struct Group {
     /// The old header. `None` if it is invalid.
     header: Option<Box<Block>>,
     /// The old bitmap. `None` if it is invalid. If it was never written, only the group's own blocks are set.
-    used: Bits,
+    used: Option<Bitmap>,
     /// Blocks in use: metadata and data.
-    reached: Bits,
-    meta: Bits,
+    reached: Bitmap,
+    meta: Bitmap,
     /// Inodes that were reached.
-    inodes: Bits,
-}
-
-fn bits_mut(bits: &mut Bits, blocks: u64) -> &mut [u64] {
-    bits.get_or_insert_with(|| bits::words(blocks))
-}
-
-fn any_set(b: &Bits, from: u64, to: u64) -> bool {
-    b.as_deref().is_some_and(|w| bits::find(w, from, to, true).is_some())
+    inodes: Bitmap,
 }
 
 impl Group {
@@ -63,9 +54,9 @@ impl Group {
         let (from, to) = self.segment(s);
         if self.is_gone(s) {
             SegmentType::Gone
-        } else if any_set(&self.meta, from, to) {
+        } else if self.meta.any(from, to) {
             SegmentType::Meta
-        } else if any_set(&self.reached, from, to) {
+        } else if self.reached.any(from, to) {
             SegmentType::Data
         } else if self.header.as_ref().is_some_and(|h| matches!(ag::segment(&h.0, s), SegmentType::Meta | SegmentType::Gone)) {
             SegmentType::Meta
@@ -80,9 +71,14 @@ impl Group {
         old.filter(|old| is_not_extended_yet(*old, self.blocks, self.own)).unwrap_or(self.blocks)
     }
 
+    /// Whether the old bitmap marks any block of `[from, to)` as in use.
+    fn was_used(&self, from: u64, to: u64) -> bool {
+        self.used.as_ref().is_some_and(|used| used.any(from, to))
+    }
+
     /// Whether block `rel` has no owner. With `strict`, the old bitmap must mark it free too.
     fn is_free(&self, rel: u64, strict: bool) -> bool {
-        !any_set(&self.reached, rel, rel + 1) && (!strict || !any_set(&self.used, rel, rel + 1))
+        !self.reached.any(rel, rel + 1) && (!strict || !self.was_used(rel, rel + 1))
     }
 }
 
@@ -124,20 +120,18 @@ impl SpaceRebuild {
     /// Claims a metadata block. Returns false if it already has an owner.
     pub(super) fn claim_meta(&mut self, block: BlockNo) -> bool {
         let Some((g, rel)) = self.at(block) else { return false };
-        let blocks = g.blocks;
-        bits::set(bits_mut(&mut g.meta, blocks), rel, rel + 1);
-        bits::set(bits_mut(&mut g.reached, blocks), rel, rel + 1).0 == 0
+        g.meta.set(rel, rel + 1);
+        g.reached.set(rel, rel + 1).count == 0
     }
 
     /// Marks an inode as seen. Returns false if it was seen before.
     pub(super) fn mark_inode_seen(&mut self, block: BlockNo) -> bool {
         let Some((g, rel)) = self.at(block) else { return false };
-        let blocks = g.blocks;
-        bits::set(bits_mut(&mut g.inodes, blocks), rel, rel + 1).0 == 0
+        g.inodes.set(rel, rel + 1).count == 0
     }
 
     pub(super) fn is_inode_seen(&mut self, block: BlockNo) -> bool {
-        self.at(block).is_some_and(|(g, rel)| any_set(&g.inodes, rel, rel + 1))
+        self.at(block).is_some_and(|(g, rel)| g.inodes.any(rel, rel + 1))
     }
 
     /// Claims the blocks of an extent for a file. Returns the parts of the extent: first block, length, and result. `None` if the files
@@ -164,19 +158,16 @@ impl SpaceRebuild {
         let Some((g, rel)) = self.at(block) else { return (1, Claim::Outside) };
         let to = (rel + len).min(g.blocks).min((rel / SEGMENT_BLOCKS + 1) * SEGMENT_BLOCKS);
         let (from, end) = g.segment(rel / SEGMENT_BLOCKS);
-        let (blocks, has_metadata) = (g.blocks, any_set(&g.meta, from, end));
-        let first = |b: &Bits, value: bool| match b.as_deref() {
-            Some(w) => bits::find(w, rel, to, value),
-            None => (!value).then_some(rel),
-        };
-        if any_set(&g.reached, rel, rel + 1) {
-            let meta = any_set(&g.meta, rel, rel + 1);
+        let has_metadata = g.meta.any(from, end);
+        let first = |bitmap: &Bitmap, value: bool| bitmap.find(rel, to, value);
+        if g.reached.any(rel, rel + 1) {
+            let meta = g.meta.any(rel, rel + 1);
             let mut stop = first(&g.reached, false).unwrap_or(to);
             stop = if meta { first(&g.meta, false) } else { first(&g.meta, true) }.unwrap_or(to).min(stop);
             return (stop - rel, if meta { Claim::Metadata } else { Claim::OtherFile });
         }
         let stop = first(&g.reached, true).unwrap_or(to);
-        bits::set(bits_mut(&mut g.reached, blocks), rel, stop);
+        g.reached.set(rel, stop);
         if has_metadata {
             // reserved until the data is copied
             self.pending_free.extend(block..block + (stop - rel));
@@ -197,12 +188,11 @@ impl SpaceRebuild {
                 };
                 let to = (rel + start + len - at).min(g.blocks).min((rel / SEGMENT_BLOCKS + 1) * SEGMENT_BLOCKS);
                 let (first, end) = g.segment(rel / SEGMENT_BLOCKS);
-                if rel >= to || any_set(&g.meta, first, end) || any_set(&g.reached, rel, to) {
+                if rel >= to || g.meta.any(first, end) || g.reached.any(rel, to) {
                     self.release(&claimed);
                     return Some(at);
                 }
-                let blocks = g.blocks;
-                bits::set(bits_mut(&mut g.reached, blocks), rel, to);
+                g.reached.set(rel, to);
                 claimed.push((at, to - rel));
                 at += to - rel;
             }
@@ -215,11 +205,11 @@ impl SpaceRebuild {
         for (start, len) in claimed {
             let mut at = *start;
             while let Some((g, rel)) = self.at(at).filter(|_| at < start + len) {
-                let (blocks, to) = (g.blocks, (rel + start + len - at).min(g.blocks));
+                let to = (rel + start + len - at).min(g.blocks);
                 if to <= rel {
                     break;
                 }
-                bits::clear(bits_mut(&mut g.reached, blocks), rel, to);
+                g.reached.clear(rel, to);
                 at += to - rel;
             }
         }
@@ -233,21 +223,16 @@ impl SpaceRebuild {
     /// Finds the first run of blocks in group `n`, from `at` on, that were not reached and may contain a lost inode.
     pub(super) fn unreached(&self, n: usize, at: u64) -> Option<(BlockNo, u64)> {
         let g = self.groups.get(n)?;
-        let none = bits::words(g.blocks);
-        let reached = g.reached.as_deref().unwrap_or(&none);
-        let mut all = bits::words(g.blocks);
-        let used = match g.used.as_deref() {
-            Some(used) => used,
-            None => {
-                bits::set(&mut all, 0, g.blocks);
-                &all
-            }
-        };
+        let mut all = Bitmap::default();
+        let used = g.used.as_ref().unwrap_or_else(|| {
+            all.set(0, g.blocks);
+            &all
+        });
         let mut at = at.max(g.own);
-        while let Some((from, to)) = bits::only_in(used, reached, at, g.blocks) {
+        while let Some((from, to)) = used.only_in(&g.reached, at, g.blocks) {
             let s = from / SEGMENT_BLOCKS;
             let to = to.min((s + 1) * SEGMENT_BLOCKS);
-            let meta = g.header.as_ref().is_none_or(|h| ag::segment(&h.0, s) == SegmentType::Meta || any_set(&g.meta, s * 256, to));
+            let meta = g.header.as_ref().is_none_or(|h| ag::segment(&h.0, s) == SegmentType::Meta || g.meta.any(s * 256, to));
             if meta {
                 return Some((g.start + from, to - from));
             }
@@ -284,8 +269,7 @@ impl SpaceRebuild {
     pub(super) fn allocate_data(&mut self, io: &BlockIo<'_>, len: u64) -> Result<Option<(BlockNo, u64)>, RepairError> {
         let Some((block, len)) = self.allocate(io, SegmentType::Data, len)? else { return Ok(None) };
         if let Some((g, rel)) = self.at(block) {
-            let blocks = g.blocks;
-            bits::set(bits_mut(&mut g.reached, blocks), rel, rel + len);
+            g.reached.set(rel, rel + len);
         }
         Ok(Some((block, len)))
     }
@@ -327,9 +311,8 @@ impl SpaceRebuild {
     pub(super) fn write(&mut self, io: &mut BlockIo<'_>, losses: &mut Losses) -> Result<Vec<Did>, RepairError> {
         for block in std::mem::take(&mut self.pending_free) {
             if let Some((g, rel)) = self.at(block) {
-                let blocks = g.blocks;
-                bits::clear(bits_mut(&mut g.reached, blocks), rel, rel + 1);
-                bits::clear(bits_mut(&mut g.meta, blocks), rel, rel + 1);
+                g.reached.clear(rel, rel + 1);
+                g.meta.clear(rel, rel + 1);
             }
         }
         let mut done = Vec::new();
@@ -370,12 +353,12 @@ fn read_group(io: &mut BlockIo<'_>, sb: &Superblock, n: u64) -> Result<Group, Re
         has_copy,
         header: None,
         used: None,
-        reached: None,
-        meta: None,
-        inodes: None,
+        reached: Bitmap::default(),
+        meta: Bitmap::default(),
+        inodes: Bitmap::default(),
     };
-    bits::set(bits_mut(&mut g.meta, blocks), 0, own);
-    bits::set(bits_mut(&mut g.reached, blocks), 0, own);
+    g.meta.set(0, own);
+    g.reached.set(0, own);
     let sound = matches!(io.classify(&b, Kind::AgHeader, start, n), BlockState::Valid);
     let h = b.view::<AgHeader>(HEADER_BYTES).copied().filter(|h| sound && h.flags & !AG_BITMAP_UNINIT == 0);
     if let Some(h) = h {
@@ -383,22 +366,20 @@ fn read_group(io: &mut BlockIo<'_>, sb: &Superblock, n: u64) -> Result<Group, Re
         g.header = Some(Box::new(b));
         for s in (0..g.segments()).filter(|s| g.is_gone(*s)).collect::<Vec<_>>() {
             let (from, to) = g.segment(s);
-            bits::set(bits_mut(&mut g.reached, blocks), from, to);
+            g.reached.set(from, to);
         }
     }
     if h.is_some_and(|h| h.flags & AG_BITMAP_UNINIT != 0) {
-        bits::set(bits_mut(&mut g.used, blocks), 0, own);
+        g.used.get_or_insert_default().set(0, own);
         return Ok(g);
     }
     let maps: Vec<BlockNo> = (1..own).map(|m| start + m).collect();
-    let mut used = bits::words((own - 1) * BITS_PER_BITMAP);
+    let mut used = Bitmap::default();
     for (m, b) in io.read_blocks(&maps)?.iter().enumerate() {
         if !matches!(io.classify(b, Kind::AgBitmap, start + 1 + m as u64, n), BlockState::Valid) {
             return Ok(g);
         }
-        let at = m * (BITS_PER_BITMAP / 64) as usize;
-        let words = b.0[HEADER_BYTES..].chunks_exact(8).map(|w| u64::from_le_bytes(w.try_into().unwrap_or([0; 8])));
-        used[at..].iter_mut().zip(words).for_each(|(to, from)| *to = from);
+        used.load(m as u64 * BITS_PER_BITMAP, &b.0[HEADER_BYTES..]);
     }
     g.used = Some(used);
     Ok(g)
@@ -412,7 +393,7 @@ fn header_of(g: &Group, n: u64, io: &BlockIo<'_>) -> Block {
         b.0[COPY_AT..].copy_from_slice(&old.0[COPY_AT..]);
     }
     let mut free_meta = 0;
-    let count = |from, to| g.reached.as_deref().map_or(0, |w| bits::count(w, from, to));
+    let count = |from, to| g.reached.count(from, to);
     for s in 0..g.segments() {
         let (from, to) = g.segment(s);
         let kind = g.segment_type(s);
@@ -458,8 +439,8 @@ fn write_group(io: &mut BlockIo<'_>, g: &Group, n: u64, losses: &mut Losses, don
             for (i, w) in b.0[HEADER_BYTES..].chunks_exact_mut(8).enumerate() {
                 let at = (m - 1) * BITS_PER_BITMAP + i as u64 * 64;
                 let word = bitmap_word(g, at);
-                let old = g.used.as_deref().and_then(|u| u.get((at / 64) as usize));
-                changed |= old != Some(&word);
+                let old = g.used.as_ref().map(|used| used.word(at));
+                changed |= old != Some(word);
                 w.copy_from_slice(&word.to_le_bytes());
             }
             if changed {
@@ -476,7 +457,7 @@ fn write_group(io: &mut BlockIo<'_>, g: &Group, n: u64, losses: &mut Losses, don
 
 /// 64 bits of the new bitmap, from bit `at` on. Bits behind the end of the group are set.
 fn bitmap_word(g: &Group, at: u64) -> u64 {
-    let reached = g.reached.as_deref().and_then(|w| w.get((at / 64) as usize)).copied().unwrap_or(0);
+    let reached = g.reached.word(at);
     match g.blocks.checked_sub(at) {
         None | Some(0) => u64::MAX,
         Some(n) if n >= 64 => reached,
@@ -487,34 +468,32 @@ fn bitmap_word(g: &Group, at: u64) -> u64 {
 /// Reports the errors in the old bitmap.
 fn report_bitmap_errors(g: &Group, n: u64, was_uninit: bool, losses: &mut Losses, done: &mut Vec<Did>) {
     let place = Place::group(n);
-    let Some(used) = g.used.as_deref() else {
+    let Some(used) = g.used.as_ref() else {
         losses.uncounted_groups += 1;
         return done.push(Did::new(Code::B01, place, "bitmap rebuilt from the blocks in use"));
     };
-    let none = bits::words(g.blocks);
-    let reached = g.reached.as_deref().unwrap_or(&none);
-    if bits::find(used, 0, g.own, false).is_some() {
+    if used.find(0, g.own, false).is_some() {
         done.push(Did::new(Code::G05, place.clone(), "the group's own blocks are marked in use"));
     }
-    if !was_uninit && bits::find(used, g.blocks, (g.own - 1) * BITS_PER_BITMAP, false).is_some() {
+    if !was_uninit && used.find(g.blocks, (g.own - 1) * BITS_PER_BITMAP, false).is_some() {
         done.push(Did::new(Code::G06, place.clone(), "the bits beyond the end are set"));
     }
-    let runs = |a: &[u64], b: &[u64]| {
+    let runs = |a: &Bitmap, b: &Bitmap| {
         let (mut at, mut all) = (g.own, Vec::new());
-        while let Some((from, to)) = bits::only_in(a, b, at, g.blocks) {
+        while let Some((from, to)) = a.only_in(b, at, g.blocks) {
             all.push((from, to));
             at = to;
         }
         all
     };
-    let missing: u64 = runs(reached, used).iter().map(|(a, b)| b - a).sum();
+    let missing: u64 = runs(&g.reached, used).iter().map(|(a, b)| b - a).sum();
     if missing > 0 && !was_uninit {
         done.push(Did::new(Code::U02, place.clone(), format!("{missing} blocks that have an owner are marked in use")));
     }
     let mut leaks = [0u64; 3];
     // behind the old end all bits were set
     let end = g.old_blocks();
-    for (from, to) in runs(used, reached) {
+    for (from, to) in runs(used, &g.reached) {
         for rel in from..to.min(end) {
             let old = g.header.as_ref().map(|h| ag::segment(&h.0, rel / SEGMENT_BLOCKS));
             let kind = match old {
@@ -559,7 +538,7 @@ fn report_header_errors(g: &Group, n: u64, new: &Block, done: &mut Vec<Did>) {
         let code = match (was, is) {
             (SegmentType::Gone, _) if !g.has_map => Code::G09,
             _ if was == is || s == 0 => continue,
-            (SegmentType::Free, _) if any_set(&g.used, from, to) => Code::G07,
+            (SegmentType::Free, _) if g.was_used(from, to) => Code::G07,
             (SegmentType::Free, _) => continue,
             (SegmentType::Data, SegmentType::Free) => Code::G08,
             (_, SegmentType::Data) => Code::U06,
