@@ -1,12 +1,15 @@
 //! A thread pool for jobs that may block. It starts threads on demand, up to a limit, and ends idle ones.
 //!
+//! A job goes to the thread that became idle last. If idle threads took turns, a light load would keep all threads of an earlier burst alive,
+//! each with its stack, its heap pages and a bounce buffer.
+//!
 //! Invariant: a job never waits behind blocked jobs while the limit allows another thread.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 /// An idle thread ends after this time.
 const IDLE_TIME: Duration = Duration::from_secs(10);
@@ -19,7 +22,10 @@ struct State {
     /// Jobs queued since the start, finished ones included.
     queued: u64,
     threads: usize,
+    /// Threads that wait for a job, including those that were woken and have not run yet.
     idle: usize,
+    /// What wakes each of the other idle threads, in the order in which they became idle.
+    sleepers: Vec<Arc<Condvar>>,
     busy: usize,
     stop: bool,
 }
@@ -27,7 +33,6 @@ struct State {
 #[derive(Default)]
 struct Shared {
     state: Mutex<State>,
-    work: Condvar,
     quiet: Condvar,
 }
 
@@ -50,7 +55,9 @@ impl Workers {
         s.jobs.push_back(job);
         s.queued += 1;
         if s.idle >= s.jobs.len() {
-            self.shared.work.notify_one();
+            if let Some(sleeper) = s.sleepers.pop() {
+                sleeper.notify_one();
+            }
         } else if s.threads < self.limit {
             s.threads += 1;
             let shared = Arc::clone(&self.shared);
@@ -82,8 +89,11 @@ impl Workers {
 
 impl Drop for Workers {
     fn drop(&mut self) {
-        self.shared.state.lock().stop = true;
-        self.shared.work.notify_all();
+        let mut s = self.shared.state.lock();
+        s.stop = true;
+        for sleeper in s.sleepers.drain(..) {
+            sleeper.notify_one();
+        }
     }
 }
 
@@ -95,6 +105,7 @@ impl State {
 
 impl Shared {
     fn serve(&self) {
+        let wake = Arc::new(Condvar::new());
         let mut s = self.state.lock();
         loop {
             if let Some(job) = s.jobs.pop_front() {
@@ -108,13 +119,49 @@ impl Shared {
                 }
                 continue;
             }
-            s.idle += 1;
-            let timed_out = !s.stop && self.work.wait_for(&mut s, IDLE_TIME).timed_out();
-            s.idle -= 1;
+            let timed_out = !s.stop && sleep(&mut s, &wake);
             if s.jobs.is_empty() && (timed_out || s.stop) {
                 s.threads -= 1;
                 return;
             }
         }
+    }
+}
+
+/// Waits for a job. Returns whether [`IDLE_TIME`] has passed instead.
+fn sleep(s: &mut MutexGuard<'_, State>, wake: &Arc<Condvar>) -> bool {
+    s.idle += 1;
+    s.sleepers.push(Arc::clone(wake));
+    let timed_out = wake.wait_for(s, IDLE_TIME).timed_out();
+    if timed_out {
+        s.sleepers.retain(|sleeper| !Arc::ptr_eq(sleeper, wake));
+    }
+    s.idle -= 1;
+    timed_out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::HashSet;
+    use std::sync::{Barrier, mpsc};
+
+    #[test]
+    fn a_light_load_after_a_burst_uses_one_thread() {
+        let workers = Workers::new("test", 8);
+        let wait_quiet = || workers.wait_quiet(Instant::now() + Duration::from_secs(60)).expect("the jobs end");
+        let barrier = Arc::new(Barrier::new(8));
+        for _ in 0..8 {
+            let barrier = Arc::clone(&barrier);
+            workers.spawn(Box::new(move || _ = barrier.wait()));
+        }
+        wait_quiet();
+        let (report, threads) = mpsc::channel();
+        for _ in 0..16 {
+            let report = report.clone();
+            workers.spawn(Box::new(move || report.send(std::thread::current().id()).expect("the test receives")));
+            wait_quiet();
+        }
+        assert_eq!(threads.try_iter().collect::<HashSet<_>>().len(), 1);
     }
 }

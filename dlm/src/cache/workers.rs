@@ -5,10 +5,15 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
 use super::threads::Job;
+
+/// A thread ends after this time without a job, which frees its stack and its heap pages. The last one stays, so that a downgrade never
+/// depends on whether the system can start a thread.
+const IDLE_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 struct Queue {
@@ -28,12 +33,13 @@ struct Shared {
 pub(super) struct Workers {
     shared: Arc<Shared>,
     bound: usize,
+    idle_time: Duration,
 }
 
 impl Workers {
     /// A pool of at most `bound` threads. Starts none yet.
     pub(super) fn new(bound: usize) -> Self {
-        Self { shared: Arc::default(), bound }
+        Self { shared: Arc::default(), bound, idle_time: IDLE_TIME }
     }
 
     /// Queues a job. Starts a thread if none is idle and the limit allows it. If the system refuses the thread, the
@@ -43,7 +49,8 @@ impl Workers {
         queue.jobs.push_back(job);
         if queue.idle < queue.jobs.len() && queue.threads < self.bound {
             let shared = Arc::clone(&self.shared);
-            let started = std::thread::Builder::new().name("luna-dlm-down".into()).spawn(move || run(&shared));
+            let idle_time = self.idle_time;
+            let started = std::thread::Builder::new().name("luna-dlm-down".into()).spawn(move || run(&shared, idle_time));
             if started.is_ok() {
                 queue.threads += 1;
             }
@@ -60,7 +67,7 @@ impl Drop for Workers {
     }
 }
 
-fn run(shared: &Shared) {
+fn run(shared: &Shared, idle_time: Duration) {
     let mut queue = shared.queue.lock();
     loop {
         if let Some(job) = queue.jobs.pop_front() {
@@ -72,8 +79,12 @@ fn run(shared: &Shared) {
             return;
         } else {
             queue.idle += 1;
-            shared.ready.wait(&mut queue);
+            let timed_out = shared.ready.wait_for(&mut queue, idle_time).timed_out();
             queue.idle -= 1;
+            if timed_out && queue.jobs.is_empty() && queue.threads > 1 {
+                queue.threads -= 1;
+                return;
+            }
         }
     }
 }
@@ -82,9 +93,26 @@ fn run(shared: &Shared) {
 mod tests {
     use super::*;
     use std::sync::mpsc::channel;
-    use std::time::Duration;
 
     const TIMEOUT: Duration = Duration::from_secs(10);
+
+    #[test]
+    fn all_idle_threads_but_one_end() {
+        let mut workers = Workers::new(4);
+        workers.idle_time = Duration::from_millis(5);
+        let barrier = Arc::new(std::sync::Barrier::new(5));
+        for _ in 0..4 {
+            let barrier = Arc::clone(&barrier);
+            workers.push(Box::new(move || _ = barrier.wait()));
+        }
+        barrier.wait();
+        let threads_after_a_pause = || {
+            std::thread::sleep(workers.idle_time * 4);
+            workers.shared.queue.lock().threads
+        };
+        assert!((0..3000).any(|_| threads_after_a_pause() == 1));
+        assert_eq!(threads_after_a_pause(), 1);
+    }
 
     /// If a busy thread still counted as idle, a downgrade would be queued behind one that waits for it.
     #[test]
