@@ -18,6 +18,7 @@
 //!
 //! Invariant: attributes are not cached without PR, nor from the first replies after the lock was granted. Names are never cached (`docs/internals/decisions.md`, 5).
 
+use super::shrink::shrink_if_sparse;
 use crate::metadata::lock_names;
 use crate::metadata::transaction::{Effect, Tx};
 use crate::op::Attr;
@@ -25,7 +26,7 @@ use crate::volume::Needs;
 use luna_dlm::Mode;
 use luna_format::Ino;
 use parking_lot::Mutex;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
 /// For attributes that the kernel must not cache.
@@ -52,7 +53,7 @@ pub(super) struct AttributeTtls {
     /// Inodes with a reply under a lock that this host still has, and the time of the first one.
     answered: Mutex<HashMap<Ino, Instant>>,
     /// Files that lost one of several names, until the kernel forgets the inode.
-    unlinked: Mutex<HashSet<Ino>>,
+    unlinked: Mutex<BTreeSet<Ino>>,
 }
 
 impl AttributeTtls {
@@ -79,7 +80,9 @@ impl AttributeTtls {
 
     /// This host releases the inode lock.
     pub(super) fn lock_released(&self, ino: Ino) {
-        self.answered.lock().remove(&ino);
+        let mut answered = self.answered.lock();
+        answered.remove(&ino);
+        shrink_if_sparse(&mut answered);
     }
 
     /// The kernel has forgotten the inode.

@@ -7,6 +7,7 @@
 //!
 //! Invariant: the check runs in the transaction of the operation. So the number cannot be reused between the check and the commit.
 
+use super::shrink::shrink_if_sparse;
 use crate::error::{FsError, Step};
 use crate::metadata::inode;
 use crate::metadata::transaction::Tx;
@@ -50,10 +51,12 @@ impl KnownInodes {
 
     /// The kernel forgets `lookups` replies.
     pub(super) fn forget(&self, ino: Ino, lookups: u64) {
-        if let Entry::Occupied(mut inode) = self.0.lock().entry(ino) {
+        let mut known = self.0.lock();
+        if let Entry::Occupied(mut inode) = known.entry(ino) {
             inode.get_mut().lookups = inode.get().lookups.saturating_sub(lookups);
             if inode.get().lookups == 0 {
                 inode.remove();
+                shrink_if_sparse(&mut known);
             }
         }
     }
@@ -96,6 +99,18 @@ mod tests {
         assert!(k.vol.run(|tx| known.check_generation(tx, new.ino)).is_err());
         known.forget(old.ino, 1);
         k.vol.run(|tx| known.check_generation(tx, new.ino)).expect("the kernel has forgotten the number");
+    }
+
+    #[test]
+    fn the_table_shrinks_when_the_kernel_forgets_its_inodes() {
+        let k = kit();
+        let known = KnownInodes::default();
+        let root = k.sb().root_ino;
+        let attributes = k.vol.run(|tx| op::getattr(tx, root)).expect("getattr");
+        (0..50_000).for_each(|ino| known.add_lookup(&Attr { ino, ..attributes }));
+        (10..50_000).for_each(|ino| known.forget(ino, 1));
+        assert!(known.0.lock().capacity() < 5000);
+        assert!((0..10).all(|ino| known.readers(ino).is_some()));
     }
 
     /// The kernel has checked the permissions that the last reply had.

@@ -15,6 +15,7 @@ mod look_ahead;
 mod opening;
 mod request;
 mod root_attr;
+mod shrink;
 mod signals;
 
 use crate::mount::Fs;
