@@ -17,6 +17,7 @@ mod beat;
 mod decisions;
 mod discover;
 mod election;
+mod failures;
 mod lease;
 mod log;
 mod notes;

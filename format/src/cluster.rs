@@ -195,6 +195,8 @@ pub const IMAGE_CAUSE_SHIFT: u32 = 61;
 pub const EVENT_IMAGES_DELETED: u16 = 22;
 /// Event: a retained image was freed before it expired, because its space was needed. `name` is the end of its path.
 pub const EVENT_RETAINED_FREED: u16 = 23;
+/// Event: repeats an eviction whose record will be overwritten ([`crate::past_failure`]).
+pub const EVENT_PAST_FAILURE: u16 = 24;
 
 /// What a record decides: the value that Disk Paxos chooses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, FromBytes, IntoBytes, Immutable, KnownLayout)]

@@ -22,6 +22,7 @@ pub mod inode;
 pub mod journal;
 pub mod map;
 pub mod mbr;
+pub mod past_failure;
 pub mod quota;
 pub mod retained;
 pub mod superblock;

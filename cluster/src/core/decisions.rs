@@ -1,7 +1,7 @@
 //! Which decision this host proposes next, and whether it acts for the cluster.
 //!
 //! In this order: its own JOIN, ENTER or LEAVE (`admission.rs`); failed hosts (`takeover.rs`); settings, maps and events
-//! (`settings.rs`); new hosts (`admission.rs`).
+//! (`settings.rs`); new hosts (`admission.rs`); old failures that must stay in the log (`failures.rs`).
 //!
 //! The raft leader of the view acts for the cluster. If there is no leader (two members and one failed, or all others
 //! failed), the lowest member that is not suspect acts, and the next ones a little later. If two hosts act, Disk Paxos
@@ -22,7 +22,11 @@ impl Core {
     }
 
     fn decision_for_others(&mut self) -> Option<Decision> {
-        self.setting_decision().or_else(|| self.map_decision()).or_else(|| self.event_decision()).or_else(|| self.admission_decision())
+        self.setting_decision()
+            .or_else(|| self.map_decision())
+            .or_else(|| self.event_decision())
+            .or_else(|| self.admission_decision())
+            .or_else(|| self.past_failure_decision())
     }
 
     /// Whether this host acts for the cluster: it is the raft leader, or there is no live leader and it is next in

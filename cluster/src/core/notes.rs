@@ -3,6 +3,7 @@
 //! It comes only from records that are in the log. So all hosts say the same, also one that has joined later.
 //! Invariant: no decision about members depends on it.
 
+use super::failures::Failures;
 use crate::types::Event;
 use luna_format::cluster::*;
 use luna_format::{Epoch, Incarnation, Slot};
@@ -18,6 +19,7 @@ pub(super) struct Notes {
     full: Option<Epoch>,
     /// Index of the record that says that the storage below a LUN is full.
     storage_full: Option<Epoch>,
+    pub(super) failures: Failures,
 }
 
 impl Notes {
@@ -27,6 +29,7 @@ impl Notes {
             return;
         }
         self.newest = r.index;
+        self.failures.add(r, name_of);
         let d = &r.decision;
         match (d.kind, d.method) {
             (DECIDE_JOIN, _) | (DECIDE_NOTHING, EVENT_FORGET) => {

@@ -1,6 +1,6 @@
 //! The decisions that change no member: settings of the volume, its maps, and events for the administrator.
 
-use super::Core;
+use super::{Core, Phase};
 use crate::types::*;
 use luna_format::cluster::*;
 use luna_format::{Incarnation, Slot};
@@ -56,5 +56,13 @@ impl Core {
             return Some(event_record(event, me));
         }
         None
+    }
+
+    /// A failure that this host records again. Notes that lag behind the log may lack a repetition that is already there.
+    pub(super) fn past_failure_decision(&self) -> Option<Decision> {
+        let failure = self.notes.failures.due(self.notes.newest, self.cfg.layout.log_blocks)?;
+        let (slot, incarnation) = self.me?;
+        let may_propose = self.phase == Phase::Member && self.notes.newest == self.m.epoch() && self.is_acting();
+        may_propose.then(|| failure.encode(slot, incarnation))
     }
 }

@@ -446,3 +446,27 @@ fn luna_top_in_a_terminal() -> Result {
     drop(terminal);
     c.finish()
 }
+
+#[test]
+#[ignore = "make test-release runs it"]
+fn a_host_failure_stays_in_the_history_when_the_log_wraps() -> Result {
+    let mut c = Cluster::with("old-failure", Setup { hosts: 2, bytes: 1 << 30, ..Setup::default() })?;
+    let dir = c.hosts[0].dir.display().to_string();
+    let events = || Ok::<_, anyhow::Error>(json(&["events", &dir, "--json", "-n", "2000"])?["events"].take());
+    let find = |events: &Value, kind: &str| events.as_array().into_iter().flatten().find(|event| event["kind"] == kind).cloned();
+    c.kill(1)?;
+    wait_until("the host is recovered", Duration::from_secs(60), || events().is_ok_and(|all| find(&all, "recovered").is_some()))?;
+    let original = find(&events()?, "evicted").context("the eviction")?;
+    for n in 0..1100 {
+        luna(&["tune", &dir, &format!("failover={}s", 100 + n)])?.ok("tune")?;
+        if n % 400 == 0 {
+            c.umount(0)?;
+            c.mount(0)?;
+        }
+    }
+    let all = events()?;
+    ensure!(find(&all, "recovered").is_none(), "the log has not wrapped");
+    let kept = find(&all, "evicted").context("the eviction is gone")?;
+    ensure!(["record", "time_ms", "host"].iter().all(|key| kept[key] == original[key]), "{original} has become {kept}");
+    c.finish()
+}

@@ -5,6 +5,7 @@ use super::{local_time, tune::in_words};
 use crate::{find, mounts, size::human, slots};
 use anyhow::Result;
 use luna_format::cluster::*;
+use luna_format::past_failure::PastFailure;
 use luna_format::retained::Cause;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -17,7 +18,7 @@ const STEP_RECORDS: u64 = 8;
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Events are stored on the LUN, so every host shows the same history, even after all hosts have failed. The LUN holds \
-about a thousand events; the oldest are overwritten.
+about a thousand events; the oldest are overwritten, except for the last 32 host failures.
 
 Examples:
   luna events /srv/vms
@@ -95,10 +96,25 @@ impl Story {
 /// Translates the records. `names` has the hosts whose JOIN records were overwritten.
 fn history(records: &[Record], names: BTreeMap<(u16, u64), String>) -> Vec<Event> {
     let mut story = Story { names, ..Story::default() };
-    let mut all: Vec<Event> = records.iter().flat_map(|r| events_of(r, &mut story)).collect();
+    let mut all = overwritten_failures(records);
+    all.extend(records.iter().flat_map(|r| events_of(r, &mut story)));
     // earlier versions of Luna write several records for one step
     all.dedup_by(|next, one| next.kind == "grown" && next.text == one.text && next.record - one.record < STEP_RECORDS);
     all
+}
+
+/// The evictions that only their repetitions still tell of, oldest first. They keep the index and the time of the original record, so that
+/// a script does not take them for new failures.
+fn overwritten_failures(records: &[Record]) -> Vec<Event> {
+    let oldest = records.first().map_or(0, |r| r.index);
+    let repeated = records.iter().filter_map(|r| PastFailure::decode(&r.decision));
+    let failures: BTreeMap<_, _> = repeated.filter(|failure| failure.id.record < oldest).map(|failure| (failure.id, failure)).collect();
+    let event = |PastFailure { id, time_ms, host, reason }| {
+        let host = if host.is_empty() { format!("the host in slot {}", id.slot) } else { host };
+        let text = format!("{host} failed and was evicted: {reason}");
+        Event { record: id.record, time_ms, kind: "evicted", host, by: String::new(), text }
+    };
+    failures.into_values().map(event).collect()
 }
 
 /// Whether no host has mounted the volume before: then it gets its newest feature level by itself.
@@ -203,6 +219,7 @@ fn noticed(r: &Record, story: &Story) -> Option<(&'static str, String)> {
         EVENT_LABEL => Some(("label", format!("{host} set the volume label to {subject}"))),
         EVENT_FREEZE => Some(("freeze", format!("{host} froze the volume and thawed it {}", freeze_duration(d.nonce)))),
         EVENT_FREEZE_BROKEN => Some(("freeze-broken", format!("a freeze by {host} ended early, {}: {subject}", freeze_duration(d.nonce)))),
+        EVENT_PAST_FAILURE => None,
         EVENT_RESIGNATURED => Some(("resignatured", format!("this volume was made from a copy of volume {}", find::uuid(&d.host_id)))),
         EVENT_DECLARED_ORIGINAL => Some(("declared-original", "an administrator declared these LUNs the original".into())),
         _ => Some(("other", format!("{host}: {}", untext(&d.text)))),
@@ -261,6 +278,20 @@ mod tests {
             ]
         );
         assert_eq!(told[2].time_ms, Some(start + 1000));
+    }
+
+    #[test]
+    fn a_repeated_failure_is_shown_once_and_in_its_original_place() {
+        let evict = Decision { text: text("no heartbeat"), ..Decision::new(DECIDE_EVICT, 1, 1, 0) }.at(1 << 41);
+        let record = |index, decision| Record { index, decision, ..Record::genesis() };
+        let repetition = PastFailure::all_in(&record(5, evict), &|_, _| "kvm2".into())[0].encode(0, 1).at(1 << 42);
+        let records = [record(5, evict), record(6, Decision::new(DECIDE_LEAVE, 0, 1, 0)), record(7, repetition), record(8, repetition)];
+        for from in [0, 1] {
+            let told = history(&records[from..], BTreeMap::new());
+            let summary: Vec<_> = told.iter().map(|event| (event.record, event.kind, event.time_ms)).collect();
+            assert_eq!(summary, [(5, "evicted", Some(1 << 41)), (6, "left", None)]);
+        }
+        assert_eq!(history(&records[1..], BTreeMap::new())[0].text, "kvm2 failed and was evicted: no heartbeat");
     }
 
     fn texts(incarnation: u64, all: &[Decision]) -> Vec<String> {
