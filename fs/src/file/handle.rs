@@ -2,9 +2,11 @@
 
 use super::losses::HandleCache;
 use super::open_inode::OpenInodeRef;
+use crate::metadata::name_hints::Hint;
 use luna_dlm::Mode;
 use luna_format::Ino;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
@@ -58,6 +60,8 @@ pub struct OpenFile {
     pub(crate) known_lost: AtomicU64,
     /// See [`super::fsync`].
     pub(crate) cache: HandleCache,
+    /// The name under which an image was opened or a file was created. It may have been renamed since.
+    pub(crate) name: Mutex<Option<Hint>>,
 }
 
 impl OpenFile {
@@ -105,6 +109,13 @@ impl HandleTable {
         let f = guard.0.get_mut(at)?.take()?;
         guard.1.push(at);
         Some(f)
+    }
+
+    /// The names under which these files are open.
+    pub(crate) fn names_of(&self, wanted: &BTreeSet<Ino>) -> BTreeMap<Ino, Hint> {
+        let slots = self.slots.read();
+        let files = slots.0.iter().flatten().filter(|file| wanted.contains(&file.ino()));
+        files.filter_map(|file| Some((file.ino(), file.name.lock().clone()?))).collect()
     }
 
     pub(crate) fn remove_all(&self) -> Vec<Arc<OpenFile>> {

@@ -12,6 +12,7 @@ use super::request::{FuseHandler, RunOn, when_durable};
 use super::signals::is_killed;
 use crate::error::{FsError, Stop};
 use crate::file::{OpenFile, OpenMode, SECTOR, Search, WriteOptions};
+use crate::metadata::name_hints::Hint;
 use crate::metadata::transaction::Tx;
 use crate::metadata::xattr;
 use crate::mount::Fs;
@@ -275,9 +276,11 @@ impl Filesystem for FuseHandler {
         let request = self.begin();
         let (parent, name, cred) = (to_ino(parent, self.root), name.as_bytes().to_vec(), cred(req, umask));
         let (root, how, known) = (self.root, OpenMode::from_flags(flags), Arc::clone(&self.known));
+        let hint = Hint { parent, name: name.clone() };
         let done = move |fs: &Arc<Fs>, got: Result<(Attr, Arc<OpenFile>), FsError>| match got {
             Ok((a, file)) => {
                 known.add_lookup(&a);
+                *file.name.lock() = Some(hint);
                 let flags = fopen_flags(&file);
                 let fh = FileHandle(fs.files.insert(file));
                 reply.created(&NO_TTL, &attr(&a, root), convert::generation(&a), fh, flags);

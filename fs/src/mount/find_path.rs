@@ -1,11 +1,12 @@
 //! What `luna status`, `luna disks` and the events say about a file: its path, its space, and whether only one host should write it.
-//! Inodes do not know their names, so the paths come from a search of all directories.
+//! Inodes do not know their names, so a path comes from the name under which the file was opened or last looked up. If that is no longer
+//! valid, a limited search of the directories follows.
 
 use super::Fs;
 use super::MIN_IMAGE_BYTES;
 use crate::error::{FsError, Step};
 use crate::metadata::transaction::{LockModes, Tx};
-use crate::metadata::{lock_names, xattr};
+use crate::metadata::{dir, lock_names, xattr};
 use crate::op::{self, Attr, DirEntry};
 use crate::volume::{Needs, RunResult, Wait};
 use luna_format::Ino;
@@ -15,6 +16,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Entries that are searched at most.
 const MAX_ENTRIES: usize = 100_000;
+/// No path is deeper than this, unless damaged directories form a cycle.
+const MAX_DEPTH: usize = 2048;
 /// Entries read per transaction.
 const PAGE: usize = 256;
 const SHARED: &[u8] = attribute::SHARED.as_bytes();
@@ -53,33 +56,87 @@ impl Fs {
         }
     }
 
-    /// The paths of these files below the root of the volume, as far as they have one and are among the first 100,000 files. Reads
-    /// directories from the LUN, and may wait for other hosts.
+    /// The paths of these files below the root of the volume, as far as they can be found. Reads directories from the LUN, and may wait for
+    /// other hosts.
     pub fn find_paths(&self, wanted: &BTreeSet<Ino>) -> BTreeMap<Ino, String> {
+        self.find_paths_within(wanted, MAX_ENTRIES)
+    }
+
+    pub(super) fn find_paths_within(&self, wanted: &BTreeSet<Ino>, max_entries: usize) -> BTreeMap<Ino, String> {
         let mut found = BTreeMap::new();
-        let mut directories = VecDeque::from([(self.volume.sb().root_ino, String::new())]);
-        let mut searched = 0;
-        while let Some((dir, path)) = directories.pop_front() {
-            let mut cookie = 0;
-            // a directory that was removed meanwhile is skipped
-            while let Ok(page) = self.run_reading([dir], |tx| op::readdir(tx, dir, cookie, PAGE)) {
-                let Some(last) = page.last().map(|e: &DirEntry| e.cookie) else { break };
-                for entry in page.iter().filter(|e| e.name != b"." && e.name != b"..") {
-                    let below = format!("{path}{}", String::from_utf8_lossy(&entry.name));
-                    if u32::from(entry.kind) << 12 == S_IFDIR {
-                        directories.push_back((entry.ino, format!("{below}/")));
-                    } else if wanted.contains(&entry.ino) {
-                        found.insert(entry.ino, below);
-                    }
+        let mut prefixes = BTreeMap::new();
+        let mut former_parents = BTreeMap::new();
+        let opened_as = self.files.names_of(wanted);
+        for &ino in wanted {
+            let looked_up_as = self.volume.meta.lock().name_hints.get(ino);
+            for hint in opened_as.get(&ino).into_iter().chain(&looked_up_as) {
+                let Some(prefix) = prefixes.entry(hint.parent).or_insert_with(|| self.prefix_of(hint.parent)) else { continue };
+                if self.has_entry(hint.parent, &hint.name, ino) {
+                    found.insert(ino, format!("{prefix}{}", String::from_utf8_lossy(&hint.name)));
+                    break;
                 }
-                searched += page.len();
-                if found.len() == wanted.len() || searched > MAX_ENTRIES {
+                former_parents.insert(hint.parent, prefix.clone());
+            }
+        }
+        // Most renames stay within a directory, so these come first.
+        let root = self.volume.sb().root_ino;
+        let mut directories: VecDeque<_> = former_parents.into_iter().chain([(root, String::new())]).collect();
+        let mut visited = BTreeSet::new();
+        let mut searched = 0;
+        while found.len() < wanted.len()
+            && let Some((dir, prefix)) = directories.pop_front()
+        {
+            if !visited.insert(dir) {
+                continue;
+            }
+            for entry in self.entries(dir) {
+                let path = format!("{prefix}{}", String::from_utf8_lossy(&entry.name));
+                if u32::from(entry.kind) << 12 == S_IFDIR {
+                    directories.push_back((entry.ino, format!("{path}/")));
+                } else if wanted.contains(&entry.ino) {
+                    found.entry(entry.ino).or_insert(path);
+                }
+                searched += 1;
+                if found.len() == wanted.len() || searched > max_entries {
                     return found;
                 }
-                // entries with equal positions that did not fit into the page are skipped: they are few, and only a name is missing
-                cookie = last;
             }
         }
         found
+    }
+
+    /// The path of a directory with a slash at its end, or an empty string for the root.
+    fn prefix_of(&self, mut dir: Ino) -> Option<String> {
+        let mut prefix = String::new();
+        for _ in 0..MAX_DEPTH {
+            if dir == self.volume.sb().root_ino {
+                return Some(prefix);
+            }
+            let parent = self.run_reading([dir], |tx| Ok(dir::directory(tx, dir)?.parent)).ok()?;
+            let hint = self.volume.meta.lock().name_hints.get(dir);
+            let name = match hint.filter(|hint| self.has_entry(parent, &hint.name, dir)) {
+                Some(hint) => hint.name,
+                None => self.entries(parent).take(MAX_ENTRIES).find(|entry| entry.ino == dir)?.name,
+            };
+            self.volume.meta.lock().name_hints.insert(dir, parent, &name);
+            prefix = format!("{}/{prefix}", String::from_utf8_lossy(&name));
+            dir = parent;
+        }
+        None
+    }
+
+    fn has_entry(&self, dir: Ino, name: &[u8], ino: Ino) -> bool {
+        self.run_reading([dir], |tx| dir::find(tx, dir, name)).is_ok_and(|target| target.is_some_and(|target| target.ino == ino))
+    }
+
+    /// The entries of a directory without `.` and `..`. They end early if the directory is removed meanwhile.
+    fn entries(&self, dir: Ino) -> impl Iterator<Item = DirEntry> {
+        let mut cookie = 0;
+        let next_page = move || {
+            let page = self.run_reading([dir], |tx| op::readdir(tx, dir, cookie, PAGE)).ok()?;
+            cookie = page.last()?.cookie;
+            Some(page)
+        };
+        std::iter::from_fn(next_page).flatten().filter(|entry| entry.name != b"." && entry.name != b"..")
     }
 }

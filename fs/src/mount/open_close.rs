@@ -46,7 +46,8 @@ impl Fs {
         inode.writers.fetch_add(u32::from(how.write), Ordering::AcqRel);
         let known_lost = self.io.losses.reported(ino).into();
         let cache = self.io.new_handle_cache();
-        Ok(Some(Arc::new(OpenFile { inode, how, known_lost, cache })))
+        let name = self.volume.meta.lock().name_hints.get(ino).into();
+        Ok(Some(Arc::new(OpenFile { inode, how, known_lost, cache, name })))
     }
 
     /// Counts one more handle. The first one takes the open lock, after checking that the inode can be opened.

@@ -58,6 +58,32 @@ fn paths_are_found_in_subdirectories() {
 }
 
 #[test]
+fn an_open_image_has_a_path_beyond_the_limit_of_the_search() {
+    let hosts = quiet_hosts(1);
+    let fs = &hosts[0].fs;
+    for n in 0..10 {
+        make(fs, &n.to_string());
+    }
+    let root = fs.volume.sb().root_ino;
+    let web = mkdir(fs, mkdir(fs, root, "vms"), "web");
+    let image = fs.run(|tx| op::create(tx, web, b"image", 0o644, 0, &Cred::default())).expect("create").ino;
+    fs.run(|tx| inode::update(tx, image, |i| i.size = MIN_IMAGE_BYTES)).expect("resize");
+    let path = || fs.find_paths_within(&BTreeSet::from([image]), 5).remove(&image);
+    assert_eq!(path(), None, "the search has reached the image");
+    fs.run(|tx| op::lookup(tx, web, b"image")).expect("lookup");
+    let how = crate::file::OpenMode::from_flags(libc::O_RDONLY);
+    fs.files.insert(fs.open(image, how, crate::volume::Wait::Yes).expect("open").expect("it has waited"));
+    // A walk through a large volume displaces all hints.
+    fs.volume.meta.lock().name_hints = Default::default();
+    assert_eq!(path().as_deref(), Some("vms/web/image"));
+    fs.run(|tx| op::rename(tx, root, b"vms", root, b"guests", 0)).expect("rename");
+    fs.run(|tx| op::rename(tx, web, b"image", web, b"system", 0)).expect("rename");
+    assert_eq!(path().as_deref(), Some("guests/web/system"));
+    fs.run(|tx| op::unlink(tx, web, b"system")).expect("unlink");
+    assert_eq!(path(), None);
+}
+
+#[test]
 fn disk_usage_lists_large_files_that_are_read_or_open_for_writing() {
     let hosts = quiet_hosts(1);
     let fs = &hosts[0].fs;

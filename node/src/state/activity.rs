@@ -24,7 +24,7 @@ const MAX_FILES: usize = 1000;
 /// Reports kept from each host. Two hosts write one disk if both did so between all of them: during a migration, first one host writes
 /// and then the other.
 const KEPT: usize = 4;
-/// Interval for searching the paths of open files: all directories are read. Shorter if a file without a known path was opened.
+/// Interval for searching the paths of open files, which may read many directories. Shorter if a file without a known path was opened.
 const PATHS_EVERY: Duration = Duration::from_secs(300);
 const NEW_PATHS_EVERY: Duration = Duration::from_secs(10);
 /// The version of this program.
@@ -36,7 +36,7 @@ const VERSION_BYTES: usize = 32;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct FileReport {
     ino: Ino,
-    /// Below the root of the volume; empty if unknown. Only the host that has the file open searches it: this reads all directories.
+    /// Below the root of the volume; empty if unknown. Only the host that has the file open searches it: this may read many directories.
     path: String,
     writers: u32,
     first_write_ms: u64,
