@@ -1,4 +1,5 @@
-//! Passes the commit of the source tree to the compiler as `LUNA_COMMIT`, for `luna --version` and `luna status`.
+//! Passes the commit of the source tree to the compiler as `LUNA_COMMIT`, for `luna --version` and `luna status`. Also routes the
+//! allocator's calls of madvise(2) through `luna_lun::heap`.
 
 use std::path::Path;
 use std::process::Command;
@@ -37,6 +38,7 @@ fn checked_out_commit(root: &Path) -> Option<String> {
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
+    println!("cargo::rustc-link-arg-bins=-Wl,--wrap=madvise");
     let commit = if ARCHIVED_COMMIT.starts_with('$') {
         checked_out_commit(Path::new("..")).unwrap_or_else(|| {
             println!("cargo::warning=git cannot tell the commit of this tree, so 'luna --version' will show it as unknown");

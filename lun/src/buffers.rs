@@ -1,7 +1,7 @@
 //! Page-aligned buffers that are used again.
 //!
-//! A new buffer costs a page fault and a cleared page for each 4 KiB. One list serves all threads of a LUN. With a buffer for each thread,
-//! hundreds of worker threads would keep 1 MiB each.
+//! A new buffer costs a page fault and a cleared page for each 4 KiB. One pool serves all threads and LUNs of the process. With a buffer
+//! for each thread, hundreds of worker threads would keep 1 MiB each.
 //!
 //! Invariant: the content of a buffer is undefined. Overwrite it before reading.
 
@@ -16,15 +16,18 @@ const MIN_BUFFER_BYTES: usize = 4096;
 /// Number of lists. The last one has buffers of 1 MiB. Longer ones are not kept.
 const LISTS: usize = 9;
 
+/// The pool of this process.
+pub(crate) static SHARED: Buffers = Buffers::new();
+
 /// Spare buffers by size.
-#[derive(Default)]
 pub(crate) struct Buffers {
     spare: Mutex<Spare>,
 }
 
-#[derive(Default)]
 struct Spare {
     lists: [Vec<AlignedBuf>; LISTS],
+    /// For each list, the number of buffers at its bottom that nobody has taken since the last [`Buffers::trim`].
+    unused: [usize; LISTS],
     bytes: usize,
 }
 
@@ -34,6 +37,10 @@ fn list_of(len: usize) -> usize {
 }
 
 impl Buffers {
+    const fn new() -> Self {
+        Self { spare: Mutex::new(Spare { lists: [const { Vec::new() }; LISTS], unused: [0; LISTS], bytes: 0 }) }
+    }
+
     /// A buffer of at least `len` bytes.
     pub(crate) fn take(&self, len: usize) -> AlignedBuf {
         let list = list_of(len);
@@ -43,6 +50,7 @@ impl Buffers {
         let mut spare = self.spare.lock();
         if let Some(buffer) = spare.lists[list].pop() {
             spare.bytes -= buffer.len();
+            spare.unused[list] = spare.unused[list].min(spare.lists[list].len());
             return buffer;
         }
         drop(spare);
@@ -58,6 +66,20 @@ impl Buffers {
             spare.lists[list].push(buffer);
         }
     }
+
+    /// Frees the buffers that were not needed since the last call.
+    pub(crate) fn trim(&self) {
+        let mut freed = Vec::new();
+        let mut spare = self.spare.lock();
+        for list in 0..LISTS {
+            let unused = spare.unused[list];
+            freed.extend(spare.lists[list].drain(..unused));
+            spare.unused[list] = spare.lists[list].len();
+        }
+        spare.bytes -= freed.iter().map(AlignedBuf::len).sum::<usize>();
+        // Freeing may call the kernel, so it happens outside the mutex.
+        drop(spare);
+    }
 }
 
 #[cfg(test)]
@@ -66,7 +88,7 @@ mod tests {
 
     #[test]
     fn a_buffer_is_used_again_for_a_request_of_its_size() {
-        let buffers = Buffers::default();
+        let buffers = Buffers::new();
         for (len, size) in [(0, 4096), (1, 4096), (4096, 4096), (4097, 8192), (1 << 20, 1 << 20), ((1 << 20) + 1, (1 << 20) + 4096)] {
             let buffer = buffers.take(len);
             assert_eq!(buffer.len(), size, "for {len} bytes");
@@ -79,8 +101,20 @@ mod tests {
     }
 
     #[test]
+    fn trimming_keeps_only_the_buffers_that_the_load_needs() {
+        let buffers = Buffers::new();
+        let kept_after_load = |depth| {
+            let taken: Vec<_> = (0..depth).map(|_| buffers.take(4096)).collect();
+            taken.into_iter().for_each(|buffer| buffers.give_back(buffer));
+            buffers.trim();
+            buffers.spare.lock().bytes / 4096
+        };
+        assert_eq!([32, 32, 4, 4, 0].map(kept_after_load), [32, 32, 4, 4, 0]);
+    }
+
+    #[test]
     fn spare_buffers_have_a_limit() {
-        let buffers = Buffers::default();
+        let buffers = Buffers::new();
         let taken: Vec<_> = (0..80).map(|_| buffers.take(1 << 20)).collect();
         taken.into_iter().for_each(|buffer| buffers.give_back(buffer));
         let spare = buffers.spare.lock();

@@ -31,6 +31,7 @@ pub mod clock;
 mod fair;
 pub mod faulty;
 mod gate;
+pub mod heap;
 mod join;
 mod kernel;
 pub mod lane;

@@ -61,13 +61,13 @@ pub trait DataQueue: Send + Sync {
 /// Measured as the fastest way for local files: passing a request to an I/O ring or a thread pool costs more than the call.
 pub struct InlineQueue {
     pub(crate) disk: Arc<dyn Disk>,
-    pub(crate) buffers: buffers::Buffers,
+    pub(crate) buffers: &'static buffers::Buffers,
 }
 
 impl InlineQueue {
     /// A queue over `disk`.
     pub fn new(disk: Arc<dyn Disk>) -> Self {
-        Self { disk, buffers: buffers::Buffers::default() }
+        Self { disk, buffers: &buffers::SHARED }
     }
 }
 

@@ -48,7 +48,7 @@ const _: () = assert!(
 );
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: luna_lun::heap::LazyZeroing<mimalloc::MiMalloc> = luna_lun::heap::LazyZeroing(mimalloc::MiMalloc);
 
 use clap::{CommandFactory, FromArgMatches};
 use cli::{Cli, Command};

@@ -3,9 +3,15 @@
 //! The kernel may have to write dirty pages through this daemon before it can free memory. If the daemon itself waited for free memory,
 //! both would wait forever. So its memory is never swapped out, its allocations never wait for a file system, and the OOM killer spares
 //! it. Each of these needs a privilege; without it the mount works, but this protection is missing.
+//!
+//! The kernel cannot reclaim locked memory, so the daemon has to return what it no longer needs.
 
 use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::process::configure_io_flusher_behavior;
+use std::time::Duration;
+
+/// Memory that is needed again after it was returned costs a page fault per page, so this should not be much shorter.
+const TRIM_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Protects the calling thread and all threads that it starts later.
 pub fn protect() {
@@ -20,6 +26,17 @@ pub fn protect() {
         if let Err(e) = result {
             tracing::info!(what, error = %e, "no permission to protect this daemon against low memory");
         }
+    }
+}
+
+/// Starts the thread that returns unused memory to the system. The mount works without it.
+pub fn start_trimming() {
+    let trim_forever = || loop {
+        std::thread::sleep(TRIM_INTERVAL);
+        luna_lun::heap::trim();
+    };
+    if let Err(error) = std::thread::Builder::new().name("memory".into()).spawn(trim_forever) {
+        tracing::warn!(%error, "cannot start the thread that returns unused memory");
     }
 }
 

@@ -38,6 +38,7 @@ mod limits;
 mod linear;
 mod live_check;
 mod lock_matrix;
+mod memory;
 mod monitoring;
 mod netns;
 mod nvme;

@@ -540,6 +540,7 @@ fn wait_for_unmount(args: &MountArgs, Mounted { kind, guard }: Mounted) -> Resul
         MountKind::Standalone(mounted) => mounted.file_system(),
     };
     std::thread::Builder::new().name("signals".into()).spawn(move || signals.forever().for_each(|_| file_system.end()))?;
+    crate::oom::start_trimming();
     let ended = match kind {
         MountKind::Member(host, _link) => host.wait(),
         MountKind::Standalone(mounted) => mounted.wait(),

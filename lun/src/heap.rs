@@ -1,0 +1,120 @@
+//! Makes the allocator of the `luna` binary, mimalloc, return freed memory to the system although the daemon locks its memory.
+//!
+//! mimalloc releases pages with `MADV_DONTNEED`, which the kernel refuses for locked memory. The binary is therefore linked with
+//! `--wrap=madvise`, which routes these calls through this file. It belongs to this crate because no other may contain `unsafe`.
+//!
+//! Invariant: no mapping is ever unlocked. A released page is locked again at its next use, which takes a zeroed page and never waits for I/O.
+
+use std::alloc::{GlobalAlloc, Layout};
+use std::ffi::{c_int, c_void};
+
+/// Zeroed allocations of at least this size are left to the kernel to clear.
+const MIN_LAZY_BYTES: usize = 8 << 20;
+
+unsafe extern "C" {
+    safe fn mi_collect(force: bool);
+}
+
+/// Replaces madvise(2) in a binary that is linked with `--wrap=madvise`.
+///
+/// # Safety
+/// The same as for madvise(2).
+// The unit tests link this crate twice.
+#[cfg_attr(not(test), unsafe(no_mangle))]
+unsafe extern "C" fn __wrap_madvise(address: *mut c_void, len: usize, advice: c_int) -> c_int {
+    // SAFETY: each advice below affects the content of the range exactly as the caller's does. Calling libc's `madvise` would recurse.
+    let advise = |advice: c_int| unsafe { libc::syscall(libc::SYS_madvise, address, len, advice) } as c_int;
+    match advice {
+        // Kernels before 5.18 lack this advice, and can release only memory that is not locked.
+        libc::MADV_DONTNEED if advise(libc::MADV_DONTNEED_LOCKED) == 0 => 0,
+        // With transparent huge pages, one used byte keeps 2 MiB resident. `PR_SET_THP_DISABLE` is no alternative, because the programs
+        // that Luna starts would inherit it.
+        libc::MADV_HUGEPAGE => advise(libc::MADV_NOHUGEPAGE),
+        _ => advise(advice),
+    }
+}
+
+/// Frees the I/O buffers that were not needed since the last call, and returns the allocator's free pages to the system. mimalloc does the
+/// latter by itself only while it is busy. Only a program that contains mimalloc can call this.
+#[inline] // Keeps the reference to mimalloc out of all other programs.
+pub fn trim() {
+    crate::buffers::SHARED.trim();
+    // mimalloc ignores the call on a thread that has never allocated.
+    drop(std::hint::black_box(Box::new(0_u8)));
+    mi_collect(true);
+}
+
+/// An allocator whose large zeroed allocations take memory only where they are written.
+///
+/// mimalloc clears reused address space with memset, even if it has released the pages. `fuser` allocates 16 MiB for each of its threads, of
+/// which requests use only the first.
+pub struct LazyZeroing<A>(pub A);
+
+// SAFETY: `A` provides and takes back all memory, and `alloc_zeroed` clears all of it.
+unsafe impl<A: GlobalAlloc> GlobalAlloc for LazyZeroing<A> {
+    #[inline]
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: the caller's contract is that of `A`.
+        unsafe { self.0.alloc(layout) }
+    }
+
+    #[inline]
+    unsafe fn dealloc(&self, start: *mut u8, layout: Layout) {
+        // SAFETY: the caller's contract is that of `A`.
+        unsafe { self.0.dealloc(start, layout) }
+    }
+
+    #[inline]
+    unsafe fn realloc(&self, start: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
+        // SAFETY: the caller's contract is that of `A`.
+        unsafe { self.0.realloc(start, layout, new_size) }
+    }
+
+    #[inline]
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        if layout.size() < MIN_LAZY_BYTES {
+            // SAFETY: the caller's contract is that of `A`.
+            return unsafe { self.0.alloc_zeroed(layout) };
+        }
+        // SAFETY: the caller's contract is that of `A`.
+        let start = unsafe { self.0.alloc(layout) };
+        if !start.is_null() {
+            // SAFETY: the allocation is new and longer than two pages, and a heap is private anonymous memory.
+            unsafe { zero_lazily(start, layout.size()) };
+        }
+        start
+    }
+}
+
+/// Clears a range by releasing its whole pages.
+///
+/// # Safety
+/// The caller owns the range, which is private anonymous memory and at least one page long.
+unsafe fn zero_lazily(start: *mut u8, len: usize) {
+    // SAFETY: the call has no preconditions. Unlike the function of `rustix`, it never allocates.
+    let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
+    let head = start.addr().next_multiple_of(page) - start.addr();
+    let body = (len - head) / page * page;
+    // SAFETY: the head, the body and the rest all lie within the range.
+    unsafe {
+        start.write_bytes(0, head);
+        let is_released = __wrap_madvise(start.add(head).cast(), body, libc::MADV_DONTNEED) == 0;
+        let cleared = if is_released { head + body } else { head };
+        start.add(cleared).write_bytes(0, len - cleared);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lazy_zeroing_clears_exactly_its_range() {
+        for range in [0..200_000, 1..200_000, 4095..150_001, 70_000..299_999] {
+            let mut memory = vec![0xff_u8; 300_000];
+            // SAFETY: the range lies within the vector, and is longer than a page.
+            unsafe { zero_lazily(memory[range.clone()].as_mut_ptr(), range.len()) };
+            assert!(memory.iter().enumerate().all(|(at, byte)| (*byte == 0) == range.contains(&at)), "{range:?}");
+        }
+    }
+}
