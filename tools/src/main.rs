@@ -31,6 +31,7 @@ mod log_rate;
 mod lun_check;
 mod manual;
 mod metrics;
+mod mount_copies;
 mod mounts;
 mod on_evict;
 mod oom;

@@ -40,6 +40,7 @@ mod live_check;
 mod lock_matrix;
 mod memory;
 mod monitoring;
+mod mount_copies;
 mod netns;
 mod nvme;
 mod on_evict;

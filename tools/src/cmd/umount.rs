@@ -3,7 +3,7 @@
 //! This command waits until the daemon has written back its data and left, so `luna mkfs` or `luna fsck` after it find a clean volume, and
 //! a shutdown does not stop the network too early. umount(8) runs it as `umount.fuse.luna`. Without this link, umount(8) does not wait.
 
-use crate::{control, mounts, size::human};
+use crate::{control, mount_copies, mounts, size::human};
 use anyhow::{Context, Result, bail, ensure};
 use luna_control::disks::Detached;
 use luna_node::paste::{path, word};
@@ -26,6 +26,9 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// After `--lazy`: a daemon that runs longer than this is still serving processes.
 const LAZY_LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Most daemons have exited by then. If not, the command looks for copies of the mount.
+const COPY_SEARCH_DELAY: Duration = Duration::from_secs(1);
 
 /// A LUN counts as full for some seconds after it has got space.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -106,13 +109,7 @@ pub fn run(args: &UmountArgs) -> Result<u8> {
         Err(e) => return Err(e).with_context(|| format!("cannot unmount {shown}")),
     }
     match daemon {
-        Some(daemon) if !args.lazy || args.force => {
-            ensure!(
-                daemon.wait(LEAVE_TIMEOUT)?,
-                "{shown} is unmounted, but its daemon (process {}) has not left the cluster yet",
-                daemon.pid()
-            )
-        }
+        Some(daemon) if !args.lazy || args.force => wait_for_leave(&daemon, &mount, flags.contains(UnmountFlags::FORCE))?,
         None => {
             not_left(&mount, "its daemon had already exited, or cannot be reached");
             return Ok(NOT_LEFT);
@@ -122,11 +119,36 @@ pub fn run(args: &UmountArgs) -> Result<u8> {
             eprintln!(
                 "luna: {shown} is detached; it is still in use, and this host will leave the cluster when the last user exits (daemon process {pid})"
             );
+            report_copies(&mount);
             return Ok(0);
         }
         _ => {}
     }
     Ok(farewell.map_or(0, |farewell| judge(&farewell.result(), &mount)))
+}
+
+/// Waits until the daemon has exited. A copy of the mount keeps it running, unless the unmount has aborted the FUSE connection. Copies are
+/// reported early, but do not end the wait: many are short-lived, such as those of containers that are stopped during a shutdown.
+fn wait_for_leave(daemon: &control::Daemon, mount: &mounts::Mount, is_aborted: bool) -> Result<()> {
+    if daemon.wait(COPY_SEARCH_DELAY)? {
+        return Ok(());
+    }
+    let shown = mount.dir.display();
+    let find_copies = || if is_aborted { None } else { mount_copies::describe(mount) };
+    if let Some(copies) = find_copies() {
+        eprintln!("luna: waiting up to {} s, because {shown} {copies}", LEAVE_TIMEOUT.as_secs());
+    }
+    if daemon.wait(LEAVE_TIMEOUT)? {
+        return Ok(());
+    }
+    let cause = find_copies().map(|copies| format!(", because the volume {copies}")).unwrap_or_default();
+    bail!("{shown} is unmounted, but its daemon (process {}) has not left the cluster yet{cause}", daemon.pid())
+}
+
+fn report_copies(mount: &mounts::Mount) {
+    if let Some(copies) = mount_copies::describe(mount) {
+        eprintln!("luna: {} {copies}", mount.dir.display());
+    }
 }
 
 /// A standalone mount has nothing to write and no cluster to leave.
@@ -148,6 +170,7 @@ fn unmount_standalone(args: &UmountArgs, mount: &mounts::Mount) -> Result<()> {
         && !daemon.wait(LAZY_LEAVE_TIMEOUT)?
     {
         eprintln!("luna: {shown} is unmounted; its LUN stays open until the last user exits (daemon process {})", daemon.pid());
+        report_copies(mount);
     }
     Ok(())
 }
