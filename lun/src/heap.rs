@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn lazy_zeroing_clears_exactly_its_range() {
-        for range in [0..200_000, 1..200_000, 4095..150_001, 70_000..299_999] {
+        for range in [0_usize..200_000, 1..200_000, 4095..150_001, 70_000..299_999] {
             let mut memory = vec![0xff_u8; 300_000];
             // SAFETY: the range lies within the vector, and is longer than a page.
             unsafe { zero_lazily(memory[range.clone()].as_mut_ptr(), range.len()) };

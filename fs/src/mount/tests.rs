@@ -67,12 +67,13 @@ fn an_open_image_has_a_path_beyond_the_limit_of_the_search() {
     let root = fs.volume.sb().root_ino;
     let web = mkdir(fs, mkdir(fs, root, "vms"), "web");
     let image = fs.run(|tx| op::create(tx, web, b"image", 0o644, 0, &Cred::default())).expect("create").ino;
-    fs.run(|tx| inode::update(tx, image, |i| i.size = MIN_IMAGE_BYTES)).expect("resize");
+    let writer = open(fs, image, libc::O_RDWR);
+    fs.ftruncate(&writer, MIN_IMAGE_BYTES).expect("truncate");
+    fs.close(writer);
     let path = || fs.find_paths_within(&BTreeSet::from([image]), 5).remove(&image);
     assert_eq!(path(), None, "the search has reached the image");
     fs.run(|tx| op::lookup(tx, web, b"image")).expect("lookup");
-    let how = crate::file::OpenMode::from_flags(libc::O_RDONLY);
-    fs.files.insert(fs.open(image, how, crate::volume::Wait::Yes).expect("open").expect("it has waited"));
+    fs.files.insert(open(fs, image, libc::O_RDONLY));
     // A walk through a large volume displaces all hints.
     fs.volume.meta.lock().name_hints = Default::default();
     assert_eq!(path().as_deref(), Some("vms/web/image"));
