@@ -2,8 +2,8 @@
 //!
 //! The shares are fixed. So a scan of many files cannot evict the extent maps of running VMs, and no cache depends on another for its limit.
 
-use luna_format::BLOCK_U64;
-
+/// A cached block is slightly larger than 4 KiB, so it takes the next size class of the allocator.
+const BYTES_PER_BLOCK: u64 = 5120;
 /// A cached extent takes 32 bytes in a B-tree whose nodes are about half full.
 const BYTES_PER_EXTENT: u64 = 64;
 
@@ -40,7 +40,7 @@ impl CacheBudget {
 
     /// A quarter is for metadata blocks.
     pub(crate) fn metadata_blocks(self) -> usize {
-        (self.bytes / 4 / BLOCK_U64) as usize
+        (self.bytes / 4 / BYTES_PER_BLOCK) as usize
     }
 
     /// An eighth is for the data of writes in progress, and as much again for their unused buffers.
@@ -67,7 +67,7 @@ impl CacheUse {
         Self {
             budget_bytes: budget.bytes,
             extent_bytes: extents as u64 * BYTES_PER_EXTENT,
-            metadata_bytes: metadata_blocks as u64 * BLOCK_U64,
+            metadata_bytes: metadata_blocks as u64 * BYTES_PER_BLOCK,
             write_copy_bytes: write_copy_bytes as u64,
         }
     }
