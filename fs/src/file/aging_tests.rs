@@ -4,7 +4,7 @@ use super::image_for_tests::{Image, MIB, has_content, settle, watched_mount};
 use super::tests::{make, seek_to, write};
 use super::versions_tests::assert_clean;
 use crate::metadata::budget::CacheBudget;
-use crate::metadata::extent::{RunKind, StoredRun};
+use crate::metadata::extent::{self, RunKind, StoredRun};
 use crate::metadata::rule::Rule;
 use crate::metadata::{alloc, inode, lock_names};
 use crate::testkit::{HookDisk, Request, kit_watched};
@@ -211,6 +211,31 @@ fn clones_of_an_unchanged_image_share_one_hidden_version() {
     assert_eq!(origins, [origins[0]; 3]);
     image.write(7, 200);
     assert_ne!(clone(&image, "d"), origins[0]);
+    assert_clean(&fs, &kit.disk, 0);
+}
+
+#[test]
+fn linked_clones_read_the_shared_tree_once() {
+    let (kit, lun, fs) = watched_mount();
+    let template = Image::fragmented(&fs, 8, 2);
+    let gold = template.snapshot("gold");
+    let [first, second, third] = ["a", "b", "c"].map(|name| make(&fs, name));
+    [first, second, third].into_iter().for_each(|ino| fs.clone_disk(gold, ino).expect("clone"));
+    kit.vol.checkpoint().expect("checkpoint");
+    kit.vol.meta.lock().evict(0);
+    let tree_reads = |ino| {
+        fs.run(|tx| inode::get(tx, ino)).expect("inode");
+        lun.take();
+        (0..8 * 256).step_by(40).for_each(|block| drop(fs.run(|tx| extent::map(tx, ino, block, 1, 1)).expect("map")));
+        reads(&lun)
+    };
+    let nodes = tree_reads(first);
+    assert!(nodes >= 10, "{nodes}");
+    assert_eq!([tree_reads(second), tree_reads(first)], [0, 0]);
+    // With a new origin, the first clone no longer keeps those nodes from being freed.
+    fs.snapshot(&[(first, make(&fs, "a@later"))]).expect("snapshot");
+    assert_eq!(tree_reads(third), nodes);
+    assert!(has_content(&fs, second, &template.content));
     assert_clean(&fs, &kit.disk, 0);
 }
 

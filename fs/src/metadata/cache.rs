@@ -15,7 +15,7 @@ use crate::metadata::group_hints::Hints;
 use crate::metadata::lock_names::{self, Class};
 use crate::metadata::rule::DisabledRules;
 use luna_dlm::Name;
-use luna_format::{Block, BlockNo, Kind};
+use luna_format::{Block, BlockNo, Ino, Kind};
 use luna_journal::Sequence;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
@@ -35,8 +35,20 @@ pub struct CachedBlock {
     pub lock: Name,
     /// Journal batches of the oldest image not yet written back and of the newest one. `None`: clean.
     pub dirty: Option<(Sequence, Sequence)>,
+    /// Set for a tree node that other versions may read from here.
+    pub(super) inheritance: Option<Inheritance>,
     /// Tick of the last use, for eviction.
     used: u64,
+}
+
+/// The version that has found a cached node in the inherited part of its tree.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Inheritance {
+    pub(super) ino: Ino,
+    pub(super) generation: u64,
+    /// Rises with every new origin, even one that has the inode number of an earlier origin.
+    pub(super) birth: u32,
+    pub(super) origin: Ino,
 }
 
 /// A dirty block, as it must be written to its home block.
@@ -130,6 +142,17 @@ impl MetadataCache {
         Some(c)
     }
 
+    /// The cached block. Does not count as a use.
+    pub(super) fn peek(&self, block: BlockNo) -> Option<&CachedBlock> {
+        self.blocks.get(&block)
+    }
+
+    pub(super) fn set_inheritance(&mut self, block: BlockNo, inheritance: Inheritance) {
+        if let Some(cached) = self.blocks.get_mut(&block) {
+            cached.inheritance = Some(inheritance);
+        }
+    }
+
     /// Number of cached blocks, and number of dirty blocks (freed dirty blocks included).
     pub fn counts(&self) -> (usize, usize) {
         (self.blocks.len(), self.dirty.len() + self.freed_dirty.len())
@@ -155,7 +178,7 @@ impl MetadataCache {
         if let Some((image, kind)) = read
             && !overtaken
         {
-            self.insert(block, CachedBlock { image, kind, lock, dirty: None, used: self.tick });
+            self.insert(block, CachedBlock { image, kind, lock, dirty: None, inheritance: None, used: self.tick });
         }
         // Evictions before the start of the oldest read in flight matter to no read. Do not wait until no read is in
         // flight: with many threads that never happens.
@@ -196,7 +219,7 @@ impl MetadataCache {
         self.tick += 1;
         let freed = self.freed_dirty.remove(&block).map(|(_, first, _)| first);
         let first = self.blocks.get(&block).and_then(|c| c.dirty).map(|(first, _)| first).or(freed).unwrap_or(sequence);
-        self.insert(block, CachedBlock { image, kind, lock, dirty: Some((first, sequence)), used: self.tick });
+        self.insert(block, CachedBlock { image, kind, lock, dirty: Some((first, sequence)), inheritance: None, used: self.tick });
     }
 
     fn dirty_block(&self, block: BlockNo) -> Option<DirtyBlock> {

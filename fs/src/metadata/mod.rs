@@ -22,6 +22,7 @@ pub(crate) mod orphan;
 pub mod quota;
 pub(crate) mod retained;
 pub mod rule;
+mod shared_node;
 pub mod transaction;
 pub mod version;
 pub mod xattr;

@@ -14,7 +14,7 @@
 
 use crate::error::{Fetch, FsError, Step, Stop};
 use crate::metadata::cache::MetadataCache;
-use crate::metadata::{change_time, lock_names};
+use crate::metadata::{change_time, lock_names, shared_node};
 use luna_dlm::{Mode, Name};
 use luna_format::inode::{Extent, Inode};
 use luna_format::superblock::Superblock;
@@ -207,13 +207,25 @@ impl<'a> Tx<'a> {
             let s = &self.staged[&f.block];
             return if s.kind == f.kind && s.owner == f.owner { Ok(&s.block) } else { Err(wrong(&f, s.kind)) };
         }
-        match self.meta.get(f.block) {
-            None => Err(Stop::Block(f)),
-            // The image is from an earlier use of the address, under another lock. Read the block again.
-            Some(c) if c.lock != f.lock && c.dirty.is_none() => Err(Stop::Block(f)),
-            Some(c) if c.kind != f.kind || c.image.header().owner != f.owner => Err(wrong(&f, c.kind)),
-            Some(c) => Ok(&c.image),
+        let Some(cached) = self.meta.peek(f.block) else { return Err(Stop::Block(f)) };
+        let is_expected = cached.kind == f.kind && cached.image.header().owner == f.owner;
+        // Under another lock, the image may be from an earlier use of the address. Then the block is read again.
+        if cached.lock != f.lock && cached.dirty.is_none() && !(is_expected && shared_node::is_current(self.meta, cached)) {
+            return Err(Stop::Block(f));
         }
+        if !is_expected {
+            return Err(wrong(&f, cached.kind));
+        }
+        self.meta.get(f.block).map(|cached| &*cached.image).ok_or(Stop::Block(f))
+    }
+
+    /// Reads a node to which the extent tree of `ino` leads. If it is inherited, other versions can then read it from the cache.
+    pub(crate) fn read_tree_node(&mut self, ino: Ino, f: Fetch) -> Step<&Block> {
+        // The tree of an inode that this transaction has changed may never be committed.
+        if !self.staged.contains_key(&ino) && self.meta.peek(f.block).is_some_and(|cached| cached.lock == f.lock) {
+            shared_node::offer(self.meta, ino, f.block);
+        }
+        self.read(f)
     }
 
     /// Returns a metadata block for changing. Needs EX.

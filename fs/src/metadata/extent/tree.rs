@@ -91,7 +91,7 @@ fn find_child(tx: &mut Tx<'_>, ino: Ino, i: &Inode, logical: u64, level: u8, p: 
     let entries: &[Entry] = if p.path.is_empty() {
         items(inode::body(tx, ino)?, i.count as usize).ok_or_else(|| damaged(ino, "count of the tree's root"))?
     } else {
-        node_items(ino, tx.read(Version::of(ino, i).node(p.block))?, u16::from(level) + 1)?
+        node_items(ino, tx.read_tree_node(ino, Version::of(ino, i).node(p.block))?, u16::from(level) + 1)?
     };
     let Some(rest) = entries.get(1..) else { return Err(damaged(ino, "an empty tree node")) };
     let at = rest.partition_point(|e| e.key <= logical);
@@ -130,7 +130,7 @@ pub(super) fn end_of_shared_node(tx: &mut Tx<'_>, files: [Ino; 2], logical: u64)
 
 fn leaf_extents<'a>(tx: &'a mut Tx<'_>, ino: Ino, i: &Inode, p: &LeafPath) -> Step<&'a [Extent]> {
     let list: &[Extent] = if !p.path.is_empty() {
-        node_items(ino, tx.read(Version::of(ino, i).node(p.block))?, 0)?
+        node_items(ino, tx.read_tree_node(ino, Version::of(ino, i).node(p.block))?, 0)?
     } else if i.layout == Layout::Extents as u8 {
         items(inode::body(tx, ino)?, i.count as usize).ok_or_else(|| damaged(ino, "count of extents"))?
     } else {
