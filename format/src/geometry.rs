@@ -14,6 +14,24 @@ pub const MAX_JOURNAL_BLOCKS: u64 = 16384;
 /// Minimum size of a LUN in bytes: 64 MiB.
 pub const MIN_BYTES: u64 = 64 << 20;
 
+/// Installers and `dd` mostly overwrite the start of a LUN, and an image whose inode lies there is lost even if its data is intact. So the
+/// groups begin no earlier than this: 256 MiB.
+const MIN_GROUPS_START: BlockNo = (256 << 20) / BLOCK_U64;
+/// Smaller volumes cannot spare the space before that: 16 GiB.
+const MIN_PADDED_BLOCKS: u64 = (16 << 30) / BLOCK_U64;
+
+/// `compact` with unused space between its journals and its groups. `None` if it needs none, or is too small. Every release accepts such a
+/// layout, because it takes the start of the groups from the superblock.
+pub fn padded(compact: &Superblock) -> Option<Superblock> {
+    if compact.total_blocks < MIN_PADDED_BLOCKS || compact.ag_start >= MIN_GROUPS_START {
+        return None;
+    }
+    let padding = MIN_GROUPS_START - compact.ag_start;
+    let root_ino = compact.root_ino + padding;
+    let orphan_ino = compact.orphan_ino + padding;
+    with_size(&Superblock { ag_start: MIN_GROUPS_START, root_ino, orphan_ino, ..*compact }, compact.total_blocks)
+}
+
 /// Computes the layout of a volume of `bytes` for `slots` hosts; `None` if the LUN is too small. The result passes
 /// [`Superblock::check`]. The caller must fill in identity, label, secrets and times.
 pub fn plan(bytes: u64, slots: u32) -> Option<Superblock> {

@@ -102,7 +102,7 @@ impl Trace {
         }
         let copied = GroupCopy::read(&self.block).map(|copy| copy.sb).filter(|sb| sb.check(0).is_ok());
         let has_this_group = |sb: &Superblock| index < sb.ag_count && sb.ag_region(index) == (self.address, self.group.blocks);
-        Ok(copied.into_iter().chain(new_layouts(disk)).find(has_this_group).map(|sb| Grid::of(self.volume, &sb)))
+        Ok(copied.into_iter().chain(new_layouts(disk).flat_map(both_forms)).find(has_this_group).map(|sb| Grid::of(self.volume, &sb)))
     }
 
     fn erase(&self, disk: &dyn Disk) -> Result<(), LunError> {
@@ -154,10 +154,15 @@ pub(crate) fn erase(disk: &dyn Disk) -> Result<(), LunError> {
     Ok(())
 }
 
-/// The layouts that `luna mkfs` can give a LUN of this size, one for each number of slots.
+/// The layouts that `luna mkfs` can give a LUN of this size before padding, one for each number of slots.
 pub fn new_layouts(disk: &dyn Disk) -> impl Iterator<Item = Superblock> + use<> {
     let bytes = disk.geometry().size_bytes;
     (1..=u32::from(MAX_SLOTS)).filter_map(move |slots| geometry::plan(bytes, slots))
+}
+
+/// A layout as earlier releases make it, and padded.
+fn both_forms(compact: Superblock) -> impl Iterator<Item = Superblock> {
+    std::iter::once(compact).chain(geometry::padded(&compact))
 }
 
 fn size_blocks(disk: &dyn Disk) -> u64 {
@@ -167,7 +172,7 @@ fn size_blocks(disk: &dyn Disk) -> u64 {
 fn likely_positions(disk: &dyn Disk) -> BTreeSet<BlockNo> {
     let size = size_blocks(disk);
     let some_groups = |sb: Superblock| [sb.ag_count / 2, sb.ag_count - 1].map(|group| sb.ag_region(group).0);
-    let mut positions: BTreeSet<BlockNo> = new_layouts(disk).flat_map(some_groups).collect();
+    let mut positions: BTreeSet<BlockNo> = new_layouts(disk).flat_map(both_forms).flat_map(some_groups).collect();
     // A volume that has grown has the layout of its original size, which is unknown.
     positions.extend(window(size / 2, size));
     // The LUN may have been enlarged while the volume was not, so look near its start too.

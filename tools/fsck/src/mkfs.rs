@@ -10,7 +10,7 @@ use luna_format::cluster::{self, DECIDE_NOTHING, Decision, MAP_LEVEL, MapState, 
 use luna_format::inode::{BODY_AT, Inode, Layout};
 use luna_format::map::Map;
 use luna_format::superblock::{INCOMPAT_MAP, Superblock};
-use luna_format::{BLOCK_U64, Block, BlockNo, HEADER_BYTES, Ino, Kind, VolumeId, ag, geometry, mbr};
+use luna_format::{BLOCK_U64, Block, HEADER_BYTES, Ino, Kind, VolumeId, ag, geometry, mbr};
 use luna_label::groups::{group_header, header_block, in_parallel, seal, write_header};
 use luna_label::luns;
 use luna_label::superblock::erase_old_superblocks;
@@ -75,12 +75,6 @@ pub enum MkfsError {
     #[error("cannot make the volume; what is on the LUN now cannot be mounted: {0}")]
     Journal(#[from] luna_journal::JournalError),
 }
-
-/// Installers and `dd` mostly overwrite the start of a LUN, and an image whose inode lies there is lost even if its data is intact. So the
-/// groups begin no earlier than this: 256 MiB.
-const MIN_GROUPS_START: BlockNo = (256 << 20) / BLOCK_U64;
-/// Smaller volumes cannot spare the space before [`MIN_GROUPS_START`]: 16 GiB.
-const MIN_PADDED_BLOCKS: u64 = (16 << 30) / BLOCK_U64;
 
 /// Group headers written between two progress reports.
 const CHUNK: u64 = 512;
@@ -208,7 +202,7 @@ fn plan_size(o: &MkfsOptions, bytes: u64) -> Option<Result<Superblock, MkfsError
         return Some(Err(MkfsError::Label(o.label.len())));
     }
     let compact = geometry::plan(bytes, o.slots)?;
-    let mut sb = mbr::added_to(&padded(&compact).unwrap_or(compact));
+    let mut sb = mbr::added_to(&geometry::padded(&compact).unwrap_or(compact));
     sb.label[..o.label.len()].copy_from_slice(o.label.as_bytes());
     sb.hash_key = o.hash_key;
     sb.link_secret = o.link_secret;
@@ -216,18 +210,6 @@ fn plan_size(o: &MkfsOptions, bytes: u64) -> Option<Result<Superblock, MkfsError
     // a hash of all random values
     sb.lun_id = luna_format::cluster::chain(&sb.seal(o.volume, 0, 1));
     Some(Ok(sb))
-}
-
-/// `compact` with unused space between its journals and its groups. `None` if it needs none, or is too small. Every release accepts such a
-/// layout, because it takes the start of the groups from the superblock.
-pub(crate) fn padded(compact: &Superblock) -> Option<Superblock> {
-    if compact.total_blocks < MIN_PADDED_BLOCKS || compact.ag_start >= MIN_GROUPS_START {
-        return None;
-    }
-    let padding = MIN_GROUPS_START - compact.ag_start;
-    let root_ino = compact.root_ino + padding;
-    let orphan_ino = compact.orphan_ino + padding;
-    geometry::with_size(&Superblock { ag_start: MIN_GROUPS_START, root_ino, orphan_ino, ..*compact }, compact.total_blocks)
 }
 
 fn make_journals(disk: &dyn Disk, o: &MkfsOptions, sb: &Superblock) -> Result<(), MkfsError> {

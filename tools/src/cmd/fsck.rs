@@ -178,7 +178,14 @@ fn take_back(args: &FsckArgs, rescue: &Rescue, found: &[Finding]) -> Result<Opti
         }
         let (summary, findings) = check_volume(args, &*rescue.preview, !args.json)?;
         let summary = with_found(summary);
-        let preview = preview_repair(args, &rescue.preview, &summary, &rescue.partitions);
+        let preview = match exclusive::in_use(&*rescue.preview, rescue.volume, &rescue.sb) {
+            Ok(Some(usage)) => {
+                eprintln!("luna: {} is {usage}, so some findings may be changes in progress; unmount it and check again", args.lun);
+                None
+            }
+            // The overwrite may have destroyed the heartbeats.
+            Ok(None) | Err(_) => preview_repair(args, &rescue.preview, &summary, &rescue.partitions),
+        };
         return Ok(Some(report(args, &summary, &[found, &findings].concat(), preview.as_ref())));
     }
     let refusal = if args.yes {

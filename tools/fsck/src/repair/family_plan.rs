@@ -35,6 +35,11 @@ impl Repair<'_> {
                 if f.versions[n].ino == 0 {
                     self.name_lost_version(f, n)?;
                 }
+                // Claiming reports only the owner of overwritten blocks, but every version that inherits them reads them too.
+                let version = &f.versions[n];
+                if version.fields.flags & FLAG_REAPING == 0 {
+                    version.leaves.iter().flat_map(|leaf| leaf.iter()).for_each(|extent| self.report_overwritten_data(version.ino, extent));
+                }
             }
         }
         self.families = plans;

@@ -7,6 +7,7 @@ use super::block_io::BlockIo;
 use super::report::{Did, RepairError};
 use crate::check::finding::describe_check_error;
 use crate::check::{Code, Place};
+use luna_format::cluster::SLOT_FREE;
 use luna_format::superblock::Superblock;
 use luna_format::{Slot, VolumeId};
 use luna_journal::{InFlightWrites, Journal, JournalError, ReplayProof};
@@ -21,6 +22,8 @@ pub(super) fn repair_journals(io: &mut BlockIo<'_>, id: VolumeId, sb: &Superbloc
     for slot in 0..sb.slots as Slot {
         let (region, place) = (sb.journal_region(slot), Place::slot(slot));
         let next = newest.map_or(1, |r| r.slots[usize::from(slot)].incarnation + 1);
+        let was_mounted = newest.is_some_and(|r| r.slots[usize::from(slot)].state != SLOT_FREE);
+        let mut loss = || if was_mounted { Some("the changes that its host had not written back") } else { possible_loss.take() };
         let recreate = |io: &mut BlockIo<'_>, did: &mut dyn FnMut(Did), code, text: &str, lost: Option<&str>| {
             let d = Did::new(code, place.clone().at_block(region.0), text);
             did(Did { lost: lost.map(str::to_owned), ..d });
@@ -38,11 +41,11 @@ pub(super) fn repair_journals(io: &mut BlockIo<'_>, id: VolumeId, sb: &Superbloc
             }
             Err(JournalError::Check(e)) => {
                 let (code, text) = describe_check_error(&e);
-                recreate(io, did, code, &format!("recreated empty ({text})"), possible_loss.take())?;
+                recreate(io, did, code, &format!("recreated empty ({text})"), loss())?;
                 continue;
             }
             Err(e) => {
-                recreate(io, did, Code::J03, &format!("recreated empty ({e})"), possible_loss.take())?;
+                recreate(io, did, Code::J03, &format!("recreated empty ({e})"), loss())?;
                 continue;
             }
         };

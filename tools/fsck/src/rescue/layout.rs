@@ -5,7 +5,6 @@
 //! contradicts. Of the rest, it takes the one that leaves the least unexplained.
 
 use super::plan::{header_of, scan};
-use crate::mkfs::padded;
 use crate::raw_blocks::read_block;
 use luna_format::geometry::{self, MAP_BLOCKS, MAX_JOURNAL_BLOCKS, Shape};
 use luna_format::inode::{Inode, is_dir};
@@ -100,7 +99,8 @@ pub(super) fn infer(disk: &dyn Disk, grid: Grid, last: &Trace) -> Result<Option<
     shapes.sort_by_key(|shape| (shape.slots.abs_diff(USUAL_SLOTS), shape.map_blocks.abs_diff(usual_map_blocks)));
     let grown: Vec<Superblock> = shapes.iter().filter_map(|shape| geometry::of_shape(shape, lun_blocks)).collect();
     // Earlier releases did not pad, so both forms of each layout exist.
-    let layouts = [&never_grown, &grown].into_iter().flat_map(|compact| compact.iter().copied().chain(compact.iter().filter_map(padded)));
+    let layouts =
+        [&never_grown, &grown].into_iter().flat_map(|compact| compact.iter().copied().chain(compact.iter().filter_map(geometry::padded)));
 
     let is_possible = |sb: &Superblock| Grid::of(grid.volume, sb) == grid && evidence.allows(sb);
     let possible = layouts.filter(is_possible).filter_map(|sb| with_last_group(&sb, last, lun_blocks));
