@@ -13,6 +13,8 @@ use std::path::Path;
 
 /// Earlier releases write several records for one step, all within this distance.
 const STEP_RECORDS: u64 = 8;
+/// About as many events as the LUN holds.
+const DEFAULT_LINES: usize = 1000;
 
 /// Arguments of `luna events`.
 #[derive(Debug, clap::Args)]
@@ -28,8 +30,8 @@ pub struct EventsArgs {
     /// A mount point or a LUN [default: the only Luna mount on this host]
     #[arg(value_name = "DIR|LUN")]
     pub target: Option<String>,
-    /// Show only the last N events
-    #[arg(long, short = 'n', value_name = "N", default_value_t = 1000)]
+    /// Show only the last N events; with 1000 or more, also all older host failures
+    #[arg(long, short = 'n', value_name = "N", default_value_t = DEFAULT_LINES)]
     pub lines: usize,
     /// Print JSON
     #[arg(long)]
@@ -62,7 +64,7 @@ pub fn run(args: &EventsArgs) -> Result<()> {
     let (id, sb) = luna_label::superblock::read_superblock(&*lun.disk)?;
     let names = slots::beats(&*lun.disk, id, &sb)?.into_iter().map(|(slot, b)| ((slot, b.incarnation), untext(&b.name))).collect();
     let mut events = history(&slots::records(&*lun.disk, id, &sb)?, names);
-    events.drain(..events.len().saturating_sub(args.lines));
+    keep_last(&mut events, args.lines);
     if args.json {
         println!("{}", serde_json::json!({ "format": 1, "events": events }));
         return Ok(());
@@ -72,6 +74,13 @@ pub fn run(args: &EventsArgs) -> Result<()> {
         println!("{:<19}  {}", time.as_deref().unwrap_or("-"), e.text);
     }
     Ok(())
+}
+
+/// Host failures are stored for longer than other events, so the default limit must not hide them.
+fn keep_last(events: &mut Vec<Event>, lines: usize) {
+    let newest = events.split_off(events.len().saturating_sub(lines));
+    events.retain(|event| lines >= DEFAULT_LINES && event.kind == "evicted");
+    events.extend(newest);
 }
 
 /// What the records say about hosts that failed.
@@ -250,6 +259,19 @@ fn fence_method(method: u16) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_default_limit_hides_no_host_failure() {
+        let records_shown = |lines| {
+            let kind = |record| if record == 3 { "evicted" } else { "freeze" };
+            let event =
+                |record| Event { record, time_ms: None, kind: kind(record), host: String::new(), by: String::new(), text: String::new() };
+            let mut events: Vec<Event> = (0..1020).map(event).collect();
+            keep_last(&mut events, lines);
+            events.iter().map(|event| event.record).take(2).collect::<Vec<_>>()
+        };
+        assert_eq!([records_shown(DEFAULT_LINES), records_shown(2)], [[3, 20], [1018, 1019]]);
+    }
 
     #[test]
     fn the_failure_of_a_host_is_told_with_names_and_times() {
