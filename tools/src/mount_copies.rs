@@ -37,7 +37,7 @@ pub fn describe(mount: &Mount) -> Option<String> {
         places.push(format!("in {} more places", copies.len() - MAX_NAMED));
     }
     let remedy = match &first.holder {
-        Some(holder) => format!("stop that container or service, or run: nsenter -t {} -m umount -i {}", holder.pid, path(&first.dir)),
+        Some(holder) => format!("stop that container or service, or run: umount -N {} -i {}", holder.pid, path(&first.dir)),
         None => format!("run: umount -i {}", path(&first.dir)),
     };
     Some(format!("is still mounted {}; {remedy}", places.join(" and ")))

@@ -24,9 +24,9 @@ fn umount_names_the_process_with_a_copy_and_ends_when_the_copy_is_gone() -> Resu
     BufReader::new(umount.stderr.as_mut().context("a pipe")?).read_line(&mut message)?;
     ensure!(message.contains("waiting") && message.contains(&format!("process {} (cat)", container.id())), "{message}");
     let (_, remedy) = message.split_once("run: ").context("a remedy")?;
-    ensure!(remedy.starts_with("nsenter -t ") && remedy.contains(&dir), "{message}");
+    ensure!(remedy.starts_with("umount -N ") && remedy.contains(&dir), "{message}");
     // The remedy may name the container of another test.
-    tool("nsenter", &["-t", &container.id().to_string(), "-m", "umount", "-i", &dir])?;
+    tool("umount", &["-N", &container.id().to_string(), "-i", &dir])?;
     ensure!(umount.wait()?.success(), "the unmount has failed although the copy is gone");
     drop(container.stdin.take());
     container.wait()?;
