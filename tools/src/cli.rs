@@ -135,6 +135,12 @@ pub enum Command {
         /// The mount point
         dir: PathBuf,
     },
+    /// List the fragmented images of a mount, on behalf of luna doctor
+    #[command(hide = true, name = cmd::doctor::fragmentation::COMMAND)]
+    FindFragmented {
+        /// The mount point
+        dir: PathBuf,
+    },
     /// The writer process that the demo migrates if there is no QEMU
     #[command(hide = true, name = "demo-writer")]
     DemoWriter(demo::writer::WriterArgs),

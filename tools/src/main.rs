@@ -137,6 +137,7 @@ fn run(command: Command) -> anyhow::Result<()> {
             Ok(())
         }
         Command::ServeMetrics { dir } => cmd::serve_metrics::run(&dir),
+        Command::FindFragmented { dir } => cmd::doctor::fragmentation::search(&dir),
         Command::Man { dir } => cmd::man::run(&dir),
         Command::Completions { shell } => {
             cmd::completions::run(shell);

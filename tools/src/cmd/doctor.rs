@@ -8,7 +8,7 @@
 
 mod boot;
 mod cluster;
-mod fragmentation;
+pub mod fragmentation;
 mod host;
 mod limited;
 mod lun;

@@ -1,42 +1,71 @@
 //! The check for images that `luna defrag` would make much faster to read.
 
+use super::limited;
 use super::scene::{Finding, Scene, State, finding};
 use crate::cmd::fragmentation::{requests_per_mib, survey_part, visit_images};
+use anyhow::Result;
 use luna_format::attribute::ExtentReport;
+use serde::{Deserialize, Serialize};
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::sync::mpsc::channel;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
+/// The hidden command that runs [`search`].
+pub const COMMAND: &str = "find-fragmented";
 /// The check examines as many images as it can in this time, and the beginning of each.
 const SEARCH_TIME: Duration = Duration::from_secs(5);
+/// A search that takes this long is waiting for the LUN or for another host.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(15);
 /// Automatic defragmentation keeps an image below this many avoidable requests per MiB.
 const MIN_AVOIDABLE_PER_MIB: f64 = 16.0;
 /// Less fragmented data than this is read quickly anyway.
 const MIN_FRAGMENTED_BYTES: u64 = 16 << 20;
 
-pub(super) fn check(scene: &Scene) -> Vec<Finding> {
-    let is_usable = scene.status().state == "member" && scene.status().silent_luns.is_empty();
-    let Some(dir) = scene.mount.as_ref().filter(|_| is_usable).map(|mount| mount.dir.clone()) else { return Vec::new() };
-    let deadline = Instant::now() + SEARCH_TIME;
-    let (sender, findings) = channel();
-    // The thread may block if the LUN becomes unreachable, so nothing waits for its end. Other checks report what it cannot read.
-    std::thread::spawn(move || {
-        visit_images(&dir, &mut |path| {
-            let found = survey_part(&path, 0).ok().and_then(|report| judge(&path, &report));
-            found.is_none_or(|found| sender.send(found).is_ok()) && Instant::now() < deadline
-        })
-    });
-    std::iter::from_fn(|| findings.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()).collect()
+#[derive(Serialize, Deserialize)]
+struct FragmentedImage {
+    /// As bytes, because it need not be UTF-8.
+    path: Vec<u8>,
+    requests_per_mib: f64,
 }
 
-fn judge(image: &Path, report: &ExtentReport) -> Option<Finding> {
+pub(super) fn check(scene: &Scene) -> Vec<Finding> {
+    let is_usable = scene.status().state == "member" && scene.status().silent_luns.is_empty();
+    let Some(mount) = scene.mount.as_ref().filter(|_| is_usable) else { return Vec::new() };
+    let output = limited::output(Command::new("/proc/self/exe").arg(COMMAND).arg(&mount.dir), SEARCH_TIMEOUT);
+    let Some(output) = output else {
+        let found = format!("the search for fragmented images did not finish within {} s", SEARCH_TIMEOUT.as_secs());
+        let why = "the LUN may be unreachable or overloaded";
+        let advice = "check 'luna status', then run 'luna doctor' again";
+        return vec![finding(State::Warn, &mount.dir.display().to_string(), found, why, advice)];
+    };
+    serde_json::Deserializer::from_slice(&output).into_iter().flatten().map(|image| warning(&image)).collect()
+}
+
+/// Prints the fragmented images below `dir` as JSON. It runs in a process of its own, because it can block.
+pub fn search(dir: &Path) -> Result<()> {
+    let deadline = Instant::now() + SEARCH_TIME;
+    visit_images(dir, &mut |path| {
+        if let Some(requests_per_mib) = survey_part(&path, 0).ok().and_then(|report| judge(&report)) {
+            println!("{}", serde_json::json!(FragmentedImage { path: path.as_os_str().as_bytes().to_vec(), requests_per_mib }));
+        }
+        Instant::now() < deadline
+    })
+}
+
+/// The requests per MiB of an image that is worth defragmenting.
+fn judge(report: &ExtentReport) -> Option<f64> {
     let layout = report.found;
     let avoidable = requests_per_mib(layout.avoidable_requests, layout.data_bytes)?;
-    if report.is_snapshot || avoidable < MIN_AVOIDABLE_PER_MIB || layout.fragmented_bytes < MIN_FRAGMENTED_BYTES {
-        return None;
-    }
-    let found = format!("reading 1 MiB takes {:.0} requests to the LUN", requests_per_mib(layout.read_requests, layout.data_bytes)?);
+    let would_pay = !report.is_snapshot && avoidable >= MIN_AVOIDABLE_PER_MIB && layout.fragmented_bytes >= MIN_FRAGMENTED_BYTES;
+    requests_per_mib(layout.read_requests, layout.data_bytes).filter(|_| would_pay)
+}
+
+fn warning(image: &FragmentedImage) -> Finding {
+    let path = Path::new(OsStr::from_bytes(&image.path));
+    let found = format!("reading 1 MiB takes {:.0} requests to the LUN", image.requests_per_mib);
     let why = "backups and other sequential reads are slow";
-    let advice = format!("luna defrag --dry-run {}", luna_node::paste::path(image));
-    Some(finding(State::Warn, &image.display().to_string(), found, why, advice))
+    let advice = format!("luna defrag --dry-run {}", luna_node::paste::path(path));
+    finding(State::Warn, &path.display().to_string(), found, why, advice)
 }
