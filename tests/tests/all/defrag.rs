@@ -4,7 +4,9 @@ use anyhow::{Context, ensure};
 use luna_tests::{Cluster, Result, Setup, io};
 use serde_json::Value;
 use std::fs::{self, File};
+use std::io::{BufRead, BufReader};
 use std::os::unix::fs::FileExt;
+use std::process::Stdio;
 
 const MIB: usize = 1 << 20;
 const IMAGE_MIB: usize = 16;
@@ -14,13 +16,13 @@ fn json(cluster: &Cluster, words: &[&str]) -> Result<Value> {
 }
 
 /// An image with ten scattered writes in each MiB between two snapshots. It stays open, as for a VM.
-fn fragmented_image(cluster: &Cluster, path: &str) -> Result<File> {
+fn fragmented_image(cluster: &Cluster, path: &str, size_mib: usize) -> Result<File> {
     let image = io::direct(path.as_ref())?;
-    for mib in 0..IMAGE_MIB {
+    for mib in 0..size_mib {
         image.write_all_at(io::Aligned::pattern(MIB, mib as u64).bytes(), (mib * MIB) as u64)?;
     }
     cluster.luna(&["snapshot", path, "--name", "monday"])?.ok("luna snapshot")?;
-    for block in (0..IMAGE_MIB * 256).filter(|block| block % 256 % 25 == 7) {
+    for block in (0..size_mib * 256).filter(|block| block % 256 % 25 == 7) {
         image.write_all_at(io::Aligned::pattern(4096, block as u64).bytes(), block as u64 * 4096)?;
     }
     cluster.luna(&["snapshot", path, "--name", "tuesday"])?.ok("luna snapshot")?;
@@ -33,7 +35,7 @@ fn an_administrator_finds_a_fragmented_image_and_defragments_it() -> Result {
     let path = |host, below: &str| cluster.path(host, below).display().to_string();
     fs::create_dir_all(cluster.path(0, "images/100"))?;
     let name = path(0, "images/100/a disk.raw");
-    let image = fragmented_image(&cluster, &name)?;
+    let image = fragmented_image(&cluster, &name, IMAGE_MIB)?;
     let modified = image.metadata()?.modified()?;
     let is_advised = || -> Result<bool> { Ok(cluster.luna(&["doctor", &path(0, "")])?.out.contains("luna defrag --dry-run")) };
     ensure!(is_advised()?, "luna doctor does not mention the image");
@@ -56,5 +58,42 @@ fn an_administrator_finds_a_fragmented_image_and_defragments_it() -> Result {
     ensure!(!is_advised()?, "luna doctor still mentions the image");
     ensure!(cluster.luna(&["defrag", &name])?.ok("luna defrag")?.out == "Nothing is fragmented.\n");
     drop(image);
+    cluster.finish()
+}
+
+#[test]
+fn a_symbolic_link_leads_to_the_image_on_its_own_volume() -> Result {
+    let setup = || Setup { hosts: 1, bytes: 1 << 30, slots: 2, options: "noautodefrag", ..Setup::default() };
+    let near = Cluster::with("defrag-near", setup())?;
+    let far = Cluster::with("defrag-far", setup())?;
+    let target = far.path(0, "web.raw").display().to_string();
+    let link = near.path(0, "link.raw").display().to_string();
+    drop(fragmented_image(&far, &target, IMAGE_MIB)?);
+    std::os::unix::fs::symlink(&target, &link)?;
+    near.luna(&["defrag", &link])?.ok("luna defrag")?;
+    ensure!(json(&far, &["du", "--extents", &target])?[0]["read_requests"] == IMAGE_MIB, "the image is still fragmented");
+    near.finish()?;
+    far.finish()
+}
+
+#[test]
+fn a_snapshot_during_the_run_does_not_let_it_fill_the_volume() -> Result {
+    let cluster = Cluster::with("defrag-full", Setup { hosts: 1, bytes: 4 << 30, slots: 2, options: "noautodefrag", ..Setup::default() })?;
+    let name = cluster.path(0, "web.raw").display().to_string();
+    let image = fragmented_image(&cluster, &name, 48)?;
+    ["monday", "tuesday"].iter().try_for_each(|day| fs::remove_file(format!("{name}@{day}")))?;
+    luna_tests::aging::wait_for_rest(&cluster.path(0, ""))?;
+    let space = rustix::fs::fstatvfs(&image)?;
+    let filler = File::create(cluster.path(0, "filler"))?;
+    rustix::fs::fallocate(&filler, rustix::fs::FallocateFlags::empty(), 0, space.f_bavail * space.f_frsize - 70 * MIB as u64)?;
+    let mut command = std::process::Command::new(luna_tests::luna_bin());
+    let mut defrag = command.args(["defrag", &name, "--rate", "4M"]).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let mut plan = BufReader::new(defrag.stdout.take().context("a pipe")?).lines();
+    ensure!(plan.by_ref().map_while(std::io::Result::ok).any(|line| line.contains("takes no more space")), "the data is still shared");
+    cluster.luna(&["snapshot", &name, "--name", "nightly"])?.ok("luna snapshot")?;
+    let ended = defrag.wait_with_output()?;
+    let error = String::from_utf8_lossy(&ended.stderr);
+    ensure!(ended.status.code() == Some(1) && error.contains("of the volume is free now"), "{}: {error}", ended.status);
+    drop((image, filler));
     cluster.finish()
 }

@@ -9,6 +9,7 @@ use indicatif::ProgressBar;
 use luna_control::{Command, reply::Defragmented};
 use luna_format::attribute::Fragmentation;
 use serde_json::{Value, json};
+use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -42,7 +43,9 @@ pub struct DefragArgs {
 
 /// Time limit for a step. It may wait for the recovery of a failed host.
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);
-/// A step copies up to 8 MiB, so a lower rate would mean pauses of many seconds. It is more likely a number without its unit.
+/// What the daemon copies in one step.
+const MAX_STEP_BYTES: u64 = 8 << 20;
+/// A lower rate would mean pauses of many seconds. It is more likely a number without its unit.
 const MIN_RATE: u64 = 1 << 20;
 /// This part of the volume stays free for the VMs.
 const HEADROOM_DIVISOR: u64 = 50;
@@ -98,7 +101,9 @@ fn examine(paths: &[PathBuf]) -> Result<Vec<Image>> {
     let mut images = Vec::new();
     for top in paths {
         let is_dir = top.metadata().with_context(|| format!("cannot read {}", top.display()))?.is_dir();
-        let mount = mounts::holding(top)?.with_context(|| format!("{} is not on a Luna mount", top.display()))?;
+        // A symbolic link may lead to another volume, where the inode numbers mean something else.
+        let resolved = top.canonicalize().with_context(|| format!("cannot find {}", top.display()))?;
+        let mount = mounts::above(&resolved)?.with_context(|| format!("{} is not on a Luna mount", top.display()))?;
         let mut files = Vec::new();
         if is_dir {
             visit_images(top, &mut |path| {
@@ -136,7 +141,9 @@ fn print_plan(images: &[Image], total: Fragmentation) {
         println!("{:>9} {requests:>11.1} {copied:>11} {:>11}  {}", before.extents, human(before.shared_bytes), path.display());
     }
     match total.shared_bytes {
-        0 => println!("None of this data is shared, so copying it takes no more space and adds nothing to the next incremental backup."),
+        0 => println!(
+            "None of this data is shared, so copying it takes no more space on the volume and adds nothing to the next incremental backup."
+        ),
         shared => {
             println!("Snapshots and clones keep the old copy of {}. That much more space is needed until they are deleted,", human(shared));
             println!("and the next incremental backup grows by up to as much.");
@@ -145,7 +152,16 @@ fn print_plan(images: &[Image], total: Fragmentation) {
 }
 
 fn defragment(image: &mut Image, rate: u64, bar: &ProgressBar) -> Result<()> {
-    require_space(&image.path, image.before.shared_bytes)?;
+    // While the image is open, no other file can get its inode number.
+    let file = File::open(&image.path)?;
+    ensure!(file.metadata()?.ino() == image.ino, "it was replaced by another file; run the command again");
+    let at_start = Space::of(&file)?;
+    ensure!(
+        image.before.shared_bytes == 0 || image.before.shared_bytes + at_start.headroom_bytes < at_start.free_bytes,
+        "it needs {}, which would fill the volume ({} free); delete snapshots, then run the command again",
+        human(image.before.shared_bytes),
+        human(at_start.free_bytes)
+    );
     let writers = hosts_that_write(std::slice::from_ref(&image.path));
     let status = control::status(&image.dir)?;
     if let Some(host) =
@@ -163,6 +179,13 @@ fn defragment(image: &mut Image, rate: u64, bar: &ProgressBar) -> Result<()> {
         image.moved_bytes += step.moved_bytes;
         bar.inc(step.moved_bytes);
         next = step.next;
+        // A snapshot since the survey makes every further step cost space, and VMs allocate too.
+        let now = Space::of(&file)?;
+        ensure!(
+            next.is_none() || !now.is_running_out(&at_start),
+            "only {} of the volume is free now; delete snapshots or grow the volume, then run the command again",
+            human(now.free_bytes)
+        );
         if rate > 0 {
             std::thread::sleep(Duration::from_secs_f64(step.moved_bytes as f64 / rate as f64).saturating_sub(begun.elapsed()));
         }
@@ -170,18 +193,23 @@ fn defragment(image: &mut Image, rate: u64, bar: &ProgressBar) -> Result<()> {
     Ok(())
 }
 
-/// Fails if copying the shared data would fill the volume.
-fn require_space(image: &Path, shared_bytes: u64) -> Result<()> {
-    let volume = rustix::fs::statvfs(image)?;
-    let free = volume.f_bavail * volume.f_frsize;
-    let headroom = volume.f_blocks * volume.f_frsize / HEADROOM_DIVISOR;
-    ensure!(
-        shared_bytes == 0 || shared_bytes + headroom < free,
-        "it needs {}, which would fill the volume ({} free); delete snapshots, then run the command again",
-        human(shared_bytes),
-        human(free)
-    );
-    Ok(())
+/// The free space of a volume.
+struct Space {
+    free_bytes: u64,
+    /// What must stay free for the VMs.
+    headroom_bytes: u64,
+}
+
+impl Space {
+    fn of(file: &File) -> Result<Self> {
+        let volume = rustix::fs::fstatvfs(file)?;
+        Ok(Self { free_bytes: volume.f_bavail * volume.f_frsize, headroom_bytes: volume.f_blocks * volume.f_frsize / HEADROOM_DIVISOR })
+    }
+
+    /// A nearly full volume can still be defragmented, as long as that costs no space.
+    fn is_running_out(&self, at_start: &Self) -> bool {
+        self.free_bytes < self.headroom_bytes && self.free_bytes + MAX_STEP_BYTES < at_start.free_bytes
+    }
 }
 
 fn to_json(image: &Image) -> Value {
