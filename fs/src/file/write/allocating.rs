@@ -135,6 +135,8 @@ impl FileIo {
         rest: Parts,
     ) -> (AllocatingWrite, Vec<Run>) {
         if !rest.is_empty() {
+            // Each retry would take new slots and leave the old ones allocated. An unbatched write uses the same blocks every time.
+            let unbatched = runs.iter().any(|run| matches!(run.kind, RunKind::Spare { .. }));
             for (start, data) in &rest {
                 // the LUN divides a request of whole blocks into whole blocks
                 let (first, last) = blocks_of(write.request.offset + *start as u64, data.len() as u64);
@@ -143,7 +145,7 @@ impl FileIo {
             let io = Arc::clone(self);
             let inode = Arc::clone(inode);
             let kept = write.access().for_wait();
-            let request = write.request;
+            let request = WriteRequest { unbatched, ..write.request };
             let reply = std::mem::replace(&mut write.reply, Box::new(drop));
             write.reply = Box::new(move |result| match result {
                 Ok(_) => io.write_rest(&inode, kept, request, rest, reply),
