@@ -265,3 +265,13 @@ fn the_largest_extent_map_is_evicted_first_and_in_part() {
     settle(&fs);
     assert!(fs.cache_use().extent_bytes < MIB);
 }
+
+#[test]
+fn unused_blocks_that_are_freed_last_cause_the_discard_of_their_segment() {
+    let (kit, lun) = kit_watched(1 << 30, 2);
+    let (start, len) = kit.vol.run(|tx| alloc::data(tx, None, 1024, 1024)).expect("allocate");
+    kit.vol.run(|tx| alloc::free_data(tx, start, 10)).expect("free");
+    kit.vol.run(|tx| alloc::free_unused(tx, start + 10, len - 10)).expect("free");
+    kit.vol.checkpoint().expect("checkpoint");
+    assert_eq!(discards(&lun), [(start * BLOCK_U64, MIB)]);
+}

@@ -292,7 +292,17 @@ fn free_run(tx: &mut Tx<'_>, start: BlockNo, len: u64, needs_discard: bool) -> S
         let stop = end.min(first + blocks);
         let mut g = Group::load(tx, ag)?;
         let emptied = g.free_data(tx, at - first, stop - at)?;
-        tx.emptied.extend(emptied.filter(|_| needs_discard));
+        match emptied {
+            Some(segments) if needs_discard => tx.emptied.push(segments),
+            // The rest of a segment that this run covers only in part may have held data.
+            Some(segments) => {
+                let head_end = if segments.start < at { segments.end.min(segments.start + ag::SEGMENT_BLOCKS) } else { segments.start };
+                let last_start = segments.start + (segments.end - segments.start - 1) / ag::SEGMENT_BLOCKS * ag::SEGMENT_BLOCKS;
+                let tail_start = if segments.end > stop { last_start.max(head_end) } else { segments.end };
+                tx.emptied.extend([segments.start..head_end, tail_start..segments.end].into_iter().filter(|part| !part.is_empty()));
+            }
+            None => {}
+        }
         at = stop;
     }
     tx.note_freed(start, len, true);
