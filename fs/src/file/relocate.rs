@@ -12,6 +12,8 @@
 //! Invariants:
 //! - The inode lock is held in EX throughout, and the file is open. So no other host writes it, and no reaper frees it.
 //! - The I/O lock is held while the copy is written, because whoever has that lock exclusively may free the new blocks.
+//! - Nothing waits for another host under the I/O lock, unless [`Relocation::pauses_io`] is set. A discard of the guest would queue behind it,
+//!   and all I/O behind that discard.
 //! - Operations under the exclusive I/O lock are not tracked. If there was one since the start, nothing is moved.
 //! - The copy is durable before the mapping that leads to it (R9), and no I/O to the old blocks is in flight when they are freed.
 
@@ -22,11 +24,11 @@ use super::mtime::PUNCH_STEP;
 use super::open_inode::OpenInode;
 use super::pages::InodeAccess;
 use super::relocation_state::{Tracking, WINDOW_BLOCKS};
-use crate::error::{FsError, Step};
+use crate::error::{FsError, Step, Stop};
 use crate::metadata::extent::{self, RELOCATION, Run, RunKind};
 use crate::metadata::rule::Rule;
 use crate::metadata::transaction::Tx;
-use crate::metadata::{alloc, inode, version};
+use crate::metadata::{alloc, inode, quota, version};
 use crate::volume::{Needs, RunResult, Wait};
 use luna_dlm::{Hold, Mode};
 use luna_format::inode::{EXTENT_UNWRITTEN, Extent, Layout};
@@ -132,6 +134,19 @@ fn prepare_window(tx: &mut Tx<'_>, ino: Ino, window: u64, min_seeks: usize, scra
     Ok(Prepared::Copy(WindowCopy { window, old, new }))
 }
 
+impl OpenInode {
+    /// Waits for a relocation that is copying data of this file.
+    pub(crate) fn finish_relocation(&self) {
+        if self.is_relocating() {
+            drop(self.take_version_turn());
+        }
+    }
+
+    pub(crate) fn is_relocating(&self) -> bool {
+        self.write_tracker.is_active()
+    }
+}
+
 impl FileIo {
     /// Rewrites some windows of a file; it ends early if others need the file. The caller has the file open, has its `version_turn`, and passes
     /// its inode lock in EX.
@@ -155,27 +170,33 @@ impl FileIo {
             let i = inode::get(tx, inode.ino)?;
             let has_blocks = i.family != 0 && matches!(Layout::from_u8(i.layout), Some(Layout::Extents | Layout::ExtentTree));
             let end = if has_blocks { extent::end_of_allocation(tx, inode.ino)? } else { 0 };
-            extent::punch_unused(tx, inode.ino, from, end.min(RELOCATION + MAX_WINDOWS_PER_STEP as u64 * WINDOW_BLOCKS), PUNCH_STEP)
+            extent::punch(tx, inode.ino, from, end.min(RELOCATION + MAX_WINDOWS_PER_STEP as u64 * WINDOW_BLOCKS), PUNCH_STEP)
         };
         self.run_in_steps(inode, access, Wait::Yes, RELOCATION, step).map(drop)
     }
 
     fn copy_and_switch(&self, inode: &Arc<OpenInode>, access: &InodeAccess, relocation: &Relocation<'_>) -> Result<Relocated, FsError> {
+        if let Some(&window) = relocation.windows.first() {
+            self.rehearse(inode, access, |tx| prepare_window(tx, inode.ino, window, relocation.min_seeks, RELOCATION, None).map(drop))?;
+        }
         let exclusive = self.lock_exclusive(inode);
         let tracking = inode.write_tracker.start(relocation.windows);
         if relocation.pauses_io {
-            let (copies, prepared) = self.copy_windows(inode, access, relocation)?;
+            let (copies, prepared) = self.copy_windows(inode, access, relocation, Wait::Yes)?;
             return self.switch(inode, access, &tracking, (&copies, prepared), Wait::Yes);
         }
         let next_number = exclusive.number() + 1;
         drop(exclusive);
         let shared = self.lock_shared(inode);
-        let (copies, prepared) = self.copy_windows(inode, access, relocation)?;
+        let (copies, prepared) = self.copy_windows(inode, access, relocation, Wait::ForLun)?;
+        drop(shared);
         if copies.is_empty() {
             return Ok(prepared);
         }
-        copies.iter().try_for_each(|copy| self.fetch_for_switch(inode, access, copy))?;
-        drop(shared);
+        for copy in &copies {
+            let moves = copy.moves(&[false; WINDOW_BLOCKS as usize]);
+            self.rehearse(inode, access, |tx| moves.iter().try_for_each(|runs| copy.apply(tx, inode.ino, runs).map(drop)))?;
+        }
         let exclusive = self.lock_exclusive(inode);
         if exclusive.number() != next_number && !self.disabled.contains(Rule::AbandonInterruptedMove) {
             return Ok(Relocated::default());
@@ -190,6 +211,7 @@ impl FileIo {
         inode: &OpenInode,
         access: &InodeAccess,
         relocation: &Relocation<'_>,
+        wait: Wait,
     ) -> Result<(Vec<WindowCopy>, Relocated), FsError> {
         let mut copies = Vec::<WindowCopy>::new();
         let mut result = Relocated::default();
@@ -202,7 +224,8 @@ impl FileIo {
             let scratch = RELOCATION + copies.len() as u64 * WINDOW_BLOCKS;
             let goal = copies.last().map(|copy| copy.new.physical + u64::from(copy.new.len));
             let prepare = |tx: &mut Tx<'_>| prepare_window(tx, inode.ino, window, relocation.min_seeks, scratch, goal);
-            match self.transact(inode, access, Wait::Yes, prepare)?.ok_or(FsError::WouldBlock)?.0 {
+            let Some((prepared, _)) = self.transact(inode, access, wait, prepare)? else { break };
+            match prepared {
                 Prepared::Copy(copy) => {
                     self.copy_data(inode.ino, &copy)?;
                     copies.push(copy);
@@ -261,14 +284,16 @@ impl FileIo {
         written
     }
 
-    /// Runs the switch of a window without committing it, which gets its locks and blocks while applications can still continue.
-    fn fetch_for_switch(&self, inode: &OpenInode, access: &InodeAccess, copy: &WindowCopy) -> Result<(), FsError> {
-        let moves = copy.moves(&[false; WINDOW_BLOCKS as usize]);
-        let rehearse = |tx: &mut Tx<'_>| -> Step<()> {
-            moves.iter().try_for_each(|runs| copy.apply(tx, inode.ino, runs).map(drop))?;
-            Err(FsError::WouldBlock.into())
+    /// Runs a transaction without committing it, which gets its locks and blocks while applications can continue. The caller has no I/O lock,
+    /// so the file may have changed, and errors of the transaction mean nothing.
+    fn rehearse(&self, inode: &OpenInode, access: &InodeAccess, mut body: impl FnMut(&mut Tx<'_>) -> Step<()>) -> Result<(), FsError> {
+        let uncommitted = |tx: &mut Tx<'_>| -> Step<()> {
+            match body(tx).and_then(|()| quota::settle(tx)) {
+                Ok(()) | Err(Stop::Error(_)) => Err(FsError::WouldBlock.into()),
+                Err(stop) => Err(stop),
+            }
         };
-        match self.transact(inode, access, Wait::Yes, rehearse) {
+        match self.transact(inode, access, Wait::Yes, uncommitted) {
             Ok(_) | Err(FsError::WouldBlock) => Ok(()),
             Err(error) => Err(error),
         }

@@ -1,7 +1,7 @@
 //! Decides when images are defragmented: step by step for `luna defrag`, and in the background for the windows that copy-on-write has
 //! fragmented. `file/relocate.rs` moves the data.
 //!
-//! The background job takes no lock that another host is using, and no space that others may need. It yields to the I/O of applications.
+//! The background job leaves alone the images that another host is using, and takes no space that others may need. It yields to the I/O of applications.
 
 use super::Fs;
 use crate::error::{FsError, Step, Stop};
@@ -21,6 +21,9 @@ use std::time::Duration;
 const WINDOW_BYTES: u64 = WINDOW_BLOCKS * BLOCK_U64;
 /// The background job copies only while at least this part of the volume, and of the image's quota, is free.
 const MIN_FREE_DIVISOR: u64 = 5;
+/// `luna defrag` copies shared data only while this part of the volume stays free for the VMs.
+const HEADROOM_DIVISOR: u64 = 50;
+const MAX_STEP_BLOCKS: u64 = MAX_WINDOWS_PER_STEP as u64 * WINDOW_BLOCKS;
 /// After a step during which applications did I/O, the job pauses for this many times as long as the step took.
 const PAUSE_FACTOR: u32 = 4;
 /// The longest of these pauses, because an unmount waits for it.
@@ -80,7 +83,7 @@ impl Fs {
     ///
     /// # Errors
     /// `Stale`: the file was removed. `Invalid`: it is a snapshot or no regular file. `NotSupported`: the volume has feature
-    /// level 1. `NoSpace`: its quota is used up. Also the errors of the LUN.
+    /// level 1. `NoSpace`: the volume or its quota is nearly full. Also the errors of the LUN.
     pub fn defragment(self: &Arc<Self>, ino: Ino, offset: u64) -> Result<DefragStep, FsError> {
         self.require_level()?;
         let found = self.run_reading([ino], |tx| {
@@ -91,6 +94,7 @@ impl Fs {
         let mut done = Relocated::default();
         let mut moved_blocks = 0;
         if !windows.is_empty() {
+            self.require_space_for_step(ino, windows.len() as u64 * WINDOW_BLOCKS, found.found.shared_bytes > 0)?;
             let inode = self.inodes.get_or_insert(ino, &self.volume.locks);
             let mut relocation = Relocation { windows, min_seeks: MIN_SEEKS_FOR_DEFRAG, pauses_io: false };
             done = self.relocate_on_request(&inode, &relocation)?;
@@ -108,6 +112,20 @@ impl Fs {
         }
         let next = found.windows.get(done.windows).copied().or(found.next).map(|window| window * WINDOW_BYTES);
         Ok(DefragStep { moved_bytes: moved_blocks * BLOCK_U64, next, lacks_contiguous_space: done.lacks_space && done.windows == 0 })
+    }
+
+    /// Each step checks this, because a snapshot during a long run makes all further steps cost space. Retained images count as used: an
+    /// allocation that found no room would purge them.
+    fn require_space_for_step(&self, ino: Ino, step_blocks: u64, copies_shared_data: bool) -> Result<(), FsError> {
+        let has_headroom = || {
+            let (blocks, free) = self.volume.space();
+            !copies_shared_data || free >= blocks / HEADROOM_DIVISOR + step_blocks
+        };
+        if !has_headroom() {
+            self.volume.refresh_free_space()?;
+        }
+        let has_room = has_headroom() && self.run_reading([ino], |tx| has_quota_to_spare(tx, ino, step_blocks, HEADROOM_DIVISOR))?;
+        if has_room { Ok(()) } else { Err(FsError::NoSpace) }
     }
 
     fn relocate_on_request(self: &Arc<Self>, inode: &Arc<OpenInode>, relocation: &Relocation<'_>) -> Result<Relocated, FsError> {
@@ -213,11 +231,12 @@ impl Fs {
         if self.volume.disk.is_full() || free < blocks / MIN_FREE_DIVISOR {
             return Ok(false);
         }
-        self.run_reading([ino], |tx| has_quota_to_spare(tx, ino))
+        self.run_reading([ino], |tx| has_quota_to_spare(tx, ino, MAX_STEP_BLOCKS, MIN_FREE_DIVISOR))
     }
 }
 
-fn has_quota_to_spare(tx: &mut Tx<'_>, ino: Ino) -> Step<bool> {
+/// Whether a step leaves the quota of an image at least its limit divided by `divisor`.
+fn has_quota_to_spare(tx: &mut Tx<'_>, ino: Ino, step_blocks: u64, divisor: u64) -> Step<bool> {
     let address = inode::get(tx, ino)?.quota;
     if address == 0 {
         return Ok(true);
@@ -227,7 +246,6 @@ fn has_quota_to_spare(tx: &mut Tx<'_>, ino: Ino) -> Step<bool> {
         Err(Stop::Error(FsError::Stale)) => return Ok(true),
         other => other?,
     };
-    let step_blocks = (MAX_WINDOWS_PER_STEP as u64 * WINDOW_BLOCKS).cast_signed();
     let free = limits.free.blocks + quota::read_grant(tx, address, tx.slot)?.blocks;
-    Ok(free - step_blocks >= limits.limit.blocks / MIN_FREE_DIVISOR.cast_signed())
+    Ok(free - step_blocks.cast_signed() >= limits.limit.blocks / divisor.cast_signed())
 }

@@ -78,12 +78,14 @@ impl Fs {
         })?;
         for _ in 0..PASSES {
             let (running, finished) = channel::<()>();
-            let is_written =
-                |inode: &Arc<OpenInode>| inode.writers.load(Ordering::Acquire) > 0 || inode.pending_mtime.load(Ordering::Acquire) != 0;
+            let is_written = |inode: &Arc<OpenInode>| {
+                inode.writers.load(Ordering::Acquire) > 0 || inode.pending_mtime.load(Ordering::Acquire) != 0 || inode.is_relocating()
+            };
             for inode in self.inodes.all().into_iter().filter(is_written).filter_map(|inode| self.inodes.get_used(inode.ino)) {
                 let io = Arc::clone(&self.io);
                 let running = running.clone();
                 self.pool.spawn(move || {
+                    inode.finish_relocation();
                     if let Err(error) = io.finish_writes_to(&inode) {
                         tracing::debug!(ino = inode.ino, %error, "cannot store the modification time before a freeze");
                     }

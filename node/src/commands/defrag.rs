@@ -10,6 +10,8 @@ pub(super) fn step(mount: &MountState, ino: u64, offset: u64) -> Result<Defragme
     if mount.options.read_only {
         return Err("this host has mounted the volume read-only; use another one".into());
     }
+    // The unmount must not close the journal during a step.
+    let _step = mount.trimming.lock();
     if mount.is_leaving() {
         return Err("the volume is being unmounted; run the command on another host".into());
     }
@@ -28,7 +30,8 @@ fn explain(error: &FsError) -> String {
         FsError::NotSupported(_) => "the volume has feature level 1; raise it with 'luna tune DIR level=2'".into(),
         FsError::Busy => "a host with an earlier release of Luna has it attached; upgrade that host, or detach the image".into(),
         error if error.errno() == libc::ENOSPC => {
-            "the volume, its LUN or the quota is full; free up space, then run the command again".into()
+            "too little space is left on the volume, its LUN or in the quota; delete snapshots or purge retained images, then try again"
+                .into()
         }
         error => error.to_string(),
     }

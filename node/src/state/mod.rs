@@ -75,7 +75,7 @@ pub(crate) struct MountState {
     pub(crate) known_size: Mutex<KnownSize>,
     /// Locked by the thread that grows the volume or moves it to other LUNs.
     pub(crate) growing: Mutex<()>,
-    /// Locked during a step of `luna trim`. A discard that arrived after this host has left could destroy data of another one.
+    /// Locked during a step of `luna trim` or `luna defrag`. A discard that arrived after this host has left could destroy data of another one.
     pub(crate) trimming: Mutex<()>,
     /// What hosts ask each other before the volume gets its first map.
     pub(crate) questions: Questions,

@@ -93,7 +93,7 @@ fn a_snapshot_during_the_run_does_not_let_it_fill_the_volume() -> Result {
     cluster.luna(&["snapshot", &name, "--name", "nightly"])?.ok("luna snapshot")?;
     let ended = defrag.wait_with_output()?;
     let error = String::from_utf8_lossy(&ended.stderr);
-    ensure!(ended.status.code() == Some(1) && error.contains("of the volume is free now"), "{}: {error}", ended.status);
+    ensure!(ended.status.code() == Some(1) && error.contains("too little space is left"), "{}: {error}", ended.status);
     drop((image, filler));
     cluster.finish()
 }

@@ -11,7 +11,7 @@ use luna_format::attribute::Fragmentation;
 use serde_json::{Value, json};
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 /// Arguments of `luna defrag`.
@@ -43,9 +43,7 @@ pub struct DefragArgs {
 
 /// Time limit for a step. It may wait for the recovery of a failed host.
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);
-/// What the daemon copies in one step.
-const MAX_STEP_BYTES: u64 = 8 << 20;
-/// A lower rate would mean pauses of many seconds. It is more likely a number without its unit.
+/// A step copies up to 8 MiB, so a lower rate would mean pauses of many seconds. It is more likely a number without its unit.
 const MIN_RATE: u64 = 1 << 20;
 /// This part of the volume stays free for the VMs.
 const HEADROOM_DIVISOR: u64 = 50;
@@ -155,13 +153,7 @@ fn defragment(image: &mut Image, rate: u64, bar: &ProgressBar) -> Result<()> {
     // While the image is open, no other file can get its inode number.
     let file = File::open(&image.path)?;
     ensure!(file.metadata()?.ino() == image.ino, "it was replaced by another file; run the command again");
-    let at_start = Space::of(&file)?;
-    ensure!(
-        image.before.shared_bytes == 0 || image.before.shared_bytes + at_start.headroom_bytes < at_start.free_bytes,
-        "it needs {}, which would fill the volume ({} free); delete snapshots, then run the command again",
-        human(image.before.shared_bytes),
-        human(at_start.free_bytes)
-    );
+    require_space(&file, image.before.shared_bytes)?;
     let writers = hosts_that_write(std::slice::from_ref(&image.path));
     let status = control::status(&image.dir)?;
     if let Some(host) =
@@ -179,13 +171,6 @@ fn defragment(image: &mut Image, rate: u64, bar: &ProgressBar) -> Result<()> {
         image.moved_bytes += step.moved_bytes;
         bar.inc(step.moved_bytes);
         next = step.next;
-        // A snapshot since the survey makes every further step cost space, and VMs allocate too.
-        let now = Space::of(&file)?;
-        ensure!(
-            next.is_none() || !now.is_running_out(&at_start),
-            "only {} of the volume is free now; delete snapshots or grow the volume, then run the command again",
-            human(now.free_bytes)
-        );
         if rate > 0 {
             std::thread::sleep(Duration::from_secs_f64(step.moved_bytes as f64 / rate as f64).saturating_sub(begun.elapsed()));
         }
@@ -193,23 +178,18 @@ fn defragment(image: &mut Image, rate: u64, bar: &ProgressBar) -> Result<()> {
     Ok(())
 }
 
-/// The free space of a volume.
-struct Space {
-    free_bytes: u64,
-    /// What must stay free for the VMs.
-    headroom_bytes: u64,
-}
-
-impl Space {
-    fn of(file: &File) -> Result<Self> {
-        let volume = rustix::fs::fstatvfs(file)?;
-        Ok(Self { free_bytes: volume.f_bavail * volume.f_frsize, headroom_bytes: volume.f_blocks * volume.f_frsize / HEADROOM_DIVISOR })
-    }
-
-    /// A nearly full volume can still be defragmented, as long as that costs no space.
-    fn is_running_out(&self, at_start: &Self) -> bool {
-        self.free_bytes < self.headroom_bytes && self.free_bytes + MAX_STEP_BYTES < at_start.free_bytes
-    }
+/// Fails at once if copying the shared data would fill the volume. The daemon checks again before each step.
+fn require_space(image: &File, shared_bytes: u64) -> Result<()> {
+    let volume = rustix::fs::fstatvfs(image)?;
+    let free = volume.f_bavail * volume.f_frsize;
+    let headroom = volume.f_blocks * volume.f_frsize / HEADROOM_DIVISOR;
+    ensure!(
+        shared_bytes == 0 || shared_bytes + headroom < free,
+        "it needs {}, which would fill the volume ({} free); delete snapshots, then run the command again",
+        human(shared_bytes),
+        human(free)
+    );
+    Ok(())
 }
 
 fn to_json(image: &Image) -> Value {
