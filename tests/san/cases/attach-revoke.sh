@@ -26,9 +26,10 @@ cp $G /run/before; put "$D" new
 is "  which later writes do not change" "\[0\]" cmp $G@s /run/before
 rm $G@s
 direct "$D"; dmsetup resume "$(dmsetup ls | grep -o '^luna-.*-lun')"
-while dd if="$D" of=/dev/null bs=4096 iflag=direct status=none; do :; done & reader=$!
+while [ ! -e /run/stop ] && dd if="$D" of=/dev/null bs=4096 iflag=direct status=none; do :; done & reader=$!
 is "a snapshot under load, even though that table was activated by hand" "\[0\]" timeout 60 luna snapshot $F --name s
-kill $reader; wait $reader 2>/dev/null; rm $F@s
+# Killing the loop would leave its dd running, with the device open.
+touch /run/stop; wait $reader; rm $F@s
 
 # Changing a limit of the loop device waits for its I/O, and holds a lock that loading a table over it needs (Linux 6.12.35 and later).
 truncate -s 64M $F; luna attach $F >/dev/null; loop=$(loop_of $F)
