@@ -118,6 +118,8 @@ fn cp_copies_the_data_of_small_files_and_into_another_quota() -> Result {
     c.luna(&["quota", &c.path(0, "tenant").display().to_string(), "--size", "1G"])?.ok("luna quota")?;
     for (size, copy, is_clone) in [(15 * MIB, "small", false), (16 * MIB, "tenant/copy", false), (16 * MIB, "copy", true)] {
         fs::write(c.path(0, "image"), io::Aligned::pattern(size as usize, 1).bytes())?;
+        // The size that decides is the one on the LUN.
+        fs::File::open(c.path(0, "image"))?.sync_all()?;
         wait_for_close(&c)?;
         let space = cp(&c, 0, copy)?;
         ensure!((space.shared > 0) == is_clone, "{copy}: {space:?}");

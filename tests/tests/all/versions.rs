@@ -291,7 +291,8 @@ type Changed = (u64, u64, bool);
 #[test]
 fn differences_are_enough_for_a_backup() -> Result {
     const BLOCKS: u64 = 1 << 14;
-    let c = Cluster::with("differ", Setup { hosts: 2, bytes: 4 << 30, ..Setup::default() })?;
+    // The copies of automatic defragmentation would count as changes.
+    let c = Cluster::with("differ", Setup { hosts: 2, bytes: 4 << 30, options: "noautodefrag", ..Setup::default() })?;
     let mut random = fastrand::Rng::with_seed(7);
     let disks = [io::direct(&c.path(0, "disk"))?, io::direct(&c.path(1, "disk"))?];
     disks[0].write_all_at(io::Aligned::pattern((BLOCKS * 4096) as usize, 1).bytes(), 0)?;
@@ -354,6 +355,8 @@ fn exclusive_space_becomes_free() -> Result {
     run(&["clone", &names(&c, 0, "disk@2"), &names(&c, 0, "clone")])?;
     run(&["clone", &names(&c, 0, "disk"), &names(&c, 0, "second")])?;
     write(40, 10)?;
+    // This frees the blocks that the open image has allocated in advance. The deletion of a relative would free them too.
+    run(&["snapshot", "--name", "last", &names(&c, 0, "disk")])?;
     let free = || statvfs(&c.hosts[0].dir).map_or(0, |v| v.f_bfree * v.f_frsize);
     for file in ["disk@1", "disk@2", "clone", "disk@3", "second", "disk@0"] {
         let out = c.luna(&["du", "--json", &names(&c, 0, file)])?.ok("du")?.out;
