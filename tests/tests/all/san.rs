@@ -79,6 +79,7 @@ fn a_write_that_the_kernel_kept_does_not_land_after_the_takeover() -> Result {
 }
 
 #[test]
+#[ignore = "make test-release runs it"]
 fn a_repair_that_lost_its_paths_writes_no_more_after_another_one() -> Result {
     case(2, "repairs", &[])
 }
@@ -101,6 +102,7 @@ fn the_kernel_serves_an_attached_disk_while_others_change_its_file() -> Result {
 
 /// The volume is striped over two LUNs.
 #[test]
+#[ignore = "make test-release runs it"]
 fn a_thin_attached_disk_has_snapshots_under_load() -> Result {
     case(2, "attach-thin", &[("SAN_size", "4G"), ("SAN_rounds", "2"), ("SAN_luns", "2")])
 }
@@ -130,6 +132,7 @@ fn a_real_multipathd_is_asked_whether_it_queues() -> Result {
 }
 
 #[test]
+#[ignore = "make test-release runs it"]
 fn what_an_administrator_can_meet_on_a_san() -> Result {
     case(2, "trouble", &[])
 }
@@ -153,6 +156,7 @@ fn a_volume_grows_with_its_lun_when_all_hosts_see_it() -> Result {
 }
 
 #[test]
+#[ignore = "make test-release runs it"]
 fn a_volume_moves_to_another_lun_and_hosts_are_fenced_there() -> Result {
     case(2, "replace", &[("SAN_size", "4G")])
 }
@@ -164,6 +168,7 @@ fn a_freeze_stops_kernel_bypass_and_flushes_attached_images() -> Result {
 }
 
 #[test]
+#[ignore = "make test-release runs it"]
 fn writes_wait_while_the_pool_of_a_thin_lun_is_full() -> Result {
     case(1, "thin", &[])
 }
