@@ -23,6 +23,7 @@ use luna_format::inode::{FLAG_FROZEN, FLAG_PREALLOCATED, Inode, Layout, STAGED};
 use luna_format::{BLOCK_U64, Ino};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 /// Holes in large files are allocated in chunks of this many blocks (1 MiB), to keep the extents long.
 pub(super) const CHUNK: u64 = 256;
@@ -32,6 +33,8 @@ const CLUSTER: u64 = 16;
 const MAX_ROUNDED_CHUNKS: usize = 1 << 14;
 /// Writes wait while the rest of this many chunks is freed.
 const CHUNKS_PER_STEP: usize = 32;
+/// Freeing ends after this many attempts on one chunk, a millisecond apart.
+const MAX_STALLS: usize = 20;
 /// Files of at least this size are large.
 const LARGE: u64 = 64 << 20;
 /// Runs that one transaction looks at.
@@ -99,6 +102,14 @@ fn free_unwritten_in(tx: &mut Tx<'_>, ino: Ino, from: u64, end: u64) -> Step<Opt
     Ok(runs.last().map(|r| r.logical + r.len).filter(|at| *at < end))
 }
 
+/// Like [`free_unwritten_in`], up to the end of a chunk or of the file.
+fn free_unwritten_in_chunk(tx: &mut Tx<'_>, ino: Ino, chunk: u64, from: u64) -> Step<Option<u64>> {
+    let i = inode::get(tx, ino)?;
+    let has_blocks = matches!(Layout::from_u8(i.layout), Some(Layout::Extents | Layout::ExtentTree));
+    let end = i.size.div_ceil(BLOCK_U64).min((chunk + 1) * CHUNK);
+    if has_blocks { free_unwritten_in(tx, ino, from, end) } else { Ok(None) }
+}
+
 impl FileIo {
     /// Frees some of the blocks that were allocated in advance and never written. The caller has EX and the exclusive I/O lock.
     /// Returns whether all are free.
@@ -118,27 +129,41 @@ impl FileIo {
         Ok(())
     }
 
-    /// Frees the unwritten rest of rounded allocations before a snapshot, while programs write the file. This only saves space, so it ends
-    /// when `goes_on` returns false, and leaves out what it could free only by making writes wait for another host.
+    /// Frees the unwritten rest of rounded allocations before a snapshot, while programs write the file. This only saves space, so it never
+    /// waits for another host or for a thaw, and it ends when `goes_on` returns false.
     pub(crate) fn free_rounding(&self, inode: &Arc<OpenInode>, goes_on: &dyn Fn() -> bool) -> Result<(), FsError> {
         // A guest that keeps writing must not keep this going.
-        let steps = inode.ahead.0.lock().rounded.len().div_ceil(CHUNKS_PER_STEP);
-        for _ in (0..steps).take_while(|_| goes_on()) {
-            self.with_ex(inode, Wait::Yes, |access| {
-                for _ in 0..CHUNKS_PER_STEP {
-                    let Some(chunk) = inode.ahead.0.lock().rounded.pop_first() else { break };
-                    self.run_in_steps(inode, access, Wait::ForLun, chunk * CHUNK, |tx, from| {
-                        let i = inode::get(tx, inode.ino)?;
-                        let has_blocks = matches!(Layout::from_u8(i.layout), Some(Layout::Extents | Layout::ExtentTree));
-                        let end = i.size.div_ceil(BLOCK_U64).min((chunk + 1) * CHUNK);
-                        if has_blocks { free_unwritten_in(tx, inode.ino, from, end) } else { Ok(None) }
-                    })?;
-                }
-                Ok(Some(()))
-            })?;
+        let mut steps_left = inode.ahead.0.lock().rounded.len().div_ceil(CHUNKS_PER_STEP);
+        let mut stalled_at = None;
+        let mut stalls = 0;
+        while steps_left > 0 && stalls < MAX_STALLS && goes_on() {
+            let stalled = self.with_ex(inode, Wait::Yes, |access| self.free_some_rounding(inode, access).map(Some))?.flatten();
             inode.handle.finished();
+            stalls = if stalled == stalled_at { stalls } else { 0 };
+            stalled_at = stalled;
+            if stalled.is_none() {
+                steps_left -= 1;
+                continue;
+            }
+            // The step has requested any lock that it lacks.
+            stalls += 1;
+            self.volume.make_room_in_journal()?;
+            self.volume.sleep(Duration::from_millis(1));
         }
         Ok(())
+    }
+
+    /// One step of [`Self::free_rounding`]. Returns the chunk for which it would have to wait, if any. The caller has EX and the exclusive I/O lock.
+    fn free_some_rounding(&self, inode: &OpenInode, access: &InodeAccess) -> Result<Option<u64>, FsError> {
+        for _ in 0..CHUNKS_PER_STEP {
+            let Some(chunk) = inode.ahead.0.lock().rounded.pop_first() else { break };
+            let free = |tx: &mut Tx<'_>, from| free_unwritten_in_chunk(tx, inode.ino, chunk, from);
+            if !self.run_in_steps(inode, access, Wait::ForLun, chunk * CHUNK, free)? {
+                inode.ahead.0.lock().rounded.insert(chunk);
+                return Ok(Some(chunk));
+            }
+        }
+        Ok(None)
     }
 }
 
@@ -150,7 +175,6 @@ mod tests {
     use crate::file::tests::{fresh, make, mounted, mounted_slowly, open, replayed, write};
     use crate::mount::Fs;
     use luna_lun::Disk;
-    use std::time::Duration;
 
     #[test]
     fn a_file_gets_a_part_of_what_was_written_in_a_row() {

@@ -464,12 +464,14 @@ impl Fs {
                     self.io.with_ex(inode, Wait::Yes, |_| Ok(Some(())))?;
                     continue;
                 }
-                let end = self.volume.monotonic() + FREEING;
-                let goes_on = || self.volume.monotonic() < end && !self.stopping.load(Ordering::Acquire);
-                if !new.is_empty() {
-                    self.io.free_rounding(inode, &goes_on)?;
+                let time_limit = || {
+                    let end = self.volume.monotonic() + FREEING;
+                    move || self.volume.monotonic() < end && !self.stopping.load(Ordering::Acquire)
+                };
+                if !new.is_empty() && attempt == 0 {
+                    self.io.free_rounding(inode, &time_limit())?;
                 }
-                self.io.free_staged_beside_writes(inode, &goes_on)?;
+                self.io.free_staged_beside_writes(inode, &time_limit())?;
                 self.volume.write_back(inode.handle.name())?;
                 self.volume.flush_data_of(inode.ino)?;
             }

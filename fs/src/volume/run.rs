@@ -120,9 +120,7 @@ impl Volume {
     /// Gets the locks and blocks that an operation needs, so that it can run without waiting. Makes room in the journal if an operation that
     /// must not wait had none. Changes nothing.
     pub(crate) fn prepare<T>(&self, needs: &mut Needs, mut body: impl FnMut(&mut Tx<'_>) -> Step<T>) -> Result<(), FsError> {
-        if self.needs_journal.swap(false, Ordering::AcqRel) {
-            self.write_back_all()?;
-        }
+        self.make_room_in_journal()?;
         let stopped = self.run_with(needs, Wait::Yes, |tx| {
             body(tx)?;
             quota::settle(tx)?;
@@ -132,6 +130,14 @@ impl Volume {
             Ok(_) | Err(FsError::WouldBlock) => Ok(()),
             Err(e) => Err(e),
         }
+    }
+
+    /// Writes back the metadata if an operation that must not wait has found the journal full. Does not wait for other hosts.
+    pub(crate) fn make_room_in_journal(&self) -> Result<(), FsError> {
+        if self.needs_journal.swap(false, Ordering::AcqRel) {
+            self.write_back_all()?;
+        }
+        Ok(())
     }
 
     /// Not generic: there are hundreds of operations, and the compiler would translate this function for each.

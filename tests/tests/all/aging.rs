@@ -54,7 +54,8 @@ fn a_thin_image_with_snapshots_needs_no_more_space_than_qcow2() -> Result {
     if !has_loop_devices() {
         return Ok(());
     }
-    let workload = Scattered { image_bytes: 128 * MIB, days: 7, writes_per_day: 125, seed: SEED };
+    // The first snapshot frees so many allocations that some of its steps have to wait.
+    let workload = Scattered { image_bytes: 1024 * MIB, days: 2, writes_per_day: 1000, seed: SEED };
     // After each snapshot, qcow2 allocates a new cluster for every cluster that is written.
     let clusters = |blocks: &Vec<u64>| blocks.iter().map(|block| block * BLOCK_BYTES / QCOW2_CLUSTER_BYTES).collect::<BTreeSet<_>>().len();
     let qcow2_bytes = workload.daily_blocks().iter().map(clusters).sum::<usize>() as u64 * QCOW2_CLUSTER_BYTES;
