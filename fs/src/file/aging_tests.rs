@@ -7,11 +7,13 @@ use crate::metadata::budget::CacheBudget;
 use crate::metadata::extent::{self, RunKind, StoredRun};
 use crate::metadata::rule::Rule;
 use crate::metadata::{alloc, inode, lock_names};
+use crate::mount::Rounds;
 use crate::testkit::{HookDisk, Request, kit_watched};
 use luna_format::{BLOCK_BYTES, BLOCK_U64};
 use luna_lun::{Disk, Durability};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 fn discards(lun: &HookDisk) -> Vec<(u64, u64)> {
     lun.take().into_iter().filter_map(|request| if let Request::Discard(at, len) = request { Some((at, len)) } else { None }).collect()
@@ -264,6 +266,26 @@ fn the_largest_extent_map_is_evicted_first_and_in_part() {
     fs.close(large.file);
     settle(&fs);
     assert!(fs.cache_use().extent_bytes < MIB);
+}
+
+#[test]
+fn the_trees_of_closed_images_leave_a_well_filled_cache() {
+    let (kit, _lun, fs) = watched_mount();
+    let image = Image::fragmented(&fs, 16, 2);
+    fs.disable_auto_defrag();
+    image.file.inode.fragmented.clear();
+    let cached_after_round = || {
+        assert!(fs.pool.drain(Duration::from_secs(60)));
+        kit.vol.checkpoint().expect("checkpoint");
+        let (cached, _) = kit.vol.meta.lock().counts();
+        kit.vol.meta.lock().max_blocks = 2 * cached;
+        fs.round(&mut Rounds::default(), Duration::from_secs(10)).expect("round");
+        kit.vol.meta.lock().counts().0
+    };
+    let while_open = cached_after_round();
+    fs.close(image.file);
+    let afterwards = cached_after_round();
+    assert!(afterwards + 20 < while_open, "{while_open} blocks, then {afterwards}");
 }
 
 #[test]

@@ -343,6 +343,18 @@ impl MetadataCache {
         }
     }
 
+    /// Drops the clean extent tree nodes of the files that `is_unused` selects.
+    pub(crate) fn drop_trees(&mut self, is_unused: impl Fn(Ino) -> bool) {
+        let has_unused_owner = |lock: &Name| matches!(lock_names::split(lock), Some((Class::Inode, ino)) if is_unused(ino));
+        let nodes = self.blocks.iter().filter(|(_, cached)| cached.kind == Kind::ExtentNode && cached.dirty.is_none());
+        let unused: Vec<(BlockNo, Name)> =
+            nodes.map(|(block, cached)| (*block, cached.lock)).filter(|(_, lock)| has_unused_owner(lock)).collect();
+        for (block, lock) in unused {
+            self.remove_from_lock(&lock, block);
+            self.drop_block(block);
+        }
+    }
+
     fn drop_block(&mut self, b: BlockNo) {
         self.blocks.remove(&b);
         self.dirty.remove(&b);

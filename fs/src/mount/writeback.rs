@@ -7,6 +7,8 @@ use crate::error::FsError;
 use crate::file::open_inode::OpenInode;
 use crate::metadata::cache::MANY_DIRTY;
 use luna_dlm::Mode;
+use luna_format::Ino;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -17,6 +19,7 @@ pub struct Rounds {
     last_flush: Duration,
     last_write_back: Duration,
     last_times: Duration,
+    last_tree_eviction: Duration,
 }
 
 /// Longest time that data which no program syncs stays in the volatile cache of the LUN.
@@ -25,6 +28,8 @@ const FLUSH_EVERY: Duration = Duration::from_secs(5);
 const WRITE_BACK_EVERY: Duration = Duration::from_secs(5);
 /// Longest time until hosts that share a file exchange their modification times.
 const TIMES_EVERY: Duration = Duration::from_secs(30);
+/// The extent trees of closed files leave a well-filled cache this often.
+const EVICT_TREES_EVERY: Duration = Duration::from_secs(10);
 /// Names kept in the lock cache.
 const LOCK_NAMES: usize = 12_288;
 
@@ -88,12 +93,24 @@ impl Fs {
         self.reclaim_soon();
         self.start_auto_defrag();
         self.inodes.trim_extent_caches();
-        let mut meta = v.meta.lock();
-        let limit = meta.max_blocks;
-        meta.evict(limit);
-        drop(meta);
+        self.trim_metadata_cache(r, now);
         v.locks.shrink(LOCK_NAMES);
         Ok(())
+    }
+
+    fn trim_metadata_cache(&self, rounds: &mut Rounds, now: Duration) {
+        let is_due = now.saturating_sub(rounds.last_tree_eviction) >= EVICT_TREES_EVERY;
+        let in_use: Option<BTreeSet<Ino>> = is_due.then(|| self.inodes.all().iter().map(|inode| inode.ino).collect());
+        let mut meta = self.volume.meta.lock();
+        let limit = meta.max_blocks;
+        if let Some(in_use) = in_use {
+            rounds.last_tree_eviction = now;
+            let (cached, _) = meta.counts();
+            if cached > limit / 4 {
+                meta.drop_trees(|ino| !in_use.contains(&ino));
+            }
+        }
+        meta.evict(limit);
     }
 
     /// Stores pending modification times, and exchanges them with the other hosts that use the same files.
