@@ -1,7 +1,7 @@
 //! Defragmentation, in the background and on request, beside writes and crashes.
 
 use super::image_for_tests::{Image, MIB, defragment, has_content, settle, watched_mount};
-use super::tests::{fresh, make, mounted, mounted_slowly, power_cut, recorded, replayed, write};
+use super::tests::{fresh, make, mounted, mounted_slowly, open, power_cut, recorded, replayed, write};
 use super::versions_tests::{assert_clean, assert_no_errors};
 use crate::error::FsError;
 use crate::metadata::rule::Rule;
@@ -76,6 +76,20 @@ fn daily_snapshots_leave_at_most_16_requests_per_mib() {
     assert!(moved > 0 && moved <= 250 * 128 * 1024, "{moved} bytes for 250 writes");
     assert!(image.is_intact());
     assert_clean(&fs, &disk, 0);
+}
+
+#[test]
+fn the_backlog_of_an_open_image_waits_for_its_next_writer() {
+    let fs = mounted(&(fresh() as Arc<dyn Disk>), 1);
+    let image = Image::fragmented(&fs, 2, 8);
+    let ino = image.ino();
+    let _reader = open(&fs, ino, libc::O_RDONLY);
+    fs.close(image.file);
+    settle(&fs);
+    assert_eq!(fs.defrag_counts().moved_bytes, 0);
+    let _writer = open(&fs, ino, libc::O_RDWR);
+    settle(&fs);
+    assert_eq!(fs.defrag_counts().moved_bytes, 2 * MIB);
 }
 
 #[test]

@@ -62,7 +62,7 @@ impl Fs {
 
     /// The backlog and the work so far.
     pub fn defrag_counts(&self) -> DefragCounts {
-        let waiting: usize = self.inodes.all().iter().map(|inode| inode.fragmented.count()).sum();
+        let waiting: usize = self.inodes.all().iter().map(|inode| waiting_windows(inode)).sum();
         let windows = waiting.max(usize::from(self.auto_defrag.is_running.load(Ordering::Acquire)));
         let moved_bytes = self.auto_defrag.moved_blocks.load(Ordering::Relaxed) * BLOCK_U64;
         DefragCounts { backlog_bytes: windows as u64 * WINDOW_BYTES, moved_bytes }
@@ -158,7 +158,7 @@ impl Fs {
         let now = self.volume.monotonic();
         let is_attached_due = now >= *self.auto_defrag.attached_due.lock();
         let mut images = self.inodes.all();
-        images.retain(|inode| inode.fragmented.count() > 0 && (is_attached_due || !inode.is_attached()));
+        images.retain(|inode| waiting_windows(inode) > 0 && (is_attached_due || !inode.is_attached()));
         if images.is_empty() || self.auto_defrag.is_running.swap(true, Ordering::AcqRel) {
             return;
         }
@@ -183,11 +183,7 @@ impl Fs {
         let max_steps = if inode.is_attached() { MAX_STEPS_PER_ATTACHED_TURN } else { MAX_STEPS_PER_TURN };
         for _ in 0..max_steps {
             let is_frozen = self.io.is_gate_closed() || self.volume.freeze.check_allowed().is_err();
-            if is_frozen || self.stopping.load(Ordering::Acquire) {
-                return Ok(());
-            }
-            if inode.writers.load(Ordering::Acquire) == 0 || inode.fragmented.count() == 0 {
-                inode.fragmented.clear();
+            if is_frozen || self.stopping.load(Ordering::Acquire) || waiting_windows(inode) == 0 {
                 return Ok(());
             }
             if !self.has_space_to_spare(inode.ino)? {
@@ -233,6 +229,11 @@ impl Fs {
         }
         self.run_reading([ino], |tx| has_quota_to_spare(tx, ino, MAX_STEP_BLOCKS, MIN_FREE_DIVISOR))
     }
+}
+
+/// The backlog of an image. It is kept, but does not count, while only readers have the image open. The last close ends it.
+fn waiting_windows(inode: &OpenInode) -> usize {
+    if inode.writers.load(Ordering::Acquire) == 0 { 0 } else { inode.fragmented.count() }
 }
 
 /// Whether a step leaves the quota of an image at least its limit divided by `divisor`.
