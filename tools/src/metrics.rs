@@ -131,6 +131,7 @@ impl Collector for Reply {
         w.gauge("luna_space_retained_bytes", "Part of the free space that deleted images occupy", space.map(|s| s.retained_bytes as f64))?;
         w.gauge("luna_journal_blocks", "Size of this host's journal in blocks", journal.map(|j| j.total_blocks as f64))?;
         w.gauge("luna_journal_used_blocks", "Blocks in use in this host's journal", journal.map(|j| j.used_blocks as f64))?;
+        self.background(&mut w)?;
         self.hosts(&mut w)?;
         self.disks(&mut w)?;
         for (kind, name, help) in TIMES {
@@ -152,6 +153,20 @@ const TIMES: [(TimeOf, &str, &str); 7] = [
 ];
 
 impl Reply {
+    fn background(&self, w: &mut Writer<'_>) -> Result<(), Error> {
+        let files = self.status.counters.as_ref().and_then(|counters| counters.files.as_ref());
+        // A daemon of an earlier release reports none of these.
+        let Some(counters) = files.filter(|counters| counters.cache_budget_bytes > 0) else { return Ok(()) };
+        let used_bytes = counters.cache_extent_bytes + counters.cache_metadata_bytes + counters.cache_write_bytes;
+        let gauges = [
+            ("luna_cache_bytes", "Memory limit of this host's caches", counters.cache_budget_bytes),
+            ("luna_cache_used_bytes", "Memory in use by this host's caches", used_bytes),
+            ("luna_discard_backlog_bytes", "Free space that this host has yet to discard", counters.discard_backlog_bytes),
+            ("luna_defrag_backlog_bytes", "Parts of images that this host has yet to defragment", counters.defrag_backlog_bytes),
+        ];
+        gauges.into_iter().try_for_each(|(name, help, bytes)| w.gauge(name, help, Some(bytes as f64)))
+    }
+
     fn hosts(&self, w: &mut Writer<'_>) -> Result<(), Error> {
         let members = &self.status.members;
         let host = |m: &Member| vec![("host", m.name.clone())];
