@@ -45,6 +45,8 @@ fn an_administrator_finds_a_fragmented_image_and_defragments_it() -> Result {
     let plan = cluster.luna(&["defrag", "--dry-run", &path(0, "")])?.ok("luna defrag --dry-run")?.out;
     ensure!(plan.contains("a disk.raw") && !plan.contains("@") && plan.contains("old copy of 16.0 MiB"), "{plan}");
     ensure!(json(&cluster, &["du", "--extents", &name])? == before, "a dry run has changed the image");
+    let overlapping = json(&cluster, &["defrag", "--dry-run", &name, &format!("{name}@monday"), &path(0, "images")])?;
+    ensure!(overlapping.as_array().is_some_and(|images| images.len() == 1), "{overlapping}");
     let refusal = cluster.luna(&["defrag", &format!("{name}@monday")])?;
     ensure!(refusal.code == 1 && refusal.err.contains("is a snapshot"), "{}", refusal.err);
     ensure!(cluster.luna(&["defrag", &name, "--rate", "50"])?.code == 2, "a rate without a unit was accepted");
@@ -95,5 +97,21 @@ fn a_snapshot_during_the_run_does_not_let_it_fill_the_volume() -> Result {
     let error = String::from_utf8_lossy(&ended.stderr);
     ensure!(ended.status.code() == Some(1) && error.contains("too little space is left"), "{}: {error}", ended.status);
     drop((image, filler));
+    cluster.finish()
+}
+
+#[test]
+fn a_dry_run_predicts_that_a_quota_is_too_small() -> Result {
+    let cluster = Cluster::with("defrag-quota", Setup { hosts: 1, bytes: 1 << 30, slots: 2, options: "noautodefrag", ..Setup::default() })?;
+    let tenant = cluster.path(0, "tenant").display().to_string();
+    fs::create_dir(&tenant)?;
+    cluster.luna(&["quota", &tenant, "--size", "28M"])?.ok("luna quota")?;
+    drop(fragmented_image(&cluster, &format!("{tenant}/web.raw"), IMAGE_MIB)?);
+    for (words, code) in [(&["defrag", &tenant, "--dry-run"][..], 0), (&["defrag", &tenant], 1)] {
+        let ended = cluster.luna(words)?;
+        ensure!(ended.code == code && ended.err.contains("raise the quota"), "{words:?}: {}", ended.err);
+    }
+    cluster.luna(&["quota", &tenant, "--size", "64M"])?.ok("luna quota")?;
+    cluster.luna(&["defrag", &tenant])?.ok("luna defrag")?;
     cluster.finish()
 }

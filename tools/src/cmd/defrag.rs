@@ -1,17 +1,19 @@
 //! `luna defrag`: rewrites the fragmented parts of disk images. The daemon does the work step by step (`fs/src/mount/defrag.rs`) and keeps no
 //! state, so this command can be interrupted at any time.
 
+use super::disks::MIN_IMAGE_BYTES;
 use super::fragmentation::{requests_per_mib, survey, visit_images};
 use super::versions::attribute::hosts_that_write;
 use crate::{control, lun_check::require_lun_of, mounts, size, size::human};
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use indicatif::ProgressBar;
 use luna_control::{Command, reply::Defragmented};
 use luna_format::attribute::Fragmentation;
 use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// Arguments of `luna defrag`.
@@ -30,7 +32,7 @@ pub struct DefragArgs {
     /// A disk image, or a directory with images at any depth
     #[arg(required = true, value_name = "IMAGE|DIR")]
     pub paths: Vec<PathBuf>,
-    /// Copy at most this much per second; 0 means no limit
+    /// Copy at most this much per second (at least 1M); 0 means no limit
     #[arg(long, value_name = "SIZE", default_value = "100M", value_parser = parse_rate)]
     pub rate: u64,
     /// Only print what it would copy, and what that would cost
@@ -47,6 +49,8 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 const MIN_RATE: u64 = 1 << 20;
 /// This part of the volume stays free for the VMs.
 const HEADROOM_DIVISOR: u64 = 50;
+/// statfs(2) takes up to this long to show a raised quota, or the space of a snapshot that was just deleted.
+const SPACE_DELAY: Duration = Duration::from_secs(4);
 
 struct Image {
     path: PathBuf,
@@ -66,17 +70,20 @@ fn parse_rate(text: &str) -> Result<u64, String> {
 /// Runs the command.
 pub fn run(args: &DefragArgs) -> Result<()> {
     let _luns = args.paths.iter().map(|path| require_lun_of(path, None)).collect::<Result<Vec<_>>>()?;
+    let space_deadline = Instant::now() + SPACE_DELAY;
     let mut images = examine(&args.paths)?;
     let mut total = Fragmentation::default();
     images.iter().for_each(|image| total += image.before);
     if !args.json {
-        print_plan(&images, total);
+        print_plan(&images, total, args.paths.iter().any(|path| path.is_dir()));
     }
-    if !args.dry_run {
+    if args.dry_run {
+        warn_about_space(&images, space_deadline);
+    } else {
         let bar = ProgressBar::new(total.fragmented_bytes).with_style(super::bar_style("defragmenting"));
         for image in images.iter_mut().filter(|image| image.before.fragmented_bytes > 0) {
             let end = bar.position() + image.before.fragmented_bytes;
-            if let Err(error) = defragment(image, args.rate, &bar) {
+            if let Err(error) = defragment(image, args.rate, space_deadline, &bar) {
                 bar.suspend(|| eprintln!("luna: cannot defragment {}: {error:#}", image.path.display()));
                 image.error = Some(format!("{error:#}"));
             }
@@ -94,9 +101,12 @@ pub fn run(args: &DefragArgs) -> Result<()> {
     Ok(())
 }
 
-/// Surveys the named images, and those in the named directories. There, snapshots and files that are deleted meanwhile are left out.
+/// Surveys the named images, and those in the named directories, once each. Files that are deleted from a directory meanwhile are left out.
+/// So are snapshots, which a pattern like `web.raw*` matches too, unless nothing else was named.
 fn examine(paths: &[PathBuf]) -> Result<Vec<Image>> {
     let mut images = Vec::new();
+    let mut seen = BTreeSet::new();
+    let mut named_snapshots = 0;
     for top in paths {
         let is_dir = top.metadata().with_context(|| format!("cannot read {}", top.display()))?.is_dir();
         // A symbolic link may lead to another volume, where the inode numbers mean something else.
@@ -117,10 +127,14 @@ fn examine(paths: &[PathBuf]) -> Result<Vec<Image>> {
                 Err(_) if is_dir && !path.exists() => continue,
                 other => other?,
             };
-            match report.is_snapshot {
-                true if is_dir => {}
-                true => bail!("{} is a snapshot, which cannot be changed; defragment its image instead", path.display()),
-                false => images.push(Image { path, dir: mount.dir.clone(), ino, before: report.found, moved_bytes: 0, error: None }),
+            named_snapshots += usize::from(report.is_snapshot && !is_dir);
+            ensure!(
+                named_snapshots < paths.len(),
+                "{} is a snapshot, which cannot be changed; defragment its image instead",
+                path.display()
+            );
+            if !report.is_snapshot && seen.insert((mount.dir.clone(), ino)) {
+                images.push(Image { path, dir: mount.dir.clone(), ino, before: report.found, moved_bytes: 0, error: None });
             }
         }
         bar.finish_and_clear();
@@ -128,7 +142,10 @@ fn examine(paths: &[PathBuf]) -> Result<Vec<Image>> {
     Ok(images)
 }
 
-fn print_plan(images: &[Image], total: Fragmentation) {
+fn print_plan(images: &[Image], total: Fragmentation, has_directories: bool) {
+    if total.fragmented_bytes == 0 && has_directories {
+        return println!("No image of {} or more is fragmented.", human(MIN_IMAGE_BYTES));
+    }
     if total.fragmented_bytes == 0 {
         return println!("Nothing is fragmented.");
     }
@@ -149,11 +166,11 @@ fn print_plan(images: &[Image], total: Fragmentation) {
     }
 }
 
-fn defragment(image: &mut Image, rate: u64, bar: &ProgressBar) -> Result<()> {
+fn defragment(image: &mut Image, rate: u64, space_deadline: Instant, bar: &ProgressBar) -> Result<()> {
     // While the image is open, no other file can get its inode number.
     let file = File::open(&image.path)?;
     ensure!(file.metadata()?.ino() == image.ino, "it was replaced by another file; run the command again");
-    require_space(&file, image.before.shared_bytes)?;
+    wait_for_space(&file, image.before.shared_bytes, space_deadline)?;
     let writers = hosts_that_write(std::slice::from_ref(&image.path));
     let status = control::status(&image.dir)?;
     if let Some(host) =
@@ -178,16 +195,44 @@ fn defragment(image: &mut Image, rate: u64, bar: &ProgressBar) -> Result<()> {
     Ok(())
 }
 
-/// Fails at once if copying the shared data would fill the volume. The daemon checks again before each step.
+/// Names the images that a real run would refuse, because they and those before them need too much space.
+fn warn_about_space(images: &[Image], deadline: Instant) {
+    // The key is the mount point and the size that statfs(2) reports, which tells most quotas apart.
+    let mut planned = BTreeMap::<(&Path, u64), u64>::new();
+    for image in images.iter().filter(|image| image.before.shared_bytes > 0) {
+        // An image that has been deleted since the survey needs nothing.
+        let Ok(file) = File::open(&image.path) else { continue };
+        let size = rustix::fs::fstatvfs(&file).map_or(0, |space| space.f_blocks);
+        let bytes = planned.entry((&image.dir, size)).or_default();
+        match wait_for_space(&file, *bytes + image.before.shared_bytes, deadline) {
+            Ok(()) => *bytes += image.before.shared_bytes,
+            Err(error) => {
+                let others = if *bytes > 0 { "together with the images before it, " } else { "" };
+                eprintln!("luna: warning: {} would be refused: {others}{error:#}", image.path.display());
+            }
+        }
+    }
+}
+
+fn wait_for_space(image: &File, shared_bytes: u64, deadline: Instant) -> Result<()> {
+    while require_space(image, shared_bytes).is_err() && Instant::now() < deadline {
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    require_space(image, shared_bytes)
+}
+
+/// Fails if copying the shared data would fill the volume, or the quota that statfs(2) reports in its place. The daemon checks again before
+/// each step.
 fn require_space(image: &File, shared_bytes: u64) -> Result<()> {
-    let volume = rustix::fs::fstatvfs(image)?;
-    let free = volume.f_bavail * volume.f_frsize;
-    let headroom = volume.f_blocks * volume.f_frsize / HEADROOM_DIVISOR;
+    let space = rustix::fs::fstatvfs(image)?;
+    let headroom = space.f_blocks * space.f_frsize / HEADROOM_DIVISOR;
+    let available = (space.f_bavail * space.f_frsize).saturating_sub(headroom);
     ensure!(
-        shared_bytes == 0 || shared_bytes + headroom < free,
-        "it needs {}, which would fill the volume ({} free); delete snapshots, then run the command again",
+        shared_bytes == 0 || shared_bytes < available,
+        "it needs {}, but the volume or its quota has only {} beyond the 2% that stay free for VMs; raise the quota with 'luna quota', or \
+         delete snapshots and wait until 'df' shows their space",
         human(shared_bytes),
-        human(free)
+        human(available)
     );
     Ok(())
 }
