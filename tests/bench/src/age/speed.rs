@@ -60,7 +60,9 @@ pub(super) fn rows(is_quick: bool) -> Vec<Row> {
 
 fn compare(is_quick: bool, jobs: &[Job]) -> anyhow::Result<Vec<Comparison>> {
     let luna = luna_bin();
-    let rounds = if is_quick { 1 } else { 3 };
+    // Luna's ratios are close to their goal, so they need more rounds.
+    let luna_rounds = if is_quick { 1 } else { 15 };
+    let qcow2_rounds = if is_quick { 1 } else { 3 };
     let time = Duration::from_millis(if is_quick { 250 } else { 400 });
     let mut world = World::new(Path::new("/dev/shm"))?;
     let mut missing = Vec::new();
@@ -69,8 +71,8 @@ fn compare(is_quick: bool, jobs: &[Job]) -> anyhow::Result<Vec<Comparison>> {
     let volume = site.volumes.first().with_context(|| missing.join("; "))?;
     let host = Host { luna: &luna, dir: &volume.mount.dir };
     let compare_job = |job: &Job| Comparison {
-        luna: (0..rounds).map(|_| luna_round(&host, &volume.disk, *job, time)).collect(),
-        qcow2: (0..rounds).map(|_| qcow2_round(site.ext4.as_deref().with_context(|| missing.join("; "))?, *job)).collect(),
+        luna: (0..luna_rounds).map(|_| luna_round(&host, &volume.disk, *job, time)).collect(),
+        qcow2: (0..qcow2_rounds).map(|_| qcow2_round(site.ext4.as_deref().with_context(|| missing.join("; "))?, *job)).collect(),
     };
     Ok(jobs.iter().map(compare_job).collect())
 }
