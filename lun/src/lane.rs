@@ -10,8 +10,8 @@
 
 use std::cell::RefCell;
 use std::os::fd::BorrowedFd;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, poll};
@@ -41,6 +41,14 @@ struct Lane {
     number: u64,
     /// Set inside [`briefly`].
     may_wait: bool,
+    /// The queue for which this lane may have collected I/O.
+    collector: Option<Weak<dyn Collector>>,
+}
+
+/// A queue that holds back the I/O of a lane, in order to submit several with one system call.
+pub(crate) trait Collector {
+    /// Submits all that is held back. Never waits.
+    fn submit_collected(self: Arc<Self>);
 }
 
 thread_local! {
@@ -51,7 +59,7 @@ impl Lanes {
     /// Call this when the thread has read a request. The first call makes the thread a lane.
     pub fn begin(self: &Arc<Self>) {
         static NUMBERS: AtomicU64 = AtomicU64::new(1);
-        let new = || Lane { lanes: Arc::clone(self), number: NUMBERS.fetch_add(1, Ordering::Relaxed), may_wait: false };
+        let new = || Lane { lanes: Arc::clone(self), number: NUMBERS.fetch_add(1, Ordering::Relaxed), may_wait: false, collector: None };
         let number = LANE.with_borrow_mut(|lane| lane.get_or_insert_with(new).number);
         if self.reader.load(Ordering::Acquire) == number {
             self.steps.store((self.steps.load(Ordering::Relaxed) + 1) | 1, Ordering::Release);
@@ -140,9 +148,29 @@ pub fn may_wait_for(disk: &dyn Disk, durability: Durability) -> bool {
 pub fn briefly<T>(work: impl FnOnce() -> T) -> T {
     let set = |may| LANE.with_borrow_mut(|lane| lane.as_mut().map(|l| std::mem::replace(&mut l.may_wait, may)));
     let before = set(true);
+    replace_collector(None);
     let value = work();
     set(before.unwrap_or(false));
     value
+}
+
+/// Whether the calling thread may collect I/O for `queue`. If so, it submits this I/O before it waits for the disk, or collects for another queue.
+pub(crate) fn collect_for<Q: Collector + 'static>(queue: &Arc<Q>) -> bool {
+    let is_this_queue = |known: &Weak<dyn Collector>| std::ptr::addr_eq(known.as_ptr(), Arc::as_ptr(queue));
+    let is_known = LANE.with_borrow(|lane| lane.as_ref().filter(|l| !l.may_wait).map(|l| l.collector.as_ref().is_some_and(is_this_queue)));
+    if is_known == Some(false) {
+        let collector: Weak<Q> = Arc::downgrade(queue);
+        replace_collector(Some(collector));
+    }
+    is_known.is_some()
+}
+
+/// Also submits what this lane has collected so far.
+fn replace_collector(new: Option<Weak<dyn Collector>>) {
+    let old = LANE.with_borrow_mut(|lane| std::mem::replace(&mut lane.as_mut()?.collector, new));
+    if let Some(queue) = old.and_then(|old| old.upgrade()) {
+        queue.submit_collected();
+    }
 }
 
 /// Call this before waiting for the disk, or for a thread that waits for it.

@@ -31,8 +31,11 @@ pub trait DataQueue: Send + Sync {
     /// Like [`DataQueue::poll_completions`], for a thread that also serves `wake`, for example `/dev/fuse`. Returns as soon as `wake` is
     /// readable, even if requests are unsent or in flight. The thread that then reads from `wake` must call this function again, whatever
     /// it has read. Otherwise those requests make no progress.
-    fn poll_completions_until(&self, wake: BorrowedFd<'_>) {
+    ///
+    /// Returns `true` if it has found `wake` readable, so that the caller need not poll it again. `false` means that this is unknown.
+    fn poll_completions_until(&self, wake: BorrowedFd<'_>) -> bool {
         self.poll_completions(&|| polling::is_readable(wake));
+        false
     }
 
     /// Sends all buffered requests. Does not receive.

@@ -153,12 +153,14 @@ impl FileIo {
         match self.fuse_fd.get().filter(|_| !self.volume.is_ending()) {
             Some(fd) => {
                 self.lanes.end();
-                self.volume.queue.poll_completions_until(fd.as_fd());
+                let mut has_next_request = self.volume.queue.poll_completions_until(fd.as_fd());
                 if self.lanes.stand_by(fd.as_fd()) {
                     // the other FUSE thread may have left requests in flight
-                    self.volume.queue.poll_completions_until(fd.as_fd());
+                    has_next_request = self.volume.queue.poll_completions_until(fd.as_fd());
                 }
-                poll_briefly(fd.as_fd());
+                if !has_next_request {
+                    poll_briefly(fd.as_fd());
+                }
             }
             None => self.volume.queue.poll_completions(&|| false),
         }

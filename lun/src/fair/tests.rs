@@ -75,7 +75,9 @@ impl DataQueue for FakeLun {
 
     fn poll_completions(&self, _more: &dyn Fn() -> bool) {}
 
-    fn poll_completions_until(&self, _wake: BorrowedFd<'_>) {}
+    fn poll_completions_until(&self, _wake: BorrowedFd<'_>) -> bool {
+        false
+    }
 
     fn send_buffered(&self) {}
 }

@@ -78,8 +78,8 @@ impl DataQueue for GuardedQueue {
         self.inner.poll_completions(more);
     }
 
-    fn poll_completions_until(&self, wake: BorrowedFd<'_>) {
-        self.inner.poll_completions_until(wake);
+    fn poll_completions_until(&self, wake: BorrowedFd<'_>) -> bool {
+        self.inner.poll_completions_until(wake)
     }
 
     fn send_buffered(&self) {

@@ -9,6 +9,8 @@ use std::mem::size_of;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::time::Duration;
 
+use smallvec::SmallVec;
+
 use crate::AlignedBuf;
 
 // From `linux/aio_abi.h`, of which libc has only `struct iocb`.
@@ -16,6 +18,11 @@ const IOCB_CMD_PREAD: u16 = 0;
 const IOCB_CMD_PWRITE: u16 = 1;
 /// The most transfers that one call of [`Aio::wait`] returns.
 const MAX_EVENTS: usize = 64;
+/// The most transfers that one call of [`Aio::submit`] takes.
+pub(crate) const MAX_BATCH: usize = 8;
+
+/// The transfers for one system call.
+pub(crate) type Batch<T> = SmallVec<[Box<Transfer<T>>; MAX_BATCH]>;
 
 /// `struct io_event`.
 #[repr(C)]
@@ -63,44 +70,48 @@ impl<T: Send> Aio<T> {
         Ok(Self { id, transfers: PhantomData })
     }
 
-    /// Starts a transfer. If the device's queue is full, the call blocks with `may_wait`. Otherwise the transfer fails with `EAGAIN`,
-    /// either here or in [`Self::wait`].
+    /// Starts transfers from the front of `batch`, and removes them from it. Those that the kernel has not accepted stay. If the device's queue is
+    /// full, the call blocks with `may_wait`. Otherwise a transfer fails with `EAGAIN`, either here or in [`Self::wait`].
     ///
     /// # Errors
-    /// The transfer was not started, and is returned with the error.
-    pub(crate) fn submit(
-        &self,
-        file: BorrowedFd<'_>,
-        mut transfer: Box<Transfer<T>>,
-        may_wait: bool,
-    ) -> Result<(), (io::Error, Box<Transfer<T>>)> {
-        let Transfer { len, offset, is_write, .. } = *transfer;
-        assert!(len <= transfer.buffer.len(), "a transfer of {len} bytes with a buffer of {}", transfer.buffer.len());
-        let buffer = transfer.buffer.bytes_mut().as_mut_ptr() as u64;
-        let owned = Box::into_raw(transfer);
-        let mut iocb = empty_iocb();
-        iocb.aio_data = owned as u64;
-        iocb.aio_rw_flags = if may_wait { 0 } else { libc::RWF_NOWAIT };
-        iocb.aio_lio_opcode = if is_write { IOCB_CMD_PWRITE } else { IOCB_CMD_PREAD };
-        iocb.aio_buf = buffer;
-        iocb.aio_nbytes = len as u64;
-        iocb.aio_offset = offset as i64;
-        // SAFETY: the kernel refused the request, so it has not kept the pointer, which came from `Box::into_raw` above.
-        self.io_submit(file, iocb).map_err(|error| (error, unsafe { Box::from_raw(owned) }))
+    /// The kernel has refused the first transfer, and has started none.
+    pub(crate) fn submit(&self, file: BorrowedFd<'_>, batch: &mut Batch<T>, may_wait: bool) -> io::Result<()> {
+        let mut iocbs = [empty_iocb(); MAX_BATCH];
+        let iocbs = &mut iocbs[..batch.len()];
+        for (iocb, mut transfer) in iocbs.iter_mut().zip(batch.drain(..)) {
+            let Transfer { len, offset, is_write, .. } = *transfer;
+            assert!(len <= transfer.buffer.len(), "a transfer of {len} bytes with a buffer of {}", transfer.buffer.len());
+            iocb.aio_rw_flags = if may_wait { 0 } else { libc::RWF_NOWAIT };
+            iocb.aio_lio_opcode = if is_write { IOCB_CMD_PWRITE } else { IOCB_CMD_PREAD };
+            iocb.aio_buf = transfer.buffer.bytes_mut().as_mut_ptr() as u64;
+            iocb.aio_nbytes = len as u64;
+            iocb.aio_offset = offset as i64;
+            iocb.aio_data = Box::into_raw(transfer) as u64;
+        }
+        let accepted = self.io_submit(file, iocbs);
+        for iocb in &iocbs[*accepted.as_ref().unwrap_or(&0)..] {
+            // SAFETY: the kernel has not accepted this request, so it has not kept the pointer, which came from `Box::into_raw` above.
+            batch.push(unsafe { Box::from_raw(iocb.aio_data as *mut Transfer<T>) });
+        }
+        accepted.map(drop)
     }
 
-    fn io_submit(&self, file: BorrowedFd<'_>, mut iocb: libc::iocb) -> io::Result<()> {
-        iocb.aio_fildes = file.as_raw_fd() as u32;
-        let iocbs = [&raw const iocb];
-        // SAFETY: `iocbs` has one pointer to a live `iocb`, which the kernel copies during the call. Its buffer is either empty or
+    /// Returns how many of `iocbs` the kernel has accepted. It stops at the first one that it refuses.
+    fn io_submit(&self, file: BorrowedFd<'_>, iocbs: &mut [libc::iocb]) -> io::Result<usize> {
+        let mut pointers = SmallVec::<[*mut libc::iocb; MAX_BATCH]>::new();
+        for iocb in iocbs {
+            iocb.aio_fildes = file.as_raw_fd() as u32;
+            pointers.push(std::ptr::from_mut(iocb));
+        }
+        // SAFETY: each pointer leads to a live `iocb`, which the kernel copies during the call. Its buffer is either empty or
         // inside a transfer that is not freed before the kernel reports its completion.
-        check(unsafe { libc::syscall(libc::SYS_io_submit, self.id, 1 as libc::c_long, iocbs.as_ptr()) }).map(drop)
+        check(unsafe { libc::syscall(libc::SYS_io_submit, self.id, pointers.len() as libc::c_long, pointers.as_ptr()) })
     }
 
     /// Makes a thread return from [`Self::wait`].
     pub(crate) fn wake(&self, file: BorrowedFd<'_>) {
         // An empty read completes at once. An error only makes the other thread wait for its timeout.
-        let _ = self.io_submit(file, empty_iocb());
+        let _ = self.io_submit(file, &mut [empty_iocb()]);
     }
 
     /// Waits for completions, and returns each transfer with its byte count or error. The result is empty after `timeout` or [`Self::wake`].

@@ -4,13 +4,18 @@
 //! I/Os that had to wait because the device's queue was full. On LUNs with 1 ms and 5 ms latency, a thread per I/O was measured to cost 2 to 3
 //! times the CPU time, and to reach 50% to 80% of the IOPS at queue depth 128.
 //!
+//! While a fast device is busy and further FUSE requests are pending, a FUSE reader thread collects up to [`MAX_BATCH`] I/Os for one system call.
+//!
 //! Every unusual case falls back to [`Threads`], which runs the I/O through the LUN's [`Disk`](crate::Disk): no lease, a registration in
 //! progress, a full queue or an error. That disk does the waiting and retrying, so errors are handled in one place, and AIO is optional.
 //!
 //! **Invariants.**
 //! * The lease is checked immediately before the system call that submits an I/O. The I/O counts as in flight from before that check.
 //! * A write is counted in the [`Reservation`] until the device has completed it.
-//! * The submitting thread never blocks. Some devices (multipath maps) do not support `RWF_NOWAIT`, so a worker thread submits their I/O.
+//! * The submitting thread never blocks. Some devices (multipath maps) do not support `RWF_NOWAIT`, so a worker thread submits their I/O, one per
+//!   system call: after a call has blocked, the lease must be checked again.
+//! * The collecting thread submits before it waits for the disk ([`lane::briefly`]) or for requests ([`AsyncDevice::end_request`]). The kernel can
+//!   still withdraw the request that it has seen pending. So I/O is only collected behind other I/O in flight, whose completion submits it too.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -21,13 +26,15 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::aio::{Aio, Transfer};
+use super::aio::{Aio, Batch, MAX_BATCH, Transfer};
 use super::file::FileDisk;
 use super::threads::Threads;
 use crate::pace::TimedDisk;
 use crate::reserve::WriteInFlight;
-use crate::{DataQueue, Disk, Durability, LeaseGate, ReadDone, Reservation, WriteDone};
+use crate::{DataQueue, Disk, Durability, LeaseGate, ReadDone, Reservation, WriteDone, lane};
 
+/// I/O is only collected for a device that is faster than this, where the CPU is the limit. At 1 ms, holding I/O back costs 5% of the IOPS.
+const MAX_LATENCY_FOR_BATCHES: Duration = Duration::from_micros(500);
 /// The largest I/O that uses AIO. Many devices would split a larger one, and a full device would then reject all of its parts.
 pub(crate) const MAX_IO_BYTES: usize = 128 << 10;
 /// How often the completion thread checks the lease. I/O that is waiting for a full device must fail when this host is evicted.
@@ -78,6 +85,10 @@ struct Shared {
     state: Mutex<State>,
     /// The device does not support `RWF_NOWAIT`, so submitting may block.
     may_wait: AtomicBool,
+    /// An I/O has been collected since the last [`AsyncDevice::end_request`].
+    has_collected: AtomicBool,
+    /// The last I/O took longer than [`MAX_LATENCY_FOR_BATCHES`].
+    is_slow: AtomicBool,
     stop: AtomicBool,
 }
 
@@ -93,14 +104,16 @@ impl AsyncDevice {
             .inspect_err(|error| tracing::info!(%error, "Linux AIO is not available; using a thread for each I/O"))
             .ok()?;
         let may_wait = AtomicBool::new(false);
+        let has_collected = AtomicBool::new(false);
+        let is_slow = AtomicBool::new(false);
         let stop = AtomicBool::new(false);
-        let shared = Arc::new(Shared { aio, device, threads, state: Mutex::default(), may_wait, stop });
+        let shared = Arc::new(Shared { aio, device, threads, state: Mutex::default(), may_wait, has_collected, is_slow, stop });
         let reaper = Arc::clone(&shared);
         std::thread::Builder::new().name("luna-aio".into()).spawn(move || reaper.reap_completions()).ok()?;
         Some(Self { shared })
     }
 
-    /// Reads into `buffer`, or writes `len` bytes of it. Never waits.
+    /// Reads into `buffer`, or writes `len` bytes of it. Never waits. A FUSE reader thread must call [`Self::end_request`] afterwards.
     pub(crate) fn submit(&self, buffer: crate::AlignedBuf, len: usize, offset: u64, done: Done) {
         let is_write = matches!(done, Done::Write(_));
         let context = Request { done, begun: Instant::now(), write: None };
@@ -108,7 +121,29 @@ impl AsyncDevice {
         if offset.saturating_add(len as u64) > self.shared.device.file.geometry().size_bytes {
             return self.shared.retry_on_thread(transfer);
         }
-        self.shared.state.lock().waiting.push_back(Box::new(transfer));
+        let transfer = Box::new(transfer);
+        let mut state = self.shared.state.lock();
+        state.waiting.push_back(transfer);
+        // The device must always have more work than is held back, so nothing is collected at a low queue depth.
+        let has_room = state.waiting.len() < state.in_flight.min(MAX_BATCH);
+        drop(state);
+        let is_suitable = !self.shared.may_wait.load(Ordering::Relaxed) && !self.shared.is_slow.load(Ordering::Relaxed);
+        if has_room && is_suitable && lane::collect_for(&self.shared) {
+            self.shared.has_collected.store(true, Ordering::Relaxed);
+        } else {
+            self.shared.submit_waiting();
+        }
+    }
+
+    /// Call this at the end of each FUSE request. Submits the collected I/Os, unless this request has added one and `has_next_request` returns true.
+    /// So requests for metadata or for another LUN do not delay them.
+    pub(crate) fn end_request(&self, has_next_request: impl FnOnce() -> bool) {
+        if !(self.shared.has_collected.swap(false, Ordering::Relaxed) && has_next_request()) {
+            self.submit_collected();
+        }
+    }
+
+    pub(crate) fn submit_collected(&self) {
         self.shared.submit_waiting();
     }
 
@@ -124,12 +159,18 @@ impl Drop for AsyncDevice {
     }
 }
 
+impl lane::Collector for Shared {
+    fn submit_collected(self: Arc<Self>) {
+        self.submit_waiting();
+    }
+}
+
 impl Shared {
     /// Submits waiting I/Os until the queue depth is reached.
     fn submit_waiting(self: &Arc<Self>) {
         if !self.may_wait.load(Ordering::Relaxed) {
-            while let Some(transfer) = self.next(false) {
-                self.hand_over(transfer, false);
+            while let Some(batch) = self.next(false) {
+                self.hand_over(batch, false);
             }
             return;
         }
@@ -139,39 +180,45 @@ impl Shared {
             drop(state);
             let me = Arc::clone(self);
             self.threads.spawn(move || {
-                while let Some(transfer) = me.next(true) {
-                    me.hand_over(transfer, true);
+                while let Some(batch) = me.next(true) {
+                    me.hand_over(batch, true);
                 }
             });
         }
     }
 
-    /// Takes the next I/O to submit. It counts as in flight from now on.
-    fn next(&self, is_worker: bool) -> Option<Box<Transfer<Request>>> {
+    /// Takes the I/Os for the next system call. They count as in flight from now on.
+    fn next(&self, is_worker: bool) -> Option<Batch<Request>> {
         let mut state = self.state.lock();
-        let next = if state.in_flight < self.device.depth { state.waiting.pop_front() } else { None };
-        state.in_flight += usize::from(next.is_some());
-        if is_worker && next.is_none() {
+        let max_count = if is_worker { 1 } else { MAX_BATCH };
+        let count = self.device.depth.saturating_sub(state.in_flight).min(state.waiting.len()).min(max_count);
+        state.in_flight += count;
+        if is_worker && count == 0 {
             state.has_worker = false;
         }
-        next
+        (count > 0).then(|| state.waiting.drain(..count).collect())
     }
 
-    fn hand_over(&self, mut transfer: Box<Transfer<Request>>, may_wait: bool) {
-        if let (true, Some(reservation)) = (transfer.is_write, &self.device.reservation) {
-            transfer.context.write = reservation.try_begin_write();
-            if transfer.context.write.is_none() {
-                return self.fall_back_to_threads(*transfer);
+    fn hand_over(&self, taken: Batch<Request>, may_wait: bool) {
+        let mut batch = Batch::new();
+        for mut transfer in taken {
+            if let (true, Some(reservation)) = (transfer.is_write, &self.device.reservation) {
+                transfer.context.write = reservation.try_begin_write();
+                if transfer.context.write.is_none() {
+                    self.fall_back_to_threads(*transfer);
+                    continue;
+                }
+            }
+            batch.push(transfer);
+        }
+        while !batch.is_empty() && self.has_lease() {
+            // Nothing may come between the lease check and this call.
+            if let Err(error) = self.aio.submit(self.device.file.as_fd(), &mut batch, may_wait) {
+                self.detect_missing_nowait(&error);
+                self.fall_back_to_threads(*batch.remove(0));
             }
         }
-        if !self.has_lease() {
-            return self.fall_back_to_threads(*transfer);
-        }
-        // Nothing may come between the lease check and this call.
-        if let Err((error, transfer)) = self.aio.submit(self.device.file.as_fd(), transfer, may_wait) {
-            self.detect_missing_nowait(&error);
-            self.fall_back_to_threads(*transfer);
-        }
+        batch.into_iter().for_each(|transfer| self.fall_back_to_threads(*transfer));
     }
 
     /// Detects a device without `RWF_NOWAIT`. Before Linux 6.5, a multipath device accepts such an I/O and reports the error only on completion.
@@ -233,11 +280,13 @@ impl Shared {
             return self.retry_on_thread(transfer);
         }
         let Transfer { buffer, len, context, .. } = transfer;
-        self.device.pace.note(len, Durability::Plain, context.begun.elapsed());
+        let latency = context.begun.elapsed();
+        self.device.pace.note(len, Durability::Plain, latency);
+        self.is_slow.store(latency > MAX_LATENCY_FOR_BATCHES, Ordering::Relaxed);
         if let Some(gate) = &self.device.gate {
             let times = gate.times();
             let kind = if matches!(context.done, Done::Read(_)) { &times.read } else { &times.write };
-            kind.note(context.begun.elapsed());
+            kind.note(latency);
         }
         match context.done {
             Done::Read(done) => done(Ok(&buffer.bytes()[..len])),
@@ -328,6 +377,16 @@ mod tests {
             self.answers.recv_timeout(LIMIT).expect("a request has not completed")
         }
 
+        /// Makes this thread a FUSE reader, and counts I/Os as in flight that never complete.
+        fn collect_behind(&self, in_flight: usize) {
+            Arc::<lane::Lanes>::default().begin();
+            self.device.shared.state.lock().in_flight += in_flight;
+        }
+
+        fn collected(&self) -> usize {
+            self.device.shared.state.lock().waiting.len()
+        }
+
         fn on_disk(&self, block: u64) -> u8 {
             let mut byte = [0];
             std::fs::File::open(&self.file.0).unwrap().read_exact_at(&mut byte, block * 4096).unwrap();
@@ -397,6 +456,94 @@ mod tests {
         rig.reservation.leave();
         rig.write(0, 8);
         assert!(matches!(rig.answer().1, Err(LunError::Gone(_))) && rig.on_disk(0) == 7);
+    }
+
+    #[test]
+    fn a_fuse_reader_collects_less_than_the_device_has_in_flight() {
+        for (in_flight, batch) in [(0, 1), (1, 1), (3, 3), (20, MAX_BATCH)] {
+            let rig = Rig::new(&format!("batch-{in_flight}"), 32, false);
+            rig.collect_behind(in_flight);
+            for count in 1..=batch {
+                rig.write(count as u64, count as u8);
+                rig.device.end_request(|| true);
+                assert_eq!(rig.collected(), count % batch, "behind {in_flight} I/Os");
+            }
+            assert!((0..batch).all(|_| rig.answer().1.is_ok()));
+            assert!((1..=batch).all(|count| rig.on_disk(count as u64) == count as u8));
+        }
+    }
+
+    #[test]
+    fn nothing_is_collected_for_a_slow_device() {
+        let rig = Rig::new("batch-slow", 32, false);
+        rig.collect_behind(8);
+        rig.read(0);
+        std::thread::sleep(2 * MAX_LATENCY_FOR_BATCHES);
+        rig.device.submit_collected();
+        assert!(rig.answer().1.is_ok());
+        rig.read(1);
+        assert_eq!(rig.collected(), 0);
+        assert!(rig.answer().1.is_ok());
+    }
+
+    #[test]
+    fn nothing_stays_collected_when_the_thread_waits_or_does_other_work() {
+        let events: [fn(&Rig); 5] = [
+            |rig| rig.device.end_request(|| false),
+            |rig| lane::briefly(|| assert_eq!(rig.collected(), 0)),
+            // a request without I/O follows
+            |rig| (0..2).for_each(|_| rig.device.end_request(|| true)),
+            |rig| {
+                let other = Rig::new("other-lun", 32, false);
+                other.collect_behind(8);
+                other.read(0);
+                assert_eq!((rig.collected(), other.collected()), (0, 1));
+                other.device.submit_collected();
+                assert!(other.answer().1.is_ok());
+            },
+            // the next request never arrives, but an I/O completes
+            |rig| {
+                let first = rig.device.shared.next(true).expect("an I/O is collected");
+                rig.device.shared.hand_over(first, true);
+            },
+        ];
+        for (number, event) in events.into_iter().enumerate() {
+            let rig = Rig::new(&format!("event-{number}"), 32, false);
+            rig.collect_behind(8);
+            (0..3).for_each(|block| rig.read(block));
+            assert_eq!(rig.collected(), 3);
+            event(&rig);
+            assert!((0..3).all(|_| rig.answer().1.is_ok()), "event {number}");
+        }
+    }
+
+    #[test]
+    fn collected_requests_need_the_lease_when_they_are_submitted() {
+        let rig = Rig::new("batch-lease", 32, false);
+        rig.collect_behind(8);
+        for block in 0..3 {
+            rig.write(block, 7);
+            rig.read(block);
+        }
+        assert_eq!(rig.collected(), 6);
+        rig.gate.close_forever("evicted");
+        rig.device.submit_collected();
+        assert!((0..6).all(|_| matches!(rig.answer().1, Err(LunError::Gone(_)))));
+        assert!((0..3).all(|block| rig.on_disk(block) == 0));
+    }
+
+    #[test]
+    fn a_refused_request_does_not_affect_the_rest_of_its_batch() {
+        let rig = Rig::new("batch-refused", 32, true);
+        rig.collect_behind(8);
+        rig.read(0);
+        rig.write(1, 7);
+        rig.read(2);
+        rig.device.submit_collected();
+        let mut answers: Vec<(u64, bool)> = (0..3).map(|_| rig.answer()).map(|(block, result)| (block, result.is_ok())).collect();
+        answers.sort_unstable();
+        assert_eq!(answers, [(0, true), (1, false), (2, true)], "the device is open read-only");
+        assert_eq!(rig.device.shared.state.lock().in_flight, 8);
     }
 
     #[test]

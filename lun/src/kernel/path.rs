@@ -4,11 +4,12 @@
 //! A local file in memory completes an I/O in less time than it takes to wake another thread. A real disk does not: if its I/O ran inside the
 //! submitting call, a host would have only one I/O in flight.
 //!
-//! Completions arrive without help from the submitting threads, so [`DataQueue::poll_completions`] has nothing to do.
+//! Completions arrive without help from the submitting threads, so [`DataQueue::poll_completions`] only submits what has been collected.
 //!
 //! Invariants: a FUSE reader thread never waits here for a slow disk or for the lease. No thread waits for space on a full LUN; such writes are
 //! queued in a [`Line`](crate::space::Line).
 
+use std::cell::OnceCell;
 use std::os::fd::BorrowedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -64,6 +65,11 @@ impl PathQueue {
         let start = || self.unused.lock().take().and_then(|device| AsyncDevice::start(device, Arc::clone(&self.threads)));
         self.device.get_or_init(start).as_ref().filter(|_| len <= MAX_IO_BYTES)
     }
+
+    /// The AIO queue, if an I/O has started it.
+    fn started_device(&self) -> Option<&AsyncDevice> {
+        self.device.get()?.as_ref()
+    }
 }
 
 impl DataQueue for PathQueue {
@@ -95,15 +101,26 @@ impl DataQueue for PathQueue {
         self.threads.run(move |queue| queue.flush(done));
     }
 
-    fn poll_completions(&self, _more: &dyn Fn() -> bool) {}
-
-    fn poll_completions_until(&self, wake: BorrowedFd<'_>) {
-        if self.device.get().is_some_and(Option::is_some) && self.disk.is_quick(Durability::Plain) {
-            self.has_backlog.store(is_readable(wake), Ordering::Relaxed);
-        }
+    fn poll_completions(&self, _more: &dyn Fn() -> bool) {
+        self.send_buffered();
     }
 
-    fn send_buffered(&self) {}
+    fn poll_completions_until(&self, wake: BorrowedFd<'_>) -> bool {
+        let Some(device) = self.started_device() else { return false };
+        let polled = OnceCell::new();
+        let has_next_request = || *polled.get_or_init(|| is_readable(wake));
+        device.end_request(has_next_request);
+        if self.disk.is_quick(Durability::Plain) {
+            self.has_backlog.store(has_next_request(), Ordering::Relaxed);
+        }
+        polled.get() == Some(&true)
+    }
+
+    fn send_buffered(&self) {
+        if let Some(device) = self.started_device() {
+            device.submit_collected();
+        }
+    }
 
     fn recall(&self) {
         self.threads.line.iter().for_each(|line| line.recall());
@@ -115,6 +132,6 @@ impl DataQueue for PathQueue {
 
     /// I/O that is still waiting for a worker or for a full device does not count, because the lease is checked before it is submitted.
     fn is_drained(&self) -> bool {
-        self.disk.is_drained() && self.device.get().and_then(Option::as_ref).is_none_or(AsyncDevice::is_drained)
+        self.disk.is_drained() && self.started_device().is_none_or(AsyncDevice::is_drained)
     }
 }

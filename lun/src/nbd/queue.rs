@@ -93,8 +93,8 @@ impl DataQueue for NbdQueue {
         receiver::poll([&*self.inner], more);
     }
 
-    fn poll_completions_until(&self, wake: BorrowedFd<'_>) {
-        receiver::poll_until([&*self.inner], wake);
+    fn poll_completions_until(&self, wake: BorrowedFd<'_>) -> bool {
+        receiver::poll_until([&*self.inner], wake)
     }
 
     fn is_drained(&self) -> bool {

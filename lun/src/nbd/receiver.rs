@@ -70,11 +70,15 @@ pub(crate) fn poll<'a>(queues: impl IntoIterator<Item = &'a Inner>, more: &dyn F
 }
 
 /// [`crate::DataQueue::poll_completions_until`] for several queues.
-pub(crate) fn poll_until<'a>(queues: impl IntoIterator<Item = &'a Inner>, wake: BorrowedFd<'_>) {
+pub(crate) fn poll_until<'a>(queues: impl IntoIterator<Item = &'a Inner>, wake: BorrowedFd<'_>) -> bool {
     let mut seats = Seats::of(queues);
+    // A volume on block devices gets here after each request, and must not pay for a poll.
+    if seats.0.is_empty() {
+        return false;
+    }
     let unsent: usize = seats.0.iter().map(|seat| seat.conn.unsent.load(Ordering::SeqCst)).sum();
     if unsent < BATCH && is_readable(wake) {
-        return;
+        return true;
     }
     seats.pump();
     while seats.become_receiver() {
@@ -83,10 +87,14 @@ pub(crate) fn poll_until<'a>(queues: impl IntoIterator<Item = &'a Inner>, wake: 
         // on this check for its requests.
         seats.release();
         // With nothing in flight, return without polling `wake`. That saves a system call for each request at depth 1.
-        if seats.in_flight() == 0 || is_readable(wake) {
-            return;
+        if seats.in_flight() == 0 {
+            return false;
+        }
+        if is_readable(wake) {
+            return true;
         }
     }
+    false
 }
 
 impl<'a> Seats<'a> {

@@ -224,12 +224,15 @@ impl DataQueue for Span {
         luns.call_helper();
     }
 
-    fn poll_completions_until(&self, wake: BorrowedFd<'_>) {
+    fn poll_completions_until(&self, wake: BorrowedFd<'_>) -> bool {
         // without the era: a thread can receive for long, and a new map waits for the end of the last one
         let luns = Arc::clone(&self.era.read().luns);
-        luns.all().filter(|lun| lun.queue.nbd().is_none()).for_each(|lun| lun.queue.poll_completions_until(wake));
+        let mut is_readable = false;
+        for lun in luns.all().filter(|lun| lun.queue.nbd().is_none()) {
+            is_readable |= lun.queue.poll_completions_until(wake);
+        }
         let _receives = Receives::from(luns.id());
-        receiver::poll_until(luns.servers(), wake);
+        receiver::poll_until(luns.servers(), wake) || is_readable
     }
 
     fn give_back(&self) {
