@@ -39,6 +39,9 @@ test | test-all | bench)
     want nbdkit nbdkit
     want nbdinfo libnbd-bin
     want setfattr attr
+    want setfacl acl
+    want setcap libcap2-bin
+    want chattr e2fsprogs
     want xz xz-utils
     want python3 python3
     want fio fio

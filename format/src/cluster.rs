@@ -408,7 +408,10 @@ pub struct Settings {
 /// | 3 | quotas: the fields `quota` and `inherited` of an inode, `Kind::Quota`, `Kind::Grant` |
 /// | 4 | volumes over several LUNs: `map::Map`, the decision MAP, `Record::map` |
 /// | 5 | undelete: `FLAG_RETAINED` with its entries and notes, `Record::retention_seconds` |
-pub const FEATURE_LEVEL: u32 = 5;
+/// | 6 | POSIX ACLs (`acl`), `FLAG_IMMUTABLE` and `FLAG_APPEND_ONLY` |
+pub const FEATURE_LEVEL: u32 = 6;
+/// The first level with ACLs and with immutable and append-only files. Earlier releases would not enforce them.
+pub const ACCESS_CONTROL_LEVEL: u32 = 6;
 /// Level from which on a volume may retain deleted images.
 pub const RETENTION_LEVEL: u32 = 5;
 /// The name of the setting that is stored in [`Record::retention_seconds`].

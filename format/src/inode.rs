@@ -59,9 +59,31 @@ pub const FLAG_QUOTA: u32 = 32;
 pub const FLAG_COUNTED: u32 = 64;
 /// Inode flag, only with [`FLAG_ORPHAN`] and only of a regular file: a deleted image that is kept for `luna undelete` ([`crate::retained`]).
 pub const FLAG_RETAINED: u32 = 128;
+/// Inode flag of a regular file or directory: immutable, as set by `chattr +i`.
+pub const FLAG_IMMUTABLE: u32 = 256;
+/// Inode flag of a regular file or directory: append-only, as set by `chattr +a`.
+pub const FLAG_APPEND_ONLY: u32 = 512;
+/// The flags that chattr(1) sets.
+pub const PROTECTION_FLAGS: u32 = FLAG_IMMUTABLE | FLAG_APPEND_ONLY;
 /// All flags that are defined.
-pub const FLAGS: u32 =
-    FLAG_ORPHAN | FLAG_REAPING | FLAG_PREALLOCATED | FLAG_FROZEN | FLAG_SWEEP | FLAG_QUOTA | FLAG_COUNTED | FLAG_RETAINED;
+pub const FLAGS: u32 = FLAG_ORPHAN
+    | FLAG_REAPING
+    | FLAG_PREALLOCATED
+    | FLAG_FROZEN
+    | FLAG_SWEEP
+    | FLAG_QUOTA
+    | FLAG_COUNTED
+    | FLAG_RETAINED
+    | PROTECTION_FLAGS;
+
+/// The flags that an inode with the file type in `mode` may have.
+pub fn allowed_flags(mode: u32) -> u32 {
+    match mode & S_IFMT {
+        S_IFREG => FLAGS,
+        S_IFDIR => FLAGS & !FLAG_RETAINED,
+        _ => FLAGS & !(FLAG_RETAINED | PROTECTION_FLAGS),
+    }
+}
 
 /// What the body of an inode holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -312,7 +334,7 @@ mod tests {
 
     #[test]
     fn an_inode_without_versions_keeps_its_other_flags_and_fields() {
-        let flags = FLAG_ORPHAN | FLAG_REAPING | FLAG_PREALLOCATED | FLAG_QUOTA | FLAG_RETAINED;
+        let flags = FLAG_ORPHAN | FLAG_REAPING | FLAG_PREALLOCATED | FLAG_QUOTA | FLAG_RETAINED | PROTECTION_FLAGS;
         let plain = Inode { flags, size: 9, quota: 10, ..Inode::empty() };
         let snapshot = Inode {
             flags: FLAGS,

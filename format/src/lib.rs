@@ -9,6 +9,7 @@
 //! Without this check, a misdirected or stale block would be used as metadata.
 #![forbid(unsafe_code)]
 
+pub mod acl;
 pub mod ag;
 pub mod attribute;
 pub mod block;

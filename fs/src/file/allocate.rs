@@ -6,10 +6,11 @@
 use super::ahead::{CHUNK, range_to_allocate};
 use super::extent_cache::Coverage;
 use super::io::FileIo;
-use super::mtime::{PUNCH_STEP, kill_privileges};
+use super::mtime::PUNCH_STEP;
 use super::open_inode::OpenInode;
 use super::pages::InodeAccess;
 use crate::error::{FsError, Step};
+use crate::file::privileges::Privileges;
 use crate::metadata::change_time::stamp;
 use crate::metadata::extent::{self, Run, RunKind};
 use crate::metadata::transaction::{Effect, Tx};
@@ -238,12 +239,9 @@ pub(super) fn convert_runs(tx: &mut Tx<'_>, ino: Ino, runs: &[Run]) -> Step<()> 
     Ok(())
 }
 
-/// Updates the inode after a write: times, the file size if it grew, and set-id bits and capabilities if `kill_priv`.
-pub(super) fn update_inode_after_write(tx: &mut Tx<'_>, ino: Ino, grown: Option<u64>, kill_priv: bool) -> Step<()> {
-    if kill_priv {
-        kill_privileges(tx, ino)?;
-        tx.effect(Effect::Inode(ino));
-    }
+/// Updates the inode after a write: times, the file size if it grew, and the privileges that the write removes.
+pub(super) fn update_inode_after_write(tx: &mut Tx<'_>, ino: Ino, grown: Option<u64>, lost: Privileges) -> Step<()> {
+    lost.remove(tx, ino)?;
     let now = tx.now_ns;
     inode::update(tx, ino, |i| i.mtime_ns = stamp(i, now))?;
     grow_inode(tx, ino, grown)

@@ -8,7 +8,7 @@ use luna_format::Ino;
 use parking_lot::{Mutex, RwLock};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 /// Access mode and flags of a handle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,6 +56,8 @@ pub struct OpenFile {
     pub(crate) inode: OpenInodeRef,
     /// Access mode and flags.
     pub how: OpenMode,
+    /// The file had the append-only flag when it was opened. fcntl(2) and mmap(2) do not know that, so each write is checked.
+    pub(crate) is_append_only: AtomicBool,
     /// See [`super::losses`].
     pub(crate) known_lost: AtomicU64,
     /// See [`super::fsync`].

@@ -8,6 +8,7 @@ use super::limit::Limit;
 use super::pages::InodeAccess;
 use crate::error::{FsError, Step};
 use crate::file::open_inode::OpenInode;
+use crate::file::privileges::Privileges;
 use crate::metadata::extent::{self, Run, RunKind};
 use crate::metadata::inode;
 use crate::metadata::rule::Rule;
@@ -42,8 +43,8 @@ pub(crate) struct FileMapping {
     pub(crate) inline: Option<Vec<u8>>,
     /// The file has no blocks: its data is in the inode, or it has none.
     pub(crate) is_inline: bool,
-    /// An unprivileged write must clear set-id bits or capabilities.
-    pub(crate) kill_priv: bool,
+    /// What a write may have to remove.
+    pub(crate) privileges: Privileges,
     /// The runs of the range.
     pub(crate) coverage: Coverage,
 }
@@ -72,7 +73,7 @@ impl FileIo {
             size: v.size,
             inline: None,
             is_inline: false,
-            kill_priv: v.kill_priv,
+            privileges: v.privileges,
             coverage,
         })
     }
@@ -101,7 +102,7 @@ impl FileIo {
                 return Err(FsError::Invalid("not a regular file").into());
             }
             inode.must_sweep.fetch_or(i.flags & FLAG_SWEEP != 0, Ordering::AcqRel);
-            let kill_priv = i.mode & 0o6000 != 0 || super::mtime::has_capability(tx, inode.ino, &i)?;
+            let privileges = Privileges::of(tx, inode.ino, &i)?;
             // On a standalone mount, a limit would slow down a restore, and could not be lifted.
             if !self.volume.is_read_only() {
                 inode.limiter.set(Limit::of(tx, inode.ino, &i)?);
@@ -115,14 +116,14 @@ impl FileIo {
             if !v.has_family || !self.disabled.contains(Rule::RefreshCachedOwnership) {
                 v.extents.writable_from = Version::of(inode.ino, &i).writable_from();
             }
-            (v.loaded, v.size, v.is_inline, v.kill_priv) = (true, i.size, !blocks, kill_priv);
+            (v.loaded, v.size, v.is_inline, v.privileges) = (true, i.size, !blocks, privileges);
             v.has_family = i.family != 0;
             drop(v);
             let coverage = match blocks {
                 true => self.load_runs_into_cache(tx, inode, start..end, load)?,
                 false => Coverage::One(Run { logical: start, len: end - start, kind: RunKind::Hole }),
             };
-            Ok(FileMapping { size: i.size, inline, is_inline: !blocks, kill_priv, coverage })
+            Ok(FileMapping { size: i.size, inline, is_inline: !blocks, privileges, coverage })
         })?;
         self.inodes.trim_extent_caches();
         match ran {

@@ -38,6 +38,7 @@ mod mapping;
 mod mtime;
 mod passthrough;
 mod payload;
+pub(crate) mod privileges;
 mod read;
 mod region_counts;
 pub(crate) mod relocate;

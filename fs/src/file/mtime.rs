@@ -18,7 +18,7 @@ use crate::metadata::transaction::{LockModes, Tx};
 use crate::metadata::{change_time, extent, inode, lock_names};
 use crate::volume::{Needs, RunResult, Wait, forget_groups};
 use luna_dlm::{Mode, ValueBlock};
-use luna_format::inode::{FLAG_PREALLOCATED, FLAG_RETAINED, Inode, Layout, STAGED};
+use luna_format::inode::{FLAG_PREALLOCATED, FLAG_RETAINED, Layout, STAGED};
 use luna_format::{BLOCK_U64, Ino};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -29,27 +29,6 @@ pub(super) const PUNCH_STEP: usize = 512;
 
 /// The longest time until a pending modification time is stored, and the shortest between two attempts for one file.
 const STORE_INTERVAL: Duration = Duration::from_secs(30);
-
-/// Whether the file has capabilities, which a write must remove.
-pub(crate) fn has_capability(tx: &mut Tx<'_>, ino: Ino, i: &Inode) -> Step<bool> {
-    if i.xattr_block == 0 {
-        return Ok(false);
-    }
-    match crate::metadata::xattr::get(tx, ino, b"security.capability") {
-        Ok(_) => Ok(true),
-        Err(crate::error::Stop::Error(FsError::NoAttribute)) => Ok(false),
-        Err(e) => Err(e),
-    }
-}
-
-/// Clears set-id bits and capabilities, as a write by an unprivileged user must.
-pub(super) fn kill_privileges(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
-    let i = inode::get(tx, ino)?;
-    if has_capability(tx, ino, &i)? {
-        crate::metadata::xattr::remove(tx, ino, b"security.capability")?;
-    }
-    inode::update(tx, ino, |i| i.mode &= if i.mode & 0o010 != 0 { !0o6000 } else { !0o4000 })
-}
 
 /// Stores a pending modification time in the inode. Needs EX.
 fn store_mtime(tx: &mut Tx<'_>, ino: Ino, pending: i64) -> Step<()> {

@@ -20,7 +20,9 @@ use super::turns::Turns;
 use super::usage::{FileUsage, TransferTimes};
 use super::write::pending::AllocatingWrites;
 use crate::error::FsError;
+use crate::file::privileges::Privileges;
 use crate::metadata::budget::CacheBudget;
+use crate::metadata::change_time::is_wrong;
 use crate::metadata::lock_names;
 use crate::metadata::transaction::SweepLimit;
 use crate::volume::waiter;
@@ -44,8 +46,7 @@ pub(crate) struct InodeCache {
     pub(crate) size: u64,
     /// The file has no blocks: its data is in the inode, or it has none.
     pub(crate) is_inline: bool,
-    /// An unprivileged write must clear set-id bits or capabilities.
-    pub(crate) kill_priv: bool,
+    pub(crate) privileges: Privileges,
     /// The file has had a snapshot or a clone, or is one.
     pub(super) has_family: bool,
     /// Cached extents. Valid even if `loaded` is false.
@@ -95,6 +96,8 @@ pub(crate) struct OpenInode {
     pub(crate) has_program_locks: AtomicBool,
     /// A snapshot: it cannot be opened for writing. Valid while the inode is open.
     pub(crate) is_frozen: AtomicBool,
+    /// The file was created here with `O_TMPFILE`, and has never had a name.
+    pub(crate) is_unnamed: AtomicBool,
     /// The file has dropped blocks that it owns now (`metadata::version`).
     pub(crate) must_sweep: AtomicBool,
     /// Held by the thread that sweeps the file, or that makes a snapshot of it.
@@ -149,6 +152,7 @@ impl OpenInode {
             writers: AtomicU32::new(0),
             has_program_locks: AtomicBool::new(false),
             is_frozen: AtomicBool::new(false),
+            is_unnamed: AtomicBool::new(false),
             must_sweep: AtomicBool::new(false),
             bypass: Bypass::new(waiter(threads.clone())),
             version_turn: Turn::new((), waiter(threads)),
@@ -212,7 +216,10 @@ impl OpenInode {
 
     /// Records the time of a data write, to be stored in the inode later.
     pub(crate) fn note_write(&self, now_ns: i64) {
-        self.pending_mtime.fetch_max(now_ns, Ordering::AcqRel);
+        if is_wrong(self.pending_mtime.fetch_max(now_ns, Ordering::AcqRel), now_ns) {
+            // The clock was set back since the last write.
+            self.pending_mtime.store(now_ns, Ordering::Release);
+        }
         self.recently_written.store(true, Ordering::Relaxed);
     }
 

@@ -5,10 +5,11 @@
 
 use super::append_buffer::Refusal;
 use super::io::FileIo;
-use super::mtime::{PUNCH_STEP, kill_privileges};
+use super::mtime::PUNCH_STEP;
 use super::pages::{InodeAccess, PageUse};
 use crate::error::{FsError, Step};
 use crate::file::open_inode::{OpenInode, OpenInodeRef};
+use crate::file::privileges::Privileges;
 use crate::metadata::change_time::stamp;
 use crate::metadata::transaction::{Effect, Tx};
 use crate::metadata::version::Version;
@@ -121,7 +122,7 @@ impl FileIo {
         f(&all)
     }
 
-    /// Sets the file size. `kill_priv`: also clears set-id bits and capabilities. `None`: it would have to wait, but `wait` is [`Wait::No`].
+    /// Sets the file size. `kill_priv`: also clears set-ID bits. `None`: it would have to wait, but `wait` is [`Wait::No`].
     pub(crate) fn truncate(&self, inode: &Arc<OpenInode>, size: u64, kill_priv: bool, wait: Wait) -> Result<Option<()>, FsError> {
         let _no_appends = (wait == Wait::Yes).then(|| self.cut_stuck_appends(inode, size));
         let new = NewSize { size, kill_priv, is_set: Cell::new(false) };
@@ -241,9 +242,7 @@ impl FileIo {
                 inode::body_mut(tx, ino)?[size as usize..].fill(0);
                 inode::update(tx, ino, |i| i.inline_len = size as u32)?;
             }
-            if kill_priv {
-                kill_privileges(tx, ino)?;
-            }
+            Privileges::of(tx, ino, &i)?.lost_to_writer(kill_priv).remove(tx, ino)?;
             let now = tx.now_ns;
             inode::update(tx, ino, |i| {
                 i.flags &= if size <= i.size { !FLAG_PREALLOCATED } else { !0 };

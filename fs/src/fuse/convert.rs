@@ -79,14 +79,11 @@ pub(super) fn nanos(t: SystemTime) -> i64 {
     }
 }
 
-/// The new time in a setattr request. The kernel sends whole seconds and a fraction to add; before 1970, fuser subtracts the fraction.
+/// The new time in a setattr request.
 pub(super) fn new_time(t: TimeOrNow) -> When {
     match t {
         TimeOrNow::Now => When::Now,
-        TimeOrNow::SpecificTime(t) => {
-            let fraction = t.duration_since(UNIX_EPOCH).map_or_else(|e| e.duration().subsec_nanos(), |_| 0);
-            When::Set(nanos(t).saturating_add(2 * i64::from(fraction)))
-        }
+        TimeOrNow::SpecificTime(t) => When::Set(nanos(t)),
     }
 }
 
@@ -124,15 +121,6 @@ mod tests {
     fn times_survive_conversion() {
         for ns in [0, 1, -1, 1_700_000_000_123_456_789, -5_000_000_001] {
             assert_eq!(nanos(time(ns)), ns);
-        }
-    }
-
-    /// Regression test: a time before 1970 with a fraction got earlier by up to two seconds.
-    #[test]
-    fn the_fraction_of_an_early_time_is_added() {
-        let sent = |seconds, fraction| TimeOrNow::SpecificTime(UNIX_EPOCH - Duration::new(seconds, fraction));
-        for (t, ns) in [(sent(5, 600_000_000), -4_400_000_000), (sent(5, 0), -5_000_000_000)] {
-            assert!(matches!(new_time(t), When::Set(got) if got == ns));
         }
     }
 

@@ -5,29 +5,33 @@
 //! Invariants: each request gets one reply. Every handler begins with a `FuseRequest` (`request.rs`).
 
 use super::attr_ttl::{NO_TTL, may_cache, read_needs};
+use super::caller::{self, cred};
 use super::convert::{self, attr, errno, new_time, reply_empty, reply_setxattr, reply_xattr, to_fuse, to_ino};
 use super::locks;
 use super::opening::{check_existing, fopen_flags, open_checked, open_in_pool};
 use super::request::{FuseHandler, RunOn, when_durable};
 use super::signals::is_killed;
 use crate::error::{FsError, Stop};
-use crate::file::{OpenFile, OpenMode, SECTOR, Search, WriteOptions};
+use crate::file::{OpenMode, SECTOR, Search, WriteOptions};
 use crate::metadata::name_hints::Hint;
 use crate::metadata::transaction::Tx;
 use crate::metadata::xattr;
+use crate::metadata::{inode, protection};
 use crate::mount::Fs;
+use crate::mount::access::ContentChange;
 use crate::mount::quotas::QUOTA;
 use crate::mount::sharing::is_report;
 use crate::mount::versions::{MAKE, TOKEN};
-use crate::op::{self, Attr, Cred, SetAttr};
+use crate::op::{self, Attr, SetAttr};
 use crate::volume::{Needs, RunResult, Wait};
 use fuser::{
     AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags, IoctlFlags, KernelConfig,
-    LockOwner, OpenFlags, PollEvents, PollFlags, PollNotifier, RenameFlags, ReplyAttr, ReplyBmap, ReplyCreate, ReplyData, ReplyDirectory,
-    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyWrite,
-    ReplyXattr, Request, TimeOrNow, WriteFlags,
+    LockOwner, OpenFlags, Owner, PollEvents, PollFlags, PollNotifier, RenameFlags, ReplyAttr, ReplyBmap, ReplyCreate, ReplyData,
+    ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs,
+    ReplyStatx, ReplyWrite, ReplyXattr, Request, StatxMask, TimeOrNow, WriteFlags,
 };
 use luna_format::BLOCK_U64;
+use luna_format::acl::is_acl_name;
 use luna_lun::Durability;
 use std::cell::Cell;
 use std::ffi::OsStr;
@@ -48,10 +52,6 @@ fn is_misaligned(flags: OpenFlags, offset_or_len: u64) -> bool {
     flags.0 & libc::O_DIRECT != 0 && !offset_or_len.is_multiple_of(SECTOR)
 }
 
-fn cred(req: &Request, umask: u32) -> Cred {
-    Cred { uid: req.uid(), gid: req.gid(), groups: None, umask }
-}
-
 impl Filesystem for FuseHandler {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
         let wanted = [
@@ -65,6 +65,9 @@ impl Filesystem for FuseHandler {
             InitFlags::FUSE_FLOCK_LOCKS,
             InitFlags::FUSE_HANDLE_KILLPRIV_V2,
             InitFlags::FUSE_DONT_MASK,
+            // This is requested at every feature level, because the level can be raised while the volume is mounted.
+            InitFlags::FUSE_POSIX_ACL,
+            InitFlags::FUSE_EXPORT_SUPPORT,
             // MAP_SHARED through handles that bypass the page cache
             InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP,
         ];
@@ -86,6 +89,10 @@ impl Filesystem for FuseHandler {
     fn lookup(&self, _req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let request = self.begin();
         let (parent, name) = (to_ino(parent, self.root), name.as_bytes().to_vec());
+        // The kernel resolves `.` in paths itself, and asks for it only to find the file of a file handle.
+        if name == b"." {
+            return request.run_handle_lookup(parent, reply);
+        }
         let ttls = Arc::clone(&self.ttls);
         let body = move |tx: &mut Tx<'_>| {
             let a = op::lookup(tx, parent, &name)?;
@@ -138,6 +145,7 @@ impl Filesystem for FuseHandler {
         _chgtime: Option<SystemTime>,
         _bkuptime: Option<SystemTime>,
         _flags: Option<BsdFileFlags>,
+        kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
         let request = self.begin();
@@ -154,14 +162,16 @@ impl Filesystem for FuseHandler {
         };
         if let Some(size) = size {
             let inode = self.fs.inodes.get_or_insert(ino, &self.fs.volume.locks);
-            let kill_priv = cred.uid != 0;
-            let first = move |tx: &mut Tx<'_>| known.check_generation(tx, ino);
+            let first = move |tx: &mut Tx<'_>| {
+                known.check_generation(tx, ino)?;
+                protection::require_unprotected(&inode::get(tx, ino)?)
+            };
             let fs = Arc::clone(&self.fs);
             let then = move |tx: &mut Tx<'_>| {
                 let a = if set == SetAttr::default() { op::getattr(tx, ino)? } else { op::setattr(tx, ino, &set, &cred)? };
                 Ok(fs.with_pending_writes(a))
             };
-            return self.fs.io.resize(inode, (size, kill_priv), first, then, done);
+            return self.fs.io.resize(inode, (size, kill_suid_gid), first, then, done);
         }
         request.run_work(
             RunOn::FuseThread,
@@ -188,13 +198,13 @@ impl Filesystem for FuseHandler {
         });
     }
 
-    fn mknod(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, rdev: u32, reply: ReplyEntry) {
+    fn mknod(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, rdev: u32, _owner: Owner, reply: ReplyEntry) {
         let request = self.begin();
         let (parent, name, cred) = (to_ino(parent, self.root), name.as_bytes().to_vec(), cred(req, umask));
         request.run_new_entry(request.checked([parent], move |tx| op::create(tx, parent, &name, mode, rdev, &cred)), reply);
     }
 
-    fn mkdir(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
+    fn mkdir(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, _owner: Owner, reply: ReplyEntry) {
         let request = self.begin();
         let (parent, name, cred) = (to_ino(parent, self.root), name.as_bytes().to_vec(), cred(req, umask));
         request.run_new_entry(request.checked([parent], move |tx| op::mkdir(tx, parent, &name, mode, &cred)), reply);
@@ -212,7 +222,7 @@ impl Filesystem for FuseHandler {
         request.run_change(request.checked([parent], move |tx| op::rmdir(tx, parent, &name)), move |_, got| reply_empty(got, reply));
     }
 
-    fn symlink(&self, req: &Request, parent: INodeNo, link_name: &OsStr, target: &Path, reply: ReplyEntry) {
+    fn symlink(&self, req: &Request, parent: INodeNo, link_name: &OsStr, target: &Path, _owner: Owner, reply: ReplyEntry) {
         let request = self.begin();
         let (parent, name, cred) = (to_ino(parent, self.root), link_name.as_bytes().to_vec(), cred(req, 0));
         let target = target.as_os_str().as_bytes().to_vec();
@@ -227,6 +237,7 @@ impl Filesystem for FuseHandler {
         newparent: INodeNo,
         newname: &OsStr,
         flags: RenameFlags,
+        _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let request = self.begin();
@@ -253,10 +264,13 @@ impl Filesystem for FuseHandler {
     fn link(&self, _req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
         let request = self.begin();
         let (ino, parent, name) = (to_ino(ino, self.root), to_ino(newparent, self.root), newname.as_bytes().to_vec());
+        if self.fs.is_unnamed(ino) {
+            return request.run_first_link(ino, parent, name, reply);
+        }
         request.run_new_entry(request.checked([ino, parent], move |tx| op::link(tx, ino, parent, &name)), reply);
     }
 
-    fn open(&self, _req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
         let request = self.begin();
         let (ino, how, known) = (to_ino(ino, self.root), OpenMode::from_flags(flags.0), Arc::clone(&self.known));
         request.run_work(
@@ -272,27 +286,28 @@ impl Filesystem for FuseHandler {
         );
     }
 
-    fn create(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, flags: i32, reply: ReplyCreate) {
+    fn create(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        kill_suid_gid: bool,
+        _owner: Owner,
+        reply: ReplyCreate,
+    ) {
         let request = self.begin();
         let (parent, name, cred) = (to_ino(parent, self.root), name.as_bytes().to_vec(), cred(req, umask));
-        let (root, how, known) = (self.root, OpenMode::from_flags(flags), Arc::clone(&self.known));
-        let hint = Hint { parent, name: name.clone() };
-        let done = move |fs: &Arc<Fs>, got: Result<(Attr, Arc<OpenFile>), FsError>| match got {
-            Ok((a, file)) => {
-                known.add_lookup(&a);
-                *file.name.lock() = Some(hint);
-                let flags = fopen_flags(&file);
-                let fh = FileHandle(fs.files.insert(file));
-                reply.created(&NO_TTL, &attr(&a, root), convert::generation(&a), fh, flags);
-            }
-            Err(e) => reply.error(errno(&e)),
-        };
+        let how = OpenMode::from_flags(flags);
+        let done = request.created_reply(Some(Hint { parent, name: name.clone() }), reply);
         // another host may have created the file since the kernel's lookup
         let fs = Arc::clone(&self.fs);
         let body = request.checked([parent], move |tx| {
             if flags & libc::O_EXCL == 0 {
                 match op::lookup(tx, parent, &name) {
-                    Ok(a) => return check_existing(a, flags, &cred).map(|a| (fs.with_pending_writes(a), false)),
+                    Ok(a) => return check_existing(tx, a, flags, &cred).map(|a| (fs.with_pending_writes(a), false)),
                     Err(Stop::Error(FsError::NotFound)) => {}
                     Err(e) => return Err(e),
                 }
@@ -315,8 +330,8 @@ impl Filesystem for FuseHandler {
                 let theirs = Arc::clone(fs);
                 fs.io.resize(
                     inode,
-                    (0, false),
-                    |_| Ok(()),
+                    (0, kill_suid_gid),
+                    move |tx| protection::require_unprotected(&inode::get(tx, a.ino)?),
                     then,
                     move |got| match got {
                         Ok(now) => open_in_pool(&theirs, now, how, done),
@@ -325,6 +340,25 @@ impl Filesystem for FuseHandler {
                 );
             }
         });
+    }
+
+    fn tmpfile(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        _kill_suid_gid: bool,
+        _owner: Owner,
+        reply: ReplyCreate,
+    ) {
+        let request = self.begin();
+        let parent = to_ino(parent, self.root);
+        let cred = cred(req, umask);
+        let known = Arc::clone(&self.known);
+        let open = move |fs: &Arc<Fs>, _| fs.open_unnamed(known.file(fs, parent)?, mode, OpenMode::from_flags(flags), &cred).map(Some);
+        request.run_work(RunOn::Pool, open, request.created_reply(None, reply));
     }
 
     fn read(
@@ -374,6 +408,9 @@ impl Filesystem for FuseHandler {
         }
         let file = request.file(fh).filter(|f| f.ino() == to_ino(ino, self.root));
         let Some(file) = file else { return reply.error(Errno::EBADF) };
+        if (is_writeback || !append) && file.is_append_only.load(Ordering::Relaxed) {
+            return reply.error(Errno::EPERM);
+        }
         let kill_priv = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
         let options = WriteOptions { is_writeback, kill_priv, sync, append: Some(append) };
         let timer = file.inode.usage.begin(offset);
@@ -453,17 +490,12 @@ impl Filesystem for FuseHandler {
         reply.error(Errno::ENOSYS);
     }
 
-    fn ioctl(
-        &self,
-        _req: &Request,
-        _ino: INodeNo,
-        _fh: FileHandle,
-        _flags: IoctlFlags,
-        _cmd: u32,
-        _in_data: &[u8],
-        _out_size: u32,
-        reply: ReplyIoctl,
-    ) {
+    fn statx(&self, _req: &Request, _ino: INodeNo, _fh: Option<FileHandle>, _flags: u32, _mask: StatxMask, reply: ReplyStatx) {
+        let _request = self.begin();
+        reply.error(Errno::ENOSYS);
+    }
+
+    fn syncfs(&self, _req: &Request, _ino: INodeNo, reply: ReplyEmpty) {
         let _request = self.begin();
         reply.error(Errno::ENOSYS);
     }
@@ -543,8 +575,11 @@ impl Filesystem for FuseHandler {
     fn setxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, value: &[u8], flags: i32, _position: u32, reply: ReplyEmpty) {
         let request = self.begin();
         let (ino, name, value) = (to_ino(ino, self.root), name.as_bytes().to_vec(), value.to_vec());
+        if is_acl_name(&name) {
+            return request.run_acl_change(req, ino, name, Some(value), reply);
+        }
         if name == MAKE {
-            let caller = req.uid();
+            let caller = caller::uid(req);
             return request.run_long(ino, move |fs| fs.make_version(ino, &value, caller), move |got| reply_setxattr(got, reply));
         }
         if name == QUOTA {
@@ -557,7 +592,7 @@ impl Filesystem for FuseHandler {
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
         let request = self.begin();
-        let (ino, name, caller) = (to_ino(ino, self.root), name.as_bytes().to_vec(), req.uid());
+        let (ino, name, caller) = (to_ino(ino, self.root), name.as_bytes().to_vec(), caller::uid(req));
         if name == TOKEN {
             if let Some((generation, readers)) = self.known.readers(ino) {
                 return reply_xattr(Ok(self.fs.token_of((ino, generation), readers, caller)), size, reply);
@@ -580,10 +615,28 @@ impl Filesystem for FuseHandler {
         request.run_xattr(ino, size, request.checked([ino], move |tx| xattr::list(tx, ino)), reply);
     }
 
-    fn removexattr(&self, _req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+    fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let request = self.begin();
         let (ino, name) = (to_ino(ino, self.root), name.as_bytes().to_vec());
+        if is_acl_name(&name) {
+            return request.run_acl_change(req, ino, name, None, reply);
+        }
         request.run_empty(request.checked([ino], move |tx| xattr::remove(tx, ino, &name)), reply);
+    }
+
+    fn ioctl(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        _fh: FileHandle,
+        _flags: IoctlFlags,
+        cmd: u32,
+        in_data: &[u8],
+        out_size: u32,
+        reply: ReplyIoctl,
+    ) {
+        let request = self.begin();
+        request.ioctl(to_ino(ino, self.root), cmd, in_data, out_size as usize, cred(req, 0), reply);
     }
 
     fn getlk(
@@ -624,12 +677,18 @@ impl Filesystem for FuseHandler {
         locks::set_lock(&self.fs, &self.waiters, &file.inode, &lock, sleep, reply);
     }
 
-    fn fallocate(&self, _req: &Request, _ino: INodeNo, fh: FileHandle, offset: u64, length: u64, mode: i32, reply: ReplyEmpty) {
+    fn fallocate(&self, req: &Request, _ino: INodeNo, fh: FileHandle, offset: u64, length: u64, mode: i32, reply: ReplyEmpty) {
         let request = self.begin();
         let Some(file) = request.file(fh) else { return reply.error(Errno::EBADF) };
+        let change = if mode & !libc::FALLOC_FL_KEEP_SIZE == 0 { ContentChange::Allocate } else { ContentChange::Overwrite };
+        let cred = cred(req, 0);
+        let tid = req.pid();
         request.run_work(
             RunOn::Pool,
-            move |fs, wait| fs.io.fallocate(&file.inode, mode, offset, length, wait),
+            move |fs, wait| {
+                fs.prepare_change(&file, change, || caller::with_groups(&cred, tid))?;
+                fs.io.fallocate(&file.inode, mode, offset, length, wait)
+            },
             move |_, got| reply_empty(got, reply),
         );
     }
@@ -658,7 +717,7 @@ impl Filesystem for FuseHandler {
 
     fn copy_file_range(
         &self,
-        _req: &Request,
+        req: &Request,
         _ino_in: INodeNo,
         fh_in: FileHandle,
         offset_in: u64,
@@ -673,9 +732,14 @@ impl Filesystem for FuseHandler {
         let (Some(from), Some(to)) = (request.file(fh_in), request.file(fh_out)) else { return reply.error(Errno::EBADF) };
         // the reply has 32 bits for the count; a multiple of the block size, so that the next call begins at a block
         let most = u64::from(u32::MAX) / BLOCK_U64 * BLOCK_U64;
+        let cred = cred(req, 0);
+        let tid = req.pid();
         request.run_work(
             RunOn::Pool,
-            move |fs, _| fs.copy_range((&from, offset_in), (&to, offset_out), len.min(most), len >= most).map(Some),
+            move |fs, _| {
+                fs.prepare_change(&to, ContentChange::Overwrite, || caller::with_groups(&cred, tid))?;
+                fs.copy_range((&from, offset_in), (&to, offset_out), len.min(most), len >= most).map(Some)
+            },
             move |_, got| match got {
                 Ok(n) => reply.written(n as u32),
                 Err(e) => reply.error(errno(&e)),

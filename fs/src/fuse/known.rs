@@ -11,7 +11,8 @@ use super::shrink::shrink_if_sparse;
 use crate::error::{FsError, Step};
 use crate::metadata::inode;
 use crate::metadata::transaction::Tx;
-use crate::mount::versions::Readers;
+use crate::mount::Fs;
+use crate::mount::versions::{File, Readers};
 use crate::op::Attr;
 use luna_format::Ino;
 use parking_lot::Mutex;
@@ -64,6 +65,11 @@ impl KnownInodes {
     /// The generation that the kernel got with this number, and who can read the file. The kernel has checked permissions with that.
     pub(super) fn readers(&self, ino: Ino) -> Option<(u64, Readers)> {
         self.0.lock().get(&ino).map(|inode| (inode.generation, inode.readers))
+    }
+
+    /// The file that the kernel means with this number. The kernel never looks up the root directory, whose number is never reused.
+    pub(super) fn file(&self, fs: &Fs, ino: Ino) -> Result<File, FsError> {
+        self.readers(ino).map_or_else(|| fs.file(ino), |(generation, _)| Ok(File::new(ino, generation)))
     }
 
     /// Fails with ESTALE if the inode number was reused. Call it after the operation, which has taken the lock that this needs.

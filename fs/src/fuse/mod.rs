@@ -7,7 +7,9 @@
 //! - The kernel checks all permissions. Set-id bits and device nodes have no effect unless requested (T8).
 
 mod attr_ttl;
+mod caller;
 mod convert;
+mod file_flags;
 mod handler;
 mod known;
 mod locks;

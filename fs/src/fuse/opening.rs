@@ -4,12 +4,17 @@ use super::attr_ttl::read_needs;
 use super::known::KnownInodes;
 use crate::error::{FsError, Step};
 use crate::file::{OpenFile, OpenMode};
+use crate::metadata::transaction::Tx;
+use crate::metadata::{acl, inode, protection};
 use crate::mount::Fs;
 use crate::op::{self, Attr, Cred};
 use crate::volume::{RunResult, Wait};
 use fuser::FopenFlags;
 use luna_format::Ino;
+use luna_format::acl::ACCESS;
+use luna_format::inode::{FLAG_APPEND_ONLY, Inode};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// Tells the kernel whether to use its page cache for a handle.
 pub(super) fn fopen_flags(file: &OpenFile) -> FopenFlags {
@@ -29,13 +34,30 @@ pub(super) fn open_checked(
     wait: Wait,
 ) -> Result<Option<Arc<OpenFile>>, FsError> {
     let Some(file) = fs.open(ino, how, wait)? else { return Ok(None) };
-    match fs.volume.run_with(&mut read_needs(ino), wait, |tx| known.check_generation(tx, ino)) {
-        Ok(RunResult::Done(..)) => Ok(Some(file)),
+    let check = |tx: &mut Tx<'_>| {
+        known.check_generation(tx, ino)?;
+        check_protection(&inode::get(tx, ino)?, how)
+    };
+    match fs.volume.run_with(&mut read_needs(ino), wait, check) {
+        Ok(RunResult::Done(is_append_only, _)) => {
+            file.is_append_only.store(is_append_only, Ordering::Relaxed);
+            Ok(Some(file))
+        }
         other => {
             fs.close(file);
             other.map(|_| None)
         }
     }
+}
+
+/// Checks that the flags of chattr(1) allow a handle, and returns whether it may only append.
+fn check_protection(i: &Inode, how: OpenMode) -> Step<bool> {
+    match how {
+        OpenMode { write: false, .. } => {}
+        OpenMode { append: true, .. } => protection::require_mutable(i)?,
+        OpenMode { .. } => protection::require_unprotected(i)?,
+    }
+    Ok(i.flags & FLAG_APPEND_ONLY != 0)
 }
 
 /// Opens a file on a worker thread, where it may wait.
@@ -54,7 +76,7 @@ pub(super) fn open_in_pool(
 
 /// For open(2) with O_CREAT if the file exists. The kernel takes it for a new file and does not check its permissions, so this function
 /// does. It knows only the first group of the caller.
-pub(super) fn check_existing(a: Attr, flags: i32, cred: &Cred) -> Step<Attr> {
+pub(super) fn check_existing(tx: &mut Tx<'_>, a: Attr, flags: i32, cred: &Cred) -> Step<Attr> {
     if a.mode & op::S_IFMT != op::S_IFREG {
         return Err(if op::is_dir(a.mode) { FsError::IsDir } else { FsError::Exists }.into());
     }
@@ -62,6 +84,11 @@ pub(super) fn check_existing(a: Attr, flags: i32, cred: &Cred) -> Step<Attr> {
     let writes = access != libc::O_RDONLY || flags & libc::O_TRUNC != 0;
     let wanted = u32::from(access != libc::O_WRONLY) * 4 + u32::from(writes) * 2;
     let shift = if cred.uid == a.uid { 6 } else { 3 * u32::from(cred.gid == a.gid) };
-    let allowed = cred.uid == 0 || a.mode >> shift & wanted == wanted;
+    if writes {
+        protection::require_unprotected(&inode::get(tx, a.ino)?)?;
+    }
+    let list = if cred.uid == a.uid { None } else { acl::get(tx, a.ino, ACCESS)? };
+    let granted = list.map_or(a.mode >> shift, |list| list.assured_permissions(cred.uid, cred.gid, a.gid));
+    let allowed = cred.uid == 0 || granted & wanted == wanted;
     if allowed { Ok(a) } else { Err(FsError::Access.into()) }
 }

@@ -4,18 +4,22 @@
 //! and may have left requests in flight when it read this one. Without the end of a [`FuseRequest`], they could hang forever.
 
 use super::attr_ttl::{AttributeTtls, NO_TTL, may_cache, read_needs};
+use super::caller;
 use super::convert::{self, attr, errno, reply_empty, reply_xattr, to_ino};
 use super::known::KnownInodes;
 use super::locks::{LockOwners, LockRequest, LockWaiters};
 use super::look_ahead::LookAhead;
+use super::opening::fopen_flags;
 use super::root_attr::RootAttributes;
 use crate::error::{FsError, Step};
 use crate::file::OpenFile;
+use crate::metadata::name_hints::Hint;
 use crate::metadata::transaction::Tx;
 use crate::mount::Fs;
-use crate::op::Attr;
+use crate::mount::versions::File;
+use crate::op::{self, Attr};
 use crate::volume::{Needs, RunResult, Wait};
-use fuser::{FileHandle, INodeNo, LockOwner, ReplyEmpty, ReplyEntry, ReplyXattr, Request};
+use fuser::{FileHandle, INodeNo, LockOwner, ReplyCreate, ReplyEmpty, ReplyEntry, ReplyXattr, Request};
 use luna_format::Ino;
 use luna_journal::Sequence;
 use luna_lun::{Durability, lane};
@@ -217,6 +221,65 @@ impl FuseRequest<'_> {
             work(fs).map(Some)
         };
         self.run_work(RunOn::Pool, checked, move |_, got| done(got));
+    }
+
+    /// Runs a change of one file on a worker thread. `work` checks in its transaction that the number still belongs to that file.
+    pub(super) fn run_on_file<T: Send + 'static>(
+        &self,
+        ino: Ino,
+        work: impl Fn(&Arc<Fs>, File) -> Result<T, FsError> + Send + 'static,
+        done: impl FnOnce(Result<T, FsError>) + Send + 'static,
+    ) {
+        let known = Arc::clone(&self.known);
+        self.run_work(RunOn::Pool, move |fs, _| work(fs, known.file(fs, ino)?).map(Some), move |_, got| done(got));
+    }
+
+    /// Looks up the file that a file handle names.
+    pub(super) fn run_handle_lookup(&self, ino: Ino, reply: ReplyEntry) {
+        let reply = self.entry_reply(reply);
+        self.run_op(self.entry(move |tx| op::lookup_handle(tx, ino), false), move |fs, got| {
+            // A free metadata block holds zeroes, or a block that was never written back.
+            reply(fs, got.map_err(|error| if matches!(error, FsError::Corrupt(_)) { FsError::Stale } else { error }));
+        });
+    }
+
+    /// Gives a file that was created with `O_TMPFILE` its first name.
+    pub(super) fn run_first_link(&self, ino: Ino, parent: Ino, name: Vec<u8>, reply: ReplyEntry) {
+        let known = Arc::clone(&self.known);
+        let reply = self.entry_reply(reply);
+        let link = move |fs: &Arc<Fs>, _| fs.link_unnamed(known.file(fs, ino)?, known.file(fs, parent)?, &name).map(Some);
+        self.run_work(RunOn::Pool, link, move |fs, got| match got {
+            Ok((attr, sequence)) => when_durable(fs, sequence, Ok((fs.with_pending_writes(attr), NO_TTL)), reply),
+            Err(error) => reply(fs, Err(error)),
+        });
+    }
+
+    /// Returns the function that replies with a new, open file. `name` is what it was created as.
+    pub(super) fn created_reply(
+        &self,
+        name: Option<Hint>,
+        reply: ReplyCreate,
+    ) -> impl FnOnce(&Arc<Fs>, Result<(Attr, Arc<OpenFile>), FsError>) + Send + 'static {
+        let root = self.root;
+        let known = Arc::clone(&self.known);
+        move |fs, got| match got {
+            Ok((a, file)) => {
+                known.add_lookup(&a);
+                *file.name.lock() = name;
+                let flags = fopen_flags(&file);
+                let fh = FileHandle(fs.files.insert(file));
+                reply.created(&NO_TTL, &attr(&a, root), convert::generation(&a), fh, flags);
+            }
+            Err(e) => reply.error(errno(&e)),
+        }
+    }
+
+    /// Sets the ACL in the attribute `name`, or removes it.
+    pub(super) fn run_acl_change(&self, req: &Request, ino: Ino, name: Vec<u8>, value: Option<Vec<u8>>, reply: ReplyEmpty) {
+        let cred = caller::cred(req, 0);
+        let tid = req.pid();
+        let change = move |fs: &Arc<Fs>, file| fs.set_acl(file, &name, value.as_deref(), &caller::with_groups(&cred, tid));
+        self.run_on_file(ino, change, move |got| reply_empty(got, reply));
     }
 
     /// Runs a lookup in directory `parent`.

@@ -7,6 +7,7 @@
 //! Invariant: nothing here does I/O, waits, or reads a clock, because this code runs under the metadata mutex. If
 //! something is missing, the function returns a [`Stop`](crate::Stop), and `volume::run` gets it.
 
+pub mod acl;
 pub mod alloc;
 pub mod budget;
 pub mod cache;
@@ -19,6 +20,7 @@ pub mod inode;
 pub mod lock_names;
 pub(crate) mod name_hints;
 pub(crate) mod orphan;
+pub(crate) mod protection;
 pub mod quota;
 pub(crate) mod retained;
 pub mod rule;

@@ -10,10 +10,11 @@
 //!   frees its block. A late reader of the cleared inode gets ESTALE, not a report of damage.
 
 use crate::error::{FsError, Step, Stop};
+use crate::metadata::change_time::stamp;
 use crate::metadata::transaction::{Effect, Tx};
 use crate::metadata::{alloc, dir, extent, inode, lock_names, quota, version, xattr};
 use luna_dlm::Mode;
-use luna_format::inode::{FLAG_ORPHAN, FLAG_QUOTA, Inode, Layout, S_IFREG};
+use luna_format::inode::{FLAG_ORPHAN, FLAG_QUOTA, FLAG_RETAINED, Inode, Layout, S_IFREG};
 use luna_format::{HEADER_BYTES, Ino, Slot};
 
 /// Maximum number of extents or directory leaves freed in one transaction.
@@ -21,13 +22,32 @@ const STEP: usize = 64;
 
 /// Adds an inode that has lost its last name to the orphan directory of this host. Needs EX.
 pub(crate) fn mark_orphan(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
+    list(tx, ino)?;
+    tx.effect(Effect::Orphan(ino));
+    Ok(())
+}
+
+/// Like [`mark_orphan`], but does not wake the reaper.
+pub(crate) fn list(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
     let i = inode::get(tx, ino)?;
     let slot = tx.slot;
     let target = dir::Target { ino, generation: i.generation, kind: (i.mode >> 12) as u8 };
     dir::insert(tx, tx.sb.orphan_dir(slot), &i.orphan_entry_name(ino), &target)?;
-    inode::update(tx, ino, |i| (i.flags, i.orphan_slot) = (i.flags | FLAG_ORPHAN, u32::from(slot)))?;
-    tx.effect(Effect::Orphan(ino));
-    Ok(())
+    inode::update(tx, ino, |i| (i.flags, i.orphan_slot) = (i.flags | FLAG_ORPHAN, u32::from(slot)))
+}
+
+/// Takes an orphan off its orphan directory. The caller gives it a name, or lists it again.
+pub(crate) fn unlist(tx: &mut Tx<'_>, ino: Ino, i: &Inode) -> Step<()> {
+    if i.orphan_slot >= tx.sb.slots {
+        return Err(FsError::Damaged { ino, what: "orphan with an invalid slot" }.into());
+    }
+    dir::remove(tx, tx.sb.orphan_dir(i.orphan_slot as Slot), &i.orphan_entry_name(ino))?;
+    let now = tx.now_ns;
+    inode::update(tx, ino, |i| {
+        i.flags &= !(FLAG_ORPHAN | FLAG_RETAINED);
+        i.orphan_slot = 0;
+        stamp(i, now);
+    })
 }
 
 /// Creates an empty file without a name, for the content of another one.

@@ -9,13 +9,12 @@
 //! - Snapshots are not retained: they are deleted routinely, and their space can only be freed while their image is at rest.
 
 use crate::error::{FsError, Step, Stop};
-use crate::metadata::change_time::stamp;
 use crate::metadata::transaction::{Effect, Tx};
-use crate::metadata::{dir, inode, orphan, version, xattr};
-use luna_format::dir::retained_entry_name;
-use luna_format::inode::{FLAG_FROZEN, FLAG_ORPHAN, FLAG_RETAINED, Inode, Layout, S_IFMT, S_IFREG};
+use crate::metadata::{acl, dir, inode, orphan, version, xattr};
+use luna_format::Ino;
+use luna_format::acl::ACCESS;
+use luna_format::inode::{FLAG_FROZEN, FLAG_RETAINED, Inode, Layout, S_IFMT, S_IFREG};
 use luna_format::retained::{Ancestor, Cause, NOTE, Note};
-use luna_format::{Ino, Slot};
 
 /// Smaller files are no disks of virtual machines. Hosts share some on purpose, for example the lease files of sanlock.
 pub const MIN_IMAGE_BYTES: u64 = 16 << 20;
@@ -81,17 +80,8 @@ pub(crate) fn read_note(tx: &mut Tx<'_>, ino: Ino) -> Step<Option<Note>> {
 
 /// Takes a retained image off its orphan directory. The caller gives it a name, or makes an ordinary orphan of it.
 pub(crate) fn unlist(tx: &mut Tx<'_>, ino: Ino, i: &Inode) -> Step<()> {
-    if i.orphan_slot >= tx.sb.slots {
-        return Err(FsError::Damaged { ino, what: "orphan with an invalid slot" }.into());
-    }
-    dir::remove(tx, tx.sb.orphan_dir(i.orphan_slot as Slot), &retained_entry_name(ino))?;
     unless_failed(xattr::remove_unchecked(tx, ino, NOTE))?;
-    let now = tx.now_ns;
-    inode::update(tx, ino, |i| {
-        i.flags &= !(FLAG_ORPHAN | FLAG_RETAINED);
-        i.orphan_slot = 0;
-        stamp(i, now);
-    })
+    orphan::unlist(tx, ino, i)
 }
 
 fn retain(tx: &mut Tx<'_>, ino: Ino, note: Note) -> Step<()> {
@@ -136,7 +126,9 @@ fn ancestors(tx: &mut Tx<'_>, lowest: Ino) -> Step<Vec<Ancestor>> {
             return Err(FsError::NameTooLong.into());
         }
         let i = dir::directory(tx, current)?;
-        found.push(Ancestor { name: name_of(tx, i.parent, current)?, mode: i.mode & 0o7777, uid: i.uid, gid: i.gid });
+        // The note has no room for an ACL. Without it, the group and other bits could admit users whom it kept out.
+        let kept_bits = if acl::get(tx, current, ACCESS)?.is_some() { 0o7700 } else { 0o7777 };
+        found.push(Ancestor { name: name_of(tx, i.parent, current)?, mode: i.mode & kept_bits, uid: i.uid, gid: i.gid });
         current = i.parent;
     }
     found.reverse();

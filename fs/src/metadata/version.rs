@@ -16,7 +16,7 @@ use crate::error::{Fetch, FsError, Step};
 use crate::metadata::change_time::stamp;
 use crate::metadata::rule::Rule;
 use crate::metadata::transaction::{Effect, MAX_CHANGED_BLOCKS, SweepLimit, Tx};
-use crate::metadata::{alloc, inode, lock_names};
+use crate::metadata::{alloc, inode, lock_names, protection};
 use luna_dlm::Mode;
 use luna_format::dropped::{self, ENTRIES, Entry};
 use luna_format::inode::{
@@ -317,6 +317,7 @@ impl Content {
 pub(crate) fn require_empty(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
     tx.need(lock_names::inode(ino), Mode::Ex)?;
     let i = inode::get(tx, ino)?;
+    protection::require_unprotected(&i)?;
     let is_empty = i.size == 0 && matches!(Layout::from_u8(i.layout), Some(Layout::Empty | Layout::Inline));
     let is_plain = i.mode & S_IFMT == S_IFREG && i.birth == 0 && i.family == 0 && i.flags & FLAG_FROZEN == 0;
     if is_empty && is_plain { Ok(()) } else { Err(FsError::Invalid("the target is not a new, empty file").into()) }

@@ -1,14 +1,14 @@
 //! Extended attributes. All attributes of an inode are in one block, under the lock of the inode.
 //!
 //! The names must start with `user.`, `trusted.` or `security.`; the kernel checks who may access them. An inode
-//! without attributes has no such block. POSIX ACLs are rejected: if they were stored but not enforced, they would
-//! protect nothing (T7).
+//! without attributes has no such block. POSIX ACLs are attributes too, but only `acl` changes them.
 
 use crate::error::{Fetch, FsError, Step};
 use crate::metadata::change_time::stamp;
 use crate::metadata::transaction::{Effect, Tx};
-use crate::metadata::{alloc, inode, lock_names};
+use crate::metadata::{alloc, inode, lock_names, protection};
 use luna_dlm::Mode;
+use luna_format::acl::is_acl_name;
 use luna_format::inode::Inode;
 use luna_format::xattr::{RECORDS_AT, RECORDS_BYTES, USED_AT, entries, push, record_bytes};
 use luna_format::{Ino, Kind};
@@ -38,6 +38,13 @@ fn check_name(name: &[u8]) -> Step<()> {
     Err(FsError::NotSupported("attribute name space").into())
 }
 
+/// Checks that an application may set or remove an attribute.
+fn check_change(tx: &mut Tx<'_>, ino: Ino, name: &[u8]) -> Step<()> {
+    check_name(name)?;
+    tx.need(lock_names::inode(ino), Mode::Ex)?;
+    protection::require_unprotected(&inode::get(tx, ino)?)
+}
+
 /// The attribute records of an inode; empty if it has no attribute block.
 fn records<'t>(tx: &'t mut Tx<'_>, ino: Ino, i: &Inode) -> Step<&'t [u8]> {
     if i.xattr_block == 0 {
@@ -53,7 +60,9 @@ fn records<'t>(tx: &'t mut Tx<'_>, ino: Ino, i: &Inode) -> Step<&'t [u8]> {
 
 /// Returns the value of an attribute.
 pub fn get(tx: &mut Tx<'_>, ino: Ino, name: &[u8]) -> Step<Vec<u8>> {
-    check_name(name)?;
+    if !is_acl_name(name) {
+        check_name(name)?;
+    }
     get_unchecked(tx, ino, name)
 }
 
@@ -79,7 +88,7 @@ pub fn list(tx: &mut Tx<'_>, ino: Ino) -> Step<Vec<u8>> {
 
 /// Sets an attribute. Fails with ENOSPC if the attributes of the inode no longer fit into one block.
 pub fn set(tx: &mut Tx<'_>, ino: Ino, name: &[u8], value: &[u8], flags: u32) -> Step<()> {
-    check_name(name)?;
+    check_change(tx, ino, name)?;
     set_unchecked(tx, ino, name, value, flags)
 }
 
@@ -106,7 +115,7 @@ pub(crate) fn set_unchecked(tx: &mut Tx<'_>, ino: Ino, name: &[u8], value: &[u8]
 
 /// Removes an attribute. The block is freed with the last attribute.
 pub fn remove(tx: &mut Tx<'_>, ino: Ino, name: &[u8]) -> Step<()> {
-    check_name(name)?;
+    check_change(tx, ino, name)?;
     remove_unchecked(tx, ino, name)
 }
 

@@ -2,6 +2,7 @@
 //!
 //! Invariant: reads and writes do not use [`Fs`] itself, only the parts that `FileIo` has. All that may wait runs on worker threads.
 
+pub(crate) mod access;
 mod copy;
 mod defrag;
 mod defrag_state;
@@ -20,6 +21,7 @@ mod split;
 #[cfg(test)]
 mod tests;
 mod undelete;
+mod unnamed;
 mod version_state;
 pub(crate) mod versions;
 mod writeback;
@@ -308,12 +310,17 @@ impl Fs {
     pub(crate) fn write_before_rename(&self, parent: Ino, name: &[u8]) -> Result<(), FsError> {
         // the rename itself reports a missing name
         let Ok(a) = self.run(|tx| op::lookup(tx, parent, name)) else { return Ok(()) };
+        self.write_before_naming(a.ino, a.generation)
+    }
+
+    /// Writes the buffered appends of a file, so that a crash cannot leave its new name without them.
+    fn write_before_naming(&self, ino: Ino, generation: u64) -> Result<(), FsError> {
         // the kernel keeps the directory locked meanwhile, and programs need it to make room
-        if self.inodes.get_used(a.ino).is_some_and(|inode| self.io.has_stuck_appends(&inode)) {
+        if self.inodes.get_used(ino).is_some_and(|inode| self.io.has_stuck_appends(&inode)) {
             return Err(FsError::NoSpace);
         }
-        self.io.losses.forget_earlier(a.ino, a.generation);
-        self.io.report_unknown_loss(a.ino)
+        self.io.losses.forget_earlier(ino, generation);
+        self.io.report_unknown_loss(ino)
     }
 
     /// Whether a file has buffered appends.
@@ -336,6 +343,11 @@ impl Fs {
             }
         }
         a
+    }
+
+    /// Whether the volume has at least this feature level. Without a cluster, it has all.
+    fn has_level(&self, wanted: u32) -> bool {
+        self.feature_level.get().is_none_or(|level| level() >= wanted)
     }
 
     /// Invalidates all pages in the kernel after this host was evicted, so that programs read no stale data. Withdraw the volume first.

@@ -47,7 +47,7 @@ impl Fs {
         let known_lost = self.io.losses.reported(ino).into();
         let cache = self.io.new_handle_cache();
         let name = self.volume.meta.lock().name_hints.get(ino).into();
-        Ok(Some(Arc::new(OpenFile { inode, how, known_lost, cache, name })))
+        Ok(Some(Arc::new(OpenFile { inode, how, is_append_only: false.into(), known_lost, cache, name })))
     }
 
     /// Counts one more handle. The first one takes the open lock, after checking that the inode can be opened.
@@ -73,6 +73,7 @@ impl Fs {
                 inode.generation.store(i.generation, Ordering::Release);
                 self.io.losses.forget_earlier(inode.ino, i.generation);
                 inode.is_frozen.store(i.flags & FLAG_FROZEN != 0, Ordering::Release);
+                inode.is_unnamed.store(false, Ordering::Release);
                 inode.must_sweep.fetch_or(i.flags & FLAG_SWEEP != 0, Ordering::AcqRel);
                 inode.allocated_ahead.fetch_or(has_unused(tx, inode.ino, &i)?, Ordering::AcqRel);
                 let hold = open.try_hold(Mode::Pr);

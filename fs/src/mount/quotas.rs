@@ -119,7 +119,7 @@ impl Fs {
     }
 
     fn has_quotas(&self) -> bool {
-        self.feature_level.get().is_none_or(|level| level() >= LEVEL)
+        self.has_level(LEVEL)
     }
 
     /// Call this when the feature level of the volume may have changed.

@@ -17,7 +17,7 @@ use crate::metadata::lock_names::{self, Class};
 use crate::metadata::rule::Rule;
 use crate::metadata::transaction::{LockModes, Tx};
 use crate::metadata::version::{self, SweepPosition, require_empty};
-use crate::metadata::{inode, orphan};
+use crate::metadata::{acl, inode, orphan, protection};
 use crate::volume::{Needs, RunResult, Wait};
 use luna_dlm::posix::PosixError;
 use luna_dlm::{LockError, Mode, Name};
@@ -140,7 +140,7 @@ impl Fs {
         if self.volume.monotonic() < end { Ok(file) } else { Err(FsError::Stale) }
     }
 
-    fn file(&self, ino: Ino) -> Result<File, FsError> {
+    pub(crate) fn file(&self, ino: Ino) -> Result<File, FsError> {
         self.run_reading([ino], |tx| Ok(File::new(ino, inode::get(tx, ino)?.generation)))
     }
 
@@ -163,7 +163,10 @@ impl Fs {
                 self.announce_snapshot(source(token)?, ino, group)?;
                 self.snapshot_announced(group, count.parse().map_err(|_| WRONG)?)?
             }
-            ["clone", token] => self.clone_file(source(token)?, self.file(ino)?, |_| Ok(()))?,
+            ["clone", token] => {
+                let from = source(token)?;
+                self.clone_file(from, self.file(ino)?, |tx| acl::copy_within_mode(tx, from.ino, ino))?
+            }
             ["rollback", token] => {
                 let (disk, snapshot) = (self.file(ino)?, source(token)?);
                 self.roll_back_file(disk, snapshot)?;
@@ -221,10 +224,7 @@ impl Fs {
     }
 
     pub(super) fn require_level(&self) -> Result<(), FsError> {
-        match self.feature_level.get() {
-            Some(level) if level() < LEVEL => Err(FsError::NotSupported("snapshots: the volume has feature level 1")),
-            _ => Ok(()),
-        }
+        if self.has_level(LEVEL) { Ok(()) } else { Err(FsError::NotSupported("snapshots: the volume has feature level 1")) }
     }
 
     /// For each pair of a disk and a new, empty file: the present content of the disk becomes a snapshot, the file. All at the same moment.
@@ -243,7 +243,9 @@ impl Fs {
         let freeze = |tx: &mut Tx<'_>| {
             files.iter().try_for_each(|(disk, target)| {
                 require_same(tx, &[*disk, *target])?;
-                version::freeze(tx, disk.ino, target.ino)
+                version::freeze(tx, disk.ino, target.ino)?;
+                // The command gives the snapshot the mode of its image, whose group bits would mean something else without the ACL.
+                acl::copy_within_mode(tx, disk.ino, target.ino)
             })
         };
         let seq = self.while_detached(&disks, || self.change_at_rest(AtRest { disks: &disks, new: &new, closed: None }, freeze))?;
@@ -326,6 +328,7 @@ impl Fs {
         let seq = loop {
             let change = self.change_at_rest(AtRest { disks: &[disk], new: &[], closed: Some(disk) }, |tx| {
                 require_same(tx, &[to, snapshot])?;
+                protection::require_unprotected(&inode::get(tx, disk)?)?;
                 let hidden = orphan::create(tx, disk)?;
                 version::roll_back(tx, disk, from, hidden)
             });
@@ -352,12 +355,13 @@ impl Fs {
         self.run_reading([image.ino, snapshot.ino], |tx| {
             require_same(tx, &[image, snapshot])?;
             version::require_disk(tx, image.ino)?;
+            protection::require_unprotected(&inode::get(tx, image.ino)?)?;
             let is_snapshot = inode::get(tx, snapshot.ino)?.flags & FLAG_FROZEN != 0;
             if is_snapshot { Ok(()) } else { Err(FsError::Invalid("not a snapshot").into()) }
         })
     }
 
-    fn forget_attributes(&self, changed: impl IntoIterator<Item = Ino>) {
+    pub(super) fn forget_attributes(&self, changed: impl IntoIterator<Item = Ino>) {
         for ino in changed {
             if let Some(invalidate) = self.kernel.invalidate.get() {
                 // fails if the kernel has none

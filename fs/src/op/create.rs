@@ -5,12 +5,13 @@
 //! generation is the first version of the block, so it differs from all earlier files with this number.
 
 use super::attr::{Attr, Cred};
-use super::{LINK_MAX, S_IFMT, S_IFREG, S_ISGID, is_dir, parent_for_change};
+use super::{LINK_MAX, S_IFLNK, S_IFMT, S_IFREG, S_ISGID, is_dir, parent_for_change};
 use crate::error::{FsError, Step};
 use crate::metadata::dir::{self, Target};
-use crate::metadata::inode;
 use crate::metadata::transaction::{Effect, Tx};
+use crate::metadata::{acl, inode, orphan};
 use luna_format::Ino;
+use luna_format::acl::DEFAULT;
 use luna_format::inode::{Inode, Layout};
 
 /// Creates a regular file (also if `mode` has no type), pipe, socket or device node. Fails with EEXIST if the name
@@ -22,13 +23,13 @@ pub fn create(tx: &mut Tx<'_>, parent: Ino, name: &[u8], mode: u32, rdev: u32, c
         0o020_000 | 0o060_000 => rdev,
         _ => return Err(FsError::Invalid("file type").into()),
     };
-    let mode = kind | (mode & 0o7777 & !cred.umask);
+    let mode = kind | (mode & 0o7777);
     create_inode(tx, parent, name, mode, cred, |i| i.rdev = rdev)
 }
 
 /// Creates a directory.
 pub fn mkdir(tx: &mut Tx<'_>, parent: Ino, name: &[u8], mode: u32, cred: &Cred) -> Step<Attr> {
-    let attr = create_inode(tx, parent, name, super::S_IFDIR | (mode & 0o7777 & !cred.umask), cred, |i| {
+    let attr = create_inode(tx, parent, name, super::S_IFDIR | (mode & 0o7777), cred, |i| {
         (i.nlink, i.parent, i.layout) = (2, parent, Layout::DirInline as u8);
     })?;
     inode::update(tx, parent, |p| p.nlink += 1)?;
@@ -45,10 +46,28 @@ pub(super) fn create_inode(tx: &mut Tx<'_>, parent: Ino, name: &[u8], mode: u32,
     if is_dir(mode) && p.nlink >= LINK_MAX {
         return Err(FsError::TooManyLinks.into());
     }
+    let (ino, i) = new_inode(tx, parent, &p, mode, cred, init)?;
+    dir::insert(tx, parent, name, &Target { ino, generation: i.generation, kind: (mode >> 12) as u8 })?;
+    Ok(Attr::of(ino, &i))
+}
+
+/// Creates a regular file without a name, for `O_TMPFILE`. It is an orphan from the start, so a crash cannot leak it. The caller opens it, or
+/// else wakes the reaper.
+pub fn create_unnamed(tx: &mut Tx<'_>, parent: Ino, mode: u32, cred: &Cred) -> Step<Attr> {
+    let p = parent_for_change(tx, parent)?;
+    let (ino, i) = new_inode(tx, parent, &p, S_IFREG | (mode & 0o7777), cred, |i| i.nlink = 0)?;
+    orphan::list(tx, ino)?;
+    Ok(Attr::of(ino, &i))
+}
+
+/// Creates an inode with what it inherits from its directory `p`: group, quota and default ACL. A default ACL takes the place of the umask.
+fn new_inode(tx: &mut Tx<'_>, parent: Ino, p: &Inode, mode: u32, cred: &Cred, init: impl FnOnce(&mut Inode)) -> Step<(Ino, Inode)> {
+    let default_acl = if mode & S_IFMT == S_IFLNK { None } else { acl::get(tx, parent, DEFAULT)? };
+    let mode = mode & !default_acl.as_ref().map_or(cred.umask, |acl| 0o777 & !acl.permission_bits());
     tx.obeys_quotas = true;
     let near = if is_dir(mode) { choose_group(tx, parent) } else { parent };
     let now = tx.now_ns;
-    let (ino, i) = inode::create(tx, near, |i| {
+    let (ino, _) = inode::create(tx, near, |i| {
         (i.mode, i.nlink, i.uid, i.gid) = (mode, 1, cred.uid, cred.gid);
         (i.atime_ns, i.mtime_ns) = (now, now);
         (i.layout, i.quota) = (Layout::Empty as u8, p.quota);
@@ -58,9 +77,11 @@ pub(super) fn create_inode(tx: &mut Tx<'_>, parent: Ino, name: &[u8], mode: u32,
         }
         init(i);
     })?;
-    dir::insert(tx, parent, name, &Target { ino, generation: i.generation, kind: (mode >> 12) as u8 })?;
+    if let Some(default_acl) = default_acl {
+        acl::inherit(tx, ino, default_acl)?;
+    }
     tx.effect(Effect::Inode(ino));
-    Ok(Attr::of(ino, &i))
+    Ok((ino, inode::get(tx, ino)?))
 }
 
 /// Chooses where to allocate a new directory: near its parent, or in the next group with enough space if less than an

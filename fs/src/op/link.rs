@@ -6,9 +6,10 @@ use crate::error::{FsError, Step};
 use crate::metadata::change_time::stamp;
 use crate::metadata::dir::{self, Target};
 use crate::metadata::transaction::{Effect, Tx};
-use crate::metadata::{inode, lock_names};
+use crate::metadata::{inode, lock_names, orphan, protection};
 use luna_dlm::Mode;
 use luna_format::Ino;
+use luna_format::inode::{FLAG_ORPHAN, FLAG_REAPING, FLAG_RETAINED};
 
 /// Adds the name `name` in `parent` for inode `ino`.
 pub fn link(tx: &mut Tx<'_>, ino: Ino, parent: Ino, name: &[u8]) -> Step<Attr> {
@@ -18,8 +19,9 @@ pub fn link(tx: &mut Tx<'_>, ino: Ino, parent: Ino, name: &[u8]) -> Step<Attr> {
     if is_dir(i.mode) {
         return Err(FsError::Permission.into());
     }
+    protection::require_unprotected(&i)?;
     let p = parent_for_change(tx, parent)?;
-    if i.nlink == 0 {
+    if i.nlink == 0 && i.flags & FLAG_ORPHAN != 0 {
         // The last name was removed; the inode exists only because it is open.
         return Err(FsError::NotFound.into());
     }
@@ -38,4 +40,12 @@ pub fn link(tx: &mut Tx<'_>, ino: Ino, parent: Ino, name: &[u8]) -> Step<Attr> {
     })?;
     tx.effect(Effect::Inode(ino));
     Ok(Attr::of(ino, &i))
+}
+
+/// Like [`link`], for an open file that was created with `O_TMPFILE` and has never had a name.
+pub fn link_unnamed(tx: &mut Tx<'_>, ino: Ino, parent: Ino, name: &[u8]) -> Step<Attr> {
+    if let Some(i) = orphan::get_orphan(tx, ino)?.filter(|i| i.flags & (FLAG_REAPING | FLAG_RETAINED) == 0) {
+        orphan::unlist(tx, ino, &i)?;
+    }
+    link(tx, ino, parent, name)
 }

@@ -17,9 +17,9 @@ mod symlink;
 mod unlink;
 
 pub use attr::{Attr, Cred, getattr};
-pub use create::{create, mkdir};
-pub use link::link;
-pub use lookup::lookup;
+pub use create::{create, create_unnamed, mkdir};
+pub use link::{link, link_unnamed};
+pub use lookup::{lookup, lookup_handle};
 pub use readdir::{COOKIE_DOT, COOKIE_DOT_DOT, DirEntry, readdir};
 pub use rename::{RENAME_EXCHANGE, RENAME_NOREPLACE, rename};
 pub use restore::restore;
@@ -31,7 +31,7 @@ pub use luna_format::inode::{S_IFDIR, S_IFLNK, S_IFMT, S_IFREG, is_dir};
 
 use crate::error::{FsError, Step};
 use crate::metadata::transaction::Tx;
-use crate::metadata::{dir, lock_names};
+use crate::metadata::{dir, lock_names, protection};
 use luna_dlm::Mode;
 use luna_format::Ino;
 use luna_format::inode::Inode;
@@ -39,17 +39,23 @@ use luna_format::inode::Inode;
 /// Maximum link count of a file.
 pub const LINK_MAX: u32 = 1 << 20;
 /// Set-user-ID bit.
-const S_ISUID: u32 = 0o4000;
+pub(crate) const S_ISUID: u32 = 0o4000;
 /// Set-group-ID bit. On a directory: new files get the group of the directory.
-const S_ISGID: u32 = 0o2000;
+pub(crate) const S_ISGID: u32 = 0o2000;
 /// Execute permission for the group.
-const S_IXGRP: u32 = 0o0010;
+pub(crate) const S_IXGRP: u32 = 0o0010;
 
-/// Returns a directory for changing its entries. Needs EX. Fails with ENOENT if the directory was removed.
+/// Returns a directory for changing its entries. Needs EX. Fails with ENOENT if the directory was removed, and with EPERM if it is immutable.
 fn parent_for_change(tx: &mut Tx<'_>, parent: Ino) -> Step<Inode> {
     tx.need(lock_names::inode(parent), Mode::Ex)?;
     let p = dir::directory(tx, parent)?;
+    protection::require_mutable(&p)?;
     if p.nlink == 0 { Err(FsError::NotFound.into()) } else { Ok(p) }
+}
+
+/// Checks that entries of a directory may be removed or replaced, which the append-only flag forbids.
+fn require_removable_entries(tx: &mut Tx<'_>, parent: Ino) -> Step<()> {
+    protection::require_unprotected(&parent_for_change(tx, parent)?)
 }
 
 #[cfg(test)]

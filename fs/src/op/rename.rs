@@ -6,12 +6,12 @@
 
 use super::lookup::linked_inode;
 use super::unlink::{unlink_dir, unlink_file};
-use super::{LINK_MAX, is_dir, parent_for_change};
+use super::{LINK_MAX, is_dir, parent_for_change, require_removable_entries};
 use crate::error::{FsError, Step};
 use crate::metadata::change_time::stamp;
 use crate::metadata::dir::{self, Target};
 use crate::metadata::transaction::{Effect, Tx};
-use crate::metadata::{inode, lock_names, quota};
+use crate::metadata::{inode, lock_names, protection, quota};
 use luna_dlm::Mode;
 use luna_format::Ino;
 use luna_format::retained::Cause;
@@ -43,6 +43,10 @@ pub fn rename(tx: &mut Tx<'_>, parent: Ino, name: &[u8], newparent: Ino, newname
     parent_for_change(tx, high)?;
     let Some(source) = dir::find(tx, parent, name)? else { return Err(FsError::NotFound.into()) };
     let target = dir::find(tx, newparent, newname)?;
+    require_removable_entries(tx, parent)?;
+    if target.is_some() && flags & RENAME_NOREPLACE == 0 {
+        require_removable_entries(tx, newparent)?;
+    }
     match target {
         None if flags & RENAME_EXCHANGE != 0 => Err(FsError::NotFound.into()),
         Some(_) if flags & RENAME_NOREPLACE != 0 => Err(FsError::Exists.into()),
@@ -56,7 +60,7 @@ fn of_dir(t: &Target) -> bool {
     is_dir(u32::from(t.kind) << 12)
 }
 
-/// Locks the inodes of all moved names in lock order, before anything is read.
+/// Locks the inodes of all moved names in lock order, before anything is read, and checks that none is immutable or append-only.
 fn lock_moved(tx: &mut Tx<'_>, from: Location<'_>, to: Location<'_>, moved: &[&Target]) -> Step<()> {
     if from.parent != to.parent && moved.iter().any(|t| of_dir(t)) {
         tx.need(lock_names::rename(), Mode::Ex)?;
@@ -65,7 +69,7 @@ fn lock_moved(tx: &mut Tx<'_>, from: Location<'_>, to: Location<'_>, moved: &[&T
     inos.sort_unstable();
     for ino in inos {
         tx.need(lock_names::inode(ino), Mode::Ex)?;
-        linked_inode(tx, ino)?;
+        protection::require_unprotected(&linked_inode(tx, ino)?)?;
     }
     Ok(())
 }

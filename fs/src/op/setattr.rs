@@ -5,7 +5,7 @@ use super::{S_IFMT, S_ISGID, S_ISUID, S_IXGRP, is_dir};
 use crate::error::Step;
 use crate::metadata::change_time::stamp;
 use crate::metadata::transaction::{Effect, Tx};
-use crate::metadata::{inode, lock_names};
+use crate::metadata::{acl, inode, lock_names, protection};
 use luna_dlm::Mode;
 use luna_format::Ino;
 
@@ -42,12 +42,15 @@ pub fn setattr(tx: &mut Tx<'_>, ino: Ino, set: &SetAttr, cred: &Cred) -> Step<At
     if *set == SetAttr::default() {
         return super::getattr(tx, ino);
     }
+    let old = inode::get(tx, ino)?;
+    let is_touch = *set == SetAttr { atime: Some(When::Now), mtime: Some(When::Now), ..SetAttr::default() };
+    if is_touch { protection::require_mutable(&old) } else { protection::require_unprotected(&old) }?;
     let now = tx.now_ns;
     let at = |w: When| match w {
         When::Now => now,
         When::Set(ns) => ns,
     };
-    let i = inode::update(tx, ino, |i| {
+    inode::update(tx, ino, |i| {
         i.uid = set.uid.unwrap_or(i.uid);
         i.gid = set.gid.unwrap_or(i.gid);
         match set.mode {
@@ -68,8 +71,10 @@ pub fn setattr(tx: &mut Tx<'_>, ino: Ino, set: &SetAttr, cred: &Cred) -> Step<At
         if let Some(When::Set(ns)) = set.ctime {
             i.ctime_ns = changed.max(ns);
         }
-        *i
     })?;
+    if set.mode.is_some() {
+        acl::copy_within_mode(tx, ino, ino)?;
+    }
     tx.effect(Effect::Inode(ino));
-    Ok(Attr::of(ino, &i))
+    super::getattr(tx, ino)
 }

@@ -1,11 +1,11 @@
 //! Removes names of files, and empty directories. An inode without a name becomes an orphan in the same transaction.
 
 use super::lookup::linked_inode;
-use super::{S_IFDIR, is_dir, parent_for_change};
+use super::{S_IFDIR, is_dir, require_removable_entries};
 use crate::error::{FsError, Step};
 use crate::metadata::change_time::stamp;
 use crate::metadata::transaction::{Effect, Tx};
-use crate::metadata::{dir, inode, lock_names, orphan, quota, retained};
+use crate::metadata::{dir, inode, lock_names, orphan, protection, quota, retained};
 use luna_dlm::Mode;
 use luna_format::Ino;
 use luna_format::inode::FLAG_QUOTA;
@@ -16,7 +16,7 @@ const KIND_DIR: u8 = (S_IFDIR >> 12) as u8;
 /// Removes the name of a file.
 pub fn unlink(tx: &mut Tx<'_>, parent: Ino, name: &[u8]) -> Step<()> {
     dir::check_name(name)?;
-    parent_for_change(tx, parent)?;
+    require_removable_entries(tx, parent)?;
     let Some(t) = dir::find(tx, parent, name)? else { return Err(FsError::NotFound.into()) };
     if t.kind == KIND_DIR {
         return Err(FsError::IsDir.into());
@@ -35,7 +35,7 @@ pub fn rmdir(tx: &mut Tx<'_>, parent: Ino, name: &[u8]) -> Step<()> {
         return Err(FsError::NotEmpty.into());
     }
     dir::check_name(name)?;
-    parent_for_change(tx, parent)?;
+    require_removable_entries(tx, parent)?;
     let Some(t) = dir::find(tx, parent, name)? else { return Err(FsError::NotFound.into()) };
     if t.kind != KIND_DIR {
         return Err(FsError::NotDir.into());
@@ -49,6 +49,7 @@ pub fn rmdir(tx: &mut Tx<'_>, parent: Ino, name: &[u8]) -> Step<()> {
 pub(super) fn unlink_file(tx: &mut Tx<'_>, ino: Ino, parent: Ino, name: &[u8], cause: Cause) -> Step<()> {
     tx.need(lock_names::inode(ino), Mode::Ex)?;
     let i = linked_inode(tx, ino)?;
+    protection::require_unprotected(&i)?;
     if is_dir(i.mode) || i.nlink == 0 {
         return Err(FsError::Damaged { ino, what: "link count lower than the number of names" }.into());
     }
@@ -69,6 +70,7 @@ pub(super) fn unlink_file(tx: &mut Tx<'_>, ino: Ino, parent: Ino, name: &[u8], c
 pub(super) fn unlink_dir(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
     tx.need(lock_names::inode(ino), Mode::Ex)?;
     let i = linked_inode(tx, ino)?;
+    protection::require_unprotected(&i)?;
     if dir::directory(tx, ino)?.entries != 0 {
         return Err(FsError::NotEmpty.into());
     }

@@ -103,6 +103,9 @@ pub enum AttachError {
     /// The image is a snapshot.
     #[error("snapshots cannot be attached; use the file itself, or attach a clone of it ('luna clone')")]
     Snapshot,
+    /// The image is immutable or append-only.
+    #[error("the image is immutable or append-only; clear the flag with 'chattr -ia', or attach a clone of it ('luna clone')")]
+    Protected,
     /// The image is not attached.
     #[error("{}", luna_control::command::NOT_ATTACHED)]
     NotAttached,

@@ -34,6 +34,7 @@ mod import;
 mod interface;
 mod killed_daemon;
 mod libvirt;
+mod like_local;
 mod limits;
 mod linear;
 mod live_check;

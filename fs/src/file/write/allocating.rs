@@ -31,6 +31,7 @@ use crate::file::io::FileIo;
 use crate::file::mapping::FileMapping;
 use crate::file::open_inode::OpenInode;
 use crate::file::payload::WriteData;
+use crate::file::privileges::Privileges;
 use crate::metadata::extent::{self, Run, RunKind};
 use crate::metadata::rule::Rule;
 use crate::metadata::transaction::{MAX_CHANGED_BLOCKS, Tx};
@@ -336,7 +337,7 @@ impl FileIo {
                 convert_runs(tx, ino, runs)?;
                 count += 1;
             }
-            update_inode_after_write(tx, ino, (end > old_end).then_some(end * BLOCK_U64), false)?;
+            update_inode_after_write(tx, ino, (end > old_end).then_some(end * BLOCK_U64), Privileges::NONE)?;
             Ok((count, None))
         };
         let ran = inode.bypass.move_blocks(batch.iter().flat_map(|(_, runs)| runs), || self.transact(inode, access, wait, body))?;

@@ -53,7 +53,7 @@ impl FileIo {
             }
             self.allocate_range(inode, &access, end, (first, last), Wait::No).ok()??;
         }
-        if request.kill_priv && inode.cache.read().kill_priv {
+        if !request.keeps(inode.cache.read().privileges) {
             return None;
         }
         inode.note_write(self.volume.now_ns());

@@ -10,6 +10,7 @@ use crate::file::blocks_of;
 use crate::file::io::FileIo;
 use crate::file::open_inode::OpenInode;
 use crate::file::pages::InodeAccess;
+use crate::file::privileges::Privileges;
 use crate::metadata::extent::Run;
 use crate::metadata::inode;
 use crate::metadata::version::Version;
@@ -70,10 +71,10 @@ impl Steps<'_> {
         let Some(runs) = io.allocate_range(inode, access, size, blocks_of(pos, data.len() as u64), wait)? else { return Ok(false) };
         let merged = if (pos | end).is_multiple_of(BLOCK_U64) { None } else { Some(self.merge_partial_blocks(&runs, size, pos, data)?) };
         io.write_runs(ino, &runs, merged.as_ref().map_or(data, AlignedBuf::bytes), Durability::Plain)?;
-        let kill_priv = request.kill_priv && inode.cache.read().kill_priv;
+        let lost = request.removes(inode.cache.read().privileges);
         let ran = io.transact(inode, access, wait, |tx| {
             convert_runs(tx, ino, &runs)?;
-            update_inode_after_write(tx, ino, (end > size).then_some(end), kill_priv)
+            update_inode_after_write(tx, ino, (end > size).then_some(end), lost)
         })?;
         inode.recently_written.fetch_or(ran.is_some(), Ordering::Relaxed);
         self.sync_if_requested(ran.map(|((), seq)| seq))
@@ -132,7 +133,8 @@ impl Steps<'_> {
                 i.layout = Layout::Inline as u8;
                 i.inline_len = old_len.max(to) as u32;
             })?;
-            update_inode_after_write(tx, ino, Some((to as u64).max(i.size)), request.kill_priv).map(|()| true)
+            let lost = request.removes(Privileges::of(tx, ino, &i)?);
+            update_inode_after_write(tx, ino, Some((to as u64).max(i.size)), lost).map(|()| true)
         })?;
         self.sync_if_requested(ran.filter(|(is_inline, _)| *is_inline).map(|(_, seq)| seq))
     }

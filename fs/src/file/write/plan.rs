@@ -76,8 +76,8 @@ pub(super) fn is_for_buffer(request: &WriteRequest, end: impl FnOnce() -> Option
 
 pub(super) fn plan(request: &WriteRequest, known: &Known<'_>) -> Plan {
     let may_block = matches!(known.stage, Stage::Quick | Stage::Worker);
-    // Writing inline data or clearing set-id bits modifies the inode, so those writes take the exclusive path.
-    let keeps_mode = known.mapping.filter(|m| !(request.kill_priv && m.kill_priv));
+    // Writing inline data or removing privileges modifies the inode, so those writes take the exclusive path.
+    let keeps_mode = known.mapping.filter(|m| request.keeps(m.privileges));
     let mapping = keeps_mode.filter(|m| !m.is_inline);
     let is_inside = |m: &&FileMapping| request.offset + u64::from(request.len) <= m.size;
     let inside = mapping.filter(is_inside);

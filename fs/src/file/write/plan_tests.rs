@@ -5,6 +5,7 @@ use super::plan::{Known, Plan, Stage, is_for_buffer, plan};
 use super::request::WriteRequest;
 use crate::file::extent_cache::Coverage;
 use crate::file::mapping::FileMapping;
+use crate::file::privileges::Privileges;
 use crate::metadata::extent::Run;
 use crate::metadata::extent::RunKind::{self, Hole, Inherited, Unwritten, Written};
 use luna_dlm::Mode;
@@ -14,7 +15,7 @@ fn case(size: u64, kinds: &[RunKind]) -> (WriteRequest, FileMapping) {
     let runs: Vec<Run> = (0..).zip(kinds).map(|(logical, kind)| Run { logical, len: 1, kind: *kind }).collect();
     let request = WriteRequest { len: 4096 * runs.len() as u32, ..WriteRequest::default() };
     let coverage = if let [run] = runs[..] { Coverage::One(run) } else { Coverage::Many(runs) };
-    (request, FileMapping { size, inline: None, is_inline: false, kill_priv: false, coverage })
+    (request, FileMapping { size, inline: None, is_inline: false, privileges: Privileges::NONE, coverage })
 }
 
 /// The plans of all stages.
@@ -81,7 +82,7 @@ fn everything_else_is_exclusive() {
     assert_eq!(with(written(), |r, _| r.append = true), all);
     let clears_set_id: fn(&mut WriteRequest, &mut FileMapping) = |request, mapping| {
         request.kill_priv = true;
-        mapping.kill_priv = true;
+        mapping.privileges.set_id = true;
     };
     assert_eq!(with(written(), clears_set_id), all);
     assert_eq!(with(written(), |r, _| set_sectors(r, 4608)), all, "sectors of two runs");

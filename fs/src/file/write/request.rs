@@ -2,6 +2,7 @@
 
 use crate::file::blocks_of;
 use crate::file::pages::PageUse;
+use crate::file::privileges::Privileges;
 use luna_format::BLOCK_U64;
 use luna_lun::Durability;
 
@@ -13,7 +14,7 @@ pub(crate) const SECTOR: u64 = 512;
 pub struct WriteOptions {
     /// A write-back of mapped pages, not a write(2).
     pub is_writeback: bool,
-    /// The write must clear set-id bits and capabilities (unprivileged user).
+    /// The write must clear set-ID bits (unprivileged user).
     pub kill_priv: bool,
     /// The write is durable when it returns (RWF_DSYNC), even if the handle was opened without O_SYNC.
     pub sync: bool,
@@ -47,6 +48,16 @@ impl WriteRequest {
     /// Whether the write covers whole blocks at a known offset. The offset of an append is not known yet.
     pub(super) fn has_whole_blocks(&self) -> bool {
         !self.append && (self.offset | u64::from(self.len)).is_multiple_of(BLOCK_U64)
+    }
+
+    /// Which privileges of a file the write removes. As on other file systems, a write through a mapping removes none.
+    pub(super) fn removes(&self, privileges: Privileges) -> Privileges {
+        if self.is_writeback { Privileges::NONE } else { privileges.lost_to_writer(self.kill_priv) }
+    }
+
+    /// Whether the write leaves these privileges of a file as they are.
+    pub(super) fn keeps(&self, privileges: Privileges) -> bool {
+        self.removes(privileges) == Privileges::NONE
     }
 
     /// Whether the write needs no read-modify-write.

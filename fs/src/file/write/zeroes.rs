@@ -29,6 +29,7 @@ use crate::file::mtime::PUNCH_STEP;
 use crate::file::open_inode::OpenInode;
 use crate::file::pages::InodeAccess;
 use crate::file::payload::WriteData;
+use crate::file::privileges::Privileges;
 use crate::metadata::extent::{self, Run, RunKind};
 use crate::metadata::transaction::Tx;
 use crate::volume::Wait;
@@ -97,7 +98,7 @@ fn punch_first_inherited(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Ste
     let Some(run) = runs.iter().find(|run| matches!(run.kind, RunKind::Inherited(_))) else { return Ok(None) };
     let run_end = run.logical + run.len;
     let next = extent::punch(tx, ino, run.logical, run_end, PUNCH_STEP)?.unwrap_or(run_end);
-    update_inode_after_write(tx, ino, None, false)?;
+    update_inode_after_write(tx, ino, None, Privileges::NONE)?;
     Ok((next < end).then_some(next))
 }
 

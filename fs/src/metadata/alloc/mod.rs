@@ -242,6 +242,14 @@ pub fn segments(tx: &mut Tx<'_>, ag: u64) -> Step<Vec<(bool, bool)>> {
     Ok((0..g.segments()).map(one).collect())
 }
 
+/// Whether a block lies in a metadata segment. Only then is it safe to read it as an inode: a guest can write anything to a data block.
+pub(crate) fn is_in_metadata_segment(tx: &mut Tx<'_>, block: BlockNo) -> Step<bool> {
+    let Some(ag) = tx.sb.ag_of(block) else { return Ok(false) };
+    let fetch = group::header_fetch(tx.sb, ag);
+    let segment = (block - fetch.block) / ag::SEGMENT_BLOCKS;
+    Ok(ag::segment(&tx.read(fetch)?.0, segment) == SegmentType::Meta)
+}
+
 /// Whether nothing needs the content of a block in a group. A free metadata block is needed: replay compares the version of its last image.
 pub fn is_unused(tx: &mut Tx<'_>, block: BlockNo) -> Step<bool> {
     let Some(ag) = tx.sb.ag_of(block) else { return Ok(false) };

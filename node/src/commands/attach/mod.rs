@@ -57,9 +57,10 @@ pub(crate) fn attach(mount: &Arc<MountState>, ino: Ino, path: &str, options: Att
     {
         return Err(AttachError::NoBypass(why.to_owned()));
     }
-    let file = fs.open_wait(ino, libc::O_WRONLY | libc::O_DIRECT);
+    let file = fs.require_unprotected(ino).and_then(|()| fs.open_wait(ino, libc::O_WRONLY | libc::O_DIRECT));
     let mut file = Some(file.map_err(|cause| match cause {
         FsError::ReadOnly => AttachError::Snapshot,
+        FsError::Permission => AttachError::Protected,
         cause => AttachError::Image { action: "open", path: path.to_owned(), cause },
     })?);
     let old_bytes = mount.disks.get(ino).map(|disk| disk.bytes());

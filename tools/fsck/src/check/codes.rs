@@ -163,6 +163,7 @@ codes! {
     I06 Error "directory entry points to a freed inode": Ask(Walk);
     I07 Error "extended attributes malformed": Ask(Walk);
     I08 Error "duplicate extended attribute": Ask(Walk);
+    I09 Error "invalid ACL": Ask(Walk);
     J01 Error "journal record damaged before the end": Ask(Journals);
     J02 Error "journal image is not a block of this volume": Ask(Journals);
     J03 Error "journal header damaged": Ask(Journals);

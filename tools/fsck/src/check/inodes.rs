@@ -2,13 +2,39 @@
 
 use super::tree::Tally;
 use super::{Check, Code, Result};
+use luna_format::acl::{self, Acl};
 use luna_format::ag::SegmentType;
-use luna_format::inode::{BODY_AT, FLAG_REAPING, FLAG_RETAINED, FLAGS, Inode, Layout, S_IFDIR, S_IFLNK, S_IFMT, S_IFREG, is_known_type};
+use luna_format::inode::{BODY_AT, FLAG_REAPING, Inode, Layout, S_IFDIR, S_IFLNK, S_IFMT, S_IFREG, allowed_flags, is_dir, is_known_type};
 use luna_format::xattr::{RECORDS_AT, RECORDS_BYTES, USED_AT};
 use luna_format::{Block, BlockNo, CheckError, Ino, Kind, xattr};
 
 /// An inode and its attribute block.
-pub(super) type XattrRef = (Ino, BlockNo);
+#[derive(Clone, Copy)]
+pub(super) struct XattrRef {
+    ino: Ino,
+    block: BlockNo,
+    mode: u32,
+}
+
+impl XattrRef {
+    /// Returns `None` for an inode without attributes.
+    pub(super) fn of(ino: Ino, i: &Inode) -> Option<Self> {
+        (i.xattr_block != 0).then_some(Self { ino, block: i.xattr_block, mode: i.mode })
+    }
+}
+
+/// What is wrong with an attribute of an inode with this mode, if it holds an ACL.
+pub(crate) fn acl_fault(name: &[u8], value: &[u8], mode: u32) -> Option<&'static str> {
+    if !acl::is_acl_name(name) {
+        return None;
+    }
+    match Acl::decode(value) {
+        None => Some("an ACL is malformed"),
+        Some(_) if name == acl::DEFAULT && !is_dir(mode) => Some("a file that is not a directory has a default ACL"),
+        Some(list) if name == acl::ACCESS && list.permission_bits() != mode & 0o777 => Some("the ACL disagrees with the permission bits"),
+        Some(_) => None,
+    }
+}
 
 impl Check<'_> {
     /// Reads the fields of an inode from a valid block. Reports a finding and returns `None` if they are impossible.
@@ -36,14 +62,12 @@ impl Check<'_> {
             self.add_finding(Code::I02, place, format!("expected a file type of stat(2), found mode {:#o}", i.mode));
             return;
         }
-        if i.flags & !FLAGS != 0 {
-            self.add_finding(Code::I03, place.clone(), format!("expected no flags but {FLAGS:#x}, found {:#x}", i.flags));
-        }
-        if i.flags & FLAG_RETAINED != 0 && kind != S_IFREG {
+        let allowed = allowed_flags(i.mode);
+        if i.flags & !allowed != 0 {
             self.add_finding(
                 Code::I03,
                 place.clone(),
-                format!("expected flag {FLAG_RETAINED} only on a regular file, found mode {:#o}", i.mode),
+                format!("expected no flags but {allowed:#x} with mode {:#o}, found {:#x}", i.mode, i.flags),
             );
         }
         if (i.family == 0 || kind != S_IFREG) && *i != i.without_versions() {
@@ -88,26 +112,26 @@ impl Check<'_> {
     /// Checks the attribute blocks of several inodes.
     pub(super) fn check_xattrs(&mut self, refs: &[XattrRef]) -> Result<()> {
         let mut claimed = Vec::new();
-        for (ino, block) in refs.iter().filter(|(_, b)| *b != 0) {
+        for found @ XattrRef { ino, block, .. } in refs {
             if self.sb.ag_of(*block).is_none() {
                 let place = self.place(*ino);
                 self.add_finding(Code::I07, place, format!("expected the address of a block, found {block}"));
                 self.incomplete = true;
             } else if self.claim(*block, 1, SegmentType::Meta, &|c| c.place(*ino)) {
-                claimed.push((*ino, *block));
+                claimed.push(*found);
             }
         }
-        let wanted: Vec<BlockNo> = claimed.iter().map(|(_, b)| *b).collect();
-        for ((ino, block), fetched) in claimed.iter().zip(self.reader.read_blocks(&wanted)?) {
+        let wanted: Vec<BlockNo> = claimed.iter().map(|found| found.block).collect();
+        for (found @ XattrRef { ino, block, .. }, fetched) in claimed.iter().zip(self.reader.read_blocks(&wanted)?) {
             let place = self.place(*ino);
             if let Some((b, _)) = self.open_block(&fetched, Kind::Xattr, *block, *ino, place) {
-                self.check_xattr_records(*ino, *block, b);
+                self.check_xattr_records(*found, b);
             }
         }
         Ok(())
     }
 
-    fn check_xattr_records(&mut self, ino: Ino, block: BlockNo, b: &Block) {
+    fn check_xattr_records(&mut self, XattrRef { ino, block, mode }: XattrRef, b: &Block) {
         let place = self.place(ino).at_block(block);
         let used = b.view::<u64>(USED_AT).copied().unwrap_or(0);
         if used == 0 || used > RECORDS_BYTES as u64 {
@@ -117,6 +141,9 @@ impl Check<'_> {
         match xattr::entries(block, &b.0[RECORDS_AT..RECORDS_AT + used as usize]) {
             Err(_) => self.add_finding(Code::I07, place, "expected valid records, found a malformed one"),
             Ok(list) => {
+                if let Some(fault) = list.iter().find_map(|(name, value)| acl_fault(name, value, mode)) {
+                    self.add_finding(Code::I09, place.clone(), format!("expected valid ACLs, but {fault}"));
+                }
                 let mut names: Vec<&[u8]> = list.iter().map(|(n, _)| *n).collect();
                 names.sort_unstable();
                 if let Some(w) = names.windows(2).find(|w| w[0] == w[1]) {

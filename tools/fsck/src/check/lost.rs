@@ -3,6 +3,7 @@
 //! The blocks of a lost inode are claimed, so a lost file is one finding, not one per block. Invariant: searches only if all metadata was
 //! readable. Otherwise the name may be in an unreadable directory.
 
+use super::inodes::XattrRef;
 use super::tree::{Bounds, Tally, Tree, items};
 use super::{Check, Code, Place, Result};
 use luna_format::ag::SegmentType;
@@ -52,7 +53,7 @@ fn check_lost_inode(c: &mut Check<'_>, ino: Ino, b: &Block) -> Result<()> {
     c.check_quota(ino, &i);
     let tally = if is_dir(i.mode) { claim_directory(c, ino, &i, b)? } else { c.check_extents(ino, &i, b)? };
     c.check_block_count(ino, &i, tally);
-    c.check_xattrs(&[(ino, i.xattr_block)])
+    c.check_xattrs(XattrRef::of(ino, &i).as_slice())
 }
 
 /// Claims the tree nodes of a lost directory. The inodes in it are lost too, and are found separately.

@@ -15,7 +15,7 @@ pub(crate) mod bits;
 mod codes;
 pub(crate) mod family;
 pub(crate) mod finding;
-mod inodes;
+pub(crate) mod inodes;
 mod lost;
 mod name_state;
 mod names;

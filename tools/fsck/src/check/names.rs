@@ -5,6 +5,7 @@
 //!
 //! Invariant: after the walk, every inode with a name was checked once, and its blocks are claimed.
 
+use super::inodes::XattrRef;
 use super::name_state::{Reference, Role};
 use super::read::Fetched;
 use super::tree::{Bounds, Tally, Tree, items};
@@ -87,10 +88,9 @@ impl Check<'_> {
                 let found = self.check_reference(r, &fetched)?;
                 let dir = found.map_or(r.in_entry.is_some_and(|s| u32::from(s.1) << 12 == S_IFDIR), |i| is_dir(i.mode));
                 subdirs += u64::from(dir);
-                xattrs.extend(found.filter(|i| i.xattr_block != 0).map(|i| (r.ino, i.xattr_block)));
+                xattrs.extend(found.and_then(|i| XattrRef::of(r.ino, &i)));
                 self.names.current = None;
             }
-            xattrs.retain(|x: &(Ino, BlockNo)| x.1 != 0);
             self.check_xattrs(&xattrs)?;
         }
         Ok(subdirs)

@@ -296,6 +296,16 @@ fn damaged_inodes_are_found() {
                 b.0[at..at + 8].copy_from_slice(b"user.one");
             });
         }),
+        case("mode beside an ACL", &[I09], |k, w| {
+            let acl = luna_format::acl::Acl::with_named_user(0o640, 7, 0o4);
+            let block = inode_of(&k.disk, w.file).xattr_block;
+            let mut records = Vec::new();
+            luna_format::xattr::push(&mut records, luna_format::acl::ACCESS, &acl.encode());
+            edit(&k.disk, block, |b| {
+                b.0[luna_format::xattr::USED_AT] = records.len() as u8;
+                b.0[luna_format::xattr::RECORDS_AT..][..records.len()].copy_from_slice(&records);
+            });
+        }),
         case("xattr of another inode", &[B06], |k, w| {
             let (block, mut b) = (inode_of(&k.disk, w.file).xattr_block, Block::zeroed());
             let stamp = Stamp { kind: Kind::Xattr, volume: VOLUME, block, owner: w.linked, version: 1, writer: 0, epoch: 0 };

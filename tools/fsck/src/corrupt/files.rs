@@ -2,6 +2,7 @@
 
 use super::{InjectError, InjectResult, Injector, NamedInode};
 use luna_format::BlockNo;
+use luna_format::acl::{ACCESS, Acl};
 use luna_format::inode::{BODY_AT, Extent, Layout, S_IFLNK, S_IFMT, S_IFREG};
 use luna_format::tree::{ENTRIES_AT, Entry, LEAF_EXTENTS, NodeHeader};
 use luna_format::xattr::{RECORDS_AT, USED_AT, XattrHead, entries};
@@ -158,6 +159,21 @@ pub(crate) fn attributes(w: &mut Injector) -> InjectResult {
     let Some(n) = w.pick(|n| n.inode.xattr_block != 0) else { return Ok(None) };
     w.edit(n.inode.xattr_block, |b| b.0[USED_AT] ^= 3)?;
     Ok(Some(format!("the bytes in use of the attributes of inode {}", n.ino)))
+}
+
+/// Adds an access ACL that disagrees with the permission bits.
+pub(crate) fn invalid_acl(w: &mut Injector) -> InjectResult {
+    let Some(n) = w.pick(|n| n.inode.xattr_block != 0) else { return Ok(None) };
+    let mut record = Vec::new();
+    luna_format::xattr::push(&mut record, ACCESS, &Acl::with_named_user(!n.inode.mode, 7, 0o7).encode());
+    w.edit(n.inode.xattr_block, |b| {
+        let used = b.view::<u64>(USED_AT).copied().unwrap_or(0) as usize;
+        if let Some(free) = b.0.get_mut(RECORDS_AT + used..RECORDS_AT + used + record.len()) {
+            free.copy_from_slice(&record);
+        }
+        b.0[USED_AT..RECORDS_AT].copy_from_slice(&((used + record.len()) as u64).to_le_bytes());
+    })?;
+    Ok(Some(format!("the ACL of inode {} disagrees with its mode", n.ino)))
 }
 
 /// Duplicates an attribute.

@@ -74,6 +74,7 @@ injections! {
     I06 Made(files::freed, &[U03, U04]);
     I07 Made(files::attributes, &[]);
     I08 Made(files::attribute_twice, &[]);
+    I09 Made(files::invalid_acl, &[]);
     J01 Made(cluster::journal_gap, &[J04, J05]);
     J02 Made(cluster::journal_image, &[J04, J05]);
     J03 Made(cluster::journal_header, &[]);

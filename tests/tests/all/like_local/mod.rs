@@ -1,0 +1,115 @@
+//! ACLs, chattr(1) flags, file capabilities, `O_TMPFILE` and file handles, compared with a local file system.
+//!
+//! Each script in this directory prints what it observes through the directories `$A` and `$B`. It runs once with one local directory as both,
+//! and once with the mounts of two hosts. The two transcripts must be equal.
+
+use anyhow::ensure;
+use luna_tests::{Cluster, Result, Setup};
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+fn cluster(name: &str, is_compatible: bool) -> Result<Cluster> {
+    Cluster::with(name, Setup { hosts: 2, bytes: 1 << 30, slots: 4, is_compatible, ..Setup::default() })
+}
+
+fn transcript(cluster: &Cluster, script: &str, first: &Path, second: &Path) -> Result<String> {
+    let mut shell = Command::new("bash");
+    shell.arg("-c").arg([include_str!("prelude.sh"), script].concat());
+    shell.env("A", first).env("B", second).env("LC_ALL", "C").env("TZ", "UTC").env("LUNA", luna_tests::luna_bin());
+    Ok(cluster.command(&mut shell)?.ok("the script")?.out)
+}
+
+fn on_two_hosts(cluster: &Cluster, script: &str) -> Result<String> {
+    transcript(cluster, script, &cluster.hosts[0].dir, &cluster.hosts[1].dir)
+}
+
+/// `witness` is a line that shows that the local file system has the feature at all.
+fn compare(name: &str, script: &str, witness: &str) -> Result {
+    let cluster = cluster(name, false)?;
+    let local = cluster.lun_file().with_file_name("local");
+    fs::create_dir(&local)?;
+    let expected = transcript(&cluster, script, &local, &local)?;
+    ensure!(expected.lines().any(|line| line == witness), "the local file system lacks the feature:\n{expected}");
+    let found = on_two_hosts(&cluster, script)?;
+    let differences: Vec<_> = expected.lines().zip(found.lines()).filter(|(local, luna)| local != luna).collect();
+    ensure!(found == expected, "(local, Luna): {differences:#?}");
+    cluster.finish()
+}
+
+#[test]
+fn acls_are_inherited_and_enforced_on_all_hosts() -> Result {
+    compare("acl", include_str!("acl.sh"), "named user reads: ok")
+}
+
+#[test]
+fn immutable_and_append_only_files_are_protected_on_all_hosts() -> Result {
+    compare("chattr", include_str!("chattr.sh"), "+i delete: Operation not permitted")
+}
+
+#[test]
+fn every_change_of_content_removes_capabilities() -> Result {
+    compare("capabilities", include_str!("capabilities.sh"), "read: cap_chown=ep")
+}
+
+#[test]
+fn an_unnamed_file_can_get_a_name() -> Result {
+    compare("tmpfile", include_str!("tmpfile.sh"), "first link: ok")
+}
+
+#[test]
+fn file_handles_stay_valid_until_their_file_is_deleted() -> Result {
+    compare("handles", include_str!("handles.sh"), "deleted: Stale file handle")
+}
+
+#[test]
+fn snapshots_clones_and_rollbacks_respect_acls_and_flags() -> Result {
+    let cluster = cluster("acl-snapshots", false)?;
+    let found = on_two_hosts(&cluster, include_str!("snapshots.sh"))?;
+    let expected = "\
+        shared/vm.raw@1 user::rw- user:1001:rw- group::--- mask::rw- other::---\n\
+        shared/clone.raw user::rw- user:1001:rw- group::--- mask::rw- other::---\n\
+        shared/plain.raw@1 user::rw- group::r-- other::---\n\
+        snapshot of a template: ok\n\
+        write to its clone: ok\n\
+        delete its snapshot: ok\n\
+        rollback: clear the flag with 'chattr -ia' first\n\
+        delete a held snapshot: Operation not permitted\n";
+    ensure!(found == expected, "{found}");
+    cluster.finish()
+}
+
+#[test]
+fn acls_and_flags_need_feature_level_6() -> Result {
+    let cluster = cluster("acl-level", true)?;
+    let script = r#"
+        touch "$A/file"
+        try "ACL" setfacl -m u:1001:r "$A/file"
+        try "flag" chattr +a "$A/file"
+        try "plain bits" setfacl --set u::rw,g::r,o::- "$A/file"
+    "#;
+    let at_level = |level: &str| {
+        cluster.luna(&["tune".as_ref(), cluster.hosts[0].dir.as_os_str(), level.as_ref()])?.ok("luna tune")?;
+        on_two_hosts(&cluster, script)
+    };
+    let before = at_level("level=5")?;
+    ensure!(before == "ACL: Operation not supported\nflag: Operation not supported\nplain bits: ok\n", "{before}");
+    let after = at_level("level=6")?;
+    ensure!(after == "ACL: ok\nflag: ok\nplain bits: Operation not permitted\n", "{after}");
+    cluster.finish()
+}
+
+#[test]
+fn times_are_exact_from_1678_to_2262_and_clamped_beyond() -> Result {
+    let cluster = cluster("time-range", false)?;
+    let script = r#"
+        for time in -9223372036854775808 -9223372036.854775807 -310392000.5 -0.000000001 0 4102444800.123456789 9223372036854775807; do
+            touch -d "@$time" "$A/file"
+            stat -c %.9Y "$B/file"
+        done
+    "#;
+    let found = on_two_hosts(&cluster, script)?;
+    let expected = "-9223372036.854775808 -9223372036.854775807 -310392000.500000000 -0.000000001 0.000000000 4102444800.123456789 9223372036.854775807";
+    ensure!(found.lines().eq(expected.split(' ')), "{found}");
+    cluster.finish()
+}
