@@ -29,6 +29,17 @@ fn round(host: &Host, second: u64) {
 }
 
 #[test]
+fn a_write_replaces_a_pending_time_from_before_the_clock_was_set_back() {
+    let hosts = quiet_hosts(1);
+    let file = disk(&hosts[0]);
+    let tomorrow = hosts[0].fs.volume.now_ns() + 86_400_000_000_000;
+    file.inode.note_write(tomorrow);
+    write(&hosts[0], &file, 0);
+    assert!(pending_mtime(&file) < tomorrow);
+    hosts[0].fs.close(file);
+}
+
+#[test]
 fn the_first_write_of_an_attachment_makes_a_new_time_durable() {
     let hosts = quiet_hosts(2);
     let created = disk(&hosts[0]);
