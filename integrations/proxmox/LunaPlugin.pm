@@ -386,8 +386,7 @@ sub free_image {
     for my $snapshot (values snapshots($path)->%*) {
         unlink($snapshot) or $!{ENOENT} or die "unlink '$snapshot' failed - $!\n";
     }
-    # not as a template: 'dir' would call chattr, which Luna does not support
-    return $class->SUPER::free_image($storeid, $scfg, $volname, 0, $format);
+    return $class->SUPER::free_image($storeid, $scfg, $volname, $is_base, $format);
 }
 
 # Turns a disk into a template.
@@ -401,6 +400,9 @@ sub create_base {
     my $path = $class->filesystem_path($scfg, $new_volname);
     move_disk(scalar($class->filesystem_path($scfg, $volname)), $path);
     chmod(0444, $path) or warn "chmod '$path' failed - $!\n";
+    # 'dir' protects its templates in the same way, and its free_image clears the flag
+    eval { run_command(['/usr/bin/chattr', '+i', $path], errfunc => sub { }); 1 }
+        or log_note("$path is not protected against root: the immutable flag needs feature level 6");
     return $new_volname;
 }
 

@@ -100,6 +100,7 @@ sub test_disks {
         my $base = $plugin->create_base('vms', $here, '102/vm-102-disk-0.raw');
         is($base, '102/base-102-disk-0.raw', 'name of a template');
         is((stat($path->($there, $base)))[2] & 0777, 0444, 'a template is read-only');
+        ok(!unlink($path->($there, $base)) && $!{EPERM}, 'a template is immutable');
         my $clone = $plugin->clone_image($there, 'vms', $base, 103);
         is($clone, '103/vm-103-disk-0.raw', 'the name of a clone does not depend on the template');
         is((stat($path->($here, $clone)))[2] & 0777, 0640, 'a clone is writable');

@@ -102,8 +102,8 @@ sub alloc_image {
 sub free_image {
     my ($class, $storeid, $scfg, $volname, $is_base) = @_;
 
-    die "chattr: Operation not supported\n" if $is_base;
     my $path = $class->filesystem_path($scfg, $volname);
+    system('/usr/bin/chattr', '-i', $path) if $is_base;
     if (!-f $path) {
         warn "disk image '$path' does not exist\n";
         return undef;
