@@ -1,5 +1,7 @@
 //! Reports the error of a command as one line on stderr.
 
+use crate::escape::escaped;
+
 /// Prints an error as one line on stderr. Returns the exit code.
 pub fn finish(result: anyhow::Result<()>) -> u8 {
     match result {
@@ -22,7 +24,7 @@ pub fn one_line(e: &anyhow::Error) -> String {
             text = if text.is_empty() { new.to_owned() } else { format!("{text}: {new}") };
         }
     }
-    text
+    escaped(text)
 }
 
 #[cfg(test)]
@@ -40,6 +42,7 @@ mod tests {
             (&["cannot open it", "no such file"], "cannot open it: no such file"),
             (&["read /a", "/ab: gone"], "read /a: /ab: gone"),
             (&["two\nlines"], "two; lines"),
+            (&["cannot read a\r\x1b[2K"], r"cannot read a\r\u{1b}[2K"),
         ] {
             assert_eq!(one_line(&error(parts)), line);
         }

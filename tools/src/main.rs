@@ -17,6 +17,7 @@ mod control;
 mod demo;
 mod duration;
 mod earlier_sockets;
+mod escape;
 mod exclusive;
 mod failure;
 mod find;
