@@ -15,6 +15,9 @@ const ACCEPT_DATA_LOSS: &str = " accept-data-loss";
 /// Follows the inode number in `image-users`.
 const DETACH_HERE: &str = " detach-here";
 
+/// The first option of `attach-with` if the path is in hexadecimal digits.
+const HEX_PATH: &str = "hex-path";
+
 /// Begins the error for a command that the daemon does not know.
 pub const UNKNOWN: &str = "unknown command";
 
@@ -169,6 +172,7 @@ impl AttachOptions {
         let mut options = Self::default();
         for word in list.split(',') {
             match word {
+                HEX_PATH => {}
                 "direct" => options.direct = true,
                 "bypass-writes" => options.bypass_writes = true,
                 "lock=exclusive" => options.lock = Some(LockMode::Exclusive),
@@ -236,6 +240,11 @@ impl fmt::Display for Command {
             Self::Forget(host) => write!(f, "forget {host}"),
             Self::Trim { group, segment } => write!(f, "trim {group} {segment}"),
             Self::Defrag { ino, offset } => write!(f, "defrag {ino} {offset}"),
+            // A line break would end the request, and the daemon removes white space at its end.
+            Self::Attach { ino, path, options } if path.contains('\n') || path.ends_with(char::is_whitespace) => {
+                write!(f, "attach-with {} {ino} ", [vec![HEX_PATH], options.words()].concat().join(","))?;
+                write_hex(f, path.as_bytes())
+            }
             Self::Attach { ino, path, options } => match options.words()[..] {
                 [] => write!(f, "attach {ino} {path}"),
                 ["direct"] => write!(f, "attach-direct {ino} {path}"),
@@ -247,7 +256,7 @@ impl fmt::Display for Command {
             Self::Retained => f.write_str("retained"),
             Self::Undelete { ino, generation, to } => {
                 write!(f, "undelete {ino} {generation} ")?;
-                to.iter().flatten().try_for_each(|byte| write!(f, "{byte:02x}"))
+                write_hex(f, to.as_deref().unwrap_or_default())
             }
             Self::Purge { ino, generation } => write!(f, "purge {ino} {generation}"),
             Self::Volume(command) => write!(f, "volume {command}"),
@@ -290,11 +299,11 @@ impl FromStr for Command {
                 .split_once(' ')
                 .and_then(|(ino, offset)| Some(Self::Defrag { ino: ino.parse().ok()?, offset: offset.parse().ok()? }))
                 .ok_or_else(|| format!("'{part}' is not INODE OFFSET"))?,
-            ("attach", Some(image)) => parse_attach(image, AttachOptions::default())?,
-            ("attach-direct", Some(image)) => parse_attach(image, AttachOptions { direct: true, ..AttachOptions::default() })?,
+            ("attach", Some(image)) => parse_attach(image, AttachOptions::default(), false)?,
+            ("attach-direct", Some(image)) => parse_attach(image, AttachOptions { direct: true, ..AttachOptions::default() }, false)?,
             ("attach-with", Some(words)) => {
                 let (options, image) = words.split_once(' ').unwrap_or((words, ""));
-                parse_attach(image, AttachOptions::parse(options)?)?
+                parse_attach(image, AttachOptions::parse(options)?, options.split(',').any(|option| option == HEX_PATH))?
             }
             ("detach", Some("all")) => Self::DetachAll,
             ("detach", Some(ino)) => Self::Detach(ino.parse().map_err(|_| NOT_ATTACHED)?),
@@ -326,18 +335,24 @@ fn parse_retained(name: &str, words: &str) -> Option<Command> {
     match (name, words.next()) {
         ("purge", None) => Some(Command::Purge { ino, generation }),
         ("undelete", None) => Some(Command::Undelete { ino, generation, to: None }),
-        ("undelete", Some(hex)) => {
-            let bytes = (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok());
-            Some(Command::Undelete { ino, generation, to: Some(bytes.collect::<Option<_>>()?) })
-        }
+        ("undelete", Some(hex)) => Some(Command::Undelete { ino, generation, to: Some(parse_hex(hex)?) }),
         _ => None,
     }
 }
 
+fn write_hex(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
+    bytes.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+}
+
+fn parse_hex(hex: &str) -> Option<Vec<u8>> {
+    (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok()).collect()
+}
+
 /// Parses `INODE PATH`.
-fn parse_attach(image: &str, options: AttachOptions) -> Result<Command, &'static str> {
+fn parse_attach(image: &str, options: AttachOptions, is_hex: bool) -> Result<Command, &'static str> {
+    let decode = |path: &str| if is_hex { String::from_utf8(parse_hex(path)?).ok() } else { Some(path.to_owned()) };
     let command =
-        image.split_once(' ').and_then(|(ino, path)| Some(Command::Attach { ino: ino.parse().ok()?, path: path.into(), options }));
+        image.split_once(' ').and_then(|(ino, path)| Some(Command::Attach { ino: ino.parse().ok()?, path: decode(path)?, options }));
     command.ok_or("attach needs an inode number and a path")
 }
 
@@ -414,6 +429,11 @@ mod tests {
             (attach(AttachOptions { bypass_writes: true, ..plain }), "attach-with bypass-writes 7 vms/a b.raw"),
             (attach(AttachOptions { lock: Some(LockMode::Shared), ..plain }), "attach-with lock=shared 7 vms/a b.raw"),
             (attach(all), "attach-with direct,bypass-writes,lock=exclusive 7 vms/a b.raw"),
+            (Command::Attach { ino: 7, path: "a\nb".into(), options: plain }, "attach-with hex-path 7 610a62"),
+            (
+                Command::Attach { ino: 7, path: "a ".into(), options: all },
+                "attach-with hex-path,direct,bypass-writes,lock=exclusive 7 6120",
+            ),
             (Command::Detach(7), "detach 7"),
             (Command::DetachAll, "detach all"),
             (Command::ImageUsers { ino: 7, detach_here: false }, "image-users 7"),

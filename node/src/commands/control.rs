@@ -15,8 +15,8 @@ use std::time::Duration;
 
 /// Sockets and logs of earlier versions are in the directory above it.
 const SOCKETS: &str = "/run/luna/mounts";
-/// Longest request in bytes.
-const MAX_LINE: u64 = 4096;
+/// Longest request in bytes. A path has up to 4096, and each of them can take six bytes in a request.
+const MAX_LINE: u64 = 32 << 10;
 
 /// Executes a request and returns the reply. A command that takes long can use the stream to detect that the client has disconnected.
 pub type Answer = dyn Fn(&str, &UnixStream) -> String + Send + Sync;

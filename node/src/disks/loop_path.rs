@@ -5,6 +5,7 @@
 
 use crate::disks::error::AttachError;
 use luna_format::Ino;
+use luna_format::retained::printable;
 use luna_lun::loop_device;
 use luna_lun::mapper::{self, Segment, split_number};
 use rustix::fs::{Mode, OFlags};
@@ -76,7 +77,7 @@ pub fn serve(backing: &BackingFile<'_>) {
     let created = open(backing).and_then(|file| loop_device::create(&file, backing.sector_bytes).map_err(AttachError::LoopSetup));
     match &created {
         Ok(device) => println!("{SUCCESS_PREFIX}{}", device.path),
-        Err(error) => println!("{error}"),
+        Err(error) => println!("{}", printable(error.to_string().as_bytes())),
     }
     let _ = std::io::stdin().read(&mut [0]);
 }

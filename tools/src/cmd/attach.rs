@@ -1,5 +1,6 @@
 //! `luna attach`: makes a disk image available as a block device that bypasses FUSE. The daemon does the work (`node/src/commands/attach/mod.rs`).
 
+use crate::escape::escaped;
 use crate::{control, lun_check::require_lun_of, mounts};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
@@ -70,13 +71,12 @@ pub(super) struct Disk {
 
 impl Disk {
     pub(super) fn find(file: &Path) -> Result<Self> {
-        let shown = file.display();
+        let shown = escaped(file);
         let full = file.canonicalize().with_context(|| format!("cannot find {shown}"))?;
         let mount = mounts::above(&full)?.with_context(|| format!("{shown} is not on a Luna mount"))?.dir;
         let meta = full.metadata().with_context(|| format!("cannot read {shown}"))?;
         ensure!(meta.is_file(), "{shown} is not a regular file");
         let path = full.strip_prefix(&mount)?.to_string_lossy().into_owned();
-        ensure!(!path.contains('\n'), "{shown} has a line break in its name; rename it");
         Ok(Self { mount, ino: meta.ino(), path })
     }
 }
@@ -127,13 +127,13 @@ pub fn run(args: &AttachArgs) -> Result<()> {
     let mut bar: Option<ProgressBar> = None;
     loop {
         let reply = control::ask_recent(&disk.mount, &command, TIMEOUT);
-        let reply = reply.with_context(|| format!("cannot attach {}", args.file.display()))?;
+        let reply = reply.with_context(|| format!("cannot attach {}", escaped(&args.file)))?;
         match reply.fields {
             Some(Attachment::Done { device, warning, .. }) => {
                 bar.iter().for_each(ProgressBar::finish_and_clear);
                 println!("{device}");
                 if let Some(warning) = warning {
-                    eprintln!("luna: {}: {warning}", args.file.display());
+                    eprintln!("luna: {}: {}", escaped(&args.file), escaped(warning));
                 }
                 return Ok(());
             }
