@@ -2,6 +2,7 @@
 
 use crate::reports::deletions::follow_retention;
 use crate::state::MountState;
+use crate::state::activity::unix_ms;
 use luna_control::retained::{Handled, Retained, RetainedImage};
 use luna_format::Ino;
 use luna_format::cluster::{MAX_RETENTION_SECONDS, RETENTION_LEVEL};
@@ -48,6 +49,9 @@ pub(super) fn list(mount: &MountState) -> Result<Retained, String> {
     let mut found = fs.retained_images().map_err(|error| format!("cannot list the retained images: {error}"))?;
     let deletion_ns = |image: &luna_fs::mount::RetainedImage| image.note.as_ref().map_or(image.attr.ctime_ns, |note| note.time_ns);
     found.sort_by_key(deletion_ns);
+    // A change time in the future does not extend the retention period, so the list must not promise that it does.
+    let now_ms = unix_ms().cast_signed();
+    let expires_ms = |ctime_ns: i64| (ctime_ns / NANOS_PER_MILLI).min(now_ms) + retention.as_millis() as i64;
     let describe = |image: &luna_fs::mount::RetainedImage| {
         let note = image.note.as_ref();
         RetainedImage {
@@ -60,7 +64,7 @@ pub(super) fn list(mount: &MountState) -> Result<Retained, String> {
             cause: note.map_or(Cause::Deleted, |note| note.cause).verb().into(),
             time_ms: deletion_ns(image) / NANOS_PER_MILLI,
             host: note.map(|note| note.host.clone()).unwrap_or_default(),
-            expires_ms: (!image.is_open).then(|| image.attr.ctime_ns / NANOS_PER_MILLI + retention.as_millis() as i64),
+            expires_ms: (!image.is_open).then(|| expires_ms(image.attr.ctime_ns)),
         }
     };
     Ok(Retained { retention_seconds: retention.as_secs(), images: found.iter().map(describe).collect() })

@@ -2,6 +2,7 @@
 //!
 //! Invariant: nothing here is needed for correct data. A lost report only makes a number older.
 
+use crate::cluster::host::{RouterInput, now_ms};
 use crate::links::wire::{Packet, encode_packet};
 use crate::reports::deletions;
 use crate::reports::history::{Watch, tell};
@@ -20,13 +21,15 @@ const ROUND: Duration = Duration::from_secs(2);
 const MAX_EVENTS: usize = 20;
 /// After this time, the same two writers are an event again.
 const REPEAT: Duration = Duration::from_secs(3600);
-/// After so many rounds, sends a report also if no file is open. And tells the membership core the time again: the clock of the machine may
-/// have been set.
-const CLOCK_EVERY: u32 = 30;
+/// After so many rounds, sends a report also if no file is open.
+const REPORT_EVERY: u32 = 30;
+/// If the wall clock has moved this far against the boot clock, it has been set.
+const MIN_CLOCK_STEP_MS: u64 = 500;
 
 /// Runs until the mount ends.
 pub(crate) fn run(mount: &MountState) {
     let (mut sent, mut watch, mut rounds, mut known) = (false, Watch::default(), 0_u32, Vec::new());
+    let mut clock_offset_ms = None;
     while !mount.is_stopping() {
         if let (Some(fs), Some(&me)) = (mount.fs(), mount.member_id.get()) {
             fs.follow_level();
@@ -37,7 +40,7 @@ pub(crate) fn run(mount: &MountState) {
             let others = connected(mount);
             // one empty report tells the others that no file is open here any more; a new host also gets one, for the version
             let has_news = !report.files.is_empty() || !shortage.full_luns.is_empty();
-            if has_news || sent || others != known || rounds.is_multiple_of(CLOCK_EVERY) {
+            if has_news || sent || others != known || rounds.is_multiple_of(REPORT_EVERY) {
                 sent = has_news;
                 send(mount, &(&report, VERSION, &shortage, mount.options.commit), &others);
             }
@@ -46,15 +49,13 @@ pub(crate) fn run(mount: &MountState) {
             find_conflicts(mount, fs, me.0, is_short);
             watch.look(mount, fs);
         }
-        if rounds.is_multiple_of(CLOCK_EVERY) {
-            mount.host.post(crate::cluster::host::RouterInput::Cluster(Input::TimeOfDay(unix_ms())));
-        }
         rounds = rounds.wrapping_add(1);
         for _ in 0..20 {
             if mount.is_stopping() {
                 return;
             }
             std::thread::sleep(ROUND / 20);
+            follow_clock(mount, &mut clock_offset_ms);
             deletions::follow_retention(mount);
             // A new record would break the freeze of a volume on several LUNs.
             if !mount.freezes.is_active() {
@@ -65,6 +66,17 @@ pub(crate) fn run(mount: &MountState) {
                 watch.look(mount, fs);
             }
         }
+    }
+}
+
+/// Tells the membership core the time again if the wall clock has been set, because the core dates its records by the boot clock.
+/// `told_offset_ms` is the difference between the two clocks that the core knows.
+fn follow_clock(mount: &MountState, told_offset_ms: &mut Option<i64>) {
+    let time_ms = unix_ms();
+    let offset_ms = time_ms.cast_signed() - now_ms().cast_signed();
+    if told_offset_ms.is_none_or(|told| told.abs_diff(offset_ms) >= MIN_CLOCK_STEP_MS) {
+        *told_offset_ms = Some(offset_ms);
+        mount.host.post(RouterInput::Cluster(Input::TimeOfDay(time_ms)));
     }
 }
 
