@@ -1,29 +1,49 @@
 //! Text for commands that people paste into a shell.
 
-use std::path::Path;
+use std::{os::unix::ffi::OsStrExt, path::Path};
 
-/// [`word`] for a path.
+/// [`word`] for a path, which need not be UTF-8. A path that would be taken for an option gets `./` in front.
 pub fn path(path: &Path) -> String {
-    word(&path.display().to_string())
+    let bytes = path.as_os_str().as_bytes();
+    if bytes.starts_with(b"-") { quote(&[b"./", bytes].concat()) } else { quote(bytes) }
 }
 
 /// A word for the shell. The names of disks and programs come from their users, and root runs the printed commands.
 pub fn word(text: &str) -> String {
+    quote(text.as_bytes())
+}
+
+/// Whether printing this character can break or reorder a line: control characters, the line and paragraph separators, and the controls of
+/// bidirectional text.
+pub fn changes_layout(character: char) -> bool {
+    character.is_control() || matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+fn quote(bytes: &[u8]) -> String {
     let is_plain = |c: char| c.is_alphanumeric() || "/._-+@:,=%".contains(c);
-    match text {
-        "" => "''".into(),
-        _ if text.chars().all(is_plain) => text.into(),
-        // one line, also for names that have several
-        _ if text.contains(char::is_control) => {
-            let escape = |c: char| match c {
-                '\'' | '\\' => format!("\\{c}"),
-                c if c.is_control() => c.to_string().bytes().map(|b| format!("\\x{b:02x}")).collect(),
-                c => c.into(),
-            };
-            format!("$'{}'", text.chars().map(escape).collect::<String>())
-        }
-        _ => format!("'{}'", text.replace('\'', "'\\''")),
+    match std::str::from_utf8(bytes) {
+        Ok("") => "''".into(),
+        Ok(text) if text.chars().all(is_plain) => text.into(),
+        Ok(text) if !text.contains(changes_layout) => format!("'{}'", text.replace('\'', "'\\''")),
+        _ => quote_with_escapes(bytes),
     }
+}
+
+/// The `$'...'` form, which holds any bytes in one printable line.
+fn quote_with_escapes(bytes: &[u8]) -> String {
+    let hex = |byte: &u8| format!("\\x{byte:02x}");
+    let mut text = String::from("$'");
+    for chunk in bytes.utf8_chunks() {
+        for character in chunk.valid().chars() {
+            match character {
+                '\'' | '\\' => text.extend(['\\', character]),
+                _ if changes_layout(character) => text.extend(character.to_string().as_bytes().iter().map(hex)),
+                _ => text.push(character),
+            }
+        }
+        text.extend(chunk.invalid().iter().map(hex));
+    }
+    text + "'"
 }
 
 #[cfg(test)]
@@ -38,6 +58,7 @@ mod tests {
             ("/srv/my vms/a.raw; rm -rf x", "'/srv/my vms/a.raw; rm -rf x'"),
             ("it's", "'it'\\''s'"),
             ("a\n'b\\", "$'a\\x0a\\'b\\\\'"),
+            ("a\u{202e}b", "$'a\\xe2\\x80\\xaeb'"),
             ("nbd+unix:///lun?socket=/run/a", "'nbd+unix:///lun?socket=/run/a'"),
         ] {
             assert_eq!(word(text), pasted);

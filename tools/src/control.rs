@@ -6,6 +6,7 @@
 //! Invariants: every wait has a time limit, so a daemon that hangs cannot block the command. A request reaches only the daemon of the mount
 //! on this path.
 
+use crate::escape::escaped;
 use crate::{earlier_sockets, mounts};
 use anyhow::{Context, Result, anyhow, bail};
 use luna_control::{
@@ -45,7 +46,7 @@ pub fn disks(dir: &Path) -> Result<Disks> {
     // an empty list would say that no image is in use
     reply
         .unreadable
-        .map_or(Ok(reply.fields), |why| bail!("cannot parse the list of images that the daemon of {} reports: {why}", dir.display()))
+        .map_or(Ok(reply.fields), |why| bail!("cannot parse the list of images that the daemon of {} reports: {why}", escaped(dir)))
 }
 
 /// Sends a command to the daemon of the mount on `dir`. Returns its reply; an error that it reports is an error here.
@@ -59,21 +60,18 @@ pub fn ask_with_timeout<T: DeserializeOwned + Default>(dir: &Path, command: &Com
     stream.set_read_timeout(Some(timeout))?;
     match luna_control::ask(&stream, command) {
         Ok(reply) => Ok(reply),
-        Err(AskError::Send(e)) => Err(e).with_context(|| format!("cannot send a command to the daemon of {}", dir.display())),
+        Err(AskError::Send(e)) => Err(e).with_context(|| format!("cannot send a command to the daemon of {}", escaped(dir))),
         Err(AskError::Receive(e)) => Err(e).with_context(|| {
             let pid = socket_peercred(&stream).map_or(0, |peer| peer.pid.as_raw_nonzero().get());
-            format!(
-                "the daemon of {} (process {pid}) does not reply; if it was stopped, continue it with 'kill -CONT {pid}'",
-                dir.display()
-            )
+            format!("the daemon of {} (process {pid}) does not reply; if it was stopped, continue it with 'kill -CONT {pid}'", escaped(dir))
         }),
-        Err(AskError::Failed(error)) => bail!("{}: {error}", dir.display()),
+        Err(AskError::Failed(error)) => bail!("{}: {error}", escaped(dir)),
         Err(e @ (AskError::Empty | AskError::NotJson(_))) => {
             if matches!(e, AskError::Empty) {
                 // fails if the daemon has exited
                 connect(dir)?;
             }
-            bail!("the daemon of {} does not know the command '{command}'", dir.display())
+            bail!("the daemon of {} does not know the command '{command}'", escaped(dir))
         }
     }
 }
@@ -83,7 +81,7 @@ pub fn ask_with_timeout<T: DeserializeOwned + Default>(dir: &Path, command: &Com
 pub fn ask_recent<T: DeserializeOwned + Default>(dir: &Path, command: &Command, timeout: Duration) -> Result<Reply<T>> {
     match ask_with_timeout(dir, command, timeout) {
         Err(e) if e.to_string().contains(UNKNOWN) => {
-            bail!("{} is served by an earlier version of luna; unmount and mount the volume, then try again", dir.display())
+            bail!("{} is served by an earlier version of luna; unmount and mount the volume, then try again", escaped(dir))
         }
         done => done,
     }
@@ -91,7 +89,7 @@ pub fn ask_recent<T: DeserializeOwned + Default>(dir: &Path, command: &Command, 
 
 /// Connects to the daemon of the mount on `dir`, for a command with several replies.
 pub fn connect(dir: &Path) -> Result<UnixStream> {
-    let mount = mounts::at(dir)?.with_context(|| format!("{} is not mounted", dir.display()))?;
+    let mount = mounts::at(dir)?.with_context(|| format!("{} is not mounted", escaped(dir)))?;
     let path = luna_node::commands::control::socket_path(&mount.device);
     let by_earlier = |e: Error| match e.kind() {
         ErrorKind::PermissionDenied => Err(e),
@@ -100,13 +98,13 @@ pub fn connect(dir: &Path) -> Result<UnixStream> {
     };
     let stream = UnixStream::connect(&path).or_else(by_earlier).map_err(|e| match e.kind() {
         // others cannot even see whether there is a daemon
-        _ if !geteuid().is_root() => anyhow!("only root can query the daemon of {}: run this as root", dir.display()),
+        _ if !geteuid().is_root() => anyhow!("only root can query the daemon of {}: run this as root", escaped(dir)),
         ErrorKind::ConnectionRefused => anyhow!(
             "the daemon of {} has exited; stop the processes that use the mount, run 'luna umount {}', then mount again",
-            dir.display(),
+            escaped(dir),
             luna_node::paste::path(dir)
         ),
-        _ => anyhow!("cannot connect to the daemon of {} at {}: {e}", dir.display(), path.display()),
+        _ => anyhow!("cannot connect to the daemon of {} at {}: {e}", escaped(dir), escaped(&path)),
     })?;
     stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
     stream.set_write_timeout(Some(REPLY_TIMEOUT))?;
@@ -122,14 +120,14 @@ pub struct Freeze {
 pub fn freeze(dir: &Path, limit: Duration) -> Result<Freeze> {
     let stream = connect(dir)?;
     send(&stream, &Command::Freeze { ms: limit.as_millis().try_into()? })
-        .with_context(|| format!("cannot send a command to the daemon of {}", dir.display()))?;
+        .with_context(|| format!("cannot send a command to the daemon of {}", escaped(dir)))?;
     let mut stream = BufReader::new(stream);
     let mut reply = String::new();
-    stream.read_line(&mut reply).with_context(|| format!("cannot freeze the volume on {}: the daemon does not reply", dir.display()))?;
+    stream.read_line(&mut reply).with_context(|| format!("cannot freeze the volume on {}: the daemon does not reply", escaped(dir)))?;
     match Reply::<Frozen>::parse(&reply) {
         Ok(reply) if reply.frozen => Ok(Freeze { stream }),
-        Err(AskError::Failed(error)) => bail!("{}: {error}", dir.display()),
-        _ => bail!("the daemon of {} cannot freeze the volume: it runs a different version of luna", dir.display()),
+        Err(AskError::Failed(error)) => bail!("{}: {error}", escaped(dir)),
+        _ => bail!("the daemon of {} cannot freeze the volume: it runs a different version of luna", escaped(dir)),
     }
 }
 

@@ -3,6 +3,8 @@
 //! Invariant: escaping is idempotent, so a message can be escaped as a whole even if the names in it already are. Backslashes therefore stay as
 //! they are. A command that is meant to be pasted into a shell needs [`luna_node::paste`] instead.
 
+use luna_node::paste::changes_layout;
+use serde_json::Value;
 use std::{ffi::OsStr, os::unix::ffi::OsStrExt};
 
 /// A name, a path or a message as one line of text that cannot control a terminal. Control characters become `\n` or `\u{1b}`, as do the
@@ -19,9 +21,10 @@ pub fn escaped(name: impl AsRef<OsStr>) -> String {
     text
 }
 
-/// Control characters, the line and paragraph separators, and the controls of bidirectional text.
-fn changes_layout(character: char) -> bool {
-    character.is_control() || matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+/// Prints JSON as one line. `serde_json` escapes only the ASCII control characters below the space; escaping the others keeps their value.
+pub fn print_json(value: &Value) {
+    let escape = |character| if changes_layout(character) { format!("\\u{:04x}", u32::from(character)) } else { character.to_string() };
+    println!("{}", value.to_string().chars().map(escape).collect::<String>());
 }
 
 #[cfg(test)]

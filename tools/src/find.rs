@@ -111,6 +111,14 @@ pub fn check_label(label: &str) -> Result<()> {
     Ok(())
 }
 
+/// An argument that names a LUN. The address of a LUN is text, because hosts store and exchange it.
+pub fn lun_text(argument: &Path) -> Result<&str> {
+    let Some(text) = argument.to_str() else {
+        bail!("{} is not a mount point, and the path of a LUN must be UTF-8; use a symbolic link to it", crate::escape::escaped(argument));
+    };
+    Ok(text)
+}
+
 /// The LUN of the volume that is mounted here. Other text stays as it is.
 pub fn lun_or_mount(text: &str) -> Result<String> {
     let is_path = !text.contains("://") && !text.contains('=');

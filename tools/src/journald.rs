@@ -79,7 +79,7 @@ impl Journal {
     fn send(&self, priority: &str, message: &str, fields: &[u8]) {
         let mut entry = self.common.clone();
         append(&mut entry, "PRIORITY", priority);
-        append(&mut entry, "MESSAGE", message);
+        append(&mut entry, "MESSAGE", &crate::escape::escaped(message));
         entry.extend_from_slice(fields);
         if self.socket.send_to(&entry, self.address).is_err() {
             self.dropped.fetch_add(1, Ordering::Relaxed);
@@ -194,7 +194,7 @@ mod tests {
             assert!(text.lines().any(|l| l.starts_with(field)), "no {field} in {text}");
         }
         let long = |key: &str, value: &str| [key.as_bytes(), b"\n", &(value.len() as u64).to_le_bytes(), value.as_bytes(), b"\n"].concat();
-        for field in [long("LUNA_WHY", "two\nlines"), long("MESSAGE", "host failed slot=3 name=\"kvm1\" why=two\nlines")] {
+        for field in [long("LUNA_WHY", "two\nlines"), b"MESSAGE=host failed slot=3 name=\"kvm1\" why=two\\nlines\n".to_vec()] {
             assert!(entry.windows(field.len()).any(|w| w == field), "no {} in {text}", String::from_utf8_lossy(&field));
         }
         std::fs::remove_file(path).expect("the socket");

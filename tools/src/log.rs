@@ -4,12 +4,15 @@
 //! Invariant: no thread waits for the log, and no error of it ends the process. Threads that log may hold locks which heartbeats need. A thread
 //! of its own writes the lines; those that do not fit into its queue, or that cannot be written, are counted.
 
+use crate::escape::escaped;
 use crate::journald::Journal;
 use crate::log_rate::{Admission, RateLimit};
 use parking_lot::Mutex;
 use std::{
+    ffi::OsStr,
     fs::File,
     io::{self, Write},
+    os::unix::ffi::OsStrExt,
     path::Path,
     sync::mpsc::channel,
     time::Duration,
@@ -110,12 +113,16 @@ impl RateLimited {
     }
 }
 
-/// Writer of one log line; `None` discards it.
+/// Writer of one log line; `None` discards it. The line is escaped, so that a file name in it cannot forge another line.
 struct Line(Option<NonBlocking>);
 
 impl Write for Line {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.as_mut().map_or(Ok(bytes.len()), |queue| queue.write(bytes))
+        if let Some(queue) = &mut self.0 {
+            let line = escaped(OsStr::from_bytes(bytes.strip_suffix(b"\n").unwrap_or(bytes))) + "\n";
+            queue.write_all(line.as_bytes())?;
+        }
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -177,14 +184,14 @@ mod tests {
             for n in 0..14_000 {
                 tracing::warn!(n, "storm");
             }
-            tracing::warn!("another statement");
+            tracing::warn!(name = %"a\nb", "another statement");
         });
         drop(guard);
         let text = String::from_utf8(tape.lock().clone()).expect("text");
         // on a slow host the loop may take several windows
         let windows = 1 + (begun.elapsed().as_secs() / WINDOW.as_secs()) as usize;
         assert!((100..=100 * windows).contains(&text.matches("storm").count()), "{text}");
-        assert!(text.contains("another statement"));
+        assert!(text.contains("another statement name=a\\nb\n"));
     }
 
     /// Output that fails, or waits, until `works` is set.

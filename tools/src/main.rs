@@ -71,13 +71,18 @@ fn main() -> ExitCode {
     })
 }
 
+fn parse(args: &[OsString]) -> Result<Cli, clap::Error> {
+    Cli::from_arg_matches(&help::with_groups(Cli::command()).try_get_matches_from(args)?)
+}
+
 /// Parses and runs a `luna` command line. Returns the exit code.
 fn luna(args: &[OsString]) -> u8 {
-    let matches = help::with_groups(Cli::command()).try_get_matches_from(args);
-    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
+    let cli = match parse(args) {
         Ok(cli) => cli,
         Err(e) => {
-            let _ = e.print();
+            // The message quotes the wrong argument, which may be any file name that the shell has matched.
+            let printable: Vec<OsString> = args.iter().map(|arg| escape::escaped(arg).into()).collect();
+            let _ = parse(&printable).err().as_ref().unwrap_or(&e).print();
             let fsck = args.get(1).is_some_and(|a| a == "fsck");
             return match e.exit_code() {
                 0 => 0,

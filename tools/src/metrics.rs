@@ -3,6 +3,7 @@
 //!
 //! Invariant: names and labels are an interface like the JSON keys: they are only ever added. `docs/monitoring.md` lists them.
 
+use crate::escape::escaped;
 use luna_control::Status;
 use luna_control::counters::{Latency, TimeOf};
 use luna_control::disks::{Disks, OpenDisk};
@@ -50,7 +51,8 @@ pub fn drop_shared_labels(replies: Vec<&mut Status>) {
 pub fn merge(texts: &[String]) -> String {
     let (mut metrics, mut known) = (Vec::<(&str, String)>::new(), HashSet::new());
     for text in texts {
-        for part in text.split("# HELP ").filter(|part| !part.is_empty()) {
+        // Only the start of a line counts, because a label may contain the same words.
+        for part in text.trim_start_matches("# HELP ").split("\n# HELP ").filter(|part| !part.is_empty()) {
             let (name, _) = part.split_once(' ').unwrap_or((part, ""));
             let place = metrics.iter().position(|(metric, _)| *metric == name).unwrap_or_else(|| {
                 let description = part.lines().enumerate().filter(|(n, line)| *n == 0 || line.starts_with('#'));
@@ -185,9 +187,10 @@ impl Reply {
     fn disks(&self, w: &mut Writer<'_>) -> Result<(), Error> {
         let conflicts = self.status.conflicts.len();
         w.gauge("luna_disks_with_two_writers", "Disk images that several hosts are writing to concurrently", Some(conflicts as f64))?;
-        let own = || self.disks.disks.iter().filter(|d| Some(d.slot) == self.status.slot);
+        let own: Vec<&OpenDisk> = self.disks.disks.iter().filter(|d| Some(d.slot) == self.status.slot).collect();
+        let names = disk_labels(&own);
         let rows = |value: fn(&OpenDisk) -> Option<u64>| -> Vec<(Labels, f64)> {
-            own().filter_map(|d| Some((vec![("disk", d.file.clone().unwrap_or_default())], value(d)? as f64))).collect()
+            own.iter().zip(&names).filter_map(|(d, name)| Some((vec![("disk", name.clone())], value(d)? as f64))).collect()
         };
         for (rows, name, help) in [
             (rows(|d| Some(d.read.count)), "luna_disk_reads", "Reads from a disk image since this host opened it"),
@@ -207,6 +210,18 @@ impl Reply {
     }
 }
 
+/// The values of the label `disk`. Prometheus rejects a series that appears twice, so images whose names look the same get their inode number.
+fn disk_labels(disks: &[&OpenDisk]) -> Vec<String> {
+    // The text format has its own escape for a line break, but none for other control characters.
+    let name = |disk: &&OpenDisk| disk.file.as_deref().unwrap_or_default().split('\n').map(escaped).collect::<Vec<_>>().join("\n");
+    let names: Vec<String> = disks.iter().map(name).collect();
+    let mut seen = HashSet::new();
+    let repeated: HashSet<&String> = names.iter().filter(|name| !seen.insert(*name)).collect();
+    let label =
+        |(disk, name): (&&OpenDisk, &String)| if repeated.contains(name) { format!("{name} (inode {})", disk.inode) } else { name.clone() };
+    disks.iter().zip(&names).map(label).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -224,6 +239,18 @@ mod tests {
         let all = merge(&(0..).zip(replies).map(|(health, status)| text(status, Disks::default(), health)).collect::<Vec<_>>());
         let rows: Vec<&str> = all.lines().filter_map(|line| line.strip_prefix("luna_health")).collect();
         assert_eq!(rows, ["{volume=\"vms\"} 0.0", "{volume=\"2\"} 1.0", "{volume=\"iso\"} 2.0"]);
+    }
+
+    #[test]
+    fn the_name_of_an_image_neither_forges_nor_repeats_a_series() {
+        let names = ["a# HELP luna_health \"\n\r", "\u{fffd}", "\u{fffd}"];
+        let disk = |(inode, name): (u64, &str)| OpenDisk { inode, file: Some(name.into()), ..OpenDisk::default() };
+        let status = read(json!({ "slot": 0, "volume": { "label": "v" } }));
+        let one = text(status, Disks { disks: (1..).zip(names).map(disk).collect() }, 0);
+        assert_eq!(merge(std::slice::from_ref(&one)), one);
+        let label = |line: &str| Some(line.strip_prefix("luna_disk_reads_total{disk=\"")?.split_once("\",volume")?.0.to_owned());
+        let labels: Vec<String> = one.lines().filter_map(label).collect();
+        assert_eq!(labels, [r#"a# HELP luna_health \"\n\\r"#, "\u{fffd} (inode 2)", "\u{fffd} (inode 3)"]);
     }
 
     #[test]

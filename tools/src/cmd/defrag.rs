@@ -4,6 +4,7 @@
 use super::disks::MIN_IMAGE_BYTES;
 use super::fragmentation::{requests_per_mib, survey, visit_images};
 use super::versions::attribute::hosts_that_write;
+use crate::escape::{escaped, print_json};
 use crate::{control, lun_check::require_lun_of, mounts, size, size::human};
 use anyhow::{Context, Result, ensure};
 use indicatif::ProgressBar;
@@ -84,7 +85,7 @@ pub fn run(args: &DefragArgs) -> Result<()> {
         for image in images.iter_mut().filter(|image| image.before.fragmented_bytes > 0) {
             let end = bar.position() + image.before.fragmented_bytes;
             if let Err(error) = defragment(image, args.rate, space_deadline, &bar) {
-                bar.suspend(|| eprintln!("luna: cannot defragment {}: {error:#}", image.path.display()));
+                bar.suspend(|| eprintln!("luna: cannot defragment {}: {error:#}", escaped(&image.path)));
                 image.error = Some(format!("{error:#}"));
             }
             bar.set_position(end);
@@ -92,7 +93,7 @@ pub fn run(args: &DefragArgs) -> Result<()> {
         bar.finish_and_clear();
     }
     if args.json {
-        println!("{}", images.iter().map(to_json).collect::<Value>());
+        print_json(&images.iter().map(to_json).collect::<Value>());
     } else if !args.dry_run && total.fragmented_bytes > 0 {
         println!("Copied {}.", human(images.iter().map(|image| image.moved_bytes).sum()));
     }
@@ -108,10 +109,10 @@ fn examine(paths: &[PathBuf]) -> Result<Vec<Image>> {
     let mut seen = BTreeSet::new();
     let mut named_snapshots = 0;
     for top in paths {
-        let is_dir = top.metadata().with_context(|| format!("cannot read {}", top.display()))?.is_dir();
+        let is_dir = top.metadata().with_context(|| format!("cannot read {}", escaped(top)))?.is_dir();
         // A symbolic link may lead to another volume, where the inode numbers mean something else.
-        let resolved = top.canonicalize().with_context(|| format!("cannot find {}", top.display()))?;
-        let mount = mounts::above(&resolved)?.with_context(|| format!("{} is not on a Luna mount", top.display()))?;
+        let resolved = top.canonicalize().with_context(|| format!("cannot find {}", escaped(top)))?;
+        let mount = mounts::above(&resolved)?.with_context(|| format!("{} is not on a Luna mount", escaped(top)))?;
         let mut files = Vec::new();
         if is_dir {
             visit_images(top, &mut |path| {
@@ -131,7 +132,7 @@ fn examine(paths: &[PathBuf]) -> Result<Vec<Image>> {
             ensure!(
                 named_snapshots < paths.len(),
                 "{} is a snapshot, which cannot be changed; defragment its image instead",
-                path.display()
+                escaped(&path)
             );
             if !report.is_snapshot && seen.insert((mount.dir.clone(), ino)) {
                 images.push(Image { path, dir: mount.dir.clone(), ino, before: report.found, moved_bytes: 0, error: None });
@@ -153,7 +154,7 @@ fn print_plan(images: &[Image], total: Fragmentation, has_directories: bool) {
     for Image { path, before, .. } in images.iter().filter(|image| image.before.fragmented_bytes > 0) {
         let requests = requests_per_mib(before.read_requests, before.data_bytes).unwrap_or(0.0);
         let copied = human(before.fragmented_bytes);
-        println!("{:>9} {requests:>11.1} {copied:>11} {:>11}  {}", before.extents, human(before.shared_bytes), path.display());
+        println!("{:>9} {requests:>11.1} {copied:>11} {:>11}  {}", before.extents, human(before.shared_bytes), escaped(path));
     }
     match total.shared_bytes {
         0 => println!(
@@ -176,7 +177,7 @@ fn defragment(image: &mut Image, rate: u64, space_deadline: Instant, bar: &Progr
     if let Some(host) =
         writers.iter().find(|host| status.members.iter().any(|member| member.name == **host && Some(member.slot) != status.slot))
     {
-        let path = image.path.display();
+        let path = escaped(&image.path);
         bar.suspend(|| {
             eprintln!("luna: warning: {path} is in use on {host}, and its VM waits during each step; better run the command there")
         });
@@ -208,7 +209,7 @@ fn warn_about_space(images: &[Image], deadline: Instant) {
             Ok(()) => *bytes += image.before.shared_bytes,
             Err(error) => {
                 let others = if *bytes > 0 { "together with the images before it, " } else { "" };
-                eprintln!("luna: warning: {} would be refused: {others}{error:#}", image.path.display());
+                eprintln!("luna: warning: {} would be refused: {others}{error:#}", escaped(&image.path));
             }
         }
     }

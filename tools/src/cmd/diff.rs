@@ -4,9 +4,11 @@ use super::versions::{
     attribute::{read, token},
     names::{is_snapshot_beside, snapshot_of},
 };
+use crate::escape::escaped;
 use crate::lun_check::require_lun_of;
 use anyhow::{Context, Result, ensure};
 use luna_format::attribute::DIFF;
+use luna_node::paste;
 use rustix::io::Errno;
 use serde_json::json;
 use std::io::{BufWriter, ErrorKind, Write, stdout};
@@ -67,9 +69,10 @@ fn chosen(args: &DiffArgs) -> (PathBuf, PathBuf) {
 fn print_differences(args: &DiffArgs) -> Result<()> {
     let _lun = require_lun_of(&args.snapshot, None)?;
     let (snapshot, disk) = &chosen(args);
-    let old = snapshot.display();
-    let new = disk.display();
-    ensure!(!is_snapshot_beside(disk, snapshot), "{new} is older than {old}; the snapshot comes first: luna diff {new} {old}");
+    let old = escaped(snapshot);
+    let new = escaped(disk);
+    let swapped = format!("luna diff {} {}", paste::path(disk), paste::path(snapshot));
+    ensure!(!is_snapshot_beside(disk, snapshot), "{new} is older than {old}; the snapshot comes first: {swapped}");
     let size = disk.metadata().with_context(|| format!("cannot read {new}"))?.len();
     let mut out = BufWriter::new(stdout().lock());
     let mut is_first = true;
@@ -99,15 +102,15 @@ fn for_each_range(old: &Path, new: &Path, size: u64, each: &mut dyn FnMut(Range)
     while from != "end" {
         let page = read(new, &format!("{DIFF}{token}:{from}")).map_err(|e| match e.downcast_ref() {
             Some(&Errno::INVAL) => {
-                anyhow::anyhow!("{} is not a snapshot of {}, or of an image that it was cloned from", old.display(), new.display())
+                anyhow::anyhow!("{} is not a snapshot of {}, or of an image that it was cloned from", escaped(old), escaped(new))
             }
             Some(&Errno::STALE) => {
-                let old = old.display();
-                let new = new.display();
+                let old = escaped(old);
+                let new = escaped(new);
                 anyhow::anyhow!("{old} and {new} are not on the same mount, or the permissions of {old} have changed in the meantime")
             }
             Some(&Errno::NOSPC) => {
-                anyhow::anyhow!("recent writes to {} are waiting for space on a full LUN; see 'luna status'", new.display())
+                anyhow::anyhow!("recent writes to {} are waiting for space on a full LUN; see 'luna status'", escaped(new))
             }
             _ => e,
         })?;

@@ -7,7 +7,8 @@ mod deleted;
 mod disk;
 mod snapshots;
 
-use super::versions::attribute::read;
+use super::{local_time, versions::attribute::read};
+use crate::escape::{escaped, print_json};
 use crate::{
     control,
     lun_check::{Patience, require_lun},
@@ -22,7 +23,6 @@ use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Smaller files are unlikely to be disk images, and are listed only with `--all`.
 pub(super) const MIN_IMAGE_BYTES: u64 = 16 << 20;
@@ -89,7 +89,7 @@ pub fn run(args: &DisksArgs) -> Result<()> {
     };
     disks.iter_mut().for_each(|disk| add_traffic(disk, &traffic, &status));
     if args.json {
-        println!("{}", json!({ "format": 1, "disks": disks, "partial": !waiting.is_empty() }));
+        print_json(&json!({ "format": 1, "disks": disks, "partial": !waiting.is_empty() }));
     } else {
         print(&disks);
         let own = status.slot.and_then(|slot| status.member(slot)).map(|member| member.name.as_str());
@@ -133,10 +133,10 @@ fn scan(root: &Path, min_bytes: u64) -> Result<(BTreeMap<PathBuf, Disk>, BTreeSe
     while let Some(dir) = directories.pop() {
         let entries = match std::fs::read_dir(&dir) {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => continue,
-            other => other.with_context(|| format!("cannot read {}", dir.display()))?,
+            other => other.with_context(|| format!("cannot read {}", escaped(&dir)))?,
         };
         for entry in entries {
-            let entry = entry.with_context(|| format!("cannot read {}", dir.display()))?;
+            let entry = entry.with_context(|| format!("cannot read {}", escaped(&dir)))?;
             // a file may be deleted meanwhile
             let Ok(about) = entry.metadata() else { continue };
             named.insert(about.ino());
@@ -144,9 +144,9 @@ fn scan(root: &Path, min_bytes: u64) -> Result<(BTreeMap<PathBuf, Disk>, BTreeSe
                 directories.push(entry.path());
             } else if about.is_file() && about.len() >= min_bytes {
                 let path = entry.path();
-                let below = path.strip_prefix(root).unwrap_or(&path).display().to_string();
+                let below = path.strip_prefix(root).unwrap_or(&path).to_owned();
                 let exclusive = exclusive(&path).unwrap_or(about.blocks() * 512);
-                let ctime_ms = about.ctime() * 1000 + about.ctime_nsec() / 1_000_000;
+                let ctime_ms = about.ctime().saturating_mul(1000).saturating_add(about.ctime_nsec() / 1_000_000);
                 found.insert(
                     path,
                     Disk {
@@ -220,21 +220,24 @@ fn print(disks: &[Disk]) {
         let latency = if iops > 0.0 { format!("{:.2} ms", d.latency_us / 1000.0) } else { "-".to_owned() };
         println!(
             "{writer:<width$}  {:>6}  {iops:>7.0}  {:>7.1}  {latency:>8}  {:>10}  {:>10}  {:>10}  {snapshots:>15}  {}{}",
-            d.writing_since_ms.map_or("-".to_owned(), age),
+            d.writing_since_ms.map_or("-".to_owned(), |since_ms| age(since_ms, local_time::now_ms())),
             d.bytes_per_s / 1_048_576.0,
             human(d.size),
             human(d.used),
             human(d.exclusive),
-            d.file,
+            escaped(&d.file),
             if d.deleted { " (deleted)" } else { "" }
         );
     }
 }
 
-/// How long ago this was, in one number.
-fn age(ms: u64) -> String {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64);
-    let seconds = now.saturating_sub(ms) / 1000;
+/// How long ago this was, in one number; `?` if the clocks disagree too much to tell.
+fn age(since_ms: u64, now_ms: i64) -> String {
+    let since_ms = i64::try_from(since_ms).unwrap_or(i64::MAX);
+    if local_time::is_in_future(since_ms, now_ms) {
+        return "?".into();
+    }
+    let seconds = (now_ms - since_ms).max(0) / 1000;
     match seconds {
         0..60 => format!("{seconds} s"),
         60..3600 => format!("{} min", seconds / 60),
@@ -262,6 +265,13 @@ mod tests {
         );
         assert_eq!((disk.writes_per_s, disk.latency_us, disk.writing_since_ms), (400.0, 500.0, Some(5)));
         assert_eq!(disk.writers, ["kvm1", "kvm2"]);
+    }
+
+    #[test]
+    fn a_time_in_the_future_has_no_age() {
+        let now_ms = 1_800_000_000_000_u64;
+        let ages = [now_ms - 90_000, now_ms + 2000, now_ms + 86_400_000, u64::MAX].map(|since_ms| age(since_ms, now_ms.cast_signed()));
+        assert_eq!(ages, ["1 min", "0 s", "?", "?"]);
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use super::fragmentation::{requests_per_mib, survey};
 use super::versions::attribute::read;
+use crate::escape::{escaped, print_json};
 use crate::{control, lun_check::require_lun_of, mounts, size::human};
 use anyhow::{Context, Result};
 use luna_format::attribute::{Fragmentation, SPACE, Space};
@@ -30,7 +31,7 @@ pub struct DuArgs {
 }
 
 struct Row {
-    file: String,
+    file: PathBuf,
     size: u64,
     space: Space,
     /// Only with `--extents`.
@@ -39,7 +40,7 @@ struct Row {
 
 impl Row {
     fn to_json(&self) -> Value {
-        let mut row = json!({ "file": self.file, "size": self.size, "exclusive": self.space.exclusive, "shared": self.space.shared });
+        let mut row = json!({ "file": self.file.to_string_lossy(), "size": self.size, "exclusive": self.space.exclusive, "shared": self.space.shared });
         if let Some(layout) = self.layout {
             row["extents"] = layout.extents.into();
             row["data_bytes"] = layout.data_bytes.into();
@@ -54,14 +55,14 @@ pub fn run(args: &DuArgs) -> Result<()> {
     let _lun = args.files.first().map(|file| require_lun_of(file, None)).transpose()?;
     let mut rows = Vec::new();
     for file in &args.files {
-        let size = file.metadata().with_context(|| format!("cannot read {}", file.display()))?.len();
+        let size = file.metadata().with_context(|| format!("cannot read {}", escaped(file)))?.len();
         let text = String::from_utf8(read(file, SPACE)?)?;
         let space = Space::parse(&text).with_context(|| format!("cannot parse the daemon's reply: {text}"))?;
         let layout = args.extents.then(|| survey(file, |_| ())).transpose()?.map(|report| report.found);
-        rows.push(Row { file: file.display().to_string(), size, space, layout });
+        rows.push(Row { file: file.clone(), size, space, layout });
     }
     if args.json {
-        println!("{}", rows.iter().map(Row::to_json).collect::<Value>());
+        print_json(&rows.iter().map(Row::to_json).collect::<Value>());
         return Ok(());
     }
     let more = if args.extents { format!(" {:>9} {:>9}", "EXTENTS", "READS/MiB") } else { String::new() };
@@ -72,7 +73,7 @@ pub fn run(args: &DuArgs) -> Result<()> {
             format!(" {:>9} {requests:>9}", layout.extents)
         };
         let more = layout.map(columns).unwrap_or_default();
-        println!("{:>11} {:>11} {:>11}{more}  {file}", human(size), human(space.exclusive), human(space.shared));
+        println!("{:>11} {:>11} {:>11}{more}  {}", human(size), human(space.exclusive), human(space.shared), escaped(file));
     }
     if let Some(line) = args.files.first().and_then(|file| retained_space(file)) {
         println!("{line}");

@@ -6,6 +6,7 @@
 mod path;
 
 use super::local_time;
+use crate::escape::escaped;
 use crate::{
     find::uuid,
     slots::{self, read_block},
@@ -20,7 +21,7 @@ use luna_format::{
     tree::Entry,
 };
 use luna_lun::Disk;
-use std::io::Write;
+use std::{ffi::OsString, io::Write};
 
 const NS_PER_S: i64 = 1_000_000_000;
 
@@ -46,7 +47,7 @@ pub struct DumpArgs {
     pub lun: String,
     /// The structure to print: superblock, slots, group N, inode N, journal N, block N or path P
     #[arg(required = true, num_args = 1..=2, value_name = "WHAT")]
-    pub what: Vec<String>,
+    pub what: Vec<OsString>,
     /// Print JSON
     #[arg(long)]
     pub json: bool,
@@ -57,7 +58,8 @@ pub fn run(args: &DumpArgs) -> Result<()> {
     let lun = super::open(&crate::find::lun_or_mount(&args.lun)?, true)?;
     let disk = &*lun.disk;
     let (volume, sb) = luna_label::superblock::read_superblock(disk)?;
-    let what: Vec<&str> = args.what.iter().map(String::as_str).collect();
+    let words: Vec<String> = args.what.iter().map(escaped).collect();
+    let what: Vec<&str> = words.iter().map(String::as_str).collect();
     let number = |n: &str| n.parse::<u64>().ok().with_context(|| format!("'{n}' is not a number"));
     let rows = match what[..] {
         ["superblock"] => superblock(volume, &sb),
@@ -66,7 +68,7 @@ pub fn run(args: &DumpArgs) -> Result<()> {
         ["inode", n] => inode(disk, volume, number(n)?)?,
         ["journal", n] => journal(disk, volume, &sb, number(n)?)?,
         ["path", p] => {
-            let ino = path::resolve(disk, volume, &sb, p.as_bytes()).with_context(|| format!("cannot resolve {p}"))?;
+            let ino = path::resolve(disk, volume, &sb, args.what[1].as_encoded_bytes()).with_context(|| format!("cannot resolve {p}"))?;
             inode(disk, volume, ino)?
         }
         ["block", n] => block_rows(disk, volume, number(n)?)?,
@@ -76,7 +78,7 @@ pub fn run(args: &DumpArgs) -> Result<()> {
         let map: serde_json::Map<String, serde_json::Value> = rows.into_iter().map(|row| (row.key, row.value.into())).collect();
         format!("{}\n", serde_json::Value::Object(map))
     } else {
-        rows.iter().map(|row| format!("{:<22}{}\n", row.key, row.date.as_ref().unwrap_or(&row.value))).collect()
+        rows.iter().map(|row| format!("{:<21} {}\n", row.key, escaped(row.date.as_ref().unwrap_or(&row.value)))).collect()
     };
     match std::io::stdout().write_all(text.as_bytes()) {
         // the reader closed the pipe (`| head`): not an error
@@ -94,6 +96,12 @@ fn time_row(rows: &mut Rows, key: &str, unix_ns: i64, raw: String) {
     let whole_seconds = local_time::from_unix_ms(unix_ns.div_euclid(NS_PER_S) * 1000);
     let date = whole_seconds.map(|time| format!("{time}.{:09}", unix_ns.rem_euclid(NS_PER_S)));
     rows.push(Row { key: key.into(), value: raw, date });
+}
+
+/// A time as a decimal number of seconds, which is negative before 1970.
+fn seconds(unix_ns: i64) -> String {
+    let sign = if unix_ns < 0 { "-" } else { "" };
+    format!("{sign}{}.{:09}", (unix_ns / NS_PER_S).abs(), (unix_ns % NS_PER_S).abs())
 }
 
 fn superblock(volume: VolumeId, sb: &Superblock) -> Rows {
@@ -116,7 +124,7 @@ fn superblock(volume: VolumeId, sb: &Superblock) -> Rows {
     row(&mut r, "LUN", format!("{} number {}", uuid(&sb.lun_id), sb.lun_number));
     row(&mut r, "root directory", format!("inode {}", sb.root_ino));
     row(&mut r, "orphan directories", format!("inodes from {}", sb.orphan_ino));
-    let made = format!("{}.{:09} s after 1970", sb.made_ns / 1_000_000_000, sb.made_ns % 1_000_000_000);
+    let made = format!("{} s after 1970", seconds(sb.made_ns));
     time_row(&mut r, "made", sb.made_ns, made);
     r
 }
@@ -192,7 +200,6 @@ fn inode(disk: &dyn Disk, volume: VolumeId, n: u64) -> Result<Rows> {
     row(&mut r, "uid, gid", format!("{}, {}", i.uid, i.gid));
     row(&mut r, "size", i.size);
     row(&mut r, "blocks", i.blocks);
-    let seconds = |ns: i64| format!("{}.{:09}", ns.div_euclid(NS_PER_S), ns.rem_euclid(NS_PER_S));
     let times = [("accessed", i.atime_ns), ("modified", i.mtime_ns), ("changed", i.ctime_ns), ("born", i.btime_ns)];
     times.into_iter().for_each(|(name, ns)| time_row(&mut r, name, ns, seconds(ns)));
     row(&mut r, "generation", i.generation);

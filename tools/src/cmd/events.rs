@@ -2,6 +2,7 @@
 //! failed, and shows the same on every host.
 
 use super::{local_time, tune::in_words};
+use crate::escape::{escaped, print_json};
 use crate::{find, mounts, size::human, slots};
 use anyhow::Result;
 use luna_format::cluster::*;
@@ -9,7 +10,7 @@ use luna_format::past_failure::PastFailure;
 use luna_format::retained::Cause;
 use serde::Serialize;
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Earlier releases write several records for one step, all within this distance.
 const STEP_RECORDS: u64 = 8;
@@ -29,7 +30,7 @@ Examples:
 pub struct EventsArgs {
     /// A mount point or a LUN [default: the only Luna mount on this host]
     #[arg(value_name = "DIR|LUN")]
-    pub target: Option<String>,
+    pub target: Option<PathBuf>,
     /// Show only the last N events; with 1000 or more, also all older host failures
     #[arg(long, short = 'n', value_name = "N", default_value_t = DEFAULT_LINES)]
     pub lines: usize,
@@ -55,10 +56,10 @@ struct Event {
 /// Runs the command.
 pub fn run(args: &EventsArgs) -> Result<()> {
     let target = args.target.as_deref();
-    let is_lun = |t: &str| matches!(mounts::at(Path::new(t)), Ok(None)) && !Path::new(t).is_dir();
+    let is_lun = |t: &Path| matches!(mounts::at(t), Ok(None)) && !t.is_dir();
     let lun = match target.filter(|t| is_lun(t)) {
-        Some(lun) => lun.to_owned(),
-        None => find::lun_of(mounts::chosen(target.map(Path::new))?)?,
+        Some(lun) => find::lun_text(lun)?.to_owned(),
+        None => find::lun_of(mounts::chosen(target)?)?,
     };
     let lun = super::open(&lun, true)?;
     let (id, sb) = luna_label::superblock::read_superblock(&*lun.disk)?;
@@ -66,12 +67,12 @@ pub fn run(args: &EventsArgs) -> Result<()> {
     let mut events = history(&slots::records(&*lun.disk, id, &sb)?, names);
     keep_last(&mut events, args.lines);
     if args.json {
-        println!("{}", serde_json::json!({ "format": 1, "events": events }));
+        print_json(&serde_json::json!({ "format": 1, "events": events }));
         return Ok(());
     }
     for e in &events {
         let time = e.time_ms.and_then(|ms| local_time::from_unix_ms(ms as i64));
-        println!("{:<19}  {}", time.as_deref().unwrap_or("-"), e.text);
+        println!("{:<19}  {}", time.as_deref().unwrap_or("-"), escaped(&e.text));
     }
     Ok(())
 }
@@ -95,9 +96,9 @@ impl Story {
         self.names.get(&(slot, incarnation)).cloned().unwrap_or_else(|| format!("the host in slot {slot}"))
     }
 
-    /// How long after the eviction a record was written, as text.
+    /// How long after the eviction a record was written, as text. Empty if the record seems older, because the clocks disagree.
     fn after(&self, host: (u16, u64), now: Option<u64>) -> String {
-        let ms = now.zip(self.evicted.get(&host).copied()).map(|(now, then)| now.saturating_sub(then));
+        let ms = now.zip(self.evicted.get(&host).copied()).and_then(|(now, then)| now.checked_sub(then));
         ms.map_or(String::new(), |ms| format!(", {:.1} s after eviction", ms as f64 / 1000.0))
     }
 }
@@ -300,6 +301,12 @@ mod tests {
             ]
         );
         assert_eq!(told[2].time_ms, Some(start + 1000));
+    }
+
+    #[test]
+    fn a_clock_that_went_back_gives_no_duration() {
+        let story = Story { evicted: BTreeMap::from([((1, 1), 5000)]), ..Story::default() };
+        assert_eq!([6000, 4000].map(|ms| story.after((1, 1), Some(ms))), [", 1.0 s after eviction", ""]);
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use super::disks::MIN_IMAGE_BYTES;
 use super::versions::attribute::read;
+use crate::escape::escaped;
 use crate::mounts;
 use anyhow::{Context, Result, anyhow};
 use luna_format::attribute::{EXTENTS, ExtentReport};
@@ -15,7 +16,7 @@ pub(super) fn survey_part(file: &Path, offset: u64) -> Result<ExtentReport> {
     let value = read(file, &format!("{EXTENTS}{offset}")).map_err(|error| match mounts::holding(file) {
         // `read` has replaced the error number, because the daemon does not know the attribute.
         Ok(Some(mount)) if error.chain().count() == 1 && file.is_file() => {
-            anyhow!("{} is served by an earlier version of luna; unmount and mount the volume, then try again", mount.dir.display())
+            anyhow!("{} is served by an earlier version of luna; unmount and mount the volume, then try again", escaped(&mount.dir))
         }
         _ => error,
     })?;
@@ -38,7 +39,7 @@ pub(super) fn survey(file: &Path, mut progress: impl FnMut(u64)) -> Result<Exten
 /// Calls `visit` for the images and snapshots below `top`, once each and in the order of their names, until it returns `false`. Follows no
 /// symbolic link, and stays on the volume.
 pub(super) fn visit_images(top: &Path, visit: &mut dyn FnMut(PathBuf) -> bool) -> Result<()> {
-    let device = top.metadata().with_context(|| format!("cannot read {}", top.display()))?.dev();
+    let device = top.metadata().with_context(|| format!("cannot read {}", escaped(top)))?.dev();
     let mut seen = BTreeSet::new();
     let mut directories = vec![top.to_owned()];
     while let Some(directory) = directories.pop() {
@@ -46,7 +47,7 @@ pub(super) fn visit_images(top: &Path, visit: &mut dyn FnMut(PathBuf) -> bool) -
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
             other => other.and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect()),
         };
-        let mut paths: Vec<PathBuf> = entries.with_context(|| format!("cannot read {}", directory.display()))?;
+        let mut paths: Vec<PathBuf> = entries.with_context(|| format!("cannot read {}", escaped(&directory)))?;
         paths.sort();
         let first_below = directories.len();
         for path in paths {

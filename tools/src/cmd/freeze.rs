@@ -4,6 +4,7 @@
 //! - The exit status is 0 only if the daemon has confirmed, after the command had ended, that the freeze has held.
 //! - Nothing is printed while the volume is frozen, because the output may be redirected to a file on it.
 
+use crate::escape::escaped;
 use crate::{control, duration, lun_check::require_lun, mounts};
 use anyhow::{Context, Result, bail};
 use clap::Args;
@@ -84,7 +85,7 @@ pub fn run(args: &FreezeArgs) -> Result<u8> {
         Ok(child) => child,
         Err(error) => {
             freeze.abandon();
-            eprintln!("luna: cannot run {}: {error}", program.display());
+            eprintln!("luna: cannot run {}: {error}", escaped(program));
             return Ok(if error.kind() == ErrorKind::NotFound { NOT_FOUND } else { CANNOT_EXECUTE });
         }
     };
@@ -117,7 +118,7 @@ fn supervise(dir: &Path, freeze: &mut Freeze, child: &mut Child, signals: &mut S
     let reported = |verdict: VolumeThawed| {
         if !verdict.held {
             let reason = verdict.reason.as_deref().unwrap_or("the daemon gave no reason");
-            eprintln!("luna: the freeze of {} did not hold: {reason}; discard the snapshot", dir.display());
+            eprintln!("luna: the freeze of {} did not hold: {reason}; discard the snapshot", escaped(dir));
         }
         verdict
     };
@@ -158,7 +159,7 @@ struct Freeze {
 impl Freeze {
     /// Returns when all hosts are frozen.
     fn begin(dir: &Path, timeout: Duration) -> Result<Self> {
-        let no_reply = || format!("cannot freeze the volume on {}: its daemon does not reply", dir.display());
+        let no_reply = || format!("cannot freeze the volume on {}: its daemon does not reply", escaped(dir));
         let stream = control::connect(dir)?;
         stream.set_read_timeout(Some(FLUSH_TIMEOUT))?;
         send(&stream, &Command::FreezeVolume { ms: timeout.as_millis().try_into()? }).with_context(no_reply)?;
@@ -169,9 +170,9 @@ impl Freeze {
         match Reply::<Flushed>::parse(&line) {
             Ok(reply) => Ok(Self { stream, hosts: reply.fields.hosts }),
             Err(AskError::Failed(error)) if error.starts_with(UNKNOWN) => {
-                bail!("{} is served by an earlier version of luna; unmount and mount the volume, then try again", dir.display())
+                bail!("{} is served by an earlier version of luna; unmount and mount the volume, then try again", escaped(dir))
             }
-            Err(AskError::Failed(error)) => bail!("{}: {error}", dir.display()),
+            Err(AskError::Failed(error)) => bail!("{}: {error}", escaped(dir)),
             Err(_) => bail!(no_reply()),
         }
     }

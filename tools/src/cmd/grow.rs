@@ -1,5 +1,6 @@
 //! `luna grow`: grows the volume to the size of its LUN. The daemon does the work (`node/src/luns/grow.rs`).
 
+use crate::escape::escaped;
 use crate::{control, lun_check::require_lun, manual::page, mounts, size::human};
 use anyhow::Result;
 use luna_control::{Command, reply::Grown};
@@ -40,9 +41,9 @@ pub fn run(args: &GrowArgs) -> Result<()> {
     let before = reply.before_bytes;
     let now = reply.bytes;
     if now > before {
-        println!("{} is now {}, {} more than before", dir.display(), human(now), human(now - before));
+        println!("{} is now {}, {} more than before", escaped(&dir), human(now), human(now - before));
     } else {
-        println!("{} is already {}, the size of the LUN on this host", dir.display(), human(now));
+        println!("{} is already {}, the size of the LUN on this host", escaped(&dir), human(now));
         println!("If the LUN is larger on the array, rescan it on this host: {}, \"A larger LUN\"", page("san.md"));
     }
     Ok(())

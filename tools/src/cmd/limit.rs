@@ -1,6 +1,7 @@
 //! `luna limit`: the IOPS and throughput limits of an image (QoS). The limit is an extended attribute of the file, and the
 //! daemon of each host follows it (`fs/src/file/limit.rs`).
 
+use crate::escape::escaped;
 use crate::{lun_check::require_lun_of, mounts};
 use anyhow::{Context, Result, bail, ensure};
 use luna_format::attribute::{LIMIT, Limit};
@@ -59,7 +60,7 @@ fn describe(limit: Limit) -> String {
 
 /// Runs `luna limit`.
 pub fn run(args: &LimitArgs) -> Result<()> {
-    let shown = args.disk.display();
+    let shown = escaped(&args.disk);
     // for other users, the kernel hides the attribute
     ensure!(rustix::process::geteuid().is_root(), "only root can view or set the limits of {shown}");
     let _lun = require_lun_of(&args.disk, None)?;

@@ -43,6 +43,7 @@ pub mod versions;
 pub mod volume;
 pub mod wreck;
 
+use crate::escape::escaped;
 use anyhow::{Context, Result, bail, ensure};
 use luna_label::luns::VolumeLuns;
 use luna_lun::reserve::{Keys, NoReservation, Policy};
@@ -68,9 +69,9 @@ pub fn open_with(text: &str, more: &[LunSpec], read_only: bool) -> Result<Lun> {
 /// Finds all LUNs of the volume on a LUN given on the command line.
 pub fn find_luns(text: &str, more: &[LunSpec]) -> Result<VolumeLuns> {
     let text = crate::find::lun(text)?;
-    let name = text.clone();
+    let name = escaped(&text);
     let _reminder = Reminder::new(move || eprintln!("luna: waiting for {name}: no reply; check its paths"));
-    luna_label::luns::find(&text.parse()?, more).with_context(|| format!("cannot open LUN {text}"))
+    luna_label::luns::find(&text.parse()?, more).with_context(|| format!("cannot open LUN {}", escaped(&text)))
 }
 
 /// Opens the volume whose LUNs were found from `text`.
@@ -95,9 +96,9 @@ pub fn open_one(text: &str, read_only: bool) -> Result<Lun> {
         reconnect: std::time::Duration::from_secs(5),
         ..OpenOptions::default()
     };
-    let name = text.clone();
+    let name = escaped(text);
     let _reminder = Reminder::new(move || eprintln!("luna: waiting for {name}: no reply; check its paths"));
-    let lun = luna_lun::open(&spec, &options).with_context(|| format!("cannot open LUN {text}"))?;
+    let lun = luna_lun::open(&spec, &options).with_context(|| format!("cannot open LUN {}", escaped(text)))?;
     // opening a device without paths succeeds, and its first request hangs: do it here, while the reminder runs
     let _ = lun.disk.read_at(&mut [0; luna_format::BLOCK_BYTES], 0);
     ensure!(

@@ -3,6 +3,7 @@
 //!
 //! Invariant: a directory is counted before its names are read. New files take the quota of their directory, so none is missed.
 
+use crate::escape::{escaped, print_json};
 use crate::{lun_check::require_lun_of, mounts, size};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
@@ -92,7 +93,7 @@ impl Quota {
     fn json(&self, dir: &Path) -> Value {
         let limit = |n: u64, unit: u64| (n != NONE).then(|| n * unit);
         json!({
-            "dir": dir, "size": limit(self.limit[0], BLOCK_U64), "files": limit(self.limit[1], 1),
+            "dir": dir.to_string_lossy(), "size": limit(self.limit[0], BLOCK_U64), "files": limit(self.limit[1], 1),
             "used_size": self.used[0] * BLOCK_U64, "used_files": self.used[1], "is_complete": !self.is_counting,
         })
     }
@@ -109,7 +110,7 @@ impl Quota {
 
 /// Runs `luna quota`.
 pub fn run(args: &QuotaArgs) -> Result<()> {
-    let shown = args.dir.display();
+    let shown = escaped(&args.dir);
     ensure!(rustix::process::geteuid().is_root(), "only root can view or set quotas");
     let _lun = require_lun_of(&args.dir, None)?;
     let dir = args.dir.canonicalize().with_context(|| format!("cannot find {shown}"))?;
@@ -148,12 +149,12 @@ fn show(dir: &Path, is_json: bool) -> Result<()> {
     })?;
     all.append(&mut below);
     if is_json {
-        println!("{}", Value::from_iter(all.iter().map(|(dir, q)| q.json(dir))));
+        print_json(&Value::from_iter(all.iter().map(|(dir, q)| q.json(dir))));
     } else if all.is_empty() {
-        println!("no quota applies to {} or to a directory below it", dir.display());
+        println!("no quota applies to {} or to a directory below it", escaped(dir));
     }
     for (dir, q) in all.iter().filter(|_| !is_json) {
-        println!("{}: {}", dir.display(), q.describe());
+        println!("{}: {}", escaped(dir), q.describe());
     }
     Ok(())
 }
@@ -165,7 +166,7 @@ fn set(dir: &Path, own: Option<&Quota>, new: [Option<u64>; 2]) -> Result<()> {
         NONE => "none".to_owned(),
         n => n.to_string(),
     });
-    let shown = dir.display();
+    let shown = escaped(dir);
     match write(dir, &format!("limit {} {}", limit[0], limit[1])) {
         Err(Errno::OPNOTSUPP) => {
             let mount = mounts::above(dir)?.map_or_else(|| PathBuf::from("DIR"), |m| m.dir);
@@ -191,12 +192,12 @@ fn remove(dir: &Path) -> Result<()> {
         match write(dir, "remove") {
             // a process has created a file in the directory meanwhile
             Err(Errno::BUSY) => {}
-            done => return done.with_context(|| format!("cannot remove the quota of {}", dir.display())),
+            done => return done.with_context(|| format!("cannot remove the quota of {}", escaped(dir))),
         }
     }
     bail!(
         "cannot remove the quota of {}: files still count toward it, because processes keep creating them or they have hard links elsewhere",
-        dir.display()
+        escaped(dir)
     )
 }
 
@@ -212,7 +213,7 @@ fn join_all(dir: &Path, (quota, of): (u64, u64)) -> Result<()> {
             // removed meanwhile
             Err(Errno::NOENT) => Ok(true),
             Err(Errno::STALE | Errno::NODATA) if path.symlink_metadata().is_err() => Ok(true),
-            done => done.map(|()| true).with_context(|| format!("cannot count {}; run the command again", path.display())),
+            done => done.map(|()| true).with_context(|| format!("cannot count {}; run the command again", escaped(path))),
         }
     })?;
     bar.finish_and_clear();
@@ -229,10 +230,10 @@ fn walk(dir: &Path, each: OnFile<'_>) -> Result<()> {
     while let Some(dir) = todo.pop() {
         let entries = match dir.read_dir() {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => continue,
-            entries => entries.with_context(|| format!("cannot read {}", dir.display()))?,
+            entries => entries.with_context(|| format!("cannot read {}", escaped(&dir)))?,
         };
         for entry in entries {
-            let path = entry.with_context(|| format!("cannot read {}", dir.display()))?.path();
+            let path = entry.with_context(|| format!("cannot read {}", escaped(&dir)))?.path();
             let Ok(m) = path.symlink_metadata() else { continue };
             if m.dev() == device && each(&path, m.file_type())? && m.is_dir() {
                 todo.push(path);
@@ -249,11 +250,11 @@ fn read(file: &Path) -> Result<Option<Quota>> {
             let text = String::from_utf8_lossy(&value[..len]);
             Ok(Some(
                 Quota::parse(&text)
-                    .with_context(|| format!("the daemon of {} runs a different version of luna than this command", file.display()))?,
+                    .with_context(|| format!("the daemon of {} runs a different version of luna than this command", escaped(file)))?,
             ))
         }
         Err(Errno::NODATA | Errno::OPNOTSUPP | Errno::NOENT) => Ok(None),
-        Err(e) => Err(e).with_context(|| format!("cannot read the quota of {}", file.display())),
+        Err(e) => Err(e).with_context(|| format!("cannot read the quota of {}", escaped(file))),
     }
 }
 

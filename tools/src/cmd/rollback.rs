@@ -6,10 +6,12 @@ use super::versions::{
     source::{Source, look_up},
     users,
 };
+use crate::escape::escaped;
 use crate::lun_check::{Patience, require_lun_of};
 use crate::{control, mounts};
 use anyhow::{Context, Result, bail, ensure};
 use luna_format::attribute::MAKE;
+use luna_node::paste;
 use rustix::{fs::XattrFlags, io::Errno};
 use std::path::{Path, PathBuf};
 
@@ -41,18 +43,19 @@ pub fn run(args: &RollbackArgs) -> Result<()> {
     let _lun = require_lun_of(&args.disk, Some(args.patience))?;
     let disk = &args.disk;
     let snapshot = &snapshot_of(disk, &args.snapshot).unwrap_or_else(|| args.snapshot.clone());
-    let context = || format!("cannot roll {} back to {}", disk.display(), snapshot.display());
+    let context = || format!("cannot roll {} back to {}", escaped(disk), escaped(snapshot));
     let source = Source::open(snapshot).map_err(|e| {
         let others = snapshots_of(disk);
         let known = if others.is_empty() { String::new() } else { format!("; its snapshots are: {}", others.join(", ")) };
-        anyhow::anyhow!("{}{known}", crate::failure::one_line(&e.context(format!("cannot roll {} back", disk.display()))))
+        anyhow::anyhow!("{}{known}", crate::failure::one_line(&e.context(format!("cannot roll {} back", escaped(disk)))))
     })?;
-    let shown = disk.display();
-    let kept = snapshot.display();
+    let shown = escaped(disk);
+    let kept = escaped(snapshot);
+    let swapped = format!("{} {}", paste::path(snapshot), paste::path(disk));
     if look_up(disk).is_err_and(|e| e == Errno::NOENT) {
-        bail!("{shown} does not exist; to create it from {kept}, run: luna clone {kept} {shown}");
+        bail!("{shown} does not exist; to create it from {kept}, run: luna clone {swapped}");
     }
-    ensure!(!is_snapshot_beside(disk, snapshot), "{shown} is a snapshot; the image comes first: luna rollback {kept} {shown}");
+    ensure!(!is_snapshot_beside(disk, snapshot), "{shown} is a snapshot; the image comes first: luna rollback {swapped}");
     let token = source.token()?;
     source.require_mount_of(disk).with_context(context)?;
     let done = if args.dry_run { dry_run(disk, snapshot, &token) } else { roll_back(disk, snapshot, &token) };
@@ -86,7 +89,7 @@ fn dry_run(image: &Path, snapshot: &Path, token: &[u8]) -> Result<()> {
     if let Some(hosts) = users::other_hosts(&users) {
         return Err(in_use(image, &hosts));
     }
-    let shown = image.display();
+    let shown = escaped(image);
     if let Some(host) = users.failed_hosts.first() {
         bail!("{host} has failed and may have had {shown} open; try again when it has been recovered ('luna status')");
     }
@@ -112,15 +115,14 @@ fn this_host(image: &Path) -> String {
 }
 
 fn in_use(image: &Path, hosts: &str) -> anyhow::Error {
-    anyhow::anyhow!("{} is in use on {hosts}: stop the process that has it open, or detach it if it is attached", image.display())
+    anyhow::anyhow!("{} is in use on {hosts}: stop the process that has it open, or detach it if it is attached", escaped(image))
 }
 
 /// The names of the snapshots in the directory of an image.
 fn snapshots_of(disk: &Path) -> Vec<String> {
-    let start = format!("{}@", disk.file_name().unwrap_or_default().to_string_lossy());
+    let start = escaped(disk.file_name().unwrap_or_default()) + "@";
     let files = dir_of(disk).read_dir().into_iter().flatten().flatten();
-    let mut names: Vec<String> =
-        files.filter_map(|file| Some(file.file_name().to_string_lossy().strip_prefix(&start)?.to_owned())).collect();
+    let mut names: Vec<String> = files.filter_map(|file| Some(escaped(file.file_name()).strip_prefix(&start)?.to_owned())).collect();
     names.sort();
     names
 }

@@ -5,15 +5,19 @@ use super::versions::{
     new_file::{self, NewFile, make_durable},
     source::Source,
 };
+use crate::escape::escaped;
 use crate::lun_check::{Patience, require_lun_of};
 use anyhow::{Context, Result, ensure};
 use std::{
     collections::BTreeSet,
+    ffi::{OsStr, OsString},
     path::{Path, PathBuf},
 };
 
 /// The daemon's limit on the number of images in one atomic snapshot.
 const MAX_IMAGES: usize = 32;
+/// `NAME_MAX` of Linux.
+const MAX_NAME_BYTES: usize = 255;
 
 /// Arguments of `luna snapshot`.
 #[derive(Debug, clap::Args)]
@@ -33,7 +37,7 @@ pub struct SnapshotArgs {
     pub disks: Vec<PathBuf>,
     /// Name of the snapshot [default: the date and time in UTC]
     #[arg(long)]
-    pub name: Option<String>,
+    pub name: Option<OsString>,
     /// Directory for the snapshots, on the same mount [default: the image's directory]
     #[arg(long)]
     pub dir: Option<PathBuf>,
@@ -44,8 +48,9 @@ pub struct SnapshotArgs {
 /// Runs the command.
 pub fn run(args: &SnapshotArgs) -> Result<()> {
     reject_list_subcommand(&args.disks)?;
-    let name = args.name.clone().unwrap_or_else(now);
-    ensure!(!name.is_empty() && !name.contains('/'), "invalid snapshot name '{name}': it must not be empty or contain '/'");
+    let name = args.name.clone().unwrap_or_else(|| now().into());
+    let is_valid = !name.is_empty() && !name.as_encoded_bytes().contains(&b'/');
+    ensure!(is_valid, "invalid snapshot name '{}': it must not be empty or contain '/'", escaped(&name));
     let count = args.disks.len();
     ensure!(count <= MAX_IMAGES, "cannot snapshot {count} images atomically: the limit is {MAX_IMAGES}");
     let _lun = args.disks.first().map(|disk| require_lun_of(disk, Some(args.patience))).transpose()?;
@@ -61,22 +66,23 @@ fn reject_list_subcommand(images: &[PathBuf]) -> Result<()> {
     Ok(())
 }
 
-fn make_snapshots<'a>(args: &'a SnapshotArgs, name: &str) -> Result<()> {
+fn make_snapshots<'a>(args: &'a SnapshotArgs, name: &OsStr) -> Result<()> {
     let mut files = Vec::new();
     let count = args.disks.len();
     let open = |(n, disk): (usize, &'a PathBuf)| {
         Source::open(disk).map_err(|e| {
             // luna snapshot DISK --name before upgrade
             let is_word = n > 0 && args.name.is_some() && disk.components().count() == 1 && disk.symlink_metadata().is_err();
-            let advice = format!("; a name with a space needs quotes: --name '{name} {}'", disk.display());
+            let quoted = luna_node::paste::word(&format!("{} {}", name.to_string_lossy(), disk.to_string_lossy()));
+            let advice = format!("; a name with a space needs quotes: --name {quoted}");
+            let name = escaped(name);
             anyhow::anyhow!("cannot create the snapshot {name}: {}{}", crate::failure::one_line(&e), if is_word { &advice } else { "" })
         })
     };
     // all of them before the first file is made
     for source in args.disks.iter().enumerate().map(open).collect::<Result<Vec<_>>>()? {
         let disk = source.path;
-        let mut file = disk.file_name().with_context(|| format!("{} is not a file", disk.display()))?.to_owned();
-        file.push(format!("@{name}"));
+        let file = file_name(disk, name)?;
         let target = args.dir.as_deref().or(disk.parent()).unwrap_or(Path::new(".")).join(file);
         files.push((NewFile::create("snapshot", &source, target)?, source));
     }
@@ -95,8 +101,21 @@ fn make_snapshots<'a>(args: &'a SnapshotArgs, name: &str) -> Result<()> {
     files.last().map_or(Ok(()), |(file, _)| make_durable(file.target()))?;
     let names: Vec<PathBuf> = files.iter().map(|(file, _)| file.target().to_owned()).collect();
     NewFile::keep(files.into_iter().map(|(file, _)| file));
-    names.iter().for_each(|name| println!("{}", name.display()));
+    names.iter().for_each(|name| println!("{}", escaped(name)));
     Ok(())
+}
+
+/// `IMAGE@NAME`, without a directory.
+fn file_name(image: &Path, name: &OsStr) -> Result<OsString> {
+    let image_name = image.file_name().with_context(|| format!("{} is not a file", escaped(image)))?;
+    let file = [image_name, name].join(OsStr::new("@"));
+    ensure!(
+        file.len() <= MAX_NAME_BYTES,
+        "cannot create the snapshot {}: its name has {} bytes, and the limit is {MAX_NAME_BYTES}; choose a shorter --name, or rename the image",
+        escaped(&file),
+        file.len()
+    );
+    Ok(file)
 }
 
 /// Date and time, as the name of a snapshot.

@@ -1,6 +1,7 @@
 //! `luna split`: copies the blocks that an image inherits, so that it no longer depends on other versions ([`super::versions`]).
 
 use super::versions::attribute::read;
+use crate::escape::escaped;
 use crate::{lun_check::require_lun_of, size::human};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
@@ -31,7 +32,7 @@ pub struct SplitArgs {
 pub fn run(args: &SplitArgs) -> Result<()> {
     let disk = &args.disk;
     let _lun = require_lun_of(disk, None)?;
-    let context = || format!("cannot split {}", disk.display());
+    let context = || format!("cannot split {}", escaped(disk));
     let bar = ProgressBar::new(disk.metadata().with_context(context)?.len()).with_style(super::bar_style("copying"));
     require_space(disk)?;
     let mut at = "0".to_owned();
@@ -71,7 +72,7 @@ fn require_space(disk: &Path) -> Result<()> {
     ensure!(
         shared_bytes < free,
         "cannot split {}: it shares {}, but the volume has only {} free",
-        disk.display(),
+        escaped(disk),
         human(shared_bytes),
         human(free)
     );

@@ -1,6 +1,7 @@
 //! `luna trim`: discards the free blocks of a volume. The daemon does the work step by step (`fs/src/volume/trim.rs`), so this command
 //! can be interrupted at any time.
 
+use crate::escape::escaped;
 use crate::{control, lun_check::require_lun, mounts, size::human};
 use anyhow::Result;
 use clap::Args;
@@ -44,7 +45,7 @@ pub fn run(args: &TrimArgs) -> Result<()> {
     if args.json {
         println!("{}", json!({ "free_bytes": bytes }));
     } else {
-        println!("{}: {} trimmed", mount.dir.display(), human(bytes));
+        println!("{}: {} trimmed", escaped(&mount.dir), human(bytes));
     }
     Ok(())
 }

@@ -3,12 +3,12 @@
 //! Invariant: a directory as the argument never restores anything, unless `--id` selects one image.
 
 use super::{bar_style, local_time};
+use crate::escape::{escaped, print_json};
 use crate::lun_check::require_lun;
 use crate::{control, duration, mounts, size::human};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use luna_control::Command;
 use luna_control::retained::{Handled, Retained, RetainedImage};
-use luna_format::retained::printable;
 use luna_node::paste;
 use serde_json::{Value, json};
 use std::ffi::OsStr;
@@ -67,9 +67,9 @@ impl Location {
         let absolute = mounts::absolute(path)?;
         let resolve = |ancestor: &Path| Some(ancestor.canonicalize().ok()?.join(absolute.strip_prefix(ancestor).ok()?));
         let resolved = absolute.ancestors().filter(|ancestor| ancestor.is_dir()).find_map(resolve).unwrap_or_else(|| absolute.clone());
-        let mount = mounts::above(&resolved)?.with_context(|| format!("{} is not on a Luna mount", path.display()))?;
-        let root = mount.dir.metadata().with_context(|| format!("cannot read {}", mount.dir.display()))?;
-        ensure!(root.ino() == ROOT_INODE, "{} is a bind mount of a subdirectory; use the mount point of the volume", mount.dir.display());
+        let mount = mounts::above(&resolved)?.with_context(|| format!("{} is not on a Luna mount", escaped(path)))?;
+        let root = mount.dir.metadata().with_context(|| format!("cannot read {}", escaped(&mount.dir)))?;
+        ensure!(root.ino() == ROOT_INODE, "{} is a bind mount of a subdirectory; use the mount point of the volume", escaped(&mount.dir));
         let relative = resolved.strip_prefix(&mount.dir)?.components().collect();
         Ok(Self { mount, relative })
     }
@@ -79,7 +79,7 @@ impl Location {
     }
 
     fn ask(&self, command: &Command) -> Result<()> {
-        let prefix = format!("{}: ", self.mount.dir.display());
+        let prefix = format!("{}: ", escaped(&self.mount.dir));
         let reply = control::ask_recent::<Handled>(&self.mount.dir, command, TIMEOUT);
         // The caller names the image, which says more than the mount point.
         reply.map(drop).map_err(|error| match error.to_string().strip_prefix(&prefix) {
@@ -93,10 +93,6 @@ fn relative_path(image: &RetainedImage) -> &Path {
     Path::new(OsStr::from_bytes(&image.path))
 }
 
-fn shown(path: &Path) -> String {
-    printable(path.as_os_str().as_bytes())
-}
-
 /// Runs the command.
 pub fn run(args: &UndeleteArgs) -> Result<()> {
     let path = match &args.path {
@@ -108,7 +104,7 @@ pub fn run(args: &UndeleteArgs) -> Result<()> {
     let location = Location::of(&path)?;
     let reply = control::ask_recent::<Retained>(&location.mount.dir, &Command::Retained, TIMEOUT)?;
     if let Some(reason) = reply.unreadable {
-        bail!("cannot parse the list of retained images that the daemon of {} reports: {reason}", location.mount.dir.display());
+        bail!("cannot parse the list of retained images that the daemon of {} reports: {reason}", escaped(&location.mount.dir));
     }
     let mut retained = reply.fields;
     retained.images.retain(|image| relative_path(image).starts_with(&location.relative) && args.id.is_none_or(|id| id == image.inode));
@@ -122,17 +118,23 @@ pub fn run(args: &UndeleteArgs) -> Result<()> {
     let is_selected = |image: &&RetainedImage| args.id.is_some() || !is_directory && relative_path(image) == location.relative;
     let selected: Vec<&RetainedImage> = retained.images.iter().filter(is_selected).collect();
     if let Some((newest, older)) = selected.split_last() {
+        ensure!(
+            older.is_empty() || !local_time::is_in_future(newest.time_ms, local_time::now_ms()),
+            "cannot tell which image at {} was deleted last, because a deletion time is in the future; select one with --id from 'luna undelete {}'",
+            escaped(&path),
+            paste::path(&location.mount.dir)
+        );
         return restore(&location, newest, older.len(), args);
     }
-    ensure!(args.to.is_none(), "{} is a directory; name the image to restore, or select it with --id", shown(&path));
+    ensure!(args.to.is_none(), "{} is a directory; name the image to restore, or select it with --id", escaped(&path));
     list(&location, &retained, args.json);
     Ok(())
 }
 
 fn nothing_found(location: &Location, path: &Path, id: Option<u64>, retention_seconds: u64) -> String {
     let what = id.map_or_else(
-        || format!("{} is not a retained image", shown(path)),
-        |id| format!("no retained image at {} has ID {id}", shown(path)),
+        || format!("{} is not a retained image", escaped(path)),
+        |id| format!("no retained image at {} has ID {id}", escaped(path)),
     );
     let dir = paste::path(&location.mount.dir);
     if retention_seconds == 0 {
@@ -159,7 +161,7 @@ fn to_json(image: &RetainedImage, path: &Path) -> Value {
 fn list(location: &Location, retained: &Retained, is_json: bool) {
     if is_json {
         let images: Vec<Value> = retained.images.iter().map(|image| to_json(image, &location.former_path(image))).collect();
-        println!("{}", json!({ "retention_seconds": retained.retention_seconds, "images": images }));
+        print_json(&json!({ "retention_seconds": retained.retention_seconds, "images": images }));
         return;
     }
     if retained.images.is_empty() {
@@ -182,7 +184,7 @@ fn list(location: &Location, retained: &Retained, is_json: bool) {
             human(image.exclusive),
             time(image.time_ms),
             image.host,
-            shown(&location.former_path(image))
+            escaped(location.former_path(image))
         );
     }
 }
@@ -193,21 +195,21 @@ fn restore(location: &Location, image: &RetainedImage, older_count: usize, args:
     let destination = args.to.as_deref().map(Location::of).transpose()?;
     if let Some(destination) = &destination {
         let is_same_volume = destination.mount.device == location.mount.device;
-        ensure!(is_same_volume, "cannot restore {} to another mount; restore it on its own volume, then copy it", shown(&former));
+        ensure!(is_same_volume, "cannot restore {} to another mount; restore it on its own volume, then copy it", escaped(&former));
     }
     let path = args.to.as_ref().unwrap_or(&former);
-    let context = || format!("cannot restore {}", shown(path));
+    let context = || format!("cannot restore {}", escaped(path));
     if args.to.as_ref().is_some_and(|to| to.is_dir()) {
         bail!("{}: it is a directory; --to needs the new path of the image", context());
     }
     let to = destination.map(|destination| destination.relative.as_os_str().as_bytes().to_vec());
     location.ask(&Command::Undelete { ino: image.inode, generation: image.generation, to }).with_context(context)?;
     if args.json {
-        println!("{}", json!({ "restored": [to_json(image, &mounts::absolute(path)?)] }));
+        print_json(&json!({ "restored": [to_json(image, &mounts::absolute(path)?)] }));
         return Ok(());
     }
     let time = local_time::from_unix_ms(image.time_ms).unwrap_or_default();
-    println!("restored {} ({}, {} at {time})", shown(path), human(image.size), image.cause);
+    println!("restored {} ({}, {} at {time})", escaped(path), human(image.size), image.cause);
     if older_count > 0 {
         println!("older images with this path: {older_count}; 'luna undelete {}' lists them", paste::path(&location.mount.dir));
     }
@@ -221,7 +223,7 @@ fn purge(location: &Location, images: &[RetainedImage], is_json: bool) -> Result
     let mut failures = Vec::new();
     for image in images {
         let outcome = location.ask(&Command::Purge { ino: image.inode, generation: image.generation });
-        match outcome.with_context(|| format!("cannot purge {}", shown(&location.former_path(image)))) {
+        match outcome.with_context(|| format!("cannot purge {}", escaped(location.former_path(image)))) {
             Ok(()) => purged.push(image),
             Err(error) => failures.push(error),
         }
@@ -230,7 +232,7 @@ fn purge(location: &Location, images: &[RetainedImage], is_json: bool) -> Result
     bar.finish_and_clear();
     if is_json {
         let purged: Vec<Value> = purged.iter().map(|image| to_json(image, &location.former_path(image))).collect();
-        println!("{}", json!({ "purged": purged }));
+        print_json(&json!({ "purged": purged }));
     } else if failures.is_empty() || !purged.is_empty() {
         let noun = if purged.len() == 1 { "image" } else { "images" };
         println!("purged {} {noun} ({})", purged.len(), human(purged.iter().map(|image| image.exclusive).sum()));

@@ -5,11 +5,12 @@
 
 use super::disk::{Disk, Opener};
 use luna_control::disks::OpenDisk;
-use luna_node::paste::word;
+use luna_node::paste::{self, word};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{read_dir, read_to_string},
-    path::Path,
+    io::ErrorKind,
+    path::{Path, PathBuf},
 };
 
 /// The open files that have no name any more. `traffic`: all open files, as the daemon knows them. `named`: all inodes with a name.
@@ -21,11 +22,11 @@ pub(super) fn find(traffic: &[OpenDisk], named: &BTreeSet<u64>, device: &str) ->
             continue;
         }
         let (size, used) = (file.size.unwrap_or(0), file.allocated.unwrap_or(0));
-        let new = || Disk { file: format!("inode {inode}"), inode, size, used, exclusive: used, deleted: true, ..Disk::default() };
+        let new = || Disk { file: format!("inode {inode}").into(), inode, size, used, exclusive: used, deleted: true, ..Disk::default() };
         let disk = found.entry(inode).or_insert_with(new);
         // a host forgets the name some time after the deletion
         if let Some(name) = &file.file {
-            disk.file.clone_from(name);
+            disk.file = name.into();
         }
     }
     if !found.is_empty() {
@@ -74,12 +75,13 @@ fn is_on(mountinfo: &str, number: u64, device: &str) -> bool {
 /// Says how to keep the content of the deleted disks. Nothing, if no program has them open any more. `own`: the name of this host.
 pub(super) fn explain(dir: &Path, disks: &[Disk], own: &str) -> String {
     let way = |disk: &Disk| {
+        let name = paste::path(&disk.file);
         if let Some(Opener { pid, fd, program }) = disk.programs.first() {
-            let (name, new) = (word(&disk.file), word(&free_name(dir, &disk.file)));
+            let new = paste::path(&free_name(dir, disk));
             return Some(format!("  luna clone /proc/{pid}/fd/{fd} {new}    # {name}, open in {}\n", word(program)));
         }
         let others: Vec<&str> = disk.open_on.iter().map(String::as_str).filter(|host| *host != own).collect();
-        (!others.is_empty()).then(|| format!("  {}: run 'luna disks' on {} to get the command\n", word(&disk.file), others.join(" or ")))
+        (!others.is_empty()).then(|| format!("  {name}: run 'luna disks' on {} to get the command\n", others.join(" or ")))
     };
     let ways: String = disks.iter().filter(|disk| disk.deleted).filter_map(way).collect();
     if ways.is_empty() {
@@ -94,18 +96,24 @@ pub(super) fn explain(dir: &Path, disks: &[Disk], own: &str) -> String {
 }
 
 /// A path for the content of a deleted file: its old one, if that is free.
-fn free_name(dir: &Path, file: &str) -> String {
-    let name = if file.starts_with("inode ") { "NEW.raw" } else { file };
+fn free_name(dir: &Path, disk: &Disk) -> PathBuf {
+    let is_unknown = disk.file == Path::new(&format!("inode {}", disk.inode));
+    let old = dir.join(if is_unknown { Path::new("NEW.raw") } else { &disk.file });
     // the directory may be deleted, too
-    let has_parent = dir.join(name).parent().is_some_and(Path::is_dir);
-    let name = if has_parent { name } else { name.rsplit_once('/').map_or(name, |(_, last)| last) };
-    let is_taken = dir.join(name).symlink_metadata().is_ok();
-    dir.join(if is_taken { format!("{name}.deleted") } else { name.to_owned() }).display().to_string()
+    let has_parent = old.parent().is_some_and(Path::is_dir);
+    let old = if has_parent { old } else { dir.join(old.file_name().unwrap_or_default()) };
+    let mut marked = old.clone().into_os_string();
+    marked.push(".deleted");
+    let by_inode = old.with_file_name(format!("inode-{}.deleted", disk.inode));
+    // A name that is too long gives another error.
+    let is_free = |path: &PathBuf| path.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound);
+    [old, marked.into()].into_iter().find(is_free).unwrap_or(by_inode)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{escape::escaped, unfinished::Scratch};
     use std::{fs::File, os::unix::fs::MetadataExt};
 
     #[test]
@@ -119,7 +127,7 @@ mod tests {
         };
         let traffic = [open(7, Some("a.raw")), open(8, None), open(9, None), open(9, Some("b.raw"))];
         let found = find(&traffic, &[7].into(), "0:0");
-        assert_eq!(found.iter().map(|disk| disk.file.as_str()).collect::<Vec<_>>(), ["inode 8", "b.raw"]);
+        assert_eq!(found.iter().map(|disk| escaped(&disk.file)).collect::<Vec<_>>(), ["inode 8", "b.raw"]);
         assert!(found.iter().all(|disk| disk.deleted && disk.size == 9 && disk.used == 4 && disk.programs.is_empty()));
     }
 
@@ -139,6 +147,17 @@ mod tests {
         let lines: Vec<&str> = text.lines().skip(2).collect();
         let command = "  luna clone /proc/7/fd/9 '/nowhere/a b'    # 'a b', open in qemu";
         assert_eq!(lines, [command, "  d: run 'luna disks' on kvm2 to get the command"]);
+    }
+
+    #[test]
+    fn the_suggested_name_is_free_and_not_too_long() {
+        let scratch = Scratch::create().expect("a directory");
+        let longest = "x".repeat(255);
+        for (taken, suggested) in [("a", "a.deleted"), (longest.as_str(), "inode-7.deleted")] {
+            File::create(scratch.path().join(taken)).expect("a file");
+            let disk = Disk { file: taken.into(), inode: 7, ..Disk::default() };
+            assert_eq!(free_name(scratch.path(), &disk), scratch.path().join(suggested));
+        }
     }
 
     #[test]

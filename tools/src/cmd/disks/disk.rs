@@ -1,13 +1,16 @@
 //! What `luna disks` shows of one disk.
 
-use serde::Serialize;
+use serde::{Serialize, Serializer};
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 /// One disk. The field names are the JSON keys.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Disk {
     /// Path below the mount point.
-    pub(super) file: String,
+    #[serde(serialize_with = "serialize_lossy")]
+    pub(super) file: PathBuf,
     pub(super) inode: u64,
     pub(super) size: u64,
     /// Space of its data, also of what it shares with snapshots.
@@ -45,8 +48,14 @@ pub(super) struct Opener {
     pub(super) program: String,
 }
 
+/// JSON cannot hold bytes that are not UTF-8, and the serializer of `Path` fails on them.
+fn serialize_lossy<S: Serializer>(path: &Path, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(&path.to_string_lossy())
+}
+
 /// Returns `IMAGE` for a path `IMAGE@NAME`.
 pub(super) fn disk_of(path: &Path) -> Option<PathBuf> {
-    let name = path.file_name()?.to_str()?;
-    name.split_once('@').filter(|(disk, _)| !disk.is_empty()).map(|(disk, _)| path.with_file_name(disk))
+    let name = path.file_name()?.as_bytes();
+    let length = name.iter().position(|byte| *byte == b'@').filter(|length| *length > 0)?;
+    Some(path.with_file_name(OsStr::from_bytes(&name[..length])))
 }

@@ -7,6 +7,7 @@
 mod background;
 mod verdict;
 
+use crate::escape::{escaped, print_json};
 use crate::{
     control,
     mounts::{self, Mount},
@@ -22,7 +23,11 @@ use luna_control::{
 };
 use luna_format::cluster::{SLOT_FREE, SLOT_JOINED, SLOT_MEMBER, untext};
 use serde_json::{Value, json};
-use std::{collections::BTreeSet, fmt::Write, path::Path};
+use std::{
+    collections::BTreeSet,
+    fmt::Write,
+    path::{Path, PathBuf},
+};
 pub use verdict::{Health, Problem};
 
 /// Arguments of `luna status`.
@@ -46,7 +51,7 @@ Examples:
 pub struct StatusArgs {
     /// A mount point, or a LUN to read directly [default: all Luna mounts on this host]
     #[arg(value_name = "DIR|LUN")]
-    pub target: Option<String>,
+    pub target: Option<PathBuf>,
     /// Print JSON
     #[arg(long)]
     pub json: bool,
@@ -61,11 +66,11 @@ pub struct StatusArgs {
 /// Runs the command.
 pub fn run(args: &StatusArgs) -> Result<()> {
     if let Some(host) = &args.forget {
-        let mount = mounts::chosen(args.target.as_deref().map(Path::new))?;
+        let mount = mounts::chosen(args.target.as_deref())?;
         return control::ask::<Forgotten>(&mount.dir, &Command::Forget(host.clone())).map(drop);
     }
     if let Some(target) = &args.target {
-        return show(args, Path::new(target));
+        return show(args, target);
     }
     let all = mounts::all_luna()?;
     if args.json && all.len() > 1 {
@@ -84,7 +89,7 @@ pub fn run(args: &StatusArgs) -> Result<()> {
         return show(args, &mounts::chosen(None)?.dir);
     }
     for (n, mount) in all.iter().enumerate() {
-        println!("{}{}", if n == 0 { "" } else { "\n" }, mount.dir.display());
+        println!("{}{}", if n == 0 { "" } else { "\n" }, escaped(&mount.dir));
         // Keep going, because the other mounts may be healthy.
         if let Err(e) = show(args, &mount.dir) {
             ensure_root(&e)?;
@@ -113,7 +118,7 @@ fn all_as_json(all: &[Mount]) -> Result<()> {
         one["dir"] = json!(mount.dir.display().to_string());
         mounts.push(one);
     }
-    println!("{}", json!({ "format": 1, "health": worst, "mounts": mounts }));
+    print_json(&json!({ "format": 1, "health": worst, "mounts": mounts }));
     Ok(())
 }
 
@@ -149,14 +154,14 @@ fn show(args: &StatusArgs, target: &Path) -> Result<()> {
         {
             // Monitoring scripts still need a health value. The error below sets the exit status.
             let (status, health, problems) = without_reply(&mount, e);
-            println!("{}", with_verdict(status, health, &problems));
+            print_json(&with_verdict(status, health, &problems));
         }
         reply?
     } else {
-        let report = from_lun(&name);
+        let report = crate::find::lun_text(target).and_then(from_lun);
         if let (Err(_), Some(mount)) = (&report, mounts::above(target)?) {
-            let dir = mount.dir.display();
-            bail!("{} is a file on the Luna mount {dir}; specify the mount point instead: luna status {dir}", target.display());
+            let dir = luna_node::paste::path(&mount.dir);
+            bail!("{} is a file on the Luna mount {dir}; specify the mount point instead: luna status {dir}", escaped(target));
         }
         let report = report?;
         Reply { json: report.json_without_daemon(), fields: report, unreadable: None }
@@ -168,7 +173,7 @@ fn show(args: &StatusArgs, target: &Path) -> Result<()> {
     }
     let (health, problems) = verdict::judge(&report, &name);
     if args.json {
-        println!("{}", with_verdict(json, health, &problems));
+        print_json(&with_verdict(json, health, &problems));
         return Ok(());
     }
     print!("{}{}", heading(&report, health, &problems), table(&report));
@@ -230,7 +235,7 @@ fn with_verdict(mut status: Value, health: Health, problems: &[Problem]) -> Valu
 /// The first line, and two lines for each problem.
 fn heading(r: &Status, health: Health, problems: &[Problem]) -> String {
     let hosts = r.members.iter().filter(|m| m.state == "member").count();
-    let name = if r.volume.label.is_empty() { &r.volume.lun } else { &r.volume.label };
+    let name = escaped(if r.volume.label.is_empty() { &r.volume.lun } else { &r.volume.label });
     let space = r.space.as_ref().map_or(String::new(), |s| format!(", {} of {} free", human(s.free_bytes), human(s.total_bytes)));
     let hosts = match r.slot {
         _ if r.standalone.is_some() => "standalone mount (read-only, not in a cluster)".into(),
@@ -247,7 +252,7 @@ fn heading(r: &Status, health: Health, problems: &[Problem]) -> String {
     }
     for p in problems {
         let kind = if p.health == Health::Ok { "note" } else { "why" };
-        let _ = writeln!(t, "{kind:<10}{}\n{:<10}{}", p.why, "do", p.action);
+        let _ = writeln!(t, "{kind:<10}{}\n{:<10}{}", escaped(&p.why), "do", escaped(&p.action));
     }
     let sections: BTreeSet<String> = problems.iter().map(|p| format!("\"{}\"", p.kind.section())).collect();
     if !sections.is_empty() {
@@ -308,7 +313,7 @@ fn table(r: &Status) -> String {
     let mut t = String::new();
     let mut row = |key: &str, value: String| {
         if !value.is_empty() {
-            let _ = writeln!(t, "{key:<10}{value}");
+            let _ = writeln!(t, "{key:<10}{}", escaped(value));
         }
     };
     let label = if r.volume.label.is_empty() { "(no label)" } else { &r.volume.label };

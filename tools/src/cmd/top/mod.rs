@@ -133,6 +133,16 @@ mod tests {
     }
 
     #[test]
+    fn names_are_drawn_escaped() {
+        let disks = Reply::new(json!({ "disks": [{ "file": "a\n\u{202e}b" }] })).fields;
+        let mut s = Screen::new("/srv/vms".into(), Sample::new(Reply::default(), disks, Contested::default()));
+        let mut terminal = ratatui::Terminal::new(ratatui::backend::TestBackend::new(160, 30)).expect("a terminal");
+        terminal.draw(|frame| view::draw(frame, &mut s)).expect("drawn");
+        let drawn = terminal.backend().to_string();
+        assert!(drawn.contains(r"a\n\u{202e}b"), "{drawn}");
+    }
+
+    #[test]
     fn keys_sort_filter_and_quit() {
         let mut s = screen();
         assert_eq!(first_column(&s), ["b.raw", "c.raw", "a.raw"], "the busiest first");

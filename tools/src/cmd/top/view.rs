@@ -2,6 +2,7 @@
 
 use super::super::status::Health;
 use super::model::{Column, Page, Screen};
+use crate::escape::escaped;
 use crate::size::human;
 use luna_control::counters::TimeOf;
 use ratatui::Frame;
@@ -36,9 +37,14 @@ include background I/O.";
 pub(super) fn draw(frame: &mut Frame<'_>, s: &mut Screen) {
     let (health, problems) = s.health();
     let mut lines: Vec<Line<'_>> = vec![heading(s, health)];
-    lines.extend(problems.iter().take(2).flat_map(|p| [Line::from(format!("why  {}", p.why)), Line::from(format!("do   {}", p.action))]));
+    lines.extend(
+        problems
+            .iter()
+            .take(2)
+            .flat_map(|p| [Line::from(format!("why  {}", escaped(&p.why))), Line::from(format!("do   {}", escaped(&p.action)))]),
+    );
     if let Some(error) = &s.error {
-        lines.push(Line::from(error.clone()).red());
+        lines.push(Line::from(escaped(error)).red());
     }
     let [top, middle, tabs, table, footer] = Layout::vertical([
         Constraint::Length(lines.len() as u16),
@@ -79,7 +85,7 @@ fn heading(s: &Screen, health: Health) -> Line<'static> {
     let paused = if s.is_paused { "  (paused: press Z to resume)" } else { "" };
     Line::from(vec![
         Span::styled(format!(" {health} "), Style::new().fg(Color::Black).bg(color).add_modifier(Modifier::BOLD)),
-        Span::from(format!("  {label} on {}, {members} hosts{paused}", s.dir)),
+        Span::from(escaped(format!("  {label} on {}, {members} hosts{paused}", s.dir))),
     ])
 }
 
@@ -126,7 +132,7 @@ fn draw_table(frame: &mut Frame<'_>, s: &mut Screen, area: Rect) {
     let (columns, rows) = (Column::of(s.page), s.rows());
     s.row = s.row.min(rows.len().saturating_sub(1));
     let cell = |column: &Column, text: &str| {
-        let line = Line::from(text.to_owned());
+        let line = Line::from(escaped(text));
         if column.is_number { line.alignment(Alignment::Right) } else { line }
     };
     let heads = columns.iter().enumerate().map(|(n, c)| if n == s.sorted_by { cell(c, c.title).underlined() } else { cell(c, c.title) });

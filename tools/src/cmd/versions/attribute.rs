@@ -1,5 +1,6 @@
 //! Reads the extended attributes that the daemon makes, and explains the errors of those that are commands.
 
+use crate::escape::escaped;
 use crate::{control, mounts};
 use anyhow::{Context, Result, bail};
 use luna_control::disks::OpenDisk;
@@ -24,8 +25,8 @@ pub fn read(file: &Path, name: &str) -> Result<Vec<u8>> {
 pub fn read_as(shown: &Path, file: &Path, name: &str) -> Result<Vec<u8>> {
     let mut value = vec![0; 64 << 10];
     let len = match rustix::fs::getxattr(file, name, &mut value[..]) {
-        Err(Errno::NODATA | Errno::OPNOTSUPP) => bail!("{} is not a file on a Luna mount", shown.display()),
-        other => other.with_context(|| format!("cannot read {}", shown.display()))?,
+        Err(Errno::NODATA | Errno::OPNOTSUPP) => bail!("{} is not a file on a Luna mount", escaped(shown)),
+        other => other.with_context(|| format!("cannot read {}", escaped(shown)))?,
     };
     value.truncate(len);
     Ok(value)
@@ -33,8 +34,8 @@ pub fn read_as(shown: &Path, file: &Path, name: &str) -> Result<Vec<u8>> {
 
 /// `used`: the files that must not be in use.
 pub fn explain(e: Errno, target: &Path, source: &Path, used: &[PathBuf]) -> anyhow::Error {
-    let to = target.display();
-    let from = source.display();
+    let to = escaped(target);
+    let from = escaped(source);
     match e {
         Errno::OPNOTSUPP => {
             let mount = mounts::above(target).ok().flatten().map_or_else(|| PathBuf::from("DIR"), |m| m.dir);
@@ -48,7 +49,7 @@ pub fn explain(e: Errno, target: &Path, source: &Path, used: &[PathBuf]) -> anyh
             anyhow::anyhow!("{from} was removed, or its owner or permissions have changed in the meantime; run the command again")
         }
         Errno::BUSY => {
-            let names: Vec<_> = used.iter().map(|file| file.display().to_string()).collect();
+            let names: Vec<_> = used.iter().map(escaped).collect();
             let hosts = hosts_that_write(used);
             let on = if hosts.is_empty() { String::new() } else { format!(" on {}", hosts.join(" and ")) };
             anyhow::anyhow!("{} is in use{on}: stop the process that has it open, or detach it if it is attached", names.join(" or "))

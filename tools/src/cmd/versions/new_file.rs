@@ -4,6 +4,7 @@
 //! that its image overwrites, so each command removes those that others have left in the same directory.
 
 use super::{attribute::explain, names::dir_of, source::Source};
+use crate::escape::escaped;
 use crate::unfinished::{Unfinished, take_left};
 use anyhow::{Context, Result, bail};
 use luna_format::attribute::MAKE;
@@ -37,7 +38,7 @@ impl<'a> NewFile<'a> {
     pub fn create(what: &'static str, source: &Source<'a>, target: PathBuf) -> Result<Self> {
         let mount = source.require_mount_of(dir_of(&target));
         let source = source.path;
-        let context = format!("cannot create the {what} {} of {}", target.display(), source.display());
+        let context = format!("cannot create the {what} {} of {}", escaped(&target), escaped(source));
         mount.context(context.clone())?;
         // the name can still be taken by another process until the file gets it
         if target.symlink_metadata().is_ok() {
@@ -61,7 +62,7 @@ impl<'a> NewFile<'a> {
     }
 
     fn context(&self) -> String {
-        format!("cannot create the {} {} of {}", self.what, self.target.display(), self.source.display())
+        format!("cannot create the {} {} of {}", self.what, escaped(&self.target), escaped(self.source))
     }
 
     /// `used`: the files that must not be attached. The content is durable after [`make_durable`].
@@ -96,7 +97,7 @@ impl<'a> NewFile<'a> {
 /// Makes this file, and all that the host has changed before, durable with its name.
 pub fn make_durable(file: &Path) -> Result<()> {
     let synced = File::open(dir_of(file)).and_then(|dir| dir.sync_all());
-    synced.with_context(|| format!("{} may be lost in a power failure", file.display()))
+    synced.with_context(|| format!("{} may be lost in a power failure", escaped(file)))
 }
 
 /// Whether this is the hidden name of a new file, and the file is locked while its command runs.

@@ -1,6 +1,7 @@
 //! The file whose content a snapshot, a clone or a rollback takes.
 
 use super::attribute::read_as;
+use crate::escape::escaped;
 use anyhow::{Context, Result, ensure};
 use luna_format::attribute::TOKEN;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, Statx, StatxFlags};
@@ -18,7 +19,7 @@ pub struct Source<'a> {
 
 impl<'a> Source<'a> {
     pub fn open(path: &'a Path) -> Result<Self> {
-        let shown = path.display();
+        let shown = escaped(path);
         let node = look_up(path).with_context(|| format!("cannot read {shown}"))?;
         let is_dir = FileType::from_raw_mode(attributes(&node)?.stx_mode.into()) == FileType::Directory;
         ensure!(!is_dir, "{shown} is a directory; specify the disk images in it");
@@ -29,7 +30,7 @@ impl<'a> Source<'a> {
     /// and report success.
     pub fn require_mount_of(&self, other: &Path) -> Result<()> {
         let device = |node: &OwnedFd| attributes(node).map(|a| (a.stx_dev_major, a.stx_dev_minor));
-        let shown = other.display();
+        let shown = escaped(other);
         let found = look_up(other).and_then(|node| device(&node)).with_context(|| format!("cannot find {shown}"))?;
         ensure!(found == device(&self.node)?, "{shown} is not on the same mount; to copy an image elsewhere, copy a snapshot of it");
         Ok(())

@@ -1,6 +1,7 @@
 //! Asks the daemon which hosts have an image in use. All hosts that are asked drop their idle attachments of the image.
 
 use super::source::look_up;
+use crate::escape::escaped;
 use crate::{control, mounts};
 use anyhow::{Context, Result};
 use luna_control::{Command, command::UNKNOWN, disks::ImageUsers};
@@ -13,7 +14,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 /// Finds the users of an image. This host keeps an idle attachment of its own, unless `detach_here` is set. Only root may ask. A daemon of an
 /// earlier release asks nobody, and knows only the large images that were in use a few seconds ago.
 pub fn find(image: &Path, detach_here: bool) -> Result<ImageUsers> {
-    let shown = image.display();
+    let shown = escaped(image);
     let mount = mounts::holding(image)?.with_context(|| format!("{shown} is not on a Luna mount"))?;
     let stat = look_up(image).and_then(|node| rustix::fs::statx(node, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::INO));
     let ino = stat.with_context(|| format!("cannot find {shown}"))?.stx_ino;
