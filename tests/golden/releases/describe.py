@@ -10,6 +10,7 @@ the current binary, and compares the results. The stored manifests are never reg
 """
 
 import errno
+import fcntl
 import hashlib
 import json
 import os
@@ -19,6 +20,8 @@ import sys
 
 # A host was killed while it wrote to this directory, so its exact content is unknown.
 BUSY_DIRECTORY = "busy"
+
+FS_IOC_GETFLAGS = 0x80086601
 
 # The arguments of each command. Those that begin with a slash are paths on the volume.
 COMMANDS = {
@@ -56,6 +59,17 @@ def describe_content(path):
     return {"data_ranges": ranges, "sha256": checksum.hexdigest()}
 
 
+def file_flags(path: str) -> int:
+    """Returns the flags that lsattr(1) shows. Early releases do not know the ioctl."""
+    with open(path, "rb") as file:
+        try:
+            return int.from_bytes(fcntl.ioctl(file, FS_IOC_GETFLAGS, bytes(8))[:4], sys.byteorder)
+        except OSError as error:
+            if error.errno in (errno.ENOTTY, errno.ENOSYS):
+                return 0
+            raise
+
+
 def describe_file(root, name):
     path = os.path.join(root, name)
     status = os.lstat(path)
@@ -74,7 +88,7 @@ def describe_file(root, name):
     if stat.S_ISLNK(status.st_mode):
         description["target"] = os.readlink(path)
     if stat.S_ISREG(status.st_mode):
-        description.update(describe_content(path))
+        description.update(describe_content(path), flags=file_flags(path))
     return description
 
 

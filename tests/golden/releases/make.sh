@@ -125,10 +125,21 @@ create_other_files() {
     truncate -s 2T "$b/sparse.raw"
 }
 
+# Releases before feature level 6 have neither ACLs nor flags.
+restrict_access() {
+    mkdir "$a/team"
+    setfacl -m u:1234:rx,d:g:5678:r "$a/team" 2>/dev/null || return 0
+    echo template >"$b/team/immutable"
+    echo entry >"$b/team/append-only"
+    chattr +i "$a/team/immutable"
+    chattr +a "$a/team/append-only"
+}
+
 populate() {
     "$luna" tune "$a" failover=100s >/dev/null
     create_images
     create_other_files
+    restrict_access
     # Luna finishes deleting a snapshot in the background, and the usage of a quota can be two seconds old.
     sleep 5
 }
