@@ -156,6 +156,21 @@ fn vmfs() {
 }
 
 #[test]
+fn ovf() {
+    short("ovf");
+}
+
+#[test]
+fn manifest() {
+    short("manifest");
+}
+
+#[test]
+fn vmdk() {
+    short("vmdk");
+}
+
+#[test]
 fn the_corpus_is_small_and_each_directory_has_a_target() {
     let (mut bytes, mut names) = (0, Vec::new());
     for t in TARGETS {

@@ -4,14 +4,10 @@ use anyhow::{Context, ensure};
 use luna_tests::{Cluster, Output, Result, Setup, io, luna_bin, tool, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use std::{
-    ffi::OsStr,
     fs,
     io::{BufRead, BufReader, Write},
     net::{TcpListener, TcpStream},
-    os::unix::{
-        ffi::OsStrExt,
-        fs::{FileExt, MetadataExt, PermissionsExt},
-    },
+    os::unix::fs::{FileExt, MetadataExt, PermissionsExt},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     sync::{
@@ -35,7 +31,7 @@ fn make_source(dir: &Path) -> Result<String> {
     Ok(path.display().to_string())
 }
 
-fn img(args: &[&str]) -> Result<String> {
+pub(super) fn img(args: &[&str]) -> Result<String> {
     tool("qemu-img", args)
 }
 
@@ -46,12 +42,12 @@ fn convert(source: &str, name: &str, options: &[&str]) -> Result<String> {
     Ok(path)
 }
 
-fn import(c: &Cluster, words: &[&str]) -> Result<Output> {
+pub(super) fn import(c: &Cluster, words: &[&str]) -> Result<Output> {
     c.luna(&[&["import"], words].concat())
 }
 
 /// The import must fail with one line on stderr that contains `wanted`.
-fn refused(c: &Cluster, words: &[&str], wanted: &str) -> Result {
+pub(super) fn refused(c: &Cluster, words: &[&str], wanted: &str) -> Result {
     let out = import(c, words)?;
     let (is_line, err) = (out.err.lines().count() == 1, &out.err);
     ensure!(out.code == 1 && is_line && err.contains(wanted), "{words:?} ended with {}, not with '{wanted}': {err}", out.code);
@@ -59,7 +55,7 @@ fn refused(c: &Cluster, words: &[&str], wanted: &str) -> Result {
 }
 
 /// Names in a directory, hidden ones too.
-fn names(dir: &Path) -> Result<Vec<String>> {
+pub(super) fn names(dir: &Path) -> Result<Vec<String>> {
     let mut names: Vec<String> = fs::read_dir(dir)?.map(|e| Ok(e?.file_name().to_string_lossy().into_owned())).collect::<Result<_>>()?;
     names.sort();
     Ok(names)
@@ -131,11 +127,13 @@ fn the_disks_of_an_ova_are_imported_without_unpacking_it() -> Result {
     check(&c, 1, &source, "web-disk1.raw")?;
     check(&c, 1, &source, "web-disk2.raw")?;
 
-    // a disk in several parts is not left out without a word
+    // Chunks are recognized even if the descriptor does not mention them.
     fs::rename(c.dir.join("web-disk1.vmdk"), c.dir.join("web-disk1.vmdk.000000000"))?;
     let parts = format!("{dir}/parts.ova");
     tool("tar", &["-C", &dir, "-cf", &parts, "web.ovf", "web-disk1.vmdk.000000000", "web-disk2.vmdk"])?;
-    refused(&c, &[&parts, &c.path(2, "").display().to_string(), "--force"], "stored in parts")?;
+    fs::remove_file(c.path(1, "web-disk1.raw"))?;
+    import(&c, &[&parts, &c.path(2, "").display().to_string(), "--only", "web-disk1.vmdk"])?.ok("a disk in chunks")?;
+    check(&c, 2, &source, "web-disk1.raw")?;
 
     // the description names the disks: a CD does not stand in for one, and the disks of oVirt have no ending
     let ovf = r#"<File ovf:href="web-disk2.vmdk" ovf:id="a"/><File ovf:href="3f0c7c1e-5a0e" ovf:id="b"/><Disk ovf:fileRef="a"/><Disk ovf:fileRef="b"/>"#;
@@ -388,18 +386,30 @@ fn a_killed_import_leaves_a_hidden_file_that_the_next_one_removes() -> Result {
 }
 
 /// A small web server for one directory. It breaks the connection once, in the middle of the first large file.
-struct Web {
+pub(super) struct Web {
     address: String,
     stop: Arc<AtomicBool>,
 }
 
 impl Web {
     fn start(dir: PathBuf, has_ranges: bool) -> Result<Self> {
+        Self::serve(dir, has_ranges, true)
+    }
+
+    /// A server that never breaks a connection.
+    pub(super) fn start_reliable(dir: PathBuf) -> Result<Self> {
+        Self::serve(dir, true, false)
+    }
+
+    pub(super) fn url(&self, name: &str) -> String {
+        format!("http://{}/{name}", self.address)
+    }
+
+    fn serve(dir: PathBuf, has_ranges: bool, mut breaks: bool) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let (address, stop) = (listener.local_addr()?.to_string(), Arc::<AtomicBool>::default());
         let stopped = Arc::clone(&stop);
         std::thread::spawn(move || {
-            let mut breaks = true;
             for stream in listener.incoming().flatten().take_while(|_| !stopped.load(Ordering::Relaxed)) {
                 let _ = Self::reply(&stream, &dir, has_ranges, &mut breaks);
             }
@@ -442,7 +452,7 @@ fn a_url_is_downloaded_also_over_a_connection_that_breaks() -> Result {
     convert(&source, "esx.vmdk", &["-O", "vmdk", "-o", "subformat=monolithicFlat"])?;
     for (n, has_ranges) in [true, false].into_iter().enumerate() {
         let web = Web::start(c.dir.clone(), has_ranges)?;
-        let url = |name: &str| format!("http://{}/{name}", web.address);
+        let url = |name: &str| web.url(name);
         let disk = |name: &str| c.path(n, format!("{n}-{name}.raw")).display().to_string();
         import(&c, &[&url("stream.vmdk"), &disk("stream")])?.ok("a URL")?;
         check(&c, n, &source, &format!("{n}-stream.raw"))?;
@@ -496,16 +506,9 @@ fn a_download_ends_and_has_one_version_of_the_file() -> Result {
 }
 
 #[test]
-fn names_that_mislead_or_are_not_utf8() -> Result {
+fn a_misleading_name_gets_a_warning() -> Result {
     let c = Cluster::with("names", Setup { hosts: 1, ..Setup::default() })?;
-    let (source, latin1) = (make_source(&c.dir)?, OsStr::from_bytes(b"caf\xe9.raw"));
-    fs::hard_link(&source, c.dir.join(latin1))?;
-    std::os::unix::fs::symlink(latin1, c.dir.join("link.raw"))?;
-    for (from, to) in [(c.dir.join("link.raw"), c.path(0, "disk.raw")), (PathBuf::from(&source), c.path(0, latin1))] {
-        let out = c.luna(&[Path::new("import"), &from, &to])?;
-        ensure!(out.code == 1 && out.err.lines().count() == 1 && out.err.contains("UTF-8"), "{out:?}");
-    }
-    ensure!(names(&c.hosts[0].dir)?.is_empty(), "a refused import has left a file");
+    let source = make_source(&c.dir)?;
     let out = import(&c, &[&source, &c.path(0, "old.qcow2").display().to_string()])?.ok("import")?;
     ensure!(out.err.contains("the new image is raw"), "{out:?}");
     c.finish()

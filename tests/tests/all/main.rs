@@ -31,6 +31,7 @@ mod golden;
 mod golden_releases;
 mod grow;
 mod import;
+mod import_described;
 mod interface;
 mod killed_daemon;
 mod libvirt;

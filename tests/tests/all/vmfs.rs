@@ -252,6 +252,8 @@ fn machines_that_cannot_be_copied_are_refused_with_the_reason() -> Result {
     })?;
     add("filter", "x.vmdk is encrypted", &edit("#DDB", "ddb.iofilters = \"vmwarevmcrypt\""))?;
     add("key", "x.vmdk is encrypted", &edit("#DDB", "encryptionKeys = \"vmware:key/list\""))?;
+    add("cache", "has the I/O filter 'cache'", &edit("#DDB", "ddb.iofilters = \"cache\""))?;
+    add("vsan", "export the VM with ovftool", &edit("x-flat.vmdk", "vsan://52a1/7c"))?;
     add("lost", "y-flat.vmdk does not exist", &edit("x-flat", "y-flat"))?;
     add("longer", "does not match its flat file of 2097152 bytes", &edit("RW 4096", "RW 4097"))?;
     add("split", "names 2 files instead of one", &edit("#DDB", "RW 4096 VMFS \"good-flat.vmdk\""))?;

@@ -5,15 +5,17 @@
 //! - `format0` copies all files of a Luna volume in format 0.
 //!
 //! The importers share `args` (the command line), `target` (checks of the destination), `part` (the temporary file), `program` (running
-//! qemu-img and curl) and `vmdk` (VMDK descriptors).
+//! qemu-img and curl), `origin` (the recorded source), `report` (warnings) and `vmdk` (VMDK descriptors).
 //!
 //! Invariant: an imported file appears under its name only when it is complete and durable (`part`).
 
 mod args;
 mod format0;
 mod image;
+mod origin;
 mod part;
 mod program;
+mod report;
 mod target;
 mod vmdk;
 mod vmfs;
@@ -21,11 +23,10 @@ mod vmfs;
 use crate::lun_check::require_lun_of;
 use anyhow::{Result, ensure};
 pub use args::ImportArgs;
-use std::path::Path;
 
 /// Runs the command.
 pub fn run(args: &ImportArgs) -> Result<()> {
-    if let Some(luns) = args.source.strip_prefix(vmfs::PREFIX).filter(|_| !Path::new(&args.source).exists()) {
+    if let Some(luns) = args.source.strip_prefix(vmfs::PREFIX).filter(|_| !args.source.path().exists()) {
         return vmfs::run(args, luns);
     }
     ensure!(
@@ -39,7 +40,7 @@ pub fn run(args: &ImportArgs) -> Result<()> {
         clap::Error::raw(clap::error::ErrorKind::MissingRequiredArgument, text).exit()
     };
     let _lun = require_lun_of(disk, None)?;
-    if args.format.is_none() && format0::import(&args.source, disk, args.force)? {
+    if args.format.is_none() && format0::import(args.source.path(), disk, args.force)? {
         return Ok(());
     }
     image::run(args, disk)?;

@@ -5,6 +5,7 @@
 
 pub mod block;
 pub mod cluster;
+pub mod descriptors;
 pub mod image;
 pub mod peers;
 pub mod sockets;
@@ -58,4 +59,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "nbd-server", run: sockets::nbd_server, seeds: sockets::clients, short: 100 },
     Target { name: "control", run: sockets::control, seeds: sockets::lines, short: 100 },
     Target { name: "vmfs", run: vmfs::vmfs, seeds: vmfs::seeds, short: 2000 },
+    Target { name: "ovf", run: descriptors::ovf, seeds: descriptors::ovf_seeds, short: 5000 },
+    Target { name: "manifest", run: descriptors::manifest, seeds: descriptors::manifest_seeds, short: 5000 },
+    Target { name: "vmdk", run: descriptors::vmdk, seeds: descriptors::vmdk_seeds, short: 5000 },
 ];

@@ -1,10 +1,22 @@
 //! The command line of `luna import`.
 
-use clap::Args;
-use std::path::PathBuf;
+use crate::escape::escaped;
+use clap::{
+    Args,
+    builder::{OsStringValueParser, TypedValueParser},
+};
+use std::{
+    ffi::OsString,
+    fmt,
+    ops::Deref,
+    path::{Path, PathBuf},
+};
 
-const HELP: &str = "FILE can be a VMDK, VHD, VHDX, qcow2 or raw image, any other format that qemu-img reads, a block device, or an OVA, \
-which is read without unpacking. Shut down the VM that uses FILE first.
+const HELP: &str = "FILE can be a VMDK, VHD, VHDX, qcow2 or raw image, any other format that qemu-img reads, a block device, an OVA, or the \
+.ovf file of an exported VM. Files may be compressed with gzip. Shut down the VM that uses FILE first.
+
+The disks of an OVA or OVF are verified against its manifest and its declared sizes before any image appears. Empty disks are created, and a \
+disk that holds only changes is merged with its parent.
 
 The result is a thin-provisioned raw image, which appears under its name only when it is complete. An interrupted import may leave a hidden \
 file .NAME.import-*, which the next import of the same image removes.
@@ -15,6 +27,7 @@ options from ~/.curlrc.
 Examples:
   luna import web.vmdk /srv/vms/web.raw
   luna import web.ova /srv/vms/                  import all disks of an OVA
+  luna import export/web.ovf /srv/vms/           import all disks of an export folder
   luna import web.ova /srv/vms/data.raw --only web-disk2.vmdk
   luna import 'https://esx1/folder/web/web.vmdk?dsName=datastore1' /srv/vms/
   luna import /dev/vg0/web /srv/vms/web.raw      import a logical volume
@@ -38,10 +51,10 @@ A VMware or Hyper-V guest may need different drivers before it first boots on KV
 #[derive(Debug, Args)]
 #[command(after_help = HELP)]
 pub struct ImportArgs {
-    /// Source: a disk image, a block device, an HTTP(S) URL, the LUN of a format 0 volume, or vmfs: followed by the comma-separated LUNs of
+    /// Source: a disk image, an OVA or OVF, a block device, an HTTP(S) URL, the LUN of a format 0 volume, or vmfs: followed by the comma-separated LUNs of
     /// a VMFS datastore
     #[arg(value_name = "FILE|URL|vmfs:LUN")]
-    pub source: String,
+    pub source: SourceArg,
     /// Destination on a Luna mount: the new image, or a directory, in which the image is named after FILE with the extension .raw
     pub disk: Option<PathBuf>,
     /// Format of FILE, for example vmdk, vhd, vhdx, qcow2 or raw [default: detected from the content]
@@ -50,15 +63,51 @@ pub struct ImportArgs {
     /// Allow FILE to reference this file or directory, such as a template. Data from it becomes part of the new image
     #[arg(long, value_name = "PATH")]
     pub allow: Vec<PathBuf>,
-    /// Import only this disk of an OVA or a VM; may be repeated
-    #[arg(long, value_name = "NAME")]
+    /// Import only this disk of an OVA, an OVF or a VM; may be repeated
+    #[arg(long, value_name = "NAME", value_parser = OsStringValueParser::new().map(|name| name.into_string().unwrap_or_else(escaped)))]
     pub only: Vec<String>,
+    /// Do not verify the disks of an OVA or OVF against its checksums and sizes. Damage can then go unnoticed
+    #[arg(long)]
+    pub no_verify: bool,
     /// Replace an existing image that is not in use. With --start-now or --finish, proceed even if the disk has changed in VMware
     #[arg(long, short)]
     pub force: bool,
     /// The options for a VMFS datastore.
     #[command(flatten)]
     pub vmfs: VmfsArgs,
+}
+
+/// The source on the command line: a path of any bytes, or the text of a URL or of a list of LUNs. It dereferences to that text.
+#[derive(Clone, Debug)]
+pub struct SourceArg {
+    path: PathBuf,
+    text: String,
+}
+
+impl SourceArg {
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+}
+
+impl From<OsString> for SourceArg {
+    fn from(argument: OsString) -> Self {
+        Self { path: argument.clone().into(), text: argument.into_string().unwrap_or_else(escaped) }
+    }
+}
+
+impl Deref for SourceArg {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        &self.text
+    }
+}
+
+impl fmt::Display for SourceArg {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&escaped(&self.text))
+    }
 }
 
 /// The arguments of `luna import` that apply only to a VMFS datastore.

@@ -4,6 +4,7 @@
 //! - The child process that copies the data inherits the file's lock.
 //! - The file is renamed to its final name only after its data is durable.
 
+use super::origin::SOURCE_XATTR;
 use crate::cmd::versions::users;
 use crate::unfinished::{Unfinished, is_own, take_left};
 use crate::{control, mounts};
@@ -12,10 +13,15 @@ use rustix::{
     fs::{CWD, FlockOperation, RenameFlags, XattrFlags, flock},
     io::Errno,
 };
+use siphasher::sip::SipHasher13;
 use std::{
+    ffi::OsStr,
     fs::{File, Permissions},
     io::ErrorKind,
-    os::unix::fs::{MetadataExt, PermissionsExt},
+    os::unix::{
+        ffi::OsStrExt,
+        fs::{MetadataExt, PermissionsExt},
+    },
     path::Path,
     time::{Duration, Instant},
 };
@@ -23,8 +29,16 @@ use std::{
 /// How long to wait for the in-flight I/O of an import that has just been killed.
 const MAX_EXIT_WAIT: Duration = Duration::from_secs(2);
 
-fn prefix(disk: &Path) -> String {
-    format!(".{}.import-", disk.file_name().unwrap_or_default().to_string_lossy())
+/// The longest image name that leaves room for the rest of a temporary name within `NAME_MAX`.
+const MAX_NAME_BYTES: usize = 255 - "..import-00000000".len();
+
+fn prefix(disk: &Path) -> Vec<u8> {
+    let name = disk.file_name().unwrap_or_default().as_bytes();
+    if name.len() <= MAX_NAME_BYTES {
+        return [b".", name, b".import-"].concat();
+    }
+    let hash = format!("{:016x}", SipHasher13::new().hash(name));
+    [b".", &name[..MAX_NAME_BYTES - hash.len()], hash.as_bytes(), b".import-"].concat()
 }
 
 /// Removes the temporary files that killed imports of this image have left behind.
@@ -36,7 +50,7 @@ pub(super) fn remove_old(disk: &Path) -> Result<()> {
     let prefix = prefix(disk);
     for entry in dir.read_dir().with_context(|| format!("cannot list {}", dir.display()))?.flatten() {
         let path = entry.path();
-        if !entry.file_name().to_string_lossy().starts_with(&prefix) || is_own(&path) {
+        if !entry.file_name().as_bytes().starts_with(&prefix) || is_own(&path) {
             continue;
         }
         // The file belongs to another user, or its import has completed in the meantime.
@@ -86,7 +100,7 @@ pub(super) fn require_unused(disk: &Path) -> Result<File> {
 
 /// Creates an empty temporary file for the image `disk`.
 pub(super) fn create(disk: &Path) -> Result<Unfinished> {
-    let path = disk.with_file_name(format!("{}{:08x}", prefix(disk), fastrand::u32(..)));
+    let path = disk.with_file_name(OsStr::from_bytes(&[prefix(disk), format!("{:08x}", fastrand::u32(..)).into_bytes()].concat()));
     let made = Unfinished::create(path.clone(), 0o666).with_context(|| format!("cannot create {}", path.display()))?;
     made.with_context(|| format!("another import of {} has just started", disk.display()))
 }
@@ -111,12 +125,13 @@ pub(super) fn publish(part: &Unfinished, disk: &Path, replace: bool) -> Result<u
     Ok(part.file.metadata()?.blocks() * 512)
 }
 
-/// Copies the extended attributes, which hold the image's QoS limits, its ACL, and whether VMs share it.
+/// Copies the extended attributes, which hold the image's QoS limits, its ACL, and whether VMs share it. The recorded source describes
+/// the old data, so it is not copied.
 fn copy_attributes(old: &Path, new: &File) -> rustix::io::Result<()> {
     let mut names = vec![0; 64 << 10];
     let mut value = vec![0; 64 << 10];
     let len = rustix::fs::listxattr(old, &mut names[..])?;
-    for name in names[..len].split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
+    for name in names[..len].split(|byte| *byte == 0).filter(|name| !name.is_empty() && *name != SOURCE_XATTR.as_bytes()) {
         let len = match rustix::fs::getxattr(old, name, &mut value[..]) {
             // The attribute was removed after it was listed.
             Err(Errno::NODATA) => continue,

@@ -1,6 +1,6 @@
 //! Checks the destination of an import: it must be on a Luna mount, and enough space must remain for the VMs there.
 
-use super::part;
+use super::{origin, part};
 use crate::{mounts, size::human};
 use anyhow::{Context, Result, bail, ensure};
 use std::{
@@ -59,10 +59,33 @@ pub(super) fn space(target: &Path) -> Result<Space> {
     Ok(Space { free_bytes: volume.f_bavail * volume.f_frsize, reserved_bytes: volume.f_blocks * volume.f_frsize / RESERVE_DIVISOR })
 }
 
+/// Fails if the volume has run so low on space that an import must stop. `margin_bytes` may still be written before the next call.
+pub(super) fn require_reserve(target: &Path, margin_bytes: u64) -> Result<()> {
+    let space = space(target)?;
+    let has_room = space.free_bytes >= space.reserved_bytes.max(margin_bytes);
+    ensure!(has_room, "the volume has only {} left; free some space, or add space with 'luna grow'", human(space.free_bytes));
+    Ok(())
+}
+
+/// Fails, without suggesting `--force`, if `target` exists and came from a source other than `source`. Exports of different VMs often use the
+/// same file names.
+pub(super) fn require_no_other_source(source: &str, target: &Path) -> Result<()> {
+    let Some(earlier) = origin::read(target).filter(|earlier| *earlier != origin::shortened(source)) else { return Ok(()) };
+    bail!("{} exists and was imported from another source, {earlier}; choose another name or directory", target.display())
+}
+
+/// [`require_free_name`] for an image that is imported from `source`.
+pub(super) fn require_free_name_for(source: &str, target: &Path, force: bool) -> Result<()> {
+    if !force {
+        require_no_other_source(source, target)?;
+    }
+    require_free_name(target, force)
+}
+
 pub(super) fn require_free_name(target: &Path, force: bool) -> Result<()> {
     let Ok(found) = target.symlink_metadata() else { return Ok(()) };
     let shown = target.display();
-    ensure!(force, "{shown} exists; --force replaces it");
+    ensure!(force, "{shown} exists; choose another name or directory, or use --force if its data is no longer needed");
     ensure!(found.is_file(), "{shown} is not a file");
     part::require_unused(target).map(drop)
 }

@@ -1,58 +1,34 @@
-//! The VMDK descriptor: the text that lists the extents of a disk and their files.
+//! Applies the verdict on a VMDK descriptor (`luna_descriptors::vmdk`) to files, and compares the descriptor with what qemu-img reads.
 //!
 //! `qemu-img` silently misreads some descriptors (seen with version 10.0). After an empty line it reads the next extent twice, and it skips
 //! extents that are read-only or have no file, which shifts all later data. Luna therefore parses the descriptor too, and compares the
 //! results.
 
-use anyhow::{Context, Result, ensure};
+use crate::escape::escaped;
+use anyhow::{Context, Result, anyhow, ensure};
+use luna_descriptors::vmdk::{Descriptor, Extent, MAX_BYTES, SECTOR, extents};
 use serde_json::Value;
 use std::{
+    ffi::OsStr,
     fs::File,
     io::{Read, Seek, SeekFrom},
-    path::Path,
+    os::unix::ffi::OsStrExt,
+    path::{Path, PathBuf},
 };
 
-/// The first line of a descriptor.
-pub(super) const DESCRIPTOR: &[u8] = b"# Disk DescriptorFile";
-/// qemu-img reads at most this much of a descriptor.
-pub(super) const MAX_DESCRIPTOR_BYTES: u64 = 1 << 20;
-/// The access modes, one of which starts each extent line.
-pub(super) const ACCESS: [&str; 3] = ["RW", "RDONLY", "NOACCESS"];
-const SECTOR: u64 = 512;
+/// Reading this much of a file yields a whole descriptor, or shows that it is too large.
+pub(super) const HEAD_BYTES: usize = MAX_BYTES as usize + 1;
 
-/// One extent line of a descriptor.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Extent {
-    pub(super) bytes: u64,
-    /// The extent's file holds raw data, without a header.
-    pub(super) is_flat: bool,
-    /// An extent without a file reads as zeros.
-    pub(super) file: Option<String>,
-    /// Where the extent begins in a flat file.
-    pub(super) offset: u64,
+/// Whether qemu-img may treat a file that starts with `head` as a descriptor. It accepts any comment or the version as the first line.
+pub(super) fn may_be_descriptor(head: &[u8]) -> bool {
+    [&b"#"[..], b"version=", b"\n", b"\r"].iter().any(|start| head.starts_with(start)) || luna_descriptors::vmdk::is_descriptor(head)
 }
 
-/// Whether qemu-img treats a file that starts with `head` as a descriptor. It accepts any comment or the version as the first line.
-pub(super) fn is_descriptor(head: &[u8]) -> bool {
-    [&b"#"[..], b"version=", b"\n", b"\r"].iter().any(|start| head.starts_with(start))
-}
-
-/// Parses the extent lines of a descriptor, such as `RW 83886080 VMFS "web-flat.vmdk" 0`.
-pub(super) fn extents(text: &str) -> Vec<Extent> {
-    let extent = |line: &str| {
-        let words = line.split_whitespace().collect::<Vec<_>>();
-        let quoted = line.split('"').collect::<Vec<_>>();
-        let is_extent = words.first().is_some_and(|w| ACCESS.iter().any(|access| w.eq_ignore_ascii_case(access)));
-        // An invalid number counts as 0, so that the comparison of the sizes fails.
-        let number = |text: Option<&&str>| text.and_then(|t| t.trim().parse::<u64>().ok()).unwrap_or(0).saturating_mul(SECTOR);
-        is_extent.then(|| Extent {
-            bytes: number(words.get(1)),
-            is_flat: words.get(2).is_some_and(|kind| matches!(*kind, "FLAT" | "VMFS")),
-            file: quoted.get(1).map(|name| (*name).to_owned()),
-            offset: number(quoted.get(2)),
-        })
-    };
-    text.split(['\n', '\r']).filter_map(extent).collect()
+/// Fails if the image `name`, which starts with `head`, has a descriptor that rules out an import. Returns the descriptor, if there is one.
+pub(super) fn judge(name: &str, head: &[u8]) -> Result<Option<Descriptor>> {
+    let Some(descriptor) = Descriptor::of_image(head) else { return Ok(None) };
+    descriptor.judge().map_err(|obstacle| anyhow!("{name} {obstacle}"))?;
+    Ok(Some(descriptor))
 }
 
 /// Fails if qemu-img disagrees with the descriptor in `file`, or if a flat extent is truncated, which qemu-img would pad with zeros. `info`
@@ -62,7 +38,7 @@ pub(super) fn check(name: &str, file: &Path, info: &Value) -> Result<()> {
         return Ok(());
     }
     let mut text = Vec::new();
-    File::open(file).and_then(|f| f.take(MAX_DESCRIPTOR_BYTES).read_to_end(&mut text)).with_context(|| format!("cannot read {name}"))?;
+    File::open(file).and_then(|f| f.take(MAX_BYTES).read_to_end(&mut text)).with_context(|| format!("cannot read {name}"))?;
     // These sparse formats keep their data in the same file.
     if text.starts_with(b"KDMV") || text.starts_with(b"COWD") {
         let len = file.metadata()?.len();
@@ -73,18 +49,18 @@ pub(super) fn check(name: &str, file: &Path, info: &Value) -> Result<()> {
     let found = info["format-specific"]["data"]["extents"].as_array().map(Vec::as_slice).unwrap_or_default();
     let size = |extent: &Value| extent["virtual-size"].as_u64().unwrap_or(0);
     // the last sparse file may end with a whole grain
-    let is_longer = |n: usize| n + 1 == wanted.len() && !wanted[n].is_flat && size(&found[n]) > wanted[n].bytes;
+    let is_longer = |n: usize| n + 1 == wanted.len() && !wanted[n].is_flat() && size(&found[n]) > wanted[n].bytes;
     let is_same = wanted.len() == found.len() && (0..found.len()).all(|n| size(&found[n]) == wanted[n].bytes || is_longer(n));
     ensure!(
         is_same,
         "{name} describes {} bytes in {} extents, but qemu-img reads {} in {}; remove empty lines before the first extent, and give each \
          extent a file and the access mode RW",
-        wanted.iter().map(|extent| extent.bytes).sum::<u64>(),
+        wanted.iter().map(|extent| u128::from(extent.bytes)).sum::<u128>(),
         wanted.len(),
         found.iter().map(size).sum::<u64>(),
         found.len()
     );
-    for (extent, found) in wanted.iter().zip(found).filter(|(extent, _)| extent.is_flat) {
+    for (extent, found) in wanted.iter().zip(found).filter(|(extent, _)| extent.is_flat()) {
         let part = found["filename"].as_str().unwrap_or_default();
         let end = extent.offset.saturating_add(extent.bytes);
         // Seek to the end, because stat reports no size for a block device.
@@ -94,24 +70,22 @@ pub(super) fn check(name: &str, file: &Path, info: &Value) -> Result<()> {
     Ok(())
 }
 
-/// Fails if a flat extent such as `web-flat.vmdk` is shorter than the descriptor `web.vmdk` in the same directory specifies.
-pub(super) fn require_whole_flat(name: &str, file: &Path) -> Result<()> {
-    const SUFFIX: &str = "-flat.vmdk";
-    let own = file.file_name().unwrap_or_default().to_string_lossy();
-    let at = own.len().saturating_sub(SUFFIX.len());
-    if !own.get(at..).is_some_and(|end| end.eq_ignore_ascii_case(SUFFIX)) {
-        return Ok(());
-    }
-    let mut text = Vec::new();
-    let above = file.with_file_name(format!("{}{}", &own[..at], &own[own.len() - 5..]));
-    // Without the descriptor, the expected length is unknown.
-    if !above.is_file() || File::open(&above).and_then(|f| f.take(MAX_DESCRIPTOR_BYTES).read_to_end(&mut text)).is_err() {
-        return Ok(());
-    }
-    let is_own = |extent: &&Extent| extent.file.as_ref().is_some_and(|file| file.eq_ignore_ascii_case(&own));
-    let end = extents(&String::from_utf8_lossy(&text)).iter().filter(is_own).map(|e| e.offset.saturating_add(e.bytes)).max().unwrap_or(0);
-    let len = file.metadata()?.len();
-    ensure!(len >= end, "{name} is incomplete: it has {len} bytes, but {} specifies {end}; copy it again", above.display());
+/// The usual name of the descriptor of a flat extent: `web.vmdk` for `web-flat.vmdk`.
+pub(super) fn descriptor_of_flat(flat: &Path) -> Option<PathBuf> {
+    let name = flat.as_os_str().as_bytes();
+    let (stem, suffix) = name.split_at(name.len().checked_sub("-flat.vmdk".len())?);
+    suffix.eq_ignore_ascii_case(b"-flat.vmdk").then(|| OsStr::from_bytes(&[stem, &suffix["-flat".len()..]].concat()).into())
+}
+
+/// Judges the extent `name` of `len` bytes, which is imported by itself, by its descriptor. That is the file `descriptor_name`, with the
+/// content `text`. Fails unless the extent is a raw image of the whole disk.
+pub(super) fn require_whole_disk(name: &str, len: u64, descriptor_name: &Path, text: &[u8]) -> Result<()> {
+    let shown = escaped(descriptor_name);
+    let descriptor = Descriptor::parse(text);
+    descriptor.judge().map_err(|obstacle| anyhow!("{name} belongs to {shown}, which {obstacle}"))?;
+    let whole = descriptor.whole_flat_extent().map(|Extent { bytes, .. }| *bytes);
+    let wanted = whole.with_context(|| format!("{name} is one extent of a VMDK; import its descriptor {shown} instead"))?;
+    ensure!(len >= wanted, "{name} is incomplete: it has {len} bytes, but {shown} specifies {wanted}; copy it again");
     Ok(())
 }
 
@@ -121,18 +95,6 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn extents_are_found_however_the_lines_are_written() {
-        let text = "# RW 1 FLAT \"no\" 0\r\n\r\nRW 8 VMFS \"a b-flat.vmdk\"\r\n\t rdonly  4 FLAT \"c\" 63\rRW 2 ZERO\nRWX 1\n";
-        let extent = |sectors, is_flat, file: Option<&str>, offset| Extent {
-            bytes: sectors * SECTOR,
-            is_flat,
-            file: file.map(str::to_owned),
-            offset: offset * SECTOR,
-        };
-        assert_eq!(extents(text), [extent(8, true, Some("a b-flat.vmdk"), 0), extent(4, true, Some("c"), 63), extent(2, false, None, 0)]);
-    }
-
-    #[test]
     fn what_qemu_img_misreads_is_refused() {
         let dir = std::env::temp_dir().join(format!("luna-vmdk-{}", std::process::id()));
         std::fs::create_dir_all(&dir).expect("a directory");
@@ -140,7 +102,7 @@ mod tests {
         let data = dir.join("flat");
         File::create(&data).and_then(|f| f.set_len(12 * SECTOR)).expect("a file");
         let refusal = |lines: &str, sizes: &[u64]| {
-            std::fs::write(&text, format!("{}\nversion=1\n{lines}", String::from_utf8_lossy(DESCRIPTOR))).expect("a file");
+            std::fs::write(&text, format!("# Disk DescriptorFile\nversion=1\n{lines}")).expect("a file");
             let extents: Vec<Value> = sizes.iter().map(|s| json!({ "virtual-size": s * SECTOR, "filename": data })).collect();
             let info = json!({ "format": "vmdk", "format-specific": { "data": { "extents": extents } } });
             check("web.vmdk", &text, &info).err().map(|e| e.to_string()).unwrap_or_default()

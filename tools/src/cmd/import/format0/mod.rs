@@ -9,7 +9,7 @@
 
 use super::part;
 use super::target::{on_luna, require_space};
-use crate::{exclusive, find, size::human};
+use crate::{escape::escaped, exclusive, find, size::human};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
 use luna_format::inode::{Extent, S_IFDIR, S_IFLNK, S_IFMT, S_IFREG, is_dir};
@@ -81,11 +81,12 @@ struct Copier<'a> {
 }
 
 /// Copies the files if the source is a format 0 volume. Otherwise does nothing and returns `false`.
-pub(super) fn import(source: &str, target: &Path, force: bool) -> Result<bool> {
+pub(super) fn import(source: &Path, target: &Path, force: bool) -> Result<bool> {
     let Some(disk) = open(source) else { return Ok(false) };
+    let source = &escaped(source);
     let started = Instant::now();
     ensure!(!force, "{source} is a format 0 volume, and --force applies only to disk images; remove the files that you want to replace");
-    let shown = target.display();
+    let shown = escaped(target);
     ensure!(target.is_dir(), "{source} is a format 0 volume, so {shown} must be a directory; create it with 'mkdir -p'");
     let dir = on_luna(target.canonicalize().with_context(|| format!("cannot write to {shown}"))?)?;
     let context = || format!("cannot import {source}");
@@ -127,13 +128,16 @@ pub(super) fn import(source: &str, target: &Path, force: bool) -> Result<bool> {
     }
     let count = items.len();
     let seconds = started.elapsed().as_secs_f64();
-    println!("{}: {count} files and directories, {} of data, imported in {seconds:.1} s", dir.display(), human(bytes));
+    println!("{}: {count} files and directories, {} of data, imported in {seconds:.1} s", escaped(&dir), human(bytes));
     Ok(true)
 }
 
 /// Opens the LUN if it holds a format 0 volume.
-fn open(source: &str) -> Option<Arc<dyn Disk>> {
-    let spec: LunSpec = find::lun(source).ok()?.parse().ok()?;
+fn open(source: &Path) -> Option<Arc<dyn Disk>> {
+    let spec = match source.to_str() {
+        Some(text) => find::lun(text).ok()?.parse().ok()?,
+        None => LunSpec::Path(source.into()),
+    };
     // Opening a FIFO would block forever.
     let may_be_lun = |path: &PathBuf| path.metadata().is_ok_and(|m| m.is_file() || m.file_type().is_block_device());
     if matches!(&spec, LunSpec::Path(path) if !may_be_lun(path)) {
@@ -238,7 +242,7 @@ impl Copier<'_> {
             // Probe the LUN: if it is unreachable, the error is not specific to this file.
             Err(e) if is_damage(&e) && self.disk.read_at(&mut Block::zeroed().0, 0).is_ok() => {
                 self.damaged += 1;
-                self.bar.suspend(|| eprintln!("luna: cannot read /{}: {}", path.display(), crate::failure::one_line(&e)));
+                self.bar.suspend(|| eprintln!("luna: cannot read /{}: {}", escaped(path), crate::failure::one_line(&e)));
                 Ok(())
             }
             result => result.with_context(|| format!("cannot import /{}", path.display())),
@@ -295,7 +299,7 @@ impl Copier<'_> {
         if self.existing == Existing::Skip {
             return Ok(());
         }
-        let shown = to.display();
+        let shown = escaped(to);
         let is_equal = self.has_content(to, node)?;
         if self.existing == Existing::Keep {
             ensure!(is_equal, "{shown} exists and has different content; remove it to import it again, or choose an empty directory");
@@ -303,7 +307,7 @@ impl Copier<'_> {
         }
         if !is_equal {
             self.bar.suspend(|| eprintln!("luna: {shown} has changed on the old volume, and is copied again"));
-            require_space(&shown.to_string(), node.fields.blocks * BLOCK_U64, to)?;
+            require_space(&shown, node.fields.blocks * BLOCK_U64, to)?;
             self.copy_file(to, node, true)?;
         }
         self.set_attributes(to, node)

@@ -6,15 +6,17 @@
 use super::super::{
     part,
     program::{reason, with_parent},
-    target::space,
+    report::warn,
+    target::{require_reserve, space},
     vmdk,
 };
 use crate::{cmd::bar_style, size::human, unfinished::Unfinished};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
+use luna_descriptors::vmdk::{Descriptor, Extent, is_descriptor};
 use std::{
     io::{BufRead, BufReader, Read},
-    os::unix::fs::FileExt,
+    os::unix::ffi::OsStrExt,
     path::{Path, PathBuf},
     process::Stdio,
     time::Duration,
@@ -23,12 +25,39 @@ use std::{
 /// The download fails after this many consecutive attempts without progress.
 const MAX_ATTEMPTS: u32 = 5;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-const OPTIONS: [&str; 7] = ["-sS", "--fail", "--location", "--netrc-optional", "--suppress-connect-headers", "--connect-timeout", "20"];
+const OPTIONS: [&str; 8] =
+    ["-sS", "--globoff", "--fail", "--location", "--netrc-optional", "--suppress-connect-headers", "--connect-timeout", "20"];
 const CURL_MISSING: &str = "luna import needs curl for a URL; install it (package curl)";
 /// curl's exit codes for a connection that failed, dropped or timed out.
 const CONNECTION_ERRORS: [i32; 10] = [6, 7, 16, 18, 28, 35, 52, 55, 56, 92];
 /// curl's exit codes for a server that cannot resume a download.
 const CANNOT_RESUME: [i32; 2] = [33, 36];
+
+/// The query parameters that select a datastore in vSphere. Any other one could be a token or a signature.
+const PUBLIC_PARAMETERS: [&str; 2] = ["dsName=", "dcPath="];
+
+/// The server does not have the file.
+#[derive(Debug)]
+struct NotFound(String);
+
+impl std::fmt::Display for NotFound {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for NotFound {}
+
+/// `url` without anything that could be a credential, for messages and for the recorded source.
+pub(super) fn public(url: &str) -> String {
+    let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
+    let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+    let host = authority.rsplit('@').next().and_then(|host| host.split(['?', '#']).next()).unwrap_or_default();
+    let path = path.split('#').next().unwrap_or_default();
+    let (path, query) = path.split_once('?').unwrap_or((path, ""));
+    let kept: Vec<&str> = query.split('&').filter(|pair| PUBLIC_PARAMETERS.iter().any(|name| pair.starts_with(name))).collect();
+    format!("{scheme}://{host}{path}{}{}", if kept.is_empty() { "" } else { "?" }, kept.join("&"))
+}
 
 /// The name of the file at `url`.
 pub(super) fn file_name(url: &str) -> Option<PathBuf> {
@@ -40,46 +69,86 @@ pub(super) fn file_name(url: &str) -> Option<PathBuf> {
 /// Downloads `url`. If it is a VMDK descriptor with a single flat extent, as on ESXi datastores, downloads that extent instead and returns
 /// `true` to indicate raw data.
 pub(super) fn get(url: &str, disk: &Path) -> Result<(Unfinished, bool)> {
+    let shown = public(url);
     let part = part::create(disk)?;
     fetch(url, &part, disk)?;
-    let mut head = vec![0; 64 << 10];
-    let len = part.file.read_at(&mut head, 0)?;
-    if !head.starts_with(vmdk::DESCRIPTOR) {
+    let head = head_of(&part)?;
+    if let Some(descriptor_name) = file_name(url).and_then(|name| vmdk::descriptor_of_flat(&name)) {
+        let is_confirmed = judge_flat(url, &part, &descriptor_name, disk)?;
+        return Ok((part, is_confirmed));
+    }
+    if !is_descriptor(&head) {
         return Ok((part, false));
     }
-    let (flat, wanted) = flat_file(&String::from_utf8_lossy(&head[..len])).with_context(|| format!("cannot import {url}"))?;
+    let (flat, wanted) = flat_file(&shown, &head)?;
     if let Some(newer) = newer(url) {
-        eprintln!(
-            "luna: warning: {newer} exists next to {url} and may hold data written after a snapshot; make sure that you import the newest file of the disk"
-        );
+        warn(format!(
+            "{newer} exists next to {shown} and may hold data written after a snapshot; make sure that you import the newest file of the disk"
+        ));
     }
     part.file.set_len(0)?;
-    fetch(&sibling(url, &flat), &part, disk)?;
+    fetch(&sibling(url, Path::new(&flat)), &part, disk)?;
     let found = part.file.metadata()?.len();
-    ensure!(found >= wanted, "{url} is incomplete: {flat} has {found} bytes instead of {wanted}");
+    ensure!(found >= wanted, "{shown} is incomplete: {flat} has {found} bytes instead of {wanted}");
+    part.file.set_len(wanted)?;
     Ok((part, true))
 }
 
-/// The URL of another file in the same directory.
-fn sibling(url: &str, name: &str) -> String {
-    let (path, query) = url.split_once('?').map_or((url, String::new()), |(path, query)| (path, format!("?{query}")));
-    let dir = path.rsplit_once('/').map_or(path, |(dir, _)| dir);
-    format!("{dir}/{}{query}", name.replace('%', "%25").replace(' ', "%20"))
+/// Downloads `url` as it is. Returns `None` if the server does not have it.
+pub(super) fn get_if_present(url: &str, disk: &Path) -> Result<Option<Unfinished>> {
+    let part = part::create(disk)?;
+    match fetch(url, &part, disk) {
+        Err(error) if error.is::<NotFound>() => Ok(None),
+        result => result.map(|()| Some(part)),
+    }
 }
 
-/// The name and size of the descriptor's only extent, which must be flat.
-fn flat_file(descriptor: &str) -> Result<(String, u64)> {
-    let parent = descriptor.lines().find_map(|l| l.trim().strip_prefix("parentCID="));
+fn head_of(part: &Unfinished) -> Result<Vec<u8>> {
+    let mut head = Vec::new();
+    std::fs::File::open(part.path())?.take(vmdk::HEAD_BYTES as u64).read_to_end(&mut head)?;
+    Ok(head)
+}
+
+/// Judges the flat extent from `url` by the descriptor next to it. Returns whether there is one. `descriptor_name` is percent-encoded.
+fn judge_flat(url: &str, flat: &Unfinished, descriptor_name: &Path, disk: &Path) -> Result<bool> {
+    let shown = public(url);
+    let text = match get_if_present(&with_file_name(url, &descriptor_name.to_string_lossy()), disk) {
+        Ok(found) => found.as_ref().map(head_of).transpose()?.filter(|text| is_descriptor(text)),
+        // A signed URL grants access to only one file.
+        Err(error) => {
+            warn(format!("cannot check whether {shown} is complete and unencrypted: {error}"));
+            None
+        }
+    };
+    let Some(text) = text else { return Ok(false) };
+    vmdk::require_whole_disk(&shown, flat.file.metadata()?.len(), descriptor_name, &text).map(|()| true)
+}
+
+/// Replaces the last segment of the path of `url`.
+fn with_file_name(url: &str, encoded_name: &str) -> String {
+    let (path, query) = url.split_once('?').map_or((url, String::new()), |(path, query)| (path, format!("?{query}")));
+    let dir = path.rsplit_once('/').map_or(path, |(dir, _)| dir);
+    format!("{dir}/{encoded_name}{query}")
+}
+
+/// The URL of another file in the same directory.
+pub(super) fn sibling(url: &str, name: &Path) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~/".contains(&byte);
+    let encode = |byte: &u8| if is_plain(*byte) { char::from(*byte).to_string() } else { format!("%{byte:02X}") };
+    with_file_name(url, &name.as_os_str().as_bytes().iter().map(encode).collect::<String>())
+}
+
+/// The name and size of the only extent of the descriptor `name`, which must be flat.
+fn flat_file(name: &str, text: &[u8]) -> Result<(String, u64)> {
+    let descriptor = vmdk::judge(name, text)?;
     ensure!(
-        parent.is_none_or(|id| id == "ffffffff"),
-        "it contains only the changes since a snapshot; delete the snapshots in VMware first"
+        !descriptor.as_ref().is_some_and(Descriptor::is_delta),
+        "{name} contains only the changes since a snapshot; delete the snapshots in VMware first"
     );
-    if let [vmdk::Extent { bytes, is_flat: true, file: Some(name), offset: 0 }] = &vmdk::extents(descriptor)[..]
-        && !name.contains('/')
-    {
-        return Ok((name.clone(), *bytes));
+    match descriptor.as_ref().and_then(Descriptor::whole_flat_extent) {
+        Some(Extent { bytes, file: Some(file), .. }) if !file.contains('/') => Ok((file.clone(), *bytes)),
+        _ => bail!("{name} consists of several files; download them all into one directory, and import the file from there"),
     }
-    bail!("the disk consists of several files; download them all into one directory, and import the file from there")
 }
 
 /// The outcome of one run of curl, with its error output.
@@ -132,7 +201,7 @@ fn fetch(url: &str, part: &Unfinished, disk: &Path) -> Result<()> {
                 errors
             }
         };
-        ensure!(tries < MAX_ATTEMPTS, "cannot download {url}: {}", reason(&errors));
+        ensure!(tries < MAX_ATTEMPTS, "cannot download {}: {}", public(url), reason(&errors));
         std::thread::sleep(RETRY_DELAY);
     }
 }
@@ -180,7 +249,7 @@ fn run_curl(url: &str, part: &Unfinished, disk: &Path, first: &mut Reply) -> Res
     let free = space(disk)?.usable_bytes();
     if rest > free {
         end(&mut child)?;
-        bail!("{url} needs {}, but the volume has room for only {}", human(rest), human(free));
+        bail!("{} needs {}, but the volume has room for only {}", public(url), human(rest), human(free));
     }
     let bar = ProgressBar::new(begin + rest).with_style(bar_style("Downloading"));
     let status = loop {
@@ -189,10 +258,9 @@ fn run_curl(url: &str, part: &Unfinished, disk: &Path, first: &mut Reply) -> Res
         }
         bar.set_position(part.file.metadata()?.len());
         // The server may not have sent a Content-Length.
-        let space = space(disk)?;
-        if space.free_bytes < space.reserved_bytes {
+        if let Err(error) = require_reserve(disk, 0) {
             end(&mut child)?;
-            bail!("the volume has only {} left; free some space, or add space with 'luna grow'", human(space.free_bytes));
+            return Err(error);
         }
         std::thread::sleep(Duration::from_millis(100));
     };
@@ -204,7 +272,10 @@ fn run_curl(url: &str, part: &Unfinished, disk: &Path, first: &mut Reply) -> Res
         Some(127) => bail!(CURL_MISSING),
         Some(status) if CONNECTION_ERRORS.contains(&status) => Ok(Outcome::Broken(errors)),
         Some(status) if CANNOT_RESUME.contains(&status) && begin > 0 => Ok(Outcome::MustRestart(errors)),
-        _ => bail!("cannot download {url}: {}", reason(&errors)),
+        _ => {
+            let message = format!("cannot download {}: {}", public(url), reason(&errors));
+            Err(if errors.contains("error: 404") { NotFound(message).into() } else { anyhow::anyhow!(message) })
+        }
     }
 }
 
@@ -260,7 +331,11 @@ mod tests {
         assert_eq!(file_name("https://esx/folder/web/web.vmdk?dsName=a/b"), Some("web.vmdk".into()));
         assert_eq!(file_name("https://esx"), None);
         assert_eq!(file_name("https://esx/"), None);
-        assert_eq!(sibling("https://esx/folder/w/w.vmdk?dsName=a/b", "w 1-flat.vmdk"), "https://esx/folder/w/w%201-flat.vmdk?dsName=a/b");
+        assert_eq!(
+            sibling("https://esx/folder/w/w.vmdk?dsName=a/b", Path::new("w #1-flat.vmdk")),
+            "https://esx/folder/w/w%20%231-flat.vmdk?dsName=a/b"
+        );
+        assert_eq!(public("https://root:p@ss@esx/a@b.vmdk?sig=1&dsName=a#key"), "https://esx/a@b.vmdk?dsName=a");
     }
 
     #[test]
@@ -293,7 +368,7 @@ mod tests {
     fn a_descriptor_names_one_flat_file_or_the_import_is_refused() {
         let text = |parent: &str, extents: &str| format!("# Disk DescriptorFile\nversion=1\nparentCID={parent}\n\n{extents}\n");
         let flat = "RW 83886080 VMFS \"web 1-flat.vmdk\"";
-        assert_eq!(flat_file(&text("ffffffff", flat)).expect("one file"), ("web 1-flat.vmdk".to_owned(), 83886080 * 512));
+        assert_eq!(flat_file("URL", text("ffffffff", flat).as_bytes()).expect("one file"), ("web 1-flat.vmdk".to_owned(), 83886080 * 512));
         for (parent, extents) in [
             ("0badcafe", flat),
             ("ffffffff", ""),
@@ -303,7 +378,7 @@ mod tests {
             ("ffffffff", "RW 1 FLAT \"a\" 63"),
             ("ffffffff", "RW 1 FLAT \"a\" 0\n RW 1 FLAT \"b\" 0"),
         ] {
-            assert!(flat_file(&text(parent, extents)).is_err(), "{parent} {extents}");
+            assert!(flat_file("URL", text(parent, extents).as_bytes()).is_err(), "{parent} {extents}");
         }
     }
 }

@@ -6,13 +6,13 @@
 //! Invariant: only files in the VMDK's own directory are matched.
 
 use super::{
-    super::vmdk,
+    super::vmdk::{HEAD_BYTES, judge, may_be_descriptor},
     source::{Source, is_vmdk},
 };
-use crate::unfinished::Scratch;
+use crate::{escape::escaped, unfinished::Scratch};
 use anyhow::{Context, Result, bail, ensure};
 use encoding_rs::Encoding;
-use serde_json::json;
+use luna_descriptors::vmdk;
 use std::{
     collections::{BTreeMap, BTreeSet},
     ffi::{OsStr, OsString},
@@ -60,7 +60,11 @@ fn decode_name(name: &[u8], encoding: &'static Encoding) -> Option<String> {
     Some(encoding.decode_without_bom_handling_and_without_replacement(name)?.to_lowercase())
 }
 
-fn possible_names(name: &[u8]) -> BTreeSet<String> {
+/// The lowercase texts that a file name can stand for.
+pub(super) fn possible_names(name: &[u8]) -> BTreeSet<String> {
+    if name.is_ascii() {
+        return [String::from_utf8_lossy(name).to_lowercase()].into();
+    }
     encodings().into_iter().filter_map(|encoding| decode_name(name, encoding)).collect()
 }
 
@@ -220,12 +224,14 @@ fn tidy(text: &[u8]) -> Option<Vec<u8>> {
 fn read_descriptor(file: &Path) -> Result<Option<Descriptor>> {
     let mut bytes = Vec::new();
     File::open(file)
-        .and_then(|f| f.take(vmdk::MAX_DESCRIPTOR_BYTES).read_to_end(&mut bytes))
+        .and_then(|f| f.take(HEAD_BYTES as u64).read_to_end(&mut bytes))
         .with_context(|| format!("cannot read {}", file.display()))?;
-    let marked = Encoding::for_bom(&bytes).map(|(encoding, _)| encoding.decode(&bytes).0.into_owned().into_bytes());
+    // A rewritten descriptor would hide damage, such as an excessive size.
+    judge(&escaped(file), &bytes)?;
+    let marked = Some(vmdk::without_utf16(&bytes).into_owned()).filter(|text| *text != bytes);
     let encoding = if marked.is_some() { Some(encoding_rs::UTF_8) } else { declared(&bytes) };
     let text = marked.as_deref().unwrap_or(&bytes);
-    if !vmdk::is_descriptor(text) {
+    if !may_be_descriptor(text) {
         return Ok(None);
     }
     let edited = tidy(text).or(marked);
@@ -264,15 +270,11 @@ pub(super) fn respell(source: &Source) -> Result<Option<Respelled>> {
         return Ok(None);
     }
     let source = Source {
-        name: source.name.clone(),
         names: source.names.clone(),
-        node: json!({ "driver": "file", "filename": to }),
-        is_untrusted: false,
-        is_device: false,
         allowed: source.allowed.iter().chain(copies.real.values()).cloned().collect(),
-        offset: 0,
-        len: to.metadata()?.len(),
-        file: to,
+        has_declared_parent: source.has_declared_parent,
+        has_declared_child: source.has_declared_child,
+        ..Source::file(&source.name, &to)?
     };
     Ok(Some(Respelled { source, copies }))
 }
@@ -291,7 +293,7 @@ mod tests {
         let label = encoding.name();
         let text = format!("# Disk DescriptorFile\nversion=1\nencoding=\"{label}\"\n{text}");
         fs::write(&file, encoding.encode(&text).0).expect("a file");
-        let source = Source::file(&file.display().to_string(), &file, false).expect("a source");
+        let source = Source::file(&file.display().to_string(), &file).expect("a source");
         (scratch, source)
     }
 

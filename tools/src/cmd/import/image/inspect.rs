@@ -6,13 +6,18 @@
 use super::{
     super::{
         program::{qemu_img, reason},
+        report::warn,
         vmdk,
     },
+    content,
     file_names::{self, Respelled},
     references::{self, Parent},
     source::{Source, extension, name_implies, vmdk_part},
 };
+use crate::escape::escaped;
 use anyhow::{Context, Result, bail, ensure};
+use luna_descriptors::vmdk::{Descriptor, FIRST_LINE, MAX_BYTES, is_descriptor};
+use serde::Deserialize;
 use serde_json::{Value, json};
 use std::{fs::File, os::unix::fs::FileExt, path::Path};
 
@@ -30,15 +35,8 @@ const VHD_DIFFERENCING: [u8; 4] = [0, 0, 0, 4];
 /// Creator applications (at byte 28 of the footer) whose VHDs take their size from the CHS geometry.
 const VHD_BY_CYLINDERS: [&[u8]; 2] = [b"vpc ", b"qemu"];
 /// Magic numbers and their formats.
-const HEADERS: [(&[u8], &str); 7] = [
-    (b"QFI\xfb", "qcow2"),
-    (b"KDMV", "vmdk"),
-    (b"COWD", "vmdk"),
-    (vmdk::DESCRIPTOR, "vmdk"),
-    (VHD, "vhd"),
-    (VHDX, "vhdx"),
-    (b"QED\0", "qed"),
-];
+const HEADERS: [(&[u8], &str); 7] =
+    [(b"QFI\xfb", "qcow2"), (b"KDMV", "vmdk"), (b"COWD", "vmdk"), (FIRST_LINE, "vmdk"), (VHD, "vhd"), (VHDX, "vhdx"), (b"QED\0", "qed")];
 /// The exit codes of `qemu-img check` for no errors, only leaked clusters, and a format that has no check.
 const CHECK_PASSED: [Option<i32>; 3] = [Some(0), Some(3), Some(63)];
 /// Files with these extensions are never raw images.
@@ -54,11 +52,48 @@ pub(super) struct Image {
     pub(super) bytes: u64,
     /// The space that the raw image needs, or 0 if that is unknown because the source stores zeros as data.
     pub(super) data_bytes: u64,
+    /// The descriptor of a VMDK.
+    descriptor: Option<Descriptor>,
     /// Keeps the rewritten descriptor in place until the copy is done.
     _respelled: Option<Respelled>,
 }
 
+/// A range of a disk.
+#[derive(Deserialize)]
+pub(super) struct Range {
+    pub(super) start: u64,
+    pub(super) length: u64,
+    /// The image itself defines the content of the range, as data or as zeros. Old versions of qemu-img do not report this.
+    present: Option<bool>,
+}
+
 impl Image {
+    pub(super) fn is_raw(&self) -> bool {
+        self.node["driver"] == "raw"
+    }
+
+    /// The ranges that a delta has changed. Its parent supplies the rest.
+    pub(super) fn changed_ranges(&self) -> Result<Vec<Range>> {
+        let mut ranges: Vec<Range> = serde_json::from_slice(&self.output(&["map"])?)?;
+        ensure!(ranges.iter().all(|range| range.present.is_some()), "merging a disk with its parent needs qemu-img 6.1 or later");
+        ranges.retain(|range| range.present == Some(true));
+        Ok(ranges)
+    }
+
+    /// Fails if this image, `name`, was created from another disk than `parent`, or from an earlier state of it.
+    pub(super) fn require_child_of(&self, name: &str, parent: &Self, parent_name: &str) -> Result<()> {
+        let wanted = self.descriptor.as_ref().and_then(Descriptor::parent_content_id);
+        let found = parent.descriptor.as_ref().and_then(Descriptor::content_id);
+        if let Some((wanted, found)) = wanted.zip(found) {
+            ensure!(
+                wanted == found,
+                "{name} does not match its parent {parent_name} (parentCID {wanted:08x}, CID {found:08x}): the parent was modified after \
+                 the snapshot, or belongs to another disk; copy all files of the disk again while the VM is shut down"
+            );
+        }
+        Ok(())
+    }
+
     /// The image as an argument of qemu-img.
     pub(super) fn name(&self) -> String {
         format!("json:{}", self.node)
@@ -73,6 +108,7 @@ impl Image {
     /// Inspects the image and its backing files. Warns if it is part of a chain of snapshots.
     pub(super) fn inspect(source: &Source, format: Option<&str>) -> Result<Self> {
         let name = &source.name;
+        let format = if require_whole_disk(source)? { format.or(Some("raw")) } else { format };
         let is_vmdk =
             !source.is_untrusted && !source.is_device && format.map_or_else(|| name_implies(source, "vmdk"), |format| format == "vmdk");
         let respelled = if is_vmdk { file_names::respell(source)? } else { None };
@@ -80,24 +116,31 @@ impl Image {
         let (mut me, info, mut next) = Self::examine(read, format)?;
         let real = |file: &str| respelled.as_ref().map_or_else(|| file.into(), |found| found.real(file).to_owned());
         let merged = next.as_ref().map(|parent| real(&parent.file));
+        let mut parents = Vec::<(Source, Self)>::new();
         for _ in 0..MAX_BACKING_CHAIN {
             let Some(parent) = next.take().filter(|parent| references::is_path(&parent.file)) else { break };
             let allowed = read.allowed.clone();
-            let above = Source { allowed, ..Source::file(&parent.file, &Path::new(&parent.file).canonicalize()?, false)? };
-            (_, _, next) = Self::examine(&above, parent.format.as_deref())?;
+            let shown = escaped(real(&parent.file));
+            let above = Source { allowed, ..Source::file(&shown, &Path::new(&parent.file).canonicalize()?)? };
+            let image;
+            (image, _, next) = Self::examine(&above, parent.format.as_deref())?;
+            let (child_source, child) = parents.last().map_or((source, &me), |(source, image)| (source, image));
+            child.require_child_of(&child_source.name, &image, &shown)?;
+            parents.push((above, image));
         }
         ensure!(next.is_none(), "{name} has more than {MAX_BACKING_CHAIN} parents");
-        if let Some(parent) = merged {
-            let parent = parent.display();
-            eprintln!(
-                "luna: warning: {name} is part of a chain of snapshots and is merged with {parent}; make sure that it is the newest file of the disk"
-            );
+        // `qemu-img check` opens the parents, so it runs only after all of them have been examined.
+        parents.iter().rev().try_for_each(|(source, image)| image.check(&source.name))?;
+        me.check(name)?;
+        if let Some(parent) = merged.map(escaped) {
+            warn(format!(
+                "{name} is part of a chain of snapshots and is merged with {parent}; make sure that it is the newest file of the disk"
+            ));
         }
-        if let Some(newer) = references::newer(source) {
-            let newer = newer.display();
-            eprintln!(
-                "luna: warning: {newer} is based on {name} and holds data written after a snapshot; make sure that you import the newest file of the disk"
-            );
+        if let Some(newer) = references::newer(source).filter(|_| !source.has_declared_child).map(escaped) {
+            warn(format!(
+                "{newer} is based on {name} and holds data written after a snapshot; make sure that you import the newest file of the disk"
+            ));
         }
         me.data_bytes = me.measure(&info)?;
         me._respelled = respelled;
@@ -107,17 +150,32 @@ impl Image {
     /// Inspects a single image. Also returns the output of `qemu-img info`, and the backing file.
     fn examine(source: &Source, format: Option<&str>) -> Result<(Self, Value, Option<Parent>)> {
         let name = &source.name;
+        let head = source.head(vmdk::HEAD_BYTES)?;
         let driver = driver(source, format)?;
+        if driver == Some("raw") && !source.is_device && source.len <= MAX_BYTES && content::is_whole_descriptor(&head) {
+            bail!("{name} is a descriptor, which only lists the files of a disk; import it without --format");
+        }
+        let descriptor = if matches!(driver, None | Some("vmdk")) { vmdk::judge(name, &head)? } else { None };
+        if format.is_none() && driver == Some("vmdk") && !source.is_untrusted && !name_implies(source, "vmdk") {
+            references::require_no_descriptor(name, &head)?;
+        }
         // qemu-img opens these files when it examines the image
         if driver != Some("raw") {
-            let named = references::named(&source.head(references::HEAD_BYTES)?);
+            let named = references::named(&head);
             references::require_allowed(
                 source,
                 format.is_some() || name_implies(source, named["format"].as_str().unwrap_or_default()),
                 &named,
             )?;
         }
-        let mut me = Self { node: json!({ "file": source.node }), bytes: 0, data_bytes: 0, _respelled: None };
+        let mut me = Self { node: json!({ "file": source.node }), bytes: 0, data_bytes: 0, descriptor, _respelled: None };
+        if source.has_declared_parent {
+            ensure!(
+                driver == Some("vmdk") || matches!(recognize(&head), Some("vmdk" | "qcow2")),
+                "{name} contains only the changes to a parent, in a format that cannot be merged; export the VM without snapshots"
+            );
+            me.node["backing"] = Value::Null;
+        }
         if let Some(driver) = driver {
             me.node["driver"] = json!(driver);
         }
@@ -126,7 +184,11 @@ impl Image {
         if exact.is_some() {
             me.node["force_size_calc"] = json!("current_size");
         }
-        let info = me.ask(&["info"]).map_err(|e| explain(source, &e.to_string()))?;
+        let mut info = me.ask(&["info"]).map_err(|e| explain(source, &e.to_string()))?;
+        if source.has_declared_parent {
+            info["backing-filename"] = Value::Null;
+            info["full-backing-filename"] = Value::Null;
+        }
         let found = info["format"].as_str().unwrap_or_default();
         me.node["driver"] = json!(found);
         me.bytes = info["virtual-size"].as_u64().context("qemu-img reports no size")?;
@@ -139,21 +201,30 @@ impl Image {
         ensure!(me.bytes > 0, "{name} is empty");
         ensure!(me.bytes >= exact.unwrap_or(0), "{name} has {} bytes, but qemu-img reads only {}", exact.unwrap_or(0), me.bytes);
         references::require_allowed(source, format.is_some() || name_implies(source, found), &info)?;
-        // Report a missing parent first, because `qemu-img check` needs it.
-        let parent = references::parent(name, &info)?;
+        let parent = if source.has_declared_parent { None } else { references::parent(name, &info)? };
+        let is_orphan = !source.has_declared_parent && parent.is_none() && me.descriptor.as_ref().is_some_and(Descriptor::is_delta);
+        ensure!(!is_orphan, "{name} contains only the changes since a snapshot, and has no parent; delete the snapshots in VMware first");
         if !source.is_untrusted {
             vmdk::check(name, &source.file, &info)?;
         }
-        let checked = qemu_img(&["check", "-q", &me.name()])?;
-        ensure!(CHECK_PASSED.contains(&checked.status.code()), "{name} is damaged or incomplete; copy it again, or see 'qemu-img check'");
         Ok((me, info, parent))
     }
 
-    /// Runs a qemu-img subcommand and parses its JSON output.
-    fn ask(&self, words: &[&str]) -> Result<Value> {
+    fn check(&self, name: &str) -> Result<()> {
+        let checked = qemu_img(&["check", "-q", &self.name()])?;
+        ensure!(CHECK_PASSED.contains(&checked.status.code()), "{name} is damaged or incomplete; copy it again, or see 'qemu-img check'");
+        Ok(())
+    }
+
+    /// Runs a qemu-img subcommand and returns its JSON output.
+    fn output(&self, words: &[&str]) -> Result<Vec<u8>> {
         let output = qemu_img(&[words, &["--output=json", &self.name()]].concat())?;
         ensure!(output.status.success(), "{}", reason(&String::from_utf8_lossy(&output.stderr)));
-        Ok(serde_json::from_slice(&output.stdout)?)
+        Ok(output.stdout)
+    }
+
+    fn ask(&self, words: &[&str]) -> Result<Value> {
+        Ok(serde_json::from_slice(&self.output(words)?)?)
     }
 
     fn measure(&self, info: &Value) -> Result<u64> {
@@ -169,6 +240,22 @@ impl Image {
     }
 }
 
+/// Fails if the source is only a part of a disk, or is an extent whose descriptor rules out an import. Returns whether a descriptor confirms
+/// that it is a raw image.
+fn require_whole_disk(source: &Source) -> Result<bool> {
+    let name = &source.name;
+    ensure!(
+        source.names.iter().all(|name| !content::is_chunk_number(extension(name).as_bytes())),
+        "{name} is one chunk of a file; import the .ovf file that describes it"
+    );
+    if source.is_untrusted || source.is_device {
+        return Ok(false);
+    }
+    let Some(owner) = references::owner(&source.file) else { return Ok(false) };
+    vmdk::require_whole_disk(name, source.len, &owner.file, &owner.text)?;
+    Ok(source.names.iter().all(|name| vmdk_part(name).is_none_or(|part| part == "flat")))
+}
+
 /// The QEMU block driver for the image, or `None` to let qemu-img probe it.
 fn driver<'a>(source: &Source, format: Option<&'a str>) -> Result<Option<&'a str>> {
     match format {
@@ -178,6 +265,7 @@ fn driver<'a>(source: &Source, format: Option<&'a str>) -> Result<Option<&'a str
             let name = &source.name;
             let mut head = [0; 512];
             File::open(&source.file).and_then(|f| f.read_exact_at(&mut head, 0)).with_context(|| format!("cannot read {name}"))?;
+            references::require_no_descriptor(name, &head)?;
             if let Some(found) = recognize(&head) {
                 bail!(
                     "{name} begins like a {found} image. If it is a raw image and a guest wrote this header, use --format raw; otherwise use \
@@ -188,6 +276,8 @@ fn driver<'a>(source: &Source, format: Option<&'a str>) -> Result<Option<&'a str
         }
         // qemu-img would probe LUKS as an encrypted image, and a fixed VHD, which has only a footer, as raw.
         None if source.head(LUKS.len())? == LUKS => Ok(Some("raw")),
+        // qemu-img does not recognize the descriptors of newer versions.
+        None if is_descriptor(&source.head(content::HEAD_BYTES)?) => Ok(Some("vmdk")),
         None => Ok(vhd_footer(source)?.map(|_| "vpc")),
     }
 }
@@ -229,21 +319,28 @@ pub(super) fn implied_format(file: &Path) -> Option<String> {
 /// Fails if a file without a known format is probably not a whole raw disk.
 fn require_raw(source: &Source) -> Result<()> {
     let shown = &source.name;
+    let head = source.head(content::HEAD_BYTES)?;
+    let has_whole_sectors = source.len.is_multiple_of(512);
+    let has_raw_name = source.names.iter().all(|name| content::name_implies_raw(name));
+    // A guest may have written anything to the start of its raw disk.
+    if let Some(what) = content::other_than_image(&head).filter(|_| !(has_raw_name && has_whole_sectors)) {
+        bail!("{shown} is not a disk image: {what}");
+    }
     for name in &source.names {
         let extension = extension(name);
         let part = vmdk_part(name);
         ensure!(part.is_none_or(|part| part == "flat"), "{shown} is one extent of a VMDK; import the .vmdk descriptor file instead");
         ensure!(!COMPRESSED.contains(&extension), "{shown} is compressed; unpack it first");
-        let is_wrong = NOT_RAW.contains(&extension) || extension == "vmdk" && part.is_none();
-        ensure!(!is_wrong, "{shown} is not a disk image, or it is damaged (for a raw image, use --format raw)");
+        if NOT_RAW.contains(&extension) || extension == "vmdk" && part.is_none() {
+            // A fixed VHD that has lost its end starts with a partition table too.
+            let may_be_raw = has_whole_sectors && extension != "vhd" && content::has_boot_signature(&head);
+            let advice = if may_be_raw { ", or use --format raw if you know that it is a complete raw image" } else { "" };
+            bail!("{shown} is not a disk image, or it is damaged; copy it again{advice}");
+        }
     }
-    if !source.is_untrusted {
-        vmdk::require_whole_flat(shown, &source.file)?;
-    }
-    let len = source.len;
     ensure!(
-        len.is_multiple_of(512),
-        "{shown} is truncated or not a disk image: it does not consist of whole sectors of 512 bytes (for a raw image, use --format raw)"
+        has_whole_sectors,
+        "{shown} is truncated or not a disk image: it does not consist of whole sectors of 512 bytes; copy it again"
     );
     Ok(())
 }
@@ -307,7 +404,7 @@ mod tests {
     fn source(names: &[&str], len: u64) -> Source {
         let file = std::env::current_exe().expect("a path");
         let names = names.iter().map(|name| (*name).to_owned()).collect();
-        Source { names, len, ..Source::file("DISK", &file, false).expect("a source") }
+        Source { names, len, ..Source::file("DISK", &file).expect("a source") }
     }
 
     #[test]
@@ -356,7 +453,7 @@ mod tests {
             let mut content = head.to_vec();
             content.resize(1024, 0);
             std::fs::write(&path, content).expect("a file");
-            let device = Source { is_device: true, ..Source::file("DISK", &path, false).expect("a source") };
+            let device = Source { is_device: true, ..Source::file("DISK", &path).expect("a source") };
             assert_eq!(driver(&device, None).map_err(drop), wanted, "{head:?}");
             assert_eq!(driver(&device, Some("qcow2")).map_err(drop), Ok(Some("qcow2")));
         }
@@ -367,7 +464,7 @@ mod tests {
     fn a_disk_that_its_guest_has_encrypted_is_raw() {
         let path = std::env::temp_dir().join(format!("luna-luks-{}", std::process::id()));
         std::fs::write(&path, [LUKS, &[0, 1], &[7; 1016]].concat()).expect("a file");
-        let disk = Source::file("data.raw", &path, false).expect("a source");
+        let disk = Source::file("data.raw", &path).expect("a source");
         assert_eq!(driver(&disk, None).expect("a driver"), Some("raw"));
         assert_eq!(driver(&disk, Some("luks")).expect("a driver"), Some("luks"));
         std::fs::remove_file(&path).expect("removes the file");
@@ -375,7 +472,7 @@ mod tests {
 
     #[test]
     fn a_thin_disk_may_be_larger_than_the_volume() {
-        let image = |data_bytes| Image { node: Value::Null, bytes: 10_000, data_bytes, _respelled: None };
+        let image = |data_bytes| Image { node: Value::Null, bytes: 10_000, data_bytes, descriptor: None, _respelled: None };
         assert_eq!([0, 20, 60, 100].map(|written| image(60).before_report(written)), [60, 40, 0, 0]);
         assert_eq!(image(5_000).before_report(0), 100);
         assert_eq!(image(0).before_report(9_000), 100);

@@ -4,8 +4,13 @@
 //! this host and leak its data into the new image. A referenced file is therefore read only if `--allow` permits it, or if it is in the
 //! directory of an image whose format is implied by its name or given with `--format`.
 
-use super::{super::vmdk, file_names, source::Source};
+use super::{
+    super::vmdk::{descriptor_of_flat, may_be_descriptor},
+    file_names,
+    source::Source,
+};
 use anyhow::{Result, bail, ensure};
+use luna_descriptors::vmdk;
 use serde_json::{Value, json};
 use std::{
     ffi::OsStr,
@@ -19,7 +24,7 @@ const NO_PARENT: u64 = 0xffff_ffff;
 /// At most this many files per directory are checked for being a newer snapshot delta.
 const MAX_FILES: usize = 4096;
 /// A VMDK's descriptor and a qcow2 image's backing file name lie within this many bytes of the start.
-pub(super) const HEAD_BYTES: usize = 16 << 10;
+const HEAD_BYTES: usize = 16 << 10;
 
 /// The backing file of an image.
 pub(super) struct Parent {
@@ -42,10 +47,18 @@ pub(super) fn require_allowed(source: &Source, is_expected: bool, info: &Value) 
         bail!("{name} keeps its data in other files ({others}); copy them all into one directory, and import the file from there");
     }
     for (other, may_be_beside) in sibling.into_iter().map(|file| (file, is_expected)).chain(data_file.map(|file| (file, false))) {
+        // qemu-img replaces such bytes in its output, so the file that it would open is unknown.
+        ensure!(
+            !other.contains(char::REPLACEMENT_CHARACTER) || Path::new(other).exists() || source.file.with_file_name(other).exists(),
+            "{name} references {other:?}, whose name is not UTF-8; merge the image into one file with 'qemu-img convert', and import that"
+        );
         if source.allows(other, may_be_beside) {
             continue;
         }
         let format = info["format"].as_str().unwrap_or_default();
+        if !is_expected {
+            require_no_descriptor(name, &source.head(HEAD_BYTES)?)?;
+        }
         ensure!(
             is_expected,
             "{name} begins like a {format} image that references {other:?}. If it is a raw image and a guest wrote this header, \
@@ -53,6 +66,17 @@ pub(super) fn require_allowed(source: &Source, is_expected: bool, info: &Value) 
         );
         bail!("{name} references {other:?}. If that file belongs to the image, pass it or its directory to --allow");
     }
+    Ok(())
+}
+
+/// Fails if `head`, the start of a file whose name does not suggest a VMDK, is a descriptor. Raw is never suggested for such a file, because
+/// the result would be an image of the text.
+pub(super) fn require_no_descriptor(name: &str, head: &[u8]) -> Result<()> {
+    ensure!(
+        !vmdk::is_descriptor(head),
+        "{name} begins like a VMDK descriptor, but is not named like one. If it is a descriptor that you trust, use --format vmdk; \
+         otherwise see 'Referenced files' in import.md"
+    );
     Ok(())
 }
 
@@ -89,7 +113,7 @@ pub(super) fn named(head: &[u8]) -> Value {
         }
         return Value::Null;
     }
-    if !vmdk::is_descriptor(head) {
+    if !may_be_descriptor(head) {
         return Value::Null;
     }
     let extents = vmdk::extents(&String::from_utf8_lossy(head));
@@ -119,6 +143,37 @@ pub(super) fn parent(name: &str, info: &Value) -> Result<Option<Parent>> {
 /// Whether a QEMU file name is a path, as opposed to a URL or a JSON specification.
 pub(super) fn is_path(name: &str) -> bool {
     !name.contains("://") && !name.starts_with("json:")
+}
+
+/// A descriptor in the directory of an extent.
+pub(super) struct Owner {
+    pub(super) file: PathBuf,
+    pub(super) text: Vec<u8>,
+}
+
+/// Finds the descriptor that lists `file` as an extent. If none does, the one with the usual name counts, because both files may have been
+/// renamed.
+pub(super) fn owner(file: &Path) -> Option<Owner> {
+    let is_vmdk = |path: &Path| path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("vmdk"));
+    let read = |path: PathBuf| {
+        let is_small = path.metadata().is_ok_and(|found| found.is_file() && found.len() <= vmdk::MAX_BYTES);
+        let text = (is_small && is_vmdk(&path) && path != file).then(|| std::fs::read(&path).ok())??;
+        vmdk::is_descriptor(&text).then_some(Owner { file: path, text })
+    };
+    let own_name = file.file_name().filter(|_| is_vmdk(file))?.as_bytes();
+    let own_names = file_names::possible_names(own_name);
+    let lists_file = |owner: &Owner| {
+        let mut names = vmdk::Descriptor::parse(&owner.text).extents.into_iter().filter_map(|extent| extent.file);
+        names.any(|name| own_names.contains(&name.to_lowercase()))
+    };
+    let usual = descriptor_of_flat(file);
+    let others = file.parent()?.read_dir().into_iter().flatten().flatten().take(MAX_FILES).map(|entry| entry.path());
+    // The usual descriptor does not count if its own extents exist, because it then describes another disk.
+    let is_orphan = |owner: &Owner| {
+        let mut names = vmdk::Descriptor::parse(&owner.text).extents.into_iter().filter_map(|extent| extent.file);
+        !names.any(|name| file.with_file_name(name).exists())
+    };
+    usual.clone().into_iter().chain(others).filter_map(read).find(lists_file).or_else(|| read(usual?).filter(is_orphan))
 }
 
 /// Finds a snapshot delta that is based on the image, and therefore holds newer data.
@@ -188,7 +243,7 @@ fn parent_in(head: &[u8]) -> Option<&[u8]> {
         let len = u32::from_be_bytes(head.get(16..20)?.try_into().ok()?) as usize;
         return head.get(at..at.checked_add(len)?);
     }
-    if !head.starts_with(b"KDMV") && !head.starts_with(vmdk::DESCRIPTOR) {
+    if !head.starts_with(b"KDMV") && !head.starts_with(vmdk::FIRST_LINE) {
         return None;
     }
     let at = head.windows(HINT.len()).position(|bytes| bytes == HINT)? + HINT.len();
@@ -210,7 +265,7 @@ mod tests {
             fs::write(dir.join(file), "x").expect("a file");
         }
         let file = dir.join("vm/web.vmdk");
-        let source = Source::file(&file.display().to_string(), &file, false).expect("a source");
+        let source = Source::file(&file.display().to_string(), &file).expect("a source");
         (dir, source)
     }
 
@@ -271,7 +326,7 @@ mod tests {
             (text("image", 5), text("parent", 0), false),
         ] {
             fs::write(&source.file, &own).and_then(|()| fs::write(&child, &other)).expect("files");
-            let source = Source::file("DISK", &source.file, false).expect("a source");
+            let source = Source::file("DISK", &source.file).expect("a source");
             assert_eq!(newer(&source), is_newer.then(|| child.clone()));
         }
         fs::remove_dir_all(&dir).expect("removes the directory");

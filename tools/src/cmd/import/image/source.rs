@@ -1,16 +1,22 @@
 //! The source of an image import, and what its file names imply about its format.
 
-use super::download;
+use super::member::{Location, Member};
+use crate::{escape::escaped, unfinished::Scratch};
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use std::{
     fs::File,
     io::{Read, Seek, SeekFrom},
-    os::unix::fs::FileTypeExt,
+    os::unix::fs::{FileTypeExt, symlink},
     path::{Path, PathBuf},
+    rc::Rc,
 };
 
+/// At most this many files of a directory are made available to an image whose name is not UTF-8.
+const MAX_LINKS: usize = 1 << 16;
+
 /// A file, a block device or a member of an OVA that holds a disk image.
+#[derive(Clone)]
 pub(super) struct Source {
     /// The name to use in messages.
     pub(super) name: String,
@@ -29,36 +35,57 @@ pub(super) struct Source {
     /// The start of the image in `file`, which is not 0 in an OVA.
     pub(super) offset: u64,
     pub(super) len: u64,
+    /// An OVF descriptor supplies the parent, so the one that the image names is not opened.
+    pub(super) has_declared_parent: bool,
+    /// An OVF descriptor defines a disk on top of this one, so a newer file is no surprise.
+    pub(super) has_declared_child: bool,
+    /// The links through which `node` reaches a path that is not UTF-8.
+    pub(super) _links: Option<Rc<Scratch>>,
 }
 
 impl Source {
-    pub(super) fn file(name: &str, file: &Path, is_untrusted: bool) -> Result<Self> {
+    /// A local file or block device. `file` is its canonical path.
+    pub(super) fn file(name: &str, file: &Path) -> Result<Self> {
         let meta = file.metadata().with_context(|| format!("cannot read {name}"))?;
         ensure!(!meta.is_dir(), "{name} is a directory; specify the disk image in it");
-        require_utf8(file)?;
         let is_device = meta.file_type().is_block_device();
         // Opening a FIFO would block forever.
         ensure!(is_device || meta.is_file(), "{name} is neither a file nor a block device");
         let driver = if is_device { "host_device" } else { "file" };
-        let mut node = json!({ "driver": driver, "filename": file });
-        if is_untrusted {
-            // this process has locked the file that it has downloaded
-            node["locking"] = json!("off");
-        }
-        let given = if is_untrusted { download::file_name(name) } else { Path::new(name).file_name().map(PathBuf::from) };
-        let own = file.file_name().filter(|_| !is_untrusted).map(PathBuf::from);
-        let names = given.into_iter().chain(own).map(|name| name.to_string_lossy().to_lowercase()).collect();
+        let (path, links) = utf8_path(file).with_context(|| format!("cannot create a temporary link to {name}"))?;
         Ok(Self {
             name: name.into(),
-            names,
-            node,
-            is_untrusted,
+            names: [Path::new(name), file].into_iter().filter_map(lowercase_name).collect(),
+            node: json!({ "driver": driver, "filename": path }),
+            is_untrusted: false,
             is_device,
             allowed: Vec::new(),
             file: file.into(),
             offset: 0,
             len: meta.len(),
+            has_declared_parent: false,
+            has_declared_child: false,
+            _links: links.map(Rc::new),
         })
+    }
+
+    /// The image in `member`, which must outlive the result. `allowed` applies only to a local file.
+    pub(super) fn of_member(member: &Member, allowed: &[PathBuf]) -> Result<Self> {
+        let mut source = Self::file(&member.shown, &member.file)?;
+        source.names = lowercase_name(&member.name).into_iter().collect();
+        if matches!(member.location, Location::Local) {
+            source.names.extend(lowercase_name(&member.file));
+            source.allowed = allowed.into();
+            return Ok(source);
+        }
+        // This process has locked the files that it has downloaded or unpacked.
+        source.node["locking"] = json!("off");
+        if matches!(member.location, Location::Archive) {
+            // qemu-img wants whole sectors, and tar pads each file to them.
+            let size = member.len.next_multiple_of(512);
+            source.node = json!({ "driver": "raw", "offset": member.offset, "size": size, "file": source.node });
+        }
+        Ok(Self { is_untrusted: true, offset: member.offset, len: member.len, ..source })
     }
 
     /// Reads up to `len` bytes from the start of the image.
@@ -70,31 +97,35 @@ impl Source {
         file.take(if self.is_device { len } else { len.min(self.len) }).read_to_end(&mut head)?;
         Ok(head)
     }
-
-    /// The image `name`, which occupies `len` bytes at `offset` of an OVA.
-    pub(super) fn in_ova(ova: &str, file: &Path, name: &str, offset: u64, len: u64) -> Self {
-        // qemu-img wants whole sectors; tar pads each file to them
-        let size = len.next_multiple_of(512);
-        let archive = json!({ "driver": "file", "filename": file, "locking": "off" });
-        let node = json!({ "driver": "raw", "offset": offset, "size": size, "file": archive });
-        Self {
-            name: format!("{name} in {ova}"),
-            names: vec![name.to_lowercase()],
-            node,
-            is_untrusted: true,
-            is_device: false,
-            allowed: Vec::new(),
-            file: file.into(),
-            offset,
-            len,
-        }
-    }
 }
 
-/// qemu-img gets all paths in JSON.
-pub(super) fn require_utf8(path: &Path) -> Result<()> {
-    ensure!(path.to_str().is_some(), "luna import requires UTF-8 paths; rename {}", path.display());
-    Ok(())
+fn lowercase_name(path: &Path) -> Option<String> {
+    Some(path.file_name()?.to_string_lossy().to_lowercase())
+}
+
+/// qemu-img gets all paths in JSON, which must be UTF-8. Any other path is reached through symbolic links in a temporary directory, next to
+/// which qemu-img also finds the files that the image references.
+fn utf8_path(file: &Path) -> Result<(String, Option<Scratch>)> {
+    if let Some(text) = file.to_str() {
+        return Ok((text.into(), None));
+    }
+    let scratch = Scratch::create()?;
+    let real_dir = file.parent().unwrap_or(file);
+    let dir = scratch.path().join("source");
+    let path = if let Some(name) = file.file_name().and_then(|name| name.to_str()) {
+        symlink(real_dir, &dir)?;
+        dir.join(name)
+    } else {
+        std::fs::create_dir(&dir)?;
+        for entry in real_dir.read_dir().into_iter().flatten().flatten().take(MAX_LINKS) {
+            symlink(entry.path(), dir.join(entry.file_name()))?;
+        }
+        let link = dir.join(format!("image-{:016x}", fastrand::u64(..)));
+        symlink(file, &link)?;
+        link
+    };
+    let text = path.to_str().context("the path of the temporary directory is not UTF-8; change TMPDIR")?;
+    Ok((text.into(), Some(scratch)))
 }
 
 pub(super) fn extension(name: &str) -> &str {
@@ -105,7 +136,7 @@ pub(super) fn extension(name: &str) -> &str {
 pub(super) fn vmdk_part(name: &str) -> Option<&str> {
     let (_, part) = name.strip_suffix(".vmdk")?.rsplit_once('-')?;
     let is_number = part.strip_prefix(['f', 's']).is_some_and(|n| n.len() >= 3 && n.bytes().all(|b| b.is_ascii_digit()));
-    (["flat", "delta", "sesparse", "ctk"].contains(&part) || is_number).then_some(part)
+    (["flat", "delta", "sesparse", "ctk", "rdm", "rdmp"].contains(&part) || is_number).then_some(part)
 }
 
 /// Whether the file name implies this image format.
@@ -118,5 +149,5 @@ pub(super) fn name_implies(source: &Source, format: &str) -> bool {
 
 /// Whether the file name implies a VMDK with a header or a descriptor, as opposed to a raw extent.
 pub(super) fn is_vmdk(file: &Path) -> bool {
-    Source::file(&file.to_string_lossy(), file, false).is_ok_and(|source| name_implies(&source, "vmdk"))
+    Source::file(&escaped(file), file).is_ok_and(|source| name_implies(&source, "vmdk"))
 }

@@ -2,7 +2,8 @@
 //!
 //! Invariant: a [`Disk`] was read while no ESXi host had it open, and its [`Stamp`] changes whenever a host writes to it.
 
-use super::{super::vmdk, old_lun::OldDatastore, settings::Settings, text::printable};
+use super::{old_lun::OldDatastore, settings::Settings, text::printable};
+use luna_descriptors::vmdk::{self, Descriptor};
 use luna_vmfs::{Error, Extent, File, Kind};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
@@ -13,8 +14,8 @@ use std::{fmt, hash::Hasher};
 pub(super) enum Obstacle {
     InUse(String),
     Snapshots,
-    Mapping(String),
-    Encrypted(String),
+    /// The verdict on the descriptor, which is the same for every way of import.
+    Descriptor(String, vmdk::Obstacle),
     Elsewhere(String),
     Missing(String),
     /// The file is damaged or unsupported. The second string is the reason.
@@ -30,8 +31,7 @@ impl fmt::Display for Obstacle {
                 "is in use: an ESXi host has {file} open; shut down the VM in VMware first. If that host has crashed, start and stop the VM once"
             ),
             Self::Snapshots => "has snapshots, or is a linked clone; delete all snapshots in VMware, or make a full clone".into(),
-            Self::Mapping(file) => format!("{file} is a raw device mapping; map its LUN, and copy it: luna import /dev/mapper/THAT-LUN DIR/NAME.raw"),
-            Self::Encrypted(file) => format!("{file} is encrypted by VMware, or has an I/O filter; assign it a storage policy without encryption or filters"),
+            Self::Descriptor(file, obstacle) => format!("{file} {obstacle}"),
             Self::Elsewhere(file) => format!("{file} is on another datastore; add its LUN: vmfs:LUN,LUN"),
             Self::Missing(file) => format!("{file} does not exist"),
             Self::Uncertain(file, why) => format!("cannot read {file} reliably: {why}; copy it over HTTPS (import.md)"),
@@ -110,19 +110,23 @@ impl Disk {
         };
         let (store, path, descriptor) = open(dir, name)?;
         let text = Settings::parse(&store.read(&descriptor).map_err(failed)?);
-        let declared = vmdk::extents(&text.text);
+        let parsed = Descriptor::parse(text.text.as_bytes());
+        let declared = &parsed.extents;
         let own = (store, path.rsplit_once('/').map_or("", |(dir, _)| dir));
         let [vmdk::Extent { file: Some(data_name), .. }] = &declared[..] else {
-            return Err(uncertain(format!("its descriptor names {} files instead of one", declared.len())));
+            let why = format!("its descriptor names {} files instead of one", declared.len());
+            return Err(obstacle(&parsed, &short()).unwrap_or_else(|| uncertain(why)));
         };
-        let (data_store, _, data) = match (open(own, data_name), obstacle(&text, &short())) {
+        let (data_store, _, data) = match (open(own, data_name), obstacle(&parsed, &short())) {
             (Err(in_use @ Obstacle::InUse(_)), _) => return Err(in_use),
             (_, Some(obstacle)) => return Err(obstacle),
-            (Ok((_, _, data)), _) if data.kind == Kind::Mapping => return Err(Obstacle::Mapping(short())),
+            (Ok((_, _, data)), _) if data.kind == Kind::Mapping => {
+                return Err(Obstacle::Descriptor(short(), vmdk::Obstacle::DeviceMapping));
+            }
             (opened, None) => opened?,
         };
         if data.kind != Kind::Regular
-            || !declared[0].is_flat
+            || !declared[0].is_flat()
             || declared[0].offset != 0
             || declared[0].bytes != data.bytes
             || data.bytes == 0
@@ -156,25 +160,15 @@ fn written(extents: &[Extent]) -> u64 {
 }
 
 /// Checks the descriptor of the disk `name` for features that prevent an import.
-fn obstacle(text: &Settings, name: &str) -> Option<Obstacle> {
-    let is_extent = |line: &&str| vmdk::ACCESS.iter().any(|access| line.trim_start().starts_with(access));
-    let kind = text.text.lines().find(is_extent).and_then(|line| line.split_whitespace().nth(2)).unwrap_or_default();
-    let has_parent =
-        text.get("parentfilenamehint").is_some() || text.get("parentcid").is_some_and(|id| !id.eq_ignore_ascii_case("ffffffff"));
-    let uncertain = |why: &str| Some(Obstacle::Uncertain(name.into(), why.into()));
-    if has_parent || matches!(kind, "SESPARSE" | "VMFSSPARSE") {
-        Some(Obstacle::Snapshots)
-    } else if matches!(kind, "VMFSRDM" | "VMFSRAW") {
-        Some(Obstacle::Mapping(name.into()))
-    } else if text.keys().any(|key| key.contains("encryption")) || text.get("ddb.iofilters").is_some() {
-        Some(Obstacle::Encrypted(name.into()))
-    } else if !matches!(text.number("version"), Some(1 | 3)) || text.get("parentcid").is_none() {
-        uncertain("its descriptor has an unknown version, or does not say whether it has a parent")
-    } else if text.get("ddb.logicalsectorsize").is_some_and(|bytes| bytes != "512") {
-        uncertain("its sector size is not 512 bytes")
-    } else {
-        None
+fn obstacle(descriptor: &Descriptor, name: &str) -> Option<Obstacle> {
+    if descriptor.is_delta() {
+        return Some(Obstacle::Snapshots);
     }
+    if let Err(obstacle) = descriptor.judge() {
+        return Some(Obstacle::Descriptor(name.into(), obstacle));
+    }
+    let why = "its descriptor has no version, or does not say whether it has a parent";
+    (!descriptor.has_full_header()).then(|| Obstacle::Uncertain(name.into(), why.into()))
 }
 
 /// Computes [`Stamp::content`]. Device names contain this hash, so it must be the same on all hosts and in all releases. It does not depend

@@ -1,0 +1,44 @@
+//! Where the images of an import go: into a directory, or to one given name.
+
+use super::{
+    super::{report::warn, target::on_luna},
+    inspect::implied_format,
+    member::without_gz,
+};
+use crate::escape::escaped;
+use anyhow::{Context, Result};
+use std::path::{Path, PathBuf};
+
+pub(super) struct Destination {
+    /// The image that a source with a single disk becomes, with symbolic links in its directory resolved. Temporary files that belong to
+    /// the source as a whole are named after it.
+    pub(super) default_target: PathBuf,
+    pub(super) is_dir: bool,
+}
+
+impl Destination {
+    /// `disk` is the argument on the command line, and `source_name` the file name of the source.
+    pub(super) fn new(disk: &Path, source_name: &Path) -> Result<Self> {
+        let is_dir = disk.is_dir();
+        let disk = if is_dir { disk.join(image_name(source_name)) } else { disk.into() };
+        let dir = disk.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let name = disk.file_name().with_context(|| format!("{} has no file name", escaped(&disk)))?;
+        let default_target = on_luna(dir.canonicalize().with_context(|| format!("cannot write to {}", escaped(dir)))?.join(name))?;
+        if let Some(other) = implied_format(&default_target) {
+            warn(format!("the new image is raw, although its name ends with .{other}; tools that rely on the extension will misread it"));
+        }
+        Ok(Self { default_target, is_dir })
+    }
+
+    /// The path of the image that would be called `name` in a directory.
+    pub(super) fn target(&self, name: &Path) -> PathBuf {
+        if self.is_dir { self.default_target.with_file_name(name) } else { self.default_target.clone() }
+    }
+}
+
+/// The name of the raw image for a source file: `web.raw` for `disks/web.vmdk.gz`.
+pub(super) fn image_name(source: &Path) -> PathBuf {
+    let name = without_gz(Path::new(source.file_name().unwrap_or("disk".as_ref()))).with_extension("raw");
+    // The stem of a name such as `...gz` is not a file name.
+    if name.file_name().is_some() { name } else { "disk.raw".into() }
+}

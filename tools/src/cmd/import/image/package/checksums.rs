@@ -1,0 +1,96 @@
+//! Verifies the files of a package against its manifest.
+
+use super::{
+    super::{member::Member, unpack::Joined},
+    archive::normalized,
+    store::{percent_decoded, spellings},
+};
+use crate::{cmd::bar_style, escape::escaped};
+use anyhow::{Context, Result, anyhow, ensure};
+use indicatif::ProgressBar;
+use luna_descriptors::manifest::{self, Algorithm, Checksum};
+use sha2::digest::DynDigest;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::Read,
+    path::Path,
+};
+
+const BUFFER_BYTES: usize = 1 << 20;
+
+#[derive(Default)]
+pub(super) struct Checksums {
+    /// The lines of all manifests, by the lowercase name of their file without its directory.
+    by_file_name: BTreeMap<String, Vec<Checksum>>,
+}
+
+impl Checksums {
+    pub(super) fn add(&mut self, manifest: &Member) -> Result<()> {
+        let text = manifest.head(manifest::MAX_BYTES as usize + 1)?;
+        let checksums = manifest::parse(&text).map_err(|error| {
+            anyhow!("cannot read the manifest {}: {error}; copy it again, or use --no-verify to import without checksums", manifest.shown)
+        })?;
+        for checksum in checksums {
+            let name = Path::new(checksum.file.rsplit(['/', '\\']).next().unwrap_or_default());
+            let keys = BTreeSet::from([name.to_string_lossy().to_lowercase(), percent_decoded(name).to_string_lossy().to_lowercase()]);
+            keys.into_iter().for_each(|key| self.by_file_name.entry(key).or_default().push(checksum.clone()));
+        }
+        Ok(())
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_file_name.is_empty()
+    }
+
+    /// The names of all listed files.
+    pub(super) fn files(&self) -> BTreeSet<&str> {
+        self.by_file_name.values().flatten().map(|checksum| &*checksum.file).collect()
+    }
+
+    /// The checksums of the file `path`. Files in different directories can have the same name.
+    pub(super) fn of(&self, path: &Path) -> Vec<&Checksum> {
+        let mut found: Vec<&Checksum> = spellings(path).iter().filter_map(|name| self.by_file_name.get(name)).flatten().collect();
+        let is_exact = |checksum: &&Checksum| path.ends_with(normalized(Path::new(&checksum.file)));
+        if found.iter().any(is_exact) {
+            found.retain(is_exact);
+        }
+        found
+    }
+
+    /// Verifies the file `path`, whose content is in `chunks`. Returns whether the manifest lists it.
+    pub(super) fn verify(&self, path: &Path, chunks: &[Member]) -> Result<bool> {
+        let wanted = self.of(path);
+        let shown = match chunks {
+            [only] => only.shown.clone(),
+            _ => escaped(path),
+        };
+        for algorithm in wanted.iter().map(|checksum| checksum.algorithm).collect::<BTreeSet<_>>() {
+            let found = digest(algorithm, chunks).with_context(|| format!("cannot read {shown}"))?;
+            ensure!(
+                wanted.iter().all(|checksum| checksum.algorithm != algorithm || checksum.digest == found),
+                "{shown} is damaged or was modified: its {} checksum differs from the manifest; copy it again, or use --no-verify if you \
+                 know that the manifest is wrong",
+                algorithm.name()
+            );
+        }
+        Ok(!wanted.is_empty())
+    }
+}
+
+fn digest(algorithm: Algorithm, chunks: &[Member]) -> std::io::Result<String> {
+    let mut hasher: Box<dyn DynDigest> = match algorithm {
+        Algorithm::Sha1 => Box::new(sha1::Sha1::default()),
+        Algorithm::Sha256 => Box::new(sha2::Sha256::default()),
+        Algorithm::Sha512 => Box::new(sha2::Sha512::default()),
+    };
+    let bar = ProgressBar::new(chunks.iter().map(|chunk| chunk.len).sum()).with_style(bar_style("Verifying"));
+    let mut input = bar.wrap_read(Joined::new(chunks));
+    let mut buffer = vec![0; BUFFER_BYTES];
+    while let len @ 1.. = input.read(&mut buffer)? {
+        hasher.update(&buffer[..len]);
+    }
+    bar.finish_and_clear();
+    let mut digest = vec![0; hasher.output_size()];
+    hasher.finalize_into_reset(&mut digest).map_err(|error| std::io::Error::other(error.to_string()))?;
+    Ok(digest.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat())
+}
