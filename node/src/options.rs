@@ -44,6 +44,8 @@ pub struct MountOptions {
     pub noexec: bool,
     /// The kernel follows no symbolic links of the volume.
     pub nosymfollow: bool,
+    /// Options for the kernel's security module, such as `context="..."`.
+    pub security_options: Vec<String>,
     /// Mount read-only.
     pub read_only: bool,
     /// Number of data connections to an NBD target; 0 selects a default.
@@ -93,6 +95,7 @@ impl MountOptions {
             nodev: true,
             noexec: false,
             nosymfollow: false,
+            security_options: Vec::new(),
             read_only: false,
             connections: 0,
             fence_cmd: None,

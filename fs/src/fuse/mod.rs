@@ -50,6 +50,8 @@ pub struct FuseOptions {
     pub source: String,
     /// Type in the mount table. It must begin with `fuse.`.
     pub fs_type: &'static str,
+    /// Options for the kernel's security module, such as `context="..."`.
+    pub security_options: Vec<String>,
 }
 
 impl Default for FuseOptions {
@@ -63,6 +65,7 @@ impl Default for FuseOptions {
             allow_other: true,
             source: "luna".to_owned(),
             fs_type: "fuse.luna",
+            security_options: Vec::new(),
         }
     }
 }
@@ -120,6 +123,7 @@ fn mount_kernel(dir: &Path, opts: &FuseOptions) -> io::Result<OwnedFd> {
     let (user, group) = (rustix::process::getuid().as_raw(), rustix::process::getgid().as_raw());
     let others = if opts.allow_other { ",allow_other" } else { "" };
     let data = format!("fd={fd},rootmode={mode:o},user_id={user},group_id={group},default_permissions{others}");
+    let data = opts.security_options.iter().fold(data, |data, option| format!("{data},{option}"));
     let flags = [
         (!opts.suid, MountFlags::NOSUID),
         (!opts.dev, MountFlags::NODEV),

@@ -122,6 +122,7 @@ pub(super) fn fuse_options(o: &MountOptions) -> FuseOptions {
         follow: !o.nosymfollow,
         read_only: o.read_only,
         source: o.source.clone(),
+        security_options: o.security_options.clone(),
         ..FuseOptions::default()
     }
 }
