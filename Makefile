@@ -136,7 +136,7 @@ PREFIX ?= /usr/local
 install: setup-build
 	cargo build --release --locked -p luna
 	integrations/install.sh target/release/luna $(PREFIX) $(DESTDIR)
-	if [ -z "$(DESTDIR)" ]; then for name in mkfs.luna fsck.luna mount.luna umount.fuse.luna; do ln -sf $(PREFIX)/sbin/luna /sbin/$$name; done; fi
+	if [ -z "$(DESTDIR)" ]; then for name in mkfs.luna fsck.luna mount.luna mount.fuse.luna umount.fuse.luna; do ln -sf $(PREFIX)/sbin/luna /sbin/$$name; done; fi
 
 # Packages of the present commit; VERSION sets another Debian version, for example VERSION=0.2.0-2.
 PACKAGES := target/packages

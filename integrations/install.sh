@@ -8,8 +8,8 @@ cd "$(dirname "$0")/.."
 share=$root$prefix/share lib=$root$prefix/lib
 
 install -D "$binary" "$root$prefix/sbin/luna"
-# names that mkfs(8), fsck(8), mount(8) and umount(8) run; the last one is the type that the mount table has
-for name in mkfs.luna fsck.luna mount.luna umount.fuse.luna; do ln -sf luna "$root$prefix/sbin/$name"; done
+# names that mkfs(8), fsck(8), mount(8) and umount(8) run; the last two have the type that is in the mount table
+for name in mkfs.luna fsck.luna mount.luna mount.fuse.luna umount.fuse.luna; do ln -sf luna "$root$prefix/sbin/$name"; done
 # the program for the mount option on_evict
 install -d "$root$prefix/libexec/luna"
 ln -sf ../../sbin/luna "$root$prefix/libexec/luna/stop-vms"

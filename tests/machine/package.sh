@@ -19,7 +19,7 @@ echo '/shared/lun  /srv/vms  luna  discard,_netdev,name=kvm1,listen=127.0.0.1:0 
 mount /srv/vms
 [ "$(findmnt -n -o FSTYPE /srv/vms)" = fuse.luna ] || fail "wrong type of the mount"
 luna status /srv/vms
-for page in luna luna-mount mkfs.luna mount.luna fsck.luna umount.fuse.luna; do [ -e /usr/share/man/man8/$page.8.gz ] || fail "no manual page $page"; done
+for page in luna luna-mount mkfs.luna mount.luna mount.fuse.luna fsck.luna umount.fuse.luna; do [ -e /usr/share/man/man8/$page.8.gz ] || fail "no manual page $page"; done
 bash -c '. /usr/share/bash-completion/completions/luna && complete -p luna' || fail "no completion"
 luna --version
 /usr/libexec/luna/stop-vms --version
@@ -78,7 +78,7 @@ left() {
 echo "== a machine whose /sbin is a directory of its own"
 rm /sbin && mkdir /sbin
 apt-get -q -y install luna
-[ -x /sbin/mount.luna ] && [ -x /sbin/fsck.luna ] || fail "mount(8) and fsck(8) find no helper"
+[ -x /sbin/mount.luna ] && [ -x /sbin/mount.fuse.luna ] && [ -x /sbin/fsck.luna ] || fail "mount(8) and fsck(8) find no helper"
 apt-get -q -y purge luna
 [ -z "$(ls /sbin)" ] || fail "left in /sbin: $(ls /sbin)"
 echo "== all is well"

@@ -367,7 +367,13 @@ impl Cluster {
     /// Unmounts host `n` and waits until it has left the cluster.
     pub fn umount(&self, n: usize) -> Result {
         let dir = self.hosts[n].dir.display().to_string();
-        luna(&["umount", &dir])?.ok("umount")?;
+        let unmounted = luna(&["umount", &dir])?;
+        if unmounted.code == 1 && unmounted.err.contains("still mounted in the mount namespace") {
+            // Another test has started a container, and that has a copy of all mounts.
+            crate::wait_until("the copy of the mount is gone", Duration::from_secs(60), || daemons(&dir).is_empty())?;
+        } else {
+            unmounted.ok("umount")?;
+        }
         let daemon = self.pids.lock().ok().and_then(|mut p| p.remove(&n));
         ensure!(!daemon.is_some_and(has_guard), "'luna umount {dir}' has left a process");
         Ok(())

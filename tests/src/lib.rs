@@ -41,6 +41,11 @@ use std::{path::PathBuf, sync::OnceLock};
 /// Result of a test. An error says what was expected and what was found.
 pub type Result<T = ()> = anyhow::Result<T>;
 
+/// Shell code for a new private mount namespace. It drops the copies of all Luna mounts except the one on `$KEEP`, because they would make the
+/// unmounts of other tests fail.
+pub const DROP_MOUNT_COPIES: &str = r#"awk '/ - fuse\.luna/ { print $5 }' /proc/self/mountinfo | while read -r m; do
+    m=$(printf '%s' "$m" | sed 's/\\/\\0/g'); m=$(printf '%b' "$m"); [ "$m" = "${KEEP:-}" ] || umount -qilcn "$m" || true; done"#;
+
 static SELECTED_BIN: OnceLock<PathBuf> = OnceLock::new();
 
 /// Makes `path` the binary under test for the rest of this process, whatever `$LUNA_BIN` says.

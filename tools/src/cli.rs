@@ -31,7 +31,7 @@ pub enum Command {
     /// Create a volume on one or more LUNs
     Mkfs(cmd::mkfs::MkfsArgs),
     /// Mount a volume on this host
-    Mount(cmd::mount::MountArgs),
+    Mount(cmd::mount_args::MountArgs),
     /// Unmount a volume and leave its cluster
     #[command(visible_alias = "unmount")]
     Umount(cmd::umount::UmountArgs),

@@ -213,6 +213,29 @@ pub fn daemon(dir: &Path) -> Option<Daemon> {
     Some(Daemon { pid: pid.as_raw_nonzero().get(), fd })
 }
 
+/// A daemon that listens on its control socket.
+pub struct ListeningDaemon {
+    pub pid: i32,
+    /// The device number of its file system.
+    pub device: String,
+}
+
+/// The daemons with a control socket below the root directory `root`, whether or not their mounts are visible.
+pub fn listening_daemons(root: &Path) -> Vec<ListeningDaemon> {
+    let any_socket = luna_node::commands::control::socket_path("");
+    let dir = root.join(any_socket.parent().and_then(|dir| dir.strip_prefix("/").ok()).unwrap_or(root));
+    let listener = |entry: std::fs::DirEntry| {
+        let device = entry.file_name().to_str()?.strip_suffix(".sock")?.to_owned();
+        let pid = peer_pid(&UnixStream::connect(entry.path()).ok()?)?;
+        Some(ListeningDaemon { pid, device })
+    };
+    std::fs::read_dir(dir).into_iter().flatten().flatten().filter_map(listener).collect()
+}
+
+fn peer_pid(stream: &UnixStream) -> Option<i32> {
+    Some(socket_peercred(stream).ok()?.pid.as_raw_nonzero().get())
+}
+
 impl Daemon {
     /// The process ID.
     pub fn pid(&self) -> i32 {

@@ -122,7 +122,7 @@ mod tests {
     use std::{ffi::OsStr, fs::read_link, os::unix::net::UnixListener};
 
     fn mount(dir: &str, device: &str) -> Mount {
-        Mount { dir: dir.into(), device: device.into(), kind: "fuse.luna".into(), source: "lun".into() }
+        Mount { dir: dir.into(), device: device.into(), kind: "fuse.luna".into(), source: "lun".into(), ..Mount::default() }
     }
 
     #[test]

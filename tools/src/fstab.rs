@@ -1,6 +1,7 @@
 //! The lines of `/etc/fstab` that mount Luna volumes.
 
 use crate::mounts;
+use anyhow::{Context, Result};
 use std::{ffi::OsString, os::unix::ffi::OsStringExt, path::PathBuf};
 
 /// One such line.
@@ -9,6 +10,15 @@ pub struct FstabEntry {
     pub source: OsString,
     pub dir: PathBuf,
     pub options: OsString,
+}
+
+/// The lines of this host. Like mount(8), this reads the file that `LIBMOUNT_FSTAB` names, if it is set.
+pub fn read() -> Result<Vec<FstabEntry>> {
+    let path = PathBuf::from(std::env::var_os("LIBMOUNT_FSTAB").unwrap_or_else(|| "/etc/fstab".into()));
+    match std::fs::read(&path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
+        text => Ok(parse(&text.with_context(|| format!("cannot read {}", path.display()))?)),
+    }
 }
 
 pub fn parse(text: &[u8]) -> Vec<FstabEntry> {

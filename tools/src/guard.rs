@@ -66,13 +66,14 @@ fn try_start(dir: &Path, lun: &luna_lun::LunSpec) -> Result<Guard> {
     let mut command = Command::new(std::env::current_exe().context("cannot find the luna executable")?);
     command.args(["guard", &std::process::id().to_string(), &lun.to_string()]);
     let process = command.stdin(abort.try_clone()?).stdout(Stdio::null()).spawn().context("cannot start a process")?;
+    crate::signals::share_log_with(&process);
     Ok(Guard { process, abort })
 }
 
 /// Runs as the guard process; stdin is the control file that aborts the connection.
 pub fn run(daemon: u32, lun: &Path) -> Result<()> {
-    // ignore signals sent to all luna processes: the daemon handles them and unmounts
-    let mut signals = signal_hook::iterator::Signals::new([libc::SIGUSR1, libc::SIGTERM, libc::SIGINT, libc::SIGHUP])?;
+    crate::signals::act_as_daemon_helper()?;
+    let mut signals = signal_hook::iterator::Signals::new([libc::SIGUSR1])?;
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::USR1))?;
     let owner = stale::owner_of_process(daemon);
     // a guest may lose its disk below. The log needs a thread, and a daemon often ends when there is no memory for one

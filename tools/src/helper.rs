@@ -1,92 +1,189 @@
 //! The calling conventions of mount(8), umount(8), fsck(8) and mkfs(8), translated into Luna's own commands.
 //!
-//! * `mount.luna LUN DIR [-sfnvr] [-t type] [-o opts]`; 0 mounted, 1 wrong usage, 32 the mount failed.
-//! * `umount.fuse.luna DIR [-nlfvr] [-t type]`; the codes of mount(8).
+//! * `mount.luna LUN DIR [-sfnvrw] [-N namespace] [-t type] [-o opts]`, also as `mount.fuse.luna`; 0 mounted, 1 wrong usage, 32 the mount failed.
+//! * `umount.fuse.luna DIR [-nlfvr] [-N namespace] [-t type]`; the codes of mount(8).
 //! * `fsck.luna [-apynfvrCMRTV] [-C fd] LUN`; the codes of fsck(8).
 //! * `mkfs.luna [mkfs flags] LUN`: the flags are those of `luna mkfs`, and `-V`/`-v` are accepted.
 //!
 //! Invariant: options meant only for mount(8) or fsck(8) themselves are dropped here. An unknown option is a usage error, never ignored.
-//! The words of `-o` are checked in [`cmd::mount`].
+//! The words of `-o` are checked in [`mount_options`].
 
-use crate::cmd::{self, fsck::FsckArgs, mkfs::MkfsArgs, mount::MountArgs, umount::UmountArgs};
+use crate::cmd::umount::{Caller, UmountArgs};
+use crate::cmd::{self, fsck::FsckArgs, mkfs::MkfsArgs, mount_args::MountArgs};
+use crate::mount_options::{self, Settings, UnknownOption};
+use crate::{fstab, mounts};
+use anyhow::Context;
 use clap::Parser;
-use std::ffi::OsString;
+use rustix::mount::UnmountFlags;
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use std::ffi::{OsStr, OsString};
+use std::os::{fd::AsFd, unix::ffi::OsStrExt};
+use std::path::PathBuf;
 
 /// mount(8): wrong invocation or permissions.
 const MOUNT_USAGE: u8 = 1;
 /// mount(8): mount failure.
 const MOUNT_FAILED: u8 = 32;
-/// mount(8) leaves it to this program to enter the namespace. That works only before a process has threads.
-const OTHER_NAMESPACE: &str = "-N is not supported; use 'nsenter --mount --target PID luna mount LUN DIR', and the same for 'luna umount'";
 
 #[derive(Debug)]
 struct MountCall {
     args: MountArgs,
-    /// `-f`: parse the options, but do not mount.
+    /// `-f`: check the options, but do not mount.
     fake: bool,
+    /// `-s`: skip unknown options.
+    sloppy: bool,
+    /// `-N`.
+    namespace: Option<OsString>,
+}
+
+#[derive(Debug)]
+struct UmountCall {
+    args: UmountArgs,
+    /// `-N`.
+    namespace: Option<OsString>,
+}
+
+/// A command line in the style of getopt(3).
+#[derive(Default)]
+struct CommandLine {
+    operands: Vec<OsString>,
+    switches: Vec<char>,
+    values: Vec<(char, OsString)>,
+}
+
+impl CommandLine {
+    /// `switches` are the letters of the options without a value, and `with_value` those of the others.
+    fn parse(args: &[OsString], switches: &str, with_value: &str) -> Result<Self, String> {
+        let mut line = Self::default();
+        let mut words = args.iter().skip(1).cloned();
+        while let Some(word) = words.next() {
+            let Some(letters) = word.as_bytes().strip_prefix(b"-").filter(|letters| !letters.is_empty()) else {
+                line.operands.push(word);
+                continue;
+            };
+            if letters == b"-" {
+                line.operands.extend(words.by_ref());
+                break;
+            }
+            for (position, letter) in letters.iter().copied().map(char::from).enumerate() {
+                if with_value.contains(letter) {
+                    let attached = Some(OsStr::from_bytes(&letters[position + 1..]).to_owned()).filter(|value| !value.is_empty());
+                    line.values.push((letter, attached.or_else(|| words.next()).ok_or_else(|| format!("-{letter} needs a value"))?));
+                    break;
+                }
+                if !switches.contains(letter) {
+                    return Err(format!("unknown option -{}", letter.escape_default()));
+                }
+                line.switches.push(letter);
+            }
+        }
+        Ok(line)
+    }
+
+    fn values_of(&self, wanted: char) -> impl Iterator<Item = OsString> {
+        self.values.iter().filter(move |(letter, _)| *letter == wanted).map(|(_, value)| value.clone())
+    }
+}
+
+/// Whether this is `luna LUN DIR -o remount,...`. FUSE's own mount helper runs that for a Luna mount if `mount.fuse.luna` is not installed.
+pub fn is_remount_by_fuse(args: &[OsString]) -> bool {
+    let [_, source, _, flag, options] = args else { return false };
+    let is_remount = options.as_bytes().split(|byte| *byte == b',').any(|option| option == b"remount");
+    flag == "-o" && is_remount && source.as_bytes().iter().any(|byte| b"/=".contains(byte))
 }
 
 /// Runs as `mount.luna`.
 pub fn mount(args: &[OsString]) -> u8 {
-    match parse_mount(args) {
-        Ok(call) if call.fake => 0,
-        Ok(call) => match cmd::mount::run(call.args) {
-            Ok(()) => 0,
-            Err(e) => {
-                eprintln!("mount.luna: {}", crate::failure::one_line(&e));
-                MOUNT_FAILED
-            }
-        },
+    match parse_mount(args).map(run_mount) {
+        Ok(Ok(())) => 0,
+        Ok(Err(e)) => {
+            eprintln!("mount.luna: {}", crate::failure::one_line(&e));
+            MOUNT_FAILED
+        }
         Err(e) => {
-            eprintln!("mount.luna: {e}; usage: mount.luna LUN DIR [-sfnv] [-o OPTIONS]");
+            eprintln!("mount.luna: {e}; usage: mount.luna LUN DIR [-sfnv] [-N NAMESPACE] [-o OPTIONS]");
             MOUNT_USAGE
         }
     }
 }
 
-fn parse_mount(args: &[OsString]) -> Result<MountCall, String> {
-    let mut operands = Vec::new();
-    let mut options = Vec::new();
-    let mut fake = false;
-    let mut words = args.iter().skip(1).map(|a| a.to_string_lossy().into_owned());
-    while let Some(word) = words.next() {
-        let Some(letters) = word.strip_prefix('-').filter(|l| !l.is_empty()) else {
-            operands.push(word);
-            continue;
-        };
-        let mut rest = letters.chars();
-        while let Some(letter) = rest.next() {
-            let mut value = || {
-                let attached: String = rest.by_ref().collect();
-                if attached.is_empty() { words.next().ok_or_else(|| format!("-{letter} needs a value")) } else { Ok(attached) }
-            };
-            match letter {
-                'o' => options.extend(value()?.split(',').map(str::to_owned)),
-                't' => drop(value()?),
-                'N' => return Err(OTHER_NAMESPACE.into()),
-                'f' => fake = true,
-                'r' => options.push("ro".into()),
-                'w' => options.push("rw".into()),
-                's' | 'n' | 'v' => {}
-                _ => return Err(format!("unknown option -{letter}")),
+fn run_mount(MountCall { mut args, fake, sloppy, namespace }: MountCall) -> anyhow::Result<()> {
+    let mut options = mount_options::split(&args.options)?;
+    if sloppy {
+        options.retain(|option| {
+            let is_unknown = Settings::default().apply(option).is_err_and(|error| error.is::<UnknownOption>());
+            if is_unknown {
+                eprintln!("mount.luna: ignoring the unknown option {option:?}");
             }
-        }
+            !is_unknown
+        });
     }
-    let [lun, dir] = operands.try_into().map_err(|o: Vec<String>| format!("expected a LUN and a directory, got {} arguments", o.len()))?;
+    args.options = [withheld_options(&args, &options), options].concat();
+    if fake {
+        return args.settings().map(drop);
+    }
+    namespace.as_deref().map(enter_namespace).transpose()?;
+    cmd::mount::run(args)
+}
+
+/// mount(8) does not pass on `suid`, `dev`, `exec` and `symfollow`, because they are the kernel's defaults. This restores them.
+fn withheld_options(args: &MountArgs, passed: &[String]) -> Vec<String> {
+    let is_from_mount_table = passed.iter().any(|option| option.starts_with("user_id="));
+    // The first two are not Luna's defaults, so their absence means nothing unless the list comes from the mount table.
+    let in_fstab = || {
+        let dir = mounts::absolute(&args.dir).ok()?;
+        let entry = fstab::read().ok()?.into_iter().find(|entry| entry.dir == dir)?;
+        mount_options::settings(&[entry.options.into_string().ok()?]).ok()
+    };
+    let wanted = in_fstab().unwrap_or_default();
+    let withheld =
+        [("suid", wanted.suid || is_from_mount_table), ("dev", wanted.dev || is_from_mount_table), ("exec", true), ("symfollow", true)];
+    withheld.into_iter().filter(|(_, is_set)| *is_set).map(|(option, _)| option.into()).collect()
+}
+
+/// Enters the mount namespace of `-N`, which is a process ID or a file. This works only while the process has no threads.
+fn enter_namespace(namespace: &OsStr) -> anyhow::Result<()> {
+    let pid = namespace.to_str().and_then(|text| text.parse::<u32>().ok());
+    let file = pid.map_or_else(|| PathBuf::from(namespace), |pid| format!("/proc/{pid}/ns/mnt").into());
+    let enter = || anyhow::Ok(move_into_link_name_space(std::fs::File::open(&file)?.as_fd(), Some(LinkNameSpaceType::Mount))?);
+    enter().with_context(|| format!("cannot enter the mount namespace {}", file.display()))
+}
+
+fn parse_mount(args: &[OsString]) -> Result<MountCall, String> {
+    let line = CommandLine::parse(args, "sfnvrw", "otN")?;
+    let text = |word: OsString| word.into_string().map_err(|word| format!("{word:?} is not valid UTF-8"));
+    let mut options: Vec<String> = line.values_of('o').map(text).collect::<Result<_, _>>()?;
+    options
+        .extend(line.switches.iter().rfind(|letter| "rw".contains(**letter)).map(|letter| if *letter == 'r' { "ro" } else { "rw" }.into()));
+    let [lun, dir] = &line.operands[..] else {
+        return Err(format!("expected a LUN and a directory, got {} arguments", line.operands.len()));
+    };
+    let lun = text(lun.clone())?;
     let args = MountArgs { lun, dir: dir.into(), name: None, listen: None, options, foreground: false, log: None, daemon: false };
-    Ok(MountCall { args, fake })
+    Ok(MountCall { args, fake: line.switches.contains(&'f'), sloppy: line.switches.contains(&'s'), namespace: line.values_of('N').last() })
 }
 
 /// Runs as `umount.fuse.luna`: umount(8) looks for a program with the type that the mount table has.
 pub fn umount(args: &[OsString]) -> u8 {
-    let call = match parse_umount(args) {
-        Ok(call) => call,
+    match parse_umount(args) {
+        Ok(call) => umount_status(run_umount(&call)),
         Err(e) => {
-            eprintln!("umount.fuse.luna: {e}; usage: umount.fuse.luna DIR [-nlfvr]");
-            return MOUNT_USAGE;
+            eprintln!("umount.fuse.luna: {e}; usage: umount.fuse.luna DIR [-nlfvr] [-N NAMESPACE]");
+            MOUNT_USAGE
         }
-    };
-    umount_status(cmd::umount::run(&call))
+    }
+}
+
+fn run_umount(UmountCall { args, namespace }: &UmountCall) -> anyhow::Result<u8> {
+    if let Some(namespace) = namespace {
+        enter_namespace(namespace)?;
+        if mounts::table().is_err() {
+            // This process does not exist in the `/proc` of a container with its own process IDs.
+            let flags = if args.lazy { UnmountFlags::DETACH } else { UnmountFlags::empty() };
+            return rustix::mount::unmount(&args.dir, flags).map(|()| 0).with_context(|| format!("cannot unmount {}", args.dir.display()));
+        }
+    }
+    cmd::umount::run_for(Caller::Umount, args)
 }
 
 fn umount_status(ended: anyhow::Result<u8>) -> u8 {
@@ -101,24 +198,11 @@ fn umount_status(ended: anyhow::Result<u8>) -> u8 {
     }
 }
 
-fn parse_umount(args: &[OsString]) -> Result<UmountArgs, String> {
-    let mut dirs = Vec::new();
-    let mut lazy = false;
-    let mut force = false;
-    let mut words = args.iter().skip(1);
-    while let Some(word) = words.next() {
-        match word.to_string_lossy().as_ref() {
-            "-l" => lazy = true,
-            "-f" => force = true,
-            "-n" | "-v" | "-r" => {}
-            "-t" => drop(words.next()),
-            "-N" => return Err(OTHER_NAMESPACE.into()),
-            option if option.starts_with('-') => return Err(format!("unknown option {option}")),
-            _ => dirs.push(word),
-        }
-    }
-    let [dir] = dirs.try_into().map_err(|d: Vec<_>| format!("expected a directory, got {} arguments", d.len()))?;
-    Ok(UmountArgs { dir: dir.into(), lazy, force })
+fn parse_umount(args: &[OsString]) -> Result<UmountCall, String> {
+    let line = CommandLine::parse(args, "nlfvr", "tN")?;
+    let [dir] = &line.operands[..] else { return Err(format!("expected a directory, got {} arguments", line.operands.len())) };
+    let args = UmountArgs { dir: dir.into(), lazy: line.switches.contains(&'l'), force: line.switches.contains(&'f') };
+    Ok(UmountCall { args, namespace: line.values_of('N').last() })
 }
 
 /// Runs as `fsck.luna`.
@@ -206,13 +290,13 @@ mod tests {
     fn mount_conventions() {
         let call = parse_mount(&words("mount.luna nbd://h/e /mnt -o rw,discard,_netdev -s -v -n -t fuse.luna")).expect("parses");
         assert_eq!(call.args.lun, "nbd://h/e");
-        assert_eq!(call.args.options, ["rw", "discard", "_netdev"]);
+        assert_eq!(call.args.options, ["rw,discard,_netdev"]);
         assert!(!call.fake);
         let call = parse_mount(&words("mount.luna -fsv -oro /dev/x /mnt")).expect("parses");
         assert!(call.fake);
         assert_eq!(call.args.options, ["ro"]);
         for bad in
-            ["mount.luna", "mount.luna /x", "mount.luna /x /y /z", "mount.luna /x /y -Q", "mount.luna /x /y -o", "mount.luna /x /y -N 1"]
+            ["mount.luna", "mount.luna /x", "mount.luna /x /y /z", "mount.luna /x /y -Q", "mount.luna /x /y -o", "mount.luna /x /y -N"]
         {
             assert!(parse_mount(&words(bad)).is_err(), "{bad}");
         }
@@ -220,10 +304,10 @@ mod tests {
 
     #[test]
     fn umount_conventions() {
-        let call = parse_umount(&words("umount.fuse.luna /srv/vms -n -l -r")).expect("parses");
+        let call = parse_umount(&words("umount.fuse.luna /srv/vms -n -l -r")).expect("parses").args;
         assert!(call.lazy && !call.force && call.dir.as_os_str() == "/srv/vms");
-        assert!(parse_umount(&words("umount.fuse.luna /srv/vms -f -t fuse.luna")).expect("parses").force);
-        for bad in ["umount.fuse.luna", "umount.fuse.luna /x /y", "umount.fuse.luna /x -Q", "umount.fuse.luna /x -N 1"] {
+        assert!(parse_umount(&words("umount.fuse.luna /srv/vms -f -t fuse.luna")).expect("parses").args.force);
+        for bad in ["umount.fuse.luna", "umount.fuse.luna /x /y", "umount.fuse.luna /x -Q", "umount.fuse.luna /x -N"] {
             assert!(parse_umount(&words(bad)).is_err(), "{bad}");
         }
     }

@@ -6,12 +6,14 @@
 
 use crate::journald::Journal;
 use crate::log_rate::{Admission, RateLimit};
+use crate::mounts;
+use anyhow::{Context, ensure};
 use parking_lot::Mutex;
 use std::{
     fs::File,
     io::{self, Write},
-    path::Path,
-    sync::mpsc::channel,
+    path::{Path, PathBuf},
+    sync::{Arc, mpsc::channel},
     time::Duration,
 };
 use tracing::Metadata;
@@ -24,7 +26,7 @@ const QUEUE: usize = 4096;
 
 /// Starts the log of a daemon or a server: in `file`, else in the journal if stderr is connected to it, else on stderr. The environment
 /// variable `LUNA_LOG` selects what is logged, in the syntax of [`EnvFilter`]. `about`: a field of all entries in the journal.
-pub fn start(file: Option<File>, about: (&str, &Path)) -> Log {
+pub fn start(file: Option<LogFile>, about: (&str, &Path)) -> Log {
     let filter = EnvFilter::try_from_env("LUNA_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
     if file.is_none()
         && let Some(journal) = Journal::of_stderr(about)
@@ -40,6 +42,74 @@ pub fn start(file: Option<File>, about: (&str, &Path)) -> Log {
     // its errors would go to stderr, and end the process if that is the broken log
     tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).log_internal_errors(false).with_writer(writer).init();
     Log(Some(guard))
+}
+
+/// Opens a log file for appending.
+pub fn open(path: &Path) -> anyhow::Result<File> {
+    File::options().create(true).append(true).open(path).with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// A log file that can be reopened after it was rotated.
+#[derive(Clone)]
+pub struct LogFile {
+    path: PathBuf,
+    /// `None`: the file is stderr.
+    file: Option<Arc<Mutex<File>>>,
+    /// The device number of the Luna mount that held it at first.
+    volume: Option<String>,
+}
+
+impl LogFile {
+    pub fn open(path: &Path) -> anyhow::Result<Self> {
+        let file = Arc::new(Mutex::new(open(path)?));
+        Ok(Self { path: std::path::absolute(path)?, file: Some(file), volume: volume_holding(path) })
+    }
+
+    /// The file that stderr is redirected to, if it is a regular file with a name.
+    pub fn of_stderr() -> Option<Self> {
+        let path = std::fs::read_link("/proc/self/fd/2").ok()?;
+        let stat = rustix::fs::fstat(io::stderr()).ok()?;
+        let is_named_file = rustix::fs::FileType::from_raw_mode(stat.st_mode).is_file() && stat.st_nlink > 0;
+        is_named_file.then(|| Self { volume: volume_holding(&path), path, file: None })
+    }
+
+    /// Continues the log in the file that has its name now. If that fails, it stays in the old one.
+    pub fn reopen(&self) {
+        if let Err(error) = self.try_reopen() {
+            tracing::warn!(error = format!("{error:#}"), "cannot reopen the log, so it continues in the old file");
+        }
+    }
+
+    fn try_reopen(&self) -> anyhow::Result<()> {
+        // A daemon with a file open on its own mount could never be unmounted.
+        ensure!(volume_holding(&self.path) == self.volume, "a Luna mount now hides {}", self.path.display());
+        let new = open(&self.path)?;
+        if let Some(file) = &self.file {
+            *file.lock() = new;
+            return Ok(());
+        }
+        if std::fs::read_link("/proc/self/fd/1").ok() == std::fs::read_link("/proc/self/fd/2").ok() {
+            nix::unistd::dup2_stdout(&new)?;
+        }
+        Ok(nix::unistd::dup2_stderr(&new)?)
+    }
+}
+
+fn volume_holding(path: &Path) -> Option<String> {
+    mounts::holding(path).ok()?.map(|mount| mount.device)
+}
+
+impl Write for LogFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match &self.file {
+            Some(file) => file.lock().write(bytes),
+            None => io::stderr().write(bytes),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// A log. When it is dropped, it writes what waits, if that takes no longer than [`LAST_LINES`].

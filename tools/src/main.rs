@@ -1,7 +1,7 @@
 //! The `luna` binary: all commands for the administrator, and the daemon of a mount.
 //!
 //! Each command is one file in [`cmd`] with a function `run`; the other crates do the work. The binary can also be called as
-//! `mkfs.luna`, `fsck.luna`, `mount.luna` and `umount.fuse.luna`, so `mkfs -t luna`, `fsck -t luna`, `mount -t luna`, lines in fstab and
+//! `mkfs.luna`, `fsck.luna`, `mount.luna`, `mount.fuse.luna` and `umount.fuse.luna`, so `mkfs -t luna`, `fsck -t luna`, `mount -t luna`, lines in fstab and
 //! `umount` work ([`helper`] translates their options). Called as `stop-vms`, it is a program for the mount option `on_evict`.
 //!
 //! Invariant: the exit status is 0 on success, 1 if the operation failed, 2 on wrong usage (fsck and the mount helper use the
@@ -24,6 +24,7 @@ mod fstab;
 mod guard;
 mod help;
 mod helper;
+mod hidden_files;
 mod http;
 mod journald;
 mod log;
@@ -32,10 +33,13 @@ mod lun_check;
 mod manual;
 mod metrics;
 mod mount_copies;
+mod mount_options;
+mod mount_users;
 mod mounts;
 mod on_evict;
 mod oom;
 mod runtime_dir;
+mod signals;
 mod size;
 mod slots;
 mod stop_vms;
@@ -61,11 +65,12 @@ fn main() -> ExitCode {
     let args: Vec<OsString> = std::env::args_os().collect();
     let called = args.first().map(Path::new).and_then(Path::file_name).map(|n| n.to_string_lossy().into_owned());
     ExitCode::from(match called.as_deref() {
-        Some("mount.luna") => helper::mount(&args),
+        Some("mount.luna" | "mount.fuse.luna") => helper::mount(&args),
         Some("umount.fuse.luna") => helper::umount(&args),
         Some("fsck.luna") => helper::fsck(&args),
         Some("mkfs.luna") => helper::mkfs(&args),
         Some("stop-vms") => stop_vms::main(&args),
+        _ if helper::is_remount_by_fuse(&args) => helper::mount(&args),
         _ => luna(&args),
     })
 }

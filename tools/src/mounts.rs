@@ -19,8 +19,19 @@ const CONNECTIONS: &str = "/sys/fs/fuse/connections";
 const MAX_LINKS: usize = 8;
 
 /// One entry of the mount table.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mount {
+    /// The kernel's number of this mount, which is unique in all namespaces.
+    pub id: u64,
+    pub parent_id: u64,
+    /// The directory or file of the file system that is mounted here. Only a bind mount has another one than `/`.
+    pub root: PathBuf,
+    /// The flags of this mount point, such as `rw,nosuid`.
+    pub options: String,
+    /// The peer group to which mounts and unmounts below this one propagate.
+    pub peer_group: Option<u64>,
+    /// The other peer groups from which they propagate here.
+    pub masters: Vec<u64>,
     /// The mount point.
     pub dir: PathBuf,
     /// `major:minor`.
@@ -45,6 +56,21 @@ impl Mount {
     /// Whether this is a standalone mount. It has the UUID and the label of a volume, but is usually a snapshot of it.
     pub fn is_standalone(&self) -> bool {
         self.kind == luna_node::mount::standalone::FS_TYPE
+    }
+
+    /// Whether this mount shows the whole file system.
+    pub fn is_whole(&self) -> bool {
+        self.root == Path::new("/")
+    }
+
+    pub fn has_option(&self, option: &str) -> bool {
+        self.options.split(',').any(|own| own == option)
+    }
+
+    /// A path on this mount, relative to the root of the file system.
+    pub fn path_from_root(&self, path: &Path) -> PathBuf {
+        let below = path.strip_prefix(&self.dir).unwrap_or(path);
+        self.root.components().skip(1).chain(below.components()).collect()
     }
 
     /// Opens a file of the kernel about the FUSE connection of this mount, such as `abort`.
@@ -117,9 +143,24 @@ pub fn chosen(dir: Option<&Path>) -> Result<Mount> {
     luna_at(dir)
 }
 
-/// All Luna mounts of this host.
+/// The main mount of each Luna file system of this host. Bind mounts do not count, unless nothing else is left.
 pub fn all_luna() -> Result<Vec<Mount>> {
-    Ok(table()?.into_iter().filter(Mount::is_luna).collect())
+    Ok(main_mounts(&table()?))
+}
+
+/// For each device number, the oldest mount that no other one covers, preferably of the whole file system.
+fn main_mounts(table: &[Mount]) -> Vec<Mount> {
+    let is_covered = |mount: &Mount| table.iter().any(|other| other.parent_id == mount.id && other.dir == mount.dir);
+    let rank = |mount: &Mount| (is_covered(mount), !mount.is_whole());
+    let mut chosen: Vec<Mount> = Vec::new();
+    for mount in table.iter().filter(|mount| mount.is_luna()) {
+        match chosen.iter_mut().find(|known| known.device == mount.device) {
+            Some(known) if rank(mount) < rank(known) => known.clone_from(mount),
+            Some(_) => {}
+            None => chosen.push(mount.clone()),
+        }
+    }
+    chosen
 }
 
 /// All Luna mounts of this host except the standalone ones.
@@ -130,7 +171,7 @@ pub fn all_members() -> Result<Vec<Mount>> {
 /// The Luna mount that contains a path.
 pub fn above(path: &Path) -> Result<Option<Mount>> {
     let path = absolute(path)?;
-    Ok(all_luna()?.into_iter().filter(|m| path.starts_with(&m.dir)).max_by_key(|m| m.dir.as_os_str().len()))
+    Ok(table()?.into_iter().filter(|m| m.is_luna() && path.starts_with(&m.dir)).max_by_key(|m| m.dir.as_os_str().len()))
 }
 
 /// The Luna mount that a path leads to, also by symbolic links. Reads no link on a Luna mount, because that may hang.
@@ -168,16 +209,24 @@ pub fn absolute(dir: &Path) -> Result<PathBuf> {
 
 /// Reads a mount table in the format of `/proc/PID/mountinfo`.
 pub fn parse(table: &[u8]) -> Vec<Mount> {
-    let line = |l: &[u8]| {
-        let mut fields = l.split(|b| *b == b' ');
-        let device = String::from_utf8_lossy(fields.nth(2)?).into_owned();
-        let dir = PathBuf::from(OsString::from_vec(unescape(fields.nth(1)?)));
-        let mut tail = fields.skip_while(|f| *f != b"-").skip(1);
-        let kind = String::from_utf8_lossy(&unescape(tail.next()?)).into_owned();
-        let source = String::from_utf8_lossy(&unescape(tail.next()?)).into_owned();
-        Some(Mount { dir, device, kind, source })
+    let text = |field: &[u8]| String::from_utf8_lossy(&unescape(field)).into_owned();
+    let path = |field: &[u8]| PathBuf::from(OsString::from_vec(unescape(field)));
+    let parse_line = |line: &[u8]| {
+        let mut fields = line.split(|byte| *byte == b' ');
+        let id = text(fields.next()?).parse().ok()?;
+        let parent_id = text(fields.next()?).parse().ok()?;
+        let device = text(fields.next()?);
+        let root = path(fields.next()?);
+        let dir = path(fields.next()?);
+        let options = text(fields.next()?);
+        let tags: Vec<String> = fields.by_ref().take_while(|field| *field != b"-").map(text).collect();
+        let group = |name: &str| tags.iter().find_map(|tag| tag.strip_prefix(name)?.parse().ok());
+        let masters = ["master:", "propagate_from:"].into_iter().filter_map(group).collect();
+        let kind = text(fields.next()?);
+        let source = text(fields.next()?);
+        Some(Mount { id, parent_id, root, options, peer_group: group("shared:"), masters, dir, device, kind, source })
     };
-    table.split(|b| *b == b'\n').filter_map(line).collect()
+    table.split(|byte| *byte == b'\n').filter_map(parse_line).collect()
 }
 
 /// Parses a device number in the form `MAJOR:MINOR`.
@@ -215,7 +264,8 @@ mod tests {
         let table = b"36 35 98:0 /m1 /mnt\\0402 rw,noatime shared:1 master:2 - fuse.luna luna rw\n\
                       37 35 98:0 / /a rw - ext4 /dev/vda rw\n";
         let all = parse(table);
-        assert_eq!(all[0], Mount { dir: "/mnt 2".into(), device: "98:0".into(), kind: "fuse.luna".into(), source: "luna".into() });
+        assert_eq!([&all[0].device, &all[0].kind, &all[0].source], ["98:0", "fuse.luna", "luna"]);
+        assert_eq!(all[0].path_from_root(Path::new("/mnt 2/a")), Path::new("m1/a"));
         assert!(all[0].is_luna() && !all[1].is_luna());
         assert_eq!(all[1].dir, Path::new("/a"));
     }

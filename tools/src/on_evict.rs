@@ -6,14 +6,13 @@
 //!
 //! Invariants: only the runner starts the program, and at most once. It never accesses the mount.
 
-use crate::{guard, log, systemd};
+use crate::{guard, log, signals, systemd};
 use anyhow::{Context, Result, ensure};
 use luna_node::{Ending, MountedHost};
 use rustix::fs::Access;
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use std::{
-    fs::File,
     io::{BufRead, BufReader, Write},
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
@@ -85,8 +84,7 @@ impl Runner {
         let start = |mut command: Command| {
             command.args([COMMAND, &std::process::id().to_string()]).arg(program).arg(dir).env_remove("NOTIFY_SOCKET").current_dir("/");
             if let Some(path) = log {
-                let file = File::options().create(true).append(true).open(path);
-                command.stderr(file.with_context(|| format!("cannot write {}", path.display()))?);
+                command.stderr(log::open(path)?);
             }
             Self::wait_until_ready(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?)
         };
@@ -115,6 +113,7 @@ impl Runner {
     /// Tells the runner that the volume is mounted, and later how the mount ends.
     pub fn arm(self, host: &MountedHost) {
         let Self { mut process, mut messages } = self;
+        signals::share_log_with(&process);
         tracing::info!("the on_evict program will run if this host loses the volume");
         let (start_time, pid) = host.device_owner();
         send(
@@ -145,6 +144,7 @@ pub fn run(args: &RunnerArgs) -> Result<()> {
     // This fails only if the process already leads a process group.
     let _ = rustix::process::setsid();
     let _log = log::start(None, ("LUNA_MOUNT", &args.dir));
+    signals::act_as_daemon_helper()?;
     let (sender, messages) = channel();
     watch_daemon(args.daemon, sender.clone())?;
     let read = move || {
@@ -170,10 +170,9 @@ pub fn run(args: &RunnerArgs) -> Result<()> {
     Ok(())
 }
 
-/// Sends [`Message::Lost`] once the daemon's main thread has exited. Also ignores the signals that are sent to all `luna` processes, because the
-/// daemon handles them and unmounts.
+/// Sends [`Message::Lost`] once the daemon's main thread has exited.
 fn watch_daemon(daemon: u32, sender: Sender<Message>) -> Result<()> {
-    let mut signals = signal_hook::iterator::Signals::new([libc::SIGUSR1, libc::SIGTERM, libc::SIGINT, libc::SIGHUP])?;
+    let mut signals = signal_hook::iterator::Signals::new([libc::SIGUSR1])?;
     rustix::process::set_parent_process_death_signal(Some(Signal::USR1))?;
     let watch = move || {
         while guard::is_alive(daemon) {

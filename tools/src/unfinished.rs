@@ -117,20 +117,9 @@ pub fn take_left(path: &Path) -> Option<File> {
     flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok().then_some(file)
 }
 
-/// The signals that ask this process to end, without those that it ignores: a handler would undo nohup.
-pub fn ending_signals() -> impl Iterator<Item = i32> {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let ignored = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok()).unwrap_or(0);
-    [libc::SIGINT, libc::SIGTERM, libc::SIGHUP].into_iter().filter(move |signal| ignored >> (signal - 1) & 1 == 0)
-}
-
 /// From now on, a signal that asks this process to end removes its files first.
 fn watch_signals() {
-    SIGNALS.call_once(|| {
-        if let Ok(mut signals) = signal_hook::iterator::Signals::new(ending_signals()) {
-            let _ = std::thread::Builder::new().name("signals".into()).spawn(move || signals.forever().for_each(end));
-        }
-    });
+    SIGNALS.call_once(|| drop(crate::signals::on_signal(crate::signals::ending_signals(), end)));
 }
 
 fn end(signal: i32) {

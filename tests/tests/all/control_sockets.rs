@@ -134,7 +134,8 @@ fn containers_with_the_same_path_have_their_own_daemons() -> Result {
     let (luna, dir) = (luna_bin(), c.hosts[0].dir.clone());
     let mount = c.mount_command(0, "inner");
     let mut contained = std::process::Command::new("unshare");
-    contained.args(["--mount", "--propagation", "private"]).arg(mount.get_program()).args(mount.get_args());
+    contained.args(["--mount", "--propagation", "private", "sh", "-c", &format!("{}; exec \"$0\" \"$@\"", luna_tests::DROP_MOUNT_COPIES)]);
+    contained.arg(mount.get_program()).args(mount.get_args());
     c.command(&mut contained)?.ok("mount in a container")?;
     let (inner, namespace) = (c.lun(), format!("--mount=/proc/{}/ns/mnt", c.daemon_pid(0)?));
     let inside =

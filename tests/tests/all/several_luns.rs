@@ -258,7 +258,8 @@ fn a_volume_stays_as_it_is_if_a_host_does_not_see_the_new_lun() -> Result {
     c.add_host()?;
     let mount = c.mount_command(1, "host-b");
     let mut contained = Command::new("unshare");
-    contained.args(["--mount", "--propagation", "private", "sh", "-c", "mount -t tmpfs none \"$0\" && exec \"$@\""]);
+    contained.args(["--mount", "--propagation", "private", "sh", "-c"]);
+    contained.arg(format!("{}; mount -t tmpfs none \"$0\" && exec \"$@\"", luna_tests::DROP_MOUNT_COPIES));
     contained.arg(&hidden).arg(mount.get_program()).args(mount.get_args());
     c.command(&mut contained)?.ok("mount in a container")?;
     let namespace = format!("--mount=/proc/{}/ns/mnt", c.daemon_pid(1)?);

@@ -64,7 +64,7 @@ pub enum Lock {
 pub(super) struct Disk {
     pub(super) mount: PathBuf,
     pub(super) ino: u64,
-    /// Below the mount point.
+    /// Below the root of the volume.
     path: String,
 }
 
@@ -72,12 +72,12 @@ impl Disk {
     pub(super) fn find(file: &Path) -> Result<Self> {
         let shown = file.display();
         let full = file.canonicalize().with_context(|| format!("cannot find {shown}"))?;
-        let mount = mounts::above(&full)?.with_context(|| format!("{shown} is not on a Luna mount"))?.dir;
+        let mount = mounts::above(&full)?.with_context(|| format!("{shown} is not on a Luna mount"))?;
         let meta = full.metadata().with_context(|| format!("cannot read {shown}"))?;
         ensure!(meta.is_file(), "{shown} is not a regular file");
-        let path = full.strip_prefix(&mount)?.to_string_lossy().into_owned();
+        let path = mount.path_from_root(&full).to_string_lossy().into_owned();
         ensure!(!path.contains('\n'), "{shown} has a line break in its name; rename it");
-        Ok(Self { mount, ino: meta.ino(), path })
+        Ok(Self { mount: mount.dir, ino: meta.ino(), path })
     }
 }
 
@@ -104,6 +104,7 @@ pub struct LoopDeviceArgs {
 /// Runs as the child process of the daemon.
 pub fn make_loop_device(args: &LoopDeviceArgs) {
     let LoopDeviceArgs { dir, path, file_system, ino, sector_bytes } = args;
+    let _ = crate::signals::act_as_daemon(None);
     loop_path::serve(&loop_path::BackingFile { dir, path, file_system, ino: *ino, sector_bytes: *sector_bytes });
 }
 

@@ -13,19 +13,21 @@ mod host;
 mod limited;
 mod lun;
 mod lvm;
+mod mount_points;
 mod nvme;
 mod proxmox;
 mod scene;
 mod signature;
 
-use crate::{control, find, mounts};
-use anyhow::{Result, ensure};
+use super::predecessor;
+use crate::{control, find, hidden_files, mounts};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
 use luna_certify::Remark;
 use luna_label::identity::{Mismatch, Origin};
 use luna_label::superblock::{SuperblockError, read_superblock};
 use luna_lun::{LunSpec, device, inquiry};
-use scene::{Finding, Mount, SanDisk, Scene, State, finding, text};
+use scene::{Finding, HeldVolume, Mount, SanDisk, Scene, State, finding, text};
 use std::{
     path::{Path, PathBuf},
     process::Command,
@@ -56,7 +58,7 @@ Examples:
 pub struct DoctorArgs {
     /// A mount point or a LUN [default: all Luna mounts on this host]
     #[arg(value_name = "LUN|DIR")]
-    pub target: Option<String>,
+    pub target: Option<PathBuf>,
     /// Print the results of all checks as JSON
     #[arg(long)]
     pub json: bool,
@@ -94,6 +96,7 @@ const CHECKS: &[Check] = &[
     check("clock", Group::Host, host::clock),
     check("run-dir", Group::Host, host::run_dir),
     check("dead-mounts", Group::Host, host::dead_mounts),
+    check("held-volumes", Group::Host, mount_points::held_volumes),
     check("fstab", Group::Host, boot::fstab),
     check("lvm-filter", Group::Host, lvm::filter),
     check("proxmox-plugin", Group::Host, proxmox::plugin),
@@ -119,6 +122,7 @@ const CHECKS: &[Check] = &[
     check("async-io", Group::Mount, cluster::async_io),
     check("attached-disks", Group::Mount, cluster::attached_disks),
     check("leftovers", Group::Mount, cluster::leftovers),
+    check("hidden-files", Group::Mount, mount_points::hidden_files),
     check("fragmentation", Group::Mount, fragmentation::check),
     check("boot-mount", Group::Mount, boot::boot_mount),
     check("on-evict", Group::Mount, boot::on_evict),
@@ -160,15 +164,18 @@ pub fn run(args: &DoctorArgs) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "luna doctor needs root to query the daemons and the block devices");
     let mut dirs = Vec::new();
     let mut lun = None;
+    let held_volumes = held_volumes();
     match args.target.as_deref() {
         None => dirs.extend(mounts::all_luna()?.into_iter().map(|m| m.dir)),
-        Some(target) => match mounts::at(Path::new(target))?.filter(mounts::Mount::is_luna) {
-            Some(mount) => dirs.push(mount.dir),
-            None if Path::new(target).is_dir() => dirs.push(mounts::luna_at(Path::new(target))?.dir),
-            None => lun = Some(find::lun(target)?),
+        Some(target) => match mounts::at(target)?.filter(mounts::Mount::is_luna) {
+            // The checks are about the volume, so a bind mount stands for the main mount.
+            Some(mount) => dirs.extend(mounts::all_luna()?.into_iter().filter(|main| main.device == mount.device).map(|main| main.dir)),
+            None if held_volumes.iter().any(|held| mounts::absolute(target).is_ok_and(|dir| dir == held.dir)) => {}
+            None if target.is_dir() => dirs.push(mounts::luna_at(target)?.dir),
+            None => lun = Some(find::lun(target.to_str().with_context(|| format!("{target:?} is neither a Luna mount nor a LUN"))?)?),
         },
     }
-    let mut all = Scene { is_lun_given: lun.is_some(), ..this_host()? }.run(&[Group::Host]);
+    let mut all = Scene { is_lun_given: lun.is_some(), held_volumes, ..this_host()? }.run(&[Group::Host]);
     for dir in dirs {
         let mount = Mount::look_at(&dir);
         if mounts::at(&dir)?.is_some_and(|mount| mount.is_standalone()) {
@@ -220,7 +227,9 @@ fn lines(all: &[Finding]) -> String {
 fn line(f: &Finding) -> String {
     let state = if f.state == State::Bad { "bad " } else { "warn" };
     let why = if f.why.is_empty() { String::new() } else { format!("; {}", f.why) };
-    format!("{state}  {}: {}: {}{why}. Action: {}", f.check, f.subject, f.found, f.advice)
+    let line = format!("{state}  {}: {}: {}{why}. Action: {}", f.check, f.subject, f.found, f.advice);
+    // The name of a mount point may contain line breaks.
+    luna_format::retained::printable(line.as_bytes())
 }
 
 /// Prints what is wrong with the LUN of a mount, if it is a SAN disk. Reads only sysfs.
@@ -238,6 +247,11 @@ pub fn remarks(lun: &str) -> Vec<Remark> {
     let found = Scene { root: "/".into(), lun: san_disk(lun, true), ..Scene::default() }.run(&[Group::Lun]);
     let remark = |f: Finding| Remark { check: f.check, is_bad: f.state == State::Bad, found: f.found, means: f.why, change: f.advice };
     found.into_iter().filter(|f| f.state != State::Ok).map(remark).collect()
+}
+
+fn held_volumes() -> Vec<HeldVolume> {
+    let held = |daemon: predecessor::Predecessor| Some(HeldVolume { dir: daemon.dir(), holders: daemon.describe_holders()? });
+    predecessor::unreachable().into_iter().filter_map(held).collect()
 }
 
 fn this_host() -> Result<Scene> {
@@ -289,7 +303,8 @@ impl Mount {
     fn look_at(dir: &Path) -> Self {
         let status = control::status(dir).map(|reply| reply.fields).map_err(|e| crate::failure::one_line(&e));
         let pid = control::daemon(dir).map_or(0, |daemon| daemon.pid());
-        Self { dir: dir.into(), status, pid }
+        let hidden_file = mounts::at(dir).ok().flatten().and_then(|mount| hidden_files::below(&mount));
+        Self { dir: dir.into(), status, pid, hidden_file }
     }
 }
 

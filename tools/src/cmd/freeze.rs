@@ -79,7 +79,7 @@ pub fn run(args: &FreezeArgs) -> Result<u8> {
         return Ok(0);
     };
     let mut freeze = with_spinner(|| Freeze::begin(dir, args.timeout))?;
-    let mut signals = Signals::new([libc::SIGINT, libc::SIGTERM])?;
+    let mut signals = Signals::new(crate::signals::ending_signals().chain([libc::SIGINT]))?;
     let mut child = match process::Command::new(program).args(arguments).spawn() {
         Ok(child) => child,
         Err(error) => {
@@ -126,7 +126,7 @@ fn supervise(dir: &Path, freeze: &mut Freeze, child: &mut Child, signals: &mut S
         let status = child.try_wait().context("cannot wait for the command")?;
         // Ctrl-C also reaches the command, so look for the signal after the command's end.
         if let Some(signal) = signals.pending().next() {
-            if status.is_none() && signal == libc::SIGTERM {
+            if status.is_none() && ![libc::SIGINT, libc::SIGQUIT].contains(&signal) {
                 let _ = kill_process(Pid::from_child(child), Signal::TERM);
             }
             let verdict = early_verdict.unwrap_or_else(|| reported(freeze.abandon()));

@@ -17,7 +17,13 @@ pub fn run(dir: &Path) -> Result<()> {
         write(dir, sub.clone().display_name(name.clone()).bin_name(typed), &name)?;
     }
     // aliases for the helpers that mkfs(8), fsck(8), mount(8) and umount(8) run
-    for (helper, name) in [("mkfs.luna", "mkfs"), ("fsck.luna", "fsck"), ("mount.luna", "mount"), ("umount.fuse.luna", "umount")] {
+    for (helper, name) in [
+        ("mkfs.luna", "mkfs"),
+        ("fsck.luna", "fsck"),
+        ("mount.luna", "mount"),
+        ("mount.fuse.luna", "mount"),
+        ("umount.fuse.luna", "umount"),
+    ] {
         let page = dir.join(format!("{helper}.8"));
         std::fs::write(&page, format!(".so man8/luna-{name}.8\n")).with_context(|| format!("cannot write {}", page.display()))?;
     }

@@ -7,262 +7,33 @@
 //! Invariant: exit status 0 means that the directory is a usable mount. Otherwise nothing is mounted and no daemon is left.
 //! The work of the daemon is in the crate `node`.
 
-use crate::runtime_dir;
-use crate::{earlier_sockets, guard::Guard, journald, log, mounts, on_evict, systemd};
+use super::{mount_args::MountArgs, predecessor, remount};
+use crate::log::LogFile;
+use crate::mount_options::{Settings, supported_security_options};
+use crate::{earlier_sockets, guard::Guard, hidden_files, journald, log, mount_copies, mounts, on_evict, runtime_dir, signals, systemd};
 use anyhow::{Context, Result, bail, ensure};
 use luna_node::mount::{standalone, writable::require_writable};
-use luna_node::options::CacheBudget;
+use luna_node::paste::path;
 use luna_node::{MountOptions, NodeError};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::{
-    fs::OpenOptions,
     io::{BufRead, BufReader, ErrorKind, Write},
-    net::SocketAddr,
     os::unix::fs::FileTypeExt,
-    path::{Path, PathBuf},
+    path::Path,
     process::{Command, Stdio},
 };
 
 /// Prefix of a line in which the daemon reports why mounting takes long.
 const WAITS: &str = "waits: ";
 
-/// Options that fstab, systemd and mount(8) use themselves, or that change nothing here.
-const IGNORED: [&str; 33] = [
-    "defaults",
-    "auto",
-    "noauto",
-    "user",
-    "nouser",
-    "users",
-    "nousers",
-    "owner",
-    "noowner",
-    "group",
-    "nogroup",
-    "_netdev",
-    "nofail",
-    "rw",
-    "allow_other",
-    // access times: reading never changes them
-    "atime",
-    "noatime",
-    "diratime",
-    "nodiratime",
-    "relatime",
-    "norelatime",
-    "strictatime",
-    "nostrictatime",
-    "lazytime",
-    "nolazytime",
-    "iversion",
-    "noiversion",
-    "mand",
-    "nomand",
-    "silent",
-    "loud",
-    "sub",
-    "nosub",
-];
-
-const MOUNT_HELP: &str = "Mount options:
-  ro                 Mount read-only, as a member of the cluster. If the LUN is read-only or a
-                     copy, this falls back to standalone
-  standalone         Mount read-only without ever writing to the LUN or joining the cluster, for
-                     example to restore an image from an array snapshot. No host may be using the
-                     LUN. Specify all other LUNs of the snapshot with lun=
-  discard, nodiscard Whether to discard freed blocks on the LUN (default: only if 'luna certify'
-                     recommended it before 'luna mkfs')
-  sync               Do not buffer appended data (default: it may stay in memory for a second,
-                     unless the application syncs or closes the file)
-  dirsync            Make create, rename, link and unlink durable before they return
-  noautodefrag       Do not defragment images in the background. Snapshots then take less space,
-                     but sequential reads become slower over time (default: autodefrag)
-  cache=SIZE         Memory for extent maps, metadata and write buffers (default: 128M; at least 64M)
-  suid, dev          Honor set-user-ID bits and device nodes (default: ignore them)
-  noexec             Do not allow execution of binaries on the volume
-  nosymfollow        Do not follow symbolic links
-  name=HOST, listen=ADDR:PORT, log=FILE
-                     Same as --name, --listen and --log
-  metrics=ADDR:PORT  Serve Prometheus metrics at http://ADDR:PORT/metrics
-  lun=LUN            Another LUN of the volume, if it is not found automatically; may be repeated
-  on_evict=PROGRAM   Program to run when this host has lost the volume for good. It receives the
-                     mount point and the reason. /usr/libexec/luna/stop-vms kills the VMs that use
-                     the volume, so that HA restarts them, and mounts it again from /etc/fstab
-  fence_cmd=PROGRAM  Program that powers off a failed host. It receives the slot, host name and
-                     incarnation, and must exit with 0 only if the host is off. It also runs if
-                     only the host's luna daemon has crashed, 1 s after the last heartbeat
-  fence_qmp=SOCKET   QMP socket of the qemu-storage-daemon that serves the LUN. Each host then gets
-                     its own export, and is fenced by deleting that export
-  fence=watchdog, fence=lease
-                     How to fence on a LUN without persistent reservations; see below
-  trust_lun          Let fence_cmd power off the hosts that did not unmount, even if the LUN has no
-                     WWID to show that it is no copy. Needed to restart unattended on such a LUN
-  preempt_abort=auto|yes|no
-                     Whether to fence with PREEMPT AND ABORT, or with PREEMPT and a wait of 5 s.
-                     The default, auto, avoids ABORT on targets that hang at it or ignore it
-Generic mount(8) and fstab options, such as noatime and _netdev, are accepted and ignored.
-
-Fencing on block devices:
-The kernel of a failed host can hold a write for minutes, for example while all paths are down, and send it after the host has been \
-recovered. Such a late write would overwrite newer data, and fsck could not detect it. Luna therefore uses persistent reservations, with \
-which the array rejects writes from a failed host. If a LUN does not support them and may be shared with other hosts, you must choose one \
-of these options:
-  fence_cmd=PROGRAM  Power off the failed host; set this on every host
-  fence=watchdog     Let /dev/watchdog reset a host whose lease has expired
-  fence=lease        Accept the risk that a late write overwrites newer data
-The last two are stored as volume settings (see 'luna tune --help'). Loop devices and NBD exports need none of these options.
-
-Examples:
-  luna mount LABEL=vms /srv/vms
-  mount -t luna -o discard /dev/mapper/mpatha /srv/vms
-  luna mount /dev/mapper/snapshot /mnt/restore -o standalone
-
-To mount the volume at boot, add a line like this to /etc/fstab:
-  LABEL=vms  /srv/vms  luna  discard,_netdev,x-systemd.mount-timeout=10min  0  0";
-
-/// Arguments of `luna mount`.
-#[derive(Clone, Debug, clap::Args)]
-#[command(after_help = MOUNT_HELP)]
-pub struct MountArgs {
-    #[arg(value_name = "LUN", help = super::LUN_HELP)]
-    pub lun: String,
-    /// The mount point
-    pub dir: PathBuf,
-    /// Name of this host in the cluster [default: the system's host name]
-    #[arg(long, value_name = "HOST")]
-    pub name: Option<String>,
-    /// Address to listen on for connections from other hosts [default: all addresses, any free port]
-    #[arg(long, value_name = "ADDR:PORT")]
-    pub listen: Option<String>,
-    /// Comma-separated mount options; see below
-    #[arg(short = 'o', value_name = "OPTS", value_delimiter = ',')]
-    pub options: Vec<String>,
-    /// Stay in the foreground
-    #[arg(long)]
-    pub foreground: bool,
-    /// Log file [default: the systemd journal; without systemd, a file in /run/luna]
-    #[arg(long, value_name = "FILE")]
-    pub log: Option<PathBuf>,
-    /// Run as the daemon that `luna mount` starts: report readiness on stdout
-    #[arg(long, hide = true)]
-    pub daemon: bool,
-}
-
-/// The options of the daemon, from the command-line flags and `-o`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Settings {
-    /// `ro`.
-    pub read_only: bool,
-    /// `standalone`: never write to the LUN, and join no cluster.
-    pub standalone: bool,
-    /// `discard`, `nodiscard`: whether to discard freed blocks on the LUN.
-    pub discard: Option<bool>,
-    /// `sync`: appended data is not buffered.
-    pub sync: bool,
-    /// `dirsync`: changes of directories are durable when the call returns.
-    pub dirsync: bool,
-    /// `noautodefrag`: images are not defragmented in the background.
-    pub noautodefrag: bool,
-    /// `cache=SIZE`: the memory for caches.
-    pub cache: CacheBudget,
-    /// `suid`: honor set-user-id bits (off by default).
-    pub suid: bool,
-    /// `dev`: honor device nodes (off by default).
-    pub dev: bool,
-    /// `noexec`: processes on the volume cannot be started.
-    pub noexec: bool,
-    /// `nosymfollow`: symbolic links are not followed.
-    pub nosymfollow: bool,
-    /// `lun=`: further LUNs of the volume.
-    pub more_luns: Vec<String>,
-    /// `name=`.
-    pub name: Option<String>,
-    /// `listen=`.
-    pub listen: Option<String>,
-    /// `log=`.
-    pub log: Option<PathBuf>,
-    /// `metrics=`: where to serve metrics.
-    pub metrics: Option<SocketAddr>,
-    /// `on_evict=`: a program that runs when this host has lost the volume.
-    pub on_evict: Option<PathBuf>,
-    /// `fence_cmd=`: a program that powers off a failed host.
-    pub fence_cmd: Option<PathBuf>,
-    /// `fence=lease`: accept fencing by time alone, on any device.
-    pub fence_lease: bool,
-    /// `fence=watchdog`: the watchdog resets this host when its lease has expired.
-    pub fence_watchdog: bool,
-    /// `trust_lun`: the LUN is no copy, although its device does not show that.
-    pub trust_lun: bool,
-    /// `preempt_abort=`: whether to fence with PREEMPT AND ABORT; `None` is `auto`.
-    pub preempt_abort: Option<bool>,
-    /// `fence_qmp=`: the control socket of the `qemu-storage-daemon` that serves the LUN.
-    pub fence_qmp: Option<PathBuf>,
-}
-
-/// Parses the options of `-o`.
-pub fn settings(options: &[String]) -> Result<Settings> {
-    let mut s = Settings::default();
-    for word in options.iter().map(|o| o.trim()).filter(|o| !o.is_empty()) {
-        match word.split_once('=') {
-            Some(("lun", v)) => s.more_luns.push(v.into()),
-            Some(("name", v)) => s.name = Some(v.into()),
-            Some(("listen", v)) => s.listen = Some(v.into()),
-            Some(("log", v)) => s.log = Some(v.into()),
-            Some(("metrics", v)) => {
-                s.metrics = Some(v.parse().with_context(|| format!("metrics={v}: expected ADDR:PORT, for example 127.0.0.1:9810"))?)
-            }
-            Some(("cache", v)) => s.cache = cache_budget(v)?,
-            Some(("on_evict", v)) => s.on_evict = Some(v.into()),
-            Some(("fence_qmp", v)) => s.fence_qmp = Some(v.into()),
-            Some(("fence_cmd", v)) => s.fence_cmd = Some(v.into()),
-            Some(("fence", "lease")) => s.fence_lease = true,
-            Some(("fence", "watchdog")) => s.fence_watchdog = true,
-            Some(("preempt_abort", "auto")) => s.preempt_abort = None,
-            Some(("preempt_abort", "yes")) => s.preempt_abort = Some(true),
-            Some(("preempt_abort", "no")) => s.preempt_abort = Some(false),
-            Some((key, _)) if key.starts_with("x-") || ["comment", "user", "helper", "uhelper"].contains(&key) => {}
-            None => match word {
-                "ro" => s.read_only = true,
-                "standalone" => s.standalone = true,
-                "trust_lun" => s.trust_lun = true,
-                "discard" => s.discard = Some(true),
-                "nodiscard" => s.discard = Some(false),
-                "sync" => s.sync = true,
-                "async" => s.sync = false,
-                "suid" => s.suid = true,
-                "nosuid" => s.suid = false,
-                "dev" => s.dev = true,
-                "nodev" => s.dev = false,
-                "noexec" => s.noexec = true,
-                "exec" => s.noexec = false,
-                "nosymfollow" => s.nosymfollow = true,
-                "symfollow" => s.nosymfollow = false,
-                "dirsync" => s.dirsync = true,
-                "autodefrag" => s.noautodefrag = false,
-                "noautodefrag" => s.noautodefrag = true,
-                "remount" => bail!("remount is not supported; to change options, unmount the volume with 'luna umount' and mount it again"),
-                _ if IGNORED.contains(&word) || word.starts_with("x-") => {}
-                _ => bail!("unknown mount option '{word}'; see 'luna mount --help'"),
-            },
-            Some(_) => bail!("unknown mount option '{word}'; see 'luna mount --help'"),
-        }
-    }
-    Ok(s)
-}
-
-fn cache_budget(text: &str) -> Result<CacheBudget> {
-    let bytes = crate::size::parse(text).map_err(|error| anyhow::anyhow!("cache={text}: {error}"))?;
-    CacheBudget::new(bytes)
-        .with_context(|| format!("cache={text} is too small; the minimum is {}", crate::size::human(CacheBudget::MIN_BYTES)))
-}
-
 /// Runs the command.
 pub fn run(mut args: MountArgs) -> Result<()> {
-    let mut settings = settings(&args.options)?;
-    settings.name = args.name.take().or(settings.name);
-    settings.listen = args.listen.take().or(settings.listen);
-    settings.log = args.log.take().or(settings.log);
-    let name = settings.name.get_or_insert_with(luna_node::options::host_name);
+    let settings = args.settings()?;
+    if settings.remount {
+        return remount::run(&args);
+    }
+    ensure!(!settings.bind, "the option 'bind' needs no LUN; use 'mount --bind DIR NEW_DIR'");
+    let name = settings.name.as_deref().unwrap_or_default();
     ensure!(!name.is_empty() && name.len() <= 63, "invalid host name '{name}': it must be 1 to 63 bytes long; choose one with --name");
     ensure!(
         !name.chars().any(|c| c.is_control() || c.is_whitespace() || c == '#'),
@@ -309,17 +80,24 @@ pub fn run(mut args: MountArgs) -> Result<()> {
     if let Some(program) = &settings.on_evict {
         on_evict::check(program, &args.dir)?;
     }
-    match (args.daemon, args.foreground) {
-        (true, _) => run_daemon(&args, &settings),
-        (false, true) => run_in_foreground(&args, &settings),
-        (false, false) => {
-            let started = start_daemon(&args, &settings);
-            if !settings.standalone {
-                super::doctor::print_hints(&args.lun);
-            }
-            started
-        }
+    if args.daemon {
+        return run_daemon(&args, &settings);
     }
+    let hidden_file = hidden_files::before_mount(&args.dir);
+    let warn_of_hidden_files = || {
+        if let Some(file) = &hidden_file {
+            let advice = hidden_files::advice(&args.dir);
+            let _ = writeln!(std::io::stderr(), "luna: warning: the mount hides files, such as {}; {advice}", path(file));
+        }
+    };
+    if args.foreground {
+        return run_in_foreground(&args, &settings, warn_of_hidden_files);
+    }
+    let started = start_daemon(&args, &settings).inspect(|()| warn_of_hidden_files());
+    if !settings.standalone {
+        super::doctor::print_hints(&args.lun);
+    }
+    started
 }
 
 /// Fails if the mount point comes before the LUN.
@@ -346,6 +124,10 @@ fn start_daemon(args: &MountArgs, settings: &Settings) -> Result<()> {
     }
     if let Some(listen) = &settings.listen {
         command.args(["--listen", listen]);
+    }
+    if let Some(log) = &args.log {
+        // A remount compares its options with the command line of the daemon.
+        command.arg("--log").arg(mounts::absolute(log)?);
     }
     if !args.options.is_empty() {
         command.args(["-o", &args.options.join(",")]);
@@ -385,8 +167,7 @@ fn log_to(daemon: &mut Command, args: &MountArgs, settings: &Settings) -> Result
     if let Some(parent) = path.parent() {
         std::fs::create_dir_all(parent).with_context(|| format!("cannot create {}", parent.display()))?;
     }
-    let file = OpenOptions::new().create(true).append(true).open(&path).with_context(|| format!("cannot write {}", path.display()))?;
-    daemon.stderr(file);
+    daemon.stderr(log::open(&path)?);
     Ok(path.display().to_string())
 }
 
@@ -396,6 +177,7 @@ fn run_daemon(args: &MountArgs, settings: &Settings) -> Result<()> {
     let _ = rustix::process::setsid();
     std::env::set_current_dir("/").context("cannot change to /")?;
     let _log = log::start(None, ("LUNA_MOUNT", &args.dir));
+    signals::act_as_daemon(LogFile::of_stderr())?;
     // Ctrl-C during the mount ends only the parent; without this signal the daemon would still mount the volume
     let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM));
     // it may have exited before that
@@ -404,7 +186,7 @@ fn run_daemon(args: &MountArgs, settings: &Settings) -> Result<()> {
     ensure!(is_heard, "the command that started this daemon has exited");
     let started = mount(args, settings, |why| println!("{WAITS}{why}"));
     let _ = rustix::process::set_parent_process_death_signal(None);
-    let host = match started {
+    let host = match started.and_then(|mounted| unmount_on_signal(mounted, &args.dir)) {
         Ok(host) => host,
         Err(e) => {
             println!("{}", crate::failure::one_line(&e));
@@ -416,18 +198,18 @@ fn run_daemon(args: &MountArgs, settings: &Settings) -> Result<()> {
     wait_for_unmount(args, host)
 }
 
-fn run_in_foreground(args: &MountArgs, settings: &Settings) -> Result<()> {
-    let open = |path: &PathBuf| {
-        OpenOptions::new().create(true).append(true).open(path).with_context(|| format!("cannot write {}", path.display()))
-    };
-    let _log = log::start(settings.log.as_ref().map(open).transpose()?, ("LUNA_MOUNT", &args.dir));
+fn run_in_foreground(args: &MountArgs, settings: &Settings, on_mounted: impl FnOnce()) -> Result<()> {
+    let file = settings.log.as_deref().map(LogFile::open).transpose()?;
+    let _log = log::start(file.clone(), ("LUNA_MOUNT", &args.dir));
+    signals::act_as_daemon(file.or_else(LogFile::of_stderr))?;
     let report = |why: &str| {
         eprintln!("luna: {why}");
         systemd::report_wait(why);
     };
-    let host = mount(args, settings, report)?;
+    let host = unmount_on_signal(mount(args, settings, report)?, &args.dir)?;
+    on_mounted();
     // eprintln would end the daemon if its messages are not read
-    let _ = writeln!(std::io::stderr(), "luna: {} is mounted on {}; press Ctrl-C to unmount", args.lun, args.dir.display());
+    let _ = writeln!(std::io::stderr(), "luna: {} is mounted on {}; press Ctrl-C to unmount", args.lun, path(&args.dir));
     systemd::report(&args.dir);
     let ended = wait_for_unmount(args, host);
     // the thread that reports may have had no time for it
@@ -460,9 +242,12 @@ fn fallback_cause(error: &NodeError) -> Option<&'static str> {
 fn mount(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Result<Mounted> {
     let options = mount_options(args, settings, report)?;
     if !settings.standalone {
+        let predecessors = predecessor::wait(&args.lun, report);
         let joined = mount_as_member(args, settings, options.clone());
         let error = joined.as_ref().err().filter(|_| settings.read_only);
-        let Some(cause) = error.and_then(|error| fallback_cause(error.downcast_ref()?)) else { return joined };
+        let Some(cause) = error.and_then(|error| fallback_cause(error.downcast_ref()?)) else {
+            return joined.map_err(|error| predecessor::explain(error, &predecessors));
+        };
         report(&format!("{cause}, so this is a standalone mount: it joins no cluster and never writes"));
     }
     let mounted = standalone::mount(&options).with_context(|| cannot_mount(args))?;
@@ -496,6 +281,7 @@ fn mount_options(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Res
     options.nodev = !settings.dev;
     options.noexec = settings.noexec;
     options.nosymfollow = settings.nosymfollow;
+    options.security_options = supported_security_options(settings, report);
     options.fence_cmd.clone_from(&settings.fence_cmd);
     options.fence_lease = settings.fence_lease;
     options.fence_watchdog = settings.fence_watchdog;
@@ -532,14 +318,27 @@ fn mount_as_member(args: &MountArgs, settings: &Settings, options: MountOptions)
     Ok(Mounted { kind: MountKind::Member(host, earlier_sockets::Link::new(&args.dir)), guard })
 }
 
-/// Serves the mount until it is unmounted: by umount(8), `luna umount` or a signal.
-fn wait_for_unmount(args: &MountArgs, Mounted { kind, guard }: Mounted) -> Result<()> {
-    let mut signals = signal_hook::iterator::Signals::new([libc::SIGTERM, libc::SIGINT, libc::SIGHUP])?;
-    let file_system = match &kind {
+/// From now on, a signal that stops the daemon unmounts `dir`. The daemon exits when the volume has no other mount and no user.
+fn unmount_on_signal(mounted: Mounted, dir: &Path) -> Result<Mounted> {
+    let file_system = match &mounted.kind {
         MountKind::Member(host, _) => host.file_system(),
         MountKind::Standalone(mounted) => mounted.file_system(),
     };
-    std::thread::Builder::new().name("signals".into()).spawn(move || signals.forever().for_each(|_| file_system.end()))?;
+    let mount = mounts::at(dir)?;
+    signals::on_signal(signals::STOP, move |signal| {
+        tracing::info!(signal, "unmounting after a signal");
+        file_system.end();
+        if let Some(holders) =
+            mount.as_ref().and_then(|mount| mount_copies::describe_holders(mount, Some(std::process::id().cast_signed())))
+        {
+            tracing::warn!("the daemon keeps running, because the volume {holders}");
+        }
+    })?;
+    Ok(mounted)
+}
+
+/// Serves the mount until it is unmounted: by umount(8), `luna umount` or a signal.
+fn wait_for_unmount(args: &MountArgs, Mounted { kind, guard }: Mounted) -> Result<()> {
     crate::oom::start_trimming();
     let ended = match kind {
         MountKind::Member(host, _link) => host.wait(),
@@ -548,35 +347,4 @@ fn wait_for_unmount(args: &MountArgs, Mounted { kind, guard }: Mounted) -> Resul
     ended.with_context(|| format!("unmounting {}", args.dir.display()))?;
     guard.into_iter().for_each(Guard::dismiss);
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn words(text: &str) -> Vec<String> {
-        text.split(',').map(str::to_owned).collect()
-    }
-
-    #[test]
-    fn fstab_options_are_parsed() {
-        let s = settings(&words("rw,discard,_netdev,nofail,x-systemd.automount,name=kvm1,listen=10.0.0.1:7000")).expect("all known");
-        assert!(s.discard == Some(true) && !s.read_only && !s.suid);
-        assert_eq!((s.name.as_deref(), s.listen.as_deref()), (Some("kvm1"), Some("10.0.0.1:7000")));
-        assert!(settings(&words("ro,suid,dev")).expect("all known").read_only);
-        assert_eq!(settings(&words("dirsync")).expect("all known"), Settings { dirsync: true, ..Settings::default() });
-        let tuned = settings(&words("noautodefrag,cache=1G")).expect("all known");
-        assert_eq!((tuned.noautodefrag, tuned.cache.bytes()), (true, 1 << 30));
-        assert!(settings(&words("cache=1M")).is_err_and(|error| error.to_string().contains("the minimum is 64")));
-        // what mount(8) passes on, whatever the file system
-        let general = "defaults,atime,noatime,diratime,nodiratime,relatime,norelatime,strictatime,nostrictatime,lazytime,nolazytime,iversion,noiversion,\
-            mand,nomand,silent,loud,sub,nosub,sync,async,user=root,nouser,users,nousers,owner,noowner,group,nogroup,uhelper=x,helper=y,comment=a b";
-        assert_eq!(settings(&words(general)).expect("all known"), Settings::default());
-        let hardened = settings(&words("dev,suid,exec,symfollow,nodev,nosuid,noexec,nosymfollow")).expect("all known");
-        assert_eq!(hardened, Settings { noexec: true, nosymfollow: true, ..Settings::default() }, "the last one counts");
-        assert!(settings(&words("fence=lease")).expect("all known").fence_lease);
-        for bad in ["disc", "name", "size=3", "fence=none", "preempt_abort=1", "remount"] {
-            assert!(settings(&words(bad)).is_err(), "{bad}");
-        }
-    }
 }

@@ -122,7 +122,7 @@ pub fn run(args: &QuotaArgs) -> Result<()> {
         return remove(&dir);
     }
     if args.size.is_some() || args.files.is_some() {
-        ensure!(dir != mount.dir, "cannot set a quota on the root of the volume; specify a directory below {shown}");
+        ensure!(dir != mount.dir || !mount.is_whole(), "cannot set a quota on the root of the volume; specify a directory below {shown}");
         if let Some(bytes @ 1..BLOCK_U64) = args.size {
             eprintln!("luna: warning: {bytes} bytes is less than a block, so nothing can be written there; did you mean {bytes}G?");
         }

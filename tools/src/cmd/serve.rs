@@ -1,7 +1,7 @@
 //! `luna serve`: a file as a shared LUN over NBD, for tests, demos and small clusters.
 //!
 //! Prints `listening on LUN` on stdout when clients can connect; LUN is the address for `luna mount`. Runs until SIGTERM, SIGINT or
-//! SIGHUP. The server itself is the crate `luna-serve`.
+//! SIGQUIT. The server itself is the crate `luna-serve`.
 
 use crate::{log, unfinished::take_left};
 use anyhow::{Context, Result, bail, ensure};
@@ -73,6 +73,7 @@ pub fn run(args: &ServeArgs) -> Result<()> {
     options.delay = args.delay;
     options.flush_delay = args.flush_delay.unwrap_or(args.delay);
     let _log = log::start(None, ("LUNA_FILE", &args.file));
+    crate::signals::act_as_daemon(log::LogFile::of_stderr())?;
     let mut made: Vec<PathBuf> = BESIDE.iter().map(|end| beside(&args.file, end)).filter(|file| !file.exists()).collect();
     let is_new = args.create.map_or(Ok(false), |bytes| create(&args.file, bytes))?;
     let server = luna_serve::start(options).inspect_err(|_| {
@@ -83,16 +84,11 @@ pub fn run(args: &ServeArgs) -> Result<()> {
         }
     });
     let server = Arc::new(server.with_context(|| format!("cannot serve {}", args.file.display()))?);
+    let stopper = Arc::clone(&server);
+    crate::signals::on_signal(crate::signals::STOP, move |_| stopper.stop())?;
     println!("listening on {}", server.spec());
     // A log on the same disk has its first block from here on, also when the disk is full.
     tracing::info!(file = %args.file.display(), "serving a LUN");
-    let mut signals = signal_hook::iterator::Signals::new([libc::SIGTERM, libc::SIGINT, libc::SIGHUP])?;
-    let stopper = Arc::clone(&server);
-    std::thread::Builder::new().name("signals".into()).spawn(move || {
-        for _ in &mut signals {
-            stopper.stop();
-        }
-    })?;
     server.join();
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! `luna serve-metrics`: the hidden helper process that serves the metrics of a mount over HTTP (mount option `metrics=ADDR:PORT`).
 
 use crate::http::{self, Page};
-use crate::{control, mounts};
+use crate::{control, mounts, signals};
 use anyhow::{Context, ensure};
 use hyper::StatusCode;
 use std::net::{SocketAddr, TcpListener};
@@ -19,12 +19,13 @@ pub fn listen(address: SocketAddr) -> anyhow::Result<TcpListener> {
 pub fn start(listener: TcpListener, dir: &Path) -> anyhow::Result<()> {
     let mut command = Command::new(std::env::current_exe().context("cannot find the luna executable")?);
     command.arg("serve-metrics").arg(dir).stdin(OwnedFd::from(listener)).stdout(Stdio::null());
-    command.spawn().map(drop).context("cannot start the process that serves metrics")
+    command.spawn().map(|child| signals::share_log_with(&child)).context("cannot start the process that serves metrics")
 }
 
 /// Runs as that process; stdin is the listening socket.
 pub fn run(dir: &Path) -> anyhow::Result<()> {
-    rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))?;
+    signals::act_as_daemon_helper()?;
+    rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
     let listener = TcpListener::from(std::io::stdin().as_fd().try_clone_to_owned()?);
     let dir = dir.to_owned();
     let own_device = mounted_device(&dir)?;

@@ -2,8 +2,12 @@
 //!
 //! This command waits until the daemon has written back its data and left, so `luna mkfs` or `luna fsck` after it find a clean volume, and
 //! a shutdown does not stop the network too early. umount(8) runs it as `umount.fuse.luna`. Without this link, umount(8) does not wait.
+//!
+//! Invariant: while the volume has another mount that may be in use, an unmount removes only its own mount point. It does not abort the FUSE
+//! connection, which all mounts share, and detaches no images.
 
-use crate::{control, mount_copies, mounts, size::human};
+use crate::mount_copies::{self, MountCopy};
+use crate::{control, mount_users, mounts, size::human};
 use anyhow::{Context, Result, bail, ensure};
 use luna_control::disks::Detached;
 use luna_node::paste::{path, word};
@@ -30,6 +34,9 @@ const LAZY_LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Most daemons have exited by then. If not, the command looks for copies of the mount.
 const COPY_SEARCH_DELAY: Duration = Duration::from_secs(1);
 
+/// How long copies of the mount may take to disappear, for example with a container that is just stopping.
+const COPY_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// A LUN counts as full for some seconds after it has got space.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -41,11 +48,11 @@ pub const LOST: u8 = 4;
 
 /// Arguments of `luna umount`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Returns once this host has written its data and left the cluster.
+#[command(after_help = "Returns once this host has written its data and left the cluster. If DIR is a bind mount, only that is removed.
 
 Exit status:
   0  Unmounted; this host has left the cluster, or was already STOPPED (see 'luna status')
-  1  Not unmounted, or the daemon is still running
+  1  Not unmounted, or the daemon is still running, for example because of a bind mount
   3  Unmounted, but this host could not leave the cluster
   4  Unmounted, but data was lost because a LUN is full
 
@@ -66,11 +73,31 @@ pub struct UmountArgs {
     pub force: bool,
 }
 
+/// Who asks for the unmount.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Caller {
+    /// `luna umount`, whose success promises that the volume is released.
+    Luna,
+    /// umount(8), which is only about one mount point.
+    Umount,
+}
+
 /// Runs the command. Returns the exit status: 0, [`NOT_LEFT`] or [`LOST`].
 pub fn run(args: &UmountArgs) -> Result<u8> {
-    let shown = args.dir.display();
+    run_for(Caller::Luna, args)
+}
+
+/// [`run`] for any caller.
+pub fn run_for(caller: Caller, args: &UmountArgs) -> Result<u8> {
+    let shown = path(&args.dir);
     let Some(mount) = mounts::at(&args.dir)? else { bail!("{shown} is not mounted") };
     ensure!(mount.is_luna(), "{shown} is not a Luna mount but {}; use umount", mount.kind);
+    // This must precede the unmount, because the daemon removes its control socket when it leaves.
+    let daemon = control::daemon(&mount.dir);
+    let others = OtherMounts::find(&mount, daemon.as_ref())?;
+    if others.need_volume(caller, args, &mount, daemon.is_some()) {
+        return unmount_one(caller, args, &mount, &others, daemon.as_ref()).map(|()| 0);
+    }
     if mount.is_standalone() {
         return unmount_standalone(args, &mount).map(|()| 0);
     }
@@ -87,11 +114,11 @@ pub fn run(args: &UmountArgs) -> Result<u8> {
         // what the LUN can take is not lost
         let _ = ensure_written(&mount.dir);
     }
-    // before unmounting: the daemon removes its control socket when it leaves
-    let daemon = control::daemon(&mount.dir);
     let farewell = control::Farewell::ask(&mount.dir);
+    // A daemon that cannot be reached has exited, which leaves nothing to abort, or serves the host of this container.
+    let may_abort = args.force && daemon.is_some();
     // the kernel ends the connection first, and only then finds that the mount is in use
-    let flags = [(args.lazy, UnmountFlags::DETACH), (args.force && (args.lazy || !is_member), UnmountFlags::FORCE)];
+    let flags = [(args.lazy, UnmountFlags::DETACH), (may_abort && (args.lazy || !is_member), UnmountFlags::FORCE)];
     let flags = flags.into_iter().filter(|(is_set, _)| *is_set).fold(UnmountFlags::NOFOLLOW, |all, (_, flag)| all | flag);
     let mut result = unmount(&mount.dir, flags);
     let mut note = "";
@@ -103,7 +130,7 @@ pub fn run(args: &UmountArgs) -> Result<u8> {
         Ok(()) => {}
         Err(Errno::BUSY) => {
             let way = if args.force { "fail their I/O with --force --lazy" } else { "detach it with --lazy" };
-            bail!("{shown} is in use; find the processes with 'fuser -vm {}', or {way}{note}", path(&mount.dir))
+            bail!("{}, or {way}{note}", describe_use(&mount))
         }
         Err(Errno::PERM) => return unprivileged(&mount.dir).map(|()| 0),
         Err(e) => return Err(e).with_context(|| format!("cannot unmount {shown}")),
@@ -119,7 +146,7 @@ pub fn run(args: &UmountArgs) -> Result<u8> {
             eprintln!(
                 "luna: {shown} is detached; it is still in use, and this host will leave the cluster when the last user exits (daemon process {pid})"
             );
-            report_copies(&mount);
+            report_holders(&mount, &daemon);
             return Ok(0);
         }
         _ => {}
@@ -127,41 +154,134 @@ pub fn run(args: &UmountArgs) -> Result<u8> {
     Ok(farewell.map_or(0, |farewell| judge(&farewell.result(), &mount)))
 }
 
-/// Waits until the daemon has exited. A copy of the mount keeps it running, unless the unmount has aborted the FUSE connection. Copies are
-/// reported early, but do not end the wait: many are short-lived, such as those of containers that are stopped during a shutdown.
+/// The mounts of the same volume that an unmount leaves behind.
+struct OtherMounts {
+    copies: Vec<MountCopy>,
+    /// Whether one of them is in this mount namespace or in that of the daemon, and not only in a container.
+    has_local: bool,
+    /// Whether the mount to be removed is the volume's own, and neither a bind mount nor a container's copy.
+    lose_main_mount: bool,
+}
+
+impl OtherMounts {
+    fn find(mount: &mounts::Mount, daemon: Option<&control::Daemon>) -> Result<Self> {
+        let copies = mount_copies::remaining_after(mount);
+        let daemon_namespace = daemon.and_then(|daemon| mount_copies::namespace_of(&daemon.pid().to_string()));
+        let is_with_daemon = |copy: &MountCopy| copy.holder.is_some() && copy.namespace == daemon_namespace;
+        let has_local = copies.iter().any(|copy| copy.holder.is_none() || is_with_daemon(copy));
+        let lose_main_mount = mount.is_whole() && mounts::all_luna()?.contains(mount) && !copies.iter().any(is_with_daemon);
+        Ok(Self { copies, has_local, lose_main_mount })
+    }
+
+    /// Whether the volume must stay as it is for their sake.
+    fn need_volume(&self, caller: Caller, args: &UmountArgs, mount: &mounts::Mount, has_daemon: bool) -> bool {
+        if self.copies.is_empty() {
+            // From a container with its own process IDs, neither the daemon nor the host's mounts are visible.
+            return !has_daemon && !mount.is_whole();
+        }
+        let is_working = || control::status(&mount.dir).is_ok_and(|status| status.state != "withdrawn");
+        if caller == Caller::Luna && args.force && self.lose_main_mount && !is_working() {
+            // All I/O fails already, and the volume cannot be mounted again until this daemon has exited.
+            return false;
+        }
+        let is_in_use =
+            || mount_users::find(&mount.device).iter().any(|user| self.copies.iter().any(|copy| copy.mount.id == user.mount_id));
+        // During a shutdown, the containers are about to stop, and the network must stay up until this host has left the cluster.
+        self.has_local || has_daemon && (caller == Caller::Umount || is_in_use()) && !is_shutdown()
+    }
+}
+
+/// Removes one mount point of a volume that stays mounted.
+fn unmount_one(
+    caller: Caller,
+    args: &UmountArgs,
+    mount: &mounts::Mount,
+    others: &OtherMounts,
+    daemon: Option<&control::Daemon>,
+) -> Result<()> {
+    let shown = path(&mount.dir);
+    // Whoever removes the last copy may not run this command, and would lose data that waits for space without being told.
+    if others.lose_main_mount && !args.force && control::status(&mount.dir).is_ok_and(|status| !status.full_luns.is_empty()) {
+        ensure_written(&mount.dir)?;
+    }
+    let mut flags = UnmountFlags::NOFOLLOW;
+    flags.set(UnmountFlags::DETACH, args.lazy);
+    match unmount(&mount.dir, flags) {
+        Ok(()) => {}
+        Err(Errno::BUSY) => bail!("{}, or detach it with --lazy", describe_use(mount)),
+        Err(Errno::PERM) => unprivileged(&mount.dir)?,
+        Err(e) => return Err(e).with_context(|| format!("cannot unmount {shown}")),
+    }
+    if !others.lose_main_mount {
+        return Ok(());
+    }
+    let Some(copies) = mount_copies::describe(&mount_copies::find(mount)) else {
+        // The other mounts have gone meanwhile, or the unmount has reached them through a chain of namespaces.
+        return daemon.filter(|_| !args.lazy).map_or(Ok(()), |daemon| wait_for_leave(daemon, mount, false));
+    };
+    let message = format!("{shown} is unmounted, but its daemon keeps running, because the volume {copies}");
+    ensure!(caller == Caller::Umount || (args.lazy && !args.force), "{message}");
+    eprintln!("luna: {message}");
+    Ok(())
+}
+
+/// Says what makes a mount busy and how to end that.
+fn describe_use(mount: &mounts::Mount) -> String {
+    let shown = path(&mount.dir);
+    let users = mount_users::find(&mount.device);
+    let daemon = control::daemon(&mount.dir).map(|daemon| daemon.pid());
+    if let Some(users) = mount_users::describe(users.iter().filter(|user| user.mount_id == mount.id), daemon) {
+        return format!("{shown} is in use by {users}; end that use");
+    }
+    let submounts = mounts::table().unwrap_or_default().into_iter().filter(|other| other.parent_id == mount.id);
+    let submounts: Vec<String> = submounts.map(|submount| path(&submount.dir)).collect();
+    if !submounts.is_empty() {
+        return format!("{shown} is in use by mounts on {}; unmount them first", mount_users::enumerate(submounts));
+    }
+    format!("{shown} is in use; look for its users with 'fuser -vm {shown}', 'losetup' and 'exportfs'")
+}
+
+/// Waits until the daemon has exited. A copy of the mount keeps it running, unless the unmount has aborted the FUSE connection. Only a shutdown
+/// waits long for copies, because it stops their containers.
 fn wait_for_leave(daemon: &control::Daemon, mount: &mounts::Mount, is_aborted: bool) -> Result<()> {
     if daemon.wait(COPY_SEARCH_DELAY)? {
         return Ok(());
     }
-    let shown = mount.dir.display();
-    let find_copies = || if is_aborted { None } else { mount_copies::describe(mount) };
-    if let Some(copies) = find_copies() {
-        eprintln!("luna: waiting up to {} s, because {shown} {copies}", LEAVE_TIMEOUT.as_secs());
+    let shown = path(&mount.dir);
+    let find_holders = || if is_aborted { None } else { mount_copies::describe_holders(mount, Some(daemon.pid())) };
+    let mut holders = find_holders();
+    if let Some(first) = &holders {
+        let limit = if is_shutdown() { LEAVE_TIMEOUT } else { COPY_TIMEOUT };
+        eprintln!("luna: waiting up to {} s, because {shown} {first}", limit.as_secs());
+        if daemon.wait(limit)? {
+            return Ok(());
+        }
+        holders = find_holders();
     }
-    if daemon.wait(LEAVE_TIMEOUT)? {
+    if holders.is_none() && daemon.wait(LEAVE_TIMEOUT)? {
         return Ok(());
     }
-    let cause = find_copies().map(|copies| format!(", because the volume {copies}")).unwrap_or_default();
+    let cause = holders.map(|holders| format!(", because the volume {holders}")).unwrap_or_default();
     bail!("{shown} is unmounted, but its daemon (process {}) has not left the cluster yet{cause}", daemon.pid())
 }
 
-fn report_copies(mount: &mounts::Mount) {
-    if let Some(copies) = mount_copies::describe(mount) {
-        eprintln!("luna: {} {copies}", mount.dir.display());
+fn report_holders(mount: &mounts::Mount, daemon: &control::Daemon) {
+    if let Some(holders) = mount_copies::describe_holders(mount, Some(daemon.pid())) {
+        eprintln!("luna: {} {holders}", path(&mount.dir));
     }
 }
 
 /// A standalone mount has nothing to write and no cluster to leave.
 fn unmount_standalone(args: &UmountArgs, mount: &mounts::Mount) -> Result<()> {
-    let shown = args.dir.display();
+    let shown = path(&args.dir);
     let daemon = control::daemon(&mount.dir);
     let mut flags = UnmountFlags::NOFOLLOW;
     flags.set(UnmountFlags::DETACH, args.lazy);
     // A forced unmount aborts the connection even if the mount then turns out to be in use.
-    flags.set(UnmountFlags::FORCE, args.lazy && args.force);
+    flags.set(UnmountFlags::FORCE, args.lazy && args.force && daemon.is_some());
     match unmount(&mount.dir, flags) {
         Ok(()) => {}
-        Err(Errno::BUSY) => bail!("{shown} is in use; find the processes with 'fuser -vm {}', or detach it with --lazy", path(&mount.dir)),
+        Err(Errno::BUSY) => bail!("{}, or detach it with --lazy", describe_use(mount)),
         Err(Errno::PERM) => return unprivileged(&mount.dir),
         Err(e) => return Err(e).with_context(|| format!("cannot unmount {shown}")),
     }
@@ -170,7 +290,7 @@ fn unmount_standalone(args: &UmountArgs, mount: &mounts::Mount) -> Result<()> {
         && !daemon.wait(LAZY_LEAVE_TIMEOUT)?
     {
         eprintln!("luna: {shown} is unmounted; its LUN stays open until the last user exits (daemon process {})", daemon.pid());
-        report_copies(mount);
+        report_holders(mount, &daemon);
     }
     Ok(())
 }
@@ -183,7 +303,7 @@ fn judge(parting: &control::Parting, mount: &mounts::Mount) -> u8 {
         not_left(mount, stopped.unwrap_or(why));
     }
     if parting.lost_bytes > 0 {
-        let dir = mount.dir.display();
+        let dir = path(&mount.dir);
         let lost = human(parting.lost_bytes);
         eprintln!("luna: {dir} is unmounted, but {lost} of written data was lost: it could not be stored on the LUN");
         return LOST;
@@ -195,7 +315,7 @@ fn not_left(mount: &mounts::Mount, why: &str) {
     eprintln!(
         "luna: {} is unmounted, but this host could not leave the cluster: {why}. The other hosts will recover it within seconds, or else \
          the next mount will. Do not use the LUN for anything else until this command shows that recovery is complete: luna status {}",
-        mount.dir.display(),
+        path(&mount.dir),
         word(&mount.source)
     );
 }
@@ -272,7 +392,13 @@ mod tests {
 
     #[test]
     fn a_loss_counts_more_than_a_host_that_could_not_leave() {
-        let mount = mounts::Mount { dir: "/srv/vms".into(), device: "0:1".into(), kind: "fuse.luna".into(), source: "/dev/lun".into() };
+        let mount = mounts::Mount {
+            dir: "/srv/vms".into(),
+            device: "0:1".into(),
+            kind: "fuse.luna".into(),
+            source: "/dev/lun".into(),
+            ..Default::default()
+        };
         let status = |lost_bytes, trouble: Option<&str>, had_stopped| {
             judge(&control::Parting { lost_bytes, trouble: trouble.map(str::to_owned), had_stopped }, &mount)
         };

@@ -8,12 +8,14 @@ use std::sync::{
 
 static STOP_REQUESTED: OnceLock<Arc<AtomicBool>> = OnceLock::new();
 
-/// Installs the handlers for SIGINT, SIGTERM and SIGHUP.
+/// Installs the handlers for all signals that would kill the demo.
 pub fn install() -> Result<()> {
     let flag = STOP_REQUESTED.get_or_init(Arc::default);
-    for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP] {
-        // registered first: ends the process if the flag is already set
-        signal_hook::flag::register_conditional_shutdown(signal, 1, Arc::clone(flag))?;
+    for signal in crate::signals::ending_signals() {
+        // Registered first, this ends the process if the flag is already set. A terminal that closes sends SIGHUP twice.
+        if signal != libc::SIGHUP {
+            signal_hook::flag::register_conditional_shutdown(signal, 1, Arc::clone(flag))?;
+        }
         signal_hook::flag::register(signal, Arc::clone(flag))?;
     }
     Ok(())

@@ -3,11 +3,11 @@
 //! The parser has no table of its options. So the words in its source file and in the list serve as candidates, and each one is tried.
 
 use super::list::{self, Facts, Part};
-use crate::cmd::mount::settings;
+use crate::mount_options::settings;
 use anyhow::Result;
 use std::collections::BTreeSet;
 
-const PARSER_SOURCE: &str = include_str!("../cmd/mount.rs");
+const PARSER_SOURCE: &str = include_str!("../mount_options.rs");
 
 /// Valid as an address, as a name and as a path.
 const ANY_VALUE: &str = "127.0.0.1:1";

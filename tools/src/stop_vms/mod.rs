@@ -102,7 +102,7 @@ fn run(args: &StopVms) -> Result<()> {
 
 /// The control file that aborts the FUSE connection of the mount with this device number. The mount need not be in the mount table.
 fn open_abort_file((major, minor): Number) -> Result<File> {
-    let mount = mounts::Mount { dir: PathBuf::new(), device: format!("{major}:{minor}"), kind: String::new(), source: String::new() };
+    let mount = mounts::Mount { device: format!("{major}:{minor}"), ..mounts::Mount::default() };
     mount.control_file("abort", OFlags::WRONLY)
 }
 

@@ -7,7 +7,7 @@ use crate::mounts::{self, Mount, parse_number};
 use anyhow::{Context, Result, bail, ensure};
 use luna_lun::mapper::Number;
 use std::{
-    path::{Path, PathBuf},
+    path::Path,
     process::Command,
     time::{Duration, Instant},
 };
@@ -27,14 +27,9 @@ const REMOUNTED_AT: &str = "LUNA_REMOUNTED_AT";
 const MAX_REMOUNTS_PER_HOUR: usize = 3;
 const HOUR_MS: u64 = 3_600_000;
 
-/// The line of a mount. Like mount(8), this reads the file that `LIBMOUNT_FSTAB` names, if it is set.
+/// The line of a mount.
 pub(super) fn fstab_entry(mount: &Mount) -> Result<Option<FstabEntry>> {
-    let path = PathBuf::from(std::env::var_os("LIBMOUNT_FSTAB").unwrap_or_else(|| "/etc/fstab".into()));
-    let text = match std::fs::read(&path) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        text => text.with_context(|| format!("cannot read {}", path.display()))?,
-    };
-    Ok(fstab::parse(&text).into_iter().find(|entry| mounts::at(&entry.dir).is_ok_and(|found| found.as_ref() == Some(mount))))
+    Ok(fstab::read()?.into_iter().find(|entry| mounts::at(&entry.dir).is_ok_and(|found| found.as_ref() == Some(mount))))
 }
 
 /// The times in `list` that are less than an hour before `now_ms`.

@@ -232,8 +232,9 @@ fn read_only_files_and_exports_fall_back_and_fstab_works() -> Result {
             findmnt -no FSTYPE restore; cat restore/file; echo
             umount restore; rm helper-ran
         done"#;
+    let script = format!("{}; {script}", luna_tests::DROP_MOUNT_COPIES);
     let binary = text(luna_bin().canonicalize()?);
-    let said = tool("unshare", &["--mount", "--propagation", "private", "bash", "-c", script, "bash", &text(&cluster.dir), &binary])?;
+    let said = tool("unshare", &["--mount", "--propagation", "private", "bash", "-c", &script, "bash", &text(&cluster.dir), &binary])?;
     ensure!(said == "fuse.luna.standalone\ncontent\n".repeat(2), "with fstab: {said}");
     drop(mount);
     cluster.finish()

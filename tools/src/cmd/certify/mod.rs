@@ -223,7 +223,7 @@ struct Signals {
 impl Signals {
     fn watch() -> Result<Self> {
         let me = Self::default();
-        for signal in crate::unfinished::ending_signals() {
+        for signal in crate::signals::ending_signals() {
             let flag = if signal == libc::SIGINT { &me.is_interrupted } else { &me.is_terminated };
             // a terminal that closes sends SIGHUP twice
             if signal != libc::SIGHUP {

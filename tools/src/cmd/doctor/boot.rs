@@ -31,7 +31,9 @@ impl FstabLine {
 
     fn mounts_on(&self, dir: &Path) -> bool {
         let named = Path::new(&self.dir);
-        named == dir || mounts::holding(named).ok().flatten().is_some_and(|mount| mount.dir == dir && !named.starts_with(dir))
+        // `named` has replacement characters for bytes that are not UTF-8.
+        named == Path::new(&*dir.to_string_lossy())
+            || mounts::holding(named).ok().flatten().is_some_and(|mount| mount.dir == dir && !named.starts_with(dir))
     }
 }
 

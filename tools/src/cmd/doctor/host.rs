@@ -46,9 +46,10 @@ pub(super) fn run_dir(scene: &Scene) -> Vec<Finding> {
 
 pub(super) fn dead_mounts(scene: &Scene) -> Vec<Finding> {
     let one = |dir: &std::path::PathBuf| {
+        let pasted = luna_node::paste::path(dir);
         let dir = dir.display().to_string();
         let why = "processes that use the mount get I/O errors";
-        finding(State::Bad, &dir, "its daemon has exited", why, format!("luna umount {dir}, then mount it again"))
+        finding(State::Bad, &dir, "its daemon has exited", why, format!("luna umount {pasted}, then mount it again"))
     };
     scene.dead_mounts.iter().map(one).collect()
 }

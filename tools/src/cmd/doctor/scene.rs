@@ -47,6 +47,7 @@ pub(super) struct Scene {
     pub(super) is_clock_right: Option<bool>,
     /// Mount points whose daemon has ended.
     pub(super) dead_mounts: Vec<PathBuf>,
+    pub(super) held_volumes: Vec<HeldVolume>,
     /// Whether the command was given a LUN instead of a mount.
     pub(super) is_lun_given: bool,
     pub(super) lun: Option<SanDisk>,
@@ -85,6 +86,15 @@ pub(super) struct Mount {
     pub(super) status: Result<Status, String>,
     /// Process id of the daemon.
     pub(super) pid: i32,
+    /// One of the files that the mount hides.
+    pub(super) hidden_file: Option<PathBuf>,
+}
+
+/// A volume whose daemon still runs after its mount point was unmounted.
+pub(super) struct HeldVolume {
+    pub(super) dir: PathBuf,
+    /// What holds it and, after a semicolon, what to do.
+    pub(super) holders: String,
 }
 
 impl Scene {
@@ -101,5 +111,5 @@ impl Scene {
 }
 
 pub(super) fn text(path: &Path) -> String {
-    std::fs::read_to_string(path).unwrap_or_default().trim_end().to_owned()
+    String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).trim_end().to_owned()
 }

@@ -43,6 +43,7 @@ pub fn run(args: &TopArgs) -> Result<()> {
         }
     });
     let mut screen = Screen::new(mount.dir.display().to_string(), first);
+    crate::signals::on_signal(crate::signals::ending_signals(), restore_and_exit)?;
     ratatui::run(|terminal| {
         loop {
             take(&samples, &mut screen);
@@ -56,6 +57,15 @@ pub fn run(args: &TopArgs) -> Result<()> {
             }
         }
     })
+}
+
+/// Without this, a signal would leave the terminal in raw mode.
+fn restore_and_exit(signal: i32) {
+    // The lock keeps the main thread from drawing again.
+    let mut output = stdout().lock();
+    let _ = ratatui::try_restore();
+    let _ = ratatui::crossterm::execute!(output, ratatui::crossterm::cursor::Show);
+    std::process::exit(128 + signal);
 }
 
 /// Asks the daemon for all that the screen shows.

@@ -178,9 +178,7 @@ fn switch(name: &str, disks: &[&MigratingDisk]) -> Result<()> {
     // Flush most of the data while the VM is still running, to shorten the pause.
     disks.iter().try_for_each(|disk| sync(disk))?;
     // Ignore signals from here on. Otherwise an administrator might resume the VM on an overlay that is already marked as switched.
-    for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP] {
-        signal_hook::flag::register(signal, Default::default())?;
-    }
+    crate::signals::disarm(crate::signals::ending_signals().chain([libc::SIGTSTP]))?;
     let was_paused = virsh::is_paused(name)?;
     let started = Instant::now();
     virsh::run(&["suspend", name])?;

@@ -1,0 +1,134 @@
+//! The command line of `luna mount`, which is also that of its daemon.
+
+use crate::mount_options::{self, Settings};
+use anyhow::Result;
+use clap::Parser;
+use std::ffi::OsStr;
+use std::os::unix::{ffi::OsStrExt, fs::MetadataExt};
+use std::path::PathBuf;
+
+const MOUNT_HELP: &str = "Mount options:
+  ro                 Mount read-only, as a member of the cluster. If the LUN is read-only or a
+                     copy, this falls back to standalone
+  standalone         Mount read-only without ever writing to the LUN or joining the cluster, for
+                     example to restore an image from an array snapshot. No host may be using the
+                     LUN. Specify all other LUNs of the snapshot with lun=
+  discard, nodiscard Whether to discard freed blocks on the LUN (default: only if 'luna certify'
+                     recommended it before 'luna mkfs')
+  sync               Do not buffer appended data (default: it may stay in memory for a second,
+                     unless the application syncs or closes the file)
+  dirsync            Make create, rename, link and unlink durable before they return
+  noautodefrag       Do not defragment images in the background. Snapshots then take less space,
+                     but sequential reads become slower over time (default: autodefrag)
+  cache=SIZE         Memory for extent maps, metadata and write buffers (default: 128M; at least 64M)
+  suid, dev          Honor set-user-ID bits and device nodes (default: ignore them)
+  noexec             Do not allow execution of binaries on the volume
+  nosymfollow        Do not follow symbolic links
+  context=, fscontext=, defcontext=, rootcontext=
+                     SELinux contexts, as in mount(8). Put one that has commas in double quotes
+  remount            Change ro, rw, suid, dev, noexec or nosymfollow of an existing mount
+  name=HOST, listen=ADDR:PORT, log=FILE
+                     Same as --name, --listen and --log
+  metrics=ADDR:PORT  Serve Prometheus metrics at http://ADDR:PORT/metrics
+  lun=LUN            Another LUN of the volume, if it is not found automatically; may be repeated
+  on_evict=PROGRAM   Program to run when this host has lost the volume for good. It receives the
+                     mount point and the reason. /usr/libexec/luna/stop-vms kills the VMs that use
+                     the volume, so that HA restarts them, and mounts it again from /etc/fstab
+  fence_cmd=PROGRAM  Program that powers off a failed host. It receives the slot, host name and
+                     incarnation, and must exit with 0 only if the host is off. It also runs if
+                     only the host's luna daemon has crashed, 1 s after the last heartbeat
+  fence_qmp=SOCKET   QMP socket of the qemu-storage-daemon that serves the LUN. Each host then gets
+                     its own export, and is fenced by deleting that export
+  fence=watchdog, fence=lease
+                     How to fence on a LUN without persistent reservations; see below
+  trust_lun          Let fence_cmd power off the hosts that did not unmount, even if the LUN has no
+                     WWID to show that it is no copy. Needed to restart unattended on such a LUN
+  preempt_abort=auto|yes|no
+                     Whether to fence with PREEMPT AND ABORT, or with PREEMPT and a wait of 5 s.
+                     The default, auto, avoids ABORT on targets that hang at it or ignore it
+Generic mount(8) and fstab options, such as noatime and _netdev, are accepted and ignored.
+SIGHUP makes the daemon reopen its log file.
+
+Fencing on block devices:
+The kernel of a failed host can hold a write for minutes, for example while all paths are down, and send it after the host has been \
+recovered. Such a late write would overwrite newer data, and fsck could not detect it. Luna therefore uses persistent reservations, with \
+which the array rejects writes from a failed host. If a LUN does not support them and may be shared with other hosts, you must choose one \
+of these options:
+  fence_cmd=PROGRAM  Power off the failed host; set this on every host
+  fence=watchdog     Let /dev/watchdog reset a host whose lease has expired
+  fence=lease        Accept the risk that a late write overwrites newer data
+The last two are stored as volume settings (see 'luna tune --help'). Loop devices and NBD exports need none of these options.
+
+Examples:
+  luna mount LABEL=vms /srv/vms
+  mount -t luna -o discard /dev/mapper/mpatha /srv/vms
+  luna mount /dev/mapper/snapshot /mnt/restore -o standalone
+
+To mount the volume at boot, add a line like this to /etc/fstab:
+  LABEL=vms  /srv/vms  luna  discard,_netdev,x-systemd.mount-timeout=10min  0  0";
+
+/// Arguments of `luna mount`.
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = MOUNT_HELP)]
+pub struct MountArgs {
+    #[arg(value_name = "LUN", help = super::LUN_HELP)]
+    pub lun: String,
+    /// The mount point
+    pub dir: PathBuf,
+    /// Name of this host in the cluster [default: the system's host name]
+    #[arg(long, value_name = "HOST")]
+    pub name: Option<String>,
+    /// Address to listen on for connections from other hosts [default: all addresses, any free port]
+    #[arg(long, value_name = "ADDR:PORT")]
+    pub listen: Option<String>,
+    /// Comma-separated mount options; see below
+    #[arg(short = 'o', value_name = "OPTS", value_delimiter = ',')]
+    pub options: Vec<String>,
+    /// Stay in the foreground
+    #[arg(long)]
+    pub foreground: bool,
+    /// Log file [default: the systemd journal; without systemd, a file in /run/luna]
+    #[arg(long, value_name = "FILE")]
+    pub log: Option<PathBuf>,
+    /// Run as the daemon that `luna mount` starts: report readiness on stdout
+    #[arg(long, hide = true)]
+    pub daemon: bool,
+}
+
+#[derive(Parser)]
+struct DaemonCommand {
+    #[command(flatten)]
+    args: MountArgs,
+}
+
+impl MountArgs {
+    /// The arguments of a process, if it is the daemon of a mount and belongs to root.
+    pub fn of_daemon(pid: u32) -> Option<Self> {
+        let file = format!("/proc/{pid}/cmdline");
+        if std::fs::metadata(&file).ok()?.uid() != 0 {
+            return None;
+        }
+        let line = std::fs::read(file).ok()?;
+        let mut words = line.strip_suffix(b"\0")?.split(|byte| *byte == 0).map(OsStr::from_bytes).skip(1).peekable();
+        words.peek().filter(|command| **command == "mount")?;
+        DaemonCommand::try_parse_from(words).ok().map(|command| command.args).filter(|args| args.daemon || args.foreground)
+    }
+
+    /// The single options of `-o`, followed by those that the flags stand for.
+    pub fn all_options(&self) -> Result<Vec<String>> {
+        let log = self.log.as_ref().map(|file| file.display().to_string());
+        let flags = [("name", &self.name), ("listen", &self.listen), ("log", &log)];
+        let mut options = mount_options::split(&self.options)?;
+        options.extend(flags.into_iter().filter_map(|(key, value)| Some(format!("{key}={}", value.as_ref()?))));
+        Ok(options)
+    }
+
+    /// The settings of `-o` and of the flags, which take precedence.
+    pub fn settings(&self) -> Result<Settings> {
+        let mut settings = mount_options::settings(&self.options)?;
+        settings.name = self.name.clone().or(settings.name).or_else(|| Some(luna_node::options::host_name()));
+        settings.listen = self.listen.clone().or(settings.listen);
+        settings.log = self.log.clone().or(settings.log);
+        Ok(settings)
+    }
+}
