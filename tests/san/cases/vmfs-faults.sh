@@ -12,7 +12,7 @@
 forget() {
     local host device
     for host in a b; do $host destroy web; $host undefine --nvram web; done >/dev/null 2>&1
-    (cd /srv/vms && rm -f .web.vmfs web.xml {web,data}.{qcow2,raw,copy.xml} .{web,data}.qcow2.switched)
+    (cd /srv/vms && rm -f .web.vmfs web.xml {web,data}.{qcow2,raw,copy.xml} .{web,data}.qcow2.{switched,confirmed})
     for device in $(compgen -G '/dev/mapper/vmfs-*'); do must dmsetup remove --retry "$device"; done
 }
 fresh() { echo "== $1, at $SECONDS s"; forget; must step 5; must step 6; must works a; floor=0; }
@@ -138,7 +138,7 @@ killed_command() {
     floor=$(sent a)
     is "killed before the switch" "\[137\]" killed before pivot
     is "  step 8 on the other host refuses" "is in use.*\[1\]" step 8 b
-    is "  and the machine cannot start there" "Failed to get .* lock.*\[1\]" on b bash -c "$(block 5 'sh hosta') && $(block 6 'sh hosta')"
+    is "  and the machine cannot start there" "is in use; run --finish on the host.*\[1\]" on b bash -c "$(block 5 'sh hosta') && $(block 6 'sh hosta')"
     must a blockjob web /srv/vms/web.qcow2 --abort
     is "  the copy is cancelled, so step 8 refuses" "no copy .* is running.*\[1\]" step 8
     is "  and the overlay has its name again" "\[0\]" test -e /srv/vms/web.qcow2

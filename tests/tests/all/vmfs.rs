@@ -2,6 +2,9 @@
 //!
 //! The datastores are made by `luna_vmfs::sample`. One test reads volumes that ESXi has made, if `$LUNA_VMFS` or `../shared/vmfs` has them.
 
+mod owners;
+mod switch;
+
 use anyhow::{Context, bail, ensure};
 use luna_tests::{
     Cluster, Output, Result, Setup, io, luna_bin, run, tool,
@@ -308,7 +311,7 @@ fn wrong_luns_and_wrong_places_are_refused() -> Result {
     refused(import(&c, &luns, &["--vm", "web", &text(&c.dir)]), "is not on a Luna mount")?;
     for name in ["web.raw", "web.xml"] {
         fs::write(dir.join(name), "mine")?;
-        refused(copy(&c, &luns, "web", "vms", &[]), &format!("{name} exists; --force replaces it"))?;
+        refused(copy(&c, &luns, "web", "vms", &[]), &format!("{name} exists and has no record of its source"))?;
         has(&dir, &[name])?;
         ensure!(fs::read(dir.join(name))? == b"mine", "{name} was changed");
         copy(&c, &luns, "web", "vms", &["--force"])?.ok("--force")?;

@@ -5,20 +5,25 @@
 use super::{
     super::{
         part,
-        target::require_free_name,
         target::{require_space, space},
     },
+    define::Definition,
     disk::{self, Change, Disk},
     job::Job,
-    old_lun::{self, OldLun},
-    progress::OutputFiles,
-    proxmox, start,
+    libvirt,
+    old_lun::{self, OldDatastore, OldLun},
+    origin,
+    output::OutputFiles,
+    progress::{Migration, RECORD_EXTENSION, write_text},
+    proxmox,
+    text::shown,
     vm::Inventory,
 };
 use crate::{size::human, unfinished::Unfinished};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
 use luna_lun::AlignedBuf;
+use luna_node::paste;
 use luna_vmfs::{Location, Lun};
 use parking_lot::Mutex;
 use std::{
@@ -46,25 +51,24 @@ struct Chunk {
 pub(super) fn run(job: &Job<'_>) -> Result<()> {
     let started = Instant::now();
     let luns = old_lun::open_all(job.luns)?;
-    let force = job.args.force;
     let stores = old_lun::stores(&luns)?;
+    require_no_migration(job, &stores)?;
     let vm = Inventory::on(&stores)?.choose(job.vm)?;
     let disks = vm.ready_disks(&stores, &job.args.only)?;
-    let names = OutputFiles::new(job, &vm, &disks)?;
-    names.require_no_start(job)?;
     job.args.vmfs.vmid.iter().try_for_each(|id| proxmox::require_free(&job.dir, *id))?;
-    names.make_directory()?;
-    for path in names.raws.iter().chain(&names.definition) {
-        let loss = if force { "" } else { ", and discards everything that the VM has written on Luna" };
-        require_free_name(path, force).map_err(|e| anyhow::anyhow!("{}{loss}", crate::failure::one_line(&e)))?;
-    }
+    let files = OutputFiles::new(job, &vm, &disks)?;
+    files.require_replaceable(job)?;
+    let definition = Definition::new(job, &stores, &vm, &disks, &files, None)?;
+    files.make_directory()?;
     let data_bytes = disks.iter().map(|(_, disk)| disk.data_bytes()).sum();
-    names.raws.iter().try_for_each(|raw| part::remove_old(raw))?;
-    require_space(&vm.name, disks.iter().map(|(_, disk)| disk.needed_bytes()).sum(), &names.raws[0])?;
+    files.images.iter().try_for_each(|image| part::remove_old(&image.raw))?;
+    require_space(&vm.name, disks.iter().map(|(_, disk)| disk.needed_bytes()).sum(), &files.images[0].raw)?;
+    files.print_notes();
     let bar = ProgressBar::new(data_bytes).with_style(crate::cmd::bar_style("Importing"));
     let mut parts = Vec::new();
-    for ((_, disk), raw) in disks.iter().zip(&names.raws) {
-        let part = part::create(raw)?;
+    for ((_, disk), image) in disks.iter().zip(&files.images) {
+        let part = part::create(&image.raw)?;
+        origin::write(&part.file, &image.source)?;
         copy(&luns, disk, &part, &bar).with_context(|| format!("cannot import {}", vm.name))?;
         parts.push(part);
     }
@@ -76,15 +80,40 @@ pub(super) fn run(job: &Job<'_>) -> Result<()> {
             bail!("{what}; the copy of {} may be damaged, and was removed. Keep the VM powered off, and import it again", vm.name);
         }
     }
-    for ((part, raw), (_, disk)) in parts.iter().zip(&names.raws).zip(&disks) {
-        let used = part::publish(part, raw, force).with_context(|| format!("cannot import {}", vm.name))?;
-        println!("{}: {}, {} allocated", raw.display(), human(disk.bytes), human(used));
+    // The copy may have taken hours, during which another import may have taken one of the names.
+    let is_free = OutputFiles::new(job, &vm, &disks)?.has_same_names(&files);
+    ensure!(is_free, "another VM has taken a name that was chosen for {}, so the copy was removed; import it again", vm.name);
+    for ((part, image), (_, disk)) in parts.iter().zip(&files.images).zip(&disks) {
+        let used = part::publish(part, &image.raw, job.args.force).with_context(|| format!("cannot import {}", vm.name))?;
+        println!("{}: {}, {} allocated", shown(&image.raw), human(disk.bytes), human(used));
     }
     println!("{}: imported in {:.1} s", vm.name, started.elapsed().as_secs_f64());
-    let definition = start::define(job, &vm, &disks, &names, None)?;
-    println!("next, to run it: {definition}");
+    write_text(&definition.path, &definition.text)?;
+    definition.print_warnings();
+    println!("next, to run it: {}", definition.run_command);
     println!("keep the old VM powered off: the two VMs no longer share their data");
     Ok(())
+}
+
+/// Fails if the VM is between `--start-now` and `--finish`. The message has the commands for "Start over" in vmware.md, because only the
+/// record shows which files and devices belong to the VM.
+fn require_no_migration(job: &Job<'_>, stores: &[OldDatastore<'_>]) -> Result<()> {
+    let Some(found) = Migration::find(job, stores, RECORD_EXTENSION)? else { return Ok(()) };
+    let record = &found.record;
+    let (vm, definition) = match record.vmid {
+        Some(id) => (format!("VM {id}"), proxmox::script(&job.dir, id)),
+        None => (format!("the domain {}", record.name), libvirt::definition_path(&job.dir, &record.name)),
+    };
+    let files: Vec<_> = record.disk_files()?.iter().chain([&definition, &found.path]).map(|file| paste::path(file)).collect();
+    let devices: Vec<_> = record.disks.iter().map(|disk| paste::word(&disk.device)).collect();
+    bail!(
+        "{} was started from the old LUN and may have newer data; continue with: {}. To discard everything that it has written on Luna and \
+         start over, stop and remove {vm}, then run: rm -f {}; dmsetup remove {}",
+        record.name,
+        job.command("--start-now"),
+        files.join(" "),
+        devices.join(" ")
+    )
 }
 
 fn chunks(disk: &Disk) -> impl Iterator<Item = Chunk> {

@@ -17,9 +17,12 @@ pub(super) enum Use {
     Neither,
 }
 
-/// The file-backed disks of a domain.
+/// The identity and the file-backed disks of a domain.
 #[derive(Debug)]
 pub(super) struct Domain {
+    pub(super) name: Option<String>,
+    pub(super) title: Option<String>,
+    pub(super) uuid: Option<String>,
     disks: Vec<DomainDisk>,
 }
 
@@ -64,12 +67,18 @@ impl Domain {
         let document = Document::parse(xml).context("cannot parse the libvirt domain XML")?;
         let devices = child(document.root_element(), "devices").into_iter().flat_map(|devices| devices.children());
         let disks = devices.filter(|device| device.has_tag_name("disk")).filter_map(DomainDisk::parse).collect();
-        Ok(Self { disks })
+        let text = |name| child(document.root_element(), name)?.text().map(String::from);
+        Ok(Self { name: text("name"), title: text("title"), uuid: text("uuid"), disks })
+    }
+
+    /// The active image of each disk.
+    pub(super) fn sources(&self) -> impl Iterator<Item = &Path> {
+        self.disks.iter().map(|disk| disk.source.as_path())
     }
 
     /// Whether `file` is the active image of one of the disks.
     pub(super) fn has_source(&self, file: &Path) -> bool {
-        self.disks.iter().any(|disk| disk.source == file)
+        self.sources().any(|source| source == file)
     }
 
     pub(super) fn use_of(&self, overlay: &Path, raw: &Path) -> Use {

@@ -28,9 +28,21 @@ pub(super) struct Slot {
     pub(super) controller_number: u32,
     /// The 1 in `scsi0:1`.
     pub(super) unit: u32,
+    /// The serial number that the guest sees, as 32 hexadecimal digits. It comes from the descriptor, so [`slots`] leaves it empty.
+    pub(super) serial: Option<String>,
 }
 
 impl Slot {
+    /// The serial number, cut to the 20 characters that ATA and Proxmox VE allow.
+    pub(super) fn short_serial(&self) -> Option<&str> {
+        self.serial.as_ref()?.get(..20)
+    }
+
+    /// VMware's WWN is the whole serial number, but QEMU takes only its first 64 bits.
+    pub(super) fn wwn(&self) -> Option<&str> {
+        self.serial.as_ref()?.get(..16)
+    }
+
     pub(super) fn file_name(&self) -> &str {
         self.file.rsplit('/').next().unwrap_or_default()
     }
@@ -56,7 +68,7 @@ pub(super) fn slots(vmx: &Settings) -> Vec<Slot> {
             "lsisas1068" if !is_uefi(vmx) && unit < MAX_LSI_TARGETS => Controller::LsiSas,
             _ => Controller::Sata,
         };
-        let slot = Slot { name: name.into(), file: vmx.get(key)?.into(), controller, controller_number, unit };
+        let slot = Slot { name: name.into(), file: vmx.get(key)?.into(), controller, controller_number, unit, serial: None };
         (is_present && !kind.contains("cdrom") && !kind.contains("passthru")).then_some((bus, slot))
     };
     let first = vmx.get("bios.hddorder").and_then(|order| order.split(',').next()).unwrap_or_default().to_ascii_lowercase();
@@ -67,6 +79,17 @@ pub(super) fn slots(vmx: &Settings) -> Vec<Slot> {
 
 pub(super) fn is_uefi(vmx: &Settings) -> bool {
     vmx.get("firmware").is_some_and(|firmware| firmware.eq_ignore_ascii_case("efi"))
+}
+
+/// Whether the guest sees the UUIDs of its disks, as their serial numbers and WWNs.
+pub(super) fn shows_disk_uuids(vmx: &Settings) -> bool {
+    vmx.flag("disk.enableuuid") == Some(true)
+}
+
+/// The serial number that VMware derives from the UUID in a disk's descriptor.
+pub(super) fn serial(descriptor: &Settings) -> Option<String> {
+    let digits = descriptor.get("ddb.uuid")?.replace([' ', '-'], "").to_ascii_lowercase();
+    (digits.len() == 32 && digits.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(digits)
 }
 
 /// A virtual network adapter.
@@ -95,10 +118,13 @@ impl Hardware {
     pub(super) fn of(vmx: &Settings, networks: &[String]) -> Self {
         let present = (0..32).map(|n| format!("ethernet{n}")).filter(|nic| vmx.flag(&format!("{nic}.present")) == Some(true));
         let cpus = vmx.number("numvcpus").unwrap_or(1).max(1);
+        // vSphere 8 chooses the topology itself, and notes it in the cookie. The fallback is one socket, because desktop editions of Windows
+        // use at most two.
+        let mut cores = ["cpuid.corespersocket", "cpuid.corespersocket.cookie"].into_iter().filter_map(|key| vmx.number(key));
         Self {
             memory_mib: vmx.number("memsize").unwrap_or(1024),
             cpus,
-            cores: vmx.number("cpuid.corespersocket").filter(|cores| *cores > 0 && cpus.is_multiple_of(*cores)).unwrap_or(1),
+            cores: cores.find(|cores| *cores > 0 && cpus.is_multiple_of(*cores)).unwrap_or(cpus),
             is_uefi: is_uefi(vmx),
             has_secure_boot: is_uefi(vmx) && vmx.flag("uefi.secureboot.enabled") == Some(true),
             is_windows: vmx.get("guestos").is_some_and(|system| system.to_ascii_lowercase().starts_with("win")),
@@ -112,10 +138,19 @@ impl Hardware {
         let is_on = |start: &str| vmx.keys().any(|key| key.starts_with(start) && key.ends_with(".present") && vmx.flag(key) == Some(true));
         let is_shared = vmx.keys().any(|key| key.ends_with(".sharing") && vmx.get(key) == Some("multi-writer"))
             || vmx.keys().any(|key| key.ends_with(".sharedbus") && vmx.get(key).is_some_and(|how| !how.eq_ignore_ascii_case("none")));
+        let has_device = |property: &str, word: &str| {
+            let is_match = |key: &&str| vmx.get(key).is_some_and(|value| value.to_ascii_lowercase().contains(word));
+            let mut devices = vmx.keys().filter(is_match).filter_map(|key| key.strip_suffix(property));
+            devices.any(|device| vmx.flag(&format!("{device}.present")) == Some(true))
+        };
         let all = [
             (self.nics.iter().any(|nic| nic.network.is_none()), "not all NICs are connected; pass --network once for each NIC"),
             (is_on("vtpm"), "its TPM state is not imported; BitLocker will ask for its recovery key"),
             (is_on("pcipassthru"), "its PCI passthrough devices are not imported"),
+            (has_device(".devicetype", "passthru"), "its SCSI passthrough devices are not imported"),
+            (is_on("nvdimm"), "its NVDIMMs and their data are not imported"),
+            (has_device(".mode", "nonpersistent"), "its nonpersistent disks become persistent, and keep their changes at power-off"),
+            (shows_disk_uuids(vmx), "its disks keep their serial numbers as far as QEMU allows, but their names in /dev/disk/by-id change"),
             (is_shared, "it may share disks with other VMs; each import creates a separate copy"),
         ];
         all.into_iter().filter(|(holds, _)| *holds).map(|(_, text)| text.into()).collect()
@@ -134,7 +169,7 @@ fn nic(vmx: &Settings, name: &str, network: Option<&String>) -> Nic {
 }
 
 /// `uuid.bios` holds the raw bytes of the SMBIOS table. From hardware version 13 on, guests read its first three fields as little-endian.
-fn uuid(vmx: &Settings) -> Option<String> {
+pub(super) fn uuid(vmx: &Settings) -> Option<String> {
     let bytes = vmx.get("uuid.bios")?.split([' ', '-']).map(|two| u8::from_str_radix(two, 16).ok()).collect::<Option<Vec<_>>>()?;
     let mut bytes: [u8; 16] = bytes.try_into().ok()?;
     let fields = [0..4, 4..6, 6..8, 8..10, 10..16];

@@ -4,6 +4,7 @@ use super::{
     domain::Domain,
     hardware::{Controller, Hardware, Nic, Slot},
     progress::{MigratingDisk, Record, Stage, write_text},
+    text::warn,
     virsh::{self, escape},
 };
 use anyhow::{Context, Result, bail};
@@ -17,8 +18,34 @@ use std::{
 const DRIVER: &str = "cache='none' discard='unmap' detect_zeroes='unmap' error_policy='stop' rerror_policy='stop'";
 const SATA_PORTS: usize = 6;
 
+/// Stands for a directory whose name libvirt cannot store.
+pub(super) const PLACEHOLDER_DIR: &str = "/DIRECTORY-OF-THE-IMAGES";
+
+/// Whether a path survives in libvirt's XML files, which are UTF-8, and in which libvirt does not escape control characters.
+pub(super) fn can_store(path: &Path) -> bool {
+    path.to_str().is_some_and(|text| !text.contains(|c: char| c.is_control() || matches!(c, '\u{fffe}' | '\u{ffff}')))
+}
+
 fn path(path: &Path) -> String {
-    escape(&path.display().to_string())
+    let stored = if can_store(path) { path.to_owned() } else { Path::new(PLACEHOLDER_DIR).join(path.file_name().unwrap_or_default()) };
+    escape(&stored.display().to_string())
+}
+
+/// The file that `source` stands for in a definition in `dir`.
+pub(super) fn real_path(dir: &Path, source: &Path) -> PathBuf {
+    let path = source.strip_prefix(PLACEHOLDER_DIR).map_or_else(|_| source.to_owned(), |name| dir.join(name));
+    // The definition may reach the directory through a symbolic link.
+    let parent = path.parent().and_then(|parent| parent.canonicalize().ok());
+    parent.zip(path.file_name()).map_or_else(|| path.clone(), |(parent, name)| parent.join(name))
+}
+
+pub(super) fn definition_path(dir: &Path, name: &str) -> PathBuf {
+    dir.join(format!("{name}.xml"))
+}
+
+/// The XML that describes the destination of `virsh blockcopy`.
+pub(super) fn copy_target(raw: &Path) -> String {
+    format!("<disk type='file'>\n  <driver type='raw'/>\n  <source file='{}'/>\n</disk>\n", path(raw))
 }
 
 pub(super) fn has_kvm() -> bool {
@@ -50,7 +77,7 @@ fn device_name(n: usize) -> String {
     if n < 26 { format!("sd{}", letter(n)) } else { format!("sd{}{}", letter(n / 26 - 1), letter(n)) }
 }
 
-fn disks(slots: &[&Slot], sources: &[String], is_uefi: bool) -> String {
+fn disks(slots: &[Slot], sources: &[String], is_uefi: bool) -> String {
     let mut xml = String::new();
     let mut controllers = BTreeMap::new();
     let mut sata = 0;
@@ -64,9 +91,16 @@ fn disks(slots: &[&Slot], sources: &[String], is_uefi: bool) -> String {
             let (index, _) = *controllers.entry(slot.controller_number).or_insert(next);
             ("scsi", index, slot.unit, 0)
         };
+        // libvirt rejects a WWN on a SATA disk.
+        let identity = if bus == "scsi" {
+            slot.serial.as_ref().zip(slot.wwn()).map(|(serial, wwn)| format!("      <serial>{serial}</serial>\n      <wwn>{wwn}</wwn>\n"))
+        } else {
+            slot.short_serial().map(|serial| format!("      <serial>{serial}</serial>\n"))
+        };
+        let identity = identity.unwrap_or_default();
         xml += &format!(
             "    <disk type='file' device='disk'>\n{source}      <target dev='{}' bus='{bus}'/>
-      <boot order='{}'/>
+{identity}      <boot order='{}'/>
       <address type='drive' controller='{controller}' bus='0' target='{target}' unit='{unit}'/>
     </disk>\n",
             device_name(n),
@@ -109,7 +143,7 @@ fn nic(nic: &Nic) -> String {
 }
 
 /// Generates the domain XML. `sources` holds the result of [`raw_source`] or [`overlay_source`] for each slot.
-pub(super) fn definition(name: &str, title: &str, hardware: &Hardware, slots: &[&Slot], sources: &[String]) -> String {
+pub(super) fn definition(name: &str, title: &str, hardware: &Hardware, slots: &[Slot], sources: &[String]) -> String {
     let Hardware { memory_mib, cpus, cores, .. } = hardware;
     let (kind, cpu) = if has_kvm() { ("kvm", " mode='host-model'") } else { ("qemu", "") };
     let uuid = hardware.uuid.as_ref().map(|uuid| format!("  <uuid>{uuid}</uuid>\n")).unwrap_or_default();
@@ -156,7 +190,7 @@ pub(super) fn definition(name: &str, title: &str, hardware: &Hardware, slots: &[
 /// Only text that Luna generated is replaced, so the administrator's edits are preserved. An edited disk that uses the wrong image causes a
 /// warning.
 pub(super) fn update(dir: &Path, record: &Record) -> Result<PathBuf> {
-    let file = dir.join(format!("{}.xml", super::text::safe_name(&record.name)));
+    let file = definition_path(dir, &record.name);
     let old = match std::fs::read_to_string(&file) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => String::new(),
         read => read.with_context(|| format!("cannot read {}", file.display()))?,
@@ -170,13 +204,11 @@ pub(super) fn update(dir: &Path, record: &Record) -> Result<PathBuf> {
         new = new.replace(&from, &to);
         // libvirt rejects a file that is not well-formed, so such a file cannot start the wrong image.
         if Domain::parse(&new).is_ok_and(|domain| domain.has_source(&wrong)) {
-            eprintln!("luna: warning: {} was edited and refers to {}; change that disk to:\n{to}", file.display(), wrong.display());
+            warn(&format!("{} was edited and refers to {}; change that disk to:", file.display(), wrong.display()));
+            eprintln!("{to}");
         }
         if disk.stage(None)? == Stage::Overlay && !disk.target().exists() {
-            write_text(
-                &disk.target(),
-                &format!("<disk type='file'>\n  <driver type='raw'/>\n  <source file='{}'/>\n</disk>\n", path(&disk.raw)),
-            )?;
+            write_text(&disk.target(), &copy_target(&disk.raw))?;
         }
     }
     if new != old {

@@ -3,7 +3,7 @@
 use super::{
     hardware::Hardware,
     old_lun::{self, OldDatastore},
-    text::printable,
+    text::{printable, warn},
     vm::{Inventory, Vm},
 };
 use crate::size::human;
@@ -80,7 +80,7 @@ pub(super) fn run(source: &str, luns: &str, json: bool) -> Result<()> {
     let luns = old_lun::open_all(luns)?;
     let stores = old_lun::stores(&luns)?;
     let found = Inventory::on(&stores)?;
-    found.errors.iter().for_each(|error| eprintln!("luna: warning: {error}"));
+    found.errors.iter().for_each(|error| warn(error));
     let rows: Vec<_> = found.vms.iter().map(|vm| row(&stores, vm)).collect();
     if json {
         let store = |s: &OldDatastore<'_>| json!({ "name": s.label(), "uuid": s.uuid(), "version": s.version(), "bytes": s.bytes() });

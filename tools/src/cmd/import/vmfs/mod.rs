@@ -8,8 +8,10 @@
 //! | `list` | lists the VMs |
 //! | `copy` | copies a VM offline |
 //! | `start`, `finish` | run a VM from the old LUN while its data is copied, then switch it to the copy |
-//! | `progress` | the files and the state of such an online migration |
-//! | `hardware`, `libvirt`, `proxmox` | define an equivalent VM on the new hypervisor |
+//! | `progress`, `overlay` | the files and the state of such an online migration |
+//! | `recover` | finds the newest data after an interrupted switch |
+//! | `output`, `origin` | name the new files, and protect those of other VMs |
+//! | `define`, `hardware`, `libvirt`, `proxmox` | define an equivalent VM on the new hypervisor |
 //! | `job`, `text` | the request for one VM; sanitizing names from a datastore |
 //! | `virsh`, `domain` | run virsh, and parse its domain XML |
 //!
@@ -17,6 +19,7 @@
 //! it maps onto them reject writes.
 
 mod copy;
+mod define;
 mod disk;
 mod domain;
 mod finish;
@@ -25,8 +28,12 @@ mod job;
 mod libvirt;
 mod list;
 mod old_lun;
+mod origin;
+mod output;
+mod overlay;
 mod progress;
 mod proxmox;
+mod recover;
 mod settings;
 mod start;
 mod text;
@@ -38,7 +45,7 @@ use super::{
     target::on_luna,
 };
 use crate::lun_check::require_lun_of;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use job::Job;
 use luna_node::paste;
 use std::path::{Path, PathBuf};
@@ -47,6 +54,11 @@ pub(super) const PREFIX: &str = "vmfs:";
 
 /// Runs the command. `luns` is the part of the source after [`PREFIX`].
 pub(super) fn run(args: &ImportArgs, luns: &str) -> Result<()> {
+    // Almost every error contains a name from the datastore or from the command line.
+    dispatch(args, luns).map_err(|e| anyhow::anyhow!(text::printable(&crate::failure::one_line(&e))))
+}
+
+fn dispatch(args: &ImportArgs, luns: &str) -> Result<()> {
     ensure!(args.format.is_none() && args.allow.is_empty(), "--format and --allow apply to disk images, not to a datastore");
     let Some(vm) = &args.vmfs.vm else {
         ensure!(
@@ -57,6 +69,9 @@ pub(super) fn run(args: &ImportArgs, luns: &str) -> Result<()> {
         return list::run(&args.source, luns, args.vmfs.json);
     };
     let dir = args.disk.as_deref().context("the destination is missing; specify a directory on a Luna mount")?;
+    if let Some(name) = args.vmfs.network.iter().find(|name| name.contains(char::is_control)) {
+        bail!("{} is not the name of a bridge or a network; specify one with --network", paste::word(name));
+    }
     let _lun = require_lun_of(dir, None)?;
     let job = Job { args, luns, vm, dir: directory(dir)? };
     match &args.vmfs {
@@ -69,9 +84,5 @@ pub(super) fn run(args: &ImportArgs, luns: &str) -> Result<()> {
 fn directory(dir: &Path) -> Result<PathBuf> {
     ensure!(dir.is_dir(), "{} is not a directory; specify a directory on a Luna mount for the VM's images", dir.display());
     let dir = dir.canonicalize().with_context(|| format!("cannot write to {}", dir.display()))?;
-    ensure!(
-        dir.to_str().is_some_and(|text| !text.contains(char::is_control)),
-        "{dir:?} contains characters that libvirt cannot store; choose another directory"
-    );
     on_luna(dir.join("")).map(|_| dir)
 }

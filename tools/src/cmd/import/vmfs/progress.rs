@@ -5,81 +5,44 @@
 //! | `.web.vmfs` | from `--start-now` to `--finish` | the [`Record`] |
 //! | `web.qcow2` | until the switch | the overlay with the VM's writes; everything else is read from the old LUN |
 //! | `web.raw` | always | the copy, which is incomplete or stale while the overlay exists |
-//! | `.web.qcow2.switched` | briefly | the renamed overlay, which marks the copy as the active image |
+//! | `.web.qcow2.switched` | briefly | the renamed overlay, from which no VM can start |
+//! | `.web.qcow2.confirmed` | briefly | notes that the VM has left the renamed overlay, so that the copy is the active image |
+//! | `.web.finished` | briefly | the renamed record, while `--finish` removes the other files |
 //!
-//! Invariant: at any time and after any failure, these names show which file has the newest data. The overlay is renamed only while the VM
-//! is paused and both files are identical and durable. No definition on any host can therefore start the VM from stale data.
+//! Invariant: the overlay is renamed only while the VM is paused and both files are identical and durable. A VM that is resumed by hand can
+//! still write to it, so the copy is the active image only once the switch is confirmed (`recover`).
 
 use super::{
-    disk::{Disk, Stamp},
+    disk::Stamp,
     domain::{Domain, Use},
-    hardware::Slot,
     job::Job,
-    text::safe_name,
-    vm::Vm,
+    old_lun::OldDatastore,
+    origin,
+    text::printable,
+    vm::{Inventory, Vm},
 };
 use anyhow::{Context, Result, bail, ensure};
+use luna_node::paste;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use std::{
     fs::File,
-    io::{Read, Write},
+    io::{ErrorKind, Read, Write},
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 
-const RECORD_EXTENSION: &str = ".vmfs";
+pub(super) const RECORD_EXTENSION: &str = "vmfs";
+pub(super) const FINISHED_EXTENSION: &str = "finished";
 const MAX_RECORD_BYTES: u64 = 1 << 20;
 
-/// The paths of the files that an import creates.
-pub(super) struct OutputFiles {
-    /// The raw image for each disk.
-    pub(super) raws: Vec<PathBuf>,
-    /// The libvirt domain XML, or `None` for Proxmox VE.
-    pub(super) definition: Option<PathBuf>,
-    pub(super) record: PathBuf,
+pub(super) fn record_path(dir: &Path, name: &str) -> PathBuf {
+    dir.join(format!(".{name}.{RECORD_EXTENSION}"))
 }
 
-impl OutputFiles {
-    pub(super) fn new(job: &Job<'_>, vm: &Vm<'_>, disks: &[(Slot, Disk)]) -> Result<Self> {
-        let name = vm.short_name();
-        let vmid = job.args.vmfs.vmid;
-        let mut raws = Vec::new();
-        for (n, (slot, _)) in disks.iter().enumerate() {
-            // Disks on different datastores often have the same file name.
-            let is_repeated = disks.iter().filter(|(other, _)| safe_name(other.stem()) == safe_name(slot.stem())).count() > 1;
-            raws.push(job.dir.join(match vmid {
-                Some(id) => format!("images/{id}/vm-{id}-disk-{n}.raw"),
-                None if is_repeated => format!("{}-{}.raw", safe_name(slot.stem()), safe_name(&slot.name)),
-                None => format!("{}.raw", safe_name(slot.stem())),
-            }));
-        }
-        ensure!(
-            (1..raws.len()).all(|n| !raws[..n].contains(&raws[n])),
-            "two disks of {name} would get the same name; import them with --only"
-        );
-        let definition = vmid.is_none().then(|| job.dir.join(format!("{name}.xml")));
-        Ok(Self { raws, definition, record: job.dir.join(format!(".{name}{RECORD_EXTENSION}")) })
-    }
-
-    pub(super) fn make_directory(&self) -> Result<()> {
-        let dir = self.raws[0].parent().unwrap_or(Path::new("/"));
-        std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))
-    }
-
-    /// Fails if a VM with this name, or with these image names, is between `--start-now` and `--finish`.
-    pub(super) fn require_no_start(&self, job: &Job<'_>) -> Result<()> {
-        ensure!(
-            !self.record.exists(),
-            "a VM of this name was started from the old LUN and may have newer data; continue with '{}', or see \"Start over\" in vmware.md",
-            job.command("--start-now")
-        );
-        for raw in &self.raws {
-            let is_target = overlay_of(raw).exists() || old_overlay_of(raw).exists();
-            ensure!(!is_target, "{} may belong to a VM that is being migrated; choose another directory", raw.display());
-        }
-        Ok(())
-    }
+pub(super) fn files_in(dir: &Path) -> Result<Vec<PathBuf>> {
+    let paths = dir.read_dir().and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+    paths.with_context(|| format!("cannot list {}", dir.display()))
 }
 
 /// The immutable record of what `--start-now` found and created. It is stored on the volume as one line of JSON, so the field names must
@@ -90,6 +53,9 @@ pub(super) struct Record {
     pub(super) name: String,
     /// The `--vm` arguments that select this VM.
     pub(super) words: Vec<String>,
+    /// The [`Vm::source`]. Earlier releases did not record it.
+    #[serde(default)]
+    pub(super) source: Option<String>,
     /// The options of the first command.
     pub(super) vmid: Option<u32>,
     pub(super) network: Vec<String>,
@@ -97,9 +63,69 @@ pub(super) struct Record {
     pub(super) disks: Vec<MigratingDisk>,
 }
 
+impl Record {
+    /// Reads a record and its hosts.
+    fn read(file: &File) -> Result<(Self, Vec<String>)> {
+        let mut text = String::new();
+        file.take(MAX_RECORD_BYTES).read_to_string(&mut text)?;
+        let record = serde_json::from_str(text.lines().next().unwrap_or_default())?;
+        Ok((record, text.lines().skip(1).map(printable).collect()))
+    }
+
+    /// The readable records in `dir` that have this extension, with their paths.
+    pub(super) fn all_in(dir: &Path, extension: &str) -> Result<Vec<(PathBuf, Self)>> {
+        let is_hidden = |path: &Path| path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
+        let is_record = |path: &PathBuf| is_hidden(path) && path.extension().is_some_and(|found| found == extension) && path.is_file();
+        let read = |path: PathBuf| {
+            let (record, _) = Self::read(&File::open(&path).ok()?).ok()?;
+            Some((path, record))
+        };
+        Ok(files_in(dir)?.into_iter().filter(is_record).filter_map(read).collect())
+    }
+
+    fn is_named(&self, word: &str) -> bool {
+        self.words.iter().any(|known| known == word)
+    }
+
+    fn reads_from(&self, stores: &[OldDatastore<'_>]) -> bool {
+        stores.iter().any(|store| self.disks.iter().any(|disk| disk.path.starts_with(&format!("/vmfs/volumes/{}/", store.uuid()))))
+    }
+
+    fn is_of(&self, vm: &Vm<'_>, stores: &[OldDatastore<'_>]) -> bool {
+        match &self.source {
+            Some(source) => *source == vm.source(),
+            None => {
+                let is_label_unique = stores.iter().filter(|store| store.label() == vm.store.label()).count() == 1;
+                self.is_named(&vm.datastore_path())
+                    && self.reads_from(if is_label_unique { stores } else { std::slice::from_ref(vm.store) })
+            }
+        }
+    }
+
+    /// The `--vm` argument that is least likely to select another VM.
+    fn selector(&self) -> String {
+        paste::word(self.words.last().unwrap_or(&self.name))
+    }
+
+    /// The images and the auxiliary files of the migration that exist, without any that another import has put in their place.
+    pub(super) fn disk_files(&self) -> Result<Vec<PathBuf>> {
+        let mut files = Vec::new();
+        for disk in &self.disks {
+            let expected = self.source.as_ref().map(|vmx| origin::describe(&disk.path, vmx));
+            for image in [disk.overlay(), disk.old_overlay(), disk.raw.clone()] {
+                if origin::read(&image)?.is_none_or(|found| Some(found) == expected) {
+                    files.push(image);
+                }
+            }
+            files.extend([disk.confirmation(), disk.target()]);
+        }
+        Ok(files.into_iter().filter(|file| file.exists()).collect())
+    }
+}
+
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct MigratingDisk {
-    /// The [`Disk::path`] of the source.
+    /// The [`Disk::path`](super::disk::Disk::path) of the source.
     pub(super) path: String,
     pub(super) stamp: Stamp,
     pub(super) bytes: u64,
@@ -112,15 +138,22 @@ pub(super) struct MigratingDisk {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
     Overlay,
+    /// The overlay was renamed, but the VM may have written to either file since.
+    Unconfirmed,
     Raw,
 }
 
-fn overlay_of(raw: &Path) -> PathBuf {
+pub(super) fn overlay_of(raw: &Path) -> PathBuf {
     raw.with_extension("qcow2")
 }
 
-fn old_overlay_of(raw: &Path) -> PathBuf {
+pub(super) fn old_overlay_of(raw: &Path) -> PathBuf {
     raw.with_file_name(format!(".{}.switched", overlay_of(raw).file_name().unwrap_or_default().to_string_lossy()))
+}
+
+/// The XML file that describes the destination of `virsh blockcopy`.
+pub(super) fn target_of(raw: &Path) -> PathBuf {
+    raw.with_extension("copy.xml")
 }
 
 impl MigratingDisk {
@@ -132,9 +165,12 @@ impl MigratingDisk {
         old_overlay_of(&self.raw)
     }
 
-    /// The XML file that describes the destination of `virsh blockcopy`.
+    pub(super) fn confirmation(&self) -> PathBuf {
+        self.old_overlay().with_extension("confirmed")
+    }
+
     pub(super) fn target(&self) -> PathBuf {
-        self.raw.with_extension("copy.xml")
+        target_of(&self.raw)
     }
 
     pub(super) fn device_path(&self) -> PathBuf {
@@ -151,12 +187,40 @@ impl MigratingDisk {
         let exists = |path: PathBuf| path.try_exists().with_context(|| format!("cannot read {}", path.display()));
         match (exists(self.overlay())?, exists(self.old_overlay())?) {
             (true, false) => Ok(Stage::Overlay),
-            (false, is_switched) if is_switched || vmid.is_some() => Ok(Stage::Raw),
+            (false, _) if vmid.is_some() => Ok(Stage::Raw),
+            (false, true) => Ok(if exists(self.confirmation())? { Stage::Raw } else { Stage::Unconfirmed }),
             _ => bail!(
-                "{} was removed or replaced, and the copy of that disk may be incomplete; see \"Start over\" in vmware.md",
-                self.overlay().display()
+                "{} was removed or replaced, so Luna cannot tell whether {} is complete and up to date; rescue the VM's data before you \
+                 follow \"Start over\" in vmware.md",
+                self.overlay().display(),
+                self.raw.display()
             ),
         }
+    }
+
+    /// Renames the overlay, so that no VM can start from it.
+    pub(super) fn retire_overlay(&self) -> Result<()> {
+        // An earlier release does not know the note, and may have left one behind.
+        remove(&self.confirmation())?;
+        rename(&self.overlay(), &self.old_overlay())
+    }
+
+    /// Makes the renamed overlay the active image again.
+    pub(super) fn restore_overlay(&self) -> Result<()> {
+        remove(&self.confirmation())?;
+        rename(&self.old_overlay(), &self.overlay())
+    }
+
+    pub(super) fn sync_copy(&self) -> Result<()> {
+        File::open(&self.raw).and_then(|file| file.sync_all()).with_context(|| format!("cannot write {}", self.raw.display()))
+    }
+
+    /// Records that the copy has all data of the renamed overlay, and that no VM writes to the overlay any more.
+    pub(super) fn confirm_switch(&self) -> Result<()> {
+        self.sync_copy()?;
+        let note = self.confirmation();
+        File::create_new(&note).and_then(|file| file.sync_all()).with_context(|| format!("cannot create {}", note.display()))?;
+        sync_parent(&note)
     }
 }
 
@@ -169,37 +233,60 @@ pub(super) struct Migration {
 }
 
 impl Migration {
-    /// Finds and locks the migration of the job's VM. This does not read the old LUN, which may be gone.
-    pub(super) fn find(job: &Job<'_>) -> Result<Option<Self>> {
-        let mut found = Vec::new();
-        for entry in job.dir.read_dir().with_context(|| format!("cannot list {}", job.dir.display()))? {
-            let (path, name) = entry.map(|entry| (entry.path(), entry.file_name().to_string_lossy().into_owned()))?;
-            if name.starts_with('.') && name.ends_with(RECORD_EXTENSION) && path.is_file() {
-                found.extend(Self::read(path).ok().filter(|one| one.record.words.iter().any(|word| word == job.vm)));
+    /// Finds and locks the migration of the job's VM, by a record with this extension. Without `stores`, only the name decides, because the
+    /// old LUN may be gone.
+    pub(super) fn find(job: &Job<'_>, stores: &[OldDatastore<'_>], extension: &str) -> Result<Option<Self>> {
+        let mut records = Record::all_in(&job.dir, extension)?;
+        match Inventory::on(stores).ok().filter(|inventory| inventory.has(job.vm)) {
+            Some(inventory) => {
+                let vm = inventory.choose(job.vm)?;
+                let is_namesake = |record: &Record| record.is_named(job.vm) && record.reads_from(stores) && !record.is_of(&vm, stores);
+                if !records.iter().any(|(_, record)| record.is_of(&vm, stores))
+                    && let Some((_, other)) = records.iter().find(|(_, record)| is_namesake(record))
+                {
+                    bail!(
+                        "{} meant another .vmx file when its migration began; pass --vm {} to continue that migration, or --vm {} for the VM \
+                         that has the name now",
+                        job.vm,
+                        other.selector(),
+                        paste::word(&vm.source())
+                    );
+                }
+                records.retain(|(_, record)| record.is_of(&vm, stores));
             }
+            None => records.retain(|(_, record)| record.is_named(job.vm)),
         }
-        ensure!(
-            found.len() < 2,
-            "several VMs in {} are named {}; pass the datastore path of the .vmx file to --vm",
-            job.dir.display(),
-            job.vm
-        );
-        let Some(Self { path, file, .. }) = found.pop() else { return Ok(None) };
-        let is_locked = flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok() && file.metadata()?.nlink() > 0;
-        ensure!(is_locked, "another 'luna import' of {} is running, on this host or another one", job.vm);
-        let me = Self { file, ..Self::read(path)? };
-        // Other users may be able to write the record, and the files that it names will be renamed and removed.
-        let is_inside = |raw: &Path| raw.starts_with(&job.dir) && !raw.components().any(|part| part.as_os_str() == "..");
-        ensure!(me.record.disks.iter().all(|disk| is_inside(&disk.raw)), "{} was created for another directory", me.path.display());
-        Ok(Some(me))
+        if records.len() > 1 {
+            let selectors: Vec<_> = records.iter().map(|(_, record)| record.selector()).collect();
+            bail!("several VMs in {} are named {}; pass one of these to --vm: {}", job.dir.display(), job.vm, selectors.join(", "));
+        }
+        records.pop().map(|(path, _)| Self::lock(job, path)).transpose()
     }
 
-    fn read(path: PathBuf) -> Result<Self> {
-        let file = File::options().read(true).append(true).open(&path)?;
-        let mut text = String::new();
-        (&file).take(MAX_RECORD_BYTES).read_to_string(&mut text)?;
-        let record = serde_json::from_str(text.lines().next().unwrap_or_default())?;
-        Ok(Self { record, path, hosts: text.lines().skip(1).map(super::text::printable).collect(), file })
+    /// Whether the name alone selects exactly one migration.
+    pub(super) fn is_clear_by_name(job: &Job<'_>) -> Result<bool> {
+        Ok(Record::all_in(&job.dir, RECORD_EXTENSION)?.iter().filter(|(_, record)| record.is_named(job.vm)).count() == 1)
+    }
+
+    fn lock(job: &Job<'_>, path: PathBuf) -> Result<Self> {
+        let file = File::options().read(true).append(true).open(&path).with_context(|| format!("cannot open {}", path.display()))?;
+        let is_locked = flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok();
+        // The other command may have renamed or removed the record before it released the lock.
+        let ino = file.metadata()?.ino();
+        let is_current = path.metadata().is_ok_and(|meta| meta.ino() == ino);
+        ensure!(is_locked && is_current, "another 'luna import' of {} is running, on this host or another one", job.vm);
+        let (record, hosts) = Record::read(&file).with_context(|| format!("cannot read {}", path.display()))?;
+        // Other users may be able to write the record, and the files that it names will be printed, renamed and removed.
+        let is_inside = |raw: &Path| raw.starts_with(&job.dir) && !raw.components().any(|part| part.as_os_str() == "..");
+        ensure!(
+            record.disks.iter().all(|disk| is_inside(&disk.raw)),
+            "{} was created for another directory; use the path with which the migration began",
+            path.display()
+        );
+        let is_plain = |name: &str| !name.contains(|c: char| c == '/' || c.is_control());
+        let is_sound = |disk: &MigratingDisk| is_plain(&disk.device) && !disk.raw.to_string_lossy().contains(char::is_control);
+        ensure!(is_plain(&record.name) && record.disks.iter().all(is_sound), "{} is damaged: it contains invalid names", path.display());
+        Ok(Self { record, path, hosts, file })
     }
 
     /// Records that `host` has created devices for this migration.
@@ -215,6 +302,20 @@ impl Migration {
 pub(super) fn sync_parent(file: &Path) -> Result<()> {
     let dir = file.parent().unwrap_or(file);
     File::open(dir).and_then(|dir| dir.sync_all()).with_context(|| format!("cannot write {}", dir.display()))
+}
+
+/// Renames a file durably.
+pub(super) fn rename(from: &Path, to: &Path) -> Result<()> {
+    std::fs::rename(from, to).with_context(|| format!("cannot rename {}", from.display()))?;
+    sync_parent(to)
+}
+
+/// Removes a file durably, if it exists.
+pub(super) fn remove(path: &Path) -> Result<()> {
+    match std::fs::remove_file(path) {
+        Err(e) if e.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed.with_context(|| format!("cannot remove {}", path.display())).and_then(|()| sync_parent(path)),
+    }
 }
 
 /// Replaces a small file atomically.

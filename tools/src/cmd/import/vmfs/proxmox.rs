@@ -49,7 +49,7 @@ pub(super) fn script(dir: &Path, id: u32) -> PathBuf {
 
 /// Generates the script. `files` holds the image for each slot. Proxmox VE allows one type of SCSI controller per VM, and does not offer
 /// LSI SAS.
-pub(super) fn definition(storage: &str, id: u32, name: &str, hardware: &Hardware, slots: &[&Slot], files: &[PathBuf]) -> Result<String> {
+pub(super) fn definition(storage: &str, id: u32, name: &str, hardware: &Hardware, slots: &[Slot], files: &[PathBuf]) -> Result<String> {
     let name: String = name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).collect();
     let name = Some(name.trim_matches('-')).filter(|name| !name.is_empty()).unwrap_or("vm");
     let Hardware { memory_mib, cpus, cores, .. } = hardware;
@@ -66,8 +66,12 @@ pub(super) fn definition(storage: &str, id: u32, name: &str, hardware: &Hardware
         let (bus, count) = if slot.controller == Controller::Pvscsi { ("scsi", &mut scsi) } else { ("sata", &mut sata) };
         let key = format!("{bus}{count}");
         let file = file.file_name().unwrap_or_default().to_string_lossy();
+        let identity = slot.short_serial().zip(slot.wwn()).map(|(serial, wwn)| format!(",serial={serial},wwn=0x{wwn}")).unwrap_or_default();
         *count += 1;
-        lines.push(format!("--{key} {}", paste::word(&format!("{storage}:{id}/{file},cache=none,discard=on,werror=stop,rerror=stop"))));
+        lines.push(format!(
+            "--{key} {}",
+            paste::word(&format!("{storage}:{id}/{file},cache=none,discard=on,werror=stop,rerror=stop{identity}"))
+        ));
         order.push(key);
     }
     ensure!(

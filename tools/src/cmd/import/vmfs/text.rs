@@ -1,13 +1,28 @@
 //! Makes names from a datastore safe for a terminal, and for use as file names.
 
-/// Replaces control characters, so that text from a datastore is safe to print.
+use std::path::Path;
+
+/// The number of characters that [`safe_name`] keeps.
+pub(super) const MAX_NAME_CHARS: usize = 40;
+
+/// Replaces the characters that can break a line or reorder it, so that text from a datastore is safe to print.
 pub(super) fn printable(text: &str) -> String {
-    text.replace(char::is_control, "?")
+    text.replace(|c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}'), "?")
 }
 
-/// Derives a name for a file, a device or a domain from the first 40 characters of `text`.
+/// [`printable`] for a path.
+pub(super) fn shown(path: &Path) -> String {
+    printable(&path.to_string_lossy())
+}
+
+/// Prints a warning, which is one line whatever names it contains.
+pub(super) fn warn(text: &str) {
+    eprintln!("luna: warning: {}", printable(text));
+}
+
+/// Derives a name for a file, a device or a domain from the first characters of `text`.
 pub(super) fn safe_name(text: &str) -> String {
-    let name: String = text.chars().take(40).map(|c| if c.is_alphanumeric() || "._-".contains(c) { c } else { '_' }).collect();
+    let name: String = text.chars().take(MAX_NAME_CHARS).map(|c| if c.is_alphanumeric() || "._-".contains(c) { c } else { '_' }).collect();
     let name = name.trim_start_matches(['.', '-']);
     // virsh would interpret a number as a domain ID.
     if name.bytes().all(|byte| byte.is_ascii_digit()) { format!("vm{name}") } else { name.into() }

@@ -5,8 +5,7 @@ use super::{
     hardware::{self, Slot},
     old_lun::OldDatastore,
     settings::Settings,
-    text::printable,
-    text::safe_name,
+    text::{printable, safe_name, warn},
 };
 use anyhow::{Context, Result, bail, ensure};
 use luna_vmfs::{Entry, File, Kind, MAX_DIRECTORY_ENTRIES};
@@ -74,9 +73,7 @@ impl<'a> Inventory<'a> {
                     let name = settings
                         .get("displayname")
                         .map_or(stem.into(), |name| name.replace("%2f", "/").replace("%5c", "\\").replace("%25", "%"));
-                    // XML forbids these two characters as well.
-                    let name = printable(&name).replace(['\u{fffe}', '\u{ffff}'], "?");
-                    self.vms.push(Vm { store, path: path.into(), name, settings });
+                    self.vms.push(Vm { store, path: path.into(), name: display_name(&name), settings });
                 }
             }
             _ => {}
@@ -84,22 +81,41 @@ impl<'a> Inventory<'a> {
         Ok(())
     }
 
-    /// The `--vm` argument that selects this VM: its name, or its datastore path if the name is ambiguous or looks like an option.
+    /// The `--vm` argument that selects this VM: its name, or its path if the name is ambiguous or looks like an option.
     pub(super) fn selector_for(&self, vm: &Vm<'_>) -> String {
         let is_clear = !vm.name.starts_with('-') && self.vms.iter().filter(|m| m.matches_name(&vm.name)).count() == 1;
-        if is_clear { vm.name.clone() } else { vm.datastore_path() }
+        if is_clear { vm.name.clone() } else { self.path_of(vm) }
+    }
+
+    /// The datastore path of a VM. If labels are not unique, the path contains the datastore's UUID instead.
+    fn path_of(&self, vm: &Vm<'_>) -> String {
+        let path = vm.datastore_path();
+        if self.vms.iter().filter(|other| other.matches_name(&path)).count() == 1 { path } else { vm.source() }
+    }
+
+    /// Whether the `--vm` argument matches any VM.
+    pub(super) fn has(&self, word: &str) -> bool {
+        self.vms.iter().any(|vm| vm.matches_name(word))
     }
 
     /// The VM that the `--vm` argument selects.
     pub(super) fn choose(self, word: &str) -> Result<Vm<'a>> {
-        let mut matching: Vec<_> = self.vms.into_iter().filter(|m| m.matches_name(word)).collect();
+        let matching: Vec<_> = self.vms.iter().filter(|vm| vm.matches_name(word)).collect();
         if matching.len() > 1 {
-            let paths: Vec<_> = matching.iter().map(|m| luna_node::paste::word(&m.datastore_path())).collect();
+            let paths: Vec<_> = matching.iter().map(|vm| luna_node::paste::word(&self.path_of(vm))).collect();
             bail!("several VMs are named {word}; pass one of these to --vm: {}", paths.join(", "));
         }
         let errors = self.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
-        matching.pop().with_context(|| format!("no VM is named {word}{errors}; omit --vm and the directory to list the VMs"))
+        self.vms
+            .into_iter()
+            .find(|vm| vm.matches_name(word))
+            .with_context(|| format!("no VM is named {word}{errors}; omit --vm and the directory to list the VMs"))
     }
+}
+
+/// Replaces the characters that a terminal or XML cannot take.
+fn display_name(name: &str) -> String {
+    printable(name).replace(['\u{fffe}', '\u{ffff}'], "?")
 }
 
 impl Vm<'_> {
@@ -108,7 +124,7 @@ impl Vm<'_> {
     }
 
     fn matches_name(&self, word: &str) -> bool {
-        self.name == word || self.dir() == word || self.path == word || self.datastore_path() == word
+        self.name == display_name(word) || self.dir() == word || self.path == word || self.datastore_path() == word || self.source() == word
     }
 
     /// The path of the `.vmx` file in VMware's notation.
@@ -116,7 +132,28 @@ impl Vm<'_> {
         format!("[{}] {}", self.store.label(), self.path)
     }
 
-    /// The name of the libvirt domain and of its files.
+    /// The path of the `.vmx` file with the datastore's UUID, which identifies the VM.
+    pub(super) fn source(&self) -> String {
+        format!("/vmfs/volumes/{}/{}", self.store.uuid(), self.path)
+    }
+
+    /// The serial number that the guest sees for one of its disks, if it sees any.
+    pub(super) fn serial_of(&self, stores: &[OldDatastore<'_>], disk: &Disk) -> Result<Option<String>> {
+        if !hardware::shows_disk_uuids(&self.settings) {
+            return Ok(None);
+        }
+        let missing = || format!("{} no longer exists", disk.path);
+        let mut parts = disk.path.trim_start_matches("/vmfs/volumes/").split('/');
+        let uuid = parts.next();
+        let store = stores.iter().find(|store| Some(store.uuid()) == uuid).with_context(missing)?;
+        let mut file = store.root()?;
+        for part in parts {
+            file = store.file(store.entries(&file)?.iter().find(|entry| entry.name == part).with_context(missing)?)?;
+        }
+        Ok(hardware::serial(&Settings::parse(&store.read(&file)?)))
+    }
+
+    /// The usual name of the libvirt domain and of its files.
     pub(super) fn short_name(&self) -> String {
         safe_name(&self.name)
     }
@@ -153,7 +190,7 @@ impl Vm<'_> {
         }
         disks.retain(|(slot, _)| only.is_empty() || only.iter().any(|word| matches_name(slot, word)));
         if disks.len() < all.len() {
-            eprintln!("luna: warning: --only selects {} of the disks of {name}: {}", disks.len(), all.join(", "));
+            warn(&format!("--only selects {} of the disks of {name}: {}", disks.len(), all.join(", ")));
         }
         let others = if disks.iter().any(|(_, disk)| disk.is_ok()) { "; use --only DISK to import the other disks" } else { "" };
         let ready = |(slot, disk): (Slot, Result<Disk, Obstacle>)| Ok((slot, disk.map_err(|o| anyhow::anyhow!("{name}: {o}{others}"))?));
