@@ -155,12 +155,20 @@ pub(super) fn run_exclusively<T>(vol: &Volume, ino: Ino, mut body: impl FnMut(&m
 /// Frees all orphans of `slot` that no host has open, and its retained images that have expired. Called at mount, and for a
 /// failed host after its journal was replayed.
 pub fn sweep(vol: &Volume, slot: Slot) -> Result<Sweep, FsError> {
+    sweep_until(vol, slot, &|| false)
+}
+
+/// Like [`sweep`], but leaves the remaining orphans listed as soon as `is_stopped` returns true.
+fn sweep_until(vol: &Volume, slot: Slot, is_stopped: &dyn Fn() -> bool) -> Result<Sweep, FsError> {
     let (mut after, mut done) = (0, Sweep::default());
     let mut has_retained = vol.may_have_retained();
     loop {
         let page = vol.run(|tx| dir::list(tx, tx.sb.orphan_dir(slot), after, PAGE))?;
         has_retained |= page.iter().any(|e| is_retained_entry(&e.name));
         for e in page.iter().filter(|e| !is_retained_entry(&e.name)) {
+            if is_stopped() {
+                return Ok(done);
+            }
             match reap(vol, e.target.ino) {
                 Ok(Reaped::Freed) => done.freed += 1,
                 Ok(Reaped::InUse | Reaped::Retained) => done.in_use += 1,
@@ -217,7 +225,8 @@ impl Volume {
     /// Whether space of removed files may become free soon.
     pub(crate) fn may_gain_space(&self) -> bool {
         let now = self.now_ns();
-        let is_recent = |at: &AtomicI64| now.saturating_sub(at.load(Ordering::Acquire)) < WAIT_INTERVAL.as_nanos() as i64;
+        // A time in the future is from before the clock was set back.
+        let is_recent = |at: &AtomicI64| u128::from(now.abs_diff(at.load(Ordering::Acquire))) < WAIT_INTERVAL.as_nanos();
         self.removed.is_freeing() && !is_recent(&self.removed.own_wait_ns)
             || self.locks.is_shared() && !is_recent(&self.removed.remote_wait_ns)
     }
@@ -302,7 +311,7 @@ impl Reaper {
         self.wakeup.notify_one();
     }
 
-    /// Stops the thread after its current job. Other orphans stay listed.
+    /// Stops the thread after its current inode. Other orphans stay listed.
     pub fn stop(&self) {
         self.queue.lock().stop = true;
         self.wakeup.notify_one();
@@ -335,6 +344,7 @@ impl Reaper {
 
     fn work(&self, vol: &Volume) {
         let mut due = Instant::now() + SWEEP_EVERY;
+        let is_stopped = || self.queue.lock().stop;
         while let Some(job) = self.next(due) {
             let result = match job {
                 Some(Job::Inode(ino)) => {
@@ -343,10 +353,10 @@ impl Reaper {
                     self.removed.done.fetch_add(1, Ordering::AcqRel);
                     reaped
                 }
-                Some(Job::Slot(slot)) => sweep(vol, slot).map(|_| ()),
+                Some(Job::Slot(slot)) => sweep_until(vol, slot, &is_stopped).map(|_| ()),
                 None => {
                     due = Instant::now() + SWEEP_EVERY;
-                    sweep(vol, vol.slot).map(|_| ())
+                    sweep_until(vol, vol.slot, &is_stopped).map(|_| ())
                 }
             };
             match result {
@@ -355,5 +365,26 @@ impl Reaper {
                 Err(e) => tracing::warn!(error = %e, "cannot free an orphan; the next sweep tries again"),
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::op::{self, Cred};
+    use crate::testkit::kit;
+    use std::cell::Cell;
+
+    /// An unmount waits for the reaper, and a slot can have many thousands of orphans.
+    #[test]
+    fn a_stopped_sweep_leaves_the_rest_to_the_next_one() {
+        let k = kit();
+        for _ in 0..10 {
+            k.vol.run(|tx| op::create_unnamed(tx, tx.sb.root_ino, 0o600, &Cred::default())).expect("create");
+        }
+        let checks = Cell::new(0);
+        let is_stopped = || checks.replace(checks.get() + 1) == 3;
+        assert_eq!(sweep_until(&k.vol, k.vol.slot, &is_stopped).expect("sweep").freed, 3);
+        assert_eq!(sweep(&k.vol, k.vol.slot).expect("sweep").freed, 7);
     }
 }
