@@ -129,6 +129,12 @@ impl Acl {
         }
     }
 
+    /// An ACL for an inode with this mode in which the group bits, which are a mask, admit nobody.
+    pub fn without_group_access(mode: u32) -> Self {
+        let closed = |tag: u16| Entry { tag, permissions: 0, id: u32::MAX };
+        Self([ACL_USER_OBJ, ACL_GROUP_OBJ, ACL_MASK, ACL_OTHER].map(closed).to_vec()).with_mode(mode)
+    }
+
     /// An ACL that gives one more user these permissions, beside those of `mode`.
     pub fn with_named_user(mode: u32, uid: u32, permissions: u16) -> Self {
         let unnamed = |tag: u16| Entry { tag, permissions: (mode >> 3 & 0o7) as u16, id: u32::MAX };

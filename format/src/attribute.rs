@@ -1,11 +1,14 @@
 //! The extended attributes that mean something to Luna: their names, and the texts that both `luna` and the daemon read or write.
 //!
 //! A command that users may run on their own files reaches the daemon through such an attribute, so that the kernel checks their rights. Only
-//! [`SHARED`] and [`LIMIT`] are stored with the file ([`crate::xattr`]).
+//! [`SHARED`], [`LIMIT`] and [`IMPORT_SOURCE`] are stored with the file ([`crate::xattr`]).
 //!
 //! Invariant: names and texts do not change, because a command and a daemon can be of different releases.
 
 use std::fmt;
+
+/// Where `luna import` has taken an image from, as text.
+pub const IMPORT_SOURCE: &str = "user.luna.import.source";
 
 /// Reading this extended attribute returns a token: the caller may read the file. It ends when owner, group or read permissions of the file
 /// change, and works only for the same user.

@@ -32,6 +32,13 @@ pub const S_IFREG: u32 = 0o100_000;
 /// File type: symbolic link.
 pub const S_IFLNK: u32 = 0o120_000;
 
+/// Set-user-ID bit.
+pub const S_ISUID: u32 = 0o4000;
+/// Set-group-ID bit. On a directory: new files get the group of the directory.
+pub const S_ISGID: u32 = 0o2000;
+/// Execute permission for the group.
+pub const S_IXGRP: u32 = 0o0010;
+
 /// Whether `mode` is the mode of a directory.
 pub fn is_dir(mode: u32) -> bool {
     mode & S_IFMT == S_IFDIR
@@ -196,6 +203,11 @@ impl Inode {
         let flags = self.flags & !(FLAG_FROZEN | FLAG_SWEEP | FLAG_COUNTED);
         let (birth, own_from, origin, family, children, successor, dropped_first, dropped_last) = Default::default();
         Self { flags, birth, own_from, origin, family, children, successor, dropped_first, dropped_last, ..*self }
+    }
+
+    /// Whether the body maps data blocks, directly or through a tree.
+    pub fn has_extents(&self) -> bool {
+        matches!(Layout::from_u8(self.layout), Some(Layout::Extents | Layout::ExtentTree))
     }
 
     /// Whether it is known how many of its blocks other versions lend.

@@ -264,8 +264,7 @@ fn xattrs_setuid_and_tmpfile() {
         assert sorted(os.listxattr(p))==['user.a','user.b']\n\
         assert os.getxattr(p,'user.b')==b'22'*100\n\
         os.removexattr(p,'user.a'); assert os.listxattr(p)==['user.b']\n\
-        try: os.open(sys.argv[1],os.O_TMPFILE|os.O_RDWR); assert False\n\
-        except OSError as e: assert e.errno==95,e\n\
+        assert os.fstat(os.open(sys.argv[1],os.O_TMPFILE|os.O_RDWR)).st_nlink==0\n\
         os.chmod(p,0o6777)\n\
         pid=os.fork()\n\
         if pid==0:\n\

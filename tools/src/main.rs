@@ -20,6 +20,7 @@ mod earlier_sockets;
 mod escape;
 mod exclusive;
 mod failure;
+mod file_flags;
 mod find;
 mod fstab;
 mod guard;

@@ -28,6 +28,10 @@ pub struct Unfinished {
 impl Unfinished {
     /// Creates an empty file. `None`: another command has taken it for one that is left over, and has removed it.
     pub fn create(path: PathBuf, mode: u32) -> Result<Option<Self>> {
+        // In an append-only directory, the file could be neither renamed nor removed.
+        if let Some(dir) = path.parent() {
+            crate::file_flags::require_unprotected(&Path::new(".").join(dir))?;
+        }
         watch_signals();
         // a signal has to wait until the file is known
         let mut own = OWN.lock();

@@ -79,7 +79,7 @@ pub(crate) fn has_unused(tx: &mut Tx<'_>, ino: Ino, i: &Inode) -> Step<bool> {
 /// Frees some of the blocks from `from` on that were never written, also past the end of the file. Returns where to continue.
 fn free_unwritten(tx: &mut Tx<'_>, ino: Ino, from: u64) -> Step<Option<u64>> {
     let i = inode::get(tx, ino)?;
-    let has_blocks = matches!(Layout::from_u8(i.layout), Some(Layout::Extents | Layout::ExtentTree));
+    let has_blocks = i.has_extents();
     if from == u64::MAX || !has_blocks || i.flags & FLAG_PREALLOCATED != 0 {
         return Ok(None);
     }
@@ -105,7 +105,7 @@ fn free_unwritten_in(tx: &mut Tx<'_>, ino: Ino, from: u64, end: u64) -> Step<Opt
 /// Like [`free_unwritten_in`], up to the end of a chunk or of the file.
 fn free_unwritten_in_chunk(tx: &mut Tx<'_>, ino: Ino, chunk: u64, from: u64) -> Step<Option<u64>> {
     let i = inode::get(tx, ino)?;
-    let has_blocks = matches!(Layout::from_u8(i.layout), Some(Layout::Extents | Layout::ExtentTree));
+    let has_blocks = i.has_extents();
     let end = i.size.div_ceil(BLOCK_U64).min((chunk + 1) * CHUNK);
     if has_blocks { free_unwritten_in(tx, ino, from, end) } else { Ok(None) }
 }

@@ -12,7 +12,7 @@ use crate::metadata::extent::{self, Run, RunKind};
 use crate::metadata::inode;
 use crate::metadata::transaction::Tx;
 use luna_format::attribute::Fragmentation;
-use luna_format::inode::{Layout, S_IFMT, S_IFREG};
+use luna_format::inode::{S_IFMT, S_IFREG};
 use luna_format::{BLOCK_U64, Ino};
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -53,7 +53,7 @@ pub(crate) fn survey(tx: &mut Tx<'_>, ino: Ino, first_window: u64) -> Step<Surve
     let i = inode::get(tx, ino)?;
     let start = first_window.saturating_mul(WINDOW_BLOCKS);
     let file_end = i.size.div_ceil(BLOCK_U64);
-    let has_blocks = i.mode & S_IFMT == S_IFREG && matches!(Layout::from_u8(i.layout), Some(Layout::Extents | Layout::ExtentTree));
+    let has_blocks = i.mode & S_IFMT == S_IFREG && i.has_extents();
     if !has_blocks || start >= file_end {
         return Ok(Survey::default());
     }

@@ -111,7 +111,7 @@ impl FileIo {
                 Some(Layout::Inline) => Some(inode::body(tx, inode.ino)?[..i.inline_len as usize].to_vec()),
                 _ => None,
             };
-            let blocks = matches!(Layout::from_u8(i.layout), Some(Layout::Extents | Layout::ExtentTree));
+            let blocks = i.has_extents();
             let mut v = inode.cache.write();
             if !v.has_family || !self.disabled.contains(Rule::RefreshCachedOwnership) {
                 v.extents.writable_from = Version::of(inode.ino, &i).writable_from();

@@ -18,7 +18,7 @@ use crate::metadata::transaction::{LockModes, Tx};
 use crate::metadata::{change_time, extent, inode, lock_names};
 use crate::volume::{Needs, RunResult, Wait, forget_groups};
 use luna_dlm::{Mode, ValueBlock};
-use luna_format::inode::{FLAG_PREALLOCATED, FLAG_RETAINED, Layout, STAGED};
+use luna_format::inode::{FLAG_PREALLOCATED, FLAG_RETAINED, STAGED};
 use luna_format::{BLOCK_U64, Ino};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -64,7 +64,7 @@ impl OpenInode {
 /// Frees some of the places that no write has used. Returns whether all are free.
 fn punch_staged(tx: &mut Tx<'_>, ino: Ino) -> Step<bool> {
     let i = inode::get(tx, ino)?;
-    let has_blocks = i.family != 0 && matches!(Layout::from_u8(i.layout), Some(Layout::Extents | Layout::ExtentTree));
+    let has_blocks = i.family != 0 && i.has_extents();
     let end = if has_blocks { extent::end_of_allocation(tx, ino)? } else { 0 };
     Ok(end <= STAGED || extent::punch_unused(tx, ino, STAGED, end, PUNCH_STEP)?.is_none())
 }
@@ -180,7 +180,7 @@ impl FileIo {
         let ino = inode.ino;
         self.run_in_steps(inode, access, wait, 0, |tx, from| {
             let i = inode::get(tx, ino)?;
-            if !matches!(Layout::from_u8(i.layout), Some(Layout::Extents | Layout::ExtentTree)) || i.flags & FLAG_PREALLOCATED != 0 {
+            if !i.has_extents() || i.flags & FLAG_PREALLOCATED != 0 {
                 return Ok(None);
             }
             let end = extent::end_of_allocation(tx, ino)?;

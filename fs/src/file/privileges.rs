@@ -6,9 +6,8 @@
 use crate::error::{FsError, Step, Stop};
 use crate::metadata::transaction::{Effect, Tx};
 use crate::metadata::{inode, xattr};
-use crate::op::{S_ISGID, S_ISUID, S_IXGRP};
 use luna_format::Ino;
-use luna_format::inode::Inode;
+use luna_format::inode::{Inode, S_ISGID, S_ISUID, S_IXGRP};
 
 const CAPABILITIES: &[u8] = b"security.capability";
 

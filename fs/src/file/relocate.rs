@@ -31,7 +31,7 @@ use crate::metadata::transaction::Tx;
 use crate::metadata::{alloc, inode, quota, version};
 use crate::volume::{Needs, RunResult, Wait};
 use luna_dlm::{Hold, Mode};
-use luna_format::inode::{EXTENT_UNWRITTEN, Extent, Layout};
+use luna_format::inode::{EXTENT_UNWRITTEN, Extent};
 use luna_format::{BLOCK_U64, BlockNo, Ino};
 use luna_lun::{AlignedBuf, Durability, LunError};
 use parking_lot::Mutex;
@@ -112,7 +112,7 @@ impl WindowCopy {
 fn prepare_window(tx: &mut Tx<'_>, ino: Ino, window: u64, min_seeks: usize, scratch: u64, goal: Option<BlockNo>) -> Step<Prepared> {
     version::require_disk(tx, ino)?;
     let i = inode::get(tx, ino)?;
-    if !matches!(Layout::from_u8(i.layout), Some(Layout::Extents | Layout::ExtentTree)) {
+    if !i.has_extents() {
         return Ok(Prepared::NotFragmented);
     }
     let first = window * WINDOW_BLOCKS;
@@ -168,7 +168,7 @@ impl FileIo {
     fn free_scratch(&self, inode: &OpenInode, access: &InodeAccess) -> Result<(), FsError> {
         let step = |tx: &mut Tx<'_>, from: u64| {
             let i = inode::get(tx, inode.ino)?;
-            let has_blocks = i.family != 0 && matches!(Layout::from_u8(i.layout), Some(Layout::Extents | Layout::ExtentTree));
+            let has_blocks = i.family != 0 && i.has_extents();
             let end = if has_blocks { extent::end_of_allocation(tx, inode.ino)? } else { 0 };
             extent::punch(tx, inode.ino, from, end.min(RELOCATION + MAX_WINDOWS_PER_STEP as u64 * WINDOW_BLOCKS), PUNCH_STEP)
         };

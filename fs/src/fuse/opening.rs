@@ -12,7 +12,7 @@ use crate::volume::{RunResult, Wait};
 use fuser::FopenFlags;
 use luna_format::Ino;
 use luna_format::acl::ACCESS;
-use luna_format::inode::{FLAG_APPEND_ONLY, Inode};
+use luna_format::inode::{FLAG_APPEND_ONLY, FLAG_RETAINED, Inode};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -36,7 +36,12 @@ pub(super) fn open_checked(
     let Some(file) = fs.open(ino, how, wait)? else { return Ok(None) };
     let check = |tx: &mut Tx<'_>| {
         known.check_generation(tx, ino)?;
-        check_protection(&inode::get(tx, ino)?, how)
+        let i = inode::get(tx, ino)?;
+        // A file handle can still lead to a deleted image while the kernel has its inode. A process that has it open may reopen it.
+        if i.flags & FLAG_RETAINED != 0 && file.inode.opens.lock().total == 1 {
+            return Err(FsError::Stale.into());
+        }
+        check_protection(&i, how)
     };
     match fs.volume.run_with(&mut read_needs(ino), wait, check) {
         Ok(RunResult::Done(is_append_only, _)) => {

@@ -17,7 +17,7 @@ use crate::metadata::name_hints::Hint;
 use crate::metadata::transaction::Tx;
 use crate::mount::Fs;
 use crate::mount::versions::File;
-use crate::op::{self, Attr};
+use crate::op::Attr;
 use crate::volume::{Needs, RunResult, Wait};
 use fuser::{FileHandle, INodeNo, LockOwner, ReplyCreate, ReplyEmpty, ReplyEntry, ReplyXattr, Request};
 use luna_format::Ino;
@@ -236,11 +236,7 @@ impl FuseRequest<'_> {
 
     /// Looks up the file that a file handle names.
     pub(super) fn run_handle_lookup(&self, ino: Ino, reply: ReplyEntry) {
-        let reply = self.entry_reply(reply);
-        self.run_op(self.entry(move |tx| op::lookup_handle(tx, ino), false), move |fs, got| {
-            // A free metadata block holds zeroes, or a block that was never written back.
-            reply(fs, got.map_err(|error| if matches!(error, FsError::Corrupt(_)) { FsError::Stale } else { error }));
-        });
+        self.run_work(RunOn::Pool, move |fs, _| Ok(Some((fs.lookup_handle(ino)?, NO_TTL))), self.entry_reply(reply));
     }
 
     /// Gives a file that was created with `O_TMPFILE` its first name.

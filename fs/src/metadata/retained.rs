@@ -13,7 +13,7 @@ use crate::metadata::transaction::{Effect, Tx};
 use crate::metadata::{acl, dir, inode, orphan, version, xattr};
 use luna_format::Ino;
 use luna_format::acl::ACCESS;
-use luna_format::inode::{FLAG_FROZEN, FLAG_RETAINED, Inode, Layout, S_IFMT, S_IFREG};
+use luna_format::inode::{FLAG_FROZEN, FLAG_RETAINED, Inode, S_IFMT, S_IFREG};
 use luna_format::retained::{Ancestor, Cause, NOTE, Note};
 
 /// Smaller files are no disks of virtual machines. Hosts share some on purpose, for example the lease files of sanlock.
@@ -39,7 +39,7 @@ pub(crate) fn delete_image(tx: &mut Tx<'_>, ino: Ino, parent: Ino, name: &[u8], 
 /// Whether truncating the file to zero bytes would lose something that must be retained.
 pub(crate) fn has_content_to_retain(tx: &mut Tx<'_>, ino: Ino) -> Step<bool> {
     let i = inode::get(tx, ino)?;
-    let has_blocks = matches!(Layout::from_u8(i.layout), Some(Layout::Extents | Layout::ExtentTree));
+    let has_blocks = i.has_extents();
     Ok(tx.meta.retaining_host.is_some() && is_image(&i) && i.nlink > 0 && has_blocks)
 }
 

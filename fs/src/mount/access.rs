@@ -71,12 +71,12 @@ impl Fs {
     /// `caller` is called only for a file that has privileges.
     pub(crate) fn prepare_change(&self, file: &OpenFile, change: ContentChange, caller: impl FnOnce() -> Cred) -> Result<(), FsError> {
         let ino = file.ino();
+        if change == ContentChange::Overwrite && file.is_append_only.load(Ordering::Relaxed) {
+            return Err(FsError::Permission);
+        }
         // The discards of a guest take this path, and its writes do not check the flags either.
         if file.inode.is_attached() {
             return Ok(());
-        }
-        if change == ContentChange::Overwrite && file.is_append_only.load(Ordering::Relaxed) {
-            return Err(FsError::Permission);
         }
         let privileges = self.run_reading([ino], |tx| {
             let i = inode::get(tx, ino)?;

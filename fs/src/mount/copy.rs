@@ -73,7 +73,6 @@ impl Fs {
     fn share(self: &Arc<Self>, from: &OpenFile, to: &OpenFile, part: Part) -> Result<u64, FsError> {
         let Part { source, target, at, end, .. } = part;
         let (s, t) = self.run_reading([source, target], |tx| Ok((inode::get(tx, source)?, inode::get(tx, target)?)))?;
-        let has_blocks = |i: &Inode| matches!(Layout::from_u8(i.layout), Some(Layout::Extents | Layout::ExtentTree));
         if at >= s.size {
             return Ok(0);
         }
@@ -82,7 +81,7 @@ impl Fs {
         }
         let is_new = t.size == 0 && t.layout == Layout::Empty as u8 && t.birth == 0 && t.family == 0 && t.mode & 0o6000 == 0;
         if !is_new
-            || !has_blocks(&s)
+            || !s.has_extents()
             || s.blocks < SMALL
             || !self.may_clone(from, &s, &t)?
             || !self.begins_whole_copy(from, s.size, part)?

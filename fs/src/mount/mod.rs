@@ -7,6 +7,7 @@ mod copy;
 mod defrag;
 mod defrag_state;
 mod direct;
+mod file_handle;
 mod find_path;
 mod lock_release;
 mod open_close;

@@ -8,9 +8,10 @@
 use super::Fs;
 use crate::error::{FsError, Step, Stop};
 use crate::metadata::transaction::Tx;
-use crate::metadata::{inode, retained};
+use crate::metadata::{acl, inode, retained};
 use crate::op::{self, Attr, Cred, SetAttr};
 use crate::volume::Freed;
+use luna_format::acl::{ACCESS, DEFAULT};
 use luna_format::inode::{FLAG_REAPING, FLAG_RETAINED, Inode};
 use luna_format::retained::{Ancestor, Note, printable};
 use luna_format::{BLOCK_U64, Ino, Slot};
@@ -203,6 +204,9 @@ impl Fs {
 fn recreate(tx: &mut Tx<'_>, parent: Ino, former: &Ancestor) -> Step<Attr> {
     let root = Cred::default();
     let created = op::mkdir(tx, parent, &former.name, 0, &root)?;
+    // What the directory inherits now could admit users whom it kept out before.
+    acl::set(tx, created.ino, ACCESS, None)?;
+    acl::set(tx, created.ino, DEFAULT, None)?;
     let attributes = SetAttr { mode: Some(former.mode), uid: Some(former.uid), gid: Some(former.gid), ..SetAttr::default() };
     op::setattr(tx, created.ino, &attributes, &root)
 }

@@ -91,6 +91,12 @@ fn freeze_as_hidden(tx: &mut Tx<'_>, image: Ino) -> Step<Ino> {
     Ok(hidden)
 }
 
+/// Gives a new snapshot or clone the ACL of its source. The command then gives it the source's mode, whose group bits would mean something else
+/// without the ACL. A caller who may only write to the target must not change its ACL.
+fn copy_acl(tx: &mut Tx<'_>, source: Ino, target: Ino, caller: u32) -> Step<()> {
+    if caller == 0 || caller == inode::get(tx, target)?.uid { acl::copy_within_mode(tx, source, target) } else { Ok(()) }
+}
+
 /// The files of a change that needs them at rest.
 pub(super) struct AtRest<'a> {
     /// No write to them is in flight, and their trees are on the LUN.
@@ -154,7 +160,7 @@ impl Fs {
         let is_durable = words.pop_if(|last| *last == "later").is_none();
         let source = |token| self.source_of(token, caller);
         let seq = match words[..] {
-            ["snapshot", token] => self.snapshot_files(&[(source(token)?, self.file(ino)?)])?,
+            ["snapshot", token] => self.snapshot_files(&[(source(token)?, self.file(ino)?)], caller)?,
             ["announce", token, group] => {
                 return self.announce_snapshot(source(token)?, ino, (caller, group.parse().map_err(|_| WRONG)?));
             }
@@ -165,7 +171,7 @@ impl Fs {
             }
             ["clone", token] => {
                 let from = source(token)?;
-                self.clone_file(from, self.file(ino)?, |tx| acl::copy_within_mode(tx, from.ino, ino))?
+                self.clone_file(from, self.file(ino)?, |tx| copy_acl(tx, from.ino, ino, caller))?
             }
             ["rollback", token] => {
                 let (disk, snapshot) = (self.file(ino)?, source(token)?);
@@ -207,7 +213,8 @@ impl Fs {
             // the others are on another mount, or were announced too long ago
             return Err(FsError::Stale);
         }
-        self.snapshot_files(&pairs)
+        let (caller, _) = group;
+        self.snapshot_files(&pairs, caller)
     }
 
     /// Runs `f` while no host of an earlier release has one of the disks attached: its kernel would go on overwriting blocks that are inherited.
@@ -233,19 +240,18 @@ impl Fs {
     /// One of the files does not qualify, or the volume is full. Then there is no snapshot.
     pub fn snapshot(self: &Arc<Self>, pairs: &[(Ino, Ino)]) -> Result<(), FsError> {
         let files = |(disk, target): &(Ino, Ino)| Ok((self.file(*disk)?, self.file(*target)?));
-        let seq = self.snapshot_files(&pairs.iter().map(files).collect::<Result<Vec<_>, FsError>>()?)?;
+        let seq = self.snapshot_files(&pairs.iter().map(files).collect::<Result<Vec<_>, FsError>>()?, 0)?;
         self.make_durable(seq)
     }
 
-    fn snapshot_files(self: &Arc<Self>, files: &[(File, File)]) -> Result<Sequence, FsError> {
+    fn snapshot_files(self: &Arc<Self>, files: &[(File, File)], caller: u32) -> Result<Sequence, FsError> {
         self.require_level()?;
         let (disks, new): (Vec<Ino>, Vec<Ino>) = files.iter().map(|(disk, target)| (disk.ino, target.ino)).unzip();
         let freeze = |tx: &mut Tx<'_>| {
             files.iter().try_for_each(|(disk, target)| {
                 require_same(tx, &[*disk, *target])?;
                 version::freeze(tx, disk.ino, target.ino)?;
-                // The command gives the snapshot the mode of its image, whose group bits would mean something else without the ACL.
-                acl::copy_within_mode(tx, disk.ino, target.ino)
+                copy_acl(tx, disk.ino, target.ino, caller)
             })
         };
         let seq = self.while_detached(&disks, || self.change_at_rest(AtRest { disks: &disks, new: &new, closed: None }, freeze))?;

@@ -62,8 +62,10 @@ pub fn create_unnamed(tx: &mut Tx<'_>, parent: Ino, mode: u32, cred: &Cred) -> S
 
 /// Creates an inode with what it inherits from its directory `p`: group, quota and default ACL. A default ACL takes the place of the umask.
 fn new_inode(tx: &mut Tx<'_>, parent: Ino, p: &Inode, mode: u32, cred: &Cred, init: impl FnOnce(&mut Inode)) -> Step<(Ino, Inode)> {
-    let default_acl = if mode & S_IFMT == S_IFLNK { None } else { acl::get(tx, parent, DEFAULT)? };
-    let mode = mode & !default_acl.as_ref().map_or(cred.umask, |acl| 0o777 & !acl.permission_bits());
+    let is_symlink = mode & S_IFMT == S_IFLNK;
+    let default_acl = if is_symlink { None } else { acl::get(tx, parent, DEFAULT)? };
+    let umask = default_acl.as_ref().map_or(cred.umask, |acl| 0o777 & !acl.permission_bits());
+    let mode = if is_symlink { mode } else { mode & !umask };
     tx.obeys_quotas = true;
     let near = if is_dir(mode) { choose_group(tx, parent) } else { parent };
     let now = tx.now_ns;

@@ -6,7 +6,7 @@ use crate::error::{FsError, Step};
 use crate::metadata::change_time::stamp;
 use crate::metadata::dir::{self, Target};
 use crate::metadata::transaction::{Effect, Tx};
-use crate::metadata::{inode, lock_names, orphan, protection};
+use crate::metadata::{inode, lock_names, orphan, protection, quota};
 use luna_dlm::Mode;
 use luna_format::Ino;
 use luna_format::inode::{FLAG_ORPHAN, FLAG_REAPING, FLAG_RETAINED};
@@ -46,6 +46,9 @@ pub fn link(tx: &mut Tx<'_>, ino: Ino, parent: Ino, name: &[u8]) -> Step<Attr> {
 pub fn link_unnamed(tx: &mut Tx<'_>, ino: Ino, parent: Ino, name: &[u8]) -> Step<Attr> {
     if let Some(i) = orphan::get_orphan(tx, ino)?.filter(|i| i.flags & (FLAG_REAPING | FLAG_RETAINED) == 0) {
         orphan::unlist(tx, ino, &i)?;
+        // The directory may have been given a quota since the file was created in it.
+        let directory = parent_for_change(tx, parent)?;
+        quota::follow(tx, ino, directory.quota)?;
     }
     link(tx, ino, parent, name)
 }

@@ -4,7 +4,7 @@ use super::attr::{Attr, getattr};
 use super::is_dir;
 use crate::error::{FsError, Step, Stop};
 use crate::metadata::transaction::Tx;
-use crate::metadata::{alloc, dir, inode, lock_names, retained};
+use crate::metadata::{dir, inode, lock_names, retained};
 use luna_dlm::Mode;
 use luna_format::Ino;
 use luna_format::dir::NAME_MAX;
@@ -39,22 +39,6 @@ pub fn lookup(tx: &mut Tx<'_>, parent: Ino, name: &[u8]) -> Step<Attr> {
             Ok(Attr::of(t.ino, &i))
         }
     }
-}
-
-/// Returns the attributes of the file that a file handle names (open_by_handle_at(2), NFS). The kernel compares the generation.
-///
-/// The number may be arbitrarily old, and its block may have any other use by now. Files without a name are not found: they include
-/// retained images and hidden snapshots.
-pub fn lookup_handle(tx: &mut Tx<'_>, ino: Ino) -> Step<Attr> {
-    let is_orphan_dir = (tx.sb.orphan_ino..tx.sb.orphan_ino + u64::from(tx.sb.slots)).contains(&ino);
-    if is_orphan_dir || !alloc::is_in_metadata_segment(tx, ino)? {
-        return Err(FsError::Stale.into());
-    }
-    if !tx.has(&lock_names::inode(ino), Mode::Cr) {
-        return Err(Stop::Lock(lock_names::inode(ino), Mode::Cr));
-    }
-    let attr = getattr(tx, ino)?;
-    if attr.nlink == 0 { Err(FsError::Stale.into()) } else { Ok(attr) }
 }
 
 /// Returns the inode that a directory entry refers to. If it was freed, the directory is damaged.

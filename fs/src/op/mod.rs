@@ -19,7 +19,7 @@ mod unlink;
 pub use attr::{Attr, Cred, getattr};
 pub use create::{create, create_unnamed, mkdir};
 pub use link::{link, link_unnamed};
-pub use lookup::{lookup, lookup_handle};
+pub use lookup::lookup;
 pub use readdir::{COOKIE_DOT, COOKIE_DOT_DOT, DirEntry, readdir};
 pub use rename::{RENAME_EXCHANGE, RENAME_NOREPLACE, rename};
 pub use restore::restore;
@@ -27,7 +27,7 @@ pub use setattr::{SetAttr, When, setattr};
 pub use symlink::{TARGET_MAX, readlink, symlink};
 pub use unlink::{rmdir, unlink};
 
-pub use luna_format::inode::{S_IFDIR, S_IFLNK, S_IFMT, S_IFREG, is_dir};
+pub use luna_format::inode::{S_IFDIR, S_IFLNK, S_IFMT, S_IFREG, S_ISGID, S_ISUID, S_IXGRP, is_dir};
 
 use crate::error::{FsError, Step};
 use crate::metadata::transaction::Tx;
@@ -38,12 +38,6 @@ use luna_format::inode::Inode;
 
 /// Maximum link count of a file.
 pub const LINK_MAX: u32 = 1 << 20;
-/// Set-user-ID bit.
-pub(crate) const S_ISUID: u32 = 0o4000;
-/// Set-group-ID bit. On a directory: new files get the group of the directory.
-pub(crate) const S_ISGID: u32 = 0o2000;
-/// Execute permission for the group.
-pub(crate) const S_IXGRP: u32 = 0o0010;
 
 /// Returns a directory for changing its entries. Needs EX. Fails with ENOENT if the directory was removed, and with EPERM if it is immutable.
 fn parent_for_change(tx: &mut Tx<'_>, parent: Ino) -> Step<Inode> {

@@ -19,7 +19,7 @@ const BITMAPS_AHEAD: u64 = 32;
 
 impl Volume {
     /// Reads a block into the cache. The caller holds its lock.
-    pub(super) fn fetch(&self, f: &Fetch) -> Result<(), FsError> {
+    pub(crate) fn fetch(&self, f: &Fetch) -> Result<(), FsError> {
         if f.block >= self.sb().total_blocks {
             return Err(CheckError::Field { block: f.block, what: "address of a metadata block", found: f.block }.into());
         }

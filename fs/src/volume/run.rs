@@ -18,7 +18,7 @@ use crate::metadata::cache::{MetadataCache, PendingFree, needs_writeback};
 use crate::metadata::transaction::{LockModes, Staged, Tx};
 use crate::metadata::{lock_names, quota};
 use luna_dlm::{Hold, Mode, Name};
-use luna_format::inode::{Inode, Layout};
+use luna_format::inode::Inode;
 use luna_format::{Block, HEADER_BYTES, Kind, Stamp};
 use luna_journal::{Image, JournalError, Sequence};
 use luna_lun::{Durability, lane};
@@ -452,7 +452,7 @@ fn is_longer(meta: &mut MetadataCache, block: u64, new: &Staged) -> bool {
     }
     let Some(now) = inode(&new.block) else { return true };
     let before = meta.get(block).filter(|c| c.kind == Kind::Inode).and_then(|c| inode(&c.image)).map_or(0, |i| i.size);
-    now.size > before && matches!(Layout::from_u8(now.layout), Some(Layout::Extents | Layout::ExtentTree))
+    now.size > before && now.has_extents()
 }
 
 /// Removes all groups from `needs`. The next run needs other groups, and a search may have added thousands of them.

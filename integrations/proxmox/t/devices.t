@@ -18,6 +18,12 @@ my $module = "$here/LunaPlugin.pm";
 require $module;
 my $plugin = 'PVE::Storage::Custom::LunaPlugin';
 my $dir = tempdir(CLEANUP => 1);
+
+# Templates are immutable, so the directory could not be removed.
+END {
+    local $? = $?;
+    system('/usr/bin/chattr', '-R', '-f', '-i', $dir);
+}
 local $ENV{LUNA_DEVICES} = "$dir/devices";
 {
     no warnings qw(once redefine);

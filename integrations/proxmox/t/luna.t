@@ -66,7 +66,7 @@ is($plugin->get_identity($hosts[0], 'vms'), $plugin->get_identity($hosts[1], 'vm
 my $disk = $plugin->alloc_image('vms', $hosts[0], 100, 'raw', undef, 1024);
 ok(!eval { $plugin->volume_snapshot($hosts[0], 'vms', $disk, 's1'); 1 }, 'a volume for older hosts has no snapshots');
 like($@, qr/luna tune \S+ level=2/, 'the message says what to do');
-run("$luna tune $dir/a level=2 >$dir/log");
+run("$luna tune $dir/a level=6 >$dir/log");
 $plugin->free_image('vms', $hosts[0], $disk, undef, 'raw');
 
 test_disks(@hosts);

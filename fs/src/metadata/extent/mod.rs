@@ -484,7 +484,7 @@ pub fn allocate(tx: &mut Tx<'_>, ino: Ino, start: u64, len: u64, want_total: u64
 /// (`u64::MAX`: there is nothing more).
 pub fn find_inherited(tx: &mut Tx<'_>, ino: Ino, from: u64) -> Step<Result<Extent, u64>> {
     let i = inode::get(tx, ino)?;
-    if !matches!(Layout::from_u8(i.layout), Some(Layout::Extents | Layout::ExtentTree)) {
+    if !i.has_extents() {
         return Ok(Err(u64::MAX));
     }
     let v = Version::of(ino, &i);

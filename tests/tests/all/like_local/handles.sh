@@ -38,3 +38,4 @@ if first != second:
             if os.strerror(error.errno) != "Stale file handle":
                 print(number, error.errno)
 '
+[ "$A" = "$B" ] || "$LUNA" status "$B" | grep -i damage || true

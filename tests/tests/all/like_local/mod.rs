@@ -63,9 +63,9 @@ fn file_handles_stay_valid_until_their_file_is_deleted() -> Result {
 }
 
 #[test]
-fn snapshots_clones_and_rollbacks_respect_acls_and_flags() -> Result {
+fn the_commands_of_luna_respect_acls_and_flags() -> Result {
     let cluster = cluster("acl-snapshots", false)?;
-    let found = on_two_hosts(&cluster, include_str!("snapshots.sh"))?;
+    let found = on_two_hosts(&cluster, include_str!("commands.sh"))?;
     let expected = "\
         shared/vm.raw@1 user::rw- user:1001:rw- group::--- mask::rw- other::---\n\
         shared/clone.raw user::rw- user:1001:rw- group::--- mask::rw- other::---\n\
@@ -74,7 +74,14 @@ fn snapshots_clones_and_rollbacks_respect_acls_and_flags() -> Result {
         write to its clone: ok\n\
         delete its snapshot: ok\n\
         rollback: clear the flag with 'chattr -ia' first\n\
-        delete a held snapshot: Operation not permitted\n";
+        delete a held snapshot: Operation not permitted\n\
+        snapshot into an append-only directory: clear the flag with 'chattr -ia' first\n\
+        import over a template: clear the flag with 'chattr -ia' first\n\
+        shared/replaced.raw user::rw- group::rw- other::---\n\
+        foreign.raw user::rw- user:1001:rw- group::--- mask::rw- other::---\n\
+        open a retained image: Stale file handle\n\
+        link below a new quota: ok\n\
+        shared/private user::rwx group::r-x other::---\n";
     ensure!(found == expected, "{found}");
     cluster.finish()
 }

@@ -8,6 +8,7 @@ use super::report::{Did, RepairError};
 use super::round::Repair;
 use crate::check::inodes::acl_fault;
 use crate::check::{Code, Place};
+use luna_format::acl::{ACCESS, Acl};
 use luna_format::inode::{
     BODY_AT, BODY_BYTES, Extent, INLINE_EXTENTS, Inode, Layout, MAX_DEPTH, MAX_SIZE, ROOT_ENTRIES, S_IFDIR, S_IFLNK, S_IFMT, S_IFREG,
     is_known_type,
@@ -206,27 +207,24 @@ impl Repair<'_> {
         if at == 0 {
             return Ok(false);
         }
-        let remove = |r: &mut Self, inode: &mut Block, code, why: &str| {
+        let mode = view(inode).mode;
+        let mut remove = |r: &mut Self, code, why: &str| {
             edit(inode, |i| i.xattr_block = 0);
             r.did(Did::lost(code, r.place(ino).at_block(at), why, "its extended attributes"));
             Ok(true)
         };
         if !self.space.can_be_meta(at) {
-            return remove(self, inode, Code::I07, "its address is outside of the groups");
+            return remove(self, Code::I07, "its address is outside of the groups");
         }
         let b = self.io.read_block(at)?;
         let judged = self.io.classify(&b, Kind::Xattr, at, ino);
         if let BlockState::Invalid(code, text) = judged {
-            return remove(self, inode, code, &text);
+            return remove(self, code, &text);
         }
         if !self.space.claim_meta(at) {
-            return remove(self, inode, Code::U01, "the block has another owner");
+            return remove(self, Code::U01, "the block has another owner");
         }
-        let mode = view(inode).mode;
-        let Attributes { records, mut wrong, has_lost_acl } = valid_attributes(&b, mode);
-        // Without the ACL, the group and other bits could admit users whom it kept out.
-        let safe_mode = if has_lost_acl { mode & !0o077 } else { mode };
-        edit(inode, |i| i.mode = safe_mode);
+        let (records, mut wrong) = valid_attributes(&b, mode);
         if let BlockState::Suspect(code, text) = judged {
             self.did(Did::new(code, self.place(ino).at_block(at), format!("attributes kept as far as they can be read ({text})")));
             wrong.get_or_insert((code, "sealed again"));
@@ -234,28 +232,28 @@ impl Repair<'_> {
         let Some((code, text)) = wrong else { return Ok(false) };
         if records.is_empty() {
             self.space.free_later(at);
-            return remove(self, inode, code, text);
+            return remove(self, code, text);
         }
         let mut new = Block::zeroed();
         new.0[USED_AT..RECORDS_AT].copy_from_slice(&(records.len() as u64).to_le_bytes());
         new.0[RECORDS_AT..RECORDS_AT + records.len()].copy_from_slice(&records);
         self.did(Did::lost(code, self.place(ino).at_block(at), text, "attributes that are invalid or existed twice"));
         self.rewrites.push((at, Kind::Xattr, ino, new));
-        Ok(safe_mode != mode)
+        Ok(false)
     }
 }
 
-/// What can be kept of an attribute block.
-struct Attributes {
-    /// The valid records, each name once.
-    records: Vec<u8>,
-    wrong: Option<(Code, &'static str)>,
-    /// An access ACL was dropped.
-    has_lost_acl: bool,
+/// The record that replaces an invalid access ACL. Removing it would give the group what the mask allows. The mode stays as it is, so that
+/// the repair is a single write.
+fn replacement_acl(value: &[u8], mode: u32) -> Vec<u8> {
+    let acl = Acl::decode(value).map_or_else(|| Acl::without_group_access(mode), |acl| acl.with_mode(mode));
+    let mut record = Vec::new();
+    luna_format::xattr::push(&mut record, ACCESS, &acl.encode());
+    record
 }
 
-fn valid_attributes(b: &Block, mode: u32) -> Attributes {
-    let mut has_lost_acl = false;
+/// Returns the valid records of an attribute block, each name once, and what was wrong.
+fn valid_attributes(b: &Block, mode: u32) -> (Vec<u8>, Option<(Code, &'static str)>) {
     let used = b.view::<u64>(USED_AT).copied().unwrap_or(0);
     let sane = (1..=RECORDS_BYTES as u64).contains(&used);
     let mut wrong = (!sane).then_some((Code::I07, "the length was invalid"));
@@ -268,11 +266,15 @@ fn valid_attributes(b: &Block, mode: u32) -> Attributes {
             break;
         }
         let name = &bytes[at + 8..at + 8 + n];
+        let value = &bytes[at + 8 + n..at + 8 + n + v];
         if names.contains(&name) {
             wrong = Some((Code::I08, "of two attributes with the same name, the first is kept"));
-        } else if let Some(fault) = acl_fault(name, &bytes[at + 8 + n..at + 8 + n + v], mode) {
+        } else if let Some(fault) = acl_fault(name, value, mode) {
             names.push(name);
-            has_lost_acl |= name == luna_format::acl::ACCESS;
+            let record = replacement_acl(value, mode);
+            if name == ACCESS && out.len() + record.len() + (bytes.len() - at - len) <= RECORDS_BYTES {
+                out.extend(record);
+            }
             wrong = Some((Code::I09, fault));
         } else {
             names.push(name);
@@ -283,7 +285,7 @@ fn valid_attributes(b: &Block, mode: u32) -> Attributes {
     if sane && at < bytes.len() {
         wrong = Some((Code::I07, "records after a malformed one are dropped"));
     }
-    Attributes { records: out, wrong, has_lost_acl }
+    (out, wrong)
 }
 
 /// Corrects the size if the content determines it. Returns false for a symbolic link without a target.

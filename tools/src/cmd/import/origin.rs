@@ -3,10 +3,11 @@
 //! Invariant: the attribute is set before the image gets its name. Images from earlier releases do not have it.
 
 use super::report::warn;
+use anyhow::{Context, Result};
+use luna_format::attribute::IMPORT_SOURCE;
 use rustix::{fs::XattrFlags, io::Errno};
 use std::{fs::File, path::Path};
 
-pub(super) const SOURCE_XATTR: &str = "user.luna.import.source";
 /// All attributes of a file share one block, which must keep room for its ACL and its QoS limits.
 const MAX_SOURCE_BYTES: usize = 1024;
 const XATTR_SIZE_MAX: usize = 64 << 10;
@@ -21,17 +22,23 @@ pub(super) fn shortened(source: &str) -> String {
     format!("{}...{}", &source[..boundary(kept)], &source[boundary(source.len() - kept)..])
 }
 
-/// Records the source. The image is correct without it, so a failure does not abort the import.
-pub(super) fn write(image: &File, source: &str) {
-    match rustix::fs::fsetxattr(image, SOURCE_XATTR, shortened(source).as_bytes(), XattrFlags::empty()) {
-        Ok(()) | Err(Errno::NOTSUP) => {}
-        Err(error) => warn(format!("cannot record {source} as the source of the new image: {error}")),
+pub(super) fn write(image: &File, source: &str) -> Result<()> {
+    rustix::fs::fsetxattr(image, IMPORT_SOURCE, source.as_bytes(), XattrFlags::empty()).context("cannot record the source of the image")
+}
+
+/// Records a source of any length. The image is correct without it, so a failure does not abort the import.
+pub(super) fn write_or_warn(image: &File, source: &str) {
+    if let Err(error) = write(image, &shortened(source)) {
+        warn(format!("{error:#}"));
     }
 }
 
-/// The recorded source of an image, if it has one that can be read.
-pub(super) fn read(image: &Path) -> Option<String> {
+/// Returns `None` if the image does not exist or has no source.
+pub(super) fn read(image: &Path) -> Result<Option<String>> {
     let mut value = vec![0; XATTR_SIZE_MAX];
-    let len = rustix::fs::lgetxattr(image, SOURCE_XATTR, &mut value[..]).ok()?;
-    Some(String::from_utf8_lossy(&value[..len]).into_owned())
+    match rustix::fs::lgetxattr(image, IMPORT_SOURCE, &mut value[..]) {
+        Ok(len) => Ok(Some(String::from_utf8_lossy(&value[..len]).into_owned())),
+        Err(Errno::NODATA | Errno::NOENT | Errno::NOTSUP) => Ok(None),
+        Err(e) => Err(e).with_context(|| format!("cannot read the source of {}", image.display())),
+    }
 }

@@ -4,11 +4,12 @@
 //! - The child process that copies the data inherits the file's lock.
 //! - The file is renamed to its final name only after its data is durable.
 
-use super::origin::SOURCE_XATTR;
 use crate::cmd::versions::users;
+use crate::file_flags::require_unprotected;
 use crate::unfinished::{Unfinished, is_own, take_left};
 use crate::{control, mounts};
 use anyhow::{Context, Result, ensure};
+use luna_format::{acl, attribute::IMPORT_SOURCE};
 use rustix::{
     fs::{CWD, FlockOperation, RenameFlags, XattrFlags, flock},
     io::Errno,
@@ -84,6 +85,12 @@ pub(super) fn remove_old(disk: &Path) -> Result<()> {
 /// QEMU locks its images, but Proxmox VE disables that, so this also asks the daemon which hosts have the image open for writing. The
 /// daemon tracks images of 16 MiB or more, with a delay of up to two seconds.
 pub(super) fn require_unused(disk: &Path) -> Result<File> {
+    lock_if_unused(disk)?.with_context(|| format!("{} is in use; stop the VM that uses it, then try again", disk.display()))
+}
+
+/// Like [`require_unused`], but returns `None` for an image that is in use.
+pub(super) fn lock_if_unused(disk: &Path) -> Result<Option<File>> {
+    require_unprotected(disk)?;
     // Idle attachments do not count. The reports below may still list those that this removes.
     let is_closed = !users::is_daemon_too_old(disk)
         && users::find(disk, true).is_ok_and(|users| !users.is_open_here && !users.is_open_elsewhere && users.unknown_hosts.is_empty());
@@ -94,14 +101,15 @@ pub(super) fn require_unused(disk: &Path) -> Result<File> {
     let all = control::disks(&mount.dir)?;
     let ino = file.metadata()?.ino();
     let is_open = !is_closed && all.disks.iter().any(|d| d.inode == ino && d.writers > 0);
-    ensure!(is_free && !is_open, "{} is in use; stop the VM that uses it, then try again", disk.display());
-    Ok(file)
+    Ok((is_free && !is_open).then_some(file))
 }
 
 /// Creates an empty temporary file for the image `disk`.
 pub(super) fn create(disk: &Path) -> Result<Unfinished> {
     let path = disk.with_file_name(OsStr::from_bytes(&[prefix(disk), format!("{:08x}", fastrand::u32(..)).into_bytes()].concat()));
-    let made = Unfinished::create(path.clone(), 0o666).with_context(|| format!("cannot create {}", path.display()))?;
+    // The replacement of an image stays private until `publish` gives it the permissions of that image.
+    let mode = if disk.exists() { 0o600 } else { 0o666 };
+    let made = Unfinished::create(path.clone(), mode).with_context(|| format!("cannot create {}", path.display()))?;
     made.with_context(|| format!("another import of {} has just started", disk.display()))
 }
 
@@ -109,6 +117,11 @@ pub(super) fn create(disk: &Path) -> Result<Unfinished> {
 pub(super) fn publish(part: &Unfinished, disk: &Path, replace: bool) -> Result<u64> {
     if replace && let Ok(old) = disk.metadata() {
         std::os::unix::fs::fchown(&part.file, Some(old.uid()), Some(old.gid()))?;
+        // The file may have inherited an ACL from its directory.
+        match rustix::fs::fremovexattr(&part.file, acl::ACCESS) {
+            Ok(()) | Err(Errno::NODATA | Errno::NOTSUP) => {}
+            Err(e) => return Err(e).with_context(|| format!("cannot remove the ACL of {}", part.path().display())),
+        }
         part.file.set_permissions(Permissions::from_mode(old.mode() & 0o7777))?;
         copy_attributes(disk, &part.file).with_context(|| format!("cannot copy the extended attributes of {}", disk.display()))?;
     }
@@ -131,7 +144,7 @@ fn copy_attributes(old: &Path, new: &File) -> rustix::io::Result<()> {
     let mut names = vec![0; 64 << 10];
     let mut value = vec![0; 64 << 10];
     let len = rustix::fs::listxattr(old, &mut names[..])?;
-    for name in names[..len].split(|byte| *byte == 0).filter(|name| !name.is_empty() && *name != SOURCE_XATTR.as_bytes()) {
+    for name in names[..len].split(|byte| *byte == 0).filter(|name| !name.is_empty() && *name != IMPORT_SOURCE.as_bytes()) {
         let len = match rustix::fs::getxattr(old, name, &mut value[..]) {
             // The attribute was removed after it was listed.
             Err(Errno::NODATA) => continue,

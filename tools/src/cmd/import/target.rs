@@ -70,7 +70,7 @@ pub(super) fn require_reserve(target: &Path, margin_bytes: u64) -> Result<()> {
 /// Fails, without suggesting `--force`, if `target` exists and came from a source other than `source`. Exports of different VMs often use the
 /// same file names.
 pub(super) fn require_no_other_source(source: &str, target: &Path) -> Result<()> {
-    let Some(earlier) = origin::read(target).filter(|earlier| *earlier != origin::shortened(source)) else { return Ok(()) };
+    let Some(earlier) = origin::read(target).ok().flatten().filter(|earlier| *earlier != origin::shortened(source)) else { return Ok(()) };
     bail!("{} exists and was imported from another source, {earlier}; choose another name or directory", target.display())
 }
 

@@ -54,7 +54,7 @@ pub fn explain(e: Errno, target: &Path, source: &Path, used: &[PathBuf]) -> anyh
             let on = if hosts.is_empty() { String::new() } else { format!(" on {}", hosts.join(" and ")) };
             anyhow::anyhow!("{} is in use{on}: stop the process that has it open, or detach it if it is attached", names.join(" or "))
         }
-        Errno::PERM => anyhow::anyhow!("{to} is immutable or append-only; clear the flag with 'chattr -ia' first"),
+        Errno::PERM => anyhow::anyhow!(crate::file_flags::protected_message(target)),
         Errno::INVAL => {
             anyhow::anyhow!("{from} or {to} has the wrong type: only regular files can have snapshots, and only snapshots can be restored")
         }

@@ -43,7 +43,7 @@ impl NewImage {
         // Another import may have created the target in the meantime.
         require_free_name_for(source, target, force)?;
         let part = part::create(target)?;
-        origin::write(&part.file, source);
+        origin::write_or_warn(&part.file, source);
         Ok(Self { part, target: target.into(), force, bytes: 0, elapsed: Duration::ZERO })
     }
 

@@ -5,7 +5,7 @@
 use super::{
     super::{
         part,
-        target::{require_space, space},
+        target::{require_reserve, require_space},
     },
     define::Definition,
     disk::{self, Change, Disk},
@@ -16,9 +16,9 @@ use super::{
     output::OutputFiles,
     progress::{Migration, RECORD_EXTENSION, write_text},
     proxmox,
-    text::shown,
     vm::Inventory,
 };
+use crate::escape::escaped;
 use crate::{size::human, unfinished::Unfinished};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
@@ -29,7 +29,6 @@ use parking_lot::Mutex;
 use std::{
     fs::File,
     os::unix::fs::{FileExt, OpenOptionsExt},
-    path::Path,
     time::Instant,
 };
 
@@ -85,7 +84,7 @@ pub(super) fn run(job: &Job<'_>) -> Result<()> {
     ensure!(is_free, "another VM has taken a name that was chosen for {}, so the copy was removed; import it again", vm.name);
     for ((part, image), (_, disk)) in parts.iter().zip(&files.images).zip(&disks) {
         let used = part::publish(part, &image.raw, job.args.force).with_context(|| format!("cannot import {}", vm.name))?;
-        println!("{}: {}, {} allocated", shown(&image.raw), human(disk.bytes), human(used));
+        println!("{}: {}, {} allocated", escaped(&image.raw), human(disk.bytes), human(used));
     }
     println!("{}: imported in {:.1} s", vm.name, started.elapsed().as_secs_f64());
     write_text(&definition.path, &definition.text)?;
@@ -137,7 +136,11 @@ fn copy(luns: &[OldLun], disk: &Disk, part: &Unfinished, bar: &ProgressBar) -> R
         let mut buffer = AlignedBuf::empty();
         let next = || left.lock().as_mut()?.next();
         while let Some((chunk, n)) = next() {
-            let checked = if n % (SPACE_CHECK_INTERVAL_BYTES / CHUNK_BYTES) == 0 { check_space(part.path()) } else { Ok(()) };
+            let checked = if n % (SPACE_CHECK_INTERVAL_BYTES / CHUNK_BYTES) == 0 {
+                require_reserve(part.path(), SPACE_CHECK_INTERVAL_BYTES)
+            } else {
+                Ok(())
+            };
             checked.and_then(|()| copy_chunk(luns, &chunk, &mut buffer, &new)).inspect_err(|_| *left.lock() = None)?;
             bar.inc(chunk.bytes);
         }
@@ -148,16 +151,6 @@ fn copy(luns: &[OldLun], disk: &Disk, part: &Unfinished, bar: &ProgressBar) -> R
         threads.into_iter().try_for_each(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     })?;
     Ok(part.file.set_len(disk.bytes)?)
-}
-
-fn check_space(path: &Path) -> Result<()> {
-    let space = space(path)?;
-    ensure!(
-        space.free_bytes >= space.reserved_bytes.max(SPACE_CHECK_INTERVAL_BYTES),
-        "the volume has only {} left; free some space, or add space with 'luna grow'",
-        human(space.free_bytes)
-    );
-    Ok(())
 }
 
 fn copy_chunk(luns: &[OldLun], chunk: &Chunk, buffer: &mut AlignedBuf, new: &File) -> Result<()> {

@@ -11,9 +11,9 @@ use super::{
     output::OutputFiles,
     progress::{MigratingDisk, Record},
     proxmox,
-    text::warn,
     vm::Vm,
 };
+use crate::cmd::import::report::warn;
 use anyhow::Result;
 use luna_node::paste;
 use std::path::PathBuf;

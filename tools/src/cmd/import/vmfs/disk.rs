@@ -86,7 +86,7 @@ fn resolve<'a>(stores: &'a [OldDatastore<'a>], (here, dir): Dir<'a>, name: &'a s
     Some((store, parts))
 }
 
-fn find(store: &OldDatastore<'_>, parts: &[&str]) -> luna_vmfs::Result<Option<File>> {
+pub(super) fn find(store: &OldDatastore<'_>, parts: &[&str]) -> luna_vmfs::Result<Option<File>> {
     let mut file = store.root()?;
     for part in parts {
         let entries = if file.kind == Kind::Directory { store.entries(&file)? } else { Vec::new() };

@@ -10,10 +10,10 @@ use super::{
     job::Job,
     libvirt, old_lun,
     progress::{self, FINISHED_EXTENSION, MigratingDisk, Migration, RECORD_EXTENSION, Record, Stage},
-    proxmox, recover,
-    text::{shown, warn},
-    virsh,
+    proxmox, recover, virsh,
 };
+use crate::cmd::import::report::warn;
+use crate::escape::escaped;
 use crate::size::human;
 use anyhow::{Context, Result, bail, ensure};
 use luna_lun::mapper::view;
@@ -56,10 +56,10 @@ fn clean_up(found: &Migration) -> Result<()> {
             [disk.old_overlay(), disk.target(), disk.confirmation()].iter().try_for_each(|path| progress::remove(path))?;
         }
         if let Err(e) = view::remove(&disk.device) {
-            warn(&format!("cannot remove {}: {e}", disk.device_path().display()));
+            warn(format!("cannot remove {}: {e}", disk.device_path().display()));
         }
         if let (Ok(meta), None) = (disk.raw.metadata(), record.vmid) {
-            println!("{}: {}, {} allocated", shown(&disk.raw), human(meta.len()), human(meta.blocks() * 512));
+            println!("{}: {}, {} allocated", escaped(&disk.raw), human(meta.len()), human(meta.blocks() * 512));
         }
     }
     progress::remove(&found.path)?;
@@ -83,7 +83,7 @@ fn require_unchanged<'a>(job: &Job<'_>, disks: impl Iterator<Item = &'a Migratin
     };
     let found = if disks.is_empty() { None } else { changes().unwrap_or_else(|e| Some(Change::Unknown(crate::failure::one_line(&e)))) };
     match found {
-        Some(change) if job.args.force => warn(&format!("{}; check the file systems in the guest", change.into_text())),
+        Some(change) if job.args.force => warn(format!("{}; check the file systems in the guest", change.into_text())),
         Some(Change::Changed(what)) => bail!("{what}; the copy may be damaged. See \"Start over\" in vmware.md; --force keeps this copy"),
         Some(Change::Opened(what)) => {
             bail!("{what}; if it was a backup, add --force. If the VM was started, the copy may be damaged (vmware.md)")
@@ -143,7 +143,7 @@ fn finish_libvirt(job: &Job<'_>, record: &Record) -> Result<()> {
     }
     let definition = libvirt::update(&job.dir, record)?;
     if virsh::saved(name).is_ok_and(|saved| record.disks.iter().any(|disk| disk.use_in(&saved) == Use::Overlay)) {
-        warn(&format!(
+        warn(format!(
             "the saved definition still refers to the overlay; before the next start, run: virsh define {}",
             paste::path(&definition)
         ));

@@ -4,9 +4,9 @@ use super::{
     domain::Domain,
     hardware::{Controller, Hardware, Nic, Slot},
     progress::{MigratingDisk, Record, Stage, write_text},
-    text::warn,
     virsh::{self, escape},
 };
+use crate::cmd::import::report::warn;
 use anyhow::{Context, Result, bail};
 use luna_node::paste;
 use std::{
@@ -204,7 +204,7 @@ pub(super) fn update(dir: &Path, record: &Record) -> Result<PathBuf> {
         new = new.replace(&from, &to);
         // libvirt rejects a file that is not well-formed, so such a file cannot start the wrong image.
         if Domain::parse(&new).is_ok_and(|domain| domain.has_source(&wrong)) {
-            warn(&format!("{} was edited and refers to {}; change that disk to:", file.display(), wrong.display()));
+            warn(format!("{} was edited and refers to {}; change that disk to:", file.display(), wrong.display()));
             eprintln!("{to}");
         }
         if disk.stage(None)? == Stage::Overlay && !disk.target().exists() {

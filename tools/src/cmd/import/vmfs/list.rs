@@ -3,9 +3,10 @@
 use super::{
     hardware::Hardware,
     old_lun::{self, OldDatastore},
-    text::{printable, warn},
+    text::printable,
     vm::{Inventory, Vm},
 };
+use crate::cmd::import::report::warn;
 use crate::size::human;
 use anyhow::Result;
 use luna_node::paste;

@@ -54,12 +54,8 @@ pub(super) const PREFIX: &str = "vmfs:";
 
 /// Runs the command. `luns` is the part of the source after [`PREFIX`].
 pub(super) fn run(args: &ImportArgs, luns: &str) -> Result<()> {
-    // Almost every error contains a name from the datastore or from the command line.
-    dispatch(args, luns).map_err(|e| anyhow::anyhow!(text::printable(&crate::failure::one_line(&e))))
-}
-
-fn dispatch(args: &ImportArgs, luns: &str) -> Result<()> {
     ensure!(args.format.is_none() && args.allow.is_empty(), "--format and --allow apply to disk images, not to a datastore");
+    ensure!(!args.no_verify, "--no-verify applies to OVF packages, not to a datastore");
     let Some(vm) = &args.vmfs.vm else {
         ensure!(
             args.disk.is_none() && args.only.is_empty(),

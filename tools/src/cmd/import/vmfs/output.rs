@@ -15,10 +15,11 @@ use super::{
     job::Job,
     libvirt, origin, overlay,
     progress::{self, Record, old_overlay_of, overlay_of, target_of},
-    text::{MAX_NAME_CHARS, safe_name, warn},
+    text::{MAX_NAME_CHARS, safe_name},
     virsh,
     vm::Vm,
 };
+use crate::cmd::import::report::warn;
 use anyhow::{Context, Result, bail, ensure};
 use rustix::{fs::SeekFrom, io::Errno};
 use siphasher::sip::SipHasher13;

@@ -11,9 +11,9 @@ use super::{
     job::Job,
     libvirt, overlay,
     progress::{MigratingDisk, Record, Stage},
-    text::warn,
     virsh,
 };
+use crate::cmd::import::report::warn;
 use crate::failure::one_line;
 use anyhow::{Context, Result, bail, ensure};
 use luna_node::paste;
@@ -91,7 +91,7 @@ fn settle_stopped(job: &Job<'_>, record: &Record, disk: &MigratingDisk, is_saved
         Err(e) => format!("cannot be compared ({})", one_line(&e)),
     };
     if is_overlay_written && !is_saved_as_raw && overlay_meta.modified()? > disk.raw.metadata()?.modified()? {
-        warn(&format!("{name} was resumed after an interrupted --finish, so {} has its newest data", disk.overlay().display()));
+        warn(format!("{name} was resumed after an interrupted --finish, so {} has its newest data", disk.overlay().display()));
         return disk.restore_overlay();
     }
     ensure!(
@@ -111,16 +111,14 @@ fn settle_stopped(job: &Job<'_>, record: &Record, disk: &MigratingDisk, is_saved
         Err(e) if e.kind() == ErrorKind::AlreadyExists => {}
         linked => linked.with_context(|| format!("cannot create {}", kept.display()))?,
     }
-    warn(&format!("the overlay may have newer data than {}, and is kept as {}", disk.raw.display(), kept.display()));
+    warn(format!("the overlay may have newer data than {}, and is kept as {}", disk.raw.display(), kept.display()));
     disk.confirm_switch()
 }
 
 /// Fails if the VM uses `image` on any host. Stopping the VM, which is the usual advice, could separate the two files.
 pub(super) fn lock_unused(record: &Record, image: &Path) -> Result<File> {
     ensure!(image.try_exists()?, "{} does not exist; restore it, and try again", image.display());
-    part::require_unused(image).map_err(|e| {
-        let cause = one_line(&e);
-        let fact = cause.rsplit_once("; stop the VM").map_or(cause.as_str(), |(fact, _)| fact);
-        anyhow::anyhow!("{fact}; run --finish on the host where {} runs, before you resume or stop it", record.name)
+    part::lock_if_unused(image)?.with_context(|| {
+        format!("{} is in use; run --finish on the host where {} runs, before you resume or stop it", image.display(), record.name)
     })
 }

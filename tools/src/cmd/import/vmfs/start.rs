@@ -19,10 +19,12 @@ use super::{
     overlay,
     progress::{self, FINISHED_EXTENSION, MigratingDisk, Migration, RECORD_EXTENSION, Record, Stage},
     proxmox, recover,
-    text::{safe_name, shown, warn},
+    text::safe_name,
     virsh,
     vm::Inventory,
 };
+use crate::cmd::import::report::warn;
+use crate::escape::escaped;
 use crate::{size::human, unfinished::Unfinished};
 use anyhow::{Context, Result, bail, ensure};
 use luna_lun::mapper::view::{self, Stretch};
@@ -56,12 +58,12 @@ pub(super) fn run(job: &Job<'_>) -> Result<()> {
     let mut left = Vec::new();
     for disk in &record.disks {
         if disk.stage(record.vmid)? == Stage::Overlay {
-            println!("{}: {}, reads {}", shown(&disk.overlay()), human(disk.bytes), shown(&disk.device_path()));
+            println!("{}: {}, reads {}", escaped(&disk.overlay()), human(disk.bytes), escaped(&disk.device_path()));
             left.push(disk);
         } else if record.vmid.is_some() {
-            println!("{}: no longer exists; Proxmox VE has moved or removed it", shown(&disk.overlay()));
+            println!("{}: no longer exists; Proxmox VE has moved or removed it", escaped(&disk.overlay()));
         } else {
-            println!("{}: already migrated", shown(&disk.raw));
+            println!("{}: already migrated", escaped(&disk.raw));
         }
     }
     println!("{}: ready after {:.1} s", record.name, started.elapsed().as_secs_f64());
@@ -198,11 +200,11 @@ fn repeat(job: &Job<'_>, luns: &[OldLun], stores: &[OldDatastore<'_>], found: &m
         let disk = match (comparison.change, comparison.disk) {
             (None, Some(disk)) => disk,
             (Some(Change::Opened(what)), Some(disk)) => {
-                warn(&format!("{what}; if the VM was started in VMware, the new VM may be damaged"));
+                warn(format!("{what}; if the VM was started in VMware, the new VM may be damaged"));
                 disk
             }
             (Some(Change::Changed(what)), Some(disk)) if args.force && disk.bytes == migrating.bytes => {
-                warn(&format!("{what}; the new VM now reads a mix of both states and may be damaged"));
+                warn(format!("{what}; the new VM now reads a mix of both states and may be damaged"));
                 disk
             }
             (Some(Change::Changed(what)), Some(_)) => bail!(

@@ -1,23 +1,13 @@
 //! Makes names from a datastore safe for a terminal, and for use as file names.
 
-use std::path::Path;
+use luna_node::paste::changes_layout;
 
 /// The number of characters that [`safe_name`] keeps.
 pub(super) const MAX_NAME_CHARS: usize = 40;
 
 /// Replaces the characters that can break a line or reorder it, so that text from a datastore is safe to print.
 pub(super) fn printable(text: &str) -> String {
-    text.replace(|c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}'), "?")
-}
-
-/// [`printable`] for a path.
-pub(super) fn shown(path: &Path) -> String {
-    printable(&path.to_string_lossy())
-}
-
-/// Prints a warning, which is one line whatever names it contains.
-pub(super) fn warn(text: &str) {
-    eprintln!("luna: warning: {}", printable(text));
+    text.replace(changes_layout, "?")
 }
 
 /// Derives a name for a file, a device or a domain from the first characters of `text`.

@@ -5,8 +5,9 @@ use super::{
     hardware::{self, Slot},
     old_lun::OldDatastore,
     settings::Settings,
-    text::{printable, safe_name, warn},
+    text::{printable, safe_name},
 };
+use crate::cmd::import::report::warn;
 use anyhow::{Context, Result, bail, ensure};
 use luna_vmfs::{Entry, File, Kind, MAX_DIRECTORY_ENTRIES};
 use std::collections::BTreeSet;
@@ -146,10 +147,7 @@ impl Vm<'_> {
         let mut parts = disk.path.trim_start_matches("/vmfs/volumes/").split('/');
         let uuid = parts.next();
         let store = stores.iter().find(|store| Some(store.uuid()) == uuid).with_context(missing)?;
-        let mut file = store.root()?;
-        for part in parts {
-            file = store.file(store.entries(&file)?.iter().find(|entry| entry.name == part).with_context(missing)?)?;
-        }
+        let file = super::disk::find(store, &parts.collect::<Vec<_>>())?.with_context(missing)?;
         Ok(hardware::serial(&Settings::parse(&store.read(&file)?)))
     }
 
@@ -190,7 +188,7 @@ impl Vm<'_> {
         }
         disks.retain(|(slot, _)| only.is_empty() || only.iter().any(|word| matches_name(slot, word)));
         if disks.len() < all.len() {
-            warn(&format!("--only selects {} of the disks of {name}: {}", disks.len(), all.join(", ")));
+            warn(format!("--only selects {} of the disks of {name}: {}", disks.len(), all.join(", ")));
         }
         let others = if disks.iter().any(|(_, disk)| disk.is_ok()) { "; use --only DISK to import the other disks" } else { "" };
         let ready = |(slot, disk): (Slot, Result<Disk, Obstacle>)| Ok((slot, disk.map_err(|o| anyhow::anyhow!("{name}: {o}{others}"))?));
