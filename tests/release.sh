@@ -25,6 +25,7 @@ step() {
 
 step make --no-print-directory test-all
 step tests/timed.sh "oldest release" tests/earlier.sh oldest
+step tests/setup.sh exports
 step tests/timed.sh "slow tests" tests/nextest.sh slow
 step tests/timed.sh "large models" make --no-print-directory model-large
 

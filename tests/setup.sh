@@ -1,7 +1,7 @@
 #!/bin/bash
 # Installs the Debian packages that the build, the demo, the tests and the benchmarks of Luna need. Run it as root.
 #
-#   tests/setup.sh build|demo|deb|lint|test|test-all|bench
+#   tests/setup.sh build|demo|deb|lint|test|test-all|bench|exports|fstests
 #
 # It never changes or removes installed packages. If nothing is missing, it starts no package tool, so it can run before every `make`.
 # It starts and enables no services, and writes only through apt, to the directory of rustup, and to target/ (the kernel for the virtual
@@ -18,7 +18,7 @@ have() { command -v "$1" >/dev/null 2>&1; }
 # lacks MESSAGE: something could not be installed. The demo and the benchmarks work without it, but the tests must not pass without it.
 lacks() {
     say "$1"
-    if [[ $what = test* && ${LUNA_ALLOW_SKIP:-} != 1 ]]; then
+    if [[ ($what = test* || $what = exports) && ${LUNA_ALLOW_SKIP:-} != 1 ]]; then
         say "the tests need this; correct the error above, or set LUNA_ALLOW_SKIP=1 to skip the tests that depend on it"
         exit 1
     fi
@@ -81,6 +81,23 @@ test-all | bench)
     ls /usr/lib/postgresql/*/bin/initdb >/dev/null 2>&1 || wanted+=(postgresql)
     ;;
 esac
+case $what in
+exports | fstests) want ip iproute2 ;;
+esac
+# The programs that the tests of fstests call. Without one of them, its tests would not run.
+if [ "$what" = fstests ]; then
+    want python3 python3
+    want xfs_io xfsprogs
+    want gawk gawk
+    want bc bc
+    want fuser psmisc
+    want setfacl acl
+    want setfattr attr
+    want chattr e2fsprogs
+    want setcap libcap2-bin
+    want fio fio
+    want dbench dbench
+fi
 
 updated=
 apt_update() {
@@ -216,4 +233,9 @@ fi
 # The simulated hosts: their packages are unpacked below target/hosts, not installed.
 if [ "$what" = test-all ] && [ ! -d target/hosts ]; then
     tests/hosts/setup.sh || { rm -rf target/hosts; lacks "cannot unpack libvirt for the simulated hosts"; }
+fi
+# The file servers that export a mount in the slow tests: they are unpacked below target/exports, not installed.
+if [ "$what" = exports ] && [ ! target/exports -nt tests/exports/setup.sh ]; then
+    say "unpacking nfs-ganesha and virtiofsd into target/exports (not installed)"
+    tests/exports/setup.sh || lacks "cannot unpack nfs-ganesha and virtiofsd"
 fi

@@ -20,6 +20,7 @@ mod docs;
 mod doctor;
 mod errors;
 mod exerciser;
+mod exports;
 mod faults;
 mod fencing;
 mod foreign;
