@@ -9,10 +9,10 @@
 #   make bench         measures Luna, and for comparison the bare LUN and ext4 on it
 #   make lint          checks formatting and runs the linter of each language; make fix applies what rustfmt and clippy can correct
 #
-# Open-ended tests: soak, busy, linear, rounds, fuzz. make deny checks the dependencies.
+# Open-ended tests: soak, busy, linear, rounds, fuzz. make fstests FSTESTS=DIR runs a built fstests tree. make deny checks the dependencies.
 SHELL := /bin/bash
 export PATH := $(PATH):$(HOME)/.cargo/bin
-.PHONY: demo test test-all test-release test-esxi test-proxmox built packages tests rest doc bench soak busy linear san rounds model-large fuzz lint fix build deny setup-% install deb repo
+.PHONY: demo test test-all test-release test-esxi test-proxmox built packages tests rest doc bench soak busy linear san rounds model-large fuzz fstests lint fix build deny setup-% install deb repo
 
 setup-%:
 	@tests/setup.sh $*
@@ -107,6 +107,11 @@ SECONDS_EACH ?= 5
 linear: setup-build
 	cargo build --release --locked -p luna -p luna-tests
 	LUNA_BIN=$(CURDIR)/target/release/luna ./target/release/luna-linear --seeds $(SEEDS) --seconds $(SECONDS_EACH) $(if $(HOSTS),--hosts $(HOSTS)) $(LINEAR)
+
+# The generic tests of the built fstests tree FSTESTS; TESTS selects some, for example "001 @acl" (docs/internals/conformance.md).
+fstests: setup-fstests
+	cargo build --release --locked -p luna
+	LUNA_BIN=$(CURDIR)/target/release/luna tests/fstests/run.sh "$(FSTESTS)" $(TESTS)
 
 # Repeats the tests of real processes ROUNDS times, or until one fails.
 ROUNDS ?= 20
