@@ -52,13 +52,36 @@ fn a_bind_mount_is_neither_a_volume_of_its_own_nor_a_way_to_unmount_it() -> Resu
     drop(file);
 
     tool("mount", &["--bind", &format!("{dir}/images"), &bound])?;
-    let main = c.luna(&["umount", "--force", "--lazy", &dir])?;
+    let main = c.luna(&["umount", &dir])?;
     let content = fs::read_to_string(format!("{bound}/file"));
     // The last mount takes the volume with it.
     c.luna(&["umount", &bound])?.ok("unmounting the last bind mount")?;
     ensure!(main.code == 1 && main.err.contains(&format!("still mounted on {bound}")), "{}", main.err);
     ensure!(content? == "datadata", "wrong content");
     c.finish()
+}
+
+#[test]
+fn a_bind_mount_neither_defeats_force_nor_hides_a_dead_daemon() -> Result {
+    let c = one_host("mount-bind-force")?;
+    let dir = c.hosts[0].dir.display().to_string();
+    let bound = format!("{dir}-bound");
+    fs::create_dir(&bound)?;
+    tool("mount", &["--bind", &dir, &bound])?;
+    let forced = c.luna(&["umount", "--force", "--lazy", &dir])?;
+    let is_readable = fs::read_dir(&bound).is_ok();
+    tool("umount", &["-i", "-l", &bound])?;
+    ensure!(forced.code == 0 && !is_readable, "{}", forced.err);
+
+    c.mount(0)?;
+    tool("mount", &["--bind", &dir, &bound])?;
+    c.signal(0, rustix::process::Signal::KILL)?;
+    luna_tests::wait_until("the daemon is dead", std::time::Duration::from_secs(60), || c.ask_status(0).is_err())?;
+    let dead = c.luna(&["umount", &dir])?;
+    tool("umount", &["-i", "-l", &bound])?;
+    ensure!(dead.code == 3 && dead.err.contains("could not leave the cluster"), "{}", dead.err);
+    c.discard();
+    Ok(())
 }
 
 #[test]

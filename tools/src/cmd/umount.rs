@@ -3,8 +3,8 @@
 //! This command waits until the daemon has written back its data and left, so `luna mkfs` or `luna fsck` after it find a clean volume, and
 //! a shutdown does not stop the network too early. umount(8) runs it as `umount.fuse.luna`. Without this link, umount(8) does not wait.
 //!
-//! Invariant: while the volume has another mount that may be in use, an unmount removes only its own mount point. It does not abort the FUSE
-//! connection, which all mounts share, and detaches no images.
+//! Invariant: the unmount of a bind mount or of a container's copy removes only that mount point. It does not abort the FUSE connection, which
+//! all mounts share, and detaches no images.
 
 use crate::mount_copies::{self, MountCopy};
 use crate::{control, mount_users, mounts, size::human};
@@ -39,6 +39,8 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A LUN counts as full for some seconds after it has got space.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(4);
+
+const DAEMON_GONE: &str = "its daemon had already exited, or cannot be reached";
 
 /// Exit status: unmounted, but this host could not leave the cluster.
 const NOT_LEFT: u8 = 3;
@@ -96,7 +98,7 @@ pub fn run_for(caller: Caller, args: &UmountArgs) -> Result<u8> {
     let daemon = control::daemon(&mount.dir);
     let others = OtherMounts::find(&mount, daemon.as_ref())?;
     if others.need_volume(caller, args, &mount, daemon.is_some()) {
-        return unmount_one(caller, args, &mount, &others, daemon.as_ref()).map(|()| 0);
+        return unmount_one(caller, args, &mount, &others, daemon.as_ref());
     }
     if mount.is_standalone() {
         return unmount_standalone(args, &mount).map(|()| 0);
@@ -138,7 +140,7 @@ pub fn run_for(caller: Caller, args: &UmountArgs) -> Result<u8> {
     match daemon {
         Some(daemon) if !args.lazy || args.force => wait_for_leave(&daemon, &mount, flags.contains(UnmountFlags::FORCE))?,
         None => {
-            not_left(&mount, "its daemon had already exited, or cannot be reached");
+            not_left(&mount, DAEMON_GONE);
             return Ok(NOT_LEFT);
         }
         Some(daemon) if !daemon.wait(LAZY_LEAVE_TIMEOUT)? => {
@@ -180,25 +182,27 @@ impl OtherMounts {
             return !has_daemon && !mount.is_whole();
         }
         let is_working = || control::status(&mount.dir).is_ok_and(|status| status.state != "withdrawn");
-        if caller == Caller::Luna && args.force && self.lose_main_mount && !is_working() {
-            // All I/O fails already, and the volume cannot be mounted again until this daemon has exited.
+        // `luna umount --force` promises to end the volume. So may umount(8) if all I/O fails already, because the volume cannot be mounted
+        // again until this daemon has exited.
+        let is_forced = args.force && (caller == Caller::Luna || !is_working());
+        // During a shutdown, the other mounts are about to go, and the network must stay up until this host has left the cluster.
+        if self.lose_main_mount && (is_forced || is_shutdown()) {
             return false;
         }
         let is_in_use =
             || mount_users::find(&mount.device).iter().any(|user| self.copies.iter().any(|copy| copy.mount.id == user.mount_id));
-        // During a shutdown, the containers are about to stop, and the network must stay up until this host has left the cluster.
-        self.has_local || has_daemon && (caller == Caller::Umount || is_in_use()) && !is_shutdown()
+        self.has_local || has_daemon && (caller == Caller::Umount || is_in_use())
     }
 }
 
-/// Removes one mount point of a volume that stays mounted.
+/// Removes one mount point of a volume that has others. Returns the exit status.
 fn unmount_one(
     caller: Caller,
     args: &UmountArgs,
     mount: &mounts::Mount,
     others: &OtherMounts,
     daemon: Option<&control::Daemon>,
-) -> Result<()> {
+) -> Result<u8> {
     let shown = path(&mount.dir);
     // Whoever removes the last copy may not run this command, and would lose data that waits for space without being told.
     if others.lose_main_mount && !args.force && control::status(&mount.dir).is_ok_and(|status| !status.full_luns.is_empty()) {
@@ -206,23 +210,37 @@ fn unmount_one(
     }
     let mut flags = UnmountFlags::NOFOLLOW;
     flags.set(UnmountFlags::DETACH, args.lazy);
-    match unmount(&mount.dir, flags) {
+    let farewell = control::Farewell::ask(&mount.dir);
+    let mut result = unmount(&mount.dir, flags);
+    // Attached images use the main mount.
+    if result == Err(Errno::BUSY) && others.lose_main_mount && detach_disks(&mount.dir)? {
+        eprintln!("luna: the images on {shown} are now detached");
+        result = unmount(&mount.dir, flags);
+    }
+    match result {
         Ok(()) => {}
         Err(Errno::BUSY) => bail!("{}, or detach it with --lazy", describe_use(mount)),
         Err(Errno::PERM) => unprivileged(&mount.dir)?,
         Err(e) => return Err(e).with_context(|| format!("cannot unmount {shown}")),
     }
-    if !others.lose_main_mount {
-        return Ok(());
+    if others.lose_main_mount && daemon.is_none() && !mount.is_standalone() {
+        not_left(mount, DAEMON_GONE);
+        return Ok(NOT_LEFT);
     }
     let Some(copies) = mount_copies::describe(&mount_copies::find(mount)) else {
-        // The other mounts have gone meanwhile, or the unmount has reached them through a chain of namespaces.
-        return daemon.filter(|_| !args.lazy).map_or(Ok(()), |daemon| wait_for_leave(daemon, mount, false));
+        // The other mounts have gone meanwhile, as when systemd stops them in parallel, or the unmount has reached them through a chain of
+        // namespaces. So this was the last one after all.
+        let Some(daemon) = daemon.filter(|_| !args.lazy) else { return Ok(0) };
+        wait_for_leave(daemon, mount, false)?;
+        return Ok(farewell.filter(|_| !mount.is_standalone()).map_or(0, |farewell| judge(&farewell.result(), mount)));
     };
+    if !others.lose_main_mount {
+        return Ok(0);
+    }
     let message = format!("{shown} is unmounted, but its daemon keeps running, because the volume {copies}");
     ensure!(caller == Caller::Umount || (args.lazy && !args.force), "{message}");
     eprintln!("luna: {message}");
-    Ok(())
+    Ok(0)
 }
 
 /// Says what makes a mount busy and how to end that.
@@ -230,7 +248,10 @@ fn describe_use(mount: &mounts::Mount) -> String {
     let shown = path(&mount.dir);
     let users = mount_users::find(&mount.device);
     let daemon = control::daemon(&mount.dir).map(|daemon| daemon.pid());
-    if let Some(users) = mount_users::describe(users.iter().filter(|user| user.mount_id == mount.id), daemon) {
+    // A copy to which the unmount would propagate makes it fail too. libvirt runs each VM with such a copy.
+    let unaffected = mount_copies::remaining_after(mount);
+    let is_affected = |id: u64| unaffected.iter().all(|copy| copy.mount.id != id);
+    if let Some(users) = mount_users::describe(users.iter().filter(|user| is_affected(user.mount_id)), daemon) {
         return format!("{shown} is in use by {users}; end that use");
     }
     let submounts = mounts::table().unwrap_or_default().into_iter().filter(|other| other.parent_id == mount.id);
