@@ -2,7 +2,11 @@
 
 use crate::mounts;
 use anyhow::{Context, Result};
-use std::{ffi::OsString, os::unix::ffi::OsStringExt, path::PathBuf};
+use std::{
+    ffi::OsString,
+    os::unix::ffi::OsStringExt,
+    path::{Path, PathBuf},
+};
 
 /// One such line.
 #[derive(Debug, PartialEq, Eq)]
@@ -10,6 +14,19 @@ pub struct FstabEntry {
     pub source: OsString,
     pub dir: PathBuf,
     pub options: OsString,
+}
+
+impl FstabEntry {
+    /// Whether `source` is the source of this line, as it stands there or as mount(8) resolves it.
+    pub fn has_source(&self, source: &str) -> bool {
+        let Some(own) = self.source.to_str() else { return false };
+        let link = match own.split_once('=') {
+            Some(("LABEL", label)) => Path::new("/dev/disk/by-label").join(label),
+            Some(("UUID", uuid)) => Path::new("/dev/disk/by-uuid").join(uuid),
+            _ => PathBuf::from(own),
+        };
+        own == source || link.canonicalize().is_ok_and(|device| Path::new(source).canonicalize().is_ok_and(|given| given == device))
+    }
 }
 
 /// The lines of this host. Like mount(8), this reads the file that `LIBMOUNT_FSTAB` names, if it is set.
@@ -46,5 +63,7 @@ mod tests {
             \tLABEL=\"vms\"  /srv/my\\040vms\tluna discard,_netdev 0 0\n/dev/mapper/b /srv/b fuse.luna\n/dev/mapper/c /srv/c\n";
         let entry = |source: &str, dir: &str, options: &str| FstabEntry { source: source.into(), dir: dir.into(), options: options.into() };
         assert_eq!(parse(text), [entry("LABEL=vms", "/srv/my vms", "discard,_netdev"), entry("/dev/mapper/b", "/srv/b", "defaults")]);
+        assert!(entry("LABEL=vms", "/a", "").has_source("LABEL=vms") && entry("/dev/../dev/null", "/a", "").has_source("/dev/null"));
+        assert!(!entry("LABEL=vms", "/a", "").has_source("/dev/null"));
     }
 }

@@ -132,7 +132,7 @@ fn withheld_options(args: &MountArgs, passed: &[String]) -> Vec<String> {
     // The first two are not Luna's defaults, so their absence means nothing unless the list comes from the mount table.
     let in_fstab = || {
         let dir = mounts::absolute(&args.dir).ok()?;
-        let entry = fstab::read().ok()?.into_iter().find(|entry| entry.dir == dir)?;
+        let entry = fstab::read().ok()?.into_iter().find(|entry| entry.dir == dir && entry.has_source(&args.lun))?;
         mount_options::settings(&[entry.options.into_string().ok()?]).ok()
     };
     let wanted = in_fstab().unwrap_or_default();

@@ -28,6 +28,8 @@ pub struct Mount {
     pub root: PathBuf,
     /// The flags of this mount point, such as `rw,nosuid`.
     pub options: String,
+    /// This mount point or the whole file system is read-only.
+    pub is_read_only: bool,
     /// The peer group to which mounts and unmounts below this one propagate.
     pub peer_group: Option<u64>,
     /// The other peer groups from which they propagate here.
@@ -224,7 +226,8 @@ pub fn parse(table: &[u8]) -> Vec<Mount> {
         let masters = ["master:", "propagate_from:"].into_iter().filter_map(group).collect();
         let kind = text(fields.next()?);
         let source = text(fields.next()?);
-        Some(Mount { id, parent_id, root, options, peer_group: group("shared:"), masters, dir, device, kind, source })
+        let is_read_only = options.starts_with("ro") || fields.next().is_some_and(|of_file_system| of_file_system.starts_with(b"ro"));
+        Some(Mount { id, parent_id, root, options, is_read_only, peer_group: group("shared:"), masters, dir, device, kind, source })
     };
     table.split(|byte| *byte == b'\n').filter_map(parse_line).collect()
 }

@@ -23,7 +23,7 @@ pub fn run(args: &MountArgs) -> Result<()> {
     };
     let running = running.settings()?;
     let mut wanted = Settings {
-        read_only: mount.has_option("ro"),
+        read_only: mount.is_read_only,
         suid: !mount.has_option("nosuid"),
         dev: !mount.has_option("nodev"),
         noexec: mount.has_option("noexec"),
@@ -55,7 +55,7 @@ pub fn run(args: &MountArgs) -> Result<()> {
         }
         result => result.with_context(|| format!("cannot remount {shown}"))?,
     }
-    if running.read_only && mount.has_option("ro") && !wanted.read_only {
+    if running.read_only && mount.is_read_only && !wanted.read_only {
         eprintln!(
             "luna: {shown} is now writable, but its daemon was started with 'ro', so commands such as 'luna attach' and 'luna grow' need a \
              new mount"

@@ -112,12 +112,22 @@ pub fn run(args: &UndeleteArgs) -> Result<()> {
     if retained.images.is_empty() && (!is_directory || args.id.is_some()) {
         bail!("{}", nothing_found(&location, &path, args.id, retained.retention_seconds));
     }
+    let require_writable = || {
+        ensure!(
+            !location.mount.is_read_only,
+            "{} is mounted read-only on this host; remount it, or use another host",
+            escaped(&location.mount.dir)
+        );
+        Ok(())
+    };
     if args.purge {
+        require_writable()?;
         return purge(&location, &retained.images, args.json);
     }
     let is_selected = |image: &&RetainedImage| args.id.is_some() || !is_directory && relative_path(image) == location.relative;
     let selected: Vec<&RetainedImage> = retained.images.iter().filter(is_selected).collect();
     if let Some((newest, older)) = selected.split_last() {
+        require_writable()?;
         ensure!(
             older.is_empty() || !local_time::is_in_future(newest.time_ms, local_time::now_ms()),
             "cannot tell which image at {} was deleted last, because a deletion time is in the future; select one with --id from 'luna undelete {}'",
