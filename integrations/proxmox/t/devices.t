@@ -21,7 +21,8 @@ my $dir = tempdir(CLEANUP => 1);
 
 # Templates are immutable, so the directory could not be removed.
 END {
-    local $? = $?;
+    local $?;
+    local %ENV = ();
     system('/usr/bin/chattr', '-R', '-f', '-i', $dir);
 }
 local $ENV{LUNA_DEVICES} = "$dir/devices";
