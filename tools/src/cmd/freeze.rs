@@ -38,7 +38,8 @@ const POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 2_000_000 };
 /// Arguments of `luna freeze`.
 #[derive(Debug, Args)]
 #[command(after_help = "Makes everything durable that applications on any host have written, and keeps all LUNs of the volume unchanged \
-while COMMAND runs. Writes wait until the thaw; reads continue. Without COMMAND, this is sync(1) for the whole cluster.
+while COMMAND runs. Writes wait until the thaw; reads continue. Without COMMAND, this is sync(1) for the whole cluster. \
+Use it instead of fsfreeze(8), which FUSE does not support.
 
 Exit status: that of COMMAND if the freeze has held; 124 if it has not, so that the snapshot must be discarded; 1 if the volume could not \
 be frozen, in which case COMMAND was not run.

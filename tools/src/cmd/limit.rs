@@ -74,7 +74,10 @@ pub fn run(args: &LimitArgs) -> Result<()> {
         }
         let new = |given: Option<u32>, old| given.map_or(old, |n| if n == NONE { 0 } else { u64::from(n) });
         limit = Limit { iops: new(args.iops, limit.iops), mibs: new(args.mibs, limit.mibs) };
-        store(&disk, limit).with_context(|| format!("cannot set the limits of {shown}"))?;
+        if let Err(error) = store(&disk, limit) {
+            crate::file_flags::require_unprotected(&disk)?;
+            return Err(error).with_context(|| format!("cannot set the limits of {shown}"));
+        }
     }
     if args.json {
         let value = |n: u64| (n > 0).then_some(n);
