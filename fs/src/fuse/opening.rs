@@ -16,6 +16,9 @@ use luna_format::inode::{FLAG_APPEND_ONLY, FLAG_RETAINED, Inode};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+/// The result of a request that creates a file and opens it.
+pub(super) type Opened = Result<(Attr, Arc<OpenFile>), FsError>;
+
 /// Tells the kernel whether to use its page cache for a handle.
 pub(super) fn fopen_flags(file: &OpenFile) -> FopenFlags {
     if !file.how.cached {
@@ -66,12 +69,7 @@ fn check_protection(i: &Inode, how: OpenMode) -> Step<bool> {
 }
 
 /// Opens a file on a worker thread, where it may wait.
-pub(super) fn open_in_pool(
-    fs: &Arc<Fs>,
-    a: Attr,
-    how: OpenMode,
-    done: impl FnOnce(&Arc<Fs>, Result<(Attr, Arc<OpenFile>), FsError>) + Send + 'static,
-) {
+pub(super) fn open_in_pool(fs: &Arc<Fs>, a: Attr, how: OpenMode, done: impl FnOnce(&Arc<Fs>, Opened) + Send + 'static) {
     let theirs = Arc::clone(fs);
     fs.pool.spawn(move || {
         let opened = theirs.open(a.ino, how, Wait::Yes).and_then(|o| o.ok_or(FsError::WouldBlock));

@@ -9,7 +9,7 @@ use super::convert::{self, attr, errno, reply_empty, reply_xattr, to_ino};
 use super::known::KnownInodes;
 use super::locks::{LockOwners, LockRequest, LockWaiters};
 use super::look_ahead::LookAhead;
-use super::opening::fopen_flags;
+use super::opening::{Opened, fopen_flags};
 use super::root_attr::RootAttributes;
 use crate::error::{FsError, Step};
 use crate::file::OpenFile;
@@ -251,11 +251,7 @@ impl FuseRequest<'_> {
     }
 
     /// Returns the function that replies with a new, open file. `name` is what it was created as.
-    pub(super) fn created_reply(
-        &self,
-        name: Option<Hint>,
-        reply: ReplyCreate,
-    ) -> impl FnOnce(&Arc<Fs>, Result<(Attr, Arc<OpenFile>), FsError>) + Send + 'static {
+    pub(super) fn created_reply(&self, name: Option<Hint>, reply: ReplyCreate) -> impl FnOnce(&Arc<Fs>, Opened) + Send + 'static {
         let root = self.root;
         let known = Arc::clone(&self.known);
         move |fs, got| match got {
