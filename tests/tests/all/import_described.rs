@@ -63,6 +63,14 @@ impl Export {
         Ok(())
     }
 
+    /// The import of a single disk must succeed with this warning. The image is then removed.
+    fn warns(&self, words: &[&str], wanted: &str) -> Result {
+        let image = self.cluster.path(0, "warned.raw");
+        let out = import(&self.cluster, &[words, &[&image.display().to_string()]].concat())?.ok(words[0])?;
+        ensure!(out.err.contains(wanted), "{words:?} has not warned with '{wanted}': {out:?}");
+        Ok(fs::remove_file(image)?)
+    }
+
     /// The import must fail, leave nothing behind, and not suggest a raw import.
     fn refuses(&self, words: &[&str], wanted: &str) -> Result {
         let out = import(&self.cluster, &[words, &[&self.volume()]].concat())?;
@@ -111,6 +119,85 @@ fn a_package_is_verified_before_any_image_appears() -> Result {
         export.shell(&format!("{script}; tar -cf app.ova app.ovf app-1.vmdk"))?;
         export.refuses(&[&sources[0]], wanted)?;
     }
+    export.cluster.finish()
+}
+
+#[test]
+fn an_archive_that_may_have_lost_files_is_refused() -> Result {
+    let export = Export::new("ova-end")?;
+    let wanted = [("app-1.raw", &export.content[..])];
+    let ova = export.path("cut.ova");
+    export.describe(SYSTEM_FILE, SYSTEM_DISK)?;
+    export.shell("sha1sum app.ovf app-1.vmdk >app.mf; tar -b1 -cf cut.ova app.ovf app-1.vmdk")?;
+    export.warns(&[&ova], "no usable manifest")?;
+    for (script, flaw) in [
+        ("truncate -s -1024 cut.ova", "no end-of-archive marker"),
+        ("truncate -s +2M cut.ova", "more zeros than"),
+        ("truncate -s -2047K cut.ova; cat app.mf >>cut.ova", "zeros in place of a tar header"),
+    ] {
+        export.shell(script)?;
+        export.refuses(&[&ova], flaw)?;
+    }
+    export.warns(&[&ova, "--no-verify"], "may be lost")?;
+    export.shell("qemu-img convert -O vmdk base sparse.vmdk; tar -cf cut.ova sparse.vmdk app.mf")?;
+    export.shell("bytes=$(stat -c%s cut.ova); truncate -s 128K cut.ova; truncate -s $bytes cut.ova")?;
+    export.refuses(&[&ova], "like a download that stopped")?;
+    export.shell("tar -b1 -cf cut.ova app.ovf app.mf app-1.vmdk; truncate -s -1024 cut.ova; cp cut.ova ova.img")?;
+    export.yields(&[&ova], &wanted)?;
+    refused(&export.cluster, &[&export.path("ova.img"), &export.volume()], "begins like an OVA")?;
+    refused(&export.cluster, &[&ova, &format!("{}/none/", export.volume())], "none does not exist")?;
+
+    export.shell("qemu-img create -f qcow2 seed.qcow2 2M; tar -cf cut.ova app.ovf seed.qcow2")?;
+    export.refuses(&[&ova], "nothing shows that the unlisted image")?;
+    export.shell("cp app-1.vmdk new.vmdk; tar -cf cut.ova app.ovf new.vmdk")?;
+    export.warns(&[&ova], "new.vmdk, is used for it")?;
+    export.shell("cp app.ovf copy.ovf")?;
+    export.describe(SYSTEM_FILE, &format!("{}<Disk ovf:diskId='logs' ovf:capacity='512'/>", SYSTEM_DISK.replace("f1", "app-1.vmdk")))?;
+    export.shell("tar -cf cut.ova app.ovf copy.ovf app-1.vmdk")?;
+    export.refuses(&[&ova], "define different disks")?;
+    export.yields(&[&ova, "--only", "app-1.vmdk"], &wanted)?;
+    export.cluster.finish()
+}
+
+#[test]
+fn a_manifest_applies_however_a_file_is_reached() -> Result {
+    let export = Export::new("ovf-reach")?;
+    let ovf = export.path("app.ovf");
+    export.describe(&SYSTEM_FILE.replace("app-1.vmdk", "top.vmdk"), SYSTEM_DISK)?;
+    export.shell("qemu-img convert -O vmdk -o subformat=monolithicFlat base w.vmdk; qemu-img create -f vmdk -b w.vmdk -F vmdk top.vmdk")?;
+    export.shell("sha1sum app.ovf top.vmdk w.vmdk w-flat.vmdk >app.mf; echo >>app.ovf")?;
+    export.refuses(&[&ovf], "change its line in the manifest to: SHA1(app.ovf)= ")?;
+    export.warns(&[&export.path("top.vmdk")], "app.ovf is damaged or was modified")?;
+    export.shell("echo damage | dd of=w-flat.vmdk conv=notrunc")?;
+    export.warns(&[&ovf, "--no-verify"], "w-flat.vmdk is damaged")?;
+    export.shell("cp app.ovf old.ovf; mv app.ovf new.ovf")?;
+    for source in ["new.ovf", "w.vmdk", "w-flat.vmdk"] {
+        let out = import(&export.cluster, &[&export.path(source), &export.volume()])?;
+        ensure!(out.code == 1 && out.err.contains("w-flat.vmdk is damaged"), "{source}: {out:?}");
+    }
+
+    let disk = SYSTEM_DISK.replace("1048576\"", "2097152\" ovf:format='vmdk.html#streamOptimized'");
+    export.describe(&SYSTEM_FILE.replace("app-1.vmdk", "base"), &disk)?;
+    export.shell("rm app.mf")?;
+    export.refuses(&[&ovf], "use --no-verify")?;
+    export.shell("sha1sum base >app.mf")?;
+    export.yields(&[&ovf], &[("base.raw", &export.content)])?;
+    export.cluster.finish()
+}
+
+#[test]
+fn a_delta_that_is_named_directly_keeps_its_parent() -> Result {
+    let export = Export::new("ovf-delta")?;
+    let disks = format!(r#"{SYSTEM_DISK}<Disk ovf:diskId="web" ovf:fileRef="f2" ovf:parentRef="system"/>"#);
+    export.shell("mkdir disks ../pool; qemu-img create -f vmdk top.vmdk 1M; cp top.vmdk disks; cp top.vmdk ../pool/blob")?;
+    export.shell("mkdir links; ln -s ../../pool/blob links/top.vmdk; gzip -k top.vmdk")?;
+    for path in ["disks/top.vmdk", "links/top.vmdk", "top.vmdk.gz"] {
+        export.describe(&format!(r#"{SYSTEM_FILE}<File ovf:id="f2" ovf:href="{path}"/>"#), &disks)?;
+        export.yields(&[&export.path(path.trim_end_matches(".gz"))], &[("top.raw", &export.content)])?;
+    }
+    export.shell("truncate -s -12 app.ovf; cp app-1.vmdk p.vmdk")?;
+    export.refuses(&[&export.path("top.vmdk")], "it names that disk")?;
+    export.warns(&[&export.path("p.vmdk")], "is not checked against it")?;
     export.cluster.finish()
 }
 
@@ -207,7 +294,8 @@ fn a_vmdk_descriptor_gets_one_verdict_on_every_way() -> Result {
     }
     export.refuses(&[&web.url("esx-flat.vmdk")], "is encrypted")?;
     export.refuses(&[&descriptors[1], "--only", "esx-flat.vmdk"], "is encrypted")?;
-    export.shell("mv esx.vmdk renamed.vmdk")?;
+    export.shell("gzip -k esx-flat.vmdk; mv esx.vmdk renamed.vmdk")?;
+    export.refuses(&[&export.path("esx-flat.vmdk.gz")], "is encrypted")?;
     export.refuses(&[&export.path("esx-flat.vmdk")], "is encrypted")?;
     export.cluster.finish()
 }
@@ -222,7 +310,7 @@ fn an_image_remembers_its_source() -> Result {
     let with_secrets = format!("{}&token=secret", url.replace("://", "://root:secret@"));
     import(&export.cluster, &[&with_secrets, &image])?.ok("a URL")?;
     ensure!(recorded()? == url, "{}", recorded()?);
-    refused(&export.cluster, &[&with_secrets, &image], "--force")?;
+    refused(&export.cluster, &[&with_secrets, &image], &format!("imported from {url}. Another export"))?;
     let file = export.dir.join("app-1.vmdk").canonicalize()?.display().to_string();
     let out = import(&export.cluster, &[&file, &image])?;
     ensure!(out.code == 1 && out.err.contains(&url) && !out.err.contains("--force"), "{out:?}");
@@ -264,7 +352,12 @@ fn any_file_name_works_and_none_forges_a_line() -> Result {
     ] {
         let out = export.cluster.luna(&[&[Path::new("import")], words].concat())?.ok("an odd name")?;
         let printed = format!("{}{}", out.out, out.err);
-        ensure!(printed.lines().count() == 2 && !printed.contains('\x1b'), "{out:?}");
+        ensure!(
+            printed.lines().filter(|line| !line.contains("no usable manifest")).count() == 2
+                && !printed.contains("\nforged")
+                && !printed.contains('\x1b'),
+            "{out:?}"
+        );
         let mut start = vec![0; 4096];
         fs::File::open(image)?.read_exact_at(&mut start, 0)?;
         ensure!(export.content.starts_with(&start), "{words:?}: wrong content");

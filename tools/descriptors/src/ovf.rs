@@ -148,7 +148,12 @@ fn read_envelope(document: &Document<'_>) -> Result<Envelope, Error> {
     let mut used_files = BTreeSet::new();
     let mut disks = Vec::new();
     for node in disk_nodes {
-        let find_file = |id: &str| file_ids.get(id).copied().ok_or_else(|| Error::UnknownFile(id.into()));
+        // oVirt refers to a file by its href.
+        let with_href = |href: &str| {
+            let mut indexes = (0..files.len()).filter(|index| files[*index].href == href);
+            indexes.next().filter(|_| indexes.next().is_none())
+        };
+        let find_file = |id: &str| file_ids.get(id).copied().or_else(|| with_href(id)).ok_or_else(|| Error::UnknownFile(id.into()));
         // oVirt writes a parent as IMAGE/VOLUME, where VOLUME is the ID of the disk.
         let find_parent = |id: &str| {
             let found = disk_ids.get(id).or_else(|| disk_ids.get(id.rsplit('/').next()?));

@@ -119,6 +119,24 @@ fn writes_to_the_renamed_overlay_are_kept() -> Result {
 }
 
 #[test]
+fn a_restarted_copy_is_not_accepted_for_containing_the_overlay() -> Result {
+    let c = one_host("vmfs-recopied")?;
+    let vm = Mirroring::new(&c, "vms")?;
+    vm.kill_finish("before pivot")?;
+    write(&vm.dir.join(".web.qcow2.switched"), "qcow2", 2)?;
+    fs::write(vm.dir.join("web.raw"), vec![0; MIB as usize])?;
+    write(&vm.dir.join("web.raw"), "raw", 2)?;
+    let saved = fs::read(vm.state.join("saved"))?;
+    vm.change_host()?;
+    refused(vm.import("", &["--finish"]), "web.raw may differ")?;
+    fs::write(vm.state.join("saved"), saved)?;
+    let out = vm.import("", &["--finish"])?;
+    ensure!(out.code == 1 && out.err.contains("web.qcow2 has its newest data"), "{out:?}");
+    require_pattern(&vm.dir.join("web.qcow2"), "qcow2", 2)?;
+    c.finish()
+}
+
+#[test]
 fn the_copy_is_accepted_only_on_evidence() -> Result {
     let c = one_host("vmfs-evidence")?;
     let vm = Mirroring::new(&c, "equal")?;

@@ -66,7 +66,7 @@ pub struct ImportArgs {
     /// Import only this disk of an OVA, an OVF or a VM; may be repeated
     #[arg(long, value_name = "NAME", value_parser = OsStringValueParser::new().map(|name| name.into_string().unwrap_or_else(escaped)))]
     pub only: Vec<String>,
-    /// Do not verify the disks of an OVA or OVF against its checksums and sizes. Damage can then go unnoticed
+    /// Only warn if an OVA or OVF fails the checks of its checksums, sizes and completeness. The images may then be damaged
     #[arg(long)]
     pub no_verify: bool,
     /// Replace an existing image that is not in use. With --start-now or --finish, proceed even if the disk has changed in VMware

@@ -1,7 +1,7 @@
 //! Checks the destination of an import: it must be on a Luna mount, and enough space must remain for the VMs there.
 
 use super::{origin, part};
-use crate::{mounts, size::human};
+use crate::{escape::escaped, mounts, size::human};
 use anyhow::{Context, Result, bail, ensure};
 use std::{
     path::{Path, PathBuf},
@@ -82,10 +82,28 @@ pub(super) fn require_free_name_for(source: &str, target: &Path, force: bool) ->
     require_free_name(target, force)
 }
 
+/// The error for the `existing` files, all of which `--force` would replace. It names their recorded sources.
+pub(super) fn name_taken(existing: &[&Path]) -> String {
+    let sources: Vec<Option<String>> = existing.iter().map(|path| origin::read(path).ok().flatten()).collect();
+    let describe = |(path, source): (&&Path, &Option<String>)| match source {
+        Some(source) => format!("{} exists and was imported from {}", escaped(path), escaped(source)),
+        None => format!("{} exists", escaped(path)),
+    };
+    let facts = existing.iter().zip(&sources).map(describe).collect::<Vec<_>>().join("; ");
+    let data = if existing.len() == 1 { "its data" } else { "the data of all of them" };
+    if sources.iter().all(Option::is_none) {
+        return format!("{facts}; choose another name or directory, or use --force if {data} is no longer needed");
+    }
+    format!(
+        "{facts}. Another export at that path or URL would look the same, so this may be another VM; choose another name or directory \
+         (--force would destroy {data})"
+    )
+}
+
 pub(super) fn require_free_name(target: &Path, force: bool) -> Result<()> {
     let Ok(found) = target.symlink_metadata() else { return Ok(()) };
     let shown = target.display();
-    ensure!(force, "{shown} exists; choose another name or directory, or use --force if its data is no longer needed");
+    ensure!(force, name_taken(&[target]));
     ensure!(found.is_file(), "{shown} is not a file");
     part::require_unused(target).map(drop)
 }

@@ -18,6 +18,13 @@ pub(super) fn is_tar(head: &[u8]) -> bool {
     head.get(257..).is_some_and(|rest| rest.starts_with(b"ustar"))
 }
 
+/// Whether `head` is the start of a tar archive whose first file is an OVF descriptor.
+pub(super) fn is_ova(head: &[u8]) -> bool {
+    let mut archive = tar::Archive::new(head);
+    let first = archive.entries().into_iter().flatten().map_while(Result::ok).find(|entry| entry.header().entry_type().is_file());
+    first.is_some_and(|entry| entry.path_bytes().to_ascii_lowercase().ends_with(b".ovf"))
+}
+
 /// Whether the first sector is a partition table or a boot sector.
 pub(super) fn has_boot_signature(head: &[u8]) -> bool {
     head.get(510..512) == Some(b"\x55\xaa")

@@ -135,6 +135,7 @@ fn copy(image: &Image, part: &Unfinished, target: &Path) -> Result<()> {
     bar.finish_and_clear();
     let mut errors = String::new();
     child.stderr.take().context("cannot read the error output of qemu-img")?.read_to_string(&mut errors)?;
-    ensure!(child.wait()?.success(), "{}", reason(&errors));
+    let advice = if errors.contains("error while reading") { "; the source is probably damaged: copy it again" } else { "" };
+    ensure!(child.wait()?.success(), "{}{advice}", reason(&errors));
     Ok(())
 }

@@ -6,8 +6,11 @@ use super::{
     member::without_gz,
 };
 use crate::escape::escaped;
-use anyhow::{Context, Result};
-use std::path::{Path, PathBuf};
+use anyhow::{Context, Result, bail, ensure};
+use std::{
+    os::unix::ffi::OsStrExt,
+    path::{Path, PathBuf},
+};
 
 pub(super) struct Destination {
     /// The image that a source with a single disk becomes, with symbolic links in its directory resolved. Temporary files that belong to
@@ -20,6 +23,12 @@ impl Destination {
     /// `disk` is the argument on the command line, and `source_name` the file name of the source.
     pub(super) fn new(disk: &Path, source_name: &Path) -> Result<Self> {
         let is_dir = disk.is_dir();
+        let text = disk.as_os_str().as_bytes();
+        if !is_dir && (text.ends_with(b"/") || text.ends_with(b"/.")) {
+            let name = disk.components().as_path();
+            ensure!(!name.exists(), "{} is not a directory", escaped(name));
+            bail!("the directory {} does not exist; create it first", escaped(name));
+        }
         let disk = if is_dir { disk.join(image_name(source_name)) } else { disk.into() };
         let dir = disk.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let name = disk.file_name().with_context(|| format!("{} has no file name", escaped(&disk)))?;

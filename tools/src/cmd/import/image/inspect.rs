@@ -19,7 +19,12 @@ use anyhow::{Context, Result, bail, ensure};
 use luna_descriptors::vmdk::{Descriptor, FIRST_LINE, MAX_BYTES, is_descriptor};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use std::{fs::File, os::unix::fs::FileExt, path::Path};
+use std::{
+    collections::BTreeSet,
+    fs::File,
+    os::unix::fs::FileExt,
+    path::{Path, PathBuf},
+};
 
 /// The magic number of a VHD's header and footer.
 const VHD: &[u8] = b"conectix";
@@ -52,6 +57,10 @@ pub(super) struct Image {
     pub(super) bytes: u64,
     /// The space that the raw image needs, or 0 if that is unknown because the source stores zeros as data.
     pub(super) data_bytes: u64,
+    /// The canonical paths of the other files that hold its data.
+    pub(super) extent_files: BTreeSet<PathBuf>,
+    /// The canonical paths of the parents that the image itself names, and of their extents.
+    pub(super) parent_files: BTreeSet<PathBuf>,
     /// The descriptor of a VMDK.
     descriptor: Option<Descriptor>,
     /// Keeps the rewritten descriptor in place until the copy is done.
@@ -68,6 +77,10 @@ pub(super) struct Range {
 }
 
 impl Image {
+    fn new(node: Value, descriptor: Option<Descriptor>) -> Self {
+        Self { node, bytes: 0, data_bytes: 0, extent_files: BTreeSet::new(), parent_files: BTreeSet::new(), descriptor, _respelled: None }
+    }
+
     pub(super) fn is_raw(&self) -> bool {
         self.node["driver"] == "raw"
     }
@@ -114,7 +127,7 @@ impl Image {
         let respelled = if is_vmdk { file_names::respell(source)? } else { None };
         let read = respelled.as_ref().map_or(source, |found| &found.source);
         let (mut me, info, mut next) = Self::examine(read, format)?;
-        let real = |file: &str| respelled.as_ref().map_or_else(|| file.into(), |found| found.real(file).to_owned());
+        let real = |file: &str| -> PathBuf { respelled.as_ref().map_or_else(|| file.into(), |found| found.real(file).to_owned()) };
         let merged = next.as_ref().map(|parent| real(&parent.file));
         let mut parents = Vec::<(Source, Self)>::new();
         for _ in 0..MAX_BACKING_CHAIN {
@@ -126,6 +139,8 @@ impl Image {
             (image, _, next) = Self::examine(&above, parent.format.as_deref())?;
             let (child_source, child) = parents.last().map_or((source, &me), |(source, image)| (source, image));
             child.require_child_of(&child_source.name, &image, &shown)?;
+            me.parent_files.extend(real(&parent.file).canonicalize());
+            me.parent_files.extend(image.extent_files.iter().cloned());
             parents.push((above, image));
         }
         ensure!(next.is_none(), "{name} has more than {MAX_BACKING_CHAIN} parents");
@@ -168,7 +183,7 @@ impl Image {
                 &named,
             )?;
         }
-        let mut me = Self { node: json!({ "file": source.node }), bytes: 0, data_bytes: 0, descriptor, _respelled: None };
+        let mut me = Self::new(json!({ "file": source.node }), descriptor);
         if source.has_declared_parent {
             ensure!(
                 driver == Some("vmdk") || matches!(recognize(&head), Some("vmdk" | "qcow2")),
@@ -206,6 +221,8 @@ impl Image {
         ensure!(!is_orphan, "{name} contains only the changes since a snapshot, and has no parent; delete the snapshots in VMware first");
         if !source.is_untrusted {
             vmdk::check(name, &source.file, &info)?;
+            let files = references::extents(&info).filter_map(|file| Path::new(file).canonicalize().ok());
+            me.extent_files = files.filter(|file| *file != source.file).collect();
         }
         Ok((me, info, parent))
     }
@@ -472,7 +489,7 @@ mod tests {
 
     #[test]
     fn a_thin_disk_may_be_larger_than_the_volume() {
-        let image = |data_bytes| Image { node: Value::Null, bytes: 10_000, data_bytes, descriptor: None, _respelled: None };
+        let image = |data_bytes| Image { bytes: 10_000, data_bytes, ..Image::new(Value::Null, None) };
         assert_eq!([0, 20, 60, 100].map(|written| image(60).before_report(written)), [60, 40, 0, 0]);
         assert_eq!(image(5_000).before_report(0), 100);
         assert_eq!(image(0).before_report(9_000), 100);

@@ -16,7 +16,12 @@ mod references;
 mod source;
 mod unpack;
 
-use super::{args::ImportArgs, part, target::require_free_name_for};
+use super::{
+    args::ImportArgs,
+    part,
+    target::{name_taken, require_free_name_for},
+    vmdk,
+};
 use crate::escape::escaped;
 use anyhow::{Context, Result, ensure};
 use convert::NewImage;
@@ -26,7 +31,14 @@ use luna_descriptors::ovf;
 use member::{Location, Member, has_extension, without_gz};
 use package::Package;
 use source::Source;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+/// Where a source file comes from.
+enum Place<'a> {
+    /// The paths under which the file is known.
+    Local(&'a [PathBuf]),
+    Url(&'a str),
+}
 
 /// Imports the image, or the images of the package, to the file or directory `disk`.
 pub(super) fn run(args: &ImportArgs, disk: &Path) -> Result<()> {
@@ -43,13 +55,14 @@ pub(super) fn run(args: &ImportArgs, disk: &Path) -> Result<()> {
     if !member.file.is_file() {
         return import_image(args, &member, args.format.as_deref(), &origin, &destination);
     }
+    let paths = package::locations(&path);
     // Only the descriptor says whether a disk of an export folder is complete by itself.
     if args.only.is_empty()
-        && let Some(package) = Package::describing(&member, args)?
+        && let Some(package) = package::describing(&member, &paths, args)?
     {
         return package::import(&package, args, &destination);
     }
-    import_file(args, &member, None, &origin, &destination)
+    import_file(args, &member, &Place::Local(&paths), &origin, &destination)
 }
 
 fn import_url(args: &ImportArgs, disk: &Path) -> Result<()> {
@@ -62,7 +75,7 @@ fn import_url(args: &ImportArgs, disk: &Path) -> Result<()> {
     if !["ova", "ovf", "tar", "tgz"].iter().any(|extension| has_extension(&without_gz(&name), extension)) {
         require_free_name_for(&origin, target, args.force)?;
     } else if !destination.is_dir && !args.force {
-        ensure!(target.symlink_metadata().is_err(), "{} exists; choose another name or directory", escaped(target));
+        ensure!(target.symlink_metadata().is_err(), name_taken(&[target]));
     }
     part::remove_old(target)?;
     let (part, is_flat) = download::get(url, target)?;
@@ -70,11 +83,11 @@ fn import_url(args: &ImportArgs, disk: &Path) -> Result<()> {
     if is_flat {
         return import_image(args, &member, Some(args.format.as_deref().unwrap_or("raw")), &origin, &destination);
     }
-    import_file(args, &member, Some(url), &origin, &destination)
+    import_file(args, &member, &Place::Url(url), &origin, &destination)
 }
 
-/// Imports a regular file, which may be compressed, and may be a package. `url` is where it was downloaded from.
-fn import_file(args: &ImportArgs, stored: &Member, url: Option<&str>, origin: &str, destination: &Destination) -> Result<()> {
+/// Imports a regular file, which may be compressed, and may be a package.
+fn import_file(args: &ImportArgs, stored: &Member, place: &Place<'_>, origin: &str, destination: &Destination) -> Result<()> {
     let format = args.format.as_deref();
     let target = &destination.default_target;
     let is_flat_extent = matches!(stored.location, Location::Local) && references::owner(&stored.file).is_some();
@@ -94,13 +107,30 @@ fn import_file(args: &ImportArgs, stored: &Member, url: Option<&str>, origin: &s
         return package::import(&Package::archive(&member, origin, args)?, args, destination);
     }
     if is_ovf || may_be_package && ovf::is_descriptor(&head) {
-        let package = match url {
-            Some(url) => Package::on_server(&member, url, target, args)?,
-            None => Package::folder(&member, &stored.file, args)?,
+        let package = match place {
+            Place::Url(url) => Package::on_server(&member, url, target, args)?,
+            Place::Local(_) => Package::folder(&member, &stored.file, args)?,
         };
         return package::import(&package, args, destination);
     }
     ensure!(!is_ova, "{} is not an OVA, or it is damaged; copy it again", member.shown);
+    let mut format = format;
+    if let Place::Local(paths) = place {
+        // The descriptor of a compressed extent knows it by its original name.
+        if has_extension(&stored.file, "gz")
+            && let Some(owner) = references::owner(&without_gz(&stored.file))
+        {
+            vmdk::require_whole_disk(&member.shown, member.len, &owner.file, &owner.text)?;
+            format = format.or(Some("raw"));
+        }
+        package::verify_files(*paths, args)?;
+    }
+    ensure!(
+        format.is_some() || is_flat_extent || !content::is_ova(&head),
+        "{} is named like a raw image, but begins like an OVA. If it is one, give it the extension .ova; if a guest wrote this archive to \
+         its disk, use --format raw",
+        member.shown
+    );
     import_image(args, &member, format, origin, destination)
 }
 
@@ -111,6 +141,7 @@ fn import_image(args: &ImportArgs, member: &Member, format: Option<&str>, origin
     require_free_name_for(origin, target, args.force)?;
     let source = Source::of_member(member, &args.allow)?;
     let image = Image::inspect(&source, format)?;
+    package::verify_files(image.extent_files.iter().chain(&image.parent_files), args)?;
     let mut new = NewImage::create(target, origin, args.force)?;
     new.fill(&source.name, &image)?;
     new.publish()

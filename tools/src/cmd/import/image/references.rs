@@ -32,14 +32,18 @@ pub(super) struct Parent {
     pub(super) format: Option<String>,
 }
 
+/// The file names of the extents in `info`, the output of `qemu-img info`. An extent without a format is in the image itself.
+pub(super) fn extents(info: &Value) -> impl Iterator<Item = &str> {
+    let all = info["format-specific"]["data"]["extents"].as_array().into_iter().flatten();
+    all.filter(|extent| extent["format"].as_str().is_some_and(|format| !format.is_empty())).filter_map(|extent| extent["filename"].as_str())
+}
+
 /// Fails if the image references a file that is not permitted. `info` is the output of `qemu-img info`. `is_expected` means that the file
 /// name or `--format` implies the detected format.
 pub(super) fn require_allowed(source: &Source, is_expected: bool, info: &Value) -> Result<()> {
     let name = &source.name;
     let data = &info["format-specific"]["data"];
-    // an extent without a format is in the image itself
-    let extents = data["extents"].as_array().into_iter().flatten().filter(|e| e["format"].as_str().is_some_and(|f| !f.is_empty()));
-    let sibling: Vec<&str> = extents.map(|e| &e["filename"]).chain([parent_of(info)]).filter_map(Value::as_str).collect();
+    let sibling: Vec<&str> = extents(info).chain(parent_of(info).as_str()).collect();
     // External data files are rare and no other message mentions them, so they always require `--allow`.
     let data_file = data["data-file"].as_str();
     if source.is_untrusted && (data_file.is_some() || !sibling.is_empty()) {

@@ -30,13 +30,13 @@ pub(super) fn settle(job: &Job<'_>, record: &Record, running: Option<&Domain>) -
     let saved = virsh::saved(&record.name).ok();
     for disk in &record.disks {
         let live_use = running.map_or(Use::Neither, |domain| disk.use_in(domain));
-        let is_saved_as_raw = saved.as_ref().is_some_and(|domain| disk.use_in(domain) == Use::Raw);
+        let saved_use = saved.as_ref().map_or(Use::Neither, |domain| disk.use_in(domain));
         match (disk.stage(None)?, live_use) {
             (Stage::Unconfirmed, Use::Raw) => disk.confirm_switch()?,
             (Stage::Unconfirmed | Stage::Raw, Use::Overlay) => disk.restore_overlay()?,
-            (Stage::Unconfirmed, Use::Neither) => settle_stopped(job, record, disk, is_saved_as_raw)?,
+            (Stage::Unconfirmed, Use::Neither) => settle_stopped(job, record, disk, saved_use)?,
             (Stage::Overlay, Use::Raw) => accept_manual_pivot(job, record, disk)?,
-            (Stage::Overlay, Use::Neither) if is_saved_as_raw => bail!(
+            (Stage::Overlay, Use::Neither) if saved_use == Use::Raw => bail!(
                 "libvirt's definition of {} uses {}, but Luna has not verified that this copy is complete. If 'virsh blockcopy --pivot' has \
                  succeeded, the copy has the newest data: start the VM, then run: {}. Otherwise, return to the overlay with: virsh define {}",
                 record.name,
@@ -75,22 +75,29 @@ fn is_written_since_rename(overlay: &Metadata) -> bool {
 }
 
 /// Handles an unconfirmed switch of a VM that does not run on this host.
-fn settle_stopped(job: &Job<'_>, record: &Record, disk: &MigratingDisk, is_saved_as_raw: bool) -> Result<()> {
+fn settle_stopped(job: &Job<'_>, record: &Record, disk: &MigratingDisk, saved_use: Use) -> Result<()> {
     let name = &record.name;
     let old_overlay = disk.old_overlay();
     let _locks = [lock_unused(record, &old_overlay)?, lock_unused(record, &disk.raw)?];
     let overlay_meta = old_overlay.metadata()?;
     let is_overlay_written = is_written_since_rename(&overlay_meta);
+    let is_saved_as_raw = saved_use == Use::Raw;
     // libvirt updates its saved definition when it pivots.
     if is_saved_as_raw && !is_overlay_written {
         return disk.confirm_switch();
     }
-    let difference = match overlay::is_contained_in(&old_overlay, &disk.raw) {
-        Ok(true) => return disk.confirm_switch(),
+    // If the VM ran on from the overlay, its copy may have been restarted. It can then have all writes of the VM, but lack data of the old disk.
+    let may_be_resumed = is_overlay_written && !is_saved_as_raw;
+    let containment = overlay::is_contained_in(&old_overlay, &disk.raw);
+    let difference = match &containment {
+        Ok(true) if !may_be_resumed => return disk.confirm_switch(),
+        Ok(true) => "may differ".to_owned(),
         Ok(false) => "differ".to_owned(),
-        Err(e) => format!("cannot be compared ({})", one_line(&e)),
+        Err(e) => format!("cannot be compared ({})", one_line(e)),
     };
-    if is_overlay_written && !is_saved_as_raw && overlay_meta.modified()? > disk.raw.metadata()?.modified()? {
+    // Without a saved definition, a newer copy can also mean that the VM has run from it.
+    let is_recopied = saved_use == Use::Overlay && matches!(containment, Ok(true));
+    if may_be_resumed && (is_recopied || overlay_meta.modified()? > disk.raw.metadata()?.modified()?) {
         warn(format!("{name} was resumed after an interrupted --finish, so {} has its newest data", disk.overlay().display()));
         return disk.restore_overlay();
     }

@@ -15,6 +15,19 @@ pub(super) const MAX_FILES: usize = 1 << 16;
 /// The tar crate keeps a long name or an extended header in memory, whatever its size.
 const MAX_HEADER_BYTES: u64 = 128 << 20;
 const MAX_PATH_BYTES: usize = 4096;
+const BLOCK_BYTES: u64 = 512;
+/// tar pads an archive to whole records, which have this size by default.
+const DEFAULT_RECORD_BYTES: u64 = 20 * BLOCK_BYTES;
+const MAX_RECORD_BYTES: u64 = 1 << 20;
+/// Two grains of a sparse VMDK. Exporters do not store grains that contain only zeros.
+const UNWRITTEN_BYTES: u64 = 128 << 10;
+
+/// The files of an archive, in the order in which they are stored.
+pub(super) struct Listing {
+    pub(super) entries: Vec<Entry>,
+    /// Why the archive may have had more files. A listing stops silently at a block of zeros, and at the end of the file.
+    pub(super) flaw: Option<&'static str>,
+}
 
 /// A file of an archive.
 pub(super) struct Entry {
@@ -27,6 +40,7 @@ pub(super) struct Entry {
 struct HeaderReader {
     file: File,
     read_bytes: u64,
+    is_at_end: bool,
 }
 
 impl Read for HeaderReader {
@@ -36,6 +50,7 @@ impl Read for HeaderReader {
         }
         let len = self.file.read(buffer)?;
         self.read_bytes += len as u64;
+        self.is_at_end = len == 0;
         Ok(len)
     }
 }
@@ -51,11 +66,46 @@ pub(super) fn normalized(path: &Path) -> PathBuf {
     path.components().filter(|component| matches!(component, Component::Normal(_))).collect()
 }
 
-/// Lists the files of `archive`, in the order in which they are stored.
-pub(super) fn entries(archive: &Member) -> Result<Vec<Entry>> {
+/// Whether `member` is a sparse VMDK whose data ends with grains of zeros.
+fn ends_unwritten(member: &Member) -> Result<bool> {
+    let head = member.head(BLOCK_BYTES as usize)?;
+    // The header gives the size of the metadata, which is mostly zeros in an empty disk.
+    let Some(field) = head.get(64..72).filter(|_| head.starts_with(b"KDMV")) else { return Ok(false) };
+    let metadata_bytes = u64::from_le_bytes(field.try_into()?).saturating_mul(BLOCK_BYTES);
+    if member.len.saturating_sub(metadata_bytes) < UNWRITTEN_BYTES {
+        return Ok(false);
+    }
+    let end = Member { offset: member.offset + member.len - UNWRITTEN_BYTES, len: UNWRITTEN_BYTES, ..member.clone() };
+    Ok(end.head(UNWRITTEN_BYTES as usize)?.iter().all(|byte| *byte == 0))
+}
+
+/// Judges the end of an archive of `len` bytes, whose listing has just stopped after the file `last`.
+fn flaw_of_end(mut reader: HeaderReader, len: u64, last: Option<&Entry>) -> Result<Option<&'static str>> {
+    if reader.is_at_end {
+        return Ok(Some("it has no end-of-archive marker"));
+    }
+    // The first of the marker's two blocks has been read.
+    let rest_bytes = len.saturating_sub(reader.file.stream_position()?);
+    let mut rest = Vec::new();
+    reader.file.take(MAX_RECORD_BYTES + BLOCK_BYTES).read_to_end(&mut rest)?;
+    if rest.iter().any(|byte| *byte != 0) {
+        return Ok(Some("it has zeros in place of a tar header, and more data after them"));
+    }
+    // A small manifest fits into what looks like padding: it needs a header and one block.
+    if let Some(last) = last.filter(|last| last.is_plain && rest_bytes >= 3 * BLOCK_BYTES)
+        && ends_unwritten(&last.member)?
+    {
+        return Ok(Some("it has only zeros from within its last disk on, like a download that stopped"));
+    }
+    let record_bytes = (1 << len.trailing_zeros().min(MAX_RECORD_BYTES.ilog2())).max(DEFAULT_RECORD_BYTES);
+    Ok((rest_bytes > record_bytes).then_some("it ends with more zeros than tar adds as padding"))
+}
+
+/// Lists the files of `archive`.
+pub(super) fn list(archive: &Member) -> Result<Listing> {
     let mut entries = Vec::new();
-    let reader = HeaderReader { file: File::open(&archive.file)?, read_bytes: 0 };
-    for entry in tar::Archive::new(reader).entries_with_seek()? {
+    let mut tar = tar::Archive::new(HeaderReader { file: File::open(&archive.file)?, read_bytes: 0, is_at_end: false });
+    for entry in tar.entries_with_seek()? {
         let mut entry = entry?;
         ensure!(entry.path_bytes().len() <= MAX_PATH_BYTES, "a file name exceeds the limit of {MAX_PATH_BYTES} bytes");
         let mut name = normalized(&entry.path()?);
@@ -83,5 +133,6 @@ pub(super) fn entries(archive: &Member) -> Result<Vec<Entry>> {
         let member = Member { name, shown, file: archive.file.clone(), offset, len, location: Location::Archive };
         entries.push(Entry { member, is_plain });
     }
-    Ok(entries)
+    let flaw = flaw_of_end(tar.into_inner(), archive.len, entries.last())?;
+    Ok(Listing { entries, flaw })
 }

@@ -4,7 +4,7 @@
 
 use super::{
     super::{
-        super::{report::warn, vmdk::descriptor_of_flat},
+        super::vmdk::descriptor_of_flat,
         destination::image_name,
         inspect::recognize,
         member::{has_extension, without_gz},
@@ -36,6 +36,8 @@ pub(super) struct Disk {
     pub(super) image_name: PathBuf,
     /// The file is imported only on request: it is an ISO image, or the flat extent of another disk.
     pub(super) is_optional: bool,
+    /// The declared file is missing, and `path` is the only unlisted image. `layer` requires evidence that it is the same disk.
+    pub(super) is_substitute: bool,
 }
 
 impl Disk {
@@ -59,8 +61,13 @@ impl Disk {
     fn of_file(path: PathBuf, file: ovf::File) -> Self {
         let capacity = Err(UnknownCapacity::Missing);
         let declared = ovf::Disk { id: String::new(), file: Some(file), capacity, parent: None, is_stream_optimized: false };
-        Self { declared, image_name: image_name(&path), path: Some(path), is_optional: false }
+        Self { declared, image_name: image_name(&path), path: Some(path), is_optional: false, is_substitute: false }
     }
+}
+
+/// `disk`, which is one of `disks`, followed by its parents.
+pub(super) fn chain<'a>(disks: &'a [Disk], disk: &'a Disk) -> Vec<&'a Disk> {
+    std::iter::successors(Some(disk), |disk| disk.declared.parent.map(|index| &disks[index])).collect()
 }
 
 fn is_named_like_an_image(path: &Path) -> bool {
@@ -85,7 +92,7 @@ pub(super) fn disks(package_name: &Path, envelope: Envelope, store: &Store, chec
         let image_name = path.as_deref().map_or_else(|| with_id(&without_gz(package_name), &declared.id), image_name);
         // VirtualBox lists ISO images as disks.
         let is_optional = path.as_deref().is_some_and(|path| has_extension(&without_gz(path), "iso"));
-        disks.push(Disk { declared, path, image_name, is_optional });
+        disks.push(Disk { declared, path, image_name, is_optional, is_substitute: false });
     }
     let mut known: BTreeSet<PathBuf> = disks.iter().filter_map(|disk| disk.path.clone()).collect();
     for file in envelope.other_files {
@@ -137,19 +144,15 @@ fn unlisted_images(store: &Store, known: &BTreeSet<PathBuf>) -> Result<BTreeSet<
     Ok(images)
 }
 
-/// If exactly one image is missing and exactly one is unlisted, it was renamed, and all that the descriptor says applies to it. Otherwise the
-/// unlisted images are disks of their own.
+/// If exactly one image is missing and exactly one is unlisted, it may have been renamed, and takes the place of the missing one. Otherwise
+/// the unlisted images are disks of their own.
 fn add_unlisted(disks: &mut Vec<Disk>, mut unlisted: BTreeSet<PathBuf>, store: &Store) -> Result<()> {
     let is_missing = |disk: &&mut Disk| !disk.is_optional && disk.path.as_ref().is_some_and(|path| store.resolve(path).is_none());
     let mut missing: Vec<&mut Disk> = disks.iter_mut().filter(is_missing).collect();
     if let ([disk], 1) = (&mut missing[..], unlisted.len())
         && let Some(path) = unlisted.pop_first()
     {
-        warn(format!(
-            "the OVF descriptor names {}, which is missing; the only unlisted image, {}, is used for it",
-            disk.name(),
-            escaped(&path)
-        ));
+        disk.is_substitute = true;
         disk.image_name = image_name(&path);
         disk.path = Some(path);
     }

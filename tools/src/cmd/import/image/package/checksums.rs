@@ -1,22 +1,39 @@
 //! Verifies the files of a package against its manifest.
 
 use super::{
-    super::{member::Member, unpack::Joined},
+    super::{super::report::warn, member::Member, unpack::Joined},
     archive::normalized,
-    store::{percent_decoded, spellings},
+    store::{Store, percent_decoded, spellings},
 };
 use crate::{cmd::bar_style, escape::escaped};
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail};
 use indicatif::ProgressBar;
 use luna_descriptors::manifest::{self, Algorithm, Checksum};
 use sha2::digest::DynDigest;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::Read,
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 const BUFFER_BYTES: usize = 1 << 20;
+
+/// A manifest and a file disagree.
+pub(super) struct Mismatch {
+    /// The complete statement, without advice.
+    pub(super) text: String,
+    /// The line of a manifest that would match the file.
+    pub(super) actual_line: String,
+}
+
+/// Fails with `problem` and `advice`. With `--no-verify`, which `verifies` negates, it only warns of the problem.
+pub(super) fn refuse_or_warn(verifies: bool, problem: &str, advice: &str) -> Result<()> {
+    if verifies {
+        bail!("{problem}; {advice}");
+    }
+    warn(problem);
+    Ok(())
+}
 
 #[derive(Default)]
 pub(super) struct Checksums {
@@ -27,15 +44,26 @@ pub(super) struct Checksums {
 impl Checksums {
     pub(super) fn add(&mut self, manifest: &Member) -> Result<()> {
         let text = manifest.head(manifest::MAX_BYTES as usize + 1)?;
-        let checksums = manifest::parse(&text).map_err(|error| {
-            anyhow!("cannot read the manifest {}: {error}; copy it again, or use --no-verify to import without checksums", manifest.shown)
-        })?;
+        let checksums = manifest::parse(&text).map_err(|error| anyhow!("cannot read the manifest {}: {error}", manifest.shown))?;
         for checksum in checksums {
             let name = Path::new(checksum.file.rsplit(['/', '\\']).next().unwrap_or_default());
             let keys = BTreeSet::from([name.to_string_lossy().to_lowercase(), percent_decoded(name).to_string_lossy().to_lowercase()]);
             keys.into_iter().for_each(|key| self.by_file_name.entry(key).or_default().push(checksum.clone()));
         }
         Ok(())
+    }
+
+    /// Adds each manifest of a folder that lists one of `paths` that has no checksum yet. The others may belong to other VMs.
+    pub(super) fn add_listing(&mut self, store: &Store, paths: &[PathBuf]) {
+        for name in store.with_extension("mf") {
+            let mut other = Self::default();
+            let is_readable = store.get(&name).ok().flatten().is_some_and(|manifest| other.add(&manifest).is_ok());
+            if is_readable && paths.iter().any(|path| self.of(path).is_empty() && !other.of(path).is_empty()) {
+                for (key, checksums) in other.by_file_name {
+                    self.by_file_name.entry(key).or_insert(checksums);
+                }
+            }
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -57,8 +85,15 @@ impl Checksums {
         found
     }
 
-    /// Verifies the file `path`, whose content is in `chunks`. Returns whether the manifest lists it.
-    pub(super) fn verify(&self, path: &Path, chunks: &[Member]) -> Result<bool> {
+    /// Verifies the file `path`, whose content is in `chunks`. Returns whether it has a checksum that matches.
+    pub(super) fn verify(&self, path: &Path, chunks: &[Member], verifies: bool) -> Result<bool> {
+        let Some(mismatch) = self.mismatch(path, chunks)? else { return Ok(!self.of(path).is_empty()) };
+        refuse_or_warn(verifies, &mismatch.text, "copy it again, or use --no-verify if you know that the manifest is wrong")?;
+        Ok(false)
+    }
+
+    /// Compares the file `path`, whose content is in `chunks`, with all of its checksums.
+    pub(super) fn mismatch(&self, path: &Path, chunks: &[Member]) -> Result<Option<Mismatch>> {
         let wanted = self.of(path);
         let shown = match chunks {
             [only] => only.shown.clone(),
@@ -66,14 +101,15 @@ impl Checksums {
         };
         for algorithm in wanted.iter().map(|checksum| checksum.algorithm).collect::<BTreeSet<_>>() {
             let found = digest(algorithm, chunks).with_context(|| format!("cannot read {shown}"))?;
-            ensure!(
-                wanted.iter().all(|checksum| checksum.algorithm != algorithm || checksum.digest == found),
-                "{shown} is damaged or was modified: its {} checksum differs from the manifest; copy it again, or use --no-verify if you \
-                 know that the manifest is wrong",
-                algorithm.name()
-            );
+            if let Some(wrong) = wanted.iter().find(|checksum| checksum.algorithm == algorithm && checksum.digest != found) {
+                let name = algorithm.name();
+                return Ok(Some(Mismatch {
+                    text: format!("{shown} is damaged or was modified: its {name} checksum differs from the manifest"),
+                    actual_line: format!("{name}({})= {found}", escaped(&wrong.file)),
+                }));
+            }
         }
-        Ok(!wanted.is_empty())
+        Ok(None)
     }
 }
 

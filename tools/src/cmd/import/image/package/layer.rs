@@ -2,7 +2,7 @@
 
 use super::{
     super::{
-        super::{args::ImportArgs, vmdk},
+        super::{args::ImportArgs, report::warn, vmdk},
         content,
         inspect::Image,
         member::{Location, Member},
@@ -10,9 +10,10 @@ use super::{
         unpack::unpacked,
     },
     catalog::Disk,
-    open::Package,
+    checksums::refuse_or_warn,
+    open::{Fetched, Package},
 };
-use crate::size::human;
+use crate::{escape::escaped, size::human};
 use anyhow::{Result, ensure};
 use luna_descriptors::{
     ovf,
@@ -32,7 +33,8 @@ impl Layer {
     /// Reads the file `path` of `disk`. Temporary files are created next to `target`.
     pub(super) fn read(package: &Package, disk: &Disk, path: &Path, target: &Path, args: &ImportArgs) -> Result<Self> {
         let declared = disk.declared.file.clone().unwrap_or_default();
-        let mut member = unpacked(path, &package.fetch(path, &declared)?, declared.is_gzip, target)?;
+        let fetched = package.fetch(path, &declared)?;
+        let mut member = unpacked(path, &fetched.chunks, declared.is_gzip, target)?;
         let mut format = args.format.as_deref();
         let head = member.head(vmdk::HEAD_BYTES)?;
         let is_local = matches!(member.location, Location::Local);
@@ -56,20 +58,49 @@ impl Layer {
             ..Source::of_member(&member, &args.allow)?
         };
         let image = Image::inspect(&source, format)?;
-        // Anything passes for a raw image, so only the descriptor can tell that one is damaged.
-        if image.is_raw() && format.is_none() && package.verifies {
+        for file in &image.parent_files {
+            if let Some(path) = package.store.path_of(file).filter(|path| !package.checksums.of(path).is_empty()) {
+                package.fetch(path, &ovf::File::default())?;
+            }
+        }
+        if disk.is_substitute {
+            require_same_disk(package, disk, &declared, &fetched, &image)?;
+        }
+        // Anything passes for a raw image, so without a checksum only the descriptor can tell that one is damaged.
+        if image.is_raw() && format.is_none() && package.verifies && !fetched.is_verified {
+            let advice = "copy it again, or use --no-verify if you know that the descriptor is wrong";
             let name = &source.name;
-            ensure!(!disk.declared.is_stream_optimized, "{name} is damaged: it is declared as a VMDK, but has no header; copy it again");
+            ensure!(!disk.declared.is_stream_optimized, "{name} may be damaged: it is declared as a VMDK, but has no header; {advice}");
             let capacity = disk.declared.capacity.clone().unwrap_or(0);
             ensure!(
                 image.bytes >= capacity || declared.bytes.is_some(),
-                "{name} is incomplete: it has {} of a declared capacity of {}; copy it again",
+                "{name} may be incomplete: it has {} of a declared capacity of {}; {advice}",
                 human(image.bytes),
                 human(capacity)
             );
         }
         Ok(Self { source, image, _member: member })
     }
+}
+
+/// Fails unless a checksum, the size or the capacity shows that `image` is the missing file `declared` under another name.
+fn require_same_disk(package: &Package, disk: &Disk, declared: &ovf::File, fetched: &Fetched, image: &Image) -> Result<()> {
+    let is_same = fetched.is_verified && !package.checksums.of(Path::new(&declared.href)).is_empty()
+        || declared.bytes == Some(fetched.chunks.iter().map(|chunk| chunk.len).sum())
+        || disk.declared.capacity == Ok(image.bytes);
+    let missing = escaped(&declared.href);
+    let name = disk.name();
+    if is_same {
+        warn(format!("the OVF descriptor names {missing}, which is missing; the only unlisted image, {name}, is used for it"));
+        return Ok(());
+    }
+    let stands_alone = disk.declared.parent.is_none() && package.child_of(disk).is_none();
+    let is_requested = stands_alone && package.selection.iter().any(|word| *word != disk.declared.id && disk.is_called(word));
+    let problem = format!(
+        "{} is incomplete: it names {missing}, which is missing, and nothing shows that the unlisted image {name} is the same disk",
+        package.shown
+    );
+    refuse_or_warn(package.verifies && !is_requested, &problem, "copy it again, or choose disks by their file names with --only")
 }
 
 /// Judges the VMDK descriptor `member` and verifies its extents. qemu-img finds the extents of a local file by itself. Otherwise this returns
@@ -91,7 +122,7 @@ fn read_extents(package: &Package, member: &Member, text: &[u8], is_local: bool)
     if file.contains('/') {
         return Ok(None);
     }
-    let Ok([flat]) = <[Member; 1]>::try_from(package.fetch(&path_of(file), &ovf::File::default())?) else { return Ok(None) };
+    let Ok([flat]) = <[Member; 1]>::try_from(package.fetch(&path_of(file), &ovf::File::default())?.chunks) else { return Ok(None) };
     vmdk::require_whole_disk(&flat.shown, flat.len, &member.name, text)?;
     Ok(Some(Member { len: *bytes, ..flat }))
 }

@@ -1,13 +1,16 @@
 //! Imports the disks of an OVF package. An OVA, an export folder and a folder on a web server differ only in how `store` finds their files.
 //!
-//! `open` reads the descriptor and the manifest (`checksums`), `catalog` lists the disks, and `layer` prepares one image for the copy.
+//! `open` reads the `descriptor` and the manifest (`checksums`), `catalog` lists the disks, and `layer` prepares one image for the copy.
+//! `nearby` finds the package of a file that is named as the source.
 //!
 //! Invariant: no image gets its name until all selected disks have been verified and converted, so a damaged package leaves nothing behind.
 
 mod archive;
 mod catalog;
 mod checksums;
+mod descriptor;
 mod layer;
+mod nearby;
 mod open;
 mod store;
 
@@ -15,16 +18,17 @@ use super::{
     super::{
         args::ImportArgs,
         report::warn,
-        target::{require_free_name, require_no_other_source},
+        target::{name_taken, require_free_name, require_no_other_source},
     },
     convert::NewImage,
     destination::Destination,
 };
-use crate::{escape::escaped, size::human};
+use crate::size::human;
 use anyhow::{Result, anyhow, ensure};
 use catalog::Disk;
 use layer::Layer;
-pub(super) use open::{Package, descriptor_in};
+pub(super) use nearby::{describing, descriptor_in, locations, verify_files};
+pub(super) use open::Package;
 use std::{collections::BTreeSet, path::Path};
 
 /// A message lists at most this many disks.
@@ -40,6 +44,9 @@ pub(super) fn import(package: &Package, args: &ImportArgs, destination: &Destina
         let mut new = NewImage::create(&target, &origin(package, disk), args.force)?;
         write(package, disk, &mut new, &target, args)?;
         images.push(new);
+    }
+    if package.checksums.is_empty() {
+        warn(format!("{} has no usable manifest, so damage to its disks can go unnoticed", package.shown));
     }
     for (disk, new) in disks.into_iter().zip(images) {
         warn_about(package, disk, new.bytes());
@@ -64,12 +71,8 @@ fn require_free_names(package: &Package, disks: &[&Disk], destination: &Destinat
         let is_unique = targets.insert(target);
         ensure!(is_unique, "two disks of {} would get the same name; import each with --only to a name of its own", package.shown);
     }
-    let existing: Vec<String> = targets.iter().filter(|target| target.symlink_metadata().is_ok()).map(escaped).collect();
-    ensure!(
-        force || existing.len() <= 1,
-        "{} exist; choose another directory, or use --force if the data of all of them is no longer needed",
-        existing.join(", ")
-    );
+    let existing: Vec<&Path> = targets.iter().filter(|target| target.symlink_metadata().is_ok()).map(AsRef::as_ref).collect();
+    ensure!(force || existing.is_empty(), name_taken(&existing));
     targets.iter().try_for_each(|target| require_free_name(target, force))
 }
 
@@ -133,9 +136,8 @@ fn empty_bytes(package: &Package, disk: &Disk) -> Result<u64> {
 
 /// Writes the content of `disk`: first that of its oldest parent, then the changes of each child.
 fn write(package: &Package, disk: &Disk, new: &mut NewImage, target: &Path, args: &ImportArgs) -> Result<()> {
-    let chain: Vec<&Disk> = std::iter::successors(Some(disk), |disk| disk.declared.parent.map(|index| &package.disks[index])).collect();
     let mut below: Option<Layer> = None;
-    for link in chain.into_iter().rev() {
+    for link in catalog::chain(&package.disks, disk).into_iter().rev() {
         let Some(path) = &link.path else {
             let is_sized = link.is_empty() || link.declared.capacity.is_ok();
             let bytes = if is_sized { empty_bytes(package, link)? } else { 0 };

@@ -8,19 +8,14 @@ use super::{
     },
     archive::MAX_FILES,
     catalog::{self, Disk},
-    checksums::Checksums,
+    checksums::{Checksums, refuse_or_warn},
+    descriptor::{self, follow_repacked, read_envelope},
     store::{Store, chunk_name, percent_decoded, without_chunk_number},
 };
 use crate::escape::escaped;
-use anyhow::{Context, Result, anyhow, bail, ensure};
-use luna_descriptors::{
-    ovf::{self, Envelope},
-    xml,
-};
+use anyhow::{Context, Result, ensure};
+use luna_descriptors::ovf::{self, Envelope};
 use std::path::{Path, PathBuf};
-
-/// At most this many descriptors of a directory are searched for a disk.
-const MAX_DESCRIPTORS: usize = 256;
 
 /// An OVA, or an OVF descriptor with the files around it.
 pub(in super::super) struct Package {
@@ -35,112 +30,111 @@ pub(in super::super) struct Package {
     pub(super) verifies: bool,
 }
 
-fn descriptors_in(dir: &Path) -> Vec<PathBuf> {
-    let is_descriptor = |path: &PathBuf| has_extension(path, "ovf") && !escaped(path.file_name().unwrap_or_default()).starts_with("._");
-    let paths = dir.read_dir().into_iter().flatten().flatten().take(MAX_FILES).map(|entry| entry.path());
-    let mut found: Vec<PathBuf> = paths.filter(is_descriptor).filter(|path| path.is_file()).take(MAX_DESCRIPTORS).collect();
-    found.sort();
-    found
+/// A file of a package.
+pub(super) struct Fetched {
+    pub(super) chunks: Vec<Member>,
+    /// The manifest has a checksum for it, and that checksum matches.
+    pub(super) is_verified: bool,
 }
 
-/// The only OVF descriptor in the directory `dir`.
-pub(in super::super) fn descriptor_in(dir: &Path) -> Result<PathBuf> {
-    match &descriptors_in(dir)[..] {
-        [only] => Ok(only.clone()),
-        [] => bail!("{} is a directory without an .ovf file; specify the disk image in it", escaped(dir)),
-        _ => bail!("{} is a directory with several .ovf files; specify one of them", escaped(dir)),
+/// The files that describe a package.
+struct Description<'a> {
+    descriptor: Option<&'a Member>,
+    manifests: Vec<PathBuf>,
+    /// The path of the disk whose file was given as the source.
+    named_disk: Option<&'a Path>,
+}
+
+impl<'a> Description<'a> {
+    fn of_folder(descriptor: &'a Member, name: &Path, store: &Store) -> Self {
+        let all = store.with_extension("mf");
+        // The descriptor may have been renamed.
+        let is_unambiguous = all.len() == 1 && store.with_extension("ovf").len() == 1;
+        let manifest = store.resolve(&name.with_extension("mf")).or_else(|| all.into_iter().find(|_| is_unambiguous));
+        Self { descriptor: Some(descriptor), manifests: Vec::from_iter(manifest), named_disk: None }
+    }
+
+    fn read_manifests(&self, store: &Store, verifies: bool) -> Result<Checksums> {
+        let mut checksums = Checksums::default();
+        for path in &self.manifests {
+            let manifest = store.get(path).context("cannot get the manifest");
+            if let Err(error) = manifest.and_then(|manifest| manifest.map_or(Ok(()), |manifest| checksums.add(&manifest))) {
+                refuse_or_warn(verifies, &format!("{error:#}"), "copy it again, or use --no-verify to import without its checksums")?;
+            }
+        }
+        Ok(checksums)
     }
 }
 
-fn read_envelope(descriptor: &Member) -> Result<Envelope> {
-    ovf::parse(&descriptor.head(xml::MAX_BYTES as usize + 1)?).map_err(|error| {
-        anyhow!("cannot read the OVF descriptor {}: {error}; copy it again, or correct it and import the .ovf file", descriptor.shown)
-    })
+/// The names of all files that `envelope` lists.
+fn hrefs(envelope: &Envelope) -> Vec<PathBuf> {
+    envelope.disks.iter().filter_map(|disk| disk.file.as_ref()).chain(&envelope.other_files).map(|file| PathBuf::from(&file.href)).collect()
 }
 
 impl Package {
     /// The OVA `archive`, which must outlive the result.
     pub(in super::super) fn archive(archive: &Member, shown: &str, args: &ImportArgs) -> Result<Self> {
         let store = Store::archive(archive)?;
-        let with_extension =
-            |extension| store.paths().filter(|path| has_extension(path, extension)).map(Path::to_owned).collect::<Vec<_>>();
-        let descriptor = match &with_extension("ovf")[..] {
-            [] => None,
-            [only] => store.get(only)?,
-            _ => bail!("{shown} contains several OVF descriptors; unpack it with tar, and import each .ovf file"),
-        };
-        let manifests = with_extension("mf");
-        Self::new(&archive.name, shown.into(), store, descriptor.as_ref(), &manifests, args)
+        let descriptor = descriptor::of_archive(&store, shown, &args.only)?;
+        let description = Description { descriptor: descriptor.as_ref(), manifests: store.with_extension("mf"), named_disk: None };
+        Self::new(&archive.name, shown.into(), store, &description, args)
     }
 
     /// The export folder of `descriptor`, whose canonical path is `path`.
     pub(in super::super) fn folder(descriptor: &Member, path: &Path, args: &ImportArgs) -> Result<Self> {
         let store = Store::folder(path.parent().unwrap_or(path), &args.allow)?;
         let name = Path::new(path.file_name().unwrap_or_default());
-        let only = |extension| {
-            let mut paths = store.paths().filter(|path| has_extension(path, extension) && !escaped(path).starts_with("._"));
-            paths.next().filter(|_| paths.next().is_none()).map(Path::to_owned)
-        };
-        // The descriptor may have been renamed.
-        let manifest = store.resolve(&name.with_extension("mf")).or_else(|| only("ovf").and(only("mf")));
-        Self::new(name, escaped(path), store, Some(descriptor), manifest.as_slice(), args)
+        let description = Description::of_folder(descriptor, name, &store);
+        Self::new(name, escaped(path), store, &description, args)
+    }
+
+    /// The export folder `store` of `descriptor`, with only the disk in the file `path` selected.
+    pub(super) fn of_disk(descriptor: &Member, store: Store, path: &Path, args: &ImportArgs) -> Result<Self> {
+        let description = Description { named_disk: Some(path), ..Description::of_folder(descriptor, &descriptor.name, &store) };
+        let package = Self::new(&descriptor.name, descriptor.shown.clone(), store, &description, args)?;
+        Ok(Self { selection: vec![escaped(path)], ..package })
     }
 
     /// The export folder on a web server from which `descriptor` was downloaded. Its files are downloaded next to `target`.
     pub(in super::super) fn on_server(descriptor: &Member, url: &str, target: &Path, args: &ImportArgs) -> Result<Self> {
         let name = percent_decoded(&descriptor.name);
         let descriptor = Member { name: name.clone(), ..descriptor.clone() };
-        Self::new(&name, escaped(download::public(url)), Store::server(url, target), Some(&descriptor), &[name.with_extension("mf")], args)
+        let description = Description { descriptor: Some(&descriptor), manifests: vec![name.with_extension("mf")], named_disk: None };
+        Self::new(&name, escaped(download::public(url)), Store::server(url, target), &description, args)
     }
 
-    /// The export folder that has the local file `image` as one of its disks, with only that disk selected.
-    pub(in super::super) fn describing(image: &Member, args: &ImportArgs) -> Result<Option<Self>> {
-        let dir = image.file.parent().unwrap_or(&image.file);
-        let descriptors = descriptors_in(dir);
-        let is_package = has_extension(&image.name, "ovf") || has_extension(&image.name, "ova");
-        if descriptors.is_empty() || is_package || args.format.as_deref() == Some("raw") {
-            return Ok(None);
-        }
-        let store = Store::folder(dir, &[])?;
-        let own_name = Path::new(image.file.file_name().unwrap_or_default());
-        for path in descriptors {
-            let descriptor = Member::local(Path::new(path.file_name().unwrap_or_default()), &path)?;
-            // An unreadable descriptor may belong to another VM.
-            let Ok(envelope) = read_envelope(&descriptor) else {
-                warn(format!("{} cannot be read, so {} is not checked against it", descriptor.shown, image.shown));
-                continue;
-            };
-            let mut files = envelope.disks.iter().filter_map(|disk| disk.file.as_ref());
-            if files.any(|file| store.resolve(Path::new(&file.href)).is_some_and(|found| dir.join(found) == image.file)) {
-                return Ok(Some(Self { selection: vec![escaped(own_name)], ..Self::folder(&descriptor, &path, args)? }));
-            }
-        }
-        Ok(None)
-    }
-
-    fn new(
-        name: &Path,
-        shown: String,
-        store: Store,
-        descriptor: Option<&Member>,
-        manifests: &[PathBuf],
-        args: &ImportArgs,
-    ) -> Result<Self> {
+    fn new(name: &Path, shown: String, store: Store, description: &Description<'_>, args: &ImportArgs) -> Result<Self> {
         let verifies = !args.no_verify;
-        let mut checksums = Checksums::default();
-        for path in manifests.iter().filter(|_| verifies) {
-            if let Some(manifest) = store.get(path).context("cannot get the manifest (--no-verify imports without checksums)")? {
-                checksums.add(&manifest)?;
+        let mut checksums = description.read_manifests(&store, verifies)?;
+        let mut envelope = Envelope { disks: Vec::new(), other_files: Vec::new() };
+        if let Some(descriptor) = description.descriptor {
+            envelope = read_envelope(descriptor)?;
+            if !store.is_archive() {
+                follow_repacked(&mut envelope, &store, description.named_disk);
+                checksums.add_listing(&store, &hrefs(&envelope));
+            }
+            if let Some(mismatch) = checksums.mismatch(&descriptor.name, std::slice::from_ref(descriptor))? {
+                let advice = format!("copy it again. If you have edited it, change its line in the manifest to: {}", mismatch.actual_line);
+                // A disk that is named as the source has a checksum of its own.
+                refuse_or_warn(verifies && description.named_disk.is_none(), &mismatch.text, &advice)?;
+            }
+        } else if let Some(lost) = checksums.files().into_iter().find(|file| has_extension(Path::new(file), "ovf")) {
+            let problem = format!("{shown} is incomplete: its manifest lists the OVF descriptor {lost}, which is missing");
+            refuse_or_warn(verifies, &problem, "copy it again")?;
+        }
+        if let Some(flaw) = store.flaw {
+            // Some exporters do not end their archives properly. That is harmless if no file can be missing.
+            let mut listed = hrefs(&envelope).into_iter().chain(checksums.files().into_iter().map(PathBuf::from));
+            let is_complete =
+                description.descriptor.is_some() && !checksums.is_empty() && listed.all(|file| store.resolve(&file).is_some());
+            if !is_complete {
+                let problem = format!("{shown} is damaged or incomplete: {flaw}, so its manifest or other files may be lost");
+                refuse_or_warn(verifies, &problem, "copy it again, or use --no-verify if you know that it was written that way")?;
             }
         }
-        let mut envelope = Envelope { disks: Vec::new(), other_files: Vec::new() };
-        if let Some(descriptor) = descriptor {
-            envelope = read_envelope(descriptor)?;
-            checksums.verify(&descriptor.name, std::slice::from_ref(descriptor))?;
-        } else if let Some(lost) = checksums.files().into_iter().find(|file| has_extension(Path::new(file), "ovf")) {
-            bail!("{shown} is incomplete: its manifest lists the OVF descriptor {lost}, which is missing; copy it again");
-        }
-        let disks = catalog::disks(name, envelope, &store, &checksums).with_context(|| format!("cannot import {shown}"))?;
+        let no_checksums = Checksums::default();
+        let required = if verifies { &checksums } else { &no_checksums };
+        let disks = catalog::disks(name, envelope, &store, required).with_context(|| format!("cannot import {shown}"))?;
         Ok(Self { shown, disks, selection: args.only.clone(), store, checksums, verifies })
     }
 
@@ -150,7 +144,7 @@ impl Package {
     }
 
     /// Fetches the file `path`, as a whole or as its chunks, and verifies it against `declared` and the manifest.
-    pub(super) fn fetch(&self, path: &Path, declared: &ovf::File) -> Result<Vec<Member>> {
+    pub(super) fn fetch(&self, path: &Path, declared: &ovf::File) -> Result<Fetched> {
         let name = escaped(path);
         let whole = self.store.get(path)?;
         let is_chunked = whole.is_none();
@@ -167,18 +161,21 @@ impl Package {
         if let Some(wanted) = declared.bytes.filter(|wanted| *wanted != bytes) {
             let mismatch = format!("{name} has {bytes} bytes, but {shown} declares a size of {wanted}");
             ensure!(!is_chunked || bytes > wanted, "{mismatch}; a chunk is missing or truncated: copy it again");
-            ensure!(!self.verifies, "{mismatch}; copy it again, or use --no-verify if you know that the size is wrong");
+            refuse_or_warn(self.verifies, &mismatch, "copy it again, or use --no-verify if you know that the size is wrong")?;
         }
-        let mut has_listed_chunks = is_chunked;
+        let is_listed = |path: &Path| !self.checksums.of(path).is_empty();
+        let mut has_verified_chunks = is_chunked;
         for chunk in chunks.iter().filter(|_| is_chunked) {
-            has_listed_chunks &= self.checksums.verify(&chunk.name, std::slice::from_ref(chunk))?;
+            has_verified_chunks &= self.checksums.verify(&chunk.name, std::slice::from_ref(chunk), self.verifies)?;
         }
         // A renamed image is listed under the name that the descriptor has for it.
-        let is_listed = self.checksums.verify(path, &chunks)? || self.checksums.verify(Path::new(&declared.href), &chunks)?;
-        if !is_listed && !has_listed_chunks && !self.checksums.is_empty() {
+        let href = Path::new(&declared.href);
+        let listed_name = if is_listed(href) && self.store.resolve(href).is_none() || !is_listed(path) { href } else { path };
+        let is_verified = self.checksums.verify(listed_name, &chunks, self.verifies)? || has_verified_chunks;
+        if !is_listed(listed_name) && !chunks.iter().all(|chunk| is_listed(&chunk.name)) && !self.checksums.is_empty() {
             warn(format!("the manifest of {shown} has no checksum for {name}, so damage to it can go unnoticed"));
         }
-        Ok(chunks)
+        Ok(Fetched { chunks, is_verified })
     }
 
     /// Fetches the chunks of `path`. Fails if there is evidence that one is missing.
@@ -194,7 +191,7 @@ impl Package {
         }
         let next = chunk_name(path, chunks.len());
         let has_later = self.store.paths().any(|other| *other > *next && without_chunk_number(other) == path);
-        let is_complete = !has_later && self.checksums.of(&next).is_empty();
+        let is_complete = !has_later && (!self.verifies || self.checksums.of(&next).is_empty());
         ensure!(is_complete, "{} is incomplete: the chunk {} is missing; copy it again", self.shown, escaped(&next));
         Ok(chunks)
     }

@@ -3,7 +3,12 @@
 //! Invariant: a name never leads out of the package, unless `--allow` permits that file.
 
 use super::{
-    super::{content::is_chunk_number, download, file_names::possible_names, member::Member},
+    super::{
+        content::is_chunk_number,
+        download,
+        file_names::possible_names,
+        member::{Member, has_extension},
+    },
     archive::{self, MAX_FILES, normalized},
 };
 use crate::escape::escaped;
@@ -35,6 +40,8 @@ pub(super) struct Store {
     paths: BTreeSet<PathBuf>,
     /// The paths by each text that their file name can stand for.
     by_file_name: BTreeMap<String, Vec<PathBuf>>,
+    /// Why an archive may have lost files.
+    pub(super) flaw: Option<&'static str>,
 }
 
 /// The lowercase texts that the last component of `path` can stand for. Archive tools change the case and the encoding of names.
@@ -73,15 +80,15 @@ impl Store {
         for path in &paths {
             spellings(path).into_iter().for_each(|text| by_file_name.entry(text).or_default().push(path.clone()));
         }
-        Self { place, paths, by_file_name }
+        Self { place, paths, by_file_name, flaw: None }
     }
 
     /// If a path occurs twice, the later file counts, as it does when tar unpacks the archive.
     pub(super) fn archive(archive: &Member) -> Result<Self> {
-        let entries = archive::entries(archive).with_context(|| format!("cannot read {}", archive.shown))?;
-        let entries: BTreeMap<_, _> = entries.into_iter().map(|entry| (entry.member.name.clone(), entry)).collect();
+        let listing = archive::list(archive).with_context(|| format!("cannot read {}", archive.shown))?;
+        let entries: BTreeMap<_, _> = listing.entries.into_iter().map(|entry| (entry.member.name.clone(), entry)).collect();
         let paths = entries.keys().cloned().collect();
-        Ok(Self::new(Place::Archive(entries), paths))
+        Ok(Self { flaw: listing.flaw, ..Self::new(Place::Archive(entries), paths) })
     }
 
     pub(super) fn folder(dir: &Path, allowed: &[PathBuf]) -> Result<Self> {
@@ -96,6 +103,18 @@ impl Store {
 
     pub(super) fn is_archive(&self) -> bool {
         matches!(self.place, Place::Archive(_))
+    }
+
+    /// The path within a folder of the file whose canonical path is `file`.
+    pub(super) fn path_of<'a>(&self, file: &'a Path) -> Option<&'a Path> {
+        let Place::Folder { dir, .. } = &self.place else { return None };
+        file.strip_prefix(dir).ok()
+    }
+
+    /// The listed files that have this extension, without the attribute files that macOS adds.
+    pub(super) fn with_extension(&self, extension: &str) -> Vec<PathBuf> {
+        let is_wanted = |path: &&Path| has_extension(path, extension) && !path.as_os_str().as_bytes().starts_with(b"._");
+        self.paths().filter(is_wanted).map(Path::to_owned).collect()
     }
 
     pub(super) fn paths(&self) -> impl Iterator<Item = &Path> {
