@@ -57,7 +57,7 @@ fn the_files_of_another_vm_are_never_replaced() -> Result {
     let out = copy(&c, &second, "web", "now", &["--force"])?.ok("a VM of the same name")?;
     let name = out.out.lines().find_map(|line| line.split_once("virsh start ")).context("no start command")?.1;
     ensure!(name.starts_with("web-") && fs::read(c.path(0, "now/web.xml"))? == definition, "{out:?}");
-    same(&old, &c.path(0, &format!("now/{name}-web.raw")))?;
+    same(&old, &c.path(0, format!("now/{name}-web.raw")))?;
     same(&new, &c.path(0, "now/web-web.raw"))?;
 
     // An imported image has become the disk of a VM with another name.

@@ -83,6 +83,6 @@ impl Definition {
     }
 
     pub(super) fn print_warnings(&self) {
-        self.warnings.iter().for_each(|warning| warn(warning));
+        self.warnings.iter().for_each(warn);
     }
 }

@@ -81,7 +81,7 @@ pub(super) fn run(source: &str, luns: &str, json: bool) -> Result<()> {
     let luns = old_lun::open_all(luns)?;
     let stores = old_lun::stores(&luns)?;
     let found = Inventory::on(&stores)?;
-    found.errors.iter().for_each(|error| warn(error));
+    found.errors.iter().for_each(warn);
     let rows: Vec<_> = found.vms.iter().map(|vm| row(&stores, vm)).collect();
     if json {
         let store = |s: &OldDatastore<'_>| json!({ "name": s.label(), "uuid": s.uuid(), "version": s.version(), "bytes": s.bytes() });

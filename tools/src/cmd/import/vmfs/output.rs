@@ -259,7 +259,7 @@ impl OutputFiles {
     }
 
     pub(super) fn print_notes(&self) {
-        self.notes.iter().for_each(|note| warn(note));
+        self.notes.iter().for_each(warn);
     }
 
     pub(super) fn make_directory(&self) -> Result<()> {

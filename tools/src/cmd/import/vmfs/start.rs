@@ -58,10 +58,10 @@ pub(super) fn run(job: &Job<'_>) -> Result<()> {
     let mut left = Vec::new();
     for disk in &record.disks {
         if disk.stage(record.vmid)? == Stage::Overlay {
-            println!("{}: {}, reads {}", escaped(&disk.overlay()), human(disk.bytes), escaped(&disk.device_path()));
+            println!("{}: {}, reads {}", escaped(disk.overlay()), human(disk.bytes), escaped(disk.device_path()));
             left.push(disk);
         } else if record.vmid.is_some() {
-            println!("{}: no longer exists; Proxmox VE has moved or removed it", escaped(&disk.overlay()));
+            println!("{}: no longer exists; Proxmox VE has moved or removed it", escaped(disk.overlay()));
         } else {
             println!("{}: already migrated", escaped(&disk.raw));
         }
