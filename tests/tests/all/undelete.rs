@@ -204,7 +204,12 @@ fn the_previous_release_neither_mounts_nor_repairs_a_volume_that_retains_images(
     fs::remove_file(cluster.path(0, "web.raw"))?;
     cluster.umount(0)?;
     let repair = run(&previous.display().to_string(), &["fsck", "-y", &cluster.lun()])?;
-    ensure!(repair.code != 0 && repair.err.contains("feature level 5"), "{}{}", repair.out, repair.err);
+    ensure!(
+        repair.code != 0 && repair.err.contains(&format!("feature level {}", luna_format::cluster::FEATURE_LEVEL)),
+        "{}{}",
+        repair.out,
+        repair.err
+    );
     let refusal = cluster.mount_by(0, &previous).err().context("the previous release has mounted the volume")?;
     ensure!(format!("{refusal:#}").contains("level"), "{refusal:#}");
     cluster.mount_by(0, &luna_bin())?;
