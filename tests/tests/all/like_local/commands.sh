@@ -44,6 +44,7 @@ mkdir -m 750 private
 truncate -s 16M private/deleted.raw
 mv private shared
 until "$LUNA" undelete "$A" --json | grep -q '"retention_seconds":3600'; do sleep 0.1; done
+# shellcheck disable=SC2016 # The shell that Python starts expands this.
 python '
 path = os.open(second + "/shared/private/deleted.raw", os.O_PATH)
 os.unlink(first + "/shared/private/deleted.raw")
