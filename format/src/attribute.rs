@@ -14,6 +14,9 @@ pub const IMPORT_SOURCE: &str = "user.luna.import.source";
 /// change, and works only for the same user.
 pub const TOKEN: &str = "user.luna.token";
 
+/// Reading it on any file or directory returns the UUID of the volume, as 32 hexadecimal digits.
+pub const VOLUME: &str = "user.luna.volume";
+
 /// Writing `snapshot TOKEN`, `clone TOKEN` or `rollback TOKEN` to this extended attribute gives the content of the file with this token to
 /// this file. So the kernel checks the rights of the caller for both files.
 ///

@@ -600,6 +600,9 @@ impl Filesystem for FuseHandler {
             let fs = Arc::clone(&self.fs);
             return request.run_xattr(ino, size, request.checked([ino], move |tx| fs.token(tx, ino, caller)), reply);
         }
+        if name == luna_format::attribute::VOLUME.as_bytes() {
+            return reply_xattr(Ok(format!("{:032x}", u128::from_be_bytes(self.fs.volume.id)).into_bytes()), size, reply);
+        }
         if name == QUOTA {
             return request.run_long(ino, move |fs| fs.describe_quota(ino), move |got| reply_xattr(got, size, reply));
         }
