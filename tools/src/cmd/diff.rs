@@ -1,13 +1,12 @@
-//! `luna diff`: the ranges in which an image differs from one of its snapshots. The daemon compares (`fs/src/mount/sharing.rs`).
+//! `luna diff`: the ranges in which an image differs from one of its snapshots.
 
 use super::versions::{
-    attribute::{read, token},
+    changes::Changes,
     names::{is_snapshot_beside, snapshot_of},
 };
 use crate::escape::escaped;
 use crate::lun_check::require_lun_of;
-use anyhow::{Context, Result, ensure};
-use luna_format::attribute::DIFF;
+use anyhow::{Context, Result, anyhow, ensure};
 use luna_node::paste;
 use rustix::io::Errno;
 use serde_json::json;
@@ -35,14 +34,6 @@ pub struct DiffArgs {
     /// Print JSON
     #[arg(long)]
     pub json: bool,
-}
-
-/// Bytes that differ.
-#[derive(Clone, Copy)]
-struct Range {
-    offset: u64,
-    length: u64,
-    has_data: bool,
 }
 
 /// Runs the command.
@@ -79,55 +70,32 @@ fn print_differences(args: &DiffArgs) -> Result<()> {
     if args.json {
         write!(out, "{{\"size\":{size},\"ranges\":[")?;
     }
-    for_each_range(snapshot, disk, size, &mut |r| {
+    let explain = |error| explain(error, snapshot, disk);
+    for range in Changes::between(snapshot, disk, size).map_err(explain)? {
+        let r = range.map_err(explain)?;
         if args.json {
             let comma = if std::mem::take(&mut is_first) { "" } else { "," };
             write!(out, "{comma}\n{}", json!({ "offset": r.offset, "length": r.length, "data": r.has_data }))?;
         } else {
             writeln!(out, "{} {} {}", r.offset, r.length, if r.has_data { "data" } else { "zero" })?;
         }
-        Ok(())
-    })?;
+    }
     if args.json {
         writeln!(out, "]}}")?;
     }
     Ok(out.flush()?)
 }
 
-/// Calls `each` for the ranges that differ, in order. The daemon sends them in pages.
-fn for_each_range(old: &Path, new: &Path, size: u64, each: &mut dyn FnMut(Range) -> Result<()>) -> Result<()> {
-    let token = String::from_utf8(token(old)?)?;
-    let mut from = "0".to_owned();
-    let mut last = None::<Range>;
-    while from != "end" {
-        let page = read(new, &format!("{DIFF}{token}:{from}")).map_err(|e| match e.downcast_ref() {
-            Some(&Errno::INVAL) => {
-                anyhow::anyhow!("{} is not a snapshot of {}, or of an image that it was cloned from", escaped(old), escaped(new))
-            }
-            Some(&Errno::STALE) => {
-                let old = escaped(old);
-                let new = escaped(new);
-                anyhow::anyhow!("{old} and {new} are not on the same mount, or the permissions of {old} have changed in the meantime")
-            }
-            Some(&Errno::NOSPC) => {
-                anyhow::anyhow!("recent writes to {} are waiting for space on a full LUN; see 'luna status'", escaped(new))
-            }
-            _ => e,
-        })?;
-        for line in std::str::from_utf8(&page)?.lines() {
-            let words: Vec<&str> = line.split(' ').collect();
-            let [offset, length, kind] = words[..] else {
-                line.clone_into(&mut from);
-                continue;
-            };
-            let offset = offset.parse::<u64>()?;
-            let length = length.parse::<u64>()?;
-            let range = Range { offset, length: length.min(size.saturating_sub(offset)), has_data: kind == "data" };
-            match &mut last {
-                Some(last) if last.offset + last.length == offset && last.has_data == range.has_data => last.length += range.length,
-                _ => last.replace(range).map_or(Ok(()), &mut *each)?,
-            }
+/// Says what an error of the comparison means.
+pub(super) fn explain(error: anyhow::Error, old: &Path, new: &Path) -> anyhow::Error {
+    let old = escaped(old);
+    let new = escaped(new);
+    match error.downcast_ref() {
+        Some(&Errno::INVAL) => anyhow!("{old} is not a snapshot of {new}, or of an image that it was cloned from"),
+        Some(&Errno::STALE) => {
+            anyhow!("{old} and {new} are not on the same mount, or the permissions of {old} have changed in the meantime")
         }
+        Some(&Errno::NOSPC) => anyhow!("recent writes to {new} are waiting for space on a full LUN; see 'luna status'"),
+        _ => error,
     }
-    last.map_or(Ok(()), each)
 }

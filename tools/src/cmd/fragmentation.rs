@@ -1,10 +1,9 @@
 //! Finds disk images, and asks the daemon how fragmented they are. `luna defrag`, `luna du` and `luna doctor` share this.
 
 use super::disks::MIN_IMAGE_BYTES;
-use super::versions::attribute::read;
+use super::versions::attribute::read_recent;
 use crate::escape::escaped;
-use crate::mounts;
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
 use luna_format::attribute::{EXTENTS, ExtentReport};
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -13,13 +12,7 @@ use std::path::{Path, PathBuf};
 
 /// The part of a file from `offset` on that the daemon examines in half a second.
 pub(super) fn survey_part(file: &Path, offset: u64) -> Result<ExtentReport> {
-    let value = read(file, &format!("{EXTENTS}{offset}")).map_err(|error| match mounts::holding(file) {
-        // `read` has replaced the error number, because the daemon does not know the attribute.
-        Ok(Some(mount)) if error.chain().count() == 1 && file.is_file() => {
-            anyhow!("{} is served by an earlier version of luna; unmount and mount the volume, then try again", escaped(&mount.dir))
-        }
-        _ => error,
-    })?;
+    let value = read_recent(file, &format!("{EXTENTS}{offset}"))?;
     let text = String::from_utf8_lossy(&value);
     ExtentReport::parse(&text).with_context(|| format!("cannot parse the daemon's reply: {text}"))
 }

@@ -4,7 +4,7 @@ use crate::escape::escaped;
 use crate::{control, mounts};
 use anyhow::{Context, Result, bail};
 use luna_control::disks::OpenDisk;
-use luna_format::attribute::TOKEN;
+use luna_format::attribute::{EXTENTS, ExtentReport, TOKEN, VOLUME};
 use rustix::io::Errno;
 use std::{
     os::unix::fs::MetadataExt,
@@ -14,6 +14,30 @@ use std::{
 /// What shows the daemon that the caller may read the file.
 pub fn token(file: &Path) -> Result<Vec<u8>> {
     read(file, TOKEN)
+}
+
+/// The UUID of the volume that holds a file, as 32 hexadecimal digits.
+pub fn volume_of(file: &Path) -> Result<String> {
+    Ok(String::from_utf8(read_recent(file, VOLUME)?)?)
+}
+
+/// Whether a file is a snapshot, whatever its name.
+pub fn is_snapshot(file: &Path) -> Result<bool> {
+    // A report that begins past the end of the file examines no extents.
+    let value = read_recent(file, &format!("{EXTENTS}{}", u64::MAX))?;
+    let report = ExtentReport::parse(&String::from_utf8_lossy(&value)).context("cannot parse the daemon's reply")?;
+    Ok(report.is_snapshot)
+}
+
+/// [`read`] for an attribute that the daemons of earlier releases do not know.
+pub fn read_recent(file: &Path, name: &str) -> Result<Vec<u8>> {
+    read(file, name).map_err(|error| match file.canonicalize().map(|real| mounts::holding(&real)) {
+        // `read` has replaced the error number, because the daemon does not know the attribute.
+        Ok(Ok(Some(mount))) if error.chain().count() == 1 && (file.is_file() || file.is_dir()) => {
+            anyhow::anyhow!("{} is served by an earlier version of luna; unmount and mount the volume, then try again", escaped(&mount.dir))
+        }
+        _ => error,
+    })
 }
 
 /// Reads an extended attribute that the daemon makes.

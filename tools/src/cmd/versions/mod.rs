@@ -4,6 +4,8 @@
 //! ([`luna_format::attribute`]), so the kernel checks the rights of the caller: to read the source, and to write the target.
 
 pub mod attribute;
+pub mod changes;
+pub mod chunks;
 pub mod names;
 pub mod new_file;
 pub mod source;
