@@ -23,17 +23,21 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("label", &["lun", "format"]),
     ("tools/vmfs", &[]),
     ("tools/descriptors", &[]),
+    ("tools/replication", &[]),
     ("tools/fsck", &["label", "journal", "lun", "format"]),
     ("tools/certify", &["lun"]),
     ("fs", &["dlm", "journal", "lun", "format"]),
     ("control", &[]),
     ("node", &["control", "cluster", "label", "fs", "dlm", "journal", "lun", "format"]),
-    ("tools", &["node", "control", "certify", "fsck", "label", "vmfs", "descriptors", "journal", "serve", "lun", "format"]),
+    ("tools", &["node", "control", "certify", "fsck", "label", "vmfs", "descriptors", "replication", "journal", "serve", "lun", "format"]),
     ("tests/sim", &["node", "cluster", "fsck", "fs", "dlm", "journal", "lun", "format"]),
     ("tests", &["node", "control", "vmfs", "fs", "journal", "lun", "format", "prerequisite"]),
     ("tests/prerequisite", &[]),
     ("tests/bench", &["tests", "node", "control", "fsck", "label", "fs", "dlm", "journal", "serve", "lun", "format"]),
-    ("tests/fuzz", &["node", "cluster", "fsck", "label", "vmfs", "descriptors", "fs", "dlm", "journal", "serve", "lun", "format"]),
+    (
+        "tests/fuzz",
+        &["node", "cluster", "fsck", "label", "vmfs", "descriptors", "replication", "fs", "dlm", "journal", "serve", "lun", "format"],
+    ),
     // beside the program: it must not borrow what it is to judge
     ("tests/model", &[]),
 ];
