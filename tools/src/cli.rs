@@ -62,6 +62,12 @@ pub enum Command {
     Diff(cmd::diff::DiffArgs),
     /// Show the exclusive and shared space of images and snapshots
     Du(cmd::du::DuArgs),
+    /// Replicate the images of a VM to a second site
+    Send(cmd::replication::send::SendArgs),
+    /// Receive recovery points from luna send; started by ssh
+    Receive(cmd::replication::receive::ReceiveArgs),
+    /// Fail over or fail back to a recovery point, or list or test them
+    Restore(cmd::replication::restore::RestoreArgs),
     /// List, restore or purge deleted disk images
     Undelete(cmd::undelete::UndeleteArgs),
     /// Show or set the IOPS and throughput limits of an image (QoS)

@@ -21,10 +21,15 @@ pub fn escaped(name: impl AsRef<OsStr>) -> String {
     text
 }
 
-/// Prints JSON as one line. `serde_json` escapes only the ASCII control characters below the space; escaping the others keeps their value.
-pub fn print_json(value: &Value) {
+/// JSON as one line. `serde_json` escapes only the ASCII control characters below the space; escaping the others keeps their value.
+pub fn json_line(value: &Value) -> String {
     let escape = |character| if changes_layout(character) { format!("\\u{:04x}", u32::from(character)) } else { character.to_string() };
-    println!("{}", value.to_string().chars().map(escape).collect::<String>());
+    value.to_string().chars().map(escape).collect()
+}
+
+/// Prints [`json_line`].
+pub fn print_json(value: &Value) {
+    println!("{}", json_line(value));
 }
 
 #[cfg(test)]

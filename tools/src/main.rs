@@ -5,7 +5,7 @@
 //! `umount` work ([`helper`] translates their options). Called as `stop-vms`, it is a program for the mount option `on_evict`.
 //!
 //! Invariant: the exit status is 0 on success, 1 if the operation failed, 2 on wrong usage (fsck and the mount helper use the
-//! codes of fsck(8) and mount(8); umount and certify also have 3; freeze passes on that of its command). An error is one line on stderr: what failed, on what, and what to do.
+//! codes of fsck(8) and mount(8); umount, certify, send and restore also have 3; freeze passes on that of its command). An error is one line on stderr: what failed, on what, and what to do.
 
 #![allow(unreachable_pub, reason = "a binary exports nothing: pub is for its other modules")]
 
@@ -59,6 +59,7 @@ static ALLOCATOR: luna_lun::heap::LazyZeroing<mimalloc::MiMalloc> = luna_lun::he
 
 use clap::{CommandFactory, FromArgMatches};
 use cli::{Cli, Command};
+use cmd::replication::decision::exit_status;
 use failure::finish;
 use std::{ffi::OsString, path::Path, process::ExitCode};
 
@@ -102,17 +103,19 @@ fn luna(args: &[OsString]) -> u8 {
         Command::Certify(a) => cmd::certify::run(&a).unwrap_or_else(|e| finish(Err(e))),
         Command::Umount(a) => cmd::umount::run(&a).unwrap_or_else(|e| finish(Err(e))),
         Command::Freeze(a) => cmd::freeze::run(&a).unwrap_or_else(|e| finish(Err(e))),
+        Command::Send(a) => exit_status(cmd::replication::send::run(&a)),
+        Command::Restore(a) => exit_status(cmd::replication::restore::run(&a)),
         other => finish(run(other)),
     }
 }
 
-/// Runs the commands with exit codes 0, 1 and 2: all but fsck, umount, certify and freeze.
+/// Runs the commands with exit codes 0, 1 and 2: all but fsck, umount, certify, freeze, send and restore.
 fn run(command: Command) -> anyhow::Result<()> {
     match command {
         Command::Mkfs(a) => cmd::mkfs::run(&a),
         Command::Mount(a) => cmd::mount::run(a),
         Command::ConfirmDead(a) => cmd::confirm_dead::run(&a),
-        Command::Fsck(_) | Command::Umount(_) | Command::Certify(_) | Command::Freeze(_) => {
+        Command::Fsck(_) | Command::Umount(_) | Command::Certify(_) | Command::Freeze(_) | Command::Send(_) | Command::Restore(_) => {
             unreachable!("the caller runs these, which have their own exit codes")
         }
         Command::Status(a) => cmd::status::run(&a),
@@ -128,6 +131,7 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::Split(a) => cmd::split::run(&a),
         Command::Defrag(a) => cmd::defrag::run(&a),
         Command::Diff(a) => cmd::diff::run(&a),
+        Command::Receive(a) => cmd::replication::receive::run(&a),
         Command::Du(a) => cmd::du::run(&a),
         Command::Limit(a) => cmd::limit::run(&a),
         Command::Quota(a) => cmd::quota::run(&a),

@@ -29,6 +29,7 @@ pub mod mount_args;
 mod predecessor;
 pub mod quota;
 mod remount;
+pub mod replication;
 pub mod resignature;
 pub mod rollback;
 pub mod serve;

@@ -62,7 +62,7 @@ pub fn run(args: &RollbackArgs) -> Result<()> {
     done.with_context(context)
 }
 
-fn roll_back(image: &Path, snapshot: &Path, token: &[u8]) -> Result<()> {
+pub(super) fn roll_back(image: &Path, snapshot: &Path, token: &[u8]) -> Result<()> {
     let Err(errno) = set(image, "rollback", token) else { return Ok(()) };
     // Only root can ask the daemon for the hosts.
     if errno == Errno::BUSY

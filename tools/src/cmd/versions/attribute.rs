@@ -4,9 +4,10 @@ use crate::escape::escaped;
 use crate::{control, mounts};
 use anyhow::{Context, Result, bail};
 use luna_control::disks::OpenDisk;
-use luna_format::attribute::{EXTENTS, ExtentReport, TOKEN, VOLUME};
-use rustix::io::Errno;
+use luna_format::attribute::{EXTENTS, ExtentReport, MAKE, TOKEN, VOLUME};
+use rustix::{fs::XattrFlags, io::Errno};
 use std::{
+    fs::File,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
@@ -54,6 +55,27 @@ pub fn read_as(shown: &Path, file: &Path, name: &str) -> Result<Vec<u8>> {
     };
     value.truncate(len);
     Ok(value)
+}
+
+/// Gives an empty file the content of the file with this token. `command` is `snapshot`, `announce` or `clone`. The content is durable after the
+/// next fsync of a directory on this host.
+pub fn make(target: &File, command: &str, token: &[u8], more: &str) -> rustix::io::Result<()> {
+    let value = [command.as_bytes(), b" ", token, more.as_bytes(), b" later"].concat();
+    rustix::fs::fsetxattr(target, MAKE, &value, XattrFlags::empty())
+}
+
+/// Makes each empty file a snapshot of its image, all at the same instant. `explain` gets the index of the pair for which the daemon has failed.
+pub fn make_together(pairs: &[(&Path, &File)], explain: impl Fn(usize, Errno) -> anyhow::Error) -> Result<()> {
+    let group = fastrand::u64(..);
+    for (index, (image, target)) in pairs.iter().enumerate() {
+        let (command, more) = match pairs.len() {
+            1 => ("snapshot", String::new()),
+            count if index + 1 == count => ("snapshot", format!(" {group} {count}")),
+            _ => ("announce", format!(" {group}")),
+        };
+        make(target, command, &token(image)?, &more).map_err(|errno| explain(index, errno))?;
+    }
+    Ok(())
 }
 
 /// `used`: the files that must not be in use.

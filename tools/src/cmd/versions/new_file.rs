@@ -3,12 +3,14 @@
 //! It has a hidden name until it is complete: after a crash, no empty file looks like a snapshot. A snapshot under a hidden name would keep all
 //! that its image overwrites, so each command removes those that others have left in the same directory.
 
-use super::{attribute::explain, names::dir_of, source::Source};
+use super::{
+    attribute::{explain, make},
+    names::dir_of,
+    source::Source,
+};
 use crate::escape::escaped;
 use crate::unfinished::{Unfinished, take_left};
 use anyhow::{Context, Result, bail};
-use luna_format::attribute::MAKE;
-use rustix::fs::XattrFlags;
 use std::{
     collections::BTreeSet,
     fs::{File, Permissions},
@@ -67,8 +69,7 @@ impl<'a> NewFile<'a> {
 
     /// `used`: the files that must not be attached. The content is durable after [`make_durable`].
     pub fn fill(&self, command: &str, token: &[u8], more: &str, used: &[PathBuf]) -> Result<()> {
-        let value = [command.as_bytes(), b" ", token, more.as_bytes(), b" later"].concat();
-        let done = rustix::fs::fsetxattr(&self.file.file, MAKE, &value, XattrFlags::empty());
+        let done = make(&self.file.file, command, token, more);
         done.map_err(|e| explain(e, &self.target, self.source, used)).with_context(|| self.context())
     }
 
@@ -80,6 +81,10 @@ impl<'a> NewFile<'a> {
             // only root can give files away; others own what they make
             let _ = std::os::unix::fs::fchown(&self.file.file, Some(owner), Some(group));
         }
+        self.set_mode(mode)
+    }
+
+    pub fn set_mode(&self, mode: u32) -> Result<()> {
         self.file.file.set_permissions(Permissions::from_mode(mode)).with_context(|| self.context())
     }
 

@@ -1,0 +1,202 @@
+//! The images of a recovery point while they arrive, in `.part/`.
+//!
+//! Invariant: a checkpoint is written only after all data before its position is durable, and it is removed before any of its images is replaced.
+//! What lies behind the position may be torn, and is written again.
+
+use super::catalog::{Original, Point};
+use super::checksums;
+use super::store::{RECEIVE_LOCK, Store, path_of};
+use crate::cmd::versions::attribute::{make, token};
+use anyhow::{Context, Result, ensure};
+use luna_lun::AlignedBuf;
+use luna_replication::manifest::{Image, Manifest};
+use luna_replication::message::{MAX_CHECKSUMS, Method, PointId, Position, Ready};
+use luna_replication::transfer::{BLOCK_BYTES, CHECKSUM_SPAN_BYTES};
+use rustix::fs::{FallocateFlags, OFlags};
+use serde::{Deserialize, Serialize};
+use std::{fs::File, os::unix::fs::FileExt};
+
+const DIRECTORY: &str = ".part";
+/// No image has a name with a leading dot.
+const CHECKPOINT_FILE: &str = ".checkpoint.json";
+const MAX_CHECKPOINT_BYTES: usize = 16 << 10;
+
+/// How far a transfer has come.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Checkpoint {
+    pub point: PointId,
+    /// When the recovery point was taken, by the clock of this site.
+    pub time_ms: i64,
+    bases: Vec<Option<String>>,
+    pub ready: Ready,
+}
+
+/// The directory for arriving images. Its user holds [`RECEIVE_LOCK`].
+pub struct Staging(Store);
+
+/// The open images of a transfer.
+pub struct Incoming<'a> {
+    staging: &'a Store,
+    images: &'a [Image],
+    /// Open for direct I/O, with which FUSE runs several writes to one file at a time.
+    files: Vec<File>,
+    pub checkpoint: Checkpoint,
+    /// After that, a second fsync could succeed although data is lost.
+    has_sync_failed: bool,
+}
+
+/// Frees the space of a transfer that can no longer finish, unless its receiver still runs.
+pub fn discard_if_idle(store: &Store) -> Result<()> {
+    let has_files = store.entry(DIRECTORY).read_dir().is_ok_and(|mut entries| entries.next().is_some());
+    if has_files && let Some(_turn) = store.try_lock(RECEIVE_LOCK)? {
+        Staging::open(store)?.clear(&[])?;
+    }
+    Ok(())
+}
+
+impl Staging {
+    pub fn open(store: &Store) -> Result<Self> {
+        store.subdirectory(DIRECTORY).map(Self)
+    }
+
+    pub fn checkpoint(&self) -> Result<Option<Checkpoint>> {
+        Ok(self.0.read(CHECKPOINT_FILE, MAX_CHECKPOINT_BYTES)?.and_then(|(bytes, _)| serde_json::from_slice(&bytes).ok()))
+    }
+
+    /// Removes the checkpoint, and all images but these.
+    pub fn clear(&self, spared: &[Image]) -> Result<()> {
+        let files = self.0.files()?;
+        if files.iter().any(|(name, _)| name == CHECKPOINT_FILE) {
+            self.0.remove(CHECKPOINT_FILE)?;
+            self.0.sync()?;
+        }
+        files.iter().filter(|(name, _)| spared.iter().all(|image| image.name != *name)).try_for_each(|(name, _)| self.0.remove(name))
+    }
+
+    /// Continues the transfer of `point` from its checkpoint, or else prepares its images. `points` are those of `store`.
+    pub fn begin<'a>(&'a self, store: &Store, points: &[Point], point: &'a Point, bases: Vec<Option<String>>) -> Result<Incoming<'a>> {
+        let manifest: &Manifest = &point.manifest;
+        let images = &manifest.images[..];
+        ensure!(bases.len() == images.len(), "wrong number of bases");
+        let incoming = |files, checkpoint| Incoming { staging: &self.0, images, files, checkpoint, has_sync_failed: false };
+        if let Some(mut checkpoint) = self.checkpoint()?.filter(|checkpoint| checkpoint.point == point.id() && checkpoint.bases == bases)
+            && let Some(files) = self.open_images(images)?
+        {
+            let Ready { methods, start } = &mut checkpoint.ready;
+            if methods.get(start.image) == Some(&Method::Compare) {
+                start.offset -= start.offset % CHECKSUM_SPAN_BYTES;
+            }
+            return Ok(incoming(files, checkpoint));
+        }
+        self.clear(images)?;
+        let prepare = |(image, base): (&Image, &Option<String>)| {
+            self.prepare(store, points, image, base.as_deref()).with_context(|| format!("cannot prepare {}", self.0.shown(&image.name)))
+        };
+        let methods = images.iter().zip(&bases).map(prepare).collect::<Result<_>>()?;
+        let files = self.open_images(images)?.context("an arriving image was deleted")?;
+        let ready = Ready { methods, start: Position::default() };
+        Ok(incoming(files, Checkpoint { point: point.id(), time_ms: point.time_ms, bases, ready }))
+    }
+
+    fn open_images(&self, images: &[Image]) -> Result<Option<Vec<File>>> {
+        let mut files = Vec::new();
+        for image in images {
+            match self.0.open_file(&image.name, OFlags::RDWR | OFlags::DIRECT)? {
+                Some(file) if file.metadata()?.len() == image.size => files.push(file),
+                _ => return Ok(None),
+            }
+        }
+        Ok(Some(files))
+    }
+
+    /// Gives the image the content that is closest to the new one, and its new size.
+    fn prepare(&self, store: &Store, points: &[Point], image: &Image, base: Option<&str>) -> Result<Method> {
+        let name = &image.name;
+        let open = |point: &Point| point.open(store, name).transpose();
+        let mut method = Method::Changes;
+        let mut origin = points.iter().find(|point| Some(point.name()) == base).and_then(open).transpose()?;
+        if origin.is_none() {
+            method = Method::Compare;
+            origin = points.iter().rev().find_map(open).transpose()?;
+        }
+        if origin.is_none() {
+            // The administrator has carried a copy here.
+            origin = store.open_file(name, OFlags::RDONLY)?;
+        }
+        if origin.is_none()
+            && let Some(earlier_attempt) = self.0.open_file(name, OFlags::RDWR)?
+        {
+            earlier_attempt.set_len(image.size)?;
+            return Ok(Method::Compare);
+        }
+        self.0.remove(name)?;
+        let file = self.0.create_file(name)?;
+        match origin {
+            Some(origin) => make(&file, "clone", &token(&path_of(&origin))?, "")?,
+            None => method = Method::Full,
+        }
+        file.set_len(image.size)?;
+        Ok(method)
+    }
+}
+
+impl Incoming<'_> {
+    /// The position and the length must have been admitted.
+    pub fn write(&self, at: Position, bytes: &[u8]) -> Result<()> {
+        let (blocks, tail) = bytes.split_at(bytes.len() - bytes.len() % BLOCK_BYTES as usize);
+        let file = &self.files[at.image];
+        let mut buffer = AlignedBuf::new(blocks.len());
+        buffer.bytes_mut().copy_from_slice(blocks);
+        file.write_all_at(buffer.bytes(), at.offset).with_context(|| self.cannot_write(at.image))?;
+        if !tail.is_empty() {
+            let buffered = File::options().write(true).open(path_of(file))?;
+            buffered.write_all_at(tail, at.offset + blocks.len() as u64).with_context(|| self.cannot_write(at.image))?;
+        }
+        Ok(())
+    }
+
+    pub fn zero(&self, at: Position, length: u64) -> Result<()> {
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        rustix::fs::fallocate(&self.files[at.image], flags, at.offset, length).with_context(|| self.cannot_write(at.image))
+    }
+
+    fn cannot_write(&self, image: usize) -> String {
+        format!("cannot write {}", self.staging.shown(&self.images[image].name))
+    }
+
+    /// One bit for each of the sender's checksums that differs from the data here.
+    pub fn differences(&self, at: Position, theirs: &[[u8; 32]]) -> Result<[u8; MAX_CHECKSUMS / 8]> {
+        let ours = checksums::compute(&self.files[at.image], checksums::spans(at.offset, theirs.len(), self.images[at.image].size))?;
+        let mut bits = [0; MAX_CHECKSUMS / 8];
+        for (index, (ours, theirs)) in ours.iter().zip(theirs).enumerate() {
+            bits[index / 8] |= u8::from(ours != theirs) << (index % 8);
+        }
+        Ok(bits)
+    }
+
+    /// Makes all completed writes durable.
+    pub fn sync(&mut self) -> Result<()> {
+        ensure!(!self.has_sync_failed, "an earlier fsync has failed");
+        self.has_sync_failed = true;
+        self.files.iter().enumerate().try_for_each(|(image, file)| file.sync_data().with_context(|| self.cannot_write(image)))?;
+        self.has_sync_failed = false;
+        Ok(())
+    }
+
+    /// All writes before this position have completed.
+    pub fn save_checkpoint(&mut self, position: Position) -> Result<()> {
+        self.sync()?;
+        self.checkpoint.ready.start = position;
+        self.staging.write_json(CHECKPOINT_FILE, &self.checkpoint)?;
+        self.staging.sync()
+    }
+
+    pub fn originals(&self) -> Vec<Original> {
+        let original = |(image, file): (&Image, &File)| Original {
+            path: path_of(file),
+            shown: self.staging.path.join(&image.name),
+            name: image.name.clone(),
+        };
+        self.images.iter().zip(&self.files).map(original).collect()
+    }
+}

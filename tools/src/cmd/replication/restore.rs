@@ -1,0 +1,272 @@
+//! `luna restore`: turns a recovery point into disk images, for a failover, a failback or a test.
+//!
+//! Invariants:
+//! - No content is lost: an image is replaced only after a snapshot of it is durable.
+//! - The new epoch is durable before the first image is touched, so the old site is refused from then on.
+
+use super::catalog::{Catalog, Point, describe, new_set_id, snapshot_name, this_site};
+use super::decision::NeedsDecision;
+use super::list::{self, At};
+use super::report::{Status, register, whole_mount};
+use super::store::{Store, path_of, split_at_existing};
+use crate::cmd::versions::{
+    changes::Changes,
+    names::dir_of,
+    new_file::{self, NewFile, make_durable},
+    source::Source,
+    users,
+};
+use crate::escape::{escaped, print_json};
+use crate::lun_check::{Patience, require_lun_of};
+use anyhow::{Context, Result, bail, ensure};
+use luna_replication::manifest::Image;
+use rustix::io::Errno;
+use serde_json::json;
+use std::{
+    fs::File,
+    io::ErrorKind,
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+/// The kernel tells the daemon about a close only after the process has exited.
+const CLOSE_DELAY: Duration = Duration::from_secs(1);
+
+/// Arguments of `luna restore`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Creates the images of the newest recovery point instantly, as clones. They get the paths that they had on the other site, \
+relative to the mount point. This site becomes the primary one, and refuses further recovery points from the other site. For a test that leaves \
+replication running, use --into.
+
+If the command is interrupted, run it again.
+
+Examples:
+  luna restore /srv/vms/replica/100 --list
+  luna restore /srv/vms/replica/100 --into /srv/vms/test
+  luna restore /srv/vms/replica/100 --at '2026-12-22 10:15' --replace"
+)]
+pub struct RestoreArgs {
+    /// The replica directory
+    pub dir: PathBuf,
+    /// List the recovery points, and change nothing
+    #[arg(long, conflicts_with_all = ["at", "into", "replace", "force"])]
+    pub list: bool,
+    /// Use the recovery point with this name, or the newest one that is not later than this time
+    #[arg(long, value_name = "TIME", value_parser = At::parse)]
+    pub at: Option<At>,
+    /// Create test copies in this directory, and do not fail over
+    #[arg(long, value_name = "DIR")]
+    pub into: Option<PathBuf>,
+    /// Replace existing images, and keep the content of each as a snapshot IMAGE@before-NAME
+    #[arg(long)]
+    pub replace: bool,
+    /// Restore even though the other site has taken over, and its data has not arrived here
+    #[arg(long, conflicts_with = "into")]
+    pub force: bool,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+    #[command(flatten)]
+    pub patience: Patience,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Action {
+    Created,
+    Replaced,
+    Unchanged,
+}
+
+/// What happens to one image.
+struct Step {
+    snapshot: PathBuf,
+    image: PathBuf,
+    mode: u32,
+    action: Action,
+    kept_as: Option<PathBuf>,
+}
+
+/// Runs the command.
+pub fn run(args: &RestoreArgs) -> Result<()> {
+    let _lun = require_lun_of(&args.dir, Some(args.patience))?;
+    let store = Store::open(&args.dir)?;
+    if args.list {
+        return list::print(&store, args.json);
+    }
+    let mut catalog = Catalog::default();
+    // The lock would leave its file in a directory that was named by mistake.
+    if catalog.points(&store)?.is_empty() {
+        list::choose(&store, &[], None)?;
+    }
+    let lock = store.lock_state()?;
+    let points = catalog.points(&store)?;
+    let point = list::choose(&store, &points, args.at.as_ref())?;
+    if args.into.is_some() {
+        let mut steps = plan(args, &store, point)?;
+        apply(&mut steps, point)?;
+        print(args, point, &steps);
+        return Ok(());
+    }
+    let mut state = lock.read_or_create_state(&points, &new_set_id(), &point.manifest.primary)?;
+    if let Some(successor) = state.successor.as_ref().filter(|_| !args.force) {
+        bail!(NeedsDecision(format!(
+            "the other site took over {}, and none of its recovery points has arrived here, so this would restore stale data. Run 'luna send' \
+            there first. If that site is lost, use --force",
+            describe(successor)
+        )));
+    }
+    let mut steps = plan(args, &store, point)?;
+    let takes_over = state.primary.volume != store.volume;
+    state.begin_restore(this_site(&store, 0));
+    lock.write_state(&state)?;
+    apply(&mut steps, point).context("the restore is incomplete; remove the cause, and run the command again")?;
+    state.is_restoring = false;
+    lock.write_state(&state)?;
+    print(args, point, &steps);
+    // The images are usable even if any of this fails.
+    if takes_over {
+        let _ = lock.update_status(|status| *status = Status::default());
+    }
+    let _ = register(&store);
+    let _ = super::incoming::discard_if_idle(&store);
+    Ok(())
+}
+
+/// Finds every obstacle that can be known before the first change.
+fn plan(args: &RestoreArgs, store: &Store, point: &Point) -> Result<Vec<Step>> {
+    let mut steps = Vec::new();
+    for (entry, file) in point.manifest.images.iter().zip(point.open_all(store)?) {
+        let snapshot = store.path.join(snapshot_name(&entry.name, point.name()));
+        let image = destination(args, store, entry)?;
+        let shown = escaped(&image);
+        let (existing, _) = split_at_existing(dir_of(&image))?;
+        let is_same_mount = Source::open(&snapshot)?.require_mount_of(&existing).is_ok();
+        ensure!(is_same_mount, "{shown} would not be on the volume of {}, so it cannot be a clone", escaped(&store.path));
+        ensure!(!image.starts_with(&store.path), "{shown} would be in the replica directory; choose another directory with --into");
+        let action = match image.symlink_metadata() {
+            Err(error) if error.kind() == ErrorKind::NotFound => Action::Created,
+            found => {
+                let metadata = found.with_context(|| format!("cannot read {shown}"))?;
+                ensure!(metadata.is_file(), "{shown} exists, but is not a regular file; move it away");
+                if is_unchanged(&file, &image)? { Action::Unchanged } else { Action::Replaced }
+            }
+        };
+        if action == Action::Replaced {
+            ensure!(args.replace, "{shown} exists with other content; use --replace, which keeps that content as a snapshot");
+            crate::file_flags::require_unprotected(&image)?;
+            require_unused(&image)?;
+        }
+        steps.push(Step { snapshot, image, mode: entry.mode, action, kept_as: None });
+    }
+    Ok(steps)
+}
+
+fn destination(args: &RestoreArgs, store: &Store, entry: &Image) -> Result<PathBuf> {
+    if let Some(directory) = &args.into {
+        let (existing, missing) = split_at_existing(directory)?;
+        return Ok(existing.join(missing).join(&entry.name));
+    }
+    // The other site has chosen this path.
+    let image = whole_mount(store)?.join(&entry.path);
+    let (existing, missing) = split_at_existing(dir_of(&image))?;
+    let is_direct = existing.join(missing) == dir_of(&image) && !dir_of(&image).ancestors().any(Path::is_symlink);
+    ensure!(is_direct, "the path {} contains a symbolic link; replace it by a directory", escaped(&image));
+    Ok(image)
+}
+
+/// Whether an image shares all its blocks with this snapshot.
+fn is_unchanged(snapshot: &File, image: &Path) -> Result<bool> {
+    let size = image.metadata()?.len();
+    match Changes::between(&path_of(snapshot), image, size) {
+        Err(error) if error.downcast_ref() == Some(&Errno::INVAL) => Ok(false),
+        changes => Ok(changes?.next().transpose()?.is_none() && snapshot.metadata()?.len() == size),
+    }
+}
+
+/// Only root can ask. For other users, the rollback itself refuses an image that is in use.
+fn require_unused(image: &Path) -> Result<()> {
+    let deadline = Instant::now() + CLOSE_DELAY;
+    while rustix::process::geteuid().is_root() {
+        let users = users::find(image, false)?;
+        let Some(host) = users::other_hosts(&users).or(users.is_open_here.then(|| "this host".to_owned())) else { break };
+        ensure!(Instant::now() < deadline, "{} is in use on {host}: stop its VM, and detach it if it is attached", escaped(image));
+        std::thread::sleep(CLOSE_DELAY / 10);
+    }
+    Ok(())
+}
+
+fn apply(steps: &mut [Step], point: &Point) -> Result<()> {
+    for step in steps.iter_mut().filter(|step| step.action == Action::Replaced) {
+        step.kept_as = Some(keep_content(&step.image, point)?);
+    }
+    for step in steps.iter() {
+        let snapshot = Source::open(&step.snapshot)?;
+        let directory = dir_of(&step.image);
+        match step.action {
+            Action::Created => {
+                std::fs::create_dir_all(directory).with_context(|| format!("cannot create {}", escaped(directory)))?;
+                let mut file = NewFile::create("clone", &snapshot, step.image.clone())?;
+                file.fill("clone", &snapshot.token()?, "", &[])?;
+                file.set_mode(step.mode)?;
+                file.publish()?;
+                NewFile::keep([file]);
+            }
+            Action::Replaced => crate::cmd::rollback::roll_back(&step.image, &step.snapshot, &snapshot.token()?)?,
+            Action::Unchanged => {}
+        }
+    }
+    new_file::remove_left(steps.iter().map(|step| dir_of(&step.image)));
+    steps.last().map_or(Ok(()), |step| make_durable(&step.image))
+}
+
+/// Takes the snapshot `IMAGE@before-POINT`, unless an interrupted run has done so.
+fn keep_content(image: &Path, point: &Point) -> Result<PathBuf> {
+    let source = Source::open(image)?;
+    let mut number = 1;
+    let target = loop {
+        let suffix = if number == 1 { String::new() } else { format!("-{number}") };
+        let mut name = image.as_os_str().to_owned();
+        name.push(format!("@before-{}{suffix}", point.name()));
+        let target = PathBuf::from(name);
+        match target.symlink_metadata() {
+            Err(_) => break target,
+            Ok(found) if found.is_file() && is_unchanged(&File::open(&target)?, image)? => return Ok(target),
+            Ok(_) => number += 1,
+        }
+    };
+    let mut file = NewFile::create("snapshot", &source, target.clone())?;
+    file.fill("snapshot", &source.token()?, "", &[image.to_owned()])?;
+    file.give_rights(&source)?;
+    file.publish()?;
+    make_durable(&target)?;
+    NewFile::keep([file]);
+    Ok(target)
+}
+
+fn print(args: &RestoreArgs, point: &Point, steps: &[Step]) {
+    if args.json {
+        let entry = |step: &Step| {
+            let kept_as = step.kept_as.as_ref().map(|path| path.to_string_lossy());
+            json!({ "path": step.image.to_string_lossy(), "action": step.action, "kept_as": kept_as })
+        };
+        let images: Vec<_> = steps.iter().map(entry).collect();
+        return print_json(&json!({ "recovery_point": point.name(), "time": list::rfc3339(point), "images": images }));
+    }
+    let (time, age) = list::time_and_age(point);
+    println!("Restored the recovery point {}, taken at {time} ({age} ago):", point.name());
+    for step in steps {
+        let note = match (&step.kept_as, step.action) {
+            (Some(kept), _) => format!("replaced; its old content is in {}", escaped(kept.file_name().unwrap_or_default())),
+            (None, Action::Unchanged) => "unchanged".to_owned(),
+            (None, _) => "created".to_owned(),
+        };
+        println!("  {}: {note}", escaped(&step.image));
+    }
+    if args.into.is_some() {
+        println!("These are test copies, and replication continues. Delete them with rm.");
+    } else {
+        println!("This site is now the primary one. Start the VM, and run 'luna send' here when the other site is available.");
+    }
+}

@@ -1,0 +1,245 @@
+//! Sends the content of one recovery point.
+
+use super::checksums;
+use super::link::Link;
+use super::store::path_of;
+use crate::cmd::versions::changes::{Changes, Range, data_ranges, next_data};
+use crate::cmd::versions::chunks::{Chunk, in_chunks, is_zero, map_in_order};
+use anyhow::{Context, Result, bail};
+use indicatif::ProgressBar;
+use luna_replication::message::{MAX_CHECKSUMS, Message, Method, Position, unexpected};
+use luna_replication::transfer::{BLOCK_BYTES, CHECKSUM_SPAN_BYTES};
+use rustix::io::Errno;
+use std::{
+    fs::File,
+    iter::Peekable,
+    time::{Duration, Instant},
+};
+
+const BLOCK: usize = BLOCK_BYTES as usize;
+/// Shorter runs of zeros within data are sent as data, because holes would only fragment the replica.
+const MIN_HOLE_BYTES: usize = 64 << 10;
+/// For shorter ranges, sampling the base would add too many reads.
+const MIN_SAMPLED_BYTES: u64 = 256 << 10;
+const BATCH_BYTES: u64 = MAX_CHECKSUMS as u64 * CHECKSUM_SPAN_BYTES;
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The snapshot of an image, and that of its base.
+pub struct Snapshots {
+    pub new: File,
+    pub size: u64,
+    pub base: Option<Base>,
+}
+
+/// An earlier snapshot that the target has too.
+pub struct Base {
+    pub point: String,
+    file: File,
+    size: u64,
+    changes: Peekable<Changes>,
+}
+
+impl Base {
+    /// `None` if the image was replaced by an unrelated one.
+    pub fn new(point: &str, file: File, new: &File, new_size: u64) -> Result<Option<Self>> {
+        match Changes::between(&path_of(&file), &path_of(new), new_size) {
+            Err(error) if error.downcast_ref() == Some(&Errno::INVAL) => Ok(None),
+            changes => Ok(Some(Self { point: point.to_owned(), size: file.metadata()?.len(), file, changes: changes?.peekable() })),
+        }
+    }
+
+    /// Whether a change overlaps this range. The ranges of successive calls must ascend.
+    fn has_changed(&mut self, range: Range) -> Result<bool> {
+        while self.changes.next_if(|change| change.as_ref().is_ok_and(|change| change.end() <= range.offset)).is_some() {}
+        self.changes.next_if(Result::is_err).transpose()?;
+        Ok(self.changes.peek().is_some_and(|change| change.as_ref().is_ok_and(|change| change.offset < range.end())))
+    }
+}
+
+/// What a transfer has done.
+#[derive(Clone, Copy, Default)]
+pub struct Counts {
+    /// The data that was read because it may differ from the target's.
+    pub changed_bytes: u64,
+    /// What a comparison has found wrong on the target, although it has not changed since the base.
+    pub repaired_bytes: u64,
+    /// The number of `data` and `zero` messages.
+    pub writes: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Block {
+    Data,
+    Zero,
+    Unchanged,
+}
+
+/// A range that was read, and what the target needs of each block.
+struct Piece {
+    range: Range,
+    content: Option<(Chunk, Vec<Block>)>,
+}
+
+pub struct Upload<'a> {
+    link: &'a Link,
+    bar: &'a ProgressBar,
+    /// Is called every few seconds, and can end the transfer.
+    watch: &'a dyn Fn() -> Result<()>,
+    last_progress: Instant,
+    image: usize,
+    /// The sum of the sizes of the images before it.
+    finished_bytes: u64,
+    pub counts: Counts,
+}
+
+impl<'a> Upload<'a> {
+    pub fn new(link: &'a Link, bar: &'a ProgressBar, watch: &'a dyn Fn() -> Result<()>) -> Self {
+        Self { link, bar, watch, last_progress: Instant::now(), image: 0, finished_bytes: 0, counts: Counts::default() }
+    }
+
+    /// Sends the next image, as far as it lies behind `start`.
+    pub fn send_image(&mut self, snapshots: Snapshots, method: Method, start: Position) -> Result<()> {
+        let Snapshots { new, size, base } = snapshots;
+        let from = if self.image == start.image { start.offset } else { 0 };
+        match method {
+            _ if self.image < start.image => {}
+            Method::Full => self.send_ranges(&new, data_ranges(&new, from, size), None, method)?,
+            Method::Compare => self.compare(&new, from, size, base)?,
+            Method::Changes => {
+                let Base { file, size: base_size, changes, .. } = base.context("the target wants changes, but there is no base")?;
+                let remaining = changes.filter(|range| !range.as_ref().is_ok_and(|range| range.end() <= from));
+                let clip = |range: Range| Range { offset: range.offset.max(from), length: range.end() - range.offset.max(from), ..range };
+                self.send_ranges(&new, remaining.map(|range| range.map(clip)), Some((&file, base_size)), method)?;
+            }
+        }
+        self.image += 1;
+        self.finished_bytes += size;
+        Ok(())
+    }
+
+    fn send_ranges(
+        &mut self,
+        file: &File,
+        ranges: impl Iterator<Item = Result<Range>>,
+        base: Option<(&File, u64)>,
+        method: Method,
+    ) -> Result<()> {
+        let read = |range: Range| {
+            let content = range.has_data.then(|| read_and_classify(file, range, base)).transpose()?;
+            Ok(Piece { range, content })
+        };
+        map_in_order(in_chunks(ranges), read, |piece| self.send_piece(&piece, method))
+    }
+
+    fn send_piece(&mut self, Piece { range, content }: &Piece, method: Method) -> Result<()> {
+        let Some((chunk, blocks)) = content else {
+            self.write(&Message::Zero { at: self.position(range.offset), length: range.length })?;
+            return self.reach(range.end());
+        };
+        self.counts.changed_bytes += range.length;
+        let mut start = 0;
+        for run in blocks.chunk_by(|a, b| a == b) {
+            let bytes = &chunk.bytes()[start..chunk.bytes().len().min(start + run.len() * BLOCK)];
+            let at = self.position(range.offset + start as u64);
+            match run[0] {
+                Block::Data => self.write(&Message::Data { at, bytes })?,
+                Block::Zero if method != Method::Full => self.write(&Message::Zero { at, length: bytes.len() as u64 })?,
+                Block::Zero | Block::Unchanged => {}
+            }
+            start += bytes.len();
+        }
+        self.reach(range.end())
+    }
+
+    /// Sends the checksums of one batch ahead, so that both sites read at the same time.
+    fn compare(&mut self, file: &File, from: u64, size: u64, mut base: Option<Base>) -> Result<()> {
+        let mut offset = from;
+        let mut pending = None;
+        while offset < size {
+            let hole_end = next_data(file, offset)?.map_or(size, |data| data.min(size) / CHECKSUM_SPAN_BYTES * CHECKSUM_SPAN_BYTES);
+            let is_long_hole = hole_end.saturating_sub(offset) >= BATCH_BYTES;
+            if !is_long_hole {
+                let checksums = checksums::compute(file, checksums::spans(offset, MAX_CHECKSUMS, size))?;
+                self.link.send(&Message::Checksums { at: self.position(offset), checksums })?;
+            }
+            pending.take().map_or(Ok(()), |batch| self.send_wanted(file, batch, size, &mut base))?;
+            if is_long_hole {
+                self.write(&Message::Zero { at: self.position(offset), length: hole_end - offset })?;
+                offset = hole_end;
+            } else {
+                pending = Some(offset);
+                offset += BATCH_BYTES;
+            }
+        }
+        pending.map_or(Ok(()), |batch| self.send_wanted(file, batch, size, &mut base))
+    }
+
+    fn send_wanted(&mut self, file: &File, batch: u64, size: u64, base: &mut Option<Base>) -> Result<()> {
+        let bits = match self.link.receive()? {
+            Message::Wanted { at, bits } if at == self.position(batch) => bits,
+            _ => bail!(unexpected()),
+        };
+        let spans = checksums::spans(batch, MAX_CHECKSUMS, size).enumerate();
+        let wanted: Vec<Range> = spans.filter(|(index, _)| bits[index / 8] >> (index % 8) & 1 != 0).map(|(_, span)| span).collect();
+        if let Some(base) = base {
+            for span in &wanted {
+                self.counts.repaired_bytes += if base.has_changed(*span)? { 0 } else { span.length };
+            }
+        }
+        self.send_ranges(file, wanted.into_iter().map(Ok), None, Method::Compare)?;
+        self.reach(size.min(batch + BATCH_BYTES))
+    }
+
+    fn position(&self, offset: u64) -> Position {
+        Position { image: self.image, offset }
+    }
+
+    fn write(&mut self, message: &Message<&[u8]>) -> Result<()> {
+        self.counts.writes += 1;
+        self.link.send(message)
+    }
+
+    /// Everything before this offset has been sent.
+    fn reach(&mut self, offset: u64) -> Result<()> {
+        self.bar.set_position(self.finished_bytes + offset);
+        if self.last_progress.elapsed() < PROGRESS_INTERVAL {
+            return Ok(());
+        }
+        self.last_progress = Instant::now();
+        (self.watch)()?;
+        self.link.send(&Message::Progress(self.position(offset)))
+    }
+}
+
+fn read_and_classify(file: &File, range: Range, base: Option<(&File, u64)>) -> Result<(Chunk, Vec<Block>)> {
+    let chunk = Chunk::read(file, range.offset, range.length)?;
+    let mut blocks: Vec<Block> = chunk.bytes().chunks(BLOCK).map(|block| if is_zero(block) { Block::Zero } else { Block::Data }).collect();
+    if blocks.contains(&Block::Data) {
+        for run in blocks.chunk_by_mut(|a, b| a == b).filter(|run| run.len() * BLOCK < MIN_HOLE_BYTES) {
+            run.fill(Block::Data);
+        }
+    }
+    if let Some((base, base_size)) = base
+        && range.length >= MIN_SAMPLED_BYTES
+        && range.end() <= base_size
+        && resembles_base(&chunk, range, base)?
+    {
+        let old = Chunk::read(base, range.offset, range.length)?;
+        let pairs = old.bytes().chunks(BLOCK).zip(chunk.bytes().chunks(BLOCK));
+        for (block, _) in blocks.iter_mut().zip(pairs).filter(|(_, (old, new))| old == new) {
+            *block = Block::Unchanged;
+        }
+    }
+    Ok((chunk, blocks))
+}
+
+/// Defragmentation moves whole MiB of which a guest has changed little. Two samples tell them from ranges that the guest has rewritten.
+fn resembles_base(chunk: &Chunk, range: Range, base: &File) -> Result<bool> {
+    for third in [1, 2] {
+        let start = chunk.bytes().len() / BLOCK * third / 3 * BLOCK;
+        if Chunk::read(base, range.offset + start as u64, BLOCK_BYTES)?.bytes() == &chunk.bytes()[start..start + BLOCK] {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
