@@ -11,7 +11,7 @@ flags=(-Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 -Cllvm-arg
     -Cllvm-args=-sanitizer-coverage-pc-table -Cllvm-args=-sanitizer-coverage-trace-compares -Ccodegen-units=1
     -Cdebug-assertions=on -Coverflow-checks=on)
 case $target in
-block | wire | handshake | members | locks | nbd-* | control | ovf | manifest | vmdk) max_input_bytes=4096 ;;
+block | wire | handshake | members | locks | nbd-* | control | ovf | manifest | vmdk | send-*) max_input_bytes=4096 ;;
 *) max_input_bytes=256 ;;
 esac
 

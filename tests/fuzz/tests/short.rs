@@ -192,3 +192,8 @@ fn the_members_target_has_two_members() {
     shell.admit_second_host();
     assert_eq!(shell.members(), 0b11);
 }
+
+#[test]
+fn replication() {
+    ["send-stream", "send-messages", "send-files"].into_iter().for_each(short);
+}

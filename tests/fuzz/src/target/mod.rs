@@ -8,6 +8,7 @@ pub mod cluster;
 pub mod descriptors;
 pub mod image;
 pub mod peers;
+pub mod replication;
 pub mod sockets;
 pub mod vmfs;
 
@@ -62,4 +63,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "ovf", run: descriptors::ovf, seeds: descriptors::ovf_seeds, short: 5000 },
     Target { name: "manifest", run: descriptors::manifest, seeds: descriptors::manifest_seeds, short: 5000 },
     Target { name: "vmdk", run: descriptors::vmdk, seeds: descriptors::vmdk_seeds, short: 5000 },
+    Target { name: "send-stream", run: replication::stream, seeds: replication::stream_seeds, short: 2000 },
+    Target { name: "send-messages", run: replication::messages, seeds: replication::message_seeds, short: 5000 },
+    Target { name: "send-files", run: replication::files, seeds: replication::file_seeds, short: 5000 },
 ];
