@@ -19,7 +19,7 @@ use luna_lun::Disk;
 use luna_lun::memory::MemoryDisk;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 #[derive(Default)]
 struct Disks {
@@ -179,6 +179,8 @@ fn check_differences(fs: &Arc<Fs>, old: &Pair, new: &Pair) {
 
 /// Frees all that was deleted before. That takes several rounds: deleting one version may leave another one with a single relative.
 pub(super) fn reap(fs: &Arc<Fs>) {
+    // The rounds end when one leaves the free space unchanged, so nothing may allocate meanwhile. The last close of a file does, on a worker thread.
+    assert!(fs.pool.drain(Duration::from_secs(30)));
     let mut before = None;
     while before != Some(fs.volume.space().1) || !fs.unswept.lock().is_empty() {
         before = Some(fs.volume.space().1);
@@ -187,6 +189,36 @@ pub(super) fn reap(fs: &Arc<Fs>) {
         assert!(fs.pool.drain(Duration::from_secs(30)));
         fs.round(&mut Rounds::default(), Duration::ZERO).expect("round");
         assert!(fs.pool.drain(Duration::from_secs(30)));
+    }
+}
+
+/// A worker allocates one block just when the first round has freed one. The deleted snapshot still needs a second round.
+#[test]
+fn reaping_is_complete_although_a_worker_allocates() {
+    // The order of the orphan directory depends on the inode numbers, and only a snapshot that precedes its clone needs the second round.
+    for is_swapped in [false, true] {
+        let disk: Arc<dyn Disk> = fresh();
+        let fs = mounted(&disk, 1);
+        let root = fs.volume.sb().root_ino;
+        let [image, first, second] = ["image", "first", "second"].map(|name| make(&fs, name));
+        let [snapshot, clone] = if is_swapped { [second, first] } else { [first, second] };
+        fs.snapshot(&[(image, snapshot)]).expect("snapshot");
+        fs.clone_disk(snapshot, clone).expect("clone");
+        for name in ["first", "second"] {
+            fs.run(|tx| op::unlink(tx, root, name.as_bytes())).expect("unlink");
+        }
+        let free_before = fs.volume.space().1;
+        let worker = Arc::clone(&fs);
+        fs.pool.spawn(move || {
+            // No round begins while this job runs, unless `reap` is wrong.
+            let end = Instant::now() + Duration::from_millis(200);
+            while worker.volume.space().1 == free_before && Instant::now() < end {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+            make(&worker, "late");
+        });
+        reap(&fs);
+        assert_eq!(fs.run(|tx| inode::get(tx, image)).expect("inode").origin, 0, "the deleted snapshot is left");
     }
 }
 
