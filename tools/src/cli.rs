@@ -60,6 +60,8 @@ pub enum Command {
     Defrag(cmd::defrag::DefragArgs),
     /// List the ranges that changed since a snapshot, for incremental backups
     Diff(cmd::diff::DiffArgs),
+    /// Write a full or incremental backup of a snapshot to a qcow2 file
+    Export(cmd::export::ExportArgs),
     /// Show the exclusive and shared space of images and snapshots
     Du(cmd::du::DuArgs),
     /// List, restore or purge deleted disk images

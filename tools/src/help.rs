@@ -14,7 +14,7 @@ struct Group {
 const GROUPS: [Group; 5] = [
     Group { heading: "Volumes", commands: &["mkfs", "mount", "umount", "grow", "trim", "freeze", "volume", "resignature", "tune"] },
     Group { heading: "Disk images", commands: &["import", "attach", "detach", "limit", "quota", "undelete"] },
-    Group { heading: "Snapshots and clones", commands: &["snapshot", "clone", "rollback", "diff", "du", "split", "defrag"] },
+    Group { heading: "Snapshots and clones", commands: &["snapshot", "clone", "rollback", "diff", "export", "du", "split", "defrag"] },
     Group { heading: "Monitoring and repair", commands: &["status", "disks", "top", "events", "doctor", "fsck", "confirm-dead"] },
     Group { heading: "Testing and debugging", commands: &["certify", "serve", "demo", "dump"] },
 ];

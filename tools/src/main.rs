@@ -128,6 +128,7 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::Split(a) => cmd::split::run(&a),
         Command::Defrag(a) => cmd::defrag::run(&a),
         Command::Diff(a) => cmd::diff::run(&a),
+        Command::Export(a) => cmd::export::run(&a),
         Command::Du(a) => cmd::du::run(&a),
         Command::Limit(a) => cmd::limit::run(&a),
         Command::Quota(a) => cmd::quota::run(&a),

@@ -5,7 +5,8 @@
 //! - If the command fails or gets a signal, it is removed. After a SIGKILL or a power failure it stays, and a later command removes it.
 
 use parking_lot::Mutex;
-use rustix::fs::{CWD, FlockOperation, RenameFlags, flock};
+use rustix::fs::{AtFlags, CWD, FlockOperation, RenameFlags, flock};
+use rustix::io::Errno;
 use std::{
     fs::{DirBuilder, File, OpenOptions},
     io::Result,
@@ -39,7 +40,12 @@ impl Unfinished {
         own.push(path.clone());
         drop(own);
         let me = Self { path, file };
-        Ok((flock(&me.file, FlockOperation::NonBlockingLockExclusive).is_ok() && me.file.metadata()?.nlink() > 0).then_some(me))
+        let is_taken = match flock(&me.file, FlockOperation::NonBlockingLockExclusive) {
+            // A network file system may have no locks. No other command can lock the file then either.
+            Ok(()) | Err(Errno::NOLCK | Errno::OPNOTSUPP | Errno::NOSYS) => false,
+            Err(_) => true,
+        };
+        Ok((!is_taken && me.file.metadata()?.nlink() > 0).then_some(me))
     }
 
     pub fn path(&self) -> &Path {
@@ -49,7 +55,10 @@ impl Unfinished {
     /// Gives the file another name, which no file may have.
     pub fn rename(&mut self, to: &Path) -> rustix::io::Result<()> {
         let mut own = OWN.lock();
-        rustix::fs::renameat_with(CWD, &self.path, CWD, to, RenameFlags::NOREPLACE)?;
+        match rustix::fs::renameat_with(CWD, &self.path, CWD, to, RenameFlags::NOREPLACE) {
+            Err(Errno::INVAL | Errno::OPNOTSUPP | Errno::NOSYS) => rename_by_link(&self.path, to)?,
+            other => other?,
+        }
         own.iter_mut().filter(|path| **path == self.path).for_each(|path| to.clone_into(path));
         to.clone_into(&mut self.path);
         Ok(())
@@ -98,6 +107,28 @@ impl Drop for Scratch {
     }
 }
 
+/// Renames without replacing a file, on a file system such as NFS that lacks `RENAME_NOREPLACE`.
+fn rename_by_link(from: &Path, to: &Path) -> rustix::io::Result<()> {
+    match rustix::fs::linkat(CWD, from, CWD, to, AtFlags::empty()) {
+        Ok(()) => {
+            // If the old name stays, a later command removes it.
+            let _ = rustix::fs::unlink(from);
+            Ok(())
+        }
+        Err(Errno::EXIST) => Err(Errno::EXIST),
+        Err(_) => rename_after_check(from, to),
+    }
+}
+
+/// The last resort, without hard links. It replaces a file that appears between its two system calls.
+fn rename_after_check(from: &Path, to: &Path) -> rustix::io::Result<()> {
+    match rustix::fs::lstat(to) {
+        Ok(_) => Err(Errno::EXIST),
+        Err(Errno::NOENT) => rustix::fs::rename(from, to),
+        Err(error) => Err(error),
+    }
+}
+
 fn forget(path: &Path) {
     remove(path);
     OWN.lock().retain(|own| own != path);
@@ -136,6 +167,20 @@ fn end(signal: i32) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_substitutes_for_rename_noreplace_replace_nothing() {
+        for rename in [rename_by_link, rename_after_check] {
+            let scratch = Scratch::create().expect("a directory");
+            let path = |name: &str| scratch.path().join(name);
+            let content = |name: &str| std::fs::read_to_string(path(name)).ok();
+            std::fs::write(path("hidden"), "new").expect("a file");
+            std::fs::write(path("taken"), "old").expect("a file");
+            assert_eq!(rename(&path("hidden"), &path("taken")), Err(Errno::EXIST));
+            assert_eq!(rename(&path("hidden"), &path("free")), Ok(()));
+            assert_eq!([content("hidden"), content("taken"), content("free")], [None, Some("old".into()), Some("new".into())]);
+        }
+    }
 
     #[test]
     fn a_file_is_left_over_only_without_its_writer() {

@@ -12,14 +12,18 @@ use std::{
 };
 
 /// A small file system in memory.
-struct SmallDisk(PathBuf);
+pub(crate) struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    fn new(name: &str, size: &str) -> Result<Self> {
+    pub(crate) fn new(name: &str, size: &str) -> Result<Self> {
         let dir = std::env::temp_dir().join(format!("lt-{name}-{}", std::process::id()));
         fs::create_dir_all(&dir)?;
         tool("mount", &["-t", "tmpfs", "-o", &format!("size={size}"), "luna-test", &dir.display().to_string()])?;
         Ok(Self(dir))
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.0
     }
 
     /// Uses all space that is left.

@@ -2,6 +2,7 @@
 
 mod aging;
 mod array_copies;
+mod backup;
 mod bad_input;
 mod beside;
 mod calls;

@@ -13,6 +13,7 @@ pub mod doctor;
 pub mod du;
 pub mod dump;
 pub mod events;
+pub mod export;
 mod fragmentation;
 pub mod freeze;
 pub mod fsck;

@@ -49,6 +49,17 @@ fn observe_undelete(cluster: &Cluster, observer: &mut Observer) -> Result {
     observer.record_exit("images", "luna undelete CLONE", "it is not retained").map(drop)
 }
 
+fn observe_export(cluster: &Cluster, observer: &mut Observer) -> Result {
+    observer.define("FILE", cluster.dir.join("incremental.qcow2"));
+    observer.define("EARLIER", cluster.dir.join("full.qcow2"));
+    observer.record_exit("images", "luna export IMAGE FILE", "it is not a snapshot")?;
+    observer.record_exit("images", "luna export SNAPSHOT FILE --since SNAPSHOT", "")?;
+    let full = observer.json("luna export SNAPSHOT EARLIER")?;
+    let incremental = observer.json("luna export SNAPSHOT FILE --since SNAPSHOT --backing EARLIER")?;
+    observer.record_keys("export", &[full, incremental]);
+    observer.record_exit("images", "luna export SNAPSHOT FILE", "the file exists").map(drop)
+}
+
 #[test]
 fn commands_for_disk_images_are_as_listed() -> Result {
     let cluster = small_cluster("if-images", 1)?;
@@ -79,6 +90,7 @@ fn commands_for_disk_images_are_as_listed() -> Result {
         let document = observer.json(line)?;
         observer.record_keys(source, &[document]);
     }
+    observe_export(&cluster, &mut observer)?;
     drop(image);
     observer.record_exit("images", "luna defrag IMAGE", "")?;
     observer.record_exit("images", "luna defrag SNAPSHOT", "")?;

@@ -60,6 +60,7 @@ const PREFIXES: &[(Part, &[&str])] = &[
             "json disks:",
             "json du --extents:",
             "json du:",
+            "json export:",
             "json limit:",
             "json quota:",
         ],

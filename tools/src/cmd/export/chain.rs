@@ -1,0 +1,86 @@
+//! Checks the backing chain that an incremental export is to build on, and names it the way QEMU will look for it.
+//!
+//! Invariant: a chain passes only if each file is the complete, unmodified export of the snapshot that the file above it expects. Only the
+//! headers and the lengths are read, so the check cannot find damaged data.
+
+use super::header::{self, Description, HEADER_BYTES, Identity, MAX_BACKING_NAME_BYTES};
+use crate::cmd::versions::names::dir_of;
+use crate::escape::escaped;
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use std::{
+    fs::OpenOptions,
+    io::Read,
+    os::unix::{ffi::OsStrExt, fs::OpenOptionsExt},
+    path::{Component, Path, PathBuf},
+};
+
+/// QEMU opens all files of a chain at once, and the usual limit is 1024 open files. This also ends the check of a chain that is a loop.
+const MAX_CHAIN_FILES: usize = 1000;
+
+fn describe(path: &Path) -> Result<Description> {
+    let shown = escaped(path);
+    let context = || format!("cannot read {shown}");
+    ensure!(path.metadata().with_context(context)?.is_file(), "{shown} is not a regular file");
+    let file = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path).with_context(context)?;
+    let mut bytes = Vec::with_capacity(HEADER_BYTES);
+    (&file).take(HEADER_BYTES as u64).read_to_end(&mut bytes).with_context(context)?;
+    let description = header::parse(&bytes).map_err(|defect| anyhow!("{shown} {defect}"))?;
+    let length = file.metadata().with_context(context)?.len();
+    let expected = description.file_bytes;
+    ensure!(length == expected, "{shown} is truncated or damaged: it has {length} bytes instead of {expected}");
+    Ok(description)
+}
+
+/// Checks that `top` is the export of `base`, which is at `base_path`. Returns the number of files in its chain.
+pub(super) fn verify(top: &Path, base: &Identity, base_path: &Path) -> Result<usize> {
+    let mut description = describe(top)?;
+    ensure!(description.snapshot == *base, "{} is the export of another snapshot than {}", escaped(top), escaped(base_path));
+    let mut path = top.canonicalize()?;
+    for files in 1..MAX_CHAIN_FILES {
+        let Some(backing) = description.backing else { return Ok(files) };
+        let broken = format!("the backing chain is broken below {}", escaped(&path));
+        // QEMU resolves the name in the directory through which it has reached the file, even if the file is a symbolic link.
+        path = dir_of(&path).canonicalize()?.join(&backing.name);
+        description = describe(&path).context(broken.clone())?;
+        ensure!(description.snapshot == backing.snapshot, "{broken}: {} has been replaced by another export", escaped(&path));
+    }
+    bail!("the backing chain of {} has reached the limit of {MAX_CHAIN_FILES} files", escaped(top))
+}
+
+/// The name under which a file in `dir` refers to `backing`. Symbolic links are resolved, because one such as `latest` will change its target.
+pub(super) fn backing_name(dir: &Path, backing: &Path) -> Result<PathBuf> {
+    let resolve = |path: &Path| path.canonicalize().with_context(|| format!("cannot find {}", escaped(path)));
+    let name = relative_name(&resolve(dir)?, &resolve(backing)?);
+    ensure!(
+        name.as_os_str().len() <= MAX_BACKING_NAME_BYTES,
+        "the relative path to {} is longer than the {MAX_BACKING_NAME_BYTES} bytes that qcow2 allows; export into its directory",
+        escaped(backing)
+    );
+    Ok(name)
+}
+
+/// Both paths are canonical.
+fn relative_name(dir: &Path, file: &Path) -> PathBuf {
+    let common = dir.components().zip(file.components()).take_while(|(one, other)| one == other).count();
+    let up = dir.components().skip(common).map(|_| Component::ParentDir);
+    let name: PathBuf = up.chain(file.components().skip(common)).collect();
+    // QEMU takes what precedes a colon for a protocol, unless it contains a slash.
+    if name.as_os_str().as_bytes().contains(&b':') { Path::new(".").join(name) } else { name }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backing_names_are_relative_and_never_look_like_a_protocol() {
+        for (dir, file, expected) in [
+            ("/backup", "/backup/a.qcow2", "a.qcow2"),
+            ("/backup/tuesday", "/backup/monday/a.qcow2", "../monday/a.qcow2"),
+            ("/", "/backup/a.qcow2", "backup/a.qcow2"),
+            ("/backup", "/backup/01:00.qcow2", "./01:00.qcow2"),
+        ] {
+            assert_eq!(relative_name(Path::new(dir), Path::new(file)).as_os_str(), expected);
+        }
+    }
+}
