@@ -14,8 +14,9 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-/// QEMU opens all files of a chain at once, and the usual limit is 1024 open files. This also ends the check of a chain that is a loop.
-const MAX_CHAIN_FILES: usize = 1000;
+/// A year of daily backups fits. `qemu-img convert` 10.0 restores a chain of 500 files, but crashes with one of 1000. The limit also ends the
+/// check of a chain that is a loop.
+const MAX_CHAIN_FILES: usize = 400;
 
 fn describe(path: &Path) -> Result<Description> {
     let shown = escaped(path);
@@ -71,6 +72,39 @@ fn relative_name(dir: &Path, file: &Path) -> PathBuf {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cmd::export::{
+        geometry::Geometry,
+        header::{Backing, Layout},
+    };
+    use crate::unfinished::Scratch;
+
+    #[test]
+    fn a_chain_ends_at_the_limit_even_if_it_is_a_loop() -> Result<()> {
+        let scratch = Scratch::create()?;
+        let path = |number: usize| scratch.path().join(number.to_string());
+        let snapshot = Identity { volume: 1, inode: 2, generation: 3, size: 0, mtime_ns: 4 };
+        let layout = Layout {
+            geometry: Geometry::plain(12),
+            l1_offset: 0,
+            l1_entries: 0,
+            refcount_table_offset: 0,
+            refcount_table_clusters: 0,
+            file_bytes: HEADER_BYTES as u64,
+        };
+        let write = |number: usize, below: Option<usize>| {
+            let backing = below.map(|below| Backing { name: below.to_string().into(), snapshot });
+            let mut bytes = header::encode(&layout, &snapshot, backing.as_ref());
+            bytes.resize(HEADER_BYTES, 0);
+            std::fs::write(path(number), bytes)
+        };
+        let check = |number: usize| verify(&path(number), &snapshot, Path::new("base")).map_err(|error| error.to_string());
+        (1..=MAX_CHAIN_FILES).try_for_each(|number| write(number, (number > 1).then(|| number - 1)))?;
+        assert_eq!(check(MAX_CHAIN_FILES - 1), Ok(MAX_CHAIN_FILES - 1));
+        assert!(check(MAX_CHAIN_FILES).is_err_and(|error| error.contains("limit")));
+        write(1, Some(2))?;
+        assert!(check(2).is_err_and(|error| error.contains("limit")));
+        Ok(())
+    }
 
     #[test]
     fn backing_names_are_relative_and_never_look_like_a_protocol() {

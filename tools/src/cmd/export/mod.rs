@@ -72,9 +72,8 @@ struct Base<'a> {
 impl<'a> Base<'a> {
     fn open(since: &'a Path, backing: &Path, file: &Path) -> Result<Self> {
         let snapshot = Snapshot::as_base(since)?;
-        let chain_files = chain::verify(backing, &snapshot.identity, since).map_err(|error| {
-            anyhow!("{}; specify an intact export of that snapshot, or omit --since and --backing for a full backup", one_line(&error))
-        })?;
+        let chain_files = chain::verify(backing, &snapshot.identity, since)
+            .map_err(|error| anyhow!("{}; choose another --since and --backing, or omit both for a full backup", one_line(&error)))?;
         let backing = Backing { name: chain::backing_name(dir_of(file), backing)?, snapshot: snapshot.identity };
         Ok(Self { snapshot, backing, chain_files })
     }
