@@ -193,6 +193,11 @@ fn only_changes_are_read_and_stored() -> Result {
     let restored = site.cluster.dir.join("restored.raw");
     tool("qemu-img", &["convert", "-f", "qcow2", "-O", "raw", &site.file("next"), &text(&restored)])?;
     ensure!(restored.metadata()?.blocks() * 512 < 33 * MIB, "the restored image has lost its holes");
+
+    // With 4 KiB clusters, this takes more than one refcount block.
+    site.write(MIB, 9 * MIB, 0)?;
+    site.back_up(0, "dense", Some("next"))?;
+    site.verify("dense")?;
     site.finish()
 }
 
