@@ -125,12 +125,11 @@ fn change_at_random(site: &Site, rng: &mut Rng) -> Result {
 }
 
 /// The hosts take turns, so each must recognize the exports of the other.
-#[test]
-fn every_link_of_a_chain_of_30_exports_equals_its_snapshot() -> Result {
+fn check_random_chain(length: u64) -> Result {
     let mut site = Site::new("backup-chain", 2)?;
-    let mut rng = Rng::with_seed(30);
+    let mut rng = Rng::with_seed(length);
     site.write(0, 5 * MIB, 1)?;
-    let names: Vec<String> = (0..30).map(|number| format!("01:{number:02}")).collect();
+    let names: Vec<String> = (0..length).map(|number| format!("01:{number:02}")).collect();
     for (number, name) in names.iter().enumerate() {
         change_at_random(&site, &mut rng)?;
         let report = site.back_up(number % 2, name, names[..number].last().map(String::as_str))?;
@@ -141,6 +140,17 @@ fn every_link_of_a_chain_of_30_exports_equals_its_snapshot() -> Result {
     site.backups = moved;
     names.iter().try_for_each(|name| site.verify(name))?;
     site.finish()
+}
+
+#[test]
+fn every_link_of_a_short_chain_equals_its_snapshot() -> Result {
+    check_random_chain(6)
+}
+
+#[test]
+#[ignore = "make test-release runs it"]
+fn every_link_of_a_chain_of_30_exports_equals_its_snapshot() -> Result {
+    check_random_chain(30)
 }
 
 #[test]
