@@ -72,6 +72,27 @@ $plugin->free_image('vms', $hosts[0], $disk, undef, 'raw');
 test_disks(@hosts);
 test_disks(reverse(@hosts));
 
+subtest 'snapshots of a schedule' => sub {
+    my ($host, $other) = @hosts;
+    my $disk = $plugin->alloc_image('vms', $host, 200, 'raw', undef, 1024);
+    $plugin->volume_snapshot($host, 'vms', $disk, 'auto');
+    my $schedule = sub {
+        run("$luna snapshot $other->{path}/images --keep monthly=9 --json >$dir/report");
+        return decode_json(read_disk("$dir/report"));
+    };
+    my $count = sub { scalar(grep { m!/$_[1]/vm-! } $_[0]->@*) };
+    is($count->($schedule->()->{created}, 200), 1, 'the schedule finds the disk');
+    is_deeply([map { $_->{volid} } $plugin->list_images('vms', $host, 200)->@*], ["vms:$disk"], 'its snapshot is not listed as a disk');
+    ok($plugin->volume_rollback_is_possible($host, 'vms', $disk, 'auto'), 'a newer snapshot does not prevent a rollback');
+    $plugin->volume_snapshot_rollback($host, 'vms', $disk, 'auto');
+    my $renamed = $plugin->rename_volume($host, 'vms', $disk, 201) =~ s/^vms://r;
+    my $report = $schedule->();
+    is($count->($report->{kept}, 201), 1, 'the snapshot stays in the schedule when the disk is renamed');
+    is_deeply($report->{orphaned}, [], 'and none is left behind');
+    $plugin->free_image('vms', $host, $renamed, undef, 'raw');
+    is_deeply([glob("$host->{path}/images/20[01]/{*,.l*}")], [], 'it is deleted with the disk');
+};
+
 # Sends a command to QEMU, and returns its reply.
 sub qmp {
     my ($socket, $command, %arguments) = @_;

@@ -23,7 +23,7 @@ fn small(byte: u8) -> Vec<u8> {
 }
 
 /// Allocates all free space to one file. A request for more than there is gets nothing, so the chunks become smaller.
-fn take_all(path: &Path) -> Result<File> {
+pub(crate) fn take_all(path: &Path) -> Result<File> {
     let f = File::create(path)?;
     let (mut at, mut chunk) = (0, BYTES);
     while chunk >= 4096 {

@@ -71,6 +71,7 @@ mod several_luns;
 mod shared_dir;
 mod signals;
 mod slow_lun;
+mod snapshot_schedule;
 mod soak;
 mod sparse;
 mod sqlite;

@@ -24,11 +24,18 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 }
 "#;
 
-/// Mounts host 0 with a clock of its own. Returns the file whose size sets that clock.
-fn mount_with_own_clock(cluster: &mut Cluster) -> Result<File> {
-    let [source, library, lead] = ["clock.c", "clock.so", "lead"].map(|name| cluster.dir.join(name).display().to_string());
+/// Compiles [`CLOCK_LIBRARY`], and returns its path.
+pub(crate) fn clock_library(cluster: &Cluster) -> Result<String> {
+    let [source, library] = ["clock.c", "clock.so"].map(|name| cluster.dir.join(name).display().to_string());
     fs::write(&source, CLOCK_LIBRARY)?;
     tool("cc", &["-shared", "-fPIC", "-o", &library, &source])?;
+    Ok(library)
+}
+
+/// Mounts host 0 with a clock of its own. Returns the file whose size sets that clock.
+fn mount_with_own_clock(cluster: &mut Cluster) -> Result<File> {
+    let library = clock_library(cluster)?;
+    let lead = cluster.dir.join("lead");
     let lead_file = File::create(&lead)?;
     let host = cluster.add_host()?;
     cluster.command(cluster.mount_command(host, "host-a").env("LD_PRELOAD", library).env("CLOCK_LEAD", lead))?.ok("luna mount")?;

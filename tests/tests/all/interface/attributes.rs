@@ -80,6 +80,9 @@ fn extended_attributes_are_as_listed() -> Result {
     for (path, name) in [(&image, SPACE), (&image, SHARED), (&image, LIMIT), (&tenant, QUOTA)] {
         observer.record(format!("attribute {name} reads '{}'", form(&read(path, name)?)));
     }
+    let run = observer.json("luna snapshot IMAGE --keep daily=1")?;
+    let mark = read(Path::new(run["created"][0].as_str().context("no snapshot")?), "user.luna.schedule")?;
+    observer.record(format!("attribute user.luna.schedule reads '{}'", form(&mark)));
     cluster.finish()?;
     observer.check(Part::Attributes)
 }

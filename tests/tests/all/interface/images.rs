@@ -87,6 +87,11 @@ fn commands_for_disk_images_are_as_listed() -> Result {
     {
         observer.record_exit("images", line, "")?;
     }
+    let document = observer.json("luna snapshot IMAGE MISSING --keep daily=7")?;
+    observer.record_keys("snapshot --keep", &[document]);
+    for line in ["luna snapshot IMAGE --keep daily=7", "luna snapshot IMAGE --keep daily=0", "luna snapshot MISSING --keep daily=7"] {
+        observer.record_exit("images", line, "")?;
+    }
     observe_undelete(&cluster, &mut observer)?;
     cluster.finish()?;
     observer.check(Part::Images)

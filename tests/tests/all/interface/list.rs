@@ -62,6 +62,7 @@ const PREFIXES: &[(Part, &[&str])] = &[
             "json du:",
             "json limit:",
             "json quota:",
+            "json snapshot --keep:",
         ],
     ),
     (Part::Import, &["exit import:", "json import:"]),

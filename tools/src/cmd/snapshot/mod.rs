@@ -1,23 +1,27 @@
-//! `luna snapshot`: read-only snapshots of one or more images, taken at the same instant ([`super::versions`]).
+//! `luna snapshot`: read-only snapshots of one or more images, taken at the same instant ([`super::versions`]). With `--keep`, one run of a
+//! snapshot schedule ([`schedule`]).
 
-use super::versions::{
-    names::dir_of,
-    new_file::{self, NewFile, make_durable},
-    source::Source,
-};
+mod create;
+mod groups;
+mod lock;
+mod mark;
+mod report;
+mod retention;
+mod schedule;
+
+use super::versions::{names::dir_of, new_file, source::Source};
 use crate::escape::escaped;
 use crate::lun_check::{Patience, require_lun_of};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
+use create::{MAX_IMAGES, time_as_name};
+use retention::Policy;
 use std::{
-    collections::BTreeSet,
     ffi::{OsStr, OsString},
     path::{Path, PathBuf},
 };
 
-/// The daemon's limit on the number of images in one atomic snapshot.
-const MAX_IMAGES: usize = 32;
-/// `NAME_MAX` of Linux.
-const MAX_NAME_BYTES: usize = 255;
+/// The name of a schedule without `--name`.
+const DEFAULT_SCHEDULE: &str = "auto";
 
 /// Arguments of `luna snapshot`.
 #[derive(Debug, clap::Args)]
@@ -27,20 +31,34 @@ the image changes. Read it like any other file, delete it with rm, and list all 
 
 Snapshots of several images (up to 32) are taken atomically: they capture the same instant, and if one fails, none is created.
 
+With --keep, the command is one run of a snapshot schedule. It creates IMAGE@NAME.TIME unless the current period already has a snapshot, \
+and deletes the expired snapshots of this schedule, but never any others. A directory stands for all images in and below it. Run the \
+command every hour on any number of hosts, or enable luna-snapshot@NAME.timer. 'chattr +i' protects a snapshot from deletion.
+
 Examples:
   luna snapshot /srv/vms/web.raw --name before-upgrade
-  luna snapshot /srv/vms/db-data.raw /srv/vms/db-log.raw"
+  luna snapshot /srv/vms/db-data.raw /srv/vms/db-log.raw
+  luna snapshot /srv/vms/images --keep hourly=24,daily=7,weekly=4"
 )]
 pub struct SnapshotArgs {
-    /// The disk images, on a Luna mount
+    /// The disk images, on a Luna mount; with --keep, also directories of images
     #[arg(required = true, value_name = "IMAGE")]
     pub disks: Vec<PathBuf>,
-    /// Name of the snapshot [default: the date and time in UTC]
+    /// Name of the snapshot [default: the date and time in UTC], or with --keep, of the schedule [default: auto]
     #[arg(long)]
     pub name: Option<OsString>,
     /// Directory for the snapshots, on the same mount [default: the image's directory]
-    #[arg(long)]
+    #[arg(long, conflicts_with = "keep")]
     pub dir: Option<PathBuf>,
+    /// Run a schedule that keeps this many hourly, daily, weekly and monthly snapshots, for example hourly=24,daily=7,weekly=4
+    #[arg(long, value_name = "PERIOD=COUNT,...")]
+    keep: Option<Policy>,
+    /// With --keep: show what would be created and deleted, and change nothing
+    #[arg(long, requires = "keep")]
+    pub dry_run: bool,
+    /// With --keep: print JSON
+    #[arg(long, requires = "keep")]
+    pub json: bool,
     #[command(flatten)]
     pub patience: Patience,
 }
@@ -48,15 +66,22 @@ pub struct SnapshotArgs {
 /// Runs the command.
 pub fn run(args: &SnapshotArgs) -> Result<()> {
     reject_list_subcommand(&args.disks)?;
-    let name = args.name.clone().unwrap_or_else(|| now().into());
+    let default_name = if args.keep.is_some() { DEFAULT_SCHEDULE.to_owned() } else { time_as_name(jiff::Timestamp::now()) };
+    let name = args.name.clone().unwrap_or(default_name.into());
     let is_valid = !name.is_empty() && !name.as_encoded_bytes().contains(&b'/');
     ensure!(is_valid, "invalid snapshot name '{}': it must not be empty or contain '/'", escaped(&name));
+    if let Some(policy) = args.keep {
+        ensure!(!name.as_encoded_bytes().contains(&b'@'), "invalid schedule name '{}': it must not contain '@'", escaped(&name));
+        let schedule = schedule::Schedule { name: &name, policy, is_dry_run: args.dry_run };
+        return schedule.run(&args.disks, args.patience, report::Report::new(args.dry_run, args.json));
+    }
     let count = args.disks.len();
     ensure!(count <= MAX_IMAGES, "cannot snapshot {count} images atomically: the limit is {MAX_IMAGES}");
     let _lun = args.disks.first().map(|disk| require_lun_of(disk, Some(args.patience))).transpose()?;
-    let result = make_snapshots(args, &name);
+    let result = open_sources(args, &name).and_then(|sources| create::snapshots(sources, &name, args.dir.as_deref(), |_| Ok(())));
+    result.iter().flatten().for_each(|snapshot| println!("{}", escaped(snapshot)));
     new_file::remove_left(args.disks.iter().map(|disk| args.dir.as_deref().unwrap_or(dir_of(disk))));
-    result
+    result.map(drop)
 }
 
 /// Other tools have a `snapshot list` subcommand. Here `list` would be a file name, so point to the right command unless that file exists.
@@ -66,9 +91,7 @@ fn reject_list_subcommand(images: &[PathBuf]) -> Result<()> {
     Ok(())
 }
 
-fn make_snapshots<'a>(args: &'a SnapshotArgs, name: &OsStr) -> Result<()> {
-    let mut files = Vec::new();
-    let count = args.disks.len();
+fn open_sources<'a>(args: &'a SnapshotArgs, name: &OsStr) -> Result<Vec<Source<'a>>> {
     let open = |(n, disk): (usize, &'a PathBuf)| {
         Source::open(disk).map_err(|e| {
             // luna snapshot DISK --name before upgrade
@@ -79,48 +102,7 @@ fn make_snapshots<'a>(args: &'a SnapshotArgs, name: &OsStr) -> Result<()> {
             anyhow::anyhow!("cannot create the snapshot {name}: {}{}", crate::failure::one_line(&e), if is_word { &advice } else { "" })
         })
     };
-    // all of them before the first file is made
-    for source in args.disks.iter().enumerate().map(open).collect::<Result<Vec<_>>>()? {
-        let disk = source.path;
-        let file = file_name(disk, name)?;
-        let target = args.dir.as_deref().or(disk.parent()).unwrap_or(Path::new(".")).join(file);
-        files.push((NewFile::create("snapshot", &source, target)?, source));
-    }
-    let devices = files.iter().map(|(file, _)| file.device()).collect::<Result<BTreeSet<u64>>>()?;
-    ensure!(devices.len() <= 1, "cannot snapshot images on several mounts atomically; run the command for each mount");
-    if let [(file, source)] = &files[..] {
-        file.fill("snapshot", &source.token()?, "", &args.disks)?;
-    } else if let Some(((last, source), others)) = files.split_last() {
-        let group = fastrand::u64(..);
-        others.iter().try_for_each(|(file, source)| file.fill("announce", &source.token()?, &format!(" {group}"), &args.disks))?;
-        last.fill("snapshot", &source.token()?, &format!(" {group} {count}"), &args.disks)?;
-    }
-    files.iter().try_for_each(|(file, source)| file.give_rights(source))?;
-    files.iter_mut().try_for_each(|(file, _)| file.publish())?;
-    // all are in the same journal
-    files.last().map_or(Ok(()), |(file, _)| make_durable(file.target()))?;
-    let names: Vec<PathBuf> = files.iter().map(|(file, _)| file.target().to_owned()).collect();
-    NewFile::keep(files.into_iter().map(|(file, _)| file));
-    names.iter().for_each(|name| println!("{}", escaped(name)));
-    Ok(())
-}
-
-/// `IMAGE@NAME`, without a directory.
-fn file_name(image: &Path, name: &OsStr) -> Result<OsString> {
-    let image_name = image.file_name().with_context(|| format!("{} is not a file", escaped(image)))?;
-    let file = [image_name, name].join(OsStr::new("@"));
-    ensure!(
-        file.len() <= MAX_NAME_BYTES,
-        "cannot create the snapshot {}: its name has {} bytes, and the limit is {MAX_NAME_BYTES}; choose a shorter --name, or rename the image",
-        escaped(&file),
-        file.len()
-    );
-    Ok(file)
-}
-
-/// Date and time, as the name of a snapshot.
-fn now() -> String {
-    jiff::Timestamp::now().strftime("%Y-%m-%d-%H%M%SZ").to_string()
+    args.disks.iter().enumerate().map(open).collect()
 }
 
 #[cfg(test)]
