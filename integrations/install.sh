@@ -23,6 +23,9 @@ for unit in $(cd integrations/systemd && find . -type f); do
     sed "s|@SBIN@|$prefix/sbin|" "integrations/systemd/$unit" >"$lib/systemd/system/$unit"
 done
 
+# for the files that configure luna-snapshot@ and luna-send@, whatever the prefix
+install -d "$root/etc/luna"
+
 # libvirt looks for hooks only here, whatever the prefix
 install -D integrations/libvirt/hook "$root/etc/libvirt/hooks/qemu.d/luna"
 

@@ -58,9 +58,16 @@ for name in vms hand spare; do
     for _ in {1..50}; do systemctl --quiet is-active srv-$name.mount && break; sleep 0.1; done
     systemctl show srv-$name.mount -p Before -p After | sed "s/^/$name /"
 done
+mkdir /srv/vms/images /srv/unmounted
+truncate -s 1M '/srv/vms/images/web 1.raw' /srv/unmounted/web.raw
+printf 'IMAGES="\047/srv/vms/images/web 1.raw\047 /srv/vms/images"\nKEEP=daily=7\n' >/etc/luna/snapshot-vms.conf
+echo IMAGES=/srv/unmounted >/etc/luna/snapshot-unmounted.conf
+systemctl start luna-snapshot@vms.timer luna-snapshot@vms.service && ls /srv/vms/images/*@vms.* && echo scheduled
+! systemctl start luna-snapshot@unmounted.service && [ "$(ls -A /srv/unmounted)" = web.raw ] && echo refused
 systemctl show -p StatusText luna@spare.service
 systemctl --no-pager --no-legend --state=failed list-units
-systemd-analyze verify /run/systemd/generator/srv-vms.mount luna@spare.service multipathd.service libvirt-guests.service && echo verified
+systemd-analyze verify /run/systemd/generator/srv-vms.mount luna@spare.service multipathd.service libvirt-guests.service \
+    luna-snapshot@vms.service luna-snapshot@vms.timer && echo verified
 systemd-cgls --no-pager
 journalctl --sync
 systemctl start --no-block --job-mode=replace-irreversibly poweroff.target

@@ -21,6 +21,11 @@ mount /srv/vms
 luna status /srv/vms
 for page in luna luna-mount mkfs.luna mount.luna mount.fuse.luna fsck.luna umount.fuse.luna; do [ -e /usr/share/man/man8/$page.8.gz ] || fail "no manual page $page"; done
 bash -c '. /usr/share/bash-completion/completions/luna && complete -p luna' || fail "no completion"
+for unit in luna-snapshot@.service luna-snapshot@.timer; do
+    [ -e /usr/lib/systemd/system/$unit ] || fail "no unit $unit"
+done
+[ -d /etc/luna ] || fail "no directory for the configuration of the units"
+[ -z "$(find /etc/systemd -name 'luna*')" ] || fail "the package enables a unit"
 luna --version
 /usr/libexec/luna/stop-vms --version
 
