@@ -63,6 +63,7 @@ const PREFIXES: &[(Part, &[&str])] = &[
             "json export:",
             "json limit:",
             "json quota:",
+            "json snapshot --keep:",
         ],
     ),
     (Part::Import, &["exit import:", "json import:"]),
