@@ -145,11 +145,6 @@ pub fn is_own(path: &Path) -> bool {
     OWN.lock().iter().any(|own| own == path)
 }
 
-/// The path of the unfinished file that this process has created last.
-pub fn newest() -> Option<PathBuf> {
-    OWN.lock().last().cloned()
-}
-
 /// Locks a file that a command may have left. `None`: the command still runs, or there is no such file. Who has the result may remove the
 /// file.
 pub fn take_left(path: &Path) -> Option<File> {

@@ -32,8 +32,7 @@ pub fn run(args: &CloneArgs) -> Result<()> {
     let mut last = None;
     let result = args.targets.iter().try_for_each(|target| {
         let mut file = NewFile::create("clone", &source, target.clone())?;
-        // Tokens expire quickly, so each clone gets a new one.
-        file.fill("clone", &source.token()?, "", std::slice::from_ref(&args.source))?;
+        file.fill(&source)?;
         file.give_rights(&source)?;
         file.publish()?;
         last = Some(target);

@@ -5,7 +5,7 @@
 
 use super::header::{Identity, SECTOR_BYTES};
 use crate::cmd::versions::{
-    attribute::{is_snapshot, token, volume_of},
+    attribute::{is_snapshot, path_of, token, volume_of},
     changes::{Changes, Range, data_ranges},
     chunks::open_direct,
 };
@@ -13,11 +13,7 @@ use crate::{cmd::diff::explain, escape::escaped};
 use anyhow::{Context, Result, anyhow, ensure};
 use luna_format::BLOCK_U64;
 use luna_node::paste;
-use std::{
-    fs::File,
-    os::{fd::AsRawFd, unix::fs::MetadataExt},
-    path::{Path, PathBuf},
-};
+use std::{fs::File, os::unix::fs::MetadataExt, path::Path};
 
 pub(super) type Ranges<'a> = Box<dyn Iterator<Item = Result<Range>> + 'a>;
 
@@ -29,10 +25,6 @@ pub(super) struct Snapshot<'a> {
     pub mode: u32,
 }
 
-fn descriptor_path(file: &File) -> PathBuf {
-    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
-}
-
 impl<'a> Snapshot<'a> {
     /// `advice` says what to do if the file is an image instead of a snapshot.
     fn open(path: &'a Path, advice: &str) -> Result<Self> {
@@ -41,7 +33,7 @@ impl<'a> Snapshot<'a> {
         ensure!(path.metadata().with_context(context)?.is_file(), "{shown} is not a regular file; specify a snapshot of a disk image");
         ensure!(is_snapshot(path)?, "{shown} is not a snapshot, so it can change at any time; {advice}");
         let file = open_direct(path).with_context(context)?;
-        let opened = descriptor_path(&file);
+        let opened = path_of(&file);
         ensure!(is_snapshot(&opened).with_context(context)?, "{shown} has just been replaced; run the command again");
         let metadata = file.metadata().with_context(context)?;
         let volume = u128::from_str_radix(&volume_of(&opened).with_context(context)?, 16).context("cannot parse the volume's UUID")?;
@@ -73,7 +65,7 @@ impl<'a> Snapshot<'a> {
             let plain = anyhow!("cannot compare {} with {}: {}", escaped(base.path), escaped(self.path), error.root_cause());
             Some(explain(error, base.path, self.path)).filter(|explained| explained.chain().count() == 1).unwrap_or(plain)
         };
-        let changes = Changes::between(&descriptor_path(&base.file), &descriptor_path(&self.file), size).map_err(explain)?;
+        let changes = Changes::between(&path_of(&base.file), &path_of(&self.file), size).map_err(explain)?;
         Ok(Box::new(with_partial_sector(changes.map(move |range| range.map_err(explain)), size)))
     }
 }

@@ -2,9 +2,10 @@
 //!
 //! Invariant: a manifest is written after its snapshots, and deleted before them. Only snapshots without a manifest are ever taken for leftovers.
 
-use super::store::{StateLock, Store, path_of};
+use super::store::{StateLock, Store};
 use crate::cmd::local_time::{from_unix_ms, now_ms};
-use crate::cmd::versions::attribute::{explain, is_snapshot, make_together};
+use crate::cmd::versions::attribute::{explain, is_snapshot, path_of};
+use crate::cmd::versions::source::{Source, snapshot_together};
 use anyhow::{Context, Result, ensure};
 use luna_replication::manifest::{Image, MAX_MANIFEST_BYTES, Manifest, is_point_name};
 use luna_replication::message::PointId;
@@ -157,8 +158,9 @@ impl StateLock<'_> {
         ensure!(self.store.entry(&manifest_name(point)).symlink_metadata().is_err(), "the recovery point {point} already exists");
         let create = |original: &Original| self.store.create_file(&snapshot_name(&original.name, point));
         let snapshots = originals.iter().map(create).collect::<Result<Vec<File>>>()?;
-        let pairs: Vec<_> = originals.iter().map(|original| original.path.as_path()).zip(&snapshots).collect();
-        make_together(&pairs, |index, errno| {
+        let sources = originals.iter().map(|original| Source::open(&original.path)).collect::<Result<Vec<_>>>()?;
+        let pairs: Vec<_> = sources.iter().zip(&snapshots).collect();
+        snapshot_together(&pairs, |index, errno| {
             let all: Vec<PathBuf> = originals.iter().map(|original| original.shown.clone()).collect();
             let error = if errno == rustix::io::Errno::NOSPC { errno.into() } else { explain(errno, &self.store.path, &all[index], &all) };
             error.context(format!("cannot take the recovery point {point}"))

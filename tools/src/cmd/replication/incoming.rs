@@ -5,8 +5,8 @@
 
 use super::catalog::{Original, Point};
 use super::checksums;
-use super::store::{RECEIVE_LOCK, Store, path_of};
-use crate::cmd::versions::attribute::{make, token};
+use super::store::{RECEIVE_LOCK, Store};
+use crate::cmd::versions::attribute::{make, path_of, token};
 use anyhow::{Context, Result, ensure};
 use luna_lun::AlignedBuf;
 use luna_replication::manifest::{Image, Manifest};

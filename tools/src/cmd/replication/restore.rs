@@ -8,8 +8,9 @@ use super::catalog::{Catalog, Point, describe, new_set_id, snapshot_name, this_s
 use super::decision::NeedsDecision;
 use super::list::{self, At};
 use super::report::{Status, register, whole_mount};
-use super::store::{Store, path_of, split_at_existing};
+use super::store::{Store, split_at_existing};
 use crate::cmd::versions::{
+    attribute::path_of,
     changes::Changes,
     names::dir_of,
     new_file::{self, NewFile, make_durable},
@@ -208,7 +209,7 @@ fn apply(steps: &mut [Step], point: &Point) -> Result<()> {
             Action::Created => {
                 std::fs::create_dir_all(directory).with_context(|| format!("cannot create {}", escaped(directory)))?;
                 let mut file = NewFile::create("clone", &snapshot, step.image.clone())?;
-                file.fill("clone", &snapshot.token()?, "", &[])?;
+                file.fill(&snapshot)?;
                 file.set_mode(step.mode)?;
                 file.publish()?;
                 NewFile::keep([file]);
@@ -237,7 +238,7 @@ fn keep_content(image: &Path, point: &Point) -> Result<PathBuf> {
         }
     };
     let mut file = NewFile::create("snapshot", &source, target.clone())?;
-    file.fill("snapshot", &source.token()?, "", &[image.to_owned()])?;
+    file.fill(&source)?;
     file.give_rights(&source)?;
     file.publish()?;
     make_durable(&target)?;

@@ -3,7 +3,7 @@
 //! Invariant: the directory is looked up once, and no symbolic link in it is followed. So nothing lands outside of it, even if the volume is
 //! unmounted or the directory is renamed in the meantime.
 
-use crate::cmd::versions::attribute::volume_of;
+use crate::cmd::versions::attribute::{path_of, volume_of};
 use crate::escape::escaped;
 use crate::mounts::{self, Mount};
 use anyhow::{Context, Result, bail, ensure};
@@ -13,7 +13,6 @@ use serde::Serialize;
 use std::{
     fs::{DirBuilder, File, OpenOptions},
     io::{ErrorKind, Read, Write},
-    os::fd::AsRawFd,
     os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt},
     path::{Component, Path, PathBuf},
 };
@@ -44,11 +43,6 @@ pub struct Lock {
 pub struct StateLock<'a> {
     pub store: &'a Store,
     _lock: Lock,
-}
-
-/// A path that leads to this open file, whatever its name is by now.
-pub fn path_of(file: &File) -> PathBuf {
-    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
 /// The real path of the deepest directory above `path` that exists, or of `path` itself, and the part of `path` below it.

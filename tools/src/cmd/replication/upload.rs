@@ -2,7 +2,7 @@
 
 use super::checksums;
 use super::link::Link;
-use super::store::path_of;
+use crate::cmd::versions::attribute::path_of;
 use crate::cmd::versions::changes::{Changes, Range, data_ranges, next_data};
 use crate::cmd::versions::chunks::{Chunk, in_chunks, is_zero, map_in_order};
 use anyhow::{Context, Result, bail};

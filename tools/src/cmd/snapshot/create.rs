@@ -4,15 +4,15 @@
 
 use crate::cmd::versions::{
     new_file::{NewFile, make_durable},
-    source::Source,
+    source::{Source, snapshot_together},
 };
 use crate::escape::escaped;
-use crate::unfinished;
 use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
 use std::{
     collections::BTreeSet,
     ffi::{OsStr, OsString},
+    fs::File,
     path::{Path, PathBuf},
 };
 
@@ -23,33 +23,30 @@ const MAX_NAME_BYTES: usize = 255;
 /// How a time in UTC appears in the name of a snapshot.
 pub(super) const TIME_FORMAT: &str = "%Y-%m-%d-%H%M%SZ";
 
-/// Creates `IMAGE@NAME` for each source, beside it or in `dir`, and returns the paths. `prepare` is called with the hidden name of each new
-/// file while that is still empty.
+/// Creates `IMAGE@NAME` for each source, beside it or in `dir`, and returns the paths. `prepare` is called with each new file while that is still
+/// empty and hidden.
 pub(super) fn snapshots(
     sources: Vec<Source<'_>>,
     name: &OsStr,
     dir: Option<&Path>,
-    prepare: impl Fn(&Path) -> std::io::Result<()>,
+    prepare: impl Fn(&File) -> std::io::Result<()>,
 ) -> Result<Vec<PathBuf>> {
     let images: Vec<PathBuf> = sources.iter().map(|source| source.path.to_owned()).collect();
-    let count = images.len();
     let mut files = Vec::new();
     for source in sources {
         let target = dir.or(source.path.parent()).unwrap_or(Path::new(".")).join(file_name(source.path, name)?);
         let file = NewFile::create("snapshot", &source, target)?;
         let context = || format!("cannot create the snapshot {}", escaped(file.target()));
-        prepare(&unfinished::newest().with_context(context)?).with_context(context)?;
+        prepare(file.file()).with_context(context)?;
         files.push((file, source));
     }
     let devices = files.iter().map(|(file, _)| file.device()).collect::<Result<BTreeSet<u64>>>()?;
     ensure!(devices.len() <= 1, "cannot snapshot images on several mounts atomically; run the command for each mount");
-    if let [(file, source)] = &files[..] {
-        file.fill("snapshot", &source.token()?, "", &images)?;
-    } else if let Some(((last, source), others)) = files.split_last() {
-        let group = fastrand::u64(..);
-        others.iter().try_for_each(|(file, source)| file.fill("announce", &source.token()?, &format!(" {group}"), &images))?;
-        last.fill("snapshot", &source.token()?, &format!(" {group} {count}"), &images)?;
-    }
+    let pairs: Vec<_> = files.iter().map(|(file, source)| (source, file.file())).collect();
+    snapshot_together(&pairs, |index, errno| {
+        let (file, _) = &files[index];
+        file.explain(errno, &images)
+    })?;
     files.iter().try_for_each(|(file, source)| file.give_rights(source))?;
     files.iter_mut().try_for_each(|(file, _)| file.publish())?;
     // all are in the same journal

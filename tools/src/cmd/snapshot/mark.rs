@@ -13,6 +13,7 @@ use jiff::{Timestamp, civil::DateTime, tz::Offset};
 use rustix::{fs::XattrFlags, io::Errno};
 use std::{
     ffi::{OsStr, OsString},
+    fs::File,
     os::unix::ffi::OsStrExt,
     path::{Path, PathBuf},
 };
@@ -35,9 +36,9 @@ pub(super) fn snapshot_name(schedule: &OsStr, time: Timestamp) -> OsString {
 }
 
 /// Marks a file that is about to become a snapshot.
-pub(super) fn write(file: &Path, schedule: &OsStr, stamp: Stamp) -> std::io::Result<()> {
+pub(super) fn write(file: &File, schedule: &OsStr, stamp: Stamp) -> std::io::Result<()> {
     let value = [stamp.sequence.to_string().into(), snapshot_name(schedule, stamp.time)].join(OsStr::new(" "));
-    Ok(rustix::fs::lsetxattr(file, MARK, value.as_bytes(), XattrFlags::CREATE)?)
+    Ok(rustix::fs::fsetxattr(file, MARK, value.as_bytes(), XattrFlags::CREATE)?)
 }
 
 /// `None` if the file does not belong to this schedule.

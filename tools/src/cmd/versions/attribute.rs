@@ -8,6 +8,7 @@ use luna_format::attribute::{EXTENTS, ExtentReport, MAKE, TOKEN, VOLUME};
 use rustix::{fs::XattrFlags, io::Errno};
 use std::{
     fs::File,
+    os::fd::AsRawFd,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
@@ -64,18 +65,9 @@ pub fn make(target: &File, command: &str, token: &[u8], more: &str) -> rustix::i
     rustix::fs::fsetxattr(target, MAKE, &value, XattrFlags::empty())
 }
 
-/// Makes each empty file a snapshot of its image, all at the same instant. `explain` gets the index of the pair for which the daemon has failed.
-pub fn make_together(pairs: &[(&Path, &File)], explain: impl Fn(usize, Errno) -> anyhow::Error) -> Result<()> {
-    let group = fastrand::u64(..);
-    for (index, (image, target)) in pairs.iter().enumerate() {
-        let (command, more) = match pairs.len() {
-            1 => ("snapshot", String::new()),
-            count if index + 1 == count => ("snapshot", format!(" {group} {count}")),
-            _ => ("announce", format!(" {group}")),
-        };
-        make(target, command, &token(image)?, &more).map_err(|errno| explain(index, errno))?;
-    }
-    Ok(())
+/// A path that leads to this open file, whatever its name is by now.
+pub fn path_of(file: &impl AsRawFd) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
 /// `used`: the files that must not be in use.

@@ -30,6 +30,7 @@ const ATTEMPTS: u32 = 100;
 
 /// The file. Dropping it removes it, unless it was kept.
 pub struct NewFile<'a> {
+    /// `snapshot` or `clone`.
     what: &'static str,
     source: &'a Path,
     target: PathBuf,
@@ -67,10 +68,19 @@ impl<'a> NewFile<'a> {
         format!("cannot create the {} {} of {}", self.what, escaped(&self.target), escaped(self.source))
     }
 
-    /// `used`: the files that must not be attached. The content is durable after [`make_durable`].
-    pub fn fill(&self, command: &str, token: &[u8], more: &str, used: &[PathBuf]) -> Result<()> {
-        let done = make(&self.file.file, command, token, more);
-        done.map_err(|e| explain(e, &self.target, self.source, used)).with_context(|| self.context())
+    pub fn file(&self) -> &File {
+        &self.file.file
+    }
+
+    /// Gives the file the content of the source. That is durable after [`make_durable`].
+    pub fn fill(&self, source: &Source<'_>) -> Result<()> {
+        // Tokens expire quickly, so each file gets a new one.
+        make(self.file(), self.what, &source.token()?, "").map_err(|errno| self.explain(errno, &[self.source.to_owned()]))
+    }
+
+    /// `used`: the files that must not be attached.
+    pub fn explain(&self, errno: rustix::io::Errno, used: &[PathBuf]) -> anyhow::Error {
+        explain(errno, &self.target, self.source, used).context(self.context())
     }
 
     /// Gives the new file the owner and the permissions of the source.

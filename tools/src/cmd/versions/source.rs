@@ -1,14 +1,11 @@
 //! The file whose content a snapshot, a clone or a rollback takes.
 
-use super::attribute::read_as;
+use super::attribute::{make, path_of, read_as};
 use crate::escape::escaped;
 use anyhow::{Context, Result, ensure};
 use luna_format::attribute::TOKEN;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, Statx, StatxFlags};
-use std::{
-    os::fd::{AsRawFd, OwnedFd},
-    path::Path,
-};
+use std::{fs::File, os::fd::OwnedFd, path::Path};
 
 /// The file whose content others get. It is looked up once: if a process on another host writes it, each request for its attributes takes a
 /// lock from that process.
@@ -37,7 +34,7 @@ impl<'a> Source<'a> {
     }
 
     pub fn token(&self) -> Result<Vec<u8>> {
-        read_as(self.path, Path::new(&format!("/proc/self/fd/{}", self.node.as_raw_fd())), TOKEN)
+        read_as(self.path, &path_of(&self.node), TOKEN)
     }
 
     /// Owner, group and permissions, as the kernel has them since [`Self::token`] has checked them.
@@ -45,6 +42,20 @@ impl<'a> Source<'a> {
         let found = attributes(&self.node)?;
         Ok((found.stx_uid, found.stx_gid, u32::from(found.stx_mode) & 0o777))
     }
+}
+
+/// Makes each empty file a snapshot of its image, all at the same instant. `explain` gets the index of the pair for which the daemon has failed.
+pub fn snapshot_together(pairs: &[(&Source<'_>, &File)], explain: impl Fn(usize, rustix::io::Errno) -> anyhow::Error) -> Result<()> {
+    let group = fastrand::u64(..);
+    for (index, (image, target)) in pairs.iter().enumerate() {
+        let (command, more) = match pairs.len() {
+            1 => ("snapshot", String::new()),
+            count if index + 1 == count => ("snapshot", format!(" {group} {count}")),
+            _ => ("announce", format!(" {group}")),
+        };
+        make(target, command, &image.token()?, &more).map_err(|errno| explain(index, errno))?;
+    }
+    Ok(())
 }
 
 /// Finds a file without opening it.
