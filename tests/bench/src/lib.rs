@@ -20,6 +20,7 @@ pub mod limits;
 pub mod luns;
 pub mod product;
 pub mod raw;
+pub mod replication;
 pub mod report;
 pub mod rows;
 pub mod run;

@@ -1,4 +1,4 @@
-//! `luna-bench`: one command that measures and prints, and three hidden commands for the processes that it starts.
+//! `luna-bench`: one command that measures and prints, and four hidden commands for the processes that it starts.
 //!
 //! The server, the bare FUSE mounts and the load on the bare LUN run in separate processes, as in production: what they cost each other
 //! is part of the figure. Invariant: a hidden command ends when it is killed or unmounted, and leaves nothing behind.
@@ -12,7 +12,7 @@ use clap::builder::PossibleValuesParser;
 use clap::{Args, Parser, Subcommand};
 use luna_bench::report::Limits;
 use luna_bench::site::Kind;
-use luna_bench::{age, bare_fuse, check, luns, raw, run, takeover, versions};
+use luna_bench::{age, bare_fuse, check, luns, raw, replication, run, takeover, versions};
 use luna_lun::LunSpec;
 use luna_serve::{Listen, ServeOptions};
 
@@ -46,6 +46,8 @@ enum Command {
     },
     /// Ages volumes with daily snapshots, and compares them with qcow2 on ext4 (needs root, fio, the QEMU tools and the ext4 tools)
     Age(AgeArgs),
+    /// Measures incremental backups and replication to a second volume; takes over an hour by default (needs root)
+    Replication(replication::Plan),
     /// Measures what several LUNs cost, and moves a volume under a guest (needs root)
     Luns {
         /// `device` for block devices in memory, and latencies of LUNs over NBD
@@ -101,6 +103,13 @@ enum Command {
         /// Latency of the file
         #[arg(long, default_value_t = 0)]
         delay_ms: u64,
+    },
+    /// Copies standard input to standard output at a limited rate
+    #[command(hide = true)]
+    Throttle {
+        /// MiB per second
+        #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+        mib: u64,
     },
     /// Runs a job on the bare LUN and prints operations per second
     #[command(hide = true)]
@@ -219,6 +228,8 @@ fn command(command: Command) -> anyhow::Result<()> {
         Command::Luns { kinds, common: CommonArgs { rounds, luna, medium } } => {
             luns::run(&luns::Plan { kinds, rounds, time: Duration::from_secs(2), luna, medium })
         }
+        Command::Replication(plan) => replication::run(&plan),
+        Command::Throttle { mib } => replication::throttle(mib),
         Command::Takeover { runs, rung } => takeover::run(&rung, runs),
         Command::Serve { file, socket, delay_ms } => {
             let mut options = ServeOptions::new(file, Listen::Unix(socket));

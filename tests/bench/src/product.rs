@@ -31,7 +31,8 @@ pub struct Mount {
     pub binary: PathBuf,
     /// From the start of `luna mount` until the mount point answered.
     pub seconds: f64,
-    daemon: u32,
+    /// Process ID of the daemon.
+    pub daemon: u32,
 }
 
 /// Figures with a bar that only our mount has. `None`: not measured.
@@ -68,6 +69,11 @@ pub fn mkfs(binary: &Path, lun: &str) -> anyhow::Result<f64> {
 
 /// Mounts the volume on `lun` as the host `name`.
 pub fn mount(world: &mut World, binary: &Path, lun: &str, name: &str) -> anyhow::Result<Mount> {
+    mount_with_options(world, binary, lun, name, None)
+}
+
+/// Like [`mount`], with the comma-separated `options` of `luna mount -o`.
+pub fn mount_with_options(world: &mut World, binary: &Path, lun: &str, name: &str, options: Option<&str>) -> anyhow::Result<Mount> {
     let dir = world.folder(name)?;
     let begin = Instant::now();
     let path = world.dir.join(format!("{name}.log"));
@@ -76,6 +82,9 @@ pub fn mount(world: &mut World, binary: &Path, lun: &str, name: &str) -> anyhow:
     if lun.starts_with("/dev/") {
         // The slow block devices are loop devices on a FUSE file, which Luna treats as a shared LUN without reservations.
         command.args(["-o", "fence=lease"]);
+    }
+    if let Some(options) = options {
+        command.args(["-o", options]);
     }
     let daemon = world.start(command.stdout(Stdio::null()).stderr(File::create(&path)?))?;
     world.mounted(&dir);
@@ -134,7 +143,7 @@ impl Mount {
             }
             open.push((path, file));
         }
-        extra.daemon_rss_mib = Some(rss_mib(self.daemon)?);
+        extra.daemon_rss_mib = Some(memory_mib(self.daemon, "VmRSS")?);
         for (path, file) in open {
             drop(file);
             std::fs::remove_file(path)?;
@@ -157,10 +166,10 @@ impl Mount {
     }
 }
 
-/// Resident memory of a process.
-fn rss_mib(process: u32) -> anyhow::Result<f64> {
+/// A memory figure of a process, such as `VmRSS`.
+pub(crate) fn memory_mib(process: u32, field: &str) -> anyhow::Result<f64> {
     let text = std::fs::read_to_string(format!("/proc/{process}/status")).context("the daemon has ended")?;
-    let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
-    let kib: f64 = line.trim().trim_end_matches("kB").trim().parse().context("VmRSS is not a number")?;
+    let line = text.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':')).with_context(|| format!("no {field}"))?;
+    let kib: f64 = line.trim().trim_end_matches("kB").trim().parse().with_context(|| format!("{field} is not a number"))?;
     Ok(kib / 1024.0)
 }

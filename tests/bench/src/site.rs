@@ -130,7 +130,7 @@ fn volume(world: &mut World, kind: Kind, build: usize, binary: &Path, latency_ms
     Ok(Subject { kind, build, mount, disk, second: None, mkfs_seconds, lun })
 }
 
-fn new_image(world: &World, name: &str, bytes: u64) -> anyhow::Result<PathBuf> {
+pub(crate) fn new_image(world: &World, name: &str, bytes: u64) -> anyhow::Result<PathBuf> {
     let image = world.dir.join(format!("{name}.img"));
     File::create_new(&image)?.set_len(bytes)?;
     Ok(image)
@@ -144,7 +144,6 @@ pub(crate) fn fill(file: &File) -> anyhow::Result<()> {
 
 /// Makes a LUN of `image`. Returns its address for `luna mount`.
 fn serve(world: &mut World, kind: Kind, image: &Path, latency_ms: u64) -> anyhow::Result<String> {
-    let delay = ["--delay-ms".to_owned(), latency_ms.to_string()];
     if kind == Kind::Device {
         if latency_ms == 0 {
             return Ok(world.attach(image)?.display().to_string());
@@ -152,15 +151,28 @@ fn serve(world: &mut World, kind: Kind, image: &Path, latency_ms: u64) -> anyhow
         let file = start_door(
             world,
             &image.with_extension("door"),
-            Command::new(std::env::current_exe()?).arg("door").args(delay).arg("--file").arg(image),
+            Command::new(std::env::current_exe()?).args(["door", "--delay-ms", &latency_ms.to_string()]).arg("--file").arg(image),
         )?;
         return Ok(world.attach(&file)?.display().to_string());
     }
+    Ok(serve_nbd(world, image, latency_ms)?.address)
+}
+
+/// A running NBD server.
+pub(crate) struct NbdServer {
+    /// The LUN, for `luna mount`.
+    pub(crate) address: String,
+    pub(crate) pid: u32,
+}
+
+/// Serves `image` on a Unix socket beside it.
+pub(crate) fn serve_nbd(world: &mut World, image: &Path, latency_ms: u64) -> anyhow::Result<NbdServer> {
+    let delay = ["--delay-ms".to_owned(), latency_ms.to_string()];
     let socket = image.with_extension("sock");
     let mut command = Command::new(std::env::current_exe()?);
     let id = world.start(command.arg("serve").arg(image).arg("--socket").arg(&socket).args(delay).stdout(Stdio::null()))?;
     world.wait(id, "the NBD server", || std::os::unix::net::UnixStream::connect(&socket).is_ok())?;
-    Ok(format!("nbd+unix:///?socket={}", socket.display()))
+    Ok(NbdServer { address: format!("nbd+unix:///?socket={}", socket.display()), pid: id })
 }
 
 /// Starts a bare FUSE mount on the new directory `dir`. Returns its file.

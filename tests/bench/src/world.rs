@@ -3,6 +3,7 @@
 //! Invariant: dropping a [`World`] ends everything that it started, the newest first: a mount before its process, a file system before
 //! its loop device, the device before the server below it. Then it removes the directory and restores changed settings of the machine.
 
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -27,6 +28,7 @@ pub struct World {
     pub dir: PathBuf,
     started: Vec<Started>,
     halt_poll: Option<String>,
+    has_own_process_groups: bool,
 }
 
 /// How long an idle core polls for work before it halts, in nanoseconds. Only kernels of virtual machines have this setting
@@ -40,9 +42,7 @@ impl World {
     /// would measure on which cores the scheduler placed three threads. Idle cores poll if the kernel can do it. Otherwise one process
     /// of idle priority per core keeps them busy; a wake-up then still costs an interrupt between cores.
     pub fn new(medium: &Path) -> anyhow::Result<Self> {
-        let dir = medium.join(format!("luna-bench-{}", std::process::id()));
-        std::fs::create_dir(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
-        let mut world = Self { dir, started: Vec::new(), halt_poll: None };
+        let mut world = Self::create(medium, false)?;
         let before = std::fs::read_to_string(HALT_POLL).ok();
         if std::fs::write(HALT_POLL, HALT_POLL_NS).is_ok() {
             world.halt_poll = before;
@@ -55,6 +55,17 @@ impl World {
             let _ = world.start(spinner.stderr(Stdio::null()));
         }
         Ok(world)
+    }
+
+    /// For a long run that handles SIGINT itself: Ctrl-C does not reach the processes. The cores may sleep, so idle time can be measured.
+    pub fn for_long_run(medium: &Path) -> anyhow::Result<Self> {
+        Self::create(medium, true)
+    }
+
+    fn create(medium: &Path, has_own_process_groups: bool) -> anyhow::Result<Self> {
+        let dir = medium.join(format!("luna-bench-{}", std::process::id()));
+        std::fs::create_dir(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        Ok(Self { dir, started: Vec::new(), halt_poll: None, has_own_process_groups })
     }
 
     /// How the cores are kept awake, for the report.
@@ -72,6 +83,9 @@ impl World {
     /// Starts a process that ends with this `World`. Returns its id.
     pub fn start(&mut self, command: &mut Command) -> anyhow::Result<u32> {
         let name = command.get_program().to_string_lossy().into_owned();
+        if self.has_own_process_groups {
+            command.process_group(0);
+        }
         let child = command.stdin(Stdio::null()).spawn().with_context(|| format!("cannot start {name}"))?;
         let id = child.id();
         self.started.push(Started::Process(child));
@@ -123,7 +137,7 @@ impl Drop for World {
             match started {
                 Started::Mount(dir) => drop(Command::new("umount").arg("-l").arg(&dir).stderr(Stdio::null()).status()),
                 Started::Loop(device) => drop(Command::new("losetup").arg("--detach").arg(&device).stderr(Stdio::null()).status()),
-                Started::Process(child) => end(child),
+                Started::Process(mut child) => end(&mut child),
             }
         }
         if let Some(before) = &self.halt_poll {
@@ -134,12 +148,12 @@ impl Drop for World {
 }
 
 /// Ends a process with SIGTERM, or with SIGKILL if that takes too long.
-fn end(mut child: Child) {
+pub(crate) fn end(child: &mut Child) {
     let ended = |child: &mut Child| matches!(child.try_wait(), Ok(Some(_)));
-    if !ended(&mut child) {
+    if !ended(child) {
         let _ = Command::new("kill").arg(child.id().to_string()).stderr(Stdio::null()).status();
         let begin = Instant::now();
-        while !ended(&mut child) && begin.elapsed() < END {
+        while !ended(child) && begin.elapsed() < END {
             std::thread::sleep(Duration::from_millis(5));
         }
     }

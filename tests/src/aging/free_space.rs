@@ -17,7 +17,7 @@ pub fn long_run_share(runs: &[u64]) -> f64 {
 }
 
 /// Lengths of all free runs, in blocks. The metadata must have been written back.
-pub(super) fn free_runs(lun: &Path) -> Result<Vec<u64>> {
+pub fn free_runs(lun: &Path) -> Result<Vec<u64>> {
     let file = File::open(lun)?;
     let read = |number: u64| -> Result<Block> {
         let mut block = Block::zeroed();

@@ -18,12 +18,12 @@ mod year;
 
 pub use counters::wait_for_rest;
 pub use counts::{MapWork, discards_per_write, map_work, thin_space_bytes, tree_reads_per_io};
-pub use free_space::long_run_share;
+pub use free_space::{free_runs, long_run_share};
 pub use latency::{GuestWait, guest_wait};
 pub use lun::LoopLun;
 pub use memory::{DaemonMemory, daemon_memory, fsck_peak_bytes};
-pub use volume::{Autodefrag, has_noautodefrag, used_bytes};
-pub use year::{YearFigures, age_for_a_year};
+pub use volume::{Autodefrag, has_noautodefrag, requests_per_mib, used_bytes};
+pub use year::{YearFigures, age_for_a_year, diff_bytes};
 
 /// Size of a guest's reads and writes.
 pub const BLOCK_BYTES: u64 = luna_format::BLOCK_U64;

@@ -46,6 +46,15 @@ pub fn used_bytes(dir: &Path) -> Result<u64> {
     Ok((space.f_blocks - space.f_bfree) * space.f_frsize)
 }
 
+/// Reads `file`, which is open with O_DIRECT on the mount at `dir`, in sequence. Returns the average number of LUN requests for 1 MiB.
+pub fn requests_per_mib(dir: &Path, file: &File) -> Result<f64> {
+    let size_mib = file.metadata()?.len() / MIB;
+    let mut buffer = Aligned::new(MIB as usize);
+    let before = Counters::of(dir)?;
+    (0..size_mib).try_for_each(|n| file.read_exact_at(buffer.bytes_mut(), n * MIB))?;
+    Ok((Counters::of(dir)?.lun_reads - before.lun_reads) as f64 / size_mib as f64)
+}
+
 /// A new volume on a loop device, with `discard`. Host 0 is mounted, and host 1 can be.
 pub(super) struct Volume {
     // The hosts must be unmounted before the device is detached, so this field comes first.
@@ -162,11 +171,7 @@ impl Image {
 
     /// Reads the whole image in sequence. Returns the average number of LUN requests for 1 MiB.
     pub(super) fn requests_per_mib(&self) -> Result<f64> {
-        let size_mib = self.file.metadata()?.len() / MIB;
-        let mut buffer = Aligned::new(MIB as usize);
-        let before = Counters::of(&self.dir)?;
-        (0..size_mib).try_for_each(|n| self.file.read_exact_at(buffer.bytes_mut(), n * MIB))?;
-        Ok((Counters::of(&self.dir)?.lun_reads - before.lun_reads) as f64 / size_mib as f64)
+        requests_per_mib(&self.dir, &self.file)
     }
 
     /// Creates the snapshot of `day`.

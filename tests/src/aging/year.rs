@@ -79,7 +79,7 @@ fn defragment(volume: &Volume, image: &Image) -> Result<Option<f64>> {
 }
 
 /// Total length of the ranges that `luna diff` lists.
-fn diff_bytes(snapshot: &Path, image: &Path) -> Result<u64> {
+pub fn diff_bytes(snapshot: &Path, image: &Path) -> Result<u64> {
     let output = luna(&["diff".as_ref(), "--json".as_ref(), snapshot.as_os_str(), image.as_os_str()])?.ok("luna diff")?;
     let diff: serde_json::Value = serde_json::from_str(&output.out)?;
     let ranges = diff["ranges"].as_array().context("luna diff printed no ranges")?;
