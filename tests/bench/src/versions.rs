@@ -63,9 +63,13 @@ impl Host<'_> {
 
     /// Requests to other hosts for locks, and messages, that this host has sent.
     fn traffic(&self) -> anyhow::Result<(u64, u64)> {
-        let text = world::run(Command::new(self.luna).args(["status", "--json"]).arg(self.dir))?;
-        let counters = serde_json::from_str::<luna_control::Status>(&text)?.counters.context("luna status has no counters")?;
+        let counters = self.counters()?;
         Ok((counters.lock_requests, counters.messages_sent))
+    }
+
+    pub(crate) fn counters(&self) -> anyhow::Result<luna_control::counters::Counters> {
+        let text = world::run(Command::new(self.luna).args(["status", "--json"]).arg(self.dir))?;
+        serde_json::from_str::<luna_control::Status>(&text)?.counters.context("luna status has no counters")
     }
 }
 

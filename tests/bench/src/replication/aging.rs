@@ -24,7 +24,7 @@ const MAX_IDLE_SECONDS: u64 = 30;
 pub(super) fn run(plan: &Plan, outcome: Outcome) -> anyhow::Result<()> {
     let Outcome { sites, sets, open_images } = outcome;
     table::header("Both sites after that run");
-    memory_rows(&sites, "VmRSS", "with the images open", "at most 256 MiB");
+    memory_rows(&sites, "VmRSS", "while the source images are open", "at most 256 MiB");
     memory_rows(&sites, "VmHWM", "at its peak", "");
     // Closing an image would drop its defragmentation backlog.
     for site in sites.both() {

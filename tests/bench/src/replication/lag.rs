@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use luna_tests::aging::{BLOCK_BYTES, GIB, MIB};
 use luna_tests::io::direct;
 
@@ -18,6 +18,7 @@ use super::sender::{Log, PIPE, Service, Set};
 use super::sites::{self, Sites};
 use super::table::{self, mib, row, try_row};
 use super::{cpu, images};
+use crate::versions::Host;
 
 const MAX_IMAGES_PER_SET: u64 = 32;
 /// Above this use of the target, old recovery points are deleted. Automatic defragmentation would stop at 80%.
@@ -240,6 +241,10 @@ impl Run<'_> {
         for site in self.sites.both() {
             let figure = site.used_bytes().and_then(|used| Ok(format!("{}, {}", mib(used), mib(site.medium_bytes()?))));
             try_row(&format!("space used on the {}, and by its LUN file", site.name), figure, "");
+            let counters = Host { luna: &site.mount.binary, dir: site.dir() }.counters();
+            let files = counters.and_then(|counters| counters.files.context("luna status has no counters of file data"));
+            let figure = files.map(|files| format!("{}, {}", mib(files.defrag_moved_bytes), mib(files.defrag_backlog_bytes)));
+            try_row(&format!("data that defragmentation has moved on the {}, and its backlog", site.name), figure, "");
         }
         let kept: anyhow::Result<usize> = self.sets.iter().map(|set| Ok(set.recovery_points()?.len())).sum();
         let figure = kept.map(|kept| format!("{kept}, {}", self.deleted_points));
