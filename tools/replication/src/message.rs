@@ -27,6 +27,27 @@ pub struct Position {
     pub offset: u64,
 }
 
+/// One bit for each checksum of a message, or for each block of a MiB.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Bitmap([u8; MAX_CHECKSUMS / 8]);
+
+impl Bitmap {
+    /// The indexes of the bits that are set, in ascending order.
+    pub fn ones(&self) -> impl Iterator<Item = usize> {
+        (0..MAX_CHECKSUMS).filter(|index| self.0[index / 8] >> (index % 8) & 1 != 0)
+    }
+}
+
+impl FromIterator<bool> for Bitmap {
+    fn from_iter<I: IntoIterator<Item = bool>>(bits: I) -> Self {
+        let mut bytes = [0; MAX_CHECKSUMS / 8];
+        for (index, bit) in bits.into_iter().enumerate() {
+            bytes[index / 8] |= u8::from(bit) << (index % 8);
+        }
+        Self(bytes)
+    }
+}
+
 /// The sender begins a round.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
@@ -40,8 +61,8 @@ pub struct Hello {
     pub sequence: u64,
     /// The sending host, for messages.
     pub host: String,
-    /// How long the target should keep recovery points.
-    pub keep_days: u32,
+    /// How long the target should keep recovery points, if that is to change.
+    pub keep_days: Option<u32>,
     /// The time between rounds, if they repeat.
     pub interval_seconds: Option<u64>,
     /// The silence after which the link counts as broken.
@@ -64,7 +85,7 @@ pub struct Inventory {
     pub points: Vec<PointId>,
     /// The recovery point of which it has a part.
     pub partial: Option<PointId>,
-    /// The names of the images in its newest recovery point.
+    /// The paths of the images in its newest recovery point.
     pub images: Vec<String>,
 }
 
@@ -139,8 +160,9 @@ pub enum Message<Bytes = Vec<u8>> {
     Ready(Ready),
     Data { at: Position, bytes: Bytes },
     Zero { at: Position, length: u64 },
+    Patch { at: Position, changed: Bitmap, block_count: u64, bytes: Bytes },
     Checksums { at: Position, checksums: Vec<[u8; 32]> },
-    Wanted { at: Position, bits: [u8; MAX_CHECKSUMS / 8] },
+    Wanted { at: Position, bits: Bitmap },
     Progress(Position),
     End { writes: u64 },
     Done,
@@ -160,9 +182,12 @@ impl<Bytes: AsRef<[u8]>> Message<Bytes> {
             Self::Data { at, bytes } => writer.write(5, &[&position(at), bytes.as_ref()]),
             Self::Zero { at, length } => writer.write(6, &[&position(at), &length.to_le_bytes()]),
             Self::Checksums { at, checksums } => writer.write(7, &[&position(at), checksums.as_flattened()]),
-            Self::Wanted { at, bits } => writer.write(8, &[&position(at), bits]),
+            Self::Wanted { at, bits } => writer.write(8, &[&position(at), &bits.0]),
             Self::Progress(at) => writer.write(9, &[&position(at)]),
             Self::End { writes } => writer.write(10, &[&writes.to_le_bytes()]),
+            Self::Patch { at, changed, block_count, bytes } => {
+                writer.write(14, &[&position(at), &block_count.to_le_bytes(), &changed.0, bytes.as_ref()])
+            }
             Self::Done => writer.write(11, &[]),
             Self::Keepalive => writer.write(12, &[]),
             Self::Refusal(refusal) => writer.write(13, &[&serde_json::to_vec(refusal)?]),
@@ -179,7 +204,7 @@ impl Message {
             2 => Self::Inventory(from_json(&payload, MAX_JSON_BYTES)?),
             3 => Self::Begin(from_json(&payload, MAX_JSON_BYTES)?),
             4 => Self::Ready(from_json(&payload, MAX_JSON_BYTES)?),
-            5..=9 => {
+            5..=9 | 14 => {
                 let image = u64::from_le_bytes(field(payload.get(..8))?);
                 let offset = u64::from_le_bytes(field(payload.get(8..POSITION_BYTES))?);
                 require(image < MAX_IMAGES as u64, "a position is in an image that does not exist")?;
@@ -204,7 +229,12 @@ impl Message {
             5 => Self::Data { at, bytes: rest },
             6 => Self::Zero { at, length: u64::from_le_bytes(field(Some(&rest))?) },
             7 => Self::Checksums { at, checksums: rest.chunks(32).map(|sum| field(Some(sum))).collect::<Result<_, _>>()? },
-            8 => Self::Wanted { at, bits: field(Some(&rest))? },
+            8 => Self::Wanted { at, bits: Bitmap(field(Some(&rest))?) },
+            14 => {
+                let block_count = u64::from_le_bytes(field(rest.get(..8))?);
+                let changed = Bitmap(field(rest.get(8..40))?);
+                Self::Patch { at, changed, block_count, bytes: rest[40..].to_vec() }
+            }
             _ => Self::Progress(at),
         })
     }
@@ -215,7 +245,10 @@ impl Message {
                 hello.primary.check()?;
                 require(is_id(&hello.set) && hello.sequence <= MAX_COUNTER && hello.host.len() <= 255, "the sender's identity is invalid")?;
                 require(hello.directory.starts_with('/') && hello.directory.len() < 4096, "the directory is not an absolute path")?;
-                require((1..=MAX_KEEP_DAYS).contains(&hello.keep_days), "the number of days to keep is out of range")?;
+                require(
+                    hello.keep_days.is_none_or(|days| (1..=MAX_KEEP_DAYS).contains(&days)),
+                    "the number of days to keep is out of range",
+                )?;
                 require(hello.interval_seconds.is_none_or(|seconds| (1..=86_400).contains(&seconds)), "the interval is out of range")?;
                 require(TIMEOUTS_MS.contains(&hello.timeout_ms), "the timeout is out of range")
             }

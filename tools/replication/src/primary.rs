@@ -4,6 +4,7 @@
 //! failover never has the higher epoch, and its stale data never becomes the newest recovery point.
 
 use crate::error::{Error, from_json, require};
+use crate::retention::DEFAULT_KEEP_DAYS;
 use serde::{Deserialize, Serialize};
 
 /// The limit of epochs and sequence numbers in input. It leaves room to count on.
@@ -11,7 +12,9 @@ pub const MAX_COUNTER: u64 = 1 << 60;
 /// With a larger step, a hostile sender could use up the epochs and so prevent a failover.
 const MAX_EPOCH_STEP: u64 = 1 << 16;
 /// The limit on the size of `set.json`.
-pub const MAX_STATE_BYTES: usize = 16 << 10;
+pub const MAX_STATE_BYTES: usize = 320 << 10;
+/// Four times the images of a set.
+const MAX_KNOWN_PATHS: usize = 128;
 const FORMAT: u32 = 1;
 
 /// The site that may send.
@@ -92,12 +95,41 @@ pub struct SetState {
     pub successor: Option<Primary>,
     /// `luna restore` has begun, and has not finished.
     pub is_restoring: bool,
+    /// How many days of received recovery points this site keeps.
+    pub keep_days: u32,
+    /// The paths of the set's images that do not depend on a later word of the other site: those of the first recovery point, and those that this
+    /// site has sent or restored.
+    pub known_paths: Vec<String>,
 }
 
 impl SetState {
     /// The state of a site that has just learned of this set and primary site.
     pub fn new(set: String, primary: Primary) -> Self {
-        Self { format: FORMAT, set, primary, is_confirmed: false, sequence: 0, successor: None, is_restoring: false }
+        Self {
+            format: FORMAT,
+            set,
+            primary,
+            is_confirmed: false,
+            sequence: 0,
+            successor: None,
+            is_restoring: false,
+            keep_days: DEFAULT_KEEP_DAYS,
+            known_paths: Vec::new(),
+        }
+    }
+
+    fn start_epoch(&mut self, primary: Primary) {
+        *self =
+            Self { keep_days: self.keep_days, known_paths: std::mem::take(&mut self.known_paths), ..Self::new(self.set.clone(), primary) };
+    }
+
+    /// Adds to [`Self::known_paths`]. The oldest ones make room.
+    pub fn remember_paths<'a>(&mut self, paths: impl IntoIterator<Item = &'a str>) {
+        for path in paths {
+            self.known_paths.retain(|known| known != path);
+            self.known_paths.push(path.to_owned());
+        }
+        self.known_paths.drain(..self.known_paths.len().saturating_sub(MAX_KNOWN_PATHS));
     }
 
     /// Parses and checks `set.json`.
@@ -144,16 +176,18 @@ impl SetState {
     /// This site has a recovery point that `sender` has taken.
     pub fn follow(&mut self, sender: &Primary) {
         if sender.epoch > self.primary.epoch {
-            *self = Self::new(self.set.clone(), sender.clone());
+            self.start_epoch(sender.clone());
         }
     }
 
     /// `luna restore` begins on `site`, whose epoch is ignored.
     pub fn begin_restore(&mut self, site: Primary) {
-        if self.primary.volume != site.volume || self.is_confirmed {
-            *self = Self::new(self.set.clone(), Primary { epoch: self.primary.epoch + 1, ..site });
+        if let Some(successor) = &self.successor {
+            // A tie, so that an administrator decides if that site returns.
+            self.start_epoch(Primary { epoch: successor.epoch, ..site });
+        } else if self.primary.volume != site.volume || self.is_confirmed {
+            self.start_epoch(Primary { epoch: self.primary.epoch + 1, ..site });
         }
-        self.successor = None;
         self.is_restoring = true;
     }
 
@@ -161,7 +195,7 @@ impl SetState {
     pub fn claim(&mut self, site: Primary) {
         let successor_epoch = self.successor.as_ref().map_or(0, |successor| successor.epoch);
         let epoch = site.epoch.max(self.primary.epoch).max(successor_epoch) + 1;
-        *self = Self::new(self.set.clone(), Primary { epoch, ..site });
+        self.start_epoch(Primary { epoch, ..site });
     }
 }
 
@@ -221,10 +255,10 @@ mod tests {
                 let actor = rng.usize(..2);
                 let [this, other] = sites.get_disjoint_mut([actor, 1 - actor]).expect("two sites");
                 let role = this.state.role(&this.identity.volume);
-                if rng.u8(..4) == 0 && role != Role::Superseded {
+                if rng.u8(..4) == 0 {
                     this.state.begin_restore(this.identity.clone());
                     this.images.clone_from(&this.point);
-                    takeovers[actor] = if role == Role::Replica { Some(step) } else { takeovers[actor] };
+                    takeovers[actor] = if role == Role::Primary { takeovers[actor] } else { Some(step) };
                     this.images.extend(takeovers[actor]);
                 } else if send(this, other, rng.u8(..4)) {
                     assert!(takeovers[1 - actor].is_none_or(|restore| this.images.contains(&restore)), "seed {seed}, step {step}");

@@ -32,7 +32,8 @@ fn round() -> Vec<(u8, Vec<u8>)> {
         (7, numbers(&[1, 0, 1, 2, 3, 4])),
         (9, numbers(&[1, 4096])),
         (6, numbers(&[1, 8192, 4096])),
-        (10, numbers(&[3])),
+        (14, numbers(&[1, 16384, 2, 0, 0, 0, 0])),
+        (10, numbers(&[4])),
         (8, numbers(&[1, 0, 1, 0, 0, 0])),
         (13, format!(r#"{{"code":"stale","text":"no","primary":{PRIMARY}}}"#).into()),
     ]
@@ -42,7 +43,7 @@ fn round() -> Vec<(u8, Vec<u8>)> {
 pub fn message_seeds() -> Vec<Vec<u8>> {
     let step = |(kind, payload): (u8, Vec<u8>)| [&[kind][..], &(payload.len() as u16).to_le_bytes(), &payload].concat();
     let script: Vec<u8> = round().into_iter().flat_map(step).collect();
-    assert_eq!(follow(&framed(&script)), 3, "the seed must reach the writes");
+    assert_eq!(follow(&framed(&script)), 4, "the seed must reach the writes");
     vec![script]
 }
 
@@ -95,6 +96,7 @@ fn follow(stream: &[u8]) -> usize {
             }
             Message::Data { at, bytes } => (*at, bytes.len() as u64),
             Message::Zero { at, length } => (*at, *length),
+            Message::Patch { at, block_count, .. } => (*at, block_count.saturating_mul(4096)),
             _ => (written, 0),
         };
         let (Some(manifest), Some(current)) = (&manifest, &mut transfer) else { continue };
@@ -122,7 +124,7 @@ fn checked_manifest(input: &[u8]) -> Option<Manifest> {
 
 /// A manifest and a `set.json`.
 pub fn file_seeds() -> Vec<Vec<u8>> {
-    let flags = r#""is_confirmed":true,"sequence":3,"is_restoring":false"#;
+    let flags = r#""is_confirmed":true,"sequence":3,"is_restoring":false,"keep_days":7,"known_paths":["vm/a"]"#;
     let state = format!(r#"{{"format":1,"set":"{SET}","primary":{PRIMARY},"successor":{PRIMARY},{flags}}}"#);
     assert!(SetState::parse(state.as_bytes()).is_ok());
     vec![manifest_text().into(), state.into()]

@@ -38,6 +38,10 @@ impl Point {
         &self.manifest.name
     }
 
+    pub fn paths(&self) -> impl Iterator<Item = &str> {
+        self.manifest.images.iter().map(|image| image.path.as_str())
+    }
+
     pub fn id(&self) -> PointId {
         PointId { name: self.name().to_owned(), checksum: luna_replication::checksum_text(self.text.as_bytes()) }
     }
@@ -109,7 +113,7 @@ pub fn this_site(store: &Store, epoch: u64) -> Primary {
 
 /// Where and when a site became the primary one.
 pub fn describe(primary: &Primary) -> String {
-    format!("on {} at {}", primary.host, from_unix_ms(primary.since_ms).unwrap_or_else(|| "an unknown time".to_owned()))
+    format!("at {} (on host {})", from_unix_ms(primary.since_ms).unwrap_or_else(|| "an unknown time".to_owned()), primary.host)
 }
 
 pub fn new_set_id() -> String {
@@ -123,6 +127,9 @@ pub fn read_state(store: &Store, points: &[Point]) -> Result<Option<SetState>> {
     let mut state = SetState::parse(&bytes).with_context(|| format!("cannot use {}", store.shown(STATE_FILE)))?;
     if let Some(newest) = points.last() {
         state.follow(&newest.manifest.primary);
+    }
+    if let Some(oldest) = points.first().filter(|_| state.known_paths.is_empty()) {
+        state.remember_paths(oldest.paths());
     }
     Ok(Some(state))
 }
@@ -149,6 +156,7 @@ impl StateLock<'_> {
         }
         let mut state = SetState::new(set.to_owned(), points.last().map_or(primary, |newest| &newest.manifest.primary).clone());
         state.sequence = points.last().map_or(0, |newest| newest.manifest.sequence);
+        state.remember_paths(points.first().into_iter().flat_map(Point::paths));
         self.write_state(&state)?;
         Ok(state)
     }

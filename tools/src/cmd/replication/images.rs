@@ -1,8 +1,10 @@
 //! Finds the images that `luna send` replicates. Directories are listed anew for each recovery point, so that new disks are included.
 
 use super::catalog::Original;
+use super::decision::NeedsDecision;
 use super::store::split_at_existing;
-use crate::cmd::versions::{names::dir_of, source::Source};
+use crate::cmd::versions::chunks::{Chunk, is_zero, open_direct};
+use crate::cmd::versions::{attribute::is_snapshot, names::dir_of, source::Source};
 use crate::escape::escaped;
 use crate::mounts;
 use anyhow::{Context, Result, bail, ensure};
@@ -15,11 +17,14 @@ use std::path::{Path, PathBuf};
 pub struct Selection {
     pub images: Vec<Selected>,
     /// The subdirectories, symbolic links and special files that are left out.
-    pub skipped: Vec<PathBuf>,
+    skipped: Vec<PathBuf>,
+    /// The files that are left out because of an `@` in their names.
+    named_like_snapshots: Vec<PathBuf>,
 }
 
 pub struct Selected {
     file: PathBuf,
+    pub inode: u64,
     /// Its entry in the manifest, still without the size.
     pub entry: Image,
 }
@@ -28,6 +33,30 @@ impl Selection {
     pub fn originals(&self) -> Vec<Original> {
         let original = |image: &Selected| Original { path: image.file.clone(), shown: image.file.clone(), name: image.entry.name.clone() };
         self.images.iter().map(original).collect()
+    }
+
+    /// What a VM may need, but would not find on the other site. This reads the images, so it is not for every round.
+    pub fn warnings(&self) -> Vec<String> {
+        let special = self.skipped.iter().map(|path| format!("{} is not a regular file, so it is not replicated", escaped(path)));
+        let misnamed = self.named_like_snapshots.iter().filter(|path| is_snapshot(path).is_ok_and(|is_snapshot| !is_snapshot));
+        let misnamed = misnamed.map(|path| format!("{} has an '@' in its name, so it is not replicated; rename it", escaped(path)));
+        let overlays = self.images.iter().filter(|image| has_backing_file(&image.file));
+        let overlays =
+            overlays.map(|image| format!("{} has a backing file; make sure that the other site has that file too", escaped(&image.file)));
+        special.chain(misnamed).chain(overlays).collect()
+    }
+
+    /// Fails if none of the images is in `paths`, those of the set's newest recovery point. One VM would otherwise displace another one's.
+    pub fn require_overlap<'a>(&self, paths: impl Iterator<Item = &'a str>, replica_directory: &str) -> Result<()> {
+        let paths: Vec<&str> = paths.collect();
+        let Some(example) = paths.first().filter(|_| !self.images.iter().any(|image| paths.contains(&&*image.entry.path))) else {
+            return Ok(());
+        };
+        bail!(NeedsDecision(format!(
+            "{replica_directory} has recovery points of other images, such as {}; each VM needs a replica directory of its own. If the images were \
+            moved or renamed, send once with --claim",
+            example.chars().take(300).collect::<String>()
+        )))
     }
 
     /// `replica_directory` need not exist yet.
@@ -62,10 +91,13 @@ impl Selection {
         for entry in directory.read_dir()? {
             let entry = entry?;
             let name = entry.file_name();
-            if name.as_encoded_bytes().starts_with(b".") || name.as_encoded_bytes().contains(&b'@') {
-                continue;
-            }
-            if entry.file_type()?.is_file() { files.push(entry.path()) } else { self.skipped.push(entry.path()) }
+            let list = match name.as_encoded_bytes() {
+                [b'.', ..] => continue,
+                _ if !entry.file_type()?.is_file() => &mut self.skipped,
+                bytes if bytes.contains(&b'@') => &mut self.named_like_snapshots,
+                _ => &mut *files,
+            };
+            list.push(entry.path());
         }
         Ok(())
     }
@@ -89,7 +121,13 @@ impl Selection {
             bail!("{}: {} has the same name; rename one, or send them as two sets", context(), escaped(&other.file));
         }
         let (_, _, mode) = source.rights()?;
-        self.images.push(Selected { entry: Image { name, path: path.to_owned(), size: 0, mode }, file });
+        self.images.push(Selected { entry: Image { name, path: path.to_owned(), size: 0, mode }, inode: source.inode()?, file });
         Ok(())
     }
+}
+
+/// Whether this is a qcow2 overlay.
+fn has_backing_file(image: &Path) -> bool {
+    let header = open_direct(image).ok().and_then(|file| Chunk::read(&file, 0, 16).ok());
+    matches!(header.as_ref().map(Chunk::bytes), Some([b'Q', b'F', b'I', 0xfb, _, _, _, _, name_offset @ ..]) if !is_zero(name_offset))
 }

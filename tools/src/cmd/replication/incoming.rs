@@ -5,12 +5,13 @@
 
 use super::catalog::{Original, Point};
 use super::checksums;
-use super::store::{RECEIVE_LOCK, Store};
+use super::store::{RECEIVE_LOCK, Store, free_percent};
 use crate::cmd::versions::attribute::{make, path_of, token};
+use crate::cmd::versions::chunks::Chunk;
 use anyhow::{Context, Result, ensure};
 use luna_lun::AlignedBuf;
 use luna_replication::manifest::{Image, Manifest};
-use luna_replication::message::{MAX_CHECKSUMS, Method, PointId, Position, Ready};
+use luna_replication::message::{Bitmap, Method, PointId, Position, Ready};
 use luna_replication::transfer::{BLOCK_BYTES, CHECKSUM_SPAN_BYTES};
 use rustix::fs::{FallocateFlags, OFlags};
 use serde::{Deserialize, Serialize};
@@ -19,6 +20,8 @@ use std::{fs::File, os::unix::fs::FileExt};
 const DIRECTORY: &str = ".part";
 /// No image has a name with a leading dot.
 const CHECKPOINT_FILE: &str = ".checkpoint.json";
+/// The same limit as for automatic defragmentation.
+const MIN_FREE_PERCENT_TO_REWRITE: u64 = 20;
 const MAX_CHECKPOINT_BYTES: usize = 16 << 10;
 
 /// How far a transfer has come.
@@ -155,6 +158,22 @@ impl Incoming<'_> {
         Ok(())
     }
 
+    /// Defragmentation has made these blocks contiguous on the source. Rewriting them as a whole does the same here, or else the replica would
+    /// fragment without limit. That keeps another copy in the older recovery points, so it is skipped while space is short.
+    pub fn patch(&self, at: Position, changed: &Bitmap, block_count: u64, bytes: &[u8]) -> Result<()> {
+        const BLOCK: usize = BLOCK_BYTES as usize;
+        let mut blocks = changed.ones().zip(bytes.chunks(BLOCK));
+        if free_percent(&self.staging.entry("."))? < MIN_FREE_PERCENT_TO_REWRITE {
+            return blocks.try_for_each(|(index, block)| self.write(Position { offset: at.offset + (index * BLOCK) as u64, ..at }, block));
+        }
+        let file = &self.files[at.image];
+        let mut chunk = Chunk::read(file, at.offset, block_count * BLOCK_BYTES)?;
+        for (index, block) in blocks {
+            chunk.bytes_mut()[index * BLOCK..][..BLOCK].copy_from_slice(block);
+        }
+        file.write_all_at(chunk.bytes(), at.offset).with_context(|| self.cannot_write(at.image))
+    }
+
     pub fn zero(&self, at: Position, length: u64) -> Result<()> {
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         rustix::fs::fallocate(&self.files[at.image], flags, at.offset, length).with_context(|| self.cannot_write(at.image))
@@ -165,13 +184,9 @@ impl Incoming<'_> {
     }
 
     /// One bit for each of the sender's checksums that differs from the data here.
-    pub fn differences(&self, at: Position, theirs: &[[u8; 32]]) -> Result<[u8; MAX_CHECKSUMS / 8]> {
+    pub fn differences(&self, at: Position, theirs: &[[u8; 32]]) -> Result<Bitmap> {
         let ours = checksums::compute(&self.files[at.image], checksums::spans(at.offset, theirs.len(), self.images[at.image].size))?;
-        let mut bits = [0; MAX_CHECKSUMS / 8];
-        for (index, (ours, theirs)) in ours.iter().zip(theirs).enumerate() {
-            bits[index / 8] |= u8::from(ours != theirs) << (index % 8);
-        }
-        Ok(bits)
+        Ok(ours.iter().zip(theirs).map(|(ours, theirs)| ours != theirs).collect())
     }
 
     /// Makes all completed writes durable.

@@ -11,6 +11,7 @@ mod images;
 mod incoming;
 mod link;
 mod list;
+mod placement;
 pub mod receive;
 pub mod report;
 pub mod restore;

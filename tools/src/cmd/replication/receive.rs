@@ -1,6 +1,6 @@
 //! `luna receive`: the other end of `luna send`, which ssh starts.
 //!
-//! Invariant: the sender may be hostile. It can add recovery points below `--only`, but can neither change nor delete one, nor touch another file.
+//! Invariant: the sender may be hostile. It can add recovery points below `--only`, but can neither change one nor make one expire early, nor touch another file.
 
 use super::catalog::{Catalog, Point, describe, read_state};
 use super::incoming::{Incoming, Staging};
@@ -13,9 +13,9 @@ use crate::cmd::versions::chunks::map_in_order;
 use crate::{escape::escaped, failure::one_line, lun_check::require_lun_of};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use luna_replication::manifest::Manifest;
-use luna_replication::message::{Hello, Inventory, MAX_POINTS, Message, Position, Reason, Refusal, unexpected};
+use luna_replication::message::{Hello, Inventory, MAX_POINTS, Message, PointId, Position, Reason, Refusal, unexpected};
 use luna_replication::primary::{Conflict, SetState};
-use luna_replication::retention::{self, DEFAULT_KEEP_DAYS};
+use luna_replication::retention::{self, Arrival};
 use luna_replication::transfer::Transfer;
 use std::{
     io::{IsTerminal, stdin, stdout},
@@ -33,12 +33,12 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
   restrict,command=\"/usr/sbin/luna receive --only /srv/vms/replica --keep 30\" ssh-ed25519 AAAA...
 
-Whoever steals that key can add recovery points, but cannot change or delete the earlier ones.")]
+Whoever steals that key can add recovery points, but cannot change the earlier ones or shorten their retention.")]
 pub struct ReceiveArgs {
     /// Accept only replica directories below this directory
     #[arg(long, value_name = "DIR")]
     pub only: Option<PathBuf>,
-    /// How many days of recovery points to keep [default: as the sender asks, but at least 7 with --only]
+    /// How many days of recovery points to keep [default: as the sender asks; with --only, it can only ask for more]
     #[arg(long, value_name = "DAYS", value_parser = keep_days_parser())]
     pub keep: Option<u32>,
 }
@@ -72,9 +72,7 @@ fn serve(args: &ReceiveArgs, link: &Link) -> Result<()> {
             bail!(wrong_target(format!("{} is on the sender's own volume; replicate to another one", escaped(&store.path))));
         }
         let _turn = wait_for_turn(&store, &hello)?;
-        let min_keep_days = if args.only.is_some() { DEFAULT_KEEP_DAYS } else { 1 };
-        let keep_days = args.keep.unwrap_or(hello.keep_days.max(min_keep_days));
-        Round { link, store: &store, catalog: &mut catalog, hello: &hello, keep_days }.run()?;
+        Round { args, link, store: &store, catalog: &mut catalog, hello: &hello }.run()?;
     }
     Ok(())
 }
@@ -105,12 +103,22 @@ fn wait_for_turn(store: &Store, hello: &Hello) -> Result<Lock> {
     }
 }
 
+/// Applies the retention rule. Returns what remains.
+fn prune(lock: &StateLock<'_>, points: Vec<Point>, keep_days: u32) -> Result<Vec<Point>> {
+    let arrivals: Vec<Arrival> =
+        points.iter().map(|point| Arrival { time_ms: point.time_ms, epoch: point.manifest.primary.epoch }).collect();
+    let mut is_kept = retention::kept(&arrivals, keep_days).into_iter();
+    let (kept, expired): (Vec<Point>, Vec<Point>) = points.into_iter().partition(|_| is_kept.next() != Some(false));
+    lock.delete(&expired)?;
+    Ok(kept)
+}
+
 struct Round<'a> {
+    args: &'a ReceiveArgs,
     link: &'a Link,
     store: &'a Store,
     catalog: &'a mut Catalog,
     hello: &'a Hello,
-    keep_days: u32,
 }
 
 impl Round<'_> {
@@ -136,12 +144,15 @@ impl Round<'_> {
         self.judge(&state, &points, self.hello.sequence)?;
         let before = state.clone();
         state.learn_of(&self.hello.primary, &self.store.volume);
+        // A restricted key must not be able to shorten the history.
+        let requested_days = self.hello.keep_days.filter(|days| self.args.only.is_none() || *days > state.keep_days);
+        state.keep_days = self.args.keep.or(requested_days).unwrap_or(state.keep_days);
         if state != before {
             lock.write_state(&state)?;
         }
         // Only root may be able to, and nobody here would see a warning.
         let _ = register(self.store);
-        let points = self.prune(&lock, points)?;
+        let points = prune(&lock, points, state.keep_days)?;
         let _ = lock.update_status(|status| {
             status.peer = Some(self.hello.host.clone());
             status.interval_seconds = self.hello.interval_seconds.or(status.interval_seconds);
@@ -163,40 +174,32 @@ impl Round<'_> {
         let (code, text) = match conflict {
             Conflict::Stale => (Reason::Stale, format!("these images were restored {takeover}, so the sender's are stale")),
             Conflict::BothRestored => (Reason::BothRestored, format!("both sites have restored these images, the target {takeover}")),
-            Conflict::Reverted => {
-                (Reason::Reverted, format!("{directory} has newer recovery points than the sender; was its volume reverted?"))
-            }
+            Conflict::Reverted => (
+                Reason::Reverted,
+                format!("{directory} has newer recovery points than the sender knows of, as if its volume had been reverted"),
+            ),
             Conflict::Implausible => (Reason::Failed, "the sender's epoch is implausibly high".to_owned()),
         };
         bail!(Refusal { code, text, primary: Some(state.primary.clone()) })
     }
 
     /// Fails if `luna restore` has run in the meantime.
-    fn judge_again(&mut self, point: &Point) -> Result<(SetState, Vec<Point>)> {
+    fn judge_again(&mut self, point: &Point) -> Result<Vec<Point>> {
         let points = self.catalog.points(self.store)?;
         let state = read_state(self.store, &points)?.context("set.json has been deleted")?;
         self.judge(&state, &points, point.manifest.sequence)?;
         let is_newest = points.last().is_none_or(|newest| newest.manifest.order() < point.manifest.order());
         ensure!(is_newest && points.iter().all(|other| other.name() != point.name()), "the recovery point {} is not new", point.name());
-        Ok((state, points))
-    }
-
-    /// Applies the retention rule. Returns what remains.
-    fn prune(&self, lock: &StateLock<'_>, points: Vec<Point>) -> Result<Vec<Point>> {
-        let times_ms: Vec<i64> = points.iter().map(|point| point.time_ms).collect();
-        let mut is_kept = retention::kept(&times_ms, self.keep_days).into_iter();
-        let (kept, expired): (Vec<Point>, Vec<Point>) = points.into_iter().partition(|_| is_kept.next() != Some(false));
-        lock.delete(&expired)?;
-        Ok(kept)
+        Ok(points)
     }
 
     fn receive_point(&mut self, points: &[Point], hello_ms: i64) -> Result<()> {
         let staging = Staging::open(self.store)?;
-        let is_unfinished = |partial: &luna_replication::message::PointId| points.iter().all(|point| point.name() != partial.name);
+        let is_unfinished = |partial: &PointId| points.iter().all(|point| point.name() != partial.name);
         self.link.send(&Message::Inventory(Inventory {
             points: points[points.len().saturating_sub(MAX_POINTS)..].iter().map(Point::id).collect(),
             partial: staging.checkpoint()?.map(|checkpoint| checkpoint.point).filter(is_unfinished),
-            images: points.last().map_or(Vec::new(), |newest| newest.manifest.images.iter().map(|image| image.name.clone()).collect()),
+            images: points.last().map_or(Vec::new(), |newest| newest.paths().map(String::from).collect()),
         }))?;
         let Message::Begin(begin) = self.link.receive()? else { bail!(unexpected()) };
         let manifest = Manifest::parse(begin.manifest.as_bytes())?;
@@ -246,6 +249,7 @@ impl Round<'_> {
             let write = |(message, end): (Message, Position)| match message {
                 Message::Data { at, bytes } => incoming.write(at, &bytes).map(|()| end),
                 Message::Zero { at, length } => incoming.zero(at, length).map(|()| end),
+                Message::Patch { at, changed, block_count, bytes } => incoming.patch(at, &changed, block_count, &bytes).map(|()| end),
                 _ => Ok(end),
             };
             map_in_order(writes, write, |end| {
@@ -268,13 +272,14 @@ impl Round<'_> {
 
     fn commit(&mut self, point: &Point, incoming: &Incoming<'_>) -> Result<()> {
         let lock = self.store.lock_state()?;
-        let (mut state, mut points) = self.judge_again(point)?;
+        let mut points = self.judge_again(point)?;
         let sizes = lock.take_snapshots(point.name(), &incoming.originals())?;
         if !sizes.into_iter().eq(point.manifest.images.iter().map(|image| image.size)) {
             return Err(anyhow!("another process has resized an arriving image"));
         }
         lock.publish(point)?;
-        state.follow(&point.manifest.primary);
+        points.push(point.clone());
+        let state = read_state(self.store, &points)?.context("set.json has been deleted")?;
         if read_state(self.store, &[])?.as_ref() != Some(&state) {
             lock.write_state(&state)?;
         }
@@ -283,7 +288,6 @@ impl Round<'_> {
             status.newest_time_ms = Some(point.time_ms);
             status.error = None;
         });
-        points.push(point.clone());
-        self.prune(&lock, points).map(drop)
+        prune(&lock, points, state.keep_days).map(drop)
     }
 }

@@ -19,8 +19,8 @@ use crate::cmd::versions::{
 };
 use crate::escape::{escaped, print_json};
 use crate::lun_check::{Patience, require_lun_of};
-use anyhow::{Context, Result, bail, ensure};
-use luna_replication::manifest::Image;
+use anyhow::{Context, Result, ensure};
+use luna_replication::{manifest::Image, primary::SetState};
 use rustix::io::Errno;
 use serde_json::json;
 use std::{
@@ -62,7 +62,7 @@ pub struct RestoreArgs {
     /// Replace existing images, and keep the content of each as a snapshot IMAGE@before-NAME
     #[arg(long)]
     pub replace: bool,
-    /// Restore even though the other site has taken over, and its data has not arrived here
+    /// Restore even if the other site has taken over and its data has not arrived here, or if the paths are new to the set
     #[arg(long, conflicts_with = "into")]
     pub force: bool,
     /// Print JSON
@@ -111,14 +111,12 @@ pub fn run(args: &RestoreArgs) -> Result<()> {
         return Ok(());
     }
     let mut state = lock.read_or_create_state(&points, &new_set_id(), &point.manifest.primary)?;
-    if let Some(successor) = state.successor.as_ref().filter(|_| !args.force) {
-        bail!(NeedsDecision(format!(
-            "the other site took over {}, and none of its recovery points has arrived here, so this would restore stale data. Run 'luna send' \
-            there first. If that site is lost, use --force",
-            describe(successor)
-        )));
+    if !args.force {
+        require_no_doubt(&store, &state, point)?;
     }
     let mut steps = plan(args, &store, point)?;
+    warn_of_dropped_images(&points, point);
+    state.remember_paths(point.paths());
     let takes_over = state.primary.volume != store.volume;
     state.begin_restore(this_site(&store, 0));
     lock.write_state(&state)?;
@@ -133,6 +131,38 @@ pub fn run(args: &RestoreArgs) -> Result<()> {
     let _ = register(&store);
     let _ = super::incoming::discard_if_idle(&store);
     Ok(())
+}
+
+/// Fails if the recovery point may be stale, or if it names paths that the set has never had. A stolen sender key could otherwise choose which
+/// files root creates or replaces.
+fn require_no_doubt(store: &Store, state: &SetState, point: &Point) -> Result<()> {
+    let mut doubts = Vec::new();
+    if let Some(successor) = &state.successor {
+        doubts.push(format!(
+            "the other site took over {}, and none of its recovery points has arrived here, so this would restore stale data; run 'luna send' there \
+            first, unless that site is lost",
+            describe(successor)
+        ));
+    }
+    let root = whole_mount(store)?;
+    for path in point.paths().filter(|path| !state.known_paths.iter().any(|known| known == path)) {
+        let image = root.join(path);
+        if !state.known_paths.iter().any(|known| Path::new(known).parent() == Path::new(path).parent()) {
+            doubts.push(format!("{} is in another directory than the set's earlier images", escaped(&image)));
+        } else if image.symlink_metadata().is_ok() {
+            doubts.push(format!("{} exists, and has not belonged to this set so far", escaped(&image)));
+        }
+    }
+    ensure!(doubts.is_empty(), NeedsDecision(format!("{}. To restore anyway, add --force", doubts.join("; "))));
+    Ok(())
+}
+
+/// Somebody may have sent only some disks of the VM by hand.
+fn warn_of_dropped_images(points: &[Point], point: &Point) {
+    let previous = points.iter().take_while(|other| other.name() != point.name()).last();
+    for path in previous.into_iter().flat_map(Point::paths).filter(|path| !point.paths().any(|other| other == *path)) {
+        eprintln!("luna: {} is in the previous recovery point, but not in this one; use --at if the VM needs it", escaped(path));
+    }
 }
 
 /// Finds every obstacle that can be known before the first change.
@@ -167,7 +197,14 @@ fn plan(args: &RestoreArgs, store: &Store, point: &Point) -> Result<Vec<Step>> {
 fn destination(args: &RestoreArgs, store: &Store, entry: &Image) -> Result<PathBuf> {
     if let Some(directory) = &args.into {
         let (existing, missing) = split_at_existing(directory)?;
-        return Ok(existing.join(missing).join(&entry.name));
+        let copy = existing.join(missing).join(&entry.name);
+        let is_real_path = store.mount.path_from_root(&copy) == Path::new(&entry.path);
+        ensure!(
+            !is_real_path,
+            "{} is the image's real path; choose another directory for a test, or omit --into to fail over",
+            escaped(&copy)
+        );
+        return Ok(copy);
     }
     // The other site has chosen this path.
     let image = whole_mount(store)?.join(&entry.path);
@@ -210,7 +247,8 @@ fn apply(steps: &mut [Step], point: &Point) -> Result<()> {
                 std::fs::create_dir_all(directory).with_context(|| format!("cannot create {}", escaped(directory)))?;
                 let mut file = NewFile::create("clone", &snapshot, step.image.clone())?;
                 file.fill(&snapshot)?;
-                file.set_mode(step.mode)?;
+                // No image is a program.
+                file.set_mode(step.mode & 0o666)?;
                 file.publish()?;
                 NewFile::keep([file]);
             }

@@ -7,14 +7,14 @@ use super::catalog::{Catalog, Point, describe, new_set_id, this_site};
 use super::connection::Connection;
 use super::decision::NeedsDecision;
 use super::images::{Selected, Selection};
-use super::store::{StateLock, Store};
+use super::store::{StateLock, Store, free_percent};
 use super::upload::{Base, Counts, Snapshots, Upload};
 use crate::cmd::local_time::now_ms;
 use crate::escape::escaped;
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
 use luna_replication::manifest::{Image, Manifest};
-use luna_replication::message::{Begin, Hello, Inventory, Message, Reason, Refusal, unexpected};
+use luna_replication::message::{Begin, Hello, Message, Reason, Refusal, unexpected};
 use luna_replication::primary::{Role, SetState};
 use luna_replication::retention::DAY_MS;
 use luna_replication::transfer::Transfer;
@@ -27,7 +27,7 @@ const RESUME_FREE_PERCENT: u64 = 12;
 /// The options that a round needs.
 #[derive(Clone, Copy)]
 pub struct Options {
-    pub keep_days: u32,
+    pub keep_days: Option<u32>,
     pub interval: Option<Duration>,
     pub timeout: Duration,
     pub checks: bool,
@@ -64,14 +64,9 @@ impl Locked<'_> {
     }
 }
 
-fn free_percent(store: &Store) -> Result<u64> {
-    // The replica directory could show a quota instead of the volume.
-    let space = rustix::fs::statvfs(&store.mount.dir)?;
-    Ok(space.f_bavail * 100 / space.f_blocks.max(1))
-}
-
 pub fn is_short_of_space(store: &Store) -> Result<bool> {
-    Ok(free_percent(store)? < MIN_FREE_PERCENT)
+    // The replica directory could show a quota instead of the volume.
+    Ok(free_percent(&store.mount.dir)? < MIN_FREE_PERCENT)
 }
 
 impl<'a> Round<'a> {
@@ -89,8 +84,8 @@ impl<'a> Round<'a> {
         let problem = if set.state.role(&self.store.volume) != Role::Primary {
             let primary = describe(set.state.successor.as_ref().unwrap_or(&set.state.primary));
             format!(
-                "the other site is the primary one for {directory} (it took over {primary}), so the images here may be stale. Send from there, and run \
-                'luna restore {directory} --replace' here to fail back. If the images here are the right ones, send once with --claim"
+                "the other site became the primary one {primary}, so the images here may be stale. Send from there, and \
+                run 'luna restore {directory} --replace' here to fail back. If the images here are the right ones, send once with --claim"
             )
         } else if set.state.is_restoring {
             format!("'luna restore {directory}' was interrupted, so the images may not belong together; run it again")
@@ -103,35 +98,48 @@ impl<'a> Round<'a> {
     /// What must happen even if the target is unreachable.
     pub fn prepare(&mut self) -> Result<()> {
         if self.options.claims {
-            let mut set = self.lock()?;
-            if set.state.role(&self.store.volume) != Role::Primary || set.state.is_restoring {
-                set.state.claim(this_site(self.store, 0));
-                set.lock.write_state(&set.state)?;
-            }
+            return self.lock().map(drop);
         }
         let set = self.lock_as_primary()?;
         super::incoming::discard_if_idle(self.store)?;
-        let free = free_percent(self.store)?;
-        let is_paused = free < RESUME_FREE_PERCENT && set.own().next().is_none();
-        if free < MIN_FREE_PERCENT || is_paused {
-            set.lock.delete(set.own())?;
-            bail!(
-                "only {free} % of {} is free, so replication has released its snapshots and is paused until {RESUME_FREE_PERCENT} % is \
-                free; grow the volume or free up space",
-                escaped(&self.store.mount.dir)
-            );
+        let free = free_percent(&self.store.mount.dir)?;
+        let is_paused = free < MIN_FREE_PERCENT || free < RESUME_FREE_PERCENT && set.own().next().is_none();
+        // A single run may be what moves the VM off a full volume.
+        if !is_paused || self.options.interval.is_none() {
+            return Ok(());
         }
-        Ok(())
+        set.lock.delete(set.own())?;
+        let history = set.points.len() - set.own().count();
+        let advice = if history == 0 {
+            String::new()
+        } else {
+            format!(", for example the {history} older recovery points in {}", escaped(&self.store.path))
+        };
+        bail!(
+            "only {free} % of {} is free, so replication keeps no snapshot and is paused until {RESUME_FREE_PERCENT} % is free; grow the volume or \
+            free up space{advice}",
+            escaped(&self.store.mount.dir)
+        )
+    }
+
+    /// The state with which this site introduces itself, and the stored one. They differ for a claim, which counts only if the target hears it.
+    fn introduce(&mut self) -> Result<(SetState, SetState)> {
+        let stored = if self.options.claims { self.lock() } else { self.lock_as_primary() }?.state;
+        let mut offered = stored.clone();
+        if stored.role(&self.store.volume) != Role::Primary || stored.is_restoring {
+            offered.claim(this_site(self.store, 0));
+        }
+        Ok((offered, stored))
     }
 
     /// Delivers a recovery point.
     pub fn run(&mut self, connection: &Connection) -> Result<Delivery> {
         let link = &connection.link;
         let sent_before = link.sent_bytes();
-        let state = self.lock_as_primary()?.state;
+        let (state, stored) = self.introduce()?;
         link.send(&Message::Hello(Hello {
             directory: connection.target.directory.clone(),
-            set: state.set,
+            set: state.set.clone(),
             primary: state.primary.clone(),
             sequence: state.sequence,
             host: luna_node::options::host_name(),
@@ -140,7 +148,13 @@ impl<'a> Round<'a> {
             timeout_ms: u64::try_from(self.options.timeout.as_millis())?,
         }))?;
         let Message::Inventory(inventory) = link.receive()? else { bail!(unexpected()) };
-        self.require_same_images(&inventory)?;
+        if !self.options.claims {
+            self.selection.require_overlap(inventory.images.iter().map(String::as_str), &connection.target.to_string())?;
+        } else if state != stored {
+            let set = self.lock()?;
+            ensure!(set.state == stored, "the set has changed in the meantime; run the command again");
+            set.lock.write_state(&state)?;
+        }
 
         let mut set = self.lock_as_primary()?;
         ensure!(set.state.primary.is_same(&state.primary), "the images were restored in the meantime");
@@ -160,21 +174,9 @@ impl<'a> Round<'a> {
         Ok(Delivery { point, counts, sent_bytes: link.sent_bytes() - sent_before, is_resumed })
     }
 
-    /// Two services with the same `--to` would otherwise alternate, and each VM would have only every other recovery point.
-    fn require_same_images(&self, inventory: &Inventory) -> Result<()> {
-        let is_known = self.selection.images.iter().any(|image| inventory.images.contains(&image.entry.name));
-        if is_known || inventory.images.is_empty() || self.options.claims {
-            return Ok(());
-        }
-        bail!(NeedsDecision(format!(
-            "the target has recovery points of other images ({}); each VM needs a directory of its own. If the images were renamed, send once \
-            with --claim",
-            inventory.images.join(", ").chars().take(500).collect::<String>()
-        )))
-    }
-
     fn take_point(&self, set: &mut Locked<'_>) -> Result<Point> {
         set.state.sequence += 1;
+        set.state.remember_paths(self.selection.images.iter().map(|image| image.entry.path.as_str()));
         set.lock.write_state(&set.state)?;
         let now = jiff::Timestamp::now();
         let name = format!("{}-{:08x}", now.strftime("%Y%m%dT%H%M%SZ"), fastrand::u32(..));
@@ -205,7 +207,13 @@ impl<'a> Round<'a> {
 
         let bar = ProgressBar::new(all.iter().map(|snapshots| snapshots.size).sum()).with_style(crate::cmd::bar_style("sending"));
         let bar = bar.with_finish(indicatif::ProgressFinish::AndClear);
-        let watch = || if is_short_of_space(self.store)? { bail!("less than {MIN_FREE_PERCENT} % of the volume is free") } else { Ok(()) };
+        let watch = || {
+            if self.options.interval.is_some() && is_short_of_space(self.store)? {
+                bail!("less than {MIN_FREE_PERCENT} % of the volume is free")
+            } else {
+                Ok(())
+            }
+        };
         let mut upload = Upload::new(link, &bar, &watch);
         all.into_iter().zip(ready.methods).try_for_each(|(snapshots, method)| upload.send_image(snapshots, method, ready.start))?;
         link.send(&Message::End { writes: upload.counts.writes })?;
@@ -237,10 +245,11 @@ impl<'a> Round<'a> {
             status.newest_time_ms = Some(point.time_ms);
             status.error = None;
         })?;
-        // What this site received before a failover remains a way back for as long as the target would keep it.
-        let has_history_expired = now_ms().saturating_sub(set.state.primary.since_ms) > i64::from(self.options.keep_days) * DAY_MS;
+        // What this site received before a failover remains a way back for as long as it would have been kept anyway.
+        let has_history_expired = now_ms().saturating_sub(set.state.primary.since_ms) > i64::from(set.state.keep_days) * DAY_MS;
         let is_obsolete = |old: &&Point| has_history_expired || old.manifest.primary.is_same(&set.state.primary);
-        set.lock.delete(set.points.iter().filter(|old| old.name() != point.name()).filter(is_obsolete))
+        let keeps_base = !is_short_of_space(self.store)?;
+        set.lock.delete(set.points.iter().filter(|old| !keeps_base || old.name() != point.name()).filter(is_obsolete))
     }
 
     /// Acts on the refusal of the target. Returns if another attempt makes sense.

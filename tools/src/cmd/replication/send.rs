@@ -4,7 +4,8 @@ use super::catalog::Catalog;
 use super::connection::{Connection, Target};
 use super::decision::NeedsDecision;
 use super::images::Selection;
-use super::report::register;
+use super::placement::Placement;
+use super::report::{Report, register};
 use super::round::{Delivery, Options, Round, is_short_of_space};
 use super::store::{Lock, SEND_LOCK, SERVICE_LOCK, Store};
 use crate::cmd::local_time::{from_unix_ms, now_ms};
@@ -12,7 +13,7 @@ use crate::escape::{escaped, json_line};
 use crate::{failure::one_line, lun_check::require_lun_of, signals, size::human};
 use anyhow::{Result, anyhow, ensure};
 use luna_replication::message::{Reason, Refusal};
-use luna_replication::retention::{DEFAULT_KEEP_DAYS, MAX_KEEP_DAYS};
+use luna_replication::retention::MAX_KEEP_DAYS;
 use serde_json::{Value, json};
 use std::{
     collections::BTreeSet,
@@ -26,6 +27,8 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 const FULL_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// With longer intervals, each round has a connection of its own.
 const MAX_IDLE_CONNECTION: Duration = Duration::from_secs(60);
+/// Time for another host to get the service lock.
+const HANDOVER_DELAY: Duration = Duration::from_millis(500);
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Arguments of `luna send`.
@@ -55,9 +58,9 @@ pub struct SendArgs {
     /// Send a recovery point at this interval, from 1s to 1d, until stopped [default without TIME: 15min]
     #[arg(long, value_name = "TIME", num_args = 0..=1, default_missing_value = "15min", value_parser = parse_interval)]
     pub every: Option<Duration>,
-    /// How many days of recovery points the other site keeps
-    #[arg(long, value_name = "DAYS", default_value_t = DEFAULT_KEEP_DAYS, value_parser = keep_days_parser())]
-    pub keep: u32,
+    /// How many days of recovery points the other site keeps from now on [default: unchanged; at first 7]
+    #[arg(long, value_name = "DAYS", value_parser = keep_days_parser())]
+    pub keep: Option<u32>,
     /// A shell command that leads to 'luna receive', instead of ssh. Then --to is only the directory
     #[arg(long, value_name = "COMMAND")]
     pub via: Option<String>,
@@ -129,11 +132,24 @@ impl<'a> Sender<'a> {
         Ok(Self { args, directory, options, catalog: Catalog::default(), connection: None, target: 0, warnings: BTreeSet::new() })
     }
 
+    fn check_arguments(&mut self) -> Result<Store> {
+        let selection = Selection::find(&self.args.images, self.directory)?;
+        let store = Store::create(self.directory)?;
+        // The service of another VM would stand by forever, and never reach the check against the target.
+        if let Some(newest) = self.catalog.points(&store)?.last().filter(|_| !self.args.claim) {
+            selection.require_overlap(newest.paths(), &escaped(&store.path))?;
+        }
+        selection.warnings().into_iter().for_each(|warning| self.warn_once(warning));
+        if is_short_of_space(&store)? && self.args.every.is_none() {
+            self.warn_once("the volume is nearly full, so no snapshot is kept, and the next run has to compare all data".to_owned());
+        }
+        Ok(store)
+    }
+
     /// Sends the present content, and tries each target once.
     fn send_once(&mut self) -> Result<()> {
         let _lun = require_lun_of(&self.args.images[0], None)?;
-        Selection::find(&self.args.images, self.directory)?;
-        let store = Store::create(self.directory)?;
+        let store = self.check_arguments()?;
         let mut attempts_left = self.args.to.len();
         loop {
             match self.attempt(&store) {
@@ -152,24 +168,36 @@ impl<'a> Sender<'a> {
         signals::on_signal(signals::STOP, |_| std::process::exit(0))?;
         // Wrong arguments end the command. Whatever fails later may be temporary.
         require_lun_of(&self.args.images[0], None)?;
-        Selection::find(&self.args.images, self.directory)?;
-        Store::create(self.directory)?;
+        self.check_arguments()?;
+        let placement = Placement::watch(self.args.images.clone(), self.directory.to_owned(), interval)?;
         let mut delay = FIRST_RETRY_DELAY;
         let mut failures = 0;
         loop {
             // It is held through the delay, or all hosts would retry at once. Then it is released, because another host may have more luck.
             let mut service_lock = None;
-            let Err(error) = self.serve_until_failure(interval, &mut service_lock, || {
+            let turn = self.take_turn(interval, &placement, &mut service_lock, || {
                 delay = FIRST_RETRY_DELAY;
                 failures = 0;
             });
+            let Err(error) = turn else {
+                self.connection = None;
+                drop(service_lock);
+                std::thread::sleep(HANDOVER_DELAY);
+                continue;
+            };
             if error.is::<NeedsDecision>() {
                 return Err(error);
             }
             failures += 1;
             let is_full = error.downcast_ref::<Refusal>().is_some_and(|refusal| refusal.code == Reason::Full);
             let has_tried_all = failures % self.args.to.len() == 0;
-            let pause = if is_full { FULL_RETRY_DELAY } else { if has_tried_all { delay } else { FIRST_RETRY_DELAY } };
+            let pause = if is_full {
+                FULL_RETRY_DELAY
+            } else if has_tried_all {
+                delay
+            } else {
+                FIRST_RETRY_DELAY
+            };
             if has_tried_all {
                 delay = (delay * 2).min(MAX_RETRY_DELAY);
             }
@@ -178,15 +206,20 @@ impl<'a> Sender<'a> {
         }
     }
 
-    fn serve_until_failure(
+    /// Waits for the service lock, and sends until something fails or another host is better placed.
+    fn take_turn(
         &mut self,
         interval: Duration,
+        placement: &Placement,
         service_lock: &mut Option<Lock>,
         mut on_success: impl FnMut(),
-    ) -> Result<std::convert::Infallible> {
+    ) -> Result<()> {
         require_lun_of(&self.args.images[0], None)?;
         let store = Store::create(self.directory)?;
-        let standby = || self.warn_once(format!("another luna send is replicating {}; standing by", escaped(&store.path)));
+        let standby = || {
+            let peer = Report::read(&store.path).ok().and_then(|report| report.peer).map_or(String::new(), |peer| format!(" to {peer}"));
+            self.warn_once(escaped(format!("another luna send is replicating {}{peer}; standing by", escaped(&store.path))));
+        };
         *service_lock = Some(store.lock(SERVICE_LOCK, standby)?);
         loop {
             let due = Instant::now() + interval;
@@ -203,6 +236,9 @@ impl<'a> Sender<'a> {
                 }
             }
             require_lun_of(&self.args.images[0], None)?;
+            if placement.should_yield(&store)? {
+                return Ok(());
+            }
         }
     }
 
@@ -236,9 +272,6 @@ impl<'a> Sender<'a> {
 
     fn deliver(&mut self, store: &Store) -> Result<Delivery> {
         let selection = Selection::find(&self.args.images, self.directory)?;
-        for skipped in &selection.skipped {
-            self.warn_once(format!("{} is not a regular file, so it is not replicated", escaped(skipped)));
-        }
         let prepared = Round { store, catalog: &mut self.catalog, selection: &selection, options: self.options }.prepare();
         if let Err(error) = register(store) {
             self.warn_once(format!("{}; 'luna status' will not show its lag", one_line(&error)));
@@ -287,10 +320,12 @@ impl<'a> Sender<'a> {
         );
         if *is_resumed {
             text += " (resumed)";
-        } else if self.options.checks && counts.repaired_bytes == 0 {
-            text += "; all data was compared, and nothing was wrong";
         } else if counts.repaired_bytes > 0 {
             text += &format!("; {} was wrong on the target, and is right in this recovery point", human(counts.repaired_bytes));
+        } else if self.options.checks && counts.is_damage_unknown {
+            text += "; this recovery point is verified, but some images had no earlier one to check";
+        } else if self.options.checks {
+            text += "; all data was compared, and nothing was wrong in the unchanged parts";
         }
         let values = json!({
             "recovery_point": point.name(), "images": images, "changed_bytes": counts.changed_bytes, "sent_bytes": sent_bytes,

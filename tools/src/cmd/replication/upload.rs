@@ -7,7 +7,7 @@ use crate::cmd::versions::changes::{Changes, Range, data_ranges, next_data};
 use crate::cmd::versions::chunks::{Chunk, in_chunks, is_zero, map_in_order};
 use anyhow::{Context, Result, bail};
 use indicatif::ProgressBar;
-use luna_replication::message::{MAX_CHECKSUMS, Message, Method, Position, unexpected};
+use luna_replication::message::{Bitmap, MAX_CHECKSUMS, Message, Method, Position, unexpected};
 use luna_replication::transfer::{BLOCK_BYTES, CHECKSUM_SPAN_BYTES};
 use rustix::io::Errno;
 use std::{
@@ -63,7 +63,9 @@ pub struct Counts {
     pub changed_bytes: u64,
     /// What a comparison has found wrong on the target, although it has not changed since the base.
     pub repaired_bytes: u64,
-    /// The number of `data` and `zero` messages.
+    /// An image was sent without a comparison, or without a base that tells damage from change.
+    pub is_damage_unknown: bool,
+    /// The number of `data`, `zero` and `patch` messages.
     pub writes: u64,
 }
 
@@ -100,6 +102,7 @@ impl<'a> Upload<'a> {
     /// Sends the next image, as far as it lies behind `start`.
     pub fn send_image(&mut self, snapshots: Snapshots, method: Method, start: Position) -> Result<()> {
         let Snapshots { new, size, base } = snapshots;
+        self.counts.is_damage_unknown |= method != Method::Compare || base.is_none();
         let from = if self.image == start.image { start.offset } else { 0 };
         match method {
             _ if self.image < start.image => {}
@@ -137,6 +140,12 @@ impl<'a> Upload<'a> {
             return self.reach(range.end());
         };
         self.counts.changed_bytes += range.length;
+        if blocks.contains(&Block::Unchanged) {
+            let changed: Bitmap = blocks.iter().map(|block| *block != Block::Unchanged).collect();
+            let bytes = changed.ones().map(|block| &chunk.bytes()[block * BLOCK..][..BLOCK]).collect::<Vec<_>>().concat();
+            self.write(&Message::Patch { at: self.position(range.offset), changed, block_count: blocks.len() as u64, bytes: &bytes })?;
+            return self.reach(range.end());
+        }
         let mut start = 0;
         for run in blocks.chunk_by(|a, b| a == b) {
             let bytes = &chunk.bytes()[start..chunk.bytes().len().min(start + run.len() * BLOCK)];
@@ -179,8 +188,8 @@ impl<'a> Upload<'a> {
             Message::Wanted { at, bits } if at == self.position(batch) => bits,
             _ => bail!(unexpected()),
         };
-        let spans = checksums::spans(batch, MAX_CHECKSUMS, size).enumerate();
-        let wanted: Vec<Range> = spans.filter(|(index, _)| bits[index / 8] >> (index % 8) & 1 != 0).map(|(_, span)| span).collect();
+        let spans: Vec<Range> = checksums::spans(batch, MAX_CHECKSUMS, size).collect();
+        let wanted: Vec<Range> = bits.ones().filter_map(|index| spans.get(index).copied()).collect();
         if let Some(base) = base {
             for span in &wanted {
                 self.counts.repaired_bytes += if base.has_changed(*span)? { 0 } else { span.length };
@@ -221,7 +230,9 @@ fn read_and_classify(file: &File, range: Range, base: Option<(&File, u64)>) -> R
     }
     if let Some((base, base_size)) = base
         && range.length >= MIN_SAMPLED_BYTES
+        && range.length.is_multiple_of(BLOCK_BYTES)
         && range.end() <= base_size
+        && blocks.contains(&Block::Data)
         && resembles_base(&chunk, range, base)?
     {
         let old = Chunk::read(base, range.offset, range.length)?;
