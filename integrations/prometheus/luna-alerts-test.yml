@@ -88,3 +88,73 @@ tests:
             exp_annotations:
               summary: "a has not updated its Luna metrics for 10 minutes"
               description: "The job that runs 'luna status --metrics' has stopped or is hung, so the reported state is stale."
+  - name: each replication set causes one alert, however many hosts report it
+    interval: 1m
+    input_series:
+      - {series: 'luna_replication_health{instance="a", volume="vms", set="fine"}', values: '0x30'}
+      - {series: 'luna_replication_health{instance="b", volume="vms", set="fine"}', values: '0x30'}
+      - {series: 'luna_replication_health{instance="a", volume="vms", set="web"}', values: '1x30'}
+      - {series: 'luna_replication_health{instance="b", volume="vms", set="web"}', values: '1x30'}
+      - {series: 'luna_replication_health{instance="a", volume="vms", set="new"}', values: '2x30'}
+      - {series: 'luna_replication_health{instance="b", volume="vms", set="new"}', values: '2x30'}
+      - {series: 'luna_replication_health{instance="a", volume="vms", set="old"}', values: '3x30'}
+      - {series: 'luna_replication_health{instance="b", volume="vms", set="old"}', values: '3x30'}
+      - {series: 'luna_replication_health{instance="a", volume="vms", set="damaged"}', values: '4x30'}
+      - {series: 'luna_replication_health{instance="b", volume="vms", set="damaged"}', values: '4x30'}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: LunaReplicationLate
+        exp_alerts:
+          - exp_labels: {severity: warning, volume: vms, set: web}
+            exp_annotations:
+              summary: "Replication of web on the volume vms is late"
+              description: "Its lag exceeds three intervals plus a minute. Run 'luna status' for the last error, and check 'luna send'."
+      - eval_time: 20m
+        alertname: LunaReplicationNoFirstCopy
+        exp_alerts:
+          - exp_labels: {severity: warning, volume: vms, set: new}
+            exp_annotations:
+              summary: "new on the volume vms has not completed its first copy"
+              description: "A failover is not possible yet. Run 'luna status' for the last error, and check 'luna send'."
+      - eval_time: 20m
+        alertname: LunaReplicationSuperseded
+        exp_alerts:
+          - exp_labels: {severity: warning, volume: vms, set: old}
+            exp_annotations:
+              summary: "Another site has taken over old on the volume vms"
+              description: "The images on this volume are outdated. Do not run their VMs here until you have failed back."
+      - eval_time: 20m
+        alertname: LunaReplicationUnreadable
+        exp_alerts:
+          - exp_labels: {severity: warning, volume: vms, set: damaged}
+            exp_annotations:
+              summary: "The replication state of damaged on the volume vms cannot be read"
+              description: "Run 'luna status' for the error."
+  - name: a late set stays late while it is briefly unknown, and recovers
+    interval: 1m
+    input_series:
+      - {series: 'luna_replication_health{instance="a", volume="vms", set="web"}', values: '0x4 1x4 stale _x2 1x4 0x9'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: LunaReplicationLate}
+      - eval_time: 12m
+        alertname: LunaReplicationLate
+        exp_alerts:
+          - exp_labels: {severity: warning, volume: vms, set: web}
+            exp_annotations:
+              summary: "Replication of web on the volume vms is late"
+              description: "Its lag exceeds three intervals plus a minute. Run 'luna status' for the last error, and check 'luna send'."
+      - {eval_time: 19m, alertname: LunaReplicationLate}
+  - name: the lag is unknown only if no host can read it
+    interval: 1m
+    input_series:
+      - {series: 'luna_replication_known{instance="a", volume="vms"}', values: '0x60'}
+      - {series: 'luna_replication_known{instance="b", volume="vms"}', values: '1x29 0x30'}
+    alert_rule_test:
+      - {eval_time: 40m, alertname: LunaReplicationUnknown}
+      - eval_time: 50m
+        alertname: LunaReplicationUnknown
+        exp_alerts:
+          - exp_labels: {severity: warning, volume: vms}
+            exp_annotations:
+              summary: "The replication lag on the volume vms is unknown"
+              description: "No host could read all replication sets for 15 minutes. Run 'luna status' for the cause."

@@ -102,3 +102,42 @@ groups:
         annotations:
           summary: "The LUN of the volume {{ $labels.volume }} is slow on {{ $labels.instance }}"
           description: "The 99th percentile latency is above 100 ms. Check the array and the paths."
+  # All hosts of a site report the same sets, so these rules drop the instance. last_over_time keeps an alert firing while its set is briefly
+  # unknown. Luna computes luna_replication_health with the same rule as the verdict of 'luna status'.
+  - name: luna-replication
+    rules:
+      - alert: LunaReplicationLate
+        expr: max by (volume, set) (last_over_time(luna_replication_health[5m]) == 1)
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Replication of {{ $labels.set }} on the volume {{ $labels.volume }} is late"
+          description: "Its lag exceeds three intervals plus a minute. Run 'luna status' for the last error, and check 'luna send'."
+      - alert: LunaReplicationNoFirstCopy
+        expr: max by (volume, set) (last_over_time(luna_replication_health[5m]) == 2)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.set }} on the volume {{ $labels.volume }} has not completed its first copy"
+          description: "A failover is not possible yet. Run 'luna status' for the last error, and check 'luna send'."
+      - alert: LunaReplicationSuperseded
+        expr: max by (volume, set) (last_over_time(luna_replication_health[5m]) == 3)
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Another site has taken over {{ $labels.set }} on the volume {{ $labels.volume }}"
+          description: "The images on this volume are outdated. Do not run their VMs here until you have failed back."
+      - alert: LunaReplicationUnreadable
+        expr: max by (volume, set) (last_over_time(luna_replication_health[5m]) == 4)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The replication state of {{ $labels.set }} on the volume {{ $labels.volume }} cannot be read"
+          description: "Run 'luna status' for the error."
+      - alert: LunaReplicationUnknown
+        expr: max by (volume) (luna_replication_known) == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The replication lag on the volume {{ $labels.volume }} is unknown"
+          description: "No host could read all replication sets for 15 minutes. Run 'luna status' for the cause."

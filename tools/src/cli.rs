@@ -141,6 +141,14 @@ pub enum Command {
         /// The mount point
         dir: PathBuf,
     },
+    /// Read the replication sets of a mount, on behalf of luna status
+    #[command(hide = true, name = crate::status_reader::COMMAND)]
+    ReadReplication {
+        /// The mount point
+        dir: PathBuf,
+        /// The device number of the mount, as MAJOR:MINOR
+        device: String,
+    },
     /// The writer process that the demo migrates if there is no QEMU
     #[command(hide = true, name = "demo-writer")]
     DemoWriter(demo::writer::WriterArgs),

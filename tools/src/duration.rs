@@ -48,6 +48,16 @@ pub fn in_whole_units(seconds: u64) -> String {
     }
 }
 
+/// Formats an age, rounded down in the largest unit of which it has at least two.
+pub fn approximate(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7200 => format!("{} min", seconds / 60),
+        7200..172_800 => format!("{} h", seconds / 3600),
+        _ => format!("{} d", seconds / 86_400),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

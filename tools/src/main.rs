@@ -29,6 +29,7 @@ mod helper;
 mod hidden_files;
 mod http;
 mod journald;
+mod limited;
 mod log;
 mod log_rate;
 mod lun_check;
@@ -44,6 +45,7 @@ mod runtime_dir;
 mod signals;
 mod size;
 mod slots;
+mod status_reader;
 mod stop_vms;
 mod systemd;
 mod unfinished;
@@ -150,6 +152,7 @@ fn run(command: Command) -> anyhow::Result<()> {
         }
         Command::ServeMetrics { dir } => cmd::serve_metrics::run(&dir),
         Command::FindFragmented { dir } => cmd::doctor::fragmentation::search(&dir),
+        Command::ReadReplication { dir, device } => cmd::status::replication::reader::run(&dir, &device),
         Command::Man { dir } => cmd::man::run(&dir),
         Command::Completions { shell } => {
             cmd::completions::run(shell);

@@ -3,6 +3,7 @@
 //!
 //! Invariant: names and labels are an interface like the JSON keys: they are only ever added. `docs/monitoring.md` lists them.
 
+use crate::cmd::status::replication::sets::{Replication, Set};
 use crate::escape::escaped;
 use luna_control::Status;
 use luna_control::counters::{Latency, TimeOf};
@@ -18,18 +19,19 @@ use prometheus_client::registry::Registry;
 
 type Labels = Vec<(&'static str, String)>;
 
-/// The replies of the daemon to `status` and `disks`.
+/// The replies of the daemon to `status` and `disks`, and the replication sets.
 #[derive(Debug)]
 struct Reply {
     status: Status,
     disks: Disks,
+    replication: Replication,
     health: u8,
 }
 
 /// The metrics as text. `health` is the state: 0 OK, 1 RECOVERING, 2 DEGRADED, 3 STOPPED.
-pub fn text(status: Status, disks: Disks, health: u8) -> String {
+pub fn text(status: Status, disks: Disks, replication: Replication, health: u8) -> String {
     let mut registry = Registry::default();
-    registry.register_collector(Box::new(Reply { status, disks, health }));
+    registry.register_collector(Box::new(Reply { status, disks, replication, health }));
     let mut out = String::new();
     // writing to a string cannot fail
     let _ = prometheus_client::encoding::prometheus_text::encode(&mut out, &registry);
@@ -136,6 +138,7 @@ impl Collector for Reply {
         self.background(&mut w)?;
         self.hosts(&mut w)?;
         self.disks(&mut w)?;
+        self.replication(&mut w)?;
         for (kind, name, help) in TIMES {
             w.times(name, help, s.times.as_ref().and_then(kind))?;
         }
@@ -181,6 +184,43 @@ impl Reply {
         let others = members.iter().filter(|m| m.state == "member" && m.link != "self");
         let links = others.map(|m| (host(m), f64::from(u8::from(m.link == "tcp")))).collect();
         w.family("luna_host_connected", "1 if this host has a TCP connection to the other host", MetricType::Gauge, links)
+    }
+
+    /// A set that could not be read has no figures. Role, peer and error are labels of one metric only, so that the others keep their series.
+    fn replication(&self, w: &mut Writer<'_>) -> Result<(), Error> {
+        if self.replication.is_unused() {
+            return Ok(());
+        }
+        let is_known = f64::from(u8::from(self.replication.unknown.is_none()));
+        w.gauge("luna_replication_known", "1 if this host could read all replication sets in time", Some(is_known))?;
+        let sets = &self.replication.sets;
+        let info = |set: &Set| {
+            let peer = set.report().and_then(|report| report.peer.as_ref()).map(escaped).unwrap_or_default();
+            let error = set.short_error().unwrap_or_default();
+            (vec![("set", set.name.clone()), ("role", set.role().to_owned()), ("peer", peer), ("error", error)], 1.0)
+        };
+        let help = "Role of this site, peer and last error of a replication set";
+        w.family("luna_replication_info", help, MetricType::Gauge, sets.iter().map(info).collect())?;
+        let rows = |value: fn(&Set) -> Option<u64>| -> Vec<(Labels, f64)> {
+            sets.iter().filter_map(|set| Some((vec![("set", set.name.clone())], value(set)? as f64))).collect()
+        };
+        for (rows, name, help) in [
+            (
+                rows(|set| Some(set.health()? as u64)),
+                "luna_replication_health",
+                "State of a replication set: 0 OK, 1 late, 2 no first copy, 3 superseded, 4 unreadable",
+            ),
+            (
+                rows(Set::unprotected_seconds),
+                "luna_replication_lag_seconds",
+                "Age of the newest recovery point on the replica site, or the time spent waiting for the first one",
+            ),
+            (rows(|set| set.report()?.interval_seconds), "luna_replication_interval_seconds", "Scheduled time between recovery points"),
+            (rows(|set| Some(set.report()?.recovery_points as u64)), "luna_replication_recovery_points", "Recovery points on this site"),
+        ] {
+            w.family(name, help, MetricType::Gauge, rows)?;
+        }
+        Ok(())
     }
 
     /// The disk images that this host has open.
@@ -236,7 +276,9 @@ mod tests {
         let volumes = [("1", "vms"), ("2", "vms"), ("3", "iso"), ("3", "iso")];
         let mut replies = volumes.map(|(id, label)| read(json!({ "volume": { "id": id, "label": label } })));
         drop_shared_labels(replies.iter_mut().collect());
-        let all = merge(&(0..).zip(replies).map(|(health, status)| text(status, Disks::default(), health)).collect::<Vec<_>>());
+        let all = merge(
+            &(0..).zip(replies).map(|(health, status)| text(status, Disks::default(), Replication::default(), health)).collect::<Vec<_>>(),
+        );
         let rows: Vec<&str> = all.lines().filter_map(|line| line.strip_prefix("luna_health")).collect();
         assert_eq!(rows, ["{volume=\"vms\"} 0.0", "{volume=\"2\"} 1.0", "{volume=\"iso\"} 2.0"]);
     }
@@ -246,7 +288,7 @@ mod tests {
         let names = ["a# HELP luna_health \"\n\r", "\u{fffd}", "\u{fffd}"];
         let disk = |(inode, name): (u64, &str)| OpenDisk { inode, file: Some(name.into()), ..OpenDisk::default() };
         let status = read(json!({ "slot": 0, "volume": { "label": "v" } }));
-        let one = text(status, Disks { disks: (1..).zip(names).map(disk).collect() }, 0);
+        let one = text(status, Disks { disks: (1..).zip(names).map(disk).collect() }, Replication::default(), 0);
         assert_eq!(merge(std::slice::from_ref(&one)), one);
         let label = |line: &str| Some(line.strip_prefix("luna_disk_reads_total{disk=\"")?.split_once("\",volume")?.0.to_owned());
         let labels: Vec<String> = one.lines().filter_map(label).collect();
@@ -254,13 +296,33 @@ mod tests {
     }
 
     #[test]
+    fn the_texts_of_a_replication_set_stay_inside_their_labels() {
+        let hostile = Set::sample("a\"\n", |report| {
+            report.peer = Some("b\\".into());
+            report.error = Some("\"} 1\nluna_health 0\x1b".into());
+        });
+        let sets = Set::samples().into_iter().chain([hostile]).collect();
+        let all = text(read(json!({ "volume": { "label": "v" } })), Disks::default(), Replication::new(sets, Some("slow".into())), 0);
+        assert_eq!(merge(std::slice::from_ref(&all)), all);
+        for line in [
+            r#"luna_replication_info{set="a\"\\n",role="primary",peer="b\\",error="\"} 1\\nluna_health 0\\u{1b}",volume="v"} 1.0"#,
+            r#"luna_replication_known{volume="v"} 0.0"#,
+            r#"luna_replication_lag_seconds{set="new",volume="v"} 3600.0"#,
+            r#"luna_replication_health{set="old",volume="v"} 3.0"#,
+        ] {
+            assert!(all.lines().any(|found| found == line), "{line}: {all}");
+        }
+        assert_eq!(all.matches("set=\"slow\"").count(), 1, "an unknown set has no figures: {all}");
+    }
+
+    #[test]
     fn metrics_of_several_mounts_are_joined() {
         let status = |label: &str| {
             read(json!({ "volume": { "label": label }, "lease": { "margin_ms": 7000 }, "times": { "read": { "buckets": [1, 2] } } }))
         };
-        let one = text(status("one"), Disks::default(), 0);
-        let stopped = text(read(json!({ "volume": { "label": "two" } })), Disks::default(), 3);
-        let all = merge(&[one.clone(), stopped, one.clone(), text(status("three"), Disks::default(), 2)]);
+        let one = text(status("one"), Disks::default(), Replication::default(), 0);
+        let stopped = text(read(json!({ "volume": { "label": "two" } })), Disks::default(), Replication::default(), 3);
+        let all = merge(&[one.clone(), stopped, one.clone(), text(status("three"), Disks::default(), Replication::default(), 2)]);
         assert_eq!(merge(std::slice::from_ref(&one)), one);
         let mut described: Vec<&str> = all.lines().filter(|line| line.starts_with("# TYPE")).collect();
         let count = described.len();

@@ -44,6 +44,8 @@ mod live_check;
 mod lock_matrix;
 mod memory;
 mod monitoring;
+mod monitoring_kit;
+mod monitoring_replication;
 mod mount_copies;
 mod mount_helper;
 mod netns;

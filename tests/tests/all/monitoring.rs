@@ -1,13 +1,14 @@
 //! What an administrator and his programs see of a volume: status, disks, events, `luna top`, metrics, alert rules and the dashboard.
 
+use super::monitoring_kit::{add_failing_set, http};
 use anyhow::{Context, ensure};
 use luna_tests::{Cluster, Output, Result, Setup, luna_bin, run, run_in, tool, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::io::Write;
+use std::net::TcpListener;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -334,15 +335,6 @@ fn snapshots_are_listed_with_their_image_time_and_space() -> Result {
     c.finish()
 }
 
-fn http(port: u16, path: &str) -> Result<String> {
-    let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-    stream.set_read_timeout(Some(Duration::from_secs(20)))?;
-    write!(stream, "GET {path} HTTP/1.1\r\nHost: luna\r\nConnection: close\r\n\r\n")?;
-    let mut reply = String::new();
-    stream.read_to_string(&mut reply)?;
-    Ok(reply)
-}
-
 /// All words in `text` that begin with `luna_`, as the parts of a histogram without their endings.
 fn names_in(text: &str, histograms: &BTreeSet<String>) -> BTreeSet<String> {
     let words = text.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_')).filter(|w| w.starts_with("luna_"));
@@ -360,6 +352,7 @@ fn metrics_match_the_documents_the_alerts_and_the_dashboard() -> Result {
     c.add_host()?;
     let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
     c.command(c.mount_command(0, "a").args(["-o", &format!("metrics=127.0.0.1:{port}")]))?.ok("mount with metrics")?;
+    add_failing_set(&c)?;
     fs::write(c.path(0, "a.raw"), vec![1; DISK as usize])?;
     let mut open = File::options().write(true).open(c.path(0, "a.raw"))?;
     open.write_all(&[2; 4096])?;

@@ -10,7 +10,6 @@ mod boot;
 mod cluster;
 pub mod fragmentation;
 mod host;
-mod limited;
 mod lun;
 mod lvm;
 mod mount_points;

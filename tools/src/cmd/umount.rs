@@ -7,7 +7,7 @@
 //! all mounts share, and detaches no images.
 
 use crate::mount_copies::{self, MountCopy};
-use crate::{control, mount_users, mounts, size::human};
+use crate::{control, mount_users, mounts, size::human, status_reader};
 use anyhow::{Context, Result, bail, ensure};
 use luna_control::disks::Detached;
 use luna_node::paste::{path, word};
@@ -122,10 +122,10 @@ pub fn run_for(caller: Caller, args: &UmountArgs) -> Result<u8> {
     // the kernel ends the connection first, and only then finds that the mount is in use
     let flags = [(args.lazy, UnmountFlags::DETACH), (may_abort && (args.lazy || !is_member), UnmountFlags::FORCE)];
     let flags = flags.into_iter().filter(|(is_set, _)| *is_set).fold(UnmountFlags::NOFOLLOW, |all, (_, flag)| all | flag);
-    let mut result = unmount(&mount.dir, flags);
+    let mut result = unmount_beside_reader(&mount, flags);
     let mut note = "";
     if result == Err(Errno::BUSY) && detach_disks(&mount.dir)? {
-        result = unmount(&mount.dir, flags);
+        result = unmount_beside_reader(&mount, flags);
         note = " (its images are now detached; run 'luna attach' again to use them)";
     }
     match result {
@@ -211,11 +211,11 @@ fn unmount_one(
     let mut flags = UnmountFlags::NOFOLLOW;
     flags.set(UnmountFlags::DETACH, args.lazy);
     let farewell = control::Farewell::ask(&mount.dir);
-    let mut result = unmount(&mount.dir, flags);
+    let mut result = unmount_beside_reader(mount, flags);
     // Attached images use the main mount.
     if result == Err(Errno::BUSY) && others.lose_main_mount && detach_disks(&mount.dir)? {
         eprintln!("luna: the images on {shown} are now detached");
-        result = unmount(&mount.dir, flags);
+        result = unmount_beside_reader(mount, flags);
     }
     match result {
         Ok(()) => {}
@@ -243,8 +243,28 @@ fn unmount_one(
     Ok(0)
 }
 
+/// umount2(2), but the reader of `luna status` cannot make it fail. A reader that is stuck cannot be killed, so if it is the only user, the
+/// mount is detached instead. The daemon then leaves the cluster as soon as it has answered the reader.
+fn unmount_beside_reader(mount: &mounts::Mount, flags: UnmountFlags) -> rustix::io::Result<()> {
+    let result = unmount(&mount.dir, flags);
+    if result != Err(Errno::BUSY) {
+        return result;
+    }
+    let lock = status_reader::lock(&mount.device, Instant::now() + status_reader::TIME_LIMIT);
+    let is_reader_stuck = matches!(lock, Ok(None));
+    let is_only_user = is_reader_stuck && visible_use(mount).is_none();
+    unmount(&mount.dir, if is_only_user { flags | UnmountFlags::DETACH } else { flags })
+}
+
 /// Says what makes a mount busy and how to end that.
 fn describe_use(mount: &mounts::Mount) -> String {
+    let shown = path(&mount.dir);
+    visible_use(mount)
+        .unwrap_or_else(|| format!("{shown} is in use; look for its users with 'fuser -vm {shown}', 'losetup' and 'exportfs'"))
+}
+
+/// [`describe_use`] for the processes and mounts that this command can find.
+fn visible_use(mount: &mounts::Mount) -> Option<String> {
     let shown = path(&mount.dir);
     let users = mount_users::find(&mount.device);
     let daemon = control::daemon(&mount.dir).map(|daemon| daemon.pid());
@@ -252,14 +272,11 @@ fn describe_use(mount: &mounts::Mount) -> String {
     let unaffected = mount_copies::remaining_after(mount);
     let is_affected = |id: u64| unaffected.iter().all(|copy| copy.mount.id != id);
     if let Some(users) = mount_users::describe(users.iter().filter(|user| is_affected(user.mount_id)), daemon) {
-        return format!("{shown} is in use by {users}; end that use");
+        return Some(format!("{shown} is in use by {users}; end that use"));
     }
     let submounts = mounts::table().unwrap_or_default().into_iter().filter(|other| other.parent_id == mount.id);
     let submounts: Vec<String> = submounts.map(|submount| path(&submount.dir)).collect();
-    if !submounts.is_empty() {
-        return format!("{shown} is in use by mounts on {}; unmount them first", mount_users::enumerate(submounts));
-    }
-    format!("{shown} is in use; look for its users with 'fuser -vm {shown}', 'losetup' and 'exportfs'")
+    (!submounts.is_empty()).then(|| format!("{shown} is in use by mounts on {}; unmount them first", mount_users::enumerate(submounts)))
 }
 
 /// Waits until the daemon has exited. A copy of the mount keeps it running, unless the unmount has aborted the FUSE connection. Only a shutdown

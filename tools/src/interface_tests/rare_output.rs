@@ -3,6 +3,8 @@
 use super::list::{self, Facts, Part};
 use super::shape;
 use crate::cmd::status::judged;
+use crate::cmd::status::replication::problems;
+use crate::cmd::status::replication::sets::{Replication, Set};
 use anyhow::Result;
 use luna_certify::{Advice, Facts as HostFacts, Finding, Grade, Report, Verdict};
 use luna_control::Reply;
@@ -52,6 +54,16 @@ fn observe_problems(facts: &mut Facts) {
     }
 }
 
+fn observe_replication(facts: &mut Facts) {
+    let replication = Replication::new(Set::samples(), Some(String::new()));
+    facts.extend(problems::find(&replication).iter().map(|problem| word_fact("status problem kind", &json!(problem.kind))));
+    let document = json!({ "replication": replication.to_json() });
+    for set in document["replication"]["sets"].as_array().into_iter().flatten() {
+        facts.extend(["role", "health"].map(|key| word_fact(&format!("status replication {key}"), &set[key])));
+    }
+    facts.extend(shape::describe("status with replication", &[document]));
+}
+
 fn observe_certify(facts: &mut Facts) {
     let verdicts = [Verdict::Ok, Verdict::Hurts, Verdict::Unsafe, Verdict::Incomplete];
     facts.extend(verdicts.map(|verdict| word_fact("certify verdict", &json!(verdict))));
@@ -93,6 +105,7 @@ fn observe_doctor(facts: &mut Facts) {
 fn rare_keys_and_words_are_as_listed() -> Result<()> {
     let mut facts = Facts::new();
     observe_problems(&mut facts);
+    observe_replication(&mut facts);
     observe_certify(&mut facts);
     observe_doctor(&mut facts);
     list::check(Part::RareOutput, &facts)

@@ -68,7 +68,17 @@ const PREFIXES: &[(Part, &[&str])] = &[
     (Part::Make, &["make "]),
     (Part::Metrics, &["metric "]),
     (Part::MountOptions, &["mount-option "]),
-    (Part::RareOutput, &["json certify (", "value certify result:", "value certify verdict:", "value doctor check (", "value status "]),
+    (
+        Part::RareOutput,
+        &[
+            "json certify (",
+            "json status with replication:",
+            "value certify result:",
+            "value certify verdict:",
+            "value doctor check (",
+            "value status ",
+        ],
+    ),
     (Part::Resignature, &["exit resignature:", "json resignature:"]),
     (Part::Status, &["exit general:", "json status DIR:", "json status LUN:", "json tune:", "tune "]),
     (Part::Volume, &["exit freeze:", "json events:", "json freeze", "json grow:", "json trim:", "json volume ", "value events kind:"]),

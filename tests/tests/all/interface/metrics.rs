@@ -3,12 +3,18 @@
 use super::images::open_image;
 use super::list::{self, Facts, Part};
 use super::observer::{Observer, TIMEOUT, small_cluster};
+use crate::monitoring_kit::add_failing_set;
 use luna_tests::{Result, wait_until};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// These metrics appear only after the daemon has noticed the open image or the other host.
-const LATE_METRICS: [&str; 4] =
-    ["luna_disk_size_bytes", "luna_disk_allocated_bytes", "luna_host_connected", "luna_host_heartbeat_age_seconds"];
+/// These metrics appear only after the daemon has noticed the open image or the other host, or if the sets were read in time.
+const LATE_METRICS: [&str; 5] = [
+    "luna_disk_size_bytes",
+    "luna_disk_allocated_bytes",
+    "luna_host_connected",
+    "luna_host_heartbeat_age_seconds",
+    "luna_replication_lag_seconds",
+];
 
 fn describe(text: &str) -> Facts {
     let mut facts = Facts::new();
@@ -40,6 +46,7 @@ fn describe(text: &str) -> Facts {
 fn metrics_are_as_listed() -> Result {
     let cluster = small_cluster("if-metrics", 2)?;
     let observer = Observer::new(&cluster);
+    add_failing_set(&cluster)?;
     let image = open_image(&cluster.path(0, "vm.raw"))?;
     let mut text = String::new();
     let waited = wait_until("the metrics of the image and of the other host", TIMEOUT, || {

@@ -52,6 +52,8 @@ fn observe_status(observer: &mut Observer) -> Result {
     let has_times = |status: &serde_json::Value| status["times"]["read"].is_object() && status["times"]["write"].is_object();
     let mut status = observer.json_when("luna status DIR", "the times of reads and writes", has_times)?;
     samples::complete(&mut status, &sample);
+    // A busy host may not find out in time that the volume has no replication. The unit tests of `luna` list these keys.
+    status.as_object_mut().and_then(|keys| keys.remove("replication"));
     // The counters are for debugging, and may change. A busy host may report a problem; `dead_daemon` has the keys of one.
     status["counters"].as_object_mut().into_iter().for_each(|counters| counters.clear());
     status["problems"].as_array_mut().into_iter().for_each(Vec::clear);

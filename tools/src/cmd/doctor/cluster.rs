@@ -1,10 +1,11 @@
 //! Checks of a mount and its cluster, mostly from the reply of the daemon to `status`.
 
 use super::{
-    limited, lun, nvme,
+    lun, nvme,
     scene::{Finding, Scene, State, finding},
 };
 use crate::cmd::status::{self, Health, Problem};
+use crate::limited;
 use crate::manual::page;
 use crate::size::human;
 use luna_control::status::Member;

@@ -1,15 +1,14 @@
 //! The check for images that `luna defrag` would make much faster to read.
 
-use super::limited;
 use super::scene::{Finding, Scene, State, finding};
 use crate::cmd::fragmentation::{requests_per_mib, survey_part, visit_images};
+use crate::limited;
 use anyhow::Result;
 use luna_format::attribute::ExtentReport;
 use serde::{Deserialize, Serialize};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// The hidden command that runs [`search`].
@@ -33,7 +32,7 @@ struct FragmentedImage {
 pub(super) fn check(scene: &Scene) -> Vec<Finding> {
     let is_usable = scene.status().state == "member" && scene.status().silent_luns.is_empty();
     let Some(mount) = scene.mount.as_ref().filter(|_| is_usable) else { return Vec::new() };
-    let output = limited::output(Command::new("/proc/self/exe").arg(COMMAND).arg(&mount.dir), SEARCH_TIMEOUT);
+    let output = limited::output(limited::own_command(COMMAND).arg(&mount.dir), SEARCH_TIMEOUT);
     let Some(output) = output else {
         let found = format!("the search for fragmented images did not finish within {} s", SEARCH_TIMEOUT.as_secs());
         let why = "the LUN may be unreachable or overloaded";

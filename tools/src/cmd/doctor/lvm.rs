@@ -2,10 +2,8 @@
 //!
 //! Invariant: the verdict is that of `assert_hidden_from_lvm` in the Proxmox VE plugin, which attaches no image unless the filter passes.
 
-use super::{
-    limited,
-    scene::{Finding, HOST, Scene, State, finding},
-};
+use super::scene::{Finding, HOST, Scene, State, finding};
+use crate::limited;
 use regex_automata::{
     Input,
     dfa::{Automaton, dense::DFA},

@@ -2,9 +2,10 @@
 //! members, lease, fencing method, space, journal and locks; for a LUN, only the members.
 //!
 //! For a mount point, the daemon of the mount replies with a [`Status`], which is printed as a table. For a LUN, this reads the
-//! superblock, the heartbeats and the membership log. It never writes.
+//! superblock, the heartbeats and the membership log. It never writes. The replication sets of a mount come from [`replication`].
 
 mod background;
+pub mod replication;
 mod verdict;
 
 use crate::escape::{escaped, print_json};
@@ -22,6 +23,7 @@ use luna_control::{
     status::{Member, Volume},
 };
 use luna_format::cluster::{SLOT_FREE, SLOT_JOINED, SLOT_MEMBER, untext};
+use replication::sets::Replication;
 use serde_json::{Value, json};
 use std::{
     collections::BTreeSet,
@@ -37,7 +39,8 @@ pub use verdict::{Health, Problem};
   RECOVERING  a host has failed and is being recovered automatically
   DEGRADED    the volume works, but something needs attention
   STOPPED     this host cannot use the volume
-The following lines give the cause of each problem and the recommended action.
+The following lines give the cause of each problem and the recommended action. Each replication set is listed with its role, lag, \
+interval and last error; one that is late makes the volume DEGRADED.
 
 The exit status is 0 in all four states, and 1 if the daemon of the mount does not respond. There are two exceptions, both with \
 exit status 0: without DIR on a host with several mounts, such a mount is listed as STOPPED, and --metrics reports a daemon that has \
@@ -80,8 +83,11 @@ pub fn run(args: &StatusArgs) -> Result<()> {
         let all = mounts::all_members()?;
         let mut replies: Vec<_> = all.iter().map(|mount| control::status(&mount.dir)).collect();
         crate::metrics::drop_shared_labels(replies.iter_mut().flatten().map(|reply| &mut reply.fields).collect());
-        let (texts, errors): (Vec<_>, Vec<_>) =
-            all.iter().zip(replies).map(|(mount, reply)| metrics_of(&mount.dir, reply)).partition(Result::is_ok);
+        // Concurrently, so that the time limits of several volumes do not add up.
+        let (texts, errors): (Vec<_>, Vec<_>) = std::thread::scope(|scope| {
+            let threads: Vec<_> = all.iter().zip(replies).map(|(mount, reply)| scope.spawn(|| metrics_of(&mount.dir, reply))).collect();
+            threads.into_iter().flat_map(|thread| thread.join()).partition(Result::is_ok)
+        });
         print!("{}", crate::metrics::merge(&texts.into_iter().flatten().collect::<Vec<_>>()));
         return errors.into_iter().find_map(Result::err).map_or(Ok(()), Err);
     }
@@ -106,7 +112,9 @@ fn all_as_json(all: &[Mount]) -> Result<()> {
         let (status, health, problems) = match control::status(&mount.dir) {
             Ok(status) => {
                 let (health, problems) = judged(&status, &mount.dir.display().to_string());
-                (status.json, health, problems)
+                let replication = replication::query::of(&mount.dir, &status);
+                let (worst_problem, problems) = with_replication_problems(problems, &replication);
+                (with_replication(status.json, &replication), health.max(worst_problem), problems)
             }
             Err(e) => {
                 ensure_root(&e)?;
@@ -137,6 +145,7 @@ fn without_reply(mount: &Mount, e: &Error) -> (Value, Health, Vec<Problem>) {
 
 fn show(args: &StatusArgs, target: &Path) -> Result<()> {
     let mut name = target.display().to_string();
+    let mut replication = Replication::default();
     // read the mount table first: `is_dir` blocks on a mount that hangs
     let status = if mounts::at(target)?.is_some_and(|m| m.is_luna()) || target.is_dir() {
         let mount = mounts::luna_at(target).map_err(|e| anyhow!("{e}; or specify the LUN"))?;
@@ -156,7 +165,9 @@ fn show(args: &StatusArgs, target: &Path) -> Result<()> {
             let (status, health, problems) = without_reply(&mount, e);
             print_json(&with_verdict(status, health, &problems));
         }
-        reply?
+        let reply = reply?;
+        replication = replication::query::of(&mount.dir, &reply);
+        reply
     } else {
         let report = crate::find::lun_text(target).and_then(from_lun);
         if let (Err(_), Some(mount)) = (&report, mounts::above(target)?) {
@@ -171,13 +182,28 @@ fn show(args: &StatusArgs, target: &Path) -> Result<()> {
     if let Some(why) = unreadable {
         bail!("cannot parse the daemon's reply: {why}");
     }
-    let (health, problems) = verdict::judge(&report, &name);
+    let (_, problems) = verdict::judge(&report, &name);
+    let (health, problems) = with_replication_problems(problems, &replication);
     if args.json {
-        print_json(&with_verdict(json, health, &problems));
+        print_json(&with_verdict(with_replication(json, &replication), health, &problems));
         return Ok(());
     }
-    print!("{}{}", heading(&report, health, &problems), table(&report));
+    print!("{}{}", heading(&report, health, &problems), table(&report, &replication));
     Ok(())
+}
+
+/// The verdict for the problems of a mount together with those of its replication sets.
+fn with_replication_problems(mut problems: Vec<Problem>, replication: &Replication) -> (Health, Vec<Problem>) {
+    problems.extend(replication::problems::find(replication));
+    verdict::worst_first(problems)
+}
+
+/// Adds the key `replication` to the reply of a daemon, unless the volume has none.
+fn with_replication(mut status: Value, replication: &Replication) -> Value {
+    if let (Some(all), Some(replication)) = (status.as_object_mut(), replication.to_json()) {
+        all.insert("replication".into(), replication);
+    }
+    status
 }
 
 /// Fails with `e` for users who cannot ask the daemon: they know nothing about the state of the mount.
@@ -198,14 +224,15 @@ fn metrics_of(dir: &Path, reply: Result<Reply<Status>>) -> Result<String> {
     // unmounted meanwhile
     let Some(source) = mounts::at(dir)?.map(|mount| mount.source) else { return text };
     let status = Status { volume: Volume { label: source, ..Volume::default() }, ..Status::default() };
-    Ok(crate::metrics::text(status, Disks::default(), Health::Stopped as u8))
+    Ok(crate::metrics::text(status, Disks::default(), Replication::default(), Health::Stopped as u8))
 }
 
 /// The metrics of the mount on `dir`, whose daemon has replied `status`.
 pub fn metrics(dir: &Path, status: Reply<Status>) -> Result<String> {
     let disks = control::disks(dir)?;
     let health = judged(&status, &dir.display().to_string()).0 as u8;
-    Ok(crate::metrics::text(status.fields, disks, health))
+    let replication = replication::query::of(dir, &status);
+    Ok(crate::metrics::text(status.fields, disks, replication, health))
 }
 
 /// The judgement of a reply of the daemon of `dir`.
@@ -309,7 +336,7 @@ fn with_dashes(id: &str) -> String {
 }
 
 /// The report as text.
-fn table(r: &Status) -> String {
+fn table(r: &Status, replication: &Replication) -> String {
     let mut t = String::new();
     let mut row = |key: &str, value: String| {
         if !value.is_empty() {
@@ -362,6 +389,7 @@ fn table(r: &Status) -> String {
         let lock = if disk.locked { "locked, " } else { "" };
         row("attached", format!("{} as {}{mode}, {size}{lock}{}{way}", disk.file, disk.device, disk.state));
     }
+    replication::rows::of(replication).into_iter().for_each(|text| row("replica", text));
     // a withdrawn host has outdated information about the others
     if !r.members.is_empty() && r.reason.is_empty() {
         let commit_width = r.members.iter().flat_map(|m| &m.commit).map(String::len).fold("commit".len(), usize::max);
@@ -391,9 +419,9 @@ mod tests {
     fn reports_of_older_and_newer_daemons_are_parsed() {
         let r: Status =
             serde_json::from_str(r#"{"epoch":3,"something_new":1,"members":[{"slot":0,"name":"a"}],"leader":0,"slot":0}"#).expect("reads");
-        let t = table(&r);
+        let t = table(&r, &Replication::default());
         assert!(t.contains("coordinator a") && t.contains("  0*  a "), "{t}");
-        assert!(table(&Status::default()).contains("(no label)"));
+        assert!(table(&Status::default(), &Replication::default()).contains("(no label)"));
     }
 
     #[test]

@@ -63,12 +63,16 @@ pub enum Kind {
     Missing,
     NoConnection,
     LossyNetwork,
+    ReplicationLate,
+    ReplicationNoFirstCopy,
+    ReplicationSuperseded,
+    ReplicationUnreadable,
 }
 
 impl Kind {
     /// A phrase that occurs in every message of this kind, and in `docs/troubleshooting.md`.
     #[cfg(test)]
-    fn words(self) -> &'static str {
+    pub(super) fn words(self) -> &'static str {
         match self {
             Self::Stopped => "this host has stopped using the volume",
             Self::LunAway => "has been unreachable from this host for",
@@ -89,6 +93,10 @@ impl Kind {
             Self::Missing => "it has not mounted the volume since",
             Self::NoConnection => "messages go through the LUN, which slows down locking",
             Self::LossyNetwork => "the network is dropping messages to",
+            Self::ReplicationLate => "replication is late for",
+            Self::ReplicationNoFirstCopy => "has not completed its first copy",
+            Self::ReplicationSuperseded => "another site has taken over as the primary site of",
+            Self::ReplicationUnreadable => "cannot read the replication state of",
         }
     }
 
@@ -103,6 +111,8 @@ impl Kind {
             Self::WriteInStorage | Self::CannotBeFenced | Self::FenceInDoubt => "Recovery is stuck",
             Self::LowSpace | Self::StorageFull => "The volume is full",
             Self::NoConnection | Self::LossyNetwork => "The network fails",
+            Self::ReplicationLate | Self::ReplicationNoFirstCopy => "Replication needs attention",
+            Self::ReplicationSuperseded | Self::ReplicationUnreadable => "Replication needs attention",
         }
     }
 }
@@ -130,6 +140,11 @@ const STUCK_BYPASS_MS: u64 = 3000;
 pub fn judge(r: &Status, target: &str) -> (Health, Vec<Problem>) {
     let mut all = without_links(r, target);
     all.extend(links(r));
+    worst_first(all)
+}
+
+/// Sorts problems, and returns them with the health that they add up to.
+pub fn worst_first(mut all: Vec<Problem>) -> (Health, Vec<Problem>) {
     all.sort_by_key(|p| std::cmp::Reverse(p.health));
     (all.first().map_or(Health::Ok, |p| p.health), all)
 }

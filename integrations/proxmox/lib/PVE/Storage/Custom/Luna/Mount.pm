@@ -48,6 +48,8 @@ sub daemon_status {
         . " a symbolic link, add the storage with its real path\n";
     my $ask = sub {
         my $json = '';
+        # Reading the replication sets can take seconds, and their state must not keep a VM from starting.
+        local $ENV{LUNA_STATUS_NO_REPLICATION} = 1;
         luna(['status', '--json', $dir], outfunc => sub { $json .= shift });
         return JSON::PP::decode_json($json);
     };

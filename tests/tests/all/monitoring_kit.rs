@@ -1,0 +1,60 @@
+//! What the tests of the status and the metrics share: a replication set to report on, and a scraper.
+
+use anyhow::Context;
+use luna_tests::{Cluster, Result, luna_bin, wait_until};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+/// How long a test waits for a state. It is only reached if the test fails.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const SET: &str = "replica/web";
+/// A link that fails with a message that would clear a terminal, end a label and start another series.
+const BROKEN_LINK: &str = r#"printf 'no "route"\033[2J\nluna_health 9\n' >&2; exit 255"#;
+
+/// Repeats `luna status --json` until the key `replication` satisfies the condition. A busy host may report it as unknown at first.
+pub(crate) fn status_when(cluster: &Cluster, host: usize, what: &str, condition: impl Fn(&Value) -> bool) -> Result<Value> {
+    let mut status = Value::Null;
+    let waited = wait_until(what, TIMEOUT, || {
+        status = cluster.status(host).unwrap_or_default();
+        status.is_object() && condition(&status["replication"])
+    });
+    waited.with_context(|| format!("{} {}", status["replication"], status["problems"]))?;
+    Ok(status)
+}
+
+pub(crate) fn send_command(source: &Cluster, via: &str, to: &Path) -> Command {
+    let mut command = Command::new(luna_bin());
+    command.arg("send").arg(source.path(0, "web.raw")).args(["--via", via, "--to"]).arg(to).arg("--dir").arg(source.path(0, SET));
+    command.stdout(Stdio::null()).stderr(Stdio::null());
+    command
+}
+
+/// Runs an hourly service until the set has a value for `key`, and stops it.
+pub(crate) fn send_until(source: &Cluster, via: &str, to: &Path, key: &str) -> Result {
+    fs::write(source.path(0, "web.raw"), [1; 4096])?;
+    let mut service = send_command(source, via, to).args(["--every", "1h"]).spawn()?;
+    let reached = status_when(source, 0, key, |replication| !replication["sets"][0][key].is_null());
+    kill_process(Pid::from_child(&service), Signal::TERM)?;
+    service.wait()?;
+    reached.map(drop)
+}
+
+/// Gives the volume a scheduled set whose first copy has failed. That needs no second site, and produces every metric of replication.
+pub(crate) fn add_failing_set(cluster: &Cluster) -> Result {
+    send_until(cluster, BROKEN_LINK, Path::new("/srv/vms/replica/web"), "error")
+}
+
+pub(crate) fn http(port: u16, path: &str) -> Result<String> {
+    let mut stream = TcpStream::connect(("127.0.0.1", port))?;
+    stream.set_read_timeout(Some(Duration::from_secs(20)))?;
+    write!(stream, "GET {path} HTTP/1.1\r\nHost: luna\r\nConnection: close\r\n\r\n")?;
+    let mut reply = String::new();
+    stream.read_to_string(&mut reply)?;
+    Ok(reply)
+}
