@@ -14,8 +14,8 @@ use std::time::Duration;
 /// How long a test waits for a state. It is only reached if the test fails.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const SET: &str = "replica/web";
-/// A link that fails with a message that would clear a terminal, end a label and start another series.
-const BROKEN_LINK: &str = r#"printf 'no "route"\033[2J\nluna_health 9\n' >&2; exit 255"#;
+/// A link that fails with a message that would clear a terminal, end a label and overwrite its line.
+const BROKEN_LINK: &str = r#"printf 'no "route"\033[2J\rluna_health 9\n' >&2; exit 255"#;
 
 /// Repeats `luna status --json` until the key `replication` satisfies the condition. A busy host may report it as unknown at first.
 pub(crate) fn status_when(cluster: &Cluster, host: usize, what: &str, condition: impl Fn(&Value) -> bool) -> Result<Value> {

@@ -112,7 +112,7 @@ fn an_outage_makes_the_sets_unknown_and_leaves_other_volumes_alone() -> Result {
     ensure!(status["health"] == "DEGRADED" && has_problem(&status, "replication-no-first-copy"), "{status}");
     for flags in [&[][..], &["--metrics"]] {
         let text = output_with(&["route"], || status_text(&replicated, 0, flags))?;
-        ensure!(!text.contains('\x1b') && !text.contains("\nluna_health 9"), "{text}");
+        ensure!(!text.contains(['\x1b', '\r']), "{text}");
     }
 
     let signal_servers = |signal| -> Result {

@@ -10,7 +10,7 @@ use super::sets::{Reading, Replication, Set};
 use crate::escape::escaped;
 use crate::status_reader::{self, TIME_LIMIT};
 use crate::{failure, limited, mounts};
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use luna_control::Status;
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -76,7 +76,7 @@ fn parse(output: &limited::Output, mount_dir: &Path) -> Result<Replication> {
     let mut sets: Option<Vec<Set>> = None;
     for message in serde_json::Deserializer::from_slice(&output.bytes).into_iter().map_while(Result::ok) {
         match message {
-            Message::Failed(error) => bail!(error),
+            Message::Failed(error) => return Ok(Replication::unknown(error)),
             Message::Directories(directories) => sets = Some(unread_sets(&directories, mount_dir)),
             Message::Set { index, report } => {
                 let set = sets.as_mut().and_then(|sets| sets.get_mut(index)).context("the reader has reported an unlisted set")?;
@@ -88,8 +88,7 @@ fn parse(output: &limited::Output, mount_dir: &Path) -> Result<Replication> {
         true => "the process that reads the sets has failed".to_owned(),
         false => format!("reading the volume took more than {} s", TIME_LIMIT.as_secs()),
     };
-    ensure!(sets.is_some(), cause);
-    let sets = sets.unwrap_or_default();
+    let Some(sets) = sets else { bail!(cause) };
     let unread = sets.iter().filter(|set| set.health().is_none()).count();
     let unknown = (unread > 0).then(|| format!("{cause}, which left {unread} of {} sets unread", sets.len()));
     Ok(Replication::new(sets, unknown))
