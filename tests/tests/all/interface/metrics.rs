@@ -25,7 +25,9 @@ fn describe(text: &str) -> Facts {
             metric = name;
             facts.insert(format!("metric {metric}: type {kind}"));
         }
-        let labels = line.split(['{', '}']).nth(1).filter(|_| !line.starts_with('#')).unwrap_or_default();
+        // The value of a label may contain braces too.
+        let braces = line.find('{').zip(line.rfind('}')).filter(|_| !line.starts_with('#'));
+        let labels = braces.map_or("", |(open, close)| &line[open + 1..close]);
         for (label, quoted) in labels.split(',').filter_map(|pair| pair.split_once('=')) {
             let value = quoted.trim_matches('"');
             match label {
