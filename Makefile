@@ -1,6 +1,6 @@
 # Luna's commands. On a fresh Debian host, run them as root: they install what they need. CONTRIBUTING.md and docs/internals/testing.md have details.
 #
-#   make demo          shows Luna on this host: one LUN, three mounts, and a VM that migrates and gets a snapshot
+#   make demo          shows Luna on this host: three mounts of one LUN, and a VM that migrates, gets a snapshot and fails over to a second site
 #   make install       builds Luna and installs the same files as the package
 #   make deb           builds the Debian packages luna and luna-proxmox in target/packages; make repo makes a signed apt repository of them
 #   make test          all tests without a real mount, and one or two with real mounts for each promise of the README

@@ -1,6 +1,6 @@
 //! Runs `luna demo` like a user: once with a virtual machine, and once with a plain writer process.
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use luna_tests::{Result, luna_bin, run_long};
 
 fn demo(args: &[&str]) -> Result<String> {
@@ -17,7 +17,23 @@ fn demo(args: &[&str]) -> Result<String> {
     ensure!(lacks_loop || is_attached == has_mapper, "device-mapper can be used: {has_mapper}, but the demo says: {}", out.out);
     let has_driver = std::fs::read_to_string("/proc/misc")?.contains("device-mapper");
     ensure!(lacks_loop || out.out.contains("no device-mapper") != has_driver, "the kernel has device-mapper: {has_driver}: {}", out.out);
+    check_failover(&out.out).with_context(|| format!("the demo says: {}", out.out))?;
     Ok(out.out)
+}
+
+/// The number after the last occurrence of `words`.
+fn number_after(told: &str, words: &str) -> Result<u64> {
+    let (_, rest) = told.rsplit_once(words).with_context(|| format!("'{words}' is missing"))?;
+    Ok(rest.split(|c: char| !c.is_ascii_digit()).next().unwrap_or_default().parse()?)
+}
+
+/// The VM must continue on the second site from the recovery point, and not from where it was when the first site failed.
+fn check_failover(told: &str) -> Result {
+    let replicated = number_after(told, "holds records 1 to ")?;
+    ensure!(number_after(told, "the VM had reached record ")? > replicated, "the VM wrote nothing after the recovery point");
+    ensure!(number_after(told, "records of the recovery point: 1 to ")? == replicated, "other data was restored");
+    ensure!(number_after(told, "found: 1 to ")? > replicated, "the VM wrote nothing on the second site");
+    Ok(())
 }
 
 #[test]

@@ -6,7 +6,8 @@ use std::path::PathBuf;
 #[derive(Clone, Debug, clap::Args)]
 #[command(
     after_help = "Runs a whole cluster on this host, with a sparse file as the LUN: creates disk images, migrates a VM between the mounts, \
-takes a snapshot, clones it and replaces the LUN online. Everything is removed afterward unless you specify --keep.
+takes a snapshot, clones it and replaces the LUN online. It then replicates the VM to a second site, and starts it there after \
+the loss of the first site. Everything is removed afterward unless you specify --keep.
 
 Examples:
   luna demo"
@@ -18,7 +19,7 @@ pub struct DemoArgs {
     /// Number of simulated hosts, from 3 to 16
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(3..=16))]
     pub hosts: u32,
-    /// Leave the cluster running afterward, and print the commands to stop it
+    /// Leave both sites running afterward, and print the commands to stop them
     #[arg(long)]
     pub keep: bool,
     /// Migrate a plain writer process even if QEMU is installed

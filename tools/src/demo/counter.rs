@@ -41,9 +41,18 @@ pub fn last_announced(console: &str) -> Result<u64> {
 
 /// Checks that every record from 1 to `announced` is on `disk`. Returns the number of records without a gap.
 pub fn check(disk: &Path, announced: u64) -> Result<u64> {
+    check_up_to(disk, announced, MAX)
+}
+
+/// Like [`check`], but ignores later records. One that a running machine is just writing could look like a gap.
+pub fn check_running(disk: &Path, announced: u64) -> Result<()> {
+    check_up_to(disk, announced, announced).map(drop)
+}
+
+fn check_up_to(disk: &Path, announced: u64, last: u64) -> Result<u64> {
     let file = File::open(disk).with_context(|| format!("cannot open {}", disk.display()))?;
     let mut block = vec![0; BLOCK];
-    for n in 1..=MAX {
+    for n in 1..=last {
         let got = file.read_at(&mut block, n * BLOCK as u64).with_context(|| format!("cannot read {}", disk.display()))?;
         let good = got == BLOCK && block == record(n);
         if !good {
@@ -60,7 +69,7 @@ pub fn check(disk: &Path, announced: u64) -> Result<u64> {
             return Ok(n - 1);
         }
     }
-    Ok(MAX)
+    Ok(last)
 }
 
 #[cfg(test)]
@@ -91,6 +100,8 @@ mod tests {
         assert!(check(&path, 5).is_err(), "an announced record is lost");
         let gap = disk("gap", &[1, 2, 4]);
         assert!(check(&gap, 2).is_err(), "a gap behind the announced ones");
+        assert!(check_running(&gap, 2).is_ok(), "the machine may be writing the later records");
+        assert!(check_running(&gap, 3).is_err(), "an announced record is lost");
         for p in [path, gap] {
             let _ = std::fs::remove_file(p);
         }

@@ -2,6 +2,7 @@
 //!
 //! One LUN (a sparse file served by `luna serve`), three hosts (three times `luna mount`) and twelve disk images. A VM
 //! migrates from host to host while the other images are in use. It runs from an attached image where the kernel allows that ([`attach`]).
+//! At the end, it is replicated to a second site with its own LUN, and starts there after the loss of the first site.
 //! This file runs the steps in [`steps::STEPS`] and prints their times. [`world::World`] cleans up.
 //!
 //! Invariant: each step verifies what its title says, and the demo fails if one step fails.
@@ -31,7 +32,7 @@ pub fn run(args: &DemoArgs) -> Result<()> {
     stop::install()?;
     let begin = Instant::now();
     let mut state = DemoState::new(args)?;
-    let watch = watch::StepWatchdog::start(state.world.hosts.iter().map(|h| h.dir.clone()).collect());
+    let watch = watch::StepWatchdog::start(state.world.all_hosts().map(|h| h.dir.clone()).collect());
     println!("Luna demo: {} simulated hosts in {}", args.hosts, state.world.dir.display());
     if let machine::MachineKind::Process { why, .. } = &state.kind {
         println!("Cannot run a VM ({why}); using a plain writer process instead.");
@@ -47,7 +48,12 @@ pub fn run(args: &DemoArgs) -> Result<()> {
         }
     }
     if args.keep {
-        println!("The cluster is still running. To stop it, run: {}", state.world.stop_commands());
+        if !args.plain {
+            watch.step();
+            println!("Starting the first site again; its first mount waits for the leases of the failed hosts.");
+            state.world.restart_first_site().context("cannot start the first site again")?;
+        }
+        println!("Both sites are still running. To stop them, run: {}", state.world.stop_commands());
         state.world.keep_running();
     }
     drop(state);

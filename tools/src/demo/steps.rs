@@ -9,7 +9,7 @@ use super::{
     machine::{Machine, MachineKind},
     progress::{bar, spin},
     traffic::{self, Aligned, Traffic},
-    world::World,
+    world::{NEW_LUN, World},
 };
 use crate::size::human;
 use anyhow::{Context, Result, bail, ensure};
@@ -27,6 +27,9 @@ const LUN_BYTES: u64 = 64 << 30;
 const THIN_BYTES: u64 = 1 << 40;
 /// Size of a preallocated disk.
 const THICK_BYTES: u64 = 16 << 20;
+
+/// Enough new records to show that the VM is running.
+const FEW_RECORDS: u64 = 20;
 
 /// Time limit for moving everything to another LUN.
 const MOVE: std::time::Duration = std::time::Duration::from_secs(540);
@@ -55,8 +58,13 @@ pub const STEPS: &[Step] = &[
     Step { title: "clone the snapshot twice and boot the clones on two hosts", run: run_clones },
     Step { title: "replace the LUN online, while the VM is running", run: replace_lun },
     Step { title: "check that the background I/O never failed", run: stop_traffic },
+    Step { title: "check the file system online", run: check },
+    Step { title: "create a second site with its own LUN", run: create_second_site },
+    Step { title: "replicate the running VM to the second site", run: replicate },
     Step { title: "show the status of the volume", run: status },
-    Step { title: "unmount on all hosts and check the file system", run: check },
+    Step { title: "lose the first site: kill its VM, its hosts and its LUN", run: lose_first_site },
+    Step { title: "restore the newest recovery point on the second site", run: restore },
+    Step { title: "boot the VM on the second site", run: boot_on_second_site },
 ];
 
 /// State shared by the steps.
@@ -74,17 +82,18 @@ pub struct DemoState {
     announced: u64,
     /// Number of records in the snapshot.
     kept: u64,
+    /// Number of records in the newest recovery point, as read on the first site.
+    replicated: u64,
     pub world: World,
 }
 
 impl DemoState {
     /// Prepares the directories and chooses the kind of machine.
     pub fn new(args: &DemoArgs) -> Result<Self> {
-        let mut world = World::new(args.dir.as_deref(), args.hosts, args.plain)?;
-        world.keep = args.keep;
+        let world = World::new(args.dir.as_deref(), args.hosts, args.plain)?;
         let kind = MachineKind::find(&world.local(), args.no_vm);
         let vm_disks = if args.plain { Disks::Files { why: "--plain was given".into() } } else { Disks::Untried };
-        Ok(Self { machine: None, traffic: None, kind, vm_disks, disks: Vec::new(), announced: 0, kept: 0, world })
+        Ok(Self { machine: None, traffic: None, kind, vm_disks, disks: Vec::new(), announced: 0, kept: 0, replicated: 0, world })
     }
 
     fn path(&self, host: usize, below: &str) -> PathBuf {
@@ -110,6 +119,8 @@ impl DemoState {
 const VM_DISK: &str = "vm-moving/disk.raw";
 const VM_STATE: &str = "vm-moving/state";
 const VM_SNAPSHOT: &str = "vm-moving/disk.raw@before";
+/// The replica directory on both sites, relative to a mount point.
+const REPLICA_DIR: &str = "replica/vm-moving";
 
 fn serve(s: &mut DemoState) -> Result<String> {
     if s.world.plain {
@@ -401,7 +412,7 @@ fn replace_lun(s: &mut DemoState) -> Result<String> {
     let mut machine = s.kind.boot(&s.world.hosts[2].name, &disk, s.kept)?;
     let before = spin("booting", || machine.wait_for(s.kept + 100))?;
     let (old, dir, begin) = (s.world.lun.clone(), s.path(0, "").display().to_string(), std::time::Instant::now());
-    s.world.serve("new", LUN_BYTES)?;
+    s.world.serve(NEW_LUN, LUN_BYTES)?;
     s.world.luna(&["volume", "replace", "--background", &dir, &old, &s.world.lun])?;
     let progress = bar("moving", 1000);
     loop {
@@ -417,12 +428,10 @@ fn replace_lun(s: &mut DemoState) -> Result<String> {
     progress.finish_and_clear();
     let (took, during) = (begin.elapsed().as_secs_f64(), machine.announced()?);
     s.world.remove_first_lun();
-    spin("writing", || machine.wait_for(during + 100))?;
-    let last = spin("shutting down", || machine.quit())?;
-    s.detach(2, VM_DISK)?;
+    let last = spin("writing", || machine.wait_for(during + 100))?;
+    s.machine = Some(machine);
     for host in &s.world.hosts {
-        let records = counter::check(&host.dir.join(VM_DISK), last).with_context(|| format!("on {}", host.name))?;
-        ensure!(records >= last, "{} sees {records} records of {last}", host.name);
+        counter::check_running(&host.dir.join(VM_DISK), last).with_context(|| format!("on {}", host.name))?;
     }
     let wrote = during.saturating_sub(before);
     Ok(format!(
@@ -449,13 +458,88 @@ fn check(s: &mut DemoState) -> Result<String> {
     if s.world.plain {
         return Ok("skipped: plain directories".into());
     }
-    for n in 0..s.world.hosts.len() {
-        s.world.umount(n)?;
-    }
-    let (code, out, err) = s.world.luna_code(&["fsck", "-n", &s.world.lun])?;
+    let (code, out, err) = s.world.luna_code(&["fsck", "-n", &s.world.hosts[0].dir.display().to_string()])?;
     ensure!(code == 0, "fsck -n exited with status {code}: {}", err.lines().chain(out.lines()).next().unwrap_or("no message"));
-    if s.world.keep {
-        mount(s)?;
-    }
     Ok(out)
+}
+
+fn create_second_site(s: &mut DemoState) -> Result<String> {
+    if s.world.plain {
+        return Ok("skipped: plain directories".into());
+    }
+    let lun = s.world.create_second_site(LUN_BYTES)?;
+    Ok(format!("{lun}, mounted by the host {} on {}", s.world.remote.name, s.world.remote.dir.display()))
+}
+
+fn replicate(s: &mut DemoState) -> Result<String> {
+    if s.world.plain {
+        return Ok("skipped: plain directories".into());
+    }
+    let first_copy = send_recovery_point(s)?;
+    write_more_records(s)?;
+    let changes = send_recovery_point(s)?;
+    Ok(format!("first copy: {first_copy}\nonly the changes: {changes}"))
+}
+
+/// Waits until the VM has written records that the newest recovery point does not have.
+fn write_more_records(s: &mut DemoState) -> Result<()> {
+    let past = s.replicated + FEW_RECORDS;
+    s.announced = spin("writing", || s.machine()?.wait_for(past))?;
+    Ok(())
+}
+
+/// Runs `luna send` once. A pipe takes the place of ssh.
+fn send_recovery_point(s: &mut DemoState) -> Result<String> {
+    let acknowledged = s.machine()?.announced()?;
+    let image = s.path(2, VM_DISK).display().to_string();
+    let source_dir = s.path(2, REPLICA_DIR).display().to_string();
+    let target_dir = s.world.remote.dir.join(REPLICA_DIR).display().to_string();
+    let receiver = format!("{} receive", luna_node::paste::path(&std::env::current_exe()?));
+    let out = s.world.luna(&["send", &image, "--dir", &source_dir, "--to", &target_dir, "--via", &receiver, "--json"])?;
+    let round: serde_json::Value = serde_json::from_str(&out).context("cannot parse the output of luna send")?;
+    let point = round["recovery_point"].as_str().context("luna send named no recovery point")?;
+    let sent_bytes = round["sent_bytes"].as_u64().context("luna send did not say how much it sent")?;
+    let snapshot = Path::new(&source_dir).join(format!("disk.raw@{point}"));
+    s.replicated = counter::check(&snapshot, acknowledged).context("in the recovery point")?;
+    Ok(format!("{} sent; recovery point {point} holds records 1 to {}", human(sent_bytes), s.replicated))
+}
+
+fn lose_first_site(s: &mut DemoState) -> Result<String> {
+    if s.world.plain {
+        return Ok("skipped: plain directories".into());
+    }
+    write_more_records(s)?;
+    // dropping the machine kills it
+    s.machine = None;
+    s.world.lose_first_site()?;
+    ensure!(s.world.hosts.iter().all(|host| !host.dir.join(VM_DISK).exists()), "the image is still accessible on the first site");
+    Ok(format!("the VM had reached record {}; the records after {} were not replicated", s.announced, s.replicated))
+}
+
+fn restore(s: &mut DemoState) -> Result<String> {
+    if s.world.plain {
+        return Ok("skipped: plain directories".into());
+    }
+    let remote = &s.world.remote;
+    let begin = std::time::Instant::now();
+    s.world.luna(&["restore", &remote.dir.join(REPLICA_DIR).display().to_string()])?;
+    let took = begin.elapsed().as_millis();
+    let records = counter::check(&remote.dir.join(VM_DISK), s.replicated).context("in the restored image")?;
+    ensure!(records == s.replicated, "the restored image has {records} records, but the recovery point had {}", s.replicated);
+    Ok(format!("restored in {took} ms; {VM_DISK} holds exactly the records of the recovery point: 1 to {records}"))
+}
+
+fn boot_on_second_site(s: &mut DemoState) -> Result<String> {
+    if s.world.plain {
+        return Ok("skipped: plain directories".into());
+    }
+    let file = s.world.remote.dir.join(VM_DISK);
+    let disk = s.vm_disks.attach(&s.world, &file)?;
+    let mut machine = s.kind.boot(&s.world.remote.name, &disk, s.replicated)?;
+    spin("booting", || machine.wait_for(s.replicated + FEW_RECORDS))?;
+    let last = spin("shutting down", || machine.quit())?;
+    s.vm_disks.detach(&s.world, &file)?;
+    let found = counter::check(&file, last)?;
+    let source = s.vm_disks.source(&disk);
+    Ok(format!("on {}{source}; the VM continued after record {}; found: 1 to {found}", s.world.remote.name, s.replicated))
 }

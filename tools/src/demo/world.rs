@@ -3,7 +3,7 @@
 //! Invariant: dropping a [`World`] removes all mounts, processes and files, also after an error or Ctrl-C. The attached disks of a
 //! host end with its mount. The exception is [`World::keep_running`].
 
-use crate::mounts;
+use crate::{control, mounts};
 use anyhow::{Context, Result, bail, ensure};
 use std::{
     fs,
@@ -16,6 +16,11 @@ use std::{
 
 /// Time limit for a `luna` command.
 const COMMAND: Duration = Duration::from_secs(120);
+
+/// Name of the host and of the LUN of the second site.
+const REMOTE: &str = "remote";
+/// Name of the LUN that replaces the first one.
+pub const NEW_LUN: &str = "new";
 
 #[derive(Clone, Debug)]
 pub struct Host {
@@ -31,17 +36,20 @@ pub struct World {
     pub dir: PathBuf,
     /// Address of the LUN; empty before [`Self::serve`].
     pub lun: String,
+    /// The hosts of the first site.
     pub hosts: Vec<Host>,
+    /// The only host of the second site, which has its own LUN.
+    pub remote: Host,
     /// No mounts: the directories of all hosts are the same local directory.
     pub plain: bool,
-    /// `--keep`: mount again after the check at the end.
-    pub keep: bool,
     /// Do not clean up when dropped.
     keeps_running: bool,
     /// `dir` is a temporary directory made by the demo.
     own_dir: bool,
-    /// The servers of the LUNs; the last one has the volume.
+    /// The servers of the first site's LUNs; the last one has the volume.
     serve: Vec<Child>,
+    /// The server of the second site's LUN.
+    remote_server: Option<Child>,
 }
 
 impl World {
@@ -64,8 +72,10 @@ impl World {
             Host { dir: dir.join(&name), name }
         };
         let hosts: Vec<Host> = (0..hosts).map(host).collect();
-        let world = Self { lun: String::new(), hosts, plain, keep: false, keeps_running: false, own_dir, serve: Vec::new(), dir };
-        for h in &world.hosts {
+        let remote = Host { name: REMOTE.into(), dir: dir.join(REMOTE) };
+        let world =
+            Self { lun: String::new(), hosts, remote, plain, keeps_running: false, own_dir, serve: Vec::new(), remote_server: None, dir };
+        for h in world.all_hosts() {
             if plain {
                 let one = world.dir.join("plain");
                 fs::create_dir_all(&one)?;
@@ -76,6 +86,11 @@ impl World {
         }
         fs::create_dir(world.local())?;
         Ok(world)
+    }
+
+    /// The hosts of both sites.
+    pub fn all_hosts(&self) -> impl Iterator<Item = &Host> {
+        self.hosts.iter().chain([&self.remote])
     }
 
     /// A directory outside of the mounts, for logs, sockets and consoles.
@@ -117,27 +132,43 @@ impl World {
         Ok((status.code().unwrap_or(-1), text(&out_path)?, text(&err_path)?))
     }
 
-    /// Creates a sparse file of `bytes` and serves it as `name`. The server prints the address of the LUN in its first line.
+    /// Creates a sparse file of `bytes`, and serves it as the LUN `name` of the first site.
     pub fn serve(&mut self, name: &str, bytes: u64) -> Result<()> {
-        let file = self.dir.join(format!("{name}.img"));
-        fs::File::create(&file)?.set_len(bytes).with_context(|| format!("cannot create {}", file.display()))?;
+        self.create_lun(name, bytes)?;
+        self.serve_existing(name)
+    }
+
+    fn serve_existing(&mut self, name: &str) -> Result<()> {
+        let (server, lun) = self.start_server(name)?;
+        self.serve.push(server);
+        self.lun = lun;
+        Ok(())
+    }
+
+    fn lun_file(&self, name: &str) -> PathBuf {
+        self.dir.join(format!("{name}.img"))
+    }
+
+    fn create_lun(&self, name: &str, bytes: u64) -> Result<()> {
+        let file = self.lun_file(name);
+        fs::File::create(&file)?.set_len(bytes).with_context(|| format!("cannot create {}", file.display()))
+    }
+
+    /// Returns the server and the address of its LUN, which it prints in its first line.
+    fn start_server(&self, name: &str) -> Result<(Child, String)> {
         let socket = self.dir.join(format!("{name}.sock"));
         let err_path = self.local().join("serve.err");
         let mut command = Command::new(std::env::current_exe()?);
-        command.arg("serve").arg(&file).arg("--socket").arg(&socket).args(["--export", "demo"]);
+        command.arg("serve").arg(self.lun_file(name)).arg("--socket").arg(&socket).args(["--export", "demo"]);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(fs::File::create(&err_path)?).process_group(0);
         let mut child = command.spawn().context("cannot start luna serve")?;
-        let mut line = String::new();
-        if let Some(out) = child.stdout.take() {
-            BufReader::new(out).read_line(&mut line)?;
-        }
-        self.serve.push(child);
-        let lun = line.trim().strip_prefix("listening on ").map(str::to_owned);
-        self.lun = lun.with_context(|| {
+        let line = child.stdout.take().and_then(|out| BufReader::new(out).lines().next()?.ok()).unwrap_or_default();
+        let Some(lun) = line.trim().strip_prefix("listening on ") else {
+            stop_server(child);
             let errors = fs::read_to_string(&err_path).unwrap_or_default();
-            format!("luna serve did not start: {}", errors.lines().last().unwrap_or("no error message"))
-        })?;
-        Ok(())
+            bail!("luna serve did not start: {}", errors.lines().last().unwrap_or("no error message"));
+        };
+        Ok((child, lun.to_owned()))
     }
 
     /// Ends the server of the first LUN.
@@ -147,22 +178,59 @@ impl World {
 
     /// Mounts the LUN for host number `n`.
     pub fn mount(&self, n: usize) -> Result<()> {
-        let host = &self.hosts[n];
+        self.mount_on(&self.hosts[n], &self.lun)
+    }
+
+    fn mount_on(&self, host: &Host, lun: &str) -> Result<()> {
         let log = self.local().join(format!("{}.log", host.name));
         let (dir, log) = (host.dir.display().to_string(), log.display().to_string());
-        self.luna(&["mount", &self.lun, &dir, "--name", &host.name, "--listen", "127.0.0.1:0", "-o", "discard", "--log", &log])?;
+        self.luna(&["mount", lun, &dir, "--name", &host.name, "--listen", "127.0.0.1:0", "-o", "discard", "--log", &log])?;
         Ok(())
     }
 
-    /// Unmounts host number `n` and waits until it has left the cluster.
-    pub fn umount(&self, n: usize) -> Result<()> {
-        self.luna(&["umount", &self.hosts[n].dir.display().to_string()]).map(drop)
+    /// Creates a LUN of `bytes` with a volume, and mounts it on [`Self::remote`]. Returns the address of the LUN.
+    pub fn create_second_site(&mut self, bytes: u64) -> Result<String> {
+        self.create_lun(REMOTE, bytes)?;
+        let (server, lun) = self.start_server(REMOTE)?;
+        self.remote_server = Some(server);
+        self.luna(&["mkfs", &lun, "--label", "demo-remote", "--slots", "2", "--yes"])?;
+        self.mount_on(&self.remote, &lun)?;
+        Ok(lun)
+    }
+
+    /// Kills the daemons and the storage server of the first site, as a power failure would, and removes its dead mounts.
+    pub fn lose_first_site(&mut self) -> Result<()> {
+        let find = |host: &Host| control::daemon(&host.dir).with_context(|| format!("the daemon of {} is not running", host.name));
+        let daemons = self.hosts.iter().map(find).collect::<Result<Vec<_>>>()?;
+        daemons.iter().for_each(control::Daemon::kill);
+        for mut server in std::mem::take(&mut self.serve) {
+            server.kill()?;
+            server.wait()?;
+        }
+        for (host, daemon) in self.hosts.iter().zip(&daemons) {
+            ensure!(daemon.wait(COMMAND)?, "the daemon of {} did not exit within {} s", host.name, COMMAND.as_secs());
+            self.remove_mount(host);
+        }
+        Ok(())
+    }
+
+    /// Undoes [`Self::lose_first_site`].
+    pub fn restart_first_site(&mut self) -> Result<()> {
+        self.serve_existing(NEW_LUN)?;
+        (0..self.hosts.len()).try_for_each(|n| self.mount(n))
+    }
+
+    fn remove_mount(&self, host: &Host) {
+        let dir = host.dir.display().to_string();
+        if matches!(mounts::at(&host.dir), Ok(Some(_))) && self.luna(&["umount", &dir]).is_err() {
+            let _ = self.luna(&["umount", "--lazy", &dir]);
+        }
     }
 
     /// Shell commands that clean up what `--keep` left running.
     pub fn stop_commands(&self) -> String {
-        let umounts: Vec<String> = self.hosts.iter().map(|h| format!("luna umount {}", h.dir.display())).collect();
-        let kill = self.serve.iter().map(|c| format!("; kill {}", c.id())).collect::<String>();
+        let umounts: Vec<String> = self.all_hosts().map(|h| format!("luna umount {}", h.dir.display())).collect();
+        let kill = self.serve.iter().chain(&self.remote_server).map(|c| format!("; kill {}", c.id())).collect::<String>();
         format!("{}{kill}; rm -r {}", umounts.join("; "), self.dir.display())
     }
 
@@ -172,30 +240,24 @@ impl World {
     }
 
     fn tear_down(&mut self) {
-        for host in self.hosts.iter().filter(|_| !self.plain) {
-            if !matches!(mounts::at(&host.dir), Ok(Some(_))) {
-                continue;
-            }
-            let dir = host.dir.display().to_string();
-            if self.luna(&["umount", &dir]).is_err() {
-                let _ = self.luna(&["umount", "--lazy", &dir]);
-            }
+        for host in self.all_hosts().filter(|_| !self.plain) {
+            self.remove_mount(host);
         }
-        std::mem::take(&mut self.serve).into_iter().for_each(stop_server);
-        let has_mounts = self.hosts.iter().any(|h| matches!(mounts::at(&h.dir), Ok(Some(_))));
+        std::mem::take(&mut self.serve).into_iter().chain(self.remote_server.take()).for_each(stop_server);
+        let has_mounts = self.all_hosts().any(|h| matches!(mounts::at(&h.dir), Ok(Some(_))));
         if has_mounts && !self.plain {
             eprintln!("luna: {} still has mounts and was not removed; unmount them with 'luna umount --lazy'", self.dir.display());
         } else if self.own_dir {
             let _ = fs::remove_dir_all(&self.dir);
         } else {
             // the directory was given with --dir: remove only the files of the demo
-            for h in &self.hosts {
+            for h in self.all_hosts() {
                 let _ = if self.plain { fs::remove_file(&h.dir) } else { fs::remove_dir(&h.dir) };
             }
             for name in ["local", "plain"] {
                 let _ = fs::remove_dir_all(self.dir.join(name));
             }
-            for name in ["lun", "new"] {
+            for name in ["lun", NEW_LUN, REMOTE] {
                 for end in ["img", "img.fence", "img.fence.new", "sock"] {
                     let _ = fs::remove_file(self.dir.join(format!("{name}.{end}")));
                 }
