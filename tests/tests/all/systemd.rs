@@ -104,6 +104,9 @@ fn a_shutdown_stops_guests_then_mounts_then_the_network() -> Result {
     let checks = checks.as_deref().unwrap_or_default();
     let has = |line: &str| checks.lines().any(|l| l.starts_with(line));
     ensure!(has("StatusText=member, 1 host, ") && has("verified"), "{}", all());
+    ensure!(has("replicated") && has("sender verified"), "{}", all());
+    let sender = shared.read("sender").with_context(all)?;
+    ensure!(sender == "sender stop, success, active\n", "luna-send@ must stop cleanly while its volume is mounted: {sender}{}", all());
     // from the option _netdev, which systemd reads in the table of mount(8)
     for mount in ["vms", "hand", "spare"] {
         let order = |key: &str, unit: &str| checks.lines().any(|l| l.starts_with(&format!("{mount} {key}=")) && l.contains(unit));
