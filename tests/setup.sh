@@ -64,6 +64,9 @@ lint | test-all)
     ;;
 esac
 case $what in
+test-all) want sshd openssh-server ;;
+esac
+case $what in
 deb | test-all)
     want dh debhelper
     want gpg gpg
@@ -146,6 +149,12 @@ if [ ${#wanted[@]} -gt 0 ]; then
         mkdir -p /etc/postgresql-common
         [ -e /etc/postgresql-common/createcluster.conf ] ||
             echo 'create_main_cluster = false' >/etc/postgresql-common/createcluster.conf
+    fi
+    # The openssh-server package would let everybody on the network try to log in. The tests start their own server on a loopback port.
+    if [[ " ${wanted[*]} " == *" openssh-server "* ]]; then
+        say "creating /etc/ssh/sshd_not_to_be_run; remove it if you want an SSH server on this host"
+        mkdir -p /etc/ssh
+        : >/etc/ssh/sshd_not_to_be_run
     fi
     say "apt-get install ${wanted[*]}"
     install "${wanted[@]}" >/dev/null 2>&1 || {

@@ -96,7 +96,7 @@ fn a_guest_that_cannot_be_set_up_is_an_error_unless_skipping_is_allowed() -> Res
     let guests = [("san/san.sh", "the SAN guest"), ("nvme/nvme.sh", "the NVMe guest"), ("hosts/setup.sh", "libvirt")];
     for (broken, name) in guests {
         // with `ls`, PostgreSQL seems to be installed
-        let dir = simulated_host("guests", &["qemu-img", "qemu-system-x86_64", "pjdfstest", "ls"])?;
+        let dir = simulated_host("guests", &["qemu-img", "qemu-system-x86_64", "pjdfstest", "sshd", "ls"])?;
         for unpacked in ["promtool", "nbd-server"] {
             program(&dir.join("target"), unpacked, "")?;
         }
