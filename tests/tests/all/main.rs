@@ -2,6 +2,7 @@
 
 mod aging;
 mod array_copies;
+mod backup;
 mod bad_input;
 mod beside;
 mod calls;
@@ -72,6 +73,7 @@ mod several_luns;
 mod shared_dir;
 mod signals;
 mod slow_lun;
+mod snapshot_schedule;
 mod soak;
 mod sparse;
 mod sqlite;
