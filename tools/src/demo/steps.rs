@@ -460,7 +460,8 @@ fn check(s: &mut DemoState) -> Result<String> {
     }
     let (code, out, err) = s.world.luna_code(&["fsck", "-n", &s.world.hosts[0].dir.display().to_string()])?;
     ensure!(code == 0, "fsck -n exited with status {code}: {}", err.lines().chain(out.lines()).next().unwrap_or("no message"));
-    Ok(out)
+    // The lines before the summary only note that hosts have the volume mounted.
+    Ok(out.lines().last().unwrap_or_default().to_owned())
 }
 
 fn create_second_site(s: &mut DemoState) -> Result<String> {
