@@ -6,6 +6,7 @@ use super::store::{StateLock, Store};
 use crate::cmd::local_time::{from_unix_ms, now_ms};
 use crate::cmd::versions::attribute::{explain, is_snapshot, path_of};
 use crate::cmd::versions::source::{Source, snapshot_together};
+use crate::escape::escaped;
 use anyhow::{Context, Result, ensure};
 use luna_replication::manifest::{Image, MAX_MANIFEST_BYTES, Manifest, is_point_name};
 use luna_replication::message::PointId;
@@ -134,6 +135,16 @@ pub fn read_state(store: &Store, points: &[Point]) -> Result<Option<SetState>> {
     Ok(Some(state))
 }
 
+/// Keeps the parent of replica directories from becoming one. Ending that set with `rm -r` would end them all.
+pub fn require_no_sets_below(store: &Store) -> Result<()> {
+    if store.entry(STATE_FILE).exists() {
+        return Ok(());
+    }
+    let has_sets = store.entry(".").read_dir()?.flatten().any(|entry| entry.path().join(STATE_FILE).exists());
+    ensure!(!has_sets, "{} contains the replica directories of other VMs; specify a new directory below it", escaped(&store.path));
+    Ok(())
+}
+
 /// An image that is to get a snapshot.
 pub struct Original {
     /// For system calls.
@@ -170,8 +181,12 @@ impl StateLock<'_> {
         let pairs: Vec<_> = sources.iter().zip(&snapshots).collect();
         snapshot_together(&pairs, |index, errno| {
             let all: Vec<PathBuf> = originals.iter().map(|original| original.shown.clone()).collect();
-            let error = if errno == rustix::io::Errno::NOSPC { errno.into() } else { explain(errno, &self.store.path, &all[index], &all) };
-            error.context(format!("cannot take the recovery point {point}"))
+            let directory = escaped(&self.store.path);
+            if errno == rustix::io::Errno::NOSPC {
+                return anyhow::Error::new(errno)
+                    .context(format!("the volume or the quota of {directory} has no room for a recovery point"));
+            }
+            explain(errno, &self.store.path, &all[index], &all).context(format!("cannot take a recovery point in {directory}"))
         })?;
         snapshots.iter().map(|snapshot| Ok(snapshot.metadata()?.len())).collect()
     }

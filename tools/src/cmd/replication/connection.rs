@@ -4,7 +4,7 @@ use super::link::{Broken, Link};
 use crate::failure::one_line;
 use anyhow::{Context, Result, anyhow};
 use crossbeam_channel::{Receiver, bounded};
-use luna_replication::message::Refusal;
+use luna_replication::{error::Error, message::Refusal};
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::{
     io::Read,
@@ -100,7 +100,9 @@ impl Connection {
             return error;
         }
         drop(link);
+        let was_closed = matches!(error.downcast_ref(), Some(Broken(Error::Closed)));
         match process.last_line.recv_timeout(EXIT_TIME).ok().filter(|line| !line.is_empty()) {
+            Some(line) if was_closed => anyhow!("the connection to {site} has failed: {}", line.trim_end_matches('.')),
             Some(line) => anyhow!("the connection to {site} has failed: {} ({line})", one_line(&error)),
             None => error.context(format!("the connection to {site} has failed")),
         }

@@ -56,7 +56,10 @@ pub fn choose<'a>(store: &Store, points: &'a [Point], at: Option<&At>) -> Result
     while let Some(point) = candidates.next_if(|point| !point.is_complete) {
         eprintln!("luna: skipping the recovery point {}, because one of its snapshots has been deleted", point.name());
     }
-    candidates.next().with_context(|| format!("no complete recovery point matches; see 'luna restore {directory} --list'"))
+    let (oldest, _) = time_and_age(&points[0]);
+    candidates.next().with_context(|| {
+        format!("no complete recovery point matches, and the oldest is from {oldest}; see 'luna restore {directory} --list'")
+    })
 }
 
 /// Prints the recovery points.

@@ -2,7 +2,7 @@
 //!
 //! Invariant: the sender may be hostile. It can add recovery points below `--only`, but can neither change one nor make one expire early, nor touch another file.
 
-use super::catalog::{Catalog, Point, describe, read_state};
+use super::catalog::{Catalog, Point, describe, read_state, require_no_sets_below};
 use super::incoming::{Incoming, Staging};
 use super::link::{Broken, DEFAULT_TIMEOUT, Link};
 use super::report::register;
@@ -71,6 +71,7 @@ fn serve(args: &ReceiveArgs, link: &Link) -> Result<()> {
         if store.volume == hello.primary.volume {
             bail!(wrong_target(format!("{} is on the sender's own volume; replicate to another one", escaped(&store.path))));
         }
+        require_no_sets_below(&store).map_err(|error| wrong_target(one_line(&error)))?;
         let _turn = wait_for_turn(&store, &hello)?;
         Round { args, link, store: &store, catalog: &mut catalog, hello: &hello }.run()?;
     }
@@ -85,8 +86,11 @@ fn open_store(only: Option<&Path>, directory: &Path) -> Result<Store> {
     require_lun_of(only.unwrap_or(directory), None)?;
     let Some(root) = only else { return Store::create(directory) };
     let is_visible = |relative: &&Path| relative.components().all(|part| !part.as_os_str().as_encoded_bytes().starts_with(b"."));
-    let Some(relative) = directory.strip_prefix(root).ok().filter(is_visible) else {
-        bail!(wrong_target(format!("this key may only write to directories below {} that are not hidden", escaped(root))));
+    let Some(relative) = directory.strip_prefix(root).ok().filter(is_visible).filter(|relative| relative.file_name().is_some()) else {
+        bail!(wrong_target(format!(
+            "this key may only write to directories below {} that are not hidden; give each VM one of its own",
+            escaped(root)
+        )));
     };
     Store::create(root)?.create_below(relative)
 }
@@ -160,6 +164,7 @@ impl Round<'_> {
         Ok(points)
     }
 
+    /// The texts are printed on the sender's site, so they speak from its point of view.
     fn judge(&self, state: &SetState, points: &[Point], sequence: u64) -> Result<()> {
         let directory = escaped(&self.store.path);
         if state.set != self.hello.set {
@@ -172,11 +177,11 @@ impl Round<'_> {
         let Err(conflict) = state.judge(&self.hello.primary, sequence, newest) else { return Ok(()) };
         let takeover = describe(&state.primary);
         let (code, text) = match conflict {
-            Conflict::Stale => (Reason::Stale, format!("these images were restored {takeover}, so the sender's are stale")),
-            Conflict::BothRestored => (Reason::BothRestored, format!("both sites have restored these images, the target {takeover}")),
+            Conflict::Stale => (Reason::Stale, format!("the images were restored there {takeover}, so this site's are stale")),
+            Conflict::BothRestored => (Reason::BothRestored, format!("both sites have restored these images, that one {takeover}")),
             Conflict::Reverted => (
                 Reason::Reverted,
-                format!("{directory} has newer recovery points than the sender knows of, as if its volume had been reverted"),
+                format!("{directory} has newer recovery points than this site knows of, as if this volume had been reverted"),
             ),
             Conflict::Implausible => (Reason::Failed, "the sender's epoch is implausibly high".to_owned()),
         };

@@ -7,7 +7,7 @@
 use super::catalog::{Catalog, Point, describe, new_set_id, snapshot_name, this_site};
 use super::decision::NeedsDecision;
 use super::list::{self, At};
-use super::report::{Status, register, whole_mount};
+use super::report::{Role, Status, register, whole_mount};
 use super::store::{Store, split_at_existing};
 use crate::cmd::versions::{
     attribute::path_of,
@@ -118,12 +118,21 @@ pub fn run(args: &RestoreArgs) -> Result<()> {
     warn_of_dropped_images(&points, point);
     state.remember_paths(point.paths());
     let takes_over = state.primary.volume != store.volume;
-    state.begin_restore(this_site(&store, 0));
-    lock.write_state(&state)?;
+    let was_primary = state.role(&store.volume) == Role::Primary && !state.is_restoring;
+    // A new epoch without a reason would turn a real failover on the other site into a tie.
+    if !was_primary || steps.iter().any(|step| step.action != Action::Unchanged) {
+        state.begin_restore(this_site(&store, 0));
+        lock.write_state(&state)?;
+    }
     apply(&mut steps, point).context("the restore is incomplete; remove the cause, and run the command again")?;
     state.is_restoring = false;
     lock.write_state(&state)?;
     print(args, point, &steps);
+    if was_primary && point.manifest.primary.volume == store.volume {
+        eprintln!(
+            "luna: this recovery point is this site's own. If you are failing back, run 'luna send' on the other site, then restore again"
+        );
+    }
     // The images are usable even if any of this fails.
     if takes_over {
         let _ = lock.update_status(|status| *status = Status::default());

@@ -84,8 +84,8 @@ impl<'a> Round<'a> {
         let problem = if set.state.role(&self.store.volume) != Role::Primary {
             let primary = describe(set.state.successor.as_ref().unwrap_or(&set.state.primary));
             format!(
-                "the other site became the primary one {primary}, so the images here may be stale. Send from there, and \
-                run 'luna restore {directory} --replace' here to fail back. If the images here are the right ones, send once with --claim"
+                "the other site became the primary one {primary}, so this site's images may be stale. To fail back, run 'luna send' on that \
+                site, and then 'luna restore {directory} --replace' on this one. To override it with this site's images, send once with --claim"
             )
         } else if set.state.is_restoring {
             format!("'luna restore {directory}' was interrupted, so the images may not belong together; run it again")
@@ -257,9 +257,11 @@ impl<'a> Round<'a> {
         let advice = match refusal.code {
             Reason::Full | Reason::Failed => return Ok(()),
             Reason::WrongTarget => bail!(NeedsDecision(format!("{site} reports: {refusal}"))),
-            Reason::Stale => "Send from there to fail back. If the images here are the right ones, send once with --claim",
-            Reason::BothRestored => "Decide which site has the right images, and send once from there with --claim",
-            Reason::Reverted => "If the images here are the right ones, send once with --claim; otherwise restore them on the other site",
+            Reason::Stale => "To fail back, run 'luna send' on that site. To override it with this site's images, send once with --claim",
+            Reason::BothRestored => "Decide which site has the right images, and send once from that site with --claim",
+            Reason::Reverted => {
+                "To get the newer data, run 'luna restore' on that site. To override it with this site's images, send once with --claim"
+            }
         };
         let other = refusal.primary.as_ref().ok_or_else(unexpected)?;
         let mut set = self.lock()?;
@@ -269,6 +271,6 @@ impl<'a> Round<'a> {
         }
         set.state.learn_of(other, &self.store.volume);
         set.lock.write_state(&set.state)?;
-        bail!(NeedsDecision(format!("{site} reports: {refusal}. {advice}")))
+        bail!(NeedsDecision(format!("{site} refuses this site: {refusal}. {advice}")))
     }
 }

@@ -1,17 +1,17 @@
 //! `luna send`: its arguments, the schedule, retries and output. [`super::round`] does the work.
 
-use super::catalog::Catalog;
+use super::catalog::{Catalog, require_no_sets_below};
 use super::connection::{Connection, Target};
 use super::decision::NeedsDecision;
 use super::images::Selection;
 use super::placement::Placement;
-use super::report::{Report, register};
+use super::report::{Report, Status, register};
 use super::round::{Delivery, Options, Round, is_short_of_space};
 use super::store::{Lock, SEND_LOCK, SERVICE_LOCK, Store};
 use crate::cmd::local_time::{from_unix_ms, now_ms};
 use crate::escape::{escaped, json_line};
 use crate::{failure::one_line, lun_check::require_lun_of, signals, size::human};
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, anyhow};
 use luna_replication::message::{Reason, Refusal};
 use luna_replication::retention::MAX_KEEP_DAYS;
 use serde_json::{Value, json};
@@ -124,8 +124,12 @@ pub fn run(args: &SendArgs) -> Result<()> {
 impl<'a> Sender<'a> {
     fn new(args: &'a SendArgs) -> Result<Self> {
         for target in &args.to {
-            ensure!(target.host.is_some() || args.via.is_some(), "--to {target} names no host; use --to HOST:{target}, or --via");
-            ensure!(target.host.is_none() || args.via.is_none(), "with --via, --to is only the directory: --to {}", target.directory);
+            let problem = match (&target.host, &args.via) {
+                (None, None) => format!("--to {target} names no host; use --to HOST:{target}, or --via"),
+                (Some(_), Some(_)) => format!("with --via, --to is only the directory: --to {}", target.directory),
+                _ => continue,
+            };
+            return Err(clap::Error::raw(clap::error::ErrorKind::ValueValidation, escaped(problem) + "\n").into());
         }
         let directory = args.dir.as_deref().unwrap_or(Path::new(&args.to[0].directory));
         let options = Options { keep_days: args.keep, interval: args.every, timeout: args.timeout, checks: args.check, claims: args.claim };
@@ -135,6 +139,7 @@ impl<'a> Sender<'a> {
     fn check_arguments(&mut self) -> Result<Store> {
         let selection = Selection::find(&self.args.images, self.directory)?;
         let store = Store::create(self.directory)?;
+        require_no_sets_below(&store)?;
         // The service of another VM would stand by forever, and never reach the check against the target.
         if let Some(newest) = self.catalog.points(&store)?.last().filter(|_| !self.args.claim) {
             selection.require_overlap(newest.paths(), &escaped(&store.path))?;
@@ -246,16 +251,9 @@ impl<'a> Sender<'a> {
     fn attempt(&mut self, store: &Store) -> Result<Delivery> {
         let _turn = store.lock(SEND_LOCK, || self.warn_once("waiting for another luna send to finish its transfer".to_owned()))?;
         let result = self.deliver(store);
-        let peer = self.args.to[self.target].to_string();
         // A refusal for a mistyped command must not make a healthy service look broken, so a single run records no failure.
-        let is_recorded = result.is_ok() || self.args.every.is_some();
-        if is_recorded && let Ok(lock) = store.lock_state() {
-            // Monitoring is not worth failing for.
-            let _ = lock.update_status(|status| {
-                status.peer = Some(peer);
-                status.interval_seconds = self.args.every.map(|interval| interval.as_secs()).or(status.interval_seconds);
-                status.error = result.as_ref().err().map(one_line);
-            });
+        if result.is_ok() || self.args.every.is_some() {
+            self.record(store, |status| status.error = result.as_ref().err().map(one_line));
         }
         match &result {
             Ok(delivery) => {
@@ -273,8 +271,9 @@ impl<'a> Sender<'a> {
     fn deliver(&mut self, store: &Store) -> Result<Delivery> {
         let selection = Selection::find(&self.args.images, self.directory)?;
         let prepared = Round { store, catalog: &mut self.catalog, selection: &selection, options: self.options }.prepare();
-        if let Err(error) = register(store) {
-            self.warn_once(format!("{}; 'luna status' will not show its lag", one_line(&error)));
+        if self.args.every.is_some() {
+            // A first copy can take days, and must be known to be late if the service stops in the middle of it.
+            self.record(store, |_| ());
         }
         prepared?;
         let mut round = Round { store, catalog: &mut self.catalog, selection: &selection, options: self.options };
@@ -298,6 +297,20 @@ impl<'a> Sender<'a> {
             if !std::mem::take(&mut may_repeat) {
                 return Err(anyhow!(NeedsDecision(one_line(&error))));
             }
+        }
+    }
+
+    /// Updates what `luna status` shows. That is not worth failing for.
+    fn record(&mut self, store: &Store, change: impl FnOnce(&mut Status)) {
+        let updated = store.lock_state().and_then(|lock| {
+            lock.update_status(|status| {
+                status.peer = Some(self.args.to[self.target].to_string());
+                status.interval_seconds = self.args.every.map(|interval| interval.as_secs()).or(status.interval_seconds);
+                change(status);
+            })
+        });
+        if let Err(error) = updated.and_then(|()| register(store)) {
+            self.warn_once(format!("{}; 'luna status' may not show the lag of this set", one_line(&error)));
         }
     }
 
