@@ -2,7 +2,6 @@
 //!
 //! Invariant: only `/proc` and attributes that the kernel has cached are read, so a mount that hangs cannot block the search.
 
-use crate::status_reader;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use std::{collections::BTreeSet, fmt, fs, path::PathBuf};
 
@@ -35,14 +34,14 @@ pub struct MountUser {
     pub mount_id: u64,
 }
 
-/// The users of all mounts of the file system with this device number. The reader of `luna status` is none, because it exits by itself.
+/// The users of all mounts of the file system with this device number.
 pub fn find(device: &str) -> BTreeSet<MountUser> {
     let mut users = BTreeSet::new();
     for pid in process_ids() {
         let others = ["cwd", "root", "exe"].map(|link| PathBuf::from(format!("/proc/{pid}/{link}")));
         for link in open_files(pid).chain(others) {
             let Ok(stat) = statx(CWD, &link, AtFlags::STATX_DONT_SYNC, StatxFlags::MNT_ID) else { continue };
-            if format!("{}:{}", stat.stx_dev_major, stat.stx_dev_minor) == device && !status_reader::is_reader(pid) {
+            if format!("{}:{}", stat.stx_dev_major, stat.stx_dev_minor) == device {
                 users.insert(MountUser { pid, mount_id: stat.stx_mnt_id });
             }
         }

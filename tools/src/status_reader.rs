@@ -5,7 +5,7 @@
 
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
@@ -34,9 +34,4 @@ pub fn lock(device: &str, deadline: Instant) -> io::Result<Option<File>> {
             Err(e) => return Err(e.into()),
         }
     }
-}
-
-/// Whether this process is a reader.
-pub fn is_reader(pid: u32) -> bool {
-    fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.split(|byte| *byte == 0).nth(1) == Some(COMMAND.as_bytes()))
 }

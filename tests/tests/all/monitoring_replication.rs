@@ -7,7 +7,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use std::fs;
 use std::net::TcpListener;
-use std::os::unix::fs::{OpenOptionsExt, symlink};
+use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -154,31 +154,24 @@ fn readers(dir: &Path) -> usize {
 
 /// A host that hangs keeps its locks, and for some seconds the others cannot know that.
 #[test]
-fn a_stuck_reader_stays_the_only_one_and_does_not_keep_the_mount_busy() -> Result {
+fn a_stuck_reader_stays_the_only_one_and_exits_when_the_volume_answers() -> Result {
     let cluster = site("lag-stuck", 2)?;
     let dir = &cluster.hosts[0].dir;
     cluster.luna(&["tune", &text_of(dir), "lease=60s"])?.ok("tune")?;
     add_failing_set(&cluster)?;
     fs::write(cluster.path(1, SET).join(".held"), "")?;
     cluster.signal(1, Signal::STOP)?;
-    let unmounting = (|| {
+    let checked = (|| {
         let replication = cluster.status(0)?["replication"].take();
         ensure!(replication["unknown"].is_string() && replication["sets"][0]["lag_seconds"].is_null(), "{replication}");
         output_with(&[r#"luna_replication_known{volume="test"} 0"#], || status_text(&cluster, 0, &["--metrics"]))?;
         wait_until("exactly one reader is left", TIMEOUT, || readers(dir) == 1)?;
-        let user = fs::File::options().read(true).custom_flags(libc::O_PATH).open(dir)?;
         let refused = cluster.luna(&["umount", &text_of(dir)])?;
-        ensure!(refused.code == 1 && cluster.is_mounted(0), "a mount with another user was detached: {refused:?}");
-        drop(user);
-        let mut umount = Command::new(luna_bin()).arg("umount").arg(dir).stderr(Stdio::piped()).spawn()?;
-        wait_until("the unmount", TIMEOUT, || !cluster.is_mounted(0) || umount.try_wait().is_ok_and(|ended| ended.is_some()))?;
-        Ok(umount)
+        ensure!(refused.code == 1 && cluster.is_mounted(0), "a busy mount was detached: {refused:?}");
+        Ok(())
     })();
     cluster.signal(1, Signal::CONT)?;
-    let unmounted = unmounting?.wait_with_output()?;
-    let message = String::from_utf8_lossy(&unmounted.stderr);
-    // A container of another test may have a copy of the mount.
-    ensure!(unmounted.status.success() || message.contains("still mounted in the mount namespace"), "{message}");
+    checked?;
     wait_until("the reader exits", TIMEOUT, || readers(dir) == 0)?;
     cluster.finish()
 }

@@ -243,28 +243,18 @@ fn unmount_one(
     Ok(0)
 }
 
-/// umount2(2), but the reader of `luna status` cannot make it fail. A reader that is stuck cannot be killed, so if it is the only user, the
-/// mount is detached instead. The daemon then leaves the cluster as soon as it has answered the reader.
+/// umount2(2), but it waits for the reader of `luna status`, which a metrics scraper may have started just now.
 fn unmount_beside_reader(mount: &mounts::Mount, flags: UnmountFlags) -> rustix::io::Result<()> {
     let result = unmount(&mount.dir, flags);
     if result != Err(Errno::BUSY) {
         return result;
     }
-    let lock = status_reader::lock(&mount.device, Instant::now() + status_reader::TIME_LIMIT);
-    let is_reader_stuck = matches!(lock, Ok(None));
-    let is_only_user = is_reader_stuck && visible_use(mount).is_none();
-    unmount(&mount.dir, if is_only_user { flags | UnmountFlags::DETACH } else { flags })
+    let _no_reader = status_reader::lock(&mount.device, Instant::now() + status_reader::TIME_LIMIT);
+    unmount(&mount.dir, flags)
 }
 
 /// Says what makes a mount busy and how to end that.
 fn describe_use(mount: &mounts::Mount) -> String {
-    let shown = path(&mount.dir);
-    visible_use(mount)
-        .unwrap_or_else(|| format!("{shown} is in use; look for its users with 'fuser -vm {shown}', 'losetup' and 'exportfs'"))
-}
-
-/// [`describe_use`] for the processes and mounts that this command can find.
-fn visible_use(mount: &mounts::Mount) -> Option<String> {
     let shown = path(&mount.dir);
     let users = mount_users::find(&mount.device);
     let daemon = control::daemon(&mount.dir).map(|daemon| daemon.pid());
@@ -272,11 +262,14 @@ fn visible_use(mount: &mounts::Mount) -> Option<String> {
     let unaffected = mount_copies::remaining_after(mount);
     let is_affected = |id: u64| unaffected.iter().all(|copy| copy.mount.id != id);
     if let Some(users) = mount_users::describe(users.iter().filter(|user| is_affected(user.mount_id)), daemon) {
-        return Some(format!("{shown} is in use by {users}; end that use"));
+        return format!("{shown} is in use by {users}; end that use");
     }
     let submounts = mounts::table().unwrap_or_default().into_iter().filter(|other| other.parent_id == mount.id);
     let submounts: Vec<String> = submounts.map(|submount| path(&submount.dir)).collect();
-    (!submounts.is_empty()).then(|| format!("{shown} is in use by mounts on {}; unmount them first", mount_users::enumerate(submounts)))
+    if !submounts.is_empty() {
+        return format!("{shown} is in use by mounts on {}; unmount them first", mount_users::enumerate(submounts));
+    }
+    format!("{shown} is in use; look for its users with 'fuser -vm {shown}', 'losetup' and 'exportfs'")
 }
 
 /// Waits until the daemon has exited. A copy of the mount keeps it running, unless the unmount has aborted the FUSE connection. Only a shutdown
