@@ -64,6 +64,7 @@ mod quotas;
 mod recipes;
 mod reformat;
 mod repair;
+mod replication;
 mod rollback_users;
 mod san;
 mod setup;

@@ -10,7 +10,7 @@ const DAY_SECONDS: u64 = 86_400;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A library for `LD_PRELOAD`. The wall clock of the process is ahead by as many seconds as the file `$CLOCK_LEAD` has bytes.
-const CLOCK_LIBRARY: &str = r#"
+pub(super) const CLOCK_LIBRARY: &str = r#"
 #include <stdlib.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>

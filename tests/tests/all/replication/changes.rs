@@ -1,0 +1,138 @@
+//! What is sent after each kind of change to the images or to the snapshots, measured in bytes on the link.
+
+use super::link::{DATA, send_through};
+use super::set::Set;
+use super::sites::{A, B, BLOCK, KIB, MAX_OVERHEAD_BYTES, MIB, Sites, luna, number, text};
+use anyhow::ensure;
+use luna_tests::Result;
+use std::{fs, os::unix::fs::MetadataExt};
+
+/// Sends a round that needs at most `data_bytes` of data, and returns its recovery point.
+fn expect_sent(set: &mut Set, data_bytes: usize, change: &str) -> Result<String> {
+    let round = set.send(A)?;
+    ensure!(round.sent_bytes <= data_bytes + MAX_OVERHEAD_BYTES, "{change} needs {data_bytes} bytes: {round:?}");
+    Ok(round.point)
+}
+
+#[test]
+fn images_are_resized_added_and_removed() -> Result {
+    let sites = Sites::new("resize", 1)?;
+    let mut set = Set::new(&sites, "vm", &[("vm.raw", 2 * MIB)])?;
+    set.send(A)?;
+    set.resize(A, "vm.raw", 6 * MIB + 1)?;
+    set.write(A, "vm.raw", 6 * MIB, 1)?;
+    expect_sent(&mut set, BLOCK, "growing")?;
+    set.resize(A, "vm.raw", MIB + 777)?;
+    expect_sent(&mut set, BLOCK, "shrinking")?;
+    set.resize(A, "vm.raw", MIB / 2 + 5)?;
+    set.resize(A, "vm.raw", 2 * MIB)?;
+    expect_sent(&mut set, BLOCK, "shrinking and growing in one round")?;
+    set.discard(A, "vm.raw", 0, 256 * KIB)?;
+    let point = expect_sent(&mut set, 0, "a discard")?;
+    let allocated_bytes = fs::metadata(set.snapshot(B, "vm.raw", &point))?.blocks() as usize * 512;
+    ensure!(allocated_bytes < 300 * KIB, "the replica of 256 KiB of data takes {allocated_bytes} bytes");
+    set.create(A, "a new disk, größer.raw", 100 * KIB)?;
+    set.create(A, "empty.raw", 0)?;
+    expect_sent(&mut set, 100 * KIB, "adding images")?;
+    set.remove(A, "vm.raw")?;
+    expect_sent(&mut set, 0, "removing an image")?;
+    sites.finish()
+}
+
+#[test]
+fn an_image_is_rolled_back_or_replaced() -> Result {
+    let sites = Sites::new("rollback", 1)?;
+    let mut set = Set::new(&sites, "vm", &[("vm.raw", 4 * MIB)])?;
+    let image = text(set.image(A, "vm.raw"));
+    luna(&["snapshot", &image, "--name", "monday"])?.ok("luna snapshot")?;
+    let monday = set.images[A].clone();
+    set.write(A, "vm.raw", MIB, 64 * KIB)?;
+    set.send(A)?;
+    luna(&["rollback", &image, "monday"])?.ok("luna rollback")?;
+    set.images[A] = monday;
+    expect_sent(&mut set, 64 * KIB, "a rollback")?;
+
+    fs::remove_file(&image)?;
+    fs::write(&image, &*set.images[A]["vm.raw"])?;
+    set.write(A, "vm.raw", 2 * MIB, BLOCK)?;
+    expect_sent(&mut set, MIB, "replacing the image by a similar copy")?;
+    set.create(A, "vm.raw", MIB + 1)?;
+    expect_sent(&mut set, MIB + 1, "replacing the image by another one")?;
+    sites.finish()
+}
+
+#[test]
+fn snapshots_are_deleted_during_and_between_rounds() -> Result {
+    let sites = Sites::new("deleted", 1)?;
+    let mut set = Set::new(&sites, "vm", &[("vm.raw", 8 * MIB)])?;
+    set.send(A)?;
+    set.write(A, "vm.raw", 0, 6 * MIB)?;
+    let transfer = send_through(&set, A, &[], |frame| {
+        if frame.kind == DATA && frame.carries(MIB / 2) {
+            for site in [A, B] {
+                set.point_names(site)?.iter().try_for_each(|point| fs::remove_file(set.snapshot(site, "vm.raw", point)))?;
+            }
+        }
+        Ok(None)
+    })?;
+    transfer.sender.ok("a transfer from deleted snapshots")?;
+    ensure!(set.verify(A)?[B].len() == 1 && set.list(A)?.is_empty(), "a recovery point without its snapshot is listed");
+    set.write(A, "vm.raw", 7 * MIB, BLOCK)?;
+    let point = expect_sent(&mut set, MIB, "a round without a base on the source")?;
+
+    set.write(A, "vm.raw", 0, BLOCK)?;
+    fs::remove_file(set.snapshot(B, "vm.raw", &point))?;
+    expect_sent(&mut set, 8 * MIB, "a round without a base on the target")?;
+    fs::remove_dir_all(set.replica_dir(B))?;
+    expect_sent(&mut set, 8 * MIB, "a round after the target was wiped")?;
+    sites.finish()
+}
+
+#[test]
+fn the_link_carries_little_more_than_the_changes_and_no_moved_blocks() -> Result {
+    let sites = Sites::new("overhead", 1)?;
+    let mut set = Set::new(&sites, "vm", &[("vm.raw", 16 * MIB)])?;
+    let image = text(set.image(A, "vm.raw"));
+    set.send(A)?;
+    let offsets: Vec<usize> = (0..16 * MIB).step_by(8 * BLOCK).collect();
+    set.write_each(A, "vm.raw", &offsets, BLOCK)?;
+    let transfer = send_through(&set, A, &[], |_| Ok(None))?;
+    let link_bytes = transfer.forward_bytes + transfer.return_bytes;
+    let round = set.expect_round(A, transfer.sender)?;
+    ensure!(round.changed_bytes == offsets.len() * BLOCK, "{} blocks have changed: {round:?}", offsets.len());
+    ensure!(link_bytes * 100 <= round.changed_bytes * 102, "the link has carried {link_bytes} bytes for {round:?}");
+    ensure!(round.sent_bytes.abs_diff(transfer.forward_bytes) < KIB, "{} bytes were sent: {round:?}", transfer.forward_bytes);
+
+    let report: serde_json::Value = serde_json::from_str(&luna(&["defrag", &image, "--json"])?.ok("luna defrag")?.out)?;
+    ensure!(number(&report[0]["moved_bytes"])? == 16 * MIB, "{report}");
+    set.write_each(A, "vm.raw", &[BLOCK, 9 * MIB + 3 * BLOCK], BLOCK)?;
+    expect_sent(&mut set, 2 * BLOCK, "defragmentation with two writes")?;
+    sites.finish()
+}
+
+#[test]
+fn a_carried_copy_seeds_the_replica_and_a_check_repairs_it() -> Result {
+    let sites = Sites::new("seed", 1)?;
+    let mut set = Set::new(&sites, "vm", &[("vm.raw", 6 * MIB + 123)])?;
+    let carried = set.replica_dir(B).join("vm.raw");
+    fs::create_dir_all(set.replica_dir(B))?;
+    fs::write(&carried, &*set.images[A]["vm.raw"])?;
+    set.write(A, "vm.raw", 3 * MIB, BLOCK)?;
+    set.discard(A, "vm.raw", 4 * MIB, MIB)?;
+    let point = expect_sent(&mut set, MIB, "a first copy with a seed")?;
+    let clean = set.send_with(A, &["--check"])?;
+    ensure!(clean.repaired_bytes == 0 && clean.sent_bytes < MAX_OVERHEAD_BYTES, "after {point}: {clean:?}");
+
+    let mut wrong = set.images[A]["vm.raw"].to_vec();
+    wrong[MIB + 1] ^= 1;
+    wrong[4 * MIB + 1] ^= 1;
+    let impostor = set.path(B, "vm.raw");
+    fs::write(&impostor, wrong)?;
+    let snapshot = luna(&["snapshot", &text(&impostor)])?.ok("luna snapshot")?.out;
+    fs::rename(snapshot.trim(), set.snapshot(B, "vm.raw", &clean.point))?;
+    // The damaged recovery point may stay, because the receiver never changes one.
+    set.verified[B].insert(clean.point);
+    let repair = set.send_with(A, &["--check"])?;
+    ensure!((1..=2 * MIB).contains(&repair.repaired_bytes) && repair.sent_bytes < 2 * MIB, "{repair:?}");
+    sites.finish()
+}

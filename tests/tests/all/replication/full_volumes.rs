@@ -1,0 +1,68 @@
+//! The target runs out of space, or the source is about to.
+
+use super::service::Service;
+use super::set::Set;
+use super::sites::{A, B, BLOCK, FAILED, MIB, PATIENCE, Sites, expect_exit, luna, number, receiver, text};
+use anyhow::ensure;
+use luna_tests::{Result, aging::wait_for_rest, wait_until};
+use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
+use std::{fs::File, time::Duration};
+
+#[test]
+fn a_full_target_keeps_its_recovery_points_and_the_partial_one() -> Result {
+    let sites = Sites::new("full-target", 1)?;
+    let mut set = Set::new(&sites, "vm", &[("vm.raw", MIB)])?;
+    let target = text(set.replica_dir(B));
+    set.send(A)?;
+    set.age(B, Duration::from_secs(120))?;
+    set.send(A)?;
+    let before = set.list(B)?;
+    luna(&["quota", &target, "--size", "16M"])?.ok("luna quota")?;
+    set.resize(A, "vm.raw", 24 * MIB)?;
+    set.write(A, "vm.raw", 0, 24 * MIB)?;
+    for _ in 0..2 {
+        expect_exit(&set.try_send(A, &[])?, FAILED, "full")?;
+        ensure!(set.list(B)? == before, "the recovery points have changed from {before:?}");
+    }
+    luna(&["quota", &target, "--size", "200M"])?.ok("luna quota")?;
+    let round = set.send(A)?;
+    ensure!(round.sent_bytes < 20 * MIB, "24 MiB were resumed with {round:?}");
+    sites.finish()
+}
+
+/// Resizes `filler` so that `percent` of its volume are free.
+fn leave_free(set: &Set, filler: &File, percent: u64) -> Result {
+    wait_for_rest(&set.path(A, ""))?;
+    let space = fstatvfs(filler)?;
+    let size = filler.metadata()?.len() + space.f_bavail * space.f_frsize - space.f_blocks * space.f_frsize * percent / 100;
+    filler.set_len(size)?;
+    Ok(fallocate(filler, FallocateFlags::empty(), 0, size)?)
+}
+
+#[test]
+fn a_nearly_full_source_gives_up_its_recovery_points_and_compares_later() -> Result {
+    let sites = Sites::new("full-source", 1)?;
+    let mut set = Set::new(&sites, "vm", &[("vm.raw", 4 * MIB)])?;
+    set.send(A)?;
+    let service = Service::start(&set, A, &receiver(""), &[])?;
+    service.wait_for("recovery_point", 0)?;
+    let filler = File::create(set.path(A, "filler"))?;
+    leave_free(&set, &filler, 8)?;
+    let pause = service.wait_for("error", 0)?;
+    ensure!(pause["error"].as_str().is_some_and(|error| error.contains("free")), "{pause}");
+    wait_until("the source deletes its recovery points", PATIENCE, || set.list(A).is_ok_and(|points| points.is_empty()))?;
+    let delivered = set.verify(A)?[B].clone();
+    set.write(A, "vm.raw", MIB, BLOCK)?;
+
+    leave_free(&set, &filler, 11)?;
+    service.wait_for("time", service.events().len())?;
+    ensure!(set.list(B)? == delivered && set.list(A)?.is_empty(), "the service has resumed below 12 %: {:?}", service.events());
+    let paused_events = service.events().len();
+    leave_free(&set, &filler, 14)?;
+    let resumed = service.wait_for("recovery_point", paused_events)?;
+    ensure!(number(&resumed["sent_bytes"])? < 2 * MIB, "one of four MiB has changed: {resumed}");
+    service.stop()?;
+    set.send(A)?;
+    drop(filler);
+    sites.finish()
+}

@@ -1,0 +1,21 @@
+//! `luna send`, `luna receive` and `luna restore` between two volumes with real mounts. The product has no hooks for these tests.
+
+// The fixtures.
+mod link;
+mod service;
+mod set;
+mod sites;
+mod strace;
+
+// The tests.
+mod arguments;
+mod broken_links;
+mod changes;
+mod consistency;
+mod failed_hosts;
+mod full_volumes;
+mod kills;
+mod primary_site;
+mod random_rounds;
+mod restore;
+mod retention;
