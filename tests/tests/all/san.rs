@@ -121,6 +121,12 @@ fn nothing_on_the_host_holds_up_a_direct_mapping() -> Result {
 
 #[test]
 #[ignore = "make test-release runs it"]
+fn attached_images_are_replicated_consistently() -> Result {
+    case(1, "attach-replication", &[("SAN_size", "2G")])
+}
+
+#[test]
+#[ignore = "make test-release runs it"]
 fn idle_attachments_yield_to_other_hosts() -> Result {
     case(2, "attach-idle", &[("SAN_size", "2G")])
 }

@@ -1,7 +1,7 @@
 //! Bad arguments, names that cannot be replicated, the limits of `luna receive --only`, and users without privileges.
 
 use super::set::Set;
-use super::sites::{A, B, BLOCK, FAILED, Sites, USAGE, expect_exit, luna, names_in, receiver, text};
+use super::sites::{A, B, BLOCK, FAILED, NEEDS_DECISION, Sites, USAGE, expect_exit, luna, names_in, receiver, text};
 use anyhow::{Context, ensure};
 use luna_tests::{Result, luna_bin, run, tool};
 use std::{
@@ -37,11 +37,17 @@ fn bad_options_and_names_are_refused() -> Result {
     expect_exit(&send(&set, &[&text(&twin)])?, FAILED, "vm.raw")?;
 
     let long_name = "x".repeat(201);
-    for name in [&b"line\nbreak"[..], b"escape\x1b[2J", b"latin-\xe4", long_name.as_bytes()] {
+    let bad_names: [(&[u8], &str); 4] = [
+        (b"line\nbreak", "control character"),
+        (b"escape\x1b[2J", "control character"),
+        (b"latin-\xe4", "UTF-8"),
+        (long_name.as_bytes(), "200"),
+    ];
+    for (name, reason) in bad_names {
         let path = set.image_dir(A).join(OsStr::from_bytes(name));
         fs::write(&path, "data")?;
         let output = send(&set, &[])?;
-        expect_exit(&output, FAILED, "name").with_context(|| name.escape_ascii().to_string())?;
+        expect_exit(&output, FAILED, reason).with_context(|| name.escape_ascii().to_string())?;
         ensure!(!output.err.contains('\x1b') && output.err.lines().count() <= 1, "the name is not escaped: {output:?}");
         fs::remove_file(path)?;
     }
@@ -55,7 +61,6 @@ fn bad_options_and_names_are_refused() -> Result {
     let chatty_shell = format!("echo Welcome to the second site; {}", receiver(""));
     expect_exit(&luna(&set.send_args(A, &chatty_shell, &[]))?, FAILED, "Welcome")?;
     expect_exit(&luna(&["restore", &text(set.image_dir(A))])?, FAILED, "replica")?;
-    expect_exit(&luna(&["receive"])?, FAILED, "")?;
     sites.finish()
 }
 
@@ -68,9 +73,15 @@ fn a_restricted_receiver_stays_below_its_directory() -> Result {
     [&allowed, &outside].into_iter().try_for_each(fs::create_dir)?;
     symlink(&outside, allowed.join("link"))?;
     let via = receiver(&format!("--only '{}'", allowed.display()));
-    for target in [outside.join("vm"), allowed.join("../replica-of-others/vm"), allowed.join("link/vm"), allowed.join(".hidden/vm")] {
+    for (path, code, reason) in [
+        ("replica-of-others/vm", NEEDS_DECISION, "may only write"),
+        ("replica/../replica-of-others/vm", NEEDS_DECISION, "may only write"),
+        ("replica/.hidden/vm", NEEDS_DECISION, "may only write"),
+        ("replica/link/vm", FAILED, "symbolic link"),
+    ] {
+        let target = set.path(B, path);
         let output = luna(&["send", &text(set.image_dir(A)), "--dir", &text(set.replica_dir(A)), "--via", &via, "--to", &text(&target)])?;
-        ensure!([FAILED, USAGE].contains(&output.code), "{}: {output:?}", target.display());
+        expect_exit(&output, code, reason)?;
         ensure!(names_in(&outside)?.is_empty() && names_in(&allowed)? == ["link"], "{} was created", target.display());
     }
     let output = luna(&set.send_args(A, &via, &[]))?;

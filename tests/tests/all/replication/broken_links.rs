@@ -24,7 +24,7 @@ const FRAMES: [(Direction, u32); 9] = [
 
 /// Sends a change through a link with a fault in one frame. The attempt must fail, and must not add a recovery point before `done`.
 fn expect_failure(set: &mut Set, (direction, kind): (Direction, u32), fault: impl Fn(&Frame) -> Fault + Sync) -> Result {
-    set.write(A, "vm.raw", 0, 200 * KIB)?;
+    set.write(A, "vm.raw", 0, set.images[A]["vm.raw"].len())?;
     let before = set.newest(B)?;
     let has_happened = AtomicBool::new(false);
     let transfer = send_through(set, A, &["--timeout", "2s"], |frame| {
@@ -40,9 +40,9 @@ fn expect_failure(set: &mut Set, (direction, kind): (Direction, u32), fault: imp
 }
 
 /// Puts each fault into each frame, at a random byte, and then sends without a fault.
-fn try_faults(name: &str, frames: &[(Direction, u32)], faults: &[fn(usize) -> Fault]) -> Result {
+fn try_faults(name: &str, image_bytes: usize, frames: &[(Direction, u32)], faults: &[fn(usize) -> Fault]) -> Result {
     let sites = Sites::new(name, 1)?;
-    let mut set = Set::new(&sites, "vm", &[("vm.raw", 256 * KIB)])?;
+    let mut set = Set::new(&sites, "vm", &[("vm.raw", image_bytes)])?;
     let mut rng = fastrand::Rng::with_seed(seed());
     set.send(A)?;
     for &(direction, kind) in frames {
@@ -60,19 +60,20 @@ fn try_faults(name: &str, frames: &[(Direction, u32)], faults: &[fn(usize) -> Fa
 
 #[test]
 fn a_cut_a_flipped_bit_or_repeated_bytes_in_any_frame_end_the_connection() -> Result {
-    try_faults("damage", &FRAMES, &[Fault::Cut, Fault::Flip, Fault::Repeat])
+    try_faults("damage", 64 * KIB, &FRAMES, &[Fault::Cut, Fault::Flip, Fault::Repeat])
 }
 
 #[test]
 fn both_sides_give_up_on_a_stalled_link() -> Result {
-    try_faults("stall", &[(Direction::ToReceiver, DATA), (Direction::ToSender, READY)], &[Fault::Stall])
+    // The image is larger than the pipes, so the sender blocks in a write.
+    try_faults("stall", 4 * MIB, &[(Direction::ToReceiver, DATA), (Direction::ToSender, READY)], &[Fault::Stall])
 }
 
 #[test]
 #[ignore = "make test-release runs it"]
 fn both_sides_give_up_on_a_link_that_stalls_in_any_frame() -> Result {
     // A receiver learns the timeout from `hello`, so the first frames take the default of 30 s.
-    try_faults("stalls", &FRAMES, &[Fault::Stall])
+    try_faults("stalls", 64 * KIB, &FRAMES, &[Fault::Stall])
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use super::link::{DATA, send_through};
 use super::set::Set;
-use super::sites::{A, B, BLOCK, KIB, MAX_OVERHEAD_BYTES, MIB, Sites, luna, number, text};
+use super::sites::{A, B, BLOCK, KIB, MAX_OVERHEAD_BYTES, MIB, Sites, last_json, luna, number, text};
 use anyhow::ensure;
 use luna_tests::Result;
 use std::{fs, os::unix::fs::MetadataExt};
@@ -65,7 +65,8 @@ fn an_image_is_rolled_back_or_replaced() -> Result {
 fn snapshots_are_deleted_during_and_between_rounds() -> Result {
     let sites = Sites::new("deleted", 1)?;
     let mut set = Set::new(&sites, "vm", &[("vm.raw", 8 * MIB)])?;
-    set.send(A)?;
+    let base = set.send(A)?.point;
+    set.incomplete.push(base);
     set.write(A, "vm.raw", 0, 6 * MIB)?;
     let transfer = send_through(&set, A, &[], |frame| {
         if frame.kind == DATA && frame.carries(MIB / 2) {
@@ -82,6 +83,7 @@ fn snapshots_are_deleted_during_and_between_rounds() -> Result {
 
     set.write(A, "vm.raw", 0, BLOCK)?;
     fs::remove_file(set.snapshot(B, "vm.raw", &point))?;
+    set.incomplete.push(point);
     expect_sent(&mut set, 8 * MIB, "a round without a base on the target")?;
     fs::remove_dir_all(set.replica_dir(B))?;
     expect_sent(&mut set, 8 * MIB, "a round after the target was wiped")?;
@@ -119,9 +121,11 @@ fn a_carried_copy_seeds_the_replica_and_a_check_repairs_it() -> Result {
     fs::write(&carried, &*set.images[A]["vm.raw"])?;
     set.write(A, "vm.raw", 3 * MIB, BLOCK)?;
     set.discard(A, "vm.raw", 4 * MIB, MIB)?;
-    let point = expect_sent(&mut set, MIB, "a first copy with a seed")?;
+    let seeded = last_json(&set.try_send(A, &[])?.ok("luna send")?)?;
+    ensure!(number(&seeded["sent_bytes"])? < MIB + MAX_OVERHEAD_BYTES, "one MiB of the carried copy lacks data: {seeded}");
+    fs::remove_file(carried)?;
     let clean = set.send_with(A, &["--check"])?;
-    ensure!(clean.repaired_bytes == 0 && clean.sent_bytes < MAX_OVERHEAD_BYTES, "after {point}: {clean:?}");
+    ensure!(clean.repaired_bytes == 0 && clean.sent_bytes < MAX_OVERHEAD_BYTES, "{clean:?}");
 
     let mut wrong = set.images[A]["vm.raw"].to_vec();
     wrong[MIB + 1] ^= 1;

@@ -1,13 +1,14 @@
 //! A recovery point shows all images of its set at one instant, even while they are written.
+//!
+//! `tests/san/cases/attach-replication.sh` checks the same for attached images.
 
 use super::set::Set;
-use super::sites::{A, B, BLOCK, MIB, PATIENCE, Sites, last_json, luna, receiver, string, text};
+use super::sites::{A, B, BLOCK, MIB, PATIENCE, Sites, last_json, luna, receiver, setup, string};
 use anyhow::ensure;
-use luna_tests::{Result, attached::can_attach, io, wait_until};
+use luna_tests::{Result, io, wait_until};
 use std::{
     fs::{self, File},
     os::unix::fs::FileExt,
-    path::Path,
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
     time::Duration,
 };
@@ -48,41 +49,20 @@ fn check_rounds(set: &Set, completed: &AtomicU64) -> Result {
     Ok(())
 }
 
-/// Sends the set while a thread writes to `paths`, which lead to its images.
-fn send_while_writing(set: &Set, paths: [&Path; 2]) -> Result {
-    let files = [io::direct(paths[0])?, io::direct(paths[1])?];
+#[test]
+fn images_that_another_host_writes_in_turn_are_consistent() -> Result {
+    let sites = Sites::with("consistent", [setup(2), setup(1)])?;
+    let mut set = Set::new(&sites, "db", &IMAGES.map(|image| (image, MIB)))?;
+    let files = IMAGES.iter().map(|image| io::direct(&set.image(A, image))).collect::<Result<Vec<_>>>()?;
+    set.hosts[A] = 1;
     let completed = AtomicU64::new(0);
     let must_stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| write_in_turn(&files, &completed, &must_stop));
-        let outcome = check_rounds(set, &completed);
+        let outcome = check_rounds(&set, &completed);
         must_stop.store(true, Ordering::SeqCst);
         writer.join().expect("the writer does not panic").and(outcome)
-    })
-}
-
-#[test]
-fn images_that_another_host_writes_in_turn_are_consistent() -> Result {
-    let sites = Sites::new("consistent", 2)?;
-    let mut set = Set::new(&sites, "db", &IMAGES.map(|image| (image, MIB)))?;
-    let [log, data] = IMAGES.map(|image| set.image(A, image));
-    set.hosts[A] = 1;
-    send_while_writing(&set, [&log, &data])?;
-    sites.finish()
-}
-
-#[test]
-fn an_attached_image_is_consistent_with_the_others() -> Result {
-    if !can_attach() {
-        luna_prerequisite::missing("device-mapper and loop devices", luna_prerequisite::RUN_AS_ROOT);
-        return Ok(());
-    }
-    let sites = Sites::new("attached", 1)?;
-    let set = Set::new(&sites, "db", &IMAGES.map(|image| (image, MIB)))?;
-    let [log, data] = IMAGES.map(|image| set.image(A, image));
-    let device = luna(&["attach", "--bypass-writes", &text(&data)])?.ok("luna attach")?.out;
-    let outcome = send_while_writing(&set, [&log, Path::new(device.trim())]);
-    luna(&["detach", &text(&data)])?.ok("luna detach")?;
-    outcome?;
+    })?;
+    drop(files);
     sites.finish()
 }

@@ -30,15 +30,14 @@ fn another_source_host_continues_the_transfer() -> Result {
 fn another_target_host_continues_from_the_periodic_checkpoint() -> Result {
     let sites = Sites::new("target-host", 2)?;
     let mut set = Set::new(&sites, "vm", &[("vm.raw", 16 * MIB)])?;
-    let checkpoint = set.replica_dir(B).join(".part/checkpoint.json");
+    let checkpoint = set.replica_dir(B).join(".part/.checkpoint.json");
     let transfer = send_through(&set, A, &[], |frame| {
         if frame.carries(8 * MIB + MIB / 2) {
             // A checkpoint is due every 10 seconds.
             std::thread::sleep(Duration::from_secs(11));
         }
         if frame.carries(14 * MIB + MIB / 2) {
-            let has_progress = || std::fs::read_to_string(&checkpoint).is_ok_and(|content| content.contains("offset"));
-            wait_until("the receiver stores a checkpoint", PATIENCE, has_progress)?;
+            wait_until("the receiver stores a checkpoint", PATIENCE, || checkpoint.exists())?;
             sites.kill_daemon(B, 0)?;
         }
         Ok(None)

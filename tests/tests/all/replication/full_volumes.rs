@@ -4,7 +4,7 @@ use super::service::Service;
 use super::set::Set;
 use super::sites::{A, B, BLOCK, FAILED, MIB, PATIENCE, Sites, expect_exit, luna, number, receiver, text};
 use anyhow::ensure;
-use luna_tests::{Result, aging::wait_for_rest, wait_until};
+use luna_tests::{Result, wait_until};
 use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
 use std::{fs::File, time::Duration};
 
@@ -30,13 +30,14 @@ fn a_full_target_keeps_its_recovery_points_and_the_partial_one() -> Result {
     sites.finish()
 }
 
-/// Resizes `filler` so that `percent` of its volume are free.
-fn leave_free(set: &Set, filler: &File, percent: u64) -> Result {
-    wait_for_rest(&set.path(A, ""))?;
+/// Resizes `filler` so that `percent` of its volume are free, and a little more.
+fn leave_free(filler: &File, percent: u64) -> Result {
     let space = fstatvfs(filler)?;
-    let size = filler.metadata()?.len() + space.f_bavail * space.f_frsize - space.f_blocks * space.f_frsize * percent / 100;
+    let size = filler.metadata()?.len() + space.f_bavail * space.f_frsize - space.f_blocks * space.f_frsize * (10 * percent + 4) / 1000;
     filler.set_len(size)?;
-    Ok(fallocate(filler, FallocateFlags::empty(), 0, size)?)
+    fallocate(filler, FallocateFlags::empty(), 0, size)?;
+    let is_reached = || fstatvfs(filler).is_ok_and(|space| space.f_bavail * 100 / space.f_blocks == percent);
+    wait_until(&format!("{percent} % are free"), PATIENCE, is_reached)
 }
 
 #[test]
@@ -47,18 +48,19 @@ fn a_nearly_full_source_gives_up_its_recovery_points_and_compares_later() -> Res
     let service = Service::start(&set, A, &receiver(""), &[])?;
     service.wait_for("recovery_point", 0)?;
     let filler = File::create(set.path(A, "filler"))?;
-    leave_free(&set, &filler, 8)?;
+    leave_free(&filler, 8)?;
     let pause = service.wait_for("error", 0)?;
     ensure!(pause["error"].as_str().is_some_and(|error| error.contains("free")), "{pause}");
     wait_until("the source deletes its recovery points", PATIENCE, || set.list(A).is_ok_and(|points| points.is_empty()))?;
     let delivered = set.verify(A)?[B].clone();
     set.write(A, "vm.raw", MIB, BLOCK)?;
 
-    leave_free(&set, &filler, 11)?;
-    service.wait_for("time", service.events().len())?;
+    leave_free(&filler, 11)?;
+    let still_paused = service.wait_for("error", service.events().len())?;
+    ensure!(still_paused["error"].as_str().is_some_and(|error| error.contains("11 %")), "{still_paused}");
     ensure!(set.list(B)? == delivered && set.list(A)?.is_empty(), "the service has resumed below 12 %: {:?}", service.events());
     let paused_events = service.events().len();
-    leave_free(&set, &filler, 14)?;
+    leave_free(&filler, 14)?;
     let resumed = service.wait_for("recovery_point", paused_events)?;
     ensure!(number(&resumed["sent_bytes"])? < 2 * MIB, "one of four MiB has changed: {resumed}");
     service.stop()?;

@@ -27,7 +27,7 @@ fn the_old_site_is_refused_and_the_failback_sends_only_changes() -> Result {
     set.restore(B, &[])?;
     set.write(B, "db.raw", MIB, 128 * KIB)?;
 
-    expect_refusal(&mut set, A, "primary")?;
+    expect_refusal(&mut set, A, "stale")?;
     let service = Service::start(&set, A, &receiver(""), &[])?;
     ensure!(service.wait()? == Some(NEEDS_DECISION), "the old site's service does not ask for a decision");
     expect_exit(&set.try_restore(A, &["--replace"])?, NEEDS_DECISION, "--force")?;
@@ -35,13 +35,13 @@ fn the_old_site_is_refused_and_the_failback_sends_only_changes() -> Result {
 
     let reverse = set.send(B)?;
     ensure!(reverse.sent_bytes < 128 * KIB + MAX_OVERHEAD_BYTES, "128 KiB have changed: {reverse:?}");
-    expect_refusal(&mut set, A, "primary")?;
+    expect_refusal(&mut set, A, "stale")?;
     set.restore(A, &["--replace"])?;
     ensure!(set.images[A] == set.images[B], "the failback has restored older content");
     set.write(A, "web.raw", 0, BLOCK)?;
     let forward = set.send(A)?;
     ensure!(forward.sent_bytes < BLOCK + MAX_OVERHEAD_BYTES, "one block has changed: {forward:?}");
-    expect_refusal(&mut set, B, "primary")?;
+    expect_refusal(&mut set, B, "stale")?;
     sites.finish()
 }
 
@@ -61,7 +61,7 @@ fn a_claim_decides_after_both_sites_were_restored() -> Result {
             expect_refusal(&mut set, site, "--claim")?;
         }
         set.send_with(winner, &["--claim"])?;
-        expect_refusal(&mut set, loser, "primary")?;
+        expect_refusal(&mut set, loser, "stale")?;
         set.verify_images(loser)?;
         set.send(winner)?;
     }
@@ -80,7 +80,7 @@ fn a_restore_during_a_transfer_does_not_wait_and_stops_the_sender() -> Result {
         }
         Ok(None)
     })?;
-    expect_exit(&transfer.sender, NEEDS_DECISION, "primary")?;
+    expect_exit(&transfer.sender, NEEDS_DECISION, "stale")?;
     set.verify(A)?;
     ensure!(set.newest(B)? == restored, "the old site has delivered a recovery point after the failover");
     set.images[B] = set.points[&restored].clone();

@@ -85,10 +85,12 @@ fn a_symbolic_link_in_the_way_is_not_followed() -> Result {
     let bystander = elsewhere.join("web.raw");
     fs::create_dir(&elsewhere)?;
     fs::write(&bystander, "another VM")?;
-    for (link, target) in [(set.image_dir(B), &elsewhere), (set.image(B, "web.raw"), &bystander)] {
+    for (link, target, reason) in
+        [(set.image_dir(B), &elsewhere, "symbolic link"), (set.image(B, "web.raw"), &bystander, "not a regular file")]
+    {
         fs::create_dir_all(link.with_file_name(""))?;
         symlink(target, &link)?;
-        expect_exit(&set.try_restore(B, &["--replace"])?, FAILED, "symbolic link")?;
+        expect_exit(&set.try_restore(B, &["--replace"])?, FAILED, reason)?;
         ensure!(names_in(&elsewhere)? == ["web.raw"] && fs::read(&bystander)? == b"another VM", "{} was followed", link.display());
         fs::remove_file(link)?;
     }

@@ -51,6 +51,8 @@ pub(super) struct Set<'a> {
     pub(super) points: BTreeMap<String, Images>,
     /// The recovery points on each site that [`Set::verify`] does not read again.
     pub(super) verified: [BTreeSet<String>; 2],
+    /// The recovery points of which a test has deleted a snapshot. The target keeps their remains until they expire.
+    pub(super) incomplete: Vec<String>,
     writes: u64,
 }
 
@@ -64,6 +66,7 @@ impl<'a> Set<'a> {
             images: Default::default(),
             points: BTreeMap::new(),
             verified: Default::default(),
+            incomplete: Vec::new(),
             writes: 0,
         };
         fs::create_dir_all(set.image_dir(A))?;
@@ -252,8 +255,8 @@ impl<'a> Set<'a> {
         let dir = self.replica_dir(site);
         let mut leftovers = names_in(&dir)?;
         leftovers.retain(|name| !PERMANENT_NAMES.contains(&name.as_str()));
-        for point in points {
-            leftovers.retain(|name| *name != format!("{}.json", point.name) && !name.ends_with(&format!("@{}", point.name)));
+        for point in points.iter().map(|point| &point.name).chain(&self.incomplete) {
+            leftovers.retain(|name| *name != format!("{point}.json") && !name.ends_with(&format!("@{point}")));
         }
         leftovers.extend(names_in(&dir.join(".part"))?.iter().map(|name| format!(".part/{name}")));
         ensure!(leftovers.is_empty(), "{} has the leftovers {leftovers:?}", dir.display());
