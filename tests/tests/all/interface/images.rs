@@ -49,6 +49,17 @@ fn observe_undelete(cluster: &Cluster, observer: &mut Observer) -> Result {
     observer.record_exit("images", "luna undelete CLONE", "it is not retained").map(drop)
 }
 
+fn observe_export(cluster: &Cluster, observer: &mut Observer) -> Result {
+    observer.define("FILE", cluster.dir.join("incremental.qcow2"));
+    observer.define("EARLIER", cluster.dir.join("full.qcow2"));
+    observer.record_exit("images", "luna export IMAGE FILE", "it is not a snapshot")?;
+    observer.record_exit("images", "luna export SNAPSHOT FILE --since SNAPSHOT", "")?;
+    let full = observer.json("luna export SNAPSHOT EARLIER")?;
+    let incremental = observer.json("luna export SNAPSHOT FILE --since SNAPSHOT --backing EARLIER")?;
+    observer.record_keys("export", &[full, incremental]);
+    observer.record_exit("images", "luna export SNAPSHOT FILE", "the file exists").map(drop)
+}
+
 #[test]
 fn commands_for_disk_images_are_as_listed() -> Result {
     let cluster = small_cluster("if-images", 1)?;
@@ -79,12 +90,18 @@ fn commands_for_disk_images_are_as_listed() -> Result {
         let document = observer.json(line)?;
         observer.record_keys(source, &[document]);
     }
+    observe_export(&cluster, &mut observer)?;
     drop(image);
     observer.record_exit("images", "luna defrag IMAGE", "")?;
     observer.record_exit("images", "luna defrag SNAPSHOT", "")?;
     for line in
         ["luna rollback CLONE SNAPSHOT", "luna split CLONE", "luna snapshot MISSING", "luna du MISSING", "luna limit IMAGE --iops many"]
     {
+        observer.record_exit("images", line, "")?;
+    }
+    let document = observer.json("luna snapshot IMAGE MISSING --keep daily=7")?;
+    observer.record_keys("snapshot --keep", &[document]);
+    for line in ["luna snapshot IMAGE --keep daily=7", "luna snapshot IMAGE --keep daily=0", "luna snapshot MISSING --keep daily=7"] {
         observer.record_exit("images", line, "")?;
     }
     observe_undelete(&cluster, &mut observer)?;
