@@ -8,7 +8,7 @@ lunas
 san second 2G
 mkdir -p /mnt/remote /mnt/h1/db
 is "mkfs on the second site" "\[0\]" luna mkfs -y -f /dev/san/h1n
-luna mount /dev/san/h1n /mnt/remote --name remote || failed=1
+is "  mount" "\[0\]" luna mount /dev/san/h1n /mnt/remote --name remote
 head -c 4M /dev/urandom >/mnt/h1/db/log.raw
 head -c 4M /dev/urandom >/mnt/h1/db/data.raw
 log=$(luna attach --bypass-writes /mnt/h1/db/log.raw)
