@@ -13,10 +13,8 @@ use std::{
     },
 };
 
-#[test]
-fn bad_options_and_names_are_refused() -> Result {
-    let sites = Sites::new("arguments", 1)?;
-    let mut set = Set::new(&sites, "vm", &[("vm.raw", BLOCK)])?;
+fn bad_options_and_names_are_refused(sites: &Sites) -> Result {
+    let mut set = Set::new(sites, "names", &[("vm.raw", BLOCK)])?;
     let send = |set: &Set, options: &[&str]| luna(&set.send_args(A, &receiver(""), options));
     let bad_options: [&[&str]; 6] = [
         &["--every", "0s"],
@@ -61,13 +59,11 @@ fn bad_options_and_names_are_refused() -> Result {
     let chatty_shell = format!("echo Welcome to the second site; {}", receiver(""));
     expect_exit(&luna(&set.send_args(A, &chatty_shell, &[]))?, FAILED, "Welcome")?;
     expect_exit(&luna(&["restore", &text(set.image_dir(A))])?, FAILED, "replica")?;
-    sites.finish()
+    Ok(())
 }
 
-#[test]
-fn a_restricted_receiver_stays_below_its_directory() -> Result {
-    let sites = Sites::new("only", 1)?;
-    let mut set = Set::new(&sites, "vm", &[("vm.raw", BLOCK)])?;
+fn a_restricted_receiver_stays_below_its_directory(sites: &Sites) -> Result {
+    let mut set = Set::new(sites, "restricted", &[("vm.raw", BLOCK)])?;
     let allowed = set.path(B, "replica");
     let outside = set.path(B, "replica-of-others");
     [&allowed, &outside].into_iter().try_for_each(fs::create_dir)?;
@@ -86,17 +82,15 @@ fn a_restricted_receiver_stays_below_its_directory() -> Result {
     }
     let output = luna(&set.send_args(A, &via, &[]))?;
     set.expect_round(A, output)?;
-    sites.finish()
+    Ok(())
 }
 
-#[test]
-fn users_without_privileges_replicate_and_fail_over() -> Result {
+fn users_without_privileges_replicate_and_fail_over(sites: &Sites) -> Result {
     const USERS: [u32; 2] = [1234, 5678];
-    let sites = Sites::new("users", 1)?;
-    let mut set = Set::new(&sites, "vm", &[("vm.raw", 4 * BLOCK)])?;
+    let mut set = Set::new(sites, "users", &[("vm.raw", 4 * BLOCK)])?;
     // The build directory may be closed to other users.
     let binary = text(sites.scratch().join("luna"));
-    fs::copy(luna_bin(), &binary)?;
+    fs::hard_link(luna_bin(), &binary).or_else(|_| fs::copy(luna_bin(), &binary).map(drop))?;
     let as_user = |site: usize| format!("setpriv --reuid {0} --regid {0} --clear-groups {binary}", USERS[site]);
     for site in [A, B] {
         let dirs = [set.path(site, "vms"), set.path(site, "replica")];
@@ -136,5 +130,14 @@ fn users_without_privileges_replicate_and_fail_over() -> Result {
     fs::set_permissions(&secret, Permissions::from_mode(0o600))?;
     expect_exit(&send(&set, A)?, FAILED, "secret.raw")?;
     set.verify(A)?;
+    Ok(())
+}
+
+#[test]
+fn arguments_and_permissions_are_checked() -> Result {
+    let sites = Sites::new("arguments", 1)?;
+    sites.run(a_restricted_receiver_stays_below_its_directory)?;
+    sites.run(bad_options_and_names_are_refused)?;
+    sites.run(users_without_privileges_replicate_and_fail_over)?;
     sites.finish()
 }

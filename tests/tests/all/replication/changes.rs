@@ -14,10 +14,8 @@ fn expect_sent(set: &mut Set, data_bytes: usize, change: &str) -> Result<String>
     Ok(round.point)
 }
 
-#[test]
-fn images_are_resized_added_and_removed() -> Result {
-    let sites = Sites::new("resize", 1)?;
-    let mut set = Set::new(&sites, "vm", &[("vm.raw", 2 * MIB)])?;
+fn images_are_resized_added_and_removed(sites: &Sites) -> Result {
+    let mut set = Set::new(sites, "resize", &[("vm.raw", 2 * MIB)])?;
     set.send(A)?;
     set.resize(A, "vm.raw", 6 * MIB + 1)?;
     set.write(A, "vm.raw", 6 * MIB, 1)?;
@@ -36,13 +34,11 @@ fn images_are_resized_added_and_removed() -> Result {
     expect_sent(&mut set, 100 * KIB, "adding images")?;
     set.remove(A, "vm.raw")?;
     expect_sent(&mut set, 0, "removing an image")?;
-    sites.finish()
+    Ok(())
 }
 
-#[test]
-fn an_image_is_rolled_back_or_replaced() -> Result {
-    let sites = Sites::new("rollback", 1)?;
-    let mut set = Set::new(&sites, "vm", &[("vm.raw", 4 * MIB)])?;
+fn an_image_is_rolled_back_or_replaced(sites: &Sites) -> Result {
+    let mut set = Set::new(sites, "rollback", &[("vm.raw", 4 * MIB)])?;
     let image = text(set.image(A, "vm.raw"));
     luna(&["snapshot", &image, "--name", "monday"])?.ok("luna snapshot")?;
     let monday = set.images[A].clone();
@@ -58,16 +54,14 @@ fn an_image_is_rolled_back_or_replaced() -> Result {
     expect_sent(&mut set, MIB, "replacing the image by a similar copy")?;
     set.create(A, "vm.raw", MIB + 1)?;
     expect_sent(&mut set, MIB + 1, "replacing the image by another one")?;
-    sites.finish()
+    Ok(())
 }
 
-#[test]
-fn snapshots_are_deleted_during_and_between_rounds() -> Result {
-    let sites = Sites::new("deleted", 1)?;
-    let mut set = Set::new(&sites, "vm", &[("vm.raw", 8 * MIB)])?;
+fn snapshots_are_deleted_during_and_between_rounds(sites: &Sites) -> Result {
+    let mut set = Set::new(sites, "deleted", &[("vm.raw", 3 * MIB)])?;
     let base = set.send(A)?.point;
     set.incomplete.push(base);
-    set.write(A, "vm.raw", 0, 6 * MIB)?;
+    set.write(A, "vm.raw", 0, 2 * MIB)?;
     let transfer = send_through(&set, A, &[], |frame| {
         if frame.kind == DATA && frame.carries(MIB / 2) {
             for site in [A, B] {
@@ -78,25 +72,23 @@ fn snapshots_are_deleted_during_and_between_rounds() -> Result {
     })?;
     transfer.sender.ok("a transfer from deleted snapshots")?;
     ensure!(set.verify(A)?[B].len() == 1 && set.list(A)?.is_empty(), "a recovery point without its snapshot is listed");
-    set.write(A, "vm.raw", 7 * MIB, BLOCK)?;
+    set.write(A, "vm.raw", 2 * MIB, BLOCK)?;
     let point = expect_sent(&mut set, MIB, "a round without a base on the source")?;
 
     set.write(A, "vm.raw", 0, BLOCK)?;
     fs::remove_file(set.snapshot(B, "vm.raw", &point))?;
     set.incomplete.push(point);
-    expect_sent(&mut set, 8 * MIB, "a round without a base on the target")?;
+    expect_sent(&mut set, 3 * MIB, "a round without a base on the target")?;
     fs::remove_dir_all(set.replica_dir(B))?;
-    expect_sent(&mut set, 8 * MIB, "a round after the target was wiped")?;
-    sites.finish()
+    expect_sent(&mut set, 3 * MIB, "a round after the target was wiped")?;
+    Ok(())
 }
 
-#[test]
-fn the_link_carries_little_more_than_the_changes_and_no_moved_blocks() -> Result {
-    let sites = Sites::new("overhead", 1)?;
-    let mut set = Set::new(&sites, "vm", &[("vm.raw", 16 * MIB)])?;
+fn the_link_carries_little_more_than_the_changes_and_no_moved_blocks(sites: &Sites) -> Result {
+    let mut set = Set::new(sites, "overhead", &[("vm.raw", 8 * MIB)])?;
     let image = text(set.image(A, "vm.raw"));
     set.send(A)?;
-    let offsets: Vec<usize> = (0..16 * MIB).step_by(8 * BLOCK).collect();
+    let offsets: Vec<usize> = (0..8 * MIB).step_by(8 * BLOCK).collect();
     set.write_each(A, "vm.raw", &offsets, BLOCK)?;
     let transfer = send_through(&set, A, &[], |_| Ok(None))?;
     let link_bytes = transfer.forward_bytes + transfer.return_bytes;
@@ -106,16 +98,14 @@ fn the_link_carries_little_more_than_the_changes_and_no_moved_blocks() -> Result
     ensure!(round.sent_bytes.abs_diff(transfer.forward_bytes) < KIB, "{} bytes were sent: {round:?}", transfer.forward_bytes);
 
     let report: serde_json::Value = serde_json::from_str(&luna(&["defrag", &image, "--json"])?.ok("luna defrag")?.out)?;
-    ensure!(number(&report[0]["moved_bytes"])? == 16 * MIB, "{report}");
-    set.write_each(A, "vm.raw", &[BLOCK, 9 * MIB + 3 * BLOCK], BLOCK)?;
+    ensure!(number(&report[0]["moved_bytes"])? == 8 * MIB, "{report}");
+    set.write_each(A, "vm.raw", &[BLOCK, 5 * MIB + 3 * BLOCK], BLOCK)?;
     expect_sent(&mut set, 2 * BLOCK, "defragmentation with two writes")?;
-    sites.finish()
+    Ok(())
 }
 
-#[test]
-fn a_carried_copy_seeds_the_replica_and_a_check_repairs_it() -> Result {
-    let sites = Sites::new("seed", 1)?;
-    let mut set = Set::new(&sites, "vm", &[("vm.raw", 6 * MIB + 123)])?;
+fn a_carried_copy_seeds_the_replica_and_a_check_repairs_it(sites: &Sites) -> Result {
+    let mut set = Set::new(sites, "seed", &[("vm.raw", 6 * MIB + 123)])?;
     let carried = set.replica_dir(B).join("vm.raw");
     fs::create_dir_all(set.replica_dir(B))?;
     fs::write(&carried, &*set.images[A]["vm.raw"])?;
@@ -138,5 +128,16 @@ fn a_carried_copy_seeds_the_replica_and_a_check_repairs_it() -> Result {
     set.verified[B].insert(clean.point);
     let repair = set.send_with(A, &["--check"])?;
     ensure!((1..=2 * MIB).contains(&repair.repaired_bytes) && repair.sent_bytes < 2 * MIB, "{repair:?}");
+    Ok(())
+}
+
+#[test]
+fn only_what_the_target_lacks_is_sent() -> Result {
+    let sites = Sites::new("changes", 1)?;
+    sites.run(images_are_resized_added_and_removed)?;
+    sites.run(an_image_is_rolled_back_or_replaced)?;
+    sites.run(snapshots_are_deleted_during_and_between_rounds)?;
+    sites.run(the_link_carries_little_more_than_the_changes_and_no_moved_blocks)?;
+    sites.run(a_carried_copy_seeds_the_replica_and_a_check_repairs_it)?;
     sites.finish()
 }

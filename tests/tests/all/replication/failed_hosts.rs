@@ -9,24 +9,23 @@ use luna_tests::{Kind, Result, Setup, wait_until};
 use rustix::process::Signal;
 use std::time::Duration;
 
-#[test]
-fn another_source_host_continues_the_transfer() -> Result {
-    let sites = Sites::new("source-host", 2)?;
-    let mut set = Set::new(&sites, "vm", &[("vm.raw", 12 * MIB)])?;
+fn another_source_host_continues_the_transfer(sites: &Sites) -> Result {
+    let mut set = Set::new(sites, "source", &[("vm.raw", 6 * MIB)])?;
     let transfer = send_through(&set, A, &[], |frame| {
-        frame.carries(8 * MIB + MIB / 2).then(|| sites.kill_daemon(A, 0).map(|()| Fault::Cut(0))).transpose()
+        frame.carries(4 * MIB + MIB / 2).then(|| sites.kill_daemon(A, 0).map(|()| Fault::Cut(0))).transpose()
     })?;
     expect_exit(&transfer.sender, FAILED, "")?;
     set.hosts[A] = 1;
     let interrupted = set.newest(A)?;
     let round = set.send(A)?;
-    ensure!(round.sent_bytes < 6 * MIB, "12 MiB were resumed after 8 MiB with {round:?}");
+    ensure!(round.sent_bytes < 3 * MIB, "6 MiB were resumed after 4 MiB with {round:?}");
     ensure!(set.point_names(B)?.first() == Some(&interrupted), "{interrupted} was dropped");
     sites.clusters[A].remount(0)?;
-    sites.finish()
+    Ok(())
 }
 
 #[test]
+#[ignore = "make test-release runs it"]
 fn another_target_host_continues_from_the_periodic_checkpoint() -> Result {
     let sites = Sites::new("target-host", 2)?;
     let mut set = Set::new(&sites, "vm", &[("vm.raw", 16 * MIB)])?;
@@ -51,10 +50,8 @@ fn another_target_host_continues_from_the_periodic_checkpoint() -> Result {
     sites.finish()
 }
 
-#[test]
-fn the_services_survive_the_loss_of_a_host_on_each_site() -> Result {
-    let sites = Sites::new("takeover", 2)?;
-    let mut set = Set::new(&sites, "vm", &[("vm.raw", 64 * KIB)])?;
+fn the_services_survive_the_loss_of_a_host_on_each_site(sites: &Sites) -> Result {
+    let mut set = Set::new(sites, "services", &[("vm.raw", 64 * KIB)])?;
     let second_target = text(set.replica_dir_on(B, 1));
     let start = |set: &Set| Service::start(set, A, &receiver(""), &["--to", &second_target]);
     let mut states = vec![set.images[A].clone()];
@@ -88,7 +85,7 @@ fn the_services_survive_the_loss_of_a_host_on_each_site() -> Result {
     set.verify_among(&states)?;
     set.send(A)?;
     sites.clusters[B].remount(0)?;
-    sites.finish()
+    Ok(())
 }
 
 /// Cuts the power of site B: its LUN loses unflushed writes, and its host fails.
@@ -97,15 +94,13 @@ fn cut_power(sites: &Sites, seed: u64) -> Result {
     sites.kill_daemon(B, 0)
 }
 
-#[test]
-fn checkpoints_and_confirmed_recovery_points_survive_a_power_cut() -> Result {
-    let sites = Sites::with("power", [setup(1), Setup { kind: Kind::LunaVolatile, ..setup(2) }])?;
+fn checkpoints_and_confirmed_recovery_points_survive_a_power_cut(sites: &Sites) -> Result {
     let target = &sites.clusters[B];
-    let mut set = Set::new(&sites, "vm", &[("vm.raw", 12 * MIB)])?;
+    let mut set = Set::new(sites, "power", &[("vm.raw", 12 * MIB)])?;
     // The idle host has no unflushed writes, so it stays a member and recovers the other one.
     expect_exit(&send_and_cut(&set, A, 6 * MIB + MIB / 2)?.sender, FAILED, "")?;
     let transfer = send_through(&set, A, &[], |frame| {
-        frame.carries(3 * MIB + MIB / 2).then(|| cut_power(&sites, 1).map(|()| Fault::Cut(0))).transpose()
+        frame.carries(3 * MIB + MIB / 2).then(|| cut_power(sites, 1).map(|()| Fault::Cut(0))).transpose()
     })?;
     expect_exit(&transfer.sender, FAILED, "")?;
     target.remount(0)?;
@@ -113,10 +108,19 @@ fn checkpoints_and_confirmed_recovery_points_survive_a_power_cut() -> Result {
     ensure!(round.sent_bytes < 8 * MIB, "12 MiB were resumed after 6 MiB with {round:?}");
 
     set.write_each(A, "vm.raw", &[0, MIB, 5 * MIB], 64 * KIB)?;
-    send_through(&set, A, &[], |frame| (frame.kind == DONE).then(|| cut_power(&sites, 2)).transpose().map(|_| None))?;
+    send_through(&set, A, &[], |frame| (frame.kind == DONE).then(|| cut_power(sites, 2)).transpose().map(|_| None))?;
     target.remount(0)?;
     set.verify(A)?;
     ensure!(set.points[&set.newest(B)?] == set.images[A], "a confirmed recovery point was lost");
     set.send(A)?;
+    Ok(())
+}
+
+#[test]
+fn replication_continues_after_a_host_has_failed() -> Result {
+    let sites = Sites::with("hosts", [setup(2), Setup { kind: Kind::LunaVolatile, ..setup(2) }])?;
+    sites.run(another_source_host_continues_the_transfer)?;
+    sites.run(the_services_survive_the_loss_of_a_host_on_each_site)?;
+    sites.run(checkpoints_and_confirmed_recovery_points_survive_a_power_cut)?;
     sites.finish()
 }

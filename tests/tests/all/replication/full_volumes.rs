@@ -8,10 +8,8 @@ use luna_tests::{Result, wait_until};
 use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
 use std::{fs::File, time::Duration};
 
-#[test]
-fn a_full_target_keeps_its_recovery_points_and_the_partial_one() -> Result {
-    let sites = Sites::new("full-target", 1)?;
-    let mut set = Set::new(&sites, "vm", &[("vm.raw", MIB)])?;
+fn a_full_target_keeps_its_recovery_points_and_the_partial_one(sites: &Sites) -> Result {
+    let mut set = Set::new(sites, "target", &[("vm.raw", MIB)])?;
     let target = text(set.replica_dir(B));
     set.send(A)?;
     set.age(B, Duration::from_secs(120))?;
@@ -27,7 +25,7 @@ fn a_full_target_keeps_its_recovery_points_and_the_partial_one() -> Result {
     luna(&["quota", &target, "--size", "200M"])?.ok("luna quota")?;
     let round = set.send(A)?;
     ensure!(round.sent_bytes < 20 * MIB, "24 MiB were resumed with {round:?}");
-    sites.finish()
+    Ok(())
 }
 
 /// Resizes `filler` so that `percent` of its volume are free, and a little more.
@@ -40,10 +38,8 @@ fn leave_free(filler: &File, percent: u64) -> Result {
     wait_until(&format!("{percent} % are free"), PATIENCE, is_reached)
 }
 
-#[test]
-fn a_nearly_full_source_gives_up_its_recovery_points_and_compares_later() -> Result {
-    let sites = Sites::new("full-source", 1)?;
-    let mut set = Set::new(&sites, "vm", &[("vm.raw", 4 * MIB)])?;
+fn a_nearly_full_source_gives_up_its_recovery_points_and_compares_later(sites: &Sites) -> Result {
+    let mut set = Set::new(sites, "source", &[("vm.raw", 4 * MIB)])?;
     set.send(A)?;
     let service = Service::start(&set, A, &receiver(""), &[])?;
     service.wait_for("recovery_point", 0)?;
@@ -66,5 +62,13 @@ fn a_nearly_full_source_gives_up_its_recovery_points_and_compares_later() -> Res
     service.stop()?;
     set.send(A)?;
     drop(filler);
+    Ok(())
+}
+
+#[test]
+fn a_full_volume_pauses_replication() -> Result {
+    let sites = Sites::new("full", 1)?;
+    sites.run(a_full_target_keeps_its_recovery_points_and_the_partial_one)?;
+    sites.run(a_nearly_full_source_gives_up_its_recovery_points_and_compares_later)?;
     sites.finish()
 }

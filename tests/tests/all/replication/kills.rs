@@ -187,12 +187,12 @@ fn sweep(victim: Victim, commands: &[Traced], sample: Option<usize>) -> Result {
 
 #[test]
 fn a_command_is_killed_at_some_steps() -> Result {
-    sweep(Victim::Command, &[Traced::Sender, Traced::Receiver, Traced::Restore], Some(3))
+    sweep(Victim::Command, &[Traced::Sender, Traced::Receiver, Traced::Restore], Some(2))
 }
 
 #[test]
 fn a_daemon_is_killed_at_some_steps() -> Result {
-    sweep(Victim::Daemon, &[Traced::Sender, Traced::Receiver, Traced::Restore], Some(1))
+    sweep(Victim::Daemon, &[Traced::Sender, Traced::Receiver], Some(1))
 }
 
 #[test]

@@ -1,4 +1,6 @@
 //! `luna send`, `luna receive` and `luna restore` between two volumes with real mounts. The product has no hooks for these tests.
+//!
+//! In most files, the test at the end runs the cases above it on the same two volumes.
 
 // The fixtures.
 mod link;

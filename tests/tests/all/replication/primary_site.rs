@@ -18,10 +18,8 @@ fn expect_refusal(set: &mut Set, from: usize, reason: &str) -> Result {
     Ok(())
 }
 
-#[test]
-fn the_old_site_is_refused_and_the_failback_sends_only_changes() -> Result {
-    let sites = Sites::new("failback", 1)?;
-    let mut set = Set::new(&sites, "vm", &[("db.raw", 4 * MIB), ("web.raw", MIB)])?;
+fn the_old_site_is_refused_and_the_failback_sends_only_changes(sites: &Sites) -> Result {
+    let mut set = Set::new(sites, "failback", &[("db.raw", 4 * MIB), ("web.raw", MIB)])?;
     set.send(A)?;
     set.write(A, "db.raw", 0, 64 * KIB)?;
     set.restore(B, &[])?;
@@ -42,14 +40,12 @@ fn the_old_site_is_refused_and_the_failback_sends_only_changes() -> Result {
     let forward = set.send(A)?;
     ensure!(forward.sent_bytes < BLOCK + MAX_OVERHEAD_BYTES, "one block has changed: {forward:?}");
     expect_refusal(&mut set, B, "stale")?;
-    sites.finish()
+    Ok(())
 }
 
-#[test]
-fn a_claim_decides_after_both_sites_were_restored() -> Result {
-    let sites = Sites::new("claim", 1)?;
+fn a_claim_decides_after_both_sites_were_restored(sites: &Sites) -> Result {
     for (name, winner, loser) in [("first", A, B), ("second", B, A)] {
-        let mut set = Set::new(&sites, name, &[("vm.raw", 64 * KIB)])?;
+        let mut set = Set::new(sites, name, &[("vm.raw", 64 * KIB)])?;
         set.send(A)?;
         set.restore(B, &[])?;
         // Repeating a restore must not outbid the other site.
@@ -65,13 +61,11 @@ fn a_claim_decides_after_both_sites_were_restored() -> Result {
         set.verify_images(loser)?;
         set.send(winner)?;
     }
-    sites.finish()
+    Ok(())
 }
 
-#[test]
-fn a_restore_during_a_transfer_does_not_wait_and_stops_the_sender() -> Result {
-    let sites = Sites::new("overtaken", 1)?;
-    let mut set = Set::new(&sites, "vm", &[("vm.raw", 2 * MIB)])?;
+fn a_restore_during_a_transfer_does_not_wait_and_stops_the_sender(sites: &Sites) -> Result {
+    let mut set = Set::new(sites, "overtaken", &[("vm.raw", 2 * MIB)])?;
     let restored = set.send(A)?.point;
     set.write(A, "vm.raw", 0, 2 * MIB)?;
     let transfer = send_through(&set, A, &[], |frame| {
@@ -85,13 +79,11 @@ fn a_restore_during_a_transfer_does_not_wait_and_stops_the_sender() -> Result {
     ensure!(set.newest(B)? == restored, "the old site has delivered a recovery point after the failover");
     set.images[B] = set.points[&restored].clone();
     set.send(B)?;
-    sites.finish()
+    Ok(())
 }
 
-#[test]
-fn senders_on_two_hosts_take_turns() -> Result {
-    let sites = Sites::new("two-senders", 2)?;
-    let mut set = Set::new(&sites, "vm", &[("vm.raw", MIB)])?;
+fn senders_on_two_hosts_take_turns(sites: &Sites) -> Result {
+    let mut set = Set::new(sites, "senders", &[("vm.raw", MIB)])?;
     let mut commands = Vec::new();
     for hosts in [[0, 0], [1, 1], [0, 1], [1, 0]] {
         set.hosts = hosts;
@@ -109,7 +101,7 @@ fn senders_on_two_hosts_take_turns() -> Result {
     service.wait_for("recovery_point", service.events().len())?;
     service.stop()?;
     set.send(A)?;
-    sites.finish()
+    Ok(())
 }
 
 fn send_to(set: &Set, target: &Path, options: &[&str]) -> Result<Output> {
@@ -117,11 +109,9 @@ fn send_to(set: &Set, target: &Path, options: &[&str]) -> Result<Output> {
     luna(&[&args, options].concat())
 }
 
-#[test]
-fn a_wrong_target_or_wrong_images_are_refused() -> Result {
-    let sites = Sites::new("wrong-target", 2)?;
-    let mut set = Set::new(&sites, "vm", &[("vm.raw", 64 * KIB)])?;
-    let mut neighbor = Set::new(&sites, "neighbor", &[("vm.raw", 32 * KIB)])?;
+fn a_wrong_target_or_wrong_images_are_refused(sites: &Sites) -> Result {
+    let mut set = Set::new(sites, "misdirected", &[("vm.raw", 64 * KIB)])?;
+    let mut neighbor = Set::new(sites, "neighbor", &[("vm.raw", 32 * KIB)])?;
     set.send(A)?;
     neighbor.send(A)?;
     let before = names_in(&neighbor.replica_dir(B))?;
@@ -140,7 +130,7 @@ fn a_wrong_target_or_wrong_images_are_refused() -> Result {
     set.create(A, "other.raw", BLOCK)?;
     expect_refusal(&mut set, A, "--claim")?;
     set.send_with(A, &["--claim"])?;
-    sites.finish()
+    Ok(())
 }
 
 /// Copies the LUN file of site A, or copies over it, while the volume is unmounted.
@@ -154,6 +144,7 @@ fn copy_lun(sites: &mut Sites, from: &Path, to: &Path) -> Result {
 }
 
 #[test]
+#[ignore = "make test-release runs it"]
 fn a_source_volume_that_was_reverted_is_refused() -> Result {
     let mut sites = Sites::new("reverted", 1)?;
     let lun = sites.clusters[A].lun_file();
@@ -180,5 +171,16 @@ fn a_source_volume_that_was_reverted_is_refused() -> Result {
     let claimed = last_json(&luna(&[send, vec!["--claim".to_owned()]].concat())?.ok("luna send --claim")?)?;
     let replica = sites.clusters[B].path(0, format!("replica/vm/vm.raw@{}", string(&claimed["recovery_point"])?));
     ensure!(fs::read(replica)? == fs::read(image)?, "the claimed recovery point differs from the image");
+    sites.finish()
+}
+
+#[test]
+fn only_the_primary_site_sends() -> Result {
+    let sites = Sites::new("primary", 2)?;
+    sites.run(the_old_site_is_refused_and_the_failback_sends_only_changes)?;
+    sites.run(a_claim_decides_after_both_sites_were_restored)?;
+    sites.run(a_restore_during_a_transfer_does_not_wait_and_stops_the_sender)?;
+    sites.run(senders_on_two_hosts_take_turns)?;
+    sites.run(a_wrong_target_or_wrong_images_are_refused)?;
     sites.finish()
 }

@@ -1,7 +1,7 @@
 //! `luna restore`: which recovery point it takes, and what it does to the files that are in the way.
 
 use super::set::Set;
-use super::sites::{A, B, BLOCK, FAILED, KIB, Sites, expect_exit, names_in, string, text};
+use super::sites::{A, B, BLOCK, FAILED, KIB, Sites, expect_exit, names_in, setup, string, text};
 use anyhow::ensure;
 use luna_tests::Result;
 use serde_json::Value;
@@ -17,10 +17,8 @@ fn actions(report: &Value) -> Vec<&str> {
     report["images"].as_array().into_iter().flatten().filter_map(|image| image["action"].as_str()).collect()
 }
 
-#[test]
-fn an_earlier_recovery_point_is_tested_and_then_restored() -> Result {
-    let sites = Sites::new("restore-at", 1)?;
-    let mut set = Set::new(&sites, "vm", &IMAGES)?;
+fn an_earlier_recovery_point_is_tested_and_then_restored(sites: &Sites) -> Result {
+    let mut set = Set::new(sites, "earlier", &IMAGES)?;
     fs::set_permissions(set.image(A, "db.raw"), Permissions::from_mode(0o4640))?;
     for _ in 0..3 {
         set.age(B, Duration::from_secs(3600))?;
@@ -43,13 +41,11 @@ fn an_earlier_recovery_point_is_tested_and_then_restored() -> Result {
     let mode = fs::metadata(set.image(B, "db.raw"))?.permissions().mode() & 0o7777;
     ensure!(mode == 0o640, "the restored image has the mode {mode:o}");
     set.send(B)?;
-    sites.finish()
+    Ok(())
 }
 
-#[test]
-fn existing_images_are_replaced_only_on_request_and_when_unused() -> Result {
-    let sites = Sites::new("replace", 2)?;
-    let mut set = Set::new(&sites, "vm", &IMAGES)?;
+fn existing_images_are_replaced_only_on_request_and_when_unused(sites: &Sites) -> Result {
+    let mut set = Set::new(sites, "replace", &IMAGES)?;
     let point = set.send(A)?.point;
     set.restore(B, &[])?;
     let again = set.restore(B, &[])?;
@@ -60,7 +56,7 @@ fn existing_images_are_replaced_only_on_request_and_when_unused() -> Result {
         set.write(B, "web.raw", 0, BLOCK)?;
         let changed = set.images[B].clone();
         expect_exit(&set.try_restore(B, &[])?, FAILED, "--replace")?;
-        let guest = File::options().write(true).open(sites.clusters[B].path(1, "vms/vm/web.raw"))?;
+        let guest = File::options().write(true).open(sites.clusters[B].path(1, "vms/replace/web.raw"))?;
         expect_exit(&set.try_restore(B, &["--replace"])?, FAILED, "in use")?;
         set.verify_images(B)?;
         drop(guest);
@@ -73,13 +69,11 @@ fn existing_images_are_replaced_only_on_request_and_when_unused() -> Result {
     }
     ensure!(names_in(&set.image_dir(B))?.len() == 6, "{:?}", names_in(&set.image_dir(B))?);
     set.send(B)?;
-    sites.finish()
+    Ok(())
 }
 
-#[test]
-fn a_symbolic_link_in_the_way_is_not_followed() -> Result {
-    let sites = Sites::new("symlink", 1)?;
-    let mut set = Set::new(&sites, "vm", &IMAGES)?;
+fn a_symbolic_link_in_the_way_is_not_followed(sites: &Sites) -> Result {
+    let mut set = Set::new(sites, "link", &IMAGES)?;
     set.send(A)?;
     let elsewhere = set.path(B, "elsewhere");
     let bystander = elsewhere.join("web.raw");
@@ -97,5 +91,14 @@ fn a_symbolic_link_in_the_way_is_not_followed() -> Result {
     // A refused restore has not made its site the primary one.
     set.send(A)?;
     set.restore(B, &[])?;
+    Ok(())
+}
+
+#[test]
+fn a_restore_loses_no_content() -> Result {
+    let sites = Sites::with("restore", [setup(1), setup(2)])?;
+    sites.run(an_earlier_recovery_point_is_tested_and_then_restored)?;
+    sites.run(existing_images_are_replaced_only_on_request_and_when_unused)?;
+    sites.run(a_symbolic_link_in_the_way_is_not_followed)?;
     sites.finish()
 }

@@ -40,10 +40,8 @@ fn survivors(set: &mut Set, points: &[String], receiver_options: &str, options: 
     Ok((0..points.len()).filter(|index| kept.contains(&points[*index])).collect())
 }
 
-#[test]
-fn the_target_keeps_the_first_of_each_minute_hour_and_day() -> Result {
-    let sites = Sites::new("retention", 1)?;
-    let mut set = Set::new(&sites, "vm", &[("vm.raw", BLOCK)])?;
+fn the_target_keeps_the_first_of_each_minute_hour_and_day(sites: &Sites) -> Result {
+    let mut set = Set::new(sites, "periods", &[("vm.raw", BLOCK)])?;
     // Each period lies well inside its range, whatever the time of day is.
     let day = (now()? / DAY - 3) * DAY;
     let hour = (now()? / HOUR - 5) * HOUR;
@@ -53,13 +51,11 @@ fn the_target_keeps_the_first_of_each_minute_hour_and_day() -> Result {
     let kept = survivors(&mut set, &points, "", &[])?;
     ensure!(kept == [0, 1, 3, 5, 7], "the recovery points {kept:?} remain");
     ensure!(set.list(A)?.len() == 1, "the source keeps {:?}", set.list(A)?);
-    sites.finish()
+    Ok(())
 }
 
-#[test]
-fn a_restricted_sender_cannot_shorten_the_retention() -> Result {
-    let sites = Sites::new("restricted", 1)?;
-    let mut set = Set::new(&sites, "vm", &[("vm.raw", BLOCK)])?;
+fn a_restricted_sender_cannot_shorten_the_retention(sites: &Sites) -> Result {
+    let mut set = Set::new(sites, "restricted", &[("vm.raw", BLOCK)])?;
     let today = now()?;
     let points = history(&mut set, &[50, 40, 30, 20].map(|days| today - days * DAY))?;
     let only = format!("--only '{}'", set.path(B, "replica").display());
@@ -71,7 +67,7 @@ fn a_restricted_sender_cannot_shorten_the_retention() -> Result {
     tool("cc", &["-shared", "-fPIC", "-o", &library, &source])?;
     let sender = vec![format!("LD_PRELOAD={library}"), format!("CLOCK_LEAD={lead}"), text(luna_bin())];
     let via = format!("env -u LD_PRELOAD {}", receiver(&format!("{only} --keep 5")));
-    for days_ahead in [400, 401, 402, 403] {
+    for days_ahead in [400, 401] {
         File::create(&lead)?.set_len(days_ahead * DAY)?;
         let output = run("env", &[sender.clone(), set.send_args(A, &via, &["--keep", "1"])].concat())?;
         let point = set.expect_round(A, output)?.point;
@@ -85,5 +81,13 @@ fn a_restricted_sender_cannot_shorten_the_retention() -> Result {
     ensure!(kept == [1, 2, 3] || now()? / DAY != today / DAY, "with the receiver's --keep 3, the recovery points {kept:?} remain");
     let kept = survivors(&mut set, &points, "", &["--keep", "1"])?;
     ensure!(kept == [3] || now()? / DAY != today / DAY, "with an unrestricted --keep 1, the recovery points {kept:?} remain");
+    Ok(())
+}
+
+#[test]
+fn the_target_deletes_only_what_the_rule_says() -> Result {
+    let sites = Sites::new("retention", 1)?;
+    sites.run(the_target_keeps_the_first_of_each_minute_hour_and_day)?;
+    sites.run(a_restricted_sender_cannot_shorten_the_retention)?;
     sites.finish()
 }

@@ -46,6 +46,11 @@ impl Sites {
         Ok(Self { clusters: [Cluster::with(&format!("{name}-a"), first)?, Cluster::with(&format!("{name}-b"), second)?] })
     }
 
+    /// Runs one of several cases that share the sites, because creating two volumes takes more CPU time than most cases do.
+    pub(super) fn run<Case: FnOnce(&Self) -> Result>(&self, case: Case) -> Result {
+        case(self).context(std::any::type_name::<Case>())
+    }
+
     /// A directory for scratch files, on no Luna volume.
     pub(super) fn scratch(&self) -> &Path {
         &self.clusters[A].dir
