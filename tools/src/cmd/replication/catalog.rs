@@ -2,9 +2,10 @@
 //!
 //! Invariant: a manifest is written after its snapshots, and deleted before them. Only snapshots without a manifest are ever taken for leftovers.
 
-use super::store::{StateLock, Store, path_of};
+use super::store::{StateLock, Store};
 use crate::cmd::local_time::{from_unix_ms, now_ms};
-use crate::cmd::versions::attribute::{explain, is_snapshot, make_together};
+use crate::cmd::versions::attribute::{explain, is_snapshot, path_of};
+use crate::cmd::versions::source::{Source, snapshot_together};
 use anyhow::{Context, Result, ensure};
 use luna_replication::manifest::{Image, MAX_MANIFEST_BYTES, Manifest, is_point_name};
 use luna_replication::message::PointId;
@@ -35,6 +36,10 @@ pub struct Point {
 impl Point {
     pub fn name(&self) -> &str {
         &self.manifest.name
+    }
+
+    pub fn paths(&self) -> impl Iterator<Item = &str> {
+        self.manifest.images.iter().map(|image| image.path.as_str())
     }
 
     pub fn id(&self) -> PointId {
@@ -108,7 +113,7 @@ pub fn this_site(store: &Store, epoch: u64) -> Primary {
 
 /// Where and when a site became the primary one.
 pub fn describe(primary: &Primary) -> String {
-    format!("on {} at {}", primary.host, from_unix_ms(primary.since_ms).unwrap_or_else(|| "an unknown time".to_owned()))
+    format!("at {} (on host {})", from_unix_ms(primary.since_ms).unwrap_or_else(|| "an unknown time".to_owned()), primary.host)
 }
 
 pub fn new_set_id() -> String {
@@ -122,6 +127,9 @@ pub fn read_state(store: &Store, points: &[Point]) -> Result<Option<SetState>> {
     let mut state = SetState::parse(&bytes).with_context(|| format!("cannot use {}", store.shown(STATE_FILE)))?;
     if let Some(newest) = points.last() {
         state.follow(&newest.manifest.primary);
+    }
+    if let Some(oldest) = points.first().filter(|_| state.known_paths.is_empty()) {
+        state.remember_paths(oldest.paths());
     }
     Ok(Some(state))
 }
@@ -148,6 +156,7 @@ impl StateLock<'_> {
         }
         let mut state = SetState::new(set.to_owned(), points.last().map_or(primary, |newest| &newest.manifest.primary).clone());
         state.sequence = points.last().map_or(0, |newest| newest.manifest.sequence);
+        state.remember_paths(points.first().into_iter().flat_map(Point::paths));
         self.write_state(&state)?;
         Ok(state)
     }
@@ -157,8 +166,9 @@ impl StateLock<'_> {
         ensure!(self.store.entry(&manifest_name(point)).symlink_metadata().is_err(), "the recovery point {point} already exists");
         let create = |original: &Original| self.store.create_file(&snapshot_name(&original.name, point));
         let snapshots = originals.iter().map(create).collect::<Result<Vec<File>>>()?;
-        let pairs: Vec<_> = originals.iter().map(|original| original.path.as_path()).zip(&snapshots).collect();
-        make_together(&pairs, |index, errno| {
+        let sources = originals.iter().map(|original| Source::open(&original.path)).collect::<Result<Vec<_>>>()?;
+        let pairs: Vec<_> = sources.iter().zip(&snapshots).collect();
+        snapshot_together(&pairs, |index, errno| {
             let all: Vec<PathBuf> = originals.iter().map(|original| original.shown.clone()).collect();
             let error = if errno == rustix::io::Errno::NOSPC { errno.into() } else { explain(errno, &self.store.path, &all[index], &all) };
             error.context(format!("cannot take the recovery point {point}"))

@@ -3,7 +3,7 @@
 //! Invariant: the directory is looked up once, and no symbolic link in it is followed. So nothing lands outside of it, even if the volume is
 //! unmounted or the directory is renamed in the meantime.
 
-use crate::cmd::versions::attribute::volume_of;
+use crate::cmd::versions::attribute::{path_of, volume_of};
 use crate::escape::escaped;
 use crate::mounts::{self, Mount};
 use anyhow::{Context, Result, bail, ensure};
@@ -13,7 +13,6 @@ use serde::Serialize;
 use std::{
     fs::{DirBuilder, File, OpenOptions},
     io::{ErrorKind, Read, Write},
-    os::fd::AsRawFd,
     os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt},
     path::{Component, Path, PathBuf},
 };
@@ -46,11 +45,6 @@ pub struct StateLock<'a> {
     _lock: Lock,
 }
 
-/// A path that leads to this open file, whatever its name is by now.
-pub fn path_of(file: &File) -> PathBuf {
-    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
-}
-
 /// The real path of the deepest directory above `path` that exists, or of `path` itself, and the part of `path` below it.
 pub fn split_at_existing(path: &Path) -> Result<(PathBuf, PathBuf)> {
     let path = mounts::absolute(path)?;
@@ -63,6 +57,12 @@ pub fn split_at_existing(path: &Path) -> Result<(PathBuf, PathBuf)> {
         }
     }
     bail!("cannot open {}", escaped(&path))
+}
+
+/// The free share of the volume, or of the quota that a directory counts toward.
+pub fn free_percent(directory: &Path) -> Result<u64> {
+    let space = rustix::fs::statvfs(directory)?;
+    Ok(space.f_bavail.saturating_mul(100) / space.f_blocks.max(1))
 }
 
 impl Store {

@@ -1,14 +1,11 @@
 //! The file whose content a snapshot, a clone or a rollback takes.
 
-use super::attribute::read_as;
+use super::attribute::{make, path_of, read_as};
 use crate::escape::escaped;
 use anyhow::{Context, Result, ensure};
 use luna_format::attribute::TOKEN;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, Statx, StatxFlags};
-use std::{
-    os::fd::{AsRawFd, OwnedFd},
-    path::Path,
-};
+use std::{fs::File, os::fd::OwnedFd, path::Path};
 
 /// The file whose content others get. It is looked up once: if a process on another host writes it, each request for its attributes takes a
 /// lock from that process.
@@ -37,7 +34,11 @@ impl<'a> Source<'a> {
     }
 
     pub fn token(&self) -> Result<Vec<u8>> {
-        read_as(self.path, Path::new(&format!("/proc/self/fd/{}", self.node.as_raw_fd())), TOKEN)
+        read_as(self.path, &path_of(&self.node), TOKEN)
+    }
+
+    pub fn inode(&self) -> rustix::io::Result<u64> {
+        Ok(attributes(&self.node)?.stx_ino)
     }
 
     /// Owner, group and permissions, as the kernel has them since [`Self::token`] has checked them.
@@ -47,6 +48,20 @@ impl<'a> Source<'a> {
     }
 }
 
+/// Makes each empty file a snapshot of its image, all at the same instant. `explain` gets the index of the pair for which the daemon has failed.
+pub fn snapshot_together(pairs: &[(&Source<'_>, &File)], explain: impl Fn(usize, rustix::io::Errno) -> anyhow::Error) -> Result<()> {
+    let group = fastrand::u64(..);
+    for (index, (image, target)) in pairs.iter().enumerate() {
+        let (command, more) = match pairs.len() {
+            1 => ("snapshot", String::new()),
+            count if index + 1 == count => ("snapshot", format!(" {group} {count}")),
+            _ => ("announce", format!(" {group}")),
+        };
+        make(target, command, &image.token()?, &more).map_err(|errno| explain(index, errno))?;
+    }
+    Ok(())
+}
+
 /// Finds a file without opening it.
 pub fn look_up(path: &Path) -> rustix::io::Result<OwnedFd> {
     rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
@@ -54,6 +69,6 @@ pub fn look_up(path: &Path) -> rustix::io::Result<OwnedFd> {
 
 /// Attributes that the kernel already has: this sends no request to the daemon.
 fn attributes(node: &OwnedFd) -> rustix::io::Result<Statx> {
-    let wanted = StatxFlags::TYPE | StatxFlags::MODE | StatxFlags::UID | StatxFlags::GID;
+    let wanted = StatxFlags::TYPE | StatxFlags::MODE | StatxFlags::UID | StatxFlags::GID | StatxFlags::INO;
     rustix::fs::statx(node, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, wanted)
 }
