@@ -131,6 +131,13 @@ fn a_broken_link_loses_nothing() -> Result {
     sites.run(a_cut_a_flipped_bit_or_repeated_bytes_end_the_connection)?;
     sites.run(both_sides_give_up_on_a_stalled_link)?;
     sites.run(an_interrupted_transfer_continues_where_it_stopped)?;
+    sites.finish()
+}
+
+#[test]
+#[ignore = "make test-release runs it"]
+fn retries_send_nothing_twice() -> Result {
+    let sites = Sites::new("links", 1)?;
     sites.run(a_lost_confirmation_or_a_repeated_frame_sends_nothing_twice)?;
     sites.run(the_service_retries_until_the_link_is_back)?;
     sites.finish()

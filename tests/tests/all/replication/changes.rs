@@ -134,10 +134,17 @@ fn a_carried_copy_seeds_the_replica_and_a_check_repairs_it(sites: &Sites) -> Res
 #[test]
 fn only_what_the_target_lacks_is_sent() -> Result {
     let sites = Sites::new("changes", 1)?;
-    sites.run(images_are_resized_added_and_removed)?;
-    sites.run(an_image_is_rolled_back_or_replaced)?;
     sites.run(snapshots_are_deleted_during_and_between_rounds)?;
     sites.run(the_link_carries_little_more_than_the_changes_and_no_moved_blocks)?;
+    sites.finish()
+}
+
+#[test]
+#[ignore = "make test-release runs it"]
+fn every_kind_of_change_is_sent_economically() -> Result {
+    let sites = Sites::new("changes", 1)?;
+    sites.run(images_are_resized_added_and_removed)?;
+    sites.run(an_image_is_rolled_back_or_replaced)?;
     sites.run(a_carried_copy_seeds_the_replica_and_a_check_repairs_it)?;
     sites.finish()
 }

@@ -120,7 +120,14 @@ fn checkpoints_and_confirmed_recovery_points_survive_a_power_cut(sites: &Sites) 
 fn replication_continues_after_a_host_has_failed() -> Result {
     let sites = Sites::with("hosts", [setup(2), Setup { kind: Kind::LunaVolatile, ..setup(2) }])?;
     sites.run(another_source_host_continues_the_transfer)?;
-    sites.run(the_services_survive_the_loss_of_a_host_on_each_site)?;
     sites.run(checkpoints_and_confirmed_recovery_points_survive_a_power_cut)?;
+    sites.finish()
+}
+
+#[test]
+#[ignore = "make test-release runs it"]
+fn another_service_takes_over() -> Result {
+    let sites = Sites::with("hosts", [setup(2), Setup { kind: Kind::LunaVolatile, ..setup(2) }])?;
+    sites.run(the_services_survive_the_loss_of_a_host_on_each_site)?;
     sites.finish()
 }

@@ -1,6 +1,6 @@
 //! `luna send`, `luna receive` and `luna restore` between two volumes with real mounts. The product has no hooks for these tests.
 //!
-//! In most files, the test at the end runs the cases above it on the same two volumes.
+//! In most files, the tests at the end run the cases above them on the same two volumes.
 
 // The fixtures.
 mod link;

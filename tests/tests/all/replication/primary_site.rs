@@ -4,7 +4,7 @@ use super::link::{DATA, send_through};
 use super::service::Service;
 use super::set::Set;
 use super::sites::{A, B, BLOCK, FAILED, KIB, MAX_OVERHEAD_BYTES, MIB, NEEDS_DECISION};
-use super::sites::{Sites, expect_exit, last_json, luna, names_in, other, receiver, string, text};
+use super::sites::{Sites, expect_exit, last_json, luna, names_in, other, receiver, setup, string, text};
 use anyhow::ensure;
 use luna_tests::{Output, Result, tool};
 use std::{fs, path::Path};
@@ -176,11 +176,18 @@ fn a_source_volume_that_was_reverted_is_refused() -> Result {
 
 #[test]
 fn only_the_primary_site_sends() -> Result {
-    let sites = Sites::new("primary", 2)?;
+    let sites = Sites::with("primary", [setup(2), setup(1)])?;
     sites.run(the_old_site_is_refused_and_the_failback_sends_only_changes)?;
     sites.run(a_claim_decides_after_both_sites_were_restored)?;
+    sites.run(a_wrong_target_or_wrong_images_are_refused)?;
+    sites.finish()
+}
+
+#[test]
+#[ignore = "make test-release runs it"]
+fn concurrent_commands_do_not_conflict() -> Result {
+    let sites = Sites::new("primary", 2)?;
     sites.run(a_restore_during_a_transfer_does_not_wait_and_stops_the_sender)?;
     sites.run(senders_on_two_hosts_take_turns)?;
-    sites.run(a_wrong_target_or_wrong_images_are_refused)?;
     sites.finish()
 }

@@ -112,7 +112,12 @@ impl Run<'_> {
     fn restore(&mut self, site: usize) -> Result {
         let newest = self.set.newest(site)?;
         let before = self.set.images[site].clone();
-        let report = self.set.restore(site, &["--replace"])?;
+        let mut output = self.set.try_restore(site, &["--replace"])?;
+        if output.code == NEEDS_DECISION && output.err.contains("has not belonged to this set") && !output.err.contains("stale") {
+            self.count("image added on both sites");
+            output = self.set.try_restore(site, &["--replace", "--force"])?;
+        }
+        let report = self.set.expect_restored(site, output)?;
         ensure!(report["recovery_point"] == newest, "{newest} is the newest recovery point: {report}");
         for image in report["images"].as_array().context("no images")? {
             let path = string(&image["path"])?;

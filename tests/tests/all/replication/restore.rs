@@ -1,7 +1,7 @@
 //! `luna restore`: which recovery point it takes, and what it does to the files that are in the way.
 
 use super::set::Set;
-use super::sites::{A, B, BLOCK, FAILED, KIB, Sites, expect_exit, names_in, setup, string, text};
+use super::sites::{A, B, BLOCK, FAILED, KIB, NEEDS_DECISION, Sites, expect_exit, names_in, setup, string, text};
 use anyhow::ensure;
 use luna_tests::Result;
 use serde_json::Value;
@@ -94,11 +94,39 @@ fn a_symbolic_link_in_the_way_is_not_followed(sites: &Sites) -> Result {
     Ok(())
 }
 
+fn a_doubtful_restore_needs_force(sites: &Sites) -> Result {
+    let mut set = Set::new(sites, "force", &IMAGES)?;
+    set.send(A)?;
+    set.create(A, "late.raw", BLOCK)?;
+    set.send(A)?;
+    fs::create_dir_all(set.image_dir(B))?;
+    set.create(B, "late.raw", BLOCK)?;
+    expect_exit(&set.try_restore(B, &["--replace"])?, NEEDS_DECISION, "has not belonged to this set")?;
+    set.verify_images(B)?;
+    set.restore(B, &["--replace", "--force"])?;
+
+    // The old site learns of its successor, and restores nevertheless. Then neither site may win without a claim.
+    expect_exit(&set.try_send(A, &[])?, NEEDS_DECISION, "stale")?;
+    set.restore(A, &["--replace", "--force"])?;
+    for site in [A, B] {
+        expect_exit(&set.try_send(site, &[])?, NEEDS_DECISION, "both sites")?;
+    }
+    set.send_with(B, &["--claim"]).map(drop)
+}
+
 #[test]
 fn a_restore_loses_no_content() -> Result {
     let sites = Sites::with("restore", [setup(1), setup(2)])?;
-    sites.run(an_earlier_recovery_point_is_tested_and_then_restored)?;
     sites.run(existing_images_are_replaced_only_on_request_and_when_unused)?;
+    sites.finish()
+}
+
+#[test]
+#[ignore = "make test-release runs it"]
+fn a_restore_chooses_its_recovery_point_and_paths_safely() -> Result {
+    let sites = Sites::new("restore", 1)?;
+    sites.run(a_doubtful_restore_needs_force)?;
+    sites.run(an_earlier_recovery_point_is_tested_and_then_restored)?;
     sites.run(a_symbolic_link_in_the_way_is_not_followed)?;
     sites.finish()
 }

@@ -46,10 +46,12 @@ fn the_target_keeps_the_first_of_each_minute_hour_and_day(sites: &Sites) -> Resu
     let day = (now()? / DAY - 3) * DAY;
     let hour = (now()? / HOUR - 5) * HOUR;
     let minute = (now()? / MINUTE - 20) * MINUTE;
-    let times = [day - 400 * DAY, day + HOUR, day + 2 * HOUR, hour + MINUTE, hour + 2 * MINUTE, minute + 1, minute + 2, minute + MINUTE];
+    let periods = [(day, HOUR), (hour, MINUTE), (minute, 1)].map(|(start, step)| [start + step, start + 2 * step, start + 3 * step]);
+    let times = [&[day - 400 * DAY], periods.as_flattened(), &[minute + MINUTE]].concat();
     let points = history(&mut set, &times)?;
     let kept = survivors(&mut set, &points, "", &[])?;
-    ensure!(kept == [0, 1, 3, 5, 7], "the recovery points {kept:?} remain");
+    // An interruption of more than three hours follows 3 and 6, so they stay too.
+    ensure!(kept == [0, 1, 3, 4, 6, 7, 10], "the recovery points {kept:?} remain");
     ensure!(set.list(A)?.len() == 1, "the source keeps {:?}", set.list(A)?);
     Ok(())
 }
@@ -87,7 +89,14 @@ fn a_restricted_sender_cannot_shorten_the_retention(sites: &Sites) -> Result {
 #[test]
 fn the_target_deletes_only_what_the_rule_says() -> Result {
     let sites = Sites::new("retention", 1)?;
-    sites.run(the_target_keeps_the_first_of_each_minute_hour_and_day)?;
     sites.run(a_restricted_sender_cannot_shorten_the_retention)?;
+    sites.finish()
+}
+
+#[test]
+#[ignore = "make test-release runs it"]
+fn the_history_is_thinned_out() -> Result {
+    let sites = Sites::new("retention", 1)?;
+    sites.run(the_target_keeps_the_first_of_each_minute_hour_and_day)?;
     sites.finish()
 }

@@ -20,7 +20,8 @@ use std::{
 pub(super) type Images = BTreeMap<String, Arc<Vec<u8>>>;
 
 /// What a replica directory contains besides its recovery points.
-const PERMANENT_NAMES: [&str; 7] = ["set.json", "status.json", ".part", ".lock", ".service.lock", ".send.lock", ".receive.lock"];
+const PERMANENT_NAMES: [&str; 8] =
+    ["set.json", "status.json", ".part", ".lock", ".preferred.lock", ".service.lock", ".send.lock", ".receive.lock"];
 
 /// A recovery point, as `luna restore --list` shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -280,7 +281,11 @@ impl<'a> Set<'a> {
 
     /// Runs `luna restore`, and checks that the images have the content of the recovery point that it names. Returns its report.
     pub(super) fn restore(&mut self, site: usize, options: &[&str]) -> Result<Value> {
-        let report: Value = serde_json::from_str(&self.try_restore(site, options)?.ok("luna restore")?.out)?;
+        self.expect_restored(site, self.try_restore(site, options)?)
+    }
+
+    pub(super) fn expect_restored(&mut self, site: usize, output: Output) -> Result<Value> {
+        let report: Value = serde_json::from_str(&output.ok("luna restore")?.out)?;
         let restored = self.points.get(&string(&report["recovery_point"])?).with_context(|| format!("unknown recovery point: {report}"))?;
         self.images[site].extend(restored.clone());
         self.verify_images(site)?;
