@@ -19,6 +19,7 @@ mod list;
 mod make;
 mod metrics;
 mod observer;
+mod replication;
 mod resignature;
 mod samples;
 mod shape;

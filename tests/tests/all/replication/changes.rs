@@ -101,6 +101,9 @@ fn the_link_carries_little_more_than_the_changes_and_no_moved_blocks(sites: &Sit
     ensure!(number(&report[0]["moved_bytes"])? == 8 * MIB, "{report}");
     set.write_each(A, "vm.raw", &[BLOCK, 5 * MIB + 3 * BLOCK], BLOCK)?;
     expect_sent(&mut set, 2 * BLOCK, "defragmentation with two writes")?;
+    let replica = text(set.snapshot(B, "vm.raw", &set.newest(B)?));
+    let layout: serde_json::Value = serde_json::from_str(&luna(&["du", "--extents", "--json", &replica])?.ok("luna du")?.out)?;
+    ensure!(number(&layout[0]["extents"])? <= 8 * 4, "the replica is still fragmented: {layout}");
     Ok(())
 }
 

@@ -17,6 +17,7 @@ mod consistency;
 mod failed_hosts;
 mod full_volumes;
 mod kills;
+mod mistakes;
 mod primary_site;
 mod random_rounds;
 mod restore;

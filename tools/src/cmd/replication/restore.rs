@@ -120,7 +120,7 @@ pub fn run(args: &RestoreArgs) -> Result<()> {
     let takes_over = state.primary.volume != store.volume;
     let was_primary = state.role(&store.volume) == Role::Primary && !state.is_restoring;
     // A new epoch without a reason would turn a real failover on the other site into a tie.
-    if !was_primary || steps.iter().any(|step| step.action != Action::Unchanged) {
+    if !was_primary || args.replace || steps.iter().any(|step| step.action != Action::Unchanged) {
         state.begin_restore(this_site(&store, 0));
         lock.write_state(&state)?;
     }
