@@ -9,6 +9,7 @@ use super::store::{RECEIVE_LOCK, Store, free_percent};
 use crate::cmd::versions::attribute::{make, path_of, token};
 use crate::cmd::versions::chunks::Chunk;
 use anyhow::{Context, Result, ensure};
+use luna_format::retained::TEMPORARY_PREFIX;
 use luna_lun::AlignedBuf;
 use luna_replication::manifest::{Image, Manifest};
 use luna_replication::message::{Bitmap, Method, PointId, Position, Ready};
@@ -18,7 +19,6 @@ use serde::{Deserialize, Serialize};
 use std::{fs::File, os::unix::fs::FileExt};
 
 const DIRECTORY: &str = ".part";
-/// No image has a name with a leading dot.
 const CHECKPOINT_FILE: &str = ".checkpoint.json";
 /// The same limit as for automatic defragmentation.
 const MIN_FREE_PERCENT_TO_REWRITE: u64 = 20;
@@ -48,6 +48,11 @@ pub struct Incoming<'a> {
     has_sync_failed: bool,
 }
 
+/// The name of an image while it arrives. Under its own name, the daemon would report it as deleted after each round, and undelete would retain it.
+fn working_name(image: &Image) -> String {
+    format!("{TEMPORARY_PREFIX}{}", image.name)
+}
+
 /// Frees the space of a transfer that can no longer finish, unless its receiver still runs.
 pub fn discard_if_idle(store: &Store) -> Result<()> {
     let has_files = store.entry(DIRECTORY).read_dir().is_ok_and(|mut entries| entries.next().is_some());
@@ -73,7 +78,10 @@ impl Staging {
             self.0.remove(CHECKPOINT_FILE)?;
             self.0.sync()?;
         }
-        files.iter().filter(|(name, _)| spared.iter().all(|image| image.name != *name)).try_for_each(|(name, _)| self.0.remove(name))
+        files
+            .iter()
+            .filter(|(name, _)| spared.iter().all(|image| working_name(image) != *name))
+            .try_for_each(|(name, _)| self.0.remove(name))
     }
 
     /// Continues the transfer of `point` from its checkpoint, or else prepares its images. `points` are those of `store`.
@@ -104,7 +112,7 @@ impl Staging {
     fn open_images(&self, images: &[Image]) -> Result<Option<Vec<File>>> {
         let mut files = Vec::new();
         for image in images {
-            match self.0.open_file(&image.name, OFlags::RDWR | OFlags::DIRECT)? {
+            match self.0.open_file(&working_name(image), OFlags::RDWR | OFlags::DIRECT)? {
                 Some(file) if file.metadata()?.len() == image.size => files.push(file),
                 _ => return Ok(None),
             }
@@ -115,6 +123,7 @@ impl Staging {
     /// Gives the image the content that is closest to the new one, and its new size.
     fn prepare(&self, store: &Store, points: &[Point], image: &Image, base: Option<&str>) -> Result<Method> {
         let name = &image.name;
+        let working = working_name(image);
         let open = |point: &Point| point.open(store, name).transpose();
         let mut method = Method::Changes;
         let mut origin = points.iter().find(|point| Some(point.name()) == base).and_then(open).transpose()?;
@@ -127,13 +136,13 @@ impl Staging {
             origin = store.open_file(name, OFlags::RDONLY)?;
         }
         if origin.is_none()
-            && let Some(earlier_attempt) = self.0.open_file(name, OFlags::RDWR)?
+            && let Some(earlier_attempt) = self.0.open_file(&working, OFlags::RDWR)?
         {
             earlier_attempt.set_len(image.size)?;
             return Ok(Method::Compare);
         }
-        self.0.remove(name)?;
-        let file = self.0.create_file(name)?;
+        self.0.remove(&working)?;
+        let file = self.0.create_file(&working)?;
         match origin {
             Some(origin) => make(&file, "clone", &token(&path_of(&origin))?, "")?,
             None => method = Method::Full,
@@ -209,7 +218,7 @@ impl Incoming<'_> {
     pub fn originals(&self) -> Vec<Original> {
         let original = |(image, file): (&Image, &File)| Original {
             path: path_of(file),
-            shown: self.staging.path.join(&image.name),
+            shown: self.staging.path.join(working_name(image)),
             name: image.name.clone(),
         };
         self.images.iter().zip(&self.files).map(original).collect()
