@@ -32,13 +32,24 @@ fn describe(path: &Path) -> Result<Description> {
     Ok(description)
 }
 
+/// QEMU joins the backing names of a chain without resolving `..`, so its path to the oldest file grows with each directory in them. This leaves
+/// room within `PATH_MAX` for the path of the newest file.
+const MAX_DIRECTORY_BYTES: usize = 2048;
+
 /// Checks that `top` is the export of `base`, which is at `base_path`. Returns the number of files in its chain.
 pub(super) fn verify(top: &Path, base: &Identity, base_path: &Path) -> Result<usize> {
     let mut description = describe(top)?;
     ensure!(description.snapshot == *base, "{} is the export of another snapshot than {}", escaped(top), escaped(base_path));
     let mut path = top.canonicalize()?;
+    let mut directory_bytes = 0;
     for files in 1..MAX_CHAIN_FILES {
         let Some(backing) = description.backing else { return Ok(files) };
+        directory_bytes += backing.name.as_os_str().len() - backing.name.file_name().map_or(0, |name| name.len());
+        ensure!(
+            directory_bytes <= MAX_DIRECTORY_BYTES,
+            "the backing chain of {} leads through too many directories for QEMU",
+            escaped(top)
+        );
         let broken = format!("the backing chain is broken below {}", escaped(&path));
         // QEMU resolves the name in the directory through which it has reached the file, even if the file is a symbolic link.
         path = dir_of(&path).canonicalize()?.join(&backing.name);
@@ -101,6 +112,12 @@ mod tests {
         (1..=MAX_CHAIN_FILES).try_for_each(|number| write(number, (number > 1).then(|| number - 1)))?;
         assert_eq!(check(MAX_CHAIN_FILES - 1), Ok(MAX_CHAIN_FILES - 1));
         assert!(check(MAX_CHAIN_FILES).is_err_and(|error| error.contains("limit")));
+        let mut detour = std::fs::read(path(2))?;
+        let name = format!("{}1", "./".repeat(400)).into();
+        let encoded = header::encode(&layout, &snapshot, Some(&Backing { name, snapshot }));
+        detour[..encoded.len()].copy_from_slice(&encoded);
+        std::fs::write(path(1), detour)?;
+        assert!(check(1).is_err_and(|error| error.contains("directories")));
         write(1, Some(2))?;
         assert!(check(2).is_err_and(|error| error.contains("limit")));
         Ok(())

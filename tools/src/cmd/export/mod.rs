@@ -11,6 +11,7 @@ mod target;
 mod writer;
 
 use super::versions::{
+    attribute::volume_of,
     changes::Range,
     chunks::{CHUNK_BYTES, Chunk, in_chunks, map_in_order},
     names::dir_of,
@@ -92,7 +93,11 @@ pub fn run(args: &ExportArgs) -> Result<()> {
     let _source_lun = require_lun_of(&args.snapshot, None)?;
     let _target_lun = require_lun_of(dir_of(&args.file), None)?;
     let snapshot = Snapshot::to_export(&args.snapshot)?;
+    ensure!(args.file != Path::new("-"), "cannot export to standard output, because the header is written last; specify a file");
     target::require_unused(&args.file)?;
+    if volume_of(dir_of(&args.file)).is_ok_and(|volume| volume == format!("{:032x}", snapshot.identity.volume)) {
+        eprintln!("luna: {} is on the same volume as the snapshot, and would be lost with it", escaped(&args.file));
+    }
     let incremental = args.since.as_deref().zip(args.backing.as_deref());
     let base = incremental.map(|(since, backing)| Base::open(since, backing, &args.file)).transpose()?;
     let totals = export(&snapshot, base.as_ref(), &args.file)?;
