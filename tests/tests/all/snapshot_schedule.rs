@@ -177,7 +177,7 @@ fn the_next_run_completes_one_that_was_killed() -> Result {
     let site = Site::new("keep-killed", &["a.raw", "b.raw"])?;
     (0..2).try_for_each(|hour| site.run(0, hour, ARGS).map(drop))?;
     let mut hour = 2;
-    for (call, calls) in [("flock", 3), ("lsetxattr", 2), ("fsetxattr", 2), ("renameat2", 2), ("fsync", 2), ("/^unlink", 3)] {
+    for (call, calls) in [("flock", 3), ("fsetxattr", 4), ("renameat2", 2), ("fsync", 2), ("/^unlink", 3)] {
         for number in 1..=calls {
             let newest = site.times("a.raw")?.pop().context("no snapshot")?;
             let inject = format!("inject={call}:signal=KILL:when={number}");
@@ -202,7 +202,7 @@ fn without_space_snapshots_stay_until_the_retention_is_lowered() -> Result {
         site.run(0, hour, "vm --keep hourly=3")?;
     }
     let before = site.times("a.raw")?;
-    let strace = ["strace", "-o", "/dev/null", "-e", "trace=fsetxattr", "-e", "inject=fsetxattr:error=ENOSPC"];
+    let strace = ["strace", "-o", "/dev/null", "-e", "trace=fsetxattr", "-e", "inject=fsetxattr:error=ENOSPC:when=2"];
     let output = site.run_below(&strace, 0, 4, "vm --keep hourly=3")?;
     ensure!(output.code == 1 && output.err.contains("no space is left") && site.times("a.raw")? == before, "{output:?}");
     // Not even the lock file fits into this quota, which fails like an exhausted reserve.
