@@ -9,7 +9,6 @@ use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::symlink;
 use std::path::Path;
-use std::process::{Command, Stdio};
 
 fn site(name: &str, hosts: usize) -> Result<Cluster> {
     Cluster::with(name, Setup { bytes: 1 << 30, slots: 2, hosts, ..Setup::default() })

@@ -87,8 +87,8 @@ pub struct SetState {
     pub set: String,
     /// The primary site, as far as this site knows.
     pub primary: Primary,
-    /// On the primary site: the other site has a recovery point of this epoch.
-    pub is_confirmed: bool,
+    /// On the primary site: when the other site has first confirmed a recovery point of this epoch.
+    pub confirmed_ms: Option<i64>,
     /// On the primary site: the last sequence number that was used.
     pub sequence: u64,
     /// See [`Role::Superseded`].
@@ -109,7 +109,7 @@ impl SetState {
             format: FORMAT,
             set,
             primary,
-            is_confirmed: false,
+            confirmed_ms: None,
             sequence: 0,
             successor: None,
             is_restoring: false,
@@ -185,7 +185,7 @@ impl SetState {
         if let Some(successor) = &self.successor {
             // A tie, so that an administrator decides if that site returns.
             self.start_epoch(Primary { epoch: successor.epoch, ..site });
-        } else if self.primary.volume != site.volume || self.is_confirmed {
+        } else if self.primary.volume != site.volume || self.confirmed_ms.is_some() {
             self.start_epoch(Primary { epoch: self.primary.epoch + 1, ..site });
         }
         self.is_restoring = true;
@@ -237,7 +237,7 @@ mod tests {
             to.point.clone_from(&from.point);
             to.state.follow(&from.state.primary);
         }
-        from.state.is_confirmed |= steps > 1;
+        from.state.confirmed_ms = from.state.confirmed_ms.or((steps > 1).then_some(0));
         steps > 0
     }
 

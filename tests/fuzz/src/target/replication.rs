@@ -124,7 +124,7 @@ fn checked_manifest(input: &[u8]) -> Option<Manifest> {
 
 /// A manifest and a `set.json`.
 pub fn file_seeds() -> Vec<Vec<u8>> {
-    let flags = r#""is_confirmed":true,"sequence":3,"is_restoring":false,"keep_days":7,"known_paths":["vm/a"]"#;
+    let flags = r#""confirmed_ms":9,"sequence":3,"is_restoring":false,"keep_days":7,"known_paths":["vm/a"]"#;
     let state = format!(r#"{{"format":1,"set":"{SET}","primary":{PRIMARY},"successor":{PRIMARY},{flags}}}"#);
     assert!(SetState::parse(state.as_bytes()).is_ok());
     vec![manifest_text().into(), state.into()]

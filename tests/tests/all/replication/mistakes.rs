@@ -2,15 +2,20 @@
 
 use super::service::Service;
 use super::set::Set;
-use super::sites::{A, B, BLOCK, FAILED, NEEDS_DECISION, Sites, expect_exit, luna, receiver, text};
+use super::sites::{A, B, BLOCK, FAILED, NEEDS_DECISION, PATIENCE, Sites, expect_exit, luna, receiver, text};
 use anyhow::ensure;
-use luna_tests::{Result, tool};
+use luna_tests::{Result, tool, wait_until};
 use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
 
 fn a_claim_that_the_other_site_has_not_heard_has_no_effect(sites: &Sites) -> Result {
     let mut set = Set::new(sites, "unheard", &[("vm.raw", BLOCK)])?;
     set.send(A)?;
     set.restore(B, &[])?;
+    // Site A does not know of the failover yet. The link carries the refusal, but not the claim that follows it.
+    let once = format!("mkdir '{}' && exec {}", sites.scratch().join("once").display(), receiver(""));
+    expect_exit(&luna(&set.send_args(A, &once, &["--claim"]))?, FAILED, "connection")?;
+    expect_exit(&set.try_restore(A, &["--replace"])?, NEEDS_DECISION, "taken at this site")?;
     set.send(B)?;
     expect_exit(&luna(&set.send_args(A, "false", &["--claim"]))?, FAILED, "connection")?;
     expect_exit(&set.try_send(A, &[])?, NEEDS_DECISION, "stale")?;
@@ -29,7 +34,7 @@ fn one_vm_cannot_take_the_directory_of_another(sites: &Sites) -> Result {
     expect_exit(&send(first.replica_dir(A), first.replica_dir(B), &["--every", "1s"])?, NEEDS_DECISION, "other images")?;
     service.stop()?;
     expect_exit(&send(second.replica_dir(A), second.path(B, "replica"), &[])?, NEEDS_DECISION, "other VMs")?;
-    expect_exit(&send(second.path(A, "replica"), second.replica_dir(B), &[])?, FAILED, "other VMs")
+    expect_exit(&send(second.path(A, "replica"), second.replica_dir(B), &[])?, NEEDS_DECISION, "other VMs")
 }
 
 fn what_the_other_site_would_lack_is_named(sites: &Sites) -> Result {
@@ -47,12 +52,29 @@ fn what_the_other_site_would_lack_is_named(sites: &Sites) -> Result {
     Ok(())
 }
 
+fn working_copies_are_not_taken_for_deleted_images(sites: &Sites) -> Result {
+    let mut set = Set::new(sites, "undelete", &[("vm.raw", BLOCK)])?;
+    let mount = text(set.path(B, ""));
+    set.resize(A, "vm.raw", 16 << 20)?;
+    luna(&["tune", &mount, "undelete=1h"])?.ok("luna tune")?;
+    let retained = || Ok::<_, anyhow::Error>(luna(&["undelete", &mount])?.ok("luna undelete")?.out);
+    wait_until("undelete takes effect", PATIENCE, || {
+        let probe = set.path(B, "probe.raw");
+        let is_deleted = File::create(&probe).and_then(|file| file.set_len(16 << 20)).and_then(|()| fs::remove_file(&probe)).is_ok();
+        is_deleted && retained().is_ok_and(|list| list.contains("probe.raw"))
+    })?;
+    set.send(A)?;
+    ensure!(!retained()?.contains("vm.raw"), "{}", retained()?);
+    Ok(())
+}
+
 #[test]
 fn mistakes_are_refused_or_reported() -> Result {
     let sites = Sites::new("mistakes", 1)?;
     sites.run(a_claim_that_the_other_site_has_not_heard_has_no_effect)?;
     sites.run(one_vm_cannot_take_the_directory_of_another)?;
     sites.run(what_the_other_site_would_lack_is_named)?;
+    sites.run(working_copies_are_not_taken_for_deleted_images)?;
     sites.finish()
 }
 
@@ -69,9 +91,9 @@ fn the_service_moves_to_the_host_of_the_vm() -> Result {
     distant.wait_for("recovery_point", 3)?;
     ensure!(near.events().is_empty(), "the service has moved without a reason");
     let vm = File::options().write(true).open(set.image(A, "vm.raw"))?;
-    near.wait_for("recovery_point", 0)?;
+    wait_until("the service moves", PATIENCE, || vm.write_all_at(&[1; BLOCK], 0).is_ok() && !near.events().is_empty())?;
     let distant_rounds = distant.events().len();
-    near.wait_for("recovery_point", 4)?;
+    wait_until("further rounds", PATIENCE, || vm.write_all_at(&[1; BLOCK], 0).is_ok() && near.events().len() > 4)?;
     ensure!(distant.events().len() == distant_rounds, "the service has moved back: {:?}", distant.events());
     near.stop()?;
     distant.wait_for("recovery_point", distant_rounds)?;

@@ -21,8 +21,8 @@ fn expect_refusal(set: &mut Set, from: usize, reason: &str) -> Result {
 fn the_old_site_is_refused_and_the_failback_sends_only_changes(sites: &Sites) -> Result {
     let mut set = Set::new(sites, "failback", &[("db.raw", 4 * MIB), ("web.raw", MIB)])?;
     set.send(A)?;
-    // A restore that changes nothing must not turn the failover into a tie.
-    set.restore(A, &[])?;
+    // A restore on the wrong site must not turn the failover into a tie.
+    expect_exit(&set.try_restore(A, &[])?, NEEDS_DECISION, "taken at this site")?;
     set.write(A, "db.raw", 0, 64 * KIB)?;
     set.restore(B, &[])?;
     set.write(B, "db.raw", MIB, 128 * KIB)?;
@@ -53,7 +53,7 @@ fn a_claim_decides_after_both_sites_were_restored(sites: &Sites) -> Result {
         // Repeating a restore must not outbid the other site.
         for _ in 0..3 {
             set.write(A, "vm.raw", 0, BLOCK)?;
-            set.restore(A, &["--replace"])?;
+            set.restore(A, &["--replace", "--force"])?;
         }
         for site in [A, B] {
             set.write(site, "vm.raw", 0, BLOCK)?;

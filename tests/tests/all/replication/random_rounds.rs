@@ -113,8 +113,9 @@ impl Run<'_> {
         let newest = self.set.newest(site)?;
         let before = self.set.images[site].clone();
         let mut output = self.set.try_restore(site, &["--replace"])?;
-        if output.code == NEEDS_DECISION && output.err.contains("has not belonged to this set") && !output.err.contains("stale") {
-            self.count("image added on both sites");
+        let is_forced = ["has not belonged to this set", "taken at this site"].iter().any(|doubt| output.err.contains(doubt));
+        if output.code == NEEDS_DECISION && is_forced && !output.err.contains("stale") {
+            self.count("forced restore");
             output = self.set.try_restore(site, &["--replace", "--force"])?;
         }
         let report = self.set.expect_restored(site, output)?;

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a manifest is written after its snapshots, and deleted before them. Only snapshots without a manifest are ever taken for leftovers.
 
+use super::decision::NeedsDecision;
 use super::store::{StateLock, Store};
 use crate::cmd::local_time::{from_unix_ms, now_ms};
 use crate::cmd::versions::attribute::{explain, is_snapshot, path_of};
@@ -41,6 +42,10 @@ impl Point {
 
     pub fn paths(&self) -> impl Iterator<Item = &str> {
         self.manifest.images.iter().map(|image| image.path.as_str())
+    }
+
+    fn has_snapshots(&self, exists: impl Fn(&str) -> bool) -> bool {
+        self.manifest.images.iter().all(|image| exists(&snapshot_name(&image.name, self.name())))
     }
 
     pub fn id(&self) -> PointId {
@@ -92,13 +97,19 @@ impl Catalog {
         for key in files.iter().filter(|(name, _)| point_of_manifest(name).is_some()) {
             let (file, _) = key;
             let Some(mut point) = known.remove(key).map_or_else(|| read_point(store, file), |point| Ok(Some(point)))? else { continue };
-            point.is_complete = point.manifest.images.iter().all(|image| names.contains(snapshot_name(&image.name, point.name()).as_str()));
+            point.is_complete = point.has_snapshots(|name| names.contains(name));
             self.known.insert(key.clone(), point);
         }
         let mut points: Vec<Point> = self.known.values().cloned().collect();
         points.sort_by_key(|point| (point.manifest.order(), point.time_ms));
         Ok(points)
     }
+}
+
+/// Whether one recovery point is complete, without reading the other manifests. `files` are those of the directory.
+pub fn is_complete(store: &Store, name: &str, files: &[(String, u64)]) -> Result<bool> {
+    let point = if is_point_name(name) { read_point(store, &manifest_name(name))? } else { None };
+    Ok(point.is_some_and(|point| point.has_snapshots(|snapshot| files.iter().any(|(file, _)| file == snapshot))))
 }
 
 fn read_point(store: &Store, file: &str) -> Result<Option<Point>> {
@@ -141,7 +152,10 @@ pub fn require_no_sets_below(store: &Store) -> Result<()> {
         return Ok(());
     }
     let has_sets = store.entry(".").read_dir()?.flatten().any(|entry| entry.path().join(STATE_FILE).exists());
-    ensure!(!has_sets, "{} contains the replica directories of other VMs; specify a new directory below it", escaped(&store.path));
+    ensure!(
+        !has_sets,
+        NeedsDecision(format!("{} contains the replica directories of other VMs; specify a new directory below it", escaped(&store.path)))
+    );
     Ok(())
 }
 

@@ -24,7 +24,6 @@ pub struct Selection {
 
 pub struct Selected {
     file: PathBuf,
-    pub inode: u64,
     /// Its entry in the manifest, still without the size.
     pub entry: Image,
 }
@@ -76,12 +75,20 @@ impl Selection {
         files.sort();
         files.dedup();
         let count = files.len();
-        ensure!(count > 0, "there is no image in {}", arguments.iter().map(escaped).collect::<Vec<_>>().join(" or "));
+        ensure!(
+            count > 0,
+            "there is no image in {}; subdirectories are not searched, so send the directory of each VM separately",
+            arguments.iter().map(escaped).collect::<Vec<_>>().join(" or ")
+        );
         ensure!(count <= MAX_IMAGES, "cannot replicate {count} images as one set: the limit is {MAX_IMAGES}; run luna send for each VM");
         let (existing, missing) = split_at_existing(replica_directory)?;
         for file in files {
             let is_in_replica_directory = missing.as_os_str().is_empty() && dir_of(&file) == existing;
-            ensure!(!is_in_replica_directory, "{} is in the replica directory; choose another one with --dir", escaped(&file));
+            ensure!(
+                !is_in_replica_directory,
+                "{} would be in the replica directory; --to and --dir must name another directory than that of the images",
+                escaped(&file)
+            );
             selection.add(file, &existing, replica_directory)?;
         }
         Ok(selection)
@@ -121,7 +128,7 @@ impl Selection {
             bail!("{}: {} has the same name; rename one, or send them as two sets", context(), escaped(&other.file));
         }
         let (_, _, mode) = source.rights()?;
-        self.images.push(Selected { entry: Image { name, path: path.to_owned(), size: 0, mode }, inode: source.inode()?, file });
+        self.images.push(Selected { entry: Image { name, path: path.to_owned(), size: 0, mode }, file });
         Ok(())
     }
 }

@@ -66,7 +66,11 @@ pub fn choose<'a>(store: &Store, points: &'a [Point], at: Option<&At>) -> Result
 pub fn print(store: &Store, is_json: bool) -> Result<()> {
     let mut points = Catalog::default().points(store)?;
     let state = read_state(store, &points)?;
-    ensure!(state.is_some() || !points.is_empty(), "{} is not a replica directory", escaped(&store.path));
+    ensure!(
+        state.is_some() || !points.is_empty(),
+        "{} is not a replica directory; specify that of one VM, as in 'luna send --to'",
+        escaped(&store.path)
+    );
     let incomplete = points.iter().filter(|point| !point.is_complete).count();
     points.retain(|point| point.is_complete);
     let role = state.as_ref().map_or(Role::Replica, |state| state.role(&store.volume));

@@ -1,10 +1,10 @@
 //! Moves the work of `luna send --every` to the host that runs the VM. Snapshots from any other host take the images' locks away from the VM.
 //!
-//! Invariant: this is only a preference. Whoever gets the service lock sends at least one recovery point, so a wrong guess loses none.
+//! Invariant: this is only a preference. Any host sends a recovery point that is overdue, so a wrong guess only delays it.
 
-use super::images::Selection;
 use super::store::{Lock, Store};
-use crate::control;
+use crate::cmd::versions::names::dir_of;
+use crate::{control, mounts};
 use anyhow::Result;
 use std::{
     path::{Path, PathBuf},
@@ -23,7 +23,8 @@ pub struct Placement {
 
 impl Placement {
     /// Looks for the VM on this host once per interval, also while the service stands by.
-    pub fn watch(images: Vec<PathBuf>, directory: PathBuf, interval: Duration) -> Result<Self> {
+    pub fn watch(images: &[PathBuf], directory: PathBuf, interval: Duration) -> Result<Self> {
+        let images = images.iter().map(|image| image.canonicalize()).collect::<std::io::Result<Vec<_>>>()?;
         let is_preferred = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&is_preferred);
         std::thread::Builder::new().name("placement".into()).spawn(move || {
@@ -44,13 +45,15 @@ impl Placement {
     }
 }
 
+/// Does not look at the images, because even a lookup would take their locks from the VM.
 fn renew(lock: Option<Lock>, images: &[PathBuf], directory: &Path) -> Result<Option<Lock>> {
-    let store = Store::open(directory)?;
-    let slot = control::status(&store.mount.dir)?.slot;
-    let open = control::disks(&store.mount.dir)?.disks;
-    let written_here: Vec<u64> = open.iter().filter(|disk| Some(disk.slot) == slot && disk.writers > 0).map(|disk| disk.inode).collect();
-    if written_here.is_empty() || !Selection::find(images, directory)?.images.iter().any(|image| written_here.contains(&image.inode)) {
+    let Some(mount) = mounts::holding(directory)? else { return Ok(None) };
+    let slot = control::status(&mount.dir)?.slot;
+    let open = control::disks(&mount.dir)?.disks;
+    let written_here = open.iter().filter(|disk| Some(disk.slot) == slot && disk.writers > 0);
+    let mut files = written_here.filter_map(|disk| Some(mount.dir.join(disk.file.as_ref()?)));
+    if !files.any(|file| images.iter().any(|image| *image == file || image == dir_of(&file))) {
         return Ok(None);
     }
-    if lock.is_some() { Ok(lock) } else { store.try_lock(PREFERRED_LOCK) }
+    if lock.is_some() { Ok(lock) } else { Store::open(directory)?.try_lock(PREFERRED_LOCK) }
 }

@@ -3,6 +3,7 @@
 //! Invariant: the sender may be hostile. It can add recovery points below `--only`, but can neither change one nor make one expire early, nor touch another file.
 
 use super::catalog::{Catalog, Point, describe, read_state, require_no_sets_below};
+use super::decision::NeedsDecision;
 use super::incoming::{Incoming, Staging};
 use super::link::{Broken, DEFAULT_TIMEOUT, Link};
 use super::report::register;
@@ -71,7 +72,8 @@ fn serve(args: &ReceiveArgs, link: &Link) -> Result<()> {
         if store.volume == hello.primary.volume {
             bail!(wrong_target(format!("{} is on the sender's own volume; replicate to another one", escaped(&store.path))));
         }
-        require_no_sets_below(&store).map_err(|error| wrong_target(one_line(&error)))?;
+        require_no_sets_below(&store)
+            .map_err(|error| error.downcast().map_or_else(|other| other, |NeedsDecision(text)| wrong_target(text).into()))?;
         let _turn = wait_for_turn(&store, &hello)?;
         Round { args, link, store: &store, catalog: &mut catalog, hello: &hello }.run()?;
     }
@@ -147,7 +149,6 @@ impl Round<'_> {
         let mut state = lock.read_or_create_state(&points, &self.hello.set, &self.hello.primary)?;
         self.judge(&state, &points, self.hello.sequence)?;
         let before = state.clone();
-        state.learn_of(&self.hello.primary, &self.store.volume);
         // A restricted key must not be able to shorten the history.
         let requested_days = self.hello.keep_days.filter(|days| self.args.only.is_none() || *days > state.keep_days);
         state.keep_days = self.args.keep.or(requested_days).unwrap_or(state.keep_days);
@@ -188,6 +189,15 @@ impl Round<'_> {
         bail!(Refusal { code, text, primary: Some(state.primary.clone()) })
     }
 
+    /// This waits for `begin`, because the sender stores a claim only after `inventory`. Otherwise neither site might be the primary one.
+    fn note_successor(&self) -> Result<()> {
+        let lock = self.store.lock_state()?;
+        let Some(before) = read_state(self.store, &[])? else { return Ok(()) };
+        let mut state = before.clone();
+        state.learn_of(&self.hello.primary, &self.store.volume);
+        if state == before { Ok(()) } else { lock.write_state(&state) }
+    }
+
     /// Fails if `luna restore` has run in the meantime.
     fn judge_again(&mut self, point: &Point) -> Result<Vec<Point>> {
         let points = self.catalog.points(self.store)?;
@@ -216,6 +226,7 @@ impl Round<'_> {
             point.time_ms = checkpoint.time_ms;
         }
         self.judge_again(&point)?;
+        self.note_successor()?;
 
         let mut incoming = staging.begin(self.store, points, &point, begin.bases)?;
         let mut written = incoming.checkpoint.ready.start;

@@ -1,7 +1,7 @@
 //! What monitoring knows about a replication set: `status.json`, and the register of a volume's replica directories. Replication itself relies on
 //! neither. All of this reads the volume, so it blocks while the LUN is unreachable.
 
-use super::catalog::{Catalog, STATE_FILE, point_of_manifest, read_state};
+use super::catalog::{Catalog, STATE_FILE, is_complete, point_of_manifest, read_state};
 use super::store::{StateLock, Store};
 use crate::cmd::local_time::now_ms;
 use crate::escape::escaped;
@@ -79,8 +79,7 @@ impl Report {
         let role = state.role(&store.volume);
         let mut status = Status::read(&store)?;
         let files = store.files()?;
-        let names: Vec<&str> = files.iter().filter_map(|(name, _)| point_of_manifest(name)).collect();
-        if role == Role::Replica && !status.newest.as_deref().is_some_and(|newest| names.contains(&newest)) {
+        if role == Role::Replica && !status.newest.as_deref().map_or(Ok(false), |newest| is_complete(&store, newest, &files))? {
             let newest = Catalog::default().points(&store)?.into_iter().rfind(|point| point.is_complete);
             status.newest = newest.as_ref().map(|point| point.name().to_owned());
             status.newest_time_ms = newest.map(|point| point.time_ms);
@@ -92,7 +91,7 @@ impl Report {
             newest: status.newest,
             lag_seconds: status.newest_time_ms.map(seconds_since),
             interval_seconds: status.interval_seconds,
-            recovery_points: names.len(),
+            recovery_points: files.iter().filter_map(|(name, _)| point_of_manifest(name)).count(),
             error: status.error,
             idle_seconds: seconds_since(state.primary.since_ms),
         })
@@ -122,15 +121,23 @@ fn has_ended(directory: &Path) -> bool {
     directory.join(STATE_FILE).symlink_metadata().is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory))
 }
 
+fn link_name(store: &Store) -> String {
+    luna_replication::checksum_text(store.mount.path_from_root(&store.path).as_os_str().as_encoded_bytes())[..32].to_owned()
+}
+
+pub(super) fn is_registered(store: &Store) -> bool {
+    whole_mount(store).is_ok_and(|root| root.join(REGISTER).join(link_name(store)).is_symlink())
+}
+
 /// Enters a replica directory in the register of its volume.
 pub(super) fn register(store: &Store) -> Result<()> {
     let register = whole_mount(store)?.join(REGISTER);
-    let relative = store.mount.path_from_root(&store.path);
-    let link = register.join(&luna_replication::checksum_text(relative.as_os_str().as_encoded_bytes())[..32]);
+    let link = register.join(link_name(store));
     if link.is_symlink() {
         return Ok(());
     }
-    let created = std::fs::create_dir_all(&register).and_then(|()| std::os::unix::fs::symlink(Path::new("..").join(relative), &link));
+    let created = std::fs::create_dir_all(&register)
+        .and_then(|()| std::os::unix::fs::symlink(Path::new("..").join(store.mount.path_from_root(&store.path)), &link));
     created.with_context(|| format!("cannot register the set in {}", escaped(&register)))?;
     for entry in register.read_dir()?.flatten().filter(|entry| has_ended(&entry.path())) {
         // It may belong to another user.

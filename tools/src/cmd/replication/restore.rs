@@ -62,7 +62,7 @@ pub struct RestoreArgs {
     /// Replace existing images, and keep the content of each as a snapshot IMAGE@before-NAME
     #[arg(long)]
     pub replace: bool,
-    /// Restore even if the other site has taken over and its data has not arrived here, or if the paths are new to the set
+    /// Restore even if the other site may have newer data, or if the paths are new to the set
     #[arg(long, conflicts_with = "into")]
     pub force: bool,
     /// Print JSON
@@ -118,21 +118,12 @@ pub fn run(args: &RestoreArgs) -> Result<()> {
     warn_of_dropped_images(&points, point);
     state.remember_paths(point.paths());
     let takes_over = state.primary.volume != store.volume;
-    let was_primary = state.role(&store.volume) == Role::Primary && !state.is_restoring;
-    // A new epoch without a reason would turn a real failover on the other site into a tie.
-    if !was_primary || args.replace || steps.iter().any(|step| step.action != Action::Unchanged) {
-        state.begin_restore(this_site(&store, 0));
-        lock.write_state(&state)?;
-    }
+    state.begin_restore(this_site(&store, 0));
+    lock.write_state(&state)?;
     apply(&mut steps, point).context("the restore is incomplete; remove the cause, and run the command again")?;
     state.is_restoring = false;
     lock.write_state(&state)?;
     print(args, point, &steps);
-    if was_primary && point.manifest.primary.volume == store.volume {
-        eprintln!(
-            "luna: this recovery point is this site's own. If you are failing back, run 'luna send' on the other site, then restore again"
-        );
-    }
     // The images are usable even if any of this fails.
     if takes_over {
         let _ = lock.update_status(|status| *status = Status::default());
@@ -152,6 +143,8 @@ fn require_no_doubt(store: &Store, state: &SetState, point: &Point) -> Result<()
             first, unless that site is lost",
             describe(successor)
         ));
+    } else if state.role(&store.volume) == Role::Primary && point.manifest.primary.is_same(&state.primary) {
+        doubts.push("this recovery point was taken at this site, so it has none of the other site's changes; to fail back, run 'luna send' there first".into());
     }
     let root = whole_mount(store)?;
     for path in point.paths().filter(|path| !state.known_paths.iter().any(|known| known == path)) {

@@ -32,6 +32,8 @@ pub struct Options {
     pub timeout: Duration,
     pub checks: bool,
     pub claims: bool,
+    /// The epoch with which the target has refused a claim, or 0.
+    pub rival_epoch: u64,
 }
 
 /// A recovery point that the target has stored.
@@ -84,7 +86,7 @@ impl<'a> Round<'a> {
         let problem = if set.state.role(&self.store.volume) != Role::Primary {
             let primary = describe(set.state.successor.as_ref().unwrap_or(&set.state.primary));
             format!(
-                "the other site became the primary one {primary}, so this site's images may be stale. To fail back, run 'luna send' on that \
+                "the other site became the primary one {primary}, so this site's images may be stale. To fail back, stop the VM and run 'luna send' on that \
                 site, and then 'luna restore {directory} --replace' on this one. To override it with this site's images, send once with --claim"
             )
         } else if set.state.is_restoring {
@@ -126,8 +128,8 @@ impl<'a> Round<'a> {
     fn introduce(&mut self) -> Result<(SetState, SetState)> {
         let stored = if self.options.claims { self.lock() } else { self.lock_as_primary() }?.state;
         let mut offered = stored.clone();
-        if stored.role(&self.store.volume) != Role::Primary || stored.is_restoring {
-            offered.claim(this_site(self.store, 0));
+        if stored.role(&self.store.volume) != Role::Primary || stored.is_restoring || self.options.rival_epoch > 0 {
+            offered.claim(this_site(self.store, self.options.rival_epoch));
         }
         Ok((offered, stored))
     }
@@ -236,8 +238,8 @@ impl<'a> Round<'a> {
         if !set.state.primary.is_same(&point.manifest.primary) {
             return Ok(());
         }
-        if !set.state.is_confirmed {
-            set.state.is_confirmed = true;
+        if set.state.confirmed_ms.is_none() {
+            set.state.confirmed_ms = Some(now_ms());
             set.lock.write_state(&set.state)?;
         }
         set.lock.update_status(|status| {
@@ -245,8 +247,9 @@ impl<'a> Round<'a> {
             status.newest_time_ms = Some(point.time_ms);
             status.error = None;
         })?;
-        // What this site received before a failover remains a way back for as long as it would have been kept anyway.
-        let has_history_expired = now_ms().saturating_sub(set.state.primary.since_ms) > i64::from(set.state.keep_days) * DAY_MS;
+        // What this site received before a failover remains a way back until the other site has built up a history of its own.
+        let protected_ms = set.state.confirmed_ms.map_or(0, |confirmed_ms| now_ms().saturating_sub(confirmed_ms));
+        let has_history_expired = protected_ms > i64::from(set.state.keep_days) * DAY_MS;
         let is_obsolete = |old: &&Point| has_history_expired || old.manifest.primary.is_same(&set.state.primary);
         let keeps_base = !is_short_of_space(self.store)?;
         set.lock.delete(set.points.iter().filter(|old| !keeps_base || old.name() != point.name()).filter(is_obsolete))
@@ -257,18 +260,20 @@ impl<'a> Round<'a> {
         let advice = match refusal.code {
             Reason::Full | Reason::Failed => return Ok(()),
             Reason::WrongTarget => bail!(NeedsDecision(format!("{site} reports: {refusal}"))),
-            Reason::Stale => "To fail back, run 'luna send' on that site. To override it with this site's images, send once with --claim",
+            Reason::Stale => {
+                "To fail back, stop the VM and run 'luna send' on that site. To override it with this site's images, send once with --claim"
+            }
             Reason::BothRestored => "Decide which site has the right images, and send once from that site with --claim",
             Reason::Reverted => {
                 "To get the newer data, run 'luna restore' on that site. To override it with this site's images, send once with --claim"
             }
         };
         let other = refusal.primary.as_ref().ok_or_else(unexpected)?;
-        let mut set = self.lock()?;
         if self.options.claims {
-            set.state.claim(this_site(self.store, other.epoch));
-            return set.lock.write_state(&set.state);
+            self.options.rival_epoch = other.epoch;
+            return Ok(());
         }
+        let mut set = self.lock()?;
         set.state.learn_of(other, &self.store.volume);
         set.lock.write_state(&set.state)?;
         bail!(NeedsDecision(format!("{site} refuses this site: {refusal}. {advice}")))

@@ -5,7 +5,7 @@ use super::connection::{Connection, Target};
 use super::decision::NeedsDecision;
 use super::images::Selection;
 use super::placement::Placement;
-use super::report::{Report, Status, register};
+use super::report::{Report, Status, is_registered, register};
 use super::round::{Delivery, Options, Round, is_short_of_space};
 use super::store::{Lock, SEND_LOCK, SERVICE_LOCK, Store};
 use crate::cmd::local_time::{from_unix_ms, now_ms};
@@ -115,7 +115,9 @@ pub fn run(args: &SendArgs) -> Result<()> {
         Some(interval) => sender.serve(interval),
         None => sender.send_once(),
     };
-    if let (Err(error), true) = (&result, args.json) {
+    if let Err(error) = &result
+        && args.json
+    {
         sender.print_failure(error, "");
     }
     result
@@ -132,7 +134,14 @@ impl<'a> Sender<'a> {
             return Err(clap::Error::raw(clap::error::ErrorKind::ValueValidation, escaped(problem) + "\n").into());
         }
         let directory = args.dir.as_deref().unwrap_or(Path::new(&args.to[0].directory));
-        let options = Options { keep_days: args.keep, interval: args.every, timeout: args.timeout, checks: args.check, claims: args.claim };
+        let options = Options {
+            keep_days: args.keep,
+            interval: args.every,
+            timeout: args.timeout,
+            checks: args.check,
+            claims: args.claim,
+            rival_epoch: 0,
+        };
         Ok(Self { args, directory, options, catalog: Catalog::default(), connection: None, target: 0, warnings: BTreeSet::new() })
     }
 
@@ -174,7 +183,7 @@ impl<'a> Sender<'a> {
         // Wrong arguments end the command. Whatever fails later may be temporary.
         require_lun_of(&self.args.images[0], None)?;
         self.check_arguments()?;
-        let placement = Placement::watch(self.args.images.clone(), self.directory.to_owned(), interval)?;
+        let placement = Placement::watch(&self.args.images, self.directory.to_owned(), interval)?;
         let mut delay = FIRST_RETRY_DELAY;
         let mut failures = 0;
         loop {
@@ -226,6 +235,11 @@ impl<'a> Sender<'a> {
             self.warn_once(escaped(format!("another luna send is replicating {}{peer}; standing by", escaped(&store.path))));
         };
         *service_lock = Some(store.lock(SERVICE_LOCK, standby)?);
+        let is_overdue =
+            || Report::read(&store.path).ok().and_then(|report| report.lag_seconds).is_none_or(|lag| lag > interval.as_secs() * 3 / 2);
+        if placement.should_yield(&store)? && !is_overdue() {
+            return Ok(());
+        }
         loop {
             let due = Instant::now() + interval;
             let delivery = self.attempt(&store)?;
@@ -251,8 +265,8 @@ impl<'a> Sender<'a> {
     fn attempt(&mut self, store: &Store) -> Result<Delivery> {
         let _turn = store.lock(SEND_LOCK, || self.warn_once("waiting for another luna send to finish its transfer".to_owned()))?;
         let result = self.deliver(store);
-        // A refusal for a mistyped command must not make a healthy service look broken, so a single run records no failure.
-        if result.is_ok() || self.args.every.is_some() {
+        // A single run with a mistyped directory must not leave a set that `luna status` complains about.
+        if result.is_ok() || self.args.every.is_some() || is_registered(store) {
             self.record(store, |status| status.error = result.as_ref().err().map(one_line));
         }
         match &result {

@@ -112,7 +112,9 @@ impl<'a> Upload<'a> {
                 let Base { file, size: base_size, changes, .. } = base.context("the target wants changes, but there is no base")?;
                 let remaining = changes.filter(|range| !range.as_ref().is_ok_and(|range| range.end() <= from));
                 let clip = |range: Range| Range { offset: range.offset.max(from), length: range.end() - range.offset.max(from), ..range };
-                self.send_ranges(&new, remaining.map(|range| range.map(clip)), Some((&file, base_size)), method)?;
+                // A patch relies on the target's working copy, which an interruption may have torn.
+                let intact_base = (start == Position::default()).then_some((&file, base_size));
+                self.send_ranges(&new, remaining.map(|range| range.map(clip)), intact_base, method)?;
             }
         }
         self.image += 1;

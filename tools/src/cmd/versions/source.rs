@@ -37,10 +37,6 @@ impl<'a> Source<'a> {
         read_as(self.path, &path_of(&self.node), TOKEN)
     }
 
-    pub fn inode(&self) -> rustix::io::Result<u64> {
-        Ok(attributes(&self.node)?.stx_ino)
-    }
-
     /// Owner, group and permissions, as the kernel has them since [`Self::token`] has checked them.
     pub fn rights(&self) -> rustix::io::Result<(u32, u32, u32)> {
         let found = attributes(&self.node)?;
@@ -69,6 +65,6 @@ pub fn look_up(path: &Path) -> rustix::io::Result<OwnedFd> {
 
 /// Attributes that the kernel already has: this sends no request to the daemon.
 fn attributes(node: &OwnedFd) -> rustix::io::Result<Statx> {
-    let wanted = StatxFlags::TYPE | StatxFlags::MODE | StatxFlags::UID | StatxFlags::GID | StatxFlags::INO;
+    let wanted = StatxFlags::TYPE | StatxFlags::MODE | StatxFlags::UID | StatxFlags::GID;
     rustix::fs::statx(node, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, wanted)
 }

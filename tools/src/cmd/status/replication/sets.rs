@@ -13,7 +13,7 @@ use std::path::PathBuf;
 const MAX_LAG_INTERVALS: u64 = 3;
 /// Covers the takeover of the service by another host, which would make a set with a short interval late.
 const GRACE_SECONDS: u64 = 60;
-/// A scheduled first copy that takes longer needs attention even without an error, because a sender that was stopped leaves none.
+/// A first copy that takes longer needs attention even without an error. Its sender may have been stopped, or never started after a failover.
 const MAX_FIRST_COPY_SECONDS: u64 = 86_400;
 /// Longer errors are cut in messages and labels. The JSON output has the whole text.
 const MAX_ERROR_CHARS: usize = 300;
@@ -118,7 +118,7 @@ fn judge(report: &Report) -> SetHealth {
         return SetHealth::Superseded;
     }
     let max_lag = report.interval_seconds.map(|interval| interval.saturating_mul(MAX_LAG_INTERVALS).saturating_add(GRACE_SECONDS));
-    let is_first_copy_overdue = max_lag.is_some_and(|max_lag| report.idle_seconds > max_lag.max(MAX_FIRST_COPY_SECONDS));
+    let is_first_copy_overdue = report.idle_seconds > max_lag.unwrap_or(0).max(MAX_FIRST_COPY_SECONDS);
     match report.lag_seconds {
         Some(lag) if max_lag.is_some_and(|max_lag| lag > max_lag) => SetHealth::Late,
         None if report.error.is_some() || is_first_copy_overdue => SetHealth::NoFirstCopy,
@@ -210,7 +210,7 @@ mod tests {
             (Some(u64::MAX), Some(u64::MAX), 0, false, SetHealth::Ok),
             (None, Some(5), 86_400, false, SetHealth::Ok),
             (None, Some(5), 86_401, false, SetHealth::NoFirstCopy),
-            (None, None, 86_401, false, SetHealth::Ok),
+            (None, None, 86_401, false, SetHealth::NoFirstCopy),
             (None, None, 0, true, SetHealth::NoFirstCopy),
         ] {
             let set = Set::sample("a", |report| {
