@@ -156,7 +156,10 @@ impl Link {
             };
             let ended = forward();
             shared.is_input_over.store(true, Ordering::Release);
-            let _ = ended.map_err(|error| queue.send(Err(error)));
+            if let Err(error) = ended {
+                // The link may have been dropped.
+                let _ = queue.send(Err(error));
+            }
         })?;
         link.start_keepalives()?;
         Ok(link)
