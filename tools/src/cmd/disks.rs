@@ -233,7 +233,17 @@ fn print(disks: &[Disk]) {
 
 /// How long ago this was, in one number; `?` if the clocks disagree too much to tell.
 fn age(since_ms: u64, now_ms: i64) -> String {
-    local_time::age(i64::try_from(since_ms).unwrap_or(i64::MAX), now_ms)
+    let since_ms = i64::try_from(since_ms).unwrap_or(i64::MAX);
+    if local_time::is_in_future(since_ms, now_ms) {
+        return "?".into();
+    }
+    let seconds = (now_ms - since_ms).max(0) / 1000;
+    match seconds {
+        0..60 => format!("{seconds} s"),
+        60..3600 => format!("{} min", seconds / 60),
+        3600..172_800 => format!("{} h", seconds / 3600),
+        _ => format!("{} d", seconds / 86_400),
+    }
 }
 
 #[cfg(test)]

@@ -20,17 +20,3 @@ pub(super) fn from_unix_ms(ms: i64) -> Option<String> {
     let time = Timestamp::from_millisecond(ms).ok()?;
     Some(time.to_zoned_datetime(TimeZone::system()).strftime("%Y-%m-%d %H:%M:%S").to_string())
 }
-
-/// How long ago this was, in one number; `?` if the clocks disagree too much to tell.
-pub(super) fn age(since_ms: i64, now_ms: i64) -> String {
-    if is_in_future(since_ms, now_ms) {
-        return "?".into();
-    }
-    let seconds = (now_ms - since_ms).max(0) / 1000;
-    match seconds {
-        0..60 => format!("{seconds} s"),
-        60..3600 => format!("{} min", seconds / 60),
-        3600..172_800 => format!("{} h", seconds / 3600),
-        _ => format!("{} d", seconds / 86_400),
-    }
-}

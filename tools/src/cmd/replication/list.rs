@@ -3,7 +3,7 @@
 use super::catalog::{Catalog, Point, describe, read_state};
 use super::report::{Report, Role, seconds_since};
 use super::store::Store;
-use crate::cmd::local_time::{from_unix_ms, now_ms};
+use crate::cmd::local_time::from_unix_ms;
 use crate::escape::{escaped, print_json};
 use crate::size::human;
 use anyhow::{Context, Result, ensure};
@@ -36,7 +36,7 @@ pub fn rfc3339(point: &Point) -> Option<String> {
 
 /// Its time in this host's time zone, and its age.
 pub fn time_and_age(point: &Point) -> (String, String) {
-    (from_unix_ms(point.time_ms).unwrap_or_default(), crate::cmd::local_time::age(point.time_ms, now_ms()))
+    (from_unix_ms(point.time_ms).unwrap_or_default(), crate::duration::approximate(seconds_since(point.time_ms)))
 }
 
 /// The newest complete recovery point that matches.
