@@ -34,7 +34,10 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
   restrict,command=\"/usr/sbin/luna receive --only /srv/vms/replica --keep 30\" ssh-ed25519 AAAA...
 
-Whoever steals that key can add recovery points, but cannot change the earlier ones or shorten their retention.")]
+Whoever steals that key can add recovery points, but cannot change the earlier ones or shorten their retention.
+
+Examples:
+  luna receive --only /srv/vms/replica --keep 30")]
 pub struct ReceiveArgs {
     /// Accept only replica directories below this directory
     #[arg(long, value_name = "DIR")]
