@@ -95,12 +95,12 @@ pub fn run(args: &ExportArgs) -> Result<()> {
     let snapshot = Snapshot::to_export(&args.snapshot)?;
     ensure!(args.file != Path::new("-"), "cannot export to standard output, because the header is written last; specify a file");
     target::require_unused(&args.file)?;
-    if volume_of(dir_of(&args.file)).is_ok_and(|volume| volume == format!("{:032x}", snapshot.identity.volume)) {
-        eprintln!("luna: {} is on the same volume as the snapshot, and would be lost with it", escaped(&args.file));
-    }
     let incremental = args.since.as_deref().zip(args.backing.as_deref());
     let base = incremental.map(|(since, backing)| Base::open(since, backing, &args.file)).transpose()?;
     let totals = export(&snapshot, base.as_ref(), &args.file)?;
+    if volume_of(dir_of(&args.file)).is_ok_and(|volume| volume == format!("{:032x}", snapshot.identity.volume)) {
+        eprintln!("luna: {} is on the same volume as the snapshot, and would be lost with it", escaped(&args.file));
+    }
     report(args, snapshot.identity.size, base.as_ref(), &totals);
     Ok(())
 }
