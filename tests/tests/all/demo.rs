@@ -47,6 +47,7 @@ fn the_whole_story() -> Result {
 }
 
 #[test]
+#[ignore = "make test-release runs it"]
 fn with_four_hosts_and_no_guest() -> Result {
     let dir = std::env::temp_dir().join(format!("ld-{}", std::process::id()));
     let shown = dir.display().to_string();

@@ -153,6 +153,7 @@ fn readers(dir: &Path) -> usize {
 
 /// A host that hangs keeps its locks, and for some seconds the others cannot know that.
 #[test]
+#[ignore = "make test-release runs it"]
 fn a_stuck_reader_stays_the_only_one_and_exits_when_the_volume_answers() -> Result {
     let cluster = site("lag-stuck", 2)?;
     let dir = &cluster.hosts[0].dir;

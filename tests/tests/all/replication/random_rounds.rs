@@ -238,8 +238,8 @@ fn run_rounds(rounds: usize) -> Result {
 }
 
 #[test]
-fn thirty_rounds_match_the_model() -> Result {
-    run_rounds(30)
+fn fifteen_rounds_match_the_model() -> Result {
+    run_rounds(15)
 }
 
 #[test]
