@@ -44,7 +44,7 @@ pub fn check(disk: &Path, announced: u64) -> Result<u64> {
     check_up_to(disk, announced, MAX)
 }
 
-/// Like [`check`], but ignores later records. One that a running machine is just writing could look like a gap.
+/// Like [`check`], but ignores later records. One that a running VM is just writing could look like a gap.
 pub fn check_running(disk: &Path, announced: u64) -> Result<()> {
     check_up_to(disk, announced, announced).map(drop)
 }
@@ -100,7 +100,7 @@ mod tests {
         assert!(check(&path, 5).is_err(), "an announced record is lost");
         let gap = disk("gap", &[1, 2, 4]);
         assert!(check(&gap, 2).is_err(), "a gap behind the announced ones");
-        assert!(check_running(&gap, 2).is_ok(), "the machine may be writing the later records");
+        assert!(check_running(&gap, 2).is_ok(), "the VM may be writing the later records");
         assert!(check_running(&gap, 3).is_err(), "an announced record is lost");
         for p in [path, gap] {
             let _ = std::fs::remove_file(p);

@@ -510,7 +510,7 @@ fn lose_first_site(s: &mut DemoState) -> Result<String> {
         return Ok("skipped: plain directories".into());
     }
     write_more_records(s)?;
-    // dropping the machine kills it
+    // Dropping the VM kills it.
     s.machine = None;
     s.world.lose_first_site()?;
     ensure!(s.world.hosts.iter().all(|host| !host.dir.join(VM_DISK).exists()), "the image is still accessible on the first site");

@@ -22,7 +22,7 @@ pub struct Placement {
 }
 
 impl Placement {
-    /// Looks for the VM on this host once per interval, also while the service stands by.
+    /// Looks for the VM on this host once per interval, even while the service is on standby.
     pub fn watch(images: &[PathBuf], directory: PathBuf, interval: Duration) -> Result<Self> {
         let images = images.iter().map(|image| image.canonicalize()).collect::<std::io::Result<Vec<_>>>()?;
         let is_preferred = Arc::new(AtomicBool::new(false));
