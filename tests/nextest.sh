@@ -20,7 +20,7 @@ build() {
 # The tests run from the lists that `build` has written, so they do not take cargo's lock, and the linters can run beside them.
 # .config/nextest.toml explains the number of threads.
 run() {
-    LUNA_BIN=$PWD/target/debug/luna cargo nextest run --binaries-metadata $lists/binaries.json --cargo-metadata $lists/cargo.json \
+    LUNA_BIN=$PWD/target/debug/luna exec cargo nextest run --binaries-metadata $lists/binaries.json --cargo-metadata $lists/cargo.json \
         --test-threads $((5 * $(nproc))) "$@"
 }
 

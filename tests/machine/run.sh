@@ -13,8 +13,8 @@ shift
 if [ -z "${LUNA_MACHINE:-}" ]; then
     # systemd needs a control group of its own
     groups=$(findmnt -n -t cgroup2 -o TARGET | head -n 1)
-    group=$groups/luna-machine-$$
-    if [ -n "$groups" ] && mkdir "$group" 2>/dev/null; then
+    if [ -n "$groups" ] && group=$(mktemp -d "$groups/luna-machine-XXXXXX" 2>/dev/null); then
+        chmod 755 "$group"
         trap 'find "$group" -depth -type d -exec rmdir {} + 2>/dev/null || true' EXIT
         join="echo 0 >'$group/cgroup.procs'"
     fi
@@ -22,7 +22,8 @@ if [ -z "${LUNA_MACHINE:-}" ]; then
         unshare --mount --pid --uts --ipc --net --cgroup --fork --kill-child --propagation private "$0" "$shared" "$@" || exit $?
     exit
 fi
-unset LUNA_MACHINE
+# The copy has an empty /tmp.
+unset LUNA_MACHINE TMPDIR
 
 # an empty file system on a directory that every Debian has
 mount -t tmpfs machine /mnt

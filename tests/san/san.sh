@@ -40,10 +40,12 @@ run() {
     cpu=$((cpu % cpus))
     ! taskset -c "$cpu" true 2>/dev/null || pin=(taskset -c "$cpu")
     for o in "${!SAN_@}"; do words+=("san.${o#SAN_}=${!o}"); done
+    # With TMPDIR, the guest would keep its memory there instead of in /dev/shm.
+    export -n TMPDIR
     # SIGALRM is ignored from the fork until the kernel of the guest handles it.
     trap '' ALRM
     (export LD_PRELOAD=$SAN/bin/xstate.so; exec "${pin[@]}" setsid "$SAN/pkg/usr/bin/linux.uml" mem="$mem" root=none rootfstype=hostfs rootflags=/ ro quiet loglevel=1 \
-        init="$LAB/guest/init" con=null con0=null,fd:1 umid="san$$" \
+        init="$LAB/guest/init" con=null con0=null,fd:1 uml_dir="${TMPDIR:-/tmp}" umid="san$$" \
         "san.lab=$LAB" "san.pkg=$SAN/pkg" "san.bin=$SAN/bin" "san.out=$out" "san.hosts=$hosts" "san.size=$size" \
         "${words[@]}" "san.script=$(realpath "$1")" </dev/null >"$out/console" 2>&1 8>&-) &
     pid=$!

@@ -11,6 +11,7 @@ mod coherence;
 mod coherence_matrix;
 mod commands;
 mod conformance;
+mod containment;
 mod control_sockets;
 mod cp;
 mod cycles;
