@@ -11,7 +11,7 @@
 #
 # Open-ended tests: soak, busy, linear, rounds, fuzz. make fstests FSTESTS=DIR runs a built fstests tree. make deny checks the dependencies.
 SHELL := /bin/bash
-export PATH := $(PATH):$(HOME)/.cargo/bin
+export PATH := $(HOME)/.cargo/bin:$(PATH)
 .PHONY: demo test test-all test-release test-esxi test-proxmox built packages tests rest doc bench soak busy linear san rounds model-large fuzz fstests lint fix build deny setup-% install deb repo
 
 setup-%:

@@ -202,14 +202,29 @@ demo | test | test-all | bench)
     ;;
 esac
 
-# The Rust of the distribution is too old for edition 2024.
-have cargo || export PATH="$HOME/.cargo/bin:$PATH"
-if ! have cargo; then
-    say "installing Rust by rustup"
-    curl -sSf --proto '=https' --tlsv1.2 https://sh.rustup.rs | sh -s -- -y -q --profile minimal -c clippy -c rustfmt >&2
+# The Rust of a distribution is usually too old, so that of rustup comes first, as in the Makefile.
+export PATH="$HOME/.cargo/bin:$PATH"
+min_rust=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
+has_suitable_rust() {
+    have cargo && [[ $(rustc --version 2>/dev/null) =~ ^rustc\ 1\.([0-9]+) ]] && [ "${BASH_REMATCH[1]}" -ge "${min_rust#1.}" ]
+}
+if ! has_suitable_rust && ! have rustup; then
+    say "installing Rust with rustup, because Luna needs version $min_rust or later"
+    curl -sSf --proto '=https' --tlsv1.2 https://sh.rustup.rs | sh -s -- -y -q --profile minimal -c clippy -c rustfmt >&2 || true
+    hash -r
+fi
+if ! has_suitable_rust; then
+    say "Luna needs Rust $min_rust or later, but this host has $(rustc --version 2>/dev/null || echo none)"
+    if have rustup; then
+        say "run 'rustup update stable && rustup override set stable' in $PWD"
+    else
+        say "install it from https://rustup.rs, or on Debian with 'apt install rustc-web cargo-web'"
+    fi
+    exit 1
 fi
 if [[ $what = test* ]] && ! cargo nextest --version >/dev/null 2>&1; then
     say "installing cargo-nextest"
+    mkdir -p "$HOME/.cargo/bin"
     curl -LsSf https://get.nexte.st/latest/linux | tar zxf - -C "$HOME/.cargo/bin" 2>/dev/null ||
         cargo install cargo-nextest --locked
 fi

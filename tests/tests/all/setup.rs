@@ -1,7 +1,7 @@
 //! Runs `tests/setup.sh` on simulated machines: apt and other programs are replaced by scripts that record their arguments.
 
 use anyhow::{Context, ensure};
-use luna_tests::Result;
+use luna_tests::{Result, copied_machine::tree, run_in};
 use std::{
     fs,
     os::unix::fs::{PermissionsExt, symlink},
@@ -23,6 +23,12 @@ case " $* " in
 *" install "*qemu-*) exit $RELEASE ;;
 esac
 "#;
+
+const MIN_RUST: &str = env!("CARGO_PKG_RUST_VERSION");
+
+fn rustc(version: &str) -> String {
+    format!("#!/bin/bash\necho 'rustc {version}.0 (0123abcde 2025-01-01)'\n")
+}
 
 fn program(dir: &Path, name: &str, text: &str) -> Result {
     let path = dir.join(name);
@@ -47,6 +53,8 @@ fn simulated_host(name: &str, has: &[&str]) -> Result<PathBuf> {
     for there in THERE.iter().chain(has) {
         program(&bin, there, "#!/bin/bash\n")?;
     }
+    fs::copy(tree().join("Cargo.toml"), dir.join("Cargo.toml"))?;
+    program(&bin, "rustc", &rustc(MIN_RUST))?;
     program(&bin, "id", "#!/bin/bash\necho 0\n")?;
     program(&bin, "apt-get", APT)?;
     Ok(dir)
@@ -55,7 +63,7 @@ fn simulated_host(name: &str, has: &[&str]) -> Result<PathBuf> {
 fn setup_command(dir: &Path, what: &str) -> Command {
     let mut command = Command::new(dir.join("bin/bash"));
     command.arg(dir.join("tests/setup.sh")).arg(what);
-    command.env("PATH", dir.join("bin")).env("CALLS", dir.join("calls")).env_remove("LUNA_ALLOW_SKIP");
+    command.env("PATH", dir.join("bin")).env("HOME", dir).env("CALLS", dir.join("calls")).env_remove("LUNA_ALLOW_SKIP");
     command
 }
 
@@ -112,5 +120,40 @@ fn a_guest_that_cannot_be_set_up_is_an_error_unless_skipping_is_allowed() -> Res
         ensure!(!strict.status.success() && is_explained, "{broken}: {}: {said}", strict.status);
         ensure!(lenient.status.success(), "{broken}, with LUNA_ALLOW_SKIP=1: {}", String::from_utf8_lossy(&lenient.stderr));
     }
+    Ok(())
+}
+
+#[test]
+fn an_old_rust_is_replaced_or_refused_with_advice() -> Result {
+    let installs = "#!/bin/bash\nmkdir -p ~/.cargo/bin && mv ~/new-rustc ~/.cargo/bin/rustc\n";
+    let fails = "#!/bin/bash\nexit 1\n";
+    for (version, has, installer, is_successful, expected) in [
+        ("1.100", &[][..], fails, true, ""),
+        ("1.85", &[][..], installs, true, "installing Rust"),
+        ("1.85", &[][..], fails, false, "rustc-web"),
+        ("1.85", &["rustup"][..], installs, false, "rustup update"),
+    ] {
+        let dir = simulated_host("rust", has)?;
+        program(&dir.join("bin"), "rustc", &rustc(version))?;
+        program(&dir.join("bin"), "sh", installer)?;
+        program(&dir, "new-rustc", &rustc(MIN_RUST))?;
+        let output = setup_command(&dir, "build").output()?;
+        fs::remove_dir_all(dir)?;
+        let said = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success() == is_successful && said.contains(expected), "{version}, {has:?}: {}: {said}", output.status);
+    }
+    Ok(())
+}
+
+/// Clippy checks the library calls of a crate against its `rust-version`, if it has one.
+#[test]
+fn all_crates_and_the_manual_name_the_same_rust_version() -> Result {
+    let metadata = run_in(&tree(), "cargo", &["metadata", "--format-version", "1", "--no-deps"])?;
+    let metadata: serde_json::Value = serde_json::from_str(&metadata)?;
+    for package in metadata["packages"].as_array().context("no packages")? {
+        ensure!(package["rust_version"] == MIN_RUST, "{} lacks 'rust-version.workspace = true'", package["name"]);
+    }
+    let page = fs::read_to_string(tree().join("docs/reference/requirements.md"))?;
+    ensure!(page.contains(&format!("Rust {MIN_RUST} or later")), "requirements.md does not name Rust {MIN_RUST}");
     Ok(())
 }
