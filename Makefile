@@ -12,7 +12,7 @@
 # Open-ended tests: soak, busy, linear, rounds, fuzz. make fstests FSTESTS=DIR runs a built fstests tree. make deny checks the dependencies.
 SHELL := /bin/bash
 export PATH := $(HOME)/.cargo/bin:$(PATH)
-.PHONY: demo test test-all test-release test-esxi test-proxmox built packages tests rest doc bench soak busy linear san rounds model-large fuzz fstests lint fix build deny setup-% install deb repo
+.PHONY: demo test test-all test-release test-esxi test-proxmox built packages tests rest doc bench bench-micro bench-san soak busy linear san rounds model-large fuzz fstests lint fix build deny setup-% install deb repo
 
 setup-%:
 	@tests/setup.sh $*
@@ -37,13 +37,13 @@ ifdef CI
 export CARGO_INCREMENTAL := 0
 endif
 SUBMAKE = $(MAKE) --no-print-directory
-# Runs a command, and ends with the list of tests that LUNA_ALLOW_SKIP=1 has skipped.
-LIST_SKIPPED := tests/skipped.sh
+# Runs a command, and ends with the lists of skipped tests and retried guests.
+SUMMARY := tests/summary.sh
 
 test:
 	$(TIMED) "packages for the quick tests" tests/setup.sh test
 	+$(SUBMAKE) built
-	$(LIST_SKIPPED) $(TIMED) "quick tests" tests/nextest.sh quick
+	$(SUMMARY) $(TIMED) "quick tests" tests/nextest.sh quick
 
 built:
 	$(TIMED) "build" tests/nextest.sh build
@@ -53,18 +53,18 @@ test-all:
 	$(TIMED) "packages for the quick tests" tests/setup.sh test
 	+$(SUBMAKE) -j2 built packages
 	$(TIMED) "previous release" tests/earlier.sh
-	+$(LIST_SKIPPED) $(SUBMAKE) -j2 tests doc
+	+$(SUMMARY) $(SUBMAKE) -j2 tests doc
 
 test-release:
-	+tests/release.sh
+	+$(SUMMARY) tests/release.sh
 
 # Reads datastores that ESXi has written. They are not in the repository: LUNA_VMFS names their directory (docs/internals/testing.md).
 test-esxi: setup-test built
-	tests/nextest.sh run --run-ignored only -E 'test(=vmfs::volumes_that_esxi_has_made_are_read)'
+	tests/nextest.sh ignored $@
 
 # Runs luna-proxmox-selftest over ssh on a real cluster: LUNA_PVE=node1,node2 (docs/proxmox-selftest.md).
 test-proxmox: setup-test built
-	tests/nextest.sh run --run-ignored only -E 'test(=proxmox_selftest::a_real_cluster_passes)'
+	tests/nextest.sh ignored $@
 
 packages:
 	$(TIMED) "other packages" nice tests/setup.sh test-all
@@ -74,7 +74,7 @@ tests:
 
 # All tests that `make test` leaves out and `make test-all` runs.
 rest: built
-	$(LIST_SKIPPED) $(TIMED) "all other tests" tests/nextest.sh rest
+	$(SUMMARY) $(TIMED) "all other tests" tests/nextest.sh rest
 
 doc: lint
 	$(TIMED) "documentation" env RUSTDOCFLAGS="-D warnings" nice -n 19 cargo doc --workspace --no-deps --locked -q
@@ -90,11 +90,20 @@ bench: setup-bench
 	cargo build --release --locked -p luna -p luna-bench
 	./target/release/luna-bench run $(BENCH)
 
+# Prints the cost of a cached lock, and of messages and handshakes between hosts, with the build of the tests.
+bench-micro: setup-test built
+	tests/nextest.sh ignored $@ --no-capture
+
+# Measures attached images in the iSCSI guest (docs/reference/performance.md).
+bench-san: setup-test-all
+	cargo build --release --locked -p luna
+	$(SUMMARY) tests/san/bench.sh
+
 # Disk files, small files and faults on three hosts for HOURS (fractions are allowed), with everything verified (docs/internals/testing.md, "The soak").
 HOURS ?= 1
 soak: setup-build
 	cargo build --release --locked -p luna -p luna-tests
-	LUNA_BIN=$(CURDIR)/target/release/luna ./target/release/luna-soak --hours $(HOURS) $(SOAK)
+	LUNA_BIN=$(CURDIR)/target/release/luna tests/contain.sh target/release/luna-soak --hours $(HOURS) $(SOAK)
 
 # Three hosts on a slow LUN for MINUTES, on a machine that is overloaded and swaps. None may be evicted.
 busy: setup-bench
@@ -106,7 +115,7 @@ SEEDS ?= 20
 SECONDS_EACH ?= 5
 linear: setup-build
 	cargo build --release --locked -p luna -p luna-tests
-	LUNA_BIN=$(CURDIR)/target/release/luna ./target/release/luna-linear --seeds $(SEEDS) --seconds $(SECONDS_EACH) $(if $(HOSTS),--hosts $(HOSTS)) $(LINEAR)
+	LUNA_BIN=$(CURDIR)/target/release/luna tests/contain.sh target/release/luna-linear --seeds $(SEEDS) --seconds $(SECONDS_EACH) $(if $(HOSTS),--hosts $(HOSTS)) $(LINEAR)
 
 # The generic tests of the built fstests tree FSTESTS; TESTS selects some, for example "001 @acl" (docs/internals/conformance.md).
 fstests: setup-fstests
@@ -117,14 +126,14 @@ fstests: setup-fstests
 ROUNDS ?= 20
 rounds: setup-test-all built
 	tests/earlier.sh
-	for i in $$(seq $(ROUNDS)); do echo "round $$i"; $(LIST_SKIPPED) tests/nextest.sh run -E 'package(luna-tests)' || exit 1; done
+	for i in $$(seq $(ROUNDS)); do echo "round $$i"; $(SUMMARY) tests/nextest.sh run -E 'package(luna-tests)' || exit 1; done
 
 # Faults of a SAN, each for SAN_TIMES seconds, with multipath that queues and with multipath that returns errors (tests/san/README.md). Then
 # the cases on NVMe (tests/nvme/README.md). Takes over an hour.
 SAN_TIMES ?= 5,20,60,300
 san: setup-test-all built
 	cargo build --release --locked -p luna -p luna-tests
-	$(LIST_SKIPPED) bash -c 'tests/san/long.sh $(SAN_TIMES); san=$$?; tests/nvme/long.sh && exit $$san'
+	$(SUMMARY) bash -c 'tests/san/long.sh $(SAN_TIMES); san=$$?; tests/nvme/long.sh && exit $$san'
 
 # The models of the protocol at larger sizes; `make test` runs the small sizes. Needs a minute and a few gigabytes of memory.
 model-large: setup-build

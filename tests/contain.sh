@@ -1,5 +1,5 @@
 #!/bin/sh
-# Runs a command in mount, PID and IPC namespaces of its own, with a temporary directory of its own.
+# Runs a command in mount and PID namespaces of its own, with a temporary directory of its own.
 #
 #   tests/contain.sh COMMAND [ARGS...]
 #
@@ -87,6 +87,6 @@ case ${1:-} in
 *)
     # Without this capability, the tests that need root fail or are skipped, and the others must still run.
     can_create_namespaces || exec "$@"
-    exec setpriv --pdeathsig KILL unshare --mount --pid --ipc --propagation private "$0" --wait "$@"
+    exec setpriv --pdeathsig KILL unshare --mount --pid --propagation private "$0" --wait "$@"
     ;;
 esac

@@ -4,7 +4,8 @@
 #   tests/nextest.sh build
 #   tests/nextest.sh quick           all tests without a real mount, and those in tests/promises
 #   tests/nextest.sh rest            all other tests that are not marked as ignored
-#   tests/nextest.sh slow            the ignored tests that `make test-release` runs
+#   tests/nextest.sh ignored TARGET  the tests that are marked as #[ignore = "REASON: make TARGET"]; options for nextest may follow
+#   tests/nextest.sh names TARGET    only prints the names of those tests
 #   tests/nextest.sh run OPTION...   your own selection, for example: run -E 'test(/^fencing::/)'
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -20,24 +21,26 @@ build() {
 # The tests run from the lists that `build` has written, so they do not take cargo's lock, and the linters can run beside them.
 # .config/nextest.toml explains the number of threads.
 run() {
-    LUNA_BIN=$PWD/target/debug/luna exec cargo nextest run --binaries-metadata $lists/binaries.json --cargo-metadata $lists/cargo.json \
-        --test-threads $((5 * $(nproc))) "$@"
+    export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$((5 * $(nproc)))}
+    LUNA_BIN=$PWD/target/debug/luna exec cargo nextest run --binaries-metadata $lists/binaries.json --cargo-metadata $lists/cargo.json "$@"
+}
+
+ignored_names() {
+    grep -rhA 1 --include='*.rs' --exclude-dir=target --exclude-dir=.git "^ *#\[ignore = \".*: make $1\"\]" . | sed -n 's/^ *fn \([a-z0-9_]*\)(.*/\1/p'
 }
 
 promises=$(sed '/^\(#.*\)*$/d' tests/promises | paste -sd '|')
-quick="not package(luna-tests) or test(/^(cycles|docs|setup|supply|tidy)::/) or test(/^interface::/) - test(/full_lun/) or test(/^($promises)\$/)"
-# `make test-esxi`, `make san` and `make test-proxmox` run the exceptions.
-slow='package(luna-tests) - test(=vmfs::volumes_that_esxi_has_made_are_read) - test(/^san::a_machine_that_leaves_vmware/)'
-slow+=' - test(=proxmox_selftest::a_real_cluster_passes)'
+quick="not package(luna-tests) or test(/^(cycles|docs|setup|suites|supply|tidy)::/) or test(/^interface::/) - test(/full_lun/) or test(/^($promises)\$/)"
 
 case ${1:-} in
 build) build ;;
 quick) run --profile quick -E "$quick" ;;
 rest) run --profile rest -E "not ($quick)" ;;
-slow) run --profile slow --run-ignored only -E "$slow or package(luna-fs) or package(luna-node)" ;;
+ignored) run --profile slow --run-ignored only -E "test(/(^|::)($(ignored_names "$2" | paste -sd '|'))\$/)" "${@:3}" ;;
+names) ignored_names "$2" ;;
 run) run "${@:2}" ;;
 *)
-    echo "usage: tests/nextest.sh build | quick | rest | slow | run OPTION..." >&2
+    echo "usage: tests/nextest.sh build | quick | rest | ignored TARGET | names TARGET | run OPTION..." >&2
     exit 2
     ;;
 esac

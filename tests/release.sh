@@ -1,32 +1,27 @@
 #!/bin/bash
 # Runs every test that has a fixed length, as `make test-release`. A step that fails does not stop the others, so that one run shows all
-# failures. It ends with the time of each step, the skipped tests and the failed steps.
+# failures. It ends with the time of each step and the failed steps.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 echo "test-release: this takes two to three hours on two cores"
 rm -f target/times
-skipped=$(mktemp)
 failures=()
 
 report() {
     tests/timed.sh || true
     echo "== make test-release took $((SECONDS / 60)) minutes"
-    tests/skipped.sh mv "$skipped" target/skipped
     [ ${#failures[@]} = 0 ] || printf 'FAILED  %s\n' "${failures[@]}" >&2
 }
 trap report EXIT
 
-# Each make target starts a new list of skipped tests, so they are collected here.
 step() {
-    rm -f target/skipped
     "$@" || failures+=("$*")
-    [ ! -e target/skipped ] || cat target/skipped >>"$skipped"
 }
 
 step make --no-print-directory test-all
 step tests/timed.sh "oldest release" tests/earlier.sh oldest
 step tests/setup.sh exports
-step tests/timed.sh "slow tests" tests/nextest.sh slow
+step tests/timed.sh "slow tests" tests/nextest.sh ignored test-release
 step tests/timed.sh "large models" make --no-print-directory model-large
 
 # The packages are compiled in the CPU time that the guests leave. Their tools are installed first, because only one apt can run at a time.
@@ -35,4 +30,6 @@ tests/timed.sh "Debian packages, beside the guests" nice -n 19 make --no-print-d
 packages=$!
 step tests/timed.sh "long SAN and NVMe cases" make --no-print-directory san
 wait $packages || failures+=("make deb")
+# The measurements also check their own setup.
+step tests/timed.sh "measurements" make --no-print-directory bench-micro bench-san
 [ ${#failures[@]} = 0 ]

@@ -4,7 +4,7 @@ on:
   push:
     branches: [main]
   pull_request:
-  # New security advisories appear without a commit.
+  # The weekly run includes the slow tests, and finds new security advisories.
   schedule:
     - cron: "17 4 * * 1"
 
@@ -12,13 +12,13 @@ permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 90 }}
     container:
       # The guests are built from Debian's packages. The tests need FUSE, loop devices, network namespaces, and a /tmp that is no overlay.
       image: debian:12
@@ -35,7 +35,10 @@ jobs:
           # The upgrade test builds the previous release, and the interface test reads the history.
           fetch-depth: 0
           persist-credentials: false
-      - run: .ci/run
+      - if: github.event_name != 'schedule'
+        run: .ci/run
+      - if: github.event_name == 'schedule'
+        run: make test-release
 
   deny:
     runs-on: ubuntu-24.04

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 #[test]
-#[ignore = "prints numbers; run it by hand"]
+#[ignore = "a measurement: make bench-micro"]
 fn round_trips() {
     let (a, b) = pair(None);
     b.sink.echo(Some(Arc::clone(&b.peers)));
@@ -44,7 +44,7 @@ fn round_trips() {
 }
 
 #[test]
-#[ignore = "prints numbers; run it by hand"]
+#[ignore = "a measurement: make bench-micro"]
 fn handshakes() {
     let (mut ours, mut theirs) = UnixStream::pair().unwrap();
     let (a, b) = (Keys::new(kit::VOLUME, &kit::SECRET).unwrap(), Keys::new(kit::VOLUME, &kit::SECRET).unwrap());

@@ -8,19 +8,14 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 run_case() {
-    local words variables=() output status begun=$SECONDS
+    local words variables=() output status=0 begun=$SECONDS
     read -ra words <<<"$1"
     while [[ ${words[0]} == *=* ]]; do
         variables+=("${words[0]}")
         words=("${words[@]:1}")
     done
-    # Status 125 means that the guest's own kernel crashed or hung, so nothing was tested. tests/tests/all/san.rs also boots again then.
-    for _ in 1 2 3; do
-        status=0
-        output=$(env "${variables[@]}" "tests/${words[0]}/${words[0]}.sh" run "${words[@]:1}" 2>&1) || status=$?
-        printf '== %s: exit status %d after %d s\n%s\n' "$1" $status $((SECONDS - begun)) "$output"
-        [ $status = 125 ] || break
-    done
+    output=$(env "${variables[@]}" tests/contain.sh tests/san/case.sh "${words[@]}" 2>&1) || status=$?
+    printf '== %s: exit status %d after %d s\n%s\n' "$1" $status $((SECONDS - begun)) "$output"
     [ $status = 0 ] || echo "$1" >>"$failures"
 }
 

@@ -46,6 +46,6 @@ LIST
 status=0
 waiting_cases "${1:-5,20,60,300}" | tests/san/cases.sh 2 &
 other_cases | tests/san/cases.sh "$(nproc)" || status=1
-tests/nextest.sh run --run-ignored only -E 'test(/^san::a_machine_that_leaves_vmware/)' || status=1
+tests/nextest.sh ignored san || status=1
 wait $! || status=1
 exit $status

@@ -322,8 +322,8 @@ fn a_failed_write_back_withdraws_the_host_and_releases_no_lock() {
 
 /// Prints the cost of a cached hold. Run with `--release --ignored --nocapture`.
 #[test]
-#[ignore = "a measurement"]
 #[allow(clippy::disallowed_methods, reason = "it measures time")]
+#[ignore = "a measurement: make bench-micro"]
 fn cost_of_a_cached_hold() {
     let cache = LockCache::local();
     for i in 0..200 {

@@ -340,7 +340,7 @@ fn the_mapping_follows_a_day_of_copy_on_write() {
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "replays the I/O of a very large image: make test-release"]
 fn the_kernel_serves_most_io_of_an_aged_image_of_100_gib() {
     check_ages(1);
     let percent = check_day(1, 600);

@@ -8,7 +8,7 @@
 . check
 . disks
 san second 16M
-lunas
+lunas -o noautodefrag
 for f in disk other file; do dd if=/dev/zero of=/mnt/h1/$f bs=1M count=48 oflag=direct status=none; done
 if [ -n "${SAN_pieces:-}" ]; then luna snapshot /mnt/h1/disk --name old >/dev/null && hammer scatter /mnt/h1/disk 0 "$SAN_pieces" 2 || failed=1; fi
 D=$(luna attach --bypass-writes /mnt/h1/disk)

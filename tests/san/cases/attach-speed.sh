@@ -8,7 +8,8 @@
 MIB=48 BLOCKS=$((MIB * 256)) SNAPSHOTS=${SAN_snapshots:-100}
 san second 256M; mkdir /mnt/ext4
 is "ext4" "\[0\]" bash -c "mkfs.ext4 -q -b 4096 -E lazy_itable_init=0 /dev/san/h1n && mount /dev/san/h1n /mnt/ext4"
-lunas
+# The thin image must stay fragmented.
+lunas -o noautodefrag
 # free space at the end of the LUN; the array would read holes faster than data
 at=$(($(blockdev --getsize64 /dev/san/h1) - (200 << 20)))
 dd if=/dev/zero of=/dev/san/h1 bs=1M seek=$((at >> 20)) count=$MIB oflag=direct status=none

@@ -63,7 +63,7 @@ fn writes_without_a_lease_are_noticed() {
 
 /// About one seed in some hundreds notices it.
 #[test]
-#[ignore = "which seed meets it changes with every change of a core, and hundreds are too many for each run of the tests"]
+#[ignore = "searches hundreds of seeds: make test-release"]
 fn the_handshake_that_acknowledged_for_an_older_incarnation_is_noticed() {
     let setup = |seed| Setup { hosts: 8, broken: Some(Broken::AcksForAnOlderIncarnation), ..Setup::of(seed) };
     let met = (1..=600).find_map(|seed| run(&setup(seed)).err().map(|v| (seed, v)));

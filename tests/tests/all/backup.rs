@@ -148,7 +148,7 @@ fn every_link_of_a_short_chain_equals_its_snapshot() -> Result {
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "the long form of a test in CI: make test-release"]
 fn every_link_of_a_chain_of_30_exports_equals_its_snapshot() -> Result {
     check_random_chain(30)
 }

@@ -185,7 +185,7 @@ fn commands_and_daemons_of_two_versions_find_each_other() -> Result {
 
 /// The oldest release names its sockets by the mount point, so `vms-a` and `vms/a` have the same name.
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "needs a build of the oldest release: make test-release"]
 fn commands_and_daemons_of_the_oldest_release_find_the_current_ones() -> Result {
     let Some(old) = oldest_release() else { return Ok(()) };
     let luna = luna_bin();

@@ -47,7 +47,7 @@ fn the_whole_story() -> Result {
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "runs the whole demo a second time: make test-release"]
 fn with_four_hosts_and_no_guest() -> Result {
     let dir = std::env::temp_dir().join(format!("ld-{}", std::process::id()));
     let shown = dir.display().to_string();

@@ -326,7 +326,6 @@ fn a_host_of_the_previous_release_is_named_before_the_command_runs() -> Result {
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
 fn a_move_between_luns_pauses_and_their_separate_copies_are_consistent() -> Result {
     let mut cluster = cluster("freeze-move", 2)?;
     let luns = [cluster.lun_file(), cluster.dir.join("second.img")];

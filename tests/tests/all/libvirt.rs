@@ -172,7 +172,7 @@ fn libvirt_that_knows_shared_filesystems() -> Result {
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "repeats a test in CI with another libvirt: make test-release"]
 fn older_libvirt() -> Result {
     run_with(|version| version < KNOWS_SHARED, OLDER, NEWER)
 }

@@ -82,6 +82,7 @@ mod soak;
 mod sparse;
 mod sqlite;
 mod standalone;
+mod suites;
 mod supply;
 mod systemd;
 mod targets;

@@ -441,7 +441,7 @@ fn luna_top_in_a_terminal() -> Result {
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "fills the whole cluster log: make test-release"]
 fn a_host_failure_stays_in_the_history_when_the_log_wraps() -> Result {
     let mut c = Cluster::with("old-failure", Setup { hosts: 2, bytes: 1 << 30, ..Setup::default() })?;
     let dir = c.hosts[0].dir.display().to_string();

@@ -153,7 +153,7 @@ fn readers(dir: &Path) -> usize {
 
 /// A host that hangs keeps its locks, and for some seconds the others cannot know that.
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "waits for several timeouts: make test-release"]
 fn a_stuck_reader_stays_the_only_one_and_exits_when_the_volume_answers() -> Result {
     let cluster = site("lag-stuck", 2)?;
     let dir = &cluster.hosts[0].dir;
@@ -177,7 +177,7 @@ fn a_stuck_reader_stays_the_only_one_and_exits_when_the_volume_answers() -> Resu
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "creates a thousand replica directories: make test-release"]
 fn a_thousand_sets_are_reported_with_the_late_one_first() -> Result {
     let primary = site("lag-many", 2)?;
     let replica = site("lag-many-b", 1)?;

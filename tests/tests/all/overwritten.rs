@@ -109,7 +109,7 @@ fn images_come_back_after_both_ends_are_overwritten() -> Result {
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "the long form of a test in CI: make test-release"]
 fn the_drill_succeeds_for_all_releases_sizes_and_states() -> Result {
     for luna in previous_release().into_iter().chain([luna_bin()]) {
         for (bytes, slots) in [(2 * GIB, 2), (2 * GIB, 4), (1024 * GIB, 16)] {

@@ -27,7 +27,7 @@ fn a_package_lives_on_a_machine() -> Result {
 
 /// The same commit gives the same bytes, and lintian finds nothing.
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "builds the packages twice: make test-release"]
 fn packages_are_reproducible_and_clean() -> Result {
     let shared = Shared::new("lintian")?;
     let (one, two) = (shared.make_packages("one", "1-1")?, shared.make_packages("two", "1-1")?);

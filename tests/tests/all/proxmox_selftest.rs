@@ -16,7 +16,7 @@ fn perl_tests_of_the_selftest() -> Result {
 
 /// Runs the self-test that is installed on the first node.
 #[test]
-#[ignore = "needs a Proxmox VE cluster: make test-proxmox LUNA_PVE=node1,node2"]
+#[ignore = "needs a Proxmox VE cluster in LUNA_PVE: make test-proxmox"]
 fn a_real_cluster_passes() -> Result {
     let nodes = std::env::var("LUNA_PVE").context("LUNA_PVE is not set; run 'make test-proxmox LUNA_PVE=node1,node2'")?;
     let (first, other) = nodes.split_once(',').context("LUNA_PVE must name two nodes, as in node1,node2")?;

@@ -12,11 +12,8 @@ use std::{
     os::unix::fs::FileExt,
     path::Path,
     process::Command,
-    time::{Duration, Instant},
+    time::Duration,
 };
-
-/// Exit status of `san.sh` if the kernel of the guest ended or stopped before the script.
-const GUEST_ENDED: i32 = 125;
 
 /// A guest that takes longer tells what its programs wait for. The tests take less than half of it on a busy machine.
 const LIMIT: Duration = Duration::from_secs(840);
@@ -27,10 +24,12 @@ pub(crate) struct Guest {
     pub(crate) name: &'static str,
     /// What `setup` has made if it was successful.
     pub(crate) made: &'static str,
+    /// Applies unless a case sets `SAN_size`.
+    pub(crate) lun_size: &'static str,
 }
 
 fn case(hosts: u32, script: &str, settings: &[(&str, &str)]) -> Result {
-    case_in(&Guest { name: "san", made: "pkg" }, hosts, script, settings)
+    case_in(&Guest { name: "san", made: "pkg", lun_size: "16G" }, hosts, script, settings)
 }
 
 /// Runs one of the cases of a guest. All its lines must be `ok`.
@@ -41,23 +40,12 @@ pub(crate) fn case_in(guest: &Guest, hosts: u32, script: &str, settings: &[(&str
         luna_prerequisite::missing(&format!("the guest in target/{name}"), luna_prerequisite::RUN_SETUP);
         return Ok(());
     }
-    let mut run = Command::new(tests.join(format!("{name}/{name}.sh")));
-    let size = settings.iter().find(|s| s.0 == "SAN_size").map_or("16G", |s| s.1);
-    run.args(["run", "-n", &hosts.to_string(), "-s", size]).arg(tests.join(format!("{name}/cases/{script}.sh")));
+    let mut run = Command::new(tests.join("san/case.sh"));
+    let size = settings.iter().find(|s| s.0 == "SAN_size").map_or(guest.lun_size, |s| s.1);
+    run.args([name, "-n", &hosts.to_string(), "-s", size]).arg(tests.join(format!("{name}/cases/{script}.sh")));
     run.env(name.to_uppercase(), made.canonicalize()?).env("SAN_luna", luna_bin().canonicalize()?);
     run.env("SAN_pause", "50").envs(settings.iter().copied());
-    let begun = Instant::now();
-    let mut boot = || run.env("SAN_limit", LIMIT.saturating_sub(begun.elapsed()).as_secs().max(1).to_string()).output().context(name);
-    let mut out = boot()?;
-    // Sometimes the kernel of the guest crashes by itself ("Segfault with no mm" in its timer), or none of its programs runs any more.
-    // Then nothing was tested.
-    for _ in 0..2 {
-        if out.status.code() != Some(GUEST_ENDED) {
-            break;
-        }
-        eprintln!("the kernel of the guest crashed or hangs; starting it again");
-        out = boot()?;
-    }
+    let out = run.env("SAN_limit", LIMIT.as_secs().to_string()).output().context(name)?;
     let (text, log) = (String::from_utf8_lossy(&out.stdout), String::from_utf8_lossy(&out.stderr));
     println!("{text}");
     ensure!(out.status.success() && text.contains("ok ") && !text.contains("FAILED  "), "{}: {text}{log}", out.status);
@@ -79,7 +67,6 @@ fn a_write_that_the_kernel_kept_does_not_land_after_the_takeover() -> Result {
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
 fn a_repair_that_lost_its_paths_writes_no_more_after_another_one() -> Result {
     case(2, "repairs", &[])
 }
@@ -102,7 +89,7 @@ fn the_kernel_serves_an_attached_disk_while_others_change_its_file() -> Result {
 
 /// The volume is striped over two LUNs.
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "keeps a guest busy for minutes: make test-release"]
 fn a_thin_attached_disk_has_snapshots_under_load() -> Result {
     case(2, "attach-thin", &[("SAN_size", "4G"), ("SAN_rounds", "2"), ("SAN_luns", "2")])
 }
@@ -114,67 +101,60 @@ fn qemu_uses_attached_images_with_io_uring() -> Result {
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
 fn nothing_on_the_host_holds_up_a_direct_mapping() -> Result {
     case(2, "attach-revoke", &[("SAN_size", "2G")])
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "keeps a guest busy for minutes: make test-release"]
 fn attached_images_are_replicated_consistently() -> Result {
     case(1, "attach-replication", &[("SAN_size", "2G")])
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "boots a guest for a feature outside of fencing: make test-release"]
 fn idle_attachments_yield_to_other_hosts() -> Result {
     case(2, "attach-idle", &[("SAN_size", "2G")])
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
 fn a_real_multipathd_is_asked_whether_it_queues() -> Result {
     case(1, "multipathd", &[("SAN_size", "1G")])
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
 fn what_an_administrator_can_meet_on_a_san() -> Result {
     case(2, "trouble", &[])
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
 fn a_copy_with_another_wwid_is_refused_and_resignatured() -> Result {
     case(2, "copy", &[("SAN_size", "1G")])
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
 fn an_overwritten_lun_is_recovered_on_a_multipath_device() -> Result {
     case(2, "overwritten", &[("SAN_size", "2G")])
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "boots a guest for a feature outside of fencing: make test-release"]
 fn a_volume_grows_with_its_lun_when_all_hosts_see_it() -> Result {
     case(2, "grow", &[("SAN_size", "8G")])
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
 fn a_volume_moves_to_another_lun_and_hosts_are_fenced_there() -> Result {
     case(2, "replace", &[("SAN_size", "4G")])
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
 fn a_freeze_stops_kernel_bypass_and_flushes_attached_images() -> Result {
     case(2, "freeze", &[("SAN_size", "256M")])
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "boots a guest for a feature outside of fencing: make test-release"]
 fn writes_wait_while_the_pool_of_a_thin_lun_is_full() -> Result {
     case(1, "thin", &[])
 }
@@ -185,39 +165,68 @@ fn a_disk_that_cannot_refuse_a_host_wants_a_watchdog() -> Result {
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
 fn reservations_cope_with_the_quirks_of_other_arrays() -> Result {
     case(2, "quirks", &[("SAN_size", "2G"), ("SAN_vendor", "NAS")])
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
 fn standby_paths_get_a_key() -> Result {
     case(2, "standby", &[("SAN_size", "2G")])
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
 fn gateways_with_separate_keys_do_not_count_as_a_fence() -> Result {
     case(2, "gateways", &[("SAN_size", "2G")])
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
 fn tgt_counts_as_a_target_without_reservations() -> Result {
     case(2, "tgt", &[("SAN_size", "2G")])
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
 fn the_target_of_linux_is_certified() -> Result {
     case(2, "certify", &[("SAN_size", "128M")])
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
 fn certify_names_each_lie_about_reservations() -> Result {
     case(2, "certify-lies", &[("SAN_size", "128M"), ("SAN_vendor", "ARRAY")])
+}
+
+#[test]
+fn the_kernel_and_the_target_fence_as_luna_expects() -> Result {
+    case(2, "pr", &[("SAN_size", "4G")])
+}
+
+#[test]
+fn a_host_loses_power_during_large_writes() -> Result {
+    case(2, "power-loss", &[])
+}
+
+#[test]
+fn a_multipath_device_outlasts_the_removal_of_its_paths() -> Result {
+    case(2, "removed", &[("SAN_size", "2G")])
+}
+
+#[test]
+fn hosts_register_and_unregister_simultaneously() -> Result {
+    case(3, "together", &[("SAN_size", "1G"), ("SAN_rounds", "3")])
+}
+
+#[test]
+fn paths_fail_below_an_attached_image() -> Result {
+    case(2, "attach-paths", &[("SAN_size", "2G"), ("SAN_rounds", "2")])
+}
+
+#[test]
+fn a_path_without_a_key_returns_below_an_attached_image() -> Result {
+    case(1, "attach-new-path", &[("SAN_size", "2G")])
+}
+
+#[test]
+fn no_write_of_an_attached_image_lands_after_its_daemon_is_killed() -> Result {
+    case(2, "attach-killed", &[("SAN_size", "2G"), ("SAN_rounds", "2")])
 }
 
 /// Writes a sparse disk of 128 MiB. Each sector of these MiBs has its own number, so a misplaced or missing one is visible.
@@ -266,31 +275,31 @@ fn vmfs_case(script: &str, parts: &str) -> Result {
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "imports a VM inside the guest, for minutes: make test-release"]
 fn a_machine_of_vmware_runs_from_its_old_lun_while_its_data_moves() -> Result {
     vmfs_case("vmfs", "")
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "imports a VM inside the guest, for minutes: make test-release"]
 fn a_machine_of_vmware_moves_to_proxmox() -> Result {
     vmfs_case("vmfs-proxmox", "")
 }
 
 #[test]
-#[ignore = "takes minutes; make san runs it"]
+#[ignore = "imports several VMs inside the guest, for minutes: make san"]
 fn a_machine_that_leaves_vmware_migrates_and_outlives_failed_copies() -> Result {
     vmfs_case("vmfs-faults", "moves,away,pivot,started")
 }
 
 #[test]
-#[ignore = "takes minutes; make san runs it"]
+#[ignore = "imports several VMs inside the guest, for minutes: make san"]
 fn a_machine_that_leaves_vmware_outlives_a_killed_command_and_its_host() -> Result {
     vmfs_case("vmfs-faults", "killed_command,two_disks,killed_host")
 }
 
 #[test]
-#[ignore = "takes minutes; make san runs it"]
+#[ignore = "imports several VMs inside the guest, for minutes: make san"]
 fn a_machine_that_leaves_vmware_outlives_its_host_at_each_step_of_the_switch() -> Result {
     vmfs_case("vmfs-faults", "killed_switch")
 }

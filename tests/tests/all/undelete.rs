@@ -183,7 +183,7 @@ fn a_lun_can_be_removed_although_a_retained_image_fills_it() -> Result {
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "waits for the retention time: make test-release"]
 fn an_image_expires_after_the_host_that_deleted_it_has_left() -> Result {
     let cluster = Cluster::with("undelete-expiry", setup(2))?;
     retain_for(&cluster, "5s")?;

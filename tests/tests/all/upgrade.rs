@@ -226,7 +226,7 @@ fn hosts_are_upgraded_and_taken_back_under_load() -> Result {
 
 /// The oldest release has no snapshots, and does not tell other hosts its version.
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "needs a build of the oldest release: make test-release"]
 fn hosts_of_the_oldest_release_are_upgraded_and_taken_back_under_load() -> Result {
     let Some(binary) = oldest_release() else { return Ok(()) };
     upgrade_and_downgrade(&Release { binary, version: Value::Null, commit: Value::Null }, false)

@@ -471,7 +471,7 @@ fn files_of(image: &Path) -> Result<Vec<(String, Vec<u8>)>> {
 }
 
 #[test]
-#[ignore = "needs datastores made by ESXi, which are not in the repository: make test-esxi LUNA_VMFS=DIR"]
+#[ignore = "needs datastores made by ESXi in LUNA_VMFS: make test-esxi"]
 fn volumes_that_esxi_has_made_are_read() -> Result {
     let shared = PathBuf::from(std::env::var_os("LUNA_VMFS").context("set LUNA_VMFS to the directory with the ESXi datastores")?);
     ensure!(shared.join("make.sh").exists(), "{} has no make.sh that unpacks the datastores", shared.display());

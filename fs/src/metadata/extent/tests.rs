@@ -337,7 +337,7 @@ fn trees_of_two_levels_grow_and_shrink() {
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "builds a very large tree: make test-release"]
 fn a_million_extents() {
     let kit = kit_of(16 << 30, 2);
     let begin = std::time::Instant::now();

@@ -118,7 +118,7 @@ fn check_that_handles_outlive_the_cache(cluster: &Cluster, client: &mut impl Cli
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "needs additional packages: make test-release"]
 fn nfs_ganesha_serves_known_files_after_the_inode_cache_was_dropped() -> Result {
     let Some(packages) = unpacked("ganesha") else { return Ok(()) };
     let net = Net::new(1)?;
@@ -142,7 +142,7 @@ fn nfs_ganesha_serves_known_files_after_the_inode_cache_was_dropped() -> Result 
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "needs additional packages: make test-release"]
 fn virtiofsd_serves_known_files_after_the_inode_cache_was_dropped() -> Result {
     let Some(packages) = unpacked("virtiofsd") else { return Ok(()) };
     let cluster = cluster_with_files("virtiofsd")?;

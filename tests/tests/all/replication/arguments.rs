@@ -134,7 +134,7 @@ fn users_without_privileges_replicate_and_fail_over(sites: &Sites) -> Result {
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "runs many commands, only for their refusals: make test-release"]
 fn arguments_and_permissions_are_checked() -> Result {
     let sites = Sites::new("arguments", 1)?;
     sites.run(a_restricted_receiver_stays_below_its_directory)?;

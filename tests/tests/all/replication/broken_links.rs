@@ -67,7 +67,7 @@ fn both_sides_give_up_on_a_stalled_link(sites: &Sites) -> Result {
 
 /// A receiver learns the timeout from `hello`, so stalls in the first frames take the default of 30 s.
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "the long form of a test in CI: make test-release"]
 fn every_fault_in_every_frame_ends_the_connection() -> Result {
     let sites = Sites::with("frames", [A, B].map(|_| Setup { time_limit: Duration::from_secs(700), ..setup(1) }))?;
     let mut set = Set::new(&sites, "vm", &[("vm.raw", 64 * KIB)])?;
@@ -135,7 +135,7 @@ fn a_broken_link_loses_nothing() -> Result {
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "checks the economy of many transfers: make test-release"]
 fn retries_send_nothing_twice() -> Result {
     let sites = Sites::new("links", 1)?;
     sites.run(a_lost_confirmation_or_a_repeated_frame_sends_nothing_twice)?;

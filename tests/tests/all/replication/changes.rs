@@ -143,7 +143,7 @@ fn only_what_the_target_lacks_is_sent() -> Result {
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "checks the economy of many transfers: make test-release"]
 fn every_kind_of_change_is_sent_economically() -> Result {
     let sites = Sites::new("changes", 1)?;
     sites.run(images_are_resized_added_and_removed)?;

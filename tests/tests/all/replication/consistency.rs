@@ -50,7 +50,6 @@ fn check_rounds(set: &Set, completed: &AtomicU64) -> Result {
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
 fn images_that_another_host_writes_in_turn_are_consistent() -> Result {
     let sites = Sites::with("consistent", [setup(2), setup(1)])?;
     let mut set = Set::new(&sites, "db", &IMAGES.map(|image| (image, MIB)))?;

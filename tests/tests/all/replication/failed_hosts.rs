@@ -25,7 +25,7 @@ fn another_source_host_continues_the_transfer(sites: &Sites) -> Result {
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "waits for a periodic checkpoint: make test-release"]
 fn another_target_host_continues_from_the_periodic_checkpoint() -> Result {
     let sites = Sites::new("target-host", 2)?;
     let mut set = Set::new(&sites, "vm", &[("vm.raw", 16 * MIB)])?;
@@ -125,7 +125,7 @@ fn replication_continues_after_a_host_has_failed() -> Result {
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "waits for several intervals: make test-release"]
 fn another_service_takes_over() -> Result {
     let sites = Sites::with("hosts", [setup(2), Setup { kind: Kind::LunaVolatile, ..setup(2) }])?;
     sites.run(the_services_survive_the_loss_of_a_host_on_each_site)?;

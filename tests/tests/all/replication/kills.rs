@@ -165,64 +165,65 @@ impl<'a> Sweep<'a> {
     }
 }
 
-fn sweep(victims: &[Victim], commands: &[Traced], sample: Option<usize>) -> Result {
+/// Kills `victim` at `sample` steps of each command in each scene, or at all steps.
+fn sweep(victim: Victim, commands: &[Traced], sample: Option<usize>) -> Result {
     if !have("strace") {
         luna_prerequisite::missing("strace", luna_prerequisite::RUN_SETUP);
         return Ok(());
     }
-    let hosts = if victims.contains(&Victim::Daemon) { 2 } else { 1 };
+    let hosts = if victim == Victim::Daemon { 2 } else { 1 };
     let setup = Setup { time_limit: Duration::from_secs(if sample.is_some() { 300 } else { 1800 }), ..setup(hosts) };
     let sites = Sites::with("kills", [setup.clone(), setup])?;
-    let mut rng = fastrand::Rng::with_seed(seed());
-    // The commands take turns with the victims, and the seed decides who begins.
-    for (&traced, &victim) in commands.iter().zip(victims.iter().cycle().skip(seed() as usize % 2)) {
+    for &traced in commands {
         let mut scenes = vec![Scene::First, Scene::Incremental, Scene::Failback];
         scenes.retain(|scene| traced != Traced::Restore || *scene != Scene::Incremental);
-        if sample.is_some() {
-            scenes = Vec::from_iter(rng.choice(scenes));
-        }
         scenes.into_iter().try_for_each(|scene| Sweep { sites: &sites, traced, victim, scene }.run(sample))?;
     }
     sites.finish()
 }
 
 #[test]
-fn commands_and_daemons_are_killed_at_some_steps() -> Result {
-    sweep(&[Victim::Command, Victim::Daemon], &[Traced::Sender, Traced::Receiver, Traced::Restore], Some(1))
+fn commands_are_killed_at_some_steps() -> Result {
+    sweep(Victim::Command, &[Traced::Sender, Traced::Receiver, Traced::Restore], Some(1))
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+fn daemons_are_killed_at_some_steps() -> Result {
+    sweep(Victim::Daemon, &[Traced::Sender, Traced::Receiver, Traced::Restore], Some(1))
+}
+
+#[test]
+#[ignore = "CI tries a sample of the steps: make test-release"]
 fn the_sender_is_killed_at_every_step() -> Result {
-    sweep(&[Victim::Command], &[Traced::Sender], None)
+    sweep(Victim::Command, &[Traced::Sender], None)
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "CI tries a sample of the steps: make test-release"]
 fn the_receiver_is_killed_at_every_step() -> Result {
-    sweep(&[Victim::Command], &[Traced::Receiver], None)
+    sweep(Victim::Command, &[Traced::Receiver], None)
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "CI tries a sample of the steps: make test-release"]
 fn a_restore_is_killed_at_every_step() -> Result {
-    sweep(&[Victim::Command], &[Traced::Restore], None)
+    sweep(Victim::Command, &[Traced::Restore], None)
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "CI tries a sample of the steps: make test-release"]
 fn the_source_daemon_is_killed_at_every_step() -> Result {
-    sweep(&[Victim::Daemon], &[Traced::Sender], None)
+    sweep(Victim::Daemon, &[Traced::Sender], None)
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "CI tries a sample of the steps: make test-release"]
 fn the_target_daemon_is_killed_at_every_step() -> Result {
-    sweep(&[Victim::Daemon], &[Traced::Receiver], None)
+    sweep(Victim::Daemon, &[Traced::Receiver], None)
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "CI tries a sample of the steps: make test-release"]
 fn the_daemon_is_killed_at_every_step_of_a_restore() -> Result {
-    sweep(&[Victim::Daemon], &[Traced::Restore], None)
+    sweep(Victim::Daemon, &[Traced::Restore], None)
 }

@@ -79,7 +79,7 @@ fn mistakes_are_refused_or_reported() -> Result {
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "waits for several intervals: make test-release"]
 fn the_service_moves_to_the_host_of_the_vm() -> Result {
     let sites = Sites::new("placement", 2)?;
     let mut set = Set::new(&sites, "moving", &[("vm.raw", BLOCK)])?;

@@ -147,7 +147,6 @@ fn copy_lun(sites: &mut Sites, from: &Path, to: &Path) -> Result {
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
 fn a_source_volume_that_was_reverted_is_refused() -> Result {
     let mut sites = Sites::new("reverted", 1)?;
     let lun = sites.clusters[A].lun_file();
@@ -187,7 +186,6 @@ fn only_the_primary_site_sends() -> Result {
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
 fn concurrent_commands_do_not_conflict() -> Result {
     let sites = Sites::new("primary", 2)?;
     sites.run(a_restore_during_a_transfer_does_not_wait_and_stops_the_sender)?;

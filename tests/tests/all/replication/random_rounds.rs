@@ -243,7 +243,7 @@ fn fifteen_rounds_match_the_model() -> Result {
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "the long form of a test in CI: make test-release"]
 fn a_thousand_rounds_match_the_model() -> Result {
     run_rounds(1000)
 }

@@ -122,7 +122,6 @@ fn a_restore_loses_no_content() -> Result {
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
 fn a_restore_chooses_its_recovery_point_and_paths_safely() -> Result {
     let sites = Sites::new("restore", 1)?;
     sites.run(a_doubtful_restore_needs_force)?;

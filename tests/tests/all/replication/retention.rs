@@ -94,7 +94,7 @@ fn the_target_deletes_only_what_the_rule_says() -> Result {
 }
 
 #[test]
-#[ignore = "make test-release runs it"]
+#[ignore = "needs many recovery points: make test-release"]
 fn the_history_is_thinned_out() -> Result {
     let sites = Sites::new("retention", 1)?;
     sites.run(the_target_keeps_the_first_of_each_minute_hour_and_day)?;

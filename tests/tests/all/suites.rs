@@ -1,0 +1,109 @@
+//! Every test is run by CI or by a make target, and a guest that had to be booted again is reported.
+
+use super::tidy::sources;
+use anyhow::{Context, ensure};
+use luna_tests::{Result, copied_machine::tree, run, run_in};
+use std::{fs, os::unix::fs::PermissionsExt};
+
+fn read(path: &str) -> Result<String> {
+    fs::read_to_string(tree().join(path)).with_context(|| format!("cannot read {path}"))
+}
+
+/// The recipe of a make target, and the scripts that it names, without comments.
+fn commands_of(target: &str) -> Result<String> {
+    let makefile = read("Makefile")?;
+    let (_, rule) = makefile.split_once(&format!("\n{target}:")).with_context(|| format!("there is no target '{target}'"))?;
+    let recipe = rule.split("\n\n").next().unwrap_or(rule);
+    let mut commands = format!("{}\n", recipe.replace("$@", target));
+    for script in recipe.split([' ', '\t', '\n', '\'', '+']).filter(|word| word.starts_with("tests/") && word.ends_with(".sh")) {
+        commands += &read(script)?;
+    }
+    Ok(commands.split_inclusive('\n').filter(|line| !line.trim_start().starts_with('#')).collect())
+}
+
+/// The target in `REASON: make TARGET`.
+fn target_in(assignment: &str) -> Result<&str> {
+    let parts = assignment.rsplit_once(": make ").filter(|(reason, _)| reason.contains(' '));
+    Ok(parts.with_context(|| format!("'{assignment}' does not have the form 'REASON: make TARGET'"))?.1)
+}
+
+fn check_ignored_test(attribute: &str, function: &str, file: &str) -> Result {
+    let assignment = attribute.split('"').nth(1).context("no reason is given")?;
+    if let Some(parent) = assignment.strip_prefix("the server process of ") {
+        ensure!(file.contains(&format!("#[test]\nfn {parent}(")), "there is no test {parent}");
+        return Ok(());
+    }
+    let target = target_in(assignment)?;
+    let command = format!("tests/nextest.sh ignored {target}");
+    ensure!(commands_of(target)?.contains(&command), "'make {target}' does not run '{command}'");
+    let selected = run_in(&tree(), "bash", &["tests/nextest.sh", "names", target])?;
+    ensure!(selected.lines().any(|name| function.contains(&format!("fn {name}("))), "'{command}' does not select it");
+    Ok(())
+}
+
+#[test]
+fn every_ignored_test_has_a_reason_and_a_target_that_runs_it() -> Result {
+    let mut count = 0;
+    for source in sources()? {
+        let lines: Vec<&str> = source.text.lines().map(str::trim_start).collect();
+        for pair in lines.windows(2).filter(|pair| pair[0].starts_with("#[ignore")) {
+            check_ignored_test(pair[0], pair[1], &source.text).with_context(|| format!("{}: {}", source.path, pair[1]))?;
+            count += 1;
+        }
+    }
+    ensure!(count >= 10, "only {count} ignored tests found: the search is broken");
+    Ok(())
+}
+
+#[test]
+fn every_case_file_is_run_by_a_test_or_a_target() -> Result {
+    let outside_ci = read("tests/san/outside-ci")?;
+    let mut count = 0;
+    for guest in ["san", "nvme"] {
+        let tests = read(&format!("tests/tests/all/{guest}.rs"))?;
+        for entry in fs::read_dir(tree().join("tests").join(guest).join("cases"))? {
+            let file_name = entry?.file_name().display().to_string();
+            let case = file_name.trim_end_matches(".sh");
+            count += 1;
+            if tests.lines().any(|line| line.contains("case(") && line.split('"').nth(1) == Some(case)) {
+                continue;
+            }
+            let assignment = outside_ci.lines().find_map(|line| line.strip_prefix(case)?.strip_prefix(": "));
+            let target = target_in(assignment.with_context(|| format!("{case} is neither in {guest}.rs nor in tests/san/outside-ci"))?)?;
+            let is_run = commands_of(target)?.split([' ', '/', ';', '\n']).any(|word| word == case || word == file_name);
+            ensure!(is_run, "'make {target}' does not run the case {case}");
+        }
+    }
+    ensure!(count >= 40, "only {count} cases found: the search is broken");
+    Ok(())
+}
+
+/// A guest that prints its argument and crashes at its first boot, and passes at the second one.
+const CRASHING_GUEST: &str = r#"#!/bin/bash
+mkdir target/out 2>/dev/null || { echo "ok      second boot"; exit 0; }
+echo "$2" | tee target/out/console
+echo "Kernel panic - not syncing" >target/out/dmesg
+echo "san: output, kernel log and exit status are in $PWD/target/out" >&2
+exit 125
+"#;
+
+#[test]
+fn a_retried_guest_is_named_with_its_kernel_log() -> Result {
+    for (first_output, expected_status) in [("ok      first boot", 0), ("FAILED  first boot", 125)] {
+        let dir = std::env::temp_dir().join(format!("retried-{}", std::process::id()));
+        fs::create_dir_all(dir.join("tests/san"))?;
+        fs::create_dir(dir.join("target"))?;
+        for script in ["tests/summary.sh", "tests/san/case.sh"] {
+            fs::copy(tree().join(script), dir.join(script))?;
+        }
+        fs::write(dir.join("tests/san/san.sh"), CRASHING_GUEST)?;
+        fs::set_permissions(dir.join("tests/san/san.sh"), fs::Permissions::from_mode(0o755))?;
+        let summary = dir.join("tests/summary.sh").display().to_string();
+        let output = run("env", &["SAN_limit=60", &summary, "tests/san/case.sh", "san", first_output])?;
+        fs::remove_dir_all(dir)?;
+        let (_, retried) = output.out.split_once("== RETRIED").with_context(|| format!("no retry is reported: {output:?}"))?;
+        ensure!(retried.contains(&format!("san {first_output}: ")) && retried.contains("Kernel panic"), "{retried}");
+        ensure!(output.code == expected_status, "after '{first_output}': {output:?}");
+    }
+    Ok(())
+}
