@@ -53,6 +53,7 @@ test-all:
 	$(TIMED) "packages for the quick tests" tests/setup.sh test
 	+$(SUBMAKE) -j2 built packages
 	$(TIMED) "previous release" tests/earlier.sh
+	$(TIMED) "release with feature level 4" tests/earlier.sh level-4
 	+$(SUMMARY) $(SUBMAKE) -j2 tests doc
 
 test-release:
@@ -126,6 +127,7 @@ fstests: setup-fstests
 ROUNDS ?= 20
 rounds: setup-test-all built
 	tests/earlier.sh
+	tests/earlier.sh level-4
 	for i in $$(seq $(ROUNDS)); do echo "round $$i"; $(SUMMARY) tests/nextest.sh run -E 'package(luna-tests)' || exit 1; done
 
 # Faults of a SAN, each for SAN_TIMES seconds, with multipath that queues and with multipath that returns errors (tests/san/README.md). Then
@@ -152,7 +154,7 @@ install: setup-build
 	integrations/install.sh target/release/luna $(PREFIX) $(DESTDIR)
 	if [ -z "$(DESTDIR)" ]; then for name in mkfs.luna fsck.luna mount.luna mount.fuse.luna umount.fuse.luna; do ln -sf $(PREFIX)/sbin/luna /sbin/$$name; done; fi
 
-# Packages of the present commit; VERSION sets another Debian version, for example VERSION=0.2.0-2.
+# Packages of the present commit; VERSION sets another Debian version, for example VERSION=0.3.0-2.
 PACKAGES := target/packages
 deb: setup-deb
 	integrations/debian/build.sh $(PACKAGES) $(VERSION)

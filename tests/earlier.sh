@@ -2,16 +2,19 @@
 # Builds an earlier version of Luna from the history of this clone, and prints the path of its binary.
 #
 #   tests/earlier.sh           the release in tests/previous-release, as target/earlier/luna
+#   tests/earlier.sh level-4   the last release with feature level 4, as target/earlier/level-4/luna
 #   tests/earlier.sh oldest    the oldest supported release, as target/earlier/oldest/luna
 #   tests/earlier.sh COMMIT    any commit or tag, as target/earlier/HASH/luna
 #
-# The tests in tests/tests/all/upgrade.rs and control_sockets.rs use the first two. A binary is kept until its commit changes.
+# The tests find the first three through tests/tests/all/upgrade.rs. A binary is kept until its commit changes.
 # Build the current tree first: the earlier version reuses its compiled dependencies.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 # The first release with on-disk format 1. Its hosts must still be able to share a volume with the current version.
 oldest_release=dc448dd462884fc7be46b6176e7fbdc85a64d9e4
+# Its hosts know nothing of undelete, `luna freeze` and copies of a LUN, and the current version must stay safe beside them.
+level_4_release=55b24252903365e9c5c38a660fefdd69b72bc0dd
 
 # The earlier tree needs a target directory of its own, because Cargo confuses workspace crates that have the same name and version.
 copy_compiled_dependencies() {
@@ -52,13 +55,14 @@ compile() {
 
 case ${1:-} in
 '') revision=$(cat tests/previous-release) ;;
+level-4) revision=$level_4_release ;;
 oldest) revision=$oldest_release ;;
 *) revision=$1 ;;
 esac
 commit=$(git rev-parse --quiet --verify "$revision^{commit}" 2>/dev/null || true)
 case ${1:-} in
 '') destination=target/earlier ;;
-oldest) destination=target/earlier/oldest ;;
+level-4 | oldest) destination=target/earlier/$1 ;;
 *) destination=target/earlier/${commit:-unknown} ;;
 esac
 

@@ -1,7 +1,7 @@
 //! Copies of a LUN without an identity: they are refused while their members use the original, never make a host power another one off, and
 //! become volumes with `luna resignature`. `tests/san/cases/copy.sh` tests LUNs with a WWID.
 
-use crate::upgrade::previous_release;
+use crate::upgrade::level_4_release;
 use anyhow::ensure;
 use luna_tests::{Cluster, Kind, Output, Result, Server, Setup, tool};
 use rustix::process::Signal;
@@ -89,8 +89,8 @@ fn a_copy_of_a_live_lun_is_refused_until_it_is_resignatured() -> Result {
 }
 
 #[test]
-fn a_host_of_the_previous_release_keeps_a_copy_from_mounting() -> Result {
-    let Some(previous) = previous_release() else { return Ok(()) };
+fn a_host_of_an_older_release_keeps_a_copy_from_mounting() -> Result {
+    let Some(previous) = level_4_release() else { return Ok(()) };
     let cluster = cluster("copy-previous", Some(&previous))?;
     let [copy] = copy(&cluster, [&cluster.lun_file()])?;
     expect_refusal(&mount_second_host(&cluster, &copy)?, "may be a copy: host-a is running")?;

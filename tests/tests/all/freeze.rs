@@ -1,6 +1,6 @@
 //! `luna freeze` with real mounts: what a frozen volume contains, that it does not change, and every way in which a freeze can end.
 
-use crate::upgrade::previous_release;
+use crate::upgrade::level_4_release;
 use anyhow::{Context, ensure};
 use luna_format::{BLOCK_BYTES, Block, superblock};
 use luna_tests::{Cluster, Kind, Output, Result, Server, Setup, io, luna_bin, tool, wait_until};
@@ -309,8 +309,8 @@ fn a_host_that_joins_or_fails_ends_the_freeze() -> Result {
 }
 
 #[test]
-fn a_host_of_the_previous_release_is_named_before_the_command_runs() -> Result {
-    let Some(previous) = previous_release() else { return Ok(()) };
+fn a_host_of_an_older_release_is_named_before_the_command_runs() -> Result {
+    let Some(previous) = level_4_release() else { return Ok(()) };
     let mut cluster = Cluster::with("freeze-old", Setup { bytes: LUN_BYTES, slots: 4, hosts: 1, is_compatible: true, ..Setup::default() })?;
     cluster.add_host()?;
     cluster.mount_by(1, &previous)?;

@@ -32,6 +32,7 @@ mod full_target;
 mod full_volume;
 mod git;
 mod golden;
+mod golden_backups;
 mod golden_releases;
 mod grow;
 mod import;

@@ -1,6 +1,6 @@
 //! Accidents: other programs see that a LUN is in use, and `luna fsck` brings a volume back after they have overwritten it anyway.
 
-use crate::upgrade::previous_release;
+use crate::upgrade::{level_4_release, previous_release};
 use anyhow::ensure;
 use luna_tests::{Cluster, Output, Result, Setup, io, luna_bin, run, tool, wait_until};
 use std::fs::{self, File};
@@ -111,7 +111,7 @@ fn images_come_back_after_both_ends_are_overwritten() -> Result {
 #[test]
 #[ignore = "the long form of a test in CI: make test-release"]
 fn the_drill_succeeds_for_all_releases_sizes_and_states() -> Result {
-    for luna in previous_release().into_iter().chain([luna_bin()]) {
+    for luna in level_4_release().into_iter().chain(previous_release()).chain([luna_bin()]) {
         for (bytes, slots) in [(2 * GIB, 2), (2 * GIB, 4), (1024 * GIB, 16)] {
             [false, true].into_iter().try_for_each(|has_crashed| drill(&luna, bytes, slots, has_crashed))?;
         }
@@ -259,8 +259,8 @@ fn a_wiped_or_reused_lun_is_not_taken_back_unasked() -> Result {
 }
 
 #[test]
-fn a_mount_protects_a_volume_that_the_previous_release_is_using() -> Result {
-    let Some(previous) = previous_release() else { return Ok(()) };
+fn a_mount_protects_a_volume_that_an_older_release_is_using() -> Result {
+    let Some(previous) = level_4_release() else { return Ok(()) };
     let cluster = volume_by(&previous, "protected", GIB, 2)?;
     let lun = cluster.lun();
     cluster.mount_by(0, &previous)?;
@@ -270,7 +270,7 @@ fn a_mount_protects_a_volume_that_the_previous_release_is_using() -> Result {
     ensure!(!cluster.luna(&["doctor", &lun])?.out.contains("signature"), "doctor still reports the MBR");
     cluster.luna(&["tune", &cluster.hosts[1].dir.display().to_string(), "label=renamed"])?.ok("luna tune")?;
     cluster.umount_all()?;
-    // The previous release allocates in a group whose header has a copy, and must neither lose nor report it.
+    // The older release allocates in a group whose header has a copy, and must neither lose nor report it.
     (0..2).try_for_each(|host| cluster.mount_by(host, &previous))?;
     write_image(&cluster.path(1, "disk"), 1)?;
     cluster.umount_all()?;

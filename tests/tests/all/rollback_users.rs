@@ -49,8 +49,8 @@ fn a_dry_run_fails_only_for_users_on_other_hosts() -> Result {
 }
 
 #[test]
-fn a_host_of_the_previous_release_is_not_taken_for_idle() -> Result {
-    let Some(previous) = crate::upgrade::previous_release() else { return Ok(()) };
+fn a_host_of_an_older_release_is_not_taken_for_idle() -> Result {
+    let Some(previous) = crate::upgrade::level_4_release() else { return Ok(()) };
     let mut cluster = Cluster::with("dry-run-old", Setup { hosts: 1, is_compatible: true, ..Setup::default() })?;
     cluster.luna(&["tune", &cluster.hosts[0].dir.display().to_string(), "level=2"])?.ok("luna tune")?;
     let old_host = cluster.add_host()?;

@@ -196,8 +196,8 @@ fn an_image_expires_after_the_host_that_deleted_it_has_left() -> Result {
 }
 
 #[test]
-fn the_previous_release_neither_mounts_nor_repairs_a_volume_that_retains_images() -> Result {
-    let Some(previous) = crate::upgrade::previous_release() else { return Ok(()) };
+fn an_older_release_neither_mounts_nor_repairs_a_volume_that_retains_images() -> Result {
+    let Some(previous) = crate::upgrade::level_4_release() else { return Ok(()) };
     let cluster = Cluster::with("undelete-old", setup(1))?;
     retain_for(&cluster, "24h")?;
     create_image(&cluster.path(0, "web.raw"), 1)?;
@@ -210,7 +210,7 @@ fn the_previous_release_neither_mounts_nor_repairs_a_volume_that_retains_images(
         repair.out,
         repair.err
     );
-    let refusal = cluster.mount_by(0, &previous).err().context("the previous release has mounted the volume")?;
+    let refusal = cluster.mount_by(0, &previous).err().context("the older release has mounted the volume")?;
     ensure!(format!("{refusal:#}").contains("level"), "{refusal:#}");
     cluster.mount_by(0, &luna_bin())?;
     cluster.luna(&["undelete", &path(&cluster, 0, "web.raw")])?.ok("luna undelete")?;

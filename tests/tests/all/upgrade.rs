@@ -44,6 +44,11 @@ pub(crate) fn previous_release() -> Option<PathBuf> {
     earlier_binary("target/earlier/luna", "the previous release", "run tests/earlier.sh")
 }
 
+/// The binary of the last release with feature level 4. `None`: it is missing, and the test may be skipped.
+pub(crate) fn level_4_release() -> Option<PathBuf> {
+    earlier_binary("target/earlier/level-4/luna", "the release with feature level 4", "run 'tests/earlier.sh level-4'")
+}
+
 /// The binary of the oldest supported release. `None`: it is missing, and the test may be skipped.
 pub(crate) fn oldest_release() -> Option<PathBuf> {
     earlier_binary("target/earlier/oldest/luna", "the oldest supported release", "run 'tests/earlier.sh oldest'")
