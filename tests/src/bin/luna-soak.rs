@@ -1,12 +1,13 @@
 //! The soak test as a program: `luna-soak --hours H [--seed S] [--check-minutes M] [--calm SECONDS]`, or `luna-soak --short`.
 //! With `--devices A,B,C` the hosts use these block devices, which lead to one LUN with an empty volume that is not mounted.
+//! With `--features`, it runs all features together on a nearly full volume instead.
 //!
 //! It prints one line per fault and per minute, then the report as JSON, then one line with the result. The exit status is 0 only if
 //! there was no error. The program starts its workers as `luna-soak worker KIND ID SEED`.
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use luna_tests::attached::can_attach;
-use luna_tests::soak::{Options, soak, this_program, work};
+use luna_tests::soak::{Options, soak, soak_features, this_program, work};
 use std::{process::ExitCode, time::Duration};
 
 fn main() -> Result<ExitCode> {
@@ -28,7 +29,7 @@ fn main() -> Result<ExitCode> {
     let mut rest = &words[..];
     while let [name, tail @ ..] = rest {
         rest = match (*name, tail) {
-            ("--short", _) => tail,
+            ("--short" | "--features", _) => tail,
             ("--hours", [value, tail @ ..]) => {
                 options.time = Some(Duration::try_from_secs_f64(value.parse::<f64>()? * 3600.0)?);
                 tail
@@ -49,7 +50,7 @@ fn main() -> Result<ExitCode> {
                 options.devices = value.split(',').map(str::to_owned).collect();
                 tail
             }
-            _ => bail!("--hours H | --short, --seed S, --check-minutes M, --calm SECONDS, --devices A,B,C; not {name}"),
+            _ => bail!("--hours H | --short, --features, --seed S, --check-minutes M, --calm SECONDS, --devices A,B,C; not {name}"),
         };
         said |= matches!(*name, "--short" | "--hours");
     }
@@ -57,6 +58,12 @@ fn main() -> Result<ExitCode> {
         bail!("--hours H or --short");
     }
     println!("seed {}", options.seed);
+    if words.contains(&"--features") {
+        ensure!(options.devices.is_empty(), "--features needs its own target, so it does not work with --devices");
+        let effects = soak_features(options.seed, options.time.unwrap_or_default())?;
+        println!("{:#}\nsoak: held", serde_json::json!({ "seed": options.seed, "features": effects }));
+        return Ok(ExitCode::SUCCESS);
+    }
     if !can_attach() {
         println!("no attached disks: they need device-mapper and loop devices");
     }

@@ -13,10 +13,12 @@ mod churn;
 mod defrag;
 mod disk;
 mod faults;
+mod features;
 mod pilot;
 mod watch;
 mod worker;
 
+pub use features::soak_features;
 pub use worker::work;
 
 use crate::{

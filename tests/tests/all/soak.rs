@@ -2,7 +2,8 @@
 //! that leaves, one that is killed during `luna defrag`, one without power. Everything is verified. `make soak HOURS=h` runs it for hours.
 
 use anyhow::ensure;
-use luna_tests::{Result, run};
+use luna_tests::{Result, run, soak::soak_features};
+use std::time::Duration;
 
 #[test]
 fn short_soak() -> Result {
@@ -11,4 +12,9 @@ fn short_soak() -> Result {
     ensure!(out.out.trim_end().ends_with("soak: held"), "no verdict: {}", out.out);
     println!("{}", out.out);
     Ok(())
+}
+
+#[test]
+fn all_features_work_together_on_a_nearly_full_volume() -> Result {
+    soak_features(1, Duration::ZERO).map(drop)
 }
