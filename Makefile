@@ -20,9 +20,10 @@ setup-%:
 build: setup-build
 	cargo build -p luna
 
+# With --workspace, the dependencies get the same features as for the tests, which then reuse this build.
 demo: setup-demo
-	cargo build --release -p luna
-	./target/release/luna demo $(DEMO)
+	cargo build --workspace --bin luna --locked
+	./target/debug/luna demo $(DEMO)
 
 lint: setup-lint
 	tests/timed.sh "linters" nice -n 19 tests/lint.sh
@@ -31,11 +32,8 @@ fix: setup-build
 	cargo fmt --all
 	cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 
-# Each step notes how long it takes; `tests/timed.sh` prints the list. CI builds once, so it does not prepare for the next build.
+# Each step notes how long it takes; `tests/timed.sh` prints the list.
 TIMED := tests/timed.sh
-ifdef CI
-export CARGO_INCREMENTAL := 0
-endif
 SUBMAKE = $(MAKE) --no-print-directory
 # Runs a command, and ends with the lists of skipped tests and retried guests.
 SUMMARY := tests/summary.sh

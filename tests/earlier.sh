@@ -46,7 +46,7 @@ compile() {
     local unoptimized=()
     # Optimizing Luna's own crates takes longer than it saves in the tests. The lock file names them wherever their directories are.
     while read -r name; do
-        unoptimized+=(--config "profile.dev.package.$name.opt-level=0")
+        unoptimized+=(--config "profile.dev.package.$name.opt-level=0" --config "profile.dev.package.$name.codegen-units=16")
     done < <(sed -n 's/^name = "\(luna[a-z0-9-]*\)"$/\1/p' "$work/src/Cargo.lock")
     # With "-p luna" instead of "--bin luna", the dependencies would get fewer features than in the current tree, and be compiled again.
     CARGO_INCREMENTAL=0 cargo build --locked --manifest-path "$work/src/Cargo.toml" --target-dir "$work/target" --bin luna \
