@@ -22,6 +22,14 @@ find_fuse_connections() {
     connections=$(awk '/ - fuse(blk)?[. ]/ { sub(/.*:/, "", $3); printf " %s ", $3 }' /proc/self/mountinfo)
 }
 
+# A copy of a mount would keep its daemon running after the volume is unmounted outside. The mount that holds this tree must stay.
+drop_inherited_luna_mounts() {
+    awk '/ - fuse\.luna/ { gsub(/\\/, "&0", $5); print $5 }' /proc/self/mountinfo | while read -r escaped; do
+        mount_point=$(printf '%b' "$escaped")
+        case $PWD/ in "$mount_point"/*) ;; *) umount -qilcn "$mount_point" ;; esac
+    done
+}
+
 # Killing the daemons is not enough if a test is its own daemon: its waiting thread keeps /dev/fuse open.
 abort_own_fuse_connections() {
     find_fuse_connections
@@ -63,6 +71,7 @@ run_as_init() {
     chmod 1777 "$TMPDIR"
     export TMPDIR TMUX_TMPDIR="$TMPDIR"
     find_fuse_connections
+    [ -z "$connections" ] || { drop_inherited_luna_mounts; find_fuse_connections; }
     inherited_connections=$connections
     trap clean_up EXIT
     # The shell makes its background jobs ignore these two signals.

@@ -487,7 +487,7 @@ fn a_fenced_client_is_refused_permanently() {
 /// replaces the device.
 #[test]
 fn fences_that_a_reboot_would_lose_are_refused() {
-    let (scratch, memory) = (Scratch::new("volatile"), PathBuf::from(format!("/dev/shm/luna-{}", std::process::id())));
+    let (scratch, memory) = (Scratch::new("volatile"), PathBuf::from(format!("/dev/shm/luna-{:x}", fastrand::u64(..))));
     std::fs::create_dir(&memory).unwrap();
     drop(luna_serve::start(unix(&scratch, 16 << 20)).unwrap());
     std::os::unix::fs::symlink(scratch.path("disk"), memory.join("disk")).unwrap();

@@ -1,7 +1,7 @@
 //! `tests/contain.sh`, through which every test runs, leaves nothing behind, even if a process waits unkillably for a stopped daemon.
 
 use anyhow::{Context, ensure};
-use luna_tests::{Result, copied_machine::tree, luna_bin, run, wait_until};
+use luna_tests::{Cluster, Result, Setup, copied_machine::tree, luna_bin, run, tool, wait_until};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use std::{
     fs,
@@ -67,6 +67,15 @@ fn the_result_of_the_command_is_passed_on() -> Result {
         ensure!(output.code == expected, "'{script}' has ended with {output:?}");
     }
     Ok(())
+}
+
+#[test]
+fn a_command_gets_no_copy_of_a_volume_that_is_mounted_outside() -> Result {
+    let cluster = Cluster::with("outside", Setup { hosts: 1, bytes: 1 << 30, ..Setup::default() })?;
+    let mounts = tool(&tree().join("tests/contain.sh").display().to_string(), &["cat", "/proc/self/mountinfo"])?;
+    ensure!(!mounts.contains(&cluster.hosts[0].dir.display().to_string()), "the command sees: {mounts}");
+    fs::write(cluster.path(0, "file"), "the cleanup has left this mount alone")?;
+    cluster.finish()
 }
 
 #[test]
