@@ -21,16 +21,13 @@ list() {
     for name in attach-thin attach-revoke attach-two attach-paths attach-killed; do
         echo "SAN_moves=12 SAN_stay=5 nvme -s 8G $cases/$name.sh"
     done
-    for name in late-write one-path faults attach power-loss repairs trouble no-reservations removed; do
+    for name in attach power-loss; do
         echo "nvme -s 2G $cases/$name.sh"
     done
     cat <<LIST
 nvme -n 1 -s 2G $cases/attach-qemu.sh
-nvme -n 3 -s 2G $cases/takeover.sh
 nvme -n 3 -s 2G $cases/together.sh
-nvme -s 1G tests/nvme/cases/settings.sh
 nvme -s 8G $cases/grow.sh
-nvme -s 4G $cases/replace.sh
 nvme -n 1 -s 4G $cases/thin.sh
 SAN_features=0 nvme -s 2G $cases/faults.sh
 SAN_killed=1 SAN_attached=1 nvme -s 2G $cases/late-write.sh

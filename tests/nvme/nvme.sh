@@ -12,6 +12,11 @@ PACKAGES=(nvme-cli libnvme1 libjson-c5 dmsetup libdevmapper1.02.1)
 MODULES=(virtio_pci 9pnet_virtio 9p overlay configfs nvme-tcp nvmet-tcp dummy fuse loop dm-mod dm-delay dm-switch)
 # Only for the cases that ask for them (guest/modprobe).
 ON_DEMAND=(dm-thin-pool softdog)
+# The guest's clock counts 4 ns per instruction, so a busy host slows the clock down instead of making heartbeats and timeouts pile up.
+CPU=(-cpu "Westmere,+rdrand" -icount shift=2)
+# The tests need neither hardening nor accounting, which would have to be emulated.
+FASTER_EMULATION=(mitigations=off init_on_alloc=0 hardened_usercopy=off randomize_kstack_offset=off norandmaps lsm=capability audit=0
+    cgroup_disable=memory psi=0 tsc=reliable cryptomgr.notests)
 die() { echo "nvme: $*" >&2; exit 1; }
 
 # Downloads the kernel into the current directory. Its package lists are stored there too, so the sources of the machine do not change.
@@ -85,12 +90,12 @@ run() {
     words+=("san.lab=$LAB" "san.bin=$NVME/bin" "san.hosts=$hosts" "san.size=$size" "san.script=$(realpath "$1")")
     touch "$out/console"
     local shared=security_model=none,multidevs=remap
-    # The guest ends itself at the limit, unless its kernel hangs.
-    timeout "$((${SAN_limit:-0} ? SAN_limit + 40 : 0))" qemu-system-x86_64 -accel tcg -cpu max,la57=off -smp "${SAN_cpus:-1}" -m "$mem" -nodefaults -no-reboot -display none \
+    # The guest ends itself at the limit, unless its kernel hangs or its clock lags far behind.
+    timeout "$((${SAN_limit:-0} ? 2 * SAN_limit : 0))" qemu-system-x86_64 -accel tcg "${CPU[@]}" -smp "${SAN_cpus:-1}" -m "$mem" -nodefaults -no-reboot -display none \
         -kernel "$NVME/vmlinuz" -initrd "$NVME/initrd" -serial "file:$out/console" \
         -virtfs "local,path=/,mount_tag=host,readonly=on,$shared" -virtfs "local,path=$NVME/pkg,mount_tag=pkg,readonly=on,$shared" \
         -virtfs "local,path=$out,mount_tag=out,$shared" \
-        -append "console=ttyS0 quiet loglevel=1 panic=-1 mitigations=off init_on_alloc=0 ${words[*]}" </dev/null &
+        -append "console=ttyS0 quiet loglevel=1 panic=-1 ${FASTER_EMULATION[*]} ${words[*]}" </dev/null &
     pid=$!
     trap 'kill $pid 2>/dev/null || :' EXIT
     trap 'exit 124' TERM INT

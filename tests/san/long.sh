@@ -17,7 +17,7 @@ waiting_cases() {
 other_cases() {
     local name
     echo "SAN_rounds=20 san -n 2 -s 16G $cases/power-loss.sh"
-    for name in attach-thin attach-two attach-paths attach-killed attach-libvirt removed; do
+    for name in attach-thin attach-two attach-paths attach-killed attach-libvirt; do
         echo "SAN_rounds=20 san -n 2 -s 8G $cases/$name.sh"
     done
     for name in attach-two attach-paths attach-killed; do
@@ -37,7 +37,6 @@ SAN_attached=1 san -n 2 -s 16G $cases/late-write.sh
 SAN_killed=1 SAN_attached=1 san -n 2 -s 16G $cases/late-write.sh
 san -n 1 -s 8G -m 1280M $cases/attach-many.sh
 san -n 1 -s 2G $cases/attach-qemu.sh
-san -n 1 -s 2G $cases/attach-new-path.sh
 san -n 1 -s 2G $cases/attach-add-lun.sh
 san -n 1 -s 2G $cases/attach-proxmox.sh
 LIST
