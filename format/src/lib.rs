@@ -24,6 +24,7 @@ pub mod journal;
 pub mod map;
 pub mod mbr;
 pub mod past_failure;
+pub mod pressure;
 pub mod quota;
 pub mod retained;
 pub mod superblock;

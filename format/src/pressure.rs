@@ -1,0 +1,94 @@
+//! Decides who yields as a volume or a quota runs out of space. All thresholds of that order are defined here.
+//!
+//! 1. Background defragmentation stops first. It counts retained images as used, so it never displaces one.
+//! 2. Retained images are freed whenever replication or a guest needs their space. Both therefore count that space as free.
+//! 3. Replication deletes its base and pauses. That frees only one interval of changes and costs a full comparison later, so it comes late.
+//! 4. Guests may use the last block.
+
+use crate::BLOCK_U64;
+
+/// Background defragmentation copies shared blocks only while this much stays free.
+pub const MIN_FREE_PERCENT_FOR_BACKGROUND_DEFRAG: u64 = 10;
+/// The same for `luna defrag`, which must not pause replication either.
+pub const MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG: u64 = 5;
+/// Paused replication resumes here. The gap keeps it from alternating between a pause and a full comparison.
+pub const MIN_FREE_PERCENT_TO_RESUME_REPLICATION: u64 = 5;
+/// Below this, the sender deletes its snapshots, because VMs matter more than their replica.
+pub const MIN_FREE_PERCENT_FOR_REPLICATION: u64 = 3;
+const UNDELETE_HEADROOM_PERCENT: u64 = 2;
+const MAX_UNDELETE_HEADROOM_BLOCKS: u64 = (8 << 30) / BLOCK_U64;
+
+const _: () = assert!(MIN_FREE_PERCENT_FOR_BACKGROUND_DEFRAG >= MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG);
+const _: () = assert!(MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG >= MIN_FREE_PERCENT_TO_RESUME_REPLICATION);
+const _: () = assert!(MIN_FREE_PERCENT_TO_RESUME_REPLICATION > MIN_FREE_PERCENT_FOR_REPLICATION);
+const _: () = assert!(MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG > UNDELETE_HEADROOM_PERCENT);
+
+/// The space of a volume or a quota.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Space {
+    /// The size of the volume, or the limit of the quota.
+    pub total_blocks: u64,
+    /// How much of that is free.
+    pub free_blocks: u64,
+}
+
+impl Space {
+    /// The free share, rounded down.
+    pub fn free_percent(self) -> u64 {
+        (u128::from(self.free_blocks) * 100 / u128::from(self.total_blocks.max(1))).min(100) as u64
+    }
+
+    /// What would be left after an allocation.
+    #[must_use]
+    pub fn after_taking(self, blocks: u64) -> Self {
+        Self { free_blocks: self.free_blocks.saturating_sub(blocks), ..self }
+    }
+
+    /// Whether background defragmentation may copy shared blocks.
+    pub fn allows_background_defrag(self) -> bool {
+        self.free_percent() >= MIN_FREE_PERCENT_FOR_BACKGROUND_DEFRAG
+    }
+
+    /// Whether `luna defrag` may copy shared blocks.
+    pub fn allows_requested_defrag(self) -> bool {
+        self.free_percent() >= MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG
+    }
+
+    /// Whether the sender may keep its snapshots.
+    pub fn allows_replication(self) -> bool {
+        self.free_percent() >= MIN_FREE_PERCENT_FOR_REPLICATION
+    }
+
+    /// Whether a sender that has no snapshot may take one.
+    pub fn allows_resuming_replication(self) -> bool {
+        self.free_percent() >= MIN_FREE_PERCENT_TO_RESUME_REPLICATION
+    }
+}
+
+/// Retained images are freed ahead of need to keep this many blocks of a volume unallocated, so that guests rarely wait for that.
+pub fn undelete_headroom_blocks(total_blocks: u64) -> u64 {
+    (total_blocks.saturating_mul(UNDELETE_HEADROOM_PERCENT) / 100).min(MAX_UNDELETE_HEADROOM_BLOCKS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn defragmentation_yields_before_replication() {
+        let least_free =
+            |allows: fn(Space) -> bool| (0..1000).find(|free_blocks| allows(Space { total_blocks: 1000, free_blocks: *free_blocks }));
+        assert_eq!(least_free(Space::allows_background_defrag), Some(100));
+        assert_eq!(least_free(Space::allows_requested_defrag), Some(50));
+        assert_eq!(least_free(Space::allows_resuming_replication), Some(50));
+        assert_eq!(least_free(Space::allows_replication), Some(30));
+    }
+
+    #[test]
+    fn extreme_sizes_do_not_overflow() {
+        assert_eq!(Space { total_blocks: u64::MAX, free_blocks: u64::MAX }.free_percent(), 100);
+        assert_eq!(Space { total_blocks: 0, free_blocks: 0 }.after_taking(1).free_percent(), 0);
+        assert_eq!(undelete_headroom_blocks(1000), 20);
+        assert_eq!(undelete_headroom_blocks(u64::MAX), MAX_UNDELETE_HEADROOM_BLOCKS);
+    }
+}
