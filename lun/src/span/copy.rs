@@ -14,6 +14,8 @@
 //! that the copier has written there.
 //!
 //! `tests/model/src/chunks.rs` visits all orders of these steps.
+//!
+//! The copy is written with FUA, because a target that restarts can lose its write cache without reporting it.
 
 use crate::{BLOCK_BYTES, Disk, Durability, Result};
 use luna_format::block::is_zero;
@@ -47,10 +49,16 @@ fn copy_by((from, from_at): (&dyn Disk, u64), (to, to_at): (&dyn Disk, u64), len
     let (mut copied, mut seen) = (vec![0; len], vec![0; len]);
     from.read_at(&mut copied, from_at)?;
     let mut done = Copied::default();
-    if is_zero(&copied) {
+    let mut needs_write = !is_zero(&copied);
+    if !needs_write {
+        // Zeroing has no FUA, so the result is verified after a flush.
         zero(to, to_at, len as u64)?;
-    } else {
-        to.write_at(&copied, to_at, Durability::Plain)?;
+        to.flush()?;
+        to.read_at(&mut seen, to_at)?;
+        needs_write = !is_zero(&seen);
+    }
+    if needs_write {
+        to.write_at(&copied, to_at, Durability::Forced)?;
         done.bytes += len as u64;
     }
     from.read_at(&mut seen, from_at)?;
@@ -71,7 +79,7 @@ fn copy_by((from, from_at): (&dyn Disk, u64), (to, to_at): (&dyn Disk, u64), len
             done.busy += busy.len() as u64;
             for run in again.chunk_by(|a, b| a + 1 == *b) {
                 let part = range(run);
-                to.write_at(&copied[part.clone()], to_at + part.start as u64, Durability::Plain)?;
+                to.write_at(&copied[part.clone()], to_at + part.start as u64, Durability::Forced)?;
                 (done.bytes, done.repeated) = (done.bytes + part.len() as u64, done.repeated + run.len() as u64);
             }
             from.read_at(&mut seen[part.clone()], from_at + part.start as u64)?;

@@ -1,6 +1,7 @@
 //! Volumes over two LUNs in memory, read and written while their chunks move.
 
 use super::*;
+use crate::faulty::{FaultyDisk, Operation, Verdict};
 use crate::memory::MemoryDisk;
 use crate::{DataQueue, space};
 use luna_format::geometry;
@@ -378,4 +379,26 @@ fn a_copy_keeps_neighbouring_sectors() {
         bytes.chunks(512).map(|sector| sector[0]).collect::<Vec<_>>()
     });
     assert_eq!(old, new, "sectors on both LUNs");
+}
+
+#[test]
+fn a_copy_survives_an_unreported_loss_of_the_write_cache() {
+    for byte in [0, 7] {
+        let from = MemoryDisk::new(MIB);
+        from.write_at(&[byte; 4096], 0, Durability::Plain).expect("memory");
+        let medium = Arc::new(MemoryDisk::new(MIB));
+        let restarted = Arc::clone(&medium);
+        let lose_cache = move |_, operation| {
+            assert!(!matches!(operation, Operation::Write { durability: Durability::Plain, .. }));
+            if operation == Operation::Flush {
+                restarted.write_at(&[0xEE; 4096], 0, Durability::Plain).expect("memory");
+            }
+            Verdict::Pass
+        };
+        let to = FaultyDisk::new(medium, Box::new(lose_cache));
+        assert_eq!(copy(&from, 0, &to, 0, 4096).expect("memory").bytes, 4096);
+        let mut bytes = [1; 4096];
+        to.read_at(&mut bytes, 0).expect("memory");
+        assert_eq!(bytes, [byte; 4096]);
+    }
 }

@@ -357,7 +357,7 @@ impl Repair<'_> {
             };
             let bytes = &mut buf.bytes_mut()[..(n * BLOCK_U64) as usize];
             self.io.disk().read_at(bytes, (e.physical + done) * BLOCK_U64)?;
-            self.io.disk().write_at(bytes, to * BLOCK_U64, Durability::Plain)?;
+            self.io.disk().write_at(bytes, to * BLOCK_U64, Durability::Forced)?;
             let new = Extent { logical: e.logical + done, physical: to, len: n as u32, flags: 0 };
             match list.last_mut() {
                 Some(last) if is_contiguous(last, &new) => last.len += new.len,
