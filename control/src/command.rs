@@ -27,7 +27,7 @@ pub const NOT_ATTACHED: &str = "this file is not attached on this host";
 const KNOWN: &str = "status, locks, contested, disks, manager, grow, await-leave, confirm-dead SLOT, freeze MS, set KEY VALUE, label NAME, \
 forget HOST, trim GROUP SEGMENT, defrag INODE OFFSET, attach INODE PATH, attach-direct INODE PATH, attach-with OPTIONS INODE PATH, \
 detach INODE, image-users INODE, freeze-volume MS, sync, retained, undelete INODE GENERATION [PATH], purge INODE GENERATION, \
-volume COMMAND";
+defrag-in-place INODE OFFSET, defrag-pass INODE BYTES, volume COMMAND";
 
 /// A request to the daemon. Instead of the reply that is named here, each can get a [`Failure`](crate::reply::Failure).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -91,6 +91,20 @@ pub enum Command {
         ino: u64,
         /// The byte at which this part begins.
         offset: u64,
+    },
+    /// Like [`Self::Defrag`], but copies only displaced blocks.
+    DefragInPlace {
+        /// Inode number of the image.
+        ino: u64,
+        /// The byte at which this part begins.
+        offset: u64,
+    },
+    /// Runs a pass of automatic defragmentation now. Reply: [`Defragmented`](crate::reply::Defragmented).
+    DefragPass {
+        /// Inode number of the image.
+        ino: u64,
+        /// What has been written to the image since its last pass.
+        changed_bytes: u64,
     },
     /// Makes a block device of a file. Reply: [`Attachment`](crate::disks::Attachment).
     Attach {
@@ -240,6 +254,8 @@ impl fmt::Display for Command {
             Self::Forget(host) => write!(f, "forget {host}"),
             Self::Trim { group, segment } => write!(f, "trim {group} {segment}"),
             Self::Defrag { ino, offset } => write!(f, "defrag {ino} {offset}"),
+            Self::DefragInPlace { ino, offset } => write!(f, "defrag-in-place {ino} {offset}"),
+            Self::DefragPass { ino, changed_bytes } => write!(f, "defrag-pass {ino} {changed_bytes}"),
             // A line break would end the request, and the daemon removes white space at its end.
             Self::Attach { ino, path, options } if path.contains('\n') || path.ends_with(char::is_whitespace) => {
                 write!(f, "attach-with {} {ino} ", [vec![HEX_PATH], options.words()].concat().join(","))?;
@@ -295,10 +311,9 @@ impl FromStr for Command {
                 let [group, segment] = numbers[..] else { return Err(format!("'{place}' is not GROUP SEGMENT")) };
                 Self::Trim { group, segment }
             }
-            ("defrag", Some(part)) => part
-                .split_once(' ')
-                .and_then(|(ino, offset)| Some(Self::Defrag { ino: ino.parse().ok()?, offset: offset.parse().ok()? }))
-                .ok_or_else(|| format!("'{part}' is not INODE OFFSET"))?,
+            ("defrag", Some(part)) => inode_and(part, "OFFSET").map(|(ino, offset)| Self::Defrag { ino, offset })?,
+            ("defrag-in-place", Some(part)) => inode_and(part, "OFFSET").map(|(ino, offset)| Self::DefragInPlace { ino, offset })?,
+            ("defrag-pass", Some(part)) => inode_and(part, "BYTES").map(|(ino, changed_bytes)| Self::DefragPass { ino, changed_bytes })?,
             ("attach", Some(image)) => parse_attach(image, AttachOptions::default(), false)?,
             ("attach-direct", Some(image)) => parse_attach(image, AttachOptions { direct: true, ..AttachOptions::default() }, false)?,
             ("attach-with", Some(words)) => {
@@ -392,6 +407,12 @@ impl FromStr for LunCommand {
     }
 }
 
+/// Parses an inode number and a second number, which the error calls `name`.
+fn inode_and(words: &str, name: &str) -> Result<(u64, u64), String> {
+    let numbers = words.split_once(' ').and_then(|(ino, second)| ino.parse().ok().zip(second.parse().ok()));
+    numbers.ok_or_else(|| format!("'{words}' is not INODE {name}"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -424,6 +445,8 @@ mod tests {
             (Command::Forget("kvm2".into()), "forget kvm2"),
             (Command::Trim { group: 4, segment: 9 }, "trim 4 9"),
             (Command::Defrag { ino: 7, offset: 1 << 20 }, "defrag 7 1048576"),
+            (Command::DefragInPlace { ino: 7, offset: 0 }, "defrag-in-place 7 0"),
+            (Command::DefragPass { ino: 7, changed_bytes: 4096 }, "defrag-pass 7 4096"),
             (attach(plain), "attach 7 vms/a b.raw"),
             (attach(AttachOptions { direct: true, ..plain }), "attach-direct 7 vms/a b.raw"),
             (attach(AttachOptions { bypass_writes: true, ..plain }), "attach-with bypass-writes 7 vms/a b.raw"),

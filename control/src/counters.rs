@@ -76,7 +76,7 @@ pub struct FileCounters {
     /// Free space that was not discarded, because the backlog was full or the LUN refused.
     #[serde(default)]
     pub discard_skipped_bytes: u64,
-    /// Parts of images that wait for automatic defragmentation.
+    /// What the running passes of automatic defragmentation may still copy.
     #[serde(default)]
     pub defrag_backlog_bytes: u64,
     /// Data that defragmentation has moved.

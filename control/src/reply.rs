@@ -109,6 +109,8 @@ pub struct Defragmented {
     pub moved_bytes: u64,
     /// The offset for the next request. `None`: this was the last part.
     pub next: Option<u64>,
+    /// The offset of the first MiB that was skipped because the LUN cannot read it.
+    pub unreadable: Option<u64>,
 }
 
 /// The replies to `await-leave`.

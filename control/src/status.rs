@@ -264,6 +264,9 @@ pub struct Space {
     pub free_bytes: u64,
     /// What deleted images occupy until their space is needed.
     pub retained_bytes: u64,
+    /// The part of `free_bytes` that metadata can use. An earlier release does not report it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub metadata_free_bytes: Option<u64>,
 }
 
 /// The journal of one host.

@@ -197,6 +197,8 @@ pub const EVENT_IMAGES_DELETED: u16 = 22;
 pub const EVENT_RETAINED_FREED: u16 = 23;
 /// Event: repeats an eviction whose record will be overwritten ([`crate::past_failure`]).
 pub const EVENT_PAST_FAILURE: u16 = 24;
+/// Event: defragmentation has met an error at byte `nonce` of an image. `name` is the end of its path.
+pub const EVENT_DEFRAG_FAILED: u16 = 25;
 
 /// What a record decides: the value that Disk Paxos chooses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, FromBytes, IntoBytes, Immutable, KnownLayout)]

@@ -15,6 +15,8 @@ pub const MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG: u64 = 5;
 pub const MIN_FREE_PERCENT_TO_RESUME_REPLICATION: u64 = 5;
 /// Below this, the sender deletes its snapshots, because VMs matter more than their replica.
 pub const MIN_FREE_PERCENT_FOR_REPLICATION: u64 = 3;
+/// If metadata can use less of the volume than this, `luna status` warns, and background defragmentation leaves shared blocks alone.
+pub const MIN_FREE_PERCENT_FOR_METADATA: u64 = 1;
 const UNDELETE_HEADROOM_PERCENT: u64 = 2;
 const MAX_UNDELETE_HEADROOM_BLOCKS: u64 = (8 << 30) / BLOCK_U64;
 

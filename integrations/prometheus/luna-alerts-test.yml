@@ -55,6 +55,7 @@ tests:
     input_series:
       - {series: 'luna_space_bytes{instance="a", volume="vms"}', values: '1000x200'}
       - {series: 'luna_space_free_bytes{instance="a", volume="vms"}', values: '290-1x200'}
+      - {series: 'luna_space_metadata_free_bytes{instance="a", volume="vms"}', values: '50x100 10x99'}
     alert_rule_test:
       - eval_time: 10h
         alertname: LunaSpaceFillsUp
@@ -63,6 +64,14 @@ tests:
             exp_annotations:
               summary: The volume vms will be full within two days
               description: "Extend the LUN and run 'luna grow', or delete snapshots."
+      - {eval_time: 8h, alertname: LunaMetadataSpaceLow}
+      - eval_time: 10h
+        alertname: LunaMetadataSpaceLow
+        exp_alerts:
+          - exp_labels: {severity: warning, volume: vms}
+            exp_annotations:
+              summary: "The volume vms has less than 2% left for metadata"
+              description: "VMs will get write errors without it. Delete old snapshots and run 'luna defrag --in-place', or grow the volume."
       - eval_time: 16h30m
         alertname: LunaSpaceLow
         exp_alerts:

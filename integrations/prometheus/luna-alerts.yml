@@ -71,6 +71,13 @@ groups:
         annotations:
           summary: "The volume {{ $labels.volume }} has less than 10% free space"
           description: "VMs will get write errors when it is full. Run 'luna disks' to see what uses the space."
+      - alert: LunaMetadataSpaceLow
+        expr: min by (volume) (luna_space_metadata_free_bytes / luna_space_bytes) < 0.02
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The volume {{ $labels.volume }} has less than 2% left for metadata"
+          description: "VMs will get write errors without it. Delete old snapshots and run 'luna defrag --in-place', or grow the volume."
       - alert: LunaSpaceFillsUp
         expr: predict_linear(luna_space_free_bytes[6h], 2 * 86400) < 0 and luna_space_free_bytes < 0.3 * luna_space_bytes
         for: 1h

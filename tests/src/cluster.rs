@@ -430,10 +430,15 @@ impl Cluster {
 
 /// Reads the status of the mount at `dir` from its control socket.
 pub(crate) fn ask_status_of(dir: &Path) -> Result<Reply<Status>> {
+    Ok(luna_control::ask(connect_to(dir, Duration::from_secs(5))?, &luna_control::Command::Status)?)
+}
+
+/// Connects to the control socket of the mount at `dir`.
+pub(crate) fn connect_to(dir: &Path, timeout: Duration) -> Result<UnixStream> {
     let name = dir.display().to_string().trim_matches('/').replace('/', "-");
     let stream = UnixStream::connect(format!("/run/luna/{name}.sock"))?;
-    stream.set_read_timeout(Some(Duration::from_secs(5)))?;
-    Ok(luna_control::ask(stream, &luna_control::Command::Status)?)
+    stream.set_read_timeout(Some(timeout))?;
+    Ok(stream)
 }
 
 /// Process ids of the daemons with a mount point below `dir`.

@@ -133,6 +133,8 @@ impl Collector for Reply {
         w.gauge("luna_space_bytes", "Size of the volume", space.map(|s| s.total_bytes as f64))?;
         w.gauge("luna_space_free_bytes", "Free space on the volume", space.map(|s| s.free_bytes as f64))?;
         w.gauge("luna_space_retained_bytes", "Part of the free space that deleted images occupy", space.map(|s| s.retained_bytes as f64))?;
+        let metadata_free = space.and_then(|s| s.metadata_free_bytes).map(|bytes| bytes as f64);
+        w.gauge("luna_space_metadata_free_bytes", "Part of the free space that metadata can use", metadata_free)?;
         w.gauge("luna_journal_blocks", "Size of this host's journal in blocks", journal.map(|j| j.total_blocks as f64))?;
         w.gauge("luna_journal_used_blocks", "Blocks in use in this host's journal", journal.map(|j| j.used_blocks as f64))?;
         self.background(&mut w)?;

@@ -272,8 +272,6 @@ fn the_largest_extent_map_is_evicted_first_and_in_part() {
 fn the_trees_of_closed_images_leave_a_well_filled_cache() {
     let (kit, _lun, fs) = watched_mount();
     let image = Image::fragmented(&fs, 16, 2);
-    fs.disable_auto_defrag();
-    image.file.inode.fragmented.clear();
     let cached_after_round = || {
         assert!(fs.pool.drain(Duration::from_secs(60)));
         kit.vol.checkpoint().expect("checkpoint");

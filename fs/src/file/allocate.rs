@@ -2,6 +2,8 @@
 //!
 //! Invariants: the caller has EX. To change the file size or a part of a block, it also has the exclusive I/O lock. Data past the end of
 //! the file counts as zeroes, whatever the blocks on the LUN contain.
+//!
+//! Data that was durable is copied with FUA. A flush would not do: a target that restarts can lose its write cache without reporting it.
 
 use super::ahead::{CHUNK, range_to_allocate};
 use super::extent_cache::Coverage;
@@ -16,7 +18,7 @@ use crate::metadata::extent::{self, Run, RunKind};
 use crate::metadata::transaction::{Effect, Tx};
 use crate::metadata::version::Version;
 use crate::metadata::{alloc, inode};
-use crate::volume::{Needs, RunResult, Wait};
+use crate::volume::{Needs, RunResult, Wait, statfs};
 use luna_format::inode::{Extent, Layout};
 use luna_format::{BLOCK_U64, Ino};
 use luna_lun::{AlignedBuf, Durability};
@@ -119,11 +121,12 @@ impl FileIo {
                 let (mut needs, end) = (Needs::new(), inherited.logical + inherited.len);
                 // the last close frees the places that were not used
                 inode.allocated_ahead.store(true, Ordering::Release);
+                let is_crowded = statfs(&self.volume).is_crowded();
                 let mut is_full = false;
                 let places = loop {
                     let places = run(&mut needs, &mut |tx| {
                         let runs = extent::places(tx, ino, inherited.logical, end)?;
-                        extent::stage(tx, ino, &runs)?;
+                        extent::stage(tx, ino, &runs, is_crowded)?;
                         extent::places(tx, ino, inherited.logical, end)
                     });
                     match places {
@@ -136,9 +139,9 @@ impl FileIo {
                 };
                 let mut data = AlignedBuf::new((inherited.len * BLOCK_U64) as usize);
                 self.volume.disk.read_at(data.bytes_mut(), inherited.kind.data().unwrap_or(0) * BLOCK_U64)?;
-                self.write_runs(ino, &places, data.bytes(), Durability::Plain)?;
+                self.write_runs(ino, &places, data.bytes(), Durability::Forced)?;
                 run(&mut needs, &mut |tx| convert_runs(tx, ino, &places).map(|()| Vec::new()))?;
-                self.note_fragmentation(inode, places.iter());
+                inode.defrag.note_displaced(inherited.len);
             }
         }
         Ok(true)
@@ -196,7 +199,7 @@ impl FileIo {
         let mut buf = AlignedBuf::new(BLOCK_U64 as usize);
         buf.bytes_mut()[..bytes.len()].copy_from_slice(&bytes);
         let moved =
-            self.volume.disk.write_at_once(buf.bytes(), block * BLOCK_U64, Durability::Plain).map_err(FsError::from).and_then(|()| {
+            self.volume.disk.write_at_once(buf.bytes(), block * BLOCK_U64, Durability::Forced).map_err(FsError::from).and_then(|()| {
                 self.volume.note_data_write();
                 self.clear_inline(inode, access, Some(block), Wait::Yes)
             });

@@ -1,15 +1,15 @@
-//! Defragmentation, in the background and on request, beside writes and crashes.
+//! Defragmentation, on request, beside writes and crashes.
 
-use super::image_for_tests::{Image, MIB, defragment, has_content, settle, watched_mount};
-use super::tests::{fresh, make, mounted, mounted_slowly, open, power_cut, recorded, replayed, write};
+use super::image_for_tests::{Image, MIB, defragment, has_content, watched_mount};
+use super::tests::{fresh, make, mounted_slowly, power_cut, recorded, replayed, write};
 use super::versions_tests::{assert_clean, assert_no_errors};
 use crate::error::FsError;
+use crate::metadata::inode;
 use crate::metadata::rule::Rule;
-use crate::metadata::{inode, quota};
 use crate::testkit::Request;
-use luna_format::quota::{Amount, NO_LIMIT};
 use luna_format::{BLOCK_BYTES, BLOCK_U64};
-use luna_lun::Disk;
+use luna_lun::recording::Event;
+use luna_lun::{Disk, Durability};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -55,60 +55,6 @@ fn a_thin_file_without_snapshots_keeps_its_holes() {
     let snapshot = image.snapshot("first");
     assert!(has_content(&fs, snapshot, &image.content));
     assert_clean(&fs, &kit.disk, 0);
-}
-
-#[test]
-fn daily_snapshots_leave_at_most_16_requests_per_mib() {
-    let disk = fresh();
-    let fs = mounted(&(disk.clone() as Arc<dyn Disk>), 1);
-    let mut image = Image::full(&fs, "image", 4);
-    let mut rng = fastrand::Rng::with_seed(3);
-    for day in 0..25 {
-        image.snapshot(&day.to_string());
-        if day >= 3 {
-            image.delete(&(day - 3).to_string());
-        }
-        image.scatter(&mut rng, 10);
-        settle(&fs);
-        assert!(image.fragmentation().read_requests <= 4 * 16, "day {day}: {:?}", image.fragmentation());
-    }
-    let moved = fs.defrag_counts().moved_bytes;
-    assert!(moved > 0 && moved <= 250 * 128 * 1024, "{moved} bytes for 250 writes");
-    assert!(image.is_intact());
-    assert_clean(&fs, &disk, 0);
-}
-
-#[test]
-fn the_backlog_of_an_open_image_waits_for_its_next_writer() {
-    let fs = mounted(&(fresh() as Arc<dyn Disk>), 1);
-    let image = Image::fragmented(&fs, 2, 8);
-    let ino = image.ino();
-    let _reader = open(&fs, ino, libc::O_RDONLY);
-    fs.close(image.file);
-    settle(&fs);
-    assert_eq!(fs.defrag_counts().moved_bytes, 0);
-    let _writer = open(&fs, ino, libc::O_RDWR);
-    settle(&fs);
-    assert_eq!(fs.defrag_counts().moved_bytes, 2 * MIB);
-}
-
-#[test]
-fn the_background_job_leaves_scarce_space_alone() {
-    for has_quota in [false, true] {
-        let fs = mounted(&(fresh() as Arc<dyn Disk>), 1);
-        if has_quota {
-            let root = fs.volume.sb().root_ino;
-            fs.run(|tx| quota::set(tx, root, Amount { blocks: 2000, files: NO_LIMIT })).expect("quota");
-        } else {
-            let (blocks, free) = fs.volume.space();
-            let filler = Image::thin(&fs, "filler", 0);
-            fs.fallocate_wait(&filler.file, 0, 0, (free - blocks / 6) * BLOCK_U64).expect("fallocate");
-        }
-        let image = Image::fragmented(&fs, 2, 8);
-        settle(&fs);
-        assert_eq!(fs.defrag_counts().moved_bytes, 0);
-        assert_eq!(defragment(&fs, image.ino()), 2 * MIB, "the administrator decides otherwise");
-    }
 }
 
 fn is_window_copy(request: &Request) -> bool {
@@ -198,17 +144,19 @@ fn concurrent_writes_discards_and_snapshots_lose_nothing() {
 }
 
 /// Returns whether the image is intact after a power failure at each request of a defragmentation.
-fn survives_every_power_failure(left_out: Option<Rule>) -> bool {
+fn survives_every_power_failure(left_out: Option<Rule>, is_in_place: bool) -> bool {
     let (base, recording, fs) = recorded(false);
     fs.disable_auto_defrag();
     left_out.into_iter().for_each(|rule| fs.disable_rule(rule));
-    let image = Image::fragmented(&fs, 2, 4);
-    image.delete("first");
+    let image = Image::fragmented(&fs, 2, if is_in_place { 32 } else { 4 });
+    if is_in_place {
+        image.delete("first");
+    }
     fs.fsync(&image.file).expect("fsync");
     fs.volume.checkpoint().expect("checkpoint");
     let begin = recording.events();
     let filler = make(&fs, "filler");
-    assert_eq!(defragment(&fs, image.ino()), 2 * MIB);
+    assert_eq!(defragment(&fs, image.ino()), if is_in_place { 16 * BLOCK_U64 } else { 2 * MIB });
     fs.volume.reclaim_all().expect("reclaim");
     // Other data takes the old blocks.
     let file = super::tests::open(&fs, filler, libc::O_WRONLY | libc::O_DIRECT);
@@ -226,6 +174,32 @@ fn survives_every_power_failure(left_out: Option<Rule>) -> bool {
 
 #[test]
 fn a_power_failure_during_a_defragmentation_loses_nothing() {
-    assert!(survives_every_power_failure(None));
-    assert!(!survives_every_power_failure(Some(Rule::FlushBeforeMove)));
+    for is_in_place in [false, true] {
+        assert!(survives_every_power_failure(None, is_in_place));
+        assert!(!survives_every_power_failure(Some(Rule::FlushBeforeMove), is_in_place));
+    }
+}
+
+#[test]
+fn copies_of_durable_data_bypass_the_write_cache() {
+    let (_base, recording, fs) = recorded(false);
+    let image = Image::fragmented(&fs, 1, 8);
+    let clone = make(&fs, "clone");
+    fs.clone_disk(image.ino(), clone).expect("clone");
+    let inline = super::tests::open(&fs, make(&fs, "inline"), libc::O_RDWR | libc::O_DIRECT);
+    write(&fs, &inline, 0, &[7; 100]).expect("write");
+    let check = |what: &str, copy: &dyn Fn()| {
+        let begin = recording.events();
+        copy();
+        let is_data = |data: &[u8]| data[0] != 0 && data[..100] == [data[0]; 100];
+        let durability = |event: &Event| match event {
+            Event::Write { data, durability, .. } if is_data(data) => Some(*durability),
+            _ => None,
+        };
+        assert_eq!(recording.log()[begin..].iter().find_map(durability), Some(Durability::Forced), "{what}");
+    };
+    check("a partial write", &|| _ = write(&fs, &image.file, 512, &[9; 512]).expect("write"));
+    check("defragmentation", &|| _ = defragment(&fs, image.ino()));
+    check("a split", &|| _ = fs.copy_all_inherited(clone));
+    check("inline data", &|| _ = write(&fs, &inline, MIB, &[9; 512]).expect("write"));
 }

@@ -4,8 +4,6 @@
 //! window without holes takes one request more than it has seeks.
 
 use super::extent_cache::clip;
-use super::io::FileIo;
-use super::open_inode::OpenInode;
 use super::relocation_state::WINDOW_BLOCKS;
 use crate::error::Step;
 use crate::metadata::extent::{self, Run, RunKind};
@@ -15,11 +13,8 @@ use luna_format::attribute::Fragmentation;
 use luna_format::inode::{S_IFMT, S_IFREG};
 use luna_format::{BLOCK_U64, Ino};
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 
-/// A window with this many seeks is rewritten in the background. So a sequential read takes no more requests than with 64 KiB clusters.
-pub(crate) const MIN_SEEKS_FOR_AUTO_DEFRAG: usize = 16;
-/// `luna defrag` rewrites a window with this many seeks. A single one costs too little to be worth a copy.
+/// Defragmentation repairs a window with this many seeks. A single one costs too little to be worth a copy.
 pub(crate) const MIN_SEEKS_FOR_DEFRAG: usize = 2;
 /// The runs that one transaction of a survey reads. They cover at least three windows.
 const MAX_RUNS_PER_STEP: usize = 1024;
@@ -74,6 +69,7 @@ pub(crate) fn survey(tx: &mut Tx<'_>, ino: Ino, first_window: u64) -> Step<Surve
         found.extents += u64::from(!continues);
         found.data_bytes += run.len * BLOCK_U64;
         found.read_requests += (run.logical + run.len).div_ceil(WINDOW_BLOCKS) - run.logical / WINDOW_BLOCKS;
+        found.read_requests -= u64::from(continues && is_inside_window);
         if is_inside_window && previous.is_some_and(|previous| is_seek(previous, whole)) {
             *seeks.entry(run.logical / WINDOW_BLOCKS).or_default() += 1;
         }
@@ -90,26 +86,4 @@ pub(crate) fn survey(tx: &mut Tx<'_>, ino: Ino, first_window: u64) -> Step<Surve
         }
     }
     Ok(Survey { found, windows, next: (end < file_end).then_some(end / WINDOW_BLOCKS) })
-}
-
-impl FileIo {
-    /// Queues the windows of `runs` for automatic defragmentation if the cache shows that they need it. The runs must be data that the file has
-    /// written since its last snapshot: a window that is entirely shared costs nothing as long as it is left alone.
-    pub(super) fn note_fragmentation<'a>(&self, inode: &OpenInode, runs: impl Iterator<Item = &'a Run>) {
-        let cache = inode.cache.read();
-        if !cache.has_family || !self.defragments.load(Ordering::Relaxed) {
-            return;
-        }
-        let mut checked = None;
-        // The windows between the two ends of a run have no seeks.
-        for window in runs.flat_map(|run| [run.logical, run.logical + run.len - 1]).map(|block| block / WINDOW_BLOCKS) {
-            if checked.replace(window) == Some(window) || inode.fragmented.contains(window) {
-                continue;
-            }
-            let runs: Vec<Run> = cache.extents.cached_runs(window * WINDOW_BLOCKS, (window + 1) * WINDOW_BLOCKS).collect();
-            if count_seeks(&runs) >= MIN_SEEKS_FOR_AUTO_DEFRAG {
-                inode.fragmented.insert(window);
-            }
-        }
-    }
 }

@@ -7,7 +7,7 @@ use crate::metadata::extent::{self, RunKind};
 use crate::mount::{Fs, Rounds};
 use crate::op;
 use crate::testkit::{HookDisk, Kit, kit_watched};
-use crate::volume::refresh_hints;
+use crate::volume::{refresh_hints, statfs};
 use luna_dlm::PosixClient;
 use luna_format::attribute::Fragmentation;
 use luna_format::{BLOCK_BYTES, BLOCK_U64, Ino};
@@ -31,7 +31,7 @@ pub(super) fn defragment(fs: &Arc<Fs>, ino: Ino) -> u64 {
     let mut moved = 0;
     while let Some(offset) = next {
         let step = fs.defragment(ino, offset).expect("a step");
-        assert!(!step.lacks_contiguous_space);
+        assert_eq!(step.unreadable, None);
         moved += step.moved_bytes;
         next = step.next;
     }
@@ -48,6 +48,14 @@ pub(super) fn settle(fs: &Arc<Fs>) {
         }
     }
     panic!("the background work does not end");
+}
+
+/// Preallocates a file, so that data has only this many blocks left.
+pub(super) fn leave_free(fs: &Arc<Fs>, blocks: u64) {
+    let filler = Image::thin(fs, "filler", 0);
+    let space = statfs(&fs.volume);
+    fs.fallocate_wait(&filler.file, 0, 0, (space.free - space.free_meta - blocks) * BLOCK_U64).expect("fallocate");
+    fs.close(filler.file);
 }
 
 pub(super) struct Image {

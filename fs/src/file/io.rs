@@ -38,8 +38,6 @@ pub(crate) struct FileIo {
     pub(super) pool: Arc<Pool>,
     pub(super) counters: Arc<Counters>,
     pub(super) inodes: Arc<OpenInodes>,
-    /// Whether fragmented windows of images are noted for the background job.
-    pub(crate) defragments: AtomicBool,
     /// The LUN's queue, shared fairly between the files.
     pub(super) queue: FairQueue,
     /// Memory for the data of writes that leave the thread of their request.
@@ -82,7 +80,6 @@ impl FileIo {
             pool,
             counters,
             inodes,
-            defragments: AtomicBool::new(true),
             copies: Arc::default(),
             in_flight: AtomicU32::new(0),
             fuse_fd: OnceLock::new(),

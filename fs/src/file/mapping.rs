@@ -151,9 +151,6 @@ impl FileIo {
         // This is looked up before the lock is released, because another thread may evict it.
         let coverage = (load != Load::Part).then(|| cache.extents.lookup(blocks.start, blocks.end));
         drop(cache);
-        if inode.writers.load(Ordering::Acquire) > 0 {
-            self.note_fragmentation(inode, loaded.iter().filter(|run| matches!(run.kind, RunKind::Written(_))));
-        }
         Ok(coverage.unwrap_or(Coverage::Many(loaded)))
     }
 }

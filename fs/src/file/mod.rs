@@ -42,6 +42,7 @@ pub(crate) mod privileges;
 mod read;
 mod region_counts;
 pub(crate) mod relocate;
+pub(crate) mod relocation_plan;
 pub(crate) mod relocation_state;
 mod retain;
 mod seek;
@@ -79,6 +80,10 @@ pub(crate) fn blocks_of(offset: u64, len: u64) -> (u64, u64) {
 mod aging_tests;
 #[cfg(test)]
 mod appends_tests;
+#[cfg(test)]
+mod crowded_tests;
+#[cfg(test)]
+mod defrag_pass_tests;
 #[cfg(test)]
 mod defrag_tests;
 #[cfg(test)]

@@ -14,7 +14,7 @@ use super::io_lock::IoLock;
 use super::limiter::Limiter;
 use super::pages::{InodeAccess, Kernel, PageCache, PageUse};
 use super::pool::Pool;
-use super::relocation_state::{FragmentedWindows, WriteTracker};
+use super::relocation_state::{DefragSchedule, WriteTracker};
 use super::spare::{HostSpares, Spare};
 use super::turns::Turns;
 use super::usage::{FileUsage, TransferTimes};
@@ -109,8 +109,8 @@ pub(crate) struct OpenInode {
     pub(crate) appends: AppendBuffer,
     /// Blocks reserved for the next copy-on-writes.
     pub(super) spare: Spare,
-    /// What automatic defragmentation has yet to do.
-    pub(crate) fragmented: FragmentedWindows,
+    /// When the next pass of automatic defragmentation is due, and what it may copy.
+    pub(crate) defrag: DefragSchedule,
     /// The writes during a step of a defragmentation.
     pub(super) write_tracker: WriteTracker,
     /// Allocating writes in progress.
@@ -158,7 +158,7 @@ impl OpenInode {
             version_turn: Turn::new((), waiter(threads)),
             awaited: AtomicU32::new(0),
             spare: Spare::new(Arc::clone(&mount.spares)),
-            fragmented: FragmentedWindows::default(),
+            defrag: DefragSchedule::default(),
             write_tracker: WriteTracker::default(),
             allocating_writes: AllocatingWrites::default(),
             usage: FileUsage::new(Arc::clone(&mount.times)),
@@ -204,9 +204,6 @@ impl OpenInode {
         v.loaded = false;
         v.extents.clear();
         v.sweep_limit = None;
-        drop(v);
-        // Whichever host uses the file next finds them again.
-        self.fragmented.clear();
     }
 
     /// Whether the file is attached as a block device on this host.

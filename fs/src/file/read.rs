@@ -137,7 +137,10 @@ impl FileIo {
         self.counters.slow.fetch_add(1, Ordering::Relaxed);
         let (first, last) = blocks_of(offset, len as u64);
         let parts: Vec<Run> = mapping.runs().iter().filter_map(|r| super::extent_cache::clip(r, first, last)).collect();
-        let written: Vec<(Run, u64)> = parts.iter().filter_map(|r| Some((*r, r.kind.data()?))).collect();
+        // A block that defragmentation has moved home lies in order between shared ones, so they need only one request.
+        let in_order = parts.chunk_by(|a, b| a.kind.data().is_some_and(|at| b.kind.data() == Some(at + a.len)));
+        let merged = in_order.map(|runs| Run { len: runs.iter().map(|run| run.len).sum(), ..runs[0] });
+        let written: Vec<(Run, u64)> = merged.filter_map(|r| Some((r, r.kind.data()?))).collect();
         let skip = (offset - first * BLOCK_U64) as usize;
         let buf = Arc::new(Mutex::new(AlignedBuf::new(((last - first) * BLOCK_U64) as usize)));
         let all = Arc::clone(&buf);

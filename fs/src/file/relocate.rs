@@ -1,4 +1,4 @@
-//! Rewrites fragmented windows of an image to contiguous locations, while applications read and write it.
+//! Moves blocks of an image to the locations that `relocation_plan.rs` chooses, while applications read and write it.
 //!
 //! | step | I/O lock | applications |
 //! |---|---|---|
@@ -15,26 +15,28 @@
 //! - Nothing waits for another host under the I/O lock, unless [`Relocation::pauses_io`] is set. A discard of the guest would queue behind it,
 //!   and all I/O behind that discard.
 //! - Operations under the exclusive I/O lock are not tracked. If there was one since the start, nothing is moved.
-//! - The copy is durable before the mapping that leads to it (R9), and no I/O to the old blocks is in flight when they are freed.
+//! - With [`Wait::ForLun`], nothing waits for another host at all. A third host would queue behind the inode lock, and the guest behind that host.
+//! - The copy is written with FUA, so it is durable before the mapping that leads to it (R9), even if the target silently loses its cache.
+//! - No I/O to the old blocks is in flight when they are freed.
 
 use super::extent_cache::clip;
-use super::fragmentation::count_seeks;
 use super::io::FileIo;
 use super::mtime::PUNCH_STEP;
 use super::open_inode::OpenInode;
 use super::pages::InodeAccess;
+use super::relocation_plan::{Rewrite, Transfer, WindowRequest, is_shared, prepare_window};
 use super::relocation_state::{Tracking, WINDOW_BLOCKS};
 use crate::error::{FsError, Step, Stop};
-use crate::metadata::extent::{self, RELOCATION, Run, RunKind};
+use crate::metadata::extent::{self, RELOCATION, Run};
 use crate::metadata::rule::Rule;
 use crate::metadata::transaction::Tx;
-use crate::metadata::{alloc, inode, quota, version};
+use crate::metadata::{inode, quota};
 use crate::volume::{Needs, RunResult, Wait};
 use luna_dlm::{Hold, Mode};
-use luna_format::inode::{EXTENT_UNWRITTEN, Extent};
-use luna_format::{BLOCK_U64, BlockNo, Ino};
+use luna_format::{BLOCK_U64, Ino};
 use luna_lun::{AlignedBuf, Durability, LunError};
 use parking_lot::Mutex;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -43,12 +45,18 @@ pub(crate) const MAX_WINDOWS_PER_STEP: usize = 8;
 /// One change of the extent tree replaces at most this many runs, because freeing each may change another bitmap.
 const MAX_RUNS_PER_MOVE: usize = 8;
 
-/// What to rewrite.
+/// What to move.
+#[derive(Clone, Copy)]
 pub(crate) struct Relocation<'a> {
     /// The numbers of at most [`MAX_WINDOWS_PER_STEP`] windows, in ascending order.
     pub(crate) windows: &'a [u64],
-    /// A window that has fewer seeks by now is left alone.
-    pub(crate) min_seeks: usize,
+    pub(crate) rewrite: Rewrite,
+    /// No further window is begun once this many blocks have been copied.
+    pub(crate) max_blocks: u64,
+    /// Further windows keep their shared blocks once this many of those have been copied.
+    pub(crate) max_shared_blocks: u64,
+    /// [`Wait::ForLun`] requests a missing lock and ends the step.
+    pub(crate) wait: Wait,
     /// Keep the exclusive I/O lock during the copy. Applications wait for it, but nothing can interrupt it.
     pub(crate) pauses_io: bool,
 }
@@ -60,34 +68,43 @@ pub(crate) struct Relocated {
     pub(crate) windows: usize,
     /// The blocks of data that have a new location.
     pub(crate) blocks: u64,
-    /// The next window has found no contiguous free space.
-    pub(crate) lacks_space: bool,
+    /// Those of them that were shared.
+    pub(crate) shared_blocks: u64,
+    /// The first window that was skipped because the LUN cannot read it.
+    pub(crate) unreadable: Option<u64>,
 }
 
-/// A window and its new location.
-struct WindowCopy {
-    window: u64,
-    /// The runs that had blocks when the copy began.
-    old: Vec<Run>,
-    /// The new blocks, as they are mapped for now. The first one is for the first block of `old`, and the others keep their distance.
-    new: Extent,
+impl Relocation<'_> {
+    fn request(&self, window: u64) -> WindowRequest {
+        WindowRequest { window, rewrite: self.rewrite, may_unshare: self.max_shared_blocks > 0, scratch: RELOCATION, goal: None }
+    }
 }
 
-enum Prepared {
-    Copy(WindowCopy),
-    NotFragmented,
-    NoSpace,
+/// One request to the LUN, for a part of a window's buffer.
+struct Part {
+    address: u64,
+    bytes: Range<usize>,
 }
 
-impl WindowCopy {
-    /// The position of a logical block in the new blocks.
-    fn offset_of(&self, logical: u64) -> u64 {
-        logical - self.old[0].logical
+impl Part {
+    fn new(block: u64, logical: u64, len: u64) -> Self {
+        let start = (logical % WINDOW_BLOCKS * BLOCK_U64) as usize;
+        Self { address: block * BLOCK_U64, bytes: start..start + (len * BLOCK_U64) as usize }
+    }
+}
+
+fn count_shared(runs: &[Run]) -> u64 {
+    runs.iter().filter(|run| is_shared(run)).map(|run| run.len).sum()
+}
+
+impl Transfer {
+    fn window(&self) -> u64 {
+        self.old[0].logical / WINDOW_BLOCKS
     }
 
     /// Divides the blocks that are not written into the arguments of [`extent::move_data`].
     fn moves(&self, is_written: &[bool]) -> Vec<Vec<Run>> {
-        let mut first = self.window * WINDOW_BLOCKS;
+        let mut first = self.window() * WINDOW_BLOCKS;
         let mut kept = Vec::new();
         for blocks in is_written.chunk_by(|a, b| a == b) {
             let end = first + blocks.len() as u64;
@@ -106,32 +123,6 @@ impl WindowCopy {
         let has_moved = extent::move_data(tx, ino, runs, self.new.logical + offset, self.new.physical + offset)?;
         Ok(runs.iter().filter(|run| has_moved && run.kind.data().is_some()).map(|run| run.len).sum())
     }
-}
-
-/// Reads the runs of a window, and allocates its new blocks at logical block `scratch`. `goal`: the end of the previous window's new blocks.
-fn prepare_window(tx: &mut Tx<'_>, ino: Ino, window: u64, min_seeks: usize, scratch: u64, goal: Option<BlockNo>) -> Step<Prepared> {
-    version::require_disk(tx, ino)?;
-    let i = inode::get(tx, ino)?;
-    if !i.has_extents() {
-        return Ok(Prepared::NotFragmented);
-    }
-    let first = window * WINDOW_BLOCKS;
-    let mut old = extent::map_all(tx, ino, first, i.size.div_ceil(BLOCK_U64).min(first + WINDOW_BLOCKS))?;
-    old.retain(|run| run.kind != RunKind::Hole);
-    let (Some(head), Some(tail)) = (old.first(), old.last()) else { return Ok(Prepared::NotFragmented) };
-    if count_seeks(&old) < min_seeks {
-        return Ok(Prepared::NotFragmented);
-    }
-    let len = tail.logical + tail.len - head.logical;
-    let before = extent::map_all(tx, ino, first.saturating_sub(1), first)?;
-    let behind_previous = before.first().and_then(|run| run.kind.data()).map(|at| at + 1);
-    let Some(physical) = alloc::contiguous_data(tx, goal.or(behind_previous).or(head.kind.data()), len)? else {
-        return Ok(Prepared::NoSpace);
-    };
-    version::found_family(tx, ino)?;
-    let new = Extent { logical: scratch, physical, len: len as u32, flags: EXTENT_UNWRITTEN };
-    extent::insert(tx, ino, new)?;
-    Ok(Prepared::Copy(WindowCopy { window, old, new }))
 }
 
 impl OpenInode {
@@ -157,28 +148,45 @@ impl FileIo {
         let access = InodeAccess::Held(hold);
         let _no_appends = self.require_appends(inode)?;
         // A host that failed here has left its blocks behind.
-        self.free_scratch(inode, &access)?;
-        let relocated = self.copy_and_switch(inode, &access, relocation);
-        let freed = self.free_scratch(inode, &access);
+        if !self.free_scratch(inode, &access, relocation.wait)? {
+            return Ok(Relocated::default());
+        }
+        let relocated = self.skip_and_move(inode, &access, relocation);
+        let freed = self.free_scratch(inode, &access, relocation.wait);
         // Otherwise the last close frees them.
-        inode.allocated_ahead.fetch_or(freed.is_err(), Ordering::AcqRel);
+        inode.allocated_ahead.fetch_or(!matches!(freed, Ok(true)), Ordering::AcqRel);
         relocated
     }
 
-    fn free_scratch(&self, inode: &OpenInode, access: &InodeAccess) -> Result<(), FsError> {
+    fn free_scratch(&self, inode: &OpenInode, access: &InodeAccess, wait: Wait) -> Result<bool, FsError> {
         let step = |tx: &mut Tx<'_>, from: u64| {
             let i = inode::get(tx, inode.ino)?;
             let has_blocks = i.family != 0 && i.has_extents();
             let end = if has_blocks { extent::end_of_allocation(tx, inode.ino)? } else { 0 };
             extent::punch(tx, inode.ino, from, end.min(RELOCATION + MAX_WINDOWS_PER_STEP as u64 * WINDOW_BLOCKS), PUNCH_STEP)
         };
-        self.run_in_steps(inode, access, Wait::Yes, RELOCATION, step).map(drop)
+        self.run_in_steps(inode, access, wait, RELOCATION, step)
+    }
+
+    /// Skips the windows in which nothing can move, without disturbing applications, and continues from the first other one.
+    fn skip_and_move(&self, inode: &Arc<OpenInode>, access: &InodeAccess, relocation: &Relocation<'_>) -> Result<Relocated, FsError> {
+        for (skipped, &window) in relocation.windows.iter().enumerate() {
+            let mut has_work = true;
+            let is_ready = self.rehearse(inode, access, relocation.wait, |tx| {
+                prepare_window(tx, inode.ino, relocation.request(window)).map(|transfers| has_work = !transfers.is_empty())
+            })?;
+            if !is_ready {
+                return Ok(Relocated { windows: skipped, ..Relocated::default() });
+            }
+            if has_work {
+                let done = self.copy_and_switch(inode, access, &Relocation { windows: &relocation.windows[skipped..], ..*relocation })?;
+                return Ok(Relocated { windows: skipped + done.windows, ..done });
+            }
+        }
+        Ok(Relocated { windows: relocation.windows.len(), ..Relocated::default() })
     }
 
     fn copy_and_switch(&self, inode: &Arc<OpenInode>, access: &InodeAccess, relocation: &Relocation<'_>) -> Result<Relocated, FsError> {
-        if let Some(&window) = relocation.windows.first() {
-            self.rehearse(inode, access, |tx| prepare_window(tx, inode.ino, window, relocation.min_seeks, RELOCATION, None).map(drop))?;
-        }
         let exclusive = self.lock_exclusive(inode);
         let tracking = inode.write_tracker.start(relocation.windows);
         if relocation.pauses_io {
@@ -193,9 +201,11 @@ impl FileIo {
         if copies.is_empty() {
             return Ok(prepared);
         }
-        for copy in &copies {
-            let moves = copy.moves(&[false; WINDOW_BLOCKS as usize]);
-            self.rehearse(inode, access, |tx| moves.iter().try_for_each(|runs| copy.apply(tx, inode.ino, runs).map(drop)))?;
+        for window in copies.chunk_by(|a, b| a.window() == b.window()) {
+            let apply = |tx: &mut Tx<'_>, copy: &Transfer| {
+                copy.moves(&[false; WINDOW_BLOCKS as usize]).iter().try_for_each(|runs| copy.apply(tx, inode.ino, runs).map(drop))
+            };
+            self.rehearse(inode, access, relocation.wait, |tx| window.iter().try_for_each(|copy| apply(tx, copy)))?;
         }
         let exclusive = self.lock_exclusive(inode);
         if exclusive.number() != next_number && !self.disabled.contains(Rule::AbandonInterruptedMove) {
@@ -212,89 +222,108 @@ impl FileIo {
         access: &InodeAccess,
         relocation: &Relocation<'_>,
         wait: Wait,
-    ) -> Result<(Vec<WindowCopy>, Relocated), FsError> {
-        let mut copies = Vec::<WindowCopy>::new();
+    ) -> Result<(Vec<Transfer>, Relocated), FsError> {
+        let mut copies = Vec::<Transfer>::new();
         let mut result = Relocated::default();
         for &window in relocation.windows {
             let is_awaited =
                 inode.io_lock.is_wanted() || inode.awaited.load(Ordering::Acquire) > 0 || inode.handle.available_mode() != Mode::Ex;
-            if result.windows > 0 && is_awaited {
+            let copied: u64 = copies.iter().map(|copy| u64::from(copy.new.len)).sum();
+            if result.windows > 0 && (is_awaited || copied >= relocation.max_blocks) {
                 break;
             }
-            let scratch = RELOCATION + copies.len() as u64 * WINDOW_BLOCKS;
-            let goal = copies.last().map(|copy| copy.new.physical + u64::from(copy.new.len));
-            let prepare = |tx: &mut Tx<'_>| prepare_window(tx, inode.ino, window, relocation.min_seeks, scratch, goal);
-            let Some((prepared, _)) = self.transact(inode, access, wait, prepare)? else { break };
-            match prepared {
-                Prepared::Copy(copy) => {
-                    self.copy_data(inode.ino, &copy)?;
-                    copies.push(copy);
-                }
-                Prepared::NotFragmented => {}
-                Prepared::NoSpace => {
-                    result.lacks_space = true;
-                    break;
-                }
-            }
+            let request = WindowRequest {
+                may_unshare: copies.iter().map(|copy| count_shared(&copy.old)).sum::<u64>() < relocation.max_shared_blocks,
+                scratch: RELOCATION + result.windows as u64 * WINDOW_BLOCKS,
+                goal: copies.last().map(|copy| copy.new.physical + u64::from(copy.new.len)),
+                ..relocation.request(window)
+            };
+            let Some((transfers, _)) = self.transact(inode, access, wait, |tx| prepare_window(tx, inode.ino, request))? else { break };
             result.windows += 1;
+            if transfers.is_empty() {
+                continue;
+            }
+            match self.read_window(&transfers) {
+                Ok(data) => {
+                    self.write_copies(&transfers, data)?;
+                    copies.extend(transfers);
+                }
+                Err(LunError::Io { .. }) => result.unreadable = result.unreadable.or(Some(window)),
+                Err(error) => return Err(error.into()),
+            }
         }
         Ok((copies, result))
     }
 
-    fn copy_data(&self, ino: Ino, copy: &WindowCopy) -> Result<(), FsError> {
-        let byte_of = |logical| (copy.offset_of(logical) * BLOCK_U64) as usize;
-        let sources: Vec<(Run, usize)> =
-            copy.old.iter().filter(|run| run.kind.data().is_some()).map(|run| (*run, byte_of(run.logical))).collect();
-        let buffer = Arc::new(Mutex::new(Ok::<_, LunError>(AlignedBuf::new((u64::from(copy.new.len) * BLOCK_U64) as usize))));
+    /// Reads the data that is to move, each block to its offset in the window.
+    fn read_window(&self, transfers: &[Transfer]) -> Result<AlignedBuf, LunError> {
+        let runs = transfers.iter().flat_map(|transfer| &transfer.old);
+        let parts: Vec<Part> = runs.filter_map(|run| Some(Part::new(run.kind.data()?, run.logical, run.len))).collect();
+        let buffer = Arc::new(Mutex::new(Ok(AlignedBuf::new((WINDOW_BLOCKS * BLOCK_U64) as usize))));
         let disk = Arc::clone(&self.volume.disk);
-        let requests = sources.clone();
         let destination = Arc::clone(&buffer);
-        self.volume.send_at_once(sources.len(), move |n| {
-            let (run, start) = requests[n];
-            let mut part = AlignedBuf::new((run.len * BLOCK_U64) as usize);
-            let read = disk.read_at(part.bytes_mut(), run.kind.data().unwrap_or(0) * BLOCK_U64);
+        self.volume.send_at_once(parts.len(), move |n| {
+            let mut data = AlignedBuf::new(parts[n].bytes.len());
+            let read = disk.read_at(data.bytes_mut(), parts[n].address);
             match (&mut *destination.lock(), read) {
-                (Ok(whole), Ok(())) => whole.bytes_mut()[start..start + part.bytes().len()].copy_from_slice(part.bytes()),
+                (Ok(whole), Ok(())) => whole.bytes_mut()[parts[n].bytes.clone()].copy_from_slice(data.bytes()),
                 (whole, Err(error)) => *whole = Err(error),
                 (Err(_), Ok(())) => {}
             }
         });
-        let data = std::mem::replace(&mut *buffer.lock(), Ok(AlignedBuf::empty()))?;
-        for adjacent in sources.chunk_by(|(a, _), (b, _)| a.logical + a.len == b.logical) {
-            let (_, start) = adjacent[0];
-            let len = adjacent.iter().map(|(run, _)| run.len * BLOCK_U64).sum::<u64>() as usize;
-            let at = copy.new.physical * BLOCK_U64 + start as u64;
-            let bytes = &data.bytes()[start..start + len];
-            self.write_copy(ino, at, bytes)?;
-        }
-        Ok(())
+        std::mem::replace(&mut *buffer.lock(), Ok(AlignedBuf::empty()))
     }
 
-    /// Counts as a transfer, so that this host does not leave the cluster unfenced while the write may still arrive.
-    fn write_copy(&self, ino: Ino, at: u64, bytes: &[u8]) -> Result<(), FsError> {
+    /// Counts as I/O in flight, so that this host does not leave the cluster unfenced while a write may still arrive.
+    fn write_copies(&self, transfers: &[Transfer], data: AlignedBuf) -> Result<(), FsError> {
+        let mut parts = Vec::new();
+        for transfer in transfers {
+            let sources: Vec<&Run> = transfer.old.iter().filter(|run| run.kind.data().is_some()).collect();
+            for adjacent in sources.chunk_by(|a, b| a.logical + a.len == b.logical) {
+                let logical = adjacent[0].logical;
+                parts.push(Part::new(
+                    transfer.new.physical + transfer.offset_of(logical),
+                    logical,
+                    adjacent.iter().map(|run| run.len).sum(),
+                ));
+            }
+        }
+        let durability = if self.disabled.contains(Rule::FlushBeforeMove) { Durability::Plain } else { Durability::Forced };
+        let disk = Arc::clone(&self.volume.disk);
+        let failure = Arc::new(Mutex::new(None));
+        let reported = Arc::clone(&failure);
         self.in_flight.fetch_add(1, Ordering::SeqCst);
-        let written = if self.has_ended() {
-            Err(FsError::ended())
-        } else if self.disabled.contains(Rule::FlushBeforeMove) {
-            self.volume.disk.write_at(bytes, at, Durability::Plain).map_err(FsError::from)
+        if self.has_ended() {
+            *failure.lock() = Some(FsError::ended());
         } else {
-            self.write_at(ino, at, bytes, Durability::Plain)
-        };
+            self.volume.send_at_once(parts.len(), move |n| {
+                if let Err(error) = disk.write_at_once(&data.bytes()[parts[n].bytes.clone()], parts[n].address, durability) {
+                    *reported.lock() = Some(error.into());
+                }
+            });
+        }
         self.in_flight.fetch_sub(1, Ordering::SeqCst);
-        written
+        failure.lock().take().map_or(Ok(()), Err)
     }
 
     /// Runs a transaction without committing it, which gets its locks and blocks while applications can continue. The caller has no I/O lock,
-    /// so the file may have changed, and errors of the transaction mean nothing.
-    fn rehearse(&self, inode: &OpenInode, access: &InodeAccess, mut body: impl FnMut(&mut Tx<'_>) -> Step<()>) -> Result<(), FsError> {
+    /// so the file may have changed, and errors of the transaction mean nothing. Returns `false` if it would have to wait.
+    fn rehearse(
+        &self,
+        inode: &OpenInode,
+        access: &InodeAccess,
+        wait: Wait,
+        mut body: impl FnMut(&mut Tx<'_>) -> Step<()>,
+    ) -> Result<bool, FsError> {
         let uncommitted = |tx: &mut Tx<'_>| -> Step<()> {
             match body(tx).and_then(|()| quota::settle(tx)) {
                 Ok(()) | Err(Stop::Error(_)) => Err(FsError::WouldBlock.into()),
                 Err(stop) => Err(stop),
             }
         };
-        match self.transact(inode, access, Wait::Yes, uncommitted) {
-            Ok(_) | Err(FsError::WouldBlock) => Ok(()),
+        match self.transact(inode, access, wait, uncommitted) {
+            Ok(ran) => Ok(ran.is_some()),
+            Err(FsError::WouldBlock) => Ok(true),
             Err(error) => Err(error),
         }
     }
@@ -305,12 +334,12 @@ impl FileIo {
         inode: &OpenInode,
         access: &InodeAccess,
         tracking: &Tracking<'_>,
-        (copies, mut result): (&[WindowCopy], Relocated),
+        (copies, mut result): (&[Transfer], Relocated),
         wait: Wait,
     ) -> Result<Relocated, FsError> {
         let mut moves = Vec::new();
         for copy in copies {
-            let mut is_written = tracking.written_blocks(copy.window);
+            let mut is_written = tracking.written_blocks(copy.window());
             if self.disabled.contains(Rule::KeepBlocksWrittenDuringMove) {
                 is_written.fill(false);
             }
@@ -330,8 +359,9 @@ impl FileIo {
                 }
                 Ok((count, blocks))
             })?;
-            let RunResult::Done((count, blocks), _) = ran else { return Ok(Relocated { blocks: result.blocks, ..Relocated::default() }) };
+            let RunResult::Done((count, blocks), _) = ran else { return Ok(Relocated { windows: 0, ..result }) };
             result.blocks += blocks;
+            result.shared_blocks += rest[..count].iter().map(|(_, runs)| count_shared(runs)).sum::<u64>();
             rest = &rest[count..];
         }
         Ok(result)

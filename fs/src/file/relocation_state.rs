@@ -1,45 +1,25 @@
-//! What an open file remembers for defragmentation: which windows need it, and which blocks are written while their window is copied.
+//! What an open file remembers for defragmentation: when its next pass is due, and which blocks are written while their window is copied.
 
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 /// Fragmentation is measured and repaired in aligned windows of this many blocks (1 MiB).
 pub(crate) const WINDOW_BLOCKS: u64 = 256;
-/// A file remembers at most this many fragmented windows. The others are found again when they are written or their extents are loaded.
-const MAX_WINDOWS: usize = 1 << 14;
 
-/// The numbers of the windows that automatic defragmentation should rewrite.
 #[derive(Debug, Default)]
-pub(crate) struct FragmentedWindows(Mutex<BTreeSet<u64>>);
+pub(crate) struct DefragSchedule {
+    /// The time of the next pass, on the volume's monotonic clock. It is set after the first copy-on-write.
+    pub(crate) due: Mutex<Option<Duration>>,
+    /// The blocks that copy-on-write has given a new location since the last pass.
+    pub(crate) displaced_blocks: AtomicU64,
+}
 
-impl FragmentedWindows {
-    pub(crate) fn insert(&self, window: u64) {
-        let mut windows = self.0.lock();
-        if windows.len() < MAX_WINDOWS {
-            windows.insert(window);
-        }
-    }
-
-    pub(super) fn contains(&self, window: u64) -> bool {
-        self.0.lock().contains(&window)
-    }
-
-    /// Removes and returns up to `count` windows from number `from` on.
-    pub(crate) fn take(&self, from: u64, count: usize) -> Vec<u64> {
-        let mut windows = self.0.lock();
-        let taken: Vec<u64> = windows.range(from..).take(count).copied().collect();
-        taken.iter().for_each(|window| _ = windows.remove(window));
-        taken
-    }
-
-    pub(crate) fn count(&self) -> usize {
-        self.0.lock().len()
-    }
-
-    pub(crate) fn clear(&self) {
-        self.0.lock().clear();
+impl DefragSchedule {
+    pub(crate) fn note_displaced(&self, blocks: u64) {
+        self.displaced_blocks.fetch_add(blocks, Ordering::Relaxed);
     }
 }
 

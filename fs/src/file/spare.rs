@@ -3,17 +3,20 @@
 //! A copy-on-write takes the next slots of that extent, whatever its offset in the image. So it needs no transaction before its data is sent,
 //! scattered writes lie side by side instead of each splitting a free run, and sequential writes stay contiguous.
 //!
+//! On a crowded volume, the spare extent is filled from the gaps that deleted snapshots have left, and serves only writes of one block. A longer
+//! write would be torn apart there, so it gets slots of its own in the upper half, and a transaction finds a gap that fits it.
+//!
 //! Only the number of the next slot is kept here. Where that slot lies is looked up in the extent cache, which forgets it in the critical
 //! section that frees the spare extent.
 //!
-//! Invariant: no two writes in flight have the same slot. Slots only increase, and wrap around after 16 TiB.
+//! Invariant: no two writes in flight have the same slot. Slots only increase, and wrap around after 8 TiB.
 
 use super::extent_cache::{Coverage, ExtentCache};
 use crate::metadata::extent::{Run, RunKind, SPARE};
 use parking_lot::{Mutex, MutexGuard};
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// All spare extents of a host take at most the free space divided by this, because there can be 64 hosts.
 const FREE_SPACE_DIVISOR: u64 = 64;
@@ -22,15 +25,24 @@ const MIN_SPARE_BLOCKS: u64 = 64;
 /// The longest spare extent (8 MiB).
 const MAX_SPARE_BLOCKS: u64 = 2048;
 /// Slots start again from 0 beyond this one, which leaves room for the largest allocation.
-const MAX_SLOT: u64 = u32::MAX as u64 - (1 << 20);
+const MAX_SLOT: u64 = FIRST_FITTED_SLOT - (1 << 20);
+/// The slots from here on belong to individual writes.
+const FIRST_FITTED_SLOT: u64 = 1 << 31;
 
-/// The blocks in the spare extents of all files of a host. It is an estimate.
+/// What the spare extents of all files of a host have in common.
 #[derive(Debug, Default)]
-pub(crate) struct HostSpares(AtomicU64);
+pub(crate) struct HostSpares {
+    /// An estimate of their total size.
+    blocks: AtomicU64,
+    /// Whether the volume was crowded at the last allocation.
+    is_crowded: AtomicBool,
+}
 
 #[derive(Debug, Default)]
 struct Slots {
     next: u64,
+    /// The next slot for an individual write, counted from [`FIRST_FITTED_SLOT`].
+    next_fitted: u64,
     /// The blocks that this file counts in [`HostSpares`].
     counted: u64,
     /// How many blocks the last allocation has added in advance.
@@ -46,6 +58,23 @@ pub(super) struct Spare {
 impl Spare {
     pub(super) fn new(host: Arc<HostSpares>) -> Self {
         Self { slots: Mutex::default(), host }
+    }
+
+    pub(super) fn set_crowded(&self, is_crowded: bool) {
+        self.host.is_crowded.store(is_crowded, Ordering::Relaxed);
+    }
+
+    /// Gives a write one slot for each block of its `runs`, if it should not use the common ones. Returns the first.
+    pub(super) fn take_fitted_slots(&self, runs: &[Run]) -> Option<u64> {
+        let inherited: u64 = runs.iter().filter(|run| matches!(run.kind, RunKind::Inherited(_))).map(|run| run.len).sum();
+        if inherited <= 1 || !self.host.is_crowded.load(Ordering::Relaxed) {
+            return None;
+        }
+        let mut slots = self.slots.lock();
+        let first = slots.next_fitted;
+        let end = first + runs.iter().map(|run| run.len).sum::<u64>();
+        slots.next_fitted = if end > MAX_SLOT { 0 } else { end };
+        Some(FIRST_FITTED_SLOT + first)
     }
 
     /// Replaces the inherited ones among `runs` with slots. `None`, and no slot is taken: the spare extent is too short, or not cached.
@@ -82,12 +111,12 @@ impl Spare {
         !runs.is_empty() && runs.iter().all(|run| matches!(run.kind, RunKind::Unwritten(_)))
     }
 
-    /// Decides how many blocks the next allocation adds in advance. Space under a quota is scarce, so the extent stays short there.
-    pub(super) fn plan_ahead(&self, free_blocks: u64, has_quota: bool) -> u64 {
+    /// Decides how many blocks the next allocation adds in advance. The extent stays short where space is scarce.
+    pub(super) fn plan_ahead(&self, free_blocks: u64, is_scarce: bool) -> u64 {
         let mut slots = self.slots.lock();
         self.count(&mut slots, 0);
-        let room = (free_blocks / FREE_SPACE_DIVISOR).saturating_sub(self.host.0.load(Ordering::Relaxed));
-        let longest = if has_quota { MIN_SPARE_BLOCKS } else { MAX_SPARE_BLOCKS };
+        let room = (free_blocks / FREE_SPACE_DIVISOR).saturating_sub(self.host.blocks.load(Ordering::Relaxed));
+        let longest = if is_scarce { MIN_SPARE_BLOCKS } else { MAX_SPARE_BLOCKS };
         let ahead = (2 * slots.last_ahead).clamp(MIN_SPARE_BLOCKS, longest).min(room);
         slots.last_ahead = ahead;
         self.count(&mut slots, ahead);
@@ -109,7 +138,7 @@ impl Spare {
 
     fn count(&self, slots: &mut MutexGuard<'_, Slots>, blocks: u64) {
         // The addition wraps around, so it also subtracts.
-        self.host.0.fetch_add(blocks.wrapping_sub(slots.counted), Ordering::Relaxed);
+        self.host.blocks.fetch_add(blocks.wrapping_sub(slots.counted), Ordering::Relaxed);
         slots.counted = blocks;
     }
 }
@@ -136,7 +165,7 @@ mod tests {
         drop(a);
         assert_eq!([0; 2].map(|_| b.plan_ahead(free, true)), [64, 64]);
         b.clear();
-        assert_eq!(host.0.load(Ordering::Relaxed), 0);
+        assert_eq!(host.blocks.load(Ordering::Relaxed), 0);
     }
 
     #[test]

@@ -11,15 +11,21 @@
 //! - A failed search is remembered until blocks of the group become usable on this host, or until another host changes
 //!   the header.
 
-use luna_format::ag::{self, AgHeader, MAX_SEGMENTS, SEGMENT_BLOCKS, SegmentType};
+use crate::metadata::reserve::{self, Scope, kept_for_meta};
+use luna_format::ag::{AgHeader, SEGMENT_BLOCKS};
 use luna_format::{Block, HEADER_BYTES};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-/// A group with fewer free metadata blocks than this keeps one free segment for metadata. So a full volume can still
-/// split tree nodes, which removing files may need.
-const META_RESERVE: u64 = 64;
+/// Searches for gaps remember their position for each power of two up to a segment.
+const GAP_CLASSES: usize = SEGMENT_BLOCKS.ilog2() as usize + 1;
+/// The position after a search for a gap has failed.
+const NO_GAP: u32 = u32::MAX;
+
+fn gap_class(len: u64) -> usize {
+    (len.next_power_of_two().ilog2() as usize).min(GAP_CLASSES - 1)
+}
 
 /// What the allocator looks for in a group.
 #[derive(Clone, Copy, Debug)]
@@ -27,7 +33,9 @@ pub(crate) enum SpaceRequest {
     /// One metadata block.
     Meta,
     /// A run of this many data blocks.
-    Data(u64),
+    Data(u64, Scope),
+    /// An empty segment outside the reserve.
+    Segment,
 }
 
 /// Free space of one group, from its header. Hosts send this struct to each other (`volume::news`), so its layout is
@@ -46,16 +54,18 @@ pub(crate) struct Counts {
     pub(crate) data_room: u32,
     /// 1 if a metadata block is free, or a segment that can become a metadata segment.
     meta_room: u32,
-    /// Always 0.
-    unused: u32,
+    /// Segments that hold neither data nor metadata.
+    empty_segments: u16,
+    /// The size of a complete reserve. An earlier release sends 0 for both fields.
+    reserve_segments: u16,
 }
 
 impl Counts {
     fn of(header: &Block) -> Option<Self> {
         let h = header.view::<AgHeader>(HEADER_BYTES)?;
-        let segments = h.blocks.div_ceil(SEGMENT_BLOCKS).min(MAX_SEGMENTS);
+        let empty_segments = reserve::count_empty(header, h);
         let kept = kept_for_meta(header, h).map_or(0, |n| SEGMENT_BLOCKS.min(h.blocks.saturating_sub(n * SEGMENT_BLOCKS)));
-        let meta_room = h.free_meta > 0 || (h.free > 0 && (0..segments).any(|n| ag::segment(&header.0, n) == SegmentType::Free));
+        let meta_room = h.free_meta > 0 || (h.free > 0 && empty_segments > 0);
         Some(Self {
             version: header.header().version,
             ag: to_u32(header.header().owner),
@@ -63,15 +73,30 @@ impl Counts {
             free_meta: to_u32(h.free_meta),
             data_room: to_u32(h.free.saturating_sub(h.free_meta + kept)),
             meta_room: u32::from(meta_room),
-            unused: 0,
+            empty_segments: empty_segments as u16,
+            reserve_segments: reserve::wanted_segments(h) as u16,
         })
     }
-}
 
-/// The free segment that data must not use in this group, if there is one.
-pub(crate) fn kept_for_meta(header: &Block, h: &AgHeader) -> Option<u64> {
-    let segments = h.blocks.div_ceil(SEGMENT_BLOCKS).min(MAX_SEGMENTS);
-    (h.free_meta < META_RESERVE).then(|| (0..segments).rev().find(|n| ag::segment(&header.0, *n) == SegmentType::Free)).flatten()
+    fn knows_segments(&self) -> bool {
+        self.reserve_segments != 0
+    }
+
+    /// The free blocks in segments that hold data, as far as that is known.
+    fn in_gaps(&self) -> u32 {
+        let empty = u32::from(self.empty_segments) * SEGMENT_BLOCKS as u32;
+        if self.knows_segments() || self.meta_room == 0 { self.free.saturating_sub(self.free_meta).saturating_sub(empty) } else { 0 }
+    }
+
+    /// The free blocks that a search for data may find.
+    fn room(&self, scope: Scope) -> u32 {
+        let reserved = u32::from(self.empty_segments.min(self.reserve_segments)) * SEGMENT_BLOCKS as u32;
+        match scope {
+            Scope::Gaps => self.in_gaps(),
+            Scope::Unreserved => self.free.saturating_sub(self.free_meta).saturating_sub(reserved).min(self.data_room),
+            Scope::All => self.data_room,
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -83,6 +108,10 @@ struct GroupHint {
     meta_search_failed: bool,
     /// Longest free run that the last search found. `MAX`: not searched.
     longest_run: u32,
+    /// The same outside the reserve.
+    longest_unreserved_run: u32,
+    /// For each [`gap_class`], the block before which a search has found no such gap. This only affects placement.
+    first_gap: [u32; GAP_CLASSES],
     /// Free blocks that are not usable yet: freed recently by this host, or being zeroed.
     pending: u32,
     /// Another host has taken the lock. Use other groups first.
@@ -99,11 +128,17 @@ impl GroupHint {
         if !own_change && header.version != self.header.version {
             self.clear_search_results();
         }
+        if header.empty_segments < self.header.empty_segments {
+            // The rest of a reserved segment that data has taken lies outside the reserve now.
+            self.longest_unreserved_run = self.longest_unreserved_run.max(SEGMENT_BLOCKS as u32 - 1);
+        }
         (self.header, self.unreadable) = (header, false);
     }
 
     fn clear_search_results(&mut self) {
         (self.longest_run, self.meta_search_failed) = (u32::MAX, false);
+        self.longest_unreserved_run = u32::MAX;
+        self.first_gap = [0; GAP_CLASSES];
     }
 
     /// Whether a search is worthwhile: the header promises space, and no search has failed since. `is_lun_full`: the group must have its space
@@ -111,7 +146,7 @@ impl GroupHint {
     fn may_satisfy(&self, request: SpaceRequest, is_lun_full: bool) -> bool {
         let has_place = match request {
             SpaceRequest::Meta => self.header.free_meta > 0,
-            SpaceRequest::Data(_) => true,
+            SpaceRequest::Data(..) | SpaceRequest::Segment => true,
         };
         // group 0 has its bitmaps from the beginning
         let was_used = self.header.version > NEVER_USED || self.header.version == NEVER_USED && self.header.ag == 0;
@@ -122,8 +157,20 @@ impl GroupHint {
             || self.unreadable
             || match request {
                 SpaceRequest::Meta => self.header.meta_room != 0 && !self.meta_search_failed && self.header.free > self.pending,
-                SpaceRequest::Data(n) => u64::from(self.header.data_room.saturating_sub(self.pending).min(self.longest_run)) >= n,
+                SpaceRequest::Data(n, scope) => self.may_have_run(n, scope),
+                SpaceRequest::Segment if self.header.knows_segments() => self.header.empty_segments > self.header.reserve_segments,
+                SpaceRequest::Segment => self.may_have_run(SEGMENT_BLOCKS, Scope::Unreserved),
             }
+    }
+
+    fn may_have_run(&self, len: u64, scope: Scope) -> bool {
+        let room = self.header.room(scope).min(self.header.data_room.saturating_sub(self.pending));
+        let longest = match scope {
+            Scope::Gaps if self.first_gap[gap_class(len)] == NO_GAP => 0,
+            Scope::Gaps | Scope::All => self.longest_run,
+            Scope::Unreserved => self.longest_unreserved_run,
+        };
+        u64::from(room.min(longest)) >= len
     }
 }
 
@@ -131,10 +178,12 @@ impl GroupHint {
 const NEVER_USED: u64 = 1;
 
 const UNKNOWN: GroupHint = GroupHint {
-    header: Counts { version: 0, ag: 0, free: 0, free_meta: 0, data_room: 0, meta_room: 0, unused: 0 },
+    header: Counts { version: 0, ag: 0, free: 0, free_meta: 0, data_room: 0, meta_room: 0, empty_segments: 0, reserve_segments: 0 },
     unreadable: false,
     meta_search_failed: false,
     longest_run: u32::MAX,
+    longest_unreserved_run: u32::MAX,
+    first_gap: [0; GAP_CLASSES],
     pending: 0,
     lost: false,
 };
@@ -249,12 +298,37 @@ impl Hints {
 
     /// A search in the group has failed. `longest_run`: the longest data run found; `None` if the search was for
     /// metadata.
-    pub(crate) fn note_failed_search(&mut self, ag: u64, longest_run: Option<u64>) {
+    pub(crate) fn note_failed_search(&mut self, ag: u64, longest_run: Option<(u64, Scope)>) {
         match (self.at(ag), longest_run) {
-            (Some(hint), Some(run)) => hint.longest_run = to_u32(run),
+            (Some(hint), Some((run, Scope::All))) => hint.longest_run = to_u32(run),
+            (Some(hint), Some((run, _))) => hint.longest_unreserved_run = to_u32(run),
             (Some(hint), None) => hint.meta_search_failed = true,
             (None, _) => {}
         }
+    }
+
+    /// Where the search for a gap of `len` blocks begins.
+    pub(crate) fn first_gap(&self, ag: u64, len: u64) -> u64 {
+        self.get(ag).first_gap[gap_class(len)].into()
+    }
+
+    /// Records the result of that search.
+    pub(crate) fn note_first_gap(&mut self, ag: u64, len: u64, found: Option<u64>) {
+        if let Some(hint) = self.at(ag) {
+            hint.first_gap[gap_class(len)] = found.map_or(NO_GAP, to_u32);
+        }
+    }
+
+    /// Data has taken a part of the empty segment at block `at`, so the rest is a gap.
+    pub(crate) fn note_new_gap(&mut self, ag: u64, at: u64) {
+        if let Some(hint) = self.at(ag) {
+            hint.first_gap = hint.first_gap.map(|first| first.min(to_u32(at)));
+        }
+    }
+
+    /// The free blocks of all groups that lie in segments with data.
+    pub(crate) fn total_in_gaps(&self) -> u64 {
+        self.groups.iter().map(|hint| u64::from(hint.header.in_gaps())).sum()
     }
 
     /// Another host has taken the lock of the group.

@@ -22,6 +22,7 @@ pub(crate) mod name_hints;
 pub(crate) mod orphan;
 pub(crate) mod protection;
 pub mod quota;
+pub(crate) mod reserve;
 pub(crate) mod retained;
 pub mod rule;
 mod shared_node;

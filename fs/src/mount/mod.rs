@@ -5,6 +5,7 @@
 pub(crate) mod access;
 mod copy;
 mod defrag;
+mod defrag_pass;
 mod defrag_state;
 mod direct;
 mod file_handle;
@@ -30,6 +31,7 @@ mod writeback_thread;
 
 pub use crate::metadata::retained::MIN_IMAGE_BYTES;
 pub use defrag::{DefragCounts, DefragStep};
+pub use defrag_state::DefragPolicy;
 pub use quiesce::HeldWrites;
 pub use undelete::{RetainedImage, UndeleteError};
 pub use writeback::Rounds;

@@ -55,7 +55,7 @@ pub(crate) struct SpaceShown {
 
 impl SpaceShown {
     fn of_volume(t: Totals) -> Self {
-        Self { blocks: [t.blocks, t.free], data: t.free.saturating_sub(t.free_meta), files: [t.blocks, t.free] }
+        Self { blocks: [t.blocks, t.free], data: t.free.saturating_sub(t.free_meta), files: [t.blocks, t.metadata_room()] }
     }
 
     fn within(self, q: &QuotaUse) -> Self {

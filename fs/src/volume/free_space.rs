@@ -8,6 +8,9 @@ use std::time::Duration;
 /// Time between two tries of a request that a full LUN has refused.
 pub(crate) const SPACE_PAUSE: Duration = Duration::from_millis(250);
 
+/// A volume is crowded once less than one segment in this many is empty.
+const CROWDED_DIVISOR: u64 = 3;
+
 /// Size and free space of the volume, as far as this host knows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
@@ -17,6 +20,20 @@ pub struct Totals {
     pub free: u64,
     /// Free blocks in metadata segments.
     pub free_meta: u64,
+    /// Free blocks in segments that hold data. Metadata cannot use them.
+    pub in_gaps: u64,
+}
+
+impl Totals {
+    /// The free blocks that metadata can use.
+    pub fn metadata_room(&self) -> u64 {
+        self.free.saturating_sub(self.in_gaps)
+    }
+
+    /// Whether empty segments are so scarce that copy-on-write should fill gaps first, although that costs more transactions.
+    pub(crate) fn is_crowded(&self) -> bool {
+        self.metadata_room() < self.blocks / CROWDED_DIVISOR
+    }
 }
 
 /// Returns the totals for statfs. They are exact for groups that this host has locked. For others they are as old as
@@ -29,7 +46,7 @@ pub fn statfs(vol: &Volume) -> Totals {
     let meta = vol.meta.lock();
     let (free, free_meta) = meta.hints.totals();
     let gone = vol.gone_blocks.load(Ordering::Relaxed);
-    Totals { blocks: groups.saturating_sub(own + gone), free, free_meta }
+    Totals { blocks: groups.saturating_sub(own + gone), free, free_meta, in_gaps: meta.hints.total_in_gaps() }
 }
 
 impl Volume {

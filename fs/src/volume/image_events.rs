@@ -15,6 +15,8 @@ const MAX_QUEUED: usize = 4096;
 const MAX_NAMED_DELETIONS: u32 = 12;
 /// The same for retained images that were freed early.
 const MAX_NAMED_EVICTIONS: u32 = 3;
+/// The same for errors of defragmentation.
+const MAX_NAMED_FAILURES: u32 = 3;
 /// One more image may be named after this time. It is also the shortest time between two counts.
 const INTERVAL: Duration = Duration::from_secs(15 * 60);
 /// A count is reported once no image was deleted for this long, so that one `rm -r` results in one count.
@@ -31,6 +33,15 @@ pub enum ImageEvent {
         bytes: u64,
         /// How it was lost.
         cause: Cause,
+    },
+    /// Defragmentation has met an error.
+    DefragFailed {
+        /// The image.
+        path: String,
+        /// The first byte of the MiB that it could not move.
+        offset: u64,
+        /// The error.
+        reason: String,
     },
     /// This many further images were deleted.
     MoreDeleted(u64),
@@ -66,6 +77,7 @@ struct State {
     last_deletion: Duration,
     deletions: Allowance,
     evictions: Allowance,
+    failures: Allowance,
     counts: Allowance,
 }
 
@@ -89,6 +101,9 @@ impl ImageEvents {
         events.iter().for_each(log);
         let mut state = self.0.lock();
         events.retain(|event| {
+            if matches!(event, ImageEvent::DefragFailed { .. }) {
+                return state.failures.take(MAX_NAMED_FAILURES, now);
+            }
             if !matches!(event, ImageEvent::Deleted { .. }) {
                 return state.evictions.take(MAX_NAMED_EVICTIONS, now);
             }
@@ -108,6 +123,7 @@ fn log(event: &ImageEvent) {
     match event {
         ImageEvent::Deleted { path, bytes, cause } => tracing::info!(path, bytes, "a disk image was {}", cause.verb()),
         ImageEvent::FreedEarly { path } => tracing::info!(path, "a retained image was freed early, because its space was needed"),
+        ImageEvent::DefragFailed { path, offset, reason } => tracing::warn!(path, offset, reason, "cannot defragment a part of an image"),
         ImageEvent::MoreDeleted(_) => {}
     }
 }

@@ -3,9 +3,11 @@
 use crate::state::MountState;
 use luna_control::reply::Defragmented;
 use luna_fs::error::FsError;
+use luna_fs::mount::{DefragStep, Fs};
+use std::sync::Arc;
 
 /// Defragments a part of an image. The error is the text for the administrator.
-pub(super) fn step(mount: &MountState, ino: u64, offset: u64) -> Result<Defragmented, String> {
+pub(super) fn step(mount: &MountState, work: impl FnOnce(&Arc<Fs>) -> Result<DefragStep, FsError>) -> Result<Defragmented, String> {
     let Some(fs) = mount.fs() else { return Err("this host is not a member yet; try again".into()) };
     if mount.options.read_only {
         return Err("this host has mounted the volume read-only; use another one".into());
@@ -15,11 +17,8 @@ pub(super) fn step(mount: &MountState, ino: u64, offset: u64) -> Result<Defragme
     if mount.is_leaving() {
         return Err("the volume is being unmounted; run the command on another host".into());
     }
-    match fs.defragment(ino, offset) {
-        Ok(step) if step.lacks_contiguous_space => {
-            Err("the volume has no free run of 1 MiB; delete snapshots or grow the volume, then run the command again".into())
-        }
-        Ok(step) => Ok(Defragmented { moved_bytes: step.moved_bytes, next: step.next }),
+    match work(fs) {
+        Ok(step) => Ok(Defragmented { moved_bytes: step.moved_bytes, next: step.next, unreadable: step.unreadable }),
         Err(error) => Err(explain(&error)),
     }
 }

@@ -64,7 +64,13 @@ pub(crate) fn answer(mount: &Arc<MountState>, line: &str, client: &UnixStream) -
         Command::Label(label) => reply::line(crate::commands::label::set(mount, &label)),
         Command::Forget(host) => reply::line(forget(mount, &host)),
         Command::Trim { group, segment } => reply::line(trim(mount, group, segment)),
-        Command::Defrag { ino, offset } => reply::line(crate::commands::defrag::step(mount, ino, offset)),
+        Command::Defrag { ino, offset } => reply::line(crate::commands::defrag::step(mount, |fs| fs.defragment(ino, offset))),
+        Command::DefragInPlace { ino, offset } => {
+            reply::line(crate::commands::defrag::step(mount, |fs| fs.defragment_in_place(ino, offset)))
+        }
+        Command::DefragPass { ino, changed_bytes } => {
+            reply::line(crate::commands::defrag::step(mount, |fs| fs.defragment_within_budget(ino, changed_bytes)))
+        }
         Command::Attach { ino, path, options } => {
             reply::line(crate::commands::attach::attach(mount, ino, &path, options).map_err(|e| e.to_string()))
         }
@@ -267,7 +273,12 @@ fn add_volume(mount: &MountState, v: &luna_fs::Volume, out: &mut Status) {
     let (volume, lun) = (v.sb(), v.disk.geometry().size_bytes);
     out.volume.more_bytes = luna_format::geometry::gain_bytes(&volume, lun);
     out.damage = v.journal.has_met_damage();
-    out.space = Some(Space { total_bytes: space.blocks * 4096, free_bytes: space.free * 4096, retained_bytes: v.retained_blocks() * 4096 });
+    out.space = Some(Space {
+        total_bytes: space.blocks * 4096,
+        free_bytes: space.free * 4096,
+        retained_bytes: v.retained_blocks() * 4096,
+        metadata_free_bytes: Some(space.metadata_room() * 4096),
+    });
     out.journal = Some(Journal { total_blocks: j.ring_blocks, used_blocks: j.used_blocks, sequence: v.journal.running() });
     let mastered = mount.host.inspect(|_, d, _| d.map_or(0, luna_dlm::Core::mastered));
     let (held, waiting) = v.locks.count();

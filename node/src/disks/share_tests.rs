@@ -17,10 +17,12 @@ use std::time::Duration;
 
 const FULL_SIZE_WINDOWS: usize = 102_400;
 const WINDOW_BLOCKS: usize = 256;
-/// Automatic defragmentation rewrites a window that has more extents than this.
+/// The most extents that a window of a mildly fragmented image has.
 const MAX_WINDOW_EXTENTS: usize = 16;
 /// What a window outside the hot tenth receives in a year.
 const COLD_WRITES_PER_YEAR: usize = 93;
+const HOT_WRITES_PER_YEAR: usize = 91 * COLD_WRITES_PER_YEAR;
+const YEAR_HOURS: usize = 365 * 24;
 const FULL_SIZE_IOPS: usize = 1000;
 const MIN_IOPS: usize = 12;
 const FULL_SIZE_WRITES_PER_DAY: usize = FULL_SIZE_WINDOWS * WINDOW_BLOCKS / 100;
@@ -32,10 +34,12 @@ const SMALL: usize = 80;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Age {
-    /// With automatic defragmentation, at the end of a day: it has rewritten each hot window.
-    Evening,
-    /// The same, some hours after a snapshot: the hot windows are as fragmented as the others.
-    Morning,
+    /// With automatic defragmentation and a week of snapshots: the blocks that were written in that week are displaced.
+    WeekDisplaced,
+    /// The same if each snapshot is deleted after its backup, which takes an hour.
+    HourDisplaced,
+    /// Every window has up to [`MAX_WINDOW_EXTENTS`] extents, as after larger writes.
+    Mild,
     NoAutodefrag,
     /// The worst that `luna defrag` may leave: two extents in every window.
     Defragmented,
@@ -48,14 +52,18 @@ struct Window {
     cuts: Vec<u8>,
     /// The blocks that were written since the last snapshot.
     owned: Vec<u8>,
-    was_rewritten: bool,
 }
 
 impl Window {
     fn aged(age: Age, is_hot: bool, rng: &mut fastrand::Rng) -> Self {
         let mut window = Self::default();
         match age {
-            Age::Evening if is_hot => {}
+            Age::WeekDisplaced | Age::HourDisplaced => {
+                let hours = if age == Age::WeekDisplaced { 7 * 24 } else { 1 };
+                let per_year = if is_hot { HOT_WRITES_PER_YEAR } else { COLD_WRITES_PER_YEAR };
+                let writes = (per_year * hours + rng.usize(..YEAR_HOURS)) / YEAR_HOURS;
+                (0..writes).for_each(|_| window.cut_out(rng.u8(..)));
+            }
             Age::NoAutodefrag if is_hot => window.cuts = (1..=u8::MAX).collect(),
             Age::Defragmented => window.cuts = vec![rng.u8(1..)],
             _ => {
@@ -83,7 +91,7 @@ impl Window {
     }
 
     fn owns(&self, block: u8) -> bool {
-        self.was_rewritten || self.owned.contains(&block)
+        self.owned.contains(&block)
     }
 
     fn extents(&self) -> impl Iterator<Item = Range<usize>> {
@@ -106,11 +114,9 @@ struct Load {
     hot_window: Option<usize>,
     /// Whether the guest also writes its 1% per day.
     has_writes: bool,
-    /// How often automatic defragmentation runs, and ends the mapping if it finds work.
-    defrag_interval_seconds: u64,
 }
 
-const READS: Load = Load { hot_window: Some(0), has_writes: false, defrag_interval_seconds: u64::MAX };
+const READS: Load = Load { hot_window: Some(0), has_writes: false };
 
 #[derive(Debug)]
 struct Measured {
@@ -121,7 +127,6 @@ struct Measured {
 struct Model {
     rng: fastrand::Rng,
     windows: Vec<Window>,
-    fragmented: Vec<usize>,
     paths: Vec<Path>,
     selector: Selector,
     counts: Option<Arc<RegionCounts>>,
@@ -144,7 +149,6 @@ impl Model {
             rng,
             paths: vec![Path::Loop; windows.len() * WINDOW_BLOCKS],
             windows,
-            fragmented: Vec::new(),
             selector: Selector::new(MAX_SEGMENTS / divisor, true),
             counts: None,
             pacer: Pacer::default(),
@@ -217,9 +221,6 @@ impl Model {
         let window = &mut self.windows[index];
         window.cut_out(block);
         window.owned.push(block);
-        if window.is_fragmented() {
-            self.fragmented.push(index);
-        }
         // The switch diverts the reads of all shared blocks in the window.
         for path in self.paths[index * WINDOW_BLOCKS..][..WINDOW_BLOCKS].iter_mut().filter(|path| **path == Path::DirectReads) {
             *path = Path::Loop;
@@ -249,12 +250,6 @@ impl Model {
                 let is_write = load.has_writes && self.rng.usize(..FULL_SIZE_IOPS * 86_400) < FULL_SIZE_WRITES_PER_DAY;
                 self.submit(load, is_write);
             }
-            if self.now_seconds.is_multiple_of(load.defrag_interval_seconds) {
-                for index in self.fragmented.drain(..) {
-                    self.windows[index] = Window { was_rewritten: true, ..Window::default() };
-                    self.direct_from_seconds = None;
-                }
-            }
             self.take_step();
         }
         let hits = (self.hits - before.hits) as f64;
@@ -273,7 +268,9 @@ impl Model {
 }
 
 fn check_ages(divisor: usize) {
-    for (age, min_percent) in [(Age::Evening, 95.0), (Age::Morning, 94.0), (Age::Defragmented, 95.0), (Age::NoAutodefrag, 6.0)] {
+    for (age, min_percent) in
+        [(Age::WeekDisplaced, 1.0), (Age::HourDisplaced, 95.0), (Age::Mild, 94.0), (Age::Defragmented, 95.0), (Age::NoAutodefrag, 6.0)]
+    {
         let mut model = Model::new(age, divisor);
         println!("{age:?}, {} extents, by heat and by length:", model.windows.iter().map(|window| window.cuts.len() + 1).sum::<usize>());
         let by_heat = model.settle(READS);
@@ -282,10 +279,10 @@ fn check_ages(divisor: usize) {
     }
 }
 
-fn check_day(divisor: usize, defrag_interval_seconds: u64) -> f64 {
-    let load = Load { has_writes: true, defrag_interval_seconds, ..READS };
-    let day = Model::new(Age::Evening, divisor).run(load, 24 * HOUR_SECONDS);
-    println!("a day after a snapshot, defragmentation every {defrag_interval_seconds} s: {day:.1?}");
+fn check_day(divisor: usize) -> f64 {
+    let load = Load { has_writes: true, ..READS };
+    let day = Model::new(Age::Defragmented, divisor).run(load, 24 * HOUR_SECONDS);
+    println!("a day after a snapshot: {day:.1?}");
     day.percent
 }
 
@@ -296,7 +293,7 @@ fn the_kernel_serves_most_reads_of_an_aged_image() {
 
 #[test]
 fn the_mapping_follows_the_io_when_it_moves() {
-    let mut model = Model::new(Age::Morning, SMALL);
+    let mut model = Model::new(Age::Mild, SMALL);
     let first = model.settle(READS);
     for hot_window in [3, 7, 0] {
         let load = Load { hot_window: Some(hot_window), ..READS };
@@ -318,13 +315,13 @@ fn a_small_image_with_short_extents_gets_all_its_hot_regions_mapped() {
 
 #[test]
 fn evenly_spread_io_causes_no_remapping() {
-    let measured = Model::new(Age::Morning, SMALL).run(Load { hot_window: None, ..READS }, 4 * HOUR_SECONDS);
+    let measured = Model::new(Age::Mild, SMALL).run(Load { hot_window: None, ..READS }, 4 * HOUR_SECONDS);
     assert_eq!(measured.remaps, 1, "{measured:?}");
 }
 
 #[test]
 fn the_heat_outlasts_mappings_that_hide_the_hot_io() {
-    let mut model = Model::new(Age::Morning, SMALL);
+    let mut model = Model::new(Age::Mild, SMALL);
     let settled = model.settle(READS);
     for _ in 0..12 {
         model.remap();
@@ -335,7 +332,7 @@ fn the_heat_outlasts_mappings_that_hide_the_hot_io() {
 
 #[test]
 fn the_mapping_follows_a_day_of_copy_on_write() {
-    let percent = check_day(SMALL, 600);
+    let percent = check_day(SMALL);
     assert!(percent >= 94.0, "{percent}%");
 }
 
@@ -343,6 +340,6 @@ fn the_mapping_follows_a_day_of_copy_on_write() {
 #[ignore = "make test-release runs it"]
 fn the_kernel_serves_most_io_of_an_aged_image_of_100_gib() {
     check_ages(1);
-    let percent = check_day(1, 600);
+    let percent = check_day(1);
     assert!(percent >= 95.0, "{percent}%");
 }

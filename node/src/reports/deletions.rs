@@ -2,7 +2,7 @@
 
 use crate::reports::history::tell;
 use crate::state::MountState;
-use luna_format::cluster::{EVENT_IMAGE_DELETED, EVENT_IMAGES_DELETED, EVENT_RETAINED_FREED, IMAGE_CAUSE_SHIFT};
+use luna_format::cluster::{EVENT_DEFRAG_FAILED, EVENT_IMAGE_DELETED, EVENT_IMAGES_DELETED, EVENT_RETAINED_FREED, IMAGE_CAUSE_SHIFT};
 use luna_fs::volume::ImageEvent;
 use std::time::{Duration, Instant};
 
@@ -25,6 +25,9 @@ pub(crate) fn report(mount: &MountState, is_last: bool) -> bool {
         match event {
             ImageEvent::Deleted { path, bytes, cause } => {
                 tell(mount, EVENT_IMAGE_DELETED, bytes | (*cause as u64) << IMAGE_CAUSE_SHIFT, path, "a disk image was deleted");
+            }
+            ImageEvent::DefragFailed { path, offset, .. } => {
+                tell(mount, EVENT_DEFRAG_FAILED, *offset, path, "an image could not be defragmented")
             }
             ImageEvent::MoreDeleted(count) => tell(mount, EVENT_IMAGES_DELETED, *count, "", "more disk images were deleted"),
             ImageEvent::FreedEarly { path } => tell(mount, EVENT_RETAINED_FREED, 0, path, "a retained image was freed early"),

@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn a_volume_is_full_if_no_space_for_data_is_left() {
-        let space = |free, free_meta| Totals { blocks: 10_000, free, free_meta };
+        let space = |free, free_meta| Totals { blocks: 10_000, free, free_meta, in_gaps: 0 };
         assert!(!has_part(&space(600, 550), 100), "the rest is for metadata");
         assert!(has_part(&space(600, 0), 100) && has_part(&space(600, 400), 50) && !has_part(&space(600, 401), 50));
     }

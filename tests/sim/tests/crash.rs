@@ -86,6 +86,19 @@ fn a_defragmentation_loses_nothing() {
     assert!(explore(1, Some(Broken::MovesBeforeTheFlush)).is_err());
 }
 
+/// The block returns to where the snapshot had its old content, and nobody has synced the deletion of that snapshot.
+#[test]
+fn a_move_in_place_loses_nothing() {
+    let explore = |hosts, broken| {
+        let world = World::new(Setup { versions: true, broken, effort: Effort::CASE, ..Setup::all(2, hosts) }).unwrap();
+        let n = world.number(&[("Unlink(\"snap\")", "None", false), ("DefragPass(\"foo\")", "File", false)]).expect("no such workload");
+        world.explorer().explore(n).expect("the workload is not possible")
+    };
+    assert!(explore(1, None).unwrap_or_else(|v| panic!("{v}")).states.iter().sum::<u64>() > 10);
+    assert!(explore(2, None).unwrap_or_else(|v| panic!("{v}")).deaths > 3);
+    assert!(explore(1, Some(Broken::MovesBeforeTheFlush)).is_err());
+}
+
 /// A host fails while it makes a snapshot of a file that the other one has written.
 #[test]
 fn a_snapshot_by_another_host() {

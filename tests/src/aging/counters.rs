@@ -13,6 +13,10 @@ pub(super) const MAX_WAIT: Duration = Duration::from_secs(240);
 const REST_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between two polls of the defragmentation backlog. It is short, because a year waits for the backlog on each day.
 const BACKLOG_INTERVAL: Duration = Duration::from_millis(10);
+/// A deleted snapshot counts as freed once no transaction has run for this long.
+const FREEING_INTERVAL: Duration = Duration::from_millis(50);
+/// A daemon makes freed blocks usable this often.
+const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The values of `luna status --json` that the measurements use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +64,14 @@ pub fn wait_for_rest(dir: &Path) -> Result {
 /// Waits until the background job of the mount at `dir` has nothing left to defragment.
 pub(super) fn wait_for_autodefrag(dir: &Path) -> Result {
     poll(dir, "has not finished defragmenting", BACKLOG_INTERVAL, |now| now.defrag_backlog_bytes.unwrap_or(0) == 0)
+}
+
+/// Waits until the mount at `dir` has freed a deleted snapshot, and can use its blocks again.
+pub(super) fn wait_for_freed_space(dir: &Path) -> Result {
+    let mut previous = None;
+    poll(dir, "has not freed a snapshot", FREEING_INTERVAL, |now| previous.replace(now.transactions) == Some(now.transactions))?;
+    std::thread::sleep(RECLAIM_INTERVAL);
+    Ok(())
 }
 
 fn poll(dir: &Path, failure: &str, interval: Duration, mut is_done: impl FnMut(Counters) -> bool) -> Result {

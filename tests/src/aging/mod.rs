@@ -23,7 +23,7 @@ pub use latency::{GuestWait, guest_wait};
 pub use lun::LoopLun;
 pub use memory::{DaemonMemory, daemon_memory, fsck_peak_bytes};
 pub use volume::{Autodefrag, has_noautodefrag, requests_per_mib, used_bytes};
-pub use year::{YearFigures, age_for_a_year, diff_bytes};
+pub use year::{YearFigures, age_for_a_year, diff_bytes, limit_capacity};
 
 /// Size of a guest's reads and writes.
 pub const BLOCK_BYTES: u64 = luna_format::BLOCK_U64;

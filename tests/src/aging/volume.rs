@@ -2,20 +2,24 @@
 
 use super::{
     BLOCK_BYTES, LoopLun, MIB,
-    counters::{Counters, wait_for_autodefrag},
+    counters::{Counters, MAX_WAIT, wait_for_autodefrag},
     workload::Scattered,
 };
 use crate::{
     Cluster, Result, Setup, attached,
+    cluster::connect_to,
     io::{Aligned, direct},
     proc::luna,
 };
 use anyhow::{anyhow, ensure};
+use luna_control::{Command, reply::Defragmented};
 use rustix::fs::{FallocateFlags, fallocate};
 use std::{
     fs::{self, File},
-    os::unix::fs::FileExt,
+    ops::Range,
+    os::unix::fs::{FileExt, MetadataExt},
     path::{Path, PathBuf},
+    sync::LazyLock,
     time::Duration,
 };
 
@@ -66,14 +70,40 @@ pub(super) struct Volume {
 
 impl Volume {
     pub(super) fn new(lun_bytes: u64, autodefrag: Autodefrag) -> Result<Self> {
+        Self::with_slots(lun_bytes, 2, autodefrag)
+    }
+
+    /// A volume with about `bytes` of free space, mounted on `hosts` hosts.
+    pub(super) fn with_capacity(bytes: u64, hosts: usize, autodefrag: Autodefrag) -> Result<Self> {
+        let slots = hosts.max(2);
+        let mut lun_bytes = (bytes * 8 / 7 + 9 * MIB).next_multiple_of(MIB);
+        // The overhead depends on the size of the LUN and on the release, so a first volume shows it.
+        let trial = Self::with_slots(lun_bytes, slots, autodefrag)?;
+        let space = rustix::fs::statvfs(&trial.dir)?;
+        lun_bytes = (lun_bytes + bytes - space.f_bfree * space.f_frsize) / MIB * MIB;
+        trial.finish()?;
+        let volume = Self::with_slots(lun_bytes, slots, autodefrag)?;
+        let space = rustix::fs::statvfs(&volume.dir)?;
+        let free_bytes = space.f_bfree * space.f_frsize;
+        ensure!(free_bytes.abs_diff(bytes) <= (bytes / 100).max(2 * MIB), "the volume has {free_bytes} bytes instead of {bytes}");
+        (1..hosts).try_for_each(|host| volume.cluster.mount(host))?;
+        Ok(volume)
+    }
+
+    fn with_slots(lun_bytes: u64, slots: usize, autodefrag: Autodefrag) -> Result<Self> {
         let has_option = has_noautodefrag()?;
         let options = if has_option && autodefrag == Autodefrag::Off { "discard,noautodefrag" } else { "discard" };
         let lun = LoopLun::new(lun_bytes)?;
-        let setup = Setup { slots: 2, options, time_limit: TIME_LIMIT, devices: vec![lun.device.clone(); 2], ..Setup::default() };
+        let setup = Setup {
+            slots: slots.try_into()?,
+            options,
+            time_limit: TIME_LIMIT,
+            devices: vec![lun.device.clone(); slots],
+            ..Setup::default()
+        };
         let mut cluster = Cluster::without_volume("aging", setup)?;
         cluster.mkfs()?;
-        cluster.add_host()?;
-        cluster.add_host()?;
+        (0..slots).try_for_each(|_| cluster.add_host().map(drop))?;
         cluster.mount(0)?;
         let dir = cluster.hosts[0].dir.clone();
         ensure!(
@@ -147,10 +177,29 @@ impl Image {
         Ok(self.file.sync_data()?)
     }
 
-    /// Writes `blocks`, and lets the background defragmentation catch up, as it would in the course of a real day.
+    /// Writes `blocks`, and runs the daily defragmentation.
     pub(super) fn write_for_a_day(&self, blocks: &[u64]) -> Result {
         self.write(blocks)?;
-        wait_for_autodefrag(&self.dir)
+        self.run_daily_pass(blocks.len() as u64 * BLOCK_BYTES)
+    }
+
+    /// Writes ranges of blocks one after the other, and flushes them.
+    pub(super) fn write_ranges(&self, ranges: &[Range<u64>]) -> Result {
+        static DATA: LazyLock<Aligned> = LazyLock::new(|| Aligned::pattern(MIB as usize, 2));
+        for blocks in ranges {
+            self.file.write_all_at(&DATA.bytes()[..((blocks.end - blocks.start) * BLOCK_BYTES) as usize], blocks.start * BLOCK_BYTES)?;
+        }
+        Ok(self.file.sync_data()?)
+    }
+
+    /// Runs the automatic defragmentation that a real day would bring.
+    pub(super) fn run_daily_pass(&self, changed_bytes: u64) -> Result {
+        let command = Command::DefragPass { ino: self.file.metadata()?.ino(), changed_bytes };
+        match luna_control::ask::<Defragmented>(connect_to(&self.dir, MAX_WAIT)?, &command) {
+            // An earlier release starts by itself after the writes.
+            Err(error) if error.to_string().contains(luna_control::command::UNKNOWN) => wait_for_autodefrag(&self.dir),
+            reply => Ok(reply.map(drop)?),
+        }
     }
 
     /// Writes one block without a flush.

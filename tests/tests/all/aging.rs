@@ -1,11 +1,11 @@
 //! Daily snapshots must not make a volume slow or wasteful. These tests run the workloads of `luna-bench age` at a small size, and assert counts.
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use luna_tests::{
     Result,
     aging::{
         self, Autodefrag, BLOCK_BYTES, MIB,
-        workload::{Scattered, Year},
+        workload::{Pattern, Scattered, Year},
     },
     have,
 };
@@ -34,18 +34,16 @@ fn copy_on_write_causes_almost_no_discards() -> Result {
 }
 
 #[test]
-fn daily_snapshots_fragment_neither_the_image_nor_the_free_space() -> Result {
+fn daily_snapshots_on_a_well_filled_volume_cost_little_space_and_few_reads() -> Result {
     if !has_loop_devices() {
         return Ok(());
     }
-    let year = Year { lun_bytes: 512 * MIB, image_bytes: 20 * MIB, days: 20, writes_per_day: 200, seed: SEED };
+    let year = Year { pattern: Pattern::Uniform, full_percent: 70, hosts: 1, is_thin: false, image_bytes: 80 * MIB, days: 20, seed: SEED };
     let figures = aging::age_for_a_year(&year, Autodefrag::Default)?;
     println!("{figures:?}");
-    ensure!(figures.new_requests_per_mib >= 1.0, "the reads of the LUN are not counted: {figures:?}");
-    ensure!(figures.aged_requests_per_mib <= 16.0, "the image is fragmented: {figures:?}");
-    ensure!(figures.long_run_share >= 0.9, "the free space is fragmented: {figures:?}");
-    let defragmented = figures.defragmented_requests_per_mib.context("there is no luna defrag")?;
-    ensure!(defragmented <= 2.0, "luna defrag has left the image fragmented: {figures:?}");
+    // Without defragmentation, these 20 days leave 85 requests per MiB.
+    ensure!((1.0..=55.0).contains(&figures.requests_per_mib), "the image is fragmented: {figures:?}");
+    ensure!(figures.space_per_changed_byte <= 3.0, "the snapshots are too large: {figures:?}");
     Ok(())
 }
 

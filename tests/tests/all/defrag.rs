@@ -83,13 +83,16 @@ fn a_snapshot_during_the_run_does_not_let_it_fill_the_volume() -> Result {
     let cluster = Cluster::with("defrag-full", Setup { hosts: 1, bytes: 4 << 30, slots: 2, options: "noautodefrag", ..Setup::default() })?;
     let name = cluster.path(0, "web.raw").display().to_string();
     let image = fragmented_image(&cluster, &name, 48)?;
+    // Only displaced blocks are copied, and the run must last until the next snapshot.
+    let data = io::Aligned::pattern(MIB / 4, 1);
+    (0..48).try_for_each(|mib| image.write_all_at(data.bytes(), mib * MIB as u64))?;
     ["monday", "tuesday"].iter().try_for_each(|day| fs::remove_file(format!("{name}@{day}")))?;
     luna_tests::aging::wait_for_rest(&cluster.path(0, ""))?;
     let space = rustix::fs::fstatvfs(&image)?;
     let filler = File::create(cluster.path(0, "filler"))?;
     rustix::fs::fallocate(&filler, rustix::fs::FallocateFlags::empty(), 0, space.f_bavail * space.f_frsize - 70 * MIB as u64)?;
     let mut command = std::process::Command::new(luna_tests::luna_bin());
-    let mut defrag = command.args(["defrag", &name, "--rate", "4M"]).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let mut defrag = command.args(["defrag", &name, "--rate", "1M"]).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let mut plan = BufReader::new(defrag.stdout.take().context("a pipe")?).lines();
     ensure!(plan.by_ref().map_while(std::io::Result::ok).any(|line| line.contains("takes no more space")), "the data is still shared");
     cluster.luna(&["snapshot", &name, "--name", "nightly"])?.ok("luna snapshot")?;
@@ -111,6 +114,10 @@ fn a_dry_run_predicts_that_a_quota_is_too_small() -> Result {
         let ended = cluster.luna(words)?;
         ensure!(ended.code == code && ended.err.contains("raise the quota"), "{words:?}: {}", ended.err);
     }
+    fs::remove_file(format!("{tenant}/web.raw@monday"))?;
+    luna_tests::aging::wait_for_rest(&cluster.path(0, ""))?;
+    let in_place = json(&cluster, &["defrag", &tenant, "--in-place"])?;
+    ensure!(in_place[0]["moved_bytes"] == IMAGE_MIB * 10 * 4096 && in_place[0]["error"].is_null(), "{in_place}");
     cluster.luna(&["quota", &tenant, "--size", "64M"])?.ok("luna quota")?;
     cluster.luna(&["defrag", &tenant])?.ok("luna defrag")?;
     cluster.finish()

@@ -6,10 +6,11 @@ use super::fragmentation::{requests_per_mib, survey, visit_images};
 use super::versions::attribute::hosts_that_write;
 use crate::escape::{escaped, print_json};
 use crate::{control, lun_check::require_lun_of, mounts, size, size::human};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
 use luna_control::{Command, reply::Defragmented};
 use luna_format::attribute::Fragmentation;
+use luna_format::pressure::MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -20,9 +21,9 @@ use std::time::{Duration, Instant};
 /// Arguments of `luna defrag`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Afterwards, reading 1 MiB of an image takes at most two requests to the LUN. Data that is shared with snapshots or \
-clones is copied, so it needs new space until they are deleted, and it counts as changed for the next incremental backup. The command prints \
-both amounts first. You can interrupt it and run it again. A VM keeps running; run the command on its host, because from another host every \
+    after_help = "Afterwards, reading 1 MiB of an image takes at most two requests to the LUN, if the volume has long free runs. Data that is shared with snapshots or \
+clones is copied, so it needs new space until they are deleted, and 'luna diff' lists it as changed. The command prints \
+upper limits for both first. On a volume that is too full for that, use --in-place. You can interrupt it and run it again. A VM keeps running; run the command on its host, because from another host every \
 step makes the VM wait.
 
 Examples:
@@ -36,6 +37,9 @@ pub struct DefragArgs {
     /// Copy at most this much per second (at least 1M); 0 means no limit
     #[arg(long, value_name = "SIZE", default_value = "100M", value_parser = parse_rate)]
     pub rate: u64,
+    /// Only copy displaced blocks back into the gaps that deleted snapshots have left; this needs little space
+    #[arg(long)]
+    pub in_place: bool,
     /// Only print what it would copy, and what that would cost
     #[arg(long)]
     pub dry_run: bool,
@@ -48,8 +52,8 @@ pub struct DefragArgs {
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 /// A step copies up to 8 MiB, so a lower rate would mean pauses of many seconds. It is more likely a number without its unit.
 const MIN_RATE: u64 = 1 << 20;
-/// This part of the volume stays free for the VMs.
-const HEADROOM_DIVISOR: u64 = 50;
+/// Blocks that have returned home vacate the homes of others, so `--in-place` goes over an image up to this many times.
+const MAX_SWEEPS: usize = 3;
 /// statfs(2) takes up to this long to show a raised quota, or the space of a snapshot that was just deleted.
 const SPACE_DELAY: Duration = Duration::from_secs(4);
 
@@ -77,14 +81,18 @@ pub fn run(args: &DefragArgs) -> Result<()> {
     images.iter().for_each(|image| total += image.before);
     if !args.json {
         print_plan(&images, total, args.paths.iter().any(|path| path.is_dir()));
+        if args.in_place && total.fragmented_bytes > 0 {
+            println!("These are upper limits: with --in-place, only displaced blocks are copied.");
+        }
     }
-    if args.dry_run {
+    if args.dry_run && !args.in_place {
         warn_about_space(&images, space_deadline);
-    } else {
+    }
+    if !args.dry_run {
         let bar = ProgressBar::new(total.fragmented_bytes).with_style(super::bar_style("defragmenting"));
         for image in images.iter_mut().filter(|image| image.before.fragmented_bytes > 0) {
             let end = bar.position() + image.before.fragmented_bytes;
-            if let Err(error) = defragment(image, args.rate, space_deadline, &bar) {
+            if let Err(error) = defragment(image, args, space_deadline, &bar) {
                 bar.suspend(|| eprintln!("luna: cannot defragment {}: {error:#}", escaped(&image.path)));
                 image.error = Some(format!("{error:#}"));
             }
@@ -162,16 +170,18 @@ fn print_plan(images: &[Image], total: Fragmentation, has_directories: bool) {
         ),
         shared => {
             println!("Snapshots and clones keep the old copy of {}. That much more space is needed until they are deleted,", human(shared));
-            println!("and the next incremental backup grows by up to as much.");
+            println!("and 'luna diff' lists it as changed.");
         }
     }
 }
 
-fn defragment(image: &mut Image, rate: u64, space_deadline: Instant, bar: &ProgressBar) -> Result<()> {
+fn defragment(image: &mut Image, args: &DefragArgs, space_deadline: Instant, bar: &ProgressBar) -> Result<()> {
     // While the image is open, no other file can get its inode number.
     let file = File::open(&image.path)?;
     ensure!(file.metadata()?.ino() == image.ino, "it was replaced by another file; run the command again");
-    wait_for_space(&file, image.before.shared_bytes, space_deadline)?;
+    if !args.in_place {
+        wait_for_space(&file, image.before.shared_bytes, space_deadline)?;
+    }
     let writers = hosts_that_write(std::slice::from_ref(&image.path));
     let status = control::status(&image.dir)?;
     if let Some(host) =
@@ -182,16 +192,41 @@ fn defragment(image: &mut Image, rate: u64, space_deadline: Instant, bar: &Progr
             eprintln!("luna: warning: {path} is in use on {host}, and its VM waits during each step; better run the command there")
         });
     }
+    for _ in 0..if args.in_place { MAX_SWEEPS } else { 1 } {
+        let moved_before = image.moved_bytes;
+        sweep(image, args, bar)?;
+        if image.moved_bytes == moved_before {
+            break;
+        }
+    }
+    let after = survey(&image.path, |_| bar.tick())?.found;
+    if let Some(requests) = requests_per_mib(after.read_requests, after.data_bytes).filter(|_| after.fragmented_bytes > 0 && !args.json) {
+        let path = escaped(&image.path);
+        bar.suspend(|| println!("{path} still takes {requests:.1} reads per MiB; more can be repaired once snapshots are deleted."));
+    }
+    Ok(())
+}
+
+/// Runs the steps from the beginning of an image to its end.
+fn sweep(image: &mut Image, args: &DefragArgs, bar: &ProgressBar) -> Result<()> {
+    let ino = image.ino;
+    let rate = args.rate;
+    let mut unreadable = None;
     let mut next = Some(0);
     while let Some(offset) = next {
         let begun = Instant::now();
-        let step = control::ask_recent::<Defragmented>(&image.dir, &Command::Defrag { ino: image.ino, offset }, STEP_TIMEOUT)?;
+        let command = if args.in_place { Command::DefragInPlace { ino, offset } } else { Command::Defrag { ino, offset } };
+        let step = control::ask_recent::<Defragmented>(&image.dir, &command, STEP_TIMEOUT)?;
+        unreadable = unreadable.or(step.fields.unreadable);
         image.moved_bytes += step.moved_bytes;
         bar.inc(step.moved_bytes);
         next = step.next;
         if rate > 0 {
             std::thread::sleep(Duration::from_secs_f64(step.moved_bytes as f64 / rate as f64).saturating_sub(begun.elapsed()));
         }
+    }
+    if let Some(offset) = unreadable {
+        bail!("the LUN cannot read the MiB at byte {offset}, so that part was skipped; check the storage, and restore the image");
     }
     Ok(())
 }
@@ -226,12 +261,12 @@ fn wait_for_space(image: &File, shared_bytes: u64, deadline: Instant) -> Result<
 /// each step.
 fn require_space(image: &File, shared_bytes: u64) -> Result<()> {
     let space = rustix::fs::fstatvfs(image)?;
-    let headroom = space.f_blocks * space.f_frsize / HEADROOM_DIVISOR;
+    let headroom = space.f_blocks * space.f_frsize / 100 * MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG;
     let available = (space.f_bavail * space.f_frsize).saturating_sub(headroom);
     ensure!(
         shared_bytes == 0 || shared_bytes < available,
-        "it needs {}, but the volume or its quota has only {} beyond the 2% that stay free for VMs; raise the quota with 'luna quota', or \
-         delete snapshots and wait until 'df' shows their space",
+        "it needs {}, but the volume or its quota has only {} beyond the {MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG}% that stay free for VMs; \
+         use --in-place, raise the quota with 'luna quota', or delete snapshots and wait until 'df' shows their space",
         human(shared_bytes),
         human(available)
     );

@@ -36,7 +36,7 @@ use crate::metadata::extent::{self, Run, RunKind};
 use crate::metadata::rule::Rule;
 use crate::metadata::transaction::{MAX_CHANGED_BLOCKS, Tx};
 use crate::metadata::{inode, lock_names};
-use crate::volume::{Needs, RunResult, Wait, forget_groups};
+use crate::volume::{Needs, RunResult, Wait, forget_groups, statfs};
 use luna_dlm::Mode;
 use luna_format::{BLOCK_U64, Ino};
 use luna_journal::Sequence;
@@ -55,16 +55,19 @@ impl FileIo {
         (write, data): (LockedWrite<impl WriteReply>, WriteData<'_>),
         mapping: &FileMapping,
     ) {
+        let runs = mapping.runs();
+        let fitted_slot = inode.spare.take_fitted_slots(&runs);
         let write = AllocatingWrite { request: write.request, guards: write.guards, reply: Box::new(write.reply) };
         let allocate_here = || {
             let mut needs = inode.allocating_writes.needs.try_lock().filter(|_| !self.has_transfers())?.clone();
             needs.retain(|name, mode| self.volume.locks.mode(name).covers(*mode));
-            self.allocate_batch(inode, &[&write], &mut needs, Wait::Never).ok()?.pop()
+            self.allocate_batch(inode, &[(&write, fitted_slot)], &mut needs, Wait::Never).ok()?.pop()
         };
-        if let Some(runs) = destinations(inode, &mapping.runs()).or_else(allocate_here) {
+        let prepared = if fitted_slot.is_none() { destinations(inode, &runs) } else { None };
+        if let Some(runs) = prepared.or_else(allocate_here) {
             return self.submit_allocating_write(inode, write, runs, data.bytes());
         }
-        if inode.allocating_writes.unallocated.push((write, data.into_copy(&self.copies, |_| None))) {
+        if inode.allocating_writes.unallocated.push((write, fitted_slot, data.into_copy(&self.copies, |_| None))) {
             let io = Arc::clone(self);
             let inode = Arc::clone(inode);
             self.pool.spawn_transaction(move || io.run_allocation_worker(&inode));
@@ -177,16 +180,16 @@ impl FileIo {
                 self.pool.spawn_disk(move || io.poll_completions());
             }
             while !batch.is_empty() {
-                let writes: Vec<&AllocatingWrite> = batch.iter().map(|(write, _)| write).collect();
+                let writes: Vec<_> = batch.iter().map(|(write, fitted_slot, _)| (write, *fitted_slot)).collect();
                 match self.allocate_batch(inode, &writes, &mut needs, Wait::Yes) {
                     Ok(runs) => {
-                        for ((write, data), runs) in batch.drain(..runs.len()).zip(runs) {
+                        for ((write, _, data), runs) in batch.drain(..runs.len()).zip(runs) {
                             self.submit_allocating_write(inode, write, runs, data.bytes());
                         }
                     }
                     Err(_) => {
                         forget_groups(&mut needs);
-                        batch.drain(..).for_each(|(write, data)| self.retry_unbatched(inode, write, data));
+                        batch.drain(..).for_each(|(write, _, data)| self.retry_unbatched(inode, write, data));
                     }
                 }
                 self.volume.queue.send_buffered();
@@ -196,23 +199,26 @@ impl FileIo {
     }
 
     /// Allocates blocks for a prefix of `batch` in one transaction, and returns the runs of each write in that prefix. The result is empty if the
-    /// first write needs more than one transaction, or if other writes have used up the spare extent in the meantime.
+    /// first write needs more than one transaction, or if other writes have used up the spare extent in the meantime. Each write comes with the
+    /// first of its own slots, if it has any.
     fn allocate_batch(
         &self,
         inode: &OpenInode,
-        batch: &[&AllocatingWrite],
+        batch: &[(&AllocatingWrite, Option<u64>)],
         needs: &mut Needs,
         wait: Wait,
     ) -> Result<Vec<Vec<Run>>, FsError> {
-        let Some(held) = batch.first().map(|write| write.access().held_locks(&inode.handle)) else { return Ok(Vec::new()) };
+        let Some(held) = batch.first().map(|(write, _)| write.access().held_locks(&inode.handle)) else { return Ok(Vec::new()) };
         let ino = inode.ino;
         let limit = self.transaction_limit();
-        let (_, free_blocks) = self.volume.space();
+        let space = statfs(&self.volume);
+        let is_crowded = space.is_crowded();
+        inode.spare.set_crowded(is_crowded);
         let mut ahead = None;
         let ran = self.volume.run_given(&held, needs, wait, |tx| {
             let i = inode::get(tx, ino)?;
             let mut all = Vec::with_capacity(batch.len());
-            for write in batch {
+            for (write, fitted_slot) in batch {
                 if !all.is_empty() && tx.changed() >= limit {
                     break;
                 }
@@ -226,14 +232,19 @@ impl FileIo {
                 if has_holes(&runs) {
                     break;
                 }
+                if let Some(first_slot) = *fitted_slot {
+                    inode.allocated_ahead.store(true, Ordering::Release);
+                    let Some(fitted) = extent::allocate_fitted(tx, ino, &runs, first_slot)? else { break };
+                    runs = fitted;
+                }
                 all.push(runs);
             }
             let inherited: u64 = all.iter().flatten().filter(|run| matches!(run.kind, RunKind::Inherited(_))).map(|run| run.len).sum();
             if inherited > 0 && !inode.spare.covers(&inode.cache.read().extents, inherited) {
-                let ahead = *ahead.get_or_insert_with(|| inode.spare.plan_ahead(free_blocks, i.quota != 0));
+                let ahead = *ahead.get_or_insert_with(|| inode.spare.plan_ahead(space.free, is_crowded || i.quota != 0));
                 // The last close frees the spare blocks that were not used.
                 inode.allocated_ahead.store(true, Ordering::Release);
-                extent::allocate_spare(tx, ino, inode.spare.upcoming(inherited + ahead))?;
+                extent::allocate_spare(tx, ino, inode.spare.upcoming(inherited + ahead), is_crowded)?;
             }
             Ok(all)
         })?;
@@ -345,7 +356,8 @@ impl FileIo {
         if let Some((size, end)) = gap.filter(|_| wait == Wait::Yes) {
             self.zero_gap(inode, access, size, end, wait)?;
         }
-        self.note_fragmentation(inode, batch[..count].iter().flat_map(|(_, runs)| runs));
+        let displaced = batch[..count].iter().flat_map(|(_, runs)| runs).filter(|run| matches!(run.kind, RunKind::Spare { .. }));
+        inode.defrag.note_displaced(displaced.map(|run| run.len).sum());
         Ok((count, seq))
     }
 

@@ -131,7 +131,7 @@ impl<T> WaitingWrites<T> {
 #[derive(Default)]
 pub(crate) struct AllocatingWrites {
     /// Writes that are waiting for blocks.
-    pub(super) unallocated: WaitingWrites<(AllocatingWrite, WriteData<'static>)>,
+    pub(super) unallocated: WaitingWrites<(AllocatingWrite, Option<u64>, WriteData<'static>)>,
     /// Writes whose data is on the LUN, but whose blocks are not yet marked as written.
     pub(super) unconverted: WaitingWrites<(AllocatingWrite, Vec<Run>)>,
     /// Locks that the last allocation needed.

@@ -112,6 +112,8 @@ impl Group {
     /// Loads the header of a group. Needs EX.
     pub(super) fn load(tx: &mut Tx<'_>, ag: u64) -> Step<Self> {
         tx.need(lock_names::group(ag), Mode::Ex)?;
+        // An earlier search of this run may have given up the group.
+        tx.unneeded.retain(|name| *name != lock_names::group(ag));
         let sb = tx.sb;
         let f = header_fetch(sb, ag);
         let h = check_header(sb, ag, tx.read(f)?)?;

@@ -16,6 +16,7 @@
 //!   take the locks of thousands of groups in vain.
 //! - A searched group without free blocks is unlocked again, so that an operation does not hold thousands of locks.
 
+mod gaps;
 mod group;
 mod pending_free;
 mod search;
@@ -23,6 +24,7 @@ mod search;
 mod tests;
 mod unused;
 
+pub(crate) use gaps::{allocate_at, free_within};
 pub(crate) use group::{check_header, is_cached};
 pub(crate) use pending_free::{add_pending_free, remove_pending_free};
 pub(crate) use unused::{free_segments, unused};
@@ -31,6 +33,7 @@ use crate::error::{FsError, Step, Stop};
 use crate::metadata::cache::MetadataCache;
 use crate::metadata::group_hints::SpaceRequest;
 use crate::metadata::lock_names;
+use crate::metadata::reserve::Scope;
 use crate::metadata::transaction::Tx;
 use group::{Group, corrupt, header_fetch};
 use luna_dlm::Mode;
@@ -112,26 +115,43 @@ pub fn data(tx: &mut Tx<'_>, goal: Option<BlockNo>, want: u64, min: u64) -> Step
 
 /// Like [`data`], but prefers a place with `room` free blocks, for a file that is going to grow.
 pub fn data_with_room(tx: &mut Tx<'_>, goal: Option<BlockNo>, want: u64, min: u64, room: u64) -> Step<(BlockNo, u64)> {
+    match unreserved_data(tx, goal, want, min, room) {
+        Err(Stop::Full) => {
+            let wanted = DataRequest { goal, want, room: want, least: min.max(1), scope: Scope::All };
+            let first = group_of_goal(tx, goal);
+            search_volume(tx, first, SpaceRequest::Data(wanted.least, Scope::All), |tx, ag| allocate_from_group(tx, ag, wanted))
+        }
+        other => other,
+    }
+}
+
+/// The group of `goal`, unless another host is using it.
+fn group_of_goal(tx: &Tx<'_>, goal: Option<BlockNo>) -> Option<u64> {
+    goal.and_then(|b| tx.sb.ag_of(b)).filter(|ag| !tx.meta.hints.is_lock_lost(*ag) || tx.own_groups().contains(ag))
+}
+
+fn unreserved_data(tx: &mut Tx<'_>, goal: Option<BlockNo>, want: u64, min: u64, room: u64) -> Step<(BlockNo, u64)> {
     if want == 0 || min > want {
         return Err(FsError::Invalid("allocation of zero blocks").into());
     }
     tx.obeys_quotas = true;
     let min = min.max(1);
     let own = tx.own_groups();
-    let first = goal.and_then(|b| tx.sb.ag_of(b)).filter(|ag| own.contains(ag) || !tx.meta.hints.is_lock_lost(*ag));
+    let first = group_of_goal(tx, goal);
     let good = want.min(GOOD_RUN).max(min);
-    let wanted = DataRequest { goal, want, room: room.max(want), least: good };
+    let wanted = DataRequest { goal, want, room: room.max(want), least: good, scope: Scope::Unreserved };
+    let request = SpaceRequest::Data(good, Scope::Unreserved);
     let mut seen = BTreeSet::new();
-    if let Some(found) = search_near(tx, first, SpaceRequest::Data(good), &mut seen, |tx, ag| allocate_from_group(tx, ag, wanted))? {
+    if let Some(found) = search_near(tx, first, request, &mut seen, |tx, ag| allocate_from_group(tx, ag, wanted))? {
         return Ok(found);
     }
     if own.len() < MAX_CANDIDATES
-        && let Some(found) = search_all(tx, SpaceRequest::Data(good), &mut seen, |tx, ag| allocate_from_group(tx, ag, wanted))?
+        && let Some(found) = search_all(tx, request, &mut seen, |tx, ag| allocate_from_group(tx, ag, wanted))?
     {
         return Ok(found);
     }
     let wanted = DataRequest { least: min, ..wanted };
-    search_volume(tx, first, SpaceRequest::Data(min), |tx, ag| allocate_from_group(tx, ag, wanted))
+    search_volume(tx, first, SpaceRequest::Data(min, Scope::Unreserved), |tx, ag| allocate_from_group(tx, ag, wanted))
 }
 
 /// Allocates `len` adjacent data blocks, at most a segment, for data that can also stay where it is. A long run gets an empty segment if
@@ -140,8 +160,8 @@ pub(crate) fn contiguous_data(tx: &mut Tx<'_>, goal: Option<BlockNo>, len: u64) 
     tx.obeys_quotas = true;
     if len > ag::SEGMENT_BLOCKS / 2 {
         let own = tx.own_groups();
-        let first = goal.and_then(|b| tx.sb.ag_of(b)).filter(|ag| own.contains(ag) || !tx.meta.hints.is_lock_lost(*ag));
-        let request = SpaceRequest::Data(ag::SEGMENT_BLOCKS);
+        let first = group_of_goal(tx, goal);
+        let request = SpaceRequest::Segment;
         let mut take = |tx: &mut Tx<'_>, ag| allocate_in_empty_segment(tx, ag, goal, len);
         let mut seen = BTreeSet::new();
         let mut found = search_near(tx, first, request, &mut seen, &mut take)?;
@@ -152,11 +172,59 @@ pub(crate) fn contiguous_data(tx: &mut Tx<'_>, goal: Option<BlockNo>, len: u64) 
             return Ok(found);
         }
     }
-    match data(tx, goal, len, len) {
+    match unreserved_data(tx, goal, len, len, len) {
         Ok((start, _)) => Ok(Some(start)),
         Err(Stop::Full) => Ok(None),
         Err(stop) => Err(stop),
     }
+}
+
+/// Allocates up to `want` blocks, at most a segment, for a copy-on-write: in the first gap that has `least` blocks, or else in an empty segment.
+/// The run is shorter than `least` only if there is neither.
+pub(crate) fn first_fit(tx: &mut Tx<'_>, want: u64, least: u64) -> Step<(BlockNo, u64)> {
+    tx.obeys_quotas = true;
+    let want = want.min(ag::SEGMENT_BLOCKS);
+    let least = least.clamp(1, want);
+    let in_gap = |tx: &mut Tx<'_>, least, reach| {
+        search_within(tx, reach, SpaceRequest::Data(least, Scope::Gaps), |tx, ag| gaps::allocate_first(tx, ag, want, least))
+    };
+    for reach in [Reach::Locked, Reach::Uncontested] {
+        if let Some(found) = in_gap(tx, least, reach)? {
+            return Ok(found);
+        }
+        if let Some(start) = search_within(tx, reach, SpaceRequest::Segment, |tx, ag| allocate_in_empty_segment(tx, ag, None, want))? {
+            return Ok((start, want));
+        }
+    }
+    for halvings in 1..=least.ilog2() {
+        if let Some(found) = in_gap(tx, least >> halvings, Reach::Uncontested)? {
+            return Ok(found);
+        }
+    }
+    data(tx, None, want, 1)
+}
+
+/// The groups that a search for a better location may use.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reach {
+    /// Those whose lock this host has, so that the search sends no message.
+    Locked,
+    /// All that no other host has recently taken from this one.
+    Uncontested,
+}
+
+/// Searches from the home group on, and locks at most [`MAX_CANDIDATES`] groups.
+fn search_within<T>(
+    tx: &mut Tx<'_>,
+    reach: Reach,
+    request: SpaceRequest,
+    mut take: impl FnMut(&mut Tx<'_>, u64) -> Step<Option<T>>,
+) -> Step<Option<T>> {
+    let own = tx.own_groups();
+    search_all(tx, request, &mut BTreeSet::new(), |tx, ag| {
+        let is_within = reach == Reach::Uncontested && !tx.meta.hints.is_lock_lost(ag) || is_cached(tx.meta, tx.sb, ag);
+        if own.contains(&ag) || is_within && own.len() < MAX_CANDIDATES { take(tx, ag) } else { Ok(None) }
+    })
 }
 
 fn allocate_in_empty_segment(tx: &mut Tx<'_>, ag: u64, goal: Option<BlockNo>, len: u64) -> Step<Option<BlockNo>> {
@@ -168,6 +236,9 @@ fn allocate_in_empty_segment(tx: &mut Tx<'_>, ag: u64, goal: Option<BlockNo>, le
     let from = goal.filter(|b| tx.sb.ag_of(*b) == Some(ag)).map_or(0, |b| b - g.start);
     let Some(rel) = search::find_empty_segment(tx, &g, from)? else { return Ok(None) };
     g.allocate_data(tx, rel, len)?;
+    if len < ag::SEGMENT_BLOCKS {
+        tx.meta.hints.note_new_gap(ag, rel);
+    }
     Ok(Some(g.start + rel))
 }
 
@@ -178,6 +249,7 @@ struct DataRequest {
     want: u64,
     room: u64,
     least: u64,
+    scope: Scope,
 }
 
 /// Allocates data in one group; `None` if the group has no free run of `least` blocks.
@@ -187,7 +259,7 @@ fn allocate_from_group(tx: &mut Tx<'_>, ag: u64, a: DataRequest) -> Step<Option<
         return Ok(None);
     }
     g.init_bitmaps(tx)?;
-    let view = search::DataView::new(tx, &g)?;
+    let view = search::DataView::new(tx, &g, a.scope)?;
     let goal = a.goal.filter(|b| tx.sb.ag_of(*b) == Some(ag)).map(|b| b - g.start);
     let mut found = (0, 0);
     if let Some(rel) = goal {
@@ -197,7 +269,7 @@ fn allocate_from_group(tx: &mut Tx<'_>, ag: u64, a: DataRequest) -> Step<Option<
         let from = goal.unwrap_or_else(|| cursor(tx, ag).0);
         let (rel, len) = search::find_data(tx, &g, &view, from, a.room)?;
         if len < a.least {
-            note_failed_search(tx, &g, Some(len));
+            note_failed_search(tx, &g, Some((len, a.scope)));
         }
         if len.min(a.want) > found.1 {
             found = (rel, len.min(a.want));
@@ -335,7 +407,7 @@ fn cursor(tx: &Tx<'_>, ag: u64) -> (u64, u64) {
 
 /// Remembers a failed search, unless it saw changes of this transaction. The transaction may still be dropped. Nor does a search count that had
 /// to do without new segments.
-fn note_failed_search(tx: &mut Tx<'_>, g: &Group, longest_run: Option<u64>) {
+fn note_failed_search(tx: &mut Tx<'_>, g: &Group, longest_run: Option<(u64, Scope)>) {
     if !tx.meta.is_lun_full && !tx.staged.contains_key(&g.start) {
         tx.meta.hints.note_failed_search(g.ag, longest_run);
     }

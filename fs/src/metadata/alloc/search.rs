@@ -8,7 +8,7 @@
 
 use super::group::{Group, Words, corrupt, next_pending_free};
 use crate::error::{Step, Stop};
-use crate::metadata::group_hints::kept_for_meta;
+use crate::metadata::reserve::{Scope, first_excluded};
 use crate::metadata::transaction::Tx;
 use luna_format::Block;
 use luna_format::ag::{self, BITS_PER_BITMAP, SEGMENT_BLOCKS, SegmentType};
@@ -41,7 +41,7 @@ impl Finder {
 
     /// Considers the usable parts of the current run. Afterwards the run starts behind its last unusable block.
     fn offer(&mut self, tx: &Tx<'_>, start: u64) -> bool {
-        let Some((mut at, end)) = self.run else { return false };
+        let Some((mut at, end)) = self.run.filter(|(at, end)| end - at > self.best.1) else { return false };
         while at < end {
             let Some((from, to)) = next_pending_free(tx, start + at, start + end) else { break };
             if self.candidate(at, from.saturating_sub(start).max(at)) {
@@ -62,21 +62,25 @@ impl Finder {
     }
 }
 
-/// What a data search needs besides the bitmaps: segment types, and the segment that is kept for metadata.
+/// What a data search needs besides the bitmaps: segment types, and the empty segments that it must leave alone.
 pub(super) struct DataView {
     types: Box<Block>,
-    kept: Option<u64>,
+    first_excluded: u64,
 }
 
 impl DataView {
-    pub(super) fn new(tx: &mut Tx<'_>, g: &Group) -> Step<Self> {
+    pub(super) fn new(tx: &mut Tx<'_>, g: &Group, scope: Scope) -> Step<Self> {
         let types = g.types(tx)?;
-        let kept = kept_for_meta(&types, &g.h);
-        Ok(Self { types, kept })
+        let first_excluded = first_excluded(&types, &g.h, scope);
+        Ok(Self { types, first_excluded })
     }
 
     pub(super) fn usable(&self, segment: u64) -> bool {
-        self.kept != Some(segment) && matches!(ag::segment(&self.types.0, segment), SegmentType::Free | SegmentType::Data)
+        match ag::segment(&self.types.0, segment) {
+            SegmentType::Data => true,
+            SegmentType::Free => segment < self.first_excluded,
+            SegmentType::Meta | SegmentType::Gone => false,
+        }
     }
 }
 
@@ -126,9 +130,17 @@ pub(super) fn find_data(tx: &mut Tx<'_>, g: &Group, view: &DataView, from: u64, 
     Ok(f.best)
 }
 
+/// The first free run of `len` blocks from `from` on.
+pub(super) fn find_first(tx: &mut Tx<'_>, g: &Group, view: &DataView, from: u64, len: u64) -> Step<Option<u64>> {
+    let mut finder = Finder { want: len, run: None, best: (0, len - 1) };
+    let is_found = scan(tx, g, view, &mut finder, (from, g.h.blocks))?;
+    let (start, _) = finder.best;
+    Ok(is_found.then_some(start))
+}
+
 /// The first block of a whole, empty segment for data: the next one from `from` on, or else one before it.
 pub(super) fn find_empty_segment(tx: &mut Tx<'_>, g: &Group, from: u64) -> Step<Option<u64>> {
-    let view = DataView::new(tx, g)?;
+    let view = DataView::new(tx, g, Scope::Unreserved)?;
     let count = g.h.blocks / SEGMENT_BLOCKS;
     let first = from.div_ceil(SEGMENT_BLOCKS).min(count);
     let is_empty = |n: &u64| {

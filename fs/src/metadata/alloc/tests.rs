@@ -387,7 +387,7 @@ fn fill(kit: &Kit, ag: u64, metas: u64) {
     let more = |tx: &mut Tx<'_>| {
         let mut g = Group::load(tx, ag)?;
         g.init_bitmaps(tx)?;
-        let view = search::DataView::new(tx, &g)?;
+        let view = search::DataView::new(tx, &g, Scope::All)?;
         let (rel, len) = search::find_data(tx, &g, &view, 0, u64::MAX)?;
         if len > 0 {
             g.allocate_data(tx, rel, len)?;
@@ -407,6 +407,9 @@ fn thin_out(kit: &Kit, ag: u64, n: u64) {
     kit.vol.run(|tx| (0..n).try_for_each(|i| free_data(tx, start + 2 * i, 1))).unwrap();
     kit.vol.checkpoint().unwrap();
 }
+
+/// The reserve for metadata in a group of 1 GiB.
+const RESERVE_SEGMENTS: u64 = 52;
 
 /// Frees `n` data segments of a full group, from segment `first` on. (While the group has few free metadata blocks, one
 /// of these segments is kept for metadata.)
@@ -483,7 +486,7 @@ fn space_that_this_host_frees_is_found_again() {
     let run = || kit.vol.run(|tx| data(tx, None, 2048, 1)).unwrap();
     assert_eq!(group(make(&kit, root, 1).unwrap()), last);
     while group(run().0) != last {}
-    free_segments(&kit, 3, 300, 9);
+    free_segments(&kit, 3, 300, RESERVE_SEGMENTS + 9);
     let (found, len) = run();
     assert_eq!((group(found), len), (3, 2048));
     assert_eq!(group(make(&kit, root, 1).unwrap()), 3);
@@ -628,7 +631,7 @@ fn space_that_another_host_freed_is_found_again() {
     let run = || kit.vol.run(|tx| data(tx, None, 2048, 1)).map(|(start, len)| (kit.sb().ag_of(start).unwrap(), len)).unwrap();
     assert_eq!(run(), (1, 1));
     // This host reads the header again when it gets the lock back.
-    on_other_host(&kit, 1, 2, |other| free_segments(other, 2, 300, 20));
+    on_other_host(&kit, 1, 2, |other| free_segments(other, 2, 300, RESERVE_SEGMENTS + 20));
     assert_eq!(run(), (1, 1), "this host does not know yet");
     kit.vol.run(|tx| Group::load(tx, 2).map(drop)).unwrap();
     assert_eq!(run(), (2, 2048));
@@ -636,7 +639,7 @@ fn space_that_another_host_freed_is_found_again() {
     assert_eq!(run(), (2, 2048));
     fill(&kit, 2, 0);
     assert_eq!(run(), (1, 1));
-    on_other_host(&kit, 2, 2, |other| free_segments(other, 2, 500, 20));
+    on_other_host(&kit, 2, 2, |other| free_segments(other, 2, 500, RESERVE_SEGMENTS + 20));
     refresh_hints(&kit.vol);
     assert_eq!(run(), (2, 2048));
 }
@@ -689,7 +692,7 @@ fn a_full_volume_returns_enospc_after_one_search_of_each_group() {
     assert!(matches!(take(), Err(FsError::NoSpace)));
     assert!(count() - before <= 1, "no host has freed blocks since");
     // Exactly one group has free blocks, and the allocator finds it.
-    let (start, len) = runs[4711];
+    let (start, len) = runs[runs.len() - 3489];
     kit.vol.run(|tx| free_data(tx, start, len)).unwrap();
     assert_eq!(take().unwrap(), (start, len));
     assert!(matches!(take(), Err(FsError::NoSpace)));

@@ -3,6 +3,7 @@
 use super::group::{Group, next_pending_free};
 use super::search::{Bits, DataView};
 use crate::error::Step;
+use crate::metadata::reserve::Scope;
 use crate::metadata::rule::Rule;
 use crate::metadata::transaction::Tx;
 use luna_format::BlockNo;
@@ -19,7 +20,7 @@ const MAX_RUNS_PER_SEARCH: usize = 64;
 /// metadata, and what is kept for it. Also returns the first segment that was not searched.
 pub(crate) fn unused(tx: &mut Tx<'_>, ag: u64, mut segments: Range<u64>, least: u64) -> Step<(Runs, u64)> {
     let g = Group::load(tx, ag)?;
-    let (view, mut bits) = (DataView::new(tx, &g)?, Bits::default());
+    let (view, mut bits) = (DataView::new(tx, &g, Scope::All)?, Bits::default());
     let is_new = g.h.flags & AG_BITMAP_UNINIT != 0;
     let (mut runs, mut run) = (Runs::new(), 0..0);
     for n in segments.start..segments.end.min(g.segments()) {

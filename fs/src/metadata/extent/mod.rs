@@ -22,7 +22,7 @@ mod tests;
 mod tree;
 
 pub use compare::{Change, compare, same_until};
-pub(crate) use staging::{RELOCATION, SPARE, adopt_spare, allocate_spare, blank_inherited, move_data, stage_all};
+pub(crate) use staging::{RELOCATION, SPARE, adopt_spare, allocate_fitted, allocate_spare, blank_inherited, move_data, stage_all};
 pub use staging::{adopt, places, stage};
 
 use crate::error::{FsError, Step, Stop};
@@ -445,6 +445,22 @@ fn goal_for(sb: &Superblock, gap: &Gap) -> Option<BlockNo> {
 /// Returns the end of the range that is allocated now. If it is before `start + len`, call again from there, in a new
 /// transaction.
 pub fn allocate(tx: &mut Tx<'_>, ino: Ino, start: u64, len: u64, want_total: u64) -> Step<u64> {
+    allocate_with(tx, ino, start, len, Placement::Contiguous { want_total })
+}
+
+/// How new blocks are chosen.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Placement {
+    /// As in [`allocate`].
+    Contiguous { want_total: u64 },
+    /// In the first gap between other data that holds them all.
+    FirstFit,
+    /// In gaps of any length, for blocks that are used one by one.
+    AnyGap,
+}
+
+/// Like [`allocate`], with any placement.
+pub(crate) fn allocate_with(tx: &mut Tx<'_>, ino: Ino, start: u64, len: u64, placement: Placement) -> Step<u64> {
     let Some(end) = start.checked_add(len) else { return Err(FsError::TooBig.into()) };
     let end = drop_inherited_zeroes(tx, ino, start, end)?;
     let (mut pos, mut filled) = (start, 0);
@@ -459,13 +475,20 @@ pub fn allocate(tx: &mut Tx<'_>, ino: Ino, start: u64, len: u64, want_total: u64
         if filled >= MAX_HOLES_PER_CALL || (filled > 0 && tx.changed() >= MAX_CHANGED_BLOCKS) {
             return Ok(gap.start);
         }
-        if gap.before.is_none() {
-            gap.before = extent_before(tx, ino, gap.start)?;
-        }
         let want = (gap.end - gap.start).min(edit::MAX_LEN);
-        let goal = goal_for(tx.sb, &gap);
-        let room = if goal.is_none() { want_total.max(want) } else { want };
-        let (physical, n) = match alloc::data_with_room(tx, goal, want, 1, room) {
+        let allocated = match placement {
+            Placement::Contiguous { want_total } => {
+                if gap.before.is_none() {
+                    gap.before = extent_before(tx, ino, gap.start)?;
+                }
+                let goal = goal_for(tx.sb, &gap);
+                let room = if goal.is_none() { want_total.max(want) } else { want };
+                alloc::data_with_room(tx, goal, want, 1, room)
+            }
+            Placement::FirstFit => alloc::first_fit(tx, want, want),
+            Placement::AnyGap => alloc::first_fit(tx, want, 1),
+        };
+        let (physical, n) = match allocated {
             // Keep what was allocated, and let the next call handle the reason to stop. So a large file can fill one
             // group after the other.
             Err(Stop::Error(FsError::NoSpace) | Stop::Lock(..) | Stop::Block(_) | Stop::Full | Stop::Journal) if filled > 0 => {

@@ -9,7 +9,7 @@
 //!
 //! Every release frees all three before a snapshot and after the last close. Only files with a `family` may have them.
 
-use super::{MANY_RUNS, Run, RunKind, allocate, edit, map, map_all, push, report, tree, unmap, walk};
+use super::{MANY_RUNS, Placement, Run, RunKind, allocate, allocate_with, edit, map, map_all, push, report, tree, unmap, walk};
 use crate::error::{FsError, Step};
 use crate::metadata::inode;
 use crate::metadata::rule::Rule;
@@ -57,9 +57,10 @@ pub fn places(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Step<Vec<Run>>
 
 /// Allocates new places for the inherited data in a result of [`places`]. Some may be missing at the end; then call both again, in a new
 /// transaction.
-pub fn stage(tx: &mut Tx<'_>, ino: Ino, runs: &[Run]) -> Step<()> {
+pub fn stage(tx: &mut Tx<'_>, ino: Ino, runs: &[Run], is_crowded: bool) -> Step<()> {
     for run in runs.iter().filter(|r| matches!(r.kind, RunKind::Inherited(_))) {
-        allocate(tx, ino, STAGED + run.logical, run.len, run.len)?;
+        let placement = if is_crowded { Placement::FirstFit } else { Placement::Contiguous { want_total: run.len } };
+        allocate_with(tx, ino, STAGED + run.logical, run.len, placement)?;
     }
     Ok(())
 }
@@ -137,7 +138,7 @@ fn replace(tx: &mut Tx<'_>, ino: Ino, new: Extent) -> Step<()> {
 
 /// Allocates the missing ones of these slots of the spare extent, as far as one transaction can, and reports the others again: the cache of
 /// the file may not have them.
-pub(crate) fn allocate_spare(tx: &mut Tx<'_>, ino: Ino, slots: Range<u64>) -> Step<()> {
+pub(crate) fn allocate_spare(tx: &mut Tx<'_>, ino: Ino, slots: Range<u64>, is_crowded: bool) -> Step<()> {
     let len = slots.end - slots.start;
     let mut present = Vec::new();
     walk(tx, ino, SPARE + slots.start..SPARE + slots.end, false, |run| {
@@ -147,7 +148,37 @@ pub(crate) fn allocate_spare(tx: &mut Tx<'_>, ino: Ino, slots: Range<u64>) -> St
         true
     })?;
     present.iter().for_each(|extent| report(tx, ino, extent));
-    allocate(tx, ino, SPARE + slots.start, len, len).map(drop)
+    let placement = if is_crowded { Placement::AnyGap } else { Placement::Contiguous { want_total: len } };
+    allocate_with(tx, ino, SPARE + slots.start, len, placement).map(drop)
+}
+
+/// Replaces the inherited ones among the `runs` of a write with blocks that fit them. The write owns a slot for each of its blocks, from
+/// `first_slot` on. `None`: some are still missing; call again in a new transaction.
+pub(crate) fn allocate_fitted(tx: &mut Tx<'_>, ino: Ino, runs: &[Run], first_slot: u64) -> Step<Option<Vec<Run>>> {
+    let is_inherited = |run: &Run| matches!(run.kind, RunKind::Inherited(_));
+    let mut fitted = Vec::with_capacity(runs.len());
+    for group in runs.chunk_by(|a, b| is_inherited(a) && is_inherited(b)) {
+        if !is_inherited(&group[0]) {
+            fitted.push(group[0]);
+            continue;
+        }
+        if tx.changed() >= MAX_CHANGED_BLOCKS {
+            return Ok(None);
+        }
+        let start = SPARE + first_slot + (group[0].logical - runs[0].logical);
+        let len = group.iter().map(|run| run.len).sum();
+        if allocate_with(tx, ino, start, len, Placement::FirstFit)? < start + len {
+            return Ok(None);
+        }
+        for part in map_all(tx, ino, start, start + len)? {
+            let RunKind::Unwritten(at) = part.kind else {
+                return Err(FsError::Damaged { ino, what: "the spare extent holds data" }.into());
+            };
+            let kind = RunKind::Spare { at, slot: (part.logical - SPARE) as u32 };
+            fitted.push(Run { logical: group[0].logical + (part.logical - start), len: part.len, kind });
+        }
+    }
+    Ok(Some(fitted))
 }
 
 /// The data of a copy-on-write to `blocks` is in the spare extent, from `slot` and block `at` of the volume on. It replaces what is still

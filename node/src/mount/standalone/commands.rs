@@ -34,7 +34,7 @@ fn status(volume: &Volume, fixed: &Status) -> Status {
     Status {
         reason,
         damage: fixed.damage || volume.journal.has_met_damage(),
-        space: Some(Space { total_bytes: total * BLOCK_U64, free_bytes: free * BLOCK_U64, retained_bytes: 0 }),
+        space: Some(Space { total_bytes: total * BLOCK_U64, free_bytes: free * BLOCK_U64, retained_bytes: 0, metadata_free_bytes: None }),
         ..fixed.clone()
     }
 }

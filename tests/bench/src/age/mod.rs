@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
-use luna_tests::aging::workload::{Scattered, Year};
+use luna_tests::aging::workload::{Pattern, Scattered, Year};
 use luna_tests::aging::{self, Autodefrag, BLOCK_BYTES, GIB, MIB, YearFigures};
 
 use crate::product;
@@ -43,6 +43,12 @@ impl Plan {
         Scattered { image_bytes: self.scaled(image_mib) as u64 * MIB, days, writes_per_day: self.scaled(writes_per_day), seed: self.seed }
     }
 
+    /// One fully written image on one host.
+    fn year(&self, pattern: Pattern, full_percent: u64) -> Year {
+        let (image_mib, days) = if self.is_quick { (128, 60) } else { (256, 365) };
+        Year { pattern, full_percent, hosts: 1, is_thin: false, image_bytes: image_mib * MIB, days, seed: self.seed }
+    }
+
     /// A workload that leaves about 200 extents in each MiB, and 100,000 at full size.
     fn fragmenting(&self) -> Scattered {
         self.scattered(512, 7, 10_300)
@@ -65,9 +71,17 @@ const COUNTED: &[Measurement] = &[
     Measurement { name: "map", run: map_growth },
     Measurement { name: "fsck", run: fsck_memory },
     Measurement { name: "tree-reads", run: tree_reads },
+    Measurement { name: "year", run: |plan| year(&plan.year(Pattern::Skewed, 70), ["at most 8", "at most 1.6"]) },
+    Measurement { name: "year-full", run: |plan| year(&plan.year(Pattern::Skewed, 85), ["at most 40", "at most 1.3"]) },
+    Measurement { name: "year-uniform", run: |plan| year(&plan.year(Pattern::Uniform, 70), ["at most 40", "at most 3.0"]) },
+    Measurement { name: "year-uniform-full", run: |plan| year(&plan.year(Pattern::Uniform, 85), NO_FAILURE) },
+    Measurement {
+        name: "year-hosts",
+        run: |plan| year(&Year { hosts: 3, image_bytes: 100 * MIB, ..plan.year(Pattern::Skewed, 85) }, NO_FAILURE),
+    },
+    Measurement { name: "year-thin", run: |plan| year(&Year { is_thin: true, ..plan.year(Pattern::Skewed, 85) }, NO_FAILURE) },
 ];
-/// The background defragmentation starts once a second, so the year mostly waits. It runs beside [`COUNTED`].
-const YEAR: Measurement = Measurement { name: "year", run: year };
+const NO_FAILURE: [&str; 2] = ["no write fails", ""];
 
 impl Measurement {
     /// Yields no rows if the plan does not select this measurement.
@@ -79,7 +93,7 @@ impl Measurement {
 
 /// The names that `--only` accepts.
 pub fn names() -> Vec<&'static str> {
-    TIMED.iter().chain(COUNTED).chain([&YEAR]).map(|measurement| measurement.name).collect()
+    TIMED.iter().chain(COUNTED).map(|measurement| measurement.name).collect()
 }
 
 /// Runs the selected measurements, and prints each row as soon as it is known.
@@ -108,12 +122,7 @@ pub fn run(plan: &Plan) -> anyhow::Result<()> {
         }
         save(&rows)
     };
-    TIMED.iter().try_for_each(|measurement| report(measurement.rows(plan)))?;
-    std::thread::scope(|scope| {
-        let year = scope.spawn(|| YEAR.rows(plan));
-        COUNTED.iter().try_for_each(|measurement| report(measurement.rows(plan)))?;
-        report(year.join().map_err(|_| anyhow!("the measurement of the year panicked"))?)
-    })
+    TIMED.iter().chain(COUNTED).try_for_each(|measurement| report(measurement.rows(plan)))
 }
 
 fn mib(bytes: u64) -> f64 {
@@ -142,48 +151,35 @@ fn discards(plan: &Plan) -> Vec<Row> {
     vec![row.luna(aging::discards_per_write(&workload).into()).qcow2(qcow2::discards_per_write(&workload).into())]
 }
 
-fn year(plan: &Plan) -> Vec<Row> {
-    let (image_mib, days) = if plan.is_quick { (60, 90) } else { (256, 365) };
-    let image_bytes = image_mib * MIB;
-    let writes_per_day = (image_bytes / BLOCK_BYTES / 100) as usize;
-    let year = Year { lun_bytes: 32 * image_bytes, image_bytes, days, writes_per_day, seed: plan.seed };
+fn year(year: &Year, [requests_goal, space_goal]: [&'static str; 2]) -> Vec<Row> {
+    let has_counterpart = year.hosts == 1 && !year.is_thin;
     // All figures are counts, so the three subjects can age concurrently.
     let [luna, noautodefrag, qcow2] = std::thread::scope(|scope| {
         let threads = [
-            scope.spawn(|| aging::age_for_a_year(&year, Autodefrag::Default)),
+            scope.spawn(|| aging::age_for_a_year(year, Autodefrag::Default)),
             scope.spawn(|| {
                 ensure!(aging::has_noautodefrag()?, "no such mount option");
-                aging::age_for_a_year(&year, Autodefrag::Off)
+                aging::age_for_a_year(year, Autodefrag::Off)
             }),
-            scope.spawn(|| qcow2::age_for_a_year(&year)),
+            scope.spawn(|| {
+                ensure!(has_counterpart, "no counterpart");
+                qcow2::age_for_a_year(year)
+            }),
         ];
         threads.map(|thread| thread.join().unwrap_or_else(|_| Err(anyhow!("the measurement panicked"))))
     });
     let compare = |row: Row, figure: fn(&YearFigures) -> f64| {
-        row.luna(Cell::of(&luna, figure)).noautodefrag(Cell::of(&noautodefrag, figure)).qcow2(Cell::of(&qcow2, figure))
+        let row = row.luna(Cell::of(&luna, figure)).noautodefrag(Cell::of(&noautodefrag, figure));
+        if has_counterpart { row.qcow2(Cell::of(&qcow2, figure)) } else { row }
     };
-    let defragmented = |result: &anyhow::Result<YearFigures>| match result {
-        Ok(figures) => figures.defragmented_requests_per_mib.context("no `luna defrag`").into(),
-        Err(error) => Cell::missing(error),
-    };
-    let requests = |key: &str, when: &str, goal: &'static str| {
-        Row::new(key, &format!("LUN requests to read 1 MiB in sequence, {when}"), Unit::Average, goal)
-    };
-    let free_space = format!("free space in runs of 1 MiB or more, after {days} days");
-    let daily_mib = mib(writes_per_day as u64 * BLOCK_BYTES);
-    let snapshots = format!("space for a week of snapshots of a {image_mib} MiB image that gets {daily_mib:.1} MiB of writes a day");
-    vec![
-        compare(requests("requests-new", "new image", ""), |figures| figures.new_requests_per_mib),
-        compare(requests("requests-aged", &format!("after {days} days"), "at most 16"), |figures| figures.aged_requests_per_mib),
-        requests("requests-defragmented", "after `luna defrag`", "at most 2")
-            .luna(defragmented(&luna))
-            .noautodefrag(defragmented(&noautodefrag)),
-        compare(Row::new("free-space", &free_space, Unit::Percent, "at least 90%"), |figures| figures.long_run_share * 100.0),
-        compare(Row::new("snapshot-space", &snapshots, Unit::Mib, ""), |figures| mib(figures.snapshot_bytes)),
-        compare(Row::new("diff", "one day's `luna diff` of that image (qcow2: changed clusters)", Unit::Mib, ""), |figures| {
-            mib(figures.diff_bytes)
-        }),
-    ]
+    let Year { full_percent, hosts, days, .. } = year;
+    let pattern = format!("{:?}", year.pattern).to_lowercase();
+    let kind = if year.is_thin { "thin" } else { "thick" };
+    let key = format!("{pattern}-{full_percent}-{kind}-{hosts}");
+    let title = format!("LUN requests per MiB after {days} days: {pattern}, {full_percent}% full, {kind}, hosts: {hosts}");
+    let requests = Row::new(&format!("requests-{key}"), &title, Unit::Average, requests_goal);
+    let space = Row::new(&format!("space-{key}"), "its snapshot space per changed byte", Unit::Ratio, space_goal);
+    vec![compare(requests, |figures| figures.requests_per_mib), compare(space, |figures| figures.space_per_changed_byte)]
 }
 
 fn thin_space(plan: &Plan) -> Vec<Row> {

@@ -5,9 +5,9 @@
 use std::ops::Range;
 use std::path::PathBuf;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use luna_tests::aging::workload::{KEPT_SNAPSHOTS, Scattered, Year};
-use luna_tests::aging::{BLOCK_BYTES, GIB, LoopLun, MIB, YearFigures, long_run_share, used_bytes};
+use luna_tests::aging::{BLOCK_BYTES, GIB, LoopLun, MIB, YearFigures, limit_capacity, used_bytes};
 use luna_tests::tool;
 
 pub(super) const CLUSTER_BYTES: u64 = 64 << 10;
@@ -39,22 +39,26 @@ impl Image {
 
     pub(super) fn filled(path: PathBuf, bytes: u64) -> anyhow::Result<Self> {
         let image = Self::thin(path, bytes)?;
-        image.write_ranges(&(0..bytes / MIB).collect::<Vec<_>>(), MIB)?;
+        image.write_ranges(&(0..bytes / MIB).map(|mib| mib * MIB / BLOCK_BYTES..(mib + 1) * MIB / BLOCK_BYTES).collect::<Vec<_>>())?;
         Ok(image)
     }
 
-    /// Writes the ranges of `range_bytes` that have these numbers.
-    fn write_ranges(&self, numbers: &[u64], range_bytes: u64) -> anyhow::Result<()> {
-        for batch in numbers.chunks(MAX_COMMANDS) {
+    /// Writes ranges of blocks.
+    fn write_ranges(&self, ranges: &[Range<u64>]) -> anyhow::Result<()> {
+        for batch in ranges.chunks(MAX_COMMANDS) {
             let mut arguments = ["-f", "qcow2", "--cache=none", "--discard=unmap", &self.path].map(str::to_owned).to_vec();
-            arguments.extend(batch.iter().map(|n| format!("--cmd=write -q {} {range_bytes}", n * range_bytes)));
+            arguments.extend(
+                batch
+                    .iter()
+                    .map(|blocks| format!("--cmd=write -q {} {}", blocks.start * BLOCK_BYTES, (blocks.end - blocks.start) * BLOCK_BYTES)),
+            );
             tool("qemu-io", &arguments)?;
         }
         Ok(())
     }
 
     fn write(&self, blocks: &[u64]) -> anyhow::Result<()> {
-        self.write_ranges(blocks, BLOCK_BYTES)
+        self.write_ranges(&blocks.iter().map(|block| *block..block + 1).collect::<Vec<_>>())
     }
 
     pub(super) fn snapshot(&self, day: usize) -> anyhow::Result<()> {
@@ -118,12 +122,6 @@ fn parse_range(text: &str, separator: &str) -> Option<Range<u64>> {
     Some(first.trim().parse().ok()?..last.trim().parse::<u64>().ok()? + 1)
 }
 
-/// The lengths of the free runs that `dumpe2fs` lists for the block groups.
-fn parse_free_runs(listing: &str) -> Vec<u64> {
-    let lists = listing.lines().filter_map(|line| line.strip_prefix("  Free blocks:"));
-    lists.flat_map(|list| list.split(',')).filter_map(|run| parse_range(run, "-")).map(|run| run.end - run.start).collect()
-}
-
 /// A mounted ext4 on a LUN of its own.
 struct Ext4 {
     lun: LoopLun,
@@ -134,7 +132,7 @@ impl Ext4 {
     fn new(lun_bytes: u64) -> anyhow::Result<Self> {
         let lun = LoopLun::new(lun_bytes)?;
         // Lazy initialization would run during the measurement, and a loop device counts its zeroing as discards.
-        tool("mkfs.ext4", &["-q", "-b", &BLOCK_BYTES.to_string(), "-E", "lazy_itable_init=0,lazy_journal_init=0", &lun.device])?;
+        tool("mkfs.ext4", &["-q", "-m", "0", "-b", &BLOCK_BYTES.to_string(), "-E", "lazy_itable_init=0,lazy_journal_init=0", &lun.device])?;
         let dir = lun.file.with_file_name("ext4");
         std::fs::create_dir(&dir)?;
         tool("mount", &["-o", "discard", &lun.device, &dir.display().to_string()])?;
@@ -165,36 +163,23 @@ impl Drop for Ext4 {
 
 /// The counterpart of [`luna_tests::aging::age_for_a_year`].
 pub(super) fn age_for_a_year(year: &Year) -> anyhow::Result<YearFigures> {
-    let ext4 = Ext4::new(year.lun_bytes)?;
+    let ext4 = Ext4::new((year.capacity_bytes() * 3 / 2).next_multiple_of(MIB))?;
+    limit_capacity(&ext4.dir, year.capacity_bytes())?;
     let empty_bytes = ext4.used_bytes()?;
     let image = Image::filled(ext4.image_path(), year.image_bytes)?;
-    let new_requests_per_mib = image.requests_per_mib()?;
-    let mut before_last_day = Vec::new();
-    for (day, blocks) in year.daily_blocks().iter().enumerate() {
-        image.snapshot(day)?;
-        if let Some(expired) = day.checked_sub(KEPT_SNAPSHOTS) {
-            image.delete_snapshot(expired)?;
+    let mut used = Vec::new();
+    for (day, writes) in year.daily_writes(0).iter().enumerate() {
+        let lived = image.snapshot(day).and_then(|()| {
+            day.checked_sub(KEPT_SNAPSHOTS).map_or(Ok(()), |expired| image.delete_snapshot(expired))?;
+            image.write_ranges(writes)
+        });
+        anyhow::ensure!(lived.is_ok() || rustix::fs::statvfs(&ext4.dir)?.f_bavail * BLOCK_BYTES > 2 * MIB, "ext4 is full on day {day}");
+        lived?;
+        if year.measured_days().contains(&day) {
+            used.push(ext4.used_bytes()?.saturating_sub(empty_bytes));
         }
-        if day + 1 == year.days {
-            before_last_day = image.file_blocks()?;
-        }
-        image.write(blocks)?;
     }
-    // The clusters that have moved since the snapshot are those that a dirty bitmap would select for a backup.
-    let moved_blocks = image.file_blocks()?.iter().zip(&before_last_day).filter(|(now, before)| now != before).count();
-    let aged_requests_per_mib = image.requests_per_mib()?;
-    let snapshot_bytes = ext4.used_bytes()?.saturating_sub(empty_bytes + year.image_bytes);
-    ext4.unmount()?;
-    let free_runs = parse_free_runs(&tool("dumpe2fs", &[&ext4.lun.device])?);
-    ensure!(!free_runs.is_empty(), "dumpe2fs lists no free blocks");
-    Ok(YearFigures {
-        new_requests_per_mib,
-        aged_requests_per_mib,
-        defragmented_requests_per_mib: None,
-        long_run_share: long_run_share(&free_runs),
-        snapshot_bytes,
-        diff_bytes: moved_blocks as u64 * BLOCK_BYTES,
-    })
+    Ok(YearFigures::new(year, image.requests_per_mib()?, &used))
 }
 
 /// The counterpart of [`luna_tests::aging::discards_per_write`].
@@ -233,10 +218,5 @@ mod tests {
         let listing = " ext:     logical_offset:        physical_offset: length:   expected: flags:\n   \
                        1:       32..      63:      34816..     34847:     32:      33000: last,eof\nvm.qcow2: 2 extents found";
         assert_eq!(listing.lines().filter_map(Extent::parse).collect::<Vec<_>>(), [Extent { in_file: 32..64, lun_start: 34816 }]);
-    }
-
-    #[test]
-    fn the_total_of_dumpe2fs_is_not_a_run() {
-        assert_eq!(parse_free_runs("Free blocks:  900\n  Free blocks: 10-19, 25\n  Free blocks: \n"), [10, 1]);
     }
 }

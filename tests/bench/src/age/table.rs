@@ -12,7 +12,6 @@ pub(super) const HEADER: &str = "| measure | Luna | with `noautodefrag` | qcow2 
 pub(super) enum Unit {
     Milliseconds,
     Mib,
-    Percent,
     /// A number that is usually above 1.
     Average,
     /// A number that is usually below 1.
@@ -42,7 +41,6 @@ impl Cell {
             (Self::Missing(reason), _) => format!("not measured: {}", reason.replace(['\n', '|'], " ")),
             (Self::Value(value), Unit::Milliseconds) => format!("{value:.0} ms"),
             (Self::Value(value), Unit::Mib) => format!("{value:.1} MiB"),
-            (Self::Value(value), Unit::Percent) => format!("{value:.1}%"),
             (Self::Value(value), Unit::Average) => format!("{value:.1}"),
             (Self::Value(value), Unit::Ratio) => format!("{value:.3}"),
         }

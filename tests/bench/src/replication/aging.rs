@@ -26,11 +26,10 @@ pub(super) fn run(plan: &Plan, outcome: Outcome) -> anyhow::Result<()> {
     table::header("Both sites after that run");
     memory_rows(&sites, "VmRSS", "while the source images are open", "at most 256 MiB");
     memory_rows(&sites, "VmHWM", "at its peak", "");
-    // Closing an image would drop its defragmentation backlog.
     for site in sites.both() {
         let share = wait_for_rest(site.dir()).and_then(|()| free_runs(&site.lun_file)).map(|runs| long_run_share(&runs));
         let figure = share.map(|share| format!("{:.1}%", share * 100.0));
-        try_row(&format!("free space in runs of 1 MiB or more, {}", site.name), figure, "at least 90%");
+        try_row(&format!("free space in runs of 1 MiB or more, {}", site.name), figure, "");
     }
     drop(open_images);
     let idle_seconds = plan.duration.min(MAX_IDLE_SECONDS);
@@ -38,19 +37,19 @@ pub(super) fn run(plan: &Plan, outcome: Outcome) -> anyhow::Result<()> {
     memory_rows(&sites, "VmRSS", &format!("{idle_seconds} s after they are closed"), "at most 100 MiB");
 
     let originals: Vec<PathBuf> = sets.iter().flat_map(|set| set.images.clone()).collect();
-    requests_row(&sites.source, "images", Ok(&originals), "at most 16");
+    requests_row(&sites.source, "images", Ok(&originals), "");
     let replicas = sets.iter().map(send_last).collect::<anyhow::Result<Vec<_>>>()?.concat();
     let mut equal = 0;
     for (original, replica) in originals.iter().zip(&replicas) {
         equal += usize::from(images::are_equal(original, replica)?);
     }
     row("images that equal their last recovery point, byte for byte", equal, &originals.len().to_string());
-    requests_row(&sites.target, "last recovery point", Ok(&replicas), "at most 16");
+    requests_row(&sites.target, "last recovery point", Ok(&replicas), "");
 
     let original = &originals[..1];
     requests_row(&sites.source, "an image after `luna defrag`", defragment(&original[0]).map(|()| original), "at most 2");
     let restored = [restore_first_image(&sites.target, &sets[0])?];
-    requests_row(&sites.target, "a restored image", Ok(&restored), "at most 16");
+    requests_row(&sites.target, "a restored image", Ok(&restored), "");
     requests_row(&sites.target, "that image after `luna defrag`", defragment(&restored[0]).map(|()| &restored[..]), "at most 2");
     ensure!(equal == originals.len(), "{} replicas differ from their images", originals.len() - equal);
     ensure!(images::are_equal(&original[0], &restored[0])?, "the restored image differs from its source");

@@ -21,7 +21,7 @@ use super::{cpu, images};
 use crate::versions::Host;
 
 const MAX_IMAGES_PER_SET: u64 = 32;
-/// Above this use of the target, old recovery points are deleted. Automatic defragmentation would stop at 80%.
+/// Above this use of the target, old recovery points are deleted.
 const MAX_TARGET_PERCENT: u64 = 70;
 /// Interval of the checks for space. It gives a deletion the time to show in the free space.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);

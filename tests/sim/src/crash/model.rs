@@ -155,7 +155,7 @@ impl Model {
             Op::GuestWrite(at, len) => self.bytes(DISK, |f| put(f, at, len)),
             Op::GuestZero(at, len) => self.bytes(DISK, |f| f[at as usize..][..len].fill(0)),
             Op::Route(_) => Some(Vec::new()),
-            Op::Defrag(p) => self.bytes(p, |_| ()),
+            Op::Defrag(p) | Op::DefragPass(p) => self.bytes(p, |_| ()),
             Op::Append(p, len) => self.bytes(p, |f| put(f, f.len() as u64, len)),
             Op::Truncate(p, size) => self.bytes(p, |f| f.resize(size as usize, 0)),
             Op::Fallocate(p, how, at, len) => self.bytes(p, |f| {

@@ -64,6 +64,8 @@ pub(super) enum Op {
     Rollback(Path, Path),
     /// Moves the data of a file, without changing it.
     Defrag(Path),
+    /// The daily pass, which only moves displaced blocks back to their free homes.
+    DefragPass(Path),
     /// A write to the device of [`DISK`]: offset and length.
     GuestWrite(u64, usize),
     /// A request to write zeroes there.
@@ -158,6 +160,7 @@ pub(super) const VERSION_OPS: &[Op] = &[
     Op::Rollback("snap", "A/foo"),
     Op::Unlink("snap"),
     Op::Defrag("foo"),
+    Op::DefragPass("foo"),
 ];
 
 /// More operations that create this volume: `foo` borrows some of its blocks from its snapshot, and has replaced others.
@@ -243,6 +246,7 @@ impl Op {
             | Self::Unlink(p)
             | Self::Rmdir(p)
             | Self::Defrag(p)
+            | Self::DefragPass(p)
             | Self::SetX(p)
             | Self::RemoveX(p)
             | Self::Link(_, p)
@@ -351,6 +355,7 @@ pub(super) fn perform(fs: &Arc<Fs>, o: Op, tag: u32) -> Result<(), FsError> {
         Op::Clone(p, q) => fs.clone_disk(lookup(fs, p)?, lookup(fs, q)?),
         Op::Rollback(p, q) => fs.roll_back(lookup(fs, q)?, lookup(fs, p)?),
         Op::Defrag(p) => fs.defragment(lookup(fs, p)?, 0).map(drop),
+        Op::DefragPass(p) => fs.defragment_within_budget(lookup(fs, p)?, 4096).map(drop),
         Op::GuestWrite(..) | Op::GuestZero(..) | Op::Route(_) => Err(FsError::Invalid("the disk is not attached")),
     }
 }

@@ -17,7 +17,7 @@ pub const COMMAND: &str = "find-fragmented";
 const SEARCH_TIME: Duration = Duration::from_secs(5);
 /// A search that takes this long is waiting for the LUN or for another host.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(15);
-/// Automatic defragmentation keeps an image below this many avoidable requests per MiB.
+/// With fewer avoidable requests per MiB, an image reads no worse than qcow2 with its 64 KiB clusters can.
 const MIN_AVOIDABLE_PER_MIB: f64 = 16.0;
 /// Less fragmented data than this is read quickly anyway.
 const MIN_FRAGMENTED_BYTES: u64 = 16 << 20;

@@ -14,7 +14,7 @@ pub(super) fn rows(counters: &FileCounters) -> Vec<(&'static str, String)> {
         rows.push(("discard", format!("{skipped} was skipped since the mount; 'luna trim' discards it")));
     }
     if counters.defrag_backlog_bytes > 0 {
-        rows.push(("defrag", format!("{} of images is still to be defragmented", human(counters.defrag_backlog_bytes))));
+        rows.push(("defrag", format!("up to {} of images is still to be defragmented", human(counters.defrag_backlog_bytes))));
     }
     if counters.cache_budget_bytes > 0 {
         let used = human(counters.cache_extent_bytes + counters.cache_metadata_bytes + counters.cache_write_bytes);

@@ -365,6 +365,9 @@ fn table(r: &Status, replication: &Replication) -> String {
     if let Some(s) = &r.space {
         let used = s.total_bytes.saturating_sub(s.free_bytes);
         row("space", format!("{} of {} in use, {} free", human(used), human(s.total_bytes), human(s.free_bytes)));
+        if let Some(bytes) = s.metadata_free_bytes.filter(|bytes| *bytes < s.free_bytes / 2) {
+            row("metadata", format!("can use {} of the free space", human(bytes)));
+        }
         if s.retained_bytes > 0 {
             row("undelete", format!("deleted images occupy {} of the free space until it is needed", human(s.retained_bytes)));
         }

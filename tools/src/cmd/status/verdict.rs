@@ -7,6 +7,7 @@ use crate::cmd::local_time;
 use crate::size::human;
 use luna_control::status::{Conflict, LostHost, Member, SilentLun, Status};
 use luna_format::attribute::SHARED;
+use luna_format::pressure::MIN_FREE_PERCENT_FOR_METADATA;
 use luna_node::paste::word;
 use serde::Serialize;
 use std::fmt::{self, Write as _};
@@ -60,6 +61,7 @@ pub enum Kind {
     Silent,
     NotLeft,
     LowSpace,
+    LowMetadataSpace,
     Missing,
     NoConnection,
     LossyNetwork,
@@ -90,6 +92,7 @@ impl Kind {
             Self::Silent => "has not written a heartbeat for",
             Self::NotLeft => "has stopped writing heartbeats without unmounting the volume",
             Self::LowSpace => "guests will get write errors when the volume is full",
+            Self::LowMetadataSpace => "is left for metadata",
             Self::Missing => "it has not mounted the volume since",
             Self::NoConnection => "messages go through the LUN, which slows down locking",
             Self::LossyNetwork => "the network is dropping messages to",
@@ -110,6 +113,7 @@ impl Kind {
             Self::BeingFenced | Self::BeingReplayed | Self::Silent | Self::NotLeft | Self::Missing => "A host has failed",
             Self::WriteInStorage | Self::CannotBeFenced | Self::FenceInDoubt => "Recovery is stuck",
             Self::LowSpace | Self::StorageFull => "The volume is full",
+            Self::LowMetadataSpace => "Metadata has no room",
             Self::NoConnection | Self::LossyNetwork => "The network fails",
             Self::ReplicationLate | Self::ReplicationNoFirstCopy => "Replication needs attention",
             Self::ReplicationSuperseded | Self::ReplicationUnreadable => "Replication needs attention",
@@ -445,7 +449,9 @@ fn fencing(r: &Status, _: &str) -> Vec<Problem> {
 }
 
 fn space(r: &Status, target: &str) -> Vec<Problem> {
-    let Some(s) = r.space.as_ref().filter(|s| (s.free_bytes as f64) < MIN_FREE_FRACTION * s.total_bytes as f64) else { return Vec::new() };
+    let Some(s) = r.space.as_ref().filter(|s| (s.free_bytes as f64) < MIN_FREE_FRACTION * s.total_bytes as f64) else {
+        return metadata_space(r, target);
+    };
     let why =
         format!("only {} of {} is free; guests will get write errors when the volume is full", human(s.free_bytes), human(s.total_bytes));
     let dir = word(target);
@@ -454,6 +460,17 @@ fn space(r: &Status, target: &str) -> Vec<Problem> {
         more => format!("the LUN has {} more than the volume uses; run: luna grow {dir}", human(more)),
     };
     problem(Kind::LowSpace, Health::Degraded, why, action)
+}
+
+fn metadata_space(r: &Status, target: &str) -> Vec<Problem> {
+    let is_low = |bytes: &u64| r.space.as_ref().is_some_and(|s| *bytes < s.total_bytes / 100 * MIN_FREE_PERCENT_FOR_METADATA);
+    let Some(bytes) = r.space.as_ref().and_then(|s| s.metadata_free_bytes).filter(is_low) else { return Vec::new() };
+    let why =
+        format!("the free space is so fragmented that only {} is left for metadata; writes and snapshots fail without it", human(bytes));
+    let dir = word(target);
+    let action =
+        format!("delete the oldest snapshots, then run: luna defrag --in-place {dir}; or extend the LUN, then run: luna grow {dir}");
+    problem(Kind::LowMetadataSpace, Health::Degraded, why, action)
 }
 
 /// Recovered hosts that have not returned. The volume is healthy, but the administrator should know.
@@ -535,6 +552,11 @@ mod tests {
                 "check b",
             ),
             (json!({ "lost": [{ "name": "c", "at_ms": 0 }] }), Health::Ok, "luna events /srv/vms"),
+            (
+                json!({ "space": { "total_bytes": 1000, "free_bytes": 150, "metadata_free_bytes": 9 } }),
+                Health::Degraded,
+                "luna defrag --in-place /srv/vms",
+            ),
             (json!({ "space": { "total_bytes": 100, "free_bytes": 4 } }), Health::Degraded, "luna disks /srv/vms"),
         ] {
             let (found, problems) = judged(report.clone());
