@@ -195,7 +195,8 @@ fn only_changes_are_read_and_stored() -> Result {
     let lengths = changes.lines().filter_map(|line| line.strip_suffix(" data")?.split(' ').nth(1)?.parse::<u64>().ok());
     let changed_bytes: u64 = lengths.sum();
     ensure!(changed_bytes == CHANGES * BLOCK, "luna diff reports {changed_bytes} bytes");
-    ensure!((changed_bytes..=changed_bytes * 105 / 100).contains(&read_bytes), "read {read_bytes} bytes for {changed_bytes}");
+    // Each block is read from both snapshots.
+    ensure!((changed_bytes..=changed_bytes * 205 / 100).contains(&read_bytes), "read {read_bytes} bytes for {changed_bytes}");
     let file_bytes = fs::metadata(site.file("next"))?.len();
     ensure!(file_bytes <= changed_bytes * 106 / 100, "stored {file_bytes} bytes for {changed_bytes}");
     site.verify("next")?;
@@ -208,6 +209,14 @@ fn only_changes_are_read_and_stored() -> Result {
     site.write(MIB, 9 * MIB, 0)?;
     site.back_up(0, "dense", Some("next"))?;
     site.verify("dense")?;
+
+    // These blocks get new addresses, as in a defragmentation, but only one MiB of them gets new content.
+    site.write(MIB, 9 * MIB, 0)?;
+    site.write(2 * MIB + BLOCK, MIB, 9999)?;
+    site.back_up(0, "moved", Some("dense"))?;
+    let file_bytes = fs::metadata(site.file("moved"))?.len();
+    ensure!(file_bytes <= MIB * 110 / 100, "stored {file_bytes} bytes for one changed MiB");
+    site.verify("moved")?;
     site.finish()
 }
 

@@ -119,8 +119,8 @@ pub fn run(args: &QuotaArgs) -> Result<()> {
     let ino = dir.metadata()?.ino();
     let own = read(&dir)?.filter(|q| q.dir == ino);
     if args.remove {
-        ensure!(own.is_some(), "{shown} has no quota of its own");
-        return remove(&dir);
+        let own = own.with_context(|| format!("{shown} has no quota of its own"))?;
+        return remove(&dir, own.id, &mount.dir);
     }
     if args.size.is_some() || args.files.is_some() {
         ensure!(dir != mount.dir || !mount.is_whole(), "cannot set a quota on the root of the volume; specify a directory below {shown}");
@@ -185,11 +185,12 @@ fn set(dir: &Path, own: Option<&Quota>, new: [Option<u64>; 2]) -> Result<()> {
     write(dir, "counted").with_context(|| format!("cannot set the quota of {shown}"))
 }
 
-fn remove(dir: &Path) -> Result<()> {
+fn remove(dir: &Path, quota: u64, mount: &Path) -> Result<()> {
     let above = dir.parent().map_or(Ok(None), read)?.map_or((0, 0), |q| (q.id, q.dir));
-    for _ in 0..MAX_ATTEMPTS {
+    for attempt in 0..MAX_ATTEMPTS {
         join_all(dir, above)?;
         match write(dir, "remove") {
+            Err(Errno::BUSY) if attempt == 0 => move_outliers(mount, quota, above)?,
             // a process has created a file in the directory meanwhile
             Err(Errno::BUSY) => {}
             done => return done.with_context(|| format!("cannot remove the quota of {}", escaped(dir))),
@@ -199,6 +200,33 @@ fn remove(dir: &Path) -> Result<()> {
         "cannot remove the quota of {}: files still count toward it, because processes keep creating them or they have hard links elsewhere",
         escaped(dir)
     )
+}
+
+/// Moves the files that count toward a quota from outside of its directory, such as the snapshots of `luna send`, to another quota.
+fn move_outliers(mount: &Path, from: u64, (quota, of): (u64, u64)) -> Result<()> {
+    walk(mount, &mut |path, kind| {
+        if kind.is_file() && read(path)?.is_some_and(|found| found.id == from) {
+            match write(path, &format!("join {quota} {of}")) {
+                Err(_) if path.symlink_metadata().is_err() => {}
+                done => done.with_context(|| format!("cannot take {} out of the quota", escaped(path)))?,
+            }
+        }
+        Ok(true)
+    })
+}
+
+/// Makes a file count toward the same quota as `model`, whichever directory it is in. Only root may do that, so it does nothing for other users.
+pub(super) fn charge_like(file: &std::fs::File, model: &Path) -> Result<()> {
+    if !rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    let address = |found: Option<Quota>| found.map_or((0, 0), |found| (found.id, found.dir));
+    let (quota, of) = address(read_with(model, |value| rustix::fs::getxattr(model, QUOTA, value))?);
+    match rustix::fs::fsetxattr(file, QUOTA, format!("join {quota} {of}").as_bytes(), XattrFlags::empty()) {
+        // The volume has no quotas, or this process is root only in a container.
+        Err(Errno::OPNOTSUPP | Errno::PERM) if quota == 0 => Ok(()),
+        done => Ok(done?),
+    }
 }
 
 /// Makes all below a directory count for a quota, given by its number and its directory; 0: for none.
@@ -244,8 +272,12 @@ fn walk(dir: &Path, each: OnFile<'_>) -> Result<()> {
 }
 
 fn read(file: &Path) -> Result<Option<Quota>> {
+    read_with(file, |value| rustix::fs::lgetxattr(file, QUOTA, value))
+}
+
+fn read_with(file: &Path, get_attribute: impl FnOnce(&mut [u8]) -> rustix::io::Result<usize>) -> Result<Option<Quota>> {
     let mut value = [0; 512];
-    match rustix::fs::lgetxattr(file, QUOTA, &mut value[..]) {
+    match get_attribute(&mut value) {
         Ok(len) => {
             let text = String::from_utf8_lossy(&value[..len]);
             Ok(Some(

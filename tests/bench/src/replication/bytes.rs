@@ -57,7 +57,7 @@ pub(super) fn run(plan: &Plan) -> anyhow::Result<()> {
         let diff_bytes = diff_bytes(&snapshot_path(&image, base), &snapshot_path(&image, name))?;
         row(&format!("`luna diff` after {} of {name} writes", mib(written_bytes)), mib(diff_bytes), "");
         let reads = lun_reads(source, || export(&sites, &image, name, Some(base)));
-        try_row("LUN reads of `luna export --since`, relative to that", reads.map(|(bytes, ())| relative(bytes, diff_bytes)), GOAL);
+        try_row("LUN reads of `luna export --since`, relative to that", reads.map(|(bytes, ())| relative(bytes, diff_bytes)), "");
         let (read_bytes, round) = lun_reads(source, || set.send(PIPE))?;
         row("bytes on the link, likewise", relative(round.sent_bytes.context("luna send reports no sent_bytes")?, diff_bytes), GOAL);
         row("LUN reads of `luna send`, likewise", relative(read_bytes, diff_bytes), "");

@@ -5,7 +5,11 @@ use super::set::Set;
 use super::sites::{A, B, BLOCK, KIB, MAX_OVERHEAD_BYTES, MIB, Sites, last_json, luna, number, text};
 use anyhow::ensure;
 use luna_tests::Result;
-use std::{fs, os::unix::fs::MetadataExt};
+use std::{
+    fs,
+    os::fd::AsRawFd,
+    os::unix::fs::{FileExt, MetadataExt},
+};
 
 /// Sends a round that needs at most `data_bytes` of data, and returns its recovery point.
 fn expect_sent(set: &mut Set, data_bytes: usize, change: &str) -> Result<String> {
@@ -97,13 +101,20 @@ fn the_link_carries_little_more_than_the_changes_and_no_moved_blocks(sites: &Sit
     ensure!(link_bytes * 100 <= round.changed_bytes * 102, "the link has carried {link_bytes} bytes for {round:?}");
     ensure!(round.sent_bytes.abs_diff(transfer.forward_bytes) < KIB, "{} bytes were sent: {round:?}", transfer.forward_bytes);
 
-    let report: serde_json::Value = serde_json::from_str(&luna(&["defrag", &image, "--json"])?.ok("luna defrag")?.out)?;
-    ensure!(number(&report[0]["moved_bytes"])? == 8 * MIB, "{report}");
+    // Rewriting a block moves it, as defragmentation does.
+    let file = fs::File::options().write(true).open(&image)?;
+    offsets.iter().try_for_each(|offset| file.write_all_at(&set.images[A]["vm.raw"][*offset..][..2 * BLOCK], *offset as u64))?;
     set.write_each(A, "vm.raw", &[BLOCK, 5 * MIB + 3 * BLOCK], BLOCK)?;
-    expect_sent(&mut set, 2 * BLOCK, "defragmentation with two writes")?;
-    let replica = text(set.snapshot(B, "vm.raw", &set.newest(B)?));
-    let layout: serde_json::Value = serde_json::from_str(&luna(&["du", "--extents", "--json", &replica])?.ok("luna du")?.out)?;
-    ensure!(number(&layout[0]["extents"])? <= 8 * 4, "the replica is still fragmented: {layout}");
+    let base = expect_sent(&mut set, 2 * BLOCK, "moved blocks and two writes")?;
+
+    let base = fs::File::open(set.snapshot(B, "vm.raw", &base))?;
+    set.write_each(A, "vm.raw", &[MIB, 3 * MIB + BLOCK], BLOCK)?;
+    let compared = set.send_with(A, &["--check"])?.point;
+    // The retention rule may have deleted the name of the base.
+    let base_path = format!("/proc/{}/fd/{}", std::process::id(), base.as_raw_fd());
+    let stored = luna(&["diff", &base_path, &text(set.snapshot(B, "vm.raw", &compared))])?.ok("luna diff")?.out;
+    let stored_bytes: usize = stored.lines().filter_map(|line| line.split(' ').nth(1)?.parse::<usize>().ok()).sum();
+    ensure!(stored_bytes == 2 * BLOCK, "a comparison has stored more than the two changed blocks: {stored}");
     Ok(())
 }
 

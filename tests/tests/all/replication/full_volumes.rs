@@ -41,22 +41,24 @@ fn leave_free(filler: &File, percent: u64) -> Result {
 fn a_nearly_full_source_gives_up_its_recovery_points_and_compares_later(sites: &Sites) -> Result {
     let mut set = Set::new(sites, "source", &[("vm.raw", 4 * MIB)])?;
     set.send(A)?;
+    let filler = File::create(set.path(A, "filler"))?;
+    leave_free(&filler, 4)?;
+    set.send(A)?;
     let service = Service::start(&set, A, &receiver(""), &[])?;
     service.wait_for("recovery_point", 0)?;
-    let filler = File::create(set.path(A, "filler"))?;
-    leave_free(&filler, 8)?;
+    leave_free(&filler, 1)?;
     let pause = service.wait_for("error", 0)?;
     ensure!(pause["error"].as_str().is_some_and(|error| error.contains("free")), "{pause}");
     wait_until("the source deletes its recovery points", PATIENCE, || set.list(A).is_ok_and(|points| points.is_empty()))?;
     let delivered = set.verify(A)?[B].clone();
     set.write(A, "vm.raw", MIB, BLOCK)?;
 
-    leave_free(&filler, 11)?;
+    leave_free(&filler, 4)?;
     let still_paused = service.wait_for("error", service.events().len())?;
-    ensure!(still_paused["error"].as_str().is_some_and(|error| error.contains("11 %")), "{still_paused}");
-    ensure!(set.list(B)? == delivered && set.list(A)?.is_empty(), "the service has resumed below 12 %: {:?}", service.events());
+    ensure!(still_paused["error"].as_str().is_some_and(|error| error.contains("only 4 %")), "{still_paused}");
+    ensure!(set.list(B)? == delivered && set.list(A)?.is_empty(), "the service has resumed below 5 %: {:?}", service.events());
     let paused_events = service.events().len();
-    leave_free(&filler, 14)?;
+    leave_free(&filler, 7)?;
     let resumed = service.wait_for("recovery_point", paused_events)?;
     ensure!(number(&resumed["sent_bytes"])? < 2 * MIB, "one of four MiB has changed: {resumed}");
     service.stop()?;
@@ -65,10 +67,29 @@ fn a_nearly_full_source_gives_up_its_recovery_points_and_compares_later(sites: &
     Ok(())
 }
 
+fn a_replicated_image_stays_in_its_quota(sites: &Sites) -> Result {
+    let mut set = Set::new(sites, "tenant", &[("vm.raw", 4 * MIB)])?;
+    let tenant = text(set.image_dir(A));
+    luna(&["quota", &tenant, "--size", "8M"])?.ok("luna quota")?;
+    set.send(A)?;
+    let quotas: serde_json::Value = serde_json::from_str(&luna(&["quota", &tenant, "--json"])?.ok("luna quota")?.out)?;
+    ensure!(number(&quotas[0]["used_size"])? >= 4 * MIB, "the recovery point has taken the image out of its quota: {quotas}");
+    luna(&["quota", &tenant, "--remove"])?.ok("removing a quota that a recovery point counts toward")?;
+
+    luna(&["quota", &tenant, "--size", "4200K"])?.ok("luna quota")?;
+    let service = Service::start(&set, A, &receiver(""), &[])?;
+    let names_quota = |event: &serde_json::Value| event["error"].as_str().is_some_and(|error| error.contains("quota"));
+    wait_until("the service pauses", PATIENCE, || service.events().iter().any(names_quota))?;
+    wait_until("the source deletes its recovery points", PATIENCE, || set.list(A).is_ok_and(|points| points.is_empty()))?;
+    service.stop()?;
+    Ok(())
+}
+
 #[test]
 fn a_full_volume_pauses_replication() -> Result {
     let sites = Sites::new("full", 1)?;
     sites.run(a_full_target_keeps_its_recovery_points_and_the_partial_one)?;
+    sites.run(a_replicated_image_stays_in_its_quota)?;
     sites.run(a_nearly_full_source_gives_up_its_recovery_points_and_compares_later)?;
     sites.finish()
 }

@@ -103,7 +103,7 @@ struct Candidate {
 }
 
 impl Candidate {
-    /// An upper bound, because blocks of zeros are not stored. `None` if QEMU could not open the file.
+    /// An upper bound, because zeros and blocks that equal the base are not stored. `None` if QEMU could not open the file.
     fn file_bytes(&self, image_bytes: u64) -> Option<u64> {
         let cluster_bytes = self.geometry.cluster_bytes();
         let l1_bytes = self.geometry.l1_entries(image_bytes) * POINTER_BYTES;

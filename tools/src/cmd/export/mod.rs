@@ -14,6 +14,7 @@ use super::versions::{
     attribute::volume_of,
     changes::Range,
     chunks::{CHUNK_BYTES, Chunk, in_chunks, map_in_order},
+    content_filter::{BaseContent, changed_runs},
     names::dir_of,
 };
 use crate::escape::{escaped, print_json};
@@ -127,18 +128,21 @@ fn export(snapshot: &Snapshot<'_>, base: Option<&Base<'_>>, path: &Path) -> Resu
     let out = BufWriter::with_capacity(CHUNK_BYTES as usize, target.file());
     let mut writer = Writer::new(out, geometry, size, base.is_some()).map_err(explain)?;
     let mut totals = Totals::default();
+    let base_content = base.map(|base| BaseContent { file: &base.snapshot.file, size: base.snapshot.identity.size });
     let read = |range: Range| {
         let chunk = range.has_data.then(|| Chunk::read(&snapshot.file, range.offset, range.length)).transpose();
-        Ok((range, chunk.with_context(|| format!("cannot read {shown} at offset {}", range.offset))?))
+        let chunk = chunk.with_context(|| format!("cannot read {shown} at offset {}", range.offset))?;
+        let runs = chunk.as_ref().map_or_else(Vec::new, |chunk| changed_runs(chunk.bytes(), range.offset, base_content));
+        Ok((range, chunk, runs))
     };
-    map_in_order(in_chunks(ranges()?), read, |(range, chunk)| {
+    map_in_order(in_chunks(ranges()?), read, |(range, chunk, runs)| {
         let Some(chunk) = chunk else {
             totals.discarded_bytes += range.length;
             return writer.put_zeros(range.offset, range.length).map_err(explain);
         };
         totals.read_bytes += range.length;
         bar.inc(range.length);
-        writer.put_data(range.offset, chunk.bytes()).map_err(explain)
+        runs.into_iter().try_for_each(|run| writer.put_data(range.offset + run.start as u64, &chunk.bytes()[run])).map_err(explain)
     })?;
     let layout = writer.finish().map_err(explain)?;
     target.publish(&header::encode(&layout, &snapshot.identity, base.map(|base| &base.backing))).map_err(explain)?;

@@ -5,6 +5,7 @@
 use super::decision::NeedsDecision;
 use super::store::{StateLock, Store};
 use crate::cmd::local_time::{from_unix_ms, now_ms};
+use crate::cmd::quota::charge_like;
 use crate::cmd::versions::attribute::{explain, is_snapshot, path_of};
 use crate::cmd::versions::source::{Source, snapshot_together};
 use crate::escape::escaped;
@@ -192,6 +193,11 @@ impl StateLock<'_> {
         let create = |original: &Original| self.store.create_file(&snapshot_name(&original.name, point));
         let snapshots = originals.iter().map(create).collect::<Result<Vec<File>>>()?;
         let sources = originals.iter().map(|original| Source::open(&original.path)).collect::<Result<Vec<_>>>()?;
+        // A snapshot owns the blocks that it shares with its image, so it would otherwise take them out of the image's quota.
+        for (original, snapshot) in originals.iter().zip(&snapshots) {
+            charge_like(snapshot, &original.path)
+                .with_context(|| format!("cannot charge the recovery point to the quota of {}", escaped(&original.shown)))?;
+        }
         let pairs: Vec<_> = sources.iter().zip(&snapshots).collect();
         snapshot_together(&pairs, |index, errno| {
             let all: Vec<PathBuf> = originals.iter().map(|original| original.shown.clone()).collect();

@@ -29,6 +29,10 @@ pub struct Selected {
 }
 
 impl Selection {
+    pub fn paths(&self) -> Vec<PathBuf> {
+        self.images.iter().map(|image| image.file.clone()).collect()
+    }
+
     pub fn originals(&self) -> Vec<Original> {
         let original = |image: &Selected| Original { path: image.file.clone(), shown: image.file.clone(), name: image.entry.name.clone() };
         self.images.iter().map(original).collect()

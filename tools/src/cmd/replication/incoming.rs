@@ -5,9 +5,9 @@
 
 use super::catalog::{Original, Point};
 use super::checksums;
-use super::store::{RECEIVE_LOCK, Store, free_percent};
+use super::store::{RECEIVE_LOCK, Store};
 use crate::cmd::versions::attribute::{make, path_of, token};
-use crate::cmd::versions::chunks::Chunk;
+use crate::cmd::versions::content_filter::{BaseContent, changed_runs};
 use anyhow::{Context, Result, ensure};
 use luna_format::retained::TEMPORARY_PREFIX;
 use luna_lun::AlignedBuf;
@@ -20,8 +20,6 @@ use std::{fs::File, os::unix::fs::FileExt};
 
 const DIRECTORY: &str = ".part";
 const CHECKPOINT_FILE: &str = ".checkpoint.json";
-/// The same limit as for automatic defragmentation.
-const MIN_FREE_PERCENT_TO_REWRITE: u64 = 20;
 const MAX_CHECKPOINT_BYTES: usize = 16 << 10;
 
 /// How far a transfer has come.
@@ -153,8 +151,16 @@ impl Staging {
 }
 
 impl Incoming<'_> {
-    /// The position and the length must have been admitted.
+    /// Writes the blocks that differ from the working copy. Rewriting an equal one would unshare it from the older recovery points. The
+    /// position and the length must have been admitted.
     pub fn write(&self, at: Position, bytes: &[u8]) -> Result<()> {
+        let has_base = self.checkpoint.ready.methods[at.image] != Method::Full;
+        let base = has_base.then(|| BaseContent { file: &self.files[at.image], size: self.images[at.image].size });
+        let runs = changed_runs(bytes, at.offset, base);
+        runs.into_iter().try_for_each(|run| self.write_run(Position { offset: at.offset + run.start as u64, ..at }, &bytes[run]))
+    }
+
+    fn write_run(&self, at: Position, bytes: &[u8]) -> Result<()> {
         let (blocks, tail) = bytes.split_at(bytes.len() - bytes.len() % BLOCK_BYTES as usize);
         let file = &self.files[at.image];
         let mut buffer = AlignedBuf::new(blocks.len());
@@ -167,20 +173,15 @@ impl Incoming<'_> {
         Ok(())
     }
 
-    /// Defragmentation has made these blocks contiguous on the source. Rewriting them as a whole does the same here, or else the replica would
-    /// fragment without limit. That keeps another copy in the older recovery points, so it is skipped while space is short.
-    pub fn patch(&self, at: Position, changed: &Bitmap, block_count: u64, bytes: &[u8]) -> Result<()> {
-        const BLOCK: usize = BLOCK_BYTES as usize;
-        let mut blocks = changed.ones().zip(bytes.chunks(BLOCK));
-        if free_percent(&self.staging.entry("."))? < MIN_FREE_PERCENT_TO_REWRITE {
-            return blocks.try_for_each(|(index, block)| self.write(Position { offset: at.offset + (index * BLOCK) as u64, ..at }, block));
+    /// Writes the blocks of a `patch` frame, which only earlier releases send.
+    pub fn patch(&self, at: Position, changed: &Bitmap, mut bytes: &[u8]) -> Result<()> {
+        let indexes: Vec<usize> = changed.ones().collect();
+        for run in indexes.chunk_by(|a, b| a + 1 == *b) {
+            let (data, rest) = bytes.split_at(run.len() * BLOCK_BYTES as usize);
+            self.write(Position { offset: at.offset + run[0] as u64 * BLOCK_BYTES, ..at }, data)?;
+            bytes = rest;
         }
-        let file = &self.files[at.image];
-        let mut chunk = Chunk::read(file, at.offset, block_count * BLOCK_BYTES)?;
-        for (index, block) in blocks {
-            chunk.bytes_mut()[index * BLOCK..][..BLOCK].copy_from_slice(block);
-        }
-        file.write_all_at(chunk.bytes(), at.offset).with_context(|| self.cannot_write(at.image))
+        Ok(())
     }
 
     pub fn zero(&self, at: Position, length: u64) -> Result<()> {

@@ -17,5 +17,6 @@ pub mod report;
 pub mod restore;
 mod round;
 pub mod send;
+mod source_space;
 mod store;
 mod upload;

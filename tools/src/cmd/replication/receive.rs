@@ -268,7 +268,7 @@ impl Round<'_> {
             let write = |(message, end): (Message, Position)| match message {
                 Message::Data { at, bytes } => incoming.write(at, &bytes).map(|()| end),
                 Message::Zero { at, length } => incoming.zero(at, length).map(|()| end),
-                Message::Patch { at, changed, block_count, bytes } => incoming.patch(at, &changed, block_count, &bytes).map(|()| end),
+                Message::Patch { at, changed, bytes, .. } => incoming.patch(at, &changed, &bytes).map(|()| end),
                 _ => Ok(end),
             };
             map_in_order(writes, write, |end| {

@@ -7,22 +7,20 @@ use super::catalog::{Catalog, Point, describe, new_set_id, this_site};
 use super::connection::Connection;
 use super::decision::NeedsDecision;
 use super::images::{Selected, Selection};
-use super::store::{StateLock, Store, free_percent};
+use super::source_space::SourceSpace;
+use super::store::{StateLock, Store};
 use super::upload::{Base, Counts, Snapshots, Upload};
 use crate::cmd::local_time::now_ms;
 use crate::escape::escaped;
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
+use luna_format::pressure::{MIN_FREE_PERCENT_FOR_REPLICATION, MIN_FREE_PERCENT_TO_RESUME_REPLICATION};
 use luna_replication::manifest::{Image, Manifest};
 use luna_replication::message::{Begin, Hello, Message, Reason, Refusal, unexpected};
 use luna_replication::primary::{Role, SetState};
 use luna_replication::retention::DAY_MS;
 use luna_replication::transfer::Transfer;
 use std::time::Duration;
-
-/// Below this share of free space, the sender deletes its recovery points, because VMs matter more than their replica.
-const MIN_FREE_PERCENT: u64 = 10;
-const RESUME_FREE_PERCENT: u64 = 12;
 
 /// The options that a round needs.
 #[derive(Clone, Copy)]
@@ -66,12 +64,11 @@ impl Locked<'_> {
     }
 }
 
-pub fn is_short_of_space(store: &Store) -> Result<bool> {
-    // The replica directory could show a quota instead of the volume.
-    Ok(free_percent(&store.mount.dir)? < MIN_FREE_PERCENT)
-}
-
 impl<'a> Round<'a> {
+    fn measure_space(&self) -> Result<SourceSpace> {
+        SourceSpace::measure(self.store, &self.selection.paths())
+    }
+
     fn lock(&mut self) -> Result<Locked<'a>> {
         let lock = self.store.lock_state()?;
         let points = self.catalog.points(self.store)?;
@@ -104,8 +101,8 @@ impl<'a> Round<'a> {
         }
         let set = self.lock_as_primary()?;
         super::incoming::discard_if_idle(self.store)?;
-        let free = free_percent(&self.store.mount.dir)?;
-        let is_paused = free < MIN_FREE_PERCENT || free < RESUME_FREE_PERCENT && set.own().next().is_none();
+        let SourceSpace { space, name } = self.measure_space()?;
+        let is_paused = !space.allows_replication() || !space.allows_resuming_replication() && set.own().next().is_none();
         // A single run may be what moves the VM off a full volume.
         if !is_paused || self.options.interval.is_none() {
             return Ok(());
@@ -118,9 +115,9 @@ impl<'a> Round<'a> {
             format!(", for example the {history} older recovery points in {}", escaped(&self.store.path))
         };
         bail!(
-            "only {free} % of {} is free, so replication keeps no snapshot and is paused until {RESUME_FREE_PERCENT} % is free; grow the volume or \
-            free up space{advice}",
-            escaped(&self.store.mount.dir)
+            "only {} % of {name} is free, so replication keeps no snapshot and is paused until {MIN_FREE_PERCENT_TO_RESUME_REPLICATION} % is free; \
+            enlarge it or free up space{advice}",
+            space.free_percent()
         )
     }
 
@@ -210,11 +207,11 @@ impl<'a> Round<'a> {
         let bar = ProgressBar::new(all.iter().map(|snapshots| snapshots.size).sum()).with_style(crate::cmd::bar_style("sending"));
         let bar = bar.with_finish(indicatif::ProgressFinish::AndClear);
         let watch = || {
-            if self.options.interval.is_some() && is_short_of_space(self.store)? {
-                bail!("less than {MIN_FREE_PERCENT} % of the volume is free")
-            } else {
-                Ok(())
+            if self.options.interval.is_some() {
+                let SourceSpace { space, name } = self.measure_space()?;
+                ensure!(space.allows_replication(), "less than {MIN_FREE_PERCENT_FOR_REPLICATION} % of {name} is free");
             }
+            Ok(())
         };
         let mut upload = Upload::new(link, &bar, &watch);
         all.into_iter().zip(ready.methods).try_for_each(|(snapshots, method)| upload.send_image(snapshots, method, ready.start))?;
@@ -251,7 +248,7 @@ impl<'a> Round<'a> {
         let protected_ms = set.state.confirmed_ms.map_or(0, |confirmed_ms| now_ms().saturating_sub(confirmed_ms));
         let has_history_expired = protected_ms > i64::from(set.state.keep_days) * DAY_MS;
         let is_obsolete = |old: &&Point| has_history_expired || old.manifest.primary.is_same(&set.state.primary);
-        let keeps_base = !is_short_of_space(self.store)?;
+        let keeps_base = self.measure_space()?.space.allows_replication();
         set.lock.delete(set.points.iter().filter(|old| !keeps_base || old.name() != point.name()).filter(is_obsolete))
     }
 

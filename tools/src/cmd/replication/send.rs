@@ -6,7 +6,8 @@ use super::decision::NeedsDecision;
 use super::images::Selection;
 use super::placement::Placement;
 use super::report::{Report, Status, is_registered, register};
-use super::round::{Delivery, Options, Round, is_short_of_space};
+use super::round::{Delivery, Options, Round};
+use super::source_space::SourceSpace;
 use super::store::{Lock, SEND_LOCK, SERVICE_LOCK, Store};
 use crate::cmd::local_time::{from_unix_ms, now_ms};
 use crate::escape::{escaped, json_line};
@@ -154,8 +155,9 @@ impl<'a> Sender<'a> {
             selection.require_overlap(newest.paths(), &escaped(&store.path))?;
         }
         selection.warnings().into_iter().for_each(|warning| self.warn_once(warning));
-        if is_short_of_space(&store)? && self.args.every.is_none() {
-            self.warn_once("the volume is nearly full, so no snapshot is kept, and the next run has to compare all data".to_owned());
+        let SourceSpace { space, name } = SourceSpace::measure(&store, &self.args.images)?;
+        if !space.allows_replication() && self.args.every.is_none() {
+            self.warn_once(format!("{name} is nearly full, so no snapshot is kept, and the next run has to compare all data"));
         }
         Ok(store)
     }
@@ -250,7 +252,7 @@ impl<'a> Sender<'a> {
             while !delivery.is_resumed && Instant::now() < due {
                 let rest = due.saturating_duration_since(Instant::now());
                 std::thread::sleep(rest.min(SPACE_CHECK_INTERVAL));
-                if rest > SPACE_CHECK_INTERVAL && is_short_of_space(&store)? {
+                if rest > SPACE_CHECK_INTERVAL && !SourceSpace::measure(&store, &self.args.images)?.space.allows_replication() {
                     break;
                 }
             }

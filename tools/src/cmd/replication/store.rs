@@ -59,12 +59,6 @@ pub fn split_at_existing(path: &Path) -> Result<(PathBuf, PathBuf)> {
     bail!("cannot open {}", escaped(&path))
 }
 
-/// The free share of the volume, or of the quota that a directory counts toward.
-pub fn free_percent(directory: &Path) -> Result<u64> {
-    let space = rustix::fs::statvfs(directory)?;
-    Ok(space.f_bavail.saturating_mul(100) / space.f_blocks.max(1))
-}
-
 impl Store {
     pub fn open(path: &Path) -> Result<Self> {
         let directory = OpenOptions::new().read(true).custom_flags(libc::O_DIRECTORY).open(path);

@@ -5,9 +5,10 @@ use super::link::Link;
 use crate::cmd::versions::attribute::path_of;
 use crate::cmd::versions::changes::{Changes, Range, data_ranges, next_data};
 use crate::cmd::versions::chunks::{Chunk, in_chunks, is_zero, map_in_order};
+use crate::cmd::versions::content_filter::{BaseContent, changed_runs};
 use anyhow::{Context, Result, bail};
 use indicatif::ProgressBar;
-use luna_replication::message::{Bitmap, MAX_CHECKSUMS, Message, Method, Position, unexpected};
+use luna_replication::message::{MAX_CHECKSUMS, Message, Method, Position, unexpected};
 use luna_replication::transfer::{BLOCK_BYTES, CHECKSUM_SPAN_BYTES};
 use rustix::io::Errno;
 use std::{
@@ -19,8 +20,6 @@ use std::{
 const BLOCK: usize = BLOCK_BYTES as usize;
 /// Shorter runs of zeros within data are sent as data, because holes would only fragment the replica.
 const MIN_HOLE_BYTES: usize = 64 << 10;
-/// For shorter ranges, sampling the base would add too many reads.
-const MIN_SAMPLED_BYTES: u64 = 256 << 10;
 const BATCH_BYTES: u64 = MAX_CHECKSUMS as u64 * CHECKSUM_SPAN_BYTES;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -65,7 +64,7 @@ pub struct Counts {
     pub repaired_bytes: u64,
     /// An image was sent without a comparison, or without a base that tells damage from change.
     pub is_damage_unknown: bool,
-    /// The number of `data`, `zero` and `patch` messages.
+    /// The number of `data` and `zero` messages.
     pub writes: u64,
 }
 
@@ -112,8 +111,8 @@ impl<'a> Upload<'a> {
                 let Base { file, size: base_size, changes, .. } = base.context("the target wants changes, but there is no base")?;
                 let remaining = changes.filter(|range| !range.as_ref().is_ok_and(|range| range.end() <= from));
                 let clip = |range: Range| Range { offset: range.offset.max(from), length: range.end() - range.offset.max(from), ..range };
-                // A patch relies on the target's working copy, which an interruption may have torn.
-                let intact_base = (start == Position::default()).then_some((&file, base_size));
+                // Leaving a block out relies on the target's working copy, which an interruption may have torn.
+                let intact_base = (start == Position::default()).then_some(BaseContent { file: &file, size: base_size });
                 self.send_ranges(&new, remaining.map(|range| range.map(clip)), intact_base, method)?;
             }
         }
@@ -126,7 +125,7 @@ impl<'a> Upload<'a> {
         &mut self,
         file: &File,
         ranges: impl Iterator<Item = Result<Range>>,
-        base: Option<(&File, u64)>,
+        base: Option<BaseContent<'_>>,
         method: Method,
     ) -> Result<()> {
         let read = |range: Range| {
@@ -142,12 +141,6 @@ impl<'a> Upload<'a> {
             return self.reach(range.end());
         };
         self.counts.changed_bytes += range.length;
-        if blocks.contains(&Block::Unchanged) {
-            let changed: Bitmap = blocks.iter().map(|block| *block != Block::Unchanged).collect();
-            let bytes = changed.ones().map(|block| &chunk.bytes()[block * BLOCK..][..BLOCK]).collect::<Vec<_>>().concat();
-            self.write(&Message::Patch { at: self.position(range.offset), changed, block_count: blocks.len() as u64, bytes: &bytes })?;
-            return self.reach(range.end());
-        }
         let mut start = 0;
         for run in blocks.chunk_by(|a, b| a == b) {
             let bytes = &chunk.bytes()[start..chunk.bytes().len().min(start + run.len() * BLOCK)];
@@ -222,37 +215,19 @@ impl<'a> Upload<'a> {
     }
 }
 
-fn read_and_classify(file: &File, range: Range, base: Option<(&File, u64)>) -> Result<(Chunk, Vec<Block>)> {
+fn read_and_classify(file: &File, range: Range, base: Option<BaseContent<'_>>) -> Result<(Chunk, Vec<Block>)> {
     let chunk = Chunk::read(file, range.offset, range.length)?;
-    let mut blocks: Vec<Block> = chunk.bytes().chunks(BLOCK).map(|block| if is_zero(block) { Block::Zero } else { Block::Data }).collect();
-    if blocks.contains(&Block::Data) {
-        for run in blocks.chunk_by_mut(|a, b| a == b).filter(|run| run.len() * BLOCK < MIN_HOLE_BYTES) {
-            run.fill(Block::Data);
+    let mut blocks = vec![Block::Unchanged; chunk.bytes().len().div_ceil(BLOCK)];
+    for run in changed_runs(chunk.bytes(), range.offset, base) {
+        let changed = &mut blocks[run.start / BLOCK..run.end.div_ceil(BLOCK)];
+        for (block, bytes) in changed.iter_mut().zip(chunk.bytes()[run].chunks(BLOCK)) {
+            *block = if is_zero(bytes) { Block::Zero } else { Block::Data };
         }
-    }
-    if let Some((base, base_size)) = base
-        && range.length >= MIN_SAMPLED_BYTES
-        && range.length.is_multiple_of(BLOCK_BYTES)
-        && range.end() <= base_size
-        && blocks.contains(&Block::Data)
-        && resembles_base(&chunk, range, base)?
-    {
-        let old = Chunk::read(base, range.offset, range.length)?;
-        let pairs = old.bytes().chunks(BLOCK).zip(chunk.bytes().chunks(BLOCK));
-        for (block, _) in blocks.iter_mut().zip(pairs).filter(|(_, (old, new))| old == new) {
-            *block = Block::Unchanged;
+        if changed.contains(&Block::Data) {
+            for short in changed.chunk_by_mut(|a, b| a == b).filter(|same| same.len() * BLOCK < MIN_HOLE_BYTES) {
+                short.fill(Block::Data);
+            }
         }
     }
     Ok((chunk, blocks))
-}
-
-/// Defragmentation moves whole MiB of which a guest has changed little. Two samples tell them from ranges that the guest has rewritten.
-fn resembles_base(chunk: &Chunk, range: Range, base: &File) -> Result<bool> {
-    for third in [1, 2] {
-        let start = chunk.bytes().len() / BLOCK * third / 3 * BLOCK;
-        if Chunk::read(base, range.offset + start as u64, BLOCK_BYTES)?.bytes() == &chunk.bytes()[start..start + BLOCK] {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }

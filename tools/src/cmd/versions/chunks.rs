@@ -40,10 +40,6 @@ impl Chunk {
     pub fn bytes(&self) -> &[u8] {
         &self.buffer.bytes()[..self.length]
     }
-
-    pub fn bytes_mut(&mut self) -> &mut [u8] {
-        &mut self.buffer.bytes_mut()[..self.length]
-    }
 }
 
 /// Opens an image for [`Chunk::read`]. That bypasses the page cache, whose readahead would read what has not changed.

@@ -6,6 +6,7 @@
 pub mod attribute;
 pub mod changes;
 pub mod chunks;
+pub mod content_filter;
 pub mod names;
 pub mod new_file;
 pub mod source;
