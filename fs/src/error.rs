@@ -7,6 +7,15 @@ use luna_dlm::{Mode, Name};
 use luna_format::{BlockNo, CheckError, Kind};
 use luna_lun::LunError;
 
+/// What an operation lacks in a quota.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct QuotaShortfall {
+    /// The address of the quota.
+    pub quota: BlockNo,
+    /// What neither this slot nor the quota itself has left. Other slots may have it.
+    pub missing: luna_format::quota::Amount,
+}
+
 /// Why an operation returned without a result.
 #[derive(Debug)]
 pub enum Stop {
@@ -21,7 +30,7 @@ pub enum Stop {
     /// No free blocks are known. Survey all groups, then restart.
     Full,
     /// This host may use too little of this quota. Collect what other slots have, then restart.
-    Quota(BlockNo),
+    Quota(QuotaShortfall),
     /// The metadata of the volume is frozen. Wait for the thaw, then restart.
     Frozen,
     /// The operation needs a free segment for metadata, or the rest of the first segment of a group. Zero it under the lock of the group, then

@@ -140,14 +140,18 @@ impl FileIo {
         got
     }
 
-    /// Whether a large request would exceed its quota even after it has cost all retained images there. Small ones are not checked, because that
-    /// disturbs the other hosts.
+    /// Whether a request would exceed its quota even after it has cost all retained images there. A small one is checked only if this host
+    /// knows of such images, because the check disturbs the other hosts.
     fn exceeds_quota_anyway(&self, inode: &OpenInode, access: &InodeAccess, blocks: u64) -> Result<bool, FsError> {
-        if blocks < MIN_IMAGE_BYTES / BLOCK_U64 || !self.volume.may_have_retained() {
+        if blocks == 0 || !self.volume.may_have_retained() {
             return Ok(false);
         }
         let quota = self.transact(inode, access, Wait::Yes, |tx| Ok(inode::get(tx, inode.ino)?.quota))?;
-        self.volume.exceeds_quota_anyway(quota.map_or(0, |(quota, _)| quota), blocks)
+        let quota = quota.map_or(0, |(quota, _)| quota);
+        if blocks < MIN_IMAGE_BYTES / BLOCK_U64 && self.volume.retained_in_quota(quota).files == 0 {
+            return Ok(false);
+        }
+        self.volume.exceeds_quota_anyway(quota, blocks)
     }
 
     fn find_holes(&self, inode: &OpenInode, access: &InodeAccess, (from, to): (u64, u64)) -> Result<Holes, FsError> {

@@ -137,7 +137,7 @@ impl FileIo {
         let Ok(hold) = self.volume.locks.try_upgrade(&name) else { return self.publish_mtime(inode) };
         let given = LockModes::from([(name, hold.mode())]);
         if let Err(e) = self.write_mtime_with(inode, &given, Needs::new(), Wait::Yes) {
-            tracing::debug!(ino = inode.ino, error = %e, "cannot store the modification time of an open file");
+            self.volume.log_background_error("cannot store the modification time of an open file", Some(inode.ino), &e);
         }
     }
 
@@ -146,7 +146,7 @@ impl FileIo {
     pub(crate) fn finish_last_close(&self, inode: &std::sync::Arc<OpenInode>) {
         self.close_appends(inode);
         if let Err(e) = self.write_mtime(inode, Wait::Yes) {
-            tracing::debug!(ino = inode.ino, error = %e, "cannot store the modification time at close");
+            self.volume.log_background_error("cannot store the modification time at close", Some(inode.ino), &e);
         }
         if inode.allocated_ahead.load(Ordering::Acquire) {
             self.wait_at_gate();
@@ -169,7 +169,7 @@ impl FileIo {
             };
             inode.allocated_ahead.store(matches!(freed, Ok(false)), Ordering::Release);
             if let Err(e) = freed {
-                tracing::debug!(ino = inode.ino, error = %e, "cannot free the blocks past the end of a file");
+                self.volume.log_background_error("cannot free the blocks past the end of a file", Some(inode.ino), &e);
             }
         }
     }

@@ -351,6 +351,65 @@ fn a_quota_takes_back_its_own_images_whichever_host_has_deleted_them() {
     assert_eq!(paths(deleter), ["outside", "tenant/c"]);
 }
 
+#[test]
+fn a_refused_request_costs_no_linked_clone() {
+    let (_, fs) = retaining();
+    let tenant = mkdir(&fs, root(&fs), "tenant", 0o755, 0);
+    fs.change_quota(tenant, format!("limit {} none", 40 * MIB / BLOCK_U64).as_bytes(), &|| true).expect("limit");
+    let template = create_in(&fs, tenant, "template");
+    allocate(&fs, template, 30 * MIB).expect("fallocate");
+    for name in ["a", "b", "c"] {
+        let clone = create_in(&fs, tenant, name);
+        fs.clone_disk(template, clone).expect("clone");
+        allocate(&fs, clone, MIB).expect("fallocate");
+        unlink(&fs, tenant, name);
+    }
+    let outside = make(&fs, "outside");
+    allocate(&fs, outside, 20 * MIB).expect("fallocate");
+    let expect_refusal = |request: &str, result: Result<(), FsError>| {
+        assert!(matches!(result, Err(FsError::NoSpace)), "{request}: {result:?}");
+        assert_eq!(paths(&fs).len(), 3, "{request} has cost an image");
+    };
+    expect_refusal("fallocate", allocate(&fs, make(&fs, "huge"), free_bytes(&fs) + 20 * MIB));
+    expect_refusal("fallocate in the quota", allocate(&fs, create_in(&fs, tenant, "large"), 20 * MIB));
+    expect_refusal("a small fallocate in the quota", allocate(&fs, create_in(&fs, tenant, "small"), 12 * MIB));
+    expect_refusal("rename", fs.run(|tx| op::rename(tx, tx.sb.root_ino, b"outside", tenant, b"moved", 0)));
+    expect_refusal("snapshot", fs.snapshot(&[(outside, create_in(&fs, tenant, "snapshot"))]));
+}
+
+/// Each of these copies would cost a hand-over, for which the write would have to wait.
+#[test]
+fn a_write_spares_older_images_that_share_all_their_blocks() {
+    let (disk, fs) = retaining();
+    for name in ["a", "b"] {
+        let source = make(&fs, &format!("source of {name}"));
+        scatter(&fs, source, 2, 1);
+        fs.clone_disk(source, make(&fs, name)).expect("clone");
+        unlink(&fs, root(&fs), name);
+    }
+    delete_allocated(&fs, root(&fs), "large", free_bytes(&fs) - 2 * MIB);
+    let writer = open(&fs, make(&fs, "written"), libc::O_RDWR | libc::O_DIRECT);
+    let data = vec![7; MIB as usize];
+    (0..5).for_each(|n| assert_eq!(write(&fs, &writer, n * MIB, &data).expect("write"), 1 << 20));
+    close(&fs, writer);
+    assert_eq!(paths(&fs), ["a", "b"]);
+    assert_clean(&fs, &*disk);
+}
+
+#[test]
+fn buffered_appends_count_toward_the_size_of_a_deleted_image() {
+    let (_, fs) = retaining();
+    let ino = make(&fs, "fresh.raw");
+    let file = open(&fs, ino, libc::O_WRONLY);
+    fs.ftruncate(&file, MIN_IMAGE_BYTES - 3 * BLOCK_U64).expect("truncate");
+    for blocks_left in [3, 2, 1] {
+        write(&fs, &file, MIN_IMAGE_BYTES - blocks_left * BLOCK_U64, &[7; 4096]).expect("append");
+    }
+    unlink(&fs, root(&fs), "fresh.raw");
+    close(&fs, file);
+    assert_eq!(retained(&fs).iter().map(|image| image.attr.size).collect::<Vec<_>>(), [MIN_IMAGE_BYTES]);
+}
+
 /// At every point, the old content is either still under its name or retained, until it is purged.
 #[test]
 fn no_power_failure_loses_an_image() {

@@ -12,7 +12,7 @@
 //! - Locks of quotas sort behind all others that an allocation needs, and the lock of the limits behind those of the slots. So a host that waits for
 //!   the slot of a failed one keeps no other from its own.
 
-use crate::error::{Fetch, FsError, Step, Stop};
+use crate::error::{Fetch, FsError, QuotaShortfall, Step, Stop};
 use crate::metadata::transaction::Tx;
 use crate::metadata::{alloc, inode, lock_names};
 use luna_dlm::Mode;
@@ -105,7 +105,13 @@ pub(crate) fn settle(tx: &mut Tx<'_>) -> Step<()> {
                 given = blocks.zip(files).map(|(blocks, files)| Amount { blocks, files }).or((!obeys).then_some(missing));
                 q.free = q.free - given.unwrap_or_default();
             })?;
-            left += given.ok_or(Stop::Quota(quota))?;
+            let Some(given) = given else {
+                let free = read_limits(tx, quota)?.free;
+                let lack = |wanted: i64, free: i64| if wanted == 0 { 0 } else { (wanted - free).max(0) };
+                let missing = Amount { blocks: lack(missing.blocks, free.blocks), files: lack(missing.files, free.files) };
+                return Err(Stop::Quota(QuotaShortfall { quota, missing }));
+            };
+            left += given;
         }
         write(tx, own, &left)?;
     }

@@ -24,14 +24,14 @@ const MAX_DEPTH: usize = 256;
 const MAX_SEARCHED_ENTRIES: usize = 20_000;
 
 /// Whether a file is a disk image, and not a snapshot of one.
-pub(crate) fn is_image(i: &Inode) -> bool {
-    i.mode & S_IFMT == S_IFREG && i.size >= MIN_IMAGE_BYTES && i.flags & FLAG_FROZEN == 0
+pub(crate) fn is_image(tx: &Tx<'_>, ino: Ino, i: &Inode) -> bool {
+    i.mode & S_IFMT == S_IFREG && i.flags & FLAG_FROZEN == 0 && (i.size >= MIN_IMAGE_BYTES || (tx.appended_size)(ino) >= MIN_IMAGE_BYTES)
 }
 
 /// Makes an orphan of an image that loses its last name, `name` in `parent`, and retains it if the volume is set to. Needs EX.
 pub(crate) fn delete_image(tx: &mut Tx<'_>, ino: Ino, parent: Ino, name: &[u8], cause: Cause) -> Step<()> {
     let note = describe(tx, Some(parent), name, cause)?;
-    let bytes = inode::get(tx, ino)?.size;
+    let bytes = inode::get(tx, ino)?.size.max((tx.appended_size)(ino));
     tx.effect(Effect::ImageDeleted { path: note.path(), bytes, cause });
     if tx.meta.retaining_host.is_some() { retain(tx, ino, note) } else { orphan::mark_orphan(tx, ino) }
 }
@@ -40,7 +40,7 @@ pub(crate) fn delete_image(tx: &mut Tx<'_>, ino: Ino, parent: Ino, name: &[u8], 
 pub(crate) fn has_content_to_retain(tx: &mut Tx<'_>, ino: Ino) -> Step<bool> {
     let i = inode::get(tx, ino)?;
     let has_blocks = i.has_extents();
-    Ok(tx.meta.retaining_host.is_some() && is_image(&i) && i.nlink > 0 && has_blocks)
+    Ok(tx.meta.retaining_host.is_some() && is_image(tx, ino, &i) && i.nlink > 0 && has_blocks)
 }
 
 /// Moves the content of an image into a new, retained one with the same attributes, and leaves it empty. The caller has written back the

@@ -120,6 +120,8 @@ pub struct Tx<'a> {
     locks: &'a LockModes,
     /// See `Volume::pending_mtime`.
     pending_mtime: &'a dyn Fn(Ino) -> i64,
+    /// Where the buffered appends of a file end, which the size in its inode does not include yet; 0 if it has none.
+    pub(crate) appended_size: &'a dyn Fn(Ino) -> u64,
     pub(crate) staged: BTreeMap<BlockNo, Staged>,
     pub(crate) freed: Vec<(BlockNo, u64, bool)>,
     /// Segments that held data and have become free.
@@ -160,6 +162,7 @@ impl<'a> Tx<'a> {
             meta,
             locks: lock_modes,
             pending_mtime,
+            appended_size: &|_| 0,
             staged: BTreeMap::new(),
             freed: Vec::new(),
             emptied: Vec::new(),

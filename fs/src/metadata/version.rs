@@ -143,6 +143,11 @@ fn lend(tx: &mut Tx<'_>, ino: Ino, more: i64) -> Step<()> {
     inode::update(tx, ino, |i| i.inherited += if i.has_known_inherited() { more } else { 0 })
 }
 
+/// Whether a new version counts its inherited blocks. A quota proves that the feature level allows it, even if this host has not heard yet.
+fn counts_inherited(tx: &mut Tx<'_>, ino: Ino) -> Step<bool> {
+    Ok(!tx.meta.ignores_inherited || inode::get(tx, ino)?.quota != 0)
+}
+
 /// Stores how many blocks of a version are inherited; `None`: unknown.
 pub(crate) fn set_inherited(tx: &mut Tx<'_>, ino: Ino, inherited: Option<i64>) -> Step<()> {
     let flag = if inherited.is_some() { FLAG_COUNTED } else { 0 };
@@ -370,7 +375,8 @@ pub(crate) fn found_family(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
         return Ok(());
     }
     inode::update(tx, ino, |i| (i.family, i.birth) = (ino, i.birth.max(1)))?;
-    set_inherited(tx, ino, (!tx.meta.ignores_inherited).then_some(0))
+    let counts = counts_inherited(tx, ino)?;
+    set_inherited(tx, ino, counts.then_some(0))
 }
 
 /// The empty inode `target` takes the content of image `ino` and its place among the versions, and is writable. The image becomes empty. The
@@ -406,7 +412,7 @@ fn detach(tx: &mut Tx<'_>, ino: Ino, target: Ino) -> Step<()> {
     let of_target = inode::get(tx, target)?;
     // a snapshot elsewhere needs space there
     tx.obeys_quotas |= of_target.quota != i.quota;
-    let counts = i.flags & FLAG_COUNTED != 0 || i.family == 0 && !tx.meta.ignores_inherited;
+    let counts = i.flags & FLAG_COUNTED != 0 || i.family == 0 && (counts_inherited(tx, ino)? || counts_inherited(tx, target)?);
     set_inherited(tx, target, if counts { Some(i.inherited) } else { None })?;
     replace(tx, ino, target)
 }
@@ -465,7 +471,7 @@ pub fn borrow(tx: &mut Tx<'_>, ino: Ino, from: Ino) -> Step<()> {
     }
     let own_from = if tx.meta.disabled.contains(Rule::RaiseOwnFrom) { f.own_from } else { f.birth + 1 };
     inode::update(tx, ino, |i| (i.birth, i.own_from, i.origin, i.family) = (birth, own_from, from, f.family(from)))?;
-    let counts = !tx.meta.ignores_inherited || inode::get(tx, ino)?.flags & FLAG_COUNTED != 0;
+    let counts = counts_inherited(tx, ino)? || inode::get(tx, ino)?.flags & FLAG_COUNTED != 0;
     set_inherited(tx, ino, if counts { Some(content.blocks as i64) } else { None })?;
     inode::update(tx, from, |f| (f.children, f.successor) = (f.children + 1, f.successor ^ ino))
 }

@@ -123,15 +123,30 @@ impl Fs {
             return Ok(true);
         }
         // The shared blocks stay charged to the quota of the source, even after it is deleted. Anyone who can read a file could use up that quota.
-        Ok(source.size >= MIN_LIVE_SOURCE_BYTES && source.quota == target.quota && !self.is_written(file)?)
+        Ok(source.size >= MIN_LIVE_SOURCE_BYTES
+            && source.quota == target.quota
+            && !self.is_written(file)?
+            && self.has_room_to_unshare(file.inode.ino, source)?)
     }
 
-    /// Whether a process writes the file. Its writes would wait for the clone, and would be copy-on-write from then on.
+    /// Whether the source could still overwrite all the blocks that it has to itself now. If not, the copy should fail rather than its guest.
+    fn has_room_to_unshare(&self, ino: Ino, source: &Inode) -> Result<bool, FsError> {
+        let exclusive_blocks = source.blocks.saturating_add_signed(-source.inherited.max(0));
+        if self.free_below(ino)? >= exclusive_blocks {
+            return Ok(true);
+        }
+        self.volume.refresh_free_space()?;
+        Ok(self.free_below(ino)? >= exclusive_blocks)
+    }
+
+    /// Whether a process has the file open for writing. Its writes would wait for the clone, and would be copy-on-write from then on.
     ///
-    /// Another host pins the inode lock while it writes. The open lock cannot tell, because the copying process holds it too. Missing an idle
-    /// writer is harmless: a clone is always a correct copy.
+    /// Another host pins the inode lock while it writes. The open lock cannot tell, because the copying process holds it too. An idle writer
+    /// is known from the reports of its host, which are up to two seconds old.
     fn is_written(&self, file: &OpenFile) -> Result<bool, FsError> {
-        if file.inode.writers.load(Ordering::Acquire) > 0 {
+        if file.inode.writers.load(Ordering::Acquire) > 0
+            || self.has_remote_writer.get().is_some_and(|has_writer| has_writer(file.inode.ino))
+        {
             return Ok(true);
         }
         // `try_want` would also fail for a hold on this host, such as that of a second copy of the same file.

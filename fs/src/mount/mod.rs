@@ -19,6 +19,7 @@ mod quota_use;
 pub(crate) mod quotas;
 pub(crate) mod sharing;
 mod split;
+mod sweep;
 #[cfg(test)]
 mod tests;
 mod undelete;
@@ -88,6 +89,8 @@ pub struct Fs {
     pub feature_level: std::sync::OnceLock<Box<dyn Fn() -> u32 + Send + Sync>>,
     /// Whether a host is being recovered or the LUN is away, so that some locks may take long.
     pub is_disturbed: std::sync::OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+    /// Whether another host has reported that it has an image open for writing.
+    pub has_remote_writer: std::sync::OnceLock<Box<dyn Fn(Ino) -> bool + Send + Sync>>,
     /// Called once by a rollback that finds its image open.
     pub detach_idle: std::sync::OnceLock<DetachIdle>,
     /// Files whose dropped blocks must still be freed.
@@ -183,6 +186,10 @@ impl Listener for CommitObserver {
         }
     }
 
+    fn appended_size(&self, ino: Ino) -> u64 {
+        self.inodes.find(ino).map_or(0, |inode| inode.appends.end())
+    }
+
     fn pending_mtime(&self, ino: Ino) -> i64 {
         self.inodes.find(ino).map_or(0, |n| n.pending_mtime.load(Ordering::Acquire))
     }
@@ -229,6 +236,7 @@ impl Fs {
             io,
             feature_level: std::sync::OnceLock::new(),
             is_disturbed: std::sync::OnceLock::new(),
+            has_remote_writer: std::sync::OnceLock::new(),
             detach_idle: std::sync::OnceLock::new(),
             unswept: parking_lot::Mutex::default(),
             next_owner: std::sync::atomic::AtomicU64::new(1),

@@ -451,3 +451,17 @@ fn a_range_that_cannot_be_zeroed_keeps_its_data() {
     set(fs, dir, used(fs, dir).used.blocks, 100);
     assert_eq!(fill(fs, disk, 50), 50);
 }
+
+#[test]
+fn a_snapshot_is_charged_once_by_a_host_that_has_not_heard_of_the_new_feature_level() {
+    let hosts = hosts(2, |_| None);
+    let late = &hosts[1].fs;
+    assert!(late.feature_level.set(Box::new(|| 2)).is_ok());
+    late.follow_level();
+    let dir = mkdir(late, late.volume.sb().root_ino, "limited");
+    set(&hosts[0].fs, dir, 100 * MIB, 100);
+    let [image, snapshot] = ["image", "snapshot"].map(|name| create(late, dir, name).expect("create"));
+    assert_eq!(fill(late, image, 1), 1);
+    late.snapshot(&[(image, snapshot)]).expect("snapshot");
+    assert_eq!(used(late, dir).used.blocks, MIB);
+}

@@ -3,13 +3,15 @@
 use super::{Fs, MIN_IMAGE_BYTES, Rounds};
 use crate::error::FsError;
 use crate::file::OpenFile;
-use crate::metadata::inode;
+use crate::metadata::{inode, lock_names, version};
 use crate::op::{self, Cred};
 use crate::testkit::hosts::{hosts, quiet_hosts};
+use luna_dlm::Mode;
 use luna_format::inode::FLAG_SWEEP;
 use luna_format::quota::MAX_AMOUNT;
 use luna_format::{BLOCK_U64, Ino, attribute};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
@@ -210,6 +212,41 @@ fn a_sweep_that_cannot_run_now_is_repeated_until_it_is_done() {
     drop(turn);
     fs.sweep_rest();
     wait_until("the sweep is done", || !is_pending());
+}
+
+#[test]
+fn a_sweep_that_waits_for_a_thaw_or_for_another_host_lets_others_use_the_image() {
+    for is_frozen in [true, false] {
+        let hosts = hosts(2, |_| None);
+        let fs = &hosts[0].fs;
+        let other = &hosts[1].fs;
+        let image = make(fs, "image");
+        let snapshot = make(fs, "snapshot");
+        let overwrite = || {
+            let file = open(fs, image, libc::O_RDWR | libc::O_DIRECT);
+            fs.pwrite(&file, 0, &[7; 8192], |_| ()).expect("write");
+            fs.close(file);
+            assert!(fs.pool.drain(TIMEOUT));
+        };
+        overwrite();
+        fs.snapshot(&[(image, snapshot)]).expect("snapshot");
+        overwrite();
+        fs.volume.checkpoint().expect("checkpoint");
+        fs.run(|tx| version::hand_over(tx, snapshot)).expect("hand-over");
+
+        let freeze = is_frozen.then(|| fs.hold_writes()).inspect(super::HeldWrites::stop_metadata);
+        let groups = (0..fs.volume.sb().ag_count).filter(|_| !is_frozen);
+        let groups: Vec<_> = groups.map(|group| other.volume.locks.hold(&lock_names::group(group), Mode::Ex).expect("lock")).collect();
+        let runs = || fs.volume.runs.load(Ordering::Relaxed);
+        let runs_before = runs();
+        fs.sweep_soon(fs.inodes.get_or_insert(image, &fs.volume.locks));
+        wait_until("the sweep has started", || runs() > runs_before);
+        wait_until("another host gets the image", || other.volume.locks.try_want(&lock_names::inode(image), Mode::Ex).is_ok());
+        let is_pending = || fs.run(|tx| inode::get(tx, image)).expect("inode").flags & FLAG_SWEEP != 0;
+        assert!(is_pending());
+        drop((freeze, groups));
+        wait_until("the sweep is done", || !is_pending());
+    }
 }
 
 /// `luna split` repeats search and copy until nothing is shared, so a copy that does nothing would make it loop forever.

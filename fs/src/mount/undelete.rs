@@ -186,7 +186,7 @@ impl Fs {
 
     /// Called once a second. Starts the background round for retained images on a worker thread, because it may wait for other hosts.
     pub(super) fn start_retention_round(self: &Arc<Self>) {
-        let is_busy = self.hand_overs.lock().threads > 0 || !self.unswept.lock().is_empty();
+        let is_busy = self.hand_overs.lock().is_busy() || !self.unswept.lock().is_empty();
         self.volume.review_hand_over_wait(is_busy);
         if !self.volume.may_have_retained() || self.volume.retention.has_round.swap(true, Ordering::AcqRel) {
             return;
@@ -194,7 +194,7 @@ impl Fs {
         let fs = Arc::clone(self);
         self.pool.spawn(move || {
             if let Err(error) = fs.volume.retention_round() {
-                tracing::debug!(%error, "the background round for retained images ended early");
+                fs.volume.log_background_error("cannot check the retained images; trying again later", None, &error);
             }
             fs.volume.retention.has_round.store(false, Ordering::Release);
         });

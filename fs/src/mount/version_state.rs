@@ -38,9 +38,15 @@ pub(super) struct HandOvers {
     pub(super) waiting: BTreeSet<Ino>,
     pub(super) running: BTreeSet<Ino>,
     pub(super) threads: usize,
+    /// The sweeps that are queued or running.
+    pub(super) sweeps: usize,
 }
 
 impl HandOvers {
+    pub(super) fn is_busy(&self) -> bool {
+        self.threads > 0 || self.sweeps > 0
+    }
+
     /// The next one for a thread. `None`: the thread ends.
     pub(super) fn begin(&mut self) -> Option<Ino> {
         let next = self.waiting.pop_first();

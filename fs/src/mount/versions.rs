@@ -10,13 +10,13 @@
 use super::Fs;
 use super::lock_release::ATTRIBUTES;
 pub(crate) use super::version_state::{File, Readers};
-use crate::error::{FsError, Step, Stop};
-use crate::file::open_inode::{OpenInode, OpenInodeRef};
+use crate::error::{FsError, Step};
+use crate::file::open_inode::OpenInodeRef;
 use crate::file::pages::InodeAccess;
 use crate::metadata::lock_names::{self, Class};
 use crate::metadata::rule::Rule;
-use crate::metadata::transaction::{LockModes, Tx};
-use crate::metadata::version::{self, SweepPosition, require_empty};
+use crate::metadata::transaction::Tx;
+use crate::metadata::version::{self, require_empty};
 use crate::metadata::{acl, inode, orphan, protection};
 use crate::volume::{Needs, RunResult, Wait};
 use luna_dlm::posix::PosixError;
@@ -40,8 +40,6 @@ const CLOSING: Duration = Duration::from_secs(1);
 /// Frees places that writes do not use for this time at most, before it tries to make a snapshot. A program that writes fast always gets new
 /// ones.
 const FREEING: Duration = Duration::from_secs(5);
-/// The sweep of a disk keeps its lock for this time, and until it has freed something. Other hosts may use the disk too.
-const SWEEP_TIME: Duration = Duration::from_millis(200);
 
 /// Rollbacks that are kept for the administrator at most.
 const ROLLBACKS: usize = 100;
@@ -231,6 +229,7 @@ impl Fs {
     }
 
     pub(super) fn require_level(&self) -> Result<(), FsError> {
+        self.follow_level();
         if self.has_level(LEVEL) { Ok(()) } else { Err(FsError::NotSupported("snapshots: the volume has feature level 1")) }
     }
 
@@ -420,6 +419,9 @@ impl Fs {
                 version::hand_over(tx, ino)?;
                 orphan::free(tx, ino, &Inode { origin: 0, ..i })
             });
+            if change.is_ok() {
+                self.volume.note_handed_over(ino, child);
+            }
             match change {
                 // the successor was deleted too, and has given all to its own successor
                 Err(FsError::Stale) if !self.stopping.load(Ordering::Acquire) => {}
@@ -548,64 +550,5 @@ impl Fs {
             return at_rest(&all);
         }
         self.io.with_all_ex(inodes, &others, at_rest)
-    }
-
-    /// Frees what a disk has dropped, if it owns that since a snapshot was deleted. On a worker thread.
-    pub(super) fn sweep_soon(self: &Arc<Self>, inode: OpenInodeRef) {
-        inode.must_sweep.store(false, Ordering::Release);
-        if self.volume.is_read_only() {
-            return;
-        }
-        let fs = Arc::clone(self);
-        self.pool.spawn(move || {
-            let swept = fs.sweep_disk(&inode).unwrap_or_else(|error| {
-                tracing::debug!(ino = inode.ino, %error, "cannot free the blocks of a deleted snapshot; trying again later");
-                false
-            });
-            if !swept {
-                let mut unswept = fs.unswept.lock();
-                if !unswept.iter().any(|other| other.ino == inode.ino) {
-                    unswept.push(inode);
-                }
-            }
-        });
-    }
-
-    /// Called once a second: continues the sweeps that could not end.
-    pub(super) fn sweep_rest(self: &Arc<Self>) {
-        let rest = std::mem::take(&mut *self.unswept.lock());
-        rest.into_iter().for_each(|inode| self.sweep_soon(inode));
-    }
-
-    /// Returns `false` if it must continue later.
-    fn sweep_disk(&self, inode: &Arc<OpenInode>) -> Result<bool, FsError> {
-        // two sweeps of one list would free its blocks twice
-        let Some(_turn) = inode.version_turn.try_take() else { return Ok(false) };
-        // wait for the reads in flight: one may still use a block that was dropped after it began
-        self.io.with_ex(inode, Wait::Yes, |_| Ok(Some(())))?;
-        let name = *inode.handle.name();
-        loop {
-            let hold = self.volume.locks.hold(&name, Mode::Ex).map_err(|e| FsError::Withdrawn(e.to_string()))?;
-            let given = LockModes::from([(name, hold.mode())]);
-            // another host may have changed the list meanwhile
-            let mut at = SweepPosition::until(inode.cache.read().sweep_limit);
-            let end = self.volume.monotonic() + SWEEP_TIME;
-            let mut has_freed = false;
-            while !has_freed || self.volume.monotonic() < end {
-                if self.stopping.load(Ordering::Acquire) || inode.awaited.load(Ordering::Acquire) > 0 {
-                    return Ok(false);
-                }
-                let step = |tx: &mut Tx<'_>| match inode::get(tx, inode.ino) {
-                    Ok(i) if i.flags & FLAG_SWEEP != 0 => Ok((version::sweep(tx, inode.ino, at)?, !tx.freed.is_empty())),
-                    Ok(_) | Err(Stop::Error(FsError::Stale)) => Ok((None, false)),
-                    Err(e) => Err(e),
-                };
-                match self.volume.run_given(&given, &mut Needs::new(), Wait::Yes, step)? {
-                    RunResult::Done((Some(next), freed), _) => (at, has_freed) = (next, has_freed | freed),
-                    RunResult::Done((None, _), _) => return Ok(true),
-                    RunResult::WouldWait => return Err(FsError::WouldBlock),
-                }
-            }
-        }
     }
 }

@@ -46,7 +46,7 @@ impl Fs {
             }
             fs.io.poll_unattended();
             if let Err(e) = fs.round(&mut rounds, begun.elapsed()) {
-                tracing::debug!(error = %e, "background round ended early");
+                fs.volume.log_background_error("cannot write back in the background; trying again later", None, &e);
             }
             true
         }
@@ -142,7 +142,7 @@ impl Fs {
             let fs = Arc::clone(self);
             self.pool.spawn(move || {
                 if let Err(e) = fs.volume.discard_in_background() {
-                    tracing::debug!(error = %e, "cannot discard freed blocks; trying again later");
+                    fs.volume.log_background_error("cannot discard freed blocks; trying again later", None, &e);
                 }
                 fs.volume.is_discarding.store(false, Ordering::Release);
             });

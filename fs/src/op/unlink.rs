@@ -61,7 +61,7 @@ pub(super) fn unlink_file(tx: &mut Tx<'_>, ino: Ino, parent: Ino, name: &[u8], c
     if i.nlink == 1 {
         tx.effect(Effect::Inode(ino));
         let is_temporary = name.starts_with(luna_format::retained::TEMPORARY_PREFIX.as_bytes());
-        return if retained::is_image(&i) && !is_temporary {
+        return if retained::is_image(tx, ino, &i) && !is_temporary {
             retained::delete_image(tx, ino, parent, name, cause)
         } else {
             orphan::mark_orphan(tx, ino)

@@ -70,6 +70,11 @@ impl Volume {
         }
     }
 
+    /// Whether this host may change metadata right now.
+    pub(crate) fn allows_changes(&self) -> bool {
+        self.freeze.check_allowed().is_ok()
+    }
+
     /// Waits until this host may change metadata. May return too early, so the caller must check again.
     pub(crate) fn wait_for_thaw(&self) -> Result<(), FsError> {
         // Each restart would take the locks of the operation away from readers on other hosts.

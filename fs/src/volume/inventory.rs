@@ -16,6 +16,8 @@ pub(super) struct DeletedOrigin {
     pub(super) ino: Ino,
     pub(super) children: u32,
     pub(super) blocks: u64,
+    /// Includes those that it has inherited, because its own origin may be deleted too.
+    pub(super) max_blocks: u64,
     pub(super) quota: BlockNo,
 }
 
@@ -27,6 +29,14 @@ struct OriginUse {
 }
 
 impl OriginUse {
+    fn gain(&self) -> Option<Gain> {
+        match self.origin.children.saturating_sub(self.retained_children) {
+            0 => Some(Gain::Certain),
+            1 => Some(Gain::Possible),
+            _ => None,
+        }
+    }
+
     /// What only retained images still need of it.
     fn pinned(&self) -> Amount {
         if self.retained_children >= self.origin.children {
@@ -46,8 +56,10 @@ pub(super) struct Image {
     pub(super) changed_ns: i64,
     /// The blocks that it owns.
     pub(super) blocks: u64,
-    /// An upper bound of what freeing it gains, including the blocks of deleted snapshots that only it still needs.
-    pub(super) max_gain_blocks: u64,
+    /// Whether one of them holds its extended attributes, which is usually just the note of its deletion.
+    pub(super) has_xattr_block: bool,
+    /// The blocks that it may own, if an earlier release has not counted them.
+    pub(super) uncounted_blocks: u64,
     pub(super) quota: BlockNo,
     pub(super) deleted_origin: Option<DeletedOrigin>,
     /// It has an origin or a deadlist, so the number of its blocks can still change.
@@ -73,10 +85,33 @@ impl Image {
         let age = (self.first_age + watched).min(Self::age(self.changed_ns, wall_ns));
         watched >= period || watched >= MIN_WATCHED && age >= period
     }
+}
 
-    pub(super) fn occupies(&self, quota: BlockNo) -> bool {
-        self.quota == quota || self.deleted_origin.is_some_and(|origin| origin.quota == quota)
+/// What an operation needs from the retained images.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Demand {
+    /// The quota that is short; `None` for the volume.
+    pub(super) quota: Option<BlockNo>,
+    /// No image is freed unless all of them together provide this much. Files stand for inodes, or for blocks of metadata.
+    pub(super) missing: Amount,
+    /// Images may be freed for a gain that is only possible. That is right for the write of a guest, which would otherwise fail.
+    pub(super) accepts_risk: bool,
+}
+
+impl Demand {
+    fn covers(&self, quota: BlockNo) -> bool {
+        self.quota.is_none_or(|short| short == quota)
     }
+}
+
+/// What freeing an image gains, best first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Gain {
+    /// Blocks that only retained images need.
+    Certain,
+    /// It shares a deleted origin with one live image, which can then free whatever it has overwritten.
+    Possible,
+    InodeOnly,
 }
 
 /// Changes whenever an orphan directory does: its change time and its number of entries.
@@ -99,7 +134,6 @@ pub(super) struct Inventory {
     by_quota: BTreeMap<BlockNo, Amount>,
     origins: BTreeMap<Ino, OriginUse>,
     total: Amount,
-    max_gain_blocks: u64,
 }
 
 impl Inventory {
@@ -116,8 +150,58 @@ impl Inventory {
         (self.total.blocks + self.total.files) as u64
     }
 
-    pub(super) fn max_gain_blocks(&self) -> u64 {
-        self.max_gain_blocks
+    /// Whether freeing all images except the `unavailable` ones would meet the demand.
+    pub(super) fn can_meet(&self, demand: Demand, unavailable: &BTreeSet<Ino>) -> bool {
+        let mut sum = Amount::default();
+        for (_, image) in self.images.iter().filter(|(ino, image)| demand.covers(image.quota) && !unavailable.contains(ino)) {
+            // A quota counts a block of metadata like any other, but on the volume it cannot hold data.
+            let certain = image.blocks.saturating_sub(u64::from(image.has_xattr_block && demand.quota.is_none()));
+            let possible = if demand.accepts_risk { image.uncounted_blocks } else { 0 };
+            sum += Amount { blocks: (certain + possible) as i64, files: 1 };
+        }
+        for used in self.origins.values().filter(|used| demand.covers(used.origin.quota)) {
+            let may_help = demand.accepts_risk && used.gain().is_some();
+            sum += if may_help { Amount { blocks: used.origin.max_blocks as i64, files: 1 } } else { used.pinned() };
+        }
+        sum.blocks >= demand.missing.blocks && sum.files >= demand.missing.files
+    }
+
+    /// The image to free next: the oldest one of those with the best kind of gain. `None` if the demand cannot be met.
+    pub(super) fn choose(&self, demand: Demand, unavailable: &BTreeSet<Ino>) -> Option<(Ino, Image)> {
+        if !self.can_meet(demand, unavailable) {
+            return None;
+        }
+        let available = self.oldest_first().filter(|(ino, _)| !unavailable.contains(ino));
+        let useful = available.filter_map(|(ino, image)| Some((self.gain_from(&image, demand)?, ino, image)));
+        useful.min_by_key(|(gain, ..)| *gain).map(|(_, ino, image)| (ino, image))
+    }
+
+    fn gain_from(&self, image: &Image, demand: Demand) -> Option<Gain> {
+        let lacks_only_files = demand.quota.is_some() && demand.missing.blocks == 0;
+        let own = if !demand.covers(image.quota) {
+            None
+        } else if lacks_only_files || image.blocks > u64::from(image.has_xattr_block) {
+            Some(Gain::Certain)
+        } else if image.uncounted_blocks > 0 && demand.accepts_risk {
+            Some(Gain::Possible)
+        } else {
+            (demand.missing.files > 0 || demand.quota.is_some() && image.has_xattr_block).then_some(Gain::InodeOnly)
+        };
+        let origin = image.deleted_origin.filter(|origin| demand.covers(origin.quota));
+        let shared = origin.and_then(|origin| self.origins.get(&origin.ino)?.gain());
+        own.into_iter().chain(shared.filter(|gain| *gain == Gain::Certain || demand.accepts_risk)).min()
+    }
+
+    /// Updates the siblings of an image that was freed.
+    pub(super) fn set_children(&mut self, origin: Ino, children: u32) {
+        let Some(used) = self.origins.get_mut(&origin) else { return };
+        let before = used.pinned();
+        used.origin.children = children;
+        let used = *used;
+        self.charge(used.origin.quota, used.pinned() - before);
+        for copy in self.images.values_mut().filter_map(|image| image.deleted_origin.as_mut()).filter(|copy| copy.ino == origin) {
+            copy.children = children;
+        }
     }
 
     /// What the images count for a quota.
@@ -134,7 +218,6 @@ impl Inventory {
         self.by_age.insert((image.changed_ns, ino));
         self.charge(image.quota, Amount { blocks: image.blocks as i64, files: 1 });
         self.count_child(&image, 1);
-        self.max_gain_blocks += image.max_gain_blocks;
         self.images.insert(ino, image);
     }
 
@@ -143,7 +226,6 @@ impl Inventory {
         self.by_age.remove(&(image.changed_ns, ino));
         self.charge(image.quota, Amount { blocks: -(image.blocks as i64), files: -1 });
         self.count_child(&image, -1);
-        self.max_gain_blocks -= image.max_gain_blocks;
         Some(image)
     }
 
@@ -206,7 +288,8 @@ mod tests {
             slot: 0,
             changed_ns: DELETED_NS,
             blocks: 1,
-            max_gain_blocks: 1,
+            has_xattr_block: false,
+            uncounted_blocks: 0,
             quota: 0,
             deleted_origin: None,
             shares_blocks: false,

@@ -3,7 +3,8 @@
 //! [`Volume::run`] is the only way to read or change metadata (see `run.rs`). The other files do the work behind it:
 //! write-back, freezing, freeing orphans, free space.
 
-pub mod checkpoint;
+pub mod background_errors;
+mod checkpoint;
 mod clock;
 mod discard;
 #[cfg(feature = "fault-injection")]
@@ -24,6 +25,7 @@ mod retention_state;
 mod run;
 mod runtime;
 mod shortage;
+mod space_coming;
 mod survey;
 mod trim;
 mod unflushed;
@@ -68,6 +70,11 @@ pub trait Listener: Send + Sync {
 
     /// A transaction was committed. `effects` says what it changed.
     fn committed(&self, effects: &[Effect]);
+
+    /// Where the buffered appends of a file end; 0 if it has none.
+    fn appended_size(&self, _ino: luna_format::Ino) -> u64 {
+        0
+    }
 
     /// Time of the newest data write of this host to a file that is not stored in the inode yet, in ns since 1970; 0: none.
     fn pending_mtime(&self, _ino: luna_format::Ino) -> i64 {
@@ -180,6 +187,7 @@ pub struct Volume {
     pub(crate) removed: Arc<removed_files::RemovedFiles>,
     pub(crate) retention: retention_state::RetentionState,
     pub(crate) image_events: Arc<ImageEvents>,
+    background_errors: background_errors::BackgroundErrors,
     /// When the last request stops waiting for space on a full LUN; unset while the volume is mounted.
     space_waits_end: OnceLock<Duration>,
     /// Number of operations that have found no free blocks.
@@ -265,6 +273,7 @@ impl Volume {
             request_threads: Workers::new("luna-meta", AT_ONCE - 1),
             retention: retention_state::RetentionState::new(waiter.clone()),
             image_events: Arc::default(),
+            background_errors: background_errors::BackgroundErrors::default(),
             zeroing: Turn::new((), waiter),
             unflushed: unflushed::UnflushedWrites::new(),
             is_discarding: AtomicBool::new(false),
@@ -342,6 +351,11 @@ impl Volume {
     /// Like `note_data_write_of`, for a caller that does not know the file: the next fsync or lock release of any file flushes.
     pub fn note_data_write(&self) {
         self.unflushed.note(None, self.journal.note_data_write());
+    }
+
+    /// Logs an error that no application gets to see.
+    pub(crate) fn log_background_error(&self, message: &'static str, ino: Option<luna_format::Ino>, error: &FsError) {
+        self.background_errors.log(message, ino, error, self.monotonic());
     }
 
     /// Time of the newest data write to a file that is not stored in the inode yet, of this host or another one; 0: none. Call it while

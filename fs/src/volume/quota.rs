@@ -5,7 +5,7 @@
 
 use super::Volume;
 use super::retention_state::Shortage;
-use crate::error::FsError;
+use crate::error::{FsError, QuotaShortfall};
 use crate::metadata::transaction::LockModes;
 use crate::metadata::{lock_names, quota};
 use crate::volume::{Needs, RunResult, Wait};
@@ -23,7 +23,7 @@ impl Volume {
     /// Like [`Self::collect_or_wait`], and then gives up the retained images of the quota. `holds_files`: the operation's caller keeps locks.
     pub(super) fn find_quota_space(
         &self,
-        quota: BlockNo,
+        shortfall: QuotaShortfall,
         tries: &mut u32,
         retained: &mut Shortage,
         holds_files: bool,
@@ -31,8 +31,8 @@ impl Volume {
         if *tries == 0 {
             retained.seen_changes = self.retention_changes();
         }
-        match self.collect_or_wait(quota, tries) {
-            Err(FsError::NoSpace) if self.relieve_or_wait(retained, Some(quota), holds_files)? => {
+        match self.collect_or_wait(shortfall.quota, tries) {
+            Err(FsError::NoSpace) if self.relieve_or_wait(retained, Some(shortfall), holds_files)? => {
                 *tries = 0;
                 *self.full_quota.lock() = None;
                 Ok(())

@@ -11,17 +11,19 @@ use super::reaper::{Reaped, free_marked, reap, run_exclusively};
 use super::{ImageEvent, Totals, Volume, statfs};
 use crate::error::{FsError, Step, Stop};
 use crate::metadata::change_time::stamp;
+use crate::metadata::extent::{self, RunKind};
 use crate::metadata::transaction::Tx;
 use crate::metadata::{dir, inode, orphan, retained};
+use luna_format::ag::SEGMENT_BLOCKS;
 use luna_format::dir::is_retained_entry;
-use luna_format::inode::{FLAG_REAPING, FLAG_RETAINED, FLAG_SWEEP, Inode};
+use luna_format::inode::{FLAG_REAPING, FLAG_RETAINED, FLAG_SWEEP, Inode, MAX_SIZE};
 use luna_format::quota::Amount;
 use luna_format::retained::printable;
-use luna_format::{BlockNo, Ino, Slot};
+use luna_format::{BLOCK_U64, BlockNo, Ino, Slot};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Directory entries read per transaction.
+/// Directory entries or extents read per transaction.
 const PAGE: usize = 256;
 /// Attempts to find an image closed. Another host that inspects it has its open lock for a moment, too.
 const OPEN_ATTEMPTS: u32 = 3;
@@ -34,8 +36,6 @@ const PAUSE: Duration = Duration::from_millis(5);
 pub(crate) enum Freed {
     Done {
         path: String,
-        /// Its origin was deleted before, and frees more blocks in the background now.
-        releases_origin: bool,
     },
     /// A host has the image open.
     InUse,
@@ -124,13 +124,13 @@ impl Volume {
 
     fn refresh_slots(&self, slots: &[Slot]) -> Result<(), FsError> {
         for slot in slots {
-            skip_damage(self.relist(*slot))?;
+            self.skip_damage(self.sb().orphan_dir(*slot), self.relist(*slot))?;
         }
         self.retention.inventory.lock().remove_unlisted();
         for slot in slots {
             let uninspected = self.retention.inventory.lock().uninspected(*slot);
             for ino in uninspected {
-                let image = skip_damage(self.run_if_closed(ino, |tx| self.inspect(tx, ino)))?;
+                let image = self.skip_damage(ino, self.run_if_closed(ino, |tx| self.inspect(tx, ino)))?;
                 self.update_inventory(ino, image.flatten().flatten());
             }
         }
@@ -154,13 +154,14 @@ impl Volume {
         Ok(true)
     }
 
-    /// Counts the blocks of clones again: they inherit those of deleted snapshots. The caller must hold no lock.
+    /// Counts the blocks of clones again: they inherit those of deleted snapshots.
     pub(super) fn recount_shared_images(&self) -> Result<(), FsError> {
         let shared: Vec<Ino> =
             self.retention.inventory.lock().oldest_first().filter(|(_, image)| image.shares_blocks).map(|(ino, _)| ino).collect();
         for ino in shared {
-            let image = skip_damage(self.run(|tx| self.inspect(tx, ino)))?;
-            self.update_inventory(ino, image.flatten());
+            if let Some(Some(image)) = self.skip_damage(ino, self.run_if_closed(ino, |tx| self.inspect(tx, ino)))? {
+                self.update_inventory(ino, image);
+            }
         }
         Ok(())
     }
@@ -184,14 +185,20 @@ impl Volume {
         // Damaged counters must not overflow the sums.
         let volume_blocks = tx.sb.total_blocks;
         let owned = |i: &Inode| if i.has_known_inherited() { i.blocks.saturating_add_signed(-i.inherited).min(volume_blocks) } else { 0 };
-        let summarize =
-            |origin: Inode| DeletedOrigin { ino: i.origin, children: origin.children, blocks: owned(&origin), quota: origin.quota };
+        let summarize = |origin: Inode| DeletedOrigin {
+            ino: i.origin,
+            children: origin.children,
+            blocks: owned(&origin),
+            max_blocks: origin.blocks.min(volume_blocks).max(owned(&origin)),
+            quota: origin.quota,
+        };
         Ok(Some(Image {
             generation: i.generation,
             slot: i.orphan_slot as Slot,
             changed_ns: i.ctime_ns,
             blocks: owned(&i),
-            max_gain_blocks: (owned(&i).max(i.blocks) + origin.map_or(0, |origin| origin.blocks) + 1).min(volume_blocks),
+            has_xattr_block: i.xattr_block != 0,
+            uncounted_blocks: if i.has_known_inherited() { 0 } else { i.blocks.min(volume_blocks) },
             quota: i.quota,
             deleted_origin: origin.map(summarize),
             shares_blocks: i.origin != 0 || i.dropped_first != 0,
@@ -237,7 +244,7 @@ impl Volume {
             self.retention.inventory.lock().oldest_first().filter(|(_, image)| image.slot == slot && is_due(image)).collect();
         let mut count = 0;
         for (ino, image) in due {
-            if let Some(Freed::Done { path, .. }) = skip_damage(self.free_retained(ino, image.generation, Some(image.changed_ns)))? {
+            if let Some(Freed::Done { path }) = self.skip_damage(ino, self.free_retained(ino, image.generation, Some(image.changed_ns)))? {
                 tracing::info!(path, "a retained image has expired");
                 count += 1;
             }
@@ -247,7 +254,7 @@ impl Volume {
 
     /// Frees a retained image, unless it is open, or its change time differs from `changed_ns`.
     pub(crate) fn free_retained(&self, ino: Ino, generation: u64, changed_ns: Option<i64>) -> Result<Freed, FsError> {
-        let mut origin = 0;
+        let mut origin = None;
         let mut newer = None;
         let marked = self.run_if_closed(ino, |tx| {
             let Some(i) = retained::get(tx, ino, generation)? else { return Ok(Freed::NotRetained) };
@@ -256,17 +263,20 @@ impl Volume {
                 return Ok(Freed::Changed);
             }
             let path = retained::read_note(tx, ino)?.map_or_else(|| format!("inode {ino}"), |note| printable(&note.path()));
-            let releases_origin = deleted_origin(tx, &i)?.is_some_and(|origin| origin.children <= 2);
-            origin = i.origin;
+            origin = deleted_origin(tx, &i)?.map(|deleted| (i.origin, deleted.children.saturating_sub(1)));
             begin_freeing(tx, ino, &i)?;
-            Ok(Freed::Done { path, releases_origin })
+            Ok(Freed::Done { path })
         });
         self.update_inventory(ino, newer);
         let outcome = marked?.unwrap_or(Freed::InUse);
-        if let Freed::Done { releases_origin, .. } = outcome {
+        if matches!(outcome, Freed::Done { .. }) {
             self.finish_freeing(ino)?;
-            if releases_origin {
-                reap(self, origin)?;
+            if let Some((origin, siblings)) = origin {
+                self.retention.inventory.lock().set_children(origin, siblings);
+                if siblings <= 1 {
+                    self.begin_hand_over_wait(origin)?;
+                    reap(self, origin)?;
+                }
             }
         }
         Ok(outcome)
@@ -286,9 +296,54 @@ impl Volume {
         Ok(())
     }
 
+    /// Turns an error into `None` unless this host has withdrawn, so that one damaged image does not keep the space of all others.
+    pub(super) fn skip_damage<T>(&self, ino: Ino, result: Result<T, FsError>) -> Result<Option<T>, FsError> {
+        match result {
+            Ok(value) => Ok(Some(value)),
+            Err(error @ FsError::Withdrawn(_)) => Err(error),
+            Err(error) => {
+                self.log_background_error("cannot read or free a retained image; skipping it", Some(ino), &error);
+                Ok(None)
+            }
+        }
+    }
+
+    /// For each segment of the allocation groups, whether retained images own all of its blocks. Reads their whole extent trees.
+    ///
+    /// # Errors
+    /// This host has withdrawn.
+    pub fn retained_segments(&self) -> Result<Vec<bool>, FsError> {
+        self.refresh_retained()?;
+        let sb = self.sb();
+        let mut owned_blocks = vec![0_u16; (sb.total_blocks / SEGMENT_BLOCKS) as usize];
+        let images: Vec<Ino> = self.retention.inventory.lock().images().keys().copied().collect();
+        for ino in images {
+            let mut logical = 0;
+            while logical < MAX_SIZE / BLOCK_U64 {
+                let page = self.run(|tx| extent::map(tx, ino, logical, MAX_SIZE / BLOCK_U64 - logical, PAGE));
+                let runs = self.skip_damage(ino, page)?.unwrap_or_default();
+                logical = runs.last().map_or(u64::MAX, |run| run.logical + run.len);
+                for run in runs {
+                    if let RunKind::Written(start) | RunKind::Unwritten(start) = run.kind {
+                        count_per_segment(&mut owned_blocks, start.saturating_sub(sb.ag_start), run.len);
+                    }
+                }
+            }
+        }
+        Ok(owned_blocks.into_iter().map(|blocks| u64::from(blocks) == SEGMENT_BLOCKS).collect())
+    }
+
     /// Forgets an image that was restored.
     pub(crate) fn forget_retained(&self, ino: Ino) {
         self.update_inventory(ino, None);
+    }
+}
+
+fn count_per_segment(counts: &mut [u16], start: u64, len: u64) {
+    let end = start + len;
+    for segment in start / SEGMENT_BLOCKS..end.div_ceil(SEGMENT_BLOCKS).min(counts.len() as u64) {
+        let blocks = end.min((segment + 1) * SEGMENT_BLOCKS) - start.max(segment * SEGMENT_BLOCKS);
+        counts[segment as usize] = counts[segment as usize].saturating_add(blocks as u16);
     }
 }
 
@@ -308,16 +363,4 @@ fn begin_freeing(tx: &mut Tx<'_>, ino: Ino, i: &Inode) -> Step<()> {
     // It was made a snapshot through an open descriptor, and other versions still need its blocks.
     retained::unlist(tx, ino, i)?;
     orphan::mark_orphan(tx, ino)
-}
-
-/// Turns an error into `None` unless this host has withdrawn, so that one damaged image does not keep the space of all others.
-pub(super) fn skip_damage<T>(result: Result<T, FsError>) -> Result<Option<T>, FsError> {
-    match result {
-        Ok(value) => Ok(Some(value)),
-        Err(error @ FsError::Withdrawn(_)) => Err(error),
-        Err(error) => {
-            tracing::debug!(%error, "cannot read or free a retained image; skipping it");
-            Ok(None)
-        }
-    }
 }

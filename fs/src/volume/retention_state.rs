@@ -2,15 +2,21 @@
 
 use super::inventory::Inventory;
 use luna_dlm::Hold;
+use luna_format::Ino;
 use luna_lun::{Turn, Waiter};
 use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 /// This host has freed a clone, and the blocks of its deleted origin are being handed over to another image.
+#[derive(Default)]
 pub(super) struct HandOverWait {
-    /// Tells the other hosts that space is coming.
-    pub(super) _hold: Hold,
+    /// Tells the other hosts that space is coming. `None` if another host was telling them already.
+    pub(super) hold: Option<Hold>,
+    /// The deleted origins that are not handed over yet, and the heirs that have not swept yet.
+    pub(super) versions: BTreeSet<Ino>,
     pub(super) since: Duration,
 }
 
@@ -19,13 +25,11 @@ pub(super) struct HandOverWait {
 pub(super) struct Shortage {
     /// The value of [`RetentionState::changes`] when the operation last looked for space.
     pub(super) seen_changes: u64,
-    /// How many blocks are missing, if that is known. No image is freed for a request that would fail anyway.
-    pub(super) missing_blocks: u64,
     /// How often it has looked again since it last freed an image.
     pub(super) looks: u32,
 }
 
-/// The state of `retention.rs` and `shortage.rs`.
+/// The state of `retention.rs`, `shortage.rs` and `space_coming.rs`.
 pub(crate) struct RetentionState {
     /// How long images are retained; zero if they are not. `None` until the cluster has told this host, and nothing expires until then.
     pub(super) period: Mutex<Option<Duration>>,
@@ -37,6 +41,8 @@ pub(crate) struct RetentionState {
     /// Increases whenever an image was freed for its space, or may have been by another host.
     pub(super) changes: AtomicU64,
     pub(super) hand_over: Mutex<Option<HandOverWait>>,
+    /// The first and the last time that an operation has met a pending hand-over during the latest shortage.
+    pub(super) stall: Mutex<Option<Range<Duration>>>,
     /// The free blocks at the last background round.
     pub(super) last_free_blocks: AtomicU64,
     /// A background round is queued or running.
@@ -52,6 +58,7 @@ impl RetentionState {
             freeing: Turn::new((), waiter),
             changes: AtomicU64::new(0),
             hand_over: Mutex::default(),
+            stall: Mutex::default(),
             last_free_blocks: AtomicU64::new(0),
             has_round: AtomicBool::new(false),
         }

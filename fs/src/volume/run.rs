@@ -196,9 +196,9 @@ impl Volume {
                     return Ok(RunResult::WouldWait);
                 }
                 Stop::Full | Stop::Quota(_) if wait != Wait::Yes => return Ok(RunResult::WouldWait),
-                Stop::Quota(quota) => {
+                Stop::Quota(shortfall) => {
                     release_groups(&mut held, needs);
-                    self.find_quota_space(quota, &mut quota_tries, &mut retained, !given.is_empty())?;
+                    self.find_quota_space(shortfall, &mut quota_tries, &mut retained, !given.is_empty())?;
                 }
                 Stop::Frozen if wait != Wait::Yes && !self.may_change_now() => return Ok(RunResult::WouldWait),
                 Stop::Frozen if wait != Wait::Yes => {}
@@ -366,7 +366,9 @@ impl Volume {
         meta.is_lun_full = is_lun_full;
         let sb = self.sb();
         let pending_mtime = |ino| self.pending_mtime(ino);
+        let appended_size = |ino| self.listener.get().map_or(0, |listener| listener.appended_size(ino));
         let mut tx = Tx::new(&sb, self.id, self.slot, self.now_ns(), &mut meta, lock_modes, &pending_mtime);
+        tx.appended_size = &appended_size;
         let done = body(&mut tx).and_then(|()| quota::settle(&mut tx));
         unneeded.append(&mut tx.unneeded);
         *ahead = std::mem::take(&mut tx.ahead);

@@ -5,26 +5,28 @@
 //!
 //! Invariants:
 //! - No operation fails for lack of space while a closed, retained image could provide it.
+//! - A request that is refused costs no image: it counts only the blocks that no live version needs. A write may also try uncertain ones.
 //! - One thread in the cluster frees at a time, and the others look for space again afterwards. Otherwise each waiting write would cost
 //!   an image.
 //! - That thread waits only for orphan directories, closed images, their origins, groups and quotas. Whoever holds one of these gives it up
 //!   before waiting for space, or after `PATIENCE`. So the lock of a file that the caller keeps cannot cause a deadlock.
 //! - Handing a deleted origin over to a clone needs that clone at rest. Meanwhile, writes wait for space without their locks.
 
-use super::retention::{Freed, skip_damage};
-use super::retention_state::{HandOverWait, Shortage};
+use super::inventory::Demand;
+use super::retention::Freed;
+use super::retention_state::Shortage;
 use super::{ImageEvent, SPACE_PAUSE, Volume, statfs};
-use crate::error::FsError;
+use crate::error::{FsError, QuotaShortfall};
+use crate::metadata::transaction::Tx;
 use crate::metadata::{lock_names, quota};
-use luna_dlm::{LockError, Mode};
-use luna_format::{BLOCK_U64, BlockNo, Ino, Slot};
+use luna_dlm::Mode;
+use luna_format::pressure::undelete_headroom_blocks;
+use luna_format::quota::Amount;
+use luna_format::{BlockNo, Ino, Slot};
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// The background round keeps this fraction of the volume free, but at most [`MAX_HEADROOM_BLOCKS`].
-const HEADROOM_DIVISOR: u64 = 50;
-const MAX_HEADROOM_BLOCKS: u64 = (8 << 30) / BLOCK_U64;
 /// How often the background round reads the orphan directories of the other slots. Each change there costs their hosts a lock transfer.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// An inventory of this age is good enough to choose the oldest image: what it lacks is newer.
@@ -33,9 +35,8 @@ const MAX_INVENTORY_AGE: Duration = Duration::from_secs(1);
 const LOOKS_BEFORE_FREEING: u32 = 2;
 /// The same before it fails.
 const LOOKS_BEFORE_FAILING: u32 = 8;
-/// A hand-over and the sweep after it start within this time.
-const MIN_HAND_OVER_WAIT: Duration = Duration::from_secs(3);
-const MAX_HAND_OVER_WAIT: Duration = Duration::from_secs(30);
+/// With fewer free blocks of metadata, an operation that finds the volume full may lack these rather than blocks for data.
+const MIN_FREE_META_BLOCKS: u64 = 64;
 
 /// What an operation that lacks space does next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,14 +49,18 @@ enum Relief {
     None,
 }
 
+fn certain_blocks(quota: Option<BlockNo>, blocks: u64) -> Demand {
+    Demand { quota, missing: Amount { blocks: blocks.cast_signed(), files: 0 }, accepts_risk: false }
+}
+
 impl Volume {
     /// An operation that finds no space while this number changes must look again.
     pub(super) fn retention_changes(&self) -> u64 {
         self.retention.changes.load(Ordering::Acquire)
     }
 
-    /// Frees the oldest retained image of the volume, or of one quota. The caller holds no locks other than those of files.
-    fn relieve(&self, shortage: &mut Shortage, quota: Option<BlockNo>) -> Result<Relief, FsError> {
+    /// Frees one retained image of the volume, or of one quota. The caller holds no locks other than those of files.
+    fn relieve(&self, shortage: &mut Shortage, demand: Demand) -> Result<Relief, FsError> {
         if !self.may_have_retained() {
             return Ok(Relief::None);
         }
@@ -69,22 +74,39 @@ impl Volume {
                 hold
             }
         };
-        if self.is_hand_over_pending()? {
+        let is_coming = self.is_hand_over_pending()?;
+        if is_coming && self.may_spare_images() {
             return Ok(Relief::Coming);
         }
         let has_changed = shortage.seen_changes != self.retention_changes();
         let looks_first = has_changed && shortage.looks < LOOKS_BEFORE_FREEING;
-        if !looks_first && self.free_oldest(quota, shortage.missing_blocks)? {
+        if !looks_first && self.free_one(demand)? {
             shortage.looks = 0;
             return Ok(Relief::Retry);
         }
         shortage.looks += 1;
+        if is_coming && !looks_first {
+            return Ok(Relief::Coming);
+        }
         Ok(if has_changed && shortage.looks <= LOOKS_BEFORE_FAILING { Relief::Retry } else { Relief::None })
     }
 
     /// Like [`Self::relieve`], for an operation in the driver. Returns whether it should run again. `holds_files`: its caller keeps locks.
-    pub(super) fn relieve_or_wait(&self, shortage: &mut Shortage, quota: Option<BlockNo>, holds_files: bool) -> Result<bool, FsError> {
-        match self.relieve(shortage, quota)? {
+    pub(super) fn relieve_or_wait(
+        &self,
+        shortage: &mut Shortage,
+        shortfall: Option<QuotaShortfall>,
+        holds_files: bool,
+    ) -> Result<bool, FsError> {
+        let demand = match shortfall {
+            // Without the lock of a file, it is no write, but a rename or a snapshot that brings a whole image into the quota, for example.
+            Some(QuotaShortfall { quota, missing }) => Demand { quota: Some(quota), missing, accepts_risk: holds_files },
+            None => {
+                let may_lack_metadata = !holds_files || statfs(self).free_meta < MIN_FREE_META_BLOCKS;
+                Demand { quota: None, missing: Amount { blocks: 0, files: may_lack_metadata.into() }, accepts_risk: true }
+            }
+        };
+        match self.relieve(shortage, demand)? {
             Relief::Retry => Ok(true),
             Relief::Coming if holds_files => Err(FsError::SpaceComing),
             Relief::Coming => {
@@ -95,37 +117,30 @@ impl Volume {
         }
     }
 
-    fn note_retention_change(&self) {
+    pub(super) fn note_retention_change(&self) {
         *self.full_quota.lock() = None;
         self.retention.changes.fetch_add(1, Ordering::AcqRel);
     }
 
     /// Returns whether an image was freed, by this call or just before it.
-    fn free_oldest(&self, quota: Option<BlockNo>, missing_blocks: u64) -> Result<bool, FsError> {
-        let mut is_refreshed = self.is_inventory_older(MAX_INVENTORY_AGE);
-        if is_refreshed {
+    fn free_one(&self, demand: Demand) -> Result<bool, FsError> {
+        if !demand.accepts_risk || self.is_inventory_older(MAX_INVENTORY_AGE) {
             self.refresh_retained()?;
         }
+        let mut is_recounted = false;
         let mut failed = BTreeSet::<Ino>::new();
         loop {
-            let inventory = self.retention.inventory.lock();
-            let oldest = inventory.oldest_first().find(|(ino, image)| !failed.contains(ino) && quota.is_none_or(|q| image.occupies(q)));
-            let oldest = oldest.filter(|_| inventory.max_gain_blocks() >= missing_blocks);
-            drop(inventory);
-            let Some((ino, image)) = oldest else {
-                if std::mem::replace(&mut is_refreshed, true) {
+            let chosen = self.retention.inventory.lock().choose(demand, &failed);
+            let Some((ino, image)) = chosen else {
+                if std::mem::replace(&mut is_recounted, true) {
                     return Ok(false);
                 }
                 self.refresh_retained()?;
+                self.recount_shared_images()?;
                 continue;
             };
-            match skip_damage(self.free_retained(ino, image.generation, Some(image.changed_ns)))? {
-                Some(Freed::Done { path, releases_origin }) => {
-                    self.image_events.push(ImageEvent::FreedEarly { path });
-                    if releases_origin {
-                        self.begin_hand_over_wait()?;
-                    }
-                }
+            match self.skip_damage(ino, self.free_retained(ino, image.generation, Some(image.changed_ns)))? {
+                Some(Freed::Done { path }) => self.image_events.push(ImageEvent::FreedEarly { path }),
                 Some(Freed::NotRetained) => {}
                 Some(Freed::Changed) => continue,
                 Some(Freed::InUse) | None => {
@@ -135,41 +150,6 @@ impl Volume {
             }
             self.note_retention_change();
             return Ok(true);
-        }
-    }
-
-    fn begin_hand_over_wait(&self) -> Result<(), FsError> {
-        let hold = self.locks.hold(&lock_names::space_coming(), Mode::Ex).map_err(|e| FsError::Withdrawn(e.to_string()))?;
-        *self.retention.hand_over.lock() = Some(HandOverWait { _hold: hold, since: self.monotonic() });
-        Ok(())
-    }
-
-    /// Ends the wait for a hand-over when it is complete or has taken too long. `is_busy`: this host is still handing over or sweeping.
-    pub(crate) fn review_hand_over_wait(&self, is_busy: bool) {
-        let limit = if is_busy { MAX_HAND_OVER_WAIT } else { MIN_HAND_OVER_WAIT };
-        let ended = self.retention.hand_over.lock().take_if(|wait| self.monotonic().saturating_sub(wait.since) >= limit);
-        if ended.is_some() {
-            self.note_retention_change();
-        }
-    }
-
-    fn is_hand_over_pending(&self) -> Result<bool, FsError> {
-        self.review_hand_over_wait(true);
-        if self.retention.hand_over.lock().is_some() {
-            return Ok(true);
-        }
-        let name = lock_names::space_coming();
-        if self.locks.try_hold(&name, Mode::Ex).is_some() {
-            return Ok(false);
-        }
-        match self.locks.try_want(&name, Mode::Ex) {
-            Ok(_) => {
-                // The wait of another host may have just ended.
-                self.note_retention_change();
-                Ok(false)
-            }
-            Err(LockError::WouldBlock) => Ok(true),
-            Err(error @ LockError::Withdrawn) => Err(FsError::Withdrawn(error.to_string())),
         }
     }
 
@@ -192,8 +172,7 @@ impl Volume {
             if missing_blocks == 0 {
                 return Ok(true);
             }
-            shortage.missing_blocks = if needs_all { missing_blocks } else { 0 };
-            match self.relieve(&mut shortage, None)? {
+            match self.relieve(&mut shortage, certain_blocks(None, if needs_all { missing_blocks } else { 1 }))? {
                 Relief::Retry => {}
                 Relief::Coming => return Err(FsError::SpaceComing),
                 Relief::None => return Ok(false),
@@ -201,7 +180,7 @@ impl Volume {
         }
     }
 
-    /// Frees retained images until the volume has this many more free blocks. Returns `false`, and frees none, if they have too few.
+    /// Frees retained images until the volume has this many more free blocks. Returns whether it has gained any.
     ///
     /// # Errors
     /// This host has withdrawn, or the LUN has failed.
@@ -210,13 +189,18 @@ impl Volume {
             return Ok(false);
         }
         self.refresh_free_space()?;
-        let wanted = self.free_data_blocks() + blocks;
-        self.until_space(|| self.free_retained_until(wanted, true))
+        let before = self.free_data_blocks();
+        Ok(self.until_space(|| self.free_retained_until(before + blocks, false))? || self.free_data_blocks() > before)
     }
 
     /// Whether a quota with retained images would lack this many blocks even without them. They are then spared.
     pub(crate) fn exceeds_quota_anyway(&self, quota: BlockNo, blocks: u64) -> Result<bool, FsError> {
-        if quota == 0 {
+        // Most requests fit into what this host has or can get without the slots of others, one of which may have failed.
+        let fits = |tx: &mut Tx<'_>| {
+            let missing = blocks.cast_signed() - quota::read_grant(tx, quota, tx.slot)?.blocks;
+            Ok(missing <= 0 || missing <= quota::read_limits(tx, quota)?.free.blocks)
+        };
+        if quota == 0 || self.run(fits)? {
             return Ok(false);
         }
         self.refresh_retained()?;
@@ -227,9 +211,12 @@ impl Volume {
         for slot in 0..self.sb().slots as Slot {
             left += self.run(|tx| quota::read_grant(tx, quota, slot))?.blocks;
         }
-        let inventory = self.retention.inventory.lock();
-        let gain: u64 = inventory.images().values().filter(|image| image.occupies(quota)).map(|image| image.max_gain_blocks).sum();
-        Ok(blocks > gain.saturating_add_signed(left))
+        let missing_blocks = blocks.saturating_add_signed(-left);
+        if missing_blocks == 0 {
+            return Ok(false);
+        }
+        self.recount_shared_images()?;
+        Ok(!self.retention.inventory.lock().can_meet(certain_blocks(Some(quota), missing_blocks), &BTreeSet::new()))
     }
 
     /// The background round: updates the inventory, and frees images before the space runs out. May wait for other hosts.
@@ -239,7 +226,10 @@ impl Volume {
             self.recount_shared_images()?;
             // Without discards, the array would gain nothing.
             if self.discard && self.disk.is_full() {
-                self.relieve(&mut Shortage { looks: LOOKS_BEFORE_FREEING, ..Shortage::default() }, None)?;
+                self.relieve(
+                    &mut Shortage { looks: LOOKS_BEFORE_FREEING, ..Shortage::default() },
+                    Demand { accepts_risk: true, ..certain_blocks(None, 1) },
+                )?;
             }
         } else {
             self.refresh_own_slot()?;
@@ -247,7 +237,7 @@ impl Volume {
         let free = self.free_data_blocks();
         // On a volume that nobody is filling, an image stays even if there is no headroom.
         let is_filling = free < self.retention.last_free_blocks.swap(free, Ordering::Relaxed);
-        let headroom = (statfs(self).blocks / HEADROOM_DIVISOR).min(MAX_HEADROOM_BLOCKS);
+        let headroom = undelete_headroom_blocks(statfs(self).blocks);
         if is_filling && free < headroom && self.retained_blocks() > 0 {
             self.free_retained_until(headroom, false)?;
         }

@@ -448,24 +448,31 @@ impl Change<'_> {
             return Err(format!("{lun} is the only LUN of the volume; 'luna volume replace' moves the volume to another one"));
         }
         // chunks without data need no place; first those on the LUN that leaves
-        let mut unused = self.unused(&map)?;
+        let mut unused = self.unused(&map, &[])?;
         unused.sort_by_key(|stripe| !is_on(&map, stripe, from));
         let (own, others) = unused.split_at(unused.partition_point(|stripe| is_on(&map, stripe, from)));
-        let needed = map.chunks_on(from) - chunks_of(&map, own, |n| n == from);
-        let room = next.free_places() + chunks_of(&map, &unused, |n| n != from);
+        let needed_and_room = |unused: &[Range<usize>]| {
+            (map.chunks_on(from) - chunks_of(&map, unused, |n| n == from), next.free_places() + chunks_of(&map, unused, |n| n != from))
+        };
+        let (needed, room) = needed_and_room(&unused);
         let bytes = |chunks: u64| chunks * map.chunk_blocks() * BLOCK_U64;
         if needed > room {
             let missing_blocks = (needed - room) * map.chunk_blocks();
             let retained_blocks = self.volume.count_retained_blocks().map_err(|e| e.to_string())?;
-            if is_dry_run && retained_blocks >= missing_blocks {
-                return Ok(Removal::Possible(Room { needed_bytes: bytes(needed), free_bytes: bytes(room) + retained_blocks * BLOCK_U64 }));
+            // Only whole chunks help, so the size of the retained images does not tell whether freeing them would.
+            let retained = self.volume.retained_segments().map_err(|e| e.to_string())?;
+            let (least_needed, most_room) = needed_and_room(&self.unused(&map, &retained)?);
+            let would_fit = least_needed <= most_room;
+            if would_fit && is_dry_run {
+                return Ok(Removal::Possible(Room { needed_bytes: bytes(least_needed), free_bytes: bytes(most_room) }));
             }
-            if !is_dry_run && self.volume.gain_from_retained(missing_blocks).map_err(|e| e.to_string())? {
+            if would_fit && self.volume.gain_from_retained(missing_blocks).map_err(|e| e.to_string())? {
                 return self.remove(&from.to_string(), false);
             }
+            let advice = if retained_blocks >= missing_blocks { ", or try again after 'luna undelete DIR --purge'" } else { "" };
             let (needed, room) = (human(bytes(needed)), human(bytes(room)));
             return Err(format!(
-                "{lun} cannot be removed: {needed} have to move, and the other LUNs have room for {room}; add a LUN first"
+                "{lun} cannot be removed: {needed} have to move, and the other LUNs have room for {room}; add a LUN first{advice}"
             ));
         }
         if is_dry_run {
@@ -514,13 +521,15 @@ impl Change<'_> {
         tell(self.mount, EVENT_LUN_LEAVES, value, &self.address(from), "a LUN is being emptied");
     }
 
-    /// The stripes of chunks, all of them in groups, that have no data.
-    fn unused(&self, map: &Map) -> Result<Vec<Range<usize>>, String> {
+    /// The stripes of chunks, all of them in groups, that have no data outside of the `expendable` segments.
+    fn unused(&self, map: &Map, expendable: &[bool]) -> Result<Vec<Range<usize>>, String> {
         let state = segments(self.volume)?;
         let (start, per_chunk) = (self.volume.sb().ag_start, map.chunk_blocks() / SEGMENT_BLOCKS);
         let is_unused = |n: usize| {
             let Some(first) = map.address_of(n).checked_sub(start).map(|at| at / SEGMENT_BLOCKS) else { return false };
-            map.entries[n].is_placed() && (first..first + per_chunk).all(|s| state.get(s as usize).is_some_and(|s| s.0 || s.1))
+            map.entries[n].is_placed()
+                && (first..first + per_chunk)
+                    .all(|s| state.get(s as usize).is_some_and(|s| s.0 || s.1) || expendable.get(s as usize) == Some(&true))
         };
         let (mut found, mut n) = (Vec::new(), 0);
         while n < map.entries.len() {

@@ -144,8 +144,12 @@ fn provide_space(mount: &MountState, beats: &Arc<Span>, (id, region, slot): (Vol
     }
 }
 
-/// Tells the file system what the cluster knows: its level, and which hosts have failed.
-fn ask_the_cluster(fs: &Fs, mount: &MountState) {
+/// Tells the file system what the cluster knows: which images other hosts write, its level, and which hosts have failed.
+fn ask_the_cluster(fs: &Fs, mount: &Arc<MountState>) {
+    let state = Arc::downgrade(mount);
+    let slot = fs.volume.slot;
+    let has_remote_writer = move |ino| state.upgrade().is_some_and(|state| state.activity.has_remote_writer(ino, slot));
+    let _ = fs.has_remote_writer.set(Box::new(has_remote_writer));
     let host = Arc::downgrade(&mount.host);
     let level = move || host.upgrade().map_or(0, |host| host.inspect(|c, _, _| c.settings().level));
     let _ = fs.feature_level.set(Box::new(level));

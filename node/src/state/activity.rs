@@ -236,6 +236,13 @@ impl Activity {
         hosts.values().find_map(|h| h.reports.back()?.file(ino).filter(|f| !f.path.is_empty()).map(|f| f.path.clone()))
     }
 
+    /// Whether the newest report of a host other than `me` shows the image as open for writing.
+    pub(crate) fn has_remote_writer(&self, ino: Ino, me: Slot) -> bool {
+        let hosts = self.hosts.lock();
+        let others = hosts.iter().filter(|(slot, host)| **slot != me && host.is_fresh());
+        others.filter_map(|(_, host)| host.reports.back()?.file(ino)).any(|file| file.writers > 0)
+    }
+
     /// The files that more than one host writes, with the slots of these hosts.
     pub(crate) fn shared_files(&self) -> Vec<(Ino, BTreeSet<Slot>)> {
         let mut writers = BTreeMap::<Ino, BTreeSet<Slot>>::new();

@@ -45,7 +45,7 @@ fn cp_shares_the_blocks() -> Result {
     const SIZE: u64 = 5 << 30;
     // the third range crosses the end of the first call
     const WRITTEN: [u64; 4] = [0, 1 << 30, (4 << 30) - MIB / 2, SIZE - MIB];
-    let c = Cluster::with("cp", Setup { hosts: 2, bytes: 8 << 30, ..Setup::default() })?;
+    let c = Cluster::with("cp", Setup { hosts: 2, bytes: 12 << 30, ..Setup::default() })?;
     let content = |offset: u64| io::Aligned::pattern(MIB as usize, offset / 4096 + 1);
     let image = io::direct(&c.path(0, "image"))?;
     fallocate(&image, FallocateFlags::empty(), 0, SIZE)?;
@@ -108,6 +108,28 @@ fn cp_copies_the_data_of_an_image_that_is_being_written() -> Result {
         ensure!(fs::read(c.path(1, name))? == content.bytes(), "{name} has other data");
     }
     drop(image);
+    c.finish()
+}
+
+#[test]
+fn cp_leaves_an_image_its_space_if_its_vm_is_idle_or_no_copy_would_fit() -> Result {
+    let c = Cluster::with("cp-thick", Setup { hosts: 2, bytes: 1 << 30, slots: 4, ..Setup::default() })?;
+    let mount = c.hosts[1].dir.display().to_string();
+    let image = io::direct(&c.path(0, "image"))?;
+    fallocate(&image, FallocateFlags::empty(), 0, 32 * MIB)?;
+    let is_reported = || c.luna(&["disks", "--json", &mount]).is_ok_and(|out| out.out.contains("host-a"));
+    wait_until("the other host knows the writer", Duration::from_secs(60), is_reported)?;
+    let copy = cp(&c, 1, "copy")?;
+    ensure!(copy.shared == 0, "the image of an idle VM was cloned: {copy:?}");
+    drop(image);
+    wait_for_close(&c)?;
+
+    let free = rustix::fs::statvfs(&c.hosts[0].dir)?;
+    fallocate(fs::File::create(c.path(0, "filler"))?, FallocateFlags::empty(), 0, free.f_bavail * free.f_frsize - 16 * MIB)?;
+    // The copy may fail, unless it leaves out the blocks that were never written.
+    let _ = cp(&c, 0, "too large");
+    let source = space(&c, 0, "image")?;
+    ensure!(source.shared == 0, "the image can no longer be overwritten: {source:?}");
     c.finish()
 }
 

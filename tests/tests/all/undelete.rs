@@ -172,6 +172,22 @@ fn a_lun_can_be_removed_although_a_retained_image_fills_it() -> Result {
     let server = Server::start(Kind::Luna, &file, &file.with_extension("sock"), &file.with_extension("log"), "")?;
     let dir = path(&cluster, 0, "");
     cluster.luna(&["volume", "add", &dir, &server.lun])?.ok("luna volume add")?;
+
+    // Without the deleted image, the data would fit on one LUN, but no chunk would be empty.
+    let interleaved = File::create(cluster.path(0, "interleaved"))?;
+    rustix::fs::fallocate(&interleaved, FallocateFlags::empty(), 0, available_bytes(&cluster, 0) - 8 * MIB)?;
+    for offset in (0..interleaved.metadata()?.len()).step_by(MIB as usize) {
+        rustix::fs::fallocate(&interleaved, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, 3 * MIB / 4)?;
+    }
+    drop(interleaved);
+    allocate(&cluster.path(0, "scattered"), 1300 * MIB)?;
+    fs::remove_file(cluster.path(0, "scattered"))?;
+    wait_until("the image counts as free", TIMEOUT, || available_bytes(&cluster, 0) > 1300 * MIB)?;
+    let refused = cluster.luna(&["volume", "remove", &dir, "1"])?;
+    ensure!(refused.code == 1 && column(&cluster, 0, "id")?.len() == 1, "{refused:?} has left {}", listing(&cluster, 0)?);
+    fs::remove_file(cluster.path(0, "interleaved"))?;
+    cluster.luna(&["undelete", &dir, "--purge"])?.ok("--purge")?;
+
     allocate(&cluster.path(0, "large"), 1400 * MIB)?;
     allocate(&cluster.path(0, "small"), IMAGE_BYTES)?;
     for name in ["large", "small"] {
