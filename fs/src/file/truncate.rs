@@ -107,18 +107,44 @@ impl FileIo {
     }
 
     /// Like [`Self::with_ex`], for several files. They must be in the order of their numbers. Also keeps EX for the inodes in `more`.
+    /// `None`: one of those was lost during the wait for the writes.
     pub(crate) fn with_all_ex<T>(
         &self,
         inodes: &[OpenInodeRef],
         more: &Needs,
-        f: impl FnOnce(&[InodeAccess]) -> Result<T, FsError>,
-    ) -> Result<T, FsError> {
+        f: impl FnOnce(&[InodeAccess]) -> Result<Option<T>, FsError>,
+    ) -> Result<Option<T>, FsError> {
         self.volume.check_active()?;
         // all that needs other hosts first: from the first I/O lock on, writes wait
-        let (all, _others) = self.hold_all(inodes, more)?;
+        let (all, mut others) = self.hold_all(inodes, more)?;
+        // A write in flight may be waiting for the space of a retained image. Freeing that needs orphan directories and origins, which are among
+        // the other inodes, so keeping them while waiting for the write would be a deadlock.
+        let must_yield = self.volume.may_have_retained();
+        let mut before_waiting = || others.retain(|_| !must_yield);
+        if inodes.iter().any(|inode| inode.io_lock.has_appends()) {
+            before_waiting();
+        }
         let _no_appends = inodes.iter().map(|inode| self.require_appends(inode)).collect::<Result<Vec<_>, _>>()?;
-        let _no_pages: Vec<_> = inodes.iter().map(|inode| inode.pages.direct_write()).collect();
-        let _io_guards: Vec<_> = inodes.iter().map(|inode| self.lock_exclusive(inode)).collect();
+        let mut page_guards = Vec::new();
+        for inode in inodes {
+            page_guards.push(inode.pages.try_direct_write().unwrap_or_else(|| {
+                before_waiting();
+                inode.pages.direct_write()
+            }));
+        }
+        let mut io_guards = Vec::new();
+        for inode in inodes {
+            io_guards.push(must_yield.then(|| inode.io_lock.try_lock_exclusive()).flatten().unwrap_or_else(|| {
+                before_waiting();
+                self.lock_exclusive(inode)
+            }));
+        }
+        if others.is_empty() {
+            others.extend(more.keys().filter_map(|name| self.volume.locks.try_hold(name, Mode::Ex)));
+            if others.len() < more.len() {
+                return Ok(None);
+            }
+        }
         f(&all)
     }
 

@@ -2,12 +2,13 @@
 
 use super::tests::{fresh, make, mounted, open, power_cut, recorded, replayed, write};
 use crate::error::FsError;
-use crate::metadata::{dir, inode, xattr};
+use crate::metadata::{dir, inode, lock_names, xattr};
 use crate::mount::{Fs, MIN_IMAGE_BYTES, RetainedImage, UndeleteError};
 use crate::op::{self, Cred, SetAttr};
 use crate::testkit::audit;
 use crate::testkit::hosts::hosts;
-use crate::volume::{ImageEvent, reaper, statfs};
+use crate::volume::{ImageEvent, Needs, reaper, statfs};
+use luna_dlm::Mode;
 use luna_format::dir::retained_entry_name;
 use luna_format::inode::{FLAG_RETAINED, Layout};
 use luna_format::retained::{Cause, NOTE};
@@ -394,6 +395,25 @@ fn a_write_spares_older_images_that_share_all_their_blocks() {
     close(&fs, writer);
     assert_eq!(paths(&fs), ["a", "b"]);
     assert_clean(&fs, &*disk);
+}
+
+/// The write could be waiting for another host that frees a retained image, and has to read the orphan directory for that.
+#[test]
+fn a_change_that_waits_for_a_write_does_not_keep_the_orphan_directory() {
+    let all = hosts(2, |_| None);
+    let fs = &all[0].fs;
+    fs.volume.set_retention(DAY, "kvm");
+    let image = [fs.inodes.get_or_insert(make(fs, "image"), &fs.volume.locks)];
+    let orphans = lock_names::inode(fs.volume.sb().orphan_dir(0));
+    std::thread::scope(|scope| {
+        let _write = fs.io.lock_shared(&image[0]);
+        scope.spawn(|| fs.io.with_all_ex(&image, &Needs::from([(orphans, Mode::Ex)]), |_| Ok(Some(()))).expect("change"));
+        let is_released = |_| {
+            std::thread::sleep(Duration::from_millis(10));
+            image[0].io_lock.is_wanted() && all[1].fs.volume.locks.try_want(&orphans, Mode::Ex).is_ok()
+        };
+        assert!((0..3000).any(is_released));
+    });
 }
 
 #[test]

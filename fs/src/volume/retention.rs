@@ -8,7 +8,7 @@
 
 use super::inventory::{DeletedOrigin, Image, Listing};
 use super::reaper::{Reaped, free_marked, reap, run_exclusively};
-use super::{ImageEvent, Totals, Volume, statfs};
+use super::{ImageEvent, Needs, PATIENCE, RunResult, Totals, Volume, Wait, statfs};
 use crate::error::{FsError, Step, Stop};
 use crate::metadata::change_time::stamp;
 use crate::metadata::extent::{self, RunKind};
@@ -29,6 +29,9 @@ const PAGE: usize = 256;
 const OPEN_ATTEMPTS: u32 = 3;
 /// Attempts to free a marked image while the journal is full, or while other hosts need the same locks.
 const FREE_ATTEMPTS: u32 = 100;
+/// Attempts to read an orphan directory that was contended within [`CONTENTION_MEMORY`].
+const CONTENDED_ATTEMPTS: u32 = 20;
+const CONTENTION_MEMORY: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(5);
 
 /// The result of an attempt to free a retained image.
@@ -142,9 +145,35 @@ impl Volume {
         if self.relist(self.slot)? { self.refresh_slots(&[self.slot]) } else { Ok(()) }
     }
 
+    /// `None` if the directory is still locked, or locked again, just after a long wait for it.
+    ///
+    /// A host that deletes the very file whose write is waiting here holds its orphan directory until its patience ends, and then tries again
+    /// with twice the patience. If the next write waited for the directory too, each write would take twice as long as the one before.
+    fn read_orphan_directory(&self, slot: Slot) -> Result<Option<Inode>, FsError> {
+        let read = |tx: &mut Tx<'_>| inode::get(tx, tx.sb.orphan_dir(slot));
+        let note_contention = || self.retention.contended_at.lock().insert(slot, self.monotonic());
+        let start = self.monotonic();
+        let is_contended = self.retention.contended_at.lock().get(&slot).is_some_and(|at| start.saturating_sub(*at) < CONTENTION_MEMORY);
+        if !is_contended {
+            let directory = self.run(read)?;
+            if self.monotonic().saturating_sub(start) >= PATIENCE / 2 {
+                note_contention();
+            }
+            return Ok(Some(directory));
+        }
+        for _ in 0..CONTENDED_ATTEMPTS {
+            if let RunResult::Done(directory, _) = self.run_with(&mut Needs::new(), Wait::ForLun, read)? {
+                return Ok(Some(directory));
+            }
+            self.sleep(PAUSE);
+        }
+        note_contention();
+        Ok(None)
+    }
+
     /// Reads the orphan directory of a slot again if it has changed. Returns whether it has.
     fn relist(&self, slot: Slot) -> Result<bool, FsError> {
-        let directory = self.run(|tx| inode::get(tx, tx.sb.orphan_dir(slot)))?;
+        let Some(directory) = self.read_orphan_directory(slot)? else { return Ok(false) };
         let stamp = (directory.ctime_ns, directory.entries);
         if self.retention.inventory.lock().listings.get(&slot).is_some_and(|listing| listing.stamp == stamp) {
             return Ok(false);

@@ -2,10 +2,10 @@
 
 use super::inventory::Inventory;
 use luna_dlm::Hold;
-use luna_format::Ino;
+use luna_format::{Ino, Slot};
 use luna_lun::{Turn, Waiter};
 use parking_lot::Mutex;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
@@ -36,6 +36,8 @@ pub(crate) struct RetentionState {
     pub(super) inventory: Mutex<Inventory>,
     /// When the orphan directories of all slots were last read.
     pub(super) refreshed_at: Mutex<Option<Duration>>,
+    /// When the orphan directory of a slot was last found locked for a long time.
+    pub(super) contended_at: Mutex<BTreeMap<Slot, Duration>>,
     /// Taken by the one thread that frees an image for its space.
     pub(super) freeing: Turn<()>,
     /// Increases whenever an image was freed for its space, or may have been by another host.
@@ -55,6 +57,7 @@ impl RetentionState {
             period: Mutex::default(),
             inventory: Mutex::default(),
             refreshed_at: Mutex::default(),
+            contended_at: Mutex::default(),
             freeing: Turn::new((), waiter),
             changes: AtomicU64::new(0),
             hand_over: Mutex::default(),
