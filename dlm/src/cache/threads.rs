@@ -16,6 +16,11 @@ pub trait Threads: Send + Sync {
 
     /// Blocks the caller until `ready` returns true. Called without any mutex.
     fn wait(&self, ready: &dyn Fn() -> bool);
+
+    /// Like [`Self::wait`], but may give up after `limit`. Threads without a clock never do.
+    fn wait_at_most(&self, _limit: Duration, ready: &dyn Fn() -> bool) {
+        self.wait(ready);
+    }
 }
 
 static ON_WAIT: OnceLock<fn()> = OnceLock::new();
@@ -50,14 +55,18 @@ impl<T> Answer<T> {
         self.take_or_tell(threads, Duration::MAX, &mut || {})
     }
 
-    /// Like [`Self::take`], but calls `tired` once if the result is not there after `patience`. `threads` have no clock: it is called at once if
-    /// `patience` is zero, and otherwise never.
+    /// Like [`Self::take`], but calls `tired` once if the result is not there after `patience`. With `threads`, a `patience` of zero
+    /// always calls it.
     pub fn take_or_tell(&self, threads: Option<&dyn Threads>, patience: Duration, tired: &mut dyn FnMut()) -> T {
         if let Some(threads) = threads {
-            if patience.is_zero() {
-                tired();
+            let is_ready = || self.value.lock().is_some();
+            if !patience.is_zero() {
+                threads.wait_at_most(patience, &is_ready);
             }
-            threads.wait(&|| self.value.lock().is_some());
+            if patience.is_zero() || !is_ready() {
+                tired();
+                threads.wait(&is_ready);
+            }
         }
         let (mut value, mut is_tired) = (self.value.lock(), false);
         loop {

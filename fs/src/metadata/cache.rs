@@ -100,6 +100,8 @@ pub struct MetadataCache {
     freed_dirty: BTreeMap<BlockNo, (Arc<Block>, Sequence, Sequence)>,
     /// Hosts with older versions may use the volume. So new versions of disks do not count how many of their blocks are inherited.
     pub(crate) ignores_inherited: bool,
+    /// Overrides the size from which a file counts as an image for undelete. The files of the simulator are tiny.
+    pub(crate) min_image_bytes: Option<u64>,
     /// The name of this host, if deleted images are retained.
     pub(crate) retaining_host: Option<String>,
     pub(crate) name_hints: super::name_hints::NameHints,

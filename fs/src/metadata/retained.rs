@@ -25,7 +25,8 @@ const MAX_SEARCHED_ENTRIES: usize = 20_000;
 
 /// Whether a file is a disk image, and not a snapshot of one.
 pub(crate) fn is_image(tx: &Tx<'_>, ino: Ino, i: &Inode) -> bool {
-    i.mode & S_IFMT == S_IFREG && i.flags & FLAG_FROZEN == 0 && (i.size >= MIN_IMAGE_BYTES || (tx.appended_size)(ino) >= MIN_IMAGE_BYTES)
+    let min_bytes = tx.meta.min_image_bytes.unwrap_or(MIN_IMAGE_BYTES);
+    i.mode & S_IFMT == S_IFREG && i.flags & FLAG_FROZEN == 0 && (i.size >= min_bytes || (tx.appended_size)(ino) >= min_bytes)
 }
 
 /// Makes an orphan of an image that loses its last name, `name` in `parent`, and retains it if the volume is set to. Needs EX.

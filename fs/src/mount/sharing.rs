@@ -40,8 +40,8 @@ fn position(next: Option<u64>) -> String {
 }
 
 impl Fs {
-    /// The value of [`DIFF`], [`EXTENTS`], [`INHERITED`] or [`SPACE`]. `caller`: the user ID.
-    pub(crate) fn report(self: &Arc<Self>, ino: Ino, name: &[u8], caller: u32) -> Result<Vec<u8>, FsError> {
+    /// The value of [`attribute::DIFF`], [`attribute::EXTENTS`], [`attribute::INHERITED`] or [`attribute::SPACE`]. `caller`: the user ID.
+    pub fn report(self: &Arc<Self>, ino: Ino, name: &[u8], caller: u32) -> Result<Vec<u8>, FsError> {
         const WRONG: FsError = FsError::Invalid("the name of an attribute");
         let number = |text: &str| text.parse::<u64>().map_err(|_| WRONG);
         let after = |prefix| name.strip_prefix(prefix).and_then(|rest| std::str::from_utf8(rest).ok());

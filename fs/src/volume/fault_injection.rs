@@ -8,6 +8,11 @@ use crate::metadata::alloc::remove_pending_free;
 use luna_dlm::Name;
 
 impl Volume {
+    /// Lets undelete retain files that are too small to be disk images.
+    pub fn set_min_image_bytes(&self, bytes: u64) {
+        self.meta.lock().min_image_bytes = Some(bytes);
+    }
+
     /// Breaks rule R9: freed blocks are reused before the transaction that freed them is durable.
     pub fn forget_freed(&self) {
         let mut meta = self.meta.lock();

@@ -341,7 +341,7 @@ impl Volume {
         }
     }
 
-    /// The simulator has no time limit. There, every second operation gives up its locks at once.
+    /// Most simulations have no time limit. There, every second operation gives up its locks at once.
     fn patience(&self) -> Duration {
         if self.runtime.is_some() && self.runs.load(Ordering::Relaxed).is_multiple_of(2) { Duration::ZERO } else { PATIENCE }
     }

@@ -235,6 +235,8 @@ pub struct Setup {
     pub freezes: bool,
     /// Guests make snapshots, clones and rollbacks. Files only. This is an option because it changes the run of every seed.
     pub versions: bool,
+    /// Hosts retain, restore, split and export images, and quiesce as for `luna freeze`. Files only, together with `versions`.
+    pub maintenance: bool,
     /// The volume is on two LUNs, and its chunks move between them. Files only. This is an option because it changes the run of every seed.
     pub luns: bool,
     /// The target refuses to fence now and then, and it loses writes that were not flushed. Files only. This is an option because it
@@ -260,7 +262,22 @@ impl Setup {
     pub fn of(seed: u64) -> Self {
         let at_once = Self::AT_ONCE;
         let (calm, files, freezes, versions, luns, target, attach, talk) = (false, false, false, false, false, false, false, false);
-        Self { seed, hosts: 0, faults_ms: 40_000, calm, files, freezes, versions, luns, target, attach, at_once, talk, broken: None }
+        Self {
+            seed,
+            hosts: 0,
+            faults_ms: 40_000,
+            calm,
+            files,
+            freezes,
+            versions,
+            maintenance: false,
+            luns,
+            target,
+            attach,
+            at_once,
+            talk,
+            broken: None,
+        }
     }
 
     /// Ten simulated hours of a data centre on a bad day: production timing, and a fault every six minutes.

@@ -40,6 +40,9 @@ struct Args {
     /// Files and crash: there are snapshots, clones and rollbacks
     #[arg(long)]
     versions: bool,
+    /// Files: hosts undelete, split and export images, and quiesce
+    #[arg(long, requires = "versions")]
+    maintenance: bool,
     /// Files: the volume is on two LUNs, and its chunks move between them
     #[arg(long)]
     luns: bool,
@@ -113,11 +116,12 @@ fn broken(args: &Args) -> anyhow::Result<Option<Broken>> {
 
 /// The options that change the meaning of a seed.
 fn options(args: &Args) -> String {
-    let Args { calm, freezes, versions, luns, target, attach, at_once, .. } = *args;
+    let Args { calm, freezes, versions, maintenance, luns, target, attach, at_once, .. } = *args;
     let all = [
         (calm, " --calm"),
         (freezes, " --freezes"),
         (versions, " --versions"),
+        (maintenance, " --maintenance"),
         (luns, " --luns"),
         (target, " --target"),
         (attach, " --attach"),
@@ -144,6 +148,7 @@ fn world(args: &Args, first: u64, files: bool, name: &str) -> anyhow::Result<()>
             at_once: args.at_once,
             freezes: args.freezes,
             versions: args.versions,
+            maintenance: args.maintenance,
             luns: args.luns,
             target: args.target,
             attach: args.attach,
@@ -246,6 +251,11 @@ fn add_files(a: Stats, b: Stats) -> Stats {
         beside: a.beside + b.beside,
         late_writes: a.late_writes + b.late_writes,
         versions: a.versions + b.versions,
+        undeletes: a.undeletes + b.undeletes,
+        early_purges: a.early_purges + b.early_purges,
+        quiesces: a.quiesces + b.quiesces,
+        splits: a.splits + b.splits,
+        exports: a.exports + b.exports,
         maps: a.maps + b.maps,
         copies: a.copies + b.copies,
         defrags: a.defrags + b.defrags,

@@ -61,6 +61,27 @@ fn versions_keep_their_content() {
     assert!(versions > 3 * seeds && defrags > seeds, "too quiet: {versions} versions, {defrags} defragmentations");
 }
 
+/// Undelete, `luna freeze`, split and export beside snapshots and defragmentation, with all faults.
+/// With more hosts, refused writes on a full volume can exceed the limit for progress (`docs/internals/testing.md`).
+#[test]
+fn all_features_work_together() {
+    let seeds = std::env::var("LUNA_SEEDS").ok().and_then(|s| s.parse().ok()).unwrap_or(30);
+    let setup = |seed| Setup { maintenance: true, hosts: 3, ..with_versions(seed) };
+    let all: Vec<Stats> = (1..=seeds).map(|seed| expect_no_violation(setup(seed)).files).collect();
+    let expect_used = |feature: &str, count: fn(&Stats) -> u64| {
+        let total: u64 = all.iter().map(count).sum();
+        println!("{feature}: {total}");
+        assert!(total > 0, "no seed has exercised {feature}");
+    };
+    expect_used("undelete", |stats| stats.undeletes);
+    expect_used("freeze", |stats| stats.quiesces);
+    expect_used("split", |stats| stats.splits);
+    expect_used("export", |stats| stats.exports);
+    expect_used("defragmentation", |stats| stats.defrags);
+    expect_used("freeing a retained image for its space", |stats| stats.early_purges);
+    assert_eq!(expect_no_violation(setup(1)).files, all[0], "the same seed gives another run");
+}
+
 /// The volume is on two LUNs, and its chunks move between them all the time. All faults are enabled.
 #[test]
 fn pieces_move_between_luns() {

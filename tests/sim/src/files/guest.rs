@@ -8,7 +8,7 @@ use super::oracle::names::{Got, Op};
 use super::report::{JobReport, VersionReport};
 use super::runtime::SimRuntime;
 use super::sim_disk::SimDisk;
-use super::work::{Call, Work, beside, choose, choose_version};
+use super::work::{Call, Work, beside, choose, choose_maintenance, choose_version};
 use crate::Broken;
 use crate::world::World;
 use crate::world::event::{Fallible, HostEvent};
@@ -20,7 +20,7 @@ use luna_fs::{Fs, FsError, Runtime as _};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 /// A host with this number of running guests starts no new one.
@@ -41,6 +41,8 @@ pub(crate) struct GuestContext {
     pub(crate) full: bool,
     /// The files that this host has attached.
     pub(crate) attached: Arc<Mutex<BTreeSet<Ino>>>,
+    /// A host takes part in one `luna freeze` at a time.
+    pub(crate) is_quiescing: Arc<AtomicBool>,
     /// The target fences exactly, and the volume has one LUN.
     pub(crate) has_shortcuts: bool,
 }
@@ -73,6 +75,7 @@ impl GuestContext {
             Work::Name(op) => drop(self.name(op)),
             Work::Session(ino, flags, calls) => self.session(ino, flags, &calls),
             Work::Defrag(ino) => self.defragment(ino),
+            Work::Maintenance(task) => self.maintain(&task),
             Work::Freeze(ms) => self.freeze(ms),
             Work::Version(what, source, to, name) => self.make_version(what, source, to, name),
             Work::Disk(root, name, seed) => self.use_disk(root, name, seed),
@@ -135,6 +138,9 @@ impl GuestContext {
                 vol.run_seq(|tx| op::rename(tx, *d, n.as_bytes(), *e, m.as_bytes(), *flags)).map(|((), s)| (Got::Done, s))
             }
             Op::Link(i, d, n) => vol.run_seq(|tx| op::link(tx, *i, *d, n.as_bytes())).map(|(_, s)| (Got::Done, s)),
+            Op::Restore((ino, generation), d, n) => {
+                vol.run_seq(|tx| op::restore(tx, *ino, *generation, *d, n.as_bytes())).map(|((), s)| (Got::Done, s))
+            }
             Op::Lookup(d, n) => vol.run_seq(|tx| op::lookup(tx, *d, n.as_bytes())).map(|(a, s)| (Got::Ino(a.ino, a.generation), s)),
             Op::List(d) => vol.run_seq(|tx| op::readdir(tx, *d, op::COOKIE_DOT_DOT, 1000)).map(|(all, s)| {
                 let all: BTreeMap<String, Ino> = all.into_iter().map(|e| (String::from_utf8_lossy(&e.name).into_owned(), e.ino)).collect();
@@ -292,7 +298,17 @@ impl World {
         let (broken, has_shortcuts) = (self.setup.broken, self.fs.as_ref()?.exact && !self.setup.luns);
         let s = self.host_fs(i)?;
         let (runtime, disk, attached) = (Arc::clone(&s.runtime), Arc::clone(&s.disk), Arc::clone(&s.attached));
-        Some(GuestContext { fs: s.fs.clone()?, runtime, disk, ids, broken, full, attached, has_shortcuts })
+        Some(GuestContext {
+            fs: s.fs.clone()?,
+            runtime,
+            disk,
+            ids,
+            broken,
+            full,
+            attached,
+            is_quiescing: Arc::clone(&s.is_quiescing),
+            has_shortcuts,
+        })
     }
 
     /// Starts a guest on host `i`, and the timer for the next one.
@@ -314,6 +330,9 @@ impl World {
         let mut work = choose(&mut self.rng, root, &dirs, &files);
         if self.setup.versions && self.rng.u8(0..5) < 2 {
             work = choose_version(&mut self.rng, root, &dirs, &files);
+        }
+        if self.setup.maintenance && !files.is_empty() && self.rng.u8(0..5) == 0 {
+            work = Work::Maintenance(choose_maintenance(&mut self.rng, root, &files));
         }
         if self.setup.attach && self.setup.at_once > 1 && self.rng.bool() {
             work = self.choose_disk(i, root);

@@ -8,7 +8,7 @@ use luna_fs::Fs;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The file system part of one process.
 pub(crate) struct HostFs {
@@ -33,6 +33,7 @@ pub(crate) struct HostFs {
     pub(crate) known: BTreeSet<u64>,
     /// Inodes that guests of this host have attached.
     pub(crate) attached: Arc<Mutex<BTreeSet<u64>>>,
+    pub(crate) is_quiescing: Arc<AtomicBool>,
     /// Stacks of guests. The other stacks belong to the host itself.
     pub(crate) guests: BTreeSet<u64>,
 }

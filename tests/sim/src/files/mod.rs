@@ -9,6 +9,7 @@
 //! | what runs on a host | `host_fs`, `mount` |
 //! | fences and replays | `takeover` |
 //! | programs of the guests | `work`, `guest`, `versions` |
+//! | undelete, freeze, split and export | `maintenance` |
 //! | guests of attached disks; their block devices | `attach`; `kernel` |
 //! | a volume over two LUNs | `maps`, `two_luns` |
 //! | what jobs report, and who gets it | `report`, `observe` |
@@ -27,6 +28,7 @@ mod faults;
 mod guest;
 pub(crate) mod host_fs;
 mod kernel;
+mod maintenance;
 mod maps;
 pub(crate) mod medium;
 mod mount;

@@ -1,12 +1,14 @@
 //! The life of a mount on a simulated host: it mounts, writes back in the background, withdraws or unmounts.
 
-use super::report::JobReport;
+use super::report::{Feature, JobReport};
 use super::sim_disk::Queue;
+use super::work::Maintenance;
 use super::{VOLUME, mutant};
 use crate::world::World;
 use crate::world::event::{Fallible, HostEvent};
 use luna_cluster::Input;
 use luna_dlm::{LockCache, PosixClient};
+use luna_fs::volume::ImageEvent;
 use luna_fs::{Fs, FsError, Volume, VolumeConfig};
 use luna_journal::Journal;
 use luna_lun::{DataQueue, Disk, InlineQueue};
@@ -19,6 +21,8 @@ use std::time::Duration;
 const ROUND: u64 = 200;
 /// One of this many background rounds also frees orphans, if guests make versions.
 const SWEEP_EACH: u64 = 10;
+/// Short enough for some retained images to expire during a run.
+const RETENTION: Duration = Duration::from_secs(4);
 
 impl World {
     /// The host has joined. Mounts the volume, on a stack.
@@ -27,6 +31,7 @@ impl World {
         let epoch = self.hosts[i].process.as_ref().map_or(0, |p| p.router.cluster().epoch());
         let Some(sb) = self.fs.as_ref().map(|f| f.sb) else { return Ok(()) };
         let broken = self.setup.broken;
+        let retains = self.setup.maintenance;
         let Some(s) = self.host_fs(i) else { return Ok(()) };
         let runtime = Arc::clone(&s.runtime);
         let locks = LockCache::with_threads(Arc::clone(&runtime) as _, Arc::clone(&runtime) as _);
@@ -52,6 +57,11 @@ impl World {
             };
             let parts = VolumeConfig { sb, id: VOLUME, slot, epoch, disk, queue, journal, locks: Arc::clone(&locks), discard: true };
             let volume = Volume::with_runtime(parts, Arc::clone(&runtime) as _);
+            if retains {
+                runtime.has_timeouts.store(true, Ordering::Relaxed);
+                volume.set_retention(RETENTION, "host");
+                volume.set_min_image_bytes(luna_format::BLOCK_U64);
+            }
             let withdrawn = Arc::clone(&runtime);
             volume.on_withdraw(Box::new(move |why| withdrawn.report(JobReport::Withdrawn(why.to_owned()))));
             let (reaper, vol) = (Arc::downgrade(&runtime), Arc::downgrade(&volume));
@@ -85,8 +95,14 @@ impl World {
         if f.full == (true, false) {
             f.full.1 = true;
             let Some(guest) = self.fs_guest_context(i) else { return Ok(()) };
+            let refills = self.setup.maintenance;
             if let Some(s) = self.host_fs(i) {
-                s.begin_guest(Box::new(move || guest.fill(root)));
+                s.begin_guest(Box::new(move || {
+                    guest.fill(root);
+                    if refills {
+                        guest.maintain(&Maintenance::Refill { root });
+                    }
+                }));
             }
         }
         Ok(())
@@ -111,6 +127,11 @@ impl World {
                 runtime.report(JobReport::Failed(format!("background round: {e}")));
             }
             drop(r);
+            for event in fs.volume.take_image_events(false) {
+                if matches!(event, ImageEvent::FreedEarly { .. }) {
+                    runtime.report(JobReport::Used(Feature::EarlyPurge));
+                }
+            }
             if sweeps {
                 let _ = luna_fs::volume::reaper::sweep(&fs.volume, fs.volume.slot);
             }

@@ -2,7 +2,7 @@
 
 use super::oracle::data::File;
 use super::oracle::names::{Got, Names, Op};
-use super::report::JobReport;
+use super::report::{Feature, JobReport};
 use super::state::Files;
 use crate::check::HostId;
 use crate::world::World;
@@ -59,6 +59,11 @@ impl World {
                     return f.check_frozen(before, self.setup.at_once > 1);
                 }
             }
+            JobReport::Used(Feature::Undelete) => f.stats.undeletes += 1,
+            JobReport::Used(Feature::EarlyPurge) => f.stats.early_purges += 1,
+            JobReport::Used(Feature::Quiesce) => f.stats.quiesces += 1,
+            JobReport::Used(Feature::Split) => f.stats.splits += 1,
+            JobReport::Used(Feature::Export) => f.stats.exports += 1,
             JobReport::Version(r) => return self.fs_version_report(i, who, member, r),
             JobReport::Device(r) => return self.fs_device_report(i, r),
             other => return self.fs_data_report(who, member, other),

@@ -43,6 +43,8 @@ pub(crate) enum JobReport {
     Found(HostId, u64),
     /// A guest makes a snapshot, a clone or a rollback, or finds a snapshot.
     Version(VersionReport),
+    /// A feature has taken effect.
+    Used(Feature),
     /// Something has happened to an attached disk.
     Device(DeviceReport),
     /// The metadata is frozen from now on.
@@ -77,6 +79,7 @@ impl std::fmt::Debug for JobReport {
             Self::SyncedAll(id, seq) => write!(f, "sync {id} ends: batch {seq}"),
             Self::Found(who, last) => write!(f, "journal of {who:?} contains batches up to {last}"),
             Self::Version(r) => write!(f, "versions: {r:?}"),
+            Self::Used(feature) => write!(f, "used: {feature:?}"),
             Self::Device(r) => write!(f, "device: {r:?}"),
             Self::FreezeBegins => write!(f, "the metadata is frozen"),
             Self::FreezeEnds => write!(f, "the metadata was frozen until now"),
@@ -85,6 +88,16 @@ impl std::fmt::Debug for JobReport {
             Self::Walked => write!(f, "the last host has read everything"),
         }
     }
+}
+
+/// What is counted, so that a test fails if it never happens.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Feature {
+    Undelete,
+    EarlyPurge,
+    Quiesce,
+    Split,
+    Export,
 }
 
 /// What a guest makes of a file.

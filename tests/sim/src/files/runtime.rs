@@ -116,6 +116,8 @@ pub(crate) struct SimRuntime {
     pub(crate) stacks: AtomicU64,
     /// The host is leaving: no new background work.
     pub(crate) leaving: AtomicBool,
+    /// Waits for locks can time out, which freeing retained images relies on. This changes the run of every seed.
+    pub(crate) has_timeouts: AtomicBool,
     /// Output for the simulation, in order.
     pub(crate) outputs: Mutex<Vec<HostOutput>>,
 }
@@ -137,6 +139,13 @@ impl Threads for SimRuntime {
 
     fn wait(&self, ready: &dyn Fn() -> bool) {
         wait(ready);
+    }
+
+    /// The next background round notices the timeout.
+    fn wait_at_most(&self, limit: Duration, ready: &dyn Fn() -> bool) {
+        let now = || Duration::from_millis(self.clock.load(Ordering::Relaxed));
+        let deadline = if self.has_timeouts.load(Ordering::Relaxed) { now().saturating_add(limit) } else { Duration::MAX };
+        wait(&|| ready() || now() >= deadline);
     }
 }
 

@@ -62,6 +62,7 @@ impl World {
             rounds: Arc::default(),
             known: BTreeSet::from([f.sb.root_ino]),
             attached: Arc::default(),
+            is_quiescing: Arc::default(),
             guests: BTreeSet::new(),
         })
     }

@@ -81,6 +81,16 @@ pub struct Stats {
     pub late_writes: u64,
     /// Snapshots, clones and rollbacks that succeeded.
     pub versions: u64,
+    /// Retained images that were restored.
+    pub undeletes: u64,
+    /// Retained images that were freed for their space.
+    pub early_purges: u64,
+    /// Hosts that came to rest as for `luna freeze`.
+    pub quiesces: u64,
+    /// Completed splits of images that shared blocks.
+    pub splits: u64,
+    /// Verified comparisons of two snapshots that differ.
+    pub exports: u64,
     /// Defragmentations that moved data.
     pub defrags: u64,
     /// Maps that became valid, and chunks that were copied.

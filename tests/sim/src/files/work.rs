@@ -36,6 +36,29 @@ pub(crate) enum Work {
     Freeze(u64),
     /// Attaches the file with this name in a directory. The number is the seed of all that happens to its device.
     Disk(Ino, String, u64),
+    Maintenance(Maintenance),
+}
+
+/// The tasks that `maintenance` runs.
+#[derive(Clone, Debug)]
+pub(crate) enum Maintenance {
+    Undelete { directory: Ino, name: String },
+    Quiesce { duration_ms: u64 },
+    Split(Ino),
+    Refill { root: Ino },
+    Export { image: Ino, directory: Ino, changes: Vec<Call> },
+}
+
+/// `files` must not be empty.
+pub(crate) fn choose_maintenance(rng: &mut Rng, directory: Ino, files: &[Ino]) -> Maintenance {
+    let image = files[rng.usize(0..files.len())];
+    match rng.u8(0..11) {
+        10 => Maintenance::Refill { root: directory },
+        0 => Maintenance::Quiesce { duration_ms: rng.u64(1..100) },
+        1..4 => Maintenance::Undelete { directory, name: file_name(rng) },
+        4..8 => Maintenance::Split(image),
+        _ => Maintenance::Export { image, directory, changes: (0..3).map(|_| call(rng)).collect() },
+    }
 }
 
 fn cells(rng: &mut Rng) -> (usize, usize) {

@@ -21,6 +21,8 @@ pub(crate) enum Op {
     Rmdir(Ino, String),
     Rename(Ino, String, Ino, String, u32),
     Link(Ino, Ino, String),
+    /// Gives the retained image with this number and generation a name in a directory.
+    Restore((Ino, u64), Ino, String),
     Lookup(Ino, String),
     List(Ino),
     Stat(Ino),
@@ -194,6 +196,13 @@ impl Names {
                 }
                 Expected::only(&errors)
             }
+            Op::Restore((ino, generation), d, n) => {
+                let mut expected = self.expected(&Op::Create(*d, n.clone()), open);
+                expected.ok &= self.nodes.get(ino).is_some_and(|node| node.nlink == 0 && node.generation == *generation);
+                // It may have been freed.
+                expected.errors.push(libc::ESTALE);
+                expected
+            }
             Op::Lookup(d, n) => match self.dir(*d) {
                 None => Expected::only(&GONE),
                 Some(e) if e.contains_key(n) => Expected::only(&[]),
@@ -269,7 +278,7 @@ impl Names {
                 self.rename((*d, n), (*e, m), *flags);
                 Ok(())
             }
-            Op::Link(i, d, n) => {
+            Op::Link(i, d, n) | Op::Restore((i, _), d, n) => {
                 self.add_entry(*d, n, *i);
                 self.nodes.entry(*i).and_modify(|x| x.nlink += 1);
                 Ok(())
