@@ -163,16 +163,21 @@ fn writers_on_two_hosts_get_the_space_of_retained_images() -> Result {
     cluster.finish()
 }
 
-#[test]
-fn a_lun_can_be_removed_although_a_retained_image_fills_it() -> Result {
-    let cluster = Cluster::with("undelete-remove", setup(1))?;
+fn retaining_on_two_luns(name: &str) -> Result<(Server, Cluster)> {
+    let cluster = Cluster::with(name, setup(1))?;
     retain_for(&cluster, "24h")?;
     let file = cluster.dir.join("second.img");
     File::create(&file)?.set_len(1 << 30)?;
     let server = Server::start(Kind::Luna, &file, &file.with_extension("sock"), &file.with_extension("log"), "")?;
     let dir = path(&cluster, 0, "");
     cluster.luna(&["volume", "add", &dir, &server.lun])?.ok("luna volume add")?;
+    Ok((server, cluster))
+}
 
+#[test]
+fn a_refused_removal_of_a_lun_costs_no_retained_image() -> Result {
+    let (_server, cluster) = retaining_on_two_luns("undelete-refused")?;
+    let dir = path(&cluster, 0, "");
     // Without the deleted image, the data would fit on one LUN, but no chunk would be empty.
     let interleaved = File::create(cluster.path(0, "interleaved"))?;
     rustix::fs::fallocate(&interleaved, FallocateFlags::empty(), 0, available_bytes(&cluster, 0) - 8 * MIB)?;
@@ -185,9 +190,13 @@ fn a_lun_can_be_removed_although_a_retained_image_fills_it() -> Result {
     wait_until("the image counts as free", TIMEOUT, || available_bytes(&cluster, 0) > 1300 * MIB)?;
     let refused = cluster.luna(&["volume", "remove", &dir, "1"])?;
     ensure!(refused.code == 1 && column(&cluster, 0, "id")?.len() == 1, "{refused:?} has left {}", listing(&cluster, 0)?);
-    fs::remove_file(cluster.path(0, "interleaved"))?;
-    cluster.luna(&["undelete", &dir, "--purge"])?.ok("--purge")?;
+    cluster.finish()
+}
 
+#[test]
+fn a_lun_can_be_removed_although_a_retained_image_fills_it() -> Result {
+    let (_server, cluster) = retaining_on_two_luns("undelete-remove")?;
+    let dir = path(&cluster, 0, "");
     allocate(&cluster.path(0, "large"), 1400 * MIB)?;
     allocate(&cluster.path(0, "small"), IMAGE_BYTES)?;
     for name in ["large", "small"] {
