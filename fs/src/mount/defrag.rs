@@ -12,7 +12,7 @@ use crate::metadata::{inode, quota, version};
 use crate::volume::{ImageEvent, Wait};
 use luna_dlm::Mode;
 use luna_format::attribute::Fragmentation;
-use luna_format::pressure::{MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG, Space};
+use luna_format::pressure::{MIN_FREE_PERCENT_FOR_BACKGROUND_DEFRAG, MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG, Space};
 use luna_format::retained::printable;
 use luna_format::{BLOCK_U64, BlockNo, Ino};
 use std::sync::Arc;
@@ -97,7 +97,11 @@ impl Fs {
         let mut moved_blocks = 0;
         if !windows.is_empty() {
             // Each step checks the space, because a snapshot during a long run makes all further steps cost some.
-            let spare_blocks = || self.spare_blocks(ino, MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG);
+            let min_free_percent = match rewrite {
+                Rewrite::Always => MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG,
+                Rewrite::IfMostlyDisplaced { .. } => MIN_FREE_PERCENT_FOR_BACKGROUND_DEFRAG,
+            };
+            let spare_blocks = || self.spare_blocks(ino, min_free_percent);
             let mut max_shared_blocks = spare_blocks()?;
             if max_shared_blocks == 0 && found.found.shared_bytes > 0 {
                 self.volume.refresh_free_space()?;

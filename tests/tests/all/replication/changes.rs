@@ -2,13 +2,14 @@
 
 use super::link::{DATA, send_through};
 use super::set::Set;
-use super::sites::{A, B, BLOCK, KIB, MAX_OVERHEAD_BYTES, MIB, Sites, last_json, luna, number, text};
+use super::sites::{A, B, BLOCK, KIB, MAX_OVERHEAD_BYTES, MIB, Sites, last_json, luna, number, setup, text};
 use anyhow::ensure;
-use luna_tests::Result;
+use luna_tests::{Result, Setup};
 use std::{
     fs,
     os::fd::AsRawFd,
     os::unix::fs::{FileExt, MetadataExt},
+    time::Duration,
 };
 
 /// Sends a round that needs at most `data_bytes` of data, and returns its recovery point.
@@ -160,5 +161,21 @@ fn every_kind_of_change_is_sent_economically() -> Result {
     sites.run(images_are_resized_added_and_removed)?;
     sites.run(an_image_is_rolled_back_or_replaced)?;
     sites.run(a_carried_copy_seeds_the_replica_and_a_check_repairs_it)?;
+    sites.finish()
+}
+
+#[test]
+fn a_replica_is_defragmented_once_a_day() -> Result {
+    let sites = Sites::with("replica-defrag", [setup(1), Setup { options: "autodefrag", ..setup(1) }])?;
+    let mut set = Set::new(&sites, "daily", &[("vm.raw", MIB)])?;
+    set.send(A)?;
+    set.age(B, Duration::from_secs(24 * 3600))?;
+    let offsets: Vec<usize> = (0..MIB).step_by(4 * BLOCK).collect();
+    set.write_each(A, "vm.raw", &offsets, 3 * BLOCK)?;
+    let point = set.send(A)?.point;
+    let replica = text(set.snapshot(B, "vm.raw", &point));
+    let layout: serde_json::Value = serde_json::from_str(&luna(&["du", "--extents", "--json", &replica])?.ok("luna du")?.out)?;
+    ensure!(number(&layout[0]["extents"])? == 1, "the replica is still fragmented: {layout}");
+    drop(set);
     sites.finish()
 }

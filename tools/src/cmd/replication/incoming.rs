@@ -8,7 +8,9 @@ use super::checksums;
 use super::store::{RECEIVE_LOCK, Store};
 use crate::cmd::versions::attribute::{make, path_of, token};
 use crate::cmd::versions::content_filter::{BaseContent, changed_runs};
+use crate::{control, mounts};
 use anyhow::{Context, Result, ensure};
+use luna_control::{Command, reply::Defragmented};
 use luna_format::retained::TEMPORARY_PREFIX;
 use luna_lun::AlignedBuf;
 use luna_replication::manifest::{Image, Manifest};
@@ -16,10 +18,14 @@ use luna_replication::message::{Bitmap, Method, PointId, Position, Ready};
 use luna_replication::transfer::{BLOCK_BYTES, CHECKSUM_SPAN_BYTES};
 use rustix::fs::{FallocateFlags, OFlags};
 use serde::{Deserialize, Serialize};
-use std::{fs::File, os::unix::fs::FileExt};
+use std::fs::File;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::time::{Duration, Instant};
 
 const DIRECTORY: &str = ".part";
 const CHECKPOINT_FILE: &str = ".checkpoint.json";
+/// Defragmentation delays a recovery point by at most this long.
+const MAX_DEFRAG_WAIT: Duration = Duration::from_secs(300);
 const MAX_CHECKPOINT_BYTES: usize = 16 << 10;
 
 /// How far a transfer has come.
@@ -214,6 +220,19 @@ impl Incoming<'_> {
         self.checkpoint.ready.start = position;
         self.staging.write_json(CHECKPOINT_FILE, &self.checkpoint)?;
         self.staging.sync()
+    }
+
+    /// Runs the daily defragmentation, which the daemon starts by itself only for images that stay open.
+    pub fn defragment(&self) -> Result<()> {
+        let deadline = Instant::now() + MAX_DEFRAG_WAIT;
+        let mount = mounts::holding(&self.staging.path)?.context("the volume is not mounted")?;
+        for (image, file) in self.images.iter().zip(&self.files) {
+            let timeout = deadline.checked_duration_since(Instant::now()).context("it takes too long")?;
+            // The changes of the whole day are not known here, so only the limit of 2% applies.
+            let command = Command::DefragPass { ino: file.metadata()?.ino(), changed_bytes: image.size };
+            control::ask_recent::<Defragmented>(&mount.dir, &command, timeout)?;
+        }
+        Ok(())
     }
 
     pub fn originals(&self) -> Vec<Original> {

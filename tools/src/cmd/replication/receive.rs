@@ -26,6 +26,7 @@ use std::{
 };
 
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
+const DAY_MS: i64 = 24 * 3600 * 1000;
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Arguments of `luna receive`.
@@ -241,6 +242,14 @@ impl Round<'_> {
             return Err(error);
         }
         incoming.sync()?;
+        let is_first_of_the_day = points.last().is_some_and(|newest| newest.time_ms / DAY_MS != point.time_ms / DAY_MS);
+        // Only root can reach the daemon.
+        if is_first_of_the_day
+            && rustix::process::geteuid().is_root()
+            && let Err(error) = incoming.defragment()
+        {
+            eprintln!("luna: warning: the daily defragmentation of the replica is incomplete: {error:#}");
+        }
         self.commit(&point, &incoming)?;
         drop(incoming);
         staging.clear(&[])?;

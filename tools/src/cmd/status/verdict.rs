@@ -468,8 +468,9 @@ fn metadata_space(r: &Status, target: &str) -> Vec<Problem> {
     let why =
         format!("the free space is so fragmented that only {} is left for metadata; writes and snapshots fail without it", human(bytes));
     let dir = word(target);
-    let action =
-        format!("delete the oldest snapshots, then run: luna defrag --in-place {dir}; or extend the LUN, then run: luna grow {dir}");
+    let action = format!(
+        "delete the snapshots of busy images, then run: luna defrag --in-place {dir}; or extend the LUN, then run: luna grow {dir}"
+    );
     problem(Kind::LowMetadataSpace, Health::Degraded, why, action)
 }
 
