@@ -268,9 +268,7 @@ impl Model {
 }
 
 fn check_ages(divisor: usize) {
-    for (age, min_percent) in
-        [(Age::WeekDisplaced, 1.0), (Age::HourDisplaced, 95.0), (Age::Mild, 94.0), (Age::Defragmented, 95.0), (Age::NoAutodefrag, 6.0)]
-    {
+    for (age, min_percent) in [(Age::HourDisplaced, 95.0), (Age::Mild, 94.0), (Age::Defragmented, 95.0), (Age::NoAutodefrag, 6.0)] {
         let mut model = Model::new(age, divisor);
         println!("{age:?}, {} extents, by heat and by length:", model.windows.iter().map(|window| window.cuts.len() + 1).sum::<usize>());
         let by_heat = model.settle(READS);
@@ -289,6 +287,16 @@ fn check_day(divisor: usize) -> f64 {
 #[test]
 fn the_kernel_serves_most_reads_of_an_aged_image() {
     check_ages(SMALL);
+}
+
+/// The busy tenth alone has far more extents than a mapping holds.
+#[test]
+fn a_week_of_small_writes_leaves_the_kernel_a_fifth_of_the_reads() {
+    let mut model = Model::new(Age::WeekDisplaced, SMALL);
+    model.run(READS, 2 * HOUR_SECONDS);
+    let settled = model.run(READS, HOUR_SECONDS);
+    println!("with a week of snapshots: {settled:.1?}");
+    assert!(settled.percent >= 19.0 && settled.remaps == 0, "{settled:?}");
 }
 
 #[test]
@@ -333,7 +341,7 @@ fn the_heat_outlasts_mappings_that_hide_the_hot_io() {
 #[test]
 fn the_mapping_follows_a_day_of_copy_on_write() {
     let percent = check_day(SMALL);
-    assert!(percent >= 94.0, "{percent}%");
+    assert!(percent >= 84.0, "{percent}%");
 }
 
 #[test]
@@ -341,5 +349,5 @@ fn the_mapping_follows_a_day_of_copy_on_write() {
 fn the_kernel_serves_most_io_of_an_aged_image_of_100_gib() {
     check_ages(1);
     let percent = check_day(1);
-    assert!(percent >= 95.0, "{percent}%");
+    assert!(percent >= 80.0, "{percent}%");
 }

@@ -86,11 +86,11 @@ fn a_snapshot_during_the_run_does_not_let_it_fill_the_volume() -> Result {
     // Only displaced blocks are copied, and the run must last until the next snapshot.
     let data = io::Aligned::pattern(MIB / 4, 1);
     (0..48).try_for_each(|mib| image.write_all_at(data.bytes(), mib * MIB as u64))?;
-    ["monday", "tuesday"].iter().try_for_each(|day| fs::remove_file(format!("{name}@{day}")))?;
-    luna_tests::aging::wait_for_rest(&cluster.path(0, ""))?;
     let space = rustix::fs::fstatvfs(&image)?;
     let filler = File::create(cluster.path(0, "filler"))?;
     rustix::fs::fallocate(&filler, rustix::fs::FallocateFlags::empty(), 0, space.f_bavail * space.f_frsize - 70 * MIB as u64)?;
+    ["monday", "tuesday"].iter().try_for_each(|day| fs::remove_file(format!("{name}@{day}")))?;
+    luna_tests::aging::wait_for_rest(&cluster.path(0, ""))?;
     let mut command = std::process::Command::new(luna_tests::luna_bin());
     let mut defrag = command.args(["defrag", &name, "--rate", "1M"]).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let mut plan = BufReader::new(defrag.stdout.take().context("a pipe")?).lines();
