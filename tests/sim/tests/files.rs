@@ -181,9 +181,10 @@ fn broken_rules_for_versions_are_noticed() {
 
 #[test]
 fn broken_rules_for_defragmentation_are_noticed() {
-    for broken in [Broken::KeepsCachedOwnership, Broken::MovesOverNewerWrites, Broken::MovesAfterAnInterruption] {
+    for broken in [Broken::KeepsCachedOwnership, Broken::MovesAfterAnInterruption] {
         first_violation_of(with_versions, broken, 1, 100);
     }
+    // Too few seeds write a block while it moves, so `a_vm_writes_while_its_image_is_copied` in luna-fs covers `MovesOverNewerWrites`.
     // crash.rs notices `MovesBeforeTheFlush` sooner
 }
 
