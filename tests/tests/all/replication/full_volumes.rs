@@ -2,7 +2,7 @@
 
 use super::service::Service;
 use super::set::Set;
-use super::sites::{A, B, BLOCK, FAILED, MIB, PATIENCE, Sites, expect_exit, luna, number, receiver, text};
+use super::sites::{A, B, BLOCK, FAILED, MIB, NEEDS_DECISION, PATIENCE, Sites, expect_exit, luna, number, receiver, text};
 use anyhow::ensure;
 use luna_tests::{Result, wait_until};
 use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
@@ -85,11 +85,24 @@ fn a_replicated_image_stays_in_its_quota(sites: &Sites) -> Result {
     Ok(())
 }
 
+fn a_primary_site_without_its_own_recovery_point_is_not_rolled_back(sites: &Sites) -> Result {
+    let mut set = Set::new(sites, "stale", &[("vm.raw", 4 * MIB)])?;
+    set.send(A)?;
+    set.restore(B, &[])?;
+    set.write(B, "vm.raw", 0, BLOCK)?;
+    let filler = File::create(set.path(B, "filler"))?;
+    leave_free(&filler, 1)?;
+    set.try_send(B, &[])?.ok("luna send")?;
+    filler.set_len(0)?;
+    expect_exit(&luna(&set.restore_args(B, &["--replace"]))?, NEEDS_DECISION, "has sent newer data")
+}
+
 #[test]
 fn a_full_volume_pauses_replication() -> Result {
     let sites = Sites::new("full", 1)?;
     sites.run(a_full_target_keeps_its_recovery_points_and_the_partial_one)?;
     sites.run(a_replicated_image_stays_in_its_quota)?;
     sites.run(a_nearly_full_source_gives_up_its_recovery_points_and_compares_later)?;
+    sites.run(a_primary_site_without_its_own_recovery_point_is_not_rolled_back)?;
     sites.finish()
 }

@@ -16,7 +16,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use luna_replication::manifest::Manifest;
 use luna_replication::message::{Hello, Inventory, MAX_POINTS, Message, PointId, Position, Reason, Refusal, unexpected};
 use luna_replication::primary::{Conflict, SetState};
-use luna_replication::retention::{self, Arrival};
+use luna_replication::retention::{self, Arrival, DAY_MS};
 use luna_replication::transfer::Transfer;
 use std::{
     io::{IsTerminal, stdin, stdout},
@@ -26,7 +26,6 @@ use std::{
 };
 
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
-const DAY_MS: i64 = 24 * 3600 * 1000;
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Arguments of `luna receive`.

@@ -112,7 +112,7 @@ pub fn run(args: &RestoreArgs) -> Result<()> {
     }
     let mut state = lock.read_or_create_state(&points, &new_set_id(), &point.manifest.primary)?;
     if !args.force {
-        require_no_doubt(&store, &state, point)?;
+        require_no_doubt(&store, &state, point, args.at.is_none())?;
     }
     let mut steps = plan(args, &store, point)?;
     warn_of_dropped_images(&points, point);
@@ -135,7 +135,7 @@ pub fn run(args: &RestoreArgs) -> Result<()> {
 
 /// Fails if the recovery point may be stale, or if it names paths that the set has never had. A stolen sender key could otherwise choose which
 /// files root creates or replaces.
-fn require_no_doubt(store: &Store, state: &SetState, point: &Point) -> Result<()> {
+fn require_no_doubt(store: &Store, state: &SetState, point: &Point, is_newest: bool) -> Result<()> {
     let mut doubts = Vec::new();
     if let Some(successor) = &state.successor {
         doubts.push(format!(
@@ -145,6 +145,11 @@ fn require_no_doubt(store: &Store, state: &SetState, point: &Point) -> Result<()
         ));
     } else if state.role(&store.volume) == Role::Primary && point.manifest.primary.is_same(&state.primary) {
         doubts.push("this recovery point was taken at this site, so it has none of the other site's changes; to fail back, run 'luna send' there first".into());
+    } else if state.role(&store.volume) == Role::Primary && state.confirmed_ms.is_some() && is_newest {
+        // The sender has deleted its own recovery points for lack of space.
+        doubts.push(
+            "this site has sent newer data than this recovery point holds; to fail back, run 'luna restore' at the other site".into(),
+        );
     }
     let root = whole_mount(store)?;
     for path in point.paths().filter(|path| !state.known_paths.iter().any(|known| known == path)) {

@@ -30,7 +30,7 @@ const FULL_RETRY_DELAY: Duration = Duration::from_secs(60);
 const MAX_IDLE_CONNECTION: Duration = Duration::from_secs(60);
 /// Time for another host to get the service lock.
 const HANDOVER_DELAY: Duration = Duration::from_millis(500);
-const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Arguments of `luna send`.
 #[derive(Debug, clap::Args)]
