@@ -125,6 +125,11 @@ impl GroupHint {
             // The header was read without the lock, before a newer one was written back.
             return;
         }
+        if header.version == self.header.version && !header.knows_segments() && self.header.knows_segments() {
+            // An earlier release reports less about the same header.
+            self.unreadable = false;
+            return;
+        }
         if !own_change && header.version != self.header.version {
             self.clear_search_results();
         }
@@ -197,6 +202,10 @@ fn to_u32(n: u64) -> u32 {
 #[derive(Debug, Default)]
 pub struct Hints {
     groups: Vec<GroupHint>,
+    /// The sums over all groups, which allocating writes ask for.
+    free: u64,
+    free_meta: u64,
+    in_gaps: u64,
     /// All headers were read, and no other host has freed blocks since.
     complete: bool,
     /// How often other hosts got permission to free blocks.
@@ -280,7 +289,12 @@ impl Hints {
     /// Updates the hint from counts that another host sent, or from a header.
     pub(crate) fn update_counts(&mut self, counts: Counts, own_change: bool) {
         if let Some(hint) = self.at(u64::from(counts.ag)) {
+            let old = hint.header;
             hint.update(counts, own_change);
+            let new = hint.header;
+            self.free = self.free + u64::from(new.free) - u64::from(old.free);
+            self.free_meta = self.free_meta + u64::from(new.free_meta) - u64::from(old.free_meta);
+            self.in_gaps = self.in_gaps + u64::from(new.in_gaps()) - u64::from(old.in_gaps());
         }
     }
 
@@ -328,7 +342,7 @@ impl Hints {
 
     /// The free blocks of all groups that lie in segments with data.
     pub(crate) fn total_in_gaps(&self) -> u64 {
-        self.groups.iter().map(|hint| u64::from(hint.header.in_gaps())).sum()
+        self.in_gaps
     }
 
     /// Another host has taken the lock of the group.
@@ -359,7 +373,7 @@ impl Hints {
 
     /// Free blocks of all groups, and how many of them are in metadata segments.
     pub(crate) fn totals(&self) -> (u64, u64) {
-        self.groups.iter().fold((0, 0), |(f, m), h| (f + u64::from(h.header.free), m + u64::from(h.header.free_meta)))
+        (self.free, self.free_meta)
     }
 
     pub(crate) fn may_satisfy(&self, ag: u64, request: SpaceRequest, is_lun_full: bool) -> bool {

@@ -9,10 +9,12 @@ use crate::file::relocation_plan::Rewrite;
 use crate::file::relocation_state::WINDOW_BLOCKS;
 use crate::metadata::transaction::Tx;
 use crate::metadata::{inode, quota, version};
-use crate::volume::{ImageEvent, Wait};
+use crate::volume::{ImageEvent, Wait, statfs};
 use luna_dlm::Mode;
 use luna_format::attribute::Fragmentation;
-use luna_format::pressure::{MIN_FREE_PERCENT_FOR_BACKGROUND_DEFRAG, MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG, Space};
+use luna_format::pressure::{
+    MIN_FREE_PERCENT_FOR_BACKGROUND_DEFRAG, MIN_FREE_PERCENT_FOR_METADATA, MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG, Space,
+};
 use luna_format::retained::printable;
 use luna_format::{BLOCK_U64, BlockNo, Ino};
 use std::sync::Arc;
@@ -127,15 +129,18 @@ impl Fs {
         Ok(DefragStep { moved_bytes: moved_blocks * BLOCK_U64, next, unreadable })
     }
 
-    /// The blocks that the volume and the quota of an image both have beyond `min_free_percent`. Retained images count as used, because an
-    /// allocation that found no room would purge them.
+    /// The blocks that the volume and the quota of an image both have beyond `min_free_percent`. Retained images count as used.
     pub(super) fn spare_blocks(&self, ino: Ino, min_free_percent: u64) -> Result<u64, FsError> {
         let spare = |space: Space| space.free_blocks.saturating_sub(space.total_blocks.div_ceil(100) * min_free_percent);
         // Two transactions, so that the image is not locked during a wait for the quota.
         let address = self.run_reading([ino], |tx| Ok(inode::get(tx, ino)?.quota))?;
         let quota = self.run_reading([], |tx| quota_space(tx, address))?;
-        let (total_blocks, free_blocks) = self.volume.space();
-        Ok(spare(Space { total_blocks, free_blocks }).min(quota.map_or(u64::MAX, spare)))
+        let volume = statfs(&self.volume);
+        // Moving a shared block also copies its tree nodes.
+        if volume.metadata_room() < volume.blocks / 100 * MIN_FREE_PERCENT_FOR_METADATA {
+            return Ok(0);
+        }
+        Ok(spare(Space { total_blocks: volume.blocks, free_blocks: volume.free }).min(quota.map_or(u64::MAX, spare)))
     }
 
     /// May wait for other hosts, so the caller must not hold the lock of the image.

@@ -15,9 +15,9 @@ use crate::file::fragmentation::survey;
 use crate::file::open_inode::OpenInode;
 use crate::file::relocate::{MAX_WINDOWS_PER_STEP, Relocated, Relocation};
 use crate::metadata::{inode, version};
-use crate::volume::{Wait, statfs};
+use crate::volume::Wait;
 use luna_dlm::Mode;
-use luna_format::pressure::{MIN_FREE_PERCENT_FOR_BACKGROUND_DEFRAG, MIN_FREE_PERCENT_FOR_METADATA};
+use luna_format::pressure::MIN_FREE_PERCENT_FOR_BACKGROUND_DEFRAG;
 use luna_format::{BLOCK_U64, Ino};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::ops::Range;
@@ -37,6 +37,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(2);
 const MAX_ATTEMPTS_PER_WINDOW: u32 = 16;
 /// The pass is interrupted after this many attempts in a row without progress.
 const MAX_STALLS: u32 = 3 * MAX_ATTEMPTS_PER_WINDOW;
+/// An attached image gets no pauses and has no direct mapping during its pass, so that is interrupted after this many steps.
+const MAX_ATTACHED_STEPS: u32 = 512;
 /// A pass that was interrupted is repeated after the interval divided by this.
 const RETRY_DIVISOR: u32 = 24;
 
@@ -49,6 +51,8 @@ struct Pass<'a> {
     shared_blocks_left: u64,
     window: u64,
     stalls: u32,
+    /// The steps that have moved data while the image was attached.
+    attached_steps: u32,
     result: DefragStep,
 }
 
@@ -59,6 +63,7 @@ impl Pass<'_> {
         self.backlog.fetch_sub(spent, Ordering::Relaxed);
         self.shared_blocks_left = self.shared_blocks_left.saturating_sub(done.shared_blocks);
         self.stalls = if done.windows == 0 { self.stalls + 1 } else { 0 };
+        self.attached_steps += u32::from(done.blocks > 0 && self.inode.is_attached());
         self.result.moved_bytes += done.blocks * BLOCK_U64;
         self.result.unreadable = self.result.unreadable.or(done.unreadable.map(|window| window * WINDOW_BYTES));
     }
@@ -102,6 +107,7 @@ impl Fs {
             shared_blocks_left: changed_bytes / BLOCK_U64 * MAX_SHARED_PER_CHANGED,
             window: 0,
             stalls: 0,
+            attached_steps: 0,
             result: DefragStep::default(),
         };
         let windows = image.size.div_ceil(WINDOW_BYTES).max(1);
@@ -137,7 +143,8 @@ impl Fs {
         let is_frozen = self.io.is_gate_closed();
         let is_ending = self.stopping.load(Ordering::Acquire) || self.volume.is_ending();
         let is_disabled = self.auto_defrag.is_disabled.load(Ordering::Relaxed);
-        if !pass.is_over() && (is_frozen || is_ending || is_disabled || self.volume.disk.is_full() || pass.stalls >= MAX_STALLS) {
+        let must_rest = pass.stalls >= MAX_STALLS || pass.attached_steps >= MAX_ATTACHED_STEPS;
+        if !pass.is_over() && (is_frozen || is_ending || is_disabled || self.volume.disk.is_full() || must_rest) {
             pass.result.next = Some(window * WINDOW_BYTES);
         }
         pass.window = window;
@@ -146,10 +153,7 @@ impl Fs {
 
     /// Returns how many of the windows are done or skipped.
     fn paced_step(self: &Arc<Self>, pass: &mut Pass<'_>, windows: &[u64]) -> Result<usize, FsError> {
-        let space = statfs(&self.volume);
-        // Moving a shared block also copies its tree nodes.
-        let has_metadata_room = space.metadata_room() >= space.blocks / 100 * MIN_FREE_PERCENT_FOR_METADATA;
-        let spare_blocks = if has_metadata_room { self.spare_blocks(pass.inode.ino, MIN_FREE_PERCENT_FOR_BACKGROUND_DEFRAG)? } else { 0 };
+        let spare_blocks = self.spare_blocks(pass.inode.ino, MIN_FREE_PERCENT_FOR_BACKGROUND_DEFRAG)?;
         let relocation = Relocation {
             // A guest that interrupts the steps must not make each of them copy several windows in vain.
             windows: if pass.stalls == 0 { windows } else { &windows[..1] },
@@ -218,8 +222,8 @@ impl Fs {
     fn run_due_pass(self: &Arc<Self>, inode: &OpenInode, mut interval: Duration) {
         let changed_blocks = inode.defrag.displaced_blocks.swap(0, Ordering::Relaxed);
         match self.defragment_within_budget(inode.ino, changed_blocks * BLOCK_U64) {
-            Ok(DefragStep { next: Some(_), moved_bytes: 0, .. }) => {
-                inode.defrag.note_displaced(changed_blocks);
+            Ok(DefragStep { next: Some(_), moved_bytes, .. }) => {
+                inode.defrag.note_displaced(changed_blocks.saturating_sub(moved_bytes / BLOCK_U64 / MAX_SHARED_PER_CHANGED));
                 interval /= RETRY_DIVISOR;
             }
             Ok(_) => {}

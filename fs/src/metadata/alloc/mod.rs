@@ -158,24 +158,26 @@ fn unreserved_data(tx: &mut Tx<'_>, goal: Option<BlockNo>, want: u64, min: u64, 
 /// possible, so that it frees a whole one later. `None`: this host knows of no such run; that starts no survey and is no ENOSPC.
 pub(crate) fn contiguous_data(tx: &mut Tx<'_>, goal: Option<BlockNo>, len: u64) -> Step<Option<BlockNo>> {
     tx.obeys_quotas = true;
-    if len > ag::SEGMENT_BLOCKS / 2 {
-        let own = tx.own_groups();
+    let in_empty_segment = |tx: &mut Tx<'_>| {
+        let may_lock_more = tx.own_groups().len() < MAX_CANDIDATES;
         let first = group_of_goal(tx, goal);
-        let request = SpaceRequest::Segment;
         let mut take = |tx: &mut Tx<'_>, ag| allocate_in_empty_segment(tx, ag, goal, len);
         let mut seen = BTreeSet::new();
-        let mut found = search_near(tx, first, request, &mut seen, &mut take)?;
-        if found.is_none() && own.len() < MAX_CANDIDATES {
-            found = search_all(tx, request, &mut seen, &mut take)?;
+        match search_near(tx, first, SpaceRequest::Segment, &mut seen, &mut take)? {
+            None if may_lock_more => search_all(tx, SpaceRequest::Segment, &mut seen, &mut take),
+            found => Ok(found),
         }
-        if found.is_some() {
-            return Ok(found);
-        }
+    };
+    let is_long = len > ag::SEGMENT_BLOCKS / 2;
+    if is_long && let Some(start) = in_empty_segment(tx)? {
+        return Ok(Some(start));
     }
-    match unreserved_data(tx, goal, len, len, len) {
-        Ok((start, _)) => Ok(Some(start)),
-        Err(Stop::Full) => Ok(None),
-        Err(stop) => Err(stop),
+    // Only the bitmaps tell whether a group has such a run. On an aged volume, a search of all groups would lock and read them in vain.
+    let wanted = DataRequest { goal, want: len, room: len, least: len, scope: Scope::Unreserved };
+    match search_within(tx, Reach::Locked, SpaceRequest::Data(len, Scope::Unreserved), |tx, ag| allocate_from_group(tx, ag, wanted))? {
+        Some((start, _)) => Ok(Some(start)),
+        None if is_long => Ok(None),
+        None => in_empty_segment(tx),
     }
 }
 
