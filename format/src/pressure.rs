@@ -5,8 +5,6 @@
 //! 3. Replication deletes its base and pauses. That frees only one interval of changes and costs a full comparison later, so it comes late.
 //! 4. Guests may use the last block.
 
-use crate::BLOCK_U64;
-
 /// Background defragmentation copies shared blocks only while this much stays free.
 pub const MIN_FREE_PERCENT_FOR_BACKGROUND_DEFRAG: u64 = 10;
 /// The same for `luna defrag`, which must not pause replication either.
@@ -17,8 +15,8 @@ pub const MIN_FREE_PERCENT_TO_RESUME_REPLICATION: u64 = 5;
 pub const MIN_FREE_PERCENT_FOR_REPLICATION: u64 = 3;
 /// If metadata can use less of the volume than this, `luna status` warns, and background defragmentation leaves shared blocks alone.
 pub const MIN_FREE_PERCENT_FOR_METADATA: u64 = 1;
-const UNDELETE_HEADROOM_PERCENT: u64 = 2;
-const MAX_UNDELETE_HEADROOM_BLOCKS: u64 = (8 << 30) / BLOCK_U64;
+/// The last 5% of a volume are the reserve for metadata. Guests must not use up that while retained images could make room.
+const UNDELETE_HEADROOM_PERCENT: u64 = 4;
 
 const _: () = assert!(MIN_FREE_PERCENT_FOR_BACKGROUND_DEFRAG >= MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG);
 const _: () = assert!(MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG >= MIN_FREE_PERCENT_TO_RESUME_REPLICATION);
@@ -69,7 +67,7 @@ impl Space {
 
 /// Retained images are freed ahead of need to keep this many blocks of a volume unallocated, so that guests rarely wait for that.
 pub fn undelete_headroom_blocks(total_blocks: u64) -> u64 {
-    (total_blocks.saturating_mul(UNDELETE_HEADROOM_PERCENT) / 100).min(MAX_UNDELETE_HEADROOM_BLOCKS)
+    total_blocks / 100 * UNDELETE_HEADROOM_PERCENT
 }
 
 #[cfg(test)]
@@ -90,7 +88,7 @@ mod tests {
     fn extreme_sizes_do_not_overflow() {
         assert_eq!(Space { total_blocks: u64::MAX, free_blocks: u64::MAX }.free_percent(), 100);
         assert_eq!(Space { total_blocks: 0, free_blocks: 0 }.after_taking(1).free_percent(), 0);
-        assert_eq!(undelete_headroom_blocks(1000), 20);
-        assert_eq!(undelete_headroom_blocks(u64::MAX), MAX_UNDELETE_HEADROOM_BLOCKS);
+        assert_eq!(undelete_headroom_blocks(1000), 40);
+        assert_eq!(undelete_headroom_blocks(1 << 34), 687_194_764);
     }
 }

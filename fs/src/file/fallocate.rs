@@ -15,7 +15,7 @@ use crate::metadata::inode;
 use crate::metadata::retained::MIN_IMAGE_BYTES;
 use crate::metadata::transaction::Tx;
 use crate::metadata::version::Version;
-use crate::volume::{SPACE_PAUSE, Wait};
+use crate::volume::{Purpose, SPACE_PAUSE, Wait};
 use luna_format::inode::{BODY_BYTES, FLAG_PREALLOCATED, Layout, MAX_SIZE};
 use luna_format::{BLOCK_U64, Ino};
 use luna_lun::AlignedBuf;
@@ -116,10 +116,11 @@ impl FileIo {
         self.free_all_ahead(inode, access)?;
         let found = self.find_holes(inode, access, (from, to))?;
         let inherited = if replaces_inherited { found.inherited } else { 0 };
-        if self.exceeds_quota_anyway(inode, access, found.blocks + inherited)? {
+        let purpose = if replaces_inherited { Purpose::GuestWrite } else { Purpose::Request };
+        if self.exceeds_quota_anyway(inode, access, found.blocks + inherited, purpose)? {
             return Err(FsError::NoSpace);
         }
-        if !self.volume.has_room(found.blocks + inherited)? {
+        if !self.volume.has_room(found.blocks + inherited, purpose)? {
             return Err(self.volume.refuse());
         }
         let mut got = self.allocate_holes(inode, access, (from, to), to, wait);
@@ -142,7 +143,7 @@ impl FileIo {
 
     /// Whether a request would exceed its quota even after it has cost all retained images there. A small one is checked only if this host
     /// knows of such images, because the check disturbs the other hosts.
-    fn exceeds_quota_anyway(&self, inode: &OpenInode, access: &InodeAccess, blocks: u64) -> Result<bool, FsError> {
+    fn exceeds_quota_anyway(&self, inode: &OpenInode, access: &InodeAccess, blocks: u64, purpose: Purpose) -> Result<bool, FsError> {
         if blocks == 0 || !self.volume.may_have_retained() {
             return Ok(false);
         }
@@ -151,7 +152,7 @@ impl FileIo {
         if blocks < MIN_IMAGE_BYTES / BLOCK_U64 && self.volume.retained_in_quota(quota).files == 0 {
             return Ok(false);
         }
-        self.volume.exceeds_quota_anyway(quota, blocks)
+        self.volume.exceeds_quota_anyway(quota, blocks, purpose)
     }
 
     fn find_holes(&self, inode: &OpenInode, access: &InodeAccess, (from, to): (u64, u64)) -> Result<Holes, FsError> {

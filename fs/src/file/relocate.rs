@@ -119,6 +119,7 @@ impl Transfer {
 
     /// Returns the number of data blocks that have moved.
     fn apply(&self, tx: &mut Tx<'_>, ino: Ino, runs: &[Run]) -> Step<u64> {
+        tx.is_optional = true;
         let offset = self.offset_of(runs[0].logical);
         let has_moved = extent::move_data(tx, ino, runs, self.new.logical + offset, self.new.physical + offset)?;
         Ok(runs.iter().filter(|run| has_moved && run.kind.data().is_some()).map(|run| run.len).sum())

@@ -120,6 +120,7 @@ impl Homecoming {
 
 /// Reads the runs of a window, and allocates new blocks for those that should move.
 pub(super) fn prepare_window(tx: &mut Tx<'_>, ino: Ino, request: WindowRequest) -> Step<Vec<Transfer>> {
+    tx.is_optional = true;
     version::require_disk(tx, ino)?;
     let i = inode::get(tx, ino)?;
     if !i.has_extents() {

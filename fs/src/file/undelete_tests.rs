@@ -1,5 +1,6 @@
 //! Retained images: restoring them, giving them up when space is short, power failures, and repairs.
 
+use super::image_for_tests::Image;
 use super::tests::{fresh, make, mounted, open, power_cut, recorded, replayed, write};
 use crate::error::FsError;
 use crate::metadata::{dir, inode, lock_names, xattr};
@@ -326,6 +327,46 @@ fn copy_on_write_gets_the_space_of_a_deleted_source() {
     overwrite(clone);
     assert!(retained(&fs).is_empty());
     assert_clean(&fs, &*disk);
+}
+
+#[test]
+fn writing_zeroes_gets_the_space_of_a_deleted_copy() {
+    let (_, fs) = retaining();
+    let image = Image::full(&fs, "image", 16);
+    fs.clone_disk(image.ino(), make(&fs, "copy")).expect("clone");
+    (0..8).for_each(|n| _ = write(&fs, &image.file, n * MIB, &vec![7; MIB as usize]).expect("write"));
+    allocate(&fs, make(&fs, "filler"), free_bytes(&fs) - 2 * MIB).expect("fallocate");
+    unlink(&fs, root(&fs), "copy");
+    let other = open(&fs, make(&fs, "other"), libc::O_RDWR);
+    fs.fallocate_wait(&other, libc::FALLOC_FL_ZERO_RANGE, 0, 5 * MIB).expect("write zeroes");
+}
+
+#[test]
+fn a_copy_that_cannot_fit_costs_no_retained_image() {
+    let (_, fs) = retaining();
+    let image = Image::full(&fs, "image", 24);
+    delete_allocated(&fs, root(&fs), "deleted", 16 * MIB);
+    allocate(&fs, make(&fs, "filler"), free_bytes(&fs) - 2 * MIB).expect("fallocate");
+    let copy = open(&fs, make(&fs, "copy"), libc::O_RDWR);
+    assert!(matches!(fs.copy_range((&image.file, 0), (&copy, 0), 24 * MIB, false), Err(FsError::NoSpace)));
+    assert_eq!(paths(&fs), ["deleted"]);
+}
+
+#[test]
+fn defragmentation_costs_no_retained_image() {
+    let (_, fs) = retaining();
+    let image = Image::fragmented(&fs, 2, 4);
+    image.delete("first");
+    let tenant = mkdir(&fs, root(&fs), "tenant", 0o755, 0);
+    let set_limit =
+        |mib: u64| fs.change_quota(tenant, format!("limit {} none", mib * MIB / BLOCK_U64).as_bytes(), &|| true).expect("limit");
+    set_limit(40);
+    fs.run(|tx| op::rename(tx, tx.sb.root_ino, b"image", tenant, b"image", 0)).expect("rename");
+    delete_allocated(&fs, tenant, "deleted", 20 * MIB);
+    set_limit(21);
+    assert!(matches!(fs.defragment_in_place(image.ino(), 0), Err(FsError::NoSpace)));
+    assert_eq!(paths(&fs), ["tenant/deleted"]);
+    assert!(image.is_intact());
 }
 
 #[test]

@@ -122,6 +122,8 @@ pub struct Tx<'a> {
     pending_mtime: &'a dyn Fn(Ino) -> i64,
     /// Where the buffered appends of a file end, which the size in its inode does not include yet; 0 if it has none.
     pub(crate) appended_size: &'a dyn Fn(Ino) -> u64,
+    /// The operation only improves the layout, so it fails rather than cost a retained image.
+    pub(crate) is_optional: bool,
     pub(crate) staged: BTreeMap<BlockNo, Staged>,
     pub(crate) freed: Vec<(BlockNo, u64, bool)>,
     /// Segments that held data and have become free.
@@ -163,6 +165,7 @@ impl<'a> Tx<'a> {
             locks: lock_modes,
             pending_mtime,
             appended_size: &|_| 0,
+            is_optional: false,
             staged: BTreeMap::new(),
             freed: Vec::new(),
             emptied: Vec::new(),

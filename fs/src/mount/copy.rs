@@ -12,12 +12,13 @@
 use super::Fs;
 use super::versions::File;
 use crate::error::{FsError, Step};
+use crate::file::fragmentation::survey;
 use crate::file::{OpenFile, Search};
 use crate::metadata::change_time::stamp;
 use crate::metadata::extent;
 use crate::metadata::transaction::{Effect, Tx};
 use crate::metadata::{inode, lock_names};
-use crate::volume::{Needs, RunResult, Wait};
+use crate::volume::{Needs, Purpose, RunResult, Wait};
 use luna_dlm::{LockError, Mode};
 use luna_format::inode::{FLAG_FROZEN, Inode, Layout};
 use luna_format::{BLOCK_U64, Ino};
@@ -65,8 +66,31 @@ impl Fs {
                 // for example, the source is attached, or the volume has no snapshots yet
                 Err(error) => tracing::debug!(ino = part.source, %error, "copying the data: the files cannot share it"),
             }
+            if at == 0 {
+                self.volume.until_space(|| self.refuse_hopeless_copy(part))?;
+            }
         }
         self.io.copy_range((from, at), (to, target), len)
+    }
+
+    /// A copy of a whole image that cannot fit would purge all retained images and pause thin-provisioned VMs before it failed.
+    fn refuse_hopeless_copy(&self, part: Part) -> Result<(), FsError> {
+        let source = self.run_reading([part.source], |tx| inode::get(tx, part.source))?;
+        let target = self.run_reading([part.target], |tx| inode::get(tx, part.target))?;
+        let is_whole_image = source.size >= MIN_LIVE_SOURCE_BYTES && (part.may_want_more || part.end >= source.size);
+        if !is_whole_image || target.size > 0 || target.has_extents() || source.blocks <= self.free_below(part.target)? {
+            return Ok(());
+        }
+        let mut data_blocks = 0;
+        let mut next = Some(0);
+        while let Some(window) = next {
+            let step = self.run_reading([part.source], |tx| survey(tx, part.source, window))?;
+            data_blocks += step.found.data_bytes / BLOCK_U64;
+            next = step.next;
+        }
+        let exceeds_quota =
+            self.volume.may_have_retained() && self.volume.exceeds_quota_anyway(target.quota, data_blocks, Purpose::Request)?;
+        if !exceeds_quota && self.volume.has_room(data_blocks, Purpose::Request)? { Ok(()) } else { Err(FsError::NoSpace) }
     }
 
     /// Returns how many bytes of `part` the target shares now; 0: the data must be copied.

@@ -1,5 +1,6 @@
 //! Numbers of free and cached blocks, for statfs and `luna status`.
 
+use super::retention_state::Purpose;
 use crate::error::FsError;
 use crate::volume::Volume;
 use std::sync::atomic::Ordering;
@@ -58,7 +59,7 @@ impl Volume {
 
     /// Whether the volume has this many free blocks for data. If not, this host has looked for what others have freed, has waited for removed
     /// files, and has given up retained images if that helps.
-    pub(crate) fn has_room(&self, blocks: u64) -> Result<bool, FsError> {
+    pub(crate) fn has_room(&self, blocks: u64, purpose: Purpose) -> Result<bool, FsError> {
         let is_enough = || self.free_data_blocks() >= blocks;
         if is_enough() {
             return Ok(true);
@@ -68,7 +69,7 @@ impl Volume {
             self.wait_for_removed_files()?;
             self.refresh_free_space()?;
         }
-        Ok(is_enough() || self.may_have_retained() && self.free_retained_until(blocks, true)?)
+        Ok(is_enough() || self.may_have_retained() && self.free_retained_until(blocks, purpose)?)
     }
 
     /// Whether a request that has failed may be repeated until the LUN has space. Only a mount waits: its lease gate ends a wait that has no hope.

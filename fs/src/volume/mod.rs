@@ -3,8 +3,8 @@
 //! [`Volume::run`] is the only way to read or change metadata (see `run.rs`). The other files do the work behind it:
 //! write-back, freezing, freeing orphans, free space.
 
-pub mod background_errors;
-mod checkpoint;
+mod background_errors;
+pub mod checkpoint;
 mod clock;
 mod discard;
 #[cfg(feature = "fault-injection")]
@@ -37,6 +37,7 @@ pub use image_events::ImageEvent;
 pub(crate) use image_events::ImageEvents;
 pub use news::{apply_news, queue_all_news, take_news};
 pub(crate) use retention::Freed;
+pub(crate) use retention_state::Purpose;
 pub use run::{Needs, RunResult, Wait};
 pub(crate) use run::{PATIENCE, forget_groups};
 pub use runtime::Runtime;

@@ -304,7 +304,9 @@ impl Volume {
                 self.retention.inventory.lock().set_children(origin, siblings);
                 if siblings <= 1 {
                     self.begin_hand_over_wait(origin)?;
-                    reap(self, origin)?;
+                    if reap(self, origin)? == Reaped::Freed {
+                        self.note_swept(origin);
+                    }
                 }
             }
         }

@@ -25,8 +25,21 @@ pub(super) struct HandOverWait {
 pub(super) struct Shortage {
     /// The value of [`RetentionState::changes`] when the operation last looked for space.
     pub(super) seen_changes: u64,
+    /// No image is freed for this operation.
+    pub(super) is_optional: bool,
     /// How often it has looked again since it last freed an image.
     pub(super) looks: u32,
+}
+
+/// Why blocks are wanted, which decides what retained images may be freed for them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// Every block that is gained helps.
+    Headroom,
+    /// All of them must be certain.
+    Request,
+    /// All of them must be possible, because a failure would pause a VM.
+    GuestWrite,
 }
 
 /// The state of `retention.rs`, `shortage.rs` and `space_coming.rs`.

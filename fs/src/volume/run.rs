@@ -158,7 +158,9 @@ impl Volume {
             lock_modes.extend(given.iter().map(|(n, m)| (*n, *m)));
             let body = &mut |tx: &mut Tx<'_>| {
                 tx.has_surveyed = survey.is_some();
-                body(tx)
+                let result = body(tx);
+                retained.is_optional = tx.is_optional;
+                result
             };
             let ended = self.run_once(&lock_modes, &|| self.freeze.check_allowed(), shortage.is_some(), body, (&mut unneeded, &mut ahead));
             for name in unneeded.drain(..) {

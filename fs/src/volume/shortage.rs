@@ -14,7 +14,7 @@
 
 use super::inventory::Demand;
 use super::retention::Freed;
-use super::retention_state::Shortage;
+use super::retention_state::{Purpose, Shortage};
 use super::{ImageEvent, SPACE_PAUSE, Volume, statfs};
 use crate::error::{FsError, QuotaShortfall};
 use crate::metadata::transaction::Tx;
@@ -49,8 +49,9 @@ enum Relief {
     None,
 }
 
-fn certain_blocks(quota: Option<BlockNo>, blocks: u64) -> Demand {
-    Demand { quota, missing: Amount { blocks: blocks.cast_signed(), files: 0 }, accepts_risk: false }
+fn demand_for(purpose: Purpose, quota: Option<BlockNo>, missing_blocks: u64) -> Demand {
+    let blocks = if purpose == Purpose::Headroom { 1 } else { missing_blocks.cast_signed() };
+    Demand { quota, missing: Amount { blocks, files: 0 }, accepts_risk: purpose == Purpose::GuestWrite }
 }
 
 impl Volume {
@@ -61,7 +62,7 @@ impl Volume {
 
     /// Frees one retained image of the volume, or of one quota. The caller holds no locks other than those of files.
     fn relieve(&self, shortage: &mut Shortage, demand: Demand) -> Result<Relief, FsError> {
-        if !self.may_have_retained() {
+        if shortage.is_optional || !self.may_have_retained() {
             return Ok(Relief::None);
         }
         let _turn = self.retention.freeing.take();
@@ -159,11 +160,11 @@ impl Volume {
         totals.free.saturating_sub(totals.free_meta)
     }
 
-    /// Frees retained images until the volume has `blocks` free blocks for data. Returns whether it has. `needs_all`: less is of no use.
+    /// Frees retained images until the volume has `blocks` free blocks for data. Returns whether it has.
     ///
     /// # Errors
     /// `SpaceComing`: call again later, and keep no lock until then.
-    pub(super) fn free_retained_until(&self, blocks: u64, needs_all: bool) -> Result<bool, FsError> {
+    pub(super) fn free_retained_until(&self, blocks: u64, purpose: Purpose) -> Result<bool, FsError> {
         let mut shortage = Shortage::default();
         loop {
             shortage.seen_changes = self.retention_changes();
@@ -172,7 +173,7 @@ impl Volume {
             if missing_blocks == 0 {
                 return Ok(true);
             }
-            match self.relieve(&mut shortage, certain_blocks(None, if needs_all { missing_blocks } else { 1 }))? {
+            match self.relieve(&mut shortage, demand_for(purpose, None, missing_blocks))? {
                 Relief::Retry => {}
                 Relief::Coming => return Err(FsError::SpaceComing),
                 Relief::None => return Ok(false),
@@ -190,11 +191,11 @@ impl Volume {
         }
         self.refresh_free_space()?;
         let before = self.free_data_blocks();
-        Ok(self.until_space(|| self.free_retained_until(before + blocks, false))? || self.free_data_blocks() > before)
+        Ok(self.until_space(|| self.free_retained_until(before + blocks, Purpose::Headroom))? || self.free_data_blocks() > before)
     }
 
     /// Whether a quota with retained images would lack this many blocks even without them. They are then spared.
-    pub(crate) fn exceeds_quota_anyway(&self, quota: BlockNo, blocks: u64) -> Result<bool, FsError> {
+    pub(crate) fn exceeds_quota_anyway(&self, quota: BlockNo, blocks: u64, purpose: Purpose) -> Result<bool, FsError> {
         // Most requests fit into what this host has or can get without the slots of others, one of which may have failed.
         let fits = |tx: &mut Tx<'_>| {
             let missing = blocks.cast_signed() - quota::read_grant(tx, quota, tx.slot)?.blocks;
@@ -216,7 +217,7 @@ impl Volume {
             return Ok(false);
         }
         self.recount_shared_images()?;
-        Ok(!self.retention.inventory.lock().can_meet(certain_blocks(Some(quota), missing_blocks), &BTreeSet::new()))
+        Ok(!self.retention.inventory.lock().can_meet(demand_for(purpose, Some(quota), missing_blocks), &BTreeSet::new()))
     }
 
     /// The background round: updates the inventory, and frees images before the space runs out. May wait for other hosts.
@@ -228,7 +229,7 @@ impl Volume {
             if self.discard && self.disk.is_full() {
                 self.relieve(
                     &mut Shortage { looks: LOOKS_BEFORE_FREEING, ..Shortage::default() },
-                    Demand { accepts_risk: true, ..certain_blocks(None, 1) },
+                    demand_for(Purpose::GuestWrite, None, 1),
                 )?;
             }
         } else {
@@ -239,7 +240,7 @@ impl Volume {
         let is_filling = free < self.retention.last_free_blocks.swap(free, Ordering::Relaxed);
         let headroom = undelete_headroom_blocks(statfs(self).blocks);
         if is_filling && free < headroom && self.retained_blocks() > 0 {
-            self.free_retained_until(headroom, false)?;
+            self.free_retained_until(headroom, Purpose::Headroom)?;
         }
         Ok(())
     }
