@@ -1,13 +1,15 @@
 //! Retained images: restoring them, giving them up when space is short, power failures, and repairs.
 
+use super::image_for_tests::Image;
 use super::tests::{fresh, make, mounted, open, power_cut, recorded, replayed, write};
 use crate::error::FsError;
-use crate::metadata::{dir, inode, xattr};
+use crate::metadata::{dir, inode, lock_names, xattr};
 use crate::mount::{Fs, MIN_IMAGE_BYTES, RetainedImage, UndeleteError};
 use crate::op::{self, Cred, SetAttr};
 use crate::testkit::audit;
 use crate::testkit::hosts::hosts;
-use crate::volume::{ImageEvent, reaper, statfs};
+use crate::volume::{ImageEvent, Needs, reaper, statfs};
+use luna_dlm::Mode;
 use luna_format::dir::retained_entry_name;
 use luna_format::inode::{FLAG_RETAINED, Layout};
 use luna_format::retained::{Cause, NOTE};
@@ -328,6 +330,46 @@ fn copy_on_write_gets_the_space_of_a_deleted_source() {
 }
 
 #[test]
+fn writing_zeroes_gets_the_space_of_a_deleted_copy() {
+    let (_, fs) = retaining();
+    let image = Image::full(&fs, "image", 16);
+    fs.clone_disk(image.ino(), make(&fs, "copy")).expect("clone");
+    (0..8).for_each(|n| _ = write(&fs, &image.file, n * MIB, &vec![7; MIB as usize]).expect("write"));
+    allocate(&fs, make(&fs, "filler"), free_bytes(&fs) - 2 * MIB).expect("fallocate");
+    unlink(&fs, root(&fs), "copy");
+    let other = open(&fs, make(&fs, "other"), libc::O_RDWR);
+    fs.fallocate_wait(&other, libc::FALLOC_FL_ZERO_RANGE, 0, 5 * MIB).expect("write zeroes");
+}
+
+#[test]
+fn a_copy_that_cannot_fit_costs_no_retained_image() {
+    let (_, fs) = retaining();
+    let image = Image::full(&fs, "image", 24);
+    delete_allocated(&fs, root(&fs), "deleted", 16 * MIB);
+    allocate(&fs, make(&fs, "filler"), free_bytes(&fs) - 2 * MIB).expect("fallocate");
+    let copy = open(&fs, make(&fs, "copy"), libc::O_RDWR);
+    assert!(matches!(fs.copy_range((&image.file, 0), (&copy, 0), 24 * MIB, false), Err(FsError::NoSpace)));
+    assert_eq!(paths(&fs), ["deleted"]);
+}
+
+#[test]
+fn defragmentation_costs_no_retained_image() {
+    let (_, fs) = retaining();
+    let image = Image::fragmented(&fs, 2, 4);
+    image.delete("first");
+    let tenant = mkdir(&fs, root(&fs), "tenant", 0o755, 0);
+    let set_limit =
+        |mib: u64| fs.change_quota(tenant, format!("limit {} none", mib * MIB / BLOCK_U64).as_bytes(), &|| true).expect("limit");
+    set_limit(40);
+    fs.run(|tx| op::rename(tx, tx.sb.root_ino, b"image", tenant, b"image", 0)).expect("rename");
+    delete_allocated(&fs, tenant, "deleted", 20 * MIB);
+    set_limit(21);
+    assert!(matches!(fs.defragment_in_place(image.ino(), 0), Err(FsError::NoSpace)));
+    assert_eq!(paths(&fs), ["tenant/deleted"]);
+    assert!(image.is_intact());
+}
+
+#[test]
 fn a_quota_takes_back_its_own_images_whichever_host_has_deleted_them() {
     let all = hosts(2, |_| None);
     all.iter().for_each(|host| host.fs.volume.set_retention(DAY, "kvm"));
@@ -349,6 +391,84 @@ fn a_quota_takes_back_its_own_images_whichever_host_has_deleted_them() {
     create_in(writer, tenant, "fifth file");
     create_in(writer, tenant, "sixth file");
     assert_eq!(paths(deleter), ["outside", "tenant/c"]);
+}
+
+#[test]
+fn a_refused_request_costs_no_linked_clone() {
+    let (_, fs) = retaining();
+    let tenant = mkdir(&fs, root(&fs), "tenant", 0o755, 0);
+    fs.change_quota(tenant, format!("limit {} none", 40 * MIB / BLOCK_U64).as_bytes(), &|| true).expect("limit");
+    let template = create_in(&fs, tenant, "template");
+    allocate(&fs, template, 30 * MIB).expect("fallocate");
+    for name in ["a", "b", "c"] {
+        let clone = create_in(&fs, tenant, name);
+        fs.clone_disk(template, clone).expect("clone");
+        allocate(&fs, clone, MIB).expect("fallocate");
+        unlink(&fs, tenant, name);
+    }
+    let outside = make(&fs, "outside");
+    allocate(&fs, outside, 20 * MIB).expect("fallocate");
+    let expect_refusal = |request: &str, result: Result<(), FsError>| {
+        assert!(matches!(result, Err(FsError::NoSpace)), "{request}: {result:?}");
+        assert_eq!(paths(&fs).len(), 3, "{request} has cost an image");
+    };
+    expect_refusal("fallocate", allocate(&fs, make(&fs, "huge"), free_bytes(&fs) + 20 * MIB));
+    expect_refusal("fallocate in the quota", allocate(&fs, create_in(&fs, tenant, "large"), 20 * MIB));
+    expect_refusal("a small fallocate in the quota", allocate(&fs, create_in(&fs, tenant, "small"), 12 * MIB));
+    expect_refusal("rename", fs.run(|tx| op::rename(tx, tx.sb.root_ino, b"outside", tenant, b"moved", 0)));
+    expect_refusal("snapshot", fs.snapshot(&[(outside, create_in(&fs, tenant, "snapshot"))]));
+}
+
+/// Each of these copies would cost a hand-over, for which the write would have to wait.
+#[test]
+fn a_write_spares_older_images_that_share_all_their_blocks() {
+    let (disk, fs) = retaining();
+    for name in ["a", "b"] {
+        let source = make(&fs, &format!("source of {name}"));
+        scatter(&fs, source, 2, 1);
+        fs.clone_disk(source, make(&fs, name)).expect("clone");
+        unlink(&fs, root(&fs), name);
+    }
+    delete_allocated(&fs, root(&fs), "large", free_bytes(&fs) - 2 * MIB);
+    let writer = open(&fs, make(&fs, "written"), libc::O_RDWR | libc::O_DIRECT);
+    let data = vec![7; MIB as usize];
+    (0..5).for_each(|n| assert_eq!(write(&fs, &writer, n * MIB, &data).expect("write"), 1 << 20));
+    close(&fs, writer);
+    assert_eq!(paths(&fs), ["a", "b"]);
+    assert_clean(&fs, &*disk);
+}
+
+/// The write could be waiting for another host that frees a retained image, and has to read the orphan directory for that.
+#[test]
+fn a_change_that_waits_for_a_write_does_not_keep_the_orphan_directory() {
+    let all = hosts(2, |_| None);
+    let fs = &all[0].fs;
+    fs.volume.set_retention(DAY, "kvm");
+    let image = [fs.inodes.get_or_insert(make(fs, "image"), &fs.volume.locks)];
+    let orphans = lock_names::inode(fs.volume.sb().orphan_dir(0));
+    std::thread::scope(|scope| {
+        let _write = fs.io.lock_shared(&image[0]);
+        scope.spawn(|| fs.io.with_all_ex(&image, &Needs::from([(orphans, Mode::Ex)]), |_| Ok(Some(()))).expect("change"));
+        let is_released = |_| {
+            std::thread::sleep(Duration::from_millis(10));
+            image[0].io_lock.is_wanted() && all[1].fs.volume.locks.try_want(&orphans, Mode::Ex).is_ok()
+        };
+        assert!((0..3000).any(is_released));
+    });
+}
+
+#[test]
+fn buffered_appends_count_toward_the_size_of_a_deleted_image() {
+    let (_, fs) = retaining();
+    let ino = make(&fs, "fresh.raw");
+    let file = open(&fs, ino, libc::O_WRONLY);
+    fs.ftruncate(&file, MIN_IMAGE_BYTES - 3 * BLOCK_U64).expect("truncate");
+    for blocks_left in [3, 2, 1] {
+        write(&fs, &file, MIN_IMAGE_BYTES - blocks_left * BLOCK_U64, &[7; 4096]).expect("append");
+    }
+    unlink(&fs, root(&fs), "fresh.raw");
+    close(&fs, file);
+    assert_eq!(retained(&fs).iter().map(|image| image.attr.size).collect::<Vec<_>>(), [MIN_IMAGE_BYTES]);
 }
 
 /// At every point, the old content is either still under its name or retained, until it is purged.

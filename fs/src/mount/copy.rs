@@ -12,12 +12,13 @@
 use super::Fs;
 use super::versions::File;
 use crate::error::{FsError, Step};
+use crate::file::fragmentation::survey;
 use crate::file::{OpenFile, Search};
 use crate::metadata::change_time::stamp;
 use crate::metadata::extent;
 use crate::metadata::transaction::{Effect, Tx};
 use crate::metadata::{inode, lock_names};
-use crate::volume::{Needs, RunResult, Wait};
+use crate::volume::{Needs, Purpose, RunResult, Wait};
 use luna_dlm::{LockError, Mode};
 use luna_format::inode::{FLAG_FROZEN, Inode, Layout};
 use luna_format::{BLOCK_U64, Ino};
@@ -65,8 +66,31 @@ impl Fs {
                 // for example, the source is attached, or the volume has no snapshots yet
                 Err(error) => tracing::debug!(ino = part.source, %error, "copying the data: the files cannot share it"),
             }
+            if at == 0 {
+                self.volume.until_space(|| self.refuse_hopeless_copy(part))?;
+            }
         }
         self.io.copy_range((from, at), (to, target), len)
+    }
+
+    /// A copy of a whole image that cannot fit would purge all retained images and pause thin-provisioned VMs before it failed.
+    fn refuse_hopeless_copy(&self, part: Part) -> Result<(), FsError> {
+        let source = self.run_reading([part.source], |tx| inode::get(tx, part.source))?;
+        let target = self.run_reading([part.target], |tx| inode::get(tx, part.target))?;
+        let is_whole_image = source.size >= MIN_LIVE_SOURCE_BYTES && (part.may_want_more || part.end >= source.size);
+        if !is_whole_image || target.size > 0 || target.has_extents() || source.blocks <= self.free_below(part.target)? {
+            return Ok(());
+        }
+        let mut data_blocks = 0;
+        let mut next = Some(0);
+        while let Some(window) = next {
+            let step = self.run_reading([part.source], |tx| survey(tx, part.source, window))?;
+            data_blocks += step.found.data_bytes / BLOCK_U64;
+            next = step.next;
+        }
+        let exceeds_quota =
+            self.volume.may_have_retained() && self.volume.exceeds_quota_anyway(target.quota, data_blocks, Purpose::Request)?;
+        if !exceeds_quota && self.volume.has_room(data_blocks, Purpose::Request)? { Ok(()) } else { Err(FsError::NoSpace) }
     }
 
     /// Returns how many bytes of `part` the target shares now; 0: the data must be copied.
@@ -123,15 +147,30 @@ impl Fs {
             return Ok(true);
         }
         // The shared blocks stay charged to the quota of the source, even after it is deleted. Anyone who can read a file could use up that quota.
-        Ok(source.size >= MIN_LIVE_SOURCE_BYTES && source.quota == target.quota && !self.is_written(file)?)
+        Ok(source.size >= MIN_LIVE_SOURCE_BYTES
+            && source.quota == target.quota
+            && !self.is_written(file)?
+            && self.has_room_to_unshare(file.inode.ino, source)?)
     }
 
-    /// Whether a process writes the file. Its writes would wait for the clone, and would be copy-on-write from then on.
+    /// Whether the source could still overwrite all the blocks that it has to itself now. If not, the copy should fail rather than its guest.
+    fn has_room_to_unshare(&self, ino: Ino, source: &Inode) -> Result<bool, FsError> {
+        let exclusive_blocks = source.blocks.saturating_add_signed(-source.inherited.max(0));
+        if self.free_below(ino)? >= exclusive_blocks {
+            return Ok(true);
+        }
+        self.volume.refresh_free_space()?;
+        Ok(self.free_below(ino)? >= exclusive_blocks)
+    }
+
+    /// Whether a process has the file open for writing. Its writes would wait for the clone, and would be copy-on-write from then on.
     ///
-    /// Another host pins the inode lock while it writes. The open lock cannot tell, because the copying process holds it too. Missing an idle
-    /// writer is harmless: a clone is always a correct copy.
+    /// Another host pins the inode lock while it writes. The open lock cannot tell, because the copying process holds it too. An idle writer
+    /// is known from the reports of its host, which are up to two seconds old.
     fn is_written(&self, file: &OpenFile) -> Result<bool, FsError> {
-        if file.inode.writers.load(Ordering::Acquire) > 0 {
+        if file.inode.writers.load(Ordering::Acquire) > 0
+            || self.has_remote_writer.get().is_some_and(|has_writer| has_writer(file.inode.ino))
+        {
             return Ok(true);
         }
         // `try_want` would also fail for a hold on this host, such as that of a second copy of the same file.

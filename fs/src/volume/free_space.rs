@@ -1,5 +1,6 @@
 //! Numbers of free and cached blocks, for statfs and `luna status`.
 
+use super::retention_state::Purpose;
 use crate::error::FsError;
 use crate::volume::Volume;
 use std::sync::atomic::Ordering;
@@ -7,6 +8,9 @@ use std::time::Duration;
 
 /// Time between two tries of a request that a full LUN has refused.
 pub(crate) const SPACE_PAUSE: Duration = Duration::from_millis(250);
+
+/// A volume is crowded once less than one segment in this many is empty.
+const CROWDED_DIVISOR: u64 = 3;
 
 /// Size and free space of the volume, as far as this host knows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -17,6 +21,20 @@ pub struct Totals {
     pub free: u64,
     /// Free blocks in metadata segments.
     pub free_meta: u64,
+    /// Free blocks in segments that hold data. Metadata cannot use them.
+    pub in_gaps: u64,
+}
+
+impl Totals {
+    /// The free blocks that metadata can use.
+    pub fn metadata_room(&self) -> u64 {
+        self.free.saturating_sub(self.in_gaps)
+    }
+
+    /// Whether empty segments are so scarce that copy-on-write should fill gaps first, although that costs more transactions.
+    pub(crate) fn is_crowded(&self) -> bool {
+        self.metadata_room() < self.blocks / CROWDED_DIVISOR
+    }
 }
 
 /// Returns the totals for statfs. They are exact for groups that this host has locked. For others they are as old as
@@ -29,7 +47,7 @@ pub fn statfs(vol: &Volume) -> Totals {
     let meta = vol.meta.lock();
     let (free, free_meta) = meta.hints.totals();
     let gone = vol.gone_blocks.load(Ordering::Relaxed);
-    Totals { blocks: groups.saturating_sub(own + gone), free, free_meta }
+    Totals { blocks: groups.saturating_sub(own + gone), free, free_meta, in_gaps: meta.hints.total_in_gaps() }
 }
 
 impl Volume {
@@ -41,7 +59,7 @@ impl Volume {
 
     /// Whether the volume has this many free blocks for data. If not, this host has looked for what others have freed, has waited for removed
     /// files, and has given up retained images if that helps.
-    pub(crate) fn has_room(&self, blocks: u64) -> Result<bool, FsError> {
+    pub(crate) fn has_room(&self, blocks: u64, purpose: Purpose) -> Result<bool, FsError> {
         let is_enough = || self.free_data_blocks() >= blocks;
         if is_enough() {
             return Ok(true);
@@ -51,7 +69,7 @@ impl Volume {
             self.wait_for_removed_files()?;
             self.refresh_free_space()?;
         }
-        Ok(is_enough() || self.may_have_retained() && self.free_retained_until(blocks, true)?)
+        Ok(is_enough() || self.may_have_retained() && self.free_retained_until(blocks, purpose)?)
     }
 
     /// Whether a request that has failed may be repeated until the LUN has space. Only a mount waits: its lease gate ends a wait that has no hope.

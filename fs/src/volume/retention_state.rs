@@ -2,15 +2,21 @@
 
 use super::inventory::Inventory;
 use luna_dlm::Hold;
+use luna_format::{Ino, Slot};
 use luna_lun::{Turn, Waiter};
 use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 /// This host has freed a clone, and the blocks of its deleted origin are being handed over to another image.
+#[derive(Default)]
 pub(super) struct HandOverWait {
-    /// Tells the other hosts that space is coming.
-    pub(super) _hold: Hold,
+    /// Tells the other hosts that space is coming. `None` if another host was telling them already.
+    pub(super) hold: Option<Hold>,
+    /// The deleted origins that are not handed over yet, and the heirs that have not swept yet.
+    pub(super) versions: BTreeSet<Ino>,
     pub(super) since: Duration,
 }
 
@@ -19,24 +25,39 @@ pub(super) struct HandOverWait {
 pub(super) struct Shortage {
     /// The value of [`RetentionState::changes`] when the operation last looked for space.
     pub(super) seen_changes: u64,
-    /// How many blocks are missing, if that is known. No image is freed for a request that would fail anyway.
-    pub(super) missing_blocks: u64,
+    /// No image is freed for this operation.
+    pub(super) is_optional: bool,
     /// How often it has looked again since it last freed an image.
     pub(super) looks: u32,
 }
 
-/// The state of `retention.rs` and `shortage.rs`.
+/// Why blocks are wanted, which decides what retained images may be freed for them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// Every block that is gained helps.
+    Headroom,
+    /// All of them must be certain.
+    Request,
+    /// All of them must be possible, because a failure would pause a VM.
+    GuestWrite,
+}
+
+/// The state of `retention.rs`, `shortage.rs` and `space_coming.rs`.
 pub(crate) struct RetentionState {
     /// How long images are retained; zero if they are not. `None` until the cluster has told this host, and nothing expires until then.
     pub(super) period: Mutex<Option<Duration>>,
     pub(super) inventory: Mutex<Inventory>,
     /// When the orphan directories of all slots were last read.
     pub(super) refreshed_at: Mutex<Option<Duration>>,
+    /// When the orphan directory of a slot was last found locked for a long time.
+    pub(super) contended_at: Mutex<BTreeMap<Slot, Duration>>,
     /// Taken by the one thread that frees an image for its space.
     pub(super) freeing: Turn<()>,
     /// Increases whenever an image was freed for its space, or may have been by another host.
     pub(super) changes: AtomicU64,
     pub(super) hand_over: Mutex<Option<HandOverWait>>,
+    /// The first and the last time that an operation has met a pending hand-over during the latest shortage.
+    pub(super) stall: Mutex<Option<Range<Duration>>>,
     /// The free blocks at the last background round.
     pub(super) last_free_blocks: AtomicU64,
     /// A background round is queued or running.
@@ -49,9 +70,11 @@ impl RetentionState {
             period: Mutex::default(),
             inventory: Mutex::default(),
             refreshed_at: Mutex::default(),
+            contended_at: Mutex::default(),
             freeing: Turn::new((), waiter),
             changes: AtomicU64::new(0),
             hand_over: Mutex::default(),
+            stall: Mutex::default(),
             last_free_blocks: AtomicU64::new(0),
             has_round: AtomicBool::new(false),
         }

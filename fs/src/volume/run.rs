@@ -158,7 +158,9 @@ impl Volume {
             lock_modes.extend(given.iter().map(|(n, m)| (*n, *m)));
             let body = &mut |tx: &mut Tx<'_>| {
                 tx.has_surveyed = survey.is_some();
-                body(tx)
+                let result = body(tx);
+                retained.is_optional = tx.is_optional;
+                result
             };
             let ended = self.run_once(&lock_modes, &|| self.freeze.check_allowed(), shortage.is_some(), body, (&mut unneeded, &mut ahead));
             for name in unneeded.drain(..) {
@@ -196,9 +198,9 @@ impl Volume {
                     return Ok(RunResult::WouldWait);
                 }
                 Stop::Full | Stop::Quota(_) if wait != Wait::Yes => return Ok(RunResult::WouldWait),
-                Stop::Quota(quota) => {
+                Stop::Quota(shortfall) => {
                     release_groups(&mut held, needs);
-                    self.find_quota_space(quota, &mut quota_tries, &mut retained, !given.is_empty())?;
+                    self.find_quota_space(shortfall, &mut quota_tries, &mut retained, !given.is_empty())?;
                 }
                 Stop::Frozen if wait != Wait::Yes && !self.may_change_now() => return Ok(RunResult::WouldWait),
                 Stop::Frozen if wait != Wait::Yes => {}
@@ -341,7 +343,7 @@ impl Volume {
         }
     }
 
-    /// The simulator has no time limit. There, every second operation gives up its locks at once.
+    /// Most simulations have no time limit. There, every second operation gives up its locks at once.
     fn patience(&self) -> Duration {
         if self.runtime.is_some() && self.runs.load(Ordering::Relaxed).is_multiple_of(2) { Duration::ZERO } else { PATIENCE }
     }
@@ -366,7 +368,9 @@ impl Volume {
         meta.is_lun_full = is_lun_full;
         let sb = self.sb();
         let pending_mtime = |ino| self.pending_mtime(ino);
+        let appended_size = |ino| self.listener.get().map_or(0, |listener| listener.appended_size(ino));
         let mut tx = Tx::new(&sb, self.id, self.slot, self.now_ns(), &mut meta, lock_modes, &pending_mtime);
+        tx.appended_size = &appended_size;
         let done = body(&mut tx).and_then(|()| quota::settle(&mut tx));
         unneeded.append(&mut tx.unneeded);
         *ahead = std::mem::take(&mut tx.ahead);

@@ -2,10 +2,15 @@
 
 use super::link::{DATA, send_through};
 use super::set::Set;
-use super::sites::{A, B, BLOCK, KIB, MAX_OVERHEAD_BYTES, MIB, Sites, last_json, luna, number, text};
+use super::sites::{A, B, BLOCK, KIB, MAX_OVERHEAD_BYTES, MIB, Sites, last_json, luna, number, setup, text};
 use anyhow::ensure;
-use luna_tests::Result;
-use std::{fs, os::unix::fs::MetadataExt};
+use luna_tests::{Result, Setup};
+use std::{
+    fs,
+    os::fd::AsRawFd,
+    os::unix::fs::{FileExt, MetadataExt},
+    time::Duration,
+};
 
 /// Sends a round that needs at most `data_bytes` of data, and returns its recovery point.
 fn expect_sent(set: &mut Set, data_bytes: usize, change: &str) -> Result<String> {
@@ -97,13 +102,20 @@ fn the_link_carries_little_more_than_the_changes_and_no_moved_blocks(sites: &Sit
     ensure!(link_bytes * 100 <= round.changed_bytes * 102, "the link has carried {link_bytes} bytes for {round:?}");
     ensure!(round.sent_bytes.abs_diff(transfer.forward_bytes) < KIB, "{} bytes were sent: {round:?}", transfer.forward_bytes);
 
-    let report: serde_json::Value = serde_json::from_str(&luna(&["defrag", &image, "--json"])?.ok("luna defrag")?.out)?;
-    ensure!(number(&report[0]["moved_bytes"])? == 8 * MIB, "{report}");
+    // Rewriting a block moves it, as defragmentation does.
+    let file = fs::File::options().write(true).open(&image)?;
+    offsets.iter().try_for_each(|offset| file.write_all_at(&set.images[A]["vm.raw"][*offset..][..2 * BLOCK], *offset as u64))?;
     set.write_each(A, "vm.raw", &[BLOCK, 5 * MIB + 3 * BLOCK], BLOCK)?;
-    expect_sent(&mut set, 2 * BLOCK, "defragmentation with two writes")?;
-    let replica = text(set.snapshot(B, "vm.raw", &set.newest(B)?));
-    let layout: serde_json::Value = serde_json::from_str(&luna(&["du", "--extents", "--json", &replica])?.ok("luna du")?.out)?;
-    ensure!(number(&layout[0]["extents"])? <= 8 * 4, "the replica is still fragmented: {layout}");
+    let base = expect_sent(&mut set, 2 * BLOCK, "moved blocks and two writes")?;
+
+    let base = fs::File::open(set.snapshot(B, "vm.raw", &base))?;
+    set.write_each(A, "vm.raw", &[MIB, 3 * MIB + BLOCK], BLOCK)?;
+    let compared = set.send_with(A, &["--check"])?.point;
+    // The retention rule may have deleted the name of the base.
+    let base_path = format!("/proc/{}/fd/{}", std::process::id(), base.as_raw_fd());
+    let stored = luna(&["diff", &base_path, &text(set.snapshot(B, "vm.raw", &compared))])?.ok("luna diff")?.out;
+    let stored_bytes: usize = stored.lines().filter_map(|line| line.split(' ').nth(1)?.parse::<usize>().ok()).sum();
+    ensure!(stored_bytes == 2 * BLOCK, "a comparison has stored more than the two changed blocks: {stored}");
     Ok(())
 }
 
@@ -149,5 +161,21 @@ fn every_kind_of_change_is_sent_economically() -> Result {
     sites.run(images_are_resized_added_and_removed)?;
     sites.run(an_image_is_rolled_back_or_replaced)?;
     sites.run(a_carried_copy_seeds_the_replica_and_a_check_repairs_it)?;
+    sites.finish()
+}
+
+#[test]
+fn a_replica_is_defragmented_once_a_day() -> Result {
+    let sites = Sites::with("replica-defrag", [setup(1), Setup { options: "autodefrag", ..setup(1) }])?;
+    let mut set = Set::new(&sites, "daily", &[("vm.raw", MIB)])?;
+    set.send(A)?;
+    set.age(B, Duration::from_secs(24 * 3600))?;
+    let offsets: Vec<usize> = (0..MIB).step_by(4 * BLOCK).collect();
+    set.write_each(A, "vm.raw", &offsets, 3 * BLOCK)?;
+    let point = set.send(A)?.point;
+    let replica = text(set.snapshot(B, "vm.raw", &point));
+    let layout: serde_json::Value = serde_json::from_str(&luna(&["du", "--extents", "--json", &replica])?.ok("luna du")?.out)?;
+    ensure!(number(&layout[0]["extents"])? == 1, "the replica is still fragmented: {layout}");
+    drop(set);
     sites.finish()
 }

@@ -5,10 +5,12 @@
 
 use super::catalog::{Original, Point};
 use super::checksums;
-use super::store::{RECEIVE_LOCK, Store, free_percent};
+use super::store::{RECEIVE_LOCK, Store};
 use crate::cmd::versions::attribute::{make, path_of, token};
-use crate::cmd::versions::chunks::Chunk;
+use crate::cmd::versions::content_filter::{BaseContent, changed_runs};
+use crate::{control, mounts};
 use anyhow::{Context, Result, ensure};
+use luna_control::{Command, reply::Defragmented};
 use luna_format::retained::TEMPORARY_PREFIX;
 use luna_lun::AlignedBuf;
 use luna_replication::manifest::{Image, Manifest};
@@ -16,12 +18,14 @@ use luna_replication::message::{Bitmap, Method, PointId, Position, Ready};
 use luna_replication::transfer::{BLOCK_BYTES, CHECKSUM_SPAN_BYTES};
 use rustix::fs::{FallocateFlags, OFlags};
 use serde::{Deserialize, Serialize};
-use std::{fs::File, os::unix::fs::FileExt};
+use std::fs::File;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::time::{Duration, Instant};
 
 const DIRECTORY: &str = ".part";
 const CHECKPOINT_FILE: &str = ".checkpoint.json";
-/// The same limit as for automatic defragmentation.
-const MIN_FREE_PERCENT_TO_REWRITE: u64 = 20;
+/// Defragmentation delays a recovery point by at most this long.
+const MAX_DEFRAG_WAIT: Duration = Duration::from_secs(300);
 const MAX_CHECKPOINT_BYTES: usize = 16 << 10;
 
 /// How far a transfer has come.
@@ -153,8 +157,16 @@ impl Staging {
 }
 
 impl Incoming<'_> {
-    /// The position and the length must have been admitted.
+    /// Writes the blocks that differ from the working copy. Rewriting an equal one would unshare it from the older recovery points. The
+    /// position and the length must have been admitted.
     pub fn write(&self, at: Position, bytes: &[u8]) -> Result<()> {
+        let has_base = self.checkpoint.ready.methods[at.image] != Method::Full;
+        let base = has_base.then(|| BaseContent { file: &self.files[at.image], size: self.images[at.image].size });
+        let runs = changed_runs(bytes, at.offset, base);
+        runs.into_iter().try_for_each(|run| self.write_run(Position { offset: at.offset + run.start as u64, ..at }, &bytes[run]))
+    }
+
+    fn write_run(&self, at: Position, bytes: &[u8]) -> Result<()> {
         let (blocks, tail) = bytes.split_at(bytes.len() - bytes.len() % BLOCK_BYTES as usize);
         let file = &self.files[at.image];
         let mut buffer = AlignedBuf::new(blocks.len());
@@ -167,20 +179,15 @@ impl Incoming<'_> {
         Ok(())
     }
 
-    /// Defragmentation has made these blocks contiguous on the source. Rewriting them as a whole does the same here, or else the replica would
-    /// fragment without limit. That keeps another copy in the older recovery points, so it is skipped while space is short.
-    pub fn patch(&self, at: Position, changed: &Bitmap, block_count: u64, bytes: &[u8]) -> Result<()> {
-        const BLOCK: usize = BLOCK_BYTES as usize;
-        let mut blocks = changed.ones().zip(bytes.chunks(BLOCK));
-        if free_percent(&self.staging.entry("."))? < MIN_FREE_PERCENT_TO_REWRITE {
-            return blocks.try_for_each(|(index, block)| self.write(Position { offset: at.offset + (index * BLOCK) as u64, ..at }, block));
+    /// Writes the blocks of a `patch` frame, which only earlier releases send.
+    pub fn patch(&self, at: Position, changed: &Bitmap, mut bytes: &[u8]) -> Result<()> {
+        let indexes: Vec<usize> = changed.ones().collect();
+        for run in indexes.chunk_by(|a, b| a + 1 == *b) {
+            let (data, rest) = bytes.split_at(run.len() * BLOCK_BYTES as usize);
+            self.write(Position { offset: at.offset + run[0] as u64 * BLOCK_BYTES, ..at }, data)?;
+            bytes = rest;
         }
-        let file = &self.files[at.image];
-        let mut chunk = Chunk::read(file, at.offset, block_count * BLOCK_BYTES)?;
-        for (index, block) in blocks {
-            chunk.bytes_mut()[index * BLOCK..][..BLOCK].copy_from_slice(block);
-        }
-        file.write_all_at(chunk.bytes(), at.offset).with_context(|| self.cannot_write(at.image))
+        Ok(())
     }
 
     pub fn zero(&self, at: Position, length: u64) -> Result<()> {
@@ -213,6 +220,19 @@ impl Incoming<'_> {
         self.checkpoint.ready.start = position;
         self.staging.write_json(CHECKPOINT_FILE, &self.checkpoint)?;
         self.staging.sync()
+    }
+
+    /// Runs the daily defragmentation, which the daemon starts by itself only for images that stay open.
+    pub fn defragment(&self) -> Result<()> {
+        let deadline = Instant::now() + MAX_DEFRAG_WAIT;
+        let mount = mounts::holding(&self.staging.path)?.context("the volume is not mounted")?;
+        for (image, file) in self.images.iter().zip(&self.files) {
+            let timeout = deadline.checked_duration_since(Instant::now()).context("it takes too long")?;
+            // The changes of the whole day are not known here, so only the limit of 2% applies.
+            let command = Command::DefragPass { ino: file.metadata()?.ino(), changed_bytes: image.size };
+            control::ask_recent::<Defragmented>(&mount.dir, &command, timeout)?;
+        }
+        Ok(())
     }
 
     pub fn originals(&self) -> Vec<Original> {

@@ -16,7 +16,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use luna_replication::manifest::Manifest;
 use luna_replication::message::{Hello, Inventory, MAX_POINTS, Message, PointId, Position, Reason, Refusal, unexpected};
 use luna_replication::primary::{Conflict, SetState};
-use luna_replication::retention::{self, Arrival};
+use luna_replication::retention::{self, Arrival, DAY_MS};
 use luna_replication::transfer::Transfer;
 use std::{
     io::{IsTerminal, stdin, stdout},
@@ -241,6 +241,14 @@ impl Round<'_> {
             return Err(error);
         }
         incoming.sync()?;
+        let is_first_of_the_day = points.last().is_some_and(|newest| newest.time_ms / DAY_MS != point.time_ms / DAY_MS);
+        // Only root can reach the daemon.
+        if is_first_of_the_day
+            && rustix::process::geteuid().is_root()
+            && let Err(error) = incoming.defragment()
+        {
+            eprintln!("luna: warning: the daily defragmentation of the replica is incomplete: {error:#}");
+        }
         self.commit(&point, &incoming)?;
         drop(incoming);
         staging.clear(&[])?;
@@ -268,7 +276,7 @@ impl Round<'_> {
             let write = |(message, end): (Message, Position)| match message {
                 Message::Data { at, bytes } => incoming.write(at, &bytes).map(|()| end),
                 Message::Zero { at, length } => incoming.zero(at, length).map(|()| end),
-                Message::Patch { at, changed, block_count, bytes } => incoming.patch(at, &changed, block_count, &bytes).map(|()| end),
+                Message::Patch { at, changed, bytes, .. } => incoming.patch(at, &changed, &bytes).map(|()| end),
                 _ => Ok(end),
             };
             map_in_order(writes, write, |end| {
