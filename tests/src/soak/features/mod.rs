@@ -34,6 +34,7 @@ const FEATURES: &[(&str, Feature)] = &[
     ("rollback", operations::roll_back),
     ("undelete", operations::undelete),
     ("defrag", operations::defragment),
+    ("automatic defragmentation", operations::run_daily_pass),
     ("incremental export", operations::export),
     ("incremental replication", operations::replicate),
     ("freeze", operations::freeze),

@@ -3,12 +3,14 @@
 use super::content::{self, MIB_SECTORS, offset_of};
 use super::guest::{ACTIVE_SECTORS, Observed};
 use super::history::tick;
-use super::site::{Backup, HOSTS, IMAGE_SECTORS, Image, MIB, Site, TENANT, Vm, luna, luna_json};
-use crate::{Result, io::direct, luna_bin, tool};
+use super::site::{Backup, HOSTS, IMAGE_SECTORS, Image, MIB, PATIENCE, Site, TENANT, Vm, luna, luna_json};
+use crate::{Result, cluster::connect_to, io::direct, luna_bin, tool};
 use anyhow::{Context, ensure};
+use luna_control::{Command, ask, reply::Defragmented};
 use luna_format::attribute::INHERITED;
 use rustix::fs::{FallocateFlags, fallocate, getxattr};
 use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
 
 const MAX_SNAPSHOTS: usize = 2;
 const MAX_CLONES: usize = 1;
@@ -147,6 +149,17 @@ pub(super) fn defragment(site: &mut Site, vm: &mut Vm) -> Result<bool> {
     let report = site.online(vm, || luna_json(&["defrag", &path]))?.result;
     site.verify(&vm.image)?;
     Ok(report[0]["moved_bytes"].as_u64() > Some(0))
+}
+
+/// Starts the pass that the daemon would run once a day.
+pub(super) fn run_daily_pass(site: &mut Site, vm: &mut Vm) -> Result<bool> {
+    let snapshot = take_snapshot(site, vm)?;
+    delete(site, vm, &snapshot)?;
+    let ino = fs::metadata(site.path(vm.host, &vm.image.name))?.ino();
+    let daemon = connect_to(&site.cluster.hosts[vm.host].dir, PATIENCE)?;
+    let pass = site.online(vm, || Ok(ask::<Defragmented>(daemon, &Command::DefragPass { ino, changed_bytes: MIB })?))?.result;
+    site.verify(&vm.image)?;
+    Ok(pass.moved_bytes > 0)
 }
 
 /// Counts only if the export is incremental.
