@@ -61,13 +61,16 @@ fn versions_keep_their_content() {
     assert!(versions > 3 * seeds && defrags > seeds, "too quiet: {versions} versions, {defrags} defragmentations");
 }
 
-/// Undelete, `luna freeze`, split and export beside snapshots and defragmentation, with all faults.
 /// With more hosts, refused writes on a full volume can exceed the limit for progress (`docs/internals/testing.md`).
+fn with_maintenance(seed: u64) -> Setup {
+    Setup { maintenance: true, hosts: 3, ..with_versions(seed) }
+}
+
+/// Undelete, `luna freeze`, split and export beside snapshots and defragmentation, with all faults.
 #[test]
 fn all_features_work_together() {
     let seeds = std::env::var("LUNA_SEEDS").ok().and_then(|s| s.parse().ok()).unwrap_or(30);
-    let setup = |seed| Setup { maintenance: true, hosts: 3, ..with_versions(seed) };
-    let all: Vec<Stats> = (1..=seeds).map(|seed| expect_no_violation(setup(seed)).files).collect();
+    let all: Vec<Stats> = (1..=seeds).map(|seed| expect_no_violation(with_maintenance(seed)).files).collect();
     let expect_used = |feature: &str, count: fn(&Stats) -> u64| {
         let total: u64 = all.iter().map(count).sum();
         println!("{feature}: {total}");
@@ -78,8 +81,9 @@ fn all_features_work_together() {
     expect_used("split", |stats| stats.splits);
     expect_used("export", |stats| stats.exports);
     expect_used("defragmentation", |stats| stats.defrags);
+    expect_used("automatic defragmentation", |stats| stats.defrag_passes);
     expect_used("freeing a retained image for its space", |stats| stats.early_purges);
-    assert_eq!(expect_no_violation(setup(1)).files, all[0], "the same seed gives another run");
+    assert_eq!(expect_no_violation(with_maintenance(1)).files, all[0], "the same seed gives another run");
 }
 
 /// The volume is on two LUNs, and its chunks move between them all the time. All faults are enabled.
@@ -205,8 +209,10 @@ fn broken_rules_for_defragmentation_are_noticed() {
     for broken in [Broken::KeepsCachedOwnership, Broken::MovesAfterAnInterruption] {
         first_violation_of(with_versions, broken, 1, 100);
     }
-    // Too few seeds write a block while it moves, so `a_vm_writes_while_its_image_is_copied` in luna-fs covers `MovesOverNewerWrites`.
-    // crash.rs notices `MovesBeforeTheFlush` sooner
+    for broken in [Broken::MovesOverNewerWrites, Broken::MovesBeforeTheFlush] {
+        let violation = first_violation_of(with_maintenance, broken, 1, 100);
+        assert!(!violation.contains("progress"), "{violation}");
+    }
 }
 
 #[test]

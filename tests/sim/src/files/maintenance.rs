@@ -1,4 +1,5 @@
-//! What administrators and backups do beside the guests: undelete, `luna freeze`, `luna split`, and the comparison behind `luna export`.
+//! What administrators and backups do beside the guests: undelete, `luna freeze`, `luna split`, the daily defragmentation, and
+//! the comparison behind `luna export`.
 //!
 //! None of this may change the content of a file, so the oracle only learns of a restored name, and of what a freeze has made durable.
 
@@ -7,6 +8,7 @@ use super::oracle::data::{CELL, CELLS};
 use super::oracle::names::{Got, Op};
 use super::report::{Feature, JobReport, Make};
 use super::work::{Call, Maintenance};
+use luna_dlm::Threads as _;
 use luna_format::attribute::INHERITED;
 use luna_format::inode::FLAG_FROZEN;
 use luna_format::retained::Cause;
@@ -20,6 +22,8 @@ use std::time::Duration;
 
 /// Snapshots can make an image share its blocks again as fast as a split copies them.
 const MAX_SPLIT_STEPS: u32 = 8;
+/// The blocks of a deleted snapshot are usually free after this time.
+const SWEEP_TIME: Duration = Duration::from_millis(100);
 
 impl GuestContext {
     pub(super) fn maintain(&self, task: &Maintenance) {
@@ -28,6 +32,7 @@ impl GuestContext {
             Maintenance::Quiesce { duration_ms } => self.quiesce(Duration::from_millis(*duration_ms)),
             Maintenance::Refill { root } => self.refill(*root),
             Maintenance::Split(image) => self.split(*image),
+            Maintenance::DefragPass { image, directory } => self.defragment_in_place(*image, *directory),
             Maintenance::Export { image, directory, changes } => self.export(*image, *directory, changes),
         };
         match result {
@@ -113,6 +118,29 @@ impl GuestContext {
                 }
             }
             self.session(image, libc::O_RDONLY | libc::O_DIRECT, &[Call::Read(0, CELLS)]);
+            Ok(())
+        })
+    }
+
+    /// Displaces some blocks, frees their homes, and runs the daily pass while a guest overwrites the same blocks once more.
+    fn defragment_in_place(&self, image: Ino, directory: Ino) -> Result<(), FsError> {
+        const FLAGS: i32 = libc::O_RDWR | libc::O_DIRECT;
+        let writes = [9, 2, 13, 5].map(|block| Call::Write(block * 8, block * 8 + 8));
+        self.with_open(image, |_| {
+            let snapshot = format!("daily{}", self.id());
+            self.session(image, FLAGS, &[Call::Write(0, CELLS)]);
+            self.make_version(Make::Snapshot, image, directory, snapshot.clone());
+            self.session(image, FLAGS, &writes);
+            self.name(Op::Unlink(directory, snapshot));
+            self.runtime.sleep(SWEEP_TIME);
+
+            let guest = self.clone();
+            let calls: Vec<Call> = writes.iter().flat_map(|write| [Call::Pause(1 + self.id() % 8), write.clone()]).collect();
+            self.runtime.spawn(Box::new(move || guest.session(image, FLAGS, &calls)));
+            if self.fs.defragment_within_budget(image, (CELLS * CELL) as u64)?.moved_bytes > 0 {
+                self.report(JobReport::Used(Feature::DefragPass));
+            }
+            self.session(image, FLAGS, &[Call::Read(0, CELLS)]);
             Ok(())
         })
     }

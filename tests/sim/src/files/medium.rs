@@ -12,6 +12,7 @@
 
 use crate::check::HostId;
 use fastrand::Rng;
+use luna_format::block::is_zero;
 use luna_format::journal::JournalHeader;
 use luna_format::{BLOCK_BYTES, BLOCK_U64, Block, BlockNo, HEADER_BYTES, Incarnation, Kind, Slot, VolumeId, peek};
 use parking_lot::Mutex;
@@ -67,6 +68,8 @@ pub(crate) struct Medium {
     watch: Option<(BlockNo, VolumeId)>,
     /// Chunks of the volume move, so the address of a block on the LUN is not its address on the volume. Its versions are not checked.
     pub(crate) has_map: bool,
+    /// See [`Self::lose_copies`].
+    pub(crate) loses_copies: bool,
     /// The highest version that each home block ever had.
     highest: BTreeMap<BlockNo, u64>,
     /// First block of the journals, and length of each journal; 0: there are none.
@@ -157,10 +160,27 @@ impl Medium {
     /// Makes all blocks durable that were written before the counter `written` had this value.
     pub(crate) fn flush(&mut self, written: u64) {
         self.flushes += 1;
+        if self.loses_copies {
+            self.lose_copies();
+        }
         self.risk.retain(|_, old| {
             old.retain(|(by, _)| *by > written);
             !old.is_empty()
         });
+    }
+
+    /// An unreported cache loss just before a flush. It takes only copies of durable file data, because nothing can protect new data from it.
+    fn lose_copies(&mut self) {
+        let is_copy = |block: &BlockNo| {
+            let Some(content) = self.blocks.get(block).map(|content| &content.0) else { return false };
+            let is_file_data = !is_zero(content) && content[4..8] != luna_format::MAGIC.to_le_bytes();
+            is_file_data && self.blocks.iter().any(|(other, durable)| durable.0 == *content && !self.risk.contains_key(other))
+        };
+        let copies: Vec<BlockNo> = self.risk.keys().copied().filter(is_copy).collect();
+        for (block, old) in self.risk.extract_if(.., |block, _| copies.contains(block)) {
+            let (_, durable) = &old[0];
+            self.blocks.insert(block, block_of(durable));
+        }
     }
 
     fn check_writer(&mut self, who: Option<HostId>, offset: u64) {

@@ -32,6 +32,7 @@ impl World {
         let Some(sb) = self.fs.as_ref().map(|f| f.sb) else { return Ok(()) };
         let broken = self.setup.broken;
         let retains = self.setup.maintenance;
+        self.fs.iter().for_each(|files| files.medium.lock().loses_copies = self.setup.maintenance);
         let Some(s) = self.host_fs(i) else { return Ok(()) };
         let runtime = Arc::clone(&s.runtime);
         let locks = LockCache::with_threads(Arc::clone(&runtime) as _, Arc::clone(&runtime) as _);

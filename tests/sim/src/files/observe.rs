@@ -63,6 +63,7 @@ impl World {
             JobReport::Used(Feature::EarlyPurge) => f.stats.early_purges += 1,
             JobReport::Used(Feature::Quiesce) => f.stats.quiesces += 1,
             JobReport::Used(Feature::Split) => f.stats.splits += 1,
+            JobReport::Used(Feature::DefragPass) => f.stats.defrag_passes += 1,
             JobReport::Used(Feature::Export) => f.stats.exports += 1,
             JobReport::Version(r) => return self.fs_version_report(i, who, member, r),
             JobReport::Device(r) => return self.fs_device_report(i, r),

@@ -97,6 +97,7 @@ pub(crate) enum Feature {
     EarlyPurge,
     Quiesce,
     Split,
+    DefragPass,
     Export,
 }
 

@@ -91,6 +91,8 @@ pub struct Stats {
     pub splits: u64,
     /// Verified comparisons of two snapshots that differ.
     pub exports: u64,
+    /// Passes of automatic defragmentation that moved data.
+    pub defrag_passes: u64,
     /// Defragmentations that moved data.
     pub defrags: u64,
     /// Maps that became valid, and chunks that were copied.

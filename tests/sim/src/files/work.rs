@@ -45,6 +45,7 @@ pub(crate) enum Maintenance {
     Undelete { directory: Ino, name: String },
     Quiesce { duration_ms: u64 },
     Split(Ino),
+    DefragPass { image: Ino, directory: Ino },
     Refill { root: Ino },
     Export { image: Ino, directory: Ino, changes: Vec<Call> },
 }
@@ -52,7 +53,8 @@ pub(crate) enum Maintenance {
 /// `files` must not be empty.
 pub(crate) fn choose_maintenance(rng: &mut Rng, directory: Ino, files: &[Ino]) -> Maintenance {
     let image = files[rng.usize(0..files.len())];
-    match rng.u8(0..11) {
+    match rng.u8(0..14) {
+        11.. => Maintenance::DefragPass { image, directory },
         10 => Maintenance::Refill { root: directory },
         0 => Maintenance::Quiesce { duration_ms: rng.u64(1..100) },
         1..4 => Maintenance::Undelete { directory, name: file_name(rng) },
