@@ -78,7 +78,7 @@ impl Drop for Golden {
 #[test]
 fn volumes_of_every_released_format() -> Result {
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden");
-    let formats = fs::read_dir(&golden)?.flatten().map(|f| f.path()).filter(|p| p.is_dir() && !p.ends_with("0"));
+    let formats = (1..).map(|format: u32| golden.join(format.to_string())).take_while(|dir| dir.is_dir());
     let images: Vec<PathBuf> = formats.flat_map(|f| fs::read_dir(f).into_iter().flatten().flatten().map(|i| i.path())).collect();
     let images: Vec<&PathBuf> = images.iter().filter(|i| i.extension().is_some_and(|e| e == "xz")).collect();
     ensure!(images.len() >= 3, "only {} images in {}", images.len(), golden.display());

@@ -41,7 +41,8 @@ fn troubled_replies() -> Vec<Value> {
     let withdrawn = json!({ "slot": 0, "state": "withdrawn" });
     let read_from_lun = json!({ "members": [{ "state": "member", "silent": true }] });
     let stuck_bypass = json!({ "slot": 0, "disks": [{ "revoking_ms": 9000 }] });
-    vec![host, paused, withdrawn, read_from_lun, stuck_bypass]
+    let fragmented = json!({ "slot": 0, "state": "member", "space": { "total_bytes": 100, "free_bytes": 15, "metadata_free_bytes": 0 } });
+    vec![host, paused, withdrawn, read_from_lun, stuck_bypass, fragmented]
 }
 
 fn observe_problems(facts: &mut Facts) {
