@@ -1,5 +1,5 @@
 #!/bin/sh
-# Runs a command in mount and PID namespaces of its own, with a temporary directory of its own.
+# Runs a command in mount and PID namespaces of its own, with a temporary directory of its own and without standard input.
 #
 #   tests/contain.sh COMMAND [ARGS...]
 #
@@ -87,7 +87,7 @@ wait_for_init() {
 }
 
 case ${1:-} in
-'')
+'' | -h | --help)
     echo "usage: tests/contain.sh COMMAND [ARGS...]" >&2
     exit 2
     ;;
