@@ -32,4 +32,4 @@ for ((attempt = 1; attempt <= MAX_ATTEMPTS; attempt++)); do
 done
 cat "$output"
 cat "$errors" >&2
-exit $status
+exit "$status"
