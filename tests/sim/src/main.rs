@@ -259,6 +259,7 @@ fn add_files(a: Stats, b: Stats) -> Stats {
         maps: a.maps + b.maps,
         copies: a.copies + b.copies,
         defrags: a.defrags + b.defrags,
+        defrag_passes: a.defrag_passes + b.defrag_passes,
         direct_writes: a.direct_writes + b.direct_writes,
         direct_flushes: a.direct_flushes + b.direct_flushes,
         inherited_reads: a.inherited_reads + b.inherited_reads,
