@@ -3,7 +3,7 @@
 //   no-preempt     PREEMPT is refused, with and without ABORT
 //   no-abort       PREEMPT AND ABORT is refused
 //   idle-preempt   both are confirmed, and do nothing
-//   late-preempt   both are confirmed at once, and take effect half a second later
+//   late-preempt   both are confirmed at once, and take effect 0.9 s later, just within the second for which certify watches
 //   hanging-abort  the fence of another host is never answered
 //   busy           every registration is refused, as by an array that is not ready or has no room for it
 //   no-aptpl       like FreeBSD's CTL: APTPL is refused and not among the capabilities, and a key cannot preempt itself
@@ -32,7 +32,7 @@ struct later {
 
 static void *preempt_later(void *argument) {
     struct later *later = argument;
-    usleep(500 * 1000);
+    usleep(900 * 1000);
     syscall(SYS_ioctl, later->fd, IOC_PR_PREEMPT, &later->preempt);
     close(later->fd);
     free(later);
