@@ -5,7 +5,7 @@
 #   make deb           builds the Debian packages luna and luna-proxmox in target/packages; make repo makes a signed apt repository of them
 #   make test          all tests without a real mount, and one or two with real mounts for each promise of the README
 #   make test-all      what CI runs: also the other real mounts, the SAN guests, the previous release, packages, linters and documentation
-#   make test-release  everything: also the slow tests, make model-large and make san. Takes two to three hours on two cores
+#   make test-release  everything: also the slow tests, make model-large and make san. Takes three to four hours on two cores
 #   make bench         measures Luna, and for comparison the bare LUN and ext4 on it
 #   make lint          checks formatting and runs the linter of each language; make fix applies what rustfmt and clippy can correct
 #

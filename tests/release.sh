@@ -3,7 +3,7 @@
 # failures. It ends with the time of each step and the failed steps.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-echo "test-release: this takes two to three hours on two cores"
+echo "test-release: this takes three to four hours on two cores"
 rm -f target/times
 failures=()
 
