@@ -4,6 +4,7 @@
 //! * [`takeover`]: recovery of a failed host: fence, replay, release of one lock over one or two blocks.
 //! * [`lease`]: the fence that is based on time.
 //! * [`reserve`]: the fence that uses persistent reservations on a SAN.
+//! * [`restart`]: a host replaces its daemon, and keeps its locks.
 //! * [`chunks`]: parts of a volume move between LUNs while hosts use them.
 //! * [`attach`]: the kernel serves a disk past Luna, while its map changes.
 //! * [`versions`]: who owns the blocks of snapshots and clones. Random histories instead of all states.
@@ -22,6 +23,7 @@ pub mod chunks;
 pub mod lease;
 pub mod paxos;
 pub mod reserve;
+pub mod restart;
 pub mod run;
 pub mod takeover;
 pub mod versions;

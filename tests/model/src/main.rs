@@ -2,7 +2,7 @@
 //!
 //! Without `--mutant` it explores the complete protocol. Exit code 1 means that a property is violated, or that a
 //! situation that must occur never occurs. `--mutant NAME` prints the shortest counterexample. `--table` prints all
-//! mutants as rows for `docs/internals/model.md`.
+//! mutants as a Markdown table.
 
 use std::process::ExitCode;
 use std::time::Instant;
@@ -13,6 +13,7 @@ use luna_model::chunks::Chunks;
 use luna_model::lease::Lease;
 use luna_model::paxos::Paxos;
 use luna_model::reserve::Reserve;
+use luna_model::restart::Restart;
 use luna_model::run::{self, Mutable};
 use luna_model::takeover::{Fence, Takeover};
 
@@ -24,6 +25,7 @@ enum ModelKind {
     Reserve,
     Chunks,
     Attach,
+    Restart,
 }
 
 /// Explores the models of the cluster protocol.
@@ -75,6 +77,9 @@ fn main() -> anyhow::Result<ExitCode> {
     }
     if wants(ModelKind::Attach) {
         is_good &= examine("attach", &o, &attach(&o))?;
+    }
+    if wants(ModelKind::Restart) {
+        is_good &= examine("restart", &o, &restart(&o))?;
     }
     Ok(if is_good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
@@ -153,6 +158,11 @@ fn reserve(o: &Options) -> Vec<Named<Reserve>> {
 
 fn attach(o: &Options) -> Vec<Named<Attach>> {
     Attach::small().into_iter().map(|(name, model)| (name.to_owned(), if o.large { model.large() } else { model })).collect()
+}
+
+fn restart(o: &Options) -> Vec<Named<Restart>> {
+    let named = |m: Restart| (format!("hosts {}, successors {}, evictions {}", m.hosts, m.successors, m.evictions), m);
+    if o.large { Restart::large().map(named).into() } else { Restart::small().map(named).into() }
 }
 
 /// Explores the models, or runs their mutants if the options say so. Returns false if a check fails.
