@@ -1,0 +1,111 @@
+//! Where the platforms are on this host, and how long they may take.
+
+use anyhow::{Context, Result, bail};
+use rustix::fs::{MemfdFlags, memfd_create};
+use serde::{Deserialize, Serialize};
+use std::fs::File;
+use std::io::{self, Read, Seek};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
+use std::time::{Duration, Instant};
+
+/// For a request that makes neither libvirt nor the guest do any work.
+pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// A larger copy would count as a disk image.
+pub(crate) const MAX_FILE_BYTES: u64 = luna_format::image::MIN_IMAGE_BYTES - 1;
+
+/// The surroundings of the guests. Only tests need other values than the default.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Host {
+    /// Contains `etc` and `run`.
+    pub root: PathBuf,
+    /// The client of libvirt.
+    pub virsh: PathBuf,
+    /// The program that has the watchdog as a command.
+    pub luna: PathBuf,
+    /// How long a guest may take to freeze or to thaw.
+    pub agent_timeout: Duration,
+    /// After this time, a guest is thawed whatever its job does.
+    pub max_frozen: Duration,
+}
+
+impl Default for Host {
+    fn default() -> Self {
+        Self {
+            root: "/".into(),
+            virsh: "virsh".into(),
+            luna: "/proc/self/exe".into(),
+            agent_timeout: Duration::from_secs(60),
+            max_frozen: Duration::from_secs(20),
+        }
+    }
+}
+
+impl Host {
+    /// Runs virsh, whatever its exit status. Kills it after `timeout`.
+    pub(crate) fn run_virsh(&self, arguments: &[&str], timeout: Duration) -> Result<Output> {
+        let stdout = File::from(memfd_create("stdout", MemfdFlags::CLOEXEC)?);
+        let stderr = File::from(memfd_create("stderr", MemfdFlags::CLOEXEC)?);
+        let mut command = Command::new(&self.virsh);
+        // The administrator's default connection may lead to another host.
+        command.env("VIRSH_DEFAULT_CONNECT_URI", "qemu:///system").args(arguments);
+        command.stdin(Stdio::null()).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
+        let mut child = command.spawn().context("cannot run virsh")?;
+        let start = Instant::now();
+        while start.elapsed() < timeout {
+            if let Some(status) = child.try_wait()? {
+                return Ok(Output { status, stdout: read_from_start(stdout)?, stderr: read_from_start(stderr)? });
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        child.kill()?;
+        child.wait()?;
+        bail!("'virsh {}' has not finished within {} s", arguments.join(" "), timeout.as_secs())
+    }
+
+    /// The output of a quick virsh command.
+    pub(crate) fn ask_virsh(&self, arguments: &[&str]) -> Result<String> {
+        virsh_result(self.run_virsh(arguments, QUERY_TIMEOUT)?)
+    }
+}
+
+pub(crate) fn virsh_result(output: Output) -> Result<String> {
+    if !output.status.success() {
+        bail!("virsh has failed: {}", String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; "));
+    }
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+fn read_from_start(mut file: File) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    file.rewind()?;
+    file.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// Reads a small regular file, but follows no symbolic link. `None` if it does not exist.
+pub(crate) fn read_file(path: &Path) -> io::Result<Option<Vec<u8>>> {
+    let read = || {
+        let metadata = path.symlink_metadata()?;
+        if !metadata.is_file() || metadata.len() > MAX_FILE_BYTES {
+            return Err(io::Error::other("it is not a regular file, or is too large"));
+        }
+        read_from_start(File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)?)
+    };
+    match read() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+/// The sorted entries of a directory. One that does not exist has none.
+pub(crate) fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut paths = match directory.read_dir() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        other => other?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?,
+    };
+    paths.sort();
+    Ok(paths)
+}

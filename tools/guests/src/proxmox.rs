@@ -1,0 +1,119 @@
+//! The configuration files of Proxmox VE. Each guest belongs to one node, and only that node lists it.
+
+use crate::guest::{Disk, Guest, GuestId};
+use crate::host::{Host, entries, read_file};
+use anyhow::{Context, Result};
+use luna_client::escape::escaped;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+/// Without their numbers.
+const DISK_KEYS: [&str; 9] = ["ide", "sata", "scsi", "virtio", "efidisk", "tpmstate", "rootfs", "mp", "unused"];
+/// These identify the configuration of a guest that has no disk.
+const GUEST_KEYS: [&str; 5] = ["memory", "cores", "ostype", "smbios1", "vmgenid"];
+/// The names that different releases have for the agent's option that permits a freeze.
+const FREEZE_OPTIONS: [&str; 3] = ["freeze-fs-on-backup", "freeze-fs", "guest-fsfreeze"];
+
+/// The image directory of each storage, if it has one.
+pub(crate) struct Storages(BTreeMap<String, Option<PathBuf>>);
+
+impl Storages {
+    pub(crate) fn read(host: &Host) -> Self {
+        let bytes = std::fs::read(host.root.join("etc/pve/storage.cfg")).unwrap_or_default();
+        let text = String::from_utf8_lossy(&bytes);
+        let mut sections: Vec<(&str, BTreeMap<&str, &str>)> = vec![("local", [("path", "/var/lib/vz")].into())];
+        for (key, value) in text.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.trim().split_once([' ', '\t'])) {
+            if key.ends_with(':') {
+                sections.push((value.trim(), BTreeMap::new()));
+            } else if let Some((_, settings)) = sections.last_mut() {
+                settings.insert(key, value.trim());
+            }
+        }
+        let images = |settings: &BTreeMap<&str, &str>| {
+            let below = settings.get("content-dirs").and_then(|list| option(list, "images")).unwrap_or("images");
+            Some(Path::new(settings.get("path")?).join(below.trim_start_matches('/')))
+        };
+        Self(sections.iter().map(|(name, settings)| ((*name).to_owned(), images(settings))).collect())
+    }
+
+    fn path_of(&self, volume: &str) -> Option<PathBuf> {
+        if volume.starts_with('/') {
+            return Some(volume.into());
+        }
+        let (storage, name) = volume.split_once(':')?;
+        // The name of a linked clone begins with that of its base.
+        let mut parts = name.rsplit('/');
+        let file = parts.next()?;
+        let owner = parts.next()?;
+        self.0.get(storage).map_or(Some(file.into()), |images| Some(images.as_ref()?.join(owner).join(file)))
+    }
+}
+
+fn option<'a>(list: &'a str, name: &str) -> Option<&'a str> {
+    list.split(',').find_map(|item| item.strip_prefix(name)?.strip_prefix('='))
+}
+
+fn is_off(list: &str, name: &str) -> bool {
+    option(list, name).is_some_and(|value| ["0", "no", "off", "false"].iter().any(|word| value.eq_ignore_ascii_case(word)))
+}
+
+fn parse_disk(key: &str, list: &str, storages: &Storages) -> Option<Disk> {
+    let bus = key.trim_end_matches(|character: char| character.is_ascii_digit());
+    let volume = option(list, "file").or(option(list, "volume")).or(list.split(',').find(|item| !item.contains('=')))?;
+    let is_cloud_init = Path::new(volume).file_stem()?.to_str()?.ends_with("cloudinit");
+    let is_disk = DISK_KEYS.contains(&bus) && volume != "none" && option(list, "media") != Some("cdrom") && !is_cloud_init;
+    // A bind mount is a directory of the host, and cannot be marked with backup=0 in the web interface.
+    let is_bind_mount = bus == "mp" && volume.starts_with('/') && !volume.starts_with("/dev/");
+    (is_disk && !is_bind_mount).then(|| Disk {
+        label: key.to_owned(),
+        source: volume.to_owned(),
+        path: storages.path_of(volume),
+        is_needed: bus != "unused" && !is_off(list, "backup"),
+        is_writable: bus != "unused" && option(list, "ro") != Some("1"),
+    })
+}
+
+/// `None` if this is not the configuration of a guest.
+pub(crate) fn parse(id: GuestId, bytes: &[u8], storages: &Storages) -> Option<Guest> {
+    let text = String::from_utf8_lossy(bytes);
+    // The sections describe snapshots and pending changes.
+    let current = text.lines().take_while(|line| !line.starts_with('['));
+    let settings: BTreeMap<_, _> = current.filter_map(|line| line.split_once(':')).map(|(key, value)| (key, value.trim())).collect();
+    let disks: Vec<_> = settings.iter().filter_map(|(key, value)| parse_disk(key, value, storages)).collect();
+    let freeze_obstacle = if settings.get("lock") == Some(&"migrate") {
+        Some("it is being migrated")
+    } else if settings.get("agent").is_some_and(|list| FREEZE_OPTIONS.iter().any(|name| is_off(list, name))) {
+        Some("its agent option forbids that")
+    } else {
+        None
+    };
+    let is_guest = !disks.is_empty() || GUEST_KEYS.iter().any(|key| settings.contains_key(key));
+    is_guest.then(|| Guest { freeze_obstacle, ..Guest::new(id, bytes, disks) })
+}
+
+pub(crate) fn agent_socket(host: &Host, id: u32) -> PathBuf {
+    host.root.join(format!("run/qemu-server/{id}.qga"))
+}
+
+/// Whether the QEMU process of a VM exists. A killed one leaves its files behind.
+pub(crate) fn is_running(host: &Host, id: u32) -> bool {
+    let socket = agent_socket(host, id);
+    match std::fs::read_to_string(socket.with_extension("pid")) {
+        Ok(pid) => pid.trim().parse().is_ok_and(luna_client::processes::is_alive),
+        Err(_) => socket.exists(),
+    }
+}
+
+/// The VMs and containers of this node.
+pub(crate) fn guests(host: &Host, storages: &Storages) -> Result<Vec<Guest>> {
+    let mut guests = Vec::new();
+    for directory in ["etc/pve/qemu-server", "etc/pve/lxc"].map(|name| host.root.join(name)) {
+        for path in entries(&directory).with_context(|| format!("cannot read {}", escaped(&directory)))? {
+            let Some(id @ GuestId::Proxmox(number)) = GuestId::of_file(&path) else { continue };
+            let bytes = read_file(&path).with_context(|| format!("cannot read {}", escaped(&path)))?;
+            let guest = bytes.and_then(|bytes| parse(id, &bytes, storages));
+            guests.extend(guest.map(|guest| Guest { is_running: is_running(host, number), ..guest }));
+        }
+    }
+    Ok(guests)
+}
