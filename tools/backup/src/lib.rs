@@ -1,0 +1,21 @@
+//! Backups of VMs in a *repository* on any file system, the engine of `luna backup`. `docs/backup.md` describes the layout.
+//!
+//! Each VM has a [`set::BackupSet`] there. A backup is one export for each of the VM's files, and a [`manifest::Manifest`].
+//!
+//! Invariants:
+//! - A manifest is written after its exports are durable, and deleted before them. So every backup that is listed was once whole.
+//! - A restore needs nothing but the repository and `qemu-img`.
+#![forbid(unsafe_code)]
+
+pub mod manifest;
+pub mod prune;
+mod qemu_img;
+pub mod repository;
+pub mod restore;
+mod retention;
+pub mod run;
+mod script_chains;
+pub mod select;
+pub mod set;
+mod snapshots;
+pub mod verify;

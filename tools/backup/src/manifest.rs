@@ -1,0 +1,126 @@
+//! What one backup consists of. It is stored as `NAME.json` beside the exports.
+
+use anyhow::{Result, ensure};
+use luna_client::escape::escaped;
+use luna_client::images::vm::{FileId, Role};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fs::{File, Permissions};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+use std::path::{Component, Path};
+
+pub(crate) const FORMAT: u32 = 1;
+/// With the sticky bit, but without set-user-ID and set-group-ID.
+const MODE_MASK: u32 = 0o1777;
+/// A day in milliseconds.
+pub(crate) const DAY_MS: i64 = 86_400_000;
+
+/// One backup of a VM.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Manifest {
+    /// Changes if an earlier release would misread the file.
+    pub format: u32,
+    /// `SEQUENCE-TIME`. Only the sequence number orders the backups, because a clock can be wrong.
+    pub name: String,
+    /// When the snapshots were taken.
+    pub time_ms: i64,
+    /// The UUID of the volume.
+    pub volume: String,
+    /// The VM's directory, or its first image, relative to the root of the volume.
+    pub source: String,
+    /// The retention of the set, as long as this is its newest backup.
+    pub keep_days: u32,
+    /// All show the same instant.
+    pub files: Vec<SavedFile>,
+    /// Those of the directories above them, by their paths.
+    pub directories: BTreeMap<String, Rights>,
+    /// A sentence for each file that the VM needs, but the backup lacks.
+    pub missing: Vec<String>,
+}
+
+/// One file of the VM.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SavedFile {
+    /// Relative to the root of the volume.
+    pub path: String,
+    /// What it is, whatever its name.
+    pub id: FileId,
+    /// Why the VM needs it.
+    pub role: Role,
+    /// In bytes.
+    pub size: u64,
+    /// Who may use it.
+    pub rights: Rights,
+    /// The full export first. The last one is the file to restore.
+    pub chain: Vec<Export>,
+}
+
+/// The owner, the group and the permissions.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Rights {
+    uid: u32,
+    gid: u32,
+    mode: u32,
+}
+
+impl Rights {
+    pub(crate) const ONLY_ROOT: Self = Self { uid: 0, gid: 0, mode: 0o600 };
+
+    /// `None` if it has been deleted since the snapshot.
+    pub(crate) fn of(path: &Path) -> Option<Self> {
+        path.metadata().ok().map(|about| Self { uid: about.uid(), gid: about.gid(), mode: about.mode() & MODE_MASK })
+    }
+
+    pub(crate) fn apply(self, file: &File) -> std::io::Result<()> {
+        // Only root can give files away.
+        let _ = fchown(file, Some(self.uid), Some(self.gid));
+        file.set_permissions(Permissions::from_mode(self.mode & MODE_MASK))
+    }
+}
+
+/// One qcow2 file.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Export {
+    /// Relative to the directory of the set.
+    pub file: String,
+    /// Its length.
+    pub bytes: u64,
+    /// See [`luna_export::checksum_of`]. The script of earlier releases recorded none.
+    pub checksum: Option<String>,
+}
+
+impl Manifest {
+    /// Refuses paths that would lead out of the set or out of the destination of a restore.
+    pub(crate) fn parse(bytes: &[u8]) -> Result<Self> {
+        let manifest: Self = serde_json::from_slice(bytes)?;
+        ensure!(manifest.format == FORMAT, "it was written by a newer release of luna");
+        ensure!(manifest.keep_days > 0 && !manifest.files.is_empty(), "it is incomplete");
+        let is_plain = |path: &str| !path.is_empty() && Path::new(path).components().all(|part| matches!(part, Component::Normal(_)));
+        for file in &manifest.files {
+            let has_chain = !file.chain.is_empty() && file.chain.iter().all(|export| is_plain(&export.file) && !export.file.contains('/'));
+            ensure!(is_plain(&file.path) && has_chain, "its entry for {} is invalid", escaped(&file.path));
+        }
+        Ok(manifest)
+    }
+
+    /// All exports that a restore reads.
+    pub fn exports(&self) -> impl Iterator<Item = &Export> {
+        self.files.iter().flat_map(|file| &file.chain)
+    }
+
+    /// The space that this backup has added.
+    pub fn added_bytes(&self) -> u64 {
+        self.files.iter().filter_map(|file| file.chain.last()).fold(0, |sum, export| sum.saturating_add(export.bytes))
+    }
+
+    /// Whether it needs no earlier backup.
+    pub fn is_full(&self) -> bool {
+        self.files.iter().all(|file| file.chain.len() == 1)
+    }
+}
+
+/// The sequence number with which the names of a backup's files begin.
+pub(crate) fn sequence_of(name: &str) -> Option<u64> {
+    let (number, time) = name.split('.').next()?.split_once('-')?;
+    number.parse().ok().filter(|_| time.len() == "20261228T010000Z".len() && time.ends_with('Z'))
+}

@@ -1,0 +1,50 @@
+//! Runs `qemu-img`. Luna restores with the same program as an administrator without Luna would. All paths must be absolute.
+
+use anyhow::{Context, Result, ensure};
+use luna_client::escape::escaped;
+use luna_client::progress::Progress;
+use std::fs::File;
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Command, Output, Stdio};
+
+/// `qemu-img` reports its progress in percent, with two decimals.
+const PROGRESS_STEPS: u64 = 10_000;
+
+fn run(activity: &str, options: &[&str], paths: &[&Path], stdin: Stdio) -> Result<Output> {
+    let mut command = Command::new("qemu-img");
+    command.args(options).args(paths).stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn().context("cannot run qemu-img; install the package qemu-utils or qemu-img")?;
+    let reports = BufReader::new(child.stdout.take().context("qemu-img has no output")?);
+    let progress = Progress::begin(activity, PROGRESS_STEPS);
+    let percent = |line: Vec<u8>| String::from_utf8(line).ok()?.trim().strip_prefix('(')?.split_once('/')?.0.parse::<f64>().ok();
+    let percentages = reports.split(b'\r').map_while(Result::ok).filter_map(percent);
+    std::thread::scope(|scope| {
+        scope.spawn(|| percentages.for_each(|percent| progress.set_position((percent * 100.0) as u64)));
+        Ok(child.wait_with_output()?)
+    })
+}
+
+fn require_success(output: &Output, export: &Path) -> Result<()> {
+    let message = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "qemu-img has failed on {}: {}", escaped(export), message.lines().next().unwrap_or("it was killed"));
+    Ok(())
+}
+
+/// Writes the content of an export to a sparse file that has the right size already.
+pub(crate) fn convert(export: &Path, file: &File) -> Result<()> {
+    let options = ["convert", "-p", "-n", "--target-is-zero", "-f", "qcow2", "--target-image-opts"];
+    // The caller has locked the file, and others may be able to replace its name.
+    let target = Path::new("driver=raw,file.locking=off,file.filename=/proc/self/fd/0");
+    require_success(&run("restoring", &options, &[export, target], file.try_clone()?.into())?, export)
+}
+
+/// Whether a file has the content of an export. It has not if a VM is writing to it.
+pub(crate) fn is_equal(export: &Path, file: &Path) -> Result<bool> {
+    Ok(run("comparing", &["compare", "-p", "-f", "qcow2", "-F", "raw"], &[export, file], Stdio::null())?.status.success())
+}
+
+/// Checks the tables of an export.
+pub(crate) fn check(export: &Path) -> Result<()> {
+    require_success(&run("checking", &["check", "-q", "-f", "qcow2"], &[export], Stdio::null())?, export)
+}

@@ -1,0 +1,141 @@
+//! The directory that holds the backups of any number of VMs and volumes.
+//!
+//! Invariant: a backup is written only where the marker file is. The mount point of a share that is not mounted lacks it.
+
+use super::set::{BackupSet, names_in};
+use anyhow::{Context, Result, bail, ensure};
+use luna_client::escape::escaped;
+use luna_client::failure::one_line;
+use luna_client::jobs::{JobStore, short_hash};
+use luna_client::{fstab, mounts, paste};
+use std::fs::File;
+use std::io::Write;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+const MARKER: &str = "luna-backups.txt";
+const MARKER_TEXT: &str = "\
+This directory holds backups of VMs. Luna writes to it only while this file exists.
+
+With Luna:     luna backup list DIRECTORY
+Without Luna:  qemu-img convert -f qcow2 -O raw VM/BACKUP.N.FILE.qcow2 FILE
+
+VM/BACKUP.json gives the path and the exact size of each file. Do not rename or change the qcow2 files: later ones refer to earlier ones.
+";
+/// The script of earlier releases wrote to `VM/IMAGE`.
+const MAX_SET_DEPTH: usize = 2;
+/// Leaves room within `NAME_MAX` for a prefix and a suffix.
+const MAX_LABEL_CHARS: usize = 150;
+
+/// A name that SMB and exFAT accept too.
+pub(crate) fn label(text: &str) -> String {
+    let portable = |c: char| if c.is_ascii_alphanumeric() || "._".contains(c) { c } else { '-' };
+    text.chars().map(portable).take(MAX_LABEL_CHARS).collect()
+}
+
+/// The repository at this path has no marker. Other hosts may have it mounted.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{} has no {MARKER}, so its share is probably not mounted on {}; mount it, or run 'luna backup init {}' if it is new",
+    escaped(.0),
+    rustix::system::uname().nodename().to_string_lossy(),
+    paste::path(.0)
+)]
+pub struct NotMounted(PathBuf);
+
+/// A repository, which need not be reachable.
+#[derive(Clone, Debug)]
+pub struct Repository {
+    /// An absolute path.
+    pub path: PathBuf,
+}
+
+impl Repository {
+    /// Does not access the directory.
+    pub fn at(path: &Path) -> Result<Self> {
+        let path: PathBuf = std::path::absolute(path)?.components().collect();
+        ensure!(path.to_str().is_some(), "the path {} is not UTF-8; choose another directory", escaped(&path));
+        Ok(Self { path })
+    }
+
+    /// The target in the records of its jobs.
+    pub fn target(&self) -> String {
+        self.path.to_string_lossy().into_owned()
+    }
+
+    fn has_marker(&self) -> Result<bool> {
+        self.path.join(MARKER).try_exists().with_context(|| format!("cannot read {}", escaped(&self.path)))
+    }
+
+    /// Fails unless backups may be written.
+    pub fn require_mounted(&self) -> Result<()> {
+        ensure!(self.has_marker()?, NotMounted(self.path.clone()));
+        Ok(())
+    }
+
+    /// Makes the directory a repository, unless this volume has had backups there, in which case the marker should be there too.
+    pub fn init_if_new(&self, store: &JobStore) -> Result<()> {
+        let is_on_volume = self.path.metadata().is_ok_and(|own| store.root.metadata().is_ok_and(|volume| own.dev() == volume.dev()));
+        ensure!(!is_on_volume, "{} is on the volume itself, and would be lost with it; choose other storage", escaped(&self.path));
+        let is_known = self.has_marker().unwrap_or(true) || store.records()?.iter().any(|record| record.job.target == self.target());
+        if is_known { Ok(()) } else { self.init() }
+    }
+
+    /// Makes an existing directory a repository.
+    pub fn init(&self) -> Result<()> {
+        let shown = escaped(&self.path);
+        ensure!(self.path.is_dir(), "{shown} is not a directory; mount the share, and create the directory");
+        let real = self.path.canonicalize()?;
+        for mount_point in fstab::mount_points()?.into_iter().filter(|dir| dir.parent().is_some() && real.starts_with(dir)) {
+            ensure!(mounts::at(&mount_point)?.is_some(), "{} is in /etc/fstab, but is not mounted; mount it first", escaped(&mount_point));
+        }
+        if self.has_marker()? {
+            return Ok(());
+        }
+        let written =
+            File::create_new(self.path.join(MARKER)).and_then(|mut file| file.write_all(MARKER_TEXT.as_bytes()).and(file.sync_all()));
+        written.with_context(|| format!("cannot write to {shown}"))
+    }
+
+    /// The directory for the backups of one source. Equal paths on two volumes get different ones.
+    pub(crate) fn set_directory(&self, volume: &str, source: &str) -> PathBuf {
+        let label = label(if source.is_empty() { "volume" } else { source });
+        self.path.join(format!("{label}.{}", short_hash(&[volume, source])))
+    }
+
+    /// The sets of the VMs in or below `vm`, which is a path within its volume or the name of a set's directory. `None` selects all.
+    pub fn sets(&self, vm: Option<&Path>) -> Result<Vec<BackupSet>> {
+        let mut sets = Vec::new();
+        self.search(&self.path, 0, &mut sets)?;
+        ensure!(!sets.is_empty() || self.has_marker()?, "{} has no backups; check the path, and that it is mounted", escaped(&self.path));
+        sets.sort_by(|one, other| one.source.cmp(&other.source));
+        let Some(vm) = vm else { return Ok(sets) };
+        let on_volume = vm.is_absolute().then(|| JobStore::holding(vm).ok()).flatten();
+        let wanted = on_volume.map_or_else(|| vm.to_owned(), |(store, path)| store.relative(&path).into());
+        sets.retain(|set| Path::new(&set.source).starts_with(&wanted) || set.directory == self.path.join(vm));
+        if sets.is_empty() {
+            bail!("there is no backup of {}; 'luna backup list {}' shows the VMs", escaped(vm), paste::path(&self.path));
+        }
+        Ok(sets)
+    }
+
+    fn search(&self, directory: &Path, depth: usize, sets: &mut Vec<BackupSet>) -> Result<()> {
+        let mut set = BackupSet::read(directory)?;
+        if set.is_from_script && depth > 0 {
+            set.source = directory.strip_prefix(&self.path)?.to_string_lossy().into_owned();
+        }
+        if !set.backups.is_empty() || !set.unreadable.is_empty() {
+            sets.push(set);
+        } else if depth < MAX_SET_DEPTH {
+            // A NAS keeps its own snapshots and its recycle bin under such names.
+            let names = names_in(directory)?.into_iter().filter(|name| !name.starts_with(['.', '#', '@']) && name != "lost+found");
+            for below in names.map(|name| directory.join(name)).filter(|path| path.is_dir() && !path.is_symlink()) {
+                if let Err(error) = self.search(&below, depth + 1, sets) {
+                    let source = below.strip_prefix(&self.path)?.to_string_lossy().into_owned();
+                    sets.push(BackupSet { directory: below, source, unreadable: vec![one_line(&error)], ..BackupSet::default() });
+                }
+            }
+        }
+        Ok(())
+    }
+}

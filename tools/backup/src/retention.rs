@@ -1,0 +1,99 @@
+//! Which backups of a set stay. No I/O, and no clock.
+//!
+//! Invariants:
+//! - Only days that have a backup that can be restored count. An outage deletes nothing, and a wrong clock costs one day for each run.
+//! - The newest good backup of each disk stays, even after the disk has left the VM. So does the newest backup that lacks no file.
+
+use super::manifest::{DAY_MS, Manifest};
+use luna_client::images::vm::Role;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Of the disks that have had one path, only the last ones keep a backup. An overlay that is recreated daily would otherwise keep all.
+const MAX_DISKS_PER_PATH: usize = 4;
+
+/// The settings of one pruning.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Retention {
+    pub days: u32,
+    pub keeps_departed_disks: bool,
+}
+
+impl Retention {
+    /// The names of the backups that stay. They are given oldest first.
+    pub(crate) fn kept(self, backups: &[Manifest], is_intact: impl Fn(&Manifest) -> bool) -> BTreeSet<&str> {
+        let mut kept = Vec::new();
+        let mut days = BTreeSet::new();
+        let mut disks = BTreeSet::new();
+        let mut disks_per_path = BTreeMap::<&str, usize>::new();
+        let mut has_complete = false;
+        for backup in backups.iter().rev() {
+            let day = backup.time_ms.div_euclid(DAY_MS);
+            let is_recent = days.len() < self.days as usize || days.contains(&day);
+            let unseen: Vec<_> = backup.files.iter().filter(|file| file.role == Role::Disk && !disks.contains(&file.id)).collect();
+            let has_last_copy =
+                self.keeps_departed_disks && unseen.iter().any(|file| disks_per_path.get(&*file.path) < Some(&MAX_DISKS_PER_PATH));
+            // A backup that seems damaged stays for the same reasons, because the share may only have failed to answer.
+            if is_recent || has_last_copy || !has_complete && backup.missing.is_empty() {
+                kept.push(backup);
+                if is_intact(backup) {
+                    days.extend(is_recent.then_some(day));
+                    for file in unseen {
+                        disks.insert(file.id);
+                        *disks_per_path.entry(&file.path).or_default() += 1;
+                    }
+                    has_complete |= backup.missing.is_empty();
+                }
+            }
+        }
+        // Deleting a backup would free nothing while later ones build on it.
+        let needed: BTreeSet<_> = kept.iter().flat_map(|backup| backup.exports()).collect();
+        backups.iter().filter(|backup| backup.exports().all(|export| needed.contains(export))).map(|backup| backup.name.as_str()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::manifest::{Export, Rights, SavedFile};
+
+    /// Full backups of one disk on these days, named by their positions.
+    fn backups(days: &[i64]) -> Vec<Manifest> {
+        let backup = |(index, day): (usize, &i64)| {
+            let chain = vec![Export { file: index.to_string(), bytes: 1, checksum: None }];
+            let file =
+                SavedFile { path: "disk".into(), id: Default::default(), role: Role::Disk, size: 1, rights: Rights::ONLY_ROOT, chain };
+            Manifest { name: index.to_string(), time_ms: day * DAY_MS, files: vec![file], ..Manifest::default() }
+        };
+        days.iter().enumerate().map(backup).collect()
+    }
+
+    fn kept(backups: &[Manifest], damaged: &str) -> String {
+        Retention { days: 3, keeps_departed_disks: true }.kept(backups, |backup| !damaged.contains(&backup.name)).into_iter().collect()
+    }
+
+    #[test]
+    fn neither_a_gap_nor_a_wrong_clock_nor_repeated_runs_use_up_the_history() {
+        assert_eq!(kept(&backups(&[1, 2, 3, 4, 5]), ""), "234");
+        assert_eq!(kept(&backups(&[1, 2, 3, 4, 9000]), ""), "234");
+        assert_eq!(kept(&backups(&[1, 2, 3, 4, -9000]), ""), "234");
+        assert_eq!(kept(&backups(&[1, 2, 3, 3, 3, 3]), ""), "012345");
+    }
+
+    #[test]
+    fn damaged_and_incomplete_backups_do_not_displace_the_last_good_one() {
+        let mut all = backups(&[1, 2, 3, 4, 5, 6]);
+        assert_eq!(kept(&all, "45"), "12345");
+        all[2..].iter_mut().for_each(|backup| backup.missing.push("the backing file".into()));
+        assert_eq!(kept(&all, ""), "1345");
+    }
+
+    #[test]
+    fn the_last_backup_of_a_replaced_disk_stays_with_its_chain() {
+        let mut all = backups(&[1, 2, 3, 4, 5, 6, 7]);
+        let new_disk = serde_json::from_str(r#"{"inode":1,"generation":1}"#).expect("an ID");
+        all[3..].iter_mut().for_each(|backup| backup.files[0].id = new_disk);
+        let base = all[1].files[0].chain[0].clone();
+        all[2].files[0].chain.insert(0, base);
+        assert_eq!(kept(&all, ""), "12456");
+    }
+}

@@ -1,0 +1,312 @@
+//! Makes one backup of a VM.
+//!
+//! Invariants:
+//! - A chain continues only from the very snapshot that its last file holds. The export checks that, so names prove nothing.
+//! - A failed run leaves no file in the repository, and keeps the base of the next incremental backup.
+
+use super::manifest::{DAY_MS, Export, FORMAT, Manifest, Rights, SavedFile, sequence_of};
+use super::prune::{self, Pruned};
+use super::repository::{Repository, label};
+use super::retention::Retention;
+use super::set::{self, BackupSet, MANIFEST_SUFFIX};
+use super::snapshots;
+use anyhow::{Context, Error, Result, ensure};
+use jiff::Timestamp;
+use luna_client::escape::escaped;
+use luna_client::failure::one_line;
+use luna_client::images::vm::{Role, VmFile, VmFiles};
+use luna_client::jobs::{Coverage, Disk, Job, JobKind, JobStore};
+use luna_client::local_time::now_ms;
+use luna_client::snapshots::attribute::volume_of;
+use luna_client::{paste, progress};
+use luna_export::{ExportOptions, Increment, TargetFull};
+use std::collections::BTreeSet;
+use std::fs::{self, DirBuilder};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+/// The retention of a new set.
+pub const DEFAULT_KEEP_DAYS: u32 = 28;
+/// Backups are daily.
+pub const DEFAULT_INTERVAL_SECONDS: u64 = 86_400;
+/// A full backup follows after this many files in a chain.
+pub const DEFAULT_CHAIN_FILES: usize = 7;
+
+/// The backup of one VM to one repository.
+#[derive(Clone, Debug)]
+pub struct Backup<'a> {
+    /// That of the VM's volume.
+    pub store: &'a JobStore,
+    /// The VM's directory or its images, as [`JobStore::holding`] returns them. The first one names the VM.
+    pub paths: Vec<PathBuf>,
+    /// Where it goes.
+    pub repository: &'a Repository,
+    /// Can only lengthen the retention of an existing set.
+    pub keep_days: Option<u32>,
+    /// With 1, the backup is a full one or fails.
+    pub chain_files: usize,
+    /// Whether new exports are compressed.
+    pub compresses: bool,
+}
+
+/// A backup that is durable.
+#[derive(Debug)]
+pub struct Finished {
+    /// What it holds.
+    pub manifest: Manifest,
+    /// The backups that have expired.
+    pub pruned: Pruned,
+    /// What went wrong without harming this backup.
+    pub warnings: Vec<String>,
+}
+
+impl Finished {
+    /// For the record of the job.
+    pub fn coverage(&self) -> Coverage {
+        let files = |role| {
+            self.manifest.files.iter().filter(move |file| file.role == role).map(|file| Disk { path: file.path.clone(), id: file.id })
+        };
+        Coverage {
+            time_ms: self.manifest.time_ms,
+            disks: files(Role::Disk).collect(),
+            dependencies: files(Role::Dependency).collect(),
+            missing: self.manifest.missing.clone(),
+            notes: self.warnings.clone(),
+        }
+    }
+}
+
+fn is_share_full(error: &Error) -> bool {
+    let is_full = |error: &io::Error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
+    error.is::<TargetFull>() || error.downcast_ref().is_some_and(is_full)
+}
+
+impl Backup<'_> {
+    /// The job that this backup belongs to.
+    pub fn job(&self) -> Job {
+        Job { source: self.store.relative(&self.paths[0]), kind: JobKind::Backup, target: self.repository.target() }
+    }
+
+    fn working_directory(&self) -> PathBuf {
+        self.store.working_directory(&self.job())
+    }
+
+    fn set_directory(&self) -> Result<PathBuf> {
+        self.repository.require_mounted()?;
+        Ok(self.repository.set_directory(&volume_of(&self.store.root)?, &self.job().source))
+    }
+
+    /// Checks that the backup of this time is still the newest one, and still whole.
+    pub fn check_newest(&self, time_ms: i64) -> Result<()> {
+        let set = BackupSet::read(&self.set_directory()?)?;
+        set.check(set.backups.last().filter(|newest| newest.time_ms == time_ms).context("the last backup has been deleted")?)
+    }
+
+    /// Deletes the base of the next backup if guests need its space. The caller has the lock of the job.
+    pub fn yield_space(&self) -> Result<()> {
+        let is_short = luna_client::quota::is_too_full_for_bases(self.paths.iter().chain([&self.store.root]));
+        snapshots::delete(&self.working_directory(), |_| is_short)
+    }
+
+    /// Like [`Self::run`], but takes the lock of the job and records the result. `interval_seconds` changes when the next one is expected.
+    pub fn run_recorded(&self, interval_seconds: Option<u64>) -> Result<Finished> {
+        let job = self.job();
+        let _lock = self.store.lock_job(&job)?;
+        let mut record = self.store.record(&job);
+        record.interval_seconds = interval_seconds.or(record.interval_seconds).or(Some(DEFAULT_INTERVAL_SECONDS));
+        let result = self.run();
+        match &result {
+            Ok(finished) => record.succeed(finished.coverage(), now_ms()),
+            Err(error) => record.fail(one_line(error), now_ms()),
+        }
+        if let Err(error) = self.store.save(&record) {
+            progress::warn(format!("{}; 'luna status' does not know of this run", one_line(&error)));
+        }
+        result.with_context(|| format!("cannot back up {}", escaped(&self.paths[0])))
+    }
+
+    /// Makes the backup, and prunes the set. The caller has the lock of the job.
+    pub fn run(&self) -> Result<Finished> {
+        let result = self.run_in_set();
+        if let Err(error) = self.yield_space() {
+            progress::warn(one_line(&error));
+        }
+        result
+    }
+
+    fn run_in_set(&self) -> Result<Finished> {
+        let directory = self.set_directory()?;
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(&directory);
+        created
+            .and_then(|()| set::sync_directory(&self.repository.path))
+            .with_context(|| format!("cannot create {}", escaped(&directory)))?;
+        let _lock = set::lock(&directory)?;
+        let set = BackupSet::read(&directory)?;
+        let manifest = self.new_manifest(&set)?;
+        let name = manifest.name.clone();
+        let working_directory = self.working_directory();
+        delete_interrupted(&set, &working_directory);
+        snapshots::delete(&working_directory, |backup| set.backups.last().is_none_or(|newest| newest.name != backup))?;
+        let saved = snapshots::take(&working_directory, &name, &self.paths).and_then(|vm| self.save_or_make_room(&set, &vm, manifest));
+        let released = snapshots::delete(&working_directory, |backup| (backup == name) != saved.is_ok());
+        let mut finished = saved?;
+        finished.warnings.extend(released.err().as_ref().map(one_line));
+        let retention = Retention { days: finished.manifest.keep_days, keeps_departed_disks: true };
+        match BackupSet::read(&directory).and_then(|set| prune::apply(&set, retention, false)) {
+            Ok(pruned) => {
+                finished.pruned.deleted.extend(pruned.deleted);
+                finished.pruned.freed_bytes += pruned.freed_bytes;
+            }
+            Err(error) => finished.warnings.push(one_line(&error)),
+        }
+        if let Some(days) = self.keep_days.filter(|days| *days < retention.days) {
+            let command = format!("luna backup prune {} {} --keep {days}", paste::path(&self.repository.path), paste::path(&self.paths[0]));
+            finished.warnings.push(format!("the retention stays at {} days; to shorten it, run: {command}", retention.days));
+        }
+        Ok(finished)
+    }
+
+    fn new_manifest(&self, set: &BackupSet) -> Result<Manifest> {
+        let now = Timestamp::now();
+        let sequence = set.names.iter().filter_map(|name| sequence_of(name)).max().unwrap_or(0).saturating_add(1);
+        Ok(Manifest {
+            format: FORMAT,
+            name: format!("{sequence:05}-{}", now.strftime("%Y%m%dT%H%M%SZ")),
+            time_ms: now.as_millisecond(),
+            volume: volume_of(&self.store.root)?,
+            source: self.job().source,
+            keep_days: set.backups.last().map(|newest| newest.keep_days).max(self.keep_days).unwrap_or(DEFAULT_KEEP_DAYS),
+            files: Vec::new(),
+            directories: Default::default(),
+            missing: self.paths.iter().filter(|path| path.is_dir()).flat_map(|directory| luna_guests::disks_elsewhere(directory)).collect(),
+        })
+    }
+
+    /// On a full share, old backups keep expiring, and an incremental backup takes the place of a full one.
+    fn save_or_make_room(&self, set: &BackupSet, vm: &VmFiles, manifest: Manifest) -> Result<Finished> {
+        let full_days_file = format!("{}/full-days", self.job().key());
+        let is_full = |result: &Result<Manifest>| result.as_ref().is_err_and(is_share_full);
+        let mut saved = self.save(set, vm, &manifest, self.chain_files);
+        let mut pruned = Pruned::default();
+        let mut warnings = Vec::new();
+        if is_full(&saved) {
+            // Each day on which a backup would have been made counts, but a single reading of the clock adds at most one.
+            let mut full_days: BTreeSet<i64> = self.store.read(&full_days_file)?.unwrap_or_default();
+            full_days.insert(manifest.time_ms.div_euclid(DAY_MS));
+            self.store.write(&full_days_file, &full_days)?;
+            let days = manifest.keep_days.saturating_sub(full_days.len() as u32).max(manifest.keep_days.div_ceil(2));
+            pruned = prune::apply(set, Retention { days, keeps_departed_disks: true }, false)?;
+            if pruned.freed_bytes > 0 {
+                saved = self.save(set, vm, &manifest, self.chain_files);
+            }
+        }
+        if is_full(&saved) && self.chain_files > 1 && needs_new_chain(set, self.chain_files) {
+            saved = self.save(set, vm, &manifest, usize::MAX);
+            warnings.push(format!("{} has no room for a full backup, so the chain was continued", escaped(&self.repository.path)));
+        }
+        ensure!(
+            !is_full(&saved),
+            "{} is full; enlarge it, or if it holds several full backups of a VM, shorten the retention with 'luna backup prune {} --keep DAYS'",
+            escaped(&self.repository.path),
+            paste::path(&self.repository.path)
+        );
+        let manifest = saved?;
+        // It exists only after the share was full.
+        let _ = fs::remove_file(self.store.path(&full_days_file));
+        Ok(Finished { manifest, pruned, warnings })
+    }
+
+    fn save(&self, set: &BackupSet, vm: &VmFiles, empty: &Manifest, chain_files: usize) -> Result<Manifest> {
+        let mut manifest = empty.clone();
+        manifest.missing.extend(vm.missing.iter().cloned());
+        let directories = vm.files.iter().flat_map(|file| file.path.ancestors().skip(1).take_while(|above| *above != self.store.root));
+        manifest.directories = directories.filter_map(|directory| Some((self.store.relative(directory), Rights::of(directory)?))).collect();
+        let previous = set.backups.last().filter(|_| !needs_new_chain(set, chain_files));
+        if previous.is_none() && chain_files > 1 && lacks_room_for_new_chain(set) {
+            return Err(io::Error::from(ErrorKind::StorageFull).into());
+        }
+        let exported = vm.files.iter().enumerate().try_for_each(|(index, file)| {
+            manifest.files.push(self.export(set, previous, &empty.name, index, file)?);
+            Ok(())
+        });
+        if let Err(error) = exported.and_then(|()| set.write(&manifest)) {
+            // What cannot be deleted now is pruned after the next backup.
+            let _ = fs::remove_file(set.directory.join(format!("{}{MANIFEST_SUFFIX}", manifest.name)));
+            manifest.files.iter().for_each(|file| _ = fs::remove_file(set.top_of(file)));
+            return Err(error);
+        }
+        Ok(manifest)
+    }
+
+    fn export(&self, set: &BackupSet, previous: Option<&Manifest>, backup: &str, index: usize, file: &VmFile) -> Result<SavedFile> {
+        let path = self.store.relative(&file.path);
+        ensure!(self.store.absolute(&path) == file.path, "the path of {} is not UTF-8; rename it", escaped(&file.path));
+        let snapshot = snapshots::path_of(&self.working_directory(), backup, index);
+        let base = previous.and_then(|previous| {
+            let find = |matches: &dyn Fn(&SavedFile) -> bool| previous.files.iter().position(matches);
+            let index = find(&|saved| saved.id == file.id).or_else(|| find(&|saved| saved.path == path))?;
+            let saved = &previous.files[index];
+            let base =
+                Base { saved, since: snapshots::path_of(&self.working_directory(), &previous.name, index), backing: set.top_of(saved) };
+            set.check_file(saved).inspect_err(|error| progress::warn(format!("{}; starting a new chain", one_line(error)))).ok()?;
+            luna_export::can_continue(&snapshot, base.increment()).then_some(base)
+        });
+        let name = format!("{backup}.{index}.{}.qcow2", label(path.rsplit('/').next().unwrap_or_default()));
+        let exported = luna_export::export(ExportOptions {
+            snapshot: &snapshot,
+            file: &set.directory.join(&name),
+            increment: base.as_ref().map(Base::increment),
+            compresses: self.compresses,
+        })?;
+        let mut chain = base.map_or_else(Vec::new, |base| base.saved.chain.clone());
+        chain.push(Export { file: name, bytes: exported.file_bytes, checksum: Some(exported.checksum) });
+        Ok(SavedFile {
+            path,
+            id: file.id,
+            role: file.role,
+            size: exported.size,
+            rights: Rights::of(&file.path).unwrap_or(Rights::ONLY_ROOT),
+            chain,
+        })
+    }
+}
+
+/// All files of a VM start their chains together, so that old backups can be deleted as a whole.
+fn needs_new_chain(set: &BackupSet, chain_files: usize) -> bool {
+    set.backups.last().is_some_and(|newest| newest.files.iter().any(|file| file.chain.len() >= chain_files))
+}
+
+/// Judges by the size of the last full backup. Filling the share to find out would make the backups of other VMs fail too.
+fn lacks_room_for_new_chain(set: &BackupSet) -> bool {
+    let full_exports = set.backups.last().into_iter().flat_map(|newest| &newest.files).filter_map(|file| file.chain.first());
+    let needed_bytes = full_exports.fold(0, |sum, export| export.bytes.saturating_add(sum));
+    rustix::fs::statvfs(&set.directory)
+        .is_ok_and(|space| space.f_blocks > 0 && space.f_bavail.saturating_mul(space.f_frsize) < needed_bytes)
+}
+
+/// Deletes the exports of a run that was killed: it has left its snapshots, but no manifest.
+fn delete_interrupted(set: &BackupSet, working_directory: &Path) {
+    let is_interrupted = |backup: &str| {
+        !set.names.contains(&format!("{backup}{MANIFEST_SUFFIX}")) && snapshots::path_of(working_directory, backup, 0).exists()
+    };
+    let newest = set.backups.last().and_then(|newest| sequence_of(&newest.name));
+    let later = set.names.iter().filter(|name| sequence_of(name) > newest);
+    for name in later.filter(|name| name.split('.').next().is_some_and(is_interrupted)) {
+        // What stays is pruned after the next backup.
+        let _ = fs::remove_file(set.directory.join(name));
+    }
+}
+
+/// The previous backup of a file.
+struct Base<'a> {
+    saved: &'a SavedFile,
+    since: PathBuf,
+    backing: PathBuf,
+}
+
+impl Base<'_> {
+    fn increment(&self) -> Increment<'_> {
+        Increment { since: &self.since, backing: &self.backing }
+    }
+}

@@ -1,0 +1,136 @@
+//! The backups of one VM, which share a directory.
+
+use super::manifest::{Manifest, SavedFile, sequence_of};
+use super::script_chains;
+use anyhow::{Context, Result, bail, ensure};
+use luna_client::escape::escaped;
+use luna_client::failure::one_line;
+use std::collections::BTreeSet;
+use std::fs::{self, File, TryLockError};
+use std::io::{self, ErrorKind, Read, Write};
+use std::path::{Path, PathBuf};
+
+pub(crate) const MANIFEST_SUFFIX: &str = ".json";
+/// An empty file with this suffix marks the export whose checksum was found wrong.
+pub(crate) const DAMAGED_SUFFIX: &str = ".damaged";
+const MAX_MANIFEST_BYTES: u64 = 16 << 20;
+
+/// The content of the directory when it was read.
+#[derive(Debug, Default)]
+pub struct BackupSet {
+    /// Where it is.
+    pub directory: PathBuf,
+    /// The path of the VM within its volume.
+    pub source: String,
+    /// Oldest first.
+    pub backups: Vec<Manifest>,
+    /// A sentence for each manifest that cannot be read.
+    pub unreadable: Vec<String>,
+    /// The script of earlier releases has made it. Such a set is never changed.
+    pub is_from_script: bool,
+    pub(crate) names: BTreeSet<String>,
+}
+
+pub(crate) fn names_in(directory: &Path) -> Result<BTreeSet<String>> {
+    let list = || -> io::Result<_> { directory.read_dir()?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect() };
+    list().with_context(|| format!("cannot read {}", escaped(directory)))
+}
+
+/// Admits one command at a time to a set, as far as the share has locks.
+pub(crate) fn lock(directory: &Path) -> Result<File> {
+    let path = directory.join(".lock");
+    let file = File::options().write(true).create(true).truncate(false).open(&path);
+    let file = file.with_context(|| format!("cannot write to {}", escaped(directory)))?;
+    if matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
+        bail!("another command is changing {}; try again when it has finished", escaped(directory));
+    }
+    Ok(file)
+}
+
+pub(crate) fn sync_directory(directory: &Path) -> io::Result<()> {
+    match File::open(directory)?.sync_all() {
+        // Some network file systems cannot sync a directory.
+        Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => Ok(()),
+        other => other,
+    }
+}
+
+fn read_manifest(directory: &Path, file: &str) -> Result<Manifest> {
+    let path = directory.join(file);
+    ensure!(path.metadata()?.is_file(), "it is not a regular file");
+    let mut bytes = Vec::new();
+    File::open(path)?.take(MAX_MANIFEST_BYTES).read_to_end(&mut bytes)?;
+    let manifest = Manifest::parse(&bytes)?;
+    ensure!(file.strip_suffix(MANIFEST_SUFFIX) == Some(&manifest.name), "it has been renamed");
+    Ok(manifest)
+}
+
+impl BackupSet {
+    pub(crate) fn read(directory: &Path) -> Result<Self> {
+        let mut set = Self { directory: directory.to_owned(), names: names_in(directory)?, ..Self::default() };
+        for file in set.names.iter().filter(|name| name.ends_with(MANIFEST_SUFFIX) && sequence_of(name).is_some()) {
+            match read_manifest(directory, file) {
+                Ok(manifest) => set.backups.push(manifest),
+                Err(error) => set.unreadable.push(format!("cannot read {}: {}", escaped(directory.join(file)), one_line(&error))),
+            }
+        }
+        set.backups.sort_by_key(|backup| sequence_of(&backup.name));
+        if set.backups.is_empty() && set.unreadable.is_empty() {
+            for found in script_chains::find(directory, &set.names) {
+                set.is_from_script = true;
+                match found {
+                    Ok(manifest) => set.backups.push(manifest),
+                    Err(error) => set.unreadable.push(one_line(&error)),
+                }
+            }
+        }
+        let own_name = || directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        set.source = set.backups.last().map_or_else(own_name, |newest| newest.source.clone());
+        Ok(set)
+    }
+
+    /// Whether the newest backup may be among those that cannot be read.
+    pub(crate) fn is_newest_unreadable(&self) -> bool {
+        let newest = self.names.iter().filter(|name| name.ends_with(MANIFEST_SUFFIX)).filter_map(|name| sequence_of(name)).max();
+        self.is_from_script || self.backups.is_empty() || newest > self.backups.last().and_then(|backup| sequence_of(&backup.name))
+    }
+
+    /// Checks that all exports of a backup are present, whole and unmodified, by their headers and lengths. It reads no data.
+    pub fn check(&self, backup: &Manifest) -> Result<()> {
+        backup.files.iter().try_for_each(|file| self.check_file(file))
+    }
+
+    pub(crate) fn check_file(&self, file: &SavedFile) -> Result<()> {
+        if let Some(export) = file.chain.iter().find(|export| self.names.contains(&format!("{}{DAMAGED_SUFFIX}", export.file))) {
+            bail!("{} has failed its verification", escaped(self.directory.join(&export.file)));
+        }
+        let top = self.top_of(file);
+        let directory = self.directory.canonicalize()?;
+        let found = luna_export::read_chain(&top)?;
+        let expected = file.chain.iter().rev().map(|export| (directory.join(&export.file), export.bytes));
+        let is_same = found.size == file.size && found.files.into_iter().map(|link| (link.path, link.bytes)).eq(expected);
+        ensure!(is_same, "{} has been replaced by another export", escaped(&top));
+        Ok(())
+    }
+
+    /// The qcow2 file that `qemu-img` converts to get this file back.
+    pub fn top_of(&self, file: &SavedFile) -> PathBuf {
+        self.directory.join(file.chain.last().map_or("", |export| &export.file))
+    }
+
+    /// Creates or replaces a manifest, atomically and durably.
+    pub(crate) fn write(&self, manifest: &Manifest) -> Result<()> {
+        let path = self.directory.join(format!("{}{MANIFEST_SUFFIX}", manifest.name));
+        let write = || -> io::Result<()> {
+            let hidden = self.directory.join(".manifest.part");
+            // Whoever can write to the share could have put a symbolic link here.
+            let _ = fs::remove_file(&hidden);
+            let mut file = File::create_new(&hidden)?;
+            file.write_all(&serde_json::to_vec_pretty(manifest)?)?;
+            file.sync_all()?;
+            fs::rename(hidden, &path)?;
+            sync_directory(&self.directory)
+        };
+        write().with_context(|| format!("cannot write {}", escaped(&path)))
+    }
+}

@@ -1,0 +1,44 @@
+//! Reads backups, and compares them with their checksums.
+//!
+//! A damaged export gets a mark. The next backup then starts a new chain, and the retention no longer counts the backups that need it.
+
+use super::manifest::{Export, Manifest};
+use super::qemu_img;
+use super::set::{BackupSet, DAMAGED_SUFFIX};
+use anyhow::{Context, Result, anyhow, ensure};
+use luna_client::escape::escaped;
+use luna_client::failure::one_line;
+use luna_client::progress::{self, Progress};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+
+/// Returns a result for each of these backups. An export that several of them need is read once.
+pub fn verify(set: &BackupSet, backups: &[Manifest]) -> Result<Vec<Result<()>>> {
+    let exports: BTreeSet<&Export> = backups.iter().flat_map(Manifest::exports).collect();
+    let progress = Progress::begin("verifying", exports.iter().fold(0, |sum, export| export.bytes.saturating_add(sum)));
+    let mut damage = BTreeMap::new();
+    for export in exports {
+        let result = verify_export(set, export, &progress);
+        let mark = set.directory.join(format!("{}{DAMAGED_SUFFIX}", export.file));
+        if !set.is_from_script && result.is_err() != mark.exists() {
+            let changed = if result.is_err() { File::create_new(&mark).map(drop) } else { fs::remove_file(&mark) };
+            changed.unwrap_or_else(|error| progress::warn(format!("cannot update {}: {error}", escaped(&mark))));
+        }
+        damage.extend(result.err().map(|error| (export, one_line(&error))));
+    }
+    let with_new_marks = BackupSet::read(&set.directory)?;
+    let judge = |backup: &Manifest| match backup.exports().find_map(|export| damage.get(export)) {
+        Some(cause) => Err(anyhow!("{cause}")),
+        None => with_new_marks.check(backup),
+    };
+    Ok(backups.iter().map(judge).collect())
+}
+
+fn verify_export(set: &BackupSet, export: &Export, progress: &Progress) -> Result<()> {
+    let path = set.directory.join(&export.file);
+    ensure!(path.is_file(), "{} is missing", escaped(&path));
+    let found = luna_export::checksum_of(&path, progress).with_context(|| format!("cannot read {}", escaped(&path)))?;
+    let Some(expected) = &export.checksum else { return qemu_img::check(&path) };
+    ensure!(found == *expected, "{} is damaged: its checksum is wrong", escaped(&path));
+    Ok(())
+}
