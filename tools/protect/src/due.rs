@@ -1,0 +1,79 @@
+//! When a job runs. No I/O.
+
+use super::policy::Policy;
+use jiff::{Timestamp, tz::TimeZone};
+use luna_client::jobs::{Disk, JobKind, Record};
+use luna_client::local_time::is_in_future;
+
+const MINUTE_MS: i64 = 60_000;
+const HOUR_MS: i64 = 60 * MINUTE_MS;
+const DAY_MS: i64 = 24 * HOUR_MS;
+const RETRY_MS: i64 = MINUTE_MS;
+/// A backup may have written for hours before it failed.
+pub(crate) const BACKUP_RETRY_MS: i64 = 30 * MINUTE_MS;
+
+/// What a job has to do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Need {
+    /// Make a copy.
+    Run,
+    /// Make sure that the newest backup is still there.
+    Check,
+}
+
+/// The disks that the newest copy does not have under their present names.
+pub(crate) fn uncovered<'a>(record: &Record, disks: &'a [Disk]) -> impl Iterator<Item = &'a Disk> {
+    disks.iter().filter(|disk| record.newest.as_ref().is_none_or(|newest| !newest.disks.contains(disk)))
+}
+
+/// Whether the service should still wait after a failure.
+pub(crate) fn is_backing_off(record: &Record, now_ms: i64) -> bool {
+    let delay_ms = if record.job.kind == JobKind::Backup { BACKUP_RETRY_MS } else { RETRY_MS };
+    record.error.is_some() && record.attempt_ms.is_some_and(|attempt| (0..delay_ms).contains(&(now_ms - attempt)))
+}
+
+pub(crate) fn need(policy: &Policy, record: &Record, disks: &[Disk], now_ms: i64, zone: &TimeZone) -> Option<Need> {
+    let Some((newest, attempt_ms)) = record.newest.as_ref().zip(record.attempt_ms) else { return Some(Need::Run) };
+    let is_new_hour = attempt_ms.div_euclid(HOUR_MS) != now_ms.div_euclid(HOUR_MS);
+    let is_time = match (record.job.kind, &policy.backup, &policy.replication) {
+        (JobKind::Backup, Some(backup), _) => {
+            let day = |time_ms: i64| {
+                let offset_ms = Timestamp::from_millisecond(time_ms).map_or(0, |time| i64::from(zone.to_offset(time).seconds()) * 1000);
+                (time_ms + offset_ms - i64::from(backup.start_minute) * MINUTE_MS).div_euclid(DAY_MS)
+            };
+            day(now_ms) > day(newest.time_ms)
+        }
+        (JobKind::Replication, _, Some(replication)) => (now_ms - newest.time_ms) / 1000 >= replication.interval_seconds.cast_signed(),
+        // The schedule itself decides whether a snapshot is due.
+        _ => is_new_hour,
+    };
+    let has_changed = newest.disks.len() != disks.len() || uncovered(record, disks).next().is_some();
+    if is_time || has_changed || record.error.is_some() || is_in_future(newest.time_ms, now_ms) {
+        return Some(Need::Run);
+    }
+    (record.job.kind == JobKind::Backup && is_new_hour).then_some(Need::Check)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::policy::BackupPolicy;
+    use luna_client::jobs::Coverage;
+
+    #[test]
+    fn a_backup_is_due_once_a_day_at_its_local_time() {
+        let policy = Policy { backup: Some(BackupPolicy { start_minute: 90, ..BackupPolicy::default() }), ..Policy::default() };
+        let mut record = Record::new(policy.job("vm", JobKind::Backup).expect("a job"), 0);
+        let zone = TimeZone::fixed(jiff::tz::offset(2));
+        let mut runs = Vec::new();
+        for minute in 600..3 * 1440 {
+            let now_ms = minute * MINUTE_MS;
+            if need(&policy, &record, &[], now_ms, &zone) == Some(Need::Run) {
+                record.succeed(Coverage { time_ms: now_ms, ..Coverage::default() }, now_ms);
+                runs.push(minute);
+            }
+        }
+        assert_eq!(runs, [600, 1440 - 30, 2 * 1440 - 30, 3 * 1440 - 30]);
+        assert_eq!(need(&policy, &record, &[], 0, &zone), Some(Need::Run), "the clock was set back");
+    }
+}

@@ -1,0 +1,153 @@
+//! The policies of a volume, as they are stored on it.
+
+use anyhow::{Result, ensure};
+use luna_client::escape::escaped;
+use luna_client::jobs::{Job, JobKind, JobStore};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::path::Path;
+
+const FILE: &str = "policies.json";
+const FORMAT: u32 = 1;
+/// The snapshots are named `IMAGE@protect.TIME`.
+const SCHEDULE: &str = "protect";
+const DEFAULT_TRANSFERS: u8 = 2;
+
+pub(crate) fn schedule(counts: luna_schedule::Policy) -> luna_schedule::Schedule<'static> {
+    luna_schedule::Schedule { name: SCHEDULE.as_ref(), policy: counts, is_dry_run: false, shortens: false, patience: Default::default() }
+}
+
+/// All policies of a volume. Paths are relative to its root.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Policies {
+    format: u32,
+    /// The nearest one above a VM applies.
+    pub policies: Vec<Policy>,
+    /// Trees that the policies above them do not cover.
+    pub excluded: BTreeSet<String>,
+    /// How many backups may run at a time on all hosts together, and likewise how many replications.
+    pub transfers: u8,
+}
+
+/// What is done for each VM in a tree.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Policy {
+    /// The root of the tree.
+    pub directory: String,
+    /// The volume for which it was set. A copy of that volume must not write to the same targets.
+    pub volume: String,
+    /// As for `luna snapshot --keep`.
+    pub snapshots: Option<String>,
+    /// Daily backups.
+    pub backup: Option<BackupPolicy>,
+    /// Replication to a second site.
+    pub replication: Option<ReplicationPolicy>,
+    /// Whether guests are frozen through their agents.
+    pub freeze: bool,
+}
+
+/// Where and when backups are made.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupPolicy {
+    /// The same absolute path on all hosts.
+    pub repository: String,
+    /// When they start, in minutes after midnight in the host's time zone.
+    pub start_minute: u16,
+    /// `None` leaves the retention as it is.
+    pub keep_days: Option<u32>,
+    /// Whether they are compressed.
+    pub compress: bool,
+}
+
+/// Where and how often recovery points are sent.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicationPolicy {
+    /// As for `luna send --to`. Each VM gets a replica directory below them.
+    pub targets: Vec<String>,
+    /// The parent of the replica directories on this volume.
+    pub directory: String,
+    /// They are named by the path of their VM below this directory. A policy inherits it, so that the names stay.
+    pub named_from: String,
+    /// The time between two recovery points.
+    pub interval_seconds: u64,
+    /// As for `luna send --via`.
+    pub via: Option<String>,
+}
+
+/// How the policies treat a directory.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Scope<'a> {
+    Covered(&'a Policy),
+    Excluded,
+    Unmanaged,
+}
+
+impl Policies {
+    /// Those of this volume, which may have none.
+    pub fn read(store: &JobStore) -> Result<Self> {
+        let none = || Self { format: FORMAT, policies: Vec::new(), excluded: BTreeSet::new(), transfers: DEFAULT_TRANSFERS };
+        let all: Self = store.read(FILE)?.unwrap_or_else(none);
+        ensure!(all.format == FORMAT, "{} was written by a newer release; upgrade luna on this host", escaped(store.path(FILE)));
+        Ok(all)
+    }
+
+    pub(crate) fn write(&self, store: &JobStore) -> Result<()> {
+        store.write(FILE, self)
+    }
+
+    pub(crate) fn scope(&self, directory: &str) -> Scope<'_> {
+        for above in Path::new(directory).ancestors().filter_map(Path::to_str) {
+            if self.excluded.contains(above) {
+                return Scope::Excluded;
+            }
+            if let Some(policy) = self.policies.iter().find(|policy| policy.directory == above) {
+                return Scope::Covered(policy);
+            }
+        }
+        Scope::Unmanaged
+    }
+
+    /// The policy that runs this job, if any.
+    pub(crate) fn owner_of(&self, job: &Job) -> Option<&Policy> {
+        let Scope::Covered(policy) = self.scope(&job.source) else { return None };
+        (policy.job(&job.source, job.kind).as_ref() == Some(job)).then_some(policy)
+    }
+}
+
+impl Policy {
+    pub(crate) fn job(&self, vm: &str, kind: JobKind) -> Option<Job> {
+        let target = match kind {
+            JobKind::Snapshot => self.snapshots.as_ref().map(|_| SCHEDULE.to_owned())?,
+            JobKind::Backup => self.backup.as_ref()?.repository.clone(),
+            JobKind::Replication => self.replica_below(self.replication.as_ref()?.targets.first()?, vm),
+        };
+        Some(Job { source: vm.to_owned(), kind, target })
+    }
+
+    /// The replica directory of a VM on this volume.
+    pub(crate) fn own_replica(&self, vm: &str) -> Option<String> {
+        Some(self.replica_below(&self.replication.as_ref()?.directory, vm))
+    }
+
+    /// Replica directories cannot be nested, so the path below the policy's directory becomes a single name.
+    pub(crate) fn replica_below(&self, parent: &str, vm: &str) -> String {
+        let named_from = self.replication.as_ref().map_or(&self.directory, |replication| &replication.named_from);
+        let below = vm.strip_prefix(named_from).unwrap_or(vm).trim_start_matches('/');
+        let name = [below, vm.rsplit('/').next().unwrap_or(vm)].into_iter().find(|name| !name.is_empty()).unwrap_or("volume");
+        Path::new(parent).join(name.replace('/', "+")).to_string_lossy().into_owned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_nearest_policy_or_exclusion_applies() {
+        let policies = ["", "images", "images/test/db"].map(|directory| Policy { directory: directory.into(), ..Policy::default() });
+        let all = Policies { format: FORMAT, policies: policies.into(), excluded: ["images/test".into()].into(), transfers: 1 };
+        let replica = |vm| if let Scope::Covered(policy) = all.scope(vm) { policy.replica_below("b:/r", vm) } else { String::new() };
+        let vms = ["images/100", "images/a/b", "images2", "images/test/web", "images/test/db", ""];
+        assert_eq!(vms.map(replica), ["b:/r/100", "b:/r/a+b", "b:/r/images2", "", "b:/r/db", "b:/r/volume"]);
+    }
+}

@@ -1,0 +1,85 @@
+//! The jobs that this host wants to run, and their worker processes.
+
+use super::due::BACKUP_RETRY_MS;
+use super::worker::{self, Urgency, max_transfers};
+use anyhow::{Context, Result};
+use luna_client::jobs::JobKind;
+use luna_client::limited::own_command;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::process::{Child, Stdio};
+use std::time::Instant;
+
+/// Snapshots take milliseconds, unless a guest is slow to freeze.
+const MAX_SNAPSHOT_WORKERS: u8 = 2;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Task {
+    pub kind: JobKind,
+    pub directory: PathBuf,
+    pub is_first_copy: bool,
+}
+
+pub(crate) struct Queue {
+    urgency: Urgency,
+    transfers: u8,
+    waiting: Vec<Task>,
+    running: Vec<(Task, Child)>,
+    /// The backups that have failed here, and when. Another host may be able to make them.
+    failed_backups: BTreeMap<PathBuf, Instant>,
+    /// The workers that have exited with an error.
+    pub failures: usize,
+}
+
+impl Queue {
+    pub(crate) fn new(urgency: Urgency) -> Self {
+        Self { urgency, transfers: 1, waiting: Vec::new(), running: Vec::new(), failed_backups: BTreeMap::new(), failures: 0 }
+    }
+
+    /// Replaces the tasks that have not started. The first ones start first.
+    pub(crate) fn refill(&mut self, mut tasks: Vec<Task>, transfers: u8) {
+        tasks.retain(|task| self.running.iter().all(|(running, _)| running.kind != task.kind || running.directory != task.directory));
+        self.failed_backups.retain(|_, time| (time.elapsed().as_millis() as i64) < BACKUP_RETRY_MS);
+        tasks.retain(|task| task.kind != JobKind::Backup || !self.failed_backups.contains_key(&task.directory));
+        self.waiting = tasks;
+        self.transfers = transfers;
+    }
+
+    pub(crate) fn unfinished(&self) -> usize {
+        self.waiting.len() + self.running.len()
+    }
+
+    /// Collects the workers that have exited, and starts others. Never blocks.
+    pub(crate) fn advance(&mut self) -> Result<()> {
+        self.running.retain_mut(|(task, child)| {
+            let Some(status) = child.try_wait().transpose() else { return true };
+            if !status.is_ok_and(|status| status.success()) {
+                self.failures += 1;
+                self.failed_backups.extend((task.kind == JobKind::Backup).then(|| (task.directory.clone(), Instant::now())));
+            }
+            false
+        });
+        while let Some(index) = self.waiting.iter().position(|task| self.has_room_for(task)) {
+            let task = self.waiting.remove(index);
+            let flag = match self.urgency {
+                Urgency::Routine => None,
+                Urgency::IfDue => Some("--run"),
+                Urgency::Now => Some("--now"),
+            };
+            let mut command = own_command(worker::COMMAND);
+            command.arg(task.kind.name()).arg(&task.directory).args(flag).current_dir("/").stdin(Stdio::null()).stdout(Stdio::null());
+            self.running.push((task, command.spawn().context("cannot start a worker process")?));
+        }
+        Ok(())
+    }
+
+    /// The limits for the whole cluster are locks that the workers take. This only avoids starting workers that would wait for them.
+    fn has_room_for(&self, task: &Task) -> bool {
+        let same_kind = || self.running.iter().map(|(running, _)| running).filter(|running| running.kind == task.kind);
+        if task.kind == JobKind::Snapshot {
+            return same_kind().count() < MAX_SNAPSHOT_WORKERS.into();
+        }
+        let first_copies = same_kind().filter(|running| running.is_first_copy).count();
+        same_kind().count() < self.transfers.into() && (!task.is_first_copy || first_copies < max_transfers(self.transfers, true).into())
+    }
+}

@@ -1,0 +1,216 @@
+//! The verdict on each VM and on each job outside a policy. `luna protect`, `luna status` and the metrics all show this.
+
+use super::due::uncovered;
+use super::policy::{Policy, Scope};
+use super::presence::Presence;
+use super::survey::Survey;
+use anyhow::Result;
+use luna_client::failure::one_line;
+use luna_client::images::vm::VmFiles;
+use luna_client::jobs::{Job, JobKind, JobStore, Record};
+use luna_client::local_time::now_ms;
+use luna_client::snapshots::attribute::volume_of;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+pub(crate) const OTHER_VOLUME: &str = "the policy was set for another volume, of which this one is a copy; set it again, or remove it";
+const NO_SERVICE: &str = "no host runs the service; run 'systemctl enable --now luna-protect' on every host";
+
+/// The verdict on a VM, in the order of a report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum State {
+    /// One of its jobs is failing or late, or has made a copy that lacks something.
+    Unprotected,
+    /// It was protected, but has no disks any more, and nobody has confirmed that.
+    Removed,
+    /// No policy covers it.
+    Unmanaged,
+    /// It is new or has a new disk, and the service is about to copy that.
+    Pending,
+    /// It can be restored from each of its copies.
+    Protected,
+    /// It has failed over to the other site, so its images here are outdated.
+    Standby,
+    /// It is left out on purpose.
+    Excluded,
+}
+
+impl State {
+    /// The word in the output.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Unprotected => "unprotected",
+            Self::Removed => "removed",
+            Self::Unmanaged => "unmanaged",
+            Self::Pending => "pending",
+            Self::Protected => "protected",
+            Self::Standby => "standby",
+            Self::Excluded => "excluded",
+        }
+    }
+
+    /// Whether it degrades the health of the volume.
+    pub fn needs_attention(self) -> bool {
+        self <= Self::Removed
+    }
+}
+
+/// One job, of a policy or not.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct JobReport {
+    /// Which one.
+    #[serde(flatten)]
+    pub job: Job,
+    /// The age of its newest copy.
+    pub age_seconds: Option<u64>,
+    /// Sentences, which are not escaped.
+    pub problems: Vec<String>,
+}
+
+/// One VM.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct VmReport {
+    /// Its directory, relative to the root of the volume.
+    pub vm: String,
+    /// The verdict.
+    pub state: State,
+    /// Those of its policy.
+    pub jobs: Vec<JobReport>,
+    /// Why it is not protected.
+    pub reasons: Vec<String>,
+    /// What has gone wrong without harming a copy, such as a guest that could not be frozen.
+    pub notes: Vec<String>,
+}
+
+/// The field names are the keys of `luna protect --json`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Report {
+    /// Those that apply in the tree.
+    pub policies: Vec<Policy>,
+    /// The hosts on which the service runs.
+    pub hosts: BTreeSet<String>,
+    /// The worst first.
+    pub vms: Vec<VmReport>,
+    /// Snapshot schedules and backups that are run by other means.
+    pub other_jobs: Vec<JobReport>,
+    /// What could not be examined.
+    pub errors: Vec<String>,
+}
+
+fn judge_job(record: &Record, now_ms: i64) -> JobReport {
+    let problems = record.troubles(now_ms).iter().map(ToString::to_string).collect();
+    JobReport { job: record.job.clone(), age_seconds: record.age_seconds(now_ms), problems }
+}
+
+impl VmReport {
+    fn new(vm: String, state: State) -> Self {
+        Self { vm, state, jobs: Vec::new(), reasons: Vec::new(), notes: Vec::new() }
+    }
+
+    fn add_reason(&mut self, state: State, reason: String) {
+        self.state = self.state.min(state);
+        if !self.reasons.contains(&reason) {
+            self.reasons.push(reason);
+        }
+    }
+
+    fn judge(&mut self, survey: &Survey<'_>, policy: &Policy, files: &VmFiles, now_ms: i64) {
+        let disks = survey.store.disks(files);
+        let mut awaited = Vec::new();
+        for kind in JobKind::ALL {
+            let Some(job) = policy.job(&self.vm, kind) else { continue };
+            let record = survey.records.get(&job).cloned().unwrap_or_else(|| Record::new(job, now_ms));
+            let report = judge_job(&record, now_ms);
+            report.problems.iter().for_each(|problem| self.add_reason(State::Unprotected, problem.clone()));
+            self.jobs.push(report);
+            self.notes.extend(record.newest.iter().flat_map(|newest| newest.notes.iter().cloned()));
+            let has_lost_disk = record.newest.as_ref().is_some_and(|newest| newest.disks.len() > disks.len());
+            awaited.extend(
+                (has_lost_disk || survey.store.has_lost_dependency(&record) || uncovered(&record, &disks).next().is_some())
+                    .then_some(kind.product()),
+            );
+        }
+        self.notes.sort();
+        self.notes.dedup();
+        files.missing.iter().for_each(|missing| self.add_reason(State::Unprotected, missing.clone()));
+        if self.state == State::Protected && !awaited.is_empty() {
+            self.add_reason(State::Pending, format!("its disks are new or have changed, and await the next {}", awaited.join(" and ")));
+        }
+    }
+}
+
+impl Report {
+    /// All VMs in and below a directory, as [`JobStore::holding`] returns it.
+    pub fn of_tree(store: &JobStore, directory: &Path) -> Result<Self> {
+        Self::new(&Survey::of_tree(store, directory)?, directory)
+    }
+
+    /// What matters for the health of the volume: the VMs under a policy, and all other jobs.
+    pub fn of_volume(store: &JobStore) -> Result<Self> {
+        Self::new(&Survey::of_policies(store, &store.root)?, &store.root)
+    }
+
+    fn new(survey: &Survey<'_>, directory: &Path) -> Result<Self> {
+        let Survey { store, policies, .. } = survey;
+        let now_ms = now_ms();
+        let hosts = Presence::all(store, now_ms)?.into_iter().map(|presence| presence.host).collect();
+        let mut report = Self { hosts, errors: survey.errors.clone(), ..Self::default() };
+        let own_scope = policies.scope(&store.relative(directory));
+        let applies = |policy: &&Policy| {
+            store.absolute(&policy.directory).starts_with(directory) || matches!(own_scope, Scope::Covered(own) if own == *policy)
+        };
+        report.policies = policies.policies.iter().filter(applies).cloned().collect();
+        let volume = if report.policies.is_empty() { String::new() } else { volume_of(&store.root)? };
+        for (path, files) in &survey.vms {
+            let mut vm = VmReport::new(store.relative(path), State::Protected);
+            match (policies.scope(&vm.vm), files) {
+                (Scope::Excluded, _) => vm.state = State::Excluded,
+                (Scope::Unmanaged, _) => vm.state = State::Unmanaged,
+                (_, Err(error)) => vm.add_reason(State::Unprotected, one_line(error)),
+                _ if store.absolute(&vm.vm) != *path => vm.add_reason(State::Unprotected, "its path is not UTF-8; rename it".into()),
+                (Scope::Covered(policy), _) if policy.volume != volume => vm.add_reason(State::Unprotected, OTHER_VOLUME.into()),
+                _ if survey.is_standby(path) => vm.state = State::Standby,
+                (Scope::Covered(policy), Ok(files)) => vm.judge(survey, policy, files, now_ms),
+            }
+            if vm.state == State::Pending && report.hosts.is_empty() {
+                vm.add_reason(State::Unprotected, NO_SERVICE.into());
+            }
+            report.vms.push(vm);
+        }
+        let mut removed = BTreeMap::new();
+        for (job, record) in &survey.records {
+            if survey.is_removed(job) {
+                let vm = removed.entry(&job.source).or_insert_with(|| VmReport::new(job.source.clone(), State::Removed));
+                vm.add_reason(State::Removed, "its disks were deleted or moved away; if on purpose, use 'luna protect --forget'".into());
+                vm.jobs.push(JobReport { problems: Vec::new(), ..judge_job(record, now_ms) });
+            } else if policies.owner_of(job).is_none() || !survey.vms.contains_key(&store.absolute(&job.source)) {
+                report.other_jobs.push(judge_job(record, now_ms));
+            }
+        }
+        report.vms.extend(removed.into_values());
+        report.vms.sort_by_key(|vm| vm.state);
+        report.other_jobs.sort_by_key(|job| job.problems.is_empty());
+        Ok(report)
+    }
+
+    /// Whether there is neither a policy nor a job.
+    pub fn is_unused(&self) -> bool {
+        self.policies.is_empty() && self.other_jobs.is_empty() && self.errors.is_empty()
+    }
+
+    /// Whether any VM or job needs an administrator.
+    pub fn needs_attention(&self) -> bool {
+        !self.errors.is_empty()
+            || self.vms.iter().any(|vm| vm.state.needs_attention())
+            || self.other_jobs.iter().any(|job| !job.problems.is_empty())
+    }
+
+    /// Such as "1 unprotected, 99 protected".
+    pub fn summary(&self) -> String {
+        let counts: Vec<_> =
+            self.vms.chunk_by(|one, next| one.state == next.state).map(|same| format!("{} {}", same.len(), same[0].state.name())).collect();
+        if counts.is_empty() { "no VMs".into() } else { counts.join(", ") }
+    }
+}

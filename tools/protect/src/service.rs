@@ -1,0 +1,207 @@
+//! Finds the jobs that are due, and has them run. The services of all hosts do that independently.
+//!
+//! Invariants:
+//! - A job is left to the host that runs its VM, which alone can freeze the guest, until it fails there or is late.
+//! - The service keeps no file open between its scans, so it prevents no unmount while it is idle.
+//! - Each mount has its own thread, so an unreachable LUN stops no other volume.
+
+use super::due;
+use super::pace::Pace;
+use super::policy::Scope;
+use super::presence::{Presence, RENEWAL_MS};
+use super::queue::{Queue, Task};
+use super::survey::Survey;
+use super::worker::{Urgency, interval_seconds, must_yield_space};
+use anyhow::{Context, Result, ensure};
+use jiff::tz::TimeZone;
+use luna_client::escape::escaped;
+use luna_client::failure::one_line;
+use luna_client::images::vm::VmFiles;
+use luna_client::jobs::{JobKind, JobStore, Record, Trouble};
+use luna_client::local_time::now_ms;
+use luna_client::lun_check::require_lun_of;
+use luna_client::progress::{self, Progress};
+use luna_client::snapshots::new_file::remove_left;
+use luna_client::{daemon, mounts};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(30);
+const MOUNT_POLL_INTERVAL: Duration = Duration::from_secs(5);
+const WORKER_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const CONFIGURATION_INTERVAL: Duration = Duration::from_secs(300);
+
+/// Runs the jobs in and below a directory on this host, and waits for them. Returns how many have failed.
+pub fn run_once(store: &JobStore, directory: &Path, urgency: Urgency) -> Result<usize> {
+    let survey = Survey::of_policies(store, directory)?;
+    ensure!(
+        !survey.policies.policies.is_empty(),
+        "{} has no policy; set one with --snapshots, --backup or --replicate",
+        escaped(directory)
+    );
+    save_configurations(&survey);
+    release_removed(&survey)?;
+    let mut queue = Queue::new(urgency);
+    queue.refill(
+        tasks(&survey, |_, record, is_due| is_due || urgency == Urgency::Now || record.job.kind == JobKind::Backup),
+        survey.policies.transfers,
+    );
+    let total = queue.unfinished() as u64;
+    let progress = Progress::begin("protecting", total);
+    while queue.unfinished() > 0 {
+        queue.advance()?;
+        progress.set_position(total - queue.unfinished() as u64);
+        std::thread::sleep(WORKER_POLL_INTERVAL);
+    }
+    Ok(queue.failures)
+}
+
+/// Serves the volume that is mounted on `only`, or all that are ever mounted on this host.
+pub fn serve(only: Option<&Path>) -> Result<()> {
+    let mut served = BTreeSet::new();
+    loop {
+        luna_guests::thaw_abandoned().iter().for_each(|error| progress::warn(one_line(error)));
+        for mount in mounts::all_members()?.into_iter().filter(|mount| mount.is_whole() && !mount.is_read_only) {
+            if only.is_none_or(|only| only == mount.dir) && served.insert(mount.dir.clone()) {
+                let service = Service::new(JobStore { root: mount.dir });
+                std::thread::Builder::new().spawn(|| service.run()).context("cannot start a thread")?;
+            }
+        }
+        std::thread::sleep(MOUNT_POLL_INTERVAL);
+    }
+}
+
+struct Service {
+    store: JobStore,
+    queue: Queue,
+    pace: Pace,
+    announced_ms: i64,
+    /// When the configurations were last saved, and the VMs at that time.
+    configured: Option<(Instant, Vec<PathBuf>)>,
+}
+
+impl Service {
+    fn new(store: JobStore) -> Self {
+        Self { store, queue: Queue::new(Urgency::Routine), pace: Pace::default(), announced_ms: 0, configured: None }
+    }
+
+    fn run(mut self) {
+        let mut last_error = None;
+        loop {
+            let scanned = self.scan();
+            let end = Instant::now() + *scanned.as_ref().unwrap_or(&MAX_SCAN_INTERVAL);
+            let mut error = scanned.err();
+            if error.is_some() {
+                self.queue.refill(Vec::new(), 1);
+            }
+            while self.queue.unfinished() > 0 && Instant::now() < end {
+                error = error.or(self.queue.advance().err());
+                std::thread::sleep(WORKER_POLL_INTERVAL);
+            }
+            let error = error.as_ref().map(one_line);
+            error.iter().filter(|_| error != last_error).for_each(progress::warn);
+            last_error = error;
+            std::thread::sleep(end.saturating_duration_since(Instant::now()));
+        }
+    }
+
+    /// Returns the time until the next scan.
+    fn scan(&mut self) -> Result<Duration> {
+        let store = &self.store;
+        let _lun =
+            require_lun_of(&store.root, None)?.with_context(|| format!("{} is not mounted; waiting for it", escaped(&store.root)))?;
+        let survey = Survey::of_policies(store, &store.root)?;
+        if survey.policies.policies.is_empty() {
+            return Ok(MOUNT_POLL_INTERVAL);
+        }
+        let status = daemon::status(&store.root)?;
+        let own =
+            status.members.iter().find(|member| Some(member.slot) == status.slot).context("this host is not a member of the cluster")?;
+        let now_ms = now_ms();
+        if now_ms.abs_diff(self.announced_ms) >= RENEWAL_MS {
+            self.announced_ms = now_ms;
+            remove_left([store.path("").as_path()].into_iter());
+            // On a full volume, the jobs must still run, because they free space.
+            let presence = Presence { slot: own.slot, host: own.name.clone(), time_ms: now_ms };
+            release_removed(&survey).and(presence.announce(store)).unwrap_or_else(|error| progress::warn(one_line(&error)));
+        }
+        if self.configured.as_ref().is_none_or(|(time, vms)| time.elapsed() >= CONFIGURATION_INTERVAL || !vms.iter().eq(survey.vms.keys()))
+        {
+            save_configurations(&survey);
+            self.configured = Some((Instant::now(), survey.vms.keys().cloned().collect()));
+        }
+        let serving: BTreeSet<u16> = Presence::all(store, now_ms)?.iter().map(|presence| presence.slot).collect();
+        let open_disks = daemon::disks(&store.root)?.disks;
+        let written = open_disks.iter().filter(|disk| disk.writers > 0 && serving.contains(&disk.slot));
+        let writers: BTreeMap<u64, u16> = written.map(|disk| (disk.inode, disk.slot)).collect();
+        self.pace.observe(survey.records.values(), Instant::now());
+        let is_wanted = |files: &VmFiles, record: &Record, is_due: bool| {
+            let is_own = files.disks().find_map(|disk| writers.get(&disk.id.inode)).is_none_or(|slot| *slot == own.slot);
+            let needs_help = || record.troubles(now_ms).iter().any(|trouble| matches!(trouble, Trouble::Failed(..) | Trouble::Late(..)));
+            is_due
+                && !due::is_backing_off(record, now_ms)
+                && !self.pace.is_too_soon(record, now_ms, Instant::now())
+                && (is_own || needs_help())
+        };
+        self.queue.refill(tasks(&survey, is_wanted), survey.policies.transfers);
+        let intervals = survey.policies.policies.iter().filter_map(|policy| interval_seconds(policy, JobKind::Replication));
+        Ok(intervals.map(|seconds| Duration::from_secs(seconds) / 4).fold(MAX_SCAN_INTERVAL, Duration::min))
+    }
+}
+
+/// The jobs that `is_wanted` accepts, which also learns whether they are due. Those that have waited longest come first.
+fn tasks(survey: &Survey<'_>, is_wanted: impl Fn(&VmFiles, &Record, bool) -> bool) -> Vec<Task> {
+    let store = survey.store;
+    let zone = TimeZone::system();
+    let mut tasks = Vec::new();
+    for (directory, files) in survey.vms.iter().filter(|(directory, _)| !survey.is_standby(directory)) {
+        let vm = store.relative(directory);
+        let (Scope::Covered(policy), Ok(files)) = (survey.policies.scope(&vm), files) else { continue };
+        let disks = store.disks(files);
+        for job in JobKind::ALL.into_iter().filter_map(|kind| policy.job(&vm, kind)).filter(|_| store.absolute(&vm) == *directory) {
+            let kind = job.kind;
+            let new = || register(store, Record { interval_seconds: interval_seconds(policy, kind), ..Record::new(job.clone(), now_ms()) });
+            let record = survey.records.get(&job).cloned().unwrap_or_else(new);
+            if is_wanted(
+                files,
+                &record,
+                must_yield_space(store, &record)
+                    || store.has_lost_dependency(&record)
+                    || due::need(policy, &record, &disks, now_ms(), &zone).is_some(),
+            ) {
+                // Within a minute the order is random, so that the hosts do not all begin with the same job.
+                let rank = (record.attempt_ms.map(|time_ms| time_ms / 60_000), fastrand::u32(..));
+                tasks.push((rank, Task { kind, directory: directory.clone(), is_first_copy: record.newest.is_none() }));
+            }
+        }
+    }
+    tasks.sort_by_key(|(rank, _)| *rank);
+    tasks.into_iter().map(|(_, task)| task).collect()
+}
+
+/// Stores the record of a new job, so that the job becomes late even if it never gets its turn.
+fn register(store: &JobStore, record: Record) -> Record {
+    let save = || match store.try_lock(&record.job.key())? {
+        Some(_lock) if store.record(&record.job).attempt_ms.is_none() => store.save(&record),
+        _ => Ok(()),
+    };
+    save().unwrap_or_else(|error| progress::warn(one_line(&error)));
+    record
+}
+
+fn save_configurations(survey: &Survey<'_>) {
+    let directories: Vec<PathBuf> = survey.vms.keys().cloned().collect();
+    luna_guests::save_configurations(&directories).iter().for_each(|error| progress::warn(one_line(error)));
+}
+
+/// The base of a backup would keep all data of a VM that was destroyed.
+fn release_removed(survey: &Survey<'_>) -> Result<()> {
+    let store = survey.store;
+    for job in survey.records.keys().filter(|job| survey.is_removed(job) && store.working_directory(job).exists()) {
+        if let Some(_lock) = store.try_lock(&job.key())? {
+            store.release_snapshots(job)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,101 @@
+//! Reads what the report and the service decide by: the policies, the VMs, and the records of their jobs. It blocks while the LUN does.
+
+use super::policy::{Policies, Scope};
+use anyhow::Result;
+use luna_client::concurrent;
+use luna_client::failure::one_line;
+use luna_client::images::vm::{self, VmFiles};
+use luna_client::jobs::{Job, JobKind, JobStore, Record};
+use luna_replication::report::{Report, Role};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+pub(crate) struct Survey<'a> {
+    pub store: &'a JobStore,
+    pub policies: Policies,
+    pub vms: BTreeMap<PathBuf, Result<VmFiles>>,
+    pub records: BTreeMap<Job, Record>,
+    /// A sentence for each record that cannot be read, and for each policy without a directory.
+    pub errors: Vec<String>,
+}
+
+impl<'a> Survey<'a> {
+    /// Everything in and below a directory.
+    pub(crate) fn of_tree(store: &'a JobStore, directory: &Path) -> Result<Self> {
+        let mut survey = Self::of_policies(store, directory)?;
+        if matches!(survey.policies.scope(&store.relative(directory)), Scope::Covered(_)) && survey.policies.excluded.is_empty() {
+            return Ok(survey);
+        }
+        let excluded = survey.policies.excluded.iter().map(|excluded| store.absolute(excluded));
+        for root in excluded.chain([directory.to_owned()]).collect::<Vec<_>>() {
+            if root.starts_with(directory) && !survey.is_covered(&root) {
+                survey.search(&root);
+            }
+        }
+        Ok(survey)
+    }
+
+    /// Like [`Self::of_tree`], but it enters only the directories that a policy covers.
+    pub(crate) fn of_policies(store: &'a JobStore, directory: &Path) -> Result<Self> {
+        let mut survey =
+            Self { store, policies: Policies::read(store)?, vms: BTreeMap::new(), records: BTreeMap::new(), errors: Vec::new() };
+        for record in concurrent::map(&store.record_names()?, |name| store.read::<Record>(name)) {
+            match record {
+                Ok(Some(record)) if store.absolute(&record.job.source).starts_with(directory) => {
+                    _ = survey.records.insert(record.job.clone(), record)
+                }
+                Ok(_) => {}
+                Err(error) => survey.errors.push(format!("{}; delete that file", one_line(&error))),
+            }
+        }
+        let roots = survey.policies.policies.iter().map(|policy| store.absolute(&policy.directory));
+        let roots: Vec<PathBuf> = roots.filter(|root| root.starts_with(directory)).collect();
+        if survey.is_covered(directory) && !roots.iter().any(|root| root == directory) {
+            survey.search(directory);
+        }
+        for root in roots {
+            if root.try_exists()? {
+                survey.search(&root);
+            } else {
+                let path = luna_client::paste::path(&root);
+                survey.errors.push(format!("the directory of a policy is gone; restore it, or run: luna protect {path} --remove"));
+            }
+        }
+        Ok(survey)
+    }
+
+    fn is_covered(&self, directory: &Path) -> bool {
+        matches!(self.policies.scope(&self.store.relative(directory)), Scope::Covered(_))
+    }
+
+    /// Stops where another policy or an exclusion begins.
+    fn search(&mut self, root: &Path) {
+        let enters = |directory: &Path| {
+            let relative = self.store.relative(directory);
+            !self.policies.excluded.contains(&relative) && self.policies.policies.iter().all(|policy| policy.directory != relative)
+        };
+        if !root.is_file() {
+            let found = vm::search(root, &enters);
+            self.vms.extend(found);
+        }
+    }
+
+    /// Whether the VM has failed over to the other site. Its replication then fails, so only in that case is its set read.
+    pub(crate) fn is_standby(&self, directory: &Path) -> bool {
+        let vm = self.store.relative(directory);
+        let Scope::Covered(policy) = self.policies.scope(&vm) else { return false };
+        let record = policy.job(&vm, JobKind::Replication).and_then(|job| self.records.get(&job));
+        let is_sending = record.is_some_and(|record| record.error.is_none() && record.newest.is_some());
+        let replica = policy.own_replica(&vm).filter(|_| !is_sending).map(|replica| self.store.absolute(&replica));
+        // An image that is written here is the data of a running VM, which must not go without copies unnoticed.
+        replica
+            .is_some_and(|replica| Report::read(&replica).is_ok_and(|set| set.role != Role::Primary && !set.concerns.has_writer_at_replica))
+    }
+
+    /// Whether this job of a policy has lost its VM. A job whose source is an image was started by hand.
+    pub(crate) fn is_removed(&self, job: &Job) -> bool {
+        let source = self.store.absolute(&job.source);
+        let is_unknown = || source.ancestors().any(|above| self.vms.get(above).is_some_and(Result::is_err));
+        self.policies.owner_of(job).is_some() && !self.vms.contains_key(&source) && !is_unknown() && !source.is_file()
+    }
+}

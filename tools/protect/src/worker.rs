@@ -1,0 +1,265 @@
+//! Runs one job of one VM, in a process of its own, so that a share or a link that hangs stops nothing else.
+//!
+//! Invariant: a worker decides under the lock of its job. Any number of hosts may therefore start one for the same job.
+
+use super::due::{self, Need};
+use super::policy::{Policies, Policy, ReplicationPolicy, Scope, schedule};
+use super::report::OTHER_VOLUME;
+use super::stall;
+use anyhow::{Context, Result, ensure};
+use jiff::tz::TimeZone;
+use luna_backup::repository::{NotMounted, Repository};
+use luna_backup::run::{Backup, DEFAULT_CHAIN_FILES, DEFAULT_INTERVAL_SECONDS};
+use luna_client::failure::one_line;
+use luna_client::images::vm::VmFiles;
+use luna_client::jobs::{Coverage, JobKind, JobStore, Record};
+use luna_client::local_time::now_ms;
+use luna_client::progress;
+use luna_client::quota::is_too_full_for_bases;
+use luna_client::snapshots::attribute::volume_of;
+use luna_client::snapshots::quiesce;
+use luna_replication::send::{Event, SendOptions, Target};
+use std::any::Any;
+use std::cell::{Cell, RefCell};
+use std::fs::File;
+use std::path::Path;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// The hidden command that calls [`run`].
+pub const COMMAND: &str = "protect-job";
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const LINK_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Who wants the job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Urgency {
+    /// The service: only if it is due, has not just failed, and is not running elsewhere.
+    Routine,
+    /// An administrator: if it is due, after any run that is in progress.
+    IfDue,
+    /// The same, even if it is not due.
+    Now,
+}
+
+struct Worker<'a> {
+    store: &'a JobStore,
+    policy: &'a Policy,
+    directory: &'a Path,
+    policies: &'a Policies,
+}
+
+/// Runs a job of the VM in `directory` if it is due, and records the result. Returns whether it has made a copy.
+pub fn run(kind: JobKind, directory: &Path, urgency: Urgency) -> Result<bool> {
+    // The signal also removes temporary files. Without its service, nothing would limit this process.
+    rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))?;
+    let (store, directory) = JobStore::holding(directory)?;
+    let policies = Policies::read(&store)?;
+    let vm = store.relative(&directory);
+    let Scope::Covered(policy) = policies.scope(&vm) else { return Ok(false) };
+    let Some(job) = policy.job(&vm, kind) else { return Ok(false) };
+    ensure!(policy.volume == volume_of(&store.root)?, OTHER_VOLUME);
+    let lock = if urgency == Urgency::Routine { store.try_lock(&job.key())? } else { Some(wait_for_any(&store, &[job.key()])?) };
+    let mut record = store.record(&job);
+    if lock.is_none() || urgency == Urgency::Routine && due::is_backing_off(&record, now_ms()) {
+        return Ok(false);
+    }
+    if kind == JobKind::Backup {
+        stall::watch(store.clone(), record.clone())?;
+    }
+    let before = record.clone();
+    let result = Worker { store: &store, policy, directory: &directory, policies: &policies }.run_if_due(&mut record, urgency);
+    if let Err(error) = &result {
+        record.fail(one_line(error), now_ms());
+        // The other hosts need not wait before they try.
+        record.attempt_ms.take_if(|_| error.is::<NotMounted>());
+    }
+    if Policies::read(&store)?.owner_of(&job).is_none() {
+        store.forget(&job)?;
+    } else if record != before {
+        store.save(&record)?;
+    }
+    result.with_context(|| format!("the {} of {vm} has failed", kind.product()))
+}
+
+fn wait_for_any(store: &JobStore, locks: &[String]) -> Result<File> {
+    loop {
+        if let Some(lock) = locks.iter().find_map(|name| store.try_lock(name).transpose()) {
+            return lock;
+        }
+        std::thread::sleep(LOCK_POLL_INTERVAL);
+    }
+}
+
+/// How often a policy expects a copy.
+pub(crate) fn interval_seconds(policy: &Policy, kind: JobKind) -> Option<u64> {
+    match kind {
+        JobKind::Snapshot => Some(policy.snapshots.as_ref()?.parse::<luna_schedule::Policy>().ok()?.interval().as_secs()),
+        JobKind::Backup => Some(DEFAULT_INTERVAL_SECONDS),
+        JobKind::Replication => Some(policy.replication.as_ref()?.interval_seconds),
+    }
+}
+
+/// Whether guests need the space of the last recovery point. A round then deletes that, and fails before it sends anything.
+pub(crate) fn must_yield_space(store: &JobStore, record: &Record) -> bool {
+    record.job.kind == JobKind::Replication && is_too_full_for_bases([&store.root, &store.absolute(&record.job.source)])
+}
+
+/// A first copy can take days, so first copies leave one transfer to the VMs that already have one.
+pub(crate) fn max_transfers(transfers: u8, is_first_copy: bool) -> u8 {
+    transfers.saturating_sub(is_first_copy.into()).max(1)
+}
+
+impl Worker<'_> {
+    fn files(&self) -> Result<VmFiles> {
+        VmFiles::find(&[self.directory.to_owned()])
+    }
+
+    fn run_if_due(&self, record: &mut Record, urgency: Urgency) -> Result<bool> {
+        let kind = record.job.kind;
+        record.interval_seconds = interval_seconds(self.policy, kind);
+        let need = due::need(self.policy, record, &self.store.disks(&self.files()?), now_ms(), &TimeZone::system());
+        let must_yield = must_yield_space(self.store, record);
+        if urgency != Urgency::Now && !must_yield && !self.store.has_lost_dependency(record) && need != Some(Need::Run) {
+            if kind != JobKind::Backup || need.is_none() && urgency == Urgency::Routine {
+                return Ok(false);
+            }
+            let time_ms = record.newest.as_ref().map_or(0, |newest| newest.time_ms);
+            let Err(error) = self.with_backup(|backup| backup.yield_space().and_then(|()| backup.check_newest(time_ms))) else {
+                record.attempt_ms = Some(now_ms());
+                if let Some(newest) = record.newest.as_mut().filter(|newest| newest.missing.is_empty()) {
+                    newest.missing = luna_guests::disks_elsewhere(self.directory);
+                }
+                return Ok(false);
+            };
+            // The VM is not protected until the new backup is complete.
+            record.fail(one_line(&error), now_ms());
+            self.store.save(record)?;
+        }
+        let slots: Vec<_> = (0..max_transfers(self.policies.transfers, record.newest.is_none()))
+            .rev()
+            .map(|slot| format!("{}-slot-{slot}", kind.name()))
+            .collect();
+        let _slot = (kind != JobKind::Snapshot && !must_yield).then(|| wait_for_any(self.store, &slots)).transpose()?;
+        // The service saves the configurations too, but only the record of a job shows a failure in the report.
+        let saves_configuration = kind == JobKind::Backup || self.policy.backup.is_none();
+        let unsaved = if saves_configuration { luna_guests::save_configurations(&[self.directory.to_owned()]) } else { Vec::new() };
+        let mut coverage = self.copy_frozen(kind)?;
+        coverage.notes.extend(unsaved.iter().map(one_line));
+        coverage.notes.iter().for_each(progress::warn);
+        record.succeed(coverage, now_ms());
+        Ok(true)
+    }
+
+    /// A guest that cannot be frozen still gets its crash-consistent copy.
+    fn copy_frozen(&self, kind: JobKind) -> Result<Coverage> {
+        if !self.policy.freeze {
+            return self.copy(kind);
+        }
+        let notes = Rc::new(RefCell::new(Vec::new()));
+        let directory = self.directory.to_owned();
+        let shared_notes = Rc::clone(&notes);
+        let freeze = move || Box::new(Freeze::begin(&directory, Rc::clone(&shared_notes))) as Box<dyn Any>;
+        let mut coverage = quiesce::with_freeze(Rc::new(freeze), || self.copy(kind))?;
+        coverage.notes.append(&mut notes.borrow_mut());
+        Ok(coverage)
+    }
+
+    fn copy(&self, kind: JobKind) -> Result<Coverage> {
+        // A disk that appears after this is not claimed, and makes the job due again.
+        let files = self.files()?;
+        let mut coverage = Coverage {
+            disks: self.store.disks(&files),
+            dependencies: self.store.dependencies(&files),
+            missing: files.missing,
+            ..Coverage::default()
+        };
+        coverage.missing.extend(luna_guests::disks_elsewhere(self.directory));
+        match (kind, &self.policy.snapshots, &self.policy.replication) {
+            (JobKind::Snapshot, Some(keep), _) => {
+                coverage.time_ms = self.take_snapshots(keep)?;
+                let has_snapshots =
+                    |path: &String| matches!(self.policies.scope(path), Scope::Covered(policy) if policy.snapshots.is_some());
+                let uncovered = files.files.iter().map(|file| self.store.relative(&file.path)).filter(|path| !has_snapshots(path));
+                coverage.missing.extend(uncovered.map(|path| format!("it needs {path}, of which no policy takes snapshots")));
+            }
+            (JobKind::Replication, _, Some(replication)) => self.replicate(replication, &mut coverage)?,
+            _ => coverage = self.with_backup(|backup| backup.run())?.coverage(),
+        }
+        Ok(coverage)
+    }
+
+    /// Returns the time of the newest ones.
+    fn take_snapshots(&self, keep: &str) -> Result<i64> {
+        let report = schedule(keep.parse()?).run_directory(self.directory);
+        report.errors.into_iter().try_for_each(Err)?;
+        Ok(report.newest.context("it has no disk image")?.as_millisecond())
+    }
+
+    fn with_backup<T>(&self, work: impl FnOnce(&Backup<'_>) -> Result<T>) -> Result<T> {
+        let policy = self.policy.backup.as_ref().context("the policy has no backups")?;
+        work(&Backup {
+            store: self.store,
+            paths: vec![self.directory.to_owned()],
+            repository: &Repository::at(policy.repository.as_ref())?,
+            keep_days: policy.keep_days,
+            chain_files: DEFAULT_CHAIN_FILES,
+            compresses: policy.compress,
+        })
+    }
+
+    fn replicate(&self, replication: &ReplicationPolicy, coverage: &mut Coverage) -> Result<()> {
+        let vm = self.store.relative(self.directory);
+        let own_replica = self.store.absolute(&self.policy.replica_below(&replication.directory, &vm));
+        let options = SendOptions {
+            images: vec![self.directory.to_owned()],
+            targets: replication
+                .targets
+                .iter()
+                .map(|parent| Target::parse(&self.policy.replica_below(parent, &vm)))
+                .collect::<Result<_>>()?,
+            directory: Some(own_replica.clone()),
+            via: replication.via.clone(),
+            timeout: LINK_TIMEOUT,
+            ..SendOptions::default()
+        };
+        let time_ms = Cell::new(0);
+        luna_replication::send::send_scheduled(&options, Duration::from_secs(replication.interval_seconds), &|event| match event {
+            Event::Delivered(delivered) => time_ms.set(delivered.point.time_ms),
+            Event::Failed(error, _) => progress::warn(format!("{vm}: {}", one_line(error))),
+        })?;
+        coverage.time_ms = time_ms.get();
+        let set = luna_replication::report::Report::read(&own_replica)?;
+        coverage.missing.extend(set.defects());
+        coverage.missing.extend(set.concerns.has_writer_at_replica.then(|| "it is also running at the replica site".to_owned()));
+        Ok(())
+    }
+}
+
+/// Thaws the guests when it is dropped, and notes what has gone wrong.
+struct Freeze {
+    frozen: Option<luna_guests::Frozen>,
+    notes: Rc<RefCell<Vec<String>>>,
+}
+
+impl Freeze {
+    fn begin(directory: &Path, notes: Rc<RefCell<Vec<String>>>) -> Self {
+        let mut freeze = Self { frozen: None, notes };
+        freeze.frozen = luna_guests::freeze(directory).inspect_err(|error| freeze.note("the copy is only crash-consistent", error)).ok();
+        freeze
+    }
+
+    fn note(&self, consequence: &str, error: &anyhow::Error) {
+        let note = format!("{consequence}: {}", one_line(error));
+        progress::warn(&note);
+        self.notes.borrow_mut().push(note);
+    }
+}
+
+impl Drop for Freeze {
+    fn drop(&mut self) {
+        if let Some(Err(error)) = self.frozen.take().map(luna_guests::Frozen::thaw) {
+            self.note("check the guest", &error);
+        }
+    }
+}
