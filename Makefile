@@ -7,12 +7,13 @@
 #   make test-all      what CI runs: also the other real mounts, the SAN guests, the previous release, packages, linters and documentation
 #   make test-release  everything: also the slow tests, make model-large and make san. Takes three to four hours on two cores
 #   make bench         measures Luna, and for comparison the bare LUN and ext4 on it
+#   make book          builds the searchable manual in target/book, and checks its links
 #   make lint          checks formatting and runs the linter of each language; make fix applies what rustfmt and clippy can correct
 #
 # Open-ended tests: soak, busy, linear, rounds, fuzz. make fstests FSTESTS=DIR runs a built fstests tree. make deny checks the dependencies.
 SHELL := /bin/bash
 export PATH := $(HOME)/.cargo/bin:$(PATH)
-.PHONY: demo test test-all test-release test-esxi test-proxmox built packages tests rest doc bench bench-micro bench-san soak busy linear san rounds model-large fuzz fstests lint fix build deny setup-% install deb repo
+.PHONY: demo test test-all test-release test-esxi test-proxmox built packages tests rest doc book bench bench-micro bench-san soak busy linear san rounds model-large fuzz fstests lint fix build deny setup-% install deb repo
 
 setup-%:
 	@tests/setup.sh $*
@@ -75,7 +76,12 @@ tests:
 rest: built
 	$(SUMMARY) $(TIMED) "all other tests" tests/nextest.sh rest
 
-doc: lint
+# tests/setup.sh installs mdBook in target/mdbook unless a suitable one is on PATH.
+book: setup-book
+	PATH="$(CURDIR)/target/mdbook/bin:$$PATH" mdbook build
+	python3 tests/book/check_links.py target/book
+
+doc: lint book
 	$(TIMED) "documentation" env RUSTDOCFLAGS="-D warnings" nice -n 19 cargo doc --workspace --no-deps --locked -q
 
 # Checks the dependencies, with the newest security advisories from the network. Building the tool takes minutes, so `make test` does not do this;
@@ -139,7 +145,7 @@ san: setup-test-all built
 model-large: setup-build
 	cargo run --release --locked -q -p luna-model -- --large
 
-# Coverage-guided fuzzing of TARGET for MINUTES; docs/internals/testing.md lists the targets.
+# Coverage-guided fuzzing of TARGET for MINUTES; tests/fuzz/src/target/mod.rs lists the targets.
 TARGET ?= mount
 MINUTES ?= 10
 fuzz: setup-build

@@ -16,12 +16,14 @@ ln -sf ../../sbin/luna "$root$prefix/libexec/luna/stop-vms"
 
 install -d "$lib/udev/rules.d"
 sed "s|@SBIN@|$prefix/sbin|" tools/61-luna.rules >"$lib/udev/rules.d/61-luna.rules"
-install -m 644 tools/11-dm-luna.rules "$lib/udev/rules.d/"
+rm -f "$lib/udev/rules.d/11-dm-luna.rules"
+install -m 644 tools/56-dm-luna.rules "$lib/udev/rules.d/"
 
 for unit in $(cd integrations/systemd && find . -type f); do
     install -d "$lib/systemd/system/$(dirname "$unit")"
     sed "s|@SBIN@|$prefix/sbin|" "integrations/systemd/$unit" >"$lib/systemd/system/$unit"
 done
+install -D integrations/systemd-generator.sh "$lib/systemd/system-generators/luna-generator"
 
 # for the files that configure luna-snapshot@ and luna-send@, whatever the prefix
 install -d "$root/etc/luna"
@@ -40,6 +42,6 @@ install -d "$share/bash-completion/completions" "$share/zsh/$zsh" "$share/fish/v
 "$binary" completions fish >"$share/fish/vendor_completions.d/luna.fish"
 
 install -d "$share/doc/luna/examples"
-for page in README.md $(find docs -name '*.md' -o -name '*.svg'); do install -D -m 644 "$page" "$share/doc/luna/$page"; done
+for page in README.md $(find docs -name '*.md' -o -name '*.svg' -o -name '*.png'); do install -D -m 644 "$page" "$share/doc/luna/$page"; done
 install -m 644 integrations/prometheus/luna-alerts.yml integrations/grafana/luna-volume.json "$share/doc/luna/examples/"
 sed -n '/^\(defaults\|overrides\) {/,/^}/p' docs/san.md >"$share/doc/luna/examples/multipath.conf"

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Runs the usual linter of each language over this tree: clippy and rustfmt for Rust, shellcheck, perlcritic, ruff.
+# Runs the usual linter of each language over this tree: clippy and rustfmt for Rust, shellcheck, perlcritic, ruff, and those of the dashboard.
 #
 #   tests/lint.sh [scripts]     "scripts" leaves out Rust
 #
@@ -32,3 +32,4 @@ if [ ${#python[@]} -gt 0 ]; then
     [ -x target/ruff/bin/ruff ] || python3 -m pip install --quiet --target target/ruff ruff
     PYTHONPATH=target/ruff target/ruff/bin/ruff check --isolated "${python[@]}"
 fi
+tools/web/lint.sh

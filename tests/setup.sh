@@ -1,7 +1,7 @@
 #!/bin/bash
 # Installs the Debian packages that the build, the demo, the tests and the benchmarks of Luna need. Run it as root.
 #
-#   tests/setup.sh build|demo|deb|lint|test|test-all|bench|exports|fstests
+#   tests/setup.sh build|book|demo|deb|lint|test|test-all|bench|exports|fstests
 #
 # It never changes or removes installed packages. If nothing is missing, it starts no package tool, so it can run before every `make`.
 # It starts and enables no services, and writes only through apt, to the directory of rustup, and to target/ (the kernel for the virtual
@@ -36,6 +36,7 @@ case $what in
 test | test-all | bench)
     want git git
     want qemu-img qemu-utils
+    want faketime faketime
     want nbdkit nbdkit
     want nbdinfo libnbd-bin
     want setfattr attr
@@ -61,10 +62,16 @@ case $what in
 lint | test-all)
     want shellcheck shellcheck
     want perlcritic libperl-critic-perl
+    want npm npm
     ;;
 esac
 case $what in
-test-all) want sshd openssh-server ;;
+test-all)
+    want sshd openssh-server
+    want chromium chromium
+    want chromedriver chromium-driver
+    want pgrep procps
+    ;;
 esac
 case $what in
 deb | test-all)
@@ -82,6 +89,7 @@ test-all | bench)
     want sqlite3 sqlite3
     want stress-ng stress-ng
     want lintian lintian
+    want qemu-ga qemu-guest-agent
     want systemd-analyze systemd
     want mkfs.ext4 e2fsprogs
     ls /usr/lib/postgresql/*/bin/initdb >/dev/null 2>&1 || wanted+=(postgresql)
@@ -90,6 +98,7 @@ esac
 case $what in
 exports | fstests) want ip iproute2 ;;
 esac
+[ "$what" != book ] || want python3 python3
 # The programs that the tests of fstests call. Without one of them, its tests would not run.
 if [ "$what" = fstests ]; then
     want python3 python3
@@ -227,6 +236,16 @@ if [[ $what = test* ]] && ! cargo nextest --version >/dev/null 2>&1; then
     mkdir -p "$HOME/.cargo/bin"
     curl -LsSf https://get.nexte.st/latest/linux | tar zxf - -C "$HOME/.cargo/bin" 2>/dev/null ||
         cargo install cargo-nextest --locked
+fi
+# Debian 12 has no mdBook. The preprocessor in tests/book needs the data format of version 0.5.
+mdbook_version=0.5.2
+has_suitable_mdbook() { [[ $(PATH="$PWD/target/mdbook/bin:$PATH" mdbook --version 2>/dev/null) = "mdbook v${mdbook_version%.*}."* ]]; }
+if [ "$what" = book ] && ! has_suitable_mdbook; then
+    say "installing mdBook $mdbook_version into target/mdbook"
+    rm -rf target/mdbook
+    if ! have micromamba || ! micromamba create -q -y -p "$PWD/target/mdbook" -c conda-forge "mdbook=$mdbook_version" >&2; then
+        cargo install mdbook --version "$mdbook_version" --locked --debug --no-default-features --features search --root target/mdbook -q
+    fi
 fi
 # External POSIX test cases. Debian has no package for them.
 if [ "$what" = test-all ] && ! have pjdfstest; then

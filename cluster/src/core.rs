@@ -5,7 +5,7 @@
 //! that has a rule of its own is a type that keeps this rule: `Lease`, `Proposal`, `Recovery`, `Election`, `Requests`.
 //!
 //! Invariants (I1 to I8 of `docs/internals/recovery.md`):
-//! - The own Paxos register is written only while the lease of this host is valid. Otherwise a later owner of the slot
+//! - This host's Paxos register is written only while the lease of this host is valid. Otherwise a later owner of the slot
 //!   could lose its own write.
 //! - A host acts in an epoch only as a member of it.
 //! - A host proposes only decisions that fit the state from which they were computed.
@@ -18,38 +18,38 @@ mod decisions;
 mod discover;
 mod election;
 mod failures;
+mod latency;
 mod lease;
 mod log;
-mod notes;
 mod others;
 mod own_beats;
 mod own_block;
-mod pace;
 mod proposal;
 mod queries;
 mod recovery;
 mod registers;
 mod requests;
 mod settings;
+mod summary;
 mod switch_off;
 mod takeover;
 mod turns;
 
 use crate::heartbeats::HeartbeatMonitor;
 use crate::membership::Membership;
+use crate::types::Refusal;
 use crate::types::*;
 use election::Election;
+use latency::HeartbeatLatency;
 use lease::{BeatLease, Lease};
-pub use log::MAP_CHANGED;
 use luna_format::cluster::*;
 use luna_format::{BlockNo, Epoch, Incarnation, Slot};
-use notes::Notes;
 use own_beats::OwnBeats;
-use pace::Pace;
 use proposal::Proposal;
 use recovery::Recovery;
 use requests::{Op, Requests, Role, is_stuck};
 use std::collections::{BTreeMap, VecDeque};
+use summary::LogSummary;
 use turns::Turns;
 
 /// The phase of this host between start and end.
@@ -84,13 +84,13 @@ struct Claim {
     written_ms: Option<Ms>,
 }
 
-/// Maximum number of events that wait for their records. Each one takes a place in the log, which also has the members.
+/// Maximum number of queued events. Each one takes a block of the log, which it shares with the membership changes.
 const MAX_EVENTS: usize = 32;
 
-/// A pause that lasts longer is an event.
+/// A pause of at least this length is recorded as an event.
 const LONG_PAUSE_MS: Ms = 2000;
-/// A path that comes and goes must not replace all other events: each host tells of this many pauses an hour.
-const PAUSES: u32 = 12;
+/// Limits the pause events of each host, so that a flapping path does not displace all other events.
+const MAX_PAUSE_EVENTS_PER_HOUR: u32 = 12;
 const HOUR_MS: Ms = 3_600_000;
 
 /// How often a joining host asks the members to read its heartbeat.
@@ -104,11 +104,31 @@ struct JoinAttempt {
     written_ms: Option<Ms>,
 }
 
+/// The name from the JOIN record of an incarnation.
+struct HostName {
+    incarnation: Incarnation,
+    name: String,
+}
+
+/// The number of long pauses in the current hour.
+#[derive(Default)]
+struct PauseCount {
+    hour_start_ms: Ms,
+    count: u32,
+}
+
+/// The period during which a damaged register has blocked all decisions.
+#[derive(Clone, Copy, Debug)]
+struct Blocking {
+    since_ms: Ms,
+    last_seen_ms: Ms,
+}
+
 /// What this host knows about damaged Paxos registers (`core/registers.rs`).
 #[derive(Debug, Default)]
 struct Registers {
-    /// Those that stop all decisions: since when, and when they were last seen.
-    blocking: BTreeMap<Slot, (Ms, Ms)>,
+    /// The damaged registers that block all decisions.
+    blocking: BTreeMap<Slot, Blocking>,
     /// Slots that this host must not claim, because their registers are damaged (bit = slot).
     unusable: u64,
     /// When this host first knew that the owner of a damaged register was fenced.
@@ -128,7 +148,7 @@ pub struct Core {
     wanted_map: Option<Decision>,
     /// Events that are not in the log yet.
     events: VecDeque<Event>,
-    notes: Notes,
+    summary: LogSummary,
     /// No event is proposed before this time: after an outage of the LUN, all hosts have one.
     events_from: Ms,
     /// The time of day minus the time of this core, in milliseconds; 0 if unknown.
@@ -143,7 +163,7 @@ pub struct Core {
     phase: Phase,
     me: Option<(Slot, Incarnation)>,
     /// The state of all slots after the newest known record.
-    m: Membership,
+    membership: Membership,
     monitor: HeartbeatMonitor,
     requests: Requests,
     lease: Lease,
@@ -154,15 +174,15 @@ pub struct Core {
     doubts: Doubts,
     /// Whether `Output::Joined` was sent.
     announced: bool,
-    /// When an hour began, and the number of long pauses since.
-    pauses: (Ms, u32),
+    /// Rate limit for pause events.
+    pauses: PauseCount,
     own_beats: OwnBeats,
-    pace: Pace,
+    latency: HeartbeatLatency,
     registers: Registers,
     /// Another process has the same identity.
     is_copied: bool,
     /// Not even a last heartbeat may be written after the end.
-    is_silent: bool,
+    suppresses_last_beat: bool,
     /// When the first of the current series of failed heartbeat writes failed.
     beats_fail_since: Option<Ms>,
     /// Members whose silence on the LUN was logged (bit = slot).
@@ -175,18 +195,21 @@ pub struct Core {
     next_beat: Ms,
     next_beats_read: Ms,
     /// When this host last sent a digest as coordinator, and its content hash.
-    last_digest: (Ms, u32),
+    last_digest_ms: Ms,
+    last_digest_hash: u32,
     next_log_read: Ms,
     /// When this host may next ask the members to read its heartbeat, or for heartbeats that it cannot read.
     next_ask: Ms,
     /// Since when this host has not read the heartbeat of some member.
     unread_since: Option<Ms>,
-    /// Since when a host could enter, but waits because a member has not been heard of.
+    /// Since when a host could enter, but waits because a member has not been heard from.
     enter_delayed_since: Option<Ms>,
     /// Host names from JOIN records.
-    names: BTreeMap<Slot, (Incarnation, String)>,
+    names: BTreeMap<Slot, HostName>,
     /// What can fence this host: bits of `Beat::target_fence`.
     fence_flags: u32,
+    /// The bits of `Beat::flags`.
+    beat_flags: u64,
     leave_requested: bool,
     journal_clean: bool,
     /// Whether the last report was `Output::Resumed`, not `Output::Paused`.
@@ -201,7 +224,7 @@ impl Core {
             wanted_setting: None,
             wanted_map: None,
             events: VecDeque::new(),
-            notes: Notes::default(),
+            summary: LogSummary::default(),
             events_from: 0,
             day_offset_ms: 0,
             lease_changed: None,
@@ -212,7 +235,7 @@ impl Core {
             now: 0,
             phase: Phase::Idle,
             me: None,
-            m: Membership::genesis(),
+            membership: Membership::genesis(),
             monitor: HeartbeatMonitor::default(),
             requests: Requests::default(),
             lease: Lease::default(),
@@ -222,12 +245,12 @@ impl Core {
             turns: Turns::default(),
             doubts: Doubts::default(),
             announced: false,
-            pauses: (0, 0),
+            pauses: PauseCount::default(),
             own_beats: OwnBeats::default(),
-            pace: Pace::default(),
+            latency: HeartbeatLatency::default(),
             registers: Registers::default(),
             is_copied: false,
-            is_silent: false,
+            suppresses_last_beat: false,
             beats_fail_since: None,
             reported_silent: 0,
             reads_fail: false,
@@ -235,13 +258,15 @@ impl Core {
             beats_read_ms: None,
             next_beat: 0,
             next_beats_read: 0,
-            last_digest: (0, 0),
+            last_digest_ms: 0,
+            last_digest_hash: 0,
             next_log_read: 0,
             next_ask: 0,
             unread_since: None,
             enter_delayed_since: None,
             names: BTreeMap::new(),
             fence_flags: 0,
+            beat_flags: 0,
             leave_requested: false,
             journal_clean: false,
             active: false,
@@ -301,14 +326,17 @@ impl Core {
 
     /// Index of the newest known record.
     pub fn epoch(&self) -> Epoch {
-        self.m.epoch()
+        self.membership.epoch()
     }
 
-    /// Whether a member has been silent on the LUN for longer than its lease, but is not evicted yet. It gets more
-    /// time, unless this host waits for one of its locks.
+    /// Whether a member has been silent on the LUN for longer than its lease, but is not evicted yet. If it answers on
+    /// the network, it gets the path failover timeout, and more unless a host waits for its locks or it has asked to be evicted.
     pub fn has_cut_off_member(&self) -> bool {
         self.cfg.timing.away_ms > self.cfg.timing.lease_ms
-            && self.m.in_state(&self.cfg.layout, SLOT_MEMBER).any(|x| Some(x) != self.me && self.monitor.is_silent(x.0, &self.cfg.timing))
+            && self
+                .membership
+                .in_state(&self.cfg.layout, SLOT_MEMBER)
+                .any(|host @ (slot, _)| Some(host) != self.me && self.monitor.is_silent(slot, &self.cfg.timing))
     }
 
     /// Whether this host keeps its Paxos register: it is a member and does not leave. The lease may have expired.
@@ -328,7 +356,7 @@ impl Core {
 
     /// The settings of the volume.
     pub fn settings(&self) -> &Settings {
-        &self.m.record.settings
+        &self.membership.record.settings
     }
 
     /// Whether all I/O of this core has completed. After the end it writes at most one last heartbeat.
@@ -345,7 +373,7 @@ impl Core {
     pub fn view(&self) -> View {
         let member = |(slot, incarnation)| {
             let beat = self.monitor.beat_of(slot, incarnation);
-            let named = self.names.get(&slot).filter(|n| n.0 == incarnation).map(|n| n.1.clone());
+            let named = self.names.get(&slot).filter(|n| n.incarnation == incarnation).map(|n| n.name.clone());
             Member {
                 slot,
                 incarnation,
@@ -355,10 +383,10 @@ impl Core {
             }
         };
         View {
-            epoch: self.m.epoch(),
-            view_epoch: self.m.record.view_epoch,
-            members: self.m.in_state(&self.cfg.layout, SLOT_MEMBER).map(member).collect(),
-            dead: self.m.dead(),
+            epoch: self.membership.epoch(),
+            view_epoch: self.membership.record.view_epoch,
+            members: self.membership.in_state(&self.cfg.layout, SLOT_MEMBER).map(member).collect(),
+            dead: self.membership.dead(),
         }
     }
 
@@ -385,7 +413,7 @@ impl Core {
 
     /// Whether this host is in a view. A host that only joined is not.
     fn has_entered(&self) -> bool {
-        self.phase == Phase::Member && self.me.is_some_and(|(s, i)| self.m.is_member(s, i))
+        self.phase == Phase::Member && self.me.is_some_and(|(s, i)| self.membership.is_member(s, i))
     }
 
     /// Reports when this host may no longer, or again, use the LUN.
@@ -406,21 +434,21 @@ impl Core {
         let since = self.lease_changed.replace(self.now).filter(|_| active);
         if let Some(paused) = since.map(|since| self.now - since).filter(|ms| *ms >= LONG_PAUSE_MS) {
             self.events_from = self.now + self.random(500 * u64::from(self.cfg.layout.slots));
-            if self.now >= self.pauses.0 + HOUR_MS {
-                self.pauses = (self.now, 0);
+            if self.now >= self.pauses.hour_start_ms + HOUR_MS {
+                self.pauses = PauseCount { hour_start_ms: self.now, count: 0 };
             }
-            self.pauses.1 += 1;
-            if self.pauses.1 > PAUSES {
+            self.pauses.count += 1;
+            if self.pauses.count > MAX_PAUSE_EVENTS_PER_HOUR {
                 return;
             }
-            // the lease ended this long after the last heartbeat
+            // The lease ended this long after the last heartbeat.
             let value = paused + self.cfg.timing.act_ms();
             let event = Event { kind: EVENT_LUN_AWAY, value, subject: String::new(), line: "the LUN did not answer this host" };
             self.add_event(event);
         }
     }
 
-    /// Queues an event for the log. Without room, it is dropped.
+    /// Queues an event for the log. Drops it if the queue is full.
     fn add_event(&mut self, event: Event) {
         if self.events.len() < MAX_EVENTS {
             self.events.push_back(event);
@@ -434,9 +462,9 @@ impl Core {
             self.requests.finish(token);
         } else if let (Input::Drained, Some((slot, incarnation))) = (input, self.me)
             && self.is_quiet()
-            && !self.is_silent
-            && self.m.slot(slot).incarnation == incarnation
-            && self.m.slot(slot).state == SLOT_EVICTED
+            && !self.suppresses_last_beat
+            && self.membership.slot(slot).incarnation == incarnation
+            && self.membership.slot(slot).state == SLOT_EVICTED
         {
             self.write_beat(slot, BEAT_WITHDRAWN, false, Op::FreeBeat, out);
         }
@@ -463,16 +491,21 @@ impl Core {
             Input::PeerLink { .. } => {}
             Input::Nudge => self.next_log_read = self.now,
             Input::Withdraw { reason } => self.stop_core(reason, out),
-            Input::UnknownHost => (self.next_log_read, self.next_beats_read) = (self.now, self.now),
+            Input::UnknownHost => {
+                self.next_log_read = self.now;
+                self.next_beats_read = self.now;
+            }
             Input::FenceDone { slot, incarnation, result } => self.fence_done(slot, incarnation, result, out),
             Input::ReplayDone { slot, incarnation, result } => self.replay_done(slot, incarnation, result, out),
-            Input::SwitchOff { slot, incarnation } => self.want_switch_off((slot, incarnation)),
+            Input::SwitchOff { slot, incarnation } => self.request_power_off((slot, incarnation)),
             Input::NamedAtTarget => {
                 // The next heartbeat announces it. That heartbeat itself already carries the incarnation.
-                (self.fence_flags, self.next_beat) = (self.fence_flags | FENCED_AT_TARGET, self.now);
-                self.monitor.fences_exactly();
+                self.fence_flags |= FENCED_AT_TARGET;
+                self.next_beat = self.now;
+                self.monitor.enable_storage_fencing();
             }
             Input::WatchdogRuns => self.fence_flags |= FENCED_BY_WATCHDOG,
+            Input::EvictWhenCutOff => self.beat_flags |= EVICT_WHEN_CUT_OFF,
             Input::Doubts(doubts) => self.doubts = doubts,
             Input::LeaveRequested => {
                 self.leave_requested = true;
@@ -487,7 +520,7 @@ impl Core {
             Input::TimeOfDay(ms) => self.day_offset_ms = ms.saturating_sub(self.now),
             Input::KnownSize(known_size) => {
                 if (known_size.map, known_size.luns) != (self.known_size.map, self.known_size.luns) {
-                    // the host that changes the map waits for this
+                    // The host that changes the map waits for this.
                     self.next_beat = self.now;
                 }
                 self.known_size = known_size;
@@ -503,7 +536,7 @@ impl Core {
 
     fn message(&mut self, from: Option<(Slot, Incarnation)>, msg: Msg, out: &mut Vec<Output>) {
         match msg {
-            Msg::Nudge { index, record } if index > self.m.epoch() => {
+            Msg::Nudge { index, record } if index > self.membership.epoch() => {
                 if from.is_some() {
                     self.receive_record(index, &record, out);
                 }
@@ -517,7 +550,7 @@ impl Core {
             Msg::JoinRequest => {}
             Msg::Raft { view, bytes } => {
                 let Some(from) = from.filter(|(s, _)| *s < self.cfg.layout.slots) else { return };
-                if self.election.receive(view, from, bytes, &self.m) {
+                if self.election.receive(view, from, bytes, &self.membership) {
                     self.next_log_read = self.now;
                 }
             }
@@ -529,13 +562,13 @@ impl Core {
 
     /// Sends a message to all other members.
     fn send_to_members(&self, msg: &Msg, out: &mut Vec<Output>) {
-        let others = self.m.in_state(&self.cfg.layout, SLOT_MEMBER).filter(|x| Some(*x) != self.me);
+        let others = self.membership.in_state(&self.cfg.layout, SLOT_MEMBER).filter(|x| Some(*x) != self.me);
         out.extend(others.map(|(to, _)| Output::Send { to, msg: msg.clone() }));
     }
 
     /// Does what follows from the current phase and time.
     fn run_phase(&mut self, out: &mut Vec<Output>) {
-        self.take_turns();
+        self.arbitrate_power_off();
         match self.phase {
             Phase::Idle | Phase::Ended => return,
             Phase::Joining(_) | Phase::Claiming(_) => self.discover(out),
@@ -564,8 +597,8 @@ impl Core {
     /// Starts the election of the coordinator if there is a new view.
     fn start_election(&mut self) {
         let Some((me, _)) = self.me.filter(|_| self.has_entered()) else { return };
-        let members: Vec<Slot> = self.m.in_state(&self.cfg.layout, SLOT_MEMBER).map(|x| x.0).collect();
-        self.election.start(me, &members, &self.m, self.now, self.cfg.timing.raft_tick_ms);
+        let members: Vec<Slot> = self.membership.in_state(&self.cfg.layout, SLOT_MEMBER).map(|(slot, _)| slot).collect();
+        self.election.start(me, &members, &self.membership, self.now, self.cfg.timing.raft_tick_ms);
     }
 
     fn run_election(&mut self, out: &mut Vec<Output>) {
@@ -579,7 +612,7 @@ impl Core {
             return;
         }
         if self.changes_map && !self.members_with_old_map().is_empty() {
-            // they announce it at once, and the next map waits for all
+            // Members announce a new map immediately, and the next change waits for all of them.
             self.read_beats_soon(self.cfg.timing.poll_ms);
         }
         let of_beats = |o: &Op| if let Op::Beats { issued } = o { Some(*issued) } else { None };
@@ -601,7 +634,7 @@ impl Core {
     fn read_done(&mut self, token: Token, result: Result<Vec<luna_format::Block>, String>, out: &mut Vec<Output>) {
         let Some(op) = self.requests.finish(token) else { return };
         if let Op::OwnBeat { issued, .. } = op {
-            self.note_pace(issued);
+            self.record_latency(issued);
         }
         let blocks = match result {
             Ok(b) => b,
@@ -629,7 +662,7 @@ impl Core {
             Op::Beats { .. } => self.next_beats_read = later,
             Op::OwnBeat { .. } => self.own_beat_unreadable(out),
             Op::Log { .. } | Op::LogScan { .. } => self.next_log_read = later,
-            // the next read of the log tries it again
+            // The next read of the log retries this.
             Op::Skipped { .. } => {}
             _ => self.proposal.stop(later),
         }
@@ -638,7 +671,7 @@ impl Core {
     fn write_done(&mut self, token: Token, result: Result<(), String>, out: &mut Vec<Output>) {
         let Some(op) = self.requests.finish(token) else { return };
         if let Op::Beat { lease, .. } = op {
-            self.note_pace(lease.sent);
+            self.record_latency(lease.sent);
         }
         match (op, result) {
             (Op::Beat { lease, role }, Ok(())) => {
@@ -666,23 +699,23 @@ impl Core {
         }
     }
 
-    /// A request for the heartbeat of this host has completed, which was sent at `sent`.
-    fn note_pace(&mut self, sent: Ms) {
-        self.pace.note(self.now - sent, self.now);
+    /// Records the latency of a completed heartbeat read or write that was sent at `sent`.
+    fn record_latency(&mut self, sent: Ms) {
+        self.latency.record(self.now - sent, self.now);
     }
 
-    /// Tells the monitor how slow heartbeats are at the moment, including those of this host that are in flight.
-    fn update_pace(&mut self) {
+    /// Passes this host's heartbeat latency to the monitor, including the age of requests that are still in flight.
+    fn update_latency(&mut self) {
         let sent = |o: &Op| match o {
             Op::Beat { lease, .. } => Some(lease.sent),
             Op::OwnBeat { issued, .. } => Some(*issued),
             _ => None,
         };
         let waits = self.requests.oldest(sent).map_or(0, |at| self.now - at);
-        self.monitor.note_pace(self.pace.slowest_ms().max(waits));
+        self.monitor.record_latency(self.latency.max_latency_ms().max(waits));
     }
 
-    /// A write of the own register failed, but may still reach the disk. So this incarnation must never write it again.
+    /// A write of this host's register failed, but may still reach the disk. So this incarnation must never write it again.
     /// A member that can propose nothing would block the others, so it stops and gets evicted.
     fn register_lost(&mut self, error: &str, out: &mut Vec<Output>) {
         let reason =
@@ -692,23 +725,30 @@ impl Core {
 
     /// Ends the membership of this host permanently.
     fn stop_core(&mut self, reason: String, out: &mut Vec<Output>) {
+        self.stop_with(Refusal::Stopped(reason), out);
+    }
+
+    /// Refuses this host, or evicts it if it is already a member.
+    fn stop_with(&mut self, reason: Refusal, out: &mut Vec<Output>) {
         let member = matches!(self.phase, Phase::Member | Phase::Leaving);
         self.proposal.forget_register(self.now);
         self.phase = Phase::Ended;
-        out.push(if member { Output::Evicted { reason } } else { Output::Refused { reason } });
+        out.push(if member { Output::Evicted { reason: reason.to_string() } } else { Output::Refused { reason } });
     }
 
     /// Ends the membership, and writes nothing more to the LUN, not even a last heartbeat.
     fn stop_silently(&mut self, reason: String, out: &mut Vec<Output>) {
-        self.is_silent = true;
+        self.suppresses_last_beat = true;
         self.stop_core(reason, out);
     }
 
     /// The first heartbeat as a member is on the LUN, and the log still lists this host: it may start.
     fn announce(&mut self, out: &mut Vec<Output>) {
         let Some((slot, incarnation)) = self.me else { return };
-        (self.announced, self.active, self.lease_changed) = (true, true, Some(self.now));
-        out.push(Output::Joined { slot, incarnation, needs_replay_of: self.m.dead() });
+        self.announced = true;
+        self.active = true;
+        self.lease_changed = Some(self.now);
+        out.push(Output::Joined { slot, incarnation, needs_replay_of: self.membership.dead() });
         out.push(Output::View(self.view()));
     }
 
@@ -726,7 +766,7 @@ impl Core {
     /// The slot whose Paxos register belongs to this host.
     fn register(&self) -> Option<Slot> {
         match self.phase {
-            Phase::Member => self.me.map(|m| m.0),
+            Phase::Member => self.me.map(|(slot, _)| slot),
             Phase::Claimed(s, _) => Some(s),
             _ => None,
         }
@@ -739,12 +779,12 @@ impl std::fmt::Debug for Core {
             .field("now", &self.now)
             .field("phase", &self.phase)
             .field("me", &self.me)
-            .field("epoch", &self.m.epoch())
+            .field("epoch", &self.membership.epoch())
             .field("gate", &self.lease_state())
             .field("proposal", &self.proposal)
             .field("requests", &self.requests)
             .field("recovery", &self.recovery)
-            .field("dead", &self.m.dead())
+            .field("dead", &self.membership.dead())
             .finish_non_exhaustive()
     }
 }

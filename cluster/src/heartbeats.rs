@@ -6,7 +6,7 @@
 //!   suspects no other host.
 //! - Silence starts when a change was seen, which is never before it was written. So it is never overestimated.
 
-use crate::links::{Doubt, Links};
+use crate::links::{LinkFailure, Links};
 use crate::types::{ClusterLayout, LinkState, Ms, Timing};
 use luna_format::cluster::{BEAT_JOINING, BEAT_LEAVING, BEAT_MEMBER, Beat, FENCED_AT_TARGET, FENCED_BY_WATCHDOG, read_beat};
 use luna_format::{Block, Incarnation, Slot, block};
@@ -25,6 +25,22 @@ pub(crate) struct SlotHeartbeat {
     pub(crate) has_changed: bool,
 }
 
+/// A process that asked to join in a slot, or claimed it.
+#[derive(Clone, Copy, Debug)]
+struct JoinRequest {
+    nonce: u64,
+    /// When this host last read the heartbeats without finding it.
+    absent_ms: Ms,
+}
+
+/// The time limits in a member's heartbeat.
+#[derive(Clone, Copy, Debug)]
+struct AnnouncedTiming {
+    lease_ms: Ms,
+    margin_ms: Ms,
+    beat_ms: Ms,
+}
+
 /// Longest time between two reads of the heartbeats that counts as uninterrupted observation.
 fn max_read_gap_ms(period_ms: Ms) -> Ms {
     4 * period_ms
@@ -37,33 +53,33 @@ pub(crate) struct HeartbeatMonitor {
     /// When the last successful read was issued.
     read_ms: Ms,
     links: Links,
-    /// This host can fence exactly: the storage rejects the writes of a fenced host.
+    /// This host has storage-enforced fencing: the target rejects the writes of a fenced host.
     can_fence: bool,
-    /// The slowest request for a heartbeat of this host in the last minutes.
-    slowest_ms: Ms,
+    /// The highest recent latency of this host's heartbeat I/O.
+    max_latency_ms: Ms,
     /// Per slot, the newest incarnation whose heartbeat said that the storage target can fence it. A later claim on the
     /// slot does not change this.
-    named: BTreeMap<Slot, Incarnation>,
+    fenceable: BTreeMap<Slot, Incarnation>,
     /// Per slot, the newest incarnation whose heartbeat said that it has a watchdog.
-    watched: BTreeMap<Slot, Incarnation>,
-    /// Per slot, the last process that asked to join there or claimed it, and when this host last read the heartbeats without it.
-    asks: BTreeMap<Slot, (u64, Ms)>,
+    with_watchdog: BTreeMap<Slot, Incarnation>,
+    /// Per slot, the last process that asked to join there or claimed it.
+    join_requests: BTreeMap<Slot, JoinRequest>,
     /// When this host last reported that it waits for a lock.
     waits_ms: Option<Ms>,
     /// Lease, margin and period from the last heartbeat of each slot's owner. A later claim on the slot does not change
     /// them.
-    announced: BTreeMap<Slot, (Ms, Ms, Ms)>,
+    announced: BTreeMap<Slot, AnnouncedTiming>,
     /// When each slot's owner was last alive, as reported by the coordinator. Only for display; no decision uses it.
-    reported_signs: BTreeMap<Slot, Ms>,
+    reported_alive_ms: BTreeMap<Slot, Ms>,
     /// When the last digest arrived. Counts only while reads and digests follow each other without a gap.
     digest_ms: Ms,
 }
 
 /// How long a report that this host waits for a lock stays valid.
-const WAITS_MS: Ms = 5000;
+const LOCK_WAIT_REPORT_MS: Ms = 5000;
 /// Longest plausible lease. Longer values in a heartbeat are ignored.
-const MAX_LEASE: Ms = 600_000;
-/// A heartbeat is missing only after this number of times the slowest one of the last minutes.
+const MAX_LEASE_MS: Ms = 600_000;
+/// A heartbeat counts as missing only after this multiple of the highest recent latency.
 const SLOW_FACTOR: Ms = 4;
 
 impl HeartbeatMonitor {
@@ -82,22 +98,25 @@ impl HeartbeatMonitor {
         if unobserved > 0 {
             self.links.forget_mute();
         }
-        let looked = self.read_ms;
-        self.read_ms = looked.max(issued);
+        let previous_read_ms = self.read_ms;
+        self.read_ms = previous_read_ms.max(issued);
         for (s, b) in (0..layout.slots).zip(blocks) {
             // A wrong checksum counts as unchanged: the owner will write the block again.
             let Ok(beat) = read_beat(b, layout.volume, layout.beat(s), s) else { continue };
             if let Some(b) = beat.filter(|b| b.target_fence & FENCED_AT_TARGET > 0) {
-                self.named.insert(s, b.incarnation);
+                self.fenceable.insert(s, b.incarnation);
             }
             if let Some(b) = beat.filter(|b| b.target_fence & FENCED_BY_WATCHDOG > 0) {
-                self.watched.insert(s, b.incarnation);
+                self.with_watchdog.insert(s, b.incarnation);
             }
-            if let Some(b) = beat.filter(|b| b.state == BEAT_JOINING && self.asks.get(&s).is_none_or(|known| known.0 != b.nonce)) {
-                self.asks.insert(s, (b.nonce, looked));
+            if let Some(b) =
+                beat.filter(|b| b.state == BEAT_JOINING && self.join_requests.get(&s).is_none_or(|known| known.nonce != b.nonce))
+            {
+                self.join_requests.insert(s, JoinRequest { nonce: b.nonce, absent_ms: previous_read_ms });
             }
             if let Some(b) = beat.filter(|b| matches!(b.state, BEAT_MEMBER | BEAT_LEAVING)) {
-                self.announced.insert(s, (Ms::from(b.lease_ms), Ms::from(b.margin_ms), Ms::from(b.beat_ms)));
+                let timing = AnnouncedTiming { lease_ms: b.lease_ms.into(), margin_ms: b.margin_ms.into(), beat_ms: b.beat_ms.into() };
+                self.announced.insert(s, timing);
             }
             match self.slots.get_mut(&s) {
                 None => {
@@ -114,7 +133,7 @@ impl HeartbeatMonitor {
                     let claim = beat.is_some_and(|b| b.state == BEAT_JOINING);
                     let owner_ms = if claim { old.owner_ms } else { now };
                     if !claim {
-                        self.links.heartbeat_seen(s, looked, period_ms);
+                        self.links.heartbeat_seen(s, previous_read_ms, period_ms);
                     }
                     *old = SlotHeartbeat { beat, changed_ms: now, owner_ms, has_changed: true };
                 }
@@ -132,9 +151,9 @@ impl HeartbeatMonitor {
         self.slots.get(&s).and_then(|x| x.beat.as_ref())
     }
 
-    /// When this host last read the heartbeats before the process appeared that asks to join in this slot, or has claimed it.
-    pub(crate) fn asks_since(&self, s: Slot) -> Ms {
-        self.asks.get(&s).map_or(0, |known| known.1)
+    /// When this host last read the heartbeats before the current join request or claim appeared in this slot.
+    pub(crate) fn join_request_since(&self, s: Slot) -> Ms {
+        self.join_requests.get(&s).map_or(0, |known| known.absent_ms)
     }
 
     /// The heartbeat of the slot, if it belongs to this incarnation.
@@ -145,10 +164,12 @@ impl HeartbeatMonitor {
     /// The time limits for the host in slot `s`: the longer ones of `t` and of those in its heartbeat. While a setting
     /// changes, some hosts use the old value and some the new one.
     pub(crate) fn bounds(&self, s: Slot, t: &Timing) -> Timing {
-        let Some((lease, margin, beat)) = self.announced.get(&s).copied().filter(|a| a.0 <= MAX_LEASE && a.1 < a.0) else { return *t };
-        let acts = t.act_ms().max(lease - margin);
-        let lease_ms = t.lease_ms.max(lease);
-        Timing { lease_ms, margin_ms: lease_ms - acts.min(lease_ms), beat_ms: t.beat_ms.max(beat.min(lease / 2)), ..*t }
+        let Some(peer) = self.announced.get(&s).copied().filter(|a| a.lease_ms <= MAX_LEASE_MS && a.margin_ms < a.lease_ms) else {
+            return *t;
+        };
+        let acts = t.act_ms().max(peer.lease_ms - peer.margin_ms);
+        let lease_ms = t.lease_ms.max(peer.lease_ms);
+        Timing { lease_ms, margin_ms: lease_ms - acts.min(lease_ms), beat_ms: t.beat_ms.max(peer.beat_ms.min(peer.lease_ms / 2)), ..*t }
     }
 
     /// How long the heartbeat block of the slot has not changed, as far as this host has read it.
@@ -157,7 +178,7 @@ impl HeartbeatMonitor {
     }
 
     /// Hash of the contents of all heartbeats, without the fields that change in every heartbeat. Hosts that read the
-    /// same heartbeats compute the same hash. Earlier versions do not know the time of sending.
+    /// same heartbeats compute the same hash. The fields from `sent_ms` on are left out, because earlier releases do not know them.
     pub(crate) fn content_hash(&self) -> u32 {
         let of = |(s, x): (&Slot, &SlotHeartbeat)| {
             // Only the coordinator has to see hosts that ask to join.
@@ -170,7 +191,7 @@ impl HeartbeatMonitor {
 
     /// Milliseconds since the last heartbeat of each slot's owner.
     pub(crate) fn silence(&self, slots: Slot, now: Ms) -> Vec<u32> {
-        (0..slots).map(|s| self.last_sign_ms(s).map_or(u32::MAX, |at| now.saturating_sub(at).try_into().unwrap_or(u32::MAX))).collect()
+        (0..slots).map(|s| self.last_alive_ms(s).map_or(u32::MAX, |at| now.saturating_sub(at).try_into().unwrap_or(u32::MAX))).collect()
     }
 
     /// Processes the digest of the coordinator. Returns false if this host must read the heartbeats itself: a member of
@@ -178,7 +199,7 @@ impl HeartbeatMonitor {
     /// and the digest would hide the gap.
     pub(crate) fn apply_digest(&mut self, silent: &[u32], of: u64, now: Ms, period_ms: Ms) -> bool {
         let seen = |(s, silent): (Slot, &u32)| Some((s, now.checked_sub(u64::from(*silent))?));
-        self.reported_signs = (0..).zip(silent).filter_map(seen).collect();
+        self.reported_alive_ms = (0..).zip(silent).filter_map(seen).collect();
         if now > self.read_ms.max(self.digest_ms) + max_read_gap_ms(period_ms) {
             return false;
         }
@@ -188,13 +209,13 @@ impl HeartbeatMonitor {
     }
 
     /// When the slot's owner was last alive, from the reads of this host or from a digest.
-    pub(crate) fn last_sign_ms(&self, s: Slot) -> Option<Ms> {
-        self.slots.get(&s).map(|x| x.owner_ms).max(self.reported_signs.get(&s).copied())
+    pub(crate) fn last_alive_ms(&self, s: Slot) -> Option<Ms> {
+        self.slots.get(&s).map(|x| x.owner_ms).max(self.reported_alive_ms.get(&s).copied())
     }
 
     /// How long the slot's owner has been silent, as far as this host or the coordinator has read. Only for display.
     pub(crate) fn known_silence_ms(&self, s: Slot) -> Ms {
-        self.last_sign_ms(s).map_or(0, |at| self.read_ms.max(self.digest_ms).saturating_sub(at))
+        self.last_alive_ms(s).map_or(0, |at| self.read_ms.max(self.digest_ms).saturating_sub(at))
     }
 
     /// When the last successful read of the heartbeats was issued.
@@ -212,28 +233,30 @@ impl HeartbeatMonitor {
     pub(crate) fn reset_silence(&mut self, s: Slot, now: Ms) {
         self.links.forget(s);
         if let Some(x) = self.slots.get_mut(&s) {
-            (x.changed_ms, x.owner_ms, x.has_changed) = (now, now, false);
+            x.changed_ms = now;
+            x.owner_ms = now;
+            x.has_changed = false;
         }
     }
 
     /// The connection to slot `s` has changed.
-    pub(crate) fn update_link(&mut self, s: Slot, is: LinkState, now: Ms) {
-        self.links.update(s, is, now);
+    pub(crate) fn update_link(&mut self, s: Slot, state: LinkState, now: Ms) {
+        self.links.update(s, state, now);
     }
 
-    /// No connection counts any more.
+    /// Discards the state of all connections.
     pub(crate) fn forget_links(&mut self) {
         self.links = Links::default();
     }
 
     /// From now on, hosts that the storage can fence are evicted sooner: it rejects their writes, so this is safe even if they still run.
-    pub(crate) fn fences_exactly(&mut self) {
+    pub(crate) fn enable_storage_fencing(&mut self) {
         self.can_fence = true;
     }
 
-    /// How slow the heartbeats of this host are.
-    pub(crate) fn note_pace(&mut self, slowest_ms: Ms) {
-        self.slowest_ms = slowest_ms;
+    /// Records the latency of this host's heartbeat I/O.
+    pub(crate) fn record_latency(&mut self, max_latency_ms: Ms) {
+        self.max_latency_ms = max_latency_ms;
     }
 
     /// Another member has sent the heartbeat of slot `s`, because this host cannot read it. It is no sign of life.
@@ -244,12 +267,12 @@ impl HeartbeatMonitor {
 
     /// Whether the storage target can fence this incarnation, according to its heartbeat.
     pub(crate) fn named_at_target(&self, s: Slot, i: Incarnation) -> bool {
-        self.named.get(&s) == Some(&i)
+        self.fenceable.get(&s) == Some(&i)
     }
 
-    /// Whether the machine of this incarnation has a watchdog, according to its heartbeat.
+    /// Whether the host of this incarnation has a watchdog, according to its heartbeat.
     pub(crate) fn has_watchdog(&self, s: Slot, i: Incarnation) -> bool {
-        self.watched.get(&s) == Some(&i)
+        self.with_watchdog.get(&s) == Some(&i)
     }
 
     /// Slots whose host answers this one on a TCP connection, as a bitmap.
@@ -267,41 +290,43 @@ impl HeartbeatMonitor {
         if silent >= t.lease_ms {
             return Some("no heartbeat for longer than the lease");
         }
-        // Heartbeats are one period apart, and in doubt they are read more often than that.
-        let (time, why) = match self.links.doubt(s)? {
-            Doubt::Mute if !self.is_exact(s) || self.is_reached_by_others(s, &t) => return None,
-            Doubt::Mute => (t.lease_ms / 4, "no heartbeat, and its machine does not answer"),
-            Doubt::Refused if self.is_exact(s) => (t.beat_ms + t.beat_ms / 4, "connection refused and heartbeats missing"),
-            Doubt::Refused => (2 * t.beat_ms, "connection refused and heartbeats missing"),
-            Doubt::Reset => (2 * t.beat_ms + t.beat_ms / 2, "connection reset and heartbeats missing"),
+        // Heartbeats are one period apart, and are read more often than that while a host is suspect.
+        let (time, why) = match self.links.failure(s)? {
+            LinkFailure::Mute if !self.has_storage_fencing(s) || self.is_reached_by_others(s, &t) => return None,
+            LinkFailure::Mute => (t.lease_ms / 4, "no heartbeat, and its machine does not answer"),
+            LinkFailure::Refused if self.has_storage_fencing(s) => (t.beat_ms + t.beat_ms / 4, "connection refused and heartbeats missing"),
+            LinkFailure::Refused => (2 * t.beat_ms, "connection refused and heartbeats missing"),
+            LinkFailure::Reset => (2 * t.beat_ms + t.beat_ms / 2, "connection reset and heartbeats missing"),
         };
-        (silent >= time.max(self.late_ms(s, &t))).then_some(why)
+        (silent >= time.max(self.latency_allowance_ms(s, &t))).then_some(why)
     }
 
     /// For how long the heartbeat of slot `s` may be missing only because the LUN is slow.
-    fn late_ms(&self, s: Slot, t: &Timing) -> Ms {
+    fn latency_allowance_ms(&self, s: Slot, t: &Timing) -> Ms {
         let theirs = self.beat(s).map_or(0, |b| Ms::from(b.slow_ms));
-        (t.lease_ms / 24).max(SLOW_FACTOR * self.slowest_ms.max(theirs))
+        (t.lease_ms / 24).max(SLOW_FACTOR * self.max_latency_ms.max(theirs))
     }
 
-    /// Whether the host in slot `s` may be evicted sooner: the storage rejects its writes when this host fences it, and it says how slow its
-    /// heartbeats are. Earlier versions of Luna say nothing.
-    fn is_exact(&self, s: Slot) -> bool {
+    /// Whether the host in slot `s` may be evicted sooner: storage-enforced fencing applies to it, and it announces its heartbeat latency,
+    /// which earlier releases do not.
+    fn has_storage_fencing(&self, s: Slot) -> bool {
         self.can_fence && self.beat(s).is_some_and(|b| b.target_fence & FENCED_AT_TARGET > 0 && b.slow_ms > 0)
     }
 
-    /// Whether the host in slot `s` answers another living member, according to the heartbeat of that member. One that was silent for a lease
+    /// Whether the host in slot `s` answers another live member, according to the heartbeat of that member. One that was silent for a lease
     /// may have failed together with `s`.
     fn is_reached_by_others(&self, s: Slot, t: &Timing) -> bool {
-        let says = |(m, x): (&Slot, &SlotHeartbeat)| {
-            let lives = *m != s && x.has_changed && self.owner_silent_ms(*m) < (t.lease_ms / 4).max(self.late_ms(*m, t)).min(t.lease_ms);
-            lives && x.beat.is_some_and(|b| matches!(b.state, BEAT_MEMBER | BEAT_LEAVING) && b.connectivity >> s & 1 == 1)
+        let reaches_slot = |(m, x): (&Slot, &SlotHeartbeat)| {
+            let is_alive = *m != s
+                && x.has_changed
+                && self.owner_silent_ms(*m) < (t.lease_ms / 4).max(self.latency_allowance_ms(*m, t)).min(t.lease_ms);
+            is_alive && x.beat.is_some_and(|b| matches!(b.state, BEAT_MEMBER | BEAT_LEAVING) && b.connectivity >> s & 1 == 1)
         };
-        self.slots.iter().any(says)
+        self.slots.iter().any(reaches_slot)
     }
 
     /// Whether a member is alive, but has not reached the LUN for longer than its lease. SAN paths often recover, so it
-    /// is not evicted while no host waits for its locks. Only if the settings allow more time than the lease.
+    /// is not evicted while no host waits for its locks, unless it has asked for that. Only if the settings allow more time than the lease.
     pub(crate) fn is_cut_off(&self, s: Slot, t: &Timing) -> bool {
         let t = self.bounds(s, t);
         t.away_ms > t.lease_ms && self.owner_silent_ms(s) >= t.lease_ms && self.is_connected(s, &t)
@@ -320,8 +345,8 @@ impl HeartbeatMonitor {
         self.owner_silent_ms(s) < t.away_ms && self.is_connected(s, &t)
     }
 
-    /// Whether the member's time is over and this host waits for a lock that it may hold. If it answers no host, no one can know that it is
-    /// alive, and it gets only the lease.
+    /// Whether the member's path failover timeout has expired while this host waits for a lock that it may hold. A member that answers no
+    /// host is not known to be alive, and gets only the lease.
     pub(crate) fn is_blocking(&self, s: Slot, t: &Timing) -> bool {
         let t = self.bounds(s, t);
         let time = || if self.is_connected(s, &t) { t.away_ms } else { t.lease_ms };
@@ -330,7 +355,7 @@ impl HeartbeatMonitor {
 
     /// Whether this host has waited several seconds for a lock.
     pub(crate) fn is_waiting_for_lock(&self, now: Ms) -> bool {
-        self.waits_ms.is_some_and(|at| now <= at + WAITS_MS)
+        self.waits_ms.is_some_and(|at| now <= at + LOCK_WAIT_REPORT_MS)
     }
 
     /// This host has waited several seconds for a lock.
@@ -351,8 +376,8 @@ impl HeartbeatMonitor {
     }
 
     /// Whether one of these hosts may have failed, according to its connection. Then the heartbeats are read more often.
-    pub(crate) fn has_doubt(&self, of: impl Fn(Slot) -> bool) -> bool {
-        self.links.doubts().any(|(s, doubt)| of(s) && (doubt != Doubt::Mute || self.is_exact(s)))
+    pub(crate) fn has_link_failure(&self, of: impl Fn(Slot) -> bool) -> bool {
+        self.links.failures().any(|(s, failure)| of(s) && (failure != LinkFailure::Mute || self.has_storage_fencing(s)))
     }
 
     /// Whether the process with this nonce has written a heartbeat as a member. Then it will never use a claim again.
@@ -430,20 +455,20 @@ mod tests {
         }
     }
 
-    /// After what silence the host in slot 3 is suspected, whose machine acknowledges nothing. `says`: the connections of another member.
-    fn noticed_after(is_exact: bool, says: u64, slow_ms: u32) -> Ms {
+    /// The silence after which the unresponsive host in slot 3 is suspected. `peer_links` is the connectivity bitmap of the other members.
+    fn noticed_after(has_storage_fencing: bool, peer_links: u64, slow_ms: u32) -> Ms {
         let t = Timing::default();
         let layout = ClusterLayout { volume: [7; 16], slots: 4, beat_start: 8, px_start: 0, log_start: 0, log_blocks: 0 };
         let mut w = HeartbeatMonitor::default();
-        if is_exact {
-            w.fences_exactly();
+        if has_storage_fencing {
+            w.enable_storage_fencing();
         }
         w.update_link(3, LinkState::Up, 0);
         w.update_link(3, LinkState::Mute, 1000);
         let is_noticed = |n: &Ms| {
             let beat = |s: Slot| {
                 // slot 3 is silent after its second heartbeat
-                let (counter, connectivity) = if s == 3 { ((*n).min(1), 0) } else { (*n, says) };
+                let (counter, connectivity) = if s == 3 { ((*n).min(1), 0) } else { (*n, peer_links) };
                 let beat =
                     Beat { counter, connectivity, slow_ms, state: BEAT_MEMBER, target_fence: FENCED_AT_TARGET, ..Beat::new_zeroed() };
                 seal_beat(&beat, layout.volume, layout.beat(s), s)
@@ -471,7 +496,7 @@ mod tests {
     #[test]
     fn two_hosts_that_fail_together_do_not_vouch_for_each_other() {
         let t = Timing { away_ms: 75_000, ..Timing::default() };
-        let mut w = HeartbeatMonitor { slowest_ms: 20_000, read_ms: t.lease_ms, ..HeartbeatMonitor::default() };
+        let mut w = HeartbeatMonitor { max_latency_ms: 20_000, read_ms: t.lease_ms, ..HeartbeatMonitor::default() };
         for (s, other) in [(2, 3), (3, 2)] {
             let beat = Beat { state: BEAT_MEMBER, connectivity: 1 << other, slow_ms: 32_768, ..Beat::new_zeroed() };
             w.slots.insert(s, SlotHeartbeat { beat: Some(beat), changed_ms: 0, owner_ms: 0, has_changed: true });
@@ -493,7 +518,7 @@ mod tests {
         let read = |w: &mut HeartbeatMonitor, counter, at| drop(w.update(&layout, &beats(counter), at, at, t.beat_ms));
         w.update_link(3, LinkState::Refused, 1);
         read(&mut w, 1, 1000);
-        assert!(!w.has_doubt(|_| true), "it was never connected");
+        assert!(!w.has_link_failure(|_| true), "it was never connected");
         w.update_link(3, LinkState::Up, 1000);
         w.update_link(3, LinkState::Reset, 1100);
         w.update_link(3, LinkState::Refused, 1101);
@@ -503,7 +528,7 @@ mod tests {
         read(&mut w, 2, 1150 + t.beat_ms * 2);
         assert!(w.suspicion(3, &t).is_some());
         read(&mut w, 3, 1200 + t.beat_ms * 2);
-        assert!(w.has_doubt(|_| true), "it may have been in flight");
+        assert!(w.has_link_failure(|_| true), "it may have been in flight");
         read(&mut w, 4, 1200 + t.beat_ms * 3);
         w.update_link(3, LinkState::Refused, 1300 + t.beat_ms * 3);
         read(&mut w, 4, 1200 + t.beat_ms * 7);

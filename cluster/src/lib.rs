@@ -29,8 +29,8 @@
 //! - `View`: Connect to new members. Pass members and failed hosts to the lock manager. The same epoch may come again
 //!   with more addresses.
 //! - `Takeover`, by its step:
-//!   - `Fence`: Fence with the best available method, then answer `FenceDone`. If there is none, answer `Ok(Lease)` at
-//!     once: the core itself waits W.
+//!   - `Fence`: Fence with the best available method, then answer `FenceDone`. If there is none, answer `Ok(Lease)`
+//!     immediately: the core itself waits W.
 //!   - `Replay`: Run `luna_journal::plan` and `Plan::replay` with `Fenced::attest(slot, incarnation, fenced_epoch)` on a thread,
 //!     then answer `ReplayDone`. May come before `Joined`.
 //!   - `Release`: Release the locks of this failed host.
@@ -43,12 +43,12 @@
 //!
 //! Other inputs:
 //! - `PeerLink`: a TCP connection was opened or ended; not while it is merely slow.
-//! - `SwitchOff`: before a program switches a failed host off. Then ask `Core::may_switch_off`.
+//! - `SwitchOff`: before the fence command powers off a failed host. Then ask `Core::may_switch_off`.
 //! - `UnknownHost`: the key of a connecting host cannot be checked, because its heartbeat was not read yet.
 //! - To leave: send `LeaveRequested`, write back everything and close the journal, send `JournalClean`, then wait for
 //!   `Left`.
 //!
-//! Two mounts on one machine need different names and different host ids.
+//! Two mounts on one server need different names and different host ids.
 //!
 //! Invariants: I1 to I8 of `docs/internals/recovery.md`. This crate does no I/O and no locking; the caller fences and replays.
 //! Types of the crate `raft` stay private to `raft_group.rs`.
@@ -63,9 +63,9 @@ mod paxos;
 mod raft_group;
 mod types;
 
-pub use crate::core::{Core, MAP_CHANGED};
+pub use crate::core::Core;
 pub use membership::{newest_record, owns_slot};
 pub use types::{
     ClusterLayout, Config, Doubts, Event, FailedHost, FenceMethod, Input, KnownSize, LeaseState, LinkState, Member, Ms, Msg, Output,
-    Spared, SwitchOff, Takeover, TakeoverStep, Timing, Token, View, WATCHDOG_MS, WireVersions,
+    Refusal, Spared, SwitchOff, Takeover, TakeoverStep, Timing, Token, View, WATCHDOG_MS, WireVersions,
 };

@@ -1,27 +1,27 @@
-//! What the TCP connections of this host say about the others: who answers, and who may have failed.
+//! Tracks the TCP connections to other hosts as evidence for failure detection.
 //!
-//! Invariant: a connection only shortens the time for which a host may be silent on the LUN. No host is evicted while its
-//! heartbeats continue: two of them end every doubt.
+//! Invariant: a connection failure only shortens the time for which a host may be silent on the LUN. It never evicts a host whose
+//! heartbeats continue, because two heartbeats clear the suspicion.
 
 use crate::types::{LinkState, Ms};
 use luna_format::Slot;
 use std::collections::BTreeMap;
 
-/// Why a host may have failed.
+/// A connection failure that makes a host suspect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Doubt {
-    /// Its side has closed or reset the connection.
+pub(crate) enum LinkFailure {
+    /// The peer has closed or reset the connection.
     Reset,
     /// It also refuses new connections.
     Refused,
-    /// Its machine acknowledges nothing.
+    /// The peer's kernel acknowledges nothing.
     Mute,
 }
 
-/// A doubt that later heartbeats may end.
+/// A suspicion that later heartbeats can clear.
 #[derive(Clone, Copy, Debug)]
-struct Noted {
-    doubt: Doubt,
+struct Suspicion {
+    failure: LinkFailure,
     at_ms: Ms,
     /// Heartbeats seen since then.
     beats: u8,
@@ -34,27 +34,27 @@ pub(crate) struct Links {
     up: u64,
     /// When the connection to a slot ended. A short interruption has no effect.
     down: BTreeMap<Slot, Ms>,
-    noted: BTreeMap<Slot, Noted>,
+    suspicions: BTreeMap<Slot, Suspicion>,
 }
 
 impl Links {
     /// The connection to slot `s` has changed.
-    pub(crate) fn update(&mut self, s: Slot, is: LinkState, now: Ms) {
-        if is == LinkState::Up {
-            self.noted.remove(&s);
+    pub(crate) fn update(&mut self, s: Slot, state: LinkState, now: Ms) {
+        if state == LinkState::Up {
+            self.suspicions.remove(&s);
             self.down.remove(&s);
             self.up |= 1 << s;
             return;
         }
-        let doubt = match (is, self.doubt(s)) {
-            (LinkState::Reset, None | Some(Doubt::Mute)) => Some(Doubt::Reset),
+        let failure = match (state, self.failure(s)) {
+            (LinkState::Reset, None | Some(LinkFailure::Mute)) => Some(LinkFailure::Reset),
             // Without an earlier reset it means little: a firewall may always have refused the connection.
-            (LinkState::Refused, Some(Doubt::Reset)) => Some(Doubt::Refused),
-            (LinkState::Mute, None) => Some(Doubt::Mute),
+            (LinkState::Refused, Some(LinkFailure::Reset)) => Some(LinkFailure::Refused),
+            (LinkState::Mute, None) => Some(LinkFailure::Mute),
             _ => None,
         };
-        if let Some(doubt) = doubt {
-            self.noted.insert(s, Noted { doubt, at_ms: now, beats: 0 });
+        if let Some(failure) = failure {
+            self.suspicions.insert(s, Suspicion { failure, at_ms: now, beats: 0 });
         }
         if self.is_up(s) {
             self.down.insert(s, now);
@@ -66,21 +66,21 @@ impl Links {
     pub(crate) fn forget(&mut self, s: Slot) {
         self.up &= !(1 << s);
         self.down.remove(&s);
-        self.noted.remove(&s);
+        self.suspicions.remove(&s);
     }
 
     /// This host could not observe the others for a while. What made its own requests fail may also have cut its connections.
     pub(crate) fn forget_mute(&mut self) {
-        self.noted.retain(|_, n| n.doubt != Doubt::Mute);
+        self.suspicions.retain(|_, n| n.failure != LinkFailure::Mute);
     }
 
-    /// The owner of the slot has written a heartbeat. `looked`: when the heartbeats were last read before.
-    pub(crate) fn heartbeat_seen(&mut self, s: Slot, looked: Ms, period_ms: Ms) {
-        let Some(n) = self.noted.get_mut(&s).filter(|n| looked >= n.at_ms + period_ms) else { return };
+    /// The owner of the slot has written a heartbeat. `previous_read_ms` is when the preceding read was issued.
+    pub(crate) fn heartbeat_seen(&mut self, s: Slot, previous_read_ms: Ms, period_ms: Ms) {
+        let Some(n) = self.suspicions.get_mut(&s).filter(|n| previous_read_ms >= n.at_ms + period_ms) else { return };
         n.beats += 1;
-        // One heartbeat may have been in flight when the process ended.
+        // One heartbeat may have been in flight when the process exited.
         if n.beats == 2 {
-            self.noted.remove(&s);
+            self.suspicions.remove(&s);
         }
     }
 
@@ -99,14 +99,14 @@ impl Links {
         self.down.get(&s).copied()
     }
 
-    /// Why the host in the slot may have failed, if there is a doubt.
-    pub(crate) fn doubt(&self, s: Slot) -> Option<Doubt> {
-        self.noted.get(&s).map(|n| n.doubt)
+    /// The connection failure that makes the host in this slot suspect, if any.
+    pub(crate) fn failure(&self, s: Slot) -> Option<LinkFailure> {
+        self.suspicions.get(&s).map(|n| n.failure)
     }
 
-    /// All doubts.
-    pub(crate) fn doubts(&self) -> impl Iterator<Item = (Slot, Doubt)> {
-        self.noted.iter().map(|(s, n)| (*s, n.doubt))
+    /// All suspect slots, with their connection failures.
+    pub(crate) fn failures(&self) -> impl Iterator<Item = (Slot, LinkFailure)> {
+        self.suspicions.iter().map(|(s, n)| (*s, n.failure))
     }
 }
 
@@ -122,12 +122,12 @@ mod tests {
             let mut links = Links::default();
             links.update(3, LinkState::Up, 100);
             links.update(3, is, 1000);
-            assert!(links.doubt(3).is_some() && !links.is_up(3) && links.ended_ms(3) == Some(1000));
+            assert!(links.failure(3).is_some() && !links.is_up(3) && links.ended_ms(3) == Some(1000));
             links.heartbeat_seen(3, 1000, BEAT_MS);
             links.heartbeat_seen(3, 1400, BEAT_MS);
-            assert!(links.doubt(3).is_some(), "the first one may have been in flight when the connection ended");
+            assert!(links.failure(3).is_some(), "the first one may have been in flight when the connection ended");
             links.heartbeat_seen(3, 1800, BEAT_MS);
-            assert_eq!(links.doubt(3), None, "{is:?}");
+            assert_eq!(links.failure(3), None, "{is:?}");
         }
     }
 
@@ -135,12 +135,12 @@ mod tests {
     fn a_refusal_counts_only_after_a_reset() {
         let mut links = Links::default();
         links.update(3, LinkState::Refused, 1);
-        assert_eq!(links.doubt(3), None, "it was never connected");
+        assert_eq!(links.failure(3), None, "it was never connected");
         links.update(3, LinkState::Reset, 2);
         links.update(3, LinkState::Refused, 3);
-        assert_eq!(links.doubt(3), Some(Doubt::Refused));
+        assert_eq!(links.failure(3), Some(LinkFailure::Refused));
         links.update(3, LinkState::Up, 4);
-        assert_eq!((links.doubt(3), links.up()), (None, 1 << 3));
+        assert_eq!((links.failure(3), links.up()), (None, 1 << 3));
     }
 
     /// A switch has failed, and the LUN was away with it.
@@ -150,6 +150,6 @@ mod tests {
         links.update(1, LinkState::Mute, 5);
         links.update(2, LinkState::Reset, 5);
         links.forget_mute();
-        assert!(links.doubts().eq([(2, Doubt::Reset)]));
+        assert!(links.failures().eq([(2, LinkFailure::Reset)]));
     }
 }

@@ -9,7 +9,7 @@
 //! - RECOVERED: only fenced hosts, by their recoverer, and only if no host is evicted and not fenced. So all failed
 //!   hosts are fenced before any journal is replayed.
 //! - MAP: only the next version, while no host is evicted or fenced, and only if none was evicted since the copy of the chunks began. A
-//!   failed host may have written to one place of a chunk and not to the other.
+//!   failed host may have written to one location of a chunk and not to the other.
 //! - TAKEOVER (another recoverer): only if the old one is not a member. So two hosts never replay one journal at the
 //!   same time.
 //!
@@ -142,7 +142,9 @@ impl Membership {
     pub(crate) fn after(&self, layout: &ClusterLayout, d: &Decision) -> (Self, Block) {
         let mut r = self.record;
         let members = self.member_bits();
-        (r.index, r.prev, r.decision) = (r.index + 1, self.chain, *d);
+        r.index += 1;
+        r.prev = self.chain;
+        r.decision = *d;
         if d.kind == DECIDE_SETTING {
             r.store_setting(&untext(&d.name), d.nonce);
         } else if self.fits(layout, d) {
@@ -152,24 +154,41 @@ impl Membership {
                     let front = if d.method == 1 { d.nonce } else { r.map.front };
                     r.map = MapState { version: d.nonce, digest: d.host_id, front, ..r.map };
                 }
-                // older versions of Luna compute the same record: they use no volume that has a map
+                // Earlier releases still compute the same record, because they never mount a volume that has a map.
                 DECIDE_EVICT if r.map.version > 0 => r.map.last_evict = index,
                 _ => {}
             }
             for (_, s) in r.slots.iter_mut().enumerate().filter(|(i, _)| d.slots() >> i & 1 == 1) {
                 match d.kind {
                     DECIDE_JOIN => {
-                        let (incarnation, host_id, nonce) = (d.incarnation, d.host_id, d.nonce);
+                        let Decision { incarnation, host_id, nonce, .. } = *d;
                         // A host that claimed the slot itself has just written its register: it is alive, so it is a
-                        // member at once.
+                        // member immediately.
                         let state = if d.by == d.slot { SLOT_MEMBER } else { SLOT_JOINED };
                         *s = SlotState { incarnation, host_id, nonce, state, died_epoch: 0, last_members: 0, recoverer: 0 };
                     }
                     DECIDE_ENTER => s.state = SLOT_MEMBER,
-                    DECIDE_EVICT => (s.state, s.died_epoch, s.last_members) = (SLOT_EVICTED, index, members),
-                    DECIDE_FENCED | DECIDE_TAKEOVER => (s.state, s.recoverer) = (SLOT_FENCED, u32::from(d.by) + 1),
-                    DECIDE_RECOVERED => (s.state, s.died_epoch, s.last_members, s.recoverer) = (SLOT_FREE, 0, 0, 0),
-                    DECIDE_LEAVE => (s.state, s.died_epoch, s.last_members, s.recoverer) = (SLOT_FREE, index, 0, 0),
+                    DECIDE_EVICT => {
+                        s.state = SLOT_EVICTED;
+                        s.died_epoch = index;
+                        s.last_members = members;
+                    }
+                    DECIDE_FENCED | DECIDE_TAKEOVER => {
+                        s.state = SLOT_FENCED;
+                        s.recoverer = u32::from(d.by) + 1;
+                    }
+                    DECIDE_RECOVERED => {
+                        s.state = SLOT_FREE;
+                        s.died_epoch = 0;
+                        s.last_members = 0;
+                        s.recoverer = 0;
+                    }
+                    DECIDE_LEAVE => {
+                        s.state = SLOT_FREE;
+                        s.died_epoch = index;
+                        s.last_members = 0;
+                        s.recoverer = 0;
+                    }
                     _ => {}
                 }
             }
@@ -219,7 +238,8 @@ fn further_slots(d: &Decision) -> String {
 
 /// One line of text about a decision.
 pub(crate) fn describe(d: &Decision) -> String {
-    let (s, i) = (d.slot, d.incarnation);
+    let s = d.slot;
+    let i = d.incarnation;
     match d.kind {
         DECIDE_JOIN => format!("JOIN slot {s} incarnation {i} host {}", untext(&d.name)),
         DECIDE_ENTER => format!("ENTER slots {} by slot {}", slot_list(d.slots()), d.by),

@@ -19,19 +19,19 @@ use zerocopy::FromZeros;
 /// What the proposer needs next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Write this to the register of the own slot, forced (durable when the write completes), then call
+    /// Write this to this host's register with FUA, then call
     /// [`Proposer::written`].
     Write(Paxos),
     /// Read all registers, then call [`Proposer::read`].
     ReadAll,
     /// This value is chosen.
     Chosen(Decision),
-    /// Another proposer has a higher ballot, or the own register does not contain what was written: wait a random time, then call
+    /// Another proposer has a higher ballot, or this host's register does not contain what was written: wait a random time, then call
     /// [`Proposer::begin`] again.
     Backoff,
     /// Another proposer is at a later instance, so this one is already decided: read the log.
     Behind,
-    /// The register of this slot, which is not the own one, is damaged. No value can be chosen until it is correct.
+    /// The register of this other slot is damaged. No value can be chosen until it is repaired.
     Unreadable(Slot),
 }
 
@@ -46,7 +46,7 @@ enum Phase {
 #[derive(Clone, Debug)]
 pub(crate) struct Proposer {
     slot: Slot,
-    /// The content of the own register, including a write in flight.
+    /// The content of this host's register, including a write in flight.
     own: Paxos,
     /// Highest ballot seen in this instance.
     seen: u64,
@@ -65,12 +65,12 @@ impl Proposer {
         self.own.instance
     }
 
-    /// What the own register must contain.
+    /// What this host's register must contain.
     pub(crate) fn register(&self) -> Paxos {
         self.own
     }
 
-    /// Starts to propose `value` for `instance`. Returns `Behind` if the own register already has a later instance.
+    /// Starts to propose `value` for `instance`. Returns `Behind` if this host's register already has a later instance.
     pub(crate) fn begin(&mut self, instance: Epoch, value: Decision) -> Step {
         if instance < self.own.instance {
             return Step::Behind;
@@ -91,18 +91,19 @@ impl Proposer {
         (n / slots + 1) * slots + u64::from(self.slot)
     }
 
-    /// The write of the own register has completed.
+    /// The write of this host's register has completed.
     pub(crate) fn written(&mut self) -> Step {
         assert!(self.phase != Phase::Idle, "a register write completed that was not requested");
         Step::ReadAll
     }
 
-    /// All registers, read after the own write completed. `Err` for a damaged register; `None` for one that does not matter
+    /// All registers, read after this host's write completed. `Err` for a damaged register; `None` for one that does not matter
     /// (`core/registers.rs`).
     pub(crate) fn read(&mut self, all: &[Result<Option<Paxos>, ()>]) -> Step {
         assert!(self.phase != Phase::Idle, "a register read completed that was not requested");
-        let mut best = (self.own.bal, self.own.value);
-        let (mut ahead, mut later) = (false, false);
+        let mut highest_accepted = self.own;
+        let mut has_higher_ballot = false;
+        let mut has_later_instance = false;
         for (slot, px) in all.iter().enumerate() {
             if slot == usize::from(self.slot) {
                 if *px == Ok(Some(self.own)) {
@@ -122,24 +123,24 @@ impl Proposer {
                     self.phase = Phase::Idle;
                     return Step::Unreadable(slot as Slot);
                 }
-                Ok(Some(px)) if px.instance > self.own.instance => later = true,
+                Ok(Some(px)) if px.instance > self.own.instance => has_later_instance = true,
                 Ok(Some(px)) if px.instance == self.own.instance => {
                     self.seen = self.seen.max(px.mbal);
-                    ahead |= px.mbal > self.own.mbal;
-                    if px.bal > best.0 {
-                        best = (px.bal, px.value);
+                    has_higher_ballot |= px.mbal > self.own.mbal;
+                    if px.bal > highest_accepted.bal {
+                        highest_accepted = *px;
                     }
                 }
                 Ok(_) => {}
             }
         }
-        if later || ahead {
+        if has_later_instance || has_higher_ballot {
             self.phase = Phase::Idle;
-            return if later { Step::Behind } else { Step::Backoff };
+            return if has_later_instance { Step::Behind } else { Step::Backoff };
         }
         match self.phase {
             Phase::One => {
-                self.own.value = if best.0 > 0 { best.1 } else { self.mine };
+                self.own.value = if highest_accepted.bal > 0 { highest_accepted.value } else { self.mine };
                 self.own.bal = self.own.mbal;
                 self.phase = Phase::Two;
                 Step::Write(self.own)

@@ -47,7 +47,7 @@ impl RaftGroup {
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let mut node = RawNode::new(&config, storage, &logger).ok()?;
         if rank == 0 {
-            // The lowest slot starts an election at once. The others only do so after their timeout.
+            // The lowest slot starts an election immediately. The others only do so after their timeout.
             node.campaign().ok()?;
         }
         Some(Self { view, me: id, node, voters })

@@ -1,6 +1,6 @@
 //! The interface types of the cluster core: configuration, inputs and outputs.
 //!
-//! Times are milliseconds of a monotonic clock that also counts while the machine sleeps (CLOCK_BOOTTIME). With another
+//! Times are milliseconds of a monotonic clock that also counts while the host is suspended (CLOCK_BOOTTIME). With another
 //! clock, a host could use its lease after a suspend.
 
 use luna_format::cluster::{ADDRESS_BYTES, Beat, FENCE_WATCHDOG, Settings, untext};
@@ -79,7 +79,8 @@ impl Timing {
     /// These limits, with the settings of the volume applied.
     pub fn with(self, s: &Settings) -> Self {
         let or = |value: u32, default: Ms| if value == 0 { default } else { Ms::from(value) };
-        let (beat_ms, lease_ms) = (or(s.beat_ms, self.beat_ms), or(s.lease_ms, self.lease_ms));
+        let beat_ms = or(s.beat_ms, self.beat_ms);
+        let lease_ms = or(s.lease_ms, self.lease_ms);
         let margin_ms = if s.lease_ms == 0 { self.margin_ms } else { lease_ms / 3 };
         let reset_ms = if s.fence == FENCE_WATCHDOG { WATCHDOG_MS } else { self.reset_ms };
         Self { beat_ms, lease_ms, margin_ms, reset_ms, away_ms: or(s.failover_ms, self.away_ms), ..self }
@@ -185,11 +186,11 @@ pub struct Config {
     pub timing: Timing,
     /// Name of this host, unique among the mounts (at most 64 bytes).
     pub name: String,
-    /// Identity of this host. Two mounts on one machine need different ones.
+    /// Identity of this host. Two mounts on one server need different ones.
     pub host_id: [u8; 16],
     /// A random number, different for each process.
     pub nonce: u64,
-    /// Listening addresses (at most 4, at most 64 bytes each).
+    /// Listening addresses (at most 4, at most 48 bytes each).
     pub addresses: Vec<String>,
     /// Public key for the connections of this host.
     pub link_key: [u8; 32],
@@ -211,7 +212,7 @@ pub enum FenceMethod {
     Reservation = 1,
     /// The storage target rejects its requests.
     Target = 2,
-    /// An external program switched the host off; then D passed.
+    /// The fence command powered off the host, and D has passed since.
     Command = 3,
     /// Only time: the core waits W after the last heartbeat.
     Lease = 4,
@@ -250,7 +251,7 @@ pub enum Msg {
         silent: Vec<u32>,
     },
     /// From a member that cannot read the LUN: what is the heartbeat of the member in this slot? It contains the key with which that
-    /// member connects. Older versions of Luna ignore this message.
+    /// member connects. Earlier releases ignore this message.
     AskHeartbeat {
         /// The slot.
         slot: Slot,
@@ -272,32 +273,32 @@ pub type Token = u64;
 pub enum LinkState {
     /// Connected.
     Up,
-    /// The other end closed or reset the connection: its process ended, or a kernel reports that the host is
+    /// The other end closed or reset the connection: its process exited, or a kernel reports that the host is
     /// unreachable.
     Reset,
-    /// Connection refused: a machine answers, but its process is gone. A firewall can cause the same.
+    /// Connection refused: the host answers, but its daemon has exited. A firewall can cause the same.
     Refused,
     /// This host closed the connection after a timeout. The other process may only be stopped.
     GivenUp,
-    /// The connection still exists, but not even the kernel of the other machine acknowledges anything: the machine is off, or the
-    /// network to it is cut. If it answers again, the next state is `Up`.
+    /// The connection still exists, but not even the peer's kernel acknowledges anything: the host is off or partitioned. If it answers
+    /// again, the next state is `Up`.
     Mute,
 }
 
-/// What a host knows about the size of the volume, and where it lies.
+/// A host's knowledge of the size and the map of the volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KnownSize {
     /// Size of the LUN in MiB; of all LUNs together if the volume has a map.
     pub lun_mib: u32,
     /// Version of the superblock that the host uses.
     pub shape: u32,
-    /// Version of the map that the host uses. No request that it sent by an older one is in flight.
+    /// Version of the map that the host uses. No request that it sent through an older one is in flight.
     pub map: u32,
-    /// LUNs that the host can use, in the size that the map says (bit = number).
+    /// Bitmap of the LUNs that the host can use at the size recorded in the map.
     pub luns: u32,
 }
 
-/// Something that an administrator should know later. See `luna_format::cluster::EVENT_TWO_WRITERS` and the others.
+/// An entry for the event history. See `luna_format::cluster::EVENT_TWO_WRITERS` and the others.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     /// One of `EVENT_*`.
@@ -367,7 +368,7 @@ pub enum Input {
     },
     /// What this host currently knows about the size of the volume.
     KnownSize(KnownSize),
-    /// Propose this version of the map, which is on the LUN, as soon as all hosts use the present one.
+    /// Propose this version of the map, which is on the LUN, as soon as all hosts use the current one.
     SetMap {
         /// The next version.
         version: u64,
@@ -375,7 +376,7 @@ pub enum Input {
         copied_at: Epoch,
         /// Digest of the map.
         digest: [u8; 16],
-        /// Whether the front gets or loses a place.
+        /// Whether the front gains or loses a location.
         moves_front: bool,
     },
     /// Another host reports a new record in the log.
@@ -406,8 +407,8 @@ pub enum Input {
         /// Success, or an error text; the core then tries again.
         result: Result<(), String>,
     },
-    /// This host wants to switch off a failed host by a program. Repeat it while [`Core::may_switch_off`](crate::Core::may_switch_off) answers
-    /// [`SwitchOff::Wait`].
+    /// This host wants to power off a failed host with the fence command. Repeat it while
+    /// [`Core::may_switch_off`](crate::Core::may_switch_off) answers [`SwitchOff::Wait`].
     SwitchOff {
         /// Slot of the failed host.
         slot: Slot,
@@ -431,8 +432,11 @@ pub enum Input {
     Event(Event),
     /// The time of day in milliseconds since 1970, for the records. Without it, they have no time.
     TimeOfDay(u64),
-    /// A watchdog resets this machine when its lease ends. Send it before [`Input::Start`].
+    /// A watchdog resets this host when its lease ends. Send it before [`Input::Start`].
     WatchdogRuns,
+    /// This host stops its VMs when it is evicted, so that they can restart elsewhere. From its next heartbeat on, it asks to be evicted
+    /// if it loses the LUN for the path failover timeout while another member keeps it, even if no host needs its locks.
+    EvictWhenCutOff,
     /// The LUN may be a copy. Send it before [`Input::Start`].
     Doubts(Doubts),
     /// This host wants to leave. The caller then stops the file system and closes the journal.
@@ -458,16 +462,16 @@ pub struct Member {
     pub link_key: [u8; 32],
 }
 
-/// Whether this host may run the program that switches a failed host off.
+/// Whether this host may run the fence command, which powers off a failed host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SwitchOff {
     /// Yes.
     Now,
     /// Not yet: another host may run it.
     Wait,
-    /// No: its machine has mounted the volume again, or does so now. The program would switch it off.
+    /// No: the failed host has mounted the volume again, or is doing so. The command would power it off.
     IsBack,
-    /// No: another machine has its name now.
+    /// No: another host has its name now.
     NameIsTaken,
     /// No: it may be alive on another LUN, of which this one is a copy ([`Doubts`]).
     Spared,
@@ -505,7 +509,7 @@ pub struct View {
     pub dead: Vec<FailedHost>,
 }
 
-/// An order to perform one step of the takeover of a failed host.
+/// A request to perform one step of the takeover of a failed host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Takeover {
     /// Slot of the failed host.
@@ -531,6 +535,52 @@ pub enum TakeoverStep {
     },
     /// The failed host is recovered: release its locks.
     Release,
+}
+
+/// Why this host cannot join the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    /// A live member has the name of this host.
+    #[error(
+        "host name {name} is already mounted from slot {slot}; unmount it there (after a lazy unmount: stop the processes that \
+         still use it), or mount with another name (option name=)"
+    )]
+    NameInUse {
+        /// The name.
+        name: String,
+        /// The slot of that member.
+        slot: Slot,
+    },
+    /// This release is too old for the volume.
+    #[error("the volume uses feature level {level}, this host supports up to {supported}; install a newer Luna on this host")]
+    FeatureLevel {
+        /// The feature level of the volume.
+        level: u32,
+        /// The highest level of this host.
+        supported: u32,
+    },
+    /// A live member has no wire version in common with this host.
+    #[error("host {host} has mounted the volume and uses {theirs}, this host uses {ours}; install the same Luna version on all hosts")]
+    WireVersion {
+        /// The name of that member.
+        host: String,
+        /// Its versions.
+        theirs: WireVersions,
+        /// The versions of this host.
+        ours: WireVersions,
+    },
+    /// Only a live member could prove that the LUN is the original.
+    #[error("this LUN may be a copy: its device is not the recorded one, and no member has admitted this host")]
+    PossibleCopy,
+    /// Live hosts own all slots.
+    #[error("all {0} slots of the volume are in use by mounted hosts; unmount one of them first")]
+    NoFreeSlot(Slot),
+    /// The map that this host has read is no longer valid. It can try again immediately.
+    #[error("the LUNs of the volume changed while this host joined; mount again")]
+    MapChanged,
+    /// This host had to stop while it joined, for a reason that also evicts a member.
+    #[error("{0}")]
+    Stopped(String),
 }
 
 /// An action for the caller of [`Core::step`](crate::Core::step). Perform the actions in order.
@@ -590,8 +640,8 @@ pub enum Output {
     Left,
     /// This host cannot join.
     Refused {
-        /// One line for the user.
-        reason: String,
+        /// Why not.
+        reason: Refusal,
     },
     /// A log line, level info.
     Log(String),

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
-/// Longest freeze. Guests report I/O errors if a write takes one or two minutes.
-const MAX_FREEZE_MS: u64 = 30_000;
+/// The longest metadata pause. Guests report I/O errors if a write takes one or two minutes.
+const MAX_METADATA_PAUSE_MS: u64 = 30_000;
 
 /// The longest time limit of `luna freeze`.
 pub const MAX_VOLUME_FREEZE_MS: u64 = 60_000;
@@ -53,9 +53,9 @@ pub enum Command {
         /// Also while a request of the host may run in the storage.
         accepts_data_loss: bool,
     },
-    /// Stops changes of metadata on all hosts, until the client sends a byte or disconnects. Replies: [`Frozen`](crate::reply::Frozen) at the
-    /// start, [`Thawed`](crate::reply::Thawed) at the end.
-    Freeze {
+    /// Stops changes of metadata on all hosts, until the client sends a byte or disconnects. Replies: [`MetadataPaused`](crate::reply::MetadataPaused) at the
+    /// start, [`MetadataResumed`](crate::reply::MetadataResumed) at the end.
+    PauseMetadata {
         /// Time limit.
         ms: u64,
     },
@@ -152,7 +152,7 @@ pub enum Command {
 /// The options of `luna attach`. They are sent as a comma-separated list after `attach-with`, which daemons of earlier releases reject.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AttachOptions {
-    /// Fail unless kernel bypass is possible.
+    /// Fail unless FUSE bypass is possible.
     pub direct: bool,
     /// Overwrites bypass the file system too. Only a new device can get this mode.
     pub bypass_writes: bool,
@@ -182,7 +182,7 @@ impl AttachOptions {
     }
 
     /// An option of a later release is reported like an unknown command, so that the client advises a remount.
-    fn parse(list: &str) -> Result<Self, String> {
+    fn parse(list: &str) -> Result<Self, ParseError> {
         let mut options = Self::default();
         for word in list.split(',') {
             match word {
@@ -192,7 +192,7 @@ impl AttachOptions {
                 "lock=exclusive" => options.lock = Some(LockMode::Exclusive),
                 "lock=shared" => options.lock = Some(LockMode::Shared),
                 "lock=read" => options.lock = Some(LockMode::Read),
-                _ => return Err(format!("{UNKNOWN} 'attach-with {word}'")),
+                _ => return Err(ParseError::UnknownAttachOption(word.into())),
             }
         }
         Ok(options)
@@ -246,7 +246,7 @@ impl fmt::Display for Command {
             Self::ConfirmDead { slot, accepts_data_loss } => {
                 write!(f, "confirm-dead {slot}{}", if *accepts_data_loss { ACCEPT_DATA_LOSS } else { "" })
             }
-            Self::Freeze { ms } => write!(f, "freeze {ms}"),
+            Self::PauseMetadata { ms } => write!(f, "freeze {ms}"),
             Self::FreezeVolume { ms } => write!(f, "freeze-volume {ms}"),
             Self::Sync => f.write_str("sync"),
             Self::Set { key, value } => write!(f, "set {key} {value}"),
@@ -280,11 +280,48 @@ impl fmt::Display for Command {
     }
 }
 
-impl FromStr for Command {
-    /// The error of the reply.
-    type Err = String;
+/// Why a line is not a command. The daemon replies with this error.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ParseError {
+    /// This release has no such command.
+    #[error("{UNKNOWN} '{0}'; the commands are {KNOWN}")]
+    UnknownCommand(String),
+    /// This release has no such option of `attach-with`.
+    #[error("{UNKNOWN} 'attach-with {0}'")]
+    UnknownAttachOption(String),
+    /// This release has no such `volume` command.
+    #[error("the commands are: status; find LUN; add FLAGS LUN...; replace FLAGS OLD NEW; remove FLAGS LUN")]
+    UnknownLunCommand,
+    /// The arguments of `set` are invalid.
+    #[error("invalid setting '{0}'")]
+    Setting(String),
+    /// The arguments of `trim` are invalid.
+    #[error("'{0}' is not GROUP SEGMENT")]
+    TrimPosition(String),
+    /// An inode number is invalid.
+    #[error("'{0}' is not an inode number")]
+    Inode(String),
+    /// The arguments are not an inode number and the named number.
+    #[error("'{0}' is not INODE {1}")]
+    InodeAndNumber(String, &'static str),
+    /// The arguments of `undelete` or `purge` are invalid.
+    #[error("invalid request '{0}'")]
+    Retained(String),
+    /// The time limit is not a number up to the given maximum.
+    #[error("a freeze lasts 1 to {1} ms, not '{0}'")]
+    FreezeLimit(String, u64),
+    /// The arguments of `attach` are invalid.
+    #[error("attach needs an inode number and a path")]
+    Attach,
+    /// The argument of `detach` is not an inode number.
+    #[error("{NOT_ATTACHED}")]
+    Detach,
+}
 
-    fn from_str(line: &str) -> Result<Self, String> {
+impl FromStr for Command {
+    type Err = ParseError;
+
+    fn from_str(line: &str) -> Result<Self, ParseError> {
         Ok(match line.split_once(' ').map_or((line, None), |(name, words)| (name, Some(words))) {
             ("status", None) => Self::Status,
             ("locks", None) => Self::Locks,
@@ -297,18 +334,18 @@ impl FromStr for Command {
                 let (slot, accepts_data_loss) = words.strip_suffix(ACCEPT_DATA_LOSS).map_or((words, false), |slot| (slot, true));
                 Self::ConfirmDead { slot: slot.into(), accepts_data_loss }
             }
-            ("freeze", Some(ms)) => Self::Freeze { ms: parse_freeze_limit(ms, MAX_FREEZE_MS)? },
+            ("freeze", Some(ms)) => Self::PauseMetadata { ms: parse_freeze_limit(ms, MAX_METADATA_PAUSE_MS)? },
             ("freeze-volume", Some(ms)) => Self::FreezeVolume { ms: parse_freeze_limit(ms, MAX_VOLUME_FREEZE_MS)? },
             ("sync", None) => Self::Sync,
             ("set", Some(words)) => words
                 .split_once(' ')
                 .and_then(|(key, value)| Some(Self::Set { key: key.into(), value: value.trim().parse().ok()? }))
-                .ok_or_else(|| format!("invalid setting '{words}'"))?,
+                .ok_or_else(|| ParseError::Setting(words.into()))?,
             ("label", label) => Self::Label(label.unwrap_or_default().into()),
             ("forget", Some(host)) => Self::Forget(host.into()),
             ("trim", Some(place)) => {
                 let numbers: Vec<u64> = place.split(' ').filter_map(|word| word.parse().ok()).collect();
-                let [group, segment] = numbers[..] else { return Err(format!("'{place}' is not GROUP SEGMENT")) };
+                let [group, segment] = numbers[..] else { return Err(ParseError::TrimPosition(place.into())) };
                 Self::Trim { group, segment }
             }
             ("defrag", Some(part)) => inode_and(part, "OFFSET").map(|(ino, offset)| Self::Defrag { ino, offset })?,
@@ -321,25 +358,23 @@ impl FromStr for Command {
                 parse_attach(image, AttachOptions::parse(options)?, options.split(',').any(|option| option == HEX_PATH))?
             }
             ("detach", Some("all")) => Self::DetachAll,
-            ("detach", Some(ino)) => Self::Detach(ino.parse().map_err(|_| NOT_ATTACHED)?),
+            ("detach", Some(ino)) => Self::Detach(ino.parse().map_err(|_| ParseError::Detach)?),
             ("image-users", Some(words)) => {
                 let ino = words.strip_suffix(DETACH_HERE).unwrap_or(words);
-                let ino = ino.parse().map_err(|_| format!("'{ino}' is not an inode number"))?;
+                let ino = ino.parse().map_err(|_| ParseError::Inode(ino.into()))?;
                 Self::ImageUsers { ino, detach_here: words.ends_with(DETACH_HERE) }
             }
             ("retained", None) => Self::Retained,
-            (name @ ("undelete" | "purge"), Some(words)) => {
-                parse_retained(name, words).ok_or_else(|| format!("invalid request '{line}'"))?
-            }
+            (name @ ("undelete" | "purge"), Some(words)) => parse_retained(name, words).ok_or_else(|| ParseError::Retained(line.into()))?,
             ("volume", Some(words)) => Self::Volume(words.parse()?),
-            _ => return Err(format!("{UNKNOWN} '{line}'; the commands are {KNOWN}")),
+            _ => return Err(ParseError::UnknownCommand(line.into())),
         })
     }
 }
 
-fn parse_freeze_limit(ms: &str, max_ms: u64) -> Result<u64, String> {
+fn parse_freeze_limit(ms: &str, max_ms: u64) -> Result<u64, ParseError> {
     let limit = ms.trim().parse().ok().filter(|ms| (1..=max_ms).contains(ms));
-    limit.ok_or_else(|| format!("a freeze lasts 1 to {max_ms} ms, not '{ms}'"))
+    limit.ok_or_else(|| ParseError::FreezeLimit(ms.into(), max_ms))
 }
 
 /// Parses what follows `undelete` or `purge`.
@@ -364,11 +399,11 @@ fn parse_hex(hex: &str) -> Option<Vec<u8>> {
 }
 
 /// Parses `INODE PATH`.
-fn parse_attach(image: &str, options: AttachOptions, is_hex: bool) -> Result<Command, &'static str> {
+fn parse_attach(image: &str, options: AttachOptions, is_hex: bool) -> Result<Command, ParseError> {
     let decode = |path: &str| if is_hex { String::from_utf8(parse_hex(path)?).ok() } else { Some(path.to_owned()) };
     let command =
         image.split_once(' ').and_then(|(ino, path)| Some(Command::Attach { ino: ino.parse().ok()?, path: decode(path)?, options }));
-    command.ok_or("attach needs an inode number and a path")
+    command.ok_or(ParseError::Attach)
 }
 
 impl fmt::Display for LunCommand {
@@ -387,10 +422,9 @@ impl fmt::Display for LunCommand {
 }
 
 impl FromStr for LunCommand {
-    /// The error of the reply.
-    type Err = String;
+    type Err = ParseError;
 
-    fn from_str(words: &str) -> Result<Self, String> {
+    fn from_str(words: &str) -> Result<Self, ParseError> {
         let words: Vec<&str> = words.split('\t').collect();
         Ok(match words[..] {
             ["status"] => Self::Status,
@@ -402,15 +436,15 @@ impl FromStr for LunCommand {
             },
             ["replace", flags, old, new] => Self::Replace { old: old.into(), new: new.into(), force: flags.contains("force") },
             ["remove", flags, lun] => Self::Remove { lun: lun.into(), dry_run: flags.contains("dry-run") },
-            _ => return Err("the commands are: status; find LUN; add FLAGS LUN...; replace FLAGS OLD NEW; remove FLAGS LUN".into()),
+            _ => return Err(ParseError::UnknownLunCommand),
         })
     }
 }
 
 /// Parses an inode number and a second number, which the error calls `name`.
-fn inode_and(words: &str, name: &str) -> Result<(u64, u64), String> {
+fn inode_and(words: &str, name: &'static str) -> Result<(u64, u64), ParseError> {
     let numbers = words.split_once(' ').and_then(|(ino, second)| ino.parse().ok().zip(second.parse().ok()));
-    numbers.ok_or_else(|| format!("'{words}' is not INODE {name}"))
+    numbers.ok_or_else(|| ParseError::InodeAndNumber(words.into(), name))
 }
 
 #[cfg(test)]
@@ -436,7 +470,7 @@ mod tests {
             (Command::AwaitLeave, "await-leave"),
             (Command::ConfirmDead { slot: "3".into(), accepts_data_loss: false }, "confirm-dead 3"),
             (Command::ConfirmDead { slot: "3".into(), accepts_data_loss: true }, "confirm-dead 3 accept-data-loss"),
-            (Command::Freeze { ms: 30_000 }, "freeze 30000"),
+            (Command::PauseMetadata { ms: 30_000 }, "freeze 30000"),
             (Command::FreezeVolume { ms: 60_000 }, "freeze-volume 60000"),
             (Command::Sync, "sync"),
             (Command::Set { key: "lease".into(), value: 12_000 }, "set lease 12000"),
@@ -500,7 +534,7 @@ mod tests {
             ("detach a.raw", NOT_ATTACHED),
             ("volume add\t-", "the commands are: status; "),
         ] {
-            let found = line.parse::<Command>().expect_err(line);
+            let found = line.parse::<Command>().expect_err(line).to_string();
             assert!(found.starts_with(error), "{line}: {found}");
         }
     }

@@ -28,6 +28,8 @@ pub struct OpenDisk {
     pub size: Option<u64>,
     /// Bytes that it uses. `None`: the daemon is older.
     pub allocated: Option<u64>,
+    /// Whether this host has attached it. `None`: the host runs an earlier release.
+    pub attached: Option<bool>,
     /// Its reads.
     pub read: Traffic,
     /// Its writes.

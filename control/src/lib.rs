@@ -7,7 +7,9 @@
 //! | [`command`] | the commands, and their text |
 //! | [`client`] | [`ask`], and the [`Reply`] that it returns |
 //! | [`reply`] | how the daemon writes a reply, and the small replies |
+//! | [`state`] | the states of hosts, LUNs and attached images |
 //! | [`status`], [`counters`], [`disks`], [`locks`], [`retained`], [`volume`] | the larger replies |
+//! | [`qmp`] | the client for the control sockets of QEMU, which both sides use |
 //!
 //! The commands that other users than root can give are extended attributes: see `luna_format::attribute`.
 //!
@@ -20,8 +22,10 @@ pub mod command;
 pub mod counters;
 pub mod disks;
 pub mod locks;
+pub mod qmp;
 pub mod reply;
 pub mod retained;
+pub mod state;
 pub mod status;
 pub mod volume;
 

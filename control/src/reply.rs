@@ -2,10 +2,21 @@
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use std::fmt::Display;
 
 /// The line that the daemon sends for the result of a command. Its keys are in alphabetical order.
-pub fn line<T: Serialize>(result: Result<T, String>) -> String {
-    format!("{}\n", result.map_or_else(|error| json!(Failure { error }), |reply| json!(reply)))
+pub fn line(result: Result<impl Serialize, impl Display>) -> String {
+    result.map_or_else(failure, success)
+}
+
+/// The line for a command that has succeeded.
+pub fn success(reply: impl Serialize) -> String {
+    format!("{}\n", json!(reply))
+}
+
+/// The line for a command that has failed.
+pub fn failure(error: impl Display) -> String {
+    format!("{}\n", json!(Failure { error: error.to_string() }))
 }
 
 /// The reply to a command that has failed.
@@ -38,15 +49,15 @@ pub struct Confirmed {
 /// The first reply to `freeze`.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
-pub struct Frozen {
+pub struct MetadataPaused {
     /// No host changes metadata from now on.
     pub frozen: bool,
 }
 
 /// The second reply to `freeze`.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
-pub struct Thawed {
-    /// How long the freeze has lasted.
+pub struct MetadataResumed {
+    /// How long the pause has lasted.
     #[serde(default)]
     pub frozen_ms: u64,
     /// The time limit has ended it, not the client.
@@ -145,8 +156,8 @@ mod tests {
 
     #[test]
     fn a_reply_is_one_line_with_sorted_keys() {
-        assert_eq!(line(Ok(Trimmed { bytes: 1, next: Some((2, 3)), groups: 4 })), "{\"bytes\":1,\"groups\":4,\"next\":[2,3]}\n");
-        assert_eq!(line(Ok(Trimmed::default())), "{\"bytes\":0,\"groups\":0,\"next\":null}\n");
-        assert_eq!(line::<Trimmed>(Err("a\nb".into())), "{\"error\":\"a\\nb\"}\n");
+        assert_eq!(success(Trimmed { bytes: 1, next: Some((2, 3)), groups: 4 }), "{\"bytes\":1,\"groups\":4,\"next\":[2,3]}\n");
+        assert_eq!(success(Trimmed::default()), "{\"bytes\":0,\"groups\":0,\"next\":null}\n");
+        assert_eq!(line(Err::<Trimmed, _>("a\nb")), "{\"error\":\"a\\nb\"}\n");
     }
 }

@@ -1,6 +1,7 @@
 //! The reply to `status`: the state of a host and the cluster.
 
 use crate::counters::{Counters, Times};
+use crate::state::{DiskState, FenceState, HostState, Link, MemberState};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -16,8 +17,8 @@ pub struct Status {
     pub volume: Volume,
     /// Slot of the host that replied; `None` if the LUN was read.
     pub slot: Option<u16>,
-    /// `member`, `paused`, `withdrawn` or `standalone`.
-    pub state: String,
+    /// Whether the host can use the volume.
+    pub state: HostState,
     /// Of the program that serves the mount. Empty if it is older.
     pub version: String,
     /// The commit that its binary was built from. Empty before release 0.2.0.
@@ -97,8 +98,8 @@ impl Status {
             remove(&mut json["volume"], &["more_bytes"]);
         }
         for (n, member) in self.members.iter().enumerate() {
-            let keys: &[&str] = match member.state.as_str() {
-                "member" => &["fence", "fence_error"],
+            let keys: &[&str] = match member.state {
+                MemberState::Member => &["fence", "fence_error"],
                 _ => &["silent", "addr", "beat_age_ms", "level", "version", "commit", "link_down_ms", "link_loses", "data_waits"],
             };
             remove(&mut json["members"][n], keys);
@@ -118,6 +119,11 @@ impl Status {
     /// The member or failed host in this slot.
     pub fn member(&self, slot: u16) -> Option<&Member> {
         self.members.iter().find(|member| member.slot == slot)
+    }
+
+    /// Whether I/O of the host that replied is waiting for a LUN.
+    pub fn is_lun_unreachable(&self) -> bool {
+        self.state == HostState::Paused || !self.silent_luns.is_empty()
     }
 
     /// The value of a setting; 0 if the daemon does not know it.
@@ -184,16 +190,16 @@ pub struct Member {
     pub name: String,
     /// Each mount gets a new one.
     pub incarnation: u64,
-    /// `member`, `evicted` or `fenced`.
-    pub state: String,
+    /// What the membership log says about it.
+    pub state: MemberState,
     /// Its heartbeat has not changed for too long.
     pub silent: bool,
     /// Its addresses, separated by spaces.
     pub addr: String,
     /// Time since its last heartbeat.
     pub beat_age_ms: Option<u64>,
-    /// `self`, `tcp`, or `lun` when messages go through the mailboxes.
-    pub link: String,
+    /// How messages reach it.
+    pub link: Link,
     /// For how long there was no connection. `None`: the daemon is older and does not say it.
     pub link_down_ms: Option<u64>,
     /// The highest feature level that its program can use.
@@ -206,10 +212,25 @@ pub struct Member {
     pub data_waits: Option<bool>,
     /// The network loses messages to this host, so they go through the LUN although a connection is possible.
     pub link_loses: bool,
-    /// Of an evicted host: `done`, `may_still_run`, `no_method`; empty if the host that replied has not tried to fence it, or is older.
-    pub fence: String,
+    /// Of an evicted host. Empty if the host that replied has not tried to fence it, or is older.
+    pub fence: FenceState,
     /// Why it is not fenced.
     pub fence_error: String,
+    /// Its paths to the LUNs. Empty without a SAN, without a connection to the host, and for an earlier release.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub paths: Vec<LunPath>,
+}
+
+/// A path from a host to a LUN.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct LunPath {
+    /// The number of the LUN in the volume.
+    pub lun: usize,
+    /// The name in that host's kernel, such as `sdb`.
+    pub name: String,
+    /// Why it is not used. `None` if it is up.
+    pub failure: Option<String>,
 }
 
 /// The time for which a host may use the LUN.
@@ -301,8 +322,8 @@ pub struct AttachedDisk {
     pub file: String,
     /// Path of its block device.
     pub device: String,
-    /// `active`; `failed` after an eviction. From an earlier release also `waiting`, while another host uses the file.
-    pub state: String,
+    /// Whether its device serves I/O.
+    pub state: DiskState,
     /// Its size, if that is known now.
     pub bytes: Option<u64>,
     /// The kernel serves its written blocks at the moment. Otherwise all requests go through the file.

@@ -1,5 +1,6 @@
 //! The replies to `volume`: the LUNs of a volume, and what moves between them.
 
+use crate::state::LunState;
 use crate::status::SilentLun;
 use serde::{Deserialize, Serialize};
 
@@ -65,8 +66,8 @@ pub struct Lun {
     pub lun: Option<String>,
     /// Its size.
     pub bytes: u64,
-    /// `new`, `in use` or `being emptied`.
-    pub state: String,
+    /// Whether the volume uses it.
+    pub state: LunState,
     /// The part of the volume that lies on it.
     pub data_bytes: u64,
     /// Only a volume with a map has these keys.

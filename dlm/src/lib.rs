@@ -25,7 +25,8 @@ mod view;
 
 pub use self::core::{Core, Counters, Dump, Input, Output};
 pub use cache::{
-    Answer, CacheCounters, CacheDump, Handle, Hold, Hooks, Job, LockCache, LockError, NoHooks, Pin, Requester, Threads, on_wait,
+    Answer, CacheCounters, CacheDump, DowngradeError, Handle, Hold, Hooks, Job, LockCache, LockError, NoHooks, Pin, Requester, Threads,
+    on_wait,
 };
 pub use mode::{Mode, ModeSet};
 pub use msg::{Body, History, Hole, Msg, Record};

@@ -103,7 +103,7 @@ pub enum Body {
     },
     /// Facts for the new master of the names in them.
     Records(
-        /// At most `BATCH` records (`core/rebuild.rs`).
+        /// At most `MAX_RECORDS_PER_MESSAGE` records (`core/rebuild.rs`).
         Vec<Record>,
     ),
     /// The sender has sent all its records of this epoch.
@@ -155,7 +155,7 @@ pub enum Record {
         /// The value block.
         value: ValueBlock,
     },
-    /// A program on the sender holds this byte range.
+    /// A process on the sender holds this byte range.
     PosixHeld {
         /// The lock name of the file.
         name: Name,
@@ -183,7 +183,7 @@ impl Record {
         }
     }
 
-    /// Whether `slot` may send this record. A host may report only byte ranges of its own programs, and only valid
+    /// Whether `slot` may send this record. A host may report only byte ranges of its own processes, and only valid
     /// ones.
     pub(crate) fn is_from(&self, slot: u16) -> bool {
         match self {

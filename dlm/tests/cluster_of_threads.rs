@@ -10,8 +10,8 @@ use std::thread;
 
 use luna_dlm::posix::{Op, PosixError};
 use luna_dlm::{
-    Core, FailedHost, Hooks, Input, LockCache, LockError, Member, Mode, Name, Output, PosixClient, PosixRequester, Requester, ValueBlock,
-    View,
+    Core, DowngradeError, FailedHost, Hooks, Input, LockCache, LockError, Member, Mode, Name, Output, PosixClient, PosixRequester,
+    Requester, ValueBlock, View,
 };
 
 fn name(i: u8) -> Name {
@@ -73,7 +73,7 @@ impl Pages {
 }
 
 impl Hooks for Pages {
-    fn downgrade(&self, name: &Name, from: Mode, to: Mode) -> Result<Option<ValueBlock>, String> {
+    fn downgrade(&self, name: &Name, from: Mode, to: Mode) -> Result<Option<ValueBlock>, DowngradeError> {
         let mut cached = self.cached.lock().expect("unpoisoned");
         let value = cached.get(name).copied();
         if let Some(value) = value.filter(|_| from.covers(Mode::Pw)) {

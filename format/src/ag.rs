@@ -58,7 +58,7 @@ pub enum SegmentType {
     Data = 1,
     /// Metadata. A metadata segment never becomes free or data again (`docs/internals/decisions.md`, 4).
     Meta = 2,
-    /// The segment has no place on a LUN (`map::Map`), so all its bits are set.
+    /// The segment is not mapped to any LUN (`map::Map`), so all its bits are set.
     Gone = 3,
 }
 

@@ -5,72 +5,192 @@
 //!
 //! Invariant: names and texts do not change, because a command and a daemon can be of different releases.
 
+use crate::quota::MAX_AMOUNT;
 use std::fmt;
 
 /// Where `luna import` has taken an image from, as text.
 pub const IMPORT_SOURCE: &str = "user.luna.import.source";
 
-/// Reading this extended attribute returns a token: the caller may read the file. It ends when owner, group or read permissions of the file
-/// change, and works only for the same user.
+/// Reading it returns a token that proves that the caller may read the file. The token works only for the same user, and becomes invalid
+/// when the owner, group or read permissions of the file change. It is valid only on this mount, and grants access to the content only
+/// for a short time.
 pub const TOKEN: &str = "user.luna.token";
 
 /// Reading it on any file or directory returns the UUID of the volume, as 32 hexadecimal digits.
 pub const VOLUME: &str = "user.luna.volume";
 
-/// Writing `snapshot TOKEN`, `clone TOKEN` or `rollback TOKEN` to this extended attribute gives the content of the file with this token to
-/// this file. So the kernel checks the rights of the caller for both files.
-///
-/// With `later` at its end, a snapshot or clone is durable after the next fsync(2) of its directory.
-///
-/// `split BLOCK` copies a part of what the file borrows, from this block on. When nothing is left, `split end PROOF`
-/// separates it from other versions.
-///
-/// For snapshots of several disks at one moment, `announce TOKEN GROUP` is written to all new files but one, and `snapshot TOKEN GROUP COUNT`
-/// to the last one. This makes all COUNT snapshots, or none. GROUP is a random number.
+/// Takes a [`MakeRequest`]. It is written to the target and holds a [`TOKEN`] of the source, so the kernel checks the rights of the caller for
+/// both files.
 pub const MAKE: &str = "user.luna.make";
 
-/// With `TOKEN:BLOCK` behind it: the changes since the version with this token, from this block on. Each line has an offset, a length and
+/// With the suffix `TOKEN:BLOCK`: the changes since the version with this token, from this block on. Each line has an offset, a length and
 /// `data` or `zero`. The last line has the block from which the next call continues, or `end`.
 pub const DIFF: &str = "user.luna.diff:";
 
-/// With a block number behind it: the next block from this one on that the file borrows from other versions, or `end`. With 0 behind it, and
-/// if there is none: `end PROOF`.
+/// With a block number as suffix: the first inherited block at or after that one, or `end`. With the suffix 0, a file that inherits nothing
+/// returns `end PROOF`.
 pub const INHERITED: &str = "user.luna.lent:";
 
 /// Reading it returns a [`Space`].
 pub const SPACE: &str = "user.luna.space";
 
-/// With a byte offset behind it, at first 0: an [`ExtentReport`] about the file from there on.
+/// With a byte offset as suffix, initially 0: an [`ExtentReport`] about the file from that offset on.
 pub const EXTENTS: &str = "user.luna.extents:";
 
-/// Reading this extended attribute returns the quota for which a file counts: `id dir blocks files used-blocks used-files is-counting`, with `none`
-/// instead of a limit that does not exist. Writing it does one of these:
-/// - `limit BLOCKS FILES`: the directory gets a quota, or new limits.
-/// - `join ID DIR`: the file counts for this quota, that of directory DIR; `0 0`: for none. EEXIST: it is a directory with a quota of its own. ESTALE,
-///   ENODATA: DIR does not have this quota any more.
-/// - `counted`: all files below the directory count for its quota now.
-/// - `remove`: the directory has no quota of its own any more. EBUSY: other files still count for it.
+/// Reading this extended attribute returns the quota to which a file is charged: `id dir blocks files used-blocks used-files is-counting`,
+/// with `none` instead of a limit that does not exist. It takes a [`QuotaRequest`].
 ///
 /// The kernel lets only root use it.
 pub const QUOTA: &str = "trusted.luna.quota";
 
-/// The administrator sets this attribute on a disk that several virtual machines share.
+/// The administrator sets this attribute on an image that several VMs share.
 pub const SHARED: &str = "user.luna.shared";
 
-/// The [`Limit`] of a disk. Only root can read or change attributes with such a name.
+/// The [`Limit`] of an image. Only root can read or change attributes with such a name.
 pub const LIMIT: &str = "trusted.luna.limit";
+
+/// What is written to [`MAKE`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MakeRequest<'a> {
+    /// What happens to the file.
+    pub action: MakeAction<'a>,
+    /// The new snapshot or clone becomes durable only with the next fsync(2) of a directory.
+    pub defers_sync: bool,
+}
+
+/// The operations of [`MAKE`]. Unless noted otherwise, the text is the [`TOKEN`] of the source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MakeAction<'a> {
+    /// Turns the empty file into a snapshot of the source.
+    Snapshot(&'a str),
+    /// Adds the empty file to a group of snapshots that are taken at the same instant.
+    GroupSnapshot {
+        /// The token of the image.
+        token: &'a str,
+        /// A random number that all members share.
+        group: u64,
+        /// The last member gives the size of the group. That creates all its snapshots, or none.
+        count: Option<usize>,
+    },
+    /// Turns the empty file into a clone of the source.
+    Clone(&'a str),
+    /// Replaces the content of the image by that of a snapshot.
+    Rollback(&'a str),
+    /// Fails as the rollback would, but changes nothing.
+    CheckRollback(&'a str),
+    /// Copies a part of what the image inherits, from this block on.
+    Split(u64),
+    /// Separates the image from its origin. The text is the proof from [`INHERITED`] that nothing is left to copy.
+    EndSplit(&'a str),
+}
+
+impl<'a> MakeRequest<'a> {
+    /// Reads a request. `None` if it is malformed or unknown.
+    pub fn parse(value: &'a [u8]) -> Option<Self> {
+        let mut words: Vec<&str> = std::str::from_utf8(value).ok()?.split_whitespace().collect();
+        let defers_sync = words.pop_if(|last| *last == "later").is_some();
+        let action = match words[..] {
+            ["snapshot", token] => MakeAction::Snapshot(token),
+            ["announce", token, group] => MakeAction::GroupSnapshot { token, group: group.parse().ok()?, count: None },
+            ["snapshot", token, group, count] => {
+                MakeAction::GroupSnapshot { token, group: group.parse().ok()?, count: Some(count.parse().ok()?) }
+            }
+            ["clone", token] => MakeAction::Clone(token),
+            ["rollback", token] => MakeAction::Rollback(token),
+            ["check-rollback", token] => MakeAction::CheckRollback(token),
+            ["split", block] => MakeAction::Split(block.parse().ok()?),
+            ["split", "end", proof] => MakeAction::EndSplit(proof),
+            _ => return None,
+        };
+        Some(Self { action, defers_sync })
+    }
+}
+
+impl fmt::Display for MakeRequest<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.action {
+            MakeAction::Snapshot(token) => write!(f, "snapshot {token}"),
+            MakeAction::GroupSnapshot { token, group, count: None } => write!(f, "announce {token} {group}"),
+            MakeAction::GroupSnapshot { token, group, count: Some(count) } => write!(f, "snapshot {token} {group} {count}"),
+            MakeAction::Clone(token) => write!(f, "clone {token}"),
+            MakeAction::Rollback(token) => write!(f, "rollback {token}"),
+            MakeAction::CheckRollback(token) => write!(f, "check-rollback {token}"),
+            MakeAction::Split(block) => write!(f, "split {block}"),
+            MakeAction::EndSplit(proof) => write!(f, "split end {proof}"),
+        }?;
+        f.write_str(if self.defers_sync { " later" } else { "" })
+    }
+}
+
+/// Identifies a quota. The default stands for no quota.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct QuotaId {
+    /// The block that holds its limits.
+    pub block: u64,
+    /// The inode number of its directory.
+    pub dir: u64,
+}
+
+/// What is written to [`QUOTA`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum QuotaRequest {
+    /// Gives the directory a quota, or new limits. `None` means unlimited.
+    Limit {
+        /// The limit on allocated blocks.
+        blocks: Option<u64>,
+        /// The limit on files and directories.
+        files: Option<u64>,
+    },
+    /// Makes the file count toward this quota. Fails with EEXIST for a directory that has its own, and with ESTALE or ENODATA if the quota
+    /// has been removed.
+    Join(QuotaId),
+    /// Declares that all files below the directory have joined its quota.
+    Counted,
+    /// Removes the quota of the directory. Fails with EBUSY while other files count toward it.
+    Remove,
+}
+
+impl QuotaRequest {
+    /// Reads a request. `None` if it is malformed or unknown, or if a limit is too large to store.
+    pub fn parse(value: &[u8]) -> Option<Self> {
+        let words: Vec<&str> = std::str::from_utf8(value).ok()?.split_whitespace().collect();
+        let limit = |word: &str| match word {
+            "none" => Some(None),
+            _ => word.parse().ok().filter(|limit| *limit < MAX_AMOUNT.cast_unsigned() / 2).map(Some),
+        };
+        match words[..] {
+            ["limit", blocks, files] => Some(Self::Limit { blocks: limit(blocks)?, files: limit(files)? }),
+            ["join", block, dir] => Some(Self::Join(QuotaId { block: block.parse().ok()?, dir: dir.parse().ok()? })),
+            ["counted"] => Some(Self::Counted),
+            ["remove"] => Some(Self::Remove),
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Display for QuotaRequest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let word = |limit: Option<u64>| limit.map_or_else(|| "none".to_owned(), |limit| limit.to_string());
+        match *self {
+            Self::Limit { blocks, files } => write!(f, "limit {} {}", word(blocks), word(files)),
+            Self::Join(QuotaId { block, dir }) => write!(f, "join {block} {dir}"),
+            Self::Counted => f.write_str("counted"),
+            Self::Remove => f.write_str("remove"),
+        }
+    }
+}
 
 /// The value of [`SPACE`]: two numbers of bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Space {
-    /// What is free after the file was deleted now.
+    /// The space that deleting the file now would free.
     pub exclusive: u64,
-    /// The space that it uses together with others.
+    /// The space that the file shares with other versions.
     pub shared: u64,
 }
 
 impl Space {
-    /// Reads the value. `None`: it is not two numbers.
+    /// Parses the value. Returns `None` unless it consists of two numbers.
     pub fn parse(text: &str) -> Option<Self> {
         let (exclusive, shared) = text.split_once(' ')?;
         Some(Self { exclusive: exclusive.parse().ok()?, shared: shared.parse().ok()? })
@@ -83,7 +203,7 @@ impl fmt::Display for Space {
     }
 }
 
-/// How a file, or a part of it, lies on the volume.
+/// The fragmentation of a file, or of a part of it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Fragmentation {
     /// Ranges of data that are contiguous both in the file and on the volume.
@@ -153,14 +273,14 @@ impl fmt::Display for ExtentReport {
 /// The value of [`LIMIT`]: `iops=N mibs=N`, either of them, or none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Limit {
-    /// Requests per second; 0: no limit.
+    /// I/O operations per second; 0 means unlimited.
     pub iops: u64,
-    /// MiB per second; 0: no limit.
+    /// MiB per second; 0 means unlimited.
     pub mibs: u64,
 }
 
 impl Limit {
-    /// Reads the value. Ignores what it does not know, so that a later version can add something.
+    /// Parses the value. Ignores unknown keys, so that a later release can add some.
     pub fn parse(text: &[u8]) -> Self {
         let mut limit = Self::default();
         for (key, value) in std::str::from_utf8(text).unwrap_or("").split_whitespace().filter_map(|word| word.split_once('=')) {
@@ -178,5 +298,50 @@ impl fmt::Display for Limit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let set = [("iops", self.iops), ("mibs", self.mibs)].into_iter().filter(|(_, n)| *n > 0);
         f.write_str(&set.map(|(key, n)| format!("{key}={n}")).collect::<Vec<_>>().join(" "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn make_requests_keep_their_text() {
+        for (text, action) in [
+            ("snapshot 1:f", MakeAction::Snapshot("1:f")),
+            ("announce 1:f 7", MakeAction::GroupSnapshot { token: "1:f", group: 7, count: None }),
+            ("snapshot 1:f 7 2", MakeAction::GroupSnapshot { token: "1:f", group: 7, count: Some(2) }),
+            ("clone 1:f", MakeAction::Clone("1:f")),
+            ("rollback 1:f", MakeAction::Rollback("1:f")),
+            ("check-rollback 1:f", MakeAction::CheckRollback("1:f")),
+            ("split 9", MakeAction::Split(9)),
+            ("split end a1", MakeAction::EndSplit("a1")),
+        ] {
+            for (text, defers_sync) in [(text.to_owned(), false), (format!("{text} later"), true)] {
+                let request = MakeRequest { action, defers_sync };
+                assert_eq!(request.to_string(), text);
+                assert_eq!(MakeRequest::parse(text.as_bytes()), Some(request));
+            }
+        }
+        for text in ["", "later", "clone", "snapshot 1:f 7", "announce 1:f x", "split end"] {
+            assert_eq!(MakeRequest::parse(text.as_bytes()), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn quota_requests_keep_their_text() {
+        for (text, request) in [
+            ("limit 5 none", QuotaRequest::Limit { blocks: Some(5), files: None }),
+            ("join 9 4", QuotaRequest::Join(QuotaId { block: 9, dir: 4 })),
+            ("join 0 0", QuotaRequest::Join(QuotaId::default())),
+            ("counted", QuotaRequest::Counted),
+            ("remove", QuotaRequest::Remove),
+        ] {
+            assert_eq!(request.to_string(), text);
+            assert_eq!(QuotaRequest::parse(text.as_bytes()), Some(request));
+        }
+        for text in ["", "join 9", "limit -1 none", &format!("limit none {}", MAX_AMOUNT / 2)] {
+            assert_eq!(QuotaRequest::parse(text.as_bytes()), None, "{text}");
+        }
     }
 }

@@ -18,7 +18,7 @@ pub const HEADER_BYTES: usize = 64;
 #[repr(C, align(64))]
 pub struct Block(pub [u8; BLOCK_BYTES]);
 
-/// Whether all bytes are zero. One memory comparison for each block: a loop over bytes takes longer than reading them from a quick LUN.
+/// Whether all bytes are zero. Compares whole blocks, because a loop over the bytes is slower than reading them from a fast LUN.
 pub fn is_zero(bytes: &[u8]) -> bool {
     static ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
     bytes.chunks(BLOCK_BYTES).all(|part| *part == ZEROES[..part.len()])
@@ -103,11 +103,11 @@ pub enum Kind {
     Xattr = 14,
     /// The heartbeat of a repair (`luna fsck`).
     RepairBeat = 15,
-    /// Inherited blocks that a version of a disk maps no longer.
+    /// A block of a deadlist ([`crate::dropped`]).
     Dropped = 16,
     /// The limits of a directory tree.
     Quota = 17,
-    /// What a slot may still use of a quota.
+    /// The part of a quota that is granted to one slot and not used yet.
     Grant = 18,
     /// First block of the map of a volume over several LUNs.
     Map = 19,
@@ -278,7 +278,7 @@ pub enum CheckError {
         what: &'static str,
         /// Value on the LUN.
         found: u64,
-        /// Greatest value, or set of feature bits, that this program supports.
+        /// Greatest value, or set of feature bits, that this release supports.
         known: u64,
     },
     /// A field of the body is out of range.

@@ -46,6 +46,9 @@ pub const FENCED_AT_TARGET: u32 = 1;
 /// Bit of [`Beat::target_fence`]: a watchdog resets the host when its lease has expired.
 pub const FENCED_BY_WATCHDOG: u32 = 2;
 
+/// Bit of [`Beat::flags`]: the host asks to be evicted if it loses the LUN for the path failover timeout while another member keeps it.
+pub const EVICT_WHEN_CUT_OFF: u64 = 1;
+
 /// Body of a heartbeat, at byte 64 of its block. Only the owner of the slot writes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
@@ -90,16 +93,18 @@ pub struct Beat {
     pub shape: u32,
     /// 444: version of the map that the host uses (`map::Map`); 0 = none.
     pub map: u32,
-    /// 448: LUNs that the host can use, in the size that the map says (bit = number).
+    /// 448: bitmap of the LUNs that the host can use at the size recorded in the map.
     pub luns: u32,
-    /// 452: the slowest request for a heartbeat of this host in the last minutes, in milliseconds, rounded up to a power of two; 1 = below
-    /// 256. Earlier versions of Luna write 0.
+    /// 452: the highest recent latency of this host's heartbeat I/O, in milliseconds, rounded up to a power of two; 1 = below 256. Earlier
+    /// releases write 0.
     pub slow_ms: u32,
     /// 456: when the host sent it, by its own clock, in milliseconds. No two heartbeats of a host have the same time.
     pub sent_ms: u64,
-    /// 464: failed hosts that this host switches off by a program of the administrator, or is about to (bit = slot). Earlier versions of Luna
-    /// write zero. The rest of the 512 bytes is zero.
+    /// 464: bitmap of the slots whose failed hosts this host is powering off with the fence command, or is about to. Earlier releases write
+    /// zero.
     pub switches_off: u64,
+    /// 472: [`EVICT_WHEN_CUT_OFF`]. Unknown bits are ignored, and earlier releases write zero. The rest of the 512 bytes is zero.
+    pub flags: u64,
 }
 const _: () = assert!(HEADER_BYTES + size_of::<Beat>() <= ATOMIC_BYTES);
 const _: () = assert!(std::mem::offset_of!(Beat, addresses) == 232 - 64);
@@ -119,10 +124,10 @@ pub struct RepairBeat {
 }
 const _: () = assert!(HEADER_BYTES + size_of::<RepairBeat>() <= ATOMIC_BYTES);
 
-/// Decision: none. Fills a place in the log. With a `method`, it is an *event*: something for the administrator to know, one of `EVENT_*`.
+/// Decision: a no-op that only takes a log index. With a `method`, it records an *event* for the administrator, one of `EVENT_*`.
 pub const DECIDE_NOTHING: u16 = 0;
 /// Decision: a host gets a slot. It is in no view before ENTER, unless it claimed the slot itself (`by` = `slot`): then it
-/// is a member at once.
+/// is a member immediately.
 pub const DECIDE_JOIN: u16 = 1;
 /// Decision: members are evicted. Their writes may still reach the disk.
 pub const DECIDE_EVICT: u16 = 2;
@@ -143,7 +148,7 @@ pub const DECIDE_ENTER: u16 = 8;
 /// Decision: all hosts use the next map of the volume (`map::Map`).
 pub const DECIDE_MAP: u16 = 9;
 
-/// Event: two hosts write one disk file at the same time. `name` is the end of its path, `nonce` both slots (bit = slot).
+/// Event: two hosts write to one image at the same time. `name` is the end of its path, `nonce` both slots (bit = slot).
 pub const EVENT_TWO_WRITERS: u16 = 1;
 /// Event: the host could not use the LUN for `nonce` milliseconds.
 pub const EVENT_LUN_AWAY: u16 = 2;
@@ -151,30 +156,30 @@ pub const EVENT_LUN_AWAY: u16 = 2;
 pub const EVENT_DAMAGE: u16 = 3;
 /// Event: the volume uses the LUN with the number `nonce` from now on. `name` is the end of its address.
 pub const EVENT_LUN_ADDED: u16 = 4;
-/// Event: a LUN is being emptied. The lower half of `nonce` is its number, the upper half 1 + the number of the LUN that replaces it, or 0.
-/// `name` is the end of its address.
+/// Event: a LUN is being evacuated. The lower half of `nonce` is its number, the upper half 1 + the number of the LUN that replaces it, or
+/// 0. `name` is the end of its address.
 pub const EVENT_LUN_LEAVES: u16 = 5;
 /// Event: the volume no longer uses the LUN with the number `nonce`. `name` is the end of its address.
 pub const EVENT_LUN_LEFT: u16 = 6;
 /// Event: the volume has grown to `nonce` bytes.
 pub const EVENT_GROWN: u16 = 7;
-/// Event: a disk got the content of a snapshot. `name` says which ones.
+/// Event: an image was rolled back to a snapshot. `name` identifies both.
 pub const EVENT_ROLLBACK: u16 = 8;
-/// Event: a program got an error because the volume is full.
+/// Event: an application got an error because the volume is full.
 pub const EVENT_FULL: u16 = 9;
 /// Event: the volume has space again, `nonce` bytes.
 pub const EVENT_SPACE: u16 = 10;
 /// Event: an administrator knows that the host `name`, which has failed, will not return.
 pub const EVENT_FORGET: u16 = 11;
-/// Event: the storage below a LUN has no space left, so writes wait.
+/// Event: the backing storage of a LUN is full, so writes block.
 pub const EVENT_STORAGE_FULL: u16 = 12;
 /// Event: the storage has space again.
 pub const EVENT_STORAGE_SPACE: u16 = 13;
 
-/// `method` of a SETTING: the host that has proposed it also writes [`EVENT_GROWN`] if the volume grows. Earlier versions of Luna write 0: for
-/// them, each new `shape` means a larger volume.
+/// `method` of a SETTING: the proposer also records [`EVENT_GROWN`] if the volume grows. Earlier releases write 0, and in their records
+/// every new `shape` means a larger volume.
 pub const TELLS_GROWTH: u16 = 1;
-/// Event: the volume has got the label `name`.
+/// Event: the volume label was changed to `name`.
 pub const EVENT_LABEL: u16 = 16;
 /// Event: the volume was made from a copy of the volume whose identity is in `host_id`.
 pub const EVENT_RESIGNATURED: u16 = 17;
@@ -211,7 +216,7 @@ pub struct Decision {
     /// 4: slot of the host that proposed the decision.
     pub by: u16,
     /// 6: FENCED: number of the fencing method. EVICT: number of the reason. NOTHING: number of an event, 0 = none.
-    /// MAP: 1 if the front gets or loses a place. SETTING: [`TELLS_GROWTH`].
+    /// MAP: 1 if the front gains or loses a location. SETTING: [`TELLS_GROWTH`].
     pub method: u16,
     /// 8: incarnation in that slot. MAP: index of the newest record when the copy of the chunks began.
     pub incarnation: u64,
@@ -221,17 +226,17 @@ pub struct Decision {
     /// (bit = slot). EVICT, FENCED: further slots (bit = slot). SETTING: the value. MAP: the version of
     /// the map.
     pub nonce: u64,
-    /// 40: JOIN and RECOVERED: name of the host (earlier versions of Luna write none for RECOVERED). SETTING: name of the setting.
+    /// 40: JOIN and RECOVERED: name of the host (earlier releases write none for RECOVERED). SETTING: name of the setting.
     pub name: [u8; TEXT_BYTES],
-    /// 104: reason or proof in words, for people: up to 55 bytes and a zero. Then the time of the proposal, 8 bytes (see
-    /// [`Decision::at`]); older versions of Luna wrote text or zeroes there.
+    /// 104: human-readable reason or proof: up to 55 bytes and a zero. Then the time of the proposal, 8 bytes (see
+    /// [`Decision::at`]); earlier releases wrote text or zeroes there.
     pub text: [u8; TEXT_BYTES],
 }
 const _: () = assert!(size_of::<Decision>() == 168);
 /// Where the time is in [`Decision::text`].
 const TIME_AT: usize = TEXT_BYTES - 8;
 /// A decision has a time if it is in this range (milliseconds since 1970).
-const TIMES: std::ops::Range<u64> = 1 << 40..1 << 45;
+const VALID_TIMES_MS: std::ops::Range<u64> = 1 << 40..1 << 45;
 
 impl Decision {
     /// A decision with all other fields zero.
@@ -239,21 +244,21 @@ impl Decision {
         Self { kind, slot, incarnation, by, ..Self::new_zeroed() }
     }
 
-    /// Adds the time of the proposal, in milliseconds since 1970. It is only for people: no host decides anything by it. The text is cut
-    /// to 55 bytes.
+    /// Adds the time of the proposal, in milliseconds since 1970. It is informational: no decision depends on it. The text is truncated to
+    /// 55 bytes.
     #[must_use]
     pub fn at(mut self, ms: u64) -> Self {
-        if TIMES.contains(&ms) {
+        if VALID_TIMES_MS.contains(&ms) {
             self.text = field(&untext(&self.text), TIME_AT);
             self.text[TIME_AT..].copy_from_slice(&ms.to_le_bytes());
         }
         self
     }
 
-    /// The time of the proposal, in milliseconds since 1970. `None` if an older version of Luna has proposed it.
+    /// The time of the proposal, in milliseconds since 1970. `None` if an earlier release has proposed it.
     pub fn time(&self) -> Option<u64> {
         let ms = self.text.last_chunk().map(|b| u64::from_le_bytes(*b))?;
-        (self.text[TIME_AT - 1] == 0 && TIMES.contains(&ms)).then_some(ms)
+        (self.text[TIME_AT - 1] == 0 && VALID_TIMES_MS.contains(&ms)).then_some(ms)
     }
 
     /// All slots that the decision concerns (bit = slot).
@@ -379,7 +384,7 @@ pub struct MapState {
     pub last_evict: u64,
     /// 16: [`digest`] of the blocks of the map. A host that failed may have left another map with the same version.
     pub digest: [u8; 16],
-    /// 32: version of the last map in which the front got or lost a place.
+    /// 32: version of the last map in which the front gained or lost a location.
     pub front: u64,
 }
 
@@ -401,12 +406,12 @@ pub struct Settings {
     pub shape: u32,
 }
 
-/// Newest feature level that this program supports. The meaning of a level never changes: what a volume of this level
+/// Newest feature level that this release supports. The meaning of a level never changes: what a volume of this level
 /// may contain, and what its hosts may send to each other.
 ///
 /// | level | new |
 /// |---|---|
-/// | 2 | snapshots and clones: the fields `birth` to `dropped_last` of an inode, birth numbers in extents and tree nodes, `Kind::Dropped` |
+/// | 2 | snapshots and clones: the fields `birth` to `dropped_last` of an inode, birth generations in extents and tree nodes, `Kind::Dropped` |
 /// | 3 | quotas: the fields `quota` and `inherited` of an inode, `Kind::Quota`, `Kind::Grant` |
 /// | 4 | volumes over several LUNs: `map::Map`, the decision MAP, `Record::map` |
 /// | 5 | undelete: `FLAG_RETAINED` with its entries and notes, `Record::retention_seconds` |
@@ -414,17 +419,17 @@ pub struct Settings {
 pub const FEATURE_LEVEL: u32 = 6;
 /// The first level with ACLs and with immutable and append-only files. Earlier releases would not enforce them.
 pub const ACCESS_CONTROL_LEVEL: u32 = 6;
-/// Level from which on a volume may retain deleted images.
+/// The first level at which a volume may retain deleted images.
 pub const RETENTION_LEVEL: u32 = 5;
 /// The name of the setting that is stored in [`Record::retention_seconds`].
 pub const RETENTION_KEY: &str = "undelete";
 /// Its highest value: 365 days.
 pub const MAX_RETENTION_SECONDS: u32 = 365 * 86_400;
-/// Level from which on a volume may have a map.
+/// The first level at which a volume may have a map.
 pub const MAP_LEVEL: u32 = 4;
 
-/// Fencing, the default. On a shared disk: only exact methods, or a program of the administrator. On NBD exports, files and
-/// loop devices an expired lease is enough too.
+/// Fencing, the default: a shared block device needs storage-enforced fencing or a fence command. On NBD exports, files and loop devices,
+/// an expired lease is also enough.
 pub const FENCE_EXACT: u32 = 0;
 /// Fencing: an expired lease is enough.
 pub const FENCE_LEASE: u32 = 1;
@@ -478,18 +483,19 @@ impl Settings {
         if matches!(key, "level" | "shape") {
             return new != std::mem::replace(self, new);
         }
-        let (Some(k), Ok(value)) = (Self::KEYS.iter().find(|k| k.0 == key), u32::try_from(value)) else { return false };
+        let Some(&(_, min, max)) = Self::KEYS.iter().find(|(name, ..)| *name == key) else { return false };
+        let Ok(value) = u32::try_from(value) else { return false };
         let or = |value: u32, default: u32| if value == 0 { default } else { value };
-        let fits = value == 0 || (k.1..=k.2).contains(&value);
-        let holds = or(new.lease_ms, 12_000) >= 15 * or(new.beat_ms, 400);
-        if fits && holds {
+        let is_in_range = value == 0 || (min..=max).contains(&value);
+        let is_lease_long_enough = or(new.lease_ms, 12_000) >= or(new.beat_ms, 400).saturating_mul(15);
+        if is_in_range && is_lease_long_enough {
             *self = new;
         }
-        fits && holds
+        is_in_range && is_lease_long_enough
     }
 }
 
-/// Converts a string to a zero-padded field. Longer strings are cut at a character boundary.
+/// Converts a string to a zero-padded field. Longer strings are truncated at a character boundary.
 pub fn text(s: &str) -> [u8; TEXT_BYTES] {
     field(s, TEXT_BYTES + 1)
 }
@@ -551,7 +557,9 @@ fn check_counters(block: BlockNo, counters: &[u64]) -> Result<(), CheckError> {
 
 /// Seals the heartbeat of `slot` for the address `block`.
 pub fn seal_beat(beat: &Beat, volume: VolumeId, block: BlockNo, slot: Slot) -> Block {
-    let (owner, version, epoch) = (u64::from(slot), beat.counter, beat.epoch_seen);
+    let owner = u64::from(slot);
+    let version = beat.counter;
+    let epoch = beat.epoch_seen;
     seal_body(beat.as_bytes(), &Stamp { kind: Kind::Beat, volume, block, owner, version, writer: slot, epoch })
 }
 
@@ -604,7 +612,7 @@ pub fn seal_record(r: &Record, volume: VolumeId, block: BlockNo) -> Block {
     seal_body(r.as_bytes(), &stamp)
 }
 
-/// Reads the record at place `at` of a log with `log_blocks` blocks; `None` if that place was not written since mkfs.
+/// Reads the record at position `at` of a log with `log_blocks` blocks; `None` if that block was not written since mkfs.
 pub fn read_record(b: &Block, volume: VolumeId, log_start: BlockNo, log_blocks: u64, at: u64) -> Result<Option<Record>, CheckError> {
     let block = log_start + at;
     let Some(h) = open_if_written(b, &Expect { kind: Kind::Record, volume, block, owner: None })? else { return Ok(None) };
@@ -643,7 +651,7 @@ pub fn newest_record<'a>(
 pub struct MailHead {
     /// 64: incarnation of the sender.
     pub incarnation: u64,
-    /// 72: number of this block, from 1 in each incarnation. It is stored at place `number % mail_blocks` of the sender's ring.
+    /// 72: number of this block, from 1 in each incarnation. It is stored at position `number % mail_blocks` of the sender's ring.
     pub number: u64,
     /// 80: for each slot: greatest number of that slot's mailbox blocks that the sender has read.
     pub acks: [u64; MAX_SLOTS as usize],
@@ -677,7 +685,8 @@ pub struct Frame {
 /// Packs frames into one mailbox block, from the first on, as many as fit. Returns the block and the number of packed frames.
 pub fn seal_mail(head: &MailHead, frames: &[Frame], volume: VolumeId, block: BlockNo, slot: Slot, epoch: Epoch) -> (Block, usize) {
     let mut b = Block::zeroed();
-    let (mut at, mut count) = (MAIL_FRAMES_AT, 0);
+    let mut at = MAIL_FRAMES_AT;
+    let mut count = 0;
     for f in frames {
         let end = at + FRAME_HEAD_BYTES + f.bytes.len();
         if end > BLOCK_BYTES {
@@ -687,23 +696,25 @@ pub fn seal_mail(head: &MailHead, frames: &[Frame], volume: VolumeId, block: Blo
         b.0[at + 2..at + 4].copy_from_slice(&u16::from(f.more).to_le_bytes());
         b.0[at + 4..at + 8].copy_from_slice(&(f.bytes.len() as u32).to_le_bytes());
         b.0[at + FRAME_HEAD_BYTES..end].copy_from_slice(&f.bytes);
-        (at, count) = (end, count + 1);
+        at = end;
+        count += 1;
     }
     let head = MailHead { used: (at - MAIL_FRAMES_AT) as u32, count: count as u32, ..*head };
     b.0[HEADER_BYTES..MAIL_FRAMES_AT].copy_from_slice(head.as_bytes());
-    let (owner, version) = (u64::from(slot), head.number);
+    let owner = u64::from(slot);
+    let version = head.number;
     seal(&mut b, &Stamp { kind: Kind::Mail, volume, block, owner, version, writer: slot, epoch });
     (b, count)
 }
 
 /// Splits a message into frames that fit a mailbox block.
 pub fn frames_of(to: Slot, message: &[u8]) -> Vec<Frame> {
-    let most = MAIL_FRAME_BYTES - FRAME_HEAD_BYTES;
+    let max_payload = MAIL_FRAME_BYTES - FRAME_HEAD_BYTES;
     if message.is_empty() {
         return vec![Frame { to, more: false, bytes: Vec::new() }];
     }
-    let last = (message.len() - 1) / most;
-    message.chunks(most).enumerate().map(|(i, c)| Frame { to, more: i < last, bytes: c.to_vec() }).collect()
+    let last = (message.len() - 1) / max_payload;
+    message.chunks(max_payload).enumerate().map(|(i, c)| Frame { to, more: i < last, bytes: c.to_vec() }).collect()
 }
 
 /// Reads a mailbox block of `slot`; `None` if it was not written since mkfs. Checks all lengths before it copies data.
@@ -821,7 +832,7 @@ mod tests {
         assert!(s.set("lease", 60_000) && s.set("beat", 2000) && s.set("fence", 1) && s.set("failover", 90_000));
         assert_eq!((s.get("lease"), s.get("beat"), s.get("nothing")), (Some(60_000), Some(2000), None));
         let before = s;
-        for (key, value) in [("lease", 5), ("lease", 20_000), ("beat", 1 << 40), ("nothing", 1), ("fence", 3)] {
+        for (key, value) in [("lease", 5), ("lease", 20_000), ("beat", 1 << 31), ("beat", 1 << 40), ("nothing", 1), ("fence", 3)] {
             assert!(!s.set(key, value), "{key} {value}");
         }
         assert_eq!(s, before);

@@ -104,7 +104,8 @@ pub fn entries(block: u64, bytes: &[u8]) -> impl Iterator<Item = Result<Dirent<'
 fn parse_entry(block: u64, bytes: &[u8], at: usize) -> Result<Dirent<'_>, CheckError> {
     let bad = |what, found| Err(CheckError::Field { block, what, found });
     let Ok((head, _)) = DirentHead::read_from_prefix(&bytes[at..]) else { return bad("directory record", at as u64) };
-    let (len, name_len) = (head.len as usize, head.name_len as usize);
+    let len = head.len as usize;
+    let name_len = head.name_len as usize;
     if len != record_bytes(name_len) || at + len > bytes.len() {
         return bad("directory record length", u64::from(head.len));
     }

@@ -1,4 +1,5 @@
-//! The list of inherited blocks that a version of a disk maps no longer (`docs/internals/snapshots.md`). When that version owns them, it frees them.
+//! The deadlist: the inherited blocks that a version of an image no longer maps (`docs/internals/snapshots.md`). The version frees them
+//! once it becomes their owner.
 
 use crate::{BLOCK_BYTES, Block, HEADER_BYTES};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
@@ -28,18 +29,18 @@ pub struct Entry {
     pub start: u64,
     /// 8: number of blocks.
     pub len: u32,
-    /// 12: bit 0: a tree node, not data; from bit 4 on the birth number.
+    /// 12: bit 0 is set for a tree node and clear for data; bits 4 and above hold the birth generation.
     pub flags: u32,
 }
 const _: () = assert!(ENTRIES == 251);
 
 impl Entry {
-    /// For data, or for one tree node.
+    /// An entry for a run of data blocks, or for one tree node.
     pub fn new(start: u64, len: u32, birth: u32, is_node: bool) -> Self {
         Self { start, len, flags: birth << 4 | u32::from(is_node) }
     }
 
-    /// The birth number.
+    /// The birth generation.
     pub fn birth(&self) -> u32 {
         self.flags >> 4
     }
@@ -50,7 +51,7 @@ impl Entry {
     }
 }
 
-/// The header and the entries of a block. A count that is too high is cut: the caller has checked the block's header.
+/// The header and the entries of a block that the caller has verified. An excessive count is clamped to [`ENTRIES`].
 pub fn read(b: &Block) -> (ListHeader, Vec<Entry>) {
     let header = b.view::<ListHeader>(HEADER_BYTES).copied().unwrap_or_default();
     let count = (header.count as usize).min(ENTRIES);
@@ -58,8 +59,8 @@ pub fn read(b: &Block) -> (ListHeader, Vec<Entry>) {
     (header, entries.unwrap_or_default().to_vec())
 }
 
-/// Adds an entry at the end, or joins it with the last one if their data is adjacent. Returns `false`, and changes nothing, if the block is
-/// full.
+/// Adds an entry at the end, or merges it with the last one if their data is adjacent. Returns `false`, and changes nothing, if the block
+/// is full.
 pub fn append(b: &mut Block, new: Entry) -> bool {
     let count = b.view::<ListHeader>(HEADER_BYTES).map_or(ENTRIES, |h| h.count as usize);
     let at = |n: usize| ENTRIES_AT + n * size_of::<Entry>();

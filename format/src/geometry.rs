@@ -49,16 +49,16 @@ pub fn plan(bytes: u64, slots: u32) -> Option<Superblock> {
     sb.map_blocks = MAP_BLOCKS.into_iter().find(|n| *n >= total / 65536).unwrap_or(MAP_BLOCKS[6]);
     place_front(&mut sb);
 
-    // about a thousandth of the volume, so the unused rest at the end is small
+    // About a thousandth of the volume, so that little space is left unused at the end.
     sb.chunk_shift = (total / 1024).clamp(1 << CHUNK_SHIFTS.start(), 1 << CHUNK_SHIFTS.end()).ilog2();
     let chunk = 1 << sb.chunk_shift;
     sb.journal_start = (sb.copy_block + 1).next_multiple_of(chunk);
 
-    // all journals together take an eighth of the volume, each 1 to 64 MiB
+    // All journals together take an eighth of the volume, each 1 to 64 MiB.
     sb.journal_blocks = (total / 8 / n).clamp(256, MAX_JOURNAL_BLOCKS);
     sb.ag_start = (sb.journal_start + n * sb.journal_blocks).next_multiple_of(chunk);
     let usable = (total - 1).checked_sub(sb.ag_start).map(|u| u / chunk * chunk).filter(|u| *u >= 8 * ag::SEGMENT_BLOCKS)?;
-    // 1 GiB groups; longer ones for volumes above 16 TiB; at least 4 groups on small volumes
+    // Groups have 1 GiB, or more on volumes above 16 TiB. Small volumes are divided into about four groups.
     let want = (usable / 16384).clamp(1 << 18, ag::MAX_BLOCKS).min(usable / 4);
     sb.ag_blocks = want.next_multiple_of(chunk).min(ag::MAX_BLOCKS);
     sb.ag_count = groups(usable, sb.ag_blocks);
@@ -119,7 +119,7 @@ fn groups(usable: u64, blocks: u64) -> u64 {
 pub fn grown(old: &Superblock, bytes: u64) -> Option<Superblock> {
     let mut sb = Superblock { total_blocks: (bytes / BLOCK_U64).max(old.total_blocks), ..*old };
     if sb.space_end() == old.space_end() {
-        // grown by less than a chunk: the last copy stays where it is
+        // The LUN has grown by less than a chunk, so the last superblock copy stays where it is.
         sb.total_blocks = old.total_blocks;
     }
     sb.ag_count = groups(sb.space_end() - sb.ag_start, sb.ag_blocks).max(old.ag_count);

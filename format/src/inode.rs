@@ -57,12 +57,12 @@ pub const FLAG_REAPING: u32 = 2;
 /// file does not free them.
 pub const FLAG_PREALLOCATED: u32 = 4;
 /// Inode flag: a snapshot. Its content and its extents never change.
-pub const FLAG_FROZEN: u32 = 8;
-/// Inode flag: the list of dropped blocks has some that the file owns now. They must be freed.
+pub const FLAG_SNAPSHOT: u32 = 8;
+/// Inode flag: the deadlist contains blocks that the file now owns, and must free.
 pub const FLAG_SWEEP: u32 = 16;
 /// Inode flag: the quota of this directory is its own, not that of its parent.
 pub const FLAG_QUOTA: u32 = 32;
-/// Inode flag of a snapshot or clone: [`Inode::inherited`] is right. Older versions of Luna did not count.
+/// Inode flag of a snapshot or clone: [`Inode::inherited`] is valid. Earlier releases did not maintain it.
 pub const FLAG_COUNTED: u32 = 64;
 /// Inode flag, only with [`FLAG_ORPHAN`] and only of a regular file: a deleted image that is kept for `luna undelete` ([`crate::retained`]).
 pub const FLAG_RETAINED: u32 = 128;
@@ -76,7 +76,7 @@ pub const PROTECTION_FLAGS: u32 = FLAG_IMMUTABLE | FLAG_APPEND_ONLY;
 pub const FLAGS: u32 = FLAG_ORPHAN
     | FLAG_REAPING
     | FLAG_PREALLOCATED
-    | FLAG_FROZEN
+    | FLAG_SNAPSHOT
     | FLAG_SWEEP
     | FLAG_QUOTA
     | FLAG_COUNTED
@@ -165,27 +165,28 @@ pub struct Inode {
     pub zero: u32,
     /// 176: number of entries; directories only.
     pub entries: u64,
-    /// 184: birth number of what this file allocates now. 0: it was never part of a snapshot or clone.
+    /// 184: birth generation of new allocations; 0 if `family` is 0.
     pub birth: u32,
-    /// 188: the file owns the blocks with this birth number or a higher one. The others are inherited by its origin.
+    /// 188: the file owns the blocks with this birth generation or a higher one. The others are inherited from its origin.
     pub own_from: u32,
-    /// 192: the frozen inode whose content it had first; 0 = none.
+    /// 192: the snapshot from which the file inherits blocks; 0 = none.
     pub origin: u64,
-    /// 200: owner of its tree nodes, the same for all versions of a disk; 0 = the inode itself.
+    /// 200: owner of its tree nodes, the same for all versions of an image; 0 = the inode itself.
     pub family: u64,
     /// 208: number of inodes whose origin is this one.
     pub children: u32,
     /// 212: zero.
     pub zero2: u32,
-    /// 216: XOR of their inode numbers. With one left, it is its number.
+    /// 216: XOR of the children's inode numbers, which identifies the child when only one is left.
     pub successor: u64,
-    /// 224: first block of the list of inherited blocks that the file maps no longer ([`crate::dropped`]); 0 = none.
+    /// 224: first block of the deadlist ([`crate::dropped`]); 0 = none.
     pub dropped_first: u64,
-    /// 232: last block of that list.
+    /// 232: last block of the deadlist.
     pub dropped_last: u64,
-    /// 240: the first block of the quota for which the file counts; 0 = none.
+    /// 240: the first block of the quota to which the file is charged; 0 = none.
     pub quota: u64,
-    /// 248: how many of `blocks` other versions lend. The rest counts for the quota. Less than 0: it owns blocks that it has dropped.
+    /// 248: how many of `blocks` are inherited; the rest is charged to the quota. Can be negative while the file owns blocks on its
+    /// deadlist.
     pub inherited: i64,
 }
 const _: () = assert!(size_of::<Inode>() == BODY_AT - HEADER_BYTES);
@@ -200,9 +201,8 @@ impl Inode {
     /// The inode as it must be if it was never part of a snapshot or clone.
     #[must_use]
     pub fn without_versions(&self) -> Self {
-        let flags = self.flags & !(FLAG_FROZEN | FLAG_SWEEP | FLAG_COUNTED);
-        let (birth, own_from, origin, family, children, successor, dropped_first, dropped_last) = Default::default();
-        Self { flags, birth, own_from, origin, family, children, successor, dropped_first, dropped_last, ..*self }
+        let flags = self.flags & !(FLAG_SNAPSHOT | FLAG_SWEEP | FLAG_COUNTED);
+        Self { flags, birth: 0, own_from: 0, origin: 0, family: 0, children: 0, successor: 0, dropped_first: 0, dropped_last: 0, ..*self }
     }
 
     /// Whether the body maps data blocks, directly or through a tree.
@@ -210,7 +210,7 @@ impl Inode {
         matches!(Layout::from_u8(self.layout), Some(Layout::Extents | Layout::ExtentTree))
     }
 
-    /// Whether it is known how many of its blocks other versions lend.
+    /// Whether [`Self::inherited`] is valid.
     pub fn has_known_inherited(&self) -> bool {
         self.family == 0 || self.flags & FLAG_COUNTED != 0
     }
@@ -228,11 +228,12 @@ impl Inode {
 
 /// Extent flag: the blocks are allocated but were never written. They read as zeroes.
 pub const EXTENT_UNWRITTEN: u32 = 1;
-/// Extent flags that are not defined. The bits above them contain the birth number.
+/// Extent flags that are not defined. The bits above them contain the birth generation.
 pub const EXTENT_UNKNOWN: u32 = 0b1110;
-/// Highest birth number.
+/// Highest birth generation.
 pub const MAX_BIRTH: u32 = (1 << 28) - 1;
-/// Before an inherited block is overwritten, the new place of its data is mapped this many blocks behind it: past all possible sizes.
+/// The first logical block of the staging area, which is beyond the maximum file size. Copy-on-write and defragmentation map new blocks
+/// there, and move them to their real offset once they hold the data.
 pub const STAGED: u64 = 1 << 52;
 const _: () = assert!(STAGED > MAX_SIZE / crate::BLOCK_U64);
 
@@ -246,7 +247,7 @@ pub struct Extent {
     pub physical: u64,
     /// 16: number of blocks, at least 1.
     pub len: u32,
-    /// 20: [`EXTENT_UNWRITTEN`] or zero; from bit 4 on the birth number: of the version that has allocated the blocks.
+    /// 20: [`EXTENT_UNWRITTEN`] or zero; bits 4 and above hold the birth generation of the version that allocated the blocks.
     pub flags: u32,
 }
 const _: () = assert!(size_of::<Extent>() == 24);
@@ -262,12 +263,12 @@ impl Extent {
         self.flags & EXTENT_UNWRITTEN != 0
     }
 
-    /// The birth number.
+    /// The birth generation.
     pub fn birth(&self) -> u32 {
         self.flags >> 4
     }
 
-    /// The extent with this birth number.
+    /// The extent with this birth generation.
     #[must_use]
     pub fn born(self, birth: u32) -> Self {
         Self { flags: self.flags & 0xF | birth << 4, ..self }
@@ -284,8 +285,7 @@ pub fn check(b: &Block) -> Result<Inode, CheckError> {
     let fits = match layout {
         Layout::Empty => true,
         Layout::Inline => ino.inline_len as usize <= BODY_BYTES,
-        //
-        // the smallest record has 40 bytes
+        // The smallest record has 40 bytes.
         Layout::DirInline => ino.inline_len as usize <= BODY_BYTES && count <= BODY_BYTES / 40,
         Layout::Extents => count <= INLINE_EXTENTS,
         Layout::ExtentTree | Layout::DirTree => (1..=ROOT_ENTRIES).contains(&count) && (1..=MAX_DEPTH).contains(&ino.depth),

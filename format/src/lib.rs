@@ -19,6 +19,7 @@ pub mod dropped;
 pub mod geometry;
 pub mod group_copy;
 pub mod identity;
+pub mod image;
 pub mod inode;
 pub mod journal;
 pub mod map;
@@ -37,8 +38,6 @@ pub use block::{Block, CheckError, Expect, HEADER_BYTES, Header, Kind, MAGIC, St
 pub const BLOCK_BYTES: usize = 4096;
 /// [`BLOCK_BYTES`] as `u64`, for address arithmetic.
 pub const BLOCK_U64: u64 = 4096;
-/// log2 of [`BLOCK_BYTES`].
-pub const BLOCK_SHIFT: u32 = 12;
 /// Maximum number of hosts that can mount a volume at the same time.
 pub const MAX_SLOTS: u16 = 64;
 

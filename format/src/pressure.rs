@@ -6,7 +6,7 @@
 //! 4. Guests may use the last block.
 
 /// Background defragmentation copies shared blocks only while this much stays free.
-pub const MIN_FREE_PERCENT_FOR_BACKGROUND_DEFRAG: u64 = 10;
+pub const MIN_FREE_PERCENT_FOR_BACKGROUND_DEFRAG: u64 = 12;
 /// The same for `luna defrag`, which must not pause replication either.
 pub const MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG: u64 = 5;
 /// Paused replication resumes here. The gap keeps it from alternating between a pause and a full comparison.
@@ -38,20 +38,9 @@ impl Space {
         (u128::from(self.free_blocks) * 100 / u128::from(self.total_blocks.max(1))).min(100) as u64
     }
 
-    /// What would be left after an allocation.
-    #[must_use]
-    pub fn after_taking(self, blocks: u64) -> Self {
-        Self { free_blocks: self.free_blocks.saturating_sub(blocks), ..self }
-    }
-
-    /// Whether background defragmentation may copy shared blocks.
-    pub fn allows_background_defrag(self) -> bool {
-        self.free_percent() >= MIN_FREE_PERCENT_FOR_BACKGROUND_DEFRAG
-    }
-
-    /// Whether `luna defrag` may copy shared blocks.
-    pub fn allows_requested_defrag(self) -> bool {
-        self.free_percent() >= MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG
+    /// The blocks that optional work may take if it must leave this share free.
+    pub fn blocks_beyond(self, min_free_percent: u64) -> u64 {
+        self.free_blocks.saturating_sub(self.total_blocks.div_ceil(100) * min_free_percent)
     }
 
     /// Whether the sender may keep its snapshots.
@@ -78,8 +67,8 @@ mod tests {
     fn defragmentation_yields_before_replication() {
         let least_free =
             |allows: fn(Space) -> bool| (0..1000).find(|free_blocks| allows(Space { total_blocks: 1000, free_blocks: *free_blocks }));
-        assert_eq!(least_free(Space::allows_background_defrag), Some(100));
-        assert_eq!(least_free(Space::allows_requested_defrag), Some(50));
+        assert_eq!(least_free(|space| space.blocks_beyond(MIN_FREE_PERCENT_FOR_BACKGROUND_DEFRAG) > 0), Some(121));
+        assert_eq!(least_free(|space| space.blocks_beyond(MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG) > 0), Some(51));
         assert_eq!(least_free(Space::allows_resuming_replication), Some(50));
         assert_eq!(least_free(Space::allows_replication), Some(30));
     }
@@ -87,7 +76,7 @@ mod tests {
     #[test]
     fn extreme_sizes_do_not_overflow() {
         assert_eq!(Space { total_blocks: u64::MAX, free_blocks: u64::MAX }.free_percent(), 100);
-        assert_eq!(Space { total_blocks: 0, free_blocks: 0 }.after_taking(1).free_percent(), 0);
+        assert_eq!(Space { total_blocks: 0, free_blocks: 0 }.free_percent(), 0);
         assert_eq!(undelete_headroom_blocks(1000), 40);
         assert_eq!(undelete_headroom_blocks(1 << 34), 687_194_764);
     }

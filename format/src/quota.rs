@@ -1,15 +1,15 @@
-//! Quotas of directory trees. A quota has one block with its limits, and directly behind it one for each slot.
+//! Directory quotas. A quota consists of one block with its limits, followed by one grant block for each slot.
 //!
-//! Invariant: what files count (the blocks that they own, and one for each file) is the limit without what is free and without what the
-//! slots may still use. So a host that allocates blocks changes only the block of its own slot.
+//! Invariant: usage = limit - free - the sum of all grants, where usage counts the files and the blocks that they own. So a host that
+//! allocates within its grant changes only the block of its own slot.
 
 use crate::{Block, BlockNo, CheckError, HEADER_BYTES, Ino, Slot};
 use std::ops::{Add, AddAssign, Sub};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-/// The limit of what is not limited. Such a quota only counts.
+/// The limit that stands for "unlimited". Such a quota only tracks usage.
 pub const NO_LIMIT: i64 = 1 << 60;
-/// All amounts are between the negative and the positive value of this.
+/// The maximum absolute value of an amount.
 pub const MAX_AMOUNT: i64 = 1 << 61;
 
 /// A number of blocks and a number of files.
@@ -28,20 +28,20 @@ impl Amount {
         [self.blocks, self.files].into_iter().all(|n| (-MAX_AMOUNT..=MAX_AMOUNT).contains(&n))
     }
 
-    fn each(self, other: Self, f: impl Fn(i64, i64) -> i64) -> Self {
+    fn combine(self, other: Self, f: impl Fn(i64, i64) -> i64) -> Self {
         Self { blocks: f(self.blocks, other.blocks), files: f(self.files, other.files) }
     }
 
-    /// The smaller one of both numbers.
+    /// The minimum of each component.
     #[must_use]
     pub fn min(self, other: Self) -> Self {
-        self.each(other, i64::min)
+        self.combine(other, i64::min)
     }
 
-    /// The larger one of both numbers.
+    /// The maximum of each component.
     #[must_use]
     pub fn max(self, other: Self) -> Self {
-        self.each(other, i64::max)
+        self.combine(other, i64::max)
     }
 }
 
@@ -49,7 +49,7 @@ impl Add for Amount {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
-        self.each(other, i64::saturating_add)
+        self.combine(other, i64::saturating_add)
     }
 }
 
@@ -57,7 +57,7 @@ impl Sub for Amount {
     type Output = Self;
 
     fn sub(self, other: Self) -> Self {
-        self.each(other, i64::saturating_sub)
+        self.combine(other, i64::saturating_sub)
     }
 }
 
@@ -73,11 +73,11 @@ impl AddAssign for Amount {
 pub struct Quota {
     /// 64: inode number of the directory.
     pub dir: Ino,
-    /// 72: what the tree below it may use.
+    /// 72: the limits for the directory tree.
     pub limit: Amount,
-    /// 88: what no slot may use yet. Negative if the tree uses more than the limit.
+    /// 88: the amount that is neither used nor granted to a slot. Negative if the tree exceeds the limit.
     pub free: Amount,
-    /// 104: 1 while `luna quota` counts files that were there before; otherwise 0.
+    /// 104: 1 while `luna quota` counts the existing files; otherwise 0.
     pub is_counting: u64,
 }
 
@@ -86,7 +86,7 @@ pub fn blocks(slots: u32) -> u64 {
     1 + u64::from(slots)
 }
 
-/// Address of the block with what `slot` may still use. It begins with an [`Amount`] at byte 64.
+/// Address of the grant block of `slot`, which holds an [`Amount`] at byte 64.
 pub fn grant(quota: BlockNo, slot: Slot) -> BlockNo {
     quota + 1 + u64::from(slot)
 }
@@ -94,15 +94,15 @@ pub fn grant(quota: BlockNo, slot: Slot) -> BlockNo {
 /// Returns the limits in a block whose header was checked.
 pub fn read(b: &Block) -> Result<Quota, CheckError> {
     let q = b.view::<Quota>(HEADER_BYTES).copied();
-    q.filter(|q| q.limit.is_possible() && q.free.is_possible() && q.is_counting <= 1).ok_or_else(|| wrong(b))
+    q.filter(|q| q.limit.is_possible() && q.free.is_possible() && q.is_counting <= 1).ok_or_else(|| invalid_amount(b))
 }
 
-/// Returns what a slot may still use, from a block whose header was checked.
+/// Returns the unused grant of a slot, from a block whose header was checked.
 pub fn read_grant(b: &Block) -> Result<Amount, CheckError> {
-    b.view::<Amount>(HEADER_BYTES).copied().filter(|a| a.is_possible()).ok_or_else(|| wrong(b))
+    b.view::<Amount>(HEADER_BYTES).copied().filter(|a| a.is_possible()).ok_or_else(|| invalid_amount(b))
 }
 
-fn wrong(b: &Block) -> CheckError {
+fn invalid_amount(b: &Block) -> CheckError {
     CheckError::Field { block: b.header().block, what: "amount in a quota", found: b.view::<u64>(HEADER_BYTES).copied().unwrap_or(0) }
 }
 

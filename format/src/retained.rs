@@ -7,9 +7,6 @@
 
 use crate::dir::name_ok;
 
-/// A file whose name begins like this is a working copy of a command. Its deletion is neither retained nor reported.
-pub const TEMPORARY_PREFIX: &str = ".luna-temp-";
-
 /// The name of the attribute record that holds a [`Note`].
 pub const NOTE: &[u8] = b"luna.deleted";
 

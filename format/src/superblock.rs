@@ -1,6 +1,6 @@
 //! The superblock: identity of the volume and addresses of all its regions.
 //!
-//! There are three copies: in the first block, in front of the journals and in the last block. One is enough to use the
+//! There are three copies: in the first block, before the journals and in the last block. One is enough to use the
 //! volume. `group_copy.rs` describes further ones for repairs.
 //!
 //! Invariant: a superblock that [`read`] returns has passed [`Superblock::check`]: all regions are inside the volume,
@@ -9,7 +9,7 @@
 use crate::{BLOCK_BYTES, Block, BlockNo, CheckError, Expect, Kind, MAX_SLOTS, Slot, Stamp, VolumeId, open, seal};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
 
-/// The only format version that this program writes, and the newest that it reads.
+/// The only format version that this release writes, and the newest that it reads.
 pub const FORMAT_VERSION: u32 = 1;
 /// Compatible feature: the first host that mounts the volume raises its feature level to the newest that this host supports.
 pub const COMPAT_NEWEST_LEVEL: u64 = 1;
@@ -25,9 +25,9 @@ pub const INCOMPAT_RESIGNATURE: u64 = 1 << 3;
 pub const REPAIR_BEAT_BLOCK: BlockNo = 1;
 /// Address of the first heartbeat of the last repair that got exclusive use of the volume.
 pub const REPAIR_HOLDER_BLOCK: BlockNo = 2;
-/// Incompatible features that this program supports. Bit 0 is reserved for snapshots.
+/// Incompatible features that this release supports. Bit 0 is reserved for snapshots.
 pub const KNOWN_INCOMPAT: u64 = INCOMPAT_REPAIR | INCOMPAT_MAP | INCOMPAT_RESIGNATURE;
-/// Read-only compatible features that this program supports.
+/// Read-only compatible features that this release supports.
 pub const KNOWN_RO_COMPAT: u64 = 0;
 /// Checksum type: CRC-32 as in Ethernet and zlib (polynomial 0x04C11DB7).
 pub const CHECKSUM_CRC32: u32 = 1;
@@ -45,11 +45,11 @@ pub struct Superblock {
     pub format_version: u32,
     /// 68: see [`CHECKSUM_CRC32`].
     pub checksum_type: u32,
-    /// 72: features that a program may ignore if it does not know them.
+    /// 72: features that a release may ignore if it does not know them.
     pub compat: u64,
-    /// 80: features that a program must know to write to the volume.
+    /// 80: features that a release must know to write to the volume.
     pub ro_compat: u64,
-    /// 88: features that a program must know to use the volume at all.
+    /// 88: features that a release must know to use the volume at all.
     pub incompat: u64,
     /// 96: size of a block in bytes, 4096.
     pub block_bytes: u32,
@@ -73,7 +73,7 @@ pub struct Superblock {
     pub journal_start: u64,
     /// 168: journal blocks of each slot.
     pub journal_blocks: u64,
-    /// 176: address of the middle superblock copy, directly behind the mailboxes.
+    /// 176: address of the middle superblock copy, directly after the mailboxes.
     pub copy_block: u64,
     /// 184: first block of allocation group 0.
     pub ag_start: u64,
@@ -148,19 +148,19 @@ impl Superblock {
         self.ag_start..self.space_end()
     }
 
-    /// First block after the last group. The space behind it is free for new groups.
+    /// First block after the last group. The space after it is free for new groups.
     pub fn groups_end(&self) -> BlockNo {
         let (start, blocks) = self.ag_region(self.ag_count.saturating_sub(1));
         start + blocks
     }
 
-    /// First block that groups can never use. Behind it are less than a chunk and the last superblock copy.
+    /// First block that groups can never use. It is followed by less than a chunk and the last superblock copy.
     pub fn space_end(&self) -> BlockNo {
         let space = (self.total_blocks - 1).saturating_sub(self.ag_start);
         self.ag_start + (space >> self.chunk_shift << self.chunk_shift)
     }
 
-    /// Number of bitmap blocks in each group, also in a shorter last group.
+    /// Number of bitmap blocks in each group, even in a shorter last group.
     pub fn bitmaps(&self) -> u64 {
         crate::ag::bitmaps_for(self.ag_blocks)
     }
@@ -175,7 +175,7 @@ impl Superblock {
         self.incompat & INCOMPAT_MAP != 0
     }
 
-    /// Returns an error if the volume has features that this program cannot write.
+    /// Returns an error if the volume has features that this release cannot write.
     pub fn check_writable(&self) -> Result<(), CheckError> {
         match self.ro_compat & !KNOWN_RO_COMPAT {
             0 => Ok(()),
@@ -193,7 +193,7 @@ impl Superblock {
         self.room_of(block).filter(|ag| *ag < self.ag_count)
     }
 
-    /// Whether this is a run of blocks, at least one, whose first and last one are in groups.
+    /// Whether the run is not empty, and both its first and its last block are in groups.
     pub fn is_in_groups(&self, start: BlockNo, len: u64) -> bool {
         let last = len.checked_sub(1).and_then(|more| start.checked_add(more));
         self.ag_of(start).is_some() && last.is_some_and(|l| self.ag_of(l).is_some())
@@ -233,7 +233,8 @@ impl Superblock {
     pub fn check(&self, block: BlockNo) -> Result<(), CheckError> {
         let bad = |what, found| Err(CheckError::Field { block, what, found });
         if self.format_version > FORMAT_VERSION {
-            let (found, known) = (u64::from(self.format_version), u64::from(FORMAT_VERSION));
+            let found = u64::from(self.format_version);
+            let known = u64::from(FORMAT_VERSION);
             return Err(CheckError::Future { block, what: "format", found, known });
         }
         if self.incompat & !KNOWN_INCOMPAT != 0 {
@@ -276,8 +277,8 @@ impl Superblock {
             }
         }
         let usable = self.space_end() - self.ag_start;
-        let odd = |n: u64| n & ((1 << self.chunk_shift) - 1) != 0;
-        if odd(self.journal_start) || odd(self.ag_start) || odd(self.ag_blocks) {
+        let is_misaligned = |n: u64| n & ((1 << self.chunk_shift) - 1) != 0;
+        if is_misaligned(self.journal_start) || is_misaligned(self.ag_start) || is_misaligned(self.ag_blocks) {
             return bad("start of a region", self.ag_start);
         }
         if self.segment_blocks != 256

@@ -24,7 +24,7 @@ pub struct NodeHeader {
     pub count: u16,
     /// 68: used bytes from [`ENTRIES_AT`] on; directory leaves only, else 0.
     pub used: u32,
-    /// 72: extent trees only: birth number of the version that has changed the node last.
+    /// 72: extent trees only: birth generation of the version that has changed the node last.
     pub birth: u32,
     /// 76: zero.
     pub zero: u32,

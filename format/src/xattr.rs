@@ -38,15 +38,18 @@ pub type Pair<'a> = (&'a [u8], &'a [u8]);
 
 /// Parses the used record bytes. `block` is the address, for the error.
 pub fn entries(block: u64, bytes: &[u8]) -> Result<Vec<Pair<'_>>, CheckError> {
-    let (mut at, mut out) = (0, Vec::new());
+    let mut at = 0;
+    let mut out = Vec::new();
     while at < bytes.len() {
         let bad = Err(CheckError::Field { block, what: "xattr record", found: at as u64 });
         let Ok((h, _)) = XattrHead::read_from_prefix(&bytes[at..]) else { return bad };
-        let (n, v, len) = (h.name_len as usize, h.value_len as usize, h.len as usize);
-        if n == 0 || len != record_bytes(n, v) || at + len > bytes.len() {
+        let name_len = h.name_len as usize;
+        let value_len = h.value_len as usize;
+        let len = h.len as usize;
+        if name_len == 0 || len != record_bytes(name_len, value_len) || at + len > bytes.len() {
             return bad;
         }
-        out.push((&bytes[at + 8..at + 8 + n], &bytes[at + 8 + n..at + 8 + n + v]));
+        out.push((&bytes[at + 8..at + 8 + name_len], &bytes[at + 8 + name_len..at + 8 + name_len + value_len]));
         at += len;
     }
     Ok(out)

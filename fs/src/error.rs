@@ -1,7 +1,7 @@
 //! The reasons why an operation stops, and the errno of each error.
 //!
 //! - [`Stop`] says what an operation needs before it can restart: a lock, a block, journal space.
-//! - [`FsError`] is an error for the program that made the call.
+//! - [`FsError`] is an error for the application that made the call.
 
 use luna_dlm::{Mode, Name};
 use luna_format::{BlockNo, CheckError, Kind};
@@ -29,10 +29,10 @@ pub enum Stop {
     Journal,
     /// No free blocks are known. Survey all groups, then restart.
     Full,
-    /// This host may use too little of this quota. Collect what other slots have, then restart.
+    /// This slot's grant is too small, and the quota cannot refill it. Collect the grants of other slots, then restart.
     Quota(QuotaShortfall),
-    /// The metadata of the volume is frozen. Wait for the thaw, then restart.
-    Frozen,
+    /// This host lacks the metadata change lock, has paused changes, or takes part in `luna freeze`. Wait until that ends, then restart.
+    ChangesBlocked,
     /// The operation needs a free segment for metadata, or the rest of the first segment of a group. Zero it under the lock of the group, then
     /// restart.
     Zero {
@@ -95,7 +95,7 @@ pub enum FsError {
     /// ENOSPC.
     #[error("no space left on the volume")]
     NoSpace,
-    /// ENOSPC for a caller that cannot wait. Others release their locks and try again (`volume::shortage`).
+    /// ENOSPC for a caller that cannot wait. Others release their locks and try again (`volume::retention`).
     #[error("the space of a deleted image is still being freed; try again")]
     SpaceComing,
     /// EFBIG.
@@ -172,22 +172,23 @@ pub enum FsError {
 }
 
 impl FsError {
-    /// Whether the LUN had no space for a request, which had no effect. So the volume may have free blocks.
+    /// Whether a thin-provisioned LUN rejected the request for lack of space. The request had no effect, and the volume itself may have
+    /// free blocks.
     pub(crate) fn is_lun_full(&self) -> bool {
         matches!(self, Self::Lun(error) if error.is_no_space())
     }
 
-    /// For a change that must wait for data of the same file, for which the LUN has no space.
+    /// The error for a change that depends on earlier data of the same file, which the full LUN cannot accept.
     pub(crate) fn data_without_space() -> Self {
         Self::Lun(LunError::io("write", 0, std::io::Error::from_raw_os_error(libc::ENOSPC)))
     }
 
-    /// For a change that comes too late: a forced unmount has ended the mount.
+    /// The error for a change that arrives after a forced unmount.
     pub(crate) fn ended() -> Self {
         Self::Withdrawn("the file system is unmounted".into())
     }
 
-    /// Returns the errno for programs.
+    /// Returns the errno for applications.
     pub fn errno(&self) -> i32 {
         match self {
             Self::NotFound => libc::ENOENT,

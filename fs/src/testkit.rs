@@ -235,6 +235,20 @@ pub(crate) struct Used {
     pub(crate) meta: BTreeSet<BlockNo>,
 }
 
+/// Writes back all metadata of a mounted volume, and returns a copy of its disk. Checks need the copy, because background threads keep
+/// changing the disk itself, and a check of it could see half of a write-back.
+pub(crate) fn checkpointed_copy(volume: &Volume, disk: &MemoryDisk) -> MemoryDisk {
+    loop {
+        volume.checkpoint().expect("checkpoint");
+        let _turn = volume.writeback.take();
+        let meta = volume.meta.lock();
+        let (_, dirty_blocks) = meta.counts();
+        if dirty_blocks == 0 {
+            return disk.snapshot();
+        }
+    }
+}
+
 /// Reads all groups from the disk, not from the cache. Checks the counters and the segment types against the bitmaps.
 /// All metadata must be written back before.
 pub(crate) fn audit(disk: &dyn Disk) -> Used {

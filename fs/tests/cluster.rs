@@ -6,9 +6,9 @@ use common::{Aligned, Mounted, cluster::hosts, sh};
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 fn open(m: &Mounted, name: &str, flags: i32) -> File {
     let p: PathBuf = m.dir.join(name);
@@ -48,13 +48,10 @@ fn mapped_pages_follow_the_lock() {
         \x20n=int.from_bytes(m[0:8],'little'); k=int.from_bytes(m[4096:4104],'little'); assert n==k,(n,k)\n\
         \x20m[0:8]=(n+1).to_bytes(8,'little'); m[4096:4104]=(n+1).to_bytes(8,'little')\n\
         \x20fcntl.lockf(f,fcntl.LOCK_UN,1,0)\n";
-    fs::write("/tmp/luna-cluster-mmap.py", script).expect("script");
+    let script_file = common::script_file(script);
+    let script = script_file.display();
     fs::write(h[0].dir.join("m"), vec![0; 8192]).expect("fill");
-    sh(&format!(
-        "set -e; python3 /tmp/luna-cluster-mmap.py {0}/m 150 & a=$!; python3 /tmp/luna-cluster-mmap.py {1}/m 150; wait $a",
-        h[0].dir.display(),
-        h[1].dir.display()
-    ));
+    sh(&format!("set -e; python3 {script} {0}/m 150 & a=$!; python3 {script} {1}/m 150; wait $a", h[0].dir.display(), h[1].dir.display()));
     let b = fs::read(h[1].dir.join("m")).expect("read");
     assert_eq!(u64::from_le_bytes(b[..8].try_into().expect("8")), 300);
 }
@@ -68,9 +65,9 @@ fn a_reader_with_a_mapping_sees_a_direct_overwrite() {
         f=open(sys.argv[1],'rb'); m=mmap.mmap(f.fileno(),0,prot=mmap.PROT_READ)\n\
         for line in sys.stdin:\n\
         \x20at=int(line); print(m[at],flush=True)\n";
-    fs::write("/tmp/luna-cluster-view.py", script).expect("script");
+    let script_file = common::script_file(script);
     let mut child = std::process::Command::new("python3")
-        .arg("/tmp/luna-cluster-view.py")
+        .arg(&script_file)
         .arg(h[1].dir.join("f"))
         .stdin(std::process::Stdio::piped())
         .stdout(std::process::Stdio::piped())
@@ -151,11 +148,10 @@ fn direct_writers_of_one_file_send_no_messages() {
     files[0].write_all_at(one.bytes(), 0).expect("write");
     files[0].sync_all().expect("fsync");
     drop(files);
-    let until = Instant::now() + Duration::from_secs(5);
-    while h[1].dir.join("image").metadata().expect("stat").modified().expect("mtime") <= old {
-        assert!(Instant::now() < until, "the other host never saw the new modification time");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    luna_wait::wait_until("the other host sees the new modification time", Duration::from_secs(5), || {
+        h[1].dir.join("image").metadata().expect("stat").modified().expect("mtime") > old
+    })
+    .expect("in time");
 }
 
 #[test]
@@ -184,8 +180,8 @@ fn byte_ranges_exclude_across_hosts() {
         except OSError as e: assert e.errno in (11,13)\n\
         open('enough','w').close()\n\
         fcntl.lockf(f,fcntl.LOCK_EX,10,5)\n";
-    let dir = std::env::temp_dir().join(format!("luna-ranges-{}", std::process::id()));
-    fs::create_dir_all(&dir).expect("mkdir");
+    let scratch = tempfile::tempdir().expect("a temporary directory");
+    let dir = scratch.path();
     fs::write(dir.join("lock.py"), script).expect("script");
     sh(&format!(
         "cd {} && mkfifo enough said && (python3 lock.py {}/f hold >said &) && read x <said && timeout 60 python3 lock.py {}/f wait",
@@ -193,7 +189,6 @@ fn byte_ranges_exclude_across_hosts() {
         h[0].dir.display(),
         h[1].dir.display()
     ));
-    fs::remove_dir_all(dir).expect("clean");
 }
 
 /// Two hosts use one file in all ways at the same time: buffered, mapped, direct and partial writes. Every block must contain the data of
@@ -216,10 +211,11 @@ fn mixed_access_to_one_file_does_not_hang() {
         \x20\x20x=m[b*4096:b*4096+4096]; assert len(set(x))<12; y=os.pread(f,8192,b*4096)\n\
         \x20else: os.pwrite(f,c*4096,b*4096)\n\
         print(sys.argv[2],n)\n";
-    fs::write("/tmp/luna-cluster-crowd.py", script).expect("script");
+    let script_file = common::script_file(script);
+    let script = script_file.display();
     let mut all = String::from("set -e; ");
     for n in 0..12 {
-        all += &format!("python3 /tmp/luna-cluster-crowd.py {}/f {n} 6 & ", h[n % 2].dir.display());
+        all += &format!("python3 {script} {}/f {n} 6 & ", h[n % 2].dir.display());
     }
     all += "for p in $(jobs -p); do wait $p; done";
     let out = sh(&all);
@@ -249,17 +245,15 @@ fn an_interrupted_upgrade_of_flock_loses_the_old_lock() {
         except Late: print('interrupted')\n\
         try: fcntl.flock(a,fcntl.LOCK_EX|fcntl.LOCK_NB); print('nothing left')\n\
         except BlockingIOError: print('still shared')\n";
-    let dir = std::env::temp_dir().join(format!("luna-flock-{}", std::process::id()));
-    fs::create_dir_all(&dir).expect("mkdir");
+    let scratch = tempfile::tempdir().expect("a temporary directory");
+    let dir = scratch.path();
     fs::write(dir.join("upgrade.py"), script).expect("script");
-    let play = |one: &PathBuf, other: &PathBuf| {
-        sh(&format!("python3 {}/upgrade.py {}/locked {}/locked", dir.display(), one.display(), other.display()))
-    };
-    let locally = play(&dir, &dir);
+    let play =
+        |one: &Path, other: &Path| sh(&format!("python3 {}/upgrade.py {}/locked {}/locked", dir.display(), one.display(), other.display()));
+    let locally = play(dir, dir);
     assert_eq!(locally, "interrupted\nnothing left\n");
     assert_eq!(play(&h[0].dir, &h[0].dir), locally, "on one host");
     assert_eq!(play(&h[0].dir, &h[1].dir), locally, "on two hosts");
-    fs::remove_dir_all(dir).expect("clean");
 }
 
 /// While the size of a file changes, the kernel writes back no dirty page of it. Another host that wants the file must still get it.
@@ -275,8 +269,9 @@ fn the_size_of_a_mapped_file_changes_while_another_host_writes_it() {
         \x20if m: m[n%16*4096:n%16*4096+8]=b'12345678'; os.ftruncate(f,(1<<16)+n%2*4096)\n\
         \x20else: os.pwrite(f,b'abc',100+n%16*4096)\n\
         assert n>3\n";
-    fs::write("/tmp/luna-cluster-resize.py", script).expect("script");
-    let run = |host: usize, how: &str| format!("python3 /tmp/luna-cluster-resize.py {}/f {how}", h[host].dir.display());
+    let script_file = common::script_file(script);
+    let script = script_file.display();
+    let run = |host: usize, how: &str| format!("python3 {script} {}/f {how}", h[host].dir.display());
     sh(&format!("set -e; {} & {} & {} & for p in $(jobs -p); do wait $p; done", run(0, "map"), run(1, "write"), run(1, "map")));
 }
 

@@ -96,7 +96,7 @@ impl Disk for HoldingDisk {
     }
 
     fn write_at(&self, buf: &[u8], offset: u64, durability: Durability) -> Result<()> {
-        if durability == Durability::Forced {
+        if durability == Durability::Fua {
             self.wait_while_held(Held::Flushes);
         }
         self.inner.write_at(buf, offset, durability)

@@ -110,8 +110,9 @@ fn mapped_pages_are_written_back() {
         m[12288:12291]=b'map'; g.seek(12288)\n\
         os.fsync(g.fileno())\n\
         assert os.pread(g.fileno(),3,12288)==b'map'\n";
-    fs::write("/tmp/luna-mmap.py", script).expect("script");
-    sh(&format!("python3 /tmp/luna-mmap.py {}", m.dir.display()));
+    let script_file = common::script_file(script);
+    let script = script_file.display();
+    sh(&format!("python3 {script} {}", m.dir.display()));
     let m = m.again();
     assert_eq!(&fs::read(m.dir.join("mapped")).expect("read")[8192..8205], b"through write");
 }
@@ -187,8 +188,9 @@ fn holes_and_space() {
         n=0\n\
         while n<3000000: n+=os.copy_file_range(a,b,3000000-n,n,n)\n\
         assert os.pread(a,3000000,0)==os.pread(b,3000000,0)\n";
-    fs::write("/tmp/luna-holes.py", script).expect("script");
-    sh(&format!("python3 /tmp/luna-holes.py {d}"));
+    let script_file = common::script_file(script);
+    let script = script_file.display();
+    sh(&format!("python3 {script} {d}"));
 }
 
 #[test]
@@ -214,9 +216,10 @@ fn programs_locks_and_interruption() {
         assert os.waitpid(pid,0)[1]==0\n\
         fcntl.lockf(f,fcntl.LOCK_EX|fcntl.LOCK_NB,5,20)\n\
         fcntl.flock(f,fcntl.LOCK_SH|fcntl.LOCK_NB) if False else None\n";
-    fs::write("/tmp/luna-locks.py", script).expect("script");
+    let script_file = common::script_file(script);
+    let script = script_file.display();
     sh(&format!(
-        "python3 /tmp/luna-locks.py {0} && cd {0} && flock -n l1 true && (flock l1 sleep 0.3 & sleep 0.1; flock -n l1 true && exit 1; flock l1 true)",
+        "python3 {script} {0} && cd {0} && flock -n l1 true && (flock l1 sleep 0.3 & sleep 0.1; flock -n l1 true && exit 1; flock l1 true)",
         m.dir.display()
     ));
 }
@@ -271,9 +274,10 @@ fn xattrs_setuid_and_tmpfile() {
         \x20os.setgid(1000); os.setuid(1000); f=os.open(p,os.O_WRONLY); os.write(f,b'y'); os._exit(0)\n\
         assert os.waitpid(pid,0)[1]==0\n\
         assert os.stat(p).st_mode&0o7777==0o777,oct(os.stat(p).st_mode)\n";
-    fs::write("/tmp/luna-xattr.py", script).expect("script");
+    let script_file = common::script_file(script);
+    let script = script_file.display();
     fs::set_permissions(&m.dir, fs::Permissions::from_mode(0o777)).expect("chmod");
-    sh(&format!("python3 /tmp/luna-xattr.py {}", m.dir.display()));
+    sh(&format!("python3 {script} {}", m.dir.display()));
 }
 
 #[test]

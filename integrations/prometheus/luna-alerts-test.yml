@@ -110,6 +110,11 @@ tests:
       - {series: 'luna_replication_health{instance="b", volume="vms", set="old"}', values: '3x30'}
       - {series: 'luna_replication_health{instance="a", volume="vms", set="damaged"}', values: '4x30'}
       - {series: 'luna_replication_health{instance="b", volume="vms", set="damaged"}', values: '4x30'}
+      - {series: 'luna_replication_health{instance="a", volume="vms", set="vm5"}', values: '5x30'}
+      - {series: 'luna_replication_health{instance="a", volume="vms", set="vm6"}', values: '6x30'}
+      - {series: 'luna_replication_health{instance="a", volume="vms", set="vm7"}', values: '7x30'}
+      - {series: 'luna_replication_health{instance="a", volume="vms", set="vm8"}', values: '8x30'}
+      - {series: 'luna_replication_health{instance="a", volume="vms", set="vm9"}', values: '9x30'}
     alert_rule_test:
       - eval_time: 20m
         alertname: LunaReplicationLate
@@ -117,7 +122,7 @@ tests:
           - exp_labels: {severity: warning, volume: vms, set: web}
             exp_annotations:
               summary: "Replication of web on the volume vms is late"
-              description: "Its lag exceeds three intervals plus a minute. Run 'luna status' for the last error, and check 'luna send'."
+              description: "Its lag exceeds three intervals plus a minute, or 30 hours without a schedule. Run 'luna status' for the last error, and check 'luna send'."
       - eval_time: 20m
         alertname: LunaReplicationNoFirstCopy
         exp_alerts:
@@ -139,6 +144,41 @@ tests:
             exp_annotations:
               summary: "The replication state of damaged on the volume vms cannot be read"
               description: "Run 'luna status' for the error."
+      - eval_time: 20m
+        alertname: LunaReplicationSplitBrain
+        exp_alerts:
+          - exp_labels: {severity: critical, volume: vms, set: vm5}
+            exp_annotations:
+              summary: "A VM of vm5 on the volume vms is running at the replica site"
+              description: "Nothing replicates its writes. Find it with 'luna disks' at the replica site, and stop it."
+      - eval_time: 20m
+        alertname: LunaReplicationIncomplete
+        exp_alerts:
+          - exp_labels: {severity: warning, volume: vms, set: vm6}
+            exp_annotations:
+              summary: "The newest recovery point of vm6 on the volume vms is incomplete"
+              description: "Its VM could not start after a failover. Run 'luna status' for what is missing."
+      - eval_time: 20m
+        alertname: LunaReplicationDiskDeparted
+        exp_alerts:
+          - exp_labels: {severity: warning, volume: vms, set: vm7}
+            exp_annotations:
+              summary: "A disk has left vm7 on the volume vms"
+              description: "It is no longer replicated. Run 'luna status' for its name, and for how to acknowledge that."
+      - eval_time: 20m
+        alertname: LunaReplicationWrongClock
+        exp_alerts:
+          - exp_labels: {severity: warning, volume: vms, set: vm8}
+            exp_annotations:
+              summary: "A wrong clock affects the replication of vm8 on the volume vms"
+              description: "The lag cannot be trusted. Check the time synchronization at both sites."
+      - eval_time: 20m
+        alertname: LunaReplicationLowSpace
+        exp_alerts:
+          - exp_labels: {severity: warning, volume: vms, set: vm9}
+            exp_annotations:
+              summary: "The replica site of vm9 on the volume vms is nearly full"
+              description: "Enlarge its volume or quota, or delete old recovery points with 'luna restore --prune'."
   - name: a late set stays late while it is briefly unknown, and recovers
     interval: 1m
     input_series:
@@ -151,7 +191,7 @@ tests:
           - exp_labels: {severity: warning, volume: vms, set: web}
             exp_annotations:
               summary: "Replication of web on the volume vms is late"
-              description: "Its lag exceeds three intervals plus a minute. Run 'luna status' for the last error, and check 'luna send'."
+              description: "Its lag exceeds three intervals plus a minute, or 30 hours without a schedule. Run 'luna status' for the last error, and check 'luna send'."
       - {eval_time: 19m, alertname: LunaReplicationLate}
   - name: the lag is unknown only if no host can read it
     interval: 1m
@@ -167,3 +207,42 @@ tests:
             exp_annotations:
               summary: "The replication lag on the volume vms is unknown"
               description: "No host could read all replication sets for 15 minutes. Run 'luna status' for the cause."
+  - name: LunaVmUnprotected fires after 15 minutes
+    interval: 1m
+    input_series:
+      - {series: 'luna_vm_protection{volume="vms", vm="images/100"}', values: '1x29 2x30'}
+    alert_rule_test:
+      - {eval_time: 40m, alertname: LunaVmUnprotected}
+      - eval_time: 50m
+        alertname: LunaVmUnprotected
+        exp_alerts:
+          - exp_labels: {severity: warning, volume: vms, vm: images/100}
+            exp_annotations:
+              summary: "The VM in images/100 on the volume vms is not protected"
+              description: "Run 'luna protect' for the reason."
+  - name: LunaJobFailing fires after 15 minutes
+    interval: 1m
+    input_series:
+      - {series: 'luna_job_problems{volume="vms", kind="backup", source="images/100"}', values: '0x29 1x30'}
+    alert_rule_test:
+      - {eval_time: 40m, alertname: LunaJobFailing}
+      - eval_time: 50m
+        alertname: LunaJobFailing
+        exp_alerts:
+          - exp_labels: {severity: warning, volume: vms, kind: backup, source: images/100}
+            exp_annotations:
+              summary: "The backup job for images/100 on the volume vms needs attention"
+              description: "It is late, has failed, or lacks a file. Run 'luna protect' for the reason."
+  - name: LunaProtectionUnknown fires after 15 minutes
+    interval: 1m
+    input_series:
+      - {series: 'luna_protection_known{volume="vms"}', values: '1x29 0x30'}
+    alert_rule_test:
+      - {eval_time: 40m, alertname: LunaProtectionUnknown}
+      - eval_time: 50m
+        alertname: LunaProtectionUnknown
+        exp_alerts:
+          - exp_labels: {severity: warning, volume: vms}
+            exp_annotations:
+              summary: "The protection of the VMs on the volume vms is unknown"
+              description: "No host could read all policies and jobs for 15 minutes. Run 'luna protect' for the cause."

@@ -119,7 +119,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Replication of {{ $labels.set }} on the volume {{ $labels.volume }} is late"
-          description: "Its lag exceeds three intervals plus a minute. Run 'luna status' for the last error, and check 'luna send'."
+          description: "Its lag exceeds three intervals plus a minute, or 30 hours without a schedule. Run 'luna status' for the last error, and check 'luna send'."
       - alert: LunaReplicationNoFirstCopy
         expr: max by (volume, set) (last_over_time(luna_replication_health[5m]) == 2)
         for: 10m
@@ -141,6 +141,41 @@ groups:
         annotations:
           summary: "The replication state of {{ $labels.set }} on the volume {{ $labels.volume }} cannot be read"
           description: "Run 'luna status' for the error."
+      - alert: LunaReplicationSplitBrain
+        expr: max by (volume, set) (last_over_time(luna_replication_health[5m]) == 5)
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A VM of {{ $labels.set }} on the volume {{ $labels.volume }} is running at the replica site"
+          description: "Nothing replicates its writes. Find it with 'luna disks' at the replica site, and stop it."
+      - alert: LunaReplicationIncomplete
+        expr: max by (volume, set) (last_over_time(luna_replication_health[5m]) == 6)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The newest recovery point of {{ $labels.set }} on the volume {{ $labels.volume }} is incomplete"
+          description: "Its VM could not start after a failover. Run 'luna status' for what is missing."
+      - alert: LunaReplicationDiskDeparted
+        expr: max by (volume, set) (last_over_time(luna_replication_health[5m]) == 7)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A disk has left {{ $labels.set }} on the volume {{ $labels.volume }}"
+          description: "It is no longer replicated. Run 'luna status' for its name, and for how to acknowledge that."
+      - alert: LunaReplicationWrongClock
+        expr: max by (volume, set) (last_over_time(luna_replication_health[5m]) == 8)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A wrong clock affects the replication of {{ $labels.set }} on the volume {{ $labels.volume }}"
+          description: "The lag cannot be trusted. Check the time synchronization at both sites."
+      - alert: LunaReplicationLowSpace
+        expr: max by (volume, set) (last_over_time(luna_replication_health[5m]) == 9)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The replica site of {{ $labels.set }} on the volume {{ $labels.volume }} is nearly full"
+          description: "Enlarge its volume or quota, or delete old recovery points with 'luna restore --prune'."
       - alert: LunaReplicationUnknown
         expr: max by (volume) (luna_replication_known) == 0
         for: 15m
@@ -148,3 +183,26 @@ groups:
         annotations:
           summary: "The replication lag on the volume {{ $labels.volume }} is unknown"
           description: "No host could read all replication sets for 15 minutes. Run 'luna status' for the cause."
+  - name: luna-protection
+    rules:
+      - alert: LunaVmUnprotected
+        expr: max by (volume, vm) (last_over_time(luna_vm_protection[5m]) >= 2)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The VM in {{ $labels.vm }} on the volume {{ $labels.volume }} is not protected"
+          description: "Run 'luna protect' for the reason."
+      - alert: LunaJobFailing
+        expr: max by (volume, kind, source) (last_over_time(luna_job_problems[5m]) > 0)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.kind }} job for {{ $labels.source }} on the volume {{ $labels.volume }} needs attention"
+          description: "It is late, has failed, or lacks a file. Run 'luna protect' for the reason."
+      - alert: LunaProtectionUnknown
+        expr: max by (volume) (luna_protection_known) == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The protection of the VMs on the volume {{ $labels.volume }} is unknown"
+          description: "No host could read all policies and jobs for 15 minutes. Run 'luna protect' for the cause."

@@ -22,6 +22,7 @@ use IO::Handle ();
 
 use PVE::Storage::Custom::Luna::Child qw(run_in_child);
 use PVE::Storage::Custom::Luna::Command qw(is_too_old luna);
+use PVE::Storage::Custom::Luna::Deletion qw(assert_not_held delete_snapshots is_auxiliary is_scheduled remove_saved_configuration);
 use PVE::Storage::Custom::Luna::Devices qw(attach attach_with_bypass detach device_of);
 use PVE::Storage::Custom::Luna::Drives qw(drives_using is_hard_disk is_hot_plugged uses_io_uring why_file_only);
 use PVE::Storage::Custom::Luna::Mount qw(assert_usable daemon_status mount_point);
@@ -238,6 +239,7 @@ sub move_disk {
 
     my $snapshots = snapshots($from);
     die "disk image '$to' already exists\n" if -e $to;
+    assert_not_held("rename '$from'", values %$snapshots);
     detach($from);
     rename($from, $to) or die "rename '$from' to '$to' failed - $!\n";
     for my $name (sort keys %$snapshots) {
@@ -375,18 +377,31 @@ sub alloc_image {
     return $volname;
 }
 
+# Whether the volume retains deleted images. If the daemon does not say, it is safer to assume so.
+sub has_undelete {
+    my ($storeid, $scfg) = @_;
+
+    my $status = eval { daemon_status($storeid, $scfg) } or return 1;
+    return $status->{settings}->{undelete} ? 1 : 0;
+}
+
 sub free_image {
     my ($class, $storeid, $scfg, $volname, $is_base, $format) = @_;
 
-    return $class->SUPER::free_image($storeid, $scfg, $volname, $is_base, $format) if !$class->is_raw($volname);
-    my $path = $class->filesystem_path($scfg, $volname);
+    my ($path, undef, $vtype) = $class->filesystem_path($scfg, $volname);
+    return $class->SUPER::free_image($storeid, $scfg, $volname, $is_base, $format) if $vtype ne 'images';
+    my $retains = has_undelete($storeid, $scfg);
+    my @snapshots = values snapshots($path)->%*;
+    # In other formats, none of these files belongs to Proxmox VE, so only those go whose deletion loses nothing at once.
+    @snapshots = grep { is_scheduled($_) && ($retains || is_auxiliary($path)) } @snapshots if !$class->is_raw($volname);
+    assert_not_held("delete '$path'", @snapshots, $is_base ? () : $path);
     # a device would keep the space of the deleted file
-    detach($path);
+    detach($path) if $class->is_raw($volname);
     # snapshots first: without their disk nothing would ever delete them
-    for my $snapshot (values snapshots($path)->%*) {
-        unlink($snapshot) or $!{ENOENT} or die "unlink '$snapshot' failed - $!\n";
-    }
-    return $class->SUPER::free_image($storeid, $scfg, $volname, $is_base, $format);
+    delete_snapshots($path, $retains && !is_auxiliary($path), @snapshots);
+    my $worker = $class->SUPER::free_image($storeid, $scfg, $volname, $is_base, $format);
+    remove_saved_configuration(dirname($path), $retains);
+    return $worker;
 }
 
 # Turns a disk into a template.
@@ -425,8 +440,16 @@ sub clone_image {
 sub rename_volume {
     my ($class, $scfg, $storeid, $source_volname, $target_vmid, $target_volname) = @_;
 
-    return $class->SUPER::rename_volume($scfg, $storeid, $source_volname, $target_vmid, $target_volname)
-        if !$class->is_raw($source_volname);
+    my $source_dir = dirname(scalar($class->filesystem_path($scfg, $source_volname)));
+    my @arguments = ($scfg, $storeid, $source_volname, $target_vmid, $target_volname);
+    my $volid = $class->is_raw($source_volname) ? $class->rename_raw_volume(@arguments) : $class->SUPER::rename_volume(@arguments);
+    remove_saved_configuration($source_dir, 0);
+    return $volid;
+}
+
+sub rename_raw_volume {
+    my ($class, $scfg, $storeid, $source_volname, $target_vmid, $target_volname) = @_;
+
     make_path($class->get_subdir($scfg, 'images') . "/$target_vmid");
     $target_volname ||= $class->find_free_diskname($storeid, $scfg, $target_vmid, 'raw', 1);
     my ($from, $to) = map { scalar($class->filesystem_path($scfg, $_)) } $source_volname, "$target_vmid/$target_volname";

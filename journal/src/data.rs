@@ -32,7 +32,7 @@ impl DataFlushes {
         Self { turn: Turn::new((), Some(waiter)), ..self }
     }
 
-    /// Call after each completed data write that was not forced. Returns the mark after it.
+    /// Call after each completed data write without FUA. Returns the mark after it.
     pub(crate) fn note_write(&self) -> DataMark {
         self.completed.fetch_add(1, Ordering::AcqRel) + 1
     }
@@ -70,7 +70,7 @@ impl DataFlushes {
     pub(crate) fn count_flush(&self, request: impl FnOnce() -> Result<()>) -> Result<()> {
         let covers = self.completed();
         self.note_failure(request())?;
-        // also a flush that was in flight together with the failed one
+        // A flush that was in flight together with the failed one must fail too.
         if let Some(error) = self.failed.get() {
             return Err(error.duplicate());
         }

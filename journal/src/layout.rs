@@ -36,6 +36,10 @@ pub const fn blocks_for(images: u64) -> u64 {
 }
 
 impl Region {
+    pub(crate) fn new(volume: VolumeId, slot: Slot, (start, len): (BlockNo, u64)) -> Self {
+        Self { volume, slot, start, len }
+    }
+
     /// Size of the ring in blocks.
     pub fn ring(&self) -> u64 {
         self.len - 1
@@ -61,7 +65,8 @@ impl Region {
     pub(crate) fn header_block(&self, h: &JournalHeader, version: u64) -> Block {
         let mut b = Block::zeroed();
         b.0[HEADER_BYTES..HEADER_BYTES + size_of::<JournalHeader>()].copy_from_slice(h.as_bytes());
-        let (block, owner) = (self.start, u64::from(self.slot));
+        let block = self.start;
+        let owner = u64::from(self.slot);
         seal(&mut b, &Stamp { kind: Kind::JournalHeader, volume: self.volume, block, owner, version, writer: self.slot, epoch: 0 });
         b
     }
@@ -82,7 +87,7 @@ impl Region {
             return bad("tail", body.tail);
         }
         if body.reach == 0 {
-            // unknown: the records may fill the ring
+            // The reach is unknown, so the records may fill the whole ring.
             body.reach = body.tail + self.ring();
         }
         if body.state == STATE_DIRTY && !(body.tail..=body.tail + self.ring()).contains(&body.reach) {
@@ -104,22 +109,29 @@ pub(crate) struct Encoded<'a> {
 /// Builds the descriptors of record `sequence`, which starts at ring position `position`.
 pub(crate) fn encode<'a>(r: &Region, incarnation: Incarnation, sequence: u64, position: u64, images: &'a [Image]) -> Encoded<'a> {
     let parts = images.len().div_ceil(MAX_IMAGES);
-    let (mut chain, mut at) = (0, position);
+    let mut chain = 0;
+    let mut at = position;
     let mut out = Vec::with_capacity(parts);
     for (part, chunk) in images.chunks(MAX_IMAGES).enumerate() {
         let mut b = Block::zeroed();
         let mut to = ENTRIES_AT;
         for i in chunk {
             let crc = crc(&i.bytes);
-            chain = chain_on(chain, crc);
+            chain = extend_chain(chain, crc);
             b.0[to..to + size_of::<ImageEntry>()].copy_from_slice(ImageEntry { block: i.block, crc, zero: 0 }.as_bytes());
             to += size_of::<ImageEntry>();
         }
         let mut d = Descriptor::new_zeroed();
-        (d.incarnation, d.sequence, d.position, d.chain) = (incarnation, sequence, at, chain);
-        (d.part, d.parts, d.count) = (part as u32, parts as u32, chunk.len() as u32);
+        d.incarnation = incarnation;
+        d.sequence = sequence;
+        d.position = at;
+        d.chain = chain;
+        d.part = part as u32;
+        d.parts = parts as u32;
+        d.count = chunk.len() as u32;
         b.0[HEADER_BYTES..ENTRIES_AT].copy_from_slice(d.as_bytes());
-        let (block, owner) = (r.block_at(at), u64::from(r.slot));
+        let block = r.block_at(at);
+        let owner = u64::from(r.slot);
         let stamp = Stamp { kind: Kind::JournalDescriptor, volume: r.volume, block, owner, version: sequence, writer: r.slot, epoch: 0 };
         seal(&mut b, &stamp);
         at += 1 + chunk.len() as u64;
@@ -134,6 +146,6 @@ pub(crate) fn crc(b: &Block) -> u32 {
 }
 
 /// Adds the checksum of the next image to the chain checksum of the record.
-pub(crate) fn chain_on(chain: u32, image_crc: u32) -> u32 {
+pub(crate) fn extend_chain(chain: u32, image_crc: u32) -> u32 {
     luna_format::block::crc(chain, &image_crc.to_le_bytes())
 }

@@ -1,7 +1,7 @@
 //! The metadata journal: one log per slot on the LUN. It makes a set of block images durable as a unit. After a host
 //! has failed, another host writes these images to their home addresses.
 //!
-//! * [`Journal`] is the writer. `reserve` gets space. `append` adds images to the open batch, in memory only.
+//! * [`Journal`] is the writer. `append` adds images to the open batch, in memory only.
 //!   `flush_to` writes the batch as one record; one caller writes, the others wait (group commit). `retire` frees the
 //!   space of images that were written back. `close` leaves the log clean.
 //! * [`Plan`] is the replay. `plan` reads the log and writes nothing. `Plan::replay` writes an image if its home block is
@@ -39,7 +39,7 @@ pub use overlay::Overlay;
 pub use proof::{Fenced, ReplayProof};
 pub use replay::{Gap, HeaderInfo, InFlightWrites, Plan, Report, clear_damage, inspect, plan};
 pub use space::provide_space;
-pub use writer::{Credit, Journal, Sequence, Stats};
+pub use writer::{Journal, Sequence, Stats};
 
 /// Whether this build contains the switches that break safety rules. The feature of the same name in `luna-fs` implies this one.
 pub const HAS_FAULT_INJECTION: bool = cfg!(feature = "fault-injection");

@@ -20,9 +20,9 @@
 //!
 //! Two journals must not be replayed at the same time: if both have an image of the same torn block, the older image
 //! could be written last. The membership core ensures this. Proof: `docs/internals/recovery.md`; counterexamples:
-//! `docs/internals/model.md`.
+//! `docs/internals/decisions.md`, 11.
 
-use crate::layout::{Region, chain_on, crc};
+use crate::layout::{Region, crc, extend_chain};
 use crate::writer::{reach_ahead, write_header};
 use crate::{JournalError, ReplayProof, Result};
 use luna_format::journal::{Descriptor, ENTRIES_AT, ImageEntry, JournalHeader, MAX_IMAGES, STATE_CLEAN, STATE_DIRTY};
@@ -121,7 +121,7 @@ pub struct HeaderInfo {
 
 /// Reads the header of a journal.
 pub fn inspect(disk: &dyn Disk, volume: VolumeId, region: (BlockNo, u64), slot: Slot) -> Result<HeaderInfo> {
-    let region = Region { volume, slot, start: region.0, len: region.1 };
+    let region = Region::new(volume, slot, region);
     let (_, h) = read_header(disk, &region)?;
     Ok(HeaderInfo {
         clean: h.state == STATE_CLEAN,
@@ -134,7 +134,7 @@ pub fn inspect(disk: &dyn Disk, volume: VolumeId, region: (BlockNo, u64), slot: 
 
 /// Clears the damage flag after a repair. Changes only a clean journal.
 pub fn clear_damage(disk: &dyn Disk, volume: VolumeId, region: (BlockNo, u64), slot: Slot) -> Result<()> {
-    let region = Region { volume, slot, start: region.0, len: region.1 };
+    let region = Region::new(volume, slot, region);
     let (version, h) = read_header(disk, &region)?;
     if h.damage == 0 || h.state != STATE_CLEAN {
         Ok(())
@@ -154,13 +154,13 @@ pub fn plan(
     slot: Slot,
     proof: ReplayProof,
 ) -> Result<Plan> {
-    let region = Region { volume, slot, start: region.0, len: region.1 };
+    let region = Region::new(volume, slot, region);
     let (version, header) = read_header(disk, &region)?;
     let dirty = header.state == STATE_DIRTY;
     if dirty && !proof.covers(slot, header.incarnation) {
         return Err(JournalError::Unproven { slot, found: header.incarnation, proof: proof.describe() });
     }
-    // the header of a clean journal already has the next incarnation
+    // The header of a clean journal already has the next incarnation.
     let last = if dirty { header.incarnation } else { header.incarnation.saturating_sub(1) };
     let next_incarnation = proof.next_incarnation(last);
     let mut plan = Plan {
@@ -229,9 +229,9 @@ impl Plan {
     }
 
     /// Writes the images, flushes, then marks the journal clean for the next incarnation. If a home block is torn, first
-    /// waits for the `writes` of other hosts. May be repeated, also after an interruption.
+    /// waits for the `writes` of other hosts. May be repeated, even after an interruption.
     pub fn replay(&self, disk: &dyn Disk, writes: &InFlightWrites<'_>) -> Result<Report> {
-        // without other hosts, every torn block is permanently torn
+        // Without other hosts, every torn block is permanently torn.
         let torn = if self.is_exclusive { BTreeSet::new() } else { self.find_permanently_torn(disk, writes)? };
         if !torn.is_empty() {
             tracing::warn!(slot = self.region.slot, torn = torn.len(), "home blocks are torn; replacing them from the journal");
@@ -245,12 +245,12 @@ impl Plan {
         let until = (writes.now_ms)() + writes.limit_ms;
         let mut torn: Vec<BlockNo> = self.images.keys().copied().collect();
         loop {
-            let mut still = Vec::new();
+            let mut still_torn = Vec::new();
             for span in spans(&torn, GAP_BLOCKS) {
                 let versions = self.home_versions(disk, span)?;
-                still.extend(span.iter().zip(versions).filter(|(_, version)| version.is_none()).map(|(block, _)| *block));
+                still_torn.extend(span.iter().zip(versions).filter(|(_, version)| version.is_none()).map(|(block, _)| *block));
             }
-            torn = still;
+            torn = still_torn;
             if torn.is_empty() || writes.limit_ms == 0 {
                 break;
             }
@@ -284,28 +284,30 @@ impl Plan {
 
     /// Writes the images and marks the journal clean. Of the torn home blocks, overwrites only those in `permanently_torn`.
     fn apply(&self, disk: &dyn Disk, permanently_torn: &BTreeSet<BlockNo>) -> Result<Report> {
-        if let (Some(g), false) = (self.gap, self.gap_accepted) {
+        if let Some(g) = self.gap
+            && !self.gap_accepted
+        {
             return Err(JournalError::Damaged { slot: self.region.slot, missing: g.missing, position: g.position, later: g.later });
         }
         let mut report = Report { records: self.records, images: self.images.len() as u64, ..Report::default() };
         if !self.images.is_empty() {
-            // the newest record may be only in the volatile cache of the target; make it durable before a part of it is
-            // written to its home
+            // The newest record may be only in the volatile cache of the target; make it durable before a part of it is
+            // written to its home.
             disk.flush().map_err(self.lun_error("flushing the log"))?;
         }
         let blocks: Vec<BlockNo> = self.images.keys().copied().collect();
         for span in spans(&blocks, GAP_BLOCKS) {
             let versions = self.home_versions(disk, span)?;
-            let mut due = Vec::new();
+            let mut outdated = Vec::new();
             for (&block, version) in span.iter().zip(versions) {
                 if self.needs_write(block, version, permanently_torn, &mut report)? {
-                    due.push(block);
+                    outdated.push(block);
                 }
             }
-            for run in spans(&due, 0) {
+            for run in spans(&outdated, 0) {
                 self.write_home(disk, run)?;
             }
-            report.written += due.len() as u64;
+            report.written += outdated.len() as u64;
         }
         disk.flush().map_err(self.lun_error("flushing home blocks"))?;
         self.mark_clean(disk)?;
@@ -340,10 +342,13 @@ impl Plan {
             return Ok(());
         }
         let mut h = JournalHeader::new_zeroed();
-        (h.incarnation, h.state, h.tail, h.damage) = (self.next_incarnation, STATE_CLEAN, self.end, self.header.damage);
-        // skip one number: a torn record with it may be in the ring
+        h.incarnation = self.next_incarnation;
+        h.state = STATE_CLEAN;
+        h.tail = self.end;
+        h.damage = self.header.damage;
+        // Skip one number: a torn record with it may be in the ring.
         h.tail_sequence = self.header.tail_sequence + self.records + u64::from(!self.is_clean());
-        // another recoverer may have finished while this one was stopped; then the log belongs to the next incarnation
+        // Another recoverer may have finished while this one was stopped; then the log belongs to the next incarnation.
         let (version, now) = read_header(disk, &self.region)?;
         if version != self.version {
             if now.state == STATE_CLEAN && now.incarnation == self.next_incarnation {
@@ -372,7 +377,9 @@ impl Plan {
 
     /// Reads record `sequence` at `position`; `None` if it is not valid.
     fn record(&self, log: &mut Log<'_>, sequence: u64, position: u64) -> Result<Option<ValidRecord>> {
-        let (mut at, mut part, mut chain) = (position, 0u32, 0u32);
+        let mut at = position;
+        let mut part = 0u32;
+        let mut chain = 0u32;
         let mut images = Vec::new();
         loop {
             let Some((d, entries)) = self.descriptor(log, at)? else { return Ok(None) };
@@ -386,7 +393,7 @@ impl Plan {
                 if found != e.crc {
                     return Ok(None);
                 }
-                chain = chain_on(chain, found);
+                chain = extend_chain(chain, found);
                 images.push((e.block, image.clone()));
             }
             if d.chain != chain {
@@ -402,7 +409,7 @@ impl Plan {
             }
         }
         for (block, image) in &images {
-            // the checksums match, so this is what the host wrote; the image must still name its home address
+            // The checksums match, so this is what the host wrote; the image must still name its home address.
             if !self.homes.contains(block) || peek(image, &self.region.volume, *block).is_err() {
                 return Err(JournalError::BadImage { slot: self.region.slot, block: *block });
             }
@@ -453,8 +460,8 @@ fn spans(blocks: &[BlockNo], gap: u64) -> impl Iterator<Item = &[BlockNo]> {
     std::iter::from_fn(move || {
         let first = *rest.first()?;
         let near = |pair: &[BlockNo]| pair[1] - pair[0] <= gap + 1 && pair[1] - first < SPAN_BLOCKS;
-        let (span, behind) = rest.split_at(1 + rest.windows(2).take_while(|pair| near(pair)).count());
-        rest = behind;
+        let (span, remaining) = rest.split_at(1 + rest.windows(2).take_while(|pair| near(pair)).count());
+        rest = remaining;
         Some(span)
     })
 }
@@ -480,7 +487,8 @@ impl Log<'_> {
                 what: "reading the log",
                 source,
             })?;
-            (self.start, self.window) = (position, window);
+            self.start = position;
+            self.window = window;
         }
         let i = usize::try_from(position - self.start).unwrap_or(usize::MAX);
         self.window.get(i).ok_or(JournalError::BadHeader { slot: self.region.slot, what: "ring position", found: position })

@@ -19,10 +19,9 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use zerocopy::FromZeros;
 
-/// Number of a batch. `append` returns it, `flush_to` waits for it. Each batch adds one, also across incarnations.
+/// Number of a batch. `append` returns it, `flush_to` waits for it. Each batch adds one, even across incarnations.
 pub type Sequence = u64;
 
 /// Distance in ring blocks that `reach` in the header is ahead of the newest record. The writer must write a header
@@ -33,26 +32,6 @@ pub(crate) fn reach_ahead(region: &Region) -> u64 {
 
 /// Maximum number of blocks in one write request. Nearly all records fit, and the buffer stays small.
 const MAX_IO_BLOCKS: u64 = 1024;
-
-/// Reserved space for a number of images. Dropping it returns the space.
-#[derive(Debug)]
-pub struct Credit {
-    images: u64,
-    pool: Arc<AtomicU64>,
-}
-
-impl Credit {
-    /// Number of images that fit.
-    pub fn images(&self) -> u64 {
-        self.images
-    }
-}
-
-impl Drop for Credit {
-    fn drop(&mut self) {
-        self.pool.fetch_sub(self.images, Ordering::AcqRel);
-    }
-}
 
 /// Counters since the journal was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -113,7 +92,6 @@ pub struct Journal {
     incarnation: Incarnation,
     is_read_only: bool,
     data: DataFlushes,
-    reserved: Arc<AtomicU64>,
     state: Mutex<State>,
     done: Condvar,
     /// In the simulator: replaces the condition variable.
@@ -123,9 +101,11 @@ pub struct Journal {
 impl Journal {
     /// Writes the header of a new, clean journal. Any incarnation from 1 on may open it.
     pub fn format(disk: &dyn Disk, volume: VolumeId, region: (BlockNo, u64), slot: Slot) -> Result<()> {
-        let region = Region { volume, slot, start: region.0, len: region.1 };
+        let region = Region::new(volume, slot, region);
         let mut h = JournalHeader::new_zeroed();
-        (h.incarnation, h.tail_sequence, h.state) = (1, 1, STATE_CLEAN);
+        h.incarnation = 1;
+        h.tail_sequence = 1;
+        h.state = STATE_CLEAN;
         write_header(disk, &region, &h, 1)
     }
 
@@ -140,19 +120,21 @@ impl Journal {
         incarnation: Incarnation,
         version: u64,
     ) -> Result<()> {
-        let region = Region { volume, slot, start: region.0, len: region.1 };
+        let region = Region::new(volume, slot, region);
         let lun = |source| JournalError::Lun { slot, what: "erasing the ring", source };
         disk.write_zeroes((region.start + 1) * BLOCK_U64, region.ring() * BLOCK_U64).map_err(lun)?;
         disk.flush().map_err(lun)?;
         let mut h = JournalHeader::new_zeroed();
-        (h.incarnation, h.tail_sequence, h.state) = (incarnation, 1, STATE_CLEAN);
+        h.incarnation = incarnation;
+        h.tail_sequence = 1;
+        h.state = STATE_CLEAN;
         write_header(disk, &region, &h, version)
     }
 
     /// Opens a clean journal as `incarnation` and marks it dirty on the LUN. Positions and sequence numbers continue
     /// after the last ones. A dirty journal must be replayed first.
     pub fn open(disk: Arc<dyn Disk>, volume: VolumeId, region: (BlockNo, u64), slot: Slot, incarnation: Incarnation) -> Result<Self> {
-        let region = Region { volume, slot, start: region.0, len: region.1 };
+        let region = Region::new(volume, slot, region);
         let mut b = Block::zeroed();
         let at = region.start * BLOCK_U64;
         disk.read_at(&mut b.0, at).map_err(|source| JournalError::Lun { slot, what: "reading the header", source })?;
@@ -171,7 +153,7 @@ impl Journal {
 
     /// A journal that refuses all transactions, and neither reads nor writes its region.
     pub fn read_only(disk: Arc<dyn Disk>, volume: VolumeId, region: (BlockNo, u64), slot: Slot) -> Self {
-        let region = Region { volume, slot, start: region.0, len: region.1 };
+        let region = Region::new(volume, slot, region);
         let header = JournalHeader { tail_sequence: 1, ..JournalHeader::new_zeroed() };
         Self { is_read_only: true, ..Self::with_header(disk, region, &header, 0) }
     }
@@ -207,7 +189,6 @@ impl Journal {
             incarnation: h.incarnation,
             is_read_only: false,
             data: DataFlushes::default(),
-            reserved: Arc::new(AtomicU64::new(0)),
             state: Mutex::new(state),
             done: Condvar::new(),
             waiter: None,
@@ -235,17 +216,9 @@ impl Journal {
         self.region.images_in(self.region.ring())
     }
 
-    /// Number of images that can be appended before something is retired, without reserved space.
+    /// Number of images that can be appended before something is retired.
     pub fn free_images(&self) -> u64 {
         self.count_free(&self.state.lock())
-    }
-
-    /// Reserves space for `images` images, for [`Journal::append_reserved`]. On `Full`, the caller must checkpoint, retire and retry.
-    pub fn reserve(&self, images: u64) -> Result<Credit> {
-        let s = self.state.lock();
-        self.check_space(&s, images)?;
-        self.reserved.fetch_add(images, Ordering::AcqRel);
-        Ok(Credit { images, pool: self.reserved.clone() })
     }
 
     /// Adds a transaction to the open batch, in memory only. Returns the sequence number of the batch. A later image of
@@ -257,8 +230,7 @@ impl Journal {
         self.append_after(images, self.data.completed())
     }
 
-    /// Like [`Journal::append`], for a transaction after which no read returns data that it would not have returned
-    /// before. Its record waits for no data.
+    /// Like [`Journal::append`], for a transaction that exposes no new file data. It does not make the record wait for a data flush.
     pub fn append_without_data(&self, images: Vec<Image>) -> Result<Sequence> {
         self.append_after(images, 0)
     }
@@ -271,21 +243,7 @@ impl Journal {
         Ok(Self::add_to_batch(&mut s, images, data))
     }
 
-    /// Like [`Journal::append`], with reserved space. Returns `TooLarge` if there are more images than reserved.
-    pub fn append_reserved(&self, credit: Credit, images: Vec<Image>) -> Result<Sequence> {
-        self.check_images(&images)?;
-        if images.len() as u64 > credit.images {
-            return Err(JournalError::TooLarge { slot: self.region.slot, wanted: images.len() as u64, limit: credit.images });
-        }
-        let mut s = self.state.lock();
-        self.check_usable(&s)?;
-        let sequence = Self::add_to_batch(&mut s, images, self.data.completed());
-        // under the lock, so that no other thread counts this space as free
-        drop(credit);
-        Ok(sequence)
-    }
-
-    /// Call after each completed data write that was not forced, and before the transaction that makes the data
+    /// Call after each completed data write without FUA, and before the transaction that makes the data
     /// reachable (rule R9). Returns the mark after this write.
     pub fn note_data_write(&self) -> DataMark {
         self.data.note_write()
@@ -308,7 +266,7 @@ impl Journal {
         self.state.lock().needs_data = 0;
     }
 
-    /// Returns when all data writes up to `mark` are durable. Concurrent callers, also those that write records, share
+    /// Returns when all data writes up to `mark` are durable. Concurrent callers, including those that write records, share
     /// one flush.
     ///
     /// # Errors
@@ -328,7 +286,7 @@ impl Journal {
         let mut s = self.state.lock();
         loop {
             let newest = if s.batch.is_empty() { s.running - 1 } else { s.running };
-            // a closed journal is durable as a whole: late callers succeed, for example a lock release during unmount
+            // A closed journal is durable as a whole: late callers succeed, for example a lock release during unmount.
             if s.poison.is_none() && s.durable >= seq.min(newest) {
                 return Ok(());
             }
@@ -358,7 +316,7 @@ impl Journal {
     }
 
     /// Frees the space of all records up to `seq`. Their images must be written back and flushed. Does no I/O: the
-    /// header on the LUN is updated when space is needed, by [`Journal::persist_tail`] or by `close`.
+    /// header on the LUN is updated later, so a replay may still read these records.
     pub fn retire(&self, seq: Sequence) {
         let mut s = self.state.lock();
         let seq = seq.min(s.durable);
@@ -373,7 +331,7 @@ impl Journal {
         }
     }
 
-    /// Writes the current tail to the header on the LUN. After this, replay reads no retired record (rule R7).
+    /// Test hook: writes the current tail to the header, as a later record would. After this, replay reads no retired record.
     pub fn persist_tail(&self) -> Result<()> {
         let s = self.wait_until_idle()?;
         if s.on_disk.start == s.tail {
@@ -386,21 +344,19 @@ impl Journal {
     pub fn close(&self) -> Result<()> {
         let mut s = self.wait_until_idle()?;
         if !s.batch.is_empty() || s.retired < s.durable {
-            let (durable, retired) = (s.durable, s.retired);
-            return Err(JournalError::NotRetired { slot: self.region.slot, durable, retired });
+            return Err(JournalError::NotRetired { slot: self.region.slot, durable: s.durable, retired: s.retired });
         }
         s.closed = true;
         self.write_tail(s, STATE_CLEAN).map(drop)
     }
 
-    /// Notes that this host found damaged metadata; a repair clears the note. Does not wait for the LUN:
-    /// [`Self::store_damage`] writes the note.
+    /// Sets the damage flag in memory, because this host found damaged metadata. [`Self::store_damage`] writes the flag to the LUN, and a
+    /// repair clears it.
     pub fn note_damage(&self) {
         self.state.lock().damage = 1;
     }
 
-    /// Writes a new note of damage into the header. If this host fails later, the host that replays its journal copies the
-    /// note from there.
+    /// Writes a newly set damage flag to the header. Replay preserves the flag if this host fails later.
     pub fn store_damage(&self) -> Result<()> {
         let is_stored = |s: &State| s.stored_damage == s.damage;
         if self.is_read_only || is_stored(&self.state.lock()) {
@@ -455,7 +411,7 @@ impl Journal {
 
     /// Number of images that still fit.
     fn count_free(&self, s: &State) -> u64 {
-        let claimed = s.batch.len() as u64 + self.reserved.load(Ordering::Acquire);
+        let claimed = s.batch.len() as u64;
         let room = self.region.ring() - (s.head - s.tail);
         self.region.images_in(room).saturating_sub(claimed)
     }
@@ -466,7 +422,9 @@ impl Journal {
             return Err(JournalError::ReadOnly);
         }
         self.check_usable(s)?;
-        let (slot, limit, free) = (self.region.slot, self.max_transaction(), self.count_free(s));
+        let slot = self.region.slot;
+        let limit = self.max_transaction();
+        let free = self.count_free(s);
         if images > limit {
             return Err(JournalError::TooLarge { slot, wanted: images, limit });
         }
@@ -502,7 +460,9 @@ impl Journal {
     /// Writes the open batch as one record. Only the leader calls this.
     fn lead<'a>(&'a self, mut s: MutexGuard<'a, State>) -> Result<MutexGuard<'a, State>> {
         let images: Vec<Image> = std::mem::take(&mut s.batch).into_iter().map(|(block, bytes)| Image { block, bytes }).collect();
-        let (sequence, position, needs_data) = (s.running, s.head, s.needs_data);
+        let sequence = s.running;
+        let position = s.head;
+        let needs_data = s.needs_data;
         let end = position + blocks_for(images.len() as u64);
         assert!(end - s.tail <= self.region.ring(), "append admitted more than the ring holds");
         s.running += 1;
@@ -539,15 +499,16 @@ impl Journal {
             bufs.push(&descriptor.0);
             bufs.extend(images.iter().map(|i| &i.bytes.0[..]));
         }
-        let (mut at, mut rest) = (position, &bufs[..]);
+        let mut at = position;
+        let mut rest = &bufs[..];
         while !rest.is_empty() {
-            let most = MAX_IO_BLOCKS.min(self.region.run_at(at)) as usize;
-            let (now, later) = rest.split_at(most.min(rest.len()));
+            let max_blocks = MAX_IO_BLOCKS.min(self.region.run_at(at)) as usize;
+            let (now, later) = rest.split_at(max_blocks.min(rest.len()));
             let offset = self.region.block_at(at) * BLOCK_U64;
             if later.is_empty() && !self.data.is_durable(wanted) {
                 self.data.count_flush(|| self.disk.write_and_flush(now, offset))?;
             } else {
-                self.data.note_failure(self.disk.write_vectored_at(now, offset, Durability::Forced))?;
+                self.data.note_failure(self.disk.write_vectored_at(now, offset, Durability::Fua))?;
             }
             at += now.len() as u64;
             rest = later;
@@ -562,18 +523,22 @@ impl Journal {
         let version = s.header_version;
         let on_disk = s.tail..reach(&self.region, s.tail, s.head);
         let mut h = JournalHeader::new_zeroed();
-        (h.tail, h.tail_sequence, h.state, h.damage) = (on_disk.start, s.retired + 1, state, s.damage);
-        // an older Luna that opens a clean journal would copy this field without updating it
+        h.tail = on_disk.start;
+        h.tail_sequence = s.retired + 1;
+        h.state = state;
+        h.damage = s.damage;
+        // An earlier release that opens a clean journal would copy this field without updating it.
         h.reach = if state == STATE_CLEAN { 0 } else { on_disk.end };
         // A clean journal has no owner. Store the lowest incarnation that may open it.
         h.incarnation = if state == STATE_CLEAN { self.incarnation + 1 } else { self.incarnation };
         drop(s);
         let b = self.region.header_block(&h, version);
-        let written = self.data.note_failure(self.disk.write_at(&b.0, self.region.start * BLOCK_U64, Durability::Forced));
+        let written = self.data.note_failure(self.disk.write_at(&b.0, self.region.start * BLOCK_U64, Durability::Fua));
         let mut s = self.state.lock();
         s.is_writing = false;
         self.finish_write(&mut s, written, "writing the header")?;
-        (s.on_disk, s.stored_damage) = (on_disk, h.damage);
+        s.on_disk = on_disk;
+        s.stored_damage = h.damage;
         s.stats.headers += 1;
         Ok(s)
     }
@@ -597,7 +562,7 @@ fn reach(region: &Region, tail: u64, head: u64) -> u64 {
 
 pub(crate) fn write_header(disk: &dyn Disk, region: &Region, h: &JournalHeader, version: u64) -> Result<()> {
     let b = region.header_block(h, version);
-    disk.write_at(&b.0, region.start * BLOCK_U64, Durability::Forced).map_err(|source| JournalError::Lun {
+    disk.write_at(&b.0, region.start * BLOCK_U64, Durability::Fua).map_err(|source| JournalError::Lun {
         slot: region.slot,
         what: "writing the header",
         source,

@@ -110,7 +110,7 @@ fn fsync_and_records_share_flushes() {
 fn kinds(disk: &RecordingDisk) -> String {
     let kind = |e: &Event| match e {
         Event::Flush => "flush",
-        Event::Write { durability: Durability::Forced, .. } => "forced",
+        Event::Write { durability: Durability::Fua, .. } => "forced",
         _ => "write",
     };
     disk.take().iter().map(kind).collect::<Vec<_>>().join(", ")
@@ -255,26 +255,6 @@ fn a_full_ring_accepts_records_after_retire() {
 }
 
 #[test]
-fn credits_reserve_and_return_space() {
-    let disk = memory();
-    let j = fresh(&disk, REGION);
-    let c = j.reserve(60).unwrap();
-    assert_eq!(c.images(), 60);
-    assert_eq!(j.free_images(), 3);
-    assert!(matches!(j.reserve(4), Err(JournalError::Full { .. })));
-    j.append(vec![image(HOME, 1), image(HOME + 1, 1), image(HOME + 2, 1)]).unwrap();
-    assert_eq!(j.free_images(), 0);
-    let s = j.append_reserved(c, vec![image(HOME + 9, 1)]).unwrap();
-    assert_eq!(j.free_images(), 59);
-    drop(j.reserve(59).unwrap());
-    assert_eq!(j.free_images(), 59);
-    let c = j.reserve(1).unwrap();
-    assert!(matches!(j.append_reserved(c, vec![image(HOME, 2), image(HOME + 1, 2)]), Err(JournalError::TooLarge { .. })));
-    assert_eq!(j.free_images(), 59);
-    j.flush_to(s).unwrap();
-}
-
-#[test]
 fn a_failed_write_withdraws_the_journal() {
     let inner = memory();
     fresh(&inner, REGION).close().unwrap();
@@ -286,7 +266,6 @@ fn a_failed_write_withdraws_the_journal() {
     assert!(matches!(j.flush_to(s), Err(JournalError::Lun { .. })));
     assert!(matches!(j.flush_to(1), Err(JournalError::Withdrawn { .. })));
     assert!(matches!(j.append(vec![image(HOME, 3)]), Err(JournalError::Withdrawn { .. })));
-    assert!(matches!(j.reserve(1), Err(JournalError::Withdrawn { .. })));
     assert!(matches!(j.close(), Err(JournalError::Withdrawn { .. })));
     assert_eq!(j.durable(), 1);
 }

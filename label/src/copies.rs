@@ -43,7 +43,7 @@ pub fn publish(disk: &dyn Disk, sb: &Superblock) -> Result<u64, CopiesError> {
     let (id, _) = read_superblock(disk)?;
     let version = compare_copies(disk, sb)?.0.saturating_add(1);
     for block in sb.copies() {
-        disk.write_at(&sb.seal(id, block, version).0, block * BLOCK_U64, Durability::Forced)?;
+        disk.write_at(&sb.seal(id, block, version).0, block * BLOCK_U64, Durability::Fua)?;
         disk.flush()?;
     }
     Ok(version)

@@ -18,7 +18,8 @@ const fn crc_table() -> [u32; 256] {
     let mut table = [0; 256];
     let mut n = 0;
     while n < table.len() {
-        let (mut crc, mut bit) = (n as u32, 0);
+        let mut crc = n as u32;
+        let mut bit = 0;
         while bit < 8 {
             crc = (crc >> 1) ^ (0x82F6_3B78 * (crc & 1));
             bit += 1;
@@ -82,8 +83,15 @@ fn superblock(b: Block, at: BlockNo) -> Option<(VolumeId, u64, Superblock)> {
     let header = open(&b, &Expect { kind: Kind::Superblock, volume, block: at, owner: Some(0) }).ok()?;
     let (found, _) = Superblock::read_from_prefix(&b.0[HEADER_BYTES..]).ok()?;
     // With chunks of one block, the functions of the superblock compute the groups of format 0.
-    let (map_start, map_blocks, chunk_shift, lun_number, lun_id) = Default::default();
-    let sb = Superblock { map_start, map_blocks, chunk_shift, lun_number, lun_id, reserved: Superblock::empty().reserved, ..found };
+    let sb = Superblock {
+        map_start: 0,
+        map_blocks: 0,
+        chunk_shift: 0,
+        lun_number: 0,
+        lun_id: [0; 16],
+        reserved: Superblock::empty().reserved,
+        ..found
+    };
     has_valid_regions(&sb).then_some((volume, header.version, sb))
 }
 

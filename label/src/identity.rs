@@ -61,7 +61,7 @@ pub fn recorded(disk: &dyn Disk, lun: VolumeLun) -> Vec<String> {
 
 /// Makes the device with these identifiers the original, instead of any other.
 pub fn record(disk: &dyn Disk, lun: VolumeLun, identifiers: &[String]) -> Result<(), LunError> {
-    disk.write_at_once(&lun.seal_identifiers(identifiers).0, IDENTITY_BLOCK * BLOCK_U64, Durability::Forced)
+    disk.write_at_once(&lun.seal_identifiers(identifiers).0, IDENTITY_BLOCK * BLOCK_U64, Durability::Fua)
 }
 
 /// Records further identifiers of the original. If the record is full, the oldest ones are dropped.

@@ -205,7 +205,8 @@ fn find_with(first: &LunSpec, more: &[LunSpec], may_search: bool) -> Result<Volu
     let Some(map) = valid_map(&mut search, first, disk, label)? else {
         return Ok(VolumeLuns { map: None, specs: vec![Some(first.clone())] });
     };
-    let (mut specs, mut missing) = (vec![None; MAX_LUNS], Vec::new());
+    let mut specs = vec![None; MAX_LUNS];
+    let mut missing = Vec::new();
     for n in map.used_luns() {
         let entry = &map.luns[n];
         specs[n] = search.lun(entry)?;
@@ -232,7 +233,8 @@ fn find_with(first: &LunSpec, more: &[LunSpec], may_search: bool) -> Result<Volu
 ///
 /// While the front moves, a host may fail when a record is on one of its two places only. The other one then still names the map before.
 fn valid_map(search: &mut Search<'_>, first: &LunSpec, disk: Arc<dyn Disk>, found: Label) -> Result<Option<Map>, LunsError> {
-    let (mut best, mut missing): (Option<(u64, Map)>, Vec<LunEntry>) = (None, Vec::new());
+    let mut best: Option<(u64, Map)> = None;
+    let mut missing: Vec<LunEntry> = Vec::new();
     let mut failed: Vec<([u8; 16], LunsError)> = Vec::new();
     let mut seen: Vec<[u8; 16]> = found.id().into_iter().collect();
     // a LUN that the volume has left still says where it went
@@ -386,7 +388,7 @@ pub fn is_prepared(lun: &dyn Disk, volume: VolumeId, sb: &Superblock, id: [u8; 1
 /// Writes the label of a LUN; `None`: the volume has left it, and everything else in its front is erased.
 pub fn write_label(lun: &dyn Disk, volume: VolumeId, map: &Map, number: Option<usize>) -> Result<(), LunError> {
     for block in [LABEL_COPY_BLOCK, LABEL_BLOCK] {
-        lun.write_at(&map.label(volume, number).0, block * BLOCK_U64, Durability::Forced)?;
+        lun.write_at(&map.label(volume, number).0, block * BLOCK_U64, Durability::Fua)?;
     }
     if number.is_none() {
         // in parts: the caller may have a time limit

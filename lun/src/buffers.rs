@@ -59,7 +59,8 @@ impl Buffers {
 
     /// Keeps a buffer of [`Self::take`] for reuse.
     pub(crate) fn give_back(&self, buffer: AlignedBuf) {
-        let (list, len) = (list_of(buffer.len()), buffer.len());
+        let len = buffer.len();
+        let list = list_of(len);
         let mut spare = self.spare.lock();
         if list < LISTS && spare.bytes + len <= KEEP_BYTES {
             spare.bytes += len;

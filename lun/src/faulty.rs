@@ -158,7 +158,7 @@ mod tests {
 
         let memory = Arc::new(MemoryDisk::new(1 << 20));
         let torn = FaultyDisk::new(memory.clone(), Box::new(|n, _| if n == 0 { Verdict::Tear(512) } else { Verdict::Pass }));
-        assert_eq!(torn.write_at(&[9; 4096], 0, Durability::Forced).unwrap_err().errno(), libc::EIO);
+        assert_eq!(torn.write_at(&[9; 4096], 0, Durability::Fua).unwrap_err().errno(), libc::EIO);
         let mut back = [0; 4096];
         torn.read_at(&mut back, 0).unwrap();
         assert!(back[..512].iter().all(|b| *b == 9) && back[512..].iter().all(|b| *b == 0));

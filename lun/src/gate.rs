@@ -276,14 +276,14 @@ impl Disk for GuardedDisk {
         let _counted = self.count_request();
         self.check_gate()?;
         self.writes(durability).time(|| self.inner.write_at(buf, offset, durability))?;
-        if durability == Durability::Forced { self.check_gate() } else { Ok(()) }
+        if durability == Durability::Fua { self.check_gate() } else { Ok(()) }
     }
 
     fn write_vectored_at(&self, bufs: &[&[u8]], offset: u64, durability: Durability) -> Result<()> {
         let _counted = self.count_request();
         self.check_gate()?;
         self.writes(durability).time(|| self.inner.write_vectored_at(bufs, offset, durability))?;
-        if durability == Durability::Forced { self.check_gate() } else { Ok(()) }
+        if durability == Durability::Fua { self.check_gate() } else { Ok(()) }
     }
 
     fn write_and_flush(&self, bufs: &[&[u8]], offset: u64) -> Result<()> {
@@ -360,7 +360,7 @@ mod tests {
         let disk = gate.guard_at_once(Arc::new(MemoryDisk::new(1 << 20)));
         assert!(disk.write_at(&[1; 4096], 0, Durability::Plain).is_err() && disk.flush().is_err());
         gate.open_until(open());
-        assert!(disk.write_at(&[1; 4096], 0, Durability::Forced).is_ok());
+        assert!(disk.write_at(&[1; 4096], 0, Durability::Fua).is_ok());
     }
 
     #[test]

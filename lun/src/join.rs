@@ -39,7 +39,8 @@ impl Join {
         if now.left > 0 {
             return;
         }
-        let (error, done) = (now.error.take(), now.done.take());
+        let error = now.error.take();
+        let done = now.done.take();
         drop(now);
         if let Some(done) = done {
             done(error.map_or(Ok(()), Err));

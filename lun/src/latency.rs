@@ -72,7 +72,7 @@ pub struct LunTimes {
 impl LunTimes {
     /// The times of writes with this durability.
     pub fn writes(&self, durability: Durability) -> &Latency {
-        if durability == Durability::Forced { &self.flush } else { &self.write }
+        if durability == Durability::Fua { &self.flush } else { &self.write }
     }
 }
 

@@ -45,6 +45,7 @@ mod options;
 mod pace;
 mod poll_briefly;
 mod polling;
+pub mod priority;
 mod queue;
 pub mod recording;
 mod refused;
@@ -64,7 +65,7 @@ pub use fair::FairQueue;
 pub use gate::{LeaseGate, boottime_ms};
 pub use join::Join;
 pub use kernel::claim::Claim;
-pub use kernel::{device, file, identity, inquiry, loop_device, mapper, multipathd, nvme};
+pub use kernel::{device, file, identity, inquiry, loop_device, mapper, multipathd, nvme, path_state};
 pub use nbd::connection::NbdQueue;
 pub use nbd::fence::client_fence;
 pub use nbd::wire;
@@ -109,6 +110,10 @@ pub enum LunError {
     /// The request was not sent, or not again after the target had answered that it failed. So nothing of it is in flight.
     #[error("{0}")]
     Unsent(String),
+    /// The connection broke with this write in flight, and the server has since ended that connection. The write may have taken effect,
+    /// but it cannot do so later.
+    #[error("{0}")]
+    Aborted(String),
     /// This host can no longer use the LUN. Requests that were in flight may or may not have taken effect.
     #[error("{0}")]
     Gone(String),
@@ -141,7 +146,7 @@ impl LunError {
             Self::Io { source, .. } => source.raw_os_error().unwrap_or(libc::EIO),
             Self::Refused(_) => libc::EPERM,
             Self::Busy(_) => libc::EBUSY,
-            Self::Unsent(_) | Self::Gone(_) => libc::EIO,
+            Self::Unsent(_) | Self::Aborted(_) | Self::Gone(_) => libc::EIO,
             Self::Usage(_) => libc::EINVAL,
         }
     }
@@ -153,9 +158,9 @@ impl LunError {
         *op != "flush" && matches!(source.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT))
     }
 
-    /// Whether nothing of the request that failed can take effect later. If it was sent in parts or twice, some of it may have.
+    /// Whether nothing of the request that failed can take effect later. Some or all of it may have taken effect already.
     pub fn is_over(&self) -> bool {
-        self.is_no_space() || matches!(self, Self::Unsent(_))
+        self.is_no_space() || matches!(self, Self::Unsent(_) | Self::Aborted(_))
     }
 
     /// A copy of this error (`io::Error` has no `Clone`). One broken connection fails many requests.
@@ -171,6 +176,7 @@ impl LunError {
             Self::Refused(text) => Self::Refused(text.clone()),
             Self::Busy(text) => Self::Busy(text.clone()),
             Self::Unsent(text) => Self::Unsent(text.clone()),
+            Self::Aborted(text) => Self::Aborted(text.clone()),
             Self::Gone(text) => Self::Gone(text.clone()),
             Self::Usage(text) => Self::Usage(text.clone()),
         }
@@ -235,8 +241,8 @@ impl Geometry {
 pub enum Durability {
     /// Visible to every reader; durable after the next flush.
     Plain,
-    /// Durable on completion.
-    Forced,
+    /// Force Unit Access: durable on completion.
+    Fua,
 }
 
 /// Synchronous access to a LUN: the calling thread waits. Offsets and lengths are multiples of 4096.

@@ -5,7 +5,8 @@ use luna_format::VolumeId;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-/// Called before a write is sent again over a new connection. `false` fails the write with `LunError::Gone`.
+/// Called before a write is sent again over a new connection. `false` fails the write: with `LunError::Aborted` if its
+/// first copy can no longer take effect, and otherwise with `LunError::Gone`.
 pub type ResendHook = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// Volume and identity of a LUN, when they are known.

@@ -58,7 +58,7 @@ impl TimedDisk {
     }
 
     fn score(&self, durability: Durability) -> &Score {
-        if durability == Durability::Forced { &self.forced } else { &self.plain }
+        if durability == Durability::Fua { &self.forced } else { &self.plain }
     }
 }
 
@@ -114,11 +114,11 @@ impl Disk for TimedDisk {
 
     fn write_and_flush(&self, bufs: &[&[u8]], offset: u64) -> Result<()> {
         let len = bufs.iter().map(|part| part.len()).sum();
-        self.time(len, Durability::Forced, || self.inner.write_and_flush(bufs, offset))
+        self.time(len, Durability::Fua, || self.inner.write_and_flush(bufs, offset))
     }
 
     fn flush(&self) -> Result<()> {
-        self.time(0, Durability::Forced, || self.inner.flush())
+        self.time(0, Durability::Fua, || self.inner.flush())
     }
 
     fn discard(&self, offset: u64, len: u64) -> Result<()> {
@@ -147,7 +147,7 @@ mod tests {
         let disk = TimedDisk::new(Arc::new(MemoryDisk::new(1 << 20)));
         assert!(!disk.is_quick(Durability::Plain), "nothing is known yet");
         (0..100).for_each(|_| disk.plain.note(QUICK));
-        assert!(disk.is_quick(Durability::Plain) && !disk.is_quick(Durability::Forced));
+        assert!(disk.is_quick(Durability::Plain) && !disk.is_quick(Durability::Fua));
         (0..4).for_each(|_| disk.plain.note(QUICK * 2));
         assert!(!disk.is_quick(Durability::Plain));
         disk.plain.note(QUICK);

@@ -135,7 +135,7 @@ mod tests {
         disk.write_at(&[1; 8192], 4096, Durability::Plain).unwrap();
         disk.write_zeroes(8192, 4096).unwrap();
         disk.flush().unwrap();
-        disk.write_at(&[2; 4096], 0, Durability::Forced).unwrap();
+        disk.write_at(&[2; 4096], 0, Durability::Fua).unwrap();
         let copy = MemoryDisk::new(1 << 20);
         RecordingDisk::replay(&disk.log(), &copy).unwrap();
         let (mut a, mut b) = (vec![0; 1 << 20], vec![1; 1 << 20]);

@@ -146,7 +146,8 @@ impl PatientDisk {
 
     /// Returns the result of `first`. If the LUN has no space for it, that of `again`, as soon as there is some.
     fn store(&self, first: Result<()>, again: impl Fn() -> Result<()>) -> Result<()> {
-        let (mut result, recalls) = (first, self.recalls.load(Ordering::SeqCst));
+        let mut result = first;
+        let recalls = self.recalls.load(Ordering::SeqCst);
         while result.as_ref().is_err_and(LunError::is_no_space) {
             self.shortage.report(&*self.inner);
             if !self.waits {
@@ -172,7 +173,7 @@ impl PatientDisk {
 
     /// Makes the last plain write durable, if it must be.
     fn force(&self, durability: Durability) -> Result<()> {
-        if durability == Durability::Forced { self.inner.flush() } else { Ok(()) }
+        if durability == Durability::Fua { self.inner.flush() } else { Ok(()) }
     }
 }
 
@@ -233,7 +234,7 @@ impl Disk for PatientDisk {
     fn write_at_once(&self, buf: &[u8], offset: u64, durability: Durability) -> Result<()> {
         let plain = || self.inner.write_at(buf, offset, Durability::Plain);
         self.note(match self.inner.write_at(buf, offset, durability) {
-            Err(error) if error.is_no_space() && durability == Durability::Forced => plain().and_then(|()| self.force(durability)),
+            Err(error) if error.is_no_space() && durability == Durability::Fua => plain().and_then(|()| self.force(durability)),
             result => result,
         })
     }
@@ -374,7 +375,7 @@ impl Line {
 
     fn store(&self, write: &Refused) -> Result<()> {
         self.disk.write_at(&write.data, write.offset, Durability::Plain)?;
-        if write.durability == Durability::Forced { self.disk.flush() } else { Ok(()) }
+        if write.durability == Durability::Fua { self.disk.flush() } else { Ok(()) }
     }
 }
 

@@ -16,13 +16,13 @@ pub fn write_once(file: &File, bufs: &[IoSlice<'_>], offset: u64, durability: Du
     let write = |durability| {
         let result = retry(|| match durability {
             Durability::Plain => rustix::io::pwritev(file, bufs, offset),
-            Durability::Forced => rustix::io::pwritev2(file, bufs, offset, ReadWriteFlags::DSYNC),
+            Durability::Fua => rustix::io::pwritev2(file, bufs, offset, ReadWriteFlags::DSYNC),
         })?;
         if result == 0 { Err(io::Error::new(io::ErrorKind::WriteZero, "the kernel wrote 0 bytes")) } else { Ok(result) }
     };
     match durability {
         Durability::Plain => write(Durability::Plain),
-        Durability::Forced => force_once(write, || retry(|| rustix::fs::fdatasync(file))),
+        Durability::Fua => force_once(write, || retry(|| rustix::fs::fdatasync(file))),
     }
 }
 
@@ -33,7 +33,7 @@ pub fn write_once(file: &File, bufs: &[IoSlice<'_>], offset: u64, durability: Du
 /// before, and the kernel may report it only once. So the same write is repeated as a plain one: if there is space for that, the flush has
 /// failed. Space that comes back between the two looks the same, which is rare, and safe.
 pub fn force_once(write: impl Fn(Durability) -> io::Result<usize>, flush: impl Fn() -> rustix::io::Result<()>) -> io::Result<usize> {
-    match write(Durability::Forced) {
+    match write(Durability::Fua) {
         Err(error) if is_no_space(&error) => write(Durability::Plain).and_then(|_| Err(flush_error(error))),
         Err(error) if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOSYS)) => {
             let count = write(Durability::Plain)?;

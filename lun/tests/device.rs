@@ -19,14 +19,14 @@ fn flushes_of(device: &str, work: impl FnOnce()) -> u64 {
 
 #[test]
 fn a_loop_device_is_a_lun() {
-    let path = std::env::temp_dir().join(format!("luna-device-{}", std::process::id()));
+    let scratch = tempfile::tempdir().expect("a temporary directory");
+    let path = scratch.path().join("lun");
     std::fs::File::create(&path).unwrap().set_len(32 << 20).unwrap();
     let made = Command::new("losetup").args(["--find", "--show", "--direct-io=on"]).arg(&path).output();
     let device = match made {
         Ok(out) if out.status.success() => String::from_utf8(out.stdout).unwrap().trim().to_owned(),
         _ => {
             luna_prerequisite::missing("a loop device", luna_prerequisite::RUN_AS_ROOT);
-            std::fs::remove_file(&path).unwrap();
             return;
         }
     };
@@ -35,13 +35,13 @@ fn a_loop_device_is_a_lun() {
         assert!(disk.is_direct());
         assert_eq!(disk.geometry().size_bytes, 32 << 20);
         assert_eq!(
-            flushes_of(&device, || disk.write_at(&[1; 3 << 20], 0, Durability::Forced).unwrap()),
+            flushes_of(&device, || disk.write_at(&[1; 3 << 20], 0, Durability::Fua).unwrap()),
             1,
             "one flush for three system calls"
         );
         assert_eq!(flushes_of(&device, || disk.write_and_flush(&[&[1; 4096], &[1; 4096]], 0).unwrap()), 1);
         let data: Vec<u8> = (0..8u32 << 20).map(|i| (i % 251) as u8 + 1).collect();
-        disk.write_at(&data, 0, Durability::Forced).unwrap();
+        disk.write_at(&data, 0, Durability::Fua).unwrap();
         let full = std::fs::metadata(&path).unwrap().blocks();
         disk.discard(0, 4 << 20).unwrap();
         disk.write_zeroes(4 << 20, 2 << 20).unwrap();
@@ -70,26 +70,24 @@ fn a_loop_device_is_a_lun() {
         drop(alone);
     });
     assert!(Command::new("losetup").args(["-d", &device]).status().unwrap().success());
-    std::fs::remove_file(&path).unwrap();
     assert!(result.is_ok());
 }
 
 /// With the page cache, a host would read old data after another host has written.
 #[test]
 fn a_shared_lun_needs_direct_io() {
-    let dir = std::env::temp_dir().join(format!("luna-ramfs-{}", std::process::id()));
-    std::fs::create_dir(&dir).unwrap();
+    let scratch = tempfile::tempdir().expect("a temporary directory");
+    let dir = scratch.path();
     // ramfs has no direct I/O, and every kernel has it
-    if !Command::new("mount").args(["-t", "ramfs", "ramfs"]).arg(&dir).status().is_ok_and(|status| status.success()) {
+    if !Command::new("mount").args(["-t", "ramfs", "ramfs"]).arg(dir).status().is_ok_and(|status| status.success()) {
         luna_prerequisite::missing("a ramfs mount", luna_prerequisite::RUN_AS_ROOT);
-        return std::fs::remove_dir(&dir).unwrap();
+        return;
     }
     let path = dir.join("lun");
     std::fs::File::create(&path).unwrap().set_len(1 << 20).unwrap();
     let alone = FileDisk::open(&path, &OpenOptions::default()).map(|disk| disk.is_direct());
     let shared = FileDisk::open(&path, &OpenOptions { need_multi_conn: true, ..OpenOptions::default() });
-    assert!(Command::new("umount").arg("-l").arg(&dir).status().unwrap().success());
-    std::fs::remove_dir(&dir).unwrap();
+    assert!(Command::new("umount").arg("-l").arg(dir).status().unwrap().success());
     assert!(!alone.unwrap(), "ramfs supports direct I/O here, so this test proves nothing");
     assert!(shared.err().unwrap().to_string().contains("no direct I/O"));
 }

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
@@ -92,9 +92,7 @@ fn write(lun: &Lun, by_queue: bool, byte: u8) {
 }
 
 fn scratch(name: &str) -> PathBuf {
-    let dir = std::env::temp_dir().join(format!("luna-late-{}-{name}", std::process::id()));
-    let _ = std::fs::remove_dir_all(&dir);
-    std::fs::create_dir_all(&dir).unwrap();
+    let dir = tempfile::TempDir::with_prefix(format!("luna-late-{name}-")).expect("a temporary directory").keep();
     std::fs::File::create(dir.join("disk")).unwrap().set_len(1 << 20).unwrap();
     dir
 }
@@ -124,20 +122,53 @@ fn luna_serve_ends_the_broken_connection_first() {
     }
 }
 
-/// Other servers cannot end a broken connection. There the write is sent again only when its first copy must have taken effect.
+/// A host must withdraw if a failed write of its Paxos register may still take effect, so the error has to say whether it can.
 #[test]
-fn with_other_servers_a_write_is_sent_again_after_a_delay() {
-    let dir = scratch("foreign");
+fn a_write_that_is_not_resent_is_over_only_if_the_server_has_ended_it() {
+    for is_luna_serve in [true, false] {
+        let dir = scratch("over");
+        let luna_serve =
+            is_luna_serve.then(|| luna_serve::start(ServeOptions::new(dir.join("disk"), Listen::Unix(dir.join("nbd")))).unwrap());
+        let nbdkit = if is_luna_serve { None } else { start_nbdkit(&dir) };
+        if luna_serve.is_none() && nbdkit.is_none() {
+            return;
+        }
+        let proxy = Proxy::start(&dir.join("proxy"), &dir.join("nbd"));
+        let spec = LunSpec::NbdUnix { socket: dir.join("proxy"), export: String::new() };
+        let lun = luna_lun::open(&spec, &OpenOptions { resend_ok: Some(Arc::new(|| false)), ..OpenOptions::default() }).unwrap();
+        proxy.breaks.store(true, Ordering::SeqCst);
+        let error = lun.disk.write_at(&[2; 4096], 0, Durability::Fua).unwrap_err();
+        assert_eq!(error.is_over(), is_luna_serve, "{error}");
+        proxy.deliver_late(proxy.kept.recv().unwrap());
+        if let Some(mut nbdkit) = nbdkit {
+            nbdkit.kill().and_then(|()| nbdkit.wait()).unwrap();
+        } else {
+            assert!(std::fs::read(dir.join("disk")).unwrap()[..4096] == [0; 4096], "the write took effect after its error");
+        }
+        std::fs::remove_dir_all(dir).unwrap();
+    }
+}
+
+/// Serves the disk in `dir`, and waits until the server accepts connections.
+fn start_nbdkit(dir: &Path) -> Option<Child> {
     let mut command = Command::new("nbdkit");
     command.args(["--foreground", "--exit-with-parent", "--unix"]).arg(dir.join("nbd")).arg("file").arg(dir.join("disk"));
     let Ok(mut server) = command.stdout(Stdio::null()).spawn() else {
         luna_prerequisite::missing("nbdkit", luna_prerequisite::RUN_SETUP);
-        return;
+        return None;
     };
     while UnixStream::connect(dir.join("nbd")).is_err() {
         assert!(server.try_wait().unwrap().is_none(), "nbdkit ended");
         std::thread::sleep(Duration::from_millis(10));
     }
+    Some(server)
+}
+
+/// Other servers cannot end a broken connection. There the write is sent again only when its first copy must have taken effect.
+#[test]
+fn with_other_servers_a_write_is_sent_again_after_a_delay() {
+    let dir = scratch("foreign");
+    let Some(mut server) = start_nbdkit(&dir) else { return };
     let proxy = Proxy::start(&dir.join("proxy"), &dir.join("nbd"));
     let lun = open(&dir);
     proxy.breaks.store(true, Ordering::SeqCst);

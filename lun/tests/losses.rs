@@ -1,7 +1,6 @@
 //! The disk below `luna serve` cannot store what the server has accepted. Every host whose data may be lost must learn of it.
 #![allow(clippy::unwrap_used, reason = "a failed step is a failed test")]
 use std::io::Write;
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 
@@ -9,30 +8,22 @@ use luna_lun::{Durability, Lun, LunError, LunSpec, OpenOptions};
 use luna_serve::{Listen, ServeOptions, Server, control_command};
 
 /// A directory with a LUN. It is removed at the end of the test.
-struct Scratch(PathBuf);
+struct Scratch(tempfile::TempDir);
 
 impl Scratch {
     fn new(name: &str) -> Self {
-        let dir = std::env::temp_dir().join(format!("luna-losses-{}-{name}", std::process::id()));
-        let _ = std::fs::remove_dir_all(&dir);
-        std::fs::create_dir_all(&dir).unwrap();
+        let dir = tempfile::TempDir::with_prefix(format!("luna-{name}-")).unwrap();
         Self(dir)
     }
 
     fn serve(&self) -> Server {
-        let mut options = ServeOptions::new(self.0.join("disk"), Listen::Unix(self.0.join("nbd.sock")));
-        (options.create_bytes, options.power_cut_cache, options.control) = (Some(1 << 20), Some(16), Some(self.0.join("control")));
+        let mut options = ServeOptions::new(self.0.path().join("disk"), Listen::Unix(self.0.path().join("nbd.sock")));
+        (options.create_bytes, options.power_cut_cache, options.control) = (Some(1 << 20), Some(16), Some(self.0.path().join("control")));
         luna_serve::start(options).unwrap()
     }
 
     fn fail_next_flush(&self, seed: u64) {
-        assert_eq!(control_command(&self.0.join("control"), &format!("fail-flush {seed}")).unwrap(), "ok");
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
+        assert_eq!(control_command(&self.0.path().join("control"), &format!("fail-flush {seed}")).unwrap(), "ok");
     }
 }
 
@@ -62,7 +53,7 @@ fn queue_flush(lun: &Lun) -> Result<(), LunError> {
 #[test]
 fn every_host_with_unflushed_writes_learns_of_a_failed_flush() {
     type Request = fn(&Lun) -> Result<(), LunError>;
-    let requests: [Request; 3] = [|lun| lun.disk.flush(), queue_flush, |lun| write(lun, 9, 9, Durability::Forced)];
+    let requests: [Request; 3] = [|lun| lun.disk.flush(), queue_flush, |lun| write(lun, 9, 9, Durability::Fua)];
     let scratch = Scratch::new("all");
     let server = scratch.serve();
     for seed in 0..18_u64 {
@@ -90,7 +81,7 @@ fn every_host_with_unflushed_writes_learns_of_a_failed_flush() {
         // and learns of the next loss
         write(idle, 2, 7, Durability::Plain).unwrap();
         scratch.fail_next_flush(seed);
-        write(&open(&server, "d#1"), 9, 9, Durability::Forced).unwrap();
+        write(&open(&server, "d#1"), 9, 9, Durability::Fua).unwrap();
         assert!(idle.disk.flush().is_err(), "seed {seed}: the second loss");
     }
 }
@@ -104,12 +95,12 @@ fn a_disk_that_keeps_failing_disconnects_nobody_for_nothing() {
     write(&a, 0, 1, Durability::Plain).unwrap();
     scratch.fail_next_flush(1);
     assert!(a.disk.flush().is_err());
-    write(&b, 1, 1, Durability::Forced).unwrap();
-    let clients = || control_command(&scratch.0.join("control"), "clients").unwrap();
+    write(&b, 1, 1, Durability::Fua).unwrap();
+    let clients = || control_command(&scratch.0.path().join("control"), "clients").unwrap();
     let before = clients();
     for seed in 2..6 {
         scratch.fail_next_flush(seed);
-        assert_eq!(write(&b, 1, 2, Durability::Forced).unwrap_err().errno(), libc::EIO);
+        assert_eq!(write(&b, 1, 2, Durability::Fua).unwrap_err().errno(), libc::EIO);
     }
     assert_eq!(clients(), before);
     write(&b, 1, 3, Durability::Plain).unwrap();
@@ -124,7 +115,7 @@ fn a_loss_is_known_after_a_restart_of_the_server() {
     let (a, b) = (open(&server, "a#1"), open(&server, "b#1"));
     write(&a, 0, 1, Durability::Plain).unwrap();
     scratch.fail_next_flush(1);
-    write(&b, 1, 1, Durability::Forced).unwrap();
+    write(&b, 1, 1, Durability::Fua).unwrap();
     drop(server);
     let server = scratch.serve();
     assert!(a.disk.flush().is_err(), "a flush confirms lost data");
@@ -149,7 +140,7 @@ struct ThinDisk {
 
 impl ThinDisk {
     fn new(scratch: &Scratch) -> Option<Self> {
-        let dir = scratch.0.join("store").to_str().unwrap().to_owned();
+        let dir = scratch.0.path().join("store").to_str().unwrap().to_owned();
         std::fs::create_dir(&dir).unwrap();
         run("mount", &["-t", "tmpfs", "-o", "size=4m", "luna-test", &dir])?;
         let mut disk = Self { device: String::new(), dir };
@@ -185,8 +176,8 @@ impl Drop for ThinDisk {
 fn an_error_of_the_page_cache_reaches_every_host() {
     let scratch = Scratch::new("thin");
     let Some(disk) = ThinDisk::new(&scratch) else { return luna_prerequisite::missing("a loop device", luna_prerequisite::RUN_AS_ROOT) };
-    let mut options = ServeOptions::new(&disk.device, Listen::Unix(scratch.0.join("nbd.sock")));
-    options.fence_file = Some(scratch.0.join("fences"));
+    let mut options = ServeOptions::new(&disk.device, Listen::Unix(scratch.0.path().join("nbd.sock")));
+    options.fence_file = Some(scratch.0.path().join("fences"));
     for restarts in [false, true] {
         let mut server = luna_serve::start(options.clone()).unwrap();
         let hosts: Vec<Lun> = ["a#1", "b#1", "c#1"].iter().map(|name| open(&server, name)).collect();
@@ -214,7 +205,7 @@ fn an_error_of_the_page_cache_reaches_every_host_of_other_servers() {
         let Some(disk) = ThinDisk::new(&scratch) else {
             return luna_prerequisite::missing("a loop device", luna_prerequisite::RUN_AS_ROOT);
         };
-        let socket = scratch.0.join("nbd.sock");
+        let socket = scratch.0.path().join("nbd.sock");
         let mut command = Command::new(program);
         command.args(arguments).arg(&socket).arg(&disk.device).stdin(Stdio::null()).stdout(Stdio::null());
         let Ok(mut server) = command.spawn() else { return luna_prerequisite::missing(program, luna_prerequisite::RUN_SETUP) };

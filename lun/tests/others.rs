@@ -13,29 +13,21 @@ use luna_serve::{Listen, ServeOptions};
 
 const SIZE: u64 = 64 << 20;
 
-struct Scratch(PathBuf);
+struct Scratch(tempfile::TempDir);
 
 impl Scratch {
     fn new(name: &str) -> Self {
-        let dir = std::env::temp_dir().join(format!("luna-others-{}-{name}", std::process::id()));
-        let _ = std::fs::remove_dir_all(&dir);
-        std::fs::create_dir_all(&dir).unwrap();
-        std::fs::File::create(dir.join("disk")).unwrap().set_len(SIZE).unwrap();
+        let dir = tempfile::TempDir::with_prefix(format!("luna-{name}-")).unwrap();
+        std::fs::File::create(dir.path().join("disk")).unwrap().set_len(SIZE).unwrap();
         Self(dir)
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.0.join(name)
+        self.0.path().join(name)
     }
 
     fn text(&self, name: &str) -> String {
         self.path(name).to_str().unwrap().to_owned()
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
@@ -92,7 +84,7 @@ fn exercise(lun: &Lun) {
     let answered = Arc::new(AtomicUsize::new(0));
     for block in 0..256u64 {
         let counter = Arc::clone(&answered);
-        let durability = if block % 32 == 0 { Durability::Forced } else { Durability::Plain };
+        let durability = if block % 32 == 0 { Durability::Fua } else { Durability::Plain };
         let done = Box::new(move |result: Result<(), LunError>| {
             result.unwrap();
             counter.fetch_add(1, Ordering::SeqCst);
@@ -113,7 +105,7 @@ fn exercise(lun: &Lun) {
     lun.queue.poll_completions(&|| false);
     assert_eq!(answered.load(Ordering::SeqCst), 512);
     let long = pattern(9, 9 << 20);
-    lun.disk.write_at(&long, 4 << 20, Durability::Forced).unwrap();
+    lun.disk.write_at(&long, 4 << 20, Durability::Fua).unwrap();
     let mut back = vec![0; long.len()];
     lun.disk.read_at(&mut back, 4 << 20).unwrap();
     assert!(back == long);
@@ -209,9 +201,9 @@ fn after_a_refused_forced_write_the_file_system_confirms_nothing() {
     let (cluster, data) = (open(&unix(&socket, ""), &shared()).unwrap(), open(&unix(&socket, ""), &with_lease()).unwrap());
     data.disk.write_at(&[1; 4096], 0, Durability::Plain).unwrap();
     data.disk.flush().unwrap();
-    assert_eq!(cluster.disk.write_at(&[1; 4096], 4096, Durability::Forced).unwrap_err().errno(), libc::EIO);
+    assert_eq!(cluster.disk.write_at(&[1; 4096], 4096, Durability::Fua).unwrap_err().errno(), libc::EIO);
     assert!(data.disk.flush().is_err(), "a later flush confirms lost data");
-    cluster.disk.write_at(&[1; 4096], 4096, Durability::Forced).unwrap();
+    cluster.disk.write_at(&[1; 4096], 4096, Durability::Fua).unwrap();
     assert!(open(&unix(&socket, ""), &with_lease()).unwrap().disk.flush().is_ok(), "the next mount begins anew");
 }
 
@@ -315,7 +307,10 @@ fn a_killed_server_loses_no_completed_write() {
     let scratch = Scratch::new("sigkill");
     let spawn = || {
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--exact", "child_server", "--ignored", "--nocapture"]).env("LUNA_CHILD_SERVE", &scratch.0).stderr(Stdio::null());
+        command
+            .args(["--exact", "child_server", "--ignored", "--nocapture"])
+            .env("LUNA_CHILD_SERVE", scratch.0.path())
+            .stderr(Stdio::null());
         start(&mut command)
     };
     let first = spawn();

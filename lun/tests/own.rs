@@ -14,24 +14,16 @@ use luna_lun::{Disk, Durability, FenceOutcome, Lun, LunError, LunSpec, OpenOptio
 use luna_serve::{Listen, ServeOptions, Server};
 
 /// A temporary directory. It is removed at the end of the test.
-struct Scratch(PathBuf);
+struct Scratch(tempfile::TempDir);
 
 impl Scratch {
     fn new(name: &str) -> Self {
-        let dir = std::env::temp_dir().join(format!("luna-own-{}-{name}", std::process::id()));
-        let _ = std::fs::remove_dir_all(&dir);
-        std::fs::create_dir_all(&dir).unwrap();
+        let dir = tempfile::TempDir::with_prefix(format!("luna-{name}-")).unwrap();
         Self(dir)
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.0.join(name)
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
+        self.0.path().join(name)
     }
 }
 
@@ -87,14 +79,7 @@ fn queue_flush(lun: &Lun) -> Result<(), LunError> {
 }
 
 fn wait<T>(slot: &Mutex<Option<T>>) -> T {
-    let until = Instant::now() + Duration::from_secs(60);
-    loop {
-        if let Some(value) = slot.lock().unwrap().take() {
-            return value;
-        }
-        assert!(Instant::now() < until, "a request has not completed");
-        std::thread::sleep(Duration::from_micros(100));
-    }
+    luna_wait::poll("a request completes", Duration::from_secs(60), Duration::from_micros(100), || slot.lock().unwrap().take()).unwrap()
 }
 
 fn round_trip(server: &Server, scratch: &Scratch) {
@@ -104,7 +89,7 @@ fn round_trip(server: &Server, scratch: &Scratch) {
     assert!(geometry.can_fua && geometry.can_flush && geometry.can_trim && geometry.can_write_zeroes && geometry.multi_conn);
     for (index, len) in [4096usize, 65_536, 65_536 + 4096, 1 << 20, 5 << 20, 33 << 20].into_iter().enumerate() {
         let data = pattern(index as u64, len);
-        let durability = if index % 2 == 0 { Durability::Plain } else { Durability::Forced };
+        let durability = if index % 2 == 0 { Durability::Plain } else { Durability::Fua };
         lun.disk.write_at(&data, 8192, durability).unwrap();
         assert!(queue_read(&lun, 8192, len as u32).unwrap() == data, "sync write, queue read of {len}");
         let data = pattern(index as u64 + 100, len);
@@ -118,7 +103,7 @@ fn round_trip(server: &Server, scratch: &Scratch) {
     }
     let parts: Vec<Vec<u8>> = (0..700).map(|i| pattern(i, 4096)).collect();
     let slices: Vec<&[u8]> = parts.iter().map(Vec::as_slice).collect();
-    lun.disk.write_vectored_at(&slices, 1 << 20, Durability::Forced).unwrap();
+    lun.disk.write_vectored_at(&slices, 1 << 20, Durability::Fua).unwrap();
     let mut back = vec![0; 700 * 4096];
     lun.disk.read_at(&mut back, 1 << 20).unwrap();
     assert!(back == parts.concat());
@@ -207,7 +192,7 @@ fn random_load(lun: &Lun, threads: u64, rounds: u64, completed: &AtomicU64) {
                         let counter = Arc::clone(&answered);
                         if rng.bool() {
                             let seed = thread << 48 | round << 16 | *pick as u64;
-                            let durability = if rng.u8(..) < 8 { Durability::Forced } else { Durability::Plain };
+                            let durability = if rng.u8(..) < 8 { Durability::Fua } else { Durability::Plain };
                             model[*pick] = Some(seed);
                             lun.queue.write(
                                 offset,
@@ -339,7 +324,7 @@ fn a_broken_connection_does_not_block_the_receiver() {
     let options = unix(&scratch, 16 << 20);
     let server = luna_serve::start(options.clone()).unwrap();
     let lun = open(&server.spec(), OpenOptions { reconnect: Duration::from_secs(60), ..shared("a") });
-    lun.disk.write_at(&[7; 4096], 4096, Durability::Forced).unwrap();
+    lun.disk.write_at(&[7; 4096], 4096, Durability::Fua).unwrap();
     drop(server);
     let mut server = None;
     assert_eq!(read_while_serving_fuse(&lun, || server = Some(luna_serve::start(options).unwrap())), [7; 4096]);
@@ -353,7 +338,7 @@ fn an_expired_lease_does_not_block_the_receiver() {
     let soon = || luna_lun::boottime_ms() + 60_000;
     gate.open_until(soon());
     let lun = open(&server.spec(), OpenOptions { gate: Some(Arc::clone(&gate)), ..shared("a") });
-    lun.disk.write_at(&[7; 4096], 4096, Durability::Forced).unwrap();
+    lun.disk.write_at(&[7; 4096], 4096, Durability::Fua).unwrap();
     gate.open_until(0);
     assert_eq!(read_while_serving_fuse(&lun, || gate.open_until(soon())), [7; 4096]);
 }
@@ -367,16 +352,16 @@ fn a_write_is_not_sent_again_without_permission() {
     let asked = Arc::clone(&member);
     let hook: luna_lun::ResendHook = Arc::new(move || asked.load(Ordering::SeqCst));
     let lun = open(&server.spec(), OpenOptions { resend_ok: Some(hook), ..shared("a") });
-    queue_write(&lun, 0, &[1; 4096], Durability::Forced).unwrap();
+    queue_write(&lun, 0, &[1; 4096], Durability::Fua).unwrap();
     drop(server);
     let _server = luna_serve::start(options).unwrap();
     member.store(false, Ordering::SeqCst);
-    let error = queue_write(&lun, 0, &[2; 4096], Durability::Forced).unwrap_err();
+    let error = queue_write(&lun, 0, &[2; 4096], Durability::Fua).unwrap_err();
     assert!(matches!(error, LunError::Gone(_)), "{error}");
-    assert!(lun.disk.write_at(&[2; 4096], 0, Durability::Forced).is_err());
+    assert!(lun.disk.write_at(&[2; 4096], 0, Durability::Fua).is_err());
     assert!(queue_read(&lun, 0, 4096).unwrap().iter().all(|b| *b == 1), "reads still work, and the write did not happen");
     member.store(true, Ordering::SeqCst);
-    queue_write(&lun, 0, &[3; 4096], Durability::Forced).unwrap();
+    queue_write(&lun, 0, &[3; 4096], Durability::Fua).unwrap();
 }
 
 #[test]
@@ -675,11 +660,7 @@ fn malformed_client_messages_do_not_affect_the_server() {
         assert_eq!(reply[..8], [[0x67, 0x44, 0x66, 0x98], [0, 0, 0, error]].concat()[..], "case {index}");
     }
     drop(stream);
-    let until = Instant::now() + Duration::from_secs(10);
-    while server.connections() > 0 {
-        assert!(Instant::now() < until, "{} connections are still open", server.connections());
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    luna_wait::wait_until("all connections are closed", Duration::from_secs(10), || server.connections() == 0).expect("in time");
     open(&server.spec(), shared("a")).disk.read_at(&mut [0; 4096], 0).unwrap();
 }
 
@@ -784,7 +765,7 @@ fn a_power_failure_keeps_writes_flushed_on_any_connection() {
         a.disk.write_zeroes(at(0), 4096).unwrap();
         queue_flush(&b).unwrap();
         a.disk.write_at(&block(2), at(2), Durability::Plain).unwrap();
-        b.disk.write_at(&block(3), at(3), Durability::Forced).unwrap();
+        b.disk.write_at(&block(3), at(3), Durability::Fua).unwrap();
         assert_eq!(queue_read(&b, at(2), 4096).unwrap(), block(2));
         assert!(server.power_cut(seed).unwrap().starts_with("ok power cut: 1 blocks"));
         assert!(a.disk.flush().is_err(), "completed writes may be lost, so the flush must fail");

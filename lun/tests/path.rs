@@ -91,7 +91,7 @@ fn load(lun: &Lun) {
                         let done = done.clone();
                         if rng.bool() {
                             (*byte, *len) = (rng.u8(..), if rng.u8(..) < 16 { 256 << 10 } else { 4096 * rng.usize(1..8) });
-                            let durability = if rng.u8(..) < 4 { Durability::Forced } else { Durability::Plain };
+                            let durability = if rng.u8(..) < 4 { Durability::Fua } else { Durability::Plain };
                             let done = move |result: Result<()>| done.send(result.map_err(|e| e.to_string())).unwrap();
                             lun.queue.write(at(slot as u64), &vec![*byte; *len], durability, Box::new(done));
                         } else {
@@ -115,13 +115,14 @@ fn load(lun: &Lun) {
 
 #[test]
 fn a_block_device_under_load_keeps_the_data() {
-    let path = std::env::temp_dir().join(format!("luna-path-{}", std::process::id()));
+    let scratch = tempfile::tempdir().expect("a temporary directory");
+    let path = scratch.path().join("lun");
     std::fs::write(&path, vec![0; 16 << 20]).unwrap();
     let made = Command::new("losetup").args(["--find", "--show", "--direct-io=on"]).arg(&path).output();
     let Some(device) = made.ok().filter(|out| out.status.success()).map(|out| String::from_utf8(out.stdout).unwrap().trim().to_owned())
     else {
         luna_prerequisite::missing("a loop device", luna_prerequisite::RUN_AS_ROOT);
-        return std::fs::remove_file(&path).unwrap();
+        return;
     };
     let result = std::panic::catch_unwind(|| {
         let lun = luna_lun::open(&LunSpec::Path(device.clone().into()), &OpenOptions::default()).unwrap();
@@ -129,6 +130,5 @@ fn a_block_device_under_load_keeps_the_data() {
         assert!(lun.queue.is_drained());
     });
     assert!(Command::new("losetup").args(["-d", &device]).status().unwrap().success());
-    std::fs::remove_file(&path).unwrap();
     assert!(result.is_ok());
 }

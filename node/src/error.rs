@@ -42,7 +42,7 @@ pub enum NodeError {
     },
     /// The membership log could not be read.
     #[error("cannot read the membership log: {0}")]
-    Log(String),
+    Log(luna_lun::LunError),
     /// Another program or host has reserved the LUN.
     #[error("{0}")]
     Reserved(String),
@@ -83,7 +83,10 @@ pub enum NodeError {
     /// Another process serves the file as a LUN.
     #[error("another process serves it as a LUN; mount the address of that server, for example nbd://HOST/EXPORT")]
     Served,
-    /// The cluster rejected this host.
+    /// The cluster does not admit this host.
+    #[error("{0}")]
+    Join(luna_cluster::Refusal),
+    /// A LUN of the volume is missing, or has changed during the mount.
     #[error("{0}")]
     Refused(String),
     /// The configured fencing method does not work.

@@ -127,7 +127,8 @@ pub fn host_name() -> String {
 pub fn host_id(name: &str) -> [u8; 16] {
     let machine = std::fs::read_to_string("/etc/machine-id").unwrap_or_default();
     let text = format!("{}/{name}", machine.trim());
-    let (mut a, mut b) = (0xcbf2_9ce4_8422_2325_u64, 0x8422_2325_cbf2_9ce4_u64);
+    let mut a = 0xcbf2_9ce4_8422_2325_u64;
+    let mut b = 0x8422_2325_cbf2_9ce4_u64;
     for byte in text.bytes() {
         // FNV-1a twice, with different start values: only an identity, no protection against forgery
         a = (a ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);

@@ -1,6 +1,6 @@
 //! Performs the takeover of a failed host for the membership core: fence, replay, release.
 //!
-//! The core decides when each step is due (`cluster/src/core/takeover.rs`), and gives one [`Takeover`] order for it to [`perform`].
+//! The core decides when each step is due (`cluster/src/core/takeover.rs`), and passes one [`Takeover`] request for it to [`perform`].
 //!
 //! | step | on which hosts | what is done | answer to the core |
 //! |---|---|---|---|
@@ -88,7 +88,8 @@ pub struct Replay {
 
 impl Replay {
     /// What the core must get when the replay has ended with this result.
-    pub fn answer(self, result: Result<(), String>) -> Input {
+    pub fn answer(self, result: Result<(), ReplayError>) -> Input {
+        let result = result.map_err(|error| error.to_string());
         Input::ReplayDone { slot: self.slot, incarnation: self.incarnation, result }
     }
 }
@@ -103,6 +104,23 @@ pub fn has_late_member(core: &Core) -> bool {
     core.map().version > 1 && !core.members_with_old_map().is_empty()
 }
 
+/// Why the journal of a failed host was not replayed. The core orders the replay again.
+#[derive(Debug, thiserror::Error)]
+pub enum ReplayError {
+    /// `luna fsck` has marked the volume.
+    #[error("a repair of the volume is in progress")]
+    UnderRepair,
+    /// The superblock cannot be read.
+    #[error(transparent)]
+    Superblock(#[from] luna_label::superblock::SuperblockError),
+    /// The journal cannot be read or applied.
+    #[error(transparent)]
+    Journal(#[from] luna_journal::JournalError),
+    /// The system lacks a resource, such as a thread.
+    #[error(transparent)]
+    System(std::io::Error),
+}
+
 /// What a replay needs from the host on which it runs.
 pub trait ReplaySite {
     /// Time from a failed replay to its answer, after which the core orders it again.
@@ -112,7 +130,7 @@ pub trait ReplaySite {
     fn wait_for_map(&self);
 
     /// Calls `replay` with the volume and its newest superblock, unless this host must not replay now.
-    fn with_volume(&self, replay: impl FnOnce(&dyn Disk, &Superblock) -> Result<Report, String>) -> Result<Report, String>;
+    fn with_volume(&self, replay: impl FnOnce(&dyn Disk, &Superblock) -> Result<Report, ReplayError>) -> Result<Report, ReplayError>;
 
     /// The journal is read, and nothing is written yet.
     fn planned(&self, _plan: &Plan) {}
@@ -148,7 +166,8 @@ pub struct Replayer<S> {
 impl<S: ReplaySite> Replayer<S> {
     /// Replays a journal, and reports the result to the membership core.
     pub fn run(&self, replay: Replay) {
-        let (Replay { slot, incarnation, .. }, started) = (replay, self.site.now_ms());
+        let Replay { slot, incarnation, .. } = replay;
+        let started = self.site.now_ms();
         let result = self.replay_now(replay);
         match &result {
             Ok(report) => tracing::info!(
@@ -171,18 +190,19 @@ impl<S: ReplaySite> Replayer<S> {
         self.site.answer(replay.answer(result.map(|_| ())));
     }
 
-    fn replay_now(&self, Replay { slot, incarnation, fenced_epoch }: Replay) -> Result<Report, String> {
+    fn replay_now(&self, Replay { slot, incarnation, fenced_epoch }: Replay) -> Result<Report, ReplayError> {
         // the core requests a replay only after FENCED(slot, incarnation) was chosen as record `fenced_epoch`
         let proof = ReplayProof::Fenced(Fenced::attest(slot, incarnation, fenced_epoch));
-        let (site, region) = (&self.site, self.sb.journal_region(slot));
+        let site = &self.site;
+        let region = self.sb.journal_region(slot);
         // before the next line, which takes a lock: the mount of this host waits for that lock, and uses the map later
         site.wait_for_map();
         site.with_volume(|disk, sb| {
             // use this superblock for the plan: the volume may have grown since the mount
-            let plan = luna_journal::plan(disk, self.volume_id, region, sb.homes(), slot, proof).map_err(|e| e.to_string())?;
+            let plan = luna_journal::plan(disk, self.volume_id, region, sb.homes(), slot, proof)?;
             site.planned(&plan);
             let writes = InFlightWrites { limit_ms: self.request_ms, now_ms: &|| site.now_ms(), sleep: &|time| site.sleep(time) };
-            plan.replay(disk, &writes).map_err(|e| e.to_string())
+            Ok(plan.replay(disk, &writes)?)
         })
     }
 
@@ -222,9 +242,9 @@ impl Takeovers {
     }
 
     /// Runs `work` on a new thread. If there is none, the core gets `failed` with the error.
-    fn start(&self, name: &str, work: impl FnOnce() + Send + 'static, failed: impl FnOnce(String) -> Input) {
+    fn start(&self, name: &str, work: impl FnOnce() + Send + 'static, failed: impl FnOnce(std::io::Error) -> Input) {
         if let Err(e) = std::thread::Builder::new().name(name.into()).spawn(work) {
-            self.fencer.host.queue(RouterInput::Cluster(failed(e.to_string())));
+            self.fencer.host.queue(RouterInput::Cluster(failed(e)));
             self.fencer.host.wake();
         }
     }
@@ -235,12 +255,12 @@ impl Performer for &Takeovers {
 
     fn fence(self, fence: Fence) {
         let fencer = self.fencer.clone();
-        self.start("luna-fence", move || fence_now(&fencer, fence), |error| fence.answer(Err(FenceFailure::NoMethod(error))));
+        self.start("luna-fence", move || fence_now(&fencer, fence), |error| fence.answer(Err(FenceFailure::NoMethod(error.to_string()))));
     }
 
     fn replay(self, replay: Replay) {
         let replayer = Arc::clone(&self.replayer);
-        self.start("luna-replay", move || replayer.run(replay), |error| replay.answer(Err(error)));
+        self.start("luna-replay", move || replayer.run(replay), |error| replay.answer(Err(ReplayError::System(error))));
     }
 
     fn reap(self, slot: Slot, _: Incarnation) {
@@ -263,7 +283,8 @@ struct Orphans {
 
 /// Fences an incarnation, and reports the result to the membership core.
 fn fence_now(fencer: &Fencer, fence: Fence) {
-    let (Fence { slot, incarnation, at_target }, begun) = (fence, Instant::now());
+    let Fence { slot, incarnation, at_target } = fence;
+    let begun = Instant::now();
     let result = fencer.attempt(slot, incarnation, at_target);
     let ms = begun.elapsed().as_millis() as u64;
     match &result {
@@ -303,18 +324,19 @@ impl ReplaySite for MountSite {
         }
     }
 
-    fn with_volume(&self, replay: impl FnOnce(&dyn Disk, &Superblock) -> Result<Report, String>) -> Result<Report, String> {
+    fn with_volume(&self, replay: impl FnOnce(&dyn Disk, &Superblock) -> Result<Report, ReplayError>) -> Result<Report, ReplayError> {
         let _in_progress = self.cluster_disk.begin_replay();
         let disk = self.named_disk.get().map_or_else(|| self.cluster_disk.span() as Arc<dyn Disk>, Arc::clone);
         // the gate stops the replay when the lease of this host expires: another host then replays the journal. A replay that began with a
         // claim also stops if this host joins in another slot, because it writes no heartbeats for that claim any more
-        let (member, claim) = (self.host.gate(), self.host.claim());
+        let member = self.host.gate();
+        let claim = self.host.claim();
         let disk = if member.is_open() { member.guard_at_once(disk) } else { claim.guard_at_once(disk) };
         // a repair may begin at the same time. This host has written its heartbeat before this check, and the repair writes its mark before
         // it reads the heartbeats. So at least one of them sees the other
-        let (_, sb) = luna_label::superblock::read_superblock(&*disk).map_err(|e| e.to_string())?;
+        let (_, sb) = luna_label::superblock::read_superblock(&*disk)?;
         if sb.is_under_repair() {
-            return Err("a repair of the volume is in progress".into());
+            return Err(ReplayError::UnderRepair);
         }
         replay(&*disk, &sb)
     }
@@ -344,6 +366,7 @@ impl ReplaySite for MountSite {
 mod tests {
     use super::*;
     use crate::cluster::host::Notice;
+    use crate::fencing::error::TargetError;
     use crate::fencing::target::FenceTarget;
     use crossbeam_channel::{Receiver, unbounded};
     use luna_cluster::{ClusterLayout, Config, Timing};
@@ -367,8 +390,8 @@ mod tests {
     struct Target(crossbeam_channel::Sender<(Slot, Incarnation, Option<String>)>);
 
     impl FenceTarget for Target {
-        fn enter(&self, _: Slot, _: Incarnation) -> Result<(LunSpec, Option<String>), String> {
-            Err("not used by this test".into())
+        fn enter(&self, _: Slot, _: Incarnation) -> Result<(LunSpec, Option<String>), TargetError> {
+            unreachable!("not used by this test")
         }
 
         fn fence(&self, slot: Slot, incarnation: Incarnation, _: u64) -> FenceOutcome {
@@ -420,7 +443,7 @@ mod tests {
             self.note("map");
         }
 
-        fn with_volume(&self, replay: impl FnOnce(&dyn Disk, &Superblock) -> Result<Report, String>) -> Result<Report, String> {
+        fn with_volume(&self, replay: impl FnOnce(&dyn Disk, &Superblock) -> Result<Report, ReplayError>) -> Result<Report, ReplayError> {
             self.note("volume");
             replay(&*self.disk, &self.sb)
         }
@@ -487,7 +510,9 @@ mod tests {
             let (takeovers, noticed) = takeovers(Target(unbounded().0));
             takeovers.use_named_disk(disk(verdict));
             takeovers.replayer.withdraw_if_flush_fails();
-            let ended = noticed.try_iter().any(|n| matches!(n, Notice::Refused(why) if why.starts_with("flush failed")));
+            let ended = noticed
+                .try_iter()
+                .any(|n| matches!(n, Notice::Refused(luna_cluster::Refusal::Stopped(why)) if why.starts_with("flush failed")));
             assert_eq!(ended, verdict == Verdict::Fail);
         }
     }

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Coverage-guided fuzzing with stable Rust and libFuzzer. docs/internals/testing.md lists the targets. Failing inputs are saved in target/fuzz/found.
+# Coverage-guided fuzzing with stable Rust and libFuzzer. tests/fuzz/src/target/mod.rs lists the targets. Failing inputs are saved in target/fuzz/found.
 #
 #   tests/fuzz/run.sh TARGET MINUTES
 set -euo pipefail

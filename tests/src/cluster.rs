@@ -19,12 +19,10 @@ use std::{
     process::Command,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, AtomicU32, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
     time::{Duration, Instant},
 };
-
-static NEXT: AtomicU32 = AtomicU32::new(0);
 
 /// Default time limit of a cluster. A system call that hangs in a mount can only be ended by killing its daemon.
 const TIME_LIMIT: Duration = Duration::from_secs(300);
@@ -171,8 +169,7 @@ impl Cluster {
     /// Creates a served LUN without a volume and without hosts.
     pub fn without_volume(name: &str, setup: Setup) -> Result<Self> {
         // The name must be short: the path of a Unix socket has at most 107 bytes.
-        let dir = std::env::temp_dir().join(format!("lt-{}-{}-{name}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed)));
-        fs::create_dir_all(&dir)?;
+        let dir = tempfile::TempDir::with_prefix(format!("lt-{name}-"))?.keep();
         let disk = (setup.disk_bytes > 0).then(|| Memory::new(&dir, setup.disk_bytes)).transpose()?;
         let mut cluster = Self {
             disk,
@@ -241,12 +238,12 @@ impl Cluster {
     /// Number of hosts that are in `state` according to host `n`.
     pub fn members_in(&self, n: usize, state: &str) -> usize {
         let status = self.ask_status(n).unwrap_or_default();
-        status.members.iter().filter(|m| m.state == state).count()
+        status.members.iter().filter(|m| m.state.as_str() == state).count()
     }
 
     /// Whether host `n` is in `state` according to its own status.
     pub fn is_in(&self, n: usize, state: &str) -> bool {
-        self.ask_status(n).is_ok_and(|s| s.state == state)
+        self.ask_status(n).is_ok_and(|s| s.state.as_str() == state)
     }
 
     /// Runs `luna` with `args`.

@@ -20,8 +20,7 @@ pub struct Shared(PathBuf);
 impl Shared {
     /// Creates the directory.
     pub fn new(name: &str) -> Result<Self> {
-        let dir = std::env::temp_dir().join(format!("luna-machine-{}-{name}", std::process::id()));
-        fs::create_dir_all(&dir)?;
+        let dir = tempfile::TempDir::with_prefix(format!("luna-machine-{name}-"))?.keep();
         Ok(Self(dir))
     }
 

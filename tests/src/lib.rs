@@ -30,6 +30,7 @@ pub mod posix;
 pub mod proxy;
 pub mod recipe;
 pub mod soak;
+pub mod threads;
 pub mod vmfs;
 
 pub use cluster::{Cluster, Host, Rescue, Setup};

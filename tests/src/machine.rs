@@ -17,11 +17,8 @@ use std::{
     fs::{self, File},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
-    sync::atomic::{AtomicU32, Ordering},
     time::Duration,
 };
-
-static NEXT: AtomicU32 = AtomicU32::new(0);
 
 /// The working directory of all commands.
 pub const HOME: &str = "/root";
@@ -63,8 +60,7 @@ pub fn layers() -> Vec<(u32, PathBuf)> {
 impl Machines {
     /// Starts `count` machines with the packages in `layer`, and an empty LUN of 16 GiB.
     pub fn start(count: usize, layer: &Path) -> Result<Self> {
-        let dir = std::env::temp_dir().join(format!("lm-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed)));
-        fs::create_dir_all(&dir)?;
+        let dir = tempfile::TempDir::with_prefix("lm-")?.keep();
         let file = dir.join("lun.img");
         File::create(&file)?.set_len(16 << 30)?;
         let net = Net::new(count)?;

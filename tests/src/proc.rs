@@ -2,6 +2,7 @@
 
 use crate::{Result, luna_bin};
 use anyhow::{Context, bail, ensure};
+pub use luna_wait::wait_until;
 use std::{
     ffi::OsStr,
     fs::File,
@@ -118,14 +119,4 @@ pub(crate) fn memory_bytes(pid: i32, field: &str) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let value = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))?;
     Some(value.split_whitespace().next()?.parse::<u64>().ok()? * 1024)
-}
-
-/// Waits until `done` returns true. After `limit`, returns an error with `what` in it.
-pub fn wait_until(what: &str, limit: Duration, mut done: impl FnMut() -> bool) -> Result {
-    let begin = Instant::now();
-    while !done() {
-        ensure!(begin.elapsed() < limit, "{what}: not within {} s", limit.as_secs());
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    Ok(())
 }

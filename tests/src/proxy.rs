@@ -3,8 +3,9 @@
 //! Invariant: after [`Proxy::cut`], no byte is forwarded until [`Proxy::heal`]. Data in transit is lost, as with a pulled cable.
 
 use crate::Result;
+use luna_lun::wire;
 use std::{
-    io,
+    io::{self, Read, Write},
     net::Shutdown,
     os::unix::net::{UnixListener, UnixStream},
     path::{Path, PathBuf},
@@ -14,6 +15,8 @@ use std::{
 #[derive(Default)]
 struct State {
     is_cut: bool,
+    /// The next NBD write to this byte offset breaks its connection.
+    breaks_at: Option<u64>,
     pairs: Vec<(UnixStream, UnixStream)>,
 }
 
@@ -53,13 +56,23 @@ impl Proxy {
         }
     }
 
+    /// Breaks the one connection that carries the next write to `offset`, before that write reaches the target.
+    pub fn break_at_write(&self, offset: u64) {
+        lock(&self.state).breaks_at = Some(offset);
+    }
+
+    /// Whether the write that [`Self::break_at_write`] waits for is still to come.
+    pub fn waits_for_write(&self) -> bool {
+        lock(&self.state).breaks_at.is_some()
+    }
+
     /// Accepts connections again.
     pub fn heal(&self) {
         lock(&self.state).is_cut = false;
     }
 }
 
-fn pass(state: &Mutex<State>, near: UnixStream, target: &Path) -> io::Result<()> {
+fn pass(state: &Arc<Mutex<State>>, near: UnixStream, target: &Path) -> io::Result<()> {
     let mut s = lock(state);
     if s.is_cut {
         return Ok(());
@@ -67,10 +80,25 @@ fn pass(state: &Mutex<State>, near: UnixStream, target: &Path) -> io::Result<()>
     let far = UnixStream::connect(target)?;
     s.pairs.push((near.try_clone()?, far.try_clone()?));
     for (mut from, mut to) in [(near.try_clone()?, far.try_clone()?), (far, near)] {
+        let state = Arc::clone(state);
         std::thread::spawn(move || {
-            let _ = io::copy(&mut from, &mut to);
+            let _ = forward(&state, &mut from, &mut to);
             let _ = (from.shutdown(Shutdown::Both), to.shutdown(Shutdown::Both));
         });
     }
     Ok(())
+}
+
+/// Copies bytes until the connection ends or must break. A client with one request in flight starts each read with a request header.
+fn forward(state: &Mutex<State>, from: &mut UnixStream, to: &mut UnixStream) -> io::Result<()> {
+    let mut buffer = vec![0; 64 << 10];
+    loop {
+        let count = from.read(&mut buffer)?;
+        let bytes = &buffer[..count];
+        let write = bytes.first_chunk().and_then(wire::Request::decode).filter(|request| request.command == wire::cmd::WRITE);
+        if count == 0 || write.is_some_and(|write| lock(state).breaks_at.take_if(|offset| *offset == write.offset).is_some()) {
+            return Ok(());
+        }
+        to.write_all(bytes)?;
+    }
 }

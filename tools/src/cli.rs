@@ -46,6 +46,8 @@ pub enum Command {
     Top(cmd::top::TopArgs),
     /// Show the event history: joins, failures, recoveries and detected problems
     Events(cmd::events::EventsArgs),
+    /// Serve a read-only dashboard of the cluster for a web browser
+    Web(cmd::web::WebArgs),
     /// Confirm that a failed host is powered off, when it cannot be fenced
     ConfirmDead(cmd::confirm_dead::ConfirmDeadArgs),
     /// Create read-only snapshots of disk images, even while VMs use them
@@ -60,6 +62,10 @@ pub enum Command {
     Defrag(cmd::defrag::DefragArgs),
     /// List the ranges that changed since a snapshot, for incremental backups
     Diff(cmd::diff::DiffArgs),
+    /// Snapshot, back up and replicate all VMs by one policy, and show their state
+    Protect(cmd::protect::args::ProtectArgs),
+    /// Back up VMs to other storage, and list, verify, restore or prune backups
+    Backup(cmd::backup::args::BackupArgs),
     /// Write a full or incremental backup of a snapshot to a qcow2 file
     Export(cmd::export::ExportArgs),
     /// Show the exclusive and shared space of images and snapshots
@@ -102,6 +108,9 @@ pub enum Command {
     Serve(cmd::serve::ServeArgs),
     /// Run a local demo with several simulated hosts and a live-migrating VM
     Demo(demo::args::DemoArgs),
+    /// Run one job of one VM, on behalf of luna protect
+    #[command(hide = true, name = luna_protect::worker::COMMAND)]
+    ProtectJob(cmd::protect::args::JobArgs),
     /// Write the man pages into a directory
     #[command(hide = true)]
     Man {
@@ -131,9 +140,15 @@ pub enum Command {
         /// The LUN
         lun: PathBuf,
     },
+    /// Freeze a guest on behalf of a job, and thaw it even if that job dies
+    #[command(hide = true, name = luna_guests::watchdog::COMMAND)]
+    GuestWatchdog {
+        /// The guest and the time limits, as JSON
+        order: String,
+    },
     /// Wait until a mount is lost, then run its on_evict program
-    #[command(hide = true, name = crate::on_evict::COMMAND)]
-    OnEvict(crate::on_evict::RunnerArgs),
+    #[command(hide = true, name = crate::daemon::on_evict::COMMAND)]
+    OnEvict(crate::daemon::on_evict::RunnerArgs),
     /// Create the loop device of an attached image, on behalf of the daemon
     #[command(hide = true, name = luna_node::disks::loop_path::COMMAND)]
     LoopDevice(cmd::attach::LoopDeviceArgs),
@@ -144,18 +159,24 @@ pub enum Command {
         dir: PathBuf,
     },
     /// List the fragmented images of a mount, on behalf of luna doctor
-    #[command(hide = true, name = cmd::doctor::fragmentation::COMMAND)]
+    #[command(hide = true, name = luna_health::doctor::fragmentation::COMMAND)]
     FindFragmented {
         /// The mount point
         dir: PathBuf,
     },
     /// Read the replication sets of a mount, on behalf of luna status
-    #[command(hide = true, name = crate::status_reader::COMMAND)]
+    #[command(hide = true, name = luna_health::replication::reader_lock::COMMAND)]
     ReadReplication {
         /// The mount point
         dir: PathBuf,
         /// The device number of the mount, as MAJOR:MINOR
         device: String,
+    },
+    /// Read a volume on behalf of luna web
+    #[command(hide = true, name = luna_web::collect::probe::COMMAND)]
+    WebProbe {
+        /// What to read, as JSON
+        order: String,
     },
     /// The writer process that the demo migrates if there is no QEMU
     #[command(hide = true, name = "demo-writer")]

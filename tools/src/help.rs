@@ -15,8 +15,8 @@ const GROUPS: [Group; 6] = [
     Group { heading: "Volumes", commands: &["mkfs", "mount", "umount", "grow", "trim", "freeze", "volume", "resignature", "tune"] },
     Group { heading: "Disk images", commands: &["import", "attach", "detach", "limit", "quota", "undelete"] },
     Group { heading: "Snapshots and clones", commands: &["snapshot", "clone", "rollback", "diff", "du", "split", "defrag"] },
-    Group { heading: "Backup and replication", commands: &["export", "send", "receive", "restore"] },
-    Group { heading: "Monitoring and repair", commands: &["status", "disks", "top", "events", "doctor", "fsck", "confirm-dead"] },
+    Group { heading: "Backup and replication", commands: &["protect", "backup", "export", "send", "receive", "restore"] },
+    Group { heading: "Monitoring and repair", commands: &["status", "disks", "top", "events", "web", "doctor", "fsck", "confirm-dead"] },
     Group { heading: "Testing and debugging", commands: &["certify", "serve", "demo", "dump"] },
 ];
 

@@ -11,9 +11,9 @@
 use crate::cmd::umount::{Caller, UmountArgs};
 use crate::cmd::{self, fsck::FsckArgs, mkfs::MkfsArgs, mount_args::MountArgs};
 use crate::mount_options::{self, Settings, UnknownOption};
-use crate::{fstab, mounts};
-use anyhow::Context;
+use anyhow::{Context, Result, anyhow, bail};
 use clap::Parser;
+use luna_client::{fstab, mounts};
 use rustix::mount::UnmountFlags;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::ffi::{OsStr, OsString};
@@ -53,7 +53,7 @@ struct CommandLine {
 
 impl CommandLine {
     /// `switches` are the letters of the options without a value, and `with_value` those of the others.
-    fn parse(args: &[OsString], switches: &str, with_value: &str) -> Result<Self, String> {
+    fn parse(args: &[OsString], switches: &str, with_value: &str) -> Result<Self> {
         let mut line = Self::default();
         let mut words = args.iter().skip(1).cloned();
         while let Some(word) = words.next() {
@@ -68,11 +68,11 @@ impl CommandLine {
             for (position, letter) in letters.iter().copied().map(char::from).enumerate() {
                 if with_value.contains(letter) {
                     let attached = Some(OsStr::from_bytes(&letters[position + 1..]).to_owned()).filter(|value| !value.is_empty());
-                    line.values.push((letter, attached.or_else(|| words.next()).ok_or_else(|| format!("-{letter} needs a value"))?));
+                    line.values.push((letter, attached.or_else(|| words.next()).with_context(|| format!("-{letter} needs a value"))?));
                     break;
                 }
                 if !switches.contains(letter) {
-                    return Err(format!("unknown option -{}", letter.escape_default()));
+                    bail!("unknown option -{}", letter.escape_default());
                 }
                 line.switches.push(letter);
             }
@@ -97,7 +97,7 @@ pub fn mount(args: &[OsString]) -> u8 {
     match parse_mount(args).map(run_mount) {
         Ok(Ok(())) => 0,
         Ok(Err(e)) => {
-            eprintln!("mount.luna: {}", crate::failure::one_line(&e));
+            eprintln!("mount.luna: {}", luna_client::failure::one_line(&e));
             MOUNT_FAILED
         }
         Err(e) => {
@@ -107,7 +107,7 @@ pub fn mount(args: &[OsString]) -> u8 {
     }
 }
 
-fn run_mount(MountCall { mut args, fake, sloppy, namespace }: MountCall) -> anyhow::Result<()> {
+fn run_mount(MountCall { mut args, fake, sloppy, namespace }: MountCall) -> Result<()> {
     let mut options = mount_options::split(&args.options)?;
     if sloppy {
         options.retain(|option| {
@@ -142,21 +142,21 @@ fn withheld_options(args: &MountArgs, passed: &[String]) -> Vec<String> {
 }
 
 /// Enters the mount namespace of `-N`, which is a process ID or a file. This works only while the process has no threads.
-fn enter_namespace(namespace: &OsStr) -> anyhow::Result<()> {
+fn enter_namespace(namespace: &OsStr) -> Result<()> {
     let pid = namespace.to_str().and_then(|text| text.parse::<u32>().ok());
     let file = pid.map_or_else(|| PathBuf::from(namespace), |pid| format!("/proc/{pid}/ns/mnt").into());
     let enter = || anyhow::Ok(move_into_link_name_space(std::fs::File::open(&file)?.as_fd(), Some(LinkNameSpaceType::Mount))?);
     enter().with_context(|| format!("cannot enter the mount namespace {}", file.display()))
 }
 
-fn parse_mount(args: &[OsString]) -> Result<MountCall, String> {
+fn parse_mount(args: &[OsString]) -> Result<MountCall> {
     let line = CommandLine::parse(args, "sfnvrw", "otN")?;
-    let text = |word: OsString| word.into_string().map_err(|word| format!("{word:?} is not valid UTF-8"));
+    let text = |word: OsString| word.into_string().map_err(|word| anyhow!("{word:?} is not valid UTF-8"));
     let mut options: Vec<String> = line.values_of('o').map(text).collect::<Result<_, _>>()?;
     options
         .extend(line.switches.iter().rfind(|letter| "rw".contains(**letter)).map(|letter| if *letter == 'r' { "ro" } else { "rw" }.into()));
     let [lun, dir] = &line.operands[..] else {
-        return Err(format!("expected a LUN and a directory, got {} arguments", line.operands.len()));
+        bail!("expected a LUN and a directory, got {} arguments", line.operands.len());
     };
     let lun = text(lun.clone())?;
     let args = MountArgs { lun, dir: dir.into(), name: None, listen: None, options, foreground: false, log: None, daemon: false };
@@ -174,7 +174,7 @@ pub fn umount(args: &[OsString]) -> u8 {
     }
 }
 
-fn run_umount(UmountCall { args, namespace }: &UmountCall) -> anyhow::Result<u8> {
+fn run_umount(UmountCall { args, namespace }: &UmountCall) -> Result<u8> {
     if let Some(namespace) = namespace {
         enter_namespace(namespace)?;
         if mounts::table().is_err() {
@@ -186,21 +186,21 @@ fn run_umount(UmountCall { args, namespace }: &UmountCall) -> anyhow::Result<u8>
     cmd::umount::run_for(Caller::Umount, args)
 }
 
-fn umount_status(ended: anyhow::Result<u8>) -> u8 {
+fn umount_status(ended: Result<u8>) -> u8 {
     match ended {
         Ok(cmd::umount::LOST) => MOUNT_FAILED,
         // umount(8) has done what it is for, even if this host could not leave the cluster; the message says so
         Ok(_) => 0,
         Err(e) => {
-            eprintln!("umount.fuse.luna: {}", crate::failure::one_line(&e));
+            eprintln!("umount.fuse.luna: {}", luna_client::failure::one_line(&e));
             MOUNT_FAILED
         }
     }
 }
 
-fn parse_umount(args: &[OsString]) -> Result<UmountCall, String> {
+fn parse_umount(args: &[OsString]) -> Result<UmountCall> {
     let line = CommandLine::parse(args, "nlfvr", "tN")?;
-    let [dir] = &line.operands[..] else { return Err(format!("expected a directory, got {} arguments", line.operands.len())) };
+    let [dir] = &line.operands[..] else { bail!("expected a directory, got {} arguments", line.operands.len()) };
     let args = UmountArgs { dir: dir.into(), lazy: line.switches.contains(&'l'), force: line.switches.contains(&'f') };
     Ok(UmountCall { args, namespace: line.values_of('N').last() })
 }
@@ -216,7 +216,7 @@ pub fn fsck(args: &[OsString]) -> u8 {
     }
 }
 
-fn parse_fsck(args: &[OsString]) -> Result<FsckArgs, String> {
+fn parse_fsck(args: &[OsString]) -> Result<FsckArgs> {
     let mut call = FsckArgs::default();
     let mut words = args.iter().skip(1).map(|a| a.to_string_lossy().into_owned()).peekable();
     while let Some(word) = words.next() {
@@ -226,7 +226,7 @@ fn parse_fsck(args: &[OsString]) -> Result<FsckArgs, String> {
         }
         let Some(letters) = word.strip_prefix('-').filter(|l| !l.is_empty()) else {
             if !call.lun.is_empty() {
-                return Err("more than one LUN given".into());
+                bail!("more than one LUN given");
             }
             call.lun = word;
             continue;
@@ -245,14 +245,14 @@ fn parse_fsck(args: &[OsString]) -> Result<FsckArgs, String> {
                     }
                 }
                 'f' | 'v' | 'r' | 'M' | 'R' | 'T' | 'V' => {}
-                _ => return Err(format!("unknown option -{letter}")),
+                _ => bail!("unknown option -{letter}"),
             }
         }
     }
     let chosen = [call.no_write, call.preen, call.yes].iter().filter(|f| **f).count();
     match (call.lun.is_empty(), chosen) {
-        (true, _) => Err("no LUN given".into()),
-        (_, 2..) => Err("-n, -p and -y are mutually exclusive".into()),
+        (true, _) => Err(anyhow!("no LUN given")),
+        (_, 2..) => Err(anyhow!("-n, -p and -y are mutually exclusive")),
         _ => Ok(call),
     }
 }
@@ -270,7 +270,7 @@ pub struct Mkfs {
 /// Runs as `mkfs.luna`.
 pub fn mkfs(args: &[OsString]) -> u8 {
     match Mkfs::try_parse_from(args) {
-        Ok(m) => crate::failure::finish(cmd::mkfs::run(&m.args)),
+        Ok(m) => crate::output::finish(cmd::mkfs::run(&m.args)),
         Err(e) => {
             let _ = e.print();
             if e.exit_code() == 0 { 0 } else { 2 }
@@ -314,7 +314,7 @@ mod tests {
 
     #[test]
     fn umount_fails_only_if_something_is_lost_or_still_mounted() {
-        let ends = [Ok(0), Ok(3), Ok(cmd::umount::LOST), Err(anyhow::anyhow!("in use"))];
+        let ends = [Ok(0), Ok(3), Ok(cmd::umount::LOST), Err(anyhow!("in use"))];
         assert_eq!(ends.map(umount_status), [0, 0, MOUNT_FAILED, MOUNT_FAILED]);
     }
 

@@ -9,46 +9,14 @@
 
 #![allow(unreachable_pub, reason = "a binary exports nothing: pub is for its other modules")]
 
-mod abort;
 mod cli;
 mod cmd;
-mod content;
-mod control;
+mod daemon;
 mod demo;
-mod duration;
-mod earlier_sockets;
-mod escape;
-mod exclusive;
-mod failure;
-mod file_flags;
-mod find;
-mod fstab;
-mod guard;
 mod help;
 mod helper;
-mod hidden_files;
-mod http;
-mod journald;
-mod limited;
-mod log;
-mod log_rate;
-mod lun_check;
-mod manual;
-mod metrics;
-mod mount_copies;
 mod mount_options;
-mod mount_users;
-mod mounts;
-mod on_evict;
-mod oom;
-mod runtime_dir;
-mod signals;
-mod size;
-mod slots;
-mod status_reader;
-mod stop_vms;
-mod systemd;
-mod unfinished;
+mod output;
 
 // Cargo unifies the features of all packages in one build, so building the simulator together with this binary would enable them here too.
 const _: () = assert!(
@@ -61,12 +29,15 @@ static ALLOCATOR: luna_lun::heap::LazyZeroing<mimalloc::MiMalloc> = luna_lun::he
 
 use clap::{CommandFactory, FromArgMatches};
 use cli::{Cli, Command};
-use cmd::replication::decision::exit_status;
-use failure::finish;
+use cmd::replication::exit::exit_status;
+use daemon::{abort, guard, on_evict};
+use luna_health::replication::reader;
+use output::finish;
 use std::{ffi::OsString, path::Path, process::ExitCode};
 
 fn main() -> ExitCode {
     abort::on_panic();
+    luna_client::progress::set_observer(output::terminal::Terminal::default());
     let args: Vec<OsString> = std::env::args_os().collect();
     let called = args.first().map(Path::new).and_then(Path::file_name).map(|n| n.to_string_lossy().into_owned());
     ExitCode::from(match called.as_deref() {
@@ -74,7 +45,7 @@ fn main() -> ExitCode {
         Some("umount.fuse.luna") => helper::umount(&args),
         Some("fsck.luna") => helper::fsck(&args),
         Some("mkfs.luna") => helper::mkfs(&args),
-        Some("stop-vms") => stop_vms::main(&args),
+        Some("stop-vms") => cmd::stop_vms::main(&args),
         _ if helper::is_remount_by_fuse(&args) => helper::mount(&args),
         _ => luna(&args),
     })
@@ -90,7 +61,7 @@ fn luna(args: &[OsString]) -> u8 {
         Ok(cli) => cli,
         Err(e) => {
             // The message quotes the wrong argument, which may be any file name that the shell has matched.
-            let printable: Vec<OsString> = args.iter().map(|arg| escape::escaped(arg).into()).collect();
+            let printable: Vec<OsString> = args.iter().map(|arg| luna_client::escape::escaped(arg).into()).collect();
             let _ = parse(&printable).err().as_ref().unwrap_or(&e).print();
             let fsck = args.get(1).is_some_and(|a| a == "fsck");
             return match e.exit_code() {
@@ -134,6 +105,9 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::Defrag(a) => cmd::defrag::run(&a),
         Command::Diff(a) => cmd::diff::run(&a),
         Command::Receive(a) => cmd::replication::receive::run(&a),
+        Command::Protect(a) => cmd::protect::run(&a),
+        Command::ProtectJob(a) => cmd::protect::run_job(&a),
+        Command::Backup(a) => cmd::backup::run(&a),
         Command::Export(a) => cmd::export::run(&a),
         Command::Du(a) => cmd::du::run(&a),
         Command::Limit(a) => cmd::limit::run(&a),
@@ -150,14 +124,17 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::Serve(a) => cmd::serve::run(&a),
         Command::Demo(a) => demo::run(&a),
         Command::Guard { daemon, lun } => guard::run(daemon, &lun),
+        Command::GuestWatchdog { order } => luna_guests::watchdog::run(&order, std::io::stdin(), std::io::stdout()),
         Command::OnEvict(a) => on_evict::run(&a),
         Command::LoopDevice(a) => {
             cmd::attach::make_loop_device(&a);
             Ok(())
         }
         Command::ServeMetrics { dir } => cmd::serve_metrics::run(&dir),
-        Command::FindFragmented { dir } => cmd::doctor::fragmentation::search(&dir),
-        Command::ReadReplication { dir, device } => cmd::status::replication::reader::run(&dir, &device),
+        Command::FindFragmented { dir } => luna_health::doctor::fragmentation::search(&dir, std::io::stdout()),
+        Command::ReadReplication { dir, device } => reader::run(&dir, &device, reader::Coverage::Policies, std::io::stdout()),
+        Command::Web(a) => cmd::web::run(&a),
+        Command::WebProbe { order } => luna_web::collect::probe::run(&order, std::io::stdout()),
         Command::Man { dir } => cmd::man::run(&dir),
         Command::Completions { shell } => {
             cmd::completions::run(shell);

@@ -221,9 +221,9 @@ impl Settings {
 }
 
 fn cache_budget(text: &str) -> Result<CacheBudget> {
-    let bytes = crate::size::parse(text).map_err(|error| anyhow::anyhow!("cache={text}: {error}"))?;
+    let bytes = luna_client::size::parse(text).map_err(|error| anyhow::anyhow!("cache={text}: {error}"))?;
     CacheBudget::new(bytes)
-        .with_context(|| format!("cache={text} is too small; the minimum is {}", crate::size::human(CacheBudget::MIN_BYTES)))
+        .with_context(|| format!("cache={text} is too small; the minimum is {}", luna_client::size::human(CacheBudget::MIN_BYTES)))
 }
 
 #[cfg(test)]

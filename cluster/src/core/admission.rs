@@ -9,26 +9,28 @@ use crate::types::*;
 use luna_format::cluster::*;
 use luna_format::{Incarnation, Slot};
 
-/// ENTER of all `slots` (bit = slot). `first` is one of them.
-fn enter_decision(first: (Slot, Incarnation), slots: u64, by: Slot) -> Decision {
-    Decision { nonce: slots, ..Decision::new(DECIDE_ENTER, first.0, first.1, by) }
+/// ENTER of all `slots` (bit = slot). `slot` is one of them.
+fn enter_decision((slot, incarnation): (Slot, Incarnation), slots: u64, by: Slot) -> Decision {
+    Decision { nonce: slots, ..Decision::new(DECIDE_ENTER, slot, incarnation, by) }
 }
 
 impl Core {
     pub(super) fn decision_for_self(&self) -> Option<Decision> {
         match (self.phase, self.me) {
-            (Phase::Claimed(s, _), _) if self.m.slot(s).state == SLOT_FREE => {
-                let mut d = Decision::new(DECIDE_JOIN, s, self.m.slot(s).incarnation + 1, s);
-                (d.host_id, d.nonce, d.name) = (self.cfg.host_id, self.cfg.nonce, text(&self.cfg.name));
+            (Phase::Claimed(s, _), _) if self.membership.slot(s).state == SLOT_FREE => {
+                let mut d = Decision::new(DECIDE_JOIN, s, self.membership.slot(s).incarnation + 1, s);
+                d.host_id = self.cfg.host_id;
+                d.nonce = self.cfg.nonce;
+                d.name = text(&self.cfg.name);
                 Some(d)
             }
-            (Phase::Member, Some((s, i))) if self.journal_clean && !self.m.has_journal_to_replay(s) => {
+            (Phase::Member, Some((s, i))) if self.journal_clean && !self.membership.has_journal_to_replay(s) => {
                 Some(Decision::new(DECIDE_LEAVE, s, i, s))
             }
             // No member is left to admit this host.
             (Phase::Member, Some((s, i))) if !self.has_entered() && !self.leave_requested => {
                 let gone = |(s, _): (Slot, Incarnation)| self.monitor.suspicion(s, &self.cfg.timing).is_some();
-                self.m.in_state(&self.cfg.layout, SLOT_MEMBER).all(gone).then(|| enter_decision((s, i), 1 << s, s))
+                self.membership.in_state(&self.cfg.layout, SLOT_MEMBER).all(gone).then(|| enter_decision((s, i), 1 << s, s))
             }
             _ => None,
         }
@@ -41,14 +43,14 @@ impl Core {
         }
         let by = self.register()?;
         let layout = self.cfg.layout;
-        if let Some(d) = self.m.in_state(&layout, SLOT_FREE).find_map(|(s, i)| self.join_decision(s, i + 1, by)) {
+        if let Some(d) = self.membership.in_state(&layout, SLOT_FREE).find_map(|(s, i)| self.join_decision(s, i + 1, by)) {
             return Some(d);
         }
         let beats = |(s, i): &(Slot, Incarnation)| {
             let beat = self.monitor.beat_of(*s, *i).is_some_and(|b| b.state == BEAT_MEMBER);
             beat && self.monitor.silent_ms(*s) < 2 * self.cfg.timing.beat_ms
         };
-        let ready: Vec<(Slot, Incarnation)> = self.m.in_state(&layout, SLOT_JOINED).filter(beats).collect();
+        let ready: Vec<(Slot, Incarnation)> = self.membership.in_state(&layout, SLOT_JOINED).filter(beats).collect();
         let Some(first) = ready.first().copied() else {
             self.enter_delayed_since = None;
             return None;
@@ -63,21 +65,22 @@ impl Core {
     fn join_decision(&self, s: Slot, incarnation: Incarnation, by: Slot) -> Option<Decision> {
         let seen = self.monitor.get(s).filter(|seen| seen.has_changed && self.monitor.silent_ms(s) < 2 * self.cfg.timing.beat_ms)?;
         let b = seen.beat.as_ref().filter(|b| b.state == BEAT_JOINING && WireVersions::of(b).meets(self.cfg.wire))?;
-        if u64::from(b.map) < self.m.record.map.front {
+        if u64::from(b.map) < self.membership.record.map.front {
             return None;
         }
-        let (name, nonce) = (beat_name(b), b.nonce);
-        let twice = |(s, i): (Slot, Incarnation)| {
-            let known = self.names.get(&s).is_some_and(|n| n.0 == i && n.1 == name);
-            known || self.m.slot(s).nonce == nonce || self.monitor.beat_of(s, i).is_some_and(|b| beat_name(b) == name)
+        let name = beat_name(b);
+        let nonce = b.nonce;
+        let is_duplicate = |(s, i): (Slot, Incarnation)| {
+            let known = self.names.get(&s).is_some_and(|n| n.incarnation == i && n.name == name);
+            known || self.membership.slot(s).nonce == nonce || self.monitor.beat_of(s, i).is_some_and(|b| beat_name(b) == name)
         };
-        if self.m.owners(&self.cfg.layout).any(twice) {
+        if self.membership.owners(&self.cfg.layout).any(is_duplicate) {
             return None;
         }
         Some(Decision { host_id: b.host_id, nonce, name: b.name, ..Decision::new(DECIDE_JOIN, s, incarnation, by) })
     }
 
-    /// Whether all members were heard of recently. In a new view no lock is granted before each member has confirmed
+    /// Whether all members were heard from recently. In a new view no lock is granted before each member has confirmed
     /// it, so one stopped member would block all hosts. It returns or is evicted within L; after that time new hosts no
     /// longer wait.
     fn has_heard_all(&mut self) -> bool {
@@ -85,7 +88,7 @@ impl Core {
         // A member without the LUN, but with a connection, receives the new view over the connection.
         let heard =
             |(s, _): (Slot, Incarnation)| self.monitor.owner_silent_ms(s) < 2 * t.beat_ms + t.beat_ms / 2 || self.monitor.is_cut_off(s, &t);
-        if self.m.in_state(&self.cfg.layout, SLOT_MEMBER).filter(|x| Some(*x) != self.me).all(heard) {
+        if self.membership.in_state(&self.cfg.layout, SLOT_MEMBER).filter(|x| Some(*x) != self.me).all(heard) {
             self.enter_delayed_since = None;
             return true;
         }
@@ -104,7 +107,7 @@ impl Core {
     /// Whether the slot's last owner has left, but may still have a write of its register in flight. (Another host can
     /// complete its LEAVE.) It ends this state with a free heartbeat block, or by silence for W.
     fn is_being_left(&self, s: Slot) -> bool {
-        let x = self.m.slot(s);
+        let x = self.membership.slot(s);
         let left = x.state == SLOT_FREE && x.died_epoch > 0 && self.monitor.beat_of(s, x.incarnation).is_some();
         left && self.monitor.silent_ms(s) < self.wait_ms(s)
     }

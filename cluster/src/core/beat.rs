@@ -19,11 +19,11 @@ impl Core {
             // The first heartbeat as a member says that this process no longer uses any claim (see `is_available`). So
             // it waits for a register write in flight.
             Phase::Member if !self.announced && self.requests.has(|o| *o == Op::PxWrite) => None,
-            // This host slept or had no LUN. There may be another volume now, where not even a heartbeat may be
-            // written: read the log first.
+            // This host was suspended or could not reach the LUN. The LUN may hold another volume by now, to which not even a heartbeat may
+            // be written, so read the log first.
             Phase::Member | Phase::Joining(_) if self.now >= self.log_read_ms.unwrap_or(0) + self.cfg.timing.act_ms() => {
                 if !self.reads_fail {
-                    // otherwise it is tried again after some time
+                    // Failed reads are retried on their own schedule.
                     self.next_log_read = self.next_log_read.min(self.now);
                 }
                 None
@@ -34,14 +34,14 @@ impl Core {
         }
     }
 
-    /// Writes the heartbeat if it is due. A member first reads what is there (`own_beats.rs`).
+    /// Writes the heartbeat if it is due. A member first reads the block (`own_beats.rs`).
     pub(super) fn beat_if_due(&mut self, out: &mut Vec<Output>) {
         let Some((slot, state)) = self.beat_to_write().filter(|_| self.now >= self.next_beat && self.may_begin_beat()) else { return };
         let t = &self.cfg.timing;
         // A claim overwrites the heartbeats of the slot's old owner. Write it rarely: if that host wakes up, its
         // heartbeat is seen in between.
-        let seldom = (5 * t.beat_ms).min(t.act_ms() / 4);
-        self.next_beat = self.now + if matches!(self.phase, Phase::Claimed(..)) { seldom } else { t.beat_ms };
+        let claim_interval_ms = (5 * t.beat_ms).min(t.act_ms() / 4);
+        self.next_beat = self.now + if matches!(self.phase, Phase::Claimed(..)) { claim_interval_ms } else { t.beat_ms };
         match self.phase {
             Phase::Member => self.read_own_beat(slot, out),
             Phase::Joining(_) => self.write_beat(slot, state, false, self.beat_op(Role::Asking), out),
@@ -63,8 +63,8 @@ impl Core {
         !self.requests.has(|o| sent(o).is_some()) || self.phase == Phase::Member && !self.requests.has(is_claim) && may_add()
     }
 
-    /// Whether [`Self::beat_if_due`] may begin. A member reads first, also while its last heartbeat is being written: a slow
-    /// LUN would otherwise take twice as long for each heartbeat.
+    /// Whether [`Self::beat_if_due`] may start. A member's read may overlap the write of its previous heartbeat; otherwise each heartbeat
+    /// would take twice as long on a slow LUN.
     fn may_begin_beat(&self) -> bool {
         let is_claim = |o: &Op| matches!(o, Op::Beat { role: Role::Claim, .. });
         if self.phase == Phase::Member { !self.requests.has(is_claim) } else { self.may_beat() }
@@ -74,7 +74,7 @@ impl Core {
     /// heartbeat of the next owner.
     pub(super) fn free_beat(&mut self, out: &mut Vec<Output>) {
         let Some((slot, incarnation)) = self.me else { return };
-        if self.m.slot(slot).incarnation != incarnation {
+        if self.membership.slot(slot).incarnation != incarnation {
             self.phase = Phase::Ended;
             out.push(Output::Left);
         } else if !self.requests.has(|o| matches!(o, Op::PxWrite | Op::Beat { .. } | Op::FreeBeat)) {
@@ -89,9 +89,9 @@ impl Core {
         let beat = Beat {
             host_id: self.cfg.host_id,
             name: text(&self.cfg.name),
-            incarnation: if state == BEAT_JOINING { 0 } else { self.me.map_or(0, |m| m.1) },
+            incarnation: if state == BEAT_JOINING { 0 } else { self.me.map_or(0, |(_, incarnation)| incarnation) },
             counter,
-            epoch_seen: self.m.epoch(),
+            epoch_seen: self.membership.epoch(),
             nonce: self.cfg.nonce,
             connectivity: self.monitor.connectivity(),
             state,
@@ -108,11 +108,12 @@ impl Core {
             shape: self.known_size.shape,
             map: self.known_size.map,
             luns: self.known_size.luns,
-            slow_ms: self.pace.announced_ms(),
+            slow_ms: self.latency.announced_ms(),
             sent_ms,
-            switches_off: if state == BEAT_WITHDRAWN { 0 } else { self.turns.say(self.now) },
+            switches_off: if state == BEAT_WITHDRAWN { 0 } else { self.turns.announce(self.now) },
+            flags: self.beat_flags,
         };
-        // what a free heartbeat says is only for those who compare the LUNs of a volume
+        // The remaining fields of a free heartbeat serve only to compare the LUNs of a volume.
         let free = Beat { counter, epoch_seen: beat.epoch_seen, map: beat.map, ..Beat::new_zeroed() };
         let beat = if state == BEAT_FREE { free } else { beat };
         let block = self.cfg.layout.beat(slot);

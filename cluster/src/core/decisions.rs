@@ -18,7 +18,7 @@ impl Core {
         // A host that joined but is in no view yet decides nothing for other hosts.
         let only_itself = self.phase == Phase::Member && !self.announced;
         let d = if only_itself { itself } else { itself.or_else(|| self.decision_for_failed()).or_else(|| self.decision_for_others()) }?;
-        self.m.fits(&self.cfg.layout, &d).then_some(d)
+        self.membership.fits(&self.cfg.layout, &d).then_some(d)
     }
 
     fn decision_for_others(&mut self) -> Option<Decision> {
@@ -34,7 +34,7 @@ impl Core {
     pub(super) fn is_acting(&self) -> bool {
         let Some((me, _)) = self.me.filter(|_| self.phase == Phase::Member) else {
             // A host with only a claim acts while the slot itself must be recovered. Then no member is alive.
-            return matches!(self.phase, Phase::Claimed(s, _) if self.m.slot(s).state != SLOT_FREE);
+            return matches!(self.phase, Phase::Claimed(s, _) if self.membership.slot(s).state != SLOT_FREE);
         };
         let t = &self.cfg.timing;
         let leader = self.election.leader();
@@ -44,9 +44,9 @@ impl Core {
             _ => {}
         }
         let alive = |s: &Slot| *s == me || !self.monitor.is_silent(*s, t);
-        let sound: Vec<Slot> = self.m.in_state(&self.cfg.layout, SLOT_MEMBER).map(|x| x.0).filter(alive).collect();
-        let rank = sound.iter().position(|s| *s == me).unwrap_or(sound.len()) as u64;
-        let alone = sound.len() == 1;
+        let live_members: Vec<Slot> = self.membership.in_state(&self.cfg.layout, SLOT_MEMBER).map(|(slot, _)| slot).filter(alive).collect();
+        let rank = live_members.iter().position(|s| *s == me).unwrap_or(live_members.len()) as u64;
+        let alone = live_members.len() == 1;
         // Without a leader, the lowest member acts soon, so that a mount does not wait for an election. The others act
         // only if it does not.
         alone || leader.is_some() && rank == 0 || self.election.leaderless_ms(self.now) >= 2 * t.raft_tick_ms + rank * t.beat_ms / 2

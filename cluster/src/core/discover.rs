@@ -19,6 +19,7 @@
 //! slot with a live claim.
 
 use super::{BeatLease, Claim, Core, JOIN_REQUEST_MS, JoinAttempt, Op, Phase, Role};
+use crate::types::Refusal;
 use crate::types::*;
 use luna_format::cluster::*;
 use luna_format::{Incarnation, Slot};
@@ -32,35 +33,25 @@ impl Core {
         if self.log_read_ms.is_none() || self.beats_read_ms.is_none() {
             return;
         }
-        if matches!(self.phase, Phase::Joining(Some(a)) if self.m.slot(a.slot).state != SLOT_FREE) {
+        if matches!(self.phase, Phase::Joining(Some(a)) if self.membership.slot(a.slot).state != SLOT_FREE) {
             self.phase = Phase::Joining(None);
         }
-        let members: Vec<_> = self.m.in_state(&self.cfg.layout, SLOT_MEMBER).collect();
+        let members: Vec<_> = self.membership.in_state(&self.cfg.layout, SLOT_MEMBER).collect();
         let same = self.find_same_name();
         if let Some((slot, true)) = same {
-            let name = &self.cfg.name;
-            let reason = format!(
-                "host name {name} is already mounted from slot {slot}; unmount it there (after a lazy unmount: stop the processes that \
-                 still use it), or mount with another name (option name=)"
-            );
-            return self.refuse(reason, out);
+            return self.refuse(Refusal::NameInUse { name: self.cfg.name.clone(), slot }, out);
         }
         if let Some(reason) = self.reason_too_old() {
             return self.refuse(reason, out);
         }
         if let Some((slot, wire)) = self.find_incompatible() {
             let who = self.monitor.beat(slot).map(beat_name).unwrap_or_default();
-            let mine = self.cfg.wire;
-            let reason = format!(
-                "host {who} has mounted the volume and uses {wire}, this host uses {mine}; install the same Luna version on all hosts"
-            );
-            return self.refuse(reason, out);
+            return self.refuse(Refusal::WireVersion { host: who, theirs: wire, ours: self.cfg.wire }, out);
         }
         let t = &self.cfg.timing;
         let alive = members.iter().any(|(s, _)| self.monitor.owner_silent_ms(*s) < self.wait_ms(*s) || self.monitor.may_return(*s, t));
         if !alive && self.doubts.needs_admission {
-            return self
-                .refuse("this LUN may be a copy: its device is not the recorded one, and no member has admitted this host".into(), out);
+            return self.refuse(Refusal::PossibleCopy, out);
         }
         if !alive {
             return self.claim(out);
@@ -78,8 +69,8 @@ impl Core {
     /// The slot of another owner with the name of this host, and whether it is certainly alive.
     fn find_same_name(&self) -> Option<(Slot, bool)> {
         let name = &self.cfg.name;
-        for (s, i) in self.m.owners(&self.cfg.layout) {
-            let joined = self.names.get(&s).is_some_and(|n| n.0 == i && n.1 == *name);
+        for (s, i) in self.membership.owners(&self.cfg.layout) {
+            let joined = self.names.get(&s).is_some_and(|n| n.incarnation == i && n.name == *name);
             if joined || self.monitor.beat_of(s, i).is_some_and(|b| beat_name(b) == *name) {
                 let has_changed = self.monitor.get(s).is_some_and(|x| x.has_changed && self.monitor.beat_of(s, i).is_some());
                 return Some((s, has_changed));
@@ -90,18 +81,18 @@ impl Core {
 
     /// Why this host must not use the volume: the feature level of the volume is higher than this host supports.
     /// `None`: the level is supported.
-    pub(super) fn reason_too_old(&self) -> Option<String> {
-        let (level, mine) = (self.m.record.settings.level, self.cfg.level);
-        (level > mine)
-            .then(|| format!("the volume uses feature level {level}, this host supports up to {mine}; install a newer Luna on this host"))
+    pub(super) fn reason_too_old(&self) -> Option<Refusal> {
+        let level = self.membership.record.settings.level;
+        let supported = self.cfg.level;
+        (level > supported).then_some(Refusal::FeatureLevel { level, supported })
     }
 
     /// A live member that has no wire version in common with this host. They could not understand each other's lock
     /// messages.
     fn find_incompatible(&self) -> Option<(Slot, WireVersions)> {
-        let living =
+        let live_versions =
             |(s, i)| self.monitor.get(s).filter(|x| x.has_changed).and_then(|_| Some((s, WireVersions::of(self.monitor.beat_of(s, i)?))));
-        self.m.owners(&self.cfg.layout).filter_map(living).find(|(_, wire)| !wire.meets(self.cfg.wire))
+        self.membership.owners(&self.cfg.layout).filter_map(live_versions).find(|(_, wire)| !wire.meets(self.cfg.wire))
     }
 
     /// Whether a member with an incompatible wire version may still be alive: its heartbeat has not been seen to
@@ -111,25 +102,24 @@ impl Core {
     fn may_have_incompatible(&self) -> bool {
         let long = 3 * self.cfg.timing.beat_ms;
         let other = |(s, i)| self.monitor.beat_of(s, i).is_some_and(|b| !WireVersions::of(b).meets(self.cfg.wire));
-        self.m.owners(&self.cfg.layout).any(|x| other(x) && self.monitor.silent_ms(x.0) < long)
+        self.membership.owners(&self.cfg.layout).any(|host @ (slot, _)| other(host) && self.monitor.silent_ms(slot) < long)
     }
 
     /// Returns true if no slot is free: the caller must stop. Refuses to join if live hosts own all slots. Otherwise a
     /// slot becomes free after the recovery of a failed host.
     fn stop_if_full(&mut self, out: &mut Vec<Output>) -> bool {
         let layout = self.cfg.layout;
-        if self.m.in_state(&layout, SLOT_FREE).next().is_some() {
+        if self.membership.in_state(&layout, SLOT_FREE).next().is_some() {
             return false;
         }
-        let moving = |(s, _): (Slot, u64)| self.monitor.get(s).is_some_and(|x| x.has_changed);
-        if self.m.dead().is_empty() && self.m.owners(&layout).all(moving) {
-            let n = layout.slots;
-            self.refuse(format!("all {n} slots of the volume are in use by mounted hosts; unmount one of them first"), out);
+        let is_alive = |(s, _): (Slot, u64)| self.monitor.get(s).is_some_and(|x| x.has_changed);
+        if self.membership.dead().is_empty() && self.membership.owners(&layout).all(is_alive) {
+            self.refuse(Refusal::NoFreeSlot(layout.slots), out);
         }
         true
     }
 
-    fn refuse(&mut self, reason: String, out: &mut Vec<Output>) {
+    fn refuse(&mut self, reason: Refusal, out: &mut Vec<Output>) {
         self.phase = Phase::Ended;
         out.push(Output::Refused { reason });
     }
@@ -146,7 +136,7 @@ impl Core {
         let read = |since: Ms| self.beats_read_ms.is_some_and(|b| b > since);
         let lost = attempt.is_some_and(|a| a.written_ms.is_some_and(read) && !ours(a.slot));
         if (lost || attempt.is_none()) && !self.requests.has(|o| matches!(o, Op::Beat { .. })) {
-            self.phase = Phase::Joining(self.slot_to_ask_in(lost).map(|slot| JoinAttempt { slot, written_ms: None }));
+            self.phase = Phase::Joining(self.slot_for_join_request(lost).map(|slot| JoinAttempt { slot, written_ms: None }));
             self.next_beat = self.now;
         } else if attempt.is_some_and(|a| a.written_ms.is_some()) {
             self.request_heartbeat_read(out);
@@ -163,11 +153,12 @@ impl Core {
 
     /// The free slot that this host used last, or else the lowest one whose owner left normally. (The other slots show
     /// which hosts were fenced and have not come back.) If another host took the same slot, a random one.
-    fn slot_to_ask_in(&mut self, lost: bool) -> Option<Slot> {
-        let free: Vec<Slot> = self.m.in_state(&self.cfg.layout, SLOT_FREE).map(|x| x.0).filter(|s| self.is_available(*s)).collect();
+    fn slot_for_join_request(&mut self, lost: bool) -> Option<Slot> {
+        let free: Vec<Slot> =
+            self.membership.in_state(&self.cfg.layout, SLOT_FREE).map(|(slot, _)| slot).filter(|s| self.is_available(*s)).collect();
         if lost && !free.is_empty() {
-            let plain: Vec<Slot> = free.iter().copied().filter(|s| !self.m.was_fenced(*s)).collect();
-            let from = if plain.is_empty() { free } else { plain };
+            let unfenced: Vec<Slot> = free.iter().copied().filter(|s| !self.membership.was_fenced(*s)).collect();
+            let from = if unfenced.is_empty() { free } else { unfenced };
             let any = self.random(from.len() as u64);
             return from.get(any as usize).copied();
         }
@@ -176,12 +167,12 @@ impl Core {
 
     fn best_slot(&self, free: &[Slot]) -> Option<Slot> {
         let last = free.iter().find(|s| self.was_last_owner(**s));
-        last.or_else(|| free.iter().min_by_key(|s| self.m.was_fenced(**s))).copied()
+        last.or_else(|| free.iter().min_by_key(|s| self.membership.was_fenced(**s))).copied()
     }
 
     /// Whether this host was the last owner of the slot.
     fn was_last_owner(&self, s: Slot) -> bool {
-        self.m.slot(s).host_id == self.cfg.host_id && self.m.slot(s).incarnation > 0
+        self.membership.slot(s).host_id == self.cfg.host_id && self.membership.slot(s).incarnation > 0
     }
 
     /// No member is alive: claims a slot.
@@ -194,7 +185,7 @@ impl Core {
             return;
         }
         let Some(slot) = self.slot_to_claim() else { return };
-        let s = *self.m.slot(slot);
+        let s = *self.membership.slot(slot);
         if s.state != SLOT_FREE {
             // Fence the old owner first, so that it cannot write the register any more. This also fences a host that
             // claimed the slot before and is in no record.
@@ -203,7 +194,7 @@ impl Core {
                 return;
             }
         }
-        self.phase = Phase::Claiming(Claim { slot, read_ms, epoch: self.m.epoch(), written_ms: None });
+        self.phase = Phase::Claiming(Claim { slot, read_ms, epoch: self.membership.epoch(), written_ms: None });
         self.write_beat(slot, BEAT_JOINING, true, self.beat_op(Role::Claim), out);
     }
 
@@ -211,7 +202,7 @@ impl Core {
     fn slot_to_claim(&self) -> Option<Slot> {
         let layout = &self.cfg.layout;
         let open = |s: &Slot| self.is_available(*s) && self.has_usable_register(*s);
-        let free: Vec<Slot> = self.m.in_state(layout, SLOT_FREE).map(|x| x.0).collect();
+        let free: Vec<Slot> = self.membership.in_state(layout, SLOT_FREE).map(|(slot, _)| slot).collect();
         let own = |s: &&Slot| self.was_last_owner(**s);
         if !free.is_empty() {
             let free: Vec<Slot> = free.into_iter().filter(open).collect();
@@ -234,23 +225,23 @@ impl Core {
     /// Checks after the waiting time whether the claim is unchanged.
     fn confirm_claim(&mut self, c: Claim, out: &mut Vec<Output>) {
         let Some(written) = c.written_ms else { return };
-        let rested = written + self.cfg.timing.claim_ms;
-        if self.m.epoch() != c.epoch {
+        let confirm_at = written + self.cfg.timing.claim_ms;
+        if self.membership.epoch() != c.epoch {
             self.phase = Phase::Joining(None);
             return;
         }
-        if self.now < rested {
-            self.next_beats_read = self.next_beats_read.min(rested);
-            self.next_log_read = self.next_log_read.min(rested);
+        if self.now < confirm_at {
+            self.next_beats_read = self.next_beats_read.min(confirm_at);
+            self.next_log_read = self.next_log_read.min(confirm_at);
             return;
         }
-        let fresh = |t: Option<Ms>| t.is_some_and(|t| t >= rested);
+        let fresh = |t: Option<Ms>| t.is_some_and(|t| t >= confirm_at);
         if !fresh(self.beats_read_ms) || !fresh(self.log_read_ms) {
             return;
         }
-        let stands = self.monitor.beat(c.slot).is_some_and(|b| b.nonce == self.cfg.nonce && b.state == BEAT_JOINING);
-        if stands {
-            self.phase = Phase::Claimed(c.slot, self.m.slot(c.slot).incarnation);
+        let is_intact = self.monitor.beat(c.slot).is_some_and(|b| b.nonce == self.cfg.nonce && b.state == BEAT_JOINING);
+        if is_intact {
+            self.phase = Phase::Claimed(c.slot, self.membership.slot(c.slot).incarnation);
             self.proposal.forget_register(self.now);
             self.next_beat = self.now;
             out.push(Output::Log(format!("claimed slot {}", c.slot)));
@@ -262,10 +253,10 @@ impl Core {
     /// Gives up the claim if it is no longer valid.
     pub(super) fn check_claim(&mut self, slot: Slot, incarnation: Incarnation) {
         let lost = self.monitor.beat(slot).is_some_and(|b| b.nonce != self.cfg.nonce);
-        let taken = self.m.slot(slot).incarnation > incarnation;
-        let twin = self.find_same_name().is_some_and(|(s, _)| s != slot && self.monitor.owner_silent_ms(s) < self.wait_ms(s));
+        let taken = self.membership.slot(slot).incarnation > incarnation;
+        let has_duplicate_name = self.find_same_name().is_some_and(|(s, _)| s != slot && self.monitor.owner_silent_ms(s) < self.wait_ms(s));
         let expired = self.active_until().is_none_or(|end| end <= self.now);
-        if lost || taken || twin || expired || self.find_incompatible().is_some() {
+        if lost || taken || has_duplicate_name || expired || self.find_incompatible().is_some() {
             self.drop_claim();
             self.proposal.forget_register(self.now);
         }

@@ -8,7 +8,7 @@ use crate::types::{Ms, Msg};
 use luna_format::{Epoch, Incarnation, Slot};
 
 /// Maximum messages held for views that are not known yet.
-const EARLY_MESSAGES: usize = 64;
+const MAX_EARLY_MESSAGES: usize = 64;
 
 /// The election in the current view.
 #[derive(Default)]
@@ -29,7 +29,8 @@ impl Election {
             return;
         }
         self.group = RaftGroup::new(view, me, members);
-        (self.leaderless_since, self.next_tick) = (now, now + tick_ms);
+        self.leaderless_since = now;
+        self.next_tick = now + tick_ms;
         for (v, from, bytes) in std::mem::take(&mut self.early) {
             if v > view {
                 self.early.push((v, from, bytes));
@@ -41,7 +42,7 @@ impl Election {
 
     /// Processes a message of a member. Returns whether it was held, because `m` does not contain its view yet.
     pub(super) fn receive(&mut self, view: Epoch, from: (Slot, Incarnation), bytes: Vec<u8>, m: &Membership) -> bool {
-        let is_held = view > m.record.view_epoch && self.early.len() < EARLY_MESSAGES;
+        let is_held = view > m.record.view_epoch && self.early.len() < MAX_EARLY_MESSAGES;
         if is_held {
             self.early.push((view, from, bytes));
         } else {
@@ -50,9 +51,9 @@ impl Election {
         is_held
     }
 
-    fn receive_now(&mut self, view: Epoch, from: (Slot, Incarnation), bytes: &[u8], m: &Membership) {
-        if let Some(g) = self.group.as_mut().filter(|g| g.view() == view && m.is_member(from.0, from.1)) {
-            g.receive(from.0, bytes);
+    fn receive_now(&mut self, view: Epoch, (slot, incarnation): (Slot, Incarnation), bytes: &[u8], m: &Membership) {
+        if let Some(g) = self.group.as_mut().filter(|g| g.view() == view && m.is_member(slot, incarnation)) {
+            g.receive(slot, bytes);
         }
     }
 

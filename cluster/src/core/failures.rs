@@ -14,7 +14,7 @@ const MAX_FAILURES: usize = 32;
 const MIN_LOG_BLOCKS: u64 = 16 * MAX_FAILURES as u64;
 
 #[derive(Clone, Debug)]
-struct Kept {
+struct TrackedFailure {
     failure: PastFailure,
     /// The index of the newest record that contains it.
     recorded_at: Epoch,
@@ -22,13 +22,13 @@ struct Kept {
 
 /// The most recent failures in the log.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Failures(BTreeMap<FailureId, Kept>);
+pub(super) struct Failures(BTreeMap<FailureId, TrackedFailure>);
 
 impl Failures {
     /// Adds the next record.
     pub(super) fn add(&mut self, record: &Record, name_of: &dyn Fn(Slot, Incarnation) -> String) {
         for failure in PastFailure::all_in(record, name_of) {
-            self.0.insert(failure.id, Kept { failure, recorded_at: record.index });
+            self.0.insert(failure.id, TrackedFailure { failure, recorded_at: record.index });
         }
         while self.0.len() > MAX_FAILURES {
             self.0.pop_first();
@@ -44,7 +44,7 @@ impl Failures {
 
     /// A failure that should be recorded again, now that `newest` is the newest record.
     pub(super) fn due(&self, newest: Epoch, log_blocks: u64) -> Option<&PastFailure> {
-        let is_due = |kept: &&Kept| log_blocks >= MIN_LOG_BLOCKS && newest.saturating_sub(kept.recorded_at) >= log_blocks / 2;
+        let is_due = |kept: &&TrackedFailure| log_blocks >= MIN_LOG_BLOCKS && newest.saturating_sub(kept.recorded_at) >= log_blocks / 2;
         self.0.values().find(is_due).map(|kept| &kept.failure)
     }
 }

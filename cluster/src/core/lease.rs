@@ -23,7 +23,7 @@ pub(super) struct Lease {
 }
 
 impl Lease {
-    /// The heartbeat of a claim is on the LUN. It counts at once: a host that is in no record cannot be evicted, and the
+    /// The heartbeat of a claim is on the LUN. It counts immediately: a host that is in no record cannot be evicted, and the
     /// others wait until its claim has been silent for W.
     pub(super) fn claim_written(&mut self, beat: BeatLease) {
         self.valid = Some(beat);
@@ -46,7 +46,7 @@ impl Lease {
 
     /// When the lease ends; `None` if no heartbeat counts yet. `acts_ms` is the time that the current settings allow.
     pub(super) fn end_ms(&self, acts_ms: Ms) -> Option<Ms> {
-        // A shorter lease from a new setting applies at once: the next heartbeat announces it, and the other hosts use
+        // A shorter lease from a new setting applies immediately: the next heartbeat announces it, and the other hosts use
         // it.
         self.valid.map(|l| l.sent + l.acts_ms.min(acts_ms))
     }

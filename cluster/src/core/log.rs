@@ -5,45 +5,45 @@
 //!
 //! `decisions.rs` decides what to propose, `proposal.rs` when.
 
-use super::notes::Notes;
-use super::own_block::SET_BACK;
-use super::proposal::First;
-use super::{Core, Lease, Op, Phase};
+use super::own_block::LUN_ROLLED_BACK;
+use super::proposal::FirstStep;
+use super::summary::LogSummary;
+use super::{Core, HostName, Lease, Op, Phase};
 use crate::membership::{Membership, describe, newest};
 use crate::paxos::Step;
+use crate::types::Refusal;
 use crate::types::*;
 use luna_format::cluster::*;
 use luna_format::{Block, Epoch, Slot};
 use std::collections::BTreeMap;
 
-/// The reason to refuse a host whose map is no longer valid. It can try again at once.
-pub const MAP_CHANGED: &str = "the LUNs of the volume changed while this host joined; mount again";
 /// New log blocks per read.
 const POLL_BLOCKS: u64 = 4;
 
 impl Core {
     /// Reads the whole log: at the start, and when this host is too far behind.
     pub(super) fn scan_log(&mut self, out: &mut Vec<Output>) {
-        let (start, count) = (self.cfg.layout.log_start, self.cfg.layout.log_blocks);
+        let start = self.cfg.layout.log_start;
+        let count = self.cfg.layout.log_blocks;
         self.log_timer();
-        self.read(Op::LogScan { issued: self.now, known: self.m.epoch() }, start, count, out);
+        self.read(Op::LogScan { issued: self.now, known: self.membership.epoch() }, start, count, out);
     }
 
     /// Reads the newest known record and the blocks after it. The known record proves that the LUN still holds the same
-    /// volume: a host that slept must not continue on a new one.
+    /// volume: a host that was suspended must not continue on a new one.
     pub(super) fn read_log(&mut self, out: &mut Vec<Output>) {
         if self.log_read_ms.is_none() {
             return self.scan_log(out);
         }
-        let known = self.m.epoch();
+        let known = self.membership.epoch();
         self.read_log_at(if known == 0 { 1 } else { known % self.cfg.layout.log_blocks }, known, out);
     }
 
     fn read_log_at(&mut self, from: u64, known: Epoch, out: &mut Vec<Output>) {
-        let a = self.cfg.layout;
+        let layout = self.cfg.layout;
         self.log_timer();
         let op = Op::Log { issued: self.now, from, known };
-        self.read(op, a.log_start + from, (POLL_BLOCKS + 1).min(a.log_blocks - from), out);
+        self.read(op, layout.log_start + from, (POLL_BLOCKS + 1).min(layout.log_blocks - from), out);
     }
 
     fn log_timer(&mut self) {
@@ -58,13 +58,14 @@ impl Core {
         if self.log_read_ms.is_some_and(|newer| newer > issued) {
             return;
         }
-        let a = self.cfg.layout;
-        let record = |i: usize, b: &Block| read_record(b, a.volume, a.log_start, a.log_blocks, from + i as u64).ok().flatten();
+        let layout = self.cfg.layout;
+        let record =
+            |i: usize, b: &Block| read_record(b, layout.volume, layout.log_start, layout.log_blocks, from + i as u64).ok().flatten();
         if known > 0 && blocks.first().is_none_or(|b| record(0, b).is_none_or(|r| r.index != known)) {
             return self.scan_log(out);
         }
         // The log is a ring: after its last block continue with the first one.
-        let mut more = from + blocks.len() as u64 == a.log_blocks;
+        let mut more = from + blocks.len() as u64 == layout.log_blocks;
         for (i, b) in blocks.iter().enumerate() {
             // A wrong checksum: the block is being written or torn. The host that chooses this record again will write
             // it again.
@@ -72,15 +73,15 @@ impl Core {
                 more = false;
                 break;
             };
-            if r.index <= self.m.epoch() {
+            if r.index <= self.membership.epoch() {
                 // A known record, or one from the previous round of the ring.
-                if self.m.epoch() - r.index <= POLL_BLOCKS {
+                if self.membership.epoch() - r.index <= POLL_BLOCKS {
                     continue;
                 }
                 more = false;
                 break;
             }
-            if r.index != self.m.epoch() + 1 || r.prev != self.m.chain {
+            if r.index != self.membership.epoch() + 1 || r.prev != self.membership.chain {
                 return self.scan_log(out);
             }
             self.apply_record(Membership::of(r, b), out);
@@ -90,7 +91,7 @@ impl Core {
             }
         }
         self.read_skipped(out);
-        if more && from + blocks.len() as u64 == a.log_blocks {
+        if more && from + blocks.len() as u64 == layout.log_blocks {
             self.read_log_at(0, 0, out);
         } else if more {
             self.read_log(out);
@@ -105,20 +106,20 @@ impl Core {
             return;
         }
         match newest(&self.cfg.layout, blocks) {
-            Some((r, b)) if r.index > self.m.epoch() => {
-                if r.index > self.m.epoch() + 1 {
-                    self.note_all(blocks, r.index);
+            Some((r, b)) if r.index > self.membership.epoch() => {
+                if r.index > self.membership.epoch() + 1 {
+                    self.rebuild_summary(blocks, r.index);
                 }
                 self.apply_record(Membership::of(r, b), out);
             }
             // Each record is durable before the next one is proposed, so a power failure removes only the newest one.
-            Some((r, _)) if r.index + 1 < known => return self.stop_silently(SET_BACK.into(), out),
+            Some((r, _)) if r.index + 1 < known => return self.stop_silently(LUN_ROLLED_BACK.into(), out),
             // This host read the record before it was durable, and the target lost it in a power failure. It was chosen
-            // all the same, so write it again. Not during a proposal: the next read notices it again.
-            Some((r, _)) if r.index < self.m.epoch() && self.phase == Phase::Member && self.proposal.may_write_record() => {
-                self.write_record(self.m.clone(), out);
+            // nevertheless, so write it again. Not during a proposal: the next read notices it again.
+            Some((r, _)) if r.index < self.membership.epoch() && self.phase == Phase::Member && self.proposal.may_write_record() => {
+                self.write_record(self.membership.clone(), out);
             }
-            None if self.m.epoch() > 0 => return self.stop_without_volume(out),
+            None if self.membership.epoch() > 0 => return self.stop_without_volume(out),
             _ => {}
         }
         if self.phase != Phase::Ended {
@@ -126,42 +127,45 @@ impl Core {
         }
     }
 
-    /// Adds a record to what the log tells an administrator.
-    fn note(&mut self, record: &Record) {
-        let mut notes = std::mem::take(&mut self.notes);
-        notes.add(record, self.cfg.layout.log_blocks, &|s, i| self.name_of(s, i));
-        self.notes = notes;
+    /// Adds a record to the log summary.
+    fn add_to_summary(&mut self, record: &Record) {
+        let mut summary = std::mem::take(&mut self.summary);
+        summary.add(record, self.cfg.layout.log_blocks, &|s, i| self.name_of(s, i));
+        self.summary = summary;
     }
 
-    /// The same for all records before `end`, from the whole log: this host has not seen them.
-    fn note_all(&mut self, log: &[Block], end: Epoch) {
-        let (a, mut notes, mut names) = (self.cfg.layout, Notes::default(), BTreeMap::new());
-        for r in ((end + 1).saturating_sub(a.log_blocks).max(1)..end).filter_map(|index| self.record_in(log, 0, index)) {
+    /// Rebuilds the summary from all records before `end` in a full scan, because this host has missed some.
+    fn rebuild_summary(&mut self, log: &[Block], end: Epoch) {
+        let layout = self.cfg.layout;
+        let mut summary = LogSummary::default();
+        let mut names = BTreeMap::new();
+        for r in ((end + 1).saturating_sub(layout.log_blocks).max(1)..end).filter_map(|index| self.record_in(log, 0, index)) {
             if r.decision.kind == DECIDE_JOIN {
                 names.insert((r.decision.slot, r.decision.incarnation), untext(&r.decision.name));
             }
-            notes.add(&r, a.log_blocks, &|s, i| names.get(&(s, i)).cloned().unwrap_or_else(|| self.name_of(s, i)));
+            summary.add(&r, layout.log_blocks, &|s, i| names.get(&(s, i)).cloned().unwrap_or_else(|| self.name_of(s, i)));
         }
-        // one that is damaged is not read again
-        notes.newest = end - 1;
-        self.notes = notes;
+        // Damaged records are not read again.
+        summary.newest = end - 1;
+        self.summary = summary;
     }
 
-    /// The record with this index. `blocks`: a part of the log, from block `first` of it on.
+    /// The record with this index. `blocks` is the part of the log that starts at position `first`.
     fn record_in(&self, blocks: &[Block], first: u64, index: Epoch) -> Option<Record> {
-        let (a, at) = (self.cfg.layout, index % self.cfg.layout.log_blocks);
+        let layout = self.cfg.layout;
+        let at = index % self.cfg.layout.log_blocks;
         let block = blocks.get(usize::try_from(at.checked_sub(first)?).ok()?)?;
-        read_record(block, a.volume, a.log_start, a.log_blocks, at).ok().flatten().filter(|r| r.index == index)
+        read_record(block, layout.volume, layout.log_start, layout.log_blocks, at).ok().flatten().filter(|r| r.index == index)
     }
 
-    /// Another member may send a newer record than the next one. Then this host reads those between them, only for its notes.
+    /// Reads the records that this host skipped when another member sent it a later one. Only the summary needs them.
     fn read_skipped(&mut self, out: &mut Vec<Output>) {
-        let a = self.cfg.layout;
-        // older ones are overwritten
-        let from = (self.notes.newest + 1).max((self.m.epoch() + 1).saturating_sub(a.log_blocks));
-        if from <= self.m.epoch() && !self.requests.has(|o| matches!(o, Op::Skipped { .. })) {
-            let at = from % a.log_blocks;
-            self.read(Op::Skipped { from }, a.log_start + at, (self.m.epoch() + 1 - from).min(a.log_blocks - at), out);
+        let layout = self.cfg.layout;
+        // Older records have been overwritten.
+        let from = (self.summary.newest + 1).max((self.membership.epoch() + 1).saturating_sub(layout.log_blocks));
+        if from <= self.membership.epoch() && !self.requests.has(|o| matches!(o, Op::Skipped { .. })) {
+            let at = from % layout.log_blocks;
+            self.read(Op::Skipped { from }, layout.log_start + at, (self.membership.epoch() + 1 - from).min(layout.log_blocks - at), out);
         }
     }
 
@@ -169,10 +173,10 @@ impl Core {
         let end = from + blocks.len() as u64;
         for index in from..end {
             if let Some(record) = self.record_in(blocks, from % self.cfg.layout.log_blocks, index) {
-                self.note(&record);
+                self.add_to_summary(&record);
             }
         }
-        self.notes.newest = self.notes.newest.max(end - 1);
+        self.summary.newest = self.summary.newest.max(end - 1);
     }
 
     /// The LUN has no record of this volume any more. Write nothing, not even a last heartbeat.
@@ -182,27 +186,27 @@ impl Core {
 
     /// Applies a newer state and reports all changes.
     pub(super) fn apply_record(&mut self, new: Membership, out: &mut Vec<Output>) {
-        let old = std::mem::replace(&mut self.m, new);
-        self.cfg.timing = self.default_timing.with(&self.m.record.settings);
-        if self.me.is_none() && self.m.record.map.front > self.cfg.map && self.admitted_slot().is_none() {
-            // Nothing waits for a host that has not joined before the front moves on.
-            return self.stop_core(MAP_CHANGED.into(), out);
+        let old = std::mem::replace(&mut self.membership, new);
+        self.cfg.timing = self.default_timing.with(&self.membership.record.settings);
+        if self.me.is_none() && self.membership.record.map.front > self.cfg.map && self.admitted_slot().is_none() {
+            // A move of the front does not wait for hosts that have not joined yet.
+            return self.stop_with(Refusal::MapChanged, out);
         }
-        let d = self.m.record.decision;
-        out.push(Output::Log(format!("record {}: {}", self.m.epoch(), describe(&d))));
+        let d = self.membership.record.decision;
+        out.push(Output::Log(format!("record {}: {}", self.membership.epoch(), describe(&d))));
         if d.kind == DECIDE_JOIN {
-            self.names.insert(d.slot, (d.incarnation, untext(&d.name)));
+            self.names.insert(d.slot, HostName { incarnation: d.incarnation, name: untext(&d.name) });
         }
-        if self.m.epoch() == self.notes.newest + 1 {
-            let record = self.m.record;
-            self.note(&record);
+        if self.membership.epoch() == self.summary.newest + 1 {
+            let record = self.membership.record;
+            self.add_to_summary(&record);
         }
         let is_my_event = d.kind == DECIDE_NOTHING && d.method > 0 && self.me == Some((d.slot, d.incarnation));
         if is_my_event && self.events.front().is_some_and(|e| (e.kind, e.value) == (d.method, d.nonce)) {
             self.events.pop_front();
         }
         for s in 0..self.cfg.layout.slots {
-            if old.slot(s).incarnation != self.m.slot(s).incarnation {
+            if old.slot(s).incarnation != self.membership.slot(s).incarnation {
                 // A new owner: its silence starts now.
                 self.monitor.reset_silence(s, self.now);
             }
@@ -216,15 +220,15 @@ impl Core {
             return;
         }
         if let Some(reason) = self.reason_too_old().filter(|_| self.me.is_some()) {
-            return self.stop_core(reason, out);
+            return self.stop_with(reason, out);
         }
-        let dead = self.m.dead();
+        let dead = self.membership.dead();
         for gone in old.dead() {
             if self.announced && !dead.iter().any(|d| (d.slot, d.incarnation) == (gone.slot, gone.incarnation)) {
                 out.push(Output::Takeover(Takeover { slot: gone.slot, incarnation: gone.incarnation, step: TakeoverStep::Release }));
             }
         }
-        self.recovery.apply_record(&self.m, self.now);
+        self.recovery.apply_record(&self.membership, self.now);
         if self.phase != Phase::Member || self.needs_all_heartbeats() {
             self.next_beats_read = self.now;
         }
@@ -239,23 +243,24 @@ impl Core {
     /// Ends the membership if the new state no longer lists this host.
     fn still_member(&mut self, out: &mut Vec<Output>) {
         let Some((slot, incarnation)) = self.me else { return };
-        if self.m.is_owner(slot, incarnation) {
+        if self.membership.is_owner(slot, incarnation) {
             return;
         }
-        let s = *self.m.slot(slot);
+        let s = *self.membership.slot(slot);
         if self.journal_clean && s.state == SLOT_FREE {
             self.phase = Phase::Leaving;
             return self.proposal.stop(self.now);
         }
         self.phase = Phase::Ended;
-        let reason = format!("this host (slot {slot}, incarnation {incarnation}) was evicted: {}", describe(&self.m.record.decision));
+        let reason =
+            format!("this host (slot {slot}, incarnation {incarnation}) was evicted: {}", describe(&self.membership.record.decision));
         out.push(Output::Evicted { reason });
     }
 
     /// The slot for which the new state has admitted this host.
     fn admitted_slot(&self) -> Option<Slot> {
         let mine = |s: &Slot| {
-            let x = self.m.slot(*s);
+            let x = self.membership.slot(*s);
             matches!(x.state, SLOT_MEMBER | SLOT_JOINED) && x.host_id == self.cfg.host_id && x.nonce == self.cfg.nonce
         };
         (0..self.cfg.layout.slots).find(mine)
@@ -265,7 +270,7 @@ impl Core {
     fn check_admitted(&mut self) {
         let Some(slot) = self.admitted_slot() else { return };
         if matches!(self.phase, Phase::Claimed(..)) {
-            // All members had their time to return. A connection of a host that was no member gives them no more.
+            // The members have had their time to return. Connections made before this host joined must not extend it.
             self.monitor.forget_links();
         }
         if !matches!(self.phase, Phase::Claimed(s, _) if s == slot) {
@@ -273,19 +278,21 @@ impl Core {
             self.proposal.forget_register(self.now);
         }
         self.proposal.stop(self.now);
-        self.me = Some((slot, self.m.slot(slot).incarnation));
-        (self.phase, self.next_ask) = (Phase::Member, 0);
+        self.me = Some((slot, self.membership.slot(slot).incarnation));
+        self.phase = Phase::Member;
+        self.next_ask = 0;
         self.check_register_soon();
-        (self.next_beat, self.lease) = (self.now, Lease::default());
+        self.next_beat = self.now;
+        self.lease = Lease::default();
     }
 
-    /// Accepts a record from another member, which wrote it to the log, forced, before sending it. It does not renew
+    /// Accepts a record from another member, which wrote it to the log with FUA before sending it. It does not renew
     /// the lease: that requires a read of the LUN.
     pub(super) fn receive_record(&mut self, index: Epoch, record: &[u8], out: &mut Vec<Output>) {
-        let a = self.cfg.layout;
+        let layout = self.cfg.layout;
         let Some(block) = Block::from_slice(record).filter(|_| self.phase == Phase::Member) else { return };
-        let read = read_record(&block, a.volume, a.log_start, a.log_blocks, index % a.log_blocks).ok().flatten();
-        if let Some(r) = read.filter(|r| r.index == index && index > self.m.epoch()) {
+        let read = read_record(&block, layout.volume, layout.log_start, layout.log_blocks, index % layout.log_blocks).ok().flatten();
+        if let Some(r) = read.filter(|r| r.index == index && index > self.membership.epoch()) {
             self.apply_record(Membership::of(r, &block), out);
         }
     }
@@ -302,10 +309,10 @@ impl Core {
         }
         let Some(wanted) = self.next_decision() else { return };
         let time = if self.day_offset_ms > 0 { self.day_offset_ms + self.now } else { 0 };
-        match self.proposal.begin(self.m.epoch(), wanted.at(time)) {
-            First::ReadRegister => self.read(Op::PxOwn, self.cfg.layout.px(slot), 1, out),
-            First::WriteRecord => self.write_record(self.m.clone(), out),
-            First::Paxos(step) => self.run_paxos_step(step, out),
+        match self.proposal.begin(self.membership.epoch(), wanted.at(time)) {
+            FirstStep::ReadRegister => self.read(Op::PxOwn, self.cfg.layout.px(slot), 1, out),
+            FirstStep::WriteRecord => self.write_record(self.membership.clone(), out),
+            FirstStep::Paxos(step) => self.run_paxos_step(step, out),
         }
     }
 
@@ -315,7 +322,7 @@ impl Core {
         self.requests.has(is_part) || !self.proposal.is_idle(self.now)
     }
 
-    /// Writes the record of `m` to the log, forced. All hosts write the same bytes.
+    /// Writes the record of `m` to the log with FUA. All hosts write the same bytes.
     fn write_record(&mut self, m: Membership, out: &mut Vec<Output>) {
         let block = self.cfg.layout.log(m.epoch());
         let bytes = Box::new(seal_record(&m.record, self.cfg.layout.volume, block));
@@ -327,12 +334,16 @@ impl Core {
     pub(super) fn log_written(&mut self, out: &mut Vec<Output>) {
         let Some(m) = self.proposal.record_written() else { return };
         // I1, also checked in release builds: to continue would mean two clusters on one volume.
-        assert!(m.epoch() != self.m.epoch() || m.chain == self.m.chain, "two different records {} were chosen", m.epoch());
-        if m.epoch() == self.m.epoch() + 1 {
+        assert!(
+            m.epoch() != self.membership.epoch() || m.chain == self.membership.chain,
+            "two different records {} were chosen",
+            m.epoch()
+        );
+        if m.epoch() == self.membership.epoch() + 1 {
             self.apply_record(m, out);
         }
-        let index = self.m.epoch();
-        let record = seal_record(&self.m.record, self.cfg.layout.volume, self.cfg.layout.log(index)).0.to_vec();
+        let index = self.membership.epoch();
+        let record = seal_record(&self.membership.record, self.cfg.layout.volume, self.cfg.layout.log(index)).0.to_vec();
         self.send_to_members(&Msg::Nudge { index, record }, out);
     }
 
@@ -345,17 +356,17 @@ impl Core {
     /// Performs the next step of the proposer.
     pub(super) fn run_paxos_step(&mut self, step: Step, out: &mut Vec<Output>) {
         let Some(slot) = self.register() else { return self.proposal.stop(self.now) };
-        let a = self.cfg.layout;
+        let layout = self.cfg.layout;
         match step {
             // Check the lease just before each write of the register.
             Step::Write(_) if !self.holds_register() => self.proposal.stop(self.now),
             Step::Write(px) => self.write_register(slot, &px, out),
-            Step::ReadAll => self.read(Op::PxAll, a.px_start, u64::from(a.slots), out),
-            // Hosts that left out the register of this one, because it was damaged, rely on the end of its lease or claim.
+            Step::ReadAll => self.read(Op::PxAll, layout.px_start, u64::from(layout.slots), out),
+            // Hosts that ignored this host's damaged register rely on it to stop when its lease or claim expires.
             Step::Chosen(_) if !self.holds_register() => self.proposal.stop(self.now),
             Step::Chosen(v) => {
-                if self.proposal.chosen() == self.m.epoch() + 1 {
-                    let (m, _) = self.m.after(&a, &v);
+                if self.proposal.chosen() == self.membership.epoch() + 1 {
+                    let (m, _) = self.membership.after(&layout, &v);
                     self.write_record(m, out);
                 }
             }

@@ -23,7 +23,8 @@ impl Core {
             _ => (5 * t.poll_ms).min(t.beat_ms / 2),
         };
         self.next_beats_read = self.now + every.max(1);
-        let (start, count) = (self.cfg.layout.beat_start, u64::from(self.cfg.layout.slots));
+        let start = self.cfg.layout.beat_start;
+        let count = u64::from(self.cfg.layout.slots);
         self.read(Op::Beats { issued: self.now }, start, count, out);
     }
 
@@ -32,7 +33,7 @@ impl Core {
     fn expects_beat(&self) -> bool {
         let soon = |s: Slot| self.monitor.silent_ms(s) < 2 * self.cfg.timing.beat_ms;
         let new = |(s, i): (Slot, Incarnation)| self.monitor.beat_of(s, i).is_none() && soon(s);
-        self.m.in_state(&self.cfg.layout, SLOT_JOINED).any(new) && self.is_acting()
+        self.membership.in_state(&self.cfg.layout, SLOT_JOINED).any(new) && self.is_acting()
     }
 
     /// Whether this host needs to read all heartbeats regularly: it acts for the cluster, recovers a failed host, or
@@ -40,8 +41,8 @@ impl Core {
     pub(super) fn needs_all_heartbeats(&self) -> bool {
         let unread = |(s, i): (Slot, Incarnation)| self.monitor.beat_of(s, i).is_none();
         self.is_acting()
-            || self.m.dead().iter().any(|d| self.is_recoverer(d.slot))
-            || self.m.in_state(&self.cfg.layout, SLOT_MEMBER).any(unread)
+            || self.membership.dead().iter().any(|d| self.is_recoverer(d.slot))
+            || self.membership.in_state(&self.cfg.layout, SLOT_MEMBER).any(unread)
     }
 
     pub(super) fn beats_read(&mut self, blocks: &[Block], issued: Ms, out: &mut Vec<Output>) {
@@ -49,18 +50,18 @@ impl Core {
             // This read was stuck. Its old content would look like a change.
             return;
         }
-        self.update_pace();
+        self.update_latency();
         let changed = self.monitor.update(&self.cfg.layout, blocks, issued, self.now, self.cfg.timing.beat_ms);
         self.beats_read_ms = Some(issued);
         let is_copy = |b: &Beat| b.nonce == self.cfg.nonce && self.own_beats.is_foreign(b);
         if (0..self.cfg.layout.slots).any(|s| self.monitor.beat(s).is_some_and(is_copy)) {
-            return self.stop_as_copy(out);
+            return self.stop_as_clone(out);
         }
         self.log_silent_members(out);
         self.send_digest(out);
         let members = changed.iter().any(|s| {
-            let i = self.m.slot(*s).incarnation;
-            self.m.is_member(*s, i) && self.monitor.beat_of(*s, i).is_some()
+            let i = self.membership.slot(*s).incarnation;
+            self.membership.is_member(*s, i) && self.monitor.beat_of(*s, i).is_some()
         });
         if members && self.announced && self.phase == Phase::Member {
             out.push(Output::View(self.view()));
@@ -70,12 +71,16 @@ impl Core {
     /// Logs once per member that it has become silent on the LUN.
     fn log_silent_members(&mut self, out: &mut Vec<Output>) {
         let t = self.cfg.timing;
-        for (s, i) in self.m.in_state(&self.cfg.layout, SLOT_MEMBER).filter(|x| Some(*x) != self.me) {
-            let (is_silent, bit) = (self.monitor.is_silent(s, &t), 1 << s);
+        for (s, i) in self.membership.in_state(&self.cfg.layout, SLOT_MEMBER).filter(|x| Some(*x) != self.me) {
+            let is_silent = self.monitor.is_silent(s, &t);
+            let bit = 1 << s;
             if is_silent && self.reported_silent & bit == 0 {
-                let (name, seconds) = (self.name_of(s, i), t.away_ms.max(t.lease_ms) / 1000);
+                let name = self.name_of(s, i);
+                let seconds = t.away_ms.max(t.lease_ms) / 1000;
+                let condition =
+                    if self.requests_eviction(s, i) { "because it has on_evict set" } else { "if another host needs its locks" };
                 let text = format!(
-                    "host {name} (slot {s}) writes no heartbeats; if another host needs its locks, it is evicted after {seconds} s, \
+                    "host {name} (slot {s}) writes no heartbeats; {condition}, it is evicted after {seconds} s, \
                      or sooner if its network is also down"
                 );
                 out.push(Output::Log(text));
@@ -87,15 +92,15 @@ impl Core {
     /// Processes a digest: the coordinator has read the heartbeats, so this host can read less often. It reads soon if
     /// the contents have changed or a host is silent, and always if no digest arrives for a few periods.
     pub(super) fn receive_digest(&mut self, from: Option<(Slot, Incarnation)>, news: u32, silent: &[u32]) {
-        let is_leader = from.is_some_and(|(s, i)| self.m.is_member(s, i) && self.coordinator() == Some(s));
+        let is_leader = from.is_some_and(|(s, i)| self.membership.is_member(s, i) && self.coordinator() == Some(s));
         if !is_leader || self.phase != Phase::Member || !self.announced {
             return;
         }
         let t = self.cfg.timing;
-        let is_well = self.monitor.apply_digest(silent, self.m.member_bits(), self.now, t.beat_ms);
+        let is_healthy = self.monitor.apply_digest(silent, self.membership.member_bits(), self.now, t.beat_ms);
         if self.monitor.content_hash() != news {
             self.read_beats_soon(t.beat_ms / 2);
-        } else if !is_well {
+        } else if !is_healthy {
             self.read_beats_soon(t.beat_ms);
         } else if !self.needs_all_heartbeats() && !self.has_suspect() && !self.monitor.is_waiting_for_lock(self.now) {
             let latest = self.beats_read_ms.unwrap_or(0) + t.lease_ms;
@@ -109,11 +114,12 @@ impl Core {
             return;
         }
         let news = self.monitor.content_hash();
-        // A suspicious coordinator reads more often than the others need digests.
-        if self.last_digest.1 == news && self.now < self.last_digest.0 + self.cfg.timing.beat_ms {
+        // A coordinator that suspects a member reads more often than the others need digests.
+        if self.last_digest_hash == news && self.now < self.last_digest_ms + self.cfg.timing.beat_ms {
             return;
         }
-        self.last_digest = (self.now, news);
+        self.last_digest_ms = self.now;
+        self.last_digest_hash = news;
         let digest = Msg::Digest { news, silent: self.monitor.silence(self.cfg.layout.slots, self.now) };
         self.send_to_members(&digest, out);
     }
@@ -125,7 +131,7 @@ impl Core {
             return;
         }
         self.next_ask = self.now + JOIN_REQUEST_MS;
-        let members: Vec<_> = self.m.in_state(&self.cfg.layout, SLOT_MEMBER).filter(|x| Some(*x) != self.me).collect();
+        let members: Vec<_> = self.membership.in_state(&self.cfg.layout, SLOT_MEMBER).filter(|x| Some(*x) != self.me).collect();
         let (read, unread): (Vec<_>, Vec<_>) = members.into_iter().partition(|(s, i)| self.monitor.beat_of(*s, *i).is_some());
         if unread.is_empty() {
             self.unread_since = None;
@@ -139,23 +145,23 @@ impl Core {
 
     /// Another member has asked for a heartbeat.
     pub(super) fn send_heartbeat(&self, from: Option<(Slot, Incarnation)>, slot: Slot, out: &mut Vec<Output>) {
-        let a = self.cfg.layout;
-        let Some((to, _)) = from.filter(|(s, i)| self.m.is_member(*s, *i) && slot < a.slots) else { return };
-        if let Some(beat) = self.monitor.beat_of(slot, self.m.slot(slot).incarnation) {
-            let block = seal_beat(beat, a.volume, a.beat(slot), slot).0.to_vec();
+        let layout = self.cfg.layout;
+        let Some((to, _)) = from.filter(|(s, i)| self.membership.is_member(*s, *i) && slot < layout.slots) else { return };
+        if let Some(beat) = self.monitor.beat_of(slot, self.membership.slot(slot).incarnation) {
+            let block = seal_beat(beat, layout.volume, layout.beat(slot), slot).0.to_vec();
             out.push(Output::Send { to, msg: Msg::Heartbeat { slot, block } });
         }
     }
 
     /// A heartbeat that this host cannot read. Only a member may send it: it could also have written it to the LUN.
     pub(super) fn receive_heartbeat(&mut self, from: Option<(Slot, Incarnation)>, slot: Slot, block: &[u8], out: &mut Vec<Output>) {
-        let a = self.cfg.layout;
-        let is_missing = slot < a.slots && self.monitor.beat_of(slot, self.m.slot(slot).incarnation).is_none();
-        if !is_missing || !self.announced || !from.is_some_and(|(s, i)| self.m.is_member(s, i)) {
+        let layout = self.cfg.layout;
+        let is_missing = slot < layout.slots && self.monitor.beat_of(slot, self.membership.slot(slot).incarnation).is_none();
+        if !is_missing || !self.announced || !from.is_some_and(|(s, i)| self.membership.is_member(s, i)) {
             return;
         }
-        let beat = Block::from_slice(block).and_then(|b| read_beat(&b, a.volume, a.beat(slot), slot).ok().flatten());
-        if let Some(beat) = beat.filter(|b| b.incarnation == self.m.slot(slot).incarnation) {
+        let beat = Block::from_slice(block).and_then(|b| read_beat(&b, layout.volume, layout.beat(slot), slot).ok().flatten());
+        if let Some(beat) = beat.filter(|b| b.incarnation == self.membership.slot(slot).incarnation) {
             self.monitor.learn(slot, beat, self.now);
             out.push(Output::View(self.view()));
         }
@@ -171,7 +177,8 @@ impl Core {
     /// acts for the cluster, or because the member is the coordinator. Non-members do not count: their connection may stay
     /// reset forever.
     pub(super) fn has_suspect(&self) -> bool {
-        let (acts, leader) = (self.is_acting(), self.coordinator());
-        self.monitor.has_doubt(|s| self.m.slot(s).state == SLOT_MEMBER && (acts || leader.is_none_or(|l| l == s)))
+        let acts = self.is_acting();
+        let leader = self.coordinator();
+        self.monitor.has_link_failure(|s| self.membership.slot(s).state == SLOT_MEMBER && (acts || leader.is_none_or(|l| l == s)))
     }
 }

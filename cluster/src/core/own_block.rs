@@ -1,8 +1,8 @@
-//! Reads the heartbeat block of this host before each new heartbeat, and stops the host if it was copied or the LUN was set back.
+//! Reads the heartbeat block of this host before each new heartbeat, and stops the host if it was cloned or the LUN was rolled back.
 //!
-//! `own_beats.rs` judges what the block contains.
+//! `own_beats.rs` classifies the content of the block.
 
-use super::own_beats::{LATEST_REPEAT, Sight};
+use super::own_beats::{BeatVerdict, DUPLICATE_WINDOW_LEASES};
 use super::{Core, Op, Role};
 use crate::types::*;
 use luna_format::cluster::*;
@@ -11,10 +11,10 @@ use luna_format::{Block, Slot};
 /// After this number of failed reads in a row, the heartbeat is written without one.
 const MAX_FAILED_READS: u32 = 3;
 
-const COPIED: &str = "another copy of this host uses the volume: its machine was copied or set back with its memory while the volume was \
+const HOST_CLONED: &str = "another copy of this host uses the volume: its machine was copied or set back with its memory while the volume was \
                       mounted; unmount here, then mount again, a copy under a host name of its own";
 
-pub(super) const SET_BACK: &str = "the LUN has an older content than before: it was set back while the volume was mounted; unmount on all \
+pub(super) const LUN_ROLLED_BACK: &str = "the LUN has an older content than before: it was set back while the volume was mounted; unmount on all \
                                    hosts, set it back again, then mount";
 
 impl Core {
@@ -34,15 +34,15 @@ impl Core {
         let Some((slot, state)) = self.beat_to_write() else { return };
         let at = self.cfg.layout.beat(slot);
         let beat = blocks.first().and_then(|b| read_beat(b, self.cfg.layout.volume, at, slot).ok().flatten());
-        let judge = |b| self.own_beats.judge(&b, durable, self.repeat_ms());
-        match beat.filter(|b| b.nonce == self.cfg.nonce).map_or(Sight::Alone, judge) {
-            Sight::Alone => self.write_member_beat(slot, state, out),
-            Sight::Copied => self.stop_as_copy(out),
-            Sight::SetBack => {
-                // A copy of this host can cause the same: it was made while this heartbeat was in flight, and has sent it again.
-                // The next one tells that copy to stop, too.
+        let classify = |b| self.own_beats.classify(&b, durable, self.duplicate_window_ms());
+        match beat.filter(|b| b.nonce == self.cfg.nonce).map_or(BeatVerdict::Consistent, classify) {
+            BeatVerdict::Consistent => self.write_member_beat(slot, state, out),
+            BeatVerdict::Cloned => self.stop_as_clone(out),
+            BeatVerdict::RolledBack => {
+                // A clone of this host has the same effect if it was made while this heartbeat was in flight, and has resent it. One more
+                // heartbeat makes that clone stop too.
                 self.write_member_beat(slot, state, out);
-                self.stop_silently(SET_BACK.into(), out);
+                self.stop_silently(LUN_ROLLED_BACK.into(), out);
             }
         }
     }
@@ -59,18 +59,18 @@ impl Core {
 
     fn write_member_beat(&mut self, slot: Slot, state: u32, out: &mut Vec<Output>) {
         if self.may_beat() {
-            let forced = self.own_beats.must_force(self.now, self.repeat_ms());
+            let forced = self.own_beats.needs_fua(self.now, self.duplicate_window_ms());
             self.write_beat(slot, state, forced, self.beat_op(Role::Member), out);
         }
     }
 
-    fn repeat_ms(&self) -> Ms {
-        LATEST_REPEAT * self.cfg.timing.lease_ms
+    fn duplicate_window_ms(&self) -> Ms {
+        DUPLICATE_WINDOW_LEASES * self.cfg.timing.lease_ms
     }
 
-    /// Another process has the identity of this one. This one has read it first, so it is the one that stops.
-    pub(super) fn stop_as_copy(&mut self, out: &mut Vec<Output>) {
+    /// Another process has the same identity. This process detected that first, so it is the one that stops.
+    pub(super) fn stop_as_clone(&mut self, out: &mut Vec<Output>) {
         self.is_copied = true;
-        self.stop_silently(COPIED.into(), out);
+        self.stop_silently(HOST_CLONED.into(), out);
     }
 }

@@ -1,6 +1,6 @@
-//! What this host does to get a decision into the log: its Paxos proposer, and the record that it writes.
+//! The state of this host's proposal: its Paxos proposer, and the record that it is writing to the log.
 //!
-//! Invariant: record k+1 is proposed only after *this host* has written record k to the LUN, forced. Otherwise a power
+//! Invariant: record k+1 is proposed only after *this host* has written record k to the LUN with FUA. Otherwise a power
 //! failure could remove record k while the registers already work on k+1.
 
 use crate::membership::Membership;
@@ -11,8 +11,8 @@ use luna_format::{Epoch, Slot};
 
 /// The first step of a proposal.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum First {
-    /// Read the own register, then call [`Proposal::set_register`].
+pub(super) enum FirstStep {
+    /// Read this host's register, then call [`Proposal::set_register`].
     ReadRegister,
     /// Write the newest known record to the log.
     WriteRecord,
@@ -23,7 +23,7 @@ pub(super) enum First {
 /// The proposal of this host. There is at most one at a time.
 #[derive(Default)]
 pub(super) struct Proposal {
-    /// `None` if the own register must be read first.
+    /// `None` if this host's register must be read first.
     proposer: Option<Proposer>,
     is_running: bool,
     /// No proposal starts before this time.
@@ -32,8 +32,8 @@ pub(super) struct Proposal {
     conflicts: u64,
     /// The record that is being written to the log.
     writing: Option<Membership>,
-    /// Up to this index, this host has written the records forced.
-    forced_epoch: Epoch,
+    /// Index of the newest record that this host has written with FUA.
+    durable_epoch: Epoch,
 }
 
 impl Proposal {
@@ -43,13 +43,13 @@ impl Proposal {
     }
 
     /// Proposes `wanted` as the record after `known`, unless something else must happen first.
-    pub(super) fn begin(&mut self, known: Epoch, wanted: Decision) -> First {
-        let Some(p) = &mut self.proposer else { return First::ReadRegister };
-        if self.forced_epoch < known {
-            return First::WriteRecord;
+    pub(super) fn begin(&mut self, known: Epoch, wanted: Decision) -> FirstStep {
+        let Some(p) = &mut self.proposer else { return FirstStep::ReadRegister };
+        if self.durable_epoch < known {
+            return FirstStep::WriteRecord;
         }
         self.is_running = true;
-        First::Paxos(p.begin(known + 1, wanted))
+        FirstStep::Paxos(p.begin(known + 1, wanted))
     }
 
     /// Stops the current proposal. The next one starts at `at` or later.
@@ -61,19 +61,21 @@ impl Proposal {
         }
     }
 
-    /// Stops the current proposal, and reads the register before the next one: this host has another one now, or none. A record that it has
-    /// chosen, but not written, is in the registers. From now on, only who reads them may write it: others may have decided without this host.
+    /// Stops the current proposal because this host has changed or lost its register; the next proposal reads the register first. A record
+    /// that is chosen but not written is dropped. It survives in the registers, and only a proposer that reads them again may write it,
+    /// because others may have decided without this host.
     pub(super) fn forget_register(&mut self, at: Ms) {
         self.stop(at);
-        (self.proposer, self.writing) = (None, None);
+        self.proposer = None;
+        self.writing = None;
     }
 
-    /// The content of the own register, which is that of `slot`.
+    /// The content of this host's register, which is that of `slot`.
     pub(super) fn set_register(&mut self, slot: Slot, own: Option<Paxos>) {
         self.proposer = Some(Proposer::new(slot, own));
     }
 
-    /// What the own register must contain; `None` if this host has not read it yet.
+    /// What this host's register must contain; `None` if this host has not read it yet.
     pub(super) fn register(&self) -> Option<Paxos> {
         self.proposer.as_ref().map(Proposer::register)
     }
@@ -83,7 +85,7 @@ impl Proposal {
         self.is_running && self.proposer.as_ref().is_some_and(|p| p.instance() == known + 1)
     }
 
-    /// The write of the own register has completed. `None` if the proposal was stopped meanwhile.
+    /// The write of this host's register has completed. `None` if the proposal was stopped meanwhile.
     pub(super) fn register_written(&mut self) -> Option<Step> {
         self.proposer.as_mut().filter(|_| self.is_running).map(Proposer::written)
     }
@@ -95,7 +97,8 @@ impl Proposal {
 
     /// The proposal has ended with a chosen decision. Returns the index of its record.
     pub(super) fn chosen(&mut self) -> Epoch {
-        (self.is_running, self.conflicts) = (false, 0);
+        self.is_running = false;
+        self.conflicts = 0;
         self.proposer.as_ref().map_or(0, Proposer::instance)
     }
 
@@ -122,10 +125,10 @@ impl Proposal {
         self.writing = Some(m);
     }
 
-    /// The record is in the log, forced. Returns its state.
+    /// The record is durable in the log. Returns its state.
     pub(super) fn record_written(&mut self) -> Option<Membership> {
         let m = self.writing.take()?;
-        self.forced_epoch = self.forced_epoch.max(m.epoch());
+        self.durable_epoch = self.durable_epoch.max(m.epoch());
         Some(m)
     }
 
@@ -162,13 +165,13 @@ mod tests {
     fn the_next_record_waits_until_this_host_has_written_the_last_one() {
         let mut p = Proposal::default();
         p.set_register(2, None);
-        assert_eq!(p.begin(7, wanted()), First::WriteRecord, "another host has written record 7, perhaps only to a cache");
+        assert_eq!(p.begin(7, wanted()), FirstStep::WriteRecord, "another host has written record 7, perhaps only to a cache");
         p.start_record(state(7));
         p.record_failed(50);
         assert!(!p.is_idle(49) && p.is_idle(50) && p.unwritten().is_some_and(|m| m.epoch() == 7));
-        assert_eq!(p.begin(7, wanted()), First::WriteRecord);
+        assert_eq!(p.begin(7, wanted()), FirstStep::WriteRecord);
         assert!(p.record_written().is_some_and(|m| m.epoch() == 7) && p.unwritten().is_none());
-        assert!(matches!(p.begin(7, wanted()), First::Paxos(Step::Write(px)) if px.instance == 8));
+        assert!(matches!(p.begin(7, wanted()), FirstStep::Paxos(Step::Write(px)) if px.instance == 8));
         assert!(!p.is_idle(100), "one proposal at a time");
         assert!(!p.may_write_record(), "its completion would count for the record of this proposal");
     }
@@ -176,13 +179,13 @@ mod tests {
     #[test]
     fn the_own_register_is_read_before_it_is_written() {
         let mut p = Proposal::default();
-        assert_eq!(p.begin(0, wanted()), First::ReadRegister);
+        assert_eq!(p.begin(0, wanted()), FirstStep::ReadRegister);
         p.set_register(2, None);
-        assert!(matches!(p.begin(0, wanted()), First::Paxos(Step::Write(_))));
+        assert!(matches!(p.begin(0, wanted()), FirstStep::Paxos(Step::Write(_))));
         p.forget_register(20);
         assert_eq!(p.register_written(), None, "the write was in flight");
         assert!(!p.is_idle(19) && p.is_idle(20));
-        assert_eq!(p.begin(0, wanted()), First::ReadRegister);
+        assert_eq!(p.begin(0, wanted()), FirstStep::ReadRegister);
     }
     /// A host claimed a slot, chose a record that it could not write, and lost its claim. Then others may have decided the same record without
     /// this host.

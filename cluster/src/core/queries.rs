@@ -12,12 +12,12 @@ fn known_size_of(b: &Beat) -> KnownSize {
 impl Core {
     /// What the newest record says about the map.
     pub fn map(&self) -> MapState {
-        self.m.record.map
+        self.membership.record.map
     }
 
     /// Members that have not announced yet that they use the valid map.
     pub fn members_with_old_map(&self) -> Vec<String> {
-        let valid = self.m.record.map.version;
+        let valid = self.membership.record.map.version;
         if valid == 0 {
             return Vec::new();
         }
@@ -25,18 +25,18 @@ impl Core {
             let known = if self.me == Some((*s, *i)) { Some(self.known_size) } else { self.monitor.beat_of(*s, *i).map(known_size_of) };
             known.is_none_or(|k| u64::from(k.map) < valid)
         };
-        self.m.owners(&self.cfg.layout).filter(is_late).map(|(s, i)| self.name_of(s, i)).collect()
+        self.membership.owners(&self.cfg.layout).filter(is_late).map(|(s, i)| self.name_of(s, i)).collect()
     }
 
-    /// Failed hosts that are not recovered. They may have written by an older map.
+    /// Failed hosts that are not recovered. They may have written through an older map.
     pub fn failed_hosts(&self) -> Vec<String> {
-        self.m.dead().iter().map(|d| self.name_of(d.slot, d.incarnation)).collect()
+        self.membership.dead().iter().map(|d| self.name_of(d.slot, d.incarnation)).collect()
     }
 
     /// Milliseconds since the slot's owner was last alive, as far as this host or the coordinator has read. `None`
     /// before the first read.
     pub fn beat_age_ms(&self, slot: Slot, now_ms: Ms) -> Option<Ms> {
-        self.monitor.last_sign_ms(slot).map(|at| now_ms.saturating_sub(at))
+        self.monitor.last_alive_ms(slot).map(|at| now_ms.saturating_sub(at))
     }
 
     /// [`Beat::sent_ms`] of the newest heartbeat of this host whose write has succeeded; 0 before the first one.
@@ -51,25 +51,25 @@ impl Core {
 
     /// The host name of an incarnation; empty if unknown.
     pub fn name_of(&self, slot: Slot, incarnation: Incarnation) -> String {
-        let known = self.names.get(&slot).filter(|n| n.0 == incarnation).map(|n| n.1.clone());
+        let known = self.names.get(&slot).filter(|n| n.incarnation == incarnation).map(|n| n.name.clone());
         known.or_else(|| self.monitor.beat_of(slot, incarnation).map(|b| untext(&b.name))).unwrap_or_default()
     }
 
     /// Hosts that have failed, were recovered, and have not joined again; with the time of day in milliseconds, 0 if unknown. All hosts give
     /// the same answer.
     pub fn lost_hosts(&self) -> Vec<(String, u64)> {
-        let members: Vec<String> = self.m.owners(&self.cfg.layout).map(|(s, i)| self.name_of(s, i)).collect();
-        self.notes.lost().filter(|(name, _)| !members.contains(name)).map(|(name, ms)| (name.clone(), ms)).collect()
+        let members: Vec<String> = self.membership.owners(&self.cfg.layout).map(|(s, i)| self.name_of(s, i)).collect();
+        self.summary.lost().filter(|(name, _)| !members.contains(name)).map(|(name, ms)| (name.clone(), ms)).collect()
     }
 
     /// Whether the records say that the volume is full.
     pub fn is_full(&self) -> bool {
-        self.notes.is_full()
+        self.summary.is_full()
     }
 
-    /// Whether the records say that the storage below a LUN is full.
+    /// Whether the records say that the backing storage of a LUN is full.
     pub fn is_storage_full(&self) -> bool {
-        self.notes.is_storage_full()
+        self.summary.is_storage_full()
     }
 
     /// For how long the slot's owner has written no heartbeat, as far as this host or the coordinator has read. While neither reaches the
@@ -78,9 +78,9 @@ impl Core {
         self.monitor.known_silence_ms(slot)
     }
 
-    /// The random number of the process with this incarnation; 0 if the slot has a new owner.
+    /// The nonce of the process with this incarnation; 0 if the slot has a new owner.
     pub fn nonce_of(&self, slot: Slot, incarnation: Incarnation) -> u64 {
-        let s = self.m.slot(slot);
+        let s = self.membership.slot(slot);
         if s.incarnation == incarnation { s.nonce } else { 0 }
     }
 
@@ -89,27 +89,29 @@ impl Core {
     /// the kernel of such a host are rejected. `None` if this host did not leave normally.
     pub fn leaves_fenced_behind(&self) -> Option<bool> {
         let (s, i) = self.me?;
-        let (layout, slot) = (&self.cfg.layout, self.m.slot(s));
-        let has_left = slot.incarnation == i && slot.state == SLOT_FREE && !self.m.was_fenced(s);
-        has_left.then(|| (0..layout.slots).any(|s| self.m.was_fenced(s)))
+        let layout = &self.cfg.layout;
+        let slot = self.membership.slot(s);
+        let has_left = slot.incarnation == i && slot.state == SLOT_FREE && !self.membership.was_fenced(s);
+        has_left.then(|| (0..layout.slots).any(|s| self.membership.was_fenced(s)))
     }
 
     /// Whether the FENCED record of this incarnation is chosen.
     pub fn is_fenced(&self, slot: Slot, incarnation: Incarnation) -> bool {
-        self.m.slot(slot).incarnation == incarnation && self.m.slot(slot).state == SLOT_FENCED
+        self.membership.slot(slot).incarnation == incarnation && self.membership.slot(slot).state == SLOT_FENCED
     }
 
-    /// Whether this host may still use the LUN as far as the log says. Then it takes back a reservation key that another member removes.
+    /// Whether this host is a member and the log still lists the given incarnation, which would then register its reservation key again if
+    /// this host removed it.
     pub fn may_register_again(&self, slot: Slot, incarnation: Incarnation) -> bool {
-        self.phase == Phase::Member && self.m.is_owner(slot, incarnation)
+        self.phase == Phase::Member && self.membership.is_owner(slot, incarnation)
     }
 
-    /// Whether another process has the identity of this one, and uses what belongs to it.
+    /// Whether this process stopped because a clone of it uses the same identity.
     pub fn is_copied(&self) -> bool {
         self.is_copied
     }
 
-    /// Whether a watchdog resets the machine of this incarnation when its lease ends.
+    /// Whether a watchdog resets the host of this incarnation when its lease ends.
     pub fn has_watchdog(&self, slot: Slot, incarnation: Incarnation) -> bool {
         self.monitor.has_watchdog(slot, incarnation)
     }
@@ -124,21 +126,21 @@ impl Core {
             let (known_size, level) = self.monitor.beat_of(s, i).map(of).unwrap_or_default();
             (self.name_of(s, i), known_size, level)
         };
-        self.m.in_state(&self.cfg.layout, SLOT_MEMBER).map(one).collect()
+        self.membership.in_state(&self.cfg.layout, SLOT_MEMBER).map(one).collect()
     }
 
     /// Names of members that have no path to the LUN, but answer on the network. A joining host gives them the time `away_ms`.
     pub fn cut_off(&self) -> Vec<String> {
         let t = &self.cfg.timing;
         let is_cut_off = |(s, _): &(Slot, Incarnation)| self.monitor.silent_ms(*s) > 2 * t.beat_ms && self.monitor.may_return(*s, t);
-        let others = self.m.in_state(&self.cfg.layout, SLOT_MEMBER).filter(|x| Some(*x) != self.me);
+        let others = self.membership.in_state(&self.cfg.layout, SLOT_MEMBER).filter(|x| Some(*x) != self.me);
         others.filter(is_cut_off).map(|(s, i)| self.name_of(s, i)).collect()
     }
 
     /// Names of hosts that own a slot but are silent. A joining host may have to wait until they are considered failed.
     pub fn silent(&self) -> Vec<String> {
         let layout = &self.cfg.layout;
-        let taken = self.m.owners(layout).chain(self.m.in_state(layout, SLOT_EVICTED)).map(|x| x.0);
+        let taken = self.membership.owners(layout).chain(self.membership.in_state(layout, SLOT_EVICTED)).map(|(slot, _)| slot);
         let name = |s| self.monitor.beat(s).map_or_else(|| format!("the host in slot {s}"), |b| untext(&b.name));
         taken.filter(|s| self.monitor.silent_ms(*s) > 2 * self.cfg.timing.beat_ms).map(name).collect()
     }

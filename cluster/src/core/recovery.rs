@@ -1,7 +1,10 @@
-//! The fences and replays that this host has ordered for failed hosts.
+//! Tracks the fence and replay requests that the core has issued for failed hosts.
 //!
-//! Invariant: for each incarnation, the caller has at most one order to fence and one to replay at a time, and gets no
-//! second one after it succeeded. `takeover.rs` decides when to order.
+//! Invariant: for each incarnation, at most one fence request and one replay request are outstanding. A successful request is not repeated,
+//! except for a reservation fence that started before EVICT. Neither rule holds for a fence that was forgotten, even while it is running:
+//! `forget_fences` drops all fences, and each new record drops those of hosts that are neither members nor failed.
+//!
+//! `takeover.rs` decides when to issue the requests.
 
 use crate::membership::Membership;
 use crate::types::{FenceMethod, Ms};
@@ -11,9 +14,9 @@ use std::collections::BTreeMap;
 /// One incarnation of a slot.
 type Host = (Slot, Incarnation);
 
-/// An order that the caller has received.
+/// The state of a request to the caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Order<T> {
+enum RequestState<T> {
     Running,
     /// Running since before the host was evicted.
     Early,
@@ -22,20 +25,20 @@ enum Order<T> {
     Done(T),
 }
 
-/// Whether the order must be given now, for the first time or again.
-fn is_due<T>(order: Option<&Order<T>>, now: Ms) -> bool {
-    match order {
+/// Whether the request must be issued now, for the first time or again.
+fn is_due<T>(request: Option<&RequestState<T>>, now: Ms) -> bool {
+    match request {
         None => true,
-        Some(Order::Failed(retry_at)) => now >= *retry_at,
-        Some(Order::Running | Order::Early | Order::Done(_)) => false,
+        Some(RequestState::Failed(retry_at)) => now >= *retry_at,
+        Some(RequestState::Running | RequestState::Early | RequestState::Done(_)) => false,
     }
 }
 
-/// What this host has done for failed hosts.
+/// The progress of this host's fence and replay requests.
 #[derive(Debug, Default)]
 pub(super) struct Recovery {
-    fences: BTreeMap<Host, Order<FenceMethod>>,
-    replays: BTreeMap<Host, Order<()>>,
+    fences: BTreeMap<Host, RequestState<FenceMethod>>,
+    replays: BTreeMap<Host, RequestState<()>>,
     /// When this host knew that the EVICT record of a failed host was on the LUN.
     evicted_ms: BTreeMap<Host, Ms>,
 }
@@ -45,15 +48,15 @@ impl Recovery {
     pub(super) fn apply_record(&mut self, m: &Membership, now: Ms) {
         let dead = m.dead();
         let is_dead = |h: &Host| dead.iter().any(|d| (d.slot, d.incarnation) == *h);
-        self.fences.retain(|h, _| is_dead(h) || m.is_member(h.0, h.1));
+        self.fences.retain(|host @ &(slot, incarnation), _| is_dead(host) || m.is_member(slot, incarnation));
         self.replays.retain(|h, _| is_dead(h));
         self.evicted_ms.retain(|h, _| is_dead(h));
         for host in dead.iter().filter(|d| !d.fenced).map(|d| (d.slot, d.incarnation)) {
             // A host that was fenced as a member may have registered its reservation key again: fence it again.
             if !self.evicted_ms.contains_key(&host) {
                 match self.fences.get(&host) {
-                    Some(Order::Done(FenceMethod::Reservation)) => drop(self.fences.remove(&host)),
-                    Some(Order::Running) => drop(self.fences.insert(host, Order::Early)),
+                    Some(RequestState::Done(FenceMethod::Reservation)) => drop(self.fences.remove(&host)),
+                    Some(RequestState::Running) => drop(self.fences.insert(host, RequestState::Early)),
                     _ => {}
                 }
             }
@@ -61,34 +64,34 @@ impl Recovery {
         }
     }
 
-    /// Returns whether the caller must fence this host now. Then the order counts as given.
-    pub(super) fn order_fence(&mut self, host: Host, now: Ms) -> bool {
+    /// Returns whether the caller must fence this host now. If so, marks the request as running.
+    pub(super) fn request_fence(&mut self, host: Host, now: Ms) -> bool {
         let is_due = is_due(self.fences.get(&host), now);
         if is_due {
-            self.fences.insert(host, Order::Running);
+            self.fences.insert(host, RequestState::Running);
         }
         is_due
     }
 
     /// The caller has fenced the host, or must try again at the time in `Err`. An operator may confirm that the host is off while an attempt to
-    /// fence it still runs. So a result that proves more than the lease stays.
+    /// fence it still runs. So a result that is stronger than `Lease` is never replaced.
     pub(super) fn fence_done(&mut self, host: Host, result: Result<FenceMethod, Ms>) {
-        if self.fences.get(&host) == Some(&Order::Early) && result == Ok(FenceMethod::Reservation) {
+        if self.fences.get(&host) == Some(&RequestState::Early) && result == Ok(FenceMethod::Reservation) {
             self.fences.remove(&host);
         } else if self.fenced_by(host).is_none_or(|method| method == FenceMethod::Lease) {
-            self.fences.insert(host, result.map_or_else(Order::Failed, Order::Done));
+            self.fences.insert(host, result.map_or_else(RequestState::Failed, RequestState::Done));
         }
     }
 
     /// The method that has fenced the host.
     pub(super) fn fenced_by(&self, host: Host) -> Option<FenceMethod> {
-        if let Some(Order::Done(method)) = self.fences.get(&host) { Some(*method) } else { None }
+        if let Some(RequestState::Done(method)) = self.fences.get(&host) { Some(*method) } else { None }
     }
 
     /// The host has confirmed that it stopped: this ends a wait for its lease.
     pub(super) fn confirm_stopped(&mut self, host: Host) {
         if self.fenced_by(host) == Some(FenceMethod::Lease) {
-            self.fences.insert(host, Order::Done(FenceMethod::Acknowledged));
+            self.fences.insert(host, RequestState::Done(FenceMethod::Acknowledged));
         }
     }
 
@@ -102,11 +105,11 @@ impl Recovery {
         self.evicted_ms.get(&host).copied()
     }
 
-    /// Returns whether the caller must replay the journal of this host now. Then the order counts as given.
-    pub(super) fn order_replay(&mut self, host: Host, now: Ms) -> bool {
+    /// Returns whether the caller must replay the journal of this host now. If so, marks the request as running.
+    pub(super) fn request_replay(&mut self, host: Host, now: Ms) -> bool {
         let is_due = is_due(self.replays.get(&host), now);
         if is_due {
-            self.replays.insert(host, Order::Running);
+            self.replays.insert(host, RequestState::Running);
         }
         is_due
     }
@@ -115,16 +118,16 @@ impl Recovery {
     pub(super) fn replay_done(&mut self, host: Host, result: Result<(), Ms>) {
         match (self.replays.get(&host), result) {
             // The host was recovered meanwhile, or the journal is replayed already.
-            (None, Ok(())) | (Some(Order::Done(())), _) => {}
+            (None, Ok(())) | (Some(RequestState::Done(())), _) => {}
             (_, result) => {
-                self.replays.insert(host, result.map_or_else(Order::Failed, Order::Done));
+                self.replays.insert(host, result.map_or_else(RequestState::Failed, RequestState::Done));
             }
         }
     }
 
     /// The hosts whose journals this host has replayed.
     pub(super) fn replayed(&self) -> impl Iterator<Item = Host> {
-        self.replays.iter().filter(|(_, order)| matches!(order, Order::Done(()))).map(|(host, _)| *host)
+        self.replays.iter().filter(|(_, request)| matches!(request, RequestState::Done(()))).map(|(host, _)| *host)
     }
 }
 
@@ -145,17 +148,17 @@ mod tests {
     fn an_order_is_repeated_only_after_it_failed() {
         let mut r = Recovery::default();
         r.apply_record(&state_of_host(SLOT_EVICTED), 5);
-        assert!(r.order_fence(HOST, 10) && !r.order_fence(HOST, 1000));
+        assert!(r.request_fence(HOST, 10) && !r.request_fence(HOST, 1000));
         r.fence_done(HOST, Err(2000));
-        assert!(!r.order_fence(HOST, 1999) && r.order_fence(HOST, 2000) && r.fenced_by(HOST).is_none());
+        assert!(!r.request_fence(HOST, 1999) && r.request_fence(HOST, 2000) && r.fenced_by(HOST).is_none());
         r.fence_done(HOST, Ok(FenceMethod::Target));
-        assert!(!r.order_fence(HOST, 9000) && r.fenced_by(HOST) == Some(FenceMethod::Target));
+        assert!(!r.request_fence(HOST, 9000) && r.fenced_by(HOST) == Some(FenceMethod::Target));
         r.apply_record(&state_of_host(SLOT_FENCED), 9000);
-        assert!(r.order_replay(HOST, 9000) && !r.order_replay(HOST, 9999));
+        assert!(r.request_replay(HOST, 9000) && !r.request_replay(HOST, 9999));
         r.replay_done(HOST, Err(10_000));
-        assert!(!r.order_replay(HOST, 9999) && r.order_replay(HOST, 10_000) && r.replayed().next().is_none());
+        assert!(!r.request_replay(HOST, 9999) && r.request_replay(HOST, 10_000) && r.replayed().next().is_none());
         r.replay_done(HOST, Ok(()));
-        assert!(!r.order_replay(HOST, 99_999) && r.replayed().eq([HOST]));
+        assert!(!r.request_replay(HOST, 99_999) && r.replayed().eq([HOST]));
         r.apply_record(&state_of_host(SLOT_FREE), 20_000);
         assert!(r.replayed().next().is_none() && r.fenced_by(HOST).is_none() && r.evicted_ms(HOST).is_none());
     }
@@ -168,10 +171,10 @@ mod tests {
             r.apply_record(&state_of_host(SLOT_MEMBER), 5);
             r.fence_done(HOST, Ok(method));
             r.apply_record(&state_of_host(SLOT_EVICTED), 10);
-            assert_eq!(r.order_fence(HOST, 11), is_repeated, "{method:?}");
+            assert_eq!(r.request_fence(HOST, 11), is_repeated, "{method:?}");
             r.fence_done(HOST, Ok(method));
             r.apply_record(&state_of_host(SLOT_EVICTED), 20);
-            assert!(!r.order_fence(HOST, 21) && r.evicted_ms(HOST) == Some(10), "{method:?}");
+            assert!(!r.request_fence(HOST, 21) && r.evicted_ms(HOST) == Some(10), "{method:?}");
         }
     }
 
@@ -181,11 +184,11 @@ mod tests {
         for (method, is_repeated) in [(FenceMethod::Reservation, true), (FenceMethod::Target, false)] {
             let mut r = Recovery::default();
             r.apply_record(&state_of_host(SLOT_MEMBER), 5);
-            assert!(r.order_fence(HOST, 6));
+            assert!(r.request_fence(HOST, 6));
             r.apply_record(&state_of_host(SLOT_EVICTED), 10);
-            assert!(!r.order_fence(HOST, 11), "one order at a time");
+            assert!(!r.request_fence(HOST, 11), "one order at a time");
             r.fence_done(HOST, Ok(method));
-            assert_eq!(r.order_fence(HOST, 12), is_repeated, "{method:?}");
+            assert_eq!(r.request_fence(HOST, 12), is_repeated, "{method:?}");
         }
     }
 
@@ -193,7 +196,7 @@ mod tests {
     #[test]
     fn a_late_failure_does_not_undo_a_confirmation() {
         let mut r = Recovery::default();
-        assert!(r.order_fence(HOST, 10));
+        assert!(r.request_fence(HOST, 10));
         r.fence_done(HOST, Ok(FenceMethod::Lease));
         r.fence_done(HOST, Ok(FenceMethod::Operator));
         for late in [Err(2000), Ok(FenceMethod::Lease)] {

@@ -1,21 +1,21 @@
-//! Damaged Paxos registers: which ones matter, and who writes them again.
+//! Damaged Paxos registers: which ones matter, and who repairs them.
 //!
 //! **Invariant: for record k, only the registers of slots matter that have an owner after record k-1, or that a host has claimed.**
 //! A host proposes records only from its JOIN or its claim to its end, and never past a record that it does not know. So the register of any
 //! other slot says nothing about record k, and may be damaged.
 //!
-//! | damaged register | who helps |
+//! | damaged register | who resolves it |
 //! |---|---|
-//! | of a free slot, or of a failed host that is evicted | no one: it is left out. The next owner of the slot writes it |
-//! | of a living member | this member: it knows what it has written. It looks once in each lease |
+//! | of a free slot, or of a failed host that is evicted | no one: it is ignored. The next owner of the slot writes it |
+//! | of a live member | that member, which knows what it has written, and checks the register once per lease |
 //! | of a slot that another host has claimed | the same. If this lasts for W, the claim is over, or its decision is in the log |
 //! | of a failed member that is not evicted yet | the host that evicts it: it fences it first, and then reads the log |
 //! | the same, if the fence does not last before EVICT | an administrator. `luna status` says what to do |
 //!
 //! The last two rows: what the failed host may have decided alone is either in the log after the fence, or never will be. A lease is no such
-//! fence: a process that sleeps could still write its record. A reservation is none either: a host that the log still lists registers again.
+//! fence: a suspended process could still write its record. Nor is a reservation: a host that the log still lists registers again.
 
-use super::{Core, Op, Phase};
+use super::{Blocking, Core, Op, Phase};
 use crate::types::*;
 use luna_format::cluster::*;
 use luna_format::{Block, Incarnation, Slot};
@@ -24,22 +24,23 @@ use zerocopy::FromZeros;
 impl Core {
     /// Whether this host may claim the slot.
     pub(super) fn has_usable_register(&self, s: Slot) -> bool {
-        self.registers.unusable >> s & 1 == 0 || self.m.slot(s).state == SLOT_FREE
+        self.registers.unusable >> s & 1 == 0 || self.membership.slot(s).state == SLOT_FREE
     }
 
-    /// The slot whose damaged register prevents all decisions, if it does so for too long: its owner does not write it again.
+    /// The slot whose damaged register has blocked all decisions for too long, because its owner does not repair it.
     pub fn blocking_register(&self, now_ms: Ms) -> Option<Slot> {
-        let (after, t) = (self.cfg.timing.wait_ms(), &self.cfg.timing);
-        let lasts = |(_, (since, seen)): &(&Slot, &(Ms, Ms))| now_ms >= since + after + 2 * t.beat_ms && now_ms < seen + 5 * t.beat_ms;
+        let after = self.cfg.timing.wait_ms();
+        let t = &self.cfg.timing;
+        let lasts = |(_, b): &(&Slot, &Blocking)| now_ms >= b.since_ms + after + 2 * t.beat_ms && now_ms < b.last_seen_ms + 5 * t.beat_ms;
         self.registers.blocking.iter().find(lasts).map(|(s, _)| *s)
     }
 
-    /// This host has got a slot: it must look at its register soon. No further record can be decided while it is damaged.
+    /// Schedules a check of the register of a newly acquired slot. No further record can be decided while it is damaged.
     pub(super) fn check_register_soon(&mut self) {
         self.registers.next_check = self.now;
     }
 
-    /// Reads the own register once in each lease, to write it again if it is damaged. Others may need it when this host has failed.
+    /// Reads this host's register once per lease, and repairs it if it is damaged. Others may need it after this host has failed.
     pub(super) fn check_register(&mut self, out: &mut Vec<Output>) {
         if self.phase == Phase::Member
             && self.now >= self.registers.next_check
@@ -51,9 +52,9 @@ impl Core {
     }
 
     pub(super) fn px_own_read(&mut self, blocks: &[Block], out: &mut Vec<Output>) {
-        let a = self.cfg.layout;
+        let layout = self.cfg.layout;
         let (Some(slot), Some(b)) = (self.register(), blocks.first()) else { return };
-        let own = match (read_paxos(b, a.volume, a.px(slot), slot), self.proposal.register()) {
+        let own = match (read_paxos(b, layout.volume, layout.px(slot), slot), self.proposal.register()) {
             (Ok(found), known) => {
                 if known.is_none_or(|known| known != found.unwrap_or_else(Paxos::new_zeroed)) {
                     self.proposal.set_register(slot, found);
@@ -64,9 +65,9 @@ impl Core {
             // This host has not written it yet, and what earlier owners and claims have decided is in the log. Hosts that do not know the
             // newest record yet must see that they are behind.
             (Err(_), None) if self.phase == Phase::Member || self.has_settled(slot) => {
-                Paxos { instance: self.m.epoch(), ..Paxos::new_zeroed() }
+                Paxos { instance: self.membership.epoch(), ..Paxos::new_zeroed() }
             }
-            (Err(_), None) => return self.leave_claim(slot, out),
+            (Err(_), None) => return self.abandon_claim(slot, out),
         };
         if !self.holds_register() {
             return self.proposal.stop(self.now + self.cfg.timing.beat_ms / 4);
@@ -76,45 +77,47 @@ impl Core {
         self.write_register(slot, &own, out);
     }
 
-    /// Whether nothing is missing in the log that the last owner of a slot has decided. This host has claimed the slot: an earlier claim was
-    /// silent for W before, and the log was read after that, and after the fence of the owner.
+    /// Whether all decisions of the slot's last owner are in the log. Assumes that this host has claimed the slot, so it has read the log
+    /// after any earlier claim was silent for W, and after the owner was fenced.
     fn has_settled(&self, s: Slot) -> bool {
-        let owner = (s, self.m.slot(s).incarnation);
-        !self.m.is_owner(s, owner.1) || self.is_stopped_for_good(owner)
+        let incarnation = self.membership.slot(s).incarnation;
+        let owner = (s, incarnation);
+        !self.membership.is_owner(s, incarnation) || self.is_permanently_fenced(owner)
     }
 
     /// Whether the owner of a slot can write nothing more, although the log still lists it.
-    fn is_stopped_for_good(&self, owner: (Slot, Incarnation)) -> bool {
+    fn is_permanently_fenced(&self, owner: (Slot, Incarnation)) -> bool {
         self.recovery.fenced_by(owner).is_some_and(|method| !matches!(method, FenceMethod::Lease | FenceMethod::Reservation))
     }
 
     /// The register of the claimed slot is damaged, and may contain a decision of its owner: claims another slot.
-    fn leave_claim(&mut self, slot: Slot, out: &mut Vec<Output>) {
+    fn abandon_claim(&mut self, slot: Slot, out: &mut Vec<Output>) {
         out.push(Output::Log(format!("the Paxos register of slot {slot} is damaged; trying another slot")));
         self.registers.unusable |= 1 << slot;
         self.drop_claim();
         self.proposal.forget_register(self.now);
     }
 
-    /// Writes the own register, forced.
+    /// Writes this host's register with FUA.
     pub(super) fn write_register(&mut self, slot: Slot, px: &Paxos, out: &mut Vec<Output>) {
-        let (volume, block) = (self.cfg.layout.volume, self.cfg.layout.px(slot));
+        let volume = self.cfg.layout.volume;
+        let block = self.cfg.layout.px(slot);
         let bytes = Box::new(seal_paxos(px, volume, block, slot));
         let token = self.requests.start(Op::PxWrite);
         out.push(Output::Write { token, block, bytes, forced: true });
     }
 
     pub(super) fn px_all_read(&mut self, blocks: &[Block], out: &mut Vec<Output>) {
-        let a = self.cfg.layout;
-        let parse = |(s, b): (Slot, &Block)| read_paxos(b, a.volume, a.px(s), s).map_err(drop);
-        let mut all: Vec<_> = (0..a.slots).zip(blocks).map(parse).collect();
+        let layout = self.cfg.layout;
+        let parse = |(s, b): (Slot, &Block)| read_paxos(b, layout.volume, layout.px(s), s).map_err(drop);
+        let mut all: Vec<_> = (0..layout.slots).zip(blocks).map(parse).collect();
         self.registers.blocking.retain(|s, _| all.get(usize::from(*s)).is_some_and(Result::is_err));
         let own = self.register();
-        // What may be left out depends on the members before the record that is being decided.
-        let is_current = self.proposal.is_current(self.m.epoch());
+        // Which registers may be ignored depends on the membership before the record that is being decided.
+        let is_current = self.proposal.is_current(self.membership.epoch());
         for (s, px) in (0..).zip(&mut all).filter(|(_, px)| px.is_err()) {
-            // The next ballot writes the own one. If that does not help, the block is broken.
-            if Some(s) != own && is_current && self.may_leave_out(s, out) {
+            // The next ballot rewrites this host's register. If that does not help, the block is defective.
+            if Some(s) != own && is_current && self.may_ignore_register(s, out) {
                 *px = Ok(None);
             } else {
                 self.note_blocking(s, out);
@@ -126,20 +129,21 @@ impl Core {
     }
 
     /// Whether the next record can be decided without this damaged register. See the table above.
-    fn may_leave_out(&mut self, s: Slot, out: &mut Vec<Output>) -> bool {
+    fn may_ignore_register(&mut self, s: Slot, out: &mut Vec<Output>) -> bool {
         if self.may_be_claimed(s, out) {
             return false;
         }
-        let owner = (s, self.m.slot(s).incarnation);
-        if !self.m.is_owner(s, owner.1) {
+        let incarnation = self.membership.slot(s).incarnation;
+        let owner = (s, incarnation);
+        if !self.membership.is_owner(s, incarnation) {
             return true;
         }
         let acts = self.is_acting() || matches!(self.phase, Phase::Claimed(..));
         if !acts || self.monitor.suspicion(s, &self.cfg.timing).is_none() {
             return false;
         }
-        self.fence(s, owner.1, out);
-        if !self.is_stopped_for_good(owner) {
+        self.fence(s, incarnation, out);
+        if !self.is_permanently_fenced(owner) {
             return false;
         }
         let fenced = *self.registers.fenced.entry(owner).or_insert(self.now);
@@ -155,11 +159,11 @@ impl Core {
         let claim_ms = self.cfg.timing.claim_ms;
         let last_claim = self.lease_since().map_or(Ms::MAX, |since| since + 2 * claim_ms);
         // A claim may have become a membership that this host has not read yet.
-        let is_behind = self.monitor.beat(s).is_some_and(|b| b.epoch_seen > self.m.epoch());
+        let is_behind = self.monitor.beat(s).is_some_and(|b| b.epoch_seen > self.membership.epoch());
         let is_known = !is_behind && self.monitor.read_ms() >= last_claim.min(self.now.saturating_sub(claim_ms * 9 / 10));
         let is_claim = |b: &Beat| b.state == BEAT_JOINING && b.nonce != self.cfg.nonce;
-        let lives = self.monitor.beat(s).is_some_and(is_claim) && self.monitor.silent_ms(s) < self.wait_ms(s);
-        if is_known && !(lives && self.monitor.asks_since(s) < last_claim) {
+        let is_alive = self.monitor.beat(s).is_some_and(is_claim) && self.monitor.silent_ms(s) < self.wait_ms(s);
+        if is_known && !(is_alive && self.monitor.join_request_since(s) < last_claim) {
             return false;
         }
         self.read_beats_soon(0);
@@ -168,16 +172,16 @@ impl Core {
         self.log_read_ms.is_none_or(|read| read < over)
     }
 
-    /// This register is damaged, and matters. Returns since when.
+    /// Records that this damaged register blocks decisions. Returns the time since which it has done so.
     fn note_blocking(&mut self, s: Slot, out: &mut Vec<Output>) -> Ms {
         let recent = self.now.saturating_sub(5 * self.cfg.timing.beat_ms);
-        let since = self.registers.blocking.get(&s).filter(|(_, seen)| *seen >= recent).map(|(since, _)| *since);
+        let since = self.registers.blocking.get(&s).filter(|b| b.last_seen_ms >= recent).map(|b| b.since_ms);
         if since.is_none() {
             let text = "is damaged: no host can join, leave or be recovered until its owner has written it again";
             out.push(Output::Log(format!("the Paxos register of slot {s} {text}")));
         }
         let since = since.unwrap_or(self.now);
-        self.registers.blocking.insert(s, (since, self.now));
+        self.registers.blocking.insert(s, Blocking { since_ms: since, last_seen_ms: self.now });
         since
     }
 }

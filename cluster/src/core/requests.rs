@@ -9,9 +9,9 @@ use luna_format::Epoch;
 use std::collections::BTreeMap;
 
 /// A request that takes longer than this number of heartbeat periods is considered stuck. Another one may then be sent.
-const SLOW_BEATS: Ms = 3;
+const STUCK_AFTER_BEATS: Ms = 3;
 /// Maximum requests of one kind in flight, including stuck ones.
-const MAX_HANGING: usize = 4;
+const MAX_IN_FLIGHT: usize = 4;
 
 /// The purpose of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +60,7 @@ pub(super) enum Role {
 
 /// Whether a request that was sent at `sent` takes so long that it may hang on a failed path.
 pub(super) fn is_stuck(sent: Ms, now: Ms, beat_ms: Ms) -> bool {
-    now >= sent + SLOW_BEATS * beat_ms
+    now >= sent + STUCK_AFTER_BEATS * beat_ms
 }
 
 /// The requests in flight.
@@ -100,7 +100,7 @@ impl Requests {
     /// the time when a request of that kind was sent, and `None` for other kinds.
     pub(super) fn may_add(&self, sent: impl Fn(&Op) -> Option<Ms>, now: Ms, beat_ms: Ms) -> bool {
         let same: Vec<Ms> = self.ops.values().filter_map(sent).collect();
-        same.len() < MAX_HANGING && same.iter().all(|at| is_stuck(*at, now, beat_ms))
+        same.len() < MAX_IN_FLIGHT && same.iter().all(|at| is_stuck(*at, now, beat_ms))
     }
 }
 
@@ -116,9 +116,9 @@ mod tests {
         let mut now = 1000;
         let first = r.start(Op::Beats { issued: now });
         r.start(Op::PxAll);
-        for _ in 1..MAX_HANGING {
-            assert!(!r.may_add(beats, now + SLOW_BEATS * 100 - 1, 100));
-            now += SLOW_BEATS * 100;
+        for _ in 1..MAX_IN_FLIGHT {
+            assert!(!r.may_add(beats, now + STUCK_AFTER_BEATS * 100 - 1, 100));
+            now += STUCK_AFTER_BEATS * 100;
             assert!(r.may_add(beats, now, 100));
             r.start(Op::Beats { issued: now });
         }

@@ -5,16 +5,17 @@ use crate::types::*;
 use luna_format::cluster::*;
 use luna_format::{Incarnation, Slot};
 
-/// The record of an event of the host `me`.
-fn event_record(event: &Event, me: (Slot, Incarnation)) -> Decision {
-    let (name, text) = (text(&event.subject), text(event.line));
-    Decision { method: event.kind, nonce: event.value, name, text, ..Decision::new(DECIDE_NOTHING, me.0, me.1, me.0) }
+/// The record of an event of the given host.
+fn event_record(event: &Event, (slot, incarnation): (Slot, Incarnation)) -> Decision {
+    let name = text(&event.subject);
+    let text = text(event.line);
+    Decision { method: event.kind, nonce: event.value, name, text, ..Decision::new(DECIDE_NOTHING, slot, incarnation, slot) }
 }
 
 impl Core {
     /// How long deleted images are retained; 0 if they are not.
     pub fn retention_seconds(&self) -> u32 {
-        self.m.record.setting(RETENTION_KEY).unwrap_or(MAX_RETENTION_SECONDS)
+        self.membership.record.setting(RETENTION_KEY).unwrap_or(MAX_RETENTION_SECONDS)
     }
 
     /// Whether an event of this host is not in the log yet.
@@ -26,7 +27,7 @@ impl Core {
     pub(super) fn setting_decision(&mut self) -> Option<Decision> {
         if let (Some((key, value)), Some((s, i))) = (self.wanted_setting, self.me) {
             let d = Decision { name: text(key), nonce: u64::from(value), method: TELLS_GROWTH, ..Decision::new(DECIDE_SETTING, s, i, s) };
-            if self.m.record.setting(key) != Some(value) && self.m.fits(&self.cfg.layout, &d) {
+            if self.membership.record.setting(key) != Some(value) && self.membership.fits(&self.cfg.layout, &d) {
                 return Some(d);
             }
             self.wanted_setting = None;
@@ -34,10 +35,10 @@ impl Core {
         None
     }
 
-    /// The map that this host wants to make valid, when all members use the present one.
+    /// The map that this host wants to make valid, when all members use the current one.
     pub(super) fn map_decision(&mut self) -> Option<Decision> {
         if let Some(d) = self.wanted_map {
-            let known = self.m.record.map;
+            let known = self.membership.record.map;
             if d.nonce <= known.version || known.last_evict > d.incarnation {
                 self.wanted_map = None;
             } else if let Some((s, _)) = self.me.filter(|_| self.members_with_old_map().is_empty()) {
@@ -49,7 +50,7 @@ impl Core {
 
     /// The oldest event that is not in the log yet.
     pub(super) fn event_decision(&mut self) -> Option<Decision> {
-        while self.events.front().is_some_and(|event| self.notes.is_known(event)) {
+        while self.events.front().is_some_and(|event| self.summary.is_known(event)) {
             self.events.pop_front();
         }
         if let (Some(event), Some(me)) = (self.events.front().filter(|_| self.now >= self.events_from), self.me) {
@@ -58,11 +59,11 @@ impl Core {
         None
     }
 
-    /// A failure that this host records again. Notes that lag behind the log may lack a repetition that is already there.
+    /// A failure that this host records again. A summary that lags behind the log may lack a repetition that is already there.
     pub(super) fn past_failure_decision(&self) -> Option<Decision> {
-        let failure = self.notes.failures.due(self.notes.newest, self.cfg.layout.log_blocks)?;
+        let failure = self.summary.failures.due(self.summary.newest, self.cfg.layout.log_blocks)?;
         let (slot, incarnation) = self.me?;
-        let may_propose = self.phase == Phase::Member && self.notes.newest == self.m.epoch() && self.is_acting();
+        let may_propose = self.phase == Phase::Member && self.summary.newest == self.membership.epoch() && self.is_acting();
         may_propose.then(|| failure.encode(slot, incarnation))
     }
 }

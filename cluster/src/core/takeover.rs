@@ -1,18 +1,18 @@
-//! Evicts, fences and recovers failed hosts: decides what this host proposes and orders for them, and when.
+//! Evicts, fences and recovers failed hosts: decides what this host proposes and requests for them, and when.
 //!
 //! The membership records enforce the order EVICT, fence, FENCED, replay, RECOVERED: a decision out of order does not
 //! fit (`membership.rs`).
 //!
 //! The acting member (`decisions.rs`) recovers all failed hosts. If two hosts act, the FENCED record names the single
-//! recoverer. The caller performs each [`Takeover`] order (`node/src/takeover.rs`).
+//! recoverer. The caller performs each [`Takeover`] request (`node/src/takeover.rs`).
 
 use super::{Core, Phase};
 use crate::types::*;
 use luna_format::cluster::*;
 use luna_format::{Epoch, Incarnation, Slot};
 
-/// A host is switched off by a program within this time. Earlier versions of Luna do not say that they run one.
-const PROGRAM_MS: Ms = 150_000;
+/// The time within which a fence command powers off a host. Earlier releases do not announce that they are running one.
+const MAX_FENCE_COMMAND_MS: Ms = 150_000;
 
 impl Core {
     pub(super) fn decision_for_failed(&self) -> Option<Decision> {
@@ -20,12 +20,12 @@ impl Core {
         let layout = &self.cfg.layout;
         // RECOVERED has to wait while a host that failed meanwhile is not fenced.
         let recovered = |(s, i)| Decision { name: text(&self.name_of(s, i)), ..Decision::new(DECIDE_RECOVERED, s, i, by) };
-        if let Some(d) = self.recovery.replayed().map(recovered).find(|d| self.m.fits(layout, d)) {
+        if let Some(d) = self.recovery.replayed().map(recovered).find(|d| self.membership.fits(layout, d)) {
             return Some(d);
         }
         self.evict_decision(by).or_else(|| self.fenced_decision(by)).or_else(|| {
             let orphan = |(s, _): &(Slot, Incarnation)| self.is_recovery_abandoned(*s) && self.is_acting() && !self.is_recoverer(*s);
-            let (s, i) = self.m.in_state(layout, SLOT_FENCED).find(orphan).filter(|_| self.m.all_fenced(layout))?;
+            let (s, i) = self.membership.in_state(layout, SLOT_FENCED).find(orphan).filter(|_| self.membership.all_fenced(layout))?;
             Some(Decision::new(DECIDE_TAKEOVER, s, i, by))
         })
     }
@@ -33,31 +33,48 @@ impl Core {
     /// Evicts all hosts that must go, in one decision. Each EVICT is a new view, and no lock is granted while a view
     /// starts.
     fn evict_decision(&self, by: Slot) -> Option<Decision> {
-        let (t, acts) = (&self.cfg.timing, self.is_acting());
+        let t = &self.cfg.timing;
+        let acts = self.is_acting();
         let mut all: Option<Decision> = None;
-        for (s, i) in self.m.owners(&self.cfg.layout).filter(|x| Some(*x) != self.me) {
+        for (s, i) in self.membership.owners(&self.cfg.layout).filter(|x| Some(*x) != self.me) {
             // A host that waits for a lock of the member may evict it, even if another host acts for the cluster.
             if !acts && !self.monitor.is_blocking(s, t) && !self.monitor.is_overdue(s, t) {
                 continue;
             }
             let claimed = self.has_claimed(s).then_some("its slot was claimed after its heartbeats stopped");
-            // Possible if two hosts claimed at the same time, or if a host slept while the others were upgraded.
+            // Possible if two hosts claimed at the same time, or if a host was suspended while the others were upgraded.
             let wire = || self.monitor.beat_of(s, i).is_some_and(|b| !WireVersions::of(b).meets(self.cfg.wire));
             let suspicion = || self.monitor.suspicion(s, t).or_else(|| wire().then_some("incompatible wire version"));
-            if let Some(why) = claimed.or_else(suspicion) {
+            let requested = || self.is_requested_eviction_due(s, i).then_some("it cannot reach the LUN, and has on_evict set");
+            if let Some(why) = claimed.or_else(suspicion).or_else(requested) {
                 all.get_or_insert_with(|| Decision { text: text(why), ..Decision::new(DECIDE_EVICT, s, i, by) }).nonce |= 1 << s;
             }
         }
         all
     }
 
+    /// Whether the member has asked to be evicted when it is cut off from the LUN.
+    pub(super) fn requests_eviction(&self, s: Slot, i: Incarnation) -> bool {
+        self.monitor.beat_of(s, i).is_some_and(|beat| beat.state == BEAT_MEMBER && beat.flags & EVICT_WHEN_CUT_OFF != 0)
+    }
+
+    /// Whether such a member has been silent for the path failover timeout, during all of which this host had its lease. An outage that
+    /// hits this host too restarts the timeout, because the paths of different hosts do not return at the same moment.
+    fn is_requested_eviction_due(&self, s: Slot, i: Incarnation) -> bool {
+        let t = &self.cfg.timing;
+        self.requests_eviction(s, i)
+            && self.monitor.is_cut_off(s, t)
+            && self.monitor.owner_silent_ms(s) >= t.away_ms
+            && self.lease_since().is_some_and(|since| self.monitor.read_ms() >= since + t.away_ms)
+    }
+
     /// FENCED for all evicted hosts that this host has fenced with the same method.
     fn fenced_decision(&self, by: Slot) -> Option<Decision> {
         let mut all: Option<Decision> = None;
-        for (s, i) in self.m.in_state(&self.cfg.layout, SLOT_EVICTED) {
+        for (s, i) in self.membership.in_state(&self.cfg.layout, SLOT_EVICTED) {
             if let Some(method) = self.recovery.fenced_by((s, i))
                 && all.is_none_or(|d| d.method == method as u16)
-                && self.fence_holds(s, i, method)
+                && self.is_fence_effective(s, i, method)
             {
                 let first =
                     || Decision { method: method as u16, text: text(&format!("{method:?}")), ..Decision::new(DECIDE_FENCED, s, i, by) };
@@ -73,7 +90,7 @@ impl Core {
     }
 
     pub(super) fn is_recoverer(&self, s: Slot) -> bool {
-        self.register().is_some_and(|me| self.m.slot(s).recoverer == u32::from(me) + 1)
+        self.register().is_some_and(|me| self.membership.slot(s).recoverer == u32::from(me) + 1)
     }
 
     /// Whether this host has a claim on the slot. Then the owner was silent for W before, and the heartbeats there are
@@ -85,14 +102,14 @@ impl Core {
     /// Whether the recoverer of the fenced slot is neither a member nor has a live claim. A claim counts for W, even if
     /// its host was admitted in another slot meanwhile: a replay that it started by its claim may still be running.
     fn is_recovery_abandoned(&self, s: Slot) -> bool {
-        let by = self.m.slot(s).recoverer.checked_sub(1).map(|r| r as Slot);
-        self.m.has_lost_recoverer(s) && by.is_none_or(|by| by >= self.cfg.layout.slots || !self.has_live_claim(by))
+        let by = self.membership.slot(s).recoverer.checked_sub(1).map(|r| r as Slot);
+        self.membership.has_lost_recoverer(s) && by.is_none_or(|by| by >= self.cfg.layout.slots || !self.has_live_claim(by))
     }
 
     /// Whether a finished fence is effective. Only the method `Lease` depends on time: the silence must be confirmed by
     /// a read of the heartbeats that was issued after EVICT was on the LUN. So a host that woke up is either seen, or
     /// sees EVICT.
-    fn fence_holds(&self, s: Slot, i: Incarnation, method: FenceMethod) -> bool {
+    fn is_fence_effective(&self, s: Slot, i: Incarnation, method: FenceMethod) -> bool {
         let w = self.wait_ms(s);
         let Some(evicted) = self.recovery.evicted_ms((s, i)) else { return method != FenceMethod::Lease };
         let silent = self.monitor.read_ms() >= evicted && self.monitor.owner_silent_ms(s) >= w;
@@ -114,7 +131,7 @@ impl Core {
         }
         let layout = self.cfg.layout;
         let acts = self.is_acting();
-        for (slot, incarnation) in self.m.in_state(&layout, SLOT_EVICTED) {
+        for (slot, incarnation) in self.membership.in_state(&layout, SLOT_EVICTED) {
             if !acts && !self.is_fence_late((slot, incarnation)) {
                 continue;
             }
@@ -125,32 +142,33 @@ impl Core {
                 self.next_beats_read = self.now;
             }
         }
-        if !self.m.all_fenced(&layout) {
+        if !self.membership.all_fenced(&layout) {
             return;
         }
         // One replay at a time, in the order of failure. If the journals of two failed hosts contain one torn block,
         // the newer image must win, but a torn block has no version to compare. In this order, the replay for a later
         // failure never starts beside a running one.
-        if let Some((slot, incarnation)) = self.m.in_state(&layout, SLOT_FENCED).min_by_key(|(s, _)| self.m.slot(*s).died_epoch)
+        if let Some((slot, incarnation)) =
+            self.membership.in_state(&layout, SLOT_FENCED).min_by_key(|(s, _)| self.membership.slot(*s).died_epoch)
             && self.is_recoverer(slot)
-            && self.recovery.order_replay((slot, incarnation), self.now)
+            && self.recovery.request_replay((slot, incarnation), self.now)
         {
             let step = TakeoverStep::Replay { fenced_epoch: self.fenced_epoch(slot) };
             out.push(Output::Takeover(Takeover { slot, incarnation, step }));
         }
     }
 
-    /// Whether a failed host is not fenced for so long that each member must try it. The acting member may be unable to do it: its socket or its
-    /// program may be broken, or its path to the target.
-    fn is_fence_late(&self, host: (Slot, Incarnation)) -> bool {
-        let is_exact = self.monitor.named_at_target(host.0, host.1);
-        let limit = if is_exact { 2 * self.cfg.timing.lease_ms } else { PROGRAM_MS };
+    /// Whether fencing is so overdue that every member must attempt it. The acting member may have a broken socket, fence command or path
+    /// to the target.
+    fn is_fence_late(&self, host @ (slot, incarnation): (Slot, Incarnation)) -> bool {
+        let has_storage_fencing = self.monitor.named_at_target(slot, incarnation);
+        let limit = if has_storage_fencing { 2 * self.cfg.timing.lease_ms } else { MAX_FENCE_COMMAND_MS };
         self.recovery.evicted_ms(host).is_some_and(|at| self.now >= at + limit)
     }
 
-    /// Lets the caller fence this incarnation, if that is neither done nor running. Returns whether it is a new order.
+    /// Asks the caller to fence this incarnation, unless that is done or in progress. Returns whether a request was issued.
     pub(super) fn fence(&mut self, slot: Slot, incarnation: Incarnation, out: &mut Vec<Output>) -> bool {
-        let is_new = self.recovery.order_fence((slot, incarnation), self.now);
+        let is_new = self.recovery.request_fence((slot, incarnation), self.now);
         if is_new {
             let step = TakeoverStep::Fence { at_target: self.monitor.named_at_target(slot, incarnation) };
             out.push(Output::Takeover(Takeover { slot, incarnation, step }));
@@ -160,8 +178,8 @@ impl Core {
 
     /// An epoch at which FENCED of this slot was certainly chosen: the current one contains it.
     fn fenced_epoch(&self, s: Slot) -> Epoch {
-        debug_assert_eq!(self.m.slot(s).state, SLOT_FENCED);
-        self.m.epoch()
+        debug_assert_eq!(self.membership.slot(s).state, SLOT_FENCED);
+        self.membership.epoch()
     }
 
     pub(super) fn fence_done(&mut self, s: Slot, i: Incarnation, result: Result<FenceMethod, String>, out: &mut Vec<Output>) {
@@ -170,7 +188,7 @@ impl Core {
         }
         // The target may also report a request that is still running, for example from a broken connection.
         let result = result.map_err(|e| {
-            if !self.m.is_owner(s, i) {
+            if !self.membership.is_owner(s, i) {
                 out.push(Output::Log(format!("fencing slot {s} incarnation {i} failed, trying again: {e}")));
             }
             self.now + 5 * self.cfg.timing.beat_ms

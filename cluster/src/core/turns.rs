@@ -1,4 +1,4 @@
-//! How far this host is with each failed host that it wants to switch off: it waits, says so in its heartbeat, or has its turn.
+//! The arbitration state for each failed host that this host wants to power off: waiting, announced or granted.
 //!
 //! `switch_off.rs` has the protocol and its invariant.
 
@@ -6,41 +6,41 @@ use crate::types::Ms;
 use luna_format::{Incarnation, Slot};
 use std::collections::BTreeMap;
 
-/// How far this host is with one failed host.
+/// The arbitration state for one failed host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Turn {
-    /// Another host may run the program.
-    Waits,
-    /// In the heartbeats from now on: when the first one was sent, and when one of them had reached the LUN.
-    Says { sent: Option<Ms>, written: Option<Ms> },
-    /// This host may run the program.
-    Has,
+    /// Another host may run the fence command.
+    Waiting,
+    /// This host's heartbeats name the victim. Holds the times when the first of them was sent, and when one had reached the LUN.
+    Announced { sent: Option<Ms>, written: Option<Ms> },
+    /// This host may run the fence command.
+    Granted,
 }
 
-/// The failed hosts that this host wants to switch off.
+/// The failed hosts that this host wants to power off.
 #[derive(Debug, Default)]
 pub(super) struct Turns(pub(super) BTreeMap<(Slot, Incarnation), Turn>);
 
 impl Turns {
-    /// Those that the heartbeat names which is sent at `now`, as a bitmap.
-    pub(super) fn say(&mut self, now: Ms) -> u64 {
+    /// Returns the bitmap of victims for a heartbeat that is sent at `now`, and records that time for new announcements.
+    pub(super) fn announce(&mut self, now: Ms) -> u64 {
         for turn in self.0.values_mut() {
-            if let Turn::Says { sent: sent @ None, .. } = turn {
+            if let Turn::Announced { sent: sent @ None, .. } = turn {
                 *sent = Some(now);
             }
         }
-        self.said()
+        self.announced_slots()
     }
 
-    pub(super) fn said(&self) -> u64 {
-        let said = self.0.iter().filter(|(_, turn)| **turn != Turn::Waits);
-        said.fold(0, |all, (host, _)| all | 1_u64 << host.0)
+    pub(super) fn announced_slots(&self) -> u64 {
+        let announced_slots = self.0.iter().filter(|(_, turn)| **turn != Turn::Waiting);
+        announced_slots.fold(0, |all, ((slot, _), _)| all | 1_u64 << slot)
     }
 
     /// A heartbeat that was sent at `sent` is on the LUN.
     pub(super) fn beat_written(&mut self, sent: Ms, now: Ms) {
         for turn in self.0.values_mut() {
-            if let Turn::Says { sent: Some(first), written: written @ None } = turn
+            if let Turn::Announced { sent: Some(first), written: written @ None } = turn
                 && *first <= sent
             {
                 *written = Some(now);
@@ -48,20 +48,20 @@ impl Turns {
         }
     }
 
-    /// The host is not switched off by this one, or not any more.
+    /// This host no longer wants to power off `host`.
     pub(super) fn give_up(&mut self, host: (Slot, Incarnation)) {
         self.0.remove(&host);
     }
 
-    /// Continues with what the heartbeats say that were read at `read_ms`. `other`: the lowest slot of another host that switches off the host
-    /// in this slot. `me`: the slot of this host.
+    /// Advances all states after a read of the heartbeats that was issued at `read_ms`. `me` is the slot of this host. `other` returns the
+    /// lowest slot of another host that announces the given victim.
     pub(super) fn advance(&mut self, me: Slot, read_ms: Ms, other: impl Fn(Slot) -> Option<Slot>) {
         for ((slot, _), turn) in &mut self.0 {
             *turn = match (*turn, other(*slot)) {
-                (Turn::Waits, None) => Turn::Says { sent: None, written: None },
-                // a read that was issued at the same time may have missed the other heartbeat
-                (Turn::Says { written: Some(written), .. }, None) if read_ms > written => Turn::Has,
-                (Turn::Says { written: Some(written), .. }, Some(other)) if read_ms > written && other < me => Turn::Waits,
+                (Turn::Waiting, None) => Turn::Announced { sent: None, written: None },
+                // A read that was issued at the same time may have missed the other heartbeat.
+                (Turn::Announced { written: Some(written), .. }, None) if read_ms > written => Turn::Granted,
+                (Turn::Announced { written: Some(written), .. }, Some(other)) if read_ms > written && other < me => Turn::Waiting,
                 (turn, _) => turn,
             };
         }
@@ -76,9 +76,9 @@ mod tests {
 
     /// This host says at 10 that it wants to switch `HOST` off.
     fn announced() -> Turns {
-        let mut turns = Turns(BTreeMap::from([(HOST, Turn::Waits)]));
+        let mut turns = Turns(BTreeMap::from([(HOST, Turn::Waiting)]));
         turns.advance(1, 10, |_| None);
-        assert_eq!(turns.say(10), 1 << HOST.0);
+        assert_eq!(turns.announce(10), 1 << HOST.0);
         turns
     }
 
@@ -87,36 +87,36 @@ mod tests {
         let mut turns = announced();
         turns.beat_written(9, 12);
         turns.advance(1, 13, |_| None);
-        assert_eq!(turns.0[&HOST], Turn::Says { sent: Some(10), written: None }, "that heartbeat was sent before");
+        assert_eq!(turns.0[&HOST], Turn::Announced { sent: Some(10), written: None }, "that heartbeat was sent before");
         turns.beat_written(10, 20);
         turns.advance(1, 20, |_| None);
-        assert_eq!(turns.0[&HOST], Turn::Says { sent: Some(10), written: Some(20) }, "that read may have missed another host");
+        assert_eq!(turns.0[&HOST], Turn::Announced { sent: Some(10), written: Some(20) }, "that read may have missed another host");
         turns.advance(1, 21, |_| None);
-        assert_eq!(turns.0[&HOST], Turn::Has);
+        assert_eq!(turns.0[&HOST], Turn::Granted);
         turns.advance(1, 22, |_| Some(0));
-        assert_eq!(turns.0[&HOST], Turn::Has, "the other one gives way");
+        assert_eq!(turns.0[&HOST], Turn::Granted, "the other one gives way");
     }
 
     /// Regression test: a heartbeat that was sent in the same millisecond, just before, counted as the announcement.
     #[test]
     fn only_a_heartbeat_that_names_the_failed_host_counts() {
-        let mut turns = Turns(BTreeMap::from([(HOST, Turn::Waits)]));
-        assert_eq!(turns.say(10), 0);
+        let mut turns = Turns(BTreeMap::from([(HOST, Turn::Waiting)]));
+        assert_eq!(turns.announce(10), 0);
         turns.advance(1, 10, |_| None);
         turns.beat_written(10, 11);
         turns.advance(1, 12, |_| None);
-        assert_eq!(turns.0[&HOST], Turn::Says { sent: None, written: None });
+        assert_eq!(turns.0[&HOST], Turn::Announced { sent: None, written: None });
     }
 
     #[test]
     fn of_two_hosts_that_want_it_at_once_the_higher_slot_gives_way() {
-        for (other, is_said) in [(0, false), (2, true)] {
+        for (other, is_announced) in [(0, false), (2, true)] {
             let mut turns = announced();
             turns.beat_written(10, 20);
             turns.advance(1, 30, |_| Some(other));
-            assert_eq!(turns.said() != 0, is_said, "the other one has slot {other}");
+            assert_eq!(turns.announced_slots() != 0, is_announced, "the other one has slot {other}");
             turns.advance(1, 40, |_| Some(other));
-            assert_ne!(turns.0[&HOST], Turn::Has);
+            assert_ne!(turns.0[&HOST], Turn::Granted);
         }
     }
 }

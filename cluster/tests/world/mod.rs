@@ -497,6 +497,7 @@ impl World {
                 self.end(i);
             }
             Output::Refused { reason } => {
+                let reason = reason.to_string();
                 self.check_alarm(i, &reason);
                 self.trace.push(format!("{} host {i} refused: {reason}", self.now));
                 self.hosts[i].refused.push(reason);

@@ -46,7 +46,7 @@ pub struct CacheDump {
     pub requested: Option<Mode>,
     /// Another host waits until this one downgrades.
     pub asked_down: bool,
-    /// How often a caller here or another host had to wait for it, since this host uses it.
+    /// How often a local caller or another host had to wait for the lock since it entered the cache.
     pub contests: u64,
 }
 
@@ -107,7 +107,7 @@ pub(super) struct EntryState<W> {
     /// The value block of the last grant, merged with local contributions.
     pub(super) value: ValueBlock,
     pub(super) contributed: Option<ValueBlock>,
-    /// How often a caller here or another host had to wait.
+    /// How often a local caller or another host had to wait.
     pub(super) contests: u64,
 }
 
@@ -383,7 +383,7 @@ impl<W> EntryState<W> {
                 return Step::Done;
             };
             if self.granted.covers(first.mode) {
-                // No other host waits for a downgrade, so the waiter gets its hold at once.
+                // No other host waits for a downgrade, so the waiter gets its hold immediately.
                 self.just_granted = true;
                 self.serve_waiters(entry, wakes);
                 continue;

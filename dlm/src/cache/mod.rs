@@ -19,7 +19,7 @@
 //! |---|---|---|
 //! | `try_hold` | yes, fast path open | returns a hold: two atomic operations |
 //! | `try_hold` | otherwise | returns `None` |
-//! | `want` | yes, no BAST received | calls the waker at once |
+//! | `want` | yes, no BAST received | calls the waker immediately |
 //! | `want` | yes, but another host needs the lock | queue; downgrade; request the lock again |
 //! | `want` | no | queue; wait for local holds; request the join of the granted and the wanted mode |
 //! | last blocking hold is dropped | | queue the downgrade job, or send the request |
@@ -53,7 +53,7 @@ const SHARDS: usize = 64;
 /// Concurrent downgrade jobs per class of names (byte 0). The write-back for one name may wait for a lock that sorts
 /// after it, on any host. With one pool for all classes, the workers of several hosts could all wait for each other: a
 /// deadlock.
-const WORKERS: usize = 16;
+const MAX_WORKERS: usize = 16;
 
 /// Called with the result for one waiter.
 type Waker = Box<dyn FnOnce(Result<Hold, LockError>) + Send>;
@@ -73,12 +73,16 @@ pub trait Requester: Send + Sync {
     fn busy(&self, name: Name, wanted: Mode);
     /// A `downgrade` hook failed and the cache withdrew itself: this host must stop using the volume.
     fn failed(&self, reason: &str);
-    /// This host has done what it needed the lock for: a requester that keeps contested locks for some time gives this one away now.
+    /// An operation on this host has finished with the lock, although other operations may still hold it or request it again. A
+    /// requester that enforces a minimum hold time on contended locks stops delaying the BAST.
     fn finished(&self, _name: &Name) {}
     /// Processes the queued calls now if possible, so that a lock whose master is this host is granted without a thread
     /// switch. Called after the calls above, without any mutex. May call back into the cache.
     fn process_queue(&self) {}
 }
+
+/// The error of the layer above, which could not write back what a lock protects.
+pub type DowngradeError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Called when the locks of this host change. Implemented by the owner of the cached data.
 pub trait Hooks: Send + Sync {
@@ -87,11 +91,11 @@ pub trait Hooks: Send + Sync {
     /// block.
     ///
     /// # Errors
-    /// A text. The host is then withdrawn, and no other host gets the lock before recovery.
-    fn downgrade(&self, name: &Name, from: Mode, to: Mode) -> Result<Option<ValueBlock>, String>;
-    /// Called before [`Self::downgrade`], with the same rules. If it would have to wait for long, returns `true` and calls `again` later, so that
-    /// this takes no worker from other names. `again` must also be called if the cache is withdrawn meanwhile. Before the next try, local callers get
-    /// the lock once: one of them may end the wait.
+    /// The write-back failed. The host is then withdrawn, and no other host gets the lock before recovery.
+    fn downgrade(&self, name: &Name, from: Mode, to: Mode) -> Result<Option<ValueBlock>, DowngradeError>;
+    /// Called before [`Self::downgrade`], under the same rules. If the downgrade would block for long, returns `true` and calls `again`
+    /// later, so that it does not occupy a worker. `again` must be called even if the cache is withdrawn meanwhile. Local waiters are
+    /// served once before the retry, because one of them may remove the obstacle.
     fn delays_downgrade(&self, _name: &Name, _from: Mode, _again: Job) -> bool {
         false
     }
@@ -111,7 +115,7 @@ pub trait Hooks: Send + Sync {
 pub struct NoHooks;
 
 impl Hooks for NoHooks {
-    fn downgrade(&self, _: &Name, _: Mode, _: Mode) -> Result<Option<ValueBlock>, String> {
+    fn downgrade(&self, _: &Name, _: Mode, _: Mode) -> Result<Option<ValueBlock>, DowngradeError> {
         Ok(None)
     }
     fn granted(&self, _: &Name, _: Mode, _: Mode, _: &ValueBlock) {}
@@ -160,7 +164,7 @@ impl Drop for Hold {
     }
 }
 
-/// Marks a name as in use on this host, also between two holds. [`LockCache::want_read`] and [`LockCache::try_want`] on
+/// Marks a name as in use on this host, even between two holds. [`LockCache::want_read`] and [`LockCache::try_want`] on
 /// other hosts then do not take the lock away; `want_read` only downgrades EX to PW. `want` and `hold` on other hosts
 /// ignore pins.
 pub struct Pin {
@@ -259,12 +263,12 @@ impl std::fmt::Debug for Handle {
 }
 
 fn try_hold_entry(entry: &Arc<Entry>, mode: Mode) -> Option<Hold> {
-    let (entered, tell) = entry.try_add_hold(mode);
-    if entered {
+    let (acquired, must_advance) = entry.try_add_hold(mode);
+    if acquired {
         entry.used.store(true, Relaxed);
         return Some(Hold { entry: Arc::clone(entry), mode });
     }
-    if tell && let Some(cache) = entry.cache.upgrade() {
+    if must_advance && let Some(cache) = entry.cache.upgrade() {
         cache.advance_entry(entry);
     }
     None
@@ -349,7 +353,7 @@ impl LockCache {
         Self::build(Some(requester), Some(threads))
     }
 
-    /// A cache without a cluster: every request is granted at once, exactly as requested. For mkfs, fsck and tests.
+    /// A cache without a cluster: every request is granted immediately, exactly as requested. For mkfs, fsck and tests.
     #[must_use]
     pub fn local() -> Arc<Self> {
         Self::build(None, None)
@@ -377,7 +381,7 @@ impl LockCache {
         try_hold_entry(&entry, mode)
     }
 
-    /// Calls `waker` as soon as the hold is available: at once on this thread, or later on the thread that delivers the
+    /// Calls `waker` as soon as the hold is available: immediately on this thread, or later on the thread that delivers the
     /// grant or drops the last blocking hold. The waker must be fast: only pass the hold on.
     pub fn want(self: &Arc<Self>, name: &Name, mode: Mode, waker: Box<dyn FnOnce(Result<Hold, LockError>) + Send>) {
         self.want_entry(&self.entry(name), mode, RequestKind::Queue, waker);
@@ -411,14 +415,20 @@ impl LockCache {
         self.wait_for_hold(name, mode, RequestKind::Queue, Duration::MAX, &mut || {})
     }
 
-    /// Waits for the hold; for CR like [`Self::hold_read`]. Calls `tired` once if that takes longer than `patience`, so that the caller can give up
-    /// its other holds. See [`Answer::take_or_tell`] for the simulator. Not for FUSE threads.
+    /// Waits for the hold; for CR like [`Self::hold_read`]. Calls `on_timeout` once if that takes longer than `timeout`, so that the caller
+    /// can drop its other holds. See [`Answer::take_or_tell`] for the simulator. Not for FUSE threads.
     ///
     /// # Errors
     /// `Withdrawn`.
-    pub fn hold_or_tell(self: &Arc<Self>, name: &Name, mode: Mode, patience: Duration, tired: &mut dyn FnMut()) -> Result<Hold, LockError> {
+    pub fn hold_or_tell(
+        self: &Arc<Self>,
+        name: &Name,
+        mode: Mode,
+        timeout: Duration,
+        on_timeout: &mut dyn FnMut(),
+    ) -> Result<Hold, LockError> {
         let kind = if mode == Mode::Cr { RequestKind::Read } else { RequestKind::Queue };
-        self.wait_for_hold(name, mode, kind, patience, tired)
+        self.wait_for_hold(name, mode, kind, timeout, on_timeout)
     }
 
     /// Returns the hold, or `WouldBlock` if it is prevented by a hold on this host, by a hold, pin or waiting request of
@@ -433,7 +443,7 @@ impl LockCache {
     }
 
     /// Like [`Self::try_want`] for EX, but the holds of this host do not prevent it, and no caller here waits because of
-    /// it. For background work on a name that may be in use without a pause.
+    /// it. For background work on a name that may be in continuous use.
     ///
     /// # Errors
     /// `WouldBlock`, `Withdrawn`.
@@ -573,13 +583,11 @@ impl LockCache {
     /// Number of locks that this host has, and of operations that wait for one.
     #[must_use]
     pub fn count(&self) -> (usize, usize) {
-        let all = |s: &Shard| {
-            s.read().values().fold((0, 0), |(held, waiting), e| {
-                let (is_held, waiters) = e.count();
-                (held + usize::from(is_held), waiting + waiters)
-            })
+        let add = |(held, waiting), entry: &Arc<Entry>| {
+            let (is_held, waiters) = entry.count();
+            (held + usize::from(is_held), waiting + waiters)
         };
-        self.shards.iter().map(all).fold((0, 0), |a, b| (a.0 + b.0, a.1 + b.1))
+        self.shards.iter().fold((0, 0), |totals, shard| shard.read().values().fold(totals, add))
     }
 
     /// The counters since the start.
@@ -644,17 +652,17 @@ impl LockCache {
         name: &Name,
         mode: Mode,
         kind: RequestKind,
-        patience: Duration,
-        tired: &mut dyn FnMut(),
+        timeout: Duration,
+        on_timeout: &mut dyn FnMut(),
     ) -> Result<Hold, LockError> {
         let entry = self.entry(name);
         if let Some(hold) = try_cached(&entry, mode, kind) {
             return if self.is_withdrawn() { Err(LockError::Withdrawn) } else { Ok(hold) };
         }
         let answer = Arc::new(Answer::default());
-        let theirs = Arc::clone(&answer);
-        self.want_entry(&entry, mode, kind, Box::new(move |result| theirs.give(result)));
-        answer.take_or_tell(self.threads.as_deref(), patience, tired)
+        let shared = Arc::clone(&answer);
+        self.want_entry(&entry, mode, kind, Box::new(move |result| shared.give(result)));
+        answer.take_or_tell(self.threads.as_deref(), timeout, on_timeout)
     }
 
     /// Runs the steps that the state of the entry requires, until none is left.
@@ -719,23 +727,26 @@ impl LockCache {
     }
 
     fn start_downgrade(self: &Arc<Self>, entry: Arc<Entry>, from: Mode, to: Mode) {
-        let (cache, class) = (Arc::clone(self), entry.name.0[0]);
+        let cache = Arc::clone(self);
+        let class = entry.name.0[0];
         let job: Job = Box::new(move || cache.downgrade_entry(&entry, from, to));
         match &self.threads {
             Some(threads) => threads.spawn(job),
-            None => self.workers.lock().entry(class).or_insert_with(|| Workers::new(WORKERS)).push(job),
+            None => self.workers.lock().entry(class).or_insert_with(|| Workers::new(MAX_WORKERS)).push(job),
         }
     }
 
     /// One downgrade job, on a worker thread.
     fn downgrade_entry(self: &Arc<Self>, entry: &Arc<Entry>, from: Mode, to: Mode) {
         let hooks = Arc::clone(&self.hooks.read());
-        let (cache, theirs) = (Arc::clone(self), Arc::clone(entry));
+        let cache = Arc::clone(self);
+        let shared = Arc::clone(entry);
         let again: Job = Box::new(move || {
-            let mut state = theirs.state.lock();
-            (state.hook, state.just_granted) = (HookState::Idle, true);
+            let mut state = shared.state.lock();
+            state.hook = HookState::Idle;
+            state.just_granted = true;
             drop(state);
-            cache.advance_entry(&theirs);
+            cache.advance_entry(&shared);
         });
         if !self.is_withdrawn() && hooks.delays_downgrade(&entry.name, from, again) {
             return;

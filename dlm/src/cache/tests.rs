@@ -120,7 +120,7 @@ fn shrink_releases_idle_locks_and_keeps_used_ones() {
 struct InOrder(Mutex<bool>, parking_lot::Condvar);
 
 impl Hooks for InOrder {
-    fn downgrade(&self, name: &Name, _: Mode, _: Mode) -> Result<Option<ValueBlock>, String> {
+    fn downgrade(&self, name: &Name, _: Mode, _: Mode) -> Result<Option<ValueBlock>, DowngradeError> {
         let mut later = self.0.lock();
         *later |= name.0[0] == 2;
         self.1.notify_all();
@@ -137,7 +137,7 @@ impl Hooks for InOrder {
 fn a_downgrade_never_waits_behind_names_that_sort_before() {
     let cache = LockCache::local();
     cache.set_hooks(Arc::new(InOrder::default()));
-    let mut names: Vec<Name> = (0..3 * WORKERS as u8).map(|i| numbered(1, i)).collect();
+    let mut names: Vec<Name> = (0..3 * MAX_WORKERS as u8).map(|i| numbered(1, i)).collect();
     names.push(name(2));
     names.iter().for_each(|n| drop(cache.hold(n, Mode::Ex).expect("granted")));
     names.iter().for_each(|n| cache.bast(n, Mode::Ex, false));
@@ -145,13 +145,7 @@ fn a_downgrade_never_waits_behind_names_that_sort_before() {
 }
 
 fn wait_until(done: impl Fn() -> bool) {
-    for _ in 0..2000 {
-        if done() {
-            return;
-        }
-        std::thread::sleep(std::time::Duration::from_millis(5));
-    }
-    panic!("it did not happen within ten seconds");
+    luna_wait::wait_until("the expected state", std::time::Duration::from_secs(10), done).expect("in time");
 }
 
 /// Records the requests to the lock manager.
@@ -231,7 +225,7 @@ fn a_polite_bast_gets_busy_only_while_the_lock_is_in_use() {
 
 struct Times;
 impl Hooks for Times {
-    fn downgrade(&self, _: &Name, _: Mode, _: Mode) -> Result<Option<ValueBlock>, String> {
+    fn downgrade(&self, _: &Name, _: Mode, _: Mode) -> Result<Option<ValueBlock>, DowngradeError> {
         Ok(None)
     }
     fn granted(&self, _: &Name, _: Mode, _: Mode, _: &ValueBlock) {}
@@ -297,7 +291,7 @@ fn a_reader_does_not_disturb_a_writer_and_releases_its_lock_after_use() {
 
 struct Broken;
 impl Hooks for Broken {
-    fn downgrade(&self, _: &Name, _: Mode, _: Mode) -> Result<Option<ValueBlock>, String> {
+    fn downgrade(&self, _: &Name, _: Mode, _: Mode) -> Result<Option<ValueBlock>, DowngradeError> {
         Err("the disk is gone".into())
     }
     fn granted(&self, _: &Name, _: Mode, _: Mode, _: &ValueBlock) {}

@@ -27,19 +27,19 @@ static ON_WAIT: OnceLock<fn()> = OnceLock::new();
 
 /// Sets a function that is called when a thread starts to wait for another host. Only the first call has an effect. A
 /// mount uses it to detect FUSE threads that wait: they must not.
-pub fn on_wait(told: fn()) {
-    let _ = ON_WAIT.set(told);
+pub fn on_wait(callback: fn()) {
+    let _ = ON_WAIT.set(callback);
 }
 
 /// A result that one thread waits for.
 pub struct Answer<T> {
     value: Mutex<Option<T>>,
-    given: Condvar,
+    ready_signal: Condvar,
 }
 
 impl<T> Default for Answer<T> {
     fn default() -> Self {
-        Self { value: Mutex::new(None), given: Condvar::new() }
+        Self { value: Mutex::new(None), ready_signal: Condvar::new() }
     }
 }
 
@@ -47,7 +47,7 @@ impl<T> Answer<T> {
     /// Sets the result. Call it once.
     pub fn give(&self, value: T) {
         *self.value.lock() = Some(value);
-        self.given.notify_one();
+        self.ready_signal.notify_one();
     }
 
     /// Waits for the result and returns it.
@@ -55,32 +55,33 @@ impl<T> Answer<T> {
         self.take_or_tell(threads, Duration::MAX, &mut || {})
     }
 
-    /// Like [`Self::take`], but calls `tired` once if the result is not there after `patience`. With `threads`, a `patience` of zero
-    /// always calls it.
-    pub fn take_or_tell(&self, threads: Option<&dyn Threads>, patience: Duration, tired: &mut dyn FnMut()) -> T {
+    /// Like [`Self::take`], but calls `on_timeout` once if there is no result after `timeout`, and keeps waiting. With `threads`, a
+    /// `timeout` of zero always calls it.
+    pub fn take_or_tell(&self, threads: Option<&dyn Threads>, timeout: Duration, on_timeout: &mut dyn FnMut()) -> T {
         if let Some(threads) = threads {
             let is_ready = || self.value.lock().is_some();
-            if !patience.is_zero() {
-                threads.wait_at_most(patience, &is_ready);
+            if !timeout.is_zero() {
+                threads.wait_at_most(timeout, &is_ready);
             }
-            if patience.is_zero() || !is_ready() {
-                tired();
+            if timeout.is_zero() || !is_ready() {
+                on_timeout();
                 threads.wait(&is_ready);
             }
         }
-        let (mut value, mut is_tired) = (self.value.lock(), false);
+        let mut value = self.value.lock();
+        let mut has_timed_out = false;
         loop {
             if let Some(value) = value.take() {
                 return value;
             }
-            if let Some(told) = ON_WAIT.get() {
-                told();
+            if let Some(callback) = ON_WAIT.get() {
+                callback();
             }
-            if is_tired {
-                self.given.wait(&mut value);
-            } else if self.given.wait_for(&mut value, patience).timed_out() && value.is_none() {
-                is_tired = true;
-                MutexGuard::unlocked(&mut value, &mut *tired);
+            if has_timed_out {
+                self.ready_signal.wait(&mut value);
+            } else if self.ready_signal.wait_for(&mut value, timeout).timed_out() && value.is_none() {
+                has_timed_out = true;
+                MutexGuard::unlocked(&mut value, &mut *on_timeout);
             }
         }
     }

@@ -11,9 +11,9 @@ use parking_lot::{Condvar, Mutex};
 
 use super::threads::Job;
 
-/// A thread ends after this time without a job, which frees its stack and its heap pages. The last one stays, so that a downgrade never
+/// A thread exits after this time without a job, which frees its stack and its heap pages. The last one stays, so that a downgrade never
 /// depends on whether the system can start a thread.
-const IDLE_TIME: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 struct Queue {
@@ -32,14 +32,14 @@ struct Shared {
 /// A thread pool with an upper limit.
 pub(super) struct Workers {
     shared: Arc<Shared>,
-    bound: usize,
+    max_threads: usize,
     idle_time: Duration,
 }
 
 impl Workers {
-    /// A pool of at most `bound` threads. Starts none yet.
-    pub(super) fn new(bound: usize) -> Self {
-        Self { shared: Arc::default(), bound, idle_time: IDLE_TIME }
+    /// A pool of at most `max_threads` threads. Starts none yet.
+    pub(super) fn new(max_threads: usize) -> Self {
+        Self { shared: Arc::default(), max_threads, idle_time: IDLE_TIMEOUT }
     }
 
     /// Queues a job. Starts a thread if none is idle and the limit allows it. If the system refuses the thread, the
@@ -47,7 +47,7 @@ impl Workers {
     pub(super) fn push(&self, job: Job) {
         let mut queue = self.shared.queue.lock();
         queue.jobs.push_back(job);
-        if queue.idle < queue.jobs.len() && queue.threads < self.bound {
+        if queue.idle < queue.jobs.len() && queue.threads < self.max_threads {
             let shared = Arc::clone(&self.shared);
             let idle_time = self.idle_time;
             let started = std::thread::Builder::new().name("luna-dlm-down".into()).spawn(move || run(&shared, idle_time));

@@ -1,9 +1,8 @@
 //! Holes: locks of failed hosts that are unknown because their master is gone too.
 //!
-//! One change of members adds one hole for all failed hosts together: *all names whose master was one of `lost` in one
-//! of `views`*. During a series of failures, each new hole contains the previous one, which is dropped. So 32 failures
-//! leave one hole with 32 views. With one hole per failure and view, the markers of each remaining host had 19 MB after
-//! 16 failures among 32 hosts.
+//! One change of members adds one hole for all failed hosts together: *all names whose master was one of `lost` in one of `views`*. During
+//! a series of failures, each new hole contains the previous one, which is dropped. So 32 failures leave one hole with 32 views. With one
+//! hole per failure and view, the markers of each remaining host would take 19 MB after 16 failures among 32 hosts.
 //!
 //! Invariant: a hole is dropped only if another one contains it, for at least the same failed hosts. Otherwise a lock
 //! that a failed host holds could be granted. `rebuild` decides when a hole exists.

@@ -1,10 +1,10 @@
 //! The requester's part of the lock manager: the locks and requests of this host.
 //!
-//! Invariant: `granted` always covers the mode that the cache believes to hold. A grant is stored here before the cache
+//! Invariant: `granted` always covers the mode that the cache believes it holds. A grant is stored here before the cache
 //! gets it; a release is stored here after the cache has downgraded. Otherwise a new master could be told too little
 //! and grant the lock to another host.
 
-use super::local_state::OpenOp;
+use super::local_state::PendingOp;
 use super::{Core, Mutant, Output};
 use crate::mode::Mode;
 use crate::msg::Body;
@@ -17,7 +17,8 @@ impl Core {
         let now_ms = self.now_ms;
         let lock = self.local.holds.entry(name).or_default();
         if lock.granted.covers(mode) && lock.request.is_none() {
-            let (mode, value) = (lock.granted, lock.value);
+            let mode = lock.granted;
+            let value = lock.value;
             self.counters.grants += 1;
             out.push(Output::Granted { name, mode, value });
             return self.drop_if_unused(&name);
@@ -25,7 +26,7 @@ impl Core {
         // Combines two requests for one name. The cache sends at most one at a time, but other callers may send more.
         let asked = lock.request.map_or(mode, |(before, _)| before.join(mode));
         if lock.request.is_none() {
-            lock.asked_ms = now_ms;
+            lock.requested_ms = now_ms;
         }
         lock.request = Some((asked, noqueue));
         let mode = asked.join(lock.granted);
@@ -92,7 +93,7 @@ impl Core {
             }
             Op::Set { .. } | Op::Get(_) => {}
         }
-        self.local.posix_ops.insert(token, OpenOp { name, op, cancelled: false, asked_ms: self.now_ms });
+        self.local.posix_ops.insert(token, PendingOp { name, op, cancelled: false, requested_ms: self.now_ms });
         self.send_to_master(name, Body::Posix { token, name, op }, out);
     }
 
@@ -105,7 +106,7 @@ impl Core {
     }
 
     pub(super) fn local_posix_done(&mut self, token: u64, result: PosixResult, out: &mut Vec<Output>) {
-        let Some(OpenOp { name, op, .. }) = self.local.posix_ops.remove(&token) else { return };
+        let Some(PendingOp { name, op, .. }) = self.local.posix_ops.remove(&token) else { return };
         if let (Op::Set { lock, .. }, Ok(_)) = (op, result) {
             self.local.posix_held.adopt(name, lock);
         }

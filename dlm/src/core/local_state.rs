@@ -14,24 +14,24 @@ pub(super) struct LocalLock {
     pub(super) value: ValueBlock,
     /// The requested mode, and whether the request must not queue.
     pub(super) request: Option<(Mode, bool)>,
-    pub(super) asked_ms: u64,
+    pub(super) requested_ms: u64,
 }
 
 /// A byte-range operation without a reply.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct OpenOp {
+pub(super) struct PendingOp {
     pub(super) name: Name,
     pub(super) op: Op,
     pub(super) cancelled: bool,
-    pub(super) asked_ms: u64,
+    pub(super) requested_ms: u64,
 }
 
 /// The state of this host as a requester.
 #[derive(Debug, Default)]
 pub(super) struct Local {
     pub(super) holds: BTreeMap<Name, LocalLock>,
-    pub(super) posix_ops: BTreeMap<u64, OpenOp>,
-    /// Byte ranges that programs on this host hold.
+    pub(super) posix_ops: BTreeMap<u64, PendingOp>,
+    /// Byte ranges that processes on this host hold.
     pub(super) posix_held: RangeTables,
 }
 
@@ -44,11 +44,11 @@ impl Local {
         self.holds.keys()
     }
 
-    /// When the longest current wait began. Waiting hours for a file lock of another program is normal. But a lock of a
+    /// When the longest current wait began. Waiting hours for a file lock of another process is normal. But a lock of a
     /// host that has lost the LUN becomes free only when that host is evicted.
     pub(super) fn waits_since(&self) -> Option<u64> {
-        let locks = self.holds.values().filter(|lock| lock.request.is_some()).map(|lock| lock.asked_ms);
-        locks.chain(self.posix_ops.values().map(|open| open.asked_ms)).min()
+        let locks = self.holds.values().filter(|lock| lock.request.is_some()).map(|lock| lock.requested_ms);
+        locks.chain(self.posix_ops.values().map(|open| open.requested_ms)).min()
     }
 
     pub(super) fn dump(&self, name: &Name) -> (Mode, Option<Mode>) {

@@ -31,10 +31,11 @@ impl Core {
         }
         let resource = self.resource(name);
         if let Some(request) = resource.queue.iter_mut().find(|request| request.slot == from) {
-            (request.mode, request.noqueue) = (mode, noqueue);
-            request.asked.clear();
+            request.mode = mode;
+            request.noqueue = noqueue;
+            request.notified.clear();
         } else {
-            resource.queue.push_back(Request { slot: from, mode, noqueue, asked: BTreeSet::new(), counted: false });
+            resource.queue.push_back(Request { slot: from, mode, noqueue, notified: BTreeSet::new(), counted: false });
         }
         self.process(name, out);
     }
@@ -60,14 +61,14 @@ impl Core {
         } else {
             resource.granted.insert(from, to);
         }
-        resource.clear_asked(from);
+        resource.clear_notified(from);
         self.process(name, out);
     }
 
     pub(super) fn master_busy(&mut self, from: u16, name: Name, wanted: Mode, out: &mut Vec<Output>) {
         let Some(resource) = self.master.resources.get_mut(&name) else { return };
-        let asked = |r: &Request| r.noqueue && r.asked.contains(&from) && r.mode.join(resource.held_by(r.slot)) == wanted;
-        if let Some(i) = resource.queue.iter().position(asked)
+        let notified = |r: &Request| r.noqueue && r.notified.contains(&from) && r.mode.join(resource.held_by(r.slot)) == wanted;
+        if let Some(i) = resource.queue.iter().position(notified)
             && let Some(request) = resource.queue.remove(i)
         {
             self.send(request.slot, Body::Deny { name }, out);
@@ -86,7 +87,7 @@ impl Core {
                 Verdict::Grant(i, mode) => {
                     let Some(request) = resource.queue.remove(i) else { return };
                     resource.granted.insert(request.slot, mode);
-                    resource.clear_asked(request.slot);
+                    resource.clear_notified(request.slot);
                     let value = resource.value;
                     self.send(request.slot, Body::Grant { name, mode, value }, out);
                 }
@@ -114,11 +115,12 @@ impl Core {
             self.counters.frozen_waits += 1;
         }
         let Some(first) = first else { return };
-        let (slot, polite) = (resource.queue[first].slot, resource.queue[first].noqueue);
+        let slot = resource.queue[first].slot;
+        let polite = resource.queue[first].noqueue;
         let wanted = resource.target_mode(&resource.queue[first]);
         let blockers: Vec<u16> = resource.blockers(slot, wanted).collect();
-        let asked = &mut resource.queue[first].asked;
-        let fresh: Vec<u16> = blockers.into_iter().filter(|slot| asked.insert(*slot)).collect();
+        let notified = &mut resource.queue[first].notified;
+        let fresh: Vec<u16> = blockers.into_iter().filter(|slot| notified.insert(*slot)).collect();
         for slot in fresh {
             self.send(slot, Body::Bast { name, wanted, polite }, out);
         }
@@ -132,7 +134,8 @@ impl Core {
         if view.dead.is_empty() {
             return false;
         }
-        let (known, unknown) = (self.master.posix_dead.get(name), self.unknown_holders(name));
+        let known = self.master.posix_dead.get(name);
+        let unknown = self.unknown_holders(name);
         view.dead.iter().any(|dead| known.is_some_and(|known| known.contains(&dead.member())) || unknown.contains(&dead.member()))
     }
 
@@ -145,8 +148,8 @@ impl Core {
             self.counters.refused += 1;
             return self.answer(vec![(key, Err(PosixError::Invalid))], out);
         }
-        let may_go = self.master.open && (matches!(op, Op::Unset { .. }) || !self.is_posix_blocked(&name));
-        if !may_go {
+        let may_proceed = self.master.open && (matches!(op, Op::Unset { .. }) || !self.is_posix_blocked(&name));
+        if !may_proceed {
             self.counters.frozen_waits += u64::from(self.master.open);
             self.master.posix_waiting.push_back((key, name, op));
             return;

@@ -17,7 +17,7 @@ pub(super) struct Request {
     pub(super) mode: Mode,
     pub(super) noqueue: bool,
     /// Holders that got a BAST for this request and have not changed their mode since.
-    pub(super) asked: BTreeSet<u16>,
+    pub(super) notified: BTreeSet<u16>,
     /// Whether `frozen_waits` has counted this request.
     pub(super) counted: bool,
 }
@@ -75,7 +75,7 @@ impl Resource {
             if self.blockers(request.slot, mode).next().is_none() {
                 return Verdict::Grant(i, mode);
             }
-            // Behind a waiting request, a `noqueue` request is denied. Those for PR queue all the same: only a pin
+            // Behind a waiting request, a `noqueue` request is denied. Those for PR queue anyway: only a pin
             // denies them.
             let refuse = (i + 1..self.queue.len()).find(|j| self.queue[*j].noqueue && self.queue[*j].mode != Mode::Pr);
             return refuse.map_or(Verdict::Wait(Some(i)), Verdict::Deny);
@@ -84,9 +84,9 @@ impl Resource {
     }
 
     /// The holder changed its mode: it has handled all BASTs that it got before.
-    pub(super) fn clear_asked(&mut self, slot: u16) {
+    pub(super) fn clear_notified(&mut self, slot: u16) {
         for request in &mut self.queue {
-            request.asked.remove(&slot);
+            request.notified.remove(&slot);
         }
     }
 

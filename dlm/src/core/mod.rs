@@ -8,7 +8,7 @@
 //! - **order**: One queue per name, first come, first served, conversions included. A request never overtakes a waiting
 //!   one, unless that one waits only for the recovery of a failed host.
 //! - **downgrade**: The first request that cannot be granted causes a blocking notification (BAST: another host needs
-//!   this lock) to every holder that blocks it, once per request and grant, **also to a holder that itself waits for a
+//!   this lock) to every holder that blocks it, once per request and grant, **even to a holder that itself waits for a
 //!   conversion**.
 //! - **upgrade**: The cache waits for its own holds before it sends a request. So a host that waits for a conversion
 //!   can always downgrade; its request stays queued.
@@ -52,7 +52,7 @@ use crate::posix::{Op, PosixResult};
 use crate::view::{Member, View, master_of};
 
 /// Messages of newer epochs that are held per sender.
-const EARLY_LIMIT: usize = 65_536;
+const MAX_EARLY_MESSAGES: usize = 65_536;
 
 /// An event for the core.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -95,7 +95,7 @@ pub enum Input {
     View(View),
     /// The journal of this failed host was replayed.
     Recovered(Member),
-    /// A byte-range lock operation of a program.
+    /// A byte-range lock operation of a process.
     Posix {
         /// Chosen by the client; never used twice.
         token: u64,
@@ -104,7 +104,7 @@ pub enum Input {
         /// The operation.
         op: Op,
     },
-    /// Cancel the operation: the program was interrupted.
+    /// Cancel the operation: the process was interrupted.
     PosixCancel {
         /// The token of the operation.
         token: u64,
@@ -295,7 +295,7 @@ impl Core {
             let held = self.early.entry(from).or_default();
             // Above the limit, messages of this sender are lost, including its marker. Then the rebuild stalls, but
             // grants nothing wrong.
-            if held.len() < EARLY_LIMIT {
+            if held.len() < MAX_EARLY_MESSAGES {
                 held.push_back(msg);
                 self.counters.early += 1;
             } else {

@@ -43,7 +43,7 @@ use crate::name::{Name, merge};
 use crate::view::{FailedHost, Member, View, master_of};
 
 /// Records per message.
-const BATCH: usize = 128;
+const MAX_RECORDS_PER_MESSAGE: usize = 128;
 
 /// Combines what several hosts know. A host that has not been in a complete view knows nothing about the past.
 fn merged<'a>(all: impl Iterator<Item = &'a History>) -> History {
@@ -102,8 +102,8 @@ impl Core {
         for (name, resource) in &self.master.resources {
             let old = self.rebuild.old.entry(*name).or_default();
             merge(&mut old.value, &resource.value);
-            let living = resource.granted.iter().filter_map(|(slot, mode)| Some((member(*slot)?, ModeSet::only(*mode))));
-            for (who, modes) in living.chain(resource.dead.iter().map(|(who, modes)| (*who, *modes))) {
+            let live = resource.granted.iter().filter_map(|(slot, mode)| Some((member(*slot)?, ModeSet::only(*mode))));
+            for (who, modes) in live.chain(resource.dead.iter().map(|(who, modes)| (*who, *modes))) {
                 let known = old.holds.entry(who).or_default();
                 *known = known.union(modes);
             }
@@ -151,12 +151,12 @@ impl Core {
         }
         let mut sent = Vec::new();
         for (slot, records) in by_master {
-            sent.push((slot, records.len().div_ceil(BATCH).max(1) as u32));
+            sent.push((slot, records.len().div_ceil(MAX_RECORDS_PER_MESSAGE).max(1) as u32));
             if records.is_empty() {
                 self.send(slot, Body::Records(records), out);
                 continue;
             }
-            for batch in records.chunks(BATCH) {
+            for batch in records.chunks(MAX_RECORDS_PER_MESSAGE) {
                 self.send(slot, Body::Records(batch.to_vec()), out);
             }
         }
@@ -167,7 +167,7 @@ impl Core {
 
     /// Processes messages that arrived before their view.
     fn process_early(&mut self, out: &mut Vec<Output>) {
-        // The own messages first: no message of another host has to precede them.
+        // Process this host's own messages first, since no remote message has to precede them.
         self.drain_inbox(out);
         let early = std::mem::take(&mut self.early);
         for (from, msgs) in early {
@@ -345,11 +345,11 @@ impl Core {
             return BTreeMap::new();
         }
         let unknown = self.unknown_holders(name);
-        let together = resource.granted.values().fold(ModeSet::WRITING, |modes, held| modes.intersect(ModeSet::compatible_with(*held)));
+        let compatible = resource.granted.values().fold(ModeSet::WRITING, |modes, held| modes.intersect(ModeSet::compatible_with(*held)));
         let of = |dead: &FailedHost| {
             let reported = resource.dead.get(&dead.member()).copied().unwrap_or_default();
             let modes = if unknown.contains(&dead.member()) { ModeSet::WRITING } else { reported };
-            (dead.member(), modes.intersect(together))
+            (dead.member(), modes.intersect(compatible))
         };
         view.dead.iter().map(of).filter(|(_, modes)| !modes.is_empty()).collect()
     }

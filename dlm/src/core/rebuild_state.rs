@@ -9,11 +9,11 @@ use crate::name::{Name, ValueBlock};
 use crate::view::{FailedHost, Member, View};
 
 /// Views without a complete one in between. Above this number, a host behaves as if it knew no earlier view.
-const RECENT_LIMIT: usize = 64;
+const MAX_RECENT_VIEWS: usize = 64;
 
 /// What this host knew about other hosts when it was the master of a name.
 #[derive(Debug, Default)]
-pub(super) struct Old {
+pub(super) struct SavedResource {
     pub(super) holds: BTreeMap<Member, ModeSet>,
     pub(super) posix: BTreeSet<Member>,
     pub(super) value: ValueBlock,
@@ -33,7 +33,7 @@ pub(super) struct Rebuild {
     /// numbers.
     pub(super) received: BTreeMap<u16, u32>,
     pub(super) expected: Option<BTreeMap<u16, u32>>,
-    pub(super) old: BTreeMap<Name, Old>,
+    pub(super) old: BTreeMap<Name, SavedResource>,
     pub(super) recent: Option<BTreeSet<Vec<Member>>>,
     pub(super) holes: LostState,
 }
@@ -53,7 +53,7 @@ impl Rebuild {
         }
         if let Some(recent) = &mut self.recent {
             recent.insert(view.members.clone());
-            if recent.len() > RECENT_LIMIT {
+            if recent.len() > MAX_RECENT_VIEWS {
                 self.recent = None;
             }
         }
@@ -82,8 +82,8 @@ mod tests {
     fn both_kinds_of_locks_of_a_failed_host_are_remembered_until_it_is_recovered() {
         let alive = Member { slot: 0, incarnation: 1 };
         let failed = Member { slot: 1, incarnation: 1 };
-        let lock_of = |member| Old { holds: BTreeMap::from([(member, ModeSet::only(Mode::Ex))]), ..Old::default() };
-        let range_of = |member| Old { posix: BTreeSet::from([member]), ..Old::default() };
+        let lock_of = |member| SavedResource { holds: BTreeMap::from([(member, ModeSet::only(Mode::Ex))]), ..SavedResource::default() };
+        let range_of = |member| SavedResource { posix: BTreeSet::from([member]), ..SavedResource::default() };
         let entries = [lock_of(failed), range_of(failed), lock_of(alive), range_of(alive)];
         let mut rebuild = Rebuild { old: (0..).map(|n| Name([n; 16])).zip(entries).collect(), ..Rebuild::default() };
         let dead = vec![FailedHost { slot: 1, incarnation: 1, last_view: vec![alive, failed] }];

@@ -1,7 +1,7 @@
 //! The thread-safe interface of the file system to byte-range locks: start an operation, get its result, cancel it.
 //!
 //! Invariant: every operation gets exactly one result, even if it is cancelled or the host is withdrawn. Otherwise a
-//! program would hang. If an owner that never locked anything unlocks, no message is sent, so closing a file is free.
+//! process would hang. If an owner that never locked anything unlocks, no message is sent, so closing a file is free.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,22 +27,22 @@ pub trait PosixRequester: Send + Sync {
     fn cancel(&self, token: u64);
 }
 
-type Done = Box<dyn FnOnce(PosixResult) + Send>;
+type Completion = Box<dyn FnOnce(PosixResult) + Send>;
 
 /// An owner that may hold ranges: lock name, space, owner number.
 type Holder = (Name, Space, u64);
 
-struct Open {
+struct PendingOp {
     name: Name,
     /// The owner that holds a range if this operation succeeds.
     wants: Option<Holder>,
-    done: Done,
+    done: Completion,
 }
 
 #[derive(Default)]
 struct State {
     next: u64,
-    open: BTreeMap<u64, Open>,
+    open: BTreeMap<u64, PendingOp>,
     /// Owners that may hold ranges. All others unlock without a message.
     owners: BTreeSet<Holder>,
     /// The lock table; used only without a cluster.
@@ -50,7 +50,14 @@ struct State {
     withdrawn: bool,
 }
 
-/// Byte-range locks for the programs of one host. The rules are at the top of this file.
+/// The result that [`PosixClient::run`] waits for.
+#[derive(Default)]
+struct Reply {
+    result: Mutex<Option<PosixResult>>,
+    ready: Condvar,
+}
+
+/// Byte-range locks for the processes of one host. The rules are at the top of this file.
 pub struct PosixClient {
     slot: u16,
     requester: Option<Arc<dyn PosixRequester>>,
@@ -102,7 +109,7 @@ impl PosixClient {
             }
             Op::Unset { .. } | Op::Get(_) => {}
         }
-        state.open.insert(token, Open { name: *name, wants, done });
+        state.open.insert(token, PendingOp { name: *name, wants, done });
         if let Some(requester) = &self.requester {
             requester.posix(token, *name, op);
         } else {
@@ -140,8 +147,8 @@ impl PosixClient {
     }
 
     fn deliver(mut state: parking_lot::MutexGuard<'_, State>, answers: Vec<(super::RequestId, PosixResult)>) {
-        let take = |(key, result): (super::RequestId, PosixResult)| {
-            let open = state.open.remove(&key.1)?;
+        let take = |((_, token), result): (super::RequestId, PosixResult)| {
+            let open = state.open.remove(&token)?;
             // The owner may have unlocked everything while this request waited, and was removed from the set then.
             state.owners.extend(open.wants.filter(|_| result.is_ok()));
             Some((open.done, result))
@@ -158,19 +165,19 @@ impl PosixClient {
     /// # Errors
     /// The error of the operation.
     pub fn run(&self, name: &Name, op: Op) -> PosixResult {
-        let slot = Arc::new((Mutex::new(None), Condvar::new()));
-        let theirs = Arc::clone(&slot);
+        let reply = Arc::new(Reply::default());
+        let shared = Arc::clone(&reply);
         let done = move |result| {
-            *theirs.0.lock() = Some(result);
-            theirs.1.notify_one();
+            *shared.result.lock() = Some(result);
+            shared.ready.notify_one();
         };
         self.start(name, op, Box::new(done));
-        let mut answer = slot.0.lock();
+        let mut answer = reply.result.lock();
         loop {
             if let Some(result) = answer.take() {
                 return result;
             }
-            slot.1.wait(&mut answer);
+            reply.ready.wait(&mut answer);
         }
     }
 
@@ -198,14 +205,6 @@ impl PosixClient {
     /// `Withdrawn`.
     pub fn getlk(&self, name: &Name, owner: u64, start: u64, end: u64, write: bool) -> PosixResult {
         self.run(name, Op::Get(PosixLock { space: Space::Range, owner: self.owner(owner), start, end, write, pid: 0 }))
-    }
-
-    /// `flock`: exclusive if `write`, otherwise shared.
-    ///
-    /// # Errors
-    /// `WouldBlock`, `Withdrawn`.
-    pub fn flock(&self, name: &Name, owner: u64, write: bool, wait: bool, pid: u32) -> Result<(), PosixError> {
-        self.run(name, Op::Set { lock: PosixLock::flock(self.owner(owner), write, pid), wait }).map(|_| ())
     }
 
     /// Unlocks all ranges of the owner in the space. Sends no message if it never locked anything.
@@ -246,7 +245,7 @@ mod tests {
         client.release_owner(&name, Space::Range, 1).expect("released");
         assert_eq!(*answers.lock(), [Err(PosixError::Interrupted), Ok(None)]);
         client.withdraw();
-        assert_eq!(client.flock(&name, 1, true, true, 1), Err(PosixError::Withdrawn));
+        assert_eq!(client.setlk(&name, 1, 0, 9, true, true, 1), Err(PosixError::Withdrawn));
     }
 
     /// One thread of a process waits for a lock while another thread closes a descriptor of the same file. The lock

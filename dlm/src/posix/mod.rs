@@ -1,4 +1,4 @@
-//! Byte-range locks of programs across hosts: `fcntl` (the owner is a process), open-file-description (the owner is a
+//! Cluster-wide file locks for applications: `fcntl` (the owner is a process), open-file-description (the owner is a
 //! file handle) and `flock`.
 //!
 //! The master of the file's lock name keeps the table ([`RangeTables`]). Every host remembers its granted ranges and reports
@@ -6,15 +6,15 @@
 //! a process there may still write. The file system uses [`PosixClient`].
 //!
 //! Invariant: two owners never hold overlapping ranges in one space of one name, unless both are shared. Waiting
-//! requests are tried in order, but a new request that conflicts with no *held* range is granted at once, as on one
+//! requests are tried in order, but a new request that conflicts with no *held* range is granted immediately, as on one
 //! Linux host. `fcntl` and open-file-description locks conflict with each other; `flock` has its own space.
-//! The file system does not use that space: its FUSE library does not say which kind a program requested. So all its locks
+//! The file system does not use that space: its FUSE library does not say which kind a process requested. So all its locks
 //! use [`Space::Range`] and conflict with each other.
 //!
 //! Limits:
 //! - Deadlocks across several files are not detected.
 //! - An owner has an exclusive lock and requests a shared lock on a larger range. The master grants it, but the reply is
-//!   lost in a change of members. If the repeated request is then refused because of the added part, the program believes
+//!   lost in a change of members. If the repeated request is then refused because of the added part, the process believes
 //!   that it still has the exclusive lock, but other hosts may already read there.
 
 mod client;
@@ -56,7 +56,7 @@ pub struct PosixLock {
     pub end: u64,
     /// Exclusive if true, otherwise shared.
     pub write: bool,
-    /// Process number on its own host. Used only for the reply to `getlk`.
+    /// Process ID on its own host. Used only for the reply to `getlk`.
     pub pid: u32,
 }
 

@@ -13,7 +13,7 @@ use crate::name::Name;
 pub type RequestId = (u16, u64);
 
 /// Maximum of ranges and waiters per file. Above it, requests fail with `NoLocks`.
-const LIMIT: usize = 65_536;
+const MAX_LOCKS_PER_FILE: usize = 65_536;
 
 /// The locks of one file.
 #[derive(Clone, Debug, Default)]
@@ -91,16 +91,25 @@ impl Table {
 
     /// Grants all waiting requests that no longer conflict.
     fn grant_waiting(&mut self, answers: &mut Vec<(RequestId, PosixResult)>) {
-        let mut still = Vec::new();
+        // A grant may downgrade its owner's lock, and so unblock an earlier waiter.
+        let mut waiting_before = usize::MAX;
+        while self.waiting.len() < waiting_before {
+            waiting_before = self.waiting.len();
+            self.grant_in_order(answers);
+        }
+    }
+
+    fn grant_in_order(&mut self, answers: &mut Vec<(RequestId, PosixResult)>) {
+        let mut still_waiting = Vec::new();
         for (key, lock) in std::mem::take(&mut self.waiting) {
             if self.first_conflict(&lock).is_some() {
-                still.push((key, lock));
+                still_waiting.push((key, lock));
             } else {
                 self.set(lock);
                 answers.push((key, Ok(None)));
             }
         }
-        self.waiting = still;
+        self.waiting = still_waiting;
     }
 
     fn op(&mut self, key: RequestId, op: Op, answers: &mut Vec<(RequestId, PosixResult)>) {
@@ -112,7 +121,7 @@ impl Table {
                 self.grant_waiting(answers);
             }
             Op::Set { lock, .. } if lock.start > lock.end => answers.push((key, Err(PosixError::Invalid))),
-            Op::Set { .. } if self.held.len() + self.waiting.len() >= LIMIT => answers.push((key, Err(PosixError::NoLocks))),
+            Op::Set { .. } if self.held.len() + self.waiting.len() >= MAX_LOCKS_PER_FILE => answers.push((key, Err(PosixError::NoLocks))),
             Op::Set { lock, .. } if self.first_conflict(&lock).is_none() => {
                 self.set(lock);
                 answers.push((key, Ok(None)));
@@ -215,6 +224,22 @@ mod tests {
     }
 
     #[test]
+    fn a_granted_downgrade_wakes_an_earlier_waiter() {
+        let owner = |id| Owner { slot: 0, id };
+        let set = |id, start, end, write| Op::Set {
+            lock: PosixLock { space: Space::Range, owner: owner(id), start, end, write, pid: 7 },
+            wait: true,
+        };
+        let unlock = Op::Unset { space: Space::Range, owner: owner(3), start: 10, end: 19 };
+        let mut server = RangeTables::default();
+        let mut answers = Vec::new();
+        for (token, op) in (0..).zip([set(1, 0, 9, true), set(3, 10, 19, true), set(2, 0, 9, false), set(1, 0, 19, false), unlock]) {
+            server.op((0, token), Name::default(), op, &mut answers);
+        }
+        assert!(answers.contains(&((0, 2), Ok(None))), "{answers:?}");
+    }
+
+    #[test]
     fn thousands_of_random_operations_match_a_table_with_one_cell_per_byte() {
         for seed in 0..400 {
             let mut rng = fastrand::Rng::with_seed(seed);
@@ -294,7 +319,7 @@ mod tests {
 
     #[test]
     fn a_full_table_refuses_new_locks_but_still_unlocks() {
-        let held = (0..LIMIT as u64 - 1).map(|n| lock(1, 2 * n, 2 * n, true)).collect();
+        let held = (0..MAX_LOCKS_PER_FILE as u64 - 1).map(|n| lock(1, 2 * n, 2 * n, true)).collect();
         let mut table = Table { held, waiting: Vec::new() };
         let mut run = |op| {
             let mut answers = Vec::new();

@@ -81,16 +81,16 @@ fn neighbouring_maps_must_agree() {
     let (mut map, to) = with_lun(&map, 1100, LUN_USED);
     map.luns[0].state = LUN_LEAVING;
     let filling = map.advanced(3).expect("moves");
-    let turned = filling.advanced(0).expect("moves");
-    let gone = turned.advanced(0).expect("moves");
+    let switched_over = filling.advanced(0).expect("moves");
+    let gone = switched_over.advanced(0).expect("moves");
     let named = |m: &Map, version| Map { version, ..m.clone() };
     assert!(!filling.may_follow(&named(&gone, filling.version + 1)), "the old place is still read by some");
-    assert!(!map.may_follow(&named(&turned, map.version + 1)), "the new place was never filled");
+    assert!(!map.may_follow(&named(&switched_over, map.version + 1)), "the new place was never filled");
     assert!(!map.may_follow(&named(&map, map.version + 2)));
     // the old place of one chunk becomes the place of another one at once
     let mut reused = gone.clone();
-    reused.entries[9].second = Place { flags: WRITTEN | FILLING, ..turned.entries[0].second };
-    assert!(!turned.may_follow(&reused) && reused.check(0).is_ok());
+    reused.entries[9].second = Place { flags: WRITTEN | FILLING, ..switched_over.entries[0].second };
+    assert!(!switched_over.may_follow(&reused) && reused.check(0).is_ok());
     reused.entries[8].second = reused.entries[9].second;
     assert!(reused.check(0).is_err(), "two pieces have one place");
     assert_eq!(usize::from(filling.entries[0].second.lun), to);
@@ -157,7 +157,7 @@ fn an_extension_stripes_only_on_request_and_stays_within_the_room_of_the_map() {
 fn a_striped_piece_keeps_its_stripe_width_when_it_moves() {
     let place = |lun, flags, stripe| Place { mib: 64, lun, flags, stripe, zero: 0 };
     let filling = Entry { first: place(0, READ | WRITTEN, 2), second: place(1, WRITTEN | FILLING, 0) };
-    assert_eq!(filling.turned(), Entry { first: place(1, READ | WRITTEN, 2), second: place(0, WRITTEN, 0) });
+    assert_eq!(filling.switched_over(), Entry { first: place(1, READ | WRITTEN, 2), second: place(0, WRITTEN, 0) });
 }
 
 #[test]

@@ -205,7 +205,7 @@ fn clones_of_an_unchanged_image_share_one_hidden_version() {
     let mut image = Image::full(&fs, "image", 1);
     let clone = |image: &Image, name: &str| {
         let ino = make(&fs, name);
-        fs.clone_disk(image.ino(), ino).expect("clone");
+        fs.snapshots().clone_image(image.ino(), ino).expect("clone");
         assert!(has_content(&fs, ino, &image.content));
         fs.run(|tx| inode::get(tx, ino)).expect("inode").origin
     };
@@ -222,7 +222,7 @@ fn linked_clones_read_the_shared_tree_once() {
     let template = Image::fragmented(&fs, 8, 2);
     let gold = template.snapshot("gold");
     let [first, second, third] = ["a", "b", "c"].map(|name| make(&fs, name));
-    [first, second, third].into_iter().for_each(|ino| fs.clone_disk(gold, ino).expect("clone"));
+    [first, second, third].into_iter().for_each(|ino| fs.snapshots().clone_image(gold, ino).expect("clone"));
     kit.vol.checkpoint().expect("checkpoint");
     kit.vol.meta.lock().evict(0);
     let tree_reads = |ino| {
@@ -235,7 +235,7 @@ fn linked_clones_read_the_shared_tree_once() {
     assert!(nodes >= 10, "{nodes}");
     assert_eq!([tree_reads(second), tree_reads(first)], [0, 0]);
     // With a new origin, the first clone no longer keeps those nodes from being freed.
-    fs.snapshot(&[(first, make(&fs, "a@later"))]).expect("snapshot");
+    fs.snapshots().create(&[(first, make(&fs, "a@later"))]).expect("snapshot");
     assert_eq!(tree_reads(third), nodes);
     assert!(has_content(&fs, second, &template.content));
     assert_clean(&fs, &kit.disk, 0);

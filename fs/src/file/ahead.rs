@@ -1,17 +1,17 @@
-//! Blocks that a file gets before a program writes them: its extents are longer then, and most writes need no allocation.
+//! Speculative preallocation: blocks that are allocated before they are written, so that extents are longer and most writes need no
+//! allocation.
 //!
-//! A program that appends gets a part of what it has written in a row. A thin disk that is restored has many short chunks with holes between them, so
-//! the size of the file says nothing.
+//! A growing file gets preallocation in proportion to its current streak of sequential writes. The file size is no guide, because restoring
+//! a sparse image writes many short extents with holes between them.
 //!
-//! The last close frees what was not written, past the end of the file and inside. Inside, such blocks look like those that a program has requested
-//! with fallocate(2). So the file remembers where the first ones are. They are freed before a program of this host makes such a request. When another
-//! host can make one, they are forgotten, and stay.
+//! The last close frees the unwritten blocks, both past the end of the file and inside it. Those inside look like blocks that were
+//! requested with fallocate(2), so the file remembers where its speculative ones begin. They are freed before any fallocate(2) on this
+//! host. Once another host could call it, they are forgotten and stay allocated.
 //!
 //! A write into a hole of a large file allocates the whole chunk around it. A snapshot would keep the unwritten rest for nothing, and the image
 //! would allocate it again. So that rest is freed before each snapshot, as far as this host remembers it.
 
 use super::io::FileIo;
-use super::mtime::PUNCH_STEP;
 use super::open_inode::OpenInode;
 use super::pages::InodeAccess;
 use crate::error::{FsError, Step};
@@ -19,7 +19,7 @@ use crate::metadata::extent::{self, RunKind};
 use crate::metadata::inode;
 use crate::metadata::transaction::{MAX_CHANGED_BLOCKS, Tx};
 use crate::volume::Wait;
-use luna_format::inode::{FLAG_FROZEN, FLAG_PREALLOCATED, Inode, Layout, STAGED};
+use luna_format::inode::{FLAG_PREALLOCATED, FLAG_SNAPSHOT, Inode, Layout, STAGED};
 use luna_format::{BLOCK_U64, Ino};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,7 +28,7 @@ use std::time::Duration;
 /// Holes in large files are allocated in chunks of this many blocks (1 MiB), to keep the extents long.
 pub(super) const CHUNK: u64 = 256;
 /// While an image has a snapshot, a write that is shorter than this many blocks (64 KiB) is rounded up only to this size.
-const CLUSTER: u64 = 16;
+const CLUSTER_BLOCKS: u64 = 16;
 /// A file remembers at most this many chunks with a rounded allocation, in about 0.3 MiB of memory.
 const MAX_ROUNDED_CHUNKS: usize = 1 << 14;
 /// Writes wait while the rest of this many chunks is freed.
@@ -36,9 +36,11 @@ const CHUNKS_PER_STEP: usize = 32;
 /// Freeing ends after this many attempts on one chunk, a millisecond apart.
 const MAX_STALLS: usize = 20;
 /// Files of at least this size are large.
-const LARGE: u64 = 64 << 20;
-/// Runs that one transaction looks at.
-const RUNS: usize = 768;
+const MIN_LARGE_FILE_BYTES: u64 = 64 << 20;
+/// Extents freed per transaction.
+pub(super) const PUNCH_STEP: usize = 512;
+/// The number of runs that one transaction examines.
+const MAX_RUNS_PER_STEP: usize = 768;
 
 /// The range to allocate for a write of the blocks `first..last`, of which some are holes: chunks of large files as a whole, and for a growing file more
 /// than it needs now.
@@ -48,9 +50,9 @@ pub(super) fn range_to_allocate(inode: &OpenInode, size: u64, (first, last): (u6
         let more = inode.ahead.grow(end, (first, last));
         inode.allocated_ahead.fetch_or(more > 0, Ordering::AcqRel);
         (first, last + more)
-    } else if size >= LARGE {
+    } else if size >= MIN_LARGE_FILE_BYTES {
         let is_shared = inode.cache.read().extents.writable_from > 0;
-        let unit = if is_shared && last - first < CLUSTER { CLUSTER } else { CHUNK };
+        let unit = if is_shared && last - first < CLUSTER_BLOCKS { CLUSTER_BLOCKS } else { CHUNK };
         let rounded = &mut inode.ahead.0.lock().rounded;
         if rounded.len() >= MAX_ROUNDED_CHUNKS {
             // A file that is written in sequence has filled that one by now.
@@ -63,21 +65,21 @@ pub(super) fn range_to_allocate(inode: &OpenInode, size: u64, (first, last): (u6
     }
 }
 
-/// Whether a host that has failed may have left blocks that no write has used: past the end of a file, or places for inherited data. In a tree, a search
-/// needs I/O: the last close does it for disks that can have such places.
+/// Whether a failed host may have left unused blocks: past the end of the file, or staged for copy-on-write. Searching a tree needs I/O, so
+/// this returns `true` for any tree that can have staged blocks, and leaves the search to the last close.
 pub(crate) fn has_unused(tx: &mut Tx<'_>, ino: Ino, i: &Inode) -> Step<bool> {
     match Layout::from_u8(i.layout) {
         Some(Layout::Extents) => {
             let end = extent::end_of_allocation(tx, ino)?;
             Ok(end > STAGED || i.flags & FLAG_PREALLOCATED == 0 && end > i.size.div_ceil(BLOCK_U64))
         }
-        Some(Layout::ExtentTree) => Ok(i.family != 0 && i.flags & FLAG_FROZEN == 0),
+        Some(Layout::ExtentTree) => Ok(i.family != 0 && i.flags & FLAG_SNAPSHOT == 0),
         _ => Ok(false),
     }
 }
 
-/// Frees some of the blocks from `from` on that were never written, also past the end of the file. Returns where to continue.
-fn free_unwritten(tx: &mut Tx<'_>, ino: Ino, from: u64) -> Step<Option<u64>> {
+/// Frees some of the blocks from `from` on that were never written, including those past the end of the file. Returns where to continue.
+pub(super) fn free_unwritten(tx: &mut Tx<'_>, ino: Ino, from: u64) -> Step<Option<u64>> {
     let i = inode::get(tx, ino)?;
     let has_blocks = i.has_extents();
     if from == u64::MAX || !has_blocks || i.flags & FLAG_PREALLOCATED != 0 {
@@ -92,7 +94,7 @@ fn free_unwritten_in(tx: &mut Tx<'_>, ino: Ino, from: u64, end: u64) -> Step<Opt
     if from >= end {
         return Ok(None);
     }
-    let runs = extent::map(tx, ino, from, end - from, RUNS)?;
+    let runs = extent::map(tx, ino, from, end - from, MAX_RUNS_PER_STEP)?;
     for run in runs.iter().filter(|r| matches!(r.kind, RunKind::Unwritten(_))) {
         let next = extent::punch_unused(tx, ino, run.logical, run.logical + run.len, PUNCH_STEP)?;
         if next.is_some() || tx.changed() >= MAX_CHANGED_BLOCKS {
@@ -113,15 +115,15 @@ fn free_unwritten_in_chunk(tx: &mut Tx<'_>, ino: Ino, chunk: u64, from: u64) -> 
 impl FileIo {
     /// Frees some of the blocks that were allocated in advance and never written. The caller has EX and the exclusive I/O lock.
     /// Returns whether all are free.
-    pub(super) fn free_ahead(&self, inode: &OpenInode, access: &InodeAccess) -> Result<bool, FsError> {
-        let from = inode.ahead.0.lock().from;
+    fn free_ahead(&self, inode: &OpenInode, access: &InodeAccess) -> Result<bool, FsError> {
+        let from = inode.ahead.0.lock().first_speculative;
         let free = |tx: &mut Tx<'_>| free_unwritten(tx, inode.ino, from);
         let (next, _) = self.transact(inode, access, Wait::Yes, free)?.ok_or(FsError::WouldBlock)?;
-        inode.ahead.0.lock().from = next.unwrap_or(u64::MAX);
+        inode.ahead.0.lock().first_speculative = next.unwrap_or(u64::MAX);
         Ok(next.is_none())
     }
 
-    /// Like [`Self::free_ahead`], until all are free. A program is about to request blocks.
+    /// Like [`Self::free_ahead`], until all are free. An application is about to request blocks.
     pub(super) fn free_all_ahead(&self, inode: &OpenInode, access: &InodeAccess) -> Result<(), FsError> {
         while !self.free_ahead(inode, access)? {}
         // Unwritten blocks there may be the requested ones from now on.
@@ -129,14 +131,14 @@ impl FileIo {
         Ok(())
     }
 
-    /// Frees the unwritten rest of rounded allocations before a snapshot, while programs write the file. This only saves space, so it never
-    /// waits for another host or for a thaw, and it ends when `goes_on` returns false.
-    pub(crate) fn free_rounding(&self, inode: &Arc<OpenInode>, goes_on: &dyn Fn() -> bool) -> Result<(), FsError> {
+    /// Frees the unwritten rest of rounded allocations before a snapshot, while applications write the file. This only saves space, so it
+    /// never waits for another host or for a metadata pause to end, and it ends when `should_continue` returns false.
+    pub(crate) fn free_rounding(&self, inode: &Arc<OpenInode>, should_continue: &dyn Fn() -> bool) -> Result<(), FsError> {
         // A guest that keeps writing must not keep this going.
         let mut steps_left = inode.ahead.0.lock().rounded.len().div_ceil(CHUNKS_PER_STEP);
         let mut stalled_at = None;
         let mut stalls = 0;
-        while steps_left > 0 && stalls < MAX_STALLS && goes_on() {
+        while steps_left > 0 && stalls < MAX_STALLS && should_continue() {
             let stalled = self.with_ex(inode, Wait::Yes, |access| self.free_some_rounding(inode, access).map(Some))?.flatten();
             inode.handle.finished();
             stalls = if stalled == stalled_at { stalls } else { 0 };
@@ -185,14 +187,14 @@ mod tests {
             assert_eq!(ahead.grow(end, (first, first + 16)), more, "the transaction runs again");
             end = first + 16;
         }
-        assert_eq!(ahead.0.lock().from, 48);
+        assert_eq!(ahead.0.lock().first_speculative, 48);
         // writes that are in flight at the same time
         let parallel = Ahead::default();
         assert_eq!([0, 20, 40, 60].map(|n| parallel.grow(0, (n, n + 20))), [0, 5, 10, 15]);
         // no more than the limit, and after a truncation from the beginning
         assert_eq!(parallel.grow(1 << 20, (1 << 20, (1 << 20) + 1)), MAX_PREALLOC_BLOCKS);
-        parallel.cut(10);
-        assert_eq!((parallel.grow(10, (10, 20)), parallel.0.lock().from), (0, u64::MAX));
+        parallel.note_truncation(10);
+        assert_eq!((parallel.grow(10, (10, 20)), parallel.0.lock().first_speculative), (0, u64::MAX));
     }
 
     const WRITE_BYTES: u64 = 64 << 10;
@@ -218,7 +220,7 @@ mod tests {
             let ino = make(&fs, &format!("disk{n}"));
             let f = open(&fs, ino, libc::O_WRONLY);
             restore(&fs, &f);
-            fs.io.sync_file(&f.inode, false, Wait::Yes).expect("fsync");
+            fs.io.sync_file(&f.inode, false, Wait::Yes, &Default::default()).expect("fsync");
             assert!(used(&fs, ino) <= 140 * WRITE_BYTES * 5 / 4, "{} bytes for {}", used(&fs, ino), 140 * WRITE_BYTES);
             fs.io.truncate(&f.inode, 1 << 40, false, Wait::Yes).expect("truncate");
             fs.close(f);
@@ -242,7 +244,7 @@ mod tests {
         let fs = mounted(&disk, 1);
         let f = open(&fs, make(&fs, "log"), libc::O_WRONLY);
         (0..20).for_each(|n| assert_eq!(write(&fs, &f, n * WRITE_BYTES, &[1; WRITE_BYTES as usize]).expect("write"), WRITE_BYTES as u32));
-        fs.io.sync_file(&f.inode, false, Wait::Yes).expect("fsync");
+        fs.io.sync_file(&f.inode, false, Wait::Yes, &Default::default()).expect("fsync");
         assert!(used(&fs, f.ino()) > 20 * WRITE_BYTES);
         fs.fallocate_wait(&f, 0, 100 * WRITE_BYTES, WRITE_BYTES).expect("fallocate");
         assert_eq!(used(&fs, f.ino()), 21 * WRITE_BYTES);
@@ -258,7 +260,7 @@ mod tests {
         let f = open(&fs, ino, libc::O_WRONLY);
         (0..400).for_each(|n| assert_eq!(write(&fs, &f, n * 2 * WRITE_BYTES, &[1; 4096]).expect("write"), 4096));
         fs.close(f);
-        fs.snapshot(&[(ino, snapshot)]).expect("snapshot");
+        fs.snapshots().create(&[(ino, snapshot)]).expect("snapshot");
         let (before, mut at) = (used(&fs, ino), Some(0));
         while let Some(from) = at {
             at = fs.run(|tx| extent::stage_all(tx, ino, from, 800 * WRITE_BYTES / BLOCK_U64)).expect("places");
@@ -279,7 +281,7 @@ mod tests {
         let fs = mounted(&(disk.clone() as Arc<dyn Disk>), 1);
         let f = open(&fs, make(&fs, "log"), libc::O_WRONLY);
         (0..20).for_each(|n| assert_eq!(write(&fs, &f, n * WRITE_BYTES, &[1; WRITE_BYTES as usize]).expect("write"), WRITE_BYTES as u32));
-        fs.io.sync_file(&f.inode, false, Wait::Yes).expect("fsync");
+        fs.io.sync_file(&f.inode, false, Wait::Yes, &Default::default()).expect("fsync");
         let (_, then) = replayed(Arc::new(disk.snapshot()));
         assert!(used(&then, f.ino()) > 20 * WRITE_BYTES);
         let again = open(&then, f.ino(), libc::O_WRONLY);

@@ -5,10 +5,10 @@
 //!
 //! Data that was durable is copied with FUA. A flush would not do: a target that restarts can lose its write cache without reporting it.
 
+use super::ahead::PUNCH_STEP;
 use super::ahead::{CHUNK, range_to_allocate};
 use super::extent_cache::Coverage;
 use super::io::FileIo;
-use super::mtime::PUNCH_STEP;
 use super::open_inode::OpenInode;
 use super::pages::InodeAccess;
 use crate::error::{FsError, Step};
@@ -29,7 +29,7 @@ impl FileIo {
     /// Writes data of file `ino` to byte `at`, and waits for the LUN, but not for space on it.
     pub(super) fn write_at(&self, ino: Ino, at: u64, data: &[u8], durability: Durability) -> Result<(), FsError> {
         let written = self.volume.disk.write_at_once(data, at, durability);
-        // also after an error: a part may be on the LUN, and not durable
+        // Even a failed write may have left part of its data in the LUN's cache.
         self.volume.note_data_write_of(ino);
         Ok(written?)
     }
@@ -37,7 +37,7 @@ impl FileIo {
     /// Like [`Self::write_at`], whole blocks to allocated runs.
     pub(super) fn write_runs(&self, ino: Ino, runs: &[Run], mut data: &[u8], durability: Durability) -> Result<(), FsError> {
         for r in runs {
-            let at = r.kind.place().ok_or(FsError::Invalid("write to blocks that are not allocated"))?;
+            let at = r.kind.write_target().ok_or(FsError::Invalid("write to blocks that are not allocated"))?;
             let (chunk, later) = data.split_at((r.len * BLOCK_U64) as usize);
             data = later;
             self.write_at(ino, at * BLOCK_U64, chunk, durability)?;
@@ -59,7 +59,8 @@ impl FileIo {
             return Ok(Some(mapping.runs()));
         }
         let (from, to) = range_to_allocate(inode, size, (first, last));
-        let (ino, want) = (inode.ino, to.max(size.div_ceil(BLOCK_U64)));
+        let ino = inode.ino;
+        let want = to.max(size.div_ceil(BLOCK_U64));
         let got = match self.allocate_holes(inode, access, (from, to), want, wait) {
             Err(FsError::NoSpace) if (from, to) != (first, last) => self.allocate_holes(inode, access, (first, last), want, wait)?,
             other => other?,
@@ -118,36 +119,37 @@ impl FileIo {
                 if wait == Wait::No {
                     return Ok(false);
                 }
-                let (mut needs, end) = (Needs::new(), inherited.logical + inherited.len);
-                // the last close frees the places that were not used
+                let mut needs = Needs::new();
+                let end = inherited.logical + inherited.len;
+                // The last close frees the staged blocks that were not used.
                 inode.allocated_ahead.store(true, Ordering::Release);
                 let is_crowded = statfs(&self.volume).is_crowded();
                 let mut is_full = false;
-                let places = loop {
-                    let places = run(&mut needs, &mut |tx| {
-                        let runs = extent::places(tx, ino, inherited.logical, end)?;
+                let targets = loop {
+                    let targets = run(&mut needs, &mut |tx| {
+                        let runs = extent::write_targets(tx, ino, inherited.logical, end)?;
                         extent::stage(tx, ino, &runs, is_crowded)?;
-                        extent::places(tx, ino, inherited.logical, end)
+                        extent::write_targets(tx, ino, inherited.logical, end)
                     });
-                    match places {
-                        Ok(Some(places)) if places.iter().all(|r| r.kind.place().is_some()) => break places,
+                    match targets {
+                        Ok(Some(targets)) if targets.iter().all(|r| r.kind.write_target().is_some()) => break targets,
                         Ok(_) => {}
-                        // the spare extent may never be used
+                        // Reclaim the spare extent, which may never be used.
                         Err(FsError::NoSpace) if !std::mem::replace(&mut is_full, true) => self.free_all_staged(inode, access)?,
                         Err(e) => return Err(e),
                     }
                 };
                 let mut data = AlignedBuf::new((inherited.len * BLOCK_U64) as usize);
                 self.volume.disk.read_at(data.bytes_mut(), inherited.kind.data().unwrap_or(0) * BLOCK_U64)?;
-                self.write_runs(ino, &places, data.bytes(), Durability::Forced)?;
-                run(&mut needs, &mut |tx| convert_runs(tx, ino, &places).map(|()| Vec::new()))?;
+                self.write_runs(ino, &targets, data.bytes(), Durability::Fua)?;
+                run(&mut needs, &mut |tx| convert_runs(tx, ino, &targets).map(|()| Vec::new()))?;
                 inode.defrag.note_displaced(inherited.len);
             }
         }
         Ok(true)
     }
 
-    /// Makes holes of the inherited blocks in `from..to` that were never written. The caller has EX and the exclusive I/O lock.
+    /// Punches out the inherited blocks in `from..to` that were never written. The caller has EX and the exclusive I/O lock.
     pub(crate) fn drop_inherited_zeroes(&self, inode: &OpenInode, access: &InodeAccess, (from, to): (u64, u64)) -> Result<bool, FsError> {
         let step = |tx: &mut Tx<'_>, at| Ok(Some(extent::drop_inherited_zeroes(tx, inode.ino, at, to)?).filter(|next| *next < to));
         self.run_in_steps(inode, access, Wait::Yes, from, step)
@@ -180,7 +182,7 @@ impl FileIo {
         if upto == end_block {
             return Ok(true);
         }
-        // after a crash during a truncation there can be written blocks past the end
+        // After a crash during a truncation there can be written blocks past the end.
         self.run_in_steps(inode, access, wait, end_block, |tx, from| extent::punch_written(tx, ino, from, upto, PUNCH_STEP))
     }
 
@@ -198,13 +200,12 @@ impl FileIo {
         let Some(((block, _), _)) = self.transact(inode, access, wait, |tx| alloc::data(tx, None, 1, 1))? else { return Ok(false) };
         let mut buf = AlignedBuf::new(BLOCK_U64 as usize);
         buf.bytes_mut()[..bytes.len()].copy_from_slice(&bytes);
-        let moved =
-            self.volume.disk.write_at_once(buf.bytes(), block * BLOCK_U64, Durability::Forced).map_err(FsError::from).and_then(|()| {
-                self.volume.note_data_write();
-                self.clear_inline(inode, access, Some(block), Wait::Yes)
-            });
+        let moved = self.volume.disk.write_at_once(buf.bytes(), block * BLOCK_U64, Durability::Fua).map_err(FsError::from).and_then(|()| {
+            self.volume.note_data_write();
+            self.clear_inline(inode, access, Some(block), Wait::Yes)
+        });
         if moved.is_err() {
-            // no extent refers to the block yet
+            // No extent refers to the block yet.
             let _ = self.transact(inode, access, Wait::Yes, |tx| alloc::free_data(tx, block, 1));
         }
         moved
@@ -218,7 +219,11 @@ impl FileIo {
                 return Ok(());
             }
             inode::body_mut(tx, ino)?.fill(0);
-            inode::update(tx, ino, |i| (i.layout, i.inline_len, i.count) = (Layout::Empty as u8, 0, 0))?;
+            inode::update(tx, ino, |i| {
+                i.layout = Layout::Empty as u8;
+                i.inline_len = 0;
+                i.count = 0;
+            })?;
             if let Some(physical) = block {
                 extent::insert(tx, ino, Extent { logical: 0, physical, len: 1, flags: 0 })?;
             }

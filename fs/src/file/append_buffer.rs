@@ -1,4 +1,4 @@
-//! The data that programs have appended to one file, and that is not on the LUN yet. `appends.rs` has the rules.
+//! The data that applications have appended to one file, and that is not on the LUN yet. `appends.rs` has the rules.
 
 use super::io_lock::IoLock;
 use crate::error::FsError;
@@ -11,9 +11,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 /// With this much data, the next chunk is written.
-const CHUNK: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 /// With this much data, the replies wait until a chunk is written.
-const MANY: usize = 8 << 20;
+const MAX_BUFFER_BYTES: usize = 8 << 20;
 
 /// A reply that waits until a chunk is written, or until it is clear that none will be.
 pub(super) type Delayed = Box<dyn FnOnce(Result<(), FsError>) + Send>;
@@ -48,7 +48,8 @@ impl Chunk {
 
     /// Copies `data` to offset `pos`, which is inside the buffer or at its end. Returns how many more bytes are to be written.
     fn put(&mut self, pos: u64, data: &[u8]) -> u64 {
-        let (from, before) = ((pos - self.at) as usize, self.dirty());
+        let from = (pos - self.at) as usize;
+        let before = self.dirty();
         self.data.grow(from + data.len());
         self.data.bytes_mut()[from..from + data.len()].copy_from_slice(data);
         self.clean = self.clean.min(from);
@@ -101,16 +102,16 @@ pub(crate) struct AppendBuffer {
     pub(super) writer: Turn<Writer>,
     /// End of the buffered data; 0: the buffer is closed.
     end: AtomicU64,
-    /// Threads that need the I/O lock. No data is buffered until they have it: they could wait forever for a program that never pauses.
-    refusals: AtomicU32,
+    /// The number of threads that need the I/O lock. Nothing is buffered until they have it, or a continuous writer could starve them.
+    suspensions: AtomicU32,
 }
 
-/// While this exists, no data is buffered.
-pub(super) struct Refusal<'a>(&'a AppendBuffer);
+/// Suspends buffering until it is dropped.
+pub(super) struct Suspension<'a>(&'a AppendBuffer);
 
-impl Drop for Refusal<'_> {
+impl Drop for Suspension<'_> {
     fn drop(&mut self) {
-        self.0.refusals.fetch_sub(1, Ordering::AcqRel);
+        self.0.suspensions.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
@@ -126,11 +127,11 @@ impl AppendBuffer {
         self.end.load(Ordering::Acquire)
     }
 
-    pub(super) fn refuse(&self) -> Refusal<'_> {
-        self.refusals.fetch_add(1, Ordering::AcqRel);
-        // `put` may have looked before: wait until it has ended
+    pub(super) fn suspend(&self) -> Suspension<'_> {
+        self.suspensions.fetch_add(1, Ordering::AcqRel);
+        // A concurrent `put` may have checked the counter already, so wait for it to finish.
         drop(self.state.lock());
-        Refusal(self)
+        Suspension(self)
     }
 
     /// Copies data to the buffer and opens it if necessary. `appended` counts the bytes to write. `size` returns the file size while the
@@ -144,14 +145,14 @@ impl AppendBuffer {
         size: impl Fn() -> Option<u64>,
     ) -> Option<PutResult> {
         let mut s = self.state.lock();
-        if self.refusals.load(Ordering::Acquire) > 0 {
+        if self.suspensions.load(Ordering::Acquire) > 0 {
             return None;
         }
         if s.open.is_none() {
             if !io_lock.begin_appends() {
                 return None;
             }
-            // now no other thread changes the size
+            // Now no other thread changes the size.
             if size() != Some(pos) {
                 io_lock.end_appends();
                 return None;
@@ -162,18 +163,18 @@ impl AppendBuffer {
         if pos > open.end() || pos < open.at + open.from as u64 || append && pos != open.end() {
             return None;
         }
-        // before another thread can write the data and subtract it
+        // Count the bytes before another thread can write them and subtract them.
         appended.fetch_add(open.put(pos, data), Ordering::AcqRel);
         let len = open.len;
         self.end.store(open.end(), Ordering::Release);
-        let starts = len >= CHUNK && !std::mem::replace(&mut s.is_writing, true);
-        Some(PutResult { starts, is_full: len >= MANY })
+        let starts = len >= CHUNK_BYTES && !std::mem::replace(&mut s.is_writing, true);
+        Some(PutResult { starts, is_full: len >= MAX_BUFFER_BYTES })
     }
 
     /// The data to write next: everything, or only whole blocks of a full chunk.
     pub(super) fn next_chunk(&self, all: bool, spare: &mut AlignedBuf) -> Option<Chunk> {
         let mut s = self.state.lock();
-        let chunk = s.open.as_mut().filter(|open| all || open.len >= CHUNK).and_then(|open| open.split(all, spare));
+        let chunk = s.open.as_mut().filter(|open| all || open.len >= CHUNK_BYTES).and_then(|open| open.split(all, spare));
         s.is_writing &= all || chunk.is_some();
         chunk
     }
@@ -181,7 +182,7 @@ impl AppendBuffer {
     /// Keeps a reply until the next chunk is written. Returns it if one was written in the meantime.
     pub(super) fn delay<R: FnOnce(Result<(), FsError>) + Send + 'static>(&self, reply: R) -> Option<R> {
         let mut s = self.state.lock();
-        if s.open.as_ref().is_none_or(|open| open.len < MANY) {
+        if s.open.as_ref().is_none_or(|open| open.len < MAX_BUFFER_BYTES) {
             return Some(reply);
         }
         s.replies.push(Box::new(reply));
@@ -192,7 +193,7 @@ impl AppendBuffer {
     pub(super) fn chunk_written(&self, chunk: &Chunk) -> Vec<Delayed> {
         let mut s = self.state.lock();
         if let Some(open) = s.open.as_mut().filter(|open| open.at == chunk.at && open.from > 0) {
-            // the beginning of this block was read from the LUN
+            // The beginning of this block was read from the LUN.
             open.data.bytes_mut()[..open.from].copy_from_slice(&chunk.data.bytes()[..open.from]);
             open.from = 0;
         }
@@ -201,7 +202,8 @@ impl AppendBuffer {
 
     /// Closes the buffer if everything is written.
     pub(super) fn close_if_clean(&self, io_lock: &IoLock) -> bool {
-        // keep the turn until the end: another thread could begin to write the rest, which then looks clean
+        // Keep the writer lock throughout. Otherwise another thread could start to write the remaining data, and the buffer would look
+        // clean.
         let Some(mut writer) = self.writer.try_take().filter(|writer| writer.chunk.is_none()) else { return false };
         let mut s = self.state.lock();
         let is_clean = s.open.as_ref().is_none_or(|open| open.dirty() == 0);

@@ -1,5 +1,5 @@
-//! Buffered appends: a program that extends a file gets its reply before the data is on the LUN. `cp`, `tar`, `dd` and logs write in this
-//! way, and would otherwise wait for the LUN with each write(2).
+//! Buffered appends: an application that extends a file gets its reply before the data is on the LUN. `cp`, `tar`, `dd` and logs write in
+//! this way, and would otherwise wait for the LUN with each write(2).
 //!
 //! The data is collected in the append buffer of the file. It is written when a chunk is full, at fsync, at the last close, after a second,
 //! and before any other use of the file.
@@ -7,17 +7,18 @@
 //! Invariants:
 //! - While a file has an open append buffer, this host has its inode lock in EX. Before that lock is released, the buffer is written
 //!   (`mount::lock_release`). So other hosts see the data.
-//! - An open append buffer blocks the I/O lock. All else that uses the file on this host takes that lock through [`FileIo::lock_shared`] or
-//!   [`FileIo::lock_exclusive`], which write the buffer first. So there is only one order of the changes of a file.
+//! - An open append buffer blocks the I/O lock. Everything else that uses the file on this host takes that lock through
+//!   [`FileIo::lock_shared`] or [`FileIo::lock_exclusive`], which write the buffer first. So the changes to a file are totally ordered.
 //! - Blocks are allocated before the reply. So ENOSPC comes from write(2).
 //! - The size of the inode grows only over data that is on the LUN. A crash leaves no gap of zeroes.
-//! - Data that has its reply waits for space on a full LUN as long as the mount. It is lost only with this host, or in an unmount that has waited
-//!   long enough, or if no program can read it: its file is removed and closed, or is cut before it.
+//! - On a full LUN, acknowledged data waits for space as long as the volume is mounted. It is dropped only if this host fails, if an
+//!   unmount times out, or if nobody can read it any more because the file was deleted and closed, or truncated.
 //! - An error after the reply is reported by the next fsync(2) of each handle, and by close(2) if it is known by then.
-//! - No buffer is open while the metadata is frozen. Otherwise a lock release would have to wait for the thaw.
+//! - Buffers are closed before a metadata pause or a freeze, and none opens during it. Otherwise a lock release would have to wait for that
+//!   to end. A pause waits for them only for a limited time, so one can stay open on a full or slow LUN.
 
 use super::allocate::{convert_runs, grow_inode};
-use super::append_buffer::{Chunk, Refusal, Writer};
+use super::append_buffer::{Chunk, Suspension, Writer};
 use super::blocks_of;
 use super::io::FileIo;
 use super::io_lock::{ExclusiveGuard, SharedGuard};
@@ -27,7 +28,7 @@ use crate::error::FsError;
 use crate::metadata::extent::{self, RunKind};
 use crate::metadata::transaction::Tx;
 use crate::metadata::{inode, lock_names};
-use crate::volume::{SPACE_PAUSE, Wait};
+use crate::volume::{SPACE_RETRY_INTERVAL, Wait};
 use luna_dlm::Mode;
 use luna_format::{BLOCK_BYTES, BLOCK_U64};
 use luna_lun::{AlignedBuf, Durability};
@@ -36,10 +37,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// Runs that one transaction marks as written.
-const RUNS: usize = 64;
+const MAX_RUNS_PER_STEP: usize = 64;
 
 impl FileIo {
-    /// The job that writes full chunks. On a full LUN it goes on later, so that it needs no thread meanwhile.
+    /// Starts the job that writes full chunks. On a full LUN the job is requeued, so that it occupies no thread while it waits.
     pub(super) fn write_full_chunks(self: &Arc<Self>, inode: Arc<OpenInode>) {
         let io = Arc::clone(self);
         self.pool.spawn_disk(move || {
@@ -51,19 +52,18 @@ impl FileIo {
         });
     }
 
-    /// Whether the file has buffered data that cannot be written now, because the LUN is full. Otherwise it is written.
+    /// Tries to write the file's buffered data, and returns whether a full LUN has prevented that.
     pub(crate) fn has_stuck_appends(&self, inode: &Arc<OpenInode>) -> bool {
         inode.io_lock.has_appends() && !self.write_appends(inode, true, Wait::Yes, false)
     }
 
-    /// Whether the file has buffered data and no name. `_writer`: meanwhile the buffer stays open, and this host has EX.
+    /// Whether the file has buffered data and no name. While `_writer` is held, the buffer stays open, so this host keeps EX.
     fn has_appends_without_name(&self, inode: &OpenInode, _writer: &MutexGuard<'_, Writer>) -> bool {
         let is_removed = |tx: &mut Tx<'_>| Ok(inode::get(tx, inode.ino)?.nlink == 0);
         inode.io_lock.has_appends() && matches!(self.transact(inode, &InodeAccess::Appends, Wait::Yes, is_removed), Ok(Some((true, _))))
     }
 
-    /// The LUN is full. If the file has no name, its space comes back when programs close it. So those that wait for space to extend it get an
-    /// error.
+    /// Fails the waiting appends to a deleted file when the LUN is full. The file's space is freed only once its writers close it.
     fn refuse_appends_of_removed(&self, inode: &OpenInode) {
         let writer = inode.appends.writer.take();
         if !inode.appends.state.lock().replies.is_empty() && self.has_appends_without_name(inode, &writer) {
@@ -93,7 +93,7 @@ impl FileIo {
         let name = lock_names::open(inode.ino);
         let is_closed = self.volume.locks.try_want(&name, Mode::Ex);
         if is_closed.is_ok() && inode.opens.lock().total == 0 {
-            return self.cut_buffer(inode, &mut writer, 0);
+            return self.discard_buffer(inode, &mut writer, 0);
         }
         drop(is_closed);
         if let Ok(hold) = self.volume.locks.hold(&name, Mode::Pr) {
@@ -102,26 +102,26 @@ impl FileIo {
         false
     }
 
-    /// Before a truncation to `size`: drops buffered data that waits for space, if it is all cut off. Otherwise the file could not give its space
-    /// back. No data is buffered until the returned guard is dropped.
-    pub(super) fn cut_stuck_appends<'a>(&self, inode: &'a Arc<OpenInode>, size: u64) -> impl Drop + use<'a> {
-        let refusal = inode.appends.refuse();
+    /// Before a truncation to `size`: drops buffered data that waits for space, if all of it lies beyond the new size. Otherwise the
+    /// truncation could never free any space. No data is buffered until the returned guard is dropped.
+    pub(super) fn truncate_stuck_appends<'a>(&self, inode: &'a Arc<OpenInode>, size: u64) -> impl Drop + use<'a> {
+        let suspension = inode.appends.suspend();
         if self.has_stuck_appends(inode) {
-            self.cut_buffer(inode, &mut inode.appends.writer.take(), size);
+            self.discard_buffer(inode, &mut inode.appends.writer.take(), size);
         }
-        refusal
+        suspension
     }
 
     /// Closes the append buffer without writing it, unless it has unwritten data before `from`.
-    fn cut_buffer(&self, inode: &OpenInode, writer: &mut Writer, from: u64) -> bool {
+    fn discard_buffer(&self, inode: &OpenInode, writer: &mut Writer, from: u64) -> bool {
         let mut s = inode.appends.state.lock();
         if writer.chunk.iter().chain(&s.open).any(|chunk| chunk.at + (chunk.clean as u64) < from) {
             return false;
         }
-        let gone = writer.chunk.take().map_or(0, |chunk| chunk.dirty()) + inode.appends.close(&mut s, &inode.io_lock);
+        let released_bytes = writer.chunk.take().map_or(0, |chunk| chunk.dirty()) + inode.appends.close(&mut s, &inode.io_lock);
         let replies = std::mem::take(&mut s.replies);
         drop(s);
-        self.appended.fetch_sub(gone, Ordering::AcqRel);
+        self.appended.fetch_sub(released_bytes, Ordering::AcqRel);
         replies.into_iter().for_each(|reply| reply(Ok(())));
         true
     }
@@ -130,7 +130,7 @@ impl FileIo {
     /// `waits_for_space`, also if the LUN is full.
     fn write_appends(&self, inode: &Arc<OpenInode>, all: bool, wait: Wait, waits_for_space: bool) -> bool {
         let appends = &inode.appends;
-        // a program that never pauses must not keep an fsync here
+        // Stop at the current end, so that a continuous writer cannot starve an fsync.
         let goal = appends.end();
         loop {
             let writer = if wait == Wait::Yes { Some(appends.writer.take()) } else { appends.writer.try_take() };
@@ -144,12 +144,12 @@ impl FileIo {
                 if !waits_for_space {
                     return false;
                 }
-                self.volume.sleep(SPACE_PAUSE);
+                self.volume.sleep(SPACE_RETRY_INTERVAL);
                 continue;
             }
             let upto = chunk.end();
             writer.spare = chunk.data;
-            // an fsync or another host may wait for its turn
+            // An fsync or a lock release may be waiting for the writer lock.
             MutexGuard::unlock_fair(writer);
             if all && !is_left && upto >= goal {
                 return true;
@@ -161,7 +161,7 @@ impl FileIo {
     /// but `wait` is [`Wait::No`]; call it again.
     fn finish_chunk(&self, inode: &Arc<OpenInode>, chunk: &mut Chunk, wait: Wait) -> bool {
         let appends = &inode.appends;
-        let mut gone = chunk.dirty();
+        let mut released_bytes = chunk.dirty();
         let replies = match self.write_chunk(inode, chunk, wait) {
             Ok(true) => appends.chunk_written(chunk),
             Ok(false) => return false,
@@ -169,17 +169,17 @@ impl FileIo {
             Err(FsError::WouldBlock) if wait == Wait::No => return false,
             Err(e) => {
                 tracing::error!(ino = inode.ino, offset = chunk.at, error = %e, "data that a process appended was lost");
-                // before the buffer closes, or an fsync in between would succeed
+                // Record the loss before the buffer closes, or an fsync in between would succeed.
                 self.losses.add(inode.ino, inode.generation.load(Ordering::Acquire), &e);
                 let mut s = appends.state.lock();
-                gone += appends.close(&mut s, &inode.io_lock);
+                released_bytes += appends.close(&mut s, &inode.io_lock);
                 if self.volume.is_ending() {
-                    self.lost_at_end.fetch_add(gone, Ordering::AcqRel);
+                    self.lost_at_end.fetch_add(released_bytes, Ordering::AcqRel);
                 }
                 std::mem::take(&mut s.replies)
             }
         };
-        self.appended.fetch_sub(gone, Ordering::AcqRel);
+        self.appended.fetch_sub(released_bytes, Ordering::AcqRel);
         replies.into_iter().for_each(|reply| reply(Ok(())));
         true
     }
@@ -187,11 +187,12 @@ impl FileIo {
     /// Writes one chunk and sets the new file size. Returns `false` if it would have to wait, but `wait` is [`Wait::No`]; call it again.
     fn write_chunk(&self, inode: &Arc<OpenInode>, chunk: &mut Chunk, wait: Wait) -> Result<bool, FsError> {
         self.volume.check_active()?;
-        let (ino, end) = (inode.ino, chunk.end());
+        let ino = inode.ino;
+        let end = chunk.end();
         let access = InodeAccess::Appends;
         let (first, last) = blocks_of(chunk.at, chunk.len as u64);
         let Some((runs, _)) = self.transact(inode, &access, wait, |tx| extent::map_all(tx, ino, first, last))? else { return Ok(false) };
-        if runs.iter().any(|r| r.kind.place().is_none()) {
+        if runs.iter().any(|r| r.kind.write_target().is_none()) {
             return Err(FsError::Damaged { ino, what: "blocks of appended data are not allocated" });
         }
         if chunk.from > 0
@@ -204,11 +205,11 @@ impl FileIo {
         let upto = ((last - first) * BLOCK_U64) as usize;
         chunk.data.bytes_mut()[chunk.len..upto].fill(0);
         self.write_runs(ino, &runs, &chunk.data.bytes()[..upto], Durability::Plain)?;
-        for runs in runs.chunks(RUNS) {
+        for runs in runs.chunks(MAX_RUNS_PER_STEP) {
             let upto = runs.last().map_or(end, |r| ((r.logical + r.len) * BLOCK_U64).min(end));
             let ran = self.transact(inode, &access, wait, |tx| {
                 convert_runs(tx, ino, runs)?;
-                // the time of the write is in the inode already: it may have been set by a program since
+                // The time of the write was recorded when it was buffered, and an application may have set another one since.
                 grow_inode(tx, ino, Some(upto))
             })?;
             if ran.is_none() {
@@ -224,12 +225,12 @@ impl FileIo {
     }
 
     /// Writes and closes the append buffer. It stays closed until the returned guard is dropped.
-    fn stop_appends<'a>(&self, inode: &'a Arc<OpenInode>) -> Refusal<'a> {
-        let refusal = inode.appends.refuse();
+    fn stop_appends<'a>(&self, inode: &'a Arc<OpenInode>) -> Suspension<'a> {
+        let suspension = inode.appends.suspend();
         while inode.io_lock.has_appends()
             && !(self.write_appends(inode, true, Wait::Yes, true) && inode.appends.close_if_clean(&inode.io_lock))
         {}
-        refusal
+        suspension
     }
 
     /// Writes and closes the append buffer, before the inode lock is released or the file is closed.
@@ -242,14 +243,14 @@ impl FileIo {
         self.appended.load(Ordering::Acquire) > 0
     }
 
-    /// How much data all files have together that is not on the LUN yet, although programs need not wait for it.
+    /// The bytes of buffered appends and page write-backs, across all files, that have not reached the LUN yet.
     pub(crate) fn unwritten_bytes(&self) -> u64 {
         self.appended.load(Ordering::Acquire) + self.pages.load(Ordering::Acquire)
     }
 
-    /// How much of it the unmount could not write.
+    /// The bytes that the unmount could not write.
     pub(crate) fn lost_bytes(&self) -> u64 {
-        // in this order: what fails is counted as lost before it stops being counted as unwritten
+        // The order matters: failed data is counted as lost before it stops being counted as unwritten.
         self.unwritten_bytes() + self.lost_at_end.load(Ordering::Acquire)
     }
 
@@ -275,12 +276,13 @@ impl FileIo {
         if wait == Wait::Yes { Some(self.lock_exclusive(inode)) } else { inode.io_lock.try_lock_exclusive() }
     }
 
-    /// Called once a second: writes what a program has appended and neither synced nor closed.
+    /// Called once a second: writes what an application has appended and neither synced nor closed.
     pub(crate) fn write_old_appends(self: &Arc<Self>, inode: &Arc<OpenInode>) {
-        // an idle file needs no buffer, and one that is being written no further thread
+        // An idle file needs no buffer, and a buffer that is being written needs no second thread.
         if inode.io_lock.has_appends() && !inode.appends.close_if_clean(&inode.io_lock) && inode.appends.writer.try_take().is_some() {
-            let (io, inode) = (Arc::clone(self), Arc::clone(inode));
-            // on a full LUN, the next call tries again
+            let io = Arc::clone(self);
+            let inode = Arc::clone(inode);
+            // On a full LUN, the next call tries again.
             self.pool.spawn_disk(move || _ = io.has_stuck_appends(&inode));
         }
     }

@@ -1,7 +1,7 @@
 //! A file that is attached as a block device (`luna attach`). Some of its requests come through FUSE; with a [`Passthrough`], the kernel sends
 //! the others to the LUN itself.
 //!
-//! Invariant: while a [`FlushBypass`] exists, each change of the map that was answered is durable. So a flush of the LUN alone makes all
+//! Invariant: while a [`FlushBypass`] exists, every acknowledged change of the extent map is durable. So a flush of the LUN alone makes all
 //! completed writes durable.
 
 use super::OpenFile;
@@ -35,7 +35,7 @@ pub struct FlushBypass(#[expect(dead_code, reason = "a guard: only its drop matt
 pub struct Served {
     /// Reads and writes, except zeroes that left holes as they were: no direct mapping could serve those, and they outdate none.
     pub requests: u64,
-    /// Writes that were no overwrites, and ranges that were zeroed.
+    /// Writes other than overwrites, and ranges that were zeroed.
     pub changes: u64,
     /// Holes that were punched.
     pub discards: u64,
@@ -44,7 +44,7 @@ pub struct Served {
 impl AttachedFile {
     pub(crate) fn new(io: &Arc<FileIo>, file: &OpenFile) -> Result<Self, FsError> {
         let hold = io.volume.locks.hold(file.inode.handle.name(), Mode::Cr).map_err(|e| FsError::Withdrawn(e.to_string()))?;
-        // reads the limit of the disk
+        // This loads the QoS limit of the image.
         io.map_from(&file.inode, &InodeAccess::Held(hold), 0)?;
         file.inode.bypass.has_old_mtime.store(true, Relaxed);
         Ok(Self {
@@ -87,7 +87,7 @@ impl AttachedFile {
     /// # Errors
     /// This host has withdrawn.
     pub fn bypass_flushes(&self) -> Result<FlushBypass, FsError> {
-        // first this: a write either sees it after its transaction, or this thread sees that transaction
+        // Register the bypass first. Then either a write sees it after its transaction, or this thread sees that transaction.
         let bypass = FlushBypass(self.inode.bypass.flush_bypasses.add());
         let seq = self.io.volume.last_change(&lock_names::inode(self.inode.ino));
         self.io.volume.sync_records_to(seq.unwrap_or(0)).map(|()| bypass)
@@ -112,7 +112,7 @@ impl AttachedFile {
         self.inode.usage.count_regions(counts);
     }
 
-    /// Whether the disk had a limit (`luna limit`) when its inode was last read.
+    /// Whether the image had a limit (`luna limit`) when its inode was last read.
     pub fn has_limit(&self) -> bool {
         self.inode.limiter.has_limit.load(Relaxed)
     }

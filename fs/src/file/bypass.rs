@@ -1,17 +1,17 @@
-//! What the data path must know of a file whose requests the kernel may serve past this process (`attached.rs`).
+//! What the data path must know about a file whose I/O may bypass FUSE (`attached.rs`).
 
 use crate::metadata::extent::{Run, RunKind};
 use luna_lun::{Turn, Waiter};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Weak};
 
-/// Learns that inherited blocks get a new place, or become holes.
+/// Is notified before inherited blocks are remapped or punched out.
 pub trait MoveWatcher: Send + Sync {
-    /// From the return on, no new read of these blocks may go to their old place. Must not wait for requests to the file.
+    /// Once this returns, no new read of these blocks may go to their old location. Must not wait for requests to the file.
     fn before_move(&self, runs: &[Run]);
 }
 
-/// The part of an inode for attached disks.
+/// The FUSE bypass state of an open inode.
 pub(crate) struct Bypass {
     /// Attachments of the file on this host.
     pub(super) attachments: Count,
@@ -21,13 +21,13 @@ pub(crate) struct Bypass {
     pub(super) flush_bypasses: Count,
     /// No write has stored a modification time since the file was attached.
     pub(super) has_old_mtime: AtomicBool,
-    /// Writes that were no overwrites, and ranges that were zeroed.
+    /// Writes other than overwrites, and ranges that were zeroed.
     pub(super) changes: AtomicU64,
     /// Writes of zeroes that left the holes in their range as they were.
     pub(super) sparse_writes: AtomicU64,
     /// Holes that were punched.
     pub(super) discards: AtomicU64,
-    /// Locked from a notice until its transaction has ended.
+    /// Locked from a notification until its transaction has ended.
     watchers: Turn<Vec<Weak<dyn MoveWatcher>>>,
 }
 
@@ -69,14 +69,15 @@ impl Bypass {
         }
     }
 
-    /// Each move is in the map when this returns, or the watcher will learn of it, as long as it exists.
+    /// Registers a watcher for as long as it exists. Every move is either in the extent map when this returns, or is reported to the
+    /// watcher.
     pub(super) fn watch(&self, watcher: &Arc<dyn MoveWatcher>) {
         let mut watchers = self.watchers.take();
         watchers.retain(|other| other.strong_count() > 0);
         watchers.push(Arc::downgrade(watcher));
     }
 
-    /// Tells the watchers of the inherited blocks among `runs`, then calls `change`, which gives them their new places or makes holes of them.
+    /// Notifies the watchers of the inherited blocks among `runs`, then calls `change`, which remaps them or punches them out.
     pub(super) fn move_blocks<'a, T>(&self, runs: impl Iterator<Item = &'a Run>, change: impl FnOnce() -> T) -> T {
         let moved: Vec<Run> =
             runs.filter(|run| matches!(run.kind, RunKind::Staged(_) | RunKind::Spare { .. } | RunKind::Inherited(_))).copied().collect();

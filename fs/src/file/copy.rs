@@ -1,4 +1,4 @@
-//! copy_file_range(2) inside the daemon: the program never sees the data.
+//! copy_file_range(2) inside the daemon: the application never sees the data.
 //!
 //! Invariant: the locks of the two inodes are never held at the same time. Otherwise two copies in opposite directions would deadlock. So
 //! the copy is not atomic, and may be short. A hole is copied as a hole only past the end of the target file.
@@ -15,8 +15,8 @@ use parking_lot::{Condvar, Mutex};
 use std::sync::Arc;
 
 /// Bytes copied per step.
-const STEP: u64 = 1 << 20;
-/// Bytes copied per call, so that the program can handle signals between two calls.
+const STEP_BYTES: u64 = 1 << 20;
+/// Bytes copied per call, so that the application can handle signals between two calls.
 const MAX_BYTES_PER_CALL: u64 = 64 << 20;
 
 impl FileIo {
@@ -30,10 +30,13 @@ impl FileIo {
         let mut left = len.min(MAX_BYTES_PER_CALL);
         let mut copied = 0;
         while left > 0 {
-            match self.copy_step((from, at), (to, target), left.min(STEP)) {
+            match self.copy_step((from, at), (to, target), left.min(STEP_BYTES)) {
                 Ok(0) => break,
                 Ok(n) => {
-                    (at, target, left, copied) = (at + n, target + n, left - n, copied + n);
+                    at += n;
+                    target += n;
+                    left -= n;
+                    copied += n;
                 }
                 Err(_) if copied > 0 => break,
                 Err(e) => return Err(e),
@@ -66,7 +69,8 @@ impl FileIo {
         if bytes.is_empty() {
             return Ok(0);
         }
-        // without the lock in between: other hosts would wait for it with the lock of the directory, in which they may have to make space
+        // Release the lock between attempts. Other hosts could be waiting for it while they hold the lock of a directory in which files
+        // must be deleted to make space.
         self.volume.until_space(|| self.write_internal(&to.inode, &hold(to, Mode::Ex)?, target, &bytes)).map(u64::from)
     }
 
@@ -88,16 +92,18 @@ impl FileIo {
         let slot = Arc::new((Mutex::new(None), Condvar::new()));
         let theirs = Arc::clone(&slot);
         self.read(file, offset, len, false, move |got: Result<&[u8], FsError>| {
-            *theirs.0.lock() = Some(got.map(<[u8]>::to_vec));
-            theirs.1.notify_one();
+            let (result, is_ready) = &*theirs;
+            *result.lock() = Some(got.map(<[u8]>::to_vec));
+            is_ready.notify_one();
         });
         self.poll_completions();
-        let mut answer = slot.0.lock();
+        let (result, is_ready) = &*slot;
+        let mut answer = result.lock();
         loop {
             if let Some(got) = answer.take() {
                 return got;
             }
-            slot.1.wait(&mut answer);
+            is_ready.wait(&mut answer);
         }
     }
 }

@@ -3,11 +3,15 @@
 use super::image_for_tests::{Image, MIB, has_content, leave_free};
 use super::tests::{fresh, make, mounted, mounted_slowly, write};
 use super::versions_tests::assert_clean;
-use crate::metadata::alloc;
+use crate::metadata::{alloc, lock_names};
+use crate::testkit::hosts::hosts;
 use crate::volume::statfs;
+use luna_dlm::Mode;
 use luna_format::{BLOCK_BYTES, BLOCK_U64};
 use luna_lun::Disk;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 #[test]
 fn data_takes_the_reserve_only_after_the_last_gap() {
@@ -44,6 +48,32 @@ fn a_copy_on_write_takes_the_first_gap_that_fits() {
 }
 
 #[test]
+fn writes_of_recurring_lengths_stay_whole_and_need_about_one_transaction() {
+    let disk = fresh();
+    let fs = mounted(&(disk.clone() as Arc<dyn Disk>), 1);
+    let other = Image::full(&fs, "other", 20);
+    let mut image = Image::full(&fs, "image", 20);
+    leave_free(&fs, 20 * 256);
+    let snapshot = image.snapshot("first");
+    let frozen = image.content.clone();
+    image.write(0, 200);
+    (0..500).for_each(|n| fs.fallocate_wait(&other.file, 3, n * 10 * BLOCK_U64, 9 * BLOCK_U64).expect("punch"));
+    fs.volume.reclaim_all().expect("reclaim");
+    let transactions = || fs.volume.runs.load(Ordering::Relaxed) - fs.volume.restarts.load(Ordering::Relaxed);
+    let writes: Vec<_> = (1..=1000).map(|n| 5 * n..5 * n + [2, 4][n % 2]).collect();
+    let before = transactions();
+    for blocks in &writes {
+        write(&fs, &image.file, blocks.start as u64 * BLOCK_U64, &vec![201; blocks.len() * BLOCK_BYTES]).expect("write");
+        image.content[blocks.clone()].fill(201);
+    }
+    assert!(transactions() - before <= 1250, "{} transactions", transactions() - before);
+    let location = |block: usize| image.kind_at(block as u64).data().expect("data");
+    assert!(writes.iter().all(|blocks| location(blocks.start) + blocks.len() as u64 == location(blocks.end - 1) + 1));
+    assert!(image.is_intact() && has_content(&fs, snapshot, &frozen));
+    assert_clean(&fs, &disk, 0);
+}
+
+#[test]
 fn concurrent_long_writes_fill_shredded_space_and_leak_nothing() {
     let disk = fresh();
     let fs = mounted_slowly(&(disk.clone() as Arc<dyn Disk>), 1);
@@ -77,4 +107,20 @@ fn a_gap_is_not_offered_before_its_freeing_is_durable() {
     assert_ne!(fs.run(|tx| alloc::first_fit(tx, 3, 3)).expect("allocate"), (start + 5, 3));
     fs.volume.reclaim_all().expect("reclaim");
     assert_eq!(first_gap(), Some(start + 5..start + 8));
+}
+
+/// After a live migration, the source host closes the image while the VM is already running on the destination.
+#[test]
+fn the_cleanup_after_a_close_waits_for_a_group_without_the_image() {
+    let all = hosts(2, |_| None);
+    let source = &all[0].fs;
+    let destination = &all[1].fs.volume;
+    let image = Image::fragmented(source, 1, 100);
+    let name = lock_names::inode(image.ino());
+    let group = destination.sb().ag_of(image.kind_at(1).data().expect("data")).expect("a group");
+    let _slow_to_come = destination.locks.hold(&lock_names::group(group), Mode::Ex).expect("lock");
+    source.close(image.file);
+    let eventually = |holds: &dyn Fn() -> bool| (0..3000).inspect(|_| std::thread::sleep(Duration::from_millis(10))).any(|_| holds());
+    assert!(eventually(&|| destination.locks.dump().iter().any(|lock| lock.name == lock_names::group(group) && lock.asked_down)));
+    assert!(eventually(&|| destination.locks.try_want(&name, Mode::Ex).is_ok()));
 }

@@ -23,13 +23,13 @@ fn unlimited() -> DefragPolicy {
 
 fn mount_with(policy: DefragPolicy) -> Arc<Fs> {
     let fs = mounted(&(fresh() as Arc<dyn Disk>), 1);
-    fs.set_defrag_policy(policy);
+    fs.defragmenter().set_policy(policy);
     fs
 }
 
 /// Returns the number of blocks that have moved.
 fn pass(image: &Image, changed_blocks: u64) -> u64 {
-    image.fs.defragment_within_budget(image.ino(), changed_blocks * BLOCK_U64).expect("a pass").moved_bytes / BLOCK_U64
+    image.fs.defragmenter().defragment_within_budget(image.ino(), changed_blocks * BLOCK_U64).expect("a pass").moved_bytes / BLOCK_U64
 }
 
 #[test]
@@ -37,7 +37,7 @@ fn displaced_blocks_return_once_their_snapshot_has_expired() {
     let (kit, lun) = kit_watched(256 << 20, 2);
     refresh_hints(&kit.vol);
     let fs = Fs::new(Arc::clone(&kit.vol), PosixClient::local(), Arc::new(|_| ()));
-    fs.set_defrag_policy(unlimited());
+    fs.defragmenter().set_policy(unlimited());
     let image = Image::fragmented(&fs, 4, 16);
     let snapshot = image.snapshot("second");
     assert_eq!(pass(&image, 64), 0);
@@ -68,10 +68,10 @@ fn a_pass_runs_when_it_is_due_and_keeps_to_its_budget() {
         let image = Image::fragmented(&fs, 8, 8);
         image.delete("first");
         assert!(image.file.inode.defrag.due.lock().take().is_some());
-        fs.set_defrag_policy(DefragPolicy { first_delay, ..DefragPolicy::default() });
+        fs.defragmenter().set_policy(DefragPolicy { first_delay, ..DefragPolicy::default() });
         settle(&fs);
         settle(&fs);
-        assert_eq!(fs.defrag_counts().moved_bytes, expected_blocks * BLOCK_U64);
+        assert_eq!(fs.defragmenter().counts().moved_bytes, expected_blocks * BLOCK_U64);
     }
 }
 
@@ -117,7 +117,7 @@ fn an_unreadable_window_is_skipped_and_reported() {
         _ => Verdict::Pass,
     };
     let fs = mounted(&(Arc::new(FaultyDisk::new(fresh(), Box::new(rule))) as Arc<dyn Disk>), 1);
-    fs.set_defrag_policy(unlimited());
+    fs.defragmenter().set_policy(unlimited());
     let image = Image::fragmented(&fs, 3, 16);
     image.delete("first");
     BAD_BLOCK.store(image.kind_at(257).data().expect("data"), Ordering::Relaxed);

@@ -33,7 +33,7 @@ fn a_defragmented_image_is_contiguous_and_costs_what_was_announced() {
     assert_eq!(times(), old_times);
     assert_eq!(defragment(&fs, image.ino()), 0);
     assert!(image.is_intact() && has_content(&fs, snapshot, &image.content));
-    assert!(matches!(fs.defragment(snapshot, 0), Err(FsError::Invalid(_))));
+    assert!(matches!(fs.defragmenter().defragment(snapshot, 0), Err(FsError::Invalid(_))));
     assert_clean(&fs, &kit.disk, 0);
 }
 
@@ -138,7 +138,7 @@ fn concurrent_writes_discards_and_snapshots_lose_nothing() {
         }
         is_done.store(true, Ordering::Release);
     });
-    assert!(fs.defrag_counts().moved_bytes > 0);
+    assert!(fs.defragmenter().counts().moved_bytes > 0);
     assert!(image.is_intact() && snapshots.iter().all(|(snapshot, content)| has_content(&fs, *snapshot, content)));
     assert_clean(&fs, &disk, 0);
 }
@@ -146,7 +146,7 @@ fn concurrent_writes_discards_and_snapshots_lose_nothing() {
 /// Returns whether the image is intact after a power failure at each request of a defragmentation.
 fn survives_every_power_failure(left_out: Option<Rule>, is_in_place: bool) -> bool {
     let (base, recording, fs) = recorded(false);
-    fs.disable_auto_defrag();
+    fs.defragmenter().disable_daily_pass();
     left_out.into_iter().for_each(|rule| fs.disable_rule(rule));
     let image = Image::fragmented(&fs, 2, if is_in_place { 32 } else { 4 });
     if is_in_place {
@@ -185,7 +185,7 @@ fn copies_of_durable_data_bypass_the_write_cache() {
     let (_base, recording, fs) = recorded(false);
     let image = Image::fragmented(&fs, 1, 8);
     let clone = make(&fs, "clone");
-    fs.clone_disk(image.ino(), clone).expect("clone");
+    fs.snapshots().clone_image(image.ino(), clone).expect("clone");
     let inline = super::tests::open(&fs, make(&fs, "inline"), libc::O_RDWR | libc::O_DIRECT);
     write(&fs, &inline, 0, &[7; 100]).expect("write");
     let check = |what: &str, copy: &dyn Fn()| {
@@ -196,10 +196,10 @@ fn copies_of_durable_data_bypass_the_write_cache() {
             Event::Write { data, durability, .. } if is_data(data) => Some(*durability),
             _ => None,
         };
-        assert_eq!(recording.log()[begin..].iter().find_map(durability), Some(Durability::Forced), "{what}");
+        assert_eq!(recording.log()[begin..].iter().find_map(durability), Some(Durability::Fua), "{what}");
     };
     check("a partial write", &|| _ = write(&fs, &image.file, 512, &[9; 512]).expect("write"));
     check("defragmentation", &|| _ = defragment(&fs, image.ino()));
-    check("a split", &|| _ = fs.copy_all_inherited(clone));
+    check("a split", &|| _ = fs.snapshots().copy_all_inherited(clone));
     check("inline data", &|| _ = write(&fs, &inline, MIB, &[9; 512]).expect("write"));
 }

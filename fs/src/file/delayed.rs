@@ -1,10 +1,10 @@
-//! Requests that wait because their disk has reached its limit (`limit.rs`).
+//! Requests that wait because their image has reached its QoS limit (`limit.rs`).
 //!
 //! A request waits before it takes any lock, so it holds up neither other hosts nor snapshots. The thread that reads `/dev/fuse` only
-//! queues it. One worker thread of the mount wakes up for all disks, and exists only while requests wait.
+//! queues it. One worker thread of the mount wakes up for all images, and exists only while requests wait.
 //!
 //! Invariants:
-//! - A disk without a limit costs one load of a flag.
+//! - An image without a limit costs one load of a flag.
 //! - A write-back of mapped pages does not wait, nor does a page that is read while the kernel invalidates the pages of the file: an unmount
 //!   or the release of a lock waits for them. They are charged, so that later requests wait longer.
 
@@ -15,43 +15,47 @@ use super::open_inode::OpenInode;
 use super::read::ReadReply;
 use super::write::pending::WriteReply;
 use super::write::request::WriteOptions;
+use crate::volume::Ticket;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Sleep of the worker thread. With a high limit, it starts several requests each time; the burst that a limit allows makes up for that.
+/// The shortest sleep of the worker thread. With a high limit, each wakeup starts several requests, which the burst allowance covers.
 const MIN_SLEEP: Duration = Duration::from_millis(1);
-/// After this time it notices a new limit, a disk whose first request waits, or an invalidation.
+/// The longest sleep, which bounds how late the thread notices a new limit, a newly throttled image, or an invalidation.
 const MAX_SLEEP: Duration = Duration::from_millis(10);
 
 impl FileIo {
-    /// [`Self::read`], as soon as the limit of the disk allows it.
+    /// [`Self::read`], as soon as the limit of the image allows it.
     pub(crate) fn read_within_limit(self: &Arc<Self>, file: &Arc<OpenFile>, offset: u64, len: u32, page: bool, reply: impl ReadReply) {
         if self.may_start(&file.inode, u64::from(len), || page && file.inode.pages.is_invalidating()) {
             return self.read(file, offset, len, page, reply);
         }
-        let (io, theirs) = (Arc::clone(self), Arc::clone(file));
+        let io = Arc::clone(self);
+        let theirs = Arc::clone(file);
         self.delay(&file.inode, u64::from(len), page, Box::new(move || io.read(&theirs, offset, len, page, reply)));
     }
 
-    /// [`Self::write`], as soon as the limit of the disk allows it.
+    /// [`Self::write_for`], as soon as the limit of the image allows it.
     pub(crate) fn write_within_limit(
         self: &Arc<Self>,
         file: &Arc<OpenFile>,
         offset: u64,
         data: &[u8],
         options: WriteOptions,
+        ticket: Ticket,
         reply: impl WriteReply,
     ) {
         let len = data.len() as u64;
         // A write-back does not wait: an unmount waits for it, and if that takes too long, the data is lost. It is charged.
         if self.may_start(&file.inode, len, || options.is_writeback) {
-            return self.write_through_gate(file, offset, data, options, reply);
+            return self.write_through_gate(file, offset, data, options, ticket, reply);
         }
         let io = Arc::clone(self);
         let theirs = Arc::clone(file);
         let data = self.copies.copy(data);
-        self.delay(&file.inode, len, false, Box::new(move || io.write_through_gate(&theirs, offset, data.bytes(), options, reply)));
+        let write = move || io.write_through_gate(&theirs, offset, data.bytes(), options, ticket, reply);
+        self.delay(&file.inode, len, false, Box::new(write));
     }
 
     fn may_start(&self, inode: &OpenInode, bytes: u64, must_run: impl FnOnce() -> bool) -> bool {
@@ -64,13 +68,13 @@ impl FileIo {
 
     fn delay(self: &Arc<Self>, inode: &Arc<OpenInode>, bytes: u64, is_page: bool, job: Job) {
         inode.limiter.state.lock().waiting.push_back(DelayedRequest { bytes, is_page, job });
-        let mut disks = self.delayed.lock();
-        if !disks.0.iter().any(|other| Arc::ptr_eq(other, inode)) {
-            disks.0.push(Arc::clone(inode));
+        let mut throttled = self.delayed.lock();
+        if !throttled.inodes.iter().any(|other| Arc::ptr_eq(other, inode)) {
+            throttled.inodes.push(Arc::clone(inode));
         }
-        if !std::mem::replace(&mut disks.1, true) {
+        if !std::mem::replace(&mut throttled.has_worker, true) {
             let io = Arc::clone(self);
-            // not `spawn`: all its threads may wait for a host that waits for these requests
+            // Every thread of `spawn` could be waiting for a host that is waiting for these requests.
             self.pool.spawn_transaction(move || while io.start_delayed() {});
         }
     }
@@ -78,42 +82,44 @@ impl FileIo {
     /// Starts the requests that may start now, then sleeps. Returns `false` when no request waits.
     fn start_delayed(self: &Arc<Self>) -> bool {
         let now = self.now_for_limits();
-        let is_over = self.is_over.load(Ordering::Acquire) || self.volume.check_active().is_err();
-        let (mut all, mut sleep) = (Vec::new(), MAX_SLEEP);
-        let mut disks = self.delayed.lock();
-        disks.0.retain(|inode| {
-            let (mut ready, is_invalidating) = (Vec::new(), inode.pages.is_invalidating());
-            let next = inode.limiter.take_ready(now, |request| is_over || request.is_page && is_invalidating, &mut ready);
+        let is_unmounting = self.is_unmounting.load(Ordering::Acquire) || self.volume.check_active().is_err();
+        let mut all = Vec::new();
+        let mut sleep = MAX_SLEEP;
+        let mut throttled = self.delayed.lock();
+        throttled.inodes.retain(|inode| {
+            let mut ready = Vec::new();
+            let is_invalidating = inode.pages.is_invalidating();
+            let next = inode.limiter.take_ready(now, |request| is_unmounting || request.is_page && is_invalidating, &mut ready);
             all.push(ready);
             sleep = next.map_or(sleep, |next| sleep.min(Duration::from_nanos(next)));
             next.is_some()
         });
-        let goes_on = !disks.0.is_empty();
-        disks.1 = goes_on;
-        drop(disks);
+        let has_waiting = !throttled.inodes.is_empty();
+        throttled.has_worker = has_waiting;
+        drop(throttled);
         for jobs in all.into_iter().filter(|jobs| !jobs.is_empty()) {
             let io = Arc::clone(self);
-            // reading a mapping may wait for the LUN, and must not hold up other disks
+            // Reading a mapping may wait for the LUN, and must not hold up other images.
             self.pool.spawn_disk(move || {
                 jobs.into_iter().for_each(|job| job());
                 io.poll_completions();
             });
         }
-        if goes_on {
+        if has_waiting {
             self.volume.sleep(sleep.max(MIN_SLEEP));
         }
-        goes_on
+        has_waiting
     }
 
-    /// The mount ends: no request waits any more.
+    /// Stops throttling, because the volume is being unmounted.
     pub(crate) fn end_delays(&self) {
-        self.is_over.store(true, Ordering::Release);
+        self.is_unmounting.store(true, Ordering::Release);
     }
 
-    /// Whether [`Self::end_delays`] was called. A forced unmount closes files whose requests are not over. From then on, another host may use their
-    /// inodes for other files. So a change that gets its inode lock later must ask this with the lock, and fail.
+    /// Whether [`Self::end_delays`] was called. A forced unmount closes files that still have requests in flight. From then on, another
+    /// host may use their inodes for other files. So a change that gets its inode lock later must check this under the lock, and fail.
     pub(super) fn has_ended(&self) -> bool {
-        self.is_over.load(Ordering::Acquire)
+        self.is_unmounting.load(Ordering::Acquire)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Cached extents of one file: which logical blocks lie where on the LUN. Holes are runs, too.
 //!
-//! The runs keep their birth numbers, and a lookup decides whether the file owns them. So the cache survives when a snapshot is created or
-//! deleted. All files of a mount share one limit (`OpenInodes::trim_extent_caches`).
+//! The runs keep their birth generations, and a lookup decides whether the file owns them. So the cache survives when a snapshot is created
+//! or deleted. All files of a mount share one limit (`OpenInodes::trim_extent_caches`).
 //!
 //! Invariant: each cached run matches the extent tree. The critical section that changes the tree also removes the changed runs from here.
 //! A range without a run is unknown, not a hole.
@@ -73,7 +73,8 @@ pub(crate) fn advance(kind: RunKind, by: u64) -> RunKind {
 
 /// The part of a run inside `start..end`.
 pub(crate) fn clip(r: &Run, start: u64, end: u64) -> Option<Run> {
-    let (from, to) = (r.logical.max(start), (r.logical + r.len).min(end));
+    let from = r.logical.max(start);
+    let to = (r.logical + r.len).min(end);
     (from < to).then(|| Run { logical: from, len: to - from, kind: advance(r.kind, from - r.logical) })
 }
 
@@ -136,7 +137,8 @@ impl ExtentCache {
 
     /// Adds runs that follow each other without a gap, and replaces what they overlap.
     pub(crate) fn insert(&mut self, runs: &[StoredRun]) {
-        let (Some(first), Some(last)) = (runs.first(), runs.last()) else { return };
+        let Some(first) = runs.first() else { return };
+        let Some(last) = runs.last() else { return };
         self.remove(first.logical, last.end());
         let before = self.runs.len();
         let continues = |previous: &StoredRun| {

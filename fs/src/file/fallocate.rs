@@ -2,10 +2,10 @@
 //!
 //! Invariant: all of this runs with an EX lock and the exclusive I/O lock, because it changes the block mapping.
 
+use super::ahead::PUNCH_STEP;
 use super::blocks_of;
 use super::extent_cache::clip;
 use super::io::FileIo;
-use super::mtime::PUNCH_STEP;
 use super::open_inode::OpenInode;
 use super::pages::InodeAccess;
 use crate::error::{FsError, Step};
@@ -15,7 +15,8 @@ use crate::metadata::inode;
 use crate::metadata::retained::MIN_IMAGE_BYTES;
 use crate::metadata::transaction::Tx;
 use crate::metadata::version::Version;
-use crate::volume::{Purpose, SPACE_PAUSE, Wait};
+use crate::volume::{Purpose, SPACE_RETRY_INTERVAL, Ticket, Wait};
+use luna_dlm::Mode;
 use luna_format::inode::{BODY_BYTES, FLAG_PREALLOCATED, Layout, MAX_SIZE};
 use luna_format::{BLOCK_U64, Ino};
 use luna_lun::AlignedBuf;
@@ -29,13 +30,13 @@ pub const FALLOC_PUNCH_HOLE: i32 = 2;
 /// Zero the range and keep or allocate its blocks.
 pub const FALLOC_ZERO_RANGE: i32 = 16;
 
-/// A request that fails gives back what it got in this many holes.
-const MANY_HOLES: usize = 1 << 16;
+/// A request that fails undoes its allocations in at most this many holes.
+const MAX_UNDONE_HOLES: usize = 1 << 16;
 
-/// What a range of a file needs to have all its blocks.
+/// The blocks that a range of a file lacks to be fully allocated.
 #[derive(Default)]
 struct Holes {
-    /// Not more than [`MANY_HOLES`].
+    /// Not more than [`MAX_UNDONE_HOLES`].
     holes: Vec<Run>,
     /// Blocks in all holes.
     blocks: u64,
@@ -46,6 +47,19 @@ struct Holes {
 impl FileIo {
     /// fallocate(2). `None`: it would have to wait, but `wait` is [`Wait::No`].
     pub(crate) fn fallocate(&self, inode: &Arc<OpenInode>, mode: i32, offset: u64, len: u64, wait: Wait) -> Result<Option<()>, FsError> {
+        self.fallocate_for(&Ticket::default(), inode, mode, offset, len, wait)
+    }
+
+    /// Like [`Self::fallocate`], for a request that can be abandoned until it has its locks.
+    pub(crate) fn fallocate_for(
+        &self,
+        ticket: &Ticket,
+        inode: &Arc<OpenInode>,
+        mode: i32,
+        offset: u64,
+        len: u64,
+        wait: Wait,
+    ) -> Result<Option<()>, FsError> {
         let end = offset.checked_add(len).filter(|e| *e <= MAX_SIZE).ok_or(FsError::TooBig)?;
         if len == 0 {
             return Err(FsError::Invalid("length of fallocate"));
@@ -53,21 +67,31 @@ impl FileIo {
         if wait == Wait::Yes {
             self.wait_at_gate();
         }
+        // The wait of `with_ex` would keep its thread after the request was abandoned.
+        if wait == Wait::Yes && ticket.may_be_abandoned() && inode.handle.available_mode() != Mode::Ex {
+            drop(self.volume.hold_for(ticket, inode.handle.name(), Mode::Ex)?);
+        }
         let keep = mode & FALLOC_KEEP_SIZE != 0;
         let bypass = &inode.bypass;
         (if mode & FALLOC_PUNCH_HOLE != 0 { &bypass.discards } else { &bypass.changes }).fetch_add(1, Ordering::Relaxed);
         let done = match mode & !FALLOC_KEEP_SIZE {
             0 => loop {
-                match self.with_ex(inode, wait, |access| self.preallocate(inode, access, offset, end, keep, wait)) {
-                    Err(FsError::SpaceComing) => self.volume.sleep(SPACE_PAUSE),
+                let preallocate = |access: &InodeAccess| {
+                    ticket.pin()?;
+                    self.preallocate(inode, access, offset, end, keep, wait)
+                };
+                match self.with_ex(inode, wait, preallocate) {
+                    Err(FsError::SpaceComing) => self.volume.sleep(SPACE_RETRY_INTERVAL),
                     result => break result,
                 }
             },
             FALLOC_PUNCH_HOLE if keep => self.change_with_ex(inode, wait, |access| {
                 let size = self.map_range(inode, access, 0, 1)?.size;
+                ticket.pin()?;
                 self.zero_range(inode, access, offset, end.min(size.next_multiple_of(BLOCK_U64).max(offset)), false, wait)
             }),
             FALLOC_ZERO_RANGE => self.change_with_ex(inode, wait, |access| {
+                ticket.pin()?;
                 if self.zero_range(inode, access, offset, end, true, wait)?.is_none() {
                     return Ok(None);
                 }
@@ -75,7 +99,7 @@ impl FileIo {
             }),
             _ => Err(FsError::NotSupported("this kind of fallocate")),
         }?;
-        // a guest writes zeroes in this way
+        // Guests use fallocate(2) to write zeroes, so it needs the same durability as their writes.
         done.and(self.awaited_for_guest(inode)).map_or(Ok(()), |seq| self.volume.sync_records_to(seq))?;
         Ok(done)
     }
@@ -99,9 +123,9 @@ impl FileIo {
         if grows { self.grow(inode, access, end, wait) } else { self.update_times(inode, access, end, wait) }
     }
 
-    /// Allocates all holes in `from..to`, or none if there is too little space: a request for too much must not take what other files need. With
-    /// `replaces_inherited`, inherited data there gets new places too, and stays as it is. Returns `false` if it would have to wait, but `wait` is
-    /// [`Wait::No`].
+    /// Allocates all holes in `from..to`, or none if there is too little space: a request for too much must not take what other files need.
+    /// With `replaces_inherited`, it also stages copy-on-write destinations for inherited data, without changing that data. Returns `false`
+    /// if it would have to wait, but `wait` is [`Wait::No`].
     fn allocate_all(
         &self,
         inode: &Arc<OpenInode>,
@@ -125,12 +149,12 @@ impl FileIo {
         }
         let mut got = self.allocate_holes(inode, access, (from, to), to, wait);
         if inherited > 0 && matches!(got, Ok(true)) {
-            // the last close frees what an error leaves behind
+            // The last close frees what an error leaves behind.
             inode.allocated_ahead.store(true, Ordering::Release);
             got = self.run_in_steps(inode, access, wait, from, |tx, at| extent::stage_all(tx, inode.ino, at, to));
         }
         if matches!(&got, Err(e) if matches!(e, FsError::NoSpace | FsError::SpaceComing) || e.is_lun_full()) {
-            // a quota has less, another host was faster, or the LUN has no space for metadata
+            // A quota was exceeded, another host took the space first, or the LUN has no space for metadata.
             if inherited > 0 {
                 self.free_all_staged(inode, access)?;
             }
@@ -144,19 +168,20 @@ impl FileIo {
     /// Whether a request would exceed its quota even after it has cost all retained images there. A small one is checked only if this host
     /// knows of such images, because the check disturbs the other hosts.
     fn exceeds_quota_anyway(&self, inode: &OpenInode, access: &InodeAccess, blocks: u64, purpose: Purpose) -> Result<bool, FsError> {
-        if blocks == 0 || !self.volume.may_have_retained() {
+        if blocks == 0 || !self.volume.retention().may_have_images() {
             return Ok(false);
         }
         let quota = self.transact(inode, access, Wait::Yes, |tx| Ok(inode::get(tx, inode.ino)?.quota))?;
         let quota = quota.map_or(0, |(quota, _)| quota);
-        if blocks < MIN_IMAGE_BYTES / BLOCK_U64 && self.volume.retained_in_quota(quota).files == 0 {
+        if blocks < MIN_IMAGE_BYTES / BLOCK_U64 && self.volume.retention().retained_in_quota(quota).files == 0 {
             return Ok(false);
         }
-        self.volume.exceeds_quota_anyway(quota, blocks, purpose)
+        self.volume.retention().exceeds_quota_anyway(quota, blocks, purpose)
     }
 
     fn find_holes(&self, inode: &OpenInode, access: &InodeAccess, (from, to): (u64, u64)) -> Result<Holes, FsError> {
-        let (mut found, mut at) = (Holes::default(), from);
+        let mut found = Holes::default();
+        let mut at = from;
         while at < to {
             let runs = self.map_from(inode, access, at)?.runs();
             at = runs.last().map_or(to, |r| r.logical + r.len);
@@ -164,7 +189,7 @@ impl FileIo {
                 match run.kind {
                     RunKind::Hole => {
                         found.blocks += run.len;
-                        if found.holes.len() < MANY_HOLES {
+                        if found.holes.len() < MAX_UNDONE_HOLES {
                             found.holes.push(run);
                         }
                     }
@@ -178,8 +203,8 @@ impl FileIo {
 
     /// Zeroes a range. Whole blocks become holes, or unwritten blocks if `keep_space`; partial blocks at both ends are overwritten.
     ///
-    /// Invariant: the data changes only when the file has all the blocks that this needs. So a request for which there is too little space changes no
-    /// data. With `keep_space`, the file keeps its blocks, so a disk that has its space does not lose it on a full volume.
+    /// Invariant: the data changes only when the file has all the blocks that this needs. So a request for which there is too little space
+    /// changes no data. With `keep_space`, the file keeps its blocks, so a preallocated image does not lose its space on a full volume.
     fn zero_range(
         &self,
         inode: &Arc<OpenInode>,
@@ -190,7 +215,7 @@ impl FileIo {
         wait: Wait,
     ) -> Result<Option<()>, FsError> {
         if self.map_range(inode, access, 0, 1)?.is_inline {
-            // an inode has room for its body, and no more
+            // Space beyond the body of the inode requires extents.
             if !keep_space || end <= BODY_BYTES as u64 {
                 return self.zero_inline(inode, access, offset, end, wait);
             }
@@ -201,7 +226,8 @@ impl FileIo {
         if keep_space && !self.allocate_all(inode, access, blocks_of(offset, end - offset), true, wait)? {
             return Ok(None);
         }
-        let (from, to) = (offset.div_ceil(BLOCK_U64), end / BLOCK_U64);
+        let from = offset.div_ceil(BLOCK_U64);
+        let to = end / BLOCK_U64;
         let parts = if from > to { [(offset, end), (0, 0)] } else { [(offset, from * BLOCK_U64), (to * BLOCK_U64, end)] };
         for (start, end) in parts.into_iter().filter(|(start, end)| start < end) {
             if !self.copy_inherited(inode, access, blocks_of(start, end - start), wait)? {
@@ -224,11 +250,11 @@ impl FileIo {
         self.update_times(inode, access, 0, wait)
     }
 
-    /// Updates the times of a file. If `upto` is past its end, a program has requested blocks there, and the last close keeps them.
+    /// Updates the times of a file. If `upto` is past its end, an application has requested blocks there, and the last close keeps them.
     fn update_times(&self, inode: &OpenInode, access: &InodeAccess, upto: u64, wait: Wait) -> Result<Option<()>, FsError> {
         let ran = self.transact(inode, access, wait, |tx| {
             let now = tx.now_ns;
-            // the zeroes in the blocks at both ends of a hole must survive if any later change survives
+            // The zeroes in the blocks at both ends of a hole must survive if any later change survives.
             tx.reveal_data();
             inode::update(tx, inode.ino, |i| {
                 i.mtime_ns = stamp(i, now);
@@ -258,7 +284,8 @@ impl FileIo {
             let i = inode::get(tx, ino)?;
             Version::of(ino, &i).check_writable()?;
             let have = if i.layout == Layout::Inline as u8 { u64::from(i.inline_len) } else { 0 };
-            let (from, to) = (offset.min(have) as usize, end.min(have) as usize);
+            let from = offset.min(have) as usize;
+            let to = end.min(have) as usize;
             if from < to {
                 inode::body_mut(tx, ino)?[from..to].fill(0);
             }

@@ -17,7 +17,7 @@ pub struct OpenMode {
     pub read: bool,
     /// Writing is allowed.
     pub write: bool,
-    /// `read(2)` uses the kernel's page cache. Cleared at open if a program may be writing the file.
+    /// `read(2)` uses the kernel's page cache. Cleared at open if an application may be writing the file.
     pub cached: bool,
     /// O_APPEND.
     pub append: bool,
@@ -28,7 +28,7 @@ pub struct OpenMode {
 }
 
 impl OpenMode {
-    /// Whether programs can map pages writable through this handle. Such pages become dirty without a request to the daemon.
+    /// Whether applications can map pages writable through this handle. Such pages become dirty without a request to the daemon.
     pub(crate) fn can_map_writable(self) -> bool {
         self.read && self.write
     }
@@ -37,7 +37,8 @@ impl OpenMode {
     /// the write is ordered among the hosts.
     pub fn from_flags(flags: i32) -> Self {
         let access = flags & libc::O_ACCMODE;
-        let (read, write) = (access != libc::O_WRONLY, access != libc::O_RDONLY);
+        let read = access != libc::O_WRONLY;
+        let write = access != libc::O_RDONLY;
         let direct = flags & libc::O_DIRECT != 0;
         Self {
             read,
@@ -78,8 +79,12 @@ impl OpenFile {
     }
 }
 
-/// Files by index, and the free indexes.
-type Slots = (Vec<Option<Arc<OpenFile>>>, Vec<usize>);
+/// The open files by index, and the indexes that are free.
+#[derive(Debug, Default)]
+struct Slots {
+    files: Vec<Option<Arc<OpenFile>>>,
+    free: Vec<usize>,
+}
 
 /// Open files by FUSE handle number.
 #[derive(Debug, Default)]
@@ -91,38 +96,38 @@ impl HandleTable {
     /// Adds a file and returns its handle number, which is never 0.
     pub(crate) fn insert(&self, f: Arc<OpenFile>) -> u64 {
         let mut guard = self.slots.write();
-        let (slots, free) = &mut *guard;
+        let Slots { files, free } = &mut *guard;
         let at = free.pop().unwrap_or_else(|| {
-            slots.push(None);
-            slots.len() - 1
+            files.push(None);
+            files.len() - 1
         });
-        slots[at] = Some(f);
+        files[at] = Some(f);
         at as u64 + 1
     }
 
     pub(crate) fn get(&self, fh: u64) -> Option<Arc<OpenFile>> {
         let at = usize::try_from(fh.checked_sub(1)?).ok()?;
-        self.slots.read().0.get(at)?.clone()
+        self.slots.read().files.get(at)?.clone()
     }
 
     pub(crate) fn remove(&self, fh: u64) -> Option<Arc<OpenFile>> {
         let at = usize::try_from(fh.checked_sub(1)?).ok()?;
         let mut guard = self.slots.write();
-        let f = guard.0.get_mut(at)?.take()?;
-        guard.1.push(at);
+        let f = guard.files.get_mut(at)?.take()?;
+        guard.free.push(at);
         Some(f)
     }
 
     /// The names under which these files are open.
     pub(crate) fn names_of(&self, wanted: &BTreeSet<Ino>) -> BTreeMap<Ino, Hint> {
         let slots = self.slots.read();
-        let files = slots.0.iter().flatten().filter(|file| wanted.contains(&file.ino()));
+        let files = slots.files.iter().flatten().filter(|file| wanted.contains(&file.ino()));
         files.filter_map(|file| Some((file.ino(), file.name.lock().clone()?))).collect()
     }
 
     pub(crate) fn remove_all(&self) -> Vec<Arc<OpenFile>> {
         let mut guard = self.slots.write();
-        guard.1.clear();
-        std::mem::take(&mut guard.0).into_iter().flatten().collect()
+        guard.free.clear();
+        std::mem::take(&mut guard.files).into_iter().flatten().collect()
     }
 }

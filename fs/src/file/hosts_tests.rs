@@ -113,7 +113,7 @@ fn an_fsync_covers_what_other_hosts_wrote() {
                 if flags & libc::O_ACCMODE != libc::O_WRONLY && n == 3 {
                     assert_eq!(a.fs.io.read_wait(&f, 0, 4096).expect("read"), [n; 4096]);
                 }
-                a.fs.io.sync_file(&f.inode, true, Wait::Yes).expect("fsync");
+                a.fs.io.sync_file(&f.inode, true, Wait::Yes, &Default::default()).expect("fsync");
                 assert!(a.tap.is_durable(at), "{theirs} writer, {mine} syncs: write {n} would be lost in a power cut");
             }
             a.fs.close(f);
@@ -128,9 +128,7 @@ fn an_fsync_covers_what_other_hosts_wrote() {
 fn an_fsync_fails_if_the_writer_has_failed_since_the_cache_was_lost() {
     let hosts = quiet_hosts(2);
     let (a, b) = (&hosts[0], &hosts[1]);
-    let failure = Arc::new(AtomicU64::new(0));
-    let newest = Arc::clone(&failure);
-    let _ = a.fs.volume.newest_failure.set(Box::new(move || newest.load(Ordering::SeqCst)));
+    let failure = &a.cluster.newest_failure;
     let ino = create(a, "f");
     let (f, g) = (open(a, ino, libc::O_RDWR | libc::O_DIRECT), open(b, ino, libc::O_RDWR | libc::O_DIRECT));
     write(b, &g, 0, &[1; 8192]);
@@ -198,11 +196,10 @@ impl Runtime for Clock {
 /// The target had lost its cache, and no host has missed anything. Hours later, a host fails for another reason.
 #[test]
 fn an_old_loss_is_no_reason_for_a_new_error() {
-    let (now, failure) = (Arc::new(AtomicU64::new(1 << 60)), Arc::new(AtomicU64::new(0)));
+    let now = Arc::new(AtomicU64::new(1 << 60));
     let hosts = hosts(2, |_| Some(Arc::new(Clock(Arc::clone(&now))) as Arc<dyn Runtime>));
     let (a, b) = (&hosts[0], &hosts[1]);
-    let newest = Arc::clone(&failure);
-    let _ = a.fs.volume.newest_failure.set(Box::new(move || newest.load(Ordering::SeqCst)));
+    let failure = &a.cluster.newest_failure;
     let ino = create(b, "f");
     let writer = open(b, ino, libc::O_RDWR | libc::O_DIRECT);
     write(b, &writer, 0, &[1; 8192]);
@@ -243,12 +240,12 @@ fn an_fsync_without_writes_sends_nothing() {
     let a = &hosts[0];
     let f = open(a, create(a, "f"), libc::O_RDWR | libc::O_DIRECT);
     write(a, &f, 0, &[1; 8192]);
-    a.fs.io.sync_file(&f.inode, false, Wait::Yes).expect("fsync");
+    a.fs.io.sync_file(&f.inode, false, Wait::Yes, &Default::default()).expect("fsync");
     let before = a.tap.flushes.load(Ordering::SeqCst);
-    a.fs.io.sync_file(&f.inode, true, Wait::Yes).expect("fsync");
+    a.fs.io.sync_file(&f.inode, true, Wait::Yes, &Default::default()).expect("fsync");
     assert_eq!(a.tap.flushes.load(Ordering::SeqCst), before);
     write(a, &f, 0, &[2; 4096]);
-    a.fs.io.sync_file(&f.inode, true, Wait::Yes).expect("fsync");
+    a.fs.io.sync_file(&f.inode, true, Wait::Yes, &Default::default()).expect("fsync");
     assert_eq!(a.tap.flushes.load(Ordering::SeqCst), before + 1);
     a.fs.close(f);
 }
@@ -611,7 +608,8 @@ fn an_fsync_sends_only_what_is_needed() {
     let (fs, busy, f) = (&host.fs, create("busy"), create("f"));
     write(host, &busy, 0, &[1; 8192]);
     fs.volume.sync_all().expect("sync");
-    let sync = |f: &OpenFile, data_only| assert!(fs.io.sync_file(&f.inode, data_only, Wait::Yes).expect("fsync").is_some());
+    let sync =
+        |f: &OpenFile, data_only| assert!(fs.io.sync_file(&f.inode, data_only, Wait::Yes, &Default::default()).expect("fsync").is_some());
     let top = fs.volume.sb().root_ino;
     type Case<'a> = (&'a str, &'a str, usize, &'a dyn Fn());
     let cases: [Case<'_>; 9] = [
@@ -643,7 +641,7 @@ fn an_fsync_sends_only_what_is_needed() {
         ("create beside a guest that writes", "wW", 3, &|| {
             write(host, &busy, 0, &[2; 4096]);
             create("j");
-            fs.io.sync_dir(top, Wait::Yes).expect("fsync");
+            fs.io.sync_dir(top, Wait::Yes, &Default::default()).expect("fsync");
         }),
     ];
     for (what, requests, round_trips, act) in cases {

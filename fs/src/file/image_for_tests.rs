@@ -21,7 +21,7 @@ pub(super) fn watched_mount() -> (Kit, Arc<HookDisk>, Arc<Fs>) {
     let (kit, lun) = kit_watched(1 << 30, 2);
     refresh_hints(&kit.vol);
     let fs = Fs::new(Arc::clone(&kit.vol), PosixClient::local(), Arc::new(|_| ()));
-    fs.disable_auto_defrag();
+    fs.defragmenter().disable_daily_pass();
     (kit, lun, fs)
 }
 
@@ -30,7 +30,7 @@ pub(super) fn defragment(fs: &Arc<Fs>, ino: Ino) -> u64 {
     let mut next = Some(0);
     let mut moved = 0;
     while let Some(offset) = next {
-        let step = fs.defragment(ino, offset).expect("a step");
+        let step = fs.defragmenter().defragment(ino, offset).expect("a step");
         assert_eq!(step.unreadable, None);
         moved += step.moved_bytes;
         next = step.next;
@@ -43,7 +43,7 @@ pub(super) fn settle(fs: &Arc<Fs>) {
     for _ in 0..1000 {
         fs.round(&mut Rounds::default(), Duration::ZERO).expect("round");
         assert!(fs.pool.drain(Duration::from_secs(60)));
-        if fs.defrag_counts().backlog_bytes == 0 && fs.volume.discard_counts().backlog_bytes == 0 {
+        if fs.defragmenter().counts().backlog_bytes == 0 && fs.volume.discard_counts().backlog_bytes == 0 {
             return;
         }
     }
@@ -107,7 +107,7 @@ impl Image {
 
     pub(super) fn snapshot(&self, name: &str) -> Ino {
         let snapshot = make(&self.fs, name);
-        self.fs.snapshot(&[(self.ino(), snapshot)]).expect("snapshot");
+        self.fs.snapshots().create(&[(self.ino(), snapshot)]).expect("snapshot");
         snapshot
     }
 
@@ -125,7 +125,7 @@ impl Image {
         let mut sum = Fragmentation::default();
         let mut next = Some(0);
         while let Some(offset) = next {
-            let (part, after) = self.fs.fragmentation(self.ino(), offset).expect("survey");
+            let (part, after) = self.fs.defragmenter().fragmentation(self.ino(), offset).expect("survey");
             sum += part;
             next = after;
         }

@@ -10,11 +10,11 @@ use super::losses::{CacheLosses, Losses};
 use super::open_inode::{OpenInode, OpenInodes};
 use super::pages::InodeAccess;
 use super::pool::Pool;
-use super::space::SpaceLine;
+use super::space::SpaceWaiters;
 use crate::error::{FsError, Step};
 use crate::metadata::rule::DisabledRules;
 use crate::metadata::transaction::Tx;
-use crate::volume::{Needs, RunResult, SPACE_PAUSE, Volume, Wait};
+use crate::volume::{Needs, RunResult, SPACE_RETRY_INTERVAL, Volume, Wait};
 use luna_journal::Sequence;
 use luna_lun::lane::{self, Lanes};
 use luna_lun::{Durability, FairQueue, poll_briefly};
@@ -25,12 +25,19 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-/// This host freezes the metadata.
-pub(crate) const FROZEN_HERE: u32 = 1;
-/// Another host freezes the metadata.
-pub(crate) const FROZEN_ELSEWHERE: u32 = 2;
+/// This host has paused metadata changes.
+pub(crate) const PAUSED_HERE: u32 = 1;
+/// This host lacks the metadata change lock: another host has paused metadata changes, or the lock has not been granted yet.
+pub(crate) const PAUSED_ELSEWHERE: u32 = 2;
 /// `luna freeze` holds back the writes of applications (`write_gate.rs`).
-pub(crate) const FROZEN_FOR_COPY: u32 = 4;
+pub(crate) const FROZEN: u32 = 4;
+
+#[derive(Default)]
+pub(crate) struct ThrottledImages {
+    pub(super) inodes: Vec<Arc<OpenInode>>,
+    /// The thread that starts their requests is running.
+    pub(super) has_worker: bool,
+}
 
 /// Reads, writes and changes files.
 pub(crate) struct FileIo {
@@ -50,10 +57,12 @@ pub(crate) struct FileIo {
     pub(crate) lanes: Arc<Lanes>,
     /// Whether appended data is buffered.
     pub(crate) buffers_appends: AtomicBool,
-    /// Why the metadata may be frozen, so that no data is buffered: [`FROZEN_HERE`], [`FROZEN_ELSEWHERE`], [`FROZEN_FOR_COPY`].
-    pub(crate) frozen: AtomicU32,
-    /// The writes that wait because of [`FROZEN_FOR_COPY`].
+    /// Why appends must not be buffered now, as a set of [`PAUSED_HERE`], [`PAUSED_ELSEWHERE`] and [`FROZEN`].
+    pub(crate) unbuffered_reasons: AtomicU32,
+    /// The writes that wait because of [`FROZEN`].
     pub(super) gated_writes: Mutex<Vec<Job>>,
+    /// The writes that wait for the lease (`lease.rs`). While there are any, a worker thread waits too.
+    pub(super) paused_writes: Mutex<Vec<Job>>,
     /// Bytes in the append buffers of all files.
     pub(super) appended: AtomicU64,
     /// Bytes of mapped pages that the kernel has sent, and that are not on the LUN yet.
@@ -62,17 +71,17 @@ pub(crate) struct FileIo {
     pub(super) lost_at_end: AtomicU64,
     pub(crate) losses: Arc<Losses>,
     pub(super) cache_losses: CacheLosses,
-    /// Disks whose requests wait for their limit, and whether the thread runs that starts them.
-    pub(super) delayed: Mutex<(Vec<Arc<OpenInode>>, bool)>,
-    /// The mount ends.
-    pub(super) is_over: AtomicBool,
+    /// The images that have requests waiting for their QoS limit.
+    pub(super) delayed: Mutex<ThrottledImages>,
+    /// The volume is being unmounted.
+    pub(super) is_unmounting: AtomicBool,
     /// Requests that wait for space on a full LUN.
-    pub(super) space: Arc<SpaceLine>,
+    pub(super) space: Arc<SpaceWaiters>,
     pub(crate) disabled: DisabledRules,
 }
 
 impl FileIo {
-    /// Without `/dev/fuse`, until the file system is mounted.
+    /// `/dev/fuse` is set later, when the file system is mounted.
     pub(crate) fn new(volume: Arc<Volume>, pool: Arc<Pool>, counters: Arc<Counters>, inodes: Arc<OpenInodes>) -> Self {
         Self {
             queue: FairQueue::new(Arc::clone(&volume.queue)),
@@ -85,15 +94,16 @@ impl FileIo {
             fuse_fd: OnceLock::new(),
             lanes: Arc::default(),
             buffers_appends: AtomicBool::new(true),
-            frozen: AtomicU32::new(0),
+            unbuffered_reasons: AtomicU32::new(0),
             gated_writes: Mutex::default(),
+            paused_writes: Mutex::default(),
             appended: AtomicU64::new(0),
             pages: AtomicU64::new(0),
             lost_at_end: AtomicU64::new(0),
             losses: Arc::default(),
             cache_losses: CacheLosses::default(),
             delayed: Mutex::default(),
-            is_over: AtomicBool::new(false),
+            is_unmounting: AtomicBool::new(false),
             space: Arc::default(),
             disabled: DisabledRules::default(),
         }
@@ -127,13 +137,15 @@ impl FileIo {
     /// Calls `start` later, when the LUN may have space (`space.rs`). It must not wait: it starts a job.
     pub(crate) fn when_space(&self, start: impl FnOnce() + Send + 'static) {
         if self.space.push(Box::new(start)) {
-            let (line, volume) = (Arc::clone(&self.space), Arc::clone(&self.volume));
-            self.pool.spawn_transaction(move || line.start_waiting(&volume));
+            let waiters = Arc::clone(&self.space);
+            let volume = Arc::clone(&self.volume);
+            self.pool.spawn_transaction(move || waiters.retry_until_empty(&volume));
         }
     }
 
-    /// If the LUN is full, ends the writes that wait for space with locks of their files. They go on without these locks ([`Self::when_space`]).
-    /// Returns whether it is full.
+    /// If the LUN is full, cancels the queued writes that hold file locks while they wait for space. They are retried without these locks
+    /// ([`Self::when_space`]), except that a page write-back keeps its inode lock, and an overwrite within one run is resubmitted with all
+    /// its locks. Returns whether the LUN is full.
     pub(crate) fn end_waits_for_space(&self) -> bool {
         let is_full = self.volume.disk.is_full();
         if is_full {
@@ -146,13 +158,13 @@ impl FileIo {
     /// Sends submitted LUN requests and receives completions. Every FUSE request ends with it. A FUSE thread may stay here until
     /// the next request arrives, so drop all that the request used before the call.
     pub(crate) fn poll_completions(&self) {
-        // at the end of the mount, the descriptor always counts as readable
+        // During an unmount, the descriptor always polls as readable.
         match self.fuse_fd.get().filter(|_| !self.volume.is_ending()) {
             Some(fd) => {
                 self.lanes.end();
                 let mut has_next_request = self.volume.queue.poll_completions_until(fd.as_fd());
                 if self.lanes.stand_by(fd.as_fd()) {
-                    // the other FUSE thread may have left requests in flight
+                    // The other FUSE thread may have left requests in flight.
                     has_next_request = self.volume.queue.poll_completions_until(fd.as_fd());
                 }
                 if !has_next_request {
@@ -176,8 +188,9 @@ impl FileIo {
         self.in_flight.load(Ordering::Acquire) > 0
     }
 
-    /// Waits until no asynchronous request is in flight, at most for `limit`. Another thread receives the completions: it may wait for ever. Call it
-    /// after [`Self::end_delays`]: then a write that waits for space fails, because the LUN may still be full when this host leaves.
+    /// Waits until no asynchronous request is in flight, at most for `limit`. Another thread receives the completions: it may wait forever.
+    /// Call it after [`Self::end_delays`]: then a write that waits for space fails, because the LUN may still be full when this host
+    /// leaves.
     pub(crate) fn end_transfers(&self, limit: Duration) {
         self.wait_while(limit, Duration::from_millis(10), || self.has_transfers());
     }
@@ -185,20 +198,21 @@ impl FileIo {
     /// Waits until the mapped pages that the kernel has sent are on the LUN, at most for `limit`. Call it before [`Self::end_delays`]: then those that
     /// wait for a lock are lost.
     pub(crate) fn end_write_back(&self, limit: Duration) {
-        self.wait_while(limit, SPACE_PAUSE, || self.pages.load(Ordering::Acquire) > 0);
+        self.wait_while(limit, SPACE_RETRY_INTERVAL, || self.pages.load(Ordering::Acquire) > 0);
     }
 
     /// Tries the writes that wait for space again after each `pause`.
-    fn wait_while(&self, limit: Duration, pause: Duration, goes_on: impl Fn() -> bool) {
-        if !goes_on() {
+    fn wait_while(&self, limit: Duration, pause: Duration, is_pending: impl Fn() -> bool) {
+        if !is_pending() {
             return;
         }
         let volume = Arc::clone(&self.volume);
         self.pool.spawn_disk(move || volume.queue.poll_completions(&|| false));
-        let (begun, mut next) = (Instant::now(), Duration::ZERO);
-        while goes_on() && begun.elapsed() < limit {
+        let begun = Instant::now();
+        let mut next = Duration::ZERO;
+        while is_pending() && begun.elapsed() < limit {
             if begun.elapsed() >= next {
-                // one that is being tried comes back later
+                // Repeat this, because a write that is being retried right now returns to the queue later.
                 self.end_waits_for_space();
                 next = begun.elapsed() + pause;
             }
@@ -213,7 +227,7 @@ impl FileIo {
         })
     }
 
-    /// Whether this thread should wait for the disk now: the disk is quick, nothing is in flight, and no other request waits. A FUSE thread
+    /// Whether this thread should wait for the LUN now: its latency is low, nothing is in flight, and no other request waits. A FUSE thread
     /// must then wait inside [`lane::briefly`].
     pub(crate) fn may_block(&self, durability: Durability) -> bool {
         let disk = &*self.volume.disk;

@@ -21,10 +21,10 @@ const EXCLUSIVE: u32 = 1 << 31;
 /// In [`IoLock::state`]: the file has an open append buffer (`appends.rs`), which must be written before anything else uses the file.
 const APPENDS: u32 = 1 << 30;
 
-/// A thread that waits for exclusive access asks at this interval whether the transfers before it can end.
-const LOOK: Duration = Duration::from_millis(250);
-/// After so many answers that they cannot, other transfers go on for a moment.
-const LOOKS: u32 = 3;
+/// How often a thread that waits for exclusive access checks whether the I/O in flight is stuck.
+const STUCK_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// After this many checks have found it stuck, shared access is allowed again for a moment.
+const MAX_STUCK_CHECKS: u32 = 3;
 
 /// A reader-writer lock whose shared guards may move to another thread.
 #[derive(Default)]
@@ -132,8 +132,8 @@ impl IoLock {
 
     /// Waits for exclusive access. New shared access is refused meanwhile. Call it through `FileIo`, which first writes buffered appends.
     ///
-    /// `is_stuck`: whether transfers may wait for something that may never come. It ends those that it can end. While others are left, new shared
-    /// access is possible from time to time. `on_contention` is called once [`Self::is_wanted`] is true, if there are shared guards to wait for.
+    /// `is_stuck` returns whether I/O in flight may be waiting indefinitely, and cancels what it can. While stuck I/O remains, shared
+    /// access is allowed periodically. `on_contention` is called once [`Self::is_wanted`] is true, if there are shared guards to wait for.
     pub(super) fn lock_exclusive(&self, is_stuck: &dyn Fn() -> bool, on_contention: &dyn Fn()) -> ExclusiveGuard<'_> {
         loop {
             let writer = self.writer.take();
@@ -145,7 +145,7 @@ impl IoLock {
             }
             self.state.fetch_and(!EXCLUSIVE, Ordering::AcqRel);
             drop(writer);
-            std::thread::sleep(LOOK);
+            std::thread::sleep(STUCK_CHECK_INTERVAL);
         }
     }
 
@@ -156,14 +156,15 @@ impl IoLock {
             wait(&is_alone);
             return true;
         }
-        let (mut signal, mut looks) = (self.signal.lock(), 0);
+        let mut signal = self.signal.lock();
+        let mut stuck_checks = 0;
         while !is_alone() {
-            if looks == LOOKS {
+            if stuck_checks == MAX_STUCK_CHECKS {
                 return false;
             }
-            if self.no_sharers.wait_for(&mut signal, LOOK).timed_out() {
-                // a transfer that ends needs the mutex
-                looks += u32::from(MutexGuard::unlocked(&mut signal, is_stuck));
+            if self.no_sharers.wait_for(&mut signal, STUCK_CHECK_INTERVAL).timed_out() {
+                // Completing I/O needs the mutex.
+                stuck_checks += u32::from(MutexGuard::unlocked(&mut signal, is_stuck));
             }
         }
         true
@@ -225,7 +226,7 @@ mod tests {
         }
         for _ in 0..3 {
             drop(lock.lock_shared());
-            std::thread::sleep(2 * LOOK);
+            std::thread::sleep(2 * STUCK_CHECK_INTERVAL);
         }
         assert!(!waits.is_finished());
         drop(stuck);

@@ -1,4 +1,4 @@
-//! The limit of a disk: how many requests and bytes a second its programs may read and write on one host.
+//! The QoS limit of an image: the IOPS and throughput that it may use on one host.
 //!
 //! It is stored in the extended attribute [`ATTRIBUTE`] of the file. To change that, a host needs the inode's lock in EX; so every other
 //! host drops what it caches of the inode, and finds the new limit when it reads the mapping again (`mapping.rs`).
@@ -13,13 +13,13 @@ use luna_format::attribute;
 use luna_format::inode::Inode;
 
 const ATTRIBUTE: &[u8] = attribute::LIMIT.as_bytes();
-const SECOND: u64 = 1_000_000_000;
-/// A disk that was idle may do at once what it may do in this time.
-const BURST: u64 = SECOND / 10;
+const SECOND_NS: u64 = 1_000_000_000;
+/// An idle image accumulates credit for a burst of this length.
+const BURST_NS: u64 = SECOND_NS / 10;
 /// Longest time for which later requests can be made to wait. One request of the largest size takes a second at 1 MiB/s.
-const MAX_DEBT: u64 = SECOND + BURST;
+const MAX_DEBT_NS: u64 = SECOND_NS + BURST_NS;
 
-/// Requests and MiB per second; 0: no limit.
+/// IOPS and MiB/s; 0 means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Limit {
     pub(super) iops: u64,
@@ -47,26 +47,26 @@ impl Limit {
 
     /// Nanoseconds that a request takes at each of the two rates.
     fn time_for(self, bytes: u64) -> [u64; 2] {
-        [SECOND.checked_div(self.iops), bytes.saturating_mul(SECOND).checked_div(self.mibs.saturating_mul(1 << 20))]
+        [SECOND_NS.checked_div(self.iops), bytes.saturating_mul(SECOND_NS).checked_div(self.mibs.saturating_mul(1 << 20))]
             .map(Option::unwrap_or_default)
     }
 }
 
-/// What a disk has used of its limit. For each of the two rates: when the requests that were admitted would end, if the disk did one after
-/// the other at exactly this rate. In nanoseconds of any clock.
+/// How much of its limit an image has used, as a virtual finish time for each of the two rates: when the admitted requests would complete
+/// if they ran back to back at exactly that rate. Times are in nanoseconds of any clock.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Budget([u64; 2]);
 
 impl Budget {
     /// Nanoseconds from `now` until the next request may start.
     pub(super) fn wait(&self, now: u64) -> u64 {
-        self.0[0].max(self.0[1]).saturating_sub(now + BURST)
+        self.0[0].max(self.0[1]).saturating_sub(now + BURST_NS)
     }
 
-    /// Admits a request, also if it should have waited: then later requests wait longer.
+    /// Admits a request, even if it should have waited. Later requests then wait longer.
     pub(super) fn charge(&mut self, limit: Limit, now: u64, bytes: u64) {
         for (end, time) in self.0.iter_mut().zip(limit.time_for(bytes)) {
-            *end = (*end).max(now).saturating_add(time).min(now + MAX_DEBT);
+            *end = (*end).max(now).saturating_add(time).min(now + MAX_DEBT_NS);
         }
     }
 }
@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn the_rates_are_kept_and_the_stricter_one_counts() {
-        for start in [0, 12_345 * SECOND] {
+        for start in [0, 12_345 * SECOND_NS] {
             for (iops, mibs, bytes, rate) in [
                 (200, 0, 4096, 200),
                 (200, 0, 1 << 20, 200),
@@ -104,7 +104,7 @@ mod tests {
                 (0, 1, 1 << 20, 1),
                 (1_000_000, 0, 4096, 1_000_000),
             ] {
-                let count = started(Limit { iops, mibs }, bytes, start, 10 * SECOND);
+                let count = started(Limit { iops, mibs }, bytes, start, 10 * SECOND_NS);
                 // the burst is a tenth of a second, and at least one request
                 let (least, most) = (10 * rate, 10 * rate + rate / 10 + 1);
                 assert!((least..=most).contains(&count), "{iops} requests and {mibs} MiB a second, {bytes} bytes each: {count}");
@@ -115,7 +115,7 @@ mod tests {
     #[test]
     fn an_idle_disk_saves_nothing_but_the_burst() {
         let (limit, mut budget) = (Limit { iops: 100, mibs: 0 }, Budget::default());
-        for now in [0, 1000 * SECOND] {
+        for now in [0, 1000 * SECOND_NS] {
             let mut burst = 0;
             while budget.wait(now) == 0 {
                 budget.charge(limit, now, 4096);
@@ -129,7 +129,7 @@ mod tests {
     fn debt_is_limited() {
         let mut budget = Budget::default();
         (0..1000).for_each(|_| budget.charge(Limit { iops: 1, mibs: 1 }, 0, 1 << 20));
-        assert_eq!(budget.wait(0), SECOND);
+        assert_eq!(budget.wait(0), SECOND_NS);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The limit of one disk on this host, and the requests that wait for it. `delayed.rs` starts them.
+//! The QoS limit of one image on this host, and the requests that wait for it. `delayed.rs` starts them.
 
 use super::limit::{Budget, Limit};
 use parking_lot::Mutex;
@@ -9,7 +9,7 @@ pub(super) type Job = Box<dyn FnOnce() + Send>;
 
 pub(super) struct DelayedRequest {
     pub(super) bytes: u64,
-    /// It reads pages of the kernel.
+    /// It fills the kernel's page cache.
     pub(super) is_page: bool,
     pub(super) job: Job,
 }
@@ -21,7 +21,7 @@ pub(super) struct State {
     pub(super) waiting: VecDeque<DelayedRequest>,
 }
 
-/// The limit of one disk on this host.
+/// The limit of one image on this host.
 #[derive(Default)]
 pub(super) struct Limiter {
     pub(super) has_limit: AtomicBool,
@@ -29,7 +29,7 @@ pub(super) struct Limiter {
 }
 
 impl Limiter {
-    /// The limit that is stored with the file. Requests that wait follow the new one.
+    /// Applies the limit that is stored with the file, even to requests that are already waiting.
     pub(super) fn set(&self, limit: Limit) {
         let has_limit = limit != Limit::default();
         if has_limit || self.has_limit.load(Ordering::Relaxed) {

@@ -1,7 +1,7 @@
 //! Data that was lost after the reply: appended data that the LUN rejected, and the cache of the target (`fsync.rs`).
 //!
-//! As in Linux, every handle that was open reports lost appends at its next fsync(2). If none has done so, the next handle that is opened does. So a
-//! program that opens a file only to sync it learns about data that another one has written.
+//! As in Linux, every handle that was open reports lost appends at its next fsync(2). If none has done so, the next handle that is opened
+//! does. So an application that opens a file only to sync it learns about data that another one has written.
 
 use crate::error::FsError;
 use luna_format::Ino;
@@ -12,11 +12,11 @@ use std::time::Duration;
 
 #[derive(Clone, Copy, Default)]
 struct Loss {
-    /// That of the file. Another host may remove it, and then its number gets a new file.
+    /// The generation of the inode. Another host may delete the file and reuse its number.
     generation: u64,
-    /// Number of the last loss of the file. They are counted for all files together.
+    /// The sequence number of the file's last loss. All files share one sequence.
     last: u64,
-    /// The last one that a program knows.
+    /// The last loss that was reported to an application.
     reported: u64,
     /// Whether the last error was a lack of space.
     no_space: bool,
@@ -29,7 +29,7 @@ struct Files {
     lost: BTreeMap<Ino, Loss>,
 }
 
-/// The files that have lost data since the mount, except for those that are closed and whose programs know it.
+/// The files that have lost data since the mount, except for those that are closed and whose loss was reported.
 #[derive(Default)]
 pub(crate) struct Losses(Mutex<Files>);
 
@@ -44,10 +44,12 @@ impl Losses {
         files.count += 1;
         let last = files.count;
         let loss = files.lost.entry(ino).or_default();
-        (loss.generation, loss.last, loss.no_space) = (generation, last, e.errno() == libc::ENOSPC);
+        loss.generation = generation;
+        loss.last = last;
+        loss.no_space = e.errno() == libc::ENOSPC;
     }
 
-    /// This number has a file of this generation. What earlier ones have lost does not concern it.
+    /// Forgets the losses of earlier files that had this inode number.
     pub(crate) fn forget_earlier(&self, ino: Ino, generation: u64) {
         let lost = &mut self.0.lock().lost;
         if lost.get(&ino).is_some_and(|loss| loss.generation != generation) {
@@ -60,7 +62,7 @@ impl Losses {
         self.0.lock().lost.get(&ino).map_or(0, |loss| loss.reported)
     }
 
-    /// Fails if data was lost since `known`. With `remember`, the caller reports it to a program, and no later handle will.
+    /// Fails if data was lost since `known`. With `remember`, the caller reports it to an application, and no later handle will.
     pub(super) fn check(&self, ino: Ino, known: &AtomicU64, remember: bool) -> Result<(), FsError> {
         let mut files = self.0.lock();
         let Some(loss) = files.lost.get_mut(&ino).filter(|loss| loss.last > known.load(Ordering::Acquire)) else { return Ok(()) };
@@ -71,7 +73,7 @@ impl Losses {
         Err(if loss.no_space { FsError::NoSpace } else { FsError::Lost })
     }
 
-    /// No program of this host has the file open any more. With `is_freed`, it does not exist any more.
+    /// No application of this host has the file open any more. With `is_freed`, it does not exist any more.
     pub(crate) fn forget(&self, ino: Ino, is_freed: bool) {
         let lost = &mut self.0.lock().lost;
         if lost.get(&ino).is_some_and(|loss| is_freed || loss.reported == loss.last) {
@@ -85,11 +87,11 @@ impl Losses {
 pub(super) struct KnownLosses {
     /// See [`luna_lun::Disk::cache_losses`].
     pub(super) count: u64,
-    /// See `Volume::newest_failure`.
+    /// See `Cluster::newest_failure`.
     pub(super) newest_failure: u64,
-    /// The newest failure that was known before the last loss was.
+    /// The newest host failure that was known before the last loss was noticed.
     pub(super) failure_before: u64,
-    /// When this host has noticed the last loss.
+    /// When this host noticed the last loss.
     pub(super) noticed: Duration,
 }
 

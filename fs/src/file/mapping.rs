@@ -57,7 +57,7 @@ impl FileMapping {
 
     /// Whether the whole range can be written without an allocation.
     pub(super) fn is_allocated(&self) -> bool {
-        self.coverage != Coverage::Unknown && self.runs().iter().all(|r| r.kind.place().is_some())
+        self.coverage != Coverage::Unknown && self.runs().iter().all(|r| r.kind.write_target().is_some())
     }
 }
 
@@ -94,7 +94,7 @@ impl FileIo {
     }
 
     fn load_mapping(&self, inode: &OpenInode, access: &InodeAccess, (start, end): (u64, u64), load: Load) -> Result<FileMapping, FsError> {
-        // only a part may have more nodes than an operation reads without `Wait::Yes`; it needs no other lock
+        // Only `Load::Part` can need more tree nodes than an operation may read without `Wait::Yes`. It needs no other lock.
         let wait = if load == Load::Part && !luna_lun::lane::is_lane() { Wait::Yes } else { Wait::No };
         let ran = self.transact(inode, access, wait, |tx| {
             let i = inode::get(tx, inode.ino)?;
@@ -116,7 +116,10 @@ impl FileIo {
             if !v.has_family || !self.disabled.contains(Rule::RefreshCachedOwnership) {
                 v.extents.writable_from = Version::of(inode.ino, &i).writable_from();
             }
-            (v.loaded, v.size, v.is_inline, v.privileges) = (true, i.size, !blocks, privileges);
+            v.loaded = true;
+            v.size = i.size;
+            v.is_inline = !blocks;
+            v.privileges = privileges;
             v.has_family = i.family != 0;
             drop(v);
             let coverage = match blocks {

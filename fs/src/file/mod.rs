@@ -1,8 +1,8 @@
 //! The data path: moves file data between FUSE requests and the LUN.
 //!
 //! Fast path: a read or an overwrite of blocks that are allocated and lie inside the file, under a cached lock. The FUSE thread submits it
-//! to the LUN's queue directly: no message, no journal, no metadata mutex, no copy, no other thread. All else takes the slow path: it
-//! copies the data and may wait on a worker thread.
+//! to the LUN's queue directly: no message, no journal, no metadata mutex, no copy, no other thread. Everything else takes the slow path:
+//! it copies the data and may wait on a worker thread.
 //!
 //! Invariants:
 //! - A transfer keeps its inode lock and its I/O lock until the reply is sent. Otherwise another host could change the blocks under it.
@@ -31,6 +31,7 @@ mod fallocate;
 pub(crate) mod fragmentation;
 mod fsync;
 mod growth;
+mod lease;
 mod limit;
 mod limiter;
 mod losses;
@@ -71,7 +72,7 @@ pub use write::request::WriteOptions;
 
 use luna_format::BLOCK_U64;
 
-/// First and last + 1 block of the bytes `offset..offset + len`.
+/// The first block of the bytes `offset..offset + len`, and the block after their last one.
 pub(crate) fn blocks_of(offset: u64, len: u64) -> (u64, u64) {
     (offset / BLOCK_U64, (offset + len).div_ceil(BLOCK_U64))
 }

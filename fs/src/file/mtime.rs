@@ -1,15 +1,16 @@
 //! Modification times of data writes, which reach the inode later; and work after the last close of a file.
 //!
 //! Invariants:
-//! - A pending time is stored only if it is newer than the inode's change time. Otherwise it would replace a time that a program has set
-//!   after the write.
-//! - The background round stores a pending time at once, and then at most every [`STORE_INTERVAL`]. If a host fails, only the times since
-//!   then are lost.
+//! - A pending time is stored only if it is newer than the inode's change time. Otherwise it would replace a time that an application has
+//!   set after the write.
+//! - The background round stores a pending time immediately, and then at most every [`STORE_INTERVAL`]. If a host fails, only the times
+//!   since then are lost.
 //! - Storing a time in the background neither waits for the transfers of this host nor delays them, and leaves the cached size and extents
 //!   valid. So it works under a `Passthrough`, and does not revoke it. It fails while another host uses the file.
 //!
 //! A pending time travels to the other hosts in the value block of the lock. Each change of the inode stores it (`Tx::change`).
 
+use super::ahead::{PUNCH_STEP, free_unwritten};
 use super::io::FileIo;
 use super::pages::InodeAccess;
 use crate::error::{FsError, Step};
@@ -24,8 +25,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Extents freed per transaction.
-pub(super) const PUNCH_STEP: usize = 512;
+/// A cleanup that stalls more often than this probably lacks space for a tree node rather than a lock.
+const MAX_LOCK_STALLS: u32 = 16;
 
 /// The longest time until a pending modification time is stored, and the shortest between two attempts for one file.
 const STORE_INTERVAL: Duration = Duration::from_secs(30);
@@ -42,7 +43,7 @@ fn store_mtime(tx: &mut Tx<'_>, ino: Ino, pending: i64) -> Step<()> {
 }
 
 impl OpenInode {
-    /// Called once a second. While a program writes the file, its lock is pinned, also between two writes: a host that only reads
+    /// Called once a second. While an application writes the file, its lock is pinned, even between two writes: a host that only reads
     /// attributes then does not take it away. A file that is only open for writing is not pinned, so other hosts can cache its attributes.
     pub(crate) fn update_pin(&self) {
         let written = self.recently_written.swap(false, Ordering::Relaxed);
@@ -61,12 +62,36 @@ impl OpenInode {
     }
 }
 
-/// Frees some of the places that no write has used. Returns whether all are free.
+/// Frees some of the staged blocks that no write has used. Returns whether all are free.
 fn punch_staged(tx: &mut Tx<'_>, ino: Ino) -> Step<bool> {
     let i = inode::get(tx, ino)?;
     let has_blocks = i.family != 0 && i.has_extents();
     let end = if has_blocks { extent::end_of_allocation(tx, ino)? } else { 0 };
     Ok(end <= STAGED || extent::punch_unused(tx, ino, STAGED, end, PUNCH_STEP)?.is_none())
+}
+
+/// Frees some of the blocks past the end of the file, from `from` on, unless they were preallocated. Returns where to continue.
+fn punch_past_end(tx: &mut Tx<'_>, ino: Ino, from: u64) -> Step<Option<u64>> {
+    let i = inode::get(tx, ino)?;
+    if !i.has_extents() || i.flags & FLAG_PREALLOCATED != 0 {
+        return Ok(None);
+    }
+    let end = extent::end_of_allocation(tx, ino)?;
+    let start = i.size.div_ceil(BLOCK_U64).max(from);
+    if start >= end { Ok(None) } else { extent::punch(tx, ino, start, end, PUNCH_STEP) }
+}
+
+/// Frees some of the blocks that a closed file does not need. `from` and the result are positions for [`free_unwritten`]; `None`: all are free.
+fn punch_unused(tx: &mut Tx<'_>, ino: Ino, from: u64) -> Step<Option<u64>> {
+    // Each of the three parts may fill a transaction.
+    if !punch_staged(tx, ino)? || tx.changed() > 0 {
+        return Ok(Some(from));
+    }
+    let next = free_unwritten(tx, ino, from)?;
+    if next.is_some() || tx.changed() > 0 {
+        return Ok(next.or(Some(u64::MAX)));
+    }
+    Ok(punch_past_end(tx, ino, 0)?.map(|_| u64::MAX))
 }
 
 impl FileIo {
@@ -98,7 +123,7 @@ impl FileIo {
         if pending != 0 {
             match self.volume.run_under(held, |tx| store_mtime(tx, ino, pending)) {
                 Ok(()) | Err(FsError::Stale) => {}
-                // only the time of this file is lost: an error would withdraw the host
+                // Only this file's modification time is lost. Returning the error would make the host withdraw.
                 Err(e @ (FsError::Corrupt(_) | FsError::Damaged { .. })) => {
                     tracing::warn!(ino, error = %e, "cannot store the modification time of a file");
                 }
@@ -134,10 +159,16 @@ impl FileIo {
     /// host until it is granted. If a failed host has the lock, that would be until its recovery.
     fn upgrade_and_write_mtime(&self, inode: &OpenInode) {
         let name = lock_names::inode(inode.ino);
+        if self.volume.wait_until_changes_allowed().is_err() {
+            // This host has withdrawn, which it has reported already.
+            return;
+        }
         let Ok(hold) = self.volume.locks.try_upgrade(&name) else { return self.publish_mtime(inode) };
         let given = LockModes::from([(name, hold.mode())]);
-        if let Err(e) = self.write_mtime_with(inode, &given, Needs::new(), Wait::Yes) {
-            self.volume.log_background_error("cannot store the modification time of an open file", Some(inode.ino), &e);
+        match self.write_mtime_with(inode, &given, Needs::new(), Wait::ForLun) {
+            Ok(true) => {}
+            Ok(false) => *inode.mtime_due.lock() = Duration::ZERO,
+            Err(e) => self.volume.log_background_error("cannot store the modification time of an open file", Some(inode.ino), &e),
         }
     }
 
@@ -151,46 +182,52 @@ impl FileIo {
         if inode.allocated_ahead.load(Ordering::Acquire) {
             self.wait_at_gate();
         }
-        // what a copy has past its end can be as large as the source, so it is worth taking the lock from another host
-        let is_worth_waiting = inode.is_cut_clone.swap(false, Ordering::AcqRel);
+        // A partial clone can map nearly its whole source past its end, so freeing that is worth taking the lock from another host.
+        let is_worth_waiting = inode.is_partial_clone.swap(false, Ordering::AcqRel);
         let hold =
             || if is_worth_waiting { self.volume.locks.hold(inode.handle.name(), Mode::Ex).ok() } else { inode.handle.try_hold(Mode::Ex) };
+        let mut stalls = 0;
         while inode.allocated_ahead.load(Ordering::Acquire)
             && inode.opens.lock().total == 0
+            // Otherwise the next close or snapshot frees them.
+            && (is_worth_waiting || stalls + 1 < MAX_LOCK_STALLS)
             && let Some(hold) = hold()
         {
-            let _io_guard = self.lock_exclusive(inode);
-            inode.allocated_ahead.store(false, Ordering::Release);
-            let access = InodeAccess::Held(hold);
-            // one step of many: another host may wait for the file
-            let freed = match self.free_staged(inode, &access, Wait::Yes).and_then(|all| Ok(all && self.free_ahead(inode, &access)?)) {
-                Ok(true) => self.free_past_end(inode, &access, Wait::Yes),
-                other => other,
-            };
-            inode.allocated_ahead.store(matches!(freed, Ok(false)), Ordering::Release);
-            if let Err(e) = freed {
-                self.volume.log_background_error("cannot free the blocks past the end of a file", Some(inode.ino), &e);
+            if let Err(e) = self.free_some_unused(inode, InodeAccess::Held(hold), &mut stalls) {
+                return self.volume.log_background_error("cannot free the blocks past the end of a file", Some(inode.ino), &e);
             }
         }
     }
 
-    /// Frees the blocks past the end of the file, unless a program has requested them with fallocate(2). The caller has EX and the
-    /// exclusive I/O lock. Returns `false` if it would have to wait, but `wait` is [`Wait::No`].
-    pub(super) fn free_past_end(&self, inode: &OpenInode, access: &InodeAccess, wait: Wait) -> Result<bool, FsError> {
-        let ino = inode.ino;
-        self.run_in_steps(inode, access, wait, 0, |tx, from| {
-            let i = inode::get(tx, ino)?;
-            if !i.has_extents() || i.flags & FLAG_PREALLOCATED != 0 {
-                return Ok(None);
-            }
-            let end = extent::end_of_allocation(tx, ino)?;
-            let start = i.size.div_ceil(BLOCK_U64).max(from);
-            if start >= end { Ok(None) } else { extent::punch(tx, ino, start, end, PUNCH_STEP) }
-        })
+    /// One step of the cleanup after the last close. The VM may be running on another host by now, so this releases the file before it waits
+    /// for anything but the LUN. `stalls` counts the steps in a row that had to do that.
+    fn free_some_unused(&self, inode: &Arc<OpenInode>, access: InodeAccess, stalls: &mut u32) -> Result<(), FsError> {
+        let io_guard = self.lock_exclusive(inode);
+        let from = inode.ahead.0.lock().first_speculative;
+        let step = |tx: &mut Tx<'_>| punch_unused(tx, inode.ino, from);
+        let mut needs = Needs::new();
+        inode.spare.clear();
+        if let RunResult::Done(next, _) = self.volume.run_given(&access.held_locks(&inode.handle), &mut needs, Wait::ForLun, step)? {
+            inode.ahead.0.lock().first_speculative = next.unwrap_or(u64::MAX);
+            inode.allocated_ahead.store(next.is_some(), Ordering::Release);
+            *stalls = 0;
+            return Ok(());
+        }
+        drop((io_guard, access));
+        self.volume.sleep(Duration::from_millis((*stalls).min(MAX_LOCK_STALLS).into()));
+        *stalls += 1;
+        self.volume.wait_until_changes_allowed()?;
+        if *stalls < MAX_LOCK_STALLS { self.volume.prepare(&mut needs, |_| Ok(())) } else { self.volume.prepare(&mut needs, step) }
     }
 
-    /// Frees places for inherited data that no write has used, about [`PUNCH_STEP`] extents. The caller has EX and the exclusive I/O lock. Returns
-    /// whether all are free; `false` also if it would have to wait, but `wait` is [`Wait::No`].
+    /// Frees the blocks past the end of the file, unless an application has requested them with fallocate(2). The caller has EX and the
+    /// exclusive I/O lock. Returns `false` if it would have to wait, but `wait` is [`Wait::No`].
+    pub(super) fn free_past_end(&self, inode: &OpenInode, access: &InodeAccess, wait: Wait) -> Result<bool, FsError> {
+        self.run_in_steps(inode, access, wait, 0, |tx, from| punch_past_end(tx, inode.ino, from))
+    }
+
+    /// Frees staged copy-on-write blocks that no write has used, about [`PUNCH_STEP`] extents. The caller has EX and the exclusive I/O
+    /// lock. Returns whether all are free; `false` also if it would have to wait, but `wait` is [`Wait::No`].
     pub(crate) fn free_staged(&self, inode: &OpenInode, access: &InodeAccess, wait: Wait) -> Result<bool, FsError> {
         let are_all_free = self.free_some_staged(inode.ino, &access.held_locks(&inode.handle), wait)? == Some(true);
         if are_all_free {
@@ -205,14 +242,14 @@ impl FileIo {
         Ok(if let RunResult::Done(are_all_free, _) = ran { Some(are_all_free) } else { None })
     }
 
-    /// Frees places like [`Self::free_staged`], while programs write the file: they never wait for another host because of this. Ends when
-    /// all are free, at an error, or when `goes_on` returns false.
-    pub(crate) fn free_staged_beside_writes(&self, inode: &Arc<OpenInode>, goes_on: &dyn Fn() -> bool) -> Result<(), FsError> {
-        while goes_on() {
+    /// Frees staged blocks like [`Self::free_staged`], while applications write the file: they never wait for another host because of this.
+    /// Ends when all are free, at an error, or when `should_continue` returns false.
+    pub(crate) fn free_staged_online(&self, inode: &Arc<OpenInode>, should_continue: &dyn Fn() -> bool) -> Result<(), FsError> {
+        while should_continue() {
             let step =
                 |access: &InodeAccess| Ok(Some(self.free_some_staged(inode.ino, &access.held_locks(&inode.handle), Wait::ForLun)?));
             let freed = self.with_ex(inode, Wait::Yes, step)?;
-            // a program that writes the file on another host waits for the lock
+            // A writer on another host may be waiting for the lock.
             inode.handle.finished();
             match freed.flatten() {
                 Some(true) => {
@@ -222,7 +259,7 @@ impl FileIo {
                 Some(false) => {}
                 None => {
                     self.volume.prepare(&mut Needs::from([(*inode.handle.name(), Mode::Ex)]), |tx| punch_staged(tx, inode.ino))?;
-                    // what it has got can be lost again at once; then others need the processor
+                    // The locks can be lost again immediately, so yield the CPU instead of spinning.
                     self.volume.sleep(Duration::from_millis(1));
                 }
             }
@@ -246,7 +283,9 @@ impl FileIo {
         start: u64,
         mut body: impl FnMut(&mut Tx<'_>, u64) -> Step<Option<u64>>,
     ) -> Result<bool, FsError> {
-        let (held, mut needs, mut at) = (access.held_locks(&inode.handle), Needs::new(), start);
+        let held = access.held_locks(&inode.handle);
+        let mut needs = Needs::new();
+        let mut at = start;
         loop {
             match self.volume.run_given(&held, &mut needs, wait, |tx| body(tx, at))? {
                 RunResult::WouldWait => return Ok(false),

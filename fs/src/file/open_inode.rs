@@ -81,31 +81,31 @@ pub(crate) struct OpenInode {
     pub(super) mtime_due: Mutex<Duration>,
     /// Written since the last background round.
     pub(crate) recently_written: AtomicBool,
-    /// Marks the lock as in use while a program writes the file.
+    /// Marks the lock as in use while an application writes the file.
     pub(crate) pin: Mutex<Option<Pin>>,
     pub(crate) turns: Turns,
     /// Blocks were allocated in advance. The last close frees those that were not written.
     pub(crate) allocated_ahead: AtomicBool,
     pub(crate) ahead: Ahead,
     /// The file was made by `mount::copy`: past its end it can have the rest of the source.
-    pub(crate) is_cut_clone: AtomicBool,
+    pub(crate) is_partial_clone: AtomicBool,
     pub(crate) opens: Mutex<OpenCount>,
     /// Open handles that may write.
     pub(crate) writers: AtomicU32,
-    /// Programs have taken byte-range or whole-file locks through this host.
-    pub(crate) has_program_locks: AtomicBool,
+    /// Applications have taken byte-range or whole-file locks through this host.
+    pub(crate) has_posix_locks: AtomicBool,
     /// A snapshot: it cannot be opened for writing. Valid while the inode is open.
-    pub(crate) is_frozen: AtomicBool,
+    pub(crate) is_snapshot: AtomicBool,
     /// The file was created here with `O_TMPFILE`, and has never had a name.
     pub(crate) is_unnamed: AtomicBool,
-    /// The file has dropped blocks that it owns now (`metadata::version`).
+    /// The file's deadlist has blocks that it now owns and must free (`metadata::version`).
     pub(crate) must_sweep: AtomicBool,
     /// Held by the thread that sweeps the file, or that makes a snapshot of it.
     pub(crate) version_turn: Turn<()>,
-    /// Number of threads that wait for `version_turn` to make a snapshot. A sweep ends then, and continues later.
-    pub(crate) awaited: AtomicU32,
+    /// Number of threads that wait for `version_turn` to make a snapshot. A sweep yields to them, and continues later.
+    pub(crate) version_waiters: AtomicU32,
     pub(crate) pages: Arc<PageCache>,
-    /// Data that programs have appended and that is not on the LUN.
+    /// Data that applications have appended and that is not on the LUN.
     pub(crate) appends: AppendBuffer,
     /// Blocks reserved for the next copy-on-writes.
     pub(super) spare: Spare,
@@ -115,9 +115,9 @@ pub(crate) struct OpenInode {
     pub(super) write_tracker: WriteTracker,
     /// Allocating writes in progress.
     pub(super) allocating_writes: AllocatingWrites,
-    /// What programs read and write.
+    /// What applications read and write.
     pub(crate) usage: Arc<FileUsage>,
-    /// The limit of the disk (`luna limit`), and the requests that wait for it.
+    /// The QoS limit of the image (`luna limit`), and the requests that wait for it.
     pub(super) limiter: Limiter,
     pub(super) bypass: Bypass,
 }
@@ -147,16 +147,16 @@ impl OpenInode {
             turns: Turns::default(),
             allocated_ahead: AtomicBool::new(false),
             ahead: Ahead::default(),
-            is_cut_clone: AtomicBool::new(false),
+            is_partial_clone: AtomicBool::new(false),
             opens: Mutex::default(),
             writers: AtomicU32::new(0),
-            has_program_locks: AtomicBool::new(false),
-            is_frozen: AtomicBool::new(false),
+            has_posix_locks: AtomicBool::new(false),
+            is_snapshot: AtomicBool::new(false),
             is_unnamed: AtomicBool::new(false),
             must_sweep: AtomicBool::new(false),
             bypass: Bypass::new(waiter(threads.clone())),
             version_turn: Turn::new((), waiter(threads)),
-            awaited: AtomicU32::new(0),
+            version_waiters: AtomicU32::new(0),
             spare: Spare::new(Arc::clone(&mount.spares)),
             defrag: DefragSchedule::default(),
             write_tracker: WriteTracker::default(),
@@ -192,9 +192,9 @@ impl OpenInode {
 
     /// Waits for `version_turn`. A sweep gives it up soon.
     pub(crate) fn take_version_turn(&self) -> impl Drop + '_ {
-        self.awaited.fetch_add(1, Ordering::AcqRel);
+        self.version_waiters.fetch_add(1, Ordering::AcqRel);
         let turn = self.version_turn.take();
-        self.awaited.fetch_sub(1, Ordering::AcqRel);
+        self.version_waiters.fetch_sub(1, Ordering::AcqRel);
         turn
     }
 

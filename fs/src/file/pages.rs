@@ -1,14 +1,15 @@
 //! The kernel's page cache of one file on this host.
 //!
-//! `read(2)` and `write(2)` bypass the page cache as soon as a program has the file open for writing (`open_inode.rs`). The page cache is
-//! used for files that only readers have open, for `mmap` and for `splice`. The kernel locks a page from the request that fills it or
+//! `read(2)` and `write(2)` bypass the page cache as soon as an application has the file open for writing (`open_inode.rs`). The page cache
+//! is used for files that only readers have open, for `mmap` and for `splice`. The kernel locks a page from the request that fills it or
 //! writes it back until the reply, and invalidating the page waits for that lock. Three rules prevent deadlocks and stale reads:
 //!
-//! 1. Cached pages exist only while this host has PR. If programs can map them writable here, it needs EX: they change without a request.
+//! 1. Cached pages exist only while this host has PR. If applications can map them writable here, it needs EX: they change without a
+//!    request.
 //! 2. On one host, cached pages and direct writes exclude each other. A direct write first invalidates the pages; a fill waits for the
 //!    direct writes in flight. Otherwise one reader could see old data in a page after another reader has seen the new data.
-//! 3. A request whose page is being invalidated at this moment is served at once, under the lock that is about to be released. All other
-//!    page requests wait until the invalidation ends. So an invalidation waits for the LUN, never for another host.
+//! 3. A request whose page is being invalidated at this moment is served immediately, under the lock that is about to be released. All
+//!    other page requests wait until the invalidation ends. So an invalidation waits for the LUN, never for another host.
 
 use super::counters::Counters;
 use super::pool::Pool;
@@ -25,7 +26,7 @@ const PAGES: u32 = 1 << 31;
 /// A fill may lock all pages of the same MiB, because the kernel's folios are at most as large as a request.
 const MAX_FOLIO: u64 = 1 << 20;
 /// If more ranges than this were refilled during an invalidation, the next pass invalidates the whole file.
-const MANY_RANGES: usize = 512;
+const MAX_REFILLED_RANGES: usize = 512;
 /// Offset and length of the whole file in a notification to the kernel.
 const WHOLE: (u64, u64) = (0, 0);
 
@@ -74,7 +75,8 @@ impl PageUse {
             Self::None => false,
             Self::WriteBack | Self::Resize => true,
             Self::Fill(offset, len) => ranges.iter().any(|&(from, n)| {
-                let (first, last) = (offset / MAX_FOLIO, offset.saturating_add(len.max(1) - 1) / MAX_FOLIO);
+                let first = offset / MAX_FOLIO;
+                let last = offset.saturating_add(len.max(1) - 1) / MAX_FOLIO;
                 last >= from / MAX_FOLIO && (n == 0 || first <= from.saturating_add(n - 1) / MAX_FOLIO)
             }),
         }
@@ -195,7 +197,7 @@ impl PageTransfer {
 
 impl Drop for PageTransfer {
     fn drop(&mut self) {
-        // drop the hold after the mutex is released: it may call the lock cache
+        // Drop the hold after the mutex is released: it may call the lock cache.
         let hold = self.hold.take();
         let mut s = self.pages.state.lock();
         if hold.is_some() {
@@ -241,7 +243,7 @@ impl PageCache {
         self.state.lock().parked.iter().any(|p| p.waits_for_writes.load(Ordering::Relaxed))
     }
 
-    /// Whether a program may have changed mapped pages that the kernel has not written back.
+    /// Whether an application may have changed mapped pages that the kernel has not written back.
     pub(crate) fn may_be_dirty(&self) -> bool {
         let s = self.state.lock();
         s.mappers > 0 && s.has_pages()
@@ -342,7 +344,8 @@ impl PageCache {
 
     /// Requests the inode lock for a parked transfer.
     fn request_lock(self: &Arc<Self>, p: &Arc<ParkedTransfer>, mode: Mode) {
-        let (cache, p) = (Arc::clone(self), Arc::clone(p));
+        let cache = Arc::clone(self);
+        let p = Arc::clone(p);
         let waker = move |got: Result<Hold, luna_dlm::LockError>| {
             let pool = Arc::clone(&cache.kernel.pool);
             pool.spawn_disk(move || match got {
@@ -407,7 +410,7 @@ impl PageCache {
             if must_stop(&s) {
                 return None;
             }
-            // let parked fills run first, or a sequence of direct writes could block them forever
+            // Let parked fills run first, or a sequence of direct writes could block them forever.
             if s.invalidation.is_some() || s.parked.iter().any(|p| p.waits_for_writes.load(Ordering::Relaxed)) {
                 self.changed.wait(&mut s);
             } else if s.has_pages() {
@@ -469,12 +472,12 @@ impl PageCache {
                 if let Some(invalidate) = self.kernel.invalidate.get()
                     && let Err(e) = invalidate(self.ino, offset, len)
                 {
-                    // the kernel does not know the inode, or the file system is unmounted: there are no pages
+                    // The kernel does not know the inode, or the file system is unmounted: there are no pages.
                     tracing::debug!(ino = self.ino, error = %e, "the kernel has no cached pages of this inode");
                 }
             }
             s = self.state.lock();
-            // the kernel does not wait for page locks now, so new transfers can wait
+            // The kernel does not wait for page locks now, so new transfers can wait.
             if let Some(invalidation) = &mut s.invalidation {
                 invalidation.ranges.clear();
             }
@@ -482,7 +485,7 @@ impl PageCache {
                 self.changed.wait(&mut s);
             }
             ranges = s.invalidation.take().map(|i| i.refilled).unwrap_or_default();
-            if ranges.len() > MANY_RANGES {
+            if ranges.len() > MAX_REFILLED_RANGES {
                 ranges = vec![WHOLE];
             }
         }
@@ -490,7 +493,7 @@ impl PageCache {
         self.update_word(&s);
         self.changed.notify_all();
         if !s.parked.is_empty() {
-            // on a worker, because it locks the mutex that the caller has
+            // Retry on a worker, because that locks the mutex that the caller holds.
             let cache = Arc::clone(self);
             self.kernel.pool.spawn_disk(move || cache.retry_parked(|_| true));
         }

@@ -1,14 +1,14 @@
-//! Access of the kernel to the blocks of a file, past this process. `luna attach` maps the extents of a disk file into a block device, and
-//! then the kernel alone moves the data.
+//! FUSE bypass: the kernel's direct access to the blocks of a file. `luna attach` maps the extents of an image into a block device, whose
+//! I/O then does not involve the daemon.
 //!
-//! For other hosts and programs, a [`Passthrough`] is an overwrite with O_DIRECT that stays in flight: it has the inode lock in CW, shared
-//! access to the file, and keeps pages out of the page cache. So any number of hosts can have one for the same file. All that needs more
-//! than CW waits for it. Its owner must therefore end it when [`Passthrough::is_wanted`] is true, and is woken for that
+//! For other hosts and applications, a [`Passthrough`] is an overwrite with O_DIRECT that stays in flight: it has the inode lock in CW,
+//! shared access to the file, and keeps pages out of the page cache. So any number of hosts can have one for the same file. Everything that
+//! needs more than CW waits for it. Its owner must therefore end it when [`Passthrough::is_wanted`] is true, and is woken for that
 //! (`AttachedFile::wake_when_wanted`).
 //!
-//! Invariants: until it is dropped, the written blocks from [`Passthrough::read_runs`] keep their place. An inherited block moves only after the watchers of the
-//! file were told (`bypass.rs`), and its old place keeps the data. This mapping is durable: otherwise a power failure could lose data that the guest
-//! has flushed.
+//! Invariants: until it is dropped, the written blocks from [`Passthrough::read_runs`] keep their location. An inherited block moves only
+//! after the watchers of the file were notified (`bypass.rs`), and its old location keeps the data. This mapping is durable: otherwise a
+//! power failure could lose data that the guest has flushed.
 
 use super::bypass::Counted;
 use super::io::FileIo;
@@ -81,7 +81,8 @@ impl Passthrough {
         runs
     }
 
-    /// Whether this permission must end: another host or a program on this host waits for that, or the file may have got a limit.
+    /// Whether this permission must end: another host or an application on this host waits for that, or the file may have been given a QoS
+    /// limit.
     pub fn is_wanted(&self) -> bool {
         let inode = &self.inode;
         let is_awaited = !inode.handle.available_mode().covers(Mode::Cw) || inode.io_lock.is_wanted() || inode.pages.has_parked();
@@ -90,7 +91,7 @@ impl Passthrough {
 
     /// The kernel has served more reads and writes: number, bytes and total nanoseconds. Writes set the modification time.
     pub fn note_transfers(&self, reads: [u64; 3], writes: [u64; 3]) {
-        self.inode.usage.add_passed(reads, writes);
+        self.inode.usage.add_bypassed(reads, writes);
         if writes[0] > 0 {
             self.inode.note_write(self.io.volume.now_ns());
             // The periodic flush of the LUN runs only after writes that it knows of.
@@ -117,11 +118,11 @@ impl FileIo {
             if let Some(no_pages) = inode.pages.try_direct_write() {
                 break (hold, no_pages);
             }
-            // cached pages can be invalidated only under EX
+            // Cached pages can be invalidated only under EX.
             drop(hold);
             let exclusive = self.volume.locks.hold(&name, Mode::Ex).map_err(withdrawn)?;
             let no_pages = inode.pages.direct_write();
-            // not available if another host already waits for the lock
+            // This fails if another host is already waiting for the lock.
             if let Some(hold) = inode.handle.try_hold(Mode::Cw) {
                 break (hold, no_pages);
             }
@@ -133,7 +134,7 @@ impl FileIo {
         if inode.write_tracker.is_active() {
             return Err(FsError::WouldBlock);
         }
-        // reads the limit of the disk
+        // This also loads the QoS limit of the image.
         let blocks = self.map_from(inode, &access, 0)?.size / BLOCK_U64;
         Ok(Passthrough {
             io: Arc::clone(self),
@@ -157,6 +158,6 @@ impl FileIo {
                 _ => Ok(vec![Run { logical: from, len, kind: RunKind::Hole }]),
             }
         })?;
-        Ok(ran.ok_or(FsError::WouldBlock)?.0)
+        ran.map(|(value, _)| value).ok_or(FsError::WouldBlock)
     }
 }

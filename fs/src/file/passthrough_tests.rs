@@ -111,7 +111,7 @@ fn the_kernel_learns_of_each_lent_block_that_moves() {
     let host = &hosts[0];
     let file = disk(host);
     (1..4).for_each(|block| write(host, &file, block));
-    host.fs.snapshot(&[(file.ino(), create(host, "snapshot"))]).expect("snapshot");
+    host.fs.snapshots().create(&[(file.ino(), create(host, "snapshot"))]).expect("snapshot");
     let (attached, moves) = (host.fs.attach(&file).expect("attach"), Arc::new(Moves::default()));
     let access = attached.passthrough(&(Arc::clone(&moves) as _)).expect("access");
     assert!(matches!(access.runs()[0].kind, RunKind::Inherited(_)));

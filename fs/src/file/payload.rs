@@ -13,7 +13,7 @@ pub(super) fn is_zeroes(data: &[u8]) -> bool {
 
 pub(super) enum WriteData<'a> {
     Request(&'a [u8]),
-    /// So many zeroes. They need no copy.
+    /// This many zeroes, which need no copy.
     Zeroes(usize),
     Copy(PooledCopy, Option<Admission>),
 }

@@ -1,4 +1,4 @@
-//! Worker threads for all that a FUSE thread must not wait for: locks, slow writes, flushes.
+//! Worker threads for everything that a FUSE thread must not wait for: locks, slow writes, flushes.
 //!
 //! There are three kinds, because otherwise hosts could deadlock. Jobs of [`Pool::spawn`] may wait for other hosts, so all their threads may
 //! be blocked until another host gets a lock from this one. A job that already has a file's lock runs through [`Pool::spawn_disk`]: it must
@@ -67,7 +67,7 @@ impl Pool {
         let until = Instant::now() + limit;
         let quiet = || Some([self.general.wait_quiet(until)?, self.disk.wait_quiet(until)?, self.transactions.wait_quiet(until)?]);
         loop {
-            // each job may have started one of another kind
+            // Each job may have started one of another kind.
             let Some(before) = quiet() else { return false };
             if quiet() == Some(before) {
                 return true;

@@ -39,8 +39,8 @@ struct PendingRead<R> {
 type Guards = (InodeAccess, SharedGuard);
 
 impl FileIo {
-    /// Reads up to `len` bytes at `offset`; fewer only at the end of the file. `page`: the kernel fills its page cache, not the buffer of a
-    /// program. Never waits for another host on this thread.
+    /// Reads up to `len` bytes at `offset`; fewer only at the end of the file. `page`: the kernel fills its page cache, not the buffer of
+    /// an application. Never waits for another host on this thread.
     pub(crate) fn read(self: &Arc<Self>, file: &OpenFile, offset: u64, len: u32, page: bool, reply: impl ReadReply) {
         let inode = Arc::clone(&file.inode);
         let page_use = if page { PageUse::Fill(offset, u64::from(len)) } else { PageUse::None };
@@ -59,8 +59,11 @@ impl FileIo {
 
     /// Reads as soon as this host has the inode lock. Waits without a thread.
     fn read_with_lock(self: &Arc<Self>, read: PendingRead<impl ReadReply>) {
-        let (io, begun) = (Arc::clone(self), Instant::now());
-        let (inode, mode, page_use) = (Arc::clone(&read.inode), read.mode, read.page_use);
+        let io = Arc::clone(self);
+        let begun = Instant::now();
+        let inode = Arc::clone(&read.inode);
+        let mode = read.mode;
+        let page_use = read.page_use;
         let job = move |access: Result<InodeAccess, FsError>| match access {
             Ok(access) => {
                 io.volume.waits.lock.note(begun.elapsed());
@@ -88,11 +91,13 @@ impl FileIo {
         if let Err(e) = self.volume.check_active() {
             return (read.reply)(Err(e));
         }
-        let (offset, len) = (read.offset, u64::from(read.len));
+        let offset = read.offset;
+        let len = u64::from(read.len);
         let Some((first, last)) = offset.checked_add(len).filter(|_| len > 0).map(|_| blocks_of(offset, len)) else {
             return (read.reply)(Ok(&[]));
         };
-        let mapping = match self.map_range(&read.inode, &guards.0, first, last) {
+        let (access, _) = &guards;
+        let mapping = match self.map_range(&read.inode, access, first, last) {
             Ok(mapping) => mapping,
             Err(FsError::WouldBlock) => {
                 let io = Arc::clone(self);
@@ -103,7 +108,8 @@ impl FileIo {
             }
             Err(e) => return (read.reply)(Err(e)),
         };
-        let (ino, len) = (read.inode.ino, mapping.size.saturating_sub(offset).min(len) as usize);
+        let ino = read.inode.ino;
+        let len = mapping.size.saturating_sub(offset).min(len) as usize;
         match (&mapping.inline, &mapping.coverage) {
             _ if len == 0 => (read.reply)(Ok(&[])),
             (Some(bytes), _) => (read.reply)(Ok(&inline_part(bytes, offset, len))),
@@ -150,7 +156,9 @@ impl FileIo {
         });
         self.in_flight.fetch_add(written.len() as u32, Ordering::AcqRel);
         for (r, p) in written {
-            let (buf, io, part) = (Arc::clone(&buf), Arc::clone(self), join.part(0));
+            let buf = Arc::clone(&buf);
+            let io = Arc::clone(self);
+            let part = join.part(0);
             let at = ((r.logical - first) * BLOCK_U64) as usize;
             let done = move |got: luna_lun::Result<&[u8]>| {
                 io.in_flight.fetch_sub(1, Ordering::AcqRel);

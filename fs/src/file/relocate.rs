@@ -19,9 +19,9 @@
 //! - The copy is written with FUA, so it is durable before the mapping that leads to it (R9), even if the target silently loses its cache.
 //! - No I/O to the old blocks is in flight when they are freed.
 
+use super::ahead::PUNCH_STEP;
 use super::extent_cache::clip;
 use super::io::FileIo;
-use super::mtime::PUNCH_STEP;
 use super::open_inode::OpenInode;
 use super::pages::InodeAccess;
 use super::relocation_plan::{Rewrite, Transfer, WindowRequest, is_shared, prepare_window};
@@ -212,7 +212,7 @@ impl FileIo {
         if exclusive.number() != next_number && !self.disabled.contains(Rule::AbandonInterruptedMove) {
             return Ok(Relocated::default());
         }
-        // Applications are waiting, so this must wait neither for another host nor for a thaw.
+        // Applications are waiting, so this must wait neither for another host nor for a metadata pause to end.
         self.switch(inode, access, &tracking, (&copies, prepared), Wait::ForLun)
     }
 
@@ -228,7 +228,7 @@ impl FileIo {
         let mut result = Relocated::default();
         for &window in relocation.windows {
             let is_awaited =
-                inode.io_lock.is_wanted() || inode.awaited.load(Ordering::Acquire) > 0 || inode.handle.available_mode() != Mode::Ex;
+                inode.io_lock.is_wanted() || inode.version_waiters.load(Ordering::Acquire) > 0 || inode.handle.available_mode() != Mode::Ex;
             let copied: u64 = copies.iter().map(|copy| u64::from(copy.new.len)).sum();
             if result.windows > 0 && (is_awaited || copied >= relocation.max_blocks) {
                 break;
@@ -263,7 +263,7 @@ impl FileIo {
         let buffer = Arc::new(Mutex::new(Ok(AlignedBuf::new((WINDOW_BLOCKS * BLOCK_U64) as usize))));
         let disk = Arc::clone(&self.volume.disk);
         let destination = Arc::clone(&buffer);
-        self.volume.send_at_once(parts.len(), move |n| {
+        self.volume.send_in_parallel(parts.len(), move |n| {
             let mut data = AlignedBuf::new(parts[n].bytes.len());
             let read = disk.read_at(data.bytes_mut(), parts[n].address);
             match (&mut *destination.lock(), read) {
@@ -289,7 +289,7 @@ impl FileIo {
                 ));
             }
         }
-        let durability = if self.disabled.contains(Rule::FlushBeforeMove) { Durability::Plain } else { Durability::Forced };
+        let durability = if self.disabled.contains(Rule::FlushBeforeMove) { Durability::Plain } else { Durability::Fua };
         let disk = Arc::clone(&self.volume.disk);
         let failure = Arc::new(Mutex::new(None));
         let reported = Arc::clone(&failure);
@@ -297,7 +297,7 @@ impl FileIo {
         if self.has_ended() {
             *failure.lock() = Some(FsError::ended());
         } else {
-            self.volume.send_at_once(parts.len(), move |n| {
+            self.volume.send_in_parallel(parts.len(), move |n| {
                 if let Err(error) = disk.write_at_once(&data.bytes()[parts[n].bytes.clone()], parts[n].address, durability) {
                     *reported.lock() = Some(error.into());
                 }

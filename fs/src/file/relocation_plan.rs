@@ -72,7 +72,7 @@ fn count_blocks(runs: &[Run]) -> u64 {
 }
 
 fn address(run: &Run) -> BlockNo {
-    run.kind.data().or(run.kind.place()).unwrap_or(0)
+    run.kind.data().or(run.kind.write_target()).unwrap_or(0)
 }
 
 /// The address minus the logical block. Runs that lie in order have the same shift.
@@ -82,13 +82,13 @@ fn shift(run: &Run) -> i64 {
 
 /// What a repair in place can do.
 #[derive(Default)]
-struct Homecoming {
+struct InPlaceRepair {
     /// Adjacent runs whose home is free, and its address.
     moves: Vec<(Vec<Run>, BlockNo)>,
     displaced_blocks: u64,
 }
 
-impl Homecoming {
+impl InPlaceRepair {
     /// Adds a range without holes.
     fn add(&mut self, tx: &mut Tx<'_>, runs: &[Run], may_unshare: bool) -> Step<()> {
         let mut votes = BTreeMap::<i64, u64>::new();
@@ -121,7 +121,7 @@ impl Homecoming {
 /// Reads the runs of a window, and allocates new blocks for those that should move.
 pub(super) fn prepare_window(tx: &mut Tx<'_>, ino: Ino, request: WindowRequest) -> Step<Vec<Transfer>> {
     tx.is_optional = true;
-    version::require_disk(tx, ino)?;
+    version::require_image(tx, ino)?;
     let i = inode::get(tx, ino)?;
     if !i.has_extents() {
         return Ok(Vec::new());
@@ -133,15 +133,15 @@ pub(super) fn prepare_window(tx: &mut Tx<'_>, ino: Ino, request: WindowRequest) 
     if seeks < MIN_SEEKS_FOR_DEFRAG {
         return Ok(Vec::new());
     }
-    let mut homecoming = Homecoming::default();
+    let mut repair = InPlaceRepair::default();
     for range in runs.chunk_by(|a, b| a.logical + a.len == b.logical).filter(|range| count_seeks(range) > 0) {
-        homecoming.add(tx, range, request.may_unshare)?;
+        repair.add(tx, range, request.may_unshare)?;
     }
     let deserves_rewrite = match request.rewrite {
         Rewrite::Always => true,
-        Rewrite::IfMostlyDisplaced { min_seeks } => seeks >= min_seeks && 2 * homecoming.displaced_blocks > count_blocks(&runs),
+        Rewrite::IfMostlyDisplaced { min_seeks } => seeks >= min_seeks && 2 * repair.displaced_blocks > count_blocks(&runs),
     };
-    if deserves_rewrite && !homecoming.is_complete() && (request.may_unshare || !runs.iter().any(is_shared)) {
+    if deserves_rewrite && !repair.is_complete() && (request.may_unshare || !runs.iter().any(is_shared)) {
         let before = extent::map_all(tx, ino, first.saturating_sub(1), first)?;
         let behind_previous = before.first().and_then(|run| run.kind.data()).map(|at| at + 1);
         if let Some(physical) = alloc::contiguous_data(tx, request.goal.or(behind_previous).or(runs[0].kind.data()), span(&runs))? {
@@ -149,7 +149,7 @@ pub(super) fn prepare_window(tx: &mut Tx<'_>, ino: Ino, request: WindowRequest) 
         }
     }
     let mut transfers = Vec::new();
-    for (old, physical) in homecoming.moves {
+    for (old, physical) in repair.moves {
         if tx.changed() >= MAX_CHANGED_BLOCKS {
             break;
         }
@@ -163,11 +163,11 @@ fn map_scratch(tx: &mut Tx<'_>, ino: Ino, scratch: u64, old: Vec<Run>, physical:
     // The copy would be in vain without the locks for freeing the old blocks.
     tx.need(lock_names::space(), Mode::Cw)?;
     let sb = tx.sb;
-    for ag in old.iter().filter_map(|run| sb.ag_of(run.kind.place()?)) {
+    for ag in old.iter().filter_map(|run| sb.ag_of(run.kind.write_target()?)) {
         tx.need(lock_names::group(ag), Mode::Ex)?;
         tx.unneeded.retain(|name| *name != lock_names::group(ag));
     }
-    version::found_family(tx, ino)?;
+    version::start_family(tx, ino)?;
     let new = Extent { logical: scratch + old[0].logical % WINDOW_BLOCKS, physical, len: span(&old) as u32, flags: EXTENT_UNWRITTEN };
     extent::insert(tx, ino, new)?;
     Ok(Transfer { old, new })

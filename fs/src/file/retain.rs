@@ -12,7 +12,7 @@ use std::time::Duration;
 
 /// Attempts to find the tree written back. Only the sweep after a deleted snapshot can change it in between.
 const MAX_ATTEMPTS: u32 = 3000;
-const PAUSE: Duration = Duration::from_millis(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 impl FileIo {
     /// Moves the content of an image into a retained one, if the volume is set to retain it. The caller has EX and the exclusive I/O lock.
@@ -28,10 +28,10 @@ impl FileIo {
                 Ok(_) => {
                     // The cached tree nodes belong to the retained image now, which may change or free them under its own lock.
                     self.volume.meta.lock().drop_clean(inode.handle.name());
-                    inode.ahead.cut(0);
+                    inode.ahead.note_truncation(0);
                     return Ok(());
                 }
-                Err(FsError::WouldBlock) => self.volume.sleep(PAUSE),
+                Err(FsError::WouldBlock) => self.volume.sleep(RETRY_INTERVAL),
                 Err(FsError::SpaceComing) => return Err(FsError::SpaceComing),
                 // Truncating must work on a full volume, where the content would be given up anyway.
                 Err(error) if error.errno() == libc::ENOSPC => return Ok(()),

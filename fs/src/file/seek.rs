@@ -1,7 +1,8 @@
 //! lseek(2) with SEEK_DATA and SEEK_HOLE. Allocated blocks that were never written count as a hole.
 //!
-//! A disk can have millions of runs, one for each block that was written after a snapshot. So a search goes in steps: each looks at the runs that
-//! one transaction reads, and continues at the end of the last one. Between two steps it has no lock, so programs and hosts go on writing.
+//! An image can have millions of runs, one for each block that was written after a snapshot. So a search goes in steps: each looks at the
+//! runs that one transaction reads, and continues at the end of the last one. It holds no lock between steps, so writes can continue on all
+//! hosts.
 
 use super::io::FileIo;
 use super::mapping::FileMapping;
@@ -13,12 +14,12 @@ use luna_dlm::Mode;
 use luna_format::BLOCK_U64;
 use std::sync::Arc;
 
-/// What a program searches.
+/// The arguments of a seek.
 #[derive(Clone, Copy)]
 pub(crate) struct Search {
-    /// Where it begins.
+    /// The offset at which the search begins.
     pub(crate) offset: u64,
-    /// Data, or a hole.
+    /// `true` for SEEK_DATA, `false` for SEEK_HOLE.
     pub(crate) data: bool,
 }
 
@@ -26,29 +27,29 @@ pub(crate) struct Search {
 enum Progress {
     Found(u64),
     /// There is nothing before this offset.
-    GoesOn(u64),
+    ContinueAt(u64),
 }
 
 impl FileIo {
-    /// The offset of the next data or hole. `None`: it would have to wait, or takes more than one step, but `wait` is [`Wait::No`]. `goes_on` is
+    /// The offset of the next data or hole. `None`: it would have to wait, or takes more than one step, but `wait` is [`Wait::No`]. `should_continue` is
     /// called between two steps, without locks; the search ends when it returns `false`.
     pub(crate) fn seek(
         &self,
         inode: &Arc<OpenInode>,
         search: Search,
         wait: Wait,
-        goes_on: &dyn Fn() -> bool,
+        should_continue: &dyn Fn() -> bool,
     ) -> Result<Option<u64>, FsError> {
         let mut from = search.offset;
         loop {
             match self.seek_once(inode, search, from, wait) {
                 Ok(Some(Progress::Found(at))) => return Ok(Some(at)),
-                Ok(Some(Progress::GoesOn(next))) if wait == Wait::Yes => from = next,
+                Ok(Some(Progress::ContinueAt(next))) if wait == Wait::Yes => from = next,
                 Ok(_) | Err(FsError::WouldBlock) if wait == Wait::No => return Ok(None),
                 Ok(_) => return Err(FsError::WouldBlock),
                 Err(e) => return Err(e),
             }
-            if !goes_on() {
+            if !should_continue() {
                 return Err(FsError::Interrupted);
             }
         }
@@ -78,7 +79,8 @@ impl FileIo {
 
     /// Searches the runs from offset `from` on. The caller has the inode lock and the I/O lock.
     fn search(&self, inode: &OpenInode, access: &InodeAccess, search: Search, from: u64) -> Result<Progress, FsError> {
-        let (start, Search { offset, data }) = (from / BLOCK_U64, search);
+        let start = from / BLOCK_U64;
+        let Search { offset, data } = search;
         let (size, found) = match Self::find_cached(inode, start, data) {
             Some(known) => known,
             None => {
@@ -93,9 +95,9 @@ impl FileIo {
         let at = from.max(block.saturating_mul(BLOCK_U64));
         match found {
             Ok(_) if at < size => Ok(Progress::Found(at)),
-            Err(_) if at < size => Ok(Progress::GoesOn(at)),
+            Err(_) if at < size => Ok(Progress::ContinueAt(at)),
             _ if data => Err(FsError::NoSuchOffset),
-            // the end of the file counts as a hole
+            // The end of the file counts as a hole.
             _ => Ok(Progress::Found(size)),
         }
     }
@@ -114,7 +116,7 @@ impl FileMapping {
     /// search must continue.
     fn find(&self, start: u64, data: bool) -> Result<u64, u64> {
         if self.is_inline {
-            // a hole begins with a block, as in larger files
+            // A hole starts at a block boundary, as in larger files.
             let end = self.inline.as_ref().map_or(0, |b| (b.len() as u64).div_ceil(BLOCK_U64));
             return match (data, start < end) {
                 (true, true) | (false, false) => Ok(start),

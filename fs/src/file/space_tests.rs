@@ -33,7 +33,7 @@ fn almost_full(flags: i32) -> (Arc<ThinDisk>, Arc<Fs>, Arc<OpenFile>) {
 /// Returns a file whose next write needs a tree node: it has as many extents as an inode can have, and the last one is unwritten, behind its end.
 /// The LUN is full, and has no free metadata block.
 fn fill(fs: &Arc<Fs>, is_full: &AtomicBool, flags: i32) -> Arc<OpenFile> {
-    fs.volume.provide_space();
+    fs.volume.enable_provisioning();
     let ino = make(fs, "f");
     let fill = |tx: &mut crate::metadata::transaction::Tx<'_>| {
         for block in (0..BLOCKS).step_by(2) {

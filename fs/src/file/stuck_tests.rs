@@ -29,7 +29,7 @@ const OLD: usize = 5000;
 /// A file on the first host whose second half waits for space.
 fn stuck_file(host: &Host, name: &str) -> Arc<OpenFile> {
     host.tap.is_full.store(false, Ordering::SeqCst);
-    host.fs.volume.provide_space();
+    host.fs.volume.enable_provisioning();
     let ino = make(&host.fs, name);
     let f = open(&host.fs, ino, libc::O_RDWR | libc::O_APPEND);
     write(&host.fs, &f, 0, &[1; OLD]).expect("write");
@@ -144,10 +144,11 @@ fn a_file_without_space_gets_no_new_name() {
     let a = &hosts[0];
     let f = stuck_file(a, "f");
     let (fs, root) = (Arc::clone(&a.fs), a.fs.volume.sb().root_ino);
-    let ready = start(move || fs.write_before_rename(root, b"f")).recv_timeout(LONG).expect("a rename waits for space");
+    let ready =
+        start(move || fs.write_before_rename(root, b"f", &Default::default())).recv_timeout(LONG).expect("a rename waits for space");
     assert!(matches!(ready, Err(FsError::NoSpace)), "{ready:?}");
     a.tap.is_full.store(false, Ordering::SeqCst);
-    until("the data is not written", || a.fs.write_before_rename(root, b"f").is_ok());
+    until("the data is not written", || a.fs.write_before_rename(root, b"f", &Default::default()).is_ok());
     assert!(!a.fs.io.has_appended());
     a.fs.close(f);
 }
@@ -159,7 +160,7 @@ fn a_freeze_of_many_files_without_space_leaves_threads() {
     let a = &hosts[0];
     let files = stuck_files(a, 100);
     let fs = Arc::clone(&a.fs);
-    start(move || drop(fs.freeze().expect("freeze"))).recv_timeout(LONG).expect("a freeze waits for space");
+    start(move || drop(fs.pause_metadata().expect("freeze"))).recv_timeout(LONG).expect("a freeze waits for space");
     let (tx, done) = channel();
     a.fs.pool.spawn_disk(move || _ = tx.send(()));
     done.recv_timeout(LONG).expect("all threads wait for space");
@@ -232,7 +233,7 @@ fn a_removal_comes_before_a_lookup_that_waits_for_space() {
 
 /// Files whose second half waits for space, all at the same time.
 fn stuck_files(host: &Host, count: usize) -> Vec<Arc<OpenFile>> {
-    host.fs.volume.provide_space();
+    host.fs.volume.enable_provisioning();
     let new = |n| {
         let f = open(&host.fs, make(&host.fs, &format!("f{n}")), libc::O_RDWR | libc::O_APPEND);
         write(&host.fs, &f, 0, &[1; OLD]).expect("write");
@@ -324,7 +325,7 @@ fn thin_volume() -> (Arc<ThinDisk>, Arc<Fs>) {
     mkfs::run(&*disk, &options, &mut |_, _| {}).expect("mkfs");
     let thin = ThinDisk::new(disk);
     let fs = mounted(&(Arc::clone(&thin) as Arc<dyn Disk>), 1);
-    fs.volume.provide_space();
+    fs.volume.enable_provisioning();
     (thin, fs)
 }
 

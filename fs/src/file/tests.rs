@@ -9,7 +9,7 @@ use crate::mount::Fs;
 use crate::op::{self, Cred};
 use crate::testkit::VOLUME;
 use crate::testkit::slow::{LateQueue, SlowDisk};
-use crate::volume::{Volume, VolumeConfig, Wait, refresh_hints};
+use crate::volume::{NoCluster, Volume, VolumeConfig, Wait, refresh_hints};
 use luna_dlm::{LockCache, PosixClient};
 use luna_fsck::mkfs;
 use luna_journal::{InFlightWrites, Journal, ReplayProof};
@@ -47,6 +47,7 @@ fn mounted_through(disk: &Arc<dyn Disk>, queue: Arc<dyn DataQueue>, incarnation:
         queue,
         journal,
         locks: Arc::clone(&locks),
+        cluster: Arc::new(NoCluster::ALL_FEATURES),
         discard: false,
     };
     let volume = Volume::new(parts);
@@ -180,7 +181,7 @@ pub(super) fn step(fs: &Arc<Fs>, p: &mut Pair, rng: &mut fastrand::Rng, fill: u8
             }
         }
         16 => seek(fs, p, &f, at),
-        17 => drop(fs.io.sync_file(&f.inode, rng.bool(), Wait::Yes).expect("fsync")),
+        17 => drop(fs.io.sync_file(&f.inode, rng.bool(), Wait::Yes, &Default::default()).expect("fsync")),
         18 => {
             fs.volume.checkpoint().expect("checkpoint");
             fs.volume.meta.lock().evict(0);
@@ -321,10 +322,10 @@ fn a_zeroed_range_keeps_its_blocks() {
     let mut pair = Pair { ino: make(&fs, "disk"), bytes: vec![7; 1 << 20] };
     let f = open(&fs, pair.ino, libc::O_RDWR);
     write(&fs, &f, 0, &pair.bytes).expect("write");
-    fs.io.sync_file(&f.inode, false, Wait::Yes).expect("fsync");
+    fs.io.sync_file(&f.inode, false, Wait::Yes, &Default::default()).expect("fsync");
     let places = || -> Vec<_> {
         let runs = fs.run(|tx| extent::map_all(tx, pair.ino, 0, 256)).expect("map");
-        runs.iter().flat_map(|r| (0..r.len).map(|n| r.kind.place().map(|at| at + n))).collect()
+        runs.iter().flat_map(|r| (0..r.len).map(|n| r.kind.write_target().map(|at| at + n))).collect()
     };
     let before = places();
     assert!(before.len() == 256 && !before.contains(&None));
@@ -344,7 +345,7 @@ fn a_request_for_too_much_space_takes_none() {
     let fs = mounted(&disk, 1);
     let (f, g) = (open(&fs, make(&fs, "f"), libc::O_RDWR), open(&fs, make(&fs, "g"), libc::O_RDWR));
     assert_eq!(write(&fs, &f, 1 << 20, &[1; 8192]).expect("write"), 8192);
-    fs.io.sync_file(&f.inode, false, Wait::Yes).expect("fsync");
+    fs.io.sync_file(&f.inode, false, Wait::Yes, &Default::default()).expect("fsync");
     let now = || (fs.run(|tx| inode::get(tx, f.ino())).map(|i| (i.size, i.blocks)).expect("inode"), fs.volume.space().1);
     let before = now();
     for mode in [0, FALLOC_KEEP_SIZE] {
@@ -430,7 +431,7 @@ pub(crate) fn power_cut(base: &MemoryDisk, log: &[Event], rng: &mut fastrand::Rn
     RecordingDisk::replay(&log[..last], &disk).expect("replay");
     let lucky = rng.u8(..3);
     for e in &log[last..] {
-        let forced = matches!(e, Event::Write { durability: Durability::Forced, .. });
+        let forced = matches!(e, Event::Write { durability: Durability::Fua, .. });
         if forced || lucky == 1 || (lucky == 2 && rng.bool()) {
             RecordingDisk::replay(std::slice::from_ref(e), &disk).expect("replay");
         }
@@ -469,7 +470,7 @@ fn a_crash_keeps_what_was_synced_and_leaks_nothing() {
         for n in 0..12 {
             assert_eq!(write(&fs, &old, n << 20, &vec![FOREIGN; 1 << 20]).expect("write"), 1 << 20);
         }
-        fs.io.sync_file(&old.inode, false, Wait::Yes).expect("sync");
+        fs.io.sync_file(&old.inode, false, Wait::Yes, &Default::default()).expect("sync");
         fs.io.truncate(&old.inode, 0, false, Wait::Yes).expect("truncate");
         fs.volume.sync_all().expect("sync");
         fs.volume.reclaim(None).expect("reclaim");
@@ -478,7 +479,7 @@ fn a_crash_keeps_what_was_synced_and_leaks_nothing() {
         for n in 0..rng.usize(1..30) {
             step(&fs, &mut p, &mut rng, (n % 100) as u8 + 1);
         }
-        fs.io.sync_file(&f.inode, false, Wait::Yes).expect("fsync");
+        fs.io.sync_file(&f.inode, false, Wait::Yes, &Default::default()).expect("fsync");
         let synced = p.bytes.clone();
         let mark = recording.events();
         let later = rng.usize(1..12);

@@ -3,18 +3,19 @@
 //! Invariants: such an operation has EX and the exclusive I/O lock. Shrinking sets the size first and then frees the blocks: after a crash
 //! in between there are unused blocks past the end, but no data is missing. Growing first zeroes the range that becomes readable.
 
-use super::append_buffer::Refusal;
+use super::ahead::PUNCH_STEP;
+use super::append_buffer::Suspension;
 use super::io::FileIo;
-use super::mtime::PUNCH_STEP;
 use super::pages::{InodeAccess, PageUse};
 use crate::error::{FsError, Step};
 use crate::file::open_inode::{OpenInode, OpenInodeRef};
 use crate::file::privileges::Privileges;
 use crate::metadata::change_time::stamp;
+use crate::metadata::lock_names;
 use crate::metadata::transaction::{Effect, Tx};
 use crate::metadata::version::Version;
 use crate::metadata::{extent, inode};
-use crate::volume::{Needs, PATIENCE, Wait};
+use crate::volume::{LOCK_BACKOFF_TIMEOUT, Needs, Wait};
 use luna_dlm::{Hold, Mode, Name};
 use luna_format::BLOCK_U64;
 use luna_format::inode::{FLAG_PREALLOCATED, Layout, MAX_SIZE};
@@ -22,12 +23,12 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// What a truncation wants.
+/// The arguments and progress of a truncation.
 struct NewSize {
     size: u64,
     /// Also clear set-id bits and capabilities.
     kill_priv: bool,
-    /// The size is set, but the LUN had no space to free the blocks behind it. Another host may have written there since.
+    /// The size is set, but the LUN had no space to free the blocks beyond it. Another host may have written there since.
     is_set: Cell<bool>,
 }
 
@@ -63,9 +64,9 @@ impl FileIo {
 
     /// Writes what was appended to the file. Fails if the LUN has no space for it. No data is buffered until the result is dropped: the caller takes
     /// the I/O lock next, and would wait for space there.
-    pub(super) fn require_appends<'a>(&self, inode: &'a Arc<OpenInode>) -> Result<Refusal<'a>, FsError> {
-        let refusal = inode.appends.refuse();
-        if self.has_stuck_appends(inode) { Err(FsError::data_without_space()) } else { Ok(refusal) }
+    pub(super) fn require_appends<'a>(&self, inode: &'a Arc<OpenInode>) -> Result<Suspension<'a>, FsError> {
+        let suspension = inode.appends.suspend();
+        if self.has_stuck_appends(inode) { Err(FsError::data_without_space()) } else { Ok(suspension) }
     }
 
     /// Like [`Self::with_ex`], and repeats `f` until the LUN has space for it, without the locks in between.
@@ -88,15 +89,19 @@ impl FileIo {
     /// in lock order, and keeps none while it waits long for the next.
     pub(crate) fn hold_all(&self, inodes: &[OpenInodeRef], more: &Needs) -> Result<(Vec<InodeAccess>, Vec<Hold>), FsError> {
         let files: BTreeSet<Name> = inodes.iter().map(|inode| *inode.handle.name()).collect();
-        let names: BTreeSet<Name> = files.iter().chain(more.keys()).copied().collect();
-        let (mut held, mut patience) = (BTreeMap::new(), PATIENCE);
+        let mut names: Vec<Name> = files.iter().chain(more.keys()).copied().collect();
+        let sb = self.volume.sb();
+        names.sort_by_key(|name| lock_names::rank(&sb, name));
+        names.dedup();
+        let mut held = BTreeMap::new();
+        let mut backoff_timeout = LOCK_BACKOFF_TIMEOUT;
         while held.len() < names.len() {
             for name in &names {
                 let count = held.len();
-                let hold = self.volume.locks.hold_or_tell(name, Mode::Ex, patience, &mut || held.clear());
+                let hold = self.volume.locks.hold_or_tell(name, Mode::Ex, backoff_timeout, &mut || held.clear());
                 let hold = hold.map_err(|e| FsError::Withdrawn(e.to_string()))?;
                 if held.len() < count {
-                    patience = patience.saturating_mul(2);
+                    backoff_timeout = backoff_timeout.saturating_mul(2);
                     break;
                 }
                 held.insert(*name, hold);
@@ -115,11 +120,11 @@ impl FileIo {
         f: impl FnOnce(&[InodeAccess]) -> Result<Option<T>, FsError>,
     ) -> Result<Option<T>, FsError> {
         self.volume.check_active()?;
-        // all that needs other hosts first: from the first I/O lock on, writes wait
+        // Take the cluster locks first, because writes are blocked from the first I/O lock on.
         let (all, mut others) = self.hold_all(inodes, more)?;
         // A write in flight may be waiting for the space of a retained image. Freeing that needs orphan directories and origins, which are among
         // the other inodes, so keeping them while waiting for the write would be a deadlock.
-        let must_yield = self.volume.may_have_retained();
+        let must_yield = self.volume.retention().may_have_images();
         let mut before_waiting = || others.retain(|_| !must_yield);
         if inodes.iter().any(|inode| inode.io_lock.has_appends()) {
             before_waiting();
@@ -150,7 +155,7 @@ impl FileIo {
 
     /// Sets the file size. `kill_priv`: also clears set-ID bits. `None`: it would have to wait, but `wait` is [`Wait::No`].
     pub(crate) fn truncate(&self, inode: &Arc<OpenInode>, size: u64, kill_priv: bool, wait: Wait) -> Result<Option<()>, FsError> {
-        let _no_appends = (wait == Wait::Yes).then(|| self.cut_stuck_appends(inode, size));
+        let _no_appends = (wait == Wait::Yes).then(|| self.truncate_stuck_appends(inode, size));
         let new = NewSize { size, kill_priv, is_set: Cell::new(false) };
         self.change_with_ex(inode, wait, |access| self.truncate_exclusive(inode, access, &new, wait))
     }
@@ -163,7 +168,7 @@ impl FileIo {
         if size > MAX_SIZE {
             return Err(FsError::TooBig);
         }
-        if size == 0 && !self.volume.retention_period().is_zero() {
+        if size == 0 && !self.volume.retention().period().is_zero() {
             if wait != Wait::Yes {
                 return Ok(None);
             }
@@ -181,12 +186,12 @@ impl FileIo {
             if !self.free_past_end(inode, access, wait)? {
                 return Ok(None);
             }
-            inode.ahead.cut(size.div_ceil(BLOCK_U64));
+            inode.ahead.note_truncation(size.div_ceil(BLOCK_U64));
         }
         Ok(Some(()))
     }
 
-    /// Frees the blocks that a truncation has left behind the end. What the file has got there since by fallocate stays.
+    /// Frees the blocks that a truncation has left past the end of the file. Blocks that fallocate(2) has added there since are kept.
     fn free_rest(&self, inode: &OpenInode, access: &InodeAccess, wait: Wait) -> Result<bool, FsError> {
         let now = self.map_range(inode, access, 0, 1)?;
         let written = |tx: &mut Tx<'_>, from: u64| {
@@ -197,11 +202,11 @@ impl FileIo {
             || self.run_in_steps(inode, access, wait, now.size.div_ceil(BLOCK_U64), written)? && self.free_past_end(inode, access, wait)?)
     }
 
-    /// Sets the file size for a program that waits in the kernel. `first` may refuse the change, `then` returns the reply. All run under
-    /// one inode lock, so no other host can change the file in between.
+    /// Sets the file size for an application that waits in the kernel. `first` may refuse the change, `then` returns the reply. All run
+    /// under one inode lock, so no other host can change the file in between.
     ///
-    /// While the program waits, the kernel writes back no dirty page of the file. So a host that wants the lock may have to wait for this
-    /// change. For this reason no thread waits for the lock here, and the change may run under a lock that is being released.
+    /// While the application waits, the kernel writes back no dirty page of the file. So a host that wants the lock may have to wait for
+    /// this change. For this reason no thread waits for the lock here, and the change may run under a lock that is being released.
     pub(crate) fn resize<T>(
         self: &Arc<Self>,
         inode: OpenInodeRef,
@@ -221,7 +226,8 @@ impl FileIo {
         then: impl Fn(&mut Tx<'_>) -> Step<T> + Send + 'static,
         done: impl FnOnce(Result<T, FsError>) + Send + 'static,
     ) {
-        let (io, target) = (Arc::clone(self), Arc::clone(&inode));
+        let io = Arc::clone(self);
+        let target = Arc::clone(&inode);
         let change = move |access: Result<InodeAccess, FsError>| {
             let result = access.and_then(|access| io.resize_with(&inode, &access, &new, &first, &then));
             match result {
@@ -248,15 +254,15 @@ impl FileIo {
         }
         self.volume.check_active()?;
         self.transact(inode, access, Wait::Yes, first)?;
-        // The kernel keeps a page locked while it is read, and this may wait for the very data that is cut off.
+        // The kernel keeps a page locked while it is read, and this may wait for the very data that is being truncated.
         if !new.is_set.get() {
-            drop(self.cut_stuck_appends(inode, new.size));
+            drop(self.truncate_stuck_appends(inode, new.size));
         }
         let _no_appends = self.require_appends(inode)?;
         let _no_pages = if matches!(access, InodeAccess::Held(_)) { inode.pages.exclude_pages_for_resize() } else { None };
         let _io_guard = self.lock_exclusive(inode);
         self.truncate_exclusive(inode, access, new, Wait::Yes)?;
-        Ok(self.transact(inode, access, Wait::Yes, then)?.ok_or(FsError::WouldBlock)?.0)
+        self.transact(inode, access, Wait::Yes, then)?.map(|(value, _)| value).ok_or(FsError::WouldBlock)
     }
 
     fn set_size(&self, inode: &OpenInode, access: &InodeAccess, size: u64, kill_priv: bool, wait: Wait) -> Result<bool, FsError> {
@@ -272,7 +278,8 @@ impl FileIo {
             let now = tx.now_ns;
             inode::update(tx, ino, |i| {
                 i.flags &= if size <= i.size { !FLAG_PREALLOCATED } else { !0 };
-                (i.size, i.mtime_ns) = (size, stamp(i, now));
+                i.mtime_ns = stamp(i, now);
+                i.size = size;
             })?;
             tx.effect(Effect::Inode(ino));
             Ok(())

@@ -6,8 +6,8 @@ use crate::error::FsError;
 use crate::metadata::{dir, inode, lock_names, xattr};
 use crate::mount::{Fs, MIN_IMAGE_BYTES, RetainedImage, UndeleteError};
 use crate::op::{self, Cred, SetAttr};
-use crate::testkit::audit;
 use crate::testkit::hosts::hosts;
+use crate::testkit::{audit, checkpointed_copy};
 use crate::volume::{ImageEvent, Needs, reaper, statfs};
 use luna_dlm::Mode;
 use luna_format::dir::retained_entry_name;
@@ -30,7 +30,7 @@ const TREE_EXTENTS: u64 = 170;
 fn retaining() -> (Arc<MemoryDisk>, Arc<Fs>) {
     let disk = fresh();
     let fs = mounted(&(Arc::clone(&disk) as Arc<dyn Disk>), 1);
-    fs.volume.set_retention(DAY, "kvm1");
+    fs.volume.retention().configure(DAY, "kvm1");
     (disk, fs)
 }
 
@@ -100,18 +100,18 @@ fn path_of(image: &RetainedImage) -> String {
     String::from_utf8(image.note.as_ref().map(|note| note.path()).unwrap_or_default()).expect("text")
 }
 
-fn retained(fs: &Fs) -> Vec<RetainedImage> {
-    let mut images = fs.retained_images().expect("list");
+fn retained(fs: &Arc<Fs>) -> Vec<RetainedImage> {
+    let mut images = fs.undelete().list().expect("list");
     images.sort_by_key(|image| image.attr.ctime_ns);
     images
 }
 
-fn paths(fs: &Fs) -> Vec<String> {
+fn paths(fs: &Arc<Fs>) -> Vec<String> {
     retained(fs).iter().map(path_of).collect()
 }
 
 fn restore(fs: &Arc<Fs>, image: &RetainedImage, to: Option<&str>) -> Result<(), UndeleteError> {
-    let result = fs.undelete(image.attr.ino, image.attr.generation, to.map(str::as_bytes));
+    let result = fs.undelete().restore(image.attr.ino, image.attr.generation, to.map(str::as_bytes));
     assert!(fs.pool.drain(Duration::from_secs(60)));
     result
 }
@@ -127,27 +127,27 @@ fn free_bytes(fs: &Fs) -> u64 {
 }
 
 /// The findings of fsck, except those about the journal and the slots of a mounted volume.
-fn findings(fs: &Fs, disk: &dyn Disk) -> Vec<String> {
-    fs.volume.checkpoint().expect("checkpoint");
+fn findings(fs: &Fs, disk: &MemoryDisk) -> Vec<String> {
+    let copy = checkpointed_copy(&fs.volume, disk);
     let mut found = Vec::new();
     let options = CheckOptions { overlay_journals: false, ..CheckOptions::default() };
-    check::run(disk, &options, &mut |finding| found.push(finding.to_string())).expect("check");
+    check::run(&copy, &options, &mut |finding| found.push(finding.to_string())).expect("check");
     found.retain(|finding| !finding.starts_with(['J', 'C']));
     found
 }
 
-fn assert_clean(fs: &Fs, disk: &dyn Disk) {
+fn assert_clean(fs: &Fs, disk: &MemoryDisk) {
     assert_eq!(findings(fs, disk), [""; 0]);
 }
 
 #[test]
 fn without_retention_a_deleted_image_is_reported_and_freed() {
     let (disk, fs) = retaining();
-    fs.volume.set_retention(Duration::ZERO, "kvm1");
+    fs.volume.retention().configure(Duration::ZERO, "kvm1");
     let vms = mkdir(&fs, root(&fs), "vms", 0o755, 0);
     let image = create_in(&fs, vms, "web.raw");
     scatter(&fs, image, 2, 1);
-    fs.snapshot(&[(image, create_in(&fs, vms, "web.raw@1"))]).expect("snapshot");
+    fs.snapshots().create(&[(image, create_in(&fs, vms, "web.raw@1"))]).expect("snapshot");
     create_in(&fs, vms, "small");
     fs.run(|tx| op::link(tx, image, vms, b"second name")).expect("link");
     for name in ["web.raw@1", "small", "second name", "web.raw"] {
@@ -156,8 +156,8 @@ fn without_retention_a_deleted_image_is_reported_and_freed() {
     let event = ImageEvent::Deleted { path: "vms/web.raw".into(), bytes: MIN_IMAGE_BYTES, cause: Cause::Deleted };
     assert_eq!(fs.volume.take_image_events(false), [event]);
     (0..3).for_each(|_| sweep(&fs));
-    assert_clean(&fs, &*disk);
-    assert!(audit(&*disk).data.is_empty());
+    assert_clean(&fs, &disk);
+    assert!(audit(&checkpointed_copy(&fs.volume, &disk)).data.is_empty());
 }
 
 #[test]
@@ -175,7 +175,7 @@ fn an_image_returns_with_its_attributes_and_its_directories() {
     sweep(&fs);
     assert_eq!(fs.run(|tx| xattr::list(tx, ino)).expect("listxattr"), b"user.note\0");
     assert!(fs.run(|tx| xattr::remove(tx, ino, NOTE)).is_err(), "an application can remove the note");
-    assert_clean(&fs, &*disk);
+    assert_clean(&fs, &disk);
 
     let [image] = &retained(&fs)[..] else { panic!("not one image") };
     assert_eq!(image.note.as_ref().map(|note| note.host.as_str()), Some("kvm1"));
@@ -194,7 +194,7 @@ fn an_image_returns_with_its_attributes_and_its_directories() {
     assert_eq!(lookup(&fs, "tenant/100").map(|dir| (dir.mode & 0o7777, dir.uid, dir.gid)), Some((0o700, 7, 7)));
     assert_eq!(fs.run(|tx| xattr::get(tx, ino, b"user.note")).expect("getxattr"), b"kept");
     assert!(has_content(&fs, ino, 3, 1));
-    assert_clean(&fs, &*disk);
+    assert_clean(&fs, &disk);
 }
 
 #[test]
@@ -219,15 +219,15 @@ fn truncated_content_is_retained_beside_snapshots_and_clones() {
     for fill in 1..=3 {
         scatter(&fs, ino, TREE_EXTENTS, fill);
         if fill == 2 {
-            fs.snapshot(&[(ino, snapshot)]).expect("snapshot");
-            fs.clone_disk(ino, clone).expect("clone");
+            fs.snapshots().create(&[(ino, snapshot)]).expect("snapshot");
+            fs.snapshots().clone_image(ino, clone).expect("clone");
             scatter(&fs, ino, 5, 2);
         }
         lookup(&fs, "vm.raw").expect("exists");
         assert_eq!(fs.run(|tx| inode::get(tx, ino)).expect("inode").layout, Layout::ExtentTree as u8);
         truncate(&fs, ino);
         assert_eq!(fs.attributes(ino).map(|attr| (attr.size, attr.blocks512)), Some((0, 0)));
-        assert_clean(&fs, &*disk);
+        assert_clean(&fs, &disk);
     }
     assert_eq!(paths(&fs), ["vm.raw"; 3]);
     assert!(has_content(&fs, snapshot, TREE_EXTENTS, 2));
@@ -238,15 +238,15 @@ fn truncated_content_is_retained_beside_snapshots_and_clones() {
         restore(&fs, &image, Some(&name)).expect("restore");
         assert!(has_content(&fs, image.attr.ino, TREE_EXTENTS, fill));
         scatter(&fs, image.attr.ino, TREE_EXTENTS + 5, 9);
-        assert_clean(&fs, &*disk);
+        assert_clean(&fs, &disk);
         unlink(&fs, root(&fs), &name);
     }
     assert!(has_content(&fs, clone, TREE_EXTENTS, 2));
     unlink(&fs, root(&fs), "clone.raw");
-    fs.volume.set_retention(Duration::ZERO, "kvm1");
+    fs.volume.retention().configure(Duration::ZERO, "kvm1");
     (0..3).for_each(|_| sweep(&fs));
-    assert_clean(&fs, &*disk);
-    assert!(audit(&*disk).data.is_empty(), "turning retention off has not freed everything");
+    assert_clean(&fs, &disk);
+    assert!(audit(&checkpointed_copy(&fs.volume, &disk)).data.is_empty(), "turning retention off has not freed everything");
 }
 
 #[test]
@@ -259,7 +259,7 @@ fn only_as_many_images_as_needed_are_given_up_and_never_an_open_one() {
     for name in ["first", "second", "third"] {
         delete_allocated(&fs, root(&fs), name, 30 * MIB);
     }
-    fs.volume.refresh_retained().expect("refresh");
+    fs.volume.retention().refresh().expect("refresh");
     assert_eq!(((fs.volume.available().free - statfs(&fs.volume).free) * BLOCK_U64) / MIB, 90);
     let free = free_bytes(&fs);
     assert!(matches!(allocate(&fs, make(&fs, "too large"), free + 100 * MIB), Err(FsError::NoSpace)));
@@ -272,10 +272,10 @@ fn only_as_many_images_as_needed_are_given_up_and_never_an_open_one() {
     let written_mib = (0..).take_while(|n| write(&fs, &writer, n * MIB, &data).is_ok()).count();
     assert!(written_mib >= 77, "only {written_mib} MiB were written");
     assert_eq!(paths(&fs), ["in use"]);
-    assert!(matches!(fs.purge(in_use, retained(&fs)[0].attr.generation), Err(UndeleteError::InUse)));
+    assert!(matches!(fs.undelete().purge(in_use, retained(&fs)[0].attr.generation), Err(UndeleteError::InUse)));
     fs.close(writer);
     close(&fs, file);
-    assert_clean(&fs, &*disk);
+    assert_clean(&fs, &disk);
 }
 
 #[test]
@@ -289,7 +289,7 @@ fn a_volume_without_a_free_block_can_delete_an_image_and_then_create_directories
     assert_eq!(retained(&fs).len(), 1);
     (created..created + 10).for_each(|n| assert!(create(n).is_ok()));
     assert!(retained(&fs).is_empty());
-    assert_clean(&fs, &*disk);
+    assert_clean(&fs, &disk);
 }
 
 #[test]
@@ -297,15 +297,15 @@ fn blocks_that_only_retained_clones_share_count_as_free_and_come_back() {
     let (disk, fs) = retaining();
     let source = make(&fs, "source.raw");
     allocate(&fs, source, 40 * MIB).expect("fallocate");
-    fs.clone_disk(source, make(&fs, "clone.raw")).expect("clone");
-    let retained_mib = || fs.volume.count_retained_blocks().expect("count") * BLOCK_U64 / MIB;
+    fs.snapshots().clone_image(source, make(&fs, "clone.raw")).expect("clone");
+    let retained_mib = || fs.volume.retention().count_retained_blocks().expect("count") * BLOCK_U64 / MIB;
     unlink(&fs, root(&fs), "source.raw");
     assert_eq!(retained_mib(), 0);
     unlink(&fs, root(&fs), "clone.raw");
     assert_eq!(retained_mib(), 40);
     allocate(&fs, make(&fs, "large"), free_bytes(&fs) + 30 * MIB).expect("fallocate");
     assert_eq!(retained_mib(), 0);
-    assert_clean(&fs, &*disk);
+    assert_clean(&fs, &disk);
 }
 
 /// The blocks of the source come back only through a hand-over to the very image that is waiting for them.
@@ -321,24 +321,59 @@ fn copy_on_write_gets_the_space_of_a_deleted_source() {
     };
     overwrite(source);
     let clone = make(&fs, "clone.raw");
-    fs.clone_disk(source, clone).expect("clone");
+    fs.snapshots().clone_image(source, clone).expect("clone");
     allocate(&fs, make(&fs, "filler"), free_bytes(&fs) - 2 * MIB).expect("fallocate");
     unlink(&fs, root(&fs), "source.raw");
     overwrite(clone);
     assert!(retained(&fs).is_empty());
-    assert_clean(&fs, &*disk);
+    assert_clean(&fs, &disk);
 }
 
 #[test]
 fn writing_zeroes_gets_the_space_of_a_deleted_copy() {
     let (_, fs) = retaining();
     let image = Image::full(&fs, "image", 16);
-    fs.clone_disk(image.ino(), make(&fs, "copy")).expect("clone");
+    fs.snapshots().clone_image(image.ino(), make(&fs, "copy")).expect("clone");
     (0..8).for_each(|n| _ = write(&fs, &image.file, n * MIB, &vec![7; MIB as usize]).expect("write"));
     allocate(&fs, make(&fs, "filler"), free_bytes(&fs) - 2 * MIB).expect("fallocate");
     unlink(&fs, root(&fs), "copy");
     let other = open(&fs, make(&fs, "other"), libc::O_RDWR);
     fs.fallocate_wait(&other, libc::FALLOC_FL_ZERO_RANGE, 0, 5 * MIB).expect("write zeroes");
+}
+
+#[test]
+fn a_request_gets_the_space_of_clones_that_were_made_at_different_times() {
+    for sources in [["image", "image", "image"], ["image", "image", "a"]] {
+        let (disk, fs) = retaining();
+        close(&fs, Image::full(&fs, "image", 16).file);
+        for (source, name) in sources.into_iter().zip(["a", "b", "c"]) {
+            let source = lookup(&fs, source).expect("exists").ino;
+            scatter(&fs, source, 2, 9);
+            fs.snapshots().clone_image(source, make(&fs, name)).expect("clone");
+        }
+        allocate(&fs, make(&fs, "filler"), free_bytes(&fs) - 2 * MIB).expect("fallocate");
+        ["image", "b", "c"].into_iter().for_each(|name| unlink(&fs, root(&fs), name));
+        let new = make(&fs, "new");
+        assert!(matches!(allocate(&fs, new, 12 * MIB), Err(FsError::NoSpace)));
+        assert_eq!(paths(&fs).len(), 3, "a live clone still needs the blocks");
+        unlink(&fs, root(&fs), "a");
+        assert!(matches!(allocate(&fs, new, 24 * MIB), Err(FsError::NoSpace)));
+        assert_eq!(fs.volume.retention().retained_blocks() * BLOCK_U64 / MIB, 16);
+        allocate(&fs, new, 12 * MIB).expect("fallocate");
+        assert_clean(&fs, &disk);
+    }
+}
+
+#[test]
+fn a_sparse_copy_that_cannot_fit_costs_no_retained_image() {
+    let (_, fs) = retaining();
+    let image = Image::full(&fs, "image", 26);
+    [0, 2 * MIB].into_iter().for_each(|offset| fs.fallocate_wait(&image.file, 3, offset, MIB).expect("punch"));
+    delete_allocated(&fs, root(&fs), "deleted", 16 * MIB);
+    allocate(&fs, make(&fs, "filler"), free_bytes(&fs) - 2 * MIB).expect("fallocate");
+    let copy = open(&fs, make(&fs, "copy"), libc::O_RDWR);
+    assert!(matches!(fs.copy_range((&image.file, MIB), (&copy, MIB), MIB, false), Err(FsError::NoSpace)));
+    assert_eq!(paths(&fs), ["deleted"]);
 }
 
 #[test]
@@ -364,7 +399,7 @@ fn defragmentation_costs_no_retained_image() {
     fs.run(|tx| op::rename(tx, tx.sb.root_ino, b"image", tenant, b"image", 0)).expect("rename");
     delete_allocated(&fs, tenant, "deleted", 20 * MIB);
     set_limit(21);
-    assert!(matches!(fs.defragment_in_place(image.ino(), 0), Err(FsError::NoSpace)));
+    assert!(matches!(fs.defragmenter().defragment_in_place(image.ino(), 0), Err(FsError::NoSpace)));
     assert_eq!(paths(&fs), ["tenant/deleted"]);
     assert!(image.is_intact());
 }
@@ -372,7 +407,7 @@ fn defragmentation_costs_no_retained_image() {
 #[test]
 fn a_quota_takes_back_its_own_images_whichever_host_has_deleted_them() {
     let all = hosts(2, |_| None);
-    all.iter().for_each(|host| host.fs.volume.set_retention(DAY, "kvm"));
+    all.iter().for_each(|host| host.fs.volume.retention().configure(DAY, "kvm"));
     let deleter = &all[0].fs;
     let writer = &all[1].fs;
     delete_allocated(deleter, root(deleter), "outside", 20 * MIB);
@@ -381,7 +416,7 @@ fn a_quota_takes_back_its_own_images_whichever_host_has_deleted_them() {
     for name in ["a", "b", "c"] {
         delete_allocated(deleter, tenant, name, 20 * MIB);
     }
-    writer.volume.refresh_retained().expect("refresh");
+    writer.volume.retention().refresh().expect("refresh");
     assert_eq!(writer.free_below(tenant).expect("statfs") * BLOCK_U64, 70 * MIB);
     let new = create_in(writer, tenant, "new");
     assert!(matches!(allocate(writer, new, 100 * MIB), Err(FsError::NoSpace)));
@@ -402,7 +437,7 @@ fn a_refused_request_costs_no_linked_clone() {
     allocate(&fs, template, 30 * MIB).expect("fallocate");
     for name in ["a", "b", "c"] {
         let clone = create_in(&fs, tenant, name);
-        fs.clone_disk(template, clone).expect("clone");
+        fs.snapshots().clone_image(template, clone).expect("clone");
         allocate(&fs, clone, MIB).expect("fallocate");
         unlink(&fs, tenant, name);
     }
@@ -416,7 +451,7 @@ fn a_refused_request_costs_no_linked_clone() {
     expect_refusal("fallocate in the quota", allocate(&fs, create_in(&fs, tenant, "large"), 20 * MIB));
     expect_refusal("a small fallocate in the quota", allocate(&fs, create_in(&fs, tenant, "small"), 12 * MIB));
     expect_refusal("rename", fs.run(|tx| op::rename(tx, tx.sb.root_ino, b"outside", tenant, b"moved", 0)));
-    expect_refusal("snapshot", fs.snapshot(&[(outside, create_in(&fs, tenant, "snapshot"))]));
+    expect_refusal("snapshot", fs.snapshots().create(&[(outside, create_in(&fs, tenant, "snapshot"))]));
 }
 
 /// Each of these copies would cost a hand-over, for which the write would have to wait.
@@ -426,7 +461,7 @@ fn a_write_spares_older_images_that_share_all_their_blocks() {
     for name in ["a", "b"] {
         let source = make(&fs, &format!("source of {name}"));
         scatter(&fs, source, 2, 1);
-        fs.clone_disk(source, make(&fs, name)).expect("clone");
+        fs.snapshots().clone_image(source, make(&fs, name)).expect("clone");
         unlink(&fs, root(&fs), name);
     }
     delete_allocated(&fs, root(&fs), "large", free_bytes(&fs) - 2 * MIB);
@@ -435,7 +470,7 @@ fn a_write_spares_older_images_that_share_all_their_blocks() {
     (0..5).for_each(|n| assert_eq!(write(&fs, &writer, n * MIB, &data).expect("write"), 1 << 20));
     close(&fs, writer);
     assert_eq!(paths(&fs), ["a", "b"]);
-    assert_clean(&fs, &*disk);
+    assert_clean(&fs, &disk);
 }
 
 /// The write could be waiting for another host that frees a retained image, and has to read the orphan directory for that.
@@ -443,7 +478,7 @@ fn a_write_spares_older_images_that_share_all_their_blocks() {
 fn a_change_that_waits_for_a_write_does_not_keep_the_orphan_directory() {
     let all = hosts(2, |_| None);
     let fs = &all[0].fs;
-    fs.volume.set_retention(DAY, "kvm");
+    fs.volume.retention().configure(DAY, "kvm");
     let image = [fs.inodes.get_or_insert(make(fs, "image"), &fs.volume.locks)];
     let orphans = lock_names::inode(fs.volume.sb().orphan_dir(0));
     std::thread::scope(|scope| {
@@ -475,7 +510,7 @@ fn buffered_appends_count_toward_the_size_of_a_deleted_image() {
 #[test]
 fn no_power_failure_loses_an_image() {
     let (base, recording, fs) = recorded(false);
-    fs.volume.set_retention(DAY, "kvm1");
+    fs.volume.retention().configure(DAY, "kvm1");
     let names = ["deleted", "replaced", "truncated"];
     for (fill, name) in (1..).zip(names) {
         scatter(&fs, make(&fs, name), TREE_EXTENTS, fill);
@@ -490,7 +525,7 @@ fn no_power_failure_loses_an_image() {
         &|| truncate(&fs, lookup(&fs, "truncated").expect("exists").ino),
         &|| restore(&fs, &retained(&fs)[0], None).expect("restore"),
         &|| unlink(&fs, root(&fs), "purged"),
-        &|| retained(&fs).last().map(|image| fs.purge(image.attr.ino, image.attr.generation)).expect("retained").expect("purge"),
+        &|| retained(&fs).last().map(|image| fs.undelete().purge(image.attr.ino, image.attr.generation)).expect("retained").expect("purge"),
     ];
     for step in steps {
         step();
@@ -501,7 +536,8 @@ fn no_power_failure_loses_an_image() {
     fs.shutdown().expect("shutdown");
     let mut rng = fastrand::Rng::with_seed(1);
     for cut in first..=log.len() {
-        let (disk, then) = replayed(power_cut(&base, &log[..cut], &mut rng));
+        let disk = power_cut(&base, &log[..cut], &mut rng);
+        let (_, then) = replayed(disk.clone());
         sweep(&then);
         let images = retained(&then);
         for (fill, name) in (1..).zip(names) {
@@ -510,7 +546,7 @@ fn no_power_failure_loses_an_image() {
             let [attr] = named.into_iter().chain(kept).collect::<Vec<_>>()[..] else { panic!("cut {cut}: {name} does not exist once") };
             assert!(has_content(&then, attr.ino, TREE_EXTENTS, fill), "cut {cut}: {name}");
         }
-        assert_eq!(findings(&then, &*disk), [""; 0], "cut {cut}");
+        assert_eq!(findings(&then, &disk), [""; 0], "cut {cut}");
         then.stopping.store(true, Ordering::Release);
     }
 }
@@ -524,7 +560,7 @@ fn a_repair_keeps_retained_images_and_rescues_an_unlisted_one() {
     unlink(&fs, root(&fs), "unlisted");
     fs.run(|tx| dir::remove(tx, tx.sb.orphan_dir(0), &retained_entry_name(unlisted))).expect("remove");
     fs.run(|tx| inode::update(tx, named, |i| i.flags |= FLAG_RETAINED)).expect("update");
-    let codes: Vec<String> = findings(&fs, &*disk).iter().map(|finding| finding[..3].to_owned()).collect();
+    let codes: Vec<String> = findings(&fs, &disk).iter().map(|finding| finding[..3].to_owned()).collect();
     assert_eq!(codes, ["P01", "U07"]);
     fs.shutdown().expect("shutdown");
     fs.volume.journal.close().expect("close");

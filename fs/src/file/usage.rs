@@ -1,4 +1,4 @@
-//! What programs read and write: per file, and in total. `luna disks`, `luna top` and the metrics show it.
+//! I/O statistics, per file and in total, for `luna disks`, `luna top` and the metrics.
 //!
 //! Invariant: the data path only adds numbers, after it has sent the reply.
 
@@ -33,8 +33,8 @@ pub(crate) struct FileUsage {
     writes: Transfers,
     /// When the first of these writes ended, in milliseconds since 1970; 0: no write yet.
     first_write_ms: AtomicU64,
-    /// The reads and writes that the kernel has served itself.
-    passed: [Transfers; 2],
+    /// The reads and writes that have bypassed FUSE.
+    bypassed: [Transfers; 2],
     times: Arc<TransferTimes>,
     /// Set only for an attached image whose direct mapping cannot hold all extents.
     region_counts: RwLock<Weak<RegionCounts>>,
@@ -79,12 +79,12 @@ impl Transfers {
 
 impl FileUsage {
     pub(crate) fn new(times: Arc<TransferTimes>) -> Arc<Self> {
-        let (reads, writes, passed) = Default::default();
+        let (reads, writes, bypassed) = Default::default();
         Arc::new(Self {
             reads,
             writes,
             first_write_ms: AtomicU64::new(0),
-            passed,
+            bypassed,
             times,
             region_counts: RwLock::default(),
             has_region_counts: false.into(),
@@ -103,7 +103,7 @@ impl FileUsage {
 
     /// Number of reads and writes that the kernel has served itself.
     pub(super) fn bypassed(&self) -> u64 {
-        self.passed.iter().map(|transfers| transfers.count.load(Relaxed)).sum()
+        self.bypassed.iter().map(|transfers| transfers.count.load(Relaxed)).sum()
     }
 
     /// Number of reads and writes that this process has answered.
@@ -112,8 +112,8 @@ impl FileUsage {
     }
 
     /// Adds what the kernel has served itself: number, bytes and total nanoseconds.
-    pub(super) fn add_passed(&self, reads: [u64; 3], writes: [u64; 3]) {
-        for (to, [count, bytes, nanos]) in self.passed.iter().zip([reads, writes]) {
+    pub(super) fn add_bypassed(&self, reads: [u64; 3], writes: [u64; 3]) {
+        for (to, [count, bytes, nanos]) in self.bypassed.iter().zip([reads, writes]) {
             to.add(count, bytes, nanos);
         }
         if writes[0] > 0 {
@@ -144,8 +144,8 @@ impl FileUsage {
             ino,
             writers,
             first_write_ms,
-            reads: self.reads.sums_with(&self.passed[0]),
-            writes: self.writes.sums_with(&self.passed[1]),
+            reads: self.reads.sums_with(&self.bypassed[0]),
+            writes: self.writes.sums_with(&self.bypassed[1]),
         }
     }
 }

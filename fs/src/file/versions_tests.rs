@@ -5,10 +5,10 @@ use super::tests::{Pair, fresh, make, mounted, mounted_slowly, open, power_cut, 
 use crate::error::FsError;
 use crate::metadata::rule::Rule;
 use crate::metadata::{inode, quota};
-use crate::mount::versions::{File, Readers};
+use crate::mount::file_identity::{File, Readers};
 use crate::mount::{Fs, Rounds};
 use crate::op;
-use crate::testkit::audit;
+use crate::testkit::{audit, checkpointed_copy};
 use crate::volume::{Wait, reaper};
 use luna_format::inode::{FLAG_REAPING, Inode};
 use luna_format::quota::{Amount, NO_LIMIT};
@@ -49,7 +49,7 @@ impl Disks {
                     (disk.ino, Pair { ino: make(fs, &name), bytes: disk.bytes.clone() }, name)
                 });
                 let new: Vec<(u64, Pair, String)> = new.collect();
-                fs.snapshot(&new.iter().map(|(disk, new, _)| (*disk, new.ino)).collect::<Vec<_>>()).expect("snapshot");
+                fs.snapshots().create(&new.iter().map(|(disk, new, _)| (*disk, new.ino)).collect::<Vec<_>>()).expect("snapshot");
                 for (_, new, name) in new {
                     assert!(matches!(fs.open_wait(new.ino, libc::O_RDWR), Err(FsError::ReadOnly)), "a snapshot is open for writing");
                     self.snapshots.push((name, new));
@@ -59,7 +59,7 @@ impl Disks {
                 let all: Vec<&Pair> = self.live.iter().chain(&self.snapshots).map(|d| &d.1).collect();
                 let from = all[rng.usize(..all.len())];
                 let new = Pair { ino: make(fs, &name), bytes: from.bytes.clone() };
-                fs.clone_disk(from.ino, new.ino).expect("clone");
+                fs.snapshots().clone_image(from.ino, new.ino).expect("clone");
                 self.live.push((name, new));
             }
             8 if count < 10 && count > 0 => self.copy(fs, rng, name),
@@ -80,7 +80,7 @@ impl Disks {
 
     fn roll_back(&mut self, fs: &Arc<Fs>, rng: &mut fastrand::Rng, at: usize) {
         let (_, from) = &self.snapshots[rng.usize(..self.snapshots.len())];
-        fs.roll_back(self.live[at].1.ino, from.ino).expect("rollback");
+        fs.snapshots().roll_back(self.live[at].1.ino, from.ino).expect("rollback");
         self.live[at].1.bytes.clone_from(&from.bytes);
     }
 
@@ -88,16 +88,16 @@ impl Disks {
     fn split(&mut self, fs: &Arc<Fs>, rng: &mut fastrand::Rng) {
         let at = rng.usize(..self.live.len());
         let ino = self.live[at].1.ino;
-        let proof = fs.copy_all_inherited(ino);
+        let proof = fs.snapshots().copy_all_inherited(ino);
         match rng.u8(..3) {
-            0 => fs.leave_versions(ino, &proof).expect("leave"),
+            0 => fs.snapshots().leave_versions(ino, &proof).expect("leave"),
             1 if !self.snapshots.is_empty() => self.roll_back(fs, rng, at),
             _ => {}
         }
         self.proofs.push((ino, proof));
         let last = self.proofs.len() - 1;
         let (ino, proof) = &self.proofs[if rng.bool() { last } else { rng.usize(..=last) }];
-        let left = fs.leave_versions(*ino, proof);
+        let left = fs.snapshots().leave_versions(*ino, proof);
         // refused; or another file has its number, perhaps a snapshot
         assert!(matches!(left, Ok(()) | Err(FsError::Stale | FsError::NotFound | FsError::Invalid(_))), "{left:?}");
     }
@@ -152,10 +152,10 @@ fn check_differences(fs: &Arc<Fs>, old: &Pair, new: &Pair) {
         // a small file was copied
         return;
     }
-    let token = String::from_utf8(fs.run(|tx| fs.token(tx, old.ino, 0)).expect("token")).expect("text");
+    let token = String::from_utf8(fs.run(|tx| fs.snapshots().token(tx, old.ino, 0)).expect("token")).expect("text");
     let (mut from, mut changed) = ("0".to_owned(), vec![None; new.bytes.len().div_ceil(4096)]);
     while from != "end" {
-        let page = fs.report(new.ino, format!("user.luna.diff:{token}:{from}").as_bytes(), 0).expect("compare");
+        let page = fs.snapshots().report(new.ino, format!("user.luna.diff:{token}:{from}").as_bytes(), 0).expect("compare");
         for line in std::str::from_utf8(&page).expect("text").lines() {
             match line.split(' ').collect::<Vec<_>>()[..] {
                 [at, len, kind] => {
@@ -182,7 +182,7 @@ pub(super) fn reap(fs: &Arc<Fs>) {
     // The rounds end when one leaves the free space unchanged, so nothing may allocate meanwhile. The last close of a file does, on a worker thread.
     assert!(fs.pool.drain(Duration::from_secs(30)));
     let mut before = None;
-    while before != Some(fs.volume.space().1) || !fs.unswept.lock().is_empty() {
+    while before != Some(fs.volume.space().1) || fs.snapshots().has_postponed_sweeps() {
         before = Some(fs.volume.space().1);
         assert_eq!(reaper::sweep(&fs.volume, 0).expect("sweep").failed, 0);
         // what the successor of a snapshot owns now is freed on a worker thread, perhaps in the next round
@@ -202,8 +202,8 @@ fn reaping_is_complete_although_a_worker_allocates() {
         let root = fs.volume.sb().root_ino;
         let [image, first, second] = ["image", "first", "second"].map(|name| make(&fs, name));
         let [snapshot, clone] = if is_swapped { [second, first] } else { [first, second] };
-        fs.snapshot(&[(image, snapshot)]).expect("snapshot");
-        fs.clone_disk(snapshot, clone).expect("clone");
+        fs.snapshots().create(&[(image, snapshot)]).expect("snapshot");
+        fs.snapshots().clone_image(snapshot, clone).expect("clone");
         for name in ["first", "second"] {
             fs.run(|tx| op::unlink(tx, root, name.as_bytes())).expect("unlink");
         }
@@ -227,7 +227,7 @@ fn delete(fs: &Arc<Fs>, name: &str) {
     let root = fs.volume.sb().root_ino;
     reap(fs);
     let ino = fs.run(|tx| op::lookup(tx, root, name.as_bytes())).expect("lookup").ino;
-    let promised = String::from_utf8(fs.report(ino, b"user.luna.space", 0).expect("count")).expect("text");
+    let promised = String::from_utf8(fs.snapshots().report(ino, b"user.luna.space", 0).expect("count")).expect("text");
     let before = fs.volume.space().1;
     fs.run(|tx| op::unlink(tx, root, name.as_bytes())).expect("unlink");
     reap(fs);
@@ -237,8 +237,7 @@ fn delete(fs: &Arc<Fs>, name: &str) {
 
 /// Number of data and metadata blocks in use.
 fn used(fs: &Arc<Fs>, disk: &MemoryDisk) -> (usize, usize) {
-    fs.volume.checkpoint().expect("checkpoint");
-    let used = audit(disk);
+    let used = audit(&checkpointed_copy(&fs.volume, disk));
     (used.data.len(), used.meta.len())
 }
 
@@ -255,10 +254,10 @@ fn scatter(fs: &Arc<Fs>, pair: &mut Pair, rng: &mut fastrand::Rng, fill: u8) {
 
 /// Checks the volume. Returns the number of files that are part of a snapshot or clone.
 pub(super) fn assert_clean(fs: &Arc<Fs>, disk: &MemoryDisk, seed: u64) -> u64 {
-    fs.volume.checkpoint().expect("checkpoint");
+    let copy = checkpointed_copy(&fs.volume, disk);
     let mut found = Vec::new();
     let options = CheckOptions { overlay_journals: false, ..CheckOptions::default() };
-    let summary = check::run(disk, &options, &mut |f| found.push(f.to_string())).expect("check");
+    let summary = check::run(&copy, &options, &mut |f| found.push(f.to_string())).expect("check");
     found.retain(|f| !f.starts_with('J') && !f.starts_with('C'));
     assert!(found.is_empty(), "seed {seed}: {found:#?}");
     summary.versions
@@ -267,6 +266,27 @@ pub(super) fn assert_clean(fs: &Arc<Fs>, disk: &MemoryDisk, seed: u64) -> u64 {
 #[test]
 fn versions_keep_their_content() {
     (0..8).for_each(|seed| history(seed, None));
+}
+
+/// A sweep or a last close changes metadata on a worker thread, and the background round writes it back, while a test checks the volume.
+#[test]
+fn a_check_is_not_disturbed_by_background_changes() {
+    let memory = fresh();
+    let disk: Arc<dyn Disk> = memory.clone();
+    let fs = mounted(&disk, 1);
+    std::thread::scope(|scope| {
+        let changes = scope.spawn(|| {
+            let mut rng = fastrand::Rng::with_seed(1);
+            for n in 0..100 {
+                let mut pair = Pair { ino: make(&fs, &format!("image{n}")), bytes: Vec::new() };
+                scatter(&fs, &mut pair, &mut rng, 7);
+                fs.volume.checkpoint().expect("checkpoint");
+            }
+        });
+        while !changes.is_finished() {
+            assert_clean(&fs, &memory, 0);
+        }
+    });
 }
 
 #[test]
@@ -365,8 +385,8 @@ fn a_disk_that_is_being_freed_has_no_snapshot() {
     let fs = mounted(&disk, 1);
     let (ino, target) = (make(&fs, "disk"), make(&fs, "snapshot"));
     fs.run(|tx| inode::update(tx, ino, |i| i.flags |= FLAG_REAPING)).expect("update");
-    assert!(matches!(fs.snapshot(&[(ino, target)]), Err(FsError::Stale)));
-    assert!(matches!(fs.clone_disk(ino, target), Err(FsError::Stale)));
+    assert!(matches!(fs.snapshots().create(&[(ino, target)]), Err(FsError::Stale)));
+    assert!(matches!(fs.snapshots().clone_image(ino, target), Err(FsError::Stale)));
 }
 
 /// A host was freeing an inode when another one had already done it, and had used the inode again: for what two clones share.
@@ -377,7 +397,7 @@ fn the_origin_of_clones_is_not_freed_by_a_late_reaper() {
     let mut pair = Pair { ino: make(&fs, "disk"), bytes: Vec::new() };
     scatter(&fs, &mut pair, &mut fastrand::Rng::with_seed(1), 7);
     let clone = Pair { ino: make(&fs, "clone"), bytes: pair.bytes.clone() };
-    fs.clone_disk(pair.ino, clone.ino).expect("clone");
+    fs.snapshots().clone_image(pair.ino, clone.ino).expect("clone");
     let origin = fs.run(|tx| Ok(inode::get(tx, clone.ino)?.origin)).expect("origin");
     assert_eq!(reaper::free_marked(&fs.volume, origin).expect("free"), reaper::Reaped::NotOrphan);
     assert_eq!(fs.run(|tx| Ok(inode::get(tx, origin)?.children)).expect("it still exists"), 2);
@@ -390,12 +410,12 @@ fn a_command_does_not_use_a_file_that_got_the_number_of_its_own() {
     let disk: Arc<dyn Disk> = fresh();
     let fs = mounted(&disk, 1);
     let (ino, snapshot) = (make(&fs, "disk"), make(&fs, "snapshot"));
-    fs.snapshot(&[(ino, snapshot)]).expect("snapshot");
+    fs.snapshots().create(&[(ino, snapshot)]).expect("snapshot");
     let file = |ino| fs.run(|tx| Ok(File::new(ino, inode::get(tx, ino)?.generation))).expect("generation");
     let (to, from) = (file(ino), file(snapshot));
-    assert!(matches!(fs.roll_back_file(to, File::new(from.ino, from.generation - 1)), Err(FsError::Stale)));
-    assert!(matches!(fs.roll_back_file(File::new(to.ino, to.generation + 1), from), Err(FsError::Stale)));
-    fs.roll_back_file(to, from).expect("rollback");
+    assert!(matches!(fs.snapshots().roll_back_file(to, File::new(from.ino, from.generation - 1)), Err(FsError::Stale)));
+    assert!(matches!(fs.snapshots().roll_back_file(File::new(to.ino, to.generation + 1), from), Err(FsError::Stale)));
+    fs.snapshots().roll_back_file(to, from).expect("rollback");
 }
 
 fn empty(fs: &Arc<Fs>, ino: u64) {
@@ -413,28 +433,28 @@ fn a_proof_ends_when_the_disk_borrows_again() {
     let mut template = Pair { ino: make(&fs, "template"), bytes: Vec::new() };
     scatter(&fs, &mut template, &mut fastrand::Rng::with_seed(1), 7);
     let snapshot = Pair { ino: make(&fs, "snapshot"), bytes: template.bytes.clone() };
-    fs.snapshot(&[(template.ino, snapshot.ino)]).expect("snapshot");
+    fs.snapshots().create(&[(template.ino, snapshot.ino)]).expect("snapshot");
     let own = make(&fs, "own");
-    fs.clone_disk(snapshot.ino, own).expect("clone");
+    fs.snapshots().clone_image(snapshot.ino, own).expect("clone");
     let search = || {
         empty(&fs, own);
-        fs.search_inherited(own).expect("search").expect_err("it borrows nothing")
+        fs.snapshots().search_inherited(own).expect("search").expect_err("it borrows nothing")
     };
     let refuse = |proof: &str, after: &str| {
-        let left = fs.leave_versions(own, proof);
+        let left = fs.snapshots().leave_versions(own, proof);
         assert!(matches!(left, Err(FsError::Stale)), "{left:?}, although there was {after}");
     };
     let proof = search();
-    fs.roll_back(own, snapshot.ino).expect("rollback");
+    fs.snapshots().roll_back(own, snapshot.ino).expect("rollback");
     refuse(&proof, "a rollback");
     let proof = search();
-    fs.roll_back(own, snapshot.ino).expect("rollback");
+    fs.snapshots().roll_back(own, snapshot.ino).expect("rollback");
     let target = make(&fs, "another");
-    fs.snapshot(&[(own, target)]).expect("snapshot");
+    fs.snapshots().create(&[(own, target)]).expect("snapshot");
     refuse(&proof, "a rollback and a snapshot");
     // hosts with an older version give it the same birth number again
     let (proof, before) = (search(), fs.run(|tx| Ok(inode::get(tx, own)?.birth)).expect("birth"));
-    fs.roll_back(own, snapshot.ino).expect("rollback");
+    fs.snapshots().roll_back(own, snapshot.ino).expect("rollback");
     fs.run(|tx| inode::update(tx, own, |i| i.birth = before)).expect("update");
     refuse(&proof, "a rollback on a host with an older version");
     let mut own = Pair { ino: own, bytes: snapshot.bytes.clone() };
@@ -452,17 +472,17 @@ fn a_proof_ends_with_the_file() {
     let mut template = Pair { ino: make(&fs, "template"), bytes: Vec::new() };
     scatter(&fs, &mut template, &mut fastrand::Rng::with_seed(1), 7);
     let snapshot = make(&fs, "snapshot");
-    fs.snapshot(&[(template.ino, snapshot)]).expect("snapshot");
+    fs.snapshots().create(&[(template.ino, snapshot)]).expect("snapshot");
     let old = make(&fs, "old");
-    fs.clone_disk(snapshot, old).expect("clone");
+    fs.snapshots().clone_image(snapshot, old).expect("clone");
     empty(&fs, old);
-    let proof = fs.search_inherited(old).expect("search").expect_err("it borrows nothing");
+    let proof = fs.snapshots().search_inherited(old).expect("search").expect_err("it borrows nothing");
     fs.run(|tx| op::unlink(tx, root, b"old")).expect("unlink");
     reap(&fs);
     fs.volume.checkpoint().expect("checkpoint");
     let new = (0..1000).map(|n| make(&fs, &format!("new{n}"))).find(|ino| *ino == old).expect("the number is reused");
-    fs.clone_disk(snapshot, new).expect("clone");
-    assert!(matches!(fs.leave_versions(new, &proof), Err(FsError::Stale)));
+    fs.snapshots().clone_image(snapshot, new).expect("clone");
+    assert!(matches!(fs.snapshots().leave_versions(new, &proof), Err(FsError::Stale)));
 }
 
 /// A user keeps a token for later. Then the owner of the disk closes it, and writes secrets.
@@ -474,9 +494,9 @@ fn a_token_ends_with_the_right_to_read() {
     let mut count = 0;
     let mut clone = |token: &[u8], caller: u32| {
         count += 1;
-        fs.make_version(make(&fs, &format!("clone{count}")), &[b"clone ".as_slice(), token].concat(), caller)
+        fs.snapshots().make_version(make(&fs, &format!("clone{count}")), &[b"clone ".as_slice(), token].concat(), caller)
     };
-    let token = |caller| fs.run(|tx| fs.token(tx, ino, caller)).expect("token");
+    let token = |caller| fs.run(|tx| fs.snapshots().token(tx, ino, caller)).expect("token");
     let old = token(7);
     clone(&old, 7).expect("several clones");
     clone(&old, 7).expect("with one token");
@@ -490,14 +510,14 @@ fn a_token_ends_with_the_right_to_read() {
     }
     let (i, now) = (fs.run(|tx| inode::get(tx, ino)).expect("inode"), fs.volume.monotonic());
     let readers = Readers::of(i.mode, i.uid, i.gid);
-    let ended = fs.write_token((ino, i.generation), readers, now, 7);
+    let ended = fs.snapshots().write_token((ino, i.generation), readers, now, 7);
     assert!(matches!(clone(ended.as_bytes(), 7), Err(FsError::Stale)), "a token of yesterday");
     // one user announces a snapshot, and another one asks for all of the group
     let announce = [b"announce ".as_slice(), &token(7), b" 5"].concat();
-    fs.make_version(make(&fs, "first"), &announce, 7).expect("announce");
-    let theirs = fs.run(|tx| fs.token(tx, other, 8)).expect("token");
+    fs.snapshots().make_version(make(&fs, "first"), &announce, 7).expect("announce");
+    let theirs = fs.run(|tx| fs.snapshots().token(tx, other, 8)).expect("token");
     let all = [b"snapshot ".as_slice(), &theirs, b" 5 2"].concat();
-    assert!(matches!(fs.make_version(make(&fs, "second"), &all, 8), Err(FsError::Stale)), "the disk of another user");
+    assert!(matches!(fs.snapshots().make_version(make(&fs, "second"), &all, 8), Err(FsError::Stale)), "the disk of another user");
 }
 
 /// It would be its own origin, so it could not be deleted.
@@ -506,9 +526,9 @@ fn a_file_is_no_snapshot_of_itself() {
     let disk: Arc<dyn Disk> = fresh();
     let fs = mounted(&disk, 1);
     let ino = make(&fs, "file");
-    assert!(matches!(fs.snapshot(&[(ino, ino)]), Err(FsError::Invalid(_))));
-    assert!(matches!(fs.clone_disk(ino, ino), Err(FsError::Invalid(_))));
-    assert!(matches!(fs.roll_back(ino, ino), Err(FsError::Invalid(_))));
+    assert!(matches!(fs.snapshots().create(&[(ino, ino)]), Err(FsError::Invalid(_))));
+    assert!(matches!(fs.snapshots().clone_image(ino, ino), Err(FsError::Invalid(_))));
+    assert!(matches!(fs.snapshots().roll_back(ino, ino), Err(FsError::Invalid(_))));
 }
 
 /// What a program has appended to the new file is only in memory. It must not be lost.
@@ -519,7 +539,7 @@ fn a_file_with_buffered_data_does_not_become_a_snapshot() {
     let (ino, target) = (make(&fs, "disk"), make(&fs, "snapshot"));
     let f = open(&fs, target, libc::O_RDWR);
     assert_eq!(write(&fs, &f, 0, &[7; 9000]).expect("write"), 9000);
-    assert!(matches!(fs.snapshot(&[(ino, target)]), Err(FsError::Invalid(_))));
+    assert!(matches!(fs.snapshots().create(&[(ino, target)]), Err(FsError::Invalid(_))));
     fs.close_file(f);
     Pair { ino: target, bytes: vec![7; 9000] }.check_all(&fs);
 }
@@ -597,10 +617,10 @@ fn check_promises(fs: &Arc<Fs>, promises: &[Promise], cut: usize, seed: u64) {
 
 /// Blocks may be left over after a crash, and the next fsck frees them.
 pub(super) fn assert_no_errors(fs: &Arc<Fs>, disk: &MemoryDisk, seed: u64, cut: usize) {
-    fs.volume.checkpoint().expect("checkpoint");
+    let copy = checkpointed_copy(&fs.volume, disk);
     let mut found = Vec::new();
     let options = CheckOptions { overlay_journals: false, ..CheckOptions::default() };
-    check::run(disk, &options, &mut |f| found.push(f.to_string())).expect("check");
+    check::run(&copy, &options, &mut |f| found.push(f.to_string())).expect("check");
     found.retain(|f| !["J", "C", "U03", "U04"].iter().any(|code| f.starts_with(code)));
     assert!(found.is_empty(), "seed {seed}, cut {cut} of the log: {found:#?}");
 }

@@ -8,14 +8,14 @@
 //! - A write-back of mapped pages passes the gate, because the release of a lock may wait for it.
 
 use super::OpenFile;
-use super::io::{FROZEN_FOR_COPY, FileIo};
+use super::io::{FROZEN, FileIo};
 use super::limiter::Job;
 use super::open_inode::OpenInode;
 use super::write::pending::WriteReply;
 use super::write::request::WriteOptions;
 use crate::error::FsError;
 use crate::metadata::transaction::LockModes;
-use crate::volume::{Needs, Wait};
+use crate::volume::{Needs, Ticket, Wait};
 use luna_dlm::{Hold, Mode};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -26,17 +26,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl FileIo {
     pub(crate) fn is_gate_closed(&self) -> bool {
-        self.frozen.load(Ordering::Acquire) & FROZEN_FOR_COPY != 0
+        self.unbuffered_reasons.load(Ordering::Acquire) & FROZEN != 0
     }
 
     /// From now on, new writes wait and no append buffer opens.
     pub(crate) fn close_gate(&self) {
-        self.frozen.fetch_or(FROZEN_FOR_COPY, Ordering::AcqRel);
+        self.unbuffered_reasons.fetch_or(FROZEN, Ordering::AcqRel);
     }
 
     /// Starts the waiting writes, in the order of their arrival.
     pub(crate) fn open_gate(self: &Arc<Self>) {
-        self.frozen.fetch_and(!FROZEN_FOR_COPY, Ordering::AcqRel);
+        self.unbuffered_reasons.fetch_and(!FROZEN, Ordering::AcqRel);
         let writes = std::mem::take(&mut *self.gated_writes.lock());
         let io = Arc::clone(self);
         self.pool.spawn_disk(move || {
@@ -45,22 +45,23 @@ impl FileIo {
         });
     }
 
-    /// [`Self::write`], as soon as the gate is open.
+    /// [`Self::write_for`], as soon as the gate is open.
     pub(super) fn write_through_gate(
         self: &Arc<Self>,
         file: &Arc<OpenFile>,
         offset: u64,
         data: &[u8],
         options: WriteOptions,
+        ticket: Ticket,
         reply: impl WriteReply,
     ) {
         if !self.is_gate_closed() || options.is_writeback {
-            return self.write(file, offset, data, options, reply);
+            return self.write_for(file, offset, data, options, ticket, reply);
         }
         let io = Arc::clone(self);
         let file = Arc::clone(file);
         let data = self.copies.copy(data);
-        self.run_when_open(Box::new(move || io.write(&file, offset, data.bytes(), options, reply)));
+        self.run_when_open(Box::new(move || io.write_for(&file, offset, data.bytes(), options, ticket, reply)));
     }
 
     #[cold]
@@ -93,10 +94,10 @@ impl FileIo {
         Ok(())
     }
 
-    /// Waits for the writes to a file that have passed the gate, ends kernel bypass for it, and stores its modification time.
+    /// Waits for the writes to a file that have passed the gate, ends FUSE bypass for it, and stores its modification time.
     pub(crate) fn finish_writes_to(&self, inode: &Arc<OpenInode>) -> Result<(), FsError> {
         // A host that has only overwritten data may not have the lock for changing metadata yet.
-        self.volume.wait_for_thaw()?;
+        self.volume.wait_until_changes_allowed()?;
         let hold = self.hold_exclusively(inode)?;
         let _io_guard = self.lock_exclusive(inode);
         let held = LockModes::from([(*inode.handle.name(), hold.mode())]);

@@ -108,7 +108,7 @@ fn zeroes_make_holes_of_shared_blocks_beside_a_direct_mapping() {
     let file = disk(host);
     (1..6).for_each(|block| write(host, &file, block));
     let snapshot = create(host, "snapshot");
-    host.fs.snapshot(&[(file.ino(), snapshot)]).expect("snapshot");
+    host.fs.snapshots().create(&[(file.ino(), snapshot)]).expect("snapshot");
     let original = content(&host.fs, &file);
     let blocks = used_blocks(&host.fs, &file);
     let attached = host.fs.attach(&file).expect("attach");
@@ -185,7 +185,7 @@ fn zeroes_may_overlap_copy_on_writes_in_flight() {
     let _attached = fs.attach(&file).expect("attach");
     for round in 0..10 {
         fs.pwrite(&file, 0, &[1; SIZE as usize], |_| ()).expect("write");
-        fs.snapshot(&[(file.ino(), create(format!("snapshot {round}")))]).expect("snapshot");
+        fs.snapshots().create(&[(file.ino(), create(format!("snapshot {round}")))]).expect("snapshot");
         let (reply, replies) = mpsc::channel();
         for block in 0..BLOCKS {
             for byte in if round % 2 == 0 { [2, 0, 2] } else { [0, 2, 0] } {

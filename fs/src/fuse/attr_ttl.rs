@@ -9,12 +9,12 @@
 //!
 //! - The reply that creates the inode in the kernel (lookup, create) can be overtaken by a notification, which then finds nothing to
 //!   invalidate.
-//! - The kernel marks the attributes as valid before it stores their values. Another program could read the old values in between.
+//! - The kernel marks the attributes as valid before it stores their values. Another application could read the old values in between.
 //!
-//! A third gap concerns link counts. After an unlink, the kernel decrements its cached link count when the calling program continues. A
+//! A third gap concerns link counts. After an unlink, the kernel decrements its cached link count when the calling application continues. A
 //! lookup in between has already stored the new count. So the count could reach 0 for a file that still has a name, and the kernel would
-//! refuse link(2) with ENOENT. Therefore a lookup of a file that lost a name through this mount reports one link more. Programs never see
-//! this number: such a reply is not cached, so stat(2) sends a request.
+//! refuse link(2) with ENOENT. Therefore a lookup of a file that lost a name through this mount reports one link more. Applications never
+//! see this number: such a reply is not cached, so stat(2) sends a request.
 //!
 //! Invariant: attributes are not cached without PR, nor from the first replies after the lock was granted. Names are never cached (`docs/internals/decisions.md`, 5).
 
@@ -33,11 +33,11 @@ use std::time::{Duration, Instant};
 pub(super) const NO_TTL: Duration = Duration::ZERO;
 /// How long the kernel may cache attributes that are protected by a lock. Limits the effect of a gap that is not known yet.
 const TTL: Duration = Duration::from_secs(1);
-/// Minimum time since the first reply for the inode. A program needs far less to receive a reply.
+/// Minimum time since the first reply for the inode. An application needs far less to receive a reply.
 const MIN_AGE: Duration = Duration::from_millis(50);
 
-/// Whether the kernel may cache the attributes: the operation has the inode in PR or EX, so that no other host can change it. A program may
-/// write to a file without data through mapped pages, which sends no request.
+/// Whether the kernel may cache the attributes: the operation has the inode in PR or EX, so that no other host can change it. An
+/// application may write to a file without data through mapped pages, which sends no request.
 pub(super) fn may_cache(tx: &Tx<'_>, a: &Attr) -> bool {
     tx.has(&lock_names::inode(a.ino), Mode::Pr) && !a.is_hole()
 }
@@ -83,6 +83,11 @@ impl AttributeTtls {
         let mut answered = self.answered.lock();
         answered.remove(&ino);
         shrink_if_sparse(&mut answered);
+    }
+
+    /// The kernel did not get a reply, because its request was abandoned. The minimum age must not count from it.
+    pub(super) fn reply_dropped(&self, ino: Ino) {
+        self.lock_released(ino);
     }
 
     /// The kernel has forgotten the inode.

@@ -2,6 +2,7 @@
 //!
 //! Invariant: inode numbers are the same on both sides, except for the root directory: FUSE calls it 1. Block 1 is never an inode.
 
+use super::killable::{Killable, Reply};
 use crate::error::FsError;
 use crate::op::{Attr, When};
 use fuser::{Errno, FileAttr, FileType, Generation, INodeNo, ReplyEmpty, ReplyXattr, TimeOrNow};
@@ -18,7 +19,7 @@ pub(super) fn to_ino(n: INodeNo, root: Ino) -> Ino {
     if n.0 == 1 { root } else { n.0 }
 }
 
-/// The errno of an error. Damage and LUN errors are logged here: all requests of programs pass through this function.
+/// The errno of an error. Damage and LUN errors are logged here, because the replies that report them pass through this function.
 pub(super) fn errno(e: &FsError) -> Errno {
     match e {
         FsError::Corrupt(_) | FsError::Damaged { .. } | FsError::Lun(_) | FsError::Invalid("operation restarted without end") => {
@@ -29,27 +30,33 @@ pub(super) fn errno(e: &FsError) -> Errno {
     Errno::from_i32(e.errno())
 }
 
-/// Replies to a request that returns no data.
-pub(super) fn reply_empty(got: Result<(), FsError>, reply: ReplyEmpty) {
+/// Replies with an error, or lets `send` reply with a value. Does nothing if the request was abandoned.
+pub(super) fn reply_with<T, R: Reply>(got: Result<T, FsError>, reply: Killable<R>, send: impl FnOnce(T, R)) {
+    let Some(reply) = reply.take() else { return };
     match got {
-        Ok(()) => reply.ok(),
-        Err(e) => reply.error(errno(&e)),
+        Ok(value) => send(value, reply),
+        Err(e) => reply.fail(errno(&e)),
     }
 }
 
-/// Replies to setxattr(2). The kernel makes EOPNOTSUPP of EAGAIN there. For a command, that would mean that the volume has no snapshots.
-pub(super) fn reply_setxattr(got: Result<(), FsError>, reply: ReplyEmpty) {
+/// Replies to a request that returns no data.
+pub(super) fn reply_empty(got: Result<(), FsError>, reply: Killable<ReplyEmpty>) {
+    reply_with(got, reply, |(), reply| reply.ok());
+}
+
+/// Replies to setxattr(2). The kernel turns EAGAIN into EOPNOTSUPP there, which a command would take to mean that the volume does not
+/// support snapshots.
+pub(super) fn reply_setxattr(got: Result<(), FsError>, reply: Killable<ReplyEmpty>) {
     reply_empty(got.map_err(|e| if matches!(e, FsError::WouldBlock) { FsError::Busy } else { e }), reply);
 }
 
-/// Replies with an extended attribute, or with its length if the program asks for that (`size` is 0).
-pub(super) fn reply_xattr(got: Result<Vec<u8>, FsError>, size: u32, reply: ReplyXattr) {
-    match got {
-        Ok(v) if size == 0 => reply.size(v.len() as u32),
-        Ok(v) if v.len() <= size as usize => reply.data(&v),
-        Ok(_) => reply.error(Errno::from_i32(libc::ERANGE)),
-        Err(e) => reply.error(errno(&e)),
-    }
+/// Replies with an extended attribute, or with its length if the application asks for that (`size` is 0).
+pub(super) fn reply_xattr(got: Result<Vec<u8>, FsError>, size: u32, reply: Killable<ReplyXattr>) {
+    reply_with(got, reply, |value, reply| match size {
+        0 => reply.size(value.len() as u32),
+        _ if value.len() <= size as usize => reply.data(&value),
+        _ => reply.error(Errno::from_i32(libc::ERANGE)),
+    });
 }
 
 /// The file type in a mode.

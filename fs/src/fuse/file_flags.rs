@@ -3,7 +3,8 @@
 //! Linux has two interfaces for them, with different bits. The kernel uses both, whichever one the application called.
 
 use super::attr_ttl::read_needs;
-use super::convert::errno;
+use super::convert::reply_with;
+use super::killable::Killable;
 use super::request::FuseRequest;
 use crate::error::FsError;
 use crate::metadata::inode;
@@ -49,7 +50,7 @@ impl Interface {
 
 impl FuseRequest<'_> {
     /// Replies to an ioctl. `out_len` is the length of the result that the kernel expects.
-    pub(super) fn ioctl(&self, ino: Ino, command: u32, argument: &[u8], out_len: usize, caller: Cred, reply: ReplyIoctl) {
+    pub(super) fn ioctl(&self, ino: Ino, command: u32, argument: &[u8], out_len: usize, caller: Cred, reply: Killable<ReplyIoctl>) {
         match command {
             FS_IOC_GETFLAGS => self.get_flags(ino, FLAGS, out_len, reply),
             FS_IOC_FSGETXATTR => self.get_flags(ino, FSXATTR, out_len, reply),
@@ -59,12 +60,12 @@ impl FuseRequest<'_> {
         }
     }
 
-    fn get_flags(&self, ino: Ino, interface: Interface, len: usize, reply: ReplyIoctl) {
+    fn get_flags(&self, ino: Ino, interface: Interface, len: usize, reply: Killable<ReplyIoctl>) {
         let read = self.checked([ino], move |tx| Ok(interface.encode(inode::get(tx, ino)?.flags, len)));
         self.run_op_with(read_needs(ino), read, move |_, got| send(got, reply));
     }
 
-    fn set_flags(&self, ino: Ino, flags: Result<u32, FsError>, caller: Cred, reply: ReplyIoctl) {
+    fn set_flags(&self, ino: Ino, flags: Result<u32, FsError>, caller: Cred, reply: Killable<ReplyIoctl>) {
         match flags {
             Ok(flags) => self.run_on_file(
                 ino,
@@ -76,9 +77,6 @@ impl FuseRequest<'_> {
     }
 }
 
-fn send(got: Result<Vec<u8>, FsError>, reply: ReplyIoctl) {
-    match got {
-        Ok(result) => reply.ioctl(0, &result),
-        Err(error) => reply.error(errno(&error)),
-    }
+fn send(got: Result<Vec<u8>, FsError>, reply: Killable<ReplyIoctl>) {
+    reply_with(got, reply, |result, reply| reply.ioctl(0, &result));
 }

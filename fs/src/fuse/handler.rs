@@ -6,13 +6,15 @@
 
 use super::attr_ttl::{NO_TTL, may_cache, read_needs};
 use super::caller::{self, cred};
-use super::convert::{self, attr, errno, new_time, reply_empty, reply_setxattr, reply_xattr, to_fuse, to_ino};
+use super::convert::{self, attr, errno, new_time, reply_empty, reply_setxattr, reply_with, reply_xattr, to_fuse, to_ino};
+use super::creating::Creation;
 use super::locks;
-use super::opening::{check_existing, fopen_flags, open_checked, open_in_pool};
-use super::request::{FuseHandler, RunOn, when_durable};
+use super::opening::{fopen_flags, open_checked};
+use super::request::{FuseHandler, RunOn};
 use super::signals::is_killed;
-use crate::error::{FsError, Stop};
-use crate::file::{OpenMode, SECTOR, Search, WriteOptions};
+use super::transfers::Transfer;
+use crate::error::FsError;
+use crate::file::{OpenMode, Search};
 use crate::metadata::name_hints::Hint;
 use crate::metadata::transaction::Tx;
 use crate::metadata::xattr;
@@ -20,10 +22,9 @@ use crate::metadata::{inode, protection};
 use crate::mount::Fs;
 use crate::mount::access::ContentChange;
 use crate::mount::quotas::QUOTA;
-use crate::mount::sharing::is_report;
-use crate::mount::versions::{MAKE, TOKEN};
+use crate::mount::snapshots::{MAKE, TOKEN, is_report};
 use crate::op::{self, Attr, SetAttr};
-use crate::volume::{Needs, RunResult, Wait};
+use crate::volume::Wait;
 use fuser::{
     AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags, IoctlFlags, KernelConfig,
     LockOwner, OpenFlags, Owner, PollEvents, PollFlags, PollNotifier, RenameFlags, ReplyAttr, ReplyBmap, ReplyCreate, ReplyData,
@@ -43,14 +44,8 @@ use std::time::SystemTime;
 
 /// Directory entries read per transaction.
 const DIR_PAGE: usize = 256;
-/// Steps of a search for data or holes, after which it checks whether the program is still there.
-const MANY_STEPS: u32 = 64;
-
-/// Whether a transfer with O_DIRECT is one of parts of sectors. A local file system refuses it, and QEMU relies on that: it finds out in this
-/// way what it may write. Otherwise it writes 4096 bytes for each sector of a guest, with old data of the sectors beside it.
-fn is_misaligned(flags: OpenFlags, offset_or_len: u64) -> bool {
-    flags.0 & libc::O_DIRECT != 0 && !offset_or_len.is_multiple_of(SECTOR)
-}
+/// How many steps of SEEK_DATA or SEEK_HOLE run between checks whether the caller was killed.
+const STEPS_PER_KILL_CHECK: u32 = 64;
 
 impl Filesystem for FuseHandler {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
@@ -68,7 +63,7 @@ impl Filesystem for FuseHandler {
             // This is requested at every feature level, because the level can be raised while the volume is mounted.
             InitFlags::FUSE_POSIX_ACL,
             InitFlags::FUSE_EXPORT_SUPPORT,
-            // MAP_SHARED through handles that bypass the page cache
+            // This allows MAP_SHARED on handles that bypass the page cache.
             InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP,
         ];
         for flag in wanted {
@@ -77,8 +72,8 @@ impl Filesystem for FuseHandler {
             }
         }
         let _ = config.set_max_write(1 << 20);
-        if let Err(most) = config.set_max_readahead(1 << 20) {
-            let _ = config.set_max_readahead(most);
+        if let Err(max_bytes) = config.set_max_readahead(1 << 20) {
+            let _ = config.set_max_readahead(max_bytes);
         }
         // Requests that wait for a lock count against this limit, and releasing that lock may need another request. So never reach it.
         let _ = config.set_max_background(u16::MAX);
@@ -86,9 +81,10 @@ impl Filesystem for FuseHandler {
         Ok(())
     }
 
-    fn lookup(&self, _req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let request = self.begin();
-        let (parent, name) = (to_ino(parent, self.root), name.as_bytes().to_vec());
+    fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let (request, reply) = self.begin_killable(req, reply);
+        let parent = to_ino(parent, self.root);
+        let name = name.as_bytes().to_vec();
         // The kernel resolves `.` in paths itself, and asks for it only to find the file of a file handle.
         if name == b"." {
             return request.run_handle_lookup(parent, reply);
@@ -101,24 +97,26 @@ impl Filesystem for FuseHandler {
         request.run_lookup(parent, request.checked([parent], body), reply);
     }
 
-    fn getattr(&self, _req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
-        let request = self.begin();
-        let (ino, root) = (to_ino(ino, self.root), self.root);
+    fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
+        let (request, reply) = self.begin_killable(req, reply);
+        let ino = to_ino(ino, self.root);
+        let root = self.root;
         if ino == root {
             return self.root_attributes.getattr(&self.fs, &self.ttls, reply);
         }
-        let (fs, ttls, known) = (Arc::clone(&self.fs), Arc::clone(&self.ttls), Arc::clone(&self.known));
+        let fs = Arc::clone(&self.fs);
+        let ttls = Arc::clone(&self.ttls);
+        let known = Arc::clone(&self.known);
         request.run_op_with(
             read_needs(ino),
             request.checked([ino], move |tx| {
                 op::getattr(tx, ino).map(|a| (fs.with_pending_writes(a), ttls.attribute_ttl(ino, may_cache(tx, &a))))
             }),
-            move |_, got| match got {
-                Ok((a, valid)) => {
+            move |_, got| {
+                reply_with(got, reply, |(a, ttl), reply| {
                     known.update(&a);
-                    reply.attr(&valid, &attr(&a, root));
-                }
-                Err(e) => reply.error(errno(&e)),
+                    reply.attr(&ttl, &attr(&a, root));
+                });
             },
         );
     }
@@ -148,90 +146,97 @@ impl Filesystem for FuseHandler {
         kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
-        let request = self.begin();
-        let (ino, root, cred) = (to_ino(ino, self.root), self.root, cred(req, 0));
+        let (request, reply) = self.begin_killable(req, reply);
+        let ino = to_ino(ino, self.root);
+        let root = self.root;
+        let cred = cred(req, 0);
         let ctime = ctime.map(|t| op::When::Set(convert::nanos(t)));
         let set = SetAttr { mode, uid, gid, atime: atime.map(new_time), mtime: mtime.map(new_time), ctime };
-        let (known, told) = (Arc::clone(&self.known), Arc::clone(&self.known));
-        let done = move |got: Result<Attr, FsError>| match got {
-            Ok(a) => {
+        let known = Arc::clone(&self.known);
+        let told = Arc::clone(&self.known);
+        let done = move |got: Result<Attr, FsError>| {
+            reply_with(got, reply, |a, reply| {
                 told.update(&a);
                 reply.attr(&NO_TTL, &attr(&a, root));
-            }
-            Err(e) => reply.error(errno(&e)),
+            });
         };
+        let fs = Arc::clone(&self.fs);
         if let Some(size) = size {
+            // After an asynchronous write past the end of a file has failed, the kernel truncates the file to the size that it knows. If that write
+            // was abandoned while it waited for another host, this would remove what that host has appended.
+            if self.watcher.has_abandoned() && is_killed(req.pid()) {
+                return done(Err(FsError::Interrupted));
+            }
+            let ticket = request.ticket.clone();
             let inode = self.fs.inodes.get_or_insert(ino, &self.fs.volume.locks);
             let first = move |tx: &mut Tx<'_>| {
                 known.check_generation(tx, ino)?;
-                protection::require_unprotected(&inode::get(tx, ino)?)
+                protection::require_unprotected(&inode::get(tx, ino)?)?;
+                Ok(ticket.pin()?)
             };
-            let fs = Arc::clone(&self.fs);
             let then = move |tx: &mut Tx<'_>| {
                 let a = if set == SetAttr::default() { op::getattr(tx, ino)? } else { op::setattr(tx, ino, &set, &cred)? };
                 Ok(fs.with_pending_writes(a))
             };
             return self.fs.io.resize(inode, (size, kill_suid_gid), first, then, done);
         }
-        request.run_work(
-            RunOn::FuseThread,
-            move |fs, wait| {
-                let body = |tx: &mut Tx<'_>| {
-                    let a = op::setattr(tx, ino, &set, &cred)?;
-                    known.check_generation(tx, ino).map(|()| fs.with_pending_writes(a))
-                };
-                Ok(match fs.volume.run_with(&mut Needs::new(), wait, body)? {
-                    RunResult::Done(a, _) => Some(a),
-                    RunResult::WouldWait => None,
-                })
-            },
-            move |_, got| done(got),
-        );
+        let body = move |tx: &mut Tx<'_>| {
+            let a = op::setattr(tx, ino, &set, &cred)?;
+            known.check_generation(tx, ino).map(|()| fs.with_pending_writes(a))
+        };
+        request.run_op(body, move |_, got| done(got));
     }
 
-    fn readlink(&self, _req: &Request, ino: INodeNo, reply: ReplyData) {
-        let request = self.begin();
+    fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
+        let (request, reply) = self.begin_killable(req, reply);
         let ino = to_ino(ino, self.root);
-        request.run_op(request.checked([ino], move |tx| op::readlink(tx, ino)), move |_, got| match got {
-            Ok(target) => reply.data(&target),
-            Err(e) => reply.error(errno(&e)),
+        request.run_op(request.checked([ino], move |tx| op::readlink(tx, ino)), move |_, got| {
+            reply_with(got, reply, |target, reply| reply.data(&target));
         });
     }
 
     fn mknod(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, rdev: u32, _owner: Owner, reply: ReplyEntry) {
-        let request = self.begin();
-        let (parent, name, cred) = (to_ino(parent, self.root), name.as_bytes().to_vec(), cred(req, umask));
+        let (request, reply) = self.begin_killable(req, reply);
+        let parent = to_ino(parent, self.root);
+        let name = name.as_bytes().to_vec();
+        let cred = cred(req, umask);
         request.run_new_entry(request.checked([parent], move |tx| op::create(tx, parent, &name, mode, rdev, &cred)), reply);
     }
 
     fn mkdir(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, _owner: Owner, reply: ReplyEntry) {
-        let request = self.begin();
-        let (parent, name, cred) = (to_ino(parent, self.root), name.as_bytes().to_vec(), cred(req, umask));
+        let (request, reply) = self.begin_killable(req, reply);
+        let parent = to_ino(parent, self.root);
+        let name = name.as_bytes().to_vec();
+        let cred = cred(req, umask);
         request.run_new_entry(request.checked([parent], move |tx| op::mkdir(tx, parent, &name, mode, &cred)), reply);
     }
 
-    fn unlink(&self, _req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let request = self.begin();
-        let (parent, name) = (to_ino(parent, self.root), name.as_bytes().to_vec());
+    fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let (request, reply) = self.begin_killable(req, reply);
+        let parent = to_ino(parent, self.root);
+        let name = name.as_bytes().to_vec();
         request.run_removal(request.checked([parent], move |tx| op::unlink(tx, parent, &name)), reply);
     }
 
-    fn rmdir(&self, _req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let request = self.begin();
-        let (parent, name) = (to_ino(parent, self.root), name.as_bytes().to_vec());
+    fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let (request, reply) = self.begin_killable(req, reply);
+        let parent = to_ino(parent, self.root);
+        let name = name.as_bytes().to_vec();
         request.run_change(request.checked([parent], move |tx| op::rmdir(tx, parent, &name)), move |_, got| reply_empty(got, reply));
     }
 
     fn symlink(&self, req: &Request, parent: INodeNo, link_name: &OsStr, target: &Path, _owner: Owner, reply: ReplyEntry) {
-        let request = self.begin();
-        let (parent, name, cred) = (to_ino(parent, self.root), link_name.as_bytes().to_vec(), cred(req, 0));
+        let (request, reply) = self.begin_killable(req, reply);
+        let parent = to_ino(parent, self.root);
+        let name = link_name.as_bytes().to_vec();
+        let cred = cred(req, 0);
         let target = target.as_os_str().as_bytes().to_vec();
         request.run_new_entry(request.checked([parent], move |tx| op::symlink(tx, parent, &name, &target, &cred)), reply);
     }
 
     fn rename(
         &self,
-        _req: &Request,
+        req: &Request,
         parent: INodeNo,
         name: &OsStr,
         newparent: INodeNo,
@@ -240,48 +245,51 @@ impl Filesystem for FuseHandler {
         _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        let request = self.begin();
-        let (parent, name) = (to_ino(parent, self.root), name.as_bytes().to_vec());
-        let (newparent, newname, flags) = (to_ino(newparent, self.root), newname.as_bytes().to_vec(), flags.bits());
-        let (from, to) = (name.clone(), newname.clone());
+        let (request, reply) = self.begin_killable(req, reply);
+        let parent = to_ino(parent, self.root);
+        let name = name.as_bytes().to_vec();
+        let newparent = to_ino(newparent, self.root);
+        let newname = newname.as_bytes().to_vec();
+        let flags = flags.bits();
+        let from = Hint { parent, name: name.clone() };
+        let to = Hint { parent: newparent, name: newname.clone() };
         let body = request.checked([parent, newparent], move |tx| op::rename(tx, parent, &name, newparent, &newname, flags));
         if !self.fs.io.has_appended() {
             return request.run_removal(body, reply);
         }
-        let (fs, body) = (Arc::clone(&self.fs), request.removal(body));
-        self.fs.pool.spawn(move || {
-            let written = fs.write_before_rename(parent, &from).and_then(|()| {
-                // the two names may have new content
-                if flags & op::RENAME_EXCHANGE == 0 { Ok(()) } else { fs.write_before_rename(newparent, &to) }
-            });
-            match written.and_then(|()| fs.volume.run_seq(body)) {
-                Ok(((), seq)) => when_durable(&fs, seq, Ok(()), move |_, got| reply_empty(got, reply)),
-                Err(e) => reply_empty(Err(e), reply),
-            }
-        });
+        // An exchange gives both names new content.
+        let names = if flags & op::RENAME_EXCHANGE == 0 { vec![from] } else { vec![from, to] };
+        request.run_rename_after_appends(names, body, reply);
     }
 
-    fn link(&self, _req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
-        let request = self.begin();
-        let (ino, parent, name) = (to_ino(ino, self.root), to_ino(newparent, self.root), newname.as_bytes().to_vec());
+    fn link(&self, req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
+        let (request, reply) = self.begin_killable(req, reply);
+        let ino = to_ino(ino, self.root);
+        let parent = to_ino(newparent, self.root);
+        let name = newname.as_bytes().to_vec();
         if self.fs.is_unnamed(ino) {
             return request.run_first_link(ino, parent, name, reply);
         }
         request.run_new_entry(request.checked([ino, parent], move |tx| op::link(tx, ino, parent, &name)), reply);
     }
 
-    fn open(&self, _req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
-        let request = self.begin();
-        let (ino, how, known) = (to_ino(ino, self.root), OpenMode::from_flags(flags.0), Arc::clone(&self.known));
+    fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
+        let (request, reply) = self.begin_killable(req, reply);
+        let ino = to_ino(ino, self.root);
+        let how = OpenMode::from_flags(flags.0);
+        let known = Arc::clone(&self.known);
+        let ticket = request.ticket.clone();
         request.run_work(
             RunOn::FuseThread,
-            move |fs, wait| open_checked(fs, &known, ino, how, wait),
-            move |fs, got| match got {
-                Ok(file) => {
+            move |fs, wait| open_checked(fs, &known, ino, how, wait, &ticket),
+            move |fs, got| match (got, reply.take()) {
+                (Ok(file), Some(reply)) => {
                     let flags = fopen_flags(&file);
                     reply.opened(FileHandle(fs.files.insert(file)), flags);
                 }
-                Err(e) => reply.error(errno(&e)),
+                (Ok(file), None) => fs.close(file),
+                (Err(e), Some(reply)) => reply.error(errno(&e)),
+                (Err(_), None) => {}
             },
         );
     }
@@ -298,48 +306,10 @@ impl Filesystem for FuseHandler {
         _owner: Owner,
         reply: ReplyCreate,
     ) {
-        let request = self.begin();
-        let (parent, name, cred) = (to_ino(parent, self.root), name.as_bytes().to_vec(), cred(req, umask));
-        let how = OpenMode::from_flags(flags);
-        let done = request.created_reply(Some(Hint { parent, name: name.clone() }), reply);
-        // another host may have created the file since the kernel's lookup
-        let fs = Arc::clone(&self.fs);
-        let body = request.checked([parent], move |tx| {
-            if flags & libc::O_EXCL == 0 {
-                match op::lookup(tx, parent, &name) {
-                    Ok(a) => return check_existing(tx, a, flags, &cred).map(|a| (fs.with_pending_writes(a), false)),
-                    Err(Stop::Error(FsError::NotFound)) => {}
-                    Err(e) => return Err(e),
-                }
-            }
-            op::create(tx, parent, &name, mode, 0, &cred).map(|a| (a, true))
-        });
-        request.run_batch(Needs::new(), body, move |fs, got| match got {
-            Err(e) => done(fs, Err(e)),
-            Ok(((a, true), seq)) => {
-                let done = move |fs: &Arc<Fs>, got| when_durable(fs, seq, got, done);
-                match fs.open(a.ino, how, Wait::No).transpose() {
-                    Some(opened) => done(fs, opened.map(|f| (a, f))),
-                    None => open_in_pool(fs, a, how, done),
-                }
-            }
-            Ok(((a, false), _)) if flags & libc::O_TRUNC == 0 => open_in_pool(fs, a, how, done),
-            Ok(((a, false), _)) => {
-                let inode = fs.inodes.get_or_insert(a.ino, &fs.volume.locks);
-                let then = move |tx: &mut Tx<'_>| op::getattr(tx, a.ino);
-                let theirs = Arc::clone(fs);
-                fs.io.resize(
-                    inode,
-                    (0, kill_suid_gid),
-                    move |tx| protection::require_unprotected(&inode::get(tx, a.ino)?),
-                    then,
-                    move |got| match got {
-                        Ok(now) => open_in_pool(&theirs, now, how, done),
-                        Err(e) => done(&theirs, Err(e)),
-                    },
-                );
-            }
-        });
+        let (request, reply) = self.begin_killable(req, reply);
+        let parent = to_ino(parent, self.root);
+        let name = Hint { parent, name: name.as_bytes().to_vec() };
+        request.create_and_open(Creation { name, mode, flags, kill_priv: kill_suid_gid, cred: cred(req, umask) }, reply);
     }
 
     fn tmpfile(
@@ -353,17 +323,17 @@ impl Filesystem for FuseHandler {
         _owner: Owner,
         reply: ReplyCreate,
     ) {
-        let request = self.begin();
+        let (request, reply) = self.begin_killable(req, reply);
         let parent = to_ino(parent, self.root);
         let cred = cred(req, umask);
         let known = Arc::clone(&self.known);
-        let open = move |fs: &Arc<Fs>, _| fs.open_unnamed(known.file(fs, parent)?, mode, OpenMode::from_flags(flags), &cred).map(Some);
-        request.run_work(RunOn::Pool, open, request.created_reply(None, reply));
+        let open = move |fs: &Arc<Fs>| fs.open_unnamed(known.file(fs, parent)?, mode, OpenMode::from_flags(flags), &cred);
+        request.run_pinned(open, request.created_reply(None, reply));
     }
 
     fn read(
         &self,
-        _req: &Request,
+        req: &Request,
         _ino: INodeNo,
         fh: FileHandle,
         offset: u64,
@@ -373,22 +343,14 @@ impl Filesystem for FuseHandler {
         reply: ReplyData,
     ) {
         let request = self.begin();
-        // the kernel sends a lock owner if a program reads, and none if it fills its page cache
-        let page = lock_owner.is_none();
-        let is_refused = !page && is_misaligned(flags, offset | u64::from(size));
-        let Some(file) = request.file(fh) else { return reply.error(Errno::EBADF) };
-        let timer = file.inode.usage.begin(offset);
-        self.fs.io.read_within_limit(&file, offset, size, page, move |got: Result<&[u8], FsError>| match got {
-            // At the end of a file there is nothing to read, and no error: programs read on until then, also if it is no multiple of 512.
-            Ok(bytes) if is_refused && !bytes.is_empty() => reply.error(Errno::EINVAL),
-            Ok(bytes) => timer.read(bytes.len(), || reply.data(bytes)),
-            Err(e) => reply.error(errno(&e)),
-        });
+        // The kernel sends a lock owner if an application reads, and none if it fills its page cache.
+        let is_page = lock_owner.is_none();
+        request.read_data(Transfer { tid: req.pid(), fh, offset, flags }, size, is_page, reply);
     }
 
     fn write(
         &self,
-        _req: &Request,
+        req: &Request,
         ino: INodeNo,
         fh: FileHandle,
         offset: u64,
@@ -399,25 +361,7 @@ impl Filesystem for FuseHandler {
         reply: ReplyWrite,
     ) {
         let request = self.begin();
-        let is_writeback = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
-        // the flags of this write: fcntl(2) may have changed those of open(2), and RWF_DSYNC counts for one write only
-        let OpenMode { sync, append, .. } = OpenMode::from_flags(flags.0);
-        // the offset of an append is not known yet
-        if !is_writeback && is_misaligned(flags, data.len() as u64 | if append { 0 } else { offset }) {
-            return reply.error(Errno::EINVAL);
-        }
-        let file = request.file(fh).filter(|f| f.ino() == to_ino(ino, self.root));
-        let Some(file) = file else { return reply.error(Errno::EBADF) };
-        if (is_writeback || !append) && file.is_append_only.load(Ordering::Relaxed) {
-            return reply.error(Errno::EPERM);
-        }
-        let kill_priv = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
-        let options = WriteOptions { is_writeback, kill_priv, sync, append: Some(append) };
-        let timer = file.inode.usage.begin(offset);
-        self.fs.io.write_within_limit(&file, offset, data, options, move |got: Result<u32, FsError>| match got {
-            Ok(n) => timer.write(n, || reply.written(n)),
-            Err(e) => reply.error(errno(&e)),
-        });
+        request.write_data(Transfer { tid: req.pid(), fh, offset, flags }, ino, data, write_flags, reply);
     }
 
     fn flush(&self, _req: &Request, _ino: INodeNo, fh: FileHandle, lock_owner: LockOwner, reply: ReplyEmpty) {
@@ -446,7 +390,7 @@ impl Filesystem for FuseHandler {
         reply: ReplyEmpty,
     ) {
         let request = self.begin();
-        // this includes the owner of flock(2) locks
+        // This includes the owner of flock(2) locks.
         if let Some(file) = request.file(fh) {
             for owner in self.owners.remove_handle(file.ino(), fh.0) {
                 locks::release_owner(&self.fs, &file.inode, owner, || ());
@@ -458,12 +402,13 @@ impl Filesystem for FuseHandler {
         reply.ok();
     }
 
-    fn fsync(&self, _req: &Request, _ino: INodeNo, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
-        let request = self.begin();
+    fn fsync(&self, req: &Request, _ino: INodeNo, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
+        let (request, reply) = self.begin_killable(req, reply);
         let Some(file) = request.file(fh) else { return reply.error(Errno::EBADF) };
+        let ticket = request.ticket.clone();
         request.run_work(
-            RunOn::FuseThreadIfQuick(Durability::Forced),
-            move |fs, wait| fs.io.sync_handle(&file, datasync, wait),
+            RunOn::FuseThreadIfQuick(Durability::Fua),
+            move |fs, wait| fs.io.sync_handle(&file, datasync, wait, &ticket),
             move |_, got| reply_empty(got, reply),
         );
     }
@@ -519,86 +464,101 @@ impl Filesystem for FuseHandler {
         reply.error(Errno::ENOSYS);
     }
 
-    fn readdir(&self, _req: &Request, ino: INodeNo, _fh: FileHandle, offset: u64, mut reply: ReplyDirectory) {
-        let request = self.begin();
-        let (ino, root) = (to_ino(ino, self.root), self.root);
+    fn readdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, offset: u64, reply: ReplyDirectory) {
+        let (request, reply) = self.begin_killable(req, reply);
+        let ino = to_ino(ino, self.root);
+        let root = self.root;
         if offset == 0 {
             self.look_ahead.listed(ino);
         }
-        request.run_op(request.checked([ino], move |tx| op::readdir(tx, ino, offset, DIR_PAGE)), move |_, got| match got {
-            Err(e) => reply.error(errno(&e)),
-            Ok(entries) => {
-                let mut at = offset;
-                for (n, e) in entries.iter().enumerate() {
-                    // If the buffer ends between entries with equal positions, the next call must repeat some of them, not skip any.
-                    let last = entries.get(n + 1).is_none_or(|next| next.cookie != e.cookie);
-                    let cookie = if last { e.cookie } else { at };
-                    let kind = convert::file_type(u32::from(e.kind) << 12);
-                    if reply.add(INodeNo(to_fuse(e.ino, root)), cookie, kind, OsStr::from_bytes(&e.name)) {
-                        break;
-                    }
-                    if last {
-                        at = e.cookie;
-                    }
+        let send = move |entries: Vec<op::DirEntry>, mut reply: ReplyDirectory| {
+            let mut at = offset;
+            for (n, e) in entries.iter().enumerate() {
+                // If the buffer ends between entries with equal positions, the next call must repeat some of them, not skip any.
+                let last = entries.get(n + 1).is_none_or(|next| next.cookie != e.cookie);
+                let cookie = if last { e.cookie } else { at };
+                let kind = convert::file_type(u32::from(e.kind) << 12);
+                if reply.add(INodeNo(to_fuse(e.ino, root)), cookie, kind, OsStr::from_bytes(&e.name)) {
+                    break;
                 }
-                reply.ok();
+                if last {
+                    at = e.cookie;
+                }
             }
-        });
+            reply.ok();
+        };
+        let list = request.checked([ino], move |tx| op::readdir(tx, ino, offset, DIR_PAGE));
+        request.run_op(list, move |_, got| reply_with(got, reply, send));
     }
 
-    fn fsyncdir(&self, _req: &Request, ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
-        let request = self.begin();
+    fn fsyncdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
+        let (request, reply) = self.begin_killable(req, reply);
         let ino = to_ino(ino, self.root);
+        let ticket = request.ticket.clone();
         request.run_work(
-            RunOn::FuseThreadIfQuick(Durability::Forced),
-            move |fs, wait| fs.io.sync_dir(ino, wait),
+            RunOn::FuseThreadIfQuick(Durability::Fua),
+            move |fs, wait| fs.io.sync_dir(ino, wait, &ticket),
             move |_, got| reply_empty(got, reply),
         );
     }
 
-    fn statfs(&self, _req: &Request, ino: INodeNo, reply: ReplyStatfs) {
-        let request = self.begin();
-        let (ino, root) = (to_ino(ino, self.root), self.root);
+    fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
+        let (request, reply) = self.begin_killable(req, reply);
+        let ino = to_ino(ino, self.root);
+        let root = self.root;
         request.run_work(
             RunOn::FuseThread,
             move |fs, wait| match fs.space_shown(ino) {
                 None if wait == Wait::Yes => fs.refresh_space(ino).map(Some),
                 shown => Ok(shown),
             },
-            move |fs, got| match got.ok().or_else(|| fs.space_shown(root)) {
-                Some(s) => reply.statfs(s.blocks[0], s.blocks[1], s.data, s.files[0], s.files[1], 4096, 255, 4096),
-                None => reply.error(Errno::EIO),
+            move |fs, got| {
+                let Some(reply) = reply.take() else { return };
+                match got.ok().or_else(|| fs.space_shown(root)) {
+                    Some(s) => reply.statfs(s.blocks[0], s.blocks[1], s.data, s.files[0], s.files[1], 4096, 255, 4096),
+                    None => reply.error(Errno::EIO),
+                }
             },
         );
     }
 
     fn setxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, value: &[u8], flags: i32, _position: u32, reply: ReplyEmpty) {
-        let request = self.begin();
-        let (ino, name, value) = (to_ino(ino, self.root), name.as_bytes().to_vec(), value.to_vec());
+        let (request, reply) = self.begin_killable(req, reply);
+        let ino = to_ino(ino, self.root);
+        let name = name.as_bytes().to_vec();
+        let value = value.to_vec();
         if is_acl_name(&name) {
             return request.run_acl_change(req, ino, name, Some(value), reply);
         }
         if name == MAKE {
             let caller = caller::uid(req);
-            return request.run_long(ino, move |fs| fs.make_version(ino, &value, caller), move |got| reply_setxattr(got, reply));
+            let ticket = request.ticket.clone();
+            let make = move |fs: &Arc<Fs>| fs.snapshots_for(ticket.clone()).make_version(ino, &value, caller);
+            return request.run_long(ino, make, move |got| reply_setxattr(got, reply));
         }
         if name == QUOTA {
             let caller = req.pid();
-            let change = move |fs: &Arc<Fs>| fs.change_quota(ino, &value, &|| !is_killed(caller));
+            let ticket = request.ticket.clone();
+            let change = move |fs: &Arc<Fs>| {
+                fs.io.begin_changes(&ticket)?;
+                fs.change_quota(ino, &value, &|| !is_killed(caller))
+            };
             return request.run_long(ino, change, move |got| reply_setxattr(got, reply));
         }
         request.run_empty(request.checked([ino], move |tx| xattr::set(tx, ino, &name, &value, flags as u32)), reply);
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
-        let request = self.begin();
-        let (ino, name, caller) = (to_ino(ino, self.root), name.as_bytes().to_vec(), caller::uid(req));
+        let (request, reply) = self.begin_killable(req, reply);
+        let ino = to_ino(ino, self.root);
+        let name = name.as_bytes().to_vec();
+        let caller = caller::uid(req);
         if name == TOKEN {
             if let Some((generation, readers)) = self.known.readers(ino) {
-                return reply_xattr(Ok(self.fs.token_of((ino, generation), readers, caller)), size, reply);
+                return reply_xattr(Ok(self.fs.snapshots().token_of((ino, generation), readers, caller)), size, reply);
             }
             let fs = Arc::clone(&self.fs);
-            return request.run_xattr(ino, size, request.checked([ino], move |tx| fs.token(tx, ino, caller)), reply);
+            return request.run_xattr(ino, size, request.checked([ino], move |tx| fs.snapshots().token(tx, ino, caller)), reply);
         }
         if name == luna_format::attribute::VOLUME.as_bytes() {
             return reply_xattr(Ok(format!("{:032x}", u128::from_be_bytes(self.fs.volume.id)).into_bytes()), size, reply);
@@ -607,20 +567,21 @@ impl Filesystem for FuseHandler {
             return request.run_long(ino, move |fs| fs.describe_quota(ino), move |got| reply_xattr(got, size, reply));
         }
         if is_report(&name) {
-            return request.run_long(ino, move |fs| fs.report(ino, &name, caller), move |got| reply_xattr(got, size, reply));
+            return request.run_long(ino, move |fs| fs.snapshots().report(ino, &name, caller), move |got| reply_xattr(got, size, reply));
         }
         request.run_xattr(ino, size, request.checked([ino], move |tx| xattr::get(tx, ino, &name)), reply);
     }
 
-    fn listxattr(&self, _req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        let request = self.begin();
+    fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
+        let (request, reply) = self.begin_killable(req, reply);
         let ino = to_ino(ino, self.root);
         request.run_xattr(ino, size, request.checked([ino], move |tx| xattr::list(tx, ino)), reply);
     }
 
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let request = self.begin();
-        let (ino, name) = (to_ino(ino, self.root), name.as_bytes().to_vec());
+        let (request, reply) = self.begin_killable(req, reply);
+        let ino = to_ino(ino, self.root);
+        let name = name.as_bytes().to_vec();
         if is_acl_name(&name) {
             return request.run_acl_change(req, ino, name, None, reply);
         }
@@ -638,7 +599,7 @@ impl Filesystem for FuseHandler {
         out_size: u32,
         reply: ReplyIoctl,
     ) {
-        let request = self.begin();
+        let (request, reply) = self.begin_killable(req, reply);
         request.ioctl(to_ino(ino, self.root), cmd, in_data, out_size as usize, cred(req, 0), reply);
     }
 
@@ -681,40 +642,41 @@ impl Filesystem for FuseHandler {
     }
 
     fn fallocate(&self, req: &Request, _ino: INodeNo, fh: FileHandle, offset: u64, length: u64, mode: i32, reply: ReplyEmpty) {
-        let request = self.begin();
+        let (request, reply) = self.begin_killable(req, reply);
         let Some(file) = request.file(fh) else { return reply.error(Errno::EBADF) };
         let change = if mode & !libc::FALLOC_FL_KEEP_SIZE == 0 { ContentChange::Allocate } else { ContentChange::Overwrite };
         let cred = cred(req, 0);
         let tid = req.pid();
+        let ticket = request.ticket.clone();
         request.run_work(
             RunOn::Pool,
             move |fs, wait| {
-                fs.prepare_change(&file, change, || caller::with_groups(&cred, tid))?;
-                fs.io.fallocate(&file.inode, mode, offset, length, wait)
+                fs.io.wait_for_lease(&ticket)?;
+                fs.prepare_change(&file, change, &ticket, || caller::with_groups(&cred, tid))?;
+                fs.io.fallocate_for(&ticket, &file.inode, mode, offset, length, wait)
             },
             move |_, got| reply_empty(got, reply),
         );
     }
 
     fn lseek(&self, req: &Request, _ino: INodeNo, fh: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
-        let request = self.begin();
+        let (request, reply) = self.begin_killable(req, reply);
         let Some(file) = request.file(fh) else { return reply.error(Errno::EBADF) };
-        let (Ok(offset), libc::SEEK_DATA | libc::SEEK_HOLE) = (u64::try_from(offset), whence) else {
-            return reply.error(if offset < 0 { Errno::ENXIO } else { Errno::EINVAL });
-        };
-        let (search, caller) = (Search { offset, data: whence == libc::SEEK_DATA }, req.pid());
+        let Ok(offset) = u64::try_from(offset) else { return reply.error(Errno::ENXIO) };
+        if !matches!(whence, libc::SEEK_DATA | libc::SEEK_HOLE) {
+            return reply.error(Errno::EINVAL);
+        }
+        let search = Search { offset, data: whence == libc::SEEK_DATA };
+        let caller = req.pid();
         request.run_work(
             RunOn::FuseThreadIfQuick(Durability::Plain),
             move |fs, wait| {
                 let steps = Cell::new(0_u32);
-                // the search of a fragmented disk can take long, and SIGKILL waits for the reply
-                let goes_on = || !steps.replace(steps.get() + 1).is_multiple_of(MANY_STEPS) || !is_killed(caller);
-                fs.io.seek(&file.inode, search, wait, &goes_on)
+                // Searching a fragmented image can take long, and a killed process needs no result.
+                let should_continue = || !steps.replace(steps.get() + 1).is_multiple_of(STEPS_PER_KILL_CHECK) || !is_killed(caller);
+                fs.io.seek(&file.inode, search, wait, &should_continue)
             },
-            move |_, got| match got {
-                Ok(at) => reply.offset(at as i64),
-                Err(e) => reply.error(errno(&e)),
-            },
+            move |_, got| reply_with(got, reply, |at, reply| reply.offset(at as i64)),
         );
     }
 
@@ -731,22 +693,22 @@ impl Filesystem for FuseHandler {
         _flags: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        let request = self.begin();
-        let (Some(from), Some(to)) = (request.file(fh_in), request.file(fh_out)) else { return reply.error(Errno::EBADF) };
-        // the reply has 32 bits for the count; a multiple of the block size, so that the next call begins at a block
-        let most = u64::from(u32::MAX) / BLOCK_U64 * BLOCK_U64;
+        let (request, reply) = self.begin_killable(req, reply);
+        let Some(from) = request.file(fh_in) else { return reply.error(Errno::EBADF) };
+        let Some(to) = request.file(fh_out) else { return reply.error(Errno::EBADF) };
+        // The count in the reply has 32 bits. Its limit is rounded down to whole blocks, so that the next call stays aligned.
+        let max_bytes = u64::from(u32::MAX) / BLOCK_U64 * BLOCK_U64;
         let cred = cred(req, 0);
         let tid = req.pid();
+        let ticket = request.ticket.clone();
         request.run_work(
             RunOn::Pool,
             move |fs, _| {
-                fs.prepare_change(&to, ContentChange::Overwrite, || caller::with_groups(&cred, tid))?;
-                fs.copy_range((&from, offset_in), (&to, offset_out), len.min(most), len >= most).map(Some)
+                fs.prepare_change(&to, ContentChange::Overwrite, &ticket, || caller::with_groups(&cred, tid))?;
+                fs.io.begin_changes(&ticket)?;
+                fs.copy_range((&from, offset_in), (&to, offset_out), len.min(max_bytes), len >= max_bytes).map(Some)
             },
-            move |_, got| match got {
-                Ok(n) => reply.written(n as u32),
-                Err(e) => reply.error(errno(&e)),
-            },
+            move |_, got| reply_with(got, reply, |n, reply| reply.written(n as u32)),
         );
     }
 

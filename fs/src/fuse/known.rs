@@ -12,7 +12,7 @@ use crate::error::{FsError, Step};
 use crate::metadata::inode;
 use crate::metadata::transaction::Tx;
 use crate::mount::Fs;
-use crate::mount::versions::{File, Readers};
+use crate::mount::file_identity::{File, Readers};
 use crate::op::Attr;
 use luna_format::Ino;
 use parking_lot::Mutex;
@@ -38,7 +38,8 @@ impl KnownInodes {
         let readers = Readers::of(a.mode, a.uid, a.gid);
         let inode = known.entry(a.ino).or_insert(KnownInode { generation: a.generation, readers, lookups: 0 });
         if inode.generation <= a.generation {
-            (inode.generation, inode.readers) = (a.generation, readers);
+            inode.generation = a.generation;
+            inode.readers = readers;
         }
         inode.lookups += 1;
     }
@@ -74,8 +75,8 @@ impl KnownInodes {
 
     /// Fails with ESTALE if the inode number was reused. Call it after the operation, which has taken the lock that this needs.
     pub(super) fn check_generation(&self, tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
-        let Some(meant) = self.0.lock().get(&ino).map(|g| g.generation) else { return Ok(()) };
-        if inode::get(tx, ino)?.generation == meant { Ok(()) } else { Err(FsError::Stale.into()) }
+        let Some(expected) = self.0.lock().get(&ino).map(|g| g.generation) else { return Ok(()) };
+        if inode::get(tx, ino)?.generation == expected { Ok(()) } else { Err(FsError::Stale.into()) }
     }
 }
 

@@ -1,12 +1,12 @@
-//! Byte-range and whole-file locks of programs, passed on to the lock manager.
+//! Byte-range and whole-file locks of applications, passed on to the lock manager.
 //!
-//! A waiting request blocks no thread: the lock client keeps its reply. One watcher thread checks every 200 ms whether a waiting program has
-//! a signal or has ended (`signals`), and cancels its request.
+//! A waiting request blocks no thread: the lock client keeps its reply. One watcher thread checks every 200 ms whether a waiting process
+//! has a pending signal or has exited (`signals`), and cancels its request.
 //!
 //! **flock(2).** `fuser` does not say whether a whole-file lock came from flock(2) or fcntl(2). So both use one space of ranges, as in NFS.
 //! But they differ when an upgrade is refused or waits: flock(2) loses the old lock, fcntl(2) keeps it. So a request for the whole file is
-//! first tried without waiting. If that fails, `/proc/TID/syscall` tells which system call the program is in. If the kernel does not tell,
-//! the old lock stays: losing a lock that a program relies on is worse than keeping one too long.
+//! first tried without waiting. If that fails, `/proc/TID/syscall` tells which system call the thread is in. If the kernel does not tell,
+//! the old lock stays: losing a lock that an application relies on is worse than keeping one too long.
 //!
 //! **Close.** The kernel does not say whose locks end with a handle. FLUSH names the closing process, but not an open file that owns locks
 //! of F_OFD_SETLK. RELEASE names an owner only after flock(2). So [`LockOwners`] records the owners that locked through each handle. FLUSH
@@ -28,10 +28,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Interval at which waiting programs are checked for signals.
+/// Interval at which waiting processes are checked for signals.
 const SIGNAL_POLL: Duration = Duration::from_millis(200);
-/// After this time, a program that has a signal is checked once more (`signals`).
-const SECOND_LOOK: Duration = Duration::from_millis(10);
+/// A pending signal is checked again after this delay (`signals`).
+const SIGNAL_RECHECK_DELAY: Duration = Duration::from_millis(10);
 
 /// A lock request from FUSE.
 #[derive(Clone, Copy, Debug)]
@@ -48,7 +48,7 @@ pub(super) struct LockRequest {
 
 impl LockRequest {
     fn lock(&self, fs: &Fs) -> PosixLock {
-        // FUSE sends the greatest offset for "to the end"
+        // FUSE sends the greatest offset for "to the end".
         let end = if self.end >= i64::MAX as u64 { u64::MAX } else { self.end };
         let owner = fs.posix.owner(self.owner);
         PosixLock { space: Space::Range, owner, start: self.start, end, write: self.typ == libc::F_WRLCK, pid: self.pid }
@@ -130,18 +130,21 @@ fn send_reply(reply: ReplyEmpty, got: PosixResult) {
 
 /// F_SETLK, F_SETLKW and flock(2).
 pub(super) fn set_lock(fs: &Arc<Fs>, waiters: &Arc<LockWaiters>, inode: &OpenInode, request: &LockRequest, sleep: bool, reply: ReplyEmpty) {
-    let (name, lock) = (lock_names::posix(request.ino), request.lock(fs));
+    let name = lock_names::posix(request.ino);
+    let lock = request.lock(fs);
     if request.typ == libc::F_UNLCK {
         let op = Op::Unset { space: lock.space, owner: lock.owner, start: lock.start, end: lock.end };
         fs.posix.start(&name, op, Box::new(move |got| send_reply(reply, got)));
         return;
     }
-    inode.has_program_locks.store(true, Ordering::Release);
+    inode.has_posix_locks.store(true, Ordering::Release);
     let whole = lock.start == 0 && lock.end == u64::MAX;
     if sleep && !whole {
         return wait_for_lock(fs, waiters, request, reply);
     }
-    let (theirs, waiters, request) = (Arc::clone(fs), Arc::clone(waiters), *request);
+    let theirs = Arc::clone(fs);
+    let waiters = Arc::clone(waiters);
+    let request = *request;
     let done = move |got: PosixResult| {
         if whole && got == Err(PosixError::WouldBlock) {
             let fs = Arc::clone(&theirs);
@@ -153,7 +156,8 @@ pub(super) fn set_lock(fs: &Arc<Fs>, waiters: &Arc<LockWaiters>, inode: &OpenIno
     fs.posix.start(&name, Op::Set { lock, wait: false }, Box::new(done));
 }
 
-/// A request for the whole file was refused. For flock(2), releases the old lock of the owner. Then waits, if the program wants to.
+/// A request for the whole file was refused. For flock(2), releases the old lock of the owner. Then waits, if the request is a blocking
+/// one.
 fn retry_refused(fs: &Arc<Fs>, waiters: &Arc<LockWaiters>, request: &LockRequest, sleep: bool, reply: ReplyEmpty) {
     if is_in_flock(request.tid) {
         let op = Op::release_owner(Space::Range, fs.posix.owner(request.owner));
@@ -164,7 +168,7 @@ fn retry_refused(fs: &Arc<Fs>, waiters: &Arc<LockWaiters>, request: &LockRequest
     if sleep { wait_for_lock(fs, waiters, request, reply) } else { reply.error(errno(PosixError::WouldBlock)) }
 }
 
-/// Replies when the lock is granted or the program has a signal.
+/// Replies when the lock is granted or the caller receives a signal.
 fn wait_for_lock(fs: &Fs, waiters: &Arc<LockWaiters>, request: &LockRequest, reply: ReplyEmpty) {
     let key = waiters.next.fetch_add(1, Ordering::Relaxed);
     let theirs = Arc::clone(waiters);
@@ -185,32 +189,33 @@ fn wait_for_lock(fs: &Fs, waiters: &Arc<LockWaiters>, request: &LockRequest, rep
 
 /// Releases all locks of an owner on the file, then calls `then`.
 pub(super) fn release_owner(fs: &Fs, inode: &OpenInode, owner: u64, then: impl FnOnce() + Send + 'static) {
-    if !inode.has_program_locks.load(Ordering::Acquire) {
+    if !inode.has_posix_locks.load(Ordering::Acquire) {
         return then();
     }
     let op = Op::release_owner(Space::Range, fs.posix.owner(owner));
     fs.posix.start(&lock_names::posix(inode.ino), op, Box::new(move |_| then()));
 }
 
-/// Starts the thread that checks waiting programs for signals, unless it runs.
+/// Starts the thread that checks waiting processes for signals, unless it is running.
 fn start_watcher(fs: &Fs, waiters: &Arc<LockWaiters>) {
     if waiters.has_watcher.swap(true, Ordering::AcqRel) {
         return;
     }
-    let (theirs, posix) = (Arc::clone(waiters), Arc::clone(&fs.posix));
+    let theirs = Arc::clone(waiters);
+    let posix = Arc::clone(&fs.posix);
     let watcher = move || {
         loop {
             std::thread::sleep(SIGNAL_POLL);
             let now: Vec<(Token, u32)> = theirs.list.lock().values().copied().collect();
             let mut interrupted: Vec<_> = now.iter().filter(|(_, tid)| has_signal(*tid)).collect();
             if !interrupted.is_empty() {
-                std::thread::sleep(SECOND_LOOK);
+                std::thread::sleep(SIGNAL_RECHECK_DELAY);
                 interrupted.retain(|(_, tid)| has_signal(*tid));
                 interrupted.into_iter().for_each(|(token, _)| posix.cancel(*token));
             }
             if now.is_empty() {
                 theirs.has_watcher.store(false, Ordering::Release);
-                // a request may have been added before the flag was cleared
+                // A request may have been added before the flag was cleared.
                 if theirs.list.lock().is_empty() || theirs.has_watcher.swap(true, Ordering::AcqRel) {
                     return;
                 }
@@ -223,7 +228,7 @@ fn start_watcher(fs: &Fs, waiters: &Arc<LockWaiters>) {
     }
 }
 
-/// Number of flock(2) for 32-bit programs (x86 and Arm) on a 64-bit kernel. The 64-bit system call with this number takes no lock.
+/// Number of flock(2) for 32-bit applications (x86 and Arm) on a 64-bit kernel. The 64-bit system call with this number takes no lock.
 const SYS_FLOCK_32: i64 = 143;
 /// Attempts to read the system call of a thread. It may not sleep yet, as it has only just sent its request.
 const MAX_READS: u32 = 100;
@@ -236,7 +241,7 @@ fn is_in_flock(tid: u32) -> bool {
         if let Some(number) = number {
             return [libc::SYS_flock, SYS_FLOCK_32].contains(&number);
         }
-        // the thread still runs
+        // The thread still runs.
         std::thread::sleep(Duration::from_millis(1));
     }
     false

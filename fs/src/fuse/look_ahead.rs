@@ -1,9 +1,10 @@
-//! Looks names up before a program does. `ls -l`, `find` and backups list a directory and then ask for each file, one after the other. If this host
-//! does not have these inodes, each costs a lock transfer and a read of the LUN. Here several of them are fetched at a time.
+//! Prefetches the inodes of a directory that is being scanned. `ls -l`, `find` and backups list a directory and then ask for each file, one
+//! after the other. If this host does not have these inodes, each costs a lock transfer and a read of the LUN. Here several of them are
+//! fetched at a time.
 //!
 //! READDIRPLUS would not help: the kernel caches no names, so it looks each one up again.
 //!
-//! Invariants: it does only what a lookup does, and tells the kernel nothing. It fetches at most [`WINDOW`] inodes or pages of names for each lookup that had to wait.
+//! Invariants: it does only what a lookup does, and tells the kernel nothing. It fetches at most [`MAX_WINDOW`] inodes or pages of names for each lookup that had to wait.
 
 use crate::metadata::lock_names;
 use crate::mount::Fs;
@@ -17,25 +18,25 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// Directories that are followed at the same time, and for how long after their last use.
-const DIRECTORIES: usize = 16;
-const MEMORY: Duration = Duration::from_secs(10);
-/// Most inodes that are fetched ahead. It begins with none, and doubles.
-const WINDOW: usize = 64;
+/// How many directories are tracked at a time. Each is forgotten after the idle time below.
+const MAX_DIRECTORIES: usize = 16;
+const MAX_IDLE_TIME: Duration = Duration::from_secs(10);
+/// The most inodes that are prefetched. The window starts at zero, and grows with each lookup that waits.
+const MAX_WINDOW: usize = 64;
 /// Worker threads, for all directories together.
-const THREADS: usize = 12;
+const MAX_THREADS: usize = 12;
 /// Entries that are read at a time.
-const PAGE: usize = 256;
+const ENTRIES_PER_PAGE: usize = 256;
 
-/// A directory that a program has listed.
+/// A directory that an application has listed.
 struct Listed {
     ino: Ino,
     used: Instant,
     /// Position after `names`. `None`: a thread reads the next page, or there is none.
     cookie: Option<u64>,
-    /// Those whose inodes this host did not have.
+    /// The names whose inode locks this host did not have.
     names: VecDeque<Vec<u8>>,
-    /// Inodes that may be fetched now, and after the next lookup that waits.
+    /// How many inodes may be fetched now. `window` is the allowance after the next lookup that waits.
     allowed: usize,
     window: usize,
 }
@@ -45,35 +46,43 @@ enum Work {
     Fetch(Ino, Vec<u8>),
 }
 
-/// The directories, the one that was used last at the end; and the number of threads.
 #[derive(Default)]
-pub(super) struct LookAhead(Mutex<(Vec<Listed>, usize)>);
+struct State {
+    /// The most recently used one is last.
+    directories: Vec<Listed>,
+    threads: usize,
+}
+
+/// The prefetcher of one mount.
+#[derive(Default)]
+pub(super) struct LookAhead(Mutex<State>);
 
 impl LookAhead {
-    /// A program reads the directory from its beginning.
+    /// An application reads the directory from its beginning.
     pub(super) fn listed(&self, ino: Ino) {
-        let all = &mut self.0.lock().0;
-        all.retain(|dir| dir.ino != ino);
-        if all.len() == DIRECTORIES {
-            all.remove(0);
+        let directories = &mut self.0.lock().directories;
+        directories.retain(|dir| dir.ino != ino);
+        if directories.len() == MAX_DIRECTORIES {
+            directories.remove(0);
         }
-        all.push(Listed { ino, used: Instant::now(), cookie: Some(0), names: VecDeque::new(), allowed: 0, window: 0 });
+        directories.push(Listed { ino, used: Instant::now(), cookie: Some(0), names: VecDeque::new(), allowed: 0, window: 0 });
     }
 
     /// A lookup in this directory had to wait.
     pub(super) fn waited(self: &Arc<Self>, fs: &Arc<Fs>, ino: Ino) {
         let mut state = self.0.lock();
-        let Some(at) = state.0.iter().position(|dir| dir.ino == ino && dir.used.elapsed() < MEMORY) else { return };
-        let dir = state.0.remove(at);
-        state.0.push(Listed { used: Instant::now(), allowed: dir.window, window: (2 * dir.window).clamp(4, WINDOW), ..dir });
+        let Some(at) = state.directories.iter().position(|dir| dir.ino == ino && dir.used.elapsed() < MAX_IDLE_TIME) else { return };
+        let dir = state.directories.remove(at);
+        state.directories.push(Listed { used: Instant::now(), allowed: dir.window, window: (2 * dir.window).clamp(4, MAX_WINDOW), ..dir });
         drop(state);
         self.start(fs);
     }
 
-    /// Starts threads for the work that there is.
+    /// Starts worker threads for the pending work.
     fn start(self: &Arc<Self>, fs: &Arc<Fs>) {
         while let Some(first) = self.take(true) {
-            let (ahead, theirs) = (Arc::clone(self), Arc::clone(fs));
+            let ahead = Arc::clone(self);
+            let theirs = Arc::clone(fs);
             fs.pool.spawn(move || {
                 let mut work = Some(first);
                 while let Some(next) = work {
@@ -84,13 +93,13 @@ impl LookAhead {
         }
     }
 
-    /// Work for a new thread, or for one that ends without it.
+    /// Takes work for a new thread or for a running one, which exits if there is none.
     fn take(&self, is_new: bool) -> Option<Work> {
-        let (all, threads) = &mut *self.0.lock();
-        if is_new && *threads == THREADS {
+        let State { directories, threads } = &mut *self.0.lock();
+        if is_new && *threads == MAX_THREADS {
             return None;
         }
-        let work = all.iter_mut().rev().filter(|dir| dir.allowed > 0).find_map(|dir| match dir.names.pop_front() {
+        let work = directories.iter_mut().rev().filter(|dir| dir.allowed > 0).find_map(|dir| match dir.names.pop_front() {
             Some(name) => {
                 dir.allowed -= 1;
                 Some(Work::Fetch(dir.ino, name))
@@ -101,18 +110,18 @@ impl LookAhead {
         work
     }
 
-    /// The lookup of the program reports errors.
+    /// Errors are ignored here, because the application's own lookup reports them.
     fn run(self: &Arc<Self>, fs: &Arc<Fs>, work: Work) {
         match work {
             _ if fs.stopping.load(Ordering::Acquire) => {}
             Work::Fetch(dir, name) => drop(fs.volume.run_with(&mut Needs::new(), Wait::Yes, |tx| op::lookup(tx, dir, &name))),
             Work::Read(ino, cookie) => {
-                let page = fs.volume.run_with(&mut Needs::new(), Wait::Yes, |tx| op::readdir(tx, ino, cookie, PAGE));
+                let page = fs.volume.run_with(&mut Needs::new(), Wait::Yes, |tx| op::readdir(tx, ino, cookie, ENTRIES_PER_PAGE));
                 let Ok(RunResult::Done(mut page, _)) = page else { return };
                 let next = page.last().map(|entry| entry.cookie);
                 page.retain(|entry| fs.volume.locks.mode(&lock_names::inode(entry.ino)) == Mode::Nl && entry.name != b"..");
-                // it may have been listed again meanwhile
-                if let Some(dir) = self.0.lock().0.iter_mut().find(|dir| dir.ino == ino && dir.cookie.is_none()) {
+                // It may have been listed again meanwhile.
+                if let Some(dir) = self.0.lock().directories.iter_mut().find(|dir| dir.ino == ino && dir.cookie.is_none()) {
                     dir.cookie = next;
                     dir.allowed = dir.allowed.saturating_sub(page.is_empty().into());
                     dir.names.extend(page.into_iter().map(|entry| entry.name));
@@ -144,6 +153,6 @@ mod tests {
         assert_eq!([(); 3].map(|()| fetched_after_a_wait()), [0; 3], "not listed");
         ahead.listed(root);
         assert_eq!([(); 10].map(|()| fetched_after_a_wait()), [0, 4, 12, 28, 60, 124, 188, 252, 300, 300]);
-        assert_eq!(ahead.0.lock().1, 0, "threads are left");
+        assert_eq!(ahead.0.lock().threads, 0, "threads are left");
     }
 }

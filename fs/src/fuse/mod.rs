@@ -3,14 +3,17 @@
 //! Invariants:
 //! - The kernel caches nothing longer than the locks of this host allow. It does not cache names; the daemon answers each lookup from its
 //!   own cache. Attributes and pages are invalidated before their lock is released.
-//! - A thread that reads requests never waits for another host, and for the disk only while the disk is quick (`luna_lun::lane`).
+//! - A thread that reads requests never waits for another host, and for the LUN only while its latency is low (`luna_lun::lane`).
 //! - The kernel checks all permissions. Set-id bits and device nodes have no effect unless requested (T8).
 
 mod attr_ttl;
 mod caller;
 mod convert;
+mod creating;
+mod dying;
 mod file_flags;
 mod handler;
+mod killable;
 mod known;
 mod locks;
 mod look_ahead;
@@ -19,6 +22,7 @@ mod request;
 mod root_attr;
 mod shrink;
 mod signals;
+mod transfers;
 
 use crate::mount::Fs;
 use fuser::{BackgroundSession, Config, INodeNo, Session, SessionACL};
@@ -40,13 +44,13 @@ pub struct FuseOptions {
     pub suid: bool,
     /// Device nodes have an effect.
     pub dev: bool,
-    /// Programs can be executed.
+    /// Files can be executed.
     pub exec: bool,
     /// Symbolic links are followed.
     pub follow: bool,
     /// Mount read-only.
     pub read_only: bool,
-    /// Other users than the mounting one have access, subject to the permissions of each file.
+    /// Users other than the mounting one have access, subject to the permissions of each file.
     pub allow_other: bool,
     /// Source in the mount table.
     pub source: String,
@@ -90,18 +94,18 @@ pub struct FuseMount {
 pub fn mount(fs: &Arc<Fs>, dir: &Path, opts: &FuseOptions) -> io::Result<FuseMount> {
     let mut config = Config::default();
     config.acl = if opts.allow_other { SessionACL::All } else { SessionACL::Owner };
-    // one thread reads requests; the other one takes over when a request blocks the first (`luna_lun::lane`)
+    // One thread reads requests; the other one takes over when a request blocks the first (`luna_lun::lane`).
     config.n_threads = Some(2);
     let ttls = Arc::<attr_ttl::AttributeTtls>::default();
     let connection = mount_kernel(dir, opts)?;
-    // without a request: no thread answers yet
+    // This must not send a request, because no thread would answer it yet.
     let root = rustix::fs::statx(CWD, dir, AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
     let device = format!("{}:{}", root.stx_dev_major, root.stx_dev_minor);
-    // from here on, an error unmounts it
+    // From here on, an error unmounts it.
     let mount = FuseMount { dir: dir.to_path_buf(), device, connection: connection.try_clone()?, session: Mutex::default() };
     let session = Session::from_fd(request::FuseHandler::new(fs, &ttls), connection, config.acl, config)?;
     luna_dlm::on_wait(luna_lun::lane::waits_for_host);
-    // a second mount would use the descriptor of the first one, and nothing would invalidate what its kernel caches
+    // A second mount would use the descriptor of the first one, and nothing would invalidate what its kernel caches.
     let again = |_| io::Error::new(io::ErrorKind::AlreadyExists, "this file system was mounted before");
     fs.io.fuse_fd.set(session.as_fd().try_clone_to_owned()?).map_err(again)?;
     let notifier = session.notifier();
@@ -121,8 +125,10 @@ fn mount_kernel(dir: &Path, opts: &FuseOptions) -> io::Result<OwnedFd> {
     use rustix::mount::MountFlags;
     let missing = |e: Errno| if e == Errno::NOENT { io::Error::other("no /dev/fuse; try 'modprobe fuse'") } else { e.into() };
     let connection = rustix::fs::open("/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty()).map_err(missing)?;
-    let (fd, mode) = (connection.as_raw_fd(), dir.metadata()?.mode());
-    let (user, group) = (rustix::process::getuid().as_raw(), rustix::process::getgid().as_raw());
+    let fd = connection.as_raw_fd();
+    let mode = dir.metadata()?.mode();
+    let user = rustix::process::getuid().as_raw();
+    let group = rustix::process::getgid().as_raw();
     let others = if opts.allow_other { ",allow_other" } else { "" };
     let data = format!("fd={fd},rootmode={mode:o},user_id={user},group_id={group},default_permissions{others}");
     let data = opts.security_options.iter().fold(data, |data, option| format!("{data},{option}"));
@@ -146,7 +152,7 @@ impl Drop for FuseMount {
 
 /// Whether a file system with this device number (`MAJOR:MINOR`) is in the mount table. `true` if the table cannot be read.
 pub fn is_in_mount_table(device: &str) -> bool {
-    // bytes: one path that is not UTF-8, of any mount, must not matter
+    // Read bytes, because the path of any mount may be invalid UTF-8.
     let table = std::fs::read("/proc/self/mountinfo");
     let has_it = |mount: &[u8]| mount.split(|b| *b == b' ').nth(2) == Some(device.as_bytes());
     table.map_or(true, |all| all.split(|b| *b == b'\n').any(has_it))
@@ -169,7 +175,7 @@ impl FuseMount {
         ended.or_else(|e| if e.kind() == io::ErrorKind::ConnectionAborted { Ok(()) } else { Err(e) })
     }
 
-    /// Whether the file system is in the mount table. After a lazy unmount it is not, but still serves the programs that use it.
+    /// Whether the file system is in the mount table. After a lazy unmount it is not, but still serves the applications that use it.
     pub fn is_attached(&self) -> bool {
         is_in_mount_table(&self.device) && self.is_connected()
     }
@@ -181,7 +187,7 @@ impl FuseMount {
         poll(&mut fds, Some(&Timespec::default())).is_ok() && !fds[0].revents().contains(PollFlags::ERR)
     }
 
-    /// Unmounts the directory if this file system is on it. If it is in use, detaches it: the session ends when the last program closes its
+    /// Unmounts the directory if this file system is on it. If it is in use, detaches it: the session ends when the last process closes its
     /// files.
     pub fn end(&self) {
         let device = |flags| {
@@ -189,14 +195,14 @@ impl FuseMount {
             Ok::<_, Errno>(format!("{}:{}", root.stx_dev_major, root.stx_dev_minor))
         };
         let is_here = device(AtFlags::STATX_DONT_SYNC).as_ref() == Ok(&self.device);
-        // 'umount -f' aborts the connection of a file system that is in use, and leaves it there; it answers nothing any more
+        // `umount -f` aborts the connection of a file system that is in use, but leaves it mounted. Every request then fails.
         let is_ours = is_here && (self.is_connected() || device(AtFlags::STATX_FORCE_SYNC) == Err(Errno::NOTCONN));
         if is_ours && self.unmount(false).is_err() {
             let _ = self.unmount(true);
         }
     }
 
-    /// Unmounts. `lazy`: removes the mount point at once, and ends the session when no program uses the file system any more.
+    /// Unmounts. `lazy`: removes the mount point immediately, and ends the session when no application uses the file system any more.
     ///
     /// # Errors
     /// Those of umount2(2), for example EBUSY.

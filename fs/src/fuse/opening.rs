@@ -4,11 +4,11 @@ use super::attr_ttl::read_needs;
 use super::known::KnownInodes;
 use crate::error::{FsError, Step};
 use crate::file::{OpenFile, OpenMode};
-use crate::metadata::transaction::Tx;
+use crate::metadata::transaction::{LockModes, Tx};
 use crate::metadata::{acl, inode, protection};
 use crate::mount::Fs;
 use crate::op::{self, Attr, Cred};
-use crate::volume::{RunResult, Wait};
+use crate::volume::{RunResult, Ticket, Wait};
 use fuser::FopenFlags;
 use luna_format::Ino;
 use luna_format::acl::ACCESS;
@@ -35,8 +35,9 @@ pub(super) fn open_checked(
     ino: Ino,
     how: OpenMode,
     wait: Wait,
+    ticket: &Ticket,
 ) -> Result<Option<Arc<OpenFile>>, FsError> {
-    let Some(file) = fs.open(ino, how, wait)? else { return Ok(None) };
+    let Some(file) = fs.open_for(ticket, ino, how, wait)? else { return Ok(None) };
     let check = |tx: &mut Tx<'_>| {
         known.check_generation(tx, ino)?;
         let i = inode::get(tx, ino)?;
@@ -46,7 +47,7 @@ pub(super) fn open_checked(
         }
         check_protection(&i, how)
     };
-    match fs.volume.run_with(&mut read_needs(ino), wait, check) {
+    match fs.volume.run_for(ticket, &LockModes::new(), &mut read_needs(ino), wait, check) {
         Ok(RunResult::Done(is_append_only, _)) => {
             file.is_append_only.store(is_append_only, Ordering::Relaxed);
             Ok(Some(file))
@@ -66,15 +67,6 @@ fn check_protection(i: &Inode, how: OpenMode) -> Step<bool> {
         OpenMode { .. } => protection::require_unprotected(i)?,
     }
     Ok(i.flags & FLAG_APPEND_ONLY != 0)
-}
-
-/// Opens a file on a worker thread, where it may wait.
-pub(super) fn open_in_pool(fs: &Arc<Fs>, a: Attr, how: OpenMode, done: impl FnOnce(&Arc<Fs>, Opened) + Send + 'static) {
-    let theirs = Arc::clone(fs);
-    fs.pool.spawn(move || {
-        let opened = theirs.open(a.ino, how, Wait::Yes).and_then(|o| o.ok_or(FsError::WouldBlock));
-        done(&theirs, opened.map(|f| (a, f)));
-    });
 }
 
 /// For open(2) with O_CREAT if the file exists. The kernel takes it for a new file and does not check its permissions, so this function

@@ -1,11 +1,12 @@
 //! One request on the thread that has read it. Its operation runs there if it need not wait, otherwise on a worker thread.
 //!
-//! Invariant: every handler begins with [`FuseHandler::begin`], also one that only refuses. The FUSE thread also receives the completions of the LUN,
-//! and may have left requests in flight when it read this one. Without the end of a [`FuseRequest`], they could hang forever.
+//! Invariant: every handler begins with [`FuseHandler::begin`], even one that only refuses. The FUSE thread also receives the completions
+//! of the LUN, and may have left requests in flight when it read this one. Without the end of a [`FuseRequest`], they could hang forever.
 
 use super::attr_ttl::{AttributeTtls, NO_TTL, may_cache, read_needs};
 use super::caller;
 use super::convert::{self, attr, errno, reply_empty, reply_xattr, to_ino};
+use super::killable::{Killable, Reply, Watcher};
 use super::known::KnownInodes;
 use super::locks::{LockOwners, LockRequest, LockWaiters};
 use super::look_ahead::LookAhead;
@@ -14,11 +15,11 @@ use super::root_attr::RootAttributes;
 use crate::error::{FsError, Step};
 use crate::file::OpenFile;
 use crate::metadata::name_hints::Hint;
-use crate::metadata::transaction::Tx;
+use crate::metadata::transaction::{LockModes, Tx};
 use crate::mount::Fs;
-use crate::mount::versions::File;
+use crate::mount::file_identity::File;
 use crate::op::Attr;
-use crate::volume::{Needs, RunResult, Wait};
+use crate::volume::{Needs, RunResult, Ticket, Wait};
 use fuser::{FileHandle, INodeNo, LockOwner, ReplyCreate, ReplyEmpty, ReplyEntry, ReplyXattr, Request};
 use luna_format::Ino;
 use luna_journal::Sequence;
@@ -31,7 +32,7 @@ use std::time::Duration;
 pub(super) enum RunOn {
     /// The FUSE thread. The operation does not wait.
     FuseThread,
-    /// The FUSE thread, if the disk is quick for such requests and no other request waits. Otherwise a worker thread.
+    /// The FUSE thread, if the LUN has a low latency for such requests and no other request waits. Otherwise a worker thread.
     FuseThreadIfQuick(Durability),
     /// A worker thread.
     Pool,
@@ -49,7 +50,7 @@ pub(super) fn when_durable<T: Send + 'static>(
         got => return done(fs, got),
     };
     let sync = move |fs: &Fs| fs.volume.sync_records_to(seq).map(|()| value);
-    if lane::is_lane() && !fs.io.may_block(Durability::Forced) {
+    if lane::is_lane() && !fs.io.may_block(Durability::Fua) {
         let theirs = Arc::clone(fs);
         fs.pool.spawn(move || done(&theirs, sync(&theirs)));
     } else {
@@ -57,10 +58,19 @@ pub(super) fn when_durable<T: Send + 'static>(
     }
 }
 
+/// Runs the operation of a request on a worker thread.
+fn run_waiting<T>(fs: &Fs, ticket: &Ticket, mut needs: Needs, body: impl FnMut(&mut Tx<'_>) -> Step<T>) -> Result<(T, Sequence), FsError> {
+    match fs.volume.run_for(ticket, &LockModes::new(), &mut needs, Wait::Yes, body)? {
+        RunResult::Done(value, seq) => Ok((value, seq)),
+        RunResult::WouldWait => Err(FsError::WouldBlock),
+    }
+}
+
 /// Handles the requests of one mount.
 pub(super) struct FuseHandler {
     pub(super) fs: Arc<Fs>,
     pub(super) waiters: Arc<LockWaiters>,
+    pub(super) watcher: Watcher,
     pub(super) owners: LockOwners,
     pub(super) ttls: Arc<AttributeTtls>,
     pub(super) known: Arc<KnownInodes>,
@@ -71,17 +81,22 @@ pub(super) struct FuseHandler {
 
 /// A request that a FUSE thread handles. When it is dropped, the thread sends what was submitted to the LUN, and receives completions. That may last
 /// until the next request, so it must be the first variable of a handler: it is dropped after all files and locks.
-pub(super) struct FuseRequest<'a>(&'a FuseHandler);
+pub(super) struct FuseRequest<'a> {
+    handler: &'a FuseHandler,
+    pub(super) ticket: Ticket,
+}
 
 impl std::ops::Deref for FuseRequest<'_> {
     type Target = FuseHandler;
     fn deref(&self) -> &FuseHandler {
-        self.0
+        self.handler
     }
 }
 
 impl Drop for FuseRequest<'_> {
     fn drop(&mut self) {
+        // The ticket keeps the reply, and the watcher would take the request for one that still waits.
+        self.ticket = Ticket::default();
         if !std::thread::panicking() {
             self.fs.io.poll_completions();
         }
@@ -90,10 +105,12 @@ impl Drop for FuseRequest<'_> {
 
 impl FuseHandler {
     pub(super) fn new(fs: &Arc<Fs>, ttls: &Arc<AttributeTtls>) -> Self {
-        let (ttls, root) = (Arc::clone(ttls), fs.volume.sb().root_ino);
+        let ttls = Arc::clone(ttls);
+        let root = fs.volume.sb().root_ino;
         Self {
             fs: Arc::clone(fs),
             waiters: Arc::default(),
+            watcher: Watcher::start(),
             owners: LockOwners::default(),
             ttls,
             known: Arc::default(),
@@ -105,7 +122,16 @@ impl FuseHandler {
 
     pub(super) fn begin(&self) -> FuseRequest<'_> {
         self.fs.lanes.begin();
-        FuseRequest(self)
+        FuseRequest { handler: self, ticket: Ticket::default() }
+    }
+
+    /// Begins a request that is abandoned if its process is killed. A single transaction pins the request when it commits. Any other work must
+    /// pin [`FuseRequest::ticket`] before it changes something.
+    pub(super) fn begin_killable<R: Reply>(&self, req: &Request, reply: R) -> (FuseRequest<'_>, Killable<R>) {
+        let mut request = self.begin();
+        let reply = self.watcher.watch(req.pid(), reply);
+        request.ticket = reply.ticket();
+        (request, reply)
     }
 }
 
@@ -162,19 +188,13 @@ impl FuseRequest<'_> {
         mut body: impl FnMut(&mut Tx<'_>) -> Step<T> + Send + 'static,
         done: impl FnOnce(&Arc<Fs>, Result<(T, Sequence), FsError>) + Send + 'static,
     ) {
-        match self.fs.volume.run_with(&mut needs, Wait::No, &mut body) {
+        match self.fs.volume.run_for(&self.ticket, &LockModes::new(), &mut needs, Wait::No, &mut body) {
             Ok(RunResult::Done(v, seq)) => done(&self.fs, Ok((v, seq))),
             Err(e) => done(&self.fs, Err(e)),
             Ok(RunResult::WouldWait) => {
                 let fs = Arc::clone(&self.fs);
-                self.fs.pool.spawn(move || {
-                    let got = match fs.volume.run_with(&mut needs, Wait::Yes, body) {
-                        Ok(RunResult::Done(v, seq)) => Ok((v, seq)),
-                        Ok(RunResult::WouldWait) => Err(FsError::WouldBlock),
-                        Err(e) => Err(e),
-                    };
-                    done(&fs, got);
-                });
+                let ticket = self.ticket.clone();
+                self.fs.pool.spawn(move || done(&fs, run_waiting(&fs, &ticket, needs, body)));
             }
         }
     }
@@ -200,15 +220,26 @@ impl FuseRequest<'_> {
             }
             None => {
                 let fs = Arc::clone(&self.fs);
+                let ticket = self.ticket.clone();
                 self.fs.pool.spawn(move || {
-                    let got = work(&fs, Wait::Yes).and_then(|v| v.ok_or(FsError::WouldBlock));
+                    let got = ticket.check().and_then(|()| work(&fs, Wait::Yes)).and_then(|v| v.ok_or(FsError::WouldBlock));
                     done(&fs, got);
                 });
             }
         }
     }
 
-    /// Runs what takes many transactions on a worker thread.
+    /// Runs a change of several steps on a worker thread. The request can be abandoned only before the first step.
+    pub(super) fn run_pinned<T: Send + 'static>(
+        &self,
+        work: impl Fn(&Arc<Fs>) -> Result<T, FsError> + Send + 'static,
+        done: impl FnOnce(&Arc<Fs>, Result<T, FsError>) + Send + 'static,
+    ) {
+        let ticket = self.ticket.clone();
+        self.run_work(RunOn::Pool, move |fs, _| fs.io.begin_changes(&ticket).and_then(|()| work(fs)).map(Some), done);
+    }
+
+    /// Runs an operation of many transactions on a worker thread.
     pub(super) fn run_long<T: Send + 'static>(
         &self,
         ino: Ino,
@@ -216,8 +247,9 @@ impl FuseRequest<'_> {
         done: impl FnOnce(Result<T, FsError>) + Send + 'static,
     ) {
         let known = Arc::clone(&self.known);
+        let ticket = self.ticket.clone();
         let checked = move |fs: &Arc<Fs>, _| {
-            fs.run_reading([ino], |tx| known.check_generation(tx, ino))?;
+            run_waiting(fs, &ticket, read_needs(ino), |tx| known.check_generation(tx, ino))?;
             work(fs).map(Some)
         };
         self.run_work(RunOn::Pool, checked, move |_, got| done(got));
@@ -231,43 +263,45 @@ impl FuseRequest<'_> {
         done: impl FnOnce(Result<T, FsError>) + Send + 'static,
     ) {
         let known = Arc::clone(&self.known);
-        self.run_work(RunOn::Pool, move |fs, _| work(fs, known.file(fs, ino)?).map(Some), move |_, got| done(got));
+        self.run_pinned(move |fs| work(fs, known.file(fs, ino)?), move |_, got| done(got));
     }
 
     /// Looks up the file that a file handle names.
-    pub(super) fn run_handle_lookup(&self, ino: Ino, reply: ReplyEntry) {
+    pub(super) fn run_handle_lookup(&self, ino: Ino, reply: Killable<ReplyEntry>) {
         self.run_work(RunOn::Pool, move |fs, _| Ok(Some((fs.lookup_handle(ino)?, NO_TTL))), self.entry_reply(reply));
     }
 
     /// Gives a file that was created with `O_TMPFILE` its first name.
-    pub(super) fn run_first_link(&self, ino: Ino, parent: Ino, name: Vec<u8>, reply: ReplyEntry) {
+    pub(super) fn run_first_link(&self, ino: Ino, parent: Ino, name: Vec<u8>, reply: Killable<ReplyEntry>) {
         let known = Arc::clone(&self.known);
         let reply = self.entry_reply(reply);
-        let link = move |fs: &Arc<Fs>, _| fs.link_unnamed(known.file(fs, ino)?, known.file(fs, parent)?, &name).map(Some);
-        self.run_work(RunOn::Pool, link, move |fs, got| match got {
+        let link = move |fs: &Arc<Fs>| fs.link_unnamed(known.file(fs, ino)?, known.file(fs, parent)?, &name);
+        self.run_pinned(link, move |fs, got| match got {
             Ok((attr, sequence)) => when_durable(fs, sequence, Ok((fs.with_pending_writes(attr), NO_TTL)), reply),
             Err(error) => reply(fs, Err(error)),
         });
     }
 
     /// Returns the function that replies with a new, open file. `name` is what it was created as.
-    pub(super) fn created_reply(&self, name: Option<Hint>, reply: ReplyCreate) -> impl FnOnce(&Arc<Fs>, Opened) + Send + 'static {
+    pub(super) fn created_reply(&self, name: Option<Hint>, reply: Killable<ReplyCreate>) -> impl FnOnce(&Arc<Fs>, Opened) + Send + 'static {
         let root = self.root;
         let known = Arc::clone(&self.known);
-        move |fs, got| match got {
-            Ok((a, file)) => {
+        move |fs, got| match (got, reply.take()) {
+            (Ok((a, file)), Some(reply)) => {
                 known.add_lookup(&a);
                 *file.name.lock() = name;
                 let flags = fopen_flags(&file);
                 let fh = FileHandle(fs.files.insert(file));
                 reply.created(&NO_TTL, &attr(&a, root), convert::generation(&a), fh, flags);
             }
-            Err(e) => reply.error(errno(&e)),
+            (Ok((_, file)), None) => fs.close(file),
+            (Err(e), Some(reply)) => reply.error(errno(&e)),
+            (Err(_), None) => {}
         }
     }
 
     /// Sets the ACL in the attribute `name`, or removes it.
-    pub(super) fn run_acl_change(&self, req: &Request, ino: Ino, name: Vec<u8>, value: Option<Vec<u8>>, reply: ReplyEmpty) {
+    pub(super) fn run_acl_change(&self, req: &Request, ino: Ino, name: Vec<u8>, value: Option<Vec<u8>>, reply: Killable<ReplyEmpty>) {
         let cred = caller::cred(req, 0);
         let tid = req.pid();
         let change = move |fs: &Arc<Fs>, file| fs.set_acl(file, &name, value.as_deref(), &caller::with_groups(&cred, tid));
@@ -275,8 +309,14 @@ impl FuseRequest<'_> {
     }
 
     /// Runs a lookup in directory `parent`.
-    pub(super) fn run_lookup(&self, parent: Ino, body: impl FnMut(&mut Tx<'_>) -> Step<Attr> + Send + 'static, reply: ReplyEntry) {
-        let (ahead, reply) = (Arc::clone(&self.look_ahead), self.entry_reply(reply));
+    pub(super) fn run_lookup(
+        &self,
+        parent: Ino,
+        body: impl FnMut(&mut Tx<'_>) -> Step<Attr> + Send + 'static,
+        reply: Killable<ReplyEntry>,
+    ) {
+        let ahead = Arc::clone(&self.look_ahead);
+        let reply = self.entry_reply(reply);
         self.run_op(self.entry(body, false), move |fs, got| {
             if !lane::is_lane() {
                 ahead.waited(fs, parent);
@@ -285,8 +325,8 @@ impl FuseRequest<'_> {
         });
     }
 
-    /// Runs an operation that makes a name.
-    pub(super) fn run_new_entry(&self, body: impl FnMut(&mut Tx<'_>) -> Step<Attr> + Send + 'static, reply: ReplyEntry) {
+    /// Runs an operation that creates a directory entry.
+    pub(super) fn run_new_entry(&self, body: impl FnMut(&mut Tx<'_>) -> Step<Attr> + Send + 'static, reply: Killable<ReplyEntry>) {
         self.run_change(self.entry(body, self.fs.syncs_names.load(Ordering::Relaxed)), self.entry_reply(reply));
     }
 
@@ -297,31 +337,55 @@ impl FuseRequest<'_> {
         mut body: impl FnMut(&mut Tx<'_>) -> Step<Attr> + Send + 'static,
         waits: bool,
     ) -> impl FnMut(&mut Tx<'_>) -> Step<(Attr, Duration)> + Send + 'static {
-        let (fs, ttls) = (Arc::clone(&self.fs), Arc::clone(&self.ttls));
+        let fs = Arc::clone(&self.fs);
+        let ttls = Arc::clone(&self.ttls);
         move |tx| {
             let a = body(tx)?;
-            let valid = if waits { NO_TTL } else { ttls.attribute_ttl(a.ino, may_cache(tx, &a)) };
-            Ok((fs.with_pending_writes(a), valid))
+            let ttl = if waits { NO_TTL } else { ttls.attribute_ttl(a.ino, may_cache(tx, &a)) };
+            Ok((fs.with_pending_writes(a), ttl))
         }
     }
 
-    fn entry_reply(&self, reply: ReplyEntry) -> impl FnOnce(&Arc<Fs>, Result<(Attr, Duration), FsError>) + Send + 'static {
-        let (root, known) = (self.root, Arc::clone(&self.known));
-        move |_, got| match got {
-            Ok((a, valid)) => {
+    fn entry_reply(&self, reply: Killable<ReplyEntry>) -> impl FnOnce(&Arc<Fs>, Result<(Attr, Duration), FsError>) + Send + 'static {
+        let root = self.root;
+        let known = Arc::clone(&self.known);
+        let ttls = Arc::clone(&self.ttls);
+        move |_, got| match (got, reply.take()) {
+            (Ok((a, ttl)), Some(reply)) => {
                 known.add_lookup(&a);
-                reply.entry_with_ttls(&valid, &NO_TTL, &attr(&a, root), convert::generation(&a));
+                reply.entry_with_ttls(&ttl, &NO_TTL, &attr(&a, root), convert::generation(&a));
             }
-            Err(e) => reply.error(errno(&e)),
+            (Ok((a, _)), None) => ttls.reply_dropped(a.ino),
+            (Err(e), Some(reply)) => reply.error(errno(&e)),
+            (Err(_), None) => {}
         }
     }
 
     /// Runs an operation that removes a name or replaces the file under it.
-    pub(super) fn run_removal(&self, body: impl FnMut(&mut Tx<'_>) -> Step<()> + Send + 'static, reply: ReplyEmpty) {
+    pub(super) fn run_removal(&self, body: impl FnMut(&mut Tx<'_>) -> Step<()> + Send + 'static, reply: Killable<ReplyEmpty>) {
         self.run_change(self.removal(body), move |_, got| reply_empty(got, reply));
     }
 
-    pub(super) fn removal(
+    /// Like [`Self::run_removal`], for a rename while files have buffered appends. It first writes those of the files with these names.
+    pub(super) fn run_rename_after_appends(
+        &self,
+        names: Vec<Hint>,
+        body: impl FnMut(&mut Tx<'_>) -> Step<()> + Send + 'static,
+        reply: Killable<ReplyEmpty>,
+    ) {
+        let fs = Arc::clone(&self.fs);
+        let ticket = self.ticket.clone();
+        let body = self.removal(body);
+        self.fs.pool.spawn(move || {
+            let written = names.iter().try_for_each(|Hint { parent, name }| fs.write_before_rename(*parent, name, &ticket));
+            match written.and_then(|()| run_waiting(&fs, &ticket, Needs::new(), body)) {
+                Ok(((), seq)) => when_durable(&fs, seq, Ok(()), move |_, got| reply_empty(got, reply)),
+                Err(e) => reply_empty(Err(e), reply),
+            }
+        });
+    }
+
+    fn removal(
         &self,
         mut body: impl FnMut(&mut Tx<'_>) -> Step<()> + Send + 'static,
     ) -> impl FnMut(&mut Tx<'_>) -> Step<()> + Send + 'static {
@@ -329,7 +393,7 @@ impl FuseRequest<'_> {
         move |tx| body(tx).inspect(|()| ttls.note_removed_names(&tx.effects))
     }
 
-    pub(super) fn run_empty(&self, body: impl FnMut(&mut Tx<'_>) -> Step<()> + Send + 'static, reply: ReplyEmpty) {
+    pub(super) fn run_empty(&self, body: impl FnMut(&mut Tx<'_>) -> Step<()> + Send + 'static, reply: Killable<ReplyEmpty>) {
         self.run_op(body, move |_, got| reply_empty(got, reply));
     }
 
@@ -337,9 +401,17 @@ impl FuseRequest<'_> {
         self.fs.files.get(fh.0)
     }
 
-    pub(super) fn lock_request(&self, req: &Request, ino: INodeNo, owner: LockOwner, range: (u64, u64), typ: i32, pid: u32) -> LockRequest {
+    pub(super) fn lock_request(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        owner: LockOwner,
+        (start, end): (u64, u64),
+        typ: i32,
+        pid: u32,
+    ) -> LockRequest {
         let ino = to_ino(ino, self.root);
-        LockRequest { ino, owner: owner.0, start: range.0, end: range.1, typ, pid, tid: req.pid() }
+        LockRequest { ino, owner: owner.0, start, end, typ, pid, tid: req.pid() }
     }
 
     pub(super) fn run_xattr(
@@ -347,7 +419,7 @@ impl FuseRequest<'_> {
         ino: Ino,
         size: u32,
         body: impl FnMut(&mut Tx<'_>) -> Step<Vec<u8>> + Send + 'static,
-        reply: ReplyXattr,
+        reply: Killable<ReplyXattr>,
     ) {
         self.run_op_with(read_needs(ino), body, move |_, got| reply_xattr(got, size, reply));
     }

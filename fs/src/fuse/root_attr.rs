@@ -1,10 +1,11 @@
 //! `stat` of the mount point. Hypervisors call it all the time, and declare the storage dead if it takes two seconds. So while a host is
-//! being recovered or the LUN is away, the reply comes from memory.
+//! being recovered or the LUN is unreachable, the reply comes from memory.
 //!
 //! Invariant: in normal operation the reply is as new as that for any other directory.
 
 use super::attr_ttl::{AttributeTtls, read_needs};
-use super::convert::{attr, errno};
+use super::convert::{attr, reply_with};
+use super::killable::Killable;
 use crate::error::FsError;
 use crate::metadata::lock_names;
 use crate::mount::Fs;
@@ -18,12 +19,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// A reply that takes longer comes from memory, whatever the reason.
-const PATIENCE: Duration = Duration::from_secs(1);
-type WaitingReply = Arc<Mutex<Option<ReplyAttr>>>;
+const MAX_REPLY_TIME: Duration = Duration::from_secs(1);
+type WaitingReply = Arc<Mutex<Option<Killable<ReplyAttr>>>>;
 
-/// Replies that come from memory if they are still there at this time, and whether a thread waits for them.
+/// The pending replies that are sent from memory once their deadline has passed.
 #[derive(Default)]
-struct LateReplies(VecDeque<(Instant, WaitingReply)>, bool);
+struct LateReplies {
+    queue: VecDeque<(Instant, WaitingReply)>,
+    has_thread: bool,
+}
 
 /// The newest known attributes of the root directory.
 #[derive(Default)]
@@ -34,9 +38,9 @@ pub(super) struct RootAttributes {
 
 impl RootAttributes {
     /// Sends the attributes from memory. Returns the reply if there are none.
-    fn reply(&self, fs: &Fs, reply: ReplyAttr) -> Option<ReplyAttr> {
+    fn reply(&self, fs: &Fs, reply: Killable<ReplyAttr>) -> Option<Killable<ReplyAttr>> {
         let Some(last) = *self.last.lock() else { return Some(reply) };
-        reply.attr(&Duration::ZERO, &attr(&last, fs.volume.sb().root_ino));
+        reply.take()?.attr(&Duration::ZERO, &attr(&last, fs.volume.sb().root_ino));
         None
     }
 
@@ -45,8 +49,8 @@ impl RootAttributes {
         loop {
             let (due, reply) = {
                 let mut late = self.late.lock();
-                let Some(next) = late.0.pop_front() else {
-                    late.1 = false;
+                let Some(next) = late.queue.pop_front() else {
+                    late.has_thread = false;
                     return;
                 };
                 next
@@ -58,32 +62,34 @@ impl RootAttributes {
     }
 
     /// Replies to `getattr` of the root directory.
-    pub(super) fn getattr(self: &Arc<Self>, fs: &Arc<Fs>, ttls: &Arc<AttributeTtls>, reply: ReplyAttr) {
-        let (root, ttls, known) = (fs.volume.sb().root_ino, Arc::clone(ttls), Arc::clone(self));
+    pub(super) fn getattr(self: &Arc<Self>, fs: &Arc<Fs>, ttls: &Arc<AttributeTtls>, reply: Killable<ReplyAttr>) {
+        let root = fs.volume.sb().root_ino;
+        let ttls = Arc::clone(ttls);
+        let known = Arc::clone(self);
         let read = move |fs: &Fs, wait| {
             let run = fs.volume.run_with(&mut read_needs(root), wait, |tx| {
                 let a = op::getattr(tx, root)?;
                 Ok((a, ttls.attribute_ttl(root, tx.has(&lock_names::inode(root), Mode::Pr))))
             });
             Ok::<_, FsError>(match run? {
-                RunResult::Done((a, valid), _) => {
+                RunResult::Done((a, ttl), _) => {
                     *known.last.lock() = Some(a);
-                    Some((a, valid))
+                    Some((a, ttl))
                 }
                 RunResult::WouldWait => None,
             })
         };
-        let answer = move |reply: ReplyAttr, got: Result<(Attr, Duration), FsError>| match got {
-            Ok((a, valid)) => reply.attr(&valid, &attr(&a, root)),
-            Err(e) => reply.error(errno(&e)),
+        let answer = move |reply: Killable<ReplyAttr>, got: Result<(Attr, Duration), FsError>| {
+            reply_with(got, reply, |(a, ttl), reply| reply.attr(&ttl, &attr(&a, root)));
         };
         match read(fs, Wait::No).transpose() {
             Some(got) => answer(reply, got),
             None => {
-                let disturbed = fs.is_disturbed.get().is_some_and(|is_disturbed| is_disturbed());
-                let Some(reply) = (if disturbed { self.reply(fs, reply) } else { Some(reply) }) else { return };
+                let is_degraded = fs.volume.cluster.is_degraded();
+                let Some(reply) = (if is_degraded { self.reply(fs, reply) } else { Some(reply) }) else { return };
                 let shared = Arc::new(Mutex::new(Some(reply)));
-                let (for_job, theirs) = (Arc::clone(fs), Arc::clone(&shared));
+                let for_job = Arc::clone(fs);
+                let theirs = Arc::clone(&shared);
                 fs.pool.spawn(move || {
                     let got = read(&for_job, Wait::Yes).and_then(|got| got.ok_or(FsError::WouldBlock));
                     if let Some(reply) = theirs.lock().take() {
@@ -95,18 +101,19 @@ impl RootAttributes {
         }
     }
 
-    /// Sends the reply from memory if it is still there after [`PATIENCE`]. On a thread of its own: those of the pool may all be waiting.
+    /// Sends the reply from memory if it is still there after [`MAX_REPLY_TIME`]. On a thread of its own: those of the pool may all be waiting.
     fn reply_late(self: &Arc<Self>, fs: &Arc<Fs>, reply: WaitingReply) {
         {
             let mut late = self.late.lock();
-            late.0.push_back((Instant::now() + PATIENCE, reply));
-            if std::mem::replace(&mut late.1, true) {
+            late.queue.push_back((Instant::now() + MAX_REPLY_TIME, reply));
+            if std::mem::replace(&mut late.has_thread, true) {
                 return;
             }
         }
-        let (fs, theirs) = (Arc::clone(fs), Arc::clone(self));
+        let fs = Arc::clone(fs);
+        let theirs = Arc::clone(self);
         if std::thread::Builder::new().name("luna-root".into()).spawn(move || theirs.serve_late(&fs)).is_err() {
-            self.late.lock().1 = false;
+            self.late.lock().has_thread = false;
         }
     }
 }

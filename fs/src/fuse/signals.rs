@@ -1,8 +1,9 @@
-//! Finds out which program that waits in the kernel must stop waiting, because it has a signal.
+//! Determines whether a thread that is waiting for a reply must be interrupted, because it has a pending signal.
 //!
-//! `fuser` does not pass on FUSE interrupts, so this asks `/proc`. It shows which signals are pending for a thread and for its process. A signal
-//! for the process is taken by only one thread. The kernel chooses it when the signal is sent, and does not tell which one. If another thread got
-//! EINTR, its system call would return 512, an error number that programs must never see. So this repeats the choice of the kernel:
+//! `fuser` does not pass on FUSE interrupts, so this asks `/proc`. It shows which signals are pending for a thread and for its process. A
+//! signal for the process is taken by only one thread. The kernel chooses it when the signal is sent, and does not tell which one. If
+//! another thread got EINTR, its system call would return 512, an error number that applications must never see. So this repeats the choice
+//! of the kernel:
 //!
 //! - A thread that sleeps has no signal: it would have woken up. Nor has one that blocks the signal.
 //! - The main thread comes first.
@@ -14,7 +15,7 @@ use std::io;
 
 /// What `/proc` shows of a thread.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Thread {
+pub(super) struct Thread {
     tid: u32,
     process: u32,
     /// The letter of its state: `S` sleeps until a signal comes, `D` waits without waking up, `R` runs.
@@ -28,6 +29,20 @@ struct Thread {
 }
 
 impl Thread {
+    /// `None` if the thread has exited or cannot be read.
+    pub(super) fn read(tid: u32) -> Option<Self> {
+        read(&format!("/proc/{tid}/status")).ok()?
+    }
+
+    pub(super) fn process(&self) -> u32 {
+        self.process
+    }
+
+    /// Whether SIGKILL is pending. A thread that has begun to exit shows it only among the signals of its process.
+    pub(super) fn has_sigkill(&self) -> bool {
+        (self.own | self.shared) & 1 << (libc::SIGKILL - 1) != 0
+    }
+
     /// `status`: the content of `/proc/TID/status`.
     fn parse(status: &str) -> Option<Self> {
         let field = |key: &str| status.lines().find_map(|line| line.strip_prefix(key)).map(str::trim);
@@ -56,10 +71,11 @@ impl Thread {
     }
 }
 
-/// Reads the state of a thread. `None`: it has ended.
+/// Reads the state of a thread. `None`: it has exited.
 fn read(path: &str) -> io::Result<Option<Thread>> {
-    match std::fs::read_to_string(path) {
-        Ok(status) => Thread::parse(&status).map(Some).ok_or_else(|| io::ErrorKind::InvalidData.into()),
+    // The file contains the name of the thread, which need not be UTF-8. The kernel even truncates names within a character.
+    match std::fs::read(path) {
+        Ok(status) => Thread::parse(&String::from_utf8_lossy(&status)).map(Some).ok_or_else(|| io::ErrorKind::InvalidData.into()),
         Err(e) if matches!(e.raw_os_error(), Some(libc::ENOENT | libc::ESRCH)) => Ok(None),
         Err(e) => Err(e),
     }
@@ -74,8 +90,8 @@ fn threads_of(process: u32) -> io::Result<Vec<Thread>> {
     Ok(all)
 }
 
-/// Whether a thread that waits for a reply has ended, or has a signal that it handles. `false` if that cannot be found out, for example for a
-/// thread of another pid namespace (0).
+/// Whether a thread that waits for a reply has exited, or has a signal that it handles. `false` if that cannot be found out, for example
+/// for a thread of another pid namespace (0).
 pub(super) fn has_signal(tid: u32) -> bool {
     if tid == 0 {
         return false;
@@ -105,6 +121,16 @@ mod tests {
         assert!(!has_signal(own) && !is_killed(own));
         assert!(!has_signal(0) && !is_killed(0));
         assert!(has_signal(u32::MAX - 1) && is_killed(u32::MAX - 1));
+    }
+
+    #[test]
+    fn the_name_of_a_thread_need_not_be_utf8() {
+        let named = std::thread::spawn(|| {
+            std::fs::write("/proc/thread-self/comm", b"caf\xc3").expect("names the thread");
+            assert!(read("/proc/thread-self/status").expect("reads").is_some());
+            threads_of(std::process::id()).expect("reads all threads");
+        });
+        named.join().expect("the thread succeeds");
     }
 
     /// In each row, a thread waits for a lock while signal 1 is pending for its process.

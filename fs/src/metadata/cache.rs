@@ -21,8 +21,31 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// More dirty blocks than this are written back at once.
-pub(crate) const MANY_DIRTY: usize = 4096;
+/// With more dirty blocks than this, write-back starts immediately.
+pub(crate) const MAX_DIRTY_BLOCKS: usize = 4096;
+
+/// The journal batches that hold the images of a dirty block.
+#[derive(Clone, Copy, Debug)]
+pub struct DirtyBatches {
+    /// The batch of the oldest image that is not written back.
+    pub first: Sequence,
+    /// The batch of the newest image.
+    pub last: Sequence,
+}
+
+/// The last image of a block that was freed while dirty.
+#[derive(Debug)]
+struct FreedBlock {
+    image: Arc<Block>,
+    batches: DirtyBatches,
+}
+
+/// Where the last searches in a group ended, relative to its start.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct SearchCursor {
+    pub(crate) data: u64,
+    pub(crate) metadata: u64,
+}
 
 /// A metadata block in the cache.
 #[derive(Clone, Debug)]
@@ -33,8 +56,8 @@ pub struct CachedBlock {
     pub kind: Kind,
     /// The lock that protects the block. The block is dropped when this lock is lost.
     pub lock: Name,
-    /// Journal batches of the oldest image not yet written back and of the newest one. `None`: clean.
-    pub dirty: Option<(Sequence, Sequence)>,
+    /// `None` if the block is clean.
+    pub dirty: Option<DirtyBatches>,
     /// Set for a tree node that other versions may read from here.
     pub(super) inheritance: Option<Inheritance>,
     /// Tick of the last use, for eviction.
@@ -92,22 +115,21 @@ pub struct MetadataCache {
     /// Free segments that this host has zeroed on the LUN and not used since: first block and group.
     pub zeroed: BTreeMap<BlockNo, u64>,
     /// For each group: where the last search for data and for metadata ended. The next search starts there.
-    pub cursor: BTreeMap<u64, (u64, u64)>,
-    /// Freed dirty blocks: the last image, and the batches of the oldest image not yet written back and of the newest
-    /// one. These blocks are still written back once. Otherwise the journal would contain images newer than the home
-    /// blocks after another host has got the lock of the group, and a replay could overwrite the blocks of that host
-    /// (the lemma in `docs/internals/recovery.md`).
-    freed_dirty: BTreeMap<BlockNo, (Arc<Block>, Sequence, Sequence)>,
-    /// Hosts with older versions may use the volume. So new versions of disks do not count how many of their blocks are inherited.
+    pub(crate) cursor: BTreeMap<u64, SearchCursor>,
+    /// Blocks that were freed while dirty. They are still written back once. Otherwise the journal would contain images newer than the home
+    /// blocks after another host has acquired the lock of the group, and a replay could overwrite the blocks of that host (the lemma in
+    /// `docs/internals/recovery.md`).
+    freed_dirty: BTreeMap<BlockNo, FreedBlock>,
+    /// Hosts of older releases may use the volume, so new snapshots and clones do not count their inherited blocks.
     pub(crate) ignores_inherited: bool,
     /// Overrides the size from which a file counts as an image for undelete. The files of the simulator are tiny.
     pub(crate) min_image_bytes: Option<u64>,
     /// The name of this host, if deleted images are retained.
     pub(crate) retaining_host: Option<String>,
     pub(crate) name_hints: super::name_hints::NameHints,
-    /// The LUN may be thin: the first metadata of a group gets its space there before the group is used.
-    pub(crate) provides_space: bool,
-    /// The LUN has no space now: the present transaction must do without a new metadata segment, and without a group that was never used.
+    /// The LUN may be thin-provisioned, so the first metadata segment of a group is written before the group is used.
+    pub(crate) provisions_groups: bool,
+    /// The LUN is full, so the current transaction can use neither a new metadata segment nor a group that was never used.
     pub(crate) is_lun_full: bool,
     pub(crate) disabled: DisabledRules,
     /// Start times of the reads in flight, in `moment`.
@@ -122,7 +144,7 @@ pub struct MetadataCache {
 /// Whether the write-back thread must run now instead of at its next period. Creating files can add tens of MiB in one second.
 pub(crate) fn needs_writeback(meta: &MetadataCache) -> bool {
     let (cached, dirty) = meta.counts();
-    dirty > MANY_DIRTY || cached > meta.max_blocks + meta.max_blocks / 8
+    dirty > MAX_DIRTY_BLOCKS || cached > meta.max_blocks + meta.max_blocks / 8
 }
 
 /// A read of a metadata block that is in flight. Pass it to [`MetadataCache::fetch_end`].
@@ -219,14 +241,17 @@ impl MetadataCache {
     /// Stores the new image from a transaction. The image is in journal batch `sequence`.
     pub fn update(&mut self, block: BlockNo, image: Arc<Block>, kind: Kind, lock: Name, sequence: Sequence) {
         self.tick += 1;
-        let freed = self.freed_dirty.remove(&block).map(|(_, first, _)| first);
-        let first = self.blocks.get(&block).and_then(|c| c.dirty).map(|(first, _)| first).or(freed).unwrap_or(sequence);
-        self.insert(block, CachedBlock { image, kind, lock, dirty: Some((first, sequence)), inheritance: None, used: self.tick });
+        let freed = self.freed_dirty.remove(&block).map(|freed| freed.batches.first);
+        let first = self.blocks.get(&block).and_then(|c| c.dirty).map(|batches| batches.first).or(freed).unwrap_or(sequence);
+        self.insert(
+            block,
+            CachedBlock { image, kind, lock, dirty: Some(DirtyBatches { first, last: sequence }), inheritance: None, used: self.tick },
+        );
     }
 
     fn dirty_block(&self, block: BlockNo) -> Option<DirtyBlock> {
         let c = self.blocks.get(&block)?;
-        c.dirty.map(|(_, sequence)| DirtyBlock { block, image: Arc::clone(&c.image), sequence })
+        c.dirty.map(|batches| DirtyBlock { block, image: Arc::clone(&c.image), sequence: batches.last })
     }
 
     /// Returns the dirty blocks of a lock in address order.
@@ -234,30 +259,32 @@ impl MetadataCache {
         self.by_lock.get(lock).into_iter().flatten().filter_map(|b| self.dirty_block(*b)).collect()
     }
 
-    /// Returns the first `most` dirty blocks in a range of addresses, freed dirty blocks included.
-    pub fn dirty_in(&self, range: Range<BlockNo>, most: usize) -> Vec<DirtyBlock> {
-        let freed = self.freed_dirty.range(range.clone()).take(most);
-        let freed = freed.map(|(b, (image, _, last))| DirtyBlock { block: *b, image: Arc::clone(image), sequence: *last });
-        let mut all: Vec<_> = self.dirty.range(range).filter_map(|b| self.dirty_block(*b)).take(most).chain(freed).collect();
+    /// Returns the first `max_count` dirty blocks in a range of addresses, freed dirty blocks included.
+    pub fn dirty_in(&self, range: Range<BlockNo>, max_count: usize) -> Vec<DirtyBlock> {
+        let freed = self.freed_dirty.range(range.clone()).take(max_count);
+        let freed =
+            freed.map(|(b, FreedBlock { image, batches })| DirtyBlock { block: *b, image: Arc::clone(image), sequence: batches.last });
+        let mut all: Vec<_> = self.dirty.range(range).filter_map(|b| self.dirty_block(*b)).take(max_count).chain(freed).collect();
         all.sort_unstable_by_key(|d| d.block);
-        all.truncate(most);
+        all.truncate(max_count);
         all
     }
 
-    /// Adds up to `most` other dirty blocks whose journal batch is `durable` or older, nearest addresses first. Adds none for which the
+    /// Adds up to `max_count` other dirty blocks whose journal batch is `durable` or older, nearest addresses first. Adds none for which the
     /// blocks would form more than `max_runs` runs of adjacent blocks. `chosen` is in address order, before and after.
-    pub fn add_neighbours(&self, chosen: &mut Vec<DirtyBlock>, durable: Sequence, most: usize, max_runs: usize) {
-        let Some(at) = chosen.first().map(|d| d.block).filter(|_| most > 0) else { return };
+    pub fn add_neighbours(&self, chosen: &mut Vec<DirtyBlock>, durable: Sequence, max_count: usize, max_runs: usize) {
+        let Some(at) = chosen.first().map(|d| d.block).filter(|_| max_count > 0) else { return };
         let mut taken: BTreeSet<BlockNo> = chosen.iter().map(|d| d.block).collect();
         let mut runs = taken.iter().filter(|b| !taken.contains(&(*b + 1))).count();
         let near = |b: &BlockNo| self.dirty_block(*b).filter(|d| d.sequence <= durable);
-        let below = self.dirty.range(..at).rev().filter_map(near).take(most);
-        let mut all: Vec<_> = below.chain(self.dirty.range(at..).filter_map(near).take(most)).collect();
+        let below = self.dirty.range(..at).rev().filter_map(near).take(max_count);
+        let mut all: Vec<_> = below.chain(self.dirty.range(at..).filter_map(near).take(max_count)).collect();
         all.sort_unstable_by_key(|d| d.block.abs_diff(at));
-        let (own, max_runs) = (chosen.len(), max_runs.max(runs));
+        let own = chosen.len();
+        let max_runs = max_runs.max(runs);
         for d in all {
             let joined = [d.block.checked_sub(1), d.block.checked_add(1)].into_iter().flatten().filter(|b| taken.contains(b)).count();
-            if chosen.len() - own < most && runs + 1 - joined <= max_runs && taken.insert(d.block) {
+            if chosen.len() - own < max_count && runs + 1 - joined <= max_runs && taken.insert(d.block) {
                 runs = runs + 1 - joined;
                 chosen.push(d);
             }
@@ -267,17 +294,17 @@ impl MetadataCache {
 
     /// The newest journal batch that changed a block of `lock` and is not written back yet.
     pub fn last_change(&self, lock: &Name) -> Option<Sequence> {
-        self.by_lock.get(lock)?.iter().filter_map(|b| self.blocks.get(b)?.dirty.map(|(_, last)| last)).max()
+        self.by_lock.get(lock)?.iter().filter_map(|b| self.blocks.get(b)?.dirty.map(|batches| batches.last)).max()
     }
 
     /// The home block now contains `image`, from journal batch `sequence`. If the cache has a newer image, the block
     /// stays dirty from that batch on: a later image, in that batch or a newer one, exists only in the journal.
     pub fn mark_written_back(&mut self, block: BlockNo, image: &Arc<Block>, sequence: Sequence) {
-        if self.freed_dirty.get(&block).is_some_and(|f| Arc::ptr_eq(&f.0, image)) {
+        if self.freed_dirty.get(&block).is_some_and(|freed| Arc::ptr_eq(&freed.image, image)) {
             self.freed_dirty.remove(&block);
         }
         if let Some(c) = self.blocks.get_mut(&block)
-            && let Some((_, last)) = c.dirty
+            && let Some(DirtyBatches { last, .. }) = c.dirty
         {
             if Arc::ptr_eq(&c.image, image) {
                 c.dirty = None;
@@ -286,7 +313,7 @@ impl MetadataCache {
                     self.hints.note_written_back(image);
                 }
             } else {
-                c.dirty = Some((sequence, last));
+                c.dirty = Some(DirtyBatches { first: sequence, last });
             }
         }
     }
@@ -294,14 +321,14 @@ impl MetadataCache {
     /// See [`crate::volume::Volume::forget_older_batches`].
     #[cfg(feature = "fault-injection")]
     pub(crate) fn forget_older_batches(&mut self) {
-        self.blocks.values_mut().filter_map(|c| c.dirty.as_mut()).for_each(|(first, last)| *first = *last);
+        self.blocks.values_mut().filter_map(|c| c.dirty.as_mut()).for_each(|batches| batches.first = batches.last);
     }
 
     /// Drops a freed metadata block from the cache. If it is dirty, it is still written back once.
     pub fn drop_freed(&mut self, block: BlockNo) {
         let Some(c) = self.blocks.get(&block).cloned() else { return };
-        if let Some((first, last)) = c.dirty {
-            self.freed_dirty.insert(block, (c.image.clone(), first, last));
+        if let Some(batches) = c.dirty {
+            self.freed_dirty.insert(block, FreedBlock { image: c.image.clone(), batches });
         }
         self.remove_from_lock(&c.lock, block);
         self.drop_block(block);
@@ -309,13 +336,13 @@ impl MetadataCache {
 
     /// The oldest journal batch with an image that is not written back yet.
     pub fn oldest_dirty(&self) -> Option<Sequence> {
-        let freed = self.freed_dirty.values().map(|f| f.1).min();
+        let freed = self.freed_dirty.values().map(|freed| freed.batches.first).min();
         let block = self.oldest_block();
         freed.into_iter().chain(block).min()
     }
 
     fn oldest_block(&self) -> Option<Sequence> {
-        self.dirty.iter().filter_map(|b| self.blocks.get(b)?.dirty.map(|(first, _)| first)).min()
+        self.dirty.iter().filter_map(|b| self.blocks.get(b)?.dirty.map(|batches| batches.first)).min()
     }
 
     /// Drops all blocks of a lock that this host loses. They must be clean, unless the host withdraws.

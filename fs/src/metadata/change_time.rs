@@ -13,8 +13,8 @@ pub(crate) fn is_wrong(ctime_ns: i64, now_ns: i64) -> bool {
     ctime_ns > now_ns.saturating_add(MAX_AHEAD_NS)
 }
 
-/// Whether a data write at `pending_ns` (0: none) is newer than the last change of the inode. An older one does not
-/// count: a program may have set the time after it.
+/// Whether a data write at `pending_ns` (0: none) is newer than the last change of the inode. An older one does not count: an application
+/// may have set the time after it.
 pub(crate) fn is_newer(pending_ns: i64, ctime_ns: i64, now_ns: i64) -> bool {
     pending_ns > ctime_ns || pending_ns > 0 && is_wrong(ctime_ns, now_ns)
 }
@@ -22,7 +22,8 @@ pub(crate) fn is_newer(pending_ns: i64, ctime_ns: i64, now_ns: i64) -> bool {
 /// Stores the time of a data write in the inode, if it is newer than the last change.
 pub(crate) fn store_mtime(i: &mut Inode, pending_ns: i64, now_ns: i64) {
     if is_newer(pending_ns, i.ctime_ns, now_ns) {
-        (i.mtime_ns, i.ctime_ns) = (pending_ns, pending_ns);
+        i.mtime_ns = pending_ns;
+        i.ctime_ns = pending_ns;
     }
 }
 

@@ -137,25 +137,27 @@ impl GroupHint {
             // The rest of a reserved segment that data has taken lies outside the reserve now.
             self.longest_unreserved_run = self.longest_unreserved_run.max(SEGMENT_BLOCKS as u32 - 1);
         }
-        (self.header, self.unreadable) = (header, false);
+        self.header = header;
+        self.unreadable = false;
     }
 
     fn clear_search_results(&mut self) {
-        (self.longest_run, self.meta_search_failed) = (u32::MAX, false);
+        self.longest_run = u32::MAX;
+        self.meta_search_failed = false;
         self.longest_unreserved_run = u32::MAX;
         self.first_gap = [0; GAP_CLASSES];
     }
 
-    /// Whether a search is worthwhile: the header promises space, and no search has failed since. `is_lun_full`: the group must have its space
-    /// on the LUN.
+    /// Whether a search is worthwhile: the header promises space, and no search has failed since. `is_lun_full`: the group must already be
+    /// provisioned on the LUN.
     fn may_satisfy(&self, request: SpaceRequest, is_lun_full: bool) -> bool {
-        let has_place = match request {
+        let needs_no_new_segment = match request {
             SpaceRequest::Meta => self.header.free_meta > 0,
             SpaceRequest::Data(..) | SpaceRequest::Segment => true,
         };
-        // group 0 has its bitmaps from the beginning
+        // Group 0 has its bitmaps from the beginning.
         let was_used = self.header.version > NEVER_USED || self.header.version == NEVER_USED && self.header.ag == 0;
-        if is_lun_full && !(was_used && has_place) {
+        if is_lun_full && !(was_used && needs_no_new_segment) {
             return false;
         }
         self.header.version == 0
@@ -211,7 +213,8 @@ pub struct Hints {
     /// How often other hosts got permission to free blocks.
     remote_frees: u64,
     /// Number of surveys started and finished. At most one is in flight.
-    pub(crate) surveys: (u64, u64),
+    pub(crate) surveys_started: u64,
+    pub(crate) surveys_finished: u64,
     /// Groups whose headers were written back since the last message to the other hosts.
     pub(crate) news: BTreeMap<u64, Counts>,
 }
@@ -251,7 +254,7 @@ impl Hints {
     /// survey may have missed freed blocks.
     pub(crate) fn finish_survey(&mut self, remote_frees: u64) {
         self.complete = self.remote_frees == remote_frees;
-        self.surveys.1 = self.surveys.0;
+        self.surveys_finished = self.surveys_started;
     }
 
     /// Searches groups again whose lock another host has taken.
@@ -261,7 +264,8 @@ impl Hints {
 
     /// Another host may free blocks from now on.
     pub(crate) fn note_remote_frees(&mut self) {
-        (self.complete, self.remote_frees) = (false, self.remote_frees + 1);
+        self.complete = false;
+        self.remote_frees += 1;
     }
 
     /// The header of the group could not be read.
@@ -274,7 +278,8 @@ impl Hints {
     /// The first group in `range` that may satisfy the request. `lost` selects the groups whose lock another host has
     /// taken, or the others. `is_lun_full`: see [`GroupHint::may_satisfy`].
     pub(crate) fn next_candidate(&self, range: Range<u64>, request: SpaceRequest, (lost, is_lun_full): (bool, bool)) -> Option<u64> {
-        let (from, to) = (usize::try_from(range.start).ok()?, usize::try_from(range.end).ok()?);
+        let from = usize::try_from(range.start).ok()?;
+        let to = usize::try_from(range.end).ok()?;
         let found = self.groups.get(from..to)?.iter().position(|h| h.lost == lost && h.may_satisfy(request, is_lun_full))?;
         Some(range.start + found as u64)
     }

@@ -23,7 +23,7 @@ pub fn get(tx: &mut Tx<'_>, ino: Ino) -> Step<Inode> {
 pub fn create(tx: &mut Tx<'_>, near: BlockNo, set: impl FnOnce(&mut Inode)) -> Step<(Ino, Inode)> {
     let (ino, floor) = alloc::meta_block(tx, near)?;
     tx.need(lock_names::inode(ino), luna_dlm::Mode::Ex)?;
-    // all earlier files with this number had lower generations
+    // All earlier files with this inode number had lower generations.
     let mut new = Inode { generation: floor + 1, ctime_ns: tx.now_ns, btime_ns: tx.now_ns, ..Inode::empty() };
     set(&mut new);
     let block = tx.create(fetch_of(ino), floor)?;

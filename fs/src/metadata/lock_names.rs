@@ -1,10 +1,10 @@
 //! Names of the cluster locks, and the order in which operations take them.
 //!
-//! A name is a class byte and a big-endian number, so the byte order of the names is the lock order: rename, inodes by
-//! number, open files, allocation groups by number, space, quotas. `volume::run` takes the locks of an operation in this order.
-//! Any other order can deadlock two hosts.
+//! A name is a class byte and a big-endian number. The lock order is: rename, inodes by number, orphan directories, open files, allocation
+//! groups by number, space, quotas. `volume::run` takes the locks of an operation in this order. Any other order can deadlock two hosts.
 
 use luna_dlm::Name;
+use luna_format::superblock::Superblock;
 use luna_format::{BlockNo, Ino};
 
 /// Classes in lock order. The numbers are part of the protocol between hosts.
@@ -21,18 +21,51 @@ pub enum Class {
     Group = 4,
     /// Byte-range locks of a file. Used only as a name for their queue; nothing is cached under it.
     Posix = 5,
-    /// One lock per volume: CW for a host that changes metadata, EX for a host that freezes the volume. Not taken in
+    /// One lock per volume: CW for a host that changes metadata, EX for a host that pauses all changes. Not taken in
     /// lock order: an operation waits for it without any other hold.
-    Freeze = 6,
+    MetadataChange = 6,
     /// One lock per volume: CW for a host that frees blocks, PR for a host that knows that the volume is full
     /// (`volume::survey`).
     Space = 7,
     /// One lock per volume: EX for the host that changes its size. 8 and 9 are reserved for volumes over several LUNs.
     Shape = 10,
-    /// A block of a quota: its limits, or what a slot may still use. An allocation needs it last.
+    /// A quota block: the limits, or the grant of a slot. An allocation takes this lock last.
     Quota = 11,
-    /// Two locks per volume, for freeing retained images (`volume::shortage`). Not taken in lock order.
+    /// Two locks per volume, for freeing retained images (`volume::retention`). Not taken in lock order.
     Retention = 12,
+}
+
+impl Class {
+    /// The name of the class in lock listings, on which scripts rely.
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Rename => "rename",
+            Self::Inode => "inode",
+            Self::Open => "open",
+            Self::Group => "group",
+            Self::Posix => "posix",
+            Self::MetadataChange => "freeze",
+            Self::Space => "space",
+            Self::Shape => "shape",
+            Self::Quota => "quota",
+            Self::Retention => "retention",
+        }
+    }
+}
+
+/// The position of a lock in the lock order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Rank {
+    class: u8,
+    /// A write that lacks space reads the orphan directories while it holds its file, so they must follow all files.
+    is_orphan_directory: bool,
+    name: Name,
+}
+
+/// Earlier releases order orphan directories by their numbers. A cycle with such a host ends after `volume::LOCK_BACKOFF_TIMEOUT`.
+pub(crate) fn rank(sb: &Superblock, name: &Name) -> Rank {
+    let orphan_directories = inode(sb.orphan_ino)..inode(sb.orphan_ino + u64::from(sb.slots));
+    Rank { class: name.0[0], is_orphan_directory: orphan_directories.contains(name), name: *name }
 }
 
 fn name(class: Class, n: u64) -> Name {
@@ -43,8 +76,8 @@ fn name(class: Class, n: u64) -> Name {
 }
 
 /// Permission to change metadata.
-pub fn freeze() -> Name {
-    name(Class::Freeze, 0)
+pub fn metadata_change() -> Name {
+    name(Class::MetadataChange, 0)
 }
 
 /// Permission to free blocks.
@@ -100,7 +133,7 @@ pub fn posix(ino: Ino) -> Name {
 /// Returns class and number of a name; `None` if it is not a name of this file system.
 pub fn split(n: &Name) -> Option<(Class, u64)> {
     use Class::*;
-    let all = [Rename, Inode, Open, Group, Posix, Freeze, Space, Shape, Quota, Retention];
+    let all = [Rename, Inode, Open, Group, Posix, MetadataChange, Space, Shape, Quota, Retention];
     let class = all.into_iter().find(|c| *c as u8 == n.0[0])?;
     Some((class, u64::from_be_bytes(n.0[8..].try_into().ok()?)))
 }

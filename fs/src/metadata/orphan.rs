@@ -18,7 +18,7 @@ use luna_format::inode::{FLAG_ORPHAN, FLAG_QUOTA, FLAG_RETAINED, Inode, Layout, 
 use luna_format::{HEADER_BYTES, Ino, Slot};
 
 /// Maximum number of extents or directory leaves freed in one transaction.
-const STEP: usize = 64;
+const MAX_FREED_PER_STEP: usize = 64;
 
 /// Adds an inode that has lost its last name to the orphan directory of this host. Needs EX.
 pub(crate) fn mark_orphan(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
@@ -33,7 +33,10 @@ pub(crate) fn list(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
     let slot = tx.slot;
     let target = dir::Target { ino, generation: i.generation, kind: (i.mode >> 12) as u8 };
     dir::insert(tx, tx.sb.orphan_dir(slot), &i.orphan_entry_name(ino), &target)?;
-    inode::update(tx, ino, |i| (i.flags, i.orphan_slot) = (i.flags | FLAG_ORPHAN, u32::from(slot)))
+    inode::update(tx, ino, |i| {
+        i.flags |= FLAG_ORPHAN;
+        i.orphan_slot = u32::from(slot);
+    })
 }
 
 /// Takes an orphan off its orphan directory. The caller gives it a name, or lists it again.
@@ -53,7 +56,10 @@ pub(crate) fn unlist(tx: &mut Tx<'_>, ino: Ino, i: &Inode) -> Step<()> {
 /// Creates an empty file without a name, for the content of another one.
 pub(crate) fn create(tx: &mut Tx<'_>, near: Ino) -> Step<Ino> {
     let quota = inode::get(tx, near)?.quota;
-    let (ino, _) = inode::create(tx, near, |i| (i.mode, i.quota) = (S_IFREG | 0o600, quota))?;
+    let (ino, _) = inode::create(tx, near, |i| {
+        i.mode = S_IFREG | 0o600;
+        i.quota = quota;
+    })?;
     mark_orphan(tx, ino)?;
     Ok(ino)
 }
@@ -71,9 +77,9 @@ pub(crate) fn get_orphan(tx: &mut Tx<'_>, ino: Ino) -> Step<Option<Inode>> {
 /// Frees a part of the orphan's blocks. Returns where to continue; `None` if only the inode itself is left.
 pub(crate) fn free_part(tx: &mut Tx<'_>, ino: Ino, i: &Inode, start: u64) -> Step<Option<u64>> {
     match Layout::from_u8(i.layout) {
-        Some(Layout::Extents | Layout::ExtentTree) if i.family != 0 => Ok((!extent::discard(tx, ino, STEP)?).then_some(0)),
-        Some(Layout::Extents | Layout::ExtentTree) => extent::punch(tx, ino, start, u64::MAX, STEP),
-        Some(Layout::DirTree) => Ok((!dir::clear(tx, ino, STEP)?).then_some(0)),
+        Some(Layout::Extents | Layout::ExtentTree) if i.family != 0 => Ok((!extent::discard(tx, ino, MAX_FREED_PER_STEP)?).then_some(0)),
+        Some(Layout::Extents | Layout::ExtentTree) => extent::punch(tx, ino, start, u64::MAX, MAX_FREED_PER_STEP),
+        Some(Layout::DirTree) => Ok((!dir::clear(tx, ino, MAX_FREED_PER_STEP)?).then_some(0)),
         _ => Ok(None),
     }
 }

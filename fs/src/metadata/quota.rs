@@ -1,16 +1,17 @@
 //! Quotas: how many blocks and files the tree below a directory may use (`docs/internals/decisions.md`, 26).
 //!
-//! Each inode names the quota for which it counts; new ones take that of their directory. It counts the blocks that it owns: those that it has
-//! without those that other versions lend. At the end of each operation, `settle` compares the changed inodes with what they were, and takes the
-//! difference from what the slot of this host may still use. If that is too little, the slot gets more from the quota; if that has nothing left,
-//! the driver collects what other slots have (`volume::quota`).
+//! Each inode names the quota to which it is charged; a new inode takes that of its directory. It is charged for the blocks that it owns,
+//! which excludes inherited ones. Each slot has a *grant*, a part of the quota that it can spend without asking other hosts. At the end of
+//! each operation, `settle` compares the changed inodes with their previous state and deducts the difference from this host's grant. An
+//! exhausted grant is refilled from the quota. If that is exhausted too, the driver collects the grants of other slots (`volume::quota`).
 //!
 //! Invariants:
-//! - The amounts of a quota and the inodes that count for it change in one transaction. So they agree after each crash.
-//! - No slot owes anything. What exceeds a limit is missing in the quota itself, so all hosts notice it.
-//! - Only operations that want space are refused (`Tx::obeys_quotas`). Freeing, and marking blocks as written, may need a block for a tree node.
-//! - Locks of quotas sort behind all others that an allocation needs, and the lock of the limits behind those of the slots. So a host that waits for
-//!   the slot of a failed one keeps no other from its own.
+//! - A quota's counters change in the same transaction as the inodes that are charged to it, so they agree after a crash.
+//! - A grant is never negative. Usage beyond a limit makes the quota's own free amount negative, so all hosts notice it.
+//! - Only operations that request space are refused (`Tx::obeys_quotas`). Freeing blocks and marking them as written must succeed, even if
+//!   they need a new tree node.
+//! - Quota locks sort after all others that an allocation needs, and the lock of the limits after those of the grants. So a host that waits
+//!   for the grant of a failed host does not block the refills of others.
 
 use crate::error::{Fetch, FsError, QuotaShortfall, Step, Stop};
 use crate::metadata::transaction::Tx;
@@ -21,13 +22,14 @@ use luna_format::quota::{self, Amount, NO_LIMIT, Quota};
 use luna_format::{BLOCK_U64, Block, BlockNo, CheckError, HEADER_BYTES, Ino, Kind, Slot};
 use std::collections::BTreeMap;
 
-/// A slot gets at least this much at once, if the quota has it: 64 MiB and 64 files. Otherwise each allocation would need the lock of the limits.
+/// For an operation that requests space, a refill adds at least this surplus, if the quota has it: 64 MiB if blocks are missing, 64 files
+/// if files are. Otherwise each allocation would need the lock of the limits.
 const MIN_GRANT: Amount = Amount { blocks: (64 << 20) / BLOCK_U64 as i64, files: 64 };
-/// It gets this part of what is free.
-const PART: i64 = 16;
+/// On top of what is missing, a refill adds the rest of the quota's free amount divided by this.
+const GRANT_DIVISOR: i64 = 16;
 
 fn limits(tx: &Tx<'_>, quota: BlockNo) -> Fetch {
-    // behind the names of the slots
+    // This name sorts after those of the grants.
     let name = lock_names::quota(quota + quota::blocks(tx.sb.slots));
     Fetch { block: quota, kind: Kind::Quota, owner: quota, lock: name }
 }
@@ -37,13 +39,13 @@ fn grant(quota: BlockNo, slot: Slot) -> Fetch {
     Fetch { block, kind: Kind::Grant, owner: quota, lock: lock_names::quota(block) }
 }
 
-/// The limits of a quota, and what no slot may use yet.
+/// The limits of a quota, and the amount that is not granted to any slot.
 pub(crate) fn read_limits(tx: &mut Tx<'_>, quota: BlockNo) -> Step<Quota> {
     let f = limits(tx, quota);
     Ok(quota::read(tx.read(f)?)?)
 }
 
-/// What a slot may still use.
+/// The unspent grant of a slot.
 pub(crate) fn read_grant(tx: &mut Tx<'_>, quota: BlockNo, slot: Slot) -> Step<Amount> {
     Ok(quota::read_grant(tx.read(grant(quota, slot))?)?)
 }
@@ -63,7 +65,7 @@ fn change_limits(tx: &mut Tx<'_>, quota: BlockNo, change: impl FnOnce(&mut Quota
     write(tx, f, &q)
 }
 
-/// What an inode counts for its quota.
+/// The amount that an inode is charged.
 fn count(i: &Inode) -> Amount {
     if i.mode == 0 { Amount::default() } else { Amount { blocks: i.blocks as i64 - i.inherited, files: 1 } }
 }
@@ -86,7 +88,7 @@ fn charges(tx: &mut Tx<'_>) -> BTreeMap<BlockNo, Amount> {
     all
 }
 
-/// Takes what the transaction adds to quotas from what this slot may use. Call it at the end of each operation.
+/// Deducts the transaction's quota charges from this slot's grants. Call it at the end of each operation.
 ///
 /// # Errors
 /// `Stop::Quota`: the operation wants more space than the slot and the quota have.
@@ -97,38 +99,39 @@ pub(crate) fn settle(tx: &mut Tx<'_>) -> Step<()> {
         let mut left = read_grant(tx, quota, tx.slot)? - more;
         let missing = Amount::default() - left.min(Amount::default());
         if missing != Amount::default() {
-            let (obeys, mut given) = (tx.obeys_quotas, None);
+            let obeys = tx.obeys_quotas;
+            let mut granted = None;
             change_limits(tx, quota, |q| {
                 let least = if obeys { MIN_GRANT } else { Amount::default() };
-                let blocks = share(missing.blocks, q.free.blocks, least.blocks);
-                let files = share(missing.files, q.free.files, least.files);
-                given = blocks.zip(files).map(|(blocks, files)| Amount { blocks, files }).or((!obeys).then_some(missing));
-                q.free = q.free - given.unwrap_or_default();
+                let blocks = refill_amount(missing.blocks, q.free.blocks, least.blocks);
+                let files = refill_amount(missing.files, q.free.files, least.files);
+                granted = blocks.zip(files).map(|(blocks, files)| Amount { blocks, files }).or((!obeys).then_some(missing));
+                q.free = q.free - granted.unwrap_or_default();
             })?;
-            let Some(given) = given else {
+            let Some(granted) = granted else {
                 let free = read_limits(tx, quota)?.free;
                 let lack = |wanted: i64, free: i64| if wanted == 0 { 0 } else { (wanted - free).max(0) };
                 let missing = Amount { blocks: lack(missing.blocks, free.blocks), files: lack(missing.files, free.files) };
                 return Err(Stop::Quota(QuotaShortfall { quota, missing }));
             };
-            left += given;
+            left += granted;
         }
         write(tx, own, &left)?;
     }
     Ok(())
 }
 
-/// What a slot gets of `free`, if it needs `missing`: a part of the rest too, so that the next allocations need no lock of the limits. `None`:
-/// there is too little.
-fn share(missing: i64, free: i64, least: i64) -> Option<i64> {
+/// How much of `free` a slot is granted if it needs `missing`. It gets a surplus, so that the next allocations need not lock the limits.
+/// Returns `None` if too little is free.
+fn refill_amount(missing: i64, free: i64, least: i64) -> Option<i64> {
     match free - missing {
         _ if missing == 0 => Some(0),
         rest if rest < 0 => None,
-        rest => Some(missing + (rest / PART).max(least).min(rest)),
+        rest => Some(missing + (rest / GRANT_DIVISOR).max(least).min(rest)),
     }
 }
 
-/// The quota gets back what a slot may still use.
+/// Returns the grant of a slot to the quota.
 ///
 /// # Errors
 /// `Stale`: the quota was removed.
@@ -143,11 +146,11 @@ pub(crate) fn collect(tx: &mut Tx<'_>, quota: BlockNo, slot: Slot) -> Step<()> {
     change_limits(tx, quota, |q| q.free += left)
 }
 
-/// An inode gets a name in a directory that counts for `quota`. A file takes its blocks along.
+/// Moves the charge for an inode to `quota`, because it is getting a name in a directory of that quota.
 ///
 /// # Errors
-/// `OtherQuota`: it is a directory, and all below it would have to be counted; or the file has other names, or it is not known what it owns. mv(1)
-/// copies it then.
+/// `OtherQuota`: it is a directory, whose whole tree would have to be counted, or a file with other links or with an unknown number of
+/// inherited blocks. mv(1) then falls back to copying.
 pub(crate) fn follow(tx: &mut Tx<'_>, ino: Ino, quota: BlockNo) -> Step<()> {
     let i = inode::get(tx, ino)?;
     if i.quota == quota || i.flags & FLAG_QUOTA != 0 {
@@ -160,8 +163,8 @@ pub(crate) fn follow(tx: &mut Tx<'_>, ino: Ino, quota: BlockNo) -> Step<()> {
     inode::update(tx, ino, |i| i.quota = quota)
 }
 
-/// A file that was there before the quota counts for it from now on; 0: for none. Returns the nameless version whose blocks it borrows, if that counted
-/// for the same quota before.
+/// Charges an existing file to `quota` from now on, or to none if that is 0. Returns the file's origin if that has no name and is charged
+/// to the file's previous quota.
 ///
 /// # Errors
 /// `Exists`: it is a directory with a quota of its own. `Stale`, `NoAttribute`: directory `dir` does not have this quota.
@@ -171,7 +174,7 @@ pub fn join(tx: &mut Tx<'_>, ino: Ino, (quota, dir): (BlockNo, Ino)) -> Step<Opt
     if i.flags & FLAG_QUOTA != 0 {
         return Err(FsError::Exists.into());
     }
-    // otherwise the blocks of a quota that was removed meanwhile would be changed
+    // Without this check, the freed blocks of a quota that was removed meanwhile would be modified.
     if quota != 0 && own_quota(tx, dir)? != quota {
         return Err(FsError::Stale.into());
     }
@@ -183,7 +186,7 @@ pub fn join(tx: &mut Tx<'_>, ino: Ino, (quota, dir): (BlockNo, Ino)) -> Step<Opt
     Ok(Some(i.origin).filter(|_| o.nlink == 0 && o.quota == i.quota))
 }
 
-/// Gives a directory a quota of its own, or changes its limits. What is in the directory must still be counted: [`join`].
+/// Gives a directory a quota of its own, or changes its limits. Its existing files must still be charged with [`join`].
 pub fn set(tx: &mut Tx<'_>, dir: Ino, limit: Amount) -> Step<BlockNo> {
     tx.need(lock_names::inode(dir), Mode::Ex)?;
     let i = inode::get(tx, dir)?;
@@ -191,9 +194,12 @@ pub fn set(tx: &mut Tx<'_>, dir: Ino, limit: Amount) -> Step<BlockNo> {
         return Err(FsError::NotDir.into());
     }
     if i.flags & FLAG_QUOTA != 0 {
-        // what slots have of the old limit must not go on
+        // Grants that were made under the old limit must not outlive it.
         (0..tx.sb.slots as Slot).try_for_each(|slot| collect(tx, i.quota, slot))?;
-        change_limits(tx, i.quota, |q| (q.limit, q.free) = (limit, q.free + (limit - q.limit)))?;
+        change_limits(tx, i.quota, |q| {
+            q.free += limit - q.limit;
+            q.limit = limit;
+        })?;
         return Ok(i.quota);
     }
     let (quota, floor) = alloc::meta_run(tx, dir, quota::blocks(tx.sb.slots))?;
@@ -203,17 +209,23 @@ pub fn set(tx: &mut Tx<'_>, dir: Ino, limit: Amount) -> Step<BlockNo> {
     }
     tx.create(f, floor)?;
     write(tx, f, &Quota { dir, limit, free: limit, is_counting: 1 })?;
-    inode::update(tx, dir, |i| (i.quota, i.flags) = (quota, i.flags | FLAG_QUOTA))?;
+    inode::update(tx, dir, |i| {
+        i.quota = quota;
+        i.flags |= FLAG_QUOTA;
+    })?;
     Ok(quota)
 }
 
-/// A directory with a quota loses its name. Files below it may still have others, elsewhere.
+/// Lifts the limits of a quota whose directory is being removed. Files that are charged to it may still have links elsewhere.
 pub(crate) fn end_limits(tx: &mut Tx<'_>, quota: BlockNo) -> Step<()> {
     const NONE: Amount = Amount { blocks: NO_LIMIT, files: NO_LIMIT };
-    change_limits(tx, quota, |q| (q.limit, q.free) = (NONE, q.free + (NONE - q.limit)))
+    change_limits(tx, quota, |q| {
+        q.free += NONE - q.limit;
+        q.limit = NONE;
+    })
 }
 
-/// All files below the directory are counted.
+/// Records that all existing files below the directory have been charged.
 pub fn end_counting(tx: &mut Tx<'_>, dir: Ino) -> Step<()> {
     let quota = own_quota(tx, dir)?;
     change_limits(tx, quota, |q| q.is_counting = 0)
@@ -225,23 +237,26 @@ pub(crate) fn own_quota(tx: &mut Tx<'_>, dir: Ino) -> Step<BlockNo> {
     if i.flags & FLAG_QUOTA == 0 { Err(FsError::NoAttribute.into()) } else { Ok(i.quota) }
 }
 
-/// Removes the quota of a directory. The directory counts for that of its parent again.
+/// Removes the quota of a directory. The directory is charged to that of its parent again.
 ///
 /// # Errors
-/// `Busy`: other files still count for it.
+/// `Busy`: other files are still charged to it.
 pub(crate) fn remove(tx: &mut Tx<'_>, dir: Ino) -> Step<()> {
     tx.need(lock_names::inode(dir), Mode::Ex)?;
     let quota = own_quota(tx, dir)?;
     let parent = inode::get(tx, dir)?.parent;
     let above = inode::get(tx, parent)?.quota;
     free(tx, quota)?;
-    inode::update(tx, dir, |i| (i.quota, i.flags) = (above, i.flags & !FLAG_QUOTA))
+    inode::update(tx, dir, |i| {
+        i.quota = above;
+        i.flags &= !FLAG_QUOTA;
+    })
 }
 
-/// Frees the blocks of a quota for which only its directory counts.
+/// Frees the blocks of a quota to which only its directory is charged.
 ///
 /// # Errors
-/// `Busy`: others do.
+/// `Busy`: other files are still charged to it.
 pub(crate) fn free(tx: &mut Tx<'_>, quota: BlockNo) -> Step<()> {
     let slots: Vec<Fetch> = (0..tx.sb.slots as Slot).map(|slot| grant(quota, slot)).collect();
     let all: Vec<Fetch> = slots.into_iter().chain([limits(tx, quota)]).collect();
@@ -256,8 +271,8 @@ pub(crate) fn free(tx: &mut Tx<'_>, quota: BlockNo) -> Step<()> {
     }
     tx.removed_quota = quota;
     for f in all {
-        // Cleared: a host that has waited for space of this quota finds nothing to collect. Changed before the block is freed, so that the version floor of
-        // the group covers the cleared image.
+        // The block is cleared, so that a host that has waited for this quota finds nothing to collect. It is changed before it is freed,
+        // so that the version floor of the group covers the cleared image.
         tx.change(f)?;
         alloc::free_meta(tx, f.block)?;
         tx.change(f)?.0[HEADER_BYTES..].fill(0);

@@ -13,11 +13,10 @@ use crate::metadata::transaction::{Effect, Tx};
 use crate::metadata::{acl, dir, inode, orphan, version, xattr};
 use luna_format::Ino;
 use luna_format::acl::ACCESS;
-use luna_format::inode::{FLAG_FROZEN, FLAG_RETAINED, Inode, S_IFMT, S_IFREG};
+pub use luna_format::image::MIN_IMAGE_BYTES;
+use luna_format::inode::{FLAG_RETAINED, FLAG_SNAPSHOT, Inode, S_IFMT, S_IFREG};
 use luna_format::retained::{Ancestor, Cause, NOTE, Note};
 
-/// Smaller files are no disks of virtual machines. Hosts share some on purpose, for example the lease files of sanlock.
-pub const MIN_IMAGE_BYTES: u64 = 16 << 20;
 /// The deepest path that is recorded. A longer one would not fit into the attribute block.
 const MAX_DEPTH: usize = 256;
 /// The number of entries that are searched for the name of a directory without a valid hint. The search holds the metadata mutex.
@@ -26,7 +25,7 @@ const MAX_SEARCHED_ENTRIES: usize = 20_000;
 /// Whether a file is a disk image, and not a snapshot of one.
 pub(crate) fn is_image(tx: &Tx<'_>, ino: Ino, i: &Inode) -> bool {
     let min_bytes = tx.meta.min_image_bytes.unwrap_or(MIN_IMAGE_BYTES);
-    i.mode & S_IFMT == S_IFREG && i.flags & FLAG_FROZEN == 0 && (i.size >= min_bytes || (tx.appended_size)(ino) >= min_bytes)
+    i.mode & S_IFMT == S_IFREG && i.flags & FLAG_SNAPSHOT == 0 && (i.size >= min_bytes || (tx.appended_size)(ino) >= min_bytes)
 }
 
 /// Makes an orphan of an image that loses its last name, `name` in `parent`, and retains it if the volume is set to. Needs EX.
@@ -45,7 +44,7 @@ pub(crate) fn has_content_to_retain(tx: &mut Tx<'_>, ino: Ino) -> Step<bool> {
 }
 
 /// Moves the content of an image into a new, retained one with the same attributes, and leaves it empty. The caller has written back the
-/// image's tree, and keeps all reads and writes away.
+/// image's tree, and blocks all reads and writes.
 ///
 /// # Errors
 /// `WouldBlock`: the tree is not written back.

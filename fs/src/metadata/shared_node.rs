@@ -1,8 +1,8 @@
 //! Lets the linked clones on one host use one cached copy of the tree nodes that they share.
 //!
-//! A block is cached under the lock of one inode, and is normally valid only for that inode. But a node that a version has inherited is part of
-//! the frozen tree of its origin, and the origin cannot be freed without a change to the inode of that version. So the cached node is the
-//! current content of its block for every reader, as long as that inode still has the same origin.
+//! A block is cached under the lock of one inode, and is normally valid only for that inode. But a node that a version has inherited is
+//! part of the immutable tree of its origin, and the origin cannot be freed without a change to the inode of that version. So the cached
+//! node is the current content of its block for every reader, as long as that inode still has the same origin.
 
 use crate::metadata::cache::{CachedBlock, Inheritance, MetadataCache};
 use luna_format::inode::Inode;

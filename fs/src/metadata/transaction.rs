@@ -68,7 +68,7 @@ pub enum Effect {
         /// The blocks and their location.
         extent: Extent,
     },
-    /// The deadlist of this version has nothing to free behind a certain block.
+    /// The deadlist of this version has nothing to free after a certain block.
     SweepLimit {
         /// The version.
         ino: Ino,
@@ -238,7 +238,8 @@ impl<'a> Tx<'a> {
     pub fn change(&mut self, f: Fetch) -> Step<&mut Block> {
         self.need(f.lock, Mode::Ex)?;
         self.read(f)?;
-        let (now, pending_mtime) = (self.now_ns, self.pending_mtime);
+        let now = self.now_ns;
+        let pending_mtime = self.pending_mtime;
         let slot = match self.staged.entry(f.block) {
             Entry::Occupied(o) => o.into_mut(),
             Entry::Vacant(v) => {
@@ -286,9 +287,9 @@ impl<'a> Tx<'a> {
         self.effects.push(e);
     }
 
-    /// After this transaction, a read may return file data that was written to the LUN without force and that no read has
-    /// returned before. The journal makes this data durable first (rule R9). Otherwise a power failure could leave the
-    /// transaction without the data, and reads would return the old content of the blocks, perhaps of a removed file.
+    /// After this transaction, a read may return file data that was written to the LUN without FUA and that no read has returned before.
+    /// The journal makes this data durable first (rule R9). Otherwise a power failure could leave the transaction without the data, and
+    /// reads would return the old content of the blocks, perhaps of a removed file.
     ///
     /// A file that becomes longer is noticed at the commit.
     pub fn reveal_data(&mut self) {

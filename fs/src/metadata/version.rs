@@ -1,15 +1,16 @@
-//! Versions of a disk: snapshots and clones. They share blocks without reference counts, and without locks between them
+//! Versions of an image: snapshots and clones. They share blocks without reference counts, and without locks between them
 //! (`docs/internals/snapshots.md`; `tests/model/src/versions.rs` is a model of these rules).
 //!
-//! Each data block and tree node has the birth number of the version that allocated it. A version owns what was born at or after its
-//! `own_from`. The rest is inherited by its origin, the frozen version whose content it had first.
+//! Each data block and tree node carries the birth generation of the version that allocated it. A version owns the blocks that were born at
+//! or after its `own_from`. It inherits the rest from its origin, the snapshot whose content it started with.
 //!
 //! Invariants:
-//! - Only its owner changes or frees a block. Who overwrites inherited data writes elsewhere.
-//! - A frozen version never changes its extents.
-//! - An inode gets a higher birth number whenever it borrows something. So with the same one, it borrows nothing new.
-//! - What a version borrows, and what it has dropped, is all that its origin has. So when the origin is deleted and one version was made from
-//!   it, that version owns all of it at once (`hand_over`).
+//! - Only the owner of a block changes or frees it. A write to inherited data is a copy-on-write.
+//! - A snapshot never changes its extents.
+//! - An inode's birth generation increases whenever it inherits the content of a snapshot. While the generation stays the same, it inherits
+//!   no further blocks.
+//! - Every block of an origin is either still inherited by its child, or on the child's deadlist. So when an origin with one child is
+//!   deleted, that child can take over its blocks in a single step (`hand_over`).
 //! - Changed tree nodes are on the LUN before another version can reach them: it reads them under its own lock.
 
 use crate::error::{Fetch, FsError, Step};
@@ -20,21 +21,21 @@ use crate::metadata::{alloc, inode, lock_names, protection};
 use luna_dlm::Mode;
 use luna_format::dropped::{self, ENTRIES, Entry};
 use luna_format::inode::{
-    BODY_BYTES, FLAG_COUNTED, FLAG_FROZEN, FLAG_REAPING, FLAG_RETAINED, FLAG_SWEEP, Inode, Layout, MAX_BIRTH, S_IFMT, S_IFREG,
+    BODY_BYTES, FLAG_COUNTED, FLAG_REAPING, FLAG_RETAINED, FLAG_SNAPSHOT, FLAG_SWEEP, Inode, Layout, MAX_BIRTH, S_IFMT, S_IFREG,
 };
 use luna_format::{BlockNo, Ino, Kind};
 
-/// What the blocks of a file need to know about it.
+/// The fields of an inode that decide which blocks it owns.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Version {
     pub(crate) ino: Ino,
     /// Owner in the headers of its tree nodes.
     pub(crate) family: u64,
-    /// Birth number of what it allocates now.
+    /// The birth generation of the blocks that it allocates now.
     pub(crate) birth: u32,
     own_from: u32,
-    is_frozen: bool,
-    /// It is being deleted: what it drops is not noted any more.
+    is_snapshot: bool,
+    /// It is being deleted, so its deadlist gets no more entries.
     is_dying: bool,
 }
 
@@ -45,32 +46,32 @@ impl Version {
             family: i.family(ino),
             birth: i.birth,
             own_from: i.own_from,
-            is_frozen: i.flags & FLAG_FROZEN != 0,
+            is_snapshot: i.flags & FLAG_SNAPSHOT != 0,
             is_dying: i.flags & FLAG_REAPING != 0,
         }
     }
 
-    /// Whether it frees a thing with this birth number when it drops it.
+    /// Whether the version owns, and therefore frees, blocks of this birth generation.
     pub(crate) fn owns(&self, birth: u32) -> bool {
         birth >= self.own_from
     }
 
-    /// Whether a thing with this birth number may be changed in place.
+    /// Whether blocks of this birth generation may be changed in place.
     pub(crate) fn may_change(&self, birth: u32) -> bool {
         birth >= self.writable_from()
     }
 
-    /// The lowest birth number of things that may be changed in place.
+    /// The lowest birth generation that may be changed in place.
     pub(crate) fn writable_from(&self) -> u32 {
-        if self.is_frozen && !self.is_dying { u32::MAX } else { self.own_from }
+        if self.is_snapshot && !self.is_dying { u32::MAX } else { self.own_from }
     }
 
     /// Fails if the extents must not change.
     pub(crate) fn check_writable(&self) -> Step<()> {
-        if self.is_frozen && !self.is_dying { Err(FsError::ReadOnly.into()) } else { Ok(()) }
+        if self.is_snapshot && !self.is_dying { Err(FsError::ReadOnly.into()) } else { Ok(()) }
     }
 
-    fn list_block(&self, block: BlockNo) -> Fetch {
+    fn deadlist_block(&self, block: BlockNo) -> Fetch {
         Fetch { block, kind: Kind::Dropped, owner: self.family, lock: lock_names::inode(self.ino) }
     }
 
@@ -79,43 +80,43 @@ impl Version {
         Fetch { block, kind: Kind::ExtentNode, owner: self.family, lock: lock_names::inode(self.ino) }
     }
 
-    /// The version maps these data blocks no longer.
+    /// Releases data blocks that the version no longer maps. Its own are freed, and inherited ones go on the deadlist.
     pub(crate) fn drop_data(&self, tx: &mut Tx<'_>, start: BlockNo, len: u32, birth: u32) -> Step<()> {
         match (self.owns(birth), self.is_dying) {
             (true, _) => alloc::free_data(tx, start, u64::from(len)),
             (false, true) => Ok(()),
             (false, false) => {
-                lend(tx, self.ino, -i64::from(len))?;
-                self.note(tx, Entry::new(start, len, birth, false))
+                adjust_inherited(tx, self.ino, -i64::from(len))?;
+                self.add_to_deadlist(tx, Entry::new(start, len, birth, false))
             }
         }
     }
 
-    /// The tree of the version has this node no longer. The caller has read it.
+    /// Like [`Self::drop_data`], for a tree node. The caller has read the node.
     pub(crate) fn drop_node(&self, tx: &mut Tx<'_>, block: BlockNo, birth: u32) -> Step<()> {
         match (self.owns(birth), self.is_dying) {
             (true, _) => alloc::free_meta(tx, block),
             (false, true) => Ok(()),
             (false, false) => {
-                lend(tx, self.ino, -1)?;
-                self.note(tx, Entry::new(block, 1, birth, true))
+                adjust_inherited(tx, self.ino, -1)?;
+                self.add_to_deadlist(tx, Entry::new(block, 1, birth, true))
             }
         }
     }
 
-    /// Adds an entry at the end of the list. Joins it with the last one if the blocks are adjacent.
-    fn note(&self, tx: &mut Tx<'_>, new: Entry) -> Step<()> {
+    /// Appends an entry to the deadlist, or merges it with the last one if the blocks are adjacent.
+    fn add_to_deadlist(&self, tx: &mut Tx<'_>, new: Entry) -> Step<()> {
         if tx.meta.disabled.contains(Rule::NoteDropped) && !new.is_node() {
             return Ok(());
         }
         let last = inode::get(tx, self.ino)?.dropped_last;
-        if last != 0 && dropped::append(tx.change(self.list_block(last))?, new) {
+        if last != 0 && dropped::append(tx.change(self.deadlist_block(last))?, new) {
             return Ok(());
         }
         let (block, floor) = alloc::meta_block(tx, self.ino)?;
-        dropped::write(tx.create(self.list_block(block), floor)?, 0, &[new]);
+        dropped::write(tx.create(self.deadlist_block(block), floor)?, 0, &[new]);
         if last != 0 {
-            let b = tx.change(self.list_block(last))?;
+            let b = tx.change(self.deadlist_block(last))?;
             let (_, entries) = dropped::read(b);
             dropped::write(b, block, &entries);
         }
@@ -126,10 +127,10 @@ impl Version {
     }
 
     fn free_entry(&self, tx: &mut Tx<'_>, e: &Entry) -> Step<()> {
-        // it owned them, although it has them no longer
-        lend(tx, self.ino, i64::from(e.len))?;
+        // Until now these blocks were owned but not mapped, which lowered the count.
+        adjust_inherited(tx, self.ino, i64::from(e.len))?;
         if e.is_node() {
-            // the allocator needs its version
+            // The allocator needs the block's version, so it must be cached.
             tx.read(self.node(e.start))?;
             alloc::free_meta(tx, e.start)
         } else {
@@ -138,8 +139,8 @@ impl Version {
     }
 }
 
-/// Changes how many blocks of an inode are inherited by other versions. Less than 0: it owns blocks that it has dropped.
-fn lend(tx: &mut Tx<'_>, ino: Ino, more: i64) -> Step<()> {
+/// Adjusts the number of blocks that an inode inherits from other versions. The count can be negative while it owns blocks that it has dropped.
+fn adjust_inherited(tx: &mut Tx<'_>, ino: Ino, more: i64) -> Step<()> {
     inode::update(tx, ino, |i| i.inherited += if i.has_known_inherited() { more } else { 0 })
 }
 
@@ -151,13 +152,16 @@ fn counts_inherited(tx: &mut Tx<'_>, ino: Ino) -> Step<bool> {
 /// Stores how many blocks of a version are inherited; `None`: unknown.
 pub(crate) fn set_inherited(tx: &mut Tx<'_>, ino: Ino, inherited: Option<i64>) -> Step<()> {
     let flag = if inherited.is_some() { FLAG_COUNTED } else { 0 };
-    inode::update(tx, ino, |i| (i.flags, i.inherited) = (i.flags & !FLAG_COUNTED | flag, inherited.unwrap_or(0)))
+    inode::update(tx, ino, |i| {
+        i.flags = i.flags & !FLAG_COUNTED | flag;
+        i.inherited = inherited.unwrap_or(0);
+    })
 }
 
 /// Where [`sweep`] continues. Valid while this host keeps the inode lock in EX.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SweepPosition {
-    /// A block of the list, and the one before it. 0: the first one, none.
+    /// The current deadlist block, or 0 at the start. `before` is its predecessor, or 0 if it has none.
     at: BlockNo,
     before: BlockNo,
     /// `own_from` of the version at the start. If another snapshot was deleted since, there is more to free.
@@ -166,14 +170,14 @@ pub(crate) struct SweepPosition {
 }
 
 impl SweepPosition {
-    /// The beginning of the list, for a sweep that can end at `limit`.
+    /// The beginning of the deadlist, for a sweep that can end at `limit`.
     pub(crate) fn until(limit: Option<SweepLimit>) -> Self {
         Self { limit, ..Self::default() }
     }
 }
 
-/// Frees what the version has dropped and owns by now, in one block of its list. Returns the next position; `None`: all is done. Before the
-/// first step, the caller makes sure that no read of the dropped blocks is in flight.
+/// Frees the entries of one deadlist block that the version has come to own. Returns the next position, or `None` at the end. Before the
+/// first step, the caller makes sure that no read of these blocks is in flight.
 pub(crate) fn sweep(tx: &mut Tx<'_>, ino: Ino, from: SweepPosition) -> Step<Option<SweepPosition>> {
     tx.need(lock_names::inode(ino), Mode::Ex)?;
     let i = inode::get(tx, ino)?;
@@ -186,13 +190,14 @@ pub(crate) fn sweep(tx: &mut Tx<'_>, ino: Ino, from: SweepPosition) -> Step<Opti
         inode::update(tx, ino, end)?;
         return Ok(None);
     }
-    let (header, entries) = dropped::read(tx.read(v.list_block(at))?);
-    let (mut kept, mut rest) = (Vec::with_capacity(entries.len()), entries.as_slice());
+    let (header, entries) = dropped::read(tx.read(v.deadlist_block(at))?);
+    let mut kept = Vec::with_capacity(entries.len());
+    let mut rest = entries.as_slice();
     while let Some((e, later)) = rest.split_first() {
         if v.owns(e.birth()) || tx.meta.disabled.contains(Rule::SweepOwnOnly) {
             if tx.changed() >= MAX_CHANGED_BLOCKS {
                 kept.extend_from_slice(rest);
-                dropped::write(tx.change(v.list_block(at))?, header.next, &kept);
+                dropped::write(tx.change(v.deadlist_block(at))?, header.next, &kept);
                 return Ok(Some(SweepPosition { at, before, own_from: Some(own_from), ..from }));
             }
             v.free_entry(tx, e)?;
@@ -201,22 +206,27 @@ pub(crate) fn sweep(tx: &mut Tx<'_>, ino: Ino, from: SweepPosition) -> Step<Opti
         }
         rest = later;
     }
-    let previous = if before == 0 { None } else { Some((before, dropped::read(tx.read(v.list_block(before))?).1)) };
-    let joined = previous.filter(|(_, theirs)| theirs.len() + kept.len() <= ENTRIES);
+    let previous = if before == 0 {
+        None
+    } else {
+        let (_, earlier) = dropped::read(tx.read(v.deadlist_block(before))?);
+        Some((before, earlier))
+    };
+    let joined = previous.filter(|(_, earlier)| earlier.len() + kept.len() <= ENTRIES);
     let stays = match joined {
-        Some((before, mut theirs)) => {
-            theirs.append(&mut kept);
-            dropped::write(tx.change(v.list_block(before))?, header.next, &theirs);
+        Some((before, mut earlier)) => {
+            earlier.append(&mut kept);
+            dropped::write(tx.change(v.deadlist_block(before))?, header.next, &earlier);
             false
         }
-        // the first block, if it is empty
+        // The first block has become empty.
         None if kept.is_empty() && before == 0 => {
             inode::update(tx, ino, |i| i.dropped_first = header.next)?;
             false
         }
         None => {
             if kept.len() < entries.len() {
-                dropped::write(tx.change(v.list_block(at))?, header.next, &kept);
+                dropped::write(tx.change(v.deadlist_block(at))?, header.next, &kept);
             }
             true
         }
@@ -239,18 +249,18 @@ pub(crate) fn sweep(tx: &mut Tx<'_>, ino: Ino, from: SweepPosition) -> Step<Opti
     Ok(Some(SweepPosition { at: header.next, before, own_from: Some(own_from), ..from }))
 }
 
-/// Counts what [`sweep`] would free, from the same blocks of the list.
+/// Counts what [`sweep`] would free, from the same blocks of the deadlist.
 #[derive(Debug)]
 pub(crate) struct SweepCount {
     own_from: u32,
     /// Data blocks and tree nodes that would be freed.
     pub(crate) owned: u64,
-    /// Those that stay in the list.
+    /// Those that stay on the deadlist.
     pub(crate) inherited: u64,
-    /// Blocks of the list itself that would be freed, and all that it has.
+    /// The blocks of the deadlist itself that would be freed. `list` counts all of its blocks.
     pub(crate) unused: u64,
     pub(crate) list: u64,
-    /// Entries in the block before the next one.
+    /// The number of entries in the last block that the sweep would keep.
     before: Option<usize>,
 }
 
@@ -263,7 +273,9 @@ impl SweepCount {
     pub(crate) fn add_block(&mut self, entries: &[Entry]) {
         let sum = |entries: &[&Entry]| entries.iter().map(|e| u64::from(e.len)).sum::<u64>();
         let (owned, inherited): (Vec<&Entry>, Vec<&Entry>) = entries.iter().partition(|e| e.birth() >= self.own_from);
-        (self.owned, self.inherited, self.list) = (self.owned + sum(&owned), self.inherited + sum(&inherited), self.list + 1);
+        self.owned += sum(&owned);
+        self.inherited += sum(&inherited);
+        self.list += 1;
         let joined = inherited.len() + self.before.unwrap_or(0);
         let is_unused = if self.before.is_some() { joined <= ENTRIES } else { joined == 0 };
         self.unused += u64::from(is_unused);
@@ -271,10 +283,10 @@ impl SweepCount {
     }
 }
 
-/// The entries in block `at` of the list of a version, and the next block; 0: none.
-pub(crate) fn dropped_at(tx: &mut Tx<'_>, ino: Ino, at: BlockNo) -> Step<(Vec<Entry>, BlockNo)> {
+/// The entries in block `at` of the deadlist of a version, and the next block; 0: none.
+pub(crate) fn read_deadlist_block(tx: &mut Tx<'_>, ino: Ino, at: BlockNo) -> Step<(Vec<Entry>, BlockNo)> {
     let v = Version::of(ino, &inode::get(tx, ino)?);
-    let (header, entries) = dropped::read(tx.read(v.list_block(at))?);
+    let (header, entries) = dropped::read(tx.read(v.deadlist_block(at))?);
     Ok((entries, header.next))
 }
 
@@ -288,7 +300,7 @@ fn require_written_back(tx: &Tx<'_>, ino: Ino) -> Step<()> {
     if tx.meta.dirty_blocks(&name).iter().all(is_own) { Ok(()) } else { Err(FsError::WouldBlock.into()) }
 }
 
-/// The fields of a version that its content needs: what [`freeze`] moves.
+/// The parts of an inode that describe its content, which [`snapshot`] moves.
 struct Content {
     body: Box<[u8; BODY_BYTES]>,
     of: Inode,
@@ -303,14 +315,19 @@ impl Content {
         Ok(Self { body, of, blocks: of.blocks.saturating_sub(u64::from(of.xattr_block != 0)) })
     }
 
-    /// Gives the content to an inode. Its birth, owner and list are set by the caller.
+    /// Stores the content in an inode. The caller sets its birth generation, ownership and deadlist.
     fn store(&self, tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
         *inode::body_mut(tx, ino)? = *self.body;
         let now = tx.now_ns;
         inode::update(tx, ino, |i| {
             stamp(i, now);
-            (i.layout, i.depth, i.count, i.inline_len) = (self.of.layout, self.of.depth, self.of.count, self.of.inline_len);
-            (i.size, i.mtime_ns, i.blocks) = (self.of.size, self.of.mtime_ns, self.blocks + u64::from(i.xattr_block != 0));
+            i.layout = self.of.layout;
+            i.depth = self.of.depth;
+            i.count = self.of.count;
+            i.inline_len = self.of.inline_len;
+            i.size = self.of.size;
+            i.mtime_ns = self.of.mtime_ns;
+            i.blocks = self.blocks + u64::from(i.xattr_block != 0);
         })?;
         tx.effect(content_replaced(ino));
         tx.effect(Effect::Inode(ino));
@@ -324,26 +341,26 @@ pub(crate) fn require_empty(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
     let i = inode::get(tx, ino)?;
     protection::require_unprotected(&i)?;
     let is_empty = i.size == 0 && matches!(Layout::from_u8(i.layout), Some(Layout::Empty | Layout::Inline));
-    let is_plain = i.mode & S_IFMT == S_IFREG && i.birth == 0 && i.family == 0 && i.flags & FLAG_FROZEN == 0;
+    let is_plain = i.mode & S_IFMT == S_IFREG && i.birth == 0 && i.family == 0 && i.flags & FLAG_SNAPSHOT == 0;
     if is_empty && is_plain { Ok(()) } else { Err(FsError::Invalid("the target is not a new, empty file").into()) }
 }
 
-/// Checks that an inode can have snapshots: it is a regular file, and none itself.
-pub(crate) fn require_disk(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
+/// Checks that an inode can have snapshots: it is a regular file, and not a snapshot itself.
+pub(crate) fn require_image(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
     let i = inode::get(tx, ino)?;
-    let is_disk = i.mode & S_IFMT == S_IFREG && i.flags & FLAG_FROZEN == 0 && i.children == 0;
-    if is_disk { Ok(()) } else { Err(FsError::Invalid("not an image that can have snapshots").into()) }
+    let is_image = i.mode & S_IFMT == S_IFREG && i.flags & FLAG_SNAPSHOT == 0 && i.children == 0;
+    if is_image { Ok(()) } else { Err(FsError::Invalid("not an image that can have snapshots").into()) }
 }
 
-/// The present content of disk `ino` becomes the frozen version `target`, an empty file. The disk goes on as a version made from it. Before,
-/// the caller writes back the disk's tree, and keeps all writes away.
+/// Turns the empty file `target` into a snapshot with the current content of image `ino`, which becomes its child. The caller has written
+/// back the image's tree, and blocks all writes.
 ///
 /// # Errors
 /// `WouldBlock`: the tree is not written back.
-pub fn freeze(tx: &mut Tx<'_>, ino: Ino, target: Ino) -> Step<()> {
+pub fn snapshot(tx: &mut Tx<'_>, ino: Ino, target: Ino) -> Step<()> {
     detach(tx, ino, target)?;
-    borrow(tx, ino, target)?;
-    // The image has got the same tree back, so its cached extents stay valid.
+    inherit(tx, ino, target)?;
+    // The image still has the same tree, so its cached extents stay valid.
     tx.effects.retain(|effect| *effect != content_replaced(ino));
     Ok(())
 }
@@ -370,39 +387,42 @@ pub(crate) fn unchanged_hidden_origin(tx: &mut Tx<'_>, ino: Ino) -> Step<Option<
 
 /// Lets a file that has never had a snapshot map blocks beyond [`luna_format::inode::STAGED`]. It is then like one whose only snapshot was
 /// deleted.
-pub(crate) fn found_family(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
+pub(crate) fn start_family(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
     if inode::get(tx, ino)?.family != 0 {
         return Ok(());
     }
-    inode::update(tx, ino, |i| (i.family, i.birth) = (ino, i.birth.max(1)))?;
+    inode::update(tx, ino, |i| {
+        i.family = ino;
+        i.birth = i.birth.max(1);
+    })?;
     let counts = counts_inherited(tx, ino)?;
     set_inherited(tx, ino, counts.then_some(0))
 }
 
 /// The empty inode `target` takes the content of image `ino` and its place among the versions, and is writable. The image becomes empty. The
-/// caller prepares it as for [`freeze`].
+/// caller prepares it as for [`snapshot`].
 pub(crate) fn move_content(tx: &mut Tx<'_>, ino: Ino, target: Ino) -> Step<()> {
     detach(tx, ino, target)?;
-    inode::update(tx, target, |i| i.flags &= !FLAG_FROZEN)?;
+    inode::update(tx, target, |i| i.flags &= !FLAG_SNAPSHOT)?;
     let empty = Content { body: Box::new([0; BODY_BYTES]), of: Inode { mtime_ns: tx.now_ns, ..Inode::empty() }, blocks: 0 };
     empty.store(tx, ino)?;
     inode::update(tx, ino, |i| i.inherited = 0)
 }
 
-/// Moves the content of disk `ino` into the empty inode `target`, which is frozen then.
+/// Moves the content of image `ino` into the empty inode `target`, which becomes a snapshot.
 fn detach(tx: &mut Tx<'_>, ino: Ino, target: Ino) -> Step<()> {
     tx.need(lock_names::inode(ino), Mode::Ex)?;
-    require_disk(tx, ino)?;
+    require_image(tx, ino)?;
     require_empty(tx, target)?;
     if ino == target {
         return Err(FsError::Invalid("a file cannot be its own snapshot").into());
     }
-    // this stores the time of the last write
+    // This empty update stores the pending modification time.
     inode::update(tx, ino, |_| ())?;
     let content = Content::read(tx, ino)?;
     let i = content.of;
     if i.flags & FLAG_REAPING != 0 {
-        // a part of its content may be free already
+        // Part of its content may have been freed already.
         return Err(FsError::Stale.into());
     }
     if i.birth >= MAX_BIRTH {
@@ -410,38 +430,45 @@ fn detach(tx: &mut Tx<'_>, ino: Ino, target: Ino) -> Step<()> {
     }
     content.store(tx, target)?;
     let of_target = inode::get(tx, target)?;
-    // a snapshot elsewhere needs space there
+    // A snapshot in another quota is charged there.
     tx.obeys_quotas |= of_target.quota != i.quota;
     let counts = i.flags & FLAG_COUNTED != 0 || i.family == 0 && (counts_inherited(tx, ino)? || counts_inherited(tx, target)?);
     set_inherited(tx, target, if counts { Some(i.inherited) } else { None })?;
     replace(tx, ino, target)
 }
 
-/// The empty inode `target` takes the place of disk `ino` among the versions, with the list of what the disk has dropped. It is frozen.
+/// The empty inode `target` becomes a snapshot, and takes over the deadlist of image `ino` and its position in the family.
 fn replace(tx: &mut Tx<'_>, ino: Ino, target: Ino) -> Step<()> {
     require_written_back(tx, ino)?;
     let i = inode::get(tx, ino)?;
-    // the origin has another child now
+    // The target replaces the image as a child of the origin.
     if i.origin != 0 {
         inode::update(tx, i.origin, |o| o.successor ^= ino ^ target)?;
     }
     inode::update(tx, target, |t| {
-        (t.birth, t.own_from, t.origin, t.family) = (i.birth, i.own_from, i.origin, i.family(ino));
-        (t.dropped_first, t.dropped_last) = (i.dropped_first, i.dropped_last);
-        t.flags |= FLAG_FROZEN | i.flags & FLAG_SWEEP;
+        t.birth = i.birth;
+        t.own_from = i.own_from;
+        t.origin = i.origin;
+        t.family = i.family(ino);
+        t.dropped_first = i.dropped_first;
+        t.dropped_last = i.dropped_last;
+        t.flags |= FLAG_SNAPSHOT | i.flags & FLAG_SWEEP;
     })?;
     inode::update(tx, ino, |i| {
-        (i.dropped_first, i.dropped_last, i.origin) = (0, 0, 0);
+        i.dropped_first = 0;
+        i.dropped_last = 0;
+        i.origin = 0;
         i.flags &= !FLAG_SWEEP;
     })
 }
 
-/// Disk `ino` leaves its origin, because it borrows nothing any more. The caller deletes `target`, an empty inode.
+/// Separates image `ino` from its origin, from which it no longer inherits anything. The caller deletes `target`, an empty inode.
 ///
-/// `own_from` stays: all that the disk maps was born since. So it could never change or free a block of its origin, even if it had one.
+/// `own_from` is kept, since every block that the image maps was born at or after it. So even if the image still mapped a block of its
+/// origin, it could neither change nor free it.
 ///
 /// # Errors
-/// `Damaged`: it is known to borrow something.
+/// `Damaged`: its counter shows inherited blocks.
 pub(crate) fn leave(tx: &mut Tx<'_>, ino: Ino, target: Ino) -> Step<()> {
     let i = inode::get(tx, ino)?;
     if i.has_known_inherited() && i.inherited > 0 {
@@ -449,19 +476,19 @@ pub(crate) fn leave(tx: &mut Tx<'_>, ino: Ino, target: Ino) -> Step<()> {
     }
     replace(tx, ino, target)?;
     if i.has_known_inherited() {
-        // what it has dropped and not freed yet belongs to the target now
+        // The blocks that await a sweep belong to the target now.
         set_inherited(tx, target, Some(i.inherited))?;
         set_inherited(tx, ino, Some(0))?;
     }
     Ok(())
 }
 
-/// Inode `ino` gets the content of the frozen version `from`. All of it is inherited.
-pub fn borrow(tx: &mut Tx<'_>, ino: Ino, from: Ino) -> Step<()> {
+/// Inode `ino` gets the content of the snapshot `from`. All of it is inherited.
+pub fn inherit(tx: &mut Tx<'_>, ino: Ino, from: Ino) -> Step<()> {
     tx.need(lock_names::inode(from), Mode::Ex)?;
     let content = Content::read(tx, from)?;
     let f = content.of;
-    if f.flags & FLAG_FROZEN == 0 || f.flags & FLAG_REAPING != 0 {
+    if f.flags & FLAG_SNAPSHOT == 0 || f.flags & FLAG_REAPING != 0 {
         return Err(FsError::Invalid("not a snapshot").into());
     }
     content.store(tx, ino)?;
@@ -470,72 +497,88 @@ pub fn borrow(tx: &mut Tx<'_>, ino: Ino, from: Ino) -> Step<()> {
         return Err(FsError::TooManyLinks.into());
     }
     let own_from = if tx.meta.disabled.contains(Rule::RaiseOwnFrom) { f.own_from } else { f.birth + 1 };
-    inode::update(tx, ino, |i| (i.birth, i.own_from, i.origin, i.family) = (birth, own_from, from, f.family(from)))?;
+    inode::update(tx, ino, |i| {
+        i.birth = birth;
+        i.own_from = own_from;
+        i.origin = from;
+        i.family = f.family(from);
+    })?;
     let counts = counts_inherited(tx, ino)? || inode::get(tx, ino)?.flags & FLAG_COUNTED != 0;
     set_inherited(tx, ino, if counts { Some(content.blocks as i64) } else { None })?;
-    inode::update(tx, from, |f| (f.children, f.successor) = (f.children + 1, f.successor ^ ino))
+    inode::update(tx, from, |f| {
+        f.children += 1;
+        f.successor ^= ino;
+    })
 }
 
-/// Disk `ino` gets the content of snapshot `from`. Its present content becomes that of `target`, an empty inode, which the caller deletes.
+/// Gives image `ino` the content of snapshot `from`. Its current content moves to `target`, an empty inode that the caller deletes.
 pub(crate) fn roll_back(tx: &mut Tx<'_>, ino: Ino, from: Ino, target: Ino) -> Step<()> {
     detach(tx, ino, target)?;
-    borrow(tx, ino, from)?;
+    inherit(tx, ino, from)?;
     let now = tx.now_ns;
     inode::update(tx, ino, |i| i.mtime_ns = stamp(i, now))
 }
 
-/// Inode `ino` is freed, and no version was made from it: its origin has one child less.
+/// Removes inode `ino`, which has no children and is being freed, from the children of its origin.
 pub(crate) fn leave_origin(tx: &mut Tx<'_>, ino: Ino, origin: Ino) -> Step<()> {
     if origin == 0 {
         return Ok(());
     }
     let has_one_successor = inode::update(tx, origin, |o| {
-        (o.children, o.successor) = (o.children.saturating_sub(1), o.successor ^ ino);
+        o.children = o.children.saturating_sub(1);
+        o.successor ^= ino;
         o.children == 1 && o.nlink == 0
     })?;
     if has_one_successor {
-        // it was deleted before, and waits only for this
+        // The origin was deleted earlier, and can now be handed over to its last child.
         tx.effect(Effect::Orphan(origin));
     }
     Ok(())
 }
 
-/// Gives all that the frozen version `ino` owns to the only version that was made from it. The caller frees the inode. It has written back
-/// its blocks before.
+/// Transfers all blocks that the snapshot `ino` owns to its only child. The caller has written back the snapshot's metadata, and frees its
+/// inode afterwards.
 pub(crate) fn hand_over(tx: &mut Tx<'_>, ino: Ino) -> Step<()> {
     let mut i = inode::get(tx, ino)?;
     if tx.meta.disabled.contains(Rule::HandOverList) {
-        (i.dropped_first, i.dropped_last) = (0, 0);
+        i.dropped_first = 0;
+        i.dropped_last = 0;
     }
     let child = i.successor;
     tx.need(lock_names::inode(child), Mode::Ex)?;
-    let k = inode::get(tx, child)?;
-    if k.flags & FLAG_REAPING != 0 {
-        // what it has skipped as inherited would have no owner
+    let heir = inode::get(tx, child)?;
+    if heir.flags & FLAG_REAPING != 0 {
+        // The child is being freed, and the inherited blocks that it has already skipped would leak.
         return Err(FsError::Busy.into());
     }
-    if i.children != 1 || k.origin != ino {
+    if i.children != 1 || heir.origin != ino {
         return Err(FsError::Damaged { ino, what: "versions made from this one" }.into());
     }
     require_written_back(tx, ino)?;
     if i.origin != 0 {
         inode::update(tx, i.origin, |o| o.successor ^= ino ^ child)?;
     }
-    if i.dropped_first != 0 && k.dropped_last != 0 {
-        let v = Version::of(child, &k);
-        let b = tx.change(v.list_block(k.dropped_last))?;
+    if i.dropped_first != 0 && heir.dropped_last != 0 {
+        let v = Version::of(child, &heir);
+        let b = tx.change(v.deadlist_block(heir.dropped_last))?;
         let (_, entries) = dropped::read(b);
         dropped::write(b, i.dropped_first, &entries);
     }
-    inode::update(tx, child, |k| {
-        (k.own_from, k.origin) = (i.own_from, i.origin);
-        k.dropped_first = if k.dropped_first == 0 { i.dropped_first } else { k.dropped_first };
-        k.dropped_last = if i.dropped_last == 0 { k.dropped_last } else { i.dropped_last };
-        k.flags |= FLAG_SWEEP;
+    inode::update(tx, child, |heir| {
+        heir.own_from = i.own_from;
+        heir.origin = i.origin;
+        heir.dropped_first = if heir.dropped_first == 0 { i.dropped_first } else { heir.dropped_first };
+        heir.dropped_last = if i.dropped_last == 0 { heir.dropped_last } else { i.dropped_last };
+        heir.flags |= FLAG_SWEEP;
     })?;
-    inode::update(tx, ino, |i| (i.dropped_first, i.dropped_last, i.children, i.successor) = (0, 0, 0, 0))?;
+    inode::update(tx, ino, |i| {
+        i.dropped_first = 0;
+        i.dropped_last = 0;
+        i.children = 0;
+        i.successor = 0;
+    })?;
     let owned = i.blocks as i64 - i.inherited - i64::from(i.xattr_block != 0);
-    let inherited = Some(k.inherited - owned).filter(|_| i.has_known_inherited() && k.has_known_inherited());
+    let inherited = Some(heir.inherited - owned).filter(|_| i.has_known_inherited() && heir.has_known_inherited());
     set_inherited(tx, child, inherited)?;
     // What the deleted version had dropped is still inherited, unless it had a sweep of its own to do. That list can be as long as all that
     // a linked clone has ever overwritten. Only its first block is read, so that it can be merged with the one before it.

@@ -99,11 +99,11 @@ pub(crate) fn set_unchecked(tx: &mut Tx<'_>, ino: Ino, name: &[u8], value: &[u8]
     }
     tx.need(lock_names::inode(ino), Mode::Ex)?;
     let i = inode::get(tx, ino)?;
-    let (mut out, there) = copy_without(tx, ino, &i, name)?;
-    if there && flags & CREATE != 0 {
+    let (mut out, exists) = copy_without(tx, ino, &i, name)?;
+    if exists && flags & CREATE != 0 {
         return Err(FsError::Exists.into());
     }
-    if !there && flags & REPLACE != 0 {
+    if !exists && flags & REPLACE != 0 {
         return Err(FsError::NoAttribute.into());
     }
     if out.len() + record_bytes(name.len(), value.len()) > RECORDS_BYTES {
@@ -123,8 +123,8 @@ pub fn remove(tx: &mut Tx<'_>, ino: Ino, name: &[u8]) -> Step<()> {
 pub(crate) fn remove_unchecked(tx: &mut Tx<'_>, ino: Ino, name: &[u8]) -> Step<()> {
     tx.need(lock_names::inode(ino), Mode::Ex)?;
     let i = inode::get(tx, ino)?;
-    let (out, there) = copy_without(tx, ino, &i, name)?;
-    if !there {
+    let (out, exists) = copy_without(tx, ino, &i, name)?;
+    if !exists {
         return Err(FsError::NoAttribute.into());
     }
     store(tx, ino, &i, &out)
@@ -140,15 +140,16 @@ pub(crate) fn copy_all(tx: &mut Tx<'_>, from: Ino, to: Ino) -> Step<()> {
 
 fn copy_without(tx: &mut Tx<'_>, ino: Ino, i: &Inode, name: &[u8]) -> Step<(Vec<u8>, bool)> {
     let bytes = records(tx, ino, i)?;
-    let (mut out, mut there) = (Vec::with_capacity(RECORDS_BYTES), false);
+    let mut out = Vec::with_capacity(RECORDS_BYTES);
+    let mut exists = false;
     for (n, v) in entries(i.xattr_block, bytes)? {
         if n == name {
-            there = true;
+            exists = true;
         } else {
             push(&mut out, n, v);
         }
     }
-    Ok((out, there))
+    Ok((out, exists))
 }
 
 fn store(tx: &mut Tx<'_>, ino: Ino, i: &Inode, records: &[u8]) -> Step<()> {

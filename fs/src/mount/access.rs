@@ -1,12 +1,13 @@
 //! Changes of ACLs and of the chattr(1) flags, and the checks of those that lie outside of the operations on names.
 
 use super::Fs;
-use super::versions::{File, require_same};
+use super::file_identity::{File, require_same};
 use crate::error::FsError;
 use crate::file::OpenFile;
 use crate::file::privileges::Privileges;
 use crate::metadata::{acl, inode, protection};
 use crate::op::{Cred, S_ISGID};
+use crate::volume::Ticket;
 use luna_format::Ino;
 use luna_format::acl::{ACCESS, Acl};
 use luna_format::cluster::ACCESS_CONTROL_LEVEL;
@@ -69,7 +70,13 @@ impl Fs {
 
     /// Checks the flags of a file before fallocate(2) or copy_file_range(2) changes it, and removes the privileges that a write would.
     /// `caller` is called only for a file that has privileges.
-    pub(crate) fn prepare_change(&self, file: &OpenFile, change: ContentChange, caller: impl FnOnce() -> Cred) -> Result<(), FsError> {
+    pub(crate) fn prepare_change(
+        &self,
+        file: &OpenFile,
+        change: ContentChange,
+        ticket: &Ticket,
+        caller: impl FnOnce() -> Cred,
+    ) -> Result<(), FsError> {
         let ino = file.ino();
         if change == ContentChange::Overwrite && file.is_append_only.load(Ordering::Relaxed) {
             return Err(FsError::Permission);
@@ -90,6 +97,7 @@ impl Fs {
             return Ok(());
         }
         let caller = caller();
+        ticket.pin()?;
         self.run(|tx| {
             privileges.lost_to_writer(caller.uid != 0).remove(tx, ino)?;
             inode::update(tx, ino, |i| i.mode &= if caller.lacks_group(i.gid) { !S_ISGID } else { !0 })

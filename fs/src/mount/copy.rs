@@ -10,7 +10,7 @@
 //! Invariant: the target never shows more than what was copied. Hidden data reads as zeroes if a call skips it or the file grows in another way.
 
 use super::Fs;
-use super::versions::File;
+use super::file_identity::File;
 use crate::error::{FsError, Step};
 use crate::file::fragmentation::survey;
 use crate::file::{OpenFile, Search};
@@ -20,17 +20,17 @@ use crate::metadata::transaction::{Effect, Tx};
 use crate::metadata::{inode, lock_names};
 use crate::volume::{Needs, Purpose, RunResult, Wait};
 use luna_dlm::{LockError, Mode};
-use luna_format::inode::{FLAG_FROZEN, Inode, Layout};
+use luna_format::inode::{FLAG_SNAPSHOT, Inode, Layout};
 use luna_format::{BLOCK_U64, Ino};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Smaller files are copied: as versions of one disk, they would cost more than that.
-const SMALL: u64 = 64;
+/// Files with fewer blocks are copied, because a clone would cost more than it saves.
+const MIN_CLONE_BLOCKS: u64 = 64;
 /// A writable file becomes copy-on-write when it is cloned, which only pays for disk images. The randomized unit tests use small files.
 const MIN_LIVE_SOURCE_BYTES: u64 = if cfg!(test) { 1 } else { super::MIN_IMAGE_BYTES };
 /// Attempts to get the locks of both files at once.
-const ATTEMPTS: u32 = 3;
+const MAX_ATTEMPTS: u32 = 3;
 
 /// A range of two files, at the same offset in both.
 #[derive(Clone, Copy)]
@@ -39,12 +39,12 @@ struct Part {
     target: Ino,
     at: u64,
     end: u64,
-    /// The kernel has cut the length.
+    /// The kernel has capped the length of the request.
     may_want_more: bool,
 }
 
 impl Fs {
-    /// Copies up to `len` bytes and returns how many were copied. `may_want_more`: the kernel has cut the length. Waits for locks.
+    /// Copies up to `len` bytes and returns how many were copied. `may_want_more`: the kernel has capped the length. Waits for locks.
     ///
     /// # Errors
     /// Those of reading and writing.
@@ -58,27 +58,31 @@ impl Fs {
         if at == target && at.is_multiple_of(BLOCK_U64) && from.inode.ino != to.inode.ino && len > 0 {
             let end = at.saturating_add(len);
             let part = Part { source: from.inode.ino, target: to.inode.ino, at, end, may_want_more };
-            // a copy of the data would need much more of the space that is missing
+            // Wait for space instead of falling back, because a copy of the data would need far more of it.
             match self.volume.until_space(|| self.share(from, to, part)) {
                 Ok(0) => {}
                 Ok(n) => return Ok(n),
                 Err(e @ FsError::Withdrawn(_)) => return Err(e),
-                // for example, the source is attached, or the volume has no snapshots yet
+                // For example, the source is attached, or the feature level does not allow snapshots.
                 Err(error) => tracing::debug!(ino = part.source, %error, "copying the data: the files cannot share it"),
             }
-            if at == 0 {
-                self.volume.until_space(|| self.refuse_hopeless_copy(part))?;
-            }
+            self.volume.until_space(|| self.refuse_hopeless_copy(from, part))?;
         }
         self.io.copy_range((from, at), (to, target), len)
     }
 
     /// A copy of a whole image that cannot fit would purge all retained images and pause thin-provisioned VMs before it failed.
-    fn refuse_hopeless_copy(&self, part: Part) -> Result<(), FsError> {
+    fn refuse_hopeless_copy(&self, from: &OpenFile, part: Part) -> Result<(), FsError> {
         let source = self.run_reading([part.source], |tx| inode::get(tx, part.source))?;
         let target = self.run_reading([part.target], |tx| inode::get(tx, part.target))?;
-        let is_whole_image = source.size >= MIN_LIVE_SOURCE_BYTES && (part.may_want_more || part.end >= source.size);
-        if !is_whole_image || target.size > 0 || target.has_extents() || source.blocks <= self.free_below(part.target)? {
+        let is_new_image = source.size >= MIN_LIVE_SOURCE_BYTES && part.at < source.size && target.size == 0 && !target.has_extents();
+        // The first data of a sparse image may be all that is wanted, so that guess is worth a refusal only to save retained images.
+        let may_refuse = part.at == 0 && (part.may_want_more || part.end >= source.size) || self.volume.retention().may_have_images();
+        if !is_new_image
+            || !may_refuse
+            || source.blocks <= self.free_below(part.target)?
+            || !self.begins_whole_copy(from, source.size, part)?
+        {
             return Ok(());
         }
         let mut data_blocks = 0;
@@ -88,8 +92,8 @@ impl Fs {
             data_blocks += step.found.data_bytes / BLOCK_U64;
             next = step.next;
         }
-        let exceeds_quota =
-            self.volume.may_have_retained() && self.volume.exceeds_quota_anyway(target.quota, data_blocks, Purpose::Request)?;
+        let exceeds_quota = self.volume.retention().may_have_images()
+            && self.volume.retention().exceeds_quota_anyway(target.quota, data_blocks, Purpose::Request)?;
         if !exceeds_quota && self.volume.has_room(data_blocks, Purpose::Request)? { Ok(()) } else { Err(FsError::NoSpace) }
     }
 
@@ -106,7 +110,7 @@ impl Fs {
         let is_new = t.size == 0 && t.layout == Layout::Empty as u8 && t.birth == 0 && t.family == 0 && t.mode & 0o6000 == 0;
         if !is_new
             || !s.has_extents()
-            || s.blocks < SMALL
+            || s.blocks < MIN_CLONE_BLOCKS
             || !self.may_clone(from, &s, &t)?
             || !self.begins_whole_copy(from, s.size, part)?
         {
@@ -115,15 +119,16 @@ impl Fs {
         // The source may get data in its leading hole before it is cloned. So such a clone starts with all of its content hidden.
         let visible_end = if at == 0 { end } else { 0 };
         let mut size = 0;
-        self.clone_file(File::new(source, s.generation), File::new(target, t.generation), |tx| {
+        self.snapshots().clone_file(File::new(source, s.generation), File::new(target, t.generation), |tx| {
             let now = tx.now_ns;
             size = inode::update(tx, target, |i| {
-                (i.size, i.mtime_ns) = (i.size.min(visible_end), stamp(i, now));
+                i.mtime_ns = stamp(i, now);
+                i.size = i.size.min(visible_end);
                 i.size
             })?;
             Ok(())
         })?;
-        to.inode.is_cut_clone.store(size < s.size, Ordering::Release);
+        to.inode.is_partial_clone.store(size < s.size, Ordering::Release);
         to.inode.allocated_ahead.fetch_or(size < s.size, Ordering::AcqRel);
         if at == 0 { Ok(size) } else { self.extend_clone(from, to, part) }
     }
@@ -143,7 +148,7 @@ impl Fs {
 
     /// Whether the side effects of a clone on its source are acceptable for a mere copy. A snapshot does not change when it is cloned.
     fn may_clone(&self, file: &OpenFile, source: &Inode, target: &Inode) -> Result<bool, FsError> {
-        if source.flags & FLAG_FROZEN != 0 {
+        if source.flags & FLAG_SNAPSHOT != 0 {
             return Ok(true);
         }
         // The shared blocks stay charged to the quota of the source, even after it is deleted. Anyone who can read a file could use up that quota.
@@ -168,9 +173,7 @@ impl Fs {
     /// Another host pins the inode lock while it writes. The open lock cannot tell, because the copying process holds it too. An idle writer
     /// is known from the reports of its host, which are up to two seconds old.
     fn is_written(&self, file: &OpenFile) -> Result<bool, FsError> {
-        if file.inode.writers.load(Ordering::Acquire) > 0
-            || self.has_remote_writer.get().is_some_and(|has_writer| has_writer(file.inode.ino))
-        {
+        if file.inode.writers.load(Ordering::Acquire) > 0 || self.volume.cluster.has_remote_writer(file.inode.ino) {
             return Ok(true);
         }
         // `try_want` would also fail for a hold on this host, such as that of a second copy of the same file.
@@ -186,12 +189,12 @@ impl Fs {
 
     /// Moves the end of a clone to the end of what it shares with the source.
     fn extend_clone(&self, from: &OpenFile, to: &OpenFile, part: Part) -> Result<u64, FsError> {
-        // What programs have written through mapped pages is in the extents then. Not held further: two copies in opposite directions would
-        // wait for each other.
+        // Taking the lock makes other hosts write back their mapped pages. It is released again, because two copies in opposite directions
+        // would otherwise deadlock.
         let seen = self.volume.locks.hold(from.inode.handle.name(), from.read_mode());
         drop(seen.map_err(|e| FsError::Withdrawn(e.to_string()))?);
         let mut needs = Needs::from([(lock_names::inode(part.source), Mode::Cr)]);
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_ATTEMPTS {
             let done = self.io.with_ex(&to.inode, Wait::Yes, |access| {
                 self.io.clear_up_to(&to.inode, access, part.at / BLOCK_U64)?;
                 let ran = self.volume.run_given(&access.held_locks(&to.inode.handle), &mut needs, Wait::ForLun, |tx| extend(tx, part))?;
@@ -210,14 +213,19 @@ impl Fs {
 
 /// The caller has cleared the range between the end of the target and `at`, and has held the locks of the target since.
 fn extend(tx: &mut Tx<'_>, Part { source, target, at, end, .. }: Part) -> Step<u64> {
-    let (s, t) = (inode::get(tx, source)?, inode::get(tx, target)?);
+    let s = inode::get(tx, source)?;
+    let t = inode::get(tx, target)?;
     let end = end.min(s.size);
     if t.family != s.family(source) || t.size > at || at >= end {
         return Ok(0);
     }
     let Some(same) = extent::same_until(tx, [source, target], at / BLOCK_U64, end.div_ceil(BLOCK_U64))? else { return Ok(0) };
-    let (size, now) = ((same * BLOCK_U64).min(end), tx.now_ns);
-    inode::update(tx, target, |i| (i.size, i.mtime_ns) = (size, stamp(i, now)))?;
+    let size = (same * BLOCK_U64).min(end);
+    let now = tx.now_ns;
+    inode::update(tx, target, |i| {
+        i.mtime_ns = stamp(i, now);
+        i.size = size;
+    })?;
     tx.reveal_data();
     tx.effect(Effect::Size { ino: target, size });
     Ok(size - at)

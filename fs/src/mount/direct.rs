@@ -6,7 +6,7 @@
 use crate::error::FsError;
 use crate::file::{AttachedFile, OpenFile, OpenMode, WriteOptions};
 use crate::mount::Fs;
-use crate::volume::Wait;
+use crate::volume::{Ticket, Wait};
 use luna_dlm::Answer;
 use luna_format::Ino;
 use std::sync::Arc;
@@ -22,37 +22,37 @@ impl Fs {
         self.close(file);
     }
 
-    /// pread(2). `heard` is called with the result, before the locks of the read are dropped.
+    /// pread(2). `on_complete` is called with the result, before the locks of the read are dropped.
     pub fn pread(
         self: &Arc<Self>,
         file: &OpenFile,
         offset: u64,
         len: u32,
-        heard: impl FnOnce(&Result<Vec<u8>, FsError>) + Send + 'static,
+        on_complete: impl FnOnce(&Result<Vec<u8>, FsError>) + Send + 'static,
     ) -> Result<Vec<u8>, FsError> {
         let answer = Arc::new(Answer::default());
         let theirs = Arc::clone(&answer);
         self.io.read(file, offset, len, false, move |got: Result<&[u8], FsError>| {
             let got = got.map(<[u8]>::to_vec);
-            heard(&got);
+            on_complete(&got);
             theirs.give(got);
         });
         self.io.poll_completions();
         answer.take(self.volume.threads())
     }
 
-    /// pwrite(2). `heard` is called with the result, before the locks of the write are dropped.
+    /// pwrite(2). `on_complete` is called with the result, before the locks of the write are dropped.
     pub fn pwrite(
         self: &Arc<Self>,
         file: &OpenFile,
         offset: u64,
         data: &[u8],
-        heard: impl FnOnce(&Result<u32, FsError>) + Send + 'static,
+        on_complete: impl FnOnce(&Result<u32, FsError>) + Send + 'static,
     ) -> Result<u32, FsError> {
         let answer = Arc::new(Answer::default());
         let theirs = Arc::clone(&answer);
         self.io.write(file, offset, data, WriteOptions::default(), move |got: Result<u32, FsError>| {
-            heard(&got);
+            on_complete(&got);
             theirs.give(got);
         });
         self.io.poll_completions();
@@ -79,11 +79,11 @@ impl Fs {
 
     /// fsync(2) of a directory.
     pub fn sync_dir(&self, ino: Ino) -> Result<(), FsError> {
-        self.io.sync_dir(ino, Wait::Yes).map(|_| ())
+        self.io.sync_dir(ino, Wait::Yes, &Ticket::default()).map(|_| ())
     }
 
     /// fsync(2).
     pub fn fsync(&self, file: &OpenFile) -> Result<(), FsError> {
-        self.io.sync_handle(file, false, Wait::Yes).map(|_| ())
+        self.io.sync_handle(file, false, Wait::Yes, &Ticket::default()).map(|_| ())
     }
 }

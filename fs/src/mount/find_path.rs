@@ -14,17 +14,17 @@ use luna_format::attribute;
 use luna_format::inode::S_IFDIR;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Entries that are searched at most.
+/// The most directory entries that a search examines.
 const MAX_ENTRIES: usize = 100_000;
 /// No path is deeper than this, unless damaged directories form a cycle.
 const MAX_DEPTH: usize = 2048;
 /// Entries read per transaction.
-const PAGE: usize = 256;
+const ENTRIES_PER_PAGE: usize = 256;
 const SHARED: &[u8] = attribute::SHARED.as_bytes();
 
 impl Fs {
-    /// Whether only one host at a time should write this file: it is a disk, and not marked as shared.
-    pub fn is_exclusive_disk(&self, ino: Ino) -> bool {
+    /// Whether only one host at a time should write this file: it is an image, and not marked as shared.
+    pub fn is_exclusive_image(&self, ino: Ino) -> bool {
         self.attributes(ino).is_some_and(|a| a.size >= MIN_IMAGE_BYTES)
             && self.run_reading([ino], |tx| xattr::get(tx, ino, SHARED)).is_err()
     }
@@ -34,19 +34,19 @@ impl Fs {
         self.run_reading([ino], |tx| op::getattr(tx, ino)).ok()
     }
 
-    /// Like [`Self::attributes`], but `None` if the lock of the file is not here now. Does not ask for it.
-    pub fn attributes_here(&self, ino: Ino) -> Option<Attr> {
-        self.read_here(ino, |tx| op::getattr(tx, ino))?.ok()
+    /// Like [`Self::attributes`], but `None` if this host does not have the file's lock. Does not request it.
+    pub fn attributes_if_cached(&self, ino: Ino) -> Option<Attr> {
+        self.read_if_cached(ino, |tx| op::getattr(tx, ino))?.ok()
     }
 
-    /// Like [`Self::is_exclusive_disk`], but `None` if the lock of the file is not here now.
-    pub fn is_exclusive_disk_here(&self, ino: Ino) -> Option<bool> {
-        let is_disk = self.attributes_here(ino)?.size >= MIN_IMAGE_BYTES;
-        Some(is_disk && self.read_here(ino, |tx| xattr::get(tx, ino, SHARED))?.is_err())
+    /// Like [`Self::is_exclusive_image`], but `None` if this host does not have the file's lock.
+    pub fn is_exclusive_image_if_cached(&self, ino: Ino) -> Option<bool> {
+        let is_image = self.attributes_if_cached(ino)?.size >= MIN_IMAGE_BYTES;
+        Some(is_image && self.read_if_cached(ino, |tx| xattr::get(tx, ino, SHARED))?.is_err())
     }
 
     /// Runs an operation that only reads this file, with a lock that this host has.
-    fn read_here<T>(&self, ino: Ino, body: impl FnMut(&mut Tx<'_>) -> Step<T>) -> Option<Result<T, FsError>> {
+    fn read_if_cached<T>(&self, ino: Ino, body: impl FnMut(&mut Tx<'_>) -> Step<T>) -> Option<Result<T, FsError>> {
         let name = lock_names::inode(ino);
         let hold = self.volume.locks.try_read(&name)?;
         match self.volume.run_given(&LockModes::from([(name, hold.mode())]), &mut Needs::new(), Wait::ForLun, body) {
@@ -133,7 +133,7 @@ impl Fs {
     fn entries(&self, dir: Ino) -> impl Iterator<Item = DirEntry> {
         let mut cookie = 0;
         let next_page = move || {
-            let page = self.run_reading([dir], |tx| op::readdir(tx, dir, cookie, PAGE)).ok()?;
+            let page = self.run_reading([dir], |tx| op::readdir(tx, dir, cookie, ENTRIES_PER_PAGE)).ok()?;
             cookie = page.last()?.cookie;
             Some(page)
         };

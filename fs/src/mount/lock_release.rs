@@ -4,7 +4,7 @@
 //!   modification time, write back the metadata, flush the data of the file, invalidate the caches of this host.
 //! - Allocation group: write back its metadata, and make its pending frees durable.
 //! - Quota: write back its metadata.
-//! - Freeze lock: write buffered appends, stop all changes of metadata, and make the earlier ones durable in the journal.
+//! - Metadata change lock: write buffered appends, stop all changes of metadata, and make the earlier ones durable in the journal.
 //! - Space lock: write back the headers of the groups (`volume/survey.rs`).
 //!
 //! Invariant: when `downgrade` returns `Ok`, all changes under the old mode are on the LUN, and neither this host nor its kernel caches
@@ -12,15 +12,15 @@
 //! cache, never on a FUSE thread.
 
 use crate::error::FsError;
-use crate::file::io::FROZEN_ELSEWHERE;
+use crate::file::io::PAUSED_ELSEWHERE;
 use crate::file::open_inode::OpenInode;
 use crate::metadata::lock_names::{self, Class};
 use crate::metadata::rule::Rule;
 use crate::metadata::transaction::LockModes;
 use crate::mount::Fs;
 use crate::volume::Wait;
-use crate::volume::freeze::CHANGES;
-use luna_dlm::{Hooks, Job, Mode, Name, ValueBlock};
+use crate::volume::pause::CHANGES;
+use luna_dlm::{DowngradeError, Hooks, Job, Mode, Name, ValueBlock};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -28,29 +28,31 @@ use std::time::Duration;
 /// An offset that tells the kernel to invalidate the attributes but no pages.
 pub(super) const ATTRIBUTES: u64 = u64::MAX;
 
-/// Programs wait for the release of a lock. So it frees unused places only for this time, and leaves the rest.
-const FREEING: Duration = Duration::from_millis(20);
+/// Applications wait for a lock release, so it spends at most this long on freeing unused staged blocks.
+const MAX_FREEING_TIME: Duration = Duration::from_millis(20);
 
 struct FsHooks(Weak<Fs>);
 
 impl Fs {
-    /// The hooks that the lock cache must call when locks are granted or released. Until the freeze lock is granted, this host changes no metadata.
+    /// The hooks that the lock cache must call when locks are granted or released. Until the metadata change lock is granted, this host
+    /// changes no metadata.
     pub fn hooks(self: &Arc<Self>) -> Arc<dyn Hooks> {
         self.volume.require_change_lock();
-        self.io.frozen.fetch_or(FROZEN_ELSEWHERE, Ordering::AcqRel);
+        self.io.unbuffered_reasons.fetch_or(PAUSED_ELSEWHERE, Ordering::AcqRel);
         Arc::new(FsHooks(Arc::downgrade(self)))
     }
 }
 
 impl Hooks for FsHooks {
-    fn downgrade(&self, name: &Name, from: Mode, to: Mode) -> Result<Option<ValueBlock>, String> {
+    fn downgrade(&self, name: &Name, from: Mode, to: Mode) -> Result<Option<ValueBlock>, DowngradeError> {
         let Some(fs) = self.0.upgrade() else { return Ok(None) };
-        fs.downgrade(name, from, to).map_err(|e| e.to_string())
+        fs.downgrade(name, from, to).map_err(Into::into)
     }
 
-    /// Whether a full LUN refuses what programs have appended to the file. Then the release waits without a thread.
+    /// Whether a full LUN refuses what applications have appended to the file. Then the release waits without a thread.
     fn delays_downgrade(&self, name: &Name, from: Mode, again: Job) -> bool {
-        let (Some((Class::Inode, ino)), Some(fs)) = (lock_names::split(name), self.0.upgrade()) else { return false };
+        let Some((Class::Inode, ino)) = lock_names::split(name) else { return false };
+        let Some(fs) = self.0.upgrade() else { return false };
         let inode = fs.inodes.find(ino).filter(|_| from == Mode::Ex && !fs.io.disabled.contains(Rule::FlushAppendsOnRelease));
         let is_stuck = inode.is_some_and(|inode| fs.io.has_stuck_appends(&inode));
         if is_stuck {
@@ -62,9 +64,9 @@ impl Hooks for FsHooks {
     fn granted(&self, name: &Name, from: Mode, to: Mode, value: &ValueBlock) {
         let Some(fs) = self.0.upgrade() else { return };
         match lock_names::split(name) {
-            Some((Class::Freeze, _)) if to.covers(CHANGES) => {
+            Some((Class::MetadataChange, _)) if to.covers(CHANGES) => {
                 fs.volume.allow_changes();
-                fs.io.frozen.fetch_and(!FROZEN_ELSEWHERE, Ordering::AcqRel);
+                fs.io.unbuffered_reasons.fetch_and(!PAUSED_ELSEWHERE, Ordering::AcqRel);
             }
             Some((Class::Inode, ino)) => {
                 fs.volume.follow_clock(i64::try_from(value[0]).unwrap_or(0));
@@ -91,16 +93,16 @@ impl Hooks for FsHooks {
 }
 
 impl Fs {
-    /// Frees places that no write has used, and writes back the metadata, while programs go on writing the file. Another host that makes a
-    /// snapshot needs the first, and both would delay the writes when the lock is released.
+    /// Frees unused staged blocks and writes back the metadata while writes to the file continue. A host that takes a snapshot needs both,
+    /// and doing them during the lock release would stall the writes.
     fn prepare_release(self: &Arc<Self>, ino: u64) {
         let is_ex = |inode: &OpenInode| inode.handle.available_mode() == Mode::Ex;
         let Some(inode) = self.inodes.get_used(ino).filter(|i| is_ex(i) && i.allocated_ahead.load(Ordering::Relaxed)) else { return };
         let fs = Arc::clone(self);
         self.pool.spawn(move || {
             let Some(_turn) = inode.version_turn.try_take() else { return };
-            // an error comes again when the lock is released
-            let freed = fs.io.free_staged_beside_writes(&inode, &|| is_ex(&inode));
+            // A persistent error will recur when the lock is released.
+            let freed = fs.io.free_staged_online(&inode, &|| is_ex(&inode));
             if freed.is_ok() && is_ex(&inode) {
                 let _ = fs.volume.write_back(inode.handle.name());
             }
@@ -117,8 +119,8 @@ impl Fs {
                 }
                 Ok(None)
             }
-            Some((Class::Freeze, _)) if !to.covers(CHANGES) => {
-                self.io.frozen.fetch_or(FROZEN_ELSEWHERE, Ordering::AcqRel);
+            Some((Class::MetadataChange, _)) if !to.covers(CHANGES) => {
+                self.io.unbuffered_reasons.fetch_or(PAUSED_ELSEWHERE, Ordering::AcqRel);
                 self.close_all_appends();
                 self.volume.stop_changes().map(|()| None)
             }
@@ -152,7 +154,7 @@ impl Fs {
             let held = LockModes::from([(*name, from)]);
             if inode.as_ref().is_some_and(|n| n.allocated_ahead.load(Ordering::Relaxed)) {
                 // Most were freed before (`prepare_release`). What cannot be freed without waiting stays: a snapshot frees it.
-                let end = self.volume.monotonic() + FREEING;
+                let end = self.volume.monotonic() + MAX_FREEING_TIME;
                 while self.volume.monotonic() < end && matches!(self.io.free_some_staged(ino, &held, Wait::ForLun), Ok(Some(false))) {}
             }
             // A host that may still write, or that takes turns with another, keeps the time in memory, and the value block shows it to the others.
@@ -160,7 +162,7 @@ impl Fs {
             // During `luna freeze`, storing it would make the other host wait for the thaw.
             if !inode
                 .as_ref()
-                .is_some_and(|n| to == Mode::Nl && n.turns.is_over() || self.volume.freeze.is_quiesced.load(Ordering::Acquire))
+                .is_some_and(|n| to == Mode::Nl && n.turns.is_over() || self.volume.change_gate.is_frozen.load(Ordering::Acquire))
             {
                 self.io.write_mtime_on_release(ino, inode.as_deref().map(|n| &**n), &held)?;
             }
@@ -169,7 +171,7 @@ impl Fs {
         if from == Mode::Ex {
             self.volume.write_back(name)?;
         }
-        // a host that reads this data and then calls fsync does not know that it is not durable yet
+        // Another host that reads this data and calls fsync cannot know that it is not durable yet.
         if from.writes() && !to.writes() {
             self.volume.flush_data_of(ino)?;
         }

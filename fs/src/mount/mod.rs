@@ -1,44 +1,42 @@
 //! One mounted file system: connects the volume, the open files, the worker threads, the lock cache and the kernel's page cache.
 //!
-//! Invariant: reads and writes do not use [`Fs`] itself, only the parts that `FileIo` has. All that may wait runs on worker threads.
+//! Invariant: reads and writes do not use [`Fs`] itself, only the parts that `FileIo` has. Everything that may wait runs on worker threads.
 
 pub(crate) mod access;
 mod copy;
 mod defrag;
-mod defrag_pass;
-mod defrag_state;
 mod direct;
 mod file_handle;
+pub(crate) mod file_identity;
 mod find_path;
+mod freeze;
 mod lock_release;
 mod open_close;
 mod open_elsewhere;
-mod quiesce;
+mod operation;
 #[cfg(test)]
 mod quota_tests;
 mod quota_use;
 pub(crate) mod quotas;
-pub(crate) mod sharing;
-mod split;
-mod sweep;
+pub(crate) mod snapshots;
 #[cfg(test)]
 mod tests;
 mod undelete;
 mod unnamed;
-mod version_state;
-pub(crate) mod versions;
 mod writeback;
 mod writeback_thread;
 
 pub use crate::metadata::retained::MIN_IMAGE_BYTES;
-pub use defrag::{DefragCounts, DefragStep};
-pub use defrag_state::DefragPolicy;
-pub use quiesce::HeldWrites;
-pub use undelete::{RetainedImage, UndeleteError};
+#[cfg(test)]
+pub(crate) use defrag::state::DefragPolicy;
+pub use defrag::{DefragCounts, DefragStep, Defragmenter};
+pub use freeze::HeldWrites;
+pub use snapshots::Snapshots;
+pub use undelete::{RetainedImage, Undelete, UndeleteError};
 pub use writeback::Rounds;
 
 use crate::error::{FsError, Step};
-use crate::file::io::FROZEN_HERE;
+use crate::file::io::PAUSED_HERE;
 use crate::file::open_inode::OpenInodes;
 use crate::file::pages::Kernel;
 use crate::file::pool::Pool;
@@ -48,30 +46,27 @@ use crate::metadata::change_time;
 use crate::metadata::extent::StoredRun;
 use crate::metadata::transaction::{Effect, Tx};
 use crate::op::{self, Attr};
-use crate::volume::freeze::FreezeGuard;
-use crate::volume::{ImageEvent, ImageEvents, Listener, Volume, Wait};
+use crate::volume::pause::PauseGuard;
+use crate::volume::{ImageEvent, ImageEvents, Listener, Ticket, Volume, Wait};
 use luna_dlm::PosixClient;
 use luna_format::retained::printable;
 use luna_format::{BLOCK_U64, Ino};
 use luna_lun::lane::Lanes;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// For so long an unmount waits for space on a full LUN. Then appended data that is not on the LUN is lost.
-const LAST_WAIT: Duration = Duration::from_secs(30);
+/// How long an unmount waits for space on a full LUN. After that, appended data that has not reached the LUN is lost.
+const MAX_UNMOUNT_SPACE_WAIT: Duration = Duration::from_secs(30);
 
 /// Called with an orphan that is not open on this host any more. Must be fast: it is called under the metadata mutex.
 pub type WakeReaper = Arc<dyn Fn(Ino) + Send + Sync>;
-
-/// Makes all hosts drop their idle attachments of an image. May wait for them.
-pub type DetachIdle = Box<dyn Fn(Ino) + Send + Sync>;
 
 /// One mounted file system.
 pub struct Fs {
     /// Runs operations on metadata.
     pub volume: Arc<Volume>,
-    /// Byte-range and whole-file locks of programs.
+    /// Byte-range and whole-file locks of applications.
     pub posix: Arc<PosixClient>,
     /// Counters of the data path.
     pub counters: Arc<Counters>,
@@ -87,34 +82,16 @@ pub struct Fs {
     pub(crate) kernel: Arc<Kernel>,
     /// The threads that read FUSE requests.
     pub lanes: Arc<Lanes>,
-    /// Returns the feature level of the volume. Without it, all features are allowed.
-    pub feature_level: std::sync::OnceLock<Box<dyn Fn() -> u32 + Send + Sync>>,
-    /// Whether a host is being recovered or the LUN is away, so that some locks may take long.
-    pub is_disturbed: std::sync::OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
-    /// Whether another host has reported that it has an image open for writing.
-    pub has_remote_writer: std::sync::OnceLock<Box<dyn Fn(Ino) -> bool + Send + Sync>>,
-    /// Called once by a rollback that finds its image open.
-    pub detach_idle: std::sync::OnceLock<DetachIdle>,
-    /// Files whose dropped blocks must still be freed.
-    pub(crate) unswept: parking_lot::Mutex<Vec<crate::file::open_inode::OpenInodeRef>>,
-    /// Owner for the next lock of a snapshot command.
-    next_owner: std::sync::atomic::AtomicU64,
-    /// Deleted snapshots whose blocks are being given to other versions.
-    hand_overs: parking_lot::Mutex<version_state::HandOvers>,
-    auto_defrag: defrag_state::AutoDefrag,
+    snapshots: snapshots::state::SnapshotState,
+    defrag: defrag::state::DefragState,
     quotas_shown: parking_lot::Mutex<quota_use::Shown>,
-    /// Snapshots that will be made at one moment.
-    announced: parking_lot::Mutex<version_state::Announced>,
-    /// Disks that a command has rolled back, each with its snapshot, until they are taken from here to tell the administrator.
-    pub rolled_back: parking_lot::Mutex<Vec<(Ino, Ino)>>,
-    /// The secret key of [`Fs::token`].
-    tokens: std::hash::RandomState,
     wake_reaper: WakeReaper,
     background: parking_lot::Mutex<Option<writeback_thread::BackgroundThreads>>,
 }
 
-/// Updates open inodes after each transaction. Has no reference to the volume: a cycle would keep both alive.
+/// Updates open inodes after each transaction. Has no strong reference to the volume: a cycle would keep both alive.
 struct CommitObserver {
+    fs: Weak<Fs>,
     inodes: Arc<OpenInodes>,
     losses: Arc<Losses>,
     image_events: Arc<ImageEvents>,
@@ -138,7 +115,7 @@ impl Listener for CommitObserver {
                     if let Some(n) = self.inodes.find(ino) {
                         let mut v = n.cache.write();
                         v.extents.remove(start, end);
-                        // a small file has blocks now, or its size may have changed: load it again
+                        // An inline file may have gained blocks or changed its size, so it must be reloaded.
                         v.loaded &= !v.is_inline;
                     }
                 }
@@ -151,7 +128,7 @@ impl Listener for CommitObserver {
                     if let Some(n) = self.inodes.find(ino) {
                         let mut v = n.cache.write();
                         v.extents.insert(&[StoredRun::of(&extent)]);
-                        // a small file has blocks now: load it again
+                        // An inline file has gained blocks, so it must be reloaded.
                         v.loaded &= !v.is_inline;
                     }
                 }
@@ -188,6 +165,12 @@ impl Listener for CommitObserver {
         }
     }
 
+    fn hand_over_due(&self, ino: Ino) {
+        if let Some(fs) = self.fs.upgrade() {
+            fs.snapshots().hand_over_soon(ino);
+        }
+    }
+
     fn appended_size(&self, ino: Ino) -> u64 {
         self.inodes.find(ino).map_or(0, |inode| inode.appends.end())
     }
@@ -197,7 +180,7 @@ impl Listener for CommitObserver {
     }
 
     fn is_open(&self, ino: Ino) -> bool {
-        // after the last close, buffered data may still be written
+        // After the last close, buffered data may still be written.
         self.inodes.find(ino).is_some_and(|n| {
             let o = n.opens.lock();
             o.total > 0 || o.hold.is_some()
@@ -217,13 +200,6 @@ impl Fs {
         let inodes = Arc::new(OpenInodes::with_runtime(threads, Arc::clone(&kernel)));
         let signal = Arc::<writeback_thread::WakeSignal>::default();
         let io = Arc::new(FileIo::new(Arc::clone(&volume), Arc::clone(&pool), Arc::clone(&counters), Arc::clone(&inodes)));
-        volume.listen(Arc::new(CommitObserver {
-            inodes: Arc::clone(&inodes),
-            losses: Arc::clone(&io.losses),
-            image_events: Arc::clone(&volume.image_events),
-            wake_reaper: Arc::clone(&wake_reaper),
-            signal: Arc::clone(&signal),
-        }));
         let fs = Arc::new(Self {
             volume,
             posix,
@@ -236,32 +212,28 @@ impl Fs {
             kernel,
             lanes: Arc::clone(&io.lanes),
             io,
-            feature_level: std::sync::OnceLock::new(),
-            is_disturbed: std::sync::OnceLock::new(),
-            has_remote_writer: std::sync::OnceLock::new(),
-            detach_idle: std::sync::OnceLock::new(),
-            unswept: parking_lot::Mutex::default(),
-            next_owner: std::sync::atomic::AtomicU64::new(1),
-            hand_overs: parking_lot::Mutex::default(),
-            auto_defrag: defrag_state::AutoDefrag::default(),
+            snapshots: snapshots::state::SnapshotState::default(),
+            defrag: defrag::state::DefragState::default(),
             quotas_shown: parking_lot::Mutex::default(),
-            announced: parking_lot::Mutex::default(),
-            rolled_back: parking_lot::Mutex::default(),
-            tokens: std::hash::RandomState::new(),
             wake_reaper,
             background: parking_lot::Mutex::new(None),
         });
-        let theirs = Arc::downgrade(&fs);
-        let hand_over = move |ino| _ = theirs.upgrade().map(|fs| fs.hand_over_soon(ino));
-        let _ = fs.volume.hand_over.set(Box::new(hand_over));
+        fs.volume.listen(Arc::new(CommitObserver {
+            fs: Arc::downgrade(&fs),
+            inodes: Arc::clone(&fs.inodes),
+            losses: Arc::clone(&fs.io.losses),
+            image_events: Arc::clone(&fs.volume.image_events),
+            wake_reaper: Arc::clone(&fs.wake_reaper),
+            signal: Arc::clone(&signal),
+        }));
         if !driven {
             *fs.background.lock() = Some(writeback_thread::start(&fs.volume, signal, fs.background_work()));
         }
         fs
     }
 
-    /// How much the disks that are open here are read and written: those that may be written or were read. Leaves out files that are known
-    /// to be smaller than [`MIN_IMAGE_BYTES`].
+    /// The I/O statistics of the open images that are writable or have been read. Leaves out files that are known to be smaller than
+    /// [`MIN_IMAGE_BYTES`].
     pub fn disk_usage(&self) -> Vec<DiskUsage> {
         let mut all = self.inodes.all();
         all.retain(|n| {
@@ -282,27 +254,28 @@ impl Fs {
         self.volume.run(body)
     }
 
-    /// Freezes the metadata of the volume on all hosts until the guards are dropped. Waits for running changes.
+    /// Pauses metadata changes on all hosts until the guards are dropped. Waits for the changes in progress.
     ///
     /// # Errors
-    /// Those of [`Volume::freeze`].
-    pub fn freeze(&self) -> Result<(FreezeGuard<'_>, UnbufferedGuard<'_>), FsError> {
-        if self.io.frozen.fetch_or(FROZEN_HERE, Ordering::AcqRel) & FROZEN_HERE != 0 {
+    /// Those of [`Volume::pause_metadata`].
+    pub fn pause_metadata(&self) -> Result<(PauseGuard<'_>, UnbufferedGuard<'_>), FsError> {
+        if self.io.unbuffered_reasons.fetch_or(PAUSED_HERE, Ordering::AcqRel) & PAUSED_HERE != 0 {
             return Err(FsError::Invalid("the volume is already frozen"));
         }
         let unbuffered = UnbufferedGuard(&self.io);
         self.close_all_appends();
-        Ok((self.volume.freeze()?, unbuffered))
+        Ok((self.volume.pause_metadata()?, unbuffered))
     }
 
-    /// Writes and closes all append buffers; the caller has set `frozen`, so no new one opens. Waits only for a limited time: an array without
-    /// space keeps writes waiting, and removing files needs changes of metadata.
+    /// Writes and closes all append buffers; the caller has set one of the `unbuffered_reasons`, so no new one opens. Waits only for a
+    /// limited time: an array without space keeps writes waiting, and removing files needs changes of metadata.
     fn close_all_appends(&self) {
         let open: Vec<_> = self.inodes.all().into_iter().filter(|inode| inode.appends.end() != 0).collect();
         for inode in &open {
-            let (io, inode) = (Arc::clone(&self.io), Arc::clone(inode));
+            let io = Arc::clone(&self.io);
+            let inode = Arc::clone(inode);
             self.pool.spawn_disk(move || {
-                // many that wait for space must not use up the threads
+                // Files that wait for space must not exhaust the worker threads.
                 if !io.has_stuck_appends(&inode) {
                     io.close_appends(&inode);
                 }
@@ -316,22 +289,23 @@ impl Fs {
         }
     }
 
-    /// Writes what was appended to a file before its new name can become durable. Programs replace a file by writing a new one and renaming
-    /// it, without fsync(2); after a crash, the name must not refer to an empty file.
-    pub(crate) fn write_before_rename(&self, parent: Ino, name: &[u8]) -> Result<(), FsError> {
-        // the rename itself reports a missing name
+    /// Writes what was appended to a file before its new name can become durable. Applications replace a file by writing a new one and
+    /// renaming it, without fsync(2); after a crash, the name must not refer to an empty file.
+    pub(crate) fn write_before_rename(&self, parent: Ino, name: &[u8], ticket: &Ticket) -> Result<(), FsError> {
+        // The rename itself reports a missing name.
         let Ok(a) = self.run(|tx| op::lookup(tx, parent, name)) else { return Ok(()) };
-        self.write_before_naming(a.ino, a.generation)
+        self.write_before_naming(a.ino, a.generation, ticket)
     }
 
     /// Writes the buffered appends of a file, so that a crash cannot leave its new name without them.
-    fn write_before_naming(&self, ino: Ino, generation: u64) -> Result<(), FsError> {
-        // the kernel keeps the directory locked meanwhile, and programs need it to make room
+    fn write_before_naming(&self, ino: Ino, generation: u64, ticket: &Ticket) -> Result<(), FsError> {
+        // The kernel keeps the directory locked meanwhile, and applications need it to make room.
         if self.inodes.get_used(ino).is_some_and(|inode| self.io.has_stuck_appends(&inode)) {
             return Err(FsError::NoSpace);
         }
         self.io.losses.forget_earlier(ino, generation);
-        self.io.report_unknown_loss(ino)
+        // A loss is reported only once, so an abandoned request must not take it.
+        ticket.try_change(|| ticket.pin().and_then(|()| self.io.report_unknown_loss(ino)), Result::is_err)
     }
 
     /// Whether a file has buffered appends.
@@ -340,8 +314,8 @@ impl Fs {
     }
 
     /// Adds what is not stored in the inode yet: the times of data writes, from this host and others, the length of buffered appends, and a
-    /// block for mapped pages that programs may have written to a hole.
-    /// Call it in the transaction that has read `a`: other hosts' times come with the lock, and appends are stored by another transaction.
+    /// block for mapped pages that applications may have written to a hole. Call it in the transaction that has read `a`: other hosts'
+    /// times come with the lock, and appends are stored by another transaction.
     pub fn with_pending_writes(&self, mut a: Attr) -> Attr {
         if a.mode & op::S_IFMT == op::S_IFREG {
             if let Some(inode) = self.inodes.find(a.ino) {
@@ -350,18 +324,19 @@ impl Fs {
             }
             let pending = self.volume.pending_mtime(a.ino);
             if change_time::is_newer(pending, a.ctime_ns, self.volume.now_ns()) {
-                (a.mtime_ns, a.ctime_ns) = (pending, pending);
+                a.mtime_ns = pending;
+                a.ctime_ns = pending;
             }
         }
         a
     }
 
-    /// Whether the volume has at least this feature level. Without a cluster, it has all.
+    /// Whether the volume has at least this feature level.
     fn has_level(&self, wanted: u32) -> bool {
-        self.feature_level.get().is_none_or(|level| level() >= wanted)
+        self.volume.cluster.feature_level() >= wanted
     }
 
-    /// Invalidates all pages in the kernel after this host was evicted, so that programs read no stale data. Withdraw the volume first.
+    /// Invalidates all pages in the kernel after this host was evicted, so that applications read no stale data. Withdraw the volume first.
     pub fn drop_pages(&self) {
         if let Some(invalidate) = self.kernel.invalidate.get() {
             for n in self.inodes.all().iter().filter(|n| n.pages.is_present()) {
@@ -393,17 +368,17 @@ impl Fs {
         CacheUse::of(budget, self.inodes.cached_extents(), metadata_blocks, self.io.copies.used_bytes())
     }
 
-    /// Writes have reached the LUN when they return, also those that extend a file.
+    /// Disables append buffering, so that every write has reached the LUN when it returns.
     pub fn write_through(&self) {
         self.io.buffers_appends.store(false, Ordering::Relaxed);
     }
 
-    /// The names that programs create, change or remove are durable when the call returns.
+    /// The names that applications create, change or remove are durable when the call returns.
     pub fn sync_names(&self) {
         self.syncs_names.store(true, Ordering::Relaxed);
     }
 
-    /// Makes everything durable that programs of this host have changed.
+    /// Makes everything durable that applications of this host have changed.
     ///
     /// # Errors
     /// Those of the LUN and the journal.
@@ -420,13 +395,13 @@ impl Fs {
         if let Some(s) = self.background.lock().take() {
             s.stop();
         }
-        self.volume.limit_waits_for_space(LAST_WAIT);
-        self.io.end_write_back(LAST_WAIT);
+        self.volume.limit_waits_for_space(MAX_UNMOUNT_SPACE_WAIT);
+        self.io.end_write_back(MAX_UNMOUNT_SPACE_WAIT);
         self.io.end_delays();
         for f in self.files.remove_all() {
             self.close(f);
         }
-        // The last close of a file waits for its transfers. These start jobs that end them, also after a forced unmount.
+        // The last close of a file waits for its transfers. Their completions start further jobs, even after a forced unmount.
         for _ in 0..2 {
             self.io.end_transfers(Duration::from_secs(10));
             if !self.pool.drain(Duration::from_secs(30)) {
@@ -450,7 +425,7 @@ impl Fs {
         self.io.has_transfers()
     }
 
-    /// Number of bytes that programs have appended, or changed in mapped memory, and that are not on the LUN yet.
+    /// Number of bytes that applications have appended, or changed in mapped memory, and that are not on the LUN yet.
     pub fn unwritten_bytes(&self) -> u64 {
         self.io.unwritten_bytes()
     }
@@ -466,7 +441,7 @@ pub struct UnbufferedGuard<'a>(&'a FileIo);
 
 impl Drop for UnbufferedGuard<'_> {
     fn drop(&mut self) {
-        self.0.frozen.fetch_and(!FROZEN_HERE, Ordering::AcqRel);
+        self.0.unbuffered_reasons.fetch_and(!PAUSED_HERE, Ordering::AcqRel);
     }
 }
 

@@ -7,25 +7,39 @@ use crate::error::FsError;
 use crate::file::ahead::has_unused;
 use crate::file::open_inode::OpenInodeRef;
 use crate::file::{OpenFile, OpenMode};
-use crate::metadata::transaction::Tx;
+use crate::metadata::transaction::{LockModes, Tx};
 use crate::metadata::{inode, lock_names};
 use crate::op;
-use crate::volume::{Needs, RunResult, Wait};
+use crate::volume::{Needs, RunResult, Ticket, Wait};
 use luna_dlm::Mode;
 use luna_format::Ino;
-use luna_format::inode::{FLAG_FROZEN, FLAG_REAPING, FLAG_SWEEP};
+use luna_format::inode::{FLAG_REAPING, FLAG_SNAPSHOT, FLAG_SWEEP};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+/// The longest interval at which a closed handle is checked. An abandoned request can use it until the LUN returns.
+const MAX_CLOSE_INTERVAL: Duration = Duration::from_millis(100);
+
 impl Fs {
     /// Opens a file for reading and writing. `None`: it would have to wait, but `wait` is [`Wait::No`].
-    pub(crate) fn open(self: &Arc<Self>, ino: Ino, mut how: OpenMode, wait: Wait) -> Result<Option<Arc<OpenFile>>, FsError> {
+    pub(crate) fn open(self: &Arc<Self>, ino: Ino, how: OpenMode, wait: Wait) -> Result<Option<Arc<OpenFile>>, FsError> {
+        self.open_for(&Ticket::default(), ino, how, wait)
+    }
+
+    /// Like [`Self::open`], for a request that may be abandoned.
+    pub(crate) fn open_for(
+        self: &Arc<Self>,
+        ticket: &Ticket,
+        ino: Ino,
+        mut how: OpenMode,
+        wait: Wait,
+    ) -> Result<Option<Arc<OpenFile>>, FsError> {
         let inode = self.inodes.get_or_insert(ino, &self.volume.locks);
-        if !self.add_open(&inode, wait)? {
+        if !self.add_open(&inode, wait, ticket)? {
             return Ok(None);
         }
-        if how.write && (inode.is_frozen.load(Ordering::Acquire) || self.volume.is_read_only()) {
+        if how.write && (inode.is_snapshot.load(Ordering::Acquire) || self.volume.is_read_only()) {
             self.remove_open(inode);
             return Err(FsError::ReadOnly);
         }
@@ -34,11 +48,11 @@ impl Fs {
                 self.remove_open(inode);
                 return Ok(None);
             }
-            match self.volume.locks.hold(inode.handle.name(), Mode::Pr) {
+            match self.volume.hold_for(ticket, inode.handle.name(), Mode::Pr) {
                 Ok(_hold) => inode.pages.add_mapper(),
                 Err(e) => {
                     self.remove_open(inode);
-                    return Err(FsError::Withdrawn(e.to_string()));
+                    return Err(e);
                 }
             }
         }
@@ -51,7 +65,7 @@ impl Fs {
     }
 
     /// Counts one more handle. The first one takes the open lock, after checking that the inode can be opened.
-    fn add_open(&self, inode: &OpenInodeRef, wait: Wait) -> Result<bool, FsError> {
+    fn add_open(&self, inode: &OpenInodeRef, wait: Wait, ticket: &Ticket) -> Result<bool, FsError> {
         let open = self.volume.locks.handle(&lock_names::open(inode.ino));
         for attempt in 0..1000 {
             {
@@ -72,19 +86,19 @@ impl Fs {
                 }
                 inode.generation.store(i.generation, Ordering::Release);
                 self.io.losses.forget_earlier(inode.ino, i.generation);
-                inode.is_frozen.store(i.flags & FLAG_FROZEN != 0, Ordering::Release);
+                inode.is_snapshot.store(i.flags & FLAG_SNAPSHOT != 0, Ordering::Release);
                 inode.is_unnamed.store(false, Ordering::Release);
                 inode.must_sweep.fetch_or(i.flags & FLAG_SWEEP != 0, Ordering::AcqRel);
                 inode.allocated_ahead.fetch_or(has_unused(tx, inode.ino, &i)?, Ordering::AcqRel);
                 let hold = open.try_hold(Mode::Pr);
-                // count the handle under the metadata mutex: the reaper of this host checks it there (`Listener::is_open`)
+                // Count the handle under the metadata mutex: the reaper of this host checks it there (`Listener::is_open`).
                 let mut o = inode.opens.lock();
                 o.total += u32::from(hold.is_some());
                 o.orphan = i.nlink == 0;
                 drop(o);
                 Ok(hold)
             };
-            match self.volume.run_with(&mut needs, wait, body)? {
+            match self.volume.run_for(ticket, &LockModes::new(), &mut needs, wait, body)? {
                 RunResult::WouldWait => return Ok(false),
                 RunResult::Done(Some(hold), _) => {
                     let mut o = inode.opens.lock();
@@ -92,7 +106,7 @@ impl Fs {
                     return Ok(true);
                 }
                 RunResult::Done(None, _) if wait == Wait::No => return Ok(false),
-                // a reaper has the open lock: wait until it has checked the inode, then try again
+                // A reaper has the open lock: wait until it has checked the inode, then try again.
                 RunResult::Done(None, _) => self.volume.sleep(Duration::from_millis(attempt.min(20))),
             }
         }
@@ -100,13 +114,17 @@ impl Fs {
     }
 
     pub(crate) fn close(self: &Arc<Self>, file: Arc<OpenFile>) {
+        self.close_or_retry(file, Duration::from_millis(1));
+    }
+
+    fn close_or_retry(self: &Arc<Self>, file: Arc<OpenFile>, interval: Duration) {
         let Ok(file) = Arc::try_unwrap(file).map_err(|shared| {
-            // a transfer still uses the handle: try again until it has finished
+            // A transfer still uses the handle: try again until it has finished.
             tracing::debug!(ino = shared.ino(), "handle closed while a transfer is in flight");
             let fs = Arc::clone(self);
             self.pool.spawn(move || {
-                fs.volume.sleep(Duration::from_millis(1));
-                fs.close(shared);
+                fs.volume.sleep(interval);
+                fs.close_or_retry(shared, (interval + interval / 8).min(MAX_CLOSE_INTERVAL));
             });
         }) else {
             return;
@@ -129,7 +147,7 @@ impl Fs {
             return;
         }
         let has_work = inode.pending_mtime.load(Ordering::Acquire) != 0 || inode.allocated_ahead.load(Ordering::Acquire);
-        // another host may have an unlinked file open, and reads what was appended here
+        // Another host may have an unlinked file open, and reads what was appended here.
         if has_work && !inode.opens.lock().orphan || inode.appends.end() != 0 {
             self.finish_close(inode);
         } else {
@@ -137,8 +155,8 @@ impl Fs {
         }
     }
 
-    /// Does the work of the last close on a worker thread, and then releases the open lock. Data that a full LUN refuses waits without a thread:
-    /// programs may close hundreds of such files, and those that remove others need the threads.
+    /// Does the work of the last close on a worker thread, and then releases the open lock. Data that a full LUN refuses waits without a
+    /// thread: applications may close hundreds of such files, and those that remove others need the threads.
     fn finish_close(self: &Arc<Self>, inode: OpenInodeRef) {
         let fs = Arc::clone(self);
         self.pool.spawn(move || {
@@ -180,7 +198,7 @@ impl Fs {
                 let fs = Arc::clone(self);
                 self.pool.spawn(move || fs.wake_reaper_if_unlinked(ino, Wait::Yes));
             }
-            // it still has a name, or is freed already, or this host has withdrawn
+            // It still has a name, or is freed already, or this host has withdrawn.
             Ok(RunResult::Done(..)) | Err(_) => {}
         }
     }

@@ -124,8 +124,8 @@ fn a_snapshot_counts_only_what_has_changed_since() {
     fs.change_quota(dir, b"counted", &|| true).expect("counted");
     assert!((50 * MIB..51 * MIB).contains(&of(dir)) && !used(fs, dir).is_counting);
     let [snapshot, clone] = [(dir, "snapshot"), (other, "clone")].map(|(dir, name)| create(fs, dir, name).expect("create"));
-    fs.snapshot(&[(disk, snapshot)]).expect("snapshot");
-    fs.clone_disk(snapshot, clone).expect("clone");
+    fs.snapshots().create(&[(disk, snapshot)]).expect("snapshot");
+    fs.snapshots().clone_image(snapshot, clone).expect("clone");
     assert!(of(dir) < 51 * MIB && of(other) < MIB, "{} {}", of(dir), of(other));
     assert_eq!((fill(fs, disk, 5), fill(fs, clone, 3)), (5, 3));
     assert!((55 * MIB..57 * MIB).contains(&of(dir)) && (3 * MIB..5 * MIB).contains(&of(other)), "{} {}", of(dir), of(other));
@@ -224,10 +224,10 @@ fn versions_move_between_quotas_with_what_they_own() {
     let disk = create(fs, dir, "disk").expect("create");
     assert_eq!(fill(fs, disk, 50), 50);
     let outside = create(fs, root, "snapshot").expect("create");
-    fs.snapshot(&[(disk, outside)]).expect("snapshot");
+    fs.snapshots().create(&[(disk, outside)]).expect("snapshot");
     assert!(of(dir).blocks < MIB, "the snapshot owns the blocks");
     let clone = create(fs, root, "clone").expect("create");
-    fs.clone_disk(outside, clone).expect("clone");
+    fs.snapshots().clone_image(outside, clone).expect("clone");
     fs.run(|tx| op::rename(tx, root, b"clone", other, b"clone", 0)).expect("a clone of 50 MiB needs no space");
     assert!(of(other).blocks < MIB);
     let inside = create(fs, other, "inside").expect("create");
@@ -236,12 +236,12 @@ fn versions_move_between_quotas_with_what_they_own() {
     fs.run(|tx| op::unlink(tx, root, b"snapshot")).expect("unlink");
     (0..4).for_each(|_| reap(&hosts[0]));
     assert!((50 * MIB..51 * MIB).contains(&of(dir).blocks), "{:?}", of(dir));
-    assert!(matches!(fs.snapshot(&[(disk, inside)]), Err(FsError::NoSpace)), "a snapshot of 50 MiB in a quota of 20");
+    assert!(matches!(fs.snapshots().create(&[(disk, inside)]), Err(FsError::NoSpace)), "a snapshot of 50 MiB in a quota of 20");
     // a rollback needs another inode for a moment
     let snapshot = create(fs, dir, "snapshot").expect("create");
-    fs.snapshot(&[(disk, snapshot)]).expect("snapshot");
+    fs.snapshots().create(&[(disk, snapshot)]).expect("snapshot");
     assert!(matches!(create(fs, dir, "one more"), Err(FsError::NoSpace)));
-    fs.roll_back(disk, snapshot).expect("rollback");
+    fs.snapshots().roll_back(disk, snapshot).expect("rollback");
     // a file with two names stays where it is
     fs.run(|tx| op::link(tx, disk, dir, b"second name")).expect("link");
     assert!(matches!(fs.run(|tx| op::rename(tx, dir, b"disk", root, b"disk", 0)), Err(FsError::OtherQuota)));
@@ -262,8 +262,8 @@ fn files_from_before_the_quota_count_what_they_own_together() {
     let dir = mkdir(fs, fs.volume.sb().root_ino, "limited");
     let [disk, copy, snapshot] = ["disk", "copy", "snapshot"].map(|name| create(fs, dir, name).expect("create"));
     assert_eq!(fill(fs, disk, 30), 30);
-    fs.clone_disk(disk, copy).expect("clone");
-    fs.snapshot(&[(disk, snapshot)]).expect("snapshot");
+    fs.snapshots().clone_image(disk, copy).expect("clone");
+    fs.snapshots().create(&[(disk, snapshot)]).expect("snapshot");
     assert_eq!(fill(fs, copy, 10), 10);
     for ino in [disk, copy, snapshot] {
         fs.run(|tx| version::set_inherited(tx, ino, None)).expect("as an older version left it");
@@ -323,13 +323,13 @@ fn the_last_walk_is_repeated_if_it_finds_something() {
     for moment in (0..8).chain(0..8) {
         [late, other].into_iter().for_each(|ino| fs.change_quota(ino, b"join 0 0", &|| true).expect("not counted"));
         let steps = Cell::new(0);
-        let goes_on = || {
+        let should_continue = || {
             if steps.replace(steps.get() + 1) == moment {
                 fs.run(|tx| op::rename(tx, places[at], b"late", places[1 - at], b"late", 0)).expect("rename");
             }
             true
         };
-        fs.change_quota(dir, b"counted", &goes_on).expect("counted");
+        fs.change_quota(dir, b"counted", &should_continue).expect("counted");
         assert!(steps.get() > moment, "there was no such moment");
         assert_eq!(quota_of(late), quota_of(dir), "it moved at step {moment}");
         at = 1 - at;
@@ -417,7 +417,7 @@ fn a_range_that_cannot_be_zeroed_keeps_its_data() {
     set(fs, dir, 70 * MIB, 100);
     let [disk, snapshot] = ["disk", "snapshot"].map(|name| create(fs, dir, name).expect("create"));
     assert_eq!(fill(fs, disk, 50), 50);
-    fs.snapshot(&[(disk, snapshot)]).expect("snapshot");
+    fs.snapshots().create(&[(disk, snapshot)]).expect("snapshot");
     let zero = |mode, offset, len| {
         let file = fs.open_wait(disk, libc::O_RDWR).expect("open");
         let done = fs.fallocate_wait(&file, mode, offset, len);
@@ -456,12 +456,12 @@ fn a_range_that_cannot_be_zeroed_keeps_its_data() {
 fn a_snapshot_is_charged_once_by_a_host_that_has_not_heard_of_the_new_feature_level() {
     let hosts = hosts(2, |_| None);
     let late = &hosts[1].fs;
-    assert!(late.feature_level.set(Box::new(|| 2)).is_ok());
+    hosts[1].cluster.feature_level.store(2, std::sync::atomic::Ordering::SeqCst);
     late.follow_level();
     let dir = mkdir(late, late.volume.sb().root_ino, "limited");
     set(&hosts[0].fs, dir, 100 * MIB, 100);
     let [image, snapshot] = ["image", "snapshot"].map(|name| create(late, dir, name).expect("create"));
     assert_eq!(fill(late, image, 1), 1);
-    late.snapshot(&[(image, snapshot)]).expect("snapshot");
+    late.snapshots().create(&[(image, snapshot)]).expect("snapshot");
     assert_eq!(used(late, dir).used.blocks, MIB);
 }

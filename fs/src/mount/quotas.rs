@@ -1,7 +1,7 @@
 //! Quotas of directory trees (`metadata::quota`): what `luna quota` asks for, and what `df` shows.
 //!
-//! `luna quota` gives a directory its quota first, and then walks through the tree and counts each file, a directory before what is in it. New
-//! files take the quota of their directory. What programs rename meanwhile can be missed; it is counted at the end.
+//! `luna quota` gives a directory its quota first, and then walks through the tree and charges each file, every directory before its
+//! entries. New files take the quota of their directory. Files that are renamed meanwhile can be missed, so a final pass charges them.
 
 use super::Fs;
 pub(crate) use super::quota_use::QuotaUse;
@@ -10,28 +10,24 @@ use crate::metadata::dir::Target;
 use crate::metadata::{dir, inode, lock_names, quota, version};
 use crate::volume::{Needs, RunResult, Totals, Wait};
 use luna_dlm::Mode;
-use luna_format::attribute;
+use luna_format::attribute::{self, QuotaRequest};
 use luna_format::inode::{FLAG_QUOTA, is_dir};
-use luna_format::quota::{Amount, MAX_AMOUNT, NO_LIMIT};
+use luna_format::quota::{Amount, NO_LIMIT};
 use luna_format::{BlockNo, Ino, Slot};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Feature level of a volume that can have quotas.
-const LEVEL: u32 = 3;
-/// `df` shows numbers of at most this age, if the file was asked for before.
-const AGE: Duration = Duration::from_secs(2);
+const MIN_FEATURE_LEVEL: u32 = 3;
+/// Cached usage that is older than this is refreshed in the background when `df` asks for it.
+const USAGE_TTL: Duration = Duration::from_secs(2);
 /// Entries read per transaction.
-const PAGE: usize = 256;
+const ENTRIES_PER_PAGE: usize = 256;
 
 pub(crate) const QUOTA: &[u8] = attribute::QUOTA.as_bytes();
 
-fn limit_of(text: &str) -> Option<i64> {
-    if text == "none" { Some(NO_LIMIT) } else { text.parse().ok().filter(|n| (0..MAX_AMOUNT / 2).contains(n)) }
-}
-
 /// `None`: the file was removed meanwhile, or its number has another use.
-fn if_there<T>(got: Result<T, FsError>) -> Result<Option<T>, FsError> {
+fn unless_removed<T>(got: Result<T, FsError>) -> Result<Option<T>, FsError> {
     match got {
         Err(FsError::Stale | FsError::NotDir | FsError::Exists) => Ok(None),
         got => got.map(Some),
@@ -42,7 +38,7 @@ fn show_limit(n: i64) -> String {
     if n >= NO_LIMIT { "none".into() } else { n.to_string() }
 }
 
-/// Blocks and inodes for statfs(2): all, free.
+/// The blocks and inodes for statfs(2), each as the total and the free number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SpaceShown {
     /// Blocks.
@@ -60,26 +56,26 @@ impl SpaceShown {
 
     fn within(self, q: &QuotaUse) -> Self {
         let [blocks, files] = q.left();
-        let cut = |all: [u64; 2], limit: i64, left: Option<u64>| match left {
+        let cap = |all: [u64; 2], limit: i64, left: Option<u64>| match left {
             None => all,
             Some(left) => [(limit as u64).min(all[0]), left.min(all[1])],
         };
-        let [total, free] = cut(self.blocks, q.limit.blocks, blocks);
-        Self { blocks: [total, free], data: self.data.min(free), files: cut(self.files, q.limit.files, files) }
+        let [total, free] = cap(self.blocks, q.limit.blocks, blocks);
+        Self { blocks: [total, free], data: self.data.min(free), files: cap(self.files, q.limit.files, files) }
     }
 }
 
 impl Fs {
-    /// What a quota allows and what its files use. Each slot is read on its own: waiting for a failed host must not keep the others from their slots.
-    /// So the numbers are exact only if no host allocates meanwhile.
+    /// What a quota allows and what its files use. Each slot is read on its own: waiting for a failed host must not block the grants of the
+    /// others. So the numbers are exact only if no host allocates meanwhile.
     pub(crate) fn read_quota(&self, quota: BlockNo) -> Result<QuotaUse, FsError> {
         let q = self.run(|tx| quota::read_limits(tx, quota))?;
         let mut used = q.limit - q.free;
         for slot in 0..self.volume.sb().slots as Slot {
             used = used - self.run(|tx| quota::read_grant(tx, quota, slot))?;
         }
-        // retained images are given up when their space is needed
-        let used = used - self.volume.retained_in_quota(quota).min(used.max(Amount::default()));
+        // Retained images are given up when their space is needed.
+        let used = used - self.volume.retention().retained_in_quota(quota).min(used.max(Amount::default()));
         Ok(QuotaUse { quota, dir: q.dir, limit: q.limit, used, is_counting: q.is_counting != 0 })
     }
 
@@ -94,32 +90,29 @@ impl Fs {
         Ok(format!("{} {} {blocks} {files} {} {} {}", q.quota, q.dir, q.used.blocks, q.used.files, u8::from(q.is_counting)).into_bytes())
     }
 
-    /// Writing [`QUOTA`] does this. A long walk through a tree ends when `goes_on` returns `false`.
-    pub(crate) fn change_quota(self: &Arc<Self>, ino: Ino, command: &[u8], goes_on: &dyn Fn() -> bool) -> Result<(), FsError> {
-        const WRONG: FsError = FsError::Invalid("a command for quotas");
+    /// Handles a write of the [`QUOTA`] attribute. A long walk through a tree ends when `should_continue` returns `false`.
+    pub(crate) fn change_quota(self: &Arc<Self>, ino: Ino, command: &[u8], should_continue: &dyn Fn() -> bool) -> Result<(), FsError> {
         if !self.has_quotas() {
             return Err(FsError::NotSupported("quotas: the volume has a feature level below 3"));
         }
-        let words: Vec<&str> = std::str::from_utf8(command).map_err(|_| WRONG)?.split_whitespace().collect();
-        let number = |text: &str| text.parse::<u64>().map_err(|_| WRONG);
-        match words[..] {
-            ["limit", blocks, files] => {
-                let limit = Amount { blocks: limit_of(blocks).ok_or(WRONG)?, files: limit_of(files).ok_or(WRONG)? };
+        match QuotaRequest::parse(command).ok_or(FsError::Invalid("a command for quotas"))? {
+            QuotaRequest::Limit { blocks, files } => {
+                let stored = |limit: Option<u64>| limit.map_or(NO_LIMIT, u64::cast_signed);
+                let limit = Amount { blocks: stored(blocks), files: stored(files) };
                 self.run(|tx| quota::set(tx, ino, limit)).map(|_| ())
             }
-            ["join", quota, dir] => self.join_quota(ino, (number(quota)?, number(dir)?)),
-            ["counted"] => {
-                // again if it has found something: programs may have renamed more meanwhile
-                while self.count_rest(ino, goes_on)? {}
+            QuotaRequest::Join(quota) => self.join_quota(ino, (quota.block, quota.dir)),
+            QuotaRequest::Counted => {
+                // Repeat until a pass finds nothing, because more files may have been renamed meanwhile.
+                while self.charge_remaining(ino, should_continue)? {}
                 self.run(|tx| quota::end_counting(tx, ino))
             }
-            ["remove"] => self.remove_quota(ino),
-            _ => Err(WRONG),
+            QuotaRequest::Remove => self.remove_quota(ino),
         }
     }
 
     fn has_quotas(&self) -> bool {
-        self.has_level(LEVEL)
+        self.has_level(MIN_FEATURE_LEVEL)
     }
 
     /// Call this when the feature level of the volume may have changed.
@@ -128,14 +121,15 @@ impl Fs {
         self.volume.meta.lock().ignores_inherited = ignores_inherited;
     }
 
-    /// The file counts for this quota from now on, and so do the nameless versions whose blocks it borrows.
+    /// Charges the file to this quota from now on, along with the unnamed snapshots from which it inherits blocks.
     fn join_quota(self: &Arc<Self>, ino: Ino, to: (BlockNo, Ino)) -> Result<(), FsError> {
         let mut next = Some(ino);
         while let Some(ino) = next {
             if !self.run_reading([ino], |tx| Ok(inode::get(tx, ino)?.has_known_inherited()))? {
-                // Made by an older version of Luna. What programs change while this counts is added.
+                // An older release created it without a count of inherited blocks. Changes during the count accumulate from zero, and are
+                // added.
                 self.run(|tx| version::set_inherited(tx, ino, Some(0)))?;
-                let (owned, all) = self.own_blocks(ino)?;
+                let (owned, all) = self.snapshots().own_blocks(ino)?;
                 self.run(|tx| {
                     let more = inode::get(tx, ino)?.inherited;
                     version::set_inherited(tx, ino, Some(more + all as i64 - owned as i64))
@@ -146,21 +140,22 @@ impl Fs {
         Ok(())
     }
 
-    /// Counts what is below a directory with a quota and does not count for it yet. Returns whether there was something.
-    fn count_rest(self: &Arc<Self>, top: Ino, goes_on: &dyn Fn() -> bool) -> Result<bool, FsError> {
+    /// Charges the files below a quota's directory that are not charged to it yet. Returns whether there were any.
+    fn charge_remaining(self: &Arc<Self>, top: Ino, should_continue: &dyn Fn() -> bool) -> Result<bool, FsError> {
         let quota = self.run_reading([top], |tx| quota::own_quota(tx, top))?;
-        let (mut todo, mut has_more) = (vec![(top, 0)], false);
+        let mut todo = vec![(top, 0)];
+        let mut has_more = false;
         while let Some((dir, after)) = todo.pop() {
-            if !goes_on() {
+            if !should_continue() {
                 return Err(FsError::Interrupted);
             }
-            let Some(page) = if_there(self.run_reading([dir], |tx| dir::list(tx, dir, after, PAGE)))? else { continue };
+            let Some(page) = unless_removed(self.run_reading([dir], |tx| dir::list(tx, dir, after, ENTRIES_PER_PAGE)))? else { continue };
             todo.extend(page.last().map(|last| (dir, last.hash)));
             for Target { ino, generation, .. } in page.into_iter().map(|entry| entry.target) {
-                let i = if_there(self.run_reading([ino], |tx| inode::get(tx, ino)))?;
+                let i = unless_removed(self.run_reading([ino], |tx| inode::get(tx, ino)))?;
                 let Some(i) = i.filter(|i| i.generation == generation && i.flags & FLAG_QUOTA == 0) else { continue };
                 if i.quota != quota {
-                    if if_there(self.join_quota(ino, (quota, top)))?.is_none() {
+                    if unless_removed(self.join_quota(ino, (quota, top)))?.is_none() {
                         continue;
                     }
                     has_more = true;
@@ -175,18 +170,19 @@ impl Fs {
 
     fn remove_quota(self: &Arc<Self>, dir: Ino) -> Result<(), FsError> {
         let (quota, above) = self.run(|tx| {
-            let (quota, parent) = (quota::own_quota(tx, dir)?, inode::get(tx, dir)?.parent);
+            let quota = quota::own_quota(tx, dir)?;
+            let parent = inode::get(tx, dir)?.parent;
             let above = inode::get(tx, parent)?.quota;
             Ok((quota, if above == 0 { (0, 0) } else { (above, quota::read_limits(tx, above)?.dir) }))
         })?;
-        // deleted files that are still open, and deleted snapshots of which others borrow
+        // Move the orphans too: deleted files that are still open, and deleted snapshots that still have children.
         for slot in 0..self.volume.sb().slots as Slot {
             let mut after = 0;
             loop {
-                let page = self.run(|tx| dir::list(tx, tx.sb.orphan_dir(slot), after, PAGE))?;
+                let page = self.run(|tx| dir::list(tx, tx.sb.orphan_dir(slot), after, ENTRIES_PER_PAGE))?;
                 let Some(last) = page.last().map(|e| e.hash) else { break };
                 for orphan in page.iter().map(|e| e.target.ino) {
-                    // it may have been freed meanwhile
+                    // It may have been freed meanwhile.
                     if self.run(|tx| inode::get(tx, orphan)).is_ok_and(|i| i.quota == quota && i.flags & FLAG_QUOTA == 0) {
                         self.join_quota(orphan, above)?;
                     }
@@ -203,18 +199,18 @@ impl Fs {
         if !self.has_quotas() || ino == self.volume.sb().root_ino {
             return Some(volume);
         }
-        let is_disturbed = self.is_disturbed.get().is_some_and(|is_disturbed| is_disturbed());
+        let is_degraded = self.volume.cluster.is_degraded();
         let mut needs = Needs::from([(lock_names::inode(ino), Mode::Cr)]);
         let quota = match self.volume.run_with(&mut needs, Wait::No, |tx| Ok(inode::get(tx, ino)?.quota)) {
             Ok(RunResult::Done(0, _)) | Err(_) => return Some(volume),
             Ok(RunResult::Done(quota, _)) => quota,
-            Ok(RunResult::WouldWait) => return is_disturbed.then_some(volume),
+            Ok(RunResult::WouldWait) => return is_degraded.then_some(volume),
         };
         let mut shown = self.quotas_shown.lock();
-        let Some((at, known)) = shown.get_mut(&quota) else { return is_disturbed.then_some(volume) };
+        let Some((at, known)) = shown.get_mut(&quota) else { return is_degraded.then_some(volume) };
         let now = self.volume.monotonic();
-        if now.saturating_sub(*at) > AGE && !is_disturbed {
-            // only one at a time: it may wait for a host
+        if now.saturating_sub(*at) > USAGE_TTL && !is_degraded {
+            // Reset the age now, so that at most one refresh starts per `USAGE_TTL`, even while an earlier one is waiting for a host.
             *at = now;
             let fs = Arc::clone(self);
             self.pool.spawn(move || _ = fs.refresh_space(ino));
@@ -238,8 +234,9 @@ impl Fs {
             return Ok(volume);
         }
         let q = self.read_quota(quota)?;
-        let (now, mut shown) = (self.volume.monotonic(), self.quotas_shown.lock());
-        shown.retain(|_, (at, _)| now.saturating_sub(*at) < AGE * 30);
+        let now = self.volume.monotonic();
+        let mut shown = self.quotas_shown.lock();
+        shown.retain(|_, (at, _)| now.saturating_sub(*at) < USAGE_TTL * 30);
         shown.insert(quota, (now, q));
         Ok(volume.within(&q))
     }

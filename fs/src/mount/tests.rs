@@ -192,7 +192,7 @@ fn the_space_report_waits_for_a_pending_sweep() {
     let fs = &hosts[0].fs;
     let image = make(fs, "image");
     fs.run(|tx| inode::update(tx, image, |i| i.flags |= FLAG_SWEEP)).expect("update");
-    let report = fs.report(image, attribute::SPACE.as_bytes(), 0).expect("report");
+    let report = fs.snapshots().report(image, attribute::SPACE.as_bytes(), 0).expect("report");
     assert_eq!(report, attribute::Space { exclusive: BLOCK_U64, shared: 0 }.to_string().into_bytes());
     assert_eq!(fs.run(|tx| inode::get(tx, image)).expect("inode").flags & FLAG_SWEEP, 0);
 }
@@ -206,11 +206,11 @@ fn a_sweep_that_cannot_run_now_is_repeated_until_it_is_done() {
     fs.run(|tx| inode::update(tx, file.ino(), |i| i.flags |= FLAG_SWEEP)).expect("update");
     let is_pending = || fs.run(|tx| inode::get(tx, file.ino())).expect("inode").flags & FLAG_SWEEP != 0;
     let turn = file.inode.take_version_turn();
-    fs.sweep_soon(fs.inodes.get_or_insert(file.ino(), &fs.volume.locks));
-    wait_until("the sweep is postponed", || !fs.unswept.lock().is_empty());
+    fs.snapshots().sweep_soon(fs.inodes.get_or_insert(file.ino(), &fs.volume.locks));
+    wait_until("the sweep is postponed", || fs.snapshots().has_postponed_sweeps());
     assert!(is_pending());
     drop(turn);
-    fs.sweep_rest();
+    fs.snapshots().resume_sweeps();
     wait_until("the sweep is done", || !is_pending());
 }
 
@@ -229,7 +229,7 @@ fn a_sweep_that_waits_for_a_thaw_or_for_another_host_lets_others_use_the_image()
             assert!(fs.pool.drain(TIMEOUT));
         };
         overwrite();
-        fs.snapshot(&[(image, snapshot)]).expect("snapshot");
+        fs.snapshots().create(&[(image, snapshot)]).expect("snapshot");
         overwrite();
         fs.volume.checkpoint().expect("checkpoint");
         fs.run(|tx| version::hand_over(tx, snapshot)).expect("hand-over");
@@ -239,7 +239,7 @@ fn a_sweep_that_waits_for_a_thaw_or_for_another_host_lets_others_use_the_image()
         let groups: Vec<_> = groups.map(|group| other.volume.locks.hold(&lock_names::group(group), Mode::Ex).expect("lock")).collect();
         let runs = || fs.volume.runs.load(Ordering::Relaxed);
         let runs_before = runs();
-        fs.sweep_soon(fs.inodes.get_or_insert(image, &fs.volume.locks));
+        fs.snapshots().sweep_soon(fs.inodes.get_or_insert(image, &fs.volume.locks));
         wait_until("the sweep has started", || runs() > runs_before);
         wait_until("another host gets the image", || other.volume.locks.try_want(&lock_names::inode(image), Mode::Ex).is_ok());
         let is_pending = || fs.run(|tx| inode::get(tx, image)).expect("inode").flags & FLAG_SWEEP != 0;
@@ -257,9 +257,9 @@ fn a_split_step_copies_the_shared_blocks_that_the_search_has_found() {
     let template = open(fs, make(fs, "template"), libc::O_RDWR | libc::O_DIRECT);
     fs.pwrite(&template, 0, &[7; 8192], |_| ()).expect("write");
     let clone = make(fs, "clone");
-    fs.clone_disk(template.ino(), clone).expect("clone");
-    assert_eq!(fs.next_inherited(clone, 0).expect("search"), Some(0));
-    fs.copy_inherited(clone, 0).expect("copy");
-    assert_eq!(fs.next_inherited(clone, 0).expect("search"), None);
+    fs.snapshots().clone_image(template.ino(), clone).expect("clone");
+    assert_eq!(fs.snapshots().next_inherited(clone, 0).expect("search"), Some(0));
+    fs.snapshots().copy_inherited(clone, 0).expect("copy");
+    assert_eq!(fs.snapshots().next_inherited(clone, 0).expect("search"), None);
     assert_eq!(fs.pread(&open(fs, clone, libc::O_RDONLY), 0, 8192, |_| ()).expect("read"), [7; 8192]);
 }

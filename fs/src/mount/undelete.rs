@@ -57,15 +57,37 @@ pub enum UndeleteError {
     Fs(#[from] FsError),
 }
 
+/// The operations of `luna undelete`.
+pub struct Undelete<'a> {
+    fs: &'a Arc<Fs>,
+}
+
 impl Fs {
+    /// Lists, restores and purges retained images.
+    pub fn undelete(self: &Arc<Self>) -> Undelete<'_> {
+        Undelete { fs: self }
+    }
+}
+
+impl Undelete<'_> {
+    /// Called once a second. Starts the background round for retained images on a worker thread, because it may wait for other hosts.
+    pub(super) fn start_retention_round(&self) {
+        let retention = self.fs.volume.retention();
+        retention.review_hand_over_wait(self.fs.snapshots().is_freeing());
+        if retention.claim_round() {
+            let fs = Arc::clone(self.fs);
+            self.fs.pool.spawn(move || fs.volume.retention().run_claimed_round());
+        }
+    }
+
     /// The retained images of all slots, in no particular order. May wait for other hosts.
     ///
     /// # Errors
     /// An orphan directory cannot be read, or this host has withdrawn.
-    pub fn retained_images(&self) -> Result<Vec<RetainedImage>, FsError> {
+    pub fn list(&self) -> Result<Vec<RetainedImage>, FsError> {
         let mut images = Vec::new();
-        for slot in 0..self.volume.sb().slots as Slot {
-            for (ino, generation) in self.volume.list_retained(slot)? {
+        for slot in 0..self.fs.volume.sb().slots as Slot {
+            for (ino, generation) in self.fs.volume.retention().list(slot)? {
                 let (i, note) = match self.read_retained(ino, generation) {
                     Ok(found) => found,
                     Err(UndeleteError::Fs(error @ FsError::Withdrawn(_))) => return Err(error),
@@ -76,7 +98,7 @@ impl Fs {
                     }
                 };
                 let exclusive_bytes = i.blocks.saturating_add_signed(-i.inherited).saturating_mul(BLOCK_U64);
-                let is_open = self.is_open_elsewhere(ino)? != Some(false);
+                let is_open = self.fs.is_open_elsewhere(ino)? != Some(false);
                 images.push(RetainedImage { attr: Attr::of(ino, &i), exclusive_bytes, note, is_open });
             }
         }
@@ -91,24 +113,24 @@ impl Fs {
             }
             Ok((i, retained::read_note(tx, ino)?))
         };
-        self.run_reading([ino], read).map_err(explain)
+        self.fs.run_reading([ino], read).map_err(explain)
     }
 
     /// Gives a retained image its old path, or the path `to` below the root of the volume. The change is durable when this returns.
     ///
     /// # Errors
     /// See [`UndeleteError`]. Recreated directories stay.
-    pub fn undelete(self: &Arc<Self>, ino: Ino, generation: u64, to: Option<&[u8]>) -> Result<(), UndeleteError> {
+    pub fn restore(&self, ino: Ino, generation: u64, to: Option<&[u8]>) -> Result<(), UndeleteError> {
         let (_, note) = self.read_retained(ino, generation)?;
         // An open image is not given up for the space that its own name and directories need.
-        let file = self.open_wait(ino, libc::O_RDONLY).map_err(explain)?;
-        let restored = self.restore(ino, generation, note, to);
-        self.close(file);
+        let file = self.fs.open_wait(ino, libc::O_RDONLY).map_err(explain)?;
+        let restored = self.relink(ino, generation, note, to);
+        self.fs.close(file);
         restored
     }
 
-    fn restore(self: &Arc<Self>, ino: Ino, generation: u64, note: Option<Note>, to: Option<&[u8]>) -> Result<(), UndeleteError> {
-        let mut parent = self.run(|tx| op::getattr(tx, tx.sb.root_ino))?;
+    fn relink(&self, ino: Ino, generation: u64, note: Option<Note>, to: Option<&[u8]>) -> Result<(), UndeleteError> {
+        let mut parent = self.fs.run(|tx| op::getattr(tx, tx.sb.root_ino))?;
         let mut changed = vec![ino, parent.ino];
         let name = match (to, note) {
             (Some(path), _) => {
@@ -133,15 +155,15 @@ impl Fs {
             self.require_unchanged(tx, &parent)?;
             op::restore(tx, ino, generation, parent.ino, &name)
         };
-        let ((), sequence) = self.volume.run_seq(restore).map_err(explain)?;
-        self.volume.forget_retained(ino);
-        self.review_open_file(ino)?;
-        Ok(self.finish(changed, sequence)?)
+        let ((), sequence) = self.fs.volume.run_seq(restore).map_err(explain)?;
+        self.fs.volume.retention().forget(ino);
+        self.fs.review_open_file(ino)?;
+        Ok(self.fs.finish(changed, sequence)?)
     }
 
     /// Looks up a directory. `former` is what it was at the deletion; with that, it is recreated if it is missing.
     fn enter(&self, parent: &Attr, name: &[u8], former: Option<&Ancestor>) -> Result<Attr, UndeleteError> {
-        let found = self.run(|tx| {
+        let found = self.fs.run(|tx| {
             self.require_unchanged(tx, parent)?;
             match (op::lookup(tx, parent.ino, name), former) {
                 (Err(Stop::Error(FsError::NotFound)), Some(former)) => recreate(tx, parent.ino, former).map(Some),
@@ -158,7 +180,7 @@ impl Fs {
 
     /// Fails if the directory's inode number has been reused, or if the mount is ending.
     fn require_unchanged(&self, tx: &mut Tx<'_>, directory: &Attr) -> Step<()> {
-        if self.stopping.load(Ordering::Acquire) {
+        if self.fs.stopping.load(Ordering::Acquire) {
             return Err(FsError::ended().into());
         }
         match inode::get(tx, directory.ino) {
@@ -173,31 +195,15 @@ impl Fs {
     /// # Errors
     /// `NotRetained`, `InUse`, and errors of the LUN.
     pub fn purge(&self, ino: Ino, generation: u64) -> Result<(), UndeleteError> {
-        match self.volume.free_retained(ino, generation, None)? {
+        match self.fs.volume.retention().free_retained(ino, generation, None)? {
             Freed::Done { path, .. } => {
                 tracing::info!(path, "a retained image was purged");
-                self.volume.reclaim_all()?;
-                Ok(self.volume.discard_backlog()?)
+                self.fs.volume.reclaim_all()?;
+                Ok(self.fs.volume.discard_backlog()?)
             }
             Freed::InUse => Err(UndeleteError::InUse),
             Freed::NotRetained | Freed::Changed => Err(UndeleteError::NotRetained),
         }
-    }
-
-    /// Called once a second. Starts the background round for retained images on a worker thread, because it may wait for other hosts.
-    pub(super) fn start_retention_round(self: &Arc<Self>) {
-        let is_busy = self.hand_overs.lock().is_busy() || !self.unswept.lock().is_empty();
-        self.volume.review_hand_over_wait(is_busy);
-        if !self.volume.may_have_retained() || self.volume.retention.has_round.swap(true, Ordering::AcqRel) {
-            return;
-        }
-        let fs = Arc::clone(self);
-        self.pool.spawn(move || {
-            if let Err(error) = fs.volume.retention_round() {
-                fs.volume.log_background_error("cannot check the retained images; trying again later", None, &error);
-            }
-            fs.volume.retention.has_round.store(false, Ordering::Release);
-        });
     }
 }
 

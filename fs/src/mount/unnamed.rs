@@ -3,11 +3,11 @@
 //! Invariant: only an orphan that was created here as such can be linked. The kernel cannot tell it from a file that another host has deleted.
 
 use super::Fs;
-use super::versions::{File, require_same};
+use super::file_identity::{File, require_same};
 use crate::error::FsError;
 use crate::file::{OpenFile, OpenMode};
 use crate::op::{self, Attr, Cred};
-use crate::volume::Wait;
+use crate::volume::{Ticket, Wait};
 use luna_format::Ino;
 use luna_journal::Sequence;
 use std::sync::Arc;
@@ -54,7 +54,7 @@ impl Fs {
     /// Gives an open, unnamed file its first name. May wait for other hosts.
     pub(crate) fn link_unnamed(self: &Arc<Self>, file: File, parent: File, name: &[u8]) -> Result<(Attr, Sequence), FsError> {
         let open = self.inodes.get_used(file.ino).ok_or(FsError::NotFound)?;
-        self.write_before_naming(file.ino, file.generation)?;
+        self.write_before_naming(file.ino, file.generation, &Ticket::default())?;
         let linked = self.volume.run_seq(|tx| {
             let attr = op::link_unnamed(tx, file.ino, parent.ino, name)?;
             require_same(tx, &[file, parent]).map(|()| attr)

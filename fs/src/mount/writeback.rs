@@ -5,7 +5,7 @@
 use super::Fs;
 use crate::error::FsError;
 use crate::file::open_inode::OpenInode;
-use crate::metadata::cache::MANY_DIRTY;
+use crate::metadata::cache::MAX_DIRTY_BLOCKS;
 use luna_dlm::Mode;
 use luna_format::Ino;
 use std::collections::BTreeSet;
@@ -22,7 +22,7 @@ pub struct Rounds {
     last_tree_eviction: Duration,
 }
 
-/// Longest time that data which no program syncs stays in the volatile cache of the LUN.
+/// Longest time that data which no application syncs stays in the volatile cache of the LUN.
 const FLUSH_EVERY: Duration = Duration::from_secs(5);
 /// Longest time that metadata stays dirty.
 const WRITE_BACK_EVERY: Duration = Duration::from_secs(5);
@@ -30,13 +30,16 @@ const WRITE_BACK_EVERY: Duration = Duration::from_secs(5);
 const TIMES_EVERY: Duration = Duration::from_secs(30);
 /// The extent trees of closed files leave a well-filled cache this often.
 const EVICT_TREES_EVERY: Duration = Duration::from_secs(10);
-/// Names kept in the lock cache.
-const LOCK_NAMES: usize = 12_288;
+/// Each round releases idle locks while the lock cache has more than this many. Locks in use can exceed it.
+const MAX_CACHED_LOCKS: usize = 12_288;
 
 impl Fs {
     /// Returns the work of one round of `luna-sync`. It returns `false` when the file system is gone.
     pub(super) fn background_work(self: &Arc<Self>) -> impl FnMut() -> bool + Send + use<> {
-        let (fs, begun, mut rounds, mut is_withdrawn) = (Arc::downgrade(self), Instant::now(), Rounds::default(), false);
+        let fs = Arc::downgrade(self);
+        let begun = Instant::now();
+        let mut rounds = Rounds::default();
+        let mut is_withdrawn = false;
         move || {
             let Some(fs) = fs.upgrade() else { return false };
             if !is_withdrawn && fs.volume.check_active().is_err() {
@@ -58,7 +61,7 @@ impl Fs {
         self.io.copies.trim();
         v.check_active()?;
         self.io.follow_failures();
-        // a write that waits for space has the lock of its file, and keeps its pages out of the cache
+        // A write that waits for space has the lock of its file, and keeps its pages out of the cache.
         let is_wanted = |n: &Arc<OpenInode>| n.handle.available_mode() != Mode::Ex && v.locks.mode(n.handle.name()) == Mode::Ex;
         if v.disk.is_full() && self.inodes.all().iter().any(|n| is_wanted(n) || n.pages.waits_for_writes()) {
             self.io.end_waits_for_space();
@@ -69,11 +72,11 @@ impl Fs {
             if n.must_sweep.load(Ordering::Acquire)
                 && let Some(inode) = self.inodes.get_used(n.ino)
             {
-                self.sweep_soon(inode);
+                self.snapshots().sweep_soon(inode);
             }
         }
-        self.start_retention_round();
-        self.sweep_rest();
+        self.undelete().start_retention_round();
+        self.snapshots().resume_sweeps();
         self.update_times(r, now);
         v.journal.store_damage().map_err(|e| v.journal_failed(&e))?;
         let running = v.journal.running();
@@ -84,17 +87,17 @@ impl Fs {
         }
         let (_, dirty) = v.meta.lock().counts();
         let used = v.journal.stats().used_blocks * 2 > v.sb().journal_blocks;
-        if dirty > MANY_DIRTY || used || (dirty > 0 && now.saturating_sub(r.last_write_back) >= WRITE_BACK_EVERY) {
+        if dirty > MAX_DIRTY_BLOCKS || used || (dirty > 0 && now.saturating_sub(r.last_write_back) >= WRITE_BACK_EVERY) {
             r.last_write_back = now;
             v.write_back_all()?;
         } else if dirty == 0 {
             r.last_write_back = now;
         }
         self.reclaim_soon();
-        self.start_auto_defrag();
+        self.defragmenter().start_due_passes();
         self.inodes.trim_extent_caches();
         self.trim_metadata_cache(r, now);
-        v.locks.shrink(LOCK_NAMES);
+        v.locks.shrink(MAX_CACHED_LOCKS);
         Ok(())
     }
 
@@ -124,7 +127,7 @@ impl Fs {
             let is_idle = is_pending && n.pin.lock().is_none();
             if is_exchange_due && !is_idle && n.handle.available_mode() != Mode::Ex {
                 self.io.publish_mtime(&n);
-                // other hosts may write the file, too: release the lock, so that the next stat gets their times
+                // Other hosts may write the file, too: release the lock, so that the next stat gets their times.
                 n.handle.release_after_use();
             }
             if is_pending && let Some(inode) = self.inodes.get_used(n.ino) {
@@ -136,7 +139,7 @@ impl Fs {
     /// Makes freed blocks usable, and starts a worker thread for the backlog of discards.
     pub(crate) fn reclaim_soon(self: &Arc<Self>) {
         let v = &self.volume;
-        v.reclaim_at_once();
+        v.reclaim_without_waiting();
         let has_backlog = v.meta.lock().discards.blocks() > 0;
         if has_backlog && !v.is_discarding.swap(true, Ordering::AcqRel) {
             let fs = Arc::clone(self);

@@ -2,7 +2,7 @@
 //!
 //! `luna-record` makes the open journal batch durable 100 ms after its first change. It has its own thread because a write-back can take
 //! seconds, and changes that are not durable are lost if the host fails. `luna-sync` starts a round of write-back (`writeback.rs`) each
-//! second, or at once when much metadata is dirty.
+//! second, or immediately when much metadata is dirty.
 
 use crate::volume::Volume;
 use parking_lot::{Condvar, Mutex};
@@ -12,9 +12,9 @@ use std::time::Duration;
 
 /// Time from the first change of a journal batch until it is written. Changes within this time share one record, so this thread writes at
 /// most ten records per second.
-const GATHER: Duration = Duration::from_millis(100);
+const COMMIT_DELAY: Duration = Duration::from_millis(100);
 /// Time between two rounds of write-back.
-const ROUND: Duration = Duration::from_secs(1);
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Wakes the background threads.
 #[derive(Debug, Default)]
@@ -61,7 +61,7 @@ impl WakeSignal {
     /// Waits for the next round. Returns `false` if the thread must end.
     fn wait(&self) -> bool {
         let mut c = self.flags.lock();
-        self.round.wait_while_for(&mut c, |c| !c.stop && !c.round_now, ROUND);
+        self.round.wait_while_for(&mut c, |c| !c.stop && !c.round_now, ROUND_INTERVAL);
         c.round_now = false;
         !c.stop
     }
@@ -73,10 +73,10 @@ impl WakeSignal {
         !c.stop
     }
 
-    /// Waits [`GATHER`], so that more changes join the batch. Returns `false` if the thread must end.
+    /// Waits [`COMMIT_DELAY`], so that more changes join the batch. Returns `false` if the thread must end.
     fn gather(&self) -> bool {
         let mut c = self.flags.lock();
-        self.record.wait_while_for(&mut c, |c| !c.stop, GATHER);
+        self.record.wait_while_for(&mut c, |c| !c.stop, COMMIT_DELAY);
         !c.stop
     }
 }
@@ -89,7 +89,8 @@ pub(super) struct BackgroundThreads {
 
 /// Starts the threads. `round` does one round of write-back and returns `false` if it must not be called again.
 pub(super) fn start(volume: &Arc<Volume>, signal: Arc<WakeSignal>, mut round: impl FnMut() -> bool + Send + 'static) -> BackgroundThreads {
-    let (theirs, volume) = (Arc::clone(&signal), Arc::downgrade(volume));
+    let theirs = Arc::clone(&signal);
+    let volume = Arc::downgrade(volume);
     let record = spawn("luna-record", move || write_records(&volume, &theirs, || theirs.gather()));
     let theirs = Arc::clone(&signal);
     let round = spawn("luna-sync", move || while theirs.wait() && round() {});
@@ -121,7 +122,7 @@ impl BackgroundThreads {
 fn write_records(volume: &Weak<Volume>, signal: &WakeSignal, gather: impl Fn() -> bool) {
     while signal.wait_for_change() && gather() {
         let Some(v) = volume.upgrade() else { return };
-        // clear the flag before the flush: a later change must set it again
+        // Clear the flag before the flush: a later change must set it again.
         signal.flags.lock().changed = false;
         if let Err(e) = v.journal.flush_to(v.journal.running()) {
             v.journal_failed(&e);
@@ -132,14 +133,14 @@ fn write_records(volume: &Weak<Volume>, signal: &WakeSignal, gather: impl Fn() -
 
 #[cfg(test)]
 mod tests {
-    use super::{GATHER, WakeSignal, write_records};
+    use super::{COMMIT_DELAY, WakeSignal, write_records};
     use crate::metadata::inode;
     use crate::metadata::transaction::Effect;
     use crate::mount::Fs;
     use crate::testkit::{Request, kit_watched, recover};
     use crate::volume::{Listener, Volume};
     use luna_dlm::PosixClient;
-    use luna_format::BLOCK_U64;
+    use luna_format::{BLOCK_U64, Ino};
     use std::cell::Cell;
     use std::sync::Arc;
     use std::sync::mpsc::channel;
@@ -159,6 +160,22 @@ mod tests {
         fn changed(&self) {
             self.0.note_change();
         }
+
+        fn cache_full(&self) {}
+
+        fn appended_size(&self, _: Ino) -> u64 {
+            0
+        }
+
+        fn pending_mtime(&self, _: Ino) -> i64 {
+            0
+        }
+
+        fn is_open(&self, _: Ino) -> bool {
+            false
+        }
+
+        fn hand_over_due(&self, _: Ino) {}
     }
 
     #[test]
@@ -229,7 +246,7 @@ mod tests {
         let signal = WakeSignal::default();
         let begun = std::time::Instant::now();
         assert!(signal.gather());
-        assert!(begun.elapsed() >= GATHER);
+        assert!(begun.elapsed() >= COMMIT_DELAY);
         signal.stop();
         assert!(!signal.gather());
     }

@@ -1,4 +1,4 @@
-//! Attributes of an inode for stat(2), and the credentials of the calling program.
+//! Attributes of an inode for stat(2), and the credentials of the calling application.
 
 use crate::error::Step;
 use crate::metadata::inode;
@@ -23,7 +23,7 @@ pub struct Attr {
     pub gid: u32,
     /// Size in bytes.
     pub size: u64,
-    /// Space in units of 512 bytes. Not 0 if the file has data: programs take such a file for a hole, and do not read it.
+    /// Space in units of 512 bytes. Not 0 if the file has data: applications treat a file without blocks as one hole, and skip it.
     pub blocks512: u64,
     /// Access time, nanoseconds since 1970.
     pub atime_ns: i64,
@@ -72,7 +72,7 @@ fn in_inode(i: &Inode) -> u64 {
     if is_small { i.size.min(i.inline_len.into()).div_ceil(512) } else { 0 }
 }
 
-/// Credentials of the program that made the call.
+/// Credentials of the application that made the call.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cred {
     /// User ID for the file system.
@@ -86,7 +86,7 @@ pub struct Cred {
 }
 
 impl Cred {
-    /// Whether the program surely does not belong to group `gid`. False if its supplementary groups are unknown.
+    /// Whether the application certainly does not belong to group `gid`. False if its supplementary groups are unknown.
     pub fn lacks_group(&self, gid: u32) -> bool {
         self.uid != 0 && self.gid != gid && self.groups.as_ref().is_some_and(|g| !g.contains(&gid))
     }

@@ -5,9 +5,9 @@
 use super::tests::{check, check_space_of};
 use super::*;
 use crate::testkit::hosts::{ManagerChannel, run_lock_manager};
-use crate::volume::freeze::CHANGES;
-use crate::volume::{Volume, VolumeConfig, reaper};
-use luna_dlm::{Hooks, Input, LockCache, Member, Name, PosixClient, ValueBlock, View};
+use crate::volume::pause::CHANGES;
+use crate::volume::{NoCluster, Volume, VolumeConfig, reaper};
+use luna_dlm::{DowngradeError, Hooks, Input, LockCache, Member, Name, PosixClient, ValueBlock, View};
 use luna_fsck::mkfs::{self, MkfsOptions};
 use luna_journal::Journal;
 use luna_lun::Disk;
@@ -20,9 +20,9 @@ use std::sync::mpsc::channel;
 struct WriteBack(Arc<Volume>);
 
 impl Hooks for WriteBack {
-    fn downgrade(&self, name: &Name, from: Mode, to: Mode) -> Result<Option<ValueBlock>, String> {
-        if *name == lock_names::freeze() {
-            return if to.covers(CHANGES) { Ok(None) } else { self.0.stop_changes().map(|()| None).map_err(|e| e.to_string()) };
+    fn downgrade(&self, name: &Name, from: Mode, to: Mode) -> Result<Option<ValueBlock>, DowngradeError> {
+        if *name == lock_names::metadata_change() {
+            return if to.covers(CHANGES) { Ok(None) } else { self.0.stop_changes().map(|()| None).map_err(Into::into) };
         }
         if from.writes() {
             self.0.write_back(name).map_err(|e| e.to_string())?;
@@ -33,7 +33,7 @@ impl Hooks for WriteBack {
         Ok(None)
     }
     fn granted(&self, name: &Name, _: Mode, to: Mode, _: &ValueBlock) {
-        if *name == lock_names::freeze() && to.covers(CHANGES) {
+        if *name == lock_names::metadata_change() && to.covers(CHANGES) {
             self.0.allow_changes();
         }
     }
@@ -60,6 +60,7 @@ fn cluster(n: u16) -> (Arc<MemoryDisk>, Vec<Arc<Volume>>) {
             queue: disk.clone(),
             journal,
             locks: locks.clone(),
+            cluster: Arc::new(NoCluster::ALL_FEATURES),
             discard: true,
         });
         vol.require_change_lock();
@@ -179,8 +180,8 @@ fn a_frozen_volume_is_consistent_and_does_not_change() {
         let mut before = None;
         while !over() {
             live += usize::from(!findings(&disk).is_empty());
-            let frozen = hosts[freezes % 3].freeze().unwrap();
-            assert_eq!(hosts[freezes % 3].freeze().err().map(|e| e.errno()), Some(libc::EINVAL), "only one freeze at a time");
+            let frozen = hosts[freezes % 3].pause_metadata().unwrap();
+            assert_eq!(hosts[freezes % 3].pause_metadata().err().map(|e| e.errno()), Some(libc::EINVAL), "only one freeze at a time");
             let journals = || hosts.iter().map(|v| journal_of(v, &disk)).collect::<Vec<_>>();
             let now = journals();
             assert_eq!(findings(&disk), Vec::<String>::new(), "freeze {freezes}");
@@ -211,7 +212,7 @@ fn changes_wait_for_the_thaw_and_reads_do_not() {
     make(&hosts[0], 0).unwrap();
     make(&hosts[1], 1).unwrap();
     for freezer in [0, 1] {
-        let frozen = hosts[freezer].freeze().unwrap();
+        let frozen = hosts[freezer].pause_metadata().unwrap();
         std::thread::scope(|s| {
             let (sender, made) = channel();
             for (n, v) in hosts.iter().enumerate() {

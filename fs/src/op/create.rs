@@ -14,8 +14,7 @@ use luna_format::Ino;
 use luna_format::acl::DEFAULT;
 use luna_format::inode::{Inode, Layout};
 
-/// Creates a regular file (also if `mode` has no type), pipe, socket or device node. Fails with EEXIST if the name
-/// exists.
+/// Creates a regular file (even if `mode` has no type), pipe, socket or device node. Fails with EEXIST if the name exists.
 pub fn create(tx: &mut Tx<'_>, parent: Ino, name: &[u8], mode: u32, rdev: u32, cred: &Cred) -> Step<Attr> {
     let kind = if mode & S_IFMT == 0 { S_IFREG } else { mode & S_IFMT };
     let rdev = match kind {
@@ -30,7 +29,9 @@ pub fn create(tx: &mut Tx<'_>, parent: Ino, name: &[u8], mode: u32, rdev: u32, c
 /// Creates a directory.
 pub fn mkdir(tx: &mut Tx<'_>, parent: Ino, name: &[u8], mode: u32, cred: &Cred) -> Step<Attr> {
     let attr = create_inode(tx, parent, name, super::S_IFDIR | (mode & 0o7777), cred, |i| {
-        (i.nlink, i.parent, i.layout) = (2, parent, Layout::DirInline as u8);
+        i.nlink = 2;
+        i.parent = parent;
+        i.layout = Layout::DirInline as u8;
     })?;
     inode::update(tx, parent, |p| p.nlink += 1)?;
     Ok(attr)
@@ -70,9 +71,14 @@ fn new_inode(tx: &mut Tx<'_>, parent: Ino, p: &Inode, mode: u32, cred: &Cred, in
     let near = if is_dir(mode) { choose_group(tx, parent) } else { parent };
     let now = tx.now_ns;
     let (ino, _) = inode::create(tx, near, |i| {
-        (i.mode, i.nlink, i.uid, i.gid) = (mode, 1, cred.uid, cred.gid);
-        (i.atime_ns, i.mtime_ns) = (now, now);
-        (i.layout, i.quota) = (Layout::Empty as u8, p.quota);
+        i.mode = mode;
+        i.nlink = 1;
+        i.uid = cred.uid;
+        i.gid = cred.gid;
+        i.atime_ns = now;
+        i.mtime_ns = now;
+        i.layout = Layout::Empty as u8;
+        i.quota = p.quota;
         if p.mode & S_ISGID != 0 {
             i.gid = p.gid;
             i.mode |= if is_dir(mode) { S_ISGID } else { 0 };

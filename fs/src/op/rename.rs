@@ -37,8 +37,10 @@ pub fn rename(tx: &mut Tx<'_>, parent: Ino, name: &[u8], newparent: Ino, newname
     }
     dir::check_name(name)?;
     dir::check_name(newname)?;
-    let (from, to) = (Location { parent, name }, Location { parent: newparent, name: newname });
-    let (low, high) = (parent.min(newparent), parent.max(newparent));
+    let from = Location { parent, name };
+    let to = Location { parent: newparent, name: newname };
+    let low = parent.min(newparent);
+    let high = parent.max(newparent);
     parent_for_change(tx, low)?;
     parent_for_change(tx, high)?;
     let Some(source) = dir::find(tx, parent, name)? else { return Err(FsError::NotFound.into()) };
@@ -90,7 +92,8 @@ fn is_inside(tx: &mut Tx<'_>, dir: Ino, top: Ino) -> Step<bool> {
 }
 
 fn move_entry(tx: &mut Tx<'_>, from: Location<'_>, to: Location<'_>, source: &Target, target: Option<&Target>) -> Step<()> {
-    let (source_dir, target_dir) = (of_dir(source), target.is_some_and(of_dir));
+    let source_dir = of_dir(source);
+    let target_dir = target.is_some_and(of_dir);
     let moves = source_dir && from.parent != to.parent;
     // A replaced directory does not move. But requesting the rename lock for it, too, costs nothing here.
     let moved: Vec<&Target> = std::iter::once(source).chain(target).collect();
@@ -134,7 +137,7 @@ fn exchange(tx: &mut Tx<'_>, from: Location<'_>, to: Location<'_>, source: &Targ
     add_links(tx, to.parent, -change)
 }
 
-/// Sets the change time of an inode that has a new name, the parent of a directory, and the quota for which it counts.
+/// Sets the change time of an inode that has a new name, the parent of a directory, and the quota to which it is charged.
 fn update_moved_inode(tx: &mut Tx<'_>, t: &Target, from: Ino, to: Ino) -> Step<()> {
     let now = tx.now_ns;
     inode::update(tx, t.ino, |i| {
@@ -144,8 +147,9 @@ fn update_moved_inode(tx: &mut Tx<'_>, t: &Target, from: Ino, to: Ino) -> Step<(
         }
     })?;
     tx.effect(Effect::Inode(t.ino));
-    // inside a quota nothing changes, also if it is new and the inode is not counted yet
-    let (before, above) = (inode::get(tx, from)?.quota, inode::get(tx, to)?.quota);
+    // A rename within a quota changes no charge, even if the quota is new and the inode is not charged to it yet.
+    let before = inode::get(tx, from)?.quota;
+    let above = inode::get(tx, to)?.quota;
     if before == above { Ok(()) } else { quota::follow(tx, t.ino, above) }
 }
 

@@ -24,7 +24,9 @@ pub fn symlink(tx: &mut Tx<'_>, parent: Ino, name: &[u8], target: &[u8], cred: &
         return Err(FsError::Invalid("NUL in the target of a symbolic link").into());
     }
     let attr = create_inode(tx, parent, name, S_IFLNK | 0o777, cred, |i| {
-        (i.layout, i.inline_len, i.size) = (Layout::Inline as u8, target.len() as u32, target.len() as u64);
+        i.layout = Layout::Inline as u8;
+        i.inline_len = target.len() as u32;
+        i.size = target.len() as u64;
     })?;
     inode::body_mut(tx, attr.ino)?[..target.len()].copy_from_slice(target);
     Ok(attr)

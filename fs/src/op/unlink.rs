@@ -60,7 +60,7 @@ pub(super) fn unlink_file(tx: &mut Tx<'_>, ino: Ino, parent: Ino, name: &[u8], c
     })?;
     if i.nlink == 1 {
         tx.effect(Effect::Inode(ino));
-        let is_temporary = name.starts_with(luna_format::retained::TEMPORARY_PREFIX.as_bytes());
+        let is_temporary = luna_format::image::Temporary::of(name).is_some();
         return if retained::is_image(tx, ino, &i) && !is_temporary {
             retained::delete_image(tx, ino, parent, name, cause)
         } else {

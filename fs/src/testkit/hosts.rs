@@ -7,11 +7,12 @@ use super::VOLUME;
 use crate::metadata::lock_names;
 use crate::mount::Fs;
 use crate::volume::Runtime;
-use crate::volume::{Volume, VolumeConfig};
+use crate::volume::{Cluster, Volume, VolumeConfig};
 use luna_dlm::posix::Op;
 use luna_dlm::{
     Core, Input, Job, LockCache, Member, Mode, Name, Output, PosixClient, PosixRequester, Requester, Threads, ValueBlock, View,
 };
+use luna_format::cluster::FEATURE_LEVEL;
 use luna_format::{BLOCK_U64, Ino};
 use luna_fsck::mkfs::{self, MkfsOptions};
 use luna_journal::Journal;
@@ -20,7 +21,7 @@ use luna_lun::{Disk, Durability, Geometry, InlineQueue, LunError};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
@@ -139,13 +140,13 @@ impl Disk for HostDisk {
         self.disk.read_at(buf, offset)
     }
     fn write_at(&self, buf: &[u8], offset: u64, durability: Durability) -> luna_lun::Result<()> {
-        self.requests.lock().push(if durability == Durability::Forced { 'W' } else { 'w' });
+        self.requests.lock().push(if durability == Durability::Fua { 'W' } else { 'w' });
         self.disk.write_at(buf, offset, durability)?;
         let blocks = offset / BLOCK_U64..(offset + buf.len() as u64).div_ceil(BLOCK_U64);
         let mut volatile = self.volatile.lock();
         match durability {
             Durability::Plain => volatile.extend(blocks),
-            Durability::Forced => volatile.retain(|b| !blocks.contains(b)),
+            Durability::Fua => volatile.retain(|b| !blocks.contains(b)),
         }
         Ok(())
     }
@@ -178,6 +179,7 @@ impl Disk for HostDisk {
 }
 
 pub(crate) struct Host {
+    pub(crate) cluster: Arc<FakeCluster>,
     pub(crate) fs: Arc<Fs>,
     pub(crate) tap: Arc<HostDisk>,
     /// Inodes for which the reaper of this host was woken.
@@ -237,7 +239,19 @@ pub(crate) fn hosts(n: u16, runtime: impl Fn(u16) -> Option<Arc<dyn Runtime>>) -
         let disk: Arc<dyn Disk> = tap.clone();
         let journal = Journal::open(disk.clone(), VOLUME, sb.journal_region(slot), slot, 1).expect("journal");
         let queue = Arc::new(InlineQueue::new(disk.clone()));
-        let parts = VolumeConfig { sb, id: VOLUME, slot, epoch: 1, disk, queue, journal, locks: locks.clone(), discard: false };
+        let cluster = Arc::new(FakeCluster { feature_level: FEATURE_LEVEL.into(), newest_failure: 0.into() });
+        let parts = VolumeConfig {
+            sb,
+            id: VOLUME,
+            slot,
+            epoch: 1,
+            disk,
+            queue,
+            journal,
+            locks: locks.clone(),
+            cluster: cluster.clone(),
+            discard: false,
+        };
         let volume = match runtime(slot) {
             Some(runtime) => Volume::with_runtime(parts, runtime),
             None => Volume::new(parts),
@@ -248,7 +262,7 @@ pub(crate) fn hosts(n: u16, runtime: impl Fn(u16) -> Option<Arc<dyn Runtime>>) -
         locks.set_hooks(fs.hooks());
         let (me, channels) = (members[usize::from(slot)], channels.clone());
         std::thread::spawn(move || run_lock_manager(me, &locks, &posix, &input, &channels));
-        Host { fs, tap, woken }
+        Host { cluster, fs, tap, woken }
     };
     let hosts = (0..n).zip(inputs).map(start).collect();
     for channel in &channels {
@@ -263,4 +277,44 @@ pub(crate) fn until_wanted(fs: &Fs, ino: Ino) {
     while !fs.volume.locks.dump().iter().any(|d| d.name == name && d.asked_down) {
         std::thread::yield_now();
     }
+}
+
+/// A cluster whose answers the test sets.
+pub(crate) struct FakeCluster {
+    pub(crate) feature_level: AtomicU32,
+    pub(crate) newest_failure: AtomicU64,
+}
+
+impl Cluster for FakeCluster {
+    fn report_at_writer(&self, _image: Ino, _file: Ino, _name: &[u8]) -> Option<Vec<u8>> {
+        None
+    }
+
+    fn feature_level(&self) -> u32 {
+        self.feature_level.load(Ordering::SeqCst)
+    }
+
+    fn is_degraded(&self) -> bool {
+        false
+    }
+
+    fn awaits_lease(&self) -> bool {
+        false
+    }
+
+    fn newest_failure(&self) -> u64 {
+        self.newest_failure.load(Ordering::SeqCst)
+    }
+
+    fn has_remote_writer(&self, _ino: Ino) -> bool {
+        false
+    }
+
+    fn may_have_idle_attachments(&self) -> bool {
+        false
+    }
+
+    fn detach_idle(&self, _ino: Ino) {}
+
+    fn on_withdraw(&self, _reason: &str) {}
 }

@@ -6,12 +6,12 @@
 //! Invariants:
 //! - Only one write-back runs at a time on a host (`Volume::writeback`), and it ends only when none of its writes is in flight. Otherwise
 //!   an older image could overwrite a newer one (I6), perhaps one of the next holder of the lock.
-//! - A turn has a limited length. Otherwise a host that waits for a lock would wait until all metadata is written back.
+//! - Each turn of write-back is limited in size. Otherwise a host that waits for a lock would wait until all metadata is written back.
 
 use crate::error::FsError;
 use crate::metadata::cache::DirtyBlock;
 use crate::metadata::lock_names::{self, Class};
-use crate::volume::AT_ONCE;
+use crate::volume::MAX_PARALLEL_REQUESTS;
 use crate::volume::Volume;
 use luna_dlm::Name;
 use luna_format::{BLOCK_U64, BlockNo, Kind};
@@ -21,12 +21,12 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// Maximum number of adjacent blocks in one write request.
-const RUN: usize = 256;
-/// Maximum number of blocks that are written back in one turn: about 50 ms on a LUN that answers after 1 ms.
-const TURN: usize = 512;
-/// Number of other blocks that a lock release writes back along with its own, in the same [`AT_ONCE`] requests. Their locks are probably
+const MAX_REQUEST_BLOCKS: usize = 256;
+/// Maximum number of blocks that are written back in one turn: about 50 ms on a LUN with a latency of 1 ms.
+const MAX_BLOCKS_PER_TURN: usize = 512;
+/// Number of other blocks that a lock release writes back along with its own, in the same [`MAX_PARALLEL_REQUESTS`] requests. Their locks are probably
 /// the next ones to be released: a host that needs one new file of a directory soon needs the others.
-const NEIGHBOURS: usize = 256;
+const MAX_EXTRA_BLOCKS: usize = 256;
 
 impl Volume {
     /// Writes back all dirty metadata, frees the journal space, makes all freed blocks usable, and discards what it can.
@@ -42,8 +42,8 @@ impl Volume {
         loop {
             let turn = self.writeback.take();
             // Read again in each turn: another thread may have written back newer images since the last one.
-            let dirty = self.meta.lock().dirty_in(from..BlockNo::MAX, TURN);
-            let last = dirty.last().map(|d| d.block).filter(|_| dirty.len() == TURN);
+            let dirty = self.meta.lock().dirty_in(from..BlockNo::MAX, MAX_BLOCKS_PER_TURN);
+            let last = dirty.last().map(|d| d.block).filter(|_| dirty.len() == MAX_BLOCKS_PER_TURN);
             self.write_back_blocks(dirty, 0)?;
             // Without `unlock_fair`, this thread would get the turn again before a thread that waits for it.
             MutexGuard::unlock_fair(turn);
@@ -82,7 +82,7 @@ impl Volume {
             None => self.meta.lock().dirty_blocks(name),
             Some((start, len)) => self.meta.lock().dirty_in(start..start + len, usize::MAX),
         };
-        self.write_back_blocks(dirty, NEIGHBOURS)
+        self.write_back_blocks(dirty, MAX_EXTRA_BLOCKS)
     }
 
     /// Writes back the headers of all groups, so that other hosts can read the numbers of free blocks.
@@ -102,11 +102,11 @@ impl Volume {
         self.check_active()?;
         if let Some(last) = dirty.iter().map(|d| d.sequence).max() {
             self.journal.flush_to(last).map_err(|e| self.journal_failed(&e))?;
-            self.meta.lock().add_neighbours(&mut dirty, self.journal.durable(), others, AT_ONCE);
+            self.meta.lock().add_neighbours(&mut dirty, self.journal.durable(), others, MAX_PARALLEL_REQUESTS);
             let writes = HomeWrites::new(&self.disk, dirty);
             // Noted like data writes, so that all callers that wait for a flush share it.
             let theirs = Arc::clone(&writes);
-            self.send_at_once(writes.runs.len(), move |n| theirs.write_run(n));
+            self.send_in_parallel(writes.runs.len(), move |n| theirs.write_run(n));
             let written = writes.failed.lock().take().map_or(Ok(()), Err);
             let written = written.and_then(|()| self.journal.flush_data(self.journal.note_data_write()));
             if let Err(e) = written {
@@ -145,7 +145,7 @@ impl HomeWrites {
         let mut runs: Vec<Range<usize>> = Vec::new();
         for (n, d) in blocks.iter().enumerate() {
             match runs.last_mut() {
-                Some(run) if run.len() < RUN && blocks[n - 1].block + 1 == d.block => run.end = n + 1,
+                Some(run) if run.len() < MAX_REQUEST_BLOCKS && blocks[n - 1].block + 1 == d.block => run.end = n + 1,
                 _ => runs.push(n..n + 1),
             }
         }
@@ -163,7 +163,7 @@ impl HomeWrites {
 
 #[cfg(test)]
 mod tests {
-    use super::{AT_ONCE, TURN};
+    use super::{MAX_BLOCKS_PER_TURN, MAX_PARALLEL_REQUESTS};
     use crate::metadata::{inode, lock_names};
     use crate::op::{self, Cred};
     use crate::testkit::{Request, kit_watched, recover};
@@ -243,7 +243,7 @@ mod tests {
     #[test]
     fn a_lock_is_released_during_a_long_write_back() {
         let (kit, watch) = kit_watched(256 << 20, 1);
-        let inodes = scattered_inodes(&kit.vol, 4 * TURN);
+        let inodes = scattered_inodes(&kit.vol, 4 * MAX_BLOCKS_PER_TURN);
         let (last, vol, count) = (inodes[inodes.len() - 1], Arc::downgrade(&kit.vol), Arc::clone(&watch));
         let (done, released) = channel();
         watch.take();
@@ -262,8 +262,8 @@ mod tests {
         );
         kit.vol.write_back_all().expect("write-back");
         let (before, all) = (released.recv().expect("released"), watch.requests());
-        assert!(before < all - TURN, "the lock was released after {before} of {all} requests");
-        assert!(watch.most_writes() > AT_ONCE / 2, "only {} writes at the same time", watch.most_writes());
+        assert!(before < all - MAX_BLOCKS_PER_TURN, "the lock was released after {before} of {all} requests");
+        assert!(watch.most_writes() > MAX_PARALLEL_REQUESTS / 2, "only {} writes at the same time", watch.most_writes());
         let left = kit.vol.meta.lock().dirty_in(0..BlockNo::MAX, usize::MAX);
         assert!(left.is_empty(), "{} blocks were not written back", left.len());
     }
@@ -281,7 +281,10 @@ mod tests {
         watch.take();
         kit.vol.write_back(&lock_names::inode(files[50])).expect("write-back");
         let sent = watch.take();
-        assert!(sent.len() <= AT_ONCE + 2 && sent.contains(&Request::Flush), "a record, one round of home writes, a flush: {sent:?}");
+        assert!(
+            sent.len() <= MAX_PARALLEL_REQUESTS + 2 && sent.contains(&Request::Flush),
+            "a record, one round of home writes, a flush: {sent:?}"
+        );
         for ino in files {
             kit.vol.write_back(&lock_names::inode(ino)).expect("write-back");
         }

@@ -1,5 +1,5 @@
-//! The clock of a host for file times. Each change gets a later time than all changes that this host has seen, also by
-//! other hosts.
+//! The clock of a host for file times. Each change gets a later time than all changes that this host has seen, including those of other
+//! hosts.
 //!
 //! Otherwise a host with a slow clock could change a file without a newer modification time, and backups would skip the
 //! file.
@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 impl Volume {
-    /// Time since some moment, to measure how long things take. An administrator cannot set it.
+    /// The monotonic clock, for measuring durations.
     pub(crate) fn monotonic(&self) -> Duration {
         static START: LazyLock<Instant> = LazyLock::new(Instant::now);
         self.runtime.as_ref().map_or_else(|| START.elapsed(), |m| Duration::from_nanos(m.now_ns()))

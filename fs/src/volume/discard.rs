@@ -61,16 +61,16 @@ impl Volume {
         self.discard_backlog_while(&|| !self.is_ending())
     }
 
-    fn discard_backlog_while(&self, goes_on: &dyn Fn() -> bool) -> Result<(), FsError> {
+    fn discard_backlog_while(&self, should_continue: &dyn Fn() -> bool) -> Result<(), FsError> {
         let mut from = 0;
-        while goes_on() {
+        while should_continue() {
             let durable = self.journal.durable();
             let next = self.meta.lock().discards.ready(from..BlockNo::MAX, durable).next();
             let Some(ag) = next.and_then(|run| self.sb().ag_of(run.start)) else { break };
             let name = lock_names::group(ag);
             let mut hold = self.locks.try_hold(&name, Mode::Ex).or_else(|| self.locks.try_upgrade(&name).ok());
             while let Some(held) = hold {
-                hold = self.discard_in_group(ag, held, goes_on)?.then(|| self.locks.try_hold(&name, Mode::Ex)).flatten();
+                hold = self.discard_in_group(ag, held, should_continue)?.then(|| self.locks.try_hold(&name, Mode::Ex)).flatten();
             }
             let (start, len) = self.sb().ag_region(ag);
             from = start + len;
@@ -79,10 +79,10 @@ impl Volume {
     }
 
     /// Sends one round of requests. Returns whether the group may have more.
-    fn discard_in_group(&self, ag: u64, hold: Hold, goes_on: &dyn Fn() -> bool) -> Result<bool, FsError> {
+    fn discard_in_group(&self, ag: u64, hold: Hold, should_continue: &dyn Fn() -> bool) -> Result<bool, FsError> {
         let given = LockModes::from([(lock_names::group(ag), hold.mode())]);
         let durable = self.journal.durable();
-        let take = |tx: &mut Tx<'_>| if goes_on() { self.take_from_backlog(tx, ag, durable) } else { Ok(None) };
+        let take = |tx: &mut Tx<'_>| if should_continue() { self.take_from_backlog(tx, ag, durable) } else { Ok(None) };
         let ran = self.run_given(&given, &mut Needs::new(), Wait::ForLun, take)?;
         drop(hold);
         let RunResult::Done(Some(runs), _) = ran else { return Ok(false) };
@@ -132,7 +132,7 @@ impl Volume {
                 let disk = Arc::clone(&self.disk);
                 let failure = Arc::clone(&failure);
                 let requests = round.to_vec();
-                self.send_at_once(round.len(), move |n| {
+                self.send_in_parallel(round.len(), move |n| {
                     let (start, len) = requests[n];
                     if let Err(error) = disk.discard(start * BLOCK_U64, len * BLOCK_U64) {
                         failure.lock().get_or_insert(error);

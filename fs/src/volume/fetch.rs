@@ -39,7 +39,7 @@ impl Volume {
     /// Like [`Self::fetch`], and reads the blocks `ahead` at the same time, because the next operations probably need them. The caller holds the
     /// locks of all.
     pub(super) fn fetch_with(&self, f: &Fetch, ahead: &[Fetch]) -> Result<(), FsError> {
-        // On a quick disk, one read is faster than waking other threads.
+        // On a low-latency LUN, one read is faster than waking other threads.
         let is_valid = |f: &&Fetch| f.block < self.sb().total_blocks;
         if ahead.is_empty() || lane::is_lane() || self.disk.is_quick(Durability::Plain) || !is_valid(&f) {
             return self.fetch(f);
@@ -47,8 +47,9 @@ impl Volume {
         let all: Vec<Fetch> = std::iter::once(f).chain(ahead.iter().filter(is_valid)).copied().collect();
         let begun: Vec<_> = all.iter().map(|_| self.meta.lock().fetch_begin()).collect();
         let images: Arc<Vec<_>> = Arc::new(all.iter().map(|f| (f.block, OnceLock::new())).collect());
-        let (disk, theirs) = (Arc::clone(&self.disk), Arc::clone(&images));
-        self.send_at_once(all.len(), move |n| {
+        let disk = Arc::clone(&self.disk);
+        let theirs = Arc::clone(&images);
+        self.send_in_parallel(all.len(), move |n| {
             let (block, image) = &theirs[n];
             let mut b = Block::zeroed();
             if disk.read_at(&mut b.0, block * BLOCK_U64).is_ok() {
@@ -61,7 +62,7 @@ impl Volume {
             is_read = good.is_some();
             self.meta.lock().fetch_end(fetch, f.block, f.lock, good);
         }
-        // The second read returns the error, if it is not gone. Errors of the other blocks are found when an operation needs them.
+        // Reading the block again returns its error, if that persists. Errors in the other blocks surface when an operation needs them.
         if is_read { Ok(()) } else { self.fetch(f) }
     }
 
@@ -116,9 +117,10 @@ impl Volume {
         Ok(extent::check_block(b, f.kind, &self.sb())?)
     }
 
-    /// The LUN may be thin. From now on, metadata gets its space there before it is used, so that it can be written back when the LUN is full.
-    pub fn provide_space(&self) {
-        self.meta.lock().provides_space = true;
+    /// From now on, the first segment of a group is provisioned before its first use, like every other metadata segment, so that write-back
+    /// succeeds even if a thin-provisioned LUN is full. Also lets requests wait for space on such a LUN.
+    pub fn enable_provisioning(&self) {
+        self.meta.lock().provisions_groups = true;
     }
 
     /// Writes zeroes to a free segment on the LUN and flushes. Otherwise replay could take bytes that a guest wrote
@@ -134,7 +136,7 @@ impl Volume {
             let run = PendingFree { len, sequence: Sequence::MAX, discarding: false };
             add_pending_free(&mut meta, &self.sb(), start, run);
         }
-        // with space on a thin LUN: otherwise all metadata of this host would wait for it later
+        // This also provisions the segment on a thin LUN. Otherwise all write-back on this host could later stall on it.
         let done = self.disk.allocate(start * BLOCK_U64, len * BLOCK_U64).map_err(FsError::from);
         // Noted like a data write: if this flush fails, data of the guests may be lost, too.
         let done = done.and_then(|()| self.flush_data_to(self.journal.note_data_write()));

@@ -1,16 +1,20 @@
 //! Numbers of free and cached blocks, for statfs and `luna status`.
 
-use super::retention_state::Purpose;
+use super::retention::state::Purpose;
 use crate::error::FsError;
 use crate::volume::Volume;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Time between two tries of a request that a full LUN has refused.
-pub(crate) const SPACE_PAUSE: Duration = Duration::from_millis(250);
+/// The interval between retries of a request that a full LUN has rejected.
+pub(crate) const SPACE_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A volume is crowded once less than one segment in this many is empty.
 const CROWDED_DIVISOR: u64 = 3;
+/// Copy-on-write fills even the smallest gaps once less than one segment in this many is empty.
+const PACKED_DIVISOR: u64 = 8;
+/// Until then it skips shorter gaps than this. Most are the homes of displaced blocks, and the daily defragmentation needs them.
+const MIN_GAP_BLOCKS: u64 = 4;
 
 /// Size and free space of the volume, as far as this host knows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,6 +39,11 @@ impl Totals {
     pub(crate) fn is_crowded(&self) -> bool {
         self.metadata_room() < self.blocks / CROWDED_DIVISOR
     }
+
+    /// The shortest gap that writes of one block should fill. `None` if the volume is not crowded.
+    pub(crate) fn min_gap_blocks(&self) -> Option<u64> {
+        self.is_crowded().then(|| if self.metadata_room() < self.blocks / PACKED_DIVISOR { 1 } else { MIN_GAP_BLOCKS })
+    }
 }
 
 /// Returns the totals for statfs. They are exact for groups that this host has locked. For others they are as old as
@@ -46,11 +55,23 @@ pub fn statfs(vol: &Volume) -> Totals {
     let own = sb.ag_count * (1 + sb.bitmaps());
     let meta = vol.meta.lock();
     let (free, free_meta) = meta.hints.totals();
-    let gone = vol.gone_blocks.load(Ordering::Relaxed);
+    let gone = vol.unmapped_blocks.load(Ordering::Relaxed);
     Totals { blocks: groups.saturating_sub(own + gone), free, free_meta, in_gaps: meta.hints.total_in_gaps() }
 }
 
 impl Volume {
+    /// Like [`statfs`], but counts the blocks of retained images as free, because they are given up when they are needed.
+    pub fn available(&self) -> Totals {
+        let totals = statfs(self);
+        Totals { free: (totals.free + self.retention().retained_blocks()).min(totals.blocks).max(totals.free), ..totals }
+    }
+
+    /// The free blocks that file data can use, as far as this host knows.
+    pub(super) fn free_data_blocks(&self) -> u64 {
+        let totals = statfs(self);
+        totals.free.saturating_sub(totals.free_meta)
+    }
+
     /// Returns the number of blocks and of free blocks, as far as this host knows.
     pub fn space(&self) -> (u64, u64) {
         let t = statfs(self);
@@ -69,31 +90,32 @@ impl Volume {
             self.wait_for_removed_files()?;
             self.refresh_free_space()?;
         }
-        Ok(is_enough() || self.may_have_retained() && self.free_retained_until(blocks, purpose)?)
+        Ok(is_enough() || self.retention().may_have_images() && self.retention().free_until(blocks, purpose)?)
     }
 
-    /// Whether a request that has failed may be repeated until the LUN has space. Only a mount waits: its lease gate ends a wait that has no hope.
+    /// Whether a request that has failed may be repeated until the LUN has space. Only a mount waits: its lease gate ends the wait if the
+    /// host is evicted.
     pub(crate) fn may_wait_for_space(&self, error: &FsError) -> bool {
         let is_in_time = || self.space_waits_end.get().is_none_or(|end| self.monotonic() < *end);
-        (matches!(error, FsError::SpaceComing) || error.is_lun_full() && self.meta.lock().provides_space) && is_in_time()
+        (matches!(error, FsError::SpaceComing) || error.is_lun_full() && self.meta.lock().provisions_groups) && is_in_time()
     }
 
-    /// Repeats a request until the LUN has space for it. In between it must have no lock that other programs or hosts need.
+    /// Repeats a request until the LUN has space for it. In between it must have no lock that other applications or hosts need.
     pub(crate) fn until_space<T>(&self, mut request: impl FnMut() -> Result<T, FsError>) -> Result<T, FsError> {
         loop {
             match request() {
-                Err(error) if self.may_wait_for_space(&error) => self.sleep(SPACE_PAUSE),
+                Err(error) if self.may_wait_for_space(&error) => self.sleep(SPACE_RETRY_INTERVAL),
                 result => return result,
             }
         }
     }
 
     /// From now on, nothing waits for space longer than this. Only the first call has an effect.
-    pub(crate) fn limit_waits_for_space(&self, long: Duration) {
-        let _ = self.space_waits_end.set(self.monotonic() + long);
+    pub(crate) fn limit_waits_for_space(&self, duration: Duration) {
+        let _ = self.space_waits_end.set(self.monotonic() + duration);
     }
 
-    /// Whether the mount ends: [`Self::limit_waits_for_space`] was called.
+    /// Whether an unmount has begun: [`Self::limit_waits_for_space`] was called.
     pub(crate) fn is_ending(&self) -> bool {
         self.space_waits_end.get().is_some()
     }

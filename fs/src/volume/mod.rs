@@ -1,48 +1,50 @@
 //! One mounted volume on one host: disk, journal, lock cache, metadata cache, and the functions that use them.
 //!
-//! [`Volume::run`] is the only way to read or change metadata (see `run.rs`). The other files do the work behind it:
-//! write-back, freezing, freeing orphans, free space.
+//! [`Volume::run`] is the only way to read or change metadata (see `run.rs`). The other files do the work behind it: write-back, metadata
+//! pauses, freeing orphans, free space.
 
 mod background_errors;
 pub mod checkpoint;
 mod clock;
+mod cluster;
 mod discard;
 #[cfg(feature = "fault-injection")]
 mod fault_injection;
 mod fetch;
 mod free_space;
-pub mod freeze;
 mod image_events;
-mod inventory;
+mod lock_wait;
 mod news;
 mod parallel;
+pub mod pause;
 mod quota;
 pub mod reaper;
 mod reclaim;
 mod removed_files;
 mod retention;
-mod retention_state;
 mod run;
 mod runtime;
-mod shortage;
-mod space_coming;
 mod survey;
+mod ticket;
 mod trim;
 mod unflushed;
 
+pub use cluster::{Cluster, NoCluster};
 pub use discard::DiscardCounts;
-pub(crate) use free_space::SPACE_PAUSE;
+pub(crate) use free_space::SPACE_RETRY_INTERVAL;
 pub use free_space::{Totals, statfs};
 pub use image_events::ImageEvent;
 pub(crate) use image_events::ImageEvents;
 pub use news::{apply_news, queue_all_news, take_news};
 pub(crate) use retention::Freed;
-pub(crate) use retention_state::Purpose;
+pub use retention::Retention;
+pub(crate) use retention::state::Purpose;
+pub(crate) use run::{LOCK_BACKOFF_TIMEOUT, forget_groups};
 pub use run::{Needs, RunResult, Wait};
-pub(crate) use run::{PATIENCE, forget_groups};
 pub use runtime::Runtime;
 pub(crate) use runtime::{waiter, wall_ns};
 pub use survey::refresh_hints;
+pub(crate) use ticket::{Abandonable, Ticket};
 pub use trim::Trimmed;
 
 use crate::error::{FsError, Step, Stop};
@@ -60,37 +62,35 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-/// Receives events of committed transactions. All methods are called under the metadata mutex: they must be fast, and
-/// must not call the volume.
-pub trait Listener: Send + Sync {
+/// Receives events of committed transactions. Any method may be called under the metadata mutex, so it must be fast, and must not call the
+/// volume. Like [`Cluster`], the trait has no default methods.
+pub(crate) trait Listener: Send + Sync {
     /// A transaction was added to the open journal batch. It is not durable yet.
-    fn changed(&self) {}
+    fn changed(&self);
 
     /// The metadata cache has reached its limits: the write-back thread must run now.
-    fn cache_full(&self) {}
+    fn cache_full(&self);
 
     /// A transaction was committed. `effects` says what it changed.
     fn committed(&self, effects: &[Effect]);
 
     /// Where the buffered appends of a file end; 0 if it has none.
-    fn appended_size(&self, _ino: luna_format::Ino) -> u64 {
-        0
-    }
+    fn appended_size(&self, ino: luna_format::Ino) -> u64;
 
     /// Time of the newest data write of this host to a file that is not stored in the inode yet, in ns since 1970; 0: none.
-    fn pending_mtime(&self, _ino: luna_format::Ino) -> i64 {
-        0
-    }
+    fn pending_mtime(&self, ino: luna_format::Ino) -> i64;
 
     /// Whether a file is open on this host. The reaper calls this before it frees an inode.
-    fn is_open(&self, _ino: luna_format::Ino) -> bool {
-        false
-    }
+    fn is_open(&self, ino: luna_format::Ino) -> bool;
+
+    /// A deleted snapshot has only one child left. The listener must hand its blocks over to that child in the background, because that
+    /// requires draining the child's writes.
+    fn hand_over_due(&self, ino: luna_format::Ino);
 }
 
 /// Maximum number of requests of one call in flight. Fewer than the connections of an NBD client, so that journal records and other reads of
 /// metadata need not wait for one.
-const AT_ONCE: usize = 12;
+const MAX_PARALLEL_REQUESTS: usize = 12;
 
 /// Everything that a volume consists of, for [`Volume::new`].
 pub struct VolumeConfig {
@@ -110,53 +110,45 @@ pub struct VolumeConfig {
     pub journal: Journal,
     /// Cluster locks of this host.
     pub locks: Arc<LockCache>,
+    /// The cluster in which the volume is mounted.
+    pub cluster: Arc<dyn Cluster>,
     /// Whether to discard freed blocks on the LUN.
     pub discard: bool,
 }
 
-/// Receives the reason why this host has withdrawn.
-pub type WithdrawCallback = Box<dyn Fn(&str) + Send + Sync>;
-
 /// Whether this host may change metadata. The flags are set before the metadata mutex is taken, and read under it.
 #[derive(Default)]
-pub(crate) struct Freeze {
+pub(crate) struct ChangeGate {
     /// This host does not have the lock for changing metadata.
     pub(crate) lock_missing: AtomicBool,
-    /// This host has frozen the volume.
-    pub(crate) frozen_here: AtomicBool,
-    /// This host takes part in `luna freeze` (`mount/quiesce.rs`).
-    pub(crate) is_quiesced: AtomicBool,
+    /// This host has paused metadata changes.
+    pub(crate) is_paused_here: AtomicBool,
+    /// This host takes part in `luna freeze` (`mount/freeze.rs`).
+    pub(crate) is_frozen: AtomicBool,
 }
 
-impl Freeze {
-    /// Returns `Stop::Frozen` if operations must not change metadata now.
+impl ChangeGate {
+    /// Returns `Stop::ChangesBlocked` if operations must not change metadata now.
     pub(crate) fn check_allowed(&self) -> Step<()> {
-        let frozen = [&self.frozen_here, &self.lock_missing, &self.is_quiesced].iter().any(|flag| flag.load(Ordering::Acquire));
-        if frozen { Err(Stop::Frozen) } else { Ok(()) }
+        let is_blocked = [&self.is_paused_here, &self.lock_missing, &self.is_frozen].iter().any(|flag| flag.load(Ordering::Acquire));
+        if is_blocked { Err(Stop::ChangesBlocked) } else { Ok(()) }
     }
 }
 
-/// Frees a snapshot without a name from which one version was made, soon: that version gets all that it owns.
-pub type HandOver = Box<dyn Fn(luna_format::Ino) + Send + Sync>;
-
 /// A mounted volume. All threads of the host share it.
 pub struct Volume {
-    /// Set by the file system. It must keep the writes of this host away.
-    pub(crate) hand_over: OnceLock<HandOver>,
-    /// Returns a number that grows whenever a host fails, before another host gets its locks. Set by the cluster.
-    pub newest_failure: OnceLock<Box<dyn Fn() -> u64 + Send + Sync>>,
     /// An operation that must not wait has found no room in the journal. See `Volume::prepare`.
     needs_journal: AtomicBool,
     /// Layout of the volume. Replaced when the volume grows.
-    shape: RwLock<Arc<Superblock>>,
+    superblock: RwLock<Arc<Superblock>>,
     /// Identity of the volume.
     pub id: VolumeId,
     /// Slot of this host.
     pub slot: Slot,
     /// Epoch for the headers of metadata blocks.
     pub epoch: AtomicU64,
-    /// Blocks in groups that have no place on a LUN.
-    pub gone_blocks: AtomicU64,
+    /// The blocks of allocation groups that are not mapped to any LUN.
+    pub unmapped_blocks: AtomicU64,
     /// The LUN for requests that block the caller.
     pub disk: Arc<dyn Disk>,
     /// The LUN for asynchronous requests.
@@ -165,6 +157,8 @@ pub struct Volume {
     pub journal: Journal,
     /// Cluster locks of this host.
     pub locks: Arc<LockCache>,
+    /// The cluster in which the volume is mounted.
+    pub cluster: Arc<dyn Cluster>,
     /// Whether to discard freed blocks on the LUN.
     pub discard: bool,
     pub(crate) meta: Mutex<MetadataCache>,
@@ -175,10 +169,9 @@ pub struct Volume {
     unflushed: unflushed::UnflushedWrites,
     /// A thread that discards freed blocks is queued or running.
     pub(crate) is_discarding: AtomicBool,
-    pub(crate) freeze: Freeze,
+    pub(crate) change_gate: ChangeGate,
     listener: OnceLock<Arc<dyn Listener>>,
     withdrawn: OnceLock<String>,
-    on_withdraw: OnceLock<WithdrawCallback>,
     pub(crate) last_ns: AtomicI64,
     /// Replaces the clock and the threads of the system in the simulator.
     pub(crate) runtime: Option<Arc<dyn Runtime>>,
@@ -186,7 +179,7 @@ pub struct Volume {
     full_quota: Mutex<Option<(luna_format::BlockNo, Duration)>>,
     /// Removed files whose space is not free yet.
     pub(crate) removed: Arc<removed_files::RemovedFiles>,
-    pub(crate) retention: retention_state::RetentionState,
+    retention: retention::state::RetentionState,
     pub(crate) image_events: Arc<ImageEvents>,
     background_errors: background_errors::BackgroundErrors,
     /// When the last request stops waiting for space on a full LUN; unset while the volume is mounted.
@@ -199,11 +192,11 @@ pub struct Volume {
     pub runs: AtomicU64,
     /// Number of restarts.
     pub restarts: AtomicU64,
-    /// How long programs waited.
+    /// How long applications waited.
     pub waits: WaitTimes,
 }
 
-/// How long programs waited for other parts than the transfer of their data.
+/// How long applications waited, apart from the data transfer itself.
 #[derive(Debug, Default)]
 pub struct WaitTimes {
     /// For locks that this host did not have.
@@ -237,7 +230,8 @@ impl Volume {
         let journal = Journal::open(Arc::clone(&disk), id, sb.journal_region(slot), slot, incarnation)?;
         let queue = Arc::new(InlineQueue::new(Arc::clone(&disk)));
         let locks = LockCache::local();
-        Ok(Self::new(VolumeConfig { sb, id, slot, epoch: incarnation, disk, queue, journal, locks, discard: true }))
+        let cluster = Arc::new(NoCluster::ALL_FEATURES);
+        Ok(Self::new(VolumeConfig { sb, id, slot, epoch: incarnation, disk, queue, journal, locks, cluster, discard: true }))
     }
 
     /// Whether nothing can be changed, as on a standalone mount. The kernel's flag is not enough, because root can clear it with a remount.
@@ -247,20 +241,18 @@ impl Volume {
 
     /// Returns the current layout of the volume.
     pub fn sb(&self) -> Arc<Superblock> {
-        Arc::clone(&self.shape.read())
+        Arc::clone(&self.superblock.read())
     }
 
     fn build(p: VolumeConfig, runtime: Option<Arc<dyn Runtime>>) -> Arc<Self> {
         let waiter = waiter(runtime.clone().map(|m| m as Arc<dyn luna_dlm::Threads>));
         Arc::new(Self {
-            hand_over: OnceLock::new(),
-            newest_failure: OnceLock::new(),
             needs_journal: AtomicBool::new(false),
-            shape: RwLock::new(Arc::new(p.sb)),
+            superblock: RwLock::new(Arc::new(p.sb)),
             id: p.id,
             slot: p.slot,
             epoch: AtomicU64::new(p.epoch),
-            gone_blocks: AtomicU64::new(0),
+            unmapped_blocks: AtomicU64::new(0),
             disk: p.disk,
             queue: p.queue,
             journal: match &waiter {
@@ -268,20 +260,20 @@ impl Volume {
                 None => p.journal,
             },
             locks: p.locks,
+            cluster: p.cluster,
             discard: p.discard,
             meta: Mutex::new(MetadataCache::new(u64::from(p.slot) * p.sb.ag_count / u64::from(p.sb.slots.max(1)), p.sb.ag_count)),
             writeback: Turn::new((), waiter.clone()),
-            request_threads: Workers::new("luna-meta", AT_ONCE - 1),
-            retention: retention_state::RetentionState::new(waiter.clone()),
+            request_threads: Workers::new("luna-meta", MAX_PARALLEL_REQUESTS - 1),
+            retention: retention::state::RetentionState::new(waiter.clone()),
             image_events: Arc::default(),
             background_errors: background_errors::BackgroundErrors::default(),
             zeroing: Turn::new((), waiter),
             unflushed: unflushed::UnflushedWrites::new(),
             is_discarding: AtomicBool::new(false),
-            freeze: Freeze::default(),
+            change_gate: ChangeGate::default(),
             listener: OnceLock::new(),
             withdrawn: OnceLock::new(),
-            on_withdraw: OnceLock::new(),
             last_ns: AtomicI64::new(0),
             runtime,
             full_quota: Mutex::new(None),
@@ -295,9 +287,13 @@ impl Volume {
         })
     }
 
-    /// Sets the listener. Only the first call has an effect.
-    pub fn listen(&self, l: Arc<dyn Listener>) {
-        let _ = self.listener.set(l);
+    /// Connects the file system above this volume. A volume exists without one in tools that open no files, so this cannot be a parameter
+    /// of [`Self::new`].
+    ///
+    /// # Panics
+    /// If the volume has a listener already: the second file system would never learn of a change.
+    pub(crate) fn listen(&self, listener: Arc<dyn Listener>) {
+        assert!(self.listener.set(listener).is_ok(), "a volume can carry only one file system");
     }
 
     /// Whether a file is open on this host, according to the listener.
@@ -305,20 +301,12 @@ impl Volume {
         self.listener.get().is_some_and(|l| l.is_open(ino))
     }
 
-    /// Sets a function that is called when this host withdraws. Only the first call has an effect. The function may run
-    /// on any thread and must not block.
-    pub fn on_withdraw(&self, tell: WithdrawCallback) {
-        let _ = self.on_withdraw.set(tell);
-    }
-
     /// Stops all use of the volume by this host. Only the first reason is kept.
     pub fn withdraw(&self, reason: &str) {
         if self.withdrawn.set(reason.to_owned()).is_ok() {
             tracing::error!(reason, "withdrawn from the volume");
             self.locks.withdraw();
-            if let Some(tell) = self.on_withdraw.get() {
-                tell(reason);
-            }
+            self.cluster.on_withdraw(reason);
         }
     }
 
@@ -328,12 +316,12 @@ impl Volume {
     }
 
     /// Blocks the calling thread for this time.
-    pub(crate) fn sleep(&self, long: Duration) {
+    pub(crate) fn sleep(&self, duration: Duration) {
         match &self.runtime {
-            Some(m) => m.sleep(long),
+            Some(m) => m.sleep(duration),
             None => {
                 luna_lun::lane::waits_for_host();
-                std::thread::sleep(long);
+                std::thread::sleep(duration);
             }
         }
     }
@@ -352,6 +340,11 @@ impl Volume {
     /// Like `note_data_write_of`, for a caller that does not know the file: the next fsync or lock release of any file flushes.
     pub fn note_data_write(&self) {
         self.unflushed.note(None, self.journal.note_data_write());
+    }
+
+    /// Logs what has happened to disk images since the last call, and returns the events for the membership log. `is_last`: the mount is ending.
+    pub fn take_image_events(&self, is_last: bool) -> Vec<ImageEvent> {
+        self.image_events.take_reports(self.monotonic(), is_last)
     }
 
     /// Logs an error that no application gets to see.
@@ -431,7 +424,7 @@ impl Volume {
     }
 
     pub(crate) fn journal_failed(&self, e: &JournalError) -> FsError {
-        // the errors of the journal and of the volume would say the same around it
+        // Take only the cause, or the message would mention the withdrawal twice.
         let why = if let JournalError::Withdrawn { cause, .. } = e { cause.clone() } else { e.to_string() };
         self.withdraw(&why);
         FsError::Withdrawn(why)

@@ -1,6 +1,6 @@
 //! Sends several blocking requests to the LUN at the same time.
 
-use super::AT_ONCE;
+use super::MAX_PARALLEL_REQUESTS;
 use crate::volume::Volume;
 use luna_dlm::{Answer, Job};
 use std::sync::Arc;
@@ -31,15 +31,16 @@ impl<F: Fn(usize)> Requests<F> {
 }
 
 impl Volume {
-    /// Calls `request` with the numbers below `count`, on this thread and on up to [`AT_ONCE`] - 1 others. Returns when all calls have
+    /// Calls `request` with the numbers below `count`, on this thread and on up to [`MAX_PARALLEL_REQUESTS`] - 1 others. Returns when all calls have
     /// returned.
-    pub(crate) fn send_at_once(&self, count: usize, request: impl Fn(usize) + Send + Sync + 'static) {
+    pub(crate) fn send_in_parallel(&self, count: usize, request: impl Fn(usize) + Send + Sync + 'static) {
         if count == 0 {
             return;
         }
-        let (started, completed) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        let started = AtomicUsize::new(0);
+        let completed = AtomicUsize::new(0);
         let requests = Arc::new(Requests { request, count, started, completed, done: Answer::default() });
-        for _ in 1..count.min(AT_ONCE) {
+        for _ in 1..count.min(MAX_PARALLEL_REQUESTS) {
             let theirs = Arc::clone(&requests);
             let job: Job = Box::new(move || theirs.send());
             match self.threads() {

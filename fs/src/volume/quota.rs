@@ -1,10 +1,10 @@
-//! What an operation does when a quota has too little: it collects what other slots may still use, and waits for removed files.
+//! What an operation does when a quota is exhausted: it collects the grants of other slots, and waits for removed files to be freed.
 //!
-//! Each slot is a transaction of its own. So a host that waits for the slot of a failed host keeps no other slot from its owner. And it waits only
-//! if the slots that are free have too little.
+//! Each grant is collected in a separate transaction, so waiting for that of a failed host does not block the other hosts. An operation
+//! waits for a grant only if the readily available ones are not enough.
 
 use super::Volume;
-use super::retention_state::Shortage;
+use super::retention::state::Shortage;
 use crate::error::{FsError, QuotaShortfall};
 use crate::metadata::transaction::LockModes;
 use crate::metadata::{lock_names, quota};
@@ -13,11 +13,12 @@ use luna_dlm::{Hold, LockError, Mode, Name};
 use luna_format::{BlockNo, Slot};
 use std::time::Duration;
 
-/// After a search without success, operations fail at once for this time. A program that retries its writes would take the locks of all slots again
-/// and again.
-const FULL: Duration = Duration::from_secs(1);
-/// How often a slot is tried, with a pause of a millisecond. A host that allocates keeps its slot for a moment; one that has failed, until its recovery.
-const TRIES: u32 = 20;
+/// After an unsuccessful search, operations fail immediately for this time. An application that retries its writes would take the locks of
+/// all slots again and again.
+const EXHAUSTED_TTL: Duration = Duration::from_secs(1);
+/// How often the lock of a grant is tried, a millisecond apart. A host that allocates holds it briefly, but a failed host keeps it until
+/// its recovery.
+const MAX_LOCK_ATTEMPTS: u32 = 20;
 
 impl Volume {
     /// Like [`Self::collect_or_wait`], and then gives up the retained images of the quota. `holds_files`: the operation's caller keeps locks.
@@ -29,10 +30,10 @@ impl Volume {
         holds_files: bool,
     ) -> Result<(), FsError> {
         if *tries == 0 {
-            retained.seen_changes = self.retention_changes();
+            retained.seen_changes = self.retention().change_count();
         }
         match self.collect_or_wait(shortfall.quota, tries) {
-            Err(FsError::NoSpace) if self.relieve_or_wait(retained, Some(shortfall), holds_files)? => {
+            Err(FsError::NoSpace) if self.retention().relieve_or_wait(retained, Some(shortfall), holds_files)? => {
                 *tries = 0;
                 *self.full_quota.lock() = None;
                 Ok(())
@@ -46,7 +47,7 @@ impl Volume {
     /// # Errors
     /// `NoSpace`: the quota is used up.
     fn collect_or_wait(&self, quota: BlockNo, tries: &mut u32) -> Result<(), FsError> {
-        let is_full = |(full, since): (BlockNo, Duration)| full == quota && self.monotonic().saturating_sub(since) < FULL;
+        let is_full = |(full, since): (BlockNo, Duration)| full == quota && self.monotonic().saturating_sub(since) < EXHAUSTED_TTL;
         *tries += 1;
         match *tries {
             1 if self.full_quota.lock().is_some_and(is_full) && !self.may_gain_space() => return Err(FsError::NoSpace),
@@ -62,9 +63,9 @@ impl Volume {
         self.collect_quota(quota, Wait::Yes).map(drop)
     }
 
-    /// Takes the lock of a slot. `None`: it does not come free soon.
-    fn want_slot(&self, lock: &Name) -> Result<Option<Hold>, FsError> {
-        for _ in 0..TRIES {
+    /// Takes the lock of a slot's grant. Returns `None` if it is not released soon.
+    fn try_lock_grant(&self, lock: &Name) -> Result<Option<Hold>, FsError> {
+        for _ in 0..MAX_LOCK_ATTEMPTS {
             match self.locks.try_want(lock, Mode::Ex) {
                 Ok(hold) => return Ok(Some(hold)),
                 Err(LockError::WouldBlock) => self.sleep(Duration::from_millis(1)),
@@ -74,14 +75,15 @@ impl Volume {
         Ok(None)
     }
 
-    /// Collects what other slots may still use: with [`Wait::No`] only from those whose lock comes free soon. Returns whether there was something.
+    /// Collects the grants of other slots; with [`Wait::No`], only those whose lock is released soon. Returns whether it collected
+    /// anything.
     fn collect_quota(&self, quota: BlockNo, wait: Wait) -> Result<bool, FsError> {
         let mut has_more = false;
         for slot in (0..self.sb().slots as Slot).filter(|slot| *slot != self.slot) {
             let lock = lock_names::quota(luna_format::quota::grant(quota, slot));
             let hold = match wait {
                 Wait::Yes | Wait::ForLun => None,
-                Wait::No | Wait::Never => match self.want_slot(&lock)? {
+                Wait::No | Wait::Never => match self.try_lock_grant(&lock)? {
                     None => continue,
                     hold => hold,
                 },
@@ -89,7 +91,7 @@ impl Volume {
             let given: LockModes = hold.iter().map(|hold| (lock, hold.mode())).collect();
             match self.run_given(&given, &mut Needs::new(), Wait::Yes, |tx| quota::collect(tx, quota, slot).map(|()| tx.changed() > 0)) {
                 Ok(ran) => has_more |= matches!(ran, RunResult::Done(true, _)),
-                // it was removed meanwhile, and the operation notices that its directory counts for another one
+                // The quota was removed meanwhile. The restarted operation will find the new quota of its directory.
                 Err(FsError::Stale) => {}
                 Err(e) => return Err(e),
             }

@@ -5,8 +5,8 @@
 //! reaper. Each reaper also sweeps its orphan directory from time to time, for files that were missed. One member
 //! sweeps the directories of unused slots.
 //!
-//! Invariant: after [`FLAG_REAPING`] is set, no host opens the inode. Otherwise a program could read blocks that
-//! already belong to another file. The transactions that free an orphan are in `metadata::orphan`.
+//! Invariant: after [`FLAG_REAPING`] is set, no host opens the inode. Otherwise an application could read blocks that already belong to
+//! another file. The transactions that free an orphan are in `metadata::orphan`.
 
 use super::removed_files::RemovedFiles;
 use crate::error::{FsError, Step, Stop};
@@ -26,12 +26,12 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Interval between two sweeps of the own orphan directory.
-const SWEEP_EVERY: Duration = Duration::from_secs(10);
-/// Number of directory entries read at once.
-const PAGE: usize = 256;
+/// Interval between two sweeps of this host's orphan directory.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+/// The number of directory entries read per transaction.
+const ENTRIES_PER_PAGE: usize = 256;
 /// Maximum number of attempts to get all locks at once. Then the next sweep tries again.
-const ATTEMPTS: u64 = 20;
+const MAX_ATTEMPTS: u64 = 20;
 
 /// Result of an attempt to free an orphan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,8 +59,8 @@ pub struct Sweep {
 
 /// Frees an orphan if no host has it open. May wait until other hosts have written back.
 ///
-/// First sets [`FLAG_REAPING`]. Until then, a program that looked up the name before the unlink can still open the
-/// file, as on a local file system.
+/// First sets [`FLAG_REAPING`]. Until then, an application that looked up the name before the unlink can still open the file, as on a local
+/// file system.
 pub fn reap(vol: &Volume, ino: Ino) -> Result<Reaped, FsError> {
     let children = run_exclusively(vol, ino, |tx| {
         let Some(i) = get_orphan(tx, ino)? else { return Ok(Err(Reaped::NotOrphan)) };
@@ -68,7 +68,7 @@ pub fn reap(vol: &Volume, ino: Ino) -> Result<Reaped, FsError> {
             return Ok(Err(Reaped::Retained));
         }
         if i.flags & FLAG_REAPING == 0 && i.children == 0 {
-            // a sweep that is in progress ends
+            // Clearing the flag ends a sweep that is in progress.
             inode::update(tx, ino, |i| i.flags = i.flags & !FLAG_SWEEP | FLAG_REAPING)?;
         }
         Ok(Ok(i.children))
@@ -78,19 +78,19 @@ pub fn reap(vol: &Volume, ino: Ino) -> Result<Reaped, FsError> {
         Some(Err(spared)) => return Ok(spared),
         Some(Ok(0)) => {}
         Some(Ok(1)) => {
-            if let Some(hand_over) = vol.hand_over.get() {
-                hand_over(ino);
+            if let Some(listener) = vol.listener.get() {
+                listener.hand_over_due(ino);
             }
             return Ok(Reaped::InUse);
         }
-        // its content lives on in several versions that were made from it
+        // Several children still inherit its blocks.
         Some(Ok(_)) => return Ok(Reaped::InUse),
     }
     free_marked(vol, ino)
 }
 
-/// Frees an orphan that has [`FLAG_REAPING`]. Several hosts may do this at the same time. When one of them is ready, the inode can have a new
-/// life, as the origin of clones for example. So each step checks the flag.
+/// Frees an orphan that has [`FLAG_REAPING`]. Several hosts may do this at the same time. When one of them has finished, the inode number
+/// can be reused, even for another orphan. So each step checks the flag.
 pub(crate) fn free_marked(vol: &Volume, ino: Ino) -> Result<Reaped, FsError> {
     let get_marked = |tx: &mut Tx<'_>| Ok::<_, Stop>(get_orphan(tx, ino)?.filter(|i| i.flags & FLAG_REAPING != 0));
     let mut from = Some(0);
@@ -103,7 +103,7 @@ pub(crate) fn free_marked(vol: &Volume, ino: Ino) -> Result<Reaped, FsError> {
         from = next;
     }
     loop {
-        // always from the start: another host may do the same
+        // Always start from the beginning, because another host may be sweeping too.
         let step = run_exclusively(vol, ino, |tx| match get_marked(tx)? {
             Some(i) if i.dropped_first != 0 => version::sweep(tx, ino, SweepPosition::default()).map(|_| true),
             _ => Ok(false),
@@ -127,12 +127,11 @@ pub(crate) fn free_marked(vol: &Volume, ino: Ino) -> Result<Reaped, FsError> {
 
 /// Runs an operation while no host has `ino` open. Returns `None` if a host has.
 ///
-/// The open lock sorts after all other locks of the operation. So this function never waits while it holds the open
-/// lock: it drops the lock, gets what is missing, and tries again. Meanwhile no host can open the inode, because
-/// [`FLAG_REAPING`] is set.
+/// The open lock sorts after the inode locks of the operation. So this function never waits while it holds the open lock: it drops the
+/// lock, gets what is missing, and tries again. Meanwhile a host can open the inode, unless [`FLAG_REAPING`] is set.
 pub(super) fn run_exclusively<T>(vol: &Volume, ino: Ino, mut body: impl FnMut(&mut Tx<'_>) -> Step<T>) -> Result<Option<T>, FsError> {
     let mut needs = Needs::new();
-    for attempt in 0..ATTEMPTS {
+    for attempt in 0..MAX_ATTEMPTS {
         let hold = match vol.locks.try_want(&lock_names::open(ino), Mode::Ex) {
             Ok(hold) => hold,
             Err(LockError::WouldBlock) => return Ok(None),
@@ -145,7 +144,7 @@ pub(super) fn run_exclusively<T>(vol: &Volume, ino: Ino, mut body: impl FnMut(&m
         }
         drop(hold);
         vol.run_with(&mut needs, Wait::Yes, |_| Ok(()))?;
-        vol.wait_for_thaw()?;
+        vol.wait_until_changes_allowed()?;
         vol.sleep(Duration::from_millis(attempt));
     }
     // Other hosts need the same locks all the time. The next sweep tries again.
@@ -160,10 +159,11 @@ pub fn sweep(vol: &Volume, slot: Slot) -> Result<Sweep, FsError> {
 
 /// Like [`sweep`], but leaves the remaining orphans listed as soon as `is_stopped` returns true.
 fn sweep_until(vol: &Volume, slot: Slot, is_stopped: &dyn Fn() -> bool) -> Result<Sweep, FsError> {
-    let (mut after, mut done) = (0, Sweep::default());
-    let mut has_retained = vol.may_have_retained();
+    let mut after = 0;
+    let mut done = Sweep::default();
+    let mut has_retained = vol.retention().may_have_images();
     loop {
-        let page = vol.run(|tx| dir::list(tx, tx.sb.orphan_dir(slot), after, PAGE))?;
+        let page = vol.run(|tx| dir::list(tx, tx.sb.orphan_dir(slot), after, ENTRIES_PER_PAGE))?;
         has_retained |= page.iter().any(|e| is_retained_entry(&e.name));
         for e in page.iter().filter(|e| !is_retained_entry(&e.name)) {
             if is_stopped() {
@@ -187,7 +187,7 @@ fn sweep_until(vol: &Volume, slot: Slot, is_stopped: &dyn Fn() -> bool) -> Resul
         }
     }
     if has_retained {
-        done.freed += vol.expire_retained(slot)?;
+        done.freed += vol.retention().expire(slot)?;
     }
     Ok(done)
 }
@@ -209,7 +209,7 @@ fn remove_stale_entry(vol: &Volume, slot: Slot, e: &dir::Listed) -> Result<(), F
     Ok(())
 }
 
-/// How long a removed file can still be opened by a program that has just looked up its name.
+/// How long a removed file can still be opened by an application that has just looked up its name.
 const OPEN_GRACE: Duration = Duration::from_millis(300);
 
 /// How long an operation without free blocks waits for files that this host has removed. Freeing them may need another
@@ -231,17 +231,18 @@ impl Volume {
             || self.locks.is_shared() && !is_recent(&self.removed.remote_wait_ns)
     }
 
-    /// Waits until the space of removed files is free. A program that runs after `rm` expects to get this space.
+    /// Waits until the space of removed files is free. An application that runs after `rm` expects to get this space.
     pub(crate) fn wait_for_removed_files(&self) -> Result<(), FsError> {
-        const CHECK: Duration = Duration::from_millis(10);
-        let (is_own, upto) = (self.removed.is_freeing(), self.removed.queued.load(Ordering::Acquire));
-        let long = if is_own { OWN_WAIT } else { REMOTE_WAIT };
-        for _ in 0..long.as_millis() / CHECK.as_millis() {
+        const POLL_INTERVAL: Duration = Duration::from_millis(10);
+        let is_own = self.removed.is_freeing();
+        let upto = self.removed.queued.load(Ordering::Acquire);
+        let duration = if is_own { OWN_WAIT } else { REMOTE_WAIT };
+        for _ in 0..duration.as_millis() / POLL_INTERVAL.as_millis() {
             if is_own && self.removed.done.load(Ordering::Acquire) >= upto {
                 return Ok(());
             }
             self.check_active()?;
-            self.sleep(CHECK);
+            self.sleep(POLL_INTERVAL);
         }
         // This wait was also long enough for files of other hosts.
         let now = self.now_ns();
@@ -343,19 +344,19 @@ impl Reaper {
     }
 
     fn work(&self, vol: &Volume) {
-        let mut due = Instant::now() + SWEEP_EVERY;
+        let mut due = Instant::now() + SWEEP_INTERVAL;
         let is_stopped = || self.queue.lock().stop;
         while let Some(job) = self.next(due) {
             let result = match job {
                 Some(Job::Inode(ino)) => {
-                    let reaped =
-                        reap(vol, ino).and_then(|reaped| if reaped == Reaped::Retained { vol.restart_retention(ino) } else { Ok(()) });
+                    let reaped = reap(vol, ino)
+                        .and_then(|reaped| if reaped == Reaped::Retained { vol.retention().restart_period(ino) } else { Ok(()) });
                     self.removed.done.fetch_add(1, Ordering::AcqRel);
                     reaped
                 }
                 Some(Job::Slot(slot)) => sweep_until(vol, slot, &is_stopped).map(|_| ()),
                 None => {
-                    due = Instant::now() + SWEEP_EVERY;
+                    due = Instant::now() + SWEEP_INTERVAL;
                     sweep_until(vol, vol.slot, &is_stopped).map(|_| ())
                 }
             };

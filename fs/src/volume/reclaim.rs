@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 /// Interval at which a thread checks whether another one has finished its discard.
-const PAUSE: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 impl Volume {
     /// Makes freed blocks usable whose transactions are durable, in `range` or everywhere. Waits for the discards that are in flight there,
@@ -27,14 +27,14 @@ impl Volume {
         for start in in_flight {
             while self.meta.lock().pending_free.get(&start).is_some_and(|run| run.discarding) {
                 self.check_active()?;
-                self.sleep(PAUSE);
+                self.sleep(POLL_INTERVAL);
             }
         }
         Ok(())
     }
 
     /// Like [`Volume::reclaim`], without waiting.
-    pub(crate) fn reclaim_at_once(&self) {
+    pub(crate) fn reclaim_without_waiting(&self) {
         let durable = self.journal.durable();
         make_usable(&mut self.meta.lock(), &self.sb(), 0..BlockNo::MAX, durable);
     }

@@ -11,7 +11,9 @@
 //!   could depend on changes that a crash has lost.
 
 use super::Volume;
-use super::retention_state::Shortage;
+use super::lock_wait::await_grant;
+use super::retention::state::Shortage;
+use super::ticket::Ticket;
 use crate::error::{Fetch, FsError, Step, Stop};
 use crate::metadata::alloc::add_pending_free;
 use crate::metadata::cache::{MetadataCache, PendingFree, needs_writeback};
@@ -26,24 +28,24 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// After this many restarts, the operation fails. Only a bug can cause this.
 const MAX_RUNS: u32 = 1_000_000;
 /// Maximum number of runs on a thread that must not wait. A search for space may need locks and blocks of thousands of
 /// groups.
-const FEW_RUNS: u32 = 64;
+const MAX_NONBLOCKING_RUNS: u32 = 64;
 
-/// After this time, an operation that waits for a lock gives up those that it has. Other hosts may need them to make space on a full LUN, or have
-/// nothing to do with the host that has failed with the lock.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(1);
+/// After this time, an operation that waits for a lock gives up those that it has. Other hosts may need them to make space on a full LUN,
+/// and should not have to wait for the recovery of a host that failed while it held the awaited lock.
+pub(crate) const LOCK_BACKOFF_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether the caller may wait for other hosts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
     /// Wait as long as necessary. For worker threads.
     Yes,
-    /// As [`Wait::No`], but read and clear blocks, however long the LUN takes.
+    /// As [`Wait::No`], but read and zero blocks, however long the LUN takes.
     ForLun,
     /// Return [`RunResult::WouldWait`] if a lock is not cached on this host, or if more than reading a block is needed.
     /// On a FUSE thread also if reading a block takes longer than passing the request to a worker thread.
@@ -70,6 +72,12 @@ type Held = BTreeMap<Name, (Mode, Hold)>;
 
 /// An operation whose result goes to its caller another way.
 type Body<'a> = &'a mut dyn FnMut(&mut Tx<'_>) -> Step<()>;
+
+/// Receives a lock if it is granted during the request. The hold of a later grant is dropped, and the lock stays cached.
+struct ImmediateGrant {
+    is_awaited: bool,
+    hold: Option<Hold>,
+}
 
 impl Volume {
     /// Runs an operation and returns its value. May wait for other hosts.
@@ -98,11 +106,23 @@ impl Volume {
         given: &LockModes,
         needs: &mut Needs,
         wait: Wait,
+        body: impl FnMut(&mut Tx<'_>) -> Step<T>,
+    ) -> Result<RunResult<T>, FsError> {
+        self.run_for(&Ticket::default(), given, needs, wait, body)
+    }
+
+    /// Like [`Volume::run_given`], for a request that can be abandoned until it commits a change.
+    pub(crate) fn run_for<T>(
+        &self,
+        ticket: &Ticket,
+        given: &LockModes,
+        needs: &mut Needs,
+        wait: Wait,
         mut body: impl FnMut(&mut Tx<'_>) -> Step<T>,
     ) -> Result<RunResult<T>, FsError> {
         let mut value = None;
         let mut body = |tx: &mut Tx<'_>| body(tx).map(|v| value = Some(v));
-        let ended = self.run_until_done(given, needs, wait, &mut body).inspect_err(|e| self.note_damage(e))?;
+        let ended = self.run_until_done(ticket, given, needs, wait, &mut body).inspect_err(|e| self.note_damage(e))?;
         Ok(match (ended, value) {
             (RunResult::Done((), seq), Some(v)) => RunResult::Done(v, seq),
             _ => RunResult::WouldWait,
@@ -140,29 +160,42 @@ impl Volume {
         Ok(())
     }
 
-    /// Not generic: there are hundreds of operations, and the compiler would translate this function for each.
-    fn run_until_done(&self, given: &LockModes, needs: &mut Needs, wait: Wait, body: Body<'_>) -> Result<RunResult<()>, FsError> {
-        let (mut held, mut unneeded, mut survey, mut waited) = (Held::new(), Vec::new(), None, false);
-        let (mut ahead, mut quota_tries, mut shortage) = (Vec::new(), 0, None);
+    /// Not generic: there are hundreds of operations, and the compiler would instantiate this function for each.
+    fn run_until_done(
+        &self,
+        ticket: &Ticket,
+        given: &LockModes,
+        needs: &mut Needs,
+        wait: Wait,
+        body: Body<'_>,
+    ) -> Result<RunResult<()>, FsError> {
+        let mut held = Held::new();
+        let mut unneeded = Vec::new();
+        let mut survey = None;
+        let mut waited = false;
+        let mut ahead = Vec::new();
+        let mut quota_tries = 0;
+        let mut shortage = None;
         let mut retained = Shortage::default();
+        let allowed = || self.change_gate.check_allowed().and_then(|()| ticket.pin().map_err(Stop::from));
         for attempt in 0..MAX_RUNS {
             self.check_active()?;
-            if wait != Wait::Yes && attempt == FEW_RUNS {
+            if wait != Wait::Yes && attempt == MAX_NONBLOCKING_RUNS {
                 return Ok(RunResult::WouldWait);
             }
             self.count_run(attempt);
-            if !self.acquire_locks(needs, &mut held, wait)? {
+            if !self.acquire_locks(needs, &mut held, wait, ticket)? {
                 return Ok(RunResult::WouldWait);
             }
-            let mut lock_modes: LockModes = held.iter().map(|(n, (m, _))| (*n, *m)).collect();
-            lock_modes.extend(given.iter().map(|(n, m)| (*n, *m)));
+            let lock_modes = all_lock_modes(&held, given);
             let body = &mut |tx: &mut Tx<'_>| {
                 tx.has_surveyed = survey.is_some();
                 let result = body(tx);
                 retained.is_optional = tx.is_optional;
                 result
             };
-            let ended = self.run_once(&lock_modes, &|| self.freeze.check_allowed(), shortage.is_some(), body, (&mut unneeded, &mut ahead));
+            let run = || self.run_once(&lock_modes, &allowed, shortage.is_some(), body, (&mut unneeded, &mut ahead));
+            let ended = ticket.try_change(run, Result::is_ok);
             for name in unneeded.drain(..) {
                 held.remove(&name);
                 needs.remove(&name);
@@ -176,12 +209,13 @@ impl Volume {
                 Stop::Full if wait == Wait::Yes && surveyed && !waited && self.should_wait_for_files(given, shortage.is_some()) => {
                     release_groups(&mut held, needs);
                     self.wait_for_removed_files()?;
-                    (survey, waited) = (None, true);
+                    survey = None;
+                    waited = true;
                 }
                 Stop::Error(e) => return Err(e),
                 Stop::Full if surveyed => {
                     release_groups(&mut held, needs);
-                    if shortage.is_some() || !self.relieve_or_wait(&mut retained, None, !given.is_empty())? {
+                    if shortage.is_some() || !self.retention().relieve_or_wait(&mut retained, None, !given.is_empty())? {
                         return Err(shortage.unwrap_or_else(|| self.refuse()));
                     }
                     survey = None;
@@ -202,9 +236,9 @@ impl Volume {
                     release_groups(&mut held, needs);
                     self.find_quota_space(shortfall, &mut quota_tries, &mut retained, !given.is_empty())?;
                 }
-                Stop::Frozen if wait != Wait::Yes && !self.may_change_now() => return Ok(RunResult::WouldWait),
-                Stop::Frozen if wait != Wait::Yes => {}
-                Stop::Zero { start, len } => shortage = self.zero_or_do_without(start, len)?,
+                Stop::ChangesBlocked if wait != Wait::Yes && !self.may_change_now() => return Ok(RunResult::WouldWait),
+                Stop::ChangesBlocked if wait != Wait::Yes => {}
+                Stop::Zero { start, len } => shortage = self.zero_unless_lun_full(start, len)?,
                 Stop::Lock(name, _) if given.contains_key(&name) => return Err(FsError::Invalid("the lock of the caller is too weak")),
                 Stop::Lock(name, mode) => add_need(needs, name, mode),
                 Stop::Journal => {
@@ -213,14 +247,15 @@ impl Volume {
                 }
                 Stop::Full => {
                     release_groups(&mut held, needs);
-                    // what was freed may give the LUN space
-                    (survey, shortage) = (Some(self.trim_steps()), None);
-                    retained.seen_changes = self.retention_changes();
+                    survey = Some(self.trim_steps());
+                    // Blocks that were freed may have made space on the LUN.
+                    shortage = None;
+                    retained.seen_changes = self.retention().change_count();
                     self.refresh_free_space()?;
                 }
-                Stop::Frozen => {
+                Stop::ChangesBlocked => {
                     drop(std::mem::take(&mut held));
-                    self.wait_for_thaw()?;
+                    self.wait_until_changes_allowed()?;
                 }
             }
         }
@@ -238,8 +273,9 @@ impl Volume {
         self.restarts.fetch_add(u64::from(attempt > 0), Ordering::Relaxed);
     }
 
-    /// Zeroes a segment. If the LUN has no space for it, returns this error: the operation must look for other places first.
-    fn zero_or_do_without(&self, start: u64, len: u64) -> Result<Option<FsError>, FsError> {
+    /// Zeroes a segment. If the LUN has no space for it, returns this error: the operation must first look for blocks that are provisioned
+    /// already.
+    fn zero_unless_lun_full(&self, start: u64, len: u64) -> Result<Option<FsError>, FsError> {
         match self.zero_segment(start, len) {
             Ok(()) => Ok(None),
             Err(error) if error.is_lun_full() => Ok(Some(error)),
@@ -247,7 +283,7 @@ impl Volume {
         }
     }
 
-    /// The error of a request that finds no space. `luna events` tells of it.
+    /// The error of a request that finds no space. `luna events` reports it.
     pub(crate) fn refuse(&self) -> FsError {
         self.refusals.fetch_add(1, Ordering::Relaxed);
         FsError::NoSpace
@@ -256,11 +292,11 @@ impl Volume {
     /// Requests permission to change metadata. If this host is the master of the lock, it is granted during this call.
     fn may_change_now(&self) -> bool {
         self.request_change_lock();
-        self.freeze.check_allowed().is_ok()
+        self.change_gate.check_allowed().is_ok()
     }
 
-    /// Runs an operation with locks that the caller already holds, and takes no other locks. A freeze does not stop it,
-    /// because the freeze may wait until the caller releases these locks.
+    /// Runs an operation with locks that the caller already holds, and takes no other locks. A metadata pause does not stop it, because the
+    /// pause may wait until the caller releases these locks.
     pub fn run_under<T>(&self, lock_modes: &LockModes, mut body: impl FnMut(&mut Tx<'_>) -> Step<T>) -> Result<T, FsError> {
         let mut value = None;
         self.run_under_until_done(lock_modes, &mut |tx| body(tx).map(|v| value = Some(v)))?;
@@ -277,7 +313,7 @@ impl Volume {
                 }
                 Err(Stop::Block(f)) => self.fetch(&f).inspect_err(|e| self.note_damage(e))?,
                 Err(Stop::Zero { start, len }) => self.zero_segment(start, len)?,
-                Err(Stop::Lock(..) | Stop::Frozen) => return Err(FsError::WouldBlock),
+                Err(Stop::Lock(..) | Stop::ChangesBlocked) => return Err(FsError::WouldBlock),
                 Err(Stop::Journal) => self.write_back_all()?,
                 Err(Stop::Full | Stop::Quota(_)) => return Err(FsError::NoSpace),
             }
@@ -293,28 +329,33 @@ impl Volume {
         if cached.is_some() || wait == Wait::Yes {
             return cached;
         }
-        let answer = Arc::new(Mutex::new((true, None)));
+        let answer = Arc::new(Mutex::new(ImmediateGrant { is_awaited: true, hold: None }));
         let theirs = Arc::clone(&answer);
         let waker = move |hold: Result<Hold, luna_dlm::LockError>| {
-            let mut a = theirs.lock();
-            if a.0 {
-                a.1 = hold.ok();
+            let mut grant = theirs.lock();
+            if grant.is_awaited {
+                grant.hold = hold.ok();
             }
         };
         match mode {
             Mode::Cr => self.locks.want_read(name, Box::new(waker)),
             _ => self.locks.want(name, mode, Box::new(waker)),
         }
-        let mut a = answer.lock();
-        a.0 = false;
-        a.1.take()
+        let mut grant = answer.lock();
+        grant.is_awaited = false;
+        grant.hold.take()
     }
 
-    /// Acquires all locks in `needs`, in lock order. Returns `false` if that would wait and `wait` is not [`Wait::Yes`].
-    fn acquire_locks(&self, needs: &Needs, held: &mut Held, wait: Wait) -> Result<bool, FsError> {
-        let mut patience = self.patience();
+    /// Acquires all locks in `needs`, in lock order. Returns `false` if that would wait and `wait` is not [`Wait::Yes`]. Fails if the
+    /// request was abandoned.
+    fn acquire_locks(&self, needs: &Needs, held: &mut Held, wait: Wait, ticket: &Ticket) -> Result<bool, FsError> {
+        let mut backoff_timeout = self.backoff_timeout();
+        let sb = self.sb();
+        let rank = |name: &Name| lock_names::rank(&sb, name);
+        let mut ordered: Vec<_> = needs.iter().collect();
+        ordered.sort_by_key(|(name, _)| rank(name));
         'again: loop {
-            for (name, mode) in needs {
+            for &(name, mode) in &ordered {
                 if held.get(name).is_some_and(|(m, _)| m.covers(*mode)) {
                     continue;
                 }
@@ -328,30 +369,54 @@ impl Volume {
                     return Ok(false);
                 }
                 // Deadlock rule: before waiting, drop all locks that sort after this one.
-                held.retain(|n, _| n < name);
+                held.retain(|other, _| rank(other) < rank(name));
                 let count = held.len();
-                let hold = self.wait_for_lock((name, *mode), held, patience)?;
+                let hold = if ticket.may_be_abandoned() {
+                    self.waits.lock.time(|| self.wait_unless_abandoned((name, *mode), held, backoff_timeout, ticket))?
+                } else {
+                    self.wait_for_lock((name, *mode), held, backoff_timeout)?
+                };
                 let has_others = held.len() == count;
                 held.insert(*name, (hold.mode(), hold));
                 if !has_others {
-                    // or two operations could take the locks from each other for ever
-                    patience = patience.saturating_mul(2).max(PATIENCE);
+                    // Back off, or two operations could take the locks from each other forever.
+                    backoff_timeout = backoff_timeout.saturating_mul(2).max(LOCK_BACKOFF_TIMEOUT);
                     continue 'again;
                 }
             }
-            return Ok(true);
+            return ticket.check().map(|()| true);
         }
     }
 
-    /// Most simulations have no time limit. There, every second operation gives up its locks at once.
-    fn patience(&self) -> Duration {
-        if self.runtime.is_some() && self.runs.load(Ordering::Relaxed).is_multiple_of(2) { Duration::ZERO } else { PATIENCE }
+    /// Most simulations have no time limit. There, every second operation gives up its locks immediately.
+    fn backoff_timeout(&self) -> Duration {
+        if self.runtime.is_some() && self.runs.load(Ordering::Relaxed).is_multiple_of(2) { Duration::ZERO } else { LOCK_BACKOFF_TIMEOUT }
     }
 
-    /// Waits for a lock. If that takes longer than `patience`, gives up those in `held`.
-    fn wait_for_lock(&self, (name, mode): (&Name, Mode), held: &mut Held, patience: Duration) -> Result<Hold, FsError> {
-        let wait = || self.locks.hold_or_tell(name, mode, patience, &mut || held.clear());
+    /// Waits for a lock. If that takes longer than `backoff_timeout`, gives up those in `held`.
+    fn wait_for_lock(&self, (name, mode): (&Name, Mode), held: &mut Held, backoff_timeout: Duration) -> Result<Hold, FsError> {
+        let wait = || self.locks.hold_or_tell(name, mode, backoff_timeout, &mut || held.clear());
         self.waits.lock.time(wait).map_err(|e| FsError::Withdrawn(e.to_string()))
+    }
+
+    /// Like [`Self::wait_for_lock`], but frees the thread if the request is abandoned.
+    fn wait_unless_abandoned(
+        &self,
+        (name, mode): (&Name, Mode),
+        held: &mut Held,
+        backoff_timeout: Duration,
+        ticket: &Ticket,
+    ) -> Result<Hold, FsError> {
+        let begun = Instant::now();
+        let request = |waker| match mode {
+            Mode::Cr => self.locks.want_read(name, waker),
+            _ => self.locks.want(name, mode, waker),
+        };
+        await_grant(ticket, request, || {
+            if begun.elapsed() >= backoff_timeout {
+                held.clear();
+            }
+        })
     }
 
     /// Runs the operation once under the metadata mutex, and commits its changes. `allowed` is called before a commit
@@ -424,12 +489,9 @@ impl Volume {
             Ok(s) => s,
             Err(JournalError::Full { .. }) => return Err(Stop::Journal),
             Err(JournalError::ReadOnly) => return Err(FsError::ReadOnly.into()),
-            Err(e) => {
-                self.withdraw(&e.to_string());
-                return Err(FsError::Withdrawn(e.to_string()).into());
-            }
+            Err(e) => return Err(self.journal_failed(&e).into()),
         };
-        let kept: BTreeSet<u64> = sealed.iter().map(|s| s.0).collect();
+        let kept: BTreeSet<u64> = sealed.iter().map(|(block, ..)| *block).collect();
         for (block, image, kind, lock) in sealed {
             meta.update(block, image, kind, lock, sequence);
         }
@@ -462,6 +524,13 @@ fn is_longer(meta: &mut MetadataCache, block: u64, new: &Staged) -> bool {
 /// Removes all groups from `needs`. The next run needs other groups, and a search may have added thousands of them.
 pub(crate) fn forget_groups(needs: &mut Needs) {
     needs.retain(|name, _| !matches!(lock_names::split(name), Some((lock_names::Class::Group, _))));
+}
+
+/// The modes of the locks that an operation has taken, and of those that its caller holds.
+fn all_lock_modes(held: &Held, given: &LockModes) -> LockModes {
+    let mut modes: LockModes = held.iter().map(|(n, (m, _))| (*n, *m)).collect();
+    modes.extend(given.iter().map(|(n, m)| (*n, *m)));
+    modes
 }
 
 /// Releases all locks before a wait for space. Other hosts may need the groups to free blocks in them.

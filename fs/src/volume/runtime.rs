@@ -14,7 +14,7 @@ pub trait Runtime: Threads {
     fn now_ns(&self) -> u64;
 
     /// Blocks the caller for this time.
-    fn sleep(&self, long: Duration);
+    fn sleep(&self, duration: Duration);
 }
 
 /// Makes the mutexes of a host wait through `threads`, if there are any.

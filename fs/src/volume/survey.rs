@@ -22,9 +22,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Number of headers read in parallel.
-const DEPTH: u64 = 32;
+const QUEUE_DEPTH: u64 = 32;
 /// Interval at which an operation checks whether the survey of another thread has finished.
-const PAUSE: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Reads the headers of all groups that are not cached, and updates the hints.
 pub fn refresh_hints(vol: &Volume) {
@@ -39,7 +39,7 @@ impl Volume {
             // Extend the hints first: a search covers all groups in the superblock.
             let mut meta = self.meta.lock();
             meta.hints.grow(sb.ag_count);
-            std::mem::replace(&mut *self.shape.write(), Arc::new(*sb)).ag_count
+            std::mem::replace(&mut *self.superblock.write(), Arc::new(*sb)).ag_count
         };
         // The former last group may be longer now. Read its header again, too.
         read_headers(self, before.saturating_sub(1)..sb.ag_count);
@@ -49,10 +49,10 @@ impl Volume {
 /// Reads the headers of these groups, except cached ones, and updates the hints.
 fn read_headers(vol: &Volume, groups: Range<u64>) {
     let sb = &*vol.sb();
-    for at in groups.clone().step_by(DEPTH as usize) {
+    for at in groups.clone().step_by(QUEUE_DEPTH as usize) {
         let unknown: Vec<u64> = {
             let mut meta = vol.meta.lock();
-            (at..(at + DEPTH).min(groups.end)).filter(|ag| !is_cached(&mut meta, sb, *ag)).collect()
+            (at..(at + QUEUE_DEPTH).min(groups.end)).filter(|ag| !is_cached(&mut meta, sb, *ag)).collect()
         };
         let answers: Vec<_> = unknown.iter().map(|ag| read_header(vol, *ag)).collect();
         if !answers.is_empty() {
@@ -98,21 +98,22 @@ impl Volume {
         if !self.meta.lock().pending_free.is_empty() {
             self.reclaim_all()?;
         }
-        let wanted = self.meta.lock().hints.surveys.0 + 1;
+        let wanted = self.meta.lock().hints.surveys_started + 1;
         loop {
             self.check_active()?;
             {
                 let hints: &mut Hints = &mut self.meta.lock().hints;
-                let (begun, ended) = hints.surveys;
+                let begun = hints.surveys_started;
+                let ended = hints.surveys_finished;
                 if hints.is_complete() || ended >= wanted {
                     return Ok(());
                 }
-                hints.surveys.0 += u64::from(begun == ended);
+                hints.surveys_started += u64::from(begun == ended);
                 if begun == ended {
                     break;
                 }
             }
-            self.sleep(PAUSE);
+            self.sleep(POLL_INTERVAL);
         }
         // Drop the hold before reading. The lock stays cached, and a host that wants to free blocks need not wait for
         // the reads.

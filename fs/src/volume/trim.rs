@@ -1,5 +1,5 @@
-//! Gives the space of free blocks back to the LUN: that of files which were removed on mounts without `discard`, and that of the data which
-//! was on the LUN before the volume.
+//! `luna trim`: discards free blocks. That reclaims the space of files that were removed on mounts without `discard`, and of data that was
+//! on the LUN before the volume was created.
 //!
 //! A step searches a part of one group, so that no other host waits long for this group. The found blocks cannot be allocated before they are
 //! discarded: they count as freed blocks whose discard is in flight (`discard.rs`). So the release of the lock of their group waits for it.
@@ -12,28 +12,28 @@ use luna_format::ag::SEGMENT_BLOCKS;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 
-/// Most segments of one step: 1 GiB.
-const STEP: u64 = 1024;
-/// Shorter runs of free blocks stay on the LUN: 64 KiB. Few arrays give space back in smaller chunks, and each run is a request.
+/// The most segments that one step searches (1 GiB).
+const MAX_SEGMENTS_PER_STEP: u64 = 1024;
+/// Shorter free runs (below 64 KiB) are not discarded. Few arrays reclaim space at a finer granularity, and each run costs a request.
 const MIN_DISCARD_BLOCKS: u64 = 16;
 
 /// The result of one step.
 #[derive(Clone, Copy, Debug)]
 pub struct Trimmed {
-    /// Bytes that the LUN need not keep any more.
+    /// The bytes that were discarded.
     pub bytes: u64,
-    /// The place of the next step; `None`: that was the last one.
+    /// The group and segment at which the next step starts, or `None` after the last step.
     pub next: Option<(u64, u64)>,
 }
 
 impl Volume {
-    /// Gives the free blocks of a part of group `ag` back, from segment `from` on. The first step is `(0, 0)`.
+    /// Discards the free blocks in a part of group `ag`, from segment `from` on. The first step is `(0, 0)`.
     ///
     /// # Errors
     /// The LUN has failed or refuses discards, or this host has withdrawn.
     pub fn trim(&self, (ag, from): (u64, u64)) -> Result<Trimmed, FsError> {
         if (ag, from) == (0, 0) {
-            // what was removed just now: on this host, then on the others
+            // Wait for files that were just removed, first on this host and then on the others.
             for _ in 0..2 {
                 if self.may_gain_space() {
                     self.wait_for_removed_files()?;
@@ -44,17 +44,17 @@ impl Volume {
         if ag >= self.sb().ag_count {
             return Ok(Trimmed { bytes: 0, next: None });
         }
-        self.trim_segments(ag, from..from.saturating_add(STEP))
+        self.trim_segments(ag, from..from.saturating_add(MAX_SEGMENTS_PER_STEP))
     }
 
-    /// Gives the free blocks in these segments of group `ag` back, or in the first of them.
+    /// Discards the free blocks in these segments of group `ag`. It may stop early if they have many free runs.
     ///
     /// # Errors
     /// Like [`Volume::trim`].
     pub fn trim_segments(&self, ag: u64, segments: Range<u64>) -> Result<Trimmed, FsError> {
         let (runs, end) = self.run(|tx| {
             let (runs, end) = unused(tx, ag, segments.clone(), MIN_DISCARD_BLOCKS)?;
-            // without changes, a transaction that has come this far is not repeated
+            // The transaction changes nothing, so it cannot restart after this point.
             self.begin_discards(tx, &runs);
             Ok((runs, end))
         })?;
@@ -62,7 +62,7 @@ impl Volume {
         let result = self.send_discards(&runs);
         let sb = self.sb();
         let next = if end < sb.ag_region(ag).1.div_ceil(SEGMENT_BLOCKS) { (ag, end) } else { (ag + 1, 0) };
-        result.map(|()| Trimmed { bytes, next: (next.0 < sb.ag_count).then_some(next) })
+        result.map(|()| Trimmed { bytes, next: Some(next).filter(|(ag, _)| *ag < sb.ag_count) })
     }
 
     /// Number of steps that have kept free blocks from being allocated. An operation that finds no space while it changes must look again.
@@ -70,15 +70,17 @@ impl Volume {
         self.trim_steps.load(Ordering::Acquire)
     }
 
-    /// All steps of [`Volume::trim`]. Returns the bytes that were given back.
+    /// All steps of [`Volume::trim`]. Returns the bytes that were discarded.
     ///
     /// # Errors
     /// Like a step.
     pub fn trim_all(&self) -> Result<u64, FsError> {
-        let (mut bytes, mut place) = (0, Some((0, 0)));
-        while let Some(at) = place {
+        let mut bytes = 0;
+        let mut position = Some((0, 0));
+        while let Some(at) = position {
             let done = self.trim(at)?;
-            (bytes, place) = (bytes + done.bytes, done.next);
+            bytes += done.bytes;
+            position = done.next;
         }
         Ok(bytes)
     }
@@ -178,9 +180,9 @@ mod tests {
         holes.iter().for_each(|(at, len)| kit.vol.run(|tx| alloc::free_data(tx, *at, *len)).unwrap());
         kit.vol.reclaim_all().unwrap();
         watch.take();
-        let (mut all, mut place, mark) = (Vec::new(), Some((0, 0)), kit.vol.journal.data_mark());
-        while let Some(at) = place {
-            place = kit.vol.trim(at).unwrap().next;
+        let (mut all, mut position, mark) = (Vec::new(), Some((0, 0)), kit.vol.journal.data_mark());
+        while let Some(at) = position {
+            position = kit.vol.trim(at).unwrap().next;
             let step = discards(watch.take());
             assert!(step.len() < 100, "{} requests at {at:?}", step.len());
             all.extend(step);

@@ -6,7 +6,7 @@ pub(crate) mod cluster;
 use luna_dlm::{LockCache, PosixClient};
 use luna_fs::fuse::{self, FuseOptions};
 use luna_fs::volume::reaper::Reaper;
-use luna_fs::{Fs, Volume, VolumeConfig};
+use luna_fs::{Fs, NoCluster, Volume, VolumeConfig};
 use luna_fsck::mkfs::{self, MkfsOptions};
 use luna_journal::Journal;
 use luna_label::superblock;
@@ -15,7 +15,7 @@ use luna_lun::{Disk, Lun};
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::Ordering;
 
 /// A volume with its own disk, mounted by one host.
 pub(crate) struct Mounted {
@@ -37,8 +37,6 @@ pub(crate) struct Counts {
     /// Requests to the lock manager.
     pub(crate) lock_requests: u64,
 }
-
-static NEXT: AtomicU32 = AtomicU32::new(0);
 
 /// Runs a shell script and returns its output. Panics if the script fails.
 pub(crate) fn sh(script: &str) -> String {
@@ -83,7 +81,7 @@ impl Mounted {
     /// A new volume in a file.
     pub(crate) fn file(bytes: u64) -> Option<Self> {
         usable().then(|| {
-            let path = std::env::temp_dir().join(format!("luna-lun-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed)));
+            let (_, path) = tempfile::NamedTempFile::with_prefix("luna-lun-").expect("backing file").keep().expect("backing file");
             std::fs::File::create(&path).and_then(|f| f.set_len(bytes)).expect("backing file");
             let spec = path.display().to_string().parse().expect("spec");
             let lun = luna_lun::open(&spec, &luna_lun::OpenOptions::default()).expect("open");
@@ -109,14 +107,14 @@ impl Mounted {
             queue: Arc::clone(&lun.queue),
             journal,
             locks: Arc::clone(&locks),
+            cluster: Arc::new(NoCluster::ALL_FEATURES),
             discard: true,
         });
         let reaper = Reaper::start(Arc::clone(&volume)).expect("reaper");
         let wake = Arc::clone(&reaper);
         let fs = Fs::new(volume, posix, Arc::new(move |ino| wake.wake(ino)));
         locks.set_hooks(fs.hooks());
-        let dir = std::env::temp_dir().join(format!("luna-mnt-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed)));
-        std::fs::create_dir_all(&dir).expect("mount point");
+        let dir = tempfile::TempDir::with_prefix("luna-mnt-").expect("a temporary directory").keep();
         let session = Some(fuse::mount(&fs, &dir, &FuseOptions::default()).expect("mount"));
         Self { dir, fs, lun, reaper, session, incarnation, backing }
     }
@@ -188,4 +186,11 @@ impl Aligned {
     pub(crate) fn bytes_mut(&mut self) -> &mut [u8] {
         &mut self.0.bytes_mut()[..self.1]
     }
+}
+
+/// Writes a script to a file, which is removed when the result is dropped.
+pub(crate) fn script_file(text: &str) -> tempfile::TempPath {
+    let path = tempfile::NamedTempFile::new().expect("a temporary file").into_temp_path();
+    std::fs::write(&path, text).expect("script");
+    path
 }

@@ -93,6 +93,40 @@ subtest 'snapshots of a schedule' => sub {
     is_deeply([glob("$host->{path}/images/20[01]/{*,.l*}")], [], 'it is deleted with the disk');
 };
 
+subtest 'a destroyed guest can be undeleted with its small disks and scheduled snapshots' => sub {
+    my ($host) = @hosts;
+    my $home = "$host->{path}/images/300";
+    run("$luna tune $dir/a undelete=24h >$dir/log");
+    my @disks = map { $plugin->alloc_image('vms', $host, 300, 'raw', undef, $_) } 32768, 528;
+    my ($large, $small) = map { "$host->{path}/images/$_" } @disks;
+    run("echo 'memory: 512' >$home/300.conf; echo data | tee $home/vm-300-cloudinit.qcow2 >$home/vm-300-disk-2.qcow2");
+    write_disk($_, 'earlier') for $large, $small;
+    run("$luna snapshot $home/vm-* --keep monthly=9 >$dir/log");
+    write_disk($_, 'last') for $large, $small;
+    my ($scheduled) = map { m/(\@auto.*)/ } glob("$large\@*");
+
+    $plugin->volume_snapshot($host, 'vms', $disks[0], $_) for 'a' .. 'e';
+    run('chattr', '+i', "$large\@e");
+    my @before = glob("$home/*");
+    ok(!eval { $plugin->free_image('vms', $host, $disks[0], undef, 'raw'); 1 }, 'a held snapshot prevents the deletion');
+    like($@, qr/\@e' is held/, 'the message names it');
+    ok(!eval { $plugin->create_base('vms', $host, $disks[0]); 1 }, 'and the conversion to a template');
+    is_deeply([glob("$home/*")], \@before, 'nothing has changed');
+    run('chattr', '-i', "$large\@e");
+
+    $plugin->free_image('vms', $host, $_, undef, 'raw') for @disks;
+    ok(-e "$home/300.conf", 'the configuration stays while there is a disk');
+    $plugin->free_image('vms', $host, "300/vm-300-$_.qcow2", undef, 'qcow2') for 'disk-2', 'cloudinit';
+    ok(!-e $home, 'the directory goes with the last one');
+
+    my @archives = map { "$_.tar" } $small, "$home/300.conf", "$home/vm-300-disk-2.qcow2";
+    run("$luna undelete $_ >$dir/log") for $large, "$large$scheduled", @archives;
+    run('tar', '-xf', $_, '-C', $home) for @archives;
+    is_deeply([map { read_disk($_) } $_, "$_$scheduled"], ['last', 'earlier'], 'a disk and its snapshot are back') for $large, $small;
+    is(-s $small, 528 << 10, 'the small disk has its size');
+    is(read_disk("$home/300.conf"), 'memory: 512', 'the configuration is back');
+};
+
 # Sends a command to QEMU, and returns its reply.
 sub qmp {
     my ($socket, $command, %arguments) = @_;

@@ -25,7 +25,8 @@ struct GuardedQueue {
 impl GuardedQueue {
     /// Counts the request when it completes.
     fn timed(&self, kind: Kind, done: WriteDone) -> WriteDone {
-        let (times, begun) = (Arc::clone(&self.gate.times), Instant::now());
+        let times = Arc::clone(&self.gate.times);
+        let begun = Instant::now();
         Box::new(move |result| {
             kind(&times).note(begun.elapsed());
             done(result);
@@ -46,7 +47,8 @@ impl DataQueue for GuardedQueue {
     fn read(&self, offset: u64, len: u32, done: ReadDone) {
         match self.gate.permanent_error() {
             None => {
-                let (times, begun) = (Arc::clone(&self.gate.times), Instant::now());
+                let times = Arc::clone(&self.gate.times);
+                let begun = Instant::now();
                 let timed = move |result: Result<&[u8]>| {
                     times.read.note(begun.elapsed());
                     done(result);
@@ -59,7 +61,7 @@ impl DataQueue for GuardedQueue {
 
     fn write(&self, offset: u64, data: &[u8], durability: Durability, done: WriteDone) {
         match self.gate.permanent_error() {
-            None if durability == Durability::Forced => {
+            None if durability == Durability::Fua => {
                 self.inner.write(offset, data, durability, self.timed(|t| &t.flush, self.answered(done)));
             }
             None => self.inner.write(offset, data, durability, self.timed(|t| &t.write, done)),

@@ -303,12 +303,11 @@ mod tests {
     use crate::kernel::san::SanDisk;
     use crate::{AlignedBuf, LunError, OpenOptions, Result};
     use std::os::unix::fs::FileExt;
-    use std::path::PathBuf;
     use std::sync::mpsc::{Receiver, Sender, channel};
 
     /// A regular file as the device. The kernel may refuse any request to it with EAGAIN, so the threads are used too.
     struct Rig {
-        file: TempFile,
+        file: tempfile::TempPath,
         device: AsyncDevice,
         gate: Arc<LeaseGate>,
         reservation: Arc<Reservation>,
@@ -316,21 +315,13 @@ mod tests {
         answers: Receiver<(u64, Result<Vec<u8>>)>,
     }
 
-    struct TempFile(PathBuf);
-
-    impl Drop for TempFile {
-        fn drop(&mut self) {
-            let _ = std::fs::remove_file(&self.0);
-        }
-    }
-
     const BLOCKS: u64 = 64;
     const LIMIT: Duration = Duration::from_secs(60);
     const SHORT: Duration = Duration::from_millis(50);
 
     /// A file, and the disk over it.
-    fn open(name: &str, depth: usize, read_only: bool) -> (TempFile, Device, Arc<dyn Disk>) {
-        let path = std::env::temp_dir().join(format!("luna-aio-{}-{name}", std::process::id()));
+    fn open(name: &str, depth: usize, read_only: bool) -> (tempfile::TempPath, Device, Arc<dyn Disk>) {
+        let path = tempfile::NamedTempFile::with_prefix(format!("luna-{name}-")).unwrap().into_temp_path();
         std::fs::write(&path, vec![0; BLOCKS as usize * 4096]).unwrap();
         // with dirty pages in the cache, the kernel would refuse each request
         std::fs::File::open(&path).and_then(|file| file.sync_all()).unwrap();
@@ -341,7 +332,7 @@ mod tests {
         let file = Arc::new(FileDisk::open(&path, &options).unwrap());
         let pace = Arc::new(TimedDisk::new(Arc::new(SanDisk::new(Arc::clone(&file) as _, &options))));
         let disk = gate.guard(Arc::clone(&pace) as _);
-        (TempFile(path), Device { file, pace, gate: options.gate, reservation: options.reservation, depth }, disk)
+        (path, Device { file, pace, gate: options.gate, reservation: options.reservation, depth }, disk)
     }
 
     impl Rig {
@@ -389,7 +380,7 @@ mod tests {
 
         fn on_disk(&self, block: u64) -> u8 {
             let mut byte = [0];
-            std::fs::File::open(&self.file.0).unwrap().read_exact_at(&mut byte, block * 4096).unwrap();
+            std::fs::File::open(&self.file).unwrap().read_exact_at(&mut byte, block * 4096).unwrap();
             byte[0]
         }
     }
@@ -422,7 +413,7 @@ mod tests {
         let Rig { device, answers, done, file, .. } = rig;
         drop((device, done));
         assert_eq!(answers.iter().filter(|(_, result)| result.is_ok()).count(), BLOCKS as usize);
-        assert!(std::fs::read(&file.0).unwrap().iter().all(|byte| *byte == 7));
+        assert!(std::fs::read(&file).unwrap().iter().all(|byte| *byte == 7));
     }
 
     #[test]
@@ -554,7 +545,7 @@ mod tests {
         let (done, answers) = channel();
         queue.write(0, &[7; 4096], Durability::Plain, Box::new(move |result| done.send(result.is_ok()).unwrap()));
         assert_eq!(answers.recv_timeout(LIMIT), Ok(true));
-        assert!(queue.is_drained() && std::fs::read(&file.0).unwrap()[..4096] == [7; 4096]);
+        assert!(queue.is_drained() && std::fs::read(&file).unwrap()[..4096] == [7; 4096]);
     }
 
     #[test]
@@ -564,7 +555,7 @@ mod tests {
         assert!(rig.answer().1.is_err(), "the device is open read-only");
         rig.read(BLOCKS);
         assert!(matches!(rig.answer().1, Err(LunError::Usage(_))), "outside the LUN");
-        std::fs::File::options().write(true).open(&rig.file.0).unwrap().set_len(4096).unwrap();
+        std::fs::File::options().write(true).open(&rig.file).unwrap().set_len(4096).unwrap();
         rig.read(1);
         let error = rig.answer().1.unwrap_err().to_string();
         assert!(error.contains("has shrunk"), "{error}");

@@ -204,7 +204,8 @@ pub(crate) fn rescan(path: &Path) {
     let Some(dir) = path.metadata().ok().and_then(|meta| sysfs_link(Path::new(SYSFS), meta.rdev()).canonicalize().ok()) else { return };
     let size = |dir: &Path| read_text(dir.join("size")).parse::<u64>().unwrap_or(0);
     if read_text(dir.join("dm/uuid")).starts_with("mpath-") && entries(&dir.join("slaves")).iter().any(|part| size(part) > size(&dir)) {
-        let _ = std::process::Command::new("multipathd").args(["resize", "map", &read_text(dir.join("dm/name"))]).output();
+        let name = read_text(dir.join("dm/name"));
+        let _ = crate::priority::ordinary(|| std::process::Command::new("multipathd").args(["resize", "map", &name]).output());
     }
 }
 
@@ -344,8 +345,7 @@ mod tests {
 
     /// Makes a sysfs with the devices of a SAN host: a loop device, a disk with a partition, and maps over them.
     fn fake_sysfs(name: &str) -> PathBuf {
-        let root = std::env::temp_dir().join(format!("luna-sysfs-{}-{name}", std::process::id()));
-        let _ = std::fs::remove_dir_all(&root);
+        let root = tempfile::TempDir::with_prefix(format!("luna-sysfs-{name}-")).expect("a temporary directory").keep();
         create_dir_all(root.join("dev/block")).unwrap();
         for (device, number) in [
             ("loop0", "7:0"),

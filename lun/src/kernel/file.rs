@@ -379,8 +379,8 @@ mod tests {
     use std::os::unix::fs::MetadataExt;
     use std::sync::Arc;
 
-    fn scratch(name: &str, len: u64) -> PathBuf {
-        let path = std::env::temp_dir().join(format!("luna-lun-{}-{name}", std::process::id()));
+    fn scratch(name: &str, len: u64) -> tempfile::TempPath {
+        let path = tempfile::NamedTempFile::with_prefix(format!("luna-{name}-")).unwrap().into_temp_path();
         File::create(&path).unwrap().set_len(len).unwrap();
         path
     }
@@ -398,12 +398,11 @@ mod tests {
             let mut back = vec![0; odd.len() + 1];
             disk.read_at(&mut back[1..], 4096).unwrap();
             assert!(&back[1..] == odd);
-            disk.write_vectored_at(&[&odd[..4096], &odd[8192..8192 + (2 << 20)]], 0, Durability::Forced).unwrap();
+            disk.write_vectored_at(&[&odd[..4096], &odd[8192..8192 + (2 << 20)]], 0, Durability::Fua).unwrap();
             let mut back = AlignedBuf::new((2 << 20) + 4096);
             disk.read_at(back.bytes_mut(), 0).unwrap();
             assert!(back.bytes()[..4096] == odd[..4096] && back.bytes()[4096..] == odd[8192..8192 + (2 << 20)]);
         }
-        std::fs::remove_file(path).unwrap();
     }
 
     /// A FUA write through one handle can receive an error that affects all other handles.
@@ -414,17 +413,16 @@ mod tests {
         let open = |gate| FileDisk::open(&path, &OpenOptions { gate, ..OpenOptions::default() }).unwrap();
         let data = open(Some(Arc::clone(&gate)));
         let cluster = open(None);
-        let forced = |disk: &FileDisk| disk.write_at(&[1; 4096], 0, Durability::Forced);
+        let forced = |disk: &FileDisk| disk.write_at(&[1; 4096], 0, Durability::Fua);
         let full = LunError::io("write", 0, io::Error::from_raw_os_error(libc::ENOSPC));
         assert!(data.check_flush_result(Err(full)).is_err() && data.flush().is_ok(), "a write without space loses nothing");
         let failed = force_once(
-            |durability| if durability == Durability::Forced { Err(io::Error::from_raw_os_error(libc::ENOSPC)) } else { Ok(4096) },
+            |durability| if durability == Durability::Fua { Err(io::Error::from_raw_os_error(libc::ENOSPC)) } else { Ok(4096) },
             || Ok(()),
         );
         assert!(cluster.check_flush_result(failed.map(drop).map_err(|source| LunError::io("write", 0, source))).is_err());
         assert!(data.flush().is_err() && forced(&data).is_err() && data.write_at(&[1; 4096], 0, Durability::Plain).is_ok());
         assert!(cluster.flush().is_ok() && forced(&cluster).is_ok() && open(Some(gate)).flush().is_ok());
-        std::fs::remove_file(path).unwrap();
     }
 
     #[test]
@@ -435,14 +433,13 @@ mod tests {
         for (from, bounces) in [(0, false), (4096, false), (512, true), (1, true)] {
             assert_eq!(disk.must_bounce(&buffer.bytes()[from..from + 4096]), bounces && disk.is_direct(), "at {from}");
         }
-        std::fs::remove_file(path).unwrap();
     }
 
     #[test]
     fn zeroes_and_discards_free_space() {
         let path = scratch("punch", 8 << 20);
         let disk = FileDisk::open(&path, &OpenOptions::default()).unwrap();
-        disk.write_at(&vec![1; 8 << 20], 0, Durability::Forced).unwrap();
+        disk.write_at(&vec![1; 8 << 20], 0, Durability::Fua).unwrap();
         let full = std::fs::metadata(&path).unwrap().blocks();
         disk.write_zeroes(1 << 20, 2 << 20).unwrap();
         disk.discard(4 << 20, 4 << 20).unwrap();
@@ -452,7 +449,6 @@ mod tests {
         let mut back = vec![9; 4 << 20];
         disk.read_at(&mut back, 0).unwrap();
         assert!(back[..1 << 20].iter().all(|b| *b == 1) && back[1 << 20..3 << 20].iter().all(|b| *b == 0) && back[3 << 20] == 1);
-        std::fs::remove_file(path).unwrap();
     }
 
     /// A LUN that has grown may shrink again, down to the size of the volume.
@@ -465,7 +461,6 @@ mod tests {
             disk.refresh_size(true, needed << 20).unwrap();
             assert_eq!(disk.geometry().size_bytes, found << 20, "LUN {now} MiB, volume {needed} MiB");
         }
-        std::fs::remove_file(path).unwrap();
     }
 
     #[test]
@@ -481,6 +476,5 @@ mod tests {
         assert_eq!(disk.geometry().size_bytes, 8192);
         assert!(disk.write_at(&[0; 4096], 0, Durability::Plain).is_err());
         assert!(matches!(disk.read_at(&mut [0; 4096], 8192), Err(LunError::Usage(_))));
-        std::fs::remove_file(path).unwrap();
     }
 }

@@ -105,7 +105,8 @@ mod tests {
 
     #[test]
     fn stacked_devices_have_the_identifiers_of_their_storage() {
-        let root = std::env::temp_dir().join(format!("luna-identity-{}", std::process::id()));
+        let scratch = tempfile::tempdir().expect("a temporary directory");
+        let root = scratch.path();
         let logical_volume = format!("LVM-{}{}\n", "g".repeat(32), "v".repeat(32));
         for (attribute, content) in [
             ("sda/device/vpd_pg83", PAGE),
@@ -135,6 +136,5 @@ mod tests {
         assert_eq!(of("lv"), [format!("lvm.{}", "v".repeat(32))]);
         assert_eq!(of("nvme0n1"), ["eui.6c756e612d73616e3a61727261792d30", "eui.002538b501020304"]);
         assert!(of("crypt").is_empty() && of("vda").is_empty() && identifiers(&root.join("vda/serial")).is_empty());
-        fs::remove_dir_all(root).expect("the directory");
     }
 }

@@ -77,6 +77,6 @@ pub fn is_ours(dir: &Path) -> bool {
 mod tests {
     #[test]
     fn the_udev_rule_has_the_mark() {
-        assert!(include_str!("../../../tools/11-dm-luna.rules").contains(&format!("ATTR{{loop/sizelimit}}==\"{}\"", super::MARK)));
+        assert!(include_str!("../../../tools/56-dm-luna.rules").contains(&format!("ATTR{{loop/sizelimit}}==\"{}\"", super::MARK)));
     }
 }

@@ -24,6 +24,7 @@ pub mod multipathd;
 pub mod nvme;
 pub(crate) mod passthrough;
 pub(crate) mod path;
+pub mod path_state;
 mod san;
 mod threads;
 pub(crate) mod write_cache;

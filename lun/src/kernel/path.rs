@@ -95,7 +95,7 @@ impl DataQueue for PathQueue {
     }
 
     fn flush(&self, done: WriteDone) {
-        if self.runs_inline(0, Durability::Forced) {
+        if self.runs_inline(0, Durability::Fua) {
             return lane::briefly(|| self.threads.inline.flush(done));
         }
         self.threads.run(move |queue| queue.flush(done));

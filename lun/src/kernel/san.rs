@@ -303,12 +303,12 @@ impl Disk for SanDisk {
 
     fn write_at(&self, buf: &[u8], offset: u64, durability: Durability) -> Result<()> {
         let request = || self.inner.write_at(buf, offset, durability);
-        if durability == Durability::Forced { self.store(request) } else { self.write(request) }
+        if durability == Durability::Fua { self.store(request) } else { self.write(request) }
     }
 
     fn write_vectored_at(&self, bufs: &[&[u8]], offset: u64, durability: Durability) -> Result<()> {
         let request = || self.inner.write_vectored_at(bufs, offset, durability);
-        if durability == Durability::Forced { self.store(request) } else { self.write(request) }
+        if durability == Durability::Fua { self.store(request) } else { self.write(request) }
     }
 
     fn write_and_flush(&self, bufs: &[&[u8]], offset: u64) -> Result<()> {
@@ -417,7 +417,8 @@ mod tests {
     /// Regression test: requests waited forever, and the status promised that they would continue.
     #[test]
     fn requests_do_not_wait_for_a_removed_disk() {
-        let dir = std::env::temp_dir().join(format!("luna-removed-{}", std::process::id()));
+        let scratch = tempfile::tempdir().expect("a temporary directory");
+        let dir = scratch.path();
         let link = dir.join("259:1");
         let requests: [fn(&SanDisk) -> Result<()>; 2] = [|disk| disk.read_at(&mut [0; 4096], 0), |disk| disk.flush()];
         for request in requests {

@@ -226,7 +226,8 @@ fn prepared(stream: Stream) -> Result<Stream> {
 impl Sending {
     fn clear(&mut self) {
         self.batch.clear();
-        (self.first, self.done) = (0, 0);
+        self.first = 0;
+        self.done = 0;
     }
 
     /// Makes one send call. Returns how many requests are now sent completely.
@@ -392,7 +393,7 @@ impl Inner {
             return conn.submit(Pending::Write { offset, payload, force: Force::Doubt, done });
         }
         let Some(line) = &self.line else { return done(Err(error)) };
-        let durability = if force == Force::Nothing { Durability::Plain } else { Durability::Forced };
+        let durability = if force == Force::Nothing { Durability::Plain } else { Durability::Fua };
         line.wait(Refused { offset, data: Arc::unwrap_or_clone(payload), durability, done });
     }
 
@@ -459,7 +460,10 @@ impl Inner {
 impl Receiving {
     /// Discards received bytes. After a break they belong to a reply that will never be complete.
     fn reset(&mut self) {
-        (self.start, self.end, self.need, self.silent_since) = (0, 0, REPLY_BYTES, None);
+        self.start = 0;
+        self.end = 0;
+        self.need = REPLY_BYTES;
+        self.silent_since = None;
     }
 
     /// Time since the last reply, or since the first call after it.
@@ -470,11 +474,13 @@ impl Receiving {
     /// The part of the buffer for the next receive call. Moves a partial reply to the front if it would not fit.
     fn make_room(&mut self) -> std::ops::Range<usize> {
         if self.start == self.end {
-            (self.start, self.end) = (0, 0);
+            self.start = 0;
+            self.end = 0;
         }
         if self.start > 0 && self.start + self.need.max(RECEIVE_CHUNK) > self.buffer.len() {
             self.buffer.bytes_mut().copy_within(self.start..self.end, 0);
-            (self.start, self.end) = (0, self.end - self.start);
+            self.end -= self.start;
+            self.start = 0;
         }
         self.buffer.grow(self.need);
         // Receive exactly the rest of a long reply. Then the next reply starts at the front again, and no bytes must be moved.

@@ -45,7 +45,8 @@ pub(super) struct Call<'a> {
 
 /// Reads a block over a connection that nothing else uses yet. `None`: the server cannot read it.
 pub(super) fn read_first(stream: Stream, block: BlockNo) -> io::Result<(Stream, Option<Block>)> {
-    let (mut conn, mut content) = (Conn::new(stream), Block::zeroed());
+    let mut conn = Conn::new(stream);
+    let mut content = Block::zeroed();
     let call = Call {
         op: "read",
         command: cmd::READ,
@@ -95,7 +96,8 @@ pub(super) fn exchange(conn: &mut Conn, call: &Call<'_>, into: Option<&mut [u8]>
 fn small_read(conn: &mut Conn, into: Option<&mut [u8]>, waits: Waits<'_>) -> io::Result<u32> {
     let Some(buf) = into else { return Ok(0) };
     let mut both = [0; REPLY_BYTES + (64 << 10)];
-    let (mut got, mut want) = (0, REPLY_BYTES + buf.len());
+    let mut got = 0;
+    let mut want = REPLY_BYTES + buf.len();
     let mut error = 0;
     while got < want {
         let before = got;

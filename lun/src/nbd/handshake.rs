@@ -115,7 +115,8 @@ impl<'a> Handshake<'a> {
         data.extend_from_slice(&1u16.to_be_bytes());
         data.extend_from_slice(&info::BLOCK_SIZE.to_be_bytes());
         self.send_option(opt::GO, &data)?;
-        let (mut size_and_flags, mut blocks) = (None, None);
+        let mut size_and_flags = None;
+        let mut blocks = None;
         for _ in 0..REPLIES_MAX {
             let OptionReply { kind, data } = self.read_reply(opt::GO)?;
             match kind {

@@ -53,7 +53,7 @@ impl DataQueue for NbdQueue {
         if let Err(error) = inner.admit(offset, data.len() as u64, true) {
             return done(Err(error));
         }
-        let forced = durability == Durability::Forced;
+        let forced = durability == Durability::Fua;
         let force = if forced && inner.target.forces_at_once() { Force::Flush } else { Force::Nothing };
         let done: WriteDone = if forced && force == Force::Nothing {
             // flush after the write, and complete with the result of the flush
@@ -66,7 +66,7 @@ impl DataQueue for NbdQueue {
             done
         };
         if data.len() > inner.target.geometry.max_io_bytes as usize {
-            let durability = if force == Force::Flush { Durability::Forced } else { Durability::Plain };
+            let durability = if force == Force::Flush { Durability::Fua } else { Durability::Plain };
             return split::write(self, offset, data, inner.target.geometry.max_io_bytes as usize, durability, done);
         }
         let conn = inner.connection();

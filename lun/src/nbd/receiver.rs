@@ -37,7 +37,8 @@ struct Seats<'a>(SmallVec<[Seat<'a>; 4]>);
 
 /// [`crate::DataQueue::poll_completions`] for several queues.
 pub(crate) fn poll<'a>(queues: impl IntoIterator<Item = &'a Inner>, more: &dyn Fn() -> bool) {
-    let (mut seats, mut blocked) = (Seats::of(queues), None);
+    let mut seats = Seats::of(queues);
+    let mut blocked = None;
     for Seat { server, conn, .. } in &seats.0 {
         let unsent = conn.unsent.load(Ordering::SeqCst);
         if unsent > 0 && (unsent >= BATCH || !more()) && conn.pump(&server.target) == Sent::Blocked {
@@ -146,7 +147,8 @@ impl<'a> Seats<'a> {
     /// Receives once from each connection of which this thread is the receiver. True: at least one made progress. Releases the connections
     /// with nothing in flight.
     fn receive(&mut self, wait: bool) -> bool {
-        let (mut progress, mut is_late) = (false, false);
+        let mut progress = false;
+        let mut is_late = false;
         for Seat { server, conn, side: held } in &mut self.0 {
             let Some(side) = held else { continue };
             match server.receive_replies(conn, side, wait) {

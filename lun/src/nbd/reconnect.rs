@@ -147,7 +147,8 @@ impl Target {
     /// Makes another connection. Fails if the export is worse than at open.
     pub(crate) fn connect(&self) -> Result<Stream> {
         self.check()?;
-        let (instance, written) = (self.instance.load(Ordering::SeqCst), self.completed.load(Ordering::SeqCst));
+        let instance = self.instance.load(Ordering::SeqCst);
+        let written = self.completed.load(Ordering::SeqCst);
         let broken = self.broken_sessions.lock().clone();
         let no_export = |error| if self.options.has_own_export { refuse_no_export(error) } else { error };
         let (stream, offer) = dial(&self.spec, &self.what, &self.options, &broken).map_err(no_export)?;
@@ -401,6 +402,11 @@ impl Target {
         LunError::Gone(format!("{}: the connection broke with a write in flight, and this host may not send it again", self.what))
     }
 
+    /// The error for a write that may not be sent again, and whose session the server has ended.
+    pub(crate) fn aborted_error(&self) -> LunError {
+        LunError::Aborted(format!("{}: the connection broke with a write in flight, and the server has ended that write", self.what))
+    }
+
     /// A plain write has completed over `stream`.
     pub(crate) fn note_written(&self, stream: &Stream) {
         // in this order: either this thread sees the new instance, or `follow_token` sees the write
@@ -568,8 +574,8 @@ mod tests {
     /// the instance has changed, and finds nothing unflushed.
     #[test]
     fn a_reply_that_is_read_after_the_loss_counts_as_lost() {
-        let dir = std::env::temp_dir().join(format!("luna-late-reply-{}", std::process::id()));
-        std::fs::create_dir_all(&dir).unwrap();
+        let scratch = tempfile::tempdir().expect("a temporary directory");
+        let dir = scratch.path();
         let mut options = ServeOptions::new(dir.join("disk"), Listen::Unix(dir.join("nbd.sock")));
         (options.create_bytes, options.power_cut_cache) = (Some(1 << 20), Some(1));
         let server = start(options).unwrap();
@@ -581,7 +587,6 @@ mod tests {
             assert_eq!(target.note_flushed(target.flush_mark(), &new).is_err(), is_late);
         }
         drop(server);
-        std::fs::remove_dir_all(dir).unwrap();
     }
 
     /// `nbd-server` is like this by default. Nothing that is written there could ever be made durable.

@@ -22,7 +22,9 @@ impl Redial {
     /// Starts the thread. `broke_at`: when the first connection broke since the last reply; `error`: why the newest one broke.
     pub(crate) fn start(target: &Arc<Target>, broke_at: &mut Option<Instant>, error: io::Error) -> Self {
         let result = Arc::<Mutex<Option<Result<Stream>>>>::default();
-        let (target, slot, mut first) = (Arc::clone(target), Arc::clone(&result), *broke_at);
+        let target = Arc::clone(target);
+        let slot = Arc::clone(&result);
+        let mut first = *broke_at;
         broke_at.get_or_insert_with(Instant::now);
         let job = move || {
             let fresh = target.replace_connection(&mut first, &error);

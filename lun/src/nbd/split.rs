@@ -35,7 +35,9 @@ pub(crate) fn read(queue: &dyn DataQueue, offset: u64, len: u32, max: u32, done:
             if now.left > 0 {
                 return;
             }
-            let (bytes, error, done) = (std::mem::take(&mut now.bytes), now.error.take(), now.done.take());
+            let bytes = std::mem::take(&mut now.bytes);
+            let error = now.error.take();
+            let done = now.done.take();
             drop(now);
             if let Some(done) = done {
                 match error {

@@ -166,6 +166,8 @@ impl NbdDisk {
         let (conn, mut seen) = self.borrow(call.command == cmd::FLUSH)?;
         let mut conn = Some(conn);
         let mut sent_before = false;
+        // Only `luna serve` can end the session of a broken connection, which it does before it accepts the next one.
+        let mut has_only_sessions = true;
         let mut broke_at = None;
         let mut last = io::Error::from(io::ErrorKind::NotConnected);
         let result = loop {
@@ -176,9 +178,11 @@ impl NbdDisk {
                     Err(error) => break Err(error),
                 },
             };
+            has_only_sessions &= live.stream.session != 0;
             if sent_before && matches!(call.command, cmd::WRITE | cmd::TRIM | cmd::WRITE_ZEROES) && !self.target.may_resend() {
                 conn = Some(live);
-                break Err(self.target.resend_error());
+                let is_aborted = has_only_sessions && self.target.gate_error().is_none();
+                break Err(if is_aborted { self.target.aborted_error() } else { self.target.resend_error() });
             }
             if let Err(error) = self.may_go(call, begun, sent_before) {
                 conn = Some(live);
@@ -366,9 +370,10 @@ impl Disk for NbdDisk {
         let total: usize = bufs.iter().map(|part| part.len()).sum();
         self.check(offset, total as u64, true)?;
         let geometry = &self.target.geometry;
-        let forced = durability == Durability::Forced;
+        let forced = durability == Durability::Fua;
         let fua = forced && self.target.forces_at_once();
-        let (flags, then_flush) = (if fua { cmd::FLAG_FUA } else { 0 }, forced && !fua);
+        let flags = if fua { cmd::FLAG_FUA } else { 0 };
+        let then_flush = forced && !fua;
         let send = |parts: &[&[u8]], at: u64| {
             let len = parts.iter().map(|part| part.len() as u32).sum();
             let begun = Instant::now();
@@ -396,7 +401,9 @@ impl Disk for NbdDisk {
         } else if total <= max {
             send(bufs, offset)?;
         } else {
-            let (mut at, mut parts, mut filled) = (offset, Vec::new(), 0);
+            let mut at = offset;
+            let mut parts = Vec::new();
+            let mut filled = 0;
             for buf in bufs {
                 let mut rest = *buf;
                 while !rest.is_empty() {
@@ -454,16 +461,15 @@ mod tests {
     use luna_serve::{Listen, ServeOptions, Server};
 
     /// Runs `work` with a server that accepts `max` connections and answers after 20 ms.
-    fn with_server(name: &str, max: usize, work: impl FnOnce(&Server, &NbdDisk)) {
-        let dir = std::env::temp_dir().join(format!("luna-pool-{}-{name}", std::process::id()));
-        std::fs::create_dir_all(&dir).unwrap();
+    fn with_server(max: usize, work: impl FnOnce(&Server, &NbdDisk)) {
+        let scratch = tempfile::tempdir().expect("a temporary directory");
+        let dir = scratch.path();
         let mut options = ServeOptions::new(dir.join("disk"), Listen::Unix(dir.join("nbd.sock")));
         (options.create_bytes, options.max_connections, options.delay) = (Some(1 << 20), max, Duration::from_millis(20));
         let server = luna_serve::start(options).unwrap();
         let (target, first) = Target::open(&spec_of(&server), &OpenOptions::default()).unwrap();
         work(&server, &NbdDisk::new(Arc::new(target), first).unwrap());
         drop(server);
-        std::fs::remove_dir_all(dir).unwrap();
     }
 
     /// Reads with 32 threads at the same time.
@@ -477,7 +483,7 @@ mod tests {
 
     #[test]
     fn connections_are_added_on_demand_and_closed_when_unused() {
-        with_server("demand", 1024, |server, disk| {
+        with_server(1024, |server, disk| {
             assert_eq!(server.connections(), 1);
             read_at_once(disk);
             assert_eq!(disk.pool.lock().made, POOL);
@@ -497,7 +503,7 @@ mod tests {
     /// All hosts share the limit of the server. A request must not fail because this host cannot have one more connection.
     #[test]
     fn a_server_that_accepts_few_connections_is_used_with_these() {
-        with_server("few", 3, |server, disk| {
+        with_server(3, |server, disk| {
             (0..3).for_each(|_| read_at_once(disk));
             assert!(server.connections() <= 3 && disk.pool.lock().made <= 3);
             assert!(disk.target.check().is_ok() && disk.is_drained());
@@ -507,7 +513,7 @@ mod tests {
     /// ENOSPC is only for what could succeed with more space: hosts wait for it.
     #[test]
     fn requests_behind_the_end_get_the_error_of_the_protocol() {
-        with_server("end", 1024, |_, disk| {
+        with_server(1024, |_, disk| {
             let (mut conn, _) = disk.borrow(false).unwrap();
             let data = [0; 4096];
             let payload: &[&[u8]] = &[&data];
@@ -525,8 +531,8 @@ mod tests {
     /// it would succeed.
     #[test]
     fn a_flush_needs_a_connection_that_is_older_than_the_writes() {
-        let dir = std::env::temp_dir().join(format!("luna-older-{}", std::process::id()));
-        std::fs::create_dir_all(&dir).unwrap();
+        let scratch = tempfile::tempdir().expect("a temporary directory");
+        let dir = scratch.path();
         let socket = dir.join("nbd.sock");
         let spec = crate::LunSpec::NbdUnix { socket: socket.clone(), export: String::new() };
         let start = || std::process::Command::new("nbdkit").args(["-f", "-U"]).arg(&socket).args(["memory", "1M"]).spawn();
@@ -553,6 +559,5 @@ mod tests {
             assert!(flush.join().unwrap().is_err(), "a flush confirms lost data");
         });
         server.kill().and_then(|()| server.wait()).unwrap();
-        std::fs::remove_dir_all(dir).unwrap();
     }
 }

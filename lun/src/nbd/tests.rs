@@ -210,7 +210,7 @@ fn a_server_without_forced_writes_may_restart_between_a_write_and_its_flush() {
         _ => 0,
     });
     let cluster = crate::open(&mock.spec, &OpenOptions { resend_ok: Some(Arc::new(|| false)), ..OpenOptions::default() }).unwrap();
-    let write = || cluster.disk.write_at(&[0; 4096], 0, Durability::Forced);
+    let write = || cluster.disk.write_at(&[0; 4096], 0, Durability::Fua);
     assert!(write().is_err(), "it may be lost");
     assert!(write().is_ok() && write().is_ok());
 }
@@ -218,8 +218,8 @@ fn a_server_without_forced_writes_may_restart_between_a_write_and_its_flush() {
 /// As after `kill -9`, hosts only wait, unless they have unflushed writes.
 #[test]
 fn an_orderly_restart_of_nbdkit_fails_no_forced_write() {
-    let dir = std::env::temp_dir().join(format!("luna-orderly-{}", std::process::id()));
-    std::fs::create_dir_all(&dir).unwrap();
+    let scratch = tempfile::tempdir().expect("a temporary directory");
+    let dir = scratch.path();
     let (socket, file) = (dir.join("nbd.sock"), dir.join("disk"));
     std::fs::File::create(&file).unwrap().set_len(SIZE).unwrap();
     let start = || {
@@ -241,8 +241,8 @@ fn an_orderly_restart_of_nbdkit_fails_no_forced_write() {
                 let (lun, rounds, is_over) = (&lun, &rounds, &is_over);
                 scope.spawn(move || {
                     while !is_over.load(Ordering::SeqCst) {
-                        lun.disk.write_at(&vec![1; 1 << 20], n << 20, Durability::Forced)?;
-                        end(lun, &write(lun, (n + 4) << 20, 1 << 20, Durability::Forced))?;
+                        lun.disk.write_at(&vec![1; 1 << 20], n << 20, Durability::Fua)?;
+                        end(lun, &write(lun, (n + 4) << 20, 1 << 20, Durability::Fua))?;
                         rounds.fetch_add(1, Ordering::SeqCst);
                     }
                     Ok(())
@@ -271,7 +271,6 @@ fn an_orderly_restart_of_nbdkit_fails_no_forced_write() {
     });
     assert!(lun.disk.flush().is_ok());
     server.kill().and_then(|()| server.wait()).unwrap();
-    std::fs::remove_dir_all(dir).unwrap();
 }
 
 /// A write without space waits, plain or forced, until the server has some.
@@ -282,9 +281,9 @@ fn writes_wait_while_a_server_is_full() {
     let mock = Mock::start(move |sent| if matches!(sent, Sent::Request(cmd::WRITE, _)) && full.load(Ordering::SeqCst) { 28 } else { 0 });
     let lun = mock.open().unwrap();
     std::thread::scope(|scope| {
-        let all: Vec<_> = [Durability::Plain, Durability::Forced].map(|durability| write(&lun, 0, 4096, durability)).into();
+        let all: Vec<_> = [Durability::Plain, Durability::Fua].map(|durability| write(&lun, 0, 4096, durability)).into();
         lun.queue.poll_completions(&|| false);
-        let journal = scope.spawn(|| lun.disk.write_at(&[0; 4096], 0, Durability::Forced));
+        let journal = scope.spawn(|| lun.disk.write_at(&[0; 4096], 0, Durability::Fua));
         std::thread::sleep(Duration::from_millis(400));
         let waits = lun.disk.is_full() && !journal.is_finished() && all.iter().all(|answer| answer.try_recv().is_err());
         is_full.store(false, Ordering::SeqCst);
@@ -301,11 +300,8 @@ fn a_cache_that_cannot_be_stored_is_no_lack_of_space() {
         let mock = Mock::start(|sent| if matches!(sent, Sent::Request(cmd::WRITE, cmd::FLAG_FUA)) { 28 } else { 0 });
         let lun = mock.open().unwrap();
         assert!(lun.disk.write_at(&[0; 4096], 4096, Durability::Plain).is_ok());
-        let written = if by_queue {
-            end(&lun, &write(&lun, 0, 4096, Durability::Forced))
-        } else {
-            lun.disk.write_at(&[0; 4096], 0, Durability::Forced)
-        };
+        let written =
+            if by_queue { end(&lun, &write(&lun, 0, 4096, Durability::Fua)) } else { lun.disk.write_at(&[0; 4096], 0, Durability::Fua) };
         assert!(written.is_err_and(|e| !e.is_no_space()));
         assert!(lun.disk.flush().is_err(), "a flush confirms lost data");
     }
@@ -320,10 +316,10 @@ fn writes_to_a_full_server_are_forced_by_a_flush() {
     let lun = mock.open().unwrap();
     let plain = write(&lun, 0, 4096, Durability::Plain);
     lun.queue.poll_completions(&|| false);
-    let forced = write(&lun, 4096, 4096, Durability::Forced);
+    let forced = write(&lun, 4096, 4096, Durability::Fua);
     lun.queue.poll_completions(&|| false);
     std::thread::scope(|scope| {
-        let journal = scope.spawn(|| lun.disk.write_at(&[0; 4096], 8192, Durability::Forced));
+        let journal = scope.spawn(|| lun.disk.write_at(&[0; 4096], 8192, Durability::Fua));
         std::thread::sleep(Duration::from_millis(50));
         is_full.store(false, Ordering::SeqCst);
         assert!(journal.join().unwrap().is_ok() && end(&lun, &plain).is_ok() && end(&lun, &forced).is_ok());
@@ -342,7 +338,7 @@ fn a_late_refusal_repeats_no_write_of_the_cluster() {
     });
     let data = mock.open().unwrap();
     let cluster = crate::open(&mock.spec, &OpenOptions { resend_ok: Some(Arc::new(|| false)), ..OpenOptions::default() }).unwrap();
-    assert!(cluster.disk.write_at(&[0; 4096], 0, Durability::Forced).is_err());
+    assert!(cluster.disk.write_at(&[0; 4096], 0, Durability::Fua).is_err());
     assert!(!mock.sent.lock().contains(&Sent::Request(cmd::WRITE, 0)));
     assert!(data.disk.flush().is_err(), "the refusal may have been that of a flush");
 }

@@ -5,6 +5,7 @@ use super::abort::TargetName;
 use super::order::{Call, Device, PrCommand, PrOutcome};
 use super::paths::{Paths, Report, Survey};
 use super::{Keys, NoReservation, Policy, Reservation};
+use crate::kernel::device::PathsError;
 use crate::kernel::inquiry::KeyList;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -281,7 +282,7 @@ impl Device for OnePath<'_> {
 }
 
 impl Paths for Initiator {
-    fn all(&self) -> Result<Vec<PathBuf>, String> {
+    fn all(&self) -> Result<Vec<PathBuf>, PathsError> {
         Ok((0..self.array.kind.paths()).map(|path| PathBuf::from(path.to_string())).collect())
     }
 

@@ -46,6 +46,23 @@ pub(super) enum Removal {
     Since(Instant),
 }
 
+/// Why a write of the host that is being fenced may still take effect.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RemovalError {
+    #[error("no path to the LUN answers")]
+    NoPath,
+    #[error("this host itself is not registered at the LUN any more")]
+    NotRegistered,
+    /// What the last path has answered.
+    #[error("{0}")]
+    Command(String),
+    #[error(
+        "the LUN rejects new writes of the host, but has not answered PREEMPT AND ABORT for {seconds} s: \
+         an earlier write may still be in flight there; if this persists, restart the target (docs/fencing.md)"
+    )]
+    AbortPending { seconds: u64 },
+}
+
 /// The commands that remove one key.
 pub(super) struct Fence {
     sender: Sender<PrOutcome>,
@@ -66,7 +83,10 @@ impl Default for Fence {
 impl Fence {
     /// Removes the key `victim` over one path, in a thread of its own: a failed path completes only when the kernel gives it up.
     fn start(&mut self, by: Registration<'_>, path: PathBuf, victim: u64) {
-        let (sender, paths, mine, aborts) = (self.sender.clone(), Arc::clone(by.paths), by.key, by.aborts);
+        let sender = self.sender.clone();
+        let paths = Arc::clone(by.paths);
+        let mine = by.key;
+        let aborts = by.aborts;
         let work = move || {
             let outcome = match remove_key(&*paths, &path, (mine, victim), aborts) {
                 // the writes go on, as if another command had removed the key
@@ -96,24 +116,26 @@ impl Fence {
             // `past`: `Claim::take` has already waited for the writes of earlier processes of this machine
             Ok(Removal::Since(_)) if by.past.contains(&victim) => FenceOutcome::Fenced,
             Ok(removal) => removal.wait(by),
-            Err(why) => FenceOutcome::MayStillRun(why),
+            Err(why) => FenceOutcome::MayStillRun(why.to_string()),
         }
     }
 
     /// Tries all paths until the key is removed, or each path had its time. After an error, call it again.
-    pub(super) fn remove(&mut self, by: Registration<'_>, victim: u64) -> Result<Removal, String> {
+    pub(super) fn remove(&mut self, by: Registration<'_>, victim: u64) -> Result<Removal, RemovalError> {
         if self.in_flight == 0
             && let Some(first) = by.paths.all().unwrap_or_default().into_iter().next()
         {
             // Usually any path works. Do not test the paths first, because recovery waits for this.
             self.start(by, first, victim);
         }
-        let (mut why, mut time, mut others) = ("no path to the LUN answers".to_owned(), FIRST_PATH_TIME, None);
+        let mut why = RemovalError::NoPath;
+        let mut time = FIRST_PATH_TIME;
+        let mut others = None;
         while self.key_gone_at.is_none() {
             match self.next_outcome(time) {
                 Some(PrOutcome::Done) => return Ok(Removal::Aborted),
-                Some(PrOutcome::PathFailed(e) | PrOutcome::Refused(e) | PrOutcome::Unsupported(e)) => why = e,
-                Some(PrOutcome::Conflict) => why = "this host itself is not registered at the LUN any more".into(),
+                Some(PrOutcome::PathFailed(e) | PrOutcome::Refused(e) | PrOutcome::Unsupported(e)) => why = RemovalError::Command(e),
+                Some(PrOutcome::Conflict) => why = RemovalError::NotRegistered,
                 Some(PrOutcome::KeyNotFound) => break,
                 None => {}
             }
@@ -130,9 +152,7 @@ impl Fence {
         }
         let gone = self.key_gone_at.ok_or(why)?;
         if self.in_flight > 0 {
-            let what = "the LUN rejects new writes of the host, but has not answered PREEMPT AND ABORT";
-            let advice = "an earlier write may still be in flight there; if this persists, restart the target (docs/san.md)";
-            return Err(format!("{what} for {} s: {advice}", self.begun.elapsed().as_secs()));
+            return Err(RemovalError::AbortPending { seconds: self.begun.elapsed().as_secs() });
         }
         Ok(Removal::Since(gone))
     }

@@ -63,7 +63,7 @@ const UNUSED: u64 = PARKED + 1;
 const DRAIN_TIME: Duration = Duration::from_secs(2);
 
 /// Reads the membership log: whether it still lists this host. An error if the log cannot be read.
-pub type StillListed = Box<dyn Fn() -> std::result::Result<bool, String> + Send + Sync>;
+pub type StillListed = Box<dyn Fn() -> Result<bool> + Send + Sync>;
 
 /// Why the LUN could not be reserved.
 #[derive(Debug, thiserror::Error)]
@@ -283,10 +283,13 @@ impl Reservation {
         // that has also removed the key from the other paths of this host
         let registered = self.register(None).map(drop);
         drop(alone);
-        match removed.and_then(|removal| registered.map(|()| removal)).map(|removal| removal.wait(self.registration())) {
-            Ok(FenceOutcome::Fenced) => self.confirm_on_all_paths(),
-            Ok(outcome) => outcome,
-            Err(why) => FenceOutcome::MayStillRun(why),
+        match (removed, registered) {
+            (Err(error), _) => FenceOutcome::MayStillRun(error.to_string()),
+            (_, Err(error)) => FenceOutcome::MayStillRun(error.to_string()),
+            (Ok(removal), Ok(())) => match removal.wait(self.registration()) {
+                FenceOutcome::Fenced => self.confirm_on_all_paths(),
+                outcome => outcome,
+            },
         }
     }
 

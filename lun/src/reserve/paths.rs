@@ -5,6 +5,7 @@
 use super::abort::TargetName;
 use super::order::{Device, PrCommand, PrOutcome};
 use crate::Claim;
+use crate::kernel::device::PathsError;
 use crate::kernel::inquiry::{self, KeyList};
 use crate::kernel::{device, write_cache};
 use std::fs::File;
@@ -74,7 +75,7 @@ impl Survey {
 /// The paths to one LUN.
 pub(super) trait Paths: Send + Sync {
     /// All of them, also those that are down.
-    fn all(&self) -> Result<Vec<PathBuf>, String>;
+    fn all(&self) -> Result<Vec<PathBuf>, PathsError>;
 
     /// Reads the keys over all paths in parallel, and waits up to `timeout` for the first reply. Changes nothing.
     fn survey(&self, timeout: Duration) -> Survey;
@@ -111,8 +112,8 @@ pub(super) trait Paths: Send + Sync {
 pub(super) struct DevicePaths(pub(super) Arc<Claim>);
 
 impl Paths for DevicePaths {
-    fn all(&self) -> Result<Vec<PathBuf>, String> {
-        device::paths(self.0.path()).map_err(|e| e.to_string())
+    fn all(&self) -> Result<Vec<PathBuf>, PathsError> {
+        device::paths(self.0.path())
     }
 
     fn survey(&self, timeout: Duration) -> Survey {

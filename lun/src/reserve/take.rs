@@ -71,7 +71,7 @@ impl Reservation {
         known: &Keys,
         policy: Policy,
     ) -> Result<Arc<Self>, NoReservation> {
-        paths.all().map_err(NoReservation::Unable)?;
+        paths.all().map_err(|error| NoReservation::Unable(error.to_string()))?;
         // A member that takes another LUN finds its present key in the record. Removing that would fence this host itself.
         let past = known.past.iter().copied().filter(|old| *old != key).collect();
         let reservation = Self::unregistered(device, paths, key, past);
@@ -386,7 +386,7 @@ impl Taker<'_> {
             paths.pause();
         }
         let what = "The LUN is reserved, so this host cannot use another fencing method";
-        let advice = "If this persists, unmount the volume on all hosts, and clear the reservation on each path (docs/troubleshooting.md)";
+        let advice = "If this persists, unmount the volume on all hosts, and clear the reservation on each path (docs/fencing.md)";
         NoReservation::Refused(format!("{why}. {what}. {advice}"))
     }
 }

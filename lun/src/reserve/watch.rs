@@ -19,6 +19,21 @@ const MAX_RESURVEYS: u32 = 3;
 /// How long the periodic check waits for a command on a path that has just replied.
 const TEST_TIME: Duration = Duration::from_secs(10);
 
+/// Why this host could not register its key again.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RegisterError {
+    #[error("cannot register at {}: no path to it accepts the key", .0.display())]
+    Rejected(PathBuf),
+    #[error("no reachable path has the key")]
+    NoWitness,
+    #[error("the path with the key does not reply")]
+    SilentWitness,
+    #[error("{}", reserved_by_others(&.0.display()))]
+    ReservedByOthers(PathBuf),
+    #[error(transparent)]
+    Log(#[from] crate::LunError),
+}
+
 impl Reservation {
     /// Checks that this host is registered on each reachable path and that the LUN is reserved; repairs both. Call it regularly: an array
     /// that has lost its reservations accepts the writes of all hosts, so no error would show it.
@@ -104,22 +119,22 @@ impl Reservation {
 
     /// Registers the key over all reachable paths except `but`, and returns the paths that accepted it. Waits for each command: a
     /// registration that took effect later could undo a fence.
-    pub(super) fn register(&self, but: Option<&Path>) -> Result<Vec<PathBuf>, String> {
+    pub(super) fn register(&self, but: Option<&Path>) -> Result<Vec<PathBuf>, RegisterError> {
         let shown = self.device.display();
         let mut survey = self.survey();
         if survey.has_other_reservation() {
-            return Err(reserved_by_others(&shown));
+            return Err(RegisterError::ReservedByOthers(self.device.clone()));
         }
         let mut accepted: Vec<PathBuf> = but.into_iter().map(Path::to_owned).collect();
         if !survey.lists(self.key) {
             // `but` was the proof that this process is not fenced.
             let first = if but.is_none() { self.register_first_path(&survey) } else { None };
-            accepted.push(first.ok_or_else(|| format!("cannot register at {shown}: no path to it accepts the key"))?);
+            accepted.push(first.ok_or_else(|| RegisterError::Rejected(self.device.clone()))?);
             survey = self.survey();
         }
         self.register_other_paths(&survey, &mut accepted);
         if accepted.is_empty() {
-            return Err(format!("cannot register at {shown}: no path to it accepts the key"));
+            return Err(RegisterError::Rejected(self.device.clone()));
         }
         if let Err(error) = self.paths.enable_flushes(&accepted, false) {
             tracing::error!(lun = %shown, %error, "the kernel sends no flushes on a path, although the LUN has a write cache");
@@ -201,7 +216,7 @@ impl Reservation {
     }
 
     /// Returns the registered paths, or `None` if the membership log no longer lists this host.
-    fn register_as_member(&self, is_listed: &dyn Fn() -> Result<bool, String>) -> Result<Option<Vec<PathBuf>>, String> {
+    fn register_as_member(&self, is_listed: &dyn Fn() -> crate::Result<bool>) -> Result<Option<Vec<PathBuf>>, RegisterError> {
         if is_listed()? {
             let registered = self.register(None)?;
             if is_listed()? {
@@ -215,14 +230,14 @@ impl Reservation {
     /// Like [`Self::register_as_member`], for a program that is not a member, so the log does not list it. A fence removes the key from all
     /// paths. So if one path still has the key, this process was not fenced, and may register on the other paths. If only an unreachable path
     /// has it, the result is unknown.
-    fn register_without_log(&self) -> Result<Option<Vec<PathBuf>>, String> {
+    fn register_without_log(&self) -> Result<Option<Vec<PathBuf>>, RegisterError> {
         let survey = self.paths.survey(SURVEY_TIME);
         if !survey.reports.is_empty() && !survey.lists(self.key) {
             return Ok(None);
         }
-        let witness = survey.paths().into_iter().find(|path| self.has_key(path)).ok_or("no reachable path has the key")?;
+        let witness = survey.paths().into_iter().find(|path| self.has_key(path)).ok_or(RegisterError::NoWitness)?;
         let _ = self.register(Some(&witness));
-        if self.is_registered_as(&witness, self.key).ok_or("the path with the key does not reply")? {
+        if self.is_registered_as(&witness, self.key).ok_or(RegisterError::SilentWitness)? {
             return Ok(Some(vec![witness]));
         }
         self.withdraw_key();

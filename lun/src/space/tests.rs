@@ -108,9 +108,9 @@ fn writes_without_space_stop_no_others() {
     let queue = queue(&(Arc::clone(&thin) as _));
     let ((waits, waited), (done, answers)) = (channel(), channel());
     for n in 0..300 {
-        queue.write(HALF + n * 4096, &[n as u8; 4096], if n % 2 == 0 { Durability::Plain } else { Durability::Forced }, answer(&waits));
+        queue.write(HALF + n * 4096, &[n as u8; 4096], if n % 2 == 0 { Durability::Plain } else { Durability::Fua }, answer(&waits));
     }
-    queue.write(0, &vec![7; 1 << 20], Durability::Forced, answer(&done));
+    queue.write(0, &vec![7; 1 << 20], Durability::Fua, answer(&done));
     assert!(all_ok(&answers, 1));
     let read = done.clone();
     queue.read(
@@ -235,13 +235,13 @@ fn synchronous_writes_wait_only_with_a_lease() {
     assert!(!hasty.is_full());
     assert!(hasty.write_at(&[1; 4096], HALF, Durability::Plain).is_err_and(|e| e.is_no_space()));
     assert!(hasty.is_full(), "the status must say why");
-    assert!(patient.write_at(&[1; 4096], 0, Durability::Forced).is_ok() && !patient.is_full());
+    assert!(patient.write_at(&[1; 4096], 0, Durability::Fua).is_ok() && !patient.is_full());
     std::thread::scope(|scope| {
-        let writer = scope.spawn(|| patient.write_at(&[1; 4096], HALF, Durability::Forced));
+        let writer = scope.spawn(|| patient.write_at(&[1; 4096], HALF, Durability::Fua));
         std::thread::sleep(SHORT);
         let waits = !writer.is_finished() && patient.is_full();
         thin.is_full.store(false, Ordering::SeqCst);
         assert!(waits && writer.join().expect("no panic").is_ok());
     });
-    assert_eq!((&thin.stored.lock()[..], thin.flushes.load(Ordering::SeqCst)), (&[Durability::Forced, Durability::Plain][..], 1));
+    assert_eq!((&thin.stored.lock()[..], thin.flushes.load(Ordering::SeqCst)), (&[Durability::Fua, Durability::Plain][..], 1));
 }

@@ -109,7 +109,7 @@ mod tests {
         span.write(at(0), &[1; BLOCK], Durability::Plain, Box::new(move |result| sender.send(result).expect("the test waits")));
         std::thread::scope(|scope| {
             scope.spawn(|| span.write_at(&[1; BLOCK], at(1), Durability::Plain).expect("write"));
-            scope.spawn(|| span.write_at_once(&[1; BLOCK], at(2), Durability::Forced).expect("write"));
+            scope.spawn(|| span.write_at_once(&[1; BLOCK], at(2), Durability::Fua).expect("write"));
             scope.spawn(|| span.write_vectored_at(&[&[1; BLOCK]], at(3), Durability::Plain).expect("write"));
             scope.spawn(|| span.write_and_flush(&[&[1; BLOCK]], at(4)).expect("write"));
             scope.spawn(|| span.write_zeroes(at(5), at(1)).expect("write"));

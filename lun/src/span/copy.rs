@@ -46,7 +46,8 @@ pub fn copy_with_space(from: &dyn Disk, from_at: u64, to: &dyn Disk, to_at: u64,
 type Zero = fn(&dyn Disk, u64, u64) -> Result<()>;
 
 fn copy_by((from, from_at): (&dyn Disk, u64), (to, to_at): (&dyn Disk, u64), len: usize, zero: Zero) -> Result<Copied> {
-    let (mut copied, mut seen) = (vec![0; len], vec![0; len]);
+    let mut copied = vec![0; len];
+    let mut seen = vec![0; len];
     from.read_at(&mut copied, from_at)?;
     let mut done = Copied::default();
     let mut needs_write = !is_zero(&copied);
@@ -58,7 +59,7 @@ fn copy_by((from, from_at): (&dyn Disk, u64), (to, to_at): (&dyn Disk, u64), len
         needs_write = !is_zero(&seen);
     }
     if needs_write {
-        to.write_at(&copied, to_at, Durability::Forced)?;
+        to.write_at(&copied, to_at, Durability::Fua)?;
         done.bytes += len as u64;
     }
     from.read_at(&mut seen, from_at)?;
@@ -79,8 +80,9 @@ fn copy_by((from, from_at): (&dyn Disk, u64), (to, to_at): (&dyn Disk, u64), len
             done.busy += busy.len() as u64;
             for run in again.chunk_by(|a, b| a + 1 == *b) {
                 let part = range(run);
-                to.write_at(&copied[part.clone()], to_at + part.start as u64, Durability::Forced)?;
-                (done.bytes, done.repeated) = (done.bytes + part.len() as u64, done.repeated + run.len() as u64);
+                to.write_at(&copied[part.clone()], to_at + part.start as u64, Durability::Fua)?;
+                done.bytes += part.len() as u64;
+                done.repeated += run.len() as u64;
             }
             from.read_at(&mut seen[part.clone()], from_at + part.start as u64)?;
             still.extend(again.into_iter().filter(|n| !is_equal(&copied, &seen, *n)));

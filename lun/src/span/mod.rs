@@ -107,13 +107,16 @@ impl Chunk {
 /// Nearly all requests have one part.
 fn chunks(map: &Map, offset: u64, len: u64) -> Result<SmallVec<[Chunk; 1]>> {
     let outside = || LunError::Usage(format!("{len} bytes at byte {offset} lie outside the volume"));
-    let (mut all, mut at, mut left) = (SmallVec::new(), offset, len);
+    let mut all = SmallVec::new();
+    let mut at = offset;
+    let mut left = len;
     while left > 0 {
         let within = at % BLOCK_BYTES;
         let part = map.part(at / BLOCK_BYTES, (within + left).div_ceil(BLOCK_BYTES)).ok_or_else(outside)?;
         let size = (part.blocks * BLOCK_BYTES - within).min(left);
         all.push(Chunk { part, within, len: size as usize });
-        (at, left) = (at + size, left - size);
+        at += size;
+        left -= size;
     }
     Ok(all)
 }
@@ -334,7 +337,7 @@ impl Span {
         }
         drop(era);
         // a disk repeats only one request at a time: it must not confirm a flush after its target has lost the write
-        self.write_vectored_at(bufs, offset, Durability::Forced)?;
+        self.write_vectored_at(bufs, offset, Durability::Fua)?;
         self.flush()
     }
 

@@ -60,7 +60,8 @@ impl Era {
     /// Writes to one place of a chunk that has two. A part could be in one of them alone, and then only the write itself makes them equal. So the
     /// owner does not get it back while it waits for space, and the span gets back the whole.
     fn write_whole(self: &Arc<Self>, place: Place, chunk: Chunk, data: Arc<Vec<u8>>, durability: Durability, done: WriteDone) {
-        let (era, copy) = (Arc::clone(self), Arc::clone(&data));
+        let era = Arc::clone(self);
+        let copy = Arc::clone(&data);
         let end = move |result: Result<()>| match result.map_err(given_back) {
             Err(Ok(_)) => era.write_whole(place, chunk, copy, durability, done),
             Err(Err(error)) if is_recalled(&error) => done(Err(recalled_as_whole(&copy))),
@@ -142,7 +143,9 @@ impl Span {
         for chunk in all {
             let range = start..start + chunk.len;
             start += chunk.len;
-            let (place, part, buffer) = (chunk.part.entry.first, join.part(range.start), Arc::clone(&buffer));
+            let place = chunk.part.entry.first;
+            let part = join.part(range.start);
+            let buffer = Arc::clone(&buffer);
             let copy = move |result: Result<&[u8]>| {
                 part(result.map(|bytes| buffer.lock()[range].copy_from_slice(bytes)));
             };

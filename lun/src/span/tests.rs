@@ -128,7 +128,7 @@ fn a_volume_can_leave_a_full_lun() {
     let blocks = [rig.map.start + 40 * chunk + 5, rig.map.start + 50 * chunk - 1];
     for (n, block) in blocks.into_iter().enumerate() {
         let (sender, data) = (sender.clone(), [n as u8 + 1; 8192]);
-        let durability = if n == 0 { Durability::Plain } else { Durability::Forced };
+        let durability = if n == 0 { Durability::Plain } else { Durability::Fua };
         rig.span.write(block * BLOCK_BYTES, &data, durability, Box::new(move |result| sender.send(result.is_ok()).expect("heard")));
     }
     std::thread::scope(|scope| {
@@ -137,7 +137,7 @@ fn a_volume_can_leave_a_full_lun() {
             .map(|n| {
                 let (span, at) = (Arc::clone(&span), (blocks[0] + 10 + 2 * n) * BLOCK_BYTES);
                 scope.spawn(move || match n {
-                    0 => span.write_at(&[7; 4096], at, Durability::Forced),
+                    0 => span.write_at(&[7; 4096], at, Durability::Fua),
                     1 => span.write_vectored_at(&[&[7; 4096]], at, Durability::Plain),
                     _ => span.write_and_flush(&[&[7; 4096]], at),
                 })
@@ -217,7 +217,7 @@ fn a_request_over_several_parts_is_one_request() {
     let data: Vec<u8> = (0..16384_u32).map(|n| (n / 7) as u8).collect();
     let (sender, done) = channel();
     let written = sender.clone();
-    rig.span.write(at, &data, Durability::Forced, Box::new(move |result| written.send(result.map(|()| Vec::new())).expect("heard")));
+    rig.span.write(at, &data, Durability::Fua, Box::new(move |result| written.send(result.map(|()| Vec::new())).expect("heard")));
     assert!(done.recv().expect("an answer").is_ok());
     rig.span.read(at, 16384, Box::new(move |result| sender.send(result.map(<[u8]>::to_vec)).expect("heard")));
     assert!(done.recv().expect("an answer").expect("memory") == data);

@@ -46,7 +46,8 @@ struct Connection(Arc<Span>);
 impl ClusterDisk {
     /// Uses `disk` until [`Self::change`].
     pub fn new(disk: Arc<Span>, sb: &Superblock) -> Arc<Self> {
-        let (beats, registers) = (sb.beat_start..sb.px_start, sb.px_start..sb.px_start + u64::from(sb.slots));
+        let beats = sb.beat_start..sb.px_start;
+        let registers = sb.px_start..sb.px_start + u64::from(sb.slots);
         Arc::new(Self { disk: Mutex::new(Arc::new(Connection(disk))), beats, unnamed_use: RwLock::default(), registers })
     }
 
@@ -84,6 +85,17 @@ impl ClusterDisk {
     }
 }
 
+/// Why a request of the membership core has failed.
+#[derive(Debug, thiserror::Error)]
+enum BlockError {
+    #[error("the lease expired before the write was sent")]
+    LeaseExpired,
+    #[error("no block of this area can be read")]
+    AllUnreadable,
+    #[error(transparent)]
+    Lun(#[from] luna_lun::LunError),
+}
+
 /// Executes LUN requests of the membership core until the channel closes. Runs on [`LANES`] threads.
 pub fn serve_disk(host: &Arc<Host>, cluster_disk: &ClusterDisk, jobs: &Receiver<DiskJob>) {
     let mut reported = false;
@@ -95,24 +107,24 @@ pub fn serve_disk(host: &Arc<Host>, cluster_disk: &ClusterDisk, jobs: &Receiver<
                 // a host that looks only for its own heartbeat needs no other LUN for that
                 let is_beats = count > 1 && cluster_disk.beats.contains(&start);
                 let from = |buf: &mut [u8], at| if is_beats { disk.read_everywhere(buf, at) } else { disk.read_at(buf, at) };
-                let mut result = read_by(from, start, count);
+                let mut result = read_by(from, start, count).map_err(BlockError::Lun);
                 if result.is_err() && (is_beats || count > 1 && cluster_disk.registers.contains(&start)) {
                     result = read_each(from, start, count);
                 }
-                Input::ReadDone { token, result }
+                Input::ReadDone { token, result: result.map_err(|error| error.to_string()) }
             }
             DiskJob::Write(token, block, bytes, forced) => {
-                let durability = if forced { Durability::Forced } else { Durability::Plain };
+                let durability = if forced { Durability::Fua } else { Durability::Plain };
                 let result = if cluster_disk.registers.contains(&block) {
                     let slot = (block - cluster_disk.registers.start) as Slot;
                     write_register(host, &**disk, &bytes, (block, slot), durability)
                 } else if cluster_disk.beats.contains(&block) {
                     // a host that does not reach all LUNs of the volume must not look alive: others would wait for what it cannot write
-                    disk.write_everywhere(&bytes.0, block * BLOCK_U64, durability).map_err(|e| e.to_string())
+                    disk.write_everywhere(&bytes.0, block * BLOCK_U64, durability).map_err(BlockError::Lun)
                 } else {
-                    disk.write_at(&bytes.0, block * BLOCK_U64, durability).map_err(|e| e.to_string())
+                    disk.write_at(&bytes.0, block * BLOCK_U64, durability).map_err(BlockError::Lun)
                 };
-                Input::WriteDone { token, result }
+                Input::WriteDone { token, result: result.map_err(|error| error.to_string()) }
             }
         };
         let gone = disk.permanent_error();
@@ -133,7 +145,7 @@ fn write_register(
     bytes: &Block,
     (block, slot): (BlockNo, Slot),
     durability: Durability,
-) -> Result<(), String> {
+) -> Result<(), BlockError> {
     let keeps_register = || disk.permanent_error().is_none() && host.inspect(|c, _, _| c.keeps_register(slot));
     let may_repeat = || disk.ends_failed_requests() && keeps_register();
     let mut fails_since = None;
@@ -142,7 +154,7 @@ fn write_register(
             fails_since = None;
             // whatever was sent until now has ended
             if !keeps_register() {
-                return Err("the lease expired before the write was sent".to_owned());
+                return Err(BlockError::LeaseExpired);
             }
         } else if let Err(e) = disk.write_at(&bytes.0, block * BLOCK_U64, durability) {
             // the lease is valid, so heartbeats reach the LUN and only this block fails: give up, so that another host decides instead
@@ -150,7 +162,7 @@ fn write_register(
             // a LUN that has no space, or was away, delays the other hosts, too
             let may_wait = if e.is_over() { keeps_register() } else { now_ms() <= since + REGISTER_MS && may_repeat() };
             if !may_wait {
-                return Err(e.to_string());
+                return Err(e.into());
             }
             tracing::warn!(error = %e, "cannot write the Paxos register of this host; trying again");
         } else {
@@ -161,32 +173,33 @@ fn write_register(
 }
 
 /// Reads `count` blocks from the address `start`.
-pub(crate) fn read(disk: &dyn Disk, start: u64, count: u64) -> Result<Vec<Block>, String> {
+pub(crate) fn read(disk: &dyn Disk, start: u64, count: u64) -> luna_lun::Result<Vec<Block>> {
     read_by(|buf, at| disk.read_at(buf, at), start, count)
 }
 
-fn read_by(from: impl Fn(&mut [u8], u64) -> luna_lun::Result<()>, start: u64, count: u64) -> Result<Vec<Block>, String> {
+fn read_by(from: impl Fn(&mut [u8], u64) -> luna_lun::Result<()>, start: u64, count: u64) -> luna_lun::Result<Vec<Block>> {
     let mut bytes = vec![0; (count * BLOCK_U64) as usize];
-    from(&mut bytes, start * BLOCK_U64).map_err(|e| e.to_string())?;
+    from(&mut bytes, start * BLOCK_U64)?;
     Ok(bytes.chunks_exact(BLOCK_U64 as usize).filter_map(Block::from_slice).collect())
 }
 
 /// Reads the blocks one by one: a bad sector in the area of one slot must not hide those of all others. Fails if too many cannot be read.
-fn read_each(from: impl Fn(&mut [u8], u64) -> luna_lun::Result<()>, start: u64, count: u64) -> Result<Vec<Block>, String> {
-    let (mut blocks, mut unreadable) = (Vec::new(), 0);
+fn read_each(from: impl Fn(&mut [u8], u64) -> luna_lun::Result<()>, start: u64, count: u64) -> Result<Vec<Block>, BlockError> {
+    let mut blocks = Vec::new();
+    let mut unreadable = 0;
     for at in start..start + count {
         match read_by(&from, at, 1) {
             Ok(block) => blocks.extend(block),
             Err(e) => {
                 unreadable += 1;
                 if unreadable > MAX_UNREADABLE || count == 1 {
-                    return Err(e);
+                    return Err(e.into());
                 }
                 blocks.push(UNREADABLE);
             }
         }
     }
-    if unreadable == blocks.len() { Err("no block of this area can be read".into()) } else { Ok(blocks) }
+    if unreadable == blocks.len() { Err(BlockError::AllUnreadable) } else { Ok(blocks) }
 }
 
 #[cfg(test)]

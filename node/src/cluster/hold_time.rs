@@ -77,7 +77,7 @@ pub(crate) struct HoldTimes(BTreeMap<Name, Usage>);
 impl HoldTimes {
     /// Another host needs `wanted`. Returns whether the BAST is delayed. If not, the lock cache must get it now.
     pub(crate) fn delay_bast(&mut self, name: &Name, wanted: Mode, now: Instant) -> bool {
-        // A freeze, for example, must not wait.
+        // A metadata pause, for example, must not wait.
         if !matches!(lock_names::split(name), Some((Class::Inode | Class::Group, _))) {
             return false;
         }
@@ -106,7 +106,8 @@ impl HoldTimes {
         if let Some((thread, before)) = usage.released.take() {
             usage.competes = thread == std::thread::current().id();
             if usage.competes && mode == Mode::Pr && before == Mode::Ex && usage.raised < RAISES {
-                (request.mode, request.noqueue) = (Mode::Ex, false);
+                request.mode = Mode::Ex;
+                request.noqueue = false;
                 usage.raised += 1;
             } else {
                 usage.raised = 0;
@@ -127,14 +128,18 @@ impl HoldTimes {
         }
         // the BAST may still come
         let usage = self.0.entry(*name).or_insert_with(|| Usage::new(now));
-        (usage.competes, usage.is_finished) = (false, true);
+        usage.competes = false;
+        usage.is_finished = true;
         usage.delayed.as_mut().map(|(due, _)| *due = now).is_some()
     }
 
     /// The lock manager granted a request of this host.
     pub(crate) fn granted(&mut self, name: &Name, now: Instant) {
         let Some(usage) = self.0.get_mut(name) else { return };
-        (usage.requested, usage.granted, usage.delayed, usage.releasing) = (false, now, None, None);
+        usage.requested = false;
+        usage.granted = now;
+        usage.delayed = None;
+        usage.releasing = None;
         usage.is_finished = false;
     }
 
@@ -300,7 +305,7 @@ mod tests {
 
     #[test]
     fn a_freeze_is_not_delayed() {
-        let (mut c, name) = (Clock::new(), lock_names::freeze());
+        let (mut c, name) = (Clock::new(), lock_names::metadata_change());
         c.compete(&name);
         assert!(!c.bast(&name));
     }

@@ -7,6 +7,7 @@
 //!
 //! Invariant: outputs are executed in order, under the mutex of the router, and never wait for a disk, another host or another thread.
 
+use crate::cluster::changes::Changes;
 use crate::cluster::hold_time::{HoldTimes, Request};
 pub use crate::cluster::router::{DiskJob, Notice, RouterInput};
 use crate::cluster::router::{Router, RouterOutput};
@@ -30,11 +31,14 @@ pub use luna_lun::boottime_ms as now_ms;
 const MAX_INBOX: usize = 10_000;
 /// Inputs that the network thread processes before it serves the other connections.
 const INPUTS_AT_ONCE: usize = 64;
+/// No tick is skipped for this long after a lock was requested or released.
+const LOCK_ACTIVITY_MS: u64 = 1000;
 
 struct Cores {
     router: Router,
     /// Empty between two steps; kept to reuse its memory.
     outputs: Vec<RouterOutput>,
+    locks_active_until_ms: u64,
 }
 
 /// The router of this host, with its input queue and the places where its outputs go.
@@ -43,6 +47,10 @@ pub struct Host {
     inbox: Mutex<VecDeque<RouterInput>>,
     wake_signal: Condvar,
     must_wake: Mutex<bool>,
+    /// The cores need no tick before this time. Whoever lowers it wakes the router thread.
+    idle_until_ms: AtomicU64,
+    /// Announces new records and views, and any trouble with the lease or a connection.
+    pub(crate) changes: Changes,
     stopping: AtomicBool,
     peers: OnceLock<Arc<Peers>>,
     locks: OnceLock<Arc<LockCache>>,
@@ -62,12 +70,14 @@ pub struct Host {
 impl Host {
     /// A router for this membership core. Other threads process `disk` (`blocks::serve_disk`) and `notices` (`mount::notices`).
     pub fn new(core: cluster::Core, disk: Sender<DiskJob>, notices: Sender<Notice>) -> Arc<Self> {
-        let cores = Cores { router: Router::new(core), outputs: Vec::new() };
+        let cores = Cores { router: Router::new(core), outputs: Vec::new(), locks_active_until_ms: 0 };
         Arc::new(Self {
             cores: Mutex::new(cores),
             inbox: Mutex::default(),
             wake_signal: Condvar::new(),
             must_wake: Mutex::new(false),
+            idle_until_ms: AtomicU64::new(0),
+            changes: Changes::new(),
             stopping: AtomicBool::new(false),
             peers: OnceLock::new(),
             locks: OnceLock::new(),
@@ -152,12 +162,12 @@ impl Host {
         self.inbox.lock().pop_front()
     }
 
-    /// The router thread: sends ticks to the cores at this interval, and processes inputs that were only queued. Returns after
-    /// [`Self::stop`].
+    /// The router thread: sends ticks to the cores at this interval, except for those that an idle host does not need. It also processes inputs
+    /// that were only queued. Returns after [`Self::stop`].
     pub fn run(&self, tick: Duration) {
         let mut next = Instant::now();
         while !self.stopping.load(Ordering::Acquire) {
-            if Instant::now() >= next {
+            if Instant::now() >= next && self.idle_time().is_zero() {
                 next = Instant::now() + tick;
                 self.queue(RouterInput::Cluster(cluster::Input::Tick));
                 self.queue(RouterInput::Dlm(dlm::Input::Tick));
@@ -167,12 +177,28 @@ impl Host {
             }
             self.process_inputs();
             let due = self.deliver_delayed_basts();
+            let idle_time = self.idle_time();
+            let tick_at = next.max(Instant::now() + idle_time);
             let mut flag = self.must_wake.lock();
             if !*flag {
-                self.wake_signal.wait_until(&mut flag, due.map_or(next, |due| due.min(next)));
+                self.wake_signal.wait_until(&mut flag, due.map_or(tick_at, |due| due.min(tick_at)));
             }
             *flag = false;
         }
+    }
+
+    /// For how long neither the cores nor the links need a tick.
+    fn idle_time(&self) -> Duration {
+        if self.peers.get().is_some_and(|peers| peers.lacks_connection()) {
+            // The mailbox thread must find out when this has lasted too long.
+            self.changes.announce();
+        }
+        if !self.changes.have_settled() {
+            return Duration::ZERO;
+        }
+        let of_cores = Duration::from_millis(self.idle_until_ms.load(Ordering::Acquire).saturating_sub(now_ms()));
+        let of_links = self.peers.get().and_then(|peers| peers.idle_time());
+        of_links.map_or(of_cores, |of_links| of_links.min(of_cores))
     }
 
     /// Gives the lock cache the delayed BASTs that are due. Returns when the next one is due.
@@ -187,6 +213,7 @@ impl Host {
     /// Ends [`Self::run`].
     pub fn stop(&self) {
         self.stopping.store(true, Ordering::Release);
+        self.changes.announce();
         self.wake();
     }
 
@@ -211,7 +238,13 @@ impl Host {
     }
 
     fn apply(&self, c: &mut Cores, i: RouterInput) {
-        c.router.step(now_ms(), i, &mut c.outputs);
+        let now = now_ms();
+        let epoch = c.router.cluster().epoch();
+        let is_link_change = matches!(i, RouterInput::Cluster(cluster::Input::PeerLink { .. }));
+        if matches!(&i, RouterInput::Dlm(input) if !matches!(input, dlm::Input::Tick)) {
+            c.locks_active_until_ms = now + LOCK_ACTIVITY_MS;
+        }
+        c.router.step(now, i, &mut c.outputs);
         // update the gates before any output is executed: the step may have ended this host's lease
         self.gate.open_until(match c.router.cluster().lease_state() {
             cluster::LeaseState::Active { until_ms } => until_ms,
@@ -220,8 +253,17 @@ impl Host {
         self.claim.open_until(c.router.cluster().claim_until().unwrap_or(0));
         self.register.open_until(c.router.cluster().register_until().unwrap_or(0));
         self.newest_failure.store(c.router.newest_failure(), Ordering::Release);
+        let is_peer_change = c.outputs.iter().any(|o| matches!(o, RouterOutput::UpdatePeer(..)));
         for o in c.outputs.drain(..) {
             self.execute(o);
+        }
+        let is_change = is_link_change || is_peer_change || c.router.cluster().epoch() != epoch || !is_steady(&c.router);
+        if is_change {
+            self.changes.announce();
+        }
+        let idle_until_ms = if is_change || now < c.locks_active_until_ms { 0 } else { c.router.cluster().next_wake_ms() };
+        if self.idle_until_ms.swap(idle_until_ms, Ordering::AcqRel) > idle_until_ms {
+            self.wake();
         }
     }
 
@@ -261,7 +303,8 @@ impl Host {
     }
 
     fn to_locks(&self, o: RouterOutput) {
-        let (Some(locks), Some(posix)) = (self.locks.get(), self.posix.get()) else { return };
+        let Some(locks) = self.locks.get() else { return };
+        let Some(posix) = self.posix.get() else { return };
         match o {
             RouterOutput::LocksGranted(name, mode, value) => {
                 self.hold_times.lock().granted(&name, Instant::now());
@@ -305,6 +348,11 @@ impl Host {
         }
         let _ = self.notices.send(n);
     }
+}
+
+/// Whether this host has its lease, and no failed host awaits recovery.
+fn is_steady(router: &Router) -> bool {
+    matches!(router.cluster().lease_state(), cluster::LeaseState::Active { .. }) && router.view().is_some_and(|view| view.dead.is_empty())
 }
 
 impl Events for Host {

@@ -1,9 +1,11 @@
 //! Runs the membership core and the lock manager of this host.
 //!
 //! [`router`] decides where each of their outputs goes, without I/O, and [`host`] executes it. [`blocks`] executes the LUN requests of the
-//! membership core. `hold_time` delays the release of a lock for which hosts compete.
+//! membership core. `hold_time` delays the release of a lock for which hosts compete. `changes` lets background threads sleep
+//! while the cluster is unchanged.
 
 pub mod blocks;
+pub(crate) mod changes;
 mod hold_time;
 pub mod host;
 pub mod router;

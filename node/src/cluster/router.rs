@@ -48,8 +48,8 @@ pub enum DiskJob {
 pub enum Notice {
     /// This host is a member now.
     Joined(Slot, Incarnation),
-    /// This host cannot join; the text says why.
-    Refused(String),
+    /// This host cannot join.
+    Refused(cluster::Refusal),
     /// This host was evicted; the text says why.
     Evicted(String),
     /// This host has left the cluster in order.

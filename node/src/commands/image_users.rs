@@ -7,7 +7,8 @@
 //! Invariant: no answer is needed for correct data. The rollback itself takes the open lock.
 
 use super::attach::detach_if_idle;
-use crate::links::wire::{IMAGE_USERS_MARK, Packet, encode_packet};
+use crate::commands::error::CommandError;
+use crate::links::wire::{IMAGE_USERS_MARK, encode_marked};
 use crate::state::MountState;
 use crate::state::inquiries::ImageUse;
 use luna_control::disks::ImageUsers;
@@ -43,9 +44,9 @@ struct OtherHost {
 }
 
 /// Executes `image-users INODE`. This host keeps an idle attachment of its own, unless `detach_here` is set.
-pub(crate) fn find(mount: &MountState, ino: Ino, detach_here: bool) -> Result<ImageUsers, String> {
-    let fs = mount.fs().ok_or("this host is not a member yet; try again")?;
-    let is_open_elsewhere = || fs.is_open_elsewhere(ino).map_err(|e| format!("cannot find the hosts that use the image: {e}"));
+pub(crate) fn find(mount: &MountState, ino: Ino, detach_here: bool) -> Result<ImageUsers, CommandError> {
+    let fs = mount.fs().ok_or(CommandError::Mounting)?;
+    let is_open_elsewhere = || fs.is_open_elsewhere(ino).map_err(CommandError::ImageUsers);
     let is_open_here = if detach_here { release(mount, fs, ino) == ImageUse::Open } else { fs.volume.is_open(ino) };
     let mut users = ImageUsers { is_open_here, ..ImageUsers::default() };
     if is_open_elsewhere()? == Some(false) {
@@ -120,8 +121,7 @@ fn release(mount: &MountState, fs: &Arc<Fs>, ino: Ino) -> ImageUse {
 }
 
 fn send(mount: &MountState, to: Slot, message: &Message) {
-    let Ok(bytes) = postcard::to_stdvec(message) else { return };
-    mount.peers.send(to, encode_packet(&Packet::Activity([&IMAGE_USERS_MARK[..], &bytes].concat())));
+    mount.peers.send(to, encode_marked(&IMAGE_USERS_MARK, message));
 }
 
 /// Handles a message from another host without blocking. Returns `false` if it is not one of this module.

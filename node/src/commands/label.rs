@@ -6,7 +6,7 @@
 //! Invariant: nothing else changes. No other host changes a superblock meanwhile, because this needs the lock `lock_names::shape`.
 
 use crate::cluster::host::RouterInput;
-use crate::luns::changes::BUSY;
+use crate::luns::error::ChangeError;
 use crate::luns::protect;
 use crate::state::MountState;
 use luna_cluster::{Event, Input};
@@ -24,38 +24,38 @@ use luna_lun::{Disk, Durability};
 const MAX_LABEL_BYTES: usize = 63;
 
 /// Executes the command `label`. Returns the reply.
-pub(crate) fn set(mount: &MountState, label: &str) -> Result<Labeled, String> {
+pub(crate) fn set(mount: &MountState, label: &str) -> Result<Labeled, ChangeError> {
     change(mount, label).map(|()| Labeled { label: label.into() })
 }
 
-fn change(mount: &MountState, label: &str) -> Result<(), String> {
-    let v = mount.volume().ok_or("this host is not a member yet; try again")?;
+fn change(mount: &MountState, label: &str) -> Result<(), ChangeError> {
+    let v = mount.volume().ok_or(ChangeError::Mounting)?;
     if label.len() > MAX_LABEL_BYTES || label.contains(char::is_control) {
-        return Err(format!("a label has up to {MAX_LABEL_BYTES} bytes, and no control characters"));
+        return Err(ChangeError::InvalidLabel { max_bytes: MAX_LABEL_BYTES });
     }
     if mount.options.read_only {
-        return Err("the volume is mounted read-only on this host; use another host".into());
+        return Err(ChangeError::ReadOnly);
     }
-    let _thread = mount.growing.try_lock_for(protect::MAX_UPDATE_TIME).ok_or(BUSY)?;
-    let _cluster = v.locks.hold(&lock_names::shape(), Mode::Ex).map_err(|e| e.to_string())?;
-    let data = mount.data.get().ok_or("this host is not a member yet; try again")?;
+    let _thread = mount.layout_change.try_lock_for(protect::MAX_UPDATE_TIME).ok_or(ChangeError::Busy)?;
+    let _cluster = v.locks.hold(&lock_names::shape(), Mode::Ex)?;
+    let data = mount.data.get().ok_or(ChangeError::Mounting)?;
     let map = data.map();
     if map.as_ref().is_some_and(|map| map.is_moving()) {
-        return Err(BUSY.into());
+        return Err(ChangeError::Busy);
     }
     // an interrupted command may have written only some of the copies
-    copies::make_equal(&*v.disk, &mut |_, _| {}).map_err(|e| e.to_string())?;
-    let (id, _, old) = newest_superblock(&*v.disk).map_err(|e| e.to_string())?;
+    copies::make_equal(&*v.disk, &mut |_, _| {})?;
+    let (id, _, old) = newest_superblock(&*v.disk)?;
     let new = with_label(&old, label);
     if new != old {
-        copies::publish(&*v.disk, &new).map_err(|e| e.to_string())?;
+        copies::publish(&*v.disk, &new)?;
     }
     if let Some(map) = map {
         let has_front = |n: usize| map.front.places().any(|place| usize::from(place.lun) == n);
         for n in map.used_luns().filter(|n| !has_front(*n)) {
-            let lun = data.lun(n).ok_or("a LUN is not open")?;
+            let lun = data.lun(n).ok_or(ChangeError::NotAllOpen)?;
             let _no_freeze = data.pin_for_write();
-            relabel(&*lun.disk, id, label).map_err(|e| format!("{}: {e}; try again", lun.disk.describe()))?;
+            relabel(&*lun.disk, id, label).map_err(|source| ChangeError::Relabel { lun: lun.disk.describe(), source: Box::new(source) })?;
         }
     }
     let event = Event { kind: EVENT_LABEL, value: 0, subject: label.to_owned(), line: "the volume has got another label" };
@@ -72,16 +72,16 @@ fn with_label(sb: &Superblock, label: &str) -> Superblock {
 }
 
 /// Changes the label in the first block of a LUN that does not have the front.
-fn relabel(lun: &dyn Disk, volume: VolumeId, label: &str) -> Result<(), String> {
-    let (id, version, old) = newest_superblock(lun).map_err(|e| e.to_string())?;
+fn relabel(lun: &dyn Disk, volume: VolumeId, label: &str) -> Result<(), ChangeError> {
+    let (id, version, old) = newest_superblock(lun)?;
     if id != volume {
-        return Err("it has another volume".into());
+        return Err(ChangeError::OtherVolume);
     }
     if old.label_text() == label {
         return Ok(());
     }
     let block = with_label(&old, label).seal(id, 0, version + 1);
-    lun.write_at(&block.0, 0, Durability::Forced).and_then(|()| lun.flush()).map_err(|e| e.to_string())
+    Ok(lun.write_at(&block.0, 0, Durability::Fua).and_then(|()| lun.flush())?)
 }
 
 #[cfg(test)]
@@ -94,8 +94,8 @@ mod tests {
 
     #[test]
     fn each_lun_of_a_volume_has_the_new_label() {
-        let dir = std::env::temp_dir().join(format!("luna-label-{}", std::process::id()));
-        std::fs::create_dir_all(&dir).expect("a directory");
+        let scratch = tempfile::tempdir().expect("a temporary directory");
+        let dir = scratch.path();
         let luns = ["a", "b"].map(|name| {
             let path = dir.join(name).display().to_string();
             File::create(&path).and_then(|f| f.set_len(1 << 30)).expect("a file");
@@ -113,6 +113,5 @@ mod tests {
         relabel(&*luns[1].0.disk, [9; 16], "").expect("a write");
         assert_eq!(label(1), "");
         assert!(relabel(&*luns[1].0.disk, [8; 16], "x").is_err(), "another volume");
-        std::fs::remove_dir_all(&dir).expect("the directory");
     }
 }

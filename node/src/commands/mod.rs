@@ -5,9 +5,11 @@
 pub(crate) mod attach;
 pub mod control;
 mod defrag;
+mod error;
 pub(crate) mod freeze;
 mod grow;
 pub(crate) mod image_users;
 mod label;
 pub mod status;
 mod undelete;
+pub(crate) mod writer_reports;

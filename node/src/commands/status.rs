@@ -5,9 +5,10 @@
 //! failed host, `trim` gives the space of free blocks back, and `grow` grows the volume. `attach` and `detach` are for disks that the kernel serves (`attach`). `await-leave` is answered
 //! after the unmount (`departure`).
 //!
-//! Invariant: a freeze ends by itself after its time limit.
+//! Invariant: a metadata pause ends by itself after its time limit.
 
 use crate::cluster::host::now_ms;
+use crate::commands::error::CommandError;
 use crate::commands::undelete;
 use crate::reports::deletions::follow_retention;
 use crate::reports::history::tell;
@@ -18,7 +19,8 @@ use luna_control::command::Command;
 use luna_control::counters::{self, Counters, FileCounters, Times};
 use luna_control::disks::Disks;
 use luna_control::locks::{Contested, ContestedLock, Lock, Locks, Manager};
-use luna_control::reply::{self, Confirmed, Forgotten, Frozen, Thawed, Trimmed};
+use luna_control::reply::{self, Confirmed, Forgotten, MetadataPaused, MetadataResumed, Trimmed};
+use luna_control::state::{FenceState, HostState, Link, MemberState};
 use luna_control::status::{self, Fencing, Journal, Lease, LockCounts, LostHost, Member, Space, Status, Timing};
 use luna_format::cluster::{EVENT_FORGET, RETENTION_KEY, Settings};
 use luna_format::{Incarnation, Slot};
@@ -42,14 +44,14 @@ const SETTING: Duration = Duration::from_secs(8);
 pub(crate) fn answer(mount: &Arc<MountState>, line: &str, client: &UnixStream) -> String {
     let command = match line.parse() {
         Ok(command) => command,
-        Err(error) => return reply::line::<()>(Err(error)),
+        Err(error) => return reply::failure(error),
     };
     match command {
-        Command::Status => reply::line(Ok(status(mount).json_of_daemon())),
-        Command::Locks => reply::line(Ok(locks(mount))),
-        Command::Contested => reply::line(Ok(contested(mount))),
-        Command::Disks => reply::line(Ok(Disks { disks: mount.activity.disks() })),
-        Command::Manager => reply::line(Ok(Manager { manager: mount.host.inspect(|_, d, _| format!("{d:#?}")) })),
+        Command::Status => reply::success(status(mount).json_of_daemon()),
+        Command::Locks => reply::success(locks(mount)),
+        Command::Contested => reply::success(contested(mount)),
+        Command::Disks => reply::success(Disks { disks: mount.activity.disks() }),
+        Command::Manager => reply::success(Manager { manager: mount.host.inspect(|_, d, _| format!("{d:#?}")) }),
         Command::Grow => reply::line(crate::commands::grow::grow(mount)),
         Command::AwaitLeave => {
             // its answers come later
@@ -57,25 +59,25 @@ pub(crate) fn answer(mount: &Arc<MountState>, line: &str, client: &UnixStream) -
             String::new()
         }
         Command::ConfirmDead { slot, accepts_data_loss } => reply::line(confirm_dead(mount, &slot, accepts_data_loss)),
-        Command::Freeze { ms } => reply::line(freeze(mount, Duration::from_millis(ms), client)),
+        Command::PauseMetadata { ms } => reply::line(pause_metadata(mount, Duration::from_millis(ms), client)),
         Command::FreezeVolume { ms } => reply::line(crate::commands::freeze::freeze(mount, Duration::from_millis(ms), client)),
         Command::Sync => reply::line(crate::commands::freeze::sync(mount, client)),
         Command::Set { key, value } => reply::line(set(mount, &key, value)),
         Command::Label(label) => reply::line(crate::commands::label::set(mount, &label)),
         Command::Forget(host) => reply::line(forget(mount, &host)),
         Command::Trim { group, segment } => reply::line(trim(mount, group, segment)),
-        Command::Defrag { ino, offset } => reply::line(crate::commands::defrag::step(mount, |fs| fs.defragment(ino, offset))),
+        Command::Defrag { ino, offset } => {
+            reply::line(crate::commands::defrag::step(mount, |fs| fs.defragmenter().defragment(ino, offset)))
+        }
         Command::DefragInPlace { ino, offset } => {
-            reply::line(crate::commands::defrag::step(mount, |fs| fs.defragment_in_place(ino, offset)))
+            reply::line(crate::commands::defrag::step(mount, |fs| fs.defragmenter().defragment_in_place(ino, offset)))
         }
         Command::DefragPass { ino, changed_bytes } => {
-            reply::line(crate::commands::defrag::step(mount, |fs| fs.defragment_within_budget(ino, changed_bytes)))
+            reply::line(crate::commands::defrag::step(mount, |fs| fs.defragmenter().defragment_within_budget(ino, changed_bytes)))
         }
-        Command::Attach { ino, path, options } => {
-            reply::line(crate::commands::attach::attach(mount, ino, &path, options).map_err(|e| e.to_string()))
-        }
-        Command::Detach(ino) => reply::line(crate::commands::attach::detach(mount, Some(ino)).map_err(|e| e.to_string())),
-        Command::DetachAll => reply::line(crate::commands::attach::detach(mount, None).map_err(|e| e.to_string())),
+        Command::Attach { ino, path, options } => reply::line(crate::commands::attach::attach(mount, ino, &path, options)),
+        Command::Detach(ino) => reply::line(crate::commands::attach::detach(mount, Some(ino))),
+        Command::DetachAll => reply::line(crate::commands::attach::detach(mount, None)),
         Command::ImageUsers { ino, detach_here } => reply::line(crate::commands::image_users::find(mount, ino, detach_here)),
         Command::Retained => reply::line(undelete::list(mount)),
         Command::Undelete { ino, generation, to } => reply::line(undelete::restore(mount, ino, generation, to.as_deref())),
@@ -84,54 +86,51 @@ pub(crate) fn answer(mount: &Arc<MountState>, line: &str, client: &UnixStream) -
     }
 }
 
-/// Freezes the metadata of the volume on all hosts. The freeze ends when the client sends a byte or disconnects, or after `limit`.
-fn freeze(mount: &MountState, limit: Duration, client: &UnixStream) -> Result<Thawed, String> {
-    let Some(fs) = mount.fs() else { return Err("this host is not a member yet; try again".into()) };
-    let frozen = fs.freeze().map_err(|e| format!("cannot freeze the volume: {e}"))?;
+/// Pauses metadata changes on all hosts. The pause ends when the client sends a byte or disconnects, or after `limit`.
+fn pause_metadata(mount: &MountState, limit: Duration, client: &UnixStream) -> Result<MetadataResumed, CommandError> {
+    let Some(fs) = mount.fs() else { return Err(CommandError::Mounting) };
+    let pause = fs.pause_metadata().map_err(CommandError::PauseMetadata)?;
     let begun = Instant::now();
-    let replied =
-        client.set_read_timeout(Some(limit)).is_ok() && (&*client).write_all(reply::line(Ok(Frozen { frozen: true })).as_bytes()).is_ok();
+    let replied = client.set_read_timeout(Some(limit)).is_ok()
+        && (&*client).write_all(reply::success(MetadataPaused { frozen: true }).as_bytes()).is_ok();
     let expired = replied && (&*client).read(&mut [0]).is_err();
-    drop(frozen);
+    drop(pause);
     let ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
     tracing::info!(ms, expired, "metadata was frozen for a check");
-    Ok(Thawed { frozen_ms: ms, expired })
+    Ok(MetadataResumed { frozen_ms: ms, expired })
 }
 
 /// Gives the space of free blocks back to the LUN, for a part of the volume. The reply has the place for the next request.
-fn trim(mount: &MountState, group: u64, segment: u64) -> Result<Trimmed, String> {
-    let Some(volume) = mount.volume() else { return Err("this host is not a member yet; try again".into()) };
+fn trim(mount: &MountState, group: u64, segment: u64) -> Result<Trimmed, CommandError> {
+    let Some(volume) = mount.volume() else { return Err(CommandError::Mounting) };
     if mount.options.read_only {
-        return Err("this host has mounted the volume read-only; use another one".into());
+        return Err(CommandError::ReadOnly);
     }
     if !volume.disk.geometry().can_trim {
-        return Err("the LUN supports no discard, so it keeps its space".into());
+        return Err(CommandError::NoDiscard);
     }
-    let _step = mount.trimming.lock();
+    let _step = mount.maintenance_io.lock();
     if mount.is_leaving() {
-        return Err("the volume is being unmounted; run the command on another host".into());
+        return Err(CommandError::Unmounting);
     }
-    let done = volume.trim((group, segment)).map_err(|e| format!("cannot trim the volume: {e}"))?;
+    let done = volume.trim((group, segment)).map_err(CommandError::Trim)?;
     Ok(Trimmed { bytes: done.bytes, next: done.next, groups: volume.sb().ag_count })
 }
 
 /// The operator confirms that an evicted host is off. The FENCED record then has the method Operator. Refused while a request of the host
 /// may still take effect in the storage: the host is off, but its write would replace newer data.
-fn confirm_dead(mount: &MountState, slot: &str, accepts_data_loss: bool) -> Result<Confirmed, String> {
+fn confirm_dead(mount: &MountState, slot: &str, accepts_data_loss: bool) -> Result<Confirmed, CommandError> {
     let unfenced = |view: Option<&luna_cluster::View>| -> Vec<(Slot, Incarnation)> {
         view.iter().flat_map(|v| &v.dead).filter(|d| !d.fenced).map(|d| (d.slot, d.incarnation)).collect()
     };
     let waiting = mount.host.inspect(|_, _, view| unfenced(view));
     let Some(&(slot, incarnation)) = waiting.iter().find(|(s, _)| s.to_string() == slot.trim()) else {
-        let all: Vec<String> = waiting.iter().map(|(s, i)| format!("slot {s} incarnation {i}")).collect();
-        let text =
-            if all.is_empty() { "no host is waiting to be fenced".to_owned() } else { format!("waiting to be fenced: {}", all.join(", ")) };
-        return Err(format!("the host in slot {slot} is not waiting to be fenced; {text}"));
+        return Err(CommandError::NotWaitingForFence { slot: slot.into(), waiting });
     };
     if let Err(why) = mount.fencer.check_confirmation(slot, incarnation)
         && !accepts_data_loss
     {
-        return Err(why);
+        return Err(why.into());
     }
     tracing::warn!(slot, incarnation, accepts_data_loss, "the operator has confirmed that the failed host is powered off");
     // requests that the target received before the host was switched off may take effect for up to D
@@ -161,33 +160,26 @@ fn all_full_luns(mount: &MountState) -> Vec<String> {
 /// A host that is not recovered yet, and what this host's last attempt to fence it has shown.
 fn failed_host(mount: &MountState, d: &luna_cluster::FailedHost, name: &str) -> Member {
     let (fence, error) = match mount.fencer.last_result(d.slot, d.incarnation).filter(|_| !d.fenced) {
-        None => ("", String::new()),
-        Some(Ok(_)) => ("done", String::new()),
+        None => (FenceState::default(), String::new()),
+        Some(Ok(_)) => (FenceState::Done, String::new()),
         Some(Err(failure)) => (failure.parts().0, failure.parts().1.to_owned()),
     };
-    let state = if d.fenced { "fenced" } else { "evicted" };
-    Member {
-        slot: d.slot,
-        name: name.into(),
-        incarnation: d.incarnation,
-        state: state.into(),
-        fence: fence.into(),
-        fence_error: error,
-        ..Member::default()
-    }
+    let state = if d.fenced { MemberState::Fenced } else { MemberState::Evicted };
+    Member { slot: d.slot, name: name.into(), incarnation: d.incarnation, state, fence, fence_error: error, ..Member::default() }
 }
 
 /// All members and failed hosts.
 fn members(mount: &MountState) -> Vec<Member> {
     let me = mount.member_id.get().copied();
     mount.host.inspect(|c, _, view| {
-        let (said, longest) = (c.member_reports(), c.timing().act_ms());
+        let said = c.member_reports();
+        let longest = c.timing().act_ms();
         let member = |m: &luna_cluster::Member| {
             let own = me == Some((m.slot, m.incarnation));
             let link = match mount.peers.is_up(m.slot) {
-                _ if own => "self",
-                true => "tcp",
-                false => "lun",
+                _ if own => Link::Own,
+                true => Link::Tcp,
+                false => Link::Lun,
             };
             let version = if own { Some(VERSION.to_owned()) } else { mount.activity.version(m.slot, m.incarnation) };
             let commit = if own { Some(mount.options.commit.to_owned()) } else { mount.activity.commit(m.slot, m.incarnation) };
@@ -195,21 +187,22 @@ fn members(mount: &MountState) -> Vec<Member> {
                 slot: m.slot,
                 name: m.name.clone(),
                 incarnation: m.incarnation,
-                state: "member".into(),
+                state: MemberState::Member,
                 // it cannot reach the LUN, or has failed and will be evicted soon
                 silent: !own && c.known_silence_ms(m.slot) > longest,
                 addr: m.addresses.join(" "),
                 beat_age_ms: c.beat_age_ms(m.slot, now_ms()),
-                link: link.into(),
+                link: link.clone(),
                 level: said.iter().find(|s| s.0 == m.name).map(|s| s.2),
                 version,
                 commit,
                 link_down_ms: Some(if own { 0 } else { mount.peers.down_ms(m.slot) }),
+                paths: if link == Link::Lun { Vec::new() } else { mount.activity.lun_paths(m.slot, m.incarnation) },
                 link_loses: mount.peers.is_barred(m.slot),
                 data_waits: if own {
                     Some(has_waiting_data(mount))
                 } else {
-                    mount.activity.data_waits(m.slot, m.incarnation, link == "tcp")
+                    mount.activity.data_waits(m.slot, m.incarnation, link == Link::Tcp)
                 },
                 ..Member::default()
             }
@@ -225,16 +218,18 @@ fn status(mount: &MountState) -> Status {
     let (epoch, leader, gate, lost) = mount.host.inspect(|c, _, _| (c.epoch(), c.coordinator(), c.lease_state(), c.lost_hosts()));
     let lost = lost.into_iter().map(|(name, at_ms)| LostHost { name, at_ms }).collect();
     let (state, margin_ms) = match gate {
-        luna_cluster::LeaseState::Active { until_ms } => ("member", until_ms as i64 - now_ms() as i64),
-        luna_cluster::LeaseState::Paused => ("paused", 0),
-        luna_cluster::LeaseState::Evicted => ("withdrawn", 0),
+        luna_cluster::LeaseState::Active { until_ms } => (HostState::Member, until_ms as i64 - now_ms() as i64),
+        luna_cluster::LeaseState::Paused => (HostState::Paused, 0),
+        luna_cluster::LeaseState::Evicted => (HostState::Withdrawn, 0),
     };
-    let (sb, luns) = (&mount.sb, luns(mount));
-    let (id, label) = (hex(&mount.volume_id), mount.label.text(sb));
+    let sb = &mount.sb;
+    let luns = luns(mount);
+    let id = hex(&mount.volume_id);
+    let label = mount.label.text(sb);
     let mut out = Status {
         volume: status::Volume { id, label, lun: luns.join(" + "), luns, slots: sb.slots, more_bytes: 0 },
         slot: mount.member_id.get().map(|m| m.0),
-        state: state.into(),
+        state,
         version: VERSION.into(),
         commit: mount.options.commit.into(),
         epoch,
@@ -270,13 +265,14 @@ fn add_volume(mount: &MountState, v: &luna_fs::Volume, out: &mut Status) {
     let j = v.journal.stats();
     let (blocks, dirty) = v.meta_counts();
     let space = v.available();
-    let (volume, lun) = (v.sb(), v.disk.geometry().size_bytes);
+    let volume = v.sb();
+    let lun = v.disk.geometry().size_bytes;
     out.volume.more_bytes = luna_format::geometry::gain_bytes(&volume, lun);
     out.damage = v.journal.has_met_damage();
     out.space = Some(Space {
         total_bytes: space.blocks * 4096,
         free_bytes: space.free * 4096,
-        retained_bytes: v.retained_blocks() * 4096,
+        retained_bytes: v.retention().retained_blocks() * 4096,
         metadata_free_bytes: Some(space.metadata_room() * 4096),
     });
     out.journal = Some(Journal { total_blocks: j.ring_blocks, used_blocks: j.used_blocks, sequence: v.journal.running() });
@@ -295,13 +291,13 @@ fn by_name(mount: &MountState) -> status::Settings {
 }
 
 /// Changes a setting of the volume for all hosts, and waits until this host has read it.
-fn set(mount: &MountState, key: &str, value: u32) -> Result<status::Settings, String> {
+fn set(mount: &MountState, key: &str, value: u32) -> Result<status::Settings, CommandError> {
     if key == "level" {
         let all = mount.host.inspect(|c, _, _| c.member_reports());
         let old: Vec<String> = all.iter().filter(|m| m.2 < value).map(|m| format!("{} ({})", m.0, m.2)).collect();
         if !old.is_empty() {
             let hosts = old.join(", ");
-            return Err(format!("these hosts are too old for level {value}: {hosts}; install a newer Luna there first"));
+            return Err(CommandError::HostsTooOld { value, hosts });
         }
         let now = mount.host.inspect(|c, _, _| c.settings().level).max(1);
         // it is never lowered, because files may use it; what the caller wants to allow is allowed
@@ -315,11 +311,11 @@ fn set(mount: &MountState, key: &str, value: u32) -> Result<status::Settings, St
         RETENTION_KEY
     } else {
         let valid = Settings::KEYS.iter().map(|k| k.0).find(|k| *k == key && settings().set(k, u64::from(value)));
-        valid.ok_or_else(|| format!("invalid setting '{key} {value}'"))?
+        valid.ok_or_else(|| CommandError::InvalidSetting { key: key.into(), value })?
     };
     mount.host.post(crate::cluster::host::RouterInput::Cluster(luna_cluster::Input::Set { key, value }));
     if !is_soon(&|| by_name(mount).get(key) == Some(&json!(value))) {
-        return Err("the setting was not stored in time; it may still take effect: check it later with 'luna tune'".into());
+        return Err(CommandError::SettingTimeout);
     }
     follow_retention(mount);
     Ok(by_name(mount))
@@ -338,16 +334,15 @@ fn is_soon(is_done: &dyn Fn() -> bool) -> bool {
 }
 
 /// An administrator knows that a failed host will not return: no host mentions it any more.
-fn forget(mount: &MountState, host: &str) -> Result<Forgotten, String> {
+fn forget(mount: &MountState, host: &str) -> Result<Forgotten, CommandError> {
     let lost = || mount.host.inspect(|c, _, _| c.lost_hosts()).into_iter().map(|(name, _)| name).collect::<Vec<_>>();
     let known = lost();
     if !known.iter().any(|name| name == host) {
-        let others = if known.is_empty() { "no host is missing".into() } else { format!("missing: {}", known.join(", ")) };
-        return Err(format!("'{host}' is not a failed host that is still missing; {others}"));
+        return Err(CommandError::NotMissing { host: host.into(), missing: known });
     }
     tell(mount, EVENT_FORGET, 0, host, "a failed host will not return");
     if !is_soon(&|| !lost().iter().any(|name| name == host)) {
-        return Err("this could not be stored in time; it may still take effect: see 'luna status'".into());
+        return Err(CommandError::ForgetTimeout);
     }
     Ok(Forgotten { forgotten: host.into() })
 }
@@ -367,7 +362,8 @@ fn times(mount: &MountState, v: &luna_fs::Volume) -> Times {
         let sum = l.sum();
         Some(counters::Latency { count: sum.count(), nanos: sum.nanos, buckets: sum.buckets.to_vec() })
     };
-    let (lun, transfers) = (mount.host.gate().times(), mount.fs().map(|fs| fs.transfer_times()));
+    let lun = mount.host.gate().times();
+    let transfers = mount.fs().map(|fs| fs.transfer_times());
     Times {
         read: transfers.and_then(|t| shown(&t.read)),
         write: transfers.and_then(|t| shown(&t.write)),
@@ -385,9 +381,10 @@ fn counters(mount: &MountState, v: &luna_fs::Volume, blocks: usize, dirty: usize
     let p = &mount.peers.counters;
     let (lock_epoch, lock_open, lock_view_ms) = mount.host.inspect(|_, d, _| d.map_or((0, false, 0), luna_dlm::Core::status));
     let files = mount.fs().map(|fs| {
-        let (f, (lane_takeovers, lane_waits)) = (&fs.counters, fs.lanes.counts());
+        let f = &fs.counters;
+        let (lane_takeovers, lane_waits) = fs.lanes.counts();
         let discards = fs.volume.discard_counts();
-        let defrag = fs.defrag_counts();
+        let defrag = fs.defragmenter().counts();
         let cache = fs.cache_use();
         FileCounters {
             io_fast: f.fast.load(Relaxed),
@@ -438,7 +435,7 @@ fn locks(mount: &MountState) -> Locks {
 }
 
 fn lock(l: &luna_dlm::CacheDump) -> Lock {
-    let (class, number) = lock_names::split(&l.name).map_or(("?".to_owned(), 0), |(c, n)| (format!("{c:?}").to_lowercase(), n));
+    let (class, number) = lock_names::split(&l.name).map_or(("?".to_owned(), 0), |(class, number)| (class.label().to_owned(), number));
     Lock { class, number, mode: l.granted.to_string(), live: l.live, waiters: l.waiters, asked_down: l.asked_down, contests: l.contests }
 }
 

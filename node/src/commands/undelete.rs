@@ -1,5 +1,6 @@
 //! The commands of `luna undelete`, and the setting `undelete` of `luna tune`.
 
+use crate::commands::error::CommandError;
 use crate::reports::deletions::follow_retention;
 use crate::state::MountState;
 use crate::state::activity::unix_ms;
@@ -12,41 +13,38 @@ use std::sync::Arc;
 
 const NANOS_PER_MILLI: i64 = 1_000_000;
 
-fn file_system(mount: &MountState) -> Result<&Arc<Fs>, String> {
-    mount.fs().ok_or_else(|| "this host is not a member yet; try again".into())
+fn file_system(mount: &MountState) -> Result<&Arc<Fs>, CommandError> {
+    mount.fs().ok_or(CommandError::Mounting)
 }
 
-fn writable_file_system(mount: &MountState) -> Result<&Arc<Fs>, String> {
+fn writable_file_system(mount: &MountState) -> Result<&Arc<Fs>, CommandError> {
     if mount.options.read_only {
-        return Err("this host has mounted the volume read-only; use another one".into());
+        return Err(CommandError::ReadOnly);
     }
     if mount.is_leaving() {
-        return Err("the volume is being unmounted; run the command on another host".into());
+        return Err(CommandError::Unmounting);
     }
     file_system(mount)
 }
 
 /// Fails unless the volume can retain images for this long.
-pub(super) fn check_setting(mount: &MountState, seconds: u32) -> Result<(), String> {
+pub(super) fn check_setting(mount: &MountState, seconds: u32) -> Result<(), CommandError> {
     let level = mount.host.inspect(|c, _, _| c.settings().level).max(1);
     if seconds > 0 && level < RETENTION_LEVEL {
         let dir = crate::paste::path(&mount.options.dir);
-        return Err(format!(
-            "undelete needs feature level {RETENTION_LEVEL}, but the volume has level {level}; upgrade all hosts, then run 'luna tune {dir} \
-             level={RETENTION_LEVEL}', after which older versions of luna cannot mount it"
-        ));
+        return Err(CommandError::RetentionLevel { level, dir });
     }
     if seconds > MAX_RETENTION_SECONDS {
-        return Err(format!("undelete must be at most {MAX_RETENTION_SECONDS} s"));
+        return Err(CommandError::RetentionTooLong);
     }
     Ok(())
 }
 
-pub(super) fn list(mount: &MountState) -> Result<Retained, String> {
+pub(super) fn list(mount: &MountState) -> Result<Retained, CommandError> {
     let fs = file_system(mount)?;
     follow_retention(mount);
-    let retention = fs.volume.retention_period();
-    let mut found = fs.retained_images().map_err(|error| format!("cannot list the retained images: {error}"))?;
+    let retention = fs.volume.retention().period();
+    let mut found = fs.undelete().list().map_err(CommandError::ListRetained)?;
     let deletion_ns = |image: &luna_fs::mount::RetainedImage| image.note.as_ref().map_or(image.attr.ctime_ns, |note| note.time_ns);
     found.sort_by_key(deletion_ns);
     // A change time in the future does not extend the retention period, so the list must not promise that it does.
@@ -70,15 +68,15 @@ pub(super) fn list(mount: &MountState) -> Result<Retained, String> {
     Ok(Retained { retention_seconds: retention.as_secs(), images: found.iter().map(describe).collect() })
 }
 
-pub(super) fn restore(mount: &MountState, ino: Ino, generation: u64, to: Option<&[u8]>) -> Result<Handled, String> {
-    writable_file_system(mount)?.undelete(ino, generation, to).map_err(|error| error.to_string())?;
+pub(super) fn restore(mount: &MountState, ino: Ino, generation: u64, to: Option<&[u8]>) -> Result<Handled, CommandError> {
+    writable_file_system(mount)?.undelete().restore(ino, generation, to)?;
     tracing::info!(ino, "a retained image was restored");
     Ok(Handled { inode: ino })
 }
 
-pub(super) fn purge(mount: &MountState, ino: Ino, generation: u64) -> Result<Handled, String> {
+pub(super) fn purge(mount: &MountState, ino: Ino, generation: u64) -> Result<Handled, CommandError> {
     // This host must not leave while it discards: a late discard could destroy data of another host.
-    let _discarding = mount.trimming.lock();
-    writable_file_system(mount)?.purge(ino, generation).map_err(|error| error.to_string())?;
+    let _discarding = mount.maintenance_io.lock();
+    writable_file_system(mount)?.undelete().purge(ino, generation)?;
     Ok(Handled { inode: ino })
 }

@@ -71,7 +71,8 @@ pub(crate) fn scan_members(disk: &dyn Disk, volume: VolumeId, sb: &Superblock, m
     let layout = cluster::ClusterLayout::of(volume, sb);
     let log = blocks::read(disk, layout.log_start, layout.log_blocks).map_err(NodeError::Log)?;
     let Some(record) = cluster::newest_record(&layout, &log) else {
-        let (settings, keys) = (Settings::default(), Keys::default());
+        let settings = Settings::default();
+        let keys = Keys::default();
         return Ok(MembershipScan { settings, is_new: true, keys, owners: Vec::new(), without_key: OnceLock::new() });
     };
     let own = host_id(me);
@@ -203,16 +204,19 @@ impl Attachment {
     pub(crate) fn start_watchers(&self, host: &Arc<Host>, disk: &Arc<ClusterDisk>, at: ClusterContext) -> std::io::Result<()> {
         let spawn = |name: &str, work: Box<dyn FnOnce() + Send>| std::thread::Builder::new().name(name.into()).spawn(work).map(drop);
         if let Some(reservation) = &self.reservation {
-            let (h, disk) = (Arc::clone(host), Arc::clone(disk));
+            let h = Arc::clone(host);
+            let disk = Arc::clone(disk);
             reservation.listed_by(Box::new(move || is_listed(&h, &*disk.span(), at)));
             // the volume may leave the LUN before the host stops
-            let (r, h) = (Arc::downgrade(reservation), Arc::clone(host));
+            let r = Arc::downgrade(reservation);
+            let h = Arc::clone(host);
             spawn("luna-registered", Box::new(move || repeat(CHECK, &h, || r.upgrade().into_iter().for_each(|r| r.check()))))?;
         }
         let _ = self.host.set(Arc::clone(host));
         if let Some(watchdog) = &self.watchdog {
             host.post(RouterInput::Cluster(cluster::Input::WatchdogRuns));
-            let (w, h) = (Arc::clone(watchdog), Arc::clone(host));
+            let w = Arc::clone(watchdog);
+            let h = Arc::clone(host);
             let feed = move || {
                 repeat(FEED, &h, || {
                     // also before this host may write anything: joining may take longer than the watchdog's time limit
@@ -229,7 +233,9 @@ impl Attachment {
 
     /// If the volume has never used this LUN, it must not stay reserved for it.
     pub(crate) fn end_if_unused(&self) {
-        if let (None, Some(reservation)) = (self.host.get(), &self.reservation) {
+        if self.host.get().is_none()
+            && let Some(reservation) = &self.reservation
+        {
             reservation.may_end_if_new();
         }
     }
@@ -296,7 +302,7 @@ fn without_reservation(
 }
 
 /// Whether the log on the LUN lists this host as a member. Also true before it has joined.
-fn is_listed(host: &Host, disk: &dyn Disk, at: ClusterContext) -> Result<bool, String> {
+fn is_listed(host: &Host, disk: &dyn Disk, at: ClusterContext) -> luna_lun::Result<bool> {
     // check this before reading the log: if the host joins after the read, the log cannot list it yet
     let has_joined = host.inspect(|c, _, _| c.me()).is_some();
     let log = blocks::read(disk, at.layout.log_start, at.layout.log_blocks)?;
@@ -312,7 +318,7 @@ fn repeat(interval: Duration, host: &Host, work: impl Fn()) {
             work();
             next = now_ms() + interval.as_millis() as u64;
         }
-        std::thread::sleep(TICK);
+        host.changes.pause_at_most(TICK, Duration::from_millis(next.saturating_sub(now_ms())));
     }
 }
 

@@ -8,6 +8,7 @@ use crate::cluster::host::Host;
 use crate::devices::claim::{Attachment, ClusterContext, MembershipScan};
 use crate::devices::loan::Lender;
 use crate::error::NodeError;
+use crate::fencing::error::TargetError;
 use crate::fencing::fencer;
 use crate::fencing::target::FenceTarget;
 use crate::options::MountOptions;
@@ -121,7 +122,7 @@ impl HeldLun {
         fails_when_full: bool,
     ) -> Result<Lun, NodeError> {
         if self.entered.get().is_none() {
-            let _ = self.entered.set(self.target.enter(slot, incarnation).map_err(NodeError::Fence)?);
+            let _ = self.entered.set(self.target.enter(slot, incarnation).map_err(|error| NodeError::Fence(error.to_string()))?);
         }
         let (spec, how) = self.named();
         open(options, spec, OpenOptions { gate, fails_when_full, ..how })
@@ -143,7 +144,8 @@ impl HeldLun {
     }
 
     fn unnamed(&self) -> OpenOptions {
-        let (reservation, identity) = (self.attachment.reservation.clone(), Some(Arc::clone(&self.identity)));
+        let reservation = self.attachment.reservation.clone();
+        let identity = Some(Arc::clone(&self.identity));
         OpenOptions { reservation, identity, ..OpenOptions::default() }
     }
 
@@ -296,8 +298,8 @@ impl Drop for ReleaseOnDrop {
 }
 
 impl FenceTarget for HeldLuns {
-    fn enter(&self, _: Slot, _: Incarnation) -> Result<(LunSpec, Option<String>), String> {
-        Err("each LUN is entered on its own".into())
+    fn enter(&self, _: Slot, _: Incarnation) -> Result<(LunSpec, Option<String>), TargetError> {
+        Err(TargetError::SeveralLuns)
     }
 
     fn fence(&self, slot: Slot, incarnation: Incarnation, key: u64) -> FenceOutcome {

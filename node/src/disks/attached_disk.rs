@@ -3,7 +3,7 @@
 //! The direct mapping is revoked, and the guest continues on the loop path, in these cases:
 //! - Another host, or a process on this host, needs a lock stronger than CW on the image.
 //! - This host registers with the LUN again. No write may pass between the registration and the membership check.
-//! - The volume's map changes, or one of the mount's obstacles to kernel bypass appears.
+//! - The volume's map changes, or one of the mount's obstacles to FUSE bypass appears.
 //! - This host was evicted or has withdrawn. The loop path then fails all I/O.
 //!
 //! If the daemon is killed, its cleanup process makes the device fail all I/O. On a SAN, so does the next [`Claim`](luna_lun::Claim) of the LUN
@@ -40,7 +40,7 @@ const MAX_REMOVE_ATTEMPTS: u32 = 4;
 /// Why an image with a QoS limit gets no direct mapping.
 pub(crate) const HAS_LIMIT: &str = "the image has a limit ('luna limit'), which only the daemon can enforce";
 /// Why an image has no direct mapping after [`Outcome::Stalled`].
-const STALLED: &str = "some of its I/O was taking over a second; kernel bypass will be tried again";
+const STALLED: &str = "some of its I/O was taking over a second; FUSE bypass will be tried again";
 /// Why an image with [`Bypass::Nothing`] gets no direct mapping.
 pub(crate) const NO_DM_DELAY: &str = "the kernel lacks the module dm-delay; install it, then detach the image and attach it again";
 

@@ -85,7 +85,7 @@ pub enum AttachError {
     /// An unrelated device has this name.
     #[error("another device is already named {0}; remove it")]
     NameTaken(String),
-    /// The caller requires kernel bypass, which is unavailable for this reason.
+    /// The caller requires FUSE bypass, which is unavailable for this reason.
     #[error("{0}")]
     NoBypass(String),
     /// A concurrent command has detached the image, or is doing so.

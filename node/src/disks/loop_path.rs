@@ -53,7 +53,7 @@ impl LoopPath {
         let mut command = Command::new("/proc/self/exe");
         command.arg0("luna").args([COMMAND, "--"]).arg(backing.dir).args([backing.path, backing.file_system]);
         command.args([backing.ino.to_string(), backing.sector_bytes.to_string()]);
-        let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
+        let child = luna_lun::priority::ordinary(|| command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn());
         let mut child = child.map_err(AttachError::HelperSpawn)?;
         let reply = child.stdout.take().and_then(|stdout| BufReader::new(stdout).lines().next()?.ok());
         let loop_path = Self::from_reply(reply.as_deref().unwrap_or("the helper process for the loop device failed"));

@@ -18,10 +18,11 @@
 
 use crate::cluster::host::{Host, RouterInput, now_ms};
 use crate::fencing::qmp::Exports;
-use crate::fencing::switch_off::{self, POLL, Program, watch};
+use crate::fencing::switch_off::{self, POLL, Program, ProgramError, watch};
 use crate::fencing::target::{FenceTarget, Reserved, Server, volume_name};
 use crate::options::MountOptions;
 use luna_cluster::{FenceMethod, Input, SwitchOff, Timing};
+use luna_control::state::FenceState;
 use luna_format::cluster::{FENCE_LEASE, FENCE_WATCHDOG};
 use luna_format::{Incarnation, Slot, VolumeId};
 use luna_lun::{FenceOutcome, LunSpec, Reservation};
@@ -57,15 +58,24 @@ pub enum FenceFailure {
 }
 
 impl FenceFailure {
-    /// The name of the case in `luna status --json`, the error, and what an administrator can do.
-    pub fn parts(&self) -> (&'static str, &str, &'static str) {
+    /// The state in `luna status --json`, the error, and what an administrator can do.
+    pub fn parts(&self) -> (FenceState, &str, &'static str) {
         match self {
-            Self::MayStillRun(error) => ("may_still_run", error, REPAIR_STORAGE),
-            Self::NoMethod(error) => ("no_method", error, REPAIR_FENCING),
-            Self::Stopped => ("", "this host must not fence it at the moment", "wait"),
-            Self::Settled => ("", "another host has fenced it", "wait"),
+            Self::MayStillRun(error) => (FenceState::MayStillRun, error, REPAIR_STORAGE),
+            Self::NoMethod(error) => (FenceState::NoMethod, error, REPAIR_FENCING),
+            Self::Stopped => (FenceState::default(), "this host must not fence it at the moment", "wait"),
+            Self::Settled => (FenceState::default(), "another host has fenced it", "wait"),
         }
     }
+}
+
+/// Why an operator must not confirm yet that a host is off.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ConfirmationError {
+    #[error("a write from the host in slot {slot} may still be in flight in the storage: {why}; {REPAIR_STORAGE}")]
+    WriteInFlight { slot: Slot, why: String },
+    #[error("fencing the host in slot {slot} has not finished; wait, then do what 'luna status' says on {by}")]
+    Unfinished { slot: Slot, by: String },
 }
 
 /// The result of an attempt to fence a host.
@@ -170,7 +180,8 @@ impl Fencer {
             }
         };
         let capability = *self.capability.get_or_init(|| capability);
-        let (worst_ms, promise) = (self.worst_takeover_ms(capability), capability.promise());
+        let worst_ms = self.worst_takeover_ms(capability);
+        let promise = capability.promise();
         tracing::info!(method = capability.title().1, promise, worst_ms, "fencing method for failed hosts");
         capability
     }
@@ -229,19 +240,17 @@ impl Fencer {
 
     /// Fails if an operator must not confirm that this host is off: one of its requests may take effect later although it is off, or it is
     /// not known yet whether that is so.
-    pub fn check_confirmation(&self, slot: Slot, incarnation: Incarnation) -> Result<(), String> {
+    pub(crate) fn check_confirmation(&self, slot: Slot, incarnation: Incarnation) -> Result<(), ConfirmationError> {
         match self.last_result(slot, incarnation) {
             Some(Ok(_) | Err(FenceFailure::NoMethod(_))) => Ok(()),
-            Some(Err(FenceFailure::MayStillRun(why))) => {
-                Err(format!("a write from the host in slot {slot} may still be in flight in the storage: {why}; {REPAIR_STORAGE}"))
-            }
+            Some(Err(FenceFailure::MayStillRun(why))) => Err(ConfirmationError::WriteInFlight { slot, why }),
             Some(Err(FenceFailure::Settled | FenceFailure::Stopped)) | None => {
                 let by = self.host.inspect(|c, _, view| {
                     let is_coordinator = |m: &&luna_cluster::Member| Some(m.slot) == c.coordinator();
                     view.and_then(|v| v.members.iter().find(is_coordinator)).map(|m| m.name.clone())
                 });
                 let by = by.unwrap_or_else(|| "the coordinator".into());
-                Err(format!("fencing the host in slot {slot} has not finished; wait, then do what 'luna status' says on {by}"))
+                Err(ConfirmationError::Unfinished { slot, by })
             }
         }
     }
@@ -311,10 +320,11 @@ impl Fencer {
         }
         let name = self.host.inspect(|c, _, _| c.name_of(slot, incarnation));
         if may == SwitchOff::Now {
-            let failed = |what: String| FenceFailure::NoMethod(format!("fence_cmd {} for slot {slot} ({name}): {what}", program.display()));
+            let failed =
+                |what: ProgramError| FenceFailure::NoMethod(format!("fence_cmd {} for slot {slot} ({name}): {what}", program.display()));
             tracing::warn!(slot, name, program = %program.display(), "powering off the failed host");
             let mut running =
-                Program::start(program, [slot.to_string(), name.clone(), incarnation.to_string()]).map_err(|e| failed(e.to_string()))?;
+                Program::start(program, [slot.to_string(), name.clone(), incarnation.to_string()]).map_err(|e| failed(e.into()))?;
             match watch(&mut running, &ask).map_err(failed)? {
                 None => {
                     // requests that the target received before the host was switched off may take effect for up to D
@@ -350,6 +360,7 @@ impl Fencer {
 mod tests {
     use super::*;
     use crate::cluster::host::DiskJob;
+    use crate::fencing::error::TargetError;
     use luna_cluster::{ClusterLayout, Config, Core};
     use luna_format::Block;
     use luna_format::cluster::{Record, SLOT_EVICTED, SLOT_MEMBER, seal_record};
@@ -364,8 +375,8 @@ mod tests {
     }
 
     impl FenceTarget for FakeTarget {
-        fn enter(&self, _: Slot, _: Incarnation) -> Result<(LunSpec, Option<String>), String> {
-            Err("not used by this test".into())
+        fn enter(&self, _: Slot, _: Incarnation) -> Result<(LunSpec, Option<String>), TargetError> {
+            unreachable!("not used by this test")
         }
 
         fn fence(&self, _: Slot, _: Incarnation, _: u64) -> FenceOutcome {
@@ -457,8 +468,8 @@ mod tests {
     fn the_program_also_runs_if_the_lun_cannot_store_its_keys() {
         struct Forgetful;
         impl FenceTarget for Forgetful {
-            fn enter(&self, _: Slot, _: Incarnation) -> Result<(LunSpec, Option<String>), String> {
-                Err("not used by this test".into())
+            fn enter(&self, _: Slot, _: Incarnation) -> Result<(LunSpec, Option<String>), TargetError> {
+                unreachable!("not used by this test")
             }
 
             fn fence(&self, _: Slot, _: Incarnation, _: u64) -> FenceOutcome {
@@ -501,7 +512,7 @@ mod tests {
             let target = Arc::new(FakeTarget { reply: gone.clone(), excludes_lease: true, is_reserved: false });
             let fencer = Fencer { target, ..fencer(gone.clone(), program, false) };
             assert_eq!(fencer.attempt(1, 1, true).ok(), fenced, "{program:?}");
-            assert_eq!(fencer.check_confirmation(1, 1), Ok(()), "{program:?}: an operator can end it");
+            assert!(fencer.check_confirmation(1, 1).is_ok(), "{program:?}: an operator can end it");
             assert_eq!((fencer.self_test(0, 2), fencer.doubt.lock().is_some()), (FenceCapability::Target, true), "the status tells it");
             fencer.host.stop();
         }

@@ -2,6 +2,7 @@
 //!
 //! [`fencer`] tries them in order: at the [`target`] (also [`qmp`]), then by a program (`switch_off`), then by time.
 
+pub mod error;
 pub mod fencer;
 pub mod qmp;
 mod switch_off;

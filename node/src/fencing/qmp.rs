@@ -7,20 +7,20 @@
 //!
 //! Invariant: [`FenceOutcome::Fenced`] is returned only after all exports of the slot up to this incarnation are deleted.
 
+use crate::fencing::error::{ExportError, TargetError};
 use crate::fencing::target::FenceTarget;
+use luna_control::qmp::{Client, QmpError};
 use luna_format::{Incarnation, Slot};
 use luna_lun::{FenceOutcome, LunSpec};
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockopt};
 use serde_json::{Value, json};
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 /// Time limit for one command, and for the last request of a deleted export.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// Longest line accepted from the daemon.
-const MAX_LINE: u64 = 4 << 20;
 
 /// The exports of one volume at a `qemu-storage-daemon`.
 #[derive(Clone, Debug)]
@@ -45,19 +45,16 @@ impl Exports {
     }
 
     /// Adds the export of an incarnation. It uses the same block node as the export `lun`.
-    fn add(&self, lun: &str, slot: Slot, incarnation: Incarnation) -> Result<(), String> {
-        let mut c = self.start_session(self.connect().map_err(|e| self.unanswered(&e))?)?;
+    fn add(&self, lun: &str, slot: Slot, incarnation: Incarnation) -> Result<(), ExportError> {
+        let mut c = self.start_session(self.connect().map_err(QmpError::from)?)?;
         let all = c.exports()?;
-        let node = find_node(&all, lun).ok_or_else(|| {
-            let name = self.target_name();
-            format!("{name}: no export has the id '{lun}', and several nodes are exported; use the name of the LUN's export also as its id")
-        })?;
+        let node = find_node(&all, lun).ok_or_else(|| ExportError::AmbiguousNode(lun.into()))?;
         let name = self.name(slot, incarnation);
         c.execute("block-export-add", &json!({ "type": "nbd", "id": name, "name": name, "node-name": node, "writable": true })).map(drop)
     }
 
     /// Deletes the exports of the slot up to `incarnation`, and waits until none of their requests is in flight.
-    fn delete(&self, mut c: Connection, slot: Slot, incarnation: Incarnation) -> Result<(), String> {
+    fn delete(&self, mut c: Connection, slot: Slot, incarnation: Incarnation) -> Result<(), ExportError> {
         let of = |id: &str| self.incarnation_of(slot, id).is_some_and(|i| i <= incarnation);
         for export in c.exports()?.iter().filter(|e| of(&e.id)) {
             if !export.shutting_down {
@@ -78,12 +75,8 @@ impl Exports {
         id.strip_prefix(&format!("luna-{}-s{slot}-i", self.volume))?.parse().ok()
     }
 
-    fn unanswered(&self, error: &io::Error) -> String {
-        unanswered(&self.target_name(), error)
-    }
-
-    fn target_name(&self) -> String {
-        format!("qemu-storage-daemon at {}", self.socket.display())
+    fn error(&self, source: ExportError) -> TargetError {
+        TargetError::StorageDaemon { socket: self.socket.clone(), source }
     }
 
     /// Also ends if the daemon accepts no connection: its queue may be full.
@@ -94,27 +87,19 @@ impl Exports {
         Ok(socket.into())
     }
 
-    fn start_session(&self, stream: UnixStream) -> Result<Connection, String> {
-        let (target_name, timeout) = (self.target_name(), self.timeout);
-        let set = stream.set_read_timeout(Some(timeout)).and_then(|()| stream.set_write_timeout(Some(timeout)));
-        set.map_err(|e| format!("{target_name}: {e}"))?;
-        let mut c = Connection { reader: BufReader::new(stream), target_name, timeout, next: 0, deleted: Vec::new() };
-        if c.line()?.get("QMP").is_none() {
-            return Err(format!("{}: not a QMP socket", c.target_name));
-        }
-        c.execute("qmp_capabilities", &json!({}))?;
-        Ok(c)
+    fn start_session(&self, stream: UnixStream) -> Result<Connection, ExportError> {
+        Ok(Connection { client: Client::negotiate(stream, self.timeout)?, timeout: self.timeout, deleted: Vec::new() })
     }
 }
 
 impl FenceTarget for Exports {
     /// Adds the export of this incarnation.
-    fn enter(&self, slot: Slot, incarnation: Incarnation) -> Result<(LunSpec, Option<String>), String> {
+    fn enter(&self, slot: Slot, incarnation: Incarnation) -> Result<(LunSpec, Option<String>), TargetError> {
         let mut spec = self.lun.clone();
         let (LunSpec::Nbd { export, .. } | LunSpec::NbdUnix { export, .. }) = &mut spec else {
-            return Err("fence_qmp needs a LUN that is an NBD export of a qemu-storage-daemon".into());
+            return Err(TargetError::NotNbd);
         };
-        self.add(export, slot, incarnation)?;
+        self.add(export, slot, incarnation).map_err(|source| self.error(source))?;
         *export = self.name(slot, incarnation);
         Ok((spec, None))
     }
@@ -125,11 +110,11 @@ impl FenceTarget for Exports {
         let deleted = match self.connect() {
             Ok(stream) => self.start_session(stream).and_then(|c| self.delete(c, slot, incarnation)),
             Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => {
-                return FenceOutcome::CannotFence(format!("{}: no process listens there ({e})", self.target_name()));
+                return FenceOutcome::CannotFence(self.error(ExportError::NotRunning(e)).to_string());
             }
-            Err(e) => Err(self.unanswered(&e)),
+            Err(e) => Err(QmpError::from(e).into()),
         };
-        deleted.map_or_else(FenceOutcome::MayStillRun, |()| FenceOutcome::Fenced)
+        deleted.map_or_else(|source| FenceOutcome::MayStillRun(self.error(source).to_string()), |()| FenceOutcome::Fenced)
     }
 
     fn excludes_lease(&self) -> bool {
@@ -141,16 +126,6 @@ impl FenceTarget for Exports {
             tracing::warn!(error = e, "cannot delete the NBD export of this host; the next mount in this slot deletes it");
         }
     }
-}
-
-/// The message for an error of the control socket.
-fn unanswered(target_name: &str, error: &io::Error) -> String {
-    let why = if error.kind() == io::ErrorKind::WouldBlock {
-        "no answer; it waits for a request, or another process uses this socket".into()
-    } else {
-        error.to_string()
-    };
-    format!("{target_name}: {why}")
 }
 
 /// The block node of the export with the id `lun`, or the only exported node.
@@ -169,52 +144,23 @@ struct Export {
 }
 
 struct Connection {
-    reader: BufReader<UnixStream>,
-    target_name: String,
+    client: Client,
     timeout: Duration,
-    next: u64,
     /// Ids of the exports whose deletion was reported.
     deleted: Vec<String>,
 }
 
 impl Connection {
-    fn line(&mut self) -> Result<Value, String> {
-        let mut text = String::new();
-        let read = (&mut self.reader).take(MAX_LINE).read_line(&mut text).map_err(|e| unanswered(&self.target_name, &e))?;
-        if read == 0 {
-            return Err(format!("{}: the daemon closed the connection", self.target_name));
-        }
-        serde_json::from_str(&text).map_err(|e| format!("{}: invalid JSON: {e}", self.target_name))
-    }
-
-    fn note(&mut self, v: &Value) {
-        if v["event"] == "BLOCK_EXPORT_DELETED"
-            && let Some(id) = v["data"]["id"].as_str()
-        {
-            self.deleted.push(id.to_owned());
-        }
-    }
-
-    fn execute(&mut self, command: &str, arguments: &Value) -> Result<Value, String> {
-        self.next += 1;
-        let line = format!("{}\n", json!({ "execute": command, "arguments": arguments, "id": self.next }));
-        self.reader.get_mut().write_all(line.as_bytes()).map_err(|e| format!("{}: {command}: {e}", self.target_name))?;
-        let until = Instant::now() + self.timeout;
-        while Instant::now() < until {
-            let v = self.line()?;
-            self.note(&v);
-            if v["id"] != json!(self.next) {
-                continue;
+    fn execute(&mut self, command: &str, arguments: &Value) -> Result<Value, ExportError> {
+        let note_deletion = |event: &Value| {
+            if event["event"] == "BLOCK_EXPORT_DELETED" {
+                self.deleted.extend(event["data"]["id"].as_str().map(str::to_owned));
             }
-            return match v.get("return") {
-                Some(value) => Ok(value.clone()),
-                None => Err(format!("{}: {command}: {}", self.target_name, v["error"]["desc"].as_str().unwrap_or("failed"))),
-            };
-        }
-        Err(format!("{}: no reply to {command} within {} s", self.target_name, self.timeout.as_secs()))
+        };
+        Ok(self.client.execute_with_events(command, arguments, note_deletion)?)
     }
 
-    fn exports(&mut self) -> Result<Vec<Export>, String> {
+    fn exports(&mut self) -> Result<Vec<Export>, ExportError> {
         let all = self.execute("query-block-exports", &json!({}))?;
         let text = |v: &Value| v.as_str().unwrap_or_default().to_owned();
         let one = |v: &Value| Export {
@@ -223,19 +169,19 @@ impl Connection {
             shutting_down: v["shutting-down"].as_bool().unwrap_or(false),
         };
         // an empty list would mean that all exports are deleted
-        let all = all.as_array().ok_or_else(|| format!("{}: the reply to query-block-exports is not a list", self.target_name))?;
+        let all = all.as_array().ok_or(ExportError::NotAList)?;
         Ok(all.iter().map(one).collect())
     }
 
     /// Waits until the export is deleted: by its event, or by the list of exports if the event came before this connection existed.
-    fn wait_deleted(&mut self, id: &str) -> Result<(), String> {
+    fn wait_deleted(&mut self, id: &str) -> Result<(), ExportError> {
         let until = Instant::now() + self.timeout;
         while !self.deleted.iter().any(|d| d == id) {
             if !self.exports()?.iter().any(|e| e.id == id) {
                 return Ok(());
             }
             if Instant::now() >= until {
-                return Err(format!("{}: export {id} still has requests in flight after {} s", self.target_name, self.timeout.as_secs()));
+                return Err(ExportError::InFlight { id: id.into(), timeout: self.timeout });
             }
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -246,6 +192,7 @@ impl Connection {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::io::{BufRead, BufReader, Write};
     use std::os::unix::net::UnixListener;
     use std::path::Path;
     use std::sync::Arc;
@@ -281,8 +228,8 @@ mod tests {
 
     #[test]
     fn an_export_with_a_hanging_request_is_not_fenced() {
-        let dir = std::env::temp_dir().join(format!("luna-qmp-{}", std::process::id()));
-        std::fs::create_dir_all(&dir).unwrap();
+        let scratch = tempfile::tempdir().expect("a temporary directory");
+        let dir = scratch.path();
         let (socket, mute) = (dir.join("qmp"), dir.join("mute"));
         assert!(matches!(exports(&socket).fence(3, 1, 0), FenceOutcome::CannotFence(_)), "no such socket");
         let (listener, _mute) = (UnixListener::bind(&socket).unwrap(), UnixListener::bind(&mute).unwrap());
@@ -301,14 +248,13 @@ mod tests {
         assert!(matches!(&answer, FenceOutcome::MayStillRun(why) if why.contains("not a list")), "{answer:?}");
         hangs.store(false, Ordering::SeqCst);
         assert_eq!(exports(&socket).fence(3, 1, 0), FenceOutcome::Fenced);
-        std::fs::remove_dir_all(&dir).unwrap();
     }
 
     /// Regression test: a daemon that accepted no connection stopped the fencing thread for ever.
     #[test]
     fn a_daemon_that_accepts_nothing_costs_limited_time() {
-        let path = std::env::temp_dir().join(format!("luna-qmp-full-{}", std::process::id()));
-        let _ = std::fs::remove_file(&path);
+        let scratch = tempfile::tempdir().expect("a temporary directory");
+        let path = scratch.path().join("qmp");
         let socket = net::socket(AddressFamily::UNIX, SocketType::STREAM, None).unwrap();
         net::bind(&socket, &SocketAddrUnix::new(&path).unwrap()).unwrap();
         net::listen(&socket, 0).unwrap();
@@ -319,7 +265,6 @@ mod tests {
         drop(socket);
         let answer = exports(&path).fence(3, 1, 0);
         assert!(matches!(&answer, FenceOutcome::CannotFence(why) if why.contains("no process listens")), "{answer:?}");
-        std::fs::remove_file(&path).unwrap();
     }
 
     #[test]

@@ -26,7 +26,7 @@ impl Program {
         use std::os::unix::process::CommandExt;
         let mut command = Command::new("/bin/sh");
         command.args(["-c", WATCHED]).arg(program).args(arguments).process_group(0).stdin(Stdio::piped()).stdout(Stdio::null());
-        command.spawn().map(Self)
+        luna_lun::priority::ordinary(|| command.spawn()).map(Self)
     }
 
     fn status(&mut self) -> std::io::Result<Option<ExitStatus>> {
@@ -42,15 +42,28 @@ impl Drop for Program {
     }
 }
 
+/// Why the program has not switched the host off.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ProgramError {
+    #[error("it cannot be started ({0})")]
+    NotStarted(ExitStatus),
+    #[error("it did not exit within {} s", TIME.as_secs())]
+    Timeout,
+    #[error("{0}")]
+    Failed(ExitStatus),
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+}
+
 /// Waits until the program has switched the host off. If the core changes its answer before that, returns the new one.
-pub(crate) fn watch(running: &mut Program, ask: &dyn Fn() -> SwitchOff) -> Result<Option<SwitchOff>, String> {
+pub(crate) fn watch(running: &mut Program, ask: &dyn Fn() -> SwitchOff) -> Result<Option<SwitchOff>, ProgramError> {
     let begun = Instant::now();
     loop {
-        match running.status().map_err(|e| e.to_string())? {
+        match running.status()? {
             Some(status) if status.success() => return Ok(None),
-            Some(status) if matches!(status.code(), Some(126 | 127)) => return Err(format!("it cannot be started ({status})")),
-            Some(status) => return Err(status.to_string()),
-            None if begun.elapsed() >= TIME => return Err(format!("it did not exit within {} s", TIME.as_secs())),
+            Some(status) if matches!(status.code(), Some(126 | 127)) => return Err(ProgramError::NotStarted(status)),
+            Some(status) => return Err(ProgramError::Failed(status)),
+            None if begun.elapsed() >= TIME => return Err(ProgramError::Timeout),
             None => {}
         }
         let answer = ask();
@@ -68,8 +81,7 @@ mod tests {
 
     /// A program that writes its arguments and the ID of a child that would run for long.
     fn program(name: &str) -> (std::path::PathBuf, std::path::PathBuf) {
-        let dir = std::env::temp_dir().join(format!("luna-switch-off-{}-{name}", std::process::id()));
-        std::fs::create_dir_all(&dir).unwrap();
+        let dir = tempfile::TempDir::with_prefix(format!("luna-switch-off-{name}-")).expect("a temporary directory").keep();
         let (script, out) = (dir.join("program"), dir.join("out"));
         std::fs::write(&script, format!("#!/bin/sh\nsleep 100 &\necho $* $! >{0}.new; mv {0}.new {0}\nwait\n", out.display())).unwrap();
         std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).unwrap();
@@ -83,21 +95,14 @@ mod tests {
 
     /// The arguments that the program got, and the ID of its child.
     fn arguments(out: &Path) -> (String, String) {
-        let begun = Instant::now();
-        while !out.exists() && begun.elapsed() < Duration::from_secs(60) {
-            std::thread::sleep(POLL);
-        }
+        luna_wait::wait_until("the program starts", Duration::from_secs(60), || out.exists()).unwrap();
         let text = std::fs::read_to_string(out).unwrap();
         let (arguments, child) = text.trim().rsplit_once(' ').unwrap();
         (arguments.to_owned(), child.to_owned())
     }
 
     fn ends(pid: &str) -> bool {
-        let begun = Instant::now();
-        while is_alive(pid) && begun.elapsed() < Duration::from_secs(60) {
-            std::thread::sleep(POLL);
-        }
-        !is_alive(pid)
+        luna_wait::wait_until("the process exits", Duration::from_secs(60), || !is_alive(pid)).is_ok()
     }
 
     /// Regression test: the children of a program continued, and the program itself when its result was needed no more.
@@ -108,7 +113,7 @@ mod tests {
         let (arguments, child) = arguments(&out);
         assert_eq!(arguments, "3 host a 7");
         assert!(is_alive(&child));
-        assert_eq!(watch(&mut running, &|| SwitchOff::IsBack), Ok(Some(SwitchOff::IsBack)));
+        assert_eq!(watch(&mut running, &|| SwitchOff::IsBack).unwrap(), Some(SwitchOff::IsBack));
         drop(running);
         assert!(ends(&child), "a child of the program continues");
         std::fs::remove_dir_all(out.parent().unwrap()).unwrap();
@@ -131,7 +136,7 @@ mod tests {
     fn the_exit_status_of_the_program_counts() {
         let run = |program: &str| {
             let mut running = Program::start(Path::new(program), ["3", "a", "7"].map(str::to_owned)).unwrap();
-            watch(&mut running, &|| SwitchOff::Now)
+            watch(&mut running, &|| SwitchOff::Now).map_err(|error| error.to_string())
         };
         assert_eq!(run("/bin/true"), Ok(None));
         assert_eq!(run("/bin/false"), Err("exit status: 1".into()));

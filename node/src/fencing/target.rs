@@ -3,6 +3,7 @@
 //! The trait [`FenceTarget`] has one implementation for each kind of target: `luna serve` and persistent reservations here,
 //! `qemu-storage-daemon` in `qmp`. The other fencing methods, and the order in which they are tried, are in `fencer`.
 
+use crate::fencing::error::TargetError;
 use luna_cluster::FenceMethod;
 use luna_format::{Incarnation, Slot, VolumeId};
 use luna_lun::{FenceOutcome, LunSpec, Reservation};
@@ -12,7 +13,7 @@ use std::time::Duration;
 /// A target that may be able to fence.
 pub trait FenceTarget: Send + Sync {
     /// Called before this host opens the connections of its incarnation. Returns the address of the LUN and the client name to use.
-    fn enter(&self, slot: Slot, incarnation: Incarnation) -> Result<(LunSpec, Option<String>), String>;
+    fn enter(&self, slot: Slot, incarnation: Incarnation) -> Result<(LunSpec, Option<String>), TargetError>;
 
     /// Fences this incarnation of the slot and all earlier ones. `key` is its reservation key. Calling it again is harmless.
     fn fence(&self, slot: Slot, incarnation: Incarnation, key: u64) -> FenceOutcome;
@@ -93,7 +94,7 @@ pub fn volume_name(volume: &VolumeId) -> String {
 }
 
 impl FenceTarget for Server {
-    fn enter(&self, slot: Slot, incarnation: Incarnation) -> Result<(LunSpec, Option<String>), String> {
+    fn enter(&self, slot: Slot, incarnation: Incarnation) -> Result<(LunSpec, Option<String>), TargetError> {
         Ok((self.spec.clone(), Some(format!("{}#{incarnation}", client_name(&self.volume, slot)))))
     }
 
@@ -103,7 +104,7 @@ impl FenceTarget for Server {
 }
 
 impl FenceTarget for Reserved {
-    fn enter(&self, _: Slot, _: Incarnation) -> Result<(LunSpec, Option<String>), String> {
+    fn enter(&self, _: Slot, _: Incarnation) -> Result<(LunSpec, Option<String>), TargetError> {
         Ok((self.spec.clone(), None))
     }
 

@@ -87,7 +87,8 @@ async fn greet(peers: &Arc<Peers>, mut stream: TcpStream, target: &DialTarget) -
         if *key == target.key { Ok(()) } else { Err(wrong()) }
     };
     let session = noise::dial_async(&peers.keys, &mut socket, &mine, check).await?;
-    let (mut theirs, key) = (session.theirs.clone(), session.key);
+    let mut theirs = session.theirs.clone();
+    let key = session.key;
     let (conn, mut incoming) = conn::new(stream, session);
     // the first frame of the peer means that it accepts this host, and contains the last message number that it has received
     match timeout_at(until, incoming.next(MAX_FRAME)).await.map_err(io::Error::from)?? {
@@ -102,7 +103,9 @@ pub(crate) async fn accept(peers: &Arc<Peers>, mut stream: TcpStream) -> Result<
     let until = Instant::now() + HANDSHAKE;
     let mut socket = DeadlineStream::new(&mut stream, until);
     let handshake = noise::hear_async(&peers.keys, &mut socket, take_turn(peers)).await?;
-    let (slot, incarnation, wanted) = (handshake.claim.slot, handshake.claim.incarnation, handshake.claim.to_slot);
+    let slot = handshake.claim.slot;
+    let incarnation = handshake.claim.incarnation;
+    let wanted = handshake.claim.to_slot;
     let me = peers.member_id();
     if question::is_asked(&handshake.claim) && me.0 != NO_SLOT {
         take_turn(peers).await;
@@ -114,7 +117,8 @@ pub(crate) async fn accept(peers: &Arc<Peers>, mut stream: TcpStream) -> Result<
     }
     take_turn(peers).await;
     let session = handshake.answer_async(&mut socket, &hello(peers, slot, peers.received_of(slot, incarnation))).await?;
-    let (theirs, key) = (session.theirs.clone(), session.key);
+    let theirs = session.theirs.clone();
+    let key = session.key;
     let (conn, incoming) = conn::new(stream, session);
     if slot == NO_SLOT {
         return serve_non_member(peers, &conn, incoming).await;
@@ -139,7 +143,8 @@ async fn establish(
     until: Instant,
 ) -> Result<(), Refused> {
     attach(peers, me, &theirs, &key, &conn, until).await.inspect_err(|_| conn.close())?;
-    let (peers, writer) = (Arc::clone(peers), Arc::clone(&conn));
+    let peers = Arc::clone(peers);
+    let writer = Arc::clone(&conn);
     tokio::spawn(async move { writer.write_backlog().await });
     tokio::spawn(async move { peers.read_frames(&theirs, &conn, &mut incoming).await });
     Ok(())

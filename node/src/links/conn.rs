@@ -105,7 +105,8 @@ pub struct Incoming {
 pub fn new(stream: TcpStream, session: SecureSession) -> (Arc<Conn>, Incoming) {
     let (read, write) = stream.into_split();
     let out = Outbox { seal: session.seal, plain: Vec::new(), backlog: Vec::new(), writing: 0, held: false };
-    let (closed, given_up) = (AtomicBool::new(false), AtomicBool::new(false));
+    let closed = AtomicBool::new(false);
+    let given_up = AtomicBool::new(false);
     let conn = Conn { stream: write, out: Mutex::new(out), more: Notify::new(), closed, given_up };
     (Arc::new(conn), Incoming { stream: read, open: session.open, frames: FrameReader::default(), polling: AdaptivePoll::new(POLL_PAUSE) })
 }
@@ -294,7 +295,9 @@ impl Conn {
     /// process there gets no processor time or is stopped. So the machine is off, or this network to it is cut.
     pub fn unanswered_ms(&self) -> Option<u32> {
         let info = nix::sys::socket::getsockopt(self.stream.as_ref(), TcpInfo).ok()?;
-        let (resends, unacked, last_ack_ms) = (info[0].to_ne_bytes()[2], info[6], info[14]);
+        let resends = info[0].to_ne_bytes()[2];
+        let unacked = info[6];
+        let last_ack_ms = info[14];
         (unacked > 0 && resends >= UNANSWERED_RESENDS).then_some(last_ack_ms)
     }
 

@@ -242,10 +242,12 @@ impl<C> Link<C> {
     /// over this connection.
     pub fn attach(&mut self, now: u64, connection: C, received: u64) -> Vec<LinkFrame> {
         self.acked(received);
-        (self.heard_at, self.sent_at) = (now, now);
+        self.heard_at = now;
+        self.sent_at = now;
         self.connections.push(connection);
         if self.progress.oldest.is_some() && self.progress.oldest == self.oldest_unacked() {
-            (self.progress.sent_at, self.progress.resends) = (now, self.progress.resends + 1);
+            self.progress.sent_at = now;
+            self.progress.resends += 1;
         }
         self.unacked_frames()
     }
@@ -255,7 +257,9 @@ impl<C> Link<C> {
         self.connections.retain(|c| !has_ended(c));
         let is_down = self.connections.is_empty();
         if is_down {
-            (self.down_since, self.dial_at, self.is_mute) = (now, now, false);
+            self.down_since = now;
+            self.dial_at = now;
+            self.is_mute = false;
         }
         is_down
     }
@@ -306,11 +310,14 @@ impl<C> Link<C> {
             self.progress = Progress { oldest, sent_at: now, resends: 0 };
         } else if oldest.is_some() && now.saturating_sub(self.progress.sent_at) > RESEND_MS {
             due.is_stalled = self.progress.resends >= MAX_RESENDS;
-            (self.progress.sent_at, self.progress.resends) = (now, self.progress.resends + 1);
+            self.progress.sent_at = now;
+            self.progress.resends += 1;
             due.frames.extend(self.unacked_frames());
         }
         let silent = now.saturating_sub(self.heard_at);
-        (due.is_late, due.is_quiet, due.gives_up) = (silent > LATE_MS, silent > QUIET_MS, silent > SILENCE_MS);
+        due.is_late = silent > LATE_MS;
+        due.is_quiet = silent > QUIET_MS;
+        due.gives_up = silent > SILENCE_MS;
         due
     }
 
@@ -334,7 +341,8 @@ impl<C> Link<C> {
 
     /// An attempt to connect has ended, with or without a connection.
     pub fn dial_ended(&mut self, now: u64) {
-        (self.is_dialing, self.dial_at) = (false, now + REDIAL_MS);
+        self.is_dialing = false;
+        self.dial_at = now + REDIAL_MS;
     }
 
     /// For how long there was no connection; 0: there is one.

@@ -30,7 +30,8 @@ struct HandshakePermit(Arc<HandshakeCounts>, IpAddr);
 impl HandshakePermit {
     fn acquire(handshakes: &Arc<HandshakeCounts>, address: IpAddr) -> Option<Self> {
         let mut counts = handshakes.lock();
-        let (total, same_address) = (counts.values().sum::<u32>(), counts.get(&address).copied().unwrap_or(0));
+        let total = counts.values().sum::<u32>();
+        let same_address = counts.get(&address).copied().unwrap_or(0);
         if total >= MAX_HANDSHAKES || same_address >= MAX_PER_ADDRESS {
             return None;
         }

@@ -52,7 +52,8 @@ impl RingCursor {
     /// Adds the frames of one block. Returns the messages that are complete.
     fn collect(&mut self, me: Slot, head: &MailHead, frames: &[fc::Frame]) -> Vec<Vec<u8>> {
         if self.incarnation != head.incarnation || self.next != head.number {
-            (self.partial, self.skipping) = (Vec::new(), false);
+            self.partial = Vec::new();
+            self.skipping = false;
             self.incarnation = head.incarnation;
         }
         self.next = head.number.saturating_add(1);
@@ -109,15 +110,15 @@ impl Mail {
         Self { disk, sb, volume, me, peers, gate, number: 0, cursors: BTreeMap::new(), written: BTreeMap::new() }
     }
 
-    /// Runs until `stop` is set.
-    pub fn run(mut self, stop: &AtomicBool) {
+    /// Runs until `stop` is set. `pause` sleeps for the given time, or for longer as long as all peers are connected.
+    pub fn run(mut self, stop: &AtomicBool, pause: impl Fn(Duration)) {
         let mut has_failed = false;
         while !stop.load(Ordering::Acquire) {
             let silent = self.peers.silent();
             if silent.is_empty() {
                 self.cursors.clear();
                 self.written.clear();
-                std::thread::sleep(IDLE);
+                pause(IDLE);
                 continue;
             }
             let result = self.round(&silent);
@@ -153,7 +154,8 @@ impl Mail {
             let w = self.written.entry(o.slot).or_default();
             let oldest = o.messages.first().map_or(u64::MAX, |m| m.0);
             if oldest != w.oldest {
-                (w.oldest, w.since) = (oldest, None);
+                w.oldest = oldest;
+                w.since = None;
             }
             let now = Instant::now();
             if w.since.is_none_or(|t| now.duration_since(t) > RESEND) {

@@ -78,7 +78,8 @@ impl Keys {
     }
 
     /// The same keys with other supported wire versions, for tests.
-    pub fn with_wire(self, wire: WireVersions) -> Self {
+    #[cfg(test)]
+    fn with_wire(self, wire: WireVersions) -> Self {
         Self { wire, ..self }
     }
 
@@ -283,7 +284,8 @@ async fn pull(noise: &mut HandshakeState, s: &mut (impl AsyncRead + Unpin)) -> R
     let mut len = [0; 2];
     s.read_exact(&mut len).await?;
     let len = usize::from(u16::from_le_bytes(len));
-    let (mut message, mut payload) = ([0; HANDSHAKE_MAX], [0; HANDSHAKE_MAX]);
+    let mut message = [0; HANDSHAKE_MAX];
+    let mut payload = [0; HANDSHAKE_MAX];
     let Some(message) = message.get_mut(..len) else {
         return Err(Refused::new(Reason::Secret, format!("handshake message too long: {len} bytes")));
     };
@@ -351,7 +353,8 @@ impl Opener {
         if self.raw.len() - self.end < 2 + RECORD_MAX {
             // what is left is less than a record, because `decrypt_next` has returned false
             self.raw.copy_within(self.start..self.end, 0);
-            (self.start, self.end) = (0, self.end - self.start);
+            self.end -= self.start;
+            self.start = 0;
         }
         &mut self.raw[self.end..]
     }
@@ -378,7 +381,8 @@ impl Opener {
         self.nonce += 1;
         self.start += 2 + len;
         if self.start == self.end {
-            (self.start, self.end) = (0, 0);
+            self.start = 0;
+            self.end = 0;
         }
         Ok(true)
     }

@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio::task::yield_now;
 
@@ -242,7 +242,9 @@ impl Peers {
         let frame = p.link.send(self.now(), payload);
         tracing::trace!(slot = to, seq = p.link.sent(), conns = p.link.connections().len(), "send");
         self.counters.sent.fetch_add(1, Ordering::Relaxed);
-        if let (Some(c), Some(frame)) = (p.link.connections().last(), frame) {
+        if let Some(c) = p.link.connections().last()
+            && let Some(frame) = frame
+        {
             send_frame(c, &frame);
         }
     }
@@ -315,13 +317,26 @@ impl Peers {
     }
 
     /// Asks the network thread for the periodic work of the links: acknowledgements, keepalives, new connections. Call it every 20 ms or so.
-    /// While no link has urgent work, the thread is woken only ten times a second.
+    /// While no link has urgent work, the thread is woken only ten times a second, and without peers not at all.
     pub fn tick(&self) {
         let now = self.now();
-        if now >= self.ticked_at.load(Ordering::Relaxed) + IDLE_MS || self.table.lock().values().any(|p| p.link.has_urgent_work()) {
+        let is_due = now >= self.ticked_at.load(Ordering::Relaxed) + IDLE_MS;
+        if self.table.lock().values().any(|p| is_due || p.link.has_urgent_work()) {
             self.ticked_at.store(now, Ordering::Relaxed);
             self.ticked.notify_one();
         }
+    }
+
+    /// For how long [`Self::tick`] may be left out while all peers are connected. That delays only acknowledgements. `None`: there are no peers.
+    pub(crate) fn idle_time(&self) -> Option<Duration> {
+        let due = self.ticked_at.load(Ordering::Relaxed) + IDLE_MS;
+        let has_peers = !self.table.lock().is_empty();
+        has_peers.then(|| Duration::from_millis(due.saturating_sub(self.now())))
+    }
+
+    /// Whether there is a peer without a connection.
+    pub(crate) fn lacks_connection(&self) -> bool {
+        self.table.lock().values().any(|p| p.link.connections().is_empty())
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
@@ -332,7 +347,8 @@ impl Peers {
     /// [`Self::dial_ended`] must be called.
     pub(crate) fn maintain_links(&self) -> Vec<DialTarget> {
         let now = self.now();
-        let (mut targets, mut has_news) = (Vec::new(), false);
+        let mut targets = Vec::new();
+        let mut has_news = false;
         // a host without a slot gets no acknowledgements
         let is_member = self.me.lock().0 != NO_SLOT;
         for (slot, p) in self.table.lock().iter_mut() {

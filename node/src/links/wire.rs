@@ -23,6 +23,8 @@ pub(crate) const IMAGE_USERS_MARK: [u8; 11] = [0xfe; 11];
 pub(crate) const DISMISSAL_MARK: [u8; 11] = [0xfd; 11];
 /// Begins a [`Packet::Activity`] that belongs to `commands::freeze`. Earlier releases ignore it in the same way.
 pub(crate) const FREEZE_MARK: [u8; 11] = [0xf9; 11];
+/// Begins a [`Packet::Activity`] that belongs to `commands::writer_reports`. Earlier releases ignore it in the same way.
+pub(crate) const WRITER_REPORT_MARK: [u8; 11] = [0xf7; 11];
 /// The wire version in which messages are written. All hosts of a volume can read it, because it belongs to the volume's feature level.
 /// `docs/internals/format.md` says when it changes.
 pub const WIRE_VERSION: u32 = 4;
@@ -147,16 +149,23 @@ pub fn encode_packet(p: &Packet) -> Vec<u8> {
     postcard::to_stdvec(p).unwrap_or_default()
 }
 
+/// Encodes a message that travels as an activity report behind one of the marks above.
+pub(crate) fn encode_marked(mark: &[u8], message: &impl Serialize) -> Vec<u8> {
+    let bytes = postcard::to_stdvec(message).unwrap_or_default();
+    encode_packet(&Packet::Activity([mark, &bytes].concat()))
+}
+
 /// The last message to a host that is no longer a member.
 pub(crate) fn dismissal(slot: Slot, incarnation: Incarnation) -> Vec<u8> {
-    let member = postcard::to_stdvec(&(slot, incarnation)).unwrap_or_default();
-    encode_packet(&Packet::Activity([&DISMISSAL_MARK[..], &member].concat()))
+    encode_marked(&DISMISSAL_MARK, &(slot, incarnation))
 }
 
 /// A message as it goes through a mailbox: without an activity report, which would fill it. Its number must still arrive.
 pub(crate) fn for_mail(payload: &Arc<[u8]>) -> Arc<[u8]> {
+    // Another host waits for each of these.
+    let is_awaited = |bytes: &[u8]| [IMAGE_USERS_MARK, FREEZE_MARK, WRITER_REPORT_MARK].iter().any(|mark| bytes.starts_with(mark));
     match decode_packet(payload) {
-        Some(Packet::Activity(bytes)) if bytes.starts_with(&IMAGE_USERS_MARK) || bytes.starts_with(&FREEZE_MARK) => Arc::clone(payload),
+        Some(Packet::Activity(bytes)) if is_awaited(&bytes) => Arc::clone(payload),
         Some(Packet::Activity(_)) => encode_packet(&Packet::Activity(Vec::new())).into(),
         _ => Arc::clone(payload),
     }
@@ -247,10 +256,10 @@ mod tests {
         let space: Arc<[u8]> = encode_packet(&Packet::Space(vec![7; 9000])).into();
         assert!(for_mail(&report).len() < 10 && matches!(decode_packet(&for_mail(&report)), Some(Packet::Activity(b)) if b.is_empty()));
         assert_eq!(for_mail(&space), space);
-        let question: Arc<[u8]> = encode_packet(&Packet::Activity([&IMAGE_USERS_MARK[..], &[0, 1, 2]].concat())).into();
-        assert_eq!(for_mail(&question), question);
-        let freeze: Arc<[u8]> = encode_packet(&Packet::Activity([&FREEZE_MARK[..], &[0, 1, 2]].concat())).into();
-        assert_eq!(for_mail(&freeze), freeze);
+        for mark in [IMAGE_USERS_MARK, FREEZE_MARK, WRITER_REPORT_MARK] {
+            let question: Arc<[u8]> = encode_marked(&mark, &[0_u8, 1, 2]).into();
+            assert_eq!(for_mail(&question), question);
+        }
     }
 
     #[test]

@@ -1,8 +1,9 @@
 //! Which LUN of the volume a command means. The user gives its number, or its address on this host.
 //!
-//! An address counts by the label that lies there at that moment. The paths of block devices change with each start of a machine and differ
-//! between hosts. So the names in the map, which other hosts have written, can belong to other LUNs here, and are not used.
+//! An address is resolved by reading the label on that device. The paths of block devices can change with each boot and differ between
+//! hosts. So the names in the map, which other hosts have written, can belong to other LUNs here, and are not used.
 
+use crate::luns::error::ChangeError;
 use crate::state::MountState;
 use luna_format::VolumeId;
 use luna_format::map::{LUN_USED, MAX_LUNS, Map};
@@ -12,12 +13,12 @@ use luna_lun::{LunError, LunSpec};
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-/// Time limit for reading what lies at an address. A device without a working path may never reply.
-const READ: Duration = Duration::from_secs(10);
+/// Time limit for reading the label of a device. A device without a working path may never reply.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Before an identity that `volume status` has reported. A command that has shown a LUN to the user names it in this way: its number could belong
-/// to another one by then.
-const ID: &str = "id=";
+/// The prefix of an identity that `volume status` has reported. A command that has shown a LUN to the user names it in this way: its number
+/// could belong to another one by then.
+const ID_PREFIX: &str = "id=";
 
 /// The identity of a LUN as text.
 pub(crate) fn id_text(id: &[u8; 16]) -> String {
@@ -25,8 +26,8 @@ pub(crate) fn id_text(id: &[u8; 16]) -> String {
 }
 
 /// The number of the LUN that `text` means: a number, an address on this host, or `id=` and an identity.
-pub(crate) fn find(mount: &MountState, map: &Map, text: &str) -> Result<usize, String> {
-    let number = if let Some(id) = text.strip_prefix(ID) {
+pub(crate) fn find(mount: &MountState, map: &Map, text: &str) -> Result<usize, ChangeError> {
+    let number = if let Some(id) = text.strip_prefix(ID_PREFIX) {
         (0..MAX_LUNS).find(|n| map.luns[*n].state == LUN_USED && id_text(&map.luns[*n].id) == id)
     } else if let Ok(number) = text.parse() {
         Some(number)
@@ -34,7 +35,7 @@ pub(crate) fn find(mount: &MountState, map: &Map, text: &str) -> Result<usize, S
         at_address(text, (mount.volume_id, map), &|n| mount.luns.get(n).map(|lun| (lun.spec.clone(), lun.id)))?
     };
     let number = number.filter(|n| map.luns.get(*n).is_some_and(|lun| lun.state == LUN_USED));
-    number.ok_or_else(|| format!("{text} is not a LUN of this volume; 'luna volume status' lists them with their numbers"))
+    number.ok_or_else(|| ChangeError::NotPart(text.into()))
 }
 
 /// The number of the LUN at this address. `held`: address on this host, and identity, of the LUN with a number.
@@ -42,8 +43,8 @@ fn at_address(
     text: &str,
     (volume, map): (VolumeId, &Map),
     held: &dyn Fn(usize) -> Option<(LunSpec, [u8; 16])>,
-) -> Result<Option<usize>, String> {
-    let mut spec: LunSpec = text.parse().map_err(|e: LunError| e.to_string())?;
+) -> Result<Option<usize>, ChangeError> {
+    let mut spec: LunSpec = text.parse()?;
     if let LunSpec::Path(path) = &mut spec
         && let Ok(real) = path.canonicalize()
     {
@@ -51,16 +52,16 @@ fn at_address(
     }
     let id = match read_content(&spec, volume) {
         Some(Content::Lun(id)) => Some(id),
-        // the only LUN of a volume without a map has no label
+        // The only LUN of a volume without a map has no label.
         Some(Content::Unlabelled) if map.version == 1 && map.used_luns().count() == 1 => Some(map.luns[0].id),
         Some(_) => None,
-        // its array may have failed; this host knows which LUN it has there
-        None => (0..MAX_LUNS).filter_map(held).find(|lun| lun.0 == spec).map(|lun| lun.1),
+        // Its array may have failed, so fall back on the LUN that this host opened at that address.
+        None => (0..MAX_LUNS).filter_map(held).find(|(address, _)| *address == spec).map(|(_, id)| id),
     };
     Ok(id.and_then(|id| map.number_of(&id)))
 }
 
-/// What lies at an address.
+/// What a device contains.
 enum Content {
     /// A LUN of the volume, with this identity.
     Lun([u8; 16]),
@@ -85,7 +86,7 @@ fn read_content(spec: &LunSpec, volume: VolumeId) -> Option<Content> {
         };
         sender.send(read())
     });
-    result.recv_timeout(READ).ok()?.ok()
+    result.recv_timeout(READ_TIMEOUT).ok()?.ok()
 }
 
 #[cfg(test)]
@@ -99,8 +100,8 @@ mod tests {
     /// Two LUNs have exchanged their paths since they were added, as block devices do at the start of a machine.
     #[test]
     fn an_address_means_the_lun_that_lies_there() {
-        let dir = std::env::temp_dir().join(format!("luna-chosen-{}", std::process::id()));
-        std::fs::create_dir_all(&dir).expect("a directory");
+        let scratch = tempfile::tempdir().expect("a temporary directory");
+        let dir = scratch.path();
         let [a, b, other] = ["a", "b", "other"].map(|name| dir.join(name).display().to_string());
         let luns = [&a, &b].map(|path| {
             File::create(path).and_then(|f| f.set_len(1 << 30)).expect("a file");
@@ -121,6 +122,5 @@ mod tests {
         // the array of LUN 1 is away
         std::fs::remove_file(&b).expect("a file");
         assert_eq!((at(&b), at(&a), at("/dev/dm-99999")), (Some(1), Some(0), None));
-        std::fs::remove_dir_all(&dir).expect("the directory");
     }
 }

@@ -11,6 +11,7 @@
 //! next `luna grow` continues. A lock (`lock_names::shape`) allows only one growing host at a time. `luna_format::geometry` computes the layout.
 
 use crate::cluster::host::{RouterInput, now_ms};
+use crate::luns::error::ChangeError;
 use crate::reports::history::tell;
 use crate::state::MountState;
 use luna_cluster::{Input, KnownSize};
@@ -24,7 +25,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Interval for reading what the other members announce.
-const TICK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval for reading the size of the LUN.
 const SIZE_CHECK_MS: u64 = 2000;
 /// Time limit for a host to see the new size of the LUN, or to use a new superblock.
@@ -35,28 +36,37 @@ const REPEAT_MS: u64 = 1000;
 /// Announces the size of the LUN to the other hosts and uses newer superblocks, until the mount ends.
 pub(crate) fn follow_size(mount: &MountState) {
     let mut checked = now_ms();
-    // an evicted host can read nothing any more
+    // An evicted host can no longer read the LUN.
     while !mount.is_stopping() && !mount.host.gate().is_closed_forever() {
         if let Some(v) = mount.volume() {
-            // a new connection to an NBD server may also report a new size
+            // A new connection to an NBD server may also report a new size.
             let lun_mib = mib(v.disk.geometry().size_bytes);
-            mount.announce(|known| (known.lun_mib, known.shape) = (lun_mib, mount.shape.load(Ordering::Acquire)));
+            mount.announce(|known| {
+                known.lun_mib = lun_mib;
+                known.shape = mount.superblock_version.load(Ordering::Acquire);
+            });
             mount.label.follow(&mount.host, v);
             let shape = mount.host.inspect(|c, _, _| c.settings().shape);
-            if shape > mount.shape.load(Ordering::Acquire)
+            if shape > mount.superblock_version.load(Ordering::Acquire)
                 && let Err(e) = adopt_superblock(mount, v)
             {
-                tracing::warn!(error = e, "the volume has grown, but this host cannot use the new size yet");
+                tracing::warn!(error = e.to_string(), "the volume has grown, but this host cannot use the new size yet");
             }
             if now_ms() >= checked + SIZE_CHECK_MS {
-                let largest = mount.host.inspect(|c, _, _| c.member_reports().iter().map(|m| m.1.lun_mib).max()).unwrap_or(0);
-                // rescan only while another host sees a larger LUN: if a path fails during a rescan, the kernel loses the size of the
-                // device
+                let largest = mount.host.inspect(|c, _, _| c.member_reports().iter().map(|(_, known, _)| known.lun_mib).max()).unwrap_or(0);
+                // Rescan only while another host sees a larger LUN: if a path fails during a rescan, the kernel loses the size of the
+                // device.
                 let _ = v.disk.refresh_size(largest > lun_mib, v.sb().total_blocks * BLOCK_U64);
                 checked = now_ms();
             }
+            let announced = *mount.known_size.lock();
+            if announced.shape >= shape && announced.lun_mib == mib(v.disk.geometry().size_bytes) {
+                let until_check = Duration::from_millis((checked + SIZE_CHECK_MS).saturating_sub(now_ms()));
+                mount.host.changes.pause_at_most(POLL_INTERVAL, until_check);
+                continue;
+            }
         }
-        std::thread::sleep(TICK);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -65,39 +75,41 @@ fn mib(bytes: u64) -> u32 {
 }
 
 /// Reads the newest superblock and uses it from now on.
-fn adopt_superblock(mount: &MountState, v: &Volume) -> Result<(), String> {
-    let (_, version, sb) = superblock::newest_superblock(&*v.disk).map_err(|e| e.to_string())?;
-    let (want, have) = (sb.total_blocks * BLOCK_U64, v.disk.geometry().size_bytes);
+fn adopt_superblock(mount: &MountState, v: &Volume) -> Result<(), ChangeError> {
+    let (_, version, sb) = superblock::newest_superblock(&*v.disk)?;
+    let want = sb.total_blocks * BLOCK_U64;
+    let have = v.disk.geometry().size_bytes;
     if want > have {
         let _ = v.disk.refresh_size(true, 0);
-        return Err(format!("the volume has {want} bytes, but this host sees a LUN of {have} bytes"));
+        return Err(ChangeError::SmallerHere { want, have });
     }
     v.use_grown_layout(&sb);
-    // without their headers, the new groups would count as full
+    // Without their headers, the new groups would count as full.
     luna_fs::volume::refresh_hints(v);
     let _ = v.disk.refresh_size(false, want);
-    mount.shape.store(u32::try_from(version).unwrap_or(u32::MAX), Ordering::Release);
+    mount.superblock_version.store(u32::try_from(version).unwrap_or(u32::MAX), Ordering::Release);
     Ok(())
 }
 
 /// Steps 1 to 3, for a caller that has the lock `lock_names::shape`.
-pub(crate) fn use_new_size(mount: &MountState, v: &Volume) -> Result<(), String> {
-    let bytes = v.disk.refresh_size(true, 0).map_err(|e| format!("cannot read the size of the LUN: {e}"))?;
-    // an interrupted run may have written only some of the superblock copies
-    copies::make_equal(&*v.disk, &mut |_, _| {}).map_err(|e| e.to_string())?;
-    let (_, version, old) = superblock::newest_superblock(&*v.disk).map_err(|e| e.to_string())?;
+pub(crate) fn use_new_size(mount: &MountState, v: &Volume) -> Result<(), ChangeError> {
+    let bytes = v.disk.refresh_size(true, 0).map_err(ChangeError::ReadSize)?;
+    // `follow_size` must tell the other hosts.
+    mount.host.changes.announce();
+    // An interrupted run may have written only some of the superblock copies.
+    copies::make_equal(&*v.disk, &mut |_, _| {})?;
+    let (_, version, old) = superblock::newest_superblock(&*v.disk)?;
     let new = geometry::grown(&old, bytes).unwrap_or(old);
     let end = mib(new.total_blocks * BLOCK_U64);
-    wait_for_members(mount, &|s| s.lun_mib >= end, &|name, s| {
-        let sizes = format!("{name} sees {} MiB of the LUN, this host {end} MiB", s.lun_mib);
-        format!(
-            "{sizes}; nothing was changed. Rescan the LUN on {name} (SCSI: rescan the paths, then 'multipathd resize map'), and try again"
-        )
+    wait_for_members(mount, &|s| s.lun_mib >= end, &|name, s| ChangeError::SmallerThere {
+        name: name.into(),
+        their_mib: s.lun_mib,
+        own_mib: end,
     })?;
     let known = Superblock { ag_count: old.ag_count, ..new };
-    let publish = |sb: &Superblock| copies::publish(&*v.disk, sb).map_err(|e| e.to_string());
+    let publish = |sb: &Superblock| copies::publish(&*v.disk, sb);
     wait_for_superblock(mount, if known == old { version } else { publish(&known)? })?;
-    v.run(|tx| alloc::extend(tx, old.ag_count - 1)).and_then(|()| v.checkpoint()).map_err(|e| e.to_string())?;
+    v.run(|tx| alloc::extend(tx, old.ag_count - 1)).and_then(|()| v.checkpoint())?;
     let tell_size = || tell(mount, EVENT_GROWN, new.groups_end() * BLOCK_U64, "", "the volume has grown");
     if new.ag_count == old.ag_count {
         if new.groups_end() > old.groups_end() {
@@ -105,29 +117,29 @@ pub(crate) fn use_new_size(mount: &MountState, v: &Volume) -> Result<(), String>
         }
         return Ok(());
     }
-    groups::add_groups(&*v.disk, v.id, &new, old.ag_count..new.ag_count).map_err(|e| e.to_string())?;
+    groups::add_groups(&*v.disk, v.id, &new, old.ag_count..new.ag_count)?;
     let version = publish(&new)?;
-    // it has this size now, also if this host fails at once
+    // Report it now: the volume has this size even if this host fails immediately.
     tell_size();
     wait_for_superblock(mount, version)
 }
 
 /// Publishes this version of the superblock in a record, and waits until every member uses it or a newer one.
-fn wait_for_superblock(mount: &MountState, version: u64) -> Result<(), String> {
-    let value = u32::try_from(version).map_err(|e| e.to_string())?;
+fn wait_for_superblock(mount: &MountState, version: u64) -> Result<(), ChangeError> {
+    let value = u32::try_from(version).map_err(ChangeError::SuperblockVersion)?;
     let begun = now_ms();
     let mut next = begun;
     loop {
         let (all, shape) = mount.host.inspect(|c, _, _| (c.member_reports(), c.settings().shape));
-        let Some((name, ..)) = all.iter().find(|m| m.1.shape < value) else { return Ok(()) };
+        let Some((name, ..)) = all.iter().find(|(_, known, _)| known.shape < value) else { return Ok(()) };
         if now_ms() > begun + MEMBER_TIMEOUT_MS {
-            return Err(format!("{name} does not use the new size yet; run 'luna grow' again to continue"));
+            return Err(ChangeError::OldSize(name.clone()));
         }
         if shape < value && now_ms() >= next {
             next = now_ms() + REPEAT_MS;
             mount.host.post(RouterInput::Cluster(Input::Set { key: "shape", value }));
         }
-        std::thread::sleep(TICK / 10);
+        std::thread::sleep(POLL_INTERVAL / 10);
     }
 }
 
@@ -135,16 +147,16 @@ fn wait_for_superblock(mount: &MountState, version: u64) -> Result<(), String> {
 fn wait_for_members(
     mount: &MountState,
     is_ready: &dyn Fn(KnownSize) -> bool,
-    error: &dyn Fn(&str, KnownSize) -> String,
-) -> Result<(), String> {
+    error: &dyn Fn(&str, KnownSize) -> ChangeError,
+) -> Result<(), ChangeError> {
     let begun = now_ms();
     loop {
         let all = mount.host.inspect(|c, _, _| c.member_reports());
-        let Some((name, known_size, _)) = all.iter().find(|m| !is_ready(m.1)) else { return Ok(()) };
+        let Some((name, known_size, _)) = all.iter().find(|(_, known, _)| !is_ready(*known)) else { return Ok(()) };
         if now_ms() > begun + MEMBER_TIMEOUT_MS {
             let is_silent = mount.host.inspect(|c, _, _| c.silent().contains(name));
-            return Err(if is_silent { format!("{name} writes no heartbeats; nothing was changed") } else { error(name, *known_size) });
+            return Err(if is_silent { ChangeError::SilentHost(name.clone()) } else { error(name, *known_size) });
         }
-        std::thread::sleep(TICK / 10);
+        std::thread::sleep(POLL_INTERVAL / 10);
     }
 }

@@ -1,13 +1,14 @@
 //! Follows the map of a volume over several LUNs (`luna_format::map`).
 //!
-//! When a record makes a new map valid, each host opens the LUNs that it names, sends all new requests by it, waits until the earlier ones
-//! are over, and announces this in its heartbeat. Only when all hosts have done so can the next map become valid. No request of a program
+//! When a record makes a new map valid, each host opens the LUNs that it names, routes all new requests by it, waits for the earlier ones
+//! to complete, and announces this in its heartbeat. Only when all hosts have done so can the next map become valid. No application I/O
 //! waits for any of this.
 
 use crate::cluster::host::{RouterInput, now_ms};
 use crate::devices::claim;
 use crate::devices::luns::HeldLun;
 use crate::error::NodeError;
+use crate::luns::error::ChangeError;
 use crate::state::MountState;
 use luna_cluster::Input;
 use luna_format::BLOCK_U64;
@@ -23,13 +24,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Interval for checking which map is valid, while maps follow each other.
-const TICK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The next map of a change comes within this time, unless data is copied for it.
 const CHANGING_MS: u64 = 2000;
 /// The interval at other times.
-const IDLE: Duration = Duration::from_millis(100);
+const IDLE_INTERVAL: Duration = Duration::from_millis(100);
 /// Delay before something that has failed is tried again.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What this host has announced.
 #[derive(Default)]
@@ -43,26 +44,32 @@ struct Announced {
 /// Runs until the mount ends.
 pub(crate) fn follow(mount: &MountState) {
     let Some(data) = mount.data.get() else { return };
-    let (mut reported, mut announced) = (String::new(), Announced::default());
+    let mut reported = String::new();
+    let mut announced = Announced::default();
     while !mount.is_stopping() && !mount.host.gate().is_closed_forever() {
         match step(mount, data, &mut announced) {
             Ok(()) => {
                 let is_changing =
                     data.map().is_some_and(|m| m.version != announced.version || now_ms() < announced.checked_ms + CHANGING_MS);
-                std::thread::sleep(if is_changing { TICK } else { IDLE });
+                if is_changing {
+                    std::thread::sleep(POLL_INTERVAL);
+                } else {
+                    mount.host.changes.pause(IDLE_INTERVAL);
+                }
             }
             Err(error) => {
+                let error = error.to_string();
                 if reported != error {
                     tracing::warn!(error, "this host cannot use the new map of the volume yet; trying again");
                     reported = error;
                 }
-                std::thread::sleep(RETRY);
+                std::thread::sleep(RETRY_INTERVAL);
             }
         }
     }
 }
 
-fn step(mount: &MountState, data: &Arc<Span>, announced: &mut Announced) -> Result<(), String> {
+fn step(mount: &MountState, data: &Arc<Span>, announced: &mut Announced) -> Result<(), ChangeError> {
     let valid = mount.host.inspect(|c, _, _| c.map());
     let now = data.map();
     let version = now.as_ref().map_or(0, |map| map.version);
@@ -70,13 +77,14 @@ fn step(mount: &MountState, data: &Arc<Span>, announced: &mut Announced) -> Resu
         return adopt(mount, data, now.as_deref(), &valid);
     }
     let Some(map) = now else { return Ok(()) };
-    close_left(mount, data, &map);
+    close_removed(mount, data, &map);
     let is_wanted = |l: &LunEntry| l.is_used() || l.state == LUN_KNOWN;
     let wanted = (0..map.luns.len()).filter(|n| is_wanted(&map.luns[*n])).fold(0, |all, n| all | 1 << n);
-    if announced.version == version && (announced.luns == wanted || now_ms() < announced.checked_ms + RETRY.as_millis() as u64) {
+    if announced.version == version && (announced.luns == wanted || now_ms() < announced.checked_ms + RETRY_INTERVAL.as_millis() as u64) {
         return Ok(());
     }
-    let (mut luns, mut failed) = (0, Ok(()));
+    let mut luns = 0;
+    let mut failed = Ok(());
     for (n, entry) in map.luns.iter().enumerate().filter(|(_, l)| is_wanted(l)) {
         if data.lun(n).is_none() {
             failed = failed.and(open_lun(mount, n, entry));
@@ -90,31 +98,34 @@ fn step(mount: &MountState, data: &Arc<Span>, announced: &mut Announced) -> Resu
         }
     }
     *announced = Announced { version, luns, checked_ms: now_ms() };
-    mount.announce(|known| (known.map, known.luns) = (version as u32, luns));
+    mount.announce(|known| {
+        known.map = version as u32;
+        known.luns = luns;
+    });
     failed
 }
 
 /// Uses the valid map from now on.
-fn adopt(mount: &MountState, data: &Arc<Span>, now: Option<&Map>, valid: &MapState) -> Result<(), String> {
+fn adopt(mount: &MountState, data: &Arc<Span>, now: Option<&Map>, valid: &MapState) -> Result<(), ChangeError> {
     let beats = mount.cluster_disk.span();
-    let next = read_map(&*beats, mount.volume_id, &mount.sb, valid).map_err(|e| e.to_string())?;
+    let next = read_map(&*beats, mount.volume_id, &mount.sb, valid)?;
     let follows = match now {
         Some(now) => now.may_follow(&next),
         None => {
-            // the volume may have grown since it was mounted
-            let (_, _, sb) = newest_superblock(&**data).map_err(|e| e.to_string())?;
+            // The volume may have grown since it was mounted.
+            let (_, _, sb) = newest_superblock(&**data)?;
             Map::of_one_lun(&sb, "").entries == next.entries && valid.version == 1
         }
     };
     if !follows {
-        // to go on would mean to write where other data is
+        // Continuing with the old map could overwrite other data.
         let version = now.map_or(0, |m| m.version);
-        let reason = format!("the map of the volume changed from version {version} to {} without this host", valid.version);
-        mount.host.post(RouterInput::Cluster(Input::Withdraw { reason: reason.clone() }));
+        let reason = ChangeError::MissedMap { version, valid: valid.version };
+        mount.host.post(RouterInput::Cluster(Input::Withdraw { reason: reason.to_string() }));
         return Err(reason);
     }
     for (n, entry) in next.luns.iter().enumerate().filter(|(_, l)| l.state != LUN_NONE) {
-        // the number of a LUN that was removed can belong to another one now
+        // The number of a LUN that was removed can belong to another one now.
         if mount.luns.get(n).is_some_and(|lun| lun.id != entry.id) {
             close(mount, data, n);
         }
@@ -122,7 +133,8 @@ fn adopt(mount: &MountState, data: &Arc<Span>, now: Option<&Map>, valid: &MapSta
             open_lun(mount, n, entry)?;
         }
     }
-    let (next, begun) = (Arc::new(next), now_ms());
+    let next = Arc::new(next);
+    let begun = now_ms();
     beats.adopt(Arc::clone(&next));
     data.adopt(Arc::clone(&next));
     // Direct mappings pin the earlier map.
@@ -133,22 +145,27 @@ fn adopt(mount: &MountState, data: &Arc<Span>, now: Option<&Map>, valid: &MapSta
     }
     let empty = (0..next.luns.len()).filter(|n| next.luns[*n].state == LUN_EMPTY);
     empty.filter_map(|n| mount.luns.get(n)).for_each(|lun| lun.set_left());
-    mount.progress.lock().note(&next);
+    mount.migration.progress.lock().note(&next);
+    // Opening the LUNs and draining the I/O may have taken long since the record.
+    mount.host.changes.announce();
     tracing::debug!(version = next.version, ms = now_ms() - begun, "this host uses the new map");
-    // which LUNs it can use is announced by the next step
-    mount.announce(|known| (known.map, known.luns) = (next.version as u32, 0));
+    // The next step announces which LUNs this host can use.
+    mount.announce(|known| {
+        known.map = next.version as u32;
+        known.luns = 0;
+    });
     if let Some(volume) = mount.volume()
-        && count_gone(volume, &next)
+        && count_unmapped(volume, &next)
     {
         luna_fs::volume::refresh_hints(volume);
     }
     Ok(())
 }
 
-/// Space without a place on a LUN does not count in statfs. True: there is another amount of it than before.
-pub(crate) fn count_gone(volume: &Volume, map: &Map) -> bool {
+/// Records how many blocks are not mapped to any LUN, so that statfs excludes them. Returns whether that number has changed.
+pub(crate) fn count_unmapped(volume: &Volume, map: &Map) -> bool {
     let gone = map.entries.iter().filter(|e| !e.is_placed()).count() as u64 * map.chunk_blocks();
-    volume.gone_blocks.swap(gone, Ordering::Relaxed) != gone
+    volume.unmapped_blocks.swap(gone, Ordering::Relaxed) != gone
 }
 
 /// The valid map of a host that has just joined; `None` if there is none. It may be newer than the one that the host has read at first, so
@@ -161,32 +178,32 @@ pub(crate) fn current(mount: &MountState, disk: &Arc<Span>) -> Result<Option<Arc
     let map = read_map(&**disk, mount.volume_id, &mount.sb, &state)?;
     for (n, entry) in map.luns.iter().enumerate() {
         match mount.luns.get(n) {
-            // it is closed later: this host still sends its heartbeats by the earlier map
+            // It is closed later: this host still sends its heartbeats by the earlier map.
             Some(lun) if !entry.is_used() => lun.set_left(),
             Some(lun) if lun.id != entry.id => mount.luns.remove(n),
             _ => {}
         }
         if mount.luns.get(n).is_none() && entry.is_used() {
-            mount.luns.insert(n, claim_lun(mount, n, entry).map_err(NodeError::Refused)?);
+            mount.luns.insert(n, claim_lun(mount, n, entry).map_err(|error| NodeError::Refused(error.to_string()))?);
         }
     }
     Ok(Some(Arc::new(map)))
 }
 
 /// Finds a LUN by its identity, claims it and opens it.
-fn open_lun(mount: &MountState, number: usize, entry: &LunEntry) -> Result<(), String> {
+fn open_lun(mount: &MountState, number: usize, entry: &LunEntry) -> Result<(), ChangeError> {
     let open = hold_lun(mount, number, claim_lun(mount, number, entry)?)?;
     use_lun(mount, number, open)
 }
 
-fn claim_lun(mount: &MountState, number: usize, entry: &LunEntry) -> Result<Arc<HeldLun>, String> {
-    let spec = locate(entry, &mount.options.more_luns).map_err(|e| e.to_string())?;
-    let spec = spec.ok_or_else(|| format!("this host does not find LUN {number}, which another host sees as {}", entry.name()))?;
+fn claim_lun(mount: &MountState, number: usize, entry: &LunEntry) -> Result<Arc<HeldLun>, ChangeError> {
+    let spec = locate(entry, &mount.options.more_luns)?;
+    let spec = spec.ok_or_else(|| ChangeError::Missing { number, name: entry.name() })?;
     let beats = mount.cluster_disk.span();
-    let scan = claim::scan_members(&*beats, mount.volume_id, &mount.sb, &mount.options.name).map_err(|e| e.to_string())?;
+    let scan = claim::scan_members(&*beats, mount.volume_id, &mount.sb, &mount.options.name)?;
     let lun = HeldLun::take(&mount.options, (&spec, entry.id), (&*beats, &scan), mount.context, mount.luns.has_watchdog());
-    let lun = lun.map_err(|e| format!("LUN {number}, {spec}: {e}"))?;
-    lun.set_found(mount.volume_id).map_err(|e| e.to_string())?;
+    let lun = lun.map_err(|source| ChangeError::ClaimListed { number, spec, source: Box::new(source) })?;
+    lun.set_found(mount.volume_id)?;
     Ok(lun)
 }
 
@@ -194,37 +211,37 @@ fn claim_lun(mount: &MountState, number: usize, entry: &LunEntry) -> Result<Arc<
 pub(crate) type OpenLun = [Lun; 2];
 
 /// Opens the connections to a LUN that this host has claimed. [`close_unused`] gives it up, if no map names it.
-pub(crate) fn hold_lun(mount: &MountState, number: usize, lun: Arc<HeldLun>) -> Result<OpenLun, String> {
-    let Some(member_id) = mount.member_id.get() else { return Err("this host is not a member yet".into()) };
-    lun.attachment.start_watchers(&mount.host, &mount.cluster_disk, mount.context).map_err(|e| e.to_string())?;
-    let gated = lun.open(&mount.options, *member_id, Some(Arc::clone(mount.host.gate()))).map_err(|e| e.to_string())?;
-    let plain = lun.open(&mount.options, *member_id, None).map_err(|e| e.to_string())?;
+pub(crate) fn hold_lun(mount: &MountState, number: usize, lun: Arc<HeldLun>) -> Result<OpenLun, ChangeError> {
+    let Some(member_id) = mount.member_id.get() else { return Err(ChangeError::NotMember) };
+    lun.attachment.start_watchers(&mount.host, &mount.cluster_disk, mount.context).map_err(ChangeError::Thread)?;
+    let gated = lun.open(&mount.options, *member_id, Some(Arc::clone(mount.host.gate())))?;
+    let plain = lun.open(&mount.options, *member_id, None)?;
     mount.luns.insert(number, lun);
     Ok([gated, plain])
 }
 
-/// Requests of this host can go to the LUN from now on, as a map says. A volume without a map would take it for a part of its only LUN.
-pub(crate) fn use_lun(mount: &MountState, number: usize, [gated, plain]: OpenLun) -> Result<(), String> {
-    let Some(data) = mount.data.get() else { return Err("this host is not a member yet".into()) };
+/// Lets the map route this host's requests to the LUN. A volume without a map would mistake it for part of its only LUN.
+pub(crate) fn use_lun(mount: &MountState, number: usize, [gated, plain]: OpenLun) -> Result<(), ChangeError> {
+    let Some(data) = mount.data.get() else { return Err(ChangeError::NotMember) };
     mount.cluster_disk.span().set_lun(number, Some(plain));
     data.set_lun(number, Some(gated));
     Ok(())
 }
 
-/// Gives up LUNs that the volume has left. Not while this host changes the map: it may be about to add them.
-fn close_left(mount: &MountState, data: &Arc<Span>, map: &Map) {
-    let is_left = (0..map.luns.len()).any(|n| is_left(mount, map, n));
-    if let Some(_idle) = is_left.then(|| mount.growing.try_lock()).flatten() {
+/// Closes the LUNs that were removed from the volume, unless this host is changing the map and may be about to add them.
+fn close_removed(mount: &MountState, data: &Arc<Span>, map: &Map) {
+    let is_removed = (0..map.luns.len()).any(|n| is_removed(mount, map, n));
+    if let Some(_idle) = is_removed.then(|| mount.layout_change.try_lock()).flatten() {
         close_unused(mount, data, map);
     }
 }
 
-/// Gives up LUNs that are not in the map.
+/// Closes the LUNs that are not in the map.
 pub(crate) fn close_unused(mount: &MountState, data: &Arc<Span>, map: &Map) {
-    (0..map.luns.len()).filter(|n| is_left(mount, map, *n)).for_each(|n| close(mount, data, n));
+    (0..map.luns.len()).filter(|n| is_removed(mount, map, *n)).for_each(|n| close(mount, data, n));
 }
 
-fn is_left(mount: &MountState, map: &Map, number: usize) -> bool {
+fn is_removed(mount: &MountState, map: &Map, number: usize) -> bool {
     map.luns[number].state == LUN_NONE && mount.luns.get(number).is_some()
 }
 

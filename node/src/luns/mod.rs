@@ -11,6 +11,7 @@
 pub(crate) mod background;
 pub(crate) mod changes;
 mod chosen_lun;
+pub(crate) mod error;
 pub(crate) mod first_map;
 pub(crate) mod grow;
 pub(crate) mod map;

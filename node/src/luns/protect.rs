@@ -22,11 +22,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Interval for checking whether the volume has changed. This reads nothing from the LUN.
-const TICK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Pause after a failure, for example on a full thin-provisioned LUN.
-const RETRY: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How long a command waits for the lock `MountState::growing`, which an update may hold for a moment.
+/// How long a command waits for the lock `MountState::layout_change`, which an update may hold for a moment.
 pub(crate) const MAX_UPDATE_TIME: Duration = Duration::from_secs(1);
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
@@ -53,7 +53,8 @@ enum Task {
 
 /// Runs on each host until the mount ends. Drops `first_pass` when the volume has been examined once.
 pub(crate) fn follow(mount: &MountState, first_pass: Sender<()>) {
-    let (Some(data), Some(volume)) = (mount.data.get(), mount.volume()) else { return };
+    let Some(data) = mount.data.get() else { return };
+    let Some(volume) = mount.volume() else { return };
     let mut first_pass = Some(first_pass);
     let mut done = None;
     let mut next_try = Instant::now();
@@ -63,13 +64,14 @@ pub(crate) fn follow(mount: &MountState, first_pass: Sender<()>) {
         let retention_seconds = mount.host.inspect(|cluster, _, _| cluster.retention_seconds());
         let label = mount.label.text(&mount.sb);
         let inputs = Inputs { map_version, superblock_version: settings.shape, level: settings.level, retention_seconds, label };
-        if done.as_ref() != Some(&inputs) && Instant::now() >= next_try {
+        let is_pending = done.as_ref() != Some(&inputs);
+        if is_pending && Instant::now() >= next_try {
             match try_update(mount, volume, data) {
                 Ok(true) => done = Some(inputs),
                 Ok(false) => {}
                 Err(error) => {
                     report(mount, &*error);
-                    next_try = Instant::now() + RETRY;
+                    next_try = Instant::now() + RETRY_INTERVAL;
                     drop(first_pass.take());
                 }
             }
@@ -77,13 +79,18 @@ pub(crate) fn follow(mount: &MountState, first_pass: Sender<()>) {
         if done.is_some() {
             drop(first_pass.take());
         }
-        std::thread::sleep(TICK);
+        if is_pending {
+            std::thread::sleep(POLL_INTERVAL);
+        } else {
+            mount.host.changes.pause(POLL_INTERVAL);
+        }
     }
 }
 
 /// Updates the protection for a command that has changed the volume and still holds the lock. A failure does not undo that change.
 pub(crate) fn update(mount: &MountState) {
-    if let (Some(data), Some(volume)) = (mount.data.get(), mount.volume())
+    if let Some(data) = mount.data.get()
+        && let Some(volume) = mount.volume()
         && let Err(error) = write_missing(mount, volume, data)
     {
         report(mount, &*error);
@@ -101,8 +108,8 @@ fn try_update(mount: &MountState, volume: &Volume, data: &Span) -> Result<bool> 
     if missing(mount, data, &current_copy(mount, data)?)?.is_empty() {
         return Ok(true);
     }
-    let Some(_thread) = mount.growing.try_lock().filter(|_| !mount.is_leaving()) else { return Ok(false) };
-    let Ok(_cluster) = volume.locks.try_want(&lock_names::shape(), Mode::Ex) else { return Ok(false) };
+    let Some(_local_lock) = mount.layout_change.try_lock().filter(|_| !mount.is_leaving()) else { return Ok(false) };
+    let Ok(_cluster_lock) = volume.locks.try_want(&lock_names::shape(), Mode::Ex) else { return Ok(false) };
     write_missing(mount, volume, data).map(|()| true)
 }
 

@@ -1,19 +1,18 @@
 //! Starts the file system of a member: journal, lock cache, volume, the threads in the background, FUSE and the control socket.
 
+use super::membership::Membership;
 use super::threads::spawn;
-use crate::cluster::host::{RouterInput, now_ms};
+use crate::cluster::host::now_ms;
 use crate::commands::control::Control;
 use crate::error::NodeError;
 use crate::links::mail::Mail;
 use crate::options::MountOptions;
-use crate::state::ending::Ending;
 use crate::state::{MountState, RunningFs};
 use crossbeam_channel::unbounded;
-use luna_cluster as cluster;
 use luna_dlm::{LockCache, PosixClient};
 use luna_format::{BlockNo, Incarnation, Slot, VolumeId};
 use luna_fs::fuse::{FuseMount, FuseOptions};
-use luna_fs::mount::{DetachIdle, Fs};
+use luna_fs::mount::Fs;
 use luna_fs::volume::reaper::Reaper;
 use luna_fs::{Volume, VolumeConfig};
 use luna_journal::Journal;
@@ -41,22 +40,32 @@ pub(super) fn start_fs(
     mount.host.set_locks(Arc::clone(&locks), Arc::clone(&posix));
     // read the superblock after joining: from now on a growing volume waits for this host, so this version is not outdated
     let (id, version, sb) = luna_label::superblock::newest_superblock_to_write(&*lun.disk)?;
-    mount.shape.store(u32::try_from(version).unwrap_or(u32::MAX), Ordering::Release);
+    mount.superblock_version.store(u32::try_from(version).unwrap_or(u32::MAX), Ordering::Release);
     provide_space(mount, beats, (id, sb.journal_region(slot), slot));
     let journal = Journal::open(Arc::clone(&lun.disk), id, sb.journal_region(slot), slot, incarnation)?;
     let epoch = mount.host.inspect(|c, _, _| c.epoch());
     let discard = mount.options.discards(&sb);
-    let volume =
-        Volume::new(VolumeConfig { sb, id, slot, epoch, disk: lun.disk, queue: lun.queue, journal, locks: Arc::clone(&locks), discard });
-    volume.provide_space();
+    let cluster = Arc::new(Membership::new(mount, slot));
+    let volume = Volume::new(VolumeConfig {
+        sb,
+        id,
+        slot,
+        epoch,
+        disk: lun.disk,
+        queue: lun.queue,
+        journal,
+        locks: Arc::clone(&locks),
+        cluster,
+        discard,
+    });
+    volume.enable_provisioning();
     if let Some(map) = data.map() {
-        crate::luns::map::count_gone(&volume, &map);
+        crate::luns::map::count_unmapped(&volume, &map);
     }
     let reaper = Reaper::start(Arc::clone(&volume)).map_err(NodeError::system("cannot start a thread"))?;
     let wake = Arc::clone(&reaper);
     let fs = Fs::new(Arc::clone(&volume), Arc::clone(&posix), Arc::new(move |ino| wake.wake(ino)));
-    ask_the_cluster(&fs, mount);
-    let _ = fs.detach_idle.set(detach_idle(mount));
+    fs.follow_level();
     if mount.options.write_through {
         fs.write_through();
     }
@@ -64,17 +73,10 @@ pub(super) fn start_fs(
         fs.sync_names();
     }
     if !mount.options.auto_defrag {
-        fs.disable_auto_defrag();
+        fs.defragmenter().disable_daily_pass();
     }
     fs.set_cache_budget(mount.options.cache);
     locks.set_hooks(fs.hooks());
-    let host = Arc::clone(&mount.host);
-    let ending = Arc::clone(&mount.ending);
-    volume.on_withdraw(Box::new(move |reason| {
-        host.queue(RouterInput::Cluster(cluster::Input::Withdraw { reason: reason.to_owned() }));
-        host.wake();
-        ending.set(Ending::Lost(reason.to_owned()));
-    }));
     let running = RunningFs { volume: Arc::clone(&volume), fs: Arc::clone(&fs), reaper: Arc::clone(&reaper), posix };
     let _ = mount.running.set(running);
     crate::reports::deletions::follow_retention(mount);
@@ -83,11 +85,11 @@ pub(super) fn start_fs(
     let s = Arc::clone(mount);
     spawn("luna-map", move || crate::luns::map::follow(&s))?;
     let s = Arc::clone(mount);
-    spawn("luna-mover", move || crate::luns::background::go_on(&s))?;
+    spawn("luna-mover", move || crate::luns::background::run(&s))?;
     mount.takeovers.use_reaper(move |slot| reaper.sweep(slot));
     let mail = Mail::new(Arc::clone(beats) as _, sb, id, (slot, incarnation), Arc::clone(&mount.peers), Arc::clone(mount.host.gate()));
     let s = Arc::clone(mount);
-    spawn("luna-mail", move || mail.run(&s.stop))?;
+    spawn("luna-mail", move || mail.run(&s.stop, |interval| s.host.changes.pause(interval)))?;
     let s = Arc::clone(mount);
     spawn("luna-activity", move || crate::reports::exchange::run(&s))?;
     let s = Arc::clone(mount);
@@ -102,16 +104,6 @@ pub(super) fn start_fs(
         Control::start(fuse.device(), Arc::new(move |line: &str, client: &UnixStream| crate::commands::status::answer(&s, line, client)));
     let control = control.map_err(NodeError::system("cannot open the control socket in /run/luna"))?;
     Ok((fuse, control))
-}
-
-/// What a rollback does when it finds its image open. The rollback itself notices whether this has helped.
-fn detach_idle(mount: &Arc<MountState>) -> DetachIdle {
-    let mount = Arc::downgrade(mount);
-    Box::new(move |ino| {
-        if let Some(mount) = mount.upgrade() {
-            let _ = crate::commands::image_users::find(&mount, ino, true);
-        }
-    })
 }
 
 pub(super) fn fuse_options(o: &MountOptions) -> FuseOptions {
@@ -134,7 +126,8 @@ fn provide_space(mount: &MountState, beats: &Arc<Span>, (id, region, slot): (Vol
         return;
     }
     // the disk for heartbeats does not wait for space
-    let (disk, begun) = (gate.guard_at_once(Arc::clone(beats) as _), now_ms());
+    let disk = gate.guard_at_once(Arc::clone(beats) as _);
+    let begun = now_ms();
     match luna_journal::provide_space(&*disk, id, region, slot) {
         Ok(false) => {}
         Ok(true) => tracing::info!(ms = now_ms() - begun, "the journal of this slot is now fully provisioned on the LUN"),
@@ -142,22 +135,4 @@ fn provide_space(mount: &MountState, beats: &Arc<Span>, (id, region, slot): (Vol
             tracing::warn!(%error, "the journal is not fully provisioned; if the LUN runs out of space, all changes on this host will wait")
         }
     }
-}
-
-/// Tells the file system what the cluster knows: which images other hosts write, its level, and which hosts have failed.
-fn ask_the_cluster(fs: &Fs, mount: &Arc<MountState>) {
-    let state = Arc::downgrade(mount);
-    let slot = fs.volume.slot;
-    let has_remote_writer = move |ino| state.upgrade().is_some_and(|state| state.activity.has_remote_writer(ino, slot));
-    let _ = fs.has_remote_writer.set(Box::new(has_remote_writer));
-    let host = Arc::downgrade(&mount.host);
-    let level = move || host.upgrade().map_or(0, |host| host.inspect(|c, _, _| c.settings().level));
-    let _ = fs.feature_level.set(Box::new(level));
-    fs.follow_level();
-    let host = Arc::downgrade(&mount.host);
-    let failed = |view: Option<&cluster::View>| view.is_some_and(|v| !v.dead.is_empty());
-    let is_disturbed = move || host.upgrade().is_some_and(|h| !h.gate().is_open() || h.inspect(|_, _, view| failed(view)));
-    let _ = fs.is_disturbed.set(Box::new(is_disturbed));
-    let host = Arc::downgrade(&mount.host);
-    let _ = fs.volume.newest_failure.set(Box::new(move || host.upgrade().map_or(0, |host| host.newest_failure())));
 }

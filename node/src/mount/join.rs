@@ -20,7 +20,7 @@ use crate::state::departure::Departure;
 use crate::state::freeze::Freezes;
 use crate::state::inquiries::Inquiries;
 use crate::state::known_label::KnownLabel;
-use crate::state::questions::Questions;
+use crate::state::lun_migration::LunMigration;
 use crate::takeover::Takeovers;
 use crossbeam_channel::{Receiver, unbounded};
 use luna_cluster as cluster;
@@ -66,7 +66,8 @@ pub(super) fn start_cluster(
         level: luna_format::cluster::FEATURE_LEVEL,
         map: unnamed.map().map_or(0, |map| map.version),
     };
-    let ((disk_tx, disk_rx), (notice_tx, notice_rx)) = (unbounded(), unbounded());
+    let (disk_tx, disk_rx) = unbounded();
+    let (notice_tx, notice_rx) = unbounded();
     let host = Host::new(cluster::Core::new(config, fastrand::u64(..)), disk_tx, notice_tx);
     let peers = Peers::new(keys, Arc::clone(&host) as _);
     host.set_peers(Arc::clone(&peers));
@@ -87,15 +88,13 @@ pub(super) fn start_cluster(
         disks: AttachedDisks::default(),
         luns: Arc::clone(luns),
         data: OnceLock::new(),
-        shape: AtomicU32::new(0),
+        superblock_version: AtomicU32::new(0),
         known_size: Mutex::default(),
-        growing: Mutex::default(),
-        trimming: Mutex::default(),
-        questions: Questions::default(),
+        layout_change: Mutex::default(),
+        maintenance_io: Mutex::default(),
+        migration: LunMigration::default(),
         inquiries: Inquiries::default(),
         freezes: Freezes::default(),
-        progress: Mutex::default(),
-        copying: Mutex::default(),
         context: at,
         label: KnownLabel::default(),
         activity: Activity::default(),
@@ -134,9 +133,12 @@ fn start_threads(
 ) -> Result<(Receiver<JoinResult>, Receiver<()>), NodeError> {
     let (joined_tx, joined_rx) = unbounded();
     let (left_tx, left_rx) = unbounded();
-    let (host, cluster_disk) = (&mount.host, &mount.cluster_disk);
+    let host = &mount.host;
+    let cluster_disk = &mount.cluster_disk;
     for _ in 0..blocks::LANES {
-        let (h, disk, jobs) = (Arc::clone(host), Arc::clone(cluster_disk), jobs.clone());
+        let h = Arc::clone(host);
+        let disk = Arc::clone(cluster_disk);
+        let jobs = jobs.clone();
         spawn("luna-beats", move || blocks::serve_disk(&h, &disk, &jobs))?;
     }
     let s = Arc::clone(mount);
@@ -149,17 +151,20 @@ fn start_threads(
 /// Waits until this host has joined.
 pub(super) fn join(mount: &MountState, joined: &Receiver<JoinResult>, settings: &Settings) -> Result<(Slot, Incarnation), NodeError> {
     let timing = mount.options.timing.with(settings);
-    let (wait_ms, away_ms) = (timing.wait_ms(), timing.wait_ms().max(timing.away_ms));
+    let wait_ms = timing.wait_ms();
+    let away_ms = timing.wait_ms().max(timing.away_ms);
     let timeout = Duration::from_millis(wait_ms + away_ms) + JOIN_SLACK;
     let early = joined.recv_timeout(REPORT_AFTER);
     if early.is_err() {
         let (hosts, cut_off) = mount.host.inspect(|c, _, _| (c.silent(), c.cut_off()));
         let seconds = |ms: u64| ms.div_ceil(1000);
         if !cut_off.is_empty() {
-            let (names, seconds) = (cut_off.join(", "), seconds(away_ms));
+            let names = cut_off.join(", ");
+            let seconds = seconds(away_ms);
             (mount.options.report)(&format!("{names} is still running, but cannot reach the LUN; waiting up to {seconds} s for its paths"));
         } else if !hosts.is_empty() {
-            let (names, seconds) = (hosts.join(", "), seconds(wait_ms));
+            let names = hosts.join(", ");
+            let seconds = seconds(wait_ms);
             (mount.options.report)(&format!("{names} did not unmount; waiting up to {seconds} s, until they can no longer write"));
         }
     }
@@ -168,7 +173,7 @@ pub(super) fn join(mount: &MountState, joined: &Receiver<JoinResult>, settings: 
             let _ = mount.member_id.set((slot, incarnation));
             Ok((slot, incarnation))
         }
-        Ok(JoinResult::Refused(reason)) => Err(NodeError::Refused(reason)),
+        Ok(JoinResult::Refused(reason)) => Err(NodeError::Join(reason)),
         Err(_) => Err(NodeError::JoinTimeout(timeout.as_secs())),
     }
 }
@@ -180,7 +185,8 @@ pub(super) fn reconnect_with_name(
     unnamed: &Arc<Span>,
     member_id: (Slot, Incarnation),
 ) -> Result<(Arc<Span>, Arc<Span>), NodeError> {
-    let (options, gate) = (&mount.options, mount.host.gate());
+    let options = &mount.options;
+    let gate = mount.host.gate();
     let map = crate::luns::map::current(mount, unnamed)?;
     let data = mount.luns.span(map.as_ref(), &mut |lun| lun.open(options, member_id, Some(Arc::clone(gate))))?;
     let beats = mount.luns.span(map.as_ref(), &mut |lun| lun.open(options, member_id, None))?;

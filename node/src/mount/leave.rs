@@ -17,10 +17,10 @@ const LEAVE: Duration = Duration::from_secs(10);
 pub(super) fn leave(mount: &MountState, left: &Receiver<()>) -> Result<(), &'static str> {
     mount.departure.begin();
     // a copy to another LUN ends within one step
-    let stopped = mount.growing.try_lock_for(LEAVE);
+    let stopped = mount.layout_change.try_lock_for(LEAVE);
     // a late write of a copy could replace newer data, so this host must be fenced then
-    let has_copied = stopped.is_some() && mount.copies_are_over();
-    let has_trimmed = mount.trimming.try_lock_for(LEAVE).is_some();
+    let has_copied = stopped.is_some() && mount.migration.is_drained();
+    let has_trimmed = mount.maintenance_io.try_lock_for(LEAVE).is_some();
     mount.host.post(RouterInput::Cluster(cluster::Input::LeaveRequested));
     let clean = match mount.running.get() {
         None => true,
@@ -59,7 +59,7 @@ pub(super) fn limit_unmount_time(mount: &MountState, fuse: &FuseMount, over: &At
         } else if now_ms() >= *closed_since.get_or_insert_with(now_ms) + LEAVE.as_millis() as u64 {
             return mount.host.gate().close_forever("unmounted without a lease; the other hosts or the next mount will recover this host");
         }
-        std::thread::sleep(LEAVE / 40);
+        mount.host.changes.pause(LEAVE / 40);
     }
 }
 
@@ -68,7 +68,7 @@ pub(super) fn limit_unmount_time(mount: &MountState, fuse: &FuseMount, over: &At
 pub(super) fn stop_watchdog_when_idle(mount: &MountState) {
     let volume = || mount.running.get().is_none_or(|r| r.volume.disk.is_drained() && r.volume.queue.is_drained());
     let until = now_ms() + mount.options.timing.pause_ms;
-    while !(volume() && mount.copies_are_over() && mount.cluster_disk.is_drained() && mount.host.inspect(|c, _, _| c.is_quiet())) {
+    while !(volume() && mount.migration.is_drained() && mount.cluster_disk.is_drained() && mount.host.inspect(|c, _, _| c.is_quiet())) {
         if now_ms() > until {
             return;
         }

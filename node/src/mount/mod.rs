@@ -16,6 +16,7 @@ mod file_system;
 mod join;
 mod leave;
 pub mod members;
+mod membership;
 mod notices;
 mod origin;
 mod overwritten;
@@ -23,7 +24,7 @@ pub mod standalone;
 mod threads;
 pub mod writable;
 
-use crate::cluster::host::now_ms;
+use crate::cluster::host::{RouterInput, now_ms};
 use crate::commands::attach;
 use crate::commands::control::Control;
 use crate::devices::claim::{self, ClusterContext};
@@ -68,15 +69,16 @@ pub fn mount(mut options: MountOptions) -> Result<MountedHost, NodeError> {
     }
     for _ in 0..MAP_CHANGES {
         match mount_once(options.clone()) {
-            Err(NodeError::Refused(reason)) if reason == cluster::MAP_CHANGED => {}
+            Err(NodeError::Join(cluster::Refusal::MapChanged)) => {}
             result => return result,
         }
     }
-    Err(NodeError::Refused(cluster::MAP_CHANGED.into()))
+    Err(NodeError::Join(cluster::Refusal::MapChanged))
 }
 
 fn mount_once(mut options: MountOptions) -> Result<MountedHost, NodeError> {
-    let (report, name) = (options.report, options.source.clone());
+    let report = options.report;
+    let name = options.source.clone();
     let reminder = Reminder::new(move || report(&format!("waiting for {name}: no reply; check its paths")));
     let volume = luns::find(&options)?;
     // The caller has checked the first LUN, before the search for the others could fail.
@@ -99,7 +101,8 @@ fn mount_once(mut options: MountOptions) -> Result<MountedHost, NodeError> {
     }
     let unnamed = held.0.span(volume.map.as_ref(), &mut |lun| lun.open_unnamed(&options))?;
     reject_if_under_repair(&options, &*unnamed)?;
-    let (want, have) = (sb.total_blocks * BLOCK_U64, unnamed.geometry().size_bytes);
+    let want = sb.total_blocks * BLOCK_U64;
+    let have = unnamed.geometry().size_bytes;
     if want > have {
         return Err(NodeError::TooSmall { want, have });
     }
@@ -167,7 +170,9 @@ impl MountedHost {
     pub fn wait(self) -> Result<(), NodeError> {
         let Self { mount, fuse, left, control, luns: _luns } = self;
         let done = Arc::new(AtomicBool::new(false));
-        let (s, f, over) = (Arc::clone(&mount), Arc::clone(&fuse), Arc::clone(&done));
+        let s = Arc::clone(&mount);
+        let f = Arc::clone(&fuse);
+        let over = Arc::clone(&done);
         spawn("luna-patience", move || limit_unmount_time(&s, &f, &over))?;
         // Whatever ended the session: what this host has in memory must still reach the LUN.
         let ended = fuse.join().map_err(NodeError::system("a FUSE thread failed"));
@@ -199,8 +204,11 @@ impl MountedHost {
     }
 
     /// Calls `listener` once, when the volume is unmounted or this host has lost it. For a loss, `listener` must not block.
+    ///
+    /// The listener is expected to stop the VMs, so this host also asks to be evicted if it alone loses the LUN.
     pub fn on_ending(&self, listener: impl FnOnce(Ending) + Send + 'static) {
         self.mount.ending.listen(Box::new(listener));
+        self.mount.host.post(RouterInput::Cluster(cluster::Input::EvictWhenCutOff));
     }
 
     /// The owner in the IDs of this mount's attached devices; see [`luna_lun::mapper::stale`].

@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 
 pub(super) enum JoinResult {
     Joined(Slot, Incarnation),
-    Refused(String),
+    Refused(cluster::Refusal),
 }
 
 /// The manager thread: executes the notices of the router.
@@ -34,7 +34,13 @@ pub(super) fn manage(mount: &Arc<MountState>, notices: &Receiver<Notice>, joined
                 }
             }
             Notice::Activity(slot, incarnation, news) => {
-                let receivers = [first_map::receive, image_users::receive, dismissal::receive, freeze::receive];
+                let receivers = [
+                    first_map::receive,
+                    image_users::receive,
+                    dismissal::receive,
+                    freeze::receive,
+                    crate::commands::writer_reports::receive,
+                ];
                 if !receivers.iter().any(|receive| receive(mount, slot, &news)) {
                     mount.activity.receive((slot, incarnation), &news);
                 }
@@ -54,7 +60,7 @@ pub(super) fn manage(mount: &Arc<MountState>, notices: &Receiver<Notice>, joined
                     let _ = spawn("luna-drop-pages", move || fs.drop_pages());
                 }
                 announce_drained(mount);
-                let _ = joined.send(JoinResult::Refused(reason));
+                let _ = joined.send(JoinResult::Refused(cluster::Refusal::Stopped(reason)));
                 let _ = left.send(());
             }
         }
@@ -77,7 +83,7 @@ fn announce_drained(mount: &Arc<MountState>) {
                 r.volume.disk.is_drained(),
                 r.volume.queue.is_drained(),
                 !s.disks.use_lun(),
-                s.copies_are_over(),
+                s.migration.is_drained(),
             ];
             if is_quiet && disks == [true; 5] {
                 tracing::info!("this host has no I/O in flight; telling the other hosts");

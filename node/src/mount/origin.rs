@@ -55,7 +55,8 @@ pub(super) fn examine(
     let mut unrecorded = Vec::new();
     let mut needs_admission = false;
     for (number, spec) in luns.specs.iter().enumerate() {
-        let (Some(spec), Some(open)) = (spec, span.lun(number)) else { continue };
+        let Some(spec) = spec else { continue };
+        let Some(open) = span.lun(number) else { continue };
         let lun = VolumeLun { volume, lun_id: luns.map.as_ref().map_or(sb.lun_id, |map| map.luns[number].id) };
         let identifiers = identity::of_device(spec);
         match identity::origin(&*open.disk, lun, &identifiers) {

@@ -14,7 +14,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 pub(crate) fn follow_retention(mount: &MountState) {
     if let Some(volume) = mount.volume() {
         let seconds = mount.host.inspect(|c, _, _| c.retention_seconds());
-        volume.set_retention(Duration::from_secs(seconds.into()), &mount.options.name);
+        volume.retention().configure(Duration::from_secs(seconds.into()), &mount.options.name);
     }
 }
 

@@ -7,12 +7,13 @@ use crate::links::wire::{Packet, encode_packet};
 use crate::reports::deletions;
 use crate::reports::history::{Watch, tell};
 use crate::state::MountState;
-use crate::state::activity::{Conflict, Report, Shortage, VERSION, unix_ms};
+use crate::state::activity::{Conflict, Devices, PathReport, Report, Shortage, VERSION, unix_ms};
 use crate::state::health::{full_luns, has_waiting_data};
 use luna_cluster::Input;
 use luna_format::cluster::EVENT_TWO_WRITERS;
 use luna_format::{Incarnation, Slot};
 use luna_fs::mount::Fs;
+use luna_lun::{LunSpec, path_state};
 use std::time::{Duration, Instant};
 
 /// Interval of the reports.
@@ -28,24 +29,33 @@ const MIN_CLOCK_STEP_MS: u64 = 500;
 
 /// Runs until the mount ends.
 pub(crate) fn run(mount: &MountState) {
-    let (mut sent, mut watch, mut rounds, mut known) = (false, Watch::default(), 0_u32, Vec::new());
+    let mut sent = false;
+    let mut watch = Watch::default();
+    let mut rounds = 0_u32;
+    let mut known = Vec::new();
     let mut clock_offset_ms = None;
+    let mut known_devices = Devices::default();
     while !mount.is_stopping() {
-        if let (Some(fs), Some(&me)) = (mount.fs(), mount.member_id.get()) {
+        if let Some(fs) = mount.fs()
+            && let Some(&me) = mount.member_id.get()
+        {
             fs.follow_level();
             let shortage = Shortage { has_data: has_waiting_data(mount), full_luns: full_luns(mount) };
             let is_short = !shortage.full_luns.is_empty() || mount.activity.full_luns().next().is_some();
             let mut report = mount.activity.own_report(fs, me.0);
             mount.activity.add_paths(fs, &mut report.files);
             let others = connected(mount);
+            let devices = devices(mount);
             // one empty report tells the others that no file is open here any more; a new host also gets one, for the version
             let has_news = !report.files.is_empty() || !shortage.full_luns.is_empty();
-            if has_news || sent || others != known || rounds.is_multiple_of(REPORT_EVERY) {
+            if has_news || sent || others != known || devices != known_devices || rounds.is_multiple_of(REPORT_EVERY) {
                 sent = has_news;
-                send(mount, &(&report, VERSION, &shortage, mount.options.commit), &others);
+                send(mount, &(&report, VERSION, &shortage, mount.options.commit, &devices), &others);
             }
             known = others;
             mount.activity.hosts.lock().entry(me.0).or_default().add(me.1, report, Some(shortage));
+            mount.activity.hosts.lock().entry(me.0).or_default().devices = Some(devices.clone());
+            known_devices = devices;
             find_conflicts(mount, fs, me.0, is_short);
             watch.look(mount, fs);
         }
@@ -62,11 +72,23 @@ pub(crate) fn run(mount: &MountState) {
                 deletions::report(mount, false);
             }
             // soon, because the next command may be an unmount, and nothing waits for an event
-            if let Some(fs) = mount.fs().filter(|fs| !fs.rolled_back.lock().is_empty()) {
+            if let Some(fs) = mount.fs().filter(|fs| fs.snapshots().has_unreported_rollbacks()) {
                 watch.look(mount, fs);
             }
         }
     }
+}
+
+fn devices(mount: &MountState) -> Devices {
+    let mut paths = Vec::new();
+    for lun in 0..luna_format::map::MAX_LUNS {
+        if let Some(held) = mount.luns.get(lun)
+            && let LunSpec::Path(device) = &held.spec
+        {
+            paths.extend(path_state::of_device(device).into_iter().map(|path| PathReport { lun, name: path.name, failure: path.failure }));
+        }
+    }
+    Devices { attached: mount.disks.all().into_iter().map(|(ino, _)| ino).collect(), paths }
 }
 
 /// Tells the membership core the time again if the wall clock has been set, because the core dates its records by the boot clock.
@@ -87,7 +109,7 @@ fn connected(mount: &MountState) -> Vec<(Slot, Incarnation)> {
     all
 }
 
-fn send(mount: &MountState, news: &(&Report, &str, &Shortage, &str), others: &[(Slot, Incarnation)]) {
+fn send(mount: &MountState, news: &(&Report, &str, &Shortage, &str, &Devices), others: &[(Slot, Incarnation)]) {
     let Ok(bytes) = postcard::to_stdvec(news) else { return };
     let packet = encode_packet(&Packet::Activity(bytes));
     others.iter().for_each(|(slot, _)| mount.peers.send(*slot, packet.clone()));
@@ -100,7 +122,7 @@ fn find_conflicts(mount: &MountState, fs: &Fs, me: Slot, is_short: bool) {
     mount.activity.conflicts.lock().retain(|c| c.seen.elapsed() < REPEAT);
     for (ino, slots) in found {
         let known = mount.activity.conflicts.lock().iter_mut().find(|c| c.ino == ino && c.slots == slots).map(|c| c.seen = Instant::now());
-        let is_exclusive = || if is_short { fs.is_exclusive_disk_here(ino) == Some(true) } else { fs.is_exclusive_disk(ino) };
+        let is_exclusive = || if is_short { fs.is_exclusive_image_if_cached(ino) == Some(true) } else { fs.is_exclusive_image(ino) };
         if known.is_some() || !is_exclusive() {
             continue;
         }

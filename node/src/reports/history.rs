@@ -12,6 +12,7 @@ use luna_format::{BLOCK_U64, Incarnation, Slot};
 use luna_fs::mount::Fs;
 use luna_fs::volume::Totals;
 use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -53,19 +54,20 @@ pub(crate) struct Watch {
 
 impl Watch {
     /// Tells what is new. Called every few seconds.
-    pub(crate) fn look(&mut self, mount: &MountState, fs: &Fs) {
+    pub(crate) fn look(&mut self, mount: &MountState, fs: &Arc<Fs>) {
         if !self.has_damage && fs.volume.journal.has_met_damage() {
             self.has_damage = true;
             tell(mount, EVENT_DAMAGE, 0, "", "this host found damaged metadata");
         }
         self.look_at_space(mount, fs);
         self.look_at_storage(mount);
-        let done = std::mem::take(&mut *fs.rolled_back.lock());
+        let done = fs.snapshots().take_rollbacks();
         if !done.is_empty() {
             let paths = fs.find_paths(&done.iter().flat_map(|(disk, snapshot)| [*disk, *snapshot]).collect::<BTreeSet<_>>());
             let path = |ino| paths.get(&ino).cloned().unwrap_or_else(|| format!("inode {ino}"));
             for (disk, snapshot) in done.into_iter().filter(|_| self.may_tell()) {
-                let (disk, snapshot) = (path(disk), path(snapshot));
+                let disk = path(disk);
+                let snapshot = path(snapshot);
                 let name = snapshot.rsplit_once('/').map_or(&*snapshot, |(_, name)| name);
                 tell(mount, EVENT_ROLLBACK, 0, &format!("{disk} to {name}"), "a disk was rolled back to a snapshot");
             }

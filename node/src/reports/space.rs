@@ -15,14 +15,14 @@ use luna_format::{Incarnation, Slot};
 use luna_fs::metadata::lock_names;
 use luna_fs::{Volume, volume};
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Interval of the announcements. Group headers are written back after 5 s, so statfs is up to 25 s behind for small changes.
 const ROUND: Duration = Duration::from_secs(20);
-/// Parts of a round.
-const STEPS: u32 = 100;
-/// After so many parts, a host looks whether it has to tell the others before the end of the round.
-const LOOK_EVERY: u32 = 10;
+/// So many times in a round, a host checks whether it has to tell the others before the end of the round.
+const CHECKS_PER_ROUND: u32 = 10;
+/// Interval for noting the members while the cluster changes.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A change of the free space by more than this part of the volume is large.
 const LARGE_PART: u64 = 256;
 
@@ -31,24 +31,34 @@ type Hosts = BTreeSet<(Slot, Incarnation)>;
 
 /// Runs until the mount ends. Sends on `first_read` when all group headers were read for the first time.
 pub(crate) fn run(mount: &MountState, first_read: &Sender<()>) {
-    let (mut before, mut told) = (None, None);
+    let mut before = None;
+    let mut told = None;
     while !mount.is_stopping() {
         if let Some(v) = mount.volume() {
             round(mount, v, &mut before);
             told.get_or_insert(v.space());
         }
-        if let (Some(reaper), Some((me, _))) = (mount.reaper(), mount.member_id.get()) {
+        if let Some(reaper) = mount.reaper()
+            && let Some((me, _)) = mount.member_id.get()
+        {
             let view = mount.host.inspect(|c, _, _| c.view());
             slots_without_owner(&view, *me, mount.sb.slots).into_iter().for_each(|slot| reaper.sweep(slot));
         }
         let _ = first_read.send(());
-        for step in 1..=STEPS {
-            if mount.is_stopping() {
-                return;
+        for _ in 0..CHECKS_PER_ROUND {
+            let check_at = Instant::now() + ROUND / CHECKS_PER_ROUND;
+            while let Some(remaining) = check_at.checked_duration_since(Instant::now()) {
+                if mount.is_stopping() {
+                    return;
+                }
+                mount.host.changes.pause_at_most(POLL_INTERVAL, remaining);
+                // a host may join, allocate and fail between two rounds
+                if let Some(before) = &mut before {
+                    before.extend(hosts(mount));
+                }
             }
-            std::thread::sleep(ROUND / STEPS);
-            if let (Some(v), Some(then)) = (mount.volume(), &mut told)
-                && step.is_multiple_of(LOOK_EVERY)
+            if let Some(v) = mount.volume()
+                && let Some(then) = &mut told
                 && is_large_change(*then, v.space())
                 && !mount.is_leaving()
             {
@@ -57,10 +67,6 @@ pub(crate) fn run(mount: &MountState, first_read: &Sender<()>) {
                 if v.write_back_headers().is_ok() {
                     tell_others(mount, v);
                 }
-            }
-            // a host may join, allocate and fail between two rounds
-            if let Some(before) = &mut before {
-                before.extend(hosts(mount));
             }
         }
     }

@@ -2,8 +2,8 @@
 //!
 //! In each round of `reports::exchange`, each host sends the counters of its open files to the hosts that it is connected to. All hosts
 //! compute the rates from two reports, and notice when two hosts write one disk at the same time. QEMU usually prevents that with image
-//! locks, but some programs switch these off. The report is followed by the version of Luna, what waits for space, and the commit.
-//! Earlier releases send only the first of these, and ignore the rest.
+//! locks, but some programs switch these off. The report is followed by the version of Luna, what waits for space, the commit, and
+//! the block devices. Earlier releases send only the first of these, and ignore the rest.
 //!
 //! Invariant: nothing here is needed for correct data. A lost report only makes a number older.
 
@@ -63,6 +63,21 @@ pub(crate) struct Shortage {
     pub(crate) has_data: bool,
 }
 
+/// The block devices of a host.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Devices {
+    pub(crate) attached: BTreeSet<Ino>,
+    pub(crate) paths: Vec<PathReport>,
+}
+
+/// [`status::LunPath`] on the wire, where it can get no further fields.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PathReport {
+    pub(crate) lun: usize,
+    pub(crate) name: String,
+    pub(crate) failure: Option<String>,
+}
+
 impl Report {
     fn file(&self, ino: Ino) -> Option<&FileReport> {
         self.files.binary_search_by_key(&ino, |f| f.ino).ok().map(|at| &self.files[at])
@@ -79,6 +94,8 @@ pub(crate) struct HostReports {
     commit: String,
     /// `None`: an earlier version, which does not say it.
     shortage: Option<Shortage>,
+    /// `None` for an earlier release.
+    pub(crate) devices: Option<Devices>,
     received: Option<Instant>,
     reports: VecDeque<Report>,
 }
@@ -92,7 +109,8 @@ impl HostReports {
         if self.reports.len() > KEPT {
             self.reports.pop_front();
         }
-        (self.received, self.shortage) = (Some(Instant::now()), shortage);
+        self.received = Some(Instant::now());
+        self.shortage = shortage;
     }
 
     fn is_fresh(&self) -> bool {
@@ -149,12 +167,13 @@ impl Activity {
             report.files.sort_by_key(|f| f.ino);
             let (version, rest) = postcard::take_from_bytes::<String>(rest).unwrap_or_default();
             let (shortage, rest) = postcard::take_from_bytes::<Shortage>(rest).map_or((None, &[][..]), |(s, rest)| (Some(s), rest));
-            let commit = postcard::from_bytes::<String>(rest).unwrap_or_default();
+            let (commit, rest) = postcard::take_from_bytes::<String>(rest).unwrap_or_default();
             let mut hosts = self.hosts.lock();
             let host = hosts.entry(slot).or_default();
             host.add(incarnation, report, shortage);
             host.version = printable(version);
             host.commit = printable(commit);
+            host.devices = postcard::from_bytes(rest).ok();
         }
     }
 
@@ -168,6 +187,14 @@ impl Activity {
     pub(crate) fn commit(&self, slot: Slot, incarnation: Incarnation) -> Option<String> {
         let hosts = self.hosts.lock();
         hosts.get(&slot).filter(|h| h.incarnation == incarnation && !h.commit.is_empty()).map(|h| h.commit.clone())
+    }
+
+    /// The paths that a host has last reported. It reports each change, as long as it is connected.
+    pub(crate) fn lun_paths(&self, slot: Slot, incarnation: Incarnation) -> Vec<status::LunPath> {
+        let hosts = self.hosts.lock();
+        let devices = hosts.get(&slot).filter(|host| host.incarnation == incarnation).and_then(|host| host.devices.as_ref());
+        let paths = devices.into_iter().flat_map(|devices| &devices.paths).cloned();
+        paths.map(|PathReport { lun, name, failure }| status::LunPath { lun, name, failure }).collect()
     }
 
     /// The numbers of the LUNs that have no space for the writes of some host.
@@ -204,7 +231,7 @@ impl Activity {
         usage.sort_by_key(|u| u.ino);
         let file = |u: DiskUsage| {
             let DiskUsage { ino, writers, first_write_ms, reads, writes } = u;
-            let found = fs.attributes_here(ino).map(|a| (a.size, a.blocks512 * 512));
+            let found = fs.attributes_if_cached(ino).map(|a| (a.size, a.blocks512 * 512));
             let (size, allocated) = found.or_else(|| self.known_size(ino, me)).filter(|a| a.0 >= MIN_IMAGE_BYTES)?;
             Some(FileReport { ino, path: String::new(), writers, first_write_ms, reads, writes, size, allocated })
         };
@@ -241,6 +268,16 @@ impl Activity {
         let hosts = self.hosts.lock();
         let others = hosts.iter().filter(|(slot, host)| **slot != me && host.is_fresh());
         others.filter_map(|(_, host)| host.reports.back()?.file(ino)).any(|file| file.writers > 0)
+    }
+
+    /// Another host that has the image open for writing, and answers `commands::writer_reports`. All releases that report devices do.
+    pub(crate) fn reporting_writer(&self, ino: Ino, me: Slot) -> Option<Slot> {
+        let is_writer = |host: &HostReports| host.reports.back().and_then(|report| report.file(ino)).is_some_and(|file| file.writers > 0);
+        let hosts = self.hosts.lock();
+        hosts
+            .iter()
+            .find(|(slot, host)| **slot != me && host.is_fresh() && host.devices.is_some() && is_writer(host))
+            .map(|(slot, _)| *slot)
     }
 
     /// The files that more than one host writes, with the slots of these hosts.
@@ -289,6 +326,7 @@ fn disk(slot: Slot, host: &HostReports, newest: &Report, file: &FileReport) -> O
         writing_since_ms: file.first_write_ms,
         size: Some(file.size),
         allocated: Some(file.allocated),
+        attached: host.devices.as_ref().map(|devices| devices.attached.contains(&file.ino)),
         read: rates(file.reads, old.reads),
         write: rates(file.writes, old.writes),
     }

@@ -62,7 +62,7 @@ impl Departure {
 }
 
 fn say(mut client: &UnixStream, answer: &Leaving) -> bool {
-    client.write_all(reply::line(Ok(answer)).as_bytes()).is_ok()
+    client.write_all(reply::success(answer).as_bytes()).is_ok()
 }
 
 /// Whether the other end still waits. If it has gone without reading its first answer, the error is another one.

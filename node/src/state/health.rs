@@ -22,7 +22,8 @@ fn heartbeat_silence(mount: &MountState) -> Duration {
 
 /// The LUNs of the volume that have completed no request of this host for a while. `errors_in_ms`: programs get errors after this time.
 pub(crate) fn silent_luns(mount: &MountState) -> Vec<SilentLun> {
-    let (data, beats) = (mount.data.get(), mount.cluster_disk.span());
+    let data = mount.data.get();
+    let beats = mount.cluster_disk.span();
     let numbers: Vec<usize> = data.and_then(|data| data.map()).map_or_else(|| vec![0], |map| map.used_luns().collect());
     let name = |n: usize| mount.luns.get(n).map_or_else(|| format!("LUN {n}"), |lun| lun.spec.to_string());
     // requests to a disk wait without a limit

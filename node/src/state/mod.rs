@@ -10,8 +10,7 @@ pub(crate) mod freeze;
 pub(crate) mod health;
 pub(crate) mod inquiries;
 pub(crate) mod known_label;
-pub(crate) mod progress;
-pub(crate) mod questions;
+pub(crate) mod lun_migration;
 
 use crate::cluster::blocks::ClusterDisk;
 use crate::cluster::host::{Host, RouterInput};
@@ -27,8 +26,7 @@ use crate::state::ending::FirstEnding;
 use crate::state::freeze::Freezes;
 use crate::state::inquiries::Inquiries;
 use crate::state::known_label::KnownLabel;
-use crate::state::progress::Progress;
-use crate::state::questions::Questions;
+use crate::state::lun_migration::LunMigration;
 use crate::takeover::Takeovers;
 use luna_cluster::{Input, KnownSize};
 use luna_dlm::PosixClient;
@@ -37,10 +35,8 @@ use luna_format::{Incarnation, Slot, VolumeId};
 use luna_fs::Volume;
 use luna_fs::mount::Fs;
 use luna_fs::volume::reaper::Reaper;
-use luna_lun::Lun;
 use luna_lun::span::Span;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -70,23 +66,19 @@ pub(crate) struct MountState {
     pub(crate) data: OnceLock<Arc<Span>>,
     pub(crate) disks: AttachedDisks,
     /// Version of the superblock that this host uses.
-    pub(crate) shape: AtomicU32,
+    pub(crate) superblock_version: AtomicU32,
     /// What this host has announced last.
     pub(crate) known_size: Mutex<KnownSize>,
-    /// Locked by the thread that grows the volume or moves it to other LUNs.
-    pub(crate) growing: Mutex<()>,
-    /// Locked during a step of `luna trim` or `luna defrag`. A discard that arrived after this host has left could destroy data of another one.
-    pub(crate) trimming: Mutex<()>,
-    /// What hosts ask each other before the volume gets its first map.
-    pub(crate) questions: Questions,
+    /// Held by the one thread that changes the size, the label, the LUN map or the protective blocks of the volume.
+    pub(crate) layout_change: Mutex<()>,
+    /// Held during a purge, or a step of `luna trim` or `luna defrag`. An unmount waits for it, because a write or discard that arrived after
+    /// this host has left could destroy the data of another host.
+    pub(crate) maintenance_io: Mutex<()>,
+    pub(crate) migration: LunMigration,
     /// What this host asks the others about the use of images.
     pub(crate) inquiries: Inquiries,
     /// What this host does for `luna freeze`.
     pub(crate) freezes: Freezes,
-    /// How far a move to other LUNs is.
-    pub(crate) progress: Mutex<Progress>,
-    /// The connections by which this host copies chunks to other LUNs.
-    pub(crate) copying: Mutex<BTreeMap<usize, Lun>>,
     /// Which cluster this is, for LUNs that are added later.
     pub(crate) context: ClusterContext,
     pub(crate) label: KnownLabel,
@@ -107,11 +99,6 @@ impl MountState {
         if *known != before {
             self.host.post(RouterInput::Cluster(Input::KnownSize(*known)));
         }
-    }
-
-    /// Whether no write of a copy can still arrive.
-    pub(crate) fn copies_are_over(&self) -> bool {
-        self.copying.lock().values().all(|lun| lun.disk.is_drained())
     }
 
     /// Frees orphans. `None` before the file system has started.

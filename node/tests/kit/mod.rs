@@ -21,12 +21,8 @@ pub const VOLUME: VolumeId = [7; 16];
 pub const SECRET: [u8; 32] = [0x5e; 32];
 
 /// Waits until `condition` is true; panics with `what` after 30 s.
-pub fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let end = Instant::now() + Duration::from_secs(30);
-    while !condition() {
-        assert!(Instant::now() < end, "not within 30 s: {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
+pub fn until(what: &str, condition: impl FnMut() -> bool) {
+    luna_wait::wait_until(what, Duration::from_secs(30), condition).expect("in time");
 }
 
 /// The host that sends messages back, and the messages to send.

@@ -8,7 +8,7 @@ use anyhow::{Context, ensure};
 use luna_dlm::LockCache;
 use luna_fs::metadata::extent;
 use luna_fs::op::{self, Cred};
-use luna_fs::{Volume, VolumeConfig};
+use luna_fs::{NoCluster, Volume, VolumeConfig};
 use luna_fsck::mkfs::{self, MkfsOptions};
 use luna_journal::Journal;
 use luna_lun::OpenOptions;
@@ -64,6 +64,7 @@ fn make(shape: &Shape, path: &Path) -> anyhow::Result<()> {
         queue: lun.queue,
         journal,
         locks: LockCache::local(),
+        cluster: Arc::new(NoCluster::ALL_FEATURES),
         discard: false,
     });
     let cred = Cred::default();

@@ -31,7 +31,7 @@ pub struct Job {
     pub depth: u32,
 }
 
-const fn random(name: &'static str, title: &'static str, write: bool, depth: u32) -> Job {
+pub(crate) const fn random(name: &'static str, title: &'static str, write: bool, depth: u32) -> Job {
     Job { name, title, write, block_bytes: 4096, depth }
 }
 

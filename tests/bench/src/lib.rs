@@ -12,6 +12,7 @@
 
 pub mod age;
 pub mod bare_fuse;
+pub mod busy;
 pub mod calls;
 pub mod check;
 pub mod fio;

@@ -12,7 +12,7 @@ use clap::builder::PossibleValuesParser;
 use clap::{Args, Parser, Subcommand};
 use luna_bench::report::Limits;
 use luna_bench::site::Kind;
-use luna_bench::{age, bare_fuse, check, luns, raw, replication, run, takeover, versions};
+use luna_bench::{age, bare_fuse, busy, check, luns, raw, replication, run, takeover, versions};
 use luna_lun::LunSpec;
 use luna_serve::{Listen, ServeOptions};
 
@@ -27,6 +27,8 @@ struct Cli {
 enum Command {
     /// Measures everything in one run and prints tables (needs root, fio, and ext4 tools for the comparison)
     Run(RunArgs),
+    /// Measures random I/O on a flash array while all cores are busy, and the wake-ups of an idle mount (needs root and fio)
+    BusyHost(busy::Plan),
     /// Kills hosts and measures how long the others wait (needs root; nbdkit and qemu-storage-daemon for their fencing methods)
     Takeover {
         /// Kills per fencing method; the table shows medians
@@ -102,7 +104,7 @@ enum Command {
         file: Option<PathBuf>,
         /// Latency of the file
         #[arg(long, default_value_t = 0)]
-        delay_ms: u64,
+        delay_us: u64,
     },
     /// Copies standard input to standard output at a limited rate
     #[command(hide = true)]
@@ -228,6 +230,7 @@ fn command(command: Command) -> anyhow::Result<()> {
         Command::Luns { kinds, common: CommonArgs { rounds, luna, medium } } => {
             luns::run(&luns::Plan { kinds, rounds, time: Duration::from_secs(2), luna, medium })
         }
+        Command::BusyHost(plan) => busy::run(&plan),
         Command::Replication(plan) => replication::run(&plan),
         Command::Throttle { mib } => replication::throttle(mib),
         Command::Takeover { runs, rung } => takeover::run(&rung, runs),
@@ -238,10 +241,10 @@ fn command(command: Command) -> anyhow::Result<()> {
             luna_serve::start(options)?.join();
             Ok(())
         }
-        Command::Door { dir, lun, file, delay_ms } => {
+        Command::Door { dir, lun, file, delay_us } => {
             let back = match (lun, file) {
                 (Some(text), _) => bare_fuse::Backend::lun(&parse_lun(&text)?)?,
-                (None, Some(file)) => bare_fuse::Backend::Slow(bare_fuse::SlowFile::open(&file, Duration::from_millis(delay_ms))?),
+                (None, Some(file)) => bare_fuse::Backend::Slow(bare_fuse::SlowFile::open(&file, Duration::from_micros(delay_us))?),
                 (None, None) => bare_fuse::Backend::memory(),
             };
             bare_fuse::serve(&dir, back)

@@ -151,7 +151,7 @@ fn serve(world: &mut World, kind: Kind, image: &Path, latency_ms: u64) -> anyhow
         let file = start_door(
             world,
             &image.with_extension("door"),
-            Command::new(std::env::current_exe()?).args(["door", "--delay-ms", &latency_ms.to_string()]).arg("--file").arg(image),
+            Command::new(std::env::current_exe()?).args(["door", "--delay-us", &(latency_ms * 1000).to_string()]).arg("--file").arg(image),
         )?;
         return Ok(world.attach(&file)?.display().to_string());
     }

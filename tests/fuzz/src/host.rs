@@ -8,7 +8,7 @@ use crate::disk::GuardDisk;
 use crate::runtime::TestRuntime;
 use luna_dlm::{LockCache, Mode, Name, PosixClient, Requester, Threads, ValueBlock};
 use luna_format::Slot;
-use luna_fs::{Fs, Volume, VolumeConfig};
+use luna_fs::{Fs, NoCluster, Volume, VolumeConfig};
 use luna_journal::{InFlightWrites, Journal, ReplayProof};
 use luna_label::superblock;
 use luna_lun::Disk;
@@ -75,7 +75,18 @@ impl Host {
         let locks = LockCache::with_threads(Arc::clone(&grants) as _, Arc::clone(&runtime) as _);
         let _ = grants.cache.set(Arc::downgrade(&locks));
         let queue = disk.queue();
-        let parts = VolumeConfig { sb, id, slot, epoch: 1, disk: door, queue, journal, locks: Arc::clone(&locks), discard: true };
+        let parts = VolumeConfig {
+            sb,
+            id,
+            slot,
+            epoch: 1,
+            disk: door,
+            queue,
+            journal,
+            locks: Arc::clone(&locks),
+            cluster: Arc::new(NoCluster::ALL_FEATURES),
+            discard: true,
+        };
         let volume = Volume::with_runtime(parts, Arc::clone(&runtime) as _);
         let fs = Fs::new(volume, PosixClient::local(), Arc::new(|_| ()));
         locks.set_hooks(fs.hooks());

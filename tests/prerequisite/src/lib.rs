@@ -44,10 +44,10 @@ mod tests {
 
     #[test]
     fn an_allowed_skip_is_recorded_with_the_name_of_the_test() {
-        let dir = std::env::temp_dir().join(format!("luna-prerequisite-{}", std::process::id()));
+        let scratch = tempfile::tempdir().expect("a temporary directory");
+        let dir = scratch.path().join("target");
         report("a guest", "build it", true, &dir);
         let list = fs::read_to_string(dir.join("skipped")).expect("the list");
-        fs::remove_dir_all(&dir).expect("removed");
         assert_eq!(list, "tests::an_allowed_skip_is_recorded_with_the_name_of_the_test: needs a guest\n");
     }
 }

@@ -9,7 +9,7 @@ F=/mnt/h1/disk
 SAN_second_sector=4096 san second 2G
 lunas -o lun=/dev/san/h1n
 head -c 1M /dev/urandom >$F; D=$(luna attach --bypass-writes $F)
-is "kernel bypass" "\[0\]" direct "$D"
+is "FUSE bypass" "\[0\]" direct "$D"
 sleep 2; writes=$(dmsetup ls | grep -o '^luna-.*-write')
 dmsetup suspend --nolockfs "$writes"; put "$D" stuck & stuck=$!
 is "a LUN is added beside a stuck write" "\[0\]" timeout 100 luna volume add /mnt/h1 /dev/san/h1n
@@ -19,11 +19,11 @@ is "  and completes later" "^stuck" get $F
 sleep 11
 is "the device still accepts 512 bytes" "\[0\]" dd if=/dev/urandom of="$D" bs=512 seek=9 count=300 oflag=direct status=none
 sleep 2
-is "  because it gets no kernel bypass" "loop path: .* has sectors of 4096 bytes" luna status /mnt/h1
+is "  because it gets no FUSE bypass" "loop path: .* has sectors of 4096 bytes" luna status /mnt/h1
 truncate -s 2M $F; luna attach $F >/dev/null 2>&1
 is "  even after it has grown" "^512 " blockdev --getss "$D"
 luna detach $F; D=$(luna attach --bypass-writes $F)
-is "a new device has kernel bypass" "\[0\]" direct "$D"
+is "a new device has FUSE bypass" "\[0\]" direct "$D"
 is "  and the larger sectors" "^4096 " blockdev --getss "$D"
 # for fsck, which sees the second LUN twice here
 export SAN_real_luna=${SAN_luna:?} PATH=${SAN_lab:?}/guest/two-luns:$PATH

@@ -1,5 +1,5 @@
 #!/bin/bash
-# "Kernel bypass" of docs/use/libvirt.md, with libvirt, QEMU and udev. guest/libvirt has more settings.
+# "FUSE bypass" of docs/use/libvirt.md, with libvirt, QEMU and udev. guest/libvirt has more settings.
 #   san.sh run -n 2 -s 8G cases/attach-libvirt.sh
 # shellcheck disable=SC1091,SC2016,SC2317
 . check
@@ -94,7 +94,7 @@ is "the hook refuses the page cache" "write cache='none'.*\[1\]" a create /run/c
 must a define /run/vm1.xml
 must a start vm1
 is "the writes of the guest go past Luna" "\[0\]" becomes_direct /srv/vms
-is "  and the status says so" "vm1.raw as /dev/mapper/luna-.*--bypass-writes.*locked, active, kernel bypass" luna status /srv/vms
+is "  and the status says so" "vm1.raw as /dev/mapper/luna-.*--bypass-writes.*locked, active, FUSE bypass" luna status /srv/vms
 is "a second start is refused" "$IN_USE" b create /run/vm1.xml
 is "  also with the file as the disk" "Failed to get .* lock.*\[1\]" qemu-io -f raw -c 'write 60M 4k' /mnt/h2/vm1.raw
 sed '/<uuid>/d; s/<name>vm1/<name>vm2/' /run/vm1.xml >/run/vm2.xml

@@ -19,6 +19,6 @@ wait
 for name in reads writes; do is "the guest of '$name' has had no error" " 0 wrong, 0 errors" shown cat /run/$name; done
 is "once the path has the key, writes bypass the daemon" "\[0\]" direct "$writes"
 dmsetup message h1 0 fail_if_no_path
-is "kernel bypass ends when multipath stops queuing" "\[0\]" soon has_no_shortcut "$reads"
+is "FUSE bypass ends when multipath stops queuing" "\[0\]" soon has_no_shortcut "$reads"
 is "  and the status says why" "loop path: the guest would get I/O errors while all paths are down" luna status /mnt/h1
 finish

@@ -27,8 +27,8 @@ drive ,werror=stop; is "with werror=stop, it gets a device" "/dev/mapper/luna-[-
 D=$(luna attach --show $F)
 dd if=/dev/urandom of="$D" bs=1M seek=1 count=1 oflag=direct status=none
 read_written_blocks() { dd if="$D" of=/dev/null bs=4096 skip=256 count=200 iflag=direct status=none; has_shortcut "$D"; }
-is "  which has kernel bypass" "\[0\]" soon read_written_blocks
-is "  for writes too" "bypass-writes.*kernel bypass" luna status /mnt/h1
+is "  which has FUSE bypass" "\[0\]" soon read_written_blocks
+is "  for writes too" "bypass-writes.*FUSE bypass" luna status /mnt/h1
 exec 7<"$D"
 is "a snapshot and a resize while it is open" "\[0\]" plugin '$p->volume_snapshot($s, "vms", $v, "s"); $p->volume_resize($s, "vms", $v, 8 << 20, 1)'
 is "  the device has grown" "^8388608 " blockdev --getsize64 "$D"

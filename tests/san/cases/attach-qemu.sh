@@ -1,6 +1,6 @@
 #!/bin/bash
 # Attached images under QEMU's block layer, with each of its I/O engines and the options that Proxmox VE and libvirt set. QEMU opens the device
-# once, so its abilities must stay the same while kernel bypass comes and goes. The image must stay as thin as a file.
+# once, so its abilities must stay the same while FUSE bypass comes and goes. The image must stay as thin as a file.
 #   san.sh run -n 1 -s 2G cases/attach-qemu.sh
 #   SAN_engines=io_uring ...    only this engine
 # shellcheck disable=SC1091,SC2317
@@ -48,7 +48,7 @@ through_qemu() {
     is "the new device" "^discard $discard, write-zeroes 0, write back" echo "$before"
     start_qemu "$device" "file.aio=$1,$options,file.${options/,/,file.}"
     is "  is read and written" "$NO_ERROR" ask 'read -P 1 0 4k' 'write -P 2 0 4k'
-    is "kernel bypass, without holes" "\[0\]" direct "$device"
+    is "FUSE bypass, without holes" "\[0\]" direct "$device"
     is "  has the same abilities" "^$before " abilities "$device"
     is "  is read and written" "$NO_ERROR" ask 'read -P 2 0 4k' 'write -f -P 3 4k 4k' 'read -P 3 4k 4k'
     is "  a burst of discards" "$NO_ERROR" ask 'discard 4M 8M'
@@ -56,7 +56,7 @@ through_qemu() {
     ((discard)) || is "  and then changes nothing" "$NO_ERROR" ask 'read -P 1 4M 8M'
     truncate -s 64M "$file"; luna attach "$file" >/dev/null; luna snapshot "$file" --name s >/dev/null
     is "after growth and a snapshot" "^$before " abilities "$device"
-    is "  and with kernel bypass again" "\[0\]" direct "$device"
+    is "  and with FUSE bypass again" "\[0\]" direct "$device"
     is "  the abilities are the same" "^$before " abilities "$device"
     is "  shared blocks are read and written" "$NO_ERROR" ask 'read -P 3 4k 4k' 'write -P 4 4k 4k' 'read -P 4 4k 4k'
     stop_qemu

@@ -1,5 +1,5 @@
 #!/bin/bash
-# luna send with two attached images that a guest writes in turn, with kernel bypass: each recovery point shows both at one instant.
+# luna send with two attached images that a guest writes in turn, with FUSE bypass: each recovery point shows both at one instant.
 #   san.sh run -n 1 -s 2G cases/attach-replication.sh
 # shellcheck disable=SC1091,SC2317
 . check
@@ -37,7 +37,7 @@ perl -MFcntl=O_WRONLY,O_DIRECT -e '@disks = map { sysopen my $disk, $_, O_WRONLY
 guest=$!
 completed=0
 for round in 1 2 3 4 5; do
-    for device in "$log" "$data"; do is "round $round: kernel bypass is active" "\[0\]" direct "$device"; done
+    for device in "$log" "$data"; do is "round $round: FUSE bypass is active" "\[0\]" direct "$device"; done
     is "  the guest writes" "\[0\]" soon has_passed "$completed"
     completed=$(get "$data")
     is "  luna send" "2 images.*\[0\]" send

@@ -8,7 +8,7 @@ F=/mnt/h1/disk G=/mnt/h2/disk
 lunas
 daemon=$(pgrep -f 'mount --daemon /dev/san/h1 ')
 head -c 2M /dev/urandom >$F; touch -d 2020-01-01 $F; D=$(luna attach --bypass-writes $F); loop=$(loop_of $F)
-is "an image without holes has kernel bypass" "\[0\]" direct "$D"
+is "an image without holes has FUSE bypass" "\[0\]" direct "$D"
 is "  and a new modification time before its first write" "^20(2[1-9]|[3-9])" stat -c %y $G
 is "  its loop device stays claimed" "busy" perl -MFcntl -e 'sysopen F, shift, O_RDONLY | O_EXCL or die $!' "/dev/${loop##*/}"
 packed=$(dmsetup ls | grep -o '^luna-.*-lun')
@@ -43,7 +43,7 @@ done
 
 # A step that only gains speed must give up if I/O in flight is stuck. Here the stuck I/O is a write to a suspended device below the guest's. Reads
 # of blocks that are shared with a snapshot take another way.
-luna snapshot $F --name s >/dev/null; is "kernel bypass for shared blocks" "\[0\]" direct "$D"; sleep 2
+luna snapshot $F --name s >/dev/null; is "FUSE bypass for shared blocks" "\[0\]" direct "$D"; sleep 2
 writes=$(dmsetup ls | grep -o '^luna-.*-write')
 dmsetup suspend --nolockfs "$writes"; put "$D" stuck & stuck=$!
 # Many allocating writes make the daemon reroute the guest's flushes.

@@ -16,7 +16,7 @@ is "it has zeroes, and takes no space" "^0 .0.$" bash -c "cmp -n 16M $D /dev/zer
 guest() { hammer run "$D" /run/state $BLOCKS "${SAN_depth:-8}" "$1" "$((${SAN_pause:-0} / 25))"; }
 is "the guest fills a part" "\[0\]" guest 2
 is "the kernel takes over" "\[0\]" direct "$D"
-is "  and the status says so" "thin.raw as $D .--bypass-writes., 16.0 MiB, active, kernel bypass" luna status /mnt/h1
+is "  and the status says so" "thin.raw as $D .--bypass-writes., 16.0 MiB, active, FUSE bypass" luna status /mnt/h1
 for ((round = 0; round < ${SAN_rounds:-3}; round++)); do
     guest 5 >/run/guest & running=$!
     sleep 1

@@ -1,5 +1,5 @@
 #!/bin/bash
-# `luna freeze` while guests write with kernel bypass: the LUN does not change, reads continue, and the bypass returns after the thaw.
+# `luna freeze` while guests write with FUSE bypass: the LUN does not change, reads continue, and the bypass returns after the thaw.
 #   san.sh run -n 2 -s 256M cases/freeze.sh
 # shellcheck disable=SC1091,SC2034,SC2317
 . check
@@ -10,7 +10,7 @@ for image in writes reads idle; do dd if=/dev/zero of=/mnt/h1/$image bs=1M count
 WRITES=$(luna attach --bypass-writes /mnt/h2/writes)
 READS=$(luna attach /mnt/h1/reads)
 IDLE=$(luna attach --bypass-writes /mnt/h2/idle)
-for device in "$WRITES" "$READS" "$IDLE"; do is "$device has kernel bypass" "\[0\]" direct "$device"; done
+for device in "$WRITES" "$READS" "$IDLE"; do is "$device has FUSE bypass" "\[0\]" direct "$device"; done
 
 # Bytes 160 to 167 of the superblock are the first block after the cluster area. /dev/shm/lun is the storage behind the target.
 FIRST=$(od -An -tu8 -j160 -N8 /dev/shm/lun)
@@ -38,9 +38,9 @@ echo only-in-the-page-cache >&3
 is "the buffered write is not on the LUN" "^0 " grep -c -z only-in-the-page-cache /dev/shm/lun
 is "the frozen LUN has it, and does not change" "^1.reads continue.unchanged \[0\]" luna freeze /mnt/h1 --timeout 50s -- bash -c while_frozen
 exec 3>&-
-is "kernel bypass returns" "\[0\]" direct "$WRITES"
-is "the idle image has kernel bypass again" "\[0\]" direct "$IDLE"
-is "a command that writes with kernel bypass ends at the time limit" "time limit.*\[124\]" \
+is "FUSE bypass returns" "\[0\]" direct "$WRITES"
+is "the idle image has FUSE bypass again" "\[0\]" direct "$IDLE"
+is "a command that writes with FUSE bypass ends at the time limit" "time limit.*\[124\]" \
     luna freeze /mnt/h2 --timeout 4s -- dd if=/dev/zero of="$IDLE" bs=4096 count=1 oflag=direct conv=notrunc status=none
 wait $first; is "the first guest had no error" "\[0\]" test $? = 0
 wait $second; is "the second guest had no error" "\[0\]" test $? = 0

@@ -8,6 +8,9 @@ put /mnt/h2/f before
 san cut h2 b; sleep 20
 is "multipath uses the other path" " A .* F |F .* A " san paths h2
 is "doctor names the path" "bad +paths: .*1 of 2 paths are up; failed: (sd|nvme).*\[1\]" luna doctor /dev/san/h2
+sleep 5
+is "the other host learns of the failed path" '"failure":"[a-zA-Z_-]+","lun":0,"name":"(sd|nvme)' luna status --json /mnt/h1
+is "and of the working ones" '("failure":null.*){3}' luna status --json /mnt/h1
 is "the host is a member" "state +member" luna status /mnt/h2
 is "its files are there" "before" get /mnt/h2/f
 exit $failed

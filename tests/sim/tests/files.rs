@@ -61,9 +61,8 @@ fn versions_keep_their_content() {
     assert!(versions > 3 * seeds && defrags > seeds, "too quiet: {versions} versions, {defrags} defragmentations");
 }
 
-/// With more hosts, refused writes on a full volume can exceed the limit for progress (`docs/internals/testing.md`).
 fn with_maintenance(seed: u64) -> Setup {
-    Setup { maintenance: true, hosts: 3, ..with_versions(seed) }
+    Setup { maintenance: true, ..with_versions(seed) }
 }
 
 /// Undelete, `luna freeze`, split and export beside snapshots and defragmentation, with all faults.
@@ -210,7 +209,7 @@ fn broken_rules_for_defragmentation_are_noticed() {
         first_violation_of(with_versions, broken, 1, 100);
     }
     for broken in [Broken::MovesOverNewerWrites, Broken::MovesBeforeTheFlush] {
-        let violation = first_violation_of(with_maintenance, broken, 1, 100);
+        let violation = first_violation_of(|seed| Setup { hosts: 3, ..with_maintenance(seed) }, broken, 1, 100);
         assert!(!violation.contains("progress"), "{violation}");
     }
 }

@@ -6,7 +6,6 @@ use anyhow::Context;
 use std::{
     fs::{self, File},
     path::{Path, PathBuf},
-    sync::atomic::{AtomicU32, Ordering},
 };
 
 /// Limit for the memory that the written blocks of one LUN may use.
@@ -27,9 +26,7 @@ pub struct LoopLun {
 impl LoopLun {
     /// Creates a LUN that reads as zeros.
     pub fn new(bytes: u64) -> Result<Self> {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let dir = std::env::temp_dir().join(format!("lt-{}-loop-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed)));
-        fs::create_dir(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        let dir = tempfile::TempDir::with_prefix("lt-loop-")?.keep();
         let memory = Memory::new(&dir, MAX_WRITTEN_BYTES)?;
         let file = dir.join("lun.img");
         File::create_new(&file)?.set_len(bytes)?;

@@ -79,7 +79,7 @@ impl Run<'_> {
         self.take_snapshot(image, first)?;
         let within_ns = if self.first_block(DISK).is_some() { SNAPSHOT_WITHIN } else { UNATTACHED_SNAPSHOT_WITHIN };
         self.disk.next_snapshot_ns = now_ns() + self.rng.u64(..within_ns);
-        // Defragmenting unshares the blocks, but the kernel bypass must also be tested on blocks that stay shared.
+        // Defragmenting unshares the blocks, but the FUSE bypass must also be tested on blocks that stay shared.
         if image == IMAGE || self.rng.bool() {
             let delay = Duration::from_nanos(self.rng.u64(..within_ns / 4));
             self.run_for(delay)?;

@@ -42,7 +42,7 @@ fn daily_snapshots_on_a_well_filled_volume_cost_little_space_and_few_reads() -> 
     let figures = aging::age_for_a_year(&year, Autodefrag::Default)?;
     println!("{figures:?}");
     // Without defragmentation, these 20 days leave 85 requests per MiB.
-    ensure!((1.0..=70.0).contains(&figures.requests_per_mib), "the image is fragmented: {figures:?}");
+    ensure!((1.0..=45.0).contains(&figures.requests_per_mib), "the image is fragmented: {figures:?}");
     ensure!(figures.space_per_changed_byte <= 3.0, "the snapshots are too large: {figures:?}");
     Ok(())
 }

@@ -1,9 +1,9 @@
-//! `luna export` on real mounts, with `qemu-img` as the judge of its files, and the script of `docs/backup.md`.
+//! `luna export` on real mounts, with `qemu-img` as the judge of its files.
 
 use crate::full_target::SmallDisk;
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use fastrand::Rng;
-use luna_tests::{Cluster, Output, Result, Setup, io, luna_bin, recipe, run, tool, wait_until};
+use luna_tests::{Cluster, Output, Result, Setup, io, luna_bin, run, tool, wait_until};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -11,7 +11,7 @@ use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 const BLOCK: u64 = 4096;
 const MIB: u64 = 1 << 20;
@@ -341,38 +341,5 @@ fn an_interrupted_export_leaves_nothing_that_looks_complete() -> Result {
     site.try_export("a", None)?.ok("export")?;
     ensure!(names_in(&site.backups)? == ["a.qcow2"], "the leftover is still there");
     site.verify("a")?;
-    site.finish()
-}
-
-#[test]
-fn the_nightly_script_of_the_manual_works() -> Result {
-    let site = Site::new("backup-script", 1)?;
-    let script = recipe::blocks("docs/backup.md")?.into_iter().find(|block| block.text.starts_with("#!")).context("no script")?.text;
-    let bin = site.cluster.dir.join("bin");
-    fs::create_dir(&bin)?;
-    symlink(luna_bin(), bin.join("luna"))?;
-    let chains_dir = site.backups.join("vm");
-    // Returns the chains, after it has compared the newest export with the image.
-    let run_night = |night: u64| -> Result<Vec<String>> {
-        site.write(night * BLOCK, BLOCK, night)?;
-        let mut command = Command::new("bash");
-        // The function replaces the clock.
-        command.arg("-c").arg(format!("date() {{ echo {night:02}; }}\n{script}")).arg("luna-backup");
-        command.arg(&site.backups).arg(site.cluster.path(0, "vm")).env("PATH", format!("{}:{}", text(&bin), std::env::var("PATH")?));
-        site.cluster.command(&mut command)?.ok("the script")?;
-        let chains = names_in(&chains_dir)?;
-        let newest = chains_dir.join(chains.last().context("no chain")?).join(format!("backup-{night:02}.qcow2"));
-        tool("qemu-img", &["compare", "-F", "raw", &text(&newest), &site.snapshot(0, &format!("backup-{night:02}"))])?;
-        let snapshots = names_in(&site.cluster.hosts[0].dir)?.iter().filter(|name| name.starts_with("vm@")).count();
-        ensure!(snapshots == 1, "night {night} has left {snapshots} snapshots");
-        Ok(chains)
-    };
-    for night in 1..=7 {
-        ensure!(run_night(night)? == ["backup-01"], "night {night} has begun a new chain");
-    }
-    ensure!(run_night(8)? == ["backup-01", "backup-08"], "the eighth night has not begun a new chain");
-    fs::write(chains_dir.join("backup-08/backup-08.qcow2"), "damaged")?;
-    File::open(chains_dir.join("backup-01"))?.set_modified(SystemTime::now() - Duration::from_secs(30 * 86400))?;
-    ensure!(run_night(9)? == ["backup-08", "backup-09"], "a damaged chain was continued, or an expired one was kept");
     site.finish()
 }

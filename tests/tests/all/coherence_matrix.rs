@@ -41,11 +41,11 @@ fn run_named(here: &Path, there: &Path, n: usize, (c, l): Pair) -> Result<String
 
 /// Runs pairs from `here` to `there` and locally. Returns the differences that are not known deviations.
 fn differences(here: &Path, there: &Path, pairs: &[Pair]) -> Result<Vec<String>> {
-    let dir = std::env::temp_dir().join(format!("lt-matrix-{}-{}", std::process::id(), fastrand::u64(..)));
-    std::fs::create_dir_all(&dir)?;
+    let scratch = tempfile::tempdir()?;
+    let dir = scratch.path();
     let (mut wrong, mut excused) = (Vec::new(), 0);
     for (n, pair) in pairs.iter().enumerate() {
-        let (want, got) = (run_named(&dir, &dir, n, *pair)?, run_named(here, there, n, *pair)?);
+        let (want, got) = (run_named(dir, dir, n, *pair)?, run_named(here, there, n, *pair)?);
         match excuse(Suite::Coherence, &name(*pair)) {
             _ if want == got => {}
             Some(_) => excused += 1,
@@ -53,7 +53,6 @@ fn differences(here: &Path, there: &Path, pairs: &[Pair]) -> Result<Vec<String>>
         }
     }
     println!("{} pairs, {excused} known deviations", pairs.len());
-    std::fs::remove_dir_all(&dir)?;
     Ok(wrong)
 }
 
@@ -82,14 +81,14 @@ fn pairs_on_one_host() -> Result {
 /// The comparison must be able to fail: a stale observation is a difference.
 #[test]
 fn a_stale_observation_is_noticed() -> Result {
-    let dir = std::env::temp_dir().join(format!("lt-stale-{}", std::process::id()));
+    let scratch = tempfile::tempdir()?;
+    let dir = scratch.path();
     let pair = all().find(|p| name(*p) == "creat × stat of a new name").context("the pair is not in the tables")?;
     // An unrelated directory stands in for a host that never sees the change. `p0` is the test directory of the first pair.
     let stale = dir.join("stale");
     std::fs::create_dir_all(stale.join("p0"))?;
-    let when_coherent = differences(&dir, &dir, &[pair])?;
-    let when_stale = differences(&dir, &stale, &[pair])?;
-    std::fs::remove_dir_all(&dir)?;
+    let when_coherent = differences(dir, dir, &[pair])?;
+    let when_stale = differences(dir, &stale, &[pair])?;
     ensure!(when_coherent.is_empty(), "a local directory differs from itself: {when_coherent:?}");
     ensure!(when_stale.len() == 1, "a stale observation must be one difference: {when_stale:?}");
     Ok(())

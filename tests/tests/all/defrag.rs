@@ -116,6 +116,8 @@ fn a_dry_run_predicts_that_a_quota_is_too_small() -> Result {
     }
     fs::remove_file(format!("{tenant}/web.raw@monday"))?;
     luna_tests::aging::wait_for_rest(&cluster.path(0, ""))?;
+    let plan = cluster.luna(&["defrag", &tenant, "--in-place", "--dry-run"])?.ok("luna defrag")?.out;
+    ensure!(plan.contains("web.raw") && !plan.contains("TO COPY") && !plan.contains("more space is needed"), "{plan}");
     let in_place = json(&cluster, &["defrag", &tenant, "--in-place"])?;
     ensure!(in_place[0]["moved_bytes"] == IMAGE_MIB * 10 * 4096 && in_place[0]["error"].is_null(), "{in_place}");
     cluster.luna(&["quota", &tenant, "--size", "64M"])?.ok("luna quota")?;

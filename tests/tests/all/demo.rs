@@ -49,12 +49,12 @@ fn the_whole_story() -> Result {
 #[test]
 #[ignore = "runs the whole demo a second time: make test-release"]
 fn with_four_hosts_and_no_guest() -> Result {
-    let dir = std::env::temp_dir().join(format!("ld-{}", std::process::id()));
+    let scratch = tempfile::tempdir()?;
+    let dir = scratch.path().join("demo");
     let shown = dir.display().to_string();
     let told = demo(&["--hosts", "4", "--no-vm", "--dir", &shown])?;
     ensure!(told.contains("host-d") && told.contains("plain writer process"), "{told}");
     let left = std::fs::read_dir(&dir)?.count();
-    std::fs::remove_dir_all(&dir)?;
     ensure!(left == 0, "the demo left {left} files");
     Ok(())
 }

@@ -20,7 +20,7 @@ struct Loop {
 
 impl Loop {
     fn new(name: &str) -> Result<Option<Self>> {
-        let dir = std::env::temp_dir().join(format!("ld-{}-{name}", std::process::id()));
+        let dir = tempfile::TempDir::with_prefix(format!("ld-{name}-"))?.keep();
         fs::create_dir_all(dir.join("mnt"))?;
         fs::create_dir_all(dir.join("empty"))?;
         let file = dir.join("file");

@@ -81,6 +81,29 @@ fn links_lead_somewhere() -> Result {
     Ok(())
 }
 
+/// mdBook silently leaves out a page that the table of contents does not list.
+#[test]
+fn the_book_has_every_page() -> Result {
+    let summary = fs::read_to_string(tree().join("docs/SUMMARY.md"))?;
+    for page in pages()? {
+        let Some(name) = page.path.strip_prefix("docs/") else { continue };
+        ensure!(name == "SUMMARY.md" || summary.contains(&format!("]({name})")), "docs/SUMMARY.md does not list {name}");
+    }
+    Ok(())
+}
+
+/// Comments and messages cite pages by their path, which must follow when a page is renamed.
+#[test]
+fn pages_that_the_code_cites_exist() -> Result {
+    for source in sources()? {
+        let words = source.text.split(|c: char| !c.is_ascii_alphanumeric() && !"/.-".contains(c));
+        for name in words.map(|word| word.trim_end_matches('.')).filter(|word| word.starts_with("docs/") && word.ends_with(".md")) {
+            ensure!(tree().join(name).exists(), "{} cites {name}, which does not exist", source.path);
+        }
+    }
+    Ok(())
+}
+
 /// Names like `fs/src/volume/run.rs` in the text, from the root of the tree.
 #[test]
 fn named_files_exist() -> Result {
@@ -116,7 +139,7 @@ fn arms<'s>(source: &'s str, function: &str) -> Result<Vec<&'s str>> {
 /// `luna status` sends its readers to this page. It has each state, the words of each problem with an explanation, and the named section.
 #[test]
 fn the_page_for_troubles_explains_what_luna_status_says() -> Result {
-    let source = fs::read_to_string(tree().join("tools/src/cmd/status/verdict.rs"))?;
+    let source = fs::read_to_string(tree().join("tools/health/src/verdict.rs"))?;
     let page = fs::read_to_string(tree().join("docs/troubleshooting.md"))?;
     let (states, words) = (arms(&source, "impl fmt::Display for Health")?, arms(&source, "fn words(self)")?);
     let sections = arms(&source, "fn section(self)")?;

@@ -47,7 +47,8 @@ const TABLE: &[(&str, &str, &[&str])] = &[
 
 #[test]
 fn every_error_is_one_line_that_says_each_thing_once() -> Result {
-    let dir = std::env::temp_dir().join(format!("errors-{}", std::process::id()));
+    let scratch = tempfile::tempdir()?;
+    let dir = scratch.path();
     fs::create_dir_all(dir.join("no-mount"))?;
     let bin = luna_bin().canonicalize()?.display().to_string();
     let luna = |line: &str| run("sh", &["-c", &format!("cd '{}' && exec '{bin}' {}", dir.display(), line.replace('?', "\\?"))]);
@@ -75,7 +76,6 @@ fn every_error_is_one_line_that_says_each_thing_once() -> Result {
             complain(&format!("'{}' is said twice", twice.1));
         }
     }
-    fs::remove_dir_all(dir)?;
     ensure!(bad.is_empty(), "{}", bad.join("\n"));
     Ok(())
 }

@@ -34,15 +34,15 @@ fn cluster(name: &str, hosts: usize) -> Result<Cluster> {
 #[test]
 fn a_local_file_system() -> Result {
     let (ops, seed) = how_much(2000);
-    let dir = std::env::temp_dir().join(format!("lt-fsx-{}", std::process::id()));
-    std::fs::create_dir_all(&dir)?;
+    let scratch = tempfile::tempdir()?;
+    let dir = scratch.path();
     let path = dir.join("f");
     exercise(&Plan::whole(seed, ops), &[path.clone(), path])?;
     for name in ["one", "another"] {
         std::fs::write(dir.join(name), "")?;
     }
     ensure!(exercise(&Plan::whole(seed, ops), &[dir.join("one"), dir.join("another")]).is_err(), "two different files were not noticed");
-    Ok(std::fs::remove_dir_all(&dir)?)
+    Ok(())
 }
 
 #[test]

@@ -87,6 +87,24 @@ fn a_target_restarted_under_load() -> Result {
     c.finish()
 }
 
+/// `luna serve` ends the writes of a broken connection, so the host may write its register again, and need not withdraw.
+#[test]
+fn a_connection_breaks_during_a_write_of_the_paxos_register() -> Result {
+    let mut c = Cluster::without_volume("register", Setup { hosts: 1, ..Setup::default() })?;
+    c.mkfs()?;
+    let mut block = luna_format::Block::zeroed();
+    fs::File::open(c.lun_file())?.read_exact_at(&mut block.0, 0)?;
+    let (_, _, superblock) = luna_format::superblock::read(&block, 0)?;
+    c.add_host()?;
+    let cable = c.own_cable(0)?;
+    c.mount(0)?;
+    cable.break_at_write(superblock.px_start * luna_format::BLOCK_U64);
+    c.luna(&["tune", &c.hosts[0].dir.display().to_string(), "failover=100s"])?.ok("luna tune")?;
+    ensure!(!cable.waits_for_write(), "the register of slot 0 was not written");
+    fs::write(c.path(0, "afterwards"), "x")?;
+    c.finish()
+}
+
 /// One host loses its connection to the target for two seconds: it waits and continues, and no host is evicted. Then it loses the
 /// connection for longer than the lease: the others recover it, its programs get an error, and it can be unmounted and mounted again.
 #[test]

@@ -83,7 +83,7 @@ impl Drop for SmallDisk {
 /// The disk of the server is full, which is usual for a sparse LUN. It must store fences all the same, also after a restart.
 #[test]
 fn a_server_on_a_full_disk_stores_fences() -> Result {
-    let dir = std::env::temp_dir().join(format!("lt-fullfence-{}", std::process::id()));
+    let dir = tempfile::TempDir::with_prefix("lt-fullfence-")?.keep();
     let small = SmallDisk::new(&dir.join("small"))?;
     let disk = small.0.join("disk");
     fs::File::create(&disk)?.set_len(512 << 10)?;
@@ -183,7 +183,7 @@ fn a_lease_lost_with_the_target_comes_back_with_it() -> Result {
         std::thread::sleep(Duration::from_secs(11));
         for n in 0..2 {
             let state = c.ask_status(n)?.fields.state;
-            ensure!(state == "paused", "host {n} without a lease is {state}");
+            ensure!(state.as_str() == "paused", "host {n} without a lease is {state}");
         }
         ensure!(written.load(Ordering::SeqCst) == 0, "a write completed without a target");
         wait_until("both hosts continue", Duration::from_secs(40), || written.load(Ordering::SeqCst) == 2)?;

@@ -16,8 +16,7 @@ pub(crate) struct SmallDisk(PathBuf);
 
 impl SmallDisk {
     pub(crate) fn new(name: &str, size: &str) -> Result<Self> {
-        let dir = std::env::temp_dir().join(format!("lt-{name}-{}", std::process::id()));
-        fs::create_dir_all(&dir)?;
+        let dir = tempfile::TempDir::with_prefix(format!("lt-{name}-"))?.keep();
         tool("mount", &["-t", "tmpfs", "-o", &format!("size={size}"), "luna-test", &dir.display().to_string()])?;
         Ok(Self(dir))
     }

@@ -21,8 +21,7 @@ struct Golden {
 
 impl Golden {
     fn unpack(image: &Path, to: &str) -> Result<Self> {
-        let name = format!("lg-{}-{to}-{}", std::process::id(), image.file_stem().unwrap_or_default().display());
-        let dir = std::env::temp_dir().join(name);
+        let dir = tempfile::TempDir::with_prefix(format!("lg-{to}-"))?.keep();
         fs::create_dir_all(dir.join("mnt"))?;
         let unpacked = Command::new("xz").arg("-dc").arg(image).stdout(File::create(dir.join("lun"))?).status()?;
         ensure!(unpacked.success(), "unpacking {}", image.display());

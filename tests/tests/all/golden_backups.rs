@@ -91,8 +91,7 @@ impl Backups {
 }
 
 fn check_archive(archive: &Path) -> Result {
-    let backups = Backups { dir: std::env::temp_dir().join(format!("backups-{}", std::process::id())) };
-    fs::create_dir(&backups.dir)?;
+    let backups = Backups { dir: tempfile::TempDir::with_prefix("backups-")?.keep() };
     run_in(&backups.dir, "tar", &[Path::new("-xf"), archive])?;
     let sites = [backups.mount("primary")?, backups.mount("secondary")?];
     backups.restore_old_recovery_points()?;

@@ -317,10 +317,10 @@ fn defined_compatible_bits() -> Result<u64> {
 #[test]
 fn every_feature_that_mkfs_can_write_has_a_golden_volume() -> Result {
     // The tests above verify the features that the manifests name. The volumes in `tests/golden/1` have no such manifest.
-    let level_1_lun = std::env::temp_dir().join(format!("lg-{}-features", std::process::id()));
+    let scratch = tempfile::tempdir()?;
+    let level_1_lun = scratch.path().join("lun");
     decompress(&tree().join("tests/golden/1/clean.xz"), &level_1_lun)?;
     let level_1_features = read_features(&level_1_lun.display().to_string());
-    fs::remove_file(level_1_lun)?;
     let mut volumes = vec![level_1_features?];
     for release in releases()? {
         for state in ["clean", "dirty"] {

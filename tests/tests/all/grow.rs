@@ -53,7 +53,7 @@ fn hosts_go_on_while_the_volume_grows() -> Result {
 /// A LUN file without a server, used by two hosts on this machine.
 #[test]
 fn a_plain_file_grows() -> Result {
-    let dir = std::env::temp_dir().join(format!("lg-file-{}", std::process::id()));
+    let dir = tempfile::TempDir::with_prefix("lg-file-")?.keep();
     let (a, b, lun) = (dir.join("a"), dir.join("b"), dir.join("lun").display().to_string());
     let luna = |args: &[&str]| run(&luna_bin().display().to_string(), args)?.ok(args[0]);
     for d in [&a, &b] {

@@ -15,14 +15,14 @@ const SYSTEM_FILE: &str = r#"<File ovf:id="f1" ovf:href="app-1.vmdk"/>"#;
 const SYSTEM_DISK: &str = r#"<Disk ovf:diskId="system" ovf:fileRef="f1" ovf:capacity="1048576"/>"#;
 
 /// An export folder with the disk `app-1.vmdk`, and a volume to import it to.
-struct Export {
-    cluster: Cluster,
+pub(super) struct Export {
+    pub(super) cluster: Cluster,
     dir: PathBuf,
-    content: Vec<u8>,
+    pub(super) content: Vec<u8>,
 }
 
 impl Export {
-    fn new(name: &str) -> Result<Self> {
+    pub(super) fn new(name: &str) -> Result<Self> {
         let cluster = Cluster::with(name, Setup { hosts: 1, ..Setup::default() })?;
         let dir = cluster.dir.join("export");
         fs::create_dir(&dir)?;
@@ -34,15 +34,15 @@ impl Export {
         Ok(export)
     }
 
-    fn path(&self, name: &str) -> String {
+    pub(super) fn path(&self, name: &str) -> String {
         self.dir.join(name).display().to_string()
     }
 
-    fn volume(&self) -> String {
+    pub(super) fn volume(&self) -> String {
         self.cluster.path(0, "").display().to_string()
     }
 
-    fn shell(&self, script: &str) -> Result {
+    pub(super) fn shell(&self, script: &str) -> Result {
         run_in(&self.dir, "sh", &["-ec", script]).map(drop)
     }
 
@@ -52,7 +52,7 @@ impl Export {
     }
 
     /// The import must succeed, and leave exactly these images. They are then removed.
-    fn yields(&self, words: &[&str], wanted: &[(&str, &[u8])]) -> Result {
+    pub(super) fn yields(&self, words: &[&str], wanted: &[(&str, &[u8])]) -> Result {
         import(&self.cluster, &[words, &[&self.volume()]].concat())?.ok(words[0])?;
         let found = names(&self.cluster.path(0, ""))?;
         ensure!(found.iter().eq(wanted.iter().map(|(name, _)| name)), "{words:?} has created {found:?}");
@@ -64,7 +64,7 @@ impl Export {
     }
 
     /// The import of a single disk must succeed with this warning. The image is then removed.
-    fn warns(&self, words: &[&str], wanted: &str) -> Result {
+    pub(super) fn warns(&self, words: &[&str], wanted: &str) -> Result {
         let image = self.cluster.path(0, "warned.raw");
         let out = import(&self.cluster, &[words, &[&image.display().to_string()]].concat())?.ok(words[0])?;
         ensure!(out.err.contains(wanted), "{words:?} has not warned with '{wanted}': {out:?}");
@@ -72,7 +72,7 @@ impl Export {
     }
 
     /// The import must fail, leave nothing behind, and not suggest a raw import.
-    fn refuses(&self, words: &[&str], wanted: &str) -> Result {
+    pub(super) fn refuses(&self, words: &[&str], wanted: &str) -> Result {
         let out = import(&self.cluster, &[words, &[&self.volume()]].concat())?;
         let is_right = out.code == 1 && out.err.lines().count() == 1 && out.err.contains(wanted) && !out.err.contains("--format raw");
         ensure!(is_right, "{words:?} was not refused with '{wanted}': {out:?}");

@@ -146,7 +146,8 @@ fn two_hosts(name: &str) -> Result<Cluster> {
 
 #[test]
 fn held_and_asked() -> Result {
-    let local = std::env::temp_dir().join(format!("lt-locks-{}", std::process::id()));
+    let scratch = tempfile::tempdir()?;
+    let local = scratch.path().join("locked");
     let c = two_hosts("lockm")?;
     let mut here = Two::start(&local, &local)?;
     let mut same = Two::start(&c.path(0, "f"), &c.path(0, "f"))?;
@@ -165,7 +166,6 @@ fn held_and_asked() -> Result {
     }
     println!("{} rows in two places, {known} known deviations", rows.len());
     drop((here, same, other));
-    std::fs::remove_file(&local)?;
     ensure!(wrong.is_empty(), "{} differ:\n  {}", wrong.len(), wrong.join("\n  "));
     c.finish()
 }
@@ -231,7 +231,8 @@ fn refused_upgrade(two: &mut Two, kind: &str) -> Result<String> {
 /// flock(2) releases the old lock before it requests the new one. fcntl(2) keeps the old lock until it has the new one.
 #[test]
 fn a_refused_upgrade_behaves_as_on_a_local_file_system() -> Result {
-    let local = std::env::temp_dir().join(format!("lt-upgrade-{}", std::process::id()));
+    let scratch = tempfile::tempdir()?;
+    let local = scratch.path().join("locked");
     let c = two_hosts("locku")?;
     let mut wrong = Vec::new();
     for kind in KINDS {
@@ -244,7 +245,6 @@ fn a_refused_upgrade_behaves_as_on_a_local_file_system() -> Result {
             }
         }
     }
-    std::fs::remove_file(&local)?;
     ensure!(wrong.is_empty(), "{} differ:\n  {}", wrong.len(), wrong.join("\n  "));
     c.finish()
 }

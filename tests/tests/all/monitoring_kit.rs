@@ -50,6 +50,15 @@ pub(crate) fn add_failing_set(cluster: &Cluster) -> Result {
     send_until(cluster, BROKEN_LINK, Path::new("/srv/vms/replica/web"), "error")
 }
 
+/// Adds a VM with a policy and a schedule of its own, so that all metrics of the protection appear.
+pub(crate) fn add_recurring_jobs(cluster: &Cluster) -> Result {
+    let vm = cluster.path(0, "100").display().to_string();
+    std::fs::create_dir(&vm)?;
+    std::fs::write(format!("{vm}/disk.raw"), "data")?;
+    cluster.luna(&["snapshot", &vm, "--keep", "daily=1"])?.ok("a schedule")?;
+    cluster.luna(&["protect", &vm, "--snapshots", "daily=1"])?.ok("a policy").map(drop)
+}
+
 pub(crate) fn http(port: u16, path: &str) -> Result<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(Duration::from_secs(20)))?;

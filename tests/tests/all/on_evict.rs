@@ -158,3 +158,23 @@ fn a_host_without_the_lun_stops_its_guests_and_mounts_again() -> Result {
     drop(others);
     cluster.finish()
 }
+
+/// A `failover` above the lease selects the rule of a SAN. The other host never needs a lock of this one.
+#[test]
+fn a_host_that_alone_loses_the_lun_is_evicted_although_it_blocks_no_other() -> Result {
+    let mut cluster = Cluster::with("cut-off", Setup { hosts: 1, ..Setup::default() })?;
+    cluster.luna(&["tune", &cluster.hosts[0].dir.display().to_string(), "failover=15s"])?.ok("tune")?;
+    let host = cluster.add_host()?;
+    let cable = cluster.own_cable(host)?;
+    mount(&cluster, host, Path::new("/bin/true"))?.ok("mount")?;
+    // The request to be evicted travels in a heartbeat.
+    std::thread::sleep(Duration::from_secs(5));
+
+    cable.cut();
+    let has_run = wait_until("the program has run", LIMIT, || log_of(&cluster, host).contains("the on_evict program has finished"));
+    cable.heal();
+    has_run?;
+    cluster.kill(host)?;
+    cluster.mount(host)?;
+    cluster.finish()
+}

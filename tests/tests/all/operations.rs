@@ -125,7 +125,10 @@ fn repeated_mounts_and_unmounts() -> Result {
 fn a_killed_host_is_recovered() -> Result {
     let mut c = Cluster::new("killed")?;
     for n in 0..20 {
-        fs::write(c.path(0, format!("f{n}")), n.to_string())?;
+        let path = c.path(0, format!("f{n}"));
+        fs::write(&path, n.to_string())?;
+        // The fsync of the directory covers only the names: the journal may have been written between a create and its write.
+        fs::File::open(&path)?.sync_all()?;
     }
     fs::File::open(&c.hosts[0].dir)?.sync_all()?;
     c.kill(0)?;

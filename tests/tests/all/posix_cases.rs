@@ -35,10 +35,9 @@ fn no_umask() {
 fn the_tables_are_right() -> Result {
     no_umask();
     check_tables()?;
-    let dir = std::env::temp_dir().join(format!("lt-posix-{}", std::process::id()));
-    std::fs::create_dir_all(&dir)?;
-    let wrong = play("locally", &dir, &dir)?;
-    std::fs::remove_dir_all(&dir)?;
+    let scratch = tempfile::tempdir()?;
+    let dir = scratch.path();
+    let wrong = play("locally", dir, dir)?;
     none(&wrong)
 }
 

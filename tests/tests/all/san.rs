@@ -265,13 +265,11 @@ fn vmfs_case(script: &str, parts: &str) -> Result {
         luna_prerequisite::missing("libvirt in target/hosts", luna_prerequisite::RUN_SETUP);
         return Ok(());
     }
-    let dir = std::env::temp_dir().join(format!("lt-san-vmfs-{}-{:x}", std::process::id(), fastrand::u32(..)));
-    fs::create_dir(&dir)?;
+    let scratch = tempfile::tempdir()?;
+    let dir = scratch.path();
     let place = dir.display().to_string();
     let settings = [("SAN_size", "8G"), ("SAN_vmfs", &place), ("SAN_parts", parts)];
-    let result = write_datastores(&dir).and_then(|()| case(2, script, &settings));
-    fs::remove_dir_all(&dir)?;
-    result
+    write_datastores(dir).and_then(|()| case(2, script, &settings))
 }
 
 #[test]

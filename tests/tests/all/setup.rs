@@ -38,7 +38,7 @@ fn program(dir: &Path, name: &str, text: &str) -> Result {
 
 /// Creates a directory with a copy of the script, on whose `PATH` the programs `has` are installed.
 fn simulated_host(name: &str, has: &[&str]) -> Result<PathBuf> {
-    let dir = std::env::temp_dir().join(format!("setup-{}-{name}", std::process::id()));
+    let dir = tempfile::TempDir::with_prefix(format!("setup-{name}-"))?.keep();
     let bin = dir.join("bin");
     for part in ["bin", "tests", "target/guest"] {
         fs::create_dir_all(dir.join(part))?;

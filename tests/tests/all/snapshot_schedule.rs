@@ -96,7 +96,7 @@ fn hosts_that_run_concurrently_take_each_snapshot_once() -> Result {
     ensure!(count(&planned, "created") == 3 && count(&done, "deleted") == 3 && planned["deleted"] == done["deleted"], "{planned} {done}");
 
     // A clock that is ten years ahead, and then ten years behind. Each run costs one place in each rule.
-    site.run(0, 10 * YEAR_HOURS, "vm --keep hourly=3")?;
+    site.run(0, 10 * YEAR_HOURS, "vm --keep hourly=3 --shorten")?;
     let behind = site.run_below(&[], 1, -10 * YEAR_HOURS, "vm --keep hourly=3")?.ok("a run in the past")?;
     ensure!(behind.err.contains("check the clocks") && site.hours("a.raw")?[1] == "2100-01-05-03", "{behind:?} {:?}", site.names()?);
     (28..31).try_for_each(|hour| site.run(0, hour, "vm --keep hourly=3").map(drop))?;
@@ -127,7 +127,7 @@ fn a_schedule_deletes_only_its_own_snapshots() -> Result {
     fs::remove_file(site.path("gone.raw"))?;
 
     let before = site.names()?;
-    let report = site.run(1, 5, "vm --keep hourly=1")?;
+    let report = site.run(1, 5, "vm --keep hourly=1 --shorten")?;
     let deleted: Vec<String> = before.difference(&site.names()?).map(|name| site.path(name)).collect();
     ensure!(deleted == own[3..] && count(&report, "held") == 1 && count(&report, "orphaned") == 5, "{deleted:?} {report}");
     tool("chattr", &["-i", &own[2]])?;
@@ -177,7 +177,7 @@ fn the_next_run_completes_one_that_was_killed() -> Result {
     let site = Site::new("keep-killed", &["a.raw", "b.raw"])?;
     (0..2).try_for_each(|hour| site.run(0, hour, ARGS).map(drop))?;
     let mut hour = 2;
-    for (call, calls) in [("flock", 3), ("fsetxattr", 4), ("renameat2", 2), ("fsync", 2), ("/^unlink", 3)] {
+    for (call, calls) in [("flock", 3), ("fsetxattr", 6), ("renameat2", 2), ("fsync", 2), ("/^unlink", 3)] {
         for number in 1..=calls {
             let newest = site.times("a.raw")?.pop().context("no snapshot")?;
             let inject = format!("inject={call}:signal=KILL:when={number}");
@@ -202,13 +202,13 @@ fn without_space_snapshots_stay_until_the_retention_is_lowered() -> Result {
         site.run(0, hour, "vm --keep hourly=3")?;
     }
     let before = site.times("a.raw")?;
-    let strace = ["strace", "-o", "/dev/null", "-e", "trace=fsetxattr", "-e", "inject=fsetxattr:error=ENOSPC:when=2"];
+    let strace = ["strace", "-o", "/dev/null", "-e", "trace=fsetxattr", "-e", "inject=fsetxattr:error=ENOSPC:when=3"];
     let output = site.run_below(&strace, 0, 4, "vm --keep hourly=3")?;
     ensure!(output.code == 1 && output.err.contains("no space is left") && site.times("a.raw")? == before, "{output:?}");
     // Not even the lock file fits into this quota, which fails like an exhausted reserve.
     site.cluster.luna(&["quota", &site.path(""), "--files", "1"])?.ok("quota")?;
     for (hours, remaining) in [(3, &before[..]), (1, &before[2..])] {
-        let output = site.run_below(&[], 0, 4, &format!("vm --keep hourly={hours}"))?;
+        let output = site.run_below(&[], 0, 4, &format!("vm --keep hourly={hours} --shorten"))?;
         ensure!(output.code == 1 && output.err.contains("a lower --keep") && site.times("a.raw")? == remaining, "{output:?}");
     }
     site.cluster.luna(&["quota", &site.path(""), "--files", "none"])?.ok("quota")?;
@@ -222,5 +222,80 @@ fn without_space_snapshots_stay_until_the_retention_is_lowered() -> Result {
         newest = if output.code == 0 { hour } else { newest };
         ensure!(site.hours("a.raw")? == [format!("2100-01-04-0{newest}")], "{output:?}");
     }
+    site.cluster.finish()
+}
+
+#[test]
+fn the_retention_shortens_only_on_request() -> Result {
+    let site = Site::new("keep-stored", &["a.raw"])?;
+    let deleted = |hour, keep: &str| site.run(1, hour, &format!("vm/a.raw --keep {keep}")).map(|report| count(&report, "deleted"));
+    (0..5).try_for_each(|day| site.run(0, day * 24, "vm --keep daily=5").map(drop))?;
+    let output = site.run_below(&[], 1, 120, "vm --keep hourly=1")?.ok("a shorter retention")?;
+    ensure!(site.times("a.raw")?.len() == 5 && output.err.contains("--shorten"), "{output:?}");
+    // No snapshot is due, but the new retention must be recorded.
+    ensure!(deleted(120, "daily=4 --shorten")? == 1 && deleted(144, "daily=4")? == 1);
+    // Earlier releases have recorded nothing.
+    for time in site.times("a.raw")? {
+        rustix::fs::removexattr(site.path(&format!("a.raw@auto.{time}")), "user.luna.schedule-terms")?;
+    }
+    ensure!(deleted(168, "hourly=1")? == 0 && deleted(168, "daily=4")? == 1);
+    site.cluster.finish()
+}
+
+#[test]
+fn a_replaced_image_is_due_and_keeps_the_last_snapshot_of_its_predecessor() -> Result {
+    const ARGS: &str = "vm --keep hourly=2";
+    let site = Site::new("keep-replaced", &["a.raw"])?;
+    (0..2).try_for_each(|hour| site.run(0, hour, ARGS).map(drop))?;
+    fs::remove_file(site.path("a.raw"))?;
+    fs::write(site.path("a.raw"), "another VM")?;
+    ensure!(count(&site.run(1, 1, ARGS)?, "created") == 1);
+    (2..5).try_for_each(|hour| site.run(0, hour, ARGS).map(drop))?;
+    ensure!(site.hours("a.raw")? == ["2100-01-04-01", "2100-01-04-03", "2100-01-04-04"], "{:?}", site.names()?);
+    ensure!(fs::read(site.run(0, 4, ARGS)?["orphaned"][0].as_str().context("no orphan")?)? == b"a.raw");
+    site.cluster.finish()
+}
+
+#[test]
+fn auxiliary_volumes_get_no_snapshots() -> Result {
+    let site = Site::new("keep-auxiliary", &["vm-1-disk-0.raw", "vm-1-cloudinit.qcow2", "vm-1-state-a.raw", "vm-1-fleece-0.raw"])?;
+    ensure!(count(&site.run(0, 0, "vm --keep daily=1")?, "created") == 1);
+    site.cluster.finish()
+}
+
+#[test]
+fn each_run_names_what_it_does_not_cover() -> Result {
+    let site = Site::new("keep-missing", &["../base.raw"])?;
+    tool("qemu-img", &["create", "-f", "qcow2", "-F", "raw", "-b", "../base.raw", &site.path("a.qcow2")])?;
+    for host in [0, 1] {
+        let output = site.run_below(&[], host, 0, "vm --keep daily=1")?.ok("an overlay")?;
+        ensure!(output.err.contains("base.raw"), "{output:?}");
+    }
+    ensure!(count(&site.run(0, 0, ". --keep daily=1")?, "missing") == 0);
+    std::os::unix::fs::symlink("/elsewhere/b.raw", site.path("b.raw"))?;
+    fs::write(site.path("100.conf"), "scsi1: lvm:vm-100-disk-1\n")?;
+    ensure!(count(&site.run(0, 0, ". --keep daily=1")?, "missing") == 2);
+    site.cluster.finish()
+}
+
+#[test]
+fn a_run_records_its_result_if_that_has_changed() -> Result {
+    const ARGS: &str = "vm --keep daily=1";
+    let site = Site::new("keep-record", &["a.raw"])?;
+    let record = || -> Result<Value> {
+        let mut paths = fs::read_dir(site.cluster.path(0, ".luna-protect"))?.flatten().map(|entry| entry.path());
+        let path = paths.find(|path| path.extension().is_some_and(|extension| extension == "job")).context("no record")?;
+        Ok(serde_json::from_slice(&fs::read(path)?)?)
+    };
+    site.run(0, 0, &format!("{ARGS} --dry-run"))?;
+    ensure!(record().is_err());
+    site.run(0, 0, ARGS)?;
+    let first = record()?;
+    ensure!(first["job"]["source"] == "vm" && first["job"]["target"] == "auto" && first["interval_seconds"] == 86_400, "{first}");
+    ensure!(first["newest"]["time_ms"].as_i64() >= Some(START_SECONDS * 1000) && first["newest"]["disks"][0]["path"] == "vm/a.raw");
+    site.run(1, 1, ARGS)?;
+    ensure!(record()? == first);
+    fs::remove_file(site.path("a.raw"))?;
+    ensure!(site.run_below(&[], 0, 24, ARGS)?.code == 1 && record()?["error"].is_string() && record()?["newest"] == first["newest"]);
     site.cluster.finish()
 }

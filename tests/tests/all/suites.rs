@@ -90,7 +90,8 @@ exit 125
 #[test]
 fn a_retried_guest_is_named_with_its_kernel_log() -> Result {
     for (first_output, expected_status) in [("ok      first boot", 0), ("FAILED  first boot", 125)] {
-        let dir = std::env::temp_dir().join(format!("retried-{}", std::process::id()));
+        let scratch = tempfile::tempdir()?;
+        let dir = scratch.path();
         fs::create_dir_all(dir.join("tests/san"))?;
         fs::create_dir(dir.join("target"))?;
         for script in ["tests/summary.sh", "tests/san/case.sh"] {
@@ -100,7 +101,6 @@ fn a_retried_guest_is_named_with_its_kernel_log() -> Result {
         fs::set_permissions(dir.join("tests/san/san.sh"), fs::Permissions::from_mode(0o755))?;
         let summary = dir.join("tests/summary.sh").display().to_string();
         let output = run("env", &["SAN_limit=60", &summary, "tests/san/case.sh", "san", first_output])?;
-        fs::remove_dir_all(dir)?;
         let (_, retried) = output.out.split_once("== RETRIED").with_context(|| format!("no retry is reported: {output:?}"))?;
         ensure!(retried.contains(&format!("san {first_output}: ")) && retried.contains("Kernel panic"), "{retried}");
         ensure!(output.code == expected_status, "after '{first_output}': {output:?}");

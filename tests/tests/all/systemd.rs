@@ -126,3 +126,15 @@ fn a_shutdown_stops_guests_then_mounts_then_the_network() -> Result {
     }
     Ok(())
 }
+
+/// Boots systemd while the storage is still down, and loses a volume later: `tests/machine/late-lun.sh`.
+#[test]
+fn guests_wait_for_a_late_lun_but_logins_do_not() -> Result {
+    let shared = Shared::new("late-lun")?;
+    shared.make_packages("", "1-1")?;
+    fs::write(shared.path("fstab"), documented_fstab_line()? + "\n")?;
+    let out = shared.run("late-lun.sh")?;
+    let checks = shared.read("checks").unwrap_or_default();
+    ensure!(checks.lines().any(|line| line == "passed"), "{}{}\n{checks}", out.out, out.err);
+    Ok(())
+}

@@ -23,15 +23,48 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("label", &["lun", "format"]),
     ("tools/vmfs", &[]),
     ("tools/descriptors", &[]),
-    ("tools/replication", &[]),
+    ("tools/import", &["format", "lun", "fsck", "label", "vmfs", "descriptors", "node", "client"]),
     ("tools/fsck", &["label", "journal", "lun", "format"]),
     ("tools/certify", &["lun"]),
     ("fs", &["dlm", "journal", "lun", "format"]),
     ("control", &[]),
     ("node", &["control", "cluster", "label", "fs", "dlm", "journal", "lun", "format"]),
-    ("tools", &["node", "control", "certify", "fsck", "label", "vmfs", "descriptors", "replication", "journal", "serve", "lun", "format"]),
+    ("tools/protect", &["backup", "schedule", "replication", "guests", "client"]),
+    ("tools/backup", &["guests", "export", "client", "format"]),
+    ("tools/export", &["client", "format"]),
+    ("tools/guests", &["client", "control", "format"]),
+    ("tools/schedule", &["guests", "client", "lun", "format"]),
+    ("tools/health", &["protect", "client", "node", "control", "replication", "label", "lun", "format"]),
+    ("tools/web", &["health", "protect", "client", "control"]),
+    ("tools/replication", &["guests", "client", "node", "control", "lun", "format"]),
+    ("tools/client", &["node", "control", "fsck", "label", "lun", "format"]),
+    (
+        "tools",
+        &[
+            "web",
+            "health",
+            "schedule",
+            "protect",
+            "backup",
+            "guests",
+            "export",
+            "client",
+            "node",
+            "control",
+            "certify",
+            "fsck",
+            "label",
+            "import",
+            "replication",
+            "journal",
+            "serve",
+            "lun",
+            "format",
+        ],
+    ),
     ("tests/sim", &["node", "cluster", "fsck", "fs", "dlm", "journal", "lun", "format"]),
-    ("tests", &["node", "control", "vmfs", "fs", "journal", "lun", "format", "prerequisite"]),
+    ("tests", &["node", "control", "vmfs", "fs", "journal", "lun", "format", "prerequisite", "wait"]),
+    ("tests/wait", &[]),
     ("tests/prerequisite", &[]),
     ("tests/bench", &["tests", "node", "control", "fsck", "label", "fs", "dlm", "journal", "serve", "lun", "format"]),
     (
@@ -63,8 +96,11 @@ const NODE_LAYERS: &[&str] = &[
 const ROOMS: &[(&str, &[&str])] = &[
     ("fuser", &["fs/src/fuse", "tests/bench/"]),
     ("raft", &["cluster/src", "tests/sim/src"]),
-    ("tokio", &["node/src", "tools/src"]),
-    ("hyper", &["tools/src"]),
+    ("tokio", &["node/src", "tools/web/src/http.rs"]),
+    ("clap", &["tools/src", "tests/"]),
+    ("indicatif", &["tools/src"]),
+    ("hyper", &["tools/src", "tools/web/src"]),
+    ("maud", &["tools/web/src/pages"]),
     ("stateright", &["tests/model/src"]),
     ("postcard", &["node/src", "dlm/src", "cluster/src", "tests/sim/src"]),
 ];
@@ -220,6 +256,16 @@ fn rooms() -> Result {
     none("crates outside of their rooms", found)
 }
 
+/// A service that links these libraries has no terminal. They report through `luna_client::progress`.
+#[test]
+fn the_libraries_of_the_commands_do_not_print() -> Result {
+    let dirs = ["backup", "protect", "client", "export", "guests", "health", "import", "replication", "schedule", "web"]
+        .map(|name| format!("tools/{name}/"));
+    let is_library = |source: &Source| !source.is_test() && dirs.iter().any(|dir| source.path.starts_with(dir));
+    let prints = |source: &Source| source.code.iter().any(|line| line.contains("println!(") || line.contains("print!("));
+    none("libraries that print", sources()?.into_iter().filter(is_library).filter(prints).map(|source| source.path).collect())
+}
+
 #[test]
 fn file_lengths() -> Result {
     let sources = sources()?;
@@ -321,7 +367,7 @@ fn every_file_opens_with_an_essay() -> Result {
 fn no_unwrap_no_unsafe_no_async() -> Result {
     let mut found = Vec::new();
     for source in sources()?.iter().filter(|s| !s.is_test()) {
-        let shell = ["node/", "tools/src/", "tests/sim/", "tests/bench/"].iter().any(|d| source.path.starts_with(d));
+        let shell = ["node/", "tools/web/src/http.rs", "tests/sim/", "tests/bench/"].iter().any(|d| source.path.starts_with(d));
         for (n, line) in source.code.iter().enumerate() {
             let code = line.split("//").next().unwrap_or("");
             let mut bad = |what: &str| found.push(format!("{}:{}: {what}", source.path, n + 1));
@@ -383,7 +429,9 @@ fn no_machine_is_named() -> Result {
     for name in ["README.md", "Makefile", "Cargo.toml", "deny.toml", "tests/setup.sh"] {
         files.push((name.into(), fs::read_to_string(root.join(name)).unwrap_or_default()));
     }
-    for entry in fs::read_dir(root.join("docs")).into_iter().flatten().flatten().filter(|e| e.path().is_file()) {
+    for entry in
+        fs::read_dir(root.join("docs")).into_iter().flatten().flatten().filter(|e| e.path().extension().is_some_and(|end| end == "md"))
+    {
         files.push((entry.path().display().to_string(), fs::read_to_string(entry.path())?));
     }
     for (path, text) in files {

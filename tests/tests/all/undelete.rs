@@ -242,3 +242,16 @@ fn an_older_release_neither_mounts_nor_repairs_a_volume_that_retains_images() ->
     io::expect(&File::open(cluster.path(0, "web.raw"))?, 0, BLOCK, 1, "the restored image")?;
     cluster.finish()
 }
+
+#[test]
+fn the_temporary_files_of_commands_are_not_retained() -> Result {
+    let cluster = Cluster::with("undelete-temporary", setup(1))?;
+    retain_for(&cluster, "1h")?;
+    for name in [".web.raw.import-0123abcd", ".luna-new-0a.part", ".luna-export-0a-0b.part", ".luna-temp-web.raw", ".web.import-old"] {
+        create_image(&cluster.path(0, name), 1)?;
+        fs::remove_file(cluster.path(0, name))?;
+    }
+    let retained = column(&cluster, 0, "path")?;
+    ensure!(retained.len() == 1 && retained[0].to_string().contains(".web.import-old"), "{retained:?}");
+    cluster.finish()
+}

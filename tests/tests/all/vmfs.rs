@@ -3,6 +3,7 @@
 //! The datastores are made by `luna_vmfs::sample`. One test reads volumes that ESXi has made, if `$LUNA_VMFS` or `../shared/vmfs` has them.
 
 mod owners;
+mod speed;
 mod switch;
 
 use anyhow::{Context, bail, ensure};

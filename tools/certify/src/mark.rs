@@ -34,18 +34,18 @@ pub fn is_set(disk: &dyn Disk) -> Result<bool> {
 pub(crate) fn set(disk: &dyn Disk) -> Result<()> {
     let mut block = [0; BLOCK];
     block[..MARK.len()].copy_from_slice(MARK);
-    disk.write_at(&block, 0, Durability::Forced)
+    disk.write_at(&block, 0, Durability::Fua)
 }
 
 pub(crate) fn store(disk: &dyn Disk, certificate: &Certificate) -> Result<()> {
-    disk.write_at(&sealed::seal(certificate), VERDICT_OFFSET, Durability::Forced)
+    disk.write_at(&sealed::seal(certificate), VERDICT_OFFSET, Durability::Fua)
 }
 
 /// Stores the verdict, and erases the rendezvous area and the mark.
 pub(crate) fn end(disk: &dyn Disk, certificate: &Certificate) -> Result<()> {
     disk.write_zeroes(RENDEZVOUS_OFFSET, TEST_AREA_OFFSET - RENDEZVOUS_OFFSET)?;
     store(disk, certificate)?;
-    disk.write_at(&[0; BLOCK], 0, Durability::Forced)
+    disk.write_at(&[0; BLOCK], 0, Durability::Fua)
 }
 
 /// The verdict of the last run. It is valid only if the LUN is otherwise empty or has the mark.

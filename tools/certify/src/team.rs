@@ -64,7 +64,7 @@ impl Team {
                 own.exit_reason = own.exit_reason.take().or_else(|| self.control.stop_reason().map(str::to_owned));
                 own.clone()
             };
-            let durability = if forced.elapsed() > FUA_INTERVAL { Durability::Forced } else { Durability::Plain };
+            let durability = if forced.elapsed() > FUA_INTERVAL { Durability::Fua } else { Durability::Plain };
             let is_written = self.write(&slot, durability);
             if slot.exit_reason.is_some() && (is_written || leaving.get_or_insert_with(Instant::now).elapsed() > LEAVE_TIMEOUT) {
                 return;
@@ -76,7 +76,7 @@ impl Team {
             let mut longest = self.longest_beat.lock();
             *longest = begun.elapsed().max(*longest);
             drop(longest);
-            if durability == Durability::Forced {
+            if durability == Durability::Fua {
                 forced = Instant::now();
             }
             self.changed.wait_while_for(&mut self.own.lock(), |own| own.step == slot.step && own.exit_reason.is_none(), HEARTBEAT_INTERVAL);
@@ -157,7 +157,10 @@ impl Team {
         loop {
             match rendezvous_area::read(&*self.link.disk(), *index).map(|slot| slot.filter(|slot| slot.id == first.id)) {
                 Ok(Some(slot)) if is_there(&slot) => return Ok(slot),
-                Ok(Some(slot)) if slot.counter != counter => (counter, silence) = (slot.counter, Duration::ZERO),
+                Ok(Some(slot)) if slot.counter != counter => {
+                    counter = slot.counter;
+                    silence = Duration::ZERO;
+                }
                 Ok(_) => silence += pause,
                 Err(_) => {}
             }

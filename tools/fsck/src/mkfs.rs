@@ -100,8 +100,8 @@ pub fn make_with(
     let steps = sb.ag_count + u64::from(sb.slots) + 2;
     erase_old_superblocks(disk, &sb.copies())?;
     disk.write_zeroes(BLOCK_U64, sb.copy_block * BLOCK_U64)?;
-    // On a thin LUN, these have their space from the start: hosts must be able to join, fail and be recovered when it is full. A journal gets its
-    // space when a host uses it for the first time.
+    // Preallocate these regions, because hosts must be able to join, fail and be recovered while a thin pool is full. A journal is
+    // preallocated when a host first uses it.
     for blocks in [sb.beat_start..sb.map_start, sb.mail_start..sb.copy_block] {
         disk.allocate(blocks.start * BLOCK_U64, (blocks.end - blocks.start) * BLOCK_U64)?;
     }
@@ -117,7 +117,7 @@ pub fn make_with(
         at = end;
         progress(done, steps);
     }
-    // the first segment of group 0 is for metadata; other groups get this space when they are used
+    // Preallocate the first metadata segment of group 0. Those of other groups are allocated on first use.
     disk.allocate(sb.ag_start * BLOCK_U64, ag::SEGMENT_BLOCKS * BLOCK_U64)?;
     let first = first_group_blocks(o, &sb);
     let bufs: Vec<&[u8]> = first.iter().map(|b| &b.0[..]).collect();
@@ -135,7 +135,8 @@ pub fn make_with(
     Ok(MkfsSummary { sb, total_bytes: sb.total_blocks * BLOCK_U64, free_bytes: free * BLOCK_U64 })
 }
 
-/// Creates a volume over several LUNs, given with their names. With `stripe`, files use them in turns. `compat`: see [`Superblock::compat`].
+/// Creates a volume over several LUNs, given with their names. With `stripe`, data is striped across them. `compat`: see
+/// [`Superblock::compat`].
 pub fn run_over(
     luns: &[(Lun, String)],
     o: &MkfsOptions,
@@ -145,7 +146,7 @@ pub fn run_over(
     let sizes: Vec<u64> = luns.iter().map(|(lun, _)| lun.disk.geometry().size_bytes).collect();
     let id = |n: usize| {
         let mut id = o.volume;
-        // different from the identity of the volume
+        // The LUN's ID must differ from that of the volume.
         id.iter_mut().zip(o.hash_key).for_each(|(id, key)| *id ^= key);
         id[0] = id[0].wrapping_add(n as u8);
         id
@@ -156,7 +157,9 @@ pub fn run_over(
     let sb = plan_size(o, sizes.iter().sum()).ok_or_else(too_small)??;
     let map = Map::of_luns(&sb, &known, stripe).ok_or_else(too_small)?;
     let mut sb = geometry::with_size(&sb, map.blocks).ok_or_else(too_small)?;
-    (sb.incompat, sb.compat, sb.lun_id) = (sb.incompat | INCOMPAT_MAP, compat, id(0));
+    sb.incompat |= INCOMPAT_MAP;
+    sb.compat = compat;
+    sb.lun_id = id(0);
     for (n, (lun, _)) in luns.iter().enumerate() {
         luns::prepare(&*lun.disk, o.volume, &map, n)?;
         luns::finish(&*lun.disk, o.volume, &sb)?;
@@ -164,8 +167,7 @@ pub fn run_over(
     let span = Span::new(Arc::new(map.clone()), luns.iter().map(|l| Some(l.0.clone())).collect());
     let summary = make(&*span, o, sb, progress)?;
     let digest = luns::write_map(&*span, o.volume, &sb, &map)?;
-    // the first record says that the map is valid
-    // the first host raises the level only in a volume without records
+    // The first record makes the map valid. It also sets the level, because the first host raises that only if there is no record.
     let level = if compat & luna_format::superblock::COMPAT_NEWEST_LEVEL != 0 { cluster::FEATURE_LEVEL } else { MAP_LEVEL };
     let settings = Settings { level: level.max(settings.level), ..settings };
     let state = MapState { version: map.version, digest, ..MapState::default() };
@@ -207,7 +209,7 @@ fn plan_size(o: &MkfsOptions, bytes: u64) -> Option<Result<Superblock, MkfsError
     sb.hash_key = o.hash_key;
     sb.link_secret = o.link_secret;
     sb.made_ns = o.now_ns;
-    // a hash of all random values
+    // Derive the LUN's ID from a hash of all random values.
     sb.lun_id = luna_format::cluster::chain(&sb.seal(o.volume, 0, 1));
     Some(Ok(sb))
 }
@@ -246,8 +248,14 @@ fn first_group_blocks(o: &MkfsOptions, sb: &Superblock) -> Vec<Block> {
 fn empty_directory(o: &MkfsOptions, ino: Ino, mode: u32) -> Block {
     let mut b = Block::zeroed();
     if let Some(i) = b.view_mut::<Inode>(HEADER_BYTES) {
-        (i.mode, i.nlink, i.generation, i.parent) = (mode, 2, 1, ino);
-        (i.atime_ns, i.mtime_ns, i.ctime_ns, i.btime_ns) = (o.now_ns, o.now_ns, o.now_ns, o.now_ns);
+        i.mode = mode;
+        i.nlink = 2;
+        i.generation = 1;
+        i.parent = ino;
+        i.atime_ns = o.now_ns;
+        i.mtime_ns = o.now_ns;
+        i.ctime_ns = o.now_ns;
+        i.btime_ns = o.now_ns;
         i.layout = Layout::DirInline as u8;
     }
     debug_assert!(b.0[BODY_AT..].iter().all(|x| *x == 0));

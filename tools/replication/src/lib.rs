@@ -1,24 +1,37 @@
-//! The formats and rules of replication: the stream, the manifest of a recovery point, which site may send, and what the target keeps.
-//! `docs/internals/replication.md` describes them.
+//! Asynchronous replication to a second site. `docs/internals/replication.md` describes the protocol.
 //!
-//! Invariant: all input may come from a hostile sender. A value that this crate returns has been checked, and reading it took bounded memory.
-//! Nothing here touches a file or a clock.
+//! [`send::send`] and [`receive::receive`] are the two ends of a link, and [`restore::restore`] fails over. [`list::history`] and [`report`]
+//! describe a replica directory. [`rules`] has the formats and the decisions, without any I/O.
+//!
+//! Invariant: a process may be killed at any instruction. None cleans up on a signal; the next one removes what is left over.
 #![forbid(unsafe_code)]
 
-pub mod error;
-pub mod frame;
-pub mod manifest;
-pub mod message;
-pub mod primary;
-pub mod retention;
-pub mod transfer;
+mod ancestry;
+mod catalog;
+mod checksums;
+mod connection;
+pub mod decision;
+mod defects;
+mod departures;
+mod images;
+mod incoming;
+mod link;
+pub mod list;
+mod neighbors;
+mod placement;
+pub mod prune;
+pub mod receive;
+mod recent;
+mod register;
+pub mod report;
+pub mod restore;
+mod round;
+pub mod rules;
+pub mod send;
+mod source_space;
+mod status;
+mod store;
+mod upload;
+mod writers;
 
-/// The BLAKE3 checksum of some bytes.
-pub fn checksum(bytes: &[u8]) -> [u8; 32] {
-    blake3::hash(bytes).into()
-}
-
-/// The same as 64 hexadecimal digits.
-pub fn checksum_text(bytes: &[u8]) -> String {
-    blake3::hash(bytes).to_string()
-}
+pub use departures::acknowledge_departures;

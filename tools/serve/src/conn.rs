@@ -163,10 +163,12 @@ impl Connection<'_> {
     /// `start`. False: the client has closed the connection.
     fn receive(&mut self, need: usize) -> io::Result<bool> {
         if self.start == self.end {
-            (self.start, self.end) = (0, 0);
+            self.start = 0;
+            self.end = 0;
         } else if self.start > 0 && self.start + need.max(RECEIVE / 2) > self.input.len() {
             self.input.bytes_mut().copy_within(self.start..self.end, 0);
-            (self.start, self.end) = (0, self.end - self.start);
+            self.end -= self.start;
+            self.start = 0;
         }
         self.input.grow(need);
         let missing = need.saturating_sub(self.end - self.start);
@@ -288,7 +290,8 @@ impl Connection<'_> {
             self.output.grow(REPLY_BYTES + len);
         }
         let data = self.filled + REPLY_BYTES;
-        let (mut got, mut error) = (0, 0);
+        let mut got = 0;
+        let mut error = 0;
         if let Some(volatile) = &self.shared.volatile {
             match volatile.read(&self.shared.file, &mut self.output.bytes_mut()[data..data + len], request.offset) {
                 Ok(()) => got = len,
@@ -322,7 +325,7 @@ impl Connection<'_> {
         if let Some(volatile) = &self.shared.volatile {
             return volatile.write(&self.shared.file, data, offset, forced, self.shared.size());
         }
-        let durability = if forced { Durability::Forced } else { Durability::Plain };
+        let durability = if forced { Durability::Fua } else { Durability::Plain };
         while !data.is_empty() {
             let count = write_once(&self.shared.file, &[IoSlice::new(data)], offset, durability)?;
             data = &data[count..];
@@ -334,7 +337,8 @@ impl Connection<'_> {
     /// Makes a range read as zeroes: punches a hole, or keeps the space allocated if the client wants
     /// that. Writes zeroes if the file supports neither.
     fn zero(&self, request: &Request) -> io::Result<()> {
-        let (offset, len) = (request.offset, u64::from(request.len));
+        let offset = request.offset;
+        let len = u64::from(request.len);
         let file = &self.shared.file;
         let result = if self.shared.volatile.is_some() {
             Err(Errno::OPNOTSUPP)

@@ -170,7 +170,8 @@ impl Registry {
         if let Some(identity) = &identity {
             let minimum = state.minimum.get(&identity.name).copied().unwrap_or(0);
             if identity.incarnation < minimum {
-                let (name, incarnation) = (&identity.name, identity.incarnation);
+                let name = &identity.name;
+                let incarnation = identity.incarnation;
                 return Err(format!("{name} incarnation {incarnation} is fenced; {minimum} or higher can connect"));
             }
         }
@@ -186,7 +187,8 @@ impl Registry {
         let mut state = self.state.lock();
         let minimum = state.minimum.get(&identity.name).copied().unwrap_or(0);
         if identity.incarnation < minimum {
-            let (name, incarnation) = (&identity.name, identity.incarnation);
+            let name = &identity.name;
+            let incarnation = identity.incarnation;
             return Err(format!("{name} incarnation {incarnation} is fenced; {minimum} or higher can connect"));
         }
         if let Some(entry) = state.clients.get_mut(&client.id) {

@@ -48,7 +48,8 @@ impl Handshake<'_> {
         for _ in 0..OPTIONS_MAX {
             let mut head = [0; 16];
             self.read(&mut head)?;
-            let (option, len) = (be32(&head, 8), be32(&head, 12));
+            let option = be32(&head, 8);
+            let len = be32(&head, 12);
             if be64(&head, 0) != wire::MAGIC_OPTION || len > OPTION_MAX {
                 return Ok(false);
             }

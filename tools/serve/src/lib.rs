@@ -277,7 +277,8 @@ fn fence_file(options: &ServeOptions, lun: &File) -> Result<PathBuf> {
     let path = PathBuf::from(name);
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let loses_only_fences = File::open(dir).and_then(|dir| {
-        let (lun, there) = (lun.metadata()?, dir.metadata()?);
+        let lun = lun.metadata()?;
+        let there = dir.metadata()?;
         Ok(is_in_memory(&dir)? && (!lun.is_file() || lun.dev() != there.dev()))
     });
     match loses_only_fences {

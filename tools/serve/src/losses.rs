@@ -175,7 +175,7 @@ mod tests {
             // a forced write meets the same error: there is space for its data, but not for the flush in it
             shared.losses.note_plain_write();
             let token = shared.instance();
-            let write = |durability| if durability == Durability::Forced { Err(no_space()) } else { Ok(4096) };
+            let write = |durability| if durability == Durability::Fua { Err(no_space()) } else { Ok(4096) };
             assert!(shared.store(&cut, || force_once(write, || Ok(())).map(drop)).is_err());
             assert_ne!(shared.instance(), token, "other hosts must learn of the loss that a forced write has found");
         });

@@ -92,7 +92,8 @@ impl State {
 
     /// Loses unflushed writes at random. Returns the number of unflushed blocks, and how many of them lost data.
     fn lose(&mut self, file: &File, seed: u64, end: u64) -> io::Result<(usize, usize)> {
-        let (mut random, mut lost) = (Random(seed), 0);
+        let mut random = Random(seed);
+        let mut lost = 0;
         let blocks = std::mem::take(&mut self.blocks);
         let all = blocks.len();
         for (block, mut versions) in blocks {
@@ -102,7 +103,8 @@ impl State {
             let pick = random.below(versions.len());
             let mut left = versions[pick].clone();
             if let Some(next) = versions.get(pick + 1).filter(|_| random.below(3) == 0) {
-                let (cut, head) = (random.below(BLOCK / SECTOR) * SECTOR, random.below(2) == 0);
+                let cut = random.below(BLOCK / SECTOR) * SECTOR;
+                let head = random.below(2) == 0;
                 let range = if head { 0..cut } else { cut..BLOCK };
                 left[range.clone()].copy_from_slice(&next[range]);
             }

@@ -1,9 +1,11 @@
 //! `luna attach`: makes a disk image available as a block device that bypasses FUSE. The daemon does the work (`node/src/commands/attach/mod.rs`).
 
-use crate::escape::escaped;
-use crate::{control, lun_check::require_lun_of, mounts};
+use crate::output::terminal::bar_style;
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
+use luna_client::escape::escaped;
+use luna_client::lun_check::require_lun_of;
+use luna_client::{daemon, mounts};
 use luna_control::command::{AttachOptions, LockMode};
 use luna_control::{Command, disks::Attachment};
 use luna_node::disks::loop_path;
@@ -36,7 +38,7 @@ pub struct AttachArgs {
     /// The disk image, on a Luna mount
     #[arg(value_name = "IMAGE")]
     pub file: PathBuf,
-    /// Fail unless kernel bypass is possible
+    /// Fail unless FUSE bypass is possible
     #[arg(long)]
     pub direct: bool,
     /// Let overwrites bypass FUSE too; the device then does not support discard, and the VM needs werror=stop
@@ -104,7 +106,7 @@ pub struct LoopDeviceArgs {
 /// Runs as the child process of the daemon.
 pub fn make_loop_device(args: &LoopDeviceArgs) {
     let LoopDeviceArgs { dir, path, file_system, ino, sector_bytes } = args;
-    let _ = crate::signals::act_as_daemon(None);
+    let _ = crate::daemon::signals::act_as_daemon(None);
     loop_path::serve(&loop_path::BackingFile { dir, path, file_system, ino: *ino, sector_bytes: *sector_bytes });
 }
 
@@ -113,7 +115,7 @@ pub fn run(args: &AttachArgs) -> Result<()> {
     let _lun = require_lun_of(&args.file, None)?;
     let disk = Disk::find(&args.file)?;
     if args.show {
-        let disks = control::status(&disk.mount)?.fields.disks;
+        let disks = daemon::status(&disk.mount)?.fields.disks;
         disks.iter().filter(|attached| inode_of(&attached.device) == Some(disk.ino)).for_each(|attached| println!("{}", attached.device));
         return Ok(());
     }
@@ -127,7 +129,7 @@ pub fn run(args: &AttachArgs) -> Result<()> {
     let command = Command::Attach { ino, path, options };
     let mut bar: Option<ProgressBar> = None;
     loop {
-        let reply = control::ask_recent(&disk.mount, &command, TIMEOUT);
+        let reply = daemon::ask_recent(&disk.mount, &command, TIMEOUT);
         let reply = reply.with_context(|| format!("cannot attach {}", escaped(&args.file)))?;
         match reply.fields {
             Some(Attachment::Done { device, warning, .. }) => {
@@ -139,7 +141,7 @@ pub fn run(args: &AttachArgs) -> Result<()> {
                 return Ok(());
             }
             Some(Attachment::Preparing { prepared_bytes, bytes }) => {
-                let bar = bar.get_or_insert_with(|| ProgressBar::new(bytes).with_style(super::bar_style("writing zeroes")));
+                let bar = bar.get_or_insert_with(|| ProgressBar::new(bytes).with_style(bar_style("writing zeroes")));
                 bar.set_position(prepared_bytes);
             }
             None => bail!("cannot parse the daemon's reply: {}", reply.json),

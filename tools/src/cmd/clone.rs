@@ -1,12 +1,11 @@
-//! `luna clone`: new images with the content of an image or a snapshot. They share its blocks ([`super::versions`]).
+//! `luna clone`: new images with the content of an image or a snapshot. They share its blocks ([`luna_client::snapshots`]).
 
-use super::versions::{
-    names::dir_of,
-    new_file::{self, NewFile, make_durable},
-    source::Source,
-};
-use crate::lun_check::{Patience, require_lun_of};
+use crate::cmd::patience::Patience;
 use anyhow::Result;
+use luna_client::lun_check::require_lun_of;
+use luna_client::snapshots::names::dir_of;
+use luna_client::snapshots::new_file::{self, NewFile, NewKind, make_durable};
+use luna_client::snapshots::source::Source;
 use std::path::PathBuf;
 
 /// Arguments of `luna clone`.
@@ -27,11 +26,11 @@ pub struct CloneArgs {
 
 /// Runs the command.
 pub fn run(args: &CloneArgs) -> Result<()> {
-    let _lun = args.targets.first().map(|target| require_lun_of(target, Some(args.patience))).transpose()?;
+    let _lun = args.targets.first().map(|target| require_lun_of(target, Some(args.patience.into()))).transpose()?;
     let source = Source::open(&args.source)?;
     let mut last = None;
     let result = args.targets.iter().try_for_each(|target| {
-        let mut file = NewFile::create("clone", &source, target.clone())?;
+        let mut file = NewFile::create(NewKind::Clone, &source, target.clone())?;
         file.fill(&source)?;
         file.give_rights(&source)?;
         file.publish()?;

@@ -6,8 +6,8 @@
 //! A slot gets another host when the failed one is recovered. So `luna status` advises a command with the incarnation, which is never used
 //! again.
 
-use crate::{control, mounts};
 use anyhow::{Result, ensure};
+use luna_client::{daemon, mounts};
 use luna_control::{Command, reply::Confirmed};
 use std::path::PathBuf;
 
@@ -49,7 +49,7 @@ pub fn run(args: &ConfirmDeadArgs) -> Result<()> {
     );
     let dir = mounts::luna_at(&args.dir)?.dir;
     if let Some(wanted) = args.incarnation {
-        let status = control::status(&dir)?;
+        let status = daemon::status(&dir)?;
         ensure!(
             status.member(args.slot).is_some_and(|m| m.incarnation == wanted),
             "slot {} no longer has incarnation {wanted}: that host is recovered; 'luna status' shows the current hosts",
@@ -57,7 +57,7 @@ pub fn run(args: &ConfirmDeadArgs) -> Result<()> {
         );
     }
     let command = Command::ConfirmDead { slot: args.slot.to_string(), accepts_data_loss: args.accept_data_loss };
-    let Confirmed { slot, incarnation } = control::ask(&dir, &command)?.fields;
+    let Confirmed { slot, incarnation } = daemon::ask(&dir, &command)?.fields;
     println!("slot {slot} incarnation {incarnation} counts as fenced; replaying its journal");
     Ok(())
 }

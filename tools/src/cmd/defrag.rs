@@ -1,17 +1,23 @@
-//! `luna defrag`: rewrites the fragmented parts of disk images. The daemon does the work step by step (`fs/src/mount/defrag.rs`) and keeps no
+//! `luna defrag`: rewrites the fragmented parts of disk images. The daemon does the work step by step (`fs/src/mount/defrag`) and keeps no
 //! state, so this command can be interrupted at any time.
 
-use super::disks::MIN_IMAGE_BYTES;
-use super::fragmentation::{requests_per_mib, survey, visit_images};
-use super::versions::attribute::hosts_that_write;
-use crate::escape::{escaped, print_json};
-use crate::{control, lun_check::require_lun_of, mounts, size, size::human};
-use anyhow::{Context, Result, bail, ensure};
+use crate::output::print_json;
+use crate::output::table::{self, fitted, right};
+use crate::output::terminal::bar_style;
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use indicatif::ProgressBar;
+use luna_client::escape::escaped;
+use luna_client::fragmentation::{requests_per_mib, survey};
+use luna_client::images::Policy;
+use luna_client::lun_check::require_lun_of;
+use luna_client::size::{self, human};
+use luna_client::snapshots::attribute::hosts_that_write;
+use luna_client::{daemon, mounts};
 use luna_control::{Command, reply::Defragmented};
 use luna_format::attribute::Fragmentation;
+use luna_format::image::MIN_IMAGE_BYTES;
 use luna_format::pressure::MIN_FREE_PERCENT_FOR_REQUESTED_DEFRAG;
-use serde_json::{Value, json};
+use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
@@ -67,9 +73,22 @@ struct Image {
     error: Option<String>,
 }
 
-fn parse_rate(text: &str) -> Result<u64, String> {
+fn parse_rate(text: &str) -> Result<u64> {
     let rate = if text == "0" { 0 } else { size::parse(text)? };
-    if rate == 0 || rate >= MIN_RATE { Ok(rate) } else { Err("the minimum is 1M; 0 means no limit".into()) }
+    if rate == 0 || rate >= MIN_RATE { Ok(rate) } else { Err(anyhow!("the minimum is 1M; 0 means no limit")) }
+}
+
+/// An image in the JSON output. Its layout is that before the run.
+#[derive(Serialize)]
+struct ImageJson {
+    file: String,
+    extents: u64,
+    data_bytes: u64,
+    read_requests: u64,
+    fragmented_bytes: u64,
+    shared_bytes: u64,
+    moved_bytes: u64,
+    error: Option<String>,
 }
 
 /// Runs the command.
@@ -80,16 +99,13 @@ pub fn run(args: &DefragArgs) -> Result<()> {
     let mut total = Fragmentation::default();
     images.iter().for_each(|image| total += image.before);
     if !args.json {
-        print_plan(&images, total, args.paths.iter().any(|path| path.is_dir()));
-        if args.in_place && total.fragmented_bytes > 0 {
-            println!("These are upper limits: with --in-place, only displaced blocks are copied.");
-        }
+        print_plan(&images, total, args);
     }
     if args.dry_run && !args.in_place {
         warn_about_space(&images, space_deadline);
     }
     if !args.dry_run {
-        let bar = ProgressBar::new(total.fragmented_bytes).with_style(super::bar_style("defragmenting"));
+        let bar = ProgressBar::new(total.fragmented_bytes).with_style(bar_style("defragmenting"));
         for image in images.iter_mut().filter(|image| image.before.fragmented_bytes > 0) {
             let end = bar.position() + image.before.fragmented_bytes;
             if let Err(error) = defragment(image, args, space_deadline, &bar) {
@@ -101,7 +117,7 @@ pub fn run(args: &DefragArgs) -> Result<()> {
         bar.finish_and_clear();
     }
     if args.json {
-        print_json(&images.iter().map(to_json).collect::<Value>());
+        print_json(&images.iter().map(to_json).collect::<Vec<_>>());
     } else if !args.dry_run && total.fragmented_bytes > 0 {
         println!("Copied {}.", human(images.iter().map(|image| image.moved_bytes).sum()));
     }
@@ -121,16 +137,9 @@ fn examine(paths: &[PathBuf]) -> Result<Vec<Image>> {
         // A symbolic link may lead to another volume, where the inode numbers mean something else.
         let resolved = top.canonicalize().with_context(|| format!("cannot find {}", escaped(top)))?;
         let mount = mounts::above(&resolved)?.with_context(|| format!("{} is not on a Luna mount", escaped(top)))?;
-        let mut files = Vec::new();
-        if is_dir {
-            visit_images(top, &mut |path| {
-                files.push(path);
-                true
-            })?;
-        } else {
-            files.push(top.clone());
-        }
-        let bar = ProgressBar::new(files.len() as u64).with_style(super::bar_style("examining"));
+        let files: Vec<PathBuf> =
+            if is_dir { Policy::LargeFiles.find(top).map(|file| Ok(file?.path)).collect::<Result<_>>()? } else { vec![top.clone()] };
+        let bar = ProgressBar::new(files.len() as u64).with_style(bar_style("examining"));
         for path in bar.wrap_iter(files.into_iter()) {
             let (report, ino) = match survey(&path, |_| bar.tick()).and_then(|report| Ok((report, path.metadata()?.ino()))) {
                 Err(_) if is_dir && !path.exists() => continue,
@@ -151,19 +160,29 @@ fn examine(paths: &[PathBuf]) -> Result<Vec<Image>> {
     Ok(images)
 }
 
-fn print_plan(images: &[Image], total: Fragmentation, has_directories: bool) {
-    if total.fragmented_bytes == 0 && has_directories {
+fn print_plan(images: &[Image], total: Fragmentation, args: &DefragArgs) {
+    if total.fragmented_bytes == 0 && args.paths.iter().any(|path| path.is_dir()) {
         return println!("No image of {} or more is fragmented.", human(MIN_IMAGE_BYTES));
     }
     if total.fragmented_bytes == 0 {
         return println!("Nothing is fragmented.");
     }
-    println!("{:>9} {:>11} {:>11} {:>11}  IMAGE", "EXTENTS", "READS/MiB", "TO COPY", "NEW SPACE");
-    for Image { path, before, .. } in images.iter().filter(|image| image.before.fragmented_bytes > 0) {
+    let rows = images.iter().filter(|image| image.before.fragmented_bytes > 0).map(|Image { path, before, .. }| {
         let requests = requests_per_mib(before.read_requests, before.data_bytes).unwrap_or(0.0);
-        let copied = human(before.fragmented_bytes);
-        println!("{:>9} {requests:>11.1} {copied:>11} {:>11}  {}", before.extents, human(before.shared_bytes), escaped(path));
+        [before.extents.to_string(), format!("{requests:.1}"), human(before.fragmented_bytes), human(before.shared_bytes), escaped(path)]
+    });
+    let number = |title| right(title, 11).tight();
+    if args.in_place {
+        // The survey prices a full rewrite. Which blocks can return to a gap is known only when each step runs.
+        let rows = rows.map(|[extents, requests, fragmented, _, image]| [extents, requests, fragmented, image]);
+        table::print([right("EXTENTS", 9), number("READS/MiB"), number("FRAGMENTED"), fitted("IMAGE")], rows);
+        println!("With --in-place, only displaced blocks are copied. How many can be moved is not known in advance.");
+        if total.shared_bytes > 0 {
+            println!("Those that snapshots or clones share need new space, and 'luna diff' lists them as changed.");
+        }
+        return;
     }
+    table::print([right("EXTENTS", 9), number("READS/MiB"), number("TO COPY"), number("NEW SPACE"), fitted("IMAGE")], rows);
     match total.shared_bytes {
         0 => println!(
             "None of this data is shared, so copying it takes no more space on the volume and adds nothing to the next incremental backup."
@@ -183,7 +202,7 @@ fn defragment(image: &mut Image, args: &DefragArgs, space_deadline: Instant, bar
         wait_for_space(&file, image.before.shared_bytes, space_deadline)?;
     }
     let writers = hosts_that_write(std::slice::from_ref(&image.path));
-    let status = control::status(&image.dir)?;
+    let status = daemon::status(&image.dir)?;
     if let Some(host) =
         writers.iter().find(|host| status.members.iter().any(|member| member.name == **host && Some(member.slot) != status.slot))
     {
@@ -216,7 +235,7 @@ fn sweep(image: &mut Image, args: &DefragArgs, bar: &ProgressBar) -> Result<()> 
     while let Some(offset) = next {
         let begun = Instant::now();
         let command = if args.in_place { Command::DefragInPlace { ino, offset } } else { Command::Defrag { ino, offset } };
-        let step = control::ask_recent::<Defragmented>(&image.dir, &command, STEP_TIMEOUT)?;
+        let step = daemon::ask_recent::<Defragmented>(&image.dir, &command, STEP_TIMEOUT)?;
         unreadable = unreadable.or(step.fields.unreadable);
         image.moved_bytes += step.moved_bytes;
         bar.inc(step.moved_bytes);
@@ -273,15 +292,15 @@ fn require_space(image: &File, shared_bytes: u64) -> Result<()> {
     Ok(())
 }
 
-fn to_json(image: &Image) -> Value {
-    json!({
-        "file": image.path.to_string_lossy(),
-        "extents": image.before.extents,
-        "data_bytes": image.before.data_bytes,
-        "read_requests": image.before.read_requests,
-        "fragmented_bytes": image.before.fragmented_bytes,
-        "shared_bytes": image.before.shared_bytes,
-        "moved_bytes": image.moved_bytes,
-        "error": image.error,
-    })
+fn to_json(image: &Image) -> ImageJson {
+    ImageJson {
+        file: image.path.to_string_lossy().into_owned(),
+        extents: image.before.extents,
+        data_bytes: image.before.data_bytes,
+        read_requests: image.before.read_requests,
+        fragmented_bytes: image.before.fragmented_bytes,
+        shared_bytes: image.before.shared_bytes,
+        moved_bytes: image.moved_bytes,
+        error: image.error.clone(),
+    }
 }

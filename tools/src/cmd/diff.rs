@@ -1,17 +1,14 @@
 //! `luna diff`: the ranges in which an image differs from one of its snapshots.
 
-use super::versions::{
-    changes::Changes,
-    names::{is_snapshot_beside, snapshot_of},
-};
-use crate::escape::escaped;
-use crate::lun_check::require_lun_of;
-use anyhow::{Context, Result, anyhow, ensure};
-use luna_node::paste;
-use rustix::io::Errno;
-use serde_json::json;
+use anyhow::{Context, Result, ensure};
+use luna_client::escape::escaped;
+use luna_client::lun_check::require_lun_of;
+use luna_client::paste;
+use luna_client::snapshots::changes::{Changes, explain};
+use luna_client::snapshots::names::{is_snapshot_beside, snapshot_of};
+use serde::Serialize;
 use std::io::{BufWriter, ErrorKind, Write, stdout};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// Arguments of `luna diff`.
 #[derive(Debug, clap::Args)]
@@ -34,6 +31,14 @@ pub struct DiffArgs {
     /// Print JSON
     #[arg(long)]
     pub json: bool,
+}
+
+/// One range in the JSON output, which is written as a stream.
+#[derive(Serialize)]
+struct RangeJson {
+    data: bool,
+    length: u64,
+    offset: u64,
 }
 
 /// Runs the command.
@@ -70,12 +75,12 @@ fn print_differences(args: &DiffArgs) -> Result<()> {
     if args.json {
         write!(out, "{{\"size\":{size},\"ranges\":[")?;
     }
-    let explain = |error| explain(error, snapshot, disk);
+    let explain = |error| explain(&error, snapshot, disk).unwrap_or(error);
     for range in Changes::between(snapshot, disk, size).map_err(explain)? {
         let r = range.map_err(explain)?;
         if args.json {
             let comma = if std::mem::take(&mut is_first) { "" } else { "," };
-            write!(out, "{comma}\n{}", json!({ "offset": r.offset, "length": r.length, "data": r.has_data }))?;
+            write!(out, "{comma}\n{}", serde_json::to_string(&RangeJson { data: r.has_data, length: r.length, offset: r.offset })?)?;
         } else {
             writeln!(out, "{} {} {}", r.offset, r.length, if r.has_data { "data" } else { "zero" })?;
         }
@@ -84,18 +89,4 @@ fn print_differences(args: &DiffArgs) -> Result<()> {
         writeln!(out, "]}}")?;
     }
     Ok(out.flush()?)
-}
-
-/// Says what an error of the comparison means.
-pub(super) fn explain(error: anyhow::Error, old: &Path, new: &Path) -> anyhow::Error {
-    let old = escaped(old);
-    let new = escaped(new);
-    match error.downcast_ref() {
-        Some(&Errno::INVAL) => anyhow!("{old} is not a snapshot of {new}, or of an image that it was cloned from"),
-        Some(&Errno::STALE) => {
-            anyhow!("{old} and {new} are not on the same mount, or the permissions of {old} have changed in the meantime")
-        }
-        Some(&Errno::NOSPC) => anyhow!("recent writes to {new} are waiting for space on a full LUN; see 'luna status'"),
-        _ => error,
-    }
 }

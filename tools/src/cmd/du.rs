@@ -1,19 +1,27 @@
-//! `luna du`: the exclusive and the shared space of images and snapshots. The daemon counts (`fs/src/mount/sharing.rs`).
+//! `luna du`: the exclusive and the shared space of images and snapshots. The daemon counts (`fs/src/mount/snapshots/sharing.rs`).
 
-use super::fragmentation::{requests_per_mib, survey};
-use super::versions::attribute::read;
-use crate::escape::{escaped, print_json};
-use crate::{control, lun_check::require_lun_of, mounts, size::human};
+use crate::output::print_json;
+use crate::output::table::{self, fitted, right};
 use anyhow::{Context, Result};
+use luna_client::disks::reclaimable_bytes;
+use luna_client::escape::{escaped, lossy_path};
+use luna_client::fragmentation::{requests_per_mib, survey};
+use luna_client::lun_check::require_lun_of;
+use luna_client::size::human;
+use luna_client::snapshots::attribute::read;
+use luna_client::snapshots::names::possible_images;
+use luna_client::{daemon, mounts};
 use luna_format::attribute::{Fragmentation, SPACE, Space};
-use serde_json::{Value, json};
+use serde::Serialize;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// Arguments of `luna du`.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "EXCLUSIVE is the space that deleting only this file would free. SHARED is the space that it shares with other images and \
-snapshots. Deleting several snapshots can free more than the sum of their exclusive space.
+snapshots. Deleting several snapshots can free more than the sum of their exclusive space, so a last line shows what deleting all \
+the files would free.
 
 Examples:
   luna du /srv/vms/web.raw /srv/vms/web.raw@*"
@@ -25,29 +33,40 @@ pub struct DuArgs {
     /// Also count the extents, and the LUN requests that reading 1 MiB takes. This reads the whole extent tree
     #[arg(long)]
     pub extents: bool,
+    /// Always print what deleting all the files would free. With --json, print an object with 'files' and 'total_exclusive'
+    #[arg(long)]
+    pub total: bool,
     /// Print JSON, with sizes in bytes
     #[arg(long)]
     pub json: bool,
 }
 
+/// One file. The field names are the JSON keys.
+#[derive(Serialize)]
 struct Row {
+    #[serde(serialize_with = "lossy_path")]
     file: PathBuf,
     size: u64,
-    space: Space,
-    /// Only with `--extents`.
-    layout: Option<Fragmentation>,
+    exclusive: u64,
+    shared: u64,
+    #[serde(flatten)]
+    layout: Option<Layout>,
 }
 
-impl Row {
-    fn to_json(&self) -> Value {
-        let mut row = json!({ "file": self.file.to_string_lossy(), "size": self.size, "exclusive": self.space.exclusive, "shared": self.space.shared });
-        if let Some(layout) = self.layout {
-            row["extents"] = layout.extents.into();
-            row["data_bytes"] = layout.data_bytes.into();
-            row["read_requests"] = layout.read_requests.into();
-        }
-        row
-    }
+/// The output of `--total --json`.
+#[derive(Serialize)]
+struct TotalJson<'a> {
+    format: u32,
+    files: &'a [Row],
+    total_exclusive: u64,
+}
+
+/// What `--extents` adds.
+#[derive(Serialize)]
+struct Layout {
+    extents: u64,
+    data_bytes: u64,
+    read_requests: u64,
 }
 
 /// Runs the command.
@@ -59,21 +78,24 @@ pub fn run(args: &DuArgs) -> Result<()> {
         let text = String::from_utf8(read(file, SPACE)?)?;
         let space = Space::parse(&text).with_context(|| format!("cannot parse the daemon's reply: {text}"))?;
         let layout = args.extents.then(|| survey(file, |_| ())).transpose()?.map(|report| report.found);
-        rows.push(Row { file: file.clone(), size, space, layout });
+        let layout = layout.map(|Fragmentation { extents, data_bytes, read_requests, .. }| Layout { extents, data_bytes, read_requests });
+        rows.push(Row { file: file.clone(), size, exclusive: space.exclusive, shared: space.shared, layout });
     }
-    if args.json {
-        print_json(&rows.iter().map(Row::to_json).collect::<Value>());
+    if args.json && args.total {
+        print_json(&TotalJson { format: 1, files: &rows, total_exclusive: total_exclusive(&args.files)? });
         return Ok(());
     }
-    let more = if args.extents { format!(" {:>9} {:>9}", "EXTENTS", "READS/MiB") } else { String::new() };
-    println!("{:>11} {:>11} {:>11}{more}  FILE", "SIZE", "EXCLUSIVE", "SHARED");
-    for Row { file, size, space, layout } in rows {
-        let columns = |layout: Fragmentation| {
-            let requests = requests_per_mib(layout.read_requests, layout.data_bytes).map_or_else(|| "-".to_owned(), |n| format!("{n:.1}"));
-            format!(" {:>9} {requests:>9}", layout.extents)
-        };
-        let more = layout.map(columns).unwrap_or_default();
-        println!("{:>11} {:>11} {:>11}{more}  {}", human(size), human(space.exclusive), human(space.shared), escaped(file));
+    if args.json {
+        print_json(&rows);
+        return Ok(());
+    }
+    print_table(&rows, args.extents);
+    if args.total || rows.len() > 1 {
+        match total_exclusive(&args.files) {
+            Ok(bytes) => println!("\nDeleting all of these files frees {} in total.", human(bytes)),
+            Err(error) if args.total => return Err(error),
+            Err(error) => luna_client::progress::notice(luna_client::failure::one_line(&error)),
+        }
     }
     if let Some(line) = args.files.first().and_then(|file| retained_space(file)) {
         println!("{line}");
@@ -81,10 +103,31 @@ pub fn run(args: &DuArgs) -> Result<()> {
     Ok(())
 }
 
+fn total_exclusive(files: &[PathBuf]) -> Result<u64> {
+    let images: BTreeSet<PathBuf> = files.iter().flat_map(|file| possible_images(file)).collect();
+    let readable: Vec<PathBuf> = images.into_iter().filter(|image| image.is_file() && read(image, SPACE).is_ok()).collect();
+    reclaimable_bytes(files, &readable).context("cannot count the total")
+}
+
 /// The space of deleted images, which no file accounts for. `None` if there is none, or if the caller may not ask the daemon.
 fn retained_space(file: &Path) -> Option<String> {
     let mount = mounts::holding(file).ok()??;
-    let bytes = control::status(&mount.dir).ok()?.space.as_ref()?.retained_bytes;
-    let dir = luna_node::paste::path(&mount.dir);
+    let bytes = daemon::status(&mount.dir).ok()?.space.as_ref()?.retained_bytes;
+    let dir = luna_client::paste::path(&mount.dir);
     (bytes > 0).then(|| format!("\nDeleted images occupy another {} until it is needed; 'luna undelete {dir}' lists them.", human(bytes)))
+}
+
+fn print_table(rows: &[Row], with_extents: bool) {
+    let [size, exclusive, shared] = ["SIZE", "EXCLUSIVE", "SHARED"].map(|title| right(title, 11).tight());
+    if !with_extents {
+        let cells = |row: &Row| [human(row.size), human(row.exclusive), human(row.shared), escaped(&row.file)];
+        return table::print([size, exclusive, shared, fitted("FILE")], rows.iter().map(cells));
+    }
+    let cells = |row: &Row| {
+        let layout = row.layout.as_ref()?;
+        let requests = requests_per_mib(layout.read_requests, layout.data_bytes).map_or_else(|| "-".to_owned(), |n| format!("{n:.1}"));
+        Some([human(row.size), human(row.exclusive), human(row.shared), layout.extents.to_string(), requests, escaped(&row.file)])
+    };
+    let columns = [size, exclusive, shared, right("EXTENTS", 9).tight(), right("READS/MiB", 9).tight(), fitted("FILE")];
+    table::print(columns, rows.iter().filter_map(cells));
 }

@@ -5,13 +5,12 @@
 
 mod path;
 
-use super::local_time;
-use crate::escape::escaped;
-use crate::{
-    find::uuid,
-    slots::{self, read_block},
-};
 use anyhow::{Context, Result, bail, ensure};
+use luna_client::escape::escaped;
+use luna_client::local_time;
+use luna_client::luns::find::uuid;
+use luna_client::luns::open;
+use luna_client::luns::slots::{self, read_block};
 use luna_format::{
     BLOCK_U64, Block, HEADER_BYTES, Kind, VolumeId,
     ag::{self, AgHeader, SegmentType},
@@ -55,7 +54,7 @@ pub struct DumpArgs {
 
 /// Runs the command.
 pub fn run(args: &DumpArgs) -> Result<()> {
-    let lun = super::open(&crate::find::lun_or_mount(&args.lun)?, true)?;
+    let lun = open::open(&luna_client::luns::find::lun_or_mount(&args.lun)?, true)?;
     let disk = &*lun.disk;
     let (volume, sb) = luna_label::superblock::read_superblock(disk)?;
     let words: Vec<String> = args.what.iter().map(escaped).collect();
@@ -134,7 +133,10 @@ fn slot_rows(disk: &dyn Disk, volume: VolumeId, sb: &Superblock) -> Result<Rows>
     let record = slots::newest_record(disk, volume, sb)?;
     row(&mut r, "epoch", record.map_or(0, |rec| rec.index));
     if let Some(s) = record.map(|rec| rec.settings) {
-        let (fence, lease, failover, beat) = (s.fence, s.lease_ms, s.failover_ms, s.beat_ms);
+        let fence = s.fence;
+        let lease = s.lease_ms;
+        let failover = s.failover_ms;
+        let beat = s.beat_ms;
         row(&mut r, "settings", format!("fence {fence}, lease {lease} ms, failover {failover} ms, beat {beat} ms; 0 is the default"));
         row(&mut r, "feature level", s.level.max(1));
         row(&mut r, "superblock", format!("version {}; 0: the volume has not grown yet", s.shape));
@@ -149,7 +151,8 @@ fn slot_rows(disk: &dyn Disk, volume: VolumeId, sb: &Superblock) -> Result<Rows>
         let chosen = state.map_or("never used".into(), |s| format!("{} (incarnation {})", slots::slot_state(s.state), s.incarnation));
         let heartbeat = beat.map_or("no heartbeat".into(), |b| {
             let addresses: Vec<String> = b.addresses.iter().map(|a| untext(a)).filter(|a| !a.is_empty()).collect();
-            let (name, state) = (untext(&b.name), slots::beat_state(b.state));
+            let name = untext(&b.name);
+            let state = slots::beat_state(b.state);
             let versions = format!("wire versions {} to {}, feature level up to {}", b.wire_min, b.wire_max, b.level);
             let size = format!("LUN of {} MiB, superblock version {}", b.lun_mib, b.shape);
             // the other hosts wait four times as long for a missing heartbeat
@@ -223,7 +226,8 @@ fn body(r: &mut Rows, i: &Inode, block: &Block) {
             for n in 0..usize::from(i.count) {
                 let Some(e) = block.view::<Extent>(BODY_AT + n * size_of::<Extent>()) else { return };
                 let unwritten = if e.unwritten() { ", unwritten" } else { "" };
-                let (from, to) = (e.physical, e.physical.saturating_add(u64::from(e.len)));
+                let from = e.physical;
+                let to = e.physical.saturating_add(u64::from(e.len));
                 row(r, format!("extent {}", e.logical), format!("{} blocks, {from} to {}{unwritten}", e.len, to.saturating_sub(1)));
             }
         }
@@ -251,7 +255,8 @@ fn body(r: &mut Rows, i: &Inode, block: &Block) {
 /// The header of a journal, and the block images that a replay would write.
 fn journal(disk: &dyn Disk, volume: VolumeId, sb: &Superblock, n: u64) -> Result<Rows> {
     ensure!(n < u64::from(sb.slots), "slot {n} does not exist; the volume has slots 0 to {}", sb.slots - 1);
-    let (slot, region) = (n as u16, sb.journal_region(n as u16));
+    let slot = n as u16;
+    let region = sb.journal_region(slot);
     let mut r = header_rows(&read_block(disk, region.0)?, volume, region.0, Some(Kind::JournalHeader));
     row(&mut r, "region", format!("blocks {} to {}", region.0, region.0 + region.1 - 1));
     match luna_journal::inspect(disk, volume, region, slot) {

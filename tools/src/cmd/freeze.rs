@@ -4,16 +4,19 @@
 //! - The exit status is 0 only if the daemon has confirmed, after the command had ended, that the freeze has held.
 //! - Nothing is printed while the volume is frozen, because the output may be redirected to a file on it.
 
-use crate::escape::escaped;
-use crate::{control, duration, lun_check::require_lun, mounts};
-use anyhow::{Context, Result, bail};
+use crate::output::print_json;
+use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
-use luna_control::command::{MAX_VOLUME_FREEZE_MS, UNKNOWN};
+use luna_client::earlier_daemons::{advise_remount, reported_error};
+use luna_client::escape::escaped;
+use luna_client::lun_check::require_lun;
+use luna_client::{daemon, duration, mounts};
+use luna_control::command::MAX_VOLUME_FREEZE_MS;
 use luna_control::reply::{Flushed, VolumeThawed};
 use luna_control::{AskError, Command, Reply, client::send};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::json;
+use serde::Serialize;
 use signal_hook::iterator::Signals;
 use std::ffi::OsString;
 use std::io::{BufRead, BufReader, ErrorKind, Write};
@@ -62,10 +65,26 @@ pub struct FreezeArgs {
     pub command: Vec<OsString>,
 }
 
-fn parse_timeout(text: &str) -> Result<Duration, String> {
+fn parse_timeout(text: &str) -> Result<Duration> {
     let timeout = duration::parse(text)?;
     let is_valid = (1..=MAX_VOLUME_FREEZE_MS.into()).contains(&timeout.as_millis());
-    if is_valid { Ok(timeout) } else { Err(format!("the time limit must be between 1ms and {}s", MAX_VOLUME_FREEZE_MS / 1000)) }
+    if is_valid { Ok(timeout) } else { Err(anyhow!("the time limit must be between 1ms and {}s", MAX_VOLUME_FREEZE_MS / 1000)) }
+}
+
+/// The output of `--json` without a command.
+#[derive(Serialize)]
+struct FlushJson<'a> {
+    hosts: &'a [String],
+}
+
+/// The output of `--json` after the command has run.
+#[derive(Serialize)]
+struct FreezeJson<'a> {
+    hosts: &'a [String],
+    held: bool,
+    frozen_ms: u64,
+    reason: Option<&'a str>,
+    command_status: Option<u8>,
 }
 
 /// Runs the command. Returns the exit status.
@@ -74,14 +93,14 @@ pub fn run(args: &FreezeArgs) -> Result<u8> {
     drop(require_lun(&mount, None)?);
     let dir = &mount.dir;
     let Some((program, arguments)) = args.command.split_first() else {
-        let flushed = with_spinner(|| control::ask_recent::<Flushed>(dir, &Command::Sync, FLUSH_TIMEOUT))?;
+        let flushed = with_spinner(|| daemon::ask_recent::<Flushed>(dir, &Command::Sync, FLUSH_TIMEOUT))?;
         if args.json {
-            println!("{}", json!({ "hosts": flushed.hosts }));
+            print_json(&FlushJson { hosts: &flushed.hosts });
         }
         return Ok(0);
     };
     let mut freeze = with_spinner(|| Freeze::begin(dir, args.timeout))?;
-    let mut signals = Signals::new(crate::signals::ending_signals().chain([libc::SIGINT]))?;
+    let mut signals = Signals::new(luna_client::signals::ending_signals().chain([libc::SIGINT]))?;
     let mut child = match process::Command::new(program).args(arguments).spawn() {
         Ok(child) => child,
         Err(error) => {
@@ -94,7 +113,13 @@ pub fn run(args: &FreezeArgs) -> Result<u8> {
     if args.json {
         let VolumeThawed { held, frozen_ms, reason } = &outcome.verdict;
         let status = outcome.command_status;
-        println!("{}", json!({ "hosts": freeze.hosts, "held": held, "frozen_ms": frozen_ms, "reason": reason, "command_status": status }));
+        print_json(&FreezeJson {
+            hosts: &freeze.hosts,
+            held: *held,
+            frozen_ms: *frozen_ms,
+            reason: reason.as_deref(),
+            command_status: status,
+        });
     }
     Ok(outcome.exit_status)
 }
@@ -161,7 +186,7 @@ impl Freeze {
     /// Returns when all hosts are frozen.
     fn begin(dir: &Path, timeout: Duration) -> Result<Self> {
         let no_reply = || format!("cannot freeze the volume on {}: its daemon does not reply", escaped(dir));
-        let stream = control::connect(dir)?;
+        let stream = daemon::connect(dir)?;
         stream.set_read_timeout(Some(FLUSH_TIMEOUT))?;
         send(&stream, &Command::FreezeVolume { ms: timeout.as_millis().try_into()? }).with_context(no_reply)?;
         let mut stream = BufReader::new(stream);
@@ -170,10 +195,7 @@ impl Freeze {
         stream.get_ref().set_read_timeout(Some(THAW_TIMEOUT))?;
         match Reply::<Flushed>::parse(&line) {
             Ok(reply) => Ok(Self { stream, hosts: reply.fields.hosts }),
-            Err(AskError::Failed(error)) if error.starts_with(UNKNOWN) => {
-                bail!("{} is served by an earlier version of luna; unmount and mount the volume, then try again", escaped(dir))
-            }
-            Err(AskError::Failed(error)) => bail!("{}: {error}", escaped(dir)),
+            Err(AskError::Failed(error)) => Err(advise_remount(dir, reported_error(dir, &error))),
             Err(_) => bail!(no_reply()),
         }
     }

@@ -3,23 +3,28 @@
 //! Each finding is one line: code, severity, place, expected and found values. Each repair is one line: what was changed and what was lost.
 //! `docs/reference/fsck.md` explains every code.
 //!
-//! - `-n` only checks. If a mounted volume has findings, it checks again while the metadata is frozen on all hosts.
+//! - `-n` only checks. If a mounted volume has findings, it checks again while metadata changes are paused on all hosts.
 //! - `-p` (at boot) does a quick check first, and a full check only if that finds a reason. It repairs only if all repairs are safe.
 //! - `-y` makes all repairs. Only it takes back a LUN that was overwritten (`fsck_rescue`).
 //!
 //! Invariant: with `-n` the LUN is opened read-only. Otherwise nothing is written before no host uses the volume (`exclusive`).
 
+use super::fsck_json::{CheckJson, PreviewJson, QuickJson, RepairsJson};
 use super::fsck_overwrite::{self, Preview};
 use super::fsck_rescue;
-use crate::{control, exclusive, mounts, size::human};
+use crate::output::terminal::bar_style;
 use anyhow::{Context, Result};
-use luna_fsck::check::{self, CheckOptions, Code, Finding, Place, Progress, Quick, Severity, Summary};
+use luna_client::escape::json_line;
+use luna_client::luns::exclusive;
+use luna_client::luns::open;
+use luna_client::size::human;
+use luna_client::{daemon, mounts};
+use luna_fsck::check::{self, CheckOptions, Finding, Progress, Quick, Severity, Summary};
 use luna_fsck::partitions::ForeignPartitions;
 use luna_fsck::repair::{self, Did, Event, Level, Outcome, RepairError, RepairOptions};
 use luna_fsck::rescue::Rescue;
 use luna_label::identity::Origin;
 use luna_lun::{Disk, LunSpec};
-use serde_json::json;
 use std::{io::Write, path::PathBuf, sync::Arc, time::Duration};
 
 /// fsck(8): no errors.
@@ -33,8 +38,8 @@ pub const OPERATIONAL: u8 = 8;
 /// fsck(8): usage or syntax error.
 pub const USAGE: u8 = 16;
 
-/// Time limit for freezing the metadata of a mounted volume during a check.
-const FREEZE: Duration = Duration::from_secs(10);
+/// Time limit for pausing metadata changes to a mounted volume during a check.
+const MAX_METADATA_PAUSE: Duration = Duration::from_secs(10);
 /// Interval for checking whether another host has finished its repair.
 const POLL: Duration = Duration::from_secs(1);
 /// Findings of one code that a check prints; further ones are only counted.
@@ -82,21 +87,21 @@ fn parse_lun_option(option: &str) -> Result<LunSpec> {
 }
 
 fn parse_lun(text: &str) -> Result<LunSpec> {
-    Ok(crate::find::lun(text)?.parse()?)
+    Ok(luna_client::luns::find::lun(text)?.parse()?)
 }
 
 /// The addresses of all LUNs of the volume.
 fn addresses(args: &FsckArgs) -> Result<Vec<LunSpec>> {
-    Ok(super::find_luns(&args.lun, &args.more_luns)?.specs.into_iter().flatten().collect())
+    Ok(open::find_luns(&args.lun, &args.more_luns)?.specs.into_iter().flatten().collect())
 }
 
 /// Runs the command. Returns the exit code.
 pub fn run(args: &FsckArgs) -> u8 {
     let by_lun = |lun| check(&FsckArgs { lun, more_luns: [&args.more_luns[..], &args.named_luns].concat(), ..args.clone() });
-    match crate::find::lun_or_mount(&args.lun).and_then(by_lun) {
+    match luna_client::luns::find::lun_or_mount(&args.lun).and_then(by_lun) {
         Ok(code) => code,
         Err(e) => {
-            eprintln!("luna: {}", crate::failure::one_line(&e));
+            eprintln!("luna: {}", luna_client::failure::one_line(&e));
             OPERATIONAL
         }
     }
@@ -118,7 +123,7 @@ fn check(args: &FsckArgs) -> Result<u8> {
         }
         rescued.repairs = rescue.steps.into_iter().filter(|_| args.yes).map(|step| step.repair).collect();
     }
-    let lun = super::open_with(&args.lun, &args.more_luns, true)?;
+    let lun = open::open_with(&args.lun, &args.more_luns, true)?;
     for spec in addresses(args)? {
         if let Origin::Copy(mismatch) = luna_label::devices::origin(&spec) {
             eprintln!("luna: {spec} is a copy: {mismatch}; it can be checked and repaired, but needs 'luna resignature' to be mounted");
@@ -190,7 +195,7 @@ fn take_back(args: &FsckArgs, rescue: &Rescue, found: &[Finding]) -> Result<Opti
     }
     let refusal = if args.yes {
         fsck_rescue::refusal(rescue, args.force)?
-    } else if super::open_with(&args.lun, &args.more_luns, true).is_ok_and(|lun| matches!(check::quick(&*lun.disk), Ok(Quick::InUse(_)))) {
+    } else if open::open_with(&args.lun, &args.more_luns, true).is_ok_and(|lun| matches!(check::quick(&*lun.disk), Ok(Quick::InUse(_)))) {
         return Ok(None);
     } else {
         Some("a LUN was overwritten or wiped; if the volume is still needed, run `luna fsck -y`".into())
@@ -211,11 +216,11 @@ fn repair_when_free(args: &FsckArgs, disk: &dyn Disk, rescued: &Rescued) -> Resu
         {
             return Ok(code);
         }
-        let own = super::open_volume(&args.lun, &args.more_luns)?;
+        let own = open::open_volume(&args.lun, &args.more_luns)?;
         match exclusive::run_exclusively(&own, &args.lun, |disk| repair_volume(args, disk, rescued)) {
             // when several hosts boot at the same time, one repairs and the others wait
             Err(e) if args.preen && (exclusive::is_busy(&e) || repairer()?.is_some()) => {
-                eprintln!("luna: {}; waiting until that is done", crate::failure::one_line(&e));
+                eprintln!("luna: {}; waiting until that is done", luna_client::failure::one_line(&e));
                 drop(own);
                 while repairer()?.is_some() {
                     std::thread::sleep(POLL);
@@ -229,11 +234,13 @@ fn repair_when_free(args: &FsckArgs, disk: &dyn Disk, rescued: &Rescued) -> Resu
 /// The quick check of `-p`. Returns the exit code; `None` if a full check is necessary.
 fn check_quickly(args: &FsckArgs, disk: &dyn Disk) -> Result<Option<u8>> {
     match check::quick(disk)? {
-        Quick::Clean => print_result(args, &json!({ "lun": args.lun, "clean": true, "checked": "short" }), &format!("{}: clean", args.lun)),
+        Quick::Clean => {
+            print_result(args, &QuickJson::Clean { lun: &args.lun, clean: true, checked: "short" }, &format!("{}: clean", args.lun))
+        }
         // success, so that this host can boot while others use the volume
         Quick::InUse(n) => {
             let text = format!("{}: in use by {n} hosts, not checked", args.lun);
-            print_result(args, &json!({ "lun": args.lun, "clean": null, "in_use": n }), &text);
+            print_result(args, &QuickJson::InUse { lun: &args.lun, clean: None, in_use: n }, &text);
         }
         Quick::Look(why) => {
             eprintln!("luna: {}: {why}; checking", args.lun);
@@ -244,18 +251,18 @@ fn check_quickly(args: &FsckArgs, disk: &dyn Disk) -> Result<Option<u8>> {
 }
 
 /// Checks a volume while hosts change it. The blocks are read at different times, so the first check may report errors that do not exist.
-/// If it has findings, a second check runs while the metadata is frozen on all hosts.
+/// If it has findings, a second check runs while metadata changes are paused on all hosts.
 fn check_mounted(args: &FsckArgs, disk: &dyn Disk, id: &luna_format::VolumeId, usage: &str) -> Result<u8> {
     let (mut summary, mut findings) = check_volume(args, disk, false)?;
     let mut unreliable = None;
     if !summary.is_clean() {
         if let Some(dir) = mounted_here(id) {
-            let freeze = control::freeze(&dir, FREEZE)?;
+            let pause = daemon::pause_metadata(&dir, MAX_METADATA_PAUSE)?;
             let second = check_volume(args, disk, false);
-            let was_frozen = freeze.thaw();
+            let was_paused = pause.resume();
             (summary, findings) = second?;
-            let why = || format!("the check took longer than {} s, the time limit for freezing the metadata", FREEZE.as_secs());
-            unreliable = (!was_frozen).then(why);
+            let why = || format!("the check took longer than {} s, the time limit for freezing the metadata", MAX_METADATA_PAUSE.as_secs());
+            unreliable = (!was_paused).then(why);
         } else {
             unreliable = Some(format!("it is {usage}, but not on this host (run the check on a host that has it mounted)"));
         }
@@ -271,13 +278,13 @@ fn check_mounted(args: &FsckArgs, disk: &dyn Disk, id: &luna_format::VolumeId, u
 
 /// The mount point of the volume on this host.
 fn mounted_here(id: &luna_format::VolumeId) -> Option<PathBuf> {
-    let id = crate::find::uuid(id).replace('-', "");
-    let is_volume = |dir: &PathBuf| control::status(dir).is_ok_and(|s| s.volume.id == id);
+    let id = luna_client::luns::find::uuid(id).replace('-', "");
+    let is_volume = |dir: &PathBuf| daemon::status(dir).is_ok_and(|s| s.volume.id == id);
     mounts::all_members().ok()?.into_iter().map(|m| m.dir).find(is_volume)
 }
 
 fn progress_bar() -> indicatif::ProgressBar {
-    indicatif::ProgressBar::new(1).with_style(super::bar_style("{msg}"))
+    indicatif::ProgressBar::new(1).with_style(bar_style("{msg}"))
 }
 
 fn show_progress(bar: &indicatif::ProgressBar, p: Progress) {
@@ -342,15 +349,8 @@ fn report_repair(args: &FsckArgs, out: &Outcome, findings: &[Finding], done: &[D
         (None, 0) => format!("{}: clean; {}", args.lun, size_of(s)),
         (None, n) => format!("{}: clean after {n} repairs, {lost} of them with losses; {}", args.lun, size_of(s)),
     };
-    let mut value = as_json(args, s, findings);
-    let one = |d: &Did| {
-        let mut v = placed(d.code, &d.place, &d.text);
-        v["lost"] = json!(d.lost);
-        v
-    };
-    value["repairs"] = done.iter().map(one).collect();
-    value["refused"] = json!(out.refused);
-    value["rounds"] = json!(out.rounds);
+    let mut value = CheckJson::new(&args.lun, s, findings);
+    value.repair = Some(RepairsJson::new(out, done));
     let mut codes = findings.iter().map(|finding| finding.code).chain(done.iter().map(|repair| repair.code));
     if codes.any(fsck_overwrite::is_sign) {
         warn(args, &mut value, &fsck_overwrite::warnings(&out.losses, true));
@@ -364,8 +364,8 @@ fn report_repair(args: &FsckArgs, out: &Outcome, findings: &[Finding], done: &[D
 }
 
 /// Prints the warnings, or adds them to the JSON report. They go to stdout, so that a saved log has them.
-fn warn(args: &FsckArgs, report: &mut serde_json::Value, warnings: &[String]) {
-    report["warnings"] = json!(warnings);
+fn warn(args: &FsckArgs, report: &mut CheckJson<'_>, warnings: &[String]) {
+    report.warnings = warnings.to_vec();
     if !args.json {
         warnings.iter().for_each(|warning| line(&format_args!("warning: {warning}")));
     }
@@ -399,7 +399,8 @@ fn check_volume(args: &FsckArgs, disk: &dyn Disk, print: bool) -> Result<(Summar
 
 /// Prints the result of a check. Returns the exit code.
 fn report(args: &FsckArgs, summary: &Summary, findings: &[Finding], preview: Option<&Preview>) -> u8 {
-    let (errors, minor) = (summary.of(Severity::Error), summary.of(Severity::Minor));
+    let errors = summary.of(Severity::Error);
+    let minor = summary.of(Severity::Minor);
     let verdict = if summary.is_clean() { "clean".to_owned() } else { format!("{errors} errors, {minor} minor findings") };
     let text = match preview {
         Some(preview) => format!("{}: {verdict}; -y would leave {}", args.lun, size_of(&preview.after)),
@@ -411,9 +412,9 @@ fn report(args: &FsckArgs, summary: &Summary, findings: &[Finding], preview: Opt
         more.for_each(|(code, n)| line(&format_args!("{code}: {n} findings in total, the first {MAX_LINES} are listed")));
         preview.iter().flat_map(|preview| &preview.lines).for_each(|loss| line(loss));
     }
-    let mut value = as_json(args, summary, findings);
+    let mut value = CheckJson::new(&args.lun, summary, findings);
     if let Some(Preview { after, lines, .. }) = preview {
-        value["preview"] = json!({ "inodes": after.inodes, "directories": after.directories, "reached": after.reached, "losses": lines });
+        value.preview = Some(PreviewJson { inodes: after.inodes, directories: after.directories, reached: after.reached, losses: lines });
     }
     if is_overwritten(summary) {
         let losses = preview.map(|preview| preview.losses).unwrap_or_default();
@@ -423,24 +424,8 @@ fn report(args: &FsckArgs, summary: &Summary, findings: &[Finding], preview: Opt
     if summary.is_clean() { CLEAN } else { LEFT }
 }
 
-fn placed(code: Code, p: &Place, text: &str) -> serde_json::Value {
-    json!({
-        "code": code.as_str(), "severity": code.severity().word(), "text": text, "block": p.block, "inode": p.ino,
-        "group": p.group, "slot": p.slot, "path": p.path,
-    })
-}
-
-fn as_json(args: &FsckArgs, s: &Summary, findings: &[Finding]) -> serde_json::Value {
-    let counts: serde_json::Map<String, serde_json::Value> = s.counts.iter().map(|(c, n)| (c.as_str().to_owned(), json!(n))).collect();
-    json!({
-        "lun": args.lun, "clean": s.is_clean(), "checked": "long", "directories": s.directories, "inodes": s.inodes,
-        "orphans": s.orphans, "blocks": s.blocks, "reached": s.reached, "counts": counts, "warnings": [],
-        "findings": findings.iter().map(|f| placed(f.code, &f.place, &f.text)).collect::<Vec<_>>(),
-    })
-}
-
-fn print_result(args: &FsckArgs, value: &serde_json::Value, text: &str) {
-    if args.json { line(value) } else { line(&text) }
+fn print_result(args: &FsckArgs, value: &impl serde::Serialize, text: &str) {
+    if args.json { line(&json_line(value)) } else { line(&text) }
 }
 
 /// Prints a line on stdout. Ignores errors: if the reader closes the pipe (`| head`), the exit code must still be right.

@@ -1,6 +1,6 @@
 //! What `luna fsck` says about a volume that shows signs of an overwrite: warnings and, with `-n`, what a repair would leave.
 
-use crate::size::human;
+use luna_client::size::human;
 use luna_format::BLOCK_U64;
 use luna_fsck::check::{Code, Summary};
 use luna_fsck::partitions::ForeignPartitions;

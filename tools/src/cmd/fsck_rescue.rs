@@ -4,8 +4,9 @@
 //! can write any more.
 
 use super::mkfs::random;
-use crate::{exclusive, find, slots};
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use luna_client::luns::open;
+use luna_client::luns::{exclusive, find, slots};
 use luna_format::VolumeId;
 use luna_format::cluster::untext;
 use luna_fsck::repair::log::are_journals_clean;
@@ -18,10 +19,10 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 const POLL: Duration = Duration::from_millis(200);
 
 /// Parses a volume's UUID, with or without hyphens.
-pub(super) fn parse_uuid(text: &str) -> Result<VolumeId, String> {
+pub(super) fn parse_uuid(text: &str) -> Result<VolumeId> {
     let digits = text.replace('-', "");
     let number = u128::from_str_radix(&digits, 16).ok().filter(|_| digits.len() == 32);
-    number.map(u128::to_be_bytes).ok_or_else(|| "a UUID has 32 hexadecimal digits".into())
+    number.map(u128::to_be_bytes).context("a UUID has 32 hexadecimal digits")
 }
 
 /// Plans the rescue of the volume on `lun`, if it needs one. Writes nothing.
@@ -30,7 +31,7 @@ pub(super) fn plan(lun: &str, others: &[LunSpec], volume: Option<VolumeId>) -> R
     let now_ns = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_nanos() as i64);
     let options = RescueOptions { volume, now_ns, hash_key: random()?, link_secret: random()?, lun_id: random()? };
     // This reports a LUN that cannot be opened or does not reply, as all other commands do.
-    drop(super::open_one(lun, true)?);
+    drop(open::open_one(lun, true)?);
     let name = lun.to_owned();
     let _reminder = Reminder::new(move || eprintln!("luna: examining {name} and any other LUNs of its volume"));
     let planned = rescue::plan(&spec, others, &options).map_err(|error| match error {
@@ -70,7 +71,7 @@ pub(super) fn refusal(rescue: &Rescue, is_forced: bool) -> Result<Option<String>
 /// Writes the rescue. Fails without a write if a host or another repair uses the volume.
 pub(super) fn write(rescue: &Rescue, name: &str) -> Result<()> {
     require_silence(rescue, name)?;
-    let luns = rescue.luns.iter().map(|draft| super::open_one(&draft.name, false)).collect::<Result<Vec<_>>>()?;
+    let luns = rescue.luns.iter().map(|draft| open::open_one(&draft.name, false)).collect::<Result<Vec<_>>>()?;
     let front = luns.first().context("the volume has no LUN")?;
     exclusive::run_exclusively_on(front, rescue.volume, name, |guarded_front| {
         for draft in &rescue.luns {

@@ -1,8 +1,11 @@
 //! `luna grow`: grows the volume to the size of its LUN. The daemon does the work (`node/src/luns/grow.rs`).
 
-use crate::escape::escaped;
-use crate::{control, lun_check::require_lun, manual::page, mounts, size::human};
 use anyhow::Result;
+use luna_client::escape::escaped;
+use luna_client::lun_check::require_lun;
+use luna_client::manual::page;
+use luna_client::size::human;
+use luna_client::{daemon, mounts};
 use luna_control::{Command, reply::Grown};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -33,7 +36,7 @@ pub fn run(args: &GrowArgs) -> Result<()> {
     let _lun = require_lun(&mount, None)?;
     let dir = mount.dir;
     let _reminder = luna_lun::Reminder::new(|| eprintln!("luna: waiting until every host sees the new size"));
-    let reply = control::ask_with_timeout::<Grown>(&dir, &Command::Grow, TIMEOUT)?;
+    let reply = daemon::ask_with_timeout::<Grown>(&dir, &Command::Grow, TIMEOUT)?;
     if args.json {
         println!("{}", reply.json);
         return Ok(());

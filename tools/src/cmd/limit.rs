@@ -1,12 +1,15 @@
 //! `luna limit`: the IOPS and throughput limits of an image (QoS). The limit is an extended attribute of the file, and the
 //! daemon of each host follows it (`fs/src/file/limit.rs`).
 
-use crate::escape::escaped;
-use crate::{lun_check::require_lun_of, mounts};
+use crate::output::print_json;
 use anyhow::{Context, Result, bail, ensure};
+use luna_client::escape::escaped;
+use luna_client::lun_check::require_lun_of;
+use luna_client::mounts;
+use luna_client::qos::{describe, limit_of};
 use luna_format::attribute::{LIMIT, Limit};
 use rustix::{fs::XattrFlags, io::Errno};
-use serde_json::json;
+use serde::Serialize;
 use std::path::{Path, PathBuf};
 
 /// Higher numbers limit nothing.
@@ -17,7 +20,7 @@ const HELP: &str = "Without options, shows the current limits. Limits are stored
 host that has it open, even while a VM is running. They apply per host: if two hosts use the same image, each gets the full limit. \
 Snapshots and clones start without limits. This command requires root.
 
-An attached image (see 'luna attach') that has a limit does not use kernel bypass; all of its I/O goes through FUSE.
+An attached image (see 'luna attach') that has a limit does not use FUSE bypass; all of its I/O goes through FUSE.
 
 Examples:
   luna limit /srv/vms/web.raw --iops 500 --mibs 50
@@ -46,16 +49,16 @@ pub struct LimitArgs {
 }
 
 /// Parses a rate; 0 and [`NONE`] are no limit.
-fn parse(text: &str) -> Result<u32, String> {
+fn parse(text: &str) -> Result<u32> {
     let number = if text == "none" { Some(NONE) } else { text.parse().ok().filter(|n| *n <= MAX_RATE) };
-    number.ok_or_else(|| format!("'{text}' is not a limit; examples: 500, none"))
+    number.with_context(|| format!("'{text}' is not a limit; examples: 500, none"))
 }
 
-/// The limit, for people.
-fn describe(limit: Limit) -> String {
-    let set = [(limit.iops, "IOPS"), (limit.mibs, "MiB/s")].into_iter().filter(|(n, _)| *n > 0);
-    let parts: Vec<String> = set.map(|(n, unit)| format!("{n} {unit}")).collect();
-    if parts.is_empty() { "no limit".to_owned() } else { parts.join(", ") }
+/// The output of `--json`.
+#[derive(Serialize)]
+struct LimitJson {
+    iops: Option<u64>,
+    mibs: Option<u64>,
 }
 
 /// Runs `luna limit`.
@@ -67,7 +70,7 @@ pub fn run(args: &LimitArgs) -> Result<()> {
     let disk = args.disk.canonicalize().with_context(|| format!("cannot find {shown}"))?;
     ensure!(mounts::above(&disk)?.is_some(), "{shown} is not on a Luna mount");
     ensure!(disk.is_file(), "{shown} is not a regular file");
-    let mut limit = read(&disk).with_context(|| format!("cannot read the limits of {shown}"))?;
+    let mut limit = limit_of(&disk).with_context(|| format!("cannot read the limits of {shown}"))?;
     if args.iops.is_some() || args.mibs.is_some() {
         if [args.iops, args.mibs].contains(&Some(0)) {
             eprintln!("luna: 0 removes the limit, as 'none' does; the lowest limit is 1");
@@ -75,26 +78,17 @@ pub fn run(args: &LimitArgs) -> Result<()> {
         let new = |given: Option<u32>, old| given.map_or(old, |n| if n == NONE { 0 } else { u64::from(n) });
         limit = Limit { iops: new(args.iops, limit.iops), mibs: new(args.mibs, limit.mibs) };
         if let Err(error) = store(&disk, limit) {
-            crate::file_flags::require_unprotected(&disk)?;
+            luna_client::file_flags::require_unprotected(&disk)?;
             return Err(error).with_context(|| format!("cannot set the limits of {shown}"));
         }
     }
     if args.json {
         let value = |n: u64| (n > 0).then_some(n);
-        println!("{}", json!({ "iops": value(limit.iops), "mibs": value(limit.mibs) }));
+        print_json(&LimitJson { iops: value(limit.iops), mibs: value(limit.mibs) });
     } else {
         println!("{shown}: {}", describe(limit));
     }
     Ok(())
-}
-
-fn read(disk: &Path) -> Result<Limit> {
-    let mut value = [0; 4096];
-    match rustix::fs::getxattr(disk, LIMIT, &mut value[..]) {
-        Ok(len) => Ok(Limit::parse(&value[..len])),
-        Err(Errno::NODATA) => Ok(Limit::default()),
-        Err(e) => Err(e.into()),
-    }
 }
 
 fn store(disk: &Path, limit: Limit) -> Result<()> {
@@ -116,7 +110,7 @@ mod tests {
 
     #[test]
     fn limits_are_parsed_stored_and_printed() {
-        assert_eq!((parse("500"), parse("none"), parse("0")), (Ok(500), Ok(NONE), Ok(0)));
+        assert_eq!(["500", "none", "0"].map(|text| parse(text).ok()), [500, NONE, 0].map(Some));
         for text in ["", "-1", "5k", "all", "99999999999"] {
             assert!(parse(text).is_err(), "{text}");
         }

@@ -4,14 +4,13 @@
 //! mounted. On a terminal the command asks for confirmation.
 
 use super::certify::preset::Preset;
-use crate::{
-    content::{existing_content, require_unused_here},
-    exclusive,
-    find::uuid,
-    size::human,
-    slots,
-};
+use crate::output::terminal::bar_style;
 use anyhow::{Context, Result, bail, ensure};
+use luna_client::luns::content::{existing_content, require_unused_here};
+use luna_client::luns::find::uuid;
+use luna_client::luns::open;
+use luna_client::luns::{exclusive, slots};
+use luna_client::size::human;
 use luna_format::cluster::{BEAT_FREE, untext};
 use luna_format::superblock::Superblock;
 use luna_fsck::format0;
@@ -61,8 +60,8 @@ pub struct MkfsArgs {
 
 /// Runs the command.
 pub fn run(args: &MkfsArgs) -> Result<()> {
-    crate::find::check_label(&args.label)?;
-    let names = std::iter::once(&args.lun).chain(&args.more).map(|name| crate::find::lun(name)).collect::<Result<Vec<_>>>()?;
+    luna_client::luns::find::check_label(&args.label)?;
+    let names = std::iter::once(&args.lun).chain(&args.more).map(|name| luna_client::luns::find::lun(name)).collect::<Result<Vec<_>>>()?;
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let mut found = examine(args, &names)?;
     let began = Instant::now();
@@ -71,7 +70,7 @@ pub fn run(args: &MkfsArgs) -> Result<()> {
     found = examine_again(args, &names, found, began)?;
     let began = Instant::now();
     for (name, usage) in &found.used {
-        let lun = super::open(name, false)?;
+        let lun = open::open(name, false)?;
         let seconds = exclusive::silence_ms(&*lun.disk)?.div_ceil(1000);
         eprintln!("LUN {name} is {usage}; evicting these hosts, which takes {seconds} s or more");
         exclusive::evict_all(&*lun.disk, name)?;
@@ -79,7 +78,7 @@ pub fn run(args: &MkfsArgs) -> Result<()> {
     found = examine_again(args, &names, found, began)?;
     let mut luns = Vec::new();
     for name in names {
-        let lun = super::open_one(name, false)?;
+        let lun = open::open_one(name, false)?;
         // the hosts of a volume that has given up this LUN may use it again later
         if !found.unused.iter().any(|unused| unused == name) {
             exclusive::fence_others_here(&*lun.disk, name)?;
@@ -107,7 +106,7 @@ fn examine(args: &MkfsArgs, names: &[&str]) -> Result<Contents> {
     for (n, name) in names.iter().enumerate() {
         ensure!(!names[..n].contains(name), "{name} is given twice");
         require_unused_here(name)?;
-        let lun = super::open_one(name, true)?;
+        let lun = open::open_one(name, true)?;
         found.bytes += lun.disk.geometry().size_bytes;
         let unreadable = || format!("cannot read LUN {name}");
         if luna_certify::mark::is_set(&*lun.disk).with_context(unreadable)? {
@@ -120,7 +119,7 @@ fn examine(args: &MkfsArgs, names: &[&str]) -> Result<Contents> {
         let Some(content) = content else { continue };
         match users(name, &*lun.disk)? {
             Users::OfVolume(luns) => {
-                let usage = require_force(args, name, &*super::open_found(&luns, name, true)?.disk, &content)?;
+                let usage = require_force(args, name, &*open::open_found(&luns, name, true)?.disk, &content)?;
                 found.used.extend(usage.map(|usage| ((*name).to_owned(), usage)));
             }
             Users::NoHost => {
@@ -266,7 +265,7 @@ fn make(args: &MkfsArgs, luns: &[(Lun, String)], preset: &Preset) -> Result<()> 
         link_secret: random()?,
         now_ns: i64::try_from(now.as_nanos()).unwrap_or(0),
     };
-    let bar = indicatif::ProgressBar::new(1).with_style(super::bar_style("creating"));
+    let bar = indicatif::ProgressBar::new(1).with_style(bar_style("creating"));
     let (compat, settings) = preset.for_volume(args.compatible);
     let mut progress = |done, total| {
         bar.set_length(total);
@@ -299,7 +298,7 @@ fn make(args: &MkfsArgs, luns: &[(Lun, String)], preset: &Preset) -> Result<()> 
         begin.elapsed().as_secs_f64()
     );
     preset.print();
-    let others = crate::find::others_with(&args.label, &uuid(&options.volume)).unwrap_or_default();
+    let others = luna_client::luns::find::others_with(&args.label, &uuid(&options.volume)).unwrap_or_default();
     if !others.is_empty() {
         let label = &args.label;
         let others = others.join(", ");

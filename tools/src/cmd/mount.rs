@@ -8,12 +8,15 @@
 //! The work of the daemon is in the crate `node`.
 
 use super::{mount_args::MountArgs, predecessor, remount};
-use crate::log::LogFile;
+use crate::daemon::guard::Guard;
+use crate::daemon::log::LogFile;
+use crate::daemon::signals::act_as_daemon;
+use crate::daemon::{journald, log, on_evict, systemd};
 use crate::mount_options::{Settings, supported_security_options};
-use crate::{earlier_sockets, guard::Guard, hidden_files, journald, log, mount_copies, mounts, on_evict, runtime_dir, signals, systemd};
 use anyhow::{Context, Result, bail, ensure};
+use luna_client::paste::path;
+use luna_client::{earlier_sockets, hidden_files, mount_copies, mounts, runtime_dir, signals};
 use luna_node::mount::{standalone, writable::require_writable};
-use luna_node::paste::path;
 use luna_node::{MountOptions, NodeError};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::{
@@ -55,7 +58,7 @@ pub fn run(mut args: MountArgs) -> Result<()> {
         ensure!(listen.parse::<std::net::SocketAddr>().is_ok(), "--listen {listen}: expected ADDR:PORT, for example 10.0.0.1:7000");
     }
     require_order(&args)?;
-    args.lun = crate::find::lun(&args.lun)?;
+    args.lun = luna_client::luns::find::lun(&args.lun)?;
     // absolute, because the daemon changes its working directory
     if !args.lun.contains("://") {
         args.lun = mounts::absolute(Path::new(&args.lun))?.display().to_string();
@@ -67,7 +70,7 @@ pub fn run(mut args: MountArgs) -> Result<()> {
     ensure!(
         !has_no_daemon,
         "the daemon of the old mount on {shown} has exited; stop the processes that use the mount, run 'luna umount {}', then mount again",
-        luna_node::paste::path(&args.dir)
+        luna_client::paste::path(&args.dir)
     );
     args.dir = args.dir.canonicalize().map_err(|e| {
         let advice = if e.kind() == ErrorKind::NotFound { "; create the mount point with 'mkdir -p'" } else { "" };
@@ -95,7 +98,7 @@ pub fn run(mut args: MountArgs) -> Result<()> {
     }
     let started = start_daemon(&args, &settings).inspect(|()| warn_of_hidden_files());
     if !settings.standalone {
-        super::doctor::print_hints(&args.lun);
+        crate::cmd::doctor::print_hints(&args.lun);
     }
     started
 }
@@ -177,7 +180,7 @@ fn run_daemon(args: &MountArgs, settings: &Settings) -> Result<()> {
     let _ = rustix::process::setsid();
     std::env::set_current_dir("/").context("cannot change to /")?;
     let _log = log::start(None, ("LUNA_MOUNT", &args.dir));
-    signals::act_as_daemon(LogFile::of_stderr())?;
+    act_as_daemon(LogFile::of_stderr())?;
     // Ctrl-C during the mount ends only the parent; without this signal the daemon would still mount the volume
     let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM));
     // it may have exited before that
@@ -189,7 +192,7 @@ fn run_daemon(args: &MountArgs, settings: &Settings) -> Result<()> {
     let host = match started.and_then(|mounted| unmount_on_signal(mounted, &args.dir)) {
         Ok(host) => host,
         Err(e) => {
-            println!("{}", crate::failure::one_line(&e));
+            println!("{}", luna_client::failure::one_line(&e));
             return Err(e);
         }
     };
@@ -201,7 +204,7 @@ fn run_daemon(args: &MountArgs, settings: &Settings) -> Result<()> {
 fn run_in_foreground(args: &MountArgs, settings: &Settings, on_mounted: impl FnOnce()) -> Result<()> {
     let file = settings.log.as_deref().map(LogFile::open).transpose()?;
     let _log = log::start(file.clone(), ("LUNA_MOUNT", &args.dir));
-    signals::act_as_daemon(file.or_else(LogFile::of_stderr))?;
+    act_as_daemon(file.or_else(LogFile::of_stderr))?;
     let report = |why: &str| {
         eprintln!("luna: {why}");
         systemd::report_wait(why);
@@ -240,6 +243,9 @@ fn fallback_cause(error: &NodeError) -> Option<&'static str> {
 
 /// Mounts the volume in this process. `report` gets the reason while mounting takes long.
 fn mount(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Result<Mounted> {
+    if let Err(error) = luna_lun::priority::raise() {
+        tracing::info!(%error, "cannot raise the CPU priority of this daemon; I/O will be slower while all cores are busy");
+    }
     let options = mount_options(args, settings, report)?;
     if !settings.standalone {
         let predecessors = predecessor::wait(&args.lun, report);
@@ -251,7 +257,7 @@ fn mount(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Result<Moun
         report(&format!("{cause}, so this is a standalone mount: it joins no cluster and never writes"));
     }
     let mounted = standalone::mount(&options).with_context(|| cannot_mount(args))?;
-    let guard = crate::guard::start(&args.dir, &options.lun);
+    let guard = crate::daemon::guard::start(&args.dir, &options.lun);
     systemd::mark_as_network(&args.dir);
     Ok(Mounted { kind: MountKind::Standalone(mounted), guard })
 }
@@ -288,14 +294,14 @@ fn mount_options(args: &MountArgs, settings: &Settings, report: fn(&str)) -> Res
     options.trust_lun = settings.trust_lun;
     options.preempt_abort = settings.preempt_abort;
     options.fence_qmp.clone_from(&settings.fence_qmp);
-    options.more_luns = settings.more_luns.iter().map(|lun| Ok(crate::find::lun(lun)?.parse()?)).collect::<Result<_>>()?;
+    options.more_luns = settings.more_luns.iter().map(|lun| Ok(luna_client::luns::find::lun(lun)?.parse()?)).collect::<Result<_>>()?;
     Ok(options)
 }
 
 fn mount_as_member(args: &MountArgs, settings: &Settings, options: MountOptions) -> Result<Mounted> {
     // This comes first, because the original of a read-only snapshot may be mounted here with the same ports.
     require_writable(&options.lun, options.report).with_context(|| cannot_mount(args))?;
-    crate::oom::protect();
+    crate::daemon::oom::protect();
     let metrics = settings.metrics.map(super::serve_metrics::listen).transpose()?;
     // The stderr of a background daemon is already its log.
     let log = settings.log.as_deref().filter(|_| !args.daemon);
@@ -307,7 +313,7 @@ fn mount_as_member(args: &MountArgs, settings: &Settings, options: MountOptions)
             return Err(error).context(cannot_mount(args));
         }
     };
-    let guard = crate::guard::start(&args.dir, host.lun());
+    let guard = crate::daemon::guard::start(&args.dir, host.lun());
     if let Some(runner) = runner {
         runner.arm(&host);
     }
@@ -339,7 +345,7 @@ fn unmount_on_signal(mounted: Mounted, dir: &Path) -> Result<Mounted> {
 
 /// Serves the mount until it is unmounted: by umount(8), `luna umount` or a signal.
 fn wait_for_unmount(args: &MountArgs, Mounted { kind, guard }: Mounted) -> Result<()> {
-    crate::oom::start_trimming();
+    crate::daemon::oom::start_trimming();
     let ended = match kind {
         MountKind::Member(host, _link) => host.wait(),
         MountKind::Standalone(mounted) => mounted.wait(),

@@ -34,6 +34,8 @@ const MOUNT_HELP: &str = "Mount options:
   on_evict=PROGRAM   Program to run when this host has lost the volume for good. It receives the
                      mount point and the reason. /usr/libexec/luna/stop-vms kills the VMs that use
                      the volume, so that HA restarts them, and mounts it again from /etc/fstab
+  x-luna.wait        In /etc/fstab, together with noauto: mount at boot as soon as the LUN appears,
+                     however late. VMs wait for the mount, but logins do not
   fence_cmd=PROGRAM  Program that powers off a failed host. It receives the slot, host name and
                      incarnation, and must exit with 0 only if the host is off. It also runs if
                      only the host's luna daemon has crashed, 1 s after the last heartbeat
@@ -65,7 +67,7 @@ Examples:
   luna mount /dev/mapper/snapshot /mnt/restore -o standalone
 
 To mount the volume at boot, add a line like this to /etc/fstab:
-  LABEL=vms  /srv/vms  luna  discard,_netdev,x-systemd.mount-timeout=10min  0  0";
+  LABEL=vms  /srv/vms  luna  discard,_netdev,noauto,x-luna.wait,x-systemd.mount-timeout=10min  0  0";
 
 /// Arguments of `luna mount`.
 #[derive(Clone, Debug, clap::Args)]

@@ -4,7 +4,7 @@
 //! Daemons are recognized by their command lines and control sockets, so those of earlier releases are found too.
 
 use super::mount_args::MountArgs;
-use crate::{control, mount_copies, mount_users, mounts};
+use luna_client::{daemon, mount_copies, mounts, processes};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -26,7 +26,7 @@ pub struct Predecessor {
 impl Predecessor {
     /// The device number of its file system. `None` if the kernel has released that, so the daemon is leaving.
     fn device(&self) -> Option<String> {
-        let own = control::listening_daemons(Path::new(&format!("/proc/{}/root", self.pid)));
+        let own = daemon::listening_daemons(Path::new(&format!("/proc/{}/root", self.pid)));
         own.into_iter().find(|daemon| daemon.pid == self.pid.cast_signed()).map(|daemon| daemon.device)
     }
 
@@ -39,7 +39,7 @@ impl Predecessor {
     }
 
     fn has_open(&self, file: &Path) -> bool {
-        mount_users::open_files(self.pid).any(|link| fs::read_link(link).is_ok_and(|target| target == file))
+        processes::open_files(self.pid).any(|link| fs::read_link(link).is_ok_and(|target| target == file))
     }
 
     fn uses_lun(&self, lun: &str) -> bool {
@@ -48,7 +48,7 @@ impl Predecessor {
 
     /// Whether its file system is still mounted on its mount point.
     fn is_mounted(&self) -> bool {
-        let table = mounts::parse(&fs::read(format!("/proc/{}/mountinfo", self.pid)).unwrap_or_default());
+        let table = mounts::table_of(self.pid);
         match self.device() {
             Some(device) => table.iter().any(|mount| mount.device == device && mount.dir == self.dir()),
             // The daemons of the first releases have their sockets elsewhere.
@@ -68,7 +68,7 @@ fn daemons() -> impl Iterator<Item = Predecessor> {
     let daemon = |pid| Some(Predecessor { pid, args: MountArgs::of_daemon(pid)? });
     // Reading the command line of a process blocks if that is stuck in a page fault, so other programs are skipped by their name.
     let is_luna = |pid: &u32| fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name.starts_with(b"luna"));
-    mount_users::process_ids().into_iter().filter(is_luna).filter_map(daemon).filter(|daemon| daemon.has_open(Path::new("/dev/fuse")))
+    processes::process_ids().into_iter().filter(is_luna).filter_map(daemon).filter(|daemon| daemon.has_open(Path::new("/dev/fuse")))
 }
 
 /// The predecessors in this mount namespace whose volume has no mount of its root directory here.
@@ -86,7 +86,7 @@ pub fn wait(lun: &str, report: fn(&str)) -> Vec<Predecessor> {
     let mut is_reported = false;
     let mut running: Vec<Predecessor> = daemons().filter(|daemon| daemon.uses_lun(lun) && !daemon.is_mounted()).collect();
     loop {
-        running.retain(|daemon| crate::guard::is_alive(daemon.pid));
+        running.retain(|daemon| processes::is_alive(daemon.pid));
         let leaving = running.iter().find(|daemon| daemon.device().is_none());
         let limit = if leaving.is_some() { LEAVE_TIMEOUT } else { RELEASE_TIMEOUT };
         if running.is_empty() || begun.elapsed() > limit {
@@ -102,7 +102,7 @@ pub fn wait(lun: &str, report: fn(&str)) -> Vec<Predecessor> {
 
 /// Adds to the error of a mount what keeps its predecessor running.
 pub fn explain(error: anyhow::Error, predecessors: &[Predecessor]) -> anyhow::Error {
-    let Some(daemon) = predecessors.iter().find(|daemon| crate::guard::is_alive(daemon.pid)) else { return error };
+    let Some(daemon) = predecessors.iter().find(|daemon| processes::is_alive(daemon.pid)) else { return error };
     let state = daemon.describe_holders().unwrap_or_else(|| "has not left the cluster yet; wait until that process has exited".into());
-    anyhow::anyhow!("{}. The previous mount on this host (process {}) {state}", crate::failure::one_line(&error), daemon.pid)
+    anyhow::anyhow!("{}. The previous mount on this host (process {}) {state}", luna_client::failure::one_line(&error), daemon.pid)
 }

@@ -1,15 +1,20 @@
-//! `luna quota`: how much the files below a directory may use. The daemon keeps the quotas (`fs/src/mount/quotas.rs`; [`QUOTA`] explains the
+//! `luna quota`: how much the files below a directory may use. The daemon keeps the quotas (`fs/src/mount/quotas.rs`; [`QuotaRequest`] explains the
 //! extended attribute); this command walks through the tree when a directory gets one or loses it.
 //!
 //! Invariant: a directory is counted before its names are read. New files take the quota of their directory, so none is missed.
 
-use crate::escape::{escaped, print_json};
-use crate::{lun_check::require_lun_of, mounts, size};
-use anyhow::{Context, Result, bail, ensure};
+use crate::output::print_json;
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use indicatif::ProgressBar;
-use luna_format::{BLOCK_U64, attribute::QUOTA};
-use rustix::{fs::XattrFlags, io::Errno};
-use serde_json::{Value, json};
+use luna_client::escape::escaped;
+use luna_client::lun_check::require_lun_of;
+use luna_client::quota::{Quota, read, write};
+use luna_client::{mounts, size};
+use luna_format::{
+    BLOCK_U64,
+    attribute::{QuotaId, QuotaRequest},
+};
+use rustix::io::Errno;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -52,60 +57,14 @@ pub struct QuotaArgs {
 }
 
 /// Parses a size in bytes; `none`: no limit.
-fn parse_size(text: &str) -> Result<u64, String> {
-    if text == "none" { Ok(NONE) } else { size::parse(text).map_err(|e| format!("{e}, none")) }
+fn parse_size(text: &str) -> Result<u64> {
+    if text == "none" { Ok(NONE) } else { size::parse(text).map_err(|e| anyhow!("{e}, none")) }
 }
 
 /// Parses a number of files; `none`: no limit.
-fn parse_count(text: &str) -> Result<u64, String> {
+fn parse_count(text: &str) -> Result<u64> {
     let number = if text == "none" { Some(NONE) } else { text.parse().ok().filter(|n| *n < 1 << 48) };
-    number.ok_or_else(|| format!("'{text}' is not a number of files; examples: 1000, none"))
-}
-
-/// The quota that applies to a file.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Quota {
-    id: u64,
-    /// Inode number of its directory.
-    dir: u64,
-    /// Blocks and files.
-    limit: [u64; 2],
-    used: [u64; 2],
-    is_counting: bool,
-}
-
-impl Quota {
-    fn parse(text: &str) -> Option<Self> {
-        let words: Vec<&str> = text.split(' ').collect();
-        let [id, dir, blocks, files, used_blocks, used_files, counting] = words[..] else { return None };
-        let limit = |text: &str| if text == "none" { Some(NONE) } else { text.parse().ok() };
-        // after a crash of an older kind, fsck corrects numbers below zero
-        let used = |text: &str| text.parse::<i64>().ok().map(|n| n.max(0) as u64);
-        Some(Self {
-            id: id.parse().ok()?,
-            dir: dir.parse().ok()?,
-            limit: [limit(blocks)?, limit(files)?],
-            used: [used(used_blocks)?, used(used_files)?],
-            is_counting: counting != "0",
-        })
-    }
-
-    fn json(&self, dir: &Path) -> Value {
-        let limit = |n: u64, unit: u64| (n != NONE).then(|| n * unit);
-        json!({
-            "dir": dir.to_string_lossy(), "size": limit(self.limit[0], BLOCK_U64), "files": limit(self.limit[1], 1),
-            "used_size": self.used[0] * BLOCK_U64, "used_files": self.used[1], "is_complete": !self.is_counting,
-        })
-    }
-
-    fn describe(&self) -> String {
-        let of = |limit: u64, shown: String| if limit == NONE { String::new() } else { format!(" of {shown}") };
-        let [size, used] = [self.limit[0], self.used[0]].map(|n| size::human(n.saturating_mul(BLOCK_U64)));
-        let note = if self.is_counting { " (not all files are counted yet)" } else { "" };
-        let unit = if self.used[1] == 1 && self.limit[1] == NONE { "file" } else { "files" };
-        let files = format!("{}{} {unit}", self.used[1], of(self.limit[1], self.limit[1].to_string()));
-        format!("{used}{}, {files}{note}", of(self.limit[0], size))
-    }
+    number.with_context(|| format!("'{text}' is not a number of files; examples: 1000, none"))
 }
 
 /// Runs `luna quota`.
@@ -117,7 +76,7 @@ pub fn run(args: &QuotaArgs) -> Result<()> {
     let mount = mounts::above(&dir)?.with_context(|| format!("{shown} is not on a Luna mount"))?;
     ensure!(dir.is_dir(), "{shown} is not a directory");
     let ino = dir.metadata()?.ino();
-    let own = read(&dir)?.filter(|q| q.dir == ino);
+    let own = read(&dir)?.filter(|q| q.id.dir == ino);
     if args.remove {
         let own = own.with_context(|| format!("{shown} has no quota of its own"))?;
         return remove(&dir, own.id, &mount.dir);
@@ -127,7 +86,7 @@ pub fn run(args: &QuotaArgs) -> Result<()> {
         if let Some(bytes @ 1..BLOCK_U64) = args.size {
             eprintln!("luna: warning: {bytes} bytes is less than a block, so nothing can be written there; did you mean {bytes}G?");
         }
-        set(&dir, own.as_ref(), [args.size.map(|bytes| if bytes == NONE { NONE } else { bytes / BLOCK_U64 }), args.files])?;
+        set(&dir, own.as_ref(), args.size.map(|bytes| if bytes == NONE { NONE } else { bytes / BLOCK_U64 }), args.files)?;
     }
     show(&dir, args.json)
 }
@@ -136,43 +95,41 @@ fn show(dir: &Path, is_json: bool) -> Result<()> {
     let mut all = Vec::new();
     if let Some(q) = read(dir)? {
         // it may belong to a directory above this one
-        let at = dir.ancestors().find(|above| above.metadata().is_ok_and(|m| m.ino() == q.dir)).unwrap_or(dir);
+        let at = dir.ancestors().find(|above| above.metadata().is_ok_and(|m| m.ino() == q.id.dir)).unwrap_or(dir);
         all.push((at.to_owned(), q));
     }
     let mut below = Vec::new();
     walk(dir, &mut |path, kind| {
         if kind.is_dir() {
             let ino = path.symlink_metadata().map_or(0, |m| m.ino());
-            below.extend(read(path)?.filter(|q| q.dir == ino).map(|q| (path.to_owned(), q)));
+            below.extend(read(path)?.filter(|q| q.id.dir == ino).map(|q| (path.to_owned(), q)));
         }
         Ok(true)
     })?;
     all.append(&mut below);
     if is_json {
-        print_json(&Value::from_iter(all.iter().map(|(dir, q)| q.json(dir))));
+        print_json(&Vec::from_iter(all.iter().map(|(dir, quota)| to_json(dir, quota))));
     } else if all.is_empty() {
         println!("no quota applies to {} or to a directory below it", escaped(dir));
     }
     for (dir, q) in all.iter().filter(|_| !is_json) {
-        println!("{}: {}", escaped(dir), q.describe());
+        println!("{}: {}", escaped(dir), describe(q));
     }
     Ok(())
 }
 
 /// Sets the limits that are given, and counts what is there if that was not done completely.
-fn set(dir: &Path, own: Option<&Quota>, new: [Option<u64>; 2]) -> Result<()> {
-    let old = own.map_or([NONE; 2], |q| q.limit);
-    let limit = [0, 1].map(|n| match new[n].unwrap_or(old[n]) {
-        NONE => "none".to_owned(),
-        n => n.to_string(),
-    });
+fn set(dir: &Path, own: Option<&Quota>, blocks: Option<u64>, files: Option<u64>) -> Result<()> {
+    let limit = |new: Option<u64>, old: Option<u64>| new.or(old).filter(|limit| *limit != NONE);
+    let blocks = limit(blocks, own.and_then(|quota| quota.max_blocks));
+    let files = limit(files, own.and_then(|quota| quota.max_files));
     let shown = escaped(dir);
-    match write(dir, &format!("limit {} {}", limit[0], limit[1])) {
+    match write(dir, QuotaRequest::Limit { blocks, files }) {
         Err(Errno::OPNOTSUPP) => {
             let mount = mounts::above(dir)?.map_or_else(|| PathBuf::from("DIR"), |m| m.dir);
             bail!(
                 "quotas are disabled on this volume; enable them with 'luna tune {} level=3', after which older versions of luna cannot mount it",
-                luna_node::paste::path(&mount)
+                luna_client::paste::path(&mount)
             )
         }
         done => done.with_context(|| format!("cannot set the quota of {shown}"))?,
@@ -181,15 +138,15 @@ fn set(dir: &Path, own: Option<&Quota>, new: [Option<u64>; 2]) -> Result<()> {
         return Ok(());
     }
     let quota = read(dir)?.with_context(|| format!("the quota of {shown} was removed in the meantime"))?;
-    join_all(dir, (quota.id, quota.dir))?;
-    write(dir, "counted").with_context(|| format!("cannot set the quota of {shown}"))
+    join_all(dir, quota.id)?;
+    write(dir, QuotaRequest::Counted).with_context(|| format!("cannot set the quota of {shown}"))
 }
 
-fn remove(dir: &Path, quota: u64, mount: &Path) -> Result<()> {
-    let above = dir.parent().map_or(Ok(None), read)?.map_or((0, 0), |q| (q.id, q.dir));
+fn remove(dir: &Path, quota: QuotaId, mount: &Path) -> Result<()> {
+    let above = dir.parent().map_or(Ok(None), read)?.map(|quota| quota.id).unwrap_or_default();
     for attempt in 0..MAX_ATTEMPTS {
         join_all(dir, above)?;
-        match write(dir, "remove") {
+        match write(dir, QuotaRequest::Remove) {
             Err(Errno::BUSY) if attempt == 0 => move_outliers(mount, quota, above)?,
             // a process has created a file in the directory meanwhile
             Err(Errno::BUSY) => {}
@@ -203,10 +160,10 @@ fn remove(dir: &Path, quota: u64, mount: &Path) -> Result<()> {
 }
 
 /// Moves the files that count toward a quota from outside of its directory, such as the snapshots of `luna send`, to another quota.
-fn move_outliers(mount: &Path, from: u64, (quota, of): (u64, u64)) -> Result<()> {
+fn move_outliers(mount: &Path, from: QuotaId, quota: QuotaId) -> Result<()> {
     walk(mount, &mut |path, kind| {
         if kind.is_file() && read(path)?.is_some_and(|found| found.id == from) {
-            match write(path, &format!("join {quota} {of}")) {
+            match write(path, QuotaRequest::Join(quota)) {
                 Err(_) if path.symlink_metadata().is_err() => {}
                 done => done.with_context(|| format!("cannot take {} out of the quota", escaped(path)))?,
             }
@@ -215,27 +172,12 @@ fn move_outliers(mount: &Path, from: u64, (quota, of): (u64, u64)) -> Result<()>
     })
 }
 
-/// Makes a file count toward the same quota as `model`, whichever directory it is in. Only root may do that, so it does nothing for other users.
-pub(super) fn charge_like(file: &std::fs::File, model: &Path) -> Result<()> {
-    if !rustix::process::geteuid().is_root() {
-        return Ok(());
-    }
-    let address = |found: Option<Quota>| found.map_or((0, 0), |found| (found.id, found.dir));
-    let (quota, of) = address(read_with(model, |value| rustix::fs::getxattr(model, QUOTA, value))?);
-    match rustix::fs::fsetxattr(file, QUOTA, format!("join {quota} {of}").as_bytes(), XattrFlags::empty()) {
-        // The volume has no quotas, or this process is root only in a container.
-        Err(Errno::OPNOTSUPP | Errno::PERM) if quota == 0 => Ok(()),
-        done => Ok(done?),
-    }
-}
-
-/// Makes all below a directory count for a quota, given by its number and its directory; 0: for none.
-fn join_all(dir: &Path, (quota, of): (u64, u64)) -> Result<()> {
+/// Makes all below a directory count toward a quota.
+fn join_all(dir: &Path, quota: QuotaId) -> Result<()> {
     let bar = ProgressBar::new_spinner().with_style(indicatif::ProgressStyle::with_template("counting files: {pos}")?);
-    let command = format!("join {quota} {of}");
     walk(dir, &mut |path, _| {
         bar.inc(1);
-        match write(path, &command) {
+        match write(path, QuotaRequest::Join(quota)) {
             // a directory with a quota of its own
             Err(Errno::EXIST) => Ok(false),
             // removed meanwhile
@@ -271,27 +213,35 @@ fn walk(dir: &Path, each: OnFile<'_>) -> Result<()> {
     Ok(())
 }
 
-fn read(file: &Path) -> Result<Option<Quota>> {
-    read_with(file, |value| rustix::fs::lgetxattr(file, QUOTA, value))
+/// One element of the JSON output. Sizes are in bytes.
+#[derive(serde::Serialize)]
+struct QuotaJson {
+    dir: String,
+    size: Option<u64>,
+    files: Option<u64>,
+    used_size: u64,
+    used_files: u64,
+    is_complete: bool,
 }
 
-fn read_with(file: &Path, get_attribute: impl FnOnce(&mut [u8]) -> rustix::io::Result<usize>) -> Result<Option<Quota>> {
-    let mut value = [0; 512];
-    match get_attribute(&mut value) {
-        Ok(len) => {
-            let text = String::from_utf8_lossy(&value[..len]);
-            Ok(Some(
-                Quota::parse(&text)
-                    .with_context(|| format!("the daemon of {} runs a different version of luna than this command", escaped(file)))?,
-            ))
-        }
-        Err(Errno::NODATA | Errno::OPNOTSUPP | Errno::NOENT) => Ok(None),
-        Err(e) => Err(e).with_context(|| format!("cannot read the quota of {}", escaped(file))),
+fn to_json(dir: &Path, quota: &Quota) -> QuotaJson {
+    QuotaJson {
+        dir: dir.to_string_lossy().into_owned(),
+        size: quota.max_blocks.map(|blocks| blocks * BLOCK_U64),
+        files: quota.max_files,
+        used_size: quota.used_blocks * BLOCK_U64,
+        used_files: quota.used_files,
+        is_complete: !quota.is_counting,
     }
 }
 
-fn write(file: &Path, command: &str) -> rustix::io::Result<()> {
-    rustix::fs::lsetxattr(file, QUOTA, command.as_bytes(), XattrFlags::empty())
+fn describe(quota: &Quota) -> String {
+    let size = |blocks: u64| size::human(blocks.saturating_mul(BLOCK_U64));
+    let size_limit = quota.max_blocks.map_or(String::new(), |blocks| format!(" of {}", size(blocks)));
+    let file_limit = quota.max_files.map_or(String::new(), |files| format!(" of {files}"));
+    let note = if quota.is_counting { " (not all files are counted yet)" } else { "" };
+    let unit = if quota.used_files == 1 && quota.max_files.is_none() { "file" } else { "files" };
+    format!("{}{size_limit}, {}{file_limit} {unit}{note}", size(quota.used_blocks), quota.used_files)
 }
 
 #[cfg(test)]
@@ -300,13 +250,16 @@ mod tests {
 
     #[test]
     fn quotas_are_parsed_and_printed() {
-        assert_eq!((parse_size("none"), parse_size("1G"), parse_count("none"), parse_count("7")), (Ok(NONE), Ok(1 << 30), Ok(NONE), Ok(7)));
+        assert_eq!(
+            [parse_size("none"), parse_size("1G"), parse_count("none"), parse_count("7")].map(Result::ok),
+            [NONE, 1 << 30, NONE, 7].map(Some)
+        );
         assert!(parse_size("all").is_err() && parse_count("-1").is_err() && parse_count("1k").is_err());
         for (text, shown) in [
             ("9 5 262144 none 256 3 0", "1.0 MiB of 1.0 GiB, 3 files"),
             ("9 5 none 10 -1 3 1", "0 B, 3 of 10 files (not all files are counted yet)"),
         ] {
-            assert_eq!(Quota::parse(text).expect("reads").describe(), shown);
+            assert_eq!(describe(&Quota::parse(text).expect("reads")), shown);
         }
         assert_eq!(Quota::parse("9 5 none none 1 1"), None);
     }

@@ -5,9 +5,9 @@
 
 use super::mount_args::MountArgs;
 use crate::mount_options::{self, Settings};
-use crate::{control, mount_users, mounts};
 use anyhow::{Context, Result, bail, ensure};
-use luna_node::paste::path;
+use luna_client::paste::path;
+use luna_client::{daemon, mounts, processes};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, mount_remount};
 
@@ -15,10 +15,10 @@ use rustix::mount::{MountFlags, mount_remount};
 pub fn run(args: &MountArgs) -> Result<()> {
     let mount = mounts::luna_at(&args.dir).context("cannot remount")?;
     let shown = path(&mount.dir);
-    let daemon = control::daemon(&mount.dir);
+    let daemon = daemon::daemon(&mount.dir);
     let Some(running) = daemon.and_then(|daemon| MountArgs::of_daemon(daemon.pid().cast_unsigned())) else {
         // This gives the better message in the usual cases: the daemon has exited, or the user is not root.
-        control::connect(&mount.dir)?;
+        daemon::connect(&mount.dir)?;
         bail!("cannot remount {shown}: its daemon is not visible from here; run the command on the host");
     };
     let running = running.settings()?;
@@ -49,7 +49,7 @@ pub fn run(args: &MountArgs) -> Result<()> {
     let security_options = mount_options::supported_security_options(&wanted, |warning| eprintln!("luna: {warning}"));
     match mount_remount(&mount.dir, kernel_flags(&wanted), security_options.join(",")) {
         Err(Errno::BUSY) => {
-            let users = mount_users::describe(mount_users::find(&mount.device).iter(), control::daemon(&mount.dir).map(|d| d.pid()));
+            let users = processes::describe(processes::find(&mount.device).iter(), daemon::daemon(&mount.dir).map(|d| d.pid()));
             let users = users.map(|users| format!("; the volume is in use by {users}")).unwrap_or_default();
             bail!("cannot remount {shown} read-only while files are open for writing{users}")
         }

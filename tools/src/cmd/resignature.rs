@@ -3,9 +3,12 @@
 //! Invariants: only the LUNs on the command line are written, and only while no host uses them. No host is powered off, and none is fenced
 //! at any other LUN. Only `--original` contacts the members, to ask whether they still use the original.
 
-use crate::exclusive::{self, Target};
-use crate::find::{self, uuid};
+use crate::output::print_json;
+use crate::output::terminal::bar_style;
 use anyhow::{Context, Result, bail, ensure};
+use luna_client::luns::exclusive::{self, Target};
+use luna_client::luns::find::{self, uuid};
+use luna_client::luns::open;
 use luna_format::VolumeId;
 use luna_format::superblock::Superblock;
 use luna_fsck::check::{self, CheckOptions};
@@ -17,7 +20,7 @@ use luna_label::{devices, superblock};
 use luna_lun::span::Span;
 use luna_lun::{Disk, FenceOutcome, LeaseGate, Lun, LunSpec};
 use luna_node::mount::members::{Activity, Members};
-use serde_json::json;
+use serde::Serialize;
 use std::io::{IsTerminal, Write};
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,6 +61,14 @@ pub struct ResignatureArgs {
     pub json: bool,
 }
 
+/// The output of `--json`.
+#[derive(Serialize)]
+struct OutcomeJson<'a> {
+    uuid: String,
+    old_uuid: String,
+    label: &'a str,
+}
+
 /// Runs the command.
 pub fn run(args: &ResignatureArgs) -> Result<()> {
     args.label.as_deref().map_or(Ok(()), find::check_label)?;
@@ -76,7 +87,7 @@ pub fn run(args: &ResignatureArgs) -> Result<()> {
 /// The address of a LUN as other hosts can find it in the map.
 fn address(text: &str) -> Result<LunSpec> {
     let name = find::lun(text)?;
-    crate::content::require_unused_here(&name)?;
+    luna_client::luns::content::require_unused_here(&name)?;
     Ok(match name.parse()? {
         LunSpec::Path(path) => LunSpec::Path(std::path::absolute(path)?),
         url => url,
@@ -85,7 +96,7 @@ fn address(text: &str) -> Result<LunSpec> {
 
 /// Opens each LUN. The second list has the same LUNs with their reservations.
 fn open(specs: &[LunSpec], read_only: bool) -> Result<(Vec<Device>, Vec<Lun>)> {
-    let luns = specs.iter().map(|spec| super::open_one(&spec.to_string(), read_only)).collect::<Result<Vec<_>>>()?;
+    let luns = specs.iter().map(|spec| open::open_one(&spec.to_string(), read_only)).collect::<Result<Vec<_>>>()?;
     let device = |(spec, lun): (&LunSpec, &Lun)| Device {
         disk: Arc::clone(&lun.disk),
         name: spec.to_string(),
@@ -233,7 +244,7 @@ fn finish(args: &ResignatureArgs, devices: &[Device]) -> Result<Outcome> {
     if let Some(label) = &args.label {
         unfinished.sb.label = luna_format::cluster::text(label);
     }
-    let bar = indicatif::ProgressBar::new(unfinished.sb.ag_count).with_style(super::bar_style("rewriting metadata"));
+    let bar = indicatif::ProgressBar::new(unfinished.sb.ag_count).with_style(bar_style("rewriting metadata"));
     let result = unfinished.finish(devices, &|| bar.inc(1));
     bar.finish_and_clear();
     result?;
@@ -261,7 +272,7 @@ impl Outcome {
         let id = uuid(&self.volume);
         let label = if self.label.is_empty() { "no label" } else { &self.label };
         if args.json {
-            println!("{}", json!({ "uuid": id, "old_uuid": uuid(&self.old_volume), "label": self.label }));
+            print_json(&OutcomeJson { uuid: id, old_uuid: uuid(&self.old_volume), label: &self.label });
         } else if args.original {
             println!("volume {id} ({label}) now has its original on {names}");
         } else {

@@ -1,18 +1,17 @@
-//! `luna rollback`: reverts an image to one of its snapshots ([`super::versions`]).
+//! `luna rollback`: reverts an image to one of its snapshots ([`luna_client::snapshots`]).
 
-use super::versions::{
-    attribute::explain,
-    names::{dir_of, is_snapshot_beside, snapshot_of},
-    source::{Source, look_up},
-    users,
-};
-use crate::escape::escaped;
-use crate::lun_check::{Patience, require_lun_of};
-use crate::{control, mounts};
+use crate::cmd::patience::Patience;
 use anyhow::{Context, Result, bail, ensure};
-use luna_format::attribute::MAKE;
-use luna_node::paste;
-use rustix::{fs::XattrFlags, io::Errno};
+use luna_client::escape::escaped;
+use luna_client::lun_check::require_lun_of;
+use luna_client::paste;
+use luna_client::snapshots::attribute::{change, explain};
+use luna_client::snapshots::names::{dir_of, is_snapshot_beside, snapshot_of};
+use luna_client::snapshots::rollback::{in_use, roll_back};
+use luna_client::snapshots::source::{Source, look_up};
+use luna_client::snapshots::users;
+use luna_format::attribute::MakeAction;
+use rustix::io::Errno;
 use std::path::{Path, PathBuf};
 
 /// Arguments of `luna rollback`.
@@ -40,14 +39,14 @@ pub struct RollbackArgs {
 
 /// Runs the command.
 pub fn run(args: &RollbackArgs) -> Result<()> {
-    let _lun = require_lun_of(&args.disk, Some(args.patience))?;
+    let _lun = require_lun_of(&args.disk, Some(args.patience.into()))?;
     let disk = &args.disk;
     let snapshot = &snapshot_of(disk, &args.snapshot).unwrap_or_else(|| args.snapshot.clone());
     let context = || format!("cannot roll {} back to {}", escaped(disk), escaped(snapshot));
     let source = Source::open(snapshot).map_err(|e| {
         let others = snapshots_of(disk);
         let known = if others.is_empty() { String::new() } else { format!("; its snapshots are: {}", others.join(", ")) };
-        anyhow::anyhow!("{}{known}", crate::failure::one_line(&e.context(format!("cannot roll {} back", escaped(disk)))))
+        anyhow::anyhow!("{}{known}", luna_client::failure::one_line(&e.context(format!("cannot roll {} back", escaped(disk)))))
     })?;
     let shown = escaped(disk);
     let kept = escaped(snapshot);
@@ -62,23 +61,8 @@ pub fn run(args: &RollbackArgs) -> Result<()> {
     done.with_context(context)
 }
 
-pub(super) fn roll_back(image: &Path, snapshot: &Path, token: &[u8]) -> Result<()> {
-    let Err(errno) = set(image, "rollback", token) else { return Ok(()) };
-    // Only root can ask the daemon for the hosts.
-    if errno == Errno::BUSY
-        && let Ok(users) = users::find(image, false)
-    {
-        let here = users.is_open_here.then(|| this_host(image));
-        let places: Vec<String> = here.into_iter().chain(users::other_hosts(&users)).collect();
-        if !places.is_empty() {
-            return Err(in_use(image, &places.join(" and ")));
-        }
-    }
-    Err(explain(errno, image, snapshot, &[image.to_owned()]))
-}
-
-fn dry_run(image: &Path, snapshot: &Path, token: &[u8]) -> Result<()> {
-    let checked = set(image, "check-rollback", token);
+fn dry_run(image: &Path, snapshot: &Path, token: &str) -> Result<()> {
+    let checked = change(image, MakeAction::CheckRollback(token));
     // A daemon of an earlier release rejects the check itself. Asking any other one for the users removes idle attachments, which a rollback
     // that fails anyway must not do.
     let is_unchecked = checked == Err(Errno::INVAL) && users::is_daemon_too_old(image);
@@ -107,17 +91,6 @@ fn dry_run(image: &Path, snapshot: &Path, token: &[u8]) -> Result<()> {
     Ok(())
 }
 
-/// The name of this host in the cluster.
-fn this_host(image: &Path) -> String {
-    let status = mounts::holding(image).ok().flatten().and_then(|mount| control::status(&mount.dir).ok()).unwrap_or_default();
-    let own = status.members.iter().find(|member| Some(member.slot) == status.slot);
-    own.map_or_else(|| "this host".into(), |member| member.name.clone())
-}
-
-fn in_use(image: &Path, hosts: &str) -> anyhow::Error {
-    anyhow::anyhow!("{} is in use on {hosts}: stop the process that has it open, or detach it if it is attached", escaped(image))
-}
-
 /// The names of the snapshots in the directory of an image.
 fn snapshots_of(disk: &Path) -> Vec<String> {
     let start = escaped(disk.file_name().unwrap_or_default()) + "@";
@@ -125,8 +98,4 @@ fn snapshots_of(disk: &Path) -> Vec<String> {
     let mut names: Vec<String> = files.filter_map(|file| Some(escaped(file.file_name()).strip_prefix(&start)?.to_owned())).collect();
     names.sort();
     names
-}
-
-fn set(target: &Path, what: &str, token: &[u8]) -> rustix::io::Result<()> {
-    rustix::fs::setxattr(target, MAKE, &[what.as_bytes(), b" ", token].concat(), XattrFlags::empty())
 }

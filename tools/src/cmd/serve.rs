@@ -3,8 +3,9 @@
 //! Prints `listening on LUN` on stdout when clients can connect; LUN is the address for `luna mount`. Runs until SIGTERM, SIGINT or
 //! SIGQUIT. The server itself is the crate `luna-serve`.
 
-use crate::{log, unfinished::take_left};
+use crate::daemon::log;
 use anyhow::{Context, Result, bail, ensure};
+use luna_client::temporary::take_left;
 use luna_serve::{Listen, ServeOptions};
 use std::time::Duration;
 use std::{
@@ -34,7 +35,7 @@ pub struct ServeArgs {
     #[arg(long, default_value = "luna")]
     pub export: String,
     /// If FILE does not exist, create it as a sparse file of this size, for example 64G
-    #[arg(long, value_name = "SIZE", value_parser = crate::size::parse)]
+    #[arg(long, value_name = "SIZE", value_parser = luna_client::size::parse)]
     pub create: Option<u64>,
     /// Reject writes
     #[arg(long)]
@@ -43,10 +44,10 @@ pub struct ServeArgs {
     #[arg(long, value_name = "PATH")]
     pub control: Option<PathBuf>,
     /// Delay each reply by this time, for example 1ms or 200us. This adds latency, but I/Os still run concurrently
-    #[arg(long, value_name = "TIME", default_value = "0", value_parser = crate::duration::parse)]
+    #[arg(long, value_name = "TIME", default_value = "0", value_parser = luna_client::duration::parse)]
     pub delay: Duration,
     /// Delay of flushes and FUA writes, for example 5ms [default: the value of --delay]
-    #[arg(long, value_name = "TIME", value_parser = crate::duration::parse)]
+    #[arg(long, value_name = "TIME", value_parser = luna_client::duration::parse)]
     pub flush_delay: Option<Duration>,
     /// File that records fenced hosts; it must survive a reboot [default: FILE.fence]
     #[arg(long, value_name = "FILE")]
@@ -60,7 +61,7 @@ pub struct ServeArgs {
 pub fn run(args: &ServeArgs) -> Result<()> {
     let listen = match (&args.listen, &args.socket) {
         (Some(text), _) => Listen::Tcp(text.parse().ok().with_context(|| format!("--listen {text}: give ADDR:PORT, like 10.0.0.1:10809"))?),
-        (None, Some(path)) => Listen::Unix(crate::mounts::absolute(path)?),
+        (None, Some(path)) => Listen::Unix(luna_client::mounts::absolute(path)?),
         (None, None) => unreachable!("the command line requires one of the two"),
     };
     ensure!(args.create.is_some() || args.file.exists(), "cannot serve {}: no such file; --create SIZE creates it", args.file.display());
@@ -73,7 +74,7 @@ pub fn run(args: &ServeArgs) -> Result<()> {
     options.delay = args.delay;
     options.flush_delay = args.flush_delay.unwrap_or(args.delay);
     let _log = log::start(None, ("LUNA_FILE", &args.file));
-    crate::signals::act_as_daemon(log::LogFile::of_stderr())?;
+    crate::daemon::signals::act_as_daemon(log::LogFile::of_stderr())?;
     let mut made: Vec<PathBuf> = BESIDE.iter().map(|end| beside(&args.file, end)).filter(|file| !file.exists()).collect();
     let is_new = args.create.map_or(Ok(false), |bytes| create(&args.file, bytes))?;
     let server = luna_serve::start(options).inspect_err(|_| {
@@ -85,7 +86,7 @@ pub fn run(args: &ServeArgs) -> Result<()> {
     });
     let server = Arc::new(server.with_context(|| format!("cannot serve {}", args.file.display()))?);
     let stopper = Arc::clone(&server);
-    crate::signals::on_signal(crate::signals::STOP, move |_| stopper.stop())?;
+    luna_client::signals::on_signal(luna_client::signals::STOP, move |_| stopper.stop())?;
     println!("listening on {}", server.spec());
     // A log on the same disk has its first block from here on, also when the disk is full.
     tracing::info!(file = %args.file.display(), "serving a LUN");

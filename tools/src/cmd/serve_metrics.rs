@@ -1,9 +1,11 @@
 //! `luna serve-metrics`: the hidden helper process that serves the metrics of a mount over HTTP (mount option `metrics=ADDR:PORT`).
 
-use crate::http::{self, Page};
-use crate::{control, mounts, signals};
+use crate::daemon::signals::{act_as_daemon_helper, share_log_with};
 use anyhow::{Context, ensure};
 use hyper::StatusCode;
+use hyper::http::request::Parts;
+use luna_client::{daemon, mounts};
+use luna_web::http;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
@@ -19,12 +21,14 @@ pub fn listen(address: SocketAddr) -> anyhow::Result<TcpListener> {
 pub fn start(listener: TcpListener, dir: &Path) -> anyhow::Result<()> {
     let mut command = Command::new(std::env::current_exe().context("cannot find the luna executable")?);
     command.arg("serve-metrics").arg(dir).stdin(OwnedFd::from(listener)).stdout(Stdio::null());
-    command.spawn().map(|child| signals::share_log_with(&child)).context("cannot start the process that serves metrics")
+    luna_lun::priority::ordinary(|| command.spawn())
+        .map(|child| share_log_with(&child))
+        .context("cannot start the process that serves metrics")
 }
 
 /// Runs as that process; stdin is the listening socket.
 pub fn run(dir: &Path) -> anyhow::Result<()> {
-    signals::act_as_daemon_helper()?;
+    act_as_daemon_helper()?;
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
     let listener = TcpListener::from(std::io::stdin().as_fd().try_clone_to_owned()?);
     let dir = dir.to_owned();
@@ -32,14 +36,14 @@ pub fn run(dir: &Path) -> anyhow::Result<()> {
     let metrics = move || {
         // After a lazy unmount, another volume can be mounted on the same directory.
         ensure!(mounted_device(&dir)? == own_device, "the volume is unmounted");
-        super::status::metrics(&dir, control::status(&dir)?)
+        luna_health::assessment::metrics(&dir, daemon::status(&dir)?)
     };
-    let render = move |path: &str| {
-        let (status, body) = match path {
+    let render = move |request: &Parts| {
+        let (status, body) = match request.uri.path() {
             "/metrics" => metrics().map_or_else(|e| (StatusCode::SERVICE_UNAVAILABLE, format!("{e:#}\n")), |text| (StatusCode::OK, text)),
             _ => (StatusCode::NOT_FOUND, "the metrics are at /metrics\n".to_owned()),
         };
-        Page { status, content_type: "text/plain; version=0.0.4", body }
+        http::reply(status, "text/plain; version=0.0.4", body)
     };
     match http::serve(listener, render).context("cannot serve metrics")? {}
 }

@@ -1,12 +1,13 @@
-//! `luna split`: copies the blocks that an image inherits, so that it no longer depends on other versions ([`super::versions`]).
+//! `luna split`: copies the blocks that an image inherits, so that it no longer depends on other versions ([`luna_client::snapshots`]).
 
-use super::versions::attribute::read;
-use crate::escape::escaped;
-use crate::{lun_check::require_lun_of, size::human};
 use anyhow::{Context, Result, bail, ensure};
-use indicatif::ProgressBar;
-use luna_format::attribute::{INHERITED, MAKE, SPACE, Space};
-use rustix::{fs::XattrFlags, io::Errno};
+use luna_client::escape::escaped;
+use luna_client::lun_check::require_lun_of;
+use luna_client::progress::Progress;
+use luna_client::size::human;
+use luna_client::snapshots::attribute::{change, read};
+use luna_format::attribute::{INHERITED, MakeAction, SPACE, Space};
+use rustix::io::Errno;
 use std::{
     path::{Path, PathBuf},
     time::Instant,
@@ -33,7 +34,7 @@ pub fn run(args: &SplitArgs) -> Result<()> {
     let disk = &args.disk;
     let _lun = require_lun_of(disk, None)?;
     let context = || format!("cannot split {}", escaped(disk));
-    let bar = ProgressBar::new(disk.metadata().with_context(context)?.len()).with_style(super::bar_style("copying"));
+    let progress = Progress::begin("copying", disk.metadata().with_context(context)?.len());
     require_space(disk)?;
     let mut at = "0".to_owned();
     loop {
@@ -43,14 +44,19 @@ pub fn run(args: &SplitArgs) -> Result<()> {
             at = "0".to_owned();
             continue;
         }
-        let is_end = at.starts_with("end");
-        bar.set_position(at.parse::<u64>().map_or(u64::MAX, |block| block.saturating_mul(4096)).min(bar.length().unwrap_or(0)));
+        let action = match at.strip_prefix("end ") {
+            Some(proof) => MakeAction::EndSplit(proof),
+            None => MakeAction::Split(at.parse().context("cannot parse the daemon's reply")?),
+        };
+        if let MakeAction::Split(block) = action {
+            progress.set_position(block.saturating_mul(luna_format::BLOCK_U64));
+        }
         let begun = Instant::now();
-        let done = rustix::fs::setxattr(disk, MAKE, format!("split {at}").as_bytes(), XattrFlags::empty());
+        let done = change(disk, action);
         // I/O to the image is blocked during the call, so leave it half of the time.
         std::thread::sleep(begun.elapsed());
         match done {
-            Ok(()) if is_end => break,
+            Ok(()) if matches!(action, MakeAction::EndSplit(_)) => break,
             Ok(()) => {}
             // A snapshot or a rollback came in between. Older daemons say EAGAIN, and the kernel makes EOPNOTSUPP of it.
             Err(Errno::STALE | Errno::OPNOTSUPP) => at = "0".to_owned(),
@@ -59,7 +65,6 @@ pub fn run(args: &SplitArgs) -> Result<()> {
             Err(e) => return Err(e).with_context(context),
         }
     }
-    bar.finish_and_clear();
     Ok(())
 }
 

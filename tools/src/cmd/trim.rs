@@ -1,12 +1,16 @@
 //! `luna trim`: discards the free blocks of a volume. The daemon does the work step by step (`fs/src/volume/trim.rs`), so this command
 //! can be interrupted at any time.
 
-use crate::escape::escaped;
-use crate::{control, lun_check::require_lun, mounts, size::human};
+use crate::output::print_json;
+use crate::output::terminal::bar_style;
 use anyhow::Result;
 use clap::Args;
+use luna_client::escape::escaped;
+use luna_client::lun_check::require_lun;
+use luna_client::size::human;
+use luna_client::{daemon, mounts};
 use luna_control::{Command, reply::Trimmed};
-use serde_json::json;
+use serde::Serialize;
 use std::{path::PathBuf, time::Duration};
 
 /// Arguments of `luna trim`.
@@ -27,15 +31,21 @@ pub struct TrimArgs {
 /// Time limit for a step. It may wait for the recovery of a failed host.
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// The output of `--json`.
+#[derive(Serialize)]
+struct TrimJson {
+    free_bytes: u64,
+}
+
 /// Runs the command.
 pub fn run(args: &TrimArgs) -> Result<()> {
     let mount = mounts::chosen(args.dir.as_deref())?;
     let _lun = require_lun(&mount, None)?;
-    let bar = indicatif::ProgressBar::new(1).with_style(super::bar_style("trimming"));
+    let bar = indicatif::ProgressBar::new(1).with_style(bar_style("trimming"));
     let mut bytes = 0;
     let mut position = Some((0, 0));
     while let Some((group, segment)) = position {
-        let done = control::ask_recent::<Trimmed>(&mount.dir, &Command::Trim { group, segment }, STEP_TIMEOUT)?;
+        let done = daemon::ask_recent::<Trimmed>(&mount.dir, &Command::Trim { group, segment }, STEP_TIMEOUT)?;
         bytes += done.bytes;
         bar.set_length(done.groups);
         bar.set_position(done.next.map_or(0, |(group, _)| group));
@@ -43,7 +53,7 @@ pub fn run(args: &TrimArgs) -> Result<()> {
     }
     bar.finish_and_clear();
     if args.json {
-        println!("{}", json!({ "free_bytes": bytes }));
+        print_json(&TrimJson { free_bytes: bytes });
     } else {
         println!("{}: {} trimmed", escaped(&mount.dir), human(bytes));
     }

@@ -3,17 +3,21 @@
 //!
 //! Invariant: all values are checked against their ranges before the first one is changed.
 
-use crate::lun_check::{Patience, require_lun};
-use crate::{control, duration, find, mounts};
+use crate::cmd::patience::Patience;
+use crate::output::print_json;
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
+use luna_client::lun_check::require_lun;
+use luna_client::luns::find;
+use luna_client::settings::{FENCES, in_words};
+use luna_client::{daemon, duration, mounts};
 use luna_control::{
     Command, Status,
     reply::Labeled,
     status::{self, Timing},
 };
-use luna_format::cluster::{FENCE_EXACT, FENCE_LEASE, FENCE_WATCHDOG, MAX_RETENTION_SECONDS, RETENTION_KEY, Settings};
-use serde_json::json;
+use luna_format::cluster::{FENCE_EXACT, MAX_RETENTION_SECONDS, RETENTION_KEY, Settings};
+use serde::Serialize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -57,7 +61,6 @@ pub struct TuneArgs {
 
 /// Time limit for a new label: the daemon may wait for a command of another host.
 const LABEL_TIMEOUT: Duration = Duration::from_secs(60);
-const FENCES: [(&str, u32); 3] = [("exact", FENCE_EXACT), ("lease", FENCE_LEASE), ("watchdog", FENCE_WATCHDOG)];
 
 /// systemd aborts a mount after 90 s by default, and recovering the failed hosts takes a few of those seconds.
 const MAX_MOUNT_WAIT_MS: u64 = 80_000;
@@ -82,6 +85,14 @@ impl<'a> Changes<'a> {
     }
 }
 
+/// The output of `--json`.
+#[derive(Serialize)]
+struct SettingsJson<'a> {
+    #[serde(flatten)]
+    settings: &'a luna_control::status::Settings,
+    label: &'a str,
+}
+
 /// Runs the command.
 pub fn run(args: &TuneArgs) -> Result<()> {
     // luna tune lease=30s
@@ -90,8 +101,8 @@ pub fn run(args: &TuneArgs) -> Result<()> {
     let mut changes = Changes::parse(only.into_iter().chain(args.settings.iter().map(String::as_str)))?;
     let is_change = changes != Changes::default();
     // Check the LUN first: a change that has reached the daemon takes effect later, even if this command has exited.
-    let _lun = is_change.then(|| require_lun(&mount, Some(args.patience))).transpose()?;
-    let status = || control::status(&mount.dir);
+    let _lun = is_change.then(|| require_lun(&mount, Some(args.patience.into()))).transpose()?;
+    let status = || daemon::status(&mount.dir);
     // check all new values together before the first change
     let mut settings = Settings::default();
     let before = status()?;
@@ -114,10 +125,10 @@ pub fn run(args: &TuneArgs) -> Result<()> {
     // only the daemon can check the level, so that comes first, and then what depends on it: a refused one must change nothing
     changes.settings.sort_by_key(|(key, _)| (*key != "level", *key != RETENTION_KEY));
     for (key, value) in changes.settings {
-        control::ask::<status::Settings>(&mount.dir, &Command::Set { key: key.into(), value })?;
+        daemon::ask::<status::Settings>(&mount.dir, &Command::Set { key: key.into(), value })?;
     }
     if let Some(label) = changes.label {
-        control::ask_recent::<Labeled>(&mount.dir, &Command::Label(label.into()), LABEL_TIMEOUT)?;
+        daemon::ask_recent::<Labeled>(&mount.dir, &Command::Label(label.into()), LABEL_TIMEOUT)?;
     }
     let status = status()?;
     if is_change {
@@ -129,9 +140,7 @@ pub fn run(args: &TuneArgs) -> Result<()> {
 
 fn show(status: &Status, is_json: bool) {
     if is_json {
-        let mut all = json!(status.settings);
-        all["label"] = json!(status.volume.label);
-        println!("{all}");
+        print_json(&SettingsJson { settings: &status.settings, label: &status.volume.label });
         return;
     }
     println!("fence={}", in_words("fence", status.setting("fence")));
@@ -148,19 +157,6 @@ fn show(status: &Status, is_json: bool) {
     let support = if status.standalone.is_some() { String::new() } else { format!(" (all hosts support level {possible})") };
     println!("level={}{support}", status.setting("level").max(1));
     println!("label={}", status.volume.label);
-}
-
-/// The value of a setting in words.
-pub fn in_words(key: &str, value: u64) -> String {
-    match key {
-        "fence" => FENCES.iter().find(|f| u64::from(f.1) == value).map_or("unknown", |f| f.0).to_owned(),
-        "lease" | "failover" | "beat" if value == 0 => "default".to_owned(),
-        "lease" | "failover" | "beat" if value.is_multiple_of(1000) => format!("{} s", value / 1000),
-        "lease" | "failover" | "beat" => format!("{value} ms"),
-        RETENTION_KEY if value == 0 => "off".to_owned(),
-        RETENTION_KEY => duration::in_whole_units(value),
-        _ => value.to_string(),
-    }
 }
 
 /// A mount waits until failed hosts can no longer write, or for the path failover timeout. Either can exceed systemd's mount timeout.

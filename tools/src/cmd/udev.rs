@@ -9,8 +9,8 @@ use std::path::Path;
 
 /// Runs the command. Without a Luna volume it fails, and udev then imports no properties.
 pub fn run(device: &Path) -> Result<()> {
-    let (id, label) = crate::find::volume_on(device.to_owned()).context("no Luna volume on this device")?;
-    let uuid = crate::find::uuid(&id);
+    let (id, label) = luna_client::luns::find::volume_on(device.to_owned()).context("no Luna volume on this device")?;
+    let uuid = luna_client::luns::find::uuid(&id);
     println!("ID_FS_TYPE=luna\nID_FS_USAGE=filesystem");
     if luna_label::devices::origin(&luna_lun::LunSpec::Path(device.to_owned())).is_copy() {
         return Ok(());

@@ -6,11 +6,14 @@
 //! Invariant: the unmount of a bind mount or of a container's copy removes only that mount point. It does not abort the FUSE connection, which
 //! all mounts share, and detaches no images.
 
-use crate::mount_copies::{self, MountCopy};
-use crate::{control, mount_users, mounts, size::human, status_reader};
 use anyhow::{Context, Result, bail, ensure};
+use luna_client::mount_copies::{self, MountCopy};
+use luna_client::paste::{path, word};
+use luna_client::size::human;
+use luna_client::{daemon, mounts, processes};
 use luna_control::disks::Detached;
-use luna_node::paste::{path, word};
+use luna_control::state::HostState;
+use luna_health::replication::reader_lock;
 use rustix::{
     fs::OFlags,
     io::Errno,
@@ -95,7 +98,7 @@ pub fn run_for(caller: Caller, args: &UmountArgs) -> Result<u8> {
     let Some(mount) = mounts::at(&args.dir)? else { bail!("{shown} is not mounted") };
     ensure!(mount.is_luna(), "{shown} is not a Luna mount but {}; use umount", mount.kind);
     // This must precede the unmount, because the daemon removes its control socket when it leaves.
-    let daemon = control::daemon(&mount.dir);
+    let daemon = daemon::daemon(&mount.dir);
     let others = OtherMounts::find(&mount, daemon.as_ref())?;
     if others.need_volume(caller, args, &mount, daemon.is_some()) {
         return unmount_one(caller, args, &mount, &others, daemon.as_ref());
@@ -103,7 +106,7 @@ pub fn run_for(caller: Caller, args: &UmountArgs) -> Result<u8> {
     if mount.is_standalone() {
         return unmount_standalone(args, &mount).map(|()| 0);
     }
-    let is_member = args.force && control::status(&mount.dir).is_ok_and(|status| status.state == "member");
+    let is_member = args.force && daemon::status(&mount.dir).is_ok_and(|status| status.state == HostState::Member);
     if !args.force {
         ensure_written(&mount.dir)?;
     } else if is_member {
@@ -116,7 +119,7 @@ pub fn run_for(caller: Caller, args: &UmountArgs) -> Result<u8> {
         // what the LUN can take is not lost
         let _ = ensure_written(&mount.dir);
     }
-    let farewell = control::Farewell::ask(&mount.dir);
+    let farewell = daemon::Farewell::ask(&mount.dir);
     // A daemon that cannot be reached has exited, which leaves nothing to abort, or serves the host of this container.
     let may_abort = args.force && daemon.is_some();
     // the kernel ends the connection first, and only then finds that the mount is in use
@@ -166,7 +169,7 @@ struct OtherMounts {
 }
 
 impl OtherMounts {
-    fn find(mount: &mounts::Mount, daemon: Option<&control::Daemon>) -> Result<Self> {
+    fn find(mount: &mounts::Mount, daemon: Option<&daemon::Daemon>) -> Result<Self> {
         let copies = mount_copies::remaining_after(mount);
         let daemon_namespace = daemon.and_then(|daemon| mount_copies::namespace_of(&daemon.pid().to_string()));
         let is_with_daemon = |copy: &MountCopy| copy.holder.is_some() && copy.namespace == daemon_namespace;
@@ -181,7 +184,7 @@ impl OtherMounts {
             // From a container with its own process IDs, neither the daemon nor the host's mounts are visible.
             return !has_daemon && !mount.is_whole();
         }
-        let is_working = || control::status(&mount.dir).is_ok_and(|status| status.state != "withdrawn");
+        let is_working = || daemon::status(&mount.dir).is_ok_and(|status| status.state != HostState::Withdrawn);
         // `luna umount --force` promises to end the volume. So may umount(8) if all I/O fails already, because the volume cannot be mounted
         // again until this daemon has exited.
         let is_forced = args.force && (caller == Caller::Luna || !is_working());
@@ -189,8 +192,7 @@ impl OtherMounts {
         if self.lose_main_mount && (is_forced || is_shutdown()) {
             return false;
         }
-        let is_in_use =
-            || mount_users::find(&mount.device).iter().any(|user| self.copies.iter().any(|copy| copy.mount.id == user.mount_id));
+        let is_in_use = || processes::find(&mount.device).iter().any(|user| self.copies.iter().any(|copy| copy.mount.id == user.mount_id));
         self.has_local || has_daemon && (caller == Caller::Umount || is_in_use())
     }
 }
@@ -201,16 +203,16 @@ fn unmount_one(
     args: &UmountArgs,
     mount: &mounts::Mount,
     others: &OtherMounts,
-    daemon: Option<&control::Daemon>,
+    daemon: Option<&daemon::Daemon>,
 ) -> Result<u8> {
     let shown = path(&mount.dir);
     // Whoever removes the last copy may not run this command, and would lose data that waits for space without being told.
-    if others.lose_main_mount && !args.force && control::status(&mount.dir).is_ok_and(|status| !status.full_luns.is_empty()) {
+    if others.lose_main_mount && !args.force && daemon::status(&mount.dir).is_ok_and(|status| !status.full_luns.is_empty()) {
         ensure_written(&mount.dir)?;
     }
     let mut flags = UnmountFlags::NOFOLLOW;
     flags.set(UnmountFlags::DETACH, args.lazy);
-    let farewell = control::Farewell::ask(&mount.dir);
+    let farewell = daemon::Farewell::ask(&mount.dir);
     let mut result = unmount_beside_reader(mount, flags);
     // Attached images use the main mount.
     if result == Err(Errno::BUSY) && others.lose_main_mount && detach_disks(&mount.dir)? {
@@ -243,38 +245,39 @@ fn unmount_one(
     Ok(0)
 }
 
-/// umount2(2), but it waits for the reader of `luna status`, which a metrics scraper may have started just now.
+/// umount2(2), but it ends the scans of `luna web`, and waits for the reader of `luna status`, which a metrics scraper may have started just now.
 fn unmount_beside_reader(mount: &mounts::Mount, flags: UnmountFlags) -> rustix::io::Result<()> {
+    let _no_scans = luna_client::background_scan::interrupt(mount);
     let result = unmount(&mount.dir, flags);
     if result != Err(Errno::BUSY) {
         return result;
     }
-    let _no_reader = status_reader::lock(&mount.device, Instant::now() + status_reader::TIME_LIMIT);
+    let _no_reader = reader_lock::lock(&mount.device, Instant::now() + reader_lock::TIME_LIMIT);
     unmount(&mount.dir, flags)
 }
 
 /// Says what makes a mount busy and how to end that.
 fn describe_use(mount: &mounts::Mount) -> String {
     let shown = path(&mount.dir);
-    let users = mount_users::find(&mount.device);
-    let daemon = control::daemon(&mount.dir).map(|daemon| daemon.pid());
+    let users = processes::find(&mount.device);
+    let daemon = daemon::daemon(&mount.dir).map(|daemon| daemon.pid());
     // A copy to which the unmount would propagate makes it fail too. libvirt runs each VM with such a copy.
     let unaffected = mount_copies::remaining_after(mount);
     let is_affected = |id: u64| unaffected.iter().all(|copy| copy.mount.id != id);
-    if let Some(users) = mount_users::describe(users.iter().filter(|user| is_affected(user.mount_id)), daemon) {
+    if let Some(users) = processes::describe(users.iter().filter(|user| is_affected(user.mount_id)), daemon) {
         return format!("{shown} is in use by {users}; end that use");
     }
     let submounts = mounts::table().unwrap_or_default().into_iter().filter(|other| other.parent_id == mount.id);
     let submounts: Vec<String> = submounts.map(|submount| path(&submount.dir)).collect();
     if !submounts.is_empty() {
-        return format!("{shown} is in use by mounts on {}; unmount them first", mount_users::enumerate(submounts));
+        return format!("{shown} is in use by mounts on {}; unmount them first", processes::enumerate(submounts));
     }
     format!("{shown} is in use; look for its users with 'fuser -vm {shown}', 'losetup' and 'exportfs'")
 }
 
 /// Waits until the daemon has exited. A copy of the mount keeps it running, unless the unmount has aborted the FUSE connection. Only a shutdown
 /// waits long for copies, because it stops their containers.
-fn wait_for_leave(daemon: &control::Daemon, mount: &mounts::Mount, is_aborted: bool) -> Result<()> {
+fn wait_for_leave(daemon: &daemon::Daemon, mount: &mounts::Mount, is_aborted: bool) -> Result<()> {
     if daemon.wait(COPY_SEARCH_DELAY)? {
         return Ok(());
     }
@@ -296,7 +299,7 @@ fn wait_for_leave(daemon: &control::Daemon, mount: &mounts::Mount, is_aborted: b
     bail!("{shown} is unmounted, but its daemon (process {}) has not left the cluster yet{cause}", daemon.pid())
 }
 
-fn report_holders(mount: &mounts::Mount, daemon: &control::Daemon) {
+fn report_holders(mount: &mounts::Mount, daemon: &daemon::Daemon) {
     if let Some(holders) = mount_copies::describe_holders(mount, Some(daemon.pid())) {
         eprintln!("luna: {} {holders}", path(&mount.dir));
     }
@@ -305,7 +308,7 @@ fn report_holders(mount: &mounts::Mount, daemon: &control::Daemon) {
 /// A standalone mount has nothing to write and no cluster to leave.
 fn unmount_standalone(args: &UmountArgs, mount: &mounts::Mount) -> Result<()> {
     let shown = path(&args.dir);
-    let daemon = control::daemon(&mount.dir);
+    let daemon = daemon::daemon(&mount.dir);
     let mut flags = UnmountFlags::NOFOLLOW;
     flags.set(UnmountFlags::DETACH, args.lazy);
     // A forced unmount aborts the connection even if the mount then turns out to be in use.
@@ -327,7 +330,7 @@ fn unmount_standalone(args: &UmountArgs, mount: &mounts::Mount) -> Result<()> {
 }
 
 /// The exit status when the daemon has exited.
-fn judge(parting: &control::Parting, mount: &mounts::Mount) -> u8 {
+fn judge(parting: &daemon::Parting, mount: &mounts::Mount) -> u8 {
     // the next command that 'luna status' has advised is a new mount, which recovers this host
     let stopped = parting.had_stopped.then_some("it had already stopped using the volume");
     if let Some(why) = &parting.trouble {
@@ -356,7 +359,7 @@ fn not_left(mount: &mounts::Mount, why: &str) {
 fn ensure_written(dir: &Path) -> Result<()> {
     let begun = Instant::now();
     loop {
-        let Ok(status) = control::status(dir) else { return Ok(()) };
+        let Ok(status) = daemon::status(dir) else { return Ok(()) };
         let waits = status.unwritten_bytes;
         let full = status.full_luns.first();
         // a daemon of an earlier version does not say it, and then names only the LUNs that are full for this host
@@ -403,9 +406,9 @@ fn is_shutdown() -> bool {
 
 /// Detaches all attached images, and fails if one is in use. Returns `false` if there are none.
 fn detach_disks(dir: &Path) -> Result<bool> {
-    let has_disks = control::status(dir).is_ok_and(|status| !status.disks.is_empty());
+    let has_disks = daemon::status(dir).is_ok_and(|status| !status.disks.is_empty());
     if has_disks {
-        control::ask_with_timeout::<Detached>(dir, &luna_control::Command::DetachAll, LEAVE_TIMEOUT)?;
+        daemon::ask_with_timeout::<Detached>(dir, &luna_control::Command::DetachAll, LEAVE_TIMEOUT)?;
     }
     Ok(has_disks)
 }
@@ -431,7 +434,7 @@ mod tests {
             ..Default::default()
         };
         let status = |lost_bytes, trouble: Option<&str>, had_stopped| {
-            judge(&control::Parting { lost_bytes, trouble: trouble.map(str::to_owned), had_stopped }, &mount)
+            judge(&daemon::Parting { lost_bytes, trouble: trouble.map(str::to_owned), had_stopped }, &mount)
         };
         assert_eq!([status(0, None, false), status(0, Some("away"), true)], [0, 0]);
         assert_eq!(status(0, Some("away"), false), NOT_LEFT);

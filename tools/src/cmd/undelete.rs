@@ -2,15 +2,19 @@
 //!
 //! Invariant: a directory as the argument never restores anything, unless `--id` selects one image.
 
-use super::{bar_style, local_time};
-use crate::escape::{escaped, print_json};
-use crate::lun_check::require_lun;
-use crate::{control, duration, mounts, size::human};
+use crate::output::print_json;
+use crate::output::table::{self, fitted, left, right};
+use crate::output::terminal::bar_style;
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use luna_client::escape::escaped;
+use luna_client::local_time;
+use luna_client::lun_check::require_lun;
+use luna_client::paste;
+use luna_client::size::human;
+use luna_client::{daemon, duration, mounts};
 use luna_control::Command;
 use luna_control::retained::{Handled, Retained, RetainedImage};
-use luna_node::paste;
-use serde_json::{Value, json};
+use serde::Serialize;
 use std::ffi::OsStr;
 use std::os::unix::{ffi::OsStrExt, fs::MetadataExt};
 use std::path::{Path, PathBuf};
@@ -80,7 +84,7 @@ impl Location {
 
     fn ask(&self, command: &Command) -> Result<()> {
         let prefix = format!("{}: ", escaped(&self.mount.dir));
-        let reply = control::ask_recent::<Handled>(&self.mount.dir, command, TIMEOUT);
+        let reply = daemon::ask_recent::<Handled>(&self.mount.dir, command, TIMEOUT);
         // The caller names the image, which says more than the mount point.
         reply.map(drop).map_err(|error| match error.to_string().strip_prefix(&prefix) {
             Some(reason) => anyhow!("{reason}"),
@@ -93,6 +97,33 @@ fn relative_path(image: &RetainedImage) -> &Path {
     Path::new(OsStr::from_bytes(&image.path))
 }
 
+/// A retained image in the JSON output.
+#[derive(Serialize)]
+struct ImageJson {
+    id: u64,
+    path: String,
+    size: u64,
+    exclusive: u64,
+    uid: u32,
+    cause: String,
+    time_ms: i64,
+    host: String,
+    expires_ms: Option<i64>,
+}
+
+#[derive(Serialize)]
+struct ListJson {
+    retention_seconds: u64,
+    images: Vec<ImageJson>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "lowercase")]
+enum ChangeJson {
+    Restored(Vec<ImageJson>),
+    Purged(Vec<ImageJson>),
+}
+
 /// Runs the command.
 pub fn run(args: &UndeleteArgs) -> Result<()> {
     let path = match &args.path {
@@ -102,7 +133,7 @@ pub fn run(args: &UndeleteArgs) -> Result<()> {
     // Before the path is resolved, which would hang if the LUN is unreachable.
     let _lun = mounts::holding(&path)?.map(|mount| require_lun(&mount, None)).transpose()?;
     let location = Location::of(&path)?;
-    let reply = control::ask_recent::<Retained>(&location.mount.dir, &Command::Retained, TIMEOUT)?;
+    let reply = daemon::ask_recent::<Retained>(&location.mount.dir, &Command::Retained, TIMEOUT)?;
     if let Some(reason) = reply.unreadable {
         bail!("cannot parse the list of retained images that the daemon of {} reports: {reason}", escaped(&location.mount.dir));
     }
@@ -154,24 +185,24 @@ fn nothing_found(location: &Location, path: &Path, id: Option<u64>, retention_se
     }
 }
 
-fn to_json(image: &RetainedImage, path: &Path) -> Value {
-    json!({
-        "id": image.inode,
-        "path": path.to_string_lossy(),
-        "size": image.size,
-        "exclusive": image.exclusive,
-        "uid": image.uid,
-        "cause": image.cause,
-        "time_ms": image.time_ms,
-        "host": image.host,
-        "expires_ms": image.expires_ms,
-    })
+fn to_json(image: &RetainedImage, path: &Path) -> ImageJson {
+    ImageJson {
+        id: image.inode,
+        path: path.to_string_lossy().into_owned(),
+        size: image.size,
+        exclusive: image.exclusive,
+        uid: image.uid,
+        cause: image.cause.clone(),
+        time_ms: image.time_ms,
+        host: image.host.clone(),
+        expires_ms: image.expires_ms,
+    }
 }
 
 fn list(location: &Location, retained: &Retained, is_json: bool) {
     if is_json {
-        let images: Vec<Value> = retained.images.iter().map(|image| to_json(image, &location.former_path(image))).collect();
-        print_json(&json!({ "retention_seconds": retained.retention_seconds, "images": images }));
+        let images: Vec<ImageJson> = retained.images.iter().map(|image| to_json(image, &location.former_path(image))).collect();
+        print_json(&ListJson { retention_seconds: retained.retention_seconds, images });
         return;
     }
     if retained.images.is_empty() {
@@ -182,21 +213,22 @@ fn list(location: &Location, retained: &Retained, is_json: bool) {
         return;
     }
     let time = |ms| local_time::from_unix_ms(ms).unwrap_or_else(|| "-".into());
-    let width = retained.images.iter().map(|image| image.host.len()).fold("HOST".len(), usize::max);
-    println!("{:>10} {:>11} {:>11}  {:<19}  {:<width$}  {:<19}  PATH", "ID", "SIZE", "EXCLUSIVE", "DELETED", "HOST", "EXPIRES");
-    for image in &retained.images {
+    let columns = [
+        right("ID", 10),
+        right("SIZE", 11).tight(),
+        right("EXCLUSIVE", 11).tight(),
+        left("DELETED", 19),
+        fitted("HOST"),
+        left("EXPIRES", 19),
+        fitted("PATH"),
+    ];
+    let rows = retained.images.iter().map(|image| {
         let expires = image.expires_ms.map_or_else(|| "still open".into(), time);
         let cause = if image.cause == "deleted" { String::new() } else { format!(" ({})", image.cause) };
-        println!(
-            "{:>10} {:>11} {:>11}  {:<19}  {:<width$}  {expires:<19}  {}{cause}",
-            image.inode,
-            human(image.size),
-            human(image.exclusive),
-            time(image.time_ms),
-            image.host,
-            escaped(location.former_path(image))
-        );
-    }
+        let path = escaped(location.former_path(image)) + &cause;
+        [image.inode.to_string(), human(image.size), human(image.exclusive), time(image.time_ms), image.host.clone(), expires, path]
+    });
+    table::print(columns, rows);
 }
 
 /// `older_count`: how many other retained images had the same path.
@@ -215,7 +247,7 @@ fn restore(location: &Location, image: &RetainedImage, older_count: usize, args:
     let to = destination.map(|destination| destination.relative.as_os_str().as_bytes().to_vec());
     location.ask(&Command::Undelete { ino: image.inode, generation: image.generation, to }).with_context(context)?;
     if args.json {
-        print_json(&json!({ "restored": [to_json(image, &mounts::absolute(path)?)] }));
+        print_json(&ChangeJson::Restored(vec![to_json(image, &mounts::absolute(path)?)]));
         return Ok(());
     }
     let time = local_time::from_unix_ms(image.time_ms).unwrap_or_default();
@@ -241,15 +273,15 @@ fn purge(location: &Location, images: &[RetainedImage], is_json: bool) -> Result
     }
     bar.finish_and_clear();
     if is_json {
-        let purged: Vec<Value> = purged.iter().map(|image| to_json(image, &location.former_path(image))).collect();
-        print_json(&json!({ "purged": purged }));
+        let purged: Vec<ImageJson> = purged.iter().map(|image| to_json(image, &location.former_path(image))).collect();
+        print_json(&ChangeJson::Purged(purged));
     } else if failures.is_empty() || !purged.is_empty() {
         let noun = if purged.len() == 1 { "image" } else { "images" };
         println!("purged {} {noun} ({})", purged.len(), human(purged.iter().map(|image| image.exclusive).sum()));
     }
     let last = failures.pop();
     for error in failures {
-        eprintln!("luna: {}", crate::failure::one_line(&error));
+        eprintln!("luna: {}", luna_client::failure::one_line(&error));
     }
     last.map_or(Ok(()), Err)
 }

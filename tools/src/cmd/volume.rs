@@ -1,9 +1,14 @@
 //! `luna volume`: shows, adds, replaces and removes the LUNs of a volume while all hosts use it. The daemon does the work
 //! (`node/src/luns/changes.rs`, `node/src/luns/mover.rs`); this command shows how far it is.
 
-use crate::{control, lun_check::require_lun, mounts, size::human};
+use crate::output::table::{self, fitted, left, right};
+use crate::output::terminal::bar_style;
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
+use luna_client::duration;
+use luna_client::lun_check::require_lun;
+use luna_client::size::human;
+use luna_client::{daemon, mounts};
 use luna_control::volume::{Lun, Luns, Room};
 use luna_control::{Command, Reply, command::LunCommand};
 use luna_label::luns;
@@ -152,7 +157,7 @@ pub fn run(args: &VolumeArgs) -> Result<()> {
 
 /// Fails if `luna certify` tests the new LUN, or has found it unsafe.
 fn require_fit(dir: &Path, lun: &str, is_forced: bool) -> Result<()> {
-    super::certify::content::require_fit(lun, is_forced, crate::control::status(dir)?.discard.unwrap_or(false))
+    super::certify::content::require_fit(lun, is_forced, luna_client::daemon::status(dir)?.discard.unwrap_or(false))
 }
 
 /// The mount point, if its LUNs answer.
@@ -164,7 +169,7 @@ fn to_change(dir: &Path) -> Result<(PathBuf, luna_lun::Reminder)> {
 
 fn ask<T: DeserializeOwned + Default>(dir: &Path, command: LunCommand) -> Result<Reply<T>> {
     let _reminder = luna_lun::Reminder::new(|| eprintln!("luna: waiting until every host uses the new map of the volume"));
-    control::ask_with_timeout(dir, &Command::Volume(command), TIMEOUT)
+    daemon::ask_with_timeout(dir, &Command::Volume(command), TIMEOUT)
 }
 
 /// The daemon has another working directory.
@@ -194,7 +199,7 @@ fn number_at(dir: &Path, address: &str, known: &[Lun]) -> Result<usize> {
         *path = path.canonicalize().with_context(|| format!("cannot find {address}; specify the LUN by its number"))?;
     }
     let (id, ..) = newest_superblock(&*luns::open(&spec)?)?;
-    let is_same = control::status(dir)?.volume.id == crate::find::uuid(&id).replace('-', "");
+    let is_same = daemon::status(dir)?.volume.id == luna_client::luns::find::uuid(&id).replace('-', "");
     let others: Vec<LunSpec> = known.iter().filter_map(|l| l.lun.as_ref()?.parse().ok()).collect();
     let number = luns::find(&spec, &others)?.specs.iter().position(|lun| lun.as_ref() == Some(&spec)).filter(|_| is_same);
     number.with_context(|| format!("{address} is not a LUN of this volume; 'luna volume status' lists the LUNs and their numbers"))
@@ -213,7 +218,7 @@ fn title(lun: &Lun) -> String {
 
 /// Shows a bar until everything has moved away from `lun`. The move goes on if this command ends.
 fn wait(dir: &Path, (mut status, lun): (Reply<Luns>, Reply<Lun>), background: bool, json: bool) -> Result<()> {
-    let bar = indicatif::ProgressBar::new(1000).with_style(super::bar_style("moving"));
+    let bar = indicatif::ProgressBar::new(1000).with_style(bar_style("moving"));
     let mut trouble = None;
     while let Some(progress) = status.moving().filter(|_| !background) {
         if trouble != progress.trouble {
@@ -230,32 +235,24 @@ fn wait(dir: &Path, (mut status, lun): (Reply<Luns>, Reply<Lun>), background: bo
     Ok(())
 }
 
-fn time(seconds: u64) -> String {
-    match seconds {
-        0..=90 => format!("{seconds} s"),
-        91..=5400 => format!("{} min", seconds.div_ceil(60)),
-        _ => format!("{:.1} h", seconds as f64 / 3600.0),
-    }
-}
-
 fn show(status: &Reply<Luns>, json: bool) {
     if json {
         println!("{}", status.json);
         return;
     }
-    println!("{:>3}  {:>10}  {:>10}  {:<13}  LUN", "no.", "size", "of volume", "state");
-    for lun in &status.luns {
-        let address = lun.lun.as_deref().unwrap_or_default();
-        println!("{:>3}  {:>10}  {:>10}  {:<13}  {address}", lun.number, human(lun.bytes), human(lun.data_bytes), lun.state);
-    }
+    let rows = status.luns.iter().map(|lun| {
+        let address = lun.lun.clone().unwrap_or_default();
+        [lun.number.to_string(), human(lun.bytes), human(lun.data_bytes), lun.state.to_string(), address]
+    });
+    table::print([right("no.", 3), right("size", 10), right("of volume", 10), left("state", 13), fitted("LUN")], rows);
     for lun in status.map.iter().flat_map(|map| &map.silent_luns) {
         let address = lun.lun.as_deref().unwrap_or_default();
-        let silence = time(lun.ms / 1000);
+        let silence = duration::estimate(lun.ms / 1000);
         println!("{address} has completed no I/O from this host for {silence}; check the LUN and its paths");
     }
     if let Some(progress) = status.moving() {
         let done = progress.done_permille as f64 / 10.0;
-        let left = progress.seconds_left.map_or(String::new(), |s| format!(", about {} left", time(s)));
+        let left = progress.seconds_left.map_or(String::new(), |s| format!(", about {} left", duration::estimate(s)));
         println!("moving: {done:.1} % done{left}; the volume remains online");
         if !progress.waits_for.is_empty() {
             println!("waiting for {}", progress.waits_for.join(", "));

@@ -2,9 +2,10 @@
 //!
 //! Invariant: rejects a volume that a host has mounted or did not unmount.
 
-use crate::exclusive;
-use crate::manual::page;
 use anyhow::{Result, bail};
+use luna_client::luns::exclusive;
+use luna_client::luns::open;
+use luna_client::manual::page;
 use luna_fsck::check::{Code, Quick, quick};
 
 /// Arguments of the hidden `luna wreck`.
@@ -30,7 +31,7 @@ pub fn run(args: &WreckArgs) -> Result<()> {
     if !args.yes {
         bail!("this damages the volume on {}; confirm with --yes", args.lun);
     }
-    let lun = super::open_volume(&args.lun, &[])?;
+    let lun = open::open_volume(&args.lun, &[])?;
     let (id, sb) = luna_label::superblock::read_superblock(&*lun.disk)?;
     if let Some(usage) = exclusive::in_use(&*lun.disk, id, &sb)? {
         bail!("{} is {usage}; unmount it or let the repair finish first", args.lun);

@@ -10,7 +10,8 @@ takes a snapshot, clones it and replaces the LUN online. It then replicates the 
 the loss of the first site. Everything is removed afterward unless you specify --keep.
 
 Examples:
-  luna demo"
+  luna demo
+  luna demo --web"
 )]
 pub struct DemoArgs {
     /// Working directory [default: a new temporary directory]
@@ -22,6 +23,9 @@ pub struct DemoArgs {
     /// Leave both sites running afterward, and print the commands to stop them
     #[arg(long)]
     pub keep: bool,
+    /// Instead, keep a cluster running with simulated VMs, and serve its dashboard until Ctrl-C
+    #[arg(long, conflicts_with_all = ["keep", "plain"])]
+    pub web: bool,
     /// Migrate a plain writer process even if QEMU is installed
     #[arg(long, hide = true)]
     pub no_vm: bool,

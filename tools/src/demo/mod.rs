@@ -10,10 +10,12 @@
 pub mod args;
 mod attach;
 mod counter;
+mod dashboard;
 mod initramfs;
 mod machine;
 mod progress;
 mod qmp;
+mod simulated_vms;
 mod steps;
 mod stop;
 mod traffic;
@@ -30,6 +32,9 @@ use steps::{DemoState, STEPS};
 /// `luna demo`.
 pub fn run(args: &DemoArgs) -> Result<()> {
     stop::install()?;
+    if args.web {
+        return dashboard::run(args);
+    }
     let begin = Instant::now();
     let mut state = DemoState::new(args)?;
     let watch = watch::StepWatchdog::start(state.world.all_hosts().map(|h| h.dir.clone()).collect());

@@ -1,11 +1,11 @@
-//! A small QMP client for the demo: sends one command at a time to QEMU over a Unix socket, and ignores events.
+//! The demo's connection to the monitor of QEMU.
 //!
 //! Invariant: every wait has a time limit.
 
-use anyhow::{Context, Result, bail};
-use serde_json::{Value, json};
+use anyhow::{Context, Result, anyhow};
+use luna_control::qmp::{Client, QmpError};
+use serde_json::Value;
 use std::{
-    io::{BufRead, BufReader, Write},
     os::unix::net::UnixStream,
     path::Path,
     time::{Duration, Instant},
@@ -17,8 +17,7 @@ const REPLY: Duration = Duration::from_secs(20);
 /// A connection in command mode.
 #[derive(Debug)]
 pub struct Qmp {
-    stream: UnixStream,
-    reader: BufReader<UnixStream>,
+    client: Client,
 }
 
 impl Qmp {
@@ -33,36 +32,27 @@ impl Qmp {
             }
             std::thread::sleep(Duration::from_millis(20));
         };
-        stream.set_read_timeout(Some(REPLY))?;
-        stream.set_write_timeout(Some(REPLY))?;
-        let mut qmp = Self { reader: BufReader::new(stream.try_clone()?), stream };
-        qmp.read()?;
-        qmp.call("qmp_capabilities", json!({}))?;
-        Ok(qmp)
+        Ok(Self { client: Client::negotiate(stream, REPLY).map_err(explain)? })
     }
 
     /// Runs `command`. Returns its result.
     pub fn call(&mut self, command: &str, arguments: Value) -> Result<Value> {
-        let mut line = json!({ "execute": command, "arguments": arguments }).to_string();
-        line.push('\n');
-        self.stream.write_all(line.as_bytes()).with_context(|| format!("cannot send '{command}' to QEMU"))?;
-        loop {
-            let mut reply = self.read().with_context(|| format!("QEMU did not reply to '{command}'"))?;
-            if let Some(value) = reply.get_mut("return") {
-                return Ok(value.take());
-            }
-            if let Some(error) = reply.get("error") {
-                bail!("QEMU rejected '{command}': {}", error["desc"].as_str().unwrap_or("no reason given"));
-            }
-            // otherwise it is an event
-        }
+        self.client.execute(command, &arguments).map_err(|error| match error {
+            QmpError::Send { .. } | QmpError::Rejected { .. } => explain(error),
+            _ => explain(error).context(format!("QEMU did not reply to '{command}'")),
+        })
     }
+}
 
-    fn read(&mut self) -> Result<Value> {
-        let mut line = String::new();
-        if self.reader.read_line(&mut line)? == 0 {
-            bail!("QEMU closed its control socket");
+fn explain(error: QmpError) -> anyhow::Error {
+    match error {
+        QmpError::Io(error) | QmpError::Silent(error) => error.into(),
+        QmpError::Closed => anyhow!("QEMU closed its control socket"),
+        QmpError::NotJson(error) => anyhow!(error).context("QEMU's reply is not valid JSON"),
+        QmpError::Send { command, error } => anyhow!(error).context(format!("cannot send '{command}' to QEMU")),
+        QmpError::Rejected { command, description } => {
+            anyhow!("QEMU rejected '{command}': {}", description.as_deref().unwrap_or("no reason given"))
         }
-        serde_json::from_str(&line).context("QEMU's reply is not valid JSON")
+        other => other.into(),
     }
 }

@@ -11,8 +11,8 @@ use super::{
     traffic::{self, Aligned, Traffic},
     world::{NEW_LUN, World},
 };
-use crate::size::human;
 use anyhow::{Context, Result, bail, ensure};
+use luna_client::size::human;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use std::{
     fs::{self, File, OpenOptions},
@@ -134,7 +134,7 @@ fn mkfs(s: &mut DemoState) -> Result<String> {
     if s.world.plain {
         return Ok("skipped: plain directories".into());
     }
-    s.world.luna(&["mkfs", &s.world.lun, "--label", "demo", "--slots", "4", "--yes"])
+    s.world.luna(&["mkfs", &s.world.lun, "--label", "demo", "--slots", &s.world.hosts.len().max(4).to_string(), "--yes"])
 }
 
 fn mount(s: &mut DemoState) -> Result<String> {
@@ -153,7 +153,9 @@ fn create_disks(s: &mut DemoState) -> Result<String> {
     let hosts = s.world.hosts.len();
     let qcow2 = Command::new("qemu-img").arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok_and(|c| c.success());
     let progress = bar("images", 12);
-    let (mut thin, mut thick, mut cow) = (0, 0, 0);
+    let mut thin = 0;
+    let mut thick = 0;
+    let mut cow = 0;
     for n in 0..12 {
         let host = n % hosts;
         let dir = format!("vm-{n:02}");
@@ -183,7 +185,8 @@ fn create_disks(s: &mut DemoState) -> Result<String> {
         progress.inc(1);
     }
     progress.finish_and_clear();
-    let (thin_size, thick_size) = (human(THIN_BYTES), human(THICK_BYTES));
+    let thin_size = human(THIN_BYTES);
+    let thick_size = human(THICK_BYTES);
     let note = if qcow2 { "" } else { " (qcow2 images need qemu-img)" };
     Ok(format!("{thin} thin raw of {thin_size}, {thick} preallocated raw of {thick_size}, {cow} qcow2 of 40.0 GiB{note}"))
 }
@@ -243,7 +246,8 @@ fn write_and_read(s: &mut DemoState) -> Result<String> {
     let disk = &s.disks[0].1;
     let hosts = s.world.hosts.len();
     let progress = bar("MiB", CHUNKS * hosts as u64);
-    let (mut wrote, mut read) = (Aligned::new(CHUNK), Aligned::new(CHUNK));
+    let mut wrote = Aligned::new(CHUNK);
+    let mut read = Aligned::new(CHUNK);
     for writer in 0..hosts {
         let reader = (writer + 1) % hosts;
         // write with O_DIRECT, as QEMU does; read on the other host with and without it
@@ -256,7 +260,8 @@ fn write_and_read(s: &mut DemoState) -> Result<String> {
             out.write_all_at(wrote.bytes(), offset)?;
             let from = if chunk % 2 == 0 { &direct } else { &buffered };
             from.read_exact_at(read.bytes_mut(), offset)?;
-            let (w, r) = (&s.world.hosts[writer].name, &s.world.hosts[reader].name);
+            let w = &s.world.hosts[writer].name;
+            let r = &s.world.hosts[reader].name;
             ensure!(wrote.bytes() == read.bytes(), "{disk}, offset {offset}: {r} did not read the data that {w} wrote");
             progress.inc(1);
         }
@@ -275,7 +280,8 @@ fn start_traffic(s: &mut DemoState) -> Result<String> {
 }
 
 fn boot(s: &mut DemoState) -> Result<String> {
-    let (file, bytes) = (s.path(0, VM_DISK), (counter::MAX + 1) * counter::BLOCK as u64);
+    let file = s.path(0, VM_DISK);
+    let bytes = (counter::MAX + 1) * counter::BLOCK as u64;
     fs::create_dir(s.path(0, "vm-moving"))?;
     new_file(&file)?.set_len(bytes)?;
     let disk = s.attach(0, VM_DISK)?;
@@ -284,14 +290,19 @@ fn boot(s: &mut DemoState) -> Result<String> {
     s.machine = Some(machine);
     let taken = fs::metadata(&file)?.blocks() * 512;
     ensure!(taken < bytes, "{VM_DISK} is not sparse: {} allocated", human(taken));
-    let (host, source, way) = (&s.world.hosts[0].name, s.vm_disks.source(&disk), s.vm_disks.explain());
-    let (size, taken, records) = (human(bytes), human(taken), s.announced);
+    let host = &s.world.hosts[0].name;
+    let source = s.vm_disks.source(&disk);
+    let way = s.vm_disks.explain();
+    let size = human(bytes);
+    let taken = human(taken);
+    let records = s.announced;
     Ok(format!("on {host}{source}; {records} records written; the sparse image {VM_DISK} has {taken} of {size} allocated\n{way}"))
 }
 
 fn save_and_resume(s: &mut DemoState) -> Result<String> {
     let machine = s.machine.take().context("no VM is running")?;
-    let (state, resumed_state) = (s.path(0, VM_STATE), s.path(1, VM_STATE));
+    let state = s.path(0, VM_STATE);
+    let resumed_state = s.path(1, VM_STATE);
     let last = spin("saving", || machine.save(&state))?;
     let size = fs::metadata(&resumed_state).context("the second host does not see the saved state")?.len();
     s.detach(0, VM_DISK)?;
@@ -301,7 +312,9 @@ fn save_and_resume(s: &mut DemoState) -> Result<String> {
     fs::remove_file(&resumed_state)?;
     s.machine = Some(machine);
     s.announced = now;
-    let (a, b, source) = (&s.world.hosts[0].name, &s.world.hosts[1].name, s.vm_disks.source(&disk));
+    let a = &s.world.hosts[0].name;
+    let b = &s.world.hosts[1].name;
+    let source = s.vm_disks.source(&disk);
     Ok(format!("saved on {a} after record {last} ({} on the LUN), resumed on {b}{source}, now at record {now}", human(size)))
 }
 
@@ -314,7 +327,8 @@ fn live_migrate(s: &mut DemoState) -> Result<String> {
     let now = spin("writing", || machine.wait_for(last.max(before) + 100))?;
     s.machine = Some(machine);
     s.announced = now;
-    let (b, c) = (&s.world.hosts[1].name, &s.world.hosts[2].name);
+    let b = &s.world.hosts[1].name;
+    let c = &s.world.hosts[2].name;
     let mut report = format!("left {b} after record {last}, now at record {now} on {c}{}", s.vm_disks.source(&disk));
     if s.vm_disks.are_attached() {
         report += "\nthe image was attached on both hosts only during the migration, because QEMU's device locks are local to a host";
@@ -347,7 +361,8 @@ fn snapshot(s: &mut DemoState) -> Result<String> {
     let kept = counter::check(&s.path(1, VM_SNAPSHOT), reported).context("in the snapshot")?;
     s.announced = spin("writing", || s.machine()?.wait_for(kept + 100))?;
     s.kept = kept;
-    let (here, there) = (&s.world.hosts[0].name, &s.world.hosts[2].name);
+    let here = &s.world.hosts[0].name;
+    let there = &s.world.hosts[2].name;
     Ok(format!("taken on {here} in {took} ms with the VM on {there}; it holds records 1 to {kept}, and the VM is at {}", s.announced))
 }
 
@@ -359,7 +374,8 @@ fn break_and_roll_back(s: &mut DemoState) -> Result<String> {
     File::options().write(true).open(&disk)?.write_all_at(&b"broken! ".repeat(1 << 17), 0)?;
     let broken = counter::check(&disk, s.kept).err().context("the corruption was not detected")?;
     let path = |below| s.path(1, below).display().to_string();
-    let (rollback, mut report) = (["rollback", &path(VM_DISK), &path(VM_SNAPSHOT)], format!("corrupted: {broken}\n"));
+    let rollback = ["rollback", &path(VM_DISK), &path(VM_SNAPSHOT)];
+    let mut report = format!("corrupted: {broken}\n");
     if s.vm_disks.are_attached() {
         let device = File::open(s.vm_disks.attach(&s.world, &disk)?)?;
         let refusal = s.world.luna(&rollback).err().context("an image was rolled back while its device was open")?;
@@ -385,7 +401,9 @@ fn run_clones(s: &mut DemoState) -> Result<String> {
     let path = |below| s.path(2, below).display().to_string();
     let begin = std::time::Instant::now();
     s.world.luna(&["clone", &path(VM_SNAPSHOT), &path(CLONES[0]), &path(CLONES[1])])?;
-    let (took, mut machines, mut report) = (begin.elapsed().as_millis(), Vec::new(), String::new());
+    let took = begin.elapsed().as_millis();
+    let mut machines = Vec::new();
+    let mut report = String::new();
     for (n, clone) in CLONES.iter().enumerate() {
         let disk = s.attach(n, clone)?;
         machines.push((s.kind.boot(&s.world.hosts[n].name, &disk, s.kept)?, s.vm_disks.source(&disk)));
@@ -411,7 +429,9 @@ fn replace_lun(s: &mut DemoState) -> Result<String> {
     let disk = s.attach(2, VM_DISK)?;
     let mut machine = s.kind.boot(&s.world.hosts[2].name, &disk, s.kept)?;
     let before = spin("booting", || machine.wait_for(s.kept + 100))?;
-    let (old, dir, begin) = (s.world.lun.clone(), s.path(0, "").display().to_string(), std::time::Instant::now());
+    let old = s.world.lun.clone();
+    let dir = s.path(0, "").display().to_string();
+    let begin = std::time::Instant::now();
     s.world.serve(NEW_LUN, LUN_BYTES)?;
     s.world.luna(&["volume", "replace", "--background", &dir, &old, &s.world.lun])?;
     let progress = bar("moving", 1000);
@@ -426,7 +446,8 @@ fn replace_lun(s: &mut DemoState) -> Result<String> {
         std::thread::sleep(std::time::Duration::from_millis(200));
     }
     progress.finish_and_clear();
-    let (took, during) = (begin.elapsed().as_secs_f64(), machine.announced()?);
+    let took = begin.elapsed().as_secs_f64();
+    let during = machine.announced()?;
     s.world.remove_first_lun();
     let last = spin("writing", || machine.wait_for(during + 100))?;
     s.machine = Some(machine);
@@ -495,7 +516,7 @@ fn send_recovery_point(s: &mut DemoState) -> Result<String> {
     let image = s.path(2, VM_DISK).display().to_string();
     let source_dir = s.path(2, REPLICA_DIR).display().to_string();
     let target_dir = s.world.remote.dir.join(REPLICA_DIR).display().to_string();
-    let receiver = format!("{} receive", luna_node::paste::path(&std::env::current_exe()?));
+    let receiver = format!("{} receive", luna_client::paste::path(&std::env::current_exe()?));
     let out = s.world.luna(&["send", &image, "--dir", &source_dir, "--to", &target_dir, "--via", &receiver, "--json"])?;
     let round: serde_json::Value = serde_json::from_str(&out).context("cannot parse the output of luna send")?;
     let point = round["recovery_point"].as_str().context("luna send named no recovery point")?;

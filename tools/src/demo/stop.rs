@@ -11,7 +11,7 @@ static STOP_REQUESTED: OnceLock<Arc<AtomicBool>> = OnceLock::new();
 /// Installs the handlers for all signals that would kill the demo.
 pub fn install() -> Result<()> {
     let flag = STOP_REQUESTED.get_or_init(Arc::default);
-    for signal in crate::signals::ending_signals() {
+    for signal in luna_client::signals::ending_signals() {
         // Registered first, this ends the process if the flag is already set. A terminal that closes sends SIGHUP twice.
         if signal != libc::SIGHUP {
             signal_hook::flag::register_conditional_shutdown(signal, 1, Arc::clone(flag))?;

@@ -76,9 +76,13 @@ const PLACES: u64 = 16;
 impl Traffic {
     /// Starts a thread for each pair of host name and disk file.
     pub fn start(disks: Vec<(String, PathBuf)>) -> Self {
-        let (over, done, longest_us) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
+        let over = Arc::new(AtomicBool::new(false));
+        let done = Arc::new(AtomicU64::new(0));
+        let longest_us = Arc::new(AtomicU64::new(0));
         let start = |(number, (host, path)): (usize, (String, PathBuf))| {
-            let (over, done, longest) = (Arc::clone(&over), Arc::clone(&done), Arc::clone(&longest_us));
+            let over = Arc::clone(&over);
+            let done = Arc::clone(&done);
+            let longest = Arc::clone(&longest_us);
             let thread = std::thread::spawn(move || exercise(number as u64, &path, &over, &done, &longest));
             (host, thread)
         };
@@ -110,7 +114,8 @@ impl Drop for Traffic {
 fn exercise(disk: u64, path: &std::path::Path, over: &AtomicBool, done: &AtomicU64, longest_us: &AtomicU64) -> Result<()> {
     let file = OpenOptions::new().read(true).write(true).custom_flags(libc::O_DIRECT).open(path);
     let file = file.with_context(|| format!("cannot open {}", path.display()))?;
-    let (mut wrote, mut read) = (Aligned::new(UNIT), Aligned::new(UNIT));
+    let mut wrote = Aligned::new(UNIT);
+    let mut read = Aligned::new(UNIT);
     for round in 0.. {
         for place in 0..PLACES {
             if over.load(Ordering::Relaxed) {

@@ -56,7 +56,9 @@ impl Vm {
 
     fn launch(image: &Image, name: &str, disk: &Path, last: u64, incoming: Option<&str>) -> Result<Self> {
         let file = |kind: &str| image.work.join(format!("{name}.{kind}"));
-        let (socket, console, errors) = (file("qmp"), file("console"), file("err"));
+        let socket = file("qmp");
+        let console = file("console");
+        let errors = file("err");
         let mut c = Command::new(QEMU);
         c.args(["-accel", "tcg", "-m", "128", "-nodefaults", "-display", "none", "-no-reboot", "-no-user-config"])
             .arg("-kernel")

@@ -4,7 +4,7 @@
 //! if a step takes too long, or continues after Ctrl-C, a thread kills the daemons. The step then fails, and the demo cleans up as usual.
 
 use super::stop;
-use crate::control;
+use luna_client::daemon;
 use std::{
     path::PathBuf,
     sync::{
@@ -31,7 +31,9 @@ impl StepWatchdog {
     /// Starts the thread. It kills the daemons of the mounts on `dirs`.
     pub fn start(dirs: Vec<PathBuf>) -> Self {
         let watch = Self { begin: Instant::now(), step_ms: Arc::default(), over: Arc::default() };
-        let (begin, step_ms, over) = (watch.begin, Arc::clone(&watch.step_ms), Arc::clone(&watch.over));
+        let begin = watch.begin;
+        let step_ms = Arc::clone(&watch.step_ms);
+        let over = Arc::clone(&watch.over);
         std::thread::spawn(move || {
             let mut interrupted: Option<Instant> = None;
             while !over.load(Ordering::Relaxed) {
@@ -42,7 +44,7 @@ impl StepWatchdog {
                 let is_stuck = begin.elapsed().saturating_sub(Duration::from_millis(step_ms.load(Ordering::Relaxed))) > STEP;
                 if is_stuck || interrupted.is_some_and(|t| t.elapsed() > INTERRUPTED) {
                     eprintln!("luna: this step timed out; killing the daemons of all hosts");
-                    dirs.iter().filter_map(|d| control::daemon(d)).for_each(|d| d.kill());
+                    dirs.iter().filter_map(|d| daemon::daemon(d)).for_each(|d| d.kill());
                     return;
                 }
             }

@@ -3,8 +3,8 @@
 //! Invariant: dropping a [`World`] removes all mounts, processes and files, also after an error or Ctrl-C. The attached disks of a
 //! host end with its mount. The exception is [`World::keep_running`].
 
-use crate::{control, mounts};
 use anyhow::{Context, Result, bail, ensure};
+use luna_client::{daemon, mounts};
 use std::{
     fs,
     io::{BufRead, BufReader},
@@ -111,7 +111,8 @@ impl World {
     /// Runs `luna` with `args`. Returns exit code, stdout and stderr.
     pub fn luna_code(&self, args: &[&str]) -> Result<(i32, String, String)> {
         let exe = std::env::current_exe()?;
-        let (out_path, err_path) = (self.local().join("out"), self.local().join("err"));
+        let out_path = self.local().join("out");
+        let err_path = self.local().join("err");
         let mut command = Command::new(exe);
         command.args(args).stdin(Stdio::null()).process_group(0);
         // files, not pipes: a daemon started by the command would keep a pipe open, and reading it would never end
@@ -183,7 +184,8 @@ impl World {
 
     fn mount_on(&self, host: &Host, lun: &str) -> Result<()> {
         let log = self.local().join(format!("{}.log", host.name));
-        let (dir, log) = (host.dir.display().to_string(), log.display().to_string());
+        let dir = host.dir.display().to_string();
+        let log = log.display().to_string();
         self.luna(&["mount", lun, &dir, "--name", &host.name, "--listen", "127.0.0.1:0", "-o", "discard", "--log", &log])?;
         Ok(())
     }
@@ -200,9 +202,9 @@ impl World {
 
     /// Kills the daemons and the storage server of the first site, as a power failure would, and removes its dead mounts.
     pub fn lose_first_site(&mut self) -> Result<()> {
-        let find = |host: &Host| control::daemon(&host.dir).with_context(|| format!("the daemon of {} is not running", host.name));
+        let find = |host: &Host| daemon::daemon(&host.dir).with_context(|| format!("the daemon of {} is not running", host.name));
         let daemons = self.hosts.iter().map(find).collect::<Result<Vec<_>>>()?;
-        daemons.iter().for_each(control::Daemon::kill);
+        daemons.iter().for_each(daemon::Daemon::kill);
         for mut server in std::mem::take(&mut self.serve) {
             server.kill()?;
             server.wait()?;
@@ -220,7 +222,8 @@ impl World {
         (0..self.hosts.len()).try_for_each(|n| self.mount(n))
     }
 
-    fn remove_mount(&self, host: &Host) {
+    /// Unmounts a host, even if its daemon has exited.
+    pub fn remove_mount(&self, host: &Host) {
         let dir = host.dir.display().to_string();
         if matches!(mounts::at(&host.dir), Ok(Some(_))) && self.luna(&["umount", &dir]).is_err() {
             let _ = self.luna(&["umount", "--lazy", &dir]);
@@ -266,7 +269,8 @@ impl World {
     }
 }
 
-fn stop_server(mut serve: Child) {
+/// Asks a process to exit, and kills it if it does not.
+pub fn stop_server(mut serve: Child) {
     let pid = rustix::process::Pid::from_child(&serve);
     let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
     let start = Instant::now();

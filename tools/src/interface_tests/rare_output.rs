@@ -2,16 +2,16 @@
 
 use super::list::{self, Facts, Part};
 use super::shape;
-use crate::cmd::status::judged;
-use crate::cmd::status::replication::problems;
-use crate::cmd::status::replication::sets::{Replication, Set};
 use anyhow::Result;
 use luna_certify::{Advice, Facts as HostFacts, Finding, Grade, Report, Verdict};
 use luna_control::Reply;
+use luna_health::assessment::judged;
+use luna_health::replication::problems;
+use luna_health::replication::sets::{Replication, Set};
 use serde_json::{Value, json};
 
 /// The table of checks is private, and those for a LUN run only on a SAN.
-const DOCTOR_SOURCE: &str = include_str!("../cmd/doctor.rs");
+const DOCTOR_SOURCE: &str = include_str!("../../health/src/doctor/mod.rs");
 
 fn word_fact(name: &str, word: &Value) -> String {
     format!("value {name}: {}", word.as_str().unwrap_or("(not a string)"))
@@ -58,7 +58,7 @@ fn observe_problems(facts: &mut Facts) {
 fn observe_replication(facts: &mut Facts) {
     let replication = Replication::new(Set::samples(), Some(String::new()));
     facts.extend(problems::find(&replication).iter().map(|problem| word_fact("status problem kind", &json!(problem.kind))));
-    let document = json!({ "replication": replication.to_json() });
+    let document = json!({ "replication": replication });
     for set in document["replication"]["sets"].as_array().into_iter().flatten() {
         facts.extend(["role", "health"].map(|key| word_fact(&format!("status replication {key}"), &set[key])));
     }

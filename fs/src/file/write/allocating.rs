@@ -32,15 +32,17 @@ use crate::file::mapping::FileMapping;
 use crate::file::open_inode::OpenInode;
 use crate::file::payload::WriteData;
 use crate::file::privileges::Privileges;
+use crate::file::spare::assign_fitted;
 use crate::metadata::extent::{self, Run, RunKind};
 use crate::metadata::rule::Rule;
 use crate::metadata::transaction::{MAX_CHANGED_BLOCKS, Tx};
 use crate::metadata::{inode, lock_names};
-use crate::volume::{Needs, RunResult, Wait, forget_groups, statfs};
+use crate::volume::{Needs, RunResult, Ticket, Wait, forget_groups, statfs};
 use luna_dlm::Mode;
 use luna_format::{BLOCK_U64, Ino};
 use luna_journal::Sequence;
 use luna_lun::{Durability, Parts};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -63,7 +65,10 @@ impl FileIo {
             needs.retain(|name, mode| self.volume.locks.mode(name).covers(*mode));
             self.allocate_batch(inode, &[(&write, fitted_slot)], &mut needs, Wait::Never).ok()?.pop()
         };
-        let prepared = if fitted_slot.is_none() { destinations(inode, &runs) } else { None };
+        let prepared = match fitted_slot {
+            Some(first_slot) => assign_fitted(&inode.cache.read().extents, &runs, first_slot),
+            None => destinations(inode, &runs),
+        };
         if let Some(runs) = prepared.or_else(allocate_here) {
             return self.submit_allocating_write(inode, write, runs, data.bytes());
         }
@@ -142,7 +147,7 @@ impl FileIo {
             // Each retry would take new slots and leave the old ones allocated. An unbatched write uses the same blocks every time.
             let unbatched = runs.iter().any(|run| matches!(run.kind, RunKind::Spare { .. }));
             for (start, data) in &rest {
-                // the LUN divides a request of whole blocks into whole blocks
+                // The LUN divides a request of whole blocks into whole blocks.
                 let (first, last) = blocks_of(write.request.offset + *start as u64, data.len() as u64);
                 runs = runs.iter().flat_map(|run| [clip(run, 0, first), clip(run, last, u64::MAX)]).flatten().collect();
             }
@@ -213,7 +218,7 @@ impl FileIo {
         let limit = self.transaction_limit();
         let space = statfs(&self.volume);
         let is_crowded = space.is_crowded();
-        inode.spare.set_crowded(is_crowded);
+        inode.spare.note_space(space.free, is_crowded);
         let mut ahead = None;
         let ran = self.volume.run_given(&held, needs, wait, |tx| {
             let i = inode::get(tx, ino)?;
@@ -241,10 +246,18 @@ impl FileIo {
             }
             let inherited: u64 = all.iter().flatten().filter(|run| matches!(run.kind, RunKind::Inherited(_))).map(|run| run.len).sum();
             if inherited > 0 && !inode.spare.covers(&inode.cache.read().extents, inherited) {
-                let ahead = *ahead.get_or_insert_with(|| inode.spare.plan_ahead(space.free, is_crowded || i.quota != 0));
+                let ahead = *ahead.get_or_insert_with(|| inode.spare.plan_ahead(is_crowded || i.quota != 0));
                 // The last close frees the spare blocks that were not used.
                 inode.allocated_ahead.store(true, Ordering::Release);
-                extent::allocate_spare(tx, ino, inode.spare.upcoming(inherited + ahead), is_crowded)?;
+                extent::allocate_spare(tx, ino, inode.spare.upcoming(inherited + ahead), space.min_gap_blocks())?;
+            }
+            let fitted = batch[..all.len()].iter().filter(|(_, fitted_slot)| fitted_slot.is_some());
+            let lengths: BTreeSet<u64> = fitted.map(|(write, _)| u64::from(write.request.len) / BLOCK_U64).collect();
+            for len in lengths {
+                // Blocks in advance could exceed a quota that the writes themselves fit into.
+                if tx.changed() < limit && i.quota == 0 {
+                    extent::prepare_fitted(tx, ino, inode.spare.upcoming_fitted(len), len)?;
+                }
             }
             Ok(all)
         })?;
@@ -266,7 +279,7 @@ impl FileIo {
         // The next attempt takes both guards again, and would deadlock if they were still held.
         drop((no_pages, io_guard, admission));
         let request = WriteRequest { unbatched: true, ..request };
-        self.continue_on_worker(inode, PendingWrite { request, data, reply }, Mode::Ex, Some(access));
+        self.continue_on_worker(inode, PendingWrite { request, data, ticket: Ticket::default(), reply }, Mode::Ex, Some(access));
     }
 
     /// The worker that marks the blocks of completed writes as written.

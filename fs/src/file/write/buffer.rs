@@ -9,7 +9,7 @@ use crate::file::blocks_of;
 use crate::file::io::FileIo;
 use crate::file::open_inode::OpenInode;
 use crate::file::pages::{InodeAccess, PageUse};
-use crate::volume::Wait;
+use crate::volume::{Ticket, Wait};
 use luna_dlm::Mode;
 use luna_format::inode::{BODY_BYTES, MAX_SIZE};
 use std::sync::Arc;
@@ -20,8 +20,15 @@ const MAX_BUFFERED_BYTES: u64 = 256 << 20;
 
 impl FileIo {
     /// Allocates the blocks and copies the data, if the write is an append and every lock and block that it needs is available.
-    pub(super) fn try_buffer(&self, inode: &Arc<OpenInode>, request: &WriteRequest, data: &[u8]) -> Option<(InodeAccess, PutResult)> {
-        let cached_size = || Some(inode.cache.read()).filter(|c| c.loaded && self.frozen.load(Ordering::Acquire) == 0).map(|c| c.size);
+    pub(super) fn try_buffer(
+        &self,
+        inode: &Arc<OpenInode>,
+        request: &WriteRequest,
+        data: &[u8],
+        ticket: &Ticket,
+    ) -> Option<(InodeAccess, PutResult)> {
+        let cached_size =
+            || Some(inode.cache.read()).filter(|c| c.loaded && self.unbuffered_reasons.load(Ordering::Acquire) == 0).map(|c| c.size);
         let end = || match inode.appends.end() {
             0 => cached_size().map(|size| (size, false)),
             end => Some((end, true)),
@@ -42,6 +49,7 @@ impl FileIo {
         if self.appended.load(Ordering::Acquire) > MAX_BUFFERED_BYTES {
             return None;
         }
+        ticket.pin().ok()?;
         let (first, last) = blocks_of(pos, data.len() as u64);
         if !Self::cached_mapping(inode, first, last).is_some_and(|m| m.is_allocated()) {
             if self.map_range(inode, &access, first, last).ok()?.is_inline {

@@ -14,7 +14,7 @@ use crate::file::privileges::Privileges;
 use crate::metadata::extent::Run;
 use crate::metadata::inode;
 use crate::metadata::version::Version;
-use crate::volume::Wait;
+use crate::volume::{Ticket, Wait};
 use luna_format::BLOCK_U64;
 use luna_format::inode::{BODY_BYTES, Layout, MAX_SIZE};
 use luna_journal::Sequence;
@@ -37,11 +37,12 @@ impl Steps<'_> {
         Ok(self.write_blocks(size, self.request.offset, data)?.then_some(self.request.len))
     }
 
-    /// A write of any offset and length. Takes the exclusive I/O lock.
-    pub(super) fn write_exclusive(&self, data: &[u8]) -> Result<Option<u32>, FsError> {
+    /// A write of any offset and length. Takes the exclusive I/O lock, and then pins the request.
+    pub(super) fn write_exclusive(&self, data: &[u8], ticket: &Ticket) -> Result<Option<u32>, FsError> {
         let Self { io, inode, access, request, wait } = *self;
         let Some(_io_guard) = io.lock_exclusive_with(inode, wait) else { return Ok(None) };
         let probe = io.map_range(inode, access, request.offset / BLOCK_U64, request.offset / BLOCK_U64 + 1)?;
+        ticket.pin()?;
         let size = probe.size;
         let pos = if request.append { size } else { request.offset };
         let limit = if request.is_writeback { size } else { MAX_SIZE };

@@ -1,4 +1,4 @@
-//! Writes to an attached image. With kernel bypass, the guest's flushes may not reach the daemon (`FlushBypass`). In that case, a write that
+//! Writes to an attached image. With FUSE bypass, the guest's flushes may not reach the daemon (`FlushBypass`). In that case, a write that
 //! changes the extent map is acknowledged only when the change is durable.
 //!
 //! Invariant: a new modification time is durable before the first write of an attachment changes any data. Otherwise a backup that compares

@@ -8,6 +8,7 @@
 //! - A synchronous write returns when the data and the metadata that leads to it are durable.
 //! - O_APPEND writes at the size that is read under EX, not at the offset from the kernel.
 //! - A write-back of mapped pages never extends a file.
+//! - A write is pinned before it changes anything (`volume/ticket.rs`). Until then it may be abandoned, and its file may be closed.
 //! - The data is copied only when it leaves the thread of the request.
 
 mod allocating;
@@ -28,10 +29,11 @@ use super::open_inode::OpenInode;
 use super::pages::InodeAccess;
 use super::payload::{WriteData, is_zeroes};
 use crate::error::FsError;
-use crate::volume::Wait;
+use crate::volume::{Ticket, Wait};
 use exclusive::Steps;
 use luna_dlm::Mode;
 use luna_format::BLOCK_U64;
+use luna_format::inode::BODY_BYTES;
 use luna_lun::{Parts, lane};
 use pending::{BoxedReply, Guards, NoPages, PendingWrite, WriteReply};
 use plan::{Known, Plan, Stage, plan};
@@ -46,11 +48,26 @@ enum Attempt {
     Ended(Option<u32>),
     /// The write can be submitted. The executor of [`Plan::Submit`], [`Plan::AllocatingWrite`] or [`Plan::SkipHoles`] takes these guards.
     Ready(Plan, NoPages, SharedGuard, FileMapping),
+    /// The write has changed nothing, and must wait for the lease (`lease.rs`).
+    Paused,
 }
 
 impl FileIo {
     /// Writes `data` at `offset`. Never waits for another host on this thread.
     pub(crate) fn write(self: &Arc<Self>, file: &OpenFile, offset: u64, data: &[u8], options: WriteOptions, reply: impl WriteReply) {
+        self.write_for(file, offset, data, options, Ticket::default(), reply);
+    }
+
+    /// Like [`Self::write`], for a request that may be abandoned.
+    pub(super) fn write_for(
+        self: &Arc<Self>,
+        file: &OpenFile,
+        offset: u64,
+        data: &[u8],
+        options: WriteOptions,
+        ticket: Ticket,
+        reply: impl WriteReply,
+    ) {
         if data.is_empty() {
             return reply(Ok(0));
         }
@@ -82,15 +99,16 @@ impl FileIo {
         };
         let data = if is_sparse { WriteData::Zeroes(data.len()) } else { WriteData::Request(data) };
         if is_writeback {
-            return self.start(&file.inode, PendingWrite { request, data, reply: self.count_pages(u64::from(len), reply) });
+            return self.start(&file.inode, PendingWrite { request, data, ticket, reply: self.count_pages(u64::from(len), reply) });
         }
         if !allows_concurrent_writers {
             file.inode.turns.note_write();
         }
         if request.is_attached {
-            return self.start(&file.inode, PendingWrite { request, data, reply: self.reply_for_guest(&file.inode, &request, reply) });
+            let reply = self.reply_for_guest(&file.inode, &request, reply);
+            return self.start(&file.inode, PendingWrite { request, data, ticket, reply });
         }
-        self.start(&file.inode, PendingWrite { request, data, reply });
+        self.start(&file.inode, PendingWrite { request, data, ticket, reply });
     }
 
     /// Counts the bytes of a page write-back until its reply. Older kernels consider the pages clean before the reply, and there may be no
@@ -109,7 +127,11 @@ impl FileIo {
 
     fn start(self: &Arc<Self>, inode: &Arc<OpenInode>, write: PendingWrite<'_, impl WriteReply>) {
         let request = &write.request;
-        if let Some(buffered) = self.try_buffer(inode, request, write.data.bytes()) {
+        let ticket = &write.ticket;
+        if let Err(e) = ticket.check() {
+            return (write.reply)(Err(e));
+        }
+        if let Some(buffered) = ticket.try_change(|| self.try_buffer(inode, request, write.data.bytes(), ticket), Option::is_some) {
             return self.reply_buffered(inode, buffered, write);
         }
         let mode = if request.allows_concurrent_writers { Mode::Cw } else { Mode::Ex };
@@ -137,7 +159,7 @@ impl FileIo {
         access: InodeAccess,
         stage: Stage,
     ) {
-        let attempt = || self.attempt(inode, &access, &write.request, write.data.bytes(), stage);
+        let attempt = || self.attempt(inode, &access, &write.request, write.data.bytes(), &write.ticket, stage);
         match (if stage == Stage::Quick { lane::briefly(attempt) } else { attempt() }, stage) {
             (Ok(Attempt::Ready(plan, no_pages, io_guard, mapping)), _) => {
                 // The LUN's queue copies the data too, so a write that needs no copy here counts as well.
@@ -154,6 +176,10 @@ impl FileIo {
                 }
             }
             (Ok(Attempt::Ended(Some(n))), _) => (write.reply)(Ok(n)),
+            (Ok(Attempt::Paused), _) => {
+                drop(access);
+                self.continue_when_resumed(inode, write);
+            }
             (Err(e), _) if !self.volume.may_wait_for_space(&e) => (write.reply)(Err(e)),
             (_, Stage::Fast) => {
                 drop(access);
@@ -178,10 +204,12 @@ impl FileIo {
         access: &InodeAccess,
         request: &WriteRequest,
         data: &[u8],
+        ticket: &Ticket,
         stage: Stage,
     ) -> Result<Attempt, FsError> {
         const LATER: Result<Attempt, FsError> = Ok(Attempt::Ended(None));
         self.volume.check_active()?;
+        ticket.check()?;
         let wait = if stage == Stage::Worker { Wait::Yes } else { Wait::No };
         let mode = access.mode();
         let may_block = matches!(stage, Stage::Quick | Stage::Worker);
@@ -203,6 +231,13 @@ impl FileIo {
         let needs_journal = &|| request.sync && self.last_change_to_sync(inode).is_some();
         let plan =
             plan(request, &Known { stage, mode, had_pages, mapping: locked_mapping.as_ref().map(|(_, mapping)| mapping), needs_journal });
+        if plan != Plan::Later && self.must_wait_for_lease(inode, request, ticket) {
+            return Ok(Attempt::Paused);
+        }
+        // An exclusive write must still wait for the I/O lock.
+        if request.is_attached || !matches!(plan, Plan::Later | Plan::Exclusive) {
+            ticket.pin()?;
+        }
         if request.is_attached && !matches!(plan, Plan::SkipHoles | Plan::Later) && inode.bypass.has_old_mtime.load(Ordering::Acquire) {
             if stage != Stage::Worker || mode != Mode::Ex {
                 return LATER;
@@ -228,11 +263,32 @@ impl FileIo {
             (Plan::FillHoles, Some((_io_guard, mapping))) => steps.fill_holes(mapping.size, data)?,
             (Plan::Exclusive, locked_mapping) => {
                 drop(locked_mapping);
-                steps.write_exclusive(data)?
+                steps.write_exclusive(data, ticket)?
             }
             _ => None,
         };
         Ok(Attempt::Ended(written))
+    }
+
+    /// Whether a write would be submitted only to wait at the lease gate. A write to a small file needs no LUN, and a write to an attached image
+    /// comes from a kernel thread, which cannot be killed.
+    fn must_wait_for_lease(&self, inode: &OpenInode, request: &WriteRequest, ticket: &Ticket) -> bool {
+        let stays_inline = || {
+            let cache = inode.cache.read();
+            let offset = if request.append { cache.size } else { request.offset };
+            cache.loaded && cache.is_inline && !request.sync && offset.saturating_add(u64::from(request.len)) <= BODY_BYTES as u64
+        };
+        ticket.may_be_abandoned() && !request.is_attached && self.is_paused() && !stays_inline()
+    }
+
+    /// Restarts a write when the lease has been renewed.
+    #[cold]
+    fn continue_when_resumed(self: &Arc<Self>, inode: &Arc<OpenInode>, mut write: PendingWrite<'_, impl WriteReply>) {
+        let io = Arc::clone(self);
+        let inode = Arc::clone(inode);
+        drop(write.data.take_admission());
+        let write = write.with_copy(&self.copies, |_| None);
+        self.when_resumed(Box::new(move || if io.has_ended() { (write.reply)(Err(FsError::ended())) } else { io.start(&inode, write) }));
     }
 
     /// Retries a write on a worker thread. `kept` is the inode lock if the write already holds it; otherwise the lock is requested in `mode`.
@@ -297,7 +353,8 @@ impl FileIo {
             Err(e) => reply(Err(e)),
         };
         let request = WriteRequest { offset: request.offset + start as u64, len: data.len() as u32, ..request };
-        self.continue_when_space(inode, PendingWrite { request, data: WriteData::Request(&data), reply: next }, kept);
+        let write = PendingWrite { request, data: WriteData::Request(&data), ticket: Ticket::default(), reply: next };
+        self.continue_when_space(inode, write, kept);
     }
 
     /// Performs a write on behalf of the daemon itself. It may block, but does not wait for space on the LUN. The caller holds EX.
@@ -306,7 +363,7 @@ impl FileIo {
             return Err(FsError::ended());
         }
         let request = WriteRequest { offset, len: data.len() as u32, unbatched: true, ..WriteRequest::default() };
-        match self.attempt(inode, access, &request, data, Stage::Worker)? {
+        match self.attempt(inode, access, &request, data, &Ticket::default(), Stage::Worker)? {
             Attempt::Ended(Some(n)) => Ok(n),
             _ => Err(FsError::WouldBlock),
         }

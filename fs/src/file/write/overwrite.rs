@@ -110,7 +110,7 @@ impl FileIo {
             // An unmount waits for this counter, and then for the job that `done` may have started.
             io.in_flight.fetch_sub(1, Ordering::AcqRel);
         });
-        for (at, len) in runs.iter().filter_map(|r| Some((r.kind.place()?, (r.len * BLOCK_U64) as usize))) {
+        for (at, len) in runs.iter().filter_map(|r| Some((r.kind.write_target()?, (r.len * BLOCK_U64) as usize))) {
             self.queue.write(ino, at * BLOCK_U64, &data[start..start + len], durability, join.part(start));
             start += len;
         }

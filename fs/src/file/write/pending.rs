@@ -8,7 +8,7 @@ use crate::file::io_lock::SharedGuard;
 use crate::file::pages::{DirectWrite, InodeAccess, PageCache};
 use crate::file::payload::WriteData;
 use crate::metadata::extent::Run;
-use crate::volume::Needs;
+use crate::volume::{Needs, Ticket};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -32,13 +32,15 @@ impl NoPages {
 pub(super) struct PendingWrite<'a, R> {
     pub(super) request: WriteRequest,
     pub(super) data: WriteData<'a>,
+    /// The default for the rest of a write that an executor has begun.
+    pub(super) ticket: Ticket,
     pub(super) reply: R,
 }
 
 impl<'a, R> PendingWrite<'a, R> {
     /// Copies the data, so that the write can move to another thread. See [`WriteData::into_copy`].
     pub(super) fn with_copy(self, pool: &Arc<CopyPool>, admit: impl FnOnce(usize) -> Option<Admission>) -> PendingWrite<'static, R> {
-        PendingWrite { request: self.request, data: self.data.into_copy(pool, admit), reply: self.reply }
+        PendingWrite { request: self.request, data: self.data.into_copy(pool, admit), ticket: self.ticket, reply: self.reply }
     }
 
     /// Attaches the locks for an asynchronous executor. The data is returned separately, because it is needed only until submission.
@@ -106,7 +108,7 @@ impl<T> WaitingWrites<T> {
         !std::mem::replace(&mut queue.has_worker, true)
     }
 
-    /// For the worker: stops it if the queue is empty. Returns whether it must go on.
+    /// For the worker: stops it if the queue is empty. Returns whether it must continue.
     pub(super) fn has_more(&self) -> bool {
         let mut queue = self.queue.lock();
         queue.has_worker = !queue.writes.is_empty();

@@ -81,6 +81,6 @@ impl WriteRequest {
     }
 
     pub(super) fn durability(&self) -> Durability {
-        if self.sync { Durability::Forced } else { Durability::Plain }
+        if self.sync { Durability::Fua } else { Durability::Plain }
     }
 }

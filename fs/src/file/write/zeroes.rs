@@ -21,18 +21,18 @@ use super::pending::{BoxedReply, Guards, LockedWrite, PendingWrite, WriteReply};
 use super::plan::inherited_whole_blocks;
 use super::request::WriteRequest;
 use crate::error::{FsError, Step};
+use crate::file::ahead::PUNCH_STEP;
 use crate::file::allocate::update_inode_after_write;
 use crate::file::extent_cache::Coverage;
 use crate::file::io::FileIo;
 use crate::file::mapping::FileMapping;
-use crate::file::mtime::PUNCH_STEP;
 use crate::file::open_inode::OpenInode;
 use crate::file::pages::InodeAccess;
 use crate::file::payload::WriteData;
 use crate::file::privileges::Privileges;
 use crate::metadata::extent::{self, Run, RunKind};
 use crate::metadata::transaction::Tx;
-use crate::volume::Wait;
+use crate::volume::{Ticket, Wait};
 use luna_format::{BLOCK_U64, Ino};
 use parking_lot::Mutex;
 use std::ops::Range;
@@ -66,7 +66,8 @@ impl FileIo {
         for part in parts {
             let len = (part.end - part.start) as u32;
             let request = WriteRequest { offset: part.start, len, is_sparse: false, ..request };
-            self.start(inode, PendingWrite { request, data: WriteData::Zeroes(len as usize), reply: reply_for_part(Arc::clone(&whole)) });
+            let data = WriteData::Zeroes(len as usize);
+            self.start(inode, PendingWrite { request, data, ticket: Ticket::default(), reply: reply_for_part(Arc::clone(&whole)) });
         }
         // A part that gets the inode lock without waiting does not check whether the mount has ended, so the lock is kept until here.
         drop(access);
@@ -82,7 +83,9 @@ impl FileIo {
         mapping: &FileMapping,
     ) -> Result<FileMapping, FsError> {
         let runs: Vec<Run> = inherited_whole_blocks(request, mapping).collect();
-        if let (Some(first), Some(last)) = (runs.first(), runs.last()) {
+        if let Some(first) = runs.first()
+            && let Some(last) = runs.last()
+        {
             let step = |tx: &mut Tx<'_>, from| punch_first_inherited(tx, inode.ino, from, last.logical + last.len);
             inode.bypass.move_blocks(runs.iter(), || self.run_in_steps(inode, access, Wait::Yes, first.logical, step))?;
             inode.recently_written.store(true, Ordering::Relaxed);

@@ -9,20 +9,22 @@ use crate::metadata::reserve::Scope;
 use crate::metadata::transaction::Tx;
 use luna_format::BlockNo;
 use luna_format::ag::SEGMENT_BLOCKS;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
-/// Allocates up to `want` blocks in the first gap of group `ag` that has at least `least`.
-pub(super) fn allocate_first(tx: &mut Tx<'_>, ag: u64, want: u64, least: u64) -> Step<Option<(BlockNo, u64)>> {
+/// Allocates a run with one of these lengths in the first gap of group `ag` that holds it. A run above `unit` is a multiple of that.
+pub(super) fn allocate_first(tx: &mut Tx<'_>, ag: u64, lengths: RangeInclusive<u64>, unit: u64) -> Step<Option<(BlockNo, u64)>> {
+    let min_len = *lengths.start();
     let mut group = Group::load(tx, ag)?;
     let view = DataView::new(tx, &group, Scope::Gaps)?;
-    let from = tx.meta.hints.first_gap(ag, least);
-    let found = search::find_first(tx, &group, &view, from, least)?;
+    let from = tx.meta.hints.first_gap(ag, min_len);
+    let found = search::find_first(tx, &group, &view, from, min_len)?;
     // The transaction may be dropped, and the gaps that it has filled must then be found again.
     if !tx.staged.contains_key(&group.start) {
-        tx.meta.hints.note_first_gap(ag, least, found);
+        tx.meta.hints.note_first_gap(ag, min_len, found);
     }
     let Some(rel) = found else { return Ok(None) };
-    let len = search::run_at(tx, &group, &view, rel, want)?;
+    let available = search::run_at(tx, &group, &view, rel, *lengths.end())?;
+    let len = if available > unit { available / unit * unit } else { available };
     group.allocate_data(tx, rel, len)?;
     Ok(Some((group.start + rel, len)))
 }

@@ -5,8 +5,8 @@
 //!   segments.
 //! - A bit is set only if it was clear, and cleared only if it was set. Otherwise the volume is damaged; the operation
 //!   fails and repairs nothing.
-//! - Segment types change only in these ways: Free to Data, Free to Meta, Data to Free when the segment becomes empty, and
-//!   Free to Gone and back when the volume leaves or gets a LUN.
+//! - Segment types change only in these ways: Free to Data, Free to Meta, Data to Free when the segment becomes empty, and Free to Gone and
+//!   back when a LUN is removed or added.
 //!
 //! The choice of blocks is in `search.rs`, the choice of groups in `mod.rs`.
 
@@ -130,7 +130,8 @@ impl Group {
         if self.h.flags & AG_BITMAP_UNINIT == 0 {
             self.mark(tx, self.h.blocks, more, false)?;
         }
-        (self.h.blocks, self.h.free) = (blocks, self.h.free + more);
+        self.h.blocks = blocks;
+        self.h.free += more;
         self.save(tx)
     }
 
@@ -160,15 +161,15 @@ impl Group {
         Ok(Box::new(*words))
     }
 
-    /// Whether the group was never used, and needs space on the LUN first.
-    fn lacks_space(&self, tx: &Tx<'_>) -> bool {
+    /// Whether the group was never used, and must be provisioned on the LUN first.
+    fn needs_provisioning(&self, tx: &Tx<'_>) -> bool {
         let is_unused = self.h.flags & AG_BITMAP_UNINIT != 0 && self.ag > 0;
-        is_unused && tx.meta.provides_space && !tx.meta.zeroed.contains_key(&(self.start + 1))
+        is_unused && tx.meta.provisions_groups && !tx.meta.zeroed.contains_key(&(self.start + 1))
     }
 
     /// Whether the group cannot be used because the LUN is full.
-    pub(super) fn is_out_of_reach(&self, tx: &Tx<'_>) -> bool {
-        tx.meta.is_lun_full && self.lacks_space(tx)
+    pub(super) fn is_blocked_by_full_lun(&self, tx: &Tx<'_>) -> bool {
+        tx.meta.is_lun_full && self.needs_provisioning(tx)
     }
 
     /// Creates the bitmaps of a group that was never used.
@@ -176,8 +177,8 @@ impl Group {
         if self.h.flags & AG_BITMAP_UNINIT == 0 {
             return Ok(());
         }
-        if self.lacks_space(tx) {
-            // the bitmaps, and the rest of the first segment, which is for metadata
+        if self.needs_provisioning(tx) {
+            // This covers the bitmaps and the rest of the first segment, which holds metadata.
             return Err(Stop::Zero { start: self.start + 1, len: self.h.blocks.min(SEGMENT_BLOCKS) - 1 });
         }
         let own = 1 + u64::from(self.h.bitmaps);
@@ -193,7 +194,8 @@ impl Group {
             let block = tx.create(f, self.h.version_floor)?;
             let words = block.view_mut::<Words>(HEADER_BYTES).ok_or_else(|| corrupt(f.block, "bitmap", n))?;
             for (from, to) in &used {
-                let (from, to) = (from.max(&first) - first, (*to).min(first + BITS_PER_BITMAP).saturating_sub(first));
+                let from = from.max(&first) - first;
+                let to = (*to).min(first + BITS_PER_BITMAP).saturating_sub(first);
                 if from < to {
                     change_bits(words, from, to, true);
                 }
@@ -261,7 +263,8 @@ impl Group {
 
     /// Frees `[rel, rel + len)` in Data segments. Segments that become empty become Free; returns their blocks on the volume.
     pub(super) fn free_data(&mut self, tx: &mut Tx<'_>, rel: u64, len: u64) -> Step<Option<Range<BlockNo>>> {
-        let (first, last) = (rel / SEGMENT_BLOCKS, (rel + len - 1) / SEGMENT_BLOCKS);
+        let first = rel / SEGMENT_BLOCKS;
+        let last = (rel + len - 1) / SEGMENT_BLOCKS;
         let mut types = self.types(tx)?;
         if let Some(n) = (first..=last).find(|n| ag::segment(&types.0, *n) != SegmentType::Data) {
             return Err(corrupt(self.start, "data freed in a segment that holds none", n));
@@ -283,23 +286,24 @@ impl Group {
         Ok(emptied)
     }
 
-    /// Takes the Free segments `[first, end)` out of use, because they lose their place on a LUN; or, with `is_back`, makes them Free again.
-    /// Returns `false`, and changes nothing, if one of them has another type or blocks that are not usable yet.
-    pub(super) fn place_segments(&mut self, tx: &mut Tx<'_>, first: u64, end: u64, is_back: bool) -> Step<bool> {
-        let (from, to) = (self.segment_range(first).0, self.segment_range(end - 1).1);
-        let (was, is) = if is_back { (SegmentType::Gone, SegmentType::Free) } else { (SegmentType::Free, SegmentType::Gone) };
+    /// Takes the Free segments `[first, end)` out of use, because they will no longer be mapped to a LUN. With `is_mapped`, makes them Free
+    /// again. Returns `false`, and changes nothing, if one of them has another type or blocks that are not usable yet.
+    pub(super) fn set_segments_mapped(&mut self, tx: &mut Tx<'_>, first: u64, end: u64, is_mapped: bool) -> Step<bool> {
+        let (from, _) = self.segment_range(first);
+        let (_, to) = self.segment_range(end - 1);
+        let (was, is) = if is_mapped { (SegmentType::Gone, SegmentType::Free) } else { (SegmentType::Free, SegmentType::Gone) };
         let mut types = self.types(tx)?;
         let is_pending = next_pending_free(tx, self.start + from, self.start + to).is_some();
         if is_pending || to > self.h.blocks || (first..end).any(|n| ag::segment(&types.0, n) != was) {
             return Ok(false);
         }
-        self.mark(tx, from, to - from, !is_back)?;
+        self.mark(tx, from, to - from, !is_mapped)?;
         for n in first..end {
             ag::set_segment(&mut types.0, n, is);
             tx.note_segment_typed(self.start + n * SEGMENT_BLOCKS);
         }
         self.save_types(tx, &types)?;
-        self.h.free = if is_back { self.h.free + (to - from) } else { self.h.free - (to - from) };
+        self.h.free = if is_mapped { self.h.free + (to - from) } else { self.h.free - (to - from) };
         self.check_free()?;
         self.save(tx)?;
         Ok(true)
@@ -316,14 +320,16 @@ impl Group {
         let f = self.bitmap_fetch(from / BITS_PER_BITMAP);
         let first = from / BITS_PER_BITMAP * BITS_PER_BITMAP;
         let words = tx.read(f)?.view::<Words>(HEADER_BYTES).ok_or_else(|| corrupt(f.block, "bitmap", n))?;
-        let (from, to) = (from - first, to - first);
+        let from = from - first;
+        let to = to - first;
         Ok((from / 64..to.div_ceil(64)).all(|w| words[w as usize] & mask(w * 64, from, to) == 0))
     }
 
     /// Allocates one block in a Meta segment.
     pub(super) fn allocate_meta(&mut self, tx: &mut Tx<'_>, rel: u64) -> Step<()> {
         self.mark(tx, rel, 1, true)?;
-        let (free, meta) = (self.h.free.checked_sub(1), self.h.free_meta.checked_sub(1));
+        let free = self.h.free.checked_sub(1);
+        let meta = self.h.free_meta.checked_sub(1);
         self.h.free = free.ok_or_else(|| corrupt(self.start, "free blocks of a group", 0))?;
         self.h.free_meta = meta.ok_or_else(|| corrupt(self.start, "free metadata blocks of a group", 0))?;
         self.save(tx)

@@ -30,7 +30,7 @@ pub(crate) use pending_free::{add_pending_free, remove_pending_free};
 pub(crate) use unused::{free_segments, unused};
 
 use crate::error::{FsError, Step, Stop};
-use crate::metadata::cache::MetadataCache;
+use crate::metadata::cache::{MetadataCache, SearchCursor};
 use crate::metadata::group_hints::SpaceRequest;
 use crate::metadata::lock_names;
 use crate::metadata::reserve::Scope;
@@ -41,12 +41,13 @@ use luna_format::ag::{self, AG_BITMAP_UNINIT, AgHeader, SegmentType};
 use luna_format::group_copy::GroupCopy;
 use luna_format::superblock::Superblock;
 use luna_format::{Block, BlockNo, HEADER_BYTES, Kind};
+use search::FreeRun;
 use std::collections::BTreeSet;
 
 /// A data run of this length is long enough for any file. Shorter runs are taken only if no group has a longer one.
-const GOOD_RUN: u64 = 2048;
+const PREFERRED_RUN_BLOCKS: u64 = 2048;
 /// At the wanted address, a run of this length is enough, even if a longer one is elsewhere.
-const GOOD_AT_GOAL: u64 = 64;
+const MIN_RUN_AT_GOAL_BLOCKS: u64 = 64;
 /// Maximum number of groups that an operation locks to find a long run.
 const MAX_CANDIDATES: usize = 8;
 
@@ -59,18 +60,18 @@ pub fn meta_block(tx: &mut Tx<'_>, near: BlockNo) -> Step<(BlockNo, u64)> {
     let first = close.filter(|ag| *ag == home && !tx.meta.hints.is_lock_lost(home) || is_cached(tx.meta, sb, *ag));
     let take = |tx: &mut Tx<'_>, ag: u64| {
         let mut g = Group::load(tx, ag)?;
-        if g.h.free == 0 || g.is_out_of_reach(tx) {
+        if g.h.free == 0 || g.is_blocked_by_full_lun(tx) {
             return Ok(None);
         }
         g.init_bitmaps(tx)?;
-        let last = cursor(tx, ag).1;
+        let last = cursor(tx, ag).metadata;
         let near = if close == Some(ag) { near - g.start } else { last };
         let Some(rel) = search::meta_in(tx, &mut g, near, last)? else {
             note_failed_search(tx, &g, None);
             return Ok(None);
         };
         g.allocate_meta(tx, rel)?;
-        tx.meta.cursor.entry(ag).or_default().1 = rel;
+        tx.meta.cursor.entry(ag).or_default().metadata = rel;
         Ok(Some((g.start + rel, g.h.version_floor)))
     };
     search_volume(tx, first, SpaceRequest::Meta, take)
@@ -81,7 +82,7 @@ pub fn meta_run(tx: &mut Tx<'_>, near: BlockNo, n: u64) -> Step<(BlockNo, u64)> 
     let first = tx.sb.ag_of(near).filter(|ag| is_cached(tx.meta, tx.sb, *ag));
     search_volume(tx, first, SpaceRequest::Meta, |tx, ag| {
         let mut g = Group::load(tx, ag)?;
-        if g.h.free < n || g.is_out_of_reach(tx) {
+        if g.h.free < n || g.is_blocked_by_full_lun(tx) {
             return Ok(None);
         }
         g.init_bitmaps(tx)?;
@@ -113,13 +114,13 @@ pub fn data(tx: &mut Tx<'_>, goal: Option<BlockNo>, want: u64, min: u64) -> Step
     data_with_room(tx, goal, want, min, want)
 }
 
-/// Like [`data`], but prefers a place with `room` free blocks, for a file that is going to grow.
+/// Like [`data`], but prefers a location with `room` free blocks, for a file that is going to grow.
 pub fn data_with_room(tx: &mut Tx<'_>, goal: Option<BlockNo>, want: u64, min: u64, room: u64) -> Step<(BlockNo, u64)> {
     match unreserved_data(tx, goal, want, min, room) {
         Err(Stop::Full) => {
-            let wanted = DataRequest { goal, want, room: want, least: min.max(1), scope: Scope::All };
+            let wanted = DataRequest { goal, want, room: want, min_len: min.max(1), scope: Scope::All };
             let first = group_of_goal(tx, goal);
-            search_volume(tx, first, SpaceRequest::Data(wanted.least, Scope::All), |tx, ag| allocate_from_group(tx, ag, wanted))
+            search_volume(tx, first, SpaceRequest::Data(wanted.min_len, Scope::All), |tx, ag| allocate_from_group(tx, ag, wanted))
         }
         other => other,
     }
@@ -138,8 +139,8 @@ fn unreserved_data(tx: &mut Tx<'_>, goal: Option<BlockNo>, want: u64, min: u64, 
     let min = min.max(1);
     let own = tx.own_groups();
     let first = group_of_goal(tx, goal);
-    let good = want.min(GOOD_RUN).max(min);
-    let wanted = DataRequest { goal, want, room: room.max(want), least: good, scope: Scope::Unreserved };
+    let good = want.min(PREFERRED_RUN_BLOCKS).max(min);
+    let wanted = DataRequest { goal, want, room: room.max(want), min_len: good, scope: Scope::Unreserved };
     let request = SpaceRequest::Data(good, Scope::Unreserved);
     let mut seen = BTreeSet::new();
     if let Some(found) = search_near(tx, first, request, &mut seen, |tx, ag| allocate_from_group(tx, ag, wanted))? {
@@ -150,7 +151,7 @@ fn unreserved_data(tx: &mut Tx<'_>, goal: Option<BlockNo>, want: u64, min: u64, 
     {
         return Ok(found);
     }
-    let wanted = DataRequest { least: min, ..wanted };
+    let wanted = DataRequest { min_len: min, ..wanted };
     search_volume(tx, first, SpaceRequest::Data(min, Scope::Unreserved), |tx, ag| allocate_from_group(tx, ag, wanted))
 }
 
@@ -173,7 +174,7 @@ pub(crate) fn contiguous_data(tx: &mut Tx<'_>, goal: Option<BlockNo>, len: u64) 
         return Ok(Some(start));
     }
     // Only the bitmaps tell whether a group has such a run. On an aged volume, a search of all groups would lock and read them in vain.
-    let wanted = DataRequest { goal, want: len, room: len, least: len, scope: Scope::Unreserved };
+    let wanted = DataRequest { goal, want: len, room: len, min_len: len, scope: Scope::Unreserved };
     match search_within(tx, Reach::Locked, SpaceRequest::Data(len, Scope::Unreserved), |tx, ag| allocate_from_group(tx, ag, wanted))? {
         Some((start, _)) => Ok(Some(start)),
         None if is_long => Ok(None),
@@ -181,25 +182,25 @@ pub(crate) fn contiguous_data(tx: &mut Tx<'_>, goal: Option<BlockNo>, len: u64) 
     }
 }
 
-/// Allocates up to `want` blocks, at most a segment, for a copy-on-write: in the first gap that has `least` blocks, or else in an empty segment.
-/// The run is shorter than `least` only if there is neither.
-pub(crate) fn first_fit(tx: &mut Tx<'_>, want: u64, least: u64) -> Step<(BlockNo, u64)> {
+/// Allocates up to `want` blocks, at most a segment, for a copy-on-write: in the first gap that has `min_len` blocks, or else in an empty segment.
+/// A gap is used in multiples of `min_len`. The run is shorter than that only if there is neither.
+pub(crate) fn first_fit(tx: &mut Tx<'_>, want: u64, min_len: u64) -> Step<(BlockNo, u64)> {
     tx.obeys_quotas = true;
     let want = want.min(ag::SEGMENT_BLOCKS);
-    let least = least.clamp(1, want);
-    let in_gap = |tx: &mut Tx<'_>, least, reach| {
-        search_within(tx, reach, SpaceRequest::Data(least, Scope::Gaps), |tx, ag| gaps::allocate_first(tx, ag, want, least))
+    let min_len = min_len.clamp(1, want);
+    let in_gap = |tx: &mut Tx<'_>, shortest, reach| {
+        search_within(tx, reach, SpaceRequest::Data(shortest, Scope::Gaps), |tx, ag| gaps::allocate_first(tx, ag, shortest..=want, min_len))
     };
     for reach in [Reach::Locked, Reach::Uncontested] {
-        if let Some(found) = in_gap(tx, least, reach)? {
+        if let Some(found) = in_gap(tx, min_len, reach)? {
             return Ok(found);
         }
         if let Some(start) = search_within(tx, reach, SpaceRequest::Segment, |tx, ag| allocate_in_empty_segment(tx, ag, None, want))? {
             return Ok((start, want));
         }
     }
-    for halvings in 1..=least.ilog2() {
-        if let Some(found) = in_gap(tx, least >> halvings, Reach::Uncontested)? {
+    for halvings in 1..=min_len.ilog2() {
+        if let Some(found) = in_gap(tx, min_len >> halvings, Reach::Uncontested)? {
             return Ok(found);
         }
     }
@@ -231,7 +232,7 @@ fn search_within<T>(
 
 fn allocate_in_empty_segment(tx: &mut Tx<'_>, ag: u64, goal: Option<BlockNo>, len: u64) -> Step<Option<BlockNo>> {
     let mut g = Group::load(tx, ag)?;
-    if g.h.free - g.h.free_meta < ag::SEGMENT_BLOCKS || g.is_out_of_reach(tx) {
+    if g.h.free - g.h.free_meta < ag::SEGMENT_BLOCKS || g.is_blocked_by_full_lun(tx) {
         return Ok(None);
     }
     g.init_bitmaps(tx)?;
@@ -244,45 +245,45 @@ fn allocate_in_empty_segment(tx: &mut Tx<'_>, ag: u64, goal: Option<BlockNo>, le
     Ok(Some(g.start + rel))
 }
 
-/// What to search for. `least`: shorter runs do not count. `room`: preferred length of the free run.
+/// What to search for. `min_len`: shorter runs do not count. `room`: preferred length of the free run.
 #[derive(Clone, Copy)]
 struct DataRequest {
     goal: Option<BlockNo>,
     want: u64,
     room: u64,
-    least: u64,
+    min_len: u64,
     scope: Scope,
 }
 
-/// Allocates data in one group; `None` if the group has no free run of `least` blocks.
+/// Allocates data in one group; `None` if the group has no free run of `min_len` blocks.
 fn allocate_from_group(tx: &mut Tx<'_>, ag: u64, a: DataRequest) -> Step<Option<(BlockNo, u64)>> {
     let mut g = Group::load(tx, ag)?;
-    if g.h.free - g.h.free_meta < a.least || g.is_out_of_reach(tx) {
+    if g.h.free - g.h.free_meta < a.min_len || g.is_blocked_by_full_lun(tx) {
         return Ok(None);
     }
     g.init_bitmaps(tx)?;
     let view = search::DataView::new(tx, &g, a.scope)?;
     let goal = a.goal.filter(|b| tx.sb.ag_of(*b) == Some(ag)).map(|b| b - g.start);
-    let mut found = (0, 0);
+    let mut found = FreeRun::default();
     if let Some(rel) = goal {
-        found = (rel, search::run_at(tx, &g, &view, rel, a.want)?);
+        found = FreeRun { start: rel, len: search::run_at(tx, &g, &view, rel, a.want)? };
     }
-    if found.1 < a.want.min(GOOD_AT_GOAL.max(a.least)) {
-        let from = goal.unwrap_or_else(|| cursor(tx, ag).0);
-        let (rel, len) = search::find_data(tx, &g, &view, from, a.room)?;
-        if len < a.least {
+    if found.len < a.want.min(MIN_RUN_AT_GOAL_BLOCKS.max(a.min_len)) {
+        let from = goal.unwrap_or_else(|| cursor(tx, ag).data);
+        let FreeRun { start: rel, len } = search::find_data(tx, &g, &view, from, a.room)?;
+        if len < a.min_len {
             note_failed_search(tx, &g, Some((len, a.scope)));
         }
-        if len.min(a.want) > found.1 {
-            found = (rel, len.min(a.want));
+        if len.min(a.want) > found.len {
+            found = FreeRun { start: rel, len: len.min(a.want) };
         }
     }
-    if found.1 < a.least {
+    if found.len < a.min_len {
         return Ok(None);
     }
-    g.allocate_data(tx, found.0, found.1)?;
-    tx.meta.cursor.entry(ag).or_default().0 = found.0 + found.1;
-    Ok(Some((g.start + found.0, found.1)))
+    g.allocate_data(tx, found.start, found.len)?;
+    tx.meta.cursor.entry(ag).or_default().data = found.start + found.len;
+    Ok(Some((g.start + found.start, found.len)))
 }
 
 /// Adds the missing blocks to group `ag`, which was the last group before the volume grew.
@@ -300,10 +301,20 @@ pub fn store_superblock_copy(tx: &mut Tx<'_>, ag: u64, copy: &GroupCopy) -> Step
     Ok(())
 }
 
-/// Whether each segment of group `ag` is free and usable (`true, false`), or has no place on a LUN (`false, true`).
+/// What a LUN migration needs to know about a segment.
+#[derive(Clone, Copy, Debug)]
+pub struct SegmentState {
+    /// It is empty, and all its blocks can be allocated.
+    pub is_free: bool,
+    /// It is not mapped to any LUN.
+    pub is_unmapped: bool,
+}
+
+/// Returns the state of each segment of group `ag`.
 ///
-/// The caller may not keep the content of free segments. So no host counts them as zeroed any more: the others have lost the lock.
-pub fn segments(tx: &mut Tx<'_>, ag: u64) -> Step<Vec<(bool, bool)>> {
+/// The caller might not preserve the content of free segments, so this host forgets which ones it has zeroed. The other hosts did so when
+/// they lost the lock.
+pub fn segments(tx: &mut Tx<'_>, ag: u64) -> Step<Vec<SegmentState>> {
     let g = Group::load(tx, ag)?;
     tx.meta.zeroed.retain(|_, group| *group != ag);
     let types = g.types(tx)?;
@@ -311,7 +322,7 @@ pub fn segments(tx: &mut Tx<'_>, ag: u64) -> Step<Vec<(bool, bool)>> {
         let (from, to) = g.segment_range(n);
         let is_pending = group::next_pending_free(tx, g.start + from, g.start + to).is_some();
         let kind = ag::segment(&types.0, n);
-        (kind == SegmentType::Free && !is_pending, kind == SegmentType::Gone)
+        SegmentState { is_free: kind == SegmentType::Free && !is_pending, is_unmapped: kind == SegmentType::Gone }
     };
     Ok((0..g.segments()).map(one).collect())
 }
@@ -330,7 +341,7 @@ pub fn is_unused(tx: &mut Tx<'_>, block: BlockNo) -> Step<bool> {
     let g = Group::load(tx, ag)?;
     let rel = block - g.start;
     if g.h.flags & AG_BITMAP_UNINIT != 0 {
-        // nothing was ever there; group 0 has the first inodes
+        // The group was never used. Only group 0 holds inodes from the start.
         return Ok(ag > 0 && rel > u64::from(g.h.bitmaps));
     }
     let is_pending = group::next_pending_free(tx, block, block + 1).is_some();
@@ -341,17 +352,17 @@ pub fn is_unused(tx: &mut Tx<'_>, block: BlockNo) -> Step<bool> {
     Ok(word & 1 << (rel % 64) == 0)
 }
 
-/// Takes free segments out of use, because they lose their place on a LUN; with `is_back`, they have got one again. `start` and `len` are
-/// multiples of a segment, inside one group. Returns `false` if they are in use.
-pub fn place(tx: &mut Tx<'_>, start: BlockNo, len: u64, is_back: bool) -> Step<bool> {
+/// Takes free segments out of use, because they will no longer be mapped to a LUN. With `is_mapped`, puts them back into use. `start` and
+/// `len` are multiples of a segment, inside one group. Returns `false` if they are in use.
+pub fn set_mapped(tx: &mut Tx<'_>, start: BlockNo, len: u64, is_mapped: bool) -> Step<bool> {
     let Some(ag) = tx.sb.ag_of(start) else { return Ok(false) };
-    if is_back {
-        // hosts that know that the volume is full must search again
+    if is_mapped {
+        // Hosts that know that the volume is full must search again.
         tx.need(lock_names::space(), Mode::Cw)?;
     }
     let mut g = Group::load(tx, ag)?;
     let first = (start - g.start) / ag::SEGMENT_BLOCKS;
-    g.place_segments(tx, first, first + len / ag::SEGMENT_BLOCKS, is_back)
+    g.set_segments_mapped(tx, first, first + len / ag::SEGMENT_BLOCKS, is_mapped)
 }
 
 /// Frees data blocks. The run may cross segments and groups.
@@ -403,20 +414,20 @@ pub(crate) fn may_zero(meta: &mut MetadataCache, sb: &Superblock, start: BlockNo
     free && !pending && !meta.zeroed.contains_key(&start)
 }
 
-fn cursor(tx: &Tx<'_>, ag: u64) -> (u64, u64) {
+fn cursor(tx: &Tx<'_>, ag: u64) -> SearchCursor {
     tx.meta.cursor.get(&ag).copied().unwrap_or_default()
 }
 
-/// Remembers a failed search, unless it saw changes of this transaction. The transaction may still be dropped. Nor does a search count that had
-/// to do without new segments.
+/// Records a failed search in the hints. A search does not count if it saw changes of this transaction, which may still be aborted, or if a
+/// full LUN kept it from using new segments.
 fn note_failed_search(tx: &mut Tx<'_>, g: &Group, longest_run: Option<(u64, Scope)>) {
     if !tx.meta.is_lun_full && !tx.staged.contains_key(&g.start) {
         tx.meta.hints.note_failed_search(g.ag, longest_run);
     }
 }
 
-/// Searches all groups that may satisfy the request, near ones first. Unlocks groups that do not satisfy it, except on a full LUN: there the hints do
-/// not remember failed searches, and such groups would be locked in turn without an end.
+/// Searches all groups that may satisfy the request, near ones first. Unlocks groups that do not satisfy it, except on a full LUN: there
+/// the hints do not remember failed searches, and such groups would be locked in turn forever.
 fn search_volume<T>(
     tx: &mut Tx<'_>,
     first: Option<u64>,

@@ -13,11 +13,18 @@ use crate::metadata::transaction::Tx;
 use luna_format::Block;
 use luna_format::ag::{self, BITS_PER_BITMAP, SEGMENT_BLOCKS, SegmentType};
 
+/// A run of free blocks, relative to the start of its group.
+#[derive(Clone, Copy, Default)]
+pub(super) struct FreeRun {
+    pub(super) start: u64,
+    pub(super) len: u64,
+}
+
 /// Finds the longest usable run while a scan reports free blocks in ascending order.
 struct Finder {
     want: u64,
     run: Option<(u64, u64)>,
-    best: (u64, u64),
+    best: FreeRun,
 }
 
 impl Finder {
@@ -39,9 +46,9 @@ impl Finder {
         over
     }
 
-    /// Considers the usable parts of the current run. Afterwards the run starts behind its last unusable block.
+    /// Considers the usable parts of the current run. Afterwards the run starts after its last unusable block.
     fn offer(&mut self, tx: &Tx<'_>, start: u64) -> bool {
-        let Some((mut at, end)) = self.run.filter(|(at, end)| end - at > self.best.1) else { return false };
+        let Some((mut at, end)) = self.run.filter(|(at, end)| end - at > self.best.len) else { return false };
         while at < end {
             let Some((from, to)) = next_pending_free(tx, start + at, start + end) else { break };
             if self.candidate(at, from.saturating_sub(start).max(at)) {
@@ -55,10 +62,10 @@ impl Finder {
 
     fn candidate(&mut self, from: u64, to: u64) -> bool {
         let len = to.saturating_sub(from).min(self.want);
-        if len > self.best.1 {
-            self.best = (from, len);
+        if len > self.best.len {
+            self.best = FreeRun { start: from, len };
         }
-        self.best.1 >= self.want
+        self.best.len >= self.want
     }
 }
 
@@ -105,7 +112,8 @@ impl Bits {
 /// Returns how many blocks from `rel` on are free for data, at most `want`.
 pub(super) fn run_at(tx: &mut Tx<'_>, g: &Group, view: &DataView, rel: u64, want: u64) -> Step<u64> {
     let end = rel.saturating_add(want).min(g.h.blocks);
-    let (mut at, mut bits) = (rel, Bits::default());
+    let mut at = rel;
+    let mut bits = Bits::default();
     while at < end && view.usable(at / SEGMENT_BLOCKS) {
         let off = at % 64;
         let rest = bits.word(tx, g, at)? >> off;
@@ -121,8 +129,8 @@ pub(super) fn run_at(tx: &mut Tx<'_>, g: &Group, view: &DataView, rel: u64, want
 
 /// Searches a free data run of `want` blocks, first from `from` on, then before it. Returns first block and length; if
 /// there is no such run, the longest one. Length 0: none.
-pub(super) fn find_data(tx: &mut Tx<'_>, g: &Group, view: &DataView, from: u64, want: u64) -> Step<(u64, u64)> {
-    let mut f = Finder { want: want.max(1), run: None, best: (0, 0) };
+pub(super) fn find_data(tx: &mut Tx<'_>, g: &Group, view: &DataView, from: u64, want: u64) -> Step<FreeRun> {
+    let mut f = Finder { want: want.max(1), run: None, best: FreeRun::default() };
     let from = if from < g.h.blocks { from } else { 0 };
     if !scan(tx, g, view, &mut f, (from, g.h.blocks))? {
         scan(tx, g, view, &mut f, (0, from))?;
@@ -132,10 +140,9 @@ pub(super) fn find_data(tx: &mut Tx<'_>, g: &Group, view: &DataView, from: u64, 
 
 /// The first free run of `len` blocks from `from` on.
 pub(super) fn find_first(tx: &mut Tx<'_>, g: &Group, view: &DataView, from: u64, len: u64) -> Step<Option<u64>> {
-    let mut finder = Finder { want: len, run: None, best: (0, len - 1) };
+    let mut finder = Finder { want: len, run: None, best: FreeRun { start: 0, len: len - 1 } };
     let is_found = scan(tx, g, view, &mut finder, (from, g.h.blocks))?;
-    let (start, _) = finder.best;
-    Ok(is_found.then_some(start))
+    Ok(is_found.then_some(finder.best.start))
 }
 
 /// The first block of a whole, empty segment for data: the next one from `from` on, or else one before it.
@@ -153,7 +160,8 @@ pub(super) fn find_empty_segment(tx: &mut Tx<'_>, g: &Group, from: u64) -> Step<
 
 /// Passes the free blocks of `[from, to)` to the finder. Returns `true` when the search is complete.
 fn scan(tx: &mut Tx<'_>, g: &Group, view: &DataView, f: &mut Finder, (from, to): (u64, u64)) -> Step<bool> {
-    let (mut at, mut bits) = (from, Bits::default());
+    let mut at = from;
+    let mut bits = Bits::default();
     while at < to {
         let segment = at / SEGMENT_BLOCKS;
         let end = ((segment + 1) * SEGMENT_BLOCKS).min(to);
@@ -203,7 +211,8 @@ fn find_meta(tx: &mut Tx<'_>, g: &Group, near: u64, last: u64) -> Step<Option<u6
         return Ok(None);
     }
     let types = g.types(tx)?;
-    let (segments, mut bits) = (g.segments(), Bits::default());
+    let segments = g.segments();
+    let mut bits = Bits::default();
     let [near_segment, last_segment] = [near, last].map(|at| if at < g.h.blocks { at / SEGMENT_BLOCKS } else { 0 });
     let all = (0..segments).map(|step| ((last_segment + step) % segments, 0));
     for (n, from) in std::iter::once((near_segment, near / 64 * 64)).chain(all) {
@@ -253,7 +262,8 @@ pub(super) fn meta_in(tx: &mut Tx<'_>, g: &mut Group, near: u64, last: u64) -> S
 
 /// Finds `n` adjacent free metadata blocks. If there are none, turns a free segment into a metadata segment.
 pub(super) fn meta_run_in(tx: &mut Tx<'_>, g: &mut Group, n: u64) -> Step<Option<u64>> {
-    let (types, mut bits) = (g.types(tx)?, Bits::default());
+    let types = g.types(tx)?;
+    let mut bits = Bits::default();
     for segment in (0..g.segments()).filter(|s| ag::segment(&types.0, *s) == SegmentType::Meta) {
         let (from, to) = g.segment_range(segment);
         let mut run = 0;

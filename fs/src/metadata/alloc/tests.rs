@@ -388,7 +388,7 @@ fn fill(kit: &Kit, ag: u64, metas: u64) {
         let mut g = Group::load(tx, ag)?;
         g.init_bitmaps(tx)?;
         let view = search::DataView::new(tx, &g, Scope::All)?;
-        let (rel, len) = search::find_data(tx, &g, &view, 0, u64::MAX)?;
+        let search::FreeRun { start: rel, len } = search::find_data(tx, &g, &view, 0, u64::MAX)?;
         if len > 0 {
             g.allocate_data(tx, rel, len)?;
         } else if g.h.free > metas
@@ -506,7 +506,7 @@ fn space_that_this_host_frees_is_found_again() {
 #[test]
 fn a_group_gets_space_for_its_first_metadata_before_it_is_used() {
     let (kit, watch) = kit_watched(8 << 30, 4);
-    kit.vol.provide_space();
+    kit.vol.enable_provisioning();
     let zeroed = || {
         watch.take();
         kit.vol.run(|tx| Group::load(tx, 3)?.init_bitmaps(tx)).unwrap();
@@ -526,7 +526,7 @@ fn a_full_lun_has_metadata_blocks_in_other_groups() {
     vol.journal.close().unwrap();
     let thin = ThinDisk::new(disk.clone());
     let kit = mount_through(thin.clone(), disk, 0, incarnation + 1);
-    kit.vol.provide_space();
+    kit.vol.enable_provisioning();
     refresh_hints(&kit.vol);
     for ag in [2, 3] {
         kit.vol.run(|tx| Group::load(tx, ag)?.init_bitmaps(tx)).unwrap();

@@ -1,4 +1,4 @@
-//! Finds the free data blocks of a group, so that their space can be given back to the LUN.
+//! Finds the free data blocks of a group, so that their space can be discarded on the LUN.
 
 use super::group::{Group, next_pending_free};
 use super::search::{Bits, DataView};
@@ -16,20 +16,22 @@ type Runs = Vec<(BlockNo, u64)>;
 /// A search ends with the segment in which it has found this many runs. Each is a request, and other hosts may wait for the group.
 const MAX_RUNS_PER_SEARCH: usize = 64;
 
-/// The free runs of at least `least` blocks in these segments of group `ag`, whose content is not needed. Without what this host has prepared for
-/// metadata, and what is kept for it. Also returns the first segment that was not searched.
-pub(crate) fn unused(tx: &mut Tx<'_>, ag: u64, mut segments: Range<u64>, least: u64) -> Step<(Runs, u64)> {
+/// The free runs of at least `min_len` blocks in these segments of group `ag`, whose content is not needed. Excludes the segments that are
+/// zeroed or kept for metadata. Also returns the first segment that was not searched.
+pub(crate) fn unused(tx: &mut Tx<'_>, ag: u64, mut segments: Range<u64>, min_len: u64) -> Step<(Runs, u64)> {
     let g = Group::load(tx, ag)?;
-    let (view, mut bits) = (DataView::new(tx, &g, Scope::All)?, Bits::default());
+    let view = DataView::new(tx, &g, Scope::All)?;
+    let mut bits = Bits::default();
     let is_new = g.h.flags & AG_BITMAP_UNINIT != 0;
-    let (mut runs, mut run) = (Runs::new(), 0..0);
+    let mut runs = Runs::new();
+    let mut run = 0..0;
     for n in segments.start..segments.end.min(g.segments()) {
         if runs.len() >= MAX_RUNS_PER_SEARCH {
             segments.end = n;
             break;
         }
         let (from, to) = g.segment_range(n);
-        // the first segment of a group begins with its bitmaps
+        // The first segment of a group begins with its bitmaps.
         let is_kept = !view.usable(n) || tx.meta.zeroed.contains_key(&(g.start + from)) || is_new && n == 0;
         for at in (from..to).step_by(64).filter(|_| !is_kept) {
             let mut used = if is_new { 0 } else { bits.word(tx, &g, at)? };
@@ -38,7 +40,7 @@ pub(crate) fn unused(tx: &mut Tx<'_>, ag: u64, mut segments: Range<u64>, least: 
             while next < stop {
                 let free = u64::from(used.trailing_zeros()).min(stop - next);
                 if run.end != next {
-                    close(tx, g.start, run, least, &mut runs);
+                    close(tx, g.start, run, min_len, &mut runs);
                     run = next..next;
                 }
                 run.end += free;
@@ -50,7 +52,7 @@ pub(crate) fn unused(tx: &mut Tx<'_>, ag: u64, mut segments: Range<u64>, least: 
             }
         }
     }
-    close(tx, g.start, run, least, &mut runs);
+    close(tx, g.start, run, min_len, &mut runs);
     Ok((runs, segments.end))
 }
 
@@ -75,12 +77,13 @@ pub(crate) fn free_segments(tx: &mut Tx<'_>, ag: u64, blocks: Range<BlockNo>) ->
 }
 
 /// Adds the usable parts of a free run.
-fn close(tx: &Tx<'_>, start: BlockNo, run: Range<u64>, least: u64, runs: &mut Runs) {
-    let (mut at, end) = (start + run.start, start + run.end);
+fn close(tx: &Tx<'_>, start: BlockNo, run: Range<u64>, min_len: u64, runs: &mut Runs) {
+    let mut at = start + run.start;
+    let end = start + run.end;
     while at < end {
         let (from, to) = next_pending_free(tx, at, end).unwrap_or((end, end));
         let stop = from.max(at);
-        if stop - at >= least {
+        if stop - at >= min_len {
             runs.push((at, stop - at));
         }
         at = to.min(end);

@@ -94,7 +94,10 @@ fn insert_hashed(tx: &mut Tx<'_>, dir: Ino, hash: u64, name: &[u8], t: &Target) 
         let Position::Before(at) = records::find(dir, &body[..used], hash, name)? else { return Err(FsError::Exists.into()) };
         if used + record.len() <= BODY_BYTES {
             let used = records::insert(&mut body[..], used, at, &record);
-            inode::update(tx, dir, |i| (i.inline_len, i.count) = (used as u32, i.count + 1))?;
+            inode::update(tx, dir, |i| {
+                i.inline_len = used as u32;
+                i.count += 1;
+            })?;
         } else {
             tree::create_first_leaf(tx, dir)?;
             tree::insert(tx, dir, hash, name, &record)?;
@@ -139,7 +142,10 @@ fn remove_hashed(tx: &mut Tx<'_>, dir: Ino, hash: u64, name: &[u8]) -> Step<Targ
         let body = inode::body_mut(tx, dir)?;
         let Position::At(at, t) = records::find(dir, &body[..used], hash, name)? else { return Err(FsError::NotFound.into()) };
         let used = records::remove(&mut body[..], used, at);
-        inode::update(tx, dir, |i| (i.inline_len, i.count) = (used as u32, i.count.saturating_sub(1)))?;
+        inode::update(tx, dir, |i| {
+            i.inline_len = used as u32;
+            i.count = i.count.saturating_sub(1);
+        })?;
         t
     };
     update_times(tx, dir, |i| {
@@ -149,8 +155,8 @@ fn remove_hashed(tx: &mut Tx<'_>, dir: Ino, hash: u64, name: &[u8]) -> Step<Targ
     Ok(target)
 }
 
-/// Lists entries with a hash above `after`, in the order of their hashes. Returns at least `max` entries if there are
-/// so many, and always all entries with the same hash.
+/// Lists entries with a hash above `after`, in the order of their hashes. Returns at least `max` entries if there are that many, and always
+/// all entries with the same hash.
 pub fn list(tx: &mut Tx<'_>, dir: Ino, after: u64, max: usize) -> Step<Vec<Listed>> {
     let i = directory(tx, dir)?;
     let mut out = Vec::new();
@@ -197,7 +203,10 @@ pub fn clear(tx: &mut Tx<'_>, dir: Ino, leaves: usize) -> Step<bool> {
         return Ok(false);
     }
     tree::make_inline(tx, dir, &[], 0)?;
-    inode::update(tx, dir, |i| (i.entries, i.size) = (0, 0))?;
+    inode::update(tx, dir, |i| {
+        i.entries = 0;
+        i.size = 0;
+    })?;
     Ok(true)
 }
 

@@ -77,7 +77,8 @@ pub(crate) fn set_target(area: &mut [u8], at: usize, t: &Target) {
 /// Finds the record boundary nearest to the middle that does not separate equal hashes. Returns its byte, and the hash
 /// of the next record. `None` if all hashes are equal.
 pub(crate) fn split_point(block: u64, used: &[u8]) -> Result<Option<(usize, u64)>, CheckError> {
-    let (mut best, mut last): (Option<(usize, u64)>, _) = (None, None);
+    let mut best: Option<(usize, u64)> = None;
+    let mut last = None;
     let middle = used.len() / 2;
     for e in entries(block, used) {
         let e = e?;

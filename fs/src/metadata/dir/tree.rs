@@ -22,9 +22,9 @@ const LEAF_BYTES: usize = BLOCK_BYTES - ENTRIES_AT;
 /// Number of leaves that are read together.
 const LEAVES_AHEAD: usize = 12;
 /// A leaf with fewer used bytes is merged with a neighbour, if possible.
-const SPARSE: usize = LEAF_BYTES / 4;
+const MIN_LEAF_BYTES: usize = LEAF_BYTES / 4;
 /// Maximum number of used bytes after a merge.
-const JOINED: usize = LEAF_BYTES * 3 / 4;
+const MAX_MERGED_BYTES: usize = LEAF_BYTES * 3 / 4;
 
 /// A node on the path from the root to a leaf.
 pub(super) struct Node {
@@ -133,8 +133,8 @@ fn free_block(tx: &mut Tx<'_>, dir: Ino, block: BlockNo) -> Step<()> {
     inode::count_blocks(tx, dir, -1)
 }
 
-/// Leaves near child `idx` of node `at` that are not in the cache. The next names are probably in other leaves, because the hash decides. So a
-/// host that has just got the lock of a large directory would wait for the LUN in every operation.
+/// Leaves near child `idx` of node `at` that are not in the cache. The next names are probably in other leaves, because the hash decides.
+/// So a host that has just acquired the lock of a large directory would wait for the LUN in every operation.
 fn missing_leaves(tx: &mut Tx<'_>, dir: Ino, at: Option<BlockNo>, idx: usize) -> Step<Vec<Fetch>> {
     let entries = view(tx, dir, at, 1)?;
     let from = idx.saturating_sub(LEAVES_AHEAD / 2).min(entries.len().saturating_sub(LEAVES_AHEAD));
@@ -144,7 +144,9 @@ fn missing_leaves(tx: &mut Tx<'_>, dir: Ino, at: Option<BlockNo>, idx: usize) ->
 
 /// Finds the leaf that contains `hash`, or would contain it.
 pub(super) fn descend(tx: &mut Tx<'_>, dir: Ino, i: &Inode, hash: u64) -> Step<Path> {
-    let (mut nodes, mut upper, mut at) = (Vec::new(), None, None);
+    let mut nodes = Vec::new();
+    let mut upper = None;
+    let mut at = None;
     let mut level = u16::from(i.depth);
     loop {
         let entries = view(tx, dir, at, level)?;
@@ -169,14 +171,21 @@ pub(super) fn create_first_leaf(tx: &mut Tx<'_>, dir: Ino) -> Step<()> {
     let bytes = inode::body(tx, dir)?[..i.inline_len as usize].to_vec();
     let block = new_block(tx, dir, 0)?;
     set_leaf(tx, dir, block, &bytes)?;
-    inode::update(tx, dir, |i| (i.layout, i.depth, i.inline_len) = (Layout::DirTree as u8, 1, 0))?;
+    inode::update(tx, dir, |i| {
+        i.layout = Layout::DirTree as u8;
+        i.depth = 1;
+        i.inline_len = 0;
+    })?;
     store(tx, dir, None, 1, &[Entry { key: 0, child: block }])
 }
 
 /// Replaces the content of the body with these records, and makes the directory inline.
 pub(super) fn make_inline(tx: &mut Tx<'_>, dir: Ino, used: &[u8], count: u16) -> Step<()> {
     inode::update(tx, dir, |i| {
-        (i.layout, i.depth, i.count, i.inline_len) = (Layout::DirInline as u8, 0, count, used.len() as u32);
+        i.layout = Layout::DirInline as u8;
+        i.depth = 0;
+        i.count = count;
+        i.inline_len = used.len() as u32;
     })?;
     let body = inode::body_mut(tx, dir)?;
     body[..used.len()].copy_from_slice(used);
@@ -253,7 +262,7 @@ pub(super) fn remove(tx: &mut Tx<'_>, dir: Ino, hash: u64, name: &[u8]) -> Step<
     count_leaf(tx, dir, path.leaf, used, -1)?;
     if used == 0 {
         free_leaf(tx, dir, &path)?;
-    } else if used < SPARSE {
+    } else if used < MIN_LEAF_BYTES {
         join(tx, dir, &path)?;
     }
     collapse(tx, dir)?;
@@ -303,7 +312,7 @@ fn join(tx: &mut Tx<'_>, dir: Ino, path: &Path) -> Step<()> {
     for (left, right, right_idx) in pairs.into_iter().flatten() {
         let mut bytes = leaf(tx, dir, left)?.to_vec();
         bytes.extend_from_slice(leaf(tx, dir, right)?);
-        if bytes.len() <= JOINED {
+        if bytes.len() <= MAX_MERGED_BYTES {
             set_leaf(tx, dir, left, &bytes)?;
             free_block(tx, dir, right)?;
             return remove_child(tx, dir, &path.nodes, right_idx);

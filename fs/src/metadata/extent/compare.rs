@@ -1,7 +1,7 @@
-//! Finds the blocks in which two versions of a disk differ.
+//! Finds the blocks in which two versions of an image differ.
 //!
 //! Invariant: versions share a block only while none of them may change it. So the same address means the same content, of data and of tree
-//! nodes. A shared node is skipped with all below it: the time depends on what has changed.
+//! nodes. A shared node is skipped with its whole subtree, so the cost is proportional to what has changed.
 
 use super::tree;
 use crate::error::{FsError, Step};
@@ -10,10 +10,10 @@ use crate::metadata::transaction::Tx;
 use luna_format::inode::{Extent, Inode, Layout};
 use luna_format::{BLOCK_U64, BlockNo, Ino};
 
-/// Leaves that one call of [`same_until`] reads.
-const MANY_LEAVES: usize = 16;
+/// The maximum number of leaves that one call of [`same_until`] reads.
+const MAX_LEAVES_PER_CALL: usize = 16;
 
-/// Blocks of a file that have another content than in an older version.
+/// A range of blocks whose content differs from that of an older version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Change {
     /// First logical block.
@@ -27,7 +27,8 @@ pub struct Change {
 /// Compares `new` with `old` from block `pos` on, in one leaf of each tree. Returns the changes, and the block from which the next call
 /// continues, or `None` at the end.
 pub fn compare(tx: &mut Tx<'_>, old: Ino, new: Ino, pos: u64) -> Step<(Vec<Change>, Option<u64>)> {
-    let (i, j) = (inode::get(tx, old)?, inode::get(tx, new)?);
+    let i = inode::get(tx, old)?;
+    let j = inode::get(tx, new)?;
     if i.family(old) != j.family(new) {
         return Err(FsError::Invalid("not snapshots or clones of the same image").into());
     }
@@ -40,7 +41,8 @@ pub fn compare(tx: &mut Tx<'_>, old: Ino, new: Ino, pos: u64) -> Step<(Vec<Chang
     // Past the end of the old file there are zeroes, whatever its blocks contain. So they do not count, not even if they are shared.
     let valid = if i.size < j.size { i.size / BLOCK_U64 } else { u64::MAX };
     let and_next = |at: u64| Some(at).filter(|at| *at < end);
-    let (mut before, mut stop) = (Vec::new(), end);
+    let mut before = Vec::new();
+    let mut stop = end;
     if pos < valid {
         if let Some(next) = tree::end_of_shared_node(tx, [old, new], pos)? {
             return Ok((Vec::new(), and_next(next.min(valid))));
@@ -49,8 +51,9 @@ pub fn compare(tx: &mut Tx<'_>, old: Ino, new: Ino, pos: u64) -> Step<(Vec<Chang
     }
     let (now, next) = extents_from(tx, new, &j, pos)?;
     if pos == valid && !i.size.is_multiple_of(BLOCK_U64) {
-        // the old file ends in this block
-        let has_data = data_at(&now, pos).0.is_some();
+        // The old file ends in this block.
+        let (address, _) = data_at(&now, pos);
+        let has_data = address.is_some();
         return Ok((vec![Change { start: pos, len: 1, has_data }], and_next(pos + 1)));
     }
     let stop = stop.min(next).min(end).min(if pos < valid { valid } else { end });
@@ -60,9 +63,10 @@ pub fn compare(tx: &mut Tx<'_>, old: Ino, new: Ino, pos: u64) -> Step<(Vec<Chang
 /// Returns how far two files have the same data from block `pos` on, at most up to `end`. `None`: they differ before. Reads a limited number of
 /// leaves, so the answer can be a smaller block.
 pub fn same_until(tx: &mut Tx<'_>, files: [Ino; 2], pos: u64, end: u64) -> Step<Option<u64>> {
-    let (i, j) = (inode::get(tx, files[0])?, inode::get(tx, files[1])?);
+    let i = inode::get(tx, files[0])?;
+    let j = inode::get(tx, files[1])?;
     let mut at = pos;
-    for _ in 0..MANY_LEAVES {
+    for _ in 0..MAX_LEAVES_PER_CALL {
         if at >= end {
             break;
         }
@@ -70,7 +74,8 @@ pub fn same_until(tx: &mut Tx<'_>, files: [Ino; 2], pos: u64, end: u64) -> Step<
             at = next.min(end);
             continue;
         }
-        let ((one, stop), (other, next)) = (extents_from(tx, files[0], &i, at)?, extents_from(tx, files[1], &j, at)?);
+        let (one, stop) = extents_from(tx, files[0], &i, at)?;
+        let (other, next) = extents_from(tx, files[1], &j, at)?;
         let stop = stop.min(next).min(end);
         if !differences(&one, &other, (at, stop)).is_empty() {
             return Ok(None);
@@ -83,17 +88,20 @@ pub fn same_until(tx: &mut Tx<'_>, files: [Ino; 2], pos: u64, end: u64) -> Step<
 /// The extents in the leaf for block `pos`, and the end of the leaf.
 fn extents_from(tx: &mut Tx<'_>, ino: Ino, i: &Inode, pos: u64) -> Step<(Vec<Extent>, u64)> {
     if i.layout == Layout::Inline as u8 {
-        // the data is in the block of the inode
+        // The data is inline, in the inode block.
         return Ok((vec![Extent { logical: 0, physical: ino, len: 1, flags: 0 }], u64::MAX));
     }
     tree::with_leaf(tx, ino, pos, |list, _, next| (list.to_vec(), next.unwrap_or(u64::MAX)))
 }
 
 fn differences(before: &[Extent], now: &[Extent], (start, stop): (u64, u64)) -> Vec<Change> {
-    let (mut changes, mut at) = (Vec::<Change>::new(), start);
+    let mut changes = Vec::<Change>::new();
+    let mut at = start;
     while at < stop {
-        let ((old, old_end), (new, new_end)) = (data_at(before, at), data_at(now, at));
-        let (end, has_data) = (old_end.min(new_end).min(stop), new.is_some());
+        let (old, old_end) = data_at(before, at);
+        let (new, new_end) = data_at(now, at);
+        let end = old_end.min(new_end).min(stop);
+        let has_data = new.is_some();
         match changes.last_mut() {
             _ if old == new => {}
             Some(last) if last.start + last.len == at && last.has_data == has_data => last.len = end - last.start,

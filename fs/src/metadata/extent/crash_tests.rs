@@ -27,7 +27,7 @@ fn after_power_cut(base: &MemoryDisk, log: &[Event], at: usize, rng: &mut fastra
     RecordingDisk::replay(&log[..flushed], &*disk).expect("replay");
     for (n, event) in log[flushed..=at.min(log.len() - 1)].iter().enumerate() {
         let answered = flushed + n < at;
-        let forced = matches!(event, Event::Write { durability: Durability::Forced, .. });
+        let forced = matches!(event, Event::Write { durability: Durability::Fua, .. });
         if answered && (forced || rng.u8(0..3) > 0) {
             RecordingDisk::replay(std::slice::from_ref(event), &*disk).expect("replay");
         } else if let Event::Write { offset, data, .. } = event

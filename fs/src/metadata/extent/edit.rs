@@ -10,7 +10,8 @@ pub(super) const MAX_LEN: u64 = (1 << 31) - 1;
 
 /// Returns the part of `e` in `[from, to)`. The two must overlap.
 pub(super) fn part(e: &Extent, from: u64, to: u64) -> Extent {
-    let (from, to) = (from.max(e.logical), to.min(e.end()));
+    let from = from.max(e.logical);
+    let to = to.min(e.end());
     Extent { logical: from, physical: e.physical + (from - e.logical), len: (to - from) as u32, flags: e.flags }
 }
 
@@ -43,11 +44,10 @@ pub(super) fn insert(list: &mut Vec<Extent>, e: Extent) -> bool {
     free
 }
 
-/// Removes what is mapped in `[from, to)`, at most `most` chunks, lowest first. Returns the chunks, and the end of the
-/// range that is now a hole.
-pub(super) fn cut(list: &mut Vec<Extent>, from: u64, to: u64, most: usize) -> (Vec<Extent>, u64) {
+/// Removes at most `max_count` extents from `[from, to)`, lowest first. Returns them, and the end of the range that is now a hole.
+pub(super) fn cut(list: &mut Vec<Extent>, from: u64, to: u64, max_count: usize) -> (Vec<Extent>, u64) {
     let first = list.partition_point(|x| x.end() <= from);
-    let last = list.partition_point(|x| x.logical < to).min(first.saturating_add(most)).max(first);
+    let last = list.partition_point(|x| x.logical < to).min(first.saturating_add(max_count)).max(first);
     if first == last {
         return (Vec::new(), to);
     }
@@ -59,14 +59,14 @@ pub(super) fn cut(list: &mut Vec<Extent>, from: u64, to: u64, most: usize) -> (V
     (taken, stop)
 }
 
-/// Marks the blocks in `[from, to)` as written, or as never written. Only those of extents for which `is_meant` is true. Returns what it has changed.
-pub(super) fn mark(list: &mut Vec<Extent>, (from, to): (u64, u64), written: bool, is_meant: impl Fn(&Extent) -> bool) -> Vec<Extent> {
+/// Marks the blocks in `[from, to)` as written or unwritten, in the extents for which `is_selected` is true. Returns the changed parts.
+pub(super) fn mark(list: &mut Vec<Extent>, (from, to): (u64, u64), written: bool, is_selected: impl Fn(&Extent) -> bool) -> Vec<Extent> {
     let first = list.partition_point(|x| x.end() <= from);
     let last = list.partition_point(|x| x.logical < to).max(first);
     let mut changed = Vec::new();
     let mut new = Vec::with_capacity(last - first + 2);
     for e in &list[first..last] {
-        if e.unwritten() != written || !is_meant(e) {
+        if e.unwritten() != written || !is_selected(e) {
             new.push(*e);
             continue;
         }
@@ -145,9 +145,9 @@ mod tests {
                         }
                     }
                     1 => {
-                        let most = rng.usize(1..4);
-                        let (taken, stop) = cut(&mut list, from, from + len, most);
-                        assert!(taken.len() <= most && stop > from, "seed {seed}");
+                        let max_count = rng.usize(1..4);
+                        let (taken, stop) = cut(&mut list, from, from + len, max_count);
+                        assert!(taken.len() <= max_count && stop > from, "seed {seed}");
                         for (l, p) in model(&taken) {
                             assert_eq!(expected.remove(&l), Some(p), "seed {seed}");
                         }

@@ -22,8 +22,10 @@ mod tests;
 mod tree;
 
 pub use compare::{Change, compare, same_until};
-pub(crate) use staging::{RELOCATION, SPARE, adopt_spare, allocate_fitted, allocate_spare, blank_inherited, move_data, stage_all};
-pub use staging::{adopt, places, stage};
+pub(crate) use staging::{
+    RELOCATION, SPARE, adopt_spare, allocate_fitted, allocate_spare, blank_inherited, move_data, prepare_fitted, stage_all,
+};
+pub use staging::{adopt, stage, write_targets};
 
 use crate::error::{FsError, Step, Stop};
 use crate::metadata::transaction::{Effect, MAX_CHANGED_BLOCKS, Tx};
@@ -37,13 +39,13 @@ use std::ops::Range;
 
 /// Maximum number of holes that one call of [`allocate`] fills.
 const MAX_HOLES_PER_CALL: usize = 64;
-/// Runs that are read at a time.
-const MANY_RUNS: usize = 64;
+/// The number of runs that are mapped in one batch.
+const RUNS_PER_BATCH: usize = 64;
 /// One call of [`allocate`] examines about this many blocks of a file that is part of a snapshot or clone.
-const MANY_BLOCKS: u64 = 1 << 18;
+const MAX_BLOCKS_PER_CALL: u64 = 1 << 18;
 /// If at most this many unmapped blocks are between a new extent and its neighbour, the same number of blocks stays
 /// free between them on the volume. When the hole is filled later, the file is still contiguous.
-const KEEP_DISTANCE: u64 = 1 << 14;
+const MAX_PRESERVED_GAP_BLOCKS: u64 = 1 << 14;
 
 /// State of a run of logical blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,9 +56,9 @@ pub enum RunKind {
     Written(BlockNo),
     /// Allocated but never written; reads as zeroes. The run starts at this block of the volume.
     Unwritten(BlockNo),
-    /// Contains data that belongs to another version of the disk. A write needs a new place.
+    /// Contains data that belongs to another version of the image. A write requires copy-on-write.
     Inherited(BlockNo),
-    /// The new place for a write to inherited data. Only in the result of [`places`].
+    /// The staged destination of a copy-on-write. Occurs only in the result of [`write_targets`].
     Staged(BlockNo),
     /// The new location of a copy-on-write, in the spare extent of the file. Never part of a mapping.
     Spare {
@@ -77,7 +79,7 @@ impl RunKind {
     }
 
     /// Where a write of whole blocks goes, if it needs no allocation.
-    pub(crate) fn place(self) -> Option<BlockNo> {
+    pub(crate) fn write_target(self) -> Option<BlockNo> {
         match self {
             Self::Written(at) | Self::Unwritten(at) | Self::Staged(at) | Self::Spare { at, .. } => Some(at),
             Self::Hole | Self::Inherited(_) => None,
@@ -114,8 +116,8 @@ pub(crate) fn check_block(b: &Block, kind: Kind, sb: &Superblock) -> Result<(), 
         }
         Kind::ExtentNode => {
             let Some(h) = b.view::<NodeHeader>(HEADER_BYTES) else { return bad(("tree node", 0)) };
-            let most = if h.level == 0 { LEAF_EXTENTS } else { NODE_ENTRIES };
-            (h.level == 0, ENTRIES_AT, usize::from(h.count).min(most + 1))
+            let max_count = if h.level == 0 { LEAF_EXTENTS } else { NODE_ENTRIES };
+            (h.level == 0, ENTRIES_AT, usize::from(h.count).min(max_count + 1))
         }
         _ => return Ok(()),
     };
@@ -210,7 +212,7 @@ pub(crate) fn walk(tx: &mut Tx<'_>, ino: Ino, blocks: Range<u64>, is_scan: bool,
 pub fn map(tx: &mut Tx<'_>, ino: Ino, start: u64, len: u64, max_runs: usize) -> Step<Vec<Run>> {
     let writable_from = Version::of(ino, &inode::get(tx, ino)?).writable_from();
     let mut runs = Vec::new();
-    walk(tx, ino, start..start.saturating_add(len), max_runs > MANY_RUNS, |run| {
+    walk(tx, ino, start..start.saturating_add(len), max_runs > RUNS_PER_BATCH, |run| {
         push(&mut runs, run.seen_by(writable_from));
         // Read one run more than requested: the last one may continue in the next leaf.
         runs.len() <= max_runs
@@ -222,7 +224,7 @@ pub fn map(tx: &mut Tx<'_>, ino: Ino, start: u64, len: u64, max_runs: usize) -> 
 /// Adds a run. Merges it with the last one if possible.
 pub(crate) fn push(runs: &mut Vec<Run>, r: Run) {
     if let Some(last) = runs.last_mut() {
-        let goes_on = match (last.kind, r.kind) {
+        let is_contiguous = match (last.kind, r.kind) {
             (RunKind::Hole, RunKind::Hole) => true,
             (RunKind::Written(a), RunKind::Written(b))
             | (RunKind::Unwritten(a), RunKind::Unwritten(b))
@@ -230,7 +232,7 @@ pub(crate) fn push(runs: &mut Vec<Run>, r: Run) {
             | (RunKind::Staged(a), RunKind::Staged(b)) => a + last.len == b,
             _ => false,
         };
-        if goes_on {
+        if is_contiguous {
             last.len += r.len;
             return;
         }
@@ -286,10 +288,11 @@ pub fn convert(tx: &mut Tx<'_>, ino: Ino, start: u64, len: u64) -> Step<()> {
     Ok(())
 }
 
-/// Makes the blocks in `[start, end)` read as zeroes that the version may change, and keeps them. Inherited data stays. `budget` and the result are those
-/// of [`punch`].
+/// Marks the blocks in `[start, end)` that the version may change as unwritten, so that they stay allocated but read as zeroes. Inherited
+/// data is left alone. `budget` and the result are those of [`punch`].
 pub fn blank(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64, budget: usize) -> Step<Option<u64>> {
-    let (mut pos, mut left) = (start, budget.max(1));
+    let mut pos = start;
+    let mut left = budget.max(1);
     while pos < end {
         let mut leaf = tree::load(tx, ino, pos)?;
         let stop = end.min(leaf.next.unwrap_or(u64::MAX));
@@ -310,7 +313,7 @@ pub fn blank(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64, budget: usize) -> 
 
 /// Frees the first written run in `[start, end)`, about `budget` extents. For the result, see [`punch`].
 pub(crate) fn punch_written(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64, budget: usize) -> Step<Option<u64>> {
-    let runs = map(tx, ino, start, end - start, MANY_RUNS)?;
+    let runs = map(tx, ino, start, end - start, RUNS_PER_BATCH)?;
     let next = match runs.iter().find(|r| r.kind.data().is_some()) {
         Some(r) => punch(tx, ino, r.logical, r.logical + r.len, budget)?.unwrap_or(r.logical + r.len),
         None => runs.last().map_or(end, |r| r.logical + r.len),
@@ -337,7 +340,8 @@ pub(crate) fn punch_unused(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64, budg
 
 /// Like [`punch`], with `each` instead of freeing the blocks.
 fn unmap(tx: &mut Tx<'_>, ino: Ino, (start, end): (u64, u64), budget: usize, each: &mut OnExtent<'_>) -> Step<Option<u64>> {
-    let (mut pos, mut left) = (start, budget.max(1));
+    let mut pos = start;
+    let mut left = budget.max(1);
     while pos < end {
         let mut leaf = tree::load(tx, ino, pos)?;
         let stop = end.min(leaf.next.unwrap_or(u64::MAX));
@@ -363,11 +367,12 @@ fn take_from_leaf(
     tx: &mut Tx<'_>,
     leaf: &mut tree::Leaf,
     (from, to): (u64, u64),
-    most: usize,
+    max_count: usize,
     each: &mut OnExtent<'_>,
 ) -> Step<(Vec<Extent>, u64)> {
-    let (mut taken, mut pos) = (Vec::new(), from);
-    while pos < to && taken.len() < most {
+    let mut taken = Vec::new();
+    let mut pos = from;
+    while pos < to && taken.len() < max_count {
         let (chunk, stop) = edit::cut(&mut leaf.extents, pos, to, 1);
         for e in &chunk {
             each(tx, leaf.version, e)?;
@@ -425,22 +430,24 @@ fn extent_before(tx: &mut Tx<'_>, ino: Ino, logical: u64) -> Step<Option<Extent>
     Ok(None)
 }
 
-/// Best address for the blocks of a hole: behind the previous extent, or before the next one.
+/// Best address for the blocks of a hole: after the previous extent, or before the next one.
 fn goal_for(sb: &Superblock, gap: &Gap) -> Option<BlockNo> {
     if let Some(e) = gap.before {
         let distance = gap.start - e.end();
         let behind = e.physical + u64::from(e.len);
         let apart = behind.saturating_add(distance);
-        let keep = distance <= KEEP_DISTANCE && sb.ag_of(apart).is_some() && sb.ag_of(apart) == sb.ag_of(e.physical);
+        let keep = distance <= MAX_PRESERVED_GAP_BLOCKS && sb.ag_of(apart).is_some() && sb.ag_of(apart) == sb.ag_of(e.physical);
         return Some(if keep { apart } else { behind }).filter(|b| sb.ag_of(*b).is_some());
     }
     let e = gap.after?;
     let distance = e.logical - gap.start;
-    e.physical.checked_sub(distance).filter(|b| distance <= KEEP_DISTANCE && sb.ag_of(*b).is_some() && sb.ag_of(*b) == sb.ag_of(e.physical))
+    e.physical
+        .checked_sub(distance)
+        .filter(|b| distance <= MAX_PRESERVED_GAP_BLOCKS && sb.ag_of(*b).is_some() && sb.ag_of(*b) == sb.ag_of(e.physical))
 }
 
-/// Allocates unwritten blocks for the holes in `[start, start + len)`, behind the previous extent if possible.
-/// `want_total`: number of blocks that the file will probably need; used to place its first run.
+/// Allocates unwritten blocks for the holes in `[start, start + len)`, after the previous extent if possible. `want_total`: number of
+/// blocks that the file will probably need; used to place its first run.
 ///
 /// Returns the end of the range that is allocated now. If it is before `start + len`, call again from there, in a new
 /// transaction.
@@ -455,15 +462,18 @@ pub(crate) enum Placement {
     Contiguous { want_total: u64 },
     /// In the first gap between other data that holds them all.
     FirstFit,
-    /// In gaps of any length, for blocks that are used one by one.
-    AnyGap,
+    /// Like that, for each of several writes of `len` blocks.
+    ForWrites { len: u64 },
+    /// The same for writes that may never come. It allocates nothing rather than wait for a lock or for space.
+    Ahead { len: u64 },
 }
 
 /// Like [`allocate`], with any placement.
 pub(crate) fn allocate_with(tx: &mut Tx<'_>, ino: Ino, start: u64, len: u64, placement: Placement) -> Step<u64> {
     let Some(end) = start.checked_add(len) else { return Err(FsError::TooBig.into()) };
     let end = drop_inherited_zeroes(tx, ino, start, end)?;
-    let (mut pos, mut filled) = (start, 0);
+    let mut pos = start;
+    let mut filled = 0;
     while pos < end {
         let mut gap = match find_gap(tx, ino, pos, end)? {
             Ok(gap) => gap,
@@ -486,12 +496,14 @@ pub(crate) fn allocate_with(tx: &mut Tx<'_>, ino: Ino, start: u64, len: u64, pla
                 alloc::data_with_room(tx, goal, want, 1, room)
             }
             Placement::FirstFit => alloc::first_fit(tx, want, want),
-            Placement::AnyGap => alloc::first_fit(tx, want, 1),
+            Placement::ForWrites { len } | Placement::Ahead { len } => alloc::first_fit(tx, want, len),
         };
         let (physical, n) = match allocated {
             // Keep what was allocated, and let the next call handle the reason to stop. So a large file can fill one
             // group after the other.
-            Err(Stop::Error(FsError::NoSpace) | Stop::Lock(..) | Stop::Block(_) | Stop::Full | Stop::Journal) if filled > 0 => {
+            Err(Stop::Error(FsError::NoSpace) | Stop::Lock(..) | Stop::Block(_) | Stop::Full | Stop::Journal)
+                if filled > 0 || matches!(placement, Placement::Ahead { .. }) =>
+            {
                 return Ok(gap.start);
             }
             other => other?,
@@ -503,7 +515,7 @@ pub(crate) fn allocate_with(tx: &mut Tx<'_>, ino: Ino, start: u64, len: u64, pla
     Ok(end)
 }
 
-/// Searches one leaf, from block `from` on, for something inherited. Returns the extent, or the block from which the next call continues
+/// Searches one leaf, from block `from` on, for an inherited extent. Returns the extent, or the block from which the next call continues
 /// (`u64::MAX`: there is nothing more).
 pub fn find_inherited(tx: &mut Tx<'_>, ino: Ino, from: u64) -> Step<Result<Extent, u64>> {
     let i = inode::get(tx, ino)?;
@@ -517,7 +529,7 @@ pub fn find_inherited(tx: &mut Tx<'_>, ino: Ino, from: u64) -> Step<Result<Exten
     })
 }
 
-/// Makes holes of inherited blocks that were never written: they read as zeroes too, and a hole can be filled. Returns how far it came.
+/// Punches out inherited unwritten extents: a hole reads as zeroes too, and can be allocated. Returns the end of the processed range.
 pub(crate) fn drop_inherited_zeroes(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Step<u64> {
     let v = Version::of(ino, &inode::get(tx, ino)?);
     let mut pos = start;
@@ -529,8 +541,8 @@ pub(crate) fn drop_inherited_zeroes(tx: &mut Tx<'_>, ino: Ino, start: u64, end: 
         match found {
             Some(_) if tx.changed() >= MAX_CHANGED_BLOCKS => return Ok(pos),
             Some(e) => _ = punch(tx, ino, e.logical, e.end(), 1)?,
-            // the rest is for the next call: a transaction must not read thousands of leaves
-            None if next - start >= MANY_BLOCKS => return Ok(next.min(end)),
+            // Leave the rest to the next call, because a transaction must not read thousands of leaves.
+            None if next - start >= MAX_BLOCKS_PER_CALL => return Ok(next.min(end)),
             None => pos = next,
         }
     }
@@ -539,17 +551,18 @@ pub(crate) fn drop_inherited_zeroes(tx: &mut Tx<'_>, ino: Ino, start: u64, end: 
 
 /// All runs of `start..end`.
 pub fn map_all(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Step<Vec<Run>> {
-    let (mut pos, mut all) = (start, Vec::new());
+    let mut pos = start;
+    let mut all = Vec::new();
     while pos < end {
-        let runs = map(tx, ino, pos, end - pos, MANY_RUNS)?;
+        let runs = map(tx, ino, pos, end - pos, RUNS_PER_BATCH)?;
         pos = runs.last().map_or(end, |r| r.logical + r.len);
         all.extend(runs);
     }
     Ok(all)
 }
 
-/// Frees what a version owns that is being deleted, about `budget` extents per call. Returns whether all is done. Inherited nodes are not read
-/// further: all below them is inherited too.
+/// Frees the blocks that a deleted version owns, about `budget` extents per call. Returns whether it has finished. An inherited node is
+/// skipped, because its whole subtree is inherited too.
 pub fn discard(tx: &mut Tx<'_>, ino: Ino, budget: usize) -> Step<bool> {
     let mut left = budget.max(1);
     while matches!(Layout::from_u8(inode::get(tx, ino)?.layout), Some(Layout::Extents | Layout::ExtentTree)) {
@@ -577,7 +590,7 @@ pub fn leaf_around(tx: &mut Tx<'_>, ino: Ino, logical: u64) -> Step<(u64, u64)> 
     tree::with_leaf(tx, ino, logical, |_, low, next| (low, next.unwrap_or(MAX_SIZE / BLOCK_U64)))
 }
 
-/// Returns the first logical block behind the last extent; 0 if there is no extent.
+/// Returns the first logical block after the last extent; 0 if there is no extent.
 pub fn end_of_allocation(tx: &mut Tx<'_>, ino: Ino) -> Step<u64> {
     tree::with_leaf(tx, ino, u64::MAX, |list, _, _| list.last().map_or(0, Extent::end))
 }

@@ -9,7 +9,7 @@
 //!
 //! Every release frees all three before a snapshot and after the last close. Only files with a `family` may have them.
 
-use super::{MANY_RUNS, Placement, Run, RunKind, allocate, allocate_with, edit, map, map_all, push, report, tree, unmap, walk};
+use super::{Placement, RUNS_PER_BATCH, Run, RunKind, allocate, allocate_with, edit, map, map_all, push, report, tree, unmap, walk};
 use crate::error::{FsError, Step};
 use crate::metadata::inode;
 use crate::metadata::rule::Rule;
@@ -20,14 +20,15 @@ use std::ops::Range;
 
 /// The logical block of slot 0 of the spare extent.
 pub(crate) const SPARE: u64 = STAGED + (1 << 47);
-/// The first logical block for the copies of a defragmentation, behind the last slot.
+/// The first logical block for the copies of a defragmentation, after the last slot.
 pub(crate) const RELOCATION: u64 = SPARE + (1 << 33);
 // `luna fsck` of every release accepts extents up to here.
 const _: () = assert!(RELOCATION + (1 << 33) < STAGED + MAX_SIZE / BLOCK_U64);
 
 /// Unmaps `start..end` without freeing its blocks. Returns the extents.
 fn take(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Step<Vec<Extent>> {
-    let (mut from, mut all) = (Some(start), Vec::new());
+    let mut from = Some(start);
+    let mut all = Vec::new();
     while let Some(pos) = from {
         from = unmap(tx, ino, (pos, end), usize::MAX, &mut |_, _, e| {
             all.push(*e);
@@ -37,9 +38,9 @@ fn take(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Step<Vec<Extent>> {
     Ok(all)
 }
 
-/// Where a write of the whole blocks `start..end` goes. A run is a [`RunKind::Hole`] or [`RunKind::Inherited`] if it has no place yet:
-/// [`allocate`] and [`stage`].
-pub fn places(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Step<Vec<Run>> {
+/// Where a write of the whole blocks `start..end` goes. A run is a [`RunKind::Hole`] or [`RunKind::Inherited`] if it has no destination
+/// yet; see [`allocate`] and [`stage`].
+pub fn write_targets(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Step<Vec<Run>> {
     let mut all = Vec::new();
     for run in map_all(tx, ino, start, end)? {
         let RunKind::Inherited(old) = run.kind else {
@@ -48,15 +49,15 @@ pub fn places(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Step<Vec<Run>>
         };
         for new in map_all(tx, ino, STAGED + run.logical, STAGED + run.logical + run.len)? {
             let logical = new.logical - STAGED;
-            let kind = new.kind.place().map_or(RunKind::Inherited(old + (logical - run.logical)), RunKind::Staged);
+            let kind = new.kind.write_target().map_or(RunKind::Inherited(old + (logical - run.logical)), RunKind::Staged);
             push(&mut all, Run { logical, len: new.len, kind });
         }
     }
     Ok(all)
 }
 
-/// Allocates new places for the inherited data in a result of [`places`]. Some may be missing at the end; then call both again, in a new
-/// transaction.
+/// Stages copy-on-write destinations for the inherited runs in a result of [`write_targets`]. If some are still missing afterwards, call
+/// both again in a new transaction.
 pub fn stage(tx: &mut Tx<'_>, ino: Ino, runs: &[Run], is_crowded: bool) -> Step<()> {
     for run in runs.iter().filter(|r| matches!(r.kind, RunKind::Inherited(_))) {
         let placement = if is_crowded { Placement::FirstFit } else { Placement::Contiguous { want_total: run.len } };
@@ -65,8 +66,8 @@ pub fn stage(tx: &mut Tx<'_>, ino: Ino, runs: &[Run], is_crowded: bool) -> Step<
     Ok(())
 }
 
-/// The data of the blocks `start..start + len` is at its new place. It replaces the inherited data there. If another write has done that already,
-/// it has taken the place too.
+/// Completes a copy-on-write: the staged blocks for `start..start + len` hold the data now, and replace the inherited ones. If another
+/// write has done that already, it has also consumed the staged blocks.
 pub fn adopt(tx: &mut Tx<'_>, ino: Ino, start: u64, len: u64) -> Step<()> {
     let new = take(tx, ino, STAGED + start, STAGED + start + len)?;
     for e in &new {
@@ -79,9 +80,9 @@ pub fn adopt(tx: &mut Tx<'_>, ino: Ino, start: u64, len: u64) -> Step<()> {
     Ok(())
 }
 
-/// Allocates new places for all inherited data in `[start, end)`. The data stays as it is. The result is that of [`punch`].
+/// Stages copy-on-write destinations for all inherited data in `[start, end)`. The data stays as it is. The result is that of [`punch`].
 pub(crate) fn stage_all(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Step<Option<u64>> {
-    let runs = map(tx, ino, start, end - start, MANY_RUNS)?;
+    let runs = map(tx, ino, start, end - start, RUNS_PER_BATCH)?;
     for run in runs.iter().filter(|r| matches!(r.kind, RunKind::Inherited(_))) {
         let upto = allocate(tx, ino, STAGED + run.logical, run.len, end - run.logical)? - STAGED;
         if upto < run.logical + run.len || tx.changed() >= MAX_CHANGED_BLOCKS {
@@ -91,22 +92,22 @@ pub(crate) fn stage_all(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64) -> Step
     Ok(runs.last().map(|r| r.logical + r.len).filter(|at| *at < end))
 }
 
-/// Makes the inherited data in `[start, end)` read as zeroes: the places from [`stage_all`] replace it, without data. So this needs no space for data.
-/// `budget` and the result are those of [`punch`].
+/// Makes the inherited data in `[start, end)` read as zeroes: the unwritten blocks from [`stage_all`] replace it, so no data block is
+/// allocated here. `budget` and the result are those of [`punch`].
 pub(crate) fn blank_inherited(tx: &mut Tx<'_>, ino: Ino, start: u64, end: u64, budget: usize) -> Step<Option<u64>> {
     let mut pos = start;
     for _ in 0..budget.max(1) {
         let Some(run) = map(tx, ino, pos, end - pos, 1)?.pop() else { return Ok(None) };
         pos = run.logical + run.len;
         if matches!(run.kind, RunKind::Inherited(_)) {
-            let place = map(tx, ino, STAGED + run.logical, run.len, 1)?.pop().filter(|p| p.kind.place().is_some());
-            let Some(place) = place else {
+            let staged = map(tx, ino, STAGED + run.logical, run.len, 1)?.pop().filter(|p| p.kind.write_target().is_some());
+            let Some(staged) = staged else {
                 return Err(FsError::Damaged { ino, what: "no blocks are allocated for a copy-on-write" }.into());
             };
-            for e in take(tx, ino, place.logical, place.logical + place.len)? {
+            for e in take(tx, ino, staged.logical, staged.logical + staged.len)? {
                 replace(tx, ino, Extent { logical: e.logical - STAGED, ..e })?;
             }
-            pos = run.logical + place.len;
+            pos = run.logical + staged.len;
         }
         if pos >= end || tx.changed() >= MAX_CHANGED_BLOCKS {
             break;
@@ -122,7 +123,8 @@ fn replace(tx: &mut Tx<'_>, ino: Ino, new: Extent) -> Step<()> {
     while pos < new.end() {
         let mut leaf = tree::load(tx, ino, pos)?;
         let stop = new.end().min(leaf.next.unwrap_or(u64::MAX));
-        for old in edit::cut(&mut leaf.extents, pos, stop, usize::MAX).0 {
+        let (replaced, _) = edit::cut(&mut leaf.extents, pos, stop, usize::MAX);
+        for old in replaced {
             leaf.version.drop_data(tx, old.physical, old.len, old.birth())?;
         }
         edit::insert(&mut leaf.extents, edit::part(&new, pos, stop));
@@ -137,8 +139,8 @@ fn replace(tx: &mut Tx<'_>, ino: Ino, new: Extent) -> Step<()> {
 }
 
 /// Allocates the missing ones of these slots of the spare extent, as far as one transaction can, and reports the others again: the cache of
-/// the file may not have them.
-pub(crate) fn allocate_spare(tx: &mut Tx<'_>, ino: Ino, slots: Range<u64>, is_crowded: bool) -> Step<()> {
+/// the file may not have them. With `min_gap_blocks`, they come from gaps between data.
+pub(crate) fn allocate_spare(tx: &mut Tx<'_>, ino: Ino, slots: Range<u64>, min_gap_blocks: Option<u64>) -> Step<()> {
     let len = slots.end - slots.start;
     let mut present = Vec::new();
     walk(tx, ino, SPARE + slots.start..SPARE + slots.end, false, |run| {
@@ -148,7 +150,7 @@ pub(crate) fn allocate_spare(tx: &mut Tx<'_>, ino: Ino, slots: Range<u64>, is_cr
         true
     })?;
     present.iter().for_each(|extent| report(tx, ino, extent));
-    let placement = if is_crowded { Placement::AnyGap } else { Placement::Contiguous { want_total: len } };
+    let placement = min_gap_blocks.map_or(Placement::Contiguous { want_total: len }, |len| Placement::ForWrites { len });
     allocate_with(tx, ino, SPARE + slots.start, len, placement).map(drop)
 }
 
@@ -181,6 +183,11 @@ pub(crate) fn allocate_fitted(tx: &mut Tx<'_>, ino: Ino, runs: &[Run], first_slo
     Ok(Some(fitted))
 }
 
+/// Allocates the missing ones of these slots, as far as one transaction can, for future writes of `len` blocks each.
+pub(crate) fn prepare_fitted(tx: &mut Tx<'_>, ino: Ino, slots: Range<u64>, len: u64) -> Step<()> {
+    allocate_with(tx, ino, SPARE + slots.start, slots.end - slots.start, Placement::Ahead { len }).map(drop)
+}
+
 /// The data of a copy-on-write to `blocks` is in the spare extent, from `slot` and block `at` of the volume on. It replaces what is still
 /// inherited there.
 ///
@@ -207,7 +214,8 @@ pub(crate) fn adopt_spare(tx: &mut Tx<'_>, ino: Ino, blocks: Range<u64>, slot: u
 /// Replaces `old`, adjacent runs without holes, with their copy at block `at` of the volume, which is mapped from logical block `copy` on.
 /// Changes nothing if the file no longer has exactly these runs. Returns whether it has moved them.
 pub(crate) fn move_data(tx: &mut Tx<'_>, ino: Ino, old: &[Run], copy: u64, at: BlockNo) -> Step<bool> {
-    let (Some(first), Some(last)) = (old.first(), old.last()) else { return Ok(false) };
+    let Some(first) = old.first() else { return Ok(false) };
+    let Some(last) = old.last() else { return Ok(false) };
     let end = last.logical + last.len;
     if map_all(tx, ino, first.logical, end)? != old {
         return Ok(false);

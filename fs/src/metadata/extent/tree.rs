@@ -22,7 +22,7 @@ use luna_format::{Block, BlockNo, HEADER_BYTES, Ino};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 /// If a tree has only one leaf with at most this many extents, the extents move back into the inode.
-const COLLAPSE: usize = INLINE_EXTENTS / 2;
+const MAX_EXTENTS_TO_COLLAPSE: usize = INLINE_EXTENTS / 2;
 /// Leaves that a scan reads together with one that is not in the cache.
 const LEAVES_AHEAD: usize = 11;
 
@@ -111,9 +111,11 @@ fn find_child(tx: &mut Tx<'_>, ino: Ino, i: &Inode, logical: u64, level: u8, p: 
 /// the lock of one file, and then that of the other one, again and again.
 pub(super) fn end_of_shared_node(tx: &mut Tx<'_>, files: [Ino; 2], logical: u64) -> Step<Option<u64>> {
     let [a, b] = files;
-    let (i, j) = (inode::get(tx, a)?, inode::get(tx, b)?);
+    let i = inode::get(tx, a)?;
+    let j = inode::get(tx, b)?;
     let start = |ino| LeafPath { path: Vec::new(), block: ino, low: 0, next: None };
-    let (mut p, mut q) = (start(a), start(b));
+    let mut p = start(a);
+    let mut q = start(b);
     for level in (0..i.depth.max(j.depth)).rev() {
         if level < i.depth {
             find_child(tx, a, &i, logical, level, &mut p)?;
@@ -148,7 +150,8 @@ pub(super) fn with_leaf<R>(tx: &mut Tx<'_>, ino: Ino, logical: u64, f: impl FnOn
     Ok(f(list, p.low, p.next))
 }
 
-/// A scan is about to read the leaf for `logical`, and then the next ones. If it is not in the cache, the driver may read some of them at once.
+/// A scan is about to read the leaf for `logical`, and then the next ones. If it is not in the cache, the driver may read some of them
+/// concurrently.
 pub(super) fn expect_scan(tx: &mut Tx<'_>, ino: Ino, logical: u64) -> Step<()> {
     let i = inode::get(tx, ino)?;
     let p = find_leaf(tx, ino, &i, logical)?;
@@ -176,7 +179,7 @@ pub(super) fn load(tx: &mut Tx<'_>, ino: Ino, logical: u64) -> Step<Leaf> {
     Ok(Leaf { version, extents, next: p.next, path: p.path, block: p.block })
 }
 
-/// Birth number of a node.
+/// The birth generation of a node.
 fn birth_of(tx: &mut Tx<'_>, v: Version, block: BlockNo) -> Step<u32> {
     let header = tx.read(v.node(block))?.view::<NodeHeader>(HEADER_BYTES);
     header.map(|h| h.birth).ok_or_else(|| damaged(v.ino, "header of a tree node"))
@@ -186,7 +189,7 @@ fn birth_of(tx: &mut Tx<'_>, v: Version, block: BlockNo) -> Step<u32> {
 fn own_path(tx: &mut Tx<'_>, v: Version, p: &mut LeafPath) -> Step<()> {
     for n in 0..p.path.len() {
         let (parent, at) = p.path[n];
-        let old = p.path.get(n + 1).map_or(p.block, |next| next.0);
+        let old = p.path.get(n + 1).map_or(p.block, |(block, _)| *block);
         let birth = birth_of(tx, v, old)?;
         if v.may_change(birth) || tx.meta.disabled.contains(Rule::CopyInheritedNodes) {
             continue;
@@ -205,7 +208,7 @@ fn own_path(tx: &mut Tx<'_>, v: Version, p: &mut LeafPath) -> Step<()> {
         entry.child = new;
         v.drop_node(tx, old, birth)?;
         match p.path.get_mut(n + 1) {
-            Some(next) => next.0 = new,
+            Some((block, _)) => *block = new,
             None => p.block = new,
         }
     }
@@ -219,7 +222,7 @@ pub(super) fn load_first(tx: &mut Tx<'_>, ino: Ino) -> Step<Option<Leaf>> {
     let version = Version::of(ino, &i);
     let p = find_leaf(tx, ino, &i, 0)?;
     for n in 1..=p.path.len() {
-        let node = p.path.get(n).map_or(p.block, |next| next.0);
+        let node = p.path.get(n).map_or(p.block, |(block, _)| *block);
         if !version.owns(birth_of(tx, version, node)?) {
             remove_entry(tx, version, &p.path[..n])?;
             return Ok(None);
@@ -231,7 +234,8 @@ pub(super) fn load_first(tx: &mut Tx<'_>, ino: Ino) -> Step<Option<Leaf>> {
 
 /// Writes a changed leaf. Splits or frees nodes if necessary.
 pub(super) fn store(tx: &mut Tx<'_>, leaf: Leaf) -> Step<()> {
-    let (list, v) = (&leaf.extents, leaf.version);
+    let list = &leaf.extents;
+    let v = leaf.version;
     let ino = v.ino;
     if leaf.path.is_empty() {
         return if list.len() <= INLINE_EXTENTS { put_inline(tx, ino, list) } else { create_first_leaf(tx, v, list) };
@@ -241,7 +245,7 @@ pub(super) fn store(tx: &mut Tx<'_>, leaf: Leaf) -> Step<()> {
         return remove_entry(tx, v, &leaf.path);
     }
     if list.len() <= LEAF_EXTENTS {
-        if leaf.path.len() == 1 && list.len() <= COLLAPSE && inode::get(tx, ino)?.count == 1 {
+        if leaf.path.len() == 1 && list.len() <= MAX_EXTENTS_TO_COLLAPSE && inode::get(tx, ino)?.count == 1 {
             free_node(tx, v, leaf.block)?;
             return put_inline(tx, ino, list);
         }
@@ -258,14 +262,22 @@ pub(super) fn store(tx: &mut Tx<'_>, leaf: Leaf) -> Step<()> {
 fn put_inline(tx: &mut Tx<'_>, ino: Ino, list: &[Extent]) -> Step<()> {
     write_items(inode::body_mut(tx, ino)?, list).ok_or_else(|| damaged(ino, "too many extents for an inode"))?;
     let layout = if list.is_empty() { Layout::Empty } else { Layout::Extents };
-    inode::update(tx, ino, |i| (i.layout, i.depth, i.count) = (layout as u8, 0, list.len() as u16))
+    inode::update(tx, ino, |i| {
+        i.layout = layout as u8;
+        i.depth = 0;
+        i.count = list.len() as u16;
+    })
 }
 
 fn put_root(tx: &mut Tx<'_>, ino: Ino, depth: u8, entries: &[Entry]) -> Step<()> {
     write_items(inode::body_mut(tx, ino)?, entries).ok_or_else(|| damaged(ino, "too many entries for a root"))?;
     let layout = if entries.is_empty() { Layout::Empty } else { Layout::ExtentTree };
     let depth = if entries.is_empty() { 0 } else { depth };
-    inode::update(tx, ino, |i| (i.layout, i.depth, i.count) = (layout as u8, depth, entries.len() as u16))
+    inode::update(tx, ino, |i| {
+        i.layout = layout as u8;
+        i.depth = depth;
+        i.count = entries.len() as u16;
+    })
 }
 
 /// Creates the tree: the extents no longer fit into the inode.
@@ -369,7 +381,8 @@ fn shrink_root(tx: &mut Tx<'_>, v: Version, mut list: Vec<Entry>, mut level: u16
             break;
         }
         free_node(tx, v, child)?;
-        (list, level) = (entries, level - 1);
+        list = entries;
+        level -= 1;
     }
     Ok((list, level))
 }

@@ -25,12 +25,12 @@ subtest 'a cluster that works' => sub {
 };
 
 subtest 'a lost mark, and a fault in each independent step' => sub {
-    my $faults = 'lvm-filter-pve2 on-evict-pve1 old-plugin-pve1 offers-qcow2 loses-mark thick-copy suspends keeps-snapshots keeps-loop loses-space';
+    my $faults = 'fstab-pve2 lvm-filter-pve1 old-plugin-pve1 offers-qcow2 loses-mark thick-copy suspends keeps-snapshots keeps-loop loses-space';
     my $trial = Trial->new()->run(args => $ALL, faults => $faults);
     is($trial->results(), 'FF..FssF.FF', 'results') or diag($trial->{out}, $trial->{err});
     is($trial->{status}, 1, 'exit status');
     like($trial->{out}, $_, "reported: $_") for (
-        qr/^# pve1: on-evict: .*\nnot ok 1 .*\n# pve1: Plugin .* older storage API\n# pve2: lvm-filter: .* Action: set it\nnot ok 2/m,
+        qr/^# pve1: lvm-filter: .*\nnot ok 1 .*\n# pve1: Plugin .* older storage API\n# pve2: fstab: .* Action: set it\nnot ok 2/m,
         qr/^# pve1 offers the formats 'qcow2 raw'/m,
         qr/^# after the migration to pve2, scsi1 of VM \d+ lacks mark 1 at offset 1048576$/m,
         qr/^# in the full clone of a running VM, \S+ uses 128 MiB/m,
@@ -48,7 +48,7 @@ subtest 'a lost mark, and a fault in each independent step' => sub {
 subtest 'a rollback that stops halfway' => sub {
     my $trial = Trial->new()->run(args => $ALL, faults => 'no-bypass half-rollback no-copies silent-resize');
     is($trial->results(), '......FFFF.', 'results') or diag($trial->{out}, $trial->{err});
-    like($trial->{out}, qr/^# pve2: kernel bypass is not tested, .*: no reservations$/m, 'a file with a reason passes');
+    like($trial->{out}, qr/^# pve2: FUSE bypass is not tested, .*: no reservations$/m, 'a file with a reason passes');
     like($trial->{out}, qr/^# after the refused rollback, scsi0 of VM \d+ lacks mark 3/m, 'the changed disk is named');
     like($trial->{out}, qr/^# guest \d+ is still locked \(rollback\)$/m, 'and the lock');
     unlike($trial->{out}, qr/were left unchanged/, 'the disks are not called unchanged');
@@ -62,13 +62,13 @@ subtest 'a rollback that is refused' => sub {
     like($trial->{out}, qr/^not ok 7 .*\n.*\n#   the disk is in use on pve1\n# The disks were left unchanged\.$/m, 'the reason and the state of the disks');
 };
 
-subtest 'kernel bypass' => sub {
-    my $never = qr/got no kernel bypass on pve\d within 0 s: multipath does not queue I\/O$/m;
+subtest 'FUSE bypass' => sub {
+    my $never = qr/got no FUSE bypass on pve\d within 0 s: multipath does not queue I\/O$/m;
     for my $case (
         { fault => 'never-direct-pve1', results => '..FssssFFs.', says => $never },
         { fault => 'never-direct-pve2', results => '....FssFFs.', says => $never },
-        { fault => 'wrong-mapping', results => '..FssssFFs.', says => qr/^# with kernel bypass on pve1, .*scsi0 of VM \d+ lacks mark 1 /m },
-        { fault => 'direct-loses-writes', results => '..FssssFFs.', says => qr/^# with kernel bypass on pve1, .*scsi0 of VM \d+ lacks mark 2 /m },
+        { fault => 'wrong-mapping', results => '..FssssFFs.', says => qr/^# with FUSE bypass on pve1, .*scsi0 of VM \d+ lacks mark 1 /m },
+        { fault => 'direct-loses-writes', results => '..FssssFFs.', says => qr/^# with FUSE bypass on pve1, .*scsi0 of VM \d+ lacks mark 2 /m },
     ) {
         my $trial = Trial->new()->run(args => 'vms --yes --other pve2', faults => "$case->{fault} no-copies");
         is($trial->results(), $case->{results}, $case->{fault}) or diag($trial->{out}, $trial->{err});

@@ -315,9 +315,18 @@ pub fn fails_without_paths(device: Number) -> bool {
     if let Some(paths) = nvme::paths(&sysfs_dir(device)) {
         return nvme::fails_fast(&paths);
     }
-    let result = DmIoctl::by_number(device).with_flags(DM_STATUS_TABLE_FLAG, 0).call_with(DM_TABLE_STATUS, &[0; 1 << 14]);
-    let text = result.map(|(_, data)| String::from_utf8_lossy(&data).into_owned()).unwrap_or_default();
+    let text = table_status(device, DM_STATUS_TABLE_FLAG);
     text.contains("multipath\0") && !text.contains("queue_if_no_path")
+}
+
+/// Contains what `dmsetup status` prints for a device. Empty if that is not available.
+pub fn target_status(device: Number) -> String {
+    table_status(device, 0)
+}
+
+fn table_status(device: Number, flags: u32) -> String {
+    let result = DmIoctl::by_number(device).with_flags(flags, 0).call_with(DM_TABLE_STATUS, &[0; 1 << 14]);
+    result.map(|(_, data)| String::from_utf8_lossy(&data).into_owned()).unwrap_or_default()
 }
 
 #[cfg(test)]

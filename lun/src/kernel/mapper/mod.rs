@@ -18,6 +18,6 @@ pub mod stale;
 mod table;
 pub mod view;
 
-pub use device::{Counters, Device, MappedDevice, Status, UUID_PREFIX, fails_without_paths, property};
+pub use device::{Counters, Device, MappedDevice, Status, UUID_PREFIX, fails_without_paths, property, target_status};
 pub use error::MapperError;
 pub use table::{Number, STRIPE_UNIT_SECTORS, Segment, Stripe, Table, split_number};

@@ -73,7 +73,7 @@ pub(crate) fn attach(mount: &Arc<MountState>, ino: Ino, path: &str, options: Att
     let warning = if image_bytes < disk.bytes() {
         Some("the image is smaller than its device, which keeps its size until it is detached".to_owned())
     } else {
-        obstacle.map(|why| format!("kernel bypass is not available, so the device is no faster than the image file: {why}"))
+        obstacle.map(|why| format!("FUSE bypass is not available, so the device is no faster than the image file: {why}"))
     };
     let mode_warning = match (options.bypass_writes, disk.bypass_writes) {
         (true, false) => Some(KEEPS_MODE.to_owned()),

@@ -1,4 +1,4 @@
-//! The reasons why a mount cannot use kernel bypass. Its images can still be attached, but all their I/O then takes the loop path.
+//! The reasons why a mount cannot use FUSE bypass. Its images can still be attached, but all their I/O then takes the loop path.
 
 use crate::disks::attached_disk::AttachedDisk;
 use crate::disks::lun_access::ReservedLun;
@@ -8,6 +8,20 @@ use crate::state::MountState;
 use luna_lun::{mapper, multipathd};
 
 const SMALL_SECTOR_BYTES: u32 = 512;
+
+const NEEDS_RESERVATION: &str =
+    "the kernel would keep writing after this host has lost its lease, and only persistent reservations stop such writes";
+
+/// Why the kernel must not use the LUNs directly.
+#[derive(Debug, thiserror::Error)]
+enum LunObstacle {
+    #[error("a LUN of the volume is not reserved; {NEEDS_RESERVATION}")]
+    NotReserved,
+    #[error("the fencing method of this LUN is '{method}'; {NEEDS_RESERVATION}")]
+    OtherFencing { method: &'static str },
+    #[error("data is moving between LUNs ('luna volume status')")]
+    Moving,
+}
 
 /// Why the images of a mount must not have direct mappings, if there is a reason.
 #[derive(Debug, Default)]
@@ -25,7 +39,7 @@ impl Obstacles {
     pub(super) fn find(mount: &MountState) -> Self {
         let luns = match reserved_luns(mount) {
             Ok(luns) => luns,
-            Err(why) => return Self { for_all: Some(why), ..Self::default() },
+            Err(why) => return Self { for_all: Some(why.to_string()), ..Self::default() },
         };
         Self {
             for_all: has_stopped(mount).or_else(|| luns.iter().find_map(fails_without_paths)),
@@ -58,18 +72,17 @@ pub(super) fn has_stopped(mount: &MountState) -> Option<String> {
     mount.volume().and_then(|volume| volume.check_active().err()).map(|e| e.to_string())
 }
 
-fn reserved_luns(mount: &MountState) -> Result<Vec<ReservedLun>, String> {
+fn reserved_luns(mount: &MountState) -> Result<Vec<ReservedLun>, LunObstacle> {
     let capability = mount.fencer.capability.get().copied();
     let map = mount.data.get().and_then(|volume| volume.map());
     let luns = ReservedLun::all(&mount.luns, map.as_deref()).filter(|_| capability == Some(FenceCapability::Reservation));
     let Some(luns) = luns else {
-        let why = "the kernel would keep writing after this host has lost its lease, and only persistent reservations stop such writes";
         return Err(match capability {
-            Some(FenceCapability::Reservation) => format!("a LUN of the volume is not reserved; {why}"),
-            other => format!("the fencing method of this LUN is '{}'; {why}", other.map_or("unknown", |c| c.title().1)),
+            Some(FenceCapability::Reservation) => LunObstacle::NotReserved,
+            other => LunObstacle::OtherFencing { method: other.map_or("unknown", |c| c.title().1) },
         });
     };
-    if map.as_deref().is_some_and(is_moving) { Err("data is moving between LUNs ('luna volume status')".into()) } else { Ok(luns) }
+    if map.as_deref().is_some_and(is_moving) { Err(LunObstacle::Moving) } else { Ok(luns) }
 }
 
 fn fails_without_paths(lun: &ReservedLun) -> Option<String> {

@@ -2,7 +2,8 @@
 //!
 //! Invariant: silence is never success. A host that does not reply to a step fails the command.
 
-use super::membership::{self, Membership, newest_record};
+use super::error::FreezeError;
+use super::membership::{Membership, newest_record};
 use super::message::{self, Message, Terms};
 use super::participant::{self, FLUSH_TIMEOUT};
 use crate::reports::history::tell;
@@ -25,22 +26,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// must end within this many of them. The margin is for those that are sent early.
 const MAX_HEARTBEATS: u64 = luna_label::luns::IN_FLIGHT - 5;
 
-const INTERRUPTED: &str = "the command was interrupted";
-
 /// Executes `sync`.
-pub(crate) fn sync(mount: &Arc<MountState>, client: &UnixStream) -> Result<Flushed, String> {
+pub(crate) fn sync(mount: &Arc<MountState>, client: &UnixStream) -> Result<Flushed, FreezeError> {
     let run = || {
         let initiator = Initiator::new(mount, client, Duration::ZERO)?;
         initiator.run_step(Step::Probe, initiator.hosts(), REPLY_TIMEOUT)?;
         initiator.run_step(Step::Flush, initiator.hosts(), FLUSH_TIMEOUT)?;
         Ok(initiator.flushed())
     };
-    run().map_err(|reason: String| format!("cannot flush the volume: {reason}"))
+    run().map_err(|reason| FreezeError::NotFlushed(Box::new(reason)))
 }
 
 /// Executes `freeze-volume`. An error means that the client was never told that the volume is frozen.
-pub(crate) fn freeze(mount: &Arc<MountState>, limit: Duration, client: &UnixStream) -> Result<VolumeThawed, String> {
-    let refusal = |reason| format!("cannot freeze the volume: {reason}");
+pub(crate) fn freeze(mount: &Arc<MountState>, limit: Duration, client: &UnixStream) -> Result<VolumeThawed, FreezeError> {
+    let refusal = |reason| FreezeError::NotFrozen(Box::new(reason));
     let max_limit = has_several_luns(mount).then(|| mount.host.inspect(|core, _, _| core.timing().beat_ms) * MAX_HEARTBEATS);
     let limit = max_limit.map_or(limit, |ms| limit.min(Duration::from_millis(ms)));
     let initiator = Initiator::new(mount, client, limit).map_err(refusal)?;
@@ -51,10 +50,10 @@ pub(crate) fn freeze(mount: &Arc<MountState>, limit: Duration, client: &UnixStre
     }
     let begun = Instant::now();
     let sealed = initiator.seal(limit);
-    let held = sealed.clone().and_then(|record| initiator.hold(&record));
+    let held = sealed.as_ref().map_or(Ok(()), |record| initiator.hold(record));
     let frozen_ms = begun.elapsed().as_millis() as u64;
     let thawed = initiator.thaw();
-    let reason = held.and(thawed).err();
+    let reason = sealed.as_ref().and(held.as_ref()).and(thawed.as_ref()).err().map(FreezeError::to_string);
     record_event(mount, frozen_ms, reason.as_deref());
     sealed.map_err(refusal)?;
     Ok(VolumeThawed { held: reason.is_none(), frozen_ms, reason })
@@ -100,9 +99,9 @@ impl Drop for Initiator<'_> {
 }
 
 impl<'a> Initiator<'a> {
-    fn new(mount: &'a Arc<MountState>, client: &'a UnixStream, limit: Duration) -> Result<Self, String> {
+    fn new(mount: &'a Arc<MountState>, client: &'a UnixStream, limit: Duration) -> Result<Self, FreezeError> {
         participant::usable_fs(mount)?;
-        client.set_read_timeout(Some(POLL_INTERVAL)).map_err(|e| e.to_string())?;
+        client.set_read_timeout(Some(POLL_INTERVAL)).map_err(FreezeError::Client)?;
         let (membership, first_record) = Membership::settled(mount)?;
         let terms = Terms { id: fastrand::u64(..), limit_ms: limit.as_millis() as u64, view_epoch: membership.view_epoch };
         mount.freezes.replies.lock().insert(terms.id, Replies::default());
@@ -118,7 +117,7 @@ impl<'a> Initiator<'a> {
     }
 
     /// The steps during which writers keep running.
-    fn prepare(&self) -> Result<(), String> {
+    fn prepare(&self) -> Result<(), FreezeError> {
         // Every initiator asks the lowest slot first, so that exactly one of two simultaneous freezes proceeds.
         let (first, others) = self.hosts().split_at(self.hosts().len().min(1));
         self.run_step(Step::Reserve, first, REPLY_TIMEOUT)?;
@@ -127,60 +126,60 @@ impl<'a> Initiator<'a> {
     }
 
     /// Stops all hosts. Returns the end of the membership log.
-    fn seal(&self, limit: Duration) -> Result<Record, String> {
+    fn seal(&self, limit: Duration) -> Result<Record, FreezeError> {
         for step in [Step::Drain, Step::Seal] {
             self.run_step(step, self.hosts(), limit + REPLY_TIMEOUT).map_err(|reason| match self.unanswered(step, self.hosts())[..] {
                 [] => reason,
-                ref late => format!("{reason} (waiting for {})", late.iter().map(|host| &*host.name).collect::<Vec<_>>().join(", ")),
+                ref late => FreezeError::Waiting { reason: Box::new(reason), hosts: late.iter().map(|host| host.name.clone()).collect() },
             })?;
         }
         self.unchanged_log()
     }
 
     /// Tells the client that the volume is frozen, and waits until its command has ended.
-    fn hold(&self, sealed: &Record) -> Result<(), String> {
+    fn hold(&self, sealed: &Record) -> Result<(), FreezeError> {
         let mut client = self.client;
-        client.write_all(reply::line(Ok(self.flushed())).as_bytes()).map_err(|_| INTERRUPTED)?;
+        client.write_all(reply::success(self.flushed()).as_bytes()).map_err(|_| FreezeError::Interrupted)?;
         while !self.has_client_finished()? {
             self.check_replies()?;
         }
         // A heartbeat on one LUN must not know a record that the copy of another one lacks.
         if self.unchanged_log()?.index != sealed.index && has_several_luns(self.mount) {
-            return Err("an event was recorded, so the LUNs may differ".into());
+            return Err(FreezeError::EventRecorded);
         }
         Ok(())
     }
 
     /// The end of the membership log, if all slots are as they were before the first step.
-    fn unchanged_log(&self) -> Result<Record, String> {
+    fn unchanged_log(&self) -> Result<Record, FreezeError> {
         let record = newest_record(self.mount)?;
         self.membership.check(self.mount)?;
         let mut slots = record.slots.iter().zip(&self.first_record.slots);
         let is_unchanged = slots.all(|(now, then)| (now.state, now.incarnation) == (then.state, then.incarnation));
-        if is_unchanged { Ok(record) } else { Err(membership::CHANGED.into()) }
+        if is_unchanged { Ok(record) } else { Err(FreezeError::MembershipChanged) }
     }
 
     /// Thaws all hosts. Succeeds if each one confirms that it had not thawed earlier.
-    fn thaw(&self) -> Result<(), String> {
+    fn thaw(&self) -> Result<(), FreezeError> {
         self.request(Step::Thaw, self.hosts());
         let begun = Instant::now();
         while let Some(host) = self.wait_briefly(Step::Thaw, self.hosts()) {
             if begun.elapsed() > REPLY_TIMEOUT {
-                return self.check_replies().and(Err(format!("{} did not confirm the freeze", host.name)));
+                return self.check_replies().and(Err(FreezeError::Unconfirmed { host: host.name.clone() }));
             }
         }
         self.check_replies()
     }
 
     /// Asks `hosts` to perform a step, and waits until all have.
-    fn run_step(&self, step: Step, hosts: &[Member], timeout: Duration) -> Result<(), String> {
+    fn run_step(&self, step: Step, hosts: &[Member], timeout: Duration) -> Result<(), FreezeError> {
         self.request(step, hosts);
         let begun = Instant::now();
         while let Some(host) = self.wait_briefly(step, hosts) {
             self.check_replies()?;
             self.membership.check(self.mount)?;
             if self.has_client_finished()? {
-                return Err(INTERRUPTED.into());
+                return Err(FreezeError::Interrupted);
             }
             if begun.elapsed() > timeout {
                 return Err(self.explain_silence(step, host, timeout));
@@ -217,29 +216,30 @@ impl<'a> Initiator<'a> {
         hosts.iter().filter(|host| !has_answered(host)).collect()
     }
 
-    fn check_replies(&self) -> Result<(), String> {
-        self.mount.freezes.replies.lock().get(&self.terms.id).and_then(|replies| replies.failure.clone()).map_or(Ok(()), Err)
+    fn check_replies(&self) -> Result<(), FreezeError> {
+        let failure = self.mount.freezes.replies.lock().get(&self.terms.id).and_then(|replies| replies.failure.clone());
+        failure.map(FreezeError::Reported).map_or(Ok(()), Err)
     }
 
     /// Waits up to [`POLL_INTERVAL`] for the byte that ends the freeze. Fails if the client has disconnected.
-    fn has_client_finished(&self) -> Result<bool, String> {
+    fn has_client_finished(&self) -> Result<bool, FreezeError> {
         let mut client = self.client;
         match client.read(&mut [0]) {
             Ok(1) => Ok(true),
             Err(e) if matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted) => Ok(false),
-            _ => Err(INTERRUPTED.into()),
+            _ => Err(FreezeError::Interrupted),
         }
     }
 
-    fn explain_silence(&self, step: Step, host: &Member, timeout: Duration) -> String {
-        let name = &host.name;
+    fn explain_silence(&self, step: Step, host: &Member, timeout: Duration) -> FreezeError {
+        let name = host.name.clone();
         if step != Step::Probe {
-            return format!("{name} has not finished within {} s; see 'luna status' there", timeout.as_secs());
+            return FreezeError::StepTimeout { name, timeout };
         }
         let commit = self.mount.activity.commit(host.slot, host.incarnation);
         if commit.as_deref() == Some(self.mount.options.commit) {
-            return format!("{name} does not reply; see 'luna status' there");
+            return FreezeError::NoReply { name };
         }
-        format!("{name} does not reply, and may be running a release without 'luna freeze'; upgrade it and remount the volume there")
+        FreezeError::NoReplyFromOtherRelease { name }
     }
 }

@@ -1,5 +1,6 @@
 //! The hosts of a freeze. A host that joins later is not frozen, and the recovery of a failed one writes to the LUN, so any change ends it.
 
+use super::error::FreezeError;
 use crate::cluster::blocks;
 use crate::state::MountState;
 use luna_cluster::{Member, View};
@@ -24,12 +25,12 @@ impl Membership {
     }
 
     /// The members according to the LUN, and its newest record. Fails unless all other slots are free.
-    pub(super) fn settled(mount: &MountState) -> Result<(Self, Record), String> {
+    pub(super) fn settled(mount: &MountState) -> Result<(Self, Record), FreezeError> {
         let begun = Instant::now();
         loop {
             let failed = mount.host.inspect(|core, _, _| core.failed_hosts());
             if !failed.is_empty() {
-                return Err(format!("{} has failed and is not recovered yet; see 'luna status', and try again", failed.join(", ")));
+                return Err(FreezeError::Unrecovered { hosts: failed });
             }
             let View { view_epoch, members, .. } = view(mount);
             let record = newest_record(mount)?;
@@ -37,47 +38,43 @@ impl Membership {
                 return Ok((Self { view_epoch, members }, record));
             }
             if begun.elapsed() > SETTLE_TIMEOUT {
-                return Err("a host is joining or leaving the cluster; try again".into());
+                return Err(FreezeError::Unsettled);
             }
             std::thread::sleep(POLL_INTERVAL);
         }
     }
 
     /// Fails if this host has learned of a change, and names it.
-    pub(super) fn check(&self, mount: &MountState) -> Result<(), String> {
+    pub(super) fn check(&self, mount: &MountState) -> Result<(), FreezeError> {
         let now = view(mount);
         if now.view_epoch <= self.view_epoch {
             return Ok(());
         }
         let is_in =
             |list: &[Member], host: &Member| list.iter().any(|other| (other.slot, other.incarnation) == (host.slot, host.incarnation));
-        let gone =
-            self.members.iter().find(|host| !is_in(&now.members, host)).map(|host| format!("{} failed or left the cluster", host.name));
-        let new = now.members.iter().find(|host| !is_in(&self.members, host)).map(|host| format!("{} joined the cluster", host.name));
-        Err(gone.or(new).unwrap_or_else(|| CHANGED.into()))
+        let gone = self.members.iter().find(|host| !is_in(&now.members, host)).map(|host| FreezeError::Left { host: host.name.clone() });
+        let new = now.members.iter().find(|host| !is_in(&self.members, host)).map(|host| FreezeError::Joined { host: host.name.clone() });
+        Err(gone.or(new).unwrap_or(FreezeError::MembershipChanged))
     }
 }
-
-/// The reason if the host cannot be named.
-pub(super) const CHANGED: &str = "a host joined, left or failed";
 
 fn view(mount: &MountState) -> View {
     mount.host.inspect(|core, _, _| core.view())
 }
 
 /// Reads the end of the membership log from the LUN, because this host hears of a new record only some time after it was written.
-pub(super) fn newest_record(mount: &MountState) -> Result<Record, String> {
+pub(super) fn newest_record(mount: &MountState) -> Result<Record, FreezeError> {
     let disk = mount.cluster_disk.span();
     let sb = &mount.sb;
-    let read = |index: Epoch| -> Result<Option<Record>, String> {
+    let read = |index: Epoch| -> Result<Option<Record>, FreezeError> {
         let position = index % sb.log_blocks;
-        let blocks = blocks::read(&*disk, sb.log_start + position, 1).map_err(|e| format!("cannot read the membership log: {e}"))?;
+        let blocks = blocks::read(&*disk, sb.log_start + position, 1).map_err(FreezeError::ReadLog)?;
         // A block that is being written may be torn. Nobody acts on its record before the write has completed.
         let record = blocks.first().and_then(|block| read_record(block, mount.volume_id, sb.log_start, sb.log_blocks, position).ok()?);
         Ok(record.filter(|record| record.index == index))
     };
     let known = mount.host.inspect(|core, _, _| core.epoch());
-    let mut newest = read(known)?.ok_or("cannot read the newest record of the membership log; try again")?;
+    let mut newest = read(known)?.ok_or(FreezeError::NoRecord)?;
     while let Some(next) = read(newest.index + 1)? {
         newest = next;
     }

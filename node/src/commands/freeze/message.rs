@@ -1,6 +1,7 @@
 //! The messages of a freeze. They travel as activity reports that begin with [`FREEZE_MARK`], which earlier releases ignore.
 
-use crate::links::wire::{FREEZE_MARK, Packet, encode_packet};
+use super::error::FreezeError;
+use crate::links::wire::{FREEZE_MARK, encode_marked};
 use crate::state::MountState;
 use crate::state::freeze::Step;
 use luna_format::{Epoch, Slot};
@@ -38,12 +39,12 @@ pub(super) fn is_this_host(mount: &MountState, slot: Slot) -> bool {
 
 /// Sends a message to another host.
 pub(super) fn send(mount: &MountState, to: Slot, message: &Message) {
-    let Ok(bytes) = postcard::to_stdvec(message) else { return };
-    mount.peers.send(to, encode_packet(&Packet::Activity([&FREEZE_MARK[..], &bytes].concat())));
+    mount.peers.send(to, encode_marked(&FREEZE_MARK, message));
 }
 
 /// Replies to the initiator, which may be this host.
-pub(super) fn reply(mount: &MountState, to: Slot, id: u64, step: Step, result: Result<(), String>) {
+pub(super) fn reply(mount: &MountState, to: Slot, id: u64, step: Step, result: Result<(), FreezeError>) {
+    let result = result.map_err(|error| error.to_string());
     if is_this_host(mount, to) { record_reply(mount, to, id, step, result) } else { send(mount, to, &Message::Reply { id, step, result }) }
 }
 

@@ -16,6 +16,7 @@
 //! - A host needs neither another host nor the LUN in order to thaw.
 //! - Nothing about a freeze is stored, apart from its event. A power failure during a freeze leaves what a snapshot would have.
 
+mod error;
 mod initiator;
 mod membership;
 mod message;

@@ -4,12 +4,14 @@
 //!
 //! Invariant: the supervisor waits for no step, so this host thaws in time even if a step hangs on the LUN or on another host.
 
+use super::error::FreezeError;
 use super::membership::Membership;
 use super::message::{self, Message, Terms};
 use crate::links::wire::FREEZE_MARK;
 use crate::state::MountState;
 use crate::state::freeze::{Participation, Progress, Step};
 use luna_format::Slot;
+use luna_fs::FsError;
 use luna_fs::mount::{Fs, HeldWrites};
 use luna_lun::mapper::Device;
 use parking_lot::{Condvar, Mutex};
@@ -33,11 +35,11 @@ const VERDICT_TIMEOUT: Duration = Duration::from_secs(10);
 enum StepError {
     /// The host has thawed meanwhile. The supervisor reports why.
     Thawed,
-    Failed(String),
+    Failed(FreezeError),
 }
 
-impl From<String> for StepError {
-    fn from(reason: String) -> Self {
+impl From<FreezeError> for StepError {
+    fn from(reason: FreezeError) -> Self {
         Self::Failed(reason)
     }
 }
@@ -91,31 +93,31 @@ pub(crate) fn wait_before_unmount(mount: &MountState) {
     }
 }
 
-fn spawn(mount: &MountState, work: impl FnOnce() + Send + 'static) -> Result<(), String> {
+fn spawn(mount: &MountState, work: impl FnOnce() + Send + 'static) -> Result<(), FreezeError> {
     let thread = std::thread::Builder::new().name("luna-freeze".into()).spawn(work);
-    thread.map(drop).map_err(|e| format!("{} cannot start a thread: {e}", mount.options.name))
+    thread.map(drop).map_err(|source| FreezeError::Thread { host: mount.options.name.clone(), source })
 }
 
-pub(super) fn usable_fs(mount: &MountState) -> Result<&Arc<Fs>, String> {
+pub(super) fn usable_fs(mount: &MountState) -> Result<&Arc<Fs>, FreezeError> {
     let host = &mount.options.name;
-    let fs = mount.fs().ok_or_else(|| format!("{host} is still mounting the volume; try again"))?;
+    let fs = mount.fs().ok_or_else(|| FreezeError::Mounting { host: host.clone() })?;
     if mount.freezes.is_unmounting.load(Ordering::SeqCst) {
-        return Err(format!("{host} is unmounting the volume; try again"));
+        return Err(FreezeError::Unmounting { host: host.clone() });
     }
     check_active(mount).map(|()| fs)
 }
 
-fn check_active(mount: &MountState) -> Result<(), String> {
+fn check_active(mount: &MountState) -> Result<(), FreezeError> {
     let is_active = mount.volume().is_some_and(|volume| volume.check_active().is_ok());
-    if is_active { Ok(()) } else { Err(format!("{} has stopped using the volume; see 'luna status' there", mount.options.name)) }
+    if is_active { Ok(()) } else { Err(FreezeError::Withdrawn { host: mount.options.name.clone() }) }
 }
 
-fn has_thawed(mount: &MountState) -> String {
-    format!("{} has thawed early", mount.options.name)
+fn has_thawed(mount: &MountState) -> FreezeError {
+    FreezeError::ThawedEarly { host: mount.options.name.clone() }
 }
 
-fn flush_error(mount: &MountState, error: impl std::fmt::Display) -> StepError {
-    StepError::Failed(format!("{} cannot flush its data: {error}", mount.options.name))
+fn flush_error(mount: &MountState, source: FsError) -> StepError {
+    StepError::Failed(FreezeError::Flush { host: mount.options.name.clone(), source })
 }
 
 fn participation(mount: &MountState, id: u64) -> Result<Arc<Participation>, StepError> {
@@ -132,14 +134,14 @@ fn advance(part: &Participation, change: impl FnOnce(&mut Progress)) -> Result<(
     Ok(())
 }
 
-fn reserve(mount: &Arc<MountState>, initiator: Slot, terms: Terms) -> Result<(), String> {
+fn reserve(mount: &Arc<MountState>, initiator: Slot, terms: Terms) -> Result<(), FreezeError> {
     let membership = Membership::since(mount, terms.view_epoch);
     let initiator_name = membership.members.iter().find(|host| host.slot == initiator).map(|host| host.name.clone()).unwrap_or_default();
     let had_link = mount.peers.is_up(initiator);
     let mut current = mount.freezes.current.lock();
     usable_fs(mount)?;
     if let Some(other) = &*current {
-        return Err(format!("it is already frozen by {}; try again after the thaw", other.initiator_name));
+        return Err(FreezeError::AlreadyFrozen { initiator: other.initiator_name.clone() });
     }
     let part = Arc::new(Participation {
         id: terms.id,
@@ -159,10 +161,10 @@ fn flush(mount: &MountState) -> Result<(), StepError> {
     let fs = usable_fs(mount)?;
     // The block device of an attached image has a page cache of its own, which the kernel writes back at the last close.
     for (_, disk) in mount.disks.all().iter().filter(|(_, disk)| disk.device.is_open()) {
-        if let Err(error) = File::open(disk.device.path()).and_then(|device| device.sync_data())
+        if let Err(source) = File::open(disk.device.path()).and_then(|device| device.sync_data())
             && !disk.device.is_gone()
         {
-            return Err(flush_error(mount, format_args!("{}: {error}", disk.device.path().display())));
+            return Err(FreezeError::FlushDevice { host: mount.options.name.clone(), device: disk.device.path(), source }.into());
         }
     }
     // With less dirty metadata, writers wait for a shorter time later.
@@ -189,7 +191,7 @@ fn seal(mount: &MountState, id: u64) -> Result<(), StepError> {
     })?;
     // The barrier has outdated the direct mappings that are left, and the watcher revokes them.
     mount.disks.wake_watcher();
-    while !(data.is_settled() && mount.copies_are_over()) {
+    while !(data.is_settled() && mount.migration.is_drained()) {
         advance(&part, |_| ())?;
         std::thread::sleep(SETTLE_INTERVAL);
     }
@@ -224,13 +226,13 @@ impl Supervisor {
             let by = &self.part.initiator_name;
             match &result {
                 Ok(()) => tracing::info!(ms, by, "thawed the volume"),
-                Err(reason) => tracing::warn!(ms, by, reason, "thawed the volume before the freeze was over"),
+                Err(reason) => tracing::warn!(ms, by, reason = reason.to_string(), "thawed the volume before the freeze was over"),
             }
         }
         message::reply(&self.mount, self.initiator, self.part.id, Step::Thaw, result);
     }
 
-    fn wait_for_end(&self) -> Result<(), String> {
+    fn wait_for_end(&self) -> Result<(), FreezeError> {
         loop {
             let mut progress = self.part.progress.lock();
             self.part.thaw_requested.wait_while_for(&mut progress, |progress| !progress.is_ending, SUPERVISION_INTERVAL);
@@ -245,14 +247,17 @@ impl Supervisor {
             }
             self.membership.check(&self.mount)?;
             if self.had_link && !self.mount.peers.is_up(self.initiator) {
-                return Err(format!("{} lost its connection to {}", self.mount.options.name, self.part.initiator_name));
+                return Err(FreezeError::Disconnected {
+                    host: self.mount.options.name.clone(),
+                    initiator: self.part.initiator_name.clone(),
+                });
             }
         }
     }
 
-    fn check_time(&self, frozen_at: Option<Instant>) -> Result<(), String> {
+    fn check_time(&self, frozen_at: Option<Instant>) -> Result<(), FreezeError> {
         match frozen_at {
-            Some(at) if at.elapsed() >= self.part.limit => Err(format!("the time limit of {} s expired", self.part.limit.as_secs_f64())),
+            Some(at) if at.elapsed() >= self.part.limit => Err(FreezeError::Expired { limit: self.part.limit }),
             Some(_) => Ok(()),
             None if self.reserved_at.elapsed() >= RESERVATION_TIMEOUT => Err(has_thawed(&self.mount)),
             None => usable_fs(&self.mount).map(drop),

@@ -15,12 +15,12 @@ const REFUSAL: &str = "this is a standalone mount, which is read-only and belong
 /// Executes one request and returns the reply. `fixed` has the parts of the status that never change.
 pub(super) fn answer(volume: &Volume, fixed: &Status, line: &str) -> String {
     match line.parse() {
-        Ok(Command::Status) => reply::line(Ok(status(volume, fixed).json_of_daemon())),
+        Ok(Command::Status) => reply::success(status(volume, fixed).json_of_daemon()),
         // No host writes to an image, and none waits for a lock.
-        Ok(Command::Disks) => reply::line(Ok(Disks::default())),
-        Ok(Command::Contested) => reply::line(Ok(Contested::default())),
-        Ok(_) => reply::line::<()>(Err(REFUSAL.to_owned())),
-        Err(error) => reply::line::<()>(Err(error)),
+        Ok(Command::Disks) => reply::success(Disks::default()),
+        Ok(Command::Contested) => reply::success(Contested::default()),
+        Ok(_) => reply::failure(REFUSAL),
+        Err(error) => reply::failure(error),
     }
 }
 

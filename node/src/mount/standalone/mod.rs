@@ -29,11 +29,12 @@ use crate::commands::control::Control;
 use crate::error::NodeError;
 use crate::options::MountOptions;
 use crate::state::activity::VERSION;
+use luna_control::state::HostState;
 use luna_control::status::{self, Status};
 use luna_dlm::{LockCache, PosixClient};
 use luna_format::cluster::{RETENTION_KEY, Settings};
 use luna_fs::fuse::{FuseMount, FuseOptions};
-use luna_fs::{Fs, Volume, VolumeConfig};
+use luna_fs::{Fs, NoCluster, Volume, VolumeConfig};
 use luna_journal::Journal;
 use luna_lun::Lun;
 use open::OpenVolume;
@@ -76,15 +77,16 @@ fn start_file_system(opened: &OpenVolume, options: &MountOptions) -> Result<Arc<
     let slot = 0;
     let journal = Journal::read_only(Arc::clone(&disk), id, sb.journal_region(slot), slot);
     let locks = LockCache::local();
-    let volume = Volume::new(VolumeConfig { sb, id, slot, epoch: 0, disk, queue, journal, locks: Arc::clone(&locks), discard: false });
+    let cluster = Arc::new(NoCluster { feature_level: settings.level });
+    let volume =
+        Volume::new(VolumeConfig { sb, id, slot, epoch: 0, disk, queue, journal, locks: Arc::clone(&locks), cluster, discard: false });
     let weak = Arc::downgrade(&volume);
     opened.view.on_change(Box::new(move |reason| weak.upgrade().iter().for_each(|volume| volume.withdraw(reason))));
     if let Some(map) = &opened.map {
-        crate::luns::map::count_gone(&volume, map);
+        crate::luns::map::count_unmapped(&volume, map);
     }
     // There is no reaper, so orphans keep their blocks.
     let fs = Fs::new(Arc::clone(&volume), PosixClient::local(), Arc::new(|_| ()));
-    let _ = fs.feature_level.set(Box::new(move || settings.level));
     fs.follow_level();
     fs.set_cache_budget(options.cache);
     locks.set_hooks(fs.hooks());
@@ -109,7 +111,7 @@ fn fixed_status(opened: &OpenVolume, options: &MountOptions) -> Status {
     let settings = Settings::KEYS.iter().map(|(key, ..)| ((*key).to_owned(), json!(opened.settings.get(key))));
     Status {
         volume,
-        state: "standalone".into(),
+        state: HostState::Standalone,
         version: VERSION.into(),
         commit: options.commit.into(),
         damage: opened.has_damage_flag,

@@ -69,7 +69,7 @@ impl Shell {
             (beat.host_id, beat.name, beat.nonce, beat.counter) = ([1; 16], text("other"), 5, counter);
             (beat.wire_min, beat.wire_max) = (luna_node::links::wire::WIRE.min, luna_node::links::wire::WIRE.max);
             (beat.state, beat.incarnation) = if counter < 6 { (BEAT_JOINING, 0) } else { (BEAT_MEMBER, 1) };
-            let _ = self.disk.write_at(&seal_beat(&beat, VOLUME, at, 1).0, at * BLOCK_U64, Durability::Forced);
+            let _ = self.disk.write_at(&seal_beat(&beat, VOLUME, at, 1).0, at * BLOCK_U64, Durability::Fua);
             self.receive(None, Msg::JoinRequest);
             self.run(5);
         }
@@ -103,7 +103,7 @@ impl Shell {
                     Input::ReadDone { token, result: Ok(blocks) }
                 }
                 Output::Write { token, block, bytes, .. } => {
-                    let result = self.disk.write_at(&bytes.0, block * BLOCK_U64, Durability::Forced).map_err(|e| e.to_string());
+                    let result = self.disk.write_at(&bytes.0, block * BLOCK_U64, Durability::Fua).map_err(|e| e.to_string());
                     Input::WriteDone { token, result }
                 }
                 Output::Takeover(Takeover { slot, incarnation, step: TakeoverStep::Fence { .. } }) => {

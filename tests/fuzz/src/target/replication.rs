@@ -2,11 +2,11 @@
 //!
 //! Beyond the absence of panics, each target asserts what `luna receive` and `luna restore` rely on in a result.
 
-use luna_replication::frame::{FrameReader, FrameWriter, MAX_PAYLOAD_BYTES};
-use luna_replication::manifest::Manifest;
-use luna_replication::message::{Message, Position};
-use luna_replication::primary::SetState;
-use luna_replication::transfer::Transfer;
+use luna_replication::rules::frame::{FrameReader, FrameWriter, MAX_PAYLOAD_BYTES};
+use luna_replication::rules::manifest::Manifest;
+use luna_replication::rules::message::{Message, Position};
+use luna_replication::rules::primary::SetState;
+use luna_replication::rules::transfer::Transfer;
 use std::path::{Component, Path};
 
 const PRIMARY: &str = r#"{"epoch":2,"volume":"0123456789abcdef0123456789abcdef","host":"kvm1","since_ms":1}"#;

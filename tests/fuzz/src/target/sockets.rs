@@ -181,7 +181,7 @@ pub fn nbd_client(input: &[u8]) {
     let _ = lun.disk.geometry();
     let mut buf = [0; 8192];
     let _ = lun.disk.read_at(&mut buf, 0);
-    let _ = lun.disk.write_at(&buf, 4096, Durability::Forced);
+    let _ = lun.disk.write_at(&buf, 4096, Durability::Fua);
     let _ = lun.disk.flush();
     let (ended, completions) = std::sync::mpsc::channel();
     let (other, third) = (ended.clone(), ended.clone());

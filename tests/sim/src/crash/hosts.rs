@@ -16,7 +16,7 @@ use crate::Broken;
 use luna_dlm::{Core, FailedHost, Input, Job, LockCache, Member, Mode, Name, Output, PosixClient, Requester, Threads, ValueBlock, View};
 use luna_format::superblock::Superblock;
 use luna_format::{Ino, Slot, VolumeId};
-use luna_fs::{Fs, Volume, VolumeConfig};
+use luna_fs::{Fs, NoCluster, Volume, VolumeConfig};
 use luna_journal::{Fenced, InFlightWrites, Journal, ReplayProof};
 use luna_lun::{Disk, InlineQueue, Waiter};
 use parking_lot::{Mutex, RwLock};
@@ -191,7 +191,18 @@ impl Hosts {
         let runtime = Arc::new(HostRuntime { me, all: Arc::downgrade(self) });
         let locks = LockCache::with_threads(Arc::clone(&runtime) as _, Arc::clone(&runtime) as _);
         let queue = Arc::new(InlineQueue::new(Arc::clone(&disk)));
-        let parts = VolumeConfig { sb, id: VOLUME, slot, epoch: 1, disk, queue, journal, locks: Arc::clone(&locks), discard: true };
+        let parts = VolumeConfig {
+            sb,
+            id: VOLUME,
+            slot,
+            epoch: 1,
+            disk,
+            queue,
+            journal,
+            locks: Arc::clone(&locks),
+            cluster: Arc::new(NoCluster::ALL_FEATURES),
+            discard: true,
+        };
         let volume = Volume::with_runtime(parts, runtime);
         let reaper = Arc::downgrade(self);
         let wake = move |ino| {

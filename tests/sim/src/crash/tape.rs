@@ -187,7 +187,7 @@ impl Disk for TapeDisk {
         if self.broken == Some(Broken::WritesHomeBeforeTheRecord) {
             self.write_home_first(buf, offset)?;
         }
-        self.change(cells(buf, offset).collect(), durability == Durability::Forced)
+        self.change(cells(buf, offset).collect(), durability == Durability::Fua)
     }
 
     fn flush(&self) -> Result<()> {

@@ -351,11 +351,11 @@ pub(super) fn perform(fs: &Arc<Fs>, o: Op, tag: u32) -> Result<(), FsError> {
         Op::Exchange(p, q) => two(p, q, op::RENAME_EXCHANGE),
         Op::SetX(p) => lookup(fs, p).and_then(|ino| fs.run(|tx| xattr::set(tx, ino, b"user.x", &bytes(tag, 0, 40), 0))),
         Op::RemoveX(p) => lookup(fs, p).and_then(|ino| fs.run(|tx| xattr::remove(tx, ino, b"user.x"))),
-        Op::Snapshot(p, q) => fs.snapshot(&[(lookup(fs, p)?, lookup(fs, q)?)]),
-        Op::Clone(p, q) => fs.clone_disk(lookup(fs, p)?, lookup(fs, q)?),
-        Op::Rollback(p, q) => fs.roll_back(lookup(fs, q)?, lookup(fs, p)?),
-        Op::Defrag(p) => fs.defragment(lookup(fs, p)?, 0).map(drop),
-        Op::DefragPass(p) => fs.defragment_within_budget(lookup(fs, p)?, 4096).map(drop),
+        Op::Snapshot(p, q) => fs.snapshots().create(&[(lookup(fs, p)?, lookup(fs, q)?)]),
+        Op::Clone(p, q) => fs.snapshots().clone_image(lookup(fs, p)?, lookup(fs, q)?),
+        Op::Rollback(p, q) => fs.snapshots().roll_back(lookup(fs, q)?, lookup(fs, p)?),
+        Op::Defrag(p) => fs.defragmenter().defragment(lookup(fs, p)?, 0).map(drop),
+        Op::DefragPass(p) => fs.defragmenter().defragment_within_budget(lookup(fs, p)?, 4096).map(drop),
         Op::GuestWrite(..) | Op::GuestZero(..) | Op::Route(_) => Err(FsError::Invalid("the disk is not attached")),
     }
 }

@@ -39,7 +39,7 @@ impl<M: MediumAccess> Disk for DirectDisk<M> {
     }
 
     fn write_at(&self, buf: &[u8], offset: u64, d: Durability) -> Result<()> {
-        self.0.with(|m| m.write(None, offset, buf, d == Durability::Forced));
+        self.0.with(|m| m.write(None, offset, buf, d == Durability::Fua));
         Ok(())
     }
 

@@ -101,7 +101,7 @@ impl GuestContext {
 
     fn freeze(&self, ms: u64) {
         let really = self.broken != Some(Broken::FreezesInWordsOnly);
-        let frozen = match really.then(|| self.fs.freeze()).transpose() {
+        let frozen = match really.then(|| self.fs.pause_metadata()).transpose() {
             Ok(frozen) => frozen,
             // Another guest of this host has already frozen the metadata.
             Err(FsError::Invalid(_)) => return,

@@ -10,7 +10,7 @@ use super::report::{Feature, JobReport, Make};
 use super::work::{Call, Maintenance};
 use luna_dlm::Threads as _;
 use luna_format::attribute::INHERITED;
-use luna_format::inode::FLAG_FROZEN;
+use luna_format::inode::FLAG_SNAPSHOT;
 use luna_format::retained::Cause;
 use luna_format::{BLOCK_BYTES, Ino};
 use luna_fs::file::OpenFile;
@@ -52,7 +52,7 @@ impl GuestContext {
     /// Deletes a name, and gives it to any retained image.
     fn undelete(&self, directory: Ino, name: &str) -> Result<(), FsError> {
         self.name(Op::Unlink(directory, name.to_owned()));
-        let mut images = self.fs.retained_images()?;
+        let mut images = self.fs.undelete().list()?;
         // Truncated content is retained in a new inode, which the oracle does not know.
         images.retain(|image| image.note.as_ref().is_some_and(|note| note.cause != Cause::Truncated));
         let Some(image) = images.get(self.id() as usize % images.len().max(1)).map(|image| image.attr) else { return Ok(()) };
@@ -72,7 +72,7 @@ impl GuestContext {
         // An empty file would not be retained.
         self.session(filler, libc::O_RDWR, &[Call::Reserve(0, 8)]);
         self.name(Op::Unlink(root, "full".into()));
-        self.fs.volume.count_retained_blocks()?;
+        self.fs.volume.retention().count_retained_blocks()?;
         self.fill(root);
         Ok(())
     }
@@ -108,8 +108,8 @@ impl GuestContext {
     fn split(&self, image: Ino) -> Result<(), FsError> {
         self.with_open(image, |_| {
             for step in 0..MAX_SPLIT_STEPS {
-                let next = self.fs.report(image, format!("{INHERITED}0").as_bytes(), 0)?;
-                self.fs.make_version(image, &[b"split ", &next[..]].concat(), 0)?;
+                let next = self.fs.snapshots().report(image, format!("{INHERITED}0").as_bytes(), 0)?;
+                self.fs.snapshots().make_version(image, &[b"split ", &next[..]].concat(), 0)?;
                 if next.starts_with(b"end") {
                     if step > 0 {
                         self.report(JobReport::Used(Feature::Split));
@@ -137,7 +137,7 @@ impl GuestContext {
             let guest = self.clone();
             let calls: Vec<Call> = writes.iter().flat_map(|write| [Call::Pause(1 + self.id() % 8), write.clone()]).collect();
             self.runtime.spawn(Box::new(move || guest.session(image, FLAGS, &calls)));
-            if self.fs.defragment_within_budget(image, (CELLS * CELL) as u64)?.moved_bytes > 0 {
+            if self.fs.defragmenter().defragment_within_budget(image, (CELLS * CELL) as u64)?.moved_bytes > 0 {
                 self.report(JobReport::Used(Feature::DefragPass));
             }
             self.session(image, FLAGS, &[Call::Read(0, CELLS)]);
@@ -168,7 +168,7 @@ impl GuestContext {
 
     /// The old snapshot and the listed changes must add up to the new snapshot.
     fn check_increment(&self, old: &Arc<OpenFile>, new: &Arc<OpenFile>) -> Result<(), FsError> {
-        if self.fs.run(|tx| Ok(inode::get(tx, old.ino())?.flags & inode::get(tx, new.ino())?.flags & FLAG_FROZEN == 0))? {
+        if self.fs.run(|tx| Ok(inode::get(tx, old.ino())?.flags & inode::get(tx, new.ino())?.flags & FLAG_SNAPSHOT == 0))? {
             return Ok(());
         }
         let read = |file| self.fs.pread(file, 0, (CELLS * CELL) as u32, |_| ());

@@ -70,6 +70,8 @@ pub(crate) struct Medium {
     pub(crate) has_map: bool,
     /// See [`Self::lose_copies`].
     pub(crate) loses_copies: bool,
+    /// The number of the last write to each block. It tells an original from its copy.
+    last_write: BTreeMap<BlockNo, u64>,
     /// The highest version that each home block ever had.
     highest: BTreeMap<BlockNo, u64>,
     /// First block of the journals, and length of each journal; 0: there are none.
@@ -174,7 +176,8 @@ impl Medium {
         let is_copy = |block: &BlockNo| {
             let Some(content) = self.blocks.get(block).map(|content| &content.0) else { return false };
             let is_file_data = !is_zero(content) && content[4..8] != luna_format::MAGIC.to_le_bytes();
-            is_file_data && self.blocks.iter().any(|(other, durable)| durable.0 == *content && !self.risk.contains_key(other))
+            let is_original = |other: &BlockNo| !self.risk.contains_key(other) && self.last_write.get(other) < self.last_write.get(block);
+            is_file_data && self.blocks.iter().any(|(other, durable)| durable.0 == *content && is_original(other))
         };
         let copies: Vec<BlockNo> = self.risk.keys().copied().filter(is_copy).collect();
         for (block, old) in self.risk.extract_if(.., |block, _| copies.contains(block)) {
@@ -204,6 +207,7 @@ impl Medium {
         let old = self.blocks.get(&b).cloned();
         self.check_version(b, old.as_deref(), new.as_deref());
         self.written += 1;
+        self.last_write.insert(b, self.written);
         if forced {
             self.risk.remove(&b);
         } else {

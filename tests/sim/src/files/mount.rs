@@ -1,6 +1,7 @@
 //! The life of a mount on a simulated host: it mounts, writes back in the background, withdraws or unmounts.
 
 use super::report::{Feature, JobReport};
+use super::runtime::SimRuntime;
 use super::sim_disk::Queue;
 use super::work::Maintenance;
 use super::{VOLUME, mutant};
@@ -8,8 +9,9 @@ use crate::world::World;
 use crate::world::event::{Fallible, HostEvent};
 use luna_cluster::Input;
 use luna_dlm::{LockCache, PosixClient};
+use luna_format::Ino;
 use luna_fs::volume::ImageEvent;
-use luna_fs::{Fs, FsError, Volume, VolumeConfig};
+use luna_fs::{Cluster, Fs, FsError, Volume, VolumeConfig};
 use luna_journal::Journal;
 use luna_lun::{DataQueue, Disk, InlineQueue};
 use luna_node::cluster::router::RouterInput;
@@ -56,15 +58,24 @@ impl World {
                 Some(queue) => queue,
                 None => Arc::new(InlineQueue::new(Arc::clone(&disk))),
             };
-            let parts = VolumeConfig { sb, id: VOLUME, slot, epoch, disk, queue, journal, locks: Arc::clone(&locks), discard: true };
+            let parts = VolumeConfig {
+                sb,
+                id: VOLUME,
+                slot,
+                epoch,
+                disk,
+                queue,
+                journal,
+                locks: Arc::clone(&locks),
+                cluster: Arc::clone(&runtime) as _,
+                discard: true,
+            };
             let volume = Volume::with_runtime(parts, Arc::clone(&runtime) as _);
             if retains {
                 runtime.has_timeouts.store(true, Ordering::Relaxed);
-                volume.set_retention(RETENTION, "host");
+                volume.retention().configure(RETENTION, "host");
                 volume.set_min_image_bytes(luna_format::BLOCK_U64);
             }
-            let withdrawn = Arc::clone(&runtime);
-            volume.on_withdraw(Box::new(move |why| withdrawn.report(JobReport::Withdrawn(why.to_owned()))));
             let (reaper, vol) = (Arc::downgrade(&runtime), Arc::downgrade(&volume));
             let wake = move |ino| {
                 let (Some(m), Some(vol)) = (reaper.upgrade(), vol.upgrade()) else { return };
@@ -203,4 +214,40 @@ impl World {
 fn reap(vol: &Volume, ino: u64) {
     // After an error, the next sweep tries again.
     let _ = luna_fs::volume::reaper::reap(vol, ino);
+}
+
+impl Cluster for SimRuntime {
+    fn report_at_writer(&self, _image: Ino, _file: Ino, _name: &[u8]) -> Option<Vec<u8>> {
+        None
+    }
+
+    fn feature_level(&self) -> u32 {
+        luna_format::cluster::FEATURE_LEVEL
+    }
+
+    fn is_degraded(&self) -> bool {
+        false
+    }
+
+    fn awaits_lease(&self) -> bool {
+        false
+    }
+
+    fn newest_failure(&self) -> u64 {
+        0
+    }
+
+    fn has_remote_writer(&self, _ino: Ino) -> bool {
+        false
+    }
+
+    fn may_have_idle_attachments(&self) -> bool {
+        false
+    }
+
+    fn detach_idle(&self, _ino: Ino) {}
+
+    fn on_withdraw(&self, reason: &str) {
+        self.report(JobReport::Withdrawn(reason.to_owned()));
+    }
 }

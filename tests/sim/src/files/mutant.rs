@@ -8,7 +8,7 @@ use super::report::JobReport;
 use super::runtime::{HostOutput, SimRuntime};
 use super::sim_disk::SimDisk;
 use crate::Broken;
-use luna_dlm::{Hooks, Mode, Name, ValueBlock};
+use luna_dlm::{DowngradeError, Hooks, Mode, Name, ValueBlock};
 use luna_format::{BLOCK_BYTES, BLOCK_U64, Block, BlockNo, peek};
 use luna_fs::Fs;
 use luna_fs::metadata::lock_names::{self, Class};
@@ -67,7 +67,7 @@ pub(super) fn hooks(inner: Arc<dyn Hooks>, fs: &Arc<Fs>, runtime: &Arc<SimRuntim
 }
 
 impl Hooks for ReportingHooks {
-    fn downgrade(&self, name: &Name, from: Mode, to: Mode) -> std::result::Result<Option<ValueBlock>, String> {
+    fn downgrade(&self, name: &Name, from: Mode, to: Mode) -> std::result::Result<Option<ValueBlock>, DowngradeError> {
         match (self.broken, self.fs.upgrade()) {
             (Some(Broken::GivesLocksBackDirty), Some(fs)) => {
                 // Only invalidates, without write-back.

@@ -180,7 +180,7 @@ impl SimDisk {
     }
 
     fn write(&self, bytes: &[u8], offset: u64, durability: Durability) -> Result<()> {
-        let forced = durability == Durability::Forced && self.broken != Some(crate::Broken::AnswersBeforeDurable);
+        let forced = durability == Durability::Fua && self.broken != Some(crate::Broken::AnswersBeforeDurable);
         let who = || *self.who.lock();
         let submit = |m: &mut Medium| Some(m.submit(who(), self.from, offset, Payload::Bytes(bytes.to_vec()), forced));
         let sent = self.request(Some(durability), &submit)?;

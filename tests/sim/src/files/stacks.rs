@@ -41,7 +41,7 @@ impl World {
             let many = if self.setup.attach { 10 * many } else { many };
             disk.die_in.store(self.rng.u64(0..many), Ordering::Relaxed);
             if disk.overlaps() {
-                *disk.die_at.lock() = [None, Some(Durability::Plain), Some(Durability::Forced)][self.rng.usize(0..3)];
+                *disk.die_at.lock() = [None, Some(Durability::Plain), Some(Durability::Fua)][self.rng.usize(0..3)];
             }
         }
         Some(HostFs {

@@ -172,7 +172,7 @@ fn shorten_journals(disk: &dyn Disk, sb: &Superblock) -> Result<(), luna_journal
         Journal::format(disk, VOLUME, sb.journal_region(slot), slot)?;
     }
     for copy in sb.copies() {
-        let written = disk.write_at(&sb.seal(VOLUME, copy, 1).0, copy * luna_format::BLOCK_U64, Durability::Forced);
+        let written = disk.write_at(&sb.seal(VOLUME, copy, 1).0, copy * luna_format::BLOCK_U64, Durability::Fua);
         written.map_err(|source| luna_journal::JournalError::Lun { slot: 0, what: "writing the superblock", source })?;
     }
     Ok(())

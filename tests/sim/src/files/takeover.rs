@@ -16,7 +16,7 @@ use luna_journal::{Plan, Report};
 use luna_lun::{Disk, LunError};
 use luna_node::cluster::router::RouterInput;
 use luna_node::fencing::fencer::{FenceFailure, FenceResult};
-use luna_node::takeover::{Fence, Replay, ReplaySite, Replayer};
+use luna_node::takeover::{Fence, Replay, ReplayError, ReplaySite, Replayer};
 use parking_lot::Mutex;
 use std::cell::Cell;
 use std::sync::Arc;
@@ -101,9 +101,9 @@ impl ReplaySite for StackSite {
         luna_dlm::Threads::wait(&*self.runtime, &|| self.map.as_ref().is_none_or(|map| !map.lock().has_late_member));
     }
 
-    fn with_volume(&self, replay: impl FnOnce(&dyn Disk, &Superblock) -> Result<Report, String>) -> Result<Report, String> {
+    fn with_volume(&self, replay: impl FnOnce(&dyn Disk, &Superblock) -> Result<Report, ReplayError>) -> Result<Report, ReplayError> {
         let slot = self.failed.0;
-        let head = luna_journal::inspect(&*self.disk, VOLUME, self.sb.journal_region(slot), slot).map_err(|e| e.to_string());
+        let head = luna_journal::inspect(&*self.disk, VOLUME, self.sb.journal_region(slot), slot).map_err(ReplayError::Journal);
         let result = head.and_then(|head| {
             self.tail_sequence.set(head.tail_sequence);
             replay(&*self.disk, &self.sb)

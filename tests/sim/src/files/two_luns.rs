@@ -290,7 +290,7 @@ impl Mover {
         let sb = self.fs.volume.sb();
         let mut map = Map::of_one_lun(&sb, "first");
         let last = sb.seal(VOLUME, sb.total_blocks - 1, 1);
-        self.span.write_at(&last.0, LAST_COPY_BLOCK * BLOCK_U64, Durability::Forced).ok()?;
+        self.span.write_at(&last.0, LAST_COPY_BLOCK * BLOCK_U64, Durability::Fua).ok()?;
         map.luns[1] = LunEntry { id: [9; 16], blocks: SIZE / BLOCK_U64, state: LUN_USED, into: 0, since: 0, name: name_field("second") };
         Some(map)
     }
@@ -305,7 +305,7 @@ impl Mover {
                 let address = map.address_in(n, mib);
                 if let Some(ag) = volume.sb().ag_of(address) {
                     let segments = volume.run(|tx| alloc::segments(tx, ag)).ok()?;
-                    if segments[((address - volume.sb().ag_region(ag).0) / SEGMENT_BLOCKS) as usize].0 {
+                    if segments[((address - volume.sb().ag_region(ag).0) / SEGMENT_BLOCKS) as usize].is_free {
                         continue;
                     }
                 }

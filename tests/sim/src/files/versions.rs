@@ -22,7 +22,7 @@ fn named_by(token: &[u8]) -> Option<File> {
 
 impl GuestContext {
     fn token(&self, ino: Ino) -> Option<(Vec<u8>, File)> {
-        let token = self.fs.run(|tx| self.fs.token(tx, ino, 0)).map_err(|e| self.errno(&("token", ino), &e)).ok()?;
+        let token = self.fs.run(|tx| self.fs.snapshots().token(tx, ino, 0)).map_err(|e| self.errno(&("token", ino), &e)).ok()?;
         let file = named_by(&token)?;
         Some((token, file))
     }
@@ -60,7 +60,7 @@ impl GuestContext {
             Make::Rollback => "rollback ",
         };
         self.report(JobReport::Version(VersionReport::Begins(id, what, from, to)));
-        let ended = self.fs.make_version(to.0, &[command.as_bytes(), token].concat(), 0).map_err(|e| match e {
+        let ended = self.fs.snapshots().make_version(to.0, &[command.as_bytes(), token].concat(), 0).map_err(|e| match e {
             // the files do not qualify: a snapshot of a snapshot, a target that another host has written
             FsError::Invalid(why) if why.contains("not a") => Refusal::Clean,
             FsError::Busy if what == Make::Rollback => Refusal::Clean,
@@ -83,7 +83,7 @@ impl GuestContext {
     pub(crate) fn defragment(&self, ino: Ino) {
         let writes = [9, 2, 5].map(|block| Call::Write(block * 8, block * 8 + 8));
         self.session(ino, libc::O_RDWR | libc::O_DIRECT, &writes);
-        match self.fs.defragment(ino, 0) {
+        match self.fs.defragmenter().defragment(ino, 0) {
             Ok(step) if step.moved_bytes > 0 => self.report(JobReport::Version(VersionReport::Defragmented)),
             // a snapshot, or no file any more
             Ok(_) | Err(FsError::Invalid("not an image that can have snapshots")) => {}

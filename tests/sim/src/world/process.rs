@@ -7,7 +7,7 @@ use super::World;
 use super::event::{Fallible, HostEvent, Sent, WorldEvent};
 use super::machine::Process;
 use crate::Broken;
-use luna_cluster::{Config, Core, Input, LeaseState};
+use luna_cluster::{Config, Core, Input, LeaseState, Refusal};
 use luna_dlm as dlm;
 use luna_fs::metadata::lock_names::{self, Class};
 use luna_node::cluster::router::{DiskJob, Notice, Router, RouterInput, RouterOutput};
@@ -247,7 +247,7 @@ impl World {
     fn notice(&mut self, i: usize, n: Notice) -> Fallible {
         match n {
             Notice::Joined(slot, incarnation) => return self.joined(i, (slot, incarnation)),
-            Notice::Refused(why) | Notice::Evicted(why) if is_alarm(&why) => {
+            Notice::Refused(Refusal::Stopped(why)) | Notice::Evicted(why) if is_alarm(&why) => {
                 return Err(format!("membership: a false alarm stops host {i}: {why}"));
             }
             Notice::Refused(why) => {

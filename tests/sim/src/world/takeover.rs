@@ -8,7 +8,7 @@ use crate::scale::meter::REPLAY_MS;
 use luna_cluster::{FenceMethod, Takeover};
 use luna_format::{Incarnation, Slot};
 use luna_node::cluster::router::RouterInput;
-use luna_node::takeover::{self, Fence, Performer, Replay};
+use luna_node::takeover::{self, Fence, Performer, Replay, ReplayError};
 
 /// A host of the world, which has got an order.
 struct OnHost<'w> {
@@ -46,7 +46,7 @@ impl Performer for OnHost<'_> {
         let fails = w.faults_enabled && w.rng.u8(0..100) < 5;
         let usual = if w.scale.is_some() { REPLAY_MS } else { w.rng.u64(5..200) };
         let late = usual + if fails { 1000 } else { 0 };
-        let result = if fails { Err("unreadable".to_owned()) } else { Ok(()) };
+        let result = if fails { Err(ReplayError::System(std::io::Error::other("unreadable"))) } else { Ok(()) };
         w.later(late, i, HostEvent::Input(Box::new(RouterInput::Cluster(replay.answer(result)))));
         Ok(())
     }

@@ -22,7 +22,7 @@ fn observe_live_mounts(cluster: &Cluster, observer: &mut Observer) -> Result {
     let of_lun = observer.json("luna doctor LUN")?;
     record_findings(observer, of_lun);
     // The leftover of an import is a warning on every machine.
-    fs::write(cluster.path(0, ".vm.raw.import-0a"), "")?;
+    fs::write(cluster.path(0, ".vm.raw.import-0123abcd"), "")?;
     let of_mount = observer.json_when("luna doctor DIR", "a warning", |findings| has_state(findings, "warn"))?;
     record_findings(observer, of_mount);
 

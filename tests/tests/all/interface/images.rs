@@ -82,6 +82,7 @@ fn commands_for_disk_images_are_as_listed() -> Result {
         ("diff", "luna diff SNAPSHOT IMAGE"),
         ("disks --snapshots", "luna disks DIR --snapshots"),
         ("du", "luna du IMAGE SNAPSHOT"),
+        ("du --total", "luna du IMAGE SNAPSHOT --total"),
         ("du --extents", "luna du IMAGE --extents"),
         ("defrag", "luna defrag IMAGE"),
         ("limit", "luna limit IMAGE --iops 500 --mibs 20"),

@@ -31,11 +31,13 @@ pub(crate) enum Part {
     Make,
     Metrics,
     MountOptions,
+    Protection,
     RareOutput,
     Replication,
     Resignature,
     Status,
     Volume,
+    Web,
 }
 
 /// How the lines of each part begin.
@@ -60,6 +62,7 @@ const PREFIXES: &[(Part, &[&str])] = &[
             "json disks --snapshots:",
             "json disks:",
             "json du --extents:",
+            "json du --total:",
             "json du:",
             "json export:",
             "json limit:",
@@ -69,6 +72,7 @@ const PREFIXES: &[(Part, &[&str])] = &[
     ),
     (Part::Import, &["exit import:", "json import:"]),
     (Part::Make, &["make "]),
+    (Part::Web, &["json web "]),
     (Part::Metrics, &["metric "]),
     (Part::MountOptions, &["mount-option "]),
     (
@@ -82,6 +86,7 @@ const PREFIXES: &[(Part, &[&str])] = &[
             "value status ",
         ],
     ),
+    (Part::Protection, &["exit protection:", "json backup ", "json protect", "value protect "]),
     (Part::Replication, &["exit replication:", "json restore", "json send:", "value restore "]),
     (Part::Resignature, &["exit resignature:", "json resignature:"]),
     (Part::Status, &["exit general:", "json status DIR:", "json status LUN:", "json tune:", "tune "]),

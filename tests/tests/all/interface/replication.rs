@@ -24,6 +24,11 @@ fn replication_is_as_listed() -> Result {
     }
 
     let mut lists = vec![observer.json("luna restore TARGET --list")?, observer.json("luna restore OWN --list")?];
+    let pruned = observer.json("luna restore TARGET --prune 2001-01-01")?;
+    observer.record_keys("restore --prune", &[pruned]);
+    observer.define("COPIES", target.path(0, "copies"));
+    let all = [observer.json("luna restore TARGET --all --into COPIES")?, observer.json("luna restore TARGET --all --at 2000-01-01")?];
+    observer.record_keys("restore --all", &all);
     let mut restores = vec![observer.json("luna restore TARGET")?, observer.json("luna restore TARGET")?];
     fs::write(target.path(0, "vm.raw"), "second")?;
     observer.record_exit("replication", "luna restore TARGET", "the image has other content")?;

@@ -110,7 +110,9 @@ fn the_link_carries_little_more_than_the_changes_and_no_moved_blocks(sites: &Sit
 
     let base = fs::File::open(set.snapshot(B, "vm.raw", &base))?;
     set.write_each(A, "vm.raw", &[MIB, 3 * MIB + BLOCK], BLOCK)?;
-    let compared = set.send_with(A, &["--check"])?.point;
+    let check = set.send_with(A, &["--check"])?;
+    ensure!(check.sent_bytes < 2 * BLOCK + MAX_OVERHEAD_BYTES && check.repaired_bytes == 0, "two blocks have changed: {check:?}");
+    let compared = check.point;
     // The retention rule may have deleted the name of the base.
     let base_path = format!("/proc/{}/fd/{}", std::process::id(), base.as_raw_fd());
     let stored = luna(&["diff", &base_path, &text(set.snapshot(B, "vm.raw", &compared))])?.ok("luna diff")?.out;
@@ -146,9 +148,29 @@ fn a_carried_copy_seeds_the_replica_and_a_check_repairs_it(sites: &Sites) -> Res
     Ok(())
 }
 
+fn a_renamed_disk_and_a_clone_are_sent_relative_to_their_ancestors(sites: &Sites) -> Result {
+    let mut set = Set::new(sites, "ancestor", &[("old.raw", MIB)])?;
+    set.send(A)?;
+    fs::rename(set.image(A, "old.raw"), set.image(A, "new.raw"))?;
+    set.images[A] = [("new.raw".to_owned(), set.images[A]["old.raw"].clone())].into();
+    set.write(A, "new.raw", 0, BLOCK)?;
+    expect_sent(&mut set, BLOCK, "a rename")?;
+    set.expect_health("ok")?;
+
+    let mut clone = Set::new(sites, "descendant", &[])?;
+    luna(&["clone", &text(set.image(A, "new.raw")), &text(clone.image(A, "new.raw"))])?.ok("luna clone")?;
+    clone.images[A] = set.images[A].clone();
+    clone.write(A, "new.raw", BLOCK, BLOCK)?;
+    clone.resize(A, "new.raw", 2 * MIB)?;
+    set.write(A, "new.raw", 2 * BLOCK, BLOCK)?;
+    set.send(A)?;
+    expect_sent(&mut clone, 2 * BLOCK, "a clone whose origin has changed too").map(drop)
+}
+
 #[test]
 fn only_what_the_target_lacks_is_sent() -> Result {
     let sites = Sites::new("changes", 1)?;
+    sites.run(a_renamed_disk_and_a_clone_are_sent_relative_to_their_ancestors)?;
     sites.run(snapshots_are_deleted_during_and_between_rounds)?;
     sites.run(the_link_carries_little_more_than_the_changes_and_no_moved_blocks)?;
     sites.finish()
@@ -176,6 +198,26 @@ fn a_replica_is_defragmented_once_a_day() -> Result {
     let replica = text(set.snapshot(B, "vm.raw", &point));
     let layout: serde_json::Value = serde_json::from_str(&luna(&["du", "--extents", "--json", &replica])?.ok("luna du")?.out)?;
     ensure!(number(&layout[0]["extents"])? == 1, "the replica is still fragmented: {layout}");
+    drop(set);
+    sites.finish()
+}
+
+#[test]
+fn the_daily_pass_does_not_enlarge_the_replica_of_an_idle_image() -> Result {
+    let sites = Sites::with("replica-idle", [setup(1), Setup { options: "autodefrag", ..setup(1) }])?;
+    let mut set = Set::new(&sites, "idle", &[("vm.raw", MIB)])?;
+    let first = set.send(A)?.point;
+    let offsets: Vec<usize> = (0..MIB).step_by(4 * BLOCK).collect();
+    set.write_each(A, "vm.raw", &offsets, 3 * BLOCK)?;
+    let fragmented = set.send(A)?.point;
+    // The fragmented recovery point becomes the only one of the previous day.
+    set.age(B, Duration::from_secs(24 * 3600))?;
+    fs::remove_file(set.snapshot(B, "vm.raw", &first))?;
+    fs::remove_file(set.replica_dir(B).join(format!("{first}.json")))?;
+    let unchanged = set.send(A)?.point;
+    let [old, new] = [fragmented, unchanged].map(|point| text(set.snapshot(B, "vm.raw", &point)));
+    let copied = luna(&["diff", &old, &new])?.ok("luna diff")?.out;
+    ensure!(copied.is_empty(), "shared blocks were copied: {copied}");
     drop(set);
     sites.finish()
 }

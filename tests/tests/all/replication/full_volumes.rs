@@ -97,12 +97,46 @@ fn a_primary_site_without_its_own_recovery_point_is_not_rolled_back(sites: &Site
     expect_exit(&luna(&set.restore_args(B, &["--replace"]))?, NEEDS_DECISION, "has sent newer data")
 }
 
+fn the_receiver_warns_and_then_leaves_the_last_space_to_vms(sites: &Sites) -> Result {
+    let mut set = Set::new(sites, "floor", &[("vm.raw", BLOCK)])?;
+    let filler = File::create(set.path(B, "filler"))?;
+    leave_free(&filler, 8)?;
+    set.send(A)?;
+    set.expect_health("low-space")?;
+    leave_free(&filler, 3)?;
+    set.write(A, "vm.raw", 0, BLOCK)?;
+    expect_exit(&set.try_send(A, &[])?, FAILED, "--prune")?;
+    leave_free(&filler, 50)?;
+    set.send(A)?;
+    filler.set_len(0)?;
+    wait_until("the space returns", PATIENCE, || fstatvfs(&filler).is_ok_and(|space| space.f_bavail * 10 > space.f_blocks * 8))
+}
+
 #[test]
 fn a_full_volume_pauses_replication() -> Result {
     let sites = Sites::new("full", 1)?;
+    sites.run(the_receiver_warns_and_then_leaves_the_last_space_to_vms)?;
     sites.run(a_full_target_keeps_its_recovery_points_and_the_partial_one)?;
     sites.run(a_replicated_image_stays_in_its_quota)?;
     sites.run(a_nearly_full_source_gives_up_its_recovery_points_and_compares_later)?;
     sites.run(a_primary_site_without_its_own_recovery_point_is_not_rolled_back)?;
+    sites.finish()
+}
+
+#[test]
+fn the_source_gives_up_its_snapshots_while_it_waits_for_a_full_target() -> Result {
+    let sites = Sites::new("replica-both-full", 1)?;
+    let mut set = Set::new(&sites, "waiting", &[("vm.raw", MIB)])?;
+    set.send(A)?;
+    luna(&["quota", &text(set.replica_dir(B)), "--size", "4M"])?.ok("luna quota")?;
+    set.resize(A, "vm.raw", 8 * MIB)?;
+    set.write(A, "vm.raw", 0, 8 * MIB)?;
+    let service = Service::start(&set, A, &receiver(""), &[])?;
+    service.wait_for("error", 0)?;
+    leave_free(&File::create(set.path(A, "filler"))?, 1)?;
+    // The next attempt is due a minute after the refusal.
+    wait_until("the source deletes its recovery points", Duration::from_secs(30), || set.list(A).is_ok_and(|points| points.is_empty()))?;
+    service.stop()?;
+    drop(set);
     sites.finish()
 }

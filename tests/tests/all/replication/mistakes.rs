@@ -43,7 +43,10 @@ fn what_the_other_site_would_lack_is_named(sites: &Sites) -> Result {
     luna(&["snapshot", &text(set.image(A, "vm.raw")), "--name", "monday"])?.ok("luna snapshot")?;
     tool("qemu-img", &["create", "-u", "-f", "qcow2", "-F", "raw", "-b", "../base.raw", &text(set.image(A, "overlay.qcow2")), "1M"])?;
     let warnings = luna(&set.send_args(A, &receiver(""), &[]))?.ok("luna send")?.err;
-    ensure!(warnings.contains("db@prod.raw has") && warnings.contains("overlay.qcow2 has") && warnings.lines().count() == 2, "{warnings}");
+    ensure!(
+        warnings.contains("db@prod.raw has") && warnings.contains("overlay.qcow2 needs") && warnings.lines().count() == 2,
+        "{warnings}"
+    );
 
     let subset = ["send", &text(set.image(A, "vm.raw")), "--dir", &text(set.replica_dir(A)), "--to", &text(set.replica_dir(B))];
     luna(&[&subset[..], &["--via", &receiver("")]].concat())?.ok("luna send")?;

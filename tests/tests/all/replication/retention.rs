@@ -50,8 +50,8 @@ fn the_target_keeps_the_first_of_each_minute_hour_and_day(sites: &Sites) -> Resu
     let times = [&[day - 400 * DAY], periods.as_flattened(), &[minute + MINUTE]].concat();
     let points = history(&mut set, &times)?;
     let kept = survivors(&mut set, &points, "", &[])?;
-    // An interruption of more than three hours follows 3 and 6, so they stay too.
-    ensure!(kept == [0, 1, 3, 4, 6, 7, 10], "the recovery points {kept:?} remain");
+    // An interruption of more than three hours follows 3 and 6, so they stay too. It could be a step of the clock, so it ages neither 2 nor 5.
+    ensure!(kept == [0, 1, 2, 3, 4, 5, 6, 7, 10], "the recovery points {kept:?} remain");
     ensure!(set.list(A)?.len() == 1, "the source keeps {:?}", set.list(A)?);
     Ok(())
 }

@@ -2,9 +2,9 @@
 //!
 //! Invariant: a test changes images only through [`Set`], so the model knows what the source held when a recovery point was taken.
 
-use super::sites::{A, Sites, last_json, luna, names_in, number, other, receiver, string, text};
+use super::sites::{A, PATIENCE, Sites, last_json, luna, names_in, number, other, receiver, string, text};
 use anyhow::{Context, ensure};
-use luna_tests::{Output, Result, io};
+use luna_tests::{Output, Result, io, wait_until};
 use rustix::fs::FallocateFlags;
 use serde_json::Value;
 use std::{
@@ -290,6 +290,21 @@ impl<'a> Set<'a> {
         self.images[site].extend(restored.clone());
         self.verify_images(site)?;
         Ok(report)
+    }
+
+    /// Waits until `luna status` shows this state of the set on a site.
+    pub(super) fn expect_health_at(&self, site: usize, health: &str) -> Result {
+        let name = format!("replica/{}", self.name);
+        let mut sets = Value::Null;
+        let waited = wait_until(&format!("{name} is {health} on site {site}"), PATIENCE / 4, || {
+            sets = self.sites.clusters[site].status(self.hosts[site]).unwrap_or_default()["replication"]["sets"].clone();
+            sets.as_array().into_iter().flatten().any(|set| set["name"] == name && set["health"] == health)
+        });
+        waited.with_context(|| sets.to_string())
+    }
+
+    pub(super) fn expect_health(&self, health: &str) -> Result {
+        [A, other(A)].into_iter().try_for_each(|site| self.expect_health_at(site, health))
     }
 
     /// Makes all recovery points on a site older. The time that counts is the modification time of the manifest.

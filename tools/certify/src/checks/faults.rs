@@ -165,7 +165,7 @@ impl Ledger {
         }
         let Region { at, len } = Self::region(host, version);
         let data = host.stamp(9).data(at, len, version);
-        if version.is_multiple_of(2) { disk.write_at(&data, at, Durability::Forced) } else { disk.write_and_flush(&[&data], at) }?;
+        if version.is_multiple_of(2) { disk.write_at(&data, at, Durability::Fua) } else { disk.write_and_flush(&[&data], at) }?;
         self.version = version;
         Ok(())
     }

@@ -65,7 +65,7 @@ fn paths(host: &Host<'_>) -> Vec<Finding> {
     let multipath = if never_queues || host.registration.device.as_deref().is_some_and(multipathd::gives_up_at) {
         Check::MULTIPATH.warns(
             "the multipath device returns errors if all paths stay down",
-            "attached images get no kernel bypass",
+            "attached images get no FUSE bypass",
             multipathd::QUEUE_ADVICE,
         )
     } else if facts.paths == 1 {

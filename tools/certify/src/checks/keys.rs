@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 pub(super) const LATE_WRITE: &str = "a failed host can silently overwrite newer VM data";
-pub(super) const OTHER_FENCE: &str = "mount with -o fence_cmd=PROGRAM or -o fence=watchdog (docs/san.md)";
+pub(super) const OTHER_FENCE: &str = "mount with -o fence_cmd=PROGRAM or -o fence=watchdog (docs/fencing.md)";
 
 /// How the hosts can fence each other. The variant names are exchanged as JSON with hosts of other releases.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

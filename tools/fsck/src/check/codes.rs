@@ -52,7 +52,7 @@ pub enum Step {
     Copies,
     /// Heartbeats, Paxos registers, membership records (`repair/slots.rs`).
     Slots,
-    /// Journals: replayed, or created again (`repair/journals.rs`).
+    /// Journals: replayed, or recreated (`repair/journals.rs`).
     Journals,
     /// Directories, and inodes with names (`repair/names.rs`, `records.rs`, `inodes.rs`).
     Walk,
@@ -64,7 +64,7 @@ pub enum Step {
     Files,
     /// Headers and bitmaps of groups (`repair/space.rs`).
     Groups,
-    /// What is used of quotas (`repair/quotas.rs`).
+    /// Quota usage (`repair/quotas.rs`).
     Quotas,
 }
 
@@ -90,7 +90,7 @@ macro_rules! codes {
                 match self { $(Self::$name => Severity::$severity,)* }
             }
 
-            /// What is wrong, without a place or values.
+            /// What is wrong, without a location or values.
             pub fn line(self) -> &'static str {
                 match self { $(Self::$name => $line,)* }
             }

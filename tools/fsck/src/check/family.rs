@@ -1,49 +1,57 @@
-//! Compares the versions of one disk with each other (`docs/internals/snapshots.md`): who was made from whom, and whether each version borrows or has
-//! dropped exactly the blocks that its origin has.
+//! Cross-checks the versions of one image (`docs/internals/snapshots.md`): their ancestry, and whether the blocks that a version inherits,
+//! together with the deadlist entries that it does not own, are exactly the blocks of its origin.
 //!
-//! Blocks are compared as sums, and each tree node is read once, however many versions share it. So the time depends on the metadata that
-//! exists, not on the number of versions.
+//! Sets of blocks are compared by fingerprint, and each tree node is read once, however many versions share it. So the time depends on the
+//! metadata that exists, not on the number of versions.
 //!
-//! Invariant: a node that is met a second time is not entered again, so this ends on any content.
+//! Invariant: the level decreases with each step down a tree, and a valid subtree is traversed only once, so the check terminates on any
+//! input.
 
 use super::Code;
 use super::read::Reader;
 use super::tree::items;
 use luna_format::dropped;
-use luna_format::inode::{BODY_AT, Extent, FLAG_FROZEN, FLAG_REAPING, Inode, Layout, MAX_DEPTH};
+use luna_format::inode::{BODY_AT, Extent, FLAG_REAPING, FLAG_SNAPSHOT, Inode, Layout, MAX_DEPTH};
 use luna_format::tree::{ENTRIES_AT, Entry, check};
 use luna_format::{Block, BlockNo, Expect, HEADER_BYTES, Ino, Kind, VolumeId, open};
 use luna_lun::LunError;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::num::Wrapping;
 use std::ops::AddAssign;
 
-/// Number of nodes to read at once.
+/// Number of nodes to read per batch.
 const BATCH: usize = 256;
 
 type Result<T> = std::result::Result<T, LunError>;
 
-/// A set of data blocks and tree nodes with their birth numbers: their number, and a sum that is different for another set.
+/// The size and an additive hash of a set of data blocks and tree nodes, including their birth generations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Things {
+struct Fingerprint {
     blocks: u64,
     sum: u64,
 }
 
-impl AddAssign for Things {
+impl AddAssign for Fingerprint {
     fn add_assign(&mut self, other: Self) {
-        (self.blocks, self.sum) = (self.blocks.wrapping_add(other.blocks), self.sum.wrapping_add(other.sum));
+        self.blocks = self.blocks.wrapping_add(other.blocks);
+        self.sum = self.sum.wrapping_add(other.sum);
     }
 }
 
-impl Things {
+impl Fingerprint {
     /// The blocks `[start, start + len)`. The result does not depend on how a run is divided.
     fn run(start: BlockNo, len: u32, birth: u32, is_node: bool) -> Self {
-        let squares = |end: u128| if end == 0 { 0 } else { (end - 1) * end * (2 * end - 1) / 6 };
-        let (from, len) = (u128::from(start), u128::from(len));
-        let powers = [len, len * (2 * from + len).saturating_sub(1) / 2, squares(from + len) - squares(from)];
-        let sum =
-            powers.iter().zip(1u64..).map(|(p, n)| (*p as u64).wrapping_mul(mix(u64::from(birth) << 8 | n << 1 | u64::from(is_node))));
-        Self { blocks: len as u64, sum: sum.fold(0, u64::wrapping_add) }
+        // The sums of the offsets within the run are exact. The start may be any number on a damaged volume, so its terms wrap around.
+        let count = u128::from(len);
+        let offsets = count * count.saturating_sub(1) / 2;
+        let squared_offsets = Wrapping((offsets * (2 * count).saturating_sub(1) / 3) as u64);
+        let offsets = Wrapping(offsets as u64);
+        let count = Wrapping(u64::from(len));
+        let start = Wrapping(start);
+        let powers = [count, count * start + offsets, count * start * start + Wrapping(2) * start * offsets + squared_offsets];
+        let weight = |n: u64| Wrapping(mix(u64::from(birth) << 8 | n << 1 | u64::from(is_node)));
+        let sum: Wrapping<u64> = powers.into_iter().zip(1..).map(|(power, n)| power * weight(n)).sum();
+        Self { blocks: count.0, sum: sum.0 }
     }
 }
 
@@ -54,14 +62,14 @@ fn mix(mut x: u64) -> u64 {
     (x ^ (x >> 31)) | 1
 }
 
-/// What a part of a version's tree has: all, and what another version lends.
+/// The fingerprints of a subtree: of all its blocks, and of the inherited ones.
 #[derive(Clone, Copy, Default)]
-struct Part {
-    all: Things,
-    inherited: Things,
+struct Subtree {
+    all: Fingerprint,
+    inherited: Fingerprint,
 }
 
-impl AddAssign for Part {
+impl AddAssign for Subtree {
     fn add_assign(&mut self, other: Self) {
         self.all += other.all;
         self.inherited += other.inherited;
@@ -73,21 +81,21 @@ struct Trees<'r, 'd> {
     reader: &'r Reader<'d>,
     id: VolumeId,
     family: u64,
-    /// Birth number and content of each node that was read.
-    seen: HashMap<BlockNo, (u32, Things)>,
+    /// Birth generation and fingerprint of each node that was read.
+    seen: HashMap<BlockNo, (u32, Fingerprint)>,
 }
 
 impl Trees<'_, '_> {
-    /// What the subtrees below `nodes` have. `None`: a part is malformed.
-    fn subtrees(&mut self, nodes: &[BlockNo], level: u16, own_from: u32) -> Result<Option<Part>> {
-        let mut part = Part::default();
+    /// The fingerprints of the subtrees rooted at `nodes`; `None` if one is malformed.
+    fn subtrees(&mut self, nodes: &[BlockNo], level: u16, own_from: u32) -> Result<Option<Subtree>> {
+        let mut part = Subtree::default();
         for batch in nodes.chunks(BATCH) {
             let (known, new): (Vec<BlockNo>, Vec<BlockNo>) = batch.iter().partition(|n| self.seen.contains_key(n));
-            for (birth, things) in known.iter().filter_map(|n| self.seen.get(n)) {
+            for (birth, fingerprint) in known.iter().filter_map(|n| self.seen.get(n)) {
                 if *birth >= own_from {
                     return Ok(None);
                 }
-                part += Part { all: *things, inherited: *things };
+                part += Subtree { all: *fingerprint, inherited: *fingerprint };
             }
             for (node, fetched) in new.iter().zip(self.reader.read_blocks(&new)?) {
                 let below = match fetched {
@@ -101,13 +109,14 @@ impl Trees<'_, '_> {
         Ok(Some(part))
     }
 
-    fn node(&mut self, node: BlockNo, b: &Block, level: u16, own_from: u32) -> Result<Option<Part>> {
+    fn node(&mut self, node: BlockNo, b: &Block, level: u16, own_from: u32) -> Result<Option<Subtree>> {
         let expect = Expect { kind: Kind::ExtentNode, volume: self.id, block: node, owner: Some(self.family) };
         let Some(h) = open(b, &expect).and_then(|_| check(b, level)).ok() else { return Ok(None) };
-        let (body, count) = (&b.0[ENTRIES_AT..], h.count as usize);
+        let body = &b.0[ENTRIES_AT..];
+        let count = h.count as usize;
         let below = if level == 0 { Some(extents(body, count, own_from)) } else { self.children(body, count, level - 1, own_from)? };
         let Some(mut part) = below else { return Ok(None) };
-        let itself = Things::run(node, 1, h.birth, true);
+        let itself = Fingerprint::run(node, 1, h.birth, true);
         part.all += itself;
         if h.birth < own_from {
             part.inherited = part.all;
@@ -116,92 +125,108 @@ impl Trees<'_, '_> {
         Ok(Some(part))
     }
 
-    fn children(&mut self, body: &[u8], count: usize, level: u16, own_from: u32) -> Result<Option<Part>> {
+    fn children(&mut self, body: &[u8], count: usize, level: u16, own_from: u32) -> Result<Option<Subtree>> {
         let nodes: Vec<BlockNo> = items::<Entry>(body, count).iter().map(|e| e.child).collect();
         self.subtrees(&nodes, level, own_from)
     }
 
-    /// What a version maps.
-    fn mapped(&mut self, i: &Inode, b: &Block) -> Result<Option<Part>> {
-        let (body, count) = (&b.0[BODY_AT..], i.count as usize);
+    /// The fingerprints of the blocks that a version maps.
+    fn mapped(&mut self, i: &Inode, b: &Block) -> Result<Option<Subtree>> {
+        let body = &b.0[BODY_AT..];
+        let count = i.count as usize;
         match Layout::from_u8(i.layout) {
             Some(Layout::Extents) => Ok(Some(extents(body, count, i.own_from))),
             Some(Layout::ExtentTree) if (1..=MAX_DEPTH).contains(&i.depth) => {
                 self.children(body, count, u16::from(i.depth) - 1, i.own_from)
             }
-            Some(Layout::Empty | Layout::Inline) => Ok(Some(Part::default())),
+            Some(Layout::Empty | Layout::Inline) => Ok(Some(Subtree::default())),
             _ => Ok(None),
         }
     }
 
-    /// What a version has dropped, and its origin has.
-    fn dropped(&self, i: &Inode) -> Result<Option<Things>> {
-        let (mut at, mut read, mut things) = (i.dropped_first, BTreeSet::new(), Things::default());
+    /// The fingerprint of the deadlist entries that the version does not own.
+    fn deadlist(&self, i: &Inode) -> Result<Option<Fingerprint>> {
+        let mut at = i.dropped_first;
+        let mut read = BTreeSet::new();
+        let mut fingerprint = Fingerprint::default();
         while at != 0 {
             let expect = Expect { kind: Kind::Dropped, volume: self.id, block: at, owner: Some(self.family) };
             let fetched = self.reader.read_blocks(&[at])?.pop().and_then(std::result::Result::ok);
             let Some(b) = fetched.filter(|b| read.insert(at) && open(b, &expect).is_ok()) else { return Ok(None) };
             let (header, entries) = dropped::read(&b);
-            entries.iter().filter(|e| e.birth() < i.own_from).for_each(|e| things += Things::run(e.start, e.len, e.birth(), e.is_node()));
+            entries
+                .iter()
+                .filter(|e| e.birth() < i.own_from)
+                .for_each(|e| fingerprint += Fingerprint::run(e.start, e.len, e.birth(), e.is_node()));
             at = header.next;
         }
-        Ok(Some(things))
+        Ok(Some(fingerprint))
     }
 }
 
-fn extents(body: &[u8], count: usize, own_from: u32) -> Part {
-    let mut part = Part::default();
+fn extents(body: &[u8], count: usize, own_from: u32) -> Subtree {
+    let mut part = Subtree::default();
     for e in items::<Extent>(body, count) {
-        let things = Things::run(e.physical, e.len, e.birth(), false);
-        part += Part { all: things, inherited: if e.birth() < own_from { things } else { Things::default() } };
+        let fingerprint = Fingerprint::run(e.physical, e.len, e.birth(), false);
+        part += Subtree { all: fingerprint, inherited: if e.birth() < own_from { fingerprint } else { Fingerprint::default() } };
     }
     part
 }
 
-/// The inodes of all versions of one disk.
+/// The inodes of all versions of one image.
 pub(crate) type Family = BTreeMap<Ino, Block>;
 
 fn fields(b: &Block) -> Inode {
     b.view::<Inode>(HEADER_BYTES).copied().unwrap_or_else(Inode::empty)
 }
 
-/// What `children` and `successor` must be in each origin of these versions.
-pub(crate) fn count_children<'a>(versions: impl Iterator<Item = (Ino, &'a Inode)>) -> BTreeMap<Ino, (u32, u64)> {
-    let mut children: BTreeMap<Ino, (u32, u64)> = BTreeMap::new();
+/// The children of a version, as its inode records them.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Children {
+    pub(crate) count: u32,
+    /// The XOR of their inode numbers.
+    pub(crate) successor: u64,
+}
+
+/// The expected values of `children` and `successor` for each origin of these versions.
+pub(crate) fn count_children<'a>(versions: impl Iterator<Item = (Ino, &'a Inode)>) -> BTreeMap<Ino, Children> {
+    let mut children: BTreeMap<Ino, Children> = BTreeMap::new();
     for (ino, i) in versions.filter(|(_, i)| i.origin != 0) {
-        let (number, successor) = children.entry(i.origin).or_default();
-        (*number, *successor) = (*number + 1, *successor ^ ino);
+        let of_origin = children.entry(i.origin).or_default();
+        of_origin.count += 1;
+        of_origin.successor ^= ino;
     }
     children
 }
 
 /// What a comparison of versions has found.
 #[derive(Default)]
-pub(crate) struct Compared {
+pub(crate) struct Comparison {
     /// Code, inode, and what is wrong.
     pub(crate) findings: Vec<(Code, Ino, String)>,
-    /// How many of its blocks each version borrows, as far as it is readable.
+    /// The number of inherited blocks in each version whose tree is readable.
     pub(crate) inherited: BTreeMap<Ino, u64>,
 }
 
 /// Finds where the versions of a family contradict each other.
-pub(crate) fn contradictions(reader: &Reader<'_>, id: VolumeId, family: &Family) -> Result<Compared> {
-    let (mut out, mut inherited) = (Vec::new(), BTreeMap::new());
-    // origins before what was made from them, so that each node is read with the version that owns it
+pub(crate) fn cross_check(reader: &Reader<'_>, id: VolumeId, family: &Family) -> Result<Comparison> {
+    let mut out = Vec::new();
+    let mut inherited = BTreeMap::new();
+    // Sort origins before their children, so that each node is read with the version that owns it.
     let mut order: Vec<(u32, Ino, Inode)> = family.iter().map(|(ino, b)| (fields(b).birth, *ino, fields(b))).collect();
     order.sort_by_key(|(birth, ino, _)| (*birth, *ino));
     let mut children = count_children(order.iter().map(|(_, ino, i)| (*ino, i)));
-    let Some((_, first, i)) = order.first() else { return Ok(Compared::default()) };
+    let Some((_, first, i)) = order.first() else { return Ok(Comparison::default()) };
     let mut trees = Trees { reader, id, family: i.family(*first), seen: HashMap::new() };
-    let mut all = BTreeMap::from([(0, Some(Things::default()))]);
+    let mut all = BTreeMap::from([(0, Some(Fingerprint::default()))]);
     for (_, ino, i) in &order {
         let found = children.remove(ino).unwrap_or_default();
-        if (i.children, i.successor) != found {
-            let text = format!("expected {} versions made from this one, found {} in the inode, or another set", found.0, i.children);
+        if i.children != found.count || i.successor != found.successor {
+            let text = format!("expected {} versions made from this one, found {} in the inode, or another set", found.count, i.children);
             out.push((Code::V01, *ino, text));
         }
-        if found.0 > 0 && i.flags & FLAG_FROZEN == 0 {
-            out.push((Code::V01, *ino, format!("expected a frozen inode, because {} versions were made from it", found.0)));
+        if found.count > 0 && i.flags & FLAG_SNAPSHOT == 0 {
+            out.push((Code::V01, *ino, format!("expected a frozen inode, because {} versions were made from it", found.count)));
         }
         let of_origin = family.get(&i.origin).map(fields);
         if i.own_from > i.birth || of_origin.is_some_and(|o| o.birth >= i.own_from) {
@@ -217,22 +242,22 @@ pub(crate) fn contradictions(reader: &Reader<'_>, id: VolumeId, family: &Family)
         };
         all.insert(*ino, mapped.map(|p| p.all));
         inherited.extend(mapped.map(|p| (*ino, p.inherited.blocks)));
-        // what is being deleted has no list any more
+        // A version that is being freed drops inherited blocks without adding them to its deadlist, so the two no longer add up.
         let Some(of_origin) = all.get(&i.origin).copied().filter(|_| i.flags & FLAG_REAPING == 0) else { continue };
-        let borrowed = mapped.zip(trees.dropped(i)?).map(|(part, mut things)| {
-            things += part.inherited;
-            things
+        let accounted = mapped.zip(trees.deadlist(i)?).map(|(part, mut fingerprint)| {
+            fingerprint += part.inherited;
+            fingerprint
         });
-        if borrowed.is_none() || borrowed != of_origin {
-            let count = |t: Option<Things>| t.map_or_else(|| "unreadable".into(), |t| format!("{} blocks", t.blocks));
-            let text = format!("expected all that its origin has ({}), found {}, or other blocks", count(of_origin), count(borrowed));
+        if accounted.is_none() || accounted != of_origin {
+            let count = |t: Option<Fingerprint>| t.map_or_else(|| "unreadable".into(), |t| format!("{} blocks", t.blocks));
+            let text = format!("expected all that its origin has ({}), found {}, or other blocks", count(of_origin), count(accounted));
             out.push((Code::V04, *ino, text));
         }
     }
-    for (ino, (number, _)) in children {
+    for (ino, Children { count: number, .. }) in children {
         out.push((Code::V01, ino, format!("expected a frozen inode, from which {number} versions were made; found none")));
     }
-    Ok(Compared { findings: out, inherited })
+    Ok(Comparison { findings: out, inherited })
 }
 
 #[cfg(test)]
@@ -240,14 +265,22 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_largest_addresses_do_not_overflow() {
+        let start = u64::MAX - u64::from(u32::MAX);
+        let mut parts = Fingerprint::run(start, 7, 5, false);
+        parts += Fingerprint::run(start + 7, u32::MAX - 7, 5, false);
+        assert_eq!(parts, Fingerprint::run(start, u32::MAX, 5, false));
+    }
+
+    #[test]
     fn sums_do_not_depend_on_the_division_but_on_everything_else() {
-        let whole = Things::run(1 << 31, 1000, 5, false);
+        let whole = Fingerprint::run(1 << 31, 1000, 5, false);
         for at in [1, 500, 999] {
-            let mut parts = Things::run(1 << 31, at, 5, false);
-            parts += Things::run((1 << 31) + u64::from(at), 1000 - at, 5, false);
+            let mut parts = Fingerprint::run(1 << 31, at, 5, false);
+            parts += Fingerprint::run((1 << 31) + u64::from(at), 1000 - at, 5, false);
             assert_eq!(parts, whole);
         }
         let others = [(1 << 31, 1000, 6, false), (1 << 31, 1000, 5, true), ((1 << 31) + 1, 1000, 5, false), (0, 1000, 5, false)];
-        assert!(others.iter().all(|(start, len, birth, node)| Things::run(*start, *len, *birth, *node) != whole));
+        assert!(others.iter().all(|(start, len, birth, node)| Fingerprint::run(*start, *len, *birth, *node) != whole));
     }
 }

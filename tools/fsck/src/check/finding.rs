@@ -1,4 +1,4 @@
-//! A finding (code, severity, place, expected and found value), and the counter that limits how many are reported.
+//! A finding (code, severity, location, expected and found value), and the counter that limits how many are reported.
 
 use super::codes::{Code, Severity};
 use luna_format::{BlockNo, CheckError, Ino, Slot};

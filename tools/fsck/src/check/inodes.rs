@@ -101,7 +101,7 @@ impl Check<'_> {
     /// Compares the block count in the inode with the blocks that were found.
     pub(super) fn check_block_count(&mut self, ino: Ino, i: &Inode, tally: Tally) {
         let expected = tally.data + tally.nodes + u64::from(i.xattr_block != 0);
-        // while a version is being deleted, inherited blocks are not counted any more
+        // While a version is being deleted, inherited blocks are not counted any more.
         let is_exact = i.family == 0 || !tally.inherited && i.flags & FLAG_REAPING == 0;
         if !tally.broken && is_exact && i.blocks != expected {
             let place = self.place(ino);

@@ -11,7 +11,7 @@ use luna_format::inode::{BODY_AT, Inode, Layout, is_dir};
 use luna_format::tree::Entry;
 use luna_format::{Block, BlockNo, Expect, HEADER_BYTES, Ino, Kind, open};
 
-/// Number of blocks to read at once.
+/// Number of blocks to read per batch.
 const BATCH: u64 = 512;
 
 /// Searches all groups for lost inodes.

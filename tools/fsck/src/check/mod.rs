@@ -1,14 +1,14 @@
 //! Checks a volume: reads it without locks and caches, and reports where it is inconsistent. Never writes.
 //!
 //! Every length, depth, count and address is checked before it is used. Trees are walked to a limited depth, and directories are read from
-//! a queue, without recursion. A block or directory that is reached twice is reported and not entered again. So a check ends on any
+//! a queue, without recursion. A block or directory that is reached twice is reported and not entered again. So a check terminates on any
 //! content. The images in dirty journals replace the home blocks in memory, so a crashed volume is checked as it will be after replay.
 //!
 //! Memory: three bitmaps per group (in use, reached, inodes), which are small unless the group is fragmented; a few bytes for each directory
 //! and each file with several names; and the images in dirty journals that are not written back yet.
 //!
 //! Invariants
-//! 1. A finding has a permanent [`Code`], a place, and the expected and the found value.
+//! 1. A finding has a permanent [`Code`], a location, and the expected and the found value.
 //! 2. If metadata is unreadable, blocks that it may own are not reported as lost. Blocks without an owner are then only counted (U08).
 
 pub(crate) mod bits;
@@ -35,6 +35,7 @@ mod volume;
 
 pub use codes::{Code, Repair, Severity, Step};
 pub use finding::{Finding, Place};
+pub(crate) use name_state::LinkCount;
 pub use passes::run;
 pub(crate) use passes::run_for_repair;
 pub use quick::{Quick, quick};

@@ -5,7 +5,7 @@ use luna_format::{Ino, Slot};
 use std::collections::{BTreeMap, VecDeque};
 
 /// Maximum number of names in a displayed path.
-pub(super) const PATH_STEPS: usize = 256;
+pub(super) const MAX_PATH_COMPONENTS: usize = 256;
 
 /// What refers to an inode.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -30,6 +30,13 @@ pub(super) struct Reference {
     pub(super) name: Vec<u8>,
 }
 
+/// The link count of a file, and the number of names that were found for it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LinkCount {
+    pub(crate) recorded: u32,
+    pub(crate) found: u32,
+}
+
 /// State of the walk.
 #[derive(Default)]
 pub(super) struct Names {
@@ -38,8 +45,8 @@ pub(super) struct Names {
     pub(super) current: Option<(Ino, Ino, Box<[u8]>)>,
     /// Directories that must still be read.
     pub(super) queue: VecDeque<(Ino, Role)>,
-    /// Files with several links or names: link count in the inode, and number of names found.
-    pub(super) links: BTreeMap<Ino, (u32, u32)>,
+    /// The link counts of files with several links or names.
+    pub(super) links: BTreeMap<Ino, LinkCount>,
 }
 
 impl Names {
@@ -47,11 +54,11 @@ impl Names {
     pub(super) fn path(&self, sb: &Superblock, ino: Ino) -> Option<String> {
         let mut parts: Vec<&[u8]> = Vec::new();
         let mut at = ino;
-        if let Some((_, dir, name)) = self.current.as_ref().filter(|n| n.0 == ino) {
+        if let Some((_, dir, name)) = self.current.as_ref().filter(|(current, ..)| *current == ino) {
             parts.push(name);
             at = *dir;
         }
-        while at != sb.root_ino && parts.len() < PATH_STEPS {
+        while at != sb.root_ino && parts.len() < MAX_PATH_COMPONENTS {
             let (parent, name) = self.dirs.get(&at)?;
             parts.push(name);
             if *parent == at {

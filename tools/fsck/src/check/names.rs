@@ -6,7 +6,7 @@
 //! Invariant: after the walk, every inode with a name was checked once, and its blocks are claimed.
 
 use super::inodes::XattrRef;
-use super::name_state::{Reference, Role};
+use super::name_state::{LinkCount, Reference, Role};
 use super::read::Fetched;
 use super::tree::{Bounds, Tally, Tree, items};
 use super::{Check, Code, Place, Result};
@@ -16,10 +16,10 @@ use luna_format::inode::{BODY_AT, FLAG_ORPHAN, FLAG_REAPING, FLAG_RETAINED, Inod
 use luna_format::tree::{ENTRIES_AT, Entry};
 use luna_format::{Block, BlockNo, Ino, Kind, Slot};
 
-/// Number of inodes to read at once.
+/// Number of inodes to read per batch.
 const BATCH: usize = 1024;
-/// Number of directory inodes to read at once.
-const AHEAD: usize = 64;
+/// Number of directory inodes to read per batch.
+const READAHEAD_DIRS: usize = 64;
 
 /// Content of one directory, as counted during the walk.
 #[derive(Default)]
@@ -48,10 +48,10 @@ pub(super) fn walk(c: &mut Check<'_>) -> Result<()> {
 
 /// Checks the link counts of files with several links or names.
 pub(super) fn check_link_counts(c: &mut Check<'_>) -> Result<()> {
-    for (ino, (counted, found)) in std::mem::take(&mut c.names.links) {
-        // missing names may be in unreadable directories
-        if found > counted || (found < counted && !c.incomplete) {
-            c.add_finding(Code::L02, Place::ino(ino), format!("expected {found} as there are names, found {counted}"));
+    for (ino, LinkCount { recorded, found }) in std::mem::take(&mut c.names.links) {
+        // Missing names may be in unreadable directories.
+        if found > recorded || (found < recorded && !c.incomplete) {
+            c.add_finding(Code::L02, Place::ino(ino), format!("expected {found} as there are names, found {recorded}"));
         }
     }
     Ok(())
@@ -61,12 +61,12 @@ impl Check<'_> {
     /// Checks the directories in the queue until it is empty.
     fn check_queue(&mut self) -> Result<()> {
         while !self.names.queue.is_empty() {
-            let n = self.names.queue.len().min(AHEAD);
+            let n = self.names.queue.len().min(READAHEAD_DIRS);
             let batch: Vec<(Ino, Role)> = self.names.queue.drain(..n).collect();
             let wanted: Vec<BlockNo> = batch.iter().map(|(ino, _)| *ino).collect();
             for ((ino, role), fetched) in batch.into_iter().zip(self.reader.read_blocks(&wanted)?) {
                 self.progress("files and directories", self.space.claimed, self.space.expected.max(1));
-                // the block was valid when it entered the queue; only a host that has the volume mounted can have changed it
+                // The block was valid when it entered the queue; only a host that has the volume mounted can have changed it.
                 if let Ok(b) = fetched
                     && let Ok(i) = luna_format::inode::check(&b)
                 {
@@ -77,7 +77,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Checks the inodes behind references. Returns how many of them are directories.
+    /// Checks the inodes that `refs` refer to. Returns how many of them are directories.
     fn check_references(&mut self, refs: Vec<Reference>) -> Result<u64> {
         let mut subdirs = 0;
         for batch in refs.chunks(BATCH) {
@@ -86,7 +86,7 @@ impl Check<'_> {
             for (r, fetched) in batch.iter().zip(self.reader.read_blocks(&wanted)?) {
                 self.names.current = Some((r.ino, r.dir, r.name.clone().into_boxed_slice()));
                 let found = self.check_reference(r, &fetched)?;
-                let dir = found.map_or(r.in_entry.is_some_and(|s| u32::from(s.1) << 12 == S_IFDIR), |i| is_dir(i.mode));
+                let dir = found.map_or(r.in_entry.is_some_and(|(_, kind)| u32::from(kind) << 12 == S_IFDIR), |i| is_dir(i.mode));
                 subdirs += u64::from(dir);
                 xattrs.extend(found.and_then(|i| XattrRef::of(r.ino, &i)));
                 self.names.current = None;
@@ -96,7 +96,7 @@ impl Check<'_> {
         Ok(subdirs)
     }
 
-    /// Checks the inode behind one reference. Returns it, with `xattr_block` 0 if it was checked before.
+    /// Checks the inode that `r` refers to. Returns it, with `xattr_block` 0 if it was checked before.
     fn check_reference(&mut self, r: &Reference, fetched: &Fetched) -> Result<Option<Inode>> {
         let own = self.sb.ag_of(r.ino).map(|n| self.sb.ag_region(n).0);
         if own.is_none() || own == Some(r.ino) {
@@ -157,7 +157,8 @@ impl Check<'_> {
             self.add_finding(Code::P04, place.clone(), format!("expected 0 links, found {}", i.nlink));
         }
         if r.name != i.orphan_entry_name(r.ino) {
-            let (expected, found) = (i.orphan_entry_name(r.ino).escape_ascii().to_string(), r.name.escape_ascii().to_string());
+            let expected = i.orphan_entry_name(r.ino).escape_ascii().to_string();
+            let found = r.name.escape_ascii().to_string();
             self.add_finding(Code::P06, place.clone(), format!("expected '{expected}', found '{found}'"));
         }
         if is_dir(i.mode) && i.entries != 0 {
@@ -172,7 +173,7 @@ impl Check<'_> {
         } else if is_dir(i.mode) {
             self.add_finding(Code::D12, place, format!("expected one name for directory {}, found another", r.ino));
         } else {
-            self.names.links.entry(r.ino).or_insert((i.nlink, 1)).1 += 1;
+            self.names.links.entry(r.ino).or_insert(LinkCount { recorded: i.nlink, found: 1 }).found += 1;
         }
     }
 
@@ -189,7 +190,7 @@ impl Check<'_> {
             return Ok(());
         }
         if r.role == Role::Named && i.nlink > 1 {
-            self.names.links.insert(r.ino, (i.nlink, 1));
+            self.names.links.insert(r.ino, LinkCount { recorded: i.nlink, found: 1 });
         }
         if r.role == Role::Root {
             let place = self.place(r.ino);
@@ -201,7 +202,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Checks the entries of a directory, and the inodes behind them.
+    /// Checks the entries of a directory, and the inodes that they refer to.
     fn check_directory(&mut self, dir: Ino, role: Role, i: &Inode, b: &Block) -> Result<()> {
         self.summary.directories += 1;
         let mut counts = Counts::default();
@@ -281,7 +282,7 @@ impl Check<'_> {
             let place = self.place(dir).at_block(block);
             self.add_finding(Code::D02, place, format!("expected {expected:#x} for '{name}', found {:#x}", e.head.hash));
         } else {
-            if out.last.as_ref().is_some_and(|l| (l.0, l.1.as_slice()) >= (e.head.hash, e.name)) {
+            if out.last.as_ref().is_some_and(|(last_hash, last_name)| (*last_hash, last_name.as_slice()) >= (e.head.hash, e.name)) {
                 let place = self.place(dir).at_block(block);
                 self.add_finding(Code::D03, place, format!("expected '{name}' after the record before it, found it out of order or twice"));
             }

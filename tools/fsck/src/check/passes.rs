@@ -27,7 +27,7 @@ pub fn run(disk: &dyn Disk, options: &CheckOptions<'_>, report: &mut dyn FnMut(F
     run_for_repair(disk, options, report).map(|(summary, _)| summary)
 }
 
-/// Like [`run`], and returns what is wrong with quotas.
+/// Like [`run`], and also returns the corrections that the quotas need.
 pub(crate) fn run_for_repair(
     disk: &dyn Disk,
     options: &CheckOptions<'_>,

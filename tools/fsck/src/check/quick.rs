@@ -1,4 +1,4 @@
-//! The quick check at boot (`fsck -p`): was the volume unmounted in order? Reads the superblock copies, the membership and the journal
+//! The quick check at boot (`fsck -p`): was the volume unmounted cleanly? Reads the superblock copies, the membership and the journal
 //! headers.
 //!
 //! Invariant: `Clean` means that no host is a member, every journal is clean and has no damage flag, and all superblock copies are equal.
@@ -10,9 +10,9 @@ use luna_lun::Disk;
 /// Result of the quick check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Quick {
-    /// The volume was unmounted in order.
+    /// The volume was unmounted cleanly.
     Clean,
-    /// So many hosts are members. They may be changing the volume, so it cannot be checked now.
+    /// This many hosts are members. They may be changing the volume, so it cannot be checked now.
     InUse(u64),
     /// A full check is necessary, for this reason.
     Look(String),
@@ -24,7 +24,8 @@ pub fn quick(disk: &dyn Disk) -> Result<Quick> {
     if sb.is_under_repair() {
         return Ok(Quick::Look("a repair was interrupted".into()));
     }
-    let (mut members, mut reason) = (0, None);
+    let mut members = 0;
+    let mut reason = None;
     let mut on_finding = |f: Finding| match (f.code, f.severity) {
         (Code::C06, _) => members += 1,
         (Code::J05 | Code::C07, _) | (_, Severity::Minor | Severity::Error) => drop(reason.get_or_insert(f.to_string())),

@@ -1,26 +1,34 @@
-//! What a check remembers about quotas, and what a repair must correct in them.
+//! The quota accounting of a check, and the corrections that it passes to a repair.
 
 use luna_format::quota::Amount;
 use luna_format::{BlockNo, Ino};
 use std::collections::BTreeMap;
 
-/// What a repair must write so that the findings about quotas disappear.
+/// The values of the quota fields of an inode.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct InodeCharge {
+    pub(crate) ino: Ino,
+    pub(crate) quota: BlockNo,
+    pub(crate) inherited: i64,
+}
+
+/// The corrections that resolve all findings about quotas.
 #[derive(Debug, Default)]
 pub(crate) struct QuotaFixes {
-    /// Inodes with the right quota and number of inherited blocks.
-    pub(crate) inodes: Vec<(Ino, BlockNo, i64)>,
-    /// Quotas, with what is used.
+    /// The inodes to correct.
+    pub(crate) inodes: Vec<InodeCharge>,
+    /// The quotas to correct, each with its actual usage.
     pub(crate) quotas: Vec<(BlockNo, Amount)>,
 }
 
-/// What the inodes say about quotas.
+/// Quota usage according to the inodes.
 #[derive(Default)]
 pub(super) struct Quotas {
     /// The directory of each quota.
     pub(super) dirs: BTreeMap<BlockNo, Ino>,
-    /// What counts for each quota.
+    /// The total that is charged to each quota.
     pub(super) used: BTreeMap<BlockNo, Amount>,
     /// Inodes whose quota was not found yet.
-    pub(super) strays: Vec<(Ino, BlockNo, i64)>,
+    pub(super) unresolved: Vec<InodeCharge>,
     pub(super) fixes: QuotaFixes,
 }

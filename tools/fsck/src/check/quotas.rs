@@ -1,9 +1,9 @@
-//! Checks quotas: whether each inode counts for one that exists, and whether each quota has the sum of what its inodes count.
+//! Checks that each inode is charged to a quota that exists, and that the usage of each quota equals the sum of its charges.
 //!
-//! An inode counts the blocks that it owns: those that it has, without those that other versions lend.
+//! An inode is charged for the blocks that it owns, but not for those that it inherits.
 
 use super::family::Family;
-pub(crate) use super::quota_state::QuotaFixes;
+pub(crate) use super::quota_state::{InodeCharge, QuotaFixes};
 use super::{Check, Code, Result};
 use luna_format::ag::SegmentType;
 use luna_format::inode::{FLAG_QUOTA, FLAG_REAPING, FLAG_SWEEP, Inode, is_dir};
@@ -12,7 +12,7 @@ use luna_format::{Block, BlockNo, HEADER_BYTES, Ino, Kind};
 use std::collections::BTreeMap;
 
 impl Check<'_> {
-    /// Notes for which quota an inode counts. Claims the blocks of the quota of a directory.
+    /// Charges an inode to its quota. If it is a directory with its own quota, claims the blocks of that quota.
     pub(super) fn check_quota(&mut self, ino: Ino, i: &Inode) {
         if is_dir(i.mode) && i.flags & FLAG_QUOTA != 0 {
             self.claim_quota(ino, i.quota);
@@ -24,17 +24,16 @@ impl Check<'_> {
             let inherited = if i.family == 0 { 0 } else { i.inherited };
             *self.quotas.used.entry(i.quota).or_default() += Amount { blocks: i.blocks as i64 - inherited, files: 1 };
             if !self.quotas.dirs.contains_key(&i.quota) {
-                self.quotas.strays.push((ino, i.quota, inherited));
+                self.quotas.unresolved.push(InodeCharge { ino, quota: i.quota, inherited });
             }
         }
     }
 
-    /// Compares the number of inherited blocks in each version with those that were found. In files that count for no quota, it may never have been
-    /// counted.
+    /// Compares each version's count of inherited blocks with the number found. A file without a quota may never have been counted.
     pub(super) fn check_inherited_counts(&mut self, family: &Family, found: &BTreeMap<Ino, u64>) {
         for (ino, inherited) in found {
             let Some(i) = family.get(ino).and_then(|b| b.view::<Inode>(HEADER_BYTES)).copied() else { continue };
-            // older versions of Luna did not count, and it matters only for quotas
+            // Earlier releases did not maintain the count, and only quotas need it.
             let is_needed = i.flags & (FLAG_SWEEP | FLAG_REAPING) == 0 && (i.quota != 0 || i.has_known_inherited());
             if is_needed && (i.inherited != *inherited as i64 || !i.has_known_inherited()) {
                 self.fix_inherited(*ino, &i, *inherited as i64);
@@ -48,7 +47,7 @@ impl Check<'_> {
     fn fix_inherited(&mut self, ino: Ino, i: &Inode, inherited: i64) {
         let place = self.place(ino);
         self.add_finding(Code::Q03, place, format!("expected {inherited} blocks that others lend, found {}", i.inherited));
-        self.quotas.fixes.inodes.push((ino, i.quota, inherited));
+        self.quotas.fixes.inodes.push(InodeCharge { ino, quota: i.quota, inherited });
     }
 
     fn claim_quota(&mut self, dir: Ino, quota: BlockNo) {
@@ -61,7 +60,7 @@ impl Check<'_> {
         }
     }
 
-    /// What a quota allows, and how much of it the slots may still use. `None`: a block is damaged.
+    /// The limits of a quota, and its unused amount including all grants. `None` if a block is damaged.
     fn read_quota(&mut self, quota: BlockNo, dir: Ino) -> Result<Option<(Quota, Amount)>> {
         let all: Vec<BlockNo> = (quota..quota + quota::blocks(self.sb.slots)).collect();
         let read = self.reader.read_blocks(&all)?;
@@ -75,7 +74,10 @@ impl Check<'_> {
                 if kind == Kind::Quota { quota::read(b).map(|q| (Some(q), q.free)) } else { quota::read_grant(b).map(|a| (None, a)) }
             };
             match number(b) {
-                Ok((found, amount)) => (limits, left) = (limits.or(found), left + amount),
+                Ok((found, amount)) => {
+                    limits = limits.or(found);
+                    left += amount;
+                }
                 Err(e) => {
                     self.add_finding(Code::Q04, place.at_block(*block), e.to_string());
                     return Ok(None);
@@ -86,17 +88,17 @@ impl Check<'_> {
     }
 }
 
-/// Compares each quota with the inodes that count for it.
+/// Compares each quota with the inodes that are charged to it.
 pub(super) fn compare(c: &mut Check<'_>) -> Result<()> {
     let dirs = std::mem::take(&mut c.quotas.dirs);
-    for (ino, quota, inherited) in std::mem::take(&mut c.quotas.strays) {
-        // its directory may be unreadable
+    for InodeCharge { ino, quota, inherited } in std::mem::take(&mut c.quotas.unresolved) {
+        // The quota's directory may be unreadable.
         if !dirs.contains_key(&quota) && !c.incomplete {
             let place = c.place(ino);
             c.add_finding(Code::Q02, place, format!("expected a quota at block {quota}, found none"));
-            match c.quotas.fixes.inodes.iter_mut().find(|fix| fix.0 == ino) {
-                Some(fix) => fix.1 = 0,
-                None => c.quotas.fixes.inodes.push((ino, 0, inherited)),
+            match c.quotas.fixes.inodes.iter_mut().find(|fix| fix.ino == ino) {
+                Some(fix) => fix.quota = 0,
+                None => c.quotas.fixes.inodes.push(InodeCharge { ino, quota: 0, inherited }),
             }
         }
     }
@@ -107,7 +109,8 @@ pub(super) fn compare(c: &mut Check<'_>) -> Result<()> {
             c.add_finding(Code::Q04, place, format!("expected the quota of directory {dir}, found that of {}", q.dir));
             continue;
         }
-        let (counted, found) = (q.limit - left, c.quotas.used.get(&quota).copied().unwrap_or_default());
+        let counted = q.limit - left;
+        let found = c.quotas.used.get(&quota).copied().unwrap_or_default();
         if counted != found && !c.incomplete {
             let text = format!(
                 "expected {} blocks and {} files, found {} and {} in the quota",

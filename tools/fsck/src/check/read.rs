@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Maximum blocks of one request (1 MiB).
-const RUN: u64 = 256;
+const MAX_REQUEST_BLOCKS: u64 = 256;
 /// Read across gaps up to this number of blocks instead of sending two requests.
-const GAP: u64 = 8;
+const MAX_GAP_BLOCKS: u64 = 8;
 /// Threads, each with one request in flight.
 const THREADS: usize = 16;
 
@@ -65,10 +65,10 @@ impl<'a> Reader<'a> {
             let mut buf = AlignedBuf::empty();
             while let Some(span) = spans.get(next.fetch_add(1, Ordering::Relaxed)) {
                 let got = self.read_span(&sorted[span.clone()], &mut buf);
-                let mut done = done.lock();
+                let (fetched, error) = &mut *done.lock();
                 match got {
-                    Ok(blocks) => done.0.extend(blocks),
-                    Err(e) => return done.1 = Some(e),
+                    Ok(blocks) => fetched.extend(blocks),
+                    Err(e) => return *error = Some(e),
                 }
             }
         };
@@ -120,10 +120,11 @@ impl<'a> Reader<'a> {
 
 /// Splits sorted addresses into requests.
 fn spans(sorted: &[BlockNo]) -> Vec<Span> {
-    let (mut out, mut from) = (Vec::new(), 0);
+    let mut out = Vec::new();
+    let mut from = 0;
     for i in 1..=sorted.len() {
         let ends = match sorted.get(i) {
-            Some(b) => b - sorted[i - 1] > GAP || b - sorted[from] >= RUN,
+            Some(b) => b - sorted[i - 1] > MAX_GAP_BLOCKS || b - sorted[from] >= MAX_REQUEST_BLOCKS,
             None => true,
         };
         if ends {

@@ -9,10 +9,10 @@ use luna_format::cluster::{self, Beat, Record, SLOT_EVICTED, SLOT_FENCED, SLOT_J
 use luna_format::{Block, BlockNo, CheckError, Slot};
 use std::collections::BTreeMap;
 
-/// Number of blocks to read at once.
+/// Number of blocks to read per batch.
 const BATCH: u64 = 1024;
 
-/// Checks everything named in the file header.
+/// Checks the heartbeats, registers, membership log and mailboxes, and reports the members.
 pub(super) fn check_slots(c: &mut Check<'_>) -> Result<()> {
     let names = check_heartbeats(c)?;
     let instances = check_registers(c)?;
@@ -38,7 +38,8 @@ fn for_each_block(c: &mut Check<'_>, start: BlockNo, len: u64, mut visit: impl F
 }
 
 fn check_heartbeats(c: &mut Check<'_>) -> Result<BTreeMap<Slot, String>> {
-    let (start, mut names) = (c.sb.beat_start, BTreeMap::new());
+    let start = c.sb.beat_start;
+    let mut names = BTreeMap::new();
     for_each_block(c, start, u64::from(c.sb.slots), |c, n, b| match cluster::read_beat(b, c.id, start + n, n as Slot) {
         Ok(beat) => drop(beat.map(|beat: Beat| names.insert(n as Slot, untext(&beat.name)))),
         Err(e) => report_rejected(c, Code::C01, Place::slot(n as Slot).at_block(start + n), &e),
@@ -56,7 +57,8 @@ fn report_rejected(c: &mut Check<'_>, code: Code, place: Place, e: &CheckError) 
 
 /// Checks the registers. Returns the record index that each one has reached.
 fn check_registers(c: &mut Check<'_>) -> Result<Vec<(Slot, u64)>> {
-    let (start, mut instances) = (c.sb.px_start, Vec::new());
+    let start = c.sb.px_start;
+    let mut instances = Vec::new();
     for_each_block(c, start, u64::from(c.sb.slots), |c, n, b| match cluster::read_paxos(b, c.id, start + n, n as Slot) {
         Ok(px) => instances.extend(px.map(|p| (n as Slot, p.instance))),
         Err(e) => report_rejected(c, Code::C02, Place::slot(n as Slot).at_block(start + n), &e),
@@ -81,8 +83,10 @@ struct Link {
 }
 
 fn check_log(c: &mut Check<'_>) -> Result<()> {
-    let (start, len) = (c.sb.log_start, c.sb.log_blocks);
-    let (mut links, mut damaged) = (BTreeMap::<u64, Link>::new(), Vec::new());
+    let start = c.sb.log_start;
+    let len = c.sb.log_blocks;
+    let mut links = BTreeMap::<u64, Link>::new();
+    let mut damaged = Vec::new();
     let mut newest: Option<Box<Record>> = None;
     for_each_block(c, start, len, |c, n, b| match cluster::read_record(b, c.id, start, len, n) {
         Ok(None) => {}
@@ -95,7 +99,7 @@ fn check_log(c: &mut Check<'_>) -> Result<()> {
         Err(e) => damaged.push((n, e)),
     })?;
     let next = newest.as_ref().map_or(1, |r| r.index + 1);
-    // a host may have failed while it wrote the next record; that record is written again
+    // A host may have failed while it wrote the next record; that record is written again.
     for (n, e) in damaged.iter().filter(|(n, e)| *n != next % len || matches!(e, CheckError::Future { .. })) {
         report_rejected(c, Code::C03, Place::block(start + n), e);
     }
@@ -111,7 +115,8 @@ fn check_log(c: &mut Check<'_>) -> Result<()> {
 }
 
 fn check_mailboxes(c: &mut Check<'_>) -> Result<()> {
-    let (start, each_slot) = (c.sb.mail_start, c.sb.mail_blocks);
+    let start = c.sb.mail_start;
+    let each_slot = c.sb.mail_blocks;
     for_each_block(c, start, u64::from(c.sb.slots) * each_slot, |c, n, b| {
         if let Err(e) = cluster::read_mail(b, c.id, start + n, (n / each_slot) as Slot) {
             report_rejected(c, Code::C05, Place::slot((n / each_slot) as Slot).at_block(start + n), &e);

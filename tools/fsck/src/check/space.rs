@@ -6,14 +6,14 @@
 
 use super::bits::{Bitmap, Overlap};
 use super::read::Fetched;
-use super::space_state::{Group, MAX_CLAIM_FACTOR};
+use super::space_state::{FreeCounts, Group, MAX_CLAIM_FACTOR};
 use super::{Check, Code, Place, Result};
 use luna_format::ag::{AG_BITMAP_UNINIT, AgHeader, BITS_PER_BITMAP, SEGMENT_BLOCKS, SEGMENTS_AT, SegmentType};
 use luna_format::{BLOCK_BYTES, Block, BlockNo, HEADER_BYTES, Kind};
 
-/// Number of group headers or bitmap blocks to read at once.
+/// Number of group headers or bitmap blocks to read per batch.
 const BATCH: usize = 512;
-/// Number of unowned metadata blocks to read at once.
+/// Number of unowned metadata blocks to read per batch.
 const UNOWNED_BATCH: usize = 256;
 
 /// Reads the headers and bitmaps of all groups, and checks everything that does not depend on the owners of blocks.
@@ -28,9 +28,9 @@ pub(super) fn read_groups(c: &mut Check<'_>) -> Result<()> {
         for (n, fetched) in numbers.zip(headers) {
             let mut g = std::mem::replace(&mut c.space.groups[n], Group::new(&c.sb, n as u64));
             if check_header(c, n as u64, &mut g, &fetched) {
-                maps.extend((1..g.own).map(|m| (n, m)));
+                maps.extend((1..g.reserved).map(|m| (n, m)));
             }
-            g.reached.set(0, g.own);
+            g.reached.set(0, g.reserved);
             c.summary.blocks += g.blocks;
             for from in (0..g.blocks).step_by(SEGMENT_BLOCKS as usize) {
                 if g.segment_of(from) == Some(SegmentType::Gone) && c.sb.has_map() {
@@ -52,17 +52,17 @@ pub(super) fn read_groups(c: &mut Check<'_>) -> Result<()> {
 }
 
 /// Whether `luna grow` was interrupted before it extended this group from `old` to `blocks` blocks. It was the last one, and the next `luna
-/// grow` or a repair extends it. The group's own blocks are the first `own`.
-pub(crate) fn is_not_extended_yet(old: u64, blocks: u64, own: u64) -> bool {
-    old < blocks && old > own && old.is_multiple_of(SEGMENT_BLOCKS)
+/// grow` or a repair extends it. The group's reserved blocks are the first `reserved`.
+pub(crate) fn is_not_extended_yet(old: u64, blocks: u64, reserved: u64) -> bool {
+    old < blocks && old > reserved && old.is_multiple_of(SEGMENT_BLOCKS)
 }
 
 /// Checks the header of a group. Returns whether its bitmap blocks must be read.
 fn check_header(c: &mut Check<'_>, n: u64, g: &mut Group, fetched: &Fetched) -> bool {
     let Some((b, _)) = c.open_block(fetched, Kind::AgHeader, g.start, n, Place::group(n)) else { return false };
     let Some(h) = b.view::<AgHeader>(HEADER_BYTES).copied() else { return false };
-    let bitmaps = g.own - 1;
-    if is_not_extended_yet(h.blocks, g.blocks, g.own) {
+    let bitmaps = g.reserved - 1;
+    if is_not_extended_yet(h.blocks, g.blocks, g.reserved) {
         g.blocks = h.blocks;
     }
     if h.index != n || h.blocks != g.blocks || u64::from(h.bitmaps) != bitmaps || h.flags & !AG_BITMAP_UNINIT != 0 {
@@ -76,7 +76,7 @@ fn check_header(c: &mut Check<'_>, n: u64, g: &mut Group, fetched: &Fetched) -> 
             return false;
         }
     }
-    g.counted = Some((h.free, h.free_meta));
+    g.counted = Some(FreeCounts { total: h.free, metadata: h.free_meta });
     g.types = b.0[SEGMENTS_AT..SEGMENTS_AT + g.segments().div_ceil(4) as usize].to_vec();
     segment_types(c, n, g);
     if h.flags & AG_BITMAP_UNINIT == 0 {
@@ -85,14 +85,15 @@ fn check_header(c: &mut Check<'_>, n: u64, g: &mut Group, fetched: &Fetched) -> 
         return true;
     }
     let mut used = Bitmap::default();
-    used.set(0, g.own);
+    used.set(0, g.reserved);
     used.set(g.blocks, bitmaps * BITS_PER_BITMAP);
     if n == 0 {
         let orphans = c.sb.orphan_ino - g.start;
         used.set(c.sb.root_ino - g.start, c.sb.root_ino - g.start + 1);
         used.set(orphans, orphans + u64::from(c.sb.slots));
     }
-    (g.used, g.known) = (Some(used), true);
+    g.used = Some(used);
+    g.known = true;
     false
 }
 
@@ -128,16 +129,19 @@ fn read_bitmaps(c: &mut Check<'_>, batch: &[(usize, u64)]) -> Result<()> {
 fn check_bitmap(c: &mut Check<'_>, n: usize) {
     let g = &c.space.groups[n];
     let (Some(used), true) = (g.used.as_ref(), g.known) else { return };
-    let (blocks, own, place) = (g.blocks, g.own, Place::group(n as u64));
+    let blocks = g.blocks;
+    let reserved = g.reserved;
+    let place = Place::group(n as u64);
     let mut out: Vec<(Code, String)> = Vec::new();
-    if let Some(rel) = used.find(0, own, false) {
-        out.push((Code::G05, format!("expected the first {own} bits set, found bit {rel} clear")));
+    if let Some(rel) = used.find(0, reserved, false) {
+        out.push((Code::G05, format!("expected the first {reserved} bits set, found bit {rel} clear")));
     }
-    if let Some(rel) = used.find(blocks, (own - 1) * BITS_PER_BITMAP, false) {
+    if let Some(rel) = used.find(blocks, (reserved - 1) * BITS_PER_BITMAP, false) {
         out.push((Code::G06, format!("expected all bits from {blocks} on set, found bit {rel} clear")));
     }
     for s in 0..g.segments() {
-        let (from, to) = (s * SEGMENT_BLOCKS, ((s + 1) * SEGMENT_BLOCKS).min(blocks));
+        let from = s * SEGMENT_BLOCKS;
+        let to = ((s + 1) * SEGMENT_BLOCKS).min(blocks);
         let set = used.count(from, to);
         match g.segment_of(from) {
             Some(SegmentType::Free) if set > 0 => {
@@ -171,7 +175,8 @@ impl Check<'_> {
             self.add_finding(Code::U01, place(self).at_block(start), text);
             return false;
         }
-        let (mut at, mut is_only_owner) = (start, true);
+        let mut at = start;
+        let mut is_only_owner = true;
         while at < start + len {
             let Some(n) = self.sb.ag_of(at) else { return false };
             let g = &self.space.groups[n as usize];
@@ -189,18 +194,22 @@ impl Check<'_> {
 
     fn claim_in_group(&mut self, n: usize, from: BlockNo, to: BlockNo, kind: SegmentType, place: &dyn Fn(&Self) -> Place) -> bool {
         let g = &mut self.space.groups[n];
-        let (start, rel_from, rel_to) = (g.start, from - g.start, to - g.start);
-        let Overlap { count: twice, first } = g.reached.set(rel_from, rel_to);
+        let start = g.start;
+        let rel_from = from - g.start;
+        let rel_to = to - g.start;
+        let Overlap { count: multiply_claimed, first } = g.reached.set(rel_from, rel_to);
         let g = &self.space.groups[n];
-        let free = g.used.as_ref().filter(|_| g.known && twice == 0);
+        let free = g.used.as_ref().filter(|_| g.known && multiply_claimed == 0);
         let clear = free.map_or(0, |used| rel_to - rel_from - used.count(rel_from, rel_to));
         let segments = rel_from / SEGMENT_BLOCKS..=(rel_to - 1) / SEGMENT_BLOCKS;
         let wrong = segments.clone().find_map(|s| g.segment_of(s * SEGMENT_BLOCKS).filter(|t| *t != kind).map(|t| (s, t)));
-        self.space.claimed += to - from - twice;
+        self.space.claimed += to - from - multiply_claimed;
         let len = to - from;
         if let Some(rel) = first {
-            let text =
-                format!("expected {len} blocks from {from} to have no other owner, found {twice} that have, the first {}", start + rel);
+            let text = format!(
+                "expected {len} blocks from {from} to have no other owner, found {multiply_claimed} that have, the first {}",
+                start + rel
+            );
             let place = place(self).at_block(start + rel);
             self.add_finding(Code::U01, place, text);
         }
@@ -215,13 +224,14 @@ impl Check<'_> {
             let place = place(self).at_block(from);
             self.add_finding(code, place, text);
         }
-        twice == 0
+        multiply_claimed == 0
     }
 }
 
 /// Compares the bitmaps with the reached blocks, and the counters with both.
 pub(super) fn compare_with_owners(c: &mut Check<'_>) -> Result<()> {
-    let (mut unjudged, count) = (0, c.space.groups.len());
+    let mut unchecked = 0;
+    let count = c.space.groups.len();
     for n in 0..count {
         c.progress("free space", n as u64, count as u64);
         check_counters(c, n);
@@ -229,14 +239,14 @@ pub(super) fn compare_with_owners(c: &mut Check<'_>) -> Result<()> {
         while let Some((from, to)) = c.space.groups[n].unreached(at).filter(|_| c.space.groups[n].known) {
             at = to;
             if c.incomplete {
-                unjudged += to - from;
+                unchecked += to - from;
             } else {
                 report_leak(c, n, from, to)?;
             }
         }
     }
-    if unjudged > 0 {
-        let text = format!("{unjudged} blocks in use were not reached; they may belong to unreadable metadata");
+    if unchecked > 0 {
+        let text = format!("{unchecked} blocks in use were not reached; they may belong to unreadable metadata");
         c.add_finding(Code::U08, Place::default(), text);
     }
     c.summary.reached = c.space.claimed;
@@ -250,17 +260,22 @@ fn check_counters(c: &mut Check<'_>, n: usize) {
         let all = g.blocks - bitmap.count(0, g.blocks);
         let segment = |s: u64| (s * SEGMENT_BLOCKS, ((s + 1) * SEGMENT_BLOCKS).min(g.blocks));
         let metas = (0..g.segments()).map(segment).filter(|(from, _)| g.segment_of(*from) == Some(SegmentType::Meta));
-        (all, metas.map(|(from, to)| to - from - bitmap.count(from, to)).sum::<u64>())
+        FreeCounts { total: all, metadata: metas.map(|(from, to)| to - from - bitmap.count(from, to)).sum() }
     };
     let by_bits = free(used);
     let by_walk = (!c.incomplete).then(|| free(&g.reached));
-    let right = |pick: fn((u64, u64)) -> u64| pick(counted) == pick(by_bits) || by_walk.is_some_and(|w| pick(w) == pick(counted));
-    let (all_right, meta_right) = (right(|f| f.0), right(|f| f.1));
-    if !all_right {
-        c.add_finding(Code::G02, Place::group(n as u64), format!("expected {} free blocks, found {}", by_bits.0, counted.0));
+    let is_consistent = |pick: fn(FreeCounts) -> u64| pick(counted) == pick(by_bits) || by_walk.is_some_and(|w| pick(w) == pick(counted));
+    let is_total_correct = is_consistent(|f| f.total);
+    let is_metadata_correct = is_consistent(|f| f.metadata);
+    if !is_total_correct {
+        c.add_finding(Code::G02, Place::group(n as u64), format!("expected {} free blocks, found {}", by_bits.total, counted.total));
     }
-    if !meta_right {
-        c.add_finding(Code::G03, Place::group(n as u64), format!("expected {} free metadata blocks, found {}", by_bits.1, counted.1));
+    if !is_metadata_correct {
+        c.add_finding(
+            Code::G03,
+            Place::group(n as u64),
+            format!("expected {} free metadata blocks, found {}", by_bits.metadata, counted.metadata),
+        );
     }
 }
 
@@ -274,14 +289,15 @@ fn report_leak(c: &mut Check<'_>, n: usize, from: u64, to: u64) -> Result<()> {
         while end < to && g.segment_of(end) == kind {
             end = ((end / SEGMENT_BLOCKS + 1) * SEGMENT_BLOCKS).min(to);
         }
-        let (first, last) = (g.start + at, g.start + end);
+        let first = g.start + at;
+        let last = g.start + end;
         match kind {
             Some(SegmentType::Data) => {
                 let place = Place { group: Some(n as u64), block: Some(first), ..Place::default() };
                 c.add_finding(Code::U03, place, format!("expected an owner of blocks {first} to {}, found none", last - 1));
             }
             Some(SegmentType::Meta) => report_metadata_leak(c, n, first, last)?,
-            // already reported as G07
+            // This was already reported as G07.
             _ => {}
         }
         at = end;

@@ -9,9 +9,9 @@ pub(super) struct Group {
     pub(super) start: BlockNo,
     pub(super) blocks: u64,
     /// Number of blocks for the header and the bitmaps.
-    pub(super) own: u64,
-    /// Free blocks and free metadata blocks, as counted in the header.
-    pub(super) counted: Option<(u64, u64)>,
+    pub(super) reserved: u64,
+    /// The free block counts in the header.
+    pub(super) counted: Option<FreeCounts>,
     /// Segment types, two bits each, as in the header. Empty if the header is unreadable.
     pub(super) types: Vec<u8>,
     /// The bitmap. Valid only if `known` is true.
@@ -25,11 +25,11 @@ pub(super) struct Group {
 impl Group {
     pub(super) fn new(sb: &Superblock, n: u64) -> Self {
         let (start, blocks) = sb.ag_region(n);
-        let own = 1 + sb.bitmaps();
+        let reserved = 1 + sb.bitmaps();
         Self {
             start,
             blocks,
-            own,
+            reserved,
             counted: None,
             types: Vec::new(),
             used: None,
@@ -57,8 +57,15 @@ impl Group {
 
     /// Finds the first run of blocks, from `rel` on, that are marked in use but were not reached.
     pub(super) fn unreached(&self, rel: u64) -> Option<(u64, u64)> {
-        self.used.as_ref()?.only_in(&self.reached, rel.max(self.own), self.blocks)
+        self.used.as_ref()?.only_in(&self.reached, rel.max(self.reserved), self.blocks)
     }
+}
+
+/// The free blocks of a group.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FreeCounts {
+    pub(super) total: u64,
+    pub(super) metadata: u64,
 }
 
 pub(super) struct SpaceCheck {
@@ -79,14 +86,16 @@ impl SpaceCheck {
 
     /// Number of blocks in `[start, start + len)` that are marked free.
     pub(super) fn count_free(&self, sb: &Superblock, start: BlockNo, len: u64) -> u64 {
-        let (mut at, mut free) = (start, 0);
+        let mut at = start;
+        let mut free = 0;
         while let Some(g) = sb.ag_of(at).and_then(|n| self.groups.get(n as usize)).filter(|_| at < start + len) {
             let end = (start + len).min(g.start + g.blocks.max(1));
             if end <= at {
                 break;
             }
             let used = g.used.as_ref().filter(|_| g.known).map_or(end - at, |used| used.count(at - g.start, end - g.start));
-            (at, free) = (end, free + (end - at - used));
+            free += end - at - used;
+            at = end;
         }
         free
     }

@@ -11,10 +11,10 @@ use luna_format::tree::{self, ENTRIES_AT, Entry, NodeHeader};
 use luna_format::{BLOCK_U64, Block, BlockNo, CheckError, HEADER_BYTES, Ino, Kind};
 use zerocopy::FromBytes;
 
-/// Number of child nodes to read at once.
+/// Number of child nodes to read per batch.
 const BATCH: usize = 256;
 /// Maximum length of an extent in blocks.
-const MAX_LEN: u64 = (1 << 31) - 1;
+const MAX_EXTENT_BLOCKS: u64 = (1 << 31) - 1;
 
 /// Number of blocks in a subtree.
 #[derive(Clone, Copy, Debug, Default)]
@@ -23,7 +23,7 @@ pub(super) struct Tally {
     pub(super) data: u64,
     /// A part of the subtree is unreadable, so the numbers are too small.
     pub(super) broken: bool,
-    /// A part is inherited by another version of the disk, and was not entered.
+    /// A part is inherited from another version of the image, and was not traversed.
     pub(super) inherited: bool,
 }
 
@@ -57,7 +57,7 @@ pub(super) struct Tree {
     pub(super) ino: Ino,
     /// Owner in the headers of its nodes.
     owner: u64,
-    /// Nodes with a lower birth number are inherited.
+    /// Nodes with a lower birth generation are inherited.
     own_from: u32,
     node: Kind,
     leaf: Kind,
@@ -103,7 +103,7 @@ impl Check<'_> {
         let mut todo: Vec<(BlockNo, Bounds)> = Vec::with_capacity(entries.len());
         for (i, e) in entries.iter().enumerate() {
             let next = entries.get(i + 1).map(|n| n.key);
-            // the first key has no meaning and counts as minus infinity
+            // The first key has no meaning and counts as minus infinity.
             let low = if i == 0 { bounds.low } else { e.key };
             let sorted = i == 0 || (bounds.contains(e.key) && (i == 1 || entries[i - 1].key < e.key));
             if !sorted {
@@ -130,7 +130,7 @@ impl Check<'_> {
             let wanted: Vec<BlockNo> = batch.iter().map(|(b, _)| *b).collect();
             for ((block, bounds), fetched) in batch.iter().zip(self.reader.read_blocks(&wanted)?) {
                 if t.own_from > 0 {
-                    // all below an inherited node is inherited too, and checked with its owner
+                    // Everything below an inherited node is inherited too, and is checked with its owner.
                     let birth = fetched.as_ref().ok().and_then(|b| b.view::<NodeHeader>(HEADER_BYTES)).map_or(u32::MAX, |h| h.birth);
                     if birth < t.own_from {
                         tally.inherited = true;
@@ -202,7 +202,8 @@ impl Check<'_> {
 
     /// Checks the extents of one leaf or inode, and claims their blocks.
     fn check_extent_list(&mut self, (ino, i): (Ino, &Inode), leaf: Option<BlockNo>, list: &[Extent], bounds: Bounds) -> Tally {
-        let (mut tally, mut end) = (Tally::default(), 0);
+        let mut tally = Tally::default();
+        let mut end = 0;
         let staged = if i.family == 0 { 0 } else { STAGED };
         for (n, e) in list.iter().enumerate() {
             let len = u64::from(e.len);
@@ -210,11 +211,14 @@ impl Check<'_> {
                 let place = c.place(ino).at_block(leaf.unwrap_or(ino));
                 c.add_finding(code, place, text);
             };
-            if len == 0 || len > MAX_LEN || e.logical > staged + MAX_SIZE / BLOCK_U64 {
+            if len == 0 || len > MAX_EXTENT_BLOCKS || e.logical > staged + MAX_SIZE / BLOCK_U64 {
                 report(
                     self,
                     Code::E03,
-                    format!("expected 1 to {MAX_LEN} blocks below the maximum file size, found extent {n} of {len} at {}", e.logical),
+                    format!(
+                        "expected 1 to {MAX_EXTENT_BLOCKS} blocks below the maximum file size, found extent {n} of {len} at {}",
+                        e.logical
+                    ),
                 );
                 tally.broken = true;
                 continue;
@@ -249,7 +253,7 @@ impl Check<'_> {
         tally
     }
 
-    /// The place of an inode, with its path if it is known.
+    /// The location of an inode, with its path if it is known.
     pub(super) fn place(&self, ino: Ino) -> Place {
         Place { ino: Some(ino), path: self.names.path(&self.sb, ino), ..Place::default() }
     }

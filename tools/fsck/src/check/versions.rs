@@ -1,9 +1,9 @@
-//! Checks snapshots and clones (`docs/internals/snapshots.md`): who was made from whom, the blocks that a version borrows, and those that it has
-//! dropped.
+//! Checks snapshots and clones (`docs/internals/snapshots.md`): their ancestry, their inherited blocks and their deadlists.
 //!
-//! Each block has one owner, as on a volume without versions: a version claims what it owns. What it borrows is claimed by the owner.
+//! Each block has exactly one owner, as on a volume without snapshots. A version claims only the blocks that it owns, not those that it
+//! inherits.
 
-use super::family::{Family, contradictions};
+use super::family::{Family, cross_check};
 use super::{Check, Code, Result};
 use luna_format::ag::SegmentType;
 use luna_format::dropped::{self, ENTRIES, Entry};
@@ -12,19 +12,20 @@ use luna_format::{BlockNo, Ino, Kind};
 use std::collections::BTreeSet;
 
 impl Check<'_> {
-    /// Checks what makes an inode a version of a disk. Its extents are checked as those of other files.
+    /// Registers a version with its family, and checks its deadlist. Its extents are checked like those of any other file.
     pub(super) fn check_version(&mut self, ino: Ino, i: &Inode) -> Result<()> {
         if i.family == 0 {
             return Ok(());
         }
         self.summary.versions += 1;
         self.versions.entry(i.family).or_default().push(ino);
-        self.check_dropped(ino, i)
+        self.check_deadlist(ino, i)
     }
 
-    /// Reads the list of dropped blocks, and claims its blocks and what it says that the version owns.
-    fn check_dropped(&mut self, ino: Ino, i: &Inode) -> Result<()> {
-        let (mut at, mut seen) = (i.dropped_first, BTreeSet::new());
+    /// Reads the deadlist. Claims the blocks that store it, and the listed blocks that the version owns.
+    fn check_deadlist(&mut self, ino: Ino, i: &Inode) -> Result<()> {
+        let mut at = i.dropped_first;
+        let mut seen = BTreeSet::new();
         while at != 0 {
             let place = self.place(ino).at_block(at);
             if self.sb.ag_of(at).is_none() || !seen.insert(at) || !self.claim(at, 1, SegmentType::Meta, &|c| c.place(ino)) {
@@ -60,7 +61,7 @@ impl Check<'_> {
         }
     }
 
-    /// Checks that blocks which another version lends are in use.
+    /// Checks that inherited blocks are marked in use.
     pub(super) fn check_inherited(&mut self, ino: Ino, start: BlockNo, len: u64) {
         let free = self.space.count_free(&self.sb, start, len);
         if free > 0 {
@@ -74,13 +75,13 @@ impl Check<'_> {
 /// Compares the versions of each family with each other.
 pub(super) fn compare(c: &mut Check<'_>) -> Result<()> {
     for members in std::mem::take(&mut c.versions).into_values() {
-        // others may be in unreadable directories
+        // Other versions may be in unreadable directories.
         if c.incomplete {
             break;
         }
         let inodes = c.reader.read_blocks(&members)?;
         let family: Family = members.into_iter().zip(inodes).filter_map(|(ino, b)| Some((ino, b.ok()?))).collect();
-        let compared = contradictions(&c.reader, c.id, &family)?;
+        let compared = cross_check(&c.reader, c.id, &family)?;
         c.check_inherited_counts(&family, &compared.inherited);
         for (code, ino, text) in compared.findings {
             let place = c.place(ino);

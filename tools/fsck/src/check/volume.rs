@@ -26,7 +26,7 @@ pub(super) fn check_superblocks(c: &mut Check<'_>) -> Result<()> {
             },
         }
     }
-    let newest = versions.iter().map(|v| v.2).max().unwrap_or(0);
+    let newest = versions.iter().map(|(_, _, version, _)| *version).max().unwrap_or(0);
     for (block, id, version, sb) in versions {
         if id != c.id || version != newest || sb.as_bytes() != c.sb.as_bytes() {
             c.add_finding(
@@ -71,7 +71,7 @@ fn report_bad_journal(c: &mut Check<'_>, slot: Slot, e: JournalError) -> Result<
         JournalError::BadHeader { what, found, .. } => c.add_finding(Code::J03, place, format!("expected {what} in bounds, found {found}")),
         other => c.add_finding(Code::J03, place, other.to_string()),
     }
-    // changes in this journal are not visible to the check
+    // Changes in this journal are not visible to the check.
     c.incomplete = true;
     Ok(())
 }

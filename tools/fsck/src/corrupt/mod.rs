@@ -162,7 +162,7 @@ impl Injector {
         self.seal_and_write(block, Kind::from_u16(h.kind).unwrap_or(Kind::Inode), h.owner, h.version, b)
     }
 
-    fn edit_inode(&self, ino: Ino, change: impl FnOnce(&mut Inode)) -> Result<(), InjectError> {
+    pub(crate) fn edit_inode(&self, ino: Ino, change: impl FnOnce(&mut Inode)) -> Result<(), InjectError> {
         self.edit(ino, |b| {
             if let Some(i) = b.view_mut::<Inode>(HEADER_BYTES) {
                 change(i);

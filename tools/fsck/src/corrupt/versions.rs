@@ -3,7 +3,7 @@
 use super::groups::set_bit;
 use super::{InjectResult, Injector, NamedInode};
 use luna_format::dropped::{self, Entry};
-use luna_format::inode::{BODY_AT, Extent, FLAG_FROZEN, Layout};
+use luna_format::inode::{BODY_AT, Extent, FLAG_SNAPSHOT, Layout};
 
 /// A version that has dropped something of its origin, and the first block of its list.
 fn with_list(w: &mut Injector) -> Option<NamedInode> {
@@ -12,7 +12,7 @@ fn with_list(w: &mut Injector) -> Option<NamedInode> {
 
 /// Increases the number of versions that were made from a snapshot.
 pub(crate) fn children(w: &mut Injector) -> InjectResult {
-    let Some(n) = w.pick(|n| n.inode.flags & FLAG_FROZEN != 0) else { return Ok(None) };
+    let Some(n) = w.pick(|n| n.inode.flags & FLAG_SNAPSHOT != 0) else { return Ok(None) };
     w.edit_inode(n.ino, |i| i.children += 1)?;
     Ok(Some(format!("the number of versions that were made from inode {}", n.ino)))
 }

@@ -1,6 +1,6 @@
 //! Reads the files of a volume of format 0: inodes, names, extents and extended attributes.
 //!
-//! Invariant: all extents are in groups, and a damaged tree cannot be followed for ever: it has at most as many nodes in a level as the
+//! Invariant: all extents are in groups, and a damaged tree cannot be followed forever: it has at most as many nodes in a level as the
 //! volume has blocks.
 
 use super::{Result, Volume};

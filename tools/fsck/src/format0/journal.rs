@@ -14,7 +14,7 @@ use zerocopy::IntoBytes;
 /// An image, and the address that it belongs to.
 type Image = (BlockNo, Block);
 
-/// All blocks of a dirty journal but its header.
+/// All blocks of a dirty journal except its header.
 struct Ring {
     volume: VolumeId,
     slot: Slot,
@@ -40,11 +40,14 @@ pub(super) fn images(disk: &dyn Disk, volume: VolumeId, sb: &Superblock, slot: S
     let mut blocks = Block::zeroed_vec(len as usize - 1);
     disk.read_at(blocks.as_mut_slice().as_mut_bytes(), (at + 1) * BLOCK_U64)?;
     let ring = Ring { volume, slot, incarnation: header.incarnation, start: at + 1, blocks };
-    let (mut all, mut position, mut sequence) = (Vec::new(), header.tail, header.tail_sequence);
+    let mut all = Vec::new();
+    let mut position = header.tail;
+    let mut sequence = header.tail_sequence;
     let end = header.tail + len - 1;
-    while let Some((images, next)) = ring.record(position, sequence).filter(|record| record.1 <= end) {
+    while let Some((images, next)) = ring.record(position, sequence).filter(|(_, next)| *next <= end) {
         all.extend(images);
-        (position, sequence) = (next, sequence + 1);
+        position = next;
+        sequence += 1;
     }
     let is_later =
         |at| ring.descriptor(at).is_some_and(|(d, _)| d.part == 0 && d.sequence > sequence && ring.record(at, d.sequence).is_some());
@@ -76,7 +79,10 @@ impl Ring {
 
     /// The images of record `sequence`, and the position after it; `None` if it is not valid.
     fn record(&self, position: u64, sequence: u64) -> Option<(Vec<Image>, u64)> {
-        let (mut at, mut part, mut chain, mut images) = (position, 0, 0, Vec::new());
+        let mut at = position;
+        let mut part = 0;
+        let mut chain = 0;
+        let mut images = Vec::new();
         while at - position < self.blocks.len() as u64 {
             let (d, entries) = self.descriptor(at)?;
             if d.sequence != sequence || d.part != part {

@@ -5,8 +5,8 @@
 //!
 //! - The checksum is CRC-32C, in block headers and in journals. Only this tells the formats apart: the superblock says version 1, too.
 //! - The superblock has other fields from byte 288 on, except for the label. There is no map, and no chunk.
-//! - The journals are in front of the middle superblock copy, and start anywhere. Their headers have no `reach`.
-//! - The last group ends in the middle of a segment, directly in front of the last superblock copy, and has only as many bitmaps as it needs.
+//! - The journals are before the middle superblock copy, and start anywhere. Their headers have no `reach`.
+//! - The last group ends in the middle of a segment, directly before the last superblock copy, and has only as many bitmaps as it needs.
 //!   So files can use blocks that format 1 has for bitmaps, or does not use at all. This is why a volume is copied, and not converted.
 //! - Heartbeats, records, inodes and extents have zeroes, or longer addresses, where format 1 has more fields.
 //!
@@ -77,9 +77,10 @@ impl<'a> Volume<'a> {
         self.id
     }
 
-    /// A checksum of what hosts write to agree on who uses the volume. It changes with each mount, also if that has ended.
+    /// A checksum of the heartbeats, registers and membership log. Every mount changes it, even one that has since ended.
     pub fn usage(&self) -> Result<u32> {
-        let (mut crc, mut blocks) = (0, Block::zeroed_vec(256));
+        let mut crc = 0;
+        let mut blocks = Block::zeroed_vec(256);
         let mut at = self.sb.beat_start;
         while at < self.sb.mail_start {
             let some = (self.sb.mail_start - at).min(blocks.len() as u64);
@@ -98,7 +99,7 @@ impl<'a> Volume<'a> {
             let at = self.sb.beat_start + slot;
             let Some(b) = translated(read(self.disk, at)?) else { continue };
             let expect = Expect { kind: Kind::Beat, volume: self.id, block: at, owner: Some(slot) };
-            // the fields up to the addresses are those of format 1
+            // The fields up to the addresses are those of format 1.
             if let (Ok(_), Some(beat)) = (open(&b, &expect), b.view::<Beat>(HEADER_BYTES))
                 && matches!(beat.state, BEAT_JOINING | BEAT_MEMBER | BEAT_LEAVING)
             {
@@ -115,7 +116,7 @@ impl<'a> Volume<'a> {
         }
         let stored = read(self.disk, at)?;
         let stored = translated(stored.clone()).unwrap_or(stored);
-        // a torn block has no version, and a block of zeroes was never written
+        // A torn block has no version, and a block of zeroes was never written.
         let version = |b: &Block| peek(b, &self.id, at).map_or(0, |h| h.version);
         let image = self.images.get(&at).filter(|image| version(image) > version(&stored));
         let b = image.cloned().unwrap_or(stored);

@@ -46,8 +46,8 @@ impl Repair<'_> {
             self.io.seal_and_write(ino, Kind::Inode, ino, block)?;
         }
         self.io.flush()?;
-        let said = self.space.write(&mut self.io, self.overwrite.losses)?;
-        said.into_iter().for_each(|d: Did| self.did(d));
+        let fixes = self.space.write(&mut self.io, self.overwrite.losses)?;
+        fixes.into_iter().for_each(|d: Did| self.report_fix(d));
         self.io.flush()
     }
 

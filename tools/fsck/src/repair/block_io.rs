@@ -15,7 +15,7 @@ use luna_format::{BLOCK_U64, Block, BlockNo, CheckError, Expect, Kind, Stamp, Vo
 use luna_lun::{Disk, Durability};
 
 /// Higher versions are damage, not counters, and are ignored.
-const PLAUSIBLE: u64 = 1 << 60;
+const MAX_PLAUSIBLE_VERSION: u64 = 1 << 60;
 
 /// Result of comparing a block with what is expected at its address.
 pub(super) enum BlockState {
@@ -52,7 +52,7 @@ impl<'a> BlockIo<'a> {
         self.disk
     }
 
-    /// For code that the check uses too.
+    /// The reader, for code that is shared with the check.
     pub(super) fn reader(&self) -> &Reader<'a> {
         &self.reader
     }
@@ -104,7 +104,7 @@ impl<'a> BlockIo<'a> {
 
     /// Remembers a version that is in use.
     pub(super) fn note_version(&mut self, version: u64) {
-        if version < PLAUSIBLE {
+        if version < MAX_PLAUSIBLE_VERSION {
             self.max_version = self.max_version.max(version);
         }
     }

@@ -8,7 +8,7 @@
 
 use super::block_io::BlockState;
 use super::inodes::{edit, view};
-use super::plan::{Body, NewExtent};
+use super::plan::{Body, Bounds, NewExtent};
 use super::records::{node_entries, set_node_header};
 use super::report::{Did, RepairError};
 use super::round::Repair;
@@ -24,9 +24,9 @@ use std::collections::BTreeMap;
 use zerocopy::IntoBytes;
 
 /// Maximum length of an extent in blocks.
-const MAX_LEN: u64 = (1 << 31) - 1;
-/// Number of blocks to copy at once.
-const COPY: u64 = 256;
+const MAX_EXTENT_BLOCKS: u64 = (1 << 31) - 1;
+/// Number of blocks to copy per batch.
+const COPY_BLOCKS: u64 = 256;
 
 /// The extents of a file as they were read.
 #[derive(Default)]
@@ -37,7 +37,7 @@ pub(super) struct FileExtents {
     suspect: bool,
     /// Logical block after the last extent.
     end: u64,
-    /// The extents have birth numbers, and some may be staged.
+    /// The extents have birth generations, and some may be staged.
     pub(super) is_version: bool,
 }
 
@@ -47,20 +47,12 @@ impl FileExtents {
     }
 }
 
-/// Allowed keys of a subtree: first one, and the one after the last.
-#[derive(Clone, Copy)]
-pub(super) struct Bounds(u64, Option<u64>);
-
-impl Bounds {
-    pub(super) const ALL: Self = Self(0, None);
-}
-
 impl Repair<'_> {
     /// Repairs the extents of all files, those with wrong checksums last.
     pub(super) fn repair_files(&mut self) -> Result<(), RepairError> {
         let all = std::mem::take(&mut self.files);
         let total = all.len() as u64 * 2;
-        // extent trees first: their nodes are metadata, and no file may get them as data
+        // Read the extent trees first: their nodes are metadata, and no file may get them as data.
         let mut trees = BTreeMap::new();
         for (n, (ino, _)) in all.iter().enumerate() {
             self.progress("files", n as u64, total);
@@ -85,12 +77,13 @@ impl Repair<'_> {
         for (ino, b, c) in later {
             self.repair_file(ino, b, c, true)?;
         }
-        families.iter_mut().filter(|d| !d.is_broken).for_each(|d| self.claim_dropped(d));
+        families.iter_mut().filter(|d| !d.is_broken).for_each(|d| self.claim_deadlists(d));
         self.plan_families(families)
     }
 
     fn read_extents(&mut self, ino: Ino, b: &Block) -> Result<FileExtents, RepairError> {
-        let (i, mut c) = (view(b), FileExtents::default());
+        let i = view(b);
+        let mut c = FileExtents::default();
         if i.layout == Layout::Extents as u8 {
             if i.count == 0 {
                 self.report_extent_error(&mut c, Code::E06, ino, ino, "the empty list of extents is dropped");
@@ -105,7 +98,7 @@ impl Repair<'_> {
 
     fn report_extent_error(&mut self, c: &mut FileExtents, code: Code, ino: Ino, block: BlockNo, text: &str) {
         c.broken = true;
-        self.did(Did::new(code, self.place(ino).at_block(block), text));
+        self.report_fix(Did::new(code, self.place(ino).at_block(block), text));
     }
 
     fn read_extent_subtree(&mut self, ino: Ino, all: &[Entry], level: u16, bounds: Bounds, c: &mut FileExtents) -> Result<(), RepairError> {
@@ -113,23 +106,24 @@ impl Repair<'_> {
             return Ok(());
         }
         for (n, e) in all.iter().enumerate() {
-            let inside = e.key >= bounds.0 && bounds.1.is_none_or(|h| e.key < h);
+            let inside = e.key >= bounds.low && bounds.high.is_none_or(|h| e.key < h);
             if n > 0 && !(inside && (n == 1 || all[n - 1].key < e.key)) {
                 self.report_extent_error(c, Code::E07, ino, ino, "the tree is rebuilt with ascending keys");
             }
             let lost = "the part of the file below this node (it reads as zeroes)";
             if !self.space.can_be_meta(e.child) {
                 c.broken = true;
-                self.did(Did::lost(Code::E06, self.place(ino), "a child outside of the groups is dropped", lost));
+                self.report_fix(Did::lost(Code::E06, self.place(ino), "a child outside of the groups is dropped", lost));
                 continue;
             }
             let b = self.io.read_block(e.child)?;
             match self.io.classify(&b, Kind::ExtentNode, e.child, ino) {
                 BlockState::Valid => {}
                 BlockState::Suspect(code, text) => {
-                    (c.broken, c.suspect) = (true, true);
+                    c.broken = true;
+                    c.suspect = true;
                     let place = self.place(ino).at_block(e.child);
-                    self.did(Did::lost(
+                    self.report_fix(Did::lost(
                         code,
                         place,
                         format!("its valid extents are kept ({text})"),
@@ -138,7 +132,7 @@ impl Repair<'_> {
                 }
                 BlockState::Invalid(code, text) => {
                     c.broken = true;
-                    self.did(Did::lost(code, self.place(ino).at_block(e.child), text, lost));
+                    self.report_fix(Did::lost(code, self.place(ino).at_block(e.child), text, lost));
                     continue;
                 }
             }
@@ -147,8 +141,8 @@ impl Repair<'_> {
                 continue;
             }
             c.nodes.push(e.child);
-            let low = if n == 0 { bounds.0 } else { e.key };
-            self.read_extent_node(ino, &b, level - 1, Bounds(low, all.get(n + 1).map(|x| x.key).or(bounds.1)), c)?;
+            let low = if n == 0 { bounds.low } else { e.key };
+            self.read_extent_node(ino, &b, level - 1, Bounds { low, high: all.get(n + 1).map(|x| x.key).or(bounds.high) }, c)?;
         }
         Ok(())
     }
@@ -176,16 +170,16 @@ impl Repair<'_> {
 
     pub(super) fn read_extent_list(&mut self, ino: Ino, b: &Block, at: usize, count: usize, bounds: Bounds, c: &mut FileExtents) {
         let block = b.header().block;
-        let (known, most) =
+        let (known, max_logical) =
             if c.is_version { (!EXTENT_UNKNOWN, STAGED + MAX_SIZE / BLOCK_U64) } else { (EXTENT_UNWRITTEN, MAX_SIZE / BLOCK_U64) };
         for n in 0..count {
             let Some(mut e) = b.view::<Extent>(at + n * size_of::<Extent>()).copied() else { break };
             let len = u64::from(e.len);
             let drop_extent = |r: &mut Self, c: &mut FileExtents, code, text: String| {
                 c.broken = true;
-                r.did(Did::lost(code, r.place(ino).at_block(block), text, "that part of the file (it reads as zeroes)"));
+                r.report_fix(Did::lost(code, r.place(ino).at_block(block), text, "that part of the file (it reads as zeroes)"));
             };
-            if len == 0 || len > MAX_LEN || e.logical > most {
+            if len == 0 || len > MAX_EXTENT_BLOCKS || e.logical > max_logical {
                 drop_extent(self, c, Code::E03, format!("extent {n} of {len} blocks at {} is dropped", e.logical));
                 continue;
             }
@@ -197,7 +191,7 @@ impl Repair<'_> {
                 self.report_extent_error(c, Code::E04, ino, block, &format!("unknown flags of extent {n} are cleared"));
                 e.flags &= known;
             }
-            if e.logical < bounds.0 || bounds.1.is_some_and(|h| e.end() > h) {
+            if e.logical < bounds.low || bounds.high.is_some_and(|h| e.end() > h) {
                 self.report_extent_error(c, Code::E05, ino, block, &format!("extent {n} is moved to its leaf"));
             }
             if e.logical < c.end {
@@ -210,7 +204,7 @@ impl Repair<'_> {
 
     /// Claims the blocks of a file, and plans its new extents if anything was wrong.
     fn repair_file(&mut self, ino: Ino, b: Block, mut c: FileExtents, suspect: bool) -> Result<(), RepairError> {
-        // if two extents describe the same part of the file, the first one in the tree counts
+        // If two extents describe the same part of the file, the first one in the tree wins.
         let list = if c.broken { without_overlaps(&c.list) } else { std::mem::take(&mut c.list) };
         let mut parts = Vec::with_capacity(list.len());
         for e in list {
@@ -228,7 +222,7 @@ impl Repair<'_> {
         let counted = data + c.nodes.len() as u64 + u64::from(i.xattr_block != 0);
         if !c.broken && i.blocks != counted {
             edit(&mut block, |i| i.blocks = counted);
-            self.did(Did::new(Code::I05, self.place(ino), format!("{counted} blocks, not {}", i.blocks)));
+            self.report_fix(Did::new(Code::I05, self.place(ino), format!("{counted} blocks, not {}", i.blocks)));
             changed = true;
         }
         if c.broken {
@@ -247,7 +241,7 @@ impl Repair<'_> {
         let Some(runs) = self.space.claim_blocks(e.physical, u64::from(e.len)) else {
             *broken = true;
             let text = format!("{} blocks are dropped: files have {MAX_CLAIM_FACTOR} times as many blocks as there are", e.len);
-            self.did(Did::lost(Code::U01, self.place(ino).at_block(e.physical), text, hole));
+            self.report_fix(Did::lost(Code::U01, self.place(ino).at_block(e.physical), text, hole));
             return;
         };
         for (at, n, claim) in runs {
@@ -256,16 +250,16 @@ impl Repair<'_> {
             let copy = match claim {
                 Claim::Granted => false,
                 Claim::AmongMetadata => {
-                    self.did(Did::new(Code::U06, place, format!("{n} blocks of data among metadata are moved")));
+                    self.report_fix(Did::new(Code::U06, place, format!("{n} blocks of data among metadata are moved")));
                     true
                 }
                 Claim::OtherFile if suspect => {
                     *broken = true;
-                    self.did(Did::lost(Code::U01, place, format!("{n} blocks also belong to another file, which keeps them"), hole));
+                    self.report_fix(Did::lost(Code::U01, place, format!("{n} blocks also belong to another file, which keeps them"), hole));
                     continue;
                 }
                 Claim::OtherFile => {
-                    self.did(Did::lost(
+                    self.report_fix(Did::lost(
                         Code::U01,
                         place,
                         format!("{n} blocks are copied; the first owner keeps its own"),
@@ -275,7 +269,7 @@ impl Repair<'_> {
                 }
                 Claim::Metadata | Claim::Outside => {
                     *broken = true;
-                    self.did(Did::lost(Code::U01, place, format!("{n} blocks are metadata"), hole));
+                    self.report_fix(Did::lost(Code::U01, place, format!("{n} blocks are metadata"), hole));
                     continue;
                 }
             };
@@ -310,7 +304,10 @@ impl Repair<'_> {
         };
         let data: u64 = list.iter().map(|e| u64::from(e.len)).sum();
         edit(inode, |i| {
-            (i.layout, i.depth, i.count, i.inline_len) = (layout as u8, depth, count as u16, 0);
+            i.layout = layout as u8;
+            i.depth = depth;
+            i.count = count as u16;
+            i.inline_len = 0;
             i.blocks = data + nodes as u64 + u64::from(i.xattr_block != 0);
         });
         Ok(())
@@ -332,7 +329,9 @@ impl Repair<'_> {
         birth: u32,
         inode: &mut Block,
     ) -> Result<(Vec<BlockNo>, u8, usize), RepairError> {
-        let (mut level, mut depth, mut nodes) = (leaves.to_vec(), 1u8, Vec::new());
+        let mut level = leaves.to_vec();
+        let mut depth = 1u8;
+        let mut nodes = Vec::new();
         while level.len() > ROOT_ENTRIES {
             level = self.write_parents(owner, Kind::ExtentNode, &level, (u16::from(depth), birth))?;
             nodes.extend(level.iter().map(|e| e.child));
@@ -348,16 +347,22 @@ impl Repair<'_> {
         if e.unwritten() {
             return Ok(());
         }
-        let (mut done, len) = (0, u64::from(e.len));
-        let mut buf = AlignedBuf::new((COPY * BLOCK_U64) as usize);
+        let mut done = 0;
+        let len = u64::from(e.len);
+        let mut buf = AlignedBuf::new((COPY_BLOCKS * BLOCK_U64) as usize);
         while done < len {
-            let Some((to, n)) = self.space.allocate_data(&self.io, (len - done).min(COPY))? else {
-                self.did(Did::lost(Code::U01, self.place(ino), "no free blocks for a copy", "that part of the file (it reads as zeroes)"));
+            let Some((to, n)) = self.space.allocate_data(&self.io, (len - done).min(COPY_BLOCKS))? else {
+                self.report_fix(Did::lost(
+                    Code::U01,
+                    self.place(ino),
+                    "no free blocks for a copy",
+                    "that part of the file (it reads as zeroes)",
+                ));
                 return Ok(());
             };
             let bytes = &mut buf.bytes_mut()[..(n * BLOCK_U64) as usize];
             self.io.disk().read_at(bytes, (e.physical + done) * BLOCK_U64)?;
-            self.io.disk().write_at(bytes, to * BLOCK_U64, Durability::Forced)?;
+            self.io.disk().write_at(bytes, to * BLOCK_U64, Durability::Fua)?;
             let new = Extent { logical: e.logical + done, physical: to, len: n as u32, flags: 0 };
             match list.last_mut() {
                 Some(last) if is_contiguous(last, &new) => last.len += new.len,
@@ -371,14 +376,15 @@ impl Repair<'_> {
 
 pub(super) fn is_contiguous(a: &Extent, b: &Extent) -> bool {
     let next = a.physical + u64::from(a.len) == b.physical && a.end() == b.logical;
-    next && a.flags == b.flags && u64::from(a.len) + u64::from(b.len) <= MAX_LEN
+    next && a.flags == b.flags && u64::from(a.len) + u64::from(b.len) <= MAX_EXTENT_BLOCKS
 }
 
 /// Sorts extents and removes overlaps. If two extents contain the same logical block, the first one in `list` keeps it.
 pub(super) fn without_overlaps(list: &[Extent]) -> Vec<Extent> {
     let mut taken = BTreeMap::<u64, Extent>::new();
     for e in list {
-        let (mut at, end) = (e.logical, e.end());
+        let mut at = e.logical;
+        let end = e.end();
         while at < end {
             if let Some((_, before)) = taken.range(..=at).next_back()
                 && before.end() > at

@@ -1,11 +1,11 @@
-//! Writes the new form of a family of versions (`family_plan`): trees, birth numbers, and lists of dropped blocks.
+//! Writes a rebuilt family of versions (`family_plan`): its trees, birth generations and deadlists.
 //!
-//! The birth number of a version is the number of its ancestors. So a version owns what has its own number, and borrows the rest.
+//! The birth generation of a version is the number of its ancestors. It owns the blocks of that generation, and inherits the rest.
 //!
-//! Invariant: what a version borrows, and what its list has, is all that its origin has.
+//! Invariant: the blocks that a version inherits, together with those on its deadlist, are exactly the blocks of its origin.
 
 use super::extents::is_contiguous;
-use super::family::{is_same_place, within};
+use super::family::{is_same_mapping, within};
 use super::family_plan::without;
 use super::inodes::{edit, view};
 use super::plan::{Body, Chunk, FamilyPlan, Leaf, Part};
@@ -19,26 +19,26 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use zerocopy::IntoBytes;
 
-/// A leaf, and its node. `None`: the extents are in the inode.
+/// A leaf with the address and birth generation of its node. It has no node before it is written, or if its extents are in the inode.
 #[derive(Clone)]
-struct Written {
+struct WrittenLeaf {
     extents: Leaf,
     node: Option<(BlockNo, u32)>,
 }
 
 /// A version that was written.
 #[derive(Default)]
-struct Done {
+struct WrittenVersion {
     birth: u32,
     /// The leaves of each part of the plan.
-    parts: Vec<Vec<Written>>,
+    parts: Vec<Vec<WrittenLeaf>>,
     /// All extents, in order.
     leaves: Vec<Leaf>,
     /// Tree nodes above the leaves.
     above: Vec<BlockNo>,
 }
 
-impl Done {
+impl WrittenVersion {
     fn nodes(&self) -> impl Iterator<Item = (BlockNo, u32)> + '_ {
         let above = self.above.iter().map(|n| (*n, self.birth));
         above.chain(self.parts.iter().flatten().filter_map(|w| w.node))
@@ -48,12 +48,12 @@ impl Done {
 impl Repair<'_> {
     /// Writes new blocks for all versions of a family, and plans their inodes.
     pub(super) fn write_family(&mut self, f: &FamilyPlan) -> Result<(), RepairError> {
-        let mut done: Vec<Done> = Vec::with_capacity(f.versions.len());
-        let nothing = Done::default();
+        let mut done: Vec<WrittenVersion> = Vec::with_capacity(f.versions.len());
+        let nothing = WrittenVersion::default();
         for v in &f.versions {
             let mut inode = self.planned_inode(v.ino)?;
             let origin = v.origin.map_or(&nothing, |o| &done[o]);
-            let mut new = Done { birth: v.origin.map_or(0, |_| origin.birth + 1), ..Done::default() };
+            let mut new = WrittenVersion { birth: v.origin.map_or(0, |_| origin.birth + 1), ..WrittenVersion::default() };
             for part in &v.parts {
                 let leaves = match part {
                     Part::Same(n) => origin.parts.get(*n).cloned().unwrap_or_default(),
@@ -63,14 +63,18 @@ impl Repair<'_> {
             }
             new.leaves = new.parts.iter().flatten().map(|w| Rc::clone(&w.extents)).collect();
             self.write_version_tree(f.family, &mut inode, &mut new)?;
-            let (first, last) = self.write_dropped(f.family, &dropped_by(&new, origin))?;
+            let (first, last) = self.write_deadlist(f.family, &deadlist_of(&new, origin))?;
             let children: Vec<Ino> = v.children.iter().map(|k| f.versions[*k].ino).collect();
             let is_sized_by_content = self.resize.remove(&v.ino);
             edit(&mut inode, |i| {
-                (i.birth, i.own_from, i.family) = (new.birth, new.birth, f.family);
+                i.birth = new.birth;
+                i.own_from = new.birth;
+                i.family = f.family;
                 i.origin = v.origin.map_or(0, |o| f.versions[o].ino);
-                (i.children, i.successor) = (children.len() as u32, children.iter().fold(0, |all, k| all ^ k));
-                (i.dropped_first, i.dropped_last) = (first, last);
+                i.children = children.len() as u32;
+                i.successor = children.iter().fold(0, |all, k| all ^ k);
+                i.dropped_first = first;
+                i.dropped_last = last;
                 i.flags &= if children.is_empty() { !FLAG_SWEEP } else { !(FLAG_SWEEP | FLAG_REAPING) };
                 if is_sized_by_content {
                     i.size = new.leaves.last().and_then(|l| l.last()).map_or(0, |e| e.end() * luna_format::BLOCK_U64);
@@ -78,18 +82,18 @@ impl Repair<'_> {
             });
             self.plan(v.ino, inode, Body::AsIs);
             done.push(new);
-            // no other version needs it
+            // Only children need the result, so free its memory if there are none.
             if v.children.is_empty()
                 && let Some(last) = done.last_mut()
             {
-                *last = Done::default();
+                *last = WrittenVersion::default();
             }
         }
         Ok(())
     }
 
     /// The leaves of a new part. Copies data where the plan says so.
-    fn write_chunks(&mut self, ino: Ino, chunks: &[Chunk], origin: &Done, birth: u32) -> Result<Vec<Written>, RepairError> {
+    fn write_chunks(&mut self, ino: Ino, chunks: &[Chunk], origin: &WrittenVersion, birth: u32) -> Result<Vec<WrittenLeaf>, RepairError> {
         let mut all: Vec<Extent> = Vec::new();
         for chunk in chunks {
             let mut list = Vec::new();
@@ -103,7 +107,7 @@ impl Repair<'_> {
                     }
                 }
                 Chunk::Own(new) => list.push(new.extent),
-                // all are claimed
+                // Planning has claimed all chunks.
                 Chunk::Unclaimed(_) => {}
             }
             let is_own = matches!(chunk, Chunk::Own(_));
@@ -114,11 +118,11 @@ impl Repair<'_> {
                 }
             }
         }
-        Ok(all.chunks(LEAF_EXTENTS).map(|part| Written { extents: Rc::new(part.to_vec()), node: None }).collect())
+        Ok(all.chunks(LEAF_EXTENTS).map(|part| WrittenLeaf { extents: Rc::new(part.to_vec()), node: None }).collect())
     }
 
     /// Writes the tree nodes that a version does not share, and the body of its inode.
-    fn write_version_tree(&mut self, family: u64, inode: &mut Block, new: &mut Done) -> Result<(), RepairError> {
+    fn write_version_tree(&mut self, family: u64, inode: &mut Block, new: &mut WrittenVersion) -> Result<(), RepairError> {
         if new.leaves.is_empty() && matches!(Layout::from_u8(view(inode).layout), Some(Layout::Inline)) {
             return Ok(());
         }
@@ -145,17 +149,22 @@ impl Repair<'_> {
         let data: u64 = new.leaves.iter().flat_map(|l| l.iter()).map(|e| u64::from(e.len)).sum();
         let nodes = new.nodes().count() as u64;
         edit(inode, |i| {
-            (i.layout, i.depth, i.count, i.inline_len) = (layout as u8, depth, count as u16, 0);
-            // the next check counts what is inherited, if that matters
-            (i.blocks, i.inherited) = (data + nodes + u64::from(i.xattr_block != 0), 0);
+            i.layout = layout as u8;
+            i.depth = depth;
+            i.count = count as u16;
+            i.inline_len = 0;
+            i.blocks = data + nodes + u64::from(i.xattr_block != 0);
+            // The next check counts the inherited blocks if a quota needs them.
+            i.inherited = 0;
             i.flags &= !FLAG_COUNTED;
         });
         Ok(())
     }
 
-    /// Writes a list of dropped blocks. Returns its first and its last block.
-    fn write_dropped(&mut self, family: u64, entries: &[dropped::Entry]) -> Result<(BlockNo, BlockNo), RepairError> {
-        let (mut next, mut last) = (0, 0);
+    /// Writes a deadlist. Returns its first and its last block.
+    fn write_deadlist(&mut self, family: u64, entries: &[dropped::Entry]) -> Result<(BlockNo, BlockNo), RepairError> {
+        let mut next = 0;
+        let mut last = 0;
         for part in entries.chunks(ENTRIES).rev() {
             let mut b = Block::zeroed();
             dropped::write(&mut b, next, part);
@@ -166,14 +175,14 @@ impl Repair<'_> {
     }
 }
 
-/// What the origin of a version has, and the version does not.
-fn dropped_by(new: &Done, origin: &Done) -> Vec<dropped::Entry> {
-    let nodes: BTreeSet<BlockNo> = new.nodes().map(|n| n.0).collect();
-    let gone = origin.nodes().filter(|n| !nodes.contains(&n.0));
+/// The deadlist of a version: the blocks of its origin that it does not map.
+fn deadlist_of(new: &WrittenVersion, origin: &WrittenVersion) -> Vec<dropped::Entry> {
+    let nodes: BTreeSet<BlockNo> = new.nodes().map(|(node, _)| node).collect();
+    let gone = origin.nodes().filter(|(node, _)| !nodes.contains(node));
     let mut out: Vec<dropped::Entry> = gone.map(|(node, birth)| dropped::Entry::new(node, 1, birth, true)).collect();
     let shared: BTreeSet<*const Vec<Extent>> = new.leaves.iter().map(Rc::as_ptr).collect();
     for leaf in origin.leaves.iter().filter(|l| !shared.contains(&Rc::as_ptr(l))) {
-        let gone = leaf.iter().flat_map(|e| without(&new.leaves, e, |x| is_same_place(x, e)));
+        let gone = leaf.iter().flat_map(|e| without(&new.leaves, e, |x| is_same_mapping(x, e)));
         out.extend(gone.map(|e| dropped::Entry::new(e.physical, e.len, e.birth(), false)));
     }
     out

@@ -64,7 +64,9 @@ fn is_layout_allowed(mode: u32, layout: Layout) -> bool {
 impl Repair<'_> {
     /// Corrects the fields of the inode in `b`. `hint` is the type according to its name. `None` if nothing of the inode can be kept.
     pub(super) fn repair_fields(&mut self, ino: Ino, b: &Block, hint: Option<u8>) -> Result<Option<Fixed>, RepairError> {
-        let (old, mut block, mut resize) = (view(b), b.clone(), false);
+        let old = view(b);
+        let mut block = b.clone();
+        let mut resize = false;
         let mut i = old;
         let mut changes: Vec<(Code, String)> = Vec::new();
         if i.mode >> 16 != 0 || !is_known_type(i.mode) {
@@ -93,9 +95,14 @@ impl Repair<'_> {
             i.size = 0;
         }
         if i.entries > COUNT_MAX || i.blocks > COUNT_MAX {
-            // both are counted again where it matters
-            (i.entries, i.blocks) = (0, 0);
+            // Both are counted again where it matters.
+            i.entries = 0;
+            i.blocks = 0;
             changes.push((Code::I01, "the number of entries or blocks is invalid".into()));
+        }
+        if i.inherited.unsigned_abs() > COUNT_MAX {
+            i.inherited = 0;
+            changes.push((Code::I01, "the number of inherited blocks is invalid".into()));
         }
         let allowed_flags = luna_format::inode::allowed_flags(i.mode);
         if i.flags & !allowed_flags != 0 {
@@ -114,7 +121,7 @@ impl Repair<'_> {
         }
         edit(&mut block, |to| *to = i);
         for (code, text) in changes {
-            self.did(Did::new(code, self.place(ino), text));
+            self.report_fix(Did::new(code, self.place(ino), text));
         }
         Ok(Some(Fixed { block, changed: i != old, resize }))
     }
@@ -130,8 +137,8 @@ impl Repair<'_> {
         Ok(level.filter(|l| is_valid && *l < u16::from(MAX_DEPTH)).map(|l| l as u8 + 1))
     }
 
-    /// The checksum of the inode in `b` is wrong: finds out from other blocks whether it is part of a snapshot or clone, and of which disk.
-    /// Otherwise, a wrong bit in this field would make all its tree nodes invalid.
+    /// The checksum of the inode in `b` is wrong: finds out from other blocks whether it is part of a snapshot or clone, and of which
+    /// family. Otherwise, a wrong bit in this field would make all its tree nodes invalid.
     pub(super) fn correct_family(&mut self, ino: Ino, b: &mut Block) -> Result<(), RepairError> {
         let i = view(b);
         let child = b.view::<Entry>(BODY_AT).map(|e| e.child).filter(|_| i.layout == Layout::ExtentTree as u8);
@@ -210,7 +217,7 @@ impl Repair<'_> {
         let mode = view(inode).mode;
         let mut remove = |r: &mut Self, code, why: &str| {
             edit(inode, |i| i.xattr_block = 0);
-            r.did(Did::lost(code, r.place(ino).at_block(at), why, "its extended attributes"));
+            r.report_fix(Did::lost(code, r.place(ino).at_block(at), why, "its extended attributes"));
             Ok(true)
         };
         if !self.space.can_be_meta(at) {
@@ -226,7 +233,7 @@ impl Repair<'_> {
         }
         let (records, mut wrong) = valid_attributes(&b, mode);
         if let BlockState::Suspect(code, text) = judged {
-            self.did(Did::new(code, self.place(ino).at_block(at), format!("attributes kept as far as they can be read ({text})")));
+            self.report_fix(Did::new(code, self.place(ino).at_block(at), format!("attributes kept as far as they can be read ({text})")));
             wrong.get_or_insert((code, "sealed again"));
         }
         let Some((code, text)) = wrong else { return Ok(false) };
@@ -237,7 +244,7 @@ impl Repair<'_> {
         let mut new = Block::zeroed();
         new.0[USED_AT..RECORDS_AT].copy_from_slice(&(records.len() as u64).to_le_bytes());
         new.0[RECORDS_AT..RECORDS_AT + records.len()].copy_from_slice(&records);
-        self.did(Did::lost(code, self.place(ino).at_block(at), text, "attributes that are invalid or existed twice"));
+        self.report_fix(Did::lost(code, self.place(ino).at_block(at), text, "attributes that are invalid or existed twice"));
         self.rewrites.push((at, Kind::Xattr, ino, new));
         Ok(false)
     }
@@ -258,10 +265,14 @@ fn valid_attributes(b: &Block, mode: u32) -> (Vec<u8>, Option<(Code, &'static st
     let sane = (1..=RECORDS_BYTES as u64).contains(&used);
     let mut wrong = (!sane).then_some((Code::I07, "the length was invalid"));
     let bytes = &b.0[RECORDS_AT..RECORDS_AT + if sane { used as usize } else { RECORDS_BYTES }];
-    let (mut at, mut out, mut names) = (0, Vec::new(), Vec::<&[u8]>::new());
+    let mut at = 0;
+    let mut out = Vec::new();
+    let mut names = Vec::<&[u8]>::new();
     while at < bytes.len() {
         let Ok((h, _)) = XattrHead::read_from_prefix(&bytes[at..]) else { break };
-        let (n, v, len) = (h.name_len as usize, h.value_len as usize, h.len as usize);
+        let n = h.name_len as usize;
+        let v = h.value_len as usize;
+        let len = h.len as usize;
         if n == 0 || len != record_bytes(n, v) || at + len > bytes.len() {
             break;
         }
@@ -295,7 +306,8 @@ fn set_size_from_content(i: &mut Inode, b: &Block) -> bool {
         (S_IFLNK, _) => {
             let target = &b.0[BODY_AT..BODY_AT + inline.min(BODY_BYTES)];
             let len = target.iter().position(|c| *c == 0).unwrap_or(target.len());
-            (i.inline_len, i.size) = (len as u32, len as u64);
+            i.inline_len = len as u32;
+            i.size = len as u64;
             len > 0
         }
         (S_IFREG, Some(Layout::Inline)) => {
@@ -310,7 +322,7 @@ fn set_size_from_content(i: &mut Inode, b: &Block) -> bool {
     }
 }
 
-/// The place of an inode whose path is unknown.
+/// The location of an inode whose path is unknown.
 pub(super) fn place_of(ino: Ino) -> Place {
     Place::ino(ino)
 }

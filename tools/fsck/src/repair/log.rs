@@ -86,7 +86,7 @@ pub(crate) fn continue_log(
     let text = cluster::text("repair: the membership log had lost records");
     record.decision = Decision { text, ..Decision::new(DECIDE_NOTHING, 0, 0, 0) }.at(now_seconds * 1000);
     let address = sb.log_start + record.index % sb.log_blocks;
-    disk.write_at(&cluster::seal_record(&record, volume, address).0, address * BLOCK_U64, Durability::Forced)?;
+    disk.write_at(&cluster::seal_record(&record, volume, address).0, address * BLOCK_U64, Durability::Fua)?;
     Ok(disk.flush()?)
 }
 

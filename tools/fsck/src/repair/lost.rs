@@ -9,7 +9,7 @@
 
 use super::block_io::BlockState;
 use super::inodes::{edit, place_of, view};
-use super::names::{LOST_FOUND, ORPHAN_FLAGS, holds_names, needs_path};
+use super::names::{LOST_FOUND, ORPHAN_FLAGS, has_entries, needs_path};
 use super::plan::{Body, Dir, NameRecord, Role};
 use super::report::{Did, RepairError};
 use super::round::Repair;
@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 
 /// Used as the number of `lost+found` until it is created. No inode has this number.
 const NO_LOST_FOUND: Ino = 0;
-/// Number of blocks to read at once.
+/// Number of blocks to read per batch.
 const BATCH: u64 = 512;
 
 /// A lost directory, and the parent in its inode.
@@ -32,7 +32,7 @@ impl Repair<'_> {
     pub(super) fn name_lost_inodes(&mut self) -> Result<(), RepairError> {
         self.paths.insert(NO_LOST_FOUND, (self.sb.root_ino, LOST_FOUND.into()));
         let (dirs, files) = self.find_lost_inodes()?;
-        let numbers: BTreeSet<Ino> = dirs.iter().map(|d| d.0).collect();
+        let numbers: BTreeSet<Ino> = dirs.iter().map(|(ino, _)| *ino).collect();
         let (below, top): (Vec<_>, Vec<_>) = dirs.into_iter().partition(|(ino, parent)| parent != ino && numbers.contains(parent));
         for (ino, _) in top.into_iter().chain(below) {
             self.name_lost_inode(ino)?;
@@ -62,10 +62,12 @@ impl Repair<'_> {
 
     /// Finds the lost inodes: directories and other files.
     fn find_lost_inodes(&mut self) -> Result<(Vec<LostDir>, Vec<Ino>), RepairError> {
-        let (mut dirs, mut files) = (Vec::new(), Vec::new());
+        let mut dirs = Vec::new();
+        let mut files = Vec::new();
         for n in 0..self.space.group_count() {
             self.progress("lost inodes", n as u64, self.space.group_count() as u64);
-            let (mut at, start) = (0, self.space.group_start(n));
+            let mut at = 0;
+            let start = self.space.group_start(n);
             while let Some((from, len)) = self.space.unreached(n, at) {
                 let len = len.min(BATCH);
                 at = from - start + len;
@@ -93,8 +95,8 @@ impl Repair<'_> {
             return None;
         }
         let is_restorable = i.flags & (FLAG_RETAINED | FLAG_REAPING) == FLAG_RETAINED;
-        if i.flags & FLAG_ORPHAN != 0 && !is_restorable && i.nlink == 0 && i.children == 0 && !holds_names(&i) {
-            self.did(Did::new(Code::U07, place_of(block), "deleted, but in no orphan directory: freed"));
+        if i.flags & FLAG_ORPHAN != 0 && !is_restorable && i.nlink == 0 && i.children == 0 && !has_entries(&i) {
+            self.report_fix(Did::new(Code::U07, place_of(block), "deleted, but in no orphan directory: freed"));
             return None;
         }
         Some(i)
@@ -110,13 +112,15 @@ impl Repair<'_> {
             self.correct_family(ino, &mut b)?;
         }
         let Some(mut fixed) = self.repair_fields(ino, &b, None)? else { return Ok(()) };
-        // `fill_lost_found` sets the real number
+        // `fill_lost_found` sets the real number.
         let dir = self.lost_found.unwrap_or(NO_LOST_FOUND);
         let i = view(&fixed.block);
         let name = format!("#{ino}").into_bytes();
-        self.did(Did::new(Code::U07, place_of(ino), format!("named lost+found/#{ino}; mode {:#o}, {} bytes", i.mode, i.size)));
+        self.report_fix(Did::new(Code::U07, place_of(ino), format!("named lost+found/#{ino}; mode {:#o}, {} bytes", i.mode, i.size)));
         edit(&mut fixed.block, |i| {
-            (i.flags, i.orphan_slot, i.nlink) = (i.flags & !ORPHAN_FLAGS, 0, if is_dir(i.mode) { i.nlink.max(2) } else { 1 })
+            i.flags &= !ORPHAN_FLAGS;
+            i.orphan_slot = 0;
+            i.nlink = if is_dir(i.mode) { i.nlink.max(2) } else { 1 };
         });
         fixed.changed |= suspect || view(&fixed.block) != i;
         if is_dir(i.mode) {
@@ -142,8 +146,15 @@ impl Repair<'_> {
         let mut b = Block::zeroed();
         let now = self.now_ns;
         edit(&mut b, |i| {
-            (i.mode, i.nlink, i.generation, i.parent, i.layout) = (S_IFDIR | 0o700, 2, generation, root, Layout::DirInline as u8);
-            (i.atime_ns, i.mtime_ns, i.ctime_ns, i.btime_ns) = (now, now, now, now);
+            i.mode = S_IFDIR | 0o700;
+            i.nlink = 2;
+            i.generation = generation;
+            i.parent = root;
+            i.layout = Layout::DirInline as u8;
+            i.atime_ns = now;
+            i.mtime_ns = now;
+            i.ctime_ns = now;
+            i.btime_ns = now;
         });
         self.plan(ino, b, Body::Names(Vec::new()));
         self.created.insert(ino);

@@ -5,7 +5,7 @@
 //! not know it reject the volume too. An interrupted repair leaves the mark set, and the next repair continues.
 //!
 //! Invariant: after a crash, the superblock copy with the highest version says whether the mark is set ([`luna_label::copies`]). The
-//! caller checks that no host is running (`tools/src/exclusive.rs`).
+//! caller checks that no host is running (`tools/client/src/luns/exclusive.rs`).
 
 use super::block_io::BlockIo;
 use super::report::{Did, RepairError};
@@ -19,10 +19,10 @@ use luna_label::copies::{make_equal, publish};
 use luna_label::superblock::read_superblock;
 use luna_lun::{Disk, Durability};
 
-/// Sets or clears the mark. It is durable when this returns. Writes all copies, so it also repairs damaged ones, and reports this to `did`.
-pub fn mark(disk: &dyn Disk, under_way: bool, did: &mut dyn FnMut(Did)) -> Result<(), RepairError> {
+/// Sets or clears the mark. It is durable when this returns. Writes all copies, so it also repairs damaged ones, and reports this to `on_fix`.
+pub fn mark(disk: &dyn Disk, under_way: bool, on_fix: &mut dyn FnMut(Did)) -> Result<(), RepairError> {
     let (_, mut sb) = read_superblock(disk).map_err(FsckError::from)?;
-    copies(disk, did)?;
+    copies(disk, on_fix)?;
     sb.incompat = if under_way { sb.incompat | INCOMPAT_REPAIR } else { sb.incompat & !INCOMPAT_REPAIR };
     publish(disk, &sb)?;
     Ok(())
@@ -37,9 +37,11 @@ pub fn fence_members(disk: &dyn Disk) -> Result<(), RepairError> {
     let taken = |s: &SlotState| matches!(s.state, SLOT_MEMBER | SLOT_JOINED | SLOT_EVICTED);
     add_record(disk, "repair: members that were silent are fenced", &taken, &|s, slot, index, members| {
         if s.state != SLOT_EVICTED {
-            (s.died_epoch, s.last_members) = (index, members);
+            s.died_epoch = index;
+            s.last_members = members;
         }
-        (s.state, s.recoverer) = (SLOT_FENCED, 1 + slot);
+        s.state = SLOT_FENCED;
+        s.recoverer = 1 + slot;
     })
 }
 
@@ -48,14 +50,19 @@ pub fn fence_members(disk: &dyn Disk) -> Result<(), RepairError> {
 pub fn evict(disk: &dyn Disk) -> Result<(), RepairError> {
     let is_in = |s: &SlotState| matches!(s.state, SLOT_MEMBER | SLOT_JOINED);
     add_record(disk, "mkfs --force: the volume is destroyed", &is_in, &|s, _, index, members| {
-        (s.state, s.died_epoch, s.last_members) = (SLOT_EVICTED, index, members);
+        s.state = SLOT_EVICTED;
+        s.died_epoch = index;
+        s.last_members = members;
     })
 }
 
 /// Writes a record in which every fenced slot is free. Call this only after their journals are replayed.
 pub fn free_slots(disk: &dyn Disk) -> Result<(), RepairError> {
     add_record(disk, "repair: journals are replayed", &|s| s.state == SLOT_FENCED, &|s, _, _, _| {
-        (s.state, s.recoverer, s.died_epoch, s.last_members) = (SLOT_FREE, 0, 0, 0);
+        s.state = SLOT_FREE;
+        s.recoverer = 0;
+        s.died_epoch = 0;
+        s.last_members = 0;
     })
 }
 
@@ -69,27 +76,28 @@ fn add_record(disk: &dyn Disk, text: &str, which: &dyn Fn(&SlotState) -> bool, c
     let Some(old) = super::slots::newest_record(&io, id, &sb)?.filter(|r| r.slots.iter().any(which)) else { return Ok(()) };
     let place = |index: u64| sb.log_start + index % sb.log_blocks;
     let prev = cluster::chain(&io.read_block(place(old.index))?);
-    let (index, mut decision) = (old.index + 1, Decision::new(DECIDE_NOTHING, 0, 0, 0));
+    let index = old.index + 1;
+    let mut decision = Decision::new(DECIDE_NOTHING, 0, 0, 0);
     decision.text = cluster::text(text);
     let now = std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64);
     let decision = decision.at(now);
     let mut r = Record { index, prev, view_epoch: index, decision, ..old };
     if r.map.version > 0 {
-        // a failed host may have written to one place of a chunk and not to the other
+        // A failed host may have written to one location of a chunk and not to the other.
         r.map.last_evict = index;
     }
     let members = (0..).zip(&old.slots).filter(|(_, s)| s.state == SLOT_MEMBER).map(|(n, _)| 1u64 << n).sum();
     for (slot, s) in (0..).zip(&mut r.slots).filter(|(_, s)| which(s)) {
         change(s, slot, index, members);
     }
-    disk.write_at(&cluster::seal_record(&r, id, place(index)).0, place(index) * BLOCK_U64, Durability::Forced)?;
+    disk.write_at(&cluster::seal_record(&r, id, place(index)).0, place(index) * BLOCK_U64, Durability::Fua)?;
     Ok(disk.flush()?)
 }
 
 /// Makes all superblock copies valid and equal.
-pub(super) fn copies(disk: &dyn Disk, did: &mut dyn FnMut(Did)) -> Result<(), RepairError> {
+pub(super) fn copies(disk: &dyn Disk, on_fix: &mut dyn FnMut(Did)) -> Result<(), RepairError> {
     Ok(make_equal(disk, &mut |block, damaged| {
         let code = if damaged { Code::S01 } else { Code::S02 };
-        did(Did::new(code, Place::block(block), "rewritten from the newest valid copy"));
+        on_fix(Did::new(code, Place::block(block), "rewritten from the newest valid copy"));
     })?)
 }

@@ -1,6 +1,6 @@
 //! Repairs a volume: makes it consistent with the smallest possible loss, and reports each change.
 //!
-//! A repair does not handle the findings one by one, because one damage causes several findings, and the right repair of one depends on the
+//! A repair does not handle the findings one by one, because one fault causes several findings, and the right repair of one depends on the
 //! others (`docs/internals/decisions.md`, 12). Instead, a round walks the whole volume in the order of the check, and gives each object the one form that its
 //! readable content allows. A valid object already has this form and is not written. All decisions of a round are made before its first
 //! write. The order of the writes allows a crash at any point (`apply`). Then the check runs again; if it has findings, another round
@@ -8,7 +8,7 @@
 //!
 //! Order: superblock copies, slots, journals (replayed first: everything else is repaired as it is after replay). Then, planned in memory:
 //! directories and inodes with names, lost inodes, link counts, extents of files. Then the groups, which are rebuilt from the blocks in
-//! use. Last, when all else is consistent, what is used of quotas.
+//! use. Last, when all else is consistent, quota usage.
 //!
 //! Invariants
 //! 1. No host and no other repair writes to the volume. The caller ensures this with [`mark`] and [`repair_lock`].
@@ -50,7 +50,7 @@ use luna_lun::Disk;
 use round::{Overwrite, one_round};
 
 /// Maximum number of rounds. One is enough for all known damage; a second one repairs what only the first one made visible.
-const ROUNDS: u32 = 6;
+const MAX_ROUNDS: u32 = 6;
 
 /// Reported while a repair runs.
 #[derive(Clone, Debug)]
@@ -96,8 +96,8 @@ fn reason_not_repairable(s: &Summary) -> Option<String> {
 }
 
 /// Repairs the volume on `disk`. No host has it mounted, and none can mount it (see [`mark`]).
-pub fn run(disk: &dyn Disk, options: &RepairOptions<'_>, tell: &mut dyn FnMut(Event)) -> Result<Outcome, RepairError> {
-    run_after_rescue(disk, options, &ForeignPartitions::default(), tell)
+pub fn run(disk: &dyn Disk, options: &RepairOptions<'_>, on_event: &mut dyn FnMut(Event)) -> Result<Outcome, RepairError> {
+    run_after_rescue(disk, options, &ForeignPartitions::default(), on_event)
 }
 
 /// Like [`run`], and also reports the files that have data in `partitions`, even if all metadata is intact.
@@ -105,10 +105,10 @@ pub fn run_after_rescue(
     disk: &dyn Disk,
     options: &RepairOptions<'_>,
     partitions: &ForeignPartitions,
-    tell: &mut dyn FnMut(Event),
+    on_event: &mut dyn FnMut(Event),
 ) -> Result<Outcome, RepairError> {
     let check_options = CheckOptions { progress: options.progress, is_clustered: options.is_clustered, ..CheckOptions::default() };
-    let before = check::run(disk, &check_options, &mut |f| tell(Event::Found(f)))?;
+    let before = check::run(disk, &check_options, &mut |f| on_event(Event::Found(f)))?;
     let mut out = Outcome { after: before.clone(), before, ..Outcome::default() };
     out.refused = reason_not_repairable(&out.before);
     if options.level == Level::Safe
@@ -127,21 +127,21 @@ pub fn run_after_rescue(
         return Ok(out);
     }
     let mut count = 0;
-    let mut did = |d: Did| {
+    let mut on_fix = |d: Did| {
         count += 1;
-        tell(Event::Did(d));
+        on_event(Event::Did(d));
     };
     let mut io = BlockIo::new(disk, id, sb.total_blocks);
-    mark::copies(disk, &mut did)?;
+    mark::copies(disk, &mut on_fix)?;
     let newest = slots::newest_record(&io, id, &sb)?;
     if (options.is_clustered || newest.is_some()) && log::has_lost_records(disk, id, &sb, newest.as_ref())? {
         let repair = Did::new(Code::J06, Place::block(sb.log_start), "the membership log continues after the records that it has lost");
-        did(Did { lost: newest.is_none().then(|| log::LOST_WITH_LOG.into()), ..repair });
+        on_fix(Did { lost: newest.is_none().then(|| log::LOST_WITH_LOG.into()), ..repair });
         log::continue_log(disk, id, &sb, options.now_ns, None)?;
         io.written += 1;
     }
-    slots::repair_slots(&mut io, id, &sb, &mut did)?;
-    journals::repair_journals(&mut io, id, &sb, &mut did)?;
+    slots::repair_slots(&mut io, id, &sb, &mut on_fix)?;
+    journals::repair_journals(&mut io, id, &sb, &mut on_fix)?;
     out.written += io.written;
     let mut left = Vec::new();
     let mut unreported = Some(partitions).filter(|partitions| !partitions.is_empty());
@@ -149,20 +149,20 @@ pub fn run_after_rescue(
         left.clear();
         let fixes;
         (out.after, fixes) = check::run_for_repair(disk, &check_options, &mut |f| left.push(f))?;
-        if (out.after.is_clean() && unreported.is_none()) || out.rounds == ROUNDS {
+        if (out.after.is_clean() && unreported.is_none()) || out.rounds == MAX_ROUNDS {
             break;
         }
         out.rounds += 1;
         let partitions = unreported.take();
-        let written = if partitions.is_none() && quotas::are_only_wrong(&out.after) {
+        let written = if partitions.is_none() && quotas::has_only_accounting_errors(&out.after) {
             let mut io = BlockIo::new(disk, id, sb.total_blocks);
-            quotas::write(&mut io, &sb, &fixes, &mut did)?;
+            quotas::write(&mut io, &sb, &fixes, &mut on_fix)?;
             io.written
         } else {
-            one_round(disk, id, &sb, options, Overwrite { partitions, losses: &mut out.losses }, &mut did)?
+            one_round(disk, id, &sb, options, Overwrite { partitions, losses: &mut out.losses }, &mut on_fix)?
         };
         out.written += written;
-        // another check would find the same
+        // Another check would find the same problems.
         if written == 0 && partitions.is_none() {
             break;
         }
@@ -171,7 +171,7 @@ pub fn run_after_rescue(
     if out.after.is_clean() {
         journals::clear_damage(disk, id, &sb)?;
     } else {
-        left.into_iter().for_each(|f| tell(Event::Found(f)));
+        left.into_iter().for_each(|f| on_event(Event::Found(f)));
         out.refused = Some(format!("not everything could be repaired in {} rounds; please report it with the findings", out.rounds));
     }
     Ok(out)

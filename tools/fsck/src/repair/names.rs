@@ -11,11 +11,11 @@ use super::plan::{Body, Dir, NameRecord, Role};
 use super::records::DirContent;
 use super::report::{Did, RepairError};
 use super::round::Repair;
-use crate::check::Code;
+use crate::check::{Code, LinkCount};
 use luna_format::inode::{FLAG_ORPHAN, FLAG_REAPING, FLAG_RETAINED, Inode, Layout, S_IFDIR, S_IFMT, S_IFREG, is_dir, is_known_type};
 use luna_format::{Block, Ino, Kind, Slot};
 
-/// Number of inodes to read at once.
+/// Number of inodes to read per batch.
 const BATCH: usize = 512;
 /// The flags that an inode with a name must not have.
 pub(super) const ORPHAN_FLAGS: u32 = FLAG_ORPHAN | FLAG_REAPING | FLAG_RETAINED;
@@ -25,7 +25,8 @@ pub(super) const LOST_FOUND: &[u8] = b"lost+found";
 impl Repair<'_> {
     /// Repairs all directories and inodes that have a name or are listed as orphans.
     pub(super) fn walk(&mut self) -> Result<(), RepairError> {
-        let (root, sb) = (self.sb.root_ino, self.sb);
+        let root = self.sb.root_ino;
+        let sb = self.sb;
         self.repair_special_directory(root, 0o755, Role::Tree)?;
         self.repair_queue()?;
         for slot in 0..sb.slots as Slot {
@@ -48,7 +49,8 @@ impl Repair<'_> {
     /// Repairs the inode of the root or of an orphan directory. Creates an empty one if it is unreadable.
     fn repair_special_directory(&mut self, ino: Ino, bits: u32, role: Role) -> Result<(), RepairError> {
         let mut b = self.io.read_block(ino)?;
-        let (mut suspect, mut changed) = (false, false);
+        let mut suspect = false;
+        let mut changed = false;
         match self.io.classify(&b, Kind::Inode, ino, ino) {
             BlockState::Invalid(code, text) => {
                 let lost = if role == Role::Tree {
@@ -59,13 +61,17 @@ impl Repair<'_> {
                         "any deleted files in this or another recreated list; retained images with an intact inode move to lost+found",
                     )
                 };
-                self.did(Did { lost: lost.map(str::to_owned), ..Did::new(code, self.place(ino), format!("recreated empty ({text})")) });
+                self.report_fix(Did {
+                    lost: lost.map(str::to_owned),
+                    ..Did::new(code, self.place(ino), format!("recreated empty ({text})"))
+                });
                 b = Block::zeroed();
                 changed = true;
             }
             BlockState::Suspect(code, text) => {
-                (suspect, changed) = (true, true);
-                self.did(Did::new(code, self.place(ino), format!("kept as far as it can be read ({text})")));
+                suspect = true;
+                changed = true;
+                self.report_fix(Did::new(code, self.place(ino), format!("kept as far as it can be read ({text})")));
             }
             BlockState::Valid => {}
         }
@@ -73,10 +79,15 @@ impl Repair<'_> {
             let found = view(&b).mode;
             edit(&mut b, |i| i.mode = S_IFDIR | bits);
             if Layout::from_u8(view(&b).layout).is_none_or(|l| !matches!(l, Layout::DirInline | Layout::DirTree)) {
-                edit(&mut b, |i| (i.layout, i.inline_len, i.count, i.generation) = (Layout::DirInline as u8, 0, 0, i.generation.max(1)));
+                edit(&mut b, |i| {
+                    i.layout = Layout::DirInline as u8;
+                    i.inline_len = 0;
+                    i.count = 0;
+                    i.generation = i.generation.max(1);
+                });
             }
             if !changed {
-                self.did(Did::new(Code::I02, self.place(ino), format!("changed to a directory; the mode was {found:#o}")));
+                self.report_fix(Did::new(Code::I02, self.place(ino), format!("changed to a directory; the mode was {found:#o}")));
             }
             changed = true;
         }
@@ -94,13 +105,17 @@ impl Repair<'_> {
         changed |= self.repair_quota(ino, &mut block)?;
         let i = view(&block);
         if d.role != Role::Orphan && (i.flags & ORPHAN_FLAGS != 0 || i.nlink == 0) {
-            self.did(Did::new(Code::P01, self.place(ino), "no longer an orphan, because it has a name"));
-            edit(&mut block, |i| (i.flags, i.orphan_slot, i.nlink) = (i.flags & !ORPHAN_FLAGS, 0, i.nlink.max(1)));
+            self.report_fix(Did::new(Code::P01, self.place(ino), "no longer an orphan, because it has a name"));
+            edit(&mut block, |i| {
+                i.flags &= !ORPHAN_FLAGS;
+                i.orphan_slot = 0;
+                i.nlink = i.nlink.max(1);
+            });
             changed = true;
         }
         if is_dir(i.mode) {
             if d.role != Role::Orphan && i.parent != parent {
-                self.did(Did::new(Code::D10, self.place(ino), format!("parent is {parent}, not {}", i.parent)));
+                self.report_fix(Did::new(Code::D10, self.place(ino), format!("parent is {parent}, not {}", i.parent)));
                 edit(&mut block, |i| i.parent = parent);
                 changed = true;
             }
@@ -118,7 +133,7 @@ impl Repair<'_> {
         } else {
             let blocks = u64::from(i.xattr_block != 0);
             if i.blocks != blocks {
-                self.did(Did::new(Code::I05, self.place(ino), format!("{blocks} blocks, not {}", i.blocks)));
+                self.report_fix(Did::new(Code::I05, self.place(ino), format!("{blocks} blocks, not {}", i.blocks)));
                 edit(&mut block, |i| i.blocks = blocks);
                 changed = true;
             }
@@ -138,10 +153,11 @@ impl Repair<'_> {
             all.sort_by(|x, y| (x.hash, &x.name).cmp(&(y.hash, &y.name)));
             all.dedup_by(|x, y| (x.hash, &x.name) == (y.hash, &y.name));
         }
-        let (mut kept, mut subdirs) = (Vec::with_capacity(all.len()), 0);
+        let mut kept = Vec::with_capacity(all.len());
+        let mut subdirs = 0;
         for batch in all.chunks(BATCH) {
-            let can: Vec<Ino> = batch.iter().map(|r| r.ino).filter(|i| self.space.can_be_meta(*i)).collect();
-            let mut blocks = self.io.read_blocks(&can)?.into_iter();
+            let candidates: Vec<Ino> = batch.iter().map(|r| r.ino).filter(|i| self.space.can_be_meta(*i)).collect();
+            let mut blocks = self.io.read_blocks(&candidates)?.into_iter();
             for r in batch {
                 let block = if self.space.can_be_meta(r.ino) { blocks.next() } else { None };
                 let mut r = r.clone();
@@ -192,7 +208,7 @@ impl Repair<'_> {
             (Code::L01, want.nlink != i.nlink, format!("{} links, not {}", want.nlink, i.nlink)),
         ] {
             if differs {
-                self.did(Did::new(code, self.place(d.ino), text));
+                self.report_fix(Did::new(code, self.place(d.ino), text));
             }
         }
         edit(b, |to| *to = want);
@@ -202,7 +218,7 @@ impl Repair<'_> {
     /// Reports that a name is dropped. Always returns false, "not kept".
     fn drop_name(&mut self, code: Code, dir: Ino, r: &NameRecord, why: &str) -> bool {
         let name = r.name.escape_ascii().to_string();
-        self.did(Did::lost(code, self.place(dir), why, format!("the name '{name}'")));
+        self.report_fix(Did::lost(code, self.place(dir), why, format!("the name '{name}'")));
         false
     }
 
@@ -213,7 +229,7 @@ impl Repair<'_> {
             BlockState::Suspect(..) => true,
             BlockState::Invalid(code, text) => {
                 let name = r.name.escape_ascii().to_string();
-                self.did(Did::lost(code, self.place(r.ino), text, format!("'{name}' and what it held")));
+                self.report_fix(Did::lost(code, self.place(r.ino), text, format!("'{name}' and what it held")));
                 return None;
             }
         };
@@ -238,20 +254,20 @@ impl Repair<'_> {
                 }
             });
             let text = "its valid fields are kept, although its checksum is wrong";
-            self.did(Did::lost(Code::B01, self.place(r.ino), text, "possibly parts of its content; compare it with a backup"));
+            self.report_fix(Did::lost(Code::B01, self.place(r.ino), text, "possibly parts of its content; compare it with a backup"));
         } else if view(&b).generation != r.generation {
             self.drop_name(Code::D08, dir, r, "points to another generation of its inode");
             return Ok(None);
         }
         let Some(mut fixed) = self.repair_fields(r.ino, &b, Some(r.kind))? else {
             let name = r.name.escape_ascii().to_string();
-            self.did(Did::lost(Code::I01, self.place(r.ino), "nothing of it can be kept", format!("'{name}'")));
+            self.report_fix(Did::lost(Code::I01, self.place(r.ino), "nothing of it can be kept", format!("'{name}'")));
             return Ok(None);
         };
         fixed.changed |= suspect;
         let kind = (view(&fixed.block).mode >> 12) as u8;
         if kind != r.kind {
-            self.did(Did::new(Code::D09, self.place(r.ino), format!("type in the name is {kind:#o}, not {:#o}", r.kind)));
+            self.report_fix(Did::new(Code::D09, self.place(r.ino), format!("type in the name is {kind:#o}, not {:#o}", r.kind)));
             r.kind = kind;
         }
         Ok(Some(fixed))
@@ -272,7 +288,7 @@ impl Repair<'_> {
             self.paths.insert(r.ino, (dir, r.name.clone().into()));
         }
         if !is_dir(i.mode) && i.nlink != 1 && i.nlink != 0 {
-            self.links.insert(r.ino, (i.nlink, 1));
+            self.links.insert(r.ino, LinkCount { recorded: i.nlink, found: 1 });
         }
         self.claim_inode(r.ino, fixed, false, Dir { ino: r.ino, role: Role::Tree, suspect }, dir)?;
         Ok(true)
@@ -288,7 +304,7 @@ impl Repair<'_> {
             return self.drop_name(Code::D12, dir, r, "a directory has one name");
         }
         r.kind = (i.mode >> 12) as u8;
-        self.links.entry(r.ino).or_insert((i.nlink, 1)).1 += 1;
+        self.links.entry(r.ino).or_insert(LinkCount { recorded: i.nlink, found: 1 }).found += 1;
         true
     }
 
@@ -303,13 +319,13 @@ impl Repair<'_> {
         if raw.flags & FLAG_ORPHAN == 0 && raw.nlink > 0 {
             return Ok(self.drop_name(Code::P02, list, r, "not marked as an orphan: it goes to lost+found"));
         }
-        if holds_names(&raw) {
+        if has_entries(&raw) {
             return Ok(self.drop_name(Code::P07, list, r, "not an empty directory: it goes to lost+found"));
         }
         let Some(mut fixed) = self.repair_new_inode(list, r, b, suspect)? else { return Ok(false) };
         let mut report = |code, text: String| {
             fixed.changed = true;
-            self.did(Did::new(code, self.place(r.ino), text));
+            self.report_fix(Did::new(code, self.place(r.ino), text));
         };
         if raw.flags & FLAG_ORPHAN == 0 {
             report(Code::P02, "marked as an orphan".into());
@@ -319,12 +335,16 @@ impl Repair<'_> {
         if raw.nlink != 0 {
             report(Code::P04, format!("0 links, not {}", raw.nlink));
         }
-        edit(&mut fixed.block, |i| (i.flags, i.orphan_slot, i.nlink) = (i.flags | FLAG_ORPHAN, u32::from(slot), 0));
-        let right = view(&fixed.block).orphan_entry_name(r.ino);
-        if r.name != right {
-            self.did(Did::new(Code::P06, self.place(r.ino), "the entry is renamed to the inode number"));
-            r.hash = luna_format::dir::hash(&self.sb.hash_key, &right);
-            r.name = right;
+        edit(&mut fixed.block, |i| {
+            i.flags |= FLAG_ORPHAN;
+            i.orphan_slot = u32::from(slot);
+            i.nlink = 0;
+        });
+        let expected_name = view(&fixed.block).orphan_entry_name(r.ino);
+        if r.name != expected_name {
+            self.report_fix(Did::new(Code::P06, self.place(r.ino), "the entry is renamed to the inode number"));
+            r.hash = luna_format::dir::hash(&self.sb.hash_key, &expected_name);
+            r.name = expected_name;
         }
         self.claim_inode(r.ino, fixed, false, Dir { ino: r.ino, role: Role::Orphan, suspect }, list)?;
         Ok(true)
@@ -332,10 +352,10 @@ impl Repair<'_> {
 
     /// Corrects the link counts of files that do not have exactly one link.
     pub(super) fn repair_link_counts(&mut self) -> Result<(), RepairError> {
-        for (ino, (counted, found)) in std::mem::take(&mut self.links) {
-            if counted != found {
+        for (ino, LinkCount { recorded, found }) in std::mem::take(&mut self.links) {
+            if recorded != found {
                 let mut b = self.planned_inode(ino)?;
-                self.did(Did::new(Code::L02, self.place(ino), format!("{found} links, not {counted}")));
+                self.report_fix(Did::new(Code::L02, self.place(ino), format!("{found} links, not {recorded}")));
                 edit(&mut b, |i| i.nlink = found);
                 self.plan(ino, b, Body::AsIs);
             }
@@ -350,6 +370,6 @@ pub(super) fn needs_path(i: &Inode) -> bool {
 }
 
 /// Whether an inode is a directory with entries.
-pub(super) fn holds_names(i: &Inode) -> bool {
+pub(super) fn has_entries(i: &Inode) -> bool {
     is_dir(i.mode) && (i.layout == Layout::DirTree as u8 || i.inline_len > 0)
 }

@@ -5,6 +5,17 @@ use std::rc::Rc;
 use luna_format::inode::{Extent, Inode};
 use luna_format::{Block, BlockNo, Ino, Slot};
 
+/// The allowed keys of a subtree: `low` is inclusive, and `high` is exclusive.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Bounds {
+    pub(super) low: u64,
+    pub(super) high: Option<u64>,
+}
+
+impl Bounds {
+    pub(super) const ALL: Self = Self { low: 0, high: None };
+}
+
 /// A directory entry. Sorted by hash, then by name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct NameRecord {
@@ -60,34 +71,37 @@ pub(super) struct Dir {
     pub(super) suspect: bool,
 }
 
-/// Extents of a leaf, in order. Versions that share the node share the value.
+/// Extents of a leaf, in order. Versions that share the node share this allocation.
 pub(super) type Leaf = Rc<Vec<Extent>>;
 
-/// Address of the node; first key below it, and the one after the last.
-pub(super) type LostNode = (BlockNo, u64, Option<u64>);
+/// A tree node that cannot be used, and the range of file blocks that it covered.
+pub(super) struct LostNode {
+    pub(super) block: BlockNo,
+    pub(super) bounds: Bounds,
+}
 
 /// A part of a version.
 pub(super) enum Part {
-    /// All of the origin's part with this number.
+    /// Shares the origin's part with this index.
     Same(usize),
     New(Vec<Chunk>),
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Chunk {
-    /// Its own blocks.
+    /// Blocks that the version owns.
     Own(NewExtent),
-    /// Its own blocks, before they are claimed.
+    /// Blocks that the version will own if it can claim them.
     Unclaimed(Extent),
-    /// What the origin has in this part of the file: from the first block to before the second.
+    /// Whatever the origin maps in this half-open range of file blocks.
     Inherited(u64, u64),
 }
 
-/// The new form of one version.
-pub(super) struct Planned {
-    /// 0: it was lost, and gets a new inode.
+/// The plan for one version.
+pub(super) struct VersionPlan {
+    /// The inode number; 0 for a lost version until it gets a new inode.
     pub(super) ino: Ino,
-    /// Its number in the inodes of the versions that were made from it.
+    /// The inode number by which its children refer to it.
     pub(super) old: Ino,
     pub(super) fields: Inode,
     pub(super) leaves: Vec<Leaf>,
@@ -98,8 +112,8 @@ pub(super) struct Planned {
     pub(super) parts: Vec<Part>,
 }
 
-/// The new form of a family. Origins come before what was made from them.
+/// The plan for a family. Origins come before their children.
 pub(super) struct FamilyPlan {
     pub(super) family: u64,
-    pub(super) versions: Vec<Planned>,
+    pub(super) versions: Vec<VersionPlan>,
 }

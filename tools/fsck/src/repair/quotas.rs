@@ -1,12 +1,12 @@
-//! Repairs quotas. All else is consistent when this runs, so the numbers that the last check has found are right.
+//! Repairs quotas. Usage is corrected only when everything else is consistent, so the totals of the last check are reliable.
 //!
-//! Invariant: limits are kept. What is used belongs to no slot afterwards, so the next host that needs something takes it from the quota.
+//! Invariant: correcting the usage keeps the limits. It resets all grants to zero, so each host must take a new one from the quota.
 
 use super::block_io::BlockIo;
 use super::inodes::{edit, place_of};
 use super::report::{Did, RepairError};
 use super::round::Repair;
-use crate::check::quotas::QuotaFixes;
+use crate::check::quotas::{InodeCharge, QuotaFixes};
 use crate::check::{Code, Summary};
 use luna_format::inode::{FLAG_COUNTED, FLAG_QUOTA, Inode};
 use luna_format::quota::{self, Amount};
@@ -14,20 +14,21 @@ use luna_format::superblock::Superblock;
 use luna_format::{Block, HEADER_BYTES, Ino, Kind};
 use zerocopy::IntoBytes;
 
-/// Whether only numbers of quotas are wrong.
-pub(super) fn are_only_wrong(s: &Summary) -> bool {
+/// Whether the only findings to repair are errors in quota accounting.
+pub(super) fn has_only_accounting_errors(s: &Summary) -> bool {
     let mut bad = s.counts.keys().filter(|c| c.severity() > crate::check::Severity::Note).peekable();
     bad.peek().is_some() && bad.all(|c| matches!(c, Code::Q01 | Code::Q02 | Code::Q03))
 }
 
-/// Writes the numbers that the check has found.
-pub(super) fn write(io: &mut BlockIo<'_>, sb: &Superblock, fixes: &QuotaFixes, did: &mut dyn FnMut(Did)) -> Result<(), RepairError> {
-    for (ino, quota, inherited) in &fixes.inodes {
+/// Writes the corrections that the check has computed.
+pub(super) fn write(io: &mut BlockIo<'_>, sb: &Superblock, fixes: &QuotaFixes, on_fix: &mut dyn FnMut(Did)) -> Result<(), RepairError> {
+    for InodeCharge { ino, quota, inherited } in &fixes.inodes {
         let mut b = io.read_block(*ino)?;
         io.note_version(b.header().version);
         let loses_quota = super::inodes::view(&b).quota != *quota;
         edit(&mut b, |i| {
-            (i.quota, i.inherited) = (*quota, *inherited);
+            i.quota = *quota;
+            i.inherited = *inherited;
             i.flags |= if i.family == 0 { 0 } else { FLAG_COUNTED };
         });
         io.seal_and_write(*ino, Kind::Inode, *ino, b)?;
@@ -36,7 +37,7 @@ pub(super) fn write(io: &mut BlockIo<'_>, sb: &Superblock, fixes: &QuotaFixes, d
         } else {
             (Code::Q03, format!("{inherited} of its blocks are inherited"))
         };
-        did(Did::new(code, place_of(*ino), text));
+        on_fix(Did::new(code, place_of(*ino), text));
     }
     io.flush()?;
     for (first, used) in &fixes.quotas {
@@ -53,7 +54,7 @@ pub(super) fn write(io: &mut BlockIo<'_>, sb: &Superblock, fixes: &QuotaFixes, d
             io.seal_and_write(*block, kind, *first, b)?;
         }
         let text = format!("{} blocks and {} files are used", used.blocks, used.files);
-        did(Did::new(Code::Q01, place_of(*first), text));
+        on_fix(Did::new(Code::Q01, place_of(*first), text));
     }
     io.flush()
 }
@@ -73,8 +74,16 @@ impl Repair<'_> {
         if is_valid && blocks.iter().fold(true, |all, block| self.space.claim_meta(*block) & all) {
             return Ok(false);
         }
-        edit(inode, |i| (i.quota, i.flags) = (0, i.flags & !FLAG_QUOTA));
-        self.did(Did::lost(Code::Q04, self.place(dir), "the directory's quota is removed", "its limits; set them again with luna quota"));
+        edit(inode, |i| {
+            i.quota = 0;
+            i.flags &= !FLAG_QUOTA;
+        });
+        self.report_fix(Did::lost(
+            Code::Q04,
+            self.place(dir),
+            "the directory's quota is removed",
+            "its limits; set them again with luna quota",
+        ));
         Ok(true)
     }
 }

@@ -8,7 +8,7 @@
 
 use super::block_io::BlockState;
 use super::inodes::view;
-use super::plan::NameRecord;
+use super::plan::{Bounds, NameRecord};
 use super::report::{Did, RepairError};
 use super::round::Repair;
 use crate::check::Code;
@@ -37,27 +37,24 @@ pub(super) struct DirContent {
     last: Option<(u64, Vec<u8>)>,
 }
 
-/// Allowed keys of a subtree: first one, and the one after the last.
-#[derive(Clone, Copy)]
-struct Bounds(u64, Option<u64>);
-
 impl Repair<'_> {
     /// Reads the entries of the directory whose inode is `b`, and claims its tree nodes.
     pub(super) fn read_directory(&mut self, dir: Ino, b: &Block, suspect: bool) -> Result<DirContent, RepairError> {
-        let (i, mut c) = (view(b), DirContent { broken: suspect, ..DirContent::default() });
+        let i = view(b);
+        let mut c = DirContent { broken: suspect, ..DirContent::default() };
         if i.layout == Layout::DirTree as u8 {
             let root = node_entries(b, BODY_AT, i.count as usize);
-            self.read_directory_subtree(dir, &root, u16::from(i.depth), Bounds(0, None), &mut c)?;
+            self.read_directory_subtree(dir, &root, u16::from(i.depth), Bounds::ALL, &mut c)?;
         } else {
             let used = i.inline_len as usize;
-            self.read_records(dir, dir, &b.0[BODY_AT..BODY_AT + used.min(BODY_BYTES)], u64::from(i.count), Bounds(0, None), &mut c);
+            self.read_records(dir, dir, &b.0[BODY_AT..BODY_AT + used.min(BODY_BYTES)], u64::from(i.count), Bounds::ALL, &mut c);
         }
         Ok(c)
     }
 
     fn report_directory_error(&mut self, c: &mut DirContent, code: Code, dir: Ino, block: BlockNo, text: &str) {
         c.broken = true;
-        self.did(Did::new(code, self.place(dir).at_block(block), text));
+        self.report_fix(Did::new(code, self.place(dir).at_block(block), text));
     }
 
     fn read_directory_subtree(
@@ -74,7 +71,7 @@ impl Repair<'_> {
         let below = level - 1;
         let kind = if below == 0 { Kind::DirLeaf } else { Kind::DirNode };
         for (n, e) in all.iter().enumerate() {
-            let inside = e.key >= bounds.0 && bounds.1.is_none_or(|h| e.key < h);
+            let inside = e.key >= bounds.low && bounds.high.is_none_or(|h| e.key < h);
             if n > 0 && !(inside && (n == 1 || all[n - 1].key < e.key)) {
                 self.report_directory_error(c, Code::D06, dir, dir, "the tree is rebuilt with ascending keys");
             }
@@ -97,18 +94,23 @@ impl Repair<'_> {
                 BlockState::Invalid(code, text) => {
                     c.broken = true;
                     let place = self.place(dir).at_block(e.child);
-                    self.did(Did::lost(code, place, text, "the names in this node; files whose inodes are intact move to lost+found"));
+                    self.report_fix(Did::lost(
+                        code,
+                        place,
+                        text,
+                        "the names in this node; files whose inodes are intact move to lost+found",
+                    ));
                     continue;
                 }
             }
-            // the second read of a directory finds its nodes claimed by the first one; dropping them would drop its names
+            // The second read of a directory finds its nodes claimed by the first one; dropping them would drop its names.
             if !self.space.claim_meta(e.child) && !self.is_silent {
                 self.report_directory_error(c, Code::U01, dir, e.child, "a second reference to a block is dropped");
                 continue;
             }
             c.nodes.push(e.child);
-            let low = if n == 0 { bounds.0 } else { e.key };
-            let bounds = Bounds(low, all.get(n + 1).map(|x| x.key).or(bounds.1));
+            let low = if n == 0 { bounds.low } else { e.key };
+            let bounds = Bounds { low, high: all.get(n + 1).map(|x| x.key).or(bounds.high) };
             self.read_directory_node(dir, &b, below, bounds, c)?;
         }
         Ok(())
@@ -139,10 +141,12 @@ impl Repair<'_> {
 
     /// Reads the records of one leaf or inline directory.
     fn read_records(&mut self, dir: Ino, block: BlockNo, bytes: &[u8], count: u64, bounds: Bounds, c: &mut DirContent) {
-        let (mut at, mut found, mut skipped) = (0, 0, false);
+        let mut at = 0;
+        let mut found = 0;
+        let mut skipped = false;
         let key = self.sb.hash_key;
         while at + HEAD_BYTES <= bytes.len() {
-            // after a malformed record, accept only records with a matching hash
+            // After a malformed record, accept only records with a matching hash.
             let one = entries(block, &bytes[at..]).next().and_then(Result::ok).filter(|e| !skipped || hash(&key, e.name) == e.head.hash);
             let Some(e) = one else {
                 at += 8;
@@ -172,21 +176,23 @@ impl Repair<'_> {
     }
 
     fn add_record(&mut self, dir: Ino, block: BlockNo, e: &Dirent<'_>, bounds: Bounds, c: &mut DirContent) {
-        let right = hash(&self.sb.hash_key, e.name);
+        let expected_hash = hash(&self.sb.hash_key, e.name);
         let name = e.name.escape_ascii();
-        if e.head.hash != right {
+        if e.head.hash != expected_hash {
             self.report_directory_error(c, Code::D02, dir, block, &format!("the hash of '{name}' is corrected"));
         } else {
-            if c.last.as_ref().is_some_and(|l| (l.0, l.1.as_slice()) >= (right, e.name)) {
+            if c.last.as_ref().is_some_and(|(last_hash, last_name)| (*last_hash, last_name.as_slice()) >= (expected_hash, e.name)) {
                 self.report_directory_error(c, Code::D03, dir, block, &format!("'{name}' is sorted, and kept once"));
             }
-            if right < bounds.0 || bounds.1.is_some_and(|h| right >= h) {
+            if expected_hash < bounds.low || bounds.high.is_some_and(|h| expected_hash >= h) {
                 self.report_directory_error(c, Code::D04, dir, block, &format!("'{name}' is moved to its leaf"));
             }
-            c.last = Some((right, e.name.to_vec()));
+            c.last = Some((expected_hash, e.name.to_vec()));
         }
-        let (ino, generation, kind) = (e.head.ino, e.head.generation, e.head.kind);
-        c.records.push(NameRecord { hash: right, name: e.name.to_vec(), ino, generation, kind });
+        let ino = e.head.ino;
+        let generation = e.head.generation;
+        let kind = e.head.kind;
+        c.records.push(NameRecord { hash: expected_hash, name: e.name.to_vec(), ino, generation, kind });
     }
 
     /// Sets the entries of directory `dir` to `records`. Writes tree nodes to new blocks immediately; the caller writes `inode`.
@@ -211,17 +217,23 @@ impl Repair<'_> {
             (Layout::DirTree, depth, level.len(), 0)
         };
         super::inodes::edit(inode, |i| {
-            (i.layout, i.depth, i.count, i.inline_len) = (layout as u8, depth, count as u16, inline_len as u32);
-            (i.size, i.entries) = (bytes as u64, records.len() as u64);
+            i.layout = layout as u8;
+            i.depth = depth;
+            i.count = count as u16;
+            i.inline_len = inline_len as u32;
+            i.size = bytes as u64;
+            i.entries = records.len() as u64;
             i.blocks = nodes as u64 + u64::from(i.xattr_block != 0);
         });
         Ok(())
     }
 
     fn write_leaves(&mut self, dir: Ino, records: &[NameRecord]) -> Result<Vec<Entry>, RepairError> {
-        let (mut out, mut from) = (Vec::new(), 0);
+        let mut out = Vec::new();
+        let mut from = 0;
         while from < records.len() {
-            let (mut to, mut bytes) = (from, 0);
+            let mut to = from;
+            let mut bytes = 0;
             while let Some(r) = records.get(to) {
                 let len = record_bytes(r.name.len());
                 let same = to > from && records[to - 1].hash == r.hash;
@@ -269,7 +281,7 @@ impl Repair<'_> {
     }
 }
 
-/// Sets the header of a tree node. The birth number is 0, except in versions of a disk.
+/// Sets the header of a tree node. The birth generation is 0, except in versions of an image.
 pub(super) fn set_node_header(b: &mut Block, (level, birth): (u16, u32), count: usize, used: usize) {
     let h = NodeHeader { level, count: count as u16, used: used as u32, birth, zero: 0 };
     b.0[HEADER_BYTES..ENTRIES_AT].copy_from_slice(h.as_bytes());

@@ -45,7 +45,7 @@ impl Times {
 
 /// Time and sleep; simulated in tests.
 pub trait Clock: Sync {
-    /// Milliseconds since any fixed moment. Includes the time that the machine is suspended.
+    /// Milliseconds since any fixed moment. Includes the time that the host is suspended.
     fn now_ms(&self) -> u64;
     /// Blocks the thread for `ms` milliseconds.
     fn sleep_ms(&self, ms: u64);
@@ -80,7 +80,7 @@ fn read(disk: &dyn Disk, at: BlockNo) -> Result<Block, LunError> {
 }
 
 fn write(disk: &dyn Disk, at: BlockNo, b: &Block) -> Result<(), LunError> {
-    disk.write_at(&b.0, at * BLOCK_U64, Durability::Forced)
+    disk.write_at(&b.0, at * BLOCK_U64, Durability::Fua)
 }
 
 /// Name of the host that wrote a heartbeat, for messages.
@@ -89,13 +89,14 @@ fn host_of(b: &Block, id: VolumeId, at: BlockNo) -> String {
     beat.map_or_else(|| "another host".into(), |b| cluster::untext(&b.name))
 }
 
-/// The host that repairs the volume now: its heartbeat changes. Returns at once if there is no heartbeat, otherwise after up to
+/// The host that repairs the volume now: its heartbeat changes. Returns immediately if there is no heartbeat, otherwise after up to
 /// [`Times::timeout`].
 ///
 /// # Errors
 /// If a read fails.
 pub fn busy(disk: &dyn Disk, clock: &dyn Clock, times: Times, id: VolumeId) -> Result<Option<String>, LunError> {
-    let (first, begun) = (read(disk, REPAIR_BEAT_BLOCK)?, clock.now_ms());
+    let first = read(disk, REPAIR_BEAT_BLOCK)?;
+    let begun = clock.now_ms();
     while !first.is_zero() && clock.now_ms() < begun + times.timeout {
         clock.sleep_ms(times.beat);
         let now = read(disk, REPAIR_BEAT_BLOCK)?;
@@ -104,18 +105,6 @@ pub fn busy(disk: &dyn Disk, clock: &dyn Clock, times: Times, id: VolumeId) -> R
         }
     }
     Ok(None)
-}
-
-/// The nonces of the repair that writes heartbeats, and of the last one that held the lock.
-///
-/// # Errors
-/// If a read fails.
-pub fn nonces(disk: &dyn Disk, id: VolumeId) -> Result<Vec<[u8; 16]>, LunError> {
-    let mut found = Vec::new();
-    for at in [REPAIR_BEAT_BLOCK, REPAIR_HOLDER_BLOCK] {
-        found.extend(cluster::read_repair_beat(&read(disk, at)?, id, at).ok().flatten().map(|beat| beat.nonce));
-    }
-    Ok(found)
 }
 
 impl<'a> RepairLock<'a> {
@@ -138,6 +127,7 @@ impl<'a> RepairLock<'a> {
         hold.write_heartbeat(REPAIR_BEAT_BLOCK)?;
         let until = hold.wait_until_exclusive()?;
         hold.write_heartbeat(REPAIR_HOLDER_BLOCK)?;
+        hold.is_late = false;
         Ok((hold, until))
     }
 
@@ -154,14 +144,13 @@ impl<'a> RepairLock<'a> {
 
     /// Waits after a write that may have overwritten the heartbeat of another repair, until that repair has surely noticed it. Returns
     /// until when this repair may write.
-    fn wait_until_exclusive(&mut self) -> Result<u64, RepairLockError> {
+    fn wait_until_exclusive(&self) -> Result<u64, RepairLockError> {
         let written = self.clock.now_ms();
         loop {
             self.clock.sleep_ms(self.times.beat);
             let at = self.clock.now_ms();
             self.check_owner(REPAIR_BEAT_BLOCK)?;
             if at >= written + self.times.wait {
-                self.is_late = false;
                 return Ok(at + self.times.hold);
             }
         }
@@ -181,6 +170,7 @@ impl<'a> RepairLock<'a> {
         if was_late || self.clock.now_ms() >= at + self.times.hold {
             let until = self.wait_until_exclusive()?;
             self.check_owner(REPAIR_HOLDER_BLOCK)?;
+            self.is_late = false;
             return Ok(until);
         }
         self.is_late = false;

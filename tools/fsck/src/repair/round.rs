@@ -12,7 +12,7 @@ use super::options::RepairOptions;
 use super::plan::{Body, Dir, FamilyPlan, NameRecord, Plan};
 use super::report::{Did, Losses, RepairError};
 use super::space::SpaceRebuild;
-use crate::check::{Code, Place, Progress};
+use crate::check::{Code, LinkCount, Place, Progress};
 use crate::partitions::ForeignPartitions;
 
 /// What is known about an overwrite, beyond one round.
@@ -40,12 +40,12 @@ pub(super) struct Repair<'a> {
     pub(super) files: Vec<(Ino, bool)>,
     /// The files of each family of versions, and whether the checksums of their inodes are wrong.
     pub(super) versions: BTreeMap<u64, Vec<(Ino, bool)>>,
-    /// Families that are written again.
+    /// Families that are rebuilt.
     pub(super) families: Vec<FamilyPlan>,
     /// Files of unknown size: they end with their last extent.
     pub(super) resize: BTreeSet<Ino>,
-    /// Link count in the inode and number of names found, for files that do not have exactly one.
-    pub(super) links: BTreeMap<Ino, (u32, u32)>,
+    /// The link counts of files that do not have exactly one link and one name.
+    pub(super) links: BTreeMap<Ino, LinkCount>,
     pub(super) plans: BTreeMap<Ino, Plan>,
     /// Attribute blocks that will be written in place.
     pub(super) rewrites: Vec<(BlockNo, Kind, Ino, Block)>,
@@ -65,7 +65,7 @@ pub(super) struct Repair<'a> {
 }
 
 impl Repair<'_> {
-    pub(super) fn did(&mut self, d: Did) {
+    pub(super) fn report_fix(&mut self, d: Did) {
         if !self.is_silent {
             self.overwrite.losses.has_lost_metadata |= d.lost.is_some();
             (self.report)(d);
@@ -78,11 +78,11 @@ impl Repair<'_> {
         }
     }
 
-    /// The place of an inode, with its path if it is known.
+    /// The location of an inode, with its path if it is known.
     pub(super) fn place(&self, ino: Ino) -> Place {
         let mut parts: Vec<&[u8]> = Vec::new();
         let mut at = ino;
-        if let Some((_, dir, name)) = self.current.as_ref().filter(|n| n.0 == ino) {
+        if let Some((_, dir, name)) = self.current.as_ref().filter(|(current, ..)| *current == ino) {
             parts.push(name);
             at = *dir;
         }
@@ -110,7 +110,7 @@ impl Repair<'_> {
         self.maybe_overwritten.insert(ino);
         let text = format!("the file is kept, but is possibly damaged, because it has data in {location}");
         let repair = Did::lost(code, self.place(ino), text, "possibly parts of its content; compare it with a backup");
-        // This is no loss of metadata, so it does not go through `did`.
+        // This is no loss of metadata, so it does not go through `report_fix`.
         (self.report)(repair);
     }
 
@@ -145,7 +145,7 @@ pub(super) fn one_round<'a>(
     sb: &Superblock,
     options: &'a RepairOptions<'a>,
     overwrite: Overwrite<'a>,
-    did: &'a mut dyn FnMut(Did),
+    on_fix: &'a mut dyn FnMut(Did),
 ) -> Result<u64, RepairError> {
     let mut io = BlockIo::new(disk, id, sb.total_blocks);
     let space = SpaceRebuild::read(&mut io, sb)?;
@@ -156,7 +156,7 @@ pub(super) fn one_round<'a>(
         space,
         now_ns: options.now_ns,
         options,
-        report: did,
+        report: on_fix,
         is_silent: false,
         paths: BTreeMap::new(),
         current: None,

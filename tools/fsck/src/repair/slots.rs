@@ -24,15 +24,16 @@ pub(super) fn newest_record(io: &BlockIo<'_>, id: VolumeId, sb: &Superblock) -> 
 }
 
 /// Repairs the records, heartbeats and registers of all slots.
-pub(super) fn repair_slots(io: &mut BlockIo<'_>, id: VolumeId, sb: &Superblock, did: &mut dyn FnMut(Did)) -> Result<(), RepairError> {
-    repair_records(io, id, sb, did)?;
+pub(super) fn repair_slots(io: &mut BlockIo<'_>, id: VolumeId, sb: &Superblock, on_fix: &mut dyn FnMut(Did)) -> Result<(), RepairError> {
+    repair_records(io, id, sb, on_fix)?;
     let newest = newest_record(io, id, sb)?.map_or(0, |r| r.index);
     for slot in 0..sb.slots as Slot {
         let place = |block| Place::slot(slot).at_block(block);
-        let (beat, px) = (sb.beat_start + u64::from(slot), sb.px_start + u64::from(slot));
+        let beat = sb.beat_start + u64::from(slot);
+        let px = sb.px_start + u64::from(slot);
         if let Err(e) = cluster::read_beat(&io.read_block(beat)?, id, beat, slot) {
             io.note_rejected(&e);
-            did(Did::new(Code::C01, place(beat), format!("cleared ({})", describe_check_error(&e).1)));
+            on_fix(Did::new(Code::C01, place(beat), format!("cleared ({})", describe_check_error(&e).1)));
             io.write_sealed(beat, &Block::zeroed())?;
         }
         let (code, text) = match cluster::read_paxos(&io.read_block(px)?, id, px, slot) {
@@ -43,16 +44,18 @@ pub(super) fn repair_slots(io: &mut BlockIo<'_>, id: VolumeId, sb: &Superblock, 
             Ok(Some(p)) if p.instance > newest + 1 => (Code::C09, format!("it is at record {}, the log at {newest}", p.instance)),
             Ok(_) => continue,
         };
-        did(Did::lost(code, place(px), format!("cleared ({text})"), "at most a decision on which no host has acted"));
+        on_fix(Did::lost(code, place(px), format!("cleared ({text})"), "at most a decision on which no host has acted"));
         io.write_sealed(px, &Block::zeroed())?;
     }
     io.flush()
 }
 
-fn repair_records(io: &mut BlockIo<'_>, id: VolumeId, sb: &Superblock, did: &mut dyn FnMut(Did)) -> Result<(), RepairError> {
-    let (start, len) = (sb.log_start, sb.log_blocks);
+fn repair_records(io: &mut BlockIo<'_>, id: VolumeId, sb: &Superblock, on_fix: &mut dyn FnMut(Did)) -> Result<(), RepairError> {
+    let start = sb.log_start;
+    let len = sb.log_blocks;
     let all: Vec<BlockNo> = (0..len).map(|n| start + n).collect();
-    let (mut good, mut bad) = (BTreeMap::<u64, (Record, [u8; 16])>::new(), Vec::new());
+    let mut good = BTreeMap::<u64, (Record, [u8; 16])>::new();
+    let mut bad = Vec::new();
     for (n, b) in (0..len).zip(io.read_blocks(&all)?) {
         match cluster::read_record(&b, id, start, len, n) {
             Ok(Some(r)) => drop(good.insert(r.index, (r, cluster::chain(&b)))),
@@ -67,16 +70,16 @@ fn repair_records(io: &mut BlockIo<'_>, id: VolumeId, sb: &Superblock, did: &mut
     let next = newest.map_or(1, |r| r.index + 1);
     for (n, e) in bad.iter().filter(|(n, _)| *n != next % len) {
         let text = format!("cleared ({})", describe_check_error(e).1);
-        did(Did::lost(Code::C03, Place::block(start + n), text, "a part of the membership history"));
+        on_fix(Did::lost(Code::C03, Place::block(start + n), text, "a part of the membership history"));
         io.write_sealed(start + n, &Block::zeroed())?;
     }
     for (index, (r, _)) in &good {
-        let before = if *index == 1 { Some([0; 16]) } else { good.get(&(index - 1)).map(|x| x.1) };
+        let before = if *index == 1 { Some([0; 16]) } else { good.get(&(index - 1)).map(|(_, hash)| *hash) };
         if before.is_none_or(|own| own == r.prev) {
             continue;
         }
         let at = if *index == 1 { index % len } else { (index - 1) % len };
-        did(Did::lost(
+        on_fix(Did::lost(
             Code::C04,
             Place::block(start + at),
             format!("cleared: record {index} does not continue it"),
@@ -98,7 +101,7 @@ fn repair_records(io: &mut BlockIo<'_>, id: VolumeId, sb: &Superblock, did: &mut
             r.prev = [0; 16];
         }
         let at = start + r.index % len;
-        did(Did::new(Code::C08, Place::block(at), format!("record {} no longer names slots beyond {}", r.index, sb.slots)));
+        on_fix(Did::new(Code::C08, Place::block(at), format!("record {} no longer names slots beyond {}", r.index, sb.slots)));
         io.write_sealed(at, &cluster::seal_record(&r, id, at))?;
     }
     Ok(())

@@ -18,7 +18,7 @@ use luna_format::{BLOCK_U64, Block, BlockNo, HEADER_BYTES, Kind, MAGIC};
 struct Group {
     start: BlockNo,
     blocks: u64,
-    own: u64,
+    reserved: u64,
     has_map: bool,
     /// The header is not even a damaged block of Luna.
     is_overwritten: bool,
@@ -44,15 +44,15 @@ impl Group {
         self.blocks.div_ceil(SEGMENT_BLOCKS)
     }
 
-    /// Whether segment `s` has no place on a LUN. Only in volumes with a map.
-    fn is_gone(&self, s: u64) -> bool {
+    /// Whether segment `s` is not mapped to any LUN. Only in volumes with a map.
+    fn is_unmapped(&self, s: u64) -> bool {
         self.has_map && self.header.as_ref().is_some_and(|h| ag::segment(&h.0, s) == SegmentType::Gone)
     }
 
     /// The type that segment `s` must have for its content.
     fn segment_type(&self, s: u64) -> SegmentType {
         let (from, to) = self.segment(s);
-        if self.is_gone(s) {
+        if self.is_unmapped(s) {
             SegmentType::Gone
         } else if self.meta.any(from, to) {
             SegmentType::Meta
@@ -68,7 +68,7 @@ impl Group {
     /// Length of the group before this repair. Less than `blocks` if `luna grow` was interrupted before it extended the group.
     fn old_blocks(&self) -> u64 {
         let old = self.header.as_ref().and_then(|b| b.view::<AgHeader>(HEADER_BYTES)).map(|h| h.blocks);
-        old.filter(|old| is_not_extended_yet(*old, self.blocks, self.own)).unwrap_or(self.blocks)
+        old.filter(|old| is_not_extended_yet(*old, self.blocks, self.reserved)).unwrap_or(self.blocks)
     }
 
     /// Whether the old bitmap marks any block of `[from, to)` as in use.
@@ -114,7 +114,7 @@ impl SpaceRebuild {
 
     /// Whether `block` can be an inode or tree node: it lies in a group and is not the group's header or bitmap.
     pub(super) fn can_be_meta(&self, block: BlockNo) -> bool {
-        self.sb.ag_of(block).and_then(|n| self.groups.get(n as usize)).is_some_and(|g| block - g.start >= g.own)
+        self.sb.ag_of(block).and_then(|n| self.groups.get(n as usize)).is_some_and(|g| block - g.start >= g.reserved)
     }
 
     /// Claims a metadata block. Returns false if it already has an owner.
@@ -141,11 +141,12 @@ impl SpaceRebuild {
         if self.extent_blocks > self.sb.total_blocks.saturating_mul(MAX_CLAIM_FACTOR) {
             return None;
         }
-        let (mut runs, mut done): (Vec<(BlockNo, u64, Claim)>, u64) = (Vec::new(), 0);
+        let mut runs: Vec<(BlockNo, u64, Claim)> = Vec::new();
+        let mut done: u64 = 0;
         while done < len {
             let (n, claim) = self.claim_part(block + done, len - done);
             match runs.last_mut() {
-                Some(last) if last.2 == claim => last.1 += n,
+                Some((_, last_len, last_claim)) if *last_claim == claim => *last_len += n,
                 _ => runs.push((block + done, n, claim)),
             }
             done += n;
@@ -169,7 +170,7 @@ impl SpaceRebuild {
         let stop = first(&g.reached, true).unwrap_or(to);
         g.reached.set(rel, stop);
         if has_metadata {
-            // reserved until the data is copied
+            // The blocks stay reserved until the data is copied.
             self.pending_free.extend(block..block + (stop - rel));
             return (stop - rel, Claim::AmongMetadata);
         }
@@ -200,7 +201,7 @@ impl SpaceRebuild {
         None
     }
 
-    /// Takes back claims of data.
+    /// Releases claimed data blocks.
     pub(super) fn release(&mut self, claimed: &[(BlockNo, u64)]) {
         for (start, len) in claimed {
             let mut at = *start;
@@ -228,7 +229,7 @@ impl SpaceRebuild {
             all.set(0, g.blocks);
             &all
         });
-        let mut at = at.max(g.own);
+        let mut at = at.max(g.reserved);
         while let Some((from, to)) = used.only_in(&g.reached, at, g.blocks) {
             let s = from / SEGMENT_BLOCKS;
             let to = to.min((s + 1) * SEGMENT_BLOCKS);
@@ -284,26 +285,28 @@ impl SpaceRebuild {
                     let (from, to) = g.segment(s);
                     let now = g.segment_type(s);
                     if (now == kind || now == SegmentType::Free)
-                        && let Some(rel) = (from.max(g.own)..to).find(|r| g.is_free(*r, strict))
+                        && let Some(rel) = (from.max(g.reserved)..to).find(|r| g.is_free(*r, strict))
                     {
                         let run = (rel..to).take_while(|r| *r < rel + len && g.is_free(*r, strict)).count() as u64;
                         self.next[which] = (n, s);
                         let block = g.start + rel;
                         if now == SegmentType::Free && kind == SegmentType::Meta {
-                            // rule R7: a segment is all zero before it becomes metadata
+                            // Rule R7: a segment is all zero before it becomes metadata.
                             io.disk().write_zeroes((g.start + from) * BLOCK_U64, (to - from) * BLOCK_U64)?;
                         }
                         return Ok(Some((block, run)));
                     }
                     s += 1;
                 }
-                (n, s) = (n + 1, 0);
+                n += 1;
+                s = 0;
             }
             if self.ignores_bitmaps {
                 self.next[which] = (self.groups.len(), 0);
                 return Ok(None);
             }
-            (self.ignores_bitmaps, self.next) = (true, [(0, 0); 2]);
+            self.ignores_bitmaps = true;
+            self.next = [(0, 0); 2];
         }
     }
 
@@ -340,14 +343,14 @@ pub(super) enum Claim {
 
 fn read_group(io: &mut BlockIo<'_>, sb: &Superblock, n: u64) -> Result<Group, RepairError> {
     let (start, blocks) = sb.ag_region(n);
-    let own = 1 + sb.bitmaps();
+    let reserved = 1 + sb.bitmaps();
     let b = io.read_block(start)?;
     let is_overwritten = b.header().magic != MAGIC;
     let has_copy = group_copy::belongs_in(sb, n);
     let mut g = Group {
         start,
         blocks,
-        own,
+        reserved,
         has_map: sb.has_map(),
         is_overwritten,
         has_copy,
@@ -357,23 +360,23 @@ fn read_group(io: &mut BlockIo<'_>, sb: &Superblock, n: u64) -> Result<Group, Re
         meta: Bitmap::default(),
         inodes: Bitmap::default(),
     };
-    g.meta.set(0, own);
-    g.reached.set(0, own);
-    let sound = matches!(io.classify(&b, Kind::AgHeader, start, n), BlockState::Valid);
-    let h = b.view::<AgHeader>(HEADER_BYTES).copied().filter(|h| sound && h.flags & !AG_BITMAP_UNINIT == 0);
+    g.meta.set(0, reserved);
+    g.reached.set(0, reserved);
+    let is_valid = matches!(io.classify(&b, Kind::AgHeader, start, n), BlockState::Valid);
+    let h = b.view::<AgHeader>(HEADER_BYTES).copied().filter(|h| is_valid && h.flags & !AG_BITMAP_UNINIT == 0);
     if let Some(h) = h {
         io.note_version(h.version_floor);
         g.header = Some(Box::new(b));
-        for s in (0..g.segments()).filter(|s| g.is_gone(*s)).collect::<Vec<_>>() {
+        for s in (0..g.segments()).filter(|s| g.is_unmapped(*s)).collect::<Vec<_>>() {
             let (from, to) = g.segment(s);
             g.reached.set(from, to);
         }
     }
     if h.is_some_and(|h| h.flags & AG_BITMAP_UNINIT != 0) {
-        g.used.get_or_insert_default().set(0, own);
+        g.used.get_or_insert_default().set(0, reserved);
         return Ok(g);
     }
-    let maps: Vec<BlockNo> = (1..own).map(|m| start + m).collect();
+    let maps: Vec<BlockNo> = (1..reserved).map(|m| start + m).collect();
     let mut used = Bitmap::default();
     for (m, b) in io.read_blocks(&maps)?.iter().enumerate() {
         if !matches!(io.classify(b, Kind::AgBitmap, start + 1 + m as u64, n), BlockState::Valid) {
@@ -402,13 +405,13 @@ fn header_of(g: &Group, n: u64, io: &BlockIo<'_>) -> Block {
             free_meta += to - from - count(from, to);
         }
     }
-    let untouched = old.is_some_and(|h| h.flags & AG_BITMAP_UNINIT != 0) && count(0, g.blocks) == g.own && n != 0;
+    let untouched = old.is_some_and(|h| h.flags & AG_BITMAP_UNINIT != 0) && count(0, g.blocks) == g.reserved && n != 0;
     let h = AgHeader {
         index: n,
         blocks: g.blocks,
         free: g.blocks - count(0, g.blocks),
         version_floor: old.map_or(0, |h| h.version_floor),
-        bitmaps: (g.own - 1) as u32,
+        bitmaps: (g.reserved - 1) as u32,
         flags: if untouched { AG_BITMAP_UNINIT } else { 0 },
         free_meta,
         reserved: [0; 2],
@@ -419,7 +422,7 @@ fn header_of(g: &Group, n: u64, io: &BlockIo<'_>) -> Block {
     if g.header.as_ref().is_none_or(|old| old.0[HEADER_BYTES..] != b.0[HEADER_BYTES..])
         && let Some(to) = b.view_mut::<AgHeader>(HEADER_BYTES)
     {
-        // new blocks of this group must get higher versions than all old ones
+        // New blocks of this group must get higher versions than all old ones.
         to.version_floor = to.version_floor.max(io.version());
     }
     b
@@ -427,13 +430,13 @@ fn header_of(g: &Group, n: u64, io: &BlockIo<'_>) -> Block {
 
 fn write_group(io: &mut BlockIo<'_>, g: &Group, n: u64, losses: &mut Losses, done: &mut Vec<Did>) -> Result<(), RepairError> {
     let header = header_of(g, n, io);
-    let initialised = header.view::<AgHeader>(HEADER_BYTES).is_some_and(|h| h.flags & AG_BITMAP_UNINIT == 0);
+    let initialized = header.view::<AgHeader>(HEADER_BYTES).is_some_and(|h| h.flags & AG_BITMAP_UNINIT == 0);
     let was_uninit =
         g.header.as_ref().and_then(|b| b.view::<AgHeader>(HEADER_BYTES).copied()).is_some_and(|h| h.flags & AG_BITMAP_UNINIT != 0);
     report_bitmap_errors(g, n, was_uninit, losses, done);
     report_header_errors(g, n, &header, done);
-    if initialised {
-        for m in 1..g.own {
+    if initialized {
+        for m in 1..g.reserved {
             let mut b = Block::zeroed();
             let mut changed = was_uninit || g.used.is_none();
             for (i, w) in b.0[HEADER_BYTES..].chunks_exact_mut(8).enumerate() {
@@ -455,7 +458,7 @@ fn write_group(io: &mut BlockIo<'_>, g: &Group, n: u64, losses: &mut Losses, don
     Ok(())
 }
 
-/// 64 bits of the new bitmap, from bit `at` on. Bits behind the end of the group are set.
+/// 64 bits of the new bitmap, from bit `at` on. Bits beyond the end of the group are set.
 fn bitmap_word(g: &Group, at: u64) -> u64 {
     let reached = g.reached.word(at);
     match g.blocks.checked_sub(at) {
@@ -472,14 +475,15 @@ fn report_bitmap_errors(g: &Group, n: u64, was_uninit: bool, losses: &mut Losses
         losses.uncounted_groups += 1;
         return done.push(Did::new(Code::B01, place, "bitmap rebuilt from the blocks in use"));
     };
-    if used.find(0, g.own, false).is_some() {
+    if used.find(0, g.reserved, false).is_some() {
         done.push(Did::new(Code::G05, place.clone(), "the group's own blocks are marked in use"));
     }
-    if !was_uninit && used.find(g.blocks, (g.own - 1) * BITS_PER_BITMAP, false).is_some() {
+    if !was_uninit && used.find(g.blocks, (g.reserved - 1) * BITS_PER_BITMAP, false).is_some() {
         done.push(Did::new(Code::G06, place.clone(), "the bits beyond the end are set"));
     }
     let runs = |a: &Bitmap, b: &Bitmap| {
-        let (mut at, mut all) = (g.own, Vec::new());
+        let mut at = g.reserved;
+        let mut all = Vec::new();
         while let Some((from, to)) = a.only_in(b, at, g.blocks) {
             all.push((from, to));
             at = to;
@@ -491,7 +495,7 @@ fn report_bitmap_errors(g: &Group, n: u64, was_uninit: bool, losses: &mut Losses
         done.push(Did::new(Code::U02, place.clone(), format!("{missing} blocks that have an owner are marked in use")));
     }
     let mut leaks = [0u64; 3];
-    // behind the old end all bits were set
+    // All bits beyond the old end were set.
     let end = g.old_blocks();
     for (from, to) in runs(used, &g.reached) {
         for rel in from..to.min(end) {
@@ -534,7 +538,8 @@ fn report_header_errors(g: &Group, n: u64, new: &Block, done: &mut Vec<Did>) {
     }
     for s in 0..g.segments() {
         let (from, to) = g.segment(s);
-        let (was, is) = (ag::segment(&old.0, s), ag::segment(&new.0, s));
+        let was = ag::segment(&old.0, s);
+        let is = ag::segment(&new.0, s);
         let code = match (was, is) {
             (SegmentType::Gone, _) if !g.has_map => Code::G09,
             _ if was == is || s == 0 => continue,

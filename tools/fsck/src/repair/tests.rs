@@ -121,10 +121,10 @@ fn make_versions(v: &luna_fs::Volume, disk: Ino, file: &dyn Fn(&str) -> Ino, fil
         let new = file(name);
         v.checkpoint().unwrap();
         if name.contains('@') {
-            v.run(|tx| version::freeze(tx, disk, new)).unwrap();
+            v.run(|tx| version::snapshot(tx, disk, new)).unwrap();
         } else {
             let one = v.run(|tx| inode::get(tx, disks[0])).unwrap().origin;
-            v.run(|tx| version::borrow(tx, new, one)).unwrap();
+            v.run(|tx| version::inherit(tx, new, one)).unwrap();
             disks.push(new);
         }
         for d in &disks {
@@ -321,6 +321,19 @@ fn each_damage_is_found_and_repaired_and_nothing_else_changes() {
 }
 
 /// Regression: with an empty log, the repair said "clean", and the next host could not open its journal.
+#[test]
+fn an_impossible_number_of_inherited_blocks_is_repaired() {
+    let disk = volume();
+    let before = snapshot_content(&disk);
+    let injector = Injector::new(disk.clone(), 0).unwrap();
+    for (ino, ..) in all(&injector).into_iter().filter(|(_, inode, _)| !is_dir(inode.mode) && inode.family == 0).take(3) {
+        injector.edit_inode(ino, |inode| inode.inherited = i64::MAX).unwrap();
+    }
+    let (_, done) = repair(&*disk, Level::All);
+    assert_clean("inherited blocks", &*disk, &done);
+    assert_eq!(count_changes(&before, &snapshot_content(&disk)).1, 0);
+}
+
 #[test]
 fn every_slot_mounts_after_the_membership_log_is_lost() {
     for is_unmounted in [true, false] {

@@ -3,10 +3,12 @@
 //! Invariant: `luna certify` never writes to a volume that a host or a repair may be using, even with `--force`.
 //! Only `luna mkfs` evicts hosts.
 
-use crate::content::{existing_content, require_unused_here};
-use crate::exclusive;
+use crate::output::terminal::bar_style;
 use anyhow::{Context, Result, bail, ensure};
 use luna_certify::mark;
+use luna_client::luns::content::{existing_content, require_unused_here};
+use luna_client::luns::exclusive;
+use luna_client::luns::open;
 use luna_label::superblock::{SuperblockError, read_superblock};
 use luna_lun::Disk;
 
@@ -15,7 +17,7 @@ use luna_lun::Disk;
 pub(super) fn examine(name: &str) -> Result<Option<String>> {
     require_unused_here(name)?;
     super::users::require_not_mounted(name)?;
-    let lun = crate::cmd::open_one(name, true)?;
+    let lun = open::open_one(name, true)?;
     let disk = &*lun.disk;
     let unreadable = || format!("cannot read LUN {name}");
     // the mark is read again, because another host may have begun meanwhile
@@ -45,7 +47,7 @@ fn testing_hosts(disk: &dyn Disk) -> Result<Vec<String>> {
 }
 
 fn hidden_data(disk: &dyn Disk) -> Result<Option<String>> {
-    let bar = indicatif::ProgressBar::new(1).with_style(crate::cmd::bar_style("scanning for data"));
+    let bar = indicatif::ProgressBar::new(1).with_style(bar_style("scanning for data"));
     let found = luna_certify::foreign_data(disk, &mut |done, all| {
         bar.set_length(all as u64);
         bar.set_position(done as u64);
@@ -66,7 +68,7 @@ fn require_no_users(name: &str, disk: &dyn Disk) -> Result<()> {
         Err(error) => bail!("{error}; {by_mkfs}"),
     }
     // Open the whole volume, because its membership log may be on another LUN.
-    let volume = crate::cmd::open(name, true).map_err(|error| anyhow::anyhow!("{}; {by_mkfs}", crate::failure::one_line(&error)))?;
+    let volume = open::open(name, true).map_err(|error| anyhow::anyhow!("{}; {by_mkfs}", luna_client::failure::one_line(&error)))?;
     let (id, sb) = read_superblock(&*volume.disk)?;
     if let Some(usage) = exclusive::in_use(&*volume.disk, id, &sb)? {
         bail!("it is {usage}; unmount it or let the repair finish first");
@@ -87,7 +89,7 @@ pub fn require_no_run(name: &str, disk: &dyn Disk, result: &str) -> Result<()> {
 /// mounted the volume with discards.
 pub fn require_fit(name: &str, is_forced: bool, discards: bool) -> Result<()> {
     // the daemon says why a LUN cannot be opened
-    let Ok(lun) = crate::cmd::open_one(name, true) else { return Ok(()) };
+    let Ok(lun) = open::open_one(name, true) else { return Ok(()) };
     require_no_run(name, &*lun.disk, "nothing was changed")?;
     let is_current = mark::is_set(&*lun.disk)? || existing_content(&*lun.disk)?.is_none();
     let failed = mark::certificate(&*lun.disk)?.filter(|_| is_current).unwrap_or_default().failed;

@@ -99,14 +99,14 @@ pub struct CertifyArgs {
 }
 
 fn time(text: &str) -> Result<Duration> {
-    let time = crate::duration::parse(text).ok().with_context(|| format!("invalid time '{text}'; examples: 30s, 10m"))?;
+    let time = luna_client::duration::parse(text).ok().with_context(|| format!("invalid time '{text}'; examples: 30s, 10m"))?;
     ensure!((1..=36_000).contains(&time.as_secs()), "the time must be between 1s and 600m");
     Ok(time)
 }
 
 /// Runs the command. Returns the exit status.
 pub fn run(args: &CertifyArgs) -> Result<u8> {
-    let lun = crate::find::lun(&args.lun)?;
+    let lun = luna_client::luns::find::lun(&args.lun)?;
     let spec = lun.parse::<LunSpec>()?;
     let name = args.name.clone().unwrap_or_else(luna_node::options::host_name);
     check_arguments(args, &spec, &name)?;
@@ -121,7 +121,7 @@ pub fn run(args: &CertifyArgs) -> Result<u8> {
         None => (!args.yes && std::io::stdin().is_terminal()).then(|| Tracked::new(Arc::clone(&terminal) as _)),
     };
     let hosts = args.hosts;
-    let remarks = super::doctor::remarks(&lun);
+    let remarks = crate::cmd::doctor::remarks(&lun);
     let options = Options { lun: spec, name, hosts, time: args.time, operator: operator.clone().map(|one| one as _), remarks };
     let erase = |disk: &dyn Disk| luna_label::superblock::erase_old_superblocks(disk, &[]);
     eprintln!("luna: this test slows down the array's other LUNs; press Ctrl-C to stop it");
@@ -142,7 +142,7 @@ pub fn run(args: &CertifyArgs) -> Result<u8> {
     if report.verdict != Verdict::Unsafe {
         return result.map(|()| 0);
     }
-    crate::failure::finish(result);
+    crate::output::finish(result);
     Ok(UNSAFE)
 }
 
@@ -223,7 +223,7 @@ struct Signals {
 impl Signals {
     fn watch() -> Result<Self> {
         let me = Self::default();
-        for signal in crate::signals::ending_signals() {
+        for signal in luna_client::signals::ending_signals() {
             let flag = if signal == libc::SIGINT { &me.is_interrupted } else { &me.is_terminated };
             // a terminal that closes sends SIGHUP twice
             if signal != libc::SIGHUP {

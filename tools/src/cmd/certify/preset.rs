@@ -45,7 +45,7 @@ impl Preset {
             self.luns.iter().filter_map(|(lun, one)| Some((lun, &one.as_ref()?.failed))).filter(|(_, failed)| !failed.is_empty())
         {
             let failed = failed.join(", ").replace(char::is_control, "?");
-            eprintln!("luna: warning: luna certify has found {lun} unsafe: {failed}; see {}", crate::manual::page("certify.md"));
+            eprintln!("luna: warning: luna certify has found {lun} unsafe: {failed}; see {}", luna_client::manual::page("certify.md"));
         }
     }
 

@@ -1,7 +1,7 @@
 //! The report as text: the LUN, one line for each check, and the verdict.
 
-use crate::size::human;
 use luna_certify::{Finding, Grade, ONLY_SAN, Report, Verdict};
+use luna_client::size::human;
 use std::fmt::Write;
 
 /// Column widths for check and result, finding, and impact. In a narrower terminal, the last two columns are merged.

@@ -2,6 +2,7 @@
 
 use anyhow::{Result, ensure};
 use luna_certify::mark;
+use luna_client::luns::open;
 use luna_label::head::Head;
 use luna_lun::{AlignedBuf, Disk, device};
 use std::fs::File;
@@ -35,7 +36,7 @@ pub(super) fn require_not_mounted(name: &str) -> Result<()> {
 
 /// Fails if somebody writes to the beginning of the LUN within a few seconds.
 pub(super) fn require_no_writer(name: &str) -> Result<()> {
-    let lun = crate::cmd::open_one(name, true)?;
+    let lun = open::open_one(name, true)?;
     let disk = &*lun.disk;
     if matches!(Head::read(disk)?, Head::Superblock { .. }) {
         // The heartbeats of a Luna volume have been checked already. Its other superblock copies also survive a new use of the LUN.

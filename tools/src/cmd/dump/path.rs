@@ -3,8 +3,8 @@
 //! Invariant: a block is used only after its checksum and header were checked. Symbolic links and `..` are not supported. Entries that
 //! exist only in a journal are not found.
 
-use crate::slots::read_block;
 use anyhow::{Context, Result, bail, ensure};
+use luna_client::luns::slots::read_block;
 use luna_format::{
     Block, Expect, HEADER_BYTES, Kind, VolumeId,
     dir::{entries, hash},
@@ -41,12 +41,15 @@ fn lookup(disk: &dyn Disk, volume: VolumeId, sb: &Superblock, dir: u64, name: &[
     let (leaf, at, used) = match Layout::from_u8(i.layout) {
         Some(Layout::DirInline) => (block, BODY_AT, i.inline_len as usize),
         Some(Layout::DirTree) => {
-            let (mut node, mut from, mut count) = (block, BODY_AT, usize::from(i.count));
+            let mut node = block;
+            let mut from = BODY_AT;
+            let mut count = usize::from(i.count);
             for level in (0..u16::from(i.depth)).rev() {
                 let child = child(&node, from, count, hash).context("a directory node is empty")?;
                 let kind = if level == 0 { Kind::DirLeaf } else { Kind::DirNode };
                 node = read_valid(disk, volume, sb, kind, child, dir)?;
-                (from, count) = (ENTRIES_AT, usize::from(tree::check(&node, level)?.count));
+                from = ENTRIES_AT;
+                count = usize::from(tree::check(&node, level)?.count);
             }
             let used = node.view::<tree::NodeHeader>(HEADER_BYTES).map_or(0, |h| h.used as usize);
             (node, ENTRIES_AT, used)

@@ -1,37 +1,21 @@
-//! `luna restore`: turns a recovery point into disk images, for a failover, a failback or a test.
-//!
-//! Invariants:
-//! - No content is lost: an image is replaced only after a snapshot of it is durable.
-//! - The new epoch is durable before the first image is touched, so the old site is refused from then on.
+//! `luna restore`: lists recovery points, or turns one into disk images.
 
-use super::catalog::{Catalog, Point, describe, new_set_id, snapshot_name, this_site};
-use super::decision::NeedsDecision;
-use super::list::{self, At};
-use super::report::{Role, Status, register, whole_mount};
-use super::store::{Store, split_at_existing};
-use crate::cmd::versions::{
-    attribute::path_of,
-    changes::Changes,
-    names::dir_of,
-    new_file::{self, NewFile, make_durable},
-    source::Source,
-    users,
-};
-use crate::escape::{escaped, print_json};
-use crate::lun_check::{Patience, require_lun_of};
-use anyhow::{Context, Result, ensure};
-use luna_replication::{manifest::Image, primary::SetState};
-use rustix::io::Errno;
-use serde_json::json;
-use std::{
-    fs::File,
-    io::ErrorKind,
-    path::{Path, PathBuf},
-    time::{Duration, Instant},
-};
-
-/// The kernel tells the daemon about a close only after the process has exited.
-const CLOSE_DELAY: Duration = Duration::from_secs(1);
+use crate::cmd::patience::Patience;
+use crate::output::print_json;
+use crate::output::table::{self, fitted, left, right};
+use anyhow::{Result, bail, ensure};
+use luna_client::escape::escaped;
+use luna_client::failure::one_line;
+use luna_client::lun_check::require_lun_of;
+use luna_client::progress;
+use luna_client::{duration, local_time::from_unix_ms, size::human};
+use luna_replication::decision::NeedsDecision;
+use luna_replication::list::{self, At, History, RecoveryPoint};
+use luna_replication::prune::{Pruned, prune};
+use luna_replication::report::{Report, Role};
+use luna_replication::restore::{Action, RestoreOptions, Restored, RestoredImage, restore, restore_all};
+use serde::Serialize;
+use std::path::{Path, PathBuf};
 
 /// Arguments of `luna restore`.
 #[derive(Debug, clap::Args)]
@@ -45,25 +29,32 @@ If the command is interrupted, run it again.
 Examples:
   luna restore /srv/vms/replica/100 --list
   luna restore /srv/vms/replica/100 --into /srv/vms/test
-  luna restore /srv/vms/replica/100 --at '2026-12-22 10:15' --replace"
+  luna restore /srv/vms/replica/100 --at '2026-12-22 10:15' --replace
+  luna restore /srv/vms/replica --all"
 )]
 pub struct RestoreArgs {
     /// The replica directory
     pub dir: PathBuf,
+    /// Work on all replica directories in and below DIR, and continue after a failure
+    #[arg(long)]
+    pub all: bool,
+    /// Only free space: delete the recovery points before the one that --at would select, except for last good copies
+    #[arg(long, value_name = "TIME", value_parser = At::parse, conflicts_with_all = ["list", "at", "into", "replace", "force"])]
+    pub prune: Option<At>,
     /// List the recovery points, and change nothing
     #[arg(long, conflicts_with_all = ["at", "into", "replace", "force"])]
     pub list: bool,
     /// Use the recovery point with this name, or the newest one that is not later than this time
     #[arg(long, value_name = "TIME", value_parser = At::parse)]
     pub at: Option<At>,
-    /// Create test copies in this directory, and do not fail over
+    /// Create test copies in this empty directory, and do not fail over. With --all, it stands for the root of the volume
     #[arg(long, value_name = "DIR")]
     pub into: Option<PathBuf>,
     /// Replace existing images, and keep the content of each as a snapshot IMAGE@before-NAME
     #[arg(long)]
     pub replace: bool,
-    /// Restore even if the other site may have newer data, or if the paths are new to the set
-    #[arg(long, conflicts_with = "into")]
+    /// Restore even if the other site may have newer data, paths are new to the set, files are missing, or --into has other files
+    #[arg(long)]
     pub force: bool,
     /// Print JSON
     #[arg(long)]
@@ -72,247 +63,250 @@ pub struct RestoreArgs {
     pub patience: Patience,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, serde::Serialize)]
-#[serde(rename_all = "snake_case")]
-enum Action {
-    Created,
-    Replaced,
-    Unchanged,
+#[derive(Serialize)]
+struct RestoredJson<'a> {
+    recovery_point: &'a str,
+    time: Option<String>,
+    images: &'a [RestoredImage],
+    defects: &'a [String],
+    departed: &'a [String],
 }
 
-/// What happens to one image.
-struct Step {
-    snapshot: PathBuf,
-    image: PathBuf,
-    mode: u32,
-    action: Action,
-    kept_as: Option<PathBuf>,
+#[derive(Serialize)]
+struct HistoryJson<'a> {
+    role: Role,
+    lag_seconds: Option<u64>,
+    recovery_points: Vec<PointJson<'a>>,
+    defects: &'a [String],
+    departed: &'a [String],
+}
+
+#[derive(Serialize)]
+struct PointJson<'a> {
+    name: &'a str,
+    time: Option<String>,
+    age_seconds: u64,
+    images: Vec<ImageJson<'a>>,
+}
+
+#[derive(Serialize)]
+struct ImageJson<'a> {
+    name: &'a str,
+    path: &'a str,
+    size: u64,
+}
+
+impl<'a> PointJson<'a> {
+    fn new(point: &'a RecoveryPoint) -> Self {
+        let images = point.images.iter().map(|image| ImageJson { name: &image.name, path: &image.path, size: image.size }).collect();
+        Self { name: &point.name, time: rfc3339(point), age_seconds: point.age_seconds(), images }
+    }
+}
+
+/// What the command has done with one set.
+enum Outcome {
+    Listed { history: History, lag_seconds: Option<u64> },
+    Pruned(Pruned),
+    Restored(Restored),
+}
+
+#[derive(Serialize)]
+#[serde(untagged)]
+enum OutcomeJson<'a> {
+    Listed(HistoryJson<'a>),
+    Pruned { deleted: Vec<&'a str>, spared: Vec<&'a str> },
+    Restored(RestoredJson<'a>),
+}
+
+/// One element of the output of `--all`.
+#[derive(Serialize)]
+struct SetJson<'a> {
+    directory: String,
+    error: Option<String>,
+    #[serde(flatten)]
+    outcome: Option<OutcomeJson<'a>>,
+}
+
+impl Outcome {
+    fn json(&self) -> OutcomeJson<'_> {
+        match self {
+            Self::Listed { history: History { role, points, defects, departed, .. }, lag_seconds } => {
+                let recovery_points = points.iter().map(PointJson::new).collect();
+                OutcomeJson::Listed(HistoryJson { role: *role, lag_seconds: *lag_seconds, recovery_points, defects, departed })
+            }
+            Self::Pruned(Pruned { deleted, spared }) => OutcomeJson::Pruned { deleted: names(deleted), spared: names(spared) },
+            Self::Restored(Restored { point, images, defects, departed }) => {
+                OutcomeJson::Restored(RestoredJson { recovery_point: &point.name, time: rfc3339(point), images, defects, departed })
+            }
+        }
+    }
+
+    fn print(&self) {
+        match self {
+            Self::Listed { history, .. } => print_history(history),
+            Self::Pruned(Pruned { deleted, spared }) => {
+                println!("Recovery points deleted: {}.", deleted.len());
+                spared
+                    .iter()
+                    .for_each(|point| println!("Kept {}, because it is a last good copy, still needed, or immutable.", point.name));
+            }
+            Self::Restored(restored) => print_restored(restored),
+        }
+    }
+
+    fn require_startable(&self, args: &RestoreArgs) -> Result<()> {
+        if let Self::Restored(Restored { defects, .. }) = self {
+            ensure!(
+                args.force && !args.all || defects.is_empty(),
+                "the files are restored, but the VM cannot start: {}",
+                escaped(&defects[0])
+            );
+        }
+        Ok(())
+    }
+}
+
+fn names(points: &[RecoveryPoint]) -> Vec<&str> {
+    points.iter().map(|point| point.name.as_str()).collect()
+}
+
+impl RestoreArgs {
+    fn restores(&self) -> bool {
+        !self.list && self.prune.is_none()
+    }
+
+    fn options(&self, dir: &Path) -> RestoreOptions {
+        RestoreOptions { dir: dir.to_owned(), at: self.at.clone(), into: self.into.clone(), replace: self.replace, force: self.force }
+    }
 }
 
 /// Runs the command.
 pub fn run(args: &RestoreArgs) -> Result<()> {
-    let _lun = require_lun_of(&args.dir, Some(args.patience))?;
-    let store = Store::open(&args.dir)?;
-    if args.list {
-        return list::print(&store, args.json);
+    let _lun = require_lun_of(&args.dir, Some(args.patience.into()))?;
+    if args.all {
+        return run_all(args);
     }
-    let mut catalog = Catalog::default();
-    // The lock would leave its file in a directory that was named by mistake.
-    if catalog.points(&store)?.is_empty() {
-        list::choose(&store, &[], None)?;
+    let outcome = run_one(args, &args.dir)?;
+    if args.json {
+        print_json(&outcome.json());
+    } else {
+        outcome.print();
+        print_next_step(args, [&outcome]);
     }
-    let lock = store.lock_state()?;
-    let points = catalog.points(&store)?;
-    let point = list::choose(&store, &points, args.at.as_ref())?;
-    if args.into.is_some() {
-        let mut steps = plan(args, &store, point)?;
-        apply(&mut steps, point)?;
-        print(args, point, &steps);
+    outcome.require_startable(args)
+}
+
+fn run_one(args: &RestoreArgs, dir: &Path) -> Result<Outcome> {
+    if let Some(oldest_kept) = &args.prune {
+        return prune(dir, oldest_kept).map(Outcome::Pruned);
+    }
+    if !args.list {
+        return restore(&args.options(dir)).map(Outcome::Restored);
+    }
+    let history = list::history(dir)?;
+    let lag_seconds = match history.role {
+        Role::Replica => history.points.last().map(RecoveryPoint::age_seconds),
+        _ => Report::read(dir)?.lag_seconds,
+    };
+    Ok(Outcome::Listed { history, lag_seconds })
+}
+
+fn run_all(args: &RestoreArgs) -> Result<()> {
+    let results: Vec<(PathBuf, Result<Outcome>)> = if args.restores() {
+        restore_all(&args.options(&args.dir))?.into_iter().map(|(dir, result)| (dir, result.map(Outcome::Restored))).collect()
+    } else {
+        list::sets_below(&args.dir)?.into_iter().map(|dir| (dir.clone(), run_one(args, &dir))).collect()
+    };
+    let mut sets = Vec::new();
+    for (dir, result) in &results {
+        let error = match result {
+            Ok(outcome) => outcome.require_startable(args).err().as_ref().map(one_line),
+            Err(error) => Some(one_line(error)),
+        };
+        sets.push(SetJson { directory: dir.display().to_string(), error, outcome: result.as_ref().ok().map(Outcome::json) });
+        if !args.json {
+            println!("{}:", escaped(dir));
+            result.as_ref().map_or_else(|error| println!("Failed: {}", one_line(error)), Outcome::print);
+            println!();
+        }
+    }
+    if args.json {
+        print_json(&sets);
+    } else {
+        print_next_step(args, results.iter().filter_map(|(_, result)| result.as_ref().ok()));
+    }
+    let failed: Vec<String> = sets.iter().filter(|set| set.error.is_some()).map(|set| escaped(&set.directory)).collect();
+    if failed.is_empty() {
         return Ok(());
     }
-    let mut state = lock.read_or_create_state(&points, &new_set_id(), &point.manifest.primary)?;
-    if !args.force {
-        require_no_doubt(&store, &state, point, args.at.is_none())?;
-    }
-    let mut steps = plan(args, &store, point)?;
-    warn_of_dropped_images(&points, point);
-    state.remember_paths(point.paths());
-    let takes_over = state.primary.volume != store.volume;
-    state.begin_restore(this_site(&store, 0));
-    lock.write_state(&state)?;
-    apply(&mut steps, point).context("the restore is incomplete; remove the cause, and run the command again")?;
-    state.is_restoring = false;
-    lock.write_state(&state)?;
-    print(args, point, &steps);
-    // The images are usable even if any of this fails.
-    if takes_over {
-        let _ = lock.update_status(|status| *status = Status::default());
-    }
-    let _ = register(&store);
-    let _ = super::incoming::discard_if_idle(&store);
-    Ok(())
+    let summary = format!("the command has failed for {} of {} sets: {}", failed.len(), sets.len(), failed.join(", "));
+    let decisions = results.iter().filter(|(_, result)| result.as_ref().is_err_and(|error| error.is::<NeedsDecision>())).count();
+    ensure!(decisions < failed.len(), NeedsDecision(summary));
+    bail!(summary)
 }
 
-/// Fails if the recovery point may be stale, or if it names paths that the set has never had. A stolen sender key could otherwise choose which
-/// files root creates or replaces.
-fn require_no_doubt(store: &Store, state: &SetState, point: &Point, is_newest: bool) -> Result<()> {
-    let mut doubts = Vec::new();
-    if let Some(successor) = &state.successor {
-        doubts.push(format!(
-            "the other site took over {}, and none of its recovery points has arrived here, so this would restore stale data; run 'luna send' there \
-            first, unless that site is lost",
-            describe(successor)
-        ));
-    } else if state.role(&store.volume) == Role::Primary && point.manifest.primary.is_same(&state.primary) {
-        doubts.push("this recovery point was taken at this site, so it has none of the other site's changes; to fail back, run 'luna send' there first".into());
-    } else if state.role(&store.volume) == Role::Primary && state.confirmed_ms.is_some() && is_newest {
-        // The sender has deleted its own recovery points for lack of space.
-        doubts.push(
-            "this site has sent newer data than this recovery point holds; to fail back, run 'luna restore' at the other site".into(),
+fn print_next_step<'a>(args: &RestoreArgs, outcomes: impl IntoIterator<Item = &'a Outcome>) {
+    let restored: Vec<&Restored> =
+        outcomes.into_iter().filter_map(|outcome| if let Outcome::Restored(restored) = outcome { Some(restored) } else { None }).collect();
+    if restored.is_empty() {
+        return;
+    }
+    if args.into.is_some() {
+        println!("These are test copies, and replication continues. Delete them with rm.");
+    } else if restored.iter().any(|set| !set.defects.is_empty() || !set.departed.is_empty()) {
+        println!("This site is now the primary one, but files are missing; see above. With --at, an earlier recovery point may have them.");
+    } else if args.all {
+        println!(
+            "This site is now the primary one of the restored sets. Start their VMs, and replicate them when the other site is available."
         );
-    }
-    let root = whole_mount(store)?;
-    for path in point.paths().filter(|path| !state.known_paths.iter().any(|known| known == path)) {
-        let image = root.join(path);
-        if !state.known_paths.iter().any(|known| Path::new(known).parent() == Path::new(path).parent()) {
-            doubts.push(format!("{} is in another directory than the set's earlier images", escaped(&image)));
-        } else if image.symlink_metadata().is_ok() {
-            doubts.push(format!("{} exists, and has not belonged to this set so far", escaped(&image)));
-        }
-    }
-    ensure!(doubts.is_empty(), NeedsDecision(format!("{}. To restore anyway, add --force", doubts.join("; "))));
-    Ok(())
-}
-
-/// Somebody may have sent only some disks of the VM by hand.
-fn warn_of_dropped_images(points: &[Point], point: &Point) {
-    let previous = points.iter().take_while(|other| other.name() != point.name()).last();
-    for path in previous.into_iter().flat_map(Point::paths).filter(|path| !point.paths().any(|other| other == *path)) {
-        eprintln!("luna: {} is in the previous recovery point, but not in this one; use --at if the VM needs it", escaped(path));
+    } else {
+        println!("This site is now the primary one. Start the VM, and run 'luna send' here when the other site is available.");
     }
 }
 
-/// Finds every obstacle that can be known before the first change.
-fn plan(args: &RestoreArgs, store: &Store, point: &Point) -> Result<Vec<Step>> {
-    let mut steps = Vec::new();
-    for (entry, file) in point.manifest.images.iter().zip(point.open_all(store)?) {
-        let snapshot = store.path.join(snapshot_name(&entry.name, point.name()));
-        let image = destination(args, store, entry)?;
-        let shown = escaped(&image);
-        let (existing, _) = split_at_existing(dir_of(&image))?;
-        let is_same_mount = Source::open(&snapshot)?.require_mount_of(&existing).is_ok();
-        ensure!(is_same_mount, "{shown} would not be on the volume of {}, so it cannot be a clone", escaped(&store.path));
-        ensure!(!image.starts_with(&store.path), "{shown} would be in the replica directory; choose another directory with --into");
-        let action = match image.symlink_metadata() {
-            Err(error) if error.kind() == ErrorKind::NotFound => Action::Created,
-            found => {
-                let metadata = found.with_context(|| format!("cannot read {shown}"))?;
-                ensure!(metadata.is_file(), "{shown} exists, but is not a regular file; move it away");
-                if is_unchanged(&file, &image)? { Action::Unchanged } else { Action::Replaced }
-            }
-        };
-        if action == Action::Replaced {
-            ensure!(args.replace, "{shown} exists with other content; use --replace, which keeps that content as a snapshot");
-            crate::file_flags::require_unprotected(&image)?;
-            require_unused(&image)?;
-        }
-        steps.push(Step { snapshot, image, mode: entry.mode, action, kept_as: None });
-    }
-    Ok(steps)
-}
-
-fn destination(args: &RestoreArgs, store: &Store, entry: &Image) -> Result<PathBuf> {
-    if let Some(directory) = &args.into {
-        let (existing, missing) = split_at_existing(directory)?;
-        let copy = existing.join(missing).join(&entry.name);
-        let is_real_path = store.mount.path_from_root(&copy) == Path::new(&entry.path);
-        ensure!(
-            !is_real_path,
-            "{} is the image's real path; choose another directory for a test, or omit --into to fail over",
-            escaped(&copy)
-        );
-        return Ok(copy);
-    }
-    // The other site has chosen this path.
-    let image = whole_mount(store)?.join(&entry.path);
-    let (existing, missing) = split_at_existing(dir_of(&image))?;
-    let is_direct = existing.join(missing) == dir_of(&image) && !dir_of(&image).ancestors().any(Path::is_symlink);
-    ensure!(is_direct, "the path {} contains a symbolic link; replace it by a directory", escaped(&image));
-    Ok(image)
-}
-
-/// Whether an image shares all its blocks with this snapshot.
-fn is_unchanged(snapshot: &File, image: &Path) -> Result<bool> {
-    let size = image.metadata()?.len();
-    match Changes::between(&path_of(snapshot), image, size) {
-        Err(error) if error.downcast_ref() == Some(&Errno::INVAL) => Ok(false),
-        changes => Ok(changes?.next().transpose()?.is_none() && snapshot.metadata()?.len() == size),
-    }
-}
-
-/// Only root can ask. For other users, the rollback itself refuses an image that is in use.
-fn require_unused(image: &Path) -> Result<()> {
-    let deadline = Instant::now() + CLOSE_DELAY;
-    while rustix::process::geteuid().is_root() {
-        let users = users::find(image, false)?;
-        let Some(host) = users::other_hosts(&users).or(users.is_open_here.then(|| "this host".to_owned())) else { break };
-        ensure!(Instant::now() < deadline, "{} is in use on {host}: stop its VM, and detach it if it is attached", escaped(image));
-        std::thread::sleep(CLOSE_DELAY / 10);
-    }
-    Ok(())
-}
-
-fn apply(steps: &mut [Step], point: &Point) -> Result<()> {
-    for step in steps.iter_mut().filter(|step| step.action == Action::Replaced) {
-        step.kept_as = Some(keep_content(&step.image, point)?);
-    }
-    for step in steps.iter() {
-        let snapshot = Source::open(&step.snapshot)?;
-        let directory = dir_of(&step.image);
-        match step.action {
-            Action::Created => {
-                std::fs::create_dir_all(directory).with_context(|| format!("cannot create {}", escaped(directory)))?;
-                let mut file = NewFile::create("clone", &snapshot, step.image.clone())?;
-                file.fill(&snapshot)?;
-                // No image is a program.
-                file.set_mode(step.mode & 0o666)?;
-                file.publish()?;
-                NewFile::keep([file]);
-            }
-            Action::Replaced => crate::cmd::rollback::roll_back(&step.image, &step.snapshot, &snapshot.token()?)?,
-            Action::Unchanged => {}
-        }
-    }
-    new_file::remove_left(steps.iter().map(|step| dir_of(&step.image)));
-    steps.last().map_or(Ok(()), |step| make_durable(&step.image))
-}
-
-/// Takes the snapshot `IMAGE@before-POINT`, unless an interrupted run has done so.
-fn keep_content(image: &Path, point: &Point) -> Result<PathBuf> {
-    let source = Source::open(image)?;
-    let mut number = 1;
-    let target = loop {
-        let suffix = if number == 1 { String::new() } else { format!("-{number}") };
-        let mut name = image.as_os_str().to_owned();
-        name.push(format!("@before-{}{suffix}", point.name()));
-        let target = PathBuf::from(name);
-        match target.symlink_metadata() {
-            Err(_) => break target,
-            Ok(found) if found.is_file() && is_unchanged(&File::open(&target)?, image)? => return Ok(target),
-            Ok(_) => number += 1,
-        }
-    };
-    let mut file = NewFile::create("snapshot", &source, target.clone())?;
-    file.fill(&source)?;
-    file.give_rights(&source)?;
-    file.publish()?;
-    make_durable(&target)?;
-    NewFile::keep([file]);
-    Ok(target)
-}
-
-fn print(args: &RestoreArgs, point: &Point, steps: &[Step]) {
-    if args.json {
-        let entry = |step: &Step| {
-            let kept_as = step.kept_as.as_ref().map(|path| path.to_string_lossy());
-            json!({ "path": step.image.to_string_lossy(), "action": step.action, "kept_as": kept_as })
-        };
-        let images: Vec<_> = steps.iter().map(entry).collect();
-        return print_json(&json!({ "recovery_point": point.name(), "time": list::rfc3339(point), "images": images }));
-    }
-    let (time, age) = list::time_and_age(point);
-    println!("Restored the recovery point {}, taken at {time} ({age} ago):", point.name());
-    for step in steps {
-        let note = match (&step.kept_as, step.action) {
+fn print_restored(Restored { point, images, defects, departed }: &Restored) {
+    let (time, age) = time_and_age(point);
+    println!("Restored the recovery point {}, taken at {time} ({age} ago):", point.name);
+    for restored in images {
+        let note = match (&restored.kept_as, restored.action) {
             (Some(kept), _) => format!("replaced; its old content is in {}", escaped(kept.file_name().unwrap_or_default())),
             (None, Action::Unchanged) => "unchanged".to_owned(),
             (None, _) => "created".to_owned(),
         };
-        println!("  {}: {note}", escaped(&step.image));
+        println!("  {}: {note}", escaped(&restored.image));
     }
-    if args.into.is_some() {
-        println!("These are test copies, and replication continues. Delete them with rm.");
-    } else {
-        println!("This site is now the primary one. Start the VM, and run 'luna send' here when the other site is available.");
+    defects.iter().for_each(|defect| println!("Incomplete: {}.", escaped(defect)));
+    departed.iter().for_each(|path| println!("A disk has left the set: {}.", escaped(path)));
+}
+
+fn print_history(History { role, points, incomplete, takeover, defects, departed }: &History) {
+    let rows = points.iter().map(|point| {
+        let (time, age) = time_and_age(point);
+        let size = human(point.images.iter().fold(0, |sum: u64, image| sum.saturating_add(image.size)));
+        let names: Vec<String> = point.images.iter().map(|image| escaped(&image.name)).collect();
+        [point.name.clone(), time, age, size, names.join(", ")]
+    });
+    table::print([left("RECOVERY POINT", 25), left("TAKEN", 19), right("AGE", 7), right("SIZE", 10), fitted("IMAGES")], rows);
+    if *incomplete > 0 {
+        println!("Not listed, because one of their snapshots has been deleted: {incomplete}.");
     }
+    match takeover {
+        Some(takeover) => println!("The other site took over {}, and has not sent a recovery point yet.", escaped(takeover)),
+        None if *role == Role::Primary => println!("This is the primary site. The other site has the full list."),
+        None if points.is_empty() => println!("The first copy has not finished yet."),
+        None => {}
+    }
+    // Standard output has no other line with the name of an image, so scripts can search it for the last recovery point that has one.
+    defects.iter().for_each(|defect| progress::notice(format!("the newest recovery point is incomplete: {}", escaped(defect))));
+    departed.iter().for_each(|path| progress::notice(format!("{} has left the set", escaped(path))));
+}
+
+/// The time of a recovery point in RFC 3339.
+fn rfc3339(point: &RecoveryPoint) -> Option<String> {
+    jiff::Timestamp::from_millisecond(point.time_ms).ok().map(|time| format!("{time:.3}"))
+}
+
+/// Its time in this host's time zone, and its age.
+fn time_and_age(point: &RecoveryPoint) -> (String, String) {
+    (from_unix_ms(point.time_ms).unwrap_or_default(), duration::approximate(point.age_seconds()))
 }

@@ -1,6 +1,6 @@
 //! The rows of `luna status` about this host's caches and background work.
 
-use crate::size::human;
+use luna_client::size::human;
 use luna_control::counters::FileCounters;
 
 /// The name and the text of each row. Work that has no backlog gets none, and neither does the daemon of an earlier release.

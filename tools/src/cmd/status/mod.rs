@@ -2,35 +2,34 @@
 //! members, lease, fencing method, space, journal and locks; for a LUN, only the members.
 //!
 //! For a mount point, the daemon of the mount replies with a [`Status`], which is printed as a table. For a LUN, this reads the
-//! superblock, the heartbeats and the membership log. It never writes. The replication sets of a mount come from [`replication`].
+//! superblock, the heartbeats and the membership log. It never writes. [`luna_health`] makes the judgment.
 
 mod background;
-pub mod replication;
-mod verdict;
 
-use crate::escape::{escaped, print_json};
-use crate::{
-    control,
-    mounts::{self, Mount},
-    size::human,
-    slots,
-};
+use crate::output::print_json;
+use crate::output::table::{self, fitted, left, right};
 use anyhow::{Error, Result, anyhow, bail, ensure};
+use luna_client::daemon;
+use luna_client::escape::escaped;
+use luna_client::mounts::{self, Mount};
+use luna_client::size::human;
+use luna_control::state::{DiskState, MemberState};
 use luna_control::{
     Command, Reply, Status,
     disks::Disks,
     reply::Forgotten,
     status::{Member, Volume},
 };
-use luna_format::cluster::{SLOT_FREE, SLOT_JOINED, SLOT_MEMBER, untext};
-use replication::sets::Replication;
-use serde_json::{Value, json};
+use luna_health::assessment::{Assessment, metrics};
+use luna_health::protection::Protection;
+use luna_health::replication::rows;
+use luna_health::replication::sets::Replication;
+use luna_health::verdict::{Health, Problem};
 use std::{
     collections::BTreeSet,
     fmt::Write,
     path::{Path, PathBuf},
 };
-pub use verdict::{Health, Problem};
 
 /// Arguments of `luna status`.
 #[derive(Debug, clap::Args)]
@@ -70,7 +69,7 @@ pub struct StatusArgs {
 pub fn run(args: &StatusArgs) -> Result<()> {
     if let Some(host) = &args.forget {
         let mount = mounts::chosen(args.target.as_deref())?;
-        return control::ask::<Forgotten>(&mount.dir, &Command::Forget(host.clone())).map(drop);
+        return daemon::ask::<Forgotten>(&mount.dir, &Command::Forget(host.clone())).map(drop);
     }
     if let Some(target) = &args.target {
         return show(args, target);
@@ -81,14 +80,14 @@ pub fn run(args: &StatusArgs) -> Result<()> {
     }
     if args.metrics && !all.is_empty() {
         let all = mounts::all_members()?;
-        let mut replies: Vec<_> = all.iter().map(|mount| control::status(&mount.dir)).collect();
-        crate::metrics::drop_shared_labels(replies.iter_mut().flatten().map(|reply| &mut reply.fields).collect());
+        let mut replies: Vec<_> = all.iter().map(|mount| daemon::status(&mount.dir)).collect();
+        luna_health::metrics::drop_shared_labels(replies.iter_mut().flatten().map(|reply| &mut reply.fields).collect());
         // Concurrently, so that the time limits of several volumes do not add up.
         let (texts, errors): (Vec<_>, Vec<_>) = std::thread::scope(|scope| {
             let threads: Vec<_> = all.iter().zip(replies).map(|(mount, reply)| scope.spawn(|| metrics_of(&mount.dir, reply))).collect();
             threads.into_iter().flat_map(|thread| thread.join()).partition(Result::is_ok)
         });
-        print!("{}", crate::metrics::merge(&texts.into_iter().flatten().collect::<Vec<_>>()));
+        print!("{}", luna_health::metrics::merge(&texts.into_iter().flatten().collect::<Vec<_>>()));
         return errors.into_iter().find_map(Result::err).map_or(Ok(()), Err);
     }
     if all.len() < 2 {
@@ -99,60 +98,53 @@ pub fn run(args: &StatusArgs) -> Result<()> {
         // Keep going, because the other mounts may be healthy.
         if let Err(e) = show(args, &mount.dir) {
             ensure_root(&e)?;
-            println!("{}: {}", Health::Stopped, crate::failure::one_line(&e));
+            println!("{}: {}", Health::Stopped, luna_client::failure::one_line(&e));
         }
     }
     Ok(())
 }
 
-/// All mounts as one object, with the worst of their states.
-fn all_as_json(all: &[Mount]) -> Result<()> {
-    let (mut worst, mut mounts) = (Health::Ok, Vec::new());
-    for mount in all {
-        let (status, health, problems) = match control::status(&mount.dir) {
-            Ok(status) => {
-                let (health, problems) = judged(&status, &mount.dir.display().to_string());
-                let replication = replication::query::of(&mount.dir, &status);
-                let (worst_problem, problems) = with_replication_problems(problems, &replication);
-                (with_replication(status.json, &replication), health.max(worst_problem), problems)
-            }
-            Err(e) => {
-                ensure_root(&e)?;
-                without_reply(mount, &e)
-            }
-        };
-        worst = worst.max(health);
-        let mut one = with_verdict(status, health, &problems);
-        one["dir"] = json!(mount.dir.display().to_string());
-        mounts.push(one);
-    }
-    print_json(&json!({ "format": 1, "health": worst, "mounts": mounts }));
-    Ok(())
+/// The JSON output for several mounts, with the worst of their states.
+#[derive(serde::Serialize)]
+struct HostJson {
+    format: u32,
+    health: Health,
+    mounts: Vec<MountJson>,
 }
 
-/// What is known about a mount whose daemon does not reply.
-fn without_reply(mount: &Mount, e: &Error) -> (Value, Health, Vec<Problem>) {
-    let has_ended = control::daemon(&mount.dir).is_none();
-    let reason = if has_ended { "its daemon has exited".to_owned() } else { crate::failure::one_line(e) };
-    let volume = Volume { lun: mount.source.clone(), luns: vec![mount.source.clone()], ..Volume::default() };
-    let report = Status { volume, state: "withdrawn".into(), reason, ..Status::default() };
-    let (health, mut problems) = verdict::judge(&report, &mount.dir.display().to_string());
-    if !has_ended {
-        problems.iter_mut().for_each(|p| p.action = "check the daemon's log: journalctl -t luna (without systemd: /run/luna)".into());
+#[derive(serde::Serialize)]
+struct MountJson {
+    #[serde(flatten)]
+    assessment: Assessment,
+    dir: String,
+}
+
+fn all_as_json(all: &[Mount]) -> Result<()> {
+    let mut mounts = Vec::new();
+    for mount in all {
+        let assessment = match daemon::status(&mount.dir) {
+            Ok(status) => Assessment::of_mount(&mount.dir, status),
+            Err(e) => {
+                ensure_root(&e)?;
+                Assessment::without_reply(mount, &e)
+            }
+        };
+        mounts.push(MountJson { assessment, dir: mount.dir.display().to_string() });
     }
-    (report.json_without_daemon(), health, problems)
+    let health = mounts.iter().map(|mount| mount.assessment.health).max().unwrap_or_default();
+    print_json(&HostJson { format: 1, health, mounts });
+    Ok(())
 }
 
 fn show(args: &StatusArgs, target: &Path) -> Result<()> {
     let mut name = target.display().to_string();
-    let mut replication = Replication::default();
     // read the mount table first: `is_dir` blocks on a mount that hangs
-    let status = if mounts::at(target)?.is_some_and(|m| m.is_luna()) || target.is_dir() {
+    let assessment = if mounts::at(target)?.is_some_and(|m| m.is_luna()) || target.is_dir() {
         let mount = mounts::luna_at(target).map_err(|e| anyhow!("{e}; or specify the LUN"))?;
         name = mount.dir.display().to_string();
         // They would have the same labels as those of the original volume.
         ensure!(!args.metrics || !mount.is_standalone(), "{name} is a standalone mount, which has no metrics");
-        let reply = control::status(&mount.dir);
+        let reply = daemon::status(&mount.dir);
         if args.metrics {
             print!("{}", metrics_of(&mount.dir, reply)?);
             return Ok(());
@@ -162,53 +154,33 @@ fn show(args: &StatusArgs, target: &Path) -> Result<()> {
             && rustix::process::geteuid().is_root()
         {
             // Monitoring scripts still need a health value. The error below sets the exit status.
-            let (status, health, problems) = without_reply(&mount, e);
-            print_json(&with_verdict(status, health, &problems));
+            print_json(&Assessment::without_reply(&mount, e));
         }
-        let reply = reply?;
-        replication = replication::query::of(&mount.dir, &reply);
-        reply
+        Assessment::of_mount(&mount.dir, reply?)
     } else {
-        let report = crate::find::lun_text(target).and_then(from_lun);
+        let report = luna_client::luns::find::lun_text(target).and_then(Assessment::of_lun);
         if let (Err(_), Some(mount)) = (&report, mounts::above(target)?) {
-            let dir = luna_node::paste::path(&mount.dir);
+            let dir = luna_client::paste::path(&mount.dir);
             bail!("{} is a file on the Luna mount {dir}; specify the mount point instead: luna status {dir}", escaped(target));
         }
-        let report = report?;
-        Reply { json: report.json_without_daemon(), fields: report, unreadable: None }
+        report?
     };
     ensure!(!args.metrics, "{name} is a LUN, and metrics exist only for mounts; specify a mount point");
-    let Reply { fields: report, json, unreadable } = status;
-    if let Some(why) = unreadable {
+    let Assessment { status, replication, protection, health, problems } = &assessment;
+    if let Some(why) = &status.unreadable {
         bail!("cannot parse the daemon's reply: {why}");
     }
-    let (_, problems) = verdict::judge(&report, &name);
-    let (health, problems) = with_replication_problems(problems, &replication);
     if args.json {
-        print_json(&with_verdict(with_replication(json, &replication), health, &problems));
+        print_json(&assessment);
         return Ok(());
     }
-    print!("{}{}", heading(&report, health, &problems), table(&report, &replication));
+    print!("{}{}", heading(status, *health, problems), table(status, replication, protection));
     Ok(())
-}
-
-/// The verdict for the problems of a mount together with those of its replication sets.
-fn with_replication_problems(mut problems: Vec<Problem>, replication: &Replication) -> (Health, Vec<Problem>) {
-    problems.extend(replication::problems::find(replication));
-    verdict::worst_first(problems)
-}
-
-/// Adds the key `replication` to the reply of a daemon, unless the volume has none.
-fn with_replication(mut status: Value, replication: &Replication) -> Value {
-    if let (Some(all), Some(replication)) = (status.as_object_mut(), replication.to_json()) {
-        all.insert("replication".into(), replication);
-    }
-    status
 }
 
 /// Fails with `e` for users who cannot ask the daemon: they know nothing about the state of the mount.
 fn ensure_root(e: &Error) -> Result<()> {
-    ensure!(rustix::process::geteuid().is_root(), "{}", crate::failure::one_line(e));
+    ensure!(rustix::process::geteuid().is_root(), "{}", luna_client::failure::one_line(e));
     Ok(())
 }
 
@@ -217,56 +189,24 @@ fn metrics_of(dir: &Path, reply: Result<Reply<Status>>) -> Result<String> {
     let text = reply.and_then(|status| metrics(dir, status));
     let Err(e) = &text else { return text };
     ensure_root(e)?;
-    if control::daemon(dir).is_some() {
+    if daemon::daemon(dir).is_some() {
         // The daemon is still running, but slow.
         return text;
     }
     // unmounted meanwhile
     let Some(source) = mounts::at(dir)?.map(|mount| mount.source) else { return text };
     let status = Status { volume: Volume { label: source, ..Volume::default() }, ..Status::default() };
-    Ok(crate::metrics::text(status, Disks::default(), Replication::default(), Health::Stopped as u8))
-}
-
-/// The metrics of the mount on `dir`, whose daemon has replied `status`.
-pub fn metrics(dir: &Path, status: Reply<Status>) -> Result<String> {
-    let disks = control::disks(dir)?;
-    let health = judged(&status, &dir.display().to_string()).0 as u8;
-    let replication = replication::query::of(dir, &status);
-    Ok(crate::metrics::text(status.fields, disks, replication, health))
-}
-
-/// The judgement of a reply of the daemon of `dir`.
-pub fn judged(status: &Reply<Status>, dir: &str) -> (Health, Vec<Problem>) {
-    match status.unreadable {
-        None => verdict::judge(status, dir),
-        // a state that this version cannot read is not a good one
-        Some(_) => (Health::Degraded, Vec::new()),
-    }
-}
-
-/// All problems in a reply of the daemon of `dir`, but those of connections between hosts.
-pub fn problems(status: &Status, dir: &str) -> Vec<Problem> {
-    verdict::without_links(status, dir)
-}
-
-/// The reply of the daemon with the judgement. Programs rely on it: keys are only ever added. `format` changes if one must go.
-fn with_verdict(mut status: Value, health: Health, problems: &[Problem]) -> Value {
-    if let Some(all) = status.as_object_mut() {
-        all.insert("format".into(), json!(1));
-        all.insert("health".into(), json!(health));
-        all.insert("problems".into(), json!(problems));
-    }
-    status
+    Ok(luna_health::metrics::text(status, Disks::default(), Default::default(), Health::Stopped as u8))
 }
 
 /// The first line, and two lines for each problem.
 fn heading(r: &Status, health: Health, problems: &[Problem]) -> String {
-    let hosts = r.members.iter().filter(|m| m.state == "member").count();
+    let hosts = r.members.iter().filter(|m| m.state == MemberState::Member).count();
     let name = escaped(if r.volume.label.is_empty() { &r.volume.lun } else { &r.volume.label });
     let space = r.space.as_ref().map_or(String::new(), |s| format!(", {} of {} free", human(s.free_bytes), human(s.total_bytes)));
     let hosts = match r.slot {
         _ if r.standalone.is_some() => "standalone mount (read-only, not in a cluster)".into(),
-        None => r.state.clone(),
+        None => r.state.to_string(),
         Some(_) => format!("{hosts} host{}{space}", if hosts == 1 { "" } else { "s" }),
     };
     let mut t = format!("{health}: {name}, {hosts}\n");
@@ -284,59 +224,22 @@ fn heading(r: &Status, health: Health, problems: &[Problem]) -> String {
     let sections: BTreeSet<String> = problems.iter().map(|p| format!("\"{}\"", p.kind.section())).collect();
     if !sections.is_empty() {
         let sections = sections.into_iter().collect::<Vec<_>>().join(", ");
-        let _ = writeln!(t, "{:<10}{}: {sections}", "more", crate::manual::page("troubleshooting.md"));
+        let _ = writeln!(t, "{:<10}{}: {sections}", "more", luna_client::manual::page("troubleshooting.md"));
     }
     t
-}
-
-/// Reads the state from the LUN, without a daemon.
-fn from_lun(target: &str) -> Result<Status> {
-    let lun = super::open(target, true)?;
-    let disk = &*lun.disk;
-    let (id, sb) = luna_label::superblock::read_superblock(disk)?;
-    let more_bytes = luna_format::geometry::gain_bytes(&sb, disk.geometry().size_bytes);
-    let (id_text, label, slots) = (crate::find::uuid(&id), sb.label_text(), sb.slots);
-    let volume = Volume { id: id_text, label, lun: target.into(), luns: vec![target.into()], slots, more_bytes };
-    let record = slots::newest_record(disk, id, &sb)?;
-    let beats = slots::beats(disk, id, &sb)?;
-    let mut live = slots::live(disk, id, &sb)?;
-    let is_owner = |slot: u16| record.is_some_and(|r| matches!(r.slots[usize::from(slot)].state, SLOT_MEMBER | SLOT_JOINED));
-    if (0..sb.slots as u16).any(|slot| is_owner(slot) && !live.contains_key(&slot)) {
-        // a heartbeat may only be late
-        live.extend(slots::live(disk, id, &sb)?);
-    }
-    let mut members = Vec::new();
-    for slot in 0..sb.slots as u16 {
-        let Some(state) = record.map(|r| r.slots[usize::from(slot)]).filter(|s| s.state != SLOT_FREE) else {
-            continue;
-        };
-        let beat = beats.iter().find(|(s, _)| *s == slot).map(|(_, b)| b);
-        members.push(Member {
-            slot,
-            name: beat.map(|b| untext(&b.name)).unwrap_or_default(),
-            incarnation: state.incarnation,
-            state: slots::slot_state(state.state).into(),
-            silent: matches!(state.state, SLOT_MEMBER | SLOT_JOINED) && !live.contains_key(&slot),
-            addr: beat.map(|b| untext(&b.addresses[0])).unwrap_or_default(),
-            ..Member::default()
-        });
-    }
-    let state = if live.is_empty() { "no host seems to have it mounted".into() } else { format!("mounted by {}", slots::names(live)) };
-    let epoch = record.map_or(0, |r| r.index);
-    Ok(Status { volume, state, epoch, members, ..Status::default() })
 }
 
 /// Formats a volume ID as `luna mkfs` prints it. The daemon reports it without dashes.
 fn with_dashes(id: &str) -> String {
     let is_plain_hex = id.len() == 32 && id.bytes().all(|digit| digit.is_ascii_hexdigit());
     match u128::from_str_radix(id, 16) {
-        Ok(number) if is_plain_hex => crate::find::uuid(&number.to_be_bytes()),
+        Ok(number) if is_plain_hex => luna_client::luns::find::uuid(&number.to_be_bytes()),
         _ => id.to_owned(),
     }
 }
 
 /// The report as text.
-fn table(r: &Status, replication: &Replication) -> String {
+fn table(r: &Status, replication: &Replication, protection: &Protection) -> String {
     let mut t = String::new();
     let mut row = |key: &str, value: String| {
         if !value.is_empty() {
@@ -345,7 +248,7 @@ fn table(r: &Status, replication: &Replication) -> String {
     };
     let label = if r.volume.label.is_empty() { "(no label)" } else { &r.volume.label };
     row("volume", format!("{label} {} on {}", with_dashes(&r.volume.id), r.volume.lun));
-    row("state", r.state.clone());
+    row("state", r.state.to_string());
     if let Some(s) = r.standalone.as_ref().filter(|s| !s.replayed_hosts.is_empty()) {
         let bytes = human(s.replayed_blocks.saturating_mul(luna_format::BLOCK_U64));
         row("journals", format!("replayed in memory ({bytes}) for {}", s.replayed_hosts.join(", ")));
@@ -386,32 +289,50 @@ fn table(r: &Status, replication: &Replication) -> String {
     }
     for disk in &r.disks {
         let size = disk.bytes.map_or(String::new(), |bytes| format!("{}, ", human(bytes)));
-        let slow = disk.why_slow.as_ref().filter(|_| disk.state == "active").map(|why| format!(", loop path: {why}"));
-        let way = if disk.direct { ", kernel bypass".to_owned() } else { slow.unwrap_or_default() };
+        let slow = disk.why_slow.as_ref().filter(|_| disk.state == DiskState::Active).map(|why| format!(", loop path: {why}"));
+        let way = if disk.direct { ", FUSE bypass".to_owned() } else { slow.unwrap_or_default() };
         let mode = if disk.bypass_writes { " (--bypass-writes)" } else { "" };
         let lock = if disk.locked { "locked, " } else { "" };
         row("attached", format!("{} as {}{mode}, {size}{lock}{}{way}", disk.file, disk.device, disk.state));
     }
-    replication::rows::of(replication).into_iter().for_each(|text| row("replica", text));
+    protection.row().into_iter().for_each(|text| row("protect", text));
+    rows::of(replication).into_iter().for_each(|text| row("replica", text));
     // a withdrawn host has outdated information about the others
     if !r.members.is_empty() && r.reason.is_empty() {
-        let commit_width = r.members.iter().flat_map(|m| &m.commit).map(String::len).fold("commit".len(), usize::max);
-        let _ = writeln!(t, "slot  name              inc.  state       heartbeat  link  version   {:<commit_width$}  address", "commit");
-        for m in &r.members {
-            let age = m.beat_age_ms.map_or("-".into(), |a| format!("{a} ms"));
-            let own = if Some(m.slot) == r.slot { "*" } else { " " };
-            let Member { slot, name, incarnation, addr, link, .. } = m;
-            let state = if m.silent { "silent" } else { &m.state };
-            let version = m.version.as_deref().unwrap_or("-");
-            let commit = m.commit.as_deref().unwrap_or("-");
-            let _ = writeln!(
-                t,
-                "{slot:>3}{own}  {name:<16}  {incarnation:>4}  {state:<10}  {age:<9}  {link:<4}  {version:<8}  {commit:<commit_width$}  {addr}"
-            );
-        }
+        t += &member_table(r);
         let _ = writeln!(t, "{} of {} slots in use", r.members.len(), r.volume.slots);
     }
     t
+}
+
+fn member_table(status: &Status) -> String {
+    let columns = [
+        left("slot", 4),
+        left("name", 16),
+        right("inc.", 4),
+        left("state", 10),
+        left("heartbeat", 9),
+        left("link", 4),
+        left("version", 8),
+        fitted("commit"),
+        fitted("address"),
+    ];
+    let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".into());
+    let row = |member: &Member| {
+        let own = if Some(member.slot) == status.slot { "*" } else { " " };
+        [
+            format!("{:>3}{own}", member.slot),
+            member.name.clone(),
+            member.incarnation.to_string(),
+            if member.silent { "silent".into() } else { member.state.to_string() },
+            or_dash(member.beat_age_ms.map(|ms| format!("{ms} ms"))),
+            member.link.to_string(),
+            or_dash(member.version.clone()),
+            or_dash(member.commit.clone()),
+            member.addr.clone(),
+        ]
+    };
+    table::render(columns, status.members.iter().map(row))
 }
 
 #[cfg(test)]
@@ -422,9 +343,9 @@ mod tests {
     fn reports_of_older_and_newer_daemons_are_parsed() {
         let r: Status =
             serde_json::from_str(r#"{"epoch":3,"something_new":1,"members":[{"slot":0,"name":"a"}],"leader":0,"slot":0}"#).expect("reads");
-        let t = table(&r, &Replication::default());
+        let t = table(&r, &Replication::default(), &Protection::default());
         assert!(t.contains("coordinator a") && t.contains("  0*  a "), "{t}");
-        assert!(table(&Status::default(), &Replication::default()).contains("(no label)"));
+        assert!(table(&Status::default(), &Replication::default(), &Protection::default()).contains("(no label)"));
     }
 
     #[test]

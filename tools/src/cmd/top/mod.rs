@@ -5,8 +5,8 @@
 mod model;
 mod view;
 
-use crate::{control, mounts};
 use anyhow::{Result, ensure};
+use luna_client::{daemon, mounts};
 use luna_control::Command;
 use model::{Page, Sample, Screen};
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
@@ -25,7 +25,7 @@ pub struct TopArgs {
     /// Mount point of the volume [default: the only Luna mount on this host]
     pub dir: Option<PathBuf>,
     /// Interval between updates
-    #[arg(long, short, value_name = "TIME", default_value = "2s", value_parser = crate::duration::parse)]
+    #[arg(long, short, value_name = "TIME", default_value = "2s", value_parser = luna_client::duration::parse)]
     pub delay: Duration,
 }
 
@@ -36,14 +36,15 @@ pub fn run(args: &TopArgs) -> Result<()> {
     // an error of the first request is shown as text, not inside the screen
     let first = sample(&mount.dir)?;
     let (sender, samples) = channel();
-    let (dir, pause) = (mount.dir.clone(), args.delay);
+    let dir = mount.dir.clone();
+    let pause = args.delay;
     std::thread::spawn(move || {
         while sender.send(sample(&dir)).is_ok() {
             std::thread::sleep(pause)
         }
     });
     let mut screen = Screen::new(mount.dir.display().to_string(), first);
-    crate::signals::on_signal(crate::signals::ending_signals(), restore_and_exit)?;
+    luna_client::signals::on_signal(luna_client::signals::ending_signals(), restore_and_exit)?;
     ratatui::run(|terminal| {
         loop {
             take(&samples, &mut screen);
@@ -70,7 +71,7 @@ fn restore_and_exit(signal: i32) {
 
 /// Asks the daemon for all that the screen shows.
 fn sample(dir: &Path) -> Result<Sample> {
-    Ok(Sample::new(control::status(dir)?, control::disks(dir)?, control::ask(dir, &Command::Contested)?.fields))
+    Ok(Sample::new(daemon::status(dir)?, daemon::disks(dir)?, daemon::ask(dir, &Command::Contested)?.fields))
 }
 
 fn take(samples: &Receiver<Result<Sample>>, screen: &mut Screen) {
@@ -78,7 +79,7 @@ fn take(samples: &Receiver<Result<Sample>>, screen: &mut Screen) {
         match sample {
             Ok(sample) if !screen.is_paused => screen.add(sample),
             Ok(_) => {}
-            Err(e) => screen.error = Some(crate::failure::one_line(&e)),
+            Err(e) => screen.error = Some(luna_client::failure::one_line(&e)),
         }
     }
 }
@@ -89,7 +90,10 @@ fn handle(key: KeyEvent, s: &mut Screen) -> bool {
         match key.code {
             KeyCode::Char(c) => filter.push(c),
             KeyCode::Backspace => _ = filter.pop(),
-            KeyCode::Esc => (s.filter, s.typing) = (String::new(), false),
+            KeyCode::Esc => {
+                s.filter = String::new();
+                s.typing = false;
+            }
             _ => s.typing = false,
         }
         return false;

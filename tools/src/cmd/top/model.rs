@@ -1,11 +1,12 @@
 //! What `luna top` shows: rates from two replies of the daemon, and sorted tables.
 
-use super::super::status::{Health, Problem, judged};
 use luna_control::counters::{Latency, TimeOf};
 use luna_control::disks::{Disks, OpenDisk};
 use luna_control::locks::{Contested, ContestedLock};
 use luna_control::status::Member;
 use luna_control::{Reply, Status};
+use luna_health::assessment::judged;
+use luna_health::verdict::{Health, Problem};
 use std::cmp::Ordering;
 use std::time::Instant;
 
@@ -151,7 +152,9 @@ impl Screen {
     pub(super) fn turn(&mut self, by: usize) {
         let at = Page::ALL.iter().position(|p| *p == self.page).unwrap_or(0);
         self.page = Page::ALL[(at + by) % Page::ALL.len()];
-        (self.row, self.sorted_by, self.is_reversed) = (0, 0, false);
+        self.row = 0;
+        self.sorted_by = 0;
+        self.is_reversed = false;
     }
 
     pub(super) fn sort_by_next(&mut self) {
@@ -169,7 +172,8 @@ impl Screen {
         if count <= 0.0 {
             return Rate::default();
         }
-        let (mut left, mut p99_ms) = (count * 0.99, 0.0);
+        let mut left = count * 0.99;
+        let mut p99_ms = 0.0;
         for (n, bucket) in (0..).zip(&new.buckets) {
             left -= *bucket as f64 - old.buckets.get(n as usize).copied().unwrap_or(0) as f64;
             if left <= 0.0 {
@@ -190,7 +194,8 @@ impl Screen {
         let filter = self.filter.to_lowercase();
         rows.retain(|row| filter.is_empty() || row.iter().any(|cell| cell.to_lowercase().contains(&filter)));
         let number = |text: &str| text.parse::<f64>().unwrap_or(-1.0);
-        let (at, column) = (self.sorted_by, Column::of(self.page)[self.sorted_by]);
+        let at = self.sorted_by;
+        let column = Column::of(self.page)[self.sorted_by];
         rows.sort_by(|a, b| {
             let order = match column.is_number {
                 true => number(&b[at]).partial_cmp(&number(&a[at])).unwrap_or(Ordering::Equal),
@@ -206,7 +211,8 @@ impl Screen {
     }
 
     fn disk(&self, d: &OpenDisk) -> Vec<String> {
-        let (reads, writes) = (d.read.per_s, d.write.per_s);
+        let reads = d.read.per_s;
+        let writes = d.write.per_s;
         let latency = |us: f64| format!("{:.2}", us / 1000.0);
         let mib = (d.read.bytes_per_s + d.write.bytes_per_s) / 1_048_576.0;
         vec![
@@ -241,9 +247,9 @@ impl Screen {
     fn host(&self, m: &Member) -> Vec<String> {
         let own = self.now.disks.iter().filter(|d| d.slot == m.slot);
         let iops: f64 = own.map(|d| d.read.per_s + d.write.per_s).sum();
-        let state = if m.silent { "silent".to_owned() } else { m.state.clone() };
+        let state = if m.silent { "silent".to_owned() } else { m.state.to_string() };
         let beat = m.beat_age_ms.map_or_else(|| "-".to_owned(), |ms| ms.to_string());
-        vec![m.slot.to_string(), m.name.clone(), state, beat, m.link.clone(), format!("{:.0}", iops.abs()), m.addr.clone()]
+        vec![m.slot.to_string(), m.name.clone(), state, beat, m.link.to_string(), format!("{:.0}", iops.abs()), m.addr.clone()]
     }
 }
 

@@ -1,10 +1,10 @@
 //! Draws the screen of `luna top`.
 
-use super::super::status::Health;
 use super::model::{Column, Page, Screen};
-use crate::escape::escaped;
-use crate::size::human;
+use luna_client::escape::escaped;
+use luna_client::size::human;
 use luna_control::counters::TimeOf;
+use luna_health::verdict::Health;
 use ratatui::Frame;
 use ratatui::layout::{Alignment, Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style, Stylize};
@@ -102,9 +102,11 @@ fn draw_latency(frame: &mut Frame<'_>, s: &Screen, area: Rect) {
 
 fn draw_meters(frame: &mut Frame<'_>, s: &Screen, area: Rect) {
     let status = &s.now.status;
-    let (space, journal) = (status.space.clone().unwrap_or_default(), status.journal.clone().unwrap_or_default());
+    let space = status.space.clone().unwrap_or_default();
+    let journal = status.journal.clone().unwrap_or_default();
     let lease = status.lease.clone().unwrap_or_default();
-    let (total, margin) = (space.total_bytes as f64, lease.margin_ms as f64);
+    let total = space.total_bytes as f64;
+    let margin = lease.margin_ms as f64;
     let meters = [
         ("space", total - space.free_bytes as f64, total, format!("{} free", human(space.free_bytes))),
         ("journal", journal.used_blocks as f64, journal.total_blocks as f64, String::new()),
@@ -129,7 +131,8 @@ fn draw_meters(frame: &mut Frame<'_>, s: &Screen, area: Rect) {
 }
 
 fn draw_table(frame: &mut Frame<'_>, s: &mut Screen, area: Rect) {
-    let (columns, rows) = (Column::of(s.page), s.rows());
+    let columns = Column::of(s.page);
+    let rows = s.rows();
     s.row = s.row.min(rows.len().saturating_sub(1));
     let cell = |column: &Column, text: &str| {
         let line = Line::from(escaped(text));

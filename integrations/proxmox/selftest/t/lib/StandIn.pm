@@ -49,7 +49,7 @@ sub path_of {
     return "$DIR/$storage/images/$name";
 }
 
-# Whether an attached image has kernel bypass on this node. It starts after 128 reads of written blocks (docs/attach.md).
+# Whether an attached image has FUSE bypass on this node. It starts after 128 reads of written blocks (docs/attach.md).
 sub is_direct {
     my ($path) = @_;
 
@@ -99,6 +99,10 @@ sub api {
         return storages($options->('storage format content enabled')) if m{^get /nodes/$NODE/storage$};
         if (my ($type, $id) = m{^get /nodes/$NODE/(qemu|lxc)/(\d+)/config$}) {
             return $options->() && guest($id, $type)->{config};
+        }
+        return [{ upid => 'UPID:qmstart:' . $options->('vmid typefilter source limit')->{vmid} }] if m{^get /nodes/$NODE/tasks$};
+        if (my ($id) = m{^get /nodes/$NODE/tasks/UPID:qmstart:(\d+)/log$}) {
+            return $options->('limit') && [map { +{ t => $_ } } guest($id, 'qemu')->{start_log}->@*];
         }
         if (my ($id) = m{^create /nodes/$NODE/qemu/(\d+)/monitor$}) {
             require StandIn::Monitor;

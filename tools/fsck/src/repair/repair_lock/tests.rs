@@ -26,6 +26,8 @@ struct World {
     /// Sessions after which another one wrote. They must not write again.
     over: BTreeSet<(usize, u32)>,
     repairs: u32,
+    /// The next read of this block fails.
+    unreadable: Option<u64>,
     violation: Option<String>,
 }
 
@@ -45,7 +47,7 @@ impl Simulation {
         let mut rng = Rng::with_seed(seed);
         let wake = (0..many).map(|_| Some(rng.u64(0..3_000))).collect();
         let (blocks, over) = ([(); 2].map(|()| Box::new([0; BLOCK_BYTES])), BTreeSet::new());
-        let world = World { now: 0, wake, rng, slow, blocks, writer: None, over, repairs: 0, violation: None };
+        let world = World { now: 0, wake, rng, slow, blocks, writer: None, over, repairs: 0, unreadable: None, violation: None };
         Self { world: Mutex::new(world), moved: Condvar::new() }
     }
 
@@ -99,8 +101,8 @@ impl Disk for SimHost<'_> {
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<()> {
         buf.copy_from_slice(self.0.half_request(self.1).block(offset));
-        drop(self.0.half_request(self.1));
-        Ok(())
+        let fails = self.0.half_request(self.1).unreadable.take_if(|block| *block * BLOCK_U64 == offset).is_some();
+        if fails { Err(LunError::io("read", offset, std::io::ErrorKind::TimedOut)) } else { Ok(()) }
     }
 
     fn write_at(&self, buf: &[u8], offset: u64, _: Durability) -> Result<()> {
@@ -227,4 +229,17 @@ fn invalid_data_in_the_heartbeat_block_is_replaced() {
     assert!(RepairLock::acquire(&host, &host, Times::USUAL, ID, ("a", [1; 16])).is_ok());
     let b = Block(*sim.world.lock().unwrap().blocks[0]);
     assert_eq!(luna_format::cluster::read_repair_beat(&b, ID, super::REPAIR_BEAT_BLOCK).unwrap().unwrap().counter, 1);
+}
+
+#[test]
+fn a_failed_read_does_not_excuse_a_late_repair_from_checking_the_holder() {
+    let simulation = Simulation::new(1, 1, 0);
+    let host = SimHost(&simulation, 0);
+    let (mut lock, _) = RepairLock::acquire(&host, &host, Times::USUAL, ID, ("a host", [1; 16])).unwrap();
+    // Another repair has run, and a late heartbeat of this one has overwritten its heartbeat.
+    lock.is_late = true;
+    simulation.world.lock().unwrap().block(super::REPAIR_HOLDER_BLOCK * BLOCK_U64).fill(0);
+    simulation.world.lock().unwrap().unreadable = Some(super::REPAIR_HOLDER_BLOCK);
+    assert!(matches!(lock.beat(), Err(RepairLockError::Lun(_))));
+    assert!(matches!(lock.beat(), Err(RepairLockError::Busy(_))));
 }

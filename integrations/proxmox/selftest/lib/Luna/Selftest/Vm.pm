@@ -16,7 +16,7 @@ use parent 'Luna::Selftest::Guest';
 use constant { MIB => 1 << 20, BLOCK_BYTES => 64 << 10, MAX_MARKS => 10 };
 use constant { DISK_BYTES => 128 * MIB, GROWTH_BYTES => 64 * MIB };
 
-# One round of reads is more than the 128 after which kernel bypass starts.
+# One round of reads is more than the 128 after which FUSE bypass starts.
 use constant { READS_PER_ROUND => 160, READ_BYTES => 4096 };
 
 # The plugin gives QEMU a block device for the first drive, and the file for the second.

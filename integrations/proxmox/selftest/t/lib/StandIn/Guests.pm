@@ -141,6 +141,9 @@ sub migrate {
     $FAULT->{'keeps-device'} ? delete $guest->{is_running} : stop($guest);
     $guest->{node} = $target;
     StandIn::Monitor::write_at(path($guest->{config}, 'scsi1'), 1 << 20, "\0" x 512) if $FAULT->{'loses-mark'};
+    # Proxmox VE keeps these lines in the start task on the target.
+    $guest->{start_log} = [];
+    local $SIG{__WARN__} = sub { push $guest->{start_log}->@*, split(/\n/, shift) };
     return $was_running ? start($guest) : '';
 }
 

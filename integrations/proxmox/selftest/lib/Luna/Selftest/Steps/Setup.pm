@@ -10,7 +10,7 @@ use File::Basename qw(dirname);
 use Luna::Selftest::Command;
 
 # The checks of 'luna doctor' whose warnings fail the step. Its other warnings are only printed.
-my @REQUIRED_CHECKS = qw(fstab boot-mount lvm-filter proxmox-plugin proxmox-storage proxmox-kernel);
+my @REQUIRED_CHECKS = qw(fstab boot-mount proxmox-plugin proxmox-storage proxmox-kernel);
 
 # The state of the storage on a node, and the lines that Proxmox VE printed about the plugin while loading it.
 sub storage_on {

@@ -10,17 +10,29 @@ use File::Basename qw(basename);
 use Luna::Selftest::Command;
 use Luna::Selftest::Vm;
 
-# Why the first drive may be a file on the node of the VM, given the log of the task that has started QEMU there.
+# The log of the task that has last started QEMU on the node of the VM. The log of a migration does not include it.
+sub start_log {
+    my ($vm) = @_;
+
+    my $node = $vm->{node};
+    my $tasks = "/nodes/$node->{name}/tasks";
+    my ($task) = $node->get($tasks, '--vmid', $vm->{id}, qw(--typefilter qmstart --source all --limit 1))->@*;
+    return '' if !$task;
+    return join('', map { "$_->{t}\n" } $node->get("$tasks/$task->{upid}/log", qw(--limit 1000))->@*);
+}
+
+# Why the first drive may be a file on the node of the VM. $log is the output of 'qm start', or undefined after a migration.
 sub reason_for_file {
     my ($test, $vm, $volume, $log) = @_;
 
     return 'the storage has luna-direct 0' if !($test->{config}->{'luna-direct'} // 1);
     return 'block devices need Proxmox VE 9 or later' if $vm->{node}->{versions} =~ m/^pve-manager: [78]\./m;
+    $log //= start_log($vm);
     my ($reason) = $log =~ m/\Q$volume\E is used as a file[^:\n]*: (.*)/;
     return $reason;
 }
 
-# Why an attached volume has no kernel bypass on a node. Returns nothing if it has.
+# Why an attached volume has no FUSE bypass on a node. Returns nothing if it has.
 sub reason_for_no_bypass {
     my ($node, $volume) = @_;
 
@@ -29,7 +41,7 @@ sub reason_for_no_bypass {
     return $disk->{direct} ? () : $disk->{why_slow} // "'luna status' gives no reason";
 }
 
-# A new device sends all I/O through the file, so marks test kernel bypass only after enough reads have started it. The VM must have a mark.
+# A new device sends all I/O through the file, so marks test FUSE bypass only after enough reads have started it. The VM must have a mark.
 sub check_bypass {
     my ($vm, $volume) = @_;
 
@@ -43,12 +55,12 @@ sub check_bypass {
             return reason_for_no_bypass($node, $volume);
         });
     });
-    die "$volume got no kernel bypass on $node->{name} within $Luna::Selftest::Command::SETTLE_SECONDS s: $reason\n" if defined($reason);
+    die "$volume got no FUSE bypass on $node->{name} within $Luna::Selftest::Command::SETTLE_SECONDS s: $reason\n" if defined($reason);
     return if eval { $vm->write_mark(); 1 };
-    die $@ eq Luna::Selftest::Command::INTERRUPTION ? $@ : "with kernel bypass on $node->{name}, $@";
+    die $@ eq Luna::Selftest::Command::INTERRUPTION ? $@ : "with FUSE bypass on $node->{name}, $@";
 }
 
-# Checks that the first drive has working kernel bypass or a reason why it is a file, and that there is no other device anywhere.
+# Checks that the first drive has working FUSE bypass or a reason why it is a file, and that there is no other device anywhere.
 sub check_devices {
     my ($test, $vm, $log) = @_;
 
@@ -60,7 +72,7 @@ sub check_devices {
     if (!@attached) {
         my $reason = reason_for_file($test, $vm, $volume, $log)
             // die "$volume is not attached on $node->{name}, and the task log gives no reason\n";
-        $test->{report}->note("$node->{name}: kernel bypass is not tested, because the disk is used as a file: $reason");
+        $test->{report}->note("$node->{name}: FUSE bypass is not tested, because the disk is used as a file: $reason");
     }
     for my $other (grep { $_ != $node } $test->{mounted}->@*) {
         my @left = Luna::Selftest::Command::settle(sub { $other->attached_images($vm->{id}) });
@@ -114,11 +126,11 @@ sub live_migration {
     return 'SKIP needs --other NODE' if !$test->{other};
     my $vm = $test->{vm};
     for my $target (@$test{qw(other here)}) {
-        my $log = $vm->migrate($target, '--online', 1);
+        $vm->migrate($target, '--online', 1);
         assert_running($vm, "after the migration to $target->{name}");
         $vm->verify_running("after the migration to $target->{name}");
         $vm->write_mark();
-        check_devices($test, $vm, $log);
+        check_devices($test, $vm);
     }
     return;
 }

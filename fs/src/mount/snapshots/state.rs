@@ -1,0 +1,72 @@
+//! What a mount remembers about snapshot commands in progress.
+
+use crate::file::open_inode::OpenInodeRef;
+use crate::mount::file_identity::File;
+use luna_format::Ino;
+use parking_lot::Mutex;
+use std::collections::{BTreeSet, HashMap};
+use std::hash::RandomState;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+/// The state of [`super::Snapshots`].
+pub(crate) struct SnapshotState {
+    /// Images whose sweep was postponed.
+    pub(super) unswept: Mutex<Vec<OpenInodeRef>>,
+    /// The owner ID for the next byte-range lock that a command takes.
+    pub(super) next_owner: AtomicU64,
+    pub(super) hand_overs: Mutex<HandOvers>,
+    /// The members of group snapshots that are not complete yet.
+    pub(super) announced: Mutex<Announced>,
+    /// Rollbacks that are not in the event log yet, as pairs of image and snapshot.
+    pub(super) rolled_back: Mutex<Vec<(Ino, Ino)>>,
+    /// The secret key that authenticates tokens.
+    pub(super) token_key: RandomState,
+}
+
+impl Default for SnapshotState {
+    fn default() -> Self {
+        Self {
+            unswept: Mutex::default(),
+            next_owner: AtomicU64::new(1),
+            hand_overs: Mutex::default(),
+            announced: Mutex::default(),
+            rolled_back: Mutex::default(),
+            token_key: RandomState::new(),
+        }
+    }
+}
+
+/// The incomplete group snapshots, by user ID and group number.
+pub(super) type Announced = HashMap<(u32, u64), PendingGroup>;
+
+pub(super) struct PendingGroup {
+    /// When the first image was announced.
+    pub(super) since: Duration,
+    /// Each image with its future snapshot.
+    pub(super) pairs: Vec<(File, File)>,
+}
+
+/// The deleted snapshots that are being handed over to their only child.
+#[derive(Default)]
+pub(super) struct HandOvers {
+    pub(super) waiting: BTreeSet<Ino>,
+    pub(super) running: BTreeSet<Ino>,
+    pub(super) threads: usize,
+    /// The sweeps that are queued or running.
+    pub(super) sweeps: usize,
+}
+
+impl HandOvers {
+    pub(super) fn is_busy(&self) -> bool {
+        self.threads > 0 || self.sweeps > 0
+    }
+
+    /// Takes the next snapshot for a worker thread. After `None`, the thread must exit.
+    pub(super) fn begin(&mut self) -> Option<Ino> {
+        let next = self.waiting.pop_first();
+        self.running.extend(next);
+        self.threads -= usize::from(next.is_none());
+        next
+    }
+}

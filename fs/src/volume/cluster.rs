@@ -1,0 +1,83 @@
+//! What the file system needs from the cluster, apart from locks.
+//!
+//! Every volume is created with a [`Cluster`], and the trait has no default methods, so no check can be disabled by omission.
+
+use luna_format::Ino;
+use luna_format::cluster::FEATURE_LEVEL;
+
+/// The cluster in which a volume is mounted. Any thread may call these methods. Only [`Self::detach_idle`] and
+/// [`Self::report_at_writer`] may wait for another host.
+pub trait Cluster: Send + Sync {
+    /// The current feature level of the volume.
+    fn feature_level(&self) -> u32;
+
+    /// Whether a host is being recovered or the LUN is unreachable, so that lock requests may take long.
+    fn is_degraded(&self) -> bool;
+
+    /// Whether the lease of this host has expired and may be renewed, so that I/O waits. Every write asks, so this must take no lock.
+    fn awaits_lease(&self) -> bool;
+
+    /// A number that increases whenever a host fails, before its locks are granted to another host.
+    fn newest_failure(&self) -> u64;
+
+    /// Whether another host has reported that it has the image open for writing.
+    fn has_remote_writer(&self, ino: Ino) -> bool;
+
+    /// Asks another host that writes `image` for the value of the attribute `name` of `file`. `None`: the caller must compute it.
+    fn report_at_writer(&self, image: Ino, file: Ino, name: &[u8]) -> Option<Vec<u8>>;
+
+    /// Whether hosts can have idle attachments, which keep an image open although no VM uses it.
+    fn may_have_idle_attachments(&self) -> bool;
+
+    /// Asks all hosts to drop their idle attachments of an image. The caller must check whether the image is closed afterwards.
+    fn detach_idle(&self, ino: Ino);
+
+    /// Called once, when this host withdraws from the volume. Must not block.
+    fn on_withdraw(&self, reason: &str);
+}
+
+/// Stands in for the cluster if a volume has no membership, as on a standalone mount.
+#[derive(Clone, Copy, Debug)]
+pub struct NoCluster {
+    /// The feature level, which never changes.
+    pub feature_level: u32,
+}
+
+impl NoCluster {
+    /// Allows every feature of this release.
+    pub const ALL_FEATURES: Self = Self { feature_level: FEATURE_LEVEL };
+}
+
+impl Cluster for NoCluster {
+    fn report_at_writer(&self, _image: Ino, _file: Ino, _name: &[u8]) -> Option<Vec<u8>> {
+        None
+    }
+
+    fn feature_level(&self) -> u32 {
+        self.feature_level
+    }
+
+    fn is_degraded(&self) -> bool {
+        false
+    }
+
+    fn awaits_lease(&self) -> bool {
+        false
+    }
+
+    fn newest_failure(&self) -> u64 {
+        0
+    }
+
+    fn has_remote_writer(&self, _ino: Ino) -> bool {
+        false
+    }
+
+    fn may_have_idle_attachments(&self) -> bool {
+        false
+    }
+
+    fn detach_idle(&self, _ino: Ino) {}
+
+    fn on_withdraw(&self, _reason: &str) {}
+}

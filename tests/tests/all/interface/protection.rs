@@ -1,0 +1,43 @@
+//! `luna backup` and `luna protect`.
+
+use super::list::Part;
+use super::observer::Observer;
+use crate::protect::lab::Lab;
+use luna_tests::Result;
+use serde_json::Value;
+
+#[test]
+fn protection_is_as_listed() -> Result {
+    let lab = Lab::new("if-protect", 1)?;
+    let mut observer = Observer::new(&lab.cluster);
+    observer.define("VMS", lab.path("images"));
+    observer.define("REPOSITORY", lab.share.path());
+    (100..105).try_for_each(|id| lab.new_vm(id).map(drop))?;
+    for (command, arguments) in [
+        ("backup run", "VOLUME/images/100 --to SHARE"),
+        ("backup list", "SHARE"),
+        ("backup verify", "SHARE"),
+        ("backup restore", "SHARE --into VOLUME"),
+        ("backup prune", "SHARE"),
+    ] {
+        let succeeded = lab.json(&format!("{command} {arguments}"))?;
+        observer.record_keys(command, &[succeeded]);
+    }
+    for line in ["luna backup verify REPOSITORY", "luna backup list MISSING", "luna protect VMS"] {
+        observer.record_exit("protection", line, "")?;
+    }
+    lab.run("protect VOLUME/images/101 --snapshots daily=1 --backup SHARE --backup-keep 3 --replicate /replica --via false --run")?;
+    lab.ok("protect VOLUME/images/102 --snapshots daily=1 --run")?;
+    lab.ok("protect VOLUME/images/103 --backup SHARE --run")?;
+    lab.ok("protect VOLUME/images/104 --exclude")?;
+    std::fs::remove_file(lab.path("images/103/disk.raw"))?;
+    observer.record_exit("protection", "luna protect VMS", "a VM is unprotected")?;
+    let report = lab.json("protect VOLUME")?;
+    observer.record_values("protect", &report["vms"], "state");
+    observer.record_values("protect", &report["vms"][0]["jobs"], "kind");
+    observer.record_keys("protect", &[report]);
+    let status = lab.json("status VOLUME")?;
+    observer.record_keys("protection in status", &[Value::from_iter([("protection", status["protection"].clone())])]);
+    lab.finish()?;
+    observer.check(Part::Protection)
+}

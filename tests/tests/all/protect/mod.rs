@@ -1,0 +1,7 @@
+//! `luna backup` and `luna protect` on real mounts. `qemu-img` judges what they restore, and `faketime` makes the days pass.
+
+mod backups;
+pub(crate) mod lab;
+mod ninety_days;
+mod policies;
+mod service;

@@ -1,0 +1,82 @@
+//! A set is OK only if its VM could start at the other site, and runs at one site alone.
+
+use super::set::Set;
+use super::sites::{A, B, BLOCK, FAILED, MIB, NEEDS_DECISION, Sites, expect_exit, luna, receiver, text};
+use anyhow::ensure;
+use luna_tests::{Result, tool};
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::{FileExt, PermissionsExt, symlink};
+
+fn linked_clones_are_restored_with_their_template(sites: &Sites) -> Result {
+    let mut template = Set::new(sites, "9000", &[("base.raw", MIB)])?;
+    let clone = Set::new(sites, "101", &[])?;
+    let overlay = text(clone.image(A, "vm.qcow2"));
+    tool("qemu-img", &["create", "-f", "qcow2", "-F", "raw", "-b", "../9000/base.raw", &overlay])?;
+    fs::set_permissions(clone.image_dir(A), Permissions::from_mode(0o700))?;
+    expect_exit(&luna(&clone.send_args(A, &receiver(""), &[]))?, 0, "vms/9000/base.raw")?;
+    clone.expect_health("incomplete")?;
+    let restore_all = |options: &[&str]| luna(&[&["restore", &text(clone.path(B, "replica")), "--all"], options].concat());
+    let copies = text(clone.path(B, "test"));
+    expect_exit(&restore_all(&["--into", &copies])?, FAILED, "base.raw")?;
+
+    template.send(A)?;
+    clone.expect_health("ok")?;
+    restore_all(&["--into", &copies])?.ok("luna restore --all --into")?;
+    tool("qemu-img", &["compare", &overlay, &format!("{copies}/vms/101/vm.qcow2")])?;
+    clone.try_restore(B, &[])?.ok("luna restore")?;
+    tool("qemu-img", &["compare", &overlay, &text(clone.image(B, "vm.qcow2"))])?;
+    ensure!(clone.image_dir(B).metadata()?.permissions().mode() & 0o777 == 0o700, "a private directory has become public");
+    expect_exit(&template.try_restore(B, &["--into", &text(clone.image_dir(B))])?, NEEDS_DECISION, "not a test copy")?;
+    template.send(A)?;
+
+    fs::write(clone.image(B, "vm.qcow2"), "other content")?;
+    expect_exit(&restore_all(&["--at", "2100-01-01"])?, FAILED, "1 of 2 sets")?;
+    expect_exit(&template.try_send(A, &[])?, NEEDS_DECISION, "stale")?;
+    luna(&clone.send_args(B, &receiver(""), &[]))?.ok("luna send")?;
+    expect_exit(&restore_all(&["--replace", "--force"])?, NEEDS_DECISION, "already the primary site")
+}
+
+fn the_files_are_those_at_the_instant_of_the_snapshots(sites: &Sites) -> Result {
+    let names = ["gone.conf", "vm.raw", "vm-100-fleece-0.raw", "vm-100-state-pre.raw"];
+    let set = Set::new(sites, "100", &names.map(|name| (name, BLOCK)))?;
+    let via = format!("(cd '{}' && echo late >late.raw && rm -f gone.conf); {}", set.image_dir(A).display(), receiver(""));
+    luna(&set.send_args(A, &via, &[]))?.ok("luna send")?;
+    ensure!(set.list(B)?[0].images == ["late.raw", "vm.raw"], "{:?}", set.list(B)?);
+    symlink("../elsewhere.raw", set.image(A, "link.raw"))?;
+    luna(&set.send_args(A, &via, &[]))?.ok("luna send")?;
+    set.expect_health("incomplete")?;
+    expect_exit(&set.try_restore(B, &[])?, FAILED, "link.raw")?;
+    expect_exit(&luna(&set.send_args(A, &receiver("--unknown"), &[]))?, FAILED, "unexpected argument")
+}
+
+fn a_vm_must_not_run_at_the_site_that_has_handed_over(sites: &Sites) -> Result {
+    let mut set = Set::new(sites, "twice", &[("vm.raw", BLOCK), ("old.conf", 10)])?;
+    set.resize(A, "vm.raw", 16 * MIB)?;
+    let send = |from, options: &[&str]| luna(&set.send_args(from, &receiver(""), options));
+    let start_vm = || File::options().write(true).open(set.image(A, "vm.raw"));
+    let vm = start_vm()?;
+    expect_exit(&send(A, &["--final"])?, FAILED, "in use")?;
+    drop(vm);
+    send(A, &["--final"])?.ok("luna send --final")?;
+    expect_exit(&send(A, &[])?, NEEDS_DECISION, "stale")?;
+    set.try_restore(B, &[])?.ok("luna restore")?;
+    fs::remove_file(set.image(B, "old.conf"))?;
+    send(B, &[])?.ok("luna send")?;
+
+    let vm = start_vm()?;
+    vm.write_all_at(&[1; BLOCK], 0)?;
+    set.expect_health_at(A, "split-brain")?;
+    expect_exit(&send(B, &[])?, 0, "open for writing")?;
+    set.expect_health_at(B, "split-brain")?;
+    drop(vm);
+    expect_exit(&set.try_restore(A, &["--replace"])?, 0, "old.conf is not in this recovery point")
+}
+
+#[test]
+fn status_and_restore_judge_the_whole_vm() -> Result {
+    let sites = Sites::new("whole-vms", 1)?;
+    sites.run(linked_clones_are_restored_with_their_template)?;
+    sites.run(the_files_are_those_at_the_instant_of_the_snapshots)?;
+    sites.run(a_vm_must_not_run_at_the_site_that_has_handed_over)?;
+    sites.finish()
+}

@@ -1,0 +1,272 @@
+//! Client for the control socket of a mount's daemon.
+//!
+//! The daemon listens on a Unix socket that belongs to the mounted file system (`luna_node::commands::control`). The crate `luna_control` has the
+//! commands and their replies; this file finds the socket, sets the time limits, and words the errors.
+//!
+//! Invariants: every wait has a time limit, so a daemon that hangs cannot block the command. A request reaches only the daemon of the mount
+//! on this path.
+
+use crate::earlier_daemons::{advise_remount, reported_error};
+use crate::escape::escaped;
+use crate::{earlier_sockets, mounts};
+use anyhow::{Context, Result, anyhow, bail};
+use luna_control::{
+    AskError, Command, Reply, Status,
+    client::send,
+    disks::Disks,
+    reply::{Leaving, MetadataPaused, MetadataResumed},
+};
+use rustix::{
+    event::{PollFd, PollFlags, poll},
+    fd::OwnedFd,
+    net::sockopt::socket_peercred,
+    process::{PidfdFlags, Signal, geteuid, pidfd_open, pidfd_send_signal},
+};
+use serde::de::DeserializeOwned;
+use std::{
+    io::{BufRead, BufReader, Error, ErrorKind, Write},
+    os::unix::net::UnixStream,
+    path::Path,
+    time::Duration,
+};
+
+/// Time limit of a reply.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit of a reply for which the daemon has nothing to do. Without it, the command goes on.
+const QUICK_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The state of the mount on `dir`.
+pub fn status(dir: &Path) -> Result<Reply<Status>> {
+    ask(dir, &Command::Status)
+}
+
+/// The images that all hosts have open on the volume of the mount on `dir`.
+pub fn disks(dir: &Path) -> Result<Disks> {
+    let reply = ask(dir, &Command::Disks)?;
+    // an empty list would say that no image is in use
+    reply
+        .unreadable
+        .map_or(Ok(reply.fields), |why| bail!("cannot parse the list of images that the daemon of {} reports: {why}", escaped(dir)))
+}
+
+/// Sends a command to the daemon of the mount on `dir`. Returns its reply; an error that it reports is an error here.
+pub fn ask<T: DeserializeOwned + Default>(dir: &Path, command: &Command) -> Result<Reply<T>> {
+    ask_with_timeout(dir, command, REPLY_TIMEOUT)
+}
+
+/// [`ask`] with another time limit.
+pub fn ask_with_timeout<T: DeserializeOwned + Default>(dir: &Path, command: &Command, timeout: Duration) -> Result<Reply<T>> {
+    let stream = connect(dir)?;
+    stream.set_read_timeout(Some(timeout))?;
+    match luna_control::ask(&stream, command) {
+        Ok(reply) => Ok(reply),
+        Err(AskError::Send(e)) => Err(e).with_context(|| format!("cannot send a command to the daemon of {}", escaped(dir))),
+        Err(AskError::Receive(e)) => Err(e).with_context(|| {
+            let pid = socket_peercred(&stream).map_or(0, |peer| peer.pid.as_raw_nonzero().get());
+            format!("the daemon of {} (process {pid}) does not reply; if it was stopped, continue it with 'kill -CONT {pid}'", escaped(dir))
+        }),
+        Err(AskError::Failed(error)) => Err(reported_error(dir, &error)),
+        Err(e @ (AskError::Empty | AskError::NotJson(_))) => {
+            if matches!(e, AskError::Empty) {
+                // fails if the daemon has exited
+                connect(dir)?;
+            }
+            bail!("the daemon of {} does not know the command '{command}'", escaped(dir))
+        }
+    }
+}
+
+/// [`ask_with_timeout`] for a command that the daemon of an earlier version does not know. Its error then says what to do.
+pub fn ask_recent<T: DeserializeOwned + Default>(dir: &Path, command: &Command, timeout: Duration) -> Result<Reply<T>> {
+    ask_with_timeout(dir, command, timeout).map_err(|error| advise_remount(dir, error))
+}
+
+/// Connects to the daemon of the mount on `dir`, for a command with several replies.
+pub fn connect(dir: &Path) -> Result<UnixStream> {
+    let mount = mounts::at(dir)?.with_context(|| format!("{} is not mounted", escaped(dir)))?;
+    let path = luna_node::commands::control::socket_path(&mount.device);
+    let by_earlier = |e: Error| match e.kind() {
+        ErrorKind::PermissionDenied => Err(e),
+        // a refused connection: left by the last mount with this device number, or by the daemon of this one
+        kind => earlier_sockets::connect(&mount).map_err(|old| if kind == ErrorKind::NotFound { old } else { e }),
+    };
+    let stream = UnixStream::connect(&path).or_else(by_earlier).map_err(|e| match e.kind() {
+        // others cannot even see whether there is a daemon
+        _ if !geteuid().is_root() => anyhow!("only root can query the daemon of {}: run this as root", escaped(dir)),
+        ErrorKind::ConnectionRefused => anyhow!(
+            "the daemon of {} has exited; stop the processes that use the mount, run 'luna umount {}', then mount again",
+            escaped(dir),
+            crate::paste::path(dir)
+        ),
+        _ => anyhow!("cannot connect to the daemon of {} at {}: {e}", escaped(dir), escaped(&path)),
+    })?;
+    stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
+    stream.set_write_timeout(Some(REPLY_TIMEOUT))?;
+    Ok(stream)
+}
+
+/// Metadata changes are paused on all hosts until this is dropped or its time limit expires.
+pub struct MetadataPause {
+    stream: BufReader<UnixStream>,
+}
+
+/// Pauses metadata changes to the volume mounted on `dir`, for at most `limit`. First waits until changes in progress on all hosts are done.
+pub fn pause_metadata(dir: &Path, limit: Duration) -> Result<MetadataPause> {
+    let stream = connect(dir)?;
+    send(&stream, &Command::PauseMetadata { ms: limit.as_millis().try_into()? })
+        .with_context(|| format!("cannot send a command to the daemon of {}", escaped(dir)))?;
+    let mut stream = BufReader::new(stream);
+    let mut reply = String::new();
+    stream.read_line(&mut reply).with_context(|| format!("cannot freeze the volume on {}: the daemon does not reply", escaped(dir)))?;
+    match Reply::<MetadataPaused>::parse(&reply) {
+        Ok(reply) if reply.frozen => Ok(MetadataPause { stream }),
+        Err(AskError::Failed(error)) => Err(reported_error(dir, &error)),
+        _ => bail!("the daemon of {} cannot freeze the volume: it runs a different version of luna", escaped(dir)),
+    }
+}
+
+impl MetadataPause {
+    /// Ends the pause. True if it lasted until now; false if the time limit had expired, so metadata may have changed.
+    pub fn resume(mut self) -> bool {
+        let mut reply = String::new();
+        let replied = self.stream.get_mut().write_all(b"\n").is_ok() && self.stream.read_line(&mut reply).is_ok();
+        replied && serde_json::from_str(&reply).is_ok_and(|end: MetadataResumed| !end.expired)
+    }
+}
+
+/// A question to the daemon that it answers after the unmount: whether this host has left the cluster.
+pub struct Farewell {
+    stream: BufReader<UnixStream>,
+    had_stopped: bool,
+}
+
+/// How a daemon has exited.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Parting {
+    /// Data of processes that it could not write.
+    pub lost_bytes: u64,
+    /// Why this host could not leave the cluster. `None`: it has left.
+    pub trouble: Option<String>,
+    /// This host had stopped using the volume before.
+    pub had_stopped: bool,
+}
+
+impl Farewell {
+    /// Asks the daemon of the mount on `dir`. Call it before the unmount. `None`: the daemon is older and does not know the question.
+    pub fn ask(dir: &Path) -> Option<Self> {
+        let stream = connect(dir).ok()?;
+        stream.set_read_timeout(Some(QUICK_REPLY_TIMEOUT)).ok()?;
+        send(&stream, &Command::AwaitLeave).ok()?;
+        let mut stream = BufReader::new(stream);
+        match next_line(&mut stream) {
+            // without a reply the daemon is busy, and `result` reads it
+            None => Some(Self { stream, had_stopped: false }),
+            Some(Leaving::Waits { stopped, .. }) => Some(Self { stream, had_stopped: stopped }),
+            Some(Leaving::Ended { .. } | Leaving::Unknown(_)) => None,
+        }
+    }
+
+    /// Call it when the daemon has exited.
+    pub fn result(mut self) -> Parting {
+        let mut reply = next_line(&mut self.stream);
+        if let Some(Leaving::Waits { stopped, .. }) = reply {
+            self.had_stopped = stopped;
+            reply = next_line(&mut self.stream);
+        }
+        let ended = || "its daemon exited first".to_owned();
+        let (trouble, lost_bytes) = match reply {
+            Some(Leaving::Ended { left, why, lost_bytes }) => ((!left).then(|| why.unwrap_or_else(ended)), lost_bytes),
+            Some(Leaving::Unknown(_)) => (None, 0),
+            Some(Leaving::Waits { .. }) | None => (Some(ended()), 0),
+        };
+        Parting { lost_bytes, trouble, had_stopped: self.had_stopped }
+    }
+}
+
+/// The next line of the replies to `await-leave`, if there is one.
+fn next_line(stream: &mut BufReader<UnixStream>) -> Option<Leaving> {
+    let mut line = String::new();
+    let _ = stream.read_line(&mut line);
+    serde_json::from_str(&line).ok()
+}
+
+/// The daemon process behind a mount.
+#[derive(Debug)]
+pub struct Daemon {
+    pid: i32,
+    fd: OwnedFd,
+}
+
+/// The daemon of the mount on `dir`; `None` if it accepts no connection.
+pub fn daemon(dir: &Path) -> Option<Daemon> {
+    let stream = connect(dir).ok()?;
+    let pid = socket_peercred(&stream).ok()?.pid;
+    let fd = pidfd_open(pid, PidfdFlags::empty()).ok()?;
+    Some(Daemon { pid: pid.as_raw_nonzero().get(), fd })
+}
+
+/// A daemon that listens on its control socket.
+pub struct ListeningDaemon {
+    /// The process ID, as the socket reports it.
+    pub pid: i32,
+    /// The device number of its file system.
+    pub device: String,
+}
+
+/// The daemons with a control socket below the root directory `root`, whether or not their mounts are visible.
+pub fn listening_daemons(root: &Path) -> Vec<ListeningDaemon> {
+    let any_socket = luna_node::commands::control::socket_path("");
+    let dir = root.join(any_socket.parent().and_then(|dir| dir.strip_prefix("/").ok()).unwrap_or(root));
+    let listener = |entry: std::fs::DirEntry| {
+        let device = entry.file_name().to_str()?.strip_suffix(".sock")?.to_owned();
+        let pid = peer_pid(&UnixStream::connect(entry.path()).ok()?)?;
+        Some(ListeningDaemon { pid, device })
+    };
+    std::fs::read_dir(dir).into_iter().flatten().flatten().filter_map(listener).collect()
+}
+
+fn peer_pid(stream: &UnixStream) -> Option<i32> {
+    Some(socket_peercred(stream).ok()?.pid.as_raw_nonzero().get())
+}
+
+impl Daemon {
+    /// The process ID.
+    pub fn pid(&self) -> i32 {
+        self.pid
+    }
+
+    /// Kills the process (SIGKILL). The other hosts then recover this host.
+    pub fn kill(&self) {
+        let _ = pidfd_send_signal(&self.fd, Signal::KILL);
+    }
+
+    /// Waits until the process has exited. `false` if it still runs after `limit`.
+    pub fn wait(&self, limit: Duration) -> Result<bool> {
+        let time = limit.try_into().context("the time limit is too large")?;
+        let mut fds = [PollFd::new(&self.fd, PollFlags::IN)];
+        Ok(poll(&mut fds, Some(&time))? > 0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_daemon_that_could_not_leave_also_tells_what_was_lost() {
+        let parting = |replies: &str| {
+            let (mut daemon, stream) = UnixStream::pair().expect("a pair");
+            daemon.write_all(replies.as_bytes()).expect("written");
+            drop(daemon);
+            Farewell { stream: BufReader::new(stream), had_stopped: false }.result()
+        };
+        let ends =
+            |lost_bytes, trouble: Option<&str>, had_stopped| Parting { lost_bytes, trouble: trouble.map(str::to_owned), had_stopped };
+        assert_eq!(parting("{\"left\":true,\"lost_bytes\":0}\n"), ends(0, None, false));
+        assert_eq!(parting("{\"left\":false,\"why\":\"away\",\"lost_bytes\":7}\n"), ends(7, Some("away"), false));
+        // a busy daemon, and an older one
+        assert_eq!(parting("{\"waits\":true,\"stopped\":true}\n{\"left\":true}\n"), ends(0, None, true));
+        assert_eq!(parting("{\"error\":\"unknown command\"}\n"), ends(0, None, false));
+        assert_eq!(parting(""), ends(0, Some("its daemon exited first"), false));
+    }
+}

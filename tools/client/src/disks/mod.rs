@@ -1,0 +1,162 @@
+//! The images and snapshots of a volume with their space and their I/O, as `luna disks` shows them.
+//!
+//! The daemon knows the traffic of all hosts by inode. This adds the names and the space from [`crate::images`], so it blocks while the LUN is
+//! unreachable. Only [`disks_in_use`] does not access the volume.
+
+pub mod deleted;
+mod disk;
+mod reclaimable;
+mod snapshots;
+
+pub use disk::{Disk, Opener};
+pub use reclaimable::{origin_of, reclaimable_bytes};
+pub use snapshots::Snapshot;
+
+use crate::images::Policy;
+use crate::mounts;
+use crate::snapshots::attribute::read;
+use anyhow::Result;
+use luna_control::{Status, disks::OpenDisk};
+use luna_format::attribute::{SPACE, Space};
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// The snapshots that the policy admits, grouped by image, oldest first.
+pub fn all_snapshots(mount: &mounts::Mount, policy: Policy) -> Result<Vec<Snapshot>> {
+    let (files, _) = scan(&mount.dir, policy)?;
+    Ok(snapshots::among(&mount.dir, &files))
+}
+
+/// What the daemons know without the volume. They do not know whether a file without a path is deleted.
+pub fn disks_in_use(mount: &mounts::Mount, traffic: &[OpenDisk]) -> Vec<Disk> {
+    deleted::find(traffic, &BTreeSet::new(), &mount.device).into_iter().map(|disk| Disk { deleted: false, ..disk }).collect()
+}
+
+/// The images that the policy admits, and those that are deleted but still open.
+pub fn all_disks(mount: &mounts::Mount, traffic: &[OpenDisk], policy: Policy) -> Result<Vec<Disk>> {
+    let (files, named) = scan(&mount.dir, policy)?;
+    Ok(fold_snapshots(files).into_iter().chain(deleted_disks(mount, traffic, policy, named)?).collect())
+}
+
+/// The images of [`all_disks`] without the totals of their snapshots, and [`all_snapshots`], from one scan.
+pub fn images_and_snapshots(mount: &mounts::Mount, traffic: &[OpenDisk], policy: Policy) -> Result<(Vec<Disk>, Vec<Snapshot>)> {
+    let (files, named) = scan(&mount.dir, policy)?;
+    let snapshots = snapshots::among(&mount.dir, &files);
+    let images = files.into_values().filter(|file| !file.is_snapshot).chain(deleted_disks(mount, traffic, policy, named)?);
+    Ok((images.collect(), snapshots))
+}
+
+/// The open files that are not among those that a scan has `named`.
+fn deleted_disks(mount: &mounts::Mount, traffic: &[OpenDisk], policy: Policy, mut named: BTreeSet<u64>) -> Result<Vec<Disk>> {
+    if !traffic.iter().all(|file| named.contains(&file.inode)) {
+        // A file that was renamed during the scan may have been missed.
+        for entry in policy.walk(&mount.dir) {
+            named.insert(entry?.inode);
+        }
+    }
+    Ok(deleted::find(traffic, &named, &mount.device))
+}
+
+/// Adds what the hosts do with the disk.
+pub fn add_traffic(disk: &mut Disk, traffic: &[OpenDisk], status: &Status) {
+    let mut count = 0.0;
+    let mut total_us = 0.0;
+    for host in traffic.iter().filter(|t| t.inode == disk.inode) {
+        disk.reads_per_s += host.read.per_s;
+        disk.writes_per_s += host.write.per_s;
+        disk.bytes_per_s += host.read.bytes_per_s + host.write.bytes_per_s;
+        for kind in [&host.read, &host.write] {
+            count += kind.per_s;
+            total_us += kind.per_s * kind.latency_us;
+        }
+        let since = Some(host.writing_since_ms).filter(|ms| *ms > 0 && host.writers > 0);
+        // a host that has failed is no member, and its last report is still there for some seconds
+        let name = status.member(host.slot).map(|m| m.name.as_str());
+        disk.open_on.extend(name.map(str::to_owned));
+        if let (Some(since), Some(name)) = (since, name) {
+            disk.writers.push(name.to_owned());
+            disk.writing_since_ms = Some(disk.writing_since_ms.map_or(since, |old| old.min(since)));
+        }
+    }
+    disk.latency_us = if count > 0.0 { (total_us / count).round() } else { 0.0 };
+}
+
+/// The files that the policy admits, by path, and the inode numbers of all files.
+fn scan(root: &Path, policy: Policy) -> Result<(BTreeMap<PathBuf, Disk>, BTreeSet<u64>)> {
+    let mut found = BTreeMap::new();
+    let mut named = BTreeSet::new();
+    for entry in policy.walk(root) {
+        let entry = entry?;
+        // A file may be deleted at any time.
+        let Ok(metadata) = entry.metadata() else { continue };
+        named.insert(entry.inode);
+        if policy.admits(&entry)? {
+            let used = metadata.blocks() * 512;
+            let disk = Disk {
+                file: entry.path.strip_prefix(root)?.to_owned(),
+                inode: entry.inode,
+                size: metadata.len(),
+                used,
+                exclusive: exclusive(&entry.path).unwrap_or(used),
+                ctime_ms: metadata.ctime().saturating_mul(1000).saturating_add(metadata.ctime_nsec() / 1_000_000),
+                // The daemon of an early release cannot tell.
+                is_snapshot: entry.is_snapshot().unwrap_or_else(|_| entry.is_named_like_snapshot()),
+                ..Disk::default()
+            };
+            found.insert(entry.path, disk);
+        }
+    }
+    Ok((found, named))
+}
+
+/// Replaces the snapshots that are in the same directory as their image by totals in the image's entry.
+fn fold_snapshots(mut found: BTreeMap<PathBuf, Disk>) -> Vec<Disk> {
+    let with_image = |path: &PathBuf| Some((path.clone(), snapshots::image_of(path, &found).filter(|image| found.contains_key(image))?));
+    let pairs: Vec<_> = found.iter().filter(|(_, file)| file.is_snapshot).filter_map(|(path, _)| with_image(path)).collect();
+    let mut groups = BTreeMap::<PathBuf, Vec<PathBuf>>::new();
+    for (path, image) in pairs {
+        if let Some(snapshot) = found.remove(&path)
+            && let Some(disk) = found.get_mut(&image)
+        {
+            disk.snapshots += 1;
+            disk.snapshots_exclusive += snapshot.exclusive;
+            groups.entry(image).or_default().push(path);
+        }
+    }
+    for (image, disk) in &mut found {
+        // A snapshot may be deleted at any time.
+        let several = groups.get(image).filter(|group| group.len() > 1);
+        let together = several.and_then(|group| reclaimable_bytes(group, std::slice::from_ref(image)).ok());
+        disk.snapshots_reclaimable = together.unwrap_or(0).max(disk.snapshots_exclusive);
+    }
+    found.into_values().collect()
+}
+
+fn exclusive(path: &Path) -> Option<u64> {
+    let text = String::from_utf8(read(path, SPACE).ok()?).ok()?;
+    Some(Space::parse(&text)?.exclusive)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use luna_control::Reply;
+    use serde_json::json;
+
+    #[test]
+    fn traffic_of_all_hosts_is_added() {
+        let one = |slot: u32, per_s: u32, us: u32| {
+            let write = json!({ "per_s": per_s, "bytes_per_s": per_s * 4096, "latency_us": us });
+            Reply::new(json!({ "inode": 7, "slot": slot, "writers": 1, "writing_since_ms": 5 + slot, "read": {}, "write": write })).fields
+        };
+        let mut disk = Disk { inode: 7, ..Disk::default() };
+        add_traffic(
+            &mut disk,
+            &[one(0, 100, 200), one(1, 300, 600)],
+            &Reply::new(json!({ "members": [{ "slot": 0, "name": "kvm1" }, { "slot": 1, "name": "kvm2" }] })).fields,
+        );
+        assert_eq!((disk.writes_per_s, disk.latency_us, disk.writing_since_ms), (400.0, 500.0, Some(5)));
+        assert_eq!(disk.writers, ["kvm1", "kvm2"]);
+    }
+}

@@ -1,0 +1,114 @@
+//! Parses durations on the command line: `200us`, `1.5s`, `2min`, `1h30m`, or a bare number of seconds.
+
+use std::time::Duration;
+
+/// This text is not a duration.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid time '{0}'; examples: 5ms, 1.5s, 2min, 1h30m")]
+pub struct InvalidTime(String);
+
+/// Parses a bare number as seconds, or one or more numbers with units, which are added up.
+pub fn parse(text: &str) -> Result<Duration, InvalidTime> {
+    total_seconds(text.trim()).and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()).ok_or_else(|| InvalidTime(text.to_owned()))
+}
+
+fn total_seconds(text: &str) -> Option<f64> {
+    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
+    if text.chars().all(is_numeric) {
+        return text.parse().ok();
+    }
+    let mut total = 0.0;
+    let mut rest = text;
+    while !rest.is_empty() {
+        let (number, after_number) = rest.split_at(rest.find(|c| !is_numeric(c)).unwrap_or(rest.len()));
+        let (unit, after_unit) = after_number.split_at(after_number.find(is_numeric).unwrap_or(after_number.len()));
+        total += to_seconds(number.parse().ok()?, unit.trim())?;
+        rest = after_unit;
+    }
+    Some(total)
+}
+
+/// The unit names follow systemd.time(7).
+fn to_seconds(value: f64, unit: &str) -> Option<f64> {
+    match unit {
+        "us" | "usec" => Some(value / 1e6),
+        "ms" | "msec" => Some(value / 1e3),
+        "s" | "sec" | "secs" | "second" | "seconds" => Some(value),
+        "m" | "min" | "mins" | "minute" | "minutes" => Some(value * 60.0),
+        "h" | "hr" | "hour" | "hours" => Some(value * 3600.0),
+        "d" | "day" | "days" => Some(value * 86_400.0),
+        _ => None,
+    }
+}
+
+/// Formats seconds in the largest unit that leaves no fraction, so that [`parse`] reads the same time. One day is `24h`.
+pub fn in_whole_units(seconds: u64) -> String {
+    match seconds {
+        172_800.. if seconds.is_multiple_of(86_400) => format!("{}d", seconds / 86_400),
+        _ if seconds.is_multiple_of(3600) => format!("{}h", seconds / 3600),
+        _ if seconds.is_multiple_of(60) => format!("{}min", seconds / 60),
+        _ => format!("{seconds}s"),
+    }
+}
+
+/// Formats an age, rounded down in the largest unit of which it has at least two.
+pub fn approximate(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7200 => format!("{} min", seconds / 60),
+        7200..172_800 => format!("{} h", seconds / 3600),
+        _ => format!("{} d", seconds / 86_400),
+    }
+}
+
+/// Formats the time that an operation is expected to take. Minutes are rounded up.
+pub fn estimate(seconds: u64) -> String {
+    match seconds {
+        0..=90 => format!("{seconds} s"),
+        91..=5400 => format!("{} min", seconds.div_ceil(60)),
+        _ => format!("{:.1} h", seconds as f64 / 3600.0),
+    }
+}
+
+/// [`approximate`] for a column of six characters: it changes to minutes and hours as soon as there is one.
+pub fn compact(seconds: u64) -> String {
+    match seconds {
+        60..120 => "1 min".into(),
+        3600..7200 => "1 h".into(),
+        _ => approximate(seconds),
+    }
+}
+
+/// [`approximate`] for an outage, which is compared with timeouts and therefore stays in minutes.
+pub fn outage(ms: u64) -> String {
+    if ms < 120_000 { approximate(ms / 1000) } else { format!("{} min", ms / 60_000) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn earlier_spellings_keep_their_meaning() {
+        for (text, micros) in
+            [("0", 0), ("0.0", 0), ("200us", 200), ("5ms", 5_000), (" 1.5 s ", 1_500_000), (".5s", 500_000), ("2m", 120_000_000)]
+        {
+            assert_eq!(parse(text), Ok(Duration::from_micros(micros)), "{text}");
+        }
+    }
+
+    #[test]
+    fn usual_spellings_are_accepted() {
+        for (text, seconds) in [("2", 2), ("90sec", 90), ("2min", 120), ("1h", 3600), ("1.5 hours", 5400), ("1h30m", 5400), ("1m 5s", 65)] {
+            assert_eq!(parse(text), Ok(Duration::from_secs(seconds)), "{text}");
+        }
+        assert_eq!(parse("0.5"), Ok(Duration::from_millis(500)));
+    }
+
+    #[test]
+    fn malformed_and_ambiguous_times_are_rejected() {
+        for text in ["", ".", "ms", "-1", "-1ms", "1..2s", "1e9s", "inf", "1h30", "1 2", "1h-5m", "1M", "5é", "99999999999999999999h"] {
+            assert!(parse(text).is_err(), "{text}");
+        }
+    }
+}

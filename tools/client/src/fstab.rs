@@ -1,0 +1,87 @@
+//! The lines of `/etc/fstab` that mount Luna volumes.
+
+use crate::mounts;
+use anyhow::{Context, Result};
+use std::{
+    ffi::OsString,
+    os::unix::ffi::OsStringExt,
+    path::{Path, PathBuf},
+};
+
+/// One such line.
+#[derive(Debug, PartialEq, Eq)]
+pub struct FstabEntry {
+    /// The LUN, without quotes.
+    pub source: OsString,
+    /// The mount point.
+    pub dir: PathBuf,
+    /// The mount options, separated by commas.
+    pub options: OsString,
+}
+
+impl FstabEntry {
+    /// Whether `source` is the source of this line, as it stands there or as mount(8) resolves it.
+    pub fn has_source(&self, source: &str) -> bool {
+        let Some(own) = self.source.to_str() else { return false };
+        let link = match own.split_once('=') {
+            Some(("LABEL", label)) => Path::new("/dev/disk/by-label").join(label),
+            Some(("UUID", uuid)) => Path::new("/dev/disk/by-uuid").join(uuid),
+            _ => PathBuf::from(own),
+        };
+        own == source || link.canonicalize().is_ok_and(|device| Path::new(source).canonicalize().is_ok_and(|given| given == device))
+    }
+}
+
+/// The lines of this host. Like mount(8), this reads the file that `LIBMOUNT_FSTAB` names, if it is set.
+pub fn read() -> Result<Vec<FstabEntry>> {
+    Ok(parse(&read_text()?))
+}
+
+/// The mount points of all lines, whatever their file system.
+pub fn mount_points() -> Result<Vec<PathBuf>> {
+    let mount_point = |line: &[u8]| {
+        let mut words = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
+        words.next().filter(|source| !source.starts_with(b"#"))?;
+        Some(PathBuf::from(OsString::from_vec(mounts::unescape(words.next()?))))
+    };
+    Ok(read_text()?.split(|byte| *byte == b'\n').filter_map(mount_point).collect())
+}
+
+fn read_text() -> Result<Vec<u8>> {
+    let path = PathBuf::from(std::env::var_os("LIBMOUNT_FSTAB").unwrap_or_else(|| "/etc/fstab".into()));
+    match std::fs::read(&path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
+        text => text.with_context(|| format!("cannot read {}", path.display())),
+    }
+}
+
+/// Reads the Luna lines of a table in the format of fstab(5).
+pub fn parse(text: &[u8]) -> Vec<FstabEntry> {
+    let parse_line = |line: &[u8]| {
+        let words = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
+        let mut fields = words.map(mounts::unescape);
+        let mut source = fields.next().filter(|source| !source.starts_with(b"#"))?;
+        // LABEL="vms" is the same as LABEL=vms.
+        source.retain(|byte| *byte != b'"');
+        let dir = OsString::from_vec(fields.next()?).into();
+        fields.next().filter(|kind| kind == b"luna" || kind == b"fuse.luna")?;
+        let options = OsString::from_vec(fields.next().unwrap_or_else(|| b"defaults".into()));
+        Some(FstabEntry { source: OsString::from_vec(source), dir, options })
+    };
+    text.split(|byte| *byte == b'\n').filter_map(parse_line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_luna_lines_of_fstab_count() {
+        let text = b"# LABEL=old /srv/vms luna ro 0 0\n/dev/sda1 / ext4 defaults 0 1\n\n\
+            \tLABEL=\"vms\"  /srv/my\\040vms\tluna discard,_netdev 0 0\n/dev/mapper/b /srv/b fuse.luna\n/dev/mapper/c /srv/c\n";
+        let entry = |source: &str, dir: &str, options: &str| FstabEntry { source: source.into(), dir: dir.into(), options: options.into() };
+        assert_eq!(parse(text), [entry("LABEL=vms", "/srv/my vms", "discard,_netdev"), entry("/dev/mapper/b", "/srv/b", "defaults")]);
+        assert!(entry("LABEL=vms", "/a", "").has_source("LABEL=vms") && entry("/dev/../dev/null", "/a", "").has_source("/dev/null"));
+        assert!(!entry("LABEL=vms", "/a", "").has_source("/dev/null"));
+    }
+}

@@ -1,0 +1,51 @@
+//! Finds files that a mount hides. They are typically images that were created on the root disk while the volume was not mounted.
+//!
+//! Invariant: the search runs in a detached copy of one mount, which has no submounts, so it never enters a mount that hangs.
+
+use crate::mounts::{self, Mount};
+use crate::paste::path;
+use rustix::mount::{OpenTreeFlags, open_tree};
+use std::collections::VecDeque;
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+
+/// The search gives up after this many directories.
+const MAX_DIRECTORIES: usize = 1000;
+
+/// A file that a mount on `dir` would hide. Empty directories do not count, because Proxmox VE and libvirt create them.
+pub fn before_mount(dir: &Path) -> Option<PathBuf> {
+    first_file(dir, Path::new(""))
+}
+
+/// A file that `mount` hides.
+pub fn below(mount: &Mount) -> Option<PathBuf> {
+    first_file(mount.dir.parent()?, Path::new(mount.dir.file_name()?))
+}
+
+/// How to get at the files below a mount on `dir`.
+pub fn advice(dir: &Path) -> String {
+    let parent = dir.parent().unwrap_or(dir);
+    format!("to see them, run 'mount --bind {} DIR' with an empty directory, and move them to the volume or delete them", path(parent))
+}
+
+/// A file below `top/start` on the mount that `top` leads to.
+fn first_file(top: &Path, start: &Path) -> Option<PathBuf> {
+    if mounts::above(top).ok()?.is_some() {
+        // That Luna volume may be waiting for its LUN.
+        return None;
+    }
+    let tree = open_tree(rustix::fs::CWD, top, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC).ok()?;
+    let root = PathBuf::from(format!("/proc/self/fd/{}", tree.as_raw_fd()));
+    let mut pending = VecDeque::from([start.to_owned()]);
+    for _ in 0..MAX_DIRECTORIES {
+        let dir = pending.pop_front()?;
+        for entry in std::fs::read_dir(root.join(&dir)).into_iter().flatten().flatten().take(MAX_DIRECTORIES) {
+            let relative = dir.join(entry.file_name());
+            if !entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                return Some(top.join(relative));
+            }
+            pending.push_back(relative);
+        }
+    }
+    None
+}

@@ -1,0 +1,19 @@
+//! The inventory of disk images: which files a feature works on, and what each of them is.
+//!
+//! A [`Policy`] selects files by their place, name and size. [`Entry::kind`] tells images from snapshots and from a platform's auxiliary
+//! files, and [`backing_file`] finds what an overlay depends on.
+//!
+//! Invariants:
+//! - A search follows no symbolic link, and stays on the file system where it began.
+//! - The attributes of a file are read only when a rule needs them, because that takes the file's lock from the host that runs its VM.
+
+mod backing;
+mod entry;
+mod policy;
+mod references;
+pub mod vm;
+
+pub use backing::backing_file;
+pub use entry::{Auxiliary, Entry, IMAGE_EXTENSIONS, Kind};
+pub use policy::{Listing, Policy};
+pub use references::references;

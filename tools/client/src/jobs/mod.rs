@@ -1,0 +1,9 @@
+//! What the recurring jobs of a volume record about their runs, so that every host can tell when one fails or stops.
+//!
+//! Invariant: the records serve monitoring and scheduling. No copy of a VM depends on them for its restore.
+
+mod record;
+mod store;
+
+pub use record::{Coverage, Disk, Job, JobKind, Record, Trouble};
+pub use store::{JobStore, short_hash};

@@ -1,0 +1,203 @@
+//! The record of one recurring job, and the rule that says when it needs attention. No I/O.
+
+use crate::duration::approximate;
+use crate::images::vm::FileId;
+use crate::local_time::is_in_future;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// A job is late after it has missed two runs, or after this much delay.
+const MAX_DELAY_SECONDS: u64 = 12 * 3600;
+/// Covers the takeover by another host.
+const GRACE_SECONDS: u64 = 60;
+/// A first copy may take this long.
+const MAX_FIRST_RUN_SECONDS: u64 = 86_400;
+
+/// What a job makes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum JobKind {
+    /// Scheduled snapshots.
+    Snapshot,
+    /// Backups on another file system.
+    Backup,
+    /// Recovery points at another site.
+    Replication,
+}
+
+impl JobKind {
+    /// In the order of a report's columns.
+    pub const ALL: [Self; 3] = [Self::Snapshot, Self::Backup, Self::Replication];
+
+    /// The word in JSON, metrics and file names.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Snapshot => "snapshot",
+            Self::Backup => "backup",
+            Self::Replication => "replication",
+        }
+    }
+
+    /// What one run leaves.
+    pub fn product(self) -> &'static str {
+        match self {
+            Self::Snapshot => "scheduled snapshot",
+            Self::Backup => "backup",
+            Self::Replication => "recovery point",
+        }
+    }
+}
+
+/// Identifies a job on its volume.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Job {
+    /// The directory or the first image, relative to the root of the volume.
+    pub source: String,
+    /// What it makes.
+    pub kind: JobKind,
+    /// The name of the schedule, the backup repository, or the replica directory.
+    pub target: String,
+}
+
+/// A disk image that a run has covered.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Disk {
+    /// Relative to the root of the volume.
+    pub path: String,
+    /// What it is, whatever its name.
+    pub id: FileId,
+}
+
+/// The newest copy that a job has made.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Coverage {
+    /// The instant that the copy shows.
+    pub time_ms: i64,
+    /// The disks in it.
+    pub disks: Vec<Disk>,
+    /// The files elsewhere on the volume that they referred to.
+    pub dependencies: Vec<Disk>,
+    /// A sentence for each thing that a restore would lack.
+    pub missing: Vec<String>,
+    /// What the administrator should know, although the copy can be restored.
+    pub notes: Vec<String>,
+}
+
+/// The state of a job.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    /// Whose it is.
+    pub job: Job,
+    /// How often a copy is expected. `None` if the job does not recur.
+    pub interval_seconds: Option<u64>,
+    /// When it first ran.
+    pub since_ms: i64,
+    /// When its last run ended. `None` if no host has a reason to wait before the next one.
+    pub attempt_ms: Option<i64>,
+    /// Why that run has failed.
+    pub error: Option<String>,
+    /// `None` until a run has succeeded.
+    pub newest: Option<Coverage>,
+    /// Disks that earlier copies have, but the newest one does not. They stay until the administrator confirms that.
+    pub departed: Vec<Disk>,
+}
+
+/// Why the copies of a job cannot be relied on, worst first.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Trouble<'a> {
+    /// The last run has failed.
+    Failed(JobKind, &'a str),
+    /// The newest copy has this age in seconds, or there is none.
+    Late(JobKind, Option<u64>),
+    /// The newest copy is dated in the future, so its age is unknown.
+    WrongClock(JobKind),
+    /// The newest copy lacks something.
+    Incomplete(&'a str),
+    /// A disk is no longer copied.
+    Departed(&'a str),
+}
+
+impl fmt::Display for Trouble<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Failed(kind, error) => write!(f, "the last {} has failed: {error}", kind.product()),
+            Self::Late(kind, Some(age)) => write!(f, "the last {} is {} old", kind.product(), approximate(*age)),
+            Self::Late(kind, None) => write!(f, "there is still no {}", kind.product()),
+            Self::WrongClock(kind) => write!(f, "the last {} is dated in the future; check the clocks of all hosts", kind.product()),
+            Self::Incomplete(missing) => f.write_str(missing),
+            Self::Departed(path) => write!(f, "the disk {path} was deleted or moved away; if on purpose, use 'luna protect --forget'"),
+        }
+    }
+}
+
+fn seconds_between(earlier_ms: i64, later_ms: i64) -> u64 {
+    later_ms.saturating_sub(earlier_ms).max(0).cast_unsigned() / 1000
+}
+
+impl Record {
+    /// A job that is about to run for the first time.
+    pub fn new(job: Job, now_ms: i64) -> Self {
+        Self { job, interval_seconds: None, since_ms: now_ms, attempt_ms: None, error: None, newest: None, departed: Vec::new() }
+    }
+
+    /// Notes a successful run. A disk that was renamed, or replaced under its name, has not departed.
+    pub fn succeed(&mut self, coverage: Coverage, now_ms: i64) {
+        self.departed.extend(self.newest.take().into_iter().flat_map(|previous| previous.disks));
+        self.departed.retain(|old| coverage.disks.iter().all(|disk| disk.id != old.id && disk.path != old.path));
+        self.newest = Some(coverage);
+        self.error = None;
+        self.attempt_ms = Some(now_ms);
+    }
+
+    /// Notes a failed run.
+    pub fn fail(&mut self, error: String, now_ms: i64) {
+        self.error = Some(error);
+        self.attempt_ms = Some(now_ms);
+    }
+
+    /// The age of the newest copy.
+    pub fn age_seconds(&self, now_ms: i64) -> Option<u64> {
+        self.newest.as_ref().map(|newest| seconds_between(newest.time_ms, now_ms))
+    }
+
+    /// Everything that needs attention.
+    pub fn troubles(&self, now_ms: i64) -> Vec<Trouble<'_>> {
+        let kind = self.job.kind;
+        let mut troubles: Vec<_> = self.error.iter().map(|error| Trouble::Failed(kind, error)).collect();
+        if let Some(interval) = self.interval_seconds {
+            let max_age = interval.saturating_add(interval.saturating_mul(2).min(MAX_DELAY_SECONDS) + GRACE_SECONDS);
+            let age = self.age_seconds(now_ms);
+            if age.map_or(now_ms.abs_diff(self.since_ms) / 1000 > MAX_FIRST_RUN_SECONDS, |age| age > max_age) {
+                troubles.push(Trouble::Late(kind, age));
+            }
+        }
+        if let Some(newest) = &self.newest {
+            troubles.extend(is_in_future(newest.time_ms, now_ms).then_some(Trouble::WrongClock(kind)));
+            troubles.extend(newest.missing.iter().map(|missing| Trouble::Incomplete(missing)));
+        }
+        troubles.extend(self.departed.iter().map(|disk| Trouble::Departed(&disk.path)));
+        troubles
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR_MS: i64 = 3_600_000;
+
+    #[test]
+    fn a_job_is_late_after_two_missed_runs_or_half_a_day() {
+        for (interval_hours, last_good_hour) in [(1, 3), (24, 36), (168, 180)] {
+            let mut record = Record::new(Job { source: "vm".into(), kind: JobKind::Backup, target: "/backup".into() }, 0);
+            record.interval_seconds = Some(interval_hours * 3600);
+            assert_eq!(record.troubles(24 * HOUR_MS), []);
+            assert_eq!(record.troubles(25 * HOUR_MS), [Trouble::Late(JobKind::Backup, None)]);
+            record.succeed(Coverage::default(), 0);
+            assert_eq!(record.troubles(last_good_hour * HOUR_MS), []);
+            assert!(matches!(record.troubles((last_good_hour + 1) * HOUR_MS)[..], [Trouble::Late(..)]));
+            assert_eq!(record.troubles(-HOUR_MS), [Trouble::WrongClock(JobKind::Backup)]);
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! The directory at the root of a volume that holds the protection policies, the records of the jobs, and their locks.
+//!
+//! Invariants:
+//! - Only what belongs to root is read, because a policy makes root run commands and copy images.
+//! - A file is replaced atomically. A lock is an flock, which Luna applies on all hosts and releases when it recovers a failed one.
+
+use super::record::{Disk, Job, Record};
+use crate::escape::escaped;
+use crate::images::vm::{FileId, Role, VmFiles};
+use crate::local_time::now_ms;
+use crate::mounts::{self, Mount};
+use crate::temporary::Unfinished;
+use anyhow::{Context, Result, ensure};
+use luna_format::image::{NEW_VERSION_PREFIX, PART_SUFFIX};
+use serde::{Serialize, de::DeserializeOwned};
+use std::fs::{self, DirBuilder, File, Metadata, TryLockError};
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+const DIRECTORY: &str = ".luna-protect";
+const RECORD_SUFFIX: &str = ".job";
+const MAX_FILE_BYTES: u64 = 16 << 20;
+
+/// Sixteen hexadecimal digits for a file name. They are the same in every release.
+pub fn short_hash(parts: &[&str]) -> String {
+    blake3::hash(parts.join("\0").as_bytes()).to_hex()[..16].to_owned()
+}
+
+impl Job {
+    /// Begins the names of its files.
+    pub fn key(&self) -> String {
+        format!("{}-{}", self.kind.name(), short_hash(&[&self.source, &self.target]))
+    }
+}
+
+/// The directory, which is created by the first write.
+#[derive(Clone, Debug)]
+pub struct JobStore {
+    /// Where the root of the volume is mounted.
+    pub root: PathBuf,
+}
+
+fn require_trusted(metadata: &Metadata) -> io::Result<()> {
+    let is_trusted = metadata.uid() == 0 && metadata.mode() & 0o022 == 0;
+    if is_trusted { Ok(()) } else { Err(io::Error::other("it must belong to root, and be writable only by root")) }
+}
+
+fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+impl JobStore {
+    /// The store of the volume that holds `path`, and the canonical form of `path` below [`Self::root`]. The path need not exist.
+    pub fn holding(path: &Path) -> Result<(Self, PathBuf)> {
+        let real = path.canonicalize().or_else(|_| mounts::absolute(path))?;
+        let mount = mounts::above(&real)?;
+        let mount =
+            mount.with_context(|| format!("{} is not on a Luna mount; check the path, and that the volume is mounted", escaped(path)))?;
+        let from_root = mount.path_from_root(&real);
+        let is_root = |other: &Mount| other.device == mount.device && other.is_whole();
+        let root =
+            if mount.is_whole() { Some(mount.dir.clone()) } else { mounts::table()?.into_iter().find(is_root).map(|whole| whole.dir) };
+        let root = root.with_context(|| format!("only a part of the volume of {} is mounted here", escaped(path)))?;
+        let below_root = root.join(from_root).components().collect();
+        Ok((Self { root }, below_root))
+    }
+
+    /// A path below [`Self::root`] as all hosts know it, whatever their mount points.
+    pub fn relative(&self, path: &Path) -> String {
+        path.strip_prefix(&self.root).unwrap_or(path).to_string_lossy().into_owned()
+    }
+
+    /// The reverse of [`Self::relative`].
+    pub fn absolute(&self, relative: &str) -> PathBuf {
+        self.root.join(relative).components().collect()
+    }
+
+    /// The disks of a VM as a record lists them.
+    pub fn disks(&self, vm: &VmFiles) -> Vec<Disk> {
+        vm.disks().map(|file| Disk { path: self.relative(&file.path), id: file.id }).collect()
+    }
+
+    /// Like [`Self::disks`], for the files that they refer to.
+    pub fn dependencies(&self, vm: &VmFiles) -> Vec<Disk> {
+        vm.files
+            .iter()
+            .filter(|file| file.role == Role::Dependency)
+            .map(|file| Disk { path: self.relative(&file.path), id: file.id })
+            .collect()
+    }
+
+    /// Whether a backing file in the newest copy of a job has been moved, deleted or replaced since.
+    pub fn has_lost_dependency(&self, record: &Record) -> bool {
+        record
+            .newest
+            .iter()
+            .flat_map(|newest| &newest.dependencies)
+            .any(|file| FileId::of(&self.absolute(&file.path)).ok() != Some(file.id))
+    }
+
+    /// The path of an entry.
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.root.join(DIRECTORY).join(name)
+    }
+
+    fn create(&self) -> Result<()> {
+        ensure!(rustix::process::geteuid().is_root(), "only root can change the protection of {}", escaped(&self.root));
+        let directory = self.root.join(DIRECTORY);
+        if !directory.exists() {
+            ensure!(mounts::at(&self.root)?.is_some_and(|mount| mount.is_luna()), "{} is no longer mounted", escaped(&self.root));
+        }
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(&directory);
+        created
+            .and_then(|()| require_trusted(&directory.symlink_metadata()?))
+            .with_context(|| format!("cannot use {}", escaped(&directory)))
+    }
+
+    /// Reads a JSON file, if it exists.
+    pub fn read<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
+        let path = self.path(name);
+        let read = || -> io::Result<T> {
+            let file = File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(&path)?;
+            let metadata = file.metadata()?;
+            require_trusted(&metadata)?;
+            let mut bytes = vec![0; metadata.len().min(MAX_FILE_BYTES) as usize];
+            (&file).read_exact(&mut bytes)?;
+            Ok(serde_json::from_slice(&bytes)?)
+        };
+        // Another host may replace the file between its lookup and its opening.
+        if_present(read()).or_else(|_| if_present(read())).with_context(|| format!("cannot read {}", escaped(&path)))
+    }
+
+    /// Replaces a JSON file durably.
+    pub fn write(&self, name: &str, value: &impl Serialize) -> Result<()> {
+        self.create()?;
+        let write = || -> Result<()> {
+            let hidden = self.path(&format!("{NEW_VERSION_PREFIX}{:016x}{PART_SUFFIX}", fastrand::u64(..)));
+            let mut new = Unfinished::create(hidden, 0o600)?.context("another command has removed its temporary file")?;
+            new.file.write_all(&serde_json::to_vec(value)?)?;
+            new.file.sync_all()?;
+            fs::rename(new.path(), self.path(name))?;
+            Ok(File::open(self.path(""))?.sync_all()?)
+        };
+        write().with_context(|| format!("cannot write {}", escaped(self.path(name))))
+    }
+
+    /// The names of the entries that end in `suffix`.
+    pub fn names(&self, suffix: &str) -> Result<Vec<String>> {
+        let directory = self.root.join(DIRECTORY);
+        let list = || -> io::Result<Vec<String>> {
+            require_trusted(&directory.symlink_metadata()?)?;
+            directory.read_dir()?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+        };
+        let names = if_present(list()).with_context(|| format!("cannot read {}", escaped(&directory)))?;
+        Ok(names.into_iter().flatten().filter(|name| name.ends_with(suffix)).collect())
+    }
+
+    /// Takes a lock for all hosts. `None` if another process has it.
+    pub fn try_lock(&self, name: &str) -> Result<Option<File>> {
+        self.create()?;
+        let path = self.path(&format!("{name}.lock"));
+        let context = || format!("cannot lock {}", escaped(&path));
+        let file = File::options().write(true).create(true).truncate(false).mode(0o600).open(&path).with_context(context)?;
+        match file.try_lock() {
+            // Its last holder may have removed it.
+            Ok(()) => Ok((file.metadata()?.nlink() > 0).then_some(file)),
+            Err(TryLockError::WouldBlock) => Ok(None),
+            Err(TryLockError::Error(error)) => Err(error).with_context(context),
+        }
+    }
+
+    /// Takes the lock of a job, which protects its record and its working directory.
+    pub fn lock_job(&self, job: &Job) -> Result<File> {
+        let running =
+            || format!("a {} of {} is in progress; try again when it has finished", job.kind.name(), escaped(self.absolute(&job.source)));
+        self.try_lock(&job.key())?.with_context(running)
+    }
+
+    /// The names of all records, for [`Self::read`].
+    pub fn record_names(&self) -> Result<Vec<String>> {
+        self.names(RECORD_SUFFIX)
+    }
+
+    /// All records that can be read.
+    pub fn records(&self) -> Result<Vec<Record>> {
+        Ok(self.record_names()?.iter().filter_map(|name| self.read(name).ok()?).collect())
+    }
+
+    /// The record of a job. A damaged one is replaced by a new one, so that the job keeps running.
+    pub fn record(&self, job: &Job) -> Record {
+        self.read(&(job.key() + RECORD_SUFFIX)).ok().flatten().unwrap_or_else(|| Record::new(job.clone(), now_ms()))
+    }
+
+    /// Stores a record.
+    pub fn save(&self, record: &Record) -> Result<()> {
+        self.write(&(record.job.key() + RECORD_SUFFIX), record)
+    }
+
+    /// Where a job keeps snapshots from one run to the next.
+    pub fn working_directory(&self, job: &Job) -> PathBuf {
+        self.path(&job.key())
+    }
+
+    /// Deletes those snapshots. The caller has the lock of the job.
+    pub fn release_snapshots(&self, job: &Job) -> Result<()> {
+        let directory = self.working_directory(job);
+        if_present(fs::remove_dir_all(&directory)).map(drop).with_context(|| format!("cannot delete {}", escaped(&directory)))
+    }
+
+    /// Removes all that the store has of a job. The caller has its lock.
+    pub fn forget(&self, job: &Job) -> Result<()> {
+        self.release_snapshots(job)?;
+        for suffix in [RECORD_SUFFIX, ".lock"] {
+            let path = self.path(&(job.key() + suffix));
+            if_present(fs::remove_file(&path)).with_context(|| format!("cannot delete {}", escaped(&path)))?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,51 @@
+//! What an application on a host needs to work with Luna volumes. The `luna` commands and their engines are built on it.
+//!
+//! | subject | modules |
+//! |---|---|
+//! | this host | [`mounts`], [`mount_copies`], [`hidden_files`], [`fstab`], [`processes`] |
+//! | the daemon of a mount | [`daemon`], [`lun_check`], [`earlier_daemons`] |
+//! | files on a volume | [`images`], [`disks`], [`snapshots`], [`fragmentation`], [`quota`], [`qos`], [`temporary`], [`file_flags`] |
+//! | recurring jobs | [`jobs`] |
+//! | volumes without a mount | [`luns`], [`events`] |
+//! | long operations | [`progress`], [`signals`], [`limited`], [`concurrent`], [`background_scan`] |
+//! | text | [`size`], [`duration`], [`local_time`], [`escape`], [`paste`], [`failure`], [`manual`], [`settings`] |
+//!
+//! Invariant: nothing here parses a command line or prints. Notices reach the user through [`progress`].
+#![forbid(unsafe_code)]
+
+pub mod background_scan;
+pub mod concurrent;
+pub mod daemon;
+pub mod disks;
+pub mod duration;
+pub mod earlier_daemons;
+pub mod earlier_sockets;
+pub mod escape;
+pub mod events;
+pub mod failure;
+pub mod file_flags;
+pub mod fragmentation;
+pub mod fstab;
+pub mod hidden_files;
+pub mod images;
+pub mod jobs;
+pub mod limited;
+pub mod local_time;
+pub mod lun_check;
+pub mod luns;
+pub mod manual;
+pub mod mount_copies;
+pub mod mounts;
+pub mod processes;
+pub mod progress;
+pub mod qos;
+pub mod quota;
+pub mod runtime_dir;
+pub mod settings;
+pub mod signals;
+pub mod size;
+pub mod snapshots;
+pub mod temporary;
+
+// The daemon also quotes names, in the advice that it logs.
+pub use luna_node::paste;

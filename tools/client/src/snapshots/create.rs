@@ -1,0 +1,73 @@
+//! Creates the snapshots of several images in one transaction.
+//!
+//! Invariant: a snapshot gets its name only when it is complete, and is durable when the function returns.
+
+use crate::escape::escaped;
+use crate::snapshots::new_file::{NewFile, NewKind, make_durable};
+use crate::snapshots::source::{Source, snapshot_together};
+use anyhow::{Context, Result, ensure};
+use jiff::Timestamp;
+use std::{
+    collections::BTreeSet,
+    ffi::{OsStr, OsString},
+    fs::File,
+    path::{Path, PathBuf},
+};
+
+/// The daemon's limit on the number of images in one atomic snapshot.
+pub const MAX_IMAGES: usize = 32;
+/// `NAME_MAX` of Linux.
+const MAX_NAME_BYTES: usize = 255;
+/// How a time in UTC appears in the name of a snapshot.
+pub const TIME_FORMAT: &str = "%Y-%m-%d-%H%M%SZ";
+
+/// Creates `IMAGE@NAME` for each source, beside it or in `dir`, and returns the paths. `prepare` is called with each new file while that is still
+/// empty and hidden.
+pub fn snapshots(
+    sources: Vec<Source<'_>>,
+    name: &OsStr,
+    dir: Option<&Path>,
+    prepare: impl Fn(&File) -> std::io::Result<()>,
+) -> Result<Vec<PathBuf>> {
+    let images: Vec<PathBuf> = sources.iter().map(|source| source.path.to_owned()).collect();
+    let mut files = Vec::new();
+    for source in sources {
+        let target = dir.or(source.path.parent()).unwrap_or(Path::new(".")).join(file_name(source.path, name)?);
+        let file = NewFile::create(NewKind::Snapshot, &source, target)?;
+        let context = || format!("cannot create the snapshot {}", escaped(file.target()));
+        prepare(file.file()).with_context(context)?;
+        files.push((file, source));
+    }
+    let devices = files.iter().map(|(file, _)| file.device()).collect::<Result<BTreeSet<u64>>>()?;
+    ensure!(devices.len() <= 1, "cannot snapshot images on several mounts atomically; run the command for each mount");
+    let pairs: Vec<_> = files.iter().map(|(file, source)| (source, file.file())).collect();
+    snapshot_together(&pairs, |index, errno| {
+        let (file, _) = &files[index];
+        file.explain(errno, &images)
+    })?;
+    files.iter().try_for_each(|(file, source)| file.give_rights(source))?;
+    files.iter_mut().try_for_each(|(file, _)| file.publish())?;
+    // all are in the same journal
+    files.last().map_or(Ok(()), |(file, _)| make_durable(file.target()))?;
+    let names: Vec<PathBuf> = files.iter().map(|(file, _)| file.target().to_owned()).collect();
+    NewFile::keep(files.into_iter().map(|(file, _)| file));
+    Ok(names)
+}
+
+/// `IMAGE@NAME`, without a directory.
+pub fn file_name(image: &Path, name: &OsStr) -> Result<OsString> {
+    let image_name = image.file_name().with_context(|| format!("{} is not a file", escaped(image)))?;
+    let file = [image_name, name].join(OsStr::new("@"));
+    ensure!(
+        file.len() <= MAX_NAME_BYTES,
+        "cannot create the snapshot {}: its name has {} bytes, and the limit is {MAX_NAME_BYTES}; choose a shorter --name, or rename the image",
+        escaped(&file),
+        file.len()
+    );
+    Ok(file)
+}
+
+/// Date and time, as the name of a snapshot.
+pub fn time_as_name(time: Timestamp) -> String {
+    time.strftime(TIME_FORMAT).to_string()
+}

@@ -1,0 +1,189 @@
+//! The file of a new snapshot or clone.
+//!
+//! It has a hidden name until it is complete: after a crash, no empty file looks like a snapshot. A snapshot under a hidden name would keep all
+//! that its image overwrites, so each command removes those that others have left in the same directory.
+
+use super::{
+    attribute::{explain, make},
+    names::dir_of,
+    source::Source,
+};
+use crate::escape::escaped;
+use crate::temporary::{Unfinished, take_left};
+use anyhow::{Context, Result, bail};
+use luna_format::attribute::MakeAction;
+use luna_format::image::{NEW_VERSION_PREFIX, PART_SUFFIX, Temporary};
+use std::{
+    collections::BTreeSet,
+    fs::{File, Permissions},
+    os::unix::fs::{MetadataExt, PermissionsExt},
+    path::{Path, PathBuf},
+    time::{Duration, SystemTime},
+};
+
+/// The commands of earlier versions do not run longer than this.
+const EARLIER: Duration = Duration::from_secs(3600);
+/// Other commands can take the new file for one that is left over, before it is locked.
+const ATTEMPTS: u32 = 100;
+
+/// What a new file becomes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NewKind {
+    /// A read-only copy of its source.
+    Snapshot,
+    /// A writable copy of its source.
+    Clone,
+}
+
+impl std::fmt::Display for NewKind {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Snapshot => "snapshot",
+            Self::Clone => "clone",
+        })
+    }
+}
+
+/// The file. Dropping it removes it, unless it was kept.
+pub struct NewFile<'a> {
+    kind: NewKind,
+    source: &'a Path,
+    target: PathBuf,
+    file: Unfinished,
+}
+
+impl<'a> NewFile<'a> {
+    /// Creates the hidden, empty file. Fails if `target` exists, or is not on the mount of the source.
+    pub fn create(kind: NewKind, source: &Source<'a>, target: PathBuf) -> Result<Self> {
+        let mount = source.require_mount_of(dir_of(&target));
+        let source = source.path;
+        let context = format!("cannot create the {kind} {} of {}", escaped(&target), escaped(source));
+        mount.context(context.clone())?;
+        // the name can still be taken by another process until the file gets it
+        if target.symlink_metadata().is_ok() {
+            bail!("{context}: it already exists; choose another name, or delete it with rm");
+        }
+        for _ in 0..ATTEMPTS {
+            let hidden = target.with_file_name(format!("{NEW_VERSION_PREFIX}{:016x}{PART_SUFFIX}", fastrand::u64(..)));
+            if let Some(file) = Unfinished::create(hidden, 0o600).context(context.clone())? {
+                return Ok(Self { kind, source, target, file });
+            }
+        }
+        bail!("{context}: other commands keep removing its temporary file; try again")
+    }
+
+    /// The name that [`Self::publish`] gives it.
+    pub fn target(&self) -> &Path {
+        &self.target
+    }
+
+    /// The device number of its mount.
+    pub fn device(&self) -> Result<u64> {
+        Ok(self.file.file.metadata().with_context(|| self.context())?.dev())
+    }
+
+    fn context(&self) -> String {
+        format!("cannot create the {} {} of {}", self.kind, escaped(&self.target), escaped(self.source))
+    }
+
+    /// The open file, for example to set attributes before it is published.
+    pub fn file(&self) -> &File {
+        &self.file.file
+    }
+
+    /// Gives the file the content of the source. That is durable after [`make_durable`].
+    pub fn fill(&self, source: &Source<'_>) -> Result<()> {
+        // Tokens expire quickly, so each file gets a new one.
+        let token = source.token()?;
+        let action = match self.kind {
+            NewKind::Snapshot => MakeAction::Snapshot(&token),
+            NewKind::Clone => MakeAction::Clone(&token),
+        };
+        make(self.file(), action).map_err(|errno| self.explain(errno, &[self.source.to_owned()]))
+    }
+
+    /// `used`: the files that must not be attached.
+    pub fn explain(&self, errno: rustix::io::Errno, used: &[PathBuf]) -> anyhow::Error {
+        explain(errno, &self.target, self.source, used).context(self.context())
+    }
+
+    /// Gives the new file the owner and the permissions of the source.
+    pub fn give_rights(&self, source: &Source<'_>) -> Result<()> {
+        let (owner, group, mode) = source.rights().with_context(|| self.context())?;
+        let own = self.file.file.metadata().with_context(|| self.context())?;
+        if (owner, group) != (own.uid(), own.gid()) {
+            // only root can give files away; others own what they make
+            let _ = std::os::unix::fs::fchown(&self.file.file, Some(owner), Some(group));
+        }
+        self.set_mode(mode)
+    }
+
+    /// Replaces the initial permissions, which admit only the owner.
+    pub fn set_mode(&self, mode: u32) -> Result<()> {
+        self.file.file.set_permissions(Permissions::from_mode(mode)).with_context(|| self.context())
+    }
+
+    /// Gives the complete file its name.
+    pub fn publish(&mut self) -> Result<()> {
+        self.file.rename(&self.target).with_context(|| self.context())
+    }
+
+    /// The files stay from now on: all of them, or none if a signal has arrived.
+    pub fn keep(files: impl IntoIterator<Item = Self>) {
+        Unfinished::keep(files.into_iter().map(|new| new.file).collect());
+    }
+}
+
+/// Makes this file, and all that the host has changed before, durable with its name.
+pub fn make_durable(file: &Path) -> Result<()> {
+    let synced = File::open(dir_of(file)).and_then(|dir| dir.sync_all());
+    synced.with_context(|| format!("{} may be lost in a power failure", escaped(file)))
+}
+
+/// Removes the files that commands have left in these directories. What cannot be removed stays: it may belong to another user.
+pub fn remove_left<'a>(dirs: impl Iterator<Item = &'a Path>) {
+    for dir in dirs.collect::<BTreeSet<_>>() {
+        for entry in dir.read_dir().into_iter().flatten().flatten() {
+            let temporary = Temporary::of(entry.file_name().as_encoded_bytes());
+            if !matches!(temporary, Some(Temporary::NewVersion | Temporary::UnlockedNewVersion))
+                || !entry.file_type().is_ok_and(|kind| kind.is_file())
+            {
+                continue;
+            }
+            let is_old = || entry.metadata().is_ok_and(|meta| is_over(meta.ctime(), SystemTime::now()));
+            if (temporary == Some(Temporary::NewVersion) || is_old())
+                && let Some(_locked) = take_left(&entry.path())
+            {
+                let _ = std::fs::remove_file(entry.path());
+            }
+        }
+    }
+}
+
+/// Whether a command of an earlier version that has changed its file then, in seconds since 1970, has exited.
+fn is_over(changed: i64, now: SystemTime) -> bool {
+    let changed = SystemTime::UNIX_EPOCH + Duration::from_secs(changed.max(0).cast_unsigned());
+    now.duration_since(changed).is_ok_and(|age| age > EARLIER)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::temporary::Scratch;
+
+    #[test]
+    fn only_files_without_a_command_are_removed() {
+        let scratch = Scratch::create().expect("a directory");
+        let path = |name: &str| scratch.path().join(name);
+        let running = Unfinished::create(path(".luna-new-1.part"), 0o600).expect("a file").expect("it is not removed");
+        for name in [".luna-new-2.part", ".luna-new-0123456789abcdef", "disk@.luna-new-3.part"] {
+            std::fs::write(path(name), "").expect("a file");
+        }
+        remove_left([scratch.path()].into_iter());
+        assert!(running.path().exists() && !path(".luna-new-2.part").exists());
+        assert!(path(".luna-new-0123456789abcdef").exists(), "a command of an earlier version may run");
+        assert!(path("disk@.luna-new-3.part").exists(), "a file of the user");
+        let hour = |hours: u64| SystemTime::UNIX_EPOCH + Duration::from_secs(hours * 3600);
+        assert!(is_over(3600, hour(3)) && !is_over(7200, hour(3)) && !is_over(20000, hour(3)));
+    }
+}

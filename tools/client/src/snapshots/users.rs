@@ -1,0 +1,66 @@
+//! Asks the daemon which hosts have an image in use. All hosts that are asked drop their idle attachments of the image.
+
+use super::source::look_up;
+use crate::earlier_daemons::UnknownCommand;
+use crate::escape::escaped;
+use crate::{daemon, mounts};
+use anyhow::{Context, Result};
+use luna_control::{Command, disks::ImageUsers};
+use rustix::fs::{AtFlags, StatxFlags};
+use std::{path::Path, time::Duration};
+
+/// The daemon waits for this host's attachment and then for the other hosts.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Finds the users of an image. This host keeps an idle attachment of its own, unless `detach_here` is set. Only root may ask. A daemon of an
+/// earlier release asks nobody, and knows only the large images that were in use a few seconds ago.
+pub fn find(image: &Path, detach_here: bool) -> Result<ImageUsers> {
+    let shown = escaped(image);
+    let mount = mounts::holding(image)?.with_context(|| format!("{shown} is not on a Luna mount"))?;
+    let stat = look_up(image).and_then(|node| rustix::fs::statx(node, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::INO));
+    let ino = stat.with_context(|| format!("cannot find {shown}"))?.stx_ino;
+    match daemon::ask_with_timeout::<ImageUsers>(&mount.dir, &Command::ImageUsers { ino, detach_here }, TIMEOUT) {
+        Ok(reply) => Ok(reply.fields),
+        Err(e) if e.is::<UnknownCommand>() => from_reports(&mount.dir, ino),
+        Err(e) => Err(e),
+    }
+}
+
+/// Whether the daemon that serves an image does not know the question.
+pub fn is_daemon_too_old(image: &Path) -> bool {
+    // No file has the inode number 0, so no attachment is affected.
+    let question = Command::ImageUsers { ino: 0, detach_here: false };
+    let Ok(Some(mount)) = mounts::holding(image) else { return false };
+    daemon::ask_with_timeout::<ImageUsers>(&mount.dir, &question, TIMEOUT).is_err_and(|e| e.is::<UnknownCommand>())
+}
+
+fn from_reports(dir: &Path, ino: u64) -> Result<ImageUsers> {
+    let reports = daemon::disks(dir)?;
+    let status = daemon::status(dir)?;
+    let mut users = ImageUsers::default();
+    for member in &status.members {
+        let is_reported = reports.disks.iter().any(|disk| disk.inode == ino && disk.slot == member.slot);
+        if Some(member.slot) == status.slot {
+            users.is_open_here = is_reported;
+        } else if is_reported {
+            users.hosts.push(member.name.clone());
+        } else {
+            users.unknown_hosts.push(member.name.clone());
+        }
+    }
+    users.is_open_elsewhere = !users.hosts.is_empty();
+    Ok(users)
+}
+
+/// Where an image is in use apart from this host, as words that follow "on". `None` if it is not known to be.
+pub fn other_hosts(users: &ImageUsers) -> Option<String> {
+    if !users.is_open_elsewhere {
+        None
+    } else if !users.hosts.is_empty() {
+        Some(users.hosts.join(" and "))
+    } else if users.unknown_hosts.is_empty() {
+        Some("another host".into())
+    } else {
+        Some(format!("{} (no answer: an earlier release of luna, or a failed host)", users.unknown_hosts.join(" or ")))
+    }
+}

@@ -1,0 +1,270 @@
+//! The engine of `luna doctor`: finds misconfigurations and faults, and recommends a fix for each. It changes nothing.
+//!
+//! `CHECKS` is the table of all checks. A check is a function of a `Scene`: what [`examine`] has found on the host. Unit tests pass a
+//! scene with a small copy of `/sys`, `/proc` and `/dev`.
+//!
+//! Invariants: each check is about something that has a cost, which its findings name. `luna mount` runs the checks of the group `Lun` on
+//! SAN LUNs. There they read only sysfs, so they do not wait for a LUN that does not reply.
+
+mod boot;
+mod cluster;
+pub mod fragmentation;
+mod host;
+mod lun;
+mod lvm;
+mod mount_points;
+mod nvme;
+mod proxmox;
+mod scene;
+mod signature;
+
+use anyhow::{Context, Result, ensure};
+use luna_client::luns::find;
+use luna_client::{daemon, hidden_files, mounts};
+use luna_label::identity::{Mismatch, Origin};
+use luna_label::superblock::{SuperblockError, read_superblock};
+use luna_lun::{LunSpec, device, inquiry};
+pub use scene::{Finding, HeldVolume, State};
+use scene::{Mount, SanDisk, Scene, finding, text};
+use std::{
+    path::{Path, PathBuf},
+    process::Command,
+    sync::mpsc::channel,
+    time::Duration,
+};
+
+/// Timeout for reading a LUN, which never responds while all paths are down.
+const LUN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Which checks run for what.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Group {
+    /// Always.
+    Host,
+    /// For a block device that other hosts may write to.
+    Lun,
+    /// For a LUN that was given.
+    Given,
+    /// For a LUN that was given, and for a mount.
+    Volume,
+    /// For a mount.
+    Mount,
+}
+
+struct Check {
+    name: &'static str,
+    group: Group,
+    run: fn(&Scene) -> Vec<Finding>,
+}
+
+const fn check(name: &'static str, group: Group, run: fn(&Scene) -> Vec<Finding>) -> Check {
+    Check { name, group, run }
+}
+
+/// All checks. `docs/reference/doctor.md` describes each; a test compares the names.
+const CHECKS: &[Check] = &[
+    check("fuse", Group::Host, host::fuse),
+    check("host-name", Group::Host, host::name),
+    check("clock", Group::Host, host::clock),
+    check("run-dir", Group::Host, host::run_dir),
+    check("dead-mounts", Group::Host, host::dead_mounts),
+    check("held-volumes", Group::Host, mount_points::held_volumes),
+    check("fstab", Group::Host, boot::fstab),
+    check("late-lun", Group::Host, boot::late_lun),
+    check("lvm-filter", Group::Host, lvm::filter),
+    check("proxmox-plugin", Group::Host, proxmox::plugin),
+    check("proxmox-storage", Group::Host, proxmox::storage),
+    check("proxmox-kernel", Group::Host, proxmox::kernel),
+    check("whole-lun", Group::Lun, lun::is_whole),
+    check("paths", Group::Lun, lun::paths),
+    check("path-timeouts", Group::Lun, lun::timeouts),
+    check("reconnect", Group::Lun, lun::reconnect),
+    check("path-policy", Group::Lun, lun::policy),
+    check("flushes", Group::Lun, lun::flushes),
+    check("keys", Group::Lun, lun::keys),
+    check("queue", Group::Lun, lun::queue),
+    check("format", Group::Given, lun::format),
+    check("copy", Group::Given, lun::copy),
+    check("signature", Group::Volume, signature::check),
+    check("state", Group::Mount, cluster::state),
+    check("fencing", Group::Mount, cluster::fencing),
+    check("watchdog", Group::Mount, cluster::watchdog),
+    check("network", Group::Mount, cluster::network),
+    check("versions", Group::Mount, cluster::versions),
+    check("memory", Group::Mount, cluster::memory),
+    check("async-io", Group::Mount, cluster::async_io),
+    check("attached-disks", Group::Mount, cluster::attached_disks),
+    check("leftovers", Group::Mount, cluster::leftovers),
+    check("hidden-files", Group::Mount, mount_points::hidden_files),
+    check("fragmentation", Group::Mount, fragmentation::check),
+    check("boot-mount", Group::Mount, boot::boot_mount),
+    check("on-evict", Group::Mount, boot::on_evict),
+];
+
+impl Scene {
+    fn has(&self, group: Group) -> bool {
+        match group {
+            Group::Host => true,
+            Group::Lun => self.lun.is_some(),
+            Group::Given => self.given.is_some(),
+            Group::Volume => self.given.is_some() || self.mount.is_some(),
+            Group::Mount => self.mount.is_some(),
+        }
+    }
+
+    /// Runs the checks of these groups. A check without a finding gives one that says so.
+    fn run(&self, groups: &[Group]) -> Vec<Finding> {
+        let subject = match (&self.mount, &self.lun, &self.given) {
+            (Some(mount), ..) => mount.dir.display().to_string(),
+            (_, Some(SanDisk { name, .. }), _) | (.., Some((name, _))) => name.clone(),
+            _ => String::new(),
+        };
+        let mut all = Vec::new();
+        for check in CHECKS.iter().filter(|c| groups.contains(&c.group) && self.has(c.group)) {
+            let mut found = (check.run)(self);
+            if found.is_empty() {
+                let subject = if check.group == Group::Host { "this host" } else { &subject };
+                found.push(finding(State::Ok, subject, "", "", ""));
+            }
+            all.extend(found.into_iter().map(|f| Finding { check: check.name, ..f }));
+        }
+        all
+    }
+}
+
+/// Checks this host, and either the mount point or LUN `target` or all mounts. Returns at least one finding per check, the worst first. Needs
+/// root. The caller finds the `held_volumes`, because their daemons are recognized by their command lines.
+pub fn examine(target: Option<&Path>, held_volumes: Vec<HeldVolume>) -> Result<Vec<Finding>> {
+    let mut dirs = Vec::new();
+    let mut lun = None;
+    match target {
+        None => dirs.extend(mounts::all_luna()?.into_iter().map(|m| m.dir)),
+        Some(target) => match mounts::at(target)?.filter(mounts::Mount::is_luna) {
+            // The checks are about the volume, so a bind mount stands for the main mount.
+            Some(mount) => dirs.extend(mounts::all_luna()?.into_iter().filter(|main| main.device == mount.device).map(|main| main.dir)),
+            None if held_volumes.iter().any(|held| mounts::absolute(target).is_ok_and(|dir| dir == held.dir)) => {}
+            None if target.is_dir() => dirs.push(mounts::luna_at(target)?.dir),
+            None => lun = Some(find::lun(target.to_str().with_context(|| format!("{target:?} is neither a Luna mount nor a LUN"))?)?),
+        },
+    }
+    let mut all = Scene { is_lun_given: lun.is_some(), held_volumes, ..this_host()? }.run(&[Group::Host]);
+    for dir in dirs {
+        let mount = Mount::look_at(&dir);
+        if mounts::at(&dir)?.is_some_and(|mount| mount.is_standalone()) {
+            // The other checks are about running VMs: paths, fencing, the cluster, and mounting at boot.
+            let found = cluster::state(&Scene { root: "/".into(), mount: Some(mount), ..Scene::default() });
+            all.extend(found.into_iter().map(|finding| Finding { check: "state", ..finding }));
+            continue;
+        }
+        let luns = mount.status.as_ref().map(|status| status.volume.addresses()).unwrap_or_default();
+        let signatures = signature::read(&luns, LUN_TIMEOUT);
+        let mut luns = luns.iter().filter_map(|lun| san_disk(lun, true));
+        let first = Scene { root: "/".into(), lun: luns.next(), mount: Some(mount), signatures, ..Scene::default() };
+        all.extend(first.run(&[Group::Lun, Group::Volume, Group::Mount]));
+        luns.for_each(|lun| all.extend(Scene { root: "/".into(), lun: Some(lun), ..Scene::default() }.run(&[Group::Lun])));
+    }
+    if let Some(text) = lun {
+        let spec: LunSpec = text.parse()?;
+        if let LunSpec::Path(path) = &spec {
+            ensure!(path.exists(), "{text}: no such device or file");
+        }
+        let lun = san_disk(&text, true);
+        let mismatch = mismatch(spec.clone());
+        let signatures = signature::read(std::slice::from_ref(&text), LUN_TIMEOUT);
+        let given = Some((text, has_format_0(spec)));
+        let scene = Scene { root: "/".into(), lun, given, mismatch, signatures, ..Scene::default() };
+        all.extend(scene.run(&[Group::Lun, Group::Given, Group::Volume]));
+    }
+    all.sort_by_key(|f| std::cmp::Reverse(f.state));
+    Ok(all)
+}
+
+/// One line for each finding, or one in total.
+pub fn lines(all: &[Finding]) -> String {
+    let found: Vec<&Finding> = all.iter().filter(|f| f.state != State::Ok).collect();
+    if found.is_empty() {
+        return format!("{} checks, no problems found\n", all.len());
+    }
+    found.iter().map(|f| format!("{}\n", line(f))).collect()
+}
+
+fn line(f: &Finding) -> String {
+    let state = if f.state == State::Bad { "bad " } else { "warn" };
+    let why = if f.why.is_empty() { String::new() } else { format!("; {}", f.why) };
+    let line = format!("{state}  {}: {}: {}{why}. Action: {}", f.check, f.subject, f.found, f.advice);
+    // The name of a mount point may contain line breaks.
+    luna_format::retained::printable(line.as_bytes())
+}
+
+fn this_host() -> Result<Scene> {
+    let dead = mounts::all_luna()?.into_iter().map(|m| m.dir).filter(|dir| daemon::daemon(dir).is_none());
+    let is_clock_right = luna_lun::clock::is_synchronized();
+    Ok(Scene { root: "/".into(), is_clock_right, dead_mounts: dead.collect(), ..Scene::default() })
+}
+
+/// Whether the volume on the LUN has format 0. False if the LUN does not reply in time.
+fn has_format_0(lun: LunSpec) -> bool {
+    let (sender, result) = channel();
+    std::thread::spawn(move || {
+        let disk = luna_label::luns::open(&lun).ok()?;
+        sender.send(matches!(read_superblock(&*disk), Err(SuperblockError::Format0 { .. }))).ok()
+    });
+    result.recv_timeout(LUN_TIMEOUT).unwrap_or(false)
+}
+
+/// Why the LUN is a copy. `None` if it is not, or does not reply in time.
+fn mismatch(lun: LunSpec) -> Option<Mismatch> {
+    let (sender, result) = channel();
+    std::thread::spawn(move || sender.send(luna_label::devices::origin(&lun)));
+    if let Ok(Origin::Copy(mismatch)) = result.recv_timeout(LUN_TIMEOUT) { Some(mismatch) } else { None }
+}
+
+/// `None`: no other host can write to it, or it is an NBD export. `ask`: also run dmsetup, and ask the LUN.
+fn san_disk(lun: &str, ask: bool) -> Option<SanDisk> {
+    let LunSpec::Path(path) = lun.parse().ok()? else { return None };
+    if !device::is_shared_disk(&path) {
+        return None;
+    }
+    let dirs = device::sysfs_dirs(&path).map_err(anyhow::Error::from);
+    let name = dirs.as_ref().map(|(dir, _)| text(&dir.join("dm/name"))).unwrap_or_default();
+    let dmsetup =
+        |what: &&str| Some(String::from_utf8_lossy(&Command::new("dmsetup").args([*what, &name]).output().ok()?.stdout).into_owned());
+    let map = if ask && !name.is_empty() { ["table", "status"].iter().filter_map(dmsetup).collect() } else { String::new() };
+    let has_retry_limit = ask && luna_lun::multipathd::gives_up_at(&path);
+    Some(SanDisk { name: lun.into(), dirs, map, has_retry_limit, forgets_keys: ask && forgets_keys(path) })
+}
+
+/// False if the LUN does not reply in time.
+fn forgets_keys(disk: PathBuf) -> bool {
+    let (sender, result) = channel();
+    std::thread::spawn(move || sender.send(inquiry::forgets_keys(&disk)));
+    result.recv_timeout(LUN_TIMEOUT).unwrap_or(false)
+}
+
+impl Mount {
+    fn look_at(dir: &Path) -> Self {
+        let status = daemon::status(dir).map(|reply| reply.fields);
+        let pid = daemon::daemon(dir).map_or(0, |daemon| daemon.pid());
+        let hidden_file = mounts::at(dir).ok().flatten().and_then(|mount| hidden_files::below(&mount));
+        Self { dir: dir.into(), status, pid, hidden_file }
+    }
+}
+
+/// The serious problems of a SAN LUN that is being mounted. Reads only sysfs, so it cannot block.
+pub fn mount_hints(lun: &str) -> Vec<Finding> {
+    let scene = Scene { root: "/".into(), lun: san_disk(lun, false), ..Scene::default() };
+    let mut found = scene.run(&[Group::Lun]);
+    // a partition or a wrong path is an error of the mount itself
+    found.retain(|f| f.state == State::Bad && f.check != "whole-lun");
+    found
+}
+
+/// Runs only the checks of a SAN LUN and its paths.
+pub fn examine_san_lun(lun: &str) -> Vec<Finding> {
+    Scene { root: "/".into(), lun: san_disk(lun, true), ..Scene::default() }.run(&[Group::Lun])
+}
+
+#[cfg(test)]
+mod platform_tests;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,101 @@
+//! Checks of a Proxmox VE node. They find nothing on other hosts.
+//!
+//! Invariant: the path of a storage is looked up in the mount table and never accessed, so a mount that hangs cannot block them.
+
+use super::scene::{Finding, HOST, Scene, State, finding};
+use luna_client::manual::page;
+use luna_client::mounts;
+use std::path::Path;
+
+const PLUGIN: &str = "usr/share/perl5/PVE/Storage/Custom/LunaPlugin.pm";
+/// The first Linux version in which a file that is opened for direct I/O by FUSE can be mapped shared, as swtpm does with its state.
+const MIN_KERNEL_FOR_TPM: [u32; 2] = [6, 6];
+
+/// A section of `storage.cfg` with the type `luna`.
+#[derive(Default)]
+struct Storage {
+    id: String,
+    path: String,
+    /// The nodes that it is restricted to, separated by commas; empty for all nodes.
+    nodes: String,
+    is_disabled: bool,
+}
+
+pub(super) fn is_node(scene: &Scene) -> bool {
+    scene.root.join("usr/share/perl5/PVE/Storage.pm").exists()
+}
+
+fn storages(scene: &Scene) -> Vec<Storage> {
+    let mut all: Vec<Storage> = Vec::new();
+    let mut is_luna = false;
+    for line in scene.read("etc/pve/storage.cfg").lines().filter(|line| !line.trim_start().starts_with('#')) {
+        if !line.starts_with(char::is_whitespace) {
+            let id = line.strip_prefix("luna:");
+            is_luna = id.is_some();
+            all.extend(id.map(|id| Storage { id: id.trim().into(), ..Storage::default() }));
+            continue;
+        }
+        let Some(storage) = all.last_mut().filter(|_| is_luna) else { continue };
+        let (key, value) = line.trim().split_once(char::is_whitespace).unwrap_or((line.trim(), ""));
+        match key {
+            "path" => storage.path = value.trim().into(),
+            "nodes" => storage.nodes = value.trim().into(),
+            "disable" => storage.is_disabled = value.trim() != "0",
+            _ => {}
+        }
+    }
+    all
+}
+
+/// Proxmox VE skips the sections of `storage.cfg` whose type it does not know, and writes the file back without them.
+pub(super) fn plugin(scene: &Scene) -> Vec<Finding> {
+    if !is_node(scene) || scene.root.join(PLUGIN).exists() {
+        return Vec::new();
+    }
+    let advice = format!("install the package luna-proxmox on this node ({})", page("proxmox.md"));
+    let ids: Vec<String> = storages(scene).into_iter().map(|storage| storage.id).collect();
+    if ids.is_empty() {
+        let why = "raw images on Luna volumes have no snapshots or linked clones in Proxmox VE";
+        return vec![finding(State::Warn, HOST, "the Luna storage plugin is not installed", why, advice)];
+    }
+    let found = format!("the Luna storage plugin is not installed, but storage.cfg needs it for {}", ids.join(", "));
+    let why = "changing any storage on this node deletes the Luna storages from the configuration of the whole cluster";
+    vec![finding(State::Bad, HOST, found, why, advice)]
+}
+
+/// A storage whose path is not on a Luna mount is offline.
+pub(super) fn storage(scene: &Scene) -> Vec<Finding> {
+    if !is_node(scene) {
+        return Vec::new();
+    }
+    let host_name = scene.read("proc/sys/kernel/hostname");
+    let node = host_name.split('.').next().unwrap_or_default();
+    let table = mounts::parse(scene.read("proc/self/mountinfo").as_bytes());
+    let is_used_here = |s: &Storage| !s.is_disabled && (s.nodes.is_empty() || s.nodes.split(',').any(|name| name.trim() == node));
+    let is_on_luna = |s: &Storage| {
+        // Of two mounts on one directory, `max_by_key` returns the later one, which is the visible one.
+        let above = table.iter().filter(|mount| Path::new(&s.path).starts_with(&mount.dir));
+        above.max_by_key(|mount| mount.dir.as_os_str().len()).is_some_and(|mount| mount.is_luna() && !mount.is_standalone())
+    };
+    // Checking a LUN is the step before its first mount, so a missing mount is no fault then.
+    let state = if scene.is_lun_given { State::Warn } else { State::Bad };
+    let offline = |s: Storage| {
+        let found = format!("its path {} is not on a Luna mount", s.path);
+        let why = "the storage is offline on this node, so its guests can neither start nor migrate here";
+        let advice = format!("mount the volume, or restrict the storage to the nodes that have it: pvesm set {} --nodes LIST", s.id);
+        finding(state, &format!("storage {}", s.id), found, why, advice)
+    };
+    storages(scene).into_iter().filter(|s| is_used_here(s) && !is_on_luna(s)).map(offline).collect()
+}
+
+/// A virtual TPM needs a recent kernel.
+pub(super) fn kernel(scene: &Scene) -> Vec<Finding> {
+    let release = scene.read("proc/sys/kernel/osrelease");
+    let version: Vec<u32> = release.split(['.', '-']).take(2).map_while(|number| number.parse().ok()).collect();
+    if !is_node(scene) || version.len() < 2 || version.as_slice() >= MIN_KERNEL_FOR_TPM.as_slice() {
+        return Vec::new();
+    }
+    let why = "VMs whose TPM state is on a Luna volume, such as Windows 11, cannot start";
+    let advice = "boot Linux 6.6 or later, or keep TPM state on another storage";
+    vec![finding(State::Warn, HOST, format!("it runs Linux {release}"), why, advice)]
+}

@@ -1,0 +1,123 @@
+//! What a check of `luna doctor` reads, and what it reports.
+
+use luna_control::Status;
+use serde::Serialize;
+use std::{
+    path::{Path, PathBuf},
+    sync::LazyLock,
+};
+
+/// The subject of a finding about the host itself.
+pub(super) const HOST: &str = "this host";
+
+/// How urgent a finding is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum State {
+    /// The check has found nothing.
+    Ok,
+    /// It can cause trouble later.
+    Warn,
+    /// It needs action now.
+    Bad,
+}
+
+/// The result of a check. The field names are the JSON keys.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Finding {
+    /// The name of the check in `docs/reference/doctor.md`.
+    pub check: &'static str,
+    /// How urgent it is.
+    pub state: State,
+    /// The device, host or directory.
+    pub subject: String,
+    /// What is wrong.
+    pub found: String,
+    /// What it costs.
+    pub why: String,
+    /// A command, or what to change.
+    #[serde(rename = "do")]
+    pub advice: String,
+}
+
+/// What a check reports, without its own name.
+pub(super) fn finding(state: State, subject: &str, found: impl Into<String>, why: &str, advice: impl Into<String>) -> Finding {
+    Finding { check: "", state, subject: subject.into(), found: found.into(), why: why.into(), advice: advice.into() }
+}
+
+/// What the checks read.
+#[derive(Default)]
+pub(super) struct Scene {
+    /// `/`; in tests a directory with some files of `sys`, `proc`, `dev`, `run` and `etc`.
+    pub(super) root: PathBuf,
+    /// See [`luna_lun::clock`].
+    pub(super) is_clock_right: Option<bool>,
+    /// Mount points whose daemon has ended.
+    pub(super) dead_mounts: Vec<PathBuf>,
+    pub(super) held_volumes: Vec<HeldVolume>,
+    /// Whether the command was given a LUN instead of a mount.
+    pub(super) is_lun_given: bool,
+    pub(super) lun: Option<SanDisk>,
+    /// The LUN that was given, and whether its volume has format 0.
+    pub(super) given: Option<(String, bool)>,
+    /// Why the LUN that was given is a copy.
+    pub(super) mismatch: Option<luna_label::identity::Mismatch>,
+    pub(super) mount: Option<Mount>,
+    /// The LUNs of the given or mounted volume.
+    pub(super) signatures: Vec<Signature>,
+}
+
+/// What other programs find at the start of a volume's LUN.
+pub(super) struct Signature {
+    pub(super) lun: String,
+    pub(super) head: luna_label::head::Head,
+}
+
+/// A disk that other machines may write to.
+pub(super) struct SanDisk {
+    /// As the user knows it.
+    pub(super) name: String,
+    /// The sysfs directories of the disk and of its paths; or why there are none.
+    pub(super) dirs: anyhow::Result<(PathBuf, Vec<PathBuf>)>,
+    /// Table and status of the multipath map, from dmsetup; empty if they are not known.
+    pub(super) map: String,
+    /// multipathd stops queueing I/O after a number of retries, which the table does not show.
+    pub(super) has_retry_limit: bool,
+    /// It has keys, and says that a restart loses them.
+    pub(super) forgets_keys: bool,
+}
+
+pub(super) struct Mount {
+    pub(super) dir: PathBuf,
+    /// The reply to `status`, or the error.
+    pub(super) status: anyhow::Result<Status>,
+    /// Process id of the daemon.
+    pub(super) pid: i32,
+    /// One of the files that the mount hides.
+    pub(super) hidden_file: Option<PathBuf>,
+}
+
+/// A volume whose daemon still runs after its mount point was unmounted.
+pub struct HeldVolume {
+    /// Its former mount point.
+    pub dir: PathBuf,
+    /// What holds it and, after a semicolon, what to do.
+    pub holders: String,
+}
+
+impl Scene {
+    /// The text of a file below the root; empty if it cannot be read.
+    pub(super) fn read(&self, path: impl AsRef<Path>) -> String {
+        text(&self.root.join(path))
+    }
+
+    /// The reply of the daemon; an empty one if there is none.
+    pub(super) fn status(&self) -> &Status {
+        static NONE: LazyLock<Status> = LazyLock::new(Status::default);
+        self.mount.as_ref().and_then(|m| m.status.as_ref().ok()).unwrap_or(&NONE)
+    }
+}
+
+pub(super) fn text(path: &Path) -> String {
+    String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).trim_end().to_owned()
+}

@@ -1,0 +1,80 @@
+//! What `luna status` and the metrics say about the protection of VMs. The verdicts are those of [`luna_protect::report`].
+//!
+//! Invariant: like those of replication, these problems are left out of the metric `luna_health`, which describes one host.
+
+use crate::verdict::{Health, Kind, Problem};
+use luna_client::escape::escaped;
+use luna_client::paste;
+use luna_protect::report::Report;
+use serde::Serialize;
+use std::path::Path;
+
+/// Further ones are only counted, because one full share affects all VMs.
+const MAX_PROBLEMS_PER_KIND: usize = 3;
+
+/// The default is a volume without policies and jobs.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct Protection {
+    /// Empty while it is unknown.
+    #[serde(flatten)]
+    pub report: Report,
+    /// Why the volume could not be read.
+    pub unknown: Option<String>,
+    /// No other problem explains that.
+    #[serde(skip)]
+    pub is_unexplained: bool,
+}
+
+impl Protection {
+    /// Whether the volume is known to have neither policies nor jobs.
+    pub fn is_unused(&self) -> bool {
+        self.report.is_unused() && self.unknown.is_none()
+    }
+
+    /// The line in the table of `luna status`.
+    pub fn row(&self) -> Option<String> {
+        let Report { policies, other_jobs, .. } = &self.report;
+        let mut parts: Vec<String> = self.unknown.iter().map(|why| format!("unknown: {why}")).collect();
+        parts.extend((!policies.is_empty()).then(|| self.report.summary()));
+        parts.extend((!other_jobs.is_empty()).then(|| format!("jobs outside a policy: {}", other_jobs.len())));
+        (!parts.is_empty()).then(|| parts.join("; "))
+    }
+
+    /// The problems of the volume that is mounted on `dir`.
+    pub fn problems(&self, dir: &Path) -> Vec<Problem> {
+        let path = |relative: &str| paste::path(&dir.join(relative));
+        let problem = |kind, why: String, action| Problem { kind, health: Health::Degraded, why: escaped(why), action };
+        let see_all = || format!("correct the cause; 'luna protect {}' shows all VMs", paste::path(dir));
+        let vms = self.report.vms.iter().filter(|vm| vm.state.needs_attention());
+        let vms = vms.map(|vm| {
+            problem(Kind::VmUnprotected, format!("the VM in {} is not protected: {}", path(&vm.vm), vm.reasons.join("; ")), see_all())
+        });
+        let jobs = self.report.other_jobs.iter().filter(|report| !report.problems.is_empty()).map(|report| {
+            let source = path(&report.job.source);
+            let why = format!("a recurring job needs attention for {source}: {}", report.problems.join("; "));
+            problem(
+                Kind::JobFailing,
+                why,
+                format!("check the job and its timer; if it has ended for good, run: luna protect {source} --forget"),
+            )
+        });
+        let errors = self
+            .report
+            .errors
+            .iter()
+            .map(|error| problem(Kind::JobFailing, format!("a recurring job needs attention: {error}"), see_all()));
+        let unknown = self.unknown.iter().filter(|_| self.is_unexplained).map(|why| {
+            let why = format!("cannot tell whether a recurring job needs attention: {why}");
+            problem(Kind::JobFailing, why, format!("run 'luna protect {}', which has no time limit", paste::path(dir)))
+        });
+        first_few(vms).into_iter().chain(unknown).chain(first_few(errors.chain(jobs))).collect()
+    }
+}
+
+fn first_few(mut problems: impl Iterator<Item = Problem>) -> Vec<Problem> {
+    let mut first: Vec<Problem> = problems.by_ref().take(MAX_PROBLEMS_PER_KIND).collect();
+    if let (further @ 1.., Some(last)) = (problems.count(), first.last_mut()) {
+        last.why = format!("{} (and {further} more)", last.why);
+    }
+    first
+}

@@ -1,0 +1,703 @@
+//! Derives the health of a volume from a status report, with the cause and the recommended action for each problem.
+//!
+//! Invariants: a command in `action` can be copied to a shell as it is. `docs/troubleshooting.md` explains each state and each [`Kind`] of
+//! problem (a test compares them).
+
+use luna_client::duration::outage;
+use luna_client::earlier_daemons::withdrawal_cause;
+use luna_client::fstab;
+use luna_client::local_time;
+use luna_client::paste::word;
+use luna_client::size::human;
+use luna_control::state::{FenceState, HostState, Link, MemberState};
+use luna_control::status::{Conflict, LostHost, Member, SilentLun, Status};
+use luna_format::attribute::SHARED;
+use luna_format::pressure::MIN_FREE_PERCENT_FOR_METADATA;
+use serde::Serialize;
+use std::fmt::{self, Write as _};
+use std::path::Path;
+
+/// Free space below this fraction of the volume is reported, because guests get write errors once it is full.
+const MIN_FREE_FRACTION: f64 = 0.05;
+
+/// The state of a volume as seen from one host, from good to bad.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "UPPERCASE")]
+pub enum Health {
+    /// Nothing to do.
+    #[default]
+    Ok,
+    /// A failed host is being recovered. Everything else works, and no action is needed.
+    Recovering,
+    /// The volume works, but something needs attention.
+    Degraded,
+    /// This host cannot use the volume.
+    Stopped,
+}
+
+impl fmt::Display for Health {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Ok => "OK",
+            Self::Recovering => "RECOVERING",
+            Self::Degraded => "DEGRADED",
+            Self::Stopped => "STOPPED",
+        })
+    }
+}
+
+/// What a problem is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Kind {
+    /// This host has stopped using the volume.
+    Stopped,
+    /// The LUN is unreachable, and I/O is paused.
+    LunAway,
+    /// Heartbeats are so late that the lease is about to expire.
+    LunSlow,
+    /// The storage behind a thin-provisioned LUN is full.
+    StorageFull,
+    /// A damaged register prevents all changes of membership.
+    DamagedSlot,
+    /// This host has found damaged metadata.
+    Damage,
+    /// Several hosts write to one image.
+    TwoWriters,
+    /// The direct mapping of an image cannot be revoked.
+    BypassStuck,
+    /// A failed host is being fenced.
+    BeingFenced,
+    /// The journal of a failed host is being replayed.
+    BeingReplayed,
+    /// A write of a failed host may still be in flight.
+    WriteInStorage,
+    /// No fencing method works for a failed host.
+    CannotBeFenced,
+    /// The target has not confirmed the fencing test.
+    FenceInDoubt,
+    /// A host has stopped its heartbeats, but is not evicted yet.
+    Silent,
+    /// The LUN shows a host that has stopped without unmounting.
+    NotLeft,
+    /// The volume is nearly full.
+    LowSpace,
+    /// The free space is too fragmented for metadata.
+    LowMetadataSpace,
+    /// A recovered host has not mounted the volume again.
+    Missing,
+    /// A host can be reached only through the LUN.
+    NoConnection,
+    /// The network drops messages to a host.
+    LossyNetwork,
+    /// The newest recovery point of a set is too old.
+    ReplicationLate,
+    /// A set still has no recovery point.
+    ReplicationNoFirstCopy,
+    /// Another site has taken over a set.
+    ReplicationSuperseded,
+    /// An image is open for writing at the replica site.
+    ReplicationSplitBrain,
+    /// The newest recovery point lacks something that its VM needs.
+    ReplicationIncomplete,
+    /// A disk has left the set, and nobody has acknowledged that.
+    ReplicationDiskDeparted,
+    /// The lag cannot be trusted, because a clock is wrong.
+    ReplicationWrongClock,
+    /// The replica site is nearly full.
+    ReplicationLowSpace,
+    /// The state of a set cannot be read.
+    ReplicationUnreadable,
+    /// A VM under a policy cannot be restored as that policy demands.
+    VmUnprotected,
+    /// A snapshot schedule or a backup outside a policy is late, failing or incomplete.
+    JobFailing,
+}
+
+impl Kind {
+    /// A phrase that occurs in every message of this kind, and in `docs/troubleshooting.md`.
+    #[cfg(test)]
+    pub(super) fn words(self) -> &'static str {
+        match self {
+            Self::Stopped => "this host has stopped using the volume",
+            Self::LunAway => "has been unreachable from this host for",
+            Self::LunSlow => "I/O on this host will be paused",
+            Self::StorageFull => "the backing storage is out of space for",
+            Self::DamagedSlot => "is damaged, so no host can mount, unmount or be recovered",
+            Self::Damage => "this host found damaged metadata",
+            Self::TwoWriters => "concurrently, which corrupts the image",
+            Self::BypassStuck => "others that need the image are waiting",
+            Self::BeingFenced => "has failed and is being fenced",
+            Self::BeingReplayed => "its journal is being replayed",
+            Self::WriteInStorage => "one of its writes may still be in flight in the storage",
+            Self::CannotBeFenced => "failed and cannot be fenced",
+            Self::FenceInDoubt => "the files it was writing would stay blocked",
+            Self::Silent => "has not written a heartbeat for",
+            Self::NotLeft => "has stopped writing heartbeats without unmounting the volume",
+            Self::LowSpace => "guests will get write errors when the volume is full",
+            Self::LowMetadataSpace => "is left for metadata",
+            Self::Missing => "it has not mounted the volume since",
+            Self::NoConnection => "messages go through the LUN, which slows down locking",
+            Self::LossyNetwork => "the network is dropping messages to",
+            Self::ReplicationLate => "replication is late for",
+            Self::VmUnprotected => "is not protected",
+            Self::JobFailing => "a recurring job needs attention",
+            Self::ReplicationNoFirstCopy => "has not completed its first copy",
+            Self::ReplicationSuperseded => "another site has taken over as the primary site of",
+            Self::ReplicationSplitBrain => "a VM is running at the replica site of",
+            Self::ReplicationIncomplete => "a VM could not start from the newest recovery point of",
+            Self::ReplicationDiskDeparted => "a disk has left the replication set",
+            Self::ReplicationWrongClock => "a wrong clock affects the replication of",
+            Self::ReplicationLowSpace => "the replica site is nearly full for",
+            Self::ReplicationUnreadable => "cannot read the replication state of",
+        }
+    }
+
+    /// The section of `docs/troubleshooting.md` that explains this kind.
+    pub fn section(self) -> &'static str {
+        match self {
+            Self::Stopped => "This host has stopped",
+            Self::LunAway | Self::LunSlow | Self::BypassStuck => "The LUN is unreachable",
+            Self::Damage | Self::DamagedSlot => "The volume is damaged",
+            Self::TwoWriters => "Two hosts write to the same image",
+            Self::BeingFenced | Self::BeingReplayed | Self::Silent | Self::NotLeft | Self::Missing => "A host has failed",
+            Self::WriteInStorage | Self::CannotBeFenced | Self::FenceInDoubt => "Recovery is stuck",
+            Self::LowSpace | Self::StorageFull => "The volume is full",
+            Self::LowMetadataSpace => "Metadata has no room",
+            Self::NoConnection | Self::LossyNetwork => "The network fails",
+            Self::VmUnprotected | Self::JobFailing => "A VM is not protected",
+            Self::ReplicationLate | Self::ReplicationNoFirstCopy => "Replication needs attention",
+            Self::ReplicationSplitBrain | Self::ReplicationIncomplete | Self::ReplicationDiskDeparted => "Replication needs attention",
+            Self::ReplicationWrongClock | Self::ReplicationLowSpace => "Replication needs attention",
+            Self::ReplicationSuperseded | Self::ReplicationUnreadable => "Replication needs attention",
+        }
+    }
+}
+
+/// One problem.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Problem {
+    /// What it is about; scripts can rely on this.
+    pub kind: Kind,
+    /// The volume is at best in this state while the problem lasts.
+    pub health: Health,
+    /// The cause.
+    pub why: String,
+    /// The recommended action.
+    #[serde(rename = "do")]
+    pub action: String,
+}
+
+/// A shorter loss of the connection is not reported, because the other host may have just failed or just joined.
+const LINK_DOWN_MS: u64 = 5000;
+/// A host without a connection counts as silent after this time without a heartbeat, and at least four of them. Shorter than [`LINK_DOWN_MS`].
+const GONE_MS: u64 = 4000;
+/// Ending FUSE bypass for an image normally takes milliseconds.
+const STUCK_BYPASS_MS: u64 = 3000;
+
+/// Returns the overall health and all problems, the worst first.
+pub fn judge(r: &Status, target: &str) -> (Health, Vec<Problem>) {
+    let mut all = without_links(r, target);
+    all.extend(links(r));
+    worst_first(all)
+}
+
+/// Sorts problems, and returns them with the health that they add up to.
+pub fn worst_first(mut all: Vec<Problem>) -> (Health, Vec<Problem>) {
+    all.sort_by_key(|p| std::cmp::Reverse(p.health));
+    (all.first().map_or(Health::Ok, |p| p.health), all)
+}
+
+/// All problems except network problems, for which `luna doctor` has its own check.
+pub fn without_links(r: &Status, target: &str) -> Vec<Problem> {
+    if r.standalone.is_some() {
+        return standalone(r, target);
+    }
+    let checks = [
+        stopped,
+        paused,
+        late_heartbeats,
+        full,
+        damaged_register,
+        damage,
+        conflicts,
+        stuck_bypass,
+        failed_hosts,
+        silent_hosts,
+        hosts_that_have_not_left,
+        fencing,
+        space,
+        lost_hosts,
+    ];
+    checks.iter().flat_map(|check| check(r, target)).collect()
+}
+
+/// A standalone mount has no cluster, needs no free space, and cannot repair its volume.
+fn standalone(r: &Status, target: &str) -> Vec<Problem> {
+    let mut all = Vec::new();
+    if !r.reason.is_empty() {
+        let why = format!("this host has stopped using the volume: {}", r.reason);
+        let action = format!("run: luna umount {}; then mount a snapshot that nothing writes to", word(target));
+        all.extend(problem(Kind::Stopped, Health::Stopped, why, action));
+    }
+    if r.damage {
+        let why = "this host found damaged metadata, or an earlier mount did; some files may be unreadable".to_owned();
+        let action = "use another snapshot, or make a writable copy of the LUN and repair it with 'luna fsck -y'".to_owned();
+        all.extend(problem(Kind::Damage, Health::Degraded, why, action));
+    }
+    all
+}
+
+fn problem(kind: Kind, health: Health, why: String, action: String) -> Vec<Problem> {
+    vec![Problem { kind, health, why, action }]
+}
+
+fn name(r: &Status, slot: u16) -> String {
+    r.members.iter().find(|m| m.slot == slot && !m.name.is_empty()).map_or_else(|| format!("the host in slot {slot}"), |m| m.name.clone())
+}
+
+fn stopped(r: &Status, target: &str) -> Vec<Problem> {
+    if r.reason.is_empty() && r.state != HostState::Withdrawn {
+        return Vec::new();
+    }
+    let why = format!(
+        "this host has stopped using the volume: {}",
+        if r.reason.is_empty() { "it was evicted" } else { withdrawal_cause(&r.reason) }
+    );
+    let fstab = fstab::read().unwrap_or_default();
+    let dir = word(target);
+    let mount = match fstab.iter().any(|line| line.dir == Path::new(target)) {
+        true => format!("mount {dir}"),
+        false => format!("luna mount {} {dir}  # add the original options", word(r.volume.first_lun())),
+    };
+    let action = format!("stop the VMs and other processes that use {dir}, then run: luna umount {dir}; {mount}");
+    problem(Kind::Stopped, Health::Stopped, why, action)
+}
+
+/// The name to use in messages for the unreachable LUN, and its address.
+fn silent_lun(r: &Status) -> (&str, &str) {
+    match r.silent_luns.iter().max_by_key(|lun| lun.ms) {
+        Some(SilentLun { lun: Some(lun), .. }) if r.volume.luns.len() > 1 => (lun, lun),
+        _ => ("the LUN", r.volume.first_lun()),
+    }
+}
+
+fn paused(r: &Status, _: &str) -> Vec<Problem> {
+    if r.state != HostState::Paused {
+        return Vec::new();
+    }
+    let (lun, address) = silent_lun(r);
+    let since = r.silent_luns.iter().map(|lun| lun.ms).max().map_or("several seconds".into(), outage);
+    let is_server = address.contains("://");
+    let then = match r.silent_luns.iter().filter_map(|lun| lun.errors_in_ms).min() {
+        Some(0) => "I/O is now failing, and this host must mount the volume again".into(),
+        Some(ms) => {
+            format!("I/O is paused until it returns. In {} I/O will fail, and this host must then mount the volume again", outage(ms))
+        }
+        // Daemons of earlier releases do not report the remaining time.
+        None if is_server => {
+            "I/O is paused until it returns. After 10 min I/O will fail, and this host must then mount the volume again".into()
+        }
+        None => "I/O is paused and will resume when it returns".to_owned(),
+    };
+    let action =
+        if is_server { "check the storage target and the network to it" } else { "check the paths: multipath -ll, or nvme list-subsys" };
+    problem(Kind::LunAway, Health::Degraded, format!("{lun} has been unreachable from this host for {since}; {then}"), action.into())
+}
+
+/// Heartbeats renew the lease every 0.4 s, so less than 30 % of it remains only if they are late.
+fn late_heartbeats(r: &Status, _: &str) -> Vec<Problem> {
+    let Some(lease) = r.lease.as_ref().filter(|l| r.state == HostState::Member && l.margin_ms * 10 < l.length_ms as i64 * 3) else {
+        return Vec::new();
+    };
+    let (lun, _) = silent_lun(r);
+    let seconds = lease.margin_ms as f64 / 1000.0;
+    let why = format!("{lun} has not responded for several seconds; I/O on this host will be paused in {seconds:.0} s");
+    problem(Kind::LunSlow, Health::Degraded, why, "check the array and the paths to the LUN".into())
+}
+
+/// The storage behind a thin-provisioned LUN is full. The volume itself may have free space.
+fn full(r: &Status, target: &str) -> Vec<Problem> {
+    let Some(address) = r.full_luns.first().map(String::as_str) else { return Vec::new() };
+    let lun = if r.volume.luns.len() > 1 { address } else { "the LUN" };
+    let mut why = format!("the backing storage is out of space for {lun}; allocating writes are paused until space is available");
+    let waiting: Vec<&str> = r.members.iter().filter(|m| m.data_waits == Some(true)).map(|m| m.name.as_str()).collect();
+    if !waiting.is_empty() {
+        let _ =
+            write!(why, ". Processes on other hosts also block if they access files with pending writes from {}", waiting.join(" and "));
+    }
+    let action = match address {
+        server if server.contains("://") => "free up space on the backing file system of the NBD server, or extend it",
+        device if device.starts_with("/dev/") => "extend the thin pool on the array",
+        _ => "free up space on the file system that holds the LUN file, or extend it",
+    };
+    let deleting = match r.discard {
+        Some(true) => ". Deleting images that have no snapshots also frees space, if the storage supports discard".to_owned(),
+        // The volume is mounted without the `discard` option.
+        Some(false) => format!(". To reclaim the space of deleted images, run: luna trim {}", word(target)),
+        None => String::new(),
+    };
+    problem(Kind::StorageFull, Health::Degraded, why, format!("{action}{deleting}"))
+}
+
+fn damaged_register(r: &Status, _: &str) -> Vec<Problem> {
+    let Some(slot) = r.damaged_register else { return Vec::new() };
+    let why =
+        format!("a block of slot {slot} on the LUN is damaged, so no host can mount, unmount or be recovered; mounted hosts keep working");
+    problem(
+        Kind::DamagedSlot,
+        Health::Degraded,
+        why,
+        format!("unmount the volume on all hosts, then run: luna fsck -y {}", word(r.volume.first_lun())),
+    )
+}
+
+fn damage(r: &Status, _: &str) -> Vec<Problem> {
+    if !r.damage {
+        return Vec::new();
+    }
+    let why = "this host found damaged metadata".to_owned();
+    let action = format!("unmount the volume on all hosts, then run: luna fsck -p {}", word(r.volume.first_lun()));
+    problem(Kind::Damage, Health::Degraded, why, action)
+}
+
+fn conflicts(r: &Status, target: &str) -> Vec<Problem> {
+    let one = |c: &Conflict| {
+        let hosts: Vec<String> = c.slots.iter().map(|slot| name(r, *slot)).collect();
+        let file = word(&format!("{}/{}", target.trim_end_matches('/'), c.file));
+        let hosts = hosts.join(" and ");
+        let why = format!("{hosts} are writing to {file} concurrently, which corrupts the image");
+        let action = format!("stop the VM on one of these hosts. If the image is shared on purpose, run: setfattr -n {SHARED} -v 1 {file}");
+        Problem { kind: Kind::TwoWriters, health: Health::Degraded, why, action }
+    };
+    // A host that has left or failed is no longer writing.
+    let is_member = |slot: &u16| r.members.iter().any(|m| m.slot == *slot && m.state == MemberState::Member);
+    r.conflicts.iter().filter(|c| c.slots.iter().all(is_member)).map(one).collect()
+}
+
+fn stuck_bypass(r: &Status, target: &str) -> Vec<Problem> {
+    let one = |disk: &luna_control::status::AttachedDisk| {
+        let waited = outage(disk.revoking_ms.filter(|ms| *ms >= STUCK_BYPASS_MS)?);
+        let file = word(&format!("{}/{}", target.trim_end_matches('/'), disk.file));
+        let why = format!("FUSE bypass for {file} could not be ended for {waited}, so others that need the image are waiting");
+        let action = "check the paths to the LUN with 'multipath -ll', and read this mount's log".to_owned();
+        Some(Problem { kind: Kind::BypassStuck, health: Health::Degraded, why, action })
+    };
+    r.disks.iter().filter_map(one).collect()
+}
+
+fn failed_hosts(r: &Status, target: &str) -> Vec<Problem> {
+    let failed = r.members.iter().filter(|m| m.state == MemberState::Evicted || m.state == MemberState::Fenced);
+    let one = |m: &Member| {
+        let host = name(r, m.slot);
+        let error = &m.fence_error;
+        let blocked = "Only the files it was writing are blocked";
+        // Recommend `confirm-dead` only if the daemon knows that the host has no write in flight, which could overwrite newer data.
+        let (kind, health, why, action) = match &m.fence {
+            _ if m.state == MemberState::Fenced => {
+                let why = format!("{host} has failed, and its journal is being replayed. {blocked}");
+                (Kind::BeingReplayed, Health::Recovering, why, "wait".to_owned())
+            }
+            FenceState::MayStillRun => (
+                Kind::WriteInStorage,
+                Health::Recovering,
+                format!(
+                    "{host} has failed, and one of its writes may still be in flight in the storage: {error}. The files it was writing stay blocked"
+                ),
+                format!(
+                    "wait; if this persists, repair the storage. Do not confirm {host} as dead, even if the host is powered off: \
+                     the write could overwrite newer data"
+                ),
+            ),
+            FenceState::NoMethod => (
+                Kind::CannotBeFenced,
+                Health::Degraded,
+                format!("{host} has failed and cannot be fenced: {error}. The files it was writing stay blocked"),
+                format!(
+                    "repair the fencing method. Otherwise, power off the HOST {host} (not just its VMs), and only after you have verified \
+                     that it is powered off, run: luna confirm-dead {} {} --yes --incarnation {}",
+                    word(target),
+                    m.slot,
+                    m.incarnation
+                ),
+            ),
+            fence => {
+                let other = r.leader.filter(|leader| fence.as_str().is_empty() && Some(*leader) != r.slot).map(|leader| name(r, leader));
+                let action = other.map_or("wait".into(), |other| format!("wait; if this persists, run 'luna status' on {other}"));
+                let why = format!("{host} has failed and is being fenced. {blocked}");
+                (Kind::BeingFenced, Health::Recovering, why, action)
+            }
+        };
+        let (health, action) = without_daemon(r).unwrap_or((health, action));
+        Problem { kind, health, why, action }
+    };
+    failed.map(one).collect()
+}
+
+/// State and action for a failed host, if the report was read from the LUN: only hosts that have the volume mounted recover others.
+fn without_daemon(r: &Status) -> Option<(Health, String)> {
+    let is_mounted = r.members.iter().any(|m| m.state == MemberState::Member && !m.silent);
+    r.slot.is_none().then(|| match is_mounted {
+        true => (Health::Recovering, "wait: the hosts that have the volume mounted will recover it".into()),
+        false => {
+            (Health::Degraded, "mount the volume on any host to start recovery. Until then, do not use the LUN for anything else".into())
+        }
+    })
+}
+
+/// Failed hosts that were never evicted. They occur only in reports read from the LUN, because a running daemon would evict them.
+fn hosts_that_have_not_left(r: &Status, _: &str) -> Vec<Problem> {
+    let Some((health, action)) = without_daemon(r) else { return Vec::new() };
+    let one = |m: &Member| {
+        let why = format!("{} has stopped writing heartbeats without unmounting the volume", name(r, m.slot));
+        Problem { kind: Kind::NotLeft, health, why, action: action.clone() }
+    };
+    r.members.iter().filter(|m| m.silent).map(one).collect()
+}
+
+fn silent_hosts(r: &Status, _: &str) -> Vec<Problem> {
+    let one = |m: &Member| {
+        let host = name(r, m.slot);
+        let seconds = m.beat_age_ms.unwrap_or(0) / 1000;
+        let has_failover_time = r.timing.failover > r.timing.lease;
+        let condition = if has_failover_time { " and has on_evict set, blocks another host, or loses its network" } else { "" };
+        let why =
+            format!("{host} has not written a heartbeat for {seconds} s; it will be evicted and recovered if it stays silent{condition}");
+        Problem { kind: Kind::Silent, health: Health::Recovering, why, action: format!("check {host} and its paths to the LUN") }
+    };
+    // without a slot, the report was read from the LUN: unmounted hosts are not members there
+    let can_know = r.slot.is_some() && r.state == HostState::Member && r.silent_luns.is_empty();
+    r.members.iter().filter(|m| is_silent(r, m) && can_know).map(one).collect()
+}
+
+/// A host that has lost its connection and stopped its heartbeats is reported as silent, not as a network problem.
+pub fn is_silent(r: &Status, m: &Member) -> bool {
+    let limit = GONE_MS.max(r.lease.as_ref().map_or(0, |lease| 4 * lease.beat_ms));
+    m.silent || m.state == MemberState::Member && m.link == Link::Lun && m.beat_age_ms.is_some_and(|ms| ms > limit)
+}
+
+/// The target has not confirmed the fencing test that every mount performs.
+fn fencing(r: &Status, _: &str) -> Vec<Problem> {
+    let Some(f) = r.rung.as_ref().filter(|f| !f.doubt.is_empty()) else { return Vec::new() };
+    let why = format!("if a host failed now, the files it was writing would stay blocked: {}", f.doubt);
+    problem(
+        Kind::FenceInDoubt,
+        Health::Degraded,
+        why,
+        "if this persists for more than a minute, repair the storage behind the target".into(),
+    )
+}
+
+fn space(r: &Status, target: &str) -> Vec<Problem> {
+    let Some(s) = r.space.as_ref().filter(|s| (s.free_bytes as f64) < MIN_FREE_FRACTION * s.total_bytes as f64) else {
+        return metadata_space(r, target);
+    };
+    let why =
+        format!("only {} of {} is free; guests will get write errors when the volume is full", human(s.free_bytes), human(s.total_bytes));
+    let dir = word(target);
+    let action = match r.volume.more_bytes {
+        0 => format!("find out what uses the space: luna disks {dir}; or extend the LUN, then run: luna grow {dir}"),
+        more => format!("the LUN has {} more than the volume uses; run: luna grow {dir}", human(more)),
+    };
+    problem(Kind::LowSpace, Health::Degraded, why, action)
+}
+
+fn metadata_space(r: &Status, target: &str) -> Vec<Problem> {
+    let is_low = |bytes: &u64| r.space.as_ref().is_some_and(|s| *bytes < s.total_bytes / 100 * MIN_FREE_PERCENT_FOR_METADATA);
+    let Some(bytes) = r.space.as_ref().and_then(|s| s.metadata_free_bytes).filter(is_low) else { return Vec::new() };
+    let why =
+        format!("the free space is so fragmented that only {} is left for metadata; writes and snapshots fail without it", human(bytes));
+    let dir = word(target);
+    let action = format!(
+        "delete the snapshots of busy images, then run: luna defrag --in-place {dir}; or extend the LUN, then run: luna grow {dir}"
+    );
+    problem(Kind::LowMetadataSpace, Health::Degraded, why, action)
+}
+
+/// Recovered hosts that have not returned. The volume is healthy, but the administrator should know.
+fn lost_hosts(r: &Status, target: &str) -> Vec<Problem> {
+    let dir = word(target);
+    let one = |h: &LostHost| {
+        let time = local_time::from_unix_ms(h.at_ms as i64).filter(|_| h.at_ms > 0);
+        let at = time.map_or(String::new(), |time| format!(" at {time}"));
+        let why = format!("{} failed and was recovered{at}; it has not mounted the volume since", h.name);
+        let action = format!(
+            "see what happened: luna events {dir}; then mount the volume on that host again. If the host is gone for good, run: luna status {dir} --forget {}",
+            word(&h.name)
+        );
+        Problem { kind: Kind::Missing, health: Health::Ok, why, action }
+    };
+    r.lost.iter().map(one).collect()
+}
+
+fn links(r: &Status) -> Vec<Problem> {
+    let one = |m: &Member| {
+        let host = name(r, m.slot);
+        let addr = &m.addr;
+        if m.link_loses {
+            let why = format!("the network is dropping messages to {host}; they go through the LUN instead, which slows down locking");
+            let action = format!("check that 1280-byte packets reach {host} ({addr}): ping -M do -s 1252 ADDRESS");
+            return Problem { kind: Kind::LossyNetwork, health: Health::Degraded, why, action };
+        }
+        let why = format!("no connection to {host}; messages go through the LUN, which slows down locking");
+        let action = format!(
+            "if this persists, check that {host} is up, that the network works, and that its firewall allows the TCP port ({addr})"
+        );
+        Problem { kind: Kind::NoConnection, health: Health::Degraded, why, action }
+    };
+    let is_cut = |m: &&Member| m.link == Link::Lun && m.link_down_ms.is_none_or(|ms| ms > LINK_DOWN_MS);
+    r.members.iter().filter(|m| is_cut(m) && !is_silent(r, m) && m.state == MemberState::Member).map(one).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn judged(report: serde_json::Value) -> (Health, Vec<Problem>) {
+        let mut all = json!({
+            "slot": 0, "state": "member", "volume": { "lun": "/dev/mapper/a" }, "space": { "total_bytes": 100, "free_bytes": 50 },
+            "members": [{ "slot": 0, "name": "a", "state": "member", "link": "self" }, { "slot": 1, "name": "b", "state": "member", "link": "tcp" }],
+        });
+        all.as_object_mut().expect("object").extend(report.as_object().expect("object").clone());
+        judge(&serde_json::from_value(all).expect("a report"), "/srv/vms")
+    }
+
+    #[test]
+    fn each_problem_has_a_state_and_an_action() {
+        let member = |state: &str, link: &str| json!({ "members": [{ "slot": 1, "name": "b", "state": state, "link": link }] });
+        for (report, health, action) in [
+            (json!({}), Health::Ok, ""),
+            (json!({ "reason": "no lease" }), Health::Stopped, "luna umount /srv/vms; luna mount /dev/mapper/a /srv/vms"),
+            (json!({ "state": "paused" }), Health::Degraded, "multipath -ll"),
+            (
+                json!({ "state": "paused", "volume": { "luns": ["/dev/a", "nbd://b"] }, "silent_luns": [{ "lun": "nbd://b", "ms": 9000 }] }),
+                Health::Degraded,
+                "storage target",
+            ),
+            (json!({ "lease": { "margin_ms": 3000, "length_ms": 12000 } }), Health::Degraded, "the array"),
+            (json!({ "full_luns": ["/dev/mapper/a"] }), Health::Degraded, "thin pool"),
+            (json!({ "full_luns": ["nbd://b/lun"] }), Health::Degraded, "backing file system of the NBD server"),
+            (json!({ "disks": [{ "file": "a.raw", "revoking_ms": 20 }] }), Health::Ok, ""),
+            (json!({ "disks": [{ "file": "a.raw", "revoking_ms": 9000 }] }), Health::Degraded, "multipath -ll"),
+            (json!({ "damage": true }), Health::Degraded, "luna fsck -p /dev/mapper/a"),
+            (json!({ "rung": { "name": "target", "doubt": "cannot store the fence" } }), Health::Degraded, "behind the target"),
+            (json!({ "damaged_register": 9 }), Health::Degraded, "luna fsck -y /dev/mapper/a"),
+            (json!({ "conflicts": [{ "file": "d.raw", "slots": [0, 1] }] }), Health::Degraded, "user.luna.shared -v 1 /srv/vms/d.raw"),
+            (member("evicted", ""), Health::Recovering, "wait"),
+            (member("fenced", ""), Health::Recovering, "wait"),
+            (member("member", "lun"), Health::Degraded, "firewall"),
+            (
+                json!({ "members": [{ "slot": 1, "name": "b", "state": "member", "link": "tcp", "silent": true }] }),
+                Health::Recovering,
+                "check b",
+            ),
+            (json!({ "lost": [{ "name": "c", "at_ms": 0 }] }), Health::Ok, "luna events /srv/vms"),
+            (
+                json!({ "space": { "total_bytes": 1000, "free_bytes": 150, "metadata_free_bytes": 9 } }),
+                Health::Degraded,
+                "luna defrag --in-place /srv/vms",
+            ),
+            (json!({ "space": { "total_bytes": 100, "free_bytes": 4 } }), Health::Degraded, "luna disks /srv/vms"),
+        ] {
+            let (found, problems) = judged(report.clone());
+            assert_eq!(found, health, "{report}");
+            assert!(problems.first().map_or(action.is_empty(), |p| p.action.contains(action)), "{report}: {problems:?}");
+            assert!(problems.iter().all(|p| p.why.contains(p.kind.words())), "{problems:?}");
+        }
+        let lossy = json!({ "members": [{ "slot": 1, "name": "b", "state": "member", "link": "lun", "link_loses": true }] });
+        assert!(judged(lossy).1[0].why.contains("dropping messages to b"));
+        // it may have failed a moment ago
+        let cut = json!({ "members": [{ "slot": 1, "name": "b", "state": "member", "link": "lun", "link_down_ms": 300 }] });
+        assert_eq!(judged(cut), (Health::Ok, Vec::new()));
+        for (beat_ms, kind) in [(400, Kind::Silent), (5000, Kind::NoConnection)] {
+            let members = json!([{ "slot": 1, "name": "b", "state": "member", "link": "lun", "beat_age_ms": 6000 }]);
+            let (_, all) = judged(json!({ "members": members, "lease": { "margin_ms": 40_000, "length_ms": 60_000, "beat_ms": beat_ms } }));
+            assert_eq!(all.iter().map(|p| p.kind).collect::<Vec<_>>(), [kind]);
+        }
+        let (health, all) = judged(json!({ "damage": true, "reason": "x" }));
+        assert_eq!((health, all.len()), (Health::Stopped, 2), "the worst comes first");
+    }
+
+    /// While this host does not reach the LUN, it cannot know whether others write heartbeats.
+    #[test]
+    fn an_outage_of_the_lun_is_counted_down_and_blames_no_other_host() {
+        let members = json!([{ "slot": 0, "name": "a", "state": "member" }, { "slot": 1, "name": "b", "state": "member", "silent": true, "link": "tcp" }]);
+        let away = |ms: u64, errors_in: Option<u64>| {
+            let silent = json!([{ "lun": "nbd://x/y", "ms": ms, "errors_in_ms": errors_in }]);
+            let (_, all) = judged(json!({ "state": "paused", "members": members, "silent_luns": silent }));
+            assert_eq!(all.len(), 1, "{all:?}");
+            all[0].why.clone()
+        };
+        let nbd = away(245_000, Some(355_000));
+        assert!(nbd.contains("for 4 min") && nbd.contains("In 5 min I/O will fail"), "{nbd}");
+        assert!(away(590_000, Some(10_000)).contains("In 10 s I/O will fail"));
+        assert!(away(601_000, Some(0)).contains("I/O is now failing"));
+        let disk = away(90_000, None);
+        assert!(disk.contains("for 90 s") && !disk.contains("fail"), "{disk}");
+        let (_, all) = judged(json!({ "members": members, "silent_luns": [{ "lun": "x", "ms": 9000 }] }));
+        assert!(all.is_empty(), "the pause has not begun: {all:?}");
+    }
+
+    /// An earlier daemon on an NBD target names no time.
+    #[test]
+    fn programs_are_not_promised_to_continue_if_they_get_errors() {
+        let why = |lun: &str| judged(json!({ "state": "paused", "volume": { "lun": lun } })).1[0].why.clone();
+        assert!(why("nbd://x/y").contains("After 10 min I/O will fail") && why("/dev/mapper/a").contains("will resume when it returns"));
+    }
+
+    /// Regression test: the LUN of a host that had crashed was called OK, also after `luna umount` had sent the administrator there.
+    #[test]
+    fn a_lun_that_a_host_has_not_left_is_not_ok() {
+        let of_lun = |members: serde_json::Value| {
+            judge(&serde_json::from_value(json!({ "volume": { "lun": "/dev/a" }, "members": members })).expect("a report"), "/dev/a")
+        };
+        let member = |slot: u16, state: &str, silent: bool| json!({ "slot": slot, "name": "b", "state": state, "silent": silent });
+        assert_eq!(of_lun(json!([member(0, "member", false)])), (Health::Ok, Vec::new()));
+        for failed in [member(1, "member", true), member(1, "joined", true), member(1, "evicted", false), member(1, "fenced", false)] {
+            let (health, all) = of_lun(json!([failed]));
+            assert!(health == Health::Degraded && all.len() == 1 && all[0].action.contains("mount the volume on any host"), "{all:?}");
+            assert!(all[0].why.contains(all[0].kind.words()), "{all:?}");
+            let (health, all) = of_lun(json!([member(0, "member", false), failed]));
+            assert!(health == Health::Recovering && all.len() == 1 && all[0].action.starts_with("wait"), "{all:?}");
+        }
+    }
+
+    #[test]
+    fn names_of_disks_are_quoted() {
+        let (_, all) = judged(json!({ "conflicts": [{ "file": "a; reboot", "slots": [0, 1] }] }));
+        assert!(all[0].action.ends_with("-v 1 '/srv/vms/a; reboot'") && all[0].why.contains("'/srv/vms/a; reboot'"), "{all:?}");
+    }
+
+    #[test]
+    fn the_reason_is_said_once() {
+        let journal = luna_journal::JournalError::Withdrawn { slot: 0, cause: "the LUN is gone".into() };
+        let wrapped = format!("this host has withdrawn from the volume: {journal}; unmount and mount again");
+        for reason in ["the LUN is gone", &journal.to_string(), &wrapped] {
+            assert_eq!(withdrawal_cause(reason), "the LUN is gone");
+        }
+        assert_eq!(judged(json!({ "reason": wrapped })).1[0].why, "this host has stopped using the volume: the LUN is gone");
+    }
+
+    /// Regression test: the command was advised for every evicted host, also while the storage held one of its writes. That write replaced
+    /// newer data.
+    #[test]
+    fn confirm_dead_is_advised_only_if_no_write_can_run_in_the_storage() {
+        for (fence, leader, health, action) in [
+            ("", 0, Health::Recovering, "wait"),
+            ("", 2, Health::Recovering, "'luna status' on c"),
+            ("done", 2, Health::Recovering, "wait"),
+            ("may_still_run", 0, Health::Recovering, "repair the storage"),
+            ("no_method", 0, Health::Degraded, "luna confirm-dead /srv/vms 1 --yes --incarnation 7"),
+        ] {
+            let failed = json!({ "slot": 1, "name": "b", "incarnation": 7, "state": "evicted", "fence": fence, "fence_error": "no reply" });
+            let (found, all) = judged(json!({ "leader": leader, "members": [failed, { "slot": 2, "name": "c", "state": "member" }] }));
+            assert_eq!((found, all.len()), (health, 1), "{fence}");
+            assert!(all[0].action.contains(action), "{fence}: {all:?}");
+            assert_eq!(all[0].action.contains("confirm-dead"), fence == "no_method", "{fence}: {all:?}");
+            assert_eq!(all[0].action.contains("verified that it is powered off"), fence == "no_method", "{fence}: {all:?}");
+            assert_eq!(all[0].why.contains("no reply"), matches!(fence, "may_still_run" | "no_method"), "{fence}: {all:?}");
+            assert!(all[0].why.contains(all[0].kind.words()), "{all:?}");
+        }
+    }
+}

@@ -1,0 +1,42 @@
+//! What would keep a recovery point from starting at the replica site. Status, retention and restore share this rule.
+
+use super::neighbors::{Neighbor, holder_of};
+use super::register::whole_mount;
+use super::status::Status;
+use super::store::Store;
+use crate::rules::manifest::Manifest;
+
+/// A sentence for each defect, given the needs that the replica site lacks.
+pub(crate) fn describe(manifest: &Manifest, lacking: &[String]) -> Vec<String> {
+    let mut defects = Vec::new();
+    if manifest.disks().next().is_none() {
+        defects.push("the recovery point has no disk image".to_owned());
+    }
+    defects.extend_from_slice(&manifest.gaps.missing);
+    defects
+        .extend(lacking.iter().map(|path| format!("a disk needs the backing or data file {path}, which is in no set at the replica site")));
+    defects
+}
+
+/// The needs that this site has neither in a set nor in their place.
+pub(crate) fn lacking_here(store: &Store, manifest: &Manifest) -> Vec<String> {
+    let is_in_place = |path: &str| whole_mount(store).is_ok_and(|root| root.join(path).is_file());
+    let is_replicated = |path: &str| holder_of(store, path, |set| !set.is_primary()).is_some();
+    manifest.gaps.needs.iter().filter(|path| !is_in_place(path) && !is_replicated(path)).cloned().collect()
+}
+
+/// For a recovery point that this site has received.
+pub(crate) fn at_this_site(store: &Store, manifest: &Manifest) -> Vec<String> {
+    describe(manifest, &lacking_here(store, manifest))
+}
+
+/// For the recovery point that this site has delivered last. The receiver's word counts, unless another set has delivered the file since.
+pub(crate) fn at_other_site(store: &Store, manifest: &Manifest, status: &Status) -> Vec<String> {
+    let has_delivered = |set: &Neighbor| match (&status.target, &set.status.target) {
+        (Some(ours), Some(theirs)) => set.is_primary() && theirs.volume == ours.volume && set.status.delivered_ms >= status.newest_time_ms,
+        _ => set.is_primary() && status.lacking.is_none(),
+    };
+    let mut lacking = status.lacking.as_ref().unwrap_or(&manifest.gaps.needs).clone();
+    lacking.retain(|path| manifest.gaps.needs.contains(path) && holder_of(store, path, has_delivered).is_none());
+    describe(manifest, &lacking)
+}

@@ -1,0 +1,236 @@
+//! Finds the images that `luna send` replicates. Directories are listed anew for each recovery point, so that new disks are included.
+
+use super::catalog::{Original, Point};
+use super::decision::NeedsDecision;
+use super::store::split_at_existing;
+use crate::rules::manifest::{Gaps, Image, MAX_IMAGES, Manifest, check_path};
+use crate::rules::primary::{Member, SetState};
+use anyhow::{Context, Result, bail, ensure};
+use luna_client::escape::escaped;
+use luna_client::images::vm::{Role, VmFiles};
+use luna_client::images::{Kind, Policy};
+use luna_client::mounts;
+use luna_client::snapshots::names::dir_of;
+use luna_client::snapshots::source::Source;
+use rustix::fs::{AtFlags, CWD, FileType, StatxFlags};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// These keep a manifest within its size limit.
+const MAX_MISSING: usize = 8;
+const MAX_SENTENCE_CHARACTERS: usize = 500;
+
+/// What the arguments name.
+#[derive(Clone, Default)]
+pub(crate) struct Selection {
+    pub images: Vec<Selected>,
+    /// The subdirectories, symbolic links and special files that are left out.
+    skipped: Vec<PathBuf>,
+    /// The files other than disks that are left out because of an `@` in their names.
+    misnamed: Vec<PathBuf>,
+    /// What the VM needs beyond the images.
+    pub gaps: Gaps,
+    /// A platform's own files, which are left out on purpose, relative to the root of the volume.
+    auxiliary: Vec<PathBuf>,
+    /// The arguments that are directories, relative to the root of the volume.
+    directories: Vec<PathBuf>,
+    arguments: Vec<PathBuf>,
+    /// Whatever these directories contain is the same VM, even if all of its files were replaced.
+    pub follows_directories: bool,
+}
+
+#[derive(Clone, PartialEq)]
+pub(crate) struct Selected {
+    file: PathBuf,
+    /// Its entry in the manifest, still without the size.
+    pub entry: Image,
+}
+
+impl Selection {
+    pub(crate) fn paths(&self) -> Vec<PathBuf> {
+        self.images.iter().map(|image| image.file.clone()).collect()
+    }
+
+    pub(crate) fn originals(&self) -> Vec<Original> {
+        let original = |image: &Selected| Original { path: image.file.clone(), shown: image.file.clone(), name: image.entry.name.clone() };
+        self.images.iter().map(original).collect()
+    }
+
+    /// What is left out, although no disk is known to need it.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let special = self.skipped.iter().map(|path| format!("{} is not a regular file, so it is not replicated", escaped(path)));
+        special.chain(self.misnamed.iter().map(|path| misnamed(path))).collect()
+    }
+
+    /// What the arguments name now, if that has changed.
+    pub(crate) fn changed(&self, replica_directory: &Path) -> Result<Option<Self>> {
+        Ok(Some(Self::find(&self.arguments, replica_directory)?).filter(|now| now.images != self.images || now.gaps != self.gaps))
+    }
+
+    fn has_path(&self, path: &str) -> bool {
+        self.images.iter().any(|image| image.entry.path == path)
+    }
+
+    fn has_file(&self, disk: &Member) -> bool {
+        disk.id.is_some() && self.images.iter().any(|image| image.entry.id == disk.id)
+    }
+
+    /// Updates the departed disks of a set that now consists of this selection.
+    pub(crate) fn note_departures(&self, state: &mut SetState) {
+        for disk in &state.disks {
+            let is_auxiliary = self.auxiliary.iter().any(|path| path == Path::new(&disk.path));
+            if !self.has_file(disk) && !is_auxiliary && !state.departed.contains(&disk.path) {
+                state.departed.push(disk.path.clone());
+            }
+        }
+        state.departed.retain(|path| !self.has_path(path) && !state.disks.iter().any(|disk| disk.path == *path && self.has_file(disk)));
+        state.departed.truncate(MAX_IMAGES);
+    }
+
+    /// Fails if none of the images is in `paths`, those of the set's newest recovery point. One VM would otherwise displace another one's.
+    /// `former` tells which files had those paths; see [`former_members`].
+    pub(crate) fn require_overlap<'a>(
+        &self,
+        paths: impl Iterator<Item = &'a str>,
+        former: &[Member],
+        replica_directory: &str,
+    ) -> Result<()> {
+        let paths: Vec<&str> = paths.collect();
+        let is_ours = |path: &&str| {
+            self.has_path(path)
+                || former.iter().any(|disk| disk.path == *path && self.has_file(disk))
+                || self.follows_directories && self.directories.iter().any(|directory| Path::new(path).parent() == Some(directory))
+        };
+        let Some(example) = paths.first().filter(|_| !paths.iter().any(is_ours)) else {
+            return Ok(());
+        };
+        bail!(NeedsDecision(format!(
+            "{replica_directory} has recovery points of other images, such as {}; each VM needs a replica directory of its own. If the images were \
+            moved or renamed, send once with --claim",
+            example.chars().take(300).collect::<String>()
+        )))
+    }
+
+    /// `replica_directory` need not exist yet.
+    pub(crate) fn find(arguments: &[PathBuf], replica_directory: &Path) -> Result<Self> {
+        let mut selection = Self { arguments: arguments.to_vec(), ..Self::default() };
+        let mut real_paths = Vec::new();
+        let mut files = Vec::new();
+        for argument in arguments {
+            let real = argument.canonicalize().with_context(|| format!("cannot read {}", escaped(argument)))?;
+            real_paths.push(real.clone());
+            // Fresh attributes of an image would take its lock from the VM's host.
+            let kind = rustix::fs::statx(CWD, &real, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE)?.stx_mode;
+            match FileType::from_raw_mode(kind.into()) {
+                FileType::Directory => selection.list(&real, &mut files).with_context(|| format!("cannot list {}", escaped(argument)))?,
+                FileType::RegularFile => files.push(real),
+                _ => bail!("{} is not a disk image; for an attached image, specify its file instead of its device", escaped(argument)),
+            }
+        }
+        files.sort();
+        files.dedup();
+        let count = files.len();
+        ensure!(
+            count > 0,
+            "there is no image in {}; subdirectories are not searched, so send the directory of each VM separately",
+            arguments.iter().map(escaped).collect::<Vec<_>>().join(" or ")
+        );
+        ensure!(count <= MAX_IMAGES, "cannot replicate {count} images as one set: the limit is {MAX_IMAGES}; run luna send for each VM");
+        let (existing, missing) = split_at_existing(replica_directory)?;
+        for file in files {
+            let is_in_replica_directory = missing.as_os_str().is_empty() && dir_of(&file) == existing;
+            ensure!(
+                !is_in_replica_directory,
+                "{} would be in the replica directory; --to and --dir must name another directory than that of the images",
+                escaped(&file)
+            );
+            selection.add(file, &existing, replica_directory)?;
+        }
+        let mut vm = VmFiles::find(&real_paths)?;
+        vm.missing.extend(real_paths.iter().filter(|path| path.is_dir()).flat_map(|directory| luna_guests::disks_elsewhere(directory)));
+        selection.compare_with(vm)?;
+        Ok(selection)
+    }
+
+    /// Notes the identities of the images, and what else the VM needs.
+    fn compare_with(&mut self, vm: VmFiles) -> Result<()> {
+        let mut missing = vm.missing;
+        for file in vm.files {
+            if let Some(image) = self.images.iter_mut().find(|image| image.file == file.path) {
+                image.entry.id = Some(file.id);
+                continue;
+            }
+            let shown = escaped(&file.path);
+            let path = path_from_root(&file.path)?;
+            match path.to_str().filter(|path| check_path(path).is_ok()) {
+                None if file.role == Role::Other => self.misnamed.push(file.path),
+                None if file.role == Role::Disk => missing.push(misnamed(&file.path)),
+                None => missing.push(format!("a disk needs {shown}, which cannot be replicated under that name")),
+                Some(path) if self.gaps.needs.len() < MAX_IMAGES => self.gaps.needs.push(path.to_owned()),
+                Some(_) => missing.push(format!("the disks need more than {MAX_IMAGES} files outside the set, such as {shown}")),
+            }
+        }
+        self.gaps.missing = missing.iter().take(MAX_MISSING).map(|text| text.chars().take(MAX_SENTENCE_CHARACTERS).collect()).collect();
+        Ok(())
+    }
+
+    fn list(&mut self, directory: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
+        let listing = Policy::Replication.list(directory)?;
+        self.skipped.extend(listing.skipped);
+        self.directories.push(path_from_root(directory)?);
+        for file in listing.files {
+            // A manifest cannot name a file with an `@`, even if it is no snapshot.
+            if !Policy::Replication.admits(&file)? || file.is_named_like_snapshot() {
+                continue;
+            }
+            match file.kind() {
+                Ok(Kind::Auxiliary(_) | Kind::Temporary(_)) => self.auxiliary.push(path_from_root(&file.path)?),
+                _ => files.push(file.path),
+            }
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, file: PathBuf, existing: &Path, replica_directory: &Path) -> Result<()> {
+        let context = || format!("cannot replicate {}", escaped(&file));
+        let mount = mounts::above(&file)?.with_context(|| format!("{}: it is not on a Luna mount", context()))?;
+        let source = Source::open(&file)?;
+        ensure!(
+            source.require_mount_of(existing).is_ok(),
+            "the replica directory {} is not on the volume of {}; use --dir to choose one below {}",
+            escaped(replica_directory),
+            escaped(&file),
+            escaped(&mount.dir)
+        );
+        let relative = mount.path_from_root(&file);
+        let path = relative.to_str().with_context(|| format!("{}: its path is not UTF-8; rename it", context()))?;
+        check_path(path).with_context(context)?;
+        let name = path.rsplit('/').next().unwrap_or(path).to_owned();
+        if let Some(other) = self.images.iter().find(|other| other.entry.name == name) {
+            bail!("{}: {} has the same name; rename one, or send them as two sets", context(), escaped(&other.file));
+        }
+        let (_, _, mode) = source.rights()?;
+        let directory_mode = Some(dir_of(&file).metadata()?.mode() & 0o777);
+        self.images.push(Selected { entry: Image { name, path: path.to_owned(), size: 0, mode, directory_mode, id: None }, file });
+        Ok(())
+    }
+}
+
+fn misnamed(path: &Path) -> String {
+    format!("{} has an '@' in its name, so it is not replicated; rename it", escaped(path))
+}
+
+fn path_from_root(path: &Path) -> Result<PathBuf> {
+    Ok(mounts::above(path)?.context("it is not on a Luna mount")?.path_from_root(path))
+}
+
+/// The disks of a recovery point. Their identities mean something only on the volume where it was taken.
+pub(crate) fn members(manifest: &Manifest, volume: &str) -> Vec<Member> {
+    manifest.disks().map(|disk| Member { path: disk.path.clone(), id: disk.id.filter(|_| manifest.primary.volume == volume) }).collect()
+}
+
+/// The disks that the set is known to have had, under their names of that time.
+pub(crate) fn former_members(state: Option<&SetState>, points: &[Point], volume: &str) -> Vec<Member> {
+    let recorded = points.iter().flat_map(|point| members(&point.manifest, volume));
+    recorded.chain(state.into_iter().flat_map(|state| state.disks.clone())).collect()
+}

@@ -1,0 +1,67 @@
+//! What a run has covered in one directory tree or group of images, and what their VMs need besides.
+
+use super::groups::{Group, Inventory};
+use jiff::Timestamp;
+use luna_client::escape::escaped;
+use luna_client::failure::one_line;
+use luna_client::images::vm::{FileId, Role, VmFile, VmFiles};
+use luna_client::snapshots::attribute::is_snapshot;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+#[derive(Default)]
+pub(super) struct Findings {
+    pub(super) images: BTreeMap<PathBuf, FileId>,
+    /// The latest time of any snapshot.
+    pub(super) latest_time: Option<Timestamp>,
+    /// Complete after [`Self::name_uncovered`].
+    pub(super) missing: Vec<String>,
+    pub(super) error: Option<String>,
+    /// The time of the last snapshot of each image.
+    last_times: Vec<Option<Timestamp>>,
+    /// Each image with a file that it refers to. Another group of the run may cover that.
+    dependencies: Vec<(PathBuf, VmFile)>,
+}
+
+impl Findings {
+    pub(super) fn add(&mut self, group: &Group, inventory: &Inventory) {
+        self.images.extend(inventory.ids.clone());
+        self.latest_time = inventory.histories.values().flatten().map(|stamp| stamp.time).chain(self.latest_time).max();
+        for (image, history) in &inventory.histories {
+            self.last_times.push(history.last().filter(|_| !inventory.is_replaced(image)).map(|stamp| stamp.time));
+            let needed = self.examine(image).into_iter().filter(|file| file.role == Role::Dependency);
+            self.dependencies.extend(needed.map(|file| (image.clone(), file)));
+        }
+        if let Group::Directory(dir) = group {
+            if inventory.has_special_files {
+                self.examine(dir);
+            }
+            if !inventory.histories.is_empty() {
+                self.missing.extend(luna_guests::disks_elsewhere(dir));
+            }
+        }
+    }
+
+    fn examine(&mut self, path: &PathBuf) -> Vec<VmFile> {
+        let unreadable = |error| VmFiles { missing: path.exists().then(|| one_line(&error)).into_iter().collect(), ..VmFiles::default() };
+        let vm = VmFiles::find(std::slice::from_ref(path)).unwrap_or_else(unreadable);
+        self.missing.extend(vm.missing);
+        vm.files
+    }
+
+    /// `covered`: the images of the whole run. A dependency that is a snapshot itself cannot change, and needs none.
+    pub(super) fn name_uncovered(&mut self, covered: &BTreeSet<FileId>) {
+        for (image, file) in self.dependencies.drain(..) {
+            if !covered.contains(&file.id) && !is_snapshot(&file.path).unwrap_or(false) {
+                self.missing.push(format!("{} needs {}, which the schedule does not cover", escaped(image), escaped(&file.path)));
+            }
+        }
+        self.missing.sort();
+        self.missing.dedup();
+    }
+
+    /// Every image has a snapshot that is at least this recent.
+    pub(super) fn newest(&self) -> Option<Timestamp> {
+        self.last_times.iter().copied().min().flatten()
+    }
+}

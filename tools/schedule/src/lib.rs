@@ -1,0 +1,17 @@
+//! Snapshot schedules, the engine of `luna snapshot --keep`. [`Schedule::run`] takes the snapshots that are due and deletes the expired ones.
+//!
+//! Invariant: a schedule deletes only the snapshots that it has marked as its own.
+#![forbid(unsafe_code)]
+
+mod findings;
+mod groups;
+mod lock;
+mod mark;
+mod record;
+mod report;
+mod retention;
+mod schedule;
+
+pub use report::{Outcome, Report};
+pub use retention::Policy;
+pub use schedule::Schedule;

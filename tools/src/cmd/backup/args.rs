@@ -1,0 +1,112 @@
+//! The command line of `luna backup`.
+
+use luna_backup::run::DEFAULT_CHAIN_FILES;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// The longest retention: a century.
+pub const MAX_KEEP_DAYS: i64 = 36_500;
+
+/// Arguments of `luna backup`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "A repository is a directory on other storage, such as an NFS share. It holds plain qcow2 files, which qemu-img can \
+restore without Luna. To back up all VMs every night, use 'luna protect --backup'.
+
+Examples:
+  luna backup run /srv/vms/images --to /mnt/backup
+  luna backup list /mnt/backup
+  luna backup restore /mnt/backup images/100 --into /srv/vms/test"
+)]
+pub struct BackupArgs {
+    #[command(subcommand)]
+    pub action: Action,
+}
+
+#[derive(Debug, clap::Subcommand)]
+pub enum Action {
+    /// Back up VMs while they run, and delete their expired backups
+    Run(RunArgs),
+    /// List the backups, and check that their files are present
+    List(Selection),
+    /// Read the backups, and compare them with their checksums
+    Verify(Selection),
+    /// Restore VMs; no file is ever overwritten
+    Restore(RestoreArgs),
+    /// Delete expired backups, or change the retention
+    Prune(PruneArgs),
+    /// Accept an empty directory as a repository, after its share was replaced
+    Init {
+        /// The directory
+        repository: PathBuf,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+pub struct RunArgs {
+    /// Directories, in and below which each directory with images is one VM; or the images of one VM
+    #[arg(required = true, value_name = "PATH")]
+    pub paths: Vec<PathBuf>,
+    /// The repository
+    #[arg(long, value_name = "DIR")]
+    pub to: PathBuf,
+    /// Keep the backups of this many days; only 'prune' can lower it [default: unchanged, at first 28]
+    #[arg(long, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..=MAX_KEEP_DAYS))]
+    pub keep: Option<u32>,
+    /// Make a full backup after this many backups in a chain
+    #[arg(long, value_name = "COUNT", default_value_t = DEFAULT_CHAIN_FILES as u16, value_parser = clap::value_parser!(u16).range(1..=366))]
+    pub chain: u16,
+    /// Make a full backup now
+    #[arg(long, conflicts_with = "chain")]
+    pub full: bool,
+    /// Compress the backups
+    #[arg(long)]
+    pub compress: bool,
+    /// How often you run this command, so that 'luna status' can report a late backup [default: unchanged, at first 1d]
+    #[arg(long, value_name = "TIME", value_parser = luna_client::duration::parse)]
+    pub expect_every: Option<Duration>,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct Selection {
+    /// The repository
+    pub repository: PathBuf,
+    /// A VM as 'list' shows it, such as images/100, or a directory of VMs [default: all]
+    pub vm: Option<PathBuf>,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct RestoreArgs {
+    #[command(flatten)]
+    pub selection: Selection,
+    /// The directory that stands for the root of the volume; with the mount point, the files return to their old paths
+    #[arg(long, value_name = "DIR")]
+    pub into: PathBuf,
+    /// The name of a backup, or a time such as '2026-12-27 11:30' [default: the newest]
+    #[arg(long, value_name = "BACKUP")]
+    pub at: Option<String>,
+    /// Restore even if a checksum is wrong
+    #[arg(long)]
+    pub force: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct PruneArgs {
+    #[command(flatten)]
+    pub selection: Selection,
+    /// Keep the backups of this many days from now on
+    #[arg(long, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..=MAX_KEEP_DAYS))]
+    pub keep: Option<u32>,
+    /// Also delete expired backups that hold the last copy of a disk that has left its VM
+    #[arg(long)]
+    pub removed_disks: bool,
+    /// Show what would be deleted, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+}

@@ -1,0 +1,98 @@
+//! The table of `luna backup list` and `luna backup verify`.
+
+use crate::output::print_json;
+use crate::output::table::{self, fitted, right};
+use anyhow::{Result, ensure};
+use luna_backup::manifest::Manifest;
+use luna_backup::set::BackupSet;
+use luna_client::escape::escaped;
+use luna_client::failure::one_line;
+use luna_client::local_time::from_unix_ms;
+use luna_client::size::human;
+use serde::Serialize;
+
+/// How much of each backup is read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Depth {
+    Headers,
+    Checksums,
+}
+
+#[derive(Serialize)]
+struct Row<'a> {
+    vm: &'a str,
+    volume: &'a str,
+    backup: &'a str,
+    time_ms: i64,
+    full: bool,
+    written_bytes: u64,
+    files: Vec<FileJson<'a>>,
+    missing: &'a [String],
+    error: Option<String>,
+}
+
+#[derive(Serialize)]
+struct FileJson<'a> {
+    path: &'a str,
+    size: u64,
+    export: String,
+}
+
+impl<'a> Row<'a> {
+    fn new(set: &'a BackupSet, backup: &'a Manifest, result: &Result<()>) -> Self {
+        let files =
+            backup.files.iter().map(|file| FileJson { path: &file.path, size: file.size, export: set.top_of(file).display().to_string() });
+        Self {
+            vm: &set.source,
+            volume: &backup.volume,
+            backup: &backup.name,
+            time_ms: backup.time_ms,
+            full: backup.is_full(),
+            written_bytes: backup.added_bytes(),
+            files: files.collect(),
+            missing: &backup.missing,
+            error: result.as_ref().err().map(one_line),
+        }
+    }
+
+    fn cells(&self) -> [String; 7] {
+        let state = match &self.error {
+            Some(error) => format!("damaged: {error}"),
+            None if self.missing.is_empty() => "ok".to_owned(),
+            None => escaped(format!("incomplete: {}", self.missing.join("; "))),
+        };
+        let kind = if self.full { "full" } else { "incremental" };
+        let taken = from_unix_ms(self.time_ms).unwrap_or_default();
+        [escaped(self.vm), escaped(self.backup), taken, kind.to_owned(), self.files.len().to_string(), human(self.written_bytes), state]
+    }
+}
+
+pub(super) fn run(sets: &[BackupSet], depth: Depth, is_json: bool) -> Result<()> {
+    let mut rows = Vec::new();
+    for set in sets {
+        let results = match depth {
+            Depth::Headers => set.backups.iter().map(|backup| set.check(backup)).collect(),
+            Depth::Checksums => luna_backup::verify::verify(set, &set.backups)?,
+        };
+        if depth == Depth::Checksums && set.is_from_script {
+            eprintln!("luna: the backups of {} have no checksums, so only their structure was checked", escaped(&set.source));
+        }
+        rows.extend(set.backups.iter().zip(&results).map(|(backup, result)| Row::new(set, backup, result)));
+    }
+    if is_json {
+        print_json(&rows);
+    } else {
+        let columns =
+            [fitted("VM"), fitted("BACKUP"), fitted("TAKEN"), fitted("TYPE"), right("FILES", 5), right("SIZE", 10), fitted("STATE")];
+        table::print(columns, rows.iter().map(Row::cells));
+    }
+    let unreadable: Vec<&String> = sets.iter().flat_map(|set| &set.unreadable).collect();
+    unreadable.iter().for_each(|error| eprintln!("luna: {error}"));
+    let damaged = rows.iter().filter(|row| row.error.is_some()).count() + unreadable.len();
+    ensure!(
+        damaged == 0,
+        "{damaged} of {} backups cannot be restored; check the storage, and make a new backup",
+        rows.len() + unreadable.len()
+    );
+    Ok(())
+}

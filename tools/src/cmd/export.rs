@@ -1,0 +1,71 @@
+//! `luna export`: a full or incremental backup of a snapshot. [`luna_export`] writes it.
+
+use crate::output::print_json;
+use anyhow::Result;
+use luna_client::escape::escaped;
+use luna_client::size::human;
+use luna_export::{ExportOptions, Exported, Increment, SECTOR_BYTES, export};
+use std::path::PathBuf;
+
+/// Arguments of `luna export`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Without --since, FILE is a full backup. With it, FILE holds only the changes since BASE and refers to EARLIER as its \
+backing file, so keep the files of a chain together and never write to them. Holes and discarded ranges are not read.
+
+FILE appears only when it is complete and durable. An existing file is never overwritten.
+
+Examples:
+  luna export /srv/vms/web.raw@monday /backup/monday.qcow2
+  luna export /srv/vms/web.raw@tuesday /backup/tuesday.qcow2 \\
+      --since /srv/vms/web.raw@monday --backing /backup/monday.qcow2
+
+To restore, with or without Luna:
+  qemu-img convert -f qcow2 -O raw /backup/tuesday.qcow2 web.raw"
+)]
+pub struct ExportArgs {
+    /// The snapshot to back up
+    pub snapshot: PathBuf,
+    /// The qcow2 file to create, on any file system
+    pub file: PathBuf,
+    /// Export only the changes since this snapshot of the same image
+    #[arg(long, value_name = "BASE", requires = "backing")]
+    pub since: Option<PathBuf>,
+    /// The export of BASE, which becomes the backing file
+    #[arg(long, value_name = "EARLIER", requires = "since")]
+    pub backing: Option<PathBuf>,
+    /// Compress the data
+    #[arg(long)]
+    pub compress: bool,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// Runs the command.
+pub fn run(args: &ExportArgs) -> Result<()> {
+    let increment = args.since.as_deref().zip(args.backing.as_deref()).map(|(since, backing)| Increment { since, backing });
+    report(args, &export(ExportOptions { snapshot: &args.snapshot, file: &args.file, increment, compresses: args.compress })?);
+    Ok(())
+}
+
+fn report(args: &ExportArgs, exported: &Exported) {
+    let Exported { size, chain_files, .. } = *exported;
+    if exported.is_on_source_volume {
+        eprintln!("luna: {} is on the same volume as the snapshot, and would be lost with it", escaped(&args.file));
+    }
+
+    if !size.is_multiple_of(SECTOR_BYTES) {
+        eprintln!(
+            "luna: the size of {} is not a multiple of {SECTOR_BYTES} bytes, so the export is padded with zeros; \
+             run 'truncate -s {size}' on the restored file to remove them",
+            escaped(&args.snapshot)
+        );
+    }
+    if args.json {
+        return print_json(exported);
+    }
+    let kind =
+        if exported.backing.is_some() { format!("incremental backup, file {chain_files} of its chain") } else { "full backup".to_owned() };
+    println!("{}: {kind}; read {}, wrote {}", escaped(&args.file), human(exported.read_bytes), human(exported.file_bytes));
+}

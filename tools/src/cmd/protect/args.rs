@@ -1,0 +1,147 @@
+//! The command line of `luna protect`.
+
+use crate::cmd::backup::args::MAX_KEEP_DAYS;
+use crate::cmd::replication::send::parse_interval;
+use anyhow::{Context, Result, ensure};
+use luna_client::jobs::JobKind;
+use luna_protect::change::{Settings, Switch};
+use luna_protect::worker::Urgency;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
+
+const OFF: &str = "off";
+
+/// Arguments of `luna protect`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Each directory with disk images is one VM. The policy is stored on the volume, and covers new VMs by itself. \
+Options that you omit keep their values. To apply it, run 'systemctl enable --now luna-protect' on every host.
+
+Without options, the command shows the last snapshot, backup and recovery point of each VM, and exits with 1 if one needs attention.
+
+Examples:
+  luna protect /srv/vms/images --snapshots hourly=24,daily=7 --backup /mnt/backup
+  luna protect /srv/vms/images --replicate b1:/srv/vms/replica --every 15min
+  luna protect /srv/vms/images/105 --exclude
+  luna protect /srv/vms")]
+pub struct ProtectArgs {
+    /// The directory of a VM, or one above [default: the only Luna mount]
+    pub dir: Option<PathBuf>,
+    /// Leave the VMs in this directory out of the policy above it
+    #[arg(long, group = "action", requires = "dir", conflicts_with = "PolicyArgs")]
+    pub exclude: bool,
+    /// Remove the policy or the exclusion of this directory; existing copies stay
+    #[arg(long, group = "action", requires = "dir", conflicts_with = "PolicyArgs")]
+    pub remove: bool,
+    /// Confirm that VMs and disks were removed on purpose, and that late or failed jobs outside a policy have ended
+    #[arg(long, group = "action", requires = "dir", conflicts_with = "PolicyArgs")]
+    pub forget: bool,
+    /// Keep running the jobs that are due, for all mounts unless DIR is given; this is luna-protect.service
+    #[arg(long, group = "action", conflicts_with_all = ["PolicyArgs", "json"])]
+    pub serve: bool,
+    #[command(flatten)]
+    pub start: StartArgs,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+    #[command(flatten)]
+    pub policy: PolicyArgs,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct StartArgs {
+    /// Run the jobs that are due on this host, and wait for them
+    #[arg(long, group = "action")]
+    run: bool,
+    /// Like --run, but also make the backups and recovery points that are not due
+    #[arg(long, group = "action")]
+    now: bool,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(next_help_heading = "Policy")]
+#[group(requires = "dir")]
+pub struct PolicyArgs {
+    /// Keep this many snapshots, for example hourly=24,daily=7,weekly=4, or 'off'
+    #[arg(long, value_name = "PERIOD=COUNT,...", value_parser = parse_switch::<luna_schedule::Policy>)]
+    snapshots: Option<Switch<luna_schedule::Policy>>,
+    /// Back up daily to this directory, which all hosts have mounted, or 'off'
+    #[arg(long, value_name = "REPOSITORY", value_parser = parse_switch::<PathBuf>)]
+    backup: Option<Switch<PathBuf>>,
+    /// When the backups start, in local time [at first: 01:00]
+    #[arg(long, value_name = "HH:MM", value_parser = parse_minute_of_day)]
+    backup_at: Option<u16>,
+    /// Keep the backups of this many days; only 'luna backup prune' can lower it [at first: 28]
+    #[arg(long, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..=MAX_KEEP_DAYS))]
+    backup_keep: Option<u32>,
+    /// Compress the backups
+    #[arg(long)]
+    compress: bool,
+    /// Stop compressing them
+    #[arg(long, conflicts_with = "compress")]
+    no_compress: bool,
+    /// Replicate each VM to a directory below this one, or 'off'. Repeat it for further hosts of that site
+    #[arg(long, value_name = "HOST:DIR")]
+    replicate: Vec<String>,
+    /// The time between two recovery points [at first: 15min]
+    #[arg(long, value_name = "TIME", value_parser = parse_interval)]
+    every: Option<Duration>,
+    /// A shell command that leads to 'luna receive' instead of ssh, or 'off'
+    #[arg(long, value_name = "COMMAND", value_parser = parse_switch::<String>)]
+    via: Option<Switch<String>>,
+    /// Freeze the file systems of each guest for its snapshots, through the QEMU guest agent
+    #[arg(long)]
+    freeze: bool,
+    /// Stop freezing them
+    #[arg(long, conflicts_with = "freeze")]
+    no_freeze: bool,
+    /// How many backups of this volume run at a time on all hosts together, and how many replications [at first: 2]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=64))]
+    transfers: Option<u8>,
+}
+
+/// Arguments of the worker process.
+#[derive(Debug, clap::Args)]
+pub struct JobArgs {
+    /// snapshot, backup or replication
+    #[arg(value_parser = |text: &str| JobKind::ALL.into_iter().find(|kind| kind.name() == text).context("unknown job"))]
+    pub kind: JobKind,
+    /// The directory of the VM
+    pub dir: PathBuf,
+    #[command(flatten)]
+    pub start: StartArgs,
+}
+
+fn parse_switch<T: FromStr<Err: Into<anyhow::Error>>>(text: &str) -> Result<Switch<T>> {
+    if text == OFF { Ok(Switch::Off) } else { text.parse().map(Switch::On).map_err(Into::into) }
+}
+
+fn parse_minute_of_day(text: &str) -> Result<u16> {
+    let time = jiff::civil::Time::strptime("%H:%M", text).context("expected a time of day such as 01:30")?;
+    Ok(time.hour() as u16 * 60 + time.minute() as u16)
+}
+
+impl StartArgs {
+    pub fn urgency(&self) -> Option<Urgency> {
+        self.now.then_some(Urgency::Now).or(self.run.then_some(Urgency::IfDue))
+    }
+}
+
+impl PolicyArgs {
+    pub fn settings(&self) -> Result<Settings> {
+        let is_off = self.replicate.iter().any(|target| target == OFF);
+        ensure!(!is_off || self.replicate.len() == 1, "'--replicate off' cannot be combined with a target");
+        Ok(Settings {
+            snapshots: self.snapshots.clone(),
+            backup: self.backup.clone(),
+            backup_minute: self.backup_at,
+            backup_keep_days: self.backup_keep,
+            compress: (self.compress || self.no_compress).then_some(self.compress),
+            replication: (!self.replicate.is_empty()).then(|| if is_off { Switch::Off } else { Switch::On(self.replicate.clone()) }),
+            interval: self.every,
+            via: self.via.clone(),
+            freeze: (self.freeze || self.no_freeze).then_some(self.freeze),
+            transfers: self.transfers,
+        })
+    }
+}

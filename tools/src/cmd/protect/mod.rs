@@ -1,0 +1,65 @@
+//! `luna protect`: sets the policies of [`luna_protect`], runs their jobs, and reports on each VM.
+
+pub mod args;
+mod text;
+
+use crate::output::print_json;
+use anyhow::{Result, ensure};
+use args::{JobArgs, ProtectArgs};
+use luna_client::escape::escaped;
+use luna_client::jobs::{JobKind, JobStore};
+use luna_client::local_time::now_ms;
+use luna_client::lun_check::require_lun_of;
+use luna_client::{mounts, progress};
+use luna_protect::change::{self, Settings};
+use luna_protect::report::Report;
+use luna_protect::service;
+use luna_protect::worker::{self, Urgency};
+
+/// Runs the command.
+pub fn run(args: &ProtectArgs) -> Result<()> {
+    ensure!(rustix::process::geteuid().is_root(), "only root can see and change the protection of VMs");
+    if args.serve {
+        let mount = args.dir.as_deref().map(mounts::luna_at).transpose()?;
+        return service::serve(mount.as_ref().map(|mount| mount.dir.as_path()));
+    }
+    let given = args.dir.clone().map_or_else(|| mounts::chosen(None).map(|mount| mount.dir), Ok)?;
+    let _lun = require_lun_of(&given, None)?;
+    let (store, directory) = JobStore::holding(&given)?;
+    let settings = args.policy.settings()?;
+    let mut is_change = true;
+    if args.exclude {
+        change::exclude(&store, &directory)?;
+    } else if args.remove {
+        change::remove(&store, &directory)?;
+    } else if args.forget {
+        if change::forget(&store, &directory, now_ms())? == 0 {
+            progress::notice(format!("there is nothing to forget in {}; for a disk, specify the directory of its VM", escaped(&given)));
+        }
+    } else if settings != Settings::default() {
+        change::set(&store, &directory, &settings)?;
+    } else {
+        is_change = false;
+    }
+    let failures = args.start.urgency().map(|urgency| service::run_once(&store, &directory, urgency)).transpose()?;
+    let report = Report::of_tree(&store, &directory)?;
+    let is_known = is_change || directory.exists() || !report.vms.is_empty() || !report.other_jobs.is_empty();
+    ensure!(is_known, "{} does not exist; specify the directory of a VM, or one above", escaped(&given));
+    let judges = !is_change || failures.is_some();
+    if args.json {
+        print_json(&report);
+    } else {
+        text::print(&store, &report, judges);
+    }
+    ensure!(!judges || failures.unwrap_or(0) == 0 && !report.needs_attention(), "the protection of {} needs attention", escaped(&given));
+    Ok(())
+}
+
+/// Runs the worker process. Its output is the log of the service.
+pub fn run_job(args: &JobArgs) -> Result<()> {
+    let urgency = args.start.urgency().unwrap_or(Urgency::Routine);
+    if worker::run(args.kind, &args.dir, urgency)? && urgency == Urgency::Routine && args.kind != JobKind::Snapshot {
+        progress::notice(format!("{}: new {}", escaped(&args.dir), args.kind.product()));
+    }
+    Ok(())
+}

@@ -1,0 +1,74 @@
+//! The report of `luna protect` for people.
+
+use crate::output::table::{self, fitted, right};
+use luna_client::duration::{approximate, in_whole_units};
+use luna_client::escape::escaped;
+use luna_client::jobs::{JobKind, JobStore};
+use luna_client::paste;
+use luna_protect::policy::Policy;
+use luna_protect::report::{JobReport, Report, VmReport};
+
+/// The policies and the service, and with `lists_vms` all the rest.
+pub(super) fn print(store: &JobStore, report: &Report, lists_vms: bool) {
+    for policy in &report.policies {
+        println!("policy   {} {}", paste::path(&store.absolute(&policy.directory)), escaped(options(policy).join(" ")));
+    }
+    if report.policies.is_empty() {
+        println!("policy   none applies here; set one with --snapshots, --backup or --replicate");
+    } else if report.hosts.is_empty() {
+        println!("service  not seen on any host; run 'systemctl enable --now luna-protect' on every host");
+    } else {
+        println!("service  {}", report.hosts.iter().map(escaped).collect::<Vec<_>>().join(", "));
+    }
+    println!("VMs      {}", report.summary());
+    report.errors.iter().for_each(|error| println!("error    {}", escaped(error)));
+    if lists_vms && !report.vms.is_empty() {
+        println!();
+        let columns = [fitted("VM"), right("SNAPSHOT", 8), right("BACKUP", 8), right("REPLICA", 8), fitted("STATE")];
+        table::print(columns, report.vms.iter().map(vm_cells));
+    }
+    if lists_vms && !report.other_jobs.is_empty() {
+        println!();
+        let columns = [fitted("OTHER JOB"), fitted("OF"), fitted("NAME"), right("AGE", 8), fitted("STATE")];
+        table::print(columns, report.other_jobs.iter().map(job_cells));
+    }
+}
+
+/// The options that set this policy.
+fn options(policy: &Policy) -> Vec<String> {
+    let mut options: Vec<String> = policy.snapshots.iter().map(|keep| format!("--snapshots {keep}")).collect();
+    if let Some(backup) = &policy.backup {
+        let minute = backup.start_minute;
+        options.push(format!("--backup {} --backup-at {:02}:{:02}", paste::word(&backup.repository), minute / 60, minute % 60));
+        options.extend(backup.keep_days.map(|days| format!("--backup-keep {days}")));
+        options.extend(backup.compress.then(|| "--compress".to_owned()));
+    }
+    if let Some(replication) = &policy.replication {
+        options.extend(replication.targets.iter().map(|target| format!("--replicate {}", paste::word(target))));
+        options.push(format!("--every {}", in_whole_units(replication.interval_seconds)));
+        options.extend(replication.via.as_ref().map(|via| format!("--via {}", paste::word(via))));
+    }
+    options.extend(policy.freeze.then(|| "--freeze".to_owned()));
+    options
+}
+
+fn age(job: &JobReport) -> String {
+    job.age_seconds.map_or_else(|| "none".to_owned(), approximate)
+}
+
+fn name(relative: &str) -> String {
+    escaped(if relative.is_empty() { "." } else { relative })
+}
+
+fn vm_cells(vm: &VmReport) -> [String; 5] {
+    let [snapshot, backup, replica] =
+        JobKind::ALL.map(|kind| vm.jobs.iter().find(|report| report.job.kind == kind).map_or_else(|| "-".to_owned(), age));
+    let remarks = [&vm.reasons[..], &vm.notes].concat().join("; ");
+    let separator = if remarks.is_empty() { "" } else { ": " };
+    [name(&vm.vm), snapshot, backup, replica, escaped(format!("{}{separator}{remarks}", vm.state.name()))]
+}
+
+fn job_cells(report: &JobReport) -> [String; 5] {
+    let state = if report.problems.is_empty() { "ok".to_owned() } else { escaped(report.problems.join("; ")) };
+    [report.job.kind.name().to_owned(), name(&report.job.source), escaped(&report.job.target), age(report), state]
+}

@@ -1,0 +1,184 @@
+//! Finds the QEMU processes and the containers that use the lost mount.
+//!
+//! Invariant: files are examined only with `AT_STATX_DONT_SYNC`, which the kernel answers without asking their file system.
+
+use super::devices::Devices;
+use super::output::say;
+use anyhow::{Context, Result};
+use luna_client::mounts::{self, Mount, parse_number};
+use luna_client::processes::{open_files, try_process_ids};
+use luna_lun::mapper::Number;
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::fs::{AtFlags, CWD, FileType, Statx, StatxFlags};
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use std::{
+    collections::BTreeSet,
+    fmt, fs,
+    os::fd::OwnedFd,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+/// A QEMU process, or the init process of a container. The kernel kills a container's other processes with it.
+#[derive(Debug)]
+pub(super) struct Guest {
+    kind: &'static str,
+    pid: Pid,
+    /// The process's cgroup, whose name tells the administrator which guest it is.
+    cgroup: String,
+    /// Refers to this process even if its ID is reused.
+    pidfd: OwnedFd,
+}
+
+impl Guest {
+    /// SIGKILL also ends a QEMU that is stopped or hangs. An orderly shutdown is impossible without disks.
+    pub(super) fn kill(&self) -> rustix::io::Result<()> {
+        pidfd_send_signal(&self.pidfd, Signal::KILL)
+    }
+
+    pub(super) fn exits_within(&self, limit: Duration) -> bool {
+        let limit = limit.try_into().unwrap_or_default();
+        poll(&mut [PollFd::new(&self.pidfd, PollFlags::IN)], Some(&limit)).is_ok_and(|ready| ready > 0)
+    }
+}
+
+impl fmt::Display for Guest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the {} with process ID {} (cgroup {})", self.kind, self.pid.as_raw_nonzero(), self.cgroup)
+    }
+}
+
+/// What one pass over `/proc` finds out about a process.
+struct Process {
+    pid: Pid,
+    dir: PathBuf,
+    /// Its PID namespace.
+    namespace: PathBuf,
+    is_qemu: bool,
+    has_file_open: bool,
+    /// Only for a QEMU process and for the init process of a container.
+    pidfd: Option<OwnedFd>,
+}
+
+/// The guests that use one of `devices`. `table` is this host's mount table. Logs the containers that are spared.
+pub(super) fn find(devices: &Devices, table: &[Mount]) -> Result<Vec<Guest>> {
+    let ids = try_process_ids().context("cannot list the processes in /proc")?;
+    let pids = ids.into_iter().filter_map(|id| Pid::from_raw(id.cast_signed()));
+    let processes: Vec<Process> = pids.filter_map(|pid| examine(pid, devices)).collect();
+    let namespaces_of = |is_wanted: fn(&Process) -> bool| -> BTreeSet<PathBuf> {
+        processes.iter().filter(|process| is_wanted(process)).map(|process| process.namespace.clone()).collect()
+    };
+    let with_open_files = namespaces_of(|process| !process.is_qemu && process.has_file_open);
+    // Killing such a container would kill a VM that is not affected.
+    let with_other_vms = namespaces_of(|process| process.is_qemu && !process.has_file_open);
+    let is_affected = |process: &Process| {
+        if process.is_qemu {
+            return process.has_file_open;
+        }
+        let own_table = mounts::parse(&fs::read(process.dir.join("mountinfo")).unwrap_or_default());
+        let is_lost = |mount: &&Mount| parse_number(&mount.device).is_some_and(|device| devices.contains(device));
+        let lost: Vec<&Mount> = own_table.iter().filter(is_lost).collect();
+        let has_open_files = with_open_files.contains(&process.namespace);
+        if !has_open_files && lost.is_empty() {
+            return false;
+        }
+        let reason = if with_other_vms.contains(&process.namespace) {
+            "it runs a VM that does not use the volume"
+        } else if !has_open_files && lost.iter().all(|mount| is_in_copy_of_host(mount, &own_table, table)) {
+            "it sees the volume only in a copy of the host's tree"
+        } else {
+            return true;
+        };
+        let pid = process.pid.as_raw_nonzero();
+        say(&format!("spared the container with process ID {pid} (cgroup {}), because {reason}", cgroup(&process.dir)));
+        false
+    };
+    let guests = processes.into_iter().filter(|process| process.pidfd.is_some() && is_affected(process)).filter_map(|process| {
+        let kind = if process.is_qemu { "VM" } else { "container" };
+        Some(Guest { kind, pid: process.pid, cgroup: cgroup(&process.dir), pidfd: process.pidfd? })
+    });
+    Ok(guests.collect())
+}
+
+/// Returns `None` if the process has exited.
+fn examine(pid: Pid, devices: &Devices) -> Option<Process> {
+    // If the ID is reused after this, the signal goes nowhere.
+    let pidfd = pidfd_open(pid, PidfdFlags::empty()).ok()?;
+    let dir = PathBuf::from(format!("/proc/{}", pid.as_raw_nonzero()));
+    let namespace = dir.join("ns/pid").read_link().ok()?;
+    let is_qemu = dir.join("exe").read_link().is_ok_and(|program| is_qemu(&program));
+    let pidfd = (is_qemu || is_container_init(&dir)).then_some(pidfd);
+    let files = open_files(pid.as_raw_nonzero().get().cast_unsigned());
+    let has_file_open = files.filter_map(|file| device_of_data(&file)).any(|device| devices.contains(device));
+    Some(Process { pid, dir, namespace, is_qemu, has_file_open, pidfd })
+}
+
+/// Whether this is QEMU's system emulator, and not a tool such as `qemu-img`.
+fn is_qemu(program: &Path) -> bool {
+    let name = program.file_name().unwrap_or_default().to_string_lossy();
+    // The kernel adds this suffix after an upgrade has replaced the file.
+    let name = name.trim_end_matches(" (deleted)");
+    name.starts_with("qemu-system-") || name == "qemu-kvm" || name == "kvm"
+}
+
+/// Whether the process is the first one of a PID namespace below this one, and has its own root directory.
+fn is_container_init(dir: &Path) -> bool {
+    let status = fs::read(dir.join("status")).unwrap_or_default();
+    let status = String::from_utf8_lossy(&status);
+    let ids: Vec<&str> = status.lines().find_map(|line| line.strip_prefix("NSpid:")).unwrap_or_default().split_whitespace().collect();
+    let identity = |root: &Path| cached_stat(root).map(|stat| (stat.stx_dev_major, stat.stx_dev_minor, stat.stx_ino));
+    matches!(ids[..], [_, .., "1"]) && identity(&dir.join("root")) != identity(Path::new("/"))
+}
+
+/// Whether a container's mount is only part of a copy of the host's whole tree, such as monitoring agents have. `table` is the container's.
+fn is_in_copy_of_host(mount: &Mount, table: &[Mount], host_table: &[Mount]) -> bool {
+    let Some(host_root) = host_table.iter().rfind(|host| host.dir == Path::new("/")) else { return false };
+    let copies_of_root = table.iter().filter(|other| other.device == host_root.device && other.root == host_root.root);
+    let mut host_paths = copies_of_root.filter_map(|root| Some(Path::new("/").join(mount.dir.strip_prefix(&root.dir).ok()?)));
+    host_paths.any(|path| host_table.iter().any(|host| host.device == mount.device && host.dir == path))
+}
+
+/// The file system of a regular file, or the number of a block device.
+fn device_of_data(file: &Path) -> Option<Number> {
+    let stat = cached_stat(file)?;
+    match FileType::from_raw_mode(stat.stx_mode.into()) {
+        FileType::RegularFile => Some((stat.stx_dev_major, stat.stx_dev_minor)),
+        FileType::BlockDevice => Some((stat.stx_rdev_major, stat.stx_rdev_minor)),
+        _ => None,
+    }
+}
+
+fn cached_stat(path: &Path) -> Option<Statx> {
+    rustix::fs::statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE | StatxFlags::INO).ok()
+}
+
+fn cgroup(dir: &Path) -> String {
+    let groups = fs::read_to_string(dir.join("cgroup")).unwrap_or_default();
+    groups.lines().last().and_then(|line| line.splitn(3, ':').nth(2)).unwrap_or("unknown").to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mount_is_a_copy_only_below_the_root_of_the_host() {
+        let mount =
+            |device: &str, root: &str, dir: &str| Mount { device: device.into(), root: root.into(), dir: dir.into(), ..Mount::default() };
+        let host = [mount("8:1", "/", "/"), mount("0:50", "/", "/srv/vms")];
+        let container = [mount("8:1", "/var/lib/lxc/100", "/"), mount("8:1", "/", "/host")];
+        for (dir, is_copy) in [("/host/srv/vms", true), ("/srv/vms", false), ("/data/srv/vms", false), ("/host/data", false)] {
+            assert_eq!(is_in_copy_of_host(&mount("0:50", "/", dir), &container, &host), is_copy, "{dir}");
+        }
+    }
+
+    #[test]
+    fn only_the_system_emulator_is_a_vm() {
+        for program in ["/usr/bin/qemu-system-x86_64", "/usr/bin/qemu-system-aarch64 (deleted)", "/usr/libexec/qemu-kvm (deleted)"] {
+            assert!(is_qemu(Path::new(program)), "{program}");
+        }
+        for program in ["/usr/bin/qemu-img", "/usr/bin/qemu-storage-daemon", "/opt/qemu-system-x/bin/backup", "/usr/bin/kvm_stat"] {
+            assert!(!is_qemu(Path::new(program)), "{program}");
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! `/usr/libexec/luna/stop-vms`, a program for the mount option [`on_evict`]. It kills the VMs and containers that use the
+//! lost mount, so that a cluster manager can restart them, and then mounts the volume again.
+//!
+//! Invariants: no VM or container is killed unless it uses the lost mount. Nothing waits for that mount without a time limit.
+
+mod devices;
+mod guests;
+mod output;
+mod remount;
+
+use crate::daemon::on_evict;
+use anyhow::{Context, Result, ensure};
+use clap::Parser;
+use devices::Devices;
+use guests::Guest;
+use luna_client::mounts::{self, parse_number};
+use luna_lun::mapper::Number;
+use output::say;
+use rustix::fs::OFlags;
+use std::{
+    ffi::OsString,
+    fs::File,
+    io::Write,
+    path::PathBuf,
+    time::{Duration, Instant},
+};
+
+/// How long to wait for the killed guests to exit, before and after their requests are aborted.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Kill the VMs and containers that use a lost Luna mount, then mount the volume again from /etc/fstab
+#[derive(Debug, Parser)]
+#[command(name = "stop-vms", version, after_help = "Luna runs this program for the mount option on_evict=/usr/libexec/luna/stop-vms.")]
+struct StopVms {
+    /// The mount point
+    dir: PathBuf,
+    /// Why the mount was lost
+    #[arg(allow_hyphen_values = true)]
+    reason: String,
+}
+
+/// Runs as `stop-vms`. Returns the exit status.
+pub fn main(args: &[OsString]) -> u8 {
+    let args = StopVms::parse_from(args);
+    match run(&args) {
+        Ok(()) => 0,
+        Err(error) => {
+            say(&luna_client::failure::one_line(&error));
+            1
+        }
+    }
+}
+
+fn number_from_env(name: &str) -> Result<Number> {
+    let number = std::env::var(name).ok().and_then(|text| parse_number(&text));
+    number.with_context(|| format!("{name} is not set; this program is only for the mount option on_evict, see 'luna mount --help'"))
+}
+
+fn run(args: &StopVms) -> Result<()> {
+    let mount_device = number_from_env(on_evict::MOUNT_DEVICE)?;
+    let device_owner = number_from_env(on_evict::DEVICE_OWNER)?;
+    let shown = args.dir.display();
+    say(&format!("{shown} is lost: {}", args.reason));
+    let lost = mounts::at(&args.dir)?.filter(|mount| parse_number(&mount.device) == Some(mount_device));
+    ensure!(!lost.as_ref().is_some_and(remount::is_usable), "the mount on {shown} is working, so nothing was done");
+    // Open this first, because the kernel reuses the device number once the mount is gone.
+    let abort = open_abort_file(mount_device);
+    let table = mounts::table()?;
+    let is_reused = lost.is_none() && table.iter().any(|mount| parse_number(&mount.device) == Some(mount_device));
+    let devices = Devices::of_mount(Some(mount_device).filter(|_| !is_reused), device_owner, &table);
+    let mut guests = guests::find(&devices, &table)?;
+    if guests.is_empty() {
+        say(&format!("no VM or container uses {shown}"));
+    }
+    for guest in &guests {
+        match guest.kill() {
+            Ok(()) => say(&format!("killed {guest}")),
+            Err(error) => say(&format!("cannot kill {guest}: {error}")),
+        }
+    }
+    let fstab_entry = lost.as_ref().map(remount::fstab_entry);
+    wait_for_exit(&mut guests);
+    if !guests.is_empty() && !is_reused {
+        // Even SIGKILL does not end the wait for a request that the daemon has received. Aborting the FUSE connection does.
+        let aborted = abort.and_then(|mut file| Ok(file.write_all(b"1")?));
+        if let Err(error) = aborted {
+            say(&format!("cannot abort the requests to {shown}: {error}"));
+        }
+        wait_for_exit(&mut guests);
+    }
+    for guest in &guests {
+        say(&format!("{guest} cannot exit while its I/O is queued in the kernel; restore a path to the LUN, or reboot this host"));
+    }
+    match fstab_entry.transpose()? {
+        Some(Some(entry)) => remount::remount(&args.dir, mount_device, &entry)?,
+        Some(None) => say(&format!("{shown} has no line in fstab; unmount it and mount it again yourself")),
+        None => say(&format!("{shown} was unmounted, so it is not mounted again")),
+    }
+    ensure!(guests.is_empty(), "not all guests have exited");
+    Ok(())
+}
+
+/// The control file that aborts the FUSE connection of the mount with this device number. The mount need not be in the mount table.
+fn open_abort_file((major, minor): Number) -> Result<File> {
+    let mount = mounts::Mount { device: format!("{major}:{minor}"), ..mounts::Mount::default() };
+    mount.control_file("abort", OFlags::WRONLY)
+}
+
+/// Keeps only the guests that have not exited within [`EXIT_TIMEOUT`].
+fn wait_for_exit(guests: &mut Vec<Guest>) {
+    let deadline = Instant::now() + EXIT_TIMEOUT;
+    guests.retain(|guest| !guest.exits_within(deadline.saturating_duration_since(Instant::now())));
+}

@@ -1,0 +1,50 @@
+//! What signals do to daemons. `docs/reference/commands.md` has the table.
+//!
+//! Invariant: a signal that nobody sends to stop a daemon never stops it, because VMs would lose their disks.
+
+use crate::daemon::log::LogFile;
+use libc::SIGHUP;
+use luna_client::signals::{STOP, STRAY, disarm, is_caught_by, on_signal};
+use parking_lot::Mutex;
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::termios::{LocalModes, tcgetattr};
+use std::{io, os::fd::OwnedFd, process::Child};
+
+/// The child processes that write to the log of this daemon.
+static LOG_WRITERS: Mutex<Vec<LogWriter>> = Mutex::new(Vec::new());
+
+struct LogWriter {
+    pid: u32,
+    pidfd: OwnedFd,
+}
+
+/// Makes SIGHUP reopen `log`, and disarms all signals but [`STOP`] that would kill or suspend this process.
+///
+/// Call this before the first use of device-mapper, which installs its own handler for SIGRTMIN to interrupt system calls.
+pub fn act_as_daemon(log: Option<LogFile>) -> io::Result<()> {
+    // With `stty tostop`, a write from the background would be retried forever if SIGTTOU did not suspend the process.
+    let must_suspend = tcgetattr(io::stderr()).is_ok_and(|terminal| terminal.local_modes.contains(LocalModes::TOSTOP));
+    let job_control = [libc::SIGTSTP, libc::SIGTTIN].into_iter().chain((!must_suspend).then_some(libc::SIGTTOU));
+    disarm(STRAY.into_iter().chain(libc::SIGRTMIN()..=libc::SIGRTMAX()).chain(job_control))?;
+    on_signal([SIGHUP], move |_| {
+        log.iter().for_each(LogFile::reopen);
+        // A child that has only just started would be killed.
+        for writer in LOG_WRITERS.lock().iter().filter(|writer| is_caught_by(writer.pid, SIGHUP)) {
+            let _ = pidfd_send_signal(&writer.pidfd, Signal::HUP);
+        }
+    })
+}
+
+/// [`act_as_daemon`] for a process that serves a daemon and exits with it. It also survives the signals that are meant for the daemon, but are
+/// sent to its whole process group or to all `luna` processes.
+pub fn act_as_daemon_helper() -> io::Result<()> {
+    disarm(STOP)?;
+    act_as_daemon(LogFile::of_stderr())
+}
+
+/// Passes SIGHUP on to `child` from now on, so that it reopens the log too.
+pub fn share_log_with(child: &Child) {
+    if let Ok(pidfd) = pidfd_open(Pid::from_child(child), PidfdFlags::empty()) {
+        LOG_WRITERS.lock().push(LogWriter { pid: child.id(), pidfd });
+    }
+}

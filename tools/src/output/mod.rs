@@ -1,0 +1,24 @@
+//! What the commands share to present their results: JSON, errors, tables and progress bars.
+
+pub mod table;
+pub mod terminal;
+
+use luna_client::escape::json_line;
+use luna_client::failure::one_line;
+use serde::Serialize;
+
+/// Prints [`json_line`].
+pub fn print_json(value: &impl Serialize) {
+    println!("{}", json_line(value));
+}
+
+/// Prints an error as one line on stderr. Returns the exit code.
+pub fn finish(result: anyhow::Result<()>) -> u8 {
+    match result {
+        Ok(()) => 0,
+        Err(e) => {
+            eprintln!("luna: {}", one_line(&e));
+            1
+        }
+    }
+}
