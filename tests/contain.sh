@@ -63,9 +63,11 @@ run_as_init() {
     trap 'exit 143' TERM
     [ -d /run/luna ] && [ -d /run/netns ] || mkdir -p /run/luna /run/netns || exit
     mount -n -t proc proc /proc || exit
-    # Tests and Luna put process IDs into names, and these are now unique only within the namespace.
+    # Tests, Luna and faketime put process IDs into names, and these are now unique only within the namespace.
     mount -n -t tmpfs -o mode=755 none /run/luna || exit
     mount -n -t tmpfs -o mode=755 none /run/netns || exit
+    # A tree or temporary directory in /dev/shm must stay visible.
+    case :$PWD:${TMPDIR:-} in *:/dev/shm*) ;; *) mount -n -t tmpfs -o size=100% none /dev/shm || exit ;; esac
     # The name is short, because the path of a Unix socket has at most 107 bytes.
     TMPDIR=$(mktemp -d -t ltXXXX) || exit
     chmod 1777 "$TMPDIR"

@@ -78,6 +78,15 @@ fn a_command_gets_no_copy_of_a_volume_that_is_mounted_outside() -> Result {
     cluster.finish()
 }
 
+/// `faketime` names a semaphore after its process ID, which concurrent tests may have in common.
+#[test]
+fn shared_memory_is_private() -> Result {
+    let outside = tempfile::NamedTempFile::new_in("/dev/shm")?;
+    let names = tool(&tree().join("tests/contain.sh").display().to_string(), &["ls", "-A", "/dev/shm"])?;
+    ensure!(names.is_empty(), "the command sees {}: {names}", outside.path().display());
+    Ok(())
+}
+
 #[test]
 fn this_test_is_contained() -> Result {
     let init = fs::read_to_string("/proc/1/cmdline")?;
