@@ -22,11 +22,13 @@ fn the_speed_of_an_offline_import() -> Result {
     let mut store = Sample::new(Plan { extents: vec![(0, 6)], ..Plan::new(6, "datastore1") });
     put_machine(&mut store, "web", &source)?;
     let lun = save(&cluster, "datastore", &store)?.remove(0);
+    // The import reads with O_DIRECT, so qemu-img must too. Such a read would first wait for dirty pages.
+    rustix::fs::syncfs(&file)?;
     let converted = cluster.path(0, "converted.raw");
     let mut ratios = Vec::new();
     for _ in 0..ROUNDS {
         let started = Instant::now();
-        tool("qemu-img", &["convert", "-W", "-t", "none", "-f", "raw", "-O", "raw", &text(&source), &text(&converted)])?;
+        tool("qemu-img", &["convert", "-W", "-t", "none", "-T", "none", "-f", "raw", "-O", "raw", &text(&source), &text(&converted)])?;
         File::open(&converted)?.sync_all()?;
         let convert_time = started.elapsed();
         fs::remove_file(&converted)?;
