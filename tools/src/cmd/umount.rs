@@ -347,8 +347,9 @@ fn judge(parting: &daemon::Parting, mount: &mounts::Mount) -> u8 {
 
 fn not_left(mount: &mounts::Mount, why: &str) {
     eprintln!(
-        "luna: {} is unmounted, but this host could not leave the cluster: {why}. The other hosts will recover it within seconds, or else \
-         the next mount will. Do not use the LUN for anything else until this command shows that recovery is complete: luna status {}",
+        "luna: {} is unmounted, but this host could not leave the cluster: {why}. The other hosts will recover it within seconds, unless \
+         they already have; without them, the next mount will. Do not use the LUN for anything else until this command shows that recovery is \
+         complete: luna status {}",
         path(&mount.dir),
         word(&mount.source)
     );
