@@ -112,6 +112,8 @@ pub enum Kind {
     VmUnprotected,
     /// A snapshot schedule or a backup outside a policy is late, failing or incomplete.
     JobFailing,
+    /// The daemon is of an earlier release than the installed command.
+    UpgradePending,
 }
 
 impl Kind {
@@ -142,6 +144,7 @@ impl Kind {
             Self::ReplicationLate => "replication is late for",
             Self::VmUnprotected => "is not protected",
             Self::JobFailing => "a recurring job needs attention",
+            Self::UpgradePending => "is installed, but this mount still runs",
             Self::ReplicationNoFirstCopy => "has not completed its first copy",
             Self::ReplicationSuperseded => "another site has taken over as the primary site of",
             Self::ReplicationSplitBrain => "a VM is running at the replica site of",
@@ -166,6 +169,7 @@ impl Kind {
             Self::LowMetadataSpace => "Metadata has no room",
             Self::NoConnection | Self::LossyNetwork => "The network fails",
             Self::VmUnprotected | Self::JobFailing => "A VM is not protected",
+            Self::UpgradePending => "What `luna status` says",
             Self::ReplicationLate | Self::ReplicationNoFirstCopy => "Replication needs attention",
             Self::ReplicationSplitBrain | Self::ReplicationIncomplete | Self::ReplicationDiskDeparted => "Replication needs attention",
             Self::ReplicationWrongClock | Self::ReplicationLowSpace => "Replication needs attention",
@@ -199,6 +203,7 @@ const STUCK_BYPASS_MS: u64 = 3000;
 pub fn judge(r: &Status, target: &str) -> (Health, Vec<Problem>) {
     let mut all = without_links(r, target);
     all.extend(links(r));
+    all.extend(pending_upgrade(r, target, env!("CARGO_PKG_VERSION")));
     worst_first(all)
 }
 
@@ -246,6 +251,18 @@ fn standalone(r: &Status, target: &str) -> Vec<Problem> {
         all.extend(problem(Kind::Damage, Health::Degraded, why, action));
     }
     all
+}
+
+/// Installing a package leaves the daemons running, so a fix has no effect until the volume is remounted.
+fn pending_upgrade(status: &Status, target: &str, installed: &str) -> Vec<Problem> {
+    let numbers = |version: &str| version.split(['.', '-', '+']).take(3).map(|number| number.parse().ok()).collect::<Option<Vec<u64>>>();
+    let is_older = numbers(&status.version).is_some_and(|running| Some(running) < numbers(installed));
+    if !is_older || status.state != HostState::Member {
+        return Vec::new();
+    }
+    let why = format!("Luna {installed} is installed, but this mount still runs {}", status.version);
+    let action = format!("when it suits you, migrate the VMs of this host, then unmount {} and mount it again", word(target));
+    problem(Kind::UpgradePending, Health::Ok, why, action)
 }
 
 fn problem(kind: Kind, health: Health, why: String, action: String) -> Vec<Problem> {
@@ -568,6 +585,7 @@ mod tests {
         let member = |state: &str, link: &str| json!({ "members": [{ "slot": 1, "name": "b", "state": state, "link": link }] });
         for (report, health, action) in [
             (json!({}), Health::Ok, ""),
+            (json!({ "version": "0.2.0" }), Health::Ok, "unmount /srv/vms and mount it again"),
             (json!({ "reason": "no lease" }), Health::Stopped, "luna umount /srv/vms; luna mount /dev/mapper/a /srv/vms"),
             (json!({ "state": "paused" }), Health::Degraded, "multipath -ll"),
             (
@@ -660,6 +678,14 @@ mod tests {
             assert!(all[0].why.contains(all[0].kind.words()), "{all:?}");
             let (health, all) = of_lun(json!([member(0, "member", false), failed]));
             assert!(health == Health::Recovering && all.len() == 1 && all[0].action.starts_with("wait"), "{all:?}");
+        }
+    }
+
+    #[test]
+    fn only_an_earlier_release_awaits_its_upgrade() {
+        for (running, is_pending) in [("0.9.7", true), ("0.10.0-rc1", true), ("0.10.1", false), ("1.0.0", false), ("", false)] {
+            let status = Status { version: running.into(), state: HostState::Member, ..Status::default() };
+            assert_eq!(pending_upgrade(&status, "/srv/vms", "0.10.1").len(), usize::from(is_pending), "{running}");
         }
     }
 

@@ -42,7 +42,8 @@ fn troubled_replies() -> Vec<Value> {
     let read_from_lun = json!({ "members": [{ "state": "member", "silent": true }] });
     let stuck_bypass = json!({ "slot": 0, "disks": [{ "revoking_ms": 9000 }] });
     let fragmented = json!({ "slot": 0, "state": "member", "space": { "total_bytes": 100, "free_bytes": 15, "metadata_free_bytes": 0 } });
-    vec![host, paused, withdrawn, read_from_lun, stuck_bypass, fragmented]
+    let outdated = json!({ "slot": 0, "state": "member", "version": "0.2.0" });
+    vec![host, paused, withdrawn, read_from_lun, stuck_bypass, fragmented, outdated]
 }
 
 fn observe_problems(facts: &mut Facts) {
