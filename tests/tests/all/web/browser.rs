@@ -3,7 +3,10 @@
 use super::dashboard::{Dashboard, PATIENCE, POLL_INTERVAL, Process, curl};
 use anyhow::{Context, ensure};
 use luna_tests::{Result, have, tool};
+use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 use serde_json::{Value, json};
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::os::fd::OwnedFd;
 use std::process::Command;
 
 pub(super) const TAB: &str = "\u{e004}";
@@ -34,6 +37,16 @@ fn post(url: &str, body: Value) -> Result<Value> {
     Ok(reply["value"].take())
 }
 
+/// With `--port=0`, ChromeDriver picks a port that is free for IPv6, and exits if another test has it for IPv4. This socket does not listen, so
+/// ChromeDriver can bind its port, but the kernel assigns that to nobody else.
+fn reserve_port() -> Result<(OwnedFd, u16)> {
+    let socket = net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    net::bind(&socket, &SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0))?;
+    net::sockopt::set_socket_reuseaddr(&socket, true)?;
+    let port = SocketAddrV4::try_from(net::getsockname(&socket)?)?.port();
+    Ok((socket, port))
+}
+
 impl Browser {
     /// `None` if Chromium is missing and the test may be skipped.
     pub(super) fn start() -> Result<Option<Self>> {
@@ -41,8 +54,9 @@ impl Browser {
             luna_prerequisite::missing("Chromium and ChromeDriver", luna_prerequisite::RUN_SETUP);
             return Ok(None);
         }
-        let (driver, port) = Process::start(Command::new("chromedriver").arg("--port=0"), "started successfully on port ")?;
-        let url = format!("http://127.0.0.1:{}/session", port.trim_end_matches('.'));
+        let (_reservation, port) = reserve_port()?;
+        let (driver, _) = Process::start(Command::new("chromedriver").arg(format!("--port={port}")), "started successfully")?;
+        let url = format!("http://127.0.0.1:{port}/session");
         let args: Vec<&str> = OPTIONS.into_iter().chain(rustix::process::geteuid().is_root().then_some("--no-sandbox")).collect();
         let options = json!({ "binary": tool("sh", &["-c", "command -v chromium"])?.trim(), "args": args });
         let capabilities = json!({ "goog:chromeOptions": options, "goog:loggingPrefs": { "browser": "WARNING" } });
