@@ -12,7 +12,7 @@ use luna_backup::repository::{NotMounted, Repository};
 use luna_backup::run::{Backup, DEFAULT_CHAIN_FILES, DEFAULT_INTERVAL_SECONDS};
 use luna_client::failure::one_line;
 use luna_client::images::vm::VmFiles;
-use luna_client::jobs::{Coverage, JobKind, JobStore, Record};
+use luna_client::jobs::{Coverage, JobKind, JobStore, Record, StoreLock};
 use luna_client::local_time::now_ms;
 use luna_client::progress;
 use luna_client::quota::is_too_full_for_bases;
@@ -21,7 +21,6 @@ use luna_client::snapshots::quiesce;
 use luna_replication::send::{Event, SendOptions, Target};
 use std::any::Any;
 use std::cell::{Cell, RefCell};
-use std::fs::File;
 use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
@@ -82,7 +81,7 @@ pub fn run(kind: JobKind, directory: &Path, urgency: Urgency) -> Result<bool> {
     result.with_context(|| format!("the {} of {vm} has failed", kind.product()))
 }
 
-fn wait_for_any(store: &JobStore, locks: &[String]) -> Result<File> {
+fn wait_for_any(store: &JobStore, locks: &[String]) -> Result<StoreLock> {
     loop {
         if let Some(lock) = locks.iter().find_map(|name| store.try_lock(name).transpose()) {
             return lock;

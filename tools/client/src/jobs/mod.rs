@@ -6,4 +6,4 @@ mod record;
 mod store;
 
 pub use record::{Coverage, Disk, Job, JobKind, Record, Trouble};
-pub use store::{JobStore, short_hash};
+pub use store::{JobStore, StoreLock, short_hash};

@@ -41,6 +41,17 @@ pub struct JobStore {
     pub root: PathBuf,
 }
 
+/// A lock of the store, which is free as soon as this is dropped.
+#[derive(Debug)]
+pub struct StoreLock(File);
+
+impl Drop for StoreLock {
+    fn drop(&mut self) {
+        // FUSE reports a close asynchronously, so the next command could still find the lock taken.
+        let _ = self.0.unlock();
+    }
+}
+
 fn require_trusted(metadata: &Metadata) -> io::Result<()> {
     let is_trusted = metadata.uid() == 0 && metadata.mode() & 0o022 == 0;
     if is_trusted { Ok(()) } else { Err(io::Error::other("it must belong to root, and be writable only by root")) }
@@ -160,21 +171,21 @@ impl JobStore {
     }
 
     /// Takes a lock for all hosts. `None` if another process has it.
-    pub fn try_lock(&self, name: &str) -> Result<Option<File>> {
+    pub fn try_lock(&self, name: &str) -> Result<Option<StoreLock>> {
         self.create()?;
         let path = self.path(&format!("{name}.lock"));
         let context = || format!("cannot lock {}", escaped(&path));
         let file = File::options().write(true).create(true).truncate(false).mode(0o600).open(&path).with_context(context)?;
         match file.try_lock() {
             // Its last holder may have removed it.
-            Ok(()) => Ok((file.metadata()?.nlink() > 0).then_some(file)),
+            Ok(()) => Ok((file.metadata()?.nlink() > 0).then_some(StoreLock(file))),
             Err(TryLockError::WouldBlock) => Ok(None),
             Err(TryLockError::Error(error)) => Err(error).with_context(context),
         }
     }
 
     /// Takes the lock of a job, which protects its record and its working directory.
-    pub fn lock_job(&self, job: &Job) -> Result<File> {
+    pub fn lock_job(&self, job: &Job) -> Result<StoreLock> {
         let running =
             || format!("a {} of {} is in progress; try again when it has finished", job.kind.name(), escaped(self.absolute(&job.source)));
         self.try_lock(&job.key())?.with_context(running)
