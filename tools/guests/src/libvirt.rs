@@ -52,12 +52,16 @@ fn parse_disk(host: &Host, disk: Node<'_, '_>) -> Option<Disk> {
 /// `None` if this is not the XML of the domain `name`.
 pub(crate) fn parse(host: &Host, name: &str, text: &str) -> Option<Guest> {
     let document = Document::parse(text).ok()?;
-    let domain = child(child(document.root(), "domstatus").unwrap_or(document.root()), "domain")?;
+    let status = child(document.root(), "domstatus").unwrap_or(document.root());
+    let domain = child(status, "domain")?;
     child(domain, "name").filter(|node| node.text() == Some(name) && !name.contains('/'))?;
     let devices = child(domain, "devices").into_iter().flat_map(|devices| devices.children());
     let disks = devices.filter(|device| device.has_tag_name("disk")).filter_map(|disk| parse_disk(host, disk)).collect();
     let nvram = child(domain, "os").and_then(|os| child(os, "nvram"));
+    let is_migrating = child(status, "job").is_some_and(|job| job.attribute("async") == Some("migration out"));
     Some(Guest {
+        // The watchdog could not thaw it on the other host.
+        freeze_obstacle: is_migrating.then_some("it is being migrated"),
         uuid: child(domain, "uuid").and_then(|uuid| uuid.text()).map(str::to_owned),
         nvram: nvram.and_then(|nvram| child(nvram, "source").map_or(nvram.text(), |source| source.attribute("file"))).map(PathBuf::from),
         ..Guest::new(GuestId::Libvirt(name.to_owned()), format!("{}\n", &text[domain.range()]).as_bytes(), disks)

@@ -137,6 +137,9 @@ fn a_real_agent_freezes_its_guest_which_is_always_thawed() -> Result {
     fs::write(root.join("run/libvirt/qemu/web.xml"), format!("<domstatus>{}</domstatus>", domain("web", &vm.directory, "")))?;
     vm.check_concurrent_users().context("libvirt")?;
     vm.check_time_limits().context("libvirt")?;
+    let job = "<job type='none' async='migration out'/>";
+    fs::write(root.join("run/libvirt/qemu/web.xml"), format!("<domstatus>{job}{}</domstatus>", domain("web", &vm.directory, "")))?;
+    fails_with(vm.host.freeze(&vm.directory), "it is being migrated")?;
     drop(vm);
     cluster.finish()
 }
