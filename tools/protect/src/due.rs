@@ -33,8 +33,10 @@ pub(crate) fn is_backing_off(record: &Record, now_ms: i64) -> bool {
 }
 
 pub(crate) fn need(policy: &Policy, record: &Record, disks: &[Disk], now_ms: i64, zone: &TimeZone) -> Option<Need> {
-    let Some((newest, attempt_ms)) = record.newest.as_ref().zip(record.attempt_ms) else { return Some(Need::Run) };
-    let is_new_hour = attempt_ms.div_euclid(HOUR_MS) != now_ms.div_euclid(HOUR_MS);
+    let Some(newest) = &record.newest else { return Some(Need::Run) };
+    let is_new_hour = record.attempt_ms.is_none_or(|attempt_ms| attempt_ms.div_euclid(HOUR_MS) != now_ms.div_euclid(HOUR_MS));
+    // A host that lacks the share records no attempt, because it has learned nothing about the backup.
+    let has_failed = record.error.is_some() && record.attempt_ms.is_some();
     let is_time = match (record.job.kind, &policy.backup, &policy.replication) {
         (JobKind::Backup, Some(backup), _) => {
             let day = |time_ms: i64| {
@@ -48,7 +50,7 @@ pub(crate) fn need(policy: &Policy, record: &Record, disks: &[Disk], now_ms: i64
         _ => is_new_hour,
     };
     let has_changed = newest.disks.len() != disks.len() || uncovered(record, disks).next().is_some();
-    if is_time || has_changed || record.error.is_some() || is_in_future(newest.time_ms, now_ms) {
+    if is_time || has_changed || has_failed || is_in_future(newest.time_ms, now_ms) {
         return Some(Need::Run);
     }
     (record.job.kind == JobKind::Backup && is_new_hour).then_some(Need::Check)

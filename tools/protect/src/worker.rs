@@ -126,6 +126,7 @@ impl Worker<'_> {
             let time_ms = record.newest.as_ref().map_or(0, |newest| newest.time_ms);
             let Err(error) = self.with_backup(|backup| backup.yield_space().and_then(|()| backup.check_newest(time_ms))) else {
                 record.attempt_ms = Some(now_ms());
+                record.error = None;
                 if let Some(newest) = record.newest.as_mut().filter(|newest| newest.missing.is_empty()) {
                     newest.missing = luna_guests::disks_elsewhere(self.directory);
                 }

@@ -5,3 +5,4 @@ pub(crate) mod lab;
 mod ninety_days;
 mod policies;
 mod service;
+mod surroundings;
