@@ -7,7 +7,7 @@ use luna_client::failure::one_line;
 use luna_client::images::vm::{self, VmFiles};
 use luna_client::jobs::{Job, JobKind, JobStore, Record};
 use luna_replication::report::{Report, Role};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 pub(crate) struct Survey<'a> {
@@ -61,7 +61,19 @@ impl<'a> Survey<'a> {
                 survey.errors.push(format!("the directory of a policy is gone; restore it, or run: luna protect {path} --remove"));
             }
         }
+        survey.examine_disks_named_like_snapshots();
         Ok(survey)
+    }
+
+    /// The search takes `IMAGE@NAME` for a snapshot. If a job has found it to be a disk, the two would disagree forever.
+    fn examine_disks_named_like_snapshots(&mut self) {
+        let has_such_disk = |record: &&Record| record.newest.iter().flat_map(|newest| &newest.disks).any(|disk| disk.path.contains('@'));
+        let sources: BTreeSet<&str> = self.records.values().filter(has_such_disk).map(|record| record.job.source.as_str()).collect();
+        for directory in sources.into_iter().map(|source| self.store.absolute(source)) {
+            if let Some(files) = self.vms.get_mut(&directory) {
+                *files = VmFiles::find(&[directory]);
+            }
+        }
     }
 
     fn is_covered(&self, directory: &Path) -> bool {
